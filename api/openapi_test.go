@@ -132,3 +132,40 @@ func describesEveryOperation(t *testing.T, render func(*testing.T) []byte) {
 		}
 	}
 }
+
+func TestDocumentDescribesEveryField(t *testing.T) {
+	for _, file := range []string{"openapi.json", "metal.json"} {
+		data, err := os.ReadFile(file)
+		if err != nil {
+			t.Fatal(err)
+		}
+		var doc any
+		if err := json.Unmarshal(data, &doc); err != nil {
+			t.Fatal(err)
+		}
+		checkDescriptions(t, file, doc)
+	}
+}
+
+// checkDescriptions reports each property and parameter below node that has no description.
+func checkDescriptions(t *testing.T, path string, node any) {
+	switch node := node.(type) {
+	case []any:
+		for _, child := range node {
+			checkDescriptions(t, path, child)
+		}
+	case map[string]any:
+		if _, isParameter := node["in"].(string); isParameter && node["description"] == nil {
+			t.Errorf("%s: parameter %s has no description", path, node["name"])
+		}
+		properties, _ := node["properties"].(map[string]any)
+		for name, schema := range properties {
+			if schema.(map[string]any)["description"] == nil {
+				t.Errorf("%s: field %s has no description; add a doc tag and run make generate", path, name)
+			}
+		}
+		for key, child := range node {
+			checkDescriptions(t, path+"/"+key, child)
+		}
+	}
+}

@@ -86,7 +86,7 @@ const (
 type JoinRequest struct {
 	Token        string       `json:"token" doc:"The secret of a host token."`
 	CSR          string       `json:"csr" doc:"A PEM certificate request whose common name is the host's name."`
-	Registration Registration `json:"registration"`
+	Registration Registration `json:"registration" doc:"How the server and the other hosts reach this host."`
 }
 
 // RenewRequest requests a new certificate for the key that a host joined with.

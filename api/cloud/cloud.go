@@ -118,7 +118,7 @@ type InlinePatch struct {
 
 // MachineCounts counts the machines of a tenant or node group.
 type MachineCounts struct {
-	Total     int `json:"total"`
-	Healthy   int `json:"healthy"`
-	Connected int `json:"connected"`
+	Total     int `json:"total" doc:"The number of machines."`
+	Healthy   int `json:"healthy" doc:"The number of machines that are healthy."`
+	Connected int `json:"connected" doc:"The number of machines whose Talos API is reachable."`
 }

@@ -8,7 +8,7 @@ type DiscoveryRequest struct {
 
 // Discovered is a machine that a scan found in maintenance mode.
 type Discovered struct {
-	Machine Machine `json:"machine"`
+	Machine Machine `json:"machine" doc:"The machine that was found."`
 	New     bool    `json:"new" doc:"Whether this scan registered the machine."`
 }
 
@@ -16,17 +16,16 @@ type Discovered struct {
 type Discovery struct {
 	Total      int          `json:"total" doc:"The number of addresses scanned."`
 	Configured []string     `json:"configured" doc:"The addresses of machines that were skipped because they are already configured."`
-	Items      []Discovered `json:"items"`
+	Items      []Discovered `json:"items" doc:"The machines that were found in maintenance mode."`
 }
 
 // DiscoveryEvent reports the progress of a scan.
 type DiscoveryEvent struct {
-	Type    string `json:"type" enum:"PROGRESS,FOUND,DONE"`
-	Scanned int    `json:"scanned" doc:"The number of addresses scanned so far."`
-	Total   int    `json:"total" doc:"The number of addresses to scan."`
-	// Found is set with FOUND, Result with DONE.
-	Found  *Discovered `json:"found,omitempty"`
-	Result *Discovery  `json:"result,omitempty"`
+	Type    string      `json:"type" enum:"PROGRESS,FOUND,DONE" doc:"PROGRESS updates the counts, FOUND reports a machine, and DONE ends the scan."`
+	Scanned int         `json:"scanned" doc:"The number of addresses scanned so far."`
+	Total   int         `json:"total" doc:"The number of addresses to scan."`
+	Found   *Discovered `json:"found,omitempty" doc:"The machine, if the type is FOUND."`
+	Result  *Discovery  `json:"result,omitempty" doc:"The result of the whole scan, if the type is DONE."`
 }
 
 // Types of [DiscoveryEvent].

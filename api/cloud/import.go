@@ -14,16 +14,16 @@ type ImportRequest struct {
 
 // Import describes the objects that an import created or, in a dry run, would create.
 type Import struct {
-	Tenant        Tenant            `json:"tenant"`
-	NodeGroups    []NodeGroup       `json:"nodeGroups"`
+	Tenant        Tenant            `json:"tenant" doc:"The tenant that represents the cluster."`
+	NodeGroups    []NodeGroup       `json:"nodeGroups" doc:"The node groups into which the machines are divided."`
 	ConfigPatches []ConfigPatch     `json:"configPatches,omitempty" doc:"The config patches, with their text redacted."`
-	Machines      []ImportedMachine `json:"machines"`
+	Machines      []ImportedMachine `json:"machines" doc:"The cluster's machines."`
 	PauseReasons  []string          `json:"pauseReasons,omitempty" doc:"Why the tenant is paused: the changes that resuming it would make."`
-	Warnings      []string          `json:"warnings,omitempty"`
+	Warnings      []string          `json:"warnings,omitempty" doc:"Findings that do not prevent the import."`
 }
 
 // ImportedMachine is a machine of an imported cluster.
 type ImportedMachine struct {
-	Machine Machine `json:"machine"`
+	Machine Machine `json:"machine" doc:"The machine's object."`
 	Diff    string  `json:"diff,omitempty" doc:"A unified diff from the running configuration to the one that Freehold generates, with secrets redacted."`
 }

@@ -61,7 +61,7 @@ type MachineStatus struct {
 	BootID             string            `json:"bootId,omitempty" doc:"The kernel's boot ID, which changes with every reboot."`
 	EtcdMemberID       string            `json:"etcdMemberId,omitempty" doc:"The hexadecimal ID that the machine's etcd member last reported. It is kept until the machine is released."`
 	ObservedGeneration int64             `json:"observedGeneration,omitempty" doc:"The metadata.generation that the Ready condition was computed from."`
-	Conditions         []meta.Condition  `json:"conditions,omitempty"`
+	Conditions         []meta.Condition  `json:"conditions,omitempty" doc:"The machine's conditions, including Ready."`
 }
 
 // Install holds the install settings that were chosen for one machine.
@@ -74,52 +74,52 @@ type Install struct {
 
 // Hardware is the hardware that a machine reports.
 type Hardware struct {
-	UUID          string         `json:"uuid,omitempty"`
+	UUID          string         `json:"uuid,omitempty" doc:"The system UUID from SMBIOS."`
 	MACAddresses  []string       `json:"macAddresses,omitempty" doc:"The permanent addresses of the physical network interfaces. Together with uuid, they identify the machine."`
-	Processors    []Processor    `json:"processors,omitempty"`
-	MemoryModules []MemoryModule `json:"memoryModules,omitempty"`
-	BlockDevices  []BlockDevice  `json:"blockDevices,omitempty"`
+	Processors    []Processor    `json:"processors,omitempty" doc:"One entry for each CPU socket."`
+	MemoryModules []MemoryModule `json:"memoryModules,omitempty" doc:"The installed memory modules."`
+	BlockDevices  []BlockDevice  `json:"blockDevices,omitempty" doc:"The writable disks, sorted by name."`
 }
 
 // Processor is one CPU socket.
 type Processor struct {
-	CoreCount   int    `json:"coreCount"`
-	Description string `json:"description,omitempty"`
+	CoreCount   int    `json:"coreCount" doc:"The number of cores."`
+	Description string `json:"description,omitempty" doc:"The CPU's model."`
 }
 
 // MemoryModule is one module; its size is in MiB.
 type MemoryModule struct {
-	SizeMB int `json:"sizeMb"`
+	SizeMB int `json:"sizeMb" doc:"The module's size in MiB."`
 }
 
 // BlockDevice is one disk; its size is in bytes.
 type BlockDevice struct {
-	Name       string   `json:"name,omitempty"`
-	Size       int64    `json:"size"`
-	Type       string   `json:"type,omitempty"`
+	Name       string   `json:"name,omitempty" doc:"The device path, such as /dev/sda."`
+	Size       int64    `json:"size" doc:"The disk's size in bytes."`
+	Type       string   `json:"type,omitempty" doc:"One of nvme, ssd or hdd."`
 	Transport  string   `json:"transport,omitempty" doc:"How the disk is attached, such as nvme, sata, virtio or usb."`
 	Links      []string `json:"links,omitempty" doc:"Stable paths of the disk, under /dev/disk."`
-	SystemDisk bool     `json:"systemDisk"`
+	SystemDisk bool     `json:"systemDisk" doc:"Whether Talos is installed on this disk."`
 }
 
 // Network is the network configuration that a machine reports.
 type Network struct {
-	Hostname        string   `json:"hostname,omitempty"`
-	Addresses       []string `json:"addresses,omitempty"`
-	DefaultGateways []string `json:"defaultGateways,omitempty"`
+	Hostname        string   `json:"hostname,omitempty" doc:"The machine's hostname."`
+	Addresses       []string `json:"addresses,omitempty" doc:"The machine's IP addresses."`
+	DefaultGateways []string `json:"defaultGateways,omitempty" doc:"The gateways of the default routes."`
 	Links           []Link   `json:"links,omitempty" doc:"The physical links, and other links that have one of the addresses."`
 }
 
 // Link is a network link and its addresses.
 type Link struct {
-	Name      string   `json:"name"`
+	Name      string   `json:"name" doc:"The interface name, such as eth0."`
 	MAC       string   `json:"mac,omitempty" doc:"The MAC address, if the link is physical and uses its permanent one."`
 	Addresses []string `json:"addresses,omitempty" doc:"With their prefix lengths."`
 }
 
 // Schematic identifies the Image Factory schematic that a machine was installed from.
 type Schematic struct {
-	ID         string   `json:"id,omitempty"`
-	Extensions []string `json:"extensions,omitempty"`
+	ID         string   `json:"id,omitempty" doc:"The schematic's ID in the Image Factory."`
+	Extensions []string `json:"extensions,omitempty" doc:"The installed system extensions."`
 	Installer  string   `json:"installer,omitempty" doc:"The installer image in the running configuration."`
 }

@@ -24,6 +24,6 @@ type ProviderStatus struct {
 
 // Mapping maps an OpenTofu resource type to an API kind.
 type Mapping struct {
-	TFType   string `json:"tfType"`
-	Resource string `json:"resource"`
+	TFType   string `json:"tfType" doc:"The OpenTofu resource type."`
+	Resource string `json:"resource" doc:"The API kind that resources of this type map to."`
 }

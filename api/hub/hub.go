@@ -12,13 +12,13 @@ type Problem struct {
 
 // ValidationDetails are the details of [CodeBadRequest] and [CodeValidationFailed].
 type ValidationDetails struct {
-	Fields []FieldError `json:"fields"`
+	Fields []FieldError `json:"fields" doc:"The invalid fields."`
 }
 
 // FieldError describes one invalid field of a request.
 type FieldError struct {
-	Field   string `json:"field,omitempty"`
-	Message string `json:"message"`
+	Field   string `json:"field,omitempty" doc:"The path of the field."`
+	Message string `json:"message" doc:"What is wrong with the field."`
 }
 
 // Values of [Problem.Code]. Each code maps to one HTTP status.

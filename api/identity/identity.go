@@ -47,35 +47,35 @@ type APITokenStatus struct {
 // CreatedToken is a new API token with its secret, which cannot be retrieved again.
 type CreatedToken struct {
 	APIToken
-	Token string `json:"token"`
+	Token string `json:"token" doc:"The secret to send as a bearer token. It cannot be retrieved again."`
 }
 
 // Credentials are exchanged for a session.
 type Credentials struct {
-	Username string `json:"username"`
-	Password string `json:"password"`
+	Username string `json:"username" doc:"The user's name."`
+	Password string `json:"password" doc:"The user's password."`
 }
 
 // PasswordChange changes the password of the authenticated user.
 type PasswordChange struct {
-	CurrentPassword string `json:"currentPassword" required:"true"`
+	CurrentPassword string `json:"currentPassword" required:"true" doc:"The password to replace."`
 	NewPassword     string `json:"newPassword" required:"true" doc:"At most 72 bytes."`
 }
 
 // Session is the response to a login.
 type Session struct {
-	Token     string    `json:"token"`
-	ExpiresAt time.Time `json:"expiresAt"`
-	User      string    `json:"user"`
-	Role      string    `json:"role" enum:"view,edit,admin"`
+	Token     string    `json:"token" doc:"The secret to send as a bearer token."`
+	ExpiresAt time.Time `json:"expiresAt" doc:"When the session expires."`
+	User      string    `json:"user" doc:"The name of the authenticated user."`
+	Role      string    `json:"role" enum:"view,edit,admin" doc:"The role that determines what the caller may do."`
 }
 
 // Identity describes the authenticated caller.
 type Identity struct {
-	User      string    `json:"user"`
-	Role      string    `json:"role" enum:"view,edit,admin"`
+	User      string    `json:"user" doc:"The name of the authenticated user."`
+	Role      string    `json:"role" enum:"view,edit,admin" doc:"The role that determines what the caller may do."`
 	Kind      string    `json:"kind" enum:"session,token" doc:"The kind of credential."`
 	Token     string    `json:"token,omitempty" doc:"The name of the API token, if one was used."`
 	SSO       bool      `json:"sso,omitempty" doc:"Whether the user logs in with single sign-on."`
-	ExpiresAt time.Time `json:"expiresAt"`
+	ExpiresAt time.Time `json:"expiresAt" doc:"When the credential expires, if it does."`
 }

@@ -14,8 +14,8 @@ const DiscoveryPath = "/api/v1/api-resources"
 
 // APIResourceList lists the kinds that a server serves. Parents come before their children.
 type APIResourceList struct {
-	APIVersion string        `json:"apiVersion"`
-	Items      []APIResource `json:"items"`
+	APIVersion string        `json:"apiVersion" doc:"The apiVersion to use in manifests."`
+	Items      []APIResource `json:"items" doc:"The kinds. Parents come before their children."`
 }
 
 // APIResource describes one kind well enough for a client to handle it generically.
@@ -25,7 +25,7 @@ type APIResource struct {
 	Singular   string   `json:"singular" doc:"The lowercase singular name, such as node-group."`
 	ShortNames []string `json:"shortNames,omitempty" doc:"Abbreviations and other spellings."`
 
-	Description string `json:"description"`
+	Description string `json:"description" doc:"What an object of this kind represents."`
 
 	Parent      string `json:"parent,omitempty" doc:"The kind that owns objects of this kind, such as Tenant."`
 	ParentLabel string `json:"parentLabel,omitempty" doc:"The label that holds the name of an object's parent."`
@@ -37,7 +37,7 @@ type APIResource struct {
 	ReadRole  string `json:"readRole,omitempty" enum:"view,edit,admin" doc:"The role that may read objects."`
 	WriteRole string `json:"writeRole,omitempty" enum:"view,edit,admin" doc:"The role that may create, change and delete objects."`
 
-	Verbs          []Verb   `json:"verbs"`
+	Verbs          []Verb   `json:"verbs" doc:"The operations that the kind supports."`
 	Columns        []Column `json:"columns" doc:"All table columns in order, including the name and age."`
 	AlternateNames []string `json:"alternateNames,omitempty" doc:"JSONPath templates of values that clients accept in place of metadata.name, such as a machine's hostname."`
 }

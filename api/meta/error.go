@@ -2,17 +2,17 @@ package meta
 
 // Cause is one validation error in a request.
 type Cause struct {
-	Field   string `json:"field"`
-	Message string `json:"message"`
+	Field   string `json:"field" doc:"The path of the invalid field, such as spec.talosVersion."`
+	Message string `json:"message" doc:"What is wrong with the field."`
 }
 
 // Failure is the error envelope of the operator API.
 type Failure struct {
-	Status  string          `json:"status" enum:"failure"`
+	Status  string          `json:"status" enum:"failure" doc:"Always failure."`
 	Message string          `json:"message" doc:"Human-readable description of the error."`
 	Reason  string          `json:"reason" doc:"Machine-readable error code." enum:"NotFound,Conflict,BadRequest,Forbidden,Unauthorized,InternalError,MethodNotAllowed,Gone,PayloadTooLarge,TooManyRequests,ServiceUnavailable"`
 	Code    int             `json:"code" doc:"HTTP status code."`
-	Details *FailureDetails `json:"details,omitempty"`
+	Details *FailureDetails `json:"details,omitempty" doc:"The validation errors, if there are any."`
 }
 
 // InsufficientRoleChallenge is the WWW-Authenticate header of a 403 response to a request that a
@@ -21,5 +21,5 @@ const InsufficientRoleChallenge = `Bearer error="insufficient_scope"`
 
 // FailureDetails lists the validation errors of a request.
 type FailureDetails struct {
-	Causes []Cause `json:"causes"`
+	Causes []Cause `json:"causes" doc:"One entry for each validation error."`
 }

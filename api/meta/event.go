@@ -2,9 +2,9 @@ package meta
 
 // Event is a watch event. Kind is set if the watch covers several kinds.
 type Event[R any] struct {
-	Type   string `json:"type" enum:"ADDED,MODIFIED,DELETED,BOOKMARK"`
-	Kind   string `json:"kind,omitempty"`
-	Object R      `json:"object"`
+	Type   string `json:"type" enum:"ADDED,MODIFIED,DELETED,BOOKMARK" doc:"What happened to the object. BOOKMARK only advances the resourceVersion."`
+	Kind   string `json:"kind,omitempty" doc:"The object's kind, if the watch covers several kinds."`
+	Object R      `json:"object" doc:"The object that the event is about."`
 }
 
 // Watch event types.

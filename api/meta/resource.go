@@ -38,7 +38,7 @@ type DryRun struct {
 // MachineDifference is the change to the configuration of one machine.
 type MachineDifference struct {
 	Name      string `json:"name" doc:"The machine's name."`
-	NodeGroup string `json:"nodeGroup"`
+	NodeGroup string `json:"nodeGroup" doc:"The name of the machine's node group."`
 	Diff      string `json:"diff" doc:"A unified diff with secrets redacted."`
 }
 
@@ -48,14 +48,14 @@ type Object = Resource[json.RawMessage, json.RawMessage]
 // List is one page of resources. Total counts the matches on all pages. A watch can start from
 // Metadata.ResourceVersion.
 type List[R any] struct {
-	Metadata ListMetadata `json:"metadata"`
-	Items    []R          `json:"items"`
-	Total    int          `json:"total"`
+	Metadata ListMetadata `json:"metadata" doc:"The revision at which the list was read."`
+	Items    []R          `json:"items" doc:"The matches on this page."`
+	Total    int          `json:"total" doc:"The number of matches on all pages."`
 }
 
 // ListMetadata holds the revision at which a list was read.
 type ListMetadata struct {
-	ResourceVersion int64 `json:"resourceVersion"`
+	ResourceVersion int64 `json:"resourceVersion" doc:"The store's revision. A watch that starts from it reports every later change."`
 }
 
 // Page is a numbered page of a Hub collection or of the audit log.

@@ -21,29 +21,29 @@ const (
 type Summary struct {
 	Kind    string            `json:"kind" doc:"A kind from discovery, Node or Stream."`
 	Parent  string            `json:"parent,omitempty" doc:"The tenant, node or user that the object belongs to."`
-	Name    string            `json:"name"`
+	Name    string            `json:"name" doc:"The object's name."`
 	Title   string            `json:"title,omitempty" doc:"A more readable name, such as a machine's hostname."`
-	Labels  map[string]string `json:"labels,omitempty"`
+	Labels  map[string]string `json:"labels,omitempty" doc:"The object's labels."`
 	Host    string            `json:"host,omitempty" doc:"The host of a virtual machine."`
 	Node    string            `json:"node,omitempty" doc:"The stream node that a virtual machine is enrolled as."`
 	Address string            `json:"address,omitempty" doc:"The network address of a machine, host or virtual machine."`
 
-	Health  Health    `json:"health" enum:"failing,warning,progressing,healthy,idle"`
+	Health  Health    `json:"health" enum:"failing,warning,progressing,healthy,idle" doc:"The object's condition, on a scale that all kinds share."`
 	Reason  string    `json:"reason,omitempty" doc:"The machine-readable cause of the health."`
 	Message string    `json:"message,omitempty" doc:"The human-readable cause of the health."`
 	Since   time.Time `json:"since" doc:"When the condition that determines the health last changed."`
 	Done    int64     `json:"done,omitempty" doc:"The finished part of the work in progress, in the unit of total."`
 	Total   int64     `json:"total,omitempty" doc:"The amount of work in progress, if it is known."`
 
-	CreatedAt time.Time `json:"createdAt"`
-	UpdatedAt time.Time `json:"updatedAt"`
+	CreatedAt time.Time `json:"createdAt" doc:"When the object was created."`
+	UpdatedAt time.Time `json:"updatedAt" doc:"When the object last changed."`
 	Cells     []string  `json:"cells,omitempty" doc:"In a table, the unformatted output of each column's template, or its length for the format length."`
 }
 
 // SummaryList is one page of summaries.
 type SummaryList struct {
-	Metadata ListMetadata              `json:"metadata"`
-	Items    []Summary                 `json:"items"`
+	Metadata ListMetadata              `json:"metadata" doc:"The revision at which the list was read."`
+	Items    []Summary                 `json:"items" doc:"The matches on this page."`
 	Total    int                       `json:"total" doc:"The number of matches on all pages."`
 	Counts   map[string]map[Health]int `json:"counts" doc:"The number of objects by kind and health that match all filters except health."`
 	Columns  []Column                  `json:"columns,omitempty" doc:"In a table, the columns of the kind."`

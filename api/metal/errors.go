@@ -23,7 +23,7 @@ const (
 
 // Failure is the body of every error response.
 type Failure struct {
-	Error FailureDetail `json:"error"`
+	Error FailureDetail `json:"error" doc:"Why the request failed."`
 }
 
 // FailureDetail describes why a request failed.
@@ -31,14 +31,14 @@ type FailureDetail struct {
 	Code        string `json:"code" doc:"Machine-readable error code." enum:"invalid_request,unauthorized,forbidden,not_found,conflict,insufficient_capacity,image_content_conflict,image_integrity_failed,internal,not_implemented,unavailable"`
 	Message     string `json:"message" doc:"Human-readable description."`
 	Retryable   bool   `json:"retryable" doc:"Whether the same request may succeed later."`
-	RequestID   string `json:"request_id"`
-	OperationID string `json:"operation_id"`
+	RequestID   string `json:"request_id" doc:"The response's X-Request-ID header, which identifies the request in the host's log."`
+	OperationID string `json:"operation_id" doc:"The response's X-Operation-ID header, which groups related requests."`
 }
 
 // Fault describes an asynchronous failure of a VM, snapshot or migration.
 type Fault struct {
-	Code    string      `json:"code"`
-	Message string      `json:"message"`
+	Code    string      `json:"code" doc:"Machine-readable error code, as in error responses."`
+	Message string      `json:"message" doc:"Human-readable description."`
 	Reason  FaultReason `json:"reason,omitempty" enum:"unsupported_hardware,live_timeout" doc:"Refines the code conflict of a migration: the destination cannot provide the VM's virtual hardware, or the live transfer exceeded timeout_seconds."`
 }
 

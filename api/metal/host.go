@@ -4,7 +4,7 @@ import "net/netip"
 
 // Health is the response of the liveness endpoint.
 type Health struct {
-	Status string `json:"status" enum:"ok"`
+	Status string `json:"status" enum:"ok" doc:"Always ok."`
 }
 
 // Sync is the regional configuration that Atlas sends to a host. Each list replaces the previous one.
@@ -16,39 +16,39 @@ type Sync struct {
 
 // Peer is another host in the WireGuard mesh.
 type Peer struct {
-	Node            string         `json:"node" required:"true"`
-	PublicKey       string         `json:"public_key" required:"true"`
+	Node            string         `json:"node" required:"true" doc:"The peer's name."`
+	PublicKey       string         `json:"public_key" required:"true" doc:"The peer's WireGuard public key: 32 bytes in standard base64."`
 	Endpoint        string         `json:"endpoint" required:"false" doc:"The peer's address:port. If empty, the peer must initiate the connection."`
-	AllowedPrefixes []netip.Prefix `json:"allowed_prefixes" required:"true"`
+	AllowedPrefixes []netip.Prefix `json:"allowed_prefixes" required:"true" doc:"The mesh addresses that are routed to the peer and accepted from it."`
 }
 
 // TrustedKey is an Ed25519 public key in JSON Web Key format.
 type TrustedKey struct {
-	ID    string `json:"kid" required:"true"`
-	Type  string `json:"kty" required:"true" enum:"OKP"`
-	Curve string `json:"crv" required:"true" enum:"Ed25519"`
+	ID    string `json:"kid" required:"true" doc:"The ID by which tokens refer to the key. It cannot be reused for a different key."`
+	Type  string `json:"kty" required:"true" enum:"OKP" doc:"The JSON Web Key type."`
+	Curve string `json:"crv" required:"true" enum:"Ed25519" doc:"The key's curve."`
 	X     string `json:"x" required:"true" doc:"The 32-byte public key in unpadded base64url."`
 }
 
 // HostReport is the response to a [Sync].
 type HostReport struct {
-	Capacity        HostCapacity `json:"capacity"`
-	VirtualMachines []VMReport   `json:"virtual_machines"`
-	Host            HostInfo     `json:"host"`
+	Capacity        HostCapacity `json:"capacity" doc:"What the host can allocate to VMs."`
+	VirtualMachines []VMReport   `json:"virtual_machines" doc:"A summary of each VM on the host."`
+	Host            HostInfo     `json:"host" doc:"The host's software versions and uptime."`
 }
 
 // HostCapacity is a host's allocatable capacity and the part of it that is not reserved.
 type HostCapacity struct {
-	Total     Capacity `json:"total"`
-	Available Capacity `json:"available"`
+	Total     Capacity `json:"total" doc:"The capacity for VMs, after subtracting the host's own reserves."`
+	Available Capacity `json:"available" doc:"The part of the total that is not reserved."`
 }
 
 // Capacity is an amount of host resources.
 type Capacity struct {
-	CPUMillicores       int64 `json:"cpu_millicores"`
-	MemoryMiB           int64 `json:"memory_mib"`
-	StorageMiB          int64 `json:"storage_mib"`
-	VirtualMachineCount int64 `json:"virtual_machine_count"`
+	CPUMillicores       int64 `json:"cpu_millicores" doc:"CPU in thousandths of a CPU. It can be oversubscribed."`
+	MemoryMiB           int64 `json:"memory_mib" doc:"Memory in MiB."`
+	StorageMiB          int64 `json:"storage_mib" doc:"Disk space in MiB."`
+	VirtualMachineCount int64 `json:"virtual_machine_count" doc:"The number of VMs."`
 }
 
 // HostInfo describes a host's software.
@@ -59,7 +59,7 @@ type HostInfo struct {
 
 // VMReport summarizes a VM.
 type VMReport struct {
-	ID         string   `json:"id"`
+	ID         string   `json:"id" doc:"The VM's ID, which the caller chose when creating it."`
 	Generation int64    `json:"generation" doc:"The desired generation."`
-	Observed   Observed `json:"observed"`
+	Observed   Observed `json:"observed" doc:"The state that the host last observed."`
 }

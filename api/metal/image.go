@@ -4,12 +4,12 @@ package metal
 // of their URLs describe the same image.
 type ImageSpec struct {
 	Ref          string       `json:"ref" required:"true" doc:"Identifies the content. Reusing a ref for different content is rejected."`
-	Architecture string       `json:"architecture" required:"true" enum:"amd64,arm64"`
+	Architecture string       `json:"architecture" required:"true" enum:"amd64,arm64" doc:"The CPU architecture that the image is built for."`
 	Boot         Boot         `json:"boot" required:"true" enum:"kernel,disk" doc:"kernel boots the kernel and initrd directly; disk uses the boot loader on the disk."`
 	RootFS       *ImageSource `json:"rootfs" required:"true" doc:"A raw or qcow2 disk, optionally compressed with zstd, gzip or xz."`
 	Kernel       *ImageSource `json:"kernel" required:"false" doc:"Required if boot is kernel, and not allowed otherwise."`
-	Initrd       *ImageSource `json:"initrd" required:"false"`
-	Cmdline      string       `json:"cmdline" required:"false"`
+	Initrd       *ImageSource `json:"initrd" required:"false" doc:"The initial RAM disk. Allowed only if boot is kernel."`
+	Cmdline      string       `json:"cmdline" required:"false" doc:"The kernel command line, if boot is kernel."`
 	Firmware     Firmware     `json:"firmware,omitzero" required:"false" enum:"bios,uefi" doc:"Only if boot is disk. By default, bios if the disk has boot code in its first sector, or else uefi if it has an EFI system partition. A VM's firmware never changes."`
 	CacheImage   bool         `json:"cache_image" required:"false" doc:"Keep the image when no VM uses it."`
 }
@@ -34,22 +34,22 @@ const (
 
 // ImageSource locates one file of an image.
 type ImageSource struct {
-	URL    string `json:"url" required:"true"`
+	URL    string `json:"url" required:"true" doc:"The http or https URL of the file. It may be signed, and is never returned or logged."`
 	SHA256 string `json:"sha256" required:"true" doc:"Hex digest of the file, either as served or decompressed."`
 }
 
 // Image is an [ImageSpec] without its sources.
 type Image struct {
-	Ref          string   `json:"ref"`
-	Architecture string   `json:"architecture"`
-	Boot         Boot     `json:"boot"`
-	Cmdline      string   `json:"cmdline"`
-	Firmware     Firmware `json:"firmware,omitzero" required:"false" enum:"bios,uefi"`
-	CacheImage   bool     `json:"cache_image"`
+	Ref          string   `json:"ref" doc:"The name under which the host stores the image's content."`
+	Architecture string   `json:"architecture" doc:"The CPU architecture that the image is built for."`
+	Boot         Boot     `json:"boot" doc:"kernel boots the kernel and initrd directly; disk uses the boot loader on the disk."`
+	Cmdline      string   `json:"cmdline" doc:"The kernel command line, if boot is kernel."`
+	Firmware     Firmware `json:"firmware,omitzero" required:"false" enum:"bios,uefi" doc:"The firmware that the image requests. If omitted, it is detected from the disk."`
+	CacheImage   bool     `json:"cache_image" doc:"Whether the host keeps the image when no VM uses it."`
 }
 
 // ImageDigest identifies the content of an image.
 type ImageDigest struct {
-	Ref     string            `json:"ref"`
+	Ref     string            `json:"ref" doc:"The name under which the host stores the image's content."`
 	Digests map[string]string `json:"digests" doc:"SHA-256 digests, keyed by rootfs, kernel and initrd."`
 }

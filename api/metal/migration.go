@@ -7,10 +7,10 @@ import (
 
 // MigrationSpec is the request that moves a VM to the host that receives it.
 type MigrationSpec struct {
-	VirtualMachineID string        `json:"virtual_machine_id" required:"true"`
+	VirtualMachineID string        `json:"virtual_machine_id" required:"true" doc:"The ID of the VM to move, which is the same on both hosts."`
 	Source           string        `json:"source" required:"true" doc:"URL of the coordination API of the host that has the VM, such as https://192.0.2.11:9001."`
-	Resize           *Resize       `json:"resize,omitempty" required:"false"`
-	Mode             MigrationMode `json:"mode,omitempty" required:"false" enum:"cold,live" default:"cold"`
+	Resize           *Resize       `json:"resize,omitempty" required:"false" doc:"The VM's size on the destination. By default, it keeps its size."`
+	Mode             MigrationMode `json:"mode,omitempty" required:"false" enum:"cold,live" default:"cold" doc:"cold shuts the guest down and boots it on the destination; live moves it while it runs."`
 	ThroughputMiBps  int           `json:"throughput_mibps,omitempty" required:"false" minimum:"0" maximum:"1000000" doc:"Limit on the transfer rate in MiB/s. The default is no limit."`
 	TimeoutSeconds   int           `json:"timeout_seconds,omitempty" required:"false" minimum:"0" maximum:"86400" doc:"How long a live migration may take to move the memory. The default is 900."`
 	Grant            string        `json:"grant,omitempty" required:"false" maxLength:"4096" doc:"A migration grant, if the source requires one. A repeated request may replace it."`
@@ -18,8 +18,8 @@ type MigrationSpec struct {
 
 // Resize is the size of a VM on its destination. An omitted field keeps the VM's value.
 type Resize struct {
-	CPUMillicores int   `json:"cpu_millicores,omitempty" required:"false"`
-	MemoryMiB     int   `json:"memory_mib,omitempty" required:"false"`
+	CPUMillicores int   `json:"cpu_millicores,omitempty" required:"false" doc:"The new CPU limit in thousandths of a CPU. After a live migration, it applies at the next start."`
+	MemoryMiB     int   `json:"memory_mib,omitempty" required:"false" doc:"The new guest memory in MiB. After a live migration, it applies at the next start."`
 	DiskMiB       int64 `json:"disk_mib,omitempty" required:"false" doc:"Must be at least the current size."`
 }
 
@@ -34,12 +34,12 @@ const (
 
 // Migration is the state of a migration on its destination.
 type Migration struct {
-	ID               string          `json:"id"`
-	VirtualMachineID string          `json:"virtual_machine_id"`
+	ID               string          `json:"id" doc:"The migration's ID, which the caller chose when creating it."`
+	VirtualMachineID string          `json:"virtual_machine_id" doc:"The ID of the VM to move, which is the same on both hosts."`
 	Mode             MigrationMode   `json:"mode,omitempty" enum:"cold,live" doc:"A live migration of a VM that is not running or paused becomes cold."`
-	Status           MigrationStatus `json:"status" enum:"running,ready,completed,failed,aborted"`
+	Status           MigrationStatus `json:"status" enum:"running,ready,completed,failed,aborted" doc:"ready means that the VM has moved, and the caller must finish or abort the migration. failed and aborted mean that it was rolled back."`
 	Phase            MigrationPhase  `json:"phase" doc:"While running: preparing, copying, stopping, starting, finishing or rollback. Otherwise empty."`
-	Transfers        []Transfer      `json:"transfers"`
+	Transfers        []Transfer      `json:"transfers" doc:"The progress of each transfer from the source so far."`
 	Error            *Fault          `json:"error" doc:"Why the migration failed or, while it is running, what it is retrying."`
 	DowntimeMS       *int64          `json:"downtime_ms" doc:"Milliseconds from stopping the guest on the source to starting it here. It excludes the boot after a cold migration, and is null until the VM has started."`
 }
@@ -72,16 +72,16 @@ const (
 // Transfer is the progress of one stream from the source.
 type Transfer struct {
 	Sequence       int        `json:"sequence" doc:"0 is the base image, which is copied only if the destination lacks it. The last transfer of a live migration is the memory."`
-	StartedAt      time.Time  `json:"started_at"`
-	FinishedAt     *time.Time `json:"finished_at"`
-	TransferredMiB int64      `json:"transferred_mib"`
-	TotalMiB       int64      `json:"total_mib"`
-	Completed      bool       `json:"completed"`
+	StartedAt      time.Time  `json:"started_at" doc:"When the transfer started."`
+	FinishedAt     *time.Time `json:"finished_at" doc:"When the transfer finished, or null if it has not."`
+	TransferredMiB int64      `json:"transferred_mib" doc:"The data transferred so far, in MiB."`
+	TotalMiB       int64      `json:"total_mib" doc:"The data to transfer, in MiB. For memory, it is an estimate that changes."`
+	Completed      bool       `json:"completed" doc:"Whether the destination has received all of the data."`
 }
 
 // VMMigration identifies the migration that has locked a VM.
 type VMMigration struct {
-	ID   string        `json:"id"`
+	ID   string        `json:"id" doc:"The migration's ID, which the caller chose when creating it."`
 	Role MigrationRole `json:"role" enum:"source,destination" doc:"This host's part in the migration."`
 }
 
@@ -98,7 +98,7 @@ const (
 
 // SourceLock is the request that locks a VM on its source.
 type SourceLock struct {
-	Grant string `json:"grant,omitempty" required:"false" maxLength:"4096"`
+	Grant string `json:"grant,omitempty" required:"false" maxLength:"4096" doc:"A migration grant, if the source requires one."`
 }
 
 // SourceVM describes a locked VM.
@@ -114,25 +114,25 @@ type SourceAck struct {
 
 // SourceSnapshot lists the files that have changed since the last acknowledged snapshot.
 type SourceSnapshot struct {
-	Sequence   int          `json:"sequence"`
+	Sequence   int          `json:"sequence" doc:"The snapshot's number. 0 is the base image."`
 	SizeBytes  int64        `json:"size_bytes" doc:"The amount of data in the files, without their holes."`
-	Files      []SourceFile `json:"files"`
+	Files      []SourceFile `json:"files" doc:"The files, in the order in which they are sent."`
 	PoweredOff bool         `json:"powered_off,omitempty" doc:"Set in the final snapshot if the guest had powered itself off."`
 }
 
 // SourceFile is one file of a snapshot.
 type SourceFile struct {
-	Name        string `json:"name"`
-	LengthBytes int64  `json:"length_bytes"`
+	Name        string `json:"name" doc:"The file's name, without a directory."`
+	LengthBytes int64  `json:"length_bytes" doc:"The file's length, including its holes."`
 }
 
 // StreamRequest asks the source to serve one transfer.
 type StreamRequest struct {
-	Sequence        int    `json:"sequence" required:"true" minimum:"0"`
+	Sequence        int    `json:"sequence" required:"true" minimum:"0" doc:"The number of the snapshot to send."`
 	ResumeToken     string `json:"resume_token,omitempty" required:"false" doc:"Where to continue, as FILE:OFFSET: an index into the snapshot's files and a byte offset."`
-	ThroughputMiBps int    `json:"throughput_mibps,omitempty" required:"false" minimum:"0" maximum:"1000000"`
+	ThroughputMiBps int    `json:"throughput_mibps,omitempty" required:"false" minimum:"0" maximum:"1000000" doc:"Limit on the transfer rate in MiB/s. The default is no limit."`
 	Live            bool   `json:"live,omitempty" required:"false" doc:"Send the running guest instead of a snapshot. The sequence must follow that of the last snapshot."`
-	TimeoutSeconds  int    `json:"timeout_seconds,omitempty" required:"false" minimum:"0" maximum:"86400"`
+	TimeoutSeconds  int    `json:"timeout_seconds,omitempty" required:"false" minimum:"0" maximum:"86400" doc:"How long a live transfer may take. The default is 900."`
 }
 
 // Stream holds the port and ticket with which the destination fetches a transfer.

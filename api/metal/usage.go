@@ -11,16 +11,16 @@ type Usage struct {
 
 // DiskUsage counts the guest's completed disk requests.
 type DiskUsage struct {
-	ReadBytes       int64 `json:"read_bytes"`
-	WriteBytes      int64 `json:"write_bytes"`
-	ReadOperations  int64 `json:"read_operations"`
-	WriteOperations int64 `json:"write_operations"`
+	ReadBytes       int64 `json:"read_bytes" doc:"Bytes that the guest has read."`
+	WriteBytes      int64 `json:"write_bytes" doc:"Bytes that the guest has written."`
+	ReadOperations  int64 `json:"read_operations" doc:"Completed read requests."`
+	WriteOperations int64 `json:"write_operations" doc:"Completed write requests."`
 }
 
 // NetworkUsage counts the Ethernet frames that the guest has received and sent.
 type NetworkUsage struct {
-	ReceivedBytes   uint64 `json:"received_bytes"`
-	SentBytes       uint64 `json:"sent_bytes"`
-	ReceivedPackets uint64 `json:"received_packets"`
-	SentPackets     uint64 `json:"sent_packets"`
+	ReceivedBytes   uint64 `json:"received_bytes" doc:"Bytes in the Ethernet frames that the guest has received."`
+	SentBytes       uint64 `json:"sent_bytes" doc:"Bytes in the Ethernet frames that the guest has sent."`
+	ReceivedPackets uint64 `json:"received_packets" doc:"Ethernet frames that the guest has received."`
+	SentPackets     uint64 `json:"sent_packets" doc:"Ethernet frames that the guest has sent."`
 }

@@ -10,21 +10,21 @@ import "time"
 type VMSpec struct {
 	Compute
 	DiskMiB        int64             `json:"disk_mib" required:"true" doc:"Disk size. A disk can grow later but cannot shrink."`
-	DiskLimits     DiskLimits        `json:"disk_limits,omitzero" required:"false"`
-	Image          ImageSpec         `json:"image" required:"true"`
+	DiskLimits     DiskLimits        `json:"disk_limits,omitzero" required:"false" doc:"Limits on the disk's throughput and operations per second."`
+	Image          ImageSpec         `json:"image" required:"true" doc:"The image that the VM boots from, and where to download it."`
 	Hostname       string            `json:"hostname" required:"false" doc:"Defaults to the VM ID."`
 	SSHKeys        []string          `json:"ssh_keys" required:"false" doc:"Lines of an authorized_keys file, for cloud-init's default user or else for root. At most 100 keys of up to 16 KiB each."`
 	UserData       string            `json:"user_data" required:"false" doc:"cloud-init user data. At most 64 KiB."`
 	UserDataBase64 string            `json:"user_data_base64,omitzero" required:"false" doc:"Binary user data, such as gzip, in standard base64. At most 64 KiB when decoded. Cannot be combined with user_data."`
 	Metadata       map[string]string `json:"metadata" required:"false" doc:"Key-value pairs exposed to the guest. At most 64 KiB in total."`
-	Network        NetworkSpec       `json:"network" required:"false"`
-	Power          PowerState        `json:"power,omitempty" required:"false" enum:"running,stopped,paused" default:"running"`
+	Network        NetworkSpec       `json:"network" required:"false" doc:"Addresses, rate limits and firewall. The default is uplink egress without a firewall."`
+	Power          PowerState        `json:"power,omitempty" required:"false" enum:"running,stopped,paused" default:"running" doc:"The initial power state."`
 }
 
 // Compute is a VM's CPU and memory allocation.
 type Compute struct {
 	CPUMillicores int `json:"cpu_millicores" required:"true" minimum:"100" maximum:"32000" doc:"CPU limit in thousandths of a CPU. The guest's vCPU count is the limit rounded up to whole CPUs."`
-	MemoryMiB     int `json:"memory_mib" required:"true"`
+	MemoryMiB     int `json:"memory_mib" required:"true" doc:"Guest memory in MiB."`
 }
 
 // PowerState is a VM's desired power state.
@@ -39,7 +39,7 @@ const (
 
 // Power is the request that sets a VM's power state.
 type Power struct {
-	State PowerState `json:"state" required:"true" enum:"running,stopped,paused"`
+	State PowerState `json:"state" required:"true" enum:"running,stopped,paused" doc:"The desired power state."`
 }
 
 // Disk is the request that grows a VM's disk and sets its limits.
@@ -66,11 +66,11 @@ type Metadata struct {
 
 // VM is a virtual machine as the API returns it. It omits URLs, user data, host paths, PIDs and UIDs.
 type VM struct {
-	ID       string      `json:"id"`
-	Desired  Desired     `json:"desired"`
-	Observed Observed    `json:"observed"`
-	Image    ImageDigest `json:"image"`
-	Network  Interface   `json:"network"`
+	ID       string      `json:"id" doc:"The VM's ID, which the caller chose when creating it."`
+	Desired  Desired     `json:"desired" doc:"The state that callers have requested."`
+	Observed Observed    `json:"observed" doc:"The state that the host last observed."`
+	Image    ImageDigest `json:"image" doc:"The content of the image that the VM was created from."`
+	Network  Interface   `json:"network" doc:"The VM's network interface."`
 	Usage    *Usage      `json:"usage,omitzero" required:"false" doc:"Only if it was requested and the VM has a process."`
 	// Migration is nil unless the VM is locked.
 	Migration *VMMigration `json:"migration,omitempty" doc:"Set while a migration has locked the VM."`
@@ -78,35 +78,35 @@ type VM struct {
 
 // VMList holds all VMs on a host, sorted by ID.
 type VMList struct {
-	VMs []VM `json:"vms"`
+	VMs []VM `json:"vms" doc:"All VMs on the host, sorted by ID."`
 }
 
 // Desired is a VM's desired state.
 type Desired struct {
-	CPUMillicores     int               `json:"cpu_millicores"`
-	MemoryMiB         int               `json:"memory_mib"`
-	DiskMiB           int64             `json:"disk_mib"`
-	DiskLimits        DiskLimits        `json:"disk_limits"`
-	Image             Image             `json:"image"`
-	Hostname          string            `json:"hostname"`
-	SSHKeys           []string          `json:"ssh_keys"`
-	Metadata          map[string]string `json:"metadata"`
-	Network           NetworkSpec       `json:"network"`
-	Power             PowerState        `json:"power"`
+	CPUMillicores     int               `json:"cpu_millicores" doc:"CPU limit in thousandths of a CPU."`
+	MemoryMiB         int               `json:"memory_mib" doc:"Guest memory in MiB."`
+	DiskMiB           int64             `json:"disk_mib" doc:"Disk size in MiB."`
+	DiskLimits        DiskLimits        `json:"disk_limits" doc:"Limits on the disk's throughput and operations per second."`
+	Image             Image             `json:"image" doc:"The image that the VM was created from, without its URLs."`
+	Hostname          string            `json:"hostname" doc:"The guest's hostname."`
+	SSHKeys           []string          `json:"ssh_keys" doc:"Lines of an authorized_keys file, for cloud-init's default user or else for root."`
+	Metadata          map[string]string `json:"metadata" doc:"Key-value pairs exposed to the guest."`
+	Network           NetworkSpec       `json:"network" doc:"Addresses, rate limits and firewall."`
+	Power             PowerState        `json:"power" doc:"The desired power state: running, stopped or paused."`
 	Generation        int64             `json:"generation" doc:"Incremented whenever the desired state changes."`
 	RestartGeneration int64             `json:"restart_generation" doc:"Incremented by every accepted restart."`
 }
 
 // Observed is a VM's state as last observed by its host.
 type Observed struct {
-	State             State      `json:"state" enum:"unknown,created,running,paused,stopped,failed,destroyed"`
+	State             State      `json:"state" enum:"unknown,created,running,paused,stopped,failed,destroyed" doc:"The VM's life cycle state. unknown means that the host could not determine it."`
 	Generation        int64      `json:"generation" doc:"The last generation that was fully applied. The VM is up to date when it equals the desired generation."`
-	RestartGeneration int64      `json:"restart_generation"`
+	RestartGeneration int64      `json:"restart_generation" doc:"The last restart generation that was applied. A restart is pending while it is below the desired one."`
 	Phase             Phase      `json:"phase" doc:"The reconciliation step in progress."`
 	Error             *Fault     `json:"error" doc:"Why the last step failed. It uses the same codes as error responses."`
-	StartedAt         *time.Time `json:"started_at"`
-	Addresses         []string   `json:"addresses"`
-	DiskUsedMiB       int64      `json:"disk_used_mib"`
+	StartedAt         *time.Time `json:"started_at" doc:"When the VM's process started, or null if it has none."`
+	Addresses         []string   `json:"addresses" doc:"The VM's public address, if any, followed by the addresses assigned to the guest."`
+	DiskUsedMiB       int64      `json:"disk_used_mib" doc:"The space that the disk occupies on the host, in MiB."`
 	RestartRequired   bool       `json:"restart_required" doc:"Whether a change to CPU, memory or a mesh address is waiting for the next start."`
 	SSHKeysPending    bool       `json:"ssh_keys_pending" doc:"Whether the guest has yet to confirm the last change to the SSH keys. Until then, replaced keys may still log in."`
 }

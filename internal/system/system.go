@@ -30,8 +30,8 @@ type Config struct {
 
 // Probe is the response to a successful liveness or readiness probe.
 type Probe struct {
-	Status string            `json:"status" enum:"ok"`
-	Checks map[string]string `json:"checks,omitempty"`
+	Status string            `json:"status" enum:"ok" doc:"Always ok. A failed probe returns an error instead."`
+	Checks map[string]string `json:"checks,omitempty" doc:"The result of each readiness check, by component."`
 }
 
 type (

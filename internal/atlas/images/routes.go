@@ -30,12 +30,16 @@ func (s *Service) Register(api *rest.API) {
 			}
 		}))
 	}
+	const filePath = "/api/v1/images/{name}/files/{file}"
 	handle(rest.Operation{
-		Method: http.MethodPut, Path: "/api/v1/images/{name}/files/{file}", ID: "upload-image-file", Access: rest.Edit,
+		Method: http.MethodPut, Path: filePath, ID: "upload-image-file", Access: rest.Edit,
 		Summary: "Upload a file of an image", Tags: []string{"Images"}, Consumes: "application/octet-stream",
 		Description: "Stores the rootfs, kernel or initrd of an image, and returns 204. A failed upload stores nothing and can be repeated.",
 		MaxBody:     maxBytes(atlasv1.FileRootFS) + 1,
 	}, s.uploadFile)
+	params := api.OpenAPI().Paths[filePath].Put.Parameters
+	params[0].Description = "The name of the image."
+	params[1].Description = "The file to store: rootfs, kernel or initrd."
 
 	signed := func(method, path, id string, maxBody int64, h handler) {
 		op := rest.Operation{Method: method, Path: path, ID: id, Access: rest.Public, Hidden: true, Quiet: true, MaxBody: maxBody}

@@ -57,6 +57,7 @@ func Register(api *rest.API, cfg Routes) {
 		Description: `Upgrades to a WebSocket. Binary messages carry terminal data in both directions. To resize the terminal, send a text message such as {"resize":{"cols":80,"rows":24}}. Every console is audited.`,
 	}, http.HandlerFunc(s.console))
 	doc := api.OpenAPI().Paths[vmPath+"/console"].Get
+	doc.Parameters[0].Description = "The name of the virtual machine."
 	doc.Parameters = append(doc.Parameters, &huma.Param{
 		Name: "mode", In: "query", Description: "tty attaches to the serial console. ssh opens a new root shell.",
 		Schema: &huma.Schema{Type: "string", Enum: []any{metalv1.ConsoleTTY, metalv1.ConsoleSSH}, Default: metalv1.ConsoleTTY},
@@ -93,7 +94,7 @@ func hostProblem(host *atlas.Host, err error) error {
 }
 
 type usageInput struct {
-	Name string `path:"name"`
+	Name string `path:"name" doc:"The name of the virtual machine."`
 }
 
 type usageOutput struct{ Body *metalv1.Usage }

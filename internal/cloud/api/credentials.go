@@ -33,8 +33,8 @@ type credentialInput struct {
 }
 
 type fileOutput struct {
-	ContentType        string `header:"Content-Type"`
-	ContentDisposition string `header:"Content-Disposition"`
+	ContentType        string `header:"Content-Type" doc:"The media type of the file."`
+	ContentDisposition string `header:"Content-Disposition" doc:"The name under which to save the file."`
 	Body               []byte
 }
 

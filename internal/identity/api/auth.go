@@ -79,12 +79,12 @@ type loginInput struct {
 }
 
 type loginOutput struct {
-	SetCookie http.Cookie `header:"Set-Cookie"`
+	SetCookie http.Cookie `header:"Set-Cookie" doc:"Sets or clears the browser's login cookies."`
 	Body      identityv1.Session
 }
 
 type logoutOutput struct {
-	SetCookie http.Cookie `header:"Set-Cookie"`
+	SetCookie http.Cookie `header:"Set-Cookie" doc:"Sets or clears the browser's login cookies."`
 }
 
 func (a *API) registerAuth(api *rest.API) {

@@ -37,7 +37,7 @@ type sso struct {
 }
 
 type cookieOutput[T any] struct {
-	SetCookie []http.Cookie `header:"Set-Cookie"`
+	SetCookie []http.Cookie `header:"Set-Cookie" doc:"Sets or clears the browser's login cookies."`
 	Body      T
 }
 

@@ -31,7 +31,7 @@ type (
 		TokenInput
 	}
 	createTokenOutput struct {
-		Location string `header:"Location"`
+		Location string `header:"Location" doc:"The path of the token."`
 		Body     *identityv1.CreatedToken
 	}
 	getTokenInput struct {

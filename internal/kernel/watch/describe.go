@@ -25,6 +25,8 @@ func Describe(op *huma.Operation, event string) {
 
 // EventSchema returns the schema of an event. kinds, if any, are the values of its kind field.
 func EventSchema(title string, of *huma.Schema, kinds ...any) *huma.Schema {
+	object := *of
+	object.Description = "The object that the event is about."
 	s := &huma.Schema{
 		Type: huma.TypeObject, Description: title, Required: []string{"type", "object"},
 		Properties: map[string]*huma.Schema{
@@ -32,7 +34,7 @@ func EventSchema(title string, of *huma.Schema, kinds ...any) *huma.Schema {
 				Type: huma.TypeString, Enum: []any{meta.Added, meta.Modified, meta.Deleted, meta.Bookmark},
 				Description: "DELETED: the object was deleted or no longer matches; object is its last state. BOOKMARK: all existing objects have been sent; object has only metadata.resourceVersion.",
 			},
-			"object": of,
+			"object": &object,
 		},
 	}
 	if len(kinds) > 0 {
@@ -46,9 +48,9 @@ func ListSchema(event string, revision *huma.Schema) *huma.Schema {
 	return &huma.Schema{
 		Type: huma.TypeObject, Description: "Recent changes, oldest first.", Required: []string{"metadata", "items", "total"},
 		Properties: map[string]*huma.Schema{
-			"metadata": revision,
-			"items":    {Type: huma.TypeArray, Items: &huma.Schema{Ref: "#/components/schemas/" + event}},
-			"total":    {Type: huma.TypeInteger, Format: "int64"},
+			"metadata": {Ref: revision.Ref, Description: "The revision at which the list was read."},
+			"items":    {Type: huma.TypeArray, Items: &huma.Schema{Ref: "#/components/schemas/" + event}, Description: "The most recent events, oldest first."},
+			"total":    {Type: huma.TypeInteger, Format: "int64", Description: "The number of events in items."},
 		},
 	}
 }

@@ -15,6 +15,7 @@ func (s *Server) registerConsole() {
 		"Upgrades to a WebSocket. Binary messages carry terminal data in both directions. To resize the terminal, send a text message such as {\"resize\":{\"cols\":80,\"rows\":24}}."),
 		http.HandlerFunc(s.openConsole))
 	doc := s.api.OpenAPI().Paths[vmPath+"/console"].Get
+	doc.Parameters[0].Description = "The ID of the virtual machine."
 	doc.Parameters = append(doc.Parameters,
 		&huma.Param{Name: "mode", In: "query", Description: "tty attaches to the serial console, replays its scrollback and stays open across VM restarts. ssh opens a new root shell.",
 			Schema: &huma.Schema{Type: "string", Enum: []any{metalv1.ConsoleTTY, metalv1.ConsoleSSH}, Default: metalv1.ConsoleTTY}},

@@ -20,15 +20,15 @@ type (
 	versionsOutput struct{ Body StateVersionList }
 	versionOutput  struct{ Body cloudv1.StateVersion }
 	stateOutput    struct {
-		ContentType string `header:"Content-Type"`
+		ContentType string `header:"Content-Type" doc:"The media type of the file."`
 		Body        []byte
 	}
 )
 
 // StateVersionList lists the retained versions of a tenant's state.
 type StateVersionList struct {
-	Items []cloudv1.StateVersion `json:"items"`
-	Total int                    `json:"total"`
+	Items []cloudv1.StateVersion `json:"items" doc:"The retained versions of the state."`
+	Total int                    `json:"total" doc:"The number of versions."`
 }
 
 func (s *service) registerState(a *rest.API) {
