@@ -42,9 +42,9 @@ type (
 
 // Indexes of [VMs].
 const (
-	// ByHost has each host on which a VM holds a reservation, or [Unplaced].
+	// ByHost indexes a VM under each host on which it holds a reservation, or under [Unplaced].
 	ByHost = "host"
-	// BySpec has the [Reference] of each thing that a VM's spec names.
+	// BySpec indexes a VM under the [Reference] of each object that its spec names.
 	BySpec = "spec"
 )
 
@@ -52,7 +52,7 @@ const (
 const ByVM = "vm"
 
 // ByAddress indexes [Hosts] by the addresses that must not be given to a VM: the host's own, its
-// server's, those of its unknown VMs, and the [NetworkOf] each of the latter.
+// server's, those of its unknown VMs, and the prefixes of the networks that those VMs are in.
 const ByAddress = "address"
 
 // NetworkBits is the length of the part of the mesh prefix that one network gets.
@@ -80,8 +80,10 @@ var (
 	Images            = store.Type[atlasv1.ImageSpec, atlasv1.ImageStatus]{Kind: store.Kind{Name: "image", Indexes: indexes{ByBlob: blobsOf}}}
 	AddressPools      = store.Type[atlasv1.AddressPoolSpec, atlasv1.AddressPoolStatus]{Kind: store.Kind{Name: "addresspool"}}
 	ReservedAddresses = store.Type[atlasv1.ReservedAddressSpec, atlasv1.ReservedAddressStatus]{Kind: store.Kind{Name: "reservedaddress"}}
-	Snapshots         = store.Type[atlasv1.VMSnapshotSpec, atlasv1.VMSnapshotStatus]{Kind: store.Kind{Name: "vmsnapshot", Indexes: indexes{ByVM: vmOf, ByBlob: blobsOf}}}
-	Migrations        = store.Type[atlasv1.MigrationSpec, atlasv1.MigrationStatus]{Kind: store.Kind{Name: "migration", Indexes: indexes{ByVM: vmOf}}}
+	Snapshots         = store.Type[atlasv1.VMSnapshotSpec, atlasv1.VMSnapshotStatus]{
+		Kind: store.Kind{Name: "vmsnapshot", Indexes: indexes{ByVM: vmOf, ByBlob: blobsOf}},
+	}
+	Migrations = store.Type[atlasv1.MigrationSpec, atlasv1.MigrationStatus]{Kind: store.Kind{Name: "migration", Indexes: indexes{ByVM: vmOf}}}
 	// VMs must be written with [SaveVM] if their reservations may have changed.
 	VMs = store.Type[atlasv1.VirtualMachineSpec, atlasv1.VirtualMachineStatus]{
 		Kind: store.Kind{Name: "virtualmachine", Indexes: indexes{ByHost: hostsOf, BySpec: referencesOf}},

@@ -2,6 +2,7 @@ package atlas
 
 import (
 	"encoding/json"
+	"fmt"
 	"slices"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
@@ -71,7 +72,7 @@ func SaveHost(tx store.Tx, host *Host) error {
 		// Decoding whole VMs would be most of the cost of a placement.
 		var status struct{ Reservations []atlasv1.Reservation }
 		if err := json.Unmarshal(vm.Status, &status); err != nil {
-			return store.DecodeError(err)
+			return fmt.Errorf("decode the reservations of VM %s: %w", vm.Name, store.DecodeError(err))
 		}
 		for _, r := range status.Reservations {
 			if r.Host == host.Name {

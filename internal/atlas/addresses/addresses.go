@@ -74,16 +74,19 @@ func load[V any](r store.Reader, name string) (value V, err error) {
 	if errors.Is(err, store.ErrNotFound) {
 		return value, nil
 	}
-	if err == nil {
-		err = store.DecodeError(json.Unmarshal(data, &value))
+	if err != nil {
+		return value, fmt.Errorf("read %s: %w", name, err)
 	}
-	return value, err
+	if err := json.Unmarshal(data, &value); err != nil {
+		return value, fmt.Errorf("decode %s: %w", name, store.DecodeError(err))
+	}
+	return value, nil
 }
 
 func save(tx store.Tx, name string, value any) error {
 	data, err := json.Marshal(value)
 	if err != nil {
-		return err
+		return fmt.Errorf("encode %s: %w", name, err)
 	}
 	return tx.PutBlob(name, data)
 }
@@ -138,7 +141,8 @@ func checkExists(r store.Reader, kind store.Kind, name string, path *field.Path)
 // Assign sets the addresses that the status of vm lacks. The caller must store vm in the same
 // transaction. If Assign returns [ErrExhausted], it has changed neither vm nor the store.
 func Assign(tx store.Tx, vm *atlas.VM, mesh netip.Prefix) error {
-	// Finding the mesh address writes nothing, so it comes first and is claimed last.
+	// Look up the mesh address now, but claim it only after the public address has been assigned.
+	// That way, nothing is written if either kind is exhausted.
 	var net *network
 	if !vm.Status.MeshIPv4.IsValid() {
 		var err error

@@ -57,9 +57,11 @@ func convert(rules []atlasv1.FirewallRule, mesh, own netip.Prefix) []metalv1.Fir
 		ports, _ := canonicalPorts(rule.Ports)
 		i := slices.IndexFunc(out, func(r metalv1.FirewallRule) bool { return r.Protocol == rule.Protocol && r.Ports == ports })
 		if i < 0 {
-			i, out = len(out), append(out, metalv1.FirewallRule{Protocol: rule.Protocol, Ports: ports})
+			i = len(out)
+			out = append(out, metalv1.FirewallRule{Protocol: rule.Protocol, Ports: ports})
 		}
-		if out[i].Prefixes = append(out[i].Prefixes, rule.Prefixes...); len(rule.Prefixes) == 0 {
+		out[i].Prefixes = append(out[i].Prefixes, rule.Prefixes...)
+		if len(rule.Prefixes) == 0 {
 			out[i].Prefixes = append(out[i].Prefixes, everywhere...)
 		}
 	}
@@ -84,7 +86,8 @@ func isolate(prefixes []netip.Prefix, mesh, own netip.Prefix) []netip.Prefix {
 		}
 	}
 	set, _ := b.IPSet() // the prefixes have been validated
-	// own stays out of the set, so that it adds at most one prefix wherever it lies.
+	// Append own instead of adding it to the set. It then adds at most one prefix wherever it lies,
+	// which lets ValidateFirewall count the prefixes before the VM has a network.
 	if slices.ContainsFunc(prefixes, coversMesh) && own.IsValid() && !set.ContainsPrefix(own) {
 		return append(set.Prefixes(), own)
 	}
@@ -113,7 +116,8 @@ func canonicalPorts(s string) (_ string, ok bool) {
 
 // ValidateFirewall checks that hosts will accept the firewall of vm, whichever addresses it gets.
 func ValidateFirewall(vm *atlas.VM, mesh netip.Prefix) field.ErrorList {
-	f, path := vm.Spec.Network.Firewall, field.NewPath("spec", "network", "firewall")
+	f := vm.Spec.Network.Firewall
+	path := field.NewPath("spec", "network", "firewall")
 	if f == nil {
 		return nil
 	}
@@ -127,7 +131,8 @@ func ValidateFirewall(vm *atlas.VM, mesh netip.Prefix) field.ErrorList {
 	if errs := append(validateRules(f.Ingress, path.Child("ingress")), validateRules(f.Egress, path.Child("egress"))...); len(errs) > 0 {
 		return errs
 	}
-	// With the whole mesh as the network, only a rule that allows all of the mesh absorbs it.
+	// The VM's network is not known yet. Substituting the whole mesh gives the highest possible count,
+	// because no narrower rule can make that prefix redundant.
 	converted, count := firewall(f, mesh, mesh), 0
 	for _, rule := range slices.Concat(converted.Ingress, converted.Egress) {
 		count += len(rule.Prefixes)

@@ -36,7 +36,8 @@ var unusable = []netip.Prefix{
 func ParseMesh(s string) (netip.Prefix, error) {
 	const minBits = 8
 	mesh, err := netip.ParsePrefix(cmp.Or(s, DefaultMesh.String()))
-	if err != nil || !mesh.Addr().Is4() || mesh != mesh.Masked() || mesh.Bits() < minBits || mesh.Bits() > atlas.NetworkBits {
+	validLength := mesh.Bits() >= minBits && mesh.Bits() <= atlas.NetworkBits
+	if err != nil || !mesh.Addr().Is4() || mesh != mesh.Masked() || !validLength {
 		return mesh, fmt.Errorf("%q is not an IPv4 prefix from /%d to /%d without host bits, such as %s", s, minBits, atlas.NetworkBits, DefaultMesh)
 	}
 	if i := slices.IndexFunc(unusable, mesh.Overlaps); i >= 0 {
@@ -53,8 +54,12 @@ func SetMesh(ctx context.Context, s store.Store, mesh netip.Prefix) error {
 		old, err = load[netip.Prefix](r, meshBlob)
 		return err
 	})
-	if old = cmp.Or(old, DefaultMesh); err != nil || old == mesh {
+	if err != nil {
 		return err
+	}
+	old = cmp.Or(old, DefaultMesh)
+	if old == mesh {
+		return nil
 	}
 	return s.Update(ctx, func(tx store.Tx) error {
 		vms, err := tx.List(store.Query{Kind: atlas.VMs.Kind.Name, Limit: 1})
@@ -100,7 +105,8 @@ func nextInNetwork(r store.Reader, name string, mesh netip.Prefix) (*network, er
 		return nil, err
 	}
 	if n.Addresses < networkSize {
-		if n.Last, err = nextFree(r, []netipx.IPRange{hostRange(n.Prefix)}, n.Last); err != nil || n.Last.IsValid() {
+		n.Last, err = nextFree(r, []netipx.IPRange{hostRange(n.Prefix)}, n.Last)
+		if err != nil || n.Last.IsValid() {
 			return &n, err
 		}
 	}
@@ -115,7 +121,8 @@ func nextNetwork(r store.Reader, mesh netip.Prefix) (netip.Prefix, error) {
 	}
 	count := 1 << (atlas.NetworkBits - mesh.Bits())
 	for range count {
-		if p = atlas.NetworkOf(netipx.PrefixLastIP(p).Next()); !mesh.Contains(p.Addr()) {
+		p = atlas.NetworkOf(netipx.PrefixLastIP(p).Next())
+		if !mesh.Contains(p.Addr()) {
 			p = atlas.NetworkOf(mesh.Addr())
 		}
 		if user, err := userOf(r, p); user == "" {
@@ -127,7 +134,8 @@ func nextNetwork(r store.Reader, mesh netip.Prefix) (netip.Prefix, error) {
 
 // claim gives n.Last to owner.
 func (n *network) claim(tx store.Tx, name, owner string) error {
-	if n.Addresses++; n.Addresses == 1 {
+	n.Addresses++
+	if n.Addresses == 1 {
 		if err := errors.Join(tx.Claim(claimIndex, n.Prefix.String(), fmt.Sprintf("network %q", name)), save(tx, lastNetworkBlob, n.Prefix)); err != nil {
 			return err
 		}
@@ -135,13 +143,14 @@ func (n *network) claim(tx store.Tx, name, owner string) error {
 	return errors.Join(tx.Claim(claimIndex, n.Last.String(), owner), save(tx, networkBlobs+name, n))
 }
 
-// leaveNetwork records that an address was freed, and frees the prefix with the last one.
+// leaveNetwork records that an address was freed, and frees the network's prefix if it is now empty.
 func leaveNetwork(tx store.Tx, name string) error {
 	n, err := load[network](tx, networkBlobs+name)
 	if err != nil {
 		return err
 	}
-	if n.Addresses--; n.Addresses > 0 {
+	n.Addresses--
+	if n.Addresses > 0 {
 		return save(tx, networkBlobs+name, n)
 	}
 	return errors.Join(tx.Release(claimIndex, n.Prefix.String()), tx.DeleteBlob(networkBlobs+name))

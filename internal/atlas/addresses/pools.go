@@ -119,7 +119,8 @@ func validatePool(c *poolChange, mesh netip.Prefix) (errs field.ErrorList, _ err
 		return errs, nil
 	}
 	set := addressesOf(pool)
-	if pool.Status.Total = size(set); pool.Status.Total > maxAddresses {
+	pool.Status.Total = size(set)
+	if pool.Status.Total > maxAddresses {
 		return field.ErrorList{field.Invalid(path, pool.Status.Total, fmt.Sprintf("must have at most %d addresses", maxAddresses))}, nil
 	}
 	if c.Old == nil || set.Equal(addressesOf(c.Old)) {

@@ -36,9 +36,11 @@ func Reserved() *resource.Definition[atlasv1.ReservedAddressSpec, atlasv1.Reserv
 			if c.Old == nil {
 				return choosePool(c.Tx, &c.New.Spec)
 			}
-			// A manifest that leaves the choice to the server can be applied again.
+			// Omitted fields keep the values that the server chose, so the same manifest can be applied again.
 			spec, old := &c.New.Spec, c.Old.Spec
-			if spec.AddressPool, spec.Address = cmp.Or(spec.AddressPool, old.AddressPool), cmp.Or(spec.Address, old.Address); *spec != old {
+			spec.AddressPool = cmp.Or(spec.AddressPool, old.AddressPool)
+			spec.Address = cmp.Or(spec.Address, old.Address)
+			if *spec != old {
 				return field.ErrorList{field.Forbidden(field.NewPath("spec"), "cannot be changed")}, nil
 			}
 			return nil, nil
@@ -74,7 +76,8 @@ func choosePool(r store.Reader, spec *atlasv1.ReservedAddressSpec) (_ field.Erro
 		}
 	}
 	if !spec.Address.IsValid() {
-		if spec.AddressPool, _, err = defaultPool(r); spec.AddressPool == "" {
+		spec.AddressPool, _, err = defaultPool(r)
+		if spec.AddressPool == "" {
 			return field.ErrorList{field.Required(path, "the region has no default address pool")}, err
 		}
 		return nil, nil
@@ -97,7 +100,8 @@ func choosePool(r store.Reader, spec *atlasv1.ReservedAddressSpec) (_ field.Erro
 func reserve(tx store.Tx, a *atlas.ReservedAddress) (err error) {
 	spec := &a.Spec
 	if !spec.Address.IsValid() {
-		if spec.Address, err = allocate(tx, spec.AddressPool, reservedOwner(a.Name)); errors.Is(err, ErrExhausted) {
+		spec.Address, err = allocate(tx, spec.AddressPool, reservedOwner(a.Name))
+		if errors.Is(err, ErrExhausted) {
 			return rest.Conflict("%s", err)
 		} else if err != nil {
 			return err

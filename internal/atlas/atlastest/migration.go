@@ -47,7 +47,11 @@ func (h *Host) Migration(id string) *metalv1.Migration {
 }
 
 func (m *migration) enter(status metalv1.MigrationStatus, phase metalv1.MigrationPhase) {
-	m.Status, m.Phase, m.Error, m.since, m.contactAt = status, phase, m.failure, time.Now(), time.Now()
+	m.Status = status
+	m.Phase = phase
+	m.Error = m.failure
+	m.since = time.Now()
+	m.contactAt = time.Now()
 }
 
 func (m *migration) ended() bool {
@@ -97,7 +101,8 @@ func (m *migration) advance() (ended bool) {
 		if m.copyOn(m.destination) != nil {
 			delete(m.destination.vms, m.VirtualMachineID)
 		}
-		if m.enter(metalv1.MigrationFailed, ""); m.aborted {
+		m.enter(metalv1.MigrationFailed, "")
+		if m.aborted {
 			m.Status = metalv1.MigrationAborted
 		}
 	}
@@ -118,8 +123,10 @@ func (m *migration) prepare() *metalv1.Fault {
 	}
 	m.source.reconcile(from)
 	to, resize := *from, m.spec.Resize
-	to.spec.CPUMillicores, to.spec.MemoryMiB = cmp.Or(resize.CPUMillicores, to.spec.CPUMillicores), cmp.Or(resize.MemoryMiB, to.spec.MemoryMiB)
-	if to.spec.DiskMiB = cmp.Or(resize.DiskMiB, to.spec.DiskMiB); to.spec.DiskMiB < from.spec.DiskMiB {
+	to.spec.CPUMillicores = cmp.Or(resize.CPUMillicores, to.spec.CPUMillicores)
+	to.spec.MemoryMiB = cmp.Or(resize.MemoryMiB, to.spec.MemoryMiB)
+	to.spec.DiskMiB = cmp.Or(resize.DiskMiB, to.spec.DiskMiB)
+	if to.spec.DiskMiB < from.spec.DiskMiB {
 		return faultf(metalv1.CodeInvalidRequest, "invalid request: resize.disk_mib: must be at least the current size")
 	}
 	if to.spec.Compute != from.spec.Compute || to.spec.DiskMiB != from.spec.DiskMiB {
@@ -135,7 +142,10 @@ func (m *migration) prepare() *metalv1.Fault {
 	if fault := cmp.Or(m.destination.validate(to.id, to.spec), m.destination.fits(&to, to.memoryMiB(), to.spec.DiskMiB)); fault != nil {
 		return fault
 	}
-	to.admitted, to.held, to.observed.State, to.observed.Generation = true, true, metalv1.StateCreated, 0
+	to.admitted = true
+	to.held = true
+	to.observed.State = metalv1.StateCreated
+	to.observed.Generation = 0
 	from.lock = &metalv1.VMMigration{ID: m.ID, Role: metalv1.RoleSource}
 	to.lock = &metalv1.VMMigration{ID: m.ID, Role: metalv1.RoleDestination}
 	m.destination.vms[to.id], m.source.sources[m.ID] = &to, m
@@ -152,8 +162,10 @@ func (m *migration) checkGrant() *metalv1.Fault {
 		Migration, VM, Sub string
 		Exp                int64
 	}
-	if parts := strings.Split(m.spec.Grant, "."); len(parts) == 3 && json.Unmarshal(decode(parts[1]), &claims) == nil &&
-		claims.Migration == m.ID && claims.VM == m.VirtualMachineID && claims.Sub == m.destination.Name && claims.Exp > time.Now().Unix() {
+	parts := strings.Split(m.spec.Grant, ".")
+	wellFormed := len(parts) == 3 && json.Unmarshal(decode(parts[1]), &claims) == nil
+	matches := claims.Migration == m.ID && claims.VM == m.VirtualMachineID && claims.Sub == m.destination.Name
+	if wellFormed && matches && claims.Exp > time.Now().Unix() {
 		for _, key := range m.source.synced().TrustedKeys {
 			if ed25519.Verify(decode(key.X), []byte(parts[0]+"."+parts[1]), decode(parts[2])) {
 				return nil
@@ -180,8 +192,12 @@ func (m *migration) transfer() {
 		m.rollBack(fault)
 		return
 	}
-	t.TransferredMiB, t.Completed, t.FinishedAt = t.TotalMiB, true, new(time.Now().UTC())
-	m.Transfers, m.DowntimeMS, m.committed = []metalv1.Transfer{t}, new(int64(85)), true
+	t.TransferredMiB = t.TotalMiB
+	t.Completed = true
+	t.FinishedAt = new(time.Now().UTC())
+	m.Transfers = []metalv1.Transfer{t}
+	m.DowntimeMS = new(int64(85))
+	m.committed = true
 	from.stop(metalv1.StateStopped)
 	from.held, to.held, to.poweredOff = true, false, from.poweredOff
 	m.destination.apply(to)
@@ -202,12 +218,14 @@ func (m *migration) rollBack(failure *metalv1.Fault) {
 
 func (h *Host) createMigration(req *http.Request, spec metalv1.MigrationSpec) (any, *metalv1.Fault) {
 	id, vm := req.PathValue("id"), spec.VirtualMachineID
-	spec.Mode, spec.Resize = cmp.Or(spec.Mode, metalv1.MigrationCold), cmp.Or(spec.Resize, &metalv1.Resize{})
+	spec.Mode = cmp.Or(spec.Mode, metalv1.MigrationCold)
+	spec.Resize = cmp.Or(spec.Resize, &metalv1.Resize{})
 	if spec.Mode != metalv1.MigrationCold && spec.Mode != metalv1.MigrationLive {
 		return nil, faultf(metalv1.CodeInvalidRequest, "invalid request: mode: must be cold or live")
 	}
 	if m := h.migrations[id]; m != nil {
-		if m.spec.Grant = spec.Grant; !reflect.DeepEqual(m.spec, spec) {
+		m.spec.Grant = spec.Grant
+		if !reflect.DeepEqual(m.spec, spec) {
 			return nil, faultf(metalv1.CodeConflict, "migration %s already exists with a different request; use a new ID", id)
 		}
 		if m.Status != metalv1.MigrationFailed {
@@ -227,12 +245,14 @@ func (h *Host) createMigration(req *http.Request, spec metalv1.MigrationSpec) (a
 		}
 	}
 	m.enter(metalv1.MigrationRunning, metalv1.MigrationPreparing)
-	h.migrations[id], h.region.active = m, append(h.region.active, m)
+	h.migrations[id] = m
+	h.region.active = append(h.region.active, m)
 	return m.Migration, nil
 }
 
 func (h *Host) endMigration(req *http.Request, finish bool) (any, *metalv1.Fault) {
-	id, force := req.PathValue("id"), req.URL.Query().Get("force") == "true"
+	id := req.PathValue("id")
+	force := req.URL.Query().Get("force") == "true"
 	m := h.migrations[id]
 	if from := h.sources[id]; force && from != nil && (m == nil || m.ended()) {
 		return from.forceSource(finish)
@@ -240,9 +260,10 @@ func (h *Host) endMigration(req *http.Request, finish bool) (any, *metalv1.Fault
 	if m == nil {
 		return nil, faultf(metalv1.CodeNotFound, "migration not found")
 	}
+	canForce := force && m.committed && !m.ended()
 	switch finished := m.Phase == metalv1.MigrationFinishing || m.Status == metalv1.MigrationCompleted; {
 	case finish && finished:
-	case finish && (m.Status == metalv1.MigrationReady || force && m.committed && !m.ended()):
+	case finish && (m.Status == metalv1.MigrationReady || canForce):
 		if to := m.copyOn(h); to != nil {
 			to.held = false
 		}
@@ -267,7 +288,8 @@ func (h *Host) endMigration(req *http.Request, finish bool) (any, *metalv1.Fault
 // forceSource ends the migration on its source alone.
 func (m *migration) forceSource(finish bool) (any, *metalv1.Fault) {
 	out := metalv1.Migration{ID: m.ID, VirtualMachineID: m.VirtualMachineID, Status: metalv1.MigrationCompleted, Transfers: []metalv1.Transfer{}}
-	from, destroyed := m.copyOn(m.source), m.source.vms[m.VirtualMachineID] == nil
+	from := m.copyOn(m.source)
+	destroyed := m.source.vms[m.VirtualMachineID] == nil
 	switch {
 	case finish && destroyed:
 	case finish && from != nil && from.held:

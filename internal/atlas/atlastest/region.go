@@ -158,7 +158,9 @@ func (r *Region) AddVM(name, host string, edits ...func(*atlas.VM)) *atlas.VM {
 	if host == "" {
 		return vm
 	}
-	vm.Status.Readiness, vm.Status.Host, vm.Status.ID = ready(), host, atlas.MetalID(&vm.Metadata)
+	vm.Status.Readiness = ready()
+	vm.Status.Host = host
+	vm.Status.ID = atlas.MetalID(&vm.Metadata)
 	vm.Status.State = atlasv1.State(strings.ToUpper(string(vm.Spec.Power[:1])) + string(vm.Spec.Power[1:]))
 	atlas.Reserve(vm, host, vm.Spec.Resources)
 	r.Host(host).Seed(vm.Status.ID, metalSpec(vm))

@@ -33,7 +33,10 @@ type machine struct {
 func (m *machine) memoryMiB() int64 { return int64(max(m.spec.MemoryMiB, m.process.MemoryMiB)) }
 
 func (m *machine) stop(state metalv1.State) {
-	m.process, m.observed.State, m.observed.StartedAt, m.observed.RestartRequired = metalv1.Compute{}, state, nil, false
+	m.process = metalv1.Compute{}
+	m.observed.State = state
+	m.observed.StartedAt = nil
+	m.observed.RestartRequired = false
 }
 
 // reconcile applies the desired state of m, if that is due.
@@ -49,7 +52,8 @@ func (h *Host) apply(m *machine) {
 		delete(h.vms, m.id)
 		return
 	}
-	if o.Error = m.fault; o.Error == nil && !m.admitted {
+	o.Error = m.fault
+	if o.Error == nil && !m.admitted {
 		o.Error = h.fits(m, m.memoryMiB(), m.spec.DiskMiB)
 		m.admitted = o.Error == nil
 	}
@@ -67,9 +71,11 @@ func (h *Host) apply(m *machine) {
 		if m.process == (metalv1.Compute{}) {
 			m.process, o.StartedAt = m.spec.Compute, new(time.Now().UTC())
 		}
-		o.State, o.RestartRequired = metalv1.State(m.spec.Power), m.process != m.spec.Compute
+		o.State = metalv1.State(m.spec.Power)
+		o.RestartRequired = m.process != m.spec.Compute
 	}
-	if o.Phase, o.SSHKeysPending = metalv1.PhaseReady, false; !o.RestartRequired {
+	o.Phase, o.SSHKeysPending = metalv1.PhaseReady, false
+	if !o.RestartRequired {
 		o.Generation = m.generation
 	}
 	if address := m.spec.Network.MeshIPv4; address.IsValid() && len(o.Addresses) == 0 {
@@ -168,7 +174,8 @@ func metalSpec(vm *atlas.VM) metalv1.VMSpec {
 }
 
 func canonical(id string, s metalv1.VMSpec) metalv1.VMSpec {
-	s.Hostname, s.Power = cmp.Or(s.Hostname, id), cmp.Or(s.Power, metalv1.PowerRunning)
+	s.Hostname = cmp.Or(s.Hostname, id)
+	s.Power = cmp.Or(s.Power, metalv1.PowerRunning)
 	s.SSHKeys = append([]string{}, s.SSHKeys...)
 	for i, key := range s.SSHKeys {
 		s.SSHKeys[i] = strings.TrimSpace(key)
@@ -213,7 +220,9 @@ func (h *Host) validate(id string, s metalv1.VMSpec) *metalv1.Fault {
 	}
 	for _, other := range h.vms {
 		o := other.spec.Network
-		if other.id != id && (n.MeshIPv4.IsValid() && n.MeshIPv4 == o.MeshIPv4 || n.PublicIPv4.IsValid() && n.PublicIPv4 == o.PublicIPv4) {
+		sameMesh := n.MeshIPv4.IsValid() && n.MeshIPv4 == o.MeshIPv4
+		samePublic := n.PublicIPv4.IsValid() && n.PublicIPv4 == o.PublicIPv4
+		if other.id != id && (sameMesh || samePublic) {
 			return faultf(metalv1.CodeConflict, "an address is already in use by another virtual machine on this host")
 		}
 	}
@@ -271,7 +280,8 @@ func subresource[In any](h *Host, method, name string, f func(m *machine, spec *
 		if fault := cmp.Or(f(m, &spec, in), h.validate(m.id, spec)); fault != nil {
 			return nil, fault
 		}
-		if spec = canonical(m.id, spec); fingerprint(spec) != fingerprint(m.spec) {
+		spec = canonical(m.id, spec)
+		if fingerprint(spec) != fingerprint(m.spec) {
 			m.observed.SSHKeysPending = m.observed.SSHKeysPending || !slices.Equal(spec.SSHKeys, m.spec.SSHKeys)
 			m.spec, m.changedAt = spec, time.Now()
 			m.generation++
@@ -302,7 +312,9 @@ func (h *Host) routeVMs() {
 			return nil, m.checkMutable()
 		}
 		if !m.deleting {
-			m.deleting, m.changedAt, m.observed.Phase = true, time.Now(), metalv1.PhaseTeardownRuntime
+			m.deleting = true
+			m.changedAt = time.Now()
+			m.observed.Phase = metalv1.PhaseTeardownRuntime
 		}
 		return m.view(), nil
 	})
@@ -323,7 +335,8 @@ func (h *Host) routeVMs() {
 		return nil
 	})
 	subresource(h, http.MethodPut, "compute", func(m *machine, spec *metalv1.VMSpec, in metalv1.Compute) *metalv1.Fault {
-		if spec.Compute = in; int64(in.MemoryMiB) > m.memoryMiB() {
+		spec.Compute = in
+		if int64(in.MemoryMiB) > m.memoryMiB() {
 			return h.fits(m, int64(in.MemoryMiB), 0)
 		}
 		return nil
@@ -332,7 +345,9 @@ func (h *Host) routeVMs() {
 		if in.DiskMiB < spec.DiskMiB {
 			return faultf(metalv1.CodeInvalidRequest, "invalid request: disk_mib: must be at least the current size of %d MiB", spec.DiskMiB)
 		}
-		if spec.DiskMiB, spec.DiskLimits = in.DiskMiB, *cmp.Or(in.Limits, &spec.DiskLimits); in.DiskMiB > m.spec.DiskMiB {
+		spec.DiskMiB = in.DiskMiB
+		spec.DiskLimits = *cmp.Or(in.Limits, &spec.DiskLimits)
+		if in.DiskMiB > m.spec.DiskMiB {
 			return h.fits(m, 0, in.DiskMiB)
 		}
 		return nil

@@ -53,26 +53,30 @@ func (c *CA) load(ctx context.Context) (*pki.CA, error) {
 		return nil, fmt.Errorf("decode the regional CA: %w", err)
 	}
 	ca, err := pki.LoadCA(pair)
+	if err != nil {
+		return nil, fmt.Errorf("parse the regional CA: %w", err)
+	}
 	c.loaded.Store(ca)
-	return ca, err
+	return ca, nil
 }
 
 // create stores a new CA unless a concurrent call has, and returns the stored one.
 func (c *CA) create(ctx context.Context) (sealed []byte, _ error) {
 	ca, err := pki.NewCA("Freehold region", time.Now())
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("generate a CA: %w", err)
 	}
 	pair, err := ca.PEM()
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("encode the new CA as PEM: %w", err)
 	}
 	data, err := json.Marshal(pair)
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("encode the new CA: %w", err)
 	}
 	err = c.store.Update(ctx, func(tx store.Tx) (err error) {
-		if sealed, err = tx.Blob(caBlob); !errors.Is(err, store.ErrNotFound) {
+		sealed, err = tx.Blob(caBlob)
+		if !errors.Is(err, store.ErrNotFound) {
 			return err
 		}
 		sealed = c.root.Seal(data, caBlob)
@@ -84,7 +88,8 @@ func (c *CA) create(ctx context.Context) (sealed []byte, _ error) {
 // NewSigner returns the signer of console tokens and migration grants, whose key derives from root.
 func NewSigner(root *secrets.Root) metal.Signer {
 	key := ed25519.NewKeyFromSeed(root.Key("freehold atlas signing key"))
-	// A host rejects a different key under a known ID, such as the key of its previous region.
+	// Derive the ID from the key. A host that comes from another region still has that key, and
+	// would reject a different one under the same ID.
 	id := sha256.Sum256(key.Public().(ed25519.PublicKey))
 	return metal.Signer{KeyID: fmt.Sprintf("atlas-%x", id[:8]), Key: key}
 }

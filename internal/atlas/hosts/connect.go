@@ -42,7 +42,7 @@ type Connector struct {
 	clients *simplelru.LRU[identity, *http.Client]
 }
 
-// identity is where a host is and who must respond there.
+// identity is a host's address, and the name and key that its certificate must have.
 type identity struct {
 	name, fingerprint string
 	address           netip.AddrPort
@@ -105,7 +105,7 @@ func (c *Connector) dial(ctx context.Context, id identity) (net.Conn, error) {
 	}
 	raw, err := c.Dial(ctx, "tcp", id.address.String())
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("connect to host %s: %w", id.name, err)
 	}
 	conn := tls.Client(raw, &tls.Config{
 		MinVersion: tls.VersionTLS13, Certificates: []tls.Certificate{*certificate}, RootCAs: ca.Pool(), ServerName: id.address.Addr().String(),
@@ -118,7 +118,7 @@ func (c *Connector) dial(ctx context.Context, id identity) (net.Conn, error) {
 	})
 	if err := conn.HandshakeContext(ctx); err != nil {
 		_ = raw.Close()
-		return nil, err
+		return nil, fmt.Errorf("TLS handshake with host %s: %w", id.name, err)
 	}
 	return conn, nil
 }
@@ -137,17 +137,17 @@ func (id identity) verify(c *x509.Certificate) error {
 // clientCertificate returns the server's certificate, which it replaces halfway through its life.
 func (c *Connector) clientCertificate(ca *pki.CA) (*tls.Certificate, error) {
 	now := time.Now()
-	// A certificate from the future was issued before the clock was corrected.
+	// Also replace a certificate that is not valid yet: it was issued while the clock was ahead.
 	if old := c.certificate.Load(); old != nil && now.After(old.Leaf.NotBefore) && old.Leaf.NotAfter.Sub(now) > pki.CertificateValidity/2 {
 		return old, nil
 	}
 	pair, err := ca.Issue(pki.Subject{Name: clientName, Role: pki.Atlas}, now)
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("issue the client certificate: %w", err)
 	}
 	certificate, err := tls.X509KeyPair(pair.Certificate, pair.Key)
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("load the client certificate: %w", err)
 	}
 	c.certificate.Store(&certificate)
 	return &certificate, nil

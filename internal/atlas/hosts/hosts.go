@@ -94,7 +94,9 @@ func summarize(h *atlasv1.Host, s *meta.Summary) {
 		summary.Raise(s, health, meta.Condition{Reason: "Draining", Message: drained.Message, LastTransitionTime: drained.LastTransitionTime})
 	case s.Health != meta.HealthHealthy:
 	case drained != nil:
-		s.Health, s.Reason, s.Since = meta.HealthIdle, atlasv1.ConditionDrained, drained.LastTransitionTime
+		s.Health = meta.HealthIdle
+		s.Reason = atlasv1.ConditionDrained
+		s.Since = drained.LastTransitionTime
 	case h.Spec.Unschedulable:
 		s.Reason = "Cordoned"
 	}

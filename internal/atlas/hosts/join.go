@@ -2,7 +2,6 @@ package hosts
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"net/http"
 	"net/netip"
@@ -24,8 +23,8 @@ import (
 
 const (
 	maxJoinBody = 16 << 10
-	// The limit on each client's requests that change nothing. Any number of hosts can therefore
-	// join and renew from behind one address.
+	// The rate limit for each client. Only requests that change nothing count, so any number of
+	// hosts can join and renew from behind one address.
 	attemptBurst, attemptInterval = 30, 2 * time.Second
 	// minRenewal is the least time by which a renewal extends a certificate.
 	minRenewal = 24 * time.Hour
@@ -87,7 +86,8 @@ func (r *routes) issue(ctx context.Context, request string, admit func(*pki.CSR)
 		return nil, resource.Invalid(field.Invalid(field.NewPath("csr"), field.OmitValueType{}, resource.Truncate(err.Error())))
 	}
 	if errs := hostInfo.CheckName(csr.Name); len(errs) > 0 {
-		return nil, resource.Invalid(field.Invalid(field.NewPath("csr"), resource.Truncate(csr.Name), "its common name is not a valid host name: "+errs[0].ErrorBody()))
+		detail := "its common name is not a valid host name: " + errs[0].ErrorBody()
+		return nil, resource.Invalid(field.Invalid(field.NewPath("csr"), resource.Truncate(csr.Name), detail))
 	}
 	host, changed, err := admit(csr)
 	if err != nil {
@@ -101,7 +101,7 @@ func (r *routes) issue(ctx context.Context, request string, admit func(*pki.CSR)
 	subject := pki.Subject{Name: host.Name, Role: pki.Node, Hosts: []string{host.Status.Registration.Address.String()}}
 	certificate, err := ca.Sign(csr.PublicKey, subject, host.Status.Certificate.ExpiresAt.Add(-pki.CertificateValidity))
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("sign the certificate of host %s: %w", host.Name, err)
 	}
 	return &issued{Body: atlasv1.Certificates{Certificate: string(certificate), CA: string(ca.Certificate())}}, nil
 }
@@ -129,7 +129,8 @@ func (r *routes) join(ctx context.Context, csr *pki.CSR, req *atlasv1.JoinReques
 		if err := checkJoin(t, host, csr, req.Registration); err != nil {
 			return err
 		}
-		if changed = t.Status.Host == ""; !changed {
+		changed = t.Status.Host == "" // otherwise the request repeats an earlier join
+		if !changed {
 			return nil
 		}
 		if host, err = register(tx, host, t, csr, req.Registration); err != nil {
@@ -195,16 +196,17 @@ func register(tx store.Tx, host *atlas.Host, t *token, csr *pki.CSR, registratio
 // most once per minRenewal. A replay gains nothing: certificates are public.
 func (r *routes) renew(ctx context.Context, csr *pki.CSR) (host *atlas.Host, changed bool, _ error) {
 	load := func(v store.Reader) (err error) {
-		host, err = atlas.Hosts.Get(v, csr.Name)
-		if errors.Is(err, store.ErrNotFound) || err == nil && host.Status.Certificate.Fingerprint != csr.Fingerprint {
+		host, err = atlas.Lookup(v, atlas.Hosts, csr.Name)
+		if err != nil {
+			return err
+		}
+		if host == nil || host.Status.Certificate.Fingerprint != csr.Fingerprint {
 			return rest.Forbidden(`host %q is not in the region, or joined with another key; run "metald join" with a new token`, csr.Name)
 		}
-		if err == nil {
-			// The gain is negative if the clock was ahead at the last renewal.
-			gain := newExpiry().Sub(host.Status.Certificate.ExpiresAt)
-			changed = gain >= minRenewal || gain < -time.Minute
-		}
-		return err
+		// The gain is negative if the clock was ahead at the last renewal.
+		gain := newExpiry().Sub(host.Status.Certificate.ExpiresAt)
+		changed = gain >= minRenewal || gain < -time.Minute
+		return nil
 	}
 	if err := r.store.View(ctx, load); err != nil || !changed {
 		return host, false, err
@@ -228,6 +230,10 @@ func record(ctx context.Context, tx store.Tx, host *atlas.Host, detail any) erro
 	if err != nil {
 		return err
 	}
-	e.Time, e.Action, e.Kind, e.Name, e.UID = time.Now().UTC(), rest.OperationID(ctx), atlas.Hosts.Kind.Name, host.Name, host.UID
+	e.Time = time.Now().UTC()
+	e.Action = rest.OperationID(ctx)
+	e.Kind = atlas.Hosts.Kind.Name
+	e.Name = host.Name
+	e.UID = host.UID
 	return audit.Append(tx, e)
 }

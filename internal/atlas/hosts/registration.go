@@ -24,7 +24,7 @@ func validateRegistration(r atlasv1.Registration, mesh netip.Prefix) (errs field
 		errs = append(errs, field.Invalid(field.NewPath("registration", name), resource.Truncate(fmt.Sprint(value)), message))
 	}
 	switch a := r.Address; {
-	case !a.IsValid() || a.IsUnspecified() || a.IsMulticast() || a.Is4In6() || a.Zone() != "":
+	case !isUnicast(a) || a.Is4In6() || a.Zone() != "":
 		invalid("address", a, "must be a unicast IP address without a zone")
 	case mesh.Contains(a):
 		invalid("address", a, fmt.Sprintf("is in the mesh prefix %s; change the server's --mesh-prefix", mesh))
@@ -45,15 +45,26 @@ func validateRegistration(r atlasv1.Registration, mesh netip.Prefix) (errs field
 	if r.Architecture != "amd64" && r.Architecture != "arm64" {
 		invalid("architecture", r.Architecture, "must be amd64 or arm64")
 	}
-	u, err := url.Parse(r.ServerURL)
-	if err != nil || u.Scheme != "http" && u.Scheme != "https" || u.Hostname() == "" || u.User != nil || u.RawQuery != "" || u.Fragment != "" {
+	if !isServerURL(r.ServerURL) {
 		errs = append(errs, field.Invalid(field.NewPath("registration", "serverURL"), field.OmitValueType{},
 			"must be an http or https URL without credentials, query or fragment"))
 	}
 	return errs
 }
 
-// claimIndex holds the [claimsOf] each host.
+func isUnicast(a netip.Addr) bool { return a.IsValid() && !a.IsUnspecified() && !a.IsMulticast() }
+
+func isServerURL(raw string) bool {
+	u, err := url.Parse(raw)
+	if err != nil {
+		return false
+	}
+	isHTTP := u.Scheme == "http" || u.Scheme == "https"
+	hasExtras := u.User != nil || u.RawQuery != "" || u.Fragment != ""
+	return isHTTP && u.Hostname() != "" && !hasExtras
+}
+
+// claimIndex holds the claims of all hosts. See [claimsOf].
 const claimIndex = "host"
 
 // claimsOf describes the parts of a registration that no two hosts may share. The text is stored.
@@ -67,7 +78,8 @@ func claim(tx store.Tx, r atlasv1.Registration, host string) error {
 		err := tx.Claim(claimIndex, value, host)
 		if errors.Is(err, store.ErrClaimed) {
 			var owner string
-			if owner, err = tx.Claimed(claimIndex, value); err == nil {
+			owner, err = tx.Claimed(claimIndex, value)
+			if err == nil {
 				err = rest.Conflict("%s belongs to host %q; delete that host if this one replaces it", value, owner)
 			}
 		}

@@ -64,14 +64,15 @@ func (s *Syncer) serve(ctx context.Context, name string, delay time.Duration) {
 			continue
 		}
 		joined := !sameJoin(x.host, host)
-		if x.host = host; joined {
+		x.host = host
+		if joined {
 			x.failingSince = time.Time{}
 		}
 		// A failing host is tried only when it is polled.
 		healthy := x.failingSince.IsZero()
-		send := joined || u == urgent || admitted && u == outdated
+		send := joined || u == urgent || (admitted && u == outdated)
 		switch {
-		case polled || send && healthy:
+		case polled || (send && healthy):
 			poll.Reset(x.exchange(ctx, send || !healthy))
 			polled, admitted = false, false
 			continue
@@ -129,7 +130,8 @@ func (x *session) call(ctx context.Context, send bool) (report *metalv1.HostRepo
 	}
 	if send && err == nil {
 		peers := x.table.peers(x.name, x.config.Mesh)
-		x.cost, x.resendAt = 0, time.Now().Add(resendInterval+rand.N(resendInterval))
+		x.cost = 0
+		x.resendAt = time.Now().Add(resendInterval + rand.N(resendInterval))
 		for _, p := range peers {
 			x.cost += peerCost + len(p.AllowedPrefixes)
 		}
@@ -138,10 +140,12 @@ func (x *session) call(ctx context.Context, send bool) (report *metalv1.HostRepo
 	if err != nil {
 		return nil, nil, err
 	}
-	// A VM that was deleted or moved since the report is not in the list that follows, because its
-	// reservation is released only once it is gone. record drops the VMs that are merely new.
-	ids, recorded := x.table.unreserved(x.name, report.VirtualMachines), x.host.Status.UnknownVMs
-	if len(ids) == 0 || !send && slices.EqualFunc(ids, recorded, func(id string, vm atlasv1.UnknownVM) bool { return id == vm.ID }) {
+	// A reported VM without a reservation is not always unknown. If it was deleted or moved since the
+	// report, ListVMs no longer returns it. If it is new, record finds its reservation in the store.
+	ids := x.table.unreserved(x.name, report.VirtualMachines)
+	recorded := x.host.Status.UnknownVMs
+	alreadyRecorded := slices.EqualFunc(ids, recorded, func(id string, vm atlasv1.UnknownVM) bool { return id == vm.ID })
+	if len(ids) == 0 || (alreadyRecorded && !send) {
 		return report, recorded[:len(ids)], nil
 	}
 	vms, err := client.ListVMs(ctx)

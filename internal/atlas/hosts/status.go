@@ -35,7 +35,9 @@ const meshKeyVersion = "mesh_public_key"
 func reported(report *metalv1.HostReport) func(*atlasv1.HostStatus) {
 	return func(s *atlasv1.HostStatus) {
 		total := report.Capacity.Total
-		s.Capacity.CPUMillicores, s.Capacity.MemoryMiB, s.Capacity.VirtualMachines = total.CPUMillicores, total.MemoryMiB, total.VirtualMachineCount
+		s.Capacity.CPUMillicores = total.CPUMillicores
+		s.Capacity.MemoryMiB = total.MemoryMiB
+		s.Capacity.VirtualMachines = total.VirtualMachineCount
 		s.Capacity.DiskMiB = steadyDisk(s.Capacity.DiskMiB, total.StorageMiB)
 		s.Versions = maps.Clone(report.Host.Versions)
 		delete(s.Versions, meshKeyVersion)
@@ -66,13 +68,16 @@ func failed(err error) func(*atlasv1.HostStatus) {
 	if connect, ok := errors.AsType[*metal.ConnectError](err); ok {
 		err = connect.Err
 	}
-	reason, remedy := reasonUnreachable, "check that metald is running, or delete the host with force if it is dead"
+	reason := reasonUnreachable
+	remedy := "check that metald is running, or delete the host with force if it is dead"
 	_, unverified := errors.AsType[*tls.CertificateVerificationError](err)
 	op, _ := errors.AsType[*net.OpError](err)
+	tlsAlert := op != nil && op.Op == "remote error"
 	if _, responded := errors.AsType[*metal.Error](err); responded {
 		reason, remedy = reasonSyncFailed, "see metald's log"
-	} else if unverified || op != nil && op.Op == "remote error" { // a TLS alert
-		reason, remedy = reasonUntrusted, `check the clocks of the host and the server, or run "metald join" with a new token`
+	} else if unverified || tlsAlert {
+		reason = reasonUntrusted
+		remedy = `check the clocks of the host and the server, or run "metald join" with a new token`
 	}
 	return func(s *atlasv1.HostStatus) {
 		if atlas.ReadyCondition(s.Readiness).Reason != reason {
@@ -104,8 +109,10 @@ func describe(vms []metalv1.VM, ids []string) (unknown []atlasv1.UnknownVM) {
 // It opens no transaction if nothing changes. After an error, the next exchange tries again.
 func (x *session) record(ctx context.Context, unknown []atlasv1.UnknownVM, change func(*atlasv1.HostStatus)) {
 	before, after := x.host.Status, x.host.Status
-	after.Conditions, after.UnknownVMs = slices.Clone(after.Conditions), unknown
-	if change(&after); resource.EqualJSON(before, after) {
+	after.Conditions = slices.Clone(after.Conditions)
+	after.UnknownVMs = unknown
+	change(&after)
+	if resource.EqualJSON(before, after) {
 		return
 	}
 	err := x.config.Store.Update(ctx, func(tx store.Tx) error {
@@ -128,7 +135,9 @@ func (x *session) record(ctx context.Context, unknown []atlasv1.UnknownVM, chang
 		x.config.Logger.Warn("cannot record the status of a host; will retry", "host", x.name, "error", err)
 	}
 	x.recordFailed = failure
-	if c := meta.FindCondition(after.Conditions, meta.ConditionReady); err == nil && c.Status != meta.ConditionTrue && atlas.IsTrue(before.Readiness, c.Type) {
+	c := atlas.ReadyCondition(after.Readiness)
+	wasReady := atlas.IsTrue(before.Readiness, meta.ConditionReady)
+	if err == nil && wasReady && c.Status != meta.ConditionTrue {
 		x.config.Logger.Warn("host is not ready", "host", x.name, "reason", c.Reason, "message", c.Message)
 	}
 }

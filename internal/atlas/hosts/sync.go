@@ -102,7 +102,7 @@ func changes[S, T, V any](log *slog.Logger, kind store.Type[S, T], b store.Batch
 	return changed
 }
 
-// deleteMissing adds a deletion to a snapshot for each key that only known has.
+// deleteMissing marks each known key that is absent from snapshot as deleted, by adding a nil entry.
 func deleteMissing[V, W any](snapshot map[string]*V, known map[string]W) {
 	for key := range known {
 		if _, ok := snapshot[key]; !ok {

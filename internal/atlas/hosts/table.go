@@ -16,8 +16,8 @@ import (
 // table is an in-memory copy of what determines the mesh. It tracks which hosts need a sync.
 //
 // A host has every other host as a peer, but only the routes of the networks that it has
-// reservations for. A global VM can talk to other networks, so every host has its route, and its
-// own hosts have every route. So does an unknown VM, whose network is unknown.
+// reservations for. A VM is global if it can talk to other networks: every host gets its route, and
+// its own hosts get every route. An unknown VM counts as global, because its network is not known.
 type table struct {
 	mu      sync.Mutex
 	vms     map[string]*endpoint // by atlas.MetalID
@@ -109,7 +109,8 @@ func (m *member) needs(e *endpoint) bool {
 func (t *table) setVM(id string, e *endpoint) {
 	none := &endpoint{}
 	old := cmp.Or(t.vms[id], none)
-	if e = cmp.Or(e, none); old.route == e.route && slices.Equal(old.reserved, e.reserved) {
+	e = cmp.Or(e, none)
+	if old.route == e.route && slices.Equal(old.reserved, e.reserved) {
 		return
 	}
 	t.remove(id, old)
@@ -146,7 +147,8 @@ func (t *table) add(id string, e *endpoint) {
 
 func (t *table) remove(id string, e *endpoint) {
 	delete(t.vms, id)
-	if t.routed[e.address]--; t.routed[e.address] <= 0 {
+	t.routed[e.address]--
+	if t.routed[e.address] <= 0 {
 		delete(t.routed, e.address)
 	}
 	for _, host := range e.reserved {
@@ -158,12 +160,13 @@ func (t *table) remove(id string, e *endpoint) {
 // member. The caller holds the mutex.
 func (t *table) setHost(name string, host *atlas.Host) (added bool) {
 	m := t.members[name]
-	if added = m == nil; added {
+	if m == nil {
 		if host == nil {
 			return false
 		}
 		m = &member{wake: make(chan struct{}, 1)}
 		t.members[name] = m
+		added = true
 	}
 	old := m.host
 	m.host = host
@@ -230,13 +233,15 @@ func (t *table) peers(name string, mesh netip.Prefix) []metalv1.Peer {
 	for _, e := range t.byHost[name] {
 		m.networks[e.network], m.global = true, m.global || e.global
 	}
-	peers, unknown := make([]metalv1.Peer, 0, len(t.members)), map[netip.Addr]bool{}
+	peers := make([]metalv1.Peer, 0, len(t.members))
+	unknown := map[netip.Addr]bool{}
 	for _, other := range slices.Sorted(maps.Keys(t.members)) {
 		host := t.members[other].host
 		if host == nil {
 			continue
 		}
-		prefixes, owner := make([]netip.Prefix, 0, len(t.byHost[other])), unique.Make(other)
+		prefixes := make([]netip.Prefix, 0, len(t.byHost[other]))
+		owner := unique.Make(other)
 		for _, e := range t.byHost[other] {
 			if e.host == owner && m.needs(e) {
 				prefixes = append(prefixes, netip.PrefixFrom(e.address, 32))
@@ -247,7 +252,8 @@ func (t *table) peers(name string, mesh netip.Prefix) []metalv1.Peer {
 		for _, vm := range host.Status.UnknownVMs {
 			for _, a := range vm.Addresses {
 				if mesh.Contains(a) && t.routed[a] == 0 && !unknown[a] {
-					unknown[a], prefixes = true, append(prefixes, netip.PrefixFrom(a, 32))
+					unknown[a] = true
+					prefixes = append(prefixes, netip.PrefixFrom(a, 32))
 				}
 			}
 		}

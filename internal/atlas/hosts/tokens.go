@@ -89,7 +89,8 @@ func deriveTokenStatus(t *atlasv1.HostToken) {
 	spent := meta.Condition{Type: meta.ConditionReady, Status: meta.ConditionFalse}
 	switch {
 	case t.Status.Host != "":
-		spent.Reason, spent.Message = "Used", fmt.Sprintf("used by host %q", t.Status.Host)
+		spent.Reason = "Used"
+		spent.Message = fmt.Sprintf("used by host %q", t.Status.Host)
 		meta.SetCondition(&t.Status.Conditions, spent, t.Metadata.UpdatedAt)
 	case !time.Now().Before(t.Spec.ExpiresAt):
 		spent.Reason = "Expired"
@@ -119,7 +120,8 @@ func (r *routes) createToken(ctx context.Context, in *createTokenInput) (*create
 	}
 	out := &createTokenOutput{Body: result.Object}
 	if !in.DryRun {
-		out.Location, out.Body.Status.Token = tokensPath+"/"+result.Stored.Name, secret
+		out.Location = tokensPath + "/" + result.Stored.Name
+		out.Body.Status.Token = secret
 	}
 	return out, nil
 }
@@ -145,7 +147,8 @@ func (c TokenCollector) Reconcile(ctx context.Context, name string) (result reco
 		if t.Status.Host != "" {
 			spentAt = t.UpdatedAt // a token is updated only when it is used
 		}
-		if result.After = time.Until(spentAt.Add(tokenRetention)); result.After <= 0 {
+		result.After = time.Until(spentAt.Add(tokenRetention))
+		if result.After <= 0 {
 			_, err = tx.Delete(tokens.Kind.Name, name, 0)
 		}
 		return err

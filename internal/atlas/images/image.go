@@ -25,9 +25,9 @@ func maxBytes(file string) int64 {
 	return 1 << 30
 }
 
-// needs returns the first file that the server has to download for img, if any, and the files that
+// pendingFiles returns the first file that the server has to download for img, if any, and the files that
 // have to be uploaded. lost names the files that have disappeared from the blob store.
-func needs(img *atlas.Image, lost []string) (download string, uploads []string) {
+func pendingFiles(img *atlas.Image, lost []string) (download string, uploads []string) {
 	for _, name := range fileNames {
 		source := sourceOf(&img.Spec, name)
 		_, stored := img.Status.Content.Files[name]
@@ -50,7 +50,7 @@ func describeImage(r store.Reader, img *atlas.Image, lost []string) error {
 		switch s, err := atlas.Lookup(r, atlas.Snapshots, img.Spec.Snapshot); {
 		case err != nil:
 			return err
-		case s == nil || !isStored(s) && isStalled(s.Status.Readiness):
+		case s == nil || (!isStored(s) && isStalled(s.Status.Readiness)):
 			setState(state, reasonFailed, fmt.Sprintf("snapshot %q has failed; delete the image", img.Spec.Snapshot))
 			return nil
 		case !isStored(s):
@@ -60,7 +60,7 @@ func describeImage(r store.Reader, img *atlas.Image, lost []string) error {
 			img.Status.Content = s.Status.Content
 		}
 	}
-	download, uploads := needs(img, lost)
+	download, uploads := pendingFiles(img, lost)
 	if download != "" {
 		if !slices.Contains([]string{reasonDownloading, reasonRetrying, reasonFailed}, atlas.ReadyCondition(*state).Reason) {
 			setState(state, reasonPending, "waiting to download "+download)
@@ -110,7 +110,7 @@ func (s *Service) reconcileImage(ctx context.Context, img *atlas.Image) (time.Du
 	if err != nil {
 		return 0, err
 	}
-	switch file, _ := needs(described, lost); {
+	switch file, _ := pendingFiles(described, lost); {
 	case file != "" && !isStalled(described.Status.Readiness):
 		return 0, s.reportDownload(ctx, described, file, s.download(ctx, described, file))
 	case len(lost) > 0:
@@ -129,7 +129,8 @@ func (s *Service) reportDownload(ctx context.Context, img *atlas.Image, file str
 	failure = fmt.Errorf("download %s from %s: %w", file, resource.Truncate(redactURL(sourceOf(&img.Spec, file).URL)), failure)
 	reason, remedy := reasonRetrying, "the server will try again"
 	if isPermanent(failure) {
-		reason, remedy = reasonFailed, "create the image again, or upload the file to "+uploadPath(img, file)
+		reason = reasonFailed
+		remedy = "create the image again, or upload the file to " + uploadPath(img, file)
 	}
 	err := edit(ctx, s.cfg.Store, atlas.Images, img, func(latest *atlas.Image) {
 		if !fileArrived(img, latest) {

@@ -74,7 +74,8 @@ const (
 // Add registers the controllers.
 func (s *Service) Add(m *reconcile.Manager) error {
 	s.wake = m.Wake
-	images, snapshots := store.Query{Kind: atlas.Images.Kind.Name}, store.Query{Kind: atlas.Snapshots.Kind.Name}
+	images := store.Query{Kind: atlas.Images.Kind.Name}
+	snapshots := store.Query{Kind: atlas.Snapshots.Kind.Name}
 	blobIDs := func(e store.Event) []string { return atlas.Images.Kind.Indexes[atlas.ByBlob](e.Object) }
 	err := errors.Join(
 		m.Add(reconcile.Controller{
@@ -127,7 +128,8 @@ func newSource(kind string, m *store.Metadata, r meta.Readiness, s Source) (Sour
 	if m.Deleting() {
 		return Source{}, fmt.Errorf("%s %q %w: it is being deleted", kind, m.Name, store.ErrNotFound)
 	}
-	if s.Ready = atlas.IsTrue(r, meta.ConditionReady); !s.Ready {
+	s.Ready = atlas.IsTrue(r, meta.ConditionReady)
+	if !s.Ready {
 		s.Message = fmt.Sprintf("%s %q is not ready", kind, m.Name)
 		if c := meta.FindCondition(r.Conditions, meta.ConditionReady); c != nil {
 			s.Message += ": " + c.Message

@@ -166,7 +166,7 @@ func validateSource(s *atlasv1.ImageSource, path *field.Path) (errs field.ErrorL
 	case s.URL == "":
 	case len(s.URL) > metalv1.MaxImageURL:
 		errs = append(errs, field.TooLong(path.Child("url"), "", metalv1.MaxImageURL))
-	case err != nil || u.Hostname() == "" || u.Scheme != "http" && u.Scheme != "https":
+	case err != nil || u.Hostname() == "" || (u.Scheme != "http" && u.Scheme != "https"):
 		errs = append(errs, field.Invalid(path.Child("url"), field.OmitValueType{}, "must be an absolute http or https URL"))
 	default:
 		if err := download.CheckHost(u.Hostname()); err != nil {
@@ -211,7 +211,8 @@ func admitSnapshot(c *snapshotChange) (field.ErrorList, error) {
 	if c.Old != nil {
 		return unchanged(c.Old.Spec, c.New.Spec), nil
 	}
-	name, path := c.New.Spec.VirtualMachine, field.NewPath("spec", "virtualMachine")
+	name := c.New.Spec.VirtualMachine
+	path := field.NewPath("spec", "virtualMachine")
 	switch vm, err := atlas.VMs.Get(c.Tx, name); {
 	case name == "":
 		return field.ErrorList{field.Required(path, "")}, nil
@@ -231,12 +232,16 @@ func admitSnapshot(c *snapshotChange) (field.ErrorList, error) {
 func snapshotName(r store.Reader, vm string, now time.Time) (string, error) {
 	const maxPrefix = 40 // leaves room for the time and a counter in 63 characters
 	base := vm[:min(len(vm), maxPrefix)] + now.UTC().Format("-20060102-150405")
-	for name, n := base, 2; ; name, n = fmt.Sprintf("%s-%d", base, n), n+1 {
-		if _, err := r.Get(atlas.Snapshots.Kind.Name, name); errors.Is(err, store.ErrNotFound) {
+	name := base
+	for n := 2; ; n++ {
+		_, err := r.Get(atlas.Snapshots.Kind.Name, name)
+		if errors.Is(err, store.ErrNotFound) {
 			return name, nil
-		} else if err != nil {
+		}
+		if err != nil {
 			return "", err
 		}
+		name = fmt.Sprintf("%s-%d", base, n)
 	}
 }
 

@@ -80,7 +80,7 @@ func (l *library) write(ctx context.Context, id, key string, f func() error) err
 	defer l.wake(id)
 	defer unlock()
 	if err := l.db.Update(ctx, func(tx store.Tx) error { return tx.PutBlob(ledger+id+"/"+key, []byte{1}) }); err != nil {
-		return err
+		return fmt.Errorf("record blob %s: %w", key, err)
 	}
 	return f()
 }
@@ -115,7 +115,7 @@ func (l *library) add(ctx context.Context, r io.Reader, want string, limit int64
 		// An existing blob is replaced with the same bytes, which repairs it if it was damaged.
 		return l.write(ctx, f.SHA256, fileKey(f.SHA256), func() error {
 			if err := l.blobs.Move(ctx, incomingKey(id), fileKey(f.SHA256)); err != nil {
-				return err
+				return fmt.Errorf("move the file into place: %w", err)
 			}
 			return l.db.Update(ctx, func(tx store.Tx) error { return refer(tx, f) })
 		})
@@ -165,7 +165,8 @@ func (l *library) collect(ctx context.Context, id string) (reconcile.Result, err
 	prefix := ledger + id + "/"
 	var garbage []store.BlobInfo
 	err := l.db.View(ctx, func(r store.Reader) error {
-		// Apart from writers, only an object that has a reference can give one to another.
+		// The lock excludes writers. Any other new reference is a copy of an existing one, so an ID
+		// without references cannot gain one before its blobs are deleted.
 		found, err := referrers(r, id, 1)
 		if err == nil && len(found) == 0 {
 			garbage, err = r.Blobs(prefix)
@@ -177,7 +178,7 @@ func (l *library) collect(ctx context.Context, id string) (reconcile.Result, err
 	}
 	for _, entry := range garbage {
 		if err := l.blobs.Delete(ctx, strings.TrimPrefix(entry.Name, prefix)); err != nil {
-			return reconcile.Result{}, err
+			return reconcile.Result{}, fmt.Errorf("delete unused blob %s: %w", id, err)
 		}
 		if err := l.db.Update(ctx, func(tx store.Tx) error { return tx.DeleteBlob(entry.Name) }); err != nil {
 			return reconcile.Result{}, err

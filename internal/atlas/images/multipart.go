@@ -152,7 +152,8 @@ func (s *Service) assemble(ctx context.Context, snapshot *atlas.Snapshot, disk m
 		}
 		status := &latest.Status
 		setFile(&status.Content, atlasv1.FileRootFS, f)
-		status.Progress, status.Resources.DiskMiB = nil, max(status.Resources.DiskMiB, f.diskMiB)
+		status.Progress = nil
+		status.Resources.DiskMiB = max(status.Resources.DiskMiB, f.diskMiB)
 		setState(&status.Readiness, reasonStored, "")
 		return atlas.Snapshots.Update(tx, latest)
 	})
@@ -167,7 +168,7 @@ func copyVerified(w io.Writer, parts *partReader, a metalv1.Artifact) error {
 	defer parts.close()
 	plain, err := newZstdReader(io.TeeReader(parts, w))
 	if err != nil {
-		return err
+		return fmt.Errorf("start the zstd decoder: %w", err)
 	}
 	defer plain.Close()
 	sum := sha256.New()
@@ -195,7 +196,8 @@ type partReader struct {
 }
 
 func (r *partReader) Read(p []byte) (int, error) {
-	if r.err = cmp.Or(r.err, r.ctx.Err()); r.err != nil {
+	r.err = cmp.Or(r.err, r.ctx.Err())
+	if r.err != nil {
 		return 0, r.err
 	}
 	if r.part == nil {
@@ -203,7 +205,8 @@ func (r *partReader) Read(p []byte) (int, error) {
 			return 0, io.EOF
 		}
 		part, err := r.blobs.Get(r.ctx, partKey(r.uid, fmt.Sprint(r.last+1)))
-		if r.err = err; err != nil {
+		if err != nil {
+			r.err = err
 			return 0, err
 		}
 		r.part, r.last = part, r.last+1

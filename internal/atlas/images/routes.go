@@ -80,7 +80,7 @@ func (s *Service) serveFile(w http.ResponseWriter, r *http.Request) error {
 		return rest.NotFound("the blob store does not have %s", fileKey(digest))
 	}
 	if err != nil {
-		return err
+		return fmt.Errorf("open blob %s: %w", fileKey(digest), err)
 	}
 	defer file.Close()
 	w, _ = rest.Bulk(w, r, stallTimeout)
@@ -110,7 +110,9 @@ func (s *Service) recheck(ctx context.Context, digest string) error {
 }
 
 func (s *Service) uploadFile(w http.ResponseWriter, r *http.Request) error {
-	ctx, name, file := r.Context(), r.PathValue("name"), r.PathValue("file")
+	ctx := r.Context()
+	name := r.PathValue("name")
+	file := r.PathValue("file")
 	var img *atlas.Image
 	err := s.cfg.Store.View(ctx, func(r store.Reader) (err error) {
 		img, err = ImageDefinition().Get(r, resource.Ref{Name: name})

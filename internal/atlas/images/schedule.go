@@ -57,7 +57,7 @@ func scheduleSources() []reconcile.Source {
 
 // plan is what a schedule has to do.
 type plan struct {
-	// due is when to take the next snapshot. It is zero if that depends on a change.
+	// due is when to take the next snapshot. It is zero while the VM is not on a host or a snapshot is in progress.
 	due   time.Time
 	prune []*atlas.Snapshot
 }
@@ -77,11 +77,13 @@ func planSchedule(vm *atlas.VM, snapshots []*atlas.Snapshot) (p plan) {
 	if len(snapshots) > 0 {
 		p.due = snapshots[0].CreatedAt.Add(interval)
 	}
-	keep, wait := cmp.Or(vm.Spec.Snapshots.Keep, defaultKeep), vm.Status.ID == ""
+	keep := cmp.Or(vm.Spec.Snapshots.Keep, defaultKeep)
+	wait := vm.Status.ID == ""
 	for i, s := range snapshots {
 		switch {
 		case isStored(s):
-			if keep--; keep < 0 {
+			keep--
+			if keep < 0 {
 				p.prune = append(p.prune, s)
 			}
 		case !isStalled(s.Status.Readiness):
@@ -122,7 +124,11 @@ func (p plan) isDue(now time.Time) bool { return !p.due.IsZero() && !now.Before(
 func (s *Service) reconcileSchedule(ctx context.Context, name string) (reconcile.Result, error) {
 	now := time.Now()
 	var p plan
-	if err := s.cfg.Store.View(ctx, func(r store.Reader) (err error) { _, p, err = loadPlan(r, name); return err }); err != nil {
+	err := s.cfg.Store.View(ctx, func(r store.Reader) (err error) {
+		_, p, err = loadPlan(r, name)
+		return err
+	})
+	if err != nil {
 		return reconcile.Result{}, err
 	}
 	if !p.isDue(now) && len(p.prune) == 0 {
@@ -142,7 +148,8 @@ func (s *Service) reconcileSchedule(ctx context.Context, name string) (reconcile
 			return nil
 		}
 		snapshot := &atlas.Snapshot{Spec: atlasv1.VMSnapshotSpec{VirtualMachine: name}, Status: newSnapshotStatus(vm)}
-		snapshot.Labels, snapshot.Finalizers = labels.Merge(scheduled, nil), []string{atlasv1.Finalizer}
+		snapshot.Labels = labels.Merge(scheduled, nil)
+		snapshot.Finalizers = []string{atlasv1.Finalizer}
 		if snapshot.Name, err = snapshotName(tx, name, now); err != nil {
 			return err
 		}

@@ -16,9 +16,10 @@ import (
 )
 
 const (
-	// A failure is final if it happens takeDeadline after a snapshot was requested and it has not been
-	// taken, or storeDeadline after it was taken.
-	takeDeadline, storeDeadline = time.Hour, 6 * time.Hour
+	// takeDeadline is how long after the request a failure to take a snapshot is still retried.
+	takeDeadline = time.Hour
+	// storeDeadline is how long after it was taken a failure to store a snapshot is still retried.
+	storeDeadline = 6 * time.Hour
 	// deleteDeadline is how long a deletion waits for the host, which expires its copy by itself.
 	deleteDeadline = time.Minute
 
@@ -67,7 +68,8 @@ func (s *Service) reconcileSnapshot(ctx context.Context, snapshot *atlas.Snapsho
 	}
 	if isPermanent(failure) || time.Now().After(deadline) {
 		return 0, s.editSnapshot(ctx, snapshot, func(latest *atlas.Snapshot) {
-			latest.Status.Progress, latest.Status.Content = nil, atlasv1.Content{}
+			latest.Status.Progress = nil
+			latest.Status.Content = atlasv1.Content{}
 			setState(&latest.Status.Readiness, reasonFailed, failure.Error()+"; delete this snapshot and take a new one")
 		})
 	}
@@ -113,7 +115,10 @@ func loadVM(r store.Reader, snapshot *atlas.Snapshot) (*atlas.VM, error) {
 // response is lost or the server dies, the next attempt creates another copy, and the first expires.
 func (s *Service) take(ctx context.Context, snapshot *atlas.Snapshot) error {
 	var vm *atlas.VM
-	err := s.cfg.Store.View(ctx, func(r store.Reader) (err error) { vm, err = loadVM(r, snapshot); return err })
+	err := s.cfg.Store.View(ctx, func(r store.Reader) (err error) {
+		vm, err = loadVM(r, snapshot)
+		return err
+	})
 	if err != nil {
 		return err
 	}
@@ -133,7 +138,10 @@ func (s *Service) take(ctx context.Context, snapshot *atlas.Snapshot) error {
 			return err
 		}
 		status := &latest.Status
-		status.Host, status.ID, status.TakenAt, status.Frozen = host.Name, taken.ID, time.Now().UTC(), taken.Frozen
+		status.Host = host.Name
+		status.ID = taken.ID
+		status.TakenAt = time.Now().UTC()
+		status.Frozen = taken.Frozen
 		held, _ := atlas.Reserved(vm, host.Name) // after a restore, a disk can be larger than its spec
 		status.Resources = vm.Spec.Resources
 		status.Resources.DiskMiB = max(status.Resources.DiskMiB, held.DiskMiB)
@@ -192,7 +200,7 @@ func (s *Service) fetch(ctx context.Context, snapshot *atlas.Snapshot) error {
 	if _, err := client.UploadSnapshot(call, remote.ID, s.uploadRequest(snapshot, host, remote.Artifacts)); err != nil {
 		return fmt.Errorf("start the upload on host %q: %w", host.Name, err)
 	}
-	// The request has resumed a failed upload. An error makes the next one wait.
+	// If the request resumed a failed upload, return that failure so that the next attempt backs off.
 	switch cause := s.partError.Load(); {
 	case remote.Error == nil:
 		return nil

@@ -68,8 +68,11 @@ func (c *Controller) adoptOne(ctx context.Context, s state) error {
 	return c.Store.Update(ctx, func(tx store.Tx) error {
 		vm, vmErr := atlas.Lookup(tx, atlas.VMs, s.vm.Name)
 		host, hostErr := atlas.Lookup(tx, atlas.Hosts, s.destination.Name)
-		if vm == nil || host == nil || vm.UID != s.vm.UID || vm.Status.Migration != "" || vm.Status.Host != s.source.Name {
+		if vm == nil || host == nil {
 			return cmp.Or(vmErr, hostErr)
+		}
+		if vm.UID != s.vm.UID || vm.Status.Migration != "" || vm.Status.Host != s.source.Name {
+			return nil // the VM changed while the hosts were queried
 		}
 		switch waiting, err := Unfinished(tx, vm); {
 		case err != nil:
@@ -81,7 +84,10 @@ func (c *Controller) adoptOne(ctx context.Context, s state) error {
 			}
 		}
 		m := newMigration(vm, "")
-		m.Labels, m.Status.ID, m.Status.Destination, m.Status.StartedAt = nil, to.Migration.ID, host.Name, time.Now().UTC()
+		m.Labels = nil
+		m.Status.ID = to.Migration.ID
+		m.Status.Destination = host.Name
+		m.Status.StartedAt = time.Now().UTC()
 		report(&m.Status, atlasv1.MigrationCopying, "resuming a migration that the hosts had begun")
 		if err := atlas.Migrations.Create(tx, m); err != nil {
 			return err

@@ -63,32 +63,41 @@ func (c *Controller) Add(m *reconcile.Manager) error {
 
 // load returns the state of the named migration. Its migration is nil if there is none.
 func load(r store.Reader, name string) (s state, err error) {
-	if s.migration, err = atlas.Lookup(r, atlas.Migrations, name); s.migration == nil {
+	s.migration, err = atlas.Lookup(r, atlas.Migrations, name)
+	if s.migration == nil {
 		return s, err
 	}
 	status := &s.migration.Status
-	var errs [3]error
-	if s.vm, errs[0] = atlas.Lookup(r, atlas.VMs, s.migration.Spec.VirtualMachine); s.vm != nil && atlas.MetalID(&s.vm.Metadata) != status.VirtualMachineID {
-		s.vm = nil
+	s.vm, err = atlas.Lookup(r, atlas.VMs, s.migration.Spec.VirtualMachine)
+	if err != nil {
+		return s, err
+	}
+	if s.vm != nil && atlas.MetalID(&s.vm.Metadata) != status.VirtualMachineID {
+		s.vm = nil // another VM has taken the name
 	}
 	source := status.Source
 	if status.Phase == atlasv1.MigrationPending && s.vm != nil {
 		source = s.vm.Status.Host
 	}
-	s.source, errs[1] = atlas.Lookup(r, atlas.Hosts, source)
-	s.destination, errs[2] = atlas.Lookup(r, atlas.Hosts, cmp.Or(status.Destination, s.migration.Spec.Host))
-	return s, cmp.Or(errs[:]...)
+	s.source, err = atlas.Lookup(r, atlas.Hosts, source)
+	if err != nil {
+		return s, err
+	}
+	s.destination, err = atlas.Lookup(r, atlas.Hosts, cmp.Or(status.Destination, s.migration.Spec.Host))
+	return s, err
 }
 
 func (c *Controller) reconcile(ctx context.Context, name string) (reconcile.Result, error) {
 	var s state
 	err := c.Store.View(ctx, func(r store.Reader) (err error) {
-		if s, err = load(r, name); err != nil || s.vm == nil {
+		s, err = load(r, name)
+		if err != nil || s.vm == nil {
 			return err
 		}
-		// The copy can take hours, so check again until the guest is shut down.
-		if m := s.migration; automatic(m) && active(m) && m.Status.Mode == atlasv1.MigrationCold &&
-			m.Status.Phase != atlasv1.MigrationSwitching && s.vm.Status.State == atlasv1.StateRunning {
+		// The copy can take hours, so keep checking that a reboot is safe until the guest is shut down.
+		m := s.migration
+		rebootAhead := active(m) && m.Status.Mode == atlasv1.MigrationCold && m.Status.Phase != atlasv1.MigrationSwitching
+		if automatic(m) && rebootAhead && s.vm.Status.State == atlasv1.StateRunning {
 			s.rebootBlocker, err = c.disruptionWait(r, s.vm)
 		}
 		return err
@@ -194,7 +203,7 @@ func (c *Controller) create(ctx context.Context, s state) (*metalv1.Migration, e
 	status, source := &s.migration.Status, s.source.Status.Registration
 	grant, err := c.Signer.MigrationGrant(status.ID, status.VirtualMachineID, status.Destination)
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("sign the migration grant: %w", err)
 	}
 	client := c.Connect(s.destination)
 	m, err := client.CreateMigration(ctx, status.ID, metalv1.MigrationSpec{
@@ -213,7 +222,7 @@ func (c *Controller) create(ctx context.Context, s state) (*metalv1.Migration, e
 	return m, err
 }
 
-// resize returns the VM's size on the destination, or nil if it is that on the source. It never
+// resize returns the VM's size on the destination, or nil if the size does not change. It never
 // exceeds the reservation; the VM controller applies any later change.
 func (s state) resize() *metalv1.Resize {
 	if s.vm == nil {
@@ -221,7 +230,8 @@ func (s state) resize() *metalv1.Resize {
 	}
 	from, _ := atlas.Reserved(s.vm, s.migration.Status.Source)
 	to, _ := atlas.Reserved(s.vm, s.migration.Status.Destination)
-	if to.MemoryMiB = min(to.MemoryMiB, s.vm.Spec.MemoryMiB); to == from {
+	to.MemoryMiB = min(to.MemoryMiB, s.vm.Spec.MemoryMiB)
+	if to == from {
 		return nil
 	}
 	return &metalv1.Resize{CPUMillicores: int(to.CPUMillicores), MemoryMiB: int(to.MemoryMiB), DiskMiB: to.DiskMiB}
@@ -246,7 +256,8 @@ func (c *Controller) save(ctx context.Context, s state, p plan) error {
 		if vm != nil && vm.Status.Migration == m.Name {
 			vm.Status.Host = cmp.Or(p.host, vm.Status.Host)
 			if !active(m) {
-				vm.Status.Migration, vm.Status.LastMigrationID = "", s.migration.Status.ID
+				vm.Status.Migration = ""
+				vm.Status.LastMigrationID = s.migration.Status.ID
 				vm.Status.Reservations = slices.DeleteFunc(vm.Status.Reservations, func(r atlasv1.Reservation) bool { return r.Host != vm.Status.Host })
 			}
 			if err := atlas.SaveVM(tx, vm); err != nil {

@@ -116,7 +116,8 @@ func decide(s state, r response, now time.Time) plan {
 	case missing && s.switched(): // the destination has lost its data, or its record has expired
 		p.send = reclaim
 	case missing:
-		// Even if the migration is canceled: only a record stops an earlier request that is still on its way.
+		// Create even a canceled migration, and cancel it afterward. Otherwise an earlier request that
+		// is still in flight could start it unnoticed.
 		p.send = create
 	case r.to == create && slices.Contains([]string{metalv1.CodeInvalidRequest, metalv1.CodeConflict, metalv1.CodeInsufficientCapacity}, code):
 		fail(status, reasonFailed, fmt.Sprintf("host %s refused the VM: %v", status.Destination, r.err))
@@ -124,7 +125,7 @@ func decide(s state, r response, now time.Time) plan {
 		p.poll = switchPoll
 	default:
 		report(status, status.Phase, hostError(s.destination, r.err))
-		if atlas.HostReady(s.destination) { // the switch may not wait
+		if atlas.HostReady(s.destination) { // the guest may switch hosts at any moment
 			p.poll = fastPoll
 		}
 	}
@@ -135,8 +136,9 @@ func decide(s state, r response, now time.Time) plan {
 func (p *plan) reclaimed(s state, err error) {
 	status, code := &p.status, metal.ErrorCode(err)
 	lost := fmt.Sprintf("host %s was removed or has lost the migration", status.Destination)
-	// The source has no record either before it was locked, or long after it deleted its copy.
-	deleted := code == metalv1.CodeConflict || code == metalv1.CodeNotFound && s.switched()
+	// NotFound is ambiguous: the source was never locked, or it deleted its copy and the record has
+	// since expired. After the switch, it can only be the latter.
+	deleted := code == metalv1.CodeConflict || (code == metalv1.CodeNotFound && s.switched())
 	switch {
 	case deleted && s.destination != nil:
 		p.host = status.Destination
@@ -155,7 +157,8 @@ func (p *plan) reclaimed(s state, err error) {
 // follow handles the destination's record of the migration.
 func (p *plan) follow(s state, m *metalv1.Migration, now time.Time) {
 	status := &p.status
-	status.Mode, status.Progress = cmp.Or(string(m.Mode), status.Mode), progressOf(m)
+	status.Mode = cmp.Or(string(m.Mode), status.Mode)
+	status.Progress = progressOf(m)
 	if m.DowntimeMS != nil {
 		status.DowntimeMS = *m.DowntimeMS
 	}
@@ -169,12 +172,17 @@ func (p *plan) follow(s state, m *metalv1.Migration, now time.Time) {
 		return
 	}
 
-	live, sourceLost, canceled := m.Mode == metalv1.MigrationLive, s.source == nil, s.cancellation()
-	phase, message := atlasv1.MigrationCopying, "copying the VM to host "+status.Destination
+	live := m.Mode == metalv1.MigrationLive
+	sourceLost := s.source == nil
+	canceled := s.cancellation()
+	phase := atlasv1.MigrationCopying
+	message := "copying the VM to host " + status.Destination
 	p.poll = fastPoll
 	switch {
 	case m.Status == metalv1.MigrationReady || m.Phase == metalv1.MigrationFinishing:
-		phase, message, p.host = atlasv1.MigrationFinishing, "deleting the copy on host "+status.Source, status.Destination
+		phase = atlasv1.MigrationFinishing
+		message = "deleting the copy on host " + status.Source
+		p.host = status.Destination
 		if sourceLost {
 			p.send = forceFinish
 		} else if m.Status == metalv1.MigrationReady {
@@ -188,7 +196,8 @@ func (p *plan) follow(s state, m *metalv1.Migration, now time.Time) {
 			p.send = forceAbort
 		}
 	case m.Phase == metalv1.MigrationStarting:
-		phase, message = atlasv1.MigrationSwitching, "starting the guest on host "+status.Destination
+		phase = atlasv1.MigrationSwitching
+		message = "starting the guest on host " + status.Destination
 		// A live migration can no longer roll back by itself, and the source has stopped routing the
 		// guest's addresses. A cold one still can, and its guest has yet to boot.
 		if live {
@@ -199,9 +208,11 @@ func (p *plan) follow(s state, m *metalv1.Migration, now time.Time) {
 		}
 	default:
 		if m.Phase == metalv1.MigrationStopping {
-			phase, message = atlasv1.MigrationSwitching, "shutting the guest down on host "+status.Source
+			phase = atlasv1.MigrationSwitching
+			message = "shutting the guest down on host " + status.Source
 		}
-		if p.poll = slowPoll; live && remainingMiB(m) < nearSwitchMiB {
+		p.poll = slowPoll
+		if live && remainingMiB(m) < nearSwitchMiB {
 			p.poll = switchPoll
 		}
 		if canceled != "" || sourceLost {
@@ -223,7 +234,8 @@ func (p *plan) follow(s state, m *metalv1.Migration, now time.Time) {
 
 // rolledBack ends the migration, or makes it Pending again if another attempt can succeed.
 func (p *plan) rolledBack(s state, m *metalv1.Migration, now time.Time) {
-	status, fault := &p.status, cmp.Or(m.Error, &metalv1.Fault{Message: "it was aborted"})
+	status := &p.status
+	fault := cmp.Or(m.Error, &metalv1.Fault{Message: "it was aborted"})
 	p.host, status.DowntimeMS = status.Source, 0
 	switch canceled := s.cancellation(); {
 	case s.source == nil:
@@ -242,7 +254,11 @@ func (p *plan) rolledBack(s state, m *metalv1.Migration, now time.Time) {
 }
 
 func restart(s *atlasv1.MigrationStatus) {
-	s.Destination, s.Mode, s.ID, s.Progress, s.StartedAt = "", "", "", nil, time.Time{}
+	s.Destination = ""
+	s.Mode = ""
+	s.ID = ""
+	s.Progress = nil
+	s.StartedAt = time.Time{}
 	report(s, atlasv1.MigrationPending, "waiting to start again")
 }
 

@@ -23,8 +23,11 @@ const (
 // allocation. Anything else that a VM waits for is polled.
 func (c *Controller) drain(ctx context.Context, name string) (result reconcile.Result, err error) {
 	host, err := atlas.Load(ctx, c.Store, atlas.Hosts, name)
-	if host == nil || !host.Spec.Drain && meta.FindCondition(host.Status.Conditions, atlasv1.ConditionDrained) == nil {
+	if host == nil {
 		return result, err
+	}
+	if !host.Spec.Drain && meta.FindCondition(host.Status.Conditions, atlasv1.ConditionDrained) == nil {
+		return result, nil
 	}
 	err = c.Store.Update(ctx, func(tx store.Tx) error {
 		host, err := atlas.Lookup(tx, atlas.Hosts, name)
@@ -68,7 +71,8 @@ func (r *drainReport) describe() (reason, message string) {
 	if r.remaining == 0 {
 		return "Empty", "the host has no VMs"
 	}
-	if reason = "Migrating"; r.moving == 0 {
+	reason = "Migrating"
+	if r.moving == 0 {
 		reason = "Waiting"
 	}
 	parts := append([]string{fmt.Sprintf("VMs remaining: %d, moving: %d", r.remaining, r.moving)}, r.details[:min(len(r.details), maxDetails)]...)

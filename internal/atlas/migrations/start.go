@@ -35,7 +35,8 @@ func (s *starter) start(m *atlas.Migration, vm *atlas.VM, source *atlas.Host) (w
 		return "the VM is still being created", nil
 	}
 	if automatic(m) {
-		if waitFor, err = s.automaticWait(vm, source); waitFor != "" || err != nil {
+		waitFor, err = s.automaticWait(vm, source)
+		if waitFor != "" || err != nil {
 			return waitFor, err
 		}
 	}
@@ -54,7 +55,10 @@ func (s *starter) start(m *atlas.Migration, vm *atlas.VM, source *atlas.Host) (w
 	vm.Status.Migration = m.Name
 
 	status := &m.Status
-	status.Source, status.Destination, status.Mode, status.StartedAt = source.Name, destination, string(requestedMode(m)), time.Now().UTC()
+	status.Source = source.Name
+	status.Destination = destination
+	status.Mode = string(requestedMode(m))
+	status.StartedAt = time.Now().UTC()
 	status.ID = attemptID(m.Name, status.StartedAt, vm.Revision)
 	report(status, atlasv1.MigrationCopying, "copying the VM to host "+destination)
 	return "", atlas.SaveVM(s.tx, vm)
@@ -88,7 +92,8 @@ func backoff(history []*atlas.Migration, since, now time.Time) string {
 			break
 		}
 		if m.Status.Phase == atlasv1.MigrationFailed && automatic(m) && m.Status.Destination != "" {
-			last, delay = cmp.Or(last, m), min(max(2*delay, minBackoff), maxBackoff)
+			last = cmp.Or(last, m)
+			delay = min(max(2*delay, minBackoff), maxBackoff)
 		}
 	}
 	if last == nil || now.Sub(last.UpdatedAt) >= delay {

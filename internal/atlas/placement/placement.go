@@ -102,7 +102,10 @@ func (vm *Request) prefers(a, b *Host) bool {
 		cmp.Compare(vm.load(a), vm.load(b)),
 		cmp.Compare(b.freeMemoryMiB(), a.freeMemoryMiB()),
 	)
-	return order < 0 || order == 0 && a.Name < b.Name
+	if order != 0 {
+		return order < 0
+	}
+	return a.Name < b.Name
 }
 
 func (vm *Request) load(h *Host) float64 {

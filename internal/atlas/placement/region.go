@@ -59,7 +59,8 @@ func (r *Region) Place(vm *atlas.VM, architecture, only string) (host string, er
 	p := vm.Spec.Placement
 	req := Request{Resources: vm.Spec.Resources, Architecture: architecture, Exclusive: isExclusive(vm)}
 	for _, held := range vm.Status.Reservations {
-		req.Exclude, req.MemoryMiB = append(req.Exclude, held.Host), max(req.MemoryMiB, held.MemoryMiB)
+		req.Exclude = append(req.Exclude, held.Host)
+		req.MemoryMiB = max(req.MemoryMiB, held.MemoryMiB)
 		req.DiskMiB = max(req.DiskMiB, held.DiskMiB)
 	}
 	if p.HostSelector != "" {

@@ -43,10 +43,15 @@ func (s *Service) reconcile(ctx context.Context, name string) (reconcile.Result,
 	}
 	return reconcile.Result{}, s.Store.Update(ctx, func(tx store.Tx) error {
 		writes, err := s.plan(tx, name)
-		for i := 0; err == nil && i < len(writes); i++ {
-			err = writes[i](tx)
+		if err != nil {
+			return err
 		}
-		return err
+		for _, write := range writes {
+			if err := write(tx); err != nil {
+				return err
+			}
+		}
+		return nil
 	})
 }
 
@@ -101,7 +106,8 @@ func setEnrolled(vm *atlas.VM, node *Node) bool {
 	case node == nil && old == nil: // not a stream node, or Ready reports what its creation waits for
 		return false
 	case node == nil:
-		reason, message = "NodeDeleted", `the VM's node was deleted; run "freehold create node `+vm.Name+`" and enroll the guest by hand, or replace the VM`
+		reason = "NodeDeleted"
+		message = `the VM's node was deleted; run "freehold create node ` + vm.Name + `" and enroll the guest by hand, or replace the VM`
 	case node.Enrolled:
 		reason = "Enrolled"
 	default:

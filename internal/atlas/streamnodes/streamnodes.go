@@ -124,7 +124,9 @@ func serverURL(host *atlas.Host) (*url.URL, error) {
 	if err != nil || u.Host == "" {
 		return nil, fmt.Errorf("host %s has the invalid server URL %q; join it again", host.Name, r.ServerURL)
 	}
-	if a, err := netip.ParseAddr(u.Hostname()); u.Hostname() == "localhost" || err == nil && (a.IsLoopback() || a == r.Address) {
+	addr, err := netip.ParseAddr(u.Hostname())
+	isHostAddress := err == nil && (addr.IsLoopback() || addr == r.Address)
+	if isHostAddress || u.Hostname() == "localhost" {
 		return nil, fmt.Errorf("the server at %s runs on host %s, and a VM cannot reach its own host; "+
 			"create the VM on another host with spec.placement", u, host.Name)
 	}
@@ -164,9 +166,9 @@ func (s *Service) ensureNode(tx store.Tx, seen *atlas.VM, token string) error {
 
 // liveVM returns a VM, or nil if it does not exist or is being deleted.
 func liveVM(r store.Reader, name string) (*atlas.VM, error) {
-	vm, err := atlas.VMs.Get(r, name)
-	if errors.Is(err, store.ErrNotFound) || err == nil && vm.Deleting() {
-		return nil, nil
+	vm, err := atlas.Lookup(r, atlas.VMs, name)
+	if vm == nil || vm.Deleting() {
+		return nil, err
 	}
-	return vm, err
+	return vm, nil
 }

@@ -117,20 +117,27 @@ func (c *Controller) reconcileUnlessEcho(ctx context.Context, name string) (resu
 		if errors.Is(err, store.ErrNotFound) {
 			return nil
 		}
-		if err == nil && o.Revision == last.revision {
+		if err != nil {
+			return err
+		}
+		if o.Revision == last.revision {
 			result = last.result
 			return nil
 		}
-		if err == nil {
-			r.vm, err = atlas.VMs.Decode(o)
+		r.vm, err = atlas.VMs.Decode(o)
+		if err != nil {
+			return err
 		}
-		if err == nil && r.vm.Status.Host != "" {
+		if r.vm.Status.Host != "" {
 			r.host, err = atlas.Lookup(v, atlas.Hosts, r.vm.Status.Host)
 		}
 		return err
 	})
-	if err != nil || r.vm == nil || r.vm.Status.Host == "" && !r.vm.Deleting() {
+	if err != nil || r.vm == nil {
 		return result, err
+	}
+	if r.vm.Status.Host == "" && !r.vm.Deleting() {
+		return result, nil // the scheduler has yet to place it
 	}
 	read := r.vm.Revision
 	result, err = r.reconcile(ctx)

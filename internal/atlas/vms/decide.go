@@ -92,17 +92,22 @@ func needsResize(vm *atlas.VM, d *metalv1.Desired) bool {
 // observe copies what the host reports to the status of vm.
 func observe(vm *atlas.VM, seen *metalv1.VM) {
 	s, d, o := &vm.Status, &seen.Desired, &seen.Observed
-	s.ID, s.State, s.RestartRequired, s.SSHKeysPending = seen.ID, stateOf(o), o.RestartRequired, o.SSHKeysPending
+	s.ID = seen.ID
+	s.State = stateOf(o)
+	s.RestartRequired = o.RestartRequired
+	s.SSHKeysPending = o.SSHKeysPending
 	if o.StartedAt != nil {
 		s.StartedAt = o.StartedAt.UTC()
 	}
 
-	// A restart that the host has counted, but the status has not, was requested before a crash.
+	// If the host has counted a restart that the status lacks, the server crashed after requesting
+	// it. Count it now, so that the guest is not restarted twice.
 	if d.RestartGeneration > s.HostRestarts && s.Restarts < vm.Spec.Restarts {
 		s.Restarts++
 	}
 	s.HostRestarts = d.RestartGeneration
-	if vm.Spec.Power != atlasv1.PowerRunning || d.Power == metalv1.PowerStopped && o.State == metalv1.StateStopped {
+	stoppedOnHost := d.Power == metalv1.PowerStopped && o.State == metalv1.StateStopped
+	if vm.Spec.Power != atlasv1.PowerRunning || stoppedOnHost {
 		s.Restarts = vm.Spec.Restarts // there is no running guest to restart
 	}
 
@@ -160,16 +165,19 @@ func equalNetworks(a, b metalv1.NetworkSpec) bool {
 	equalRules := func(a, b metalv1.FirewallRule) bool {
 		return a.Protocol == b.Protocol && a.Ports == b.Ports && slices.Equal(a.Prefixes, b.Prefixes)
 	}
-	return a.Egress == b.Egress && a.PublicIPv4 == b.PublicIPv4 && a.MeshIPv4 == b.MeshIPv4 && a.MeshIPv6 == b.MeshIPv6 &&
-		a.PrivateMbps == b.PrivateMbps && a.PublicMbps == b.PublicMbps && a.Firewall.Enabled == b.Firewall.Enabled &&
+	sameAddresses := a.PublicIPv4 == b.PublicIPv4 && a.MeshIPv4 == b.MeshIPv4 && a.MeshIPv6 == b.MeshIPv6
+	sameRates := a.PrivateMbps == b.PrivateMbps && a.PublicMbps == b.PublicMbps
+	sameFirewall := a.Firewall.Enabled == b.Firewall.Enabled &&
 		slices.EqualFunc(a.Firewall.Ingress, b.Firewall.Ingress, equalRules) &&
 		slices.EqualFunc(a.Firewall.Egress, b.Firewall.Egress, equalRules)
+	return a.Egress == b.Egress && sameAddresses && sameRates && sameFirewall
 }
 
 // neverAdmitted reports whether the host has refused vm before it created a disk for it.
 func neverAdmitted(vm *atlas.VM, o *metalv1.Observed) bool {
-	return o.Error != nil && o.Error.Code == metalv1.CodeInsufficientCapacity &&
-		o.Phase == "" && o.Generation == 0 && o.DiskUsedMiB == 0 && vm.Status.StartedAt.IsZero()
+	refused := o.Error != nil && o.Error.Code == metalv1.CodeInsufficientCapacity
+	nothingCreated := o.Phase == "" && o.Generation == 0 && o.DiskUsedMiB == 0
+	return refused && nothingCreated && vm.Status.StartedAt.IsZero()
 }
 
 // readinessOf returns the readiness of a VM whose host has accepted the whole spec.
@@ -180,9 +188,11 @@ func readinessOf(vm *atlas.VM, seen *metalv1.VM) verdict {
 	}
 	if o.Error != nil {
 		v := waiting(paceFast, reasonHostError, "host %s: %s", host, o.Error.Message)
-		// The host has no generation for an error, so only one that a new spec cannot cure stalls.
-		v.stalled = o.Error.Code == metalv1.CodeImageContentConflict || o.Error.Code == metalv1.CodeImageIntegrityFailed ||
-			o.Error.Code == metalv1.CodeInvalidRequest && d.Generation == 1
+		// The host does not say which generation failed, so the error may be about an earlier spec.
+		// Stall only if it is about the image, which cannot change, or if there is no earlier spec.
+		badImage := o.Error.Code == metalv1.CodeImageContentConflict || o.Error.Code == metalv1.CodeImageIntegrityFailed
+		badFirstSpec := o.Error.Code == metalv1.CodeInvalidRequest && d.Generation == 1
+		v.stalled = badImage || badFirstSpec
 		if v.stalled {
 			v.pace = paceSlow
 		}
@@ -190,7 +200,8 @@ func readinessOf(vm *atlas.VM, seen *metalv1.VM) verdict {
 	}
 	// A change that waits for the guest holds the generation back, although the host has finished.
 	current := o.Generation == d.Generation
-	finished := o.Phase == metalv1.PhaseReady && o.RestartGeneration >= d.RestartGeneration && (current || o.RestartRequired || o.SSHKeysPending)
+	waitsForGuest := o.RestartRequired || o.SSHKeysPending
+	finished := o.Phase == metalv1.PhaseReady && o.RestartGeneration >= d.RestartGeneration && (current || waitsForGuest)
 	switch {
 	case o.State == metalv1.StateUnknown:
 		return waiting(paceFast, reasonHostError, "host %s cannot observe the VM; stop, restart and delete still work", host)
@@ -207,10 +218,12 @@ func readinessOf(vm *atlas.VM, seen *metalv1.VM) verdict {
 	v := verdict{ready: true}
 	var notes []string
 	if o.SSHKeysPending {
-		v.reason, notes = reasonSSHKeysPending, append(notes, "the guest has not confirmed the new SSH keys, so replaced keys may still log in")
+		v.reason = reasonSSHKeysPending
+		notes = append(notes, "the guest has not confirmed the new SSH keys, so replaced keys may still log in")
 	}
 	if o.RestartRequired {
-		v.reason, notes = reasonRestartRequired, append(notes, fmt.Sprintf(`a change takes effect at the next start; run "freehold restart vm %s"`, vm.Name))
+		v.reason = reasonRestartRequired
+		notes = append(notes, fmt.Sprintf(`a change takes effect at the next start; run "freehold restart vm %s"`, vm.Name))
 	}
 	v.message = strings.Join(notes, "; ")
 	return v
@@ -223,6 +236,8 @@ func inProgress(vm *atlas.VM) verdict {
 // differs reports whether the status of vm does not reflect its host's report.
 func differs(vm *atlas.VM, o *metalv1.Observed) bool {
 	s := &vm.Status
-	return s.State != stateOf(o) || s.RestartRequired != o.RestartRequired || s.SSHKeysPending != o.SSHKeysPending ||
-		o.StartedAt != nil && !o.StartedAt.Equal(s.StartedAt) || o.Error != nil && atlas.IsTrue(s.Readiness, meta.ConditionReady)
+	pendingChanged := s.RestartRequired != o.RestartRequired || s.SSHKeysPending != o.SSHKeysPending
+	restarted := o.StartedAt != nil && !o.StartedAt.Equal(s.StartedAt)
+	newError := o.Error != nil && atlas.IsTrue(s.Readiness, meta.ConditionReady)
+	return s.State != stateOf(o) || pendingChanged || restarted || newError
 }

@@ -68,7 +68,8 @@ func Definition(mesh netip.Prefix) *resource.Definition[atlasv1.VirtualMachineSp
 		Default:   setDefaults,
 		Validate:  func(c *change) (field.ErrorList, error) { return validate(c, mesh) },
 		BeforeDelete: func(_ context.Context, c *change) error {
-			// Deletion ends any stall. It keeps the generation, so clients cannot detect a stale Stalled.
+			// Clear Stalled now. Deletion does not change the generation, so a client that waits for it
+			// could not tell that the condition is out of date.
 			vm := *c.Old
 			vm.Status = cloneStatus(vm.Status)
 			atlas.RemoveCondition(&vm.Status.Readiness, meta.ConditionStalled)
@@ -105,7 +106,8 @@ func setDefaults(_ context.Context, c *change) error {
 	var source images.Source
 	if (s.Image == "") != (s.Snapshot == "") {
 		var err error
-		if source, err = images.Resolve(c.Tx, s); err != nil && !errors.Is(err, store.ErrNotFound) {
+		source, err = images.Resolve(c.Tx, s)
+		if err != nil && !errors.Is(err, store.ErrNotFound) {
 			return err
 		}
 	}
@@ -131,7 +133,8 @@ func setDefaults(_ context.Context, c *change) error {
 	s.Hostname = cmp.Or(s.Hostname, base.Hostname, c.New.Name)
 	s.Network.Name = cmp.Or(s.Network.Name, base.Network.Name, atlasv1.DefaultNetwork)
 	s.Network.Egress = cmp.Or(s.Network.Egress, base.Network.Egress, egressUplink)
-	// Omitting one of these removes it, but a restored VM falls back to that of its original.
+	// These fields do not keep their stored values when omitted. They are removed or, for a VM
+	// that was restored from a snapshot, reset to the snapshot's values.
 	s.Network.Firewall = cmp.Or(s.Network.Firewall, source.Network.Firewall)
 	s.Network.PrivateMbps = cmp.Or(s.Network.PrivateMbps, source.Network.PrivateMbps)
 	s.Network.PublicMbps = cmp.Or(s.Network.PublicMbps, source.Network.PublicMbps)
@@ -167,7 +170,8 @@ func summarize(vm *atlasv1.VirtualMachine, s *meta.Summary) {
 		s.Address = vm.Status.PublicIPv4.String()
 	}
 	if s.Health == meta.HealthHealthy {
-		if s.Reason = string(vm.Status.State); vm.Status.State != atlasv1.StateRunning {
+		s.Reason = string(vm.Status.State)
+		if vm.Status.State != atlasv1.StateRunning {
 			s.Health = meta.HealthIdle
 		}
 	}

@@ -1,7 +1,6 @@
 package vms
 
 import (
-	"cmp"
 	"context"
 	"encoding/base64"
 	"errors"
@@ -35,7 +34,7 @@ type run struct {
 	client *metal.Client
 }
 
-// errSuperseded ends a run that has handed over to the next one, by writing the VM.
+// errSuperseded ends a run early after it has written the VM. The write queues the next run.
 var errSuperseded = errors.New("superseded")
 
 // hostError is the failure of a call to a host.
@@ -51,7 +50,8 @@ func fromHost(seen *metalv1.VM, err error) (*metalv1.VM, error) {
 }
 
 func (r *run) reconcile(ctx context.Context) (reconcile.Result, error) {
-	r.id, r.stored = atlas.MetalID(&r.vm.Metadata), cloneStatus(r.vm.Status)
+	r.id = atlas.MetalID(&r.vm.Metadata)
+	r.stored = cloneStatus(r.vm.Status)
 	if r.host != nil && atlas.HostReady(r.host) {
 		if !r.enter(r.host.Name, r.vm.Name) {
 			return reconcile.Result{After: maxPoll}, nil
@@ -85,7 +85,8 @@ func (r *run) reconcile(ctx context.Context) (reconcile.Result, error) {
 }
 
 func cloneStatus(s atlasv1.VirtualMachineStatus) atlasv1.VirtualMachineStatus {
-	s.Conditions, s.Reservations = slices.Clone(s.Conditions), slices.Clone(s.Reservations)
+	s.Conditions = slices.Clone(s.Conditions)
+	s.Reservations = slices.Clone(s.Reservations)
 	return s
 }
 
@@ -118,6 +119,14 @@ func (r *run) update(ctx context.Context, f func(tx store.Tx, vm *atlas.VM) erro
 		*r.vm, r.stored = vm, cloneStatus(vm.Status)
 	}
 	return err
+}
+
+// updateAndRequeue is like update, but returns errSuperseded on success.
+func (r *run) updateAndRequeue(ctx context.Context, f func(tx store.Tx, vm *atlas.VM) error) error {
+	if err := r.update(ctx, f); err != nil {
+		return err
+	}
+	return errSuperseded
 }
 
 // failed returns the verdict for a failed call. Its message is the same for each repetition.
@@ -169,7 +178,7 @@ func (r *run) step(ctx context.Context) (verdict, error) {
 			"host %s has locked the VM for migration %s, which the server is not running; finish or abort it through the destination's API",
 			s.Host, seen.Migration.ID), nil
 	case r.relocating() && !r.vm.Deleting() && seen.Observed.Phase == metalv1.PhaseReady && seen.Observed.StartedAt != nil:
-		return verdict{}, cmp.Or(r.update(ctx, cancelRelocation), errSuperseded)
+		return verdict{}, r.updateAndRequeue(ctx, cancelRelocation)
 	case r.vm.Deleting() || r.relocating():
 		return r.delete(ctx, seen)
 	}
@@ -223,12 +232,12 @@ func (r *run) missing(ctx context.Context) (verdict, error) {
 	}
 	switch {
 	case r.vm.Deleting():
-		return verdict{}, cmp.Or(r.update(ctx, finalize), errSuperseded)
+		return verdict{}, r.updateAndRequeue(ctx, finalize)
 	case r.host == nil:
 		s.State = atlasv1.StateLost
 		return stalled(paceIdle, reasonLost, "host %s was removed; join it again to recover the VM, or delete the VM", s.Host), nil
 	case r.relocating():
-		return verdict{}, cmp.Or(r.update(ctx, finishRelocation), errSuperseded)
+		return verdict{}, r.updateAndRequeue(ctx, finishRelocation)
 	case s.ID != "":
 		s.State = atlasv1.StateLost
 		return stalled(paceIdle, reasonLost, "host %s no longer has the VM; delete it, and restore a snapshot if there is one", s.Host), nil
@@ -260,17 +269,19 @@ func (r *run) follow(ctx context.Context) error {
 	if seen.Migration != nil && r.vm.Deleting() {
 		return nil
 	}
-	return cmp.Or(r.update(ctx, func(tx store.Tx, vm *atlas.VM) error {
+	return r.updateAndRequeue(ctx, func(tx store.Tx, vm *atlas.VM) error {
 		host, err := atlas.Hosts.Get(tx, name)
 		if err != nil {
 			return err
 		}
 		host.Status.UnknownVMs = slices.DeleteFunc(host.Status.UnknownVMs, func(u atlasv1.UnknownVM) bool { return u.ID == r.id })
-		vm.Status.Host, vm.Status.ID, vm.Status.Reservations = name, r.id, nil
-		vm.Status.LastMigrationID = "" // a copy that it locks on this host is stale
+		vm.Status.Host = name
+		vm.Status.ID = r.id
+		vm.Status.Reservations = nil
+		vm.Status.LastMigrationID = "" // if that migration still locks this copy, it is stale and must stay locked
 		atlas.Reserve(vm, name, atlas.SizeOf(&seen.Desired))
 		return atlas.SaveHost(tx, host)
-	}), errSuperseded)
+	})
 }
 
 func (r *run) create(ctx context.Context) (verdict, error) {
@@ -298,7 +309,8 @@ func (r *run) create(ctx context.Context) (verdict, error) {
 		}
 		spec.UserData, spec.UserDataBase64 = string(data), ""
 		if !utf8.Valid(data) {
-			spec.UserData, spec.UserDataBase64 = "", base64.StdEncoding.EncodeToString(data)
+			spec.UserData = ""
+			spec.UserDataBase64 = base64.StdEncoding.EncodeToString(data)
 		}
 	}
 	seen, err := fromHost(r.client.CreateVM(ctx, r.id, spec))

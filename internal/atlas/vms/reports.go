@@ -69,7 +69,7 @@ func (c *Controller) awaitReports(ctx context.Context) (v verdict, err error) {
 	return v, nil
 }
 
-// reportOf requires c.mu.
+// reportOf returns the entry for host, which it creates if necessary. The caller holds c.mu.
 func (c *Controller) reportOf(host string) *hostReport {
 	if c.reports[host] == nil {
 		c.reports[host] = &hostReport{}
@@ -83,9 +83,17 @@ func (r *hostReport) due() bool {
 
 func equalReports(a, b metalv1.VMReport) bool {
 	x, y := &a.Observed, &b.Observed
-	return a.Generation == b.Generation && x.Generation == y.Generation && x.RestartGeneration == y.RestartGeneration &&
-		x.State == y.State && x.Phase == y.Phase && x.RestartRequired == y.RestartRequired && x.SSHKeysPending == y.SSHKeysPending &&
-		(x.Error == nil) == (y.Error == nil) && (x.StartedAt == nil) == (y.StartedAt == nil) && (x.StartedAt == nil || x.StartedAt.Equal(*y.StartedAt))
+	sameGenerations := a.Generation == b.Generation && x.Generation == y.Generation && x.RestartGeneration == y.RestartGeneration
+	sameState := x.State == y.State && x.Phase == y.Phase && (x.Error == nil) == (y.Error == nil)
+	samePending := x.RestartRequired == y.RestartRequired && x.SSHKeysPending == y.SSHKeysPending
+	return sameGenerations && sameState && samePending && equalTimes(x.StartedAt, y.StartedAt)
+}
+
+func equalTimes(a, b *time.Time) bool {
+	if a == nil || b == nil {
+		return a == b
+	}
+	return a.Equal(*b)
 }
 
 // compareReport wakes the VMs that are affected by a change in a host's readiness or report.
@@ -112,12 +120,26 @@ func (c *Controller) compareReport(ctx context.Context, name string) (reconcile.
 		c.mu.Lock()
 		defer c.mu.Unlock()
 		report := c.reportOf(name)
-		report.compared, report.comparedAt, report.ready, report.uid = last.latest, time.Now(), ready, uid
+		report.compared = last.latest
+		report.comparedAt = time.Now()
+		report.ready = ready
+		report.uid = uid
 		if host == nil {
 			delete(c.reports, name)
 		}
 		return nil
 	})
+}
+
+// affects reports whether the latest report says anything new about vm, whose ID on the host is id.
+func (r *hostReport) affects(vm *atlas.VM, id string) bool {
+	now, found := r.latest[id]
+	if !found {
+		return vm.Status.State != atlasv1.StateLost
+	}
+	before, known := r.compared[id]
+	newGeneration := known && now.Generation != before.Generation
+	return newGeneration || differs(vm, &now.Observed)
 }
 
 func (c *Controller) wakeAffected(r store.Reader, host string, report hostReport, all bool) error {
@@ -129,10 +151,7 @@ func (c *Controller) wakeAffected(r store.Reader, host string, report hostReport
 	for _, vm := range vms {
 		id := atlas.MetalID(&vm.Metadata)
 		delete(unexpected, id)
-		now, found := report.latest[id]
-		before, known := report.compared[id]
-		changed := known && now.Generation != before.Generation
-		if all || vm.Status.Host == host && (!found && vm.Status.State != atlasv1.StateLost || found && (changed || differs(vm, &now.Observed))) {
+		if all || (vm.Status.Host == host && report.affects(vm, id)) {
 			c.wakeVM(vm.Name)
 		}
 	}

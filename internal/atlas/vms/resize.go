@@ -37,7 +37,8 @@ type refusal struct {
 func (r *run) resize(ctx context.Context, seen *metalv1.VM) (_ *metalv1.VM, blocked *verdict, err error) {
 	want, host := r.vm.Spec.Resources, r.vm.Status.Host
 	held, _ := atlas.Reserved(r.vm, host)
-	if blocked, err = r.reserve(ctx, nil); err != nil || blocked != nil {
+	blocked, err = r.reserve(ctx, nil)
+	if err != nil || blocked != nil {
 		return seen, blocked, err
 	}
 	// Memory goes first, because that change can be reverted if the disk does not fit.
@@ -133,14 +134,14 @@ func (r *run) relocate(ctx context.Context) error {
 	if refused == nil || time.Since(refused.LastTransitionTime) < relocateAfter {
 		return nil
 	}
-	err := r.update(ctx, func(tx store.Tx, vm *atlas.VM) error {
+	err := r.updateAndRequeue(ctx, func(tx store.Tx, vm *atlas.VM) error {
 		vm.Status.ID = ""
 		return r.placeElsewhere(tx, vm)
 	})
 	if _, ok := errors.AsType[*placement.NoFitError](err); ok {
 		return nil // the host keeps trying
 	}
-	return cmp.Or(err, errSuperseded)
+	return err
 }
 
 func (r *run) relocating() bool {
@@ -158,7 +159,8 @@ func cancelRelocation(_ store.Tx, vm *atlas.VM) error {
 
 func finishRelocation(_ store.Tx, vm *atlas.VM) error {
 	atlas.Release(vm, vm.Status.Host)
-	vm.Status.Host, vm.Status.State = vm.Status.Reservations[0].Host, atlasv1.StateCreating
+	vm.Status.Host = vm.Status.Reservations[0].Host
+	vm.Status.State = atlasv1.StateCreating
 	inProgress(vm).apply(vm)
 	return nil
 }

@@ -173,8 +173,11 @@ func (s *routes) openConsole(r *http.Request) (*websocket.Conn, error) {
 			return err
 		}
 		entry := audit.NewEntry(ctx, user)
-		entry.Time, entry.Action = time.Now().UTC(), "open-"+string(mode)+"-console"
-		entry.Kind, entry.Name, entry.UID = atlas.VMs.Kind.Name, vm.Name, vm.UID
+		entry.Time = time.Now().UTC()
+		entry.Action = "open-" + string(mode) + "-console"
+		entry.Kind = atlas.VMs.Kind.Name
+		entry.Name = vm.Name
+		entry.UID = vm.UID
 		return audit.Append(tx, entry)
 	})
 	if err != nil {
@@ -182,7 +185,7 @@ func (s *routes) openConsole(r *http.Request) (*websocket.Conn, error) {
 	}
 	token, err := s.Signer.ConsoleToken(vm.Status.ID, string(mode), user)
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("sign the console token: %w", err)
 	}
 	conn, err := s.Connect(host).OpenConsole(ctx, vm.Status.ID, mode, token)
 	if err != nil {
@@ -221,7 +224,7 @@ func pump(ctx context.Context, to, from *websocket.Conn) error {
 			return err
 		}
 		if err := to.Write(ctx, kind, data); err != nil {
-			// If to has closed, its reader is about to return the reason.
+			// If the peer has closed the connection, give the opposite pump time to report its close frame.
 			select {
 			case <-ctx.Done():
 			case <-time.After(time.Second):

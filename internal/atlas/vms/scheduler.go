@@ -129,7 +129,8 @@ func (b *batch) schedule(name string) error {
 		vm.Status = cloneStatus(before)
 		vm.Status.State = atlasv1.StatePending
 	}
-	if v.apply(vm); resource.EqualJSON(vm.Status, before) {
+	v.apply(vm)
+	if resource.EqualJSON(vm.Status, before) {
 		return nil
 	}
 	return atlas.SaveVM(b.tx, vm)
@@ -156,7 +157,8 @@ func (b *batch) place(vm *atlas.VM) (v verdict, err error) {
 	}
 	size := sizeRequest{s.Resources, s.Placement, source.Content.Architecture}
 	address := addressRequest{s.Network.Name, s.Network.AddressPool, s.Network.ReservedAddress}
-	if v = cmp.Or(b.failures[size], b.failures[address]); v.reason != "" {
+	v = cmp.Or(b.failures[size], b.failures[address])
+	if v.reason != "" {
 		return v, nil
 	}
 	if b.region == nil {
@@ -175,11 +177,13 @@ func (b *batch) place(vm *atlas.VM) (v verdict, err error) {
 		return v, err
 	}
 	if err = addresses.Assign(b.tx, vm, b.mesh); errors.Is(err, addresses.ErrExhausted) {
-		b.region = nil // it has counted vm
+		b.region = nil // reload it, because Place has already counted this VM
 		b.failures[address] = stalled(paceIdle, reasonNoAddress, "%s", err)
 		return b.failures[address], nil
 	}
-	vm.Status.Host, vm.Status.State, vm.Status.Restarts = host, atlasv1.StateCreating, s.Restarts
+	vm.Status.Host = host
+	vm.Status.State = atlasv1.StateCreating
+	vm.Status.Restarts = s.Restarts
 	return inProgress(vm), err
 }
 

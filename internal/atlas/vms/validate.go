@@ -60,14 +60,18 @@ func validate(c *change, mesh netip.Prefix) (field.ErrorList, error) {
 // validateSource checks the image or snapshot of a new VM.
 func validateSource(r store.Reader, vm *atlas.VM) (field.ErrorList, error) {
 	s := &vm.Spec
-	kind, name, path := atlas.Images.Kind.Name, s.Image, specPath.Child("image")
+	kind := atlas.Images.Kind.Name
+	name := s.Image
+	path := specPath.Child("image")
 	switch {
 	case s.Image == "" && s.Snapshot == "":
 		return field.ErrorList{field.Required(path, "name an image, or set spec.snapshot")}, nil
 	case s.Image != "" && s.Snapshot != "":
 		return field.ErrorList{field.Forbidden(specPath.Child("snapshot"), "cannot be combined with spec.image")}, nil
 	case s.Snapshot != "":
-		kind, name, path = atlas.Snapshots.Kind.Name, s.Snapshot, specPath.Child("snapshot")
+		kind = atlas.Snapshots.Kind.Name
+		name = s.Snapshot
+		path = specPath.Child("snapshot")
 	}
 	switch obj, err := r.Get(kind, name); {
 	case errors.Is(err, store.ErrNotFound):
@@ -193,7 +197,8 @@ func validateSSHKeys(keys []string) (errs field.ErrorList) {
 }
 
 func validateUserData(s *atlasv1.VirtualMachineSpec) field.ErrorList {
-	text, binary := specPath.Child("userData"), specPath.Child("userDataBase64")
+	text := specPath.Child("userData")
+	binary := specPath.Child("userDataBase64")
 	switch decoded, err := base64.StdEncoding.DecodeString(s.UserDataBase64); {
 	case s.UserData == redacted:
 		return field.ErrorList{field.Invalid(text, redacted, "is a placeholder; read the VM with the edit role to get its user data")}
