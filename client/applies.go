@@ -2,6 +2,7 @@ package client
 
 import (
 	"context"
+	"fmt"
 	"io"
 	"net/http"
 	"net/url"
@@ -34,8 +35,10 @@ func (c *Client) ApplyLog(ctx context.Context, tenant, id string, w io.Writer) e
 		return err
 	}
 	defer func() { _ = log.Close() }()
-	_, err = io.Copy(w, log)
-	return err
+	if _, err := io.Copy(w, log); err != nil {
+		return fmt.Errorf("copy the log of apply %s: %w", id, err)
+	}
+	return nil
 }
 
 // CancelApply cancels a running or queued apply. The tenant is not applied again until its spec

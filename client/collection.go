@@ -29,7 +29,7 @@ const pageLimit = 500
 
 // Get returns the named object. If there is none, the error satisfies [IsNotFound].
 func (r Collection[S, T]) Get(ctx context.Context, name string) (*meta.Resource[S, T], error) {
-	out, err := fetch[meta.Resource[S, T]](ctx, r.c, r.one(name), nil)
+	out, err := fetch[meta.Resource[S, T]](ctx, r.c, r.objectPath(name), nil)
 	if err == nil && name == "events" && out.Metadata.Name == "" {
 		// Without an object of this name, the path serves the collection's events.
 		return nil, &Error{Code: http.StatusNotFound, Reason: "NotFound", Message: `"events" not found`}
@@ -59,17 +59,19 @@ func collect[R any](page func(offset int) (*meta.List[R], error), key func(R) st
 	if err != nil {
 		return nil, err
 	}
-	full := len(all.Items)
-	offset, more := full, len(all.Items) < all.Total
-	for more && full > 0 {
+	pageSize := len(all.Items)
+	offset := pageSize
+	more := len(all.Items) < all.Total
+	for more && pageSize > 0 {
 		start := max(offset-1, 0)
 		next, err := page(start)
 		if err != nil {
 			return nil, err
 		}
 		last := key(all.Items[len(all.Items)-1])
-		if start > 0 && (len(next.Items) == 0 || key(next.Items[0]) > last) {
-			offset = max(start-full/2, 0)
+		overlaps := len(next.Items) > 0 && key(next.Items[0]) <= last
+		if start > 0 && !overlaps {
+			offset = max(start-pageSize/2, 0)
 			continue
 		}
 		for _, item := range next.Items {
@@ -99,13 +101,13 @@ func (r Collection[S, T]) Create(ctx context.Context, in *meta.Resource[S, T]) (
 
 // Update replaces an object. If its resource version is stale, the error satisfies [IsConflict].
 func (r Collection[S, T]) Update(ctx context.Context, in *meta.Resource[S, T]) (*meta.Resource[S, T], error) {
-	return r.write(ctx, request{Method: http.MethodPut, Path: r.one(in.Metadata.Name), Body: in})
+	return r.write(ctx, request{Method: http.MethodPut, Path: r.objectPath(in.Metadata.Name), Body: in})
 }
 
 // Patch applies a JSON merge patch (RFC 7386) to the named object and returns the result.
 func (r Collection[S, T]) Patch(ctx context.Context, name string, patch []byte) (*meta.Resource[S, T], error) {
 	header := http.Header{"Content-Type": {"application/merge-patch+json"}}
-	return r.write(ctx, request{Method: http.MethodPatch, Path: r.one(name), Header: header, Body: json.RawMessage(patch)})
+	return r.write(ctx, request{Method: http.MethodPatch, Path: r.objectPath(name), Header: header, Body: json.RawMessage(patch)})
 }
 
 func (r Collection[S, T]) write(ctx context.Context, req request) (*meta.Resource[S, T], error) {
@@ -117,10 +119,13 @@ func (r Collection[S, T]) write(ctx context.Context, req request) (*meta.Resourc
 	return call[meta.Resource[S, T]](ctx, r.c, req)
 }
 
+const maxModifyAttempts = 10
+
 // Modify reads an object, calls change on it, and updates it. It starts over after a conflict, up
 // to ten times. An error from change is returned as is.
 func (r Collection[S, T]) Modify(ctx context.Context, name string, change func(*meta.Resource[S, T]) error) (*meta.Resource[S, T], error) {
-	for n, delays := 1, newBackOff(); ; n++ {
+	delays := newBackOff()
+	for attempt := 1; ; attempt++ {
 		got, err := r.Get(ctx, name)
 		if err != nil {
 			return nil, err
@@ -129,7 +134,8 @@ func (r Collection[S, T]) Modify(ctx context.Context, name string, change func(*
 			return nil, err
 		}
 		out, err := r.Update(ctx, got)
-		if err == nil || !IsConflict(err) || got.Metadata.DeletionTimestamp != nil || n == 10 {
+		retryable := IsConflict(err) && got.Metadata.DeletionTimestamp == nil
+		if !retryable || attempt == maxModifyAttempts {
 			return out, err
 		}
 		if sleep(ctx, delays.NextBackOff()) != nil {
@@ -148,7 +154,7 @@ type DeleteOptions struct {
 	// KeepCluster forgets a tenant and its machines, but leaves its cluster running. The cluster's
 	// secrets are erased, so get a talosconfig first. It requires the admin role.
 	KeepCluster bool
-	// ResourceVersion, if not zero, makes the request fail with a conflict if the object has another.
+	// ResourceVersion, if not zero, is the version that the object must have. A mismatch is a conflict.
 	ResourceVersion int64
 }
 
@@ -165,10 +171,10 @@ func (r Collection[S, T]) Delete(ctx context.Context, name string, o DeleteOptio
 	if o.ScaleDown {
 		q["scaleDown"] = "true"
 	}
-	return r.write(ctx, request{Method: http.MethodDelete, Path: r.one(name), Query: q})
+	return r.write(ctx, request{Method: http.MethodDelete, Path: r.objectPath(name), Query: q})
 }
 
-func (r Collection[S, T]) one(name string) string { return r.path + "/" + url.PathEscape(name) }
+func (r Collection[S, T]) objectPath(name string) string { return r.path + "/" + url.PathEscape(name) }
 
 // writable returns an object without its server-owned fields.
 func writable[S, T any](in *meta.Resource[S, T]) any {

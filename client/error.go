@@ -113,7 +113,8 @@ type envelope struct {
 
 func (e envelope) toError() *Error {
 	out := &Error{Reason: e.Reason, Message: e.Message, CorrelationID: e.CorrelationID, Details: e.Details}
-	if json.Unmarshal(e.Code, &out.Code) != nil {
+	// The code is an HTTP status in a Failure, and a string in a Problem.
+	if err := json.Unmarshal(e.Code, &out.Code); err != nil {
 		_ = json.Unmarshal(e.Code, &out.Reason)
 	}
 	var details struct {
@@ -122,7 +123,8 @@ func (e envelope) toError() *Error {
 		Lints  []hubv1.Lint `json:"lints"`
 	}
 	if json.Unmarshal(e.Details, &details) == nil {
-		out.Causes, out.lints = append(details.Causes, details.Fields...), details.Lints
+		out.Causes = append(details.Causes, details.Fields...)
+		out.lints = details.Lints
 	}
 	return out
 }

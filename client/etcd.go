@@ -21,6 +21,6 @@ func EtcdRestores(c *Client, tenant string) Collection[cloudv1.EtcdRestoreSpec, 
 // DownloadEtcdSnapshot streams a decrypted etcd snapshot, which requires the admin role. Reading
 // fails if the download is incomplete. The caller must close the reader.
 func (c *Client) DownloadEtcdSnapshot(ctx context.Context, tenant, name string) (io.ReadCloser, error) {
-	path := EtcdSnapshots(c, tenant).one(name) + "/data"
+	path := EtcdSnapshots(c, tenant).objectPath(name) + "/data"
 	return c.http.Open(ctx, request{Method: http.MethodGet, Path: path, Header: http.Header{"Accept": {"application/octet-stream"}}})
 }

@@ -58,7 +58,7 @@ func mutate[R any](ctx context.Context, h Hub, method, path string, body any, o 
 const hubPageSize = 100
 
 // pages lists up to limit items, or all if limit is 0. If the total changes between pages, items
-// may have been skipped, so it starts over, a bounded number of times.
+// may have been skipped, so it starts over. It makes at most maxAttempts passes.
 func pages[R any](ctx context.Context, h Hub, path string, q params, limit int, key func(R) string) ([]R, error) {
 	for n := 1; ; n++ {
 		items, stable, err := readPages(ctx, h, path, q, limit, key)

@@ -25,27 +25,33 @@ type StreamWatch struct {
 // relists, yielding Modified for known streams and Deleted for those that are gone.
 func (h Hub) Watch(ctx context.Context, o StreamWatch) iter.Seq2[meta.Event[hubv1.Stream], error] {
 	return func(yield func(meta.Event[hubv1.Stream], error) bool) {
-		w := &streamWatch{h: h, o: o, known: map[string]hubv1.Stream{}, fresh: map[string]bool{}}
-		w.run(ctx, yield, o.OnRetry, w.once, func() { w.since = 0 })
+		w := &streamWatch{hub: h, options: o, known: map[string]hubv1.Stream{}, fresh: map[string]bool{}}
+		w.run(ctx, yield, o.OnRetry, w.step, func() { w.since = 0 })
 	}
 }
 
 type streamWatch struct {
-	h Hub
-	o StreamWatch
+	hub     Hub
+	options StreamWatch
 	// known holds the last yielded state of each stream.
 	known map[string]hubv1.Stream
-	// since is the revision to resume after. It is 0 during a list, whose streams fresh collects.
+	// since is the revision to resume after. It is 0 until the server has sent all existing streams.
 	since int64
+	// fresh holds the names of the streams that the current connection has sent.
 	fresh map[string]bool
 	watcher[hubv1.Stream]
 }
 
-// once watches until the connection ends.
-func (w *streamWatch) once(ctx context.Context) error {
-	q := params{"allowWatchBookmarks": "true", "node_id": w.o.Node, "stream_id": w.o.Stream, "convergence": string(w.o.Convergence)}
+// step watches until the connection ends.
+func (w *streamWatch) step(ctx context.Context) error {
+	q := params{
+		"allowWatchBookmarks": "true",
+		"node_id":             w.options.Node,
+		"stream_id":           w.options.Stream,
+		"convergence":         string(w.options.Convergence),
+	}
 	clear(w.fresh)
-	return w.h.c.stream(ctx, api+"/streams/events", q, w.since, func(m message) error {
+	return w.hub.c.stream(ctx, api+"/streams/events", q, w.since, func(m message) error {
 		w.started = true
 		if err := w.dispatch(m, w.report); err != nil || m.id == 0 {
 			return err
@@ -87,7 +93,8 @@ func (w *streamWatch) report(kind string, s hubv1.Stream) error {
 		kind = meta.Added
 	}
 	if kind != meta.Deleted {
-		w.known[key], w.fresh[key] = s, true
+		w.known[key] = s
+		w.fresh[key] = true
 	}
 	return w.emit(kind, s)
 }

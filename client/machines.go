@@ -34,6 +34,7 @@ type MachineLogOptions struct {
 
 // MachineLog streams a service log from a tenant's machine. The caller must close the reader.
 func (c *Client) MachineLog(ctx context.Context, tenant, id string, o MachineLogOptions) (io.ReadCloser, error) {
+	path := tenantMachinePath(tenant, id) + "/logs"
 	q := params{"service": o.Service, "tail": strconv.Itoa(max(o.Tail, -1)), "follow": strconv.FormatBool(o.Follow)}
-	return c.http.Open(ctx, request{Method: http.MethodGet, Path: tenantMachinePath(tenant, id) + "/logs", Query: q, Header: http.Header{"Accept": {"text/plain"}}})
+	return c.http.Open(ctx, request{Method: http.MethodGet, Path: path, Query: q, Header: http.Header{"Accept": {"text/plain"}}})
 }

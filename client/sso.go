@@ -49,8 +49,10 @@ func (c *Client) StartSSOLogin(ctx context.Context) (*SSOLogin, error) {
 // Finish exchanges the code that the browser showed for a session. If the server does not accept
 // the code, the error satisfies [IsUnauthorized].
 func (l *SSOLogin) Finish(ctx context.Context, code string) (*identityv1.Session, error) {
-	// A hostile server could forward the browser to another one, and redeem that one's code.
-	switch _, host, _ := strings.Cut(code, "@"); {
+	// Send the code only to the server that issued it. Otherwise a hostile server could redirect the
+	// browser to another server, and use the resulting code to log in there.
+	_, host, _ := strings.Cut(code, "@")
+	switch {
 	case host == "":
 		return nil, errors.New("the code is incomplete; it ends in @ and the server's host")
 	case !l.client.hasHost(host):

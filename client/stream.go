@@ -30,10 +30,10 @@ func (c *Client) stream(ctx context.Context, path string, q params, since int64,
 
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	dead := time.AfterFunc(heartbeatTimeout, func() {
+	watchdog := time.AfterFunc(heartbeatTimeout, func() {
 		cancel(&ConnectError{Server: c.Server(), Err: errors.New("watch heartbeat timed out")})
 	})
-	defer dead.Stop()
+	defer watchdog.Stop()
 
 	body, err := c.http.Open(ctx, r)
 	if err != nil {
@@ -43,7 +43,7 @@ func (c *Client) stream(ctx context.Context, path string, q params, since int64,
 	if err := handle(message{}); err != nil {
 		return err
 	}
-	messages := &messageReader{r: bufio.NewReader(body), alive: func() { dead.Reset(heartbeatTimeout) }}
+	messages := &messageReader{r: bufio.NewReader(body), alive: func() { watchdog.Reset(heartbeatTimeout) }}
 	for {
 		m, err := messages.next()
 		switch {

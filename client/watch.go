@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"iter"
 
 	"github.com/cenkalti/backoff/v5"
@@ -36,8 +37,8 @@ func (r Collection[S, T]) Watch(ctx context.Context, o WatchOptions) iter.Seq2[m
 			yield(meta.Event[meta.Resource[S, T]]{}, &Error{Code: 400, Reason: "BadRequest", Message: "label selector: " + err.Error()})
 			return
 		}
-		w := &watch[S, T]{r: r, o: o, selector: selector, seen: map[string]meta.Resource[S, T]{}}
-		w.run(ctx, yield, o.OnRetry, w.once, func() { w.listed = false })
+		w := &watch[S, T]{collection: r, options: o, selector: selector, seen: map[string]meta.Resource[S, T]{}}
+		w.run(ctx, yield, o.OnRetry, w.step, func() { w.listed = false })
 	}
 }
 
@@ -55,20 +56,25 @@ type watcher[R any] struct {
 	delays backoff.BackOff
 }
 
-// run calls once repeatedly until ctx is canceled or an error is permanent, and yields the cause.
-// It calls gone when the watch's revision was compacted.
-func (w *watcher[R]) run(ctx context.Context, yield func(meta.Event[R], error) bool, onRetry func(error), once func(context.Context) error, gone func()) {
-	w.yield, w.delays = yield, newBackOff()
+// run repeats step until ctx is canceled or an error is permanent, and then yields the cause.
+// It calls onCompacted when the watch's revision was compacted.
+func (w *watcher[R]) run(
+	ctx context.Context, yield func(meta.Event[R], error) bool,
+	onRetry func(error), step func(context.Context) error, onCompacted func(),
+) {
+	w.yield = yield
+	w.delays = newBackOff()
 	for ctx.Err() == nil {
-		err := once(ctx)
+		err := step(ctx)
 		switch {
 		case errors.Is(err, errStopped):
 			return
 		case err == nil, ctx.Err() != nil:
 			continue
 		case IsGone(err):
-			gone()
+			onCompacted()
 		case errors.Is(err, errEnded):
+			// This is routine, so reconnect without calling onRetry.
 		case !IsTransient(err) || !w.started:
 			yield(meta.Event[R]{}, err)
 			return
@@ -94,27 +100,30 @@ func (w *watcher[R]) dispatch(m message, handle func(kind string, object R) erro
 		return nil
 	}
 	var e meta.Event[json.RawMessage]
-	if err := json.Unmarshal(m.data, &e); err != nil || e.Type == meta.Bookmark {
-		return err
+	if err := json.Unmarshal(m.data, &e); err != nil {
+		return fmt.Errorf("decode watch event: %w", err)
+	}
+	if e.Type == meta.Bookmark {
+		return nil
 	}
 	if e.Type == "ERROR" {
 		var env envelope
 		if err := json.Unmarshal(e.Object, &env); err != nil {
-			return err
+			return fmt.Errorf("decode watch error: %w", err)
 		}
 		return env.toError()
 	}
 	var object R
 	if err := json.Unmarshal(e.Object, &object); err != nil {
-		return err
+		return fmt.Errorf("decode watched object: %w", err)
 	}
 	return handle(e.Type, object)
 }
 
 type watch[S, T any] struct {
-	r        Collection[S, T]
-	o        WatchOptions
-	selector labels.Selector
+	collection Collection[S, T]
+	options    WatchOptions
+	selector   labels.Selector
 	// seen holds the last reported state of each object, by name.
 	seen map[string]meta.Resource[S, T]
 	// listed is true if seen is current as of revision since. If since is 0, the server resends the
@@ -124,23 +133,25 @@ type watch[S, T any] struct {
 	watcher[meta.Resource[S, T]]
 }
 
-// once performs one list, or follows one connection.
-func (w *watch[S, T]) once(ctx context.Context) error {
+// step performs one list, or follows one connection.
+func (w *watch[S, T]) step(ctx context.Context) error {
 	if !w.listed {
 		return w.relist(ctx)
 	}
-	path, q := w.r.path+"/events", params{"labelSelector": w.o.Selector}
-	if w.o.Name != "" {
-		path, q = w.r.one(w.o.Name)+"/events", params{}
+	path := w.collection.path + "/events"
+	q := params{"labelSelector": w.options.Selector}
+	if w.options.Name != "" {
+		path = w.collection.objectPath(w.options.Name) + "/events"
+		q = params{}
 	}
-	err := w.r.c.stream(ctx, path, q, w.since, func(m message) error {
+	err := w.collection.c.stream(ctx, path, q, w.since, func(m message) error {
 		if err := w.dispatch(m, w.receive); err != nil {
 			return err
 		}
 		w.since = max(w.since, m.id)
 		return nil
 	})
-	if IsNotFound(err) && w.o.Name != "" {
+	if IsNotFound(err) && w.options.Name != "" {
 		// The object may have been deleted since it was read.
 		w.listed = false
 		return errEnded
@@ -153,36 +164,38 @@ func (w *watch[S, T]) relist(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	now := map[string]bool{}
+	exists := map[string]bool{}
 	for _, item := range items {
-		now[item.Metadata.Name] = true
+		exists[item.Metadata.Name] = true
 		if err := w.report(meta.Modified, item); err != nil {
 			return err
 		}
 	}
 	for name, item := range w.seen {
-		if !now[name] {
+		if !exists[name] {
 			if err := w.report(meta.Deleted, item); err != nil {
 				return err
 			}
 		}
 	}
-	w.listed, w.since, w.started = true, revision, true
+	w.listed = true
+	w.since = revision
+	w.started = true
 	return w.emit(meta.Bookmark, meta.Resource[S, T]{Metadata: meta.Metadata{ResourceVersion: revision}})
 }
 
 func (w *watch[S, T]) read(ctx context.Context) ([]meta.Resource[S, T], int64, error) {
-	if w.o.Name == "" {
-		l, err := w.r.List(ctx, ListOptions{Selector: w.o.Selector})
+	if w.options.Name == "" {
+		l, err := w.collection.List(ctx, ListOptions{Selector: w.options.Selector})
 		if err != nil {
 			return nil, 0, err
 		}
 		return l.Items, max(l.Metadata.ResourceVersion, 1), nil
 	}
-	item, err := w.r.Get(ctx, w.o.Name)
+	item, err := w.collection.Get(ctx, w.options.Name)
 	switch {
 	case IsNotFound(err) && len(w.seen) > 0:
-		if err := w.report(meta.Deleted, w.seen[w.o.Name]); err != nil {
+		if err := w.report(meta.Deleted, w.seen[w.options.Name]); err != nil {
 			return nil, 0, err
 		}
 		return nil, 0, errStopped
@@ -195,7 +208,7 @@ func (w *watch[S, T]) read(ctx context.Context) ([]meta.Resource[S, T], int64, e
 }
 
 func (w *watch[S, T]) receive(kind string, item meta.Resource[S, T]) error {
-	if w.o.Name != "" && item.Metadata.Name != w.o.Name {
+	if w.options.Name != "" && item.Metadata.Name != w.options.Name {
 		return nil
 	}
 	if !w.selector.Matches(labels.Set(item.Metadata.Labels)) {
@@ -204,7 +217,7 @@ func (w *watch[S, T]) receive(kind string, item meta.Resource[S, T]) error {
 	if err := w.report(kind, item); err != nil {
 		return err
 	}
-	if kind == meta.Deleted && w.o.Name != "" {
+	if kind == meta.Deleted && w.options.Name != "" {
 		return errStopped
 	}
 	return nil
@@ -214,22 +227,28 @@ func (w *watch[S, T]) receive(kind string, item meta.Resource[S, T]) error {
 // watch.
 func (w *watch[S, T]) report(kind string, item meta.Resource[S, T]) error {
 	name := item.Metadata.Name
-	known, ok := w.seen[name]
-	same := ok && known.Metadata.UID == item.Metadata.UID
-	switch {
-	case kind == meta.Deleted && !same, kind != meta.Deleted && same && item.Metadata.ResourceVersion <= known.Metadata.ResourceVersion:
-		return nil
-	case kind == meta.Deleted:
+	known, nameKnown := w.seen[name]
+	sameObject := nameKnown && known.Metadata.UID == item.Metadata.UID
+	if kind == meta.Deleted {
+		if !sameObject {
+			return nil
+		}
 		delete(w.seen, name)
-	case same:
-		kind, w.seen[name] = meta.Modified, item
-	case ok: // deleted and recreated while disconnected
+		return w.emit(meta.Deleted, item)
+	}
+	if sameObject {
+		if item.Metadata.ResourceVersion <= known.Metadata.ResourceVersion {
+			return nil
+		}
+		w.seen[name] = item
+		return w.emit(meta.Modified, item)
+	}
+	if nameKnown {
+		// The object was deleted and created again while the watch was disconnected.
 		if err := w.report(meta.Deleted, known); err != nil {
 			return err
 		}
-		kind, w.seen[name] = meta.Added, item
-	default:
-		kind, w.seen[name] = meta.Added, item
 	}
-	return w.emit(kind, item)
+	w.seen[name] = item
+	return w.emit(meta.Added, item)
 }

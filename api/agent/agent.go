@@ -115,7 +115,10 @@ type Cursor struct {
 
 // Before reports whether c is older than o.
 func (c Cursor) Before(o Cursor) bool {
-	return c.BootSeq < o.BootSeq || c.BootSeq == o.BootSeq && c.ReportSeq < o.ReportSeq
+	if c.BootSeq != o.BootSeq {
+		return c.BootSeq < o.BootSeq
+	}
+	return c.ReportSeq < o.ReportSeq
 }
 
 // Commands is the response to the long poll (GET /agent/v1/commands?wait=30s).

@@ -29,7 +29,8 @@ func (h Hardware) Identity() Identity {
 // ParseIdentity is the inverse of [Identity.Strings].
 func ParseIdentity(ids []string) (id Identity) {
 	for _, s := range ids {
-		switch s = strings.ToLower(s); {
+		s = strings.ToLower(s)
+		switch {
 		case strings.Contains(s, ":"):
 			id.MACs = append(id.MACs, s)
 		case !slices.Contains(placeholderUUIDs, s):

@@ -68,7 +68,11 @@ func (s State) ValidDesired() bool { return s == StateRunning || s == StateStopp
 
 // ValidObserved reports whether a node may report s.
 func (s State) ValidObserved() bool {
-	return s.ValidDesired() || s == StateStarting || s == StateStopping || s == StateFailed || s == StateCompleted
+	switch s {
+	case StateStarting, StateStopping, StateFailed, StateCompleted:
+		return true
+	}
+	return s.ValidDesired()
 }
 
 // Desired is the target state of a stream.
@@ -147,7 +151,10 @@ const (
 
 // Removed reports whether a stream is a tombstone: desired absent and not known to be on its node.
 func Removed(d *Desired, c ConvergenceState, reason string) bool {
-	return d != nil && d.State == StateAbsent && (c == ConvergenceInSync || c == ConvergenceUnknown || reason == ReasonNeverObserved)
+	if d == nil || d.State != StateAbsent {
+		return false
+	}
+	return c == ConvergenceInSync || c == ConvergenceUnknown || reason == ReasonNeverObserved
 }
 
 // DesiredState is a request to create or update a stream.

@@ -61,7 +61,9 @@ func (c *Client) Report(ctx context.Context) (*metalv1.HostReport, error) {
 // Sync replaces the host's mesh peers, prefetched images and trusted keys, and returns its status.
 // A nil or empty list removes all entries.
 func (c *Client) Sync(ctx context.Context, s metalv1.Sync) (*metalv1.HostReport, error) {
-	s.WireGuardPeers, s.Images, s.TrustedKeys = nonNil(s.WireGuardPeers), nonNil(s.Images), nonNil(s.TrustedKeys)
+	s.WireGuardPeers = nonNil(s.WireGuardPeers)
+	s.Images = nonNil(s.Images)
+	s.TrustedKeys = nonNil(s.TrustedKeys)
 	for i, peer := range s.WireGuardPeers {
 		s.WireGuardPeers[i].AllowedPrefixes = nonNil(peer.AllowedPrefixes)
 	}

@@ -18,14 +18,14 @@ type FingerprintError = dial.FingerprintError
 type Region struct {
 	// URL is the server's base URL.
 	URL *url.URL
-	// TLS verifies the server. It is a copy, for other connections to URL.
+	// TLS is a copy of the client's TLS configuration, for making other connections to the server.
 	TLS *tls.Config
 
 	client *Client
 }
 
-// NewRegion returns a client that trusts only the key with fingerprint if it is set, else the CAs in
-// caFile if it is set, else the system CAs. It does not contact the server.
+// NewRegion returns a client without contacting the server. If fingerprint is set, the client trusts
+// only that key. Otherwise it trusts the CAs in caFile, or the system CAs if caFile is empty.
 func NewRegion(server, caFile, fingerprint string) (*Region, error) {
 	u, err := dial.ParseServer(server)
 	if err != nil {

@@ -45,7 +45,9 @@ func (s Signer) sign(claims jwt.MapClaims) (string, error) {
 	if s.Now != nil {
 		now = s.Now()
 	}
-	claims["jti"], claims["iat"], claims["exp"] = rand.Text(), now.Unix(), now.Add(cmp.Or(s.TTL, metalv1.MaxTokenTTL)).Unix()
+	claims["jti"] = rand.Text()
+	claims["iat"] = now.Unix()
+	claims["exp"] = now.Add(cmp.Or(s.TTL, metalv1.MaxTokenTTL)).Unix()
 	t := jwt.NewWithClaims(jwt.SigningMethodEdDSA, claims)
 	t.Header["kid"] = s.KeyID
 	return t.SignedString(s.Key)

@@ -39,7 +39,7 @@ func AttachTerminal(ctx context.Context, conn *websocket.Conn, in io.Reader, out
 			return exitError(ctx, err)
 		}
 		if _, err := out.Write(data); err != nil {
-			return err
+			return fmt.Errorf("write console output: %w", err)
 		}
 	}
 }
@@ -86,8 +86,11 @@ func forwardInput(ctx context.Context, conn *websocket.Conn, in io.Reader) error
 // Windows has no SIGWINCH.
 func forwardResizes(ctx context.Context, conn *websocket.Conn, fd int) {
 	var sent [2]int
-	for tick := time.Tick(resizeInterval); ; {
-		if cols, rows, err := term.GetSize(fd); err == nil && cols > 0 && rows > 0 && sent != [2]int{cols, rows} {
+	tick := time.Tick(resizeInterval)
+	for {
+		cols, rows, err := term.GetSize(fd)
+		sizeKnown := err == nil && cols > 0 && rows > 0
+		if sizeKnown && sent != [2]int{cols, rows} {
 			sent = [2]int{cols, rows}
 			_ = conn.Write(ctx, websocket.MessageText, fmt.Appendf(nil, `{"resize":{"cols":%d,"rows":%d}}`, cols, rows))
 		}

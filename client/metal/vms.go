@@ -121,8 +121,7 @@ func (c *Client) SetMetadata(ctx context.Context, id string, metadata map[string
 func (c *Client) OpenConsole(ctx context.Context, id string, mode metalv1.ConsoleMode, token string) (*websocket.Conn, error) {
 	return c.http.OpenWebSocket(ctx, httpapi.Request{
 		Method: http.MethodGet,
-		Path:   vmPath(id) + "/console",
-		Query:  httpapi.Params{"mode": string(mode)},
+		Path:   vmPath(id) + "/console?mode=" + url.QueryEscape(string(mode)),
 		Header: http.Header{metalv1.ConsoleTokenHeader: {token}},
 	})
 }

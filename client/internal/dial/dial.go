@@ -41,7 +41,8 @@ func ParseServer(server string) (*url.URL, error) {
 	if err != nil {
 		return nil, fmt.Errorf("server %q is not a URL: %w", server, err)
 	}
-	if u.Scheme != "http" && u.Scheme != "https" || u.Host == "" || u.RawQuery != "" || u.User != nil {
+	isHTTP := u.Scheme == "http" || u.Scheme == "https"
+	if !isHTTP || u.Host == "" || u.RawQuery != "" || u.User != nil {
 		return nil, fmt.Errorf("server %q is not of the form http(s)://HOST[:PORT]", server)
 	}
 	u.Path = strings.TrimRight(u.Path, "/")
@@ -50,12 +51,11 @@ func ParseServer(server string) (*url.URL, error) {
 
 // IsLoopback reports whether host is "localhost" or a loopback address.
 func IsLoopback(host string) bool {
-	ip := net.ParseIP(host)
-	return host == "localhost" || ip != nil && ip.IsLoopback()
+	return host == "localhost" || net.ParseIP(host).IsLoopback()
 }
 
-// Transport returns a copy of the default transport that trusts only the key or certificate with
-// fingerprint if it is set, else the CAs in caFile if it is set, else the system CAs.
+// Transport returns a copy of the default transport. If fingerprint is set, it trusts only that key
+// or certificate. Otherwise it trusts the CAs in caFile, or the system CAs if caFile is empty.
 func Transport(caFile, fingerprint string) (*http.Transport, error) {
 	trust, err := tlsConfig(caFile, fingerprint)
 	if err != nil {
@@ -87,9 +87,10 @@ func tlsConfig(caFile, fingerprint string) (*tls.Config, error) {
 		t.InsecureSkipVerify = true
 		t.VerifyConnection = func(s tls.ConnectionState) error {
 			leaf := s.PeerCertificates[0]
-			key, whole := sha256.Sum256(leaf.RawSubjectPublicKeyInfo), sha256.Sum256(leaf.Raw)
-			if !bytes.Equal(key[:], want) && !bytes.Equal(whole[:], want) {
-				return &FingerprintError{Want: hex.EncodeToString(want), Got: hex.EncodeToString(key[:])}
+			keyHash := sha256.Sum256(leaf.RawSubjectPublicKeyInfo)
+			certificateHash := sha256.Sum256(leaf.Raw)
+			if !bytes.Equal(keyHash[:], want) && !bytes.Equal(certificateHash[:], want) {
+				return &FingerprintError{Want: hex.EncodeToString(want), Got: hex.EncodeToString(keyHash[:])}
 			}
 			return nil
 		}
