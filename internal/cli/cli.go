@@ -45,7 +45,8 @@ func Attach(root *cobra.Command, o Options) {
 	a.configureRoot(root)
 	tenantCommands, cloudActions := cloud.Register(a.Registry)
 	vmCommands, atlasActions := atlas.Register(a.Registry)
-	hubActions, userActions := hub.Register(a.Registry), a.registerIdentity()
+	hubActions := hub.Register(a.Registry)
+	userActions := a.registerIdentity()
 	actions := func(verb string) []*cobra.Command {
 		return slices.Concat(cloudActions[verb], hubActions[verb], atlasActions[verb], userActions[verb])
 	}
@@ -158,7 +159,7 @@ func cutKind(kind *cobra.Command, args []string) (rest []string, ok bool) {
 		switch {
 		case isKind && qualified:
 			rest = append(rest, name)
-		case ok:
+		case ok: // an earlier argument named the kind
 			rest = append(rest, arg)
 		case !isKind:
 			return nil, false

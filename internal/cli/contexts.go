@@ -65,10 +65,11 @@ func (a *app) editContextCommand(verb, short, outcome string, change func(c *con
 			change(c, args[0])
 			return nil
 		})
-		if err == nil {
-			a.Printf("%s context %q.\n", outcome, args[0])
+		if err != nil {
+			return err
 		}
-		return err
+		a.Printf("%s context %q.\n", outcome, args[0])
+		return nil
 	}
 	return cmd
 }

@@ -82,24 +82,31 @@ func (a *app) createUserCommand() *cobra.Command {
 // newPassword reads a password and, on a terminal, its confirmation.
 func (a *app) newPassword(fromStdin bool) (string, error) {
 	password, err := a.readPassword(fromStdin, "New password: ")
-	if err == nil && password == "" {
-		err = errors.New("the password must not be empty")
+	if err != nil {
+		return "", err
 	}
-	if err != nil || fromStdin {
-		return password, err
+	if password == "" {
+		return "", errors.New("the password must not be empty")
+	}
+	if fromStdin {
+		return password, nil
 	}
 	confirmation, err := a.readPassword(false, "Confirm password: ")
-	if err == nil && confirmation != password {
-		err = errors.New("the passwords do not match")
+	if err != nil {
+		return "", err
 	}
-	return password, err
+	if confirmation != password {
+		return "", errors.New("the passwords do not match")
+	}
+	return password, nil
 }
 
 func (a *app) createTokenCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use:     "token NAME",
-		Short:   "Create an API token and print it",
-		Long:    "Create an API token with the permissions of a user, by default the current one. Only administrators can name another. The token is printed only once.",
+		Use:   "token NAME",
+		Short: "Create an API token and print it",
+		Long: "Create an API token with the permissions of a user, by default the current one. " +
+			"Only administrators can name another. The token is printed only once.",
 		Example: "  export FREEHOLD_TOKEN=$(freehold create token ci --user robot --ttl 720h)",
 	}
 	ttl := cmd.Flags().Duration("ttl", 30*24*time.Hour, "lifetime of the token")
@@ -179,7 +186,8 @@ func (a *app) changePassword(ctx context.Context, c *client.Client, fromStdin bo
 	return nil
 }
 
-// setUserField completes a command that sets the spec field that it is named after.
+// setUserField sets up a command that changes one field of a user's spec. The command has the name
+// of that field.
 func (a *app) setUserField(cmd *cobra.Command, argNames []string, readValue func(args []string) (string, error)) *cobra.Command {
 	cmd.ValidArgsFunction = a.CompleteNames("user", nil)
 	cmd.RunE = a.WithClient(func(ctx context.Context, c *client.Client, args []string) error {

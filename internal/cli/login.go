@@ -80,7 +80,8 @@ func (a *app) loginTarget(args []string) (config.Context, error) {
 	}
 	conn, err := a.Connection()
 	if errors.Is(err, cmdutil.ErrNoServer) {
-		conn.Server, err = defaultServer, nil
+		conn.Server = defaultServer
+		err = nil
 	}
 	if err != nil {
 		return conn, err
@@ -89,7 +90,8 @@ func (a *app) loginTarget(args []string) (config.Context, error) {
 	if err != nil {
 		return conn, err
 	}
-	conn.Server, conn.Token = u.String(), ""
+	conn.Server = u.String()
+	conn.Token = ""
 	if conn.Name == "" {
 		conn.Name = u.Host + u.Path
 	}
@@ -107,7 +109,8 @@ func (a *app) credentials(username *string, fromStdin bool) (string, error) {
 		}
 		a.Notef("Username: ")
 		line, err := bufio.NewReader(tty).ReadString('\n')
-		if *username = strings.TrimSpace(line); err != nil || *username == "" {
+		*username = strings.TrimSpace(line)
+		if err != nil || *username == "" {
 			return "", errors.New("a user name is required")
 		}
 	}

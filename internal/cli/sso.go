@@ -16,8 +16,8 @@ import (
 
 const ssoTimeout = 10 * time.Minute
 
-// loginWithSSO has the user carry a code from the browser to the terminal. That works over SSH, and
-// unlike polling it gives nothing to someone who gets the user to open their link.
+// loginWithSSO asks the user to paste a code from the browser, which also works over SSH. Polling for
+// the session would be unsafe: an attacker could get one by sending the user a login link.
 func (a *app) loginWithSSO(ctx context.Context, c *client.Client) (*identityv1.Session, error) {
 	login, err := c.StartSSOLogin(ctx)
 	if err != nil {

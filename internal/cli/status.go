@@ -60,9 +60,13 @@ func (a *app) statusCommand() *cobra.Command {
 // countReady counts the mutable kinds that the user can list without a request for each parent.
 func (a *app) countReady(ctx context.Context) ([]readyCount, error) {
 	kinds, err := a.Kinds(ctx)
+	if err != nil {
+		return nil, err
+	}
 	var counts []readyCount
 	for _, k := range kinds {
-		if !k.Supports(meta.VerbUpdate) || k.Path == "" && !k.ListsAcrossParents {
+		needsParent := k.Path == "" && !k.ListsAcrossParents
+		if !k.Supports(meta.VerbUpdate) || needsParent {
 			continue
 		}
 		items, err := k.List(ctx, "", resource.Query{Brief: true})
@@ -80,7 +84,7 @@ func (a *app) countReady(ctx context.Context) ([]readyCount, error) {
 		}
 		counts = append(counts, count)
 	}
-	return counts, err
+	return counts, nil
 }
 
 func (o *overview) describe(now time.Time) string {

@@ -41,7 +41,8 @@ func (a *app) trust(ctx context.Context, conn *config.Context) error {
 		return err
 	}
 	if !local && !a.confirmKey(conn.Server, cert) {
-		return fmt.Errorf("%s is not trusted: %w\n  pass its CA with --certificate-authority FILE or, if the server prints this fingerprint at startup, add --fingerprint %s",
+		return fmt.Errorf("%s is not trusted: %w\n"+
+			"  pass its CA with --certificate-authority FILE or, if the server prints this fingerprint at startup, add --fingerprint %s",
 			conn.Server, cert.Untrusted, cert.Fingerprint)
 	}
 	conn.Fingerprint = cert.Fingerprint
@@ -55,7 +56,8 @@ func (a *app) confirmKey(server string, cert *client.ServerCertificate) bool {
 	if !ok {
 		return false
 	}
-	a.Notef("The certificate of %s is not signed by a trusted CA. Its key fingerprint is\n  %s\nDoes it match the one that the server prints at startup? [y/N] ", server, cert.Fingerprint)
+	a.Notef("The certificate of %s is not signed by a trusted CA. Its key fingerprint is\n  %s\n"+
+		"Does it match the one that the server prints at startup? [y/N] ", server, cert.Fingerprint)
 	line, _ := bufio.NewReader(tty).ReadString('\n')
 	answer := strings.ToLower(strings.TrimSpace(line))
 	return answer == "y" || answer == "yes"

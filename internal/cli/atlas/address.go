@@ -26,10 +26,11 @@ func (a *app) createPoolCommand() *cobra.Command {
 	return a.Action(cmd, "", func(ctx context.Context, c *client.Client, t resource.Target) error {
 		in.Metadata.Name = t.Name
 		_, err := client.AddressPools(c).Create(ctx, &in)
-		if err == nil {
-			a.Printf("%s created\n", t)
+		if err != nil {
+			return err
 		}
-		return err
+		a.Printf("%s created\n", t)
+		return nil
 	})
 }
 
@@ -49,9 +50,10 @@ func (a *app) createReservedAddressCommand() *cobra.Command {
 	return a.Action(cmd, "", func(ctx context.Context, c *client.Client, t resource.Target) error {
 		in.Metadata.Name = t.Name
 		created, err := client.ReservedAddresses(c).Create(ctx, &in)
-		if err == nil {
-			a.Printf("%s created: %s\n", t, created.Spec.Address)
+		if err != nil {
+			return err
 		}
-		return err
+		a.Printf("%s created: %s\n", t, created.Spec.Address)
+		return nil
 	})
 }

@@ -31,7 +31,8 @@ Firewalls, rate limits and other settings need a manifest; see 'freehold explain
 		"  freehold create vm db-copy --snapshot before-upgrade"
 	var in atlasv1.VirtualMachine
 	var schedule atlasv1.SnapshotSchedule
-	spec, f := &in.Spec, cmd.Flags()
+	spec := &in.Spec
+	f := cmd.Flags()
 	a.nameFlag(cmd, &spec.Image, "image", "Image", "image to boot from")
 	a.nameFlag(cmd, &spec.Snapshot, "snapshot", "VMSnapshot", "VM snapshot to restore")
 	resourceFlags(cmd, &spec.Resources)
@@ -84,7 +85,8 @@ func (a *app) readSSHKeys(files []string) (keys []string, err error) {
 		}
 		before := len(keys)
 		for line := range strings.Lines(string(data)) {
-			if line = strings.TrimSpace(line); line != "" && line[0] != '#' {
+			line = strings.TrimSpace(line)
+			if line != "" && line[0] != '#' {
 				keys = append(keys, line)
 			}
 		}

@@ -17,7 +17,8 @@ const maxQuantity = 1 << 40
 
 var quantity = regexp.MustCompile(`^(\d*\.?\d+)([A-Za-z]*)$`)
 
-// parseQuantity returns a number times the factor of its unit, if that is a positive integer.
+// parseQuantity multiplies the number in text by the factor that units gives for its suffix. ok is
+// false unless the result is a positive integer of at most maxQuantity.
 func parseQuantity(text string, units map[string]float64) (n int64, ok bool) {
 	m := quantity.FindStringSubmatch(text)
 	if m == nil {

@@ -95,8 +95,9 @@ func (a *app) drainCommand() *cobra.Command {
 
 func (a *app) patchHost(ctx context.Context, c *client.Client, t resource.Target, outcome string, spec map[string]bool) error {
 	_, err := patchSpec(ctx, client.Hosts(c), t.Name, spec)
-	if err == nil {
-		a.Printf("%s %s\n", t, outcome)
+	if err != nil {
+		return err
 	}
-	return err
+	a.Printf("%s %s\n", t, outcome)
+	return nil
 }

@@ -117,7 +117,8 @@ func (a *app) createImage(ctx context.Context, c *client.Client, t resource.Targ
 			if !sameImage(existing.Spec, in.Spec) {
 				return fmt.Errorf("%s already exists with other content; use another name, or delete it first", t)
 			}
-			image, outcome, err = existing, "already exists with the same content", nil
+			image, err = existing, nil
+			outcome = "already exists with the same content"
 		}
 	}
 	if err != nil {
@@ -144,14 +145,15 @@ func (a *app) createImage(ctx context.Context, c *client.Client, t resource.Targ
 	return nil
 }
 
-// sameImage reports whether the stored spec is the requested one, to which the server adds defaults.
+// sameImage reports whether the stored spec equals the requested one, apart from the server's defaults.
 func sameImage(stored, requested atlasv1.ImageSpec) bool {
-	stored.Architecture, requested.Architecture = cmp.Or(stored.Architecture, "amd64"), cmp.Or(requested.Architecture, "amd64")
+	stored.Architecture = cmp.Or(stored.Architecture, "amd64")
+	requested.Architecture = cmp.Or(requested.Architecture, "amd64")
 	return reflect.DeepEqual(stored, requested)
 }
 
-// transferFile passes a regular file to consume, and shows how much of it has been read. Without an
-// activity to name, it does so only on a terminal.
+// transferFile passes a regular file to consume, and shows how much of it has been read. If activity
+// is empty, it shows progress only on a terminal.
 func (a *app) transferFile(ctx context.Context, activity, path string, consume func(r io.Reader, size int64) error) error {
 	info, err := os.Stat(path)
 	if err != nil {
@@ -165,11 +167,13 @@ func (a *app) transferFile(ctx context.Context, activity, path string, consume f
 		return err
 	}
 	defer func() { _ = f.Close() }()
-	display, r := a.newDisplay(), &countingReader{Reader: f}
+	display := a.newDisplay()
+	r := &countingReader{Reader: f}
 	defer display.clear()
 	done := make(chan error, 1)
 	go func() { done <- consume(r, info.Size()) }()
-	for tick := time.Tick(200 * time.Millisecond); ; {
+	tick := time.Tick(200 * time.Millisecond)
+	for {
 		select {
 		case err := <-done:
 			return err
@@ -197,9 +201,10 @@ func (r *countingReader) Read(p []byte) (int, error) {
 
 func (a *app) createSnapshotCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use:     "vm-snapshot [NAME] --vm VM",
-		Short:   "Take a snapshot of a VM's disk",
-		Long:    "Take a snapshot of a VM's disk while it runs. The snapshot outlives the VM, and can be restored on\nany host with 'freehold create vm NAME --snapshot SNAPSHOT'.",
+		Use:   "vm-snapshot [NAME] --vm VM",
+		Short: "Take a snapshot of a VM's disk",
+		Long: "Take a snapshot of a VM's disk while it runs. The snapshot outlives the VM, and can be restored on\n" +
+			"any host with 'freehold create vm NAME --snapshot SNAPSHOT'.",
 		Example: "  freehold create vm-snapshot before-upgrade --vm web --wait",
 		Args:    cmdutil.MaxArgs(1),
 	}
@@ -215,7 +220,8 @@ func (a *app) createSnapshotCommand() *cobra.Command {
 			return err
 		}
 		t.Name = created.Metadata.Name
-		if a.Printf("%s created\n", t); !wait.enabled {
+		a.Printf("%s created\n", t)
+		if !wait.enabled {
 			return nil
 		}
 		return wait.forReady(ctx, t)
@@ -224,8 +230,9 @@ func (a *app) createSnapshotCommand() *cobra.Command {
 
 func (w *waiter) forReady(ctx context.Context, t resource.Target) error {
 	err := w.until(ctx, t, resource.Ready, nil)
-	if err == nil {
-		w.Printf("%s is ready\n", t)
+	if err != nil {
+		return err
 	}
-	return err
+	w.Printf("%s is ready\n", t)
+	return nil
 }

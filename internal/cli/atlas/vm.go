@@ -17,12 +17,13 @@ import (
 	"freehold.dev/freehold/internal/cli/ui"
 )
 
-// vmCommand returns the KIND in "VERB vm NAME".
+// vmCommand returns the "vm" subcommand of a verb.
 func vmCommand(short string) *cobra.Command {
 	return &cobra.Command{Use: "vm NAME", Aliases: []string{"vms", "virtual-machine", "virtual-machines"}, Short: short}
 }
 
-// forVM waits, if that was requested, until a VM is ready, and prints its state, host and address.
+// forVM waits until a VM is ready, and prints its state, host and address. It does nothing
+// without --wait.
 func (w *waiter) forVM(ctx context.Context, t resource.Target) error {
 	if !w.enabled {
 		return nil
@@ -48,7 +49,7 @@ func (a *app) noteRestart(t resource.Target) {
 	a.Notef("A restart is required to change the CPUs or memory: freehold restart vm %s\n", t.Name)
 }
 
-// changeCommand completes a command that changes a VM and can wait for the outcome.
+// changeCommand sets up a command that changes a VM and can wait for the outcome.
 func (a *app) changeCommand(cmd *cobra.Command, verb string, change func(ctx context.Context, c *client.Client, name string) error) *cobra.Command {
 	wait := a.waitFlags(cmd, "wait until the host has applied the change")
 	return a.Action(cmd, "", func(ctx context.Context, c *client.Client, t resource.Target) error {
@@ -85,8 +86,9 @@ func (a *app) startCommand() *cobra.Command {
 func poweredItselfOff(vm *atlasv1.VirtualMachine) bool {
 	s := vm.Status
 	ready := meta.FindCondition(s.Conditions, meta.ConditionReady)
-	return vm.Spec.Power == atlasv1.PowerRunning && s.State == atlasv1.StateStopped && ready != nil && ready.Reason != meta.ReasonReconciling &&
-		s.ObservedGeneration >= vm.Metadata.Generation && s.Restarts >= vm.Spec.Restarts
+	settled := ready != nil && ready.Reason != meta.ReasonReconciling
+	upToDate := s.ObservedGeneration >= vm.Metadata.Generation && s.Restarts >= vm.Spec.Restarts
+	return vm.Spec.Power == atlasv1.PowerRunning && s.State == atlasv1.StateStopped && settled && upToDate
 }
 
 func (a *app) restartCommand() *cobra.Command {
@@ -122,14 +124,15 @@ func (a *app) resizeCommand() *cobra.Command {
 		if err != nil {
 			return err
 		}
-		old, now := before.Spec.Resources, vm.Spec.Resources
-		if old == now {
+		old, resized := before.Spec.Resources, vm.Spec.Resources
+		if old == resized {
 			a.Printf("%s unchanged\n", t)
 		} else {
 			a.Printf("%s resize requested\n", t)
 		}
 		booted := vm.Status.State == atlasv1.StateRunning || vm.Status.State == atlasv1.StatePaused
-		if !wait.enabled && booted && (old.CPUMillicores != now.CPUMillicores || old.MemoryMiB != now.MemoryMiB) {
+		computeChanged := old.CPUMillicores != resized.CPUMillicores || old.MemoryMiB != resized.MemoryMiB
+		if !wait.enabled && booted && computeChanged {
 			a.noteRestart(t)
 		}
 		return wait.forVM(ctx, t)
@@ -155,7 +158,8 @@ func (a *app) migrateCommand() *cobra.Command {
 		if err != nil {
 			return err
 		}
-		if a.Printf("%s created\n", t); !wait.enabled {
+		a.Printf("%s created\n", t)
+		if !wait.enabled {
 			return nil
 		}
 		var s atlasv1.MigrationStatus

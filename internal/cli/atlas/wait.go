@@ -47,16 +47,20 @@ func (w *waiter) until(ctx context.Context, t resource.Target, goal resource.Goa
 	if status == nil {
 		return nil
 	}
-	return json.Unmarshal(o.Status, status)
+	if err := json.Unmarshal(o.Status, status); err != nil {
+		return fmt.Errorf("decode the status of %s: %w", t, err)
+	}
+	return nil
 }
 
 // waitHook makes the generic wait and delete commands show progress.
 func (a *app) waitHook(kind string) func(context.Context, *client.Client, string, resource.Goal) error {
 	return func(ctx context.Context, _ *client.Client, name string, goal resource.Goal) error {
 		t, err := a.Resolve(ctx, kind, name, nil)
-		if err == nil {
-			_, err = a.follow(ctx, t, goal)
+		if err != nil {
+			return err
 		}
+		_, err = a.follow(ctx, t, goal)
 		return err
 	}
 }
@@ -94,26 +98,29 @@ func assess(o *meta.Object, goal resource.Goal) (s assessment) {
 		meta.Readiness
 		Progress *atlasv1.Progress `json:"progress"`
 	}
-	_ = json.Unmarshal(o.Status, &status) // a missing status is an unobserved one
+	_ = json.Unmarshal(o.Status, &status) // a missing status leaves ObservedGeneration at 0
 	s.done, s.reason = goal.Check(o)
 	if s.done || status.ObservedGeneration < o.Metadata.Generation {
 		return s
 	}
 	shown := meta.ConditionReady
 	if goal == drained {
+		shown = atlasv1.ConditionDrained
 		var spec atlasv1.HostSpec
-		if shown = atlasv1.ConditionDrained; json.Unmarshal(o.Spec, &spec) == nil && !spec.Drain {
+		if err := json.Unmarshal(o.Spec, &spec); err == nil && !spec.Drain {
 			s.err = errors.New("the drain was canceled")
 		}
 	}
 	if c := meta.FindCondition(status.Conditions, shown); c != nil && c.Status != meta.ConditionTrue {
-		s.message, s.progress = cmp.Or(c.Message, c.Reason), status.Progress
+		s.message = cmp.Or(c.Message, c.Reason)
+		s.progress = status.Progress
 		if goal == resource.Deleted {
 			s.reason += ": " + s.message
 		}
 	}
 	// An object that stalled earlier, such as a failed migration, can still be deleted.
-	if c := meta.FindCondition(status.Conditions, meta.ConditionStalled); c != nil && c.Status == meta.ConditionTrue && (goal == resource.Ready || goal == drained) {
+	stallIsFatal := goal == resource.Ready || goal == drained
+	if c := meta.FindCondition(status.Conditions, meta.ConditionStalled); c != nil && c.Status == meta.ConditionTrue && stallIsFatal {
 		s.err = errors.New(cmp.Or(c.Message, c.Reason))
 	}
 	return s
@@ -129,8 +136,8 @@ func (a *app) newDisplay() *display { return &display{screen: ui.NewScreen(a.Err
 
 var percentage = regexp.MustCompile(` ?\(\d+%\)`)
 
-// show prints message if it is new. If p is not nil, it redraws one line on a terminal, and otherwise
-// also prints a line for each tenth of the transfer.
+// show prints message if it is new. If p is not nil, it adds the progress: a terminal gets one line
+// that is redrawn, and other output gets a new line for each tenth of the transfer.
 func (d *display) show(message string, p *atlasv1.Progress) {
 	key := message
 	if p != nil {

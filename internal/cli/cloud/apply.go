@@ -32,6 +32,7 @@ and replacements are marked; they block the apply until you run 'freehold approv
 		stop()
 		switch {
 		case err != nil:
+			return err
 		case output.Structured():
 			return output.Print(plan)
 		case len(plan.Changes) == 0:
@@ -39,7 +40,7 @@ and replacements are marked; they block the apply until you run 'freehold approv
 		default:
 			a.printPlan(args[0], plan)
 		}
-		return err
+		return nil
 	})
 }
 
@@ -114,12 +115,13 @@ func (a *app) approveCommand() *cobra.Command {
 			latest, err := findApply(ctx, c, tenant, "")
 			switch {
 			case err != nil:
+				return err
 			case latest.Result == cloudv1.ApplyBlocked:
 				a.Printf("%s", approvalText(tenant, latest.PlanID, latest.Blocked))
 			default:
 				a.Printf("Tenant %s has no plan that requires approval.\n", tenant)
 			}
-			return err
+			return nil
 		}
 		if _, err := c.RequestApply(ctx, tenant, cloudv1.ApplyRequest{Approve: args[1]}); err != nil {
 			return err
@@ -139,12 +141,13 @@ func (a *app) retryCommand() *cobra.Command {
 		result, err := c.RequestApply(ctx, args[0], cloudv1.ApplyRequest{})
 		switch {
 		case err != nil:
+			return err
 		case result.Retried:
 			a.Printf("tenant/%s apply requested\n", args[0])
 		default:
 			a.Printf("Tenant %s has no failed or canceled apply to retry.\n", args[0])
 		}
-		return err
+		return nil
 	})
 }
 

@@ -4,6 +4,7 @@ package cloud
 import (
 	"context"
 	"encoding/json"
+	"errors"
 
 	"github.com/spf13/cobra"
 	"k8s.io/apimachinery/pkg/labels"
@@ -27,7 +28,9 @@ func Register(r *resource.Registry) (commands []*cobra.Command, actions map[stri
 	r.Extend("ConfigPatch", resource.Hooks{HiddenFields: mayHoldSecrets})
 	// Node groups start provisioning, so they are applied after the machines and patches they use.
 	r.Extend("NodeGroup", resource.Hooks{Order: 1, HiddenFields: mayHoldSecrets, Describe: a.describeNodeGroup})
-	r.Extend("Machine", resource.Hooks{Order: -1, DeleteFlags: []string{"scale-down", "force"}, Matches: sameAddress, Normalize: normalizeMachine, Cell: machineCell})
+	r.Extend("Machine", resource.Hooks{
+		Order: -1, DeleteFlags: []string{"scale-down", "force"}, Matches: sameAddress, Normalize: normalizeMachine, Cell: machineCell,
+	})
 	r.Extend("Apply", resource.Hooks{DefaultLimit: 20, Hint: approvalHint})
 	r.Register(stateVersionKind())
 
@@ -49,24 +52,30 @@ func Register(r *resource.Registry) (commands []*cobra.Command, actions map[stri
 
 // normalizeTenant fills in the omitted fields that the server preserves.
 func normalizeTenant(_ context.Context, _ *client.Client, desired, live *meta.Object) (err error) {
-	var spec, current map[string]json.RawMessage
-	if live != nil && json.Unmarshal(desired.Spec, &spec) == nil && json.Unmarshal(live.Spec, &current) == nil && spec != nil {
-		for _, name := range []string{"talosVersion", "diskEncryption"} {
-			if spec[name] == nil && current[name] != nil {
-				spec[name] = current[name]
-			}
-		}
-		desired.Spec, err = json.Marshal(spec)
+	if live == nil {
+		return nil
 	}
+	var spec, current map[string]json.RawMessage
+	err = errors.Join(json.Unmarshal(desired.Spec, &spec), json.Unmarshal(live.Spec, &current))
+	if err != nil || spec == nil {
+		return nil //nolint:nilerr // the server reports a malformed spec
+	}
+	for _, name := range []string{"talosVersion", "diskEncryption"} {
+		if spec[name] == nil && current[name] != nil {
+			spec[name] = current[name]
+		}
+	}
+	desired.Spec, err = json.Marshal(spec)
 	return err
 }
 
-// tenantVerb completes a command that applies only to tenants, so that the kind may be omitted.
+// tenantVerb sets up a command that applies only to tenants, so that the kind may be omitted.
 // run receives between 1 and maxArgs arguments, starting with the tenant's name.
 func (a *app) tenantVerb(cmd *cobra.Command, maxArgs int, run func(context.Context, *client.Client, []string) error) *cobra.Command {
 	cmd.ValidArgsFunction = a.CompleteNames("tenant", nil)
 	cmd.RunE = a.WithClient(func(ctx context.Context, c *client.Client, args []string) error {
-		if args = cmdutil.TrimKind("tenant", args, 1); len(args) == 0 {
+		args = cmdutil.TrimKind("tenant", args, 1)
+		if len(args) == 0 {
 			return cmdutil.Usagef("TENANT is required")
 		}
 		if err := cmdutil.MaxArgs(maxArgs)(cmd, args); err != nil {
@@ -94,16 +103,18 @@ func (a *app) scaleCommand() *cobra.Command {
 	return a.Action(cmd, "Tenant", func(ctx context.Context, c *client.Client, t resource.Target) error {
 		var before int
 		_, err := client.NodeGroups(c, t.Parent).Modify(ctx, t.Name, func(g *cloudv1.NodeGroup) error {
-			before, g.Spec.Count = g.Spec.Count, *count
+			before = g.Spec.Count
+			g.Spec.Count = *count
 			return nil
 		})
 		switch {
 		case err != nil:
+			return err
 		case before == *count:
 			a.Printf("%s unchanged\n", t)
 		default:
 			a.Printf("%s scaled from %d to %d\n", t, before, *count)
 		}
-		return err
+		return nil
 	})
 }

@@ -26,7 +26,8 @@ the new ones. They remain unassigned until a node group claims them.`,
 	output := a.OutputFlags(cmd)
 	machineLabels := cmd.Flags().StringToString("labels", nil, "labels for the new machines, as KEY=VALUE")
 	cmd.RunE = a.WithClient(func(ctx context.Context, c *client.Client, args []string) error {
-		screen, found := ui.NewScreen(a.Err, a.Getenv), 0
+		screen := ui.NewScreen(a.Err, a.Getenv)
+		found := 0
 		result, err := c.Discover(ctx, cloudv1.DiscoveryRequest{CIDR: args[0], Labels: *machineLabels}, func(e cloudv1.DiscoveryEvent) {
 			if e.Type == cloudv1.DiscoveryFound {
 				found++
@@ -52,7 +53,8 @@ the new ones. They remain unassigned until a node group claims them.`,
 
 func discoveredRow(d *cloudv1.Discovered) cmdutil.Row {
 	m := &d.Machine
-	cores, memory, disk := 0, 0, int64(0)
+	var cores, memory int
+	var disk int64
 	for _, p := range m.Status.Hardware.Processors {
 		cores += p.CoreCount
 	}

@@ -47,7 +47,8 @@ func (a *app) createSnapshotCommand() *cobra.Command {
 			return err
 		}
 		t.Name = created.Metadata.Name
-		if a.Printf("%s created\n", t); !wait {
+		a.Printf("%s created\n", t)
+		if !wait {
 			return nil
 		}
 		return a.followProgress(ctx, t, nil)
@@ -69,7 +70,10 @@ func (a *app) followProgress(ctx context.Context, t resource.Target, until func(
 			a.Notef("%s\n", ready.Message)
 		}
 		last = ready.Message
-		return ready.Status == meta.ConditionTrue || until != nil && until(o), last, nil
+		if ready.Status == meta.ConditionTrue {
+			return true, last, nil
+		}
+		return until != nil && until(o), last, nil
 	})
 	if err != nil {
 		return fmt.Errorf("wait for %s: %w", t, err)
@@ -121,7 +125,8 @@ continues on the server; to cancel it, delete the etcd-restore.`,
 	return a.Action(cmd, "", func(ctx context.Context, c *client.Client, tenant resource.Target) error {
 		ctx, cancel := cmdutil.WithTimeout(ctx, timeout)
 		defer cancel()
-		// List them first, because the restore reboots the others.
+		// Find the unreachable machines now. The restore reboots the healthy ones, which would then
+		// look unreachable too.
 		lost, err := unreachableControlPlane(ctx, c, tenant.Name)
 		if err != nil {
 			return err
@@ -136,7 +141,7 @@ continues on the server; to cancel it, delete the etcd-restore.`,
 		}
 		a.Printf("%s created from etcd-snapshot/%s\n", t, created.Spec.Snapshot)
 		if replace {
-			if err := a.forget(ctx, c, t, lost); err != nil {
+			if err := a.deleteLostMachines(ctx, c, t, lost); err != nil {
 				return err
 			}
 		}
@@ -150,8 +155,8 @@ continues on the server; to cancel it, delete the etcd-restore.`,
 	})
 }
 
-// unreachableControlPlane returns, by name, when the tenant's unreachable control-plane machines
-// disconnected.
+// unreachableControlPlane maps the name of each unreachable control-plane machine to the time at
+// which it disconnected.
 func unreachableControlPlane(ctx context.Context, c *client.Client, tenant string) (map[string]time.Time, error) {
 	list, err := client.TenantMachines(c, tenant).List(ctx, client.ListOptions{})
 	if err != nil {
@@ -167,9 +172,10 @@ func unreachableControlPlane(ctx context.Context, c *client.Client, tenant strin
 	return since, nil
 }
 
-// forget force-deletes machines, but not until the restore has verified its snapshot. It spares
-// any that has reconnected meanwhile, because it would keep running with its old etcd data.
-func (a *app) forget(ctx context.Context, c *client.Client, restore resource.Target, lost map[string]time.Time) error {
+// deleteLostMachines waits until the restore has verified its snapshot, and then force-deletes the
+// lost machines. It skips a machine that has reconnected meanwhile: a forced deletion would leave
+// that machine running with its old etcd data.
+func (a *app) deleteLostMachines(ctx context.Context, c *client.Client, restore resource.Target, lost map[string]time.Time) error {
 	err := a.followProgress(ctx, restore, func(o *meta.Object) bool {
 		var status cloudv1.EtcdRestoreStatus
 		return json.Unmarshal(o.Status, &status) == nil && status.Phase != cloudv1.RestoreVerifying

@@ -78,7 +78,8 @@ func (f follower) watchTenant(ctx context.Context, send func(ui.Update)) error {
 	return nil
 }
 
-// catchUp makes the final display current, because the other sources may lag behind the tenant.
+// catchUp reads the apply and the machines once more before the wait ends. Their watches may lag
+// behind the tenant's, which would leave stale lines on the screen.
 func (f follower) catchUp(ctx context.Context, send func(ui.Update)) {
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
@@ -111,7 +112,10 @@ func (f follower) watchApplies(ctx context.Context, send func(ui.Update)) error 
 		if err != nil {
 			break
 		}
-		if listed = listed || e.Type == meta.Bookmark; listed {
+		if e.Type == meta.Bookmark {
+			listed = true
+		}
+		if listed {
 			f.readApply(ctx, send)
 		}
 	}

@@ -73,7 +73,7 @@ that would disrupt a machine, the tenant is paused. The talosconfig is not store
 func readTalosContext(file, name string) (string, error) {
 	text, err := os.ReadFile(file)
 	if err != nil {
-		return "", err
+		return "", fmt.Errorf("read the talosconfig: %w", err)
 	}
 	var config struct {
 		Context  string                     `json:"context"`
@@ -103,8 +103,10 @@ func (a *app) printImport(result *cloudv1.Import, dryRun bool) {
 	}
 	hostnames := map[string]string{}
 	for _, item := range result.Machines {
-		m, state := item.Machine, "configuration is identical"
-		if hostnames[m.Metadata.Name] = m.Status.Network.Hostname; item.Diff != "" {
+		m := item.Machine
+		state := "configuration is identical"
+		hostnames[m.Metadata.Name] = m.Status.Network.Hostname
+		if item.Diff != "" {
 			state = "configuration differs:"
 		}
 		a.Printf("machine/%s %s: %s at %s, %s\n%s", m.Metadata.Name, verb, m.Status.Network.Hostname, m.Spec.ManagementAddress, state, item.Diff)

@@ -1,6 +1,7 @@
 package cloud
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"errors"
@@ -65,7 +66,8 @@ context. Other entries are preserved.`,
 		if !*merge {
 			return a.writeCredential(o, data)
 		}
-		path, name := a.kubeconfigPath(), cmp.Or(*contextName, args[0])
+		path := a.kubeconfigPath()
+		name := cmp.Or(*contextName, args[0])
 		if err := mergeKubeconfig(path, data, name, *overwrite); err != nil {
 			return err
 		}
@@ -95,7 +97,7 @@ func (a *app) writeCredential(o *credentialOptions, data []byte) error {
 	case o.output.Structured():
 		var value any
 		if err := yaml.Unmarshal(data, &value); err != nil {
-			return err
+			return fmt.Errorf("parse the credentials from the server: %w", err)
 		}
 		return o.output.Print(value)
 	case o.file == "" || o.file == "-":
@@ -158,7 +160,7 @@ func mergeKubeconfig(path string, data []byte, name string, overwrite bool) erro
 	existing.CurrentContext = name
 	out, err := clientcmd.Write(*existing)
 	if err != nil {
-		return err
+		return fmt.Errorf("encode the merged kubeconfig: %w", err)
 	}
 	return config.WriteSecret(path, out)
 }
@@ -170,8 +172,10 @@ func freeName[T any](preferred, owner string, contexts map[string]*clientapi.Con
 	for name, c := range contexts {
 		referrers[ref(c)] = append(referrers[ref(c)], name)
 	}
-	for name, n := preferred, 2; ; n++ {
-		if entries[name] == nil && referrers[name] == nil || slices.Equal(referrers[name], []string{owner}) {
+	name := preferred
+	for n := 2; ; n++ {
+		unused := entries[name] == nil && referrers[name] == nil
+		if unused || slices.Equal(referrers[name], []string{owner}) {
 			return name
 		}
 		name = fmt.Sprintf("%s-%d", preferred, n)
@@ -179,7 +183,10 @@ func freeName[T any](preferred, owner string, contexts map[string]*clientapi.Con
 }
 
 func sameCluster(a, b *clientapi.Cluster) bool {
-	return a == nil || a.Server == b.Server || len(a.CertificateAuthorityData) > 0 && string(a.CertificateAuthorityData) == string(b.CertificateAuthorityData)
+	if a == nil || a.Server == b.Server {
+		return true
+	}
+	return len(a.CertificateAuthorityData) > 0 && bytes.Equal(a.CertificateAuthorityData, b.CertificateAuthorityData)
 }
 
 // lockKubeconfig takes the lock file that kubectl uses.
@@ -189,7 +196,8 @@ func lockKubeconfig(path string) (unlock func(), err error) {
 		return nil, fmt.Errorf("create the kubeconfig directory: %w", err)
 	}
 	lock := path + ".lock"
-	for deadline := time.Now().Add(3 * time.Second); ; <-time.After(20 * time.Millisecond) {
+	deadline := time.Now().Add(3 * time.Second)
+	for {
 		f, err := os.OpenFile(lock, os.O_CREATE|os.O_EXCL, 0)
 		if err == nil {
 			_ = f.Close()
@@ -201,5 +209,6 @@ func lockKubeconfig(path string) (unlock func(), err error) {
 		if time.Now().After(deadline) {
 			return nil, fmt.Errorf("%s is locked by another process; if none is running, remove %s", path, lock)
 		}
+		<-time.After(20 * time.Millisecond)
 	}
 }

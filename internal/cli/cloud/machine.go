@@ -33,21 +33,29 @@ func sameAddress(a, b *meta.Object) bool {
 
 // normalizeMachine ignores the spelling of the address and the spec fields that the server owns.
 func normalizeMachine(_ context.Context, _ *client.Client, desired, live *meta.Object) (err error) {
-	var spec cloudv1.MachineSpec
-	if live != nil && sameAddress(desired, live) && resource.DecodeStrict(desired.Spec, &spec) == nil {
-		current := machineSpec(live)
-		spec.ManagementAddress, spec.Connected, spec.Restart = current.ManagementAddress, current.Connected, current.Restart
-		desired.Spec, err = json.Marshal(spec)
+	if live == nil || !sameAddress(desired, live) {
+		return nil
 	}
+	var spec cloudv1.MachineSpec
+	if err := resource.DecodeStrict(desired.Spec, &spec); err != nil {
+		return nil //nolint:nilerr // the server reports a malformed spec
+	}
+	current := machineSpec(live)
+	spec.ManagementAddress = current.ManagementAddress
+	spec.Connected = current.Connected
+	spec.Restart = current.Restart
+	desired.Spec, err = json.Marshal(spec)
 	return err
 }
 
 // machineCell distinguishes an available machine from one that has not been probed. Both are in
 // the stage "initializing".
 func machineCell(column string, o *meta.Object) string {
+	if column != "STAGE" || o.Metadata.Labels[cloudv1.LabelTenant] != "" {
+		return ""
+	}
 	var s cloudv1.MachineStatus
-	if column == "STAGE" && o.Metadata.Labels[cloudv1.LabelTenant] == "" &&
-		json.Unmarshal(o.Status, &s) == nil && s.Maintenance && s.Stage == cloudv1.StageInitializing {
+	if err := json.Unmarshal(o.Status, &s); err == nil && s.Maintenance && s.Stage == cloudv1.StageInitializing {
 		return "maintenance"
 	}
 	return ""
@@ -59,7 +67,8 @@ func withTenant(ctx context.Context, t resource.Target) (resource.Target, error)
 	if err != nil {
 		return t, err
 	}
-	if t.Parent = m.Metadata.Labels[cloudv1.LabelTenant]; t.Parent == "" {
+	t.Parent = m.Metadata.Labels[cloudv1.LabelTenant]
+	if t.Parent == "" {
 		return t, fmt.Errorf("%s is not assigned to a tenant", t)
 	}
 	return t, nil

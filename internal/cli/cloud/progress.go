@@ -104,17 +104,18 @@ func (p *progress) newProblems(t *cloudv1.Tenant) []ui.Note {
 func problems(conditions []meta.Condition, all bool) []string {
 	var out []string
 	for _, c := range conditions {
-		bad := c.Status == meta.ConditionTrue
+		bad := false
 		switch c.Type {
 		case cloudv1.ConditionApplied:
 			inProgress := c.Reason == "Applying" || c.Reason == "Updating" || c.Reason == "Resetting"
 			pending := c.Reason == "Waiting" || c.Reason == "Queued"
-			bad = c.Status == meta.ConditionFalse && c.Message != "" && !inProgress && (all || !pending)
+			routine := inProgress || (pending && !all)
+			bad = c.Status == meta.ConditionFalse && c.Message != "" && !routine
 		case cloudv1.ConditionUpdating:
 			bad = c.Reason == cloudv1.ReasonStopped
-		case cloudv1.ConditionSnapshotsFailing, cloudv1.ConditionMachinesMissing, cloudv1.ConditionMachinesUnreachable, cloudv1.ConditionBlocked, cloudv1.ConditionDrifted:
-		default:
-			bad = false
+		case cloudv1.ConditionSnapshotsFailing, cloudv1.ConditionMachinesMissing, cloudv1.ConditionMachinesUnreachable,
+			cloudv1.ConditionBlocked, cloudv1.ConditionDrifted:
+			bad = c.Status == meta.ConditionTrue
 		}
 		if bad {
 			out = append(out, c.Type+": "+cmp.Or(c.Message, c.Reason))
@@ -124,21 +125,24 @@ func problems(conditions []meta.Condition, all bool) []string {
 }
 
 func (p *progress) observeMachine(m *cloudv1.Machine, now time.Time) []ui.Note {
-	v, ok := p.machines[m.Metadata.Name]
-	if !ok {
+	v, seenBefore := p.machines[m.Metadata.Name]
+	if !seenBefore {
 		v = &machineProgress{name: m.Metadata.Name, since: now}
 		p.machines[m.Metadata.Name] = v
 	}
-	v.label, v.address, v.released = slotName(m), m.Spec.ManagementAddress, false
+	v.label = slotName(m)
+	v.address = m.Spec.ManagementAddress
+	v.released = false
 	current := string(m.Status.Stage)
 	if m.Metadata.DeletionTimestamp != nil {
 		current = string(cloudv1.StageRemoving)
 	}
 	var notes []ui.Note
 	if current != v.stage || m.Status.Ready != v.ready {
-		v.stage, v.since = current, now
+		v.stage = current
+		v.since = now
 		v.ready = m.Status.Ready
-		if v.ready && ok && v.readyAfter == 0 {
+		if v.ready && seenBefore && v.readyAfter == 0 {
 			v.readyAfter = now.Sub(p.started)
 		}
 		notes = append(notes, ui.Notef("machine %s (%s): %s", v.label, v.address, v.state()))
@@ -185,7 +189,9 @@ func (p *progress) releaseMachine(name string, now time.Time) []ui.Note {
 	if !ok || m.released {
 		return nil
 	}
-	m.released, m.ready, m.since = true, false, now
+	m.released = true
+	m.ready = false
+	m.since = now
 	m.releasedAfter = now.Sub(p.started)
 	return []ui.Note{ui.Notef("machine %s (%s): released", m.label, m.address)}
 }
@@ -204,25 +210,33 @@ func (p *progress) observeApply(a *cloudv1.Apply) []ui.Note {
 	if old == nil || old.ID != a.ID {
 		old = &cloudv1.Apply{}
 	}
+	isNew := old.Result == ""
+	startedRunning := a.Result == cloudv1.ApplyRunning && old.Result != a.Result
+	followsAnother := isNew && p.apply != nil
 	switch {
-	case a.Result == cloudv1.ApplyQueued && old.Result == "":
+	case isNew && a.Result == cloudv1.ApplyQueued:
 		notes = append(notes, ui.Note{Text: "apply queued"})
-	case a.Result == cloudv1.ApplyRunning && old.Result != a.Result, old.Result == "" && p.apply != nil:
+	case startedRunning, followsAnother:
 		notes = append(notes, ui.Note{Text: "apply started"})
 	}
 	// Reading a data source changes nothing, so hide it.
-	a.Resources = slices.DeleteFunc(slices.Clone(a.Resources), func(r cloudv1.ApplyResource) bool { return r.Action == "read" || strings.HasPrefix(r.Address, "data.") })
+	a.Resources = slices.DeleteFunc(slices.Clone(a.Resources), func(r cloudv1.ApplyResource) bool {
+		return r.Action == "read" || strings.HasPrefix(r.Address, "data.")
+	})
 	p.apply = a
 	if a.Phase == "applying" && old.Phase != a.Phase {
 		notes = append(notes, ui.Note{Text: "apply: " + planText(a.Plan)})
 	}
 	for _, r := range a.Resources {
 		previous := slices.IndexFunc(old.Resources, func(o cloudv1.ApplyResource) bool { return o.Address == r.Address })
-		if (r.State == "done" || r.State == "failed") && (previous < 0 || old.Resources[previous].State != r.State) && a.Result == cloudv1.ApplyRunning {
+		finished := r.State == "done" || r.State == "failed"
+		changed := previous < 0 || old.Resources[previous].State != r.State
+		if finished && changed && a.Result == cloudv1.ApplyRunning {
 			notes = append(notes, ui.Notef("apply: %s %s (%s)", resourceName(r.Address), pastTense(r), ui.Elapsed(ui.Seconds(r.Seconds))))
 		}
 	}
-	if a.Ended() && old.Result != a.Result && (old.Result != "" || a.Result != "succeeded") {
+	alreadySucceeded := isNew && a.Result == "succeeded"
+	if a.Ended() && old.Result != a.Result && !alreadySucceeded {
 		text := fmt.Sprintf("apply %s after %s", a.Result, ui.Elapsed(ui.Seconds(a.Seconds)))
 		if a.Error != "" {
 			return append(notes, ui.Warning(text+": "+a.Error))
@@ -286,8 +300,11 @@ func checkMark(screen *ui.Screen, ok bool) string {
 
 func (p *progress) applyLines(screen *ui.Screen, frame string, now time.Time) []string {
 	a := p.apply
-	if a == nil || p.gone || p.deleting() && !a.Destroy {
-		return nil // the last known apply is stale
+	if a == nil || p.gone {
+		return nil
+	}
+	if p.deleting() && !a.Destroy {
+		return nil // the last known apply predates the deletion
 	}
 	if a.Ended() {
 		mark := screen.Paint(ui.Green, "✓")
@@ -338,9 +355,10 @@ func (p *progress) machineLines(screen *ui.Screen, frame string, now time.Time) 
 	machines := slices.SortedFunc(maps.Values(p.machines), func(a, b *machineProgress) int {
 		return cmp.Or(strings.Compare(a.label, b.label), strings.Compare(a.name, b.name))
 	})
-	labels, addresses := 0, 0
+	var labelWidth, addressWidth int
 	for _, m := range machines {
-		labels, addresses = max(labels, len(m.label)), max(addresses, len(m.address))
+		labelWidth = max(labelWidth, len(m.label))
+		addressWidth = max(addressWidth, len(m.address))
 	}
 	var out []string
 	for _, m := range machines[:min(len(machines), 24)] {
@@ -353,7 +371,8 @@ func (p *progress) machineLines(screen *ui.Screen, frame string, now time.Time) 
 		case m.ready:
 			mark, took = screen.Paint(ui.Green, "✓"), ""
 		}
-		out = append(out, fmt.Sprintf("  %s %-*s  %-*s  %-14s  %s", mark, labels, m.label, addresses, m.address, p.stateOf(m), screen.Paint(ui.Dim, took)))
+		out = append(out, fmt.Sprintf("  %s %-*s  %-*s  %-14s  %s",
+			mark, labelWidth, m.label, addressWidth, m.address, p.stateOf(m), screen.Paint(ui.Dim, took)))
 	}
 	if more := len(machines) - len(out); more > 0 {
 		out = append(out, fmt.Sprintf("    … and %d more", more))

@@ -1,7 +1,6 @@
 package cloud
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"reflect"
@@ -57,21 +56,27 @@ type stateVersions struct {
 
 func (s stateVersions) List(ctx context.Context, _ resource.Query) ([]meta.Object, error) {
 	versions, err := s.client.StateVersions(ctx, s.tenant)
+	if err != nil {
+		return nil, err
+	}
 	return resource.Convert(versions, func(v *cloudv1.StateVersion) *meta.Object {
 		m := meta.Metadata{
 			Name: strconv.FormatInt(v.Version, 10), Generation: 1, CreatedAt: v.StoredAt,
 			Labels: map[string]string{cloudv1.LabelTenant: s.tenant},
 		}
 		return resource.NewObject(m, struct{}{}, stateVersionStatus{*v, resource.NewStatus(1, true, "Stored", "", v.StoredAt)})
-	}), err
+	}), nil
 }
 
 func (s stateVersions) Get(ctx context.Context, name string) (*meta.Object, error) {
 	versions, err := s.List(ctx, resource.Query{})
+	if err != nil {
+		return nil, err
+	}
 	if i := slices.IndexFunc(versions, func(o meta.Object) bool { return o.Metadata.Name == name }); i >= 0 {
 		return &versions[i], nil
 	}
-	return nil, cmp.Or(err, resource.NotFound("state-version", name))
+	return nil, resource.NotFound("state-version", name)
 }
 
 func (a *app) exportStateCommand() *cobra.Command {
@@ -85,9 +90,10 @@ func (a *app) exportStateCommand() *cobra.Command {
 			return cmdutil.Usagef("a state version must be a number, not %q", t.Name)
 		}
 		data, err := c.StateVersion(ctx, t.Parent, version)
-		if err == nil {
-			_, err = a.Out.Write(data)
+		if err != nil {
+			return err
 		}
+		_, err = a.Out.Write(data)
 		return err
 	})
 }
@@ -107,9 +113,10 @@ starts from that state. The server rejects the version if that apply would destr
 		stop := ui.NewScreen(a.Err, a.Getenv).Spin(fmt.Sprintf("planning with version %d", *version))
 		restored, err := c.RestoreState(ctx, t.Name, *version)
 		stop()
-		if err == nil {
-			a.Printf("state of %s restored from version %d, as version %d\n", t.Name, *version, restored.Version)
+		if err != nil {
+			return err
 		}
-		return err
+		a.Printf("state of %s restored from version %d, as version %d\n", t.Name, *version, restored.Version)
+		return nil
 	})
 }

@@ -114,10 +114,12 @@ func (e *Env) Connection() (config.Context, error) {
 		}
 	}
 	if token := cmp.Or(e.Flags.Token, e.Getenv("FREEHOLD_TOKEN")); token != "" {
-		conn.Token, conn.User = token, ""
+		conn.Token = token
+		conn.User = ""
 	}
 	if e.Flags.CertificateAuthority != "" {
-		conn.CertificateAuthority, conn.Fingerprint = e.Flags.CertificateAuthority, ""
+		conn.CertificateAuthority = e.Flags.CertificateAuthority
+		conn.Fingerprint = ""
 	}
 	conn.Fingerprint = cmp.Or(e.Flags.Fingerprint, conn.Fingerprint)
 	if conn.Server == "" {
@@ -132,8 +134,9 @@ func sameServer(a, b string) bool {
 	return errA == nil && errB == nil && urlA.String() == urlB.String()
 }
 
-// RemoteAccess describes how a command on another machine reaches the server: its URL, the flag with
-// which to trust it, with a leading space, and advice for the user, who knows that machine as noun.
+// RemoteAccess returns what a command on another machine needs to reach the server. server is the
+// URL. trust is empty, or a flag that verifies the server, with a leading space. notes is advice for
+// the user, in which noun, such as "host", refers to the other machine.
 func (e *Env) RemoteAccess(noun string) (server, trust, notes string, err error) {
 	conn, err := e.Connection()
 	if err != nil {
@@ -161,9 +164,10 @@ func (e *Env) Client() (*client.Client, error) {
 		return e.client, nil
 	}
 	conn, err := e.Connection()
-	if err == nil {
-		e.client, err = e.ClientFor(conn)
+	if err != nil {
+		return nil, err
 	}
+	e.client, err = e.ClientFor(conn)
 	return e.client, err
 }
 

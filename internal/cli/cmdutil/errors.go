@@ -38,11 +38,14 @@ func PrintError(w io.Writer, err error) {
 	_, _ = fmt.Fprintln(w, "error:", strings.Join(lines, "\n  "))
 }
 
+// explainAPIError returns the lines to print for err, which wraps e: the message, one line for each
+// invalid field, and advice.
 func explainAPIError(err error, e *client.Error) []string {
 	message := strings.Replace(err.Error(), e.Error(), e.Message, 1)
 	lines := []string{message}
 	for _, c := range e.Causes {
-		if len(e.Causes) > 1 || !strings.Contains(message, c.Message) || !strings.Contains(message, c.Field) {
+		alreadyShown := strings.Contains(message, c.Message) && strings.Contains(message, c.Field)
+		if len(e.Causes) > 1 || !alreadyShown {
 			lines = append(lines, strings.TrimPrefix(c.Field+": "+c.Message, ": "))
 		}
 	}

@@ -49,7 +49,8 @@ func (*Output) Type() string { return "format" }
 
 // Set parses a format.
 func (o *Output) Set(format string) error {
-	o.Format, o.template = format, nil
+	o.Format = format
+	o.template = nil
 	if template, ok := strings.CutPrefix(format, "jsonpath="); ok {
 		if !strings.Contains(template, "{") {
 			template = "{" + template + "}"
@@ -82,7 +83,7 @@ func (o *Output) Print(v any) error {
 	}
 	data, err := yaml.Marshal(v)
 	if err != nil {
-		return err
+		return fmt.Errorf("encode output as YAML: %w", err)
 	}
 	if o.printed {
 		o.env.Printf("---\n")
@@ -95,11 +96,11 @@ func (o *Output) Print(v any) error {
 func (o *Output) printTemplate(v any) error {
 	data, err := json.Marshal(v)
 	if err != nil {
-		return err
+		return fmt.Errorf("encode output as JSON: %w", err)
 	}
 	var value any
 	if err := kjson.UnmarshalCaseSensitivePreserveInts(data, &value); err != nil {
-		return err
+		return fmt.Errorf("decode output for jsonpath: %w", err)
 	}
 	var b strings.Builder
 	if err := o.template.Execute(&b, value); err != nil {

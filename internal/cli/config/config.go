@@ -123,7 +123,7 @@ func Edit(path string, change func(*Config) error) error {
 	}
 	data, err := yaml.Marshal(c)
 	if err != nil {
-		return err
+		return fmt.Errorf("encode client configuration: %w", err)
 	}
 	return WriteSecret(path, data)
 }

@@ -38,7 +38,10 @@ func processesIn(dir string) []int {
 			continue
 		}
 		exe, err := os.Readlink(filepath.Join(p, "exe"))
-		if err != nil || exe != self && filepath.Base(exe) != "tofu" {
+		if err != nil {
+			continue
+		}
+		if exe != self && filepath.Base(exe) != "tofu" {
 			continue
 		}
 		cwd, _ := os.Readlink(filepath.Join(p, "cwd"))

@@ -34,7 +34,10 @@ func newKube(kubeconfig string) (*kube, error) {
 	cfg.Timeout = 10 * time.Second
 	cfg.NegotiatedSerializer = serializer.NewCodecFactory(runtime.NewScheme())
 	c, err := rest.UnversionedRESTClientFor(cfg)
-	return &kube{c, cfg.Host}, err
+	if err != nil {
+		return nil, fmt.Errorf("use the kubeconfig: %w", err)
+	}
+	return &kube{c, cfg.Host}, nil
 }
 
 func (k *kube) get(ctx context.Context, path string, out any) error {
@@ -42,7 +45,10 @@ func (k *kube) get(ctx context.Context, path string, out any) error {
 	if err != nil {
 		return fmt.Errorf("get %s from the Kubernetes API: %w", path, err)
 	}
-	return json.Unmarshal(data, out)
+	if err := json.Unmarshal(data, out); err != nil {
+		return fmt.Errorf("decode %s from the Kubernetes API: %w", path, err)
+	}
+	return nil
 }
 
 // nodes returns the node table, as the API server renders it for kubectl, and counts the ready nodes.

@@ -69,7 +69,8 @@ func (d *demo) run(ctx context.Context) (err error) {
 		<-d.server.done
 		abort(d.server.exitError())
 	}()
-	if err = d.runSteps(alive); err != nil && ctx.Err() == nil {
+	err = d.runSteps(alive)
+	if err != nil && ctx.Err() == nil {
 		d.Notef("\nLast lines of the server log:\n%s\n", ui.Indent(strings.Join(d.server.tail(30), "\n")))
 	}
 	return cmp.Or(err, d.server.stop())
@@ -87,10 +88,12 @@ type step struct {
 	run     func(context.Context) error
 }
 
-// story is a list of steps, a summary of them, and the commands with which to start on one's own.
+// story is one variant of the demo.
 type story struct {
-	steps                     []step
-	summary, sandbox, command string
+	steps   []step
+	summary string // printed after the last step
+	// sandbox and command are suggested at the end, for the user to try.
+	sandbox, command string
 }
 
 func (d *demo) tenantStory() story {

@@ -59,7 +59,11 @@ func (d *demo) drain(ctx context.Context) error {
 	probed := make(chan error, 1)
 	go func() {
 		var err error
-		for ; err == nil && cmdutil.Sleep(draining, 250*time.Millisecond) == nil; requests++ {
+		for err == nil {
+			if cmdutil.Sleep(draining, 250*time.Millisecond) != nil {
+				break // the drain has ended
+			}
+			requests++
 			start := d.Now()
 			_, _, err = k.nodes(ctx)
 			slowest = max(slowest, d.Now().Sub(start))

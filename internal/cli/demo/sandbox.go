@@ -37,11 +37,11 @@ func startSandbox(ctx context.Context, dir string, flags []string, getenv func(s
 	}
 	log, err := os.OpenFile(filepath.Join(dir, "server.log"), os.O_CREATE|os.O_WRONLY|os.O_APPEND, 0o600)
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("create the server log: %w", err)
 	}
 	temporary := filepath.Join(dir, "tmp")
 	if err := os.Mkdir(temporary, 0o700); err != nil {
-		return nil, err
+		return nil, fmt.Errorf("create the sandbox's temporary directory: %w", err)
 	}
 	s := &sandbox{dir: dir, readyLine: make(chan string, 1), done: make(chan struct{})}
 	// The child must outlive an interrupted step, so only stop terminates it.
@@ -68,10 +68,10 @@ func (s *sandbox) run(cmd *exec.Cmd) error {
 	defer runtime.UnlockOSThread()
 	stdout, err := cmd.StdoutPipe()
 	if err != nil {
-		return err
+		return fmt.Errorf("create output pipe: %w", err)
 	}
 	if err := cmd.Start(); err != nil {
-		return err
+		return fmt.Errorf("start process: %w", err)
 	}
 	for in := bufio.NewScanner(stdout); in.Scan(); {
 		if strings.HasPrefix(in.Text(), "freehold ready") { // printed once
@@ -124,7 +124,8 @@ func (s *sandbox) stop() error {
 
 // killOrphans kills the processes that still use dir, such as OpenTofu runs.
 func killOrphans(dir string) error {
-	for deadline := time.Now().Add(10 * time.Second); ; <-time.After(50 * time.Millisecond) {
+	deadline := time.Now().Add(10 * time.Second)
+	for {
 		pids := processesIn(dir)
 		if len(pids) == 0 {
 			return nil
@@ -137,6 +138,7 @@ func killOrphans(dir string) error {
 				_ = p.Kill()
 			}
 		}
+		<-time.After(50 * time.Millisecond)
 	}
 }
 

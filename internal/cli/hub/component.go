@@ -38,9 +38,12 @@ type components struct {
 
 func (c components) List(ctx context.Context, _ resource.Query) ([]meta.Object, error) {
 	list, err := c.hub.Components(ctx)
+	if err != nil {
+		return nil, err
+	}
 	return resource.Convert(list, func(c *hubv1.PipelineComponent) *meta.Object {
 		return resource.NewObject(meta.Metadata{Name: c.Type + "." + c.Name, Generation: 1}, c, resource.NewStatus(1, true, "Available", "", time.Time{}))
-	}), err
+	}), nil
 }
 
 func (c components) Get(ctx context.Context, name string) (*meta.Object, error) {

@@ -53,7 +53,8 @@ func decodeSpecs[S any](desired, live *meta.Object) (spec, current S, err error)
 	return spec, current, err
 }
 
-// validateNewName lets a dry run reject an invalid name, because the Hub has no dry run.
+// validateNewName checks the name of a new object. The Hub API has no dry run, so without this
+// check --dry-run would accept an invalid name.
 func validateNewName(desired, live *meta.Object) error {
 	if err := hubv1.ValidateID(desired.Metadata.Name); err != nil && live == nil {
 		return fmt.Errorf("metadata.name: %w", err)
@@ -82,7 +83,8 @@ func (s *configSpec) normalize(ctx context.Context, h client.Hub, current config
 	case s.Config == "":
 		*s = current
 	case s.Engine == "":
-		if s.Engine = detectEngine(string(s.Config)); s.Engine == "" {
+		s.Engine = detectEngine(string(s.Config))
+		if s.Engine == "" {
 			err = errors.New("cannot detect the engine of spec.config; set spec.engine")
 		}
 	}
@@ -196,10 +198,11 @@ func (a *app) configSourceFlags(cmd *cobra.Command, engine hubv1.Engine) func(co
 // publishFile publishes or validates f.file. summary is a line for the user, empty after an error.
 func (a *app) publishFile(ctx context.Context, h client.Hub, f *configFlags, dryRun bool) (version, summary string, err error) {
 	name, data, err := a.ReadFile(f.file, hubv1.MaxConfigSize)
+	if err != nil {
+		return "", "", err
+	}
 	spec := configSpec{Engine: cmp.Or(hubv1.Engine(f.engine).Canonical(), detectEngine(string(data))), Config: configText(data)}
 	switch {
-	case err != nil:
-		return "", "", err
 	case len(bytes.TrimSpace(data)) == 0:
 		return "", "", fmt.Errorf("%s is empty", name)
 	case spec.Engine == "":

@@ -73,16 +73,22 @@ func (c configVersions) Get(ctx context.Context, name string) (*meta.Object, err
 }
 
 func (c configVersions) List(ctx context.Context, q resource.Query) ([]meta.Object, error) {
-	versions, err := c.hub.Configs(ctx, hubv1.Engine(q.Field("spec.engine")), q.LimitAfter("spec.engine"))
+	versions, err := c.hub.Configs(ctx, hubv1.Engine(q.Field("spec.engine")), q.ServerLimit("spec.engine"))
+	if err != nil {
+		return nil, err
+	}
 	items := resource.Convert(versions, configVersionObject)
-	for i := 0; i < len(items) && !q.Brief; i++ { // lists omit the content
+	if q.Brief {
+		return items, nil
+	}
+	for i := range items { // lists omit the content
 		full, err := c.Get(ctx, items[i].Metadata.Name)
 		if err != nil {
 			return nil, err
 		}
 		items[i] = *full
 	}
-	return items, err
+	return items, nil
 }
 
 func (a *app) createConfigVersionCommand() *cobra.Command {
@@ -122,9 +128,10 @@ func (a *app) exportCommand() *cobra.Command {
 		Example: "  freehold export config-version cfg-17 > orders.yaml",
 	}, "", func(ctx context.Context, c *client.Client, t resource.Target) error {
 		v, err := c.Hub().Config(ctx, t.Name)
-		if err == nil {
-			_, err = io.WriteString(a.Out, v.Content)
+		if err != nil {
+			return err
 		}
+		_, err = io.WriteString(a.Out, v.Content)
 		return err
 	})
 }

@@ -41,10 +41,10 @@ func (p *convergence) observeStream(s *hubv1.Stream) []ui.Note {
 	if previous, current := observedText(old.Observed), observedText(s.Observed); current != previous && s.Observed != nil {
 		notes = append(notes, ui.Note{Text: "observed: " + current})
 	}
-	if p.concerns(s.Observed) {
+	if p.isOutcome(s.Observed) {
 		notes = append(notes, p.failed(failureOf(s.Observed))...)
 		for _, c := range s.Observed.Conditions {
-			if !p.concerns(old.Observed) || !slices.Contains(old.Observed.Conditions, c) {
+			if !p.isOutcome(old.Observed) || !slices.Contains(old.Observed.Conditions, c) {
 				notes = append(notes, ui.Warning(c.Type+": "+c.Message))
 			}
 		}
@@ -55,8 +55,8 @@ func (p *convergence) observeStream(s *hubv1.Stream) []ui.Note {
 	return notes
 }
 
-// concerns reports whether o describes the outcome of the operation, and not the run that it replaces.
-func (p *convergence) concerns(o *hubv1.Observed) bool {
+// isOutcome reports whether o describes the outcome of the operation, and not the run that it replaces.
+func (p *convergence) isOutcome(o *hubv1.Observed) bool {
 	return o != nil && o.Generation == p.accepted.Generation && o.State != hubv1.StateStopping && o.ConfigVersion == p.accepted.ConfigVersion
 }
 
@@ -70,7 +70,9 @@ func (p *convergence) observeOperation(o *hubv1.Operation) []ui.Note {
 	if text := attemptText(o); text != "" && text != attemptText(old) {
 		notes = append(notes, ui.Note{Text: text})
 	}
-	if o.State == hubv1.IntentConverged && !p.untilHealthy && (p.stream == nil || p.stream.Convergence != hubv1.ConvergenceInSync) {
+	endsWait := o.State == hubv1.IntentConverged && !p.untilHealthy
+	shownInSync := p.stream != nil && p.stream.Convergence == hubv1.ConvergenceInSync
+	if endsWait && !shownInSync {
 		notes = append(notes, ui.Note{Text: string(hubv1.ConvergenceInSync)}) // the stream's own event would arrive after the wait ends
 	}
 	if o.Failure != nil && o.State != hubv1.IntentConverged {
@@ -99,7 +101,8 @@ func (p *convergence) Done() (bool, error) {
 		return false, nil
 	}
 	state := o.State
-	if state == hubv1.IntentConverged && p.untilHealthy && p.stream != nil && p.stream.IntentID != o.IntentID {
+	streamMovedOn := p.stream != nil && p.stream.IntentID != o.IntentID
+	if state == hubv1.IntentConverged && p.untilHealthy && streamMovedOn {
 		state = hubv1.IntentSuperseded
 	}
 	switch state {
@@ -110,7 +113,8 @@ func (p *convergence) Done() (bool, error) {
 		if o.Failure != nil {
 			reason = failureText(o.Failure)
 		}
-		return true, fmt.Errorf("%s is blocked: %s\n  change it or repeat the command to retry; for details: freehold describe operation %s", p.subject, reason, o.IntentID)
+		return true, fmt.Errorf("%s is blocked: %s\n  change it or repeat the command to retry; for details: freehold describe operation %s",
+			p.subject, reason, o.IntentID)
 	case hubv1.IntentSuperseded:
 		return true, fmt.Errorf("%s: operation %s was superseded by a later change", p.subject, o.IntentID)
 	case hubv1.IntentCanceled:
@@ -209,10 +213,12 @@ func attemptText(o *hubv1.Operation) string {
 }
 
 func (p *convergence) Lines(screen *ui.Screen, now time.Time) []string {
-	mark, state := screen.Spinner(now.Sub(p.started)), p.state()
+	mark := screen.Spinner(now.Sub(p.started))
+	state := p.state()
 	done, err := p.Done()
+	succeeded := done && err == nil
 	switch {
-	case done && err == nil:
+	case succeeded:
 		mark, state = screen.Paint(ui.Green, "✓"), string(hubv1.ConvergenceInSync)
 	case done:
 		mark = screen.Paint(ui.Red, "✗")
@@ -224,7 +230,7 @@ func (p *convergence) Lines(screen *ui.Screen, now time.Time) []string {
 	if p.stream != nil && p.stream.Observed != nil {
 		out = append(out, "    observed   "+observedText(p.stream.Observed))
 	}
-	if p.op != nil && attemptText(p.op) != "" && !(done && err == nil) {
+	if p.op != nil && attemptText(p.op) != "" && !succeeded {
 		text := attemptText(p.op)
 		if at := p.op.Retry.NextAt; at != nil && at.After(now) && p.op.State == hubv1.IntentRetrying {
 			text += fmt.Sprintf("; retrying in %s, attempt %d of %d", ui.Elapsed(at.Sub(now)), p.op.Retry.Count+1, p.op.Retry.Budget)

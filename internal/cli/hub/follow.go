@@ -26,7 +26,8 @@ func (a *app) follow(ctx context.Context, h client.Hub, p *convergence) error {
 		}
 		a.Printf("%s: in_sync%s\n", p.subject, details)
 	case errors.Is(err, context.Canceled) && p.untilHealthy:
-		a.Notef("\nThe change continues on the server. To resume waiting:\n  freehold wait stream/%s --for condition=Healthy\n", hubv1.StreamName(p.accepted.NodeID, p.accepted.StreamID))
+		a.Notef("\nThe change continues on the server. To resume waiting:\n  freehold wait stream/%s --for condition=Healthy\n",
+			hubv1.StreamName(p.accepted.NodeID, p.accepted.StreamID))
 	case errors.Is(err, context.Canceled):
 		a.Notef("\nThe change continues on the server. To resume waiting:\n  freehold wait operation/%s\n", p.accepted.IntentID)
 	case errors.Is(err, cmdutil.ErrTimeout):
@@ -63,7 +64,8 @@ func (f follower) watchStream(ctx context.Context, send func(ui.Update)) error {
 func (f follower) pollOperation(ctx context.Context, send func(ui.Update)) error {
 	warn := ui.RetryWarner(send)
 	for {
-		switch o, err := f.hub.Operation(ctx, f.accepted.IntentID); {
+		o, err := f.hub.Operation(ctx, f.accepted.IntentID)
+		switch {
 		case err == nil:
 			send(func(time.Time) []ui.Note { return f.observeOperation(o) })
 		case client.IsTransient(err):

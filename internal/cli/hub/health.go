@@ -31,11 +31,13 @@ func healthConditions(s *hubv1.Stream) []meta.Condition {
 		c := meta.Condition{Type: "Healthy", Status: meta.ConditionFalse, LastTransitionTime: o.ReportedAt}
 		switch {
 		case provedHealthy(s):
-			c.Status, c.Reason, c.Message = meta.ConditionTrue, "proved", d.ConfigVersion+" has proved healthy"
+			c.Status = meta.ConditionTrue
+			c.Reason, c.Message = "proved", d.ConfigVersion+" has proved healthy"
 		case s.Convergence == hubv1.ConvergenceInSync:
 			c.Reason, c.Message = "unproved", d.ConfigVersion+" has not proved healthy yet"
 		default:
-			c.Reason, c.Message, c.LastTransitionTime = string(s.Convergence), "the stream is not in sync", s.ConvergenceSince
+			c.Reason, c.Message = string(s.Convergence), "the stream is not in sync"
+			c.LastTransitionTime = s.ConvergenceSince
 		}
 		all = append(all, c)
 	}
@@ -77,21 +79,24 @@ func describeComponents(d *ui.Description, components []hubv1.ComponentHealth) {
 	}
 	var rows [][]string
 	for _, c := range components {
-		name, health, lastError := c.Path, "healthy", c.LastError
+		name := c.Path
 		if c.Label != "" {
 			name += " (" + c.Label + ")"
 		}
+		var health string
 		switch {
 		case c.Healthy:
+			health = "healthy"
 		case c.Connected != nil && !*c.Connected:
 			health = "disconnected"
 		default:
 			health = "failing"
 		}
+		lastError := c.LastError
 		if c.LastErrorAt != nil {
 			lastError = ui.Since(*c.LastErrorAt, d.Now) + " ago: " + lastError
 		}
-		rows = append(rows, []string{name, c.Type, health, short(c.Messages), short(c.Errors), lastError})
+		rows = append(rows, []string{name, c.Type, health, formatCount(c.Messages), formatCount(c.Errors), lastError})
 	}
 	d.Table("Components", []string{"PATH", "TYPE", "HEALTH", "MESSAGES", "ERRORS", "LAST ERROR"}, rows)
 }
@@ -113,7 +118,7 @@ func describeHistory(d *ui.Description, points []hubv1.MetricsPoint) {
 		return
 	}
 	section := &ui.Description{}
-	perSecond := func(v float64) string { return rate(v) + "/s" }
+	perSecond := func(v float64) string { return formatRate(v) + "/s" }
 	graph := func(name string, format func(float64) string, value func(hubv1.MetricsPoint) float64) {
 		line, peak := sparkline(points, value)
 		section.Field(name, line+"  peak "+format(peak))
@@ -157,7 +162,7 @@ func completionText(ctx context.Context, h client.Hub, node, stream string) stri
 	if err != nil || s.Observed == nil || s.Observed.State != hubv1.StateCompleted {
 		return ""
 	}
-	// The server stores a report's state just before it records the report's metrics.
+	// The server stores a report's state just before its metrics, so wait briefly for the final counts.
 	for range 10 {
 		m, err := streamMetrics(ctx, h, node, stream)
 		if err != nil {

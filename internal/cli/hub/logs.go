@@ -45,10 +45,12 @@ func (a *app) logsCommand() *cobra.Command {
 }
 
 func (a *app) logs(ctx context.Context, h client.Hub, t resource.Target, f logFlags) error {
-	o, warn := client.LogOptions{Limit: f.tail}, a.RetryWarner()
+	o := client.LogOptions{Limit: f.tail}
+	warn := a.RetryWarner()
 	for started := false; ; started = true {
 		var delay time.Duration
-		switch page, err := h.Logs(ctx, t.Parent, t.Name, o); {
+		page, err := h.Logs(ctx, t.Parent, t.Name, o)
+		switch {
 		case started && client.IsTransient(err):
 			warn(err)
 			delay = logRetryDelay

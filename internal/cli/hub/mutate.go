@@ -19,8 +19,11 @@ type mutation struct {
 	options      client.MutationOptions
 }
 
-// mutationCommand completes a stream or node command that starts an operation and can wait for it.
-func (a *app) mutationCommand(cmd *cobra.Command, submit func(context.Context, mutation) (*hubv1.StreamAccepted, error)) *cobra.Command {
+// submitFunc sends a mutation to the server.
+type submitFunc func(context.Context, mutation) (*hubv1.StreamAccepted, error)
+
+// mutationCommand sets up a stream or node command that starts an operation and can wait for it.
+func (a *app) mutationCommand(cmd *cobra.Command, submit submitFunc) *cobra.Command {
 	parent := ""
 	if cmd.Name() == "stream" {
 		parent = "Node"
@@ -29,7 +32,7 @@ func (a *app) mutationCommand(cmd *cobra.Command, submit func(context.Context, m
 }
 
 // mutate defines the flags of a mutation, and returns the function that performs it.
-func (a *app) mutate(cmd *cobra.Command, submit func(context.Context, mutation) (*hubv1.StreamAccepted, error)) func(context.Context, *client.Client, resource.Target) error {
+func (a *app) mutate(cmd *cobra.Command, submit submitFunc) func(context.Context, *client.Client, resource.Target) error {
 	var options client.MutationOptions
 	cmdutil.MutationFlags(cmd, &options)
 	wait := cmd.Flags().Bool("wait", false, "show progress until the change converges or fails")
@@ -39,9 +42,11 @@ func (a *app) mutate(cmd *cobra.Command, submit func(context.Context, mutation) 
 		cmd.Flags().BoolVar(&waitHealthy, "wait-healthy", false, "like --wait, but also wait until a running version has proved healthy")
 	}
 	return func(ctx context.Context, c *client.Client, t resource.Target) error {
-		m, subject := mutation{hub: c.Hub(), node: t.Name, options: options}, "configuration of node "+t.Name
+		m := mutation{hub: c.Hub(), node: t.Name, options: options}
+		subject := "configuration of node " + t.Name
 		if t.Parent != "" {
-			m.node, m.stream, subject = t.Parent, t.Name, "stream "+hubv1.StreamName(t.Parent, t.Name)
+			m.node, m.stream = t.Parent, t.Name
+			subject = "stream " + hubv1.StreamName(t.Parent, t.Name)
 		}
 		accepted, err := submit(ctx, m)
 		if err != nil {

@@ -66,7 +66,8 @@ type nodes struct {
 }
 
 func (c nodes) object(ctx context.Context, n *hubv1.Node, nodeConfig *hubv1.Stream, brief bool) (_ *meta.Object, err error) {
-	desired, online := desiredOf(nodeConfig), n.State == hubv1.PresenceOnline
+	desired := desiredOf(nodeConfig)
+	online := n.State == hubv1.PresenceOnline
 	m := meta.Metadata{Name: n.NodeID, Generation: desired.Generation, CreatedAt: n.CreatedAt, Labels: n.Labels}
 	status := nodeStatus{
 		Status: resource.NewStatus(desired.Generation, online && !n.Deleting, string(n.State), "", n.Since),
@@ -75,7 +76,8 @@ func (c nodes) object(ctx context.Context, n *hubv1.Node, nodeConfig *hubv1.Stre
 		Streams: n.Streams, StreamSummary: strings.TrimPrefix(statesText(n.Streams), ", "),
 	}
 	if n.Deleting {
-		m.DeletionTimestamp, status.Summary = &time.Time{}, "deleting" // the Hub does not report the time
+		status.Summary = "deleting"
+		m.DeletionTimestamp = &time.Time{} // the Hub does not report the time
 	} else if online && desired.Generation > 0 && nodeConfig.Convergence != hubv1.ConvergenceInSync {
 		status.Status = readiness(nodeConfig)
 	}
@@ -119,6 +121,9 @@ func (c nodes) List(ctx context.Context, q resource.Query) ([]meta.Object, error
 		nodeConfigs[e.Object.NodeID] = e.Object
 	}
 	all, err := c.hub.Nodes(ctx)
+	if err != nil {
+		return nil, err
+	}
 	var items []meta.Object
 	for _, n := range all {
 		nodeConfig := nodeConfigs[n.NodeID]
@@ -128,12 +133,15 @@ func (c nodes) List(ctx context.Context, q resource.Query) ([]meta.Object, error
 		}
 		items = append(items, *o)
 	}
-	return items, err
+	return items, nil
 }
 
 func normalizeNode(ctx context.Context, c *client.Client, desired, live *meta.Object) error {
 	spec, current, err := decodeSpecs[configSpec](desired, live)
-	if err := cmp.Or(err, validateNewName(desired, live)); err != nil {
+	if err != nil {
+		return err
+	}
+	if err := validateNewName(desired, live); err != nil {
 		return err
 	}
 	spec.Engine = cmp.Or(spec.Engine, hubv1.EngineNode)
@@ -173,7 +181,8 @@ func (c nodes) Write(ctx context.Context, desired, live *meta.Object, dryRun boo
 
 // writeLabels changes the labels of a node, and its configuration only if that differs too.
 func (c nodes) writeLabels(ctx context.Context, desired, live *meta.Object, dryRun bool) (*meta.Object, error) {
-	old, changes := live.Metadata.Labels, map[string]*string{}
+	old := live.Metadata.Labels
+	changes := map[string]*string{}
 	for key := range old {
 		if _, kept := desired.Metadata.Labels[key]; !kept {
 			changes[key] = nil
@@ -184,14 +193,20 @@ func (c nodes) writeLabels(ctx context.Context, desired, live *meta.Object, dryR
 			changes[key] = &value
 		}
 	}
-	// The configuration goes first: it may define variables for the streams that the labels attract.
+	// Write the configuration first. The new labels may make a rollout start streams on this node,
+	// and those streams may need variables from the configuration.
 	spec, current, err := decodeSpecs[configSpec](desired, live)
-	if err == nil && spec != current {
-		unlabeled := *desired
-		unlabeled.Metadata.Labels = old
-		_, err = c.Write(ctx, &unlabeled, live, dryRun)
+	if err != nil {
+		return nil, err
 	}
-	if err == nil && !dryRun {
+	if spec != current {
+		withOldLabels := *desired
+		withOldLabels.Metadata.Labels = old
+		if _, err := c.Write(ctx, &withOldLabels, live, dryRun); err != nil {
+			return nil, err
+		}
+	}
+	if !dryRun {
 		_, err = c.hub.LabelNode(ctx, desired.Metadata.Name, changes, client.MutationOptions{})
 	}
 	return desired, err

@@ -82,7 +82,8 @@ func operationObject(o *hubv1.Operation) *meta.Object {
 		State:  o.State, Attempts: o.Attempts, AttemptID: o.AttemptID, Attempt: o.Attempt, Retry: o.Retry,
 		Failure: o.Failure, Observed: o.Observed, FinishedAt: o.FinishedAt,
 	}
-	if o.State == hubv1.IntentBlocked || o.State.Ended() && !ready {
+	abandoned := o.State.Ended() && !ready
+	if o.State == hubv1.IntentBlocked || abandoned {
 		status.MarkStalled()
 	}
 	if o.FinishedAt != nil {
@@ -107,7 +108,7 @@ func (c operations) List(ctx context.Context, q resource.Query) ([]meta.Object, 
 	all, err := c.hub.Operations(ctx, client.OperationFilter{
 		Node: c.node, Resource: q.Field("spec.stream"), Operation: q.Field("spec.type"),
 		State: q.Field("status.state"), CorrelationID: q.Field("spec.correlationId"),
-	}, q.LimitAfter("spec.stream", "spec.type", "status.state", "spec.correlationId"))
+	}, q.ServerLimit("spec.stream", "spec.type", "status.state", "spec.correlationId"))
 	return resource.Convert(all, operationObject), err
 }
 
@@ -116,7 +117,8 @@ func (a *app) cancelCommand() *cobra.Command {
 		Use:     "operation NAME",
 		Aliases: []string{"operations", "op"},
 		Short:   "Cancel an operation",
-		Long:    "Cancel an operation. The stream is blocked until its next change, which starts from what the node runs.\nCommands already sent to the node are not undone.",
+		Long: "Cancel an operation. The stream is blocked until its next change, which starts from what the node runs.\n" +
+			"Commands already sent to the node are not undone.",
 		Example: "  freehold cancel operation intent-4-17",
 	}, "", func(ctx context.Context, c *client.Client, t resource.Target) error {
 		o, err := c.Hub().CancelOperation(ctx, t.Name, client.MutationOptions{})

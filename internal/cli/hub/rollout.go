@@ -23,10 +23,10 @@ import (
 func normalizeRollout(_ context.Context, _ *client.Client, desired, _ *meta.Object) error {
 	var spec map[string]json.RawMessage
 	var inline configSpec
-	if json.Unmarshal(desired.Spec, &spec) != nil || json.Unmarshal(desired.Spec, &inline) != nil || inline.Config == "" {
+	err := errors.Join(json.Unmarshal(desired.Spec, &spec), json.Unmarshal(desired.Spec, &inline))
+	if err != nil || inline.Config == "" {
 		return nil //nolint:nilerr // the server reports malformed fields
 	}
-	var err error
 	spec["config"], _ = json.Marshal(inline.Config)
 	spec["engine"], _ = json.Marshal(cmp.Or(inline.Engine, detectEngine(string(inline.Config))))
 	desired.Spec, err = json.Marshal(spec)
@@ -62,7 +62,7 @@ func RolloutCommands(r *resource.Registry) []*cobra.Command {
 	}
 }
 
-// rolloutCommand completes a command whose argument is NAME or rollout/NAME.
+// rolloutCommand sets up a command whose argument is NAME or rollout/NAME.
 func (a *app) rolloutCommand(cmd *cobra.Command, run func(ctx context.Context, c *client.Client, name string) error) *cobra.Command {
 	cmd.Args = func(cmd *cobra.Command, args []string) error {
 		return cmdutil.ExactArgs("NAME")(cmd, cmdutil.TrimKind("rollout", args, 1))
@@ -77,10 +77,11 @@ func (a *app) rolloutCommand(cmd *cobra.Command, run func(ctx context.Context, c
 func (a *app) rolloutChangeCommand(verb, outcome, short string, change func(*hubv1.Rollout) error) *cobra.Command {
 	return a.rolloutCommand(&cobra.Command{Use: verb + " NAME", Short: short}, func(ctx context.Context, c *client.Client, name string) error {
 		_, err := client.Rollouts(c).Modify(ctx, name, change)
-		if err == nil {
-			a.Printf("rollout/%s %s\n", name, outcome)
+		if err != nil {
+			return err
 		}
-		return err
+		a.Printf("rollout/%s %s\n", name, outcome)
+		return nil
 	})
 }
 
@@ -103,7 +104,8 @@ and is resumed if it is paused or canceled. To set the strategy, use a Rollout m
 		if err != nil {
 			return err
 		}
-		outcome, selected := "configured", cmd.Flags().Changed("selector")
+		outcome := "configured"
+		selected := cmd.Flags().Changed("selector")
 		_, err = client.Rollouts(c).Modify(ctx, name, func(r *hubv1.Rollout) error {
 			if selected {
 				r.Spec.Selector = *selector
@@ -114,7 +116,8 @@ and is resumed if it is paused or canceled. To set the strategy, use a Rollout m
 			if r.Spec.State == hubv1.RolloutStatePaused || r.Spec.State == hubv1.RolloutStateCanceled {
 				outcome = "configured and resumed"
 			}
-			r.Spec.ConfigVersion, r.Spec.State = version, hubv1.RolloutStateRunning
+			r.Spec.ConfigVersion = version
+			r.Spec.State = hubv1.RolloutStateRunning
 			return nil
 		})
 		if client.IsNotFound(err) {
@@ -122,7 +125,10 @@ and is resumed if it is paused or canceled. To set the strategy, use a Rollout m
 				return cmdutil.Usagef("--selector is required for a new rollout; use --selector '' for all nodes")
 			}
 			outcome = "created"
-			_, err = client.Rollouts(c).Create(ctx, &hubv1.Rollout{Metadata: meta.Metadata{Name: name}, Spec: hubv1.RolloutSpec{Selector: *selector, ConfigVersion: version}})
+			_, err = client.Rollouts(c).Create(ctx, &hubv1.Rollout{
+				Metadata: meta.Metadata{Name: name},
+				Spec:     hubv1.RolloutSpec{Selector: *selector, ConfigVersion: version},
+			})
 		}
 		if err != nil {
 			return err
@@ -193,24 +199,25 @@ type rolloutProgress struct {
 
 func (p *rolloutProgress) observe(s *hubv1.RolloutStatus) []ui.Note {
 	old := p.status
-	if p.status = *s; old.Message == s.Message && old.Nodes == s.Nodes {
+	p.status = *s
+	if old.Message == s.Message && old.Nodes == s.Nodes {
 		return nil
 	}
 	return []ui.Note{ui.Notef("%s; %s", rolloutCounts(s.Nodes), s.Message)}
 }
 
-func (p *rolloutProgress) holds(conditionType string) bool {
+func (p *rolloutProgress) conditionIsTrue(conditionType string) bool {
 	c := meta.FindCondition(p.status.Conditions, conditionType)
 	return c != nil && c.Status == meta.ConditionTrue
 }
 
 func (p *rolloutProgress) Done() (bool, error) {
 	switch s := &p.status; {
-	case p.holds(meta.ConditionReady):
+	case p.conditionIsTrue(meta.ConditionReady):
 		return true, nil
 	case s.Phase == hubv1.RolloutRolledBack:
 		return true, fmt.Errorf("rollout %s: %s\n  roll out a corrected config, or try again: freehold rollout retry %[1]s", p.name, s.Message)
-	case p.holds(meta.ConditionStalled):
+	case p.conditionIsTrue(meta.ConditionStalled):
 		return true, fmt.Errorf("rollout %s: %s\n  for details: freehold describe rollout %[1]s", p.name, s.Message)
 	case !p.wait && s.Phase != "":
 		return true, fmt.Errorf("rollout %s has not ended: %s", p.name, s.Message)
@@ -236,7 +243,8 @@ func rolloutCounts(n hubv1.RolloutNodes) string {
 }
 
 func (p *rolloutProgress) Lines(screen *ui.Screen, now time.Time) []string {
-	s, elapsed := &p.status, now.Sub(p.started)
+	s := &p.status
+	elapsed := now.Sub(p.started)
 	mark := screen.Spinner(elapsed)
 	if done, err := p.Done(); done && err == nil {
 		mark = screen.Paint(ui.Green, "✓")
@@ -259,7 +267,7 @@ func rolloutBar(screen *ui.Screen, n hubv1.RolloutNodes) string {
 		nodes += count
 		end := nodes * width / max(n.Total, 1)
 		if count > 0 {
-			end = max(end, drawn+1) // a canary is visible in any fleet
+			end = max(end, drawn+1) // draw at least one cell, even for one node among thousands
 		}
 		end = min(max(end, drawn), width)
 		bar.WriteString(screen.Paint(style, strings.Repeat(cell, end-drawn)))

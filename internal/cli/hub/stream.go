@@ -150,6 +150,9 @@ func listStreams(ctx context.Context, h client.Hub, node string) (all []hubv1.St
 
 func (c streams) List(ctx context.Context, q resource.Query) ([]meta.Object, error) {
 	all, err := listStreams(ctx, c.hub, c.node)
+	if err != nil {
+		return nil, err
+	}
 	var items []meta.Object
 	for _, s := range all {
 		if removed(&s) && !q.ShowDeleted {
@@ -161,7 +164,7 @@ func (c streams) List(ctx context.Context, q resource.Query) ([]meta.Object, err
 		}
 		items = append(items, *o)
 	}
-	return items, err
+	return items, nil
 }
 
 func (c streams) Watch(ctx context.Context, q resource.Query) iter.Seq2[resource.Event, error] {
@@ -183,11 +186,16 @@ func (c streams) Watch(ctx context.Context, q resource.Query) iter.Seq2[resource
 
 func normalizeStream(ctx context.Context, c *client.Client, desired, live *meta.Object) error {
 	spec, current, err := decodeSpecs[streamSpec](desired, live)
-	if err := cmp.Or(err, validateNewName(desired, live)); err != nil {
+	if err != nil {
 		return err
 	}
-	// A stream that only the node knows has an empty spec, which must round-trip.
-	if spec != (streamSpec{}) || current.State != "" || live == nil {
+	if err := validateNewName(desired, live); err != nil {
+		return err
+	}
+	// A stream that its node reports, but that nobody declared, has an empty spec. Applying that spec
+	// again must change nothing, so it gets no default state.
+	staysUndeclared := live != nil && current.State == "" && spec == (streamSpec{})
+	if !staysUndeclared {
 		spec.State = cmp.Or(spec.State, hubv1.StateRunning)
 		if spec.State != hubv1.StateRunning && spec.State != hubv1.StateStopped {
 			return fmt.Errorf("spec.state must be running or stopped, not %q", spec.State)
@@ -207,7 +215,8 @@ func (c streams) Write(ctx context.Context, desired, live *meta.Object, dryRun b
 	m := desired.Metadata
 	labels := maps.Clone(m.Labels)
 	delete(labels, hubv1.LabelRollout)
-	if len(m.Annotations) > 0 || len(labels) > 0 && !maps.Equal(labels, map[string]string{hubv1.LabelNode: c.node}) {
+	hasCustomLabels := len(labels) > 0 && !maps.Equal(labels, map[string]string{hubv1.LabelNode: c.node})
+	if len(m.Annotations) > 0 || hasCustomLabels {
 		return nil, errors.New("streams do not support custom labels or annotations")
 	}
 	spec, _, err := decodeSpecs[streamSpec](desired, nil)
@@ -241,10 +250,15 @@ func (c streams) Delete(ctx context.Context, name string, o resource.DeleteOptio
 // streamMetrics returns nil if the node has not reported metrics.
 func streamMetrics(ctx context.Context, h client.Hub, node, stream string) (*hubv1.StreamMetrics, error) {
 	m, err := h.Metrics(ctx, node, stream)
-	if client.IsNotFound(err) || client.IsNodeUnavailable(err) || err == nil && m.ReportedAt == nil {
+	switch {
+	case client.IsNotFound(err), client.IsNodeUnavailable(err):
+		return nil, nil
+	case err != nil:
+		return nil, err
+	case m.ReportedAt == nil:
 		return nil, nil
 	}
-	return m, err
+	return m, nil
 }
 
 func (a *app) describeStream(ctx context.Context, c *client.Client, d *ui.Description, o *meta.Object) error {
@@ -255,9 +269,9 @@ func (a *app) describeStream(ctx context.Context, c *client.Client, d *ui.Descri
 	}
 	if m != nil {
 		section := &ui.Description{Now: d.Now}
-		section.Field("Input", fmt.Sprintf("%d messages, %s/s", m.InputMessages, rate(m.InputPerSecond)))
-		section.Field("Output", fmt.Sprintf("%d messages, %s/s", m.OutputMessages, rate(m.OutputPerSecond)))
-		section.Field("Errors", fmt.Sprintf("%d, %s/s", m.Errors, rate(m.ErrorsPerSecond)))
+		section.Field("Input", fmt.Sprintf("%d messages, %s/s", m.InputMessages, formatRate(m.InputPerSecond)))
+		section.Field("Output", fmt.Sprintf("%d messages, %s/s", m.OutputMessages, formatRate(m.OutputPerSecond)))
+		section.Field("Errors", fmt.Sprintf("%d, %s/s", m.Errors, formatRate(m.ErrorsPerSecond)))
 		if m.LagMessages >= 0 {
 			section.Field("Lag", fmt.Sprintf("%d messages", m.LagMessages))
 		}

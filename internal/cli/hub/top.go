@@ -79,9 +79,11 @@ func (r *topRow) sortKeys() map[string]float64 {
 }
 
 func (a *app) top(ctx context.Context, h client.Hub, v *topView, interval time.Duration) error {
-	screen, warn := ui.NewScreen(a.Out, a.Getenv), a.RetryWarner()
+	screen := ui.NewScreen(a.Out, a.Getenv)
+	warn := a.RetryWarner()
 	for started := false; ; started = true {
-		switch err := v.read(ctx, h); {
+		err := v.read(ctx, h)
+		switch {
 		case started && client.IsTransient(err):
 			screen.Draw(nil) // the next Draw would erase the wrong lines after a warning
 			warn(err)
@@ -108,7 +110,8 @@ func (v *topView) read(ctx context.Context, h client.Hub) error {
 	}
 	rows := make([]topRow, 0, len(streams))
 	for _, s := range streams {
-		if (v.stream == "" || s.StreamID == v.stream) && (s.Desired == nil || s.Desired.State != hubv1.StateAbsent) {
+		selected := v.stream == "" || s.StreamID == v.stream
+		if selected && desiredOf(&s).State != hubv1.StateAbsent {
 			rows = append(rows, topRow{stream: s})
 		}
 	}
@@ -120,9 +123,11 @@ func (v *topView) read(ctx context.Context, h client.Hub) error {
 	for i := range rows {
 		g.Go(func() (err error) {
 			r := &rows[i]
-			if r.metrics, err = streamMetrics(ctx, h, r.stream.NodeID, r.stream.StreamID); err == nil && r.metrics != nil {
-				r.history, err = streamHistory(ctx, h, r.stream.NodeID, r.stream.StreamID)
+			r.metrics, err = streamMetrics(ctx, h, r.stream.NodeID, r.stream.StreamID)
+			if err != nil || r.metrics == nil {
+				return err
 			}
+			r.history, err = streamHistory(ctx, h, r.stream.NodeID, r.stream.StreamID)
 			return err
 		})
 	}
@@ -142,7 +147,7 @@ func (v *topView) update(rows []topRow) {
 }
 
 // lines renders the table to fit height, or in full if height is 0.
-func (v *topView) lines(l *ui.Screen, now time.Time, height int) []string {
+func (v *topView) lines(screen *ui.Screen, now time.Time, height int) []string {
 	var t ui.Table
 	t.Add("NODE", "STREAM", "STATE", "IN/S", "OUT/S", "TREND", "ERR/S", "IN", "OUT", "ERRORS", "CPU", "MEMORY", "RESTARTS", "UP", "SEEN")
 	states := map[hubv1.ConvergenceState]int{}
@@ -156,10 +161,12 @@ func (v *topView) lines(l *ui.Screen, now time.Time, height int) []string {
 		more := len(lines) - (height - 4)
 		lines = append(lines[:height-4], fmt.Sprintf("… and %d more", more))
 	}
-	lines[0] = l.Paint(ui.Bold, lines[0])
+	lines[0] = screen.Paint(ui.Bold, lines[0])
 	for i := range v.rows {
-		if r := &v.rows[i]; failureOf(r.stream.Observed) != "" && (height == 0 || len(lines) < height-2) {
-			lines = append(lines, l.Paint(ui.Red, "! "+r.name()+": "+strings.Join(strings.Fields(r.stream.Observed.Failure.Message), " ")))
+		r := &v.rows[i]
+		hasRoom := height == 0 || len(lines) < height-2
+		if hasRoom && failureOf(r.stream.Observed) != "" {
+			lines = append(lines, screen.Paint(ui.Red, "! "+r.name()+": "+strings.Join(strings.Fields(r.stream.Observed.Failure.Message), " ")))
 		}
 	}
 	return append([]string{ui.Count(len(v.rows), "stream") + statesText(states)}, lines...)
@@ -168,7 +175,10 @@ func (v *topView) lines(l *ui.Screen, now time.Time, height int) []string {
 // statesText formats counts by convergence, each preceded by a comma.
 func statesText(states map[hubv1.ConvergenceState]int) string {
 	text := ""
-	for _, s := range []hubv1.ConvergenceState{hubv1.ConvergenceInSync, hubv1.ConvergenceApplying, hubv1.ConvergencePending, hubv1.ConvergenceDegraded, hubv1.ConvergenceBlocked, hubv1.ConvergenceUnknown} {
+	for _, s := range []hubv1.ConvergenceState{
+		hubv1.ConvergenceInSync, hubv1.ConvergenceApplying, hubv1.ConvergencePending,
+		hubv1.ConvergenceDegraded, hubv1.ConvergenceBlocked, hubv1.ConvergenceUnknown,
+	} {
 		if n := states[s]; n > 0 {
 			text += fmt.Sprintf(", %d %s", n, s)
 		}
@@ -190,23 +200,25 @@ func (r *topRow) cells(now time.Time) []string {
 		cpu = percent(r.cpu())
 	}
 	trend, _ := sparkline(r.history[max(0, len(r.history)-trendLength):], outputRate)
-	return append(head, rate(m.InputPerSecond), rate(m.OutputPerSecond), trend, rate(m.ErrorsPerSecond), short(m.InputMessages), short(m.OutputMessages),
-		short(m.Errors), cpu, ui.Bytes(m.MemoryBytes), fmt.Sprint(m.Restarts), ui.Age(ui.Seconds(m.UptimeSeconds)), ui.Since(*m.ReportedAt, now)+" ago")
+	return append(head,
+		formatRate(m.InputPerSecond), formatRate(m.OutputPerSecond), trend, formatRate(m.ErrorsPerSecond),
+		formatCount(m.InputMessages), formatCount(m.OutputMessages), formatCount(m.Errors),
+		cpu, ui.Bytes(m.MemoryBytes), fmt.Sprint(m.Restarts), ui.Age(ui.Seconds(m.UptimeSeconds)), ui.Since(*m.ReportedAt, now)+" ago")
 }
 
-// rate formats a per-second rate.
-func rate(perSecond float64) string {
+// formatRate formats a per-second rate.
+func formatRate(perSecond float64) string {
 	switch {
 	case perSecond == 0:
 		return "0"
 	case perSecond < 10:
 		return fmt.Sprintf("%.1f", perSecond)
 	}
-	return short(int64(perSecond))
+	return formatCount(int64(perSecond))
 }
 
-// short abbreviates a count: 950, 12.3k, 4.5M.
-func short(n int64) string {
+// formatCount abbreviates a count: 950, 12.3k, 4.5M.
+func formatCount(n int64) string {
 	switch {
 	case n < 10_000:
 		return fmt.Sprint(n)

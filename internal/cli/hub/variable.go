@@ -54,21 +54,19 @@ type variables struct {
 
 func (c variables) Get(ctx context.Context, name string) (*meta.Object, error) {
 	all, err := c.List(ctx, resource.Query{})
+	if err != nil {
+		return nil, err
+	}
 	if i := slices.IndexFunc(all, func(o meta.Object) bool { return o.Metadata.Name == name }); i >= 0 {
 		return &all[i], nil
 	}
-	return nil, cmp.Or(err, resource.NotFound("variable", name))
+	return nil, resource.NotFound("variable", name)
 }
 
 func (c variables) List(ctx context.Context, _ resource.Query) (items []meta.Object, err error) {
-	var owners []meta.Object
-	if c.node == "" {
-		owners, err = c.nodes.List(ctx, resource.Query{})
-	} else {
-		var n *meta.Object
-		if n, err = c.nodes.Get(ctx, c.node); err == nil {
-			owners = append(owners, *n)
-		}
+	owners, err := c.selectedNodes(ctx)
+	if err != nil {
+		return nil, err
 	}
 	for _, n := range owners {
 		spec, _, err := decodeSpecs[configSpec](&n, nil)
@@ -78,14 +76,25 @@ func (c variables) List(ctx context.Context, _ resource.Query) (items []meta.Obj
 		}
 		var status resource.Status
 		if err := json.Unmarshal(n.Status, &status); err != nil {
-			return nil, err
+			return nil, fmt.Errorf("decode the status of node %s: %w", n.Metadata.Name, err)
 		}
 		for _, name := range slices.Sorted(maps.Keys(config.Variables)) {
 			m := meta.Metadata{Name: name, Generation: n.Metadata.Generation, Labels: map[string]string{hubv1.LabelNode: n.Metadata.Name}}
 			items = append(items, *resource.NewObject(m, variableSpec{config.Variables[name]}, status))
 		}
 	}
-	return items, err
+	return items, nil
+}
+
+func (c variables) selectedNodes(ctx context.Context) ([]meta.Object, error) {
+	if c.node == "" {
+		return c.nodes.List(ctx, resource.Query{})
+	}
+	n, err := c.nodes.Get(ctx, c.node)
+	if err != nil {
+		return nil, err
+	}
+	return []meta.Object{*n}, nil
 }
 
 const variableHelp = `The rest of the node's configuration is kept. The node need not be online or enrolled.
@@ -127,20 +136,22 @@ type variableEdit struct {
 	value *string
 }
 
-// variableCommand completes a command whose arguments are a node and the edits to its variables.
+// variableCommand sets up a command whose arguments are a node and the edits to its variables.
 func (a *app) variableCommand(cmd *cobra.Command, parse func(arg string) (variableEdit, error)) *cobra.Command {
 	var edits []variableEdit
 	run := a.mutate(cmd, func(ctx context.Context, m mutation) (*hubv1.StreamAccepted, error) {
 		return retryVariableEdits(ctx, m, edits)
 	})
-	cmd.Aliases, cmd.ValidArgsFunction = []string{"variables", "var", "vars"}, a.CompleteNames("node", nil)
+	cmd.Aliases = []string{"variables", "var", "vars"}
+	cmd.ValidArgsFunction = a.CompleteNames("node", nil)
 	node := cmd.Flags().StringP("node", "n", "", "the node, instead of the first argument")
 	_ = cmd.RegisterFlagCompletionFunc("node", cmd.ValidArgsFunction)
 	cmd.RunE = a.WithClient(func(ctx context.Context, c *client.Client, args []string) error {
 		if *node != "" {
 			args = append([]string{*node}, args...)
 		}
-		if args = cmdutil.TrimKind("node", args, 2); len(args) < 2 || strings.Contains(args[0], "=") {
+		args = cmdutil.TrimKind("node", args, 2)
+		if len(args) < 2 || strings.Contains(args[0], "=") {
 			return cmdutil.Usagef("a node and at least one variable are required")
 		}
 		for _, arg := range args[1:] {
@@ -161,8 +172,8 @@ const maxEditAttempts = 20
 func retryVariableEdits(ctx context.Context, m mutation, edits []variableEdit) (*hubv1.StreamAccepted, error) {
 	for attempt := 1; ; attempt++ {
 		accepted, err := applyVariableEdits(ctx, m, edits)
-		e, _ := errors.AsType[*client.Error](err)
-		if e == nil || e.Reason != hubv1.CodeGenerationConflict || m.options.IfGeneration != nil || attempt == maxEditAttempts {
+		retryable := client.IsGenerationConflict(err) && m.options.IfGeneration == nil
+		if !retryable || attempt == maxEditAttempts {
 			return accepted, err
 		}
 		if err := cmdutil.Sleep(ctx, rand.N(time.Duration(attempt)*50*time.Millisecond)); err != nil {
@@ -187,7 +198,7 @@ func applyVariableEdits(ctx context.Context, m mutation, edits []variableEdit) (
 	}
 	published, err := m.hub.PublishConfig(ctx, hubv1.ConfigContent{Engine: hubv1.EngineNode, Content: content}, client.MutationOptions{})
 	if lints := client.Lints(err); len(lints) > 0 {
-		return nil, errors.New(lints[0].Message) // its position is in a file that the user has not seen
+		return nil, errors.New(lints[0].Message) // omit the line number, because the user has not seen the file
 	}
 	if err != nil {
 		return nil, err
@@ -206,18 +217,22 @@ func editVariables(content string, edits []variableEdit) (string, error) {
 		doc = yaml.Node{Kind: yaml.DocumentNode, Content: []*yaml.Node{{Kind: yaml.MappingNode}}}
 	}
 	root := doc.Content[0]
-	mapping := root.Content[entry(root, "variables")+1]
+	mapping := root.Content[ensureKey(root, "variables")+1]
 	if len(mapping.Content) == 0 {
-		mapping.Kind, mapping.Style = yaml.MappingNode, 0
+		mapping.Kind = yaml.MappingNode
+		mapping.Style = 0
 	}
 	for _, edit := range edits {
-		i := entry(mapping, edit.name)
+		i := ensureKey(mapping, edit.name)
 		if edit.value == nil {
 			mapping.Content = slices.Delete(mapping.Content, i, i+2)
 			continue
 		}
 		value := mapping.Content[i+1]
-		value.Kind, value.Tag, value.Style, value.Value = yaml.ScalarNode, "!!str", yaml.DoubleQuotedStyle, *edit.value
+		value.Kind = yaml.ScalarNode
+		value.Tag = "!!str"
+		value.Style = yaml.DoubleQuotedStyle
+		value.Value = *edit.value
 	}
 	var out strings.Builder
 	encoder := yaml.NewEncoder(&out)
@@ -226,8 +241,8 @@ func editVariables(content string, edits []variableEdit) (string, error) {
 	return out.String(), err
 }
 
-// entry returns the index of key in mapping.Content, after adding it with an empty node if needed.
-func entry(mapping *yaml.Node, key string) int {
+// ensureKey returns the index of key in mapping.Content, after adding it with an empty node if needed.
+func ensureKey(mapping *yaml.Node, key string) int {
 	for i := 0; i < len(mapping.Content); i += 2 {
 		if mapping.Content[i].Value == key {
 			return i

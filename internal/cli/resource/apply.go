@@ -218,7 +218,8 @@ func (t Target) modify(ctx context.Context, dryRun string, mutate func(*meta.Obj
 		if err := mutate(&desired); err != nil {
 			return c, err
 		}
-		if c.after, writeErr = t.write(ctx, &desired, live, dryRun); !isConflict(writeErr) {
+		c.after, writeErr = t.write(ctx, &desired, live, dryRun)
+		if !isConflict(writeErr) {
 			break
 		}
 	}

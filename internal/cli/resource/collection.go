@@ -53,11 +53,14 @@ func (q Query) Field(path string) string {
 	return value
 }
 
-// LimitAfter returns the limit to send to a server that filters by [Query.Field] of the given paths.
-// It returns 0 if q has other filters, because the limit applies after filtering.
-func (q Query) LimitAfter(paths ...string) int {
-	local := func(r fields.Requirement) bool { return !slices.Contains(paths, r.Field) || q.Field(r.Field) == "" }
-	if q.Labels != nil || q.Fields != nil && slices.ContainsFunc(q.Fields.Requirements(), local) {
+// ServerLimit returns the limit to send to a server that can filter by the fields at paths. If q has
+// other filters, the CLI must apply those to the whole list, so ServerLimit returns 0.
+func (q Query) ServerLimit(paths ...string) int {
+	if q.Labels != nil {
+		return 0
+	}
+	filteredLocally := func(r fields.Requirement) bool { return !slices.Contains(paths, r.Field) || q.Field(r.Field) == "" }
+	if q.Fields != nil && slices.ContainsFunc(q.Fields.Requirements(), filteredLocally) {
 		return 0
 	}
 	return q.Limit
@@ -77,7 +80,8 @@ func (q Query) matches(o *meta.Object) bool {
 	if q.Fields == nil {
 		return true
 	}
-	values, data := fields.Set{}, prune(unstructured(o))
+	values := fields.Set{}
+	data := prune(unstructured(o))
 	for _, r := range q.Fields.Requirements() {
 		values[r.Field] = evaluate("{."+r.Field+"}", data)
 	}

@@ -52,11 +52,13 @@ With --keep-cluster, a tenant and its machines are forgotten, and its cluster ke
 server erases the cluster's secrets, so first run "freehold talosconfig NAME --ttl 8760h".`,
 		Example: "  freehold delete tenant prod\n  freehold delete stream local/orders --wait=false\n  freehold delete -f prod.yaml",
 	}
-	scope, files := r.targetFlags(cmd), r.filenameFlag(cmd)
+	scope := r.targetFlags(cmd)
+	files := r.filenameFlag(cmd)
 	selected := selectionFlags(cmd)
 	cmd.Flags().BoolVar(&d.options.ScaleDown, "scale-down", false, "for machines: reduce the node group's count instead of replacing the machine")
 	cmd.Flags().BoolVar(&d.options.Force, "force", false, "for machines, nodes and hosts: do not wait for them to respond (requires the admin role)")
-	cmd.Flags().BoolVar(&d.options.KeepCluster, "keep-cluster", false, "for tenants: leave the cluster running; download a talosconfig first (requires the admin role)")
+	cmd.Flags().BoolVar(&d.options.KeepCluster, "keep-cluster", false,
+		"for tenants: leave the cluster running; download a talosconfig first (requires the admin role)")
 	cmd.Flags().BoolVar(&d.ignoreNotFound, "ignore-not-found", false, "succeed if a resource does not exist")
 	cmdutil.MutationFlags(cmd, &d.options.MutationOptions)
 	cmdutil.WaitFlags(cmd, &d.wait, &d.timeout, true, "wait until the resources are gone")
@@ -96,7 +98,8 @@ server erases the cluster's secrets, so first run "freehold talosconfig NAME --t
 // confirmTalosconfig warns that a kept cluster's secrets and snapshots are erased. It asks only on
 // a terminal.
 func (d *deleter) confirmTalosconfig() bool {
-	d.Notef("The cluster keeps running, but its secrets and etcd snapshots are erased from the server. Only an unexpired talosconfig, downloaded beforehand, can manage or import it.\n")
+	d.Notef("The cluster keeps running, but its secrets and etcd snapshots are erased from the server. " +
+		"Only an unexpired talosconfig, downloaded beforehand, can manage or import it.\n")
 	tty, ok := ui.Terminal(d.In)
 	if !ok {
 		return true
@@ -119,6 +122,9 @@ func (r *Registry) targetsOrFiles(ctx context.Context, args, files []string, sco
 		return nil, cmdutil.Usagef("--tenant, --node and --user do not apply to -f: manifests name their parents")
 	}
 	manifests, err := r.readManifests(ctx, files)
+	if err != nil {
+		return nil, err
+	}
 	var targets []Target
 	for _, m := range manifests {
 		if matchUnnamed {
@@ -131,7 +137,7 @@ func (r *Registry) targetsOrFiles(ctx context.Context, args, files []string, sco
 		}
 		targets = append(targets, m.Target)
 	}
-	return targets, err
+	return targets, nil
 }
 
 func (d *deleter) run(ctx context.Context, targets []Target) error {
@@ -162,7 +168,8 @@ func (d *deleter) run(ctx context.Context, targets []Target) error {
 		}
 		return nil
 	})
-	if !d.wait || result != nil && !errors.Is(result, cmdutil.ErrReported) {
+	aborted := result != nil && !errors.Is(result, cmdutil.ErrReported)
+	if !d.wait || aborted {
 		return result
 	}
 	if err := d.waitAll(ctx, pending, Deleted, d.timeout); err != nil {

@@ -35,13 +35,19 @@ func (r *Registry) describeCommand() *cobra.Command {
 		separator := ""
 		return forEach(ctx, r, targets, func(t Target) error {
 			items, err := t.read(ctx, Query{Limit: t.Kind.DefaultLimit})
-			for i := 0; err == nil && i < len(items); i++ {
-				d := &ui.Description{Now: r.Now()}
-				err = r.describe(ctx, d, t.Kind, &items[i])
-				r.Printf("%s%s", separator, d)
-				separator = "\n"
+			if err != nil {
+				return err
 			}
-			return err
+			for i := range items {
+				d := &ui.Description{Now: r.Now()}
+				err := r.describe(ctx, d, t.Kind, &items[i])
+				r.Printf("%s%s", separator, d) // a partial description is still useful
+				separator = "\n"
+				if err != nil {
+					return err
+				}
+			}
+			return nil
 		})
 	}
 	return cmd
@@ -84,13 +90,15 @@ func (r *Registry) describe(ctx context.Context, d *ui.Description, k *Kind, o *
 	return nil
 }
 
-// DescribeRelated adds a table of parent's objects of a kind, unless the user may not list them.
+// DescribeRelated adds a table of the objects of a kind that belong to parent and match q. It adds
+// nothing if the user is not allowed to list them.
 func (r *Registry) DescribeRelated(ctx context.Context, d *ui.Description, kind, parent string, q Query) error {
 	k, err := r.Lookup(ctx, kind)
 	if err != nil {
 		return err
 	}
-	q.Brief, q.Limit = true, min(k.DefaultLimit, recentHistory)
+	q.Brief = true
+	q.Limit = min(k.DefaultLimit, recentHistory)
 	items, err := k.List(ctx, parent, q)
 	if client.IsForbidden(err) {
 		return nil

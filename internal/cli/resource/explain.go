@@ -91,7 +91,8 @@ func (k *Kind) schemaAt(ctx context.Context, field string) (*schema, error) {
 		return s, nil
 	}
 	for name := range strings.SplitSeq(field, ".") {
-		if s = cmp.Or(s.Items, s).Properties[name]; s == nil {
+		s = cmp.Or(s.Items, s).Properties[name]
+		if s == nil {
 			return nil, fmt.Errorf("%s has no field %q", k.Kind, field)
 		}
 	}
@@ -121,7 +122,8 @@ func schemaOf(t reflect.Type) *schema {
 			continue
 		}
 		field := schemaOf(f.Type)
-		field.Description, field.ReadOnly = f.Tag.Get("doc"), f.Tag.Get("readOnly") == "true"
+		field.Description = f.Tag.Get("doc")
+		field.ReadOnly = f.Tag.Get("readOnly") == "true"
 		for value := range strings.FieldsSeq(strings.ReplaceAll(f.Tag.Get("enum"), ",", " ")) {
 			field.Enum = append(field.Enum, value)
 		}
@@ -163,7 +165,8 @@ func (s *schema) fields(recursive bool) string {
 	object := cmp.Or(s.Items, s)
 	var b strings.Builder
 	for _, name := range slices.Sorted(maps.Keys(object.Properties)) {
-		field, note := object.Properties[name], ""
+		field := object.Properties[name]
+		note := ""
 		if field.ReadOnly {
 			note = " (read-only)"
 		} else if slices.Contains(object.Required, name) {

@@ -60,7 +60,9 @@ func (r *Registry) watchCommand() *cobra.Command {
 }
 
 func (o *getOptions) command(cmd *cobra.Command) *cobra.Command {
-	o.scope, o.files, o.output = o.targetFlags(cmd), o.filenameFlag(cmd), o.OutputFlags(cmd)
+	o.scope = o.targetFlags(cmd)
+	o.files = o.filenameFlag(cmd)
+	o.output = o.OutputFlags(cmd)
 	f := cmd.Flags()
 	f.StringVarP(&o.labels, "selector", "l", "", "label selector, such as env=prod,tier!=db")
 	f.StringVar(&o.fields, "field-selector", "", "field selector, such as status.phase=active")
@@ -83,8 +85,9 @@ func (o *getOptions) targets(ctx context.Context, args []string) ([]Target, erro
 		}
 		var names []string
 		for _, k := range kinds {
+			inScope := o.scope.empty() || o.scope.parentOf(k) != ""
 			// Only admins can list users.
-			if k.Supports(meta.VerbUpdate) && k.Kind != "User" && (o.scope.empty() || o.scope.parentOf(k) != "") {
+			if k.Supports(meta.VerbUpdate) && k.Kind != "User" && inScope {
 				names = append(names, k.Plural)
 			}
 		}
@@ -97,7 +100,8 @@ func (o *getOptions) targets(ctx context.Context, args []string) ([]Target, erro
 }
 
 func (o *getOptions) parseSelectors(ctx context.Context, targets []Target) (err error) {
-	if targets[0].Name != "" && o.labels+o.fields != "" {
+	hasSelector := o.labels != "" || o.fields != ""
+	if targets[0].Name != "" && hasSelector {
 		return cmdutil.Usagef("names and selectors cannot be combined")
 	}
 	if o.labels != "" {
@@ -117,7 +121,8 @@ func (o *getOptions) parseSelectors(ctx context.Context, targets []Target) (err 
 		if err != nil {
 			return err
 		}
-		if s.typeName() == "string" && len(s.Enum) > 0 && r.Value != "" && !slices.Contains(s.Enum, any(r.Value)) {
+		isEnum := s.typeName() == "string" && len(s.Enum) > 0
+		if isEnum && r.Value != "" && !slices.Contains(s.Enum, any(r.Value)) {
 			return cmdutil.Usagef("%s must be one of %v, not %q", r.Field, s.Enum, r.Value)
 		}
 	}
@@ -140,7 +145,8 @@ func (o *getOptions) run(cmd *cobra.Command, args []string) error {
 	}
 	queryFor := func(t Target) Query {
 		q := o.query
-		q.Brief, q.OnRetry = !o.output.Structured() && q.Fields == nil, o.RetryWarner()
+		q.Brief = !o.output.Structured() && q.Fields == nil
+		q.OnRetry = o.RetryWarner()
 		if !cmd.Flags().Changed("limit") {
 			q.Limit = t.Kind.DefaultLimit
 		}

@@ -49,15 +49,15 @@ type Hooks struct {
 	HiddenFields []string
 	// DeleteFlags are the kind-specific flags of the delete command that the kind accepts.
 	DeleteFlags []string
-	// DeleteAfterUsers means that the server refuses to delete an object that is in use, so delete
-	// first waits for the objects of other kinds that precede it.
+	// DeleteAfterUsers means that the server refuses to delete an object that is in use. Before
+	// it deletes one, the delete command waits for the deletions of other kinds that it has started.
 	DeleteAfterUsers bool
 	// AlwaysQualified prints names as PARENT/NAME even if the user selected the parent.
 	AlwaysQualified bool
 
 	// Prepare adapts the kind to the current user, before a command that names it.
 	Prepare func(context.Context, *client.Client, *Kind) error
-	// Matches reports whether a manifest without a name declares live.
+	// Matches reports whether desired, which has no name, refers to the existing object live.
 	Matches func(desired, live *meta.Object) bool
 	// Normalize rewrites desired into the form that Get returns. live is nil for a new object.
 	Normalize func(ctx context.Context, c *client.Client, desired, live *meta.Object) error
@@ -129,7 +129,8 @@ func (r *Registry) Kinds(ctx context.Context) ([]*Kind, error) {
 	r.kinds = append(r.kinds, r.adapters...)
 	byKind := map[string]*Kind{}
 	for _, k := range r.kinds {
-		k.client, k.parent = c, byKind[k.Parent]
+		k.client = c
+		k.parent = byKind[k.Parent]
 		byKind[k.Kind] = k
 	}
 	return r.kinds, nil

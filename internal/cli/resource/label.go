@@ -29,7 +29,7 @@ func (r *Registry) annotateCommand() *cobra.Command {
 	}, "annotation", "annotated", func(m *meta.Metadata) *map[string]string { return &m.Annotations })
 }
 
-// metadataCommand completes a command that updates the map that field returns.
+// metadataCommand sets up a command that updates the map that field returns.
 func (r *Registry) metadataCommand(cmd *cobra.Command, noun, updated string, field func(*meta.Metadata) *map[string]string) *cobra.Command {
 	scope := r.targetFlags(cmd)
 	overwrite := cmd.Flags().Bool("overwrite", false, "allow changing the value of an existing "+noun)

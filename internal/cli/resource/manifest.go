@@ -189,23 +189,31 @@ func yamlToJSON(doc []byte) ([]byte, error) {
 	if !errors.Is(decoder.Decode(new(yamlv4.Node)), io.EOF) {
 		return nil, errors.New("unexpected content after the end of the document")
 	}
-	if budget := 64*len(doc) + 1<<20; !expandsWithin(&root, 0, &budget) {
+	budget := 64*len(doc) + 1<<20
+	if !expandsWithin(&root, 0, &budget) {
 		return nil, errors.New("the document is too large after expanding its aliases")
 	}
 	return yaml.YAMLToJSONStrict(doc)
 }
 
 // expandsWithin subtracts the bytes of n, with its aliases expanded, from budget and reports whether
-// they fit. The converter limits only the number of values.
+// they fit. This guards against alias bombs: the YAML library limits the number of values, but not
+// their size.
 func expandsWithin(n *yamlv4.Node, depth int, budget *int) bool {
 	const maxDepth = 1000 // reached by an alias that contains itself
-	if *budget -= 1 + len(n.Value); *budget < 0 || depth > maxDepth {
+	*budget -= 1 + len(n.Value)
+	if *budget < 0 || depth > maxDepth {
 		return false
 	}
 	if n.Alias != nil {
 		return expandsWithin(n.Alias, depth+1, budget)
 	}
-	return !slices.ContainsFunc(n.Content, func(c *yamlv4.Node) bool { return !expandsWithin(c, depth+1, budget) })
+	for _, child := range n.Content {
+		if !expandsWithin(child, depth+1, budget) {
+			return false
+		}
+	}
+	return true
 }
 
 // parseDocument parses an object, a List, or an empty document.
@@ -259,7 +267,9 @@ func (r *Registry) parseObject(ctx context.Context, source string, top map[strin
 	if err := DecodeStrict(mustJSON(top), &doc); err != nil {
 		return nil, err
 	}
-	m.Name, m.labels, m.annotations = doc.Metadata.Name, doc.Metadata.Labels, doc.Metadata.Annotations
+	m.Name = doc.Metadata.Name
+	m.labels = doc.Metadata.Labels
+	m.annotations = doc.Metadata.Annotations
 	if top["spec"] != nil {
 		m.spec = doc.Spec
 	}
@@ -304,10 +314,13 @@ func (m *manifest) resolveName(ctx context.Context) error {
 		return nil
 	}
 	items, err := m.Kind.List(ctx, m.Parent, Query{})
+	if err != nil {
+		return err
+	}
 	for i := range items {
 		if m.Kind.Matches(&meta.Object{Spec: m.spec}, &items[i]) {
 			m.Name = items[i].Metadata.Name
 		}
 	}
-	return err
+	return nil
 }

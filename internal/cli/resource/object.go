@@ -40,7 +40,7 @@ func (s *Status) MarkStalled() {
 
 func statusOf(o *meta.Object) Status {
 	var s Status
-	_ = json.Unmarshal(o.Status, &s) // a missing status is an unobserved one
+	_ = json.Unmarshal(o.Status, &s) // a missing status leaves ObservedGeneration at 0
 	return s
 }
 
@@ -113,7 +113,8 @@ func prune(v any) any {
 	case map[string]any:
 		out := map[string]any{}
 		for key, value := range v {
-			if value = prune(value); value != nil && value != "" {
+			value = prune(value)
+			if value != nil && value != "" {
 				out[key] = value
 			}
 		}
@@ -142,11 +143,11 @@ func declared(o *meta.Object) any {
 // differs reports whether two versions of an object declare different things. The generation
 // reveals changes to write-only fields.
 func differs(a, b *meta.Object) bool {
-	return a.Metadata.Generation != b.Metadata.Generation ||
-		!maps.Equal(a.Metadata.Labels, b.Metadata.Labels) ||
-		!maps.Equal(a.Metadata.Annotations, b.Metadata.Annotations) ||
-		!slices.Equal(a.Metadata.Finalizers, b.Metadata.Finalizers) ||
-		!reflect.DeepEqual(declared(a), declared(b))
+	sameMetadata := a.Metadata.Generation == b.Metadata.Generation &&
+		maps.Equal(a.Metadata.Labels, b.Metadata.Labels) &&
+		maps.Equal(a.Metadata.Annotations, b.Metadata.Annotations) &&
+		slices.Equal(a.Metadata.Finalizers, b.Metadata.Finalizers)
+	return !sameMetadata || !reflect.DeepEqual(declared(a), declared(b))
 }
 
 // document returns o in manifest form.

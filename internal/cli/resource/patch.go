@@ -85,7 +85,7 @@ func (t Target) patch(ctx context.Context, patch json.RawMessage) (change, error
 func applyPatch(o *meta.Object, patch []byte) error {
 	merged, err := jsonpatch.MergePatch(mustJSON(o), patch)
 	if err != nil {
-		return err
+		return fmt.Errorf("apply merge patch: %w", err)
 	}
 	var patched meta.Object
 	if err := DecodeStrict(merged, &patched); err != nil {
@@ -94,7 +94,9 @@ func applyPatch(o *meta.Object, patch []byte) error {
 	if patched.Metadata.Name != o.Metadata.Name {
 		return errors.New("metadata.name is immutable")
 	}
-	o.Metadata.Labels, o.Metadata.Annotations, o.Spec = patched.Metadata.Labels, patched.Metadata.Annotations, patched.Spec
+	o.Metadata.Labels = patched.Metadata.Labels
+	o.Metadata.Annotations = patched.Metadata.Annotations
+	o.Spec = patched.Spec
 	if o.Metadata.Finalizers != nil { // nil if the kind has no finalizers
 		o.Metadata.Finalizers = append([]string{}, patched.Metadata.Finalizers...)
 	}
@@ -128,7 +130,7 @@ func (r *Registry) edit(ctx context.Context, t Target) (change, error) {
 	delete(original, "status")
 	f, err := os.CreateTemp("", "freehold-edit-*.yaml")
 	if err != nil {
-		return change{}, err
+		return change{}, fmt.Errorf("create a file to edit: %w", err)
 	}
 	_, err = f.WriteString(toYAML(original))
 	if err := errors.Join(err, f.Close()); err != nil {
@@ -140,7 +142,8 @@ func (r *Registry) edit(ctx context.Context, t Target) (change, error) {
 	if err == nil && string(patch) == "{}" {
 		return c, errors.Join(editorErr, os.Remove(f.Name()))
 	}
-	if err = cmp.Or(editorErr, err); err == nil {
+	err = cmp.Or(editorErr, err)
+	if err == nil {
 		c, err = t.modify(ctx, dryRunNone, func(o *meta.Object) error {
 			if err := checkEditConflict(live, o, patch); err != nil {
 				return err
@@ -162,7 +165,7 @@ func checkEditConflict(original, current *meta.Object, patch json.RawMessage) er
 	}
 	theirs, err := jsonpatch.CreateMergePatch(mustJSON(original), mustJSON(current))
 	if err != nil {
-		return err
+		return fmt.Errorf("compare with the current version: %w", err)
 	}
 	conflict, err := mergepatch.HasConflicts(unstructured(patch), unstructured(json.RawMessage(theirs)))
 	if conflict {
@@ -175,7 +178,7 @@ func checkEditConflict(original, current *meta.Object, patch json.RawMessage) er
 func patchFromFile(original []byte, file string) ([]byte, error) {
 	data, err := os.ReadFile(file)
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("read the edited file: %w", err)
 	}
 	edited, err := yamlToJSON(data)
 	if err != nil || string(edited) == "null" {

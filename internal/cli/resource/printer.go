@@ -69,14 +69,16 @@ func (p *printer) table(k *Kind, columns []meta.Column) *ui.Table {
 	if i := slices.Index(p.kinds, k); i >= 0 {
 		return p.tables[i]
 	}
-	table, header := &ui.Table{}, p.decorate(headings(columns), "EVENT", "LABELS")
+	table := &ui.Table{}
+	header := p.decorate(headings(columns), "EVENT", "LABELS")
 	if p.watch {
 		table.Reserve(header)
 	}
 	if !p.output.NoHeaders {
 		table.Add(header...)
 	}
-	p.kinds, p.tables = append(p.kinds, k), append(p.tables, table)
+	p.kinds = append(p.kinds, k)
+	p.tables = append(p.tables, table)
 	return table
 }
 
@@ -135,7 +137,10 @@ func (r *Registry) Print(ctx context.Context, output *cmdutil.Output, t Target) 
 
 func (k *Kind) columns(wide, omitParent bool) []meta.Column {
 	return slices.DeleteFunc(slices.Clone(k.Columns), func(c meta.Column) bool {
-		return c.Wide && !wide || omitParent && strings.EqualFold(c.Name, k.Parent)
+		if c.Wide && !wide {
+			return true
+		}
+		return omitParent && strings.EqualFold(c.Name, k.Parent)
 	})
 }
 

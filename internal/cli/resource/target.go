@@ -159,7 +159,8 @@ func (t Target) canonicalName(ctx context.Context) (string, error) {
 		matches := func(template string) bool {
 			return evaluate(template, data) == t.Name && evaluate(template, map[string]any{}) != t.Name
 		}
-		if len(t.Name) >= minPrefix && strings.HasPrefix(o.Metadata.Name, t.Name) || slices.ContainsFunc(t.Kind.AlternateNames, matches) {
+		isPrefix := len(t.Name) >= minPrefix && strings.HasPrefix(o.Metadata.Name, t.Name)
+		if isPrefix || slices.ContainsFunc(t.Kind.AlternateNames, matches) {
 			names = append(names, o.Metadata.Name)
 		}
 	}
@@ -225,7 +226,7 @@ func (r *Registry) targetFlags(cmd *cobra.Command) Scope {
 	return scope
 }
 
-// Action completes cmd as the KIND in "VERB KIND NAME". parent is the kind's parent, if any.
+// Action sets up cmd as the KIND in "VERB KIND NAME". parent is the kind's parent, if any.
 // If cmd.Args makes NAME optional, run may receive a collection.
 func (r *Registry) Action(cmd *cobra.Command, parent string, run func(context.Context, *client.Client, Target) error) *cobra.Command {
 	var scope Scope
@@ -234,7 +235,8 @@ func (r *Registry) Action(cmd *cobra.Command, parent string, run func(context.Co
 	}
 	parse := r.parseTargets
 	if cmd.Args == nil {
-		cmd.Args, parse = cmdutil.ExactArgs("NAME"), r.namedTargets
+		cmd.Args = cmdutil.ExactArgs("NAME")
+		parse = r.namedTargets
 	}
 	cmd.ValidArgsFunction = r.CompleteNames(cmd.Name(), scope)
 	cmd.RunE = r.WithClient(func(ctx context.Context, c *client.Client, args []string) error {
@@ -247,7 +249,9 @@ func (r *Registry) Action(cmd *cobra.Command, parent string, run func(context.Co
 	return cmd
 }
 
-// forEach calls fn for every item. It prints errors and continues, unless the error would recur.
+// forEach calls fn for every item. It prints each error, continues, and finally returns
+// [cmdutil.ErrReported]. An error that the remaining items would also get, such as a lost
+// connection, is returned at once.
 func forEach[T any](ctx context.Context, r *Registry, items []T, fn func(T) error) error {
 	var result error
 	for _, item := range items {

@@ -24,6 +24,15 @@ const (
 	Deleted Goal = "delete"
 )
 
+// valid reports whether g is a state's name or starts with condition=TYPE.
+func (g Goal) valid() bool {
+	key, value, hasValue := strings.Cut(string(g), "=")
+	if hasValue {
+		return key == "condition" && value != ""
+	}
+	return key != ""
+}
+
 // Check reports whether o has reached the goal and, if not, why. A status counts only if it
 // reflects the current generation.
 func (g Goal) Check(o *meta.Object) (met bool, reason string) {
@@ -86,13 +95,14 @@ A status counts only once it reflects the latest spec. Waiting for ready or dele
 the resource is stalled, as a blocked stream is.`,
 		Example: "  freehold wait tenant/prod stream/local/orders --timeout 10m\n  freehold wait -f site/\n  freehold wait tenant/prod --for=delete",
 	}
-	scope, files := r.targetFlags(cmd), r.filenameFlag(cmd)
+	scope := r.targetFlags(cmd)
+	files := r.filenameFlag(cmd)
 	selected := selectionFlags(cmd)
 	goal := cmd.Flags().String("for", string(Ready), "state to wait for")
 	timeout := cmd.Flags().Duration("timeout", 15*time.Minute, "maximum time to wait; 0 checks once")
 	cmdutil.CompleteFlag(cmd, "for", "ready", "active", "available", "delete", "condition=")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		if key, value, ok := strings.Cut(*goal, "="); key == "" || ok && (key != "condition" || value == "") {
+		if !Goal(*goal).valid() {
 			return cmdutil.Usagef("invalid --for=%s: expected ready, delete, condition=TYPE or a state", *goal)
 		}
 		switch strings.ToLower(*goal) {
@@ -121,8 +131,10 @@ func (r *Registry) waitAll(ctx context.Context, targets []Target, goal Goal, tim
 	}
 	check := func(o *meta.Object) (bool, string, error) {
 		s := statusOf(o)
-		inProgress := goal == Ready || goal == Deleted && o.Metadata.DeletionTimestamp != nil
-		if c := s.condition(meta.ConditionStalled); inProgress && c.Status == meta.ConditionTrue && s.ObservedGeneration >= o.Metadata.Generation {
+		deleting := goal == Deleted && o.Metadata.DeletionTimestamp != nil
+		stallIsFatal := goal == Ready || deleting
+		upToDate := s.ObservedGeneration >= o.Metadata.Generation
+		if c := s.condition(meta.ConditionStalled); stallIsFatal && upToDate && c.Status == meta.ConditionTrue {
 			return false, "", errors.New(cmp.Or(c.Message, c.Reason))
 		}
 		met, reason := goal.Check(o)

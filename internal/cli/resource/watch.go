@@ -38,9 +38,11 @@ func (t Target) watch(ctx context.Context, q Query) iter.Seq2[Event, error] {
 				e.Type = meta.Deleted
 				delete(known, key)
 			case !known[key]:
-				e.Type, known[key] = meta.Added, true
+				e.Type = meta.Added
+				known[key] = true
 			}
-			if !yield(e, err) || err != nil || t.Name != "" && e.Type == meta.Deleted {
+			targetDeleted := t.Name != "" && e.Type == meta.Deleted
+			if !yield(e, err) || err != nil || targetDeleted {
 				return
 			}
 		}

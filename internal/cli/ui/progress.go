@@ -64,7 +64,8 @@ func (s *Screen) Follow(ctx context.Context, now func() time.Time, m Model, sour
 			}
 		})
 	}
-	start, frames := now(), time.Tick(frameInterval)
+	start := now()
+	frames := time.Tick(frameInterval)
 	for {
 		select {
 		case <-ctx.Done():

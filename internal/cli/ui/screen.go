@@ -35,7 +35,8 @@ type Screen struct {
 func NewScreen(w io.Writer, getenv func(string) string) *Screen {
 	s := &Screen{w: w}
 	if tty, ok := Terminal(w); ok && getenv("TERM") != "dumb" {
-		s.tty, s.color = tty, getenv("NO_COLOR") == ""
+		s.tty = tty
+		s.color = getenv("NO_COLOR") == ""
 	}
 	return s
 }
@@ -104,7 +105,8 @@ func (s *Screen) Spinner(elapsed time.Duration) string {
 
 // Spin shows a spinner until stop is called.
 func (s *Screen) Spin(label string) (stop func()) {
-	start, done := time.Now(), make(chan struct{})
+	start := time.Now()
+	done := make(chan struct{})
 	var wg sync.WaitGroup
 	wg.Go(func() {
 		for {
