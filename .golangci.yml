@@ -103,6 +103,7 @@ linters:
             - freehold.dev/freehold/internal/kernel
             - freehold.dev/freehold/internal/testkit
             - freehold.dev/freehold/internal/atlas
+            - freehold.dev/freehold/deploy/systemd
         metal:
           files: ["**/internal/metal/**", "!$test"]
           list-mode: lax

@@ -58,13 +58,15 @@ func joinSimulatedHost(t *testing.T, p *server) *atlastest.Host {
 type guestDisk string
 
 // command returns a command that runs script on the disk, as the VM with the given ID. systemctl
-// does nothing.
+// and systemd-sysusers do nothing, and the agent's group is the only one that the namespace maps.
 func (d guestDisk) command(id, script string) *exec.Cmd {
 	const enter = `for dir in /etc /usr/local /var/lib; do mkdir -p "$0$dir"; mount --bind "$0$dir" $dir; done
 echo 127.0.0.1 freehold.test >/etc/hosts
 mkdir -p /usr/local/bin /var/lib/cloud/data
 echo "$1" >/var/lib/cloud/data/instance-id
 ln -sf /bin/true /usr/local/bin/systemctl
+ln -sf /bin/true /usr/local/bin/systemd-sysusers
+echo freehold-agent:x:0: >/etc/group
 exec sh -c "$2"`
 	cmd := exec.Command("unshare", "--map-root-user", "--mount", "sh", "-ec", enter, string(d), id, script)
 	cmd.Env = []string{"PATH=/usr/local/bin:/usr/bin:/bin"}
@@ -81,7 +83,7 @@ func TestStreamNode(t *testing.T) {
 		t.Fatal(err)
 	}
 	cli("", "create", "image", "debian", "--file", image)
-	const service = "exec /usr/local/sbin/freehold-agent-start"
+	const service = "/usr/local/sbin/freehold-agent-download && exec /usr/local/sbin/freehold-agent-start"
 	boot := func(name string) (id string, agent *process) {
 		cli("", "create", "vm", name, "--image", "debian", "--stream-node", "--labels", "tier=edge", "--address-pool", "none", "--wait")
 		id = p.want(http.StatusOK, "GET", "/api/v1/virtual-machines/"+name, "").str("status.id")
@@ -107,7 +109,7 @@ func TestStreamNode(t *testing.T) {
 	id, agent := boot("copy")
 	agent.stop()
 
-	const wrongKey = `rm -r /var/lib/freehold-agent; sed 's|sha256//....|sha256//AAAA|' /usr/local/sbin/freehold-agent-start | sh`
+	const wrongKey = `rm /usr/local/bin/freehold-agent; sed 's|sha256//....|sha256//AAAA|' /usr/local/sbin/freehold-agent-download | sh`
 	if out, err := disk.command(id, wrongKey).CombinedOutput(); err == nil || !strings.Contains(string(out), "pinned public key") {
 		t.Errorf("download from a server with another key: %v\n%s", err, out)
 	}

@@ -100,8 +100,9 @@ Logs are written to standard error as JSON.`,
 			}
 			c.Logger = slog.New(slog.NewJSONHandler(cmd.ErrOrStderr(), &slog.HandlerOptions{Level: c.LogLevel}))
 			c.DisableProcessEngine, _ = cmd.Flags().GetBool("disable-process-engine")
-			if c.DisableProcessEngine && os.Geteuid() == 0 {
-				c.Logger.Warn("pipelines can write any file as root, which defeats --disable-process-engine; run the agent as another user")
+			if os.Geteuid() == 0 {
+				c.Logger.Warn("streams run as root and can write any file, even with --disable-process-engine; " +
+					"use freehold-agent.service, or run the agent as another user")
 			}
 			c.StopStreamsOnExit, _ = cmd.Flags().GetBool("stop-streams-on-exit")
 			return agent.Run(cmd.Context(), c)

@@ -8,6 +8,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"strings"
 	"testing"
 	"time"
@@ -41,6 +42,14 @@ spec:
 `
 )
 
+// identityStream logs its user and privileges.
+const identityStream = `
+command: sh
+args: [-c, 'echo uid=$(id -u) user=$(id -un) $(grep -E "^(CapBnd|NoNewPrivs):" /proc/self/status); exec sleep infinity']
+`
+
+var unprivileged = regexp.MustCompile(`uid=[1-9]\d* user=freehold-agent CapBnd: 0+ NoNewPrivs: 1`)
+
 // TestStreamNode follows a stock Debian guest from its creation to a running stream, through a
 // reboot and a restore.
 func TestStreamNode(t *testing.T) {
@@ -59,6 +68,16 @@ func TestStreamNode(t *testing.T) {
 		s.freehold("create vm edge --image debian %s --user-data %s", node, file("user-data", greetingUserData))
 		s.freehold("wait vm edge --for=condition=Enrolled --timeout %s", bootTimeout)
 		boot = s.awaitGreeting("edge", "")
+	})
+	s.run("streams do not run as root", func(s sandbox) {
+		s.freehold("run stream edge/identity -f %s", file("identity.yaml", identityStream))
+		log := wait.Within(s, bootTimeout, "the stream logs its user", func() (string, bool) {
+			out, _ := s.command("freehold", "logs", "stream", "edge/identity").CombinedOutput()
+			return string(out), strings.Contains(string(out), "uid=")
+		})
+		if !unprivileged.MatchString(log) {
+			s.Errorf("the stream's log does not match %q:\n%s", unprivileged, log)
+		}
 	})
 	s.run("the stream returns after a reboot", func(s sandbox) {
 		s.freehold("restart vm edge --wait")

@@ -21,6 +21,7 @@ import (
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	"freehold.dev/freehold/api/meta"
 	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/deploy/systemd"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/atlastest"
 	"freehold.dev/freehold/internal/kernel/store"
@@ -283,6 +284,16 @@ func TestOversizedUserDataIsRejected(t *testing.T) {
 	for _, encoded := range []string{base64.StdEncoding.EncodeToString(noise), gzipBase64(strings.Repeat("#", maxExpanded+1))} {
 		if _, err := userData(&atlasv1.VirtualMachineSpec{UserDataBase64: encoded}, install{}); err == nil {
 			t.Error("no error")
+		}
+	}
+}
+
+func TestInstallerUsesThePackagedUnit(t *testing.T) {
+	data, err := userData(&atlasv1.VirtualMachineSpec{}, install{})
+	check(t, err)
+	for _, file := range []string{systemd.AgentUnit, systemd.AgentUser, systemd.StreamNodeDropIn} {
+		if !strings.Contains(string(data), "<<'END'\n"+file+"END\n") {
+			t.Errorf("the installer does not write this file verbatim:\n%s", file)
 		}
 	}
 }

@@ -15,6 +15,7 @@ import (
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/deploy/systemd"
 )
 
 // maxExpanded limits the size of compressed user data after decompression.
@@ -24,7 +25,10 @@ const maxExpanded = 1 << 20
 var installText string
 
 var installTemplate = template.Must(template.New("install").Funcs(template.FuncMap{
-	"quote": func(s string) string { return "'" + strings.ReplaceAll(s, "'", `'\''`) + "'" },
+	"quote":     func(s string) string { return "'" + strings.ReplaceAll(s, "'", `'\''`) + "'" },
+	"agentUnit": func() string { return systemd.AgentUnit },
+	"agentUser": func() string { return systemd.AgentUser },
+	"dropIn":    func() string { return systemd.StreamNodeDropIn },
 }).Parse(installText))
 
 // install holds the parameters of the script that installs the agent.
