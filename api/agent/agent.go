@@ -31,7 +31,7 @@ type EnrollRequest struct {
 	AgentVersion    string            `json:"agent_version"`
 	PublicKey       string            `json:"public_key" doc:"Base64-encoded Ed25519 public key."`
 	Labels          map[string]string `json:"labels,omitempty"`
-	Capabilities    []string          `json:"capabilities,omitempty" doc:"Features that the agent supports: benthos, process, cgroup, health."`
+	Capabilities    []string          `json:"capabilities,omitempty" doc:"Features that the agent supports: benthos, process, cgroup."`
 	BootID          string            `json:"boot_id"`
 	BootSeq         int64             `json:"boot_seq"`
 }

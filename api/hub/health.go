@@ -2,10 +2,6 @@ package hub
 
 import "time"
 
-// CapabilityHealth marks a node that reports [Observed.HealthyConfigVersion]. On other nodes, every
-// version that converges counts as healthy.
-const CapabilityHealth = "health"
-
 // Failure codes that describe the health of a stream.
 const (
 	// CodeDisconnected means that an input or output is not connected.

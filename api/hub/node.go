@@ -10,7 +10,7 @@ type Node struct {
 	Labels          map[string]string        `json:"labels" doc:"Labels from the agent, overridden by those that operators set."`
 	AgentVersion    string                   `json:"agent_version,omitempty" doc:"Version of freehold-agent on the node."`
 	ProtocolVersion int                      `json:"protocol_version,omitempty" doc:"Agent protocol version in use."`
-	Capabilities    []string                 `json:"capabilities" doc:"Features that the agent supports: benthos, process, cgroup, health."`
+	Capabilities    []string                 `json:"capabilities" doc:"Features that the agent supports: benthos, process, cgroup."`
 	LastReportAt    *time.Time               `json:"last_report_at,omitempty" doc:"Time of the latest report. Unset until the first report after a server restart."`
 	Conditions      []NodeCondition          `json:"conditions" doc:"Problems that need an operator's attention."`
 	Streams         map[ConvergenceState]int `json:"streams" doc:"Number of streams in each convergence state, excluding removed streams."`

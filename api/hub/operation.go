@@ -62,7 +62,7 @@ func (s IntentState) Ended() bool {
 
 // OperationAttempt is one attempt to apply an operation on its node.
 type OperationAttempt struct {
-	State          AttemptState `json:"state" doc:"One of claimed, dispatched, acknowledged, succeeded, failed, ambiguous or suppressed."`
+	State          AttemptState `json:"state" doc:"One of dispatched, acknowledged, succeeded, failed or ambiguous."`
 	DispatchedAt   *time.Time   `json:"dispatched_at" doc:"When the command was sent to the node."`
 	AcknowledgedAt *time.Time   `json:"acknowledged_at" doc:"When the node confirmed that it had stored the command."`
 	FinishedAt     *time.Time   `json:"finished_at" doc:"When the attempt ended."`
@@ -75,13 +75,11 @@ type AttemptState string
 
 // Values of [AttemptState].
 const (
-	AttemptClaimed      AttemptState = "claimed"
 	AttemptDispatched   AttemptState = "dispatched"
 	AttemptAcknowledged AttemptState = "acknowledged"
 	AttemptSucceeded    AttemptState = "succeeded"
 	AttemptFailed       AttemptState = "failed"
 	AttemptAmbiguous    AttemptState = "ambiguous"
-	AttemptSuppressed   AttemptState = "suppressed"
 )
 
 // RetryState is the retry budget and schedule of an operation.

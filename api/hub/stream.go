@@ -24,7 +24,7 @@ type Stream struct {
 	Convergence          ConvergenceState `json:"convergence" enum:"unknown,pending,applying,in_sync,degraded,blocked" doc:"How the observed state compares with the desired state."`
 	ConvergenceReason    string           `json:"convergence_reason,omitempty" doc:"Machine-readable reason, such as node_offline or a failure code."`
 	ConvergenceSince     time.Time        `json:"convergence_since" doc:"When the stream entered this convergence state."`
-	HealthyConfigVersion string           `json:"healthy_config_version,omitempty" doc:"The last config version that proved healthy. On a node without the health capability, the last one that converged."`
+	HealthyConfigVersion string           `json:"healthy_config_version,omitempty" doc:"The last config version that proved healthy."`
 	IntentID             string           `json:"intent_id,omitempty" doc:"The operation that created the desired generation."`
 	OperationID          string           `json:"operation_id,omitempty" doc:"Same as intent_id."`
 	AttemptID            string           `json:"attempt_id,omitempty" doc:"The attempt in progress, if any."`

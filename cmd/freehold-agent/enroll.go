@@ -1,7 +1,6 @@
 package main
 
 import (
-	"cmp"
 	"errors"
 	"fmt"
 	"io"
@@ -16,14 +15,11 @@ import (
 )
 
 // tokenVariable keeps the enrollment token off the command line, which other users can see.
-const (
-	tokenVariable       = "FREEHOLD_ENROLLMENT_TOKEN"
-	legacyTokenVariable = "FREEHOLD_ENROLMENT_TOKEN"
-)
+const tokenVariable = "FREEHOLD_ENROLLMENT_TOKEN"
 
 func enrollCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "enroll", Aliases: []string{"enrol"}, Short: "Enroll this machine as a node", Args: cobra.NoArgs,
+		Use: "enroll", Short: "Enroll this machine as a node", Args: cobra.NoArgs,
 		Long: `Generate a key for this node and register it with the server, using the token printed by
 "freehold create node". The token is single-use, but the command can be retried if it fails.
 Stop any agent that uses the same data directory first.`,
@@ -71,7 +67,7 @@ func enroll(cmd *cobra.Command, _ []string) error {
 func readToken(given string, in io.Reader) (string, error) {
 	switch given {
 	case "":
-		given = cmp.Or(os.Getenv(tokenVariable), os.Getenv(legacyTokenVariable))
+		given = os.Getenv(tokenVariable)
 	case "-":
 		raw, err := io.ReadAll(io.LimitReader(in, 4<<10))
 		if err != nil {
@@ -80,7 +76,7 @@ func readToken(given string, in io.Reader) (string, error) {
 		given = string(raw)
 	}
 	if given = strings.TrimSpace(given); given == "" {
-		return "", errors.New("an enrollment token is required: get one with freehold create node")
+		return "", errors.New("an enrollment token is required: get one with freehold create node, and set --token or " + tokenVariable)
 	}
 	return given, nil
 }

@@ -245,10 +245,6 @@ func TestReadToken(t *testing.T) {
 	if _, err := readToken("", nil); err == nil {
 		t.Error("readToken succeeded without a token")
 	}
-	t.Setenv(legacyTokenVariable, "legacy")
-	if got, err := readToken("", nil); err != nil || got != "legacy" {
-		t.Errorf("readToken = %q, %v", got, err)
-	}
 }
 
 func TestSettingsComeFromTheEnvironment(t *testing.T) {

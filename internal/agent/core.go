@@ -211,12 +211,6 @@ func nextBoot(tx store.Tx) (int64, error) {
 // recoverRecord interrupts unfinished restarts and fails the attempt that was waiting for one.
 func recoverRecord(r *Record) (changed bool) {
 	changed = r.interruptActions()
-	if r.Finished != 0 {
-		if want := r.desired(); want != nil && want.Generation == r.Finished {
-			r.Completed = &Completion{Target: *want, Metrics: hubv1.Metrics{LagMessages: -1}}
-		}
-		r.Finished, changed = 0, true
-	}
 	if r.Failure != nil && r.Failure.Code == hubv1.CodeVariableMissing {
 		r.Failure, changed = nil, true // the agent's environment may define it now
 	}

@@ -41,7 +41,6 @@ func (c *Config) engines(nodeID string) (map[hubv1.Engine]engine.Engine, error) 
 	for name := range engines {
 		c.capabilities = append(c.capabilities, string(name))
 	}
-	c.capabilities = append(c.capabilities, hubv1.CapabilityHealth)
 	slices.Sort(c.capabilities)
 	return engines, nil
 }
@@ -50,14 +49,14 @@ func (c *Config) supervisor() (*supervise.Supervisor, error) {
 	return supervise.New(supervise.Config{Command: c.SuperviseCommand, Dir: c.runs(), Logger: c.Logger})
 }
 
-// pipelineLinter returns a function that lints pipelines outside the agent's process. The hub may
-// have accepted them before it had limits.
+// pipelineLinter returns a function that lints pipelines outside the agent's process. A config that
+// crashes the parser must not crash the agent.
 func (c *Config) pipelineLinter() func(context.Context, string) ([]hubv1.Lint, error) {
 	// The limits exceed the server's, so that a slow node accepts what the server did. The driver's
 	// deadlines expire before Time does, so on an overloaded node the failure is transient.
 	linter := lint.New(lint.Config{
 		Limits: lint.Limits{MemoryMiB: 512, StackMiB: 64, CPU: 20 * time.Second, Time: 2 * startTimeout},
-		Wait:   startTimeout, Rules: bento.Rules{Stored: true, NoCommands: c.DisableProcessEngine}, Logger: c.Logger,
+		Wait:   startTimeout, Rules: bento.Rules{NoCommands: c.DisableProcessEngine}, Logger: c.Logger,
 	})
 	return func(ctx context.Context, content string) ([]hubv1.Lint, error) {
 		// With each config as a caller of its own, a slow one occupies only one slot.

@@ -7,7 +7,6 @@ import (
 	"time"
 
 	hubv1 "freehold.dev/freehold/api/hub"
-	"freehold.dev/freehold/internal/kernel/store"
 )
 
 // deploy accepts the next generation of the stream "orders", whose version has the given behavior.
@@ -193,20 +192,6 @@ func TestJobRunsOnce(t *testing.T) {
 	w.settle()
 	deploy(t, w, "cfg-1", "ok")
 	want(t, w, "orders", hubv1.StateRunning, 8, "cfg-1", "")
-}
-
-func TestJobFinishedByAnEarlierRelease(t *testing.T) {
-	w := newSimulator(t, openTestStore(t))
-	deploy(t, w, "cfg-1", "ok")
-	rec := w.stored("orders")
-	rec.Finished = 1
-	if err := w.store.Update(ctx, func(tx store.Tx) error { return put(tx, records, "orders", rec) }); err != nil {
-		t.Fatal(err)
-	}
-	w.boot()
-	w.clean()
-	w.settle()
-	want(t, w, "orders", hubv1.StateCompleted, 1, "cfg-1", "")
 }
 
 func TestAdoptionKeepsRunAndProblem(t *testing.T) {

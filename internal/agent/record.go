@@ -80,8 +80,6 @@ type Record struct {
 	Failure *hubv1.Failure `json:"failure,omitempty"`
 	// Completed is the job that ran to completion. Only a restart runs its version again.
 	Completed *Completion `json:"completed,omitempty"`
-	// Finished is the generation in which earlier releases recorded a completion.
-	Finished int64 `json:"finished,omitempty"`
 	// Attempts holds the most recent attempts, oldest first.
 	Attempts []Attempt `json:"attempts,omitempty"`
 	// Actions holds the most recent restarts, oldest first.

@@ -95,6 +95,8 @@ type testAgent struct {
 	t        *testing.T
 	seq      int64
 	commands map[string]agentv1.Command // the latest for each stream
+	// unproved keeps a version from proving healthy as soon as it runs.
+	unproved bool
 }
 
 // withNodes runs test in virtual time, with the nodes local (online) and far (offline).
@@ -152,6 +154,10 @@ func (a *testAgent) report(attempt hubv1.AttemptState, r agentv1.StreamReport) {
 	r.Generation, r.ConfigVersion, r.ConfigDigest = c.Generation, c.ConfigVersion, c.Digest
 	if r.State == "" {
 		r.State = c.State
+	}
+	works := r.State == hubv1.StateRunning || r.State == hubv1.StateCompleted
+	if works && r.Error == nil && !a.unproved {
+		r.HealthyConfigVersion = c.ConfigVersion
 	}
 	a.send(agentv1.Report{Streams: []agentv1.StreamReport{r}, Attempts: []agentv1.AttemptReport{{AttemptID: c.AttemptID, State: attempt, Failure: r.Error}}})
 }

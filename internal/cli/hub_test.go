@@ -168,7 +168,7 @@ func TestRunWaitCompletes(t *testing.T) {
 
 func TestRunWaitHealthy(t *testing.T) {
 	withNodes(t, func(t *testing.T, s *shell, local *testAgent) {
-		servertest.Put(t, s.server, hub.Nodes, "local", func(n *hub.Node) { n.Status.Capabilities = []string{hubv1.CapabilityHealth} })
+		local.unproved = true
 		deploy := func(file string) *job {
 			j := s.background("run", "stream", "local/orders", "-f", file, "--wait-healthy")
 			local.converge("orders")

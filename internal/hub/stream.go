@@ -12,8 +12,7 @@ type StreamSpec struct {
 	Desired *hubv1.Desired `json:"desired,omitempty"`
 	// IntentID identifies the current intent, which created the desired generation.
 	IntentID string `json:"intent_id,omitempty"`
-	// LastHealthy and PreviousHealthy are the last two distinct config versions that proved healthy
-	// or, on a node without [hubv1.CapabilityHealth], converged in the running state.
+	// LastHealthy and PreviousHealthy are the last two distinct config versions that proved healthy.
 	LastHealthy     string `json:"last_converged,omitempty"`
 	PreviousHealthy string `json:"previous_converged,omitempty"`
 	// Earlier holds up to maxEarlier config versions that were desired before, oldest first.

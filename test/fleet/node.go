@@ -182,10 +182,14 @@ func (n *node) report() agentv1.Report {
 }
 
 func (s *stream) report(id string) agentv1.StreamReport {
-	return agentv1.StreamReport{
+	r := agentv1.StreamReport{
 		StreamID: id, State: s.state, Generation: s.accepted.Generation, ConfigVersion: s.accepted.ConfigVersion,
 		ConfigDigest: s.accepted.Digest, CompletedActions: slices.Clone(s.done),
 	}
+	if s.state == hubv1.StateRunning {
+		r.HealthyConfigVersion = s.accepted.ConfigVersion
+	}
+	return r
 }
 
 func (n *node) reportAccepted(r *agentv1.Report, fullRequired bool) {

@@ -161,7 +161,7 @@ func (n *node) enroll(registered *result) {
 	boot := n.core.Boot()
 	out := n.sim.hub.serve(&request{method: http.MethodPost, path: "/agent/v1/enroll", body: encode(agentv1.EnrollRequest{
 		NodeID: n.name, EnrollmentToken: token, ProtocolVersion: agentv1.ProtocolVersion, AgentVersion: "1.0.0",
-		PublicKey: base64.StdEncoding.EncodeToString(public), Capabilities: []string{"process", hubv1.CapabilityHealth}, BootID: boot.ID, BootSeq: boot.Seq,
+		PublicKey: base64.StdEncoding.EncodeToString(public), Capabilities: []string{"process"}, BootID: boot.ID, BootSeq: boot.Seq,
 	})})
 	if out.status != http.StatusOK {
 		n.sim.t.Fatalf("enroll %s: %d %s", n.name, out.status, out.body)
@@ -270,7 +270,7 @@ func (n *node) session() *call {
 	boot := n.core.Boot()
 	in := agentv1.SessionRequest{
 		NodeID: n.name, RefreshCredential: n.refresh, BootID: boot.ID, BootSeq: boot.Seq,
-		ProtocolVersion: agentv1.ProtocolVersion, AgentVersion: "1.0.0", Capabilities: []string{"process", hubv1.CapabilityHealth},
+		ProtocolVersion: agentv1.ProtocolVersion, AgentVersion: "1.0.0", Capabilities: []string{"process"},
 	}
 	if n.challenge != "" {
 		in.Challenge = n.challenge

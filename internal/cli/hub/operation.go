@@ -126,7 +126,7 @@ func (a *app) cancelCommand() *cobra.Command {
 			return err
 		}
 		a.Printf("%s %s\n", t, o.State)
-		if o.Attempt != nil && o.Attempt.State != hubv1.AttemptSuppressed && o.Attempt.State != hubv1.AttemptClaimed {
+		if o.Attempt != nil {
 			a.Notef("The command was already sent to the node (%s) and may still take effect.\n", o.Attempt.State)
 		}
 		return nil

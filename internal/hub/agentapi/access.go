@@ -65,9 +65,7 @@ func missingNode(r store.Reader, c *claims) error {
 	case at == "":
 		return notEnrolled("this server has no record of the enrollment of node %q; enroll it again", c.Subject)
 	}
-	p := problem.New(http.StatusUnauthorized, agentv1.CodeNodeDeleted, fmt.Sprintf("node %q was deleted at %s", c.Subject, at), nil)
-	p.Header = http.Header{"Retry-After": {"60"}} // makes agents that predate the code back off
-	return p
+	return problem.New(http.StatusUnauthorized, agentv1.CodeNodeDeleted, fmt.Sprintf("node %q was deleted at %s", c.Subject, at), nil)
 }
 
 // checkSession is like checkCredential, but also requires c to be from the node's latest boot.

@@ -216,7 +216,7 @@ func TestReportValidation(t *testing.T) {
 		"streams[0].metrics":              func(r *agentv1.Report) { r.Streams[0].Metrics = &hubv1.Metrics{Errors: -1} },
 		"streams":                         func(r *agentv1.Report) { r.Streams = make([]agentv1.StreamReport, 6000) },
 		"attempts[0].state": func(r *agentv1.Report) {
-			r.Attempts = []agentv1.AttemptReport{{AttemptID: "x", State: hubv1.AttemptClaimed}}
+			r.Attempts = []agentv1.AttemptReport{{AttemptID: "x", State: hubv1.AttemptDispatched}}
 		},
 		"attempts[0].failure": func(r *agentv1.Report) {
 			r.Attempts = []agentv1.AttemptReport{{AttemptID: "x", State: hubv1.AttemptFailed}}

@@ -255,6 +255,9 @@ func (fx *fixture) converge(id string) {
 	r := &agentv1.Report{}
 	for _, c := range fx.poll(id) {
 		s := agentv1.StreamReport{StreamID: c.StreamID, State: c.State, Generation: c.Generation, ConfigVersion: c.ConfigVersion}
+		if c.State == hubv1.StateRunning {
+			s.HealthyConfigVersion = c.ConfigVersion
+		}
 		if c.ActionID != "" {
 			s.CompletedActions = []string{c.ActionID}
 		}

@@ -35,9 +35,7 @@ func (l *Ledger) Next(r store.Reader, node string) (Step, error) {
 	if err != nil {
 		return Step{}, err
 	}
-	step := nt.next(open)
-	step.Advance = step.Advance || nt.cursorChanged // save migrated attempts
-	return step, nil
+	return nt.next(open), nil
 }
 
 func (nt *nodeTxn) next(open []*operation) (all Step) {

@@ -168,6 +168,7 @@ func (fx *fixture) presence(node string, p hubv1.Presence) {
 // agentStream is an agent's durable record of a stream.
 type agentStream struct {
 	desired     agentv1.Command
+	target      hubv1.StreamTarget
 	state       hubv1.State
 	completed   []string
 	interrupted []string
@@ -189,6 +190,8 @@ type agent struct {
 	ran map[string]int
 	// broken, if set, makes every start fail.
 	broken *hubv1.Failure
+	// unproved keeps a version from proving healthy as soon as it runs.
+	unproved bool
 }
 
 func (fx *fixture) register(id string) (token string) {
@@ -254,7 +257,7 @@ func (a *agent) report(full bool) *agentv1.Report {
 		r.Streams = append(r.Streams, agentv1.StreamReport{
 			StreamID: id, State: t.state, Generation: t.desired.Generation, ConfigVersion: t.desired.ConfigVersion,
 			CompletedActions: slices.Clone(t.completed), InterruptedActions: slices.Clone(t.interrupted), Error: t.failure,
-			HealthyConfigVersion: t.healthy,
+			HealthyConfigVersion: t.healthy, Target: t.target,
 		})
 	}
 	for _, result := range a.results {
@@ -309,6 +312,7 @@ func (a *agent) accept(c agentv1.Command) {
 		a.disk[c.StreamID] = t
 	}
 	t.desired, t.state, t.failure = c, hubv1.StateStarting, nil
+	t.target = hubv1.StreamTarget{State: c.State, ConfigVersion: c.ConfigVersion, ConfigDigest: c.Digest}
 	a.results[c.AttemptID] = agentv1.AttemptReport{AttemptID: c.AttemptID, State: hubv1.AttemptAcknowledged}
 }
 
@@ -326,6 +330,9 @@ func (a *agent) apply() {
 		if t.state, t.failure = t.desired.State, nil; a.broken != nil && t.state == hubv1.StateRunning {
 			t.state, t.failure = hubv1.StateFailed, a.broken
 			result.State, result.Failure = hubv1.AttemptFailed, a.broken
+		}
+		if t.state == hubv1.StateRunning && !a.unproved {
+			t.healthy = t.desired.ConfigVersion
 		}
 		a.results[t.desired.AttemptID] = result
 	}

@@ -7,7 +7,6 @@ import (
 
 	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/hub"
-	"freehold.dev/freehold/internal/kernel/store"
 )
 
 var (
@@ -16,7 +15,7 @@ var (
 	variableMissing = &hubv1.Failure{Class: hubv1.ClassPermanent, Code: hubv1.CodeVariableMissing, Message: "SITE is not set"}
 )
 
-// healthFixture has a node "n" with the health capability, and operates on its stream "orders".
+// healthFixture has a node "n" whose versions prove healthy only on request, and operates on its stream "orders".
 type healthFixture struct {
 	*fixture
 	a *agent
@@ -25,14 +24,7 @@ type healthFixture struct {
 func newHealthFixture(t *testing.T) healthFixture {
 	fx := newFixture(t)
 	a := fx.online("n")
-	fx.update(func(tx store.Tx) error {
-		n, err := hub.Nodes.Get(tx, "n")
-		if err != nil {
-			return err
-		}
-		n.Status.Capabilities = []string{hubv1.CapabilityHealth}
-		return hub.Nodes.Update(tx, n)
-	})
+	a.unproved = true
 	return healthFixture{fx, a}
 }
 

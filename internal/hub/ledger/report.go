@@ -253,14 +253,9 @@ func (nt *nodeTxn) observeIntent(s *stream, current *operation, info hub.ReportI
 
 // updateHealthyVersions updates the rollback targets from the stream's latest observation.
 func (nt *nodeTxn) updateHealthyVersions(s *stream, i *hub.Intent) {
-	o, healthy := s.Status.Observed, ""
-	switch {
-	case nt.reportsHealth:
-		healthy = o.HealthyConfigVersion
-	case i.State == hubv1.IntentConverged && i.Desired.State == hubv1.StateRunning:
-		healthy = i.Desired.ConfigVersion
+	if s.Spec.MarkHealthy(s.Status.Observed.HealthyConfigVersion) {
+		s.changed = true
 	}
-	s.changed = s.Spec.MarkHealthy(healthy) || s.changed
 	if i.Failure != nil && i.Failure.Code == hubv1.CodeFellBack && s.Spec.PreviousHealthy == i.Desired.ConfigVersion {
 		s.Spec.PreviousHealthy, s.changed = "", true // it worked once, but no longer does
 	}

@@ -36,17 +36,14 @@ type stream struct {
 // nodeTxn tracks one node's records during a transaction. Each record is read once and modified in
 // memory until save.
 type nodeTxn struct {
-	l        *Ledger
-	r        store.Reader
-	now      time.Time
-	node     string
-	uid      string
-	presence hubv1.Presence
-	streams  map[string]*stream
-	intents  map[string]*operation
-	// reportsHealth is set if the node has [hubv1.CapabilityHealth].
-	reportsHealth bool
-
+	l             *Ledger
+	r             store.Reader
+	now           time.Time
+	node          string
+	uid           string
+	presence      hubv1.Presence
+	streams       map[string]*stream
+	intents       map[string]*operation
 	cursor        hub.Cursor
 	cursorChanged bool
 }
@@ -55,7 +52,6 @@ func (l *Ledger) begin(r store.Reader, node *hub.Node) (*nodeTxn, error) {
 	nt := &nodeTxn{
 		l: l, r: r, now: l.now(), node: node.Name, uid: node.UID, presence: node.Status.Presence,
 		streams: map[string]*stream{}, intents: map[string]*operation{},
-		reportsHealth: slices.Contains(node.Status.Capabilities, hubv1.CapabilityHealth),
 	}
 	return nt, nt.loadCursor()
 }

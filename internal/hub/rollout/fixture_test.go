@@ -314,7 +314,7 @@ func (fx *fixture) join(name string) *agent {
 		}
 		_, err := fx.ledger.Enroll(tx, &agentv1.EnrollRequest{
 			NodeID: name, EnrollmentToken: token, PublicKey: name, BootID: boot.ID, BootSeq: boot.Seq,
-			Capabilities: []string{hubv1.CapabilityHealth}, Labels: map[string]string{"name": name},
+			Labels: map[string]string{"name": name},
 		})
 		return err
 	})

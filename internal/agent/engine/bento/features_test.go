@@ -39,7 +39,6 @@ input:
     count: 1
     mapping: |
       root.function = secret("v")
-      root.stored = "${secret:v}"
       root.variable = "${V}"
       root.raw = """${V}"""
       root.env = env("V")
@@ -59,7 +58,7 @@ output:
 		t.Fatal(r.Err())
 	}
 	fields := wait.Receive(t, "the request", got)
-	if len(fields) != 10 {
+	if len(fields) != 9 {
 		t.Errorf("got %q", fields)
 	}
 	for name, arrived := range fields {

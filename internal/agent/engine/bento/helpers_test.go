@@ -35,7 +35,7 @@ func TestMain(m *testing.M) {
 }
 
 func lintInProcess(_ context.Context, content string) ([]hubv1.Lint, error) {
-	return bento.Rules{Stored: true}.Lint(content), nil
+	return bento.Lint(content), nil
 }
 
 // runLog collects stream output.

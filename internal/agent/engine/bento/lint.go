@@ -22,9 +22,6 @@ const maxNesting = 64
 
 // Rules adapt the lint to a node. The zero value is for publishing a config.
 type Rules struct {
-	// Stored means that a server has accepted the config, possibly an older server with fewer
-	// checks. Problems that need not keep it from running are then warnings.
-	Stored bool
 	// NoCommands rejects the components that run commands.
 	NoCommands bool
 }
@@ -39,13 +36,13 @@ func (r Rules) Lint(content string) []hubv1.Lint {
 	if len(lints) > 0 {
 		return lints
 	}
-	l := &linter{Rules: r, lines: strings.Split(content, "\n"), partial: map[*yaml.Node]bool{}}
+	l := &linter{lines: strings.Split(content, "\n"), partial: map[*yaml.Node]bool{}}
 	p := load(root, l.substitute)
 	defined := p.resourceLabels()
 	for _, v := range p.values {
 		if err := v.check(defined); err != nil && !v.unknown {
-			p.unchecked[v.node] = !r.Stored
-			p.report(v.node, r.Stored, "%s: %v", v.name(), err)
+			p.unchecked[v.node] = true
+			p.errorf(v.node, "%s: %v", v.name(), err)
 		}
 	}
 	for _, c := range p.components {
@@ -55,7 +52,6 @@ func (r Rules) Lint(content string) []hubv1.Lint {
 		if c.kind == "input" && c.name == "stdin" {
 			p.warnf(c.key, "stdin ends at once without a message, because streams have no standard input")
 		}
-		// Freehold's former connector needed neither.
 		if bind := text(c.config, "bind"); c.kind == "input" && c.name == "nats_jetstream" && text(c.config, "subject") == "" && (bind == "" || bind == "false") {
 			p.errorf(c.key, "nats_jetstream needs a subject, or bind: true to use an existing consumer")
 		}
@@ -70,7 +66,6 @@ func (r Rules) Lint(content string) []hubv1.Lint {
 }
 
 type linter struct {
-	Rules
 	lines []string
 	// partial holds the values with stand-ins that leave their Bloblang syntax intact.
 	partial map[*yaml.Node]bool
@@ -90,7 +85,7 @@ func (l *linter) substitute(p *pipeline, v *value) {
 	}
 	expanded, lexed := expand(v, func(u use) (string, bool) {
 		if u.name == "" {
-			l.checkSecret(p, v, u)
+			checkSecret(p, v, u)
 		}
 		v.unknown = v.unknown || !u.hasDefault
 		isCode = isCode || !u.hasDefault && u.at == inCode
@@ -133,12 +128,12 @@ var (
 )
 
 // checkSecret reports a reference at which some values would be read as syntax.
-func (l *linter) checkSecret(p *pipeline, v *value, u use) {
+func checkSecret(p *pipeline, v *value, u use) {
 	name, encoded := strings.CutSuffix(strings.TrimPrefix(u.text[:len(u.text)-1], "${secret:"), "|url")
 	before, after := u.before[max(0, len(u.before)-256):], u.after[:min(len(u.after), 256)]
 	switch {
 	case u.at == inCode || u.at == inString || u.at == inRawString:
-		p.report(v.node, l.Stored, `%s: %s is not allowed in Bloblang, where its value could become code: use secret(%q)`, v.name(), u.text, name)
+		p.errorf(v.node, `%s: %s is not allowed in Bloblang, where its value could become code: use secret(%q)`, v.name(), u.text, name)
 	case encoded, u.at == inComment:
 	case beforeUserinfo.MatchString(before) && afterUserinfo.MatchString(after), beforeQuery.MatchString(before):
 		p.warnf(v.node, "%s: characters such as / # @ & in %s would break the URL: use ${secret:%s|url}", v.name(), u.text, name)

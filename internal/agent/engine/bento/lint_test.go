@@ -46,7 +46,7 @@ func TestLintPositions(t *testing.T) {
 		oneMessage + "output: {fallback: [{»postgres: {}}]}":                           "use sql_raw",
 		oneMessage + "output: {drop: {}, »stdout: {}}":                                 "two types",
 		oneMessage + "output: {sql_raw: »{driver: mysql, query: x}}":                   "dsn is required",
-		oneMessage + "output: {nats_jetstream: {urls: [a], subject: b, »password: c}}": "|url}@HOST",
+		oneMessage + "output: {nats_jetstream: {urls: [a], subject: b, »password: c}}": "password",
 		oneMessage + "output: {file: {path: '${A}', »nonsense: 1}}":                    "nonsense",
 		valid + "cache_resources:\n- {label: a, noop: {}}\n- {label: »a, noop: {}}":    "at line 4",
 

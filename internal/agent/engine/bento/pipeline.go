@@ -131,9 +131,6 @@ func (p *pipeline) walk(n *yaml.Node, f *field, owner *instance) {
 		for pair := range slices.Chunk(n.Content, 2) {
 			if child := f.child(pair[0].Value); child != nil {
 				p.walk(pair[1], child, owner)
-			} else if hint := migrationHint(owner, pair[0].Value); hint != "" {
-				p.unchecked[pair[0]] = true
-				p.errorf(pair[0], "%s has no field %s: %s", owner.name, pair[0].Value, hint)
 			}
 		}
 	default:
@@ -220,19 +217,4 @@ func unknownComponent(kind, name string) string {
 		problem += fmt.Sprintf(" (did you mean %q?)", best)
 	}
 	return problem + "; " + listHint
-}
-
-// migrationHint returns the replacement for a field of Freehold's former NATS connector, or "".
-func migrationHint(c *instance, name string) string {
-	if c.name != "nats_jetstream" {
-		return ""
-	}
-	return map[string]string{
-		"user":        "put it in the URL, as in nats://USER:${secret:NAME|url}@HOST",
-		"password":    "put it in the URL, as in nats://USER:${secret:NAME|url}@HOST",
-		"token":       "put it in the URL, as in nats://${secret:NAME|url}@HOST",
-		"credentials": "use auth.user_credentials_file, or auth.user_jwt and auth.user_nkey_seed",
-		"domain":      "connect to a server of that domain",
-		"message_id":  "set Nats-Msg-Id in headers",
-	}[name]
 }

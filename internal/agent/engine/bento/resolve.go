@@ -141,7 +141,7 @@ func (r *resolver) get(v *value, u use) (string, bool) {
 var inert = regexp.MustCompile(`^[\w.-]*$`)
 
 // escape returns the text that stands for s at the position of u. Only a variable outside of any
-// Bloblang string is code. Secrets appear in Bloblang only in configs that predate the lint for it.
+// Bloblang string is code. The linter rejects secrets in Bloblang; checking them here is a second defense.
 func escape(s string, u use) (string, error) {
 	switch {
 	case u.at == inTemplateText:
