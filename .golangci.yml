@@ -142,7 +142,7 @@ linters:
     misspell:
       locale: US
       # These are part of the wire format, or names.
-      ignore-rules: [cancelled, enrolment, enrol, mosquitto]
+      ignore-rules: [cancelled, mosquitto]
     revive:
       rules:
         - name: exported

@@ -35,7 +35,7 @@ func (h Hub) LabelNode(ctx context.Context, node string, labels map[string]*stri
 // agent's credentials. A ttl of 0 selects the server's default.
 func (h Hub) RenewEnrollment(ctx context.Context, node string, ttl time.Duration, o MutationOptions) (*hubv1.NodeEnrollment, error) {
 	body := hubv1.EnrollmentRequest{EnrollmentTTLSeconds: int(ttl.Seconds())}
-	return mutate[hubv1.NodeEnrollment](ctx, h, http.MethodPost, nodePath(node)+"/enrolment", body, o)
+	return mutate[hubv1.NodeEnrollment](ctx, h, http.MethodPost, nodePath(node)+"/enrollment", body, o)
 }
 
 // DeleteNode deletes a node once its streams have stopped. With force, it deletes the node

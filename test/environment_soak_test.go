@@ -262,7 +262,7 @@ func (s *site) useClient(p *server) {
 // runStream enrolls a node, starts its agent from another directory, and runs a process on it.
 func (s *site) runStream(p *server) {
 	t := s.t
-	token := p.want(http.StatusCreated, "POST", "/api/v1/nodes", `{"node_id":"n"}`).str("enrolment_token")
+	token := p.want(http.StatusCreated, "POST", "/api/v1/nodes", `{"node_id":"n"}`).str("enrollment_token")
 	out := s.run([]string{"FREEHOLD_AGENT_DATA=" + s.Rel("node")}, "freehold-agent", "enroll",
 		"--server", p.url, "--node", "n", "--token", token, "--certificate-authority", s.Rel("data/tls.crt"))
 	agent, _ := launchCommand(t, s.elsewhere().command(nil, s.hint(out, "start it with: ")...))

@@ -190,7 +190,7 @@ func editorAttacks(p *server) []attack {
 }
 
 func nodeAttacks(t *testing.T, p *server) []attack {
-	token := p.want(http.StatusCreated, "POST", "/api/v1/nodes", `{"node_id":"rogue"}`).str("enrolment_token")
+	token := p.want(http.StatusCreated, "POST", "/api/v1/nodes", `{"node_id":"rogue"}`).str("enrollment_token")
 	node := p.from(t, "127.0.0.1")
 	node.token = p.want(http.StatusOK, "POST", "/agent/v1/enroll", enrollment("rogue", token)).str("session_token")
 	return []attack{

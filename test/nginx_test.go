@@ -95,7 +95,7 @@ func credentials(user, password string) string {
 }
 
 func enrollment(node, token string) string {
-	return fmt.Sprintf(`{"node_id":%q,"enrolment_token":%q,"protocol_version":1,"agent_version":"v1","public_key":%q,"boot_id":"b","boot_seq":1}`,
+	return fmt.Sprintf(`{"node_id":%q,"enrollment_token":%q,"protocol_version":2,"agent_version":"v1","public_key":%q,"boot_id":"b","boot_seq":1}`,
 		node, token, base64.StdEncoding.EncodeToString(make([]byte, 32)))
 }
 
@@ -127,13 +127,13 @@ func TestBehindNginx(t *testing.T) {
 	}
 	operator.token = login.Cookies()[0].Value
 
-	token := operator.want(http.StatusCreated, "POST", "/api/v1/nodes", `{"node_id":"edge"}`).str("enrolment_token")
+	token := operator.want(http.StatusCreated, "POST", "/api/v1/nodes", `{"node_id":"edge"}`).str("enrollment_token")
 	exhaust("/agent/v1/enroll", enrollment("edge", "guess"))
 	operator.want(http.StatusOK, "POST", "/agent/v1/enroll", enrollment("edge", token))
 
 	for query, address := range map[string]string{
-		"action=login&outcome=rejected": strangerAddress, "action=enrol-agent&outcome=rejected": strangerAddress,
-		"action=enrol-agent&outcome=accepted": operatorAddress, "resource=node/edge&principal=admin": operatorAddress,
+		"action=login&outcome=rejected": strangerAddress, "action=enroll-agent&outcome=rejected": strangerAddress,
+		"action=enroll-agent&outcome=accepted": operatorAddress, "resource=node/edge&principal=admin": operatorAddress,
 	} {
 		for _, entry := range wait.Until(t, "audit entries with "+query, func() ([]object, bool) {
 			items := operator.want(http.StatusOK, "GET", "/api/v1/audit?"+query, "").items()

@@ -50,7 +50,7 @@ func (e edge) agent(args ...string) string {
 
 // create registers the node, and returns a function that enrolls its agent.
 func (e edge) create() (enroll func()) {
-	token := e.server.want(http.StatusCreated, "POST", "/api/v1/nodes", `{"node_id":"`+e.name+`"}`).str("enrolment_token")
+	token := e.server.want(http.StatusCreated, "POST", "/api/v1/nodes", `{"node_id":"`+e.name+`"}`).str("enrollment_token")
 	return func() {
 		e.agent("enroll", "--server", e.server.url, "--fingerprint", e.server.fingerprint, "--node", e.name, "--token", token)
 	}
@@ -136,7 +136,7 @@ func testSecretRotation(t *testing.T, e edge) {
 	}
 	rotate("first-value")
 	e.run()
-	e.cli("secrets: {folder: "+dir+"}", "configure", "node", e.name, "-f", "-")
+	e.cli("secrets: {directory: "+dir+"}", "configure", "node", e.name, "-f", "-")
 	e.runStream("job", `{command: sleep, args: ["100000"], env: {DB: "${secret:db}"}, ready_after: 10ms}`, "--wait")
 
 	// The next agent still knows which value the stream has.

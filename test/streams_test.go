@@ -90,7 +90,7 @@ type node struct {
 func (p *server) join(t *testing.T, r *proxy, name string) *node {
 	t.Helper()
 	n := &node{t: t, name: name, data: t.TempDir()}
-	token := p.want(http.StatusCreated, "POST", "/api/v1/nodes", `{"node_id":"`+name+`"}`).str("enrolment_token")
+	token := p.want(http.StatusCreated, "POST", "/api/v1/nodes", `{"node_id":"`+name+`"}`).str("enrollment_token")
 	enroll := exec.Command(filepath.Join(bin, "freehold-agent"), "enroll", "--server", r.url(), "--fingerprint", p.fingerprint, "--node", name, "--token", token, "--data", n.data)
 	if out, err := enroll.CombinedOutput(); err != nil {
 		t.Fatalf("enroll: %v\n%s", err, out)

@@ -10,8 +10,8 @@ import (
 
 // The range of protocol versions that the hub accepts. Agents send ProtocolVersion.
 const (
-	ProtocolVersion    = 1
-	MinProtocolVersion = 1
+	ProtocolVersion    = 2
+	MinProtocolVersion = 2
 )
 
 const (
@@ -26,7 +26,7 @@ const (
 // same token and key until the token expires.
 type EnrollRequest struct {
 	NodeID          string            `json:"node_id"`
-	EnrollmentToken string            `json:"enrolment_token"`
+	EnrollmentToken string            `json:"enrollment_token"`
 	ProtocolVersion int               `json:"protocol_version"`
 	AgentVersion    string            `json:"agent_version"`
 	PublicKey       string            `json:"public_key" doc:"Base64-encoded Ed25519 public key."`
@@ -178,7 +178,7 @@ type ConfigContent struct {
 
 // Error codes of the agent API, in addition to those of the operator API.
 const (
-	CodeEnrollmentRefused   = "enrolment_refused"    // the token is invalid, expired or already used
+	CodeEnrollmentRefused   = "enrollment_refused"   // the token is invalid, expired or already used
 	CodeStaleReport         = "stale_report"         // the details hold the latest Cursor
 	CodeFullReportRequired  = "full_report_required" // a boot's first report was not full
 	CodeSessionExpired      = "session_expired"      // renew the session

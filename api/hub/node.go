@@ -43,7 +43,7 @@ const ConditionIdentityConflict = "IdentityConflict"
 type NodeRegistration struct {
 	NodeID               string            `json:"node_id" doc:"Unique name: 1 to 128 letters, digits, dots, underscores and hyphens."`
 	Labels               map[string]string `json:"labels,omitempty" doc:"Up to 64 labels in Kubernetes syntax."`
-	EnrollmentTTLSeconds int               `json:"enrolment_ttl_seconds,omitempty" doc:"Lifetime of the enrollment token. Default 900, at most 604800."`
+	EnrollmentTTLSeconds int               `json:"enrollment_ttl_seconds,omitempty" doc:"Lifetime of the enrollment token. Default 900, at most 604800."`
 }
 
 // NodePatch is a request to change the labels of a node.
@@ -53,13 +53,13 @@ type NodePatch struct {
 
 // EnrollmentRequest is a request for a new enrollment token for an existing node.
 type EnrollmentRequest struct {
-	EnrollmentTTLSeconds int `json:"enrolment_ttl_seconds,omitempty" doc:"Lifetime of the enrollment token. Default 900, at most 604800."`
+	EnrollmentTTLSeconds int `json:"enrollment_ttl_seconds,omitempty" doc:"Lifetime of the enrollment token. Default 900, at most 604800."`
 }
 
 // NodeEnrollment is a node and its newly issued enrollment token.
 type NodeEnrollment struct {
 	Node
-	EnrollmentToken string    `json:"enrolment_token" doc:"Single-use token for the agent. It cannot be retrieved later."`
+	EnrollmentToken string    `json:"enrollment_token" doc:"Single-use token for the agent. It cannot be retrieved later."`
 	TokenExpiresAt  time.Time `json:"token_expires_at" doc:"When the token expires."`
 }
 

@@ -10,7 +10,7 @@ type Operation struct {
 	ResourceID        string            `json:"resource_id" doc:"Name of the stream, or __configuration__ for the node configuration."`
 	StreamID          string            `json:"stream_id,omitempty" doc:"Name of the stream. Unset for the node configuration."`
 	Operation         Verb              `json:"operation" doc:"One of set_state, restart, config_apply or config_rollback."`
-	State             IntentState       `json:"state" doc:"One of accepted, converging, converged, retrying, blocked, superseded or cancelled."`
+	State             IntentState       `json:"state" doc:"One of accepted, converging, converged, retrying, blocked, superseded or canceled."`
 	Generation        int64             `json:"generation" doc:"The stream generation that this operation created."`
 	DesiredState      State             `json:"desired_state" doc:"Target state."`
 	ConfigVersion     string            `json:"config_version,omitempty" doc:"Target config version."`
@@ -52,7 +52,7 @@ const (
 	IntentRetrying   IntentState = "retrying"
 	IntentBlocked    IntentState = "blocked"    // needs operator action
 	IntentSuperseded IntentState = "superseded" // final
-	IntentCanceled   IntentState = "cancelled"  // final
+	IntentCanceled   IntentState = "canceled"   // final
 )
 
 // Ended reports whether an operation in state s has finished and can no longer be canceled.

@@ -145,7 +145,7 @@ const (
 	ReasonNoDesired     = "no_desired_state"
 	ReasonNeverObserved = "never_observed"
 	ReasonNodeOffline   = "node_offline"
-	ReasonCanceled      = "cancelled"
+	ReasonCanceled      = "canceled"
 	ReasonAmbiguous     = "ambiguous"
 )
 

@@ -178,7 +178,7 @@ func (s *stream) closeAttempt(cause *hubv1.Failure) {
 	s.dirty = true
 }
 
-// interruptActions marks begun restarts as interrupted unless they belong to the target or the
+// interruptActions marks started restarts as interrupted unless they belong to the target or the
 // active run.
 func (s *stream) interruptActions() {
 	active := ""

@@ -25,7 +25,7 @@ func TestConditions(t *testing.T) {
 	}{
 		"nothing used changed": {node: "variables: {SITE: berlin, UNUSED: b, NEW: c}", noCgroups: true},
 		"secret rotated":       {node: variables, secret: "old\xfe", want: restart + `secret "db" changed`},
-		"directory changed":    {node: variables + "secrets: {folder: /none}", want: restart + `secret "db" became unavailable`},
+		"directory changed":    {node: variables + "secrets: {directory: /none}", want: restart + `secret "db" became unavailable`},
 		"variable changed":     {node: "variables: {SITE: hamburg}", want: restart + "variable SITE changed"},
 		"set and unset":        {node: "variables: {LINE: ''}", want: restart + "variable LINE was set; variable SITE was unset"},
 		"limit lowered":        {limits: "memory: 64Mi", node: variables + "limits: {memory: 32Mi}", want: restart + "the resource limits changed"},

@@ -189,7 +189,7 @@ func (p *pass) start(s *stream, goal *Target) {
 		if s.rec.actionDue() {
 			s.rec.beginAction()
 		}
-		if a := s.rec.action(goal.ActionID); a.State == ActionBegun {
+		if a := s.rec.action(goal.ActionID); a.State == ActionStarted {
 			run.action = a.ID
 		}
 	}

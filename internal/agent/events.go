@@ -73,7 +73,7 @@ func (s *stream) runSucceeded(run *activeRun) {
 	if want := s.rec.desired(); want == nil || want.sameVersion(&run.target) {
 		s.lastFailure = nil
 	}
-	if a := s.rec.action(run.action); a != nil && a.State == ActionBegun {
+	if a := s.rec.action(run.action); a != nil && a.State == ActionStarted {
 		a.State, s.dirty = ActionCompleted, true
 	}
 	if s.runsTarget(run) {

@@ -42,7 +42,7 @@ type LinkState struct {
 	Connected bool   `json:"connected"`
 	// Since is when Connected last changed.
 	Since          time.Time  `json:"since"`
-	LastResponseAt *time.Time `json:"last_answer_at,omitempty"`
+	LastResponseAt *time.Time `json:"last_response_at,omitempty"`
 	// Code and Error describe the last failure while disconnected.
 	Code  string `json:"code,omitempty"`
 	Error string `json:"error,omitempty"`

@@ -212,7 +212,7 @@ func (c *randomWalk) checkConverged(s StreamStatus) {
 		c.t.Fatalf("%s is %s %s, and should be %+v", s.StreamID, s.State, s.ConfigVersion, s.Target)
 	}
 	if id := s.Target.ActionID; id != "" && s.Target.State == hubv1.StateRunning {
-		if a := rec.action(id); a == nil || a.State == ActionBegun {
+		if a := rec.action(id); a == nil || a.State == ActionStarted {
 			c.t.Fatalf("%s: restart %s was never resolved: %+v", s.StreamID, id, rec)
 		}
 	}

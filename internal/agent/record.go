@@ -37,9 +37,9 @@ func (a *Attempt) open() bool { return a != nil && a.State == hubv1.AttemptAckno
 // ActionState is the progress of a restart.
 type ActionState string
 
-// Restart states. ActionBegun is recorded before the restart has any effect.
+// Restart states. ActionStarted is recorded before the restart has any effect.
 const (
-	ActionBegun       ActionState = "begun"
+	ActionStarted     ActionState = "started"
 	ActionCompleted   ActionState = "completed"
 	ActionInterrupted ActionState = "interrupted"
 )
@@ -199,14 +199,14 @@ func (r *Record) beginAction() {
 	if r.Completed != nil && r.Completed.Target.sameVersion(&r.Target) {
 		r.Completed = nil
 	}
-	r.Actions = append(r.Actions, Action{ID: r.Target.ActionID, State: ActionBegun})
+	r.Actions = append(r.Actions, Action{ID: r.Target.ActionID, State: ActionStarted})
 	r.Actions = r.Actions[max(0, len(r.Actions)-keptActions):]
 }
 
-// interruptActions marks begun restarts as interrupted, other than those in except.
+// interruptActions marks started restarts as interrupted, other than those in except.
 func (r *Record) interruptActions(except ...string) (changed bool) {
 	for i := range r.Actions {
-		if a := &r.Actions[i]; a.State == ActionBegun && !slices.Contains(except, a.ID) {
+		if a := &r.Actions[i]; a.State == ActionStarted && !slices.Contains(except, a.ID) {
 			a.State, changed = ActionInterrupted, true
 		}
 	}

@@ -247,7 +247,7 @@ func TestSecretsAndNodeConfig(t *testing.T) {
 	h, n := hubtest.New(t), newNode(t)
 	dir := t.TempDir()
 	h.Publish("cfg-1", hubv1.EngineBenthos, "secret db")
-	h.Publish("cfg-2", hubv1.EngineNode, "secrets: {folder: "+dir+"}\nlimits: {memory: 64Mi}\nlabels: {site: berlin}\n")
+	h.Publish("cfg-2", hubv1.EngineNode, "secrets: {directory: "+dir+"}\nlimits: {memory: 64Mi}\nlabels: {site: berlin}\n")
 	n.start(h)
 	h.Send("orders", 1, hubv1.StateRunning, "cfg-1", "")
 	h.AwaitStream("orders", "to miss its secret", func(s agentv1.StreamReport) bool { return s.Error != nil && s.Error.Code == "secret_missing" })
@@ -296,7 +296,7 @@ func TestDeleteRemovesLog(t *testing.T) {
 
 func TestReadStatus(t *testing.T) {
 	h, n := hubtest.New(t), newNode(t)
-	n.data = filepath.Join(t.TempDir(), strings.Repeat("long", 40), "folder") // longer than a socket path allows
+	n.data = filepath.Join(t.TempDir(), strings.Repeat("long", 40), "directory") // longer than a socket path allows
 	if _, err := agent.ReadStatus(t.Context(), n.data); !errors.Is(err, agent.ErrNotEnrolled) {
 		t.Fatalf("before: %v", err)
 	}

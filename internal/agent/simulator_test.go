@@ -157,9 +157,9 @@ func (w *simulator) checkStored(r store.Reader) {
 			key := rec.Name + " " + a.ID
 			before, known := w.known[key]
 			switch {
-			case !known && a.State != ActionBegun:
+			case !known && a.State != ActionStarted:
 				w.t.Fatalf("action %s is %s and was never recorded as begun", key, a.State)
-			case known && before != ActionBegun && before != a.State:
+			case known && before != ActionStarted && before != a.State:
 				w.t.Fatalf("action %s went from %s to %s", key, before, a.State)
 			}
 			w.known[key] = a.State
@@ -231,7 +231,7 @@ func (w *simulator) stored(stream string) Record {
 // begun returns the recorded restart that a start effect carries out, if any.
 func (w *simulator) begun(e Effect) string {
 	rec := w.stored(e.Stream)
-	if a := rec.action(rec.Target.ActionID); a != nil && a.State == ActionBegun && rec.Target.Generation == e.Generation {
+	if a := rec.action(rec.Target.ActionID); a != nil && a.State == ActionStarted && rec.Target.Generation == e.Generation {
 		return a.ID
 	}
 	return ""
@@ -258,7 +258,7 @@ func (w *simulator) checkEffect(e Effect) {
 		if !e.Final && rec.Failure == nil && rec.Target.ConfigVersion == w.runs[e.Token].version && e.Grace == 0 {
 			// Only a restart replaces a run with the same config.
 			a := rec.action(rec.Target.ActionID)
-			if a == nil || a.State != ActionBegun {
+			if a == nil || a.State != ActionStarted {
 				w.t.Fatalf("%s is restarted for %q, which is not recorded", e.Stream, rec.Target.ActionID)
 			}
 			key := e.Stream + " " + a.ID

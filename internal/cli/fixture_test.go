@@ -113,7 +113,7 @@ func withNodes(t *testing.T, test func(*testing.T, *shell, *testAgent)) {
 }
 
 func (s *shell) enroll(node string) *testAgent {
-	token := strings.TrimSpace(s.ok("create", "node", node, "--labels", "site="+node, "-o", "jsonpath={.enrolment_token}"))
+	token := strings.TrimSpace(s.ok("create", "node", node, "--labels", "site="+node, "-o", "jsonpath={.enrollment_token}"))
 	c, err := agent.New(agent.Options{Server: s.server.URL, HTTPClient: s.httpClient})
 	must(s.t, err)
 	key, _, err := ed25519.GenerateKey(nil)

@@ -59,7 +59,7 @@ func TestConverge(t *testing.T) {
 		{"broken, then offline", broken, &Intent{State: hubv1.IntentConverged}, hubv1.PresenceOffline, hubv1.ConvergenceDegraded, "exit_status"},
 		{"blocked", older, &Intent{State: hubv1.IntentBlocked, Failure: &hubv1.Failure{Code: "invalid_config"}}, hubv1.PresenceOnline, hubv1.ConvergenceBlocked, "invalid_config"},
 		{"blocked, offline", older, &Intent{State: hubv1.IntentBlocked, Failure: &hubv1.Failure{Code: "invalid_config"}}, hubv1.PresenceOffline, hubv1.ConvergenceBlocked, "invalid_config"},
-		{"cancelled", older, &Intent{State: hubv1.IntentCanceled}, hubv1.PresenceOnline, hubv1.ConvergenceBlocked, hubv1.ReasonCanceled},
+		{"canceled", older, &Intent{State: hubv1.IntentCanceled}, hubv1.PresenceOnline, hubv1.ConvergenceBlocked, hubv1.ReasonCanceled},
 		{"canceled but reached", reached, &Intent{State: hubv1.IntentCanceled}, hubv1.PresenceOnline, hubv1.ConvergenceInSync, ""},
 	} {
 		t.Run(c.name, func(t *testing.T) {

@@ -38,7 +38,7 @@ type NodeStatus struct {
 	Boot      Boot      `json:"boot"`
 	BootSince time.Time `json:"boot_since,omitzero"`
 
-	Enrollment *Enrollment `json:"enrolment,omitempty"`
+	Enrollment *Enrollment `json:"enrollment,omitempty"`
 	// Credential is nil until the node enrolls.
 	Credential *Credential           `json:"credential,omitempty"`
 	Conditions []hubv1.NodeCondition `json:"conditions,omitempty"`
@@ -64,8 +64,8 @@ type Enrollment struct {
 	// Hash is the hex-encoded SHA-256 of the token.
 	Hash      string    `json:"hash"`
 	ExpiresAt time.Time `json:"expires_at"`
-	// Standing means that the token does not expire until it is used. ExpiresAt is set then.
-	Standing bool `json:"standing,omitempty"`
+	// NonExpiring means that the token does not expire until it is used. ExpiresAt is set then.
+	NonExpiring bool `json:"non_expiring,omitempty"`
 	// UsedBy is the public key that redeemed the token. Only that key may use it again.
 	UsedBy string `json:"used_by,omitempty"`
 }

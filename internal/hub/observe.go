@@ -239,7 +239,7 @@ func (i *Intent) observeBehind(now time.Time, report ReportInfo) bool {
 			i.block(now, failureInterrupted)
 			break
 		}
-		i.retryOrBlock(now, hubv1.Failure{Class: hubv1.ClassTransient, Code: "not_kept", Message: "node reported success, but its next full report did not include this generation"}, report.Jitter)
+		i.retryOrBlock(now, hubv1.Failure{Class: hubv1.ClassTransient, Code: "generation_lost", Message: "node reported success, but its next full report did not include this generation"}, report.Jitter)
 	default:
 		i.requeue(now, a != nil && a.AcknowledgedAt != nil)
 	}

@@ -13,10 +13,10 @@ type StreamSpec struct {
 	// IntentID identifies the current intent, which created the desired generation.
 	IntentID string `json:"intent_id,omitempty"`
 	// LastHealthy and PreviousHealthy are the last two distinct config versions that proved healthy.
-	LastHealthy     string `json:"last_converged,omitempty"`
-	PreviousHealthy string `json:"previous_converged,omitempty"`
-	// Earlier holds up to maxEarlier config versions that were desired before, oldest first.
-	Earlier []string `json:"earlier,omitempty"`
+	LastHealthy     string `json:"last_healthy,omitempty"`
+	PreviousHealthy string `json:"previous_healthy,omitempty"`
+	// RecentVersions holds up to maxRecentVersions config versions that were desired before, oldest first.
+	RecentVersions []string `json:"recent_versions,omitempty"`
 	// RolledBackFrom is the version that the latest rollback left. The node may still run it, and
 	// may not have noticed yet that it does not work.
 	RolledBackFrom string `json:"rolled_back_from,omitempty"`
@@ -24,7 +24,7 @@ type StreamSpec struct {
 	Claim *Claim `json:"claim,omitempty"`
 }
 
-const maxEarlier = 16
+const maxRecentVersions = 16
 
 // StreamStatus is the observed state of a stream and the fields derived from its current intent.
 type StreamStatus struct {
@@ -72,8 +72,8 @@ func (s *StreamSpec) Generation() int64 {
 // SetDesired records d as the desired state, which an operation of type verb requested.
 func (s *StreamSpec) SetDesired(d *hubv1.Desired, verb hubv1.Verb) {
 	if old := s.Desired; old != nil && old.ConfigVersion != d.ConfigVersion {
-		earlier := slices.DeleteFunc(slices.Clone(s.Earlier), func(v string) bool { return v == old.ConfigVersion })
-		s.Earlier = append(earlier[max(0, len(earlier)-maxEarlier+1):], old.ConfigVersion)
+		earlier := slices.DeleteFunc(slices.Clone(s.RecentVersions), func(v string) bool { return v == old.ConfigVersion })
+		s.RecentVersions = append(earlier[max(0, len(earlier)-maxRecentVersions+1):], old.ConfigVersion)
 		if verb == hubv1.VerbConfigRollback {
 			s.RolledBackFrom = old.ConfigVersion
 		}
@@ -88,7 +88,7 @@ func (s *StreamSpec) SetDesired(d *hubv1.Desired, verb hubv1.Verb) {
 // used only if it was assigned; otherwise, the node could obtain any config version by naming it.
 func (s *StreamSpec) Assigned(version string) bool {
 	return version != "" && s.Desired != nil &&
-		(version == s.Desired.ConfigVersion || version == s.LastHealthy || version == s.PreviousHealthy || slices.Contains(s.Earlier, version))
+		(version == s.Desired.ConfigVersion || version == s.LastHealthy || version == s.PreviousHealthy || slices.Contains(s.RecentVersions, version))
 }
 
 // MarkHealthy records version as the last healthy one, unless it was never assigned. It reports

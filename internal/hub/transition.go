@@ -108,7 +108,7 @@ func (i *Intent) retryOrBlock(now time.Time, f hubv1.Failure, jitter float64) {
 		i.Retry.Count++
 		tries = i.Retry.Count
 		if i.Retry.Count >= i.Retry.Budget {
-			i.block(now, hubv1.Failure{Class: f.Class, Code: "budget_spent", Message: fmt.Sprintf("retry budget exhausted after %d attempts; last error: %s", i.Retry.Count, f.Message)})
+			i.block(now, hubv1.Failure{Class: f.Class, Code: "retry_budget_exhausted", Message: fmt.Sprintf("retry budget exhausted after %d attempts; last error: %s", i.Retry.Count, f.Message)})
 			return
 		}
 	}
@@ -128,7 +128,7 @@ func (i *Intent) Expire(now time.Time) bool {
 	if !i.Attempt.Expired(now) {
 		return false
 	}
-	return i.markAmbiguous(now, hubv1.Failure{Class: hubv1.ClassAmbiguous, Code: "no_answer", Message: "timed out waiting for the node; its next full report will determine the outcome"})
+	return i.markAmbiguous(now, hubv1.Failure{Class: hubv1.ClassAmbiguous, Code: "lease_expired", Message: "timed out waiting for the node; its next full report will determine the outcome"})
 }
 
 func (i *Intent) markAmbiguous(now time.Time, f hubv1.Failure) bool {
@@ -191,7 +191,7 @@ func (i *Intent) HandleReenrollment(now time.Time) bool {
 		return false
 	}
 	if i.Attempt.Active() {
-		i.Attempt.finish(hubv1.AttemptAmbiguous, now, &hubv1.Failure{Class: hubv1.ClassAmbiguous, Code: "node_enrolled_anew", Message: "node was re-enrolled with a different key"})
+		i.Attempt.finish(hubv1.AttemptAmbiguous, now, &hubv1.Failure{Class: hubv1.ClassAmbiguous, Code: "node_reenrolled", Message: "node was re-enrolled with a different key"})
 	}
 	i.block(now, failureInterrupted)
 	return true

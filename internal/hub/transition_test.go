@@ -86,7 +86,7 @@ func TestIntentTransitions(t *testing.T) {
 		{name: "converges without an acknowledgment", steps: []step{sent, reports(reached)}, state: hubv1.IntentConverged, attempt: hubv1.AttemptSucceeded},
 		{name: "success alone does not converge", steps: []step{sent, reports(starting), succeeded}, state: hubv1.IntentConverging, attempt: hubv1.AttemptSucceeded},
 		{name: "success without an observation awaits a report", steps: []step{sent, succeeded}, state: hubv1.IntentConverging, attempt: hubv1.AttemptSucceeded, awaits: true},
-		{name: "success that a full report does not show is retried", steps: []step{sent, succeeded, reportsFully(older)}, state: hubv1.IntentRetrying, attempt: hubv1.AttemptSucceeded, failure: "not_kept"},
+		{name: "success that a full report does not show is retried", steps: []step{sent, succeeded, reportsFully(older)}, state: hubv1.IntentRetrying, attempt: hubv1.AttemptSucceeded, failure: "generation_lost"},
 		{name: "older generation is ignored while dispatched", steps: []step{sent, reportsFully(older)}, state: hubv1.IntentConverging, attempt: hubv1.AttemptDispatched},
 		{name: "reported generation implies acknowledgment", steps: []step{sent, reports(starting)}, state: hubv1.IntentConverging, attempt: hubv1.AttemptAcknowledged},
 		{name: "a transient failure is retried", steps: []step{sent, fails(hubv1.ClassTransient)}, state: hubv1.IntentRetrying, attempt: hubv1.AttemptFailed, failure: "start_failed"},
@@ -96,13 +96,13 @@ func TestIntentTransitions(t *testing.T) {
 		{name: "an incompatible command blocks", steps: []step{sent, fails(hubv1.ClassIncompatible)}, state: hubv1.IntentBlocked, attempt: hubv1.AttemptFailed, failure: "start_failed"},
 		{name: "blocked intent converges on a matching report", steps: []step{sent, fails(hubv1.ClassPermanent), reports(reached)}, state: hubv1.IntentConverged, attempt: hubv1.AttemptFailed},
 		{name: "retrying intent converges on a matching report", steps: []step{sent, fails(hubv1.ClassTimeout), reports(reached)}, state: hubv1.IntentConverged, attempt: hubv1.AttemptFailed},
-		{name: "expired lease is ambiguous", steps: []step{sent, expired}, state: hubv1.IntentConverging, attempt: hubv1.AttemptAmbiguous, failure: "no_answer", awaits: true},
+		{name: "expired lease is ambiguous", steps: []step{sent, expired}, state: hubv1.IntentConverging, attempt: hubv1.AttemptAmbiguous, failure: "lease_expired", awaits: true},
 		{name: "node reports an ambiguous failure", steps: []step{sent, fails(hubv1.ClassAmbiguous)}, state: hubv1.IntentConverging, attempt: hubv1.AttemptAmbiguous, failure: "start_failed", awaits: true},
-		{name: "ambiguous: partial report is ignored", steps: []step{sent, expired, reports(older)}, state: hubv1.IntentConverging, attempt: hubv1.AttemptAmbiguous, failure: "no_answer", awaits: true},
+		{name: "ambiguous: partial report is ignored", steps: []step{sent, expired, reports(older)}, state: hubv1.IntentConverging, attempt: hubv1.AttemptAmbiguous, failure: "lease_expired", awaits: true},
 		{name: "ambiguous: full report without the generation requeues", steps: []step{sent, expired, reportsFully(older)}, state: hubv1.IntentAccepted, attempt: hubv1.AttemptAmbiguous, due: true},
-		{name: "ambiguous: report with the generation waits", steps: []step{sent, expired, reports(starting)}, state: hubv1.IntentConverging, attempt: hubv1.AttemptAmbiguous, awaits: true, failure: "no_answer"},
+		{name: "ambiguous: report with the generation waits", steps: []step{sent, expired, reports(starting)}, state: hubv1.IntentConverging, attempt: hubv1.AttemptAmbiguous, awaits: true, failure: "lease_expired"},
 		{name: "ambiguous: matching report converges", steps: []step{sent, expired, reports(reached)}, state: hubv1.IntentConverged, attempt: hubv1.AttemptSucceeded},
-		{name: "ambiguous: late acknowledgment is not a result", steps: []step{sent, expired, acknowledged}, state: hubv1.IntentConverging, attempt: hubv1.AttemptAmbiguous, failure: "no_answer", awaits: true},
+		{name: "ambiguous: late acknowledgment is not a result", steps: []step{sent, expired, acknowledged}, state: hubv1.IntentConverging, attempt: hubv1.AttemptAmbiguous, failure: "lease_expired", awaits: true},
 		{name: "ambiguous: late failure is retried", steps: []step{sent, expired, fails(hubv1.ClassTransient)}, state: hubv1.IntentRetrying, attempt: hubv1.AttemptFailed, failure: "start_failed"},
 		{name: "ambiguous: late success awaits a report", steps: []step{sent, expired, reportsFully(older), succeeded}, state: hubv1.IntentConverging, attempt: hubv1.AttemptSucceeded, awaits: true},
 		{name: "next boot without the generation requeues", steps: []step{sent, nextBootReports(older)}, state: hubv1.IntentAccepted, attempt: hubv1.AttemptFailed, due: true},
@@ -120,8 +120,8 @@ func TestIntentTransitions(t *testing.T) {
 		{name: "a node that is ahead blocks", steps: []step{reportsFully(ahead)}, state: hubv1.IntentBlocked, failure: CodeNodeAhead},
 		{name: "node ahead of a converged intent blocks", steps: []step{sent, reports(reached), reportsFully(ahead)}, state: hubv1.IntentBlocked, attempt: hubv1.AttemptSucceeded, failure: CodeNodeAhead},
 		{name: "node no longer ahead requeues", steps: []step{reportsFully(ahead), reportsFully(gone)}, state: hubv1.IntentAccepted, due: true},
-		{name: "ambiguous: partial report of a starting stream waits", steps: []step{sent, expired, reports(starting)}, state: hubv1.IntentConverging, attempt: hubv1.AttemptAmbiguous, awaits: true, failure: "no_answer"},
-		{name: "ambiguous: full report of a starting stream waits", steps: []step{sent, expired, reportsFully(starting)}, state: hubv1.IntentConverging, attempt: hubv1.AttemptAmbiguous, awaits: true, failure: "no_answer"},
+		{name: "ambiguous: partial report of a starting stream waits", steps: []step{sent, expired, reports(starting)}, state: hubv1.IntentConverging, attempt: hubv1.AttemptAmbiguous, awaits: true, failure: "lease_expired"},
+		{name: "ambiguous: full report of a starting stream waits", steps: []step{sent, expired, reportsFully(starting)}, state: hubv1.IntentConverging, attempt: hubv1.AttemptAmbiguous, awaits: true, failure: "lease_expired"},
 		{name: "ambiguous: full report of a different settled state requeues", steps: []step{sent, expired, reportsFully(observed(hubv1.StateStopped, 4, "cfg-1"))}, state: hubv1.IntentAccepted, attempt: hubv1.AttemptAmbiguous, due: true},
 		{name: "ambiguous: unconfirmed restart blocks", action: "r1", steps: []step{sent, expired, reportsFully(observed(hubv1.StateRunning, 4, "cfg-2"))}, state: hubv1.IntentBlocked, attempt: hubv1.AttemptAmbiguous, failure: "action_interrupted"},
 		{name: "an observed failure waits for the attempt's result", steps: []step{sent, reports(failing(hubv1.ClassPermanent))}, state: hubv1.IntentConverging, attempt: hubv1.AttemptAcknowledged},
@@ -152,7 +152,7 @@ func TestIntentTransitions(t *testing.T) {
 		{name: "converged intent is not superseded", steps: []step{sent, reports(reached), superseded}, state: hubv1.IntentConverged, attempt: hubv1.AttemptSucceeded},
 		{name: "canceled before it was sent", steps: []step{canceled}, state: hubv1.IntentCanceled},
 		{name: "canceled after it was sent, outcome shown", steps: []step{sent, canceled, acknowledged, succeeded}, state: hubv1.IntentCanceled, attempt: hubv1.AttemptSucceeded},
-		{name: "canceled while ambiguous", steps: []step{sent, expired, canceled}, state: hubv1.IntentCanceled, attempt: hubv1.AttemptAmbiguous, failure: "no_answer"},
+		{name: "canceled while ambiguous", steps: []step{sent, expired, canceled}, state: hubv1.IntentCanceled, attempt: hubv1.AttemptAmbiguous, failure: "lease_expired"},
 		{name: "blocked can be canceled", steps: []step{sent, fails(hubv1.ClassPermanent), canceled}, state: hubv1.IntentCanceled, attempt: hubv1.AttemptFailed, failure: "start_failed"},
 		{name: "canceled stays canceled", steps: []step{canceled, reports(reached)}, state: hubv1.IntentCanceled},
 		{name: "the node was deleted", steps: []step{sent, nodeDeleted}, state: hubv1.IntentCanceled, attempt: hubv1.AttemptAmbiguous},
@@ -208,7 +208,7 @@ func TestRetryBudget(t *testing.T) {
 			}
 		}
 	}
-	if i.Retry.Count != RetryBudget || failureCode(i.Failure) != "budget_spent" || i.Failure.Class != hubv1.ClassCapacity {
+	if i.Retry.Count != RetryBudget || failureCode(i.Failure) != "retry_budget_exhausted" || i.Failure.Class != hubv1.ClassCapacity {
 		t.Errorf("blocked after %d: %+v", i.Retry.Count, i.Failure)
 	}
 	if waited := now.Sub(noon); waited < 4*time.Minute || waited > 20*time.Minute {

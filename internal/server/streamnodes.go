@@ -66,7 +66,7 @@ func (hubNodes) Get(r store.Reader, name string) (*streamnodes.Node, error) {
 }
 
 func (h hubNodes) Create(tx store.Tx, name, token string) error {
-	_, err := h.ledger.RegisterNode(tx, name, nil, ledger.StandingEnrollment(token))
+	_, err := h.ledger.RegisterNode(tx, name, nil, ledger.NonExpiringEnrollment(token))
 	return err
 }
 

@@ -179,7 +179,7 @@ func (in *installation) addMachines(n int) {
 
 func (in *installation) addNode(name string) {
 	var node struct {
-		Token string `json:"enrolment_token"`
+		Token string `json:"enrollment_token"`
 	}
 	in.must(in.call(in.url, "POST", "/api/v1/nodes", `{"node_id":"`+name+`","labels":{"agent":"yes"}}`, &node))
 	if out, err := in.command("freehold-agent", "enroll", "--server", in.url, "--node", name, "--token", node.Token, "--data", in.path(name)).CombinedOutput(); err != nil {

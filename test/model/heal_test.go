@@ -178,7 +178,7 @@ func (sim *simulation) checkBlocked(s hubv1.Stream, bad bool) string {
 		if s.Desired.ActionID == "" {
 			return "there was no restart"
 		}
-	case "budget_spent":
+	case "retry_budget_exhausted":
 		op := get[hubv1.Operation](sim, "/api/v1/operations/"+s.IntentID)
 		if op.Retry.Count < op.Retry.Budget {
 			return "its retry budget is not exhausted"

@@ -177,7 +177,7 @@ func (n *node) reenroll() {
 	n.sim.t.Helper()
 	n.sim.logf("%s is re-enrolled", n.label)
 	n.core.RequireFull()
-	n.enroll(n.sim.hub.serve(&request{method: http.MethodPost, path: "/api/v1/nodes/" + n.name + "/enrolment", header: operatorHeader()}))
+	n.enroll(n.sim.hub.serve(&request{method: http.MethodPost, path: "/api/v1/nodes/" + n.name + "/enrollment", header: operatorHeader()}))
 }
 
 // wipe erases the disk and kills all runs.

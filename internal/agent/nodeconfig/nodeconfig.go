@@ -36,7 +36,7 @@ type Config struct {
 // Secrets configures the sources of secrets. Files take precedence over the environment.
 type Secrets struct {
 	// Dir contains one file per secret. It defaults to "secrets" in the data directory.
-	Dir string `yaml:"folder"`
+	Dir string `yaml:"directory"`
 	// Environment enables FREEHOLD_SECRET_<NAME> variables. It defaults to true.
 	Environment *bool `yaml:"environment"`
 }
@@ -72,7 +72,7 @@ func Parse(content string) (Config, []hubv1.Lint) {
 	}
 	c.lintVariables(report)
 	if c.Secrets.Dir != "" && !path.IsAbs(c.Secrets.Dir) {
-		report("secrets.folder must be an absolute path", "secrets", "folder")
+		report("secrets.directory must be an absolute path", "secrets", "directory")
 	}
 	if c.LogLevel != "" && !slices.Contains(logLevels, c.LogLevel) {
 		report(fmt.Sprintf("log_level must be debug, info, warn or error, not %q", string(c.LogLevel)), "log_level")

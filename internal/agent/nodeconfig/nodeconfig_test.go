@@ -13,7 +13,7 @@ func TestParse(t *testing.T) {
 	c, lints := nodeconfig.Parse(`
 labels: {site: berlin}
 limits: {cpu: 500m, memory: 256Mi}
-secrets: {folder: /etc/freehold/secrets, environment: false}
+secrets: {directory: /etc/freehold/secrets, environment: false}
 log_level: debug
 `)
 	if len(lints) > 0 {
@@ -37,7 +37,8 @@ func TestParseErrors(t *testing.T) {
 	}{
 		"labels:\n  a b: c\n":                 {2, "invalid label key"},
 		"log_level: loud\n":                   {1, "log_level"},
-		"secrets:\n  folder: here\n":          {2, "absolute"},
+		"secrets:\n  directory: here\n":       {2, "absolute"},
+		"secrets:\n  folder: /etc\n":          {2, `unknown field "folder"`},
 		"limits:\n  cpu: 1\n  memory: many\n": {3, "memory"},
 		"log_level: info\nlevel: info\n":      {2, "level"},
 	} {

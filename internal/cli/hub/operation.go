@@ -28,7 +28,7 @@ type operationSpec struct {
 
 type operationStatus struct {
 	resource.Status
-	State      hubv1.IntentState       `json:"state" enum:"accepted,converging,converged,retrying,blocked,superseded,cancelled" doc:"The operation's progress."`
+	State      hubv1.IntentState       `json:"state" enum:"accepted,converging,converged,retrying,blocked,superseded,canceled" doc:"The operation's progress."`
 	Attempts   int                     `json:"attempts" doc:"The number of attempts so far."`
 	AttemptID  string                  `json:"attemptId,omitempty" doc:"The ID of the latest attempt."`
 	Attempt    *hubv1.OperationAttempt `json:"attempt,omitempty" doc:"The latest attempt."`

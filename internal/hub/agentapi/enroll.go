@@ -1,7 +1,9 @@
 package agentapi
 
 import (
+	"cmp"
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -17,15 +19,16 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-type enrollInput struct{ Body agentv1.EnrollRequest }
+// enrollInput holds an [agentv1.EnrollRequest] in JSON; see [service.decodeEnrollment].
+type enrollInput struct{ RawBody []byte }
 type enrollOutput struct{ Body agentv1.EnrollResponse }
 
 const maxCredentialBody = 64 << 10
 
 func (s *service) registerCredentials() {
 	rest.Register(s.api, rest.Operation{
-		Method: http.MethodPost, Path: Prefix + "/enroll", ID: "enrol-agent", Access: rest.Public, MaxBody: maxCredentialBody,
-		Summary: "Enroll a node", Tags: []string{"Credentials"},
+		Method: http.MethodPost, Path: Prefix + "/enroll", ID: "enroll-agent", Access: rest.Public, MaxBody: maxCredentialBody,
+		Summary: "Enroll a node", Tags: []string{"Credentials"}, Consumes: "application/json",
 	}, s.enroll)
 	rest.Register(s.api, rest.Operation{
 		Method: http.MethodPost, Path: Prefix + "/session", ID: "renew-agent-session", Access: rest.Public, MaxBody: maxCredentialBody,
@@ -43,14 +46,29 @@ func (s *service) checkProtocol(version int) error {
 		map[string]int{"min": agentv1.MinProtocolVersion, "max": agentv1.ProtocolVersion})
 }
 
-// enroll exchanges an enrollment token for credentials bound to the node's key.
-func (s *service) enroll(ctx context.Context, in *enrollInput) (*enrollOutput, error) {
-	b := &in.Body
-	// Check the version first: a mismatch may be the cause of other validation errors.
-	if err := s.checkProtocol(b.ProtocolVersion); err != nil {
+var enrollDecoder = rest.NewDecoder[agentv1.EnrollRequest]()
+
+// decodeEnrollment decodes and validates a request. An unsupported protocol version takes precedence
+// over other errors, because another version may have other fields.
+func (s *service) decodeEnrollment(body []byte) (*agentv1.EnrollRequest, error) {
+	var req agentv1.EnrollRequest
+	if err := enrollDecoder.Decode(body, &req); err != nil {
+		// Unlike the strict decoder, json.Unmarshal skips unknown fields.
+		if json.Unmarshal(body, &req) == nil && req.ProtocolVersion != 0 {
+			return nil, cmp.Or(s.checkProtocol(req.ProtocolVersion), err)
+		}
 		return nil, err
 	}
-	if err := validateEnrollment(b); err != nil {
+	if err := s.checkProtocol(req.ProtocolVersion); err != nil {
+		return nil, err
+	}
+	return &req, validateEnrollment(&req)
+}
+
+// enroll exchanges an enrollment token for credentials bound to the node's key.
+func (s *service) enroll(ctx context.Context, in *enrollInput) (*enrollOutput, error) {
+	b, err := s.decodeEnrollment(in.RawBody)
+	if err != nil {
 		return nil, err
 	}
 	remote := rest.ClientAddr(rest.Request(ctx))
@@ -59,7 +77,7 @@ func (s *service) enroll(ctx context.Context, in *enrollInput) (*enrollOutput, e
 		return nil, tooMany(after)
 	}
 	var n *hub.Node
-	err := s.Store.Update(ctx, func(tx store.Tx) (err error) {
+	err = s.Store.Update(ctx, func(tx store.Tx) (err error) {
 		if n, err = s.Ledger.Enroll(tx, b); err != nil {
 			return err
 		}
@@ -67,18 +85,18 @@ func (s *service) enroll(ctx context.Context, in *enrollInput) (*enrollOutput, e
 		if err := s.checkBudget(n.Status.Credential.ID); err != nil {
 			return err
 		}
-		entry := s.auditEntry(ctx, "enrol-agent", b.NodeID)
+		entry := s.auditEntry(ctx, "enroll-agent", b.NodeID)
 		entry.Principal, entry.UID = principal(n.Name), n.UID
 		return audit.Append(tx, entry)
 	})
 	if errors.Is(err, hub.ErrNodeDeleting) {
 		s.metrics.enrollment(outcomeRefused)
-		s.auditRejection(ctx, "enrol-agent", b.NodeID, hubv1.CodeNodeDeleting)
+		s.auditRejection(ctx, "enroll-agent", b.NodeID, hubv1.CodeNodeDeleting)
 	}
 	if errors.Is(err, hub.ErrInvalidEnrollment) {
 		s.failures.Take(ratelimit.ClientPrefix(remote))
 		s.metrics.enrollment(outcomeRefused)
-		s.auditRejection(ctx, "enrol-agent", b.NodeID, agentv1.CodeEnrollmentRefused)
+		s.auditRejection(ctx, "enroll-agent", b.NodeID, agentv1.CodeEnrollmentRefused)
 		s.Logger.WarnContext(ctx, "enrollment rejected", slog.String("node", b.NodeID), slog.Any("remote", remote))
 	}
 	if err != nil {

@@ -37,7 +37,7 @@ func TestEnroll(t *testing.T) {
 		t.Errorf("after its first report the node is %s", got)
 	}
 	page, err := audit.List(t.Context(), fx.store, audit.Filter{Resource: "node/node-a"}, 0, 10)
-	if err != nil || page.Total != 1 || page.Entries[0].Action != "enrol-agent" || page.Entries[0].Outcome != audit.Accepted || page.Entries[0].Principal != "node:node-a" {
+	if err != nil || page.Total != 1 || page.Entries[0].Action != "enroll-agent" || page.Entries[0].Outcome != audit.Accepted || page.Entries[0].Principal != "node:node-a" {
 		t.Errorf("audited: %+v, %v", page, err)
 	}
 }
@@ -118,6 +118,20 @@ func TestEnrollRejectsUnsupportedProtocol(t *testing.T) {
 		_, err := a.client.Enroll(t.Context(), in)
 		if e := wantCode(t, err, http.StatusUnprocessableEntity, agentv1.CodeProtocolUnsupported); !strings.Contains(e.Message, "freehold-agent 1.2.3") {
 			t.Errorf("the message is %q", e.Message)
+		}
+	}
+}
+
+func TestEnrollReportsProtocolBeforeUnknownFields(t *testing.T) {
+	fx := newFixture(t)
+	for version, want := range map[int]string{
+		agentv1.MinProtocolVersion - 1: agentv1.CodeProtocolUnsupported,
+		agentv1.ProtocolVersion:        hubv1.CodeBadRequest,
+		agentv1.ProtocolVersion + 1:    agentv1.CodeProtocolUnsupported,
+	} {
+		body := fmt.Sprintf(`{"node_id":"node-a","other_field":"x","protocol_version":%d}`, version)
+		if _, got := fx.raw(http.MethodPost, "/agent/v1/enroll", "", body); got["code"] != want {
+			t.Errorf("version %d: got %v, want code %s", version, got, want)
 		}
 	}
 }
@@ -218,7 +232,7 @@ func TestEnrollRejectsDeletingNode(t *testing.T) {
 	b := fx.newAgent("node-a")
 	_, err := b.client.Enroll(t.Context(), b.enrollment(token))
 	wantCode(t, err, http.StatusConflict, hubv1.CodeNodeDeleting)
-	if len(fx.audited) != 1 || fx.audited[0].Action != "enrol-agent" || fx.audited[0].Code != hubv1.CodeNodeDeleting || fx.audited[0].Principal != "" {
+	if len(fx.audited) != 1 || fx.audited[0].Action != "enroll-agent" || fx.audited[0].Code != hubv1.CodeNodeDeleting || fx.audited[0].Principal != "" {
 		t.Errorf("audited: %+v", fx.audited)
 	}
 	a.report(false)

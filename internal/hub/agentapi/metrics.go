@@ -30,7 +30,7 @@ func newMetrics(r prometheus.Registerer) (*metrics, error) {
 		return prometheus.NewCounterVec(prometheus.CounterOpts{Name: name, Help: help}, []string{"outcome"})
 	}
 	m := &metrics{
-		enrollments: vec("freehold_hub_enrolments_total", "Agent enrollments, by outcome."),
+		enrollments: vec("freehold_hub_enrollments_total", "Agent enrollments, by outcome."),
 		sessions:    vec("freehold_hub_sessions_total", "Agent session requests, by outcome."),
 		reports:     vec("freehold_hub_reports_total", "Agent reports, by outcome. A heartbeat is a report that changed nothing."),
 		commands: prometheus.NewCounter(prometheus.CounterOpts{

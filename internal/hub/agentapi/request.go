@@ -22,7 +22,7 @@ const (
 
 func (s *service) registerRequests() {
 	rest.Register(s.api, rest.Operation{
-		Method: http.MethodPost, Path: Prefix + "/requests/{request_id}", ID: "answer-request", Access: rest.Edit, MaxBody: maxResponseBody,
+		Method: http.MethodPost, Path: Prefix + "/requests/{request_id}", ID: "respond-to-request", Access: rest.Edit, MaxBody: maxResponseBody,
 		Summary: "Respond to a log request", Tags: []string{"Commands"}, Quiet: true,
 	}, s.respond)
 }

@@ -209,7 +209,7 @@ var boot = hub.Boot{ID: "boot-1", Seq: 1}
 // node registers and enrolls a node, and sends an empty full report.
 func (fx *fixture) node(id string) {
 	fx.t.Helper()
-	token := fx.post("/nodes", object{"node_id": id}).Want(201).Text("enrolment_token")
+	token := fx.post("/nodes", object{"node_id": id}).Want(201).Text("enrollment_token")
 	fx.update(func(tx store.Tx) error {
 		_, err := fx.ledger.Enroll(tx, &agentv1.EnrollRequest{
 			NodeID: id, EnrollmentToken: token, ProtocolVersion: agentv1.ProtocolVersion, AgentVersion: "1.0", PublicKey: "key-of-" + id,

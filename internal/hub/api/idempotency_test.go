@@ -84,7 +84,7 @@ func TestAllMutationsAreIdempotent(t *testing.T) {
 		body         any
 	}{
 		{"POST", "/nodes", object{"node_id": "node-b"}},
-		{"POST", "/nodes/node-a/enrolment", nil},
+		{"POST", "/nodes/node-a/enrollment", nil},
 		{"POST", "/config-versions", object{"engine": "process", "content": "command: two"}},
 		{"POST", orders + "/actions/restart", nil},
 		{"POST", orders + "/restart", object{}},
@@ -107,7 +107,7 @@ func TestAllMutationsAreIdempotent(t *testing.T) {
 
 func TestStoredResponseIsEncrypted(t *testing.T) {
 	fx := newFixture(t)
-	token := fx.post("/nodes", object{"node_id": "node-b"}, "Idempotency-Key", "k").Want(201).Text("enrolment_token")
+	token := fx.post("/nodes", object{"node_id": "node-b"}, "Idempotency-Key", "k").Want(201).Text("enrollment_token")
 	if token == "" {
 		t.Fatal("no token")
 	}

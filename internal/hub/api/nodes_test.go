@@ -14,8 +14,8 @@ import (
 
 func TestRegisterNode(t *testing.T) {
 	fx := newFixture(t)
-	a := fx.post("/nodes", object{"node_id": "node-a", "labels": object{"site": "north"}, "enrolment_ttl_seconds": 60}).Want(201)
-	if a.Header.Get("Location") != "/api/v1/nodes/node-a" || a.Text("enrolment_token") == "" || a.Text("token_expires_at") != "2026-05-01T12:01:00Z" {
+	a := fx.post("/nodes", object{"node_id": "node-a", "labels": object{"site": "north"}, "enrollment_ttl_seconds": 60}).Want(201)
+	if a.Header.Get("Location") != "/api/v1/nodes/node-a" || a.Text("enrollment_token") == "" || a.Text("token_expires_at") != "2026-05-01T12:01:00Z" {
 		t.Errorf("%s %v", a.Body, a.Header)
 	}
 	n := fx.get("/nodes/node-a").Want(200)
@@ -31,26 +31,26 @@ func TestRegisterNode(t *testing.T) {
 		t.Error(diff)
 	}
 	fx.post("/nodes", object{"node_id": "node-a"}).WantHubError(409, "conflict")
-	again := fx.post("/nodes/node-a/enrolment", object{"enrolment_ttl_seconds": 5}).Want(201)
-	if again.Text("enrolment_token") == a.Text("enrolment_token") || again.Text("token_expires_at") != "2026-05-01T12:00:05Z" {
+	again := fx.post("/nodes/node-a/enrollment", object{"enrollment_ttl_seconds": 5}).Want(201)
+	if again.Text("enrollment_token") == a.Text("enrollment_token") || again.Text("token_expires_at") != "2026-05-01T12:00:05Z" {
 		t.Errorf("%s", again.Body)
 	}
-	if b := fx.post("/nodes/node-a/enrolment", nil).Want(201); b.Text("token_expires_at") != "2026-05-01T12:15:00Z" {
+	if b := fx.post("/nodes/node-a/enrollment", nil).Want(201); b.Text("token_expires_at") != "2026-05-01T12:15:00Z" {
 		t.Errorf("%s", b.Body)
 	}
-	fx.post("/nodes/none/enrolment", nil).WantHubError(404, "not_found")
+	fx.post("/nodes/none/enrollment", nil).WantHubError(404, "not_found")
 	fx.get("/nodes/none").WantHubError(404, "not_found")
 	fx.delete("/nodes/none").WantHubError(404, "not_found")
 	for body, fields := range map[string][]string{
 		`{}`: {"node_id"}, `{"node_id":"a/b"}`: {"node_id"}, `{"node_id":".a"}`: {"node_id"}, `{"node_id":"__a"}`: {"node_id"},
-		`{"node_id":"x","enrolment_ttl_seconds":-1}`:     {"enrolment_ttl_seconds"},
-		`{"node_id":"x","enrolment_ttl_seconds":604801}`: {"enrolment_ttl_seconds"},
+		`{"node_id":"x","enrollment_ttl_seconds":-1}`:     {"enrollment_ttl_seconds"},
+		`{"node_id":"x","enrollment_ttl_seconds":604801}`: {"enrollment_ttl_seconds"},
 		`{"node_id":"x","labels":{"a b":"c"}}`:           {"labels[a b]"},
 	} {
 		fx.post("/nodes", body).WantHubError(422, "validation_failed", fields...)
 	}
 	fx.post("/nodes", `{"id":"x"}`).WantHubError(400, "bad_request", "id")
-	fx.post("/nodes/node-a/enrolment", object{"enrolment_ttl_seconds": 604801}).WantHubError(422, "validation_failed", "enrolment_ttl_seconds")
+	fx.post("/nodes/node-a/enrollment", object{"enrollment_ttl_seconds": 604801}).WantHubError(422, "validation_failed", "enrollment_ttl_seconds")
 }
 
 func TestListNodes(t *testing.T) {
@@ -98,7 +98,7 @@ func TestDeleteNodeStopsStreams(t *testing.T) {
 	fx.put(orders+"/desired-state", object{"state": "running", "config_version": cfg}).WantHubError(409, "node_deleting")
 	fx.post(orders+"/actions/restart", nil).WantHubError(409, "node_deleting")
 	fx.post(orders+"/start", nil).WantHubError(409, "node_deleting")
-	fx.post("/nodes/node-a/enrolment", nil).WantHubError(409, "node_deleting")
+	fx.post("/nodes/node-a/enrollment", nil).WantHubError(409, "node_deleting")
 	fx.delete("/nodes/node-a").Want(202)
 	fx.converge("node-a")
 	fx.update(func(tx store.Tx) error { _, err := fx.ledger.FinalizeNode(tx, "node-a"); return err })

@@ -24,7 +24,7 @@ type (
 		Node          string `query:"node_id" doc:"Filter by node."`
 		Resource      string `query:"resource_id" doc:"Filter by stream name, or __configuration__."`
 		Operation     string `query:"operation" doc:"Filter by type: set_state, restart, config_apply or config_rollback."`
-		State         string `query:"state" doc:"Filter by state: accepted, converging, converged, retrying, blocked, superseded or cancelled."`
+		State         string `query:"state" doc:"Filter by state: accepted, converging, converged, retrying, blocked, superseded or canceled."`
 		CorrelationID string `query:"correlation_id" doc:"Filter by the correlation ID of the originating request."`
 	}
 	operationOutput struct{ Body hubv1.Operation }

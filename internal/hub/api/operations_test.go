@@ -111,18 +111,18 @@ func TestCancelBeforeDispatch(t *testing.T) {
 	cfg := fx.config("command: one")
 	id := fx.run("node-a", "orders", cfg).Text("intent_id")
 	a := fx.delete("/operations/"+id, "X-Correlation-ID", "stop-it").Want(200)
-	if a.Text("state") != "cancelled" || a.Text("convergence") != "blocked" || a.Text("intent_id") != id {
+	if a.Text("state") != "canceled" || a.Text("convergence") != "blocked" || a.Text("intent_id") != id {
 		t.Errorf("%s", a.Body)
 	}
 	if commands := fx.poll("node-a"); len(commands) != 0 {
 		t.Errorf("canceled intent was dispatched: %v", commands)
 	}
 	s := fx.get(orders)
-	if s.Text("convergence") != "blocked" || s.Text("convergence_reason") != "cancelled" || s.Text("desired.state") != "running" {
+	if s.Text("convergence") != "blocked" || s.Text("convergence_reason") != "canceled" || s.Text("desired.state") != "running" {
 		t.Errorf("%s", s.Body)
 	}
 	again := fx.delete("/operations/"+id).WantHubError(409, "operation_terminal")
-	if again.Text("details.state") != "cancelled" {
+	if again.Text("details.state") != "canceled" {
 		t.Errorf("%s", again.Body)
 	}
 	// The next write unblocks the stream.
@@ -140,7 +140,7 @@ func TestCancelAfterDispatch(t *testing.T) {
 	id := fx.run("node-a", "orders", cfg).Text("intent_id")
 	commands := fx.poll("node-a")
 	a := fx.delete("/operations/" + id).Want(200)
-	if a.Text("state") != "cancelled" || a.Text("attempt.state") != "dispatched" || a.Text("attempt_id") != commands[0].AttemptID {
+	if a.Text("state") != "canceled" || a.Text("attempt.state") != "dispatched" || a.Text("attempt_id") != commands[0].AttemptID {
 		t.Errorf("%s", a.Body)
 	}
 	fx.report("node-a", &agentv1.Report{
@@ -148,7 +148,7 @@ func TestCancelAfterDispatch(t *testing.T) {
 		Attempts: []agentv1.AttemptReport{{AttemptID: commands[0].AttemptID, State: hubv1.AttemptSucceeded}},
 	})
 	a = fx.get("/operations/" + id).Want(200)
-	if a.Text("attempt.state") != "succeeded" || a.Text("state") != "cancelled" {
+	if a.Text("attempt.state") != "succeeded" || a.Text("state") != "canceled" {
 		t.Errorf("the outcome: %s", a.Body)
 	}
 	// Cancellation does not undo the change.

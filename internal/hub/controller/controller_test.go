@@ -102,7 +102,7 @@ func (p *fixture) online(name string) *agent {
 			return err
 		}
 		n, err := p.ledger.Enroll(tx, &agentv1.EnrollRequest{
-			NodeID: name, EnrollmentToken: token, ProtocolVersion: 1, PublicKey: "key-" + name, BootID: a.boot.ID, BootSeq: 1,
+			NodeID: name, EnrollmentToken: token, ProtocolVersion: agentv1.ProtocolVersion, PublicKey: "key-" + name, BootID: a.boot.ID, BootSeq: 1,
 		})
 		if err == nil {
 			a.uid = n.UID

@@ -10,7 +10,7 @@ import (
 
 // cursorBlob names the blob that holds the cursor of a node's latest stored report. It is separate
 // from the node so that reports do not cause node events.
-func cursorBlob(nodeUID string) string { return "hub/exchange/" + nodeUID }
+func cursorBlob(nodeUID string) string { return "hub/cursor/" + nodeUID }
 
 func (nt *nodeTxn) loadCursor() error {
 	data, err := nt.r.Blob(cursorBlob(nt.uid))

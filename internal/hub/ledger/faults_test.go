@@ -320,7 +320,7 @@ func (s *faultRun) settle() {
 		}
 		switch c := st.Status.Convergence; {
 		case c.State == hubv1.ConvergenceInSync:
-		case c.State == hubv1.ConvergenceBlocked && (c.Reason == hubv1.ReasonCanceled || c.Reason == "action_interrupted" || c.Reason == "budget_spent"):
+		case c.State == hubv1.ConvergenceBlocked && (c.Reason == hubv1.ReasonCanceled || c.Reason == "action_interrupted" || c.Reason == "retry_budget_exhausted"):
 		default:
 			s.Fatalf("%s does not converge: %+v, desired %+v, reported %+v, intent %+v", st.Name, c, st.Spec.Desired, s.known[resource], s.fx.intent(st.Spec.IntentID))
 		}

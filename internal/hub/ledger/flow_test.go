@@ -232,7 +232,7 @@ func TestCancelBeforeDispatch(t *testing.T) {
 	if _, err := fx.cancel(i.ID); err != nil {
 		t.Fatal(err)
 	}
-	fx.expect("n", "orders", "blocked cancelled")
+	fx.expect("n", "orders", "blocked canceled")
 	if commands, _ := a.poll(); len(commands) > 0 {
 		t.Fatalf("got %v", commands)
 	}

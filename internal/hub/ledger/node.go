@@ -27,9 +27,9 @@ func (l *Ledger) NewEnrollment(ttl time.Duration) (token string, e hub.Enrollmen
 	return token, hub.Enrollment{Hash: hashOf(token), ExpiresAt: l.now().Add(ttl)}
 }
 
-// StandingEnrollment returns the record of a token for a machine that may first start at any time.
-func StandingEnrollment(token string) hub.Enrollment {
-	return hub.Enrollment{Hash: hashOf(token), Standing: true}
+// NonExpiringEnrollment returns the record of a token for a machine that may first start at any time.
+func NonExpiringEnrollment(token string) hub.Enrollment {
+	return hub.Enrollment{Hash: hashOf(token), NonExpiring: true}
 }
 
 func hashOf(token string) string {
@@ -83,7 +83,7 @@ func (l *Ledger) Enroll(tx store.Tx, req *agentv1.EnrollRequest) (*hub.Node, err
 	switch {
 	case e == nil || subtle.ConstantTimeCompare([]byte(e.Hash), []byte(hashOf(req.EnrollmentToken))) == 0:
 		return nil, hub.ErrInvalidEnrollment
-	case !e.Standing && !now.Before(e.ExpiresAt):
+	case !e.NonExpiring && !now.Before(e.ExpiresAt):
 		return nil, hub.ErrInvalidEnrollment
 	case e.UsedBy != "" && e.UsedBy != req.PublicKey:
 		return nil, hub.ErrInvalidEnrollment
@@ -114,8 +114,8 @@ func (l *Ledger) enroll(tx store.Tx, node *hub.Node, req *agentv1.EnrollRequest)
 	nt.cursor, nt.cursorChanged = hub.Cursor{}, true
 	st := &node.Status
 	st.Enrollment.UsedBy = req.PublicKey
-	if st.Enrollment.Standing {
-		st.Enrollment.Standing, st.Enrollment.ExpiresAt = false, nt.now.Add(hub.EnrollmentTTL)
+	if st.Enrollment.NonExpiring {
+		st.Enrollment.NonExpiring, st.Enrollment.ExpiresAt = false, nt.now.Add(hub.EnrollmentTTL)
 	}
 	st.Credential = &hub.Credential{ID: l.cfg.NewID(), PublicKey: req.PublicKey, EnrolledAt: nt.now}
 	st.SetBoot(hub.Boot{ID: req.BootID, Seq: req.BootSeq}, nt.now)

@@ -283,10 +283,10 @@ func TestForceDeleteNode(t *testing.T) {
 	fx.expect("n", "orders", "in_sync")
 }
 
-func TestStandingEnrollmentExpiresOnlyAfterItsUse(t *testing.T) {
+func TestNonExpiringEnrollmentExpiresOnlyAfterItsUse(t *testing.T) {
 	fx := newFixture(t)
 	fx.update(func(tx store.Tx) error {
-		_, err := fx.ledger.RegisterNode(tx, "n", nil, StandingEnrollment("token"))
+		_, err := fx.ledger.RegisterNode(tx, "n", nil, NonExpiringEnrollment("token"))
 		return err
 	})
 	for _, step := range []struct {

@@ -170,7 +170,7 @@ func TestStartFailures(t *testing.T) {
 		{"command: /no/such/program", hubv1.ClassPermanent, "command_not_found", "/no/such/program"},
 		{"command: ./true\nworkdir: /etc", hubv1.ClassPermanent, "command_not_found", "./true"},
 		{"command: /etc/passwd", hubv1.ClassPermanent, "start_failed", "permission denied"},
-		{"command: /bin/true\nworkdir: /no/such/folder", hubv1.ClassPermanent, "start_failed", "workdir"},
+		{"command: /bin/true\nworkdir: /no/such/directory", hubv1.ClassPermanent, "start_failed", "workdir"},
 		{"command: /bin/true\nenv: {A: '${secret:absent}'}", hubv1.ClassTransient, "secret_missing", "absent"},
 		{"comand: /bin/true", hubv1.ClassConfigRejected, "invalid_config", "line 1, column 1"},
 	} {

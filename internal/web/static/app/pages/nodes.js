@@ -13,7 +13,7 @@ import { Config, nodeConfigName, Operations } from "./streams.js";
 
 async function enroll(url, body) {
   const instructions = await joinInstructions("node");
-  const { node_id: node, enrolment_token: token, token_expires_at: expires } = await api.post(url, body);
+  const { node_id: node, enrollment_token: token, token_expires_at: expires } = await api.post(url, body);
   return html`${instructions(["freehold-agent", "enroll"], { node, token }, "freehold-agent run")}
     <p class="muted">It expires ${time(expires)}.</p>`;
 }
@@ -101,7 +101,7 @@ export const nodeViews = {
       {
         label: "New enrollment token",
         intro: "Using the new token revokes the node's current credentials.",
-        submit: () => enroll(`${objectPath(target)}/enrolment`, {}),
+        submit: () => enroll(`${objectPath(target)}/enrollment`, {}),
         equivalent: () => cli("enroll", "node", target.name),
       },
     ],

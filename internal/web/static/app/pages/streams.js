@@ -275,7 +275,7 @@ const operationHealth = {
   blocked: "failing",
   retrying: "warning",
   superseded: "idle",
-  cancelled: "idle",
+  canceled: "idle",
 };
 
 /** The operations on a node's streams, or on one of them. */
