@@ -9,7 +9,6 @@ import (
 	"encoding/hex"
 	"errors"
 	"fmt"
-	"os"
 	"time"
 
 	agentv1 "freehold.dev/freehold/api/agent"
@@ -38,8 +37,8 @@ func (e *OtherNodeError) Error() string {
 // The hub can replace everything in the database except the node's identity. A damaged database is
 // therefore set aside if the node is about to be enrolled, and is an error otherwise.
 func (c *Config) openStore(ctx context.Context, enrolling bool) (store.Store, error) {
-	if err := os.MkdirAll(c.Data, 0o700); err != nil {
-		return nil, fmt.Errorf("--data: %w", err)
+	if err := c.initDataDir(); err != nil {
+		return nil, err
 	}
 	options := sqlite.Options{
 		Kinds: Kinds(), Logger: c.Logger, Readers: 2, RecentBytes: 64 << 10,

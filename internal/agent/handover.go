@@ -143,6 +143,9 @@ func StopStreams(ctx context.Context, c Config) (stopped int, err error) {
 	if err := c.prepare(); err != nil {
 		return 0, err
 	}
+	if _, err := c.checkFormat(); err != nil {
+		return 0, err
+	}
 	if _, err := os.Stat(c.runs()); errors.Is(err, fs.ErrNotExist) {
 		if _, err := os.Stat(c.database()); err != nil {
 			return 0, fmt.Errorf("%s is not the data directory of an agent: %w", c.Data, err)

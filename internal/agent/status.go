@@ -102,12 +102,15 @@ func (a *agent) serve(ctx context.Context, l net.Listener) {
 // ReadStatus returns the status of the agent that owns the data directory, or the stored state if
 // it is not running. It returns ErrNotEnrolled if there is no identity.
 func ReadStatus(ctx context.Context, data string) (*Status, error) {
+	c := Config{Data: data, Logger: slog.New(slog.DiscardHandler)}
+	if _, err := c.checkFormat(); err != nil {
+		return nil, err
+	}
 	s, err := queryStatus(ctx, data)
 	if err == nil {
 		return s, nil
 	}
-	c := Config{Data: data, Logger: slog.New(slog.DiscardHandler)}
-	if _, err := os.Stat(c.database()); err != nil {
+	if !exists(c.database()) {
 		return nil, fmt.Errorf("%w (no database in %s)", ErrNotEnrolled, data)
 	}
 	db, openErr := c.openStore(ctx, false)
