@@ -192,15 +192,15 @@ func (c *randomWalk) checkConverged(s StreamStatus) {
 	if rec.attempt().open() {
 		c.t.Fatalf("%s: the attempt is still open: %+v", s.StreamID, rec)
 	}
-	rejected := c.engine[s.Target.ConfigVersion] == "rejected" || c.engine[s.Target.ConfigVersion] == "rejected late"
+	rejected := c.engine[s.Accepted.ConfigVersion] == "rejected" || c.engine[s.Accepted.ConfigVersion] == "rejected late"
 	switch {
-	case s.Target.State == hubv1.StateRunning && rec.completed(rec.desired()):
+	case s.Accepted.State == hubv1.StateRunning && rec.completed(rec.desired()):
 		if s.State != hubv1.StateCompleted {
 			c.t.Fatalf("%s has finished, and is %s", s.StreamID, s.State)
 		}
 		return
-	case s.Target.State == hubv1.StateRunning && (rejected || rec.Failure != nil):
-		if s.State == hubv1.StateRunning && s.ConfigVersion == s.Target.ConfigVersion && rejected {
+	case s.Accepted.State == hubv1.StateRunning && (rejected || rec.Failure != nil):
+		if s.State == hubv1.StateRunning && s.ConfigVersion == s.Accepted.ConfigVersion && rejected {
 			return // started before the engine began to reject it
 		}
 		if s.Error == nil {
@@ -208,10 +208,10 @@ func (c *randomWalk) checkConverged(s StreamStatus) {
 		}
 		return
 	}
-	if s.State != s.Target.State || s.ConfigVersion != s.Target.ConfigVersion || !rec.reached() {
-		c.t.Fatalf("%s is %s %s, and should be %+v", s.StreamID, s.State, s.ConfigVersion, s.Target)
+	if s.State != s.Accepted.State || s.ConfigVersion != s.Accepted.ConfigVersion || !rec.reached() {
+		c.t.Fatalf("%s is %s %s, and should be %+v", s.StreamID, s.State, s.ConfigVersion, s.Accepted)
 	}
-	if id := s.Target.ActionID; id != "" && s.Target.State == hubv1.StateRunning {
+	if id := s.Accepted.ActionID; id != "" && s.Accepted.State == hubv1.StateRunning {
 		if a := rec.action(id); a == nil || a.State == ActionStarted {
 			c.t.Fatalf("%s: restart %s was never resolved: %+v", s.StreamID, id, rec)
 		}

@@ -206,8 +206,8 @@ func (c *Core) Stale(bootSeq, reportSeq int64) (newerBoot bool) {
 // StreamStatus is the local status of a stream.
 type StreamStatus struct {
 	agentv1.StreamReport
-	// Target replaces the summary in StreamReport.Target.
-	Target   Target       `json:"target"`
+	// Accepted is the full record of the generation that StreamReport.Target summarizes.
+	Accepted Target       `json:"accepted"`
 	Engine   hubv1.Engine `json:"engine,omitempty"`
 	Attempt  *Attempt     `json:"attempt,omitempty"`
 	Restarts int64        `json:"restarts"`
@@ -220,7 +220,7 @@ func (c *Core) Streams() []StreamStatus {
 	out := make([]StreamStatus, 0, len(c.streams))
 	for _, id := range c.streamIDs() {
 		s := c.streams[id]
-		st := StreamStatus{StreamReport: s.report(), Target: s.saved.Target, Restarts: max(0, s.starts-1)}
+		st := StreamStatus{StreamReport: s.report(), Accepted: s.saved.Target, Restarts: max(0, s.starts-1)}
 		st.Engine = c.contents[s.saved.Target.content()]
 		if a := s.saved.attempt(); a != nil {
 			st.Attempt = new(*a)

@@ -149,7 +149,7 @@ func storedStatus(ctx context.Context, db store.Store, runs string) (*Status, er
 		all, _, err := records.List(r, store.Query{})
 		for _, rec := range all {
 			stored := &stream{id: rec.Name, rec: rec.Spec, saved: rec.Spec}
-			st := StreamStatus{StreamReport: stored.report(), Target: rec.Spec.Target}
+			st := StreamStatus{StreamReport: stored.report(), Accepted: rec.Spec.Target}
 			if slices.ContainsFunc(rec.Spec.Runs, func(token string) bool { return supervise.Running(ctx, runs, token) }) {
 				st.State = hubv1.StateRunning
 			} else if st.State == hubv1.StateStarting {

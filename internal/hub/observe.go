@@ -35,7 +35,8 @@ func matches(d *hubv1.Desired, o *hubv1.Observed, actionDone bool) bool {
 	if d == nil || o == nil || o.Generation != d.Generation || hasOtherTarget(d, o) {
 		return false
 	}
-	if o.State != d.State && (o.State != hubv1.StateCompleted || d.State != hubv1.StateRunning) {
+	jobCompleted := d.State == hubv1.StateRunning && o.State == hubv1.StateCompleted
+	if o.State != d.State && !jobCompleted {
 		return false
 	}
 	if d.State != hubv1.StateAbsent && !sameConfig(d, o) {
@@ -109,7 +110,7 @@ func (i *Intent) converge(now time.Time) bool {
 // observeAhead handles a node at a generation that the hub has no record of, typically after a
 // restore from a backup. Only a new write, which skips past that generation, resolves this.
 func (i *Intent) observeAhead(now time.Time, o *hubv1.Observed) bool {
-	if i.State == hubv1.IntentBlocked && i.Failure != nil && i.Failure.Code == CodeNodeAhead {
+	if i.blockedBy(CodeNodeAhead) {
 		return false
 	}
 	i.block(now, hubv1.Failure{Class: hubv1.ClassIncompatible, Code: CodeNodeAhead, Message: fmt.Sprintf(
@@ -129,7 +130,7 @@ func NeedsNewGeneration(code string) bool {
 // observeCurrent handles a node that has accepted the generation but is not in the desired state.
 func (i *Intent) observeCurrent(now time.Time, previous, o *hubv1.Observed, report ReportInfo) bool {
 	if f := i.blockingFailure(o); f != nil {
-		if i.State == hubv1.IntentBlocked && i.Failure != nil && *i.Failure == *f {
+		if i.State == hubv1.IntentBlocked && sameFailure(i.Failure, f) {
 			return false
 		}
 		i.block(now, *f)
@@ -140,8 +141,8 @@ func (i *Intent) observeCurrent(now time.Time, previous, o *hubv1.Observed, repo
 			// The agent restarts or reconnects the stream by itself.
 			return false
 		}
-		// The node has another target for this generation, because the hub was restored from a backup,
-		// and only passed through the desired state. Resending makes it report the conflict.
+		// The stream has settled in another state and reports no failure. Send the command again, so
+		// that the node either applies it or says why it cannot.
 		i.reopen(now)
 		return true
 	}
@@ -163,12 +164,13 @@ func (i *Intent) observeCurrent(now time.Time, previous, o *hubv1.Observed, repo
 	if i.AwaitReport != nil && (resolved || !i.Attempt.ambiguous()) {
 		i.AwaitReport, i.Failure, changed = nil, nil, true
 	}
-	if f := o.Failure; f != nil && o.Settled() && !i.Attempt.Active() && i.State == hubv1.IntentConverging && (i.Failure == nil || *i.Failure != *f) {
-		i.Failure, changed = new(*f), true
+	leftToAgent := i.State == hubv1.IntentConverging && !i.Attempt.Active()
+	if leftToAgent && o.Settled() && o.Failure != nil && !sameFailure(i.Failure, o.Failure) {
+		i.Failure = new(*o.Failure)
+		changed = true
 	}
 	if resolved && i.State == hubv1.IntentConverging {
-		// Resending is harmless if the node has the same target. If it has a different target for
-		// this generation, because the hub was restored from a backup, it reports a conflict.
+		// The result of the attempt was lost. Send the command again to get one.
 		i.requeue(now, true)
 	}
 	if changed {
@@ -183,28 +185,53 @@ func (i *Intent) failureCleared(previous, o *hubv1.Observed) bool {
 	if i.State != hubv1.IntentBlocked {
 		return i.State == hubv1.IntentRetrying && i.unhealthy(o)
 	}
-	wasReported := previous != nil && previous.Generation == i.Generation && previous.Failure != nil && i.Failure != nil && *previous.Failure == *i.Failure
-	return i.unhealthy(o) || wasReported && i.Failure.Class.Blocks() && (o.Failure == nil || !o.Failure.Class.Blocks())
+	if i.unhealthy(o) {
+		return true
+	}
+	wasReported := previous != nil && previous.Generation == i.Generation && sameFailure(previous.Failure, i.Failure)
+	return wasReported && blocks(i.Failure) && !blocks(o.Failure)
+}
+
+// sameFailure reports whether a and b are both set and are equal.
+func sameFailure(a, b *hubv1.Failure) bool { return a != nil && b != nil && *a == *b }
+
+// blocks reports whether f is set and needs operator action.
+func blocks(f *hubv1.Failure) bool { return f != nil && f.Class.Blocks() }
+
+// blockedBy reports whether the intent is blocked by a failure with the given code.
+func (i *Intent) blockedBy(code string) bool {
+	return i.State == hubv1.IntentBlocked && failureCode(i.Failure) == code
 }
 
 // blockingFailure returns the failure with which o, an observation of the current generation,
 // blocks the intent, or nil. An observed failure may predate an active attempt, so it counts only
 // after the attempt has ended.
 func (i *Intent) blockingFailure(o *hubv1.Observed) *hubv1.Failure {
+	if conflict := i.generationConflict(o); conflict != nil {
+		return conflict
+	}
+	// A fallback counts even while the old version is still starting, because a retry would undo it.
+	final := o.Settled() || failureCode(o.Failure) == hubv1.CodeFellBack
+	if blocks(o.Failure) && final && !i.Attempt.Active() {
+		return o.Failure
+	}
+	if i.actionPending() && slices.Contains(o.InterruptedActions, i.Desired.ActionID) {
+		return &failureInterrupted
+	}
+	return nil
+}
+
+// generationConflict returns a failure if the node has accepted a different command under the
+// intent's generation. In that case, o describes that command and not the intent.
+func (i *Intent) generationConflict(o *hubv1.Observed) *hubv1.Failure {
 	if hasOtherTarget(&i.Desired, o) {
 		return &hubv1.Failure{Class: hubv1.ClassIncompatible, Code: hubv1.CodeGenerationConflict, Message: fmt.Sprintf(
 			"node has already accepted generation %d with a different spec; set the desired state again", o.Generation)}
 	}
-	// After a conflict, o describes the node's own target and not this intent.
+	// The reported target omits the action ID. If only that differs, the conflict shows when the node
+	// rejects the command.
 	if a := i.Attempt; a != nil && failureCode(a.Result) == hubv1.CodeGenerationConflict {
 		return a.Result
-	}
-	// A fallback counts while the old version is still starting: a retry would undo it.
-	if f := o.Failure; f != nil && f.Class.Blocks() && (o.Settled() || f.Code == hubv1.CodeFellBack) && !i.Attempt.Active() {
-		return f
-	}
-	if i.actionPending() && slices.Contains(o.InterruptedActions, i.Desired.ActionID) {
-		return &failureInterrupted
 	}
 	return nil
 }
@@ -217,10 +244,9 @@ func (i *Intent) observeBehind(now time.Time, report ReportInfo) bool {
 		// The node lost its state. Start over with a fresh retry budget.
 		i.Retry.Count = 0
 		i.reopen(now)
-	case i.State == hubv1.IntentBlocked && i.Failure != nil && i.Failure.Code == CodeNodeAhead:
-		i.reopen(now)
-	case i.State == hubv1.IntentBlocked && failureCode(i.Failure) == hubv1.CodeGenerationConflict && report.Full:
-		// The node lost the conflicting target along with its state.
+	case i.blockedBy(CodeNodeAhead), i.blockedBy(hubv1.CodeGenerationConflict) && report.Full:
+		// The node lost its state, so the generation is free again. After a conflict, only a full
+		// report proves that: the stored observation may be older than the rejected command.
 		i.reopen(now)
 	case i.State != hubv1.IntentConverging:
 		return false

@@ -123,8 +123,8 @@ func (s *oracle) effect(n *node, e agent.Effect) {
 	n.sim.t.Helper()
 	key := n.label + "/" + e.Stream
 	st := n.status(e.Stream)
-	sameVersion := e.ConfigVersion == st.Target.ConfigVersion && e.Digest == st.Target.Digest
-	action := st.Target.ActionID
+	sameVersion := e.ConfigVersion == st.Accepted.ConfigVersion && e.Digest == st.Accepted.Digest
+	action := st.Accepted.ActionID
 	switch e.Kind {
 	case agent.EffectStart:
 		for _, r := range n.engine.runs {
@@ -136,10 +136,10 @@ func (s *oracle) effect(n *node, e agent.Effect) {
 			n.sim.t.Fatalf("%s: %s started with content that does not match %s", n.label, e.Stream, e.Digest)
 		}
 		fallback := e.ConfigVersion == st.HealthyConfigVersion
-		if e.Generation > st.Target.Generation || e.Generation < s.reached[key] && !fallback {
-			n.sim.t.Fatalf("%s: %s is started at generation %d, accepted is %d, reached was %d", n.label, e.Stream, e.Generation, st.Target.Generation, s.reached[key])
+		if e.Generation > st.Accepted.Generation || e.Generation < s.reached[key] && !fallback {
+			n.sim.t.Fatalf("%s: %s is started at generation %d, accepted is %d, reached was %d", n.label, e.Stream, e.Generation, st.Accepted.Generation, s.reached[key])
 		}
-		if e.Generation == st.Target.Generation && action != "" && !slices.Contains(st.CompletedActions, action) && !slices.Contains(st.InterruptedActions, action) {
+		if e.Generation == st.Accepted.Generation && action != "" && !slices.Contains(st.CompletedActions, action) && !slices.Contains(st.InterruptedActions, action) {
 			s.begin(n, e.Stream, action)
 		}
 	case agent.EffectStop:
@@ -179,10 +179,10 @@ func (s *oracle) node(n *node) {
 	n.sim.t.Helper()
 	for _, st := range n.core.Streams() {
 		key := n.label + "/" + st.StreamID
-		if st.Target.Generation < s.highest[key] {
-			n.sim.t.Fatalf("%s: %s went back from generation %d to %d", n.label, st.StreamID, s.highest[key], st.Target.Generation)
+		if st.Accepted.Generation < s.highest[key] {
+			n.sim.t.Fatalf("%s: %s went back from generation %d to %d", n.label, st.StreamID, s.highest[key], st.Accepted.Generation)
 		}
-		s.highest[key] = st.Target.Generation
+		s.highest[key] = st.Accepted.Generation
 		if st.Attempt != nil && st.Attempt.State == hubv1.AttemptSucceeded {
 			s.reached[key] = max(s.reached[key], st.Attempt.Generation)
 		}

@@ -54,7 +54,7 @@ func (n *node) accepted(stream string) []int64 {
 	var generations []int64
 	for _, st := range n.core.Streams() {
 		if st.StreamID == stream {
-			generations = append(generations, st.Target.Generation)
+			generations = append(generations, st.Accepted.Generation)
 		}
 	}
 	return generations
@@ -190,8 +190,8 @@ func TestClonedNodeIsDetected(t *testing.T) {
 				sim.check()
 			}
 			sim.wantInSync(n.name, "orders", 2)
-			if loser.status("orders").Target.Generation != 1 || winner.status("orders").Target.Generation != 2 {
-				t.Fatalf("generation 2 went to the wrong agent: %s has %+v, %s has %+v", winner.label, winner.status("orders").Target, loser.label, loser.status("orders").Target)
+			if loser.status("orders").Accepted.Generation != 1 || winner.status("orders").Accepted.Generation != 2 {
+				t.Fatalf("generation 2 went to the wrong agent: %s has %+v, %s has %+v", winner.label, winner.status("orders").Accepted, loser.label, loser.status("orders").Accepted)
 			}
 
 			// Removing one agent clears the condition.
