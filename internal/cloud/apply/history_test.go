@@ -144,48 +144,6 @@ func TestRestartDropsQueuedApply(t *testing.T) {
 	}
 }
 
-func TestMigrateHistory(t *testing.T) {
-	d := newFixture(t)
-	d.update(func(tx store.Tx, rec *Record) error {
-		for _, row := range []string{
-			`{"id":"z","trigger":"created","startedAt":"2026-01-01T00:00:00Z","finishedAt":"2026-01-01T00:00:02Z","seconds":2,
-			"result":"succeeded","phase":"done","plan":{"add":1,"change":0,"destroy":0},
-			"resources":[{"address":"a.b","action":"create","state":"done","started":"2026-01-01T00:00:00Z","duration":1500000000}]}`,
-			`{"id":"y","result":"blocked","error":"no","blocked":["a.b (delete)"],"planId":"p"}`,
-		} {
-			if _, err := tx.Append("applies", rec.UID, []byte(row)); err != nil {
-				return err
-			}
-		}
-		rec.Tenant, rec.Run = "prod", &Run{ID: "x"}
-		return rec.Write(tx)
-	})
-	start := time.Date(2026, 1, 1, 0, 0, 0, 0, time.UTC)
-	end := start.Add(2 * time.Second)
-	want := []cloudv1.Apply{
-		{ID: "x", Result: "running"},
-		{ID: "y", Result: "blocked", Error: "no", Blocked: []string{"a.b (delete)"}, PlanID: "p"},
-		{
-			ID: "z", Trigger: "created", StartedAt: start, FinishedAt: &end, Seconds: 2,
-			Result: "succeeded", Phase: "done", Plan: cloudv1.PlanSummary{Add: 1},
-			Resources: []cloudv1.ApplyResource{{Address: "a.b", Action: "create", State: "done", StartedAt: start, Seconds: 1.5}},
-		},
-	}
-	for range 2 {
-		d.restart()
-		if diff := cmp.Diff(want, d.applies()); diff != "" {
-			t.Fatalf("applies (-want +got):\n%s", diff)
-		}
-	}
-	d.update(func(tx store.Tx, _ *Record) error {
-		rows, err := tx.Scan("applies", store.Scan{})
-		if len(rows) != 0 {
-			t.Errorf("%d legacy rows remain", len(rows))
-		}
-		return err
-	})
-}
-
 func TestRunOfDeletedTenantDoesNotAffectSuccessor(t *testing.T) {
 	d := newFixture(t)
 	d.fakeRun("current")

@@ -16,7 +16,6 @@ import (
 
 	"golang.org/x/sync/singleflight"
 
-	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/tofu"
 	"freehold.dev/freehold/internal/kernel/fspath"
 	"freehold.dev/freehold/internal/kernel/rest"
@@ -217,11 +216,7 @@ func (s *Service) readPending(ctx context.Context) (known map[string]bool, pendi
 			if err != nil {
 				return err
 			}
-			legacy, err := r.Scan(legacyHistoryTable, store.Scan{Key: uid, Limit: 1})
-			if err != nil {
-				return err
-			}
-			if rec.Run != nil || rec.Queued != nil || len(legacy) > 0 {
+			if rec.Run != nil || rec.Queued != nil {
 				pending = append(pending, rec)
 			}
 		}
@@ -244,26 +239,17 @@ func (s *Service) adopt(ctx context.Context) error {
 	return errors.Join(s.clearPlans(), s.removeOrphans(known))
 }
 
-// adoptTenant migrates the tenant's history and monitors its run if that is still active. The
-// controller settles a run that has exited, unless a replica owns it, and queues an apply again if it
-// is still needed.
+// adoptTenant drops the tenant's queued apply, which the controller requests again if it is still
+// needed, and resumes monitoring its run. On a single server, a run that has already exited is left
+// for the controller to settle. A replica always settles its own runs.
 func (s *Service) adoptTenant(ctx context.Context, rec *Record) error {
-	err := s.withRecord(ctx, rec.UID, func(tx store.Tx, rec *Record) error {
-		err := migrateHistory(tx, rec)
-		if s.Replica == "" { // Otherwise the queue is the leader's.
-			err = errors.Join(err, dropQueued(tx, rec))
-		}
-		if err != nil || rec.Run == nil {
+	if s.Replica == "" { // Among replicas, the queue belongs to the leader.
+		if err := s.withRecord(ctx, rec.UID, dropQueued); err != nil {
 			return err
 		}
-		// A run started by an earlier release has no apply object yet.
-		if _, err := cloud.Applies.Get(tx, cloud.SubName(rec.Tenant, rec.Run.ID)); !errors.Is(err, store.ErrNotFound) {
-			return err
-		}
-		return putApply(tx, rec, runningApply(*rec.Run, tofu.Progress{}))
-	})
-	if err != nil || rec.Run == nil || s.isRemote(rec) {
-		return err
+	}
+	if rec.Run == nil || s.isRemote(rec) {
+		return nil
 	}
 	busy, err := s.dir(rec.UID).Busy()
 	if (busy || rec.Owner != "") && s.acquire(rec.UID, rec.Tenant, true) == nil {

@@ -45,9 +45,6 @@ func Applies() *resource.Definition[struct{}, cloudv1.Apply] {
 
 func wireApply(obj meta.Resource[struct{}, cloudv1.Apply]) cloudv1.ApplyObject {
 	a := obj.Status
-	if !a.StartedAt.IsZero() && a.StartedAt.Before(obj.Metadata.CreatedAt) {
-		obj.Metadata.CreatedAt = a.StartedAt // migrated applies were stored long after they ran
-	}
 	if a.FinishedAt == nil {
 		a.Seconds = time.Since(a.StartedAt).Seconds()
 	}

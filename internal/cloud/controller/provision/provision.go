@@ -144,7 +144,6 @@ func checkScaleUp(s *cluster.Snapshot, cfg *rendered) error {
 
 // guard allows a plan to destroy only machines that are ready for removal or tainted.
 func guard(rec *apply.Record) (g tofu.Guard) {
-	g.Addresses = []string{legacyBootstrap}
 	for _, r := range rec.Removing {
 		if r.Ready {
 			g.Slots = append(g.Slots, r.Slot)

@@ -16,10 +16,6 @@ import (
 	"freehold.dev/freehold/internal/cloud/tofu"
 )
 
-// legacyBootstrap is the resource with which earlier releases bootstrapped etcd. Destroying it only
-// removes it from the state.
-const legacyBootstrap = "talos_machine_bootstrap.cluster"
-
 // MachineAddress returns the address of the OpenTofu resource that configures a slot's machine.
 func MachineAddress(slot string) string {
 	return fmt.Sprintf("talos_machine_configuration_apply.machine[%q]", slot)

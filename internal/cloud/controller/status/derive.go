@@ -7,7 +7,6 @@ import (
 	"k8s.io/apimachinery/pkg/util/version"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
-	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/access"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
@@ -127,8 +126,6 @@ func (v *view) tenantStatus() cloudv1.TenantStatus {
 	s.TalosVersion = v.lowestVersion(func(m *cloud.Machine) string { return m.Status.TalosVersion })
 	s.KubernetesVersion = v.lowestVersion(func(m *cloud.Machine) string { return m.Status.KubernetesVersion })
 	s.Conditions = cluster.WithConditions(s.Conditions, v.now, v.unreachableCondition(v.Machines), v.tenantReadiness(s).condition())
-	// Earlier releases stored this condition.
-	s.Conditions = slices.DeleteFunc(s.Conditions, func(c meta.Condition) bool { return c.Type == "PluginsPending" })
 	return s
 }
 
