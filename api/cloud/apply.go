@@ -39,7 +39,7 @@ type Apply struct {
 	StartedAt  time.Time       `json:"startedAt" doc:"When the apply started."`
 	FinishedAt *time.Time      `json:"finishedAt,omitempty" doc:"When the apply ended, if it has."`
 	Seconds    float64         `json:"seconds" doc:"The duration, or the time elapsed so far."`
-	Result     string          `json:"result" doc:"One of queued, running, succeeded, failed, blocked, cancelled, interrupted, timedOut or killed."`
+	Result     string          `json:"result" doc:"One of queued, running, succeeded, failed, blocked, canceled, interrupted, timedOut or killed."`
 	Error      string          `json:"error,omitempty" doc:"The first error."`
 	Blocked    []string        `json:"blocked,omitempty" doc:"The resources that the plan would destroy or replace unexpectedly."`
 	PlanID     string          `json:"planId,omitempty" doc:"The ID with which a blocked plan is approved."`

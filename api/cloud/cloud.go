@@ -58,11 +58,19 @@ const (
 
 // Reasons of the Applied condition.
 const (
-	ReasonApplyFailed   = "Failed"
-	ReasonApplyCanceled = "Cancelled"
-	ReasonRemovalWaits  = "RemovalWaits"  // only a blocked removal remains
-	ReasonTeardownWaits = "TeardownWaits" // the same, for a deleted tenant
-	ReasonInternalError = "InternalError" // a controller panicked; also a reason of Ready
+	ReasonApplyFailed       = "Failed"            // the last apply failed and will be retried
+	ReasonApplyCanceled     = "Canceled"          // a user canceled the apply
+	ReasonRenderFailed      = "RenderFailed"      // the OpenTofu configuration cannot be generated
+	ReasonStartFailed       = "StartFailed"       // OpenTofu could not be started
+	ReasonResultNotRecorded = "ResultNotRecorded" // a run has exited, but storing its result failed
+	ReasonRolloutError      = "RolloutError"      // the next rolling change could not be determined or stored
+	ReasonManifestsFailed   = "ManifestsFailed"   // the bootstrap manifests could not be updated
+	ReasonDraining          = "Draining"          // a removal is waiting for pods to be evicted
+	ReasonResetting         = "Resetting"         // a removal is waiting for a reset to finish
+	ReasonRemovalBlocked    = "RemovalBlocked"    // a removal may need the operator's help
+	ReasonTeardownBlocked   = "TeardownBlocked"   // a machine of a deleted tenant cannot be reset
+	ReasonTeardownFailed    = "TeardownFailed"    // the run that destroys a deleted tenant failed
+	ReasonInternalError     = "InternalError"     // a controller panicked; also a reason of Ready
 )
 
 // ReasonStopped is the reason of the Updating condition after a machine failed to update.
@@ -93,7 +101,7 @@ const (
 	// is the address of one of them.
 	ConditionEndpointNotRedundant = "EndpointNotRedundant"
 	// ConditionCAExpiring is True if one of the tenant's CAs expires soon.
-	ConditionCAExpiring = "AuthorityEnds"
+	ConditionCAExpiring = "CAExpiring"
 	// ConditionEtcdUnhealthy is True if etcd is unhealthy.
 	ConditionEtcdUnhealthy = "EtcdUnhealthy"
 	// ConditionTalosVersionAhead is True if machines were upgraded outside Freehold to a later Talos

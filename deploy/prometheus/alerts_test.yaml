@@ -55,7 +55,7 @@ tests:
       - {series: 'freehold_object_unhealthy{job="freehold", instance="b", kind="Tenant", name="blocked", health="failing", reason="Blocked"}', values: 1x70}
       - {series: 'freehold_object_unhealthy{job="freehold", kind="Tenant", name="retrying", health="failing", reason="Failed"}', values: 1x8 stale _ 1x8 stale}
       - {series: 'freehold_object_unhealthy{job="freehold", kind="Tenant", name="recovered", health="failing", reason="Failed"}', values: 1x5 stale}
-      - {series: 'freehold_object_unhealthy{job="freehold", kind="Tenant", name="old", health="warning", reason="AuthorityEnds"}', values: 1x70}
+      - {series: 'freehold_object_unhealthy{job="freehold", kind="Tenant", name="old", health="warning", reason="CAExpiring"}', values: 1x70}
       - {series: 'freehold_object_unhealthy{job="freehold", kind="Tenant", name="paused", health="warning", reason="Paused"}', values: 1x70}
     promql_expr_test:
       - expr: *firing

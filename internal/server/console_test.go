@@ -113,7 +113,7 @@ func TestSummaryHealth(t *testing.T) {
 	for conditions, want := range map[string]string{
 		"Ready False Failed Applied False Failed":                      "failing Failed",
 		"Ready False Failed Applied False Failed EtcdUnhealthy True x": "failing EtcdUnhealthy",
-		"Ready False Cancelled Applied False Cancelled":                "warning Cancelled",
+		"Ready False Canceled Applied False Canceled":                  "warning Canceled",
 		"Ready False Applying Applied False Applying":                  "progressing Applying",
 		"Ready False Updating Updating True Stopped":                   "failing Stopped",
 	} {

@@ -20,8 +20,8 @@ const (
 	progressInterval = time.Second
 )
 
-// Canceled is the result of an apply that a user stopped. Its spelling is stored and served.
-const Canceled = "cancelled"
+// Canceled is the result of an apply that a user stopped.
+const Canceled = "canceled"
 
 // runningApply returns the API view of a run in progress.
 func runningApply(run Run, p tofu.Progress) cloudv1.Apply {

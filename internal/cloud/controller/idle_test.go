@@ -62,7 +62,7 @@ func TestRolloutFinishesWhileNotRenderable(t *testing.T) {
 		g, worker := r.snapshot("prod").Group("w"), r.snapshot("prod").At("w-0")
 		g.Spec.ProviderClass = "unknown"
 		r.update(func(tx store.Tx) error { return cloud.NodeGroups.Update(tx, g) })
-		r.until("prod is not renderable", r.notApplied("prod", "NotRenderable", "unknown"))
+		r.until("prod is not renderable", r.notApplied("prod", "RenderFailed", "unknown"))
 		<-time.After(10 * time.Minute) // Let earlier requeues expire.
 		r.patch("prod", "7")
 		r.until("the rollout has finished", func() bool { return r.has(worker, "7") && len(r.snapshot("prod").Record.Steps) == 0 })

@@ -126,7 +126,7 @@ func TestBlockedRemovalGivesWay(t *testing.T) {
 		healthy, dead := s.At("cp-1"), s.At("cp-2")
 		r.unplug(dead)
 		r.forceDelete(healthy)
-		r.until("force waits for quorum", r.notApplied("prod", "RemovalWaits", "quorum"))
+		r.until("force waits for quorum", r.notApplied("prod", "RemovalBlocked", "quorum"))
 		r.forceDelete(dead)
 		r.until("both are removed", func() bool { return r.unbound(dead)() && r.unbound(healthy)() })
 		r.scale("prod", "cp", 1)
@@ -165,7 +165,7 @@ func TestScaleUpCancelsRemoval(t *testing.T) {
 		r.scale("prod", "cp", 2)
 		r.scale("prod", "w", 0)
 		r.until("both removals wait", func() bool {
-			return r.notApplied("prod", "RemovalWaits", s.At("cp-2").Name)() && r.notApplied("prod", "RemovalWaits", s.At("w-0").Name)()
+			return r.notApplied("prod", "RemovalBlocked", s.At("cp-2").Name)() && r.notApplied("prod", "RemovalBlocked", s.At("w-0").Name)()
 		})
 		r.scale("prod", "cp", 3)
 		r.scale("prod", "w", 1)

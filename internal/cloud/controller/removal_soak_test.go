@@ -22,7 +22,7 @@ func deadControlPlaneBlocksNothing(r *env) {
 	dead := s.At("cp-1")
 	r.unplug(dead)
 	r.delete(cloud.Machines.Kind.Name, dead.Name)
-	r.until("the remedy is named", r.notApplied("prod", "RemovalWaits", dead.Name+" --force"))
+	r.until("the remedy is named", r.notApplied("prod", "RemovalBlocked", dead.Name+" --force"))
 	r.patch("prod", "7")
 	r.until("the others are updated", func() bool { return r.has(s.At("cp-0"), "7") && r.has(s.At("cp-2"), "7") })
 	r.scale("prod", "cp", 2)
@@ -72,7 +72,7 @@ func finalizerRemovedByHand(r *env) {
 	scheduled, unscheduled := s.At("w-0"), s.At("w-1")
 	r.unplug(scheduled)
 	r.delete(cloud.Machines.Kind.Name, scheduled.Name)
-	r.until("the removal waits", r.notApplied("prod", "RemovalWaits", scheduled.Name))
+	r.until("the removal waits", r.notApplied("prod", "RemovalBlocked", scheduled.Name))
 	for _, m := range []*cloud.Machine{scheduled, unscheduled} {
 		r.editAndDelete(m, func(m *cloud.Machine) { m.Finalizers = nil })
 	}

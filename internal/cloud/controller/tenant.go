@@ -128,14 +128,14 @@ func (r *tenantReconciler) converge(ctx context.Context, s *cluster.Snapshot) (c
 		return cluster.Result{}, err
 	}
 	if constraints.Rollout, err = r.updater.Step(ctx, s); err != nil {
-		return cluster.NotApplied("NotCompared", err.Error(), 0), err
+		return cluster.NotApplied(cloudv1.ReasonRolloutError, err.Error(), 0), err
 	}
 	unsynced := r.manifests.Sync(ctx, s, constraints.Rollout.Outdated)
 	result, err := r.provisioner.Converge(ctx, s, constraints)
 	if unsynced != nil {
 		result.After = cluster.Sooner(result.After, r.Timing.ProbeInterval)
 		if cluster.Condition(result.Conditions, cloudv1.ConditionApplied).Status == meta.ConditionTrue {
-			result = result.Merge(cluster.NotApplied("ManifestsFailed", unsynced.Error(), 0))
+			result = result.Merge(cluster.NotApplied(cloudv1.ReasonManifestsFailed, unsynced.Error(), 0))
 			result.Conditions = slices.DeleteFunc(result.Conditions, func(c meta.Condition) bool {
 				return c.Type == cloudv1.ConditionApplied && c.Status == meta.ConditionTrue
 			})
@@ -155,9 +155,9 @@ func (r *tenantReconciler) converge(ctx context.Context, s *cluster.Snapshot) (c
 // markResetting distinguishes removals that are under way from those that need attention.
 func markResetting(result cluster.Result, blockers []string) cluster.Result {
 	for i, c := range result.Conditions {
-		if (c.Reason == cloudv1.ReasonRemovalWaits || c.Reason == cloudv1.ReasonTeardownWaits) && removal.OnlyResets(blockers) {
+		if (c.Reason == cloudv1.ReasonRemovalBlocked || c.Reason == cloudv1.ReasonTeardownBlocked) && removal.OnlyResets(blockers) {
 			result.Conditions[i].Reason = "Resetting"
-		} else if c.Reason == cloudv1.ReasonRemovalWaits && removal.OnlyResets(slices.DeleteFunc(slices.Clone(blockers), removal.Draining)) {
+		} else if c.Reason == cloudv1.ReasonRemovalBlocked && removal.OnlyResets(slices.DeleteFunc(slices.Clone(blockers), removal.Draining)) {
 			result.Conditions[i].Reason = "Draining"
 		}
 	}

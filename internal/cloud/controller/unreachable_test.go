@@ -93,7 +93,7 @@ func unreachableMachineIsDeferred(r *env) {
 
 	r.inject(unreachable, talosim.Fault{Kind: talosim.NetworkRefuse})
 	r.scale("prod", "w", 1)
-	r.until("the removal waits for the unreachable machine", r.notApplied("prod", "RemovalWaits", unreachable.Name))
+	r.until("the removal waits for the unreachable machine", r.notApplied("prod", "RemovalBlocked", unreachable.Name))
 	if len(r.snapshot("prod").Machines) != 3 {
 		r.Error("a machine was released without a reset")
 	}
@@ -103,7 +103,7 @@ func unreachableMachineIsDeferred(r *env) {
 	worker := first.Machines[1]
 	r.inject(worker, talosim.Fault{Kind: talosim.NetworkHang})
 	r.delete(cloud.Tenants.Kind.Name, "prod")
-	r.until("the unreachable worker is named", r.notApplied("prod", "TeardownWaits", worker.Name))
+	r.until("the unreachable worker is named", r.notApplied("prod", "TeardownBlocked", worker.Name))
 	if r.simulated(cp).Config() == nil {
 		r.Error("the control plane was reset before the worker")
 	}

@@ -141,7 +141,7 @@ func TestCancelApply(t *testing.T) {
 		t.Fatal(err)
 	}
 	wait.Until(t, "the apply finishes", func() (any, bool) { return d.newest(), d.newest().Ended() })
-	if got := d.newest(); got.Result != "cancelled" || got.Error != "Canceled by edit-user" {
+	if got := d.newest(); got.Result != "canceled" || got.Error != "Canceled by edit-user" {
 		t.Errorf("%+v", got)
 	}
 	held := func() bool {
@@ -155,7 +155,7 @@ func TestCancelApply(t *testing.T) {
 		t.Error("the canceled apply would restart immediately")
 	}
 	_, err := c.CancelApply(t.Context(), "prod", running.ID)
-	wantError(t, err, "Conflict", "already finished: cancelled")
+	wantError(t, err, "Conflict", "already finished: canceled")
 	_, err = c.CancelApply(t.Context(), "prod", "none")
 	wantError(t, err, "NotFound")
 	for _, want := range []bool{true, false} {

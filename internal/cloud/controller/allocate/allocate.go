@@ -89,7 +89,7 @@ func Run(tx store.Tx, tenant string, modules *provider.Registry, policies Polici
 	}
 	status.ControlPlaneEndpoint = endpoint
 	status.Conditions = cluster.WithConditions(status.Conditions, time.Now(),
-		cluster.Abnormal(cloudv1.ConditionMachinesMissing, "NoMachines", strings.Join(a.shortages, "; "), "AllBound"))
+		cluster.Abnormal(cloudv1.ConditionMachinesMissing, "InsufficientMachines", strings.Join(a.shortages, "; "), "AllBound"))
 	return s, cloud.Tenants.Update(tx, s.Tenant)
 }
 

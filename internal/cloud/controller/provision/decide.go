@@ -33,7 +33,7 @@ func (d decision) conditions() []meta.Condition {
 	if d.reason == reasonApplied {
 		applied.Status = meta.ConditionTrue
 	}
-	return []meta.Condition{applied, cluster.Abnormal(cloudv1.ConditionBlocked, "WouldDestroy", d.blocked, "NothingBlocked")}
+	return []meta.Condition{applied, cluster.Abnormal(cloudv1.ConditionBlocked, "WouldDestroy", d.blocked, "NotBlocked")}
 }
 
 // decide determines whether to apply cfg now.
@@ -73,7 +73,7 @@ func decide(s *cluster.Snapshot, cfg *rendered, c Constraints, now time.Time) de
 // decideApplied reports what remains once everything that can be applied has been.
 func decideApplied(rec *apply.Record, cfg *rendered, removalBlockers []string) decision {
 	if len(removalBlockers) > 0 {
-		return decision{reason: cloudv1.ReasonRemovalWaits, message: strings.Join(removalBlockers, "; "), after: blockedRetry}
+		return decision{reason: cloudv1.ReasonRemovalBlocked, message: strings.Join(removalBlockers, "; "), after: blockedRetry}
 	}
 	deferred := cfg.deferred
 	if rec.Applied == cfg.digest {

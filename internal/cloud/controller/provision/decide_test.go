@@ -33,7 +33,7 @@ func TestDecide(t *testing.T) {
 		"older config applied":         {&apply.Record{Applied: "old"}, p, nil, true, "Applying"},
 		"no control plane":             {&apply.Record{}, &rendered{blocker: "none"}, nil, false, "Waiting"},
 		"applied except unreachable":   {&apply.Record{Applied: "new"}, &rendered{digest: "new", deferred: deferred{join: []string{"w-0"}}}, nil, false, "Waiting"},
-		"applied, removal blocked":     {&apply.Record{Applied: "new"}, p, []string{"no quorum"}, false, "RemovalWaits"},
+		"applied, removal blocked":     {&apply.Record{Applied: "new"}, p, []string{"no quorum"}, false, "RemovalBlocked"},
 		"not applied, removal blocked": {&apply.Record{Applied: "old"}, p, []string{"no quorum"}, true, "Applying"},
 		"failed, in backoff":           {&apply.Record{Failures: 1, RetryAt: now.Add(time.Second), Last: ended(tofu.Failed, "new")}, p, nil, false, "Failed"},
 		"failed, backoff over":         {&apply.Record{Failures: 1, RetryAt: now, Last: ended(tofu.Failed, "new")}, p, nil, true, "Applying"},
@@ -41,7 +41,7 @@ func TestDecide(t *testing.T) {
 		"blocked stays blocked":        {&apply.Record{Failures: 1, RetryAt: now, Last: ended(tofu.Blocked, "new")}, p, nil, false, "Blocked"},
 		"the blocked plan is approved": {&apply.Record{Failures: 1, Last: blocked, Approval: &cloudv1.Approval{Plan: "p"}}, p, nil, true, "Applying"},
 		"another plan is approved":     {&apply.Record{Failures: 1, Last: blocked, Approval: &cloudv1.Approval{Plan: "q"}}, p, nil, false, "Blocked"},
-		"canceled":                     {&apply.Record{Hold: &apply.Hold{Config: "new"}}, p, nil, false, "Cancelled"},
+		"canceled":                     {&apply.Record{Hold: &apply.Hold{Config: "new"}}, p, nil, false, "Canceled"},
 		"older config canceled":        {&apply.Record{Hold: &apply.Hold{Config: "old"}}, p, nil, true, "Applying"},
 		"interrupted":                  {&apply.Record{Last: ended(tofu.Interrupted, "new")}, p, nil, true, "Applying"},
 	} {

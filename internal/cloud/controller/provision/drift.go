@@ -32,7 +32,7 @@ func (d drift) condition() meta.Condition {
 	if len(d.changes) > 0 {
 		message = "resources changed outside Freehold: " + cluster.Summarize(d.changes)
 	}
-	return cluster.Abnormal(cloudv1.ConditionDrifted, "Differs", message, "AsApplied")
+	return cluster.Abnormal(cloudv1.ConditionDrifted, "ResourcesChanged", message, "NoDrift")
 }
 
 // checkDrift starts a drift check if one is due.

@@ -60,7 +60,7 @@ func (p *Provisioner) Converge(ctx context.Context, s *cluster.Snapshot, c Const
 	cfg, err := p.render(s, c.Rollout.Outdated)
 	if err != nil {
 		// Keep retrying: a rollout or removal in progress needs further reconciles.
-		return cluster.NotApplied("NotRenderable", err.Error(), 0), reconcile.Expected(err)
+		return cluster.NotApplied(cloudv1.ReasonRenderFailed, err.Error(), 0), reconcile.Expected(err)
 	}
 	d := decide(s, cfg, c, time.Now())
 	var found drift
@@ -91,7 +91,7 @@ func (p *Provisioner) begin(ctx context.Context, spec apply.Spec) (decision, err
 		d.reason, d.after = cloudv1.ReasonApplyCanceled, cluster.Immediately
 	case err != nil:
 		err = fmt.Errorf("apply tenant %q: %w", spec.Tenant, err)
-		return decision{reason: "NotStarted", message: err.Error()}, err
+		return decision{reason: cloudv1.ReasonStartFailed, message: err.Error()}, err
 	}
 	return d, nil
 }
@@ -173,7 +173,7 @@ func (p *Provisioner) Monitor(ctx context.Context, s *cluster.Snapshot) (cluster
 		result.After = time.Second
 		return result, err
 	case err != nil:
-		return cluster.NotApplied("NotSettled", err.Error(), 0), err
+		return cluster.NotApplied(cloudv1.ReasonResultNotRecorded, err.Error(), 0), err
 	}
 	return cluster.Result{After: cluster.Immediately}, nil
 }
@@ -221,11 +221,11 @@ func Destroyed(s *cluster.Snapshot) bool {
 func (p *Provisioner) Destroy(ctx context.Context, s *cluster.Snapshot, blockers []string) (cluster.Result, error) {
 	rec := s.Record
 	if wait := time.Until(rec.RetryAt); rec.Last != nil && rec.Last.Destroy && rec.Failures > 0 && wait > 0 {
-		return cluster.NotApplied("TeardownFailed", rec.Last.Message, wait), nil
+		return cluster.NotApplied(cloudv1.ReasonTeardownFailed, rec.Last.Message, wait), nil
 	}
 	partial := len(blockers) > 0
 	if partial && len(rec.Provisioned) == 0 {
-		return cluster.NotApplied(cloudv1.ReasonTeardownWaits, strings.Join(blockers, "; "), blockedRetry), nil
+		return cluster.NotApplied(cloudv1.ReasonTeardownBlocked, strings.Join(blockers, "; "), blockedRetry), nil
 	}
 	config, imports, err := p.renderImports(s)
 	if err != nil {

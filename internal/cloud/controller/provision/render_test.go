@@ -106,7 +106,7 @@ func TestUnreachableRemovalCausesNoApply(t *testing.T) {
 	s.At("cp-2").Status.Connected, s.At("cp-2").Status.DisconnectedAt = false, &at
 	waiting := Constraints{RemovalBlockers: []string{"m-cp-2 is unreachable"}}
 	v := decide(s.Snapshot, mustRender(t, s), waiting, at)
-	if v.reason != "RemovalWaits" || !strings.Contains(v.message, "m-cp-2") {
+	if v.reason != "RemovalBlocked" || !strings.Contains(v.message, "m-cp-2") {
 		t.Errorf("decision while the machine is unreachable = %+v", v)
 	}
 	// Other changes are applied with the machine excluded.

@@ -24,7 +24,7 @@ type Progress struct {
 }
 
 func updating(reason, message string, after time.Duration) cluster.Result {
-	c := cluster.Abnormal(cloudv1.ConditionUpdating, reason, message, "AsDeclared")
+	c := cluster.Abnormal(cloudv1.ConditionUpdating, reason, message, "UpToDate")
 	return cluster.Result{Conditions: []meta.Condition{c}, After: after}
 }
 

@@ -73,7 +73,7 @@ func failing(t *cloud.Tenant, list []*cloud.EtcdSnapshot) meta.Condition {
 			message = fmt.Sprintf("etcd snapshot %s: %s", s.Name, readyCondition(s).Message)
 		}
 	}
-	return cluster.Abnormal(cloudv1.ConditionSnapshotsFailing, "NotTaken", message, "Taken")
+	return cluster.Abnormal(cloudv1.ConditionSnapshotsFailing, "SnapshotFailed", message, "AsExpected")
 }
 
 func request(tx store.Tx, t *cloud.Tenant, trigger cloudv1.SnapshotTrigger, upgrade string) (*cloud.EtcdSnapshot, error) {

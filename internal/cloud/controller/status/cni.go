@@ -44,5 +44,5 @@ func (v *view) cniCondition() meta.Condition {
 	if v.probe.lacksCNI {
 		message = "Nodes are NotReady because no CNI is installed; install one, or set spec.plugins.cni.type to flannel or cilium"
 	}
-	return cluster.Abnormal(cloudv1.ConditionCNIMissing, "NotInstalled", message, "AsDeclared")
+	return cluster.Abnormal(cloudv1.ConditionCNIMissing, "NotInstalled", message, "AsExpected")
 }

@@ -29,7 +29,7 @@ func (v *view) unreachableCondition(machines []*cloud.Machine) meta.Condition {
 	if message != "" {
 		message += `; if a machine has moved, edit its spec.managementAddress; if it is permanently lost, run "freehold delete machine ID --force"`
 	}
-	return cluster.Abnormal(cloudv1.ConditionMachinesUnreachable, "NoAnswer", message, "AllAnswer")
+	return cluster.Abnormal(cloudv1.ConditionMachinesUnreachable, "Unreachable", message, "AllReachable")
 }
 
 // rebooting reports whether m was told to reboot and has not timed out yet. Firmware can take minutes.
@@ -80,7 +80,7 @@ func (v *view) etcdCondition() meta.Condition {
 	if message == "" && len(etcd.Members) == 0 {
 		return meta.Condition{Type: cloudv1.ConditionEtcdUnhealthy, Status: meta.ConditionUnknown, Reason: "NotObserved"}
 	}
-	return cluster.Abnormal(cloudv1.ConditionEtcdUnhealthy, "MembersUnhealthy", message, "Quorum")
+	return cluster.Abnormal(cloudv1.ConditionEtcdUnhealthy, "MembersUnhealthy", message, "HasQuorum")
 }
 
 // expectedDown reports whether the named machine is being restarted, updated or removed, or has only
@@ -98,7 +98,7 @@ func (v *view) etcdExpected() bool {
 	applied := v.tenantCondition(cloudv1.ConditionApplied)
 	// A change that waits for etcd, or has failed, must not hide the reason.
 	stalled := v.Record.Bootstrapped && v.Record.Run == nil && !slices.ContainsFunc(machines, func(m *cloud.Machine) bool { return v.expectedDown(m.Name) })
-	settled := (applied.Status == meta.ConditionTrue || applied.Reason == cloudv1.ReasonRemovalWaits || v.Paused() || stalled) &&
+	settled := (applied.Status == meta.ConditionTrue || applied.Reason == cloudv1.ReasonRemovalBlocked || v.Paused() || stalled) &&
 		v.now.Sub(applied.LastTransitionTime) >= v.unreachableAfter
 	return slices.ContainsFunc(machines, mayRunEtcd) && (settled || v.counts(machines).Healthy == len(machines))
 }
@@ -137,7 +137,7 @@ func (v *view) versionCondition() meta.Condition {
 	if len(ahead) > 0 {
 		message = cluster.Summarize(ahead) + "; machines are not downgraded unless talosVersion is lowered, so raise it to match"
 	}
-	return cluster.Abnormal(cloudv1.ConditionTalosVersionAhead, "UpgradedExternally", message, "AsDeclared")
+	return cluster.Abnormal(cloudv1.ConditionTalosVersionAhead, "UpgradedExternally", message, "AsExpected")
 }
 
 func (v *view) caCondition() meta.Condition {
@@ -145,7 +145,7 @@ func (v *view) caCondition() meta.Condition {
 	if ca := v.probe.expiringCA; !ca.NotAfter.IsZero() && ca.NotAfter.Sub(v.now) < caWarningPeriod {
 		message = fmt.Sprintf("the %s CA expires on %s; rotate it before then with talosctl rotate-ca", ca.Name, ca.NotAfter.Format(time.DateOnly))
 	}
-	return cluster.Abnormal(cloudv1.ConditionCAExpiring, "EndsSoon", message, "Valid")
+	return cluster.Abnormal(cloudv1.ConditionCAExpiring, "ExpiresSoon", message, "Valid")
 }
 
 func (v *view) tenantCondition(kind string) meta.Condition {

@@ -289,7 +289,7 @@ func TestUnreachableCondition(t *testing.T) {
 	v := serving(newView("CP 1 r", "w 2 us"))
 	s := v.tenantStatus()
 	want := []meta.Condition{{
-		Type: cloudv1.ConditionMachinesUnreachable, Status: meta.ConditionTrue, Reason: "NoAnswer",
+		Type: cloudv1.ConditionMachinesUnreachable, Status: meta.ConditionTrue, Reason: "Unreachable",
 		Message: `m20 (10.0.0.20:50000): timed out; if a machine has moved, edit its spec.managementAddress; if it is permanently lost, run "freehold delete machine ID --force"`, LastTransitionTime: clustertest.Now,
 	}}
 	if diff := cmp.Diff(want, exceptReady(s.Conditions)); diff != "" {
@@ -305,7 +305,7 @@ func TestUnreachableCondition(t *testing.T) {
 	v.Tenant.Status = s
 	v.Machines[1] = clustertest.Machine(20, "w", cloudv1.RoleWorker, 'r')
 	v.now = clustertest.Now.Add(time.Hour)
-	want[0].Status, want[0].Reason, want[0].Message, want[0].LastTransitionTime = meta.ConditionFalse, "AllAnswer", "", v.now
+	want[0].Status, want[0].Reason, want[0].Message, want[0].LastTransitionTime = meta.ConditionFalse, "AllReachable", "", v.now
 	v.Machines[2] = clustertest.Machine(21, "w", cloudv1.RoleWorker, 'r')
 	if diff := cmp.Diff(want, exceptReady(v.tenantStatus().Conditions)); diff != "" {
 		t.Errorf("after reconnecting (-want +got):\n%s", diff)
@@ -373,7 +373,7 @@ func TestEtcdNotResponding(t *testing.T) {
 		{"most machines unreachable", "CP 3 cuu", long, "bring these machines back online: m11 (10.0.0.11:50000), m12 (10.0.0.12:50000)"},
 		{"all machines unreachable", "CP 3 uuu", long, ""},
 		{"machines unconfigured", "CP 3 iii", long, ""},
-		{"removal blocked", "CP 2 ccc", applied(meta.ConditionFalse, cloudv1.ReasonRemovalWaits, time.Hour), "no quorum"},
+		{"removal blocked", "CP 2 ccc", applied(meta.ConditionFalse, cloudv1.ReasonRemovalBlocked, time.Hour), "no quorum"},
 		{"bootstrap in progress", "CP 3 ccc", applied(meta.ConditionFalse, "Applying", time.Hour), ""},
 		{"just bootstrapped", "CP 3 ccc", applied(meta.ConditionTrue, "Applied", time.Second), ""},
 		{"never bootstrapped", "CP 3 ccc", meta.Condition{}, ""},

@@ -32,7 +32,6 @@ export function words(name = "") {
 }
 
 const renamed = new Map([
-  ["authority ends", "CA expiring"],
   ["cancelled", "canceled"],
   ["qemu", "QEMU"],
 ]);
