@@ -23,6 +23,7 @@ import (
 	"freehold.dev/freehold/client"
 	"freehold.dev/freehold/internal/backup"
 	"freehold.dev/freehold/internal/cloud/apply"
+	"freehold.dev/freehold/internal/cloud/apply/applytest"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/server"
 	"freehold.dev/freehold/internal/server/servertest"
@@ -230,7 +231,9 @@ func TestPostgresBackupKeepsOwnSpooledStates(t *testing.T) {
 	noError(t, os.WriteFile(st.Data.Join("replica"), []byte("a\n"), 0o600))
 	s := servertest.Start(t, configOn(t, st))
 	for _, owner := range []string{"a", "b"} {
-		noError(t, s.Store.Update(ctx, (&apply.Record{UID: "of-" + owner, Owner: owner}).Write))
+		noError(t, s.Store.Update(ctx, func(tx store.Tx) error {
+			return applytest.WriteRecord(tx, &apply.Record{UID: "of-" + owner, Owner: owner})
+		}))
 		spoolState(t, st.Data, "of-"+owner)
 	}
 	_, err := server.Backup(ctx, st, file, "", "test")

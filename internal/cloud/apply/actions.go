@@ -139,7 +139,7 @@ func (s *Service) updateAudited(ctx context.Context, tenant, by, action string, 
 		if err := s.audit(ctx, tx, t, by, action, detail); err != nil {
 			return err
 		}
-		return rec.Write(tx)
+		return rec.write(tx)
 	})
 	if err == nil {
 		s.Wake(tenant)

@@ -171,7 +171,7 @@ func (s *Service) deleteState(_ http.ResponseWriter, r *http.Request) error {
 			return nil
 		}
 		rec.State.Deleted = true
-		return rec.Write(tx)
+		return rec.write(tx)
 	})
 }
 
@@ -204,7 +204,7 @@ func (s *Service) lockState(w http.ResponseWriter, r *http.Request) error {
 			return lockedError{l.Info}
 		}
 		rec.Lock = &Lock{Run: rec.Run.ID, ID: id, Info: info, Taken: true}
-		return rec.Write(tx)
+		return rec.write(tx)
 	})
 }
 
@@ -221,7 +221,7 @@ func (s *Service) unlockState(w http.ResponseWriter, r *http.Request) error {
 			return err
 		}
 		rec.Lock = reservedLock(rec.Run)
-		return rec.Write(tx)
+		return rec.write(tx)
 	})
 }
 

@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/record"
 	"freehold.dev/freehold/internal/cloud/tofu"
 	"freehold.dev/freehold/internal/cloud/tofu/tofutest"
 	"freehold.dev/freehold/internal/cloud/tofu/tofutest/fakeprovider"
@@ -103,7 +104,7 @@ func (d *fixture) fakeRun(run string) string {
 		rec.Tenant = d.tenant.Name
 		rec.Run = &Run{ID: run, Credential: hashCredential(credential), Started: time.Now()}
 		rec.Lock = reservedLock(rec.Run)
-		return errors.Join(putApply(tx, rec, runningApply(*rec.Run, tofu.Progress{})), rec.Write(tx))
+		return errors.Join(putApply(tx, rec, runningApply(*rec.Run, tofu.Progress{})), rec.write(tx))
 	})
 	if err != nil {
 		d.Fatal(err)
@@ -303,7 +304,7 @@ func TestErase(t *testing.T) {
 		if _, n, err := cloud.Applies.List(r, store.Query{}); err != nil || n != 0 {
 			t.Errorf("%d applies remain, error %v", n, err)
 		}
-		left, err := r.Blobs(blobPrefix)
+		left, err := r.Blobs(record.Prefix)
 		if len(left) > 0 {
 			t.Errorf("left: %v", left)
 		}

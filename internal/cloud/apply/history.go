@@ -131,7 +131,7 @@ func (s *Service) publish(ctx context.Context, uid string, run Run) {
 			logged := rec.Run.Logged
 			err := errors.Join(renewLease(tx, uid, lease), s.appendLog(tx, rec))
 			if rec.Run.Logged != logged {
-				err = errors.Join(err, rec.Write(tx))
+				err = errors.Join(err, rec.write(tx))
 			}
 			if progressErr == nil {
 				err = errors.Join(err, putApply(tx, rec, runningApply(run, progress)))

@@ -148,7 +148,7 @@ func TestRunOfDeletedTenantDoesNotAffectSuccessor(t *testing.T) {
 	d := newFixture(t)
 	d.fakeRun("current")
 	d.update(func(tx store.Tx, _ *Record) error {
-		return (&Record{UID: "old", Tenant: "prod", Run: &Run{ID: "stale"}}).Write(tx)
+		return (&Record{UID: "old", Tenant: "prod", Run: &Run{ID: "stale"}}).write(tx)
 	})
 	if err := errors.Join(d.Settle(t.Context(), "old", "prod"), d.Erase(t.Context(), "old")); err != nil {
 		t.Fatal(err)

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"strings"
 
+	"freehold.dev/freehold/internal/cloud/record"
 	"freehold.dev/freehold/internal/kernel/secrets"
 	"freehold.dev/freehold/internal/kernel/store"
 )
@@ -35,11 +36,10 @@ func readPassphrase(r store.Reader, root *secrets.Root, uid string) (string, err
 	return string(p), nil
 }
 
-const blobPrefix = "cloud/tenants/"
+func blobName(uid, name string) string { return record.Prefix + uid + "/" + name }
 
-func blobName(uid, name string) string { return blobPrefix + uid + "/" + name }
-
-// HoldsJSON reports whether the named blob of the store is an apply record or a state.
+// HoldsJSON reports whether the named blob of the store is one of a tenant's records or states.
 func HoldsJSON(blob string) bool {
-	return strings.HasPrefix(blob, blobPrefix) && (strings.HasSuffix(blob, "/record") || strings.Contains(blob, "/states/"))
+	isState := strings.HasPrefix(blob, record.Prefix) && strings.Contains(blob, "/states/")
+	return isState || record.IsBlob(blob)
 }

@@ -169,7 +169,7 @@ type DriftCheck struct {
 	Digest string    `json:"digest"`
 	At     time.Time `json:"at"`
 	// Changes lists the drifted resources as "address (action)".
-	Changes []string `json:"differs,omitempty"`
+	Changes []string `json:"changes,omitempty"`
 }
 
 // CheckDrift plans in the background, stores the result in [Record.Drift] and wakes the tenant if
@@ -216,7 +216,7 @@ func (s *Service) checkDrift(ctx context.Context, spec Spec) error {
 			// Record the attempt, so that it is not repeated until the next check is due.
 			rec.Drift = &DriftCheck{Digest: spec.Digest, At: s.Now().UTC()}
 		}
-		return rec.Write(tx)
+		return rec.write(tx)
 	})
 	if drifted {
 		s.Wake(spec.Tenant)

@@ -121,7 +121,7 @@ func (s *Service) recordQueued(ctx context.Context, spec Spec) error {
 		q.Digest, q.Destroy = spec.Digest, spec.Destroy
 		rec.Tenant, rec.Queued = spec.Tenant, q
 		a := cloudv1.Apply{ID: q.ID, Trigger: spec.Trigger, Destroy: q.Destroy, StartedAt: q.Since, Result: cloudv1.ApplyQueued}
-		return errors.Join(putApply(tx, rec, a), rec.Write(tx))
+		return errors.Join(putApply(tx, rec, a), rec.write(tx))
 	})
 }
 
@@ -135,7 +135,7 @@ func dropQueued(tx store.Tx, rec *Record) error {
 		return err
 	}
 	rec.Queued = nil
-	return rec.Write(tx)
+	return rec.write(tx)
 }
 
 // HasBacklog reports whether any tenant is queued.

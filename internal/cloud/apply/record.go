@@ -3,51 +3,36 @@ package apply
 import (
 	"context"
 	"encoding/json"
-	"errors"
-	"fmt"
 	"slices"
 	"time"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/record"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// Record is the durable per-tenant data that is carried from one run to the next.
+const applyRecord record.Kind[Record] = "apply"
+
+// Record describes a tenant's OpenTofu state and runs. Only this package writes it.
 type Record struct {
-	UID    string `json:"uid"`
+	UID    string `json:"-"`
 	Tenant string `json:"tenant"`
-	// Endpoint is the control plane endpoint derived from the first control plane machine.
-	Endpoint string `json:"endpoint,omitempty"`
-	// EndpointSlot is the slot that will supply Endpoint once its machine is provisioned.
-	EndpointSlot string `json:"endpointSlot,omitempty"`
-	// Bootstrap is the slot whose machine bootstraps etcd. It is fixed once chosen, so that etcd is
-	// never bootstrapped twice.
-	Bootstrap string `json:"bootstrap,omitempty"`
-	// Bootstrapped is true once an etcd member has been observed. It is cleared only when the tenant
-	// is left without a control plane on purpose.
-	Bootstrapped bool `json:"bootstrapped,omitempty"`
-	// Applied is the digest of the applied configuration. It is empty after an unsuccessful run.
-	Applied string `json:"applied,omitempty"`
+
+	// State describes the current state version.
+	State *StateInfo `json:"state,omitempty"`
+	// Lock is the state lock, which Run holds.
+	Lock *Lock `json:"lock,omitempty"`
 	// Slots lists, sorted, the slots that have a machine configuration in the state.
 	Slots []string `json:"slots,omitempty"`
 	// Provisioned lists the provider-created machines in the state, sorted by slot.
-	Provisioned []ProvisionedMachine `json:"made,omitempty"`
+	Provisioned []ProvisionedMachine `json:"provisioned,omitempty"`
+	// Projected is the state version that Slots and Provisioned were read from.
+	Projected int64 `json:"projected,omitempty"`
 	// Touched lists, sorted, the slots that a run may have modified, even if the state does not
 	// show it.
 	Touched []string `json:"touched,omitempty"`
-	// Removing lists the slots that the plan guard allows to be destroyed.
-	Removing []Removal `json:"removing,omitempty"`
-	// StaleNodes lists the Kubernetes Nodes of removed machines that remain to be deleted.
-	StaleNodes []string `json:"staleNodes,omitempty"`
-	// Steps lists the rolling changes in progress.
-	Steps []Step `json:"steps,omitempty"`
-	// Manifests maps each object of the bootstrap manifests to the digest that the cluster has.
-	// ManifestSource identifies the machine configurations that they were last complete for.
-	Manifests      map[string]string `json:"manifests,omitempty"`
-	ManifestSource string            `json:"manifestSource,omitempty"`
-	// ManifestUpdates maps the objects that have been updated to the time of the last update.
-	ManifestUpdates map[string]time.Time `json:"manifestUpdates,omitempty"`
+
 	// Queued is the run that is waiting for capacity.
 	Queued *QueuedRun `json:"queued,omitempty"`
 	// Run is the run that is active or not yet settled.
@@ -58,21 +43,20 @@ type Record struct {
 	Logs []string `json:"logs,omitempty"`
 	// Last is the result of the most recent finished run.
 	Last *RunResult `json:"last,omitempty"`
+	// FinishedRuns counts all runs that have finished.
+	FinishedRuns int `json:"finishedRuns,omitempty"`
+
+	// Applied is the digest of the applied configuration. It is empty after an unsuccessful run.
+	Applied string `json:"applied,omitempty"`
 	// Failures counts consecutive failed runs. The next attempt is due at RetryAt.
 	Failures int       `json:"failures,omitempty"`
 	RetryAt  time.Time `json:"retryAt,omitzero"`
-	// State describes the current state version.
-	State *StateInfo `json:"state,omitempty"`
-	// Projected is the state version that Slots and Provisioned were read from.
-	Projected int64 `json:"projected,omitempty"`
-	Lock      *Lock `json:"lock,omitempty"`
-	Hold      *Hold `json:"hold,omitempty"`
+	// Hold keeps a configuration from being applied again after a user has canceled its run.
+	Hold *Hold `json:"hold,omitempty"`
 	// Approval allows one blocked plan to run; see [tofu.Guard].
 	Approval *cloudv1.Approval `json:"approval,omitempty"`
 	// Drift is the result of the most recent drift check.
-	Drift *DriftCheck `json:"check,omitempty"`
-	// FinishedRuns counts all runs that have finished.
-	FinishedRuns int `json:"ended,omitempty"`
+	Drift *DriftCheck `json:"drift,omitempty"`
 }
 
 // ProvisionedMachine is a machine created by a provider.
@@ -82,33 +66,9 @@ type ProvisionedMachine struct {
 	ID      string `json:"id"`
 	Address string `json:"address,omitempty"`
 	// Fingerprint identifies the provider config that the machine was created from.
-	Fingerprint string `json:"from,omitempty"`
+	Fingerprint string `json:"fingerprint,omitempty"`
 	// Tainted is true if creation failed partway. The next run replaces the machine.
-	Tainted bool `json:"broken,omitempty"`
-}
-
-// RemovalAddressChanged is the reason for removing a machine whose address is no longer listed.
-const RemovalAddressChanged = "address-changed"
-
-// Removal tracks the removal of a slot and its machine.
-type Removal struct {
-	Slot    string `json:"slot"`
-	Machine string `json:"machine"`
-	// Reason is the cause of the removal, such as scale-down.
-	Reason string    `json:"reason"`
-	Since  time.Time `json:"since"`
-	// Node is the name of the machine's Kubernetes Node, which a reset machine no longer reports.
-	Node string `json:"node,omitempty"`
-	// Started is true while the removal holds the disruption lock, so that no other control plane
-	// machine is disrupted.
-	Started bool `json:"begun,omitempty"`
-	// Committed is true once the machine may have been changed. The removal cannot be canceled then.
-	Committed bool `json:"committed,omitempty"`
-	// Left is true once the machine was seen not to be an etcd member.
-	Left bool `json:"left,omitempty"`
-	// Ready is true once the machine's resources may be destroyed: it is out of etcd, and was reset
-	// or need not be. Earlier releases stored "ready" before the reset, so that key is ignored.
-	Ready bool `json:"destroyable,omitempty"`
+	Tainted bool `json:"tainted,omitempty"`
 }
 
 // Run describes a started run. See [Spec] for the fields they share.
@@ -121,7 +81,7 @@ type Run struct {
 	Addresses map[string]string `json:"addresses,omitempty"`
 	// Projected is true if the record reflected the current state when the run started.
 	Projected   bool     `json:"projected,omitempty"`
-	ImportSlots []string `json:"sought,omitempty"`
+	ImportSlots []string `json:"importSlots,omitempty"`
 	// Touched lists the slots that the run added to [Record.Touched].
 	Touched    []string      `json:"touched,omitempty"`
 	Digest     string        `json:"digest"`
@@ -163,7 +123,7 @@ type StateInfo struct {
 	Stored  time.Time `json:"stored"`
 	Size    int64     `json:"size,omitempty"`
 	// RestoredFrom is the version that this one is a restored copy of.
-	RestoredFrom int64 `json:"from,omitempty"`
+	RestoredFrom int64 `json:"restoredFrom,omitempty"`
 	// Deleted is true if the state was deleted through the backend. Its versions are retained.
 	Deleted bool `json:"deleted,omitempty"`
 }
@@ -183,18 +143,12 @@ type Lock struct {
 
 // ReadRecord returns a tenant's record, or an empty record if none is stored.
 func ReadRecord(r store.Reader, uid string) (*Record, error) {
-	raw, err := r.Blob(blobName(uid, "record"))
-	if errors.Is(err, store.ErrNotFound) {
-		return &Record{UID: uid}, nil
-	}
+	rec, err := applyRecord.Read(r, uid)
 	if err != nil {
 		return nil, err
 	}
-	rec := &Record{}
-	if err := json.Unmarshal(raw, rec); err != nil {
-		return nil, fmt.Errorf("read the apply record of tenant %s: %w", uid, store.DecodeError(err))
-	}
-	return rec, nil
+	rec.UID = uid
+	return &rec, nil
 }
 
 // recordOf returns the record of the named tenant, or store.ErrNotFound.
@@ -218,50 +172,38 @@ func (s *Service) withRecord(ctx context.Context, uid string, f func(store.Tx, *
 	})
 }
 
-// Write stores the record.
-func (rec *Record) Write(tx store.Tx) error {
-	raw, err := json.Marshal(rec)
-	if err != nil {
-		return err
-	}
-	return tx.PutBlob(blobName(rec.UID, "record"), raw)
-}
-
-// IsRemoving reports whether the slot is being removed.
-func (rec *Record) IsRemoving(slot string) bool {
-	return rec.RemovalOf(slot) != nil
-}
-
-// RemovalOf returns the slot's removal, or nil.
-func (rec *Record) RemovalOf(slot string) *Removal {
-	for i := range rec.Removing {
-		if rec.Removing[i].Slot == slot {
-			return &rec.Removing[i]
-		}
-	}
-	return nil
-}
+func (rec *Record) write(tx store.Tx) error { return applyRecord.Write(tx, rec.UID, *rec) }
 
 // HasSlot reports whether the state contains a configuration or a machine for the slot.
 func (rec *Record) HasSlot(slot string) bool {
 	return slices.Contains(rec.Slots, slot) || slices.ContainsFunc(rec.Provisioned, func(m ProvisionedMachine) bool { return m.Slot == slot })
 }
 
-// Touch adds slots to [Record.Touched].
-func (rec *Record) Touch(slots []string) {
+// touch adds slots to [Record.Touched].
+func (rec *Record) touch(slots []string) {
 	rec.Touched = append(rec.Touched, slots...)
 	slices.Sort(rec.Touched)
 	rec.Touched = slices.Compact(rec.Touched)
 }
 
-// Forget removes a slot from the record after its machine has been released.
-func (rec *Record) Forget(slot string) {
-	drop := func(s string) bool { return s == slot }
-	rec.Slots = slices.DeleteFunc(rec.Slots, drop)
-	rec.Touched = slices.DeleteFunc(rec.Touched, drop)
-	rec.Removing = slices.DeleteFunc(rec.Removing, func(r Removal) bool { return r.Slot == slot })
-	rec.Steps = slices.DeleteFunc(rec.Steps, func(s Step) bool { return s.Slot == slot })
-	if rec.Bootstrap == slot && !rec.Bootstrapped {
-		rec.Bootstrap = ""
-	}
+// ForgetSlot stops tracking a slot whose machine has been released.
+func ForgetSlot(tx store.Tx, uid, slot string) error {
+	isSlot := func(s string) bool { return s == slot }
+	return applyRecord.Update(tx, uid, func(rec *Record) {
+		rec.Slots = slices.DeleteFunc(rec.Slots, isSlot)
+		rec.Touched = slices.DeleteFunc(rec.Touched, isSlot)
+	})
+}
+
+// ForgetAllSlots is like [ForgetSlot] for every slot of a deleted tenant.
+func ForgetAllSlots(tx store.Tx, t *cloud.Tenant) error {
+	return applyRecord.Update(tx, t.UID, func(rec *Record) {
+		rec.Tenant = t.Name
+		rec.Slots, rec.Touched = nil, nil
+	})
+}
+
+// MarkTouched adds a slot to [Record.Touched], so that the next run looks for its leftover resources.
+func MarkTouched(tx store.Tx, uid, slot string) error {
+	return applyRecord.Update(tx, uid, func(rec *Record) { rec.touch([]string{slot}) })
 }

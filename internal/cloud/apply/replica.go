@@ -4,9 +4,9 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"strings"
 	"time"
 
+	"freehold.dev/freehold/internal/cloud/record"
 	"freehold.dev/freehold/internal/cloud/tofu"
 	"freehold.dev/freehold/internal/kernel/lease"
 	"freehold.dev/freehold/internal/kernel/store"
@@ -32,12 +32,12 @@ func (s *Service) Lead(ctx context.Context) error {
 // restored from it settles them. It returns the UIDs of the tenants whose latest run was not started
 // by the named replica; the states that this replica has spooled for them are outdated.
 func Disown(tx store.Tx, replica string) (remote []string, err error) {
-	infos, err := tx.Blobs(blobPrefix)
+	infos, err := tx.Blobs(record.Prefix)
 	if err != nil {
 		return nil, err
 	}
 	for _, info := range infos {
-		uid, ok := strings.CutSuffix(strings.TrimPrefix(info.Name, blobPrefix), "/record")
+		uid, ok := applyRecord.TenantOf(info.Name)
 		if !ok {
 			continue
 		}
@@ -52,7 +52,7 @@ func Disown(tx store.Tx, replica string) (remote []string, err error) {
 			remote = append(remote, uid)
 		}
 		rec.Owner = ""
-		if err := rec.Write(tx); err != nil {
+		if err := rec.write(tx); err != nil {
 			return nil, err
 		}
 	}

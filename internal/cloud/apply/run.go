@@ -115,8 +115,8 @@ func (s *Service) begin(ctx context.Context, spec Spec) (*Run, error) {
 		rec.Tenant, rec.Run, rec.Lock = spec.Tenant, run, reservedLock(run)
 		rec.Owner, rec.Queued, rec.Hold = s.Replica, nil, nil
 		run.Touched = slices.DeleteFunc(slices.Clone(spec.Slots), func(s string) bool { return slices.Contains(rec.Touched, s) })
-		rec.Touch(spec.Slots)
-		return errors.Join(putApply(tx, rec, runningApply(*run, tofu.Progress{})), rec.Write(tx))
+		rec.touch(spec.Slots)
+		return errors.Join(putApply(tx, rec, runningApply(*run, tofu.Progress{})), rec.write(tx))
 	})
 	if err != nil {
 		return nil, err
@@ -269,7 +269,7 @@ func (s *Service) settle(ctx context.Context, uid string, known *tofu.Outcome) e
 		if err := appendHistory(tx, rec, run, outcome); err != nil {
 			return err
 		}
-		return rec.Write(tx)
+		return rec.write(tx)
 	})
 	if err != nil {
 		return err
@@ -314,7 +314,7 @@ func (s *Service) finishRun(rec *Record, o tofu.Outcome) {
 			rec.Applied = ""
 		}
 		if rec.Run.Destroy && !rec.Run.Partial {
-			rec.Touched, rec.Removing = nil, nil
+			rec.Touched = nil
 		}
 	case tofu.Interrupted, Canceled:
 		rec.RetryAt = time.Time{} // Not a configuration error, so no backoff.
@@ -414,12 +414,13 @@ func (s *Service) Interrupt(ctx context.Context, uid string) error {
 			return nil
 		}
 		current.Run.Interrupt = true
-		return current.Write(tx)
+		return current.write(tx)
 	})
 }
 
-// Erase deletes a tenant's working directory, state, key, record, applies and cached secrets. It is
-// idempotent, and returns ErrRunning while a run is active on this machine.
+// Erase deletes a tenant's working directory, state, key, applies and cached secrets, and its
+// records of every kind. It is idempotent, and returns ErrRunning while a run is active on this
+// machine.
 func (s *Service) Erase(ctx context.Context, uid string) error {
 	if s.IsActive(uid) {
 		return ErrRunning

@@ -5,6 +5,7 @@ import (
 	"slices"
 	"time"
 
+	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/provider"
 	"freehold.dev/freehold/internal/cloud/talos"
 	"freehold.dev/freehold/internal/cloud/tofu"
@@ -18,10 +19,10 @@ type ConfiguredMachine struct {
 	Config []byte
 }
 
-// SeedState writes rec, the record of a new tenant, with a first state in which an existing
-// cluster's secrets and machines are already created. Unlike "tofu import", it needs no run, so the
-// tenant never exists without them.
-func (s *Service) SeedState(tx store.Tx, rec *Record, secrets *talos.Secrets, machines []ConfiguredMachine) error {
+// SeedState stores the first state of a new tenant, which already contains the secrets and machines
+// of an existing cluster. Unlike "tofu import", it needs no run, so it can share the transaction
+// that creates the tenant.
+func (s *Service) SeedState(tx store.Tx, t *cloud.Tenant, secrets *talos.Secrets, machines []ConfiguredMachine) error {
 	type object = map[string]any
 	ca, cert, key, err := secrets.ClientCredentials(365 * 24 * time.Hour)
 	if err != nil {
@@ -31,6 +32,7 @@ func (s *Service) SeedState(tx store.Tx, rec *Record, secrets *talos.Secrets, ma
 	resource := func(kind, name string, instances ...object) object {
 		return object{"mode": "managed", "type": kind, "name": name, "provider": `provider["registry.opentofu.org/siderolabs/talos"]`, "instances": instances}
 	}
+	rec := &Record{UID: t.UID, Tenant: t.Name}
 	var instances []object
 	for _, m := range machines {
 		rec.Slots = append(rec.Slots, m.Slot)
@@ -57,7 +59,7 @@ func (s *Service) SeedState(tx store.Tx, rec *Record, secrets *talos.Secrets, ma
 		return err
 	}
 	slices.Sort(rec.Slots)
-	rec.Touch(rec.Slots)
+	rec.touch(rec.Slots)
 	rec.Projected = 1
 	return s.putState(tx, rec, "import", body)
 }

@@ -16,6 +16,7 @@ import (
 
 	"golang.org/x/sync/singleflight"
 
+	"freehold.dev/freehold/internal/cloud/record"
 	"freehold.dev/freehold/internal/cloud/tofu"
 	"freehold.dev/freehold/internal/kernel/fspath"
 	"freehold.dev/freehold/internal/kernel/rest"
@@ -203,13 +204,14 @@ func (s *Service) dir(uid string) tofu.Dir { return tofu.Dir(filepath.Join(s.Dir
 func (s *Service) readPending(ctx context.Context) (known map[string]bool, pending []*Record, err error) {
 	known = map[string]bool{}
 	err = s.Store.View(ctx, func(r store.Reader) error {
-		infos, err := r.Blobs(blobPrefix)
+		infos, err := r.Blobs(record.Prefix)
 		if err != nil {
 			return err
 		}
 		for _, info := range infos {
-			uid, name, _ := strings.Cut(strings.TrimPrefix(info.Name, blobPrefix), "/")
-			if known[uid] = true; name != "record" {
+			uid, isApplyRecord := applyRecord.TenantOf(info.Name)
+			known[uid] = true
+			if !isApplyRecord {
 				continue
 			}
 			rec, err := ReadRecord(r, uid)

@@ -47,5 +47,5 @@ func (s *Service) putState(tx store.Tx, rec *Record, run string, body []byte) er
 	if err := s.putVersion(tx, rec, next, body); err != nil {
 		return err
 	}
-	return rec.Write(tx)
+	return rec.write(tx)
 }

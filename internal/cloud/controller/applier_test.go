@@ -12,6 +12,7 @@ import (
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud/apply"
+	"freehold.dev/freehold/internal/cloud/apply/applytest"
 	"freehold.dev/freehold/internal/cloud/controller/provision"
 	"freehold.dev/freehold/internal/cloud/talos"
 	"freehold.dev/freehold/internal/cloud/tofu"
@@ -217,7 +218,7 @@ func (a *fakeApplier) finish(spec apply.Spec, state *fakeState, succeeded bool) 
 		case !spec.Destroy:
 			rec.Applied = spec.Digest
 		case !spec.Partial:
-			rec.Touched, rec.Removing = nil, nil
+			rec.Touched = nil
 		}
 		return nil
 	})
@@ -229,7 +230,7 @@ func (a *fakeApplier) updateRecord(uid string, change func(store.Tx, *apply.Reco
 		if err != nil {
 			return err
 		}
-		return errors.Join(change(tx, rec), rec.Write(tx))
+		return errors.Join(change(tx, rec), applytest.WriteRecord(tx, rec))
 	})
 }
 

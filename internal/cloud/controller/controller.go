@@ -20,6 +20,7 @@
 //	snapshots  takes, schedules and prunes etcd snapshots
 //	restore    replaces etcd's data with a snapshot on request
 //
+// Each internal record has one owner; see "State ownership" in docs/explanation/cloud.md.
 // Where several controllers write one object, each rereads it in its transaction and changes only
 // its own fields. A tenant without machines is reconciled only when something changes.
 package controller

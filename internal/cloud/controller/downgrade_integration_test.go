@@ -45,7 +45,7 @@ func TestTalosIsDowngradedOnlyOnRequest(t *testing.T) {
 		boots := r.simulated(cp).State().Boots
 		request("1.12.5")
 		r.until("the upgrade was sent", func() bool {
-			step := r.snapshot("prod").Record.StepOf(cp.Name)
+			step := r.snapshot("prod").Rollout.StepOf(cp.Name)
 			return step != nil && !step.Sent.IsZero()
 		})
 		request("1.12.4")

@@ -26,11 +26,11 @@ func TestBlockedDrainIsNoDeadEnd(t *testing.T) {
 			cp := g.snapshot("prod").At("cp-0")
 			g.unplug(cp)
 			g.until("the machine is reset", g.disrupted)
-			g.until("the Node is remembered", func() bool { return len(g.snapshot("prod").Record.StaleNodes) == 1 })
+			g.until("the Node is remembered", func() bool { return len(g.snapshot("prod").Removals.StaleNodes) == 1 })
 			g.clear(cp)
 			g.until("the Node is deleted", func() bool {
 				_, exists := g.kube.Get(kubeapi.Nodes, "", cluster.NodeName(g.machine))
-				return !exists && len(g.snapshot("prod").Record.StaleNodes) == 0
+				return !exists && len(g.snapshot("prod").Removals.StaleNodes) == 0
 			})
 		},
 	} {

@@ -16,7 +16,6 @@ import (
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/cloud"
-	"freehold.dev/freehold/internal/cloud/apply"
 	"freehold.dev/freehold/internal/cloud/controller/access"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/kernel/blob"
@@ -215,7 +214,7 @@ func (r *env) String() string {
 			continue
 		}
 		status, _ := json.Marshal(t.Status)
-		record, _ := json.Marshal(w.Record)
+		record, _ := json.Marshal([]any{w.Apply, w.Endpoint, w.Bootstrap, w.Removals, w.Rollout})
 		fmt.Fprintf(&out, "\ntenant %s: %s\n record %s", t.Name, status, record)
 		for _, m := range w.Machines {
 			s, _ := json.Marshal(m.Status)
@@ -235,13 +234,13 @@ func (r *env) settled(tenant string, machines int) func() bool {
 		w := r.snapshot(tenant)
 		return w != nil && w.Tenant.Status.Phase == cloudv1.PhaseActive && w.Tenant.Status.Ready &&
 			isTrue(w.Tenant.Status.Conditions, cloudv1.ConditionApplied) && isTrue(w.Tenant.Status.Conditions, meta.ConditionReady) &&
-			len(w.Machines) == machines && len(w.Record.Removing) == 0 && w.Record.Run == nil
+			len(w.Machines) == machines && len(w.Removals.Entries) == 0 && w.Apply.Run == nil
 	}
 }
 
 // startedRemovals counts the removals that hold the disruption lock.
 func startedRemovals(s *cluster.Snapshot) int {
-	return len(cluster.Filter(s.Record.Removing, func(r apply.Removal) bool { return r.Started }))
+	return len(cluster.Filter(s.Removals.Entries, func(r cluster.Removal) bool { return r.HoldsLock }))
 }
 
 func isTrue(conditions []meta.Condition, kind string) bool {

@@ -65,7 +65,7 @@ func TestRunIsRepeatedWhenItsMachineMoves(t *testing.T) {
 	inVirtualTime(t, 0, func(r *env) {
 		r.register(2)
 		r.createTenant("prod", 1, 0)
-		r.until("the run starts", func() bool { return r.snapshot("prod").Record.Run != nil })
+		r.until("the run starts", func() bool { return r.snapshot("prod").Apply.Run != nil })
 		r.rotateLeases(r.sim.Machines()...)
 		r.until("prod is active", r.settled("prod", 1))
 	})

@@ -269,8 +269,8 @@ func (h *history) failf(format string, args ...any) {
 		for _, c := range cluster.Filter(s.Tenant.Status.Conditions, func(c meta.Condition) bool { return c.Message != "" }) {
 			fmt.Fprintf(&out, "\n%s=%s %s: %s", c.Type, c.Status, c.Reason, c.Message)
 		}
-		work, _ := json.Marshal([]any{s.Record.Run, s.Record.Steps, s.Record.Removing})
-		fmt.Fprintf(&out, "\nbootstrap %s %t, slots %v, in progress %s", s.Record.Bootstrap, s.Record.Bootstrapped, s.Record.Slots, work)
+		work, _ := json.Marshal([]any{s.Apply.Run, s.Rollout.Steps, s.Removals.Entries})
+		fmt.Fprintf(&out, "\nbootstrap %s %t, slots %v, in progress %s", s.Bootstrap.Slot, s.Bootstrap.Done, s.Apply.Slots, work)
 	}
 	h.Fatalf("seed %d: %s%s", h.seed, fmt.Sprintf(format, args...), &out)
 }

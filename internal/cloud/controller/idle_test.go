@@ -65,6 +65,6 @@ func TestRolloutFinishesWhileNotRenderable(t *testing.T) {
 		r.until("prod is not renderable", r.notApplied("prod", "RenderFailed", "unknown"))
 		<-time.After(10 * time.Minute) // Let earlier requeues expire.
 		r.patch("prod", "7")
-		r.until("the rollout has finished", func() bool { return r.has(worker, "7") && len(r.snapshot("prod").Record.Steps) == 0 })
+		r.until("the rollout has finished", func() bool { return r.has(worker, "7") && len(r.snapshot("prod").Rollout.Steps) == 0 })
 	})
 }

@@ -13,6 +13,7 @@ import (
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/api"
 	"freehold.dev/freehold/internal/cloud/apply"
+	"freehold.dev/freehold/internal/cloud/apply/applytest"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/importer"
 	"freehold.dev/freehold/internal/cloud/provider"
@@ -22,7 +23,8 @@ import (
 )
 
 // SeedState implements [importer.States].
-func (a *fakeApplier) SeedState(tx store.Tx, rec *apply.Record, secrets *talos.Secrets, machines []apply.ConfiguredMachine) error {
+func (a *fakeApplier) SeedState(tx store.Tx, t *cloud.Tenant, secrets *talos.Secrets, machines []apply.ConfiguredMachine) error {
+	rec := &apply.Record{UID: t.UID, Tenant: t.Name}
 	state := &fakeState{secrets: secrets, machines: map[string]fakeMachine{}}
 	for _, m := range machines {
 		state.machines[m.Slot] = fakeMachine{cluster.SlotGroup(m.Slot), m.Node.Endpoint, string(m.Config)}
@@ -33,7 +35,7 @@ func (a *fakeApplier) SeedState(tx store.Tx, rec *apply.Record, secrets *talos.S
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	a.states[rec.UID] = state
-	return rec.Write(tx)
+	return applytest.WriteRecord(tx, rec)
 }
 
 // prepareImport returns a function that imports the cluster of a tenant once that has been released.

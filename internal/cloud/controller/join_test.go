@@ -84,7 +84,7 @@ func TestForgottenBootstrapIsRepeated(t *testing.T) {
 		}
 		r.createListedTenant("a", machines, nil)
 		r.untilReported("a", cloudv1.ConditionJoining, "etcd has not started")
-		if r.snapshot("a").Record.Bootstrapped {
+		if r.snapshot("a").Bootstrap.Done {
 			r.Error("the tenant counts as bootstrapped without a member")
 		}
 

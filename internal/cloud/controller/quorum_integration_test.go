@@ -24,7 +24,7 @@ func withSickMember(t *testing.T, n int, scenario func(r *env, healthy, sick *cl
 		r.register(n)
 		r.createTenantAt("prod", "1.12.5", "1.35.0", n-2, 0)
 		// Removing the machine that hosts the endpoint would first start a rollout.
-		r.until("the group cp hosts the endpoint", func() bool { return r.snapshot("prod").Record.Endpoint != "" })
+		r.until("the group cp hosts the endpoint", func() bool { return r.snapshot("prod").Endpoint.URL != "" })
 		r.update(func(tx store.Tx) error {
 			if err := createGroup(tx, "prod", "healthy", cloudv1.RoleControlPlane, 1, nil); err != nil {
 				return err

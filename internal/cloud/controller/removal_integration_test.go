@@ -169,7 +169,7 @@ func TestScaleUpCancelsRemoval(t *testing.T) {
 		})
 		r.scale("prod", "cp", 3)
 		r.scale("prod", "w", 1)
-		r.until("they are canceled", func() bool { return len(r.snapshot("prod").Record.Removing) == 0 })
+		r.until("they are canceled", func() bool { return len(r.snapshot("prod").Removals.Entries) == 0 })
 		r.clear(s.At("cp-1"))
 		r.clear(s.At("w-0"))
 		r.until("prod is active", r.settled("prod", 4))
@@ -208,9 +208,9 @@ func TestBootstrapMachineIsDeletedDuringRollout(t *testing.T) {
 	inVirtualTime(t, 0, func(r *env) {
 		r.register(4)
 		r.createTenant("prod", 3, 0)
-		r.until("a machine is chosen to bootstrap", func() bool { return r.snapshot("prod").Record.Bootstrap != "" })
+		r.until("a machine is chosen to bootstrap", func() bool { return r.snapshot("prod").Bootstrap.Slot != "" })
 		s := r.snapshot("prod")
-		first := s.At(s.Record.Bootstrap)
+		first := s.At(s.Bootstrap.Slot)
 		if err := r.simulated(first).Inject(talosim.Fault{Kind: talosim.UnknownImage}); err != nil {
 			r.Fatal(err)
 		}

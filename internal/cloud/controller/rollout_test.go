@@ -83,7 +83,7 @@ func upgradeResumesAfterCrash(r *env) {
 	r.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.TalosVersion, s.KubernetesVersion = "1.12.6", "1.35.0" })
 	r.until("the first machine is upgrading", func() bool {
 		w := r.snapshot("prod")
-		return len(w.Record.Steps) == 1 && w.Machine(w.Record.Steps[0].Machine).Status.Stage == cloudv1.StageUpdating
+		return len(w.Rollout.Steps) == 1 && w.Machine(w.Rollout.Steps[0].Machine).Status.Stage == cloudv1.StageUpdating
 	})
 	r.crash()
 	r.until("every machine has the new versions", func() bool {
@@ -93,7 +93,7 @@ func upgradeResumesAfterCrash(r *env) {
 	if n := most(); n > 1 {
 		r.Errorf("%d control-plane machines were down at one time", n)
 	}
-	if c := r.updating("prod"); c.Status != meta.ConditionFalse || len(r.snapshot("prod").Record.Steps) > 0 {
+	if c := r.updating("prod"); c.Status != meta.ConditionFalse || len(r.snapshot("prod").Rollout.Steps) > 0 {
 		r.Errorf("Updating after the upgrade = %+v", c)
 	}
 }
@@ -137,7 +137,7 @@ func TestDeleteDuringUpgrade(t *testing.T) {
 		r.until("prod is active", r.settled("prod", 3))
 		r.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.TalosVersion = "1.12.6" })
 		machines := r.snapshot("prod").Machines
-		r.until("cp-2 is upgrading", func() bool { return r.snapshot("prod").Record.StepOf(machines[2].Name) != nil })
+		r.until("cp-2 is upgrading", func() bool { return r.snapshot("prod").Rollout.StepOf(machines[2].Name) != nil })
 		r.delete(cloud.Machines.Kind.Name, machines[1].Name)
 		r.delete(cloud.Machines.Kind.Name, machines[2].Name)
 		r.until("both are replaced", func() bool { return r.settled("prod", 3)() && r.snapshot("prod").Machine(machines[2].Name) == nil })

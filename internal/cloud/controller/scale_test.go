@@ -128,8 +128,8 @@ func moveControlPlaneAddress(r *env) {
 	if !both {
 		r.Error("the second machine did not join etcd before the first had left: the cluster's data is lost")
 	}
-	if w := r.snapshot("prod"); w.Record.Endpoint != fmt.Sprintf("https://%s:6443", addrs[1]) || !w.Tenant.Status.Available {
-		r.Errorf("endpoint %s, %+v", w.Record.Endpoint, w.Tenant.Status)
+	if w := r.snapshot("prod"); w.Endpoint.URL != fmt.Sprintf("https://%s:6443", addrs[1]) || !w.Tenant.Status.Available {
+		r.Errorf("endpoint %s, %+v", w.Endpoint.URL, w.Tenant.Status)
 	}
 	if cluster(1) != name || r.sim.Machine(addrs[0]).Config() != nil {
 		r.Error("the first machine was not released")
@@ -222,7 +222,7 @@ func tenTenantsConverge(r *env) {
 			if r.settled(name, 3)() {
 				done++
 			}
-			if w := r.snapshot(name); w.Record.Run != nil {
+			if w := r.snapshot(name); w.Apply.Run != nil {
 				running++
 			}
 		}

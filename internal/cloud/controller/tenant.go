@@ -62,7 +62,7 @@ func (r *tenantReconciler) Reconcile(ctx context.Context, name string) (reconcil
 			s = next
 		}
 		switch {
-		case s.Record.Run != nil:
+		case s.Apply.Run != nil:
 			result, err = r.provisioner.Monitor(ctx, s)
 		case s.Tenant.Deleting():
 			result, err = r.tearDown(ctx, s)
@@ -79,7 +79,7 @@ func (r *tenantReconciler) Reconcile(ctx context.Context, name string) (reconcil
 	if result.After = cluster.Sooner(result.After, joined.After); len(result.Conditions) > 0 {
 		result.Conditions = append(slices.Concat(result.Conditions, joined.Conditions), pausedCondition(s), endpointCondition(s))
 	}
-	if len(s.Machines) > 0 || s.Record.Run != nil || !provision.Destroyed(s) {
+	if len(s.Machines) > 0 || s.Apply.Run != nil || !provision.Destroyed(s) {
 		result.After = cluster.Sooner(result.After, r.Timing.Resync)
 	}
 	return reconcile.Result{After: result.After}, errors.Join(err, r.report(ctx, s, result.Conditions))
@@ -111,7 +111,7 @@ func (r *tenantReconciler) converge(ctx context.Context, s *cluster.Snapshot) (c
 		return cluster.Result{}, err
 	}
 	var constraints provision.Constraints
-	if len(s.Record.Removing) > 0 {
+	if len(s.Removals.Entries) > 0 {
 		if constraints.RemovalBlockers, err = r.remover.Prepare(ctx, s); err != nil {
 			return cluster.Result{}, err
 		}
@@ -124,7 +124,7 @@ func (r *tenantReconciler) converge(ctx context.Context, s *cluster.Snapshot) (c
 			return cluster.Result{After: cluster.Immediately}, nil
 		}
 	}
-	if s, err = r.manifests.Baseline(ctx, s); err != nil {
+	if err = r.manifests.Baseline(ctx, s); err != nil {
 		return cluster.Result{}, err
 	}
 	if constraints.Rollout, err = r.updater.Step(ctx, s); err != nil {
@@ -194,7 +194,7 @@ func (r *tenantReconciler) tearDown(ctx context.Context, s *cluster.Snapshot) (c
 			return cluster.NotApplied("Uncordoning", "waiting for Nodes to be uncordoned", 2*time.Second), nil
 		}
 		if !provision.Destroyed(s) && !cloud.KeepsCluster(s.Tenant) {
-			s, err := r.remover.MarkAll(ctx, s.Tenant)
+			s, err := r.remover.ScheduleAll(ctx, s.Tenant)
 			if err != nil {
 				return cluster.Result{}, err
 			}
@@ -262,8 +262,8 @@ func (r *tenantReconciler) nextRun(ctx context.Context, tenant string) (apply.Sp
 	if s.Tenant.Deleting() {
 		return apply.Spec{}, fmt.Errorf("%w: tenant %q is being deleted", cloud.ErrRefused, tenant)
 	}
-	for i := range s.Record.Removing {
-		s.Record.Removing[i].Ready = true // They will be by the time the apply starts.
+	for i := range s.Removals.Entries {
+		s.Removals.Entries[i].Destroyable = true // They will be by the time the apply starts.
 	}
 	return r.provisioner.Spec(s)
 }

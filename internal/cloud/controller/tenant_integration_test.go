@@ -70,7 +70,7 @@ func TestTenantLifecycle(t *testing.T) {
 	})
 	r.until("the change is applied", func() bool {
 		w := r.snapshot("prod")
-		return r.settled("prod", 2)() && w.Record.Last.Digest != first.Record.Applied && strings.Contains(string(r.sim.Machine(netip.MustParseAddr(w.Machines[1].Spec.ManagementAddress)).Config()), "${a}%{b}")
+		return r.settled("prod", 2)() && w.Apply.Last.Digest != first.Apply.Applied && strings.Contains(string(r.sim.Machine(netip.MustParseAddr(w.Machines[1].Spec.ManagementAddress)).Config()), "${a}%{b}")
 	})
 	applies, err := listApplies(t, r.server.applier.Store, 1)
 	if err != nil || len(applies) != 1 || applies[0].Plan.Destroy != 0 || applies[0].Plan.Add != 0 || applies[0].Plan.Change != 2 {
@@ -125,7 +125,7 @@ func TestControlPlaneShrinksOneMemberAtATime(t *testing.T) {
 	r.createTenant("prod", 3, 0)
 	r.until("prod is active", r.settled("prod", 3))
 	formed := r.snapshot("prod")
-	bootstrap := formed.At(formed.Record.Bootstrap).Spec.ManagementAddress
+	bootstrap := formed.At(formed.Bootstrap.Slot).Spec.ManagementAddress
 	before, err := listApplies(t, r.server.applier.Store, 100)
 	if err != nil {
 		t.Fatal(err)
@@ -289,7 +289,7 @@ func TestDeleteGroupWithUninstallableProvider(t *testing.T) {
 			g.Labels = map[string]string{cloudv1.LabelTenant: "prod", cloudv1.LabelRole: string(cloudv1.RoleWorker)}
 			return cloud.NodeGroups.Create(tx, g)
 		})
-		r.until("the apply fails", func() bool { return r.snapshot("prod").Record.Failures > 0 })
+		r.until("the apply fails", func() bool { return r.snapshot("prod").Apply.Failures > 0 })
 	}
 	addGroup()
 	r.delete(cloud.NodeGroups.Kind.Name, "prod/vms")
@@ -299,7 +299,7 @@ func TestDeleteGroupWithUninstallableProvider(t *testing.T) {
 	r.setPaused(true)
 	r.until("the tenant is paused", func() bool {
 		s := r.snapshot("prod")
-		return isTrue(s.Tenant.Status.Conditions, cloudv1.ConditionPaused) && s.Record.Run == nil
+		return isTrue(s.Tenant.Status.Conditions, cloudv1.ConditionPaused) && s.Apply.Run == nil
 	})
 	r.delete(cloud.Tenants.Kind.Name, "prod")
 	r.until("prod is gone", func() bool { return r.snapshot("prod") == nil })

@@ -85,7 +85,7 @@ func unreachableMachineIsDeferred(r *env) {
 	r.until("reachable machines have the change, and the other is reported", func() bool {
 		return r.has(cp, "7") && r.notApplied("prod", "Waiting", unreachable.Name)()
 	})
-	if r.snapshot("prod").Record.Failures > 0 {
+	if r.snapshot("prod").Apply.Failures > 0 {
 		r.Error("the apply waited for the unreachable machine, and failed")
 	}
 	r.clear(unreachable)
@@ -127,7 +127,7 @@ func stalledRunYields(r *env) {
 		})
 	}
 	group("slow", addrs[0])
-	r.until("slow occupies the only run slot", func() bool { return r.snapshot("slow").Record.Run != nil })
+	r.until("slow occupies the only run slot", func() bool { return r.snapshot("slow").Apply.Run != nil })
 	if err := slow.Inject(talosim.Fault{Kind: talosim.NetworkHang}); err != nil {
 		r.Fatal(err)
 	}

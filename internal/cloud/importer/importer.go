@@ -18,7 +18,9 @@ import (
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/apply"
+	"freehold.dev/freehold/internal/cloud/controller/allocate"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/controller/join"
 	"freehold.dev/freehold/internal/cloud/provider"
 	"freehold.dev/freehold/internal/cloud/talos"
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
@@ -29,7 +31,7 @@ import (
 
 // States creates OpenTofu states. It is implemented by [apply.Service].
 type States interface {
-	SeedState(tx store.Tx, rec *apply.Record, secrets *talos.Secrets, machines []apply.ConfiguredMachine) error
+	SeedState(tx store.Tx, t *cloud.Tenant, secrets *talos.Secrets, machines []apply.ConfiguredMachine) error
 }
 
 // Importer imports clusters. All fields are required.
@@ -265,9 +267,13 @@ func (p *Plan) seed(tx store.Tx, states States) error {
 		}
 		machines = append(machines, apply.ConfiguredMachine{Slot: slot, Node: f.Nodes[slot], Config: m.generated})
 	}
-	rec := &apply.Record{UID: p.Tenant.UID, Tenant: p.Tenant.Name, Bootstrap: machines[0].Slot, Bootstrapped: true}
-	if p.Tenant.Spec.ControlPlaneEndpoint == "" {
-		rec.Endpoint = p.Tenant.Status.ControlPlaneEndpoint
+	if err := join.Import(tx, p.Tenant.UID, machines[0].Slot); err != nil {
+		return err
 	}
-	return states.SeedState(tx, rec, p.secrets, machines)
+	if p.Tenant.Spec.ControlPlaneEndpoint == "" {
+		if err := allocate.ImportEndpoint(tx, p.Tenant.UID, p.Tenant.Status.ControlPlaneEndpoint); err != nil {
+			return err
+		}
+	}
+	return states.SeedState(tx, p.Tenant, p.secrets, machines)
 }

@@ -2,15 +2,15 @@
 //
 // Inputs: a snapshot, the unassigned machines and the provider modules.
 //
-// Outputs, all written in the caller's transaction: machines bound to slots, their settings, install
-// disk and image, surplus machines added to the removal list, the bootstrap machine, the
-// control-plane endpoint and the MachinesMissing condition. The package does no network I/O.
+// Outputs, all written in the caller's transaction: machines bound to slots, with their settings,
+// install disk and image; the endpoint record; and the MachinesMissing condition. It passes the
+// surplus machines to [removal.Schedule], and the bootstrap machine to [join.SetBootstrapSlot].
+// The package does no network I/O.
 package allocate
 
 import (
 	"cmp"
 	"fmt"
-	"reflect"
 	"slices"
 	"strings"
 	"time"
@@ -19,6 +19,7 @@ import (
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/controller/removal"
 	"freehold.dev/freehold/internal/cloud/provider"
 	"freehold.dev/freehold/internal/kernel/store"
 )
@@ -31,14 +32,14 @@ func Needed(s *cluster.Snapshot, modules *provider.Registry, policies Policies) 
 			return true
 		}
 	}
-	return !slices.Equal(plannedRemovals(s, claimsOf(s, modules), time.Time{}), s.Record.Removing) ||
+	return !slices.Equal(plannedRemovals(s, claimsOf(s, modules), time.Time{}), s.Removals.Entries) ||
 		len(unadopted(s)) > 0 ||
 		len(policies.changedSettings(s)) > 0 ||
 		slices.ContainsFunc(s.Machines, func(m *cloud.Machine) bool { return policies.nextInstall(s, m) != nil }) ||
-		endpointSlot(s, provisioners) != s.Record.EndpointSlot ||
+		endpointSlot(s, provisioners) != s.Endpoint.Slot ||
 		bootstrapCandidate(s) != nil ||
 		endpointSuccessor(s) != nil ||
-		s.Tenant.Status.ControlPlaneEndpoint != cmp.Or(cloud.SpecifiedEndpoint(s.Tenant), s.Record.Endpoint) ||
+		s.Tenant.Status.ControlPlaneEndpoint != cmp.Or(cloud.SpecifiedEndpoint(s.Tenant), s.Endpoint.URL) ||
 		Starved(s)
 }
 
@@ -64,7 +65,6 @@ func Run(tx store.Tx, tenant string, modules *provider.Registry, policies Polici
 	if err != nil || s.Tenant.Deleting() {
 		return s, err
 	}
-	before := *s.Record
 	a := &allocation{Snapshot: s, tx: tx, claims: claimsOf(s, modules), policies: policies}
 	for _, step := range []func() error{a.adopt, a.scheduleRemovals, a.bindGroups, a.resolveSettings, a.chooseInstalls} {
 		if err := step(); err != nil {
@@ -76,15 +76,12 @@ func Run(tx store.Tx, tenant string, modules *provider.Registry, policies Polici
 			a.reportShortage(g, remedy)
 		}
 	}
-	a.chooseEndpoint(s.Provisioners(modules))
-	if !reflect.DeepEqual(&before, s.Record) {
-		if err := s.Record.Write(tx); err != nil {
-			return nil, err
-		}
+	if err := a.updateEndpoint(s.Provisioners(modules)); err != nil {
+		return nil, err
 	}
 	status := &s.Tenant.Status
-	endpoint := cmp.Or(cloud.SpecifiedEndpoint(s.Tenant), s.Record.Endpoint)
-	if endpoint != status.ControlPlaneEndpoint && (s.Record.Bootstrapped || len(s.Record.Slots) > 0) {
+	endpoint := cmp.Or(cloud.SpecifiedEndpoint(s.Tenant), s.Endpoint.URL)
+	if endpoint != status.ControlPlaneEndpoint && (s.Bootstrap.Done || len(s.Apply.Slots) > 0) {
 		status.ServiceAccountIssuer = cmp.Or(status.ServiceAccountIssuer, status.ControlPlaneEndpoint)
 	}
 	status.ControlPlaneEndpoint = endpoint
@@ -107,25 +104,7 @@ func claimsOf(s *cluster.Snapshot, modules *provider.Registry) map[string]provid
 }
 
 func (a *allocation) scheduleRemovals() error {
-	before := a.Record.Removing
-	a.Record.Removing = plannedRemovals(a.Snapshot, a.claims, time.Now())
-	for _, r := range slices.Concat(before, a.Record.Removing) {
-		var err error
-		switch m := a.Machine(r.Machine); {
-		case m == nil:
-		case !a.Record.IsRemoving(r.Slot) && m.Status.Stage == cloudv1.StageRemoving:
-			m.Status.Stage = cloudv1.StageInitializing // The prober takes over again.
-			err = cloud.Machines.Update(a.tx, m)
-		case a.Record.IsRemoving(r.Slot) && !cluster.IsControlPlane(m):
-			// A control-plane machine reports its health until it leaves etcd, because that may
-			// change the choice.
-			err = cluster.MarkRemoving(a.tx, m)
-		}
-		if err != nil {
-			return err
-		}
-	}
-	return nil
+	return removal.Schedule(a.tx, a.Snapshot, plannedRemovals(a.Snapshot, a.claims, time.Now()))
 }
 
 func (a *allocation) reportShortage(g *cloud.NodeGroup, cause string) {

@@ -59,7 +59,7 @@ func TestDeletedGroupRemovesAll(t *testing.T) {
 	s := clustertest.New().With("w", cloudv1.RoleWorker, 2, 0, 1)
 	at := time.Unix(0, 0)
 	s.Groups[0].DeletionTimestamp = &at
-	if got := nextRemovals(s.Snapshot, nil, at); len(got) != 2 || got[0].Reason != removalGroup {
+	if got := nextRemovals(s.Snapshot, nil, at); len(got) != 2 || got[0].Reason != cluster.RemovalGroupDeleted {
 		t.Errorf("removals %v", got)
 	}
 }
@@ -75,19 +75,19 @@ func TestUnboundAddresses(t *testing.T) {
 func TestEndpointSuccessor(t *testing.T) {
 	running := func() clustertest.Builder {
 		s := clustertest.Full()
-		s.Record.Bootstrapped, s.Record.Slots = true, []string{"cp-0", "cp-1", "w-0"}
+		s.Bootstrap.Done, s.Apply.Slots = true, []string{"cp-0", "cp-1", "w-0"}
 		return s
 	}
 	explicit := running().Deleting("cp-0")
 	explicit.Tenant.Spec.ControlPlaneEndpoint = "https://prod.example.com:6443"
 	unreachable := running().Removing("cp-0")
-	unreachable.Record.Slots = append(unreachable.Record.Slots, "cp-2")
+	unreachable.Apply.Slots = append(unreachable.Apply.Slots, "cp-2")
 	at := time.Unix(0, 0)
 	unreachable.At("cp-1").Status.Connected, unreachable.At("cp-1").Status.DisconnectedAt = false, &at
 	alone := running().Removing("cp-0")
-	alone.Record.Slots = []string{"cp-0"}
+	alone.Apply.Slots = []string{"cp-0"}
 	fresh := running().Removing("cp-0")
-	fresh.Record.Bootstrapped, fresh.Record.Slots = false, nil
+	fresh.Bootstrap.Done, fresh.Apply.Slots = false, nil
 	for name, c := range map[string]struct {
 		tenant clustertest.Builder
 		want   string
@@ -143,7 +143,7 @@ func TestReplaceOutdatedMachines(t *testing.T) {
 		s.Groups[0].Annotations = map[string]string{cloudv1.AnnotationReplaceMachines: "true"}
 		for i, m := range s.Machines {
 			m.Status.Ready = true
-			s.Record.Provisioned[i].Fingerprint = map[bool]string{true: "new", false: "old"}[i == 0]
+			s.Apply.Provisioned[i].Fingerprint = map[bool]string{true: "new", false: "old"}[i == 0]
 		}
 		return s
 	}
@@ -180,7 +180,7 @@ func TestBootstrapCandidate(t *testing.T) {
 	if m := bootstrapCandidate(s.Snapshot); m != nil {
 		t.Errorf("candidate = %s, want none after one was chosen", m.Name)
 	}
-	s.Record.Bootstrap, s.Record.Endpoint = "", ""
+	s.Bootstrap.Slot, s.Endpoint.URL = "", ""
 	if m := bootstrapCandidate(s.Snapshot); m != s.At("cp-1") {
 		t.Errorf("candidate = %v, want cp-1", m)
 	}
@@ -207,12 +207,12 @@ func TestEtcdIsBootstrappedAtEndpoint(t *testing.T) {
 		if slow := s.At("cp-0"); slow != nil {
 			slow.Status.Connected = false
 		}
-		s.Record.EndpointSlot, s.Record.Endpoint = c.endpointSlot, c.derived
+		s.Endpoint.Slot, s.Endpoint.URL = c.endpointSlot, c.derived
 		s.Tenant.Spec.ControlPlaneEndpoint = c.specified
 		(&allocation{Snapshot: s.Snapshot}).chooseEndpoint(nil)
-		if s.Record.Bootstrap != c.wantBootstrap || s.Record.Endpoint != c.wantEndpoint {
+		if s.Bootstrap.Slot != c.wantBootstrap || s.Endpoint.URL != c.wantEndpoint {
 			t.Errorf("%s: got bootstrap %q and derived endpoint %q, want %q and %q",
-				name, s.Record.Bootstrap, s.Record.Endpoint, c.wantBootstrap, c.wantEndpoint)
+				name, s.Bootstrap.Slot, s.Endpoint.URL, c.wantBootstrap, c.wantEndpoint)
 		}
 	}
 }

@@ -182,9 +182,9 @@ func (a *allocation) bind(g *cloud.NodeGroup, m *cloud.Machine, slot string) err
 
 // unadopted returns the provider instances that have no machine object with their address.
 func unadopted(s *cluster.Snapshot) []apply.ProvisionedMachine {
-	return cluster.Filter(s.Record.Provisioned, func(instance apply.ProvisionedMachine) bool {
+	return cluster.Filter(s.Apply.Provisioned, func(instance apply.ProvisionedMachine) bool {
 		m := s.At(instance.Slot)
-		if m == nil && s.Record.IsRemoving(instance.Slot) {
+		if m == nil && s.Removals.Has(instance.Slot) {
 			return false
 		}
 		return !instance.Tainted && instance.Address != "" && (m == nil || !hasAddress(m, instance.Address))

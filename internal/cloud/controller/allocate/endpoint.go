@@ -6,26 +6,47 @@ import (
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/controller/join"
 	"freehold.dev/freehold/internal/cloud/provider"
+	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// chooseEndpoint records the machine that bootstraps etcd and, unless the spec has one, the
+// ImportEndpoint records the endpoint of an imported cluster whose tenant does not specify one.
+func ImportEndpoint(tx store.Tx, uid, url string) error {
+	return cluster.EndpointRecord.Write(tx, uid, cluster.Endpoint{URL: url})
+}
+
+// updateEndpoint calls chooseEndpoint and stores what it changed.
+func (a *allocation) updateEndpoint(provisioners map[string]provider.Provisioner) error {
+	before := *a.Snapshot
+	a.chooseEndpoint(provisioners)
+	if a.Bootstrap.Slot != before.Bootstrap.Slot {
+		if err := join.SetBootstrapSlot(a.tx, a.Tenant.UID, a.Bootstrap.Slot); err != nil {
+			return err
+		}
+	}
+	if a.Endpoint == before.Endpoint {
+		return nil
+	}
+	return cluster.EndpointRecord.Write(a.tx, a.Tenant.UID, a.Endpoint)
+}
+
+// chooseEndpoint selects the machine that bootstraps etcd and, unless the spec has one, the
 // control-plane endpoint.
 func (a *allocation) chooseEndpoint(provisioners map[string]provider.Provisioner) {
-	rec := a.Record
-	rec.EndpointSlot = endpointSlot(a.Snapshot, provisioners)
-	host := a.At(rec.EndpointSlot)
+	a.Endpoint.Slot = endpointSlot(a.Snapshot, provisioners)
+	host := a.At(a.Endpoint.Slot)
 	if m := bootstrapCandidate(a.Snapshot); m != nil {
-		rec.Bootstrap = cluster.Slot(m)
-		if rec.EndpointSlot == "" {
+		a.Bootstrap.Slot = cluster.Slot(m)
+		if a.Endpoint.Slot == "" {
 			host = m
 		}
 	}
-	if host != nil && rec.Endpoint == "" && cloud.SpecifiedEndpoint(a.Tenant) == "" {
-		rec.Endpoint = endpointAt(host)
+	if host != nil && a.Endpoint.URL == "" && cloud.SpecifiedEndpoint(a.Tenant) == "" {
+		a.Endpoint.URL = endpointAt(host)
 	}
 	if m := endpointSuccessor(a.Snapshot); m != nil {
-		rec.Endpoint = endpointAt(m)
+		a.Endpoint.URL = endpointAt(m)
 	}
 }
 
@@ -35,17 +56,17 @@ func (a *allocation) chooseEndpoint(provisioners map[string]provider.Provisioner
 // Machines find etcd through the endpoint. A machine that hosts the endpoint must therefore be the
 // first member, even if it boots last. Otherwise the first connected control-plane machine is chosen.
 func bootstrapCandidate(s *cluster.Snapshot) *cloud.Machine {
-	if s.Record.Bootstrap != "" || s.Record.Bootstrapped {
+	if s.Bootstrap.Slot != "" || s.Bootstrap.Done {
 		return nil
 	}
 	candidates := cluster.Filter(s.ControlPlane(), s.Retained)
-	endpoint := cmp.Or(cloud.SpecifiedEndpoint(s.Tenant), s.Record.Endpoint)
+	endpoint := cmp.Or(cloud.SpecifiedEndpoint(s.Tenant), s.Endpoint.URL)
 	hosts := cluster.Filter(candidates, func(m *cloud.Machine) bool { return endpointAt(m) == endpoint })
 	switch {
 	case endpoint != "" && len(hosts) > 0:
 		candidates = hosts
-	case endpoint == "" && s.Record.EndpointSlot != "":
-		candidates = cluster.Filter(candidates, func(m *cloud.Machine) bool { return cluster.Slot(m) == s.Record.EndpointSlot })
+	case endpoint == "" && s.Endpoint.Slot != "":
+		candidates = cluster.Filter(candidates, func(m *cloud.Machine) bool { return cluster.Slot(m) == s.Endpoint.Slot })
 	}
 	return cluster.Find(candidates, canBootstrap)
 }
@@ -68,34 +89,33 @@ func endpointAt(m *cloud.Machine) string {
 // removed, or one that was removed from the spec, or nil. After bootstrap, only a machine that has
 // joined the cluster qualifies. Until then, the machine that will bootstrap is preferred.
 func endpointSuccessor(s *cluster.Snapshot) (best *cloud.Machine) {
-	undecided := s.Record.EndpointSlot != "" || s.Record.Bootstrap == "" && !s.Record.Bootstrapped
-	if s.Record.Endpoint == "" && undecided || cloud.SpecifiedEndpoint(s.Tenant) != "" {
+	undecided := s.Endpoint.Slot != "" || s.Bootstrap.Slot == "" && !s.Bootstrap.Done
+	if s.Endpoint.URL == "" && undecided || cloud.SpecifiedEndpoint(s.Tenant) != "" {
 		return nil
 	}
 	retained := cluster.Filter(s.ControlPlane(), s.Retained)
 	for _, m := range retained {
 		switch {
-		case endpointAt(m) == s.Record.Endpoint, m.Status.ConfigDigest != "" && cloud.EndpointAt(cloud.HostOf(m)) == s.Record.Endpoint:
+		case endpointAt(m) == s.Endpoint.URL, m.Status.ConfigDigest != "" && cloud.EndpointAt(cloud.HostOf(m)) == s.Endpoint.URL:
 			return nil
-		case s.Record.Bootstrapped && !s.InState(m):
+		case s.Bootstrap.Done && !s.InState(m):
 		case best == nil || cluster.Disconnected(best) && !cluster.Disconnected(m):
 			best = m
 		}
 	}
-	if s.Record.Bootstrapped {
+	if s.Bootstrap.Done {
 		return best
 	}
-	chosen := cluster.Find(retained, func(m *cloud.Machine) bool { return cluster.Slot(m) == s.Record.Bootstrap })
+	chosen := cluster.Find(retained, func(m *cloud.Machine) bool { return cluster.Slot(m) == s.Bootstrap.Slot })
 	return cmp.Or(chosen, cluster.Find(retained, canBootstrap), best)
 }
 
 // endpointSlot returns the slot that will host the endpoint when providers create the entire
 // control plane. It is chosen in advance because each machine's user data contains the endpoint.
 func endpointSlot(s *cluster.Snapshot, provisioners map[string]provider.Provisioner) (slot string) {
-	rec := s.Record
-	current := s.Group(cluster.SlotGroup(rec.EndpointSlot))
-	if cloud.SpecifiedEndpoint(s.Tenant) != "" || rec.Endpoint != "" || current != nil && !current.Deleting() {
-		return rec.EndpointSlot
+	current := s.Group(cluster.SlotGroup(s.Endpoint.Slot))
+	if cloud.SpecifiedEndpoint(s.Tenant) != "" || s.Endpoint.URL != "" || current != nil && !current.Deleting() {
+		return s.Endpoint.Slot
 	}
 	for _, g := range s.Groups {
 		if g.Deleting() || cloud.GroupRole(g) != cloudv1.RoleControlPlane {

@@ -13,50 +13,41 @@ import (
 	"freehold.dev/freehold/internal/cloud/provider"
 )
 
-// Reasons for a removal. They are stored in the apply record.
-const (
-	removalScaleDown = "scale-down"
-	removalDeleted   = "machine-deleted"
-	removalGroup     = "group-deleted"
-	removalAddress   = apply.RemovalAddressChanged
-	removalConfig    = "config-changed"
-)
-
 // plannedRemovals returns the removal list that s calls for. Removals that have not begun are
 // chosen anew, so they are canceled when they are no longer needed, and give way to better choices.
-func plannedRemovals(s *cluster.Snapshot, claims map[string]provider.Claim, now time.Time) []apply.Removal {
-	fixed, rec := *s, *s.Record
-	fixed.Record = &rec
-	rec.Removing = cluster.Filter(rec.Removing, func(r apply.Removal) bool { return !cancelable(s, r) })
-	next := nextRemovals(&fixed, claims, now)
+func plannedRemovals(s *cluster.Snapshot, claims map[string]provider.Claim, now time.Time) []cluster.Removal {
+	// Choose as if the cancelable removals had never been scheduled.
+	base := *s
+	base.Removals.Entries = cluster.Filter(s.Removals.Entries, func(r cluster.Removal) bool { return !cancelable(s, r) })
+	chosen := cluster.Removals{Entries: nextRemovals(&base, claims, now)}
 	// Keep the entries that are chosen again, and their order.
-	out := cluster.Filter(s.Record.Removing, func(r apply.Removal) bool {
-		return rec.IsRemoving(r.Slot) || slices.ContainsFunc(next, func(n apply.Removal) bool { return n.Slot == r.Slot })
+	out := cluster.Filter(s.Removals.Entries, func(r cluster.Removal) bool {
+		return base.Removals.Has(r.Slot) || chosen.Has(r.Slot)
 	})
-	out = append(out, cluster.Filter(next, func(r apply.Removal) bool { return !s.Record.IsRemoving(r.Slot) })...)
+	out = append(out, cluster.Filter(chosen.Entries, func(r cluster.Removal) bool { return !s.Removals.Has(r.Slot) })...)
 	// A machine whose finalizer was removed by hand leaves its slot behind in the state.
-	for _, slot := range rec.Slots {
-		instance := slices.ContainsFunc(rec.Provisioned, func(m apply.ProvisionedMachine) bool { return m.Slot == slot })
-		if !instance && s.At(slot) == nil && !rec.IsRemoving(slot) {
-			out = append(out, apply.Removal{Slot: slot, Reason: removalDeleted, Since: now})
+	for _, slot := range s.Apply.Slots {
+		hasInstance := slices.ContainsFunc(s.Apply.Provisioned, func(m apply.ProvisionedMachine) bool { return m.Slot == slot })
+		if !hasInstance && s.At(slot) == nil && !base.Removals.Has(slot) {
+			out = append(out, cluster.Removal{Slot: slot, Reason: cluster.RemovalMachineDeleted, Since: now})
 		}
 	}
 	return out
 }
 
 // cancelable excludes replacements, whose new machine is created as soon as they are scheduled.
-func cancelable(s *cluster.Snapshot, r apply.Removal) bool {
-	return !r.Started && !r.Committed && !r.Ready && r.Reason != removalConfig && s.Machine(r.Machine) != nil
+func cancelable(s *cluster.Snapshot, r cluster.Removal) bool {
+	return !r.InProgress() && r.Reason != cluster.RemovalConfigChanged && s.Machine(r.Machine) != nil
 }
 
 // nextRemovals returns the machines to add to the removal list: all surplus workers, but only one
 // control-plane machine at a time. That is the least healthy one, which etcd can spare best.
-func nextRemovals(s *cluster.Snapshot, claims map[string]provider.Claim, now time.Time) (out []apply.Removal) {
+func nextRemovals(s *cluster.Snapshot, claims map[string]provider.Claim, now time.Time) (out []cluster.Removal) {
 	var controlPlaneBusy, stuck bool
-	for _, r := range s.Record.Removing {
+	for _, r := range s.Removals.Entries {
 		switch m := s.Machine(r.Machine); {
 		case m == nil || !cluster.IsControlPlane(m) || s.Departed(m):
-		case r.Started:
+		case r.HoldsLock:
 			controlPlaneBusy = true
 		default:
 			stuck = true // Removing an unhealthy peer may be what unblocks it.
@@ -79,7 +70,7 @@ func nextRemovals(s *cluster.Snapshot, claims map[string]provider.Claim, now tim
 			}
 			controlPlaneBusy = true
 		}
-		out = append(out, apply.Removal{Slot: cluster.Slot(m), Machine: m.Name, Node: cluster.NodeName(m), Reason: c.reason, Since: now})
+		out = append(out, cluster.Removal{Slot: cluster.Slot(m), Machine: m.Name, Node: cluster.NodeName(m), Reason: c.reason, Since: now})
 	}
 	return out
 }
@@ -97,7 +88,7 @@ func sickness(m *cloud.Machine) int {
 
 type candidate struct {
 	machine *cloud.Machine
-	reason  string
+	reason  cluster.RemovalReason
 }
 
 // surplus returns, in removal order, the unwanted machines of a group that are not yet scheduled.
@@ -107,13 +98,13 @@ func surplus(s *cluster.Snapshot, group string, claim provider.Claim) (out []can
 	var keep []*cloud.Machine
 	for _, m := range members {
 		switch {
-		case s.Record.IsRemoving(cluster.Slot(m)):
+		case s.Removals.Has(cluster.Slot(m)):
 		case m.Deleting():
-			out = append(out, candidate{m, removalDeleted})
+			out = append(out, candidate{m, cluster.RemovalMachineDeleted})
 		case g == nil || g.Deleting():
-			out = append(out, candidate{m, removalGroup})
+			out = append(out, candidate{m, cluster.RemovalGroupDeleted})
 		case len(claim.Addresses) > 0 && !slices.Contains(listed, m):
-			out = append(out, candidate{m, removalAddress})
+			out = append(out, candidate{m, cluster.RemovalAddressChanged})
 		default:
 			keep = append(keep, m)
 		}
@@ -126,11 +117,11 @@ func surplus(s *cluster.Snapshot, group string, claim provider.Claim) (out []can
 			return cmp.Or(cmp.Compare(deletePriority(b), deletePriority(a)), cmp.Compare(sickness(b), sickness(a)), cluster.CompareSlots(b, a))
 		})
 		for _, m := range keep[:len(keep)-g.Spec.Count] {
-			out = append(out, candidate{m, removalScaleDown})
+			out = append(out, candidate{m, cluster.RemovalScaleDown})
 		}
 	case len(keep) == g.Spec.Count && len(keep) == len(members) && !slices.ContainsFunc(keep, unhealthy):
 		if m := firstOutdated(s, g, claim); m != nil {
-			out = append(out, candidate{m, removalConfig})
+			out = append(out, candidate{m, cluster.RemovalConfigChanged})
 		}
 	}
 	return out
@@ -150,7 +141,7 @@ func firstOutdated(s *cluster.Snapshot, g *cloud.NodeGroup, claim provider.Claim
 		return nil
 	}
 	return cluster.Find(s.Members(cluster.GroupName(g)), func(m *cloud.Machine) bool {
-		return slices.ContainsFunc(s.Record.Provisioned, func(instance apply.ProvisionedMachine) bool {
+		return slices.ContainsFunc(s.Apply.Provisioned, func(instance apply.ProvisionedMachine) bool {
 			return instance.Slot == cluster.Slot(m) && instance.Fingerprint != "" && instance.Fingerprint != claim.Fingerprint
 		})
 	})

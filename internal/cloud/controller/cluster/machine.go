@@ -57,15 +57,6 @@ func ForceRemedy(m *cloud.Machine) string {
 // NodeName returns the name of the Kubernetes Node of m, or "" if it is unknown.
 func NodeName(m *cloud.Machine) string { return strings.ToLower(m.Status.Network.Hostname) }
 
-// MarkRemoving sets the stage of m, which the prober then leaves alone.
-func MarkRemoving(tx store.Tx, m *cloud.Machine) error {
-	if m.Status.Stage == cloudv1.StageRemoving {
-		return nil
-	}
-	m.Status.Stage, m.Status.Ready, m.Status.LastError = cloudv1.StageRemoving, false, ""
-	return cloud.Machines.Update(tx, m)
-}
-
 // IsControlPlane reports whether m is bound to a control-plane node group.
 func IsControlPlane(m *cloud.Machine) bool {
 	return cloudv1.Role(m.Labels[cloudv1.LabelRole]) == cloudv1.RoleControlPlane

@@ -25,8 +25,14 @@ type Snapshot struct {
 	Groups   []*cloud.NodeGroup // sorted by name
 	Machines []*cloud.Machine   // sorted by CompareSlots
 	Patches  []*cloud.ConfigPatch
-	Record   *apply.Record
 	Restore  *cloud.EtcdRestore // the one in progress, or nil
+
+	// Each record is written by only one package.
+	Apply     *apply.Record // by apply
+	Endpoint  Endpoint      // by allocate
+	Bootstrap Bootstrap     // by join
+	Removals  Removals      // by removal
+	Rollout   Rollout       // by rollout
 }
 
 // Read returns a snapshot of the named tenant, or store.ErrNotFound.
@@ -47,14 +53,31 @@ func Read(r store.Reader, name string) (*Snapshot, error) {
 		return nil, err
 	}
 	slices.SortFunc(s.Machines, CompareSlots)
-	if s.Record, err = apply.ReadRecord(r, s.Tenant.UID); err != nil {
+	if err := s.readRecords(r); err != nil {
 		return nil, err
 	}
 	if s.Restore, err = cloud.ActiveRestore(r, name); err != nil {
 		return nil, err
 	}
-	s.Record.Tenant = name
 	return s, nil
+}
+
+func (s *Snapshot) readRecords(r store.Reader) (err error) {
+	uid := s.Tenant.UID
+	if s.Apply, err = apply.ReadRecord(r, uid); err != nil {
+		return err
+	}
+	if s.Endpoint, err = EndpointRecord.Read(r, uid); err != nil {
+		return err
+	}
+	if s.Bootstrap, err = BootstrapRecord.Read(r, uid); err != nil {
+		return err
+	}
+	if s.Removals, err = RemovalsRecord.Read(r, uid); err != nil {
+		return err
+	}
+	s.Rollout, err = RolloutRecord.Read(r, uid)
+	return err
 }
 
 // Load calls Read in a new read transaction.
@@ -82,7 +105,7 @@ func Update(ctx context.Context, db store.Store, t *cloud.Tenant, f func(store.T
 }
 
 // Sources returns the sources that wake a controller, keyed by tenant name, when an object in that
-// tenant's snapshot changes. Changes to the apply record produce no events.
+// tenant's snapshot changes. Changes to records produce no events.
 func Sources() []reconcile.Source {
 	owner := func(e store.Event) []string {
 		if tenant := e.Object.Labels[cloudv1.LabelTenant]; tenant != "" {
@@ -156,21 +179,21 @@ func (s *Snapshot) Desired(role cloudv1.Role) (n int) {
 }
 
 // InState reports whether the OpenTofu state holds any resource of m.
-func (s *Snapshot) InState(m *cloud.Machine) bool { return s.Record.HasSlot(Slot(m)) }
+func (s *Snapshot) InState(m *cloud.Machine) bool { return s.Apply.HasSlot(Slot(m)) }
 
 // Configured reports whether the OpenTofu state holds the Talos configuration of m.
-func (s *Snapshot) Configured(m *cloud.Machine) bool { return slices.Contains(s.Record.Slots, Slot(m)) }
+func (s *Snapshot) Configured(m *cloud.Machine) bool { return slices.Contains(s.Apply.Slots, Slot(m)) }
 
 // Retained reports whether m is neither deleted nor scheduled for removal.
 func (s *Snapshot) Retained(m *cloud.Machine) bool {
-	return !m.Deleting() && !s.Record.IsRemoving(Slot(m))
+	return !m.Deleting() && !s.Removals.Has(Slot(m))
 }
 
 // Departed reports whether m is an unreachable machine that has been removed from etcd. It stays
 // bound until it can be reset, but no other operation waits for it.
 func (s *Snapshot) Departed(m *cloud.Machine) bool {
-	r := s.Record.RemovalOf(Slot(m))
-	return r != nil && r.Left && !r.Started && Disconnected(m)
+	r := s.Removals.Of(Slot(m))
+	return r != nil && r.LeftEtcd && !r.HoldsLock && Disconnected(m)
 }
 
 // ErrPaused explains why a change to a paused tenant does not start.
@@ -186,11 +209,11 @@ func (s *Snapshot) Paused() bool {
 // it back from package join instead. A deleted machine that is queued behind another removal
 // finishes its current step, because that removal waits for the step.
 func (s *Snapshot) InRollout(m *cloud.Machine) bool {
-	if !s.Configured(m) || m.Status.Maintenance || s.Record.IsRemoving(Slot(m)) || s.Group(GroupOf(m)) == nil {
+	if !s.Configured(m) || m.Status.Maintenance || s.Removals.Has(Slot(m)) || s.Group(GroupOf(m)) == nil {
 		return false
 	}
-	step := s.Record.StepOf(m.Name)
-	return !m.Deleting() || step != nil && step.Error == ""
+	step := s.Rollout.StepOf(m.Name)
+	return !m.Deleting() || step.Active()
 }
 
 // FreeSlots returns the lowest unoccupied slots of g, one for each machine that it is missing.
@@ -206,7 +229,7 @@ func (s *Snapshot) FreeSlots(g *cloud.NodeGroup) (free []string) {
 		}
 	}
 	for i := 0; len(free) < missing; i++ {
-		if slot := slotKey(GroupName(g), i); !used[slot] && !s.Record.IsRemoving(slot) {
+		if slot := slotKey(GroupName(g), i); !used[slot] && !s.Removals.Has(slot) {
 			free = append(free, slot)
 		}
 	}
@@ -216,15 +239,15 @@ func (s *Snapshot) FreeSlots(g *cloud.NodeGroup) (free []string) {
 // UntrackedSlots returns the slots of a group for which a run may have created a machine without
 // recording it in the state.
 func (s *Snapshot) UntrackedSlots(group string) []string {
-	return Filter(s.Record.Touched, func(slot string) bool {
-		return SlotGroup(slot) == group && !s.Record.HasSlot(slot) && s.At(slot) == nil
+	return Filter(s.Apply.Touched, func(slot string) bool {
+		return SlotGroup(slot) == group && !s.Apply.HasSlot(slot) && s.At(slot) == nil
 	})
 }
 
 // MayHaveResources reports whether any run may have created something for a group.
 func (s *Snapshot) MayHaveResources(group string) bool {
-	slots := slices.Concat(s.Record.Slots, s.Record.Touched)
-	for _, m := range s.Record.Provisioned {
+	slots := slices.Concat(s.Apply.Slots, s.Apply.Touched)
+	for _, m := range s.Apply.Provisioned {
 		slots = append(slots, m.Slot)
 	}
 	return slices.ContainsFunc(slots, func(slot string) bool { return SlotGroup(slot) == group })
@@ -247,7 +270,7 @@ func (s *Snapshot) AwaitsSettings(g *cloud.NodeGroup, modules *provider.Registry
 	name := GroupName(g)
 	m, ok := modules.Provisioner(g.Spec.ProviderClass)
 	if !ok || len(s.UntrackedSlots(name)) > 0 ||
-		slices.ContainsFunc(s.Record.Provisioned, func(p apply.ProvisionedMachine) bool { return SlotGroup(p.Slot) == name }) {
+		slices.ContainsFunc(s.Apply.Provisioned, func(p apply.ProvisionedMachine) bool { return SlotGroup(p.Slot) == name }) {
 		return ""
 	}
 	claim, _ := m.Claim(g.Spec.ProviderConfig) // Rendering reports the error.

@@ -28,14 +28,14 @@ const (
 // inProgress returns the unfinished operation on m, if any. A failed update does not count until
 // it is retried.
 func inProgress(s *cluster.Snapshot, m *cloud.Machine) Operation {
-	removal, step := s.Record.RemovalOf(cluster.Slot(m)), s.Record.StepOf(m.Name)
+	removal, step := s.Removals.Of(cluster.Slot(m)), s.Rollout.StepOf(m.Name)
 	switch {
 	case s.Departed(m):
-	case removal != nil && removal.Started:
+	case removal != nil && removal.HoldsLock:
 		return Remove
 	case m.Spec.Restart.InProgress():
 		return Restart
-	case step != nil && step.Error == "" && s.InRollout(m): // Only the rollout can finish a step.
+	case step.Active() && s.InRollout(m): // Only the rollout can finish a step.
 		return Update
 	}
 	return ""
@@ -89,9 +89,9 @@ func scalingPair(s *cluster.Snapshot, m *cloud.Machine) string {
 func ScaleUpBlocker(s *cluster.Snapshot, slots []string) string {
 	grows := slices.ContainsFunc(slots, func(slot string) bool {
 		g := s.Group(cluster.SlotGroup(slot))
-		return g != nil && cloud.GroupRole(g) == cloudv1.RoleControlPlane && !s.Record.HasSlot(slot)
+		return g != nil && cloud.GroupRole(g) == cloudv1.RoleControlPlane && !s.Apply.HasSlot(slot)
 	})
-	if !s.Record.Bootstrapped || cloud.DiscardsEtcd(s.Restore) || !grows {
+	if !s.Bootstrap.Done || cloud.DiscardsEtcd(s.Restore) || !grows {
 		return ""
 	}
 	for _, m := range s.ControlPlane() {
@@ -109,7 +109,7 @@ func RestartBlocker(s *cluster.Snapshot, m *cloud.Machine) string {
 		return blocker
 	}
 	for _, g := range s.Groups {
-		if s.Record.Run != nil && cloud.GroupRole(g) == cloudv1.RoleControlPlane && len(s.UntrackedSlots(cluster.GroupName(g))) > 0 {
+		if s.Apply.Run != nil && cloud.GroupRole(g) == cloudv1.RoleControlPlane && len(s.UntrackedSlots(cluster.GroupName(g))) > 0 {
 			return "a control-plane machine is being created and must not join etcd while a member is down"
 		}
 	}

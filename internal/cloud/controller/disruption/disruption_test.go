@@ -24,14 +24,14 @@ func TestBlocker(t *testing.T) {
 	restart := func(slot string, r cloudv1.Restart) change {
 		return func(s clustertest.Builder) { s.At(slot).Spec.Restart = &r }
 	}
-	step := func(slot string, st apply.Step) change {
+	step := func(slot string, st cluster.Step) change {
 		return func(s clustertest.Builder) {
 			st.Slot, st.Machine = slot, s.At(slot).Name
-			s.Record.Steps = append(s.Record.Steps, st)
+			s.Rollout.Steps = append(s.Rollout.Steps, st)
 		}
 	}
 	remove := func(slot string, begun bool) change {
-		return func(s clustertest.Builder) { s.Removing(slot).Record.RemovalOf(slot).Started = begun }
+		return func(s clustertest.Builder) { s.Removing(slot).Removals.Of(slot).HoldsLock = begun }
 	}
 	unhealthy := func(slot string) change { return func(s clustertest.Builder) { s.At(slot).Status.Ready = false } }
 	count := func(n int) change { return func(s clustertest.Builder) { s.Groups[0].Spec.Count = n } }
@@ -46,10 +46,10 @@ func TestBlocker(t *testing.T) {
 		"peer restarting":                     {restart("cp-1", cloudv1.Restart{StartedAt: &at}), "worker-restart worker-change"},
 		"peer restart queued":                 {restart("cp-1", cloudv1.Restart{}), "restart change remove worker-restart worker-change"},
 		"peer restart failed":                 {restart("cp-1", cloudv1.Restart{StartedAt: &at, FailedAt: &at}), "restart change remove worker-restart worker-change"},
-		"peer updating":                       {step("cp-1", apply.Step{Kind: "configure"}), "worker-restart worker-change"},
-		"peer update failed":                  {step("cp-1", apply.Step{Kind: "configure", Error: "no"}), "restart change remove worker-restart worker-change"},
-		"peer deleted during update":          {all(step("cp-1", apply.Step{}), func(s clustertest.Builder) { s.At("cp-1").DeletionTimestamp = &at }), "worker-restart worker-change"},
-		"peer reset during update":            {all(step("cp-1", apply.Step{}), unhealthy("cp-1"), func(s clustertest.Builder) { s.At("cp-1").Status.Maintenance = true }), "restart change remove worker-restart worker-change"},
+		"peer updating":                       {step("cp-1", cluster.Step{Kind: "config"}), "worker-restart worker-change"},
+		"peer update failed":                  {step("cp-1", cluster.Step{Kind: "config", Error: "no"}), "restart change remove worker-restart worker-change"},
+		"peer deleted during update":          {all(step("cp-1", cluster.Step{}), func(s clustertest.Builder) { s.At("cp-1").DeletionTimestamp = &at }), "worker-restart worker-change"},
+		"peer reset during update":            {all(step("cp-1", cluster.Step{}), unhealthy("cp-1"), func(s clustertest.Builder) { s.At("cp-1").Status.Maintenance = true }), "restart change remove worker-restart worker-change"},
 		"peer leaving etcd":                   {remove("cp-1", true), "worker-restart worker-change"},
 		"peer removal queued":                 {remove("cp-1", false), "restart change remove worker-restart worker-change"},
 		"peer removal queued, self unhealthy": {all(remove("cp-1", false), unhealthy("cp-0")), "restart change remove worker-restart worker-change"},
@@ -57,19 +57,19 @@ func TestBlocker(t *testing.T) {
 		"peer unhealthy":                      {unhealthy("cp-1"), "restart change remove worker-restart worker-change"},
 		"peer and self unhealthy":             {all(unhealthy("cp-0"), unhealthy("cp-1")), "restart change remove worker-restart worker-change"},
 		"self restarting":                     {restart("cp-0", cloudv1.Restart{StartedAt: &at}), "restart remove worker-restart worker-change"},
-		"self updating":                       {step("cp-0", apply.Step{Kind: "upgrade"}), "change remove worker-restart worker-change"},
-		"worker updating":                     {step("w-0", apply.Step{Kind: "upgrade"}), "restart change remove worker-change"},
+		"self updating":                       {step("cp-0", cluster.Step{Kind: "talos"}), "change remove worker-restart worker-change"},
+		"worker updating":                     {step("w-0", cluster.Step{Kind: "talos"}), "restart change remove worker-change"},
 		"scaling from two to three":           {gone, "change remove worker-restart worker-change"},
 		"scaling from two to one":             {all(gone, count(1)), "remove worker-restart worker-change"},
 		"scaling to one, self unhealthy":      {all(gone, count(1), unhealthy("cp-0")), "restart change remove worker-restart worker-change"},
-		"scaling to one, self updating":       {all(gone, count(1), step("cp-0", apply.Step{Kind: "upgrade"})), "change remove worker-restart worker-change"},
+		"scaling to one, self updating":       {all(gone, count(1), step("cp-0", cluster.Step{Kind: "talos"})), "change remove worker-restart worker-change"},
 		"two by design":                       {all(gone, count(2)), "restart change remove worker-restart worker-change"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			s := clustertest.New().With("cp", cloudv1.RoleControlPlane, 3, 0, 1, 2).With("w", cloudv1.RoleWorker, 1, 0)
 			for _, m := range s.Machines {
 				m.Status.Ready = true
-				s.Record.Slots = append(s.Record.Slots, cluster.Slot(m))
+				s.Apply.Slots = append(s.Apply.Slots, cluster.Slot(m))
 			}
 			c.change(s)
 			var allowed []string
@@ -97,16 +97,16 @@ func TestScaleUpBlocker(t *testing.T) {
 		"idle":                {func(clustertest.Builder) {}, ""},
 		"restart in progress": {func(s clustertest.Builder) { s.At("cp-1").Spec.Restart = &cloudv1.Restart{StartedAt: &at} }, "is restarting"},
 		"restart queued":      {func(s clustertest.Builder) { s.At("cp-1").Spec.Restart = &cloudv1.Restart{} }, ""},
-		"update in progress":  {func(s clustertest.Builder) { s.Record.Steps = []apply.Step{{Slot: "cp-1", Machine: "m-cp-1"}} }, "is being updated"},
+		"update in progress":  {func(s clustertest.Builder) { s.Rollout.Steps = []cluster.Step{{Slot: "cp-1", Machine: "m-cp-1"}} }, "is being updated"},
 		"update failed": {func(s clustertest.Builder) {
-			s.Record.Steps = []apply.Step{{Slot: "cp-1", Machine: "m-cp-1", Error: "no"}}
+			s.Rollout.Steps = []cluster.Step{{Slot: "cp-1", Machine: "m-cp-1", Error: "no"}}
 		}, ""},
-		"removal in progress": {func(s clustertest.Builder) { s.Removing("cp-1").Record.RemovalOf("cp-1").Started = true }, ""},
+		"removal in progress": {func(s clustertest.Builder) { s.Removing("cp-1").Removals.Of("cp-1").HoldsLock = true }, ""},
 		"worker restarting":   {func(s clustertest.Builder) { s.At("w-0").Spec.Restart = &cloudv1.Restart{StartedAt: &at} }, ""},
 	} {
 		t.Run(name, func(t *testing.T) {
 			s := clustertest.New().With("cp", cloudv1.RoleControlPlane, 4, 0, 1, 2).With("w", cloudv1.RoleWorker, 2, 0)
-			s.Record.Bootstrapped, s.Record.Slots = true, []string{"cp-0", "cp-1", "cp-2", "w-0"}
+			s.Bootstrap.Done, s.Apply.Slots = true, []string{"cp-0", "cp-1", "cp-2", "w-0"}
 			c.change(s)
 			if got := ScaleUpBlocker(s.Snapshot, []string{"cp-0", "cp-1", "cp-2", "cp-3", "w-0"}); (got == "") != (c.blocker == "") || !strings.Contains(got, c.blocker) {
 				t.Errorf("control-plane blocker = %q", got)
@@ -120,14 +120,14 @@ func TestScaleUpBlocker(t *testing.T) {
 
 func TestScaleUpBlocksRestart(t *testing.T) {
 	s := clustertest.New().With("cp", cloudv1.RoleControlPlane, 4, 0, 1, 2)
-	s.Record.Slots, s.Record.Touched = []string{"cp-0", "cp-1", "cp-2"}, []string{"cp-0", "cp-1", "cp-2", "cp-3"}
+	s.Apply.Slots, s.Apply.Touched = []string{"cp-0", "cp-1", "cp-2"}, []string{"cp-0", "cp-1", "cp-2", "cp-3"}
 	for _, m := range s.Machines {
 		m.Status.Ready = true
 	}
 	if got := RestartBlocker(s.Snapshot, s.At("cp-0")); got != "" {
 		t.Errorf("blocker without a run = %q, want none", got)
 	}
-	s.Record.Run = &apply.Run{}
+	s.Apply.Run = &apply.Run{}
 	if got := RestartBlocker(s.Snapshot, s.At("cp-0")); got == "" {
 		t.Error("restart allowed while cp-3 is being created")
 	}

@@ -33,7 +33,7 @@ func exemption(s *cluster.Snapshot, m *cloud.Machine) string {
 		return "draining is disabled"
 	case s.Tenant.Deleting() || cluster.Forced(m):
 		return "the machine is being deleted"
-	case !s.Record.Bootstrapped || m.Status.Role == "" || cluster.NodeName(m) == "":
+	case !s.Bootstrap.Done || m.Status.Role == "" || cluster.NodeName(m) == "":
 		return "the machine has not joined a cluster"
 	case len(s.Machines) == 1:
 		return "the cluster has no other machine"
@@ -110,9 +110,9 @@ func needed(s *cluster.Snapshot, m *cloud.Machine) bool {
 	if cloud.KeepsCluster(s.Tenant) {
 		return false
 	}
-	removal, step := s.Record.RemovalOf(cluster.Slot(m)), s.Record.StepOf(m.Name)
-	updating := step != nil && step.Error == "" && s.InRollout(m)
-	if m.Spec.Restart.InProgress() || removal != nil && (removal.Started || removal.Committed || removal.Ready) || updating && !step.Draining {
+	removal, step := s.Removals.Of(cluster.Slot(m)), s.Rollout.StepOf(m.Name)
+	updating := step.Active() && s.InRollout(m)
+	if m.Spec.Restart.InProgress() || removal != nil && (removal.HoldsLock || removal.Committed || removal.Destroyable) || updating && !step.Draining {
 		return true
 	}
 	return !s.Paused() && (m.Spec.Restart.Pending() && !m.Deleting() || removal != nil || updating)

@@ -5,7 +5,7 @@
 // Inputs: a snapshot, each group's desired configuration, and live observations of etcd.
 //
 // Outputs: bootstrap requests; configurations sent to machines that have lost theirs, after the
-// removal of their former etcd members; Bootstrapped in the apply record; the Joining condition.
+// removal of their former etcd members; the bootstrap record; the Joining condition.
 package join
 
 import (
@@ -71,7 +71,7 @@ func (j *Joiner) Step(ctx context.Context, s *cluster.Snapshot) (*cluster.Snapsh
 	}
 	entry, _ := j.tenants.LoadOrStore(s.Tenant.Name, &attempts{configure: map[string]*attempt{}})
 	a := entry.(*attempts)
-	if s.Record.Bootstrapped || s.Restore != nil || !slices.ContainsFunc(s.Machines, runsControlPlane) {
+	if s.Bootstrap.Done || s.Restore != nil || !slices.ContainsFunc(s.Machines, runsControlPlane) {
 		a.bootstrap = attempt{}
 	} else if j.bootstrap(ctx, s, &a.bootstrap) {
 		var err error
@@ -87,7 +87,7 @@ func (j *Joiner) Step(ctx context.Context, s *cluster.Snapshot) (*cluster.Snapsh
 		switch {
 		case m.Status.Role != "" || !s.Retained(m):
 			delete(a.configure, m.UID)
-		case s.Record.Run == nil && s.Configured(m) && m.Status.Connected && m.Status.Maintenance && !cluster.Provisioned(m):
+		case s.Apply.Run == nil && s.Configured(m) && m.Status.Connected && m.Status.Maintenance && !cluster.Provisioned(m):
 			if a.configure[m.UID] == nil {
 				// A machine that has just accepted its configuration is in maintenance mode for a moment.
 				a.configure[m.UID] = &attempt{next: time.Now().Add(j.Timing.Settle)}
@@ -121,7 +121,7 @@ func (j *Joiner) bootstrap(ctx context.Context, s *cluster.Snapshot, try *attemp
 	if slices.ContainsFunc(s.ControlPlane(), func(m *cloud.Machine) bool { return etcd.MemberID(m) != "" }) {
 		return true
 	}
-	m := s.At(s.Record.Bootstrap)
+	m := s.At(s.Bootstrap.Slot)
 	if m == nil || !runsControlPlane(m) || !s.Retained(m) || !m.Status.Connected {
 		return false
 	}
@@ -145,7 +145,7 @@ func (j *Joiner) bootstrap(ctx context.Context, s *cluster.Snapshot, try *attemp
 }
 
 func describeBootstrap(s *cluster.Snapshot, try attempt) string {
-	m := s.At(s.Record.Bootstrap)
+	m := s.At(s.Bootstrap.Slot)
 	switch {
 	case m == nil:
 		return "waiting to bootstrap etcd on a machine behind the endpoint " + cloud.EndpointOf(s.Tenant)
@@ -160,8 +160,7 @@ func describeBootstrap(s *cluster.Snapshot, try attempt) string {
 
 func (j *Joiner) recordBootstrap(ctx context.Context, s *cluster.Snapshot) (*cluster.Snapshot, error) {
 	err := cluster.Update(ctx, j.Store, s.Tenant, func(tx store.Tx, current *cluster.Snapshot) error {
-		current.Record.Bootstrapped = true
-		return current.Record.Write(tx)
+		return MarkBootstrapped(tx, current.Tenant.UID)
 	})
 	if err != nil {
 		return nil, err
@@ -206,7 +205,7 @@ func (j *Joiner) configure(ctx context.Context, s *cluster.Snapshot, m *cloud.Ma
 		return err
 	}
 	return j.Access.CallMaintenance(ctx, m, func(c *machineapi.Client) error {
-		if cluster.IsControlPlane(m) && s.Record.Bootstrapped {
+		if cluster.IsControlPlane(m) && s.Bootstrap.Done {
 			if err := j.removeFormerMember(ctx, s, m); err != nil {
 				return err
 			}

@@ -3,7 +3,7 @@
 //
 // Inputs: a snapshot, and the manifests that a control-plane machine renders from its configuration.
 //
-// Outputs: objects applied to the Kubernetes API, and their digests in the apply record.
+// Outputs: objects applied to the Kubernetes API, and their digests in the manifests record.
 //
 // An object is applied only if its manifest has changed since it was first seen or last applied, so
 // edits in the cluster last until then.
@@ -26,7 +26,6 @@ import (
 	"k8s.io/apimachinery/pkg/apis/meta/v1/unstructured"
 
 	"freehold.dev/freehold/internal/cloud"
-	"freehold.dev/freehold/internal/cloud/apply"
 	"freehold.dev/freehold/internal/cloud/controller/access"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/kubeprobe"
@@ -49,28 +48,26 @@ type Syncer struct {
 	Timing cluster.Timing
 }
 
-// Baseline records the manifests of a tenant that has none recorded. Call it before a rollout can
-// change them. It returns the resulting snapshot, and only logs a failure to read them.
-func (y *Syncer) Baseline(ctx context.Context, s *cluster.Snapshot) (*cluster.Snapshot, error) {
-	if len(s.Record.Manifests) > 0 || !s.Record.Bootstrapped || s.Restore != nil || !slices.ContainsFunc(sources(s), connected) {
-		return s, nil
+// Baseline records the current manifests of a tenant that has none recorded. Call it before a
+// rollout can change them. If the machines do not return them, it only logs a warning.
+func (y *Syncer) Baseline(ctx context.Context, s *cluster.Snapshot) error {
+	if !s.Bootstrap.Done || s.Restore != nil || !slices.ContainsFunc(sources(s), connected) {
+		return nil
+	}
+	known, err := y.load(ctx, s.Tenant)
+	if err != nil || len(known.Digests) > 0 {
+		return err
 	}
 	objects, err := y.read(ctx, s)
 	if err != nil {
 		y.Logger.WarnContext(ctx, "cannot read the bootstrap manifests", "tenant", s.Tenant.Name, "error", err)
-		return s, nil
+		return nil
 	}
 	digests, _ := compare(nil, objects)
-	if len(s.Record.Steps) > 0 {
+	if len(s.Rollout.Steps) > 0 {
 		digests[kubeProxy] = unknown // The rollout may have changed it already.
 	}
-	if err := y.record(ctx, s, digests, ""); err != nil {
-		return nil, err
-	}
-	next := *s
-	next.Record = new(*s.Record)
-	next.Record.Manifests = digests
-	return &next, nil
+	return y.save(ctx, s.Tenant, known, digests, "")
 }
 
 // Sync applies the objects that have changed. It waits until no control-plane slot is outdated,
@@ -85,28 +82,25 @@ func (y *Syncer) Sync(ctx context.Context, s *cluster.Snapshot, outdated map[str
 		versions = append(versions, m.Status.TalosVersion+" "+m.Status.ConfigDigest)
 	}
 	source := digest(slices.Compact(slices.Sorted(slices.Values(versions))))
-	if len(s.Record.Manifests) == 0 || len(machines) == 0 || s.Restore != nil || source == s.Record.ManifestSource {
+	if len(machines) == 0 || s.Restore != nil {
+		return nil
+	}
+	known, err := y.load(ctx, s.Tenant)
+	if err != nil {
+		return err
+	}
+	if len(known.Digests) == 0 || source == known.Source {
 		return nil
 	}
 	objects, err := y.read(ctx, s)
 	if err != nil {
 		return fmt.Errorf("read the bootstrap manifests: %w", err)
 	}
-	digests, changed := compare(s.Record.Manifests, objects)
+	digests, changed := compare(known.Digests, objects)
 	if err = y.apply(ctx, s, changed, digests); err != nil {
 		source = "" // Even a return to the previous source needs another pass.
 	}
-	return errors.Join(err, y.record(ctx, s, digests, source))
-}
-
-// Rewind edits rec for a cluster whose data returns to an earlier time, so that Sync repeats the
-// updates since then. Other objects keep the edits that they had in the cluster.
-func Rewind(rec *apply.Record, to time.Time) {
-	for key, updated := range rec.ManifestUpdates {
-		if !updated.Before(to) {
-			rec.Manifests[key], rec.ManifestSource = unknown, ""
-		}
-	}
+	return errors.Join(err, y.save(ctx, s.Tenant, known, digests, source))
 }
 
 // sources returns the control-plane machines that render manifests.
@@ -201,26 +195,4 @@ func explain(err error) string {
 		text += " for field " + e.Details.Causes[0].Field
 	}
 	return text
-}
-
-func (y *Syncer) record(ctx context.Context, s *cluster.Snapshot, digests map[string]string, source string) error {
-	if source == s.Record.ManifestSource && maps.Equal(digests, s.Record.Manifests) {
-		return nil
-	}
-	return cluster.Update(ctx, y.Store, s.Tenant, func(tx store.Tx, current *cluster.Snapshot) error {
-		if current.Restore != nil {
-			return nil // The digests describe data that is being replaced.
-		}
-		rec := current.Record
-		if rec.ManifestUpdates == nil {
-			rec.ManifestUpdates = map[string]time.Time{}
-		}
-		for key, old := range rec.Manifests {
-			if digests[key] != old {
-				rec.ManifestUpdates[key] = time.Now().UTC()
-			}
-		}
-		rec.Manifests, rec.ManifestSource = digests, source
-		return rec.Write(tx)
-	})
 }

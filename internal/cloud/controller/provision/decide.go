@@ -38,11 +38,11 @@ func (d decision) conditions() []meta.Condition {
 
 // decide determines whether to apply cfg now.
 func decide(s *cluster.Snapshot, cfg *rendered, c Constraints, now time.Time) decision {
-	rec := s.Record
+	rec := s.Apply
 	// An apply that adds and removes nothing only records what a rollout did, so it can wait.
 	structural := rec.State == nil || !slices.Equal(cfg.slots, rec.Slots)
 	// No step can complete before bootstrap, which may need this apply to replace a machine.
-	etcdBusy := c.Rollout.ControlPlaneBusy && rec.Bootstrapped && s.Restore == nil
+	etcdBusy := c.Rollout.ControlPlaneBusy && s.Bootstrap.Done && s.Restore == nil
 	switch {
 	case cfg.blocker != "":
 		return decision{reason: reasonWaiting, message: cfg.blocker}
@@ -67,7 +67,7 @@ func decide(s *cluster.Snapshot, cfg *rendered, c Constraints, now time.Time) de
 			return decision{reason: cloudv1.ReasonApplyFailed, message: last.Message, after: wait}
 		}
 	}
-	return decision{reason: reasonApplying, message: trigger(rec, cfg)}
+	return decision{reason: reasonApplying, message: trigger(s, cfg)}
 }
 
 // decideApplied reports what remains once everything that can be applied has been.
@@ -86,10 +86,11 @@ func decideApplied(rec *apply.Record, cfg *rendered, removalBlockers []string) d
 }
 
 // trigger describes the cause of an apply for the apply history.
-func trigger(rec *apply.Record, cfg *rendered) string {
+func trigger(s *cluster.Snapshot, cfg *rendered) string {
+	rec := s.Apply
 	var changes []string
-	for _, r := range rec.Removing {
-		if r.Ready && !slices.Contains(cfg.exclude, MachineAddress(r.Slot)) {
+	for _, r := range s.Removals.Entries {
+		if r.Destroyable && !slices.Contains(cfg.exclude, MachineAddress(r.Slot)) {
 			changes = append(changes, fmt.Sprintf("remove %s (%s)", r.Slot, r.Reason))
 		}
 	}

@@ -47,7 +47,7 @@ func TestDecide(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			s := clustertest.New()
-			s.Record = c.record
+			s.Apply = c.record
 			v := decide(s.Snapshot, c.plan, Constraints{RemovalBlockers: c.blockers}, now)
 			if (v.reason == reasonApplying) != c.apply || v.reason != c.reason {
 				t.Errorf("decision = %+v", v)

@@ -41,7 +41,7 @@ func (p *Provisioner) checkDrift(s *cluster.Snapshot, cfg *rendered) drift {
 	if suspectDeleted(s, 2*interval, now) {
 		interval = min(interval, 2*p.Timing.YieldAfter)
 	}
-	d := decideDrift(s.Record, cfg.goal(), cfg.applied(s.Record), interval, now)
+	d := decideDrift(s.Apply, cfg.goal(), cfg.applied(s.Apply), interval, now)
 	if d.check {
 		d.after = checkRetry
 		if p.Applier.CheckDrift(specOf(s, cfg, "drift check")) {

@@ -116,7 +116,7 @@ func specOf(s *cluster.Snapshot, cfg *rendered, trigger string) apply.Spec {
 		}
 	}
 	// The state has no machine for an untracked slot, but may have its address.
-	allowed := guard(s.Record)
+	allowed := guard(s)
 	allowed.Slots = append(allowed.Slots, cfg.imports...)
 	return apply.Spec{
 		UID: s.Tenant.UID, Tenant: s.Tenant.Name, Trigger: trigger, Digest: cfg.goal(),
@@ -143,13 +143,13 @@ func checkScaleUp(s *cluster.Snapshot, cfg *rendered) error {
 }
 
 // guard allows a plan to destroy only machines that are ready for removal or tainted.
-func guard(rec *apply.Record) (g tofu.Guard) {
-	for _, r := range rec.Removing {
-		if r.Ready {
+func guard(s *cluster.Snapshot) (g tofu.Guard) {
+	for _, r := range s.Removals.Entries {
+		if r.Destroyable {
 			g.Slots = append(g.Slots, r.Slot)
 		}
 	}
-	for _, m := range rec.Provisioned {
+	for _, m := range s.Apply.Provisioned {
 		if m.Tainted {
 			g.Slots = append(g.Slots, m.Slot)
 		}
@@ -157,7 +157,7 @@ func guard(rec *apply.Record) (g tofu.Guard) {
 	return g
 }
 
-// Monitor tends the run in s.Record.Run: it records the outcome of one that has exited, and
+// Monitor tends the run in s.Apply.Run: it records the outcome of one that has exited, and
 // interrupts one that is no longer worth waiting for.
 func (p *Provisioner) Monitor(ctx context.Context, s *cluster.Snapshot) (cluster.Result, error) {
 	if p.Applier.IsActive(s.Tenant.UID) {
@@ -179,7 +179,7 @@ func (p *Provisioner) Monitor(ctx context.Context, s *cluster.Snapshot) (cluster
 }
 
 func (p *Provisioner) monitorActive(ctx context.Context, s *cluster.Snapshot) (cluster.Result, error) {
-	run, uid := s.Record.Run, s.Tenant.UID
+	run, uid := s.Apply.Run, s.Tenant.UID
 	if s.Tenant.Deleting() && !run.Destroy {
 		return cluster.Result{After: 10 * time.Second}, p.Applier.Interrupt(ctx, uid)
 	}
@@ -198,7 +198,7 @@ func (p *Provisioner) monitorActive(ctx context.Context, s *cluster.Snapshot) (c
 			continue
 		}
 		result.After = max(time.Second, p.Timing.YieldAfter/3)
-		if cluster.Forced(m) && !removalReady(s.Record, cluster.Slot(m)) {
+		if cluster.Forced(m) && !s.Removals.Destroyable(cluster.Slot(m)) {
 			return result, p.Applier.Interrupt(ctx, uid) // The machine will not come back.
 		}
 		if time.Since(*m.Status.DisconnectedAt) >= p.Timing.YieldAfter && p.Applier.HasBacklog() {
@@ -211,7 +211,7 @@ func (p *Provisioner) monitorActive(ctx context.Context, s *cluster.Snapshot) (c
 
 // Destroyed reports whether no machine of the tenant remains to be reset or destroyed.
 func Destroyed(s *cluster.Snapshot) bool {
-	rec := s.Record
+	rec := s.Apply
 	return rec.State == nil || rec.State.Deleted || len(rec.Slots)+len(rec.Provisioned)+len(rec.Touched) == 0
 }
 
@@ -219,7 +219,7 @@ func Destroyed(s *cluster.Snapshot) bool {
 // that still await a reset. While there are any, the run is partial: it destroys the providers'
 // instances, but keeps the secrets that are needed for the resets.
 func (p *Provisioner) Destroy(ctx context.Context, s *cluster.Snapshot, blockers []string) (cluster.Result, error) {
-	rec := s.Record
+	rec := s.Apply
 	if wait := time.Until(rec.RetryAt); rec.Last != nil && rec.Last.Destroy && rec.Failures > 0 && wait > 0 {
 		return cluster.NotApplied(cloudv1.ReasonTeardownFailed, rec.Last.Message, wait), nil
 	}

@@ -74,7 +74,7 @@ func (p *Provisioner) render(s *cluster.Snapshot, outdated map[string]bool) (*re
 	if cfg.blocker != "" {
 		return cfg, nil
 	}
-	rec, provisioners := s.Record, s.Provisioners(p.Modules)
+	rec, provisioners := s.Apply, s.Provisioners(p.Modules)
 	endpoint := endpointExpr(s, provisioners)
 	var instances []provider.Slot
 	for _, g := range s.Groups {
@@ -94,7 +94,7 @@ func (p *Provisioner) render(s *cluster.Snapshot, outdated map[string]bool) (*re
 	}
 	slices.Sort(cfg.slots)
 	controlPlane := slices.ContainsFunc(machines, cluster.IsControlPlane)
-	if len(rec.Slots) == 0 && (rec.Bootstrap == "" || !controlPlane) && !changesInstances(s, instances) {
+	if len(rec.Slots) == 0 && (s.Bootstrap.Slot == "" || !controlPlane) && !changesInstances(s, instances) {
 		cfg.blocker = cmp.Or(cfg.deferred.String(), "there is no control-plane machine yet")
 		return cfg, nil
 	}
@@ -134,9 +134,9 @@ func selectMachines(s *cluster.Snapshot, outdated map[string]bool) (cfg *rendere
 	var unprobed []string
 	for _, m := range s.Machines {
 		slot, configured, disconnected := cluster.Slot(m), s.Configured(m), cluster.Disconnected(m)
-		removal := s.Record.RemovalOf(slot)
+		removal := s.Removals.Of(slot)
 		switch {
-		case removal != nil && (removal.Ready || !s.InState(m)):
+		case removal != nil && (removal.Destroyable || !s.InState(m)):
 			continue
 		case removal != nil && configured:
 			// A change could reboot it against the quorum rule, or configure it again after its reset.
@@ -173,15 +173,10 @@ func selectMachines(s *cluster.Snapshot, outdated map[string]bool) (cfg *rendere
 	return cfg, machines
 }
 
-func removalReady(rec *apply.Record, slot string) bool {
-	r := rec.RemovalOf(slot)
-	return r != nil && r.Ready
-}
-
 // instanceSlots returns the slots for which g's provider should have, or may have, an instance.
 func instanceSlots(s *cluster.Snapshot, g *cloud.NodeGroup) (out []provider.Slot) {
 	for _, m := range s.Members(cluster.GroupName(g)) {
-		if slot := cluster.Slot(m); !removalReady(s.Record, slot) {
+		if slot := cluster.Slot(m); !s.Removals.Destroyable(slot) {
 			out = append(out, provider.Slot{Key: slot})
 		}
 	}
@@ -207,7 +202,7 @@ func changesInstances(s *cluster.Snapshot, slots []provider.Slot) bool {
 		}
 		wanted[slot.Key] = true
 	}
-	return slices.ContainsFunc(s.Record.Provisioned, func(m apply.ProvisionedMachine) bool { return !wanted[m.Slot] })
+	return slices.ContainsFunc(s.Apply.Provisioned, func(m apply.ProvisionedMachine) bool { return !wanted[m.Slot] })
 }
 
 // withAddresses merges the machines into slots. Only slots with an address get configured.
@@ -225,12 +220,12 @@ func withAddresses(slots []provider.Slot, machines []*cloud.Machine) []provider.
 
 // endpointExpr returns the control-plane endpoint as an OpenTofu template, or "" if it is unknown.
 func endpointExpr(s *cluster.Snapshot, provisioners map[string]provider.Provisioner) string {
-	if known := cmp.Or(cloud.SpecifiedEndpoint(s.Tenant), s.Record.Endpoint); known != "" {
+	if known := cmp.Or(cloud.SpecifiedEndpoint(s.Tenant), s.Endpoint.URL); known != "" {
 		return provider.Literal(known)
 	}
-	group := cluster.SlotGroup(s.Record.EndpointSlot)
+	group := cluster.SlotGroup(s.Endpoint.Slot)
 	if m := provisioners[group]; m != nil {
-		return "https://${" + m.Address(group, s.Record.EndpointSlot) + "}:6443"
+		return "https://${" + m.Address(group, s.Endpoint.Slot) + "}:6443"
 	}
 	return ""
 }

@@ -60,7 +60,7 @@ func TestSecretsStageComesFirst(t *testing.T) {
 	if p := mustRender(t, s); len(p.stages) != 2 || bytes.Contains(p.stages[0].Config, []byte("configuration_apply")) {
 		t.Errorf("stages: %d", len(p.stages))
 	}
-	s.Record.State = &apply.StateInfo{Version: 1}
+	s.Apply.State = &apply.StateInfo{Version: 1}
 	if p := mustRender(t, s); len(p.stages) != 1 {
 		t.Errorf("stages of a tenant that has secrets: %d", len(p.stages))
 	}
@@ -75,7 +75,7 @@ func TestRenderDefersUnreachableMachine(t *testing.T) {
 		t.Errorf("slots (-want +got):\n%s", d)
 	}
 	// A machine in the state must remain, because omitting it would destroy it.
-	s.Record.Slots = []string{"w-0"}
+	s.Apply.Slots = []string{"w-0"}
 	if p := mustRender(t, s); len(p.slots) != 5 {
 		t.Errorf("slots %v", p.slots)
 	}
@@ -83,25 +83,25 @@ func TestRenderDefersUnreachableMachine(t *testing.T) {
 
 func TestRenderKeepsSlotUntilRemovalIsReady(t *testing.T) {
 	s := clustertest.Full().Removing("w-10")
-	s.Record.Slots = []string{"cp-0", "cp-1", "cp-2", "w-0", "w-10"}
-	if p := mustRender(t, s); len(p.slots) != 5 || len(guard(s.Record).Slots) != 0 {
+	s.Apply.Slots = []string{"cp-0", "cp-1", "cp-2", "w-0", "w-10"}
+	if p := mustRender(t, s); len(p.slots) != 5 || len(guard(s.Snapshot).Slots) != 0 {
 		t.Errorf("slots %v", p.slots)
 	}
-	s.Record.Removing[0].Ready = true
+	s.Removals.Entries[0].Destroyable = true
 	p := mustRender(t, s)
 	if d := cmp.Diff([]string{"cp-0", "cp-1", "cp-2", "w-0"}, p.slots); d != "" {
 		t.Errorf("slots (-want +got):\n%s", d)
 	}
-	if d := cmp.Diff([]string{"w-10"}, guard(s.Record).Slots); d != "" {
+	if d := cmp.Diff([]string{"w-10"}, guard(s.Snapshot).Slots); d != "" {
 		t.Errorf("guard (-want +got):\n%s", d)
 	}
 }
 
 func TestUnreachableRemovalCausesNoApply(t *testing.T) {
 	s := clustertest.Full().Removing("cp-2")
-	s.Record.Slots, s.Record.Bootstrapped = []string{"cp-0", "cp-1", "cp-2", "w-0", "w-10"}, true
-	s.Record.State = &apply.StateInfo{Version: 1}
-	s.Record.Applied = mustRender(t, clustertest.Full()).digest
+	s.Apply.Slots, s.Bootstrap.Done = []string{"cp-0", "cp-1", "cp-2", "w-0", "w-10"}, true
+	s.Apply.State = &apply.StateInfo{Version: 1}
+	s.Apply.Applied = mustRender(t, clustertest.Full()).digest
 	at := time.Unix(0, 0)
 	s.At("cp-2").Status.Connected, s.At("cp-2").Status.DisconnectedAt = false, &at
 	waiting := Constraints{RemovalBlockers: []string{"m-cp-2 is unreachable"}}
@@ -115,11 +115,11 @@ func TestUnreachableRemovalCausesNoApply(t *testing.T) {
 	if v := decide(s.Snapshot, p, Constraints{}, at); v.reason != reasonApplying || v.message != "spec changed" || len(p.exclude) != 1 {
 		t.Errorf("decision after a spec change = %+v, excluding %v", v, p.exclude)
 	}
-	s.Record.Applied = p.goal()
+	s.Apply.Applied = p.goal()
 	if v := decide(s.Snapshot, p, waiting, at); v.reason == reasonApplying || !strings.Contains(v.message, "m-cp-2") {
 		t.Errorf("decision after the apply = %+v", v)
 	}
-	s.Record.Removing[0].Ready = true
+	s.Removals.Entries[0].Destroyable = true
 	if v := decide(s.Snapshot, mustRender(t, s), Constraints{}, at); v.reason != reasonApplying || v.message != "remove cp-2 ()" {
 		t.Errorf("decision once the removal is ready = %+v", v)
 	}
@@ -131,7 +131,7 @@ func TestRenderWaitsForFirstProbe(t *testing.T) {
 	if p := mustRender(t, s); p.blocker == "" || len(p.stages) > 0 {
 		t.Errorf("rendered before w-0 was probed: %v", p.slots)
 	}
-	s.Record.Slots = []string{"w-0"}
+	s.Apply.Slots = []string{"w-0"}
 	if p := mustRender(t, s); p.blocker != "" {
 		t.Errorf("blocked by a machine that is already in the state: %s", p.blocker)
 	}
@@ -139,10 +139,10 @@ func TestRenderWaitsForFirstProbe(t *testing.T) {
 
 func TestRenderExcludesUnreachableMachines(t *testing.T) {
 	s := clustertest.Full()
-	s.Record.Slots = []string{"cp-0", "w-0"}
+	s.Apply.Slots = []string{"cp-0", "w-0"}
 	whole := mustRender(t, s)
 	at := time.Unix(0, 0)
-	for _, slot := range s.Record.Slots {
+	for _, slot := range s.Apply.Slots {
 		s.At(slot).Status.Connected, s.At(slot).Status.DisconnectedAt = false, &at
 	}
 	p := mustRender(t, s)
@@ -163,12 +163,12 @@ func TestRenderExcludesUnreachableMachines(t *testing.T) {
 		"applied with other exclusions": {p.digest + " without " + MachineAddress("w-0"), "Applying", true},
 		"nothing is applied yet":        {"", "Applying", true},
 	} {
-		s.Record.Applied = c.applied
+		s.Apply.Applied = c.applied
 		if v := decide(s.Snapshot, p, Constraints{}, at); v.reason != c.reason || (v.reason == reasonApplying) != c.apply {
 			t.Errorf("%s: %+v", name, v)
 		}
 	}
-	s.Record.Applied = p.goal()
+	s.Apply.Applied = p.goal()
 	if v := decide(s.Snapshot, whole, Constraints{}, at); v.reason != reasonApplying {
 		t.Errorf("decision after reconnecting = %+v", v)
 	}
@@ -176,8 +176,8 @@ func TestRenderExcludesUnreachableMachines(t *testing.T) {
 
 func TestRenderExcludesMachinesOutsideRollouts(t *testing.T) {
 	s := clustertest.Full().Removing("cp-2")
-	s.Record.Slots = []string{"cp-0", "cp-1", "cp-2"}
-	for _, slot := range s.Record.Slots {
+	s.Apply.Slots = []string{"cp-0", "cp-1", "cp-2"}
+	for _, slot := range s.Apply.Slots {
 		s.At(slot).Status.Maintenance = slot == "cp-0"
 	}
 	if d := cmp.Diff([]string{MachineAddress("cp-0"), MachineAddress("cp-2")}, mustRender(t, s).exclude); d != "" {
@@ -190,7 +190,7 @@ func TestRenderCreatesInstancesFirst(t *testing.T) {
 	if p := mustRender(t, s); p.blocker == "" {
 		t.Error("creates instances before the endpoint is known")
 	}
-	s.Record.EndpointSlot = "cp-0"
+	s.Endpoint.Slot = "cp-0"
 	p := mustRender(t, s)
 	if d := cmp.Diff([]string{"cp-0", "cp-1", "cp-2", "w-0"}, p.slots); d != "" || p.blocker != "" {
 		t.Errorf("slots (-want +got):\n%s%s", d, p.blocker)
@@ -202,7 +202,7 @@ func TestRenderCreatesInstancesFirst(t *testing.T) {
 
 func TestRenderWaitsForBootingInstances(t *testing.T) {
 	s := clustertest.InCloud(clustertest.New().With("cp", cloudv1.RoleControlPlane, 1, 0))
-	s.Record.Endpoint, s.Record.EndpointSlot = "https://10.0.1.0:6443", "cp-0"
+	s.Endpoint.URL, s.Endpoint.Slot = "https://10.0.1.0:6443", "cp-0"
 	at := s.Tenant.CreatedAt
 	s.At("cp-0").Status.Connected, s.At("cp-0").Status.DisconnectedAt = false, &at
 	if p := mustRender(t, s); p.blocker == "" {
@@ -216,7 +216,7 @@ func TestRenderWaitsForBootingInstances(t *testing.T) {
 
 func TestRenderImportsUntrackedInstances(t *testing.T) {
 	s := clustertest.InCloud(clustertest.New().With("cp", cloudv1.RoleControlPlane, 1, 0).With("w", cloudv1.RoleWorker, 1))
-	s.Record.Endpoint, s.Record.EndpointSlot, s.Record.Touched = "https://10.0.1.0:6443", "cp-0", []string{"cp-0", "w-0", "w-1"}
+	s.Endpoint.URL, s.Endpoint.Slot, s.Apply.Touched = "https://10.0.1.0:6443", "cp-0", []string{"cp-0", "w-0", "w-1"}
 	want := []provider.Slot{{Key: "w-0", Untracked: true}, {Key: "w-1", Untracked: true, Surplus: true}}
 	if d := cmp.Diff(want, instanceSlots(s.Snapshot, s.Groups[1])); d != "" {
 		t.Errorf("slots (-want +got):\n%s", d)
@@ -229,16 +229,16 @@ func TestRenderImportsUntrackedInstances(t *testing.T) {
 
 func TestGuardAllowsTaintedInstances(t *testing.T) {
 	s := clustertest.InCloud(clustertest.New().With("cp", cloudv1.RoleControlPlane, 2, 0, 1))
-	s.Record.Provisioned[1].Tainted = true
+	s.Apply.Provisioned[1].Tainted = true
 	s.Machines = s.Machines[:1]
-	if d := cmp.Diff([]string{"cp-1"}, guard(s.Record).Slots); d != "" {
+	if d := cmp.Diff([]string{"cp-1"}, guard(s.Snapshot).Slots); d != "" {
 		t.Errorf("guard (-want +got):\n%s", d)
 	}
 }
 
 func TestRenderDestroysUnreachableInstance(t *testing.T) {
 	s := clustertest.InCloud(clustertest.Full()).Removing("w-10")
-	s.Record.Slots, s.Record.Removing[0].Ready = []string{"cp-0", "cp-1", "cp-2", "w-0", "w-10"}, true
+	s.Apply.Slots, s.Removals.Entries[0].Destroyable = []string{"cp-0", "cp-1", "cp-2", "w-0", "w-10"}, true
 	at := s.Tenant.CreatedAt
 	s.At("w-10").Status.Connected, s.At("w-10").Status.DisconnectedAt = false, &at
 	p := mustRender(t, s)

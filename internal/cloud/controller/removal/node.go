@@ -8,7 +8,6 @@ import (
 	"time"
 
 	"freehold.dev/freehold/internal/cloud"
-	"freehold.dev/freehold/internal/cloud/apply"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/controller/disruption"
 	"freehold.dev/freehold/internal/cloud/controller/drain"
@@ -20,10 +19,10 @@ import (
 const nodeRetry = 30 * time.Second
 
 // drain returns nil once the pods have left m, or need not. The removal can be canceled until then.
-func (r *Remover) drain(ctx context.Context, s *cluster.Snapshot, entry apply.Removal, m *cloud.Machine, peers []*cloud.Machine) error {
+func (r *Remover) drain(ctx context.Context, s *cluster.Snapshot, entry cluster.Removal, m *cloud.Machine, peers []*cloud.Machine) error {
 	// A drain that has begun outlasts a disconnection, which may be brief.
 	dead := cluster.Disconnected(m) && m.Status.Drain == nil
-	if entry.Started || entry.Committed || entry.Ready || dead || clusterEnds(s) || !drain.Pending(s, m) {
+	if entry.InProgress() || dead || clusterEnds(s) || !drain.Pending(s, m) {
 		return nil
 	}
 	if len(peers) > 0 && m.Status.Drain == nil {
@@ -48,7 +47,7 @@ func Draining(blocker string) bool {
 // failure does not block the removal, which may be what repairs the Kubernetes API.
 func (r *Remover) deleteNode(ctx context.Context, s *cluster.Snapshot, name string) bool {
 	reused := slices.ContainsFunc(s.Machines, func(m *cloud.Machine) bool { return s.Retained(m) && cluster.NodeName(m) == name })
-	if name == "" || reused || !s.Record.Bootstrapped || s.Tenant.Deleting() || clusterEnds(s) {
+	if name == "" || reused || !s.Bootstrap.Done || s.Tenant.Deleting() || clusterEnds(s) {
 		return true
 	}
 	client, err := r.Access.Kubernetes(ctx, s, r.Timing.APIProbeTimeout)
@@ -70,15 +69,15 @@ func (r *Remover) deleteNode(ctx context.Context, s *cluster.Snapshot, name stri
 // DeleteStaleNodes retries the deletions of Nodes that Prepare could not complete. It returns the
 // delay until the next attempt, or zero if none is needed.
 func (r *Remover) DeleteStaleNodes(ctx context.Context, s *cluster.Snapshot) (time.Duration, error) {
-	if len(s.Record.StaleNodes) == 0 {
+	if len(s.Removals.StaleNodes) == 0 {
 		return 0, nil
 	}
-	name := s.Record.StaleNodes[0]
+	name := s.Removals.StaleNodes[0]
 	if !s.Tenant.Status.APIReady && !clusterEnds(s) || !r.deleteNode(ctx, s, name) {
 		return nodeRetry, nil
 	}
 	return cluster.Immediately, cluster.Update(ctx, r.Store, s.Tenant, func(tx store.Tx, current *cluster.Snapshot) error {
-		current.Record.StaleNodes = without(current.Record.StaleNodes, name)
-		return current.Record.Write(tx)
+		current.Removals.StaleNodes = without(current.Removals.StaleNodes, name)
+		return save(tx, current)
 	})
 }

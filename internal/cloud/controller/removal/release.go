@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"slices"
-	"time"
 
 	"k8s.io/apimachinery/pkg/labels"
 
@@ -12,6 +11,8 @@ import (
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/apply"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/controller/join"
+	"freehold.dev/freehold/internal/cloud/controller/rollout"
 	"freehold.dev/freehold/internal/cloud/tofu"
 	"freehold.dev/freehold/internal/kernel/store"
 )
@@ -23,31 +24,20 @@ func (r *Remover) Release(ctx context.Context, s *cluster.Snapshot) (*cluster.Sn
 		return s, nil
 	}
 	err := cluster.Update(ctx, r.Store, s.Tenant, func(tx store.Tx, current *cluster.Snapshot) error {
-		for _, entry := range completed(current.Record) {
-			var hasAddress bool
-			if m := current.Machine(entry.Machine); m != nil && cluster.Slot(m) == entry.Slot {
-				hasAddress = m.Labels[cloudv1.LabelProvider] == cloud.ClassAtlas
-				if err := unbind(tx, m); err != nil {
-					return err
-				}
-			}
-			if err := deletePatchesOf(tx, current, entry.Machine); err != nil {
+		for _, entry := range completed(current) {
+			if err := releaseSlot(tx, current, entry); err != nil {
 				return err
 			}
-			current.Record.Forget(entry.Slot)
-			if last := current.Record.Last; hasAddress && last != nil && last.Result != string(tofu.Succeeded) {
-				// The run that destroyed the VM may not have released its address.
-				current.Record.Touch([]string{entry.Slot})
-			}
 		}
-		if len(current.ControlPlane())+current.Desired(cloudv1.RoleControlPlane) == 0 {
-			// The cluster was ended on purpose, so a later control plane starts a new one.
-			if current.Record.Bootstrapped {
-				if err := markFinalSnapshot(tx, current.Tenant); err != nil {
-					return err
-				}
+		// Read the machines and records that releaseSlot has changed.
+		current, err := cluster.Read(tx, current.Tenant.Name)
+		if err != nil {
+			return err
+		}
+		if len(current.ControlPlane()) == 0 && current.Desired(cloudv1.RoleControlPlane) == 0 {
+			if err := endCluster(tx, current); err != nil {
+				return err
 			}
-			current.Record.Bootstrap, current.Record.Bootstrapped = "", false
 		}
 		for _, g := range r.drainedGroups(current) {
 			g.Finalizers = without(g.Finalizers, cloudv1.FinalizerMachines)
@@ -55,12 +45,52 @@ func (r *Remover) Release(ctx context.Context, s *cluster.Snapshot) (*cluster.Sn
 				return err
 			}
 		}
-		return current.Record.Write(tx)
+		return nil
 	})
 	if err != nil {
 		return nil, err
 	}
 	return cluster.Load(ctx, r.Store, s.Tenant.Name)
+}
+
+// releaseSlot unbinds the machine of a completed removal, and drops its slot from every record.
+func releaseSlot(tx store.Tx, s *cluster.Snapshot, entry cluster.Removal) error {
+	var isAtlasVM bool
+	if m := s.Machine(entry.Machine); m != nil && cluster.Slot(m) == entry.Slot {
+		isAtlasVM = m.Labels[cloudv1.LabelProvider] == cloud.ClassAtlas
+		if err := unbind(tx, m); err != nil {
+			return err
+		}
+	}
+	uid := s.Tenant.UID
+	s.Removals.Entries = withoutSlot(s.Removals.Entries, entry.Slot)
+	err := errors.Join(
+		save(tx, s),
+		deletePatchesOf(tx, s, entry.Machine),
+		apply.ForgetSlot(tx, uid, entry.Slot),
+		join.ForgetSlot(tx, uid, entry.Slot),
+		rollout.ForgetSlot(tx, uid, entry.Slot),
+	)
+	if err != nil {
+		return err
+	}
+	lastRunFailed := s.Apply.Last != nil && s.Apply.Last.Result != string(tofu.Succeeded)
+	if isAtlasVM && lastRunFailed {
+		// The run that destroyed the VM may not have released its address.
+		return apply.MarkTouched(tx, uid, entry.Slot)
+	}
+	return nil
+}
+
+// endCluster records that the user has removed the entire control plane. A later control plane then
+// starts a new cluster.
+func endCluster(tx store.Tx, s *cluster.Snapshot) error {
+	if s.Bootstrap.Done {
+		if err := markFinalSnapshot(tx, s.Tenant); err != nil {
+			return err
+		}
+	}
+	return join.ForgetCluster(tx, s.Tenant.UID)
 }
 
 // markFinalSnapshot keeps the snapshots of a later, empty cluster from displacing the newest one.
@@ -87,10 +117,10 @@ func deletePatchesOf(tx store.Tx, s *cluster.Snapshot, machine string) error {
 }
 
 // Releasable reports whether Release would complete a removal.
-func Releasable(s *cluster.Snapshot) bool { return len(completed(s.Record)) > 0 }
+func Releasable(s *cluster.Snapshot) bool { return len(completed(s)) > 0 }
 
-func completed(rec *apply.Record) []apply.Removal {
-	return cluster.Filter(rec.Removing, func(r apply.Removal) bool { return r.Ready && !rec.HasSlot(r.Slot) })
+func completed(s *cluster.Snapshot) []cluster.Removal {
+	return cluster.Filter(s.Removals.Entries, func(r cluster.Removal) bool { return r.Destroyable && !s.Apply.HasSlot(r.Slot) })
 }
 
 // drainedGroups returns the deleted node groups that have no machines left, here or at a provider.
@@ -100,9 +130,9 @@ func (r *Remover) drainedGroups(s *cluster.Snapshot) []*cloud.NodeGroup {
 		if !g.Deleting() || !slices.Contains(g.Finalizers, cloudv1.FinalizerMachines) || len(s.Members(name)) > 0 {
 			return false
 		}
-		inState := slices.ContainsFunc(s.Record.Provisioned, func(m apply.ProvisionedMachine) bool { return cluster.SlotGroup(m.Slot) == name })
+		inState := slices.ContainsFunc(s.Apply.Provisioned, func(m apply.ProvisionedMachine) bool { return cluster.SlotGroup(m.Slot) == name })
 		// The first run stores a state before it creates anything.
-		return s.Provisioners(r.Modules)[name] == nil || !inState && (s.Record.State == nil || len(s.UntrackedSlots(name)) == 0)
+		return s.Provisioners(r.Modules)[name] == nil || !inState && (s.Apply.State == nil || len(s.UntrackedSlots(name)) == 0)
 	})
 }
 
@@ -145,36 +175,6 @@ func without(finalizers []string, name string) []string {
 	return cluster.Filter(finalizers, func(f string) bool { return f != name })
 }
 
-// MarkAll puts every machine of a deleted tenant on the removal list, and returns the resulting
-// snapshot. Machines that were deleted with force are released without waiting for the others.
-func (r *Remover) MarkAll(ctx context.Context, t *cloud.Tenant) (*cluster.Snapshot, error) {
-	err := cluster.Update(ctx, r.Store, t, func(tx store.Tx, current *cluster.Snapshot) error {
-		rec, changed := current.Record, false
-		for _, m := range current.Machines {
-			if entry := rec.RemovalOf(cluster.Slot(m)); entry == nil || entry.Machine != m.Name {
-				changed = true
-				rec.Removing = cluster.Filter(rec.Removing, func(r apply.Removal) bool { return r.Slot != cluster.Slot(m) })
-				rec.Removing = append(rec.Removing, apply.Removal{Slot: cluster.Slot(m), Machine: m.Name, Reason: "tenant-deleted", Since: time.Now(), Committed: true})
-			}
-			mark := cluster.MarkRemoving
-			if cluster.Forced(m) {
-				mark = unbind
-			}
-			if err := mark(tx, m); err != nil {
-				return err
-			}
-		}
-		if !changed {
-			return nil
-		}
-		return rec.Write(tx)
-	})
-	if err != nil {
-		return nil, err
-	}
-	return cluster.Load(ctx, r.Store, t.Name)
-}
-
 // ReleaseAll unbinds the machines of a tenant whose cluster is destroyed or kept, deletes its node
 // groups and config patches, and removes its machines finalizer, all in one transaction.
 func (r *Remover) ReleaseAll(ctx context.Context, t *cloud.Tenant) error {
@@ -202,9 +202,9 @@ func (r *Remover) ReleaseAll(ctx context.Context, t *cloud.Tenant) error {
 				return err
 			}
 		}
-		current.Record.Slots, current.Record.Touched, current.Record.Removing = nil, nil, nil
+		current.Removals.Entries = nil
 		current.Tenant.Finalizers = without(current.Tenant.Finalizers, cloudv1.FinalizerMachines)
-		return errors.Join(current.Record.Write(tx), cloud.Tenants.Update(tx, current.Tenant))
+		return errors.Join(save(tx, current), apply.ForgetAllSlots(tx, t), cloud.Tenants.Update(tx, current.Tenant))
 	})
 }
 

@@ -16,8 +16,8 @@ func TestUntrackedInstanceKeepsGroup(t *testing.T) {
 	if len(r.drainedGroups(s.Snapshot)) != 1 {
 		t.Error("an empty group is not drained")
 	}
-	s.Record.State = &apply.StateInfo{Version: 1}
-	s.Record.Touched = []string{"w-0"}
+	s.Apply.State = &apply.StateInfo{Version: 1}
+	s.Apply.Touched = []string{"w-0"}
 	if len(r.drainedGroups(s.Snapshot)) != 0 {
 		t.Error("a group that may have an untracked instance is drained")
 	}

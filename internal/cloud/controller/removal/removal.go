@@ -4,7 +4,7 @@
 // Inputs: a snapshot with its removal list, and the tenant's etcd membership.
 //
 // Outputs: etcd members removed and machines reset through the Talos API; deleted Kubernetes Nodes;
-// the progress of each removal in the apply record; released machines; cleared finalizers. What a
+// the removals record; released machines; cleared finalizers. What a
 // removal is waiting for is returned to the caller.
 package removal
 
@@ -20,7 +20,6 @@ import (
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
-	"freehold.dev/freehold/internal/cloud/apply"
 	"freehold.dev/freehold/internal/cloud/controller/access"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/controller/disruption"
@@ -44,14 +43,14 @@ const maxConcurrent = 64
 // Prepare drains the machines on the removal list, takes them out of etcd, resets them, deletes their
 // Nodes and marks them as ready to be destroyed. It returns a message for each removal that has to wait.
 func (r *Remover) Prepare(ctx context.Context, s *cluster.Snapshot) (blockers []string, err error) {
-	entries := s.Record.Removing
+	entries := s.Removals.Entries
 	waits := make([]error, len(entries))
 	stale := make([]string, len(entries)) // Nodes that could not be deleted
 	var g errgroup.Group
 	g.SetLimit(maxConcurrent)
 	for i, entry := range entries {
 		g.Go(panics.Guard(func() error {
-			if waits[i] = r.prepare(ctx, s, entry); waits[i] == nil && !entry.Ready && !r.deleteNode(ctx, s, entry.Node) {
+			if waits[i] = r.prepare(ctx, s, entry); waits[i] == nil && !entry.Destroyable && !r.deleteNode(ctx, s, entry.Node) {
 				stale[i] = entry.Node
 			}
 			return nil
@@ -61,12 +60,12 @@ func (r *Remover) Prepare(ctx context.Context, s *cluster.Snapshot) (blockers []
 	if ctx.Err() != nil {
 		return nil, ctx.Err()
 	}
-	changed := map[string]bool{} // new value of Ready, by slot
+	changed := map[string]bool{} // new value of Destroyable, by slot
 	for i, entry := range entries {
 		if waits[i] != nil {
 			blockers = append(blockers, fmt.Sprintf("waiting to remove %s: %v", cluster.Describe(s.Machine(entry.Machine)), waits[i]))
 		}
-		if ready := waits[i] == nil; ready != entry.Ready {
+		if ready := waits[i] == nil; ready != entry.Destroyable {
 			changed[entry.Slot] = ready
 		}
 	}
@@ -74,24 +73,24 @@ func (r *Remover) Prepare(ctx context.Context, s *cluster.Snapshot) (blockers []
 		return blockers, nil
 	}
 	return blockers, cluster.Update(ctx, r.Store, s.Tenant, func(tx store.Tx, current *cluster.Snapshot) error {
-		current.Record.StaleNodes = append(current.Record.StaleNodes, without(stale, "")...)
+		current.Removals.StaleNodes = append(current.Removals.StaleNodes, without(stale, "")...)
 		for slot, ready := range changed {
-			if entry := current.Record.RemovalOf(slot); entry != nil {
-				entry.Ready = ready
+			if entry := current.Removals.Of(slot); entry != nil {
+				entry.Destroyable = ready
 			}
 		}
-		return current.Record.Write(tx)
+		return save(tx, current)
 	})
 }
 
 // prepare returns nil once the resources of the entry's slot may be destroyed.
-func (r *Remover) prepare(ctx context.Context, s *cluster.Snapshot, entry apply.Removal) error {
+func (r *Remover) prepare(ctx context.Context, s *cluster.Snapshot, entry cluster.Removal) error {
 	m := s.Machine(entry.Machine)
 	if m == nil {
 		return nil // Its finalizer was removed by hand.
 	}
 	// An instance is configured again at every boot, and then rejoins etcd.
-	if mayRejoin := cluster.Provisioned(m) && s.InState(m); entry.Ready && !mayRejoin {
+	if mayRejoin := cluster.Provisioned(m) && s.InState(m); entry.Destroyable && !mayRejoin {
 		return nil
 	}
 	peers, err := etcdPeers(s, m)
@@ -121,11 +120,11 @@ func (r *Remover) prepare(ctx context.Context, s *cluster.Snapshot, entry apply.
 
 // prepareMember takes a control-plane machine out of etcd, provided that its peers keep quorum, and
 // then wipes it, so that it cannot rejoin.
-func (r *Remover) prepareMember(ctx context.Context, s *cluster.Snapshot, entry apply.Removal, m *cloud.Machine, peers []*cloud.Machine) error {
+func (r *Remover) prepareMember(ctx context.Context, s *cluster.Snapshot, entry cluster.Removal, m *cloud.Machine, peers []*cloud.Machine) error {
 	offline := cluster.Disconnected(m) || cluster.Forced(m)
 	wipe := needsReset(s, m) && (!offline || !cluster.Provisioned(m))
 	// A machine that is no longer listed may be running at the address that is listed instead.
-	mayHaveMoved := offline && entry.Reason == apply.RemovalAddressChanged && !entry.Committed && s.InState(m)
+	mayHaveMoved := offline && entry.Reason == cluster.RemovalAddressChanged && !entry.Committed && s.InState(m)
 	if wipe && (s.Departed(m) || mayHaveMoved) {
 		return r.unreachable(m, entry)
 	}
@@ -144,15 +143,15 @@ func (r *Remover) prepareMember(ctx context.Context, s *cluster.Snapshot, entry 
 	}
 	if err := leave(offline); err != nil {
 		// Unlock, because restarting, updating or removing a peer may be what unblocks the removal.
-		return errors.Join(err, r.update(ctx, s.Tenant, m, func(_ *cluster.Snapshot, e *apply.Removal) error {
-			e.Started = false
+		return errors.Join(err, r.update(ctx, s.Tenant, m, func(_ *cluster.Snapshot, e *cluster.Removal) error {
+			e.HoldsLock = false
 			return nil
 		}))
 	}
 	// A machine that disconnected during its removal is probably rebooting after the reset.
 	dead := wipe && offline && (!entry.Committed || time.Since(*m.Status.DisconnectedAt) >= r.Timing.UnreachableAfter)
-	err := r.update(ctx, s.Tenant, m, func(_ *cluster.Snapshot, e *apply.Removal) error {
-		e.Started, e.Committed, e.Left = !dead, true, true
+	err := r.update(ctx, s.Tenant, m, func(_ *cluster.Snapshot, e *cluster.Removal) error {
+		e.HoldsLock, e.Committed, e.LeftEtcd = !dead, true, true
 		return nil
 	})
 	switch {
@@ -180,7 +179,7 @@ func (r *Remover) removeMember(ctx context.Context, t *cloud.Tenant, m *cloud.Ma
 	if blocker := etcd.QuorumBlocker(m, disruption.Remove, false); blocker != "" {
 		return errors.New(blocker)
 	}
-	err := r.update(ctx, t, m, func(_ *cluster.Snapshot, e *apply.Removal) error {
+	err := r.update(ctx, t, m, func(_ *cluster.Snapshot, e *cluster.Removal) error {
 		e.Committed = true
 		return nil
 	})
@@ -193,8 +192,8 @@ func (r *Remover) removeMember(ctx context.Context, t *cloud.Tenant, m *cloud.Ma
 // etcdIsForming reports whether etcd may have members that have not been observed yet. Wiping one of
 // them without removing it could cost the new cluster its quorum for good.
 func etcdIsForming(s *cluster.Snapshot) bool {
-	first := s.At(s.Record.Bootstrap)
-	return !s.Record.Bootstrapped && !cloud.DiscardsEtcd(s.Restore) &&
+	first := s.At(s.Bootstrap.Slot)
+	return !s.Bootstrap.Done && !cloud.DiscardsEtcd(s.Restore) &&
 		first != nil && s.Retained(first) && first.Status.Connected && first.Status.Role == cloudv1.RoleControlPlane
 }
 
@@ -212,9 +211,9 @@ func clusterEnds(s *cluster.Snapshot) bool {
 }
 
 // update changes the removal of m in a transaction.
-func (r *Remover) update(ctx context.Context, t *cloud.Tenant, m *cloud.Machine, change func(*cluster.Snapshot, *apply.Removal) error) error {
+func (r *Remover) update(ctx context.Context, t *cloud.Tenant, m *cloud.Machine, change func(*cluster.Snapshot, *cluster.Removal) error) error {
 	return cluster.Update(ctx, r.Store, t, func(tx store.Tx, current *cluster.Snapshot) error {
-		entry, fresh := current.Record.RemovalOf(cluster.Slot(m)), current.Machine(m.Name)
+		entry, fresh := current.Removals.Of(cluster.Slot(m)), current.Machine(m.Name)
 		if entry == nil || entry.Machine != m.Name || fresh == nil {
 			return errors.New("the removal was modified concurrently")
 		}
@@ -223,25 +222,25 @@ func (r *Remover) update(ctx context.Context, t *cloud.Tenant, m *cloud.Machine,
 			return err
 		}
 		if entry.Committed {
-			if err := cluster.MarkRemoving(tx, fresh); err != nil {
+			if err := markRemoving(tx, fresh); err != nil {
 				return err
 			}
 		}
-		return current.Record.Write(tx)
+		return save(tx, current)
 	})
 }
 
 // lock acquires the tenant's disruption lock.
-func lock(s *cluster.Snapshot, entry *apply.Removal) error {
-	if blocker := disruption.Blocker(s, s.Machine(entry.Machine), disruption.Remove); blocker != "" && !entry.Started {
+func lock(s *cluster.Snapshot, entry *cluster.Removal) error {
+	if blocker := disruption.Blocker(s, s.Machine(entry.Machine), disruption.Remove); blocker != "" && !entry.HoldsLock {
 		return errors.New(blocker)
 	}
-	entry.Started = true
+	entry.HoldsLock = true
 	return nil
 }
 
 // commit records that the removal can no longer be canceled.
-func commit(s *cluster.Snapshot, entry *apply.Removal) error {
+func commit(s *cluster.Snapshot, entry *cluster.Removal) error {
 	if s.Paused() {
 		return cluster.ErrPaused
 	}
@@ -253,7 +252,7 @@ func commit(s *cluster.Snapshot, entry *apply.Removal) error {
 // worker, before bootstrap, or if the cluster ends with m. It returns an error if m holds the only
 // copy and its replacement has not joined yet.
 func etcdPeers(s *cluster.Snapshot, m *cloud.Machine) ([]*cloud.Machine, error) {
-	if !cluster.IsControlPlane(m) || !s.Record.Bootstrapped || discarded(s, m) || s.Tenant.Deleting() {
+	if !cluster.IsControlPlane(m) || !s.Bootstrap.Done || discarded(s, m) || s.Tenant.Deleting() {
 		return nil, nil
 	}
 	others := cluster.Filter(s.ControlPlane(), func(other *cloud.Machine) bool { return other.Name != m.Name && !s.Departed(other) })

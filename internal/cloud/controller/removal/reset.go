@@ -10,7 +10,6 @@ import (
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
-	"freehold.dev/freehold/internal/cloud/apply"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 	"freehold.dev/freehold/internal/kernel/store"
@@ -32,14 +31,14 @@ func OnlyResets(blockers []string) bool {
 // from a control-plane machine at every boot, so without one it could never be reset after a reboot.
 func needsTrustd(s *cluster.Snapshot) func(*cloud.Machine) bool {
 	return func(m *cloud.Machine) bool {
-		entry := s.Record.RemovalOf(cluster.Slot(m))
-		wiped := entry != nil && entry.Ready || m.Status.Connected && m.Status.Maintenance
+		entry := s.Removals.Of(cluster.Slot(m))
+		wiped := entry != nil && entry.Destroyable || m.Status.Connected && m.Status.Maintenance
 		return !cluster.IsControlPlane(m) && !cluster.Provisioned(m) && needsReset(s, m) && !wiped
 	}
 }
 
 // unreachable explains the wait for a disconnected machine, which may be rebooting after its reset.
-func (r *Remover) unreachable(m *cloud.Machine, entry apply.Removal) error {
+func (r *Remover) unreachable(m *cloud.Machine, entry cluster.Removal) error {
 	at := m.Status.DisconnectedAt
 	if entry.Committed && at.After(entry.Since.Add(-time.Second)) && time.Since(*at) < r.Timing.UnreachableAfter {
 		return errResetting
@@ -85,7 +84,7 @@ func (r *Remover) wipeAndHalt(ctx context.Context, m *cloud.Machine) error {
 // needsReset reports whether m may hold the tenant's configuration and may be contacted. A killed
 // run can configure a machine without recording it in the state.
 func needsReset(s *cluster.Snapshot, m *cloud.Machine) bool {
-	return !cluster.Forced(m) && (s.InState(m) || slices.Contains(s.Record.Touched, cluster.Slot(m)))
+	return !cluster.Forced(m) && (s.InState(m) || slices.Contains(s.Apply.Touched, cluster.Slot(m)))
 }
 
 // reset returns m to maintenance mode. It returns nil only once m has been seen there, so call it

@@ -72,6 +72,6 @@ func decide(members []*member, last cloudv1.EtcdRecovery, now time.Time, timeout
 // mayHoldData reports whether m may have been configured, and its removal is not complete.
 func mayHoldData(s *cluster.Snapshot, m *cloud.Machine) bool {
 	slot := cluster.Slot(m)
-	removal := s.Record.RemovalOf(slot)
-	return (s.InState(m) || slices.Contains(s.Record.Touched, slot)) && !cluster.Forced(m) && !s.Departed(m) && (removal == nil || !removal.Ready)
+	removal := s.Removals.Of(slot)
+	return (s.InState(m) || slices.Contains(s.Apply.Touched, slot)) && !cluster.Forced(m) && !s.Departed(m) && (removal == nil || !removal.Destroyable)
 }

@@ -4,7 +4,7 @@
 //
 // Inputs: the tenant's active EtcdRestore, the blob store, and live observations of the machines.
 //
-// Outputs: requests to machines; the status of the EtcdRestore; Bootstrapped in the apply record;
+// Outputs: requests to machines; the status of the EtcdRestore; a call to [join.MarkBootstrapped];
 // requests to repeat the manifest updates and uncordons that the snapshot predates.
 // Other controllers make way for a restore; see [cloud.DiscardsEtcd].
 package restore
@@ -27,6 +27,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/controller/disruption"
 	"freehold.dev/freehold/internal/cloud/controller/drain"
+	"freehold.dev/freehold/internal/cloud/controller/join"
 	"freehold.dev/freehold/internal/cloud/controller/manifest"
 	"freehold.dev/freehold/internal/cloud/etcdarchive"
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
@@ -311,25 +312,26 @@ func (r *Reconciler) proceed(ctx context.Context, s *cluster.Snapshot, phase clo
 		if current.Paused() {
 			return cluster.ErrPaused
 		}
-		// Canceling the restore from here on must not lead to an empty cluster.
-		current.Restore.Status.Recovery, current.Record.Bootstrapped = attempt, true
+		current.Restore.Status.Recovery = attempt
 		if phase == cloudv1.RestoreRecovering {
 			if err := rewind(tx, current); err != nil {
 				return err
 			}
 		}
-		return current.Record.Write(tx)
+		// If the restore is canceled from here on, an empty cluster must not be bootstrapped.
+		return join.MarkBootstrapped(tx, current.Tenant.UID)
 	})
 }
 
 // rewind makes other controllers repeat what they did in Kubernetes after the snapshot was taken.
-// The caller must store s.Record.
 func rewind(tx store.Tx, s *cluster.Snapshot) error {
 	snapshot, err := cloud.EtcdSnapshots.Get(tx, cloud.SubName(s.Tenant.Name, s.Restore.Spec.Snapshot))
 	if err != nil {
 		return err
 	}
-	manifest.Rewind(s.Record, snapshot.Status.TakenAt)
+	if err := manifest.Rewind(tx, s.Tenant.UID, snapshot.Status.TakenAt); err != nil {
+		return err
+	}
 	for _, m := range cluster.Filter(s.Machines, s.Retained) {
 		if drain.Recheck(m, time.Now()) {
 			if err := cloud.Machines.Update(tx, m); err != nil {

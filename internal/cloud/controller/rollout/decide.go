@@ -109,7 +109,7 @@ func (r *state) eligible(n *node) bool {
 		return true
 	case !n.needsStep():
 		// A different kind of change waits for the step, but a corrected spec supersedes it.
-		reverted := n.step.Kind == changeComponents && !n.needs.isUpgrade()
+		reverted := n.step.Kind == changeAPIServer && !n.needs.isUpgrade()
 		return n.step.Error != "" || n.step.Kind == n.needs.kind || reverted
 	case n.step.Error != "":
 		return !r.now.Before(n.step.RetryAt)

@@ -10,7 +10,7 @@ import (
 	"pgregory.net/rapid"
 
 	"freehold.dev/freehold/internal/cloud"
-	"freehold.dev/freehold/internal/cloud/apply"
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/controller/disruption"
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 	"freehold.dev/freehold/internal/testkit/property"
@@ -63,7 +63,7 @@ func (r *state) down(slots ...string) *state {
 	return r.observeEtcd()
 }
 
-func (r *state) step(slot string, s apply.Step) *state {
+func (r *state) step(slot string, s cluster.Step) *state {
 	if s.Kind == "" {
 		s.Kind, s.Target = changeConfig, "new"
 	}
@@ -88,13 +88,13 @@ func TestDecide(t *testing.T) {
 		"no quorum without it":                  {newTestState("cp-0 cp-1 cp-2", "cp-0 cp-1 cp-2").down("cp-2"), "", "no quorum"},
 		"quorum of five without two":            {newTestState("cp-0 cp-1 cp-2 cp-3 cp-4", "cp-0").down("cp-4"), "cp-0", ""},
 		"etcd not responding":                   {func() *state { r := newTestState("cp-0 cp-1 cp-2", "cp-0"); r.etcd.Members = nil; return r }(), "", "not responding"},
-		"step in progress":                      {newTestState("cp-0 cp-1 cp-2 w-0", "cp-0 cp-1 w-0").step("cp-0", apply.Step{Sent: sent}), "", ""},
-		"delivery unconfirmed":                  {newTestState("cp-0 cp-1 cp-2", "cp-0 cp-1").step("cp-0", apply.Step{}), "cp-0", ""},
-		"failed, in backoff":                    {newTestState("cp-0 cp-1 cp-2", "cp-0 cp-1").step("cp-0", apply.Step{Error: "no", RetryAt: time.Unix(1001, 0)}), "", ""},
-		"failed, backoff over":                  {newTestState("cp-0 cp-1 cp-2", "cp-0 cp-1").step("cp-0", apply.Step{Error: "no", RetryAt: time.Unix(999, 0)}), "cp-0", ""},
-		"failed, then spec changed":             {newTestState("cp-0 cp-1 cp-2", "cp-0 cp-1").step("cp-0", apply.Step{Target: "old", Kind: changeConfig, Since: time.Unix(1000, 0), Error: "no", RetryAt: time.Unix(2000, 0)}), "cp-0", ""},
-		"API server upgrade reverted":           {newTestState("cp-0 cp-1 cp-2", "cp-0").step("cp-0", apply.Step{Kind: changeComponents, Sent: sent, Settle: time.Hour}), "cp-0", ""},
-		"a worker that failed stops the others": {newTestState("cp-0 w-0 w-1 v-0", "w-0 w-1 v-0").step("w-0", apply.Step{Error: "no", RetryAt: time.Unix(2000, 0)}), "", ""},
+		"step in progress":                      {newTestState("cp-0 cp-1 cp-2 w-0", "cp-0 cp-1 w-0").step("cp-0", cluster.Step{Sent: sent}), "", ""},
+		"delivery unconfirmed":                  {newTestState("cp-0 cp-1 cp-2", "cp-0 cp-1").step("cp-0", cluster.Step{}), "cp-0", ""},
+		"failed, in backoff":                    {newTestState("cp-0 cp-1 cp-2", "cp-0 cp-1").step("cp-0", cluster.Step{Error: "no", RetryAt: time.Unix(1001, 0)}), "", ""},
+		"failed, backoff over":                  {newTestState("cp-0 cp-1 cp-2", "cp-0 cp-1").step("cp-0", cluster.Step{Error: "no", RetryAt: time.Unix(999, 0)}), "cp-0", ""},
+		"failed, then spec changed":             {newTestState("cp-0 cp-1 cp-2", "cp-0 cp-1").step("cp-0", cluster.Step{Target: "old", Kind: changeConfig, Since: time.Unix(1000, 0), Error: "no", RetryAt: time.Unix(2000, 0)}), "cp-0", ""},
+		"API server upgrade reverted":           {newTestState("cp-0 cp-1 cp-2", "cp-0").step("cp-0", cluster.Step{Kind: changeAPIServer, Sent: sent, Settle: time.Hour}), "cp-0", ""},
+		"a worker that failed stops the others": {newTestState("cp-0 w-0 w-1 v-0", "w-0 w-1 v-0").step("w-0", cluster.Step{Error: "no", RetryAt: time.Unix(2000, 0)}), "", ""},
 		"an unavailable worker counts":          {func() *state { r := newTestState("cp-0 w-0 w-1", "w-0"); r.at("w-1").healthy = false; return r }(), "", "unavailable"},
 		"an unreachable worker does not count":  {newTestState("cp-0 w-0 w-1", "w-0").down("w-1"), "w-0", ""},
 	} {
@@ -130,7 +130,7 @@ func TestStepCompletion(t *testing.T) {
 		"failed, then recovered": {func(s *node) { s.step.Error = "no" }, true, false},
 	} {
 		t.Run(name, func(t *testing.T) {
-			r := newTestState("cp-0", "").step("cp-0", apply.Step{Sent: now.Add(-5 * time.Second), BootID: "a"})
+			r := newTestState("cp-0", "").step("cp-0", cluster.Step{Sent: now.Add(-5 * time.Second), BootID: "a"})
 			c.change(r.nodes[0])
 			if d := r.decide(); (len(d.done) == 1) != c.over || (len(d.failed) == 1) != c.failed {
 				t.Errorf("done %v, failed %v", d.done, d.failed)
@@ -140,12 +140,12 @@ func TestStepCompletion(t *testing.T) {
 }
 
 func TestFailedUpgradeHoldsKubelet(t *testing.T) {
-	for _, kind := range []string{changeTalos, changeComponents} {
-		r := newTestState("cp-0 cp-1 cp-2", "cp-0").step("cp-0", apply.Step{Kind: kind, Target: "old", Error: "not ready"})
+	for _, kind := range []string{changeTalos, changeAPIServer} {
+		r := newTestState("cp-0 cp-1 cp-2", "cp-0").step("cp-0", cluster.Step{Kind: kind, Target: "old", Error: "not ready"})
 		n := r.at("cp-0")
 		n.healthy, n.needs.kubernetes = false, true
 		n.holdKubelet()
-		if d := r.observeEtcd().decide(); len(d.start) != 1 || d.start[0].needs.kind != changeComponents {
+		if d := r.observeEtcd().decide(); len(d.start) != 1 || d.start[0].needs.kind != changeAPIServer {
 			t.Errorf("after a failed %s step: started %d nodes with %+v, want the API server", kind, len(d.start), n.needs)
 		}
 	}
@@ -181,7 +181,7 @@ func TestRolloutModel(t *testing.T) {
 			machines = append(machines, p)
 		}
 		allowed := rapid.IntRange(0, 3).Draw(t, "maxUnavailable")
-		wanted := map[string]string{changeTalos: "0", changeComponents: "0", changeConfig: "0"}
+		wanted := map[string]string{changeTalos: "0", changeAPIServer: "0", changeConfig: "0"}
 		now := time.Unix(0, 0)
 		const faulty, limit = 150, 3000
 		for tick := 0; ; tick++ {
@@ -213,7 +213,7 @@ func TestRolloutModel(t *testing.T) {
 				p.reachable, p.voting = p.healthy, p.healthy && p.controlPlane
 				p.needs = change{}
 				for _, kind := range changeOrder {
-					if p.has[kind] != wanted[kind] && (p.controlPlane || kind != changeComponents) {
+					if p.has[kind] != wanted[kind] && (p.controlPlane || kind != changeAPIServer) {
 						p.needs = change{kind: kind, target: wanted[kind], kubernetes: kind != changeTalos}
 						break
 					}
@@ -236,7 +236,7 @@ func TestRolloutModel(t *testing.T) {
 			}
 			for _, s := range d.start {
 				p := find(s)
-				p.step = &apply.Step{Kind: s.needs.kind, Target: s.needs.target, Since: now, BootID: p.bootID}
+				p.step = &cluster.Step{Kind: s.needs.kind, Target: s.needs.target, Since: now, BootID: p.bootID}
 				if p.refuses {
 					p.step.Error, p.step.RetryAt = "refused", now.Add(10*time.Second)
 					continue

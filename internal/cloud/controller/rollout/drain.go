@@ -14,7 +14,7 @@ func (u *Updater) planDrains(ctx context.Context, s *cluster.Snapshot, nodes []*
 	forEach(nodes, func(_ int, n *node) {
 		switch {
 		case !drain.Applies(s, n.machine):
-		case n.step != nil && n.step.Error == "" && !drain.Pending(s, n.machine):
+		case n.step.Active() && !drain.Pending(s, n.machine):
 			// Without a step, a finished drain may be about to be released.
 		case n.draining() || n.needs.kind == changeTalos:
 			n.drains = true

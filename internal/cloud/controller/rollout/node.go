@@ -3,30 +3,30 @@ package rollout
 import (
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
-	"freehold.dev/freehold/internal/cloud/apply"
 	"freehold.dev/freehold/internal/cloud/controller/access"
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/talos"
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 )
 
-// Kinds of change. They are stored in the apply record.
+// Kinds of change. They are stored in the rollout record.
 const (
-	changeTalos      = "upgrade"    // the Talos version
-	changeComponents = "components" // the API server, but not the kubelet, controller manager or scheduler
-	changeConfig     = "configure"  // the entire machine configuration
+	changeTalos     = "talos"      // the Talos version
+	changeAPIServer = "api-server" // the API server, but not the kubelet, controller manager or scheduler
+	changeConfig    = "config"     // the entire machine configuration
 )
 
 // withSchematic separates the version from a new schematic in the target of a changeTalos.
 const withSchematic = " with schematic "
 
-var changeOrder = []string{changeTalos, changeComponents, changeConfig}
+var changeOrder = []string{changeTalos, changeAPIServer, changeConfig}
 
 // change is one modification of a machine. The zero value means that the machine is up to date.
 type change struct {
 	kind       string
 	target     string // the resulting version or configuration digest
 	kubernetes bool   // the Kubernetes version changes
-	kubelet    string // the running version, which changeComponents keeps
+	kubelet    string // the running version, which changeAPIServer keeps
 	apiServer  string // the desired version
 }
 
@@ -53,7 +53,7 @@ func nextChange(want access.Desired, controlPlane bool, has machineapi.Observati
 	case configured:
 		return change{}
 	case controlPlane && next.kubernetes && has.APIServerVersion != next.apiServer:
-		next.kind = changeComponents
+		next.kind = changeAPIServer
 	}
 	return next
 }
@@ -80,10 +80,10 @@ type node struct {
 	bootID             string
 
 	needs   change
-	step    *apply.Step // the change in progress, or nil
-	blocker string      // from disruption.Blocker
-	drains  bool        // its next change has to wait for a drain
-	planErr error       // why it is unknown whether that change reboots
+	step    *cluster.Step // the change in progress, or nil
+	blocker string        // from disruption.Blocker
+	drains  bool          // its next change has to wait for a drain
+	planErr error         // why it is unknown whether that change reboots
 }
 
 // pending reports whether the rollout has anything to do or to wait for on n.
@@ -102,7 +102,7 @@ func (n *node) needsStep() bool {
 func (n *node) holdKubelet() {
 	upgrading := n.step != nil && n.step.Kind != changeConfig
 	if n.controlPlane && upgrading && !n.healthy && n.needs.kind == changeConfig && n.needs.kubernetes {
-		n.needs.kind = changeComponents
+		n.needs.kind = changeAPIServer
 	}
 }
 

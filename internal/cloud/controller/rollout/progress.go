@@ -101,7 +101,7 @@ func (c change) describeTarget() string {
 	switch c.kind {
 	case changeTalos:
 		return " to Talos " + c.target
-	case changeComponents:
+	case changeAPIServer:
 		return " to Kubernetes " + c.apiServer
 	}
 	return ""

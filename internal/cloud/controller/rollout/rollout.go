@@ -1,9 +1,9 @@
 // Package rollout upgrades and reconfigures running machines a few at a time. It uses the Talos API
-// directly, because an apply would change all of them at once; a later apply records the result.
+// directly, because an apply would change all of them at once; a later rollout records the result.
 //
 // Inputs: a snapshot, each group's desired configuration, and live observations of the machines.
 //
-// Outputs: changes sent to machines, each recorded first as a step in the apply record; the updating
+// Outputs: changes sent to machines, each recorded first as a step in the rollout record; the updating
 // stage of machines; and the [Progress] of the rollout, with the Updating condition.
 package rollout
 
@@ -92,7 +92,7 @@ func (u *Updater) newState(s *cluster.Snapshot, machines []*cloud.Machine, desir
 			machine: m, slot: cluster.Slot(m), group: group, controlPlane: cluster.IsControlPlane(m), desired: desired[group].WithInstall(m),
 			reachable: status.Connected, healthy: status.Connected && status.Ready && status.Stage == cloudv1.StageReady,
 			bootID: status.BootID, problem: status.LastError,
-			step: s.Record.StepOf(m.Name), blocker: disruption.Blocker(s, m, disruption.Update),
+			step: s.Rollout.StepOf(m.Name), blocker: disruption.Blocker(s, m, disruption.Update),
 		}
 		if n.blocker == "" && n.step == nil {
 			n.blocker = drain.Blocker(s, m, r.now)
@@ -194,7 +194,7 @@ func (u *Updater) sendAll(ctx context.Context, t *cloud.Tenant, nodes []*node) e
 	}
 	return u.updateSteps(ctx, t, func(steps *stepWriter) {
 		for i, n := range nodes {
-			switch step, resp := steps.Record.StepOf(n.machine.Name), responses[i]; {
+			switch step, resp := steps.Rollout.StepOf(n.machine.Name), responses[i]; {
 			case step == nil:
 			case resp.err == nil:
 				step.Sent, step.Reboots, step.Settle = time.Now().UTC(), resp.reboots, resp.settle
@@ -236,7 +236,7 @@ func (u *Updater) send(ctx context.Context, n *node) (resp response) {
 // configure calls f with the configuration of n's next change, and redacts it from f's error.
 func (u *Updater) configure(ctx context.Context, n *node, f func(*machineapi.Client, []byte) error) error {
 	config, err := n.desired.GenerateFor(n.machine)
-	if err == nil && n.needs.kind == changeComponents {
+	if err == nil && n.needs.kind == changeAPIServer {
 		config, err = talos.WithClientsAt(config, n.needs.kubelet)
 	}
 	if err != nil {

@@ -7,7 +7,6 @@ import (
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
-	"freehold.dev/freehold/internal/cloud/apply"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/controller/disruption"
 	"freehold.dev/freehold/internal/cloud/controller/drain"
@@ -15,6 +14,13 @@ import (
 	"freehold.dev/freehold/internal/kernel/retry"
 	"freehold.dev/freehold/internal/kernel/store"
 )
+
+// ForgetSlot drops the step, if any, of a slot whose machine has been released.
+func ForgetSlot(tx store.Tx, uid, slot string) error {
+	return cluster.RolloutRecord.Update(tx, uid, func(r *cluster.Rollout) {
+		r.Steps = slices.DeleteFunc(r.Steps, func(s cluster.Step) bool { return s.Slot == slot })
+	})
+}
 
 // record stores a decision before any machine is contacted, so that it survives a crash. It returns
 // the nodes of d.start that acquired the disruption lock.
@@ -56,7 +62,7 @@ func (u *Updater) updateSteps(ctx context.Context, t *cloud.Tenant, f func(*step
 				return err
 			}
 		}
-		return current.Record.Write(tx)
+		return cluster.RolloutRecord.Write(tx, t.UID, current.Rollout)
 	})
 }
 
@@ -76,7 +82,7 @@ func (w *stepWriter) start(n *node, now time.Time) bool {
 	if m == nil || !w.InRollout(m) || disruption.Blocker(w.Snapshot, m, disruption.Update) != "" {
 		return false
 	}
-	step := apply.Step{Slot: n.slot, Machine: m.Name, Kind: n.needs.kind, Target: n.needs.target, Since: now.UTC(), BootID: n.bootID, Serving: n.serving}
+	step := cluster.Step{Slot: n.slot, Machine: m.Name, Kind: n.needs.kind, Target: n.needs.target, Since: now.UTC(), BootID: n.bootID, Serving: n.serving}
 	if step.Draining = n.drains; step.Draining {
 		drain.Begin(m, now)
 		w.modified = append(w.modified, m)
@@ -84,8 +90,8 @@ func (w *stepWriter) start(n *node, now time.Time) bool {
 			step.Since = n.step.Since // Waiting causes no writes.
 		}
 	}
-	if old := w.Record.StepOf(m.Name); old == nil {
-		w.Record.Steps = append(w.Record.Steps, step)
+	if old := w.Rollout.StepOf(m.Name); old == nil {
+		w.Rollout.Steps = append(w.Rollout.Steps, step)
 	} else {
 		if old.Kind == step.Kind && old.Target == step.Target {
 			step.Failures = old.Failures
@@ -106,7 +112,7 @@ func (w *stepWriter) start(n *node, now time.Time) bool {
 }
 
 func (w *stepWriter) finish(n *node) {
-	w.Record.Steps = slices.DeleteFunc(w.Record.Steps, func(s apply.Step) bool { return s.Machine == n.machine.Name })
+	w.Rollout.Steps = slices.DeleteFunc(w.Rollout.Steps, func(s cluster.Step) bool { return s.Machine == n.machine.Name })
 	s := w.status(n)
 	if s.Stage == cloudv1.StageUpdating {
 		s.Stage, s.Ready, s.LastError = cloudv1.StageConfiguring, n.healthy, ""
@@ -117,7 +123,7 @@ func (w *stepWriter) finish(n *node) {
 }
 
 func (w *stepWriter) fail(n *node, cause string) {
-	step := w.Record.StepOf(n.machine.Name)
+	step := w.Rollout.StepOf(n.machine.Name)
 	if step == nil {
 		return
 	}

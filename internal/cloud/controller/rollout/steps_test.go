@@ -6,6 +6,7 @@ import (
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/apply/applytest"
 	"freehold.dev/freehold/internal/cloud/controller/cluster/clustertest"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/testkit"
@@ -14,10 +15,10 @@ import (
 func TestStepRequiresCurrentInputs(t *testing.T) {
 	u := &Updater{Store: testkit.Store(t, cloud.Kinds()...)}
 	s := clustertest.New().With("w", cloudv1.RoleWorker, 1, 0).Snapshot
-	s.Record.Slots = []string{"w-0"}
+	s.Apply.Slots = []string{"w-0"}
 	err := u.Store.Update(t.Context(), func(tx store.Tx) error {
 		return errors.Join(cloud.Tenants.Create(tx, s.Tenant), cloud.NodeGroups.Create(tx, s.Groups[0]),
-			cloud.Machines.Create(tx, s.Machines[0]), s.Record.Write(tx))
+			cloud.Machines.Create(tx, s.Machines[0]), applytest.WriteRecord(tx, s.Apply))
 	})
 	if err != nil {
 		t.Fatal(err)

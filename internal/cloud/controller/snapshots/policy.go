@@ -86,7 +86,7 @@ func request(tx store.Tx, t *cloud.Tenant, trigger cloudv1.SnapshotTrigger, upgr
 // BeforeUpgrade requests a snapshot for the upgrade to the described versions, unless the last one
 // before an upgrade was for the same. It returns why the upgrade must wait, or "".
 func BeforeUpgrade(ctx context.Context, db store.Store, s *cluster.Snapshot, versions string) (string, error) {
-	if !s.Record.Bootstrapped || s.Tenant.Spec.EtcdSnapshots.SkipBeforeUpgrade {
+	if !s.Bootstrap.Done || s.Tenant.Spec.EtcdSnapshots.SkipBeforeUpgrade {
 		return "", nil
 	}
 	var last *cloud.EtcdSnapshot

@@ -151,7 +151,7 @@ func (r *Reconciler) schedule(ctx context.Context, t *cloud.Tenant, list []*clou
 		return wait, nil
 	}
 	s, err := cluster.Load(ctx, r.Store, t.Name)
-	if err != nil || !s.Record.Bootstrapped {
+	if err != nil || !s.Bootstrap.Done {
 		return 0, err
 	}
 	return 0, r.Store.Update(ctx, func(tx store.Tx) error {
@@ -315,7 +315,7 @@ func (r *Reconciler) capture(ctx context.Context, s *cloud.EtcdSnapshot) error {
 		return err
 	case c.Restore != nil:
 		return errors.New("the tenant is being restored")
-	case !c.Record.Bootstrapped:
+	case !c.Bootstrap.Done:
 		return errors.New("etcd has not been bootstrapped")
 	}
 	healthy := disruption.QueryEtcd(ctx, r.Access, c.ControlPlane()).Healthy()

@@ -34,7 +34,7 @@ func (v *view) unreachableCondition(machines []*cloud.Machine) meta.Condition {
 
 // rebooting reports whether m was told to reboot and has not timed out yet. Firmware can take minutes.
 func (v *view) rebooting(m *cloud.Machine) bool {
-	step := v.Record.StepOf(m.Name)
+	step := v.Rollout.StepOf(m.Name)
 	return !v.Paused() && (m.Spec.Restart.InProgress() || step != nil && step.Reboots && step.Error == "" && v.InRollout(m))
 }
 
@@ -86,8 +86,8 @@ func (v *view) etcdCondition() meta.Condition {
 // expectedDown reports whether the named machine is being restarted, updated or removed, or has only
 // just disconnected.
 func (v *view) expectedDown(name string) bool {
-	m, step := v.Machine(name), v.Record.StepOf(name)
-	return m == nil || !active(m) || m.Spec.Restart.InProgress() || step != nil && step.Error == "" && !m.Status.Maintenance ||
+	m, step := v.Machine(name), v.Rollout.StepOf(name)
+	return m == nil || !active(m) || m.Spec.Restart.InProgress() || step.Active() && !m.Status.Maintenance ||
 		cluster.Disconnected(m) && !v.unreachable(m)
 }
 
@@ -97,7 +97,7 @@ func (v *view) etcdExpected() bool {
 	machines := v.activeControlPlane()
 	applied := v.tenantCondition(cloudv1.ConditionApplied)
 	// A change that waits for etcd, or has failed, must not hide the reason.
-	stalled := v.Record.Bootstrapped && v.Record.Run == nil && !slices.ContainsFunc(machines, func(m *cloud.Machine) bool { return v.expectedDown(m.Name) })
+	stalled := v.Bootstrap.Done && v.Apply.Run == nil && !slices.ContainsFunc(machines, func(m *cloud.Machine) bool { return v.expectedDown(m.Name) })
 	settled := (applied.Status == meta.ConditionTrue || applied.Reason == cloudv1.ReasonRemovalBlocked || v.Paused() || stalled) &&
 		v.now.Sub(applied.LastTransitionTime) >= v.unreachableAfter
 	return slices.ContainsFunc(machines, mayRunEtcd) && (settled || v.counts(machines).Healthy == len(machines))
@@ -106,7 +106,7 @@ func (v *view) etcdExpected() bool {
 // controlPlaneLost reports whether every machine that could run a bootstrapped etcd is unreachable.
 func (v *view) controlPlaneLost() bool {
 	machines := v.activeControlPlane()
-	return v.Record.Bootstrapped && len(machines) > 0 &&
+	return v.Bootstrap.Done && len(machines) > 0 &&
 		!slices.ContainsFunc(machines, func(m *cloud.Machine) bool { return !v.unreachable(m) || v.expectedDown(m.Name) })
 }
 

@@ -59,7 +59,7 @@ func (v *view) machineStatus(m *cloud.Machine) cloudv1.MachineStatus {
 	s := m.Status
 	s.ObservedGeneration = m.Generation
 	// The previous request stands until a downgrade, or any change in progress, has finished.
-	if d, known := v.desired[cluster.GroupOf(m)]; known && s.ConfigDigest != "" && v.Record.StepOf(m.Name) == nil &&
+	if d, known := v.desired[cluster.GroupOf(m)]; known && s.ConfigDigest != "" && v.Rollout.StepOf(m.Name) == nil &&
 		!talos.Older(d.For(m, s.TalosVersion).TalosVersion, s.TalosVersion) {
 		s.RequestedTalos = d.TalosVersion
 	}

@@ -12,7 +12,6 @@ import (
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/cloud"
-	"freehold.dev/freehold/internal/cloud/apply"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/controller/cluster/clustertest"
 	"freehold.dev/freehold/internal/cloud/controller/disruption"
@@ -256,13 +255,13 @@ func TestSlowRebootIsNotReportedAsUnreachable(t *testing.T) {
 func TestSlowUpdateIsNotReportedAsUnreachable(t *testing.T) {
 	v := serving(newView("CP 1 r", "w 1 u"))
 	worker := v.Machines[1]
-	v.Record.Slots = []string{cluster.Slot(worker)}
-	for step, want := range map[apply.Step]meta.ConditionStatus{
+	v.Apply.Slots = []string{cluster.Slot(worker)}
+	for step, want := range map[cluster.Step]meta.ConditionStatus{
 		{Machine: worker.Name, Reboots: true}:                     meta.ConditionFalse,
 		{Machine: worker.Name, Reboots: true, Error: "timed out"}: meta.ConditionTrue,
 		{Machine: worker.Name}:                                    meta.ConditionTrue,
 	} {
-		v.Record.Steps = []apply.Step{step}
+		v.Rollout.Steps = []cluster.Step{step}
 		if c := v.unreachableCondition(v.Machines); c.Status != want {
 			t.Errorf("step %+v: condition = %+v, want %s", step, c, want)
 		}

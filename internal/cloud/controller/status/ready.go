@@ -44,7 +44,7 @@ func (v *view) applied() readiness {
 // machineReadiness requires that m is healthy and has been observed running its current desired
 // configuration and Talos version.
 func (v *view) machineReadiness(m *cloud.Machine) readiness {
-	s, g, step := m.Status, v.Group(cluster.GroupOf(m)), v.Record.StepOf(m.Name)
+	s, g, step := m.Status, v.Group(cluster.GroupOf(m)), v.Rollout.StepOf(m.Name)
 	desired, known := v.desired[cluster.GroupOf(m)]
 	// Any change to the inputs resets the condition, so True remains valid while secrets are loading.
 	wasReady := cluster.Condition(s.Conditions, meta.ConditionReady).Status == meta.ConditionTrue

@@ -7,7 +7,6 @@ import (
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/cloud"
-	"freehold.dev/freehold/internal/cloud/apply"
 	"freehold.dev/freehold/internal/cloud/controller/access"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/controller/cluster/clustertest"
@@ -60,7 +59,7 @@ func TestReadyReasons(t *testing.T) {
 			[3]string{machines, machines, "Outdated"},
 		},
 		"step in progress": {
-			func(v *view, m *cloud.Machine) { v.Record.Steps = []apply.Step{{Machine: m.Name}} },
+			func(v *view, m *cloud.Machine) { v.Rollout.Steps = []cluster.Step{{Machine: m.Name}} },
 			[3]string{machines, machines, "Updating"},
 		},
 		"restart pending": {

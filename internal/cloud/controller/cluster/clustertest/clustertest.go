@@ -62,7 +62,7 @@ type Builder struct{ *cluster.Snapshot }
 func New() Builder {
 	t := &cloud.Tenant{Spec: cloudv1.TenantSpec{KubernetesVersion: "1.35.0", TalosVersion: "1.12.6"}}
 	t.Name, t.UID = "prod", "uid-prod"
-	return Builder{&cluster.Snapshot{Tenant: t, Record: &apply.Record{UID: t.UID, Tenant: "prod"}}}
+	return Builder{&cluster.Snapshot{Tenant: t, Apply: &apply.Record{UID: t.UID, Tenant: "prod"}}}
 }
 
 // Full returns a tenant that exercises every part of the rendered configuration.
@@ -73,7 +73,7 @@ func Full() Builder {
 	s.Groups[1].Spec.ConfigPatches = []cloudv1.InlinePatch{{Name: "b", Patch: "machine: {}\n"}}
 	s.Groups[1].Spec.TalosVersion = "1.12.5"
 	s.At("w-10").Spec.ManagementAddress = "[fd00::a]:50001"
-	s.Record.Bootstrap, s.Record.Endpoint = "cp-0", "https://10.0.1.0:6443"
+	s.Bootstrap.Slot, s.Endpoint.URL = "cp-0", "https://10.0.1.0:6443"
 	return s
 }
 
@@ -110,7 +110,7 @@ func (s Builder) Annotated(slot string) Builder {
 // Removing adds slots to the removal list.
 func (s Builder) Removing(slots ...string) Builder {
 	for _, slot := range slots {
-		s.Record.Removing = append(s.Record.Removing, apply.Removal{Slot: slot, Machine: "m-" + slot})
+		s.Removals.Entries = append(s.Removals.Entries, cluster.Removal{Slot: slot, Machine: "m-" + slot})
 	}
 	return s
 }
@@ -122,7 +122,7 @@ func InCloud(s Builder) Builder {
 	}
 	for _, m := range s.Machines {
 		m.Annotations[cluster.AnnotationOrigin] = cluster.OriginProvider
-		s.Record.Provisioned = append(s.Record.Provisioned, apply.ProvisionedMachine{Slot: cluster.Slot(m), ID: m.Name, Address: m.Spec.ManagementAddress})
+		s.Apply.Provisioned = append(s.Apply.Provisioned, apply.ProvisionedMachine{Slot: cluster.Slot(m), ID: m.Name, Address: m.Spec.ManagementAddress})
 	}
 	return s
 }

@@ -1,0 +1,143 @@
+package cluster
+
+import (
+	"time"
+
+	"freehold.dev/freehold/internal/cloud/record"
+)
+
+// The records in a [Snapshot]. They are declared here because their owners import this package.
+// TestRecordOwners checks that no other package uses them.
+const (
+	EndpointRecord  record.Kind[Endpoint]  = "endpoint"  // owned by allocate
+	BootstrapRecord record.Kind[Bootstrap] = "bootstrap" // owned by join
+	RemovalsRecord  record.Kind[Removals]  = "removals"  // owned by removal
+	RolloutRecord   record.Kind[Rollout]   = "rollout"   // owned by rollout
+)
+
+// Endpoint is the control-plane endpoint of a tenant whose spec has none.
+type Endpoint struct {
+	// URL is the Kubernetes API URL of one control-plane machine. It is empty until one is chosen.
+	URL string `json:"url,omitempty"`
+	// Slot is the slot that will supply URL once a provider has created its machine.
+	Slot string `json:"slot,omitempty"`
+}
+
+// Bootstrap tracks the creation of a tenant's etcd cluster.
+type Bootstrap struct {
+	// Slot is the slot whose machine bootstraps etcd. It does not change while that machine is bound,
+	// because bootstrapping another could create a second cluster.
+	Slot string `json:"slot,omitempty"`
+	// Done is true once an etcd member has been observed, or a restore has begun to replace the data.
+	// It is cleared only when the user removes the entire control plane.
+	Done bool `json:"done,omitempty"`
+}
+
+// Removals tracks the machines that are leaving a tenant.
+type Removals struct {
+	// Entries is the removal list. It has at most one entry for each slot.
+	Entries []Removal `json:"entries,omitempty"`
+	// StaleNodes lists the Kubernetes Nodes of removed machines that remain to be deleted.
+	StaleNodes []string `json:"staleNodes,omitempty"`
+}
+
+// Of returns the slot's removal, or nil.
+func (r Removals) Of(slot string) *Removal {
+	for i := range r.Entries {
+		if r.Entries[i].Slot == slot {
+			return &r.Entries[i]
+		}
+	}
+	return nil
+}
+
+// Has reports whether the slot is on the removal list.
+func (r Removals) Has(slot string) bool { return r.Of(slot) != nil }
+
+// Destroyable reports whether the slot is being removed and its resources may be destroyed.
+func (r Removals) Destroyable(slot string) bool {
+	entry := r.Of(slot)
+	return entry != nil && entry.Destroyable
+}
+
+// RemovalReason is the cause of a removal.
+type RemovalReason string
+
+// The causes of removals.
+const (
+	RemovalScaleDown      RemovalReason = "scale-down"
+	RemovalMachineDeleted RemovalReason = "machine-deleted"
+	RemovalGroupDeleted   RemovalReason = "group-deleted"
+	RemovalTenantDeleted  RemovalReason = "tenant-deleted"
+	RemovalAddressChanged RemovalReason = "address-changed" // its group no longer lists its address
+	RemovalConfigChanged  RemovalReason = "config-changed"  // it was created from another provider config
+)
+
+// Removal tracks the removal of a slot and its machine.
+type Removal struct {
+	Slot    string        `json:"slot"`
+	Machine string        `json:"machine"`
+	Reason  RemovalReason `json:"reason"`
+	Since   time.Time     `json:"since"`
+	// Node is the name of the machine's Kubernetes Node, which a reset machine no longer reports.
+	Node string `json:"node,omitempty"`
+	// HoldsLock is true while the removal holds the disruption lock, so that no other control-plane
+	// machine is disrupted.
+	HoldsLock bool `json:"holdsLock,omitempty"`
+	// Committed is true once the machine may have been changed. The removal cannot be canceled then.
+	Committed bool `json:"committed,omitempty"`
+	// LeftEtcd is true once the machine was seen not to be an etcd member.
+	LeftEtcd bool `json:"leftEtcd,omitempty"`
+	// Destroyable is true once an apply may destroy the machine's resources: it is out of etcd, and
+	// has been reset if it needs to be.
+	Destroyable bool `json:"destroyable,omitempty"`
+}
+
+// InProgress reports whether the removal has gone beyond scheduling and draining.
+func (r Removal) InProgress() bool { return r.HoldsLock || r.Committed || r.Destroyable }
+
+// Rollout tracks the rolling changes in progress.
+type Rollout struct {
+	// Steps has at most one entry for each machine.
+	Steps []Step `json:"steps,omitempty"`
+}
+
+// StepOf returns the named machine's step, or nil.
+func (r Rollout) StepOf(machine string) *Step {
+	for i := range r.Steps {
+		if r.Steps[i].Machine == machine {
+			return &r.Steps[i]
+		}
+	}
+	return nil
+}
+
+// Step tracks a change to a running machine until the machine is healthy again. It is stored before
+// the request is sent, so that the change resumes after a server crash.
+type Step struct {
+	Slot    string `json:"slot"`
+	Machine string `json:"machine"`
+	// Kind is talos, api-server or config. Target is the desired version or configuration digest.
+	Kind   string    `json:"kind"`
+	Target string    `json:"target"`
+	Since  time.Time `json:"since"`
+	// Draining is true while the request waits for the machine to be drained.
+	Draining bool `json:"draining,omitempty"`
+	// Sent is when the machine accepted the request, or zero if that is unconfirmed.
+	Sent time.Time `json:"sent,omitzero"`
+	// Reboots is true if the change needs a reboot. BootID is the boot ID before the change.
+	Reboots bool   `json:"reboots,omitempty"`
+	BootID  string `json:"bootId,omitempty"`
+	// Serving is true if the machine's API server was ready before the change. The step then
+	// completes only when it is ready again.
+	Serving bool `json:"serving,omitempty"`
+	// Settle is how long the machine must stay healthy. Zero selects the default.
+	Settle time.Duration `json:"settle,omitempty"`
+	// Error is the last failure. The step is retried at RetryAt.
+	Error    string    `json:"error,omitempty"`
+	Failures int       `json:"failures,omitempty"`
+	RetryAt  time.Time `json:"retryAt,omitzero"`
+}
+
+// Active reports whether s is not nil and has not failed.
+func (s *Step) Active() bool { return s != nil && s.Error == "" }
