@@ -1,7 +1,7 @@
 // Package controller assembles the controllers that reconcile tenants and machines.
 //
-// The tenant controller runs six steps in order. Each takes a read-only [cluster.Snapshot] and
-// documents its outputs in its package comment:
+// The tenant controller is built from six packages; converge lists the order of their steps. Each
+// takes a read-only [cluster.Snapshot] and documents its outputs in its package comment:
 //
 //	join       bootstraps etcd, and reconfigures machines that have lost their configuration
 //	allocate   binds machines to slots and selects the ones to remove

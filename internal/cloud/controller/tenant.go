@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"reflect"
-	"slices"
 	"sync"
 	"time"
 
@@ -51,38 +50,53 @@ func (r *tenantReconciler) Reconcile(ctx context.Context, name string) (reconcil
 	if err != nil {
 		return reconcile.Result{}, err
 	}
-	var result, joined cluster.Result
-	err = panics.Catch(func() (err error) {
-		if !s.Tenant.Deleting() && !s.Paused() {
-			// This also runs during an apply, which may be waiting for an unrelated machine.
-			var next *cluster.Snapshot
-			if next, joined, err = r.joiner.Step(ctx, s); err != nil {
-				return err
-			}
-			s = next
+	var joined, advanced cluster.Result
+	err = panics.Catch(func() error {
+		next, result, err := r.join(ctx, s)
+		if err != nil {
+			return err
 		}
-		switch {
-		case s.Apply.Run != nil:
-			result, err = r.provisioner.Monitor(ctx, s)
-		case s.Tenant.Deleting():
-			result, err = r.tearDown(ctx, s)
-		case s.Paused():
-			result = cluster.NotApplied(cluster.ReasonPaused, cluster.ErrPaused.Error(), 0)
-		default:
-			result, err = r.converge(ctx, s)
-		}
+		s, joined = next, result
+		advanced, err = r.advance(ctx, s)
 		return err
 	})
 	if panics.From(err) != nil {
-		result = cluster.NotApplied(cloudv1.ReasonInternalError, cluster.PanicMessage, 0)
+		advanced = cluster.NotApplied(cloudv1.ReasonInternalError, cluster.PanicMessage, 0)
 	}
-	if result.After = cluster.Sooner(result.After, joined.After); len(result.Conditions) > 0 {
-		result.Conditions = append(slices.Concat(result.Conditions, joined.Conditions), pausedCondition(s), endpointCondition(s))
+	result := advanced.Merge(joined)
+	result.Conditions = append(result.Conditions, pausedCondition(s), endpointCondition(s))
+	after := cluster.Sooner(result.After, r.resyncDelay(s))
+	return reconcile.Result{After: after}, errors.Join(err, r.report(ctx, s, result.Conditions))
+}
+
+// join gets machines into the cluster. Unlike the steps of converge, it also runs during an apply,
+// because the apply may be waiting for an unrelated machine.
+func (r *tenantReconciler) join(ctx context.Context, s *cluster.Snapshot) (*cluster.Snapshot, cluster.Result, error) {
+	if s.Tenant.Deleting() || s.Paused() {
+		return s, cluster.Result{}, nil
 	}
-	if len(s.Machines) > 0 || s.Apply.Run != nil || !provision.Destroyed(s) {
-		result.After = cluster.Sooner(result.After, r.Timing.Resync)
+	return r.joiner.Step(ctx, s)
+}
+
+// advance does the work that the tenant's current state allows.
+func (r *tenantReconciler) advance(ctx context.Context, s *cluster.Snapshot) (cluster.Result, error) {
+	switch {
+	case s.Apply.Run != nil:
+		return r.provisioner.Monitor(ctx, s)
+	case s.Tenant.Deleting():
+		return r.tearDown(ctx, s)
+	case s.Paused():
+		return cluster.NotApplied(cluster.ReasonPaused, cluster.ErrPaused.Error(), 0), nil
 	}
-	return reconcile.Result{After: result.After}, errors.Join(err, r.report(ctx, s, result.Conditions))
+	return r.converge(ctx, s)
+}
+
+// resyncDelay returns the interval of periodic reconciles, or zero for a tenant that needs none.
+func (r *tenantReconciler) resyncDelay(s *cluster.Snapshot) time.Duration {
+	if len(s.Machines) == 0 && s.Apply.Run == nil && provision.Destroyed(s) {
+		return 0
+	}
+	return r.Timing.Resync
 }
 
 func pausedCondition(s *cluster.Snapshot) meta.Condition {
@@ -98,135 +112,16 @@ func endpointCondition(s *cluster.Snapshot) meta.Condition {
 	return cluster.Abnormal(cloudv1.ConditionEndpointNotRedundant, "DerivedEndpoint", warning, "AsExpected")
 }
 
-func (r *tenantReconciler) converge(ctx context.Context, s *cluster.Snapshot) (cluster.Result, error) {
-	s, err := r.remover.Release(ctx, s)
-	if err != nil {
-		return cluster.Result{}, err
-	}
-	if s, err = r.allocate(ctx, s); err != nil {
-		return cluster.Result{}, err
-	}
-	nodeRetry, err := r.remover.DeleteStaleNodes(ctx, s)
-	if err != nil {
-		return cluster.Result{}, err
-	}
-	var constraints provision.Constraints
-	if len(s.Removals.Entries) > 0 {
-		if constraints.RemovalBlockers, err = r.remover.Prepare(ctx, s); err != nil {
-			return cluster.Result{}, err
-		}
-		bound := len(s.Machines)
-		if s, err = cluster.Load(ctx, r.Store, s.Tenant.Name); err != nil {
-			return cluster.Result{}, err
-		}
-		if len(s.Machines) != bound {
-			// A finalizer was removed by hand. The plan guard needs that slot on the removal list.
-			return cluster.Result{After: cluster.Immediately}, nil
-		}
-	}
-	if err = r.manifests.Baseline(ctx, s); err != nil {
-		return cluster.Result{}, err
-	}
-	if constraints.Rollout, err = r.updater.Step(ctx, s); err != nil {
-		return cluster.NotApplied(cloudv1.ReasonRolloutError, err.Error(), 0), err
-	}
-	unsynced := r.manifests.Sync(ctx, s, constraints.Rollout.Outdated)
-	result, err := r.provisioner.Converge(ctx, s, constraints)
-	if unsynced != nil {
-		result.After = cluster.Sooner(result.After, r.Timing.ProbeInterval)
-		if cluster.Condition(result.Conditions, cloudv1.ConditionApplied).Status == meta.ConditionTrue {
-			result = result.Merge(cluster.NotApplied(cloudv1.ReasonManifestsFailed, unsynced.Error(), 0))
-			result.Conditions = slices.DeleteFunc(result.Conditions, func(c meta.Condition) bool {
-				return c.Type == cloudv1.ConditionApplied && c.Status == meta.ConditionTrue
-			})
-		}
-	}
-	if len(constraints.RemovalBlockers) > 0 {
-		result = markResetting(result, constraints.RemovalBlockers)
-		result.After = cluster.Sooner(result.After, 5*time.Second) // A reset may end without an event.
-	}
-	result.After = cluster.Sooner(result.After, nodeRetry)
-	if removal.Releasable(s) {
-		result.After = cluster.Immediately // No apply is needed, so no event would follow.
-	}
-	return result.Merge(constraints.Rollout.Result), err
-}
-
-// markResetting distinguishes removals that are under way from those that need attention.
-func markResetting(result cluster.Result, blockers []string) cluster.Result {
-	for i, c := range result.Conditions {
-		if (c.Reason == cloudv1.ReasonRemovalBlocked || c.Reason == cloudv1.ReasonTeardownBlocked) && removal.OnlyResets(blockers) {
-			result.Conditions[i].Reason = "Resetting"
-		} else if c.Reason == cloudv1.ReasonRemovalBlocked && removal.OnlyResets(slices.DeleteFunc(slices.Clone(blockers), removal.Draining)) {
-			result.Conditions[i].Reason = "Draining"
-		}
-	}
-	return result
-}
-
-// allocate returns the snapshot after allocation.
-func (r *tenantReconciler) allocate(ctx context.Context, s *cluster.Snapshot) (next *cluster.Snapshot, err error) {
-	policies := allocate.PoliciesOf(s)
-	if !allocate.Needed(s, r.Modules, policies) {
-		return s, nil
-	}
-	// Subscribe before reading the pool, so that no machine registered afterward is missed.
-	r.starved.Store(s.Tenant.Name, nil)
-	err = r.Store.Update(ctx, func(tx store.Tx) (err error) {
-		next, err = allocate.Run(tx, s.Tenant.Name, r.Modules, policies)
-		if err == nil && next.Inputs() != s.Inputs() {
-			return store.ErrConflict // The policies are stale.
-		}
-		return err
-	})
-	if err == nil && !allocate.Starved(next) {
-		r.starved.Delete(s.Tenant.Name)
-	}
-	return next, err
-}
-
-// tearDown finalizes a deleted tenant: first its machines, then its state and secrets.
-func (r *tenantReconciler) tearDown(ctx context.Context, s *cluster.Snapshot) (cluster.Result, error) {
-	if slices.Contains(s.Tenant.Finalizers, cloudv1.FinalizerMachines) {
-		cordoned := slices.ContainsFunc(s.Machines, func(m *cloud.Machine) bool { return m.Status.Drain != nil })
-		waited := min(time.Since(*s.Tenant.DeletionTimestamp), time.Since(r.started))
-		if cordoned && cloud.KeepsCluster(s.Tenant) && waited < r.Timing.UnreachableAfter {
-			return cluster.NotApplied("Uncordoning", "waiting for Nodes to be uncordoned", 2*time.Second), nil
-		}
-		if !provision.Destroyed(s) && !cloud.KeepsCluster(s.Tenant) {
-			s, err := r.remover.ScheduleAll(ctx, s.Tenant)
-			if err != nil {
-				return cluster.Result{}, err
-			}
-			blockers, err := r.remover.Prepare(ctx, s)
-			if err != nil {
-				return cluster.Result{}, err
-			}
-			result, err := r.provisioner.Destroy(ctx, s, blockers)
-			return markResetting(result, blockers), err
-		}
-		if err := r.remover.ReleaseAll(ctx, s.Tenant); err != nil {
-			return cluster.Result{}, err
-		}
-	}
-	if !slices.Contains(s.Tenant.Finalizers, cloudv1.FinalizerSecrets) {
-		return cluster.Result{}, nil
-	}
-	switch err := r.Applier.Erase(ctx, s.Tenant.UID); {
-	case errors.Is(err, apply.ErrRunning):
-		return cluster.Result{After: 5 * time.Second}, nil
-	case err != nil:
-		return cluster.Result{}, err
-	}
-	return cluster.Result{}, r.remover.Finalize(ctx, s.Tenant)
-}
-
-// report stores conditions, which are either empty or include Applied, together with the inputs
-// that they refer to. s must be the first snapshot of the reconcile, because inputs that arrived
-// later have not been through every step.
+// report stores conditions together with the digest of the inputs that they describe. It stores
+// nothing if the reconcile ended before it determined the Applied condition. s must be the snapshot
+// that advance started from, because later inputs have not been through every step.
 func (r *tenantReconciler) report(ctx context.Context, s *cluster.Snapshot, conditions []meta.Condition) error {
+	applied := meta.FindCondition(conditions, cloudv1.ConditionApplied)
+	if applied == nil {
+		return nil
+	}
 	inputs := s.Inputs()
-	if cluster.Condition(conditions, cloudv1.ConditionApplied).Status == meta.ConditionTrue && allocate.Replacing(s, r.Modules) {
+	if applied.Status == meta.ConditionTrue && allocate.Replacing(s, r.Modules) {
 		inputs = "" // Between two replacements there is nothing to apply, but the tenant is not done.
 	}
 	updated := func(status cloudv1.TenantStatus) cloudv1.TenantStatus {
@@ -234,7 +129,7 @@ func (r *tenantReconciler) report(ctx context.Context, s *cluster.Snapshot, cond
 		status.Conditions = cluster.WithConditions(status.Conditions, time.Now(), conditions...)
 		return status
 	}
-	if len(conditions) == 0 || reflect.DeepEqual(s.Tenant.Status, updated(s.Tenant.Status)) {
+	if reflect.DeepEqual(s.Tenant.Status, updated(s.Tenant.Status)) {
 		return nil
 	}
 	return cluster.Update(ctx, r.Store, s.Tenant, func(tx store.Tx, current *cluster.Snapshot) error {
@@ -263,7 +158,7 @@ func (r *tenantReconciler) nextRun(ctx context.Context, tenant string) (apply.Sp
 		return apply.Spec{}, fmt.Errorf("%w: tenant %q is being deleted", cloud.ErrRefused, tenant)
 	}
 	for i := range s.Removals.Entries {
-		s.Removals.Entries[i].Destroyable = true // They will be by the time the apply starts.
+		s.Removals.Entries[i].Destroyable = true // Plan as if every removal had been prepared.
 	}
 	return r.provisioner.Spec(s)
 }

@@ -9,8 +9,8 @@ import (
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/api/meta"
-	"freehold.dev/freehold/internal/cloud/apply"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/controller/removal"
 	"freehold.dev/freehold/internal/cloud/tofu"
 )
 
@@ -47,7 +47,7 @@ func decide(s *cluster.Snapshot, cfg *rendered, c Constraints, now time.Time) de
 	case cfg.blocker != "":
 		return decision{reason: reasonWaiting, message: cfg.blocker}
 	case cfg.applied(rec):
-		return decideApplied(rec, cfg, c.RemovalBlockers)
+		return decideApplied(s, cfg, c)
 	case rec.Holds(cfg.digest):
 		message := fmt.Sprintf("the apply was canceled by %s; change the spec or run \"freehold retry %s\"", rec.Hold.By, s.Tenant.Name)
 		return decision{reason: cloudv1.ReasonApplyCanceled, message: message}
@@ -71,18 +71,34 @@ func decide(s *cluster.Snapshot, cfg *rendered, c Constraints, now time.Time) de
 }
 
 // decideApplied reports what remains once everything that can be applied has been.
-func decideApplied(rec *apply.Record, cfg *rendered, removalBlockers []string) decision {
-	if len(removalBlockers) > 0 {
-		return decision{reason: cloudv1.ReasonRemovalBlocked, message: strings.Join(removalBlockers, "; "), after: blockedRetry}
+func decideApplied(s *cluster.Snapshot, cfg *rendered, c Constraints) decision {
+	if len(c.RemovalBlockers) > 0 {
+		return decision{reason: removalReason(s, c.RemovalBlockers), message: c.RemovalBlockers.Message(), after: blockedRetry}
 	}
 	deferred := cfg.deferred
-	if rec.Applied == cfg.digest {
-		deferred.update = nil // They got this configuration before they disconnected.
+	if s.Apply.Applied == cfg.digest {
+		deferred.update = nil // These machines got the configuration before they disconnected.
 	}
 	if message := deferred.String(); message != "" {
 		return decision{reason: reasonWaiting, message: message}
 	}
+	if c.ManifestErr != nil {
+		return decision{reason: cloudv1.ReasonManifestsFailed, message: c.ManifestErr.Error()}
+	}
 	return decision{reason: reasonApplied}
+}
+
+// removalReason returns the reason of the Applied condition while only removals remain.
+func removalReason(s *cluster.Snapshot, blockers removal.Blockers) string {
+	switch reason := blockers.Reason(); {
+	case reason == removal.Resetting:
+		return cloudv1.ReasonResetting
+	case reason == removal.Draining:
+		return cloudv1.ReasonDraining
+	case s.Tenant.Deleting():
+		return cloudv1.ReasonTeardownBlocked
+	}
+	return cloudv1.ReasonRemovalBlocked
 }
 
 // trigger describes the cause of an apply for the apply history.

@@ -1,6 +1,7 @@
 package provision
 
 import (
+	"errors"
 	"testing"
 	"time"
 
@@ -10,6 +11,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/apply"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/controller/cluster/clustertest"
+	"freehold.dev/freehold/internal/cloud/controller/removal"
 	"freehold.dev/freehold/internal/cloud/tofu"
 )
 
@@ -24,7 +26,7 @@ func TestDecide(t *testing.T) {
 	for name, c := range map[string]struct {
 		record   *apply.Record
 		plan     *rendered
-		blockers []string
+		blockers removal.Blockers
 		apply    bool
 		reason   string
 	}{
@@ -33,8 +35,10 @@ func TestDecide(t *testing.T) {
 		"older config applied":         {&apply.Record{Applied: "old"}, p, nil, true, "Applying"},
 		"no control plane":             {&apply.Record{}, &rendered{blocker: "none"}, nil, false, "Waiting"},
 		"applied except unreachable":   {&apply.Record{Applied: "new"}, &rendered{digest: "new", deferred: deferred{join: []string{"w-0"}}}, nil, false, "Waiting"},
-		"applied, removal blocked":     {&apply.Record{Applied: "new"}, p, []string{"no quorum"}, false, "RemovalBlocked"},
-		"not applied, removal blocked": {&apply.Record{Applied: "old"}, p, []string{"no quorum"}, true, "Applying"},
+		"applied, removal blocked":     {&apply.Record{Applied: "new"}, p, removal.Blockers{{Reason: removal.Blocked}}, false, "RemovalBlocked"},
+		"applied, resetting":           {&apply.Record{Applied: "new"}, p, removal.Blockers{{Reason: removal.Resetting}}, false, "Resetting"},
+		"applied, draining":            {&apply.Record{Applied: "new"}, p, removal.Blockers{{Reason: removal.Draining}}, false, "Draining"},
+		"not applied, removal blocked": {&apply.Record{Applied: "old"}, p, removal.Blockers{{Reason: removal.Blocked}}, true, "Applying"},
 		"failed, in backoff":           {&apply.Record{Failures: 1, RetryAt: now.Add(time.Second), Last: ended(tofu.Failed, "new")}, p, nil, false, "Failed"},
 		"failed, backoff over":         {&apply.Record{Failures: 1, RetryAt: now, Last: ended(tofu.Failed, "new")}, p, nil, true, "Applying"},
 		"older config failed":          {&apply.Record{Failures: 1, RetryAt: now.Add(time.Second), Last: ended(tofu.Failed, "old")}, p, nil, true, "Applying"},
@@ -53,6 +57,17 @@ func TestDecide(t *testing.T) {
 				t.Errorf("decision = %+v", v)
 			}
 		})
+	}
+}
+
+func TestManifestErrorDoesNotPreventApply(t *testing.T) {
+	for applied, want := range map[string]string{"old": "Applying", "new": "ManifestsFailed"} {
+		s := clustertest.New()
+		s.Apply.Applied = applied
+		d := decide(s.Snapshot, &rendered{digest: "new"}, Constraints{ManifestErr: errors.New("refused")}, clustertest.Now)
+		if d.reason != want {
+			t.Errorf("%s config applied: reason = %s, want %s", applied, d.reason, want)
+		}
 	}
 }
 

@@ -1,6 +1,6 @@
 // Package provision renders a tenant's OpenTofu configuration and decides when to apply it.
 //
-// Inputs: a snapshot, the provider modules, and the [Constraints] that rollouts and removals impose.
+// Inputs: a snapshot, the provider modules, and the [Constraints] from the earlier steps.
 //
 // Outputs: runs started or interrupted through the [Applier], and a result with the Applied,
 // Blocked and Drifted conditions. The package has no access to the store or to machines.
@@ -11,7 +11,6 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"strings"
 	"time"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
@@ -19,6 +18,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/apply"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/controller/disruption"
+	"freehold.dev/freehold/internal/cloud/controller/removal"
 	"freehold.dev/freehold/internal/cloud/controller/rollout"
 	"freehold.dev/freehold/internal/cloud/provider"
 	"freehold.dev/freehold/internal/cloud/tofu"
@@ -52,7 +52,10 @@ type Provisioner struct {
 type Constraints struct {
 	Rollout rollout.Progress
 	// RemovalBlockers explain the removals that cannot proceed.
-	RemovalBlockers []string
+	RemovalBlockers removal.Blockers
+	// ManifestErr is the error of updating the bootstrap manifests. It does not prevent an apply, but
+	// keeps the Applied condition from becoming True.
+	ManifestErr error
 }
 
 // Converge starts an apply if the rendered configuration is not applied yet or has drifted.
@@ -66,15 +69,17 @@ func (p *Provisioner) Converge(ctx context.Context, s *cluster.Snapshot, c Const
 	var found drift
 	if d.reason != reasonApplying && cfg.blocker == "" {
 		found = p.checkDrift(s, cfg)
-		d.after = cluster.Sooner(d.after, found.after)
 	}
-	if found.repair {
-		d.reason, d.message = reasonApplying, "repair "+cluster.Summarize(found.changes)
-	}
-	if d.reason == reasonApplying {
+	switch {
+	case d.reason == reasonApplying:
 		d, err = p.begin(ctx, specOf(s, cfg, d.message))
+	case found.repair:
+		d, err = p.begin(ctx, specOf(s, cfg, "repair "+cluster.Summarize(found.changes)))
 	}
-	return cluster.Result{Conditions: append(d.conditions(), found.condition()), After: d.after}, err
+	return cluster.Result{
+		Conditions: append(d.conditions(), found.condition()),
+		After:      cluster.Sooner(d.after, found.after),
+	}, err
 }
 
 // begin starts a run and returns the state to report.
@@ -218,14 +223,14 @@ func Destroyed(s *cluster.Snapshot) bool {
 // Destroy starts a run that destroys a deleted tenant's resources. blockers describes the machines
 // that still await a reset. While there are any, the run is partial: it destroys the providers'
 // instances, but keeps the secrets that are needed for the resets.
-func (p *Provisioner) Destroy(ctx context.Context, s *cluster.Snapshot, blockers []string) (cluster.Result, error) {
+func (p *Provisioner) Destroy(ctx context.Context, s *cluster.Snapshot, blockers removal.Blockers) (cluster.Result, error) {
 	rec := s.Apply
 	if wait := time.Until(rec.RetryAt); rec.Last != nil && rec.Last.Destroy && rec.Failures > 0 && wait > 0 {
 		return cluster.NotApplied(cloudv1.ReasonTeardownFailed, rec.Last.Message, wait), nil
 	}
 	partial := len(blockers) > 0
 	if partial && len(rec.Provisioned) == 0 {
-		return cluster.NotApplied(cloudv1.ReasonTeardownBlocked, strings.Join(blockers, "; "), blockedRetry), nil
+		return cluster.NotApplied(removalReason(s, blockers), blockers.Message(), blockedRetry), nil
 	}
 	config, imports, err := p.renderImports(s)
 	if err != nil {

@@ -16,6 +16,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/apply"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/controller/cluster/clustertest"
+	"freehold.dev/freehold/internal/cloud/controller/removal"
 	"freehold.dev/freehold/internal/cloud/provider"
 )
 
@@ -104,7 +105,7 @@ func TestUnreachableRemovalCausesNoApply(t *testing.T) {
 	s.Apply.Applied = mustRender(t, clustertest.Full()).digest
 	at := time.Unix(0, 0)
 	s.At("cp-2").Status.Connected, s.At("cp-2").Status.DisconnectedAt = false, &at
-	waiting := Constraints{RemovalBlockers: []string{"m-cp-2 is unreachable"}}
+	waiting := Constraints{RemovalBlockers: removal.Blockers{{Reason: removal.Blocked, Message: "m-cp-2 is unreachable"}}}
 	v := decide(s.Snapshot, mustRender(t, s), waiting, at)
 	if v.reason != "RemovalBlocked" || !strings.Contains(v.message, "m-cp-2") {
 		t.Errorf("decision while the machine is unreachable = %+v", v)

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"slices"
-	"strings"
 	"time"
 
 	"freehold.dev/freehold/internal/cloud"
@@ -36,11 +35,6 @@ func (r *Remover) drain(ctx context.Context, s *cluster.Snapshot, entry cluster.
 		}
 	}
 	return drain.Await(ctx, r.Store, s, m)
-}
-
-// Draining reports whether a blocker that Prepare returned is a drain.
-func Draining(blocker string) bool {
-	return strings.Contains(blocker, ": "+drain.ErrDraining.Error()+": ")
 }
 
 // deleteNode deletes the Kubernetes Node of a removed machine, and reports whether that is done. A

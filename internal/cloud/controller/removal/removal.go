@@ -40,9 +40,9 @@ type Remover struct {
 // maxConcurrent limits how many removals of a tenant are prepared at once.
 const maxConcurrent = 64
 
-// Prepare drains the machines on the removal list, takes them out of etcd, resets them, deletes their
-// Nodes and marks them as ready to be destroyed. It returns a message for each removal that has to wait.
-func (r *Remover) Prepare(ctx context.Context, s *cluster.Snapshot) (blockers []string, err error) {
+// Prepare drains the machines on the removal list, takes them out of etcd, resets them, deletes
+// their Nodes and marks them as destroyable. It returns a blocker for each removal that has to wait.
+func (r *Remover) Prepare(ctx context.Context, s *cluster.Snapshot) (blockers Blockers, err error) {
 	entries := s.Removals.Entries
 	waits := make([]error, len(entries))
 	stale := make([]string, len(entries)) // Nodes that could not be deleted
@@ -63,7 +63,7 @@ func (r *Remover) Prepare(ctx context.Context, s *cluster.Snapshot) (blockers []
 	changed := map[string]bool{} // new value of Destroyable, by slot
 	for i, entry := range entries {
 		if waits[i] != nil {
-			blockers = append(blockers, fmt.Sprintf("waiting to remove %s: %v", cluster.Describe(s.Machine(entry.Machine)), waits[i]))
+			blockers = append(blockers, newBlocker(s.Machine(entry.Machine), waits[i]))
 		}
 		if ready := waits[i] == nil; ready != entry.Destroyable {
 			changed[entry.Slot] = ready

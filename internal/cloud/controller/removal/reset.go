@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"strings"
 	"time"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
@@ -19,13 +18,6 @@ var (
 	errResetting    = errors.New("reset is in progress")
 	errWorkersFirst = errors.New("the workers are reset first")
 )
-
-// OnlyResets reports whether the blockers that Prepare returned will end without a user's help.
-func OnlyResets(blockers []string) bool {
-	return !slices.ContainsFunc(blockers, func(b string) bool {
-		return !strings.HasSuffix(b, errResetting.Error()) && !strings.HasSuffix(b, errWorkersFirst.Error())
-	})
-}
 
 // needsTrustd matches the workers that remain to be reset. A worker gets the certificate for its API
 // from a control-plane machine at every boot, so without one it could never be reset after a reboot.

@@ -10,8 +10,10 @@ import (
 	"pgregory.net/rapid"
 
 	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/controller/access"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/controller/disruption"
+	"freehold.dev/freehold/internal/cloud/talos"
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 	"freehold.dev/freehold/internal/testkit/property"
 )
@@ -143,8 +145,13 @@ func TestFailedUpgradeHoldsKubelet(t *testing.T) {
 	for _, kind := range []string{changeTalos, changeAPIServer} {
 		r := newTestState("cp-0 cp-1 cp-2", "cp-0").step("cp-0", cluster.Step{Kind: kind, Target: "old", Error: "not ready"})
 		n := r.at("cp-0")
-		n.healthy, n.needs.kubernetes = false, true
-		n.holdKubelet()
+		n.desired = access.Desired{Digest: "new", Images: talos.Images{Kubelet: "kubelet:v1.36.0", APIServer: "kube-apiserver:v1.36.0"}}
+		has := machineapi.Observation{ConfigDigest: "old", TalosVersion: "1.12.6", KubernetesVersion: "1.35.0", APIServerVersion: "1.36.0"}
+		if next := n.nextChange(has); next.kind != changeConfig {
+			t.Errorf("healthy after a %s step: next change is %+v, want the kubelet", kind, next)
+		}
+		n.healthy = false
+		n.needs = n.nextChange(has)
 		if d := r.observeEtcd().decide(); len(d.start) != 1 || d.start[0].needs.kind != changeAPIServer {
 			t.Errorf("after a failed %s step: started %d nodes with %+v, want the API server", kind, len(d.start), n.needs)
 		}

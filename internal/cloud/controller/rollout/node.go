@@ -25,6 +25,7 @@ var changeOrder = []string{changeTalos, changeAPIServer, changeConfig}
 type change struct {
 	kind       string
 	target     string // the resulting version or configuration digest
+	talos      string // the version that changeTalos installs
 	kubernetes bool   // the Kubernetes version changes
 	kubelet    string // the running version, which changeAPIServer keeps
 	apiServer  string // the desired version
@@ -32,13 +33,23 @@ type change struct {
 
 func (c change) isUpgrade() bool { return c.kind == changeTalos || c.kubernetes }
 
-// nextChange compares a machine with its desired configuration. Talos is upgraded first, because an
-// older release may reject the new configuration; for the same reason a minor downgrade comes last.
-// API servers precede kubelets, because no kubelet may be newer than any API server.
-func nextChange(want access.Desired, controlPlane bool, has machineapi.Observation) change {
+// matches reports whether step, which may be nil, was started for c.
+func (c change) matches(step *cluster.Step) bool {
+	return step != nil && c.kind == step.Kind && c.target == step.Target
+}
+
+// nextChange compares an observation of n with its desired configuration. Talos is upgraded first,
+// because an older release may reject the new configuration. For the same reason, a downgrade to an
+// earlier minor version comes last.
+//
+// API servers precede kubelets, because no kubelet may be newer than any API server. While an
+// upgrade has left n unhealthy, the API server remains its next change. Otherwise the retry would
+// upgrade its kubelet ahead of the other API servers.
+func (n *node) nextChange(has machineapi.Observation) change {
 	if has.ConfigDigest == "" || has.TalosVersion == "" {
 		return change{} // not observed yet
 	}
+	want := n.desired.For(n.machine, has.TalosVersion)
 	configured := has.ConfigDigest == want.Digest
 	schematic := want.Install.NextSchematic(has.Schematic, want.Adopted)
 	next := change{
@@ -52,7 +63,7 @@ func nextChange(want access.Desired, controlPlane bool, has machineapi.Observati
 		return upgradeTo(has.TalosVersion, schematic)
 	case configured:
 		return change{}
-	case controlPlane && next.kubernetes && has.APIServerVersion != next.apiServer:
+	case n.controlPlane && next.kubernetes && (has.APIServerVersion != next.apiServer || n.unhealthyInUpgrade()):
 		next.kind = changeAPIServer
 	}
 	return next
@@ -60,10 +71,11 @@ func nextChange(want access.Desired, controlPlane bool, has machineapi.Observati
 
 // upgradeTo returns the change to a Talos version and, unless it is empty, to another schematic.
 func upgradeTo(version, schematic string) change {
+	target := version
 	if schematic != "" {
-		version += withSchematic + schematic
+		target += withSchematic + schematic
 	}
-	return change{kind: changeTalos, target: version}
+	return change{kind: changeTalos, target: target, talos: version}
 }
 
 // node is a running machine as the rollout sees it.
@@ -93,17 +105,11 @@ func (n *node) pending() bool {
 }
 
 // needsStep reports whether n still needs the change that its step was started for.
-func (n *node) needsStep() bool {
-	return n.step != nil && n.needs.kind == n.step.Kind && n.needs.target == n.step.Target
-}
+func (n *node) needsStep() bool { return n.needs.matches(n.step) }
 
-// holdKubelet makes the API server the next change again while an upgrade has left n unhealthy. A
-// retry would otherwise upgrade the kubelet, ahead of the other API servers.
-func (n *node) holdKubelet() {
-	upgrading := n.step != nil && n.step.Kind != changeConfig
-	if n.controlPlane && upgrading && !n.healthy && n.needs.kind == changeConfig && n.needs.kubernetes {
-		n.needs.kind = changeAPIServer
-	}
+// unhealthyInUpgrade reports whether n is unhealthy and its step upgrades Talos or the API server.
+func (n *node) unhealthyInUpgrade() bool {
+	return !n.healthy && n.step != nil && n.step.Kind != changeConfig
 }
 
 // failed reports whether n's step has failed and has not been superseded by a spec change.

@@ -69,8 +69,8 @@ func (u *Updater) Step(ctx context.Context, s *cluster.Snapshot) (Progress, erro
 	if ctx.Err() != nil {
 		return Progress{}, ctx.Err()
 	}
-	d := r.decide()
-	if err := u.awaitSnapshot(ctx, s, r, &d); err != nil {
+	d, err := u.decide(ctx, s, r)
+	if err != nil {
 		return Progress{}, err
 	}
 	u.planDrains(ctx, s, d.start)
@@ -97,7 +97,7 @@ func (u *Updater) newState(s *cluster.Snapshot, machines []*cloud.Machine, desir
 		if n.blocker == "" && n.step == nil {
 			n.blocker = drain.Blocker(s, m, r.now)
 		}
-		n.needs = nextChange(n.desired.For(m, status.TalosVersion), n.controlPlane, machineapi.Observation{
+		n.needs = n.nextChange(machineapi.Observation{
 			TalosVersion: status.TalosVersion, KubernetesVersion: status.KubernetesVersion, ConfigDigest: status.ConfigDigest,
 			Schematic: status.Schematic,
 		})
@@ -116,8 +116,6 @@ func (u *Updater) inspect(ctx context.Context, s *cluster.Snapshot, r *state) {
 	forEach(r.nodes, func(_ int, n *node) {
 		if n.reachable && (n.step != nil || n.controlPlane && controlPlane && active == nil) {
 			u.observe(ctx, s, n)
-			u.observeAPIServer(ctx, n)
-			n.holdKubelet()
 		}
 	})
 	if !controlPlane || active != nil && !r.eligible(active) {
@@ -131,12 +129,13 @@ func (u *Updater) inspect(ctx context.Context, s *cluster.Snapshot, r *state) {
 	}
 }
 
+// observe asks n's machine for its health and versions, and derives its next change from them.
 func (u *Updater) observe(ctx context.Context, s *cluster.Snapshot, n *node) {
-	ctx, cancel := context.WithTimeout(ctx, inspectTimeout)
+	callCtx, cancel := context.WithTimeout(ctx, inspectTimeout)
 	defer cancel()
 	var o machineapi.Observation
-	err := u.Access.Call(ctx, n.machine, func(c *machineapi.Client) (err error) {
-		o, err = c.ObserveSoftware(ctx)
+	err := u.Access.Call(callCtx, n.machine, func(c *machineapi.Client) (err error) {
+		o, err = c.ObserveSoftware(callCtx)
 		return err
 	})
 	if err != nil {
@@ -146,20 +145,21 @@ func (u *Updater) observe(ctx context.Context, s *cluster.Snapshot, n *node) {
 	if cluster.CNIMissing(s.Tenant) {
 		o.Status = o.WithoutCNI()
 	}
-	n.healthy, n.bootID, n.problem = o.Ready && o.Stage == cloudv1.StageReady, o.BootID, strings.Join(o.Unmet, "; ")
-	n.needs = nextChange(n.desired.For(n.machine, o.TalosVersion), n.controlPlane, o)
-}
-
-// observeAPIServer makes a step wait for the API server. Talos reports a machine as ready once that
-// container runs, so a rollout could otherwise take down one API server after another.
-func (u *Updater) observeAPIServer(ctx context.Context, n *node) {
-	if !n.controlPlane || !n.healthy {
-		return
+	n.bootID = o.BootID
+	n.healthy = o.Ready && o.Stage == cloudv1.StageReady
+	n.problem = strings.Join(o.Unmet, "; ")
+	if n.controlPlane && n.healthy {
+		// Talos reports a machine as ready as soon as the API server's container runs. Without this
+		// probe, a rollout could take down one API server after another.
+		api := u.Access.ProbeAPIServer(ctx, n.machine, u.Timing.APIProbeTimeout)
+		n.serving = api.Ready
+		changeApplied := n.step != nil && !n.nextChange(o).matches(n.step)
+		if changeApplied && n.step.Serving && !api.Ready {
+			n.healthy = false
+			n.problem = "API server: " + api.Message
+		}
 	}
-	result := u.Access.ProbeAPIServer(ctx, n.machine, u.Timing.APIProbeTimeout)
-	if n.serving = result.Ready; !n.serving && n.step != nil && n.step.Serving && !n.needsStep() {
-		n.healthy, n.problem = false, "API server: "+result.Message
-	}
+	n.needs = n.nextChange(o)
 }
 
 // forEach calls f concurrently for each node, and waits.
@@ -212,8 +212,7 @@ func (u *Updater) send(ctx context.Context, n *node) (resp response) {
 		return response{err: n.planErr}
 	}
 	if n.needs.kind == changeTalos {
-		version, _, _ := strings.Cut(n.needs.target, withSchematic)
-		image := n.desired.Install.Installer(n.machine.Status, version)
+		image := n.desired.Install.Installer(n.machine.Status, n.needs.talos)
 		err := u.Access.Call(ctx, n.machine, func(c *machineapi.Client) error {
 			if n.force {
 				return c.ForceUpgrade(ctx, image)

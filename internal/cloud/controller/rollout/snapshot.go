@@ -10,13 +10,26 @@ import (
 	"freehold.dev/freehold/internal/cloud/controller/snapshots"
 )
 
-// awaitSnapshot removes from d the upgrades that must wait for an etcd snapshot. An unhealthy
-// machine, or one whose change has begun, does not wait: the upgrade may be what repairs etcd.
-func (u *Updater) awaitSnapshot(ctx context.Context, s *cluster.Snapshot, r *state, d *decision) error {
-	waits := func(n *node) bool { return n.needs.isUpgrade() && n.healthy && n.step == nil }
-	if !slices.ContainsFunc(d.start, waits) {
-		return nil
+// decide returns the next decision of r. Upgrades start only once there is an etcd snapshot, which
+// it requests when the first one is due.
+func (u *Updater) decide(ctx context.Context, s *cluster.Snapshot, r *state) (decision, error) {
+	d := r.decide()
+	if !slices.ContainsFunc(d.start, (*node).needsSnapshot) {
+		return d, nil
 	}
+	blocker, err := snapshots.BeforeUpgrade(ctx, u.Store, s, describeUpgrade(s, r))
+	if err != nil || blocker == "" {
+		return d, err
+	}
+	return decision{start: slices.DeleteFunc(d.start, (*node).needsSnapshot), blocker: blocker}, nil
+}
+
+// needsSnapshot reports whether n's next change must wait for an etcd snapshot. A machine that is
+// unhealthy, or whose change has begun, does not wait: the upgrade may be what repairs etcd.
+func (n *node) needsSnapshot() bool { return n.needs.isUpgrade() && n.healthy && n.step == nil }
+
+// describeUpgrade names the versions that the tenant is being upgraded to.
+func describeUpgrade(s *cluster.Snapshot, r *state) string {
 	var versions []string
 	for _, n := range r.nodes {
 		versions = append(versions, n.desired.TalosVersion)
@@ -26,9 +39,5 @@ func (u *Updater) awaitSnapshot(ctx context.Context, s *cluster.Snapshot, r *sta
 	if schematic := s.Tenant.Spec.Schematic; schematic != "" {
 		target += withSchematic + schematic
 	}
-	blocker, err := snapshots.BeforeUpgrade(ctx, u.Store, s, target)
-	if blocker != "" {
-		d.start, d.blocker = slices.DeleteFunc(d.start, waits), blocker
-	}
-	return err
+	return target
 }
