@@ -15,6 +15,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/apply/applytest"
 	"freehold.dev/freehold/internal/cloud/controller/provision"
 	"freehold.dev/freehold/internal/cloud/talos"
+	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 	"freehold.dev/freehold/internal/cloud/tofu"
 	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/store"
@@ -184,7 +185,7 @@ func (a *fakeApplier) run(ctx context.Context, spec apply.Spec, stage tofu.Stage
 			continue
 		}
 		err = retry(ctx, func() error {
-			return a.fixture.callVerified(ctx, m.Endpoint, cloudv1.ParseIdentity(patched.IDs), state.secrets, applyConfig(text))
+			return a.configure(ctx, m.Endpoint, cloudv1.ParseIdentity(patched.IDs), state.secrets, text)
 		})
 		if err != nil {
 			return err
@@ -192,6 +193,25 @@ func (a *fakeApplier) run(ctx context.Context, spec apply.Spec, stage tofu.Stage
 		state.machines[slot] = m
 	}
 	return nil
+}
+
+// configure checks a machine's identity and sends it a configuration, as the provider does.
+func (a *fakeApplier) configure(ctx context.Context, address string, id cloudv1.Identity, secrets *talos.Secrets, config []byte) error {
+	ca, cert, key, err := secrets.ClientCredentials(time.Hour)
+	if err != nil {
+		return err
+	}
+	target, err := a.fixture.dialer.Target(address, "", machineapi.Credentials{CA: ca, Certificate: cert, Key: key})
+	if err != nil {
+		return err
+	}
+	return target.Do(ctx, func(ctx context.Context, c *machineapi.Client) error {
+		if err := c.Verify(ctx, id); err != nil {
+			return err
+		}
+		_, err := c.Apply(ctx, config, machineapi.ApplyAuto)
+		return err
+	})
 }
 
 // retry repeats an operation until it succeeds or the run is interrupted, as the provider does.

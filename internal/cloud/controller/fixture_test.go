@@ -12,8 +12,6 @@ import (
 	"testing"
 	"time"
 
-	cosiv1alpha1 "github.com/cosi-project/runtime/api/v1alpha1"
-	cosiclient "github.com/cosi-project/runtime/pkg/state/protobuf/client"
 	machinepb "github.com/siderolabs/talos/pkg/machinery/api/machine"
 	"github.com/siderolabs/talos/pkg/machinery/client"
 	"google.golang.org/grpc"
@@ -345,11 +343,6 @@ func bootstrapEtcd(ctx context.Context, c machinepb.MachineServiceClient) error 
 
 // call sends one request as the cluster's administrator, whether or not the machine is configured.
 func (r *fixture) call(ctx context.Context, address string, secrets *talos.Secrets, request talosCall) error {
-	return r.callVerified(ctx, address, cloudv1.Identity{}, secrets, request)
-}
-
-// callVerified is like call, but first checks the machine's identity, as the provider does.
-func (r *fixture) callVerified(ctx context.Context, address string, id cloudv1.Identity, secrets *talos.Secrets, request talosCall) error {
 	_, cert, key, err := secrets.ClientCredentials(time.Hour)
 	if err != nil {
 		return err
@@ -369,8 +362,5 @@ func (r *fixture) callVerified(ctx context.Context, address string, id cloudv1.I
 		return err
 	}
 	defer conn.Close()
-	if err := machineapi.Verify(ctx, cosiclient.NewAdapter(cosiv1alpha1.NewStateClient(conn)), id); err != nil {
-		return err
-	}
 	return request(ctx, machinepb.NewMachineServiceClient(conn))
 }
