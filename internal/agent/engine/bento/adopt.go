@@ -2,9 +2,7 @@ package bento
 
 import (
 	"context"
-	"errors"
 	"slices"
-	"strings"
 
 	"freehold.dev/freehold/internal/agent/engine"
 	"freehold.dev/freehold/internal/agent/engine/supervise"
@@ -12,7 +10,7 @@ import (
 
 // Adopt takes over a pipeline that an earlier agent started.
 func (e *Engine) Adopt(ctx context.Context, s engine.Spec) (engine.Run, error) {
-	err := e.checkCommands(ctx, s.Content)
+	err := e.checkCommands(s.Content)
 	if err != nil {
 		return nil, err
 	}
@@ -23,21 +21,21 @@ func (e *Engine) Adopt(ctx context.Context, s engine.Spec) (engine.Run, error) {
 	return r, nil
 }
 
-// checkCommands returns an error if content runs commands that are now disabled. To keep adoption
-// fast, it lints only configs that mention such a component, or that could hide its name in an
-// escape sequence or a tagged value.
-func (e *Engine) checkCommands(ctx context.Context, content string) error {
-	mentioned := func(name string) bool { return strings.Contains(content, name) }
-	if !e.config.NoCommands || !slices.ContainsFunc(append([]string{`\`, "!!"}, commandComponents...), mentioned) {
+// checkCommands returns an error if content runs commands that are now disabled. The content passed
+// the linter when the run started, so it is safe to parse in this process.
+func (e *Engine) checkCommands(content string) error {
+	if !e.config.NoCommands {
 		return nil
 	}
-	lints, err := e.config.Lint(ctx, content)
-	for _, l := range lints {
-		if strings.Contains(l.Message, engine.CommandsDisabled) {
-			return errors.New(l.Message)
-		}
+	root, lints := parse(content)
+	if len(lints) > 0 {
+		return engine.InvalidConfig("%s", lints[0].Message)
 	}
-	return err
+	keepReferences := func(*pipeline, *value) {}
+	if slices.ContainsFunc(load(root, keepReferences).components, (*instance).runsCommands) {
+		return errCommandsDisabled
+	}
+	return nil
 }
 
 func (r *run) observer() supervise.Observer {

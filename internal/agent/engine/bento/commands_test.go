@@ -1,7 +1,6 @@
 package bento_test
 
 import (
-	"context"
 	"os"
 	"path/filepath"
 	"strings"
@@ -39,12 +38,7 @@ func TestLintCommands(t *testing.T) {
 }
 
 func TestAdoptionRefusesCommands(t *testing.T) {
-	n := newNode(t, func(c *bento.Config) {
-		c.NoCommands = true
-		c.Lint = func(_ context.Context, content string) ([]hubv1.Lint, error) {
-			return bento.Rules{NoCommands: true}.Lint(content), nil
-		}
-	})
+	n := newNode(t, func(c *bento.Config) { c.NoCommands = true })
 	for _, key := range []string{"subprocess", `"\x73ubprocess"`} {
 		_, err := n.engine.Adopt(t.Context(), n.spec("input: {"+key+": {name: date}}\n"+dropOutput))
 		if err == nil || !strings.Contains(err.Error(), "--disable-process-engine") {

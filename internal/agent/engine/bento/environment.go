@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"slices"
 
 	"github.com/warpstreamlabs/bento/public/bloblang"
 	"github.com/warpstreamlabs/bento/public/service"
@@ -13,6 +14,10 @@ import (
 
 // commandComponents are the components that run commands.
 var commandComponents = []string{"command", "subprocess"}
+
+var errCommandsDisabled = errors.New("the command and subprocess components are " + engine.CommandsDisabled)
+
+func (c *instance) runsCommands() bool { return slices.Contains(commandComponents, c.name) }
 
 // environment returns the components for j, and provides its secrets and variables to all Bloblang
 // in this process. Bento cannot remove a component, so those in j.Without are replaced with ones

@@ -13,7 +13,6 @@ import (
 	"go.yaml.in/yaml/v4"
 
 	hubv1 "freehold.dev/freehold/api/hub"
-	"freehold.dev/freehold/internal/agent/engine"
 	"freehold.dev/freehold/internal/agent/secrets"
 )
 
@@ -46,8 +45,8 @@ func (r Rules) Lint(content string) []hubv1.Lint {
 		}
 	}
 	for _, c := range p.components {
-		if r.NoCommands && slices.Contains(commandComponents, c.name) {
-			p.errorf(c.key, "the command and subprocess components are %s", engine.CommandsDisabled)
+		if r.NoCommands && c.runsCommands() {
+			p.errorf(c.key, "%v", errCommandsDisabled)
 		}
 		if c.kind == "input" && c.name == "stdin" {
 			p.warnf(c.key, "stdin ends at once without a message, because streams have no standard input")
