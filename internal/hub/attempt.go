@@ -31,5 +31,7 @@ func (a *Attempt) acknowledge(now time.Time) {
 }
 
 func (a *Attempt) finish(s hubv1.AttemptState, now time.Time, result *hubv1.Failure) {
-	a.State, a.Result, a.FinishedAt = s, result, &now
+	a.State = s
+	a.Result = result
+	a.FinishedAt = &now
 }

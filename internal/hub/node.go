@@ -64,7 +64,8 @@ type Enrollment struct {
 	// Hash is the hex-encoded SHA-256 of the token.
 	Hash      string    `json:"hash"`
 	ExpiresAt time.Time `json:"expires_at"`
-	// NonExpiring means that the token does not expire until it is used. ExpiresAt is set then.
+	// NonExpiring means that the token has no expiry yet. Its first use clears this field and sets
+	// ExpiresAt.
 	NonExpiring bool `json:"non_expiring,omitempty"`
 	// UsedBy is the public key that redeemed the token. Only that key may use it again.
 	UsedBy string `json:"used_by,omitempty"`

@@ -83,10 +83,12 @@ func (i *Intent) recordObserved(now time.Time, o *hubv1.Observed) bool {
 	changed := false
 	if i.Observed == nil || !i.Observed.Same(o) {
 		copied := *o
-		i.Observed, changed = &copied, true
+		i.Observed = &copied
+		changed = true
 	}
 	if id := i.Desired.ActionID; id != "" && !i.ActionDone && slices.Contains(o.CompletedActions, id) {
-		i.ActionDone, changed = true, true
+		i.ActionDone = true
+		changed = true
 	}
 	if changed {
 		i.UpdatedAt = now
@@ -103,7 +105,10 @@ func (i *Intent) converge(now time.Time) bool {
 	if i.State != hubv1.IntentConverged {
 		i.State, i.FinishedAt = hubv1.IntentConverged, &now
 	}
-	i.Failure, i.AwaitReport, i.Retry.NextAt, i.UpdatedAt = nil, nil, nil, now
+	i.Failure = nil
+	i.AwaitReport = nil
+	i.Retry.NextAt = nil
+	i.UpdatedAt = now
 	return true
 }
 
@@ -149,7 +154,10 @@ func (i *Intent) observeCurrent(now time.Time, previous, o *hubv1.Observed, repo
 	changed := false
 	if i.failureCleared(previous, o) {
 		// The node carries on by itself, and another attempt would not help.
-		i.State, i.Failure, i.Retry.NextAt, changed = hubv1.IntentConverging, nil, nil, true
+		i.State = hubv1.IntentConverging
+		i.Failure = nil
+		i.Retry.NextAt = nil
+		changed = true
 	}
 	switch a := i.Attempt; {
 	case a == nil:
@@ -157,12 +165,15 @@ func (i *Intent) observeCurrent(now time.Time, previous, o *hubv1.Observed, repo
 		a.acknowledge(now)
 		changed = true
 	case a.State == hubv1.AttemptAmbiguous && a.AcknowledgedAt == nil:
-		a.AcknowledgedAt, changed = &now, true
+		a.AcknowledgedAt = &now
+		changed = true
 	}
 	// A full report of a settled stream resolves an ambiguous attempt.
 	resolved := i.AwaitReport != nil && i.Attempt.ambiguous() && report.Full && o.Settled()
 	if i.AwaitReport != nil && (resolved || !i.Attempt.ambiguous()) {
-		i.AwaitReport, i.Failure, changed = nil, nil, true
+		i.AwaitReport = nil
+		i.Failure = nil
+		changed = true
 	}
 	leftToAgent := i.State == hubv1.IntentConverging && !i.Attempt.Active()
 	if leftToAgent && o.Settled() && o.Failure != nil && !sameFailure(i.Failure, o.Failure) {
@@ -255,7 +266,11 @@ func (i *Intent) observeBehind(now time.Time, report ReportInfo) bool {
 			// The report may predate the command.
 			return false
 		}
-		a.finish(hubv1.AttemptFailed, now, &hubv1.Failure{Class: hubv1.ClassNodeUnavailable, Code: "node_restarted", Message: "agent restarted before it accepted the command"})
+		a.finish(hubv1.AttemptFailed, now, &hubv1.Failure{
+			Class:   hubv1.ClassNodeUnavailable,
+			Code:    "node_restarted",
+			Message: "agent restarted before it accepted the command",
+		})
 		i.requeue(now, a.AcknowledgedAt != nil)
 	case !report.Full:
 		return false
@@ -265,7 +280,11 @@ func (i *Intent) observeBehind(now time.Time, report ReportInfo) bool {
 			i.block(now, failureInterrupted)
 			break
 		}
-		i.retryOrBlock(now, hubv1.Failure{Class: hubv1.ClassTransient, Code: "generation_lost", Message: "node reported success, but its next full report did not include this generation"}, report.Jitter)
+		i.retryOrBlock(now, hubv1.Failure{
+			Class:   hubv1.ClassTransient,
+			Code:    "generation_lost",
+			Message: "node reported success, but its next full report did not include this generation",
+		}, report.Jitter)
 	default:
 		i.requeue(now, a != nil && a.AcknowledgedAt != nil)
 	}
@@ -284,7 +303,10 @@ func (i *Intent) requeue(now time.Time, wasAcknowledged bool) {
 
 func (i *Intent) reopen(now time.Time) {
 	i.State, i.UpdatedAt = hubv1.IntentAccepted, now
-	i.Failure, i.AwaitReport, i.FinishedAt, i.Retry.NextAt = nil, nil, nil, nil
+	i.Failure = nil
+	i.AwaitReport = nil
+	i.FinishedAt = nil
+	i.Retry.NextAt = nil
 }
 
 func (i *Intent) actionPending() bool { return i.Desired.ActionID != "" && !i.ActionDone }

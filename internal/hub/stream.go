@@ -17,7 +17,7 @@ type StreamSpec struct {
 	PreviousHealthy string `json:"previous_healthy,omitempty"`
 	// RecentVersions holds up to maxRecentVersions config versions that were desired before, oldest first.
 	RecentVersions []string `json:"recent_versions,omitempty"`
-	// RolledBackFrom is the version that the latest rollback left. The node may still run it, and
+	// RolledBackFrom is the version that the latest rollback replaced. The node may still run it, and
 	// may not have noticed yet that it does not work.
 	RolledBackFrom string `json:"rolled_back_from,omitempty"`
 	// Claim is set while a rollout manages the stream.
@@ -87,8 +87,11 @@ func (s *StreamSpec) SetDesired(d *hubv1.Desired, verb hubv1.Verb) {
 // Assigned reports whether version is or recently was desired. A version that a node reports is
 // used only if it was assigned; otherwise, the node could obtain any config version by naming it.
 func (s *StreamSpec) Assigned(version string) bool {
-	return version != "" && s.Desired != nil &&
-		(version == s.Desired.ConfigVersion || version == s.LastHealthy || version == s.PreviousHealthy || slices.Contains(s.RecentVersions, version))
+	if version == "" || s.Desired == nil {
+		return false
+	}
+	provedHealthy := version == s.LastHealthy || version == s.PreviousHealthy
+	return version == s.Desired.ConfigVersion || provedHealthy || slices.Contains(s.RecentVersions, version)
 }
 
 // MarkHealthy records version as the last healthy one, unless it was never assigned. It reports
@@ -106,7 +109,8 @@ func (s *StreamSpec) MarkHealthy(version string) bool {
 // version, and the one before that. o may be nil.
 func (s *StreamSpec) RollbackTarget(o *hubv1.Observed) string {
 	working := ""
-	if o != nil && (o.State == hubv1.StateRunning || o.State == hubv1.StateCompleted) && o.Failure == nil && o.ConfigVersion != s.RolledBackFrom {
+	ran := o != nil && (o.State == hubv1.StateRunning || o.State == hubv1.StateCompleted)
+	if ran && o.Failure == nil && o.ConfigVersion != s.RolledBackFrom {
 		working = o.ConfigVersion
 	}
 	for _, version := range []string{working, s.LastHealthy, s.PreviousHealthy} {

@@ -34,8 +34,11 @@ func due(now, at time.Time, maxDelay time.Duration) bool {
 // Redeliverable reports whether the unacknowledged attempt should be resent to boot.
 func (i *Intent) Redeliverable(now time.Time, boot string) bool {
 	a := i.Attempt
-	return i.InProgress() && a != nil && a.State == hubv1.AttemptDispatched && a.Boot == boot &&
-		now.Before(a.LeaseExpiresAt) && !now.Before(a.DispatchedAt.Add(RedeliverAfter))
+	unacknowledged := a != nil && a.State == hubv1.AttemptDispatched
+	if !i.InProgress() || !unacknowledged || a.Boot != boot {
+		return false
+	}
+	return now.Before(a.LeaseExpiresAt) && !now.Before(a.DispatchedAt.Add(RedeliverAfter))
 }
 
 // Dispatch starts a new attempt. The intent must be [Intent.Dispatchable].
@@ -73,7 +76,10 @@ func (i *Intent) Succeed(now time.Time) bool {
 	i.Attempt.finish(hubv1.AttemptSucceeded, now, nil)
 	i.UpdatedAt = now
 	if i.InProgress() {
-		i.State, i.Failure, i.AwaitReport, i.Retry.NextAt = hubv1.IntentConverging, nil, nil, nil
+		i.State = hubv1.IntentConverging
+		i.Failure = nil
+		i.AwaitReport = nil
+		i.Retry.NextAt = nil
 		if i.Observed == nil || i.Observed.Generation < i.Generation {
 			i.AwaitReport = &now
 		}
@@ -108,12 +114,18 @@ func (i *Intent) retryOrBlock(now time.Time, f hubv1.Failure, jitter float64) {
 		i.Retry.Count++
 		tries = i.Retry.Count
 		if i.Retry.Count >= i.Retry.Budget {
-			i.block(now, hubv1.Failure{Class: f.Class, Code: "retry_budget_exhausted", Message: fmt.Sprintf("retry budget exhausted after %d attempts; last error: %s", i.Retry.Count, f.Message)})
+			i.block(now, hubv1.Failure{
+				Class:   f.Class,
+				Code:    "retry_budget_exhausted",
+				Message: fmt.Sprintf("retry budget exhausted after %d attempts; last error: %s", i.Retry.Count, f.Message),
+			})
 			return
 		}
 	}
 	next := now.Add(RetryDelay(tries, jitter))
-	i.State, i.Failure, i.Retry.NextAt = hubv1.IntentRetrying, &f, &next
+	i.State = hubv1.IntentRetrying
+	i.Failure = &f
+	i.Retry.NextAt = &next
 }
 
 // RetryDelay returns the delay after the nth failure, between [RetryMin] and [RetryMax]. The base
@@ -128,7 +140,11 @@ func (i *Intent) Expire(now time.Time) bool {
 	if !i.Attempt.Expired(now) {
 		return false
 	}
-	return i.markAmbiguous(now, hubv1.Failure{Class: hubv1.ClassAmbiguous, Code: "lease_expired", Message: "timed out waiting for the node; its next full report will determine the outcome"})
+	return i.markAmbiguous(now, hubv1.Failure{
+		Class:   hubv1.ClassAmbiguous,
+		Code:    "lease_expired",
+		Message: "timed out waiting for the node; its next full report will determine the outcome",
+	})
 }
 
 func (i *Intent) markAmbiguous(now time.Time, f hubv1.Failure) bool {
@@ -138,7 +154,9 @@ func (i *Intent) markAmbiguous(now time.Time, f hubv1.Failure) bool {
 	i.Attempt.finish(hubv1.AttemptAmbiguous, now, &f)
 	i.UpdatedAt = now
 	if i.InProgress() {
-		i.State, i.Failure, i.AwaitReport = hubv1.IntentConverging, &f, &now
+		i.State = hubv1.IntentConverging
+		i.Failure = &f
+		i.AwaitReport = &now
 	}
 	return true
 }
@@ -163,15 +181,22 @@ func (i *Intent) Supersede(now time.Time) bool {
 
 // end moves the intent to a final state. A dispatched attempt keeps its lease and may still finish.
 func (i *Intent) end(s hubv1.IntentState, now time.Time) {
-	i.State, i.FinishedAt, i.UpdatedAt = s, &now, now
-	i.AwaitReport, i.Retry.NextAt = nil, nil
+	i.State = s
+	i.FinishedAt = &now
+	i.UpdatedAt = now
+	i.AwaitReport = nil
+	i.Retry.NextAt = nil
 }
 
 // Abandon ends the intent and its attempt because the node was deleted.
 func (i *Intent) Abandon(now time.Time) bool {
 	changed := false
 	if i.Attempt.Active() {
-		i.Attempt.finish(hubv1.AttemptAmbiguous, now, &hubv1.Failure{Class: hubv1.ClassNodeUnavailable, Code: "node_deleted", Message: "the node was deleted"})
+		i.Attempt.finish(hubv1.AttemptAmbiguous, now, &hubv1.Failure{
+			Class:   hubv1.ClassNodeUnavailable,
+			Code:    "node_deleted",
+			Message: "the node was deleted",
+		})
 		changed = true
 	}
 	if !i.Ended() {
@@ -191,18 +216,30 @@ func (i *Intent) HandleReenrollment(now time.Time) bool {
 		return false
 	}
 	if i.Attempt.Active() {
-		i.Attempt.finish(hubv1.AttemptAmbiguous, now, &hubv1.Failure{Class: hubv1.ClassAmbiguous, Code: "node_reenrolled", Message: "node was re-enrolled with a different key"})
+		i.Attempt.finish(hubv1.AttemptAmbiguous, now, &hubv1.Failure{
+			Class:   hubv1.ClassAmbiguous,
+			Code:    "node_reenrolled",
+			Message: "node was re-enrolled with a different key",
+		})
 	}
 	i.block(now, failureInterrupted)
 	return true
 }
 
 func (i *Intent) block(now time.Time, f hubv1.Failure) {
-	i.State, i.Failure, i.UpdatedAt = hubv1.IntentBlocked, &f, now
-	i.AwaitReport, i.Retry.NextAt, i.FinishedAt = nil, nil, nil
+	i.State = hubv1.IntentBlocked
+	i.Failure = &f
+	i.UpdatedAt = now
+	i.AwaitReport = nil
+	i.Retry.NextAt = nil
+	i.FinishedAt = nil
 }
 
 // CodeActionInterrupted is the failure code for a restart whose outcome is unknown.
 const CodeActionInterrupted = "action_interrupted"
 
-var failureInterrupted = hubv1.Failure{Class: hubv1.ClassPermanent, Code: CodeActionInterrupted, Message: "the outcome of the restart is unknown and it will not be retried; request a new restart"}
+var failureInterrupted = hubv1.Failure{
+	Class:   hubv1.ClassPermanent,
+	Code:    CodeActionInterrupted,
+	Message: "the outcome of the restart is unknown and it will not be retried; request a new restart",
+}

@@ -67,7 +67,8 @@ func parseTag(tag string) (int64, bool) {
 		number = before
 	}
 	g, err := strconv.ParseInt(number, 10, 64)
-	return g, found && closed && err == nil && g >= 0 && strconv.FormatInt(g, 10) == number
+	canonical := err == nil && g >= 0 && strconv.FormatInt(g, 10) == number
+	return g, found && closed && canonical
 }
 
 // Check returns a [GenerationConflictError] unless the current generation satisfies m.

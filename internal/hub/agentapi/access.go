@@ -45,7 +45,7 @@ func (s *service) authenticate(r *http.Request) (context.Context, error) {
 func checkCredential(r store.Reader, c *claims) (*hub.Node, error) {
 	n, err := hub.Nodes.Get(r, c.Subject)
 	switch {
-	case errors.Is(err, store.ErrNotFound) || err == nil && n.UID != c.NodeUID:
+	case errors.Is(err, store.ErrNotFound), err == nil && n.UID != c.NodeUID:
 		return nil, missingNode(r, c)
 	case err != nil:
 		return nil, err
@@ -134,7 +134,8 @@ type bootDetails struct {
 
 func superseded(name string, newest hub.Boot) *rest.Problem {
 	return problem.New(http.StatusConflict, agentv1.CodeSessionSuperseded, fmt.Sprintf(
-		"session superseded by boot %d of node %q; unless the agent was restarted, two agents share one identity: enroll one of them as a different node", newest.Seq, name),
+		"session superseded by boot %d of node %q; unless the agent was restarted, "+
+			"two agents share one identity: enroll one of them as a different node", newest.Seq, name),
 		bootDetails{newest.Seq})
 }
 

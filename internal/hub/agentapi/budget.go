@@ -11,8 +11,8 @@ import (
 const (
 	budgetBurst  = 20_000
 	budgetRefill = time.Second / 20
-	// commandCredit pays for the reports that follow a command, so that operators can change
-	// streams as fast as they like.
+	// commandCredit is added to the budget for each command, so that the reports that an operator's
+	// changes cause are not throttled.
 	commandCredit = 16
 	// nodeWriteCost is about the size of the largest node record.
 	nodeWriteCost = 50

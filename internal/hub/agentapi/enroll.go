@@ -67,7 +67,7 @@ func (s *service) decodeEnrollment(body []byte) (*agentv1.EnrollRequest, error) 
 
 // enroll exchanges an enrollment token for credentials bound to the node's key.
 func (s *service) enroll(ctx context.Context, in *enrollInput) (*enrollOutput, error) {
-	b, err := s.decodeEnrollment(in.RawBody)
+	req, err := s.decodeEnrollment(in.RawBody)
 	if err != nil {
 		return nil, err
 	}
@@ -78,33 +78,33 @@ func (s *service) enroll(ctx context.Context, in *enrollInput) (*enrollOutput, e
 	}
 	var n *hub.Node
 	err = s.Store.Update(ctx, func(tx store.Tx) (err error) {
-		if n, err = s.Ledger.Enroll(tx, b); err != nil {
+		if n, err = s.Ledger.Enroll(tx, req); err != nil {
 			return err
 		}
 		// A node can repeat its enrollment until the token expires.
 		if err := s.checkBudget(n.Status.Credential.ID); err != nil {
 			return err
 		}
-		entry := s.auditEntry(ctx, "enroll-agent", b.NodeID)
+		entry := s.auditEntry(ctx, "enroll-agent", req.NodeID)
 		entry.Principal, entry.UID = principal(n.Name), n.UID
 		return audit.Append(tx, entry)
 	})
 	if errors.Is(err, hub.ErrNodeDeleting) {
 		s.metrics.enrollment(outcomeRefused)
-		s.auditRejection(ctx, "enroll-agent", b.NodeID, hubv1.CodeNodeDeleting)
+		s.auditRejection(ctx, "enroll-agent", req.NodeID, hubv1.CodeNodeDeleting)
 	}
 	if errors.Is(err, hub.ErrInvalidEnrollment) {
 		s.failures.Take(ratelimit.ClientPrefix(remote))
 		s.metrics.enrollment(outcomeRefused)
-		s.auditRejection(ctx, "enroll-agent", b.NodeID, agentv1.CodeEnrollmentRefused)
-		s.Logger.WarnContext(ctx, "enrollment rejected", slog.String("node", b.NodeID), slog.Any("remote", remote))
+		s.auditRejection(ctx, "enroll-agent", req.NodeID, agentv1.CodeEnrollmentRefused)
+		s.Logger.WarnContext(ctx, "enrollment rejected", slog.String("node", req.NodeID), slog.Any("remote", remote))
 	}
 	if err != nil {
 		return nil, err
 	}
 	s.budget.Charge(n.Status.Credential.ID, nodeWriteCost)
 	s.metrics.enrollment(outcomeAccepted)
-	s.Logger.InfoContext(ctx, "node enrolled", slog.String("node", n.Name), slog.String("agent_version", b.AgentVersion))
+	s.Logger.InfoContext(ctx, "node enrolled", slog.String("node", n.Name), slog.String("agent_version", req.AgentVersion))
 	// Discard the previous agent's cursor and wake its poll.
 	s.Presence.Forget(n.Name, n.UID)
 	return s.credentials(n)
@@ -116,7 +116,10 @@ func principal(node string) string { return "node:" + node }
 // auditEntry returns an anonymous audit entry for a credential request.
 func (s *service) auditEntry(ctx context.Context, action, node string) audit.Entry {
 	e := audit.NewEntry(ctx, "")
-	e.Time, e.Action, e.Kind, e.Name = s.Now().UTC(), action, "node", node
+	e.Time = s.Now().UTC()
+	e.Action = action
+	e.Kind = "node"
+	e.Name = node
 	return e
 }
 

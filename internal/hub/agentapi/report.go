@@ -27,11 +27,12 @@ func (s *service) registerReports() {
 
 // report handles an agent report. Heartbeats are recorded only in memory.
 func (s *service) report(ctx context.Context, in *reportInput) (*reportOutput, error) {
-	b, c := &in.Body, sessionOf(ctx)
-	if err := validateReport(b); err != nil {
+	report := &in.Body
+	c := sessionOf(ctx)
+	if err := validateReport(report); err != nil {
 		return nil, err
 	}
-	if b.BootID != c.BootID || b.BootSeq != c.BootSeq {
+	if report.BootID != c.BootID || report.BootSeq != c.BootSeq {
 		return nil, hub.Invalid("boot_id", "does not match the session")
 	}
 	if err := s.admit(ctx); err != nil {
@@ -42,34 +43,35 @@ func (s *service) report(ctx context.Context, in *reportInput) (*reportOutput, e
 		return nil, err
 	}
 	defer lock.Close()
-	out, err := s.applyReport(ctx, lock, b)
+	out, err := s.applyReport(ctx, lock, report)
 	s.metrics.report(out.Changed, err)
 	if err != nil {
 		return nil, err
 	}
-	lock.Accept(b)
+	lock.Accept(report)
 	if out.Wake {
 		s.Presence.Wake(c.Subject)
 	}
 	return &reportOutput{Body: agentv1.ReportResponse{
-		AcceptedSeq: b.ReportSeq, FullRequired: s.Presence.RequestFull(c.Subject, c.NodeUID, out.FullRequired),
+		AcceptedSeq: report.ReportSeq, FullRequired: s.Presence.RequestFull(c.Subject, c.NodeUID, out.FullRequired),
 	}}, nil
 }
 
-func (s *service) applyReport(ctx context.Context, lock *presence.ReportLock, b *agentv1.Report) (out ledger.Outcome, err error) {
-	cursor := agentv1.Cursor{BootSeq: b.BootSeq, ReportSeq: b.ReportSeq}
+func (s *service) applyReport(ctx context.Context, lock *presence.ReportLock, report *agentv1.Report) (out ledger.Outcome, err error) {
+	cursor := agentv1.Cursor{BootSeq: report.BootSeq, ReportSeq: report.ReportSeq}
 	if !lock.Cursor.Before(cursor) {
 		// Use a view so that a revoked session gets that error instead of the cursor.
 		return out, s.view(ctx, func(_ store.Reader, n *hub.Node) error {
 			return &hub.StaleReportError{Cursor: hub.Cursor{Boot: n.Status.Boot, ReportSeq: lock.Cursor.ReportSeq}}
 		})
 	}
-	// Preview reports that may be heartbeats. After a sequence gap, always store the cursor, so
+	// Try a read transaction first, because a heartbeat needs no write.
+	// After a sequence gap, always store the cursor, so
 	// that the missing report is rejected even if it arrives after a server restart.
-	gap := lock.Cursor.BootSeq == b.BootSeq && b.ReportSeq > lock.Cursor.ReportSeq+1
-	if !gap && (len(b.Attempts) == 0 || b.Full) {
+	gap := lock.Cursor.BootSeq == report.BootSeq && report.ReportSeq > lock.Cursor.ReportSeq+1
+	if !gap && (len(report.Attempts) == 0 || report.Full) {
 		err = s.view(ctx, func(r store.Reader, n *hub.Node) (err error) {
-			out, err = s.Ledger.PreviewReport(r, n.Name, b)
+			out, err = s.Ledger.PreviewReport(r, n.Name, report)
 			return err
 		})
 		if err != nil || !out.Changed {
@@ -81,7 +83,7 @@ func (s *service) applyReport(ctx context.Context, lock *presence.ReportLock, b 
 		return out, err
 	}
 	err = s.update(ctx, func(tx store.Tx, n *hub.Node) (err error) {
-		out, err = s.Ledger.Report(tx, n.Name, b)
+		out, err = s.Ledger.Report(tx, n.Name, report)
 		return err
 	})
 	if err == nil {

@@ -32,26 +32,26 @@ type challengeDetails struct {
 
 // renew issues a session to a caller that holds both the refresh credential and the node's key.
 func (s *service) renew(ctx context.Context, in *sessionInput) (*sessionOutput, error) {
-	b := &in.Body
-	if err := validateSession(b); err != nil {
+	req := &in.Body
+	if err := validateSession(req); err != nil {
 		return nil, err
 	}
-	if err := s.checkProtocol(b.ProtocolVersion); err != nil {
+	if err := s.checkProtocol(req.ProtocolVersion); err != nil {
 		return nil, err
 	}
-	c, cause := s.tokens.verifyRefresh(b.RefreshCredential)
-	if cause == nil && c.Subject != b.NodeID {
+	c, cause := s.tokens.verifyRefresh(req.RefreshCredential)
+	if cause == nil && c.Subject != req.NodeID {
 		cause = unauthorized("refresh credential belongs to a different node")
 	}
 	if cause != nil {
 		return nil, s.authFailure(ctx, cause)
 	}
-	issuedAt, err := s.verifySignature(ctx, c, b)
+	issuedAt, err := s.verifySignature(ctx, c, req)
 	if err != nil {
 		return nil, err
 	}
-	boot := hub.Boot{ID: b.BootID, Seq: b.BootSeq}
-	if err := s.recordBoot(ctx, c, b, boot, issuedAt); err != nil {
+	boot := hub.Boot{ID: req.BootID, Seq: req.BootSeq}
+	if err := s.recordBoot(ctx, c, req, boot, issuedAt); err != nil {
 		return nil, err
 	}
 	session, err := s.tokens.newSession(c.Subject, c.NodeUID, c.Credential, boot)
@@ -76,27 +76,31 @@ func (s *service) authFailure(ctx context.Context, cause error) error {
 }
 
 // verifySignature checks the signed challenge against the node's key and returns its issue time.
-func (s *service) verifySignature(ctx context.Context, c *claims, b *agentv1.SessionRequest) (issuedAt time.Time, err error) {
+func (s *service) verifySignature(ctx context.Context, c *claims, req *agentv1.SessionRequest) (issuedAt time.Time, err error) {
 	var key []byte
 	err = s.Store.View(ctx, func(r store.Reader) error {
 		n, err := checkCredential(r, c)
-		if err == nil {
-			key, err = base64.StdEncoding.DecodeString(n.Status.Credential.PublicKey)
+		if err != nil {
+			return err
 		}
-		return err
+		key, err = base64.StdEncoding.DecodeString(n.Status.Credential.PublicKey)
+		if err != nil {
+			return fmt.Errorf("decode the public key of node %q: %w", n.Name, err)
+		}
+		return nil
 	})
 	if err != nil {
 		return issuedAt, err
 	}
-	issuedAt, ok := s.tokens.verifyChallenge(b.Challenge, c.NodeUID, b.BootID)
+	issuedAt, ok := s.tokens.verifyChallenge(req.Challenge, c.NodeUID, req.BootID)
 	if !ok {
 		return issuedAt, problem.New(http.StatusUnauthorized, agentv1.CodeChallenge,
 			"sign the challenge with the node's key and retry with the challenge and signature",
-			challengeDetails{s.tokens.challenge(c.NodeUID, b.BootID)})
+			challengeDetails{s.tokens.challenge(c.NodeUID, req.BootID)})
 	}
-	signature, err := base64.StdEncoding.DecodeString(b.Signature)
+	signature, err := base64.StdEncoding.DecodeString(req.Signature)
 	if err != nil || len(key) != ed25519.PublicKeySize ||
-		!ed25519.Verify(key, agentv1.SessionStatement(b.NodeID, b.BootID, b.Challenge), signature) {
+		!ed25519.Verify(key, agentv1.SessionStatement(req.NodeID, req.BootID, req.Challenge), signature) {
 		s.auditRejection(ctx, "renew-agent-session", c.Subject, hubv1.CodeUnauthorized)
 		return issuedAt, s.authFailure(ctx, unauthorized("signature does not match the node's enrolled key"))
 	}
@@ -106,11 +110,11 @@ func (s *service) verifySignature(ctx context.Context, c *claims, b *agentv1.Ses
 // recordBoot stores a new boot; renewals by the current boot write nothing. An older boot is
 // rejected and recorded as an identity conflict, unless its challenge predates the current boot. In
 // that case the request is merely a delayed one from before an agent restart.
-func (s *service) recordBoot(ctx context.Context, c *claims, b *agentv1.SessionRequest, boot hub.Boot, issuedAt time.Time) error {
+func (s *service) recordBoot(ctx context.Context, c *claims, req *agentv1.SessionRequest, boot hub.Boot, issuedAt time.Time) error {
 	known := false
 	err := s.Store.View(ctx, func(r store.Reader) error {
 		n, err := checkCredential(r, c)
-		known = err == nil && n.Status.Boot == boot && sameAgent(&n.Status, b)
+		known = err == nil && n.Status.Boot == boot && sameAgent(&n.Status, req)
 		return err
 	})
 	if err != nil || known {
@@ -128,11 +132,12 @@ func (s *service) recordBoot(ctx context.Context, c *claims, b *agentv1.SessionR
 		}
 		late = issuedAt.Before(n.Status.BootSince)
 		_, err = s.Ledger.NewBoot(tx, c.Subject, c.Credential, ledger.BootInfo{
-			Boot: boot, AgentVersion: b.AgentVersion, ProtocolVersion: b.ProtocolVersion, Capabilities: b.Capabilities,
+			Boot: boot, AgentVersion: req.AgentVersion, ProtocolVersion: req.ProtocolVersion, Capabilities: req.Capabilities,
 		})
 		return err
 	})
-	if errors.Is(err, hub.ErrSessionSuperseded) && !late || errors.Is(err, hub.ErrIdentityConflict) {
+	olderBootIsAlive := errors.Is(err, hub.ErrSessionSuperseded) && !late
+	if olderBootIsAlive || errors.Is(err, hub.ErrIdentityConflict) {
 		if recordErr := s.recordConflict(ctx, c, boot, err); recordErr != nil {
 			return recordErr
 		}
@@ -168,6 +173,6 @@ func (s *service) recordConflict(ctx context.Context, c *claims, boot hub.Boot, 
 	})
 }
 
-func sameAgent(st *hub.NodeStatus, b *agentv1.SessionRequest) bool {
-	return st.AgentVersion == b.AgentVersion && st.ProtocolVersion == b.ProtocolVersion && slices.Equal(st.Capabilities, b.Capabilities)
+func sameAgent(st *hub.NodeStatus, req *agentv1.SessionRequest) bool {
+	return st.AgentVersion == req.AgentVersion && st.ProtocolVersion == req.ProtocolVersion && slices.Equal(st.Capabilities, req.Capabilities)
 }

@@ -7,6 +7,7 @@ import (
 	"encoding/base64"
 	"encoding/binary"
 	"errors"
+	"fmt"
 	"net/http"
 	"time"
 
@@ -63,7 +64,10 @@ func (t *tokens) sign(c claims, audience string, ttl time.Duration) (string, tim
 	c.Issuer, c.Audience = issuer, jwt.ClaimStrings{audience}
 	c.IssuedAt, c.ExpiresAt = jwt.NewNumericDate(now), jwt.NewNumericDate(now.Add(ttl))
 	text, err := jwt.NewWithClaims(jwt.SigningMethodHS256, c).SignedString(t.key)
-	return text, now.Add(ttl), err
+	if err != nil {
+		return "", time.Time{}, fmt.Errorf("sign token for node %q: %w", c.Subject, err)
+	}
+	return text, now.Add(ttl), nil
 }
 
 func (t *tokens) newSession(node, uid, credential string, boot hub.Boot) (agentv1.Session, error) {

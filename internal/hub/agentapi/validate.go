@@ -57,7 +57,7 @@ func (f *fieldErrors) check(field string, err error) {
 func (f fieldErrors) err() error { return problem.Invalid(f...) }
 
 func (f *fieldErrors) boot(id string, seq int64) {
-	if id == "" || len(id) > maxBootID || !printable(id) {
+	if !validName(id, maxBootID) {
 		f.add("boot_id", "must be 1 to %d printable ASCII characters", maxBootID)
 	}
 	if seq < 1 || seq > maxNumber {
@@ -73,11 +73,14 @@ func (f *fieldErrors) agent(version string, capabilities []string) {
 		f.add("capabilities", "must have at most %d items", maxCapability)
 	}
 	for i, c := range capabilities {
-		if c == "" || len(c) > maxLabelText || !printable(c) {
+		if !validName(c, maxLabelText) {
 			f.add(fmt.Sprintf("capabilities[%d]", i), "must be 1 to %d printable ASCII characters", maxLabelText)
 		}
 	}
 }
+
+// validName reports whether s consists of 1 to limit printable ASCII characters.
+func validName(s string, limit int) bool { return s != "" && len(s) <= limit && printable(s) }
 
 func printable(s string) bool {
 	return !strings.ContainsFunc(s, func(r rune) bool { return r < ' ' || r > '~' })
@@ -95,7 +98,7 @@ func validateEnrollment(in *agentv1.EnrollRequest) error {
 		f.add("labels", "must have at most %d items", maxLabels)
 	}
 	for k, v := range in.Labels {
-		if k == "" || len(k) > maxLabelText || len(v) > maxLabelText || !printable(k) || !utf8.ValidString(v) {
+		if !validName(k, maxLabelText) || len(v) > maxLabelText || !utf8.ValidString(v) {
 			f.add("labels", "keys must be 1 to %d printable ASCII characters, and values at most %d bytes", maxLabelText, maxLabelText)
 			break
 		}
@@ -153,21 +156,21 @@ func (f *fieldErrors) stream(i int, s *agentv1.StreamReport) {
 	if s.Target != (hubv1.StreamTarget{}) && !s.Target.State.ValidDesired() {
 		f.add(field("target.state"), "must be running, stopped or absent")
 	}
-	for _, id := range [][2]string{
+	for _, id := range []struct{ field, value string }{
 		{"config_version", s.ConfigVersion},
 		{"config_digest", s.ConfigDigest},
 		{"target.config_version", s.Target.ConfigVersion},
 		{"target.config_digest", s.Target.ConfigDigest},
 		{"healthy_config_version", s.HealthyConfigVersion},
 	} {
-		if len(id[1]) > maxLabelText || !printable(id[1]) {
-			f.add(field(id[0]), "must be at most %d printable ASCII characters", maxLabelText)
+		if len(id.value) > maxLabelText || !printable(id.value) {
+			f.add(field(id.field), "must be at most %d printable ASCII characters", maxLabelText)
 		}
 	}
 	s.Conditions = s.Conditions[:min(len(s.Conditions), maxConditions)]
 	for j := range s.Conditions {
 		c := &s.Conditions[j]
-		if c.Type == "" || len(c.Type) > maxLabelText || !printable(c.Type) {
+		if !validName(c.Type, maxLabelText) {
 			f.add(field(fmt.Sprintf("conditions[%d].type", j)), "must be 1 to %d printable ASCII characters", maxLabelText)
 		}
 		c.Message = truncate(c.Message, maxMessage)
@@ -181,8 +184,8 @@ func (f *fieldErrors) stream(i int, s *agentv1.StreamReport) {
 }
 
 func (f *fieldErrors) metrics(field string, m *hubv1.Metrics) {
-	if m.InputMessages < 0 || m.OutputMessages < 0 || m.Errors < 0 || m.LagMessages < -1 ||
-		m.Restarts < 0 || m.UptimeSeconds < 0 || m.CPUSeconds < 0 || m.MemoryBytes < 0 {
+	lowestCount := min(m.InputMessages, m.OutputMessages, m.Errors, m.Restarts, m.MemoryBytes)
+	if lowestCount < 0 || min(m.UptimeSeconds, m.CPUSeconds) < 0 || m.LagMessages < -1 {
 		f.add(field, "must not be negative")
 	}
 	for i := range m.Components {
@@ -235,11 +238,12 @@ func (f *fieldErrors) failure(field string, failure *hubv1.Failure) {
 		return
 	}
 	switch failure.Class {
-	case hubv1.ClassNodeUnavailable, hubv1.ClassTimeout, hubv1.ClassTransient, hubv1.ClassCapacity, hubv1.ClassPermanent, hubv1.ClassIncompatible, hubv1.ClassConfigRejected:
+	case hubv1.ClassNodeUnavailable, hubv1.ClassTimeout, hubv1.ClassTransient, hubv1.ClassCapacity,
+		hubv1.ClassPermanent, hubv1.ClassIncompatible, hubv1.ClassConfigRejected:
 	default:
 		f.add(field+".class", "%q is not a failure class that a node may report", failure.Class)
 	}
-	if failure.Code == "" || len(failure.Code) > maxLabelText || !printable(failure.Code) {
+	if !validName(failure.Code, maxLabelText) {
 		f.add(field+".code", "must be 1 to %d printable ASCII characters", maxLabelText)
 	}
 	failure.Message = truncate(failure.Message, maxMessage)
@@ -247,7 +251,7 @@ func (f *fieldErrors) failure(field string, failure *hubv1.Failure) {
 
 func (f *fieldErrors) attempt(i int, a *agentv1.AttemptReport) {
 	field := func(name string) string { return fmt.Sprintf("attempts[%d].%s", i, name) }
-	if a.AttemptID == "" || len(a.AttemptID) > maxAttemptID || !printable(a.AttemptID) {
+	if !validName(a.AttemptID, maxAttemptID) {
 		f.add(field("attempt_id"), "must be 1 to %d printable ASCII characters", maxAttemptID)
 	}
 	switch a.State {

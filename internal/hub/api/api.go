@@ -67,7 +67,9 @@ type Limit struct {
 // receives an audit entry for each rejected mutation.
 func Configure(c rest.Config, record func(audit.Entry)) rest.Config {
 	c.Prefixes = []string{nodesPath, allStreamsPath, operationsPath, configsPath, componentsPath}
-	c.CorrelationHeader, c.Envelope, c.Problem = problem.CorrelationHeader, problem.Envelope, problem.FromError
+	c.CorrelationHeader = problem.CorrelationHeader
+	c.Envelope = problem.Envelope
+	c.Problem = problem.FromError
 	c.OnRejected = func(r rest.Rejection) {
 		if r.Operation.ID != validateID {
 			record(rejectionEntry(r))

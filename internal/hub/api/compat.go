@@ -13,7 +13,8 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// The compatibility routes create the same intents and responses as the canonical ones.
+// The Hub specification requires these routes, which it calls legacy. They create the same intents
+// and responses as the canonical ones.
 
 type (
 	streamAction struct {
@@ -65,19 +66,23 @@ func (s *service) registerCompat(a *rest.API) {
 	rest.Register(a, post(streamPath+"/restart", "legacy-restart-stream", "Restart a stream", legacy), s.restartStream)
 	rest.Register(a, post(streamPath+"/start", "start-stream", "Start a stream", legacy),
 		func(ctx context.Context, in *streamAction) (*response[hubv1.StreamAccepted], error) {
-			return s.declare(ctx, Empty{}, nil, ledger.Mutation{Node: in.Node, Resource: in.Stream, Verb: hubv1.VerbSetState, State: hubv1.StateRunning}, s.requireDeclared)
+			m := ledger.Mutation{Node: in.Node, Resource: in.Stream, Verb: hubv1.VerbSetState, State: hubv1.StateRunning}
+			return s.declare(ctx, Empty{}, nil, m, s.requireDeclared)
 		})
 	rest.Register(a, post(streamPath+"/stop", "stop-stream", "Stop a stream", legacy),
 		func(ctx context.Context, in *streamAction) (*response[hubv1.StreamAccepted], error) {
-			return s.declare(ctx, Empty{}, nil, ledger.Mutation{Node: in.Node, Resource: in.Stream, Verb: hubv1.VerbSetState, State: hubv1.StateStopped}, s.requireDeclared)
+			m := ledger.Mutation{Node: in.Node, Resource: in.Stream, Verb: hubv1.VerbSetState, State: hubv1.StateStopped}
+			return s.declare(ctx, Empty{}, nil, m, s.requireDeclared)
 		})
-	rest.Register(a, post(streamPath+"/config/apply", "apply-stream-config", "Apply a config version to a stream", "Creates and starts the stream if it does not exist. A stopped stream stays stopped."),
+	rest.Register(a, post(streamPath+"/config/apply", "apply-stream-config", "Apply a config version to a stream",
+		"Creates and starts the stream if it does not exist. A stopped stream stays stopped."),
 		func(ctx context.Context, in *streamConfigApply) (*response[hubv1.StreamAccepted], error) {
 			return s.applyConfig(ctx, in.Node, in.Stream, in.Body)
 		})
 	rest.Register(a, post(streamPath+"/config/rollback", "roll-back-stream-config", "Roll a stream back to its last healthy config version", ""),
 		func(ctx context.Context, in *streamAction) (*response[hubv1.StreamAccepted], error) {
-			return s.declare(ctx, Empty{}, nil, ledger.Mutation{Node: in.Node, Resource: in.Stream, Verb: hubv1.VerbConfigRollback}, s.requireDeclared)
+			m := ledger.Mutation{Node: in.Node, Resource: in.Stream, Verb: hubv1.VerbConfigRollback}
+			return s.declare(ctx, Empty{}, nil, m, s.requireDeclared)
 		})
 
 	tag = "Nodes"
@@ -88,14 +93,17 @@ func (s *service) registerCompat(a *rest.API) {
 		})
 	rest.Register(a, post(nodePath+"/config/rollback", "roll-back-node-config", "Roll back a node configuration", ""),
 		func(ctx context.Context, in *nodeConfigRollback) (*response[hubv1.StreamAccepted], error) {
-			return s.declare(ctx, Empty{}, nil, ledger.Mutation{Node: in.Node, Resource: hubv1.NodeConfig, Verb: hubv1.VerbConfigRollback}, s.requireDeclared)
+			m := ledger.Mutation{Node: in.Node, Resource: hubv1.NodeConfig, Verb: hubv1.VerbConfigRollback}
+			return s.declare(ctx, Empty{}, nil, m, s.requireDeclared)
 		})
 	apply := post(nodePath+"/configuration/apply", "legacy-apply-node-config", "Publish and apply a node configuration", legacy)
 	apply.MaxBody = maxConfigBody
 	rest.Register(a, apply, s.applyNodeConfiguration)
-	rest.Register(a, post(nodePath+"/configuration/rollback/{config_version}", "legacy-roll-back-node-config", "Roll a node configuration back to a given version", legacy),
+	rest.Register(a, post(nodePath+"/configuration/rollback/{config_version}", "legacy-roll-back-node-config",
+		"Roll a node configuration back to a given version", legacy),
 		func(ctx context.Context, in *legacyNodeConfigRollback) (*response[hubv1.StreamAccepted], error) {
-			return s.declare(ctx, Empty{}, nil, ledger.Mutation{Node: in.Node, Resource: hubv1.NodeConfig, Verb: hubv1.VerbConfigRollback, ConfigVersion: in.Version}, s.requireDeclared)
+			m := ledger.Mutation{Node: in.Node, Resource: hubv1.NodeConfig, Verb: hubv1.VerbConfigRollback, ConfigVersion: in.Version}
+			return s.declare(ctx, Empty{}, nil, m, s.requireDeclared)
 		})
 }
 

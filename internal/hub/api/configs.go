@@ -56,7 +56,8 @@ func (s *service) registerConfigs(a *rest.API) {
 	rest.Register(a, tag.get(configsPath, "list-config-versions", "List config versions, newest first"), s.listConfigs)
 	rest.Register(a, tag.get(configsPath+"/{config_version}", "get-config-version", "Get a config version with its content"), s.getConfig)
 	publish := tag.write(http.MethodPost, configsPath, "publish-config-version", http.StatusCreated, "Publish a config version",
-		"Config versions are immutable. Publishing identical content returns the existing version with status 200. Invalid content is rejected with the errors in details.lints.")
+		"Config versions are immutable. Publishing identical content returns the existing version with status 200. "+
+			"Invalid content is rejected with the errors in details.lints.")
 	publish.MaxBody = maxConfigBody
 	rest.Register(a, publish, s.publishConfig)
 	validate := tag.write(http.MethodPost, configsPath+"/validate", validateID, http.StatusOK, "Validate a configuration", "Stores nothing.")
@@ -147,10 +148,14 @@ func (s *service) requireValid(ctx context.Context, in *hubv1.ConfigContent) (wa
 		return nil, err
 	}
 	found, err := s.Linter.Lint(ctx, in.Engine, in.Content)
-	if found, warnings = hubv1.SplitLints(found); err != nil || len(found) == 0 {
-		return warnings, err
+	if err != nil {
+		return nil, err
 	}
-	return nil, problem.New(http.StatusUnprocessableEntity, hubv1.CodeValidationFailed, lintSummary(found), lintDetails{found})
+	errs, warnings := hubv1.SplitLints(found)
+	if len(errs) > 0 {
+		return nil, problem.New(http.StatusUnprocessableEntity, hubv1.CodeValidationFailed, lintSummary(errs), lintDetails{errs})
+	}
+	return warnings, nil
 }
 
 func lintSummary(found []hubv1.Lint) string {

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"encoding/json"
+	"fmt"
 	"reflect"
 	"slices"
 	"strings"
@@ -91,7 +92,7 @@ func (s *service) begin(ctx context.Context, body any) (*mutation, error) {
 		Query string
 	}{body, r.URL.RawQuery})
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("encode request for its idempotency record: %w", err)
 	}
 	m.retry = &idempotency.Request{Principal: m.caller.User, Method: r.Method, Path: r.URL.Path, Key: keys[0], Body: data}
 	return m, nil
@@ -133,7 +134,7 @@ func commit[R any](ctx context.Context, m *mutation, status int, do func(store.T
 func newResponse[R any](c *change[R], status int) (*response[R], error) {
 	raw, err := rest.EncodeEvent(c.body)
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("encode response: %w", err)
 	}
 	return &response[R]{Status: cmp.Or(c.status, status), Location: c.location, ETag: c.etag, Body: encoded[R]{raw}}, nil
 }
@@ -143,7 +144,11 @@ func appendAudit[R any](ctx context.Context, tx store.Tx, m *mutation, c *change
 	if err != nil {
 		return err
 	}
-	e.Time, e.Action, e.Kind, e.Name, e.UID = m.now, rest.OperationID(ctx), c.kind, c.name, c.uid
+	e.Time = m.now
+	e.Action = rest.OperationID(ctx)
+	e.Kind = c.kind
+	e.Name = c.name
+	e.UID = c.uid
 	return audit.Append(tx, e)
 }
 

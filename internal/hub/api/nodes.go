@@ -54,7 +54,8 @@ func (s *service) registerNodes(a *rest.API) {
 	rest.Register(a, tag.write(http.MethodPatch, nodePath, "label-node", http.StatusOK, "Change a node's labels",
 		"Rollouts select nodes by their labels."), s.labelNode)
 	rest.Register(a, tag.write(http.MethodDelete, nodePath, "delete-node", http.StatusAccepted, "Delete a node",
-		"Stops the node's streams and deletes the node once its agent reports them absent. A node that never enrolled or has no streams is deleted immediately."), s.deleteNode)
+		"Stops the node's streams and deletes the node once its agent reports them absent. "+
+			"A node that never enrolled or has no streams is deleted immediately."), s.deleteNode)
 	rest.Register(a, tag.write(http.MethodPost, nodePath+"/enrollment", "renew-enrollment", http.StatusCreated, "Create a new enrollment token",
 		"The current agent stays enrolled until the token is used."), s.renewEnrollment)
 }
@@ -195,7 +196,8 @@ func validateLabels(labels map[string]string) (causes []rest.Cause) {
 func enrollmentTTL(seconds int) (time.Duration, []rest.Cause) {
 	limit := int(hub.MaxEnrollmentTTL / time.Second)
 	if seconds < 0 || seconds > limit {
-		return 0, []rest.Cause{{Field: "enrollment_ttl_seconds", Message: fmt.Sprintf("must be between 1 and %d (one week); the default is %.0f", limit, hub.EnrollmentTTL.Seconds())}}
+		message := fmt.Sprintf("must be between 1 and %d (one week); the default is %.0f", limit, hub.EnrollmentTTL.Seconds())
+		return 0, []rest.Cause{{Field: "enrollment_ttl_seconds", Message: message}}
 	}
 	return time.Duration(seconds) * time.Second, nil
 }

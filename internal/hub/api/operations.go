@@ -36,7 +36,10 @@ type (
 
 var (
 	verbs  = []hubv1.Verb{hubv1.VerbSetState, hubv1.VerbRestart, hubv1.VerbConfigApply, hubv1.VerbConfigRollback}
-	states = []hubv1.IntentState{hubv1.IntentAccepted, hubv1.IntentConverging, hubv1.IntentConverged, hubv1.IntentRetrying, hubv1.IntentBlocked, hubv1.IntentSuperseded, hubv1.IntentCanceled}
+	states = []hubv1.IntentState{
+		hubv1.IntentAccepted, hubv1.IntentConverging, hubv1.IntentConverged, hubv1.IntentRetrying,
+		hubv1.IntentBlocked, hubv1.IntentSuperseded, hubv1.IntentCanceled,
+	}
 )
 
 func (s *service) registerOperations(a *rest.API) {

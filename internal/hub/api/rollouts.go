@@ -36,7 +36,8 @@ func Rollouts(l *ledger.Ledger, linter Linter) resource.Kind {
 	return &resource.Definition[hubv1.RolloutSpec, hubv1.RolloutStatus]{
 		Info: &resource.Info{
 			Kind: "Rollout", Singular: "rollout", Plural: "rollouts", ShortNames: []string{"ro"},
-			Description:  "A rollout runs one config version as a stream on every node that matches a selector. It updates the nodes in waves, and rolls back if one fails.",
+			Description: "A rollout runs one config version as a stream on every node that matches a selector. " +
+				"It updates the nodes in waves, and rolls back if one fails.",
 			Storage:      hub.Rollouts.Kind,
 			Verbs:        []meta.Verb{meta.VerbList, meta.VerbGet, meta.VerbWatch, meta.VerbCreate, meta.VerbUpdate, meta.VerbPatch, meta.VerbDelete},
 			NoFinalizers: true,
@@ -73,7 +74,8 @@ func Rollouts(l *ledger.Ledger, linter Linter) resource.Kind {
 
 // publishInline replaces spec.config with its config version.
 func publishInline(ctx context.Context, c *rolloutChange, l *ledger.Ledger, linter Linter) error {
-	s, path := &c.New.Spec, field.NewPath("spec")
+	s := &c.New.Spec
+	path := field.NewPath("spec")
 	engine := cmp.Or(s.Engine.Canonical(), hubv1.EngineBenthos)
 	switch {
 	case s.Config == "" && s.Engine != "":
@@ -108,7 +110,9 @@ func publishInline(ctx context.Context, c *rolloutChange, l *ledger.Ledger, lint
 	if err != nil {
 		return err
 	}
-	s.ConfigVersion, s.Config, s.Engine = config.Name, "", ""
+	s.ConfigVersion = config.Name
+	s.Config = ""
+	s.Engine = ""
 	return nil
 }
 
@@ -134,7 +138,8 @@ func defaultRollout(c *rolloutChange) {
 }
 
 func validateRollout(c *rolloutChange) (field.ErrorList, error) {
-	s, path := &c.New.Spec, field.NewPath("spec")
+	s := &c.New.Spec
+	path := field.NewPath("spec")
 	errs := validateStrategy(s, path)
 	if err := hubv1.ValidateID(s.Stream); err != nil {
 		errs = append(errs, field.Invalid(path.Child("stream"), resource.Truncate(s.Stream), err.Error()))
@@ -179,7 +184,7 @@ func validateStrategy(s *hubv1.RolloutSpec, path *field.Path) (errs field.ErrorL
 	if len(s.Waves) > maxWaves {
 		return append(errs, field.TooMany(path.Child("waves"), len(s.Waves), maxWaves))
 	}
-	largest := map[bool]int{} // by unit
+	largest := map[bool]int{} // the largest percentage (true) and the largest count (false) so far
 	for i, wave := range s.Waves {
 		amount(path.Child("waves").Index(i), wave, 1)
 		if n, percent, ok := wave.Parse(); ok && n > 0 {

@@ -51,7 +51,8 @@ func (s *service) registerStreams(a *rest.API) {
 	rest.Register(a, tag.get(allStreamsPath, "list-all-streams", "List all streams, sorted by node and name"), s.listAllStreams)
 	rest.Register(a, tag.get(streamPath, "get-stream", "Get a stream"), s.getStream)
 	rest.Register(a, tag.write(http.MethodPut, streamPath+"/desired-state", "set-desired-state", http.StatusAccepted, "Set a stream's desired state",
-		"Creates the stream if it does not exist. 202 means that the desired state is stored, even if the node is offline. Follow the operation or the stream's convergence for the outcome."), s.setDesiredState)
+		"Creates the stream if it does not exist. 202 means that the desired state is stored, even if the node is offline. "+
+			"Follow the operation or the stream's convergence for the outcome."), s.setDesiredState)
 	rest.Register(a, tag.write(http.MethodPost, streamPath+"/actions/restart", "restart-stream", http.StatusAccepted, "Restart a stream",
 		"The operation converges once the agent reports the action as completed and the stream as running."), s.restartStream)
 }
@@ -61,7 +62,10 @@ func splitStream(name string) (node, resource string) {
 	return node, resource
 }
 
-var convergences = []hubv1.ConvergenceState{hubv1.ConvergenceUnknown, hubv1.ConvergencePending, hubv1.ConvergenceApplying, hubv1.ConvergenceInSync, hubv1.ConvergenceDegraded, hubv1.ConvergenceBlocked}
+var convergences = []hubv1.ConvergenceState{
+	hubv1.ConvergenceUnknown, hubv1.ConvergencePending, hubv1.ConvergenceApplying,
+	hubv1.ConvergenceInSync, hubv1.ConvergenceDegraded, hubv1.ConvergenceBlocked,
+}
 
 // convergenceSelector returns the selector for a convergence filter, or nil if the filter is empty.
 func convergenceSelector(convergence string) (labels.Selector, error) {
@@ -152,7 +156,8 @@ func (s *service) restartStream(ctx context.Context, in *restartPost) (*response
 	field := "action_id"
 	switch {
 	case action.ActionID == "":
-		field, action.ActionID = "X-Action-ID", in.ActionID
+		field = "X-Action-ID"
+		action.ActionID = in.ActionID
 	case in.ActionID != "" && in.ActionID != action.ActionID:
 		causes = append(causes, rest.Cause{Field: field, Message: "must be the same as the X-Action-ID header"})
 	}

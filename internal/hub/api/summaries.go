@@ -45,9 +45,12 @@ func summarizeNode(_ store.Reader, stored *store.Object) (*meta.Summary, any, er
 	}
 	switch {
 	case n.State == hubv1.PresenceOffline:
-		s.Health, s.Message = meta.HealthFailing, "the agent is not reporting, so the state of its streams is unknown"
+		s.Health = meta.HealthFailing
+		s.Message = "the agent is not reporting, so the state of its streams is unknown"
 	case n.Deleting:
-		s.Health, s.Reason, s.Message = meta.HealthProgressing, "Deleting", "waiting for the node's streams to stop"
+		s.Health = meta.HealthProgressing
+		s.Reason = "Deleting"
+		s.Message = "waiting for the node's streams to stop"
 	case n.State == hubv1.PresencePending:
 		s.Health, s.Message = meta.HealthProgressing, "waiting for the agent to enroll"
 	}

@@ -58,10 +58,12 @@ func (c *Nodes) Reconcile(ctx context.Context, name string) (reconcile.Result, e
 		n, err = hub.Nodes.Get(r, name)
 		return err
 	})
-	if errors.Is(err, store.ErrNotFound) || err == nil && n.UID != known {
+	deleted := errors.Is(err, store.ErrNotFound)
+	recreated := err == nil && n.UID != known
+	if deleted || recreated {
 		c.Presence.Forget(name, known) // also makes an open poll notice the deletion
 	}
-	if errors.Is(err, store.ErrNotFound) {
+	if deleted {
 		return reconcile.Result{}, nil
 	}
 	if err != nil {
@@ -109,7 +111,8 @@ func (c *Nodes) checkHeartbeat(ctx context.Context, n *hub.Node) (time.Duration,
 	changed := false
 	err := c.Store.Update(ctx, func(tx store.Tx) (err error) {
 		changed = false
-		if remaining = c.Presence.OfflineIn(n.Name); remaining > 0 {
+		remaining = c.Presence.OfflineIn(n.Name)
+		if remaining > 0 {
 			return nil // a report arrived in the meantime
 		}
 		changed, err = c.Ledger.SetPresence(tx, n.Name, hubv1.PresenceOffline)
@@ -141,8 +144,8 @@ func (c *Nodes) expireConflict(ctx context.Context, n *hub.Node) (time.Duration,
 
 // sooner returns the shorter of two delays, where 0 means never.
 func sooner(a, b time.Duration) time.Duration {
-	if a == 0 || b != 0 && b < a {
-		return b
+	if a == 0 || b == 0 {
+		return max(a, b)
 	}
-	return a
+	return min(a, b)
 }

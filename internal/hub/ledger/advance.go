@@ -57,7 +57,8 @@ func (s Step) merge(t Step) Step {
 }
 
 func (nt *nodeTxn) step(o *operation) Step {
-	i, now := &o.Status, nt.now
+	i := &o.Status
+	now := nt.now
 	s := Step{FullRequired: i.AwaitReport != nil}
 	switch a := i.Attempt; {
 	case a.Active():

@@ -45,7 +45,7 @@ func (l *Ledger) PublishConfig(tx store.Tx, engine hubv1.Engine, content, descri
 		return nil, false, err
 	}
 	if err := tx.PutBlob(hub.ConfigBlob(digest), []byte(content)); err != nil {
-		return nil, false, err
+		return nil, false, fmt.Errorf("store content of %s: %w", c.Name, err)
 	}
 	return c, true, hub.Configs.Create(tx, c)
 }
@@ -63,7 +63,7 @@ func (l *Ledger) ConfigContent(r store.Reader, version string) (*hub.Config, str
 		return nil, "", fmt.Errorf("content of %s is missing; restore the database from a backup", version)
 	}
 	if err != nil {
-		return nil, "", err
+		return nil, "", fmt.Errorf("read content of %s: %w", version, err)
 	}
 	if hubv1.Digest(string(content)) != c.Spec.Digest {
 		return nil, "", fmt.Errorf("content of %s is corrupt: digest does not match %s; restore the database from a backup", version, c.Spec.Digest)

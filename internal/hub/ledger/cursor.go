@@ -18,7 +18,7 @@ func (nt *nodeTxn) loadCursor() error {
 		return nil
 	}
 	if err != nil {
-		return err
+		return fmt.Errorf("read report cursor of node %q: %w", nt.node, err)
 	}
 	if err := json.Unmarshal(data, &nt.cursor); err != nil {
 		return fmt.Errorf("decode report cursor of node %q: %w", nt.node, err)
@@ -32,7 +32,7 @@ func (nt *nodeTxn) saveCursor(tx store.Tx) error {
 	}
 	data, err := json.Marshal(nt.cursor)
 	if err != nil {
-		return err
+		return fmt.Errorf("encode report cursor of node %q: %w", nt.node, err)
 	}
 	return tx.PutBlob(cursorBlob(nt.uid), data)
 }

@@ -81,12 +81,14 @@ func (l *Ledger) resolveTarget(tx store.Tx, s *stream, m *Mutation) (hubv1.Desir
 	}
 	d := hubv1.Desired{State: m.State, ConfigVersion: m.ConfigVersion}
 	if m.Verb == hubv1.VerbConfigRollback && d.ConfigVersion == "" {
-		if d.ConfigVersion = s.Spec.RollbackTarget(s.Status.Observed); d.ConfigVersion == "" {
+		d.ConfigVersion = s.Spec.RollbackTarget(s.Status.Observed)
+		if d.ConfigVersion == "" {
 			return prev, hub.ErrNoRollback
 		}
 	}
 	if d.State == "" {
-		if d.State = prev.State; d.State == "" || d.State == hubv1.StateAbsent {
+		d.State = prev.State
+		if d.State == "" || d.State == hubv1.StateAbsent {
 			d.State = hubv1.StateRunning
 		}
 	}
@@ -128,7 +130,8 @@ func (s *stream) current() hubv1.Desired {
 // assignActionID sets d.ActionID. It rejects a reused ID, which the node would treat as already
 // done.
 func (l *Ledger) assignActionID(tx store.Tx, s *stream, m *Mutation, d *hubv1.Desired) error {
-	if d.ActionID = m.ActionID; d.ActionID == "" {
+	d.ActionID = m.ActionID
+	if d.ActionID == "" {
 		d.ActionID = "restart-" + l.cfg.NewID()
 		return nil
 	}
@@ -178,7 +181,8 @@ func validateTarget(r store.Reader, resource string, d, prev *hubv1.Desired) err
 		return err
 	}
 	d.ConfigDigest = o.Spec.Digest
-	isNodeConfig, wantNodeConfig := o.Labels[hub.LabelEngine] == string(hubv1.EngineNode), resource == hubv1.NodeConfig
+	isNodeConfig := o.Labels[hub.LabelEngine] == string(hubv1.EngineNode)
+	wantNodeConfig := resource == hubv1.NodeConfig
 	switch {
 	case isNodeConfig && !wantNodeConfig:
 		return hub.Invalid("config_version", "%q is a node configuration, not a stream configuration", d.ConfigVersion)
@@ -215,7 +219,8 @@ func (nt *nodeTxn) declare(tx store.Tx, s *stream, d hubv1.Desired, m *Mutation)
 	o.Name = o.Status.ID
 	nt.intents[o.Name] = o
 	s.Spec.SetDesired(&d, m.Verb)
-	s.Spec.IntentID, s.changed = o.Name, true
+	s.Spec.IntentID = o.Name
+	s.changed = true
 	if m.Claim != nil {
 		s.Spec.Claim = m.Claim
 	}
@@ -232,7 +237,9 @@ func (nt *nodeTxn) supersede(s *stream) error {
 		return err
 	}
 	o.Status.Convergence = s.Status.Convergence
-	o.changed = o.Status.Supersede(nt.now) || o.changed
+	if o.Status.Supersede(nt.now) {
+		o.changed = true
+	}
 	return nil
 }
 

@@ -115,7 +115,9 @@ func (l *Ledger) removeNode(tx store.Tx, node *hub.Node) error {
 		return err
 	}
 	for _, o := range open {
-		o.changed = o.Status.Abandon(nt.now) || o.changed
+		if o.Status.Abandon(nt.now) {
+			o.changed = true
+		}
 	}
 	all, err := nt.allStreams()
 	if err != nil {
@@ -125,9 +127,12 @@ func (l *Ledger) removeNode(tx store.Tx, node *hub.Node) error {
 		if o, err := nt.currentIntent(s); err != nil {
 			return err
 		} else if o != nil {
-			o.changed = o.Status.Abandon(nt.now) || o.changed
+			if o.Status.Abandon(nt.now) {
+				o.changed = true
+			}
 		}
-		s.deleted, s.changed = true, true
+		s.deleted = true
+		s.changed = true
 		if err := moveClaim(tx, s.Name, s.claimedBy, ""); err != nil {
 			return err
 		}

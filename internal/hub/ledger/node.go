@@ -43,7 +43,9 @@ func (l *Ledger) RegisterNode(tx store.Tx, id string, labels map[string]string, 
 		return nil, hub.Invalid("node_id", "%s", err)
 	}
 	node := &hub.Node{}
-	node.Name, node.Labels, node.Finalizers = id, labels, []string{hub.NodeFinalizer}
+	node.Name = id
+	node.Labels = labels
+	node.Finalizers = []string{hub.NodeFinalizer}
 	node.Status = hub.NodeStatus{Presence: hubv1.PresencePending, Since: l.now(), Enrollment: &e}
 	err := hub.Nodes.Create(tx, node)
 	if errors.Is(err, store.ErrExists) {
@@ -79,7 +81,8 @@ func (l *Ledger) Enroll(tx store.Tx, req *agentv1.EnrollRequest) (*hub.Node, err
 	if err != nil {
 		return nil, err
 	}
-	e, now := node.Status.Enrollment, l.now()
+	e := node.Status.Enrollment
+	now := l.now()
 	switch {
 	case e == nil || subtle.ConstantTimeCompare([]byte(e.Hash), []byte(hashOf(req.EnrollmentToken))) == 0:
 		return nil, hub.ErrInvalidEnrollment
@@ -109,17 +112,24 @@ func (l *Ledger) enroll(tx store.Tx, node *hub.Node, req *agentv1.EnrollRequest)
 		return err
 	}
 	for _, o := range open {
-		o.changed = o.Status.HandleReenrollment(nt.now) || o.changed
+		if o.Status.HandleReenrollment(nt.now) {
+			o.changed = true
+		}
 	}
-	nt.cursor, nt.cursorChanged = hub.Cursor{}, true
+	nt.cursor = hub.Cursor{}
+	nt.cursorChanged = true
 	st := &node.Status
 	st.Enrollment.UsedBy = req.PublicKey
 	if st.Enrollment.NonExpiring {
-		st.Enrollment.NonExpiring, st.Enrollment.ExpiresAt = false, nt.now.Add(hub.EnrollmentTTL)
+		st.Enrollment.NonExpiring = false
+		st.Enrollment.ExpiresAt = nt.now.Add(hub.EnrollmentTTL)
 	}
 	st.Credential = &hub.Credential{ID: l.cfg.NewID(), PublicKey: req.PublicKey, EnrolledAt: nt.now}
 	st.SetBoot(hub.Boot{ID: req.BootID, Seq: req.BootSeq}, nt.now)
-	st.AgentVersion, st.ProtocolVersion, st.Capabilities, st.AgentLabels = req.AgentVersion, req.ProtocolVersion, req.Capabilities, req.Labels
+	st.AgentVersion = req.AgentVersion
+	st.ProtocolVersion = req.ProtocolVersion
+	st.Capabilities = req.Capabilities
+	st.AgentLabels = req.Labels
 	if idx := conflictIndex(node); idx >= 0 {
 		st.Conditions = slices.Delete(st.Conditions, idx, idx+1)
 	}
@@ -156,6 +166,8 @@ func (l *Ledger) NewBoot(tx store.Tx, id, credential string, info BootInfo) (*hu
 		return nil, hub.ErrIdentityConflict
 	}
 	st.SetBoot(info.Boot, l.now())
-	st.AgentVersion, st.ProtocolVersion, st.Capabilities = info.AgentVersion, info.ProtocolVersion, info.Capabilities
+	st.AgentVersion = info.AgentVersion
+	st.ProtocolVersion = info.ProtocolVersion
+	st.Capabilities = info.Capabilities
 	return node, hub.Nodes.Update(tx, node)
 }

@@ -56,7 +56,9 @@ func (l *Ledger) PreviewReport(r store.Reader, id string, rep *agentv1.Report) (
 	out, err := nt.applyReport(node, rep)
 	for _, o := range nt.intents {
 		// Store the cursor so that a replay of this report cannot resolve the intent later.
-		out.Changed = out.Changed || rep.Full && o.Status.Open()
+		if rep.Full && o.Status.Open() {
+			out.Changed = true
+		}
 	}
 	return out, err
 }
@@ -81,16 +83,18 @@ func (nt *nodeTxn) applyReport(node *hub.Node, rep *agentv1.Report) (Outcome, er
 		out.FullRequired = out.FullRequired || o.Status.AwaitReport != nil
 		out.Wake = out.Wake || o.Status.Dispatchable(nt.now)
 	}
-	nt.cursor, nt.cursorChanged = hub.Cursor{Boot: boot, ReportSeq: rep.ReportSeq}, true
+	nt.cursor = hub.Cursor{Boot: boot, ReportSeq: rep.ReportSeq}
+	nt.cursorChanged = true
 	return out, nil
 }
 
-// changedSize estimates the KiB that save writes: one per record, plus what a node can inflate.
+// changedSize estimates the KiB that save writes: one per record, plus the size of its
+// observation, which the node controls.
 func (nt *nodeTxn) changedSize() int {
 	size := 1 // the cursor
 	add := func(o *hubv1.Observed) {
 		data, _ := json.Marshal(o) // cannot fail
-		size += 1 + len(data)>>10
+		size += 1 + len(data)/1024
 	}
 	for _, s := range nt.streams {
 		if s.changed {
@@ -128,7 +132,7 @@ func (nt *nodeTxn) readCost() int {
 			size += len(c.Type) + len(c.Message)
 		}
 	}
-	return size / discount >> 10
+	return size / discount / 1024
 }
 
 func bootOf(rep *agentv1.Report) hub.Boot { return hub.Boot{ID: rep.BootID, Seq: rep.BootSeq} }
@@ -143,7 +147,9 @@ func (l *Ledger) beginReport(r store.Reader, id string, rep *agentv1.Report) (*h
 	if err != nil {
 		return nil, nil, err
 	}
-	cursor, boot, newest := nt.cursor, bootOf(rep), node.Status.Boot
+	cursor := nt.cursor
+	boot := bootOf(rep)
+	newest := node.Status.Boot
 	if cursor.Boot.Seq > newest.Seq {
 		newest = cursor.Boot
 	}
@@ -164,7 +170,8 @@ func (l *Ledger) beginReport(r store.Reader, id string, rep *agentv1.Report) (*h
 func (nt *nodeTxn) observeAll(rep *agentv1.Report, open []*operation) error {
 	info := hub.ReportInfo{Boot: rep.BootID, Full: rep.Full, Jitter: nt.l.cfg.Jitter()}
 	reported := make(map[string]bool, len(rep.Streams))
-	stored, added := sync.OnceValues(nt.countUndeclared), 0
+	countUndeclared := sync.OnceValues(nt.countUndeclared)
+	added := 0
 	for i := range rep.Streams {
 		r := &rep.Streams[i]
 		reported[r.StreamID] = true
@@ -173,7 +180,7 @@ func (nt *nodeTxn) observeAll(rep *agentv1.Report, open []*operation) error {
 			return err
 		}
 		if s == nil {
-			undeclared, err := stored()
+			undeclared, err := countUndeclared()
 			if err != nil {
 				return err
 			}
@@ -229,7 +236,8 @@ func (nt *nodeTxn) observe(s *stream, o *hubv1.Observed, info hub.ReportInfo) er
 		return nil
 	}
 	o.ReportedAt = nt.now
-	s.Status.Observed, s.changed = o, true
+	s.Status.Observed = o
+	s.changed = true
 	if s.Spec.Desired == nil {
 		nt.updateStatus(s, nil)
 		return nil
@@ -257,7 +265,9 @@ func (nt *nodeTxn) updateHealthyVersions(s *stream, i *hub.Intent) {
 		s.changed = true
 	}
 	if i.Failure != nil && i.Failure.Code == hubv1.CodeFellBack && s.Spec.PreviousHealthy == i.Desired.ConfigVersion {
-		s.Spec.PreviousHealthy, s.changed = "", true // it worked once, but no longer does
+		// It worked once, but no longer does.
+		s.Spec.PreviousHealthy = ""
+		s.changed = true
 	}
 }
 

@@ -19,7 +19,7 @@ const (
 func nextSequence(tx store.Tx, sequence string) (int64, error) {
 	stored, err := tx.Blob(sequence)
 	if err != nil && !errors.Is(err, store.ErrNotFound) {
-		return 0, err
+		return 0, fmt.Errorf("read sequence %s: %w", sequence, err)
 	}
 	var last int64
 	if err == nil {

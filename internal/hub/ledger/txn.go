@@ -158,7 +158,8 @@ func (nt *nodeTxn) currentIntent(s *stream) (*operation, error) {
 // updateStatus recomputes the derived status of s. o is its current intent, or nil.
 func (nt *nodeTxn) updateStatus(s *stream, o *operation) {
 	var intent *hub.Intent
-	attempt, state := "", hubv1.IntentState("")
+	attempt := ""
+	state := hubv1.IntentState("")
 	if o != nil {
 		intent, state = &o.Status, o.Status.State
 		if intent.Attempt.Active() {
@@ -168,7 +169,8 @@ func (nt *nodeTxn) updateStatus(s *stream, o *operation) {
 	c := hub.Converge(s.Status.Observed, intent, nt.presence, nt.now, s.Status.Convergence)
 	status := hub.StreamStatus{Observed: s.Status.Observed, Convergence: c, AttemptID: attempt, IntentState: state}
 	if status != s.Status {
-		s.Status, s.changed = status, true
+		s.Status = status
+		s.changed = true
 	}
 	if o != nil && o.changed {
 		o.Status.Convergence = c
@@ -244,7 +246,8 @@ func (o *operation) save(tx store.Tx) error {
 
 // save writes the stream if it changed, and moves its claim to the active attempt.
 func (s *stream) save(tx store.Tx) error {
-	if !s.changed || s.deleted && s.created {
+	neverStored := s.created && s.deleted
+	if !s.changed || neverStored {
 		return nil
 	}
 	if s.deleted {

@@ -32,7 +32,8 @@ type history []period
 
 func (h *history) add(p period) {
 	n := len(*h)
-	// A period without a length follows a gap, unless it is simultaneous with the previous one.
+	// Merge p into the last period if that is still short, unless there is a gap between them. After a
+	// gap in the reports, p has no length and a later end.
 	if n > 0 && (*h)[n-1].seconds < minPeriodSeconds && (p.seconds > 0 || p.end == (*h)[n-1].end) {
 		last := &(*h)[n-1]
 		*last = period{
@@ -51,7 +52,8 @@ func (h *history) add(p period) {
 func (h *history) points(now time.Time) []hubv1.MetricsPoint {
 	var points []hubv1.MetricsPoint
 	for _, p := range *h {
-		end, seconds := time.UnixMilli(p.end).UTC(), float64(p.seconds)
+		end := time.UnixMilli(p.end).UTC()
+		seconds := float64(p.seconds)
 		if seconds < 1 || now.Sub(end) > maxAge {
 			continue
 		}

@@ -55,7 +55,11 @@ func (r *Registry) enqueue(name string, request agentv1.Request) (*logRequest, e
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	n := r.nodes[name]
-	if n == nil || n.poll == nil && r.now().Sub(n.polled) >= hub.OfflineAfter {
+	if n == nil {
+		return nil, api.ErrNodeUnavailable
+	}
+	polling := n.poll != nil || r.now().Sub(n.polled) < hub.OfflineAfter
+	if !polling {
 		return nil, api.ErrNodeUnavailable
 	}
 	waiting := 0

@@ -70,7 +70,7 @@ func (n *node) recordMetrics(in *agentv1.Report, now time.Time, interrupted bool
 	}
 	for _, c := range n.streams {
 		if c.ended {
-			c.advance(now, &hubv1.Metrics{}) // also if unlisted: heartbeats omit streams without a run
+			c.advance(now, &hubv1.Metrics{}) // heartbeats omit a stream that has no run, but its history continues
 		}
 	}
 }
@@ -85,12 +85,18 @@ func (c *samples) record(s *agentv1.StreamReport, now time.Time) {
 		if c.ended || restarted(&m.Before, s.Metrics) {
 			m.Before = hubv1.Metrics{}
 		}
-		m.Counters, m.ReportedAt, c.ended = *s.Metrics, now, false
+		m.Counters = *s.Metrics
+		m.ReportedAt = now
+		c.ended = false
 		c.advance(now, &m.Before)
 	case s.State != hubv1.StateRunning:
 		// The counters of the last run remain, but its gauges and components no longer apply.
-		m.Counters.MemoryBytes, m.Counters.UptimeSeconds, m.Counters.LagMessages, m.Counters.Components = 0, 0, -1, nil
-		m.BeforeAt, c.ended = time.Time{}, true
+		m.Counters.MemoryBytes = 0
+		m.Counters.UptimeSeconds = 0
+		m.Counters.LagMessages = -1
+		m.Counters.Components = nil
+		m.BeforeAt = time.Time{}
+		c.ended = true
 	}
 }
 
@@ -108,8 +114,10 @@ func (c *samples) advance(now time.Time, before *hubv1.Metrics) {
 	if !c.since.IsZero() {
 		p.seconds = float32(max(0, now.Sub(c.since).Seconds()))
 		if !c.ended {
-			p.input, p.output = float32(m.InputMessages-before.InputMessages), float32(m.OutputMessages-before.OutputMessages)
-			p.errors, p.cpu = float32(max(0, m.Errors-before.Errors)), float32(min(max(0, m.CPUSeconds-before.CPUSeconds), maxCPUSeconds))
+			p.input = float32(m.InputMessages - before.InputMessages)
+			p.output = float32(m.OutputMessages - before.OutputMessages)
+			p.errors = float32(max(0, m.Errors-before.Errors))
+			p.cpu = float32(min(max(0, m.CPUSeconds-before.CPUSeconds), maxCPUSeconds))
 		}
 	}
 	c.history.add(p)

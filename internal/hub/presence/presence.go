@@ -190,13 +190,18 @@ func (r *Registry) RequestFull(name, uid string, required bool) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	n := r.nodes[name]
-	if n == nil || n.uid != uid || !required && n.fullSeen {
+	if n == nil || n.uid != uid {
+		return false
+	}
+	if n.fullSeen && !required {
 		return false
 	}
 	now := r.now()
-	if !n.fullRequested.IsZero() && now.Sub(n.fullRequested) < fullReportTimeout || now.Before(r.nextFull) {
+	alreadyRequested := !n.fullRequested.IsZero() && now.Sub(n.fullRequested) < fullReportTimeout
+	if alreadyRequested || now.Before(r.nextFull) {
 		return false
 	}
-	n.fullRequested, r.nextFull = now, now.Add(fullReportSpacing)
+	n.fullRequested = now
+	r.nextFull = now.Add(fullReportSpacing)
 	return true
 }

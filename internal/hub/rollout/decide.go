@@ -60,12 +60,18 @@ func Decide(rollouts []*hub.Rollout, nodes []*Node, clock Clock) Plan {
 		plan.After = sooner(plan.After, d.after)
 	}
 	for _, m := range members {
-		stored, next := m.Stream.Spec.Claim, m.step.Claim
-		if m.step.Verb != "" || (stored == nil) != (next == nil) || next != nil && *next != *stored {
+		if m.step.Verb != "" || !sameClaim(m.Stream.Spec.Claim, m.step.Claim) {
 			plan.Steps = append(plan.Steps, m.step)
 		}
 	}
 	return plan
+}
+
+func sameClaim(a, b *hub.Claim) bool {
+	if a == nil || b == nil {
+		return a == b
+	}
+	return *a == *b
 }
 
 // assign gives a node to the rollout that has already claimed its stream, or else to the oldest
@@ -81,7 +87,8 @@ func assign(n *Node, decisions []*decision) *member {
 		}
 		matching = append(matching, d)
 		if c := n.Stream.Spec.Claim; c != nil && c.UID == d.UID {
-			owner, m.step.Claim = d, new(*c)
+			owner = d
+			m.step.Claim = new(*c)
 		}
 	}
 	if len(matching) == 0 {
@@ -181,7 +188,8 @@ func (d *decision) progress() {
 	s.Phase = hubv1.RolloutProgressing
 	d.assessAll(s.Current)
 	n := d.count()
-	// A node that was already unhealthy cannot condemn a version, unless no other node vouches for it.
+	// A failure on a node that was unhealthy before the update causes a rollback only if no other
+	// node has passed or may still pass.
 	unproved := n[passed]+n[soaking]+n[updating] == 0
 	for _, m := range d.members {
 		if m.state == failed && !d.paused() && (unproved || !m.step.Claim.Previous.Unhealthy) {
@@ -256,7 +264,7 @@ func (d *decision) assessAll(target hubv1.RolloutRevision) {
 			m.state, m.cause = d.assess(m, target)
 		}
 		if m.state == pending && m.healthy(target.ConfigVersion) {
-			d.claim(m, target) // it needs no intent
+			d.claim(m, target) // the node already runs the version
 			m.state, m.cause = d.assess(m, target)
 		}
 	}
@@ -309,10 +317,11 @@ func (d *decision) deadline() time.Duration {
 	return time.Duration(d.Spec.ProgressDeadlineSeconds) * time.Second
 }
 
-// await applies the progress deadline to a node that is not healthy yet. A stream that restarts
-// while it soaks gets new time, but one that keeps changing state cannot do so forever.
+// await applies the progress deadline to a node that is not healthy yet. A change in the stream's
+// convergence extends the deadline, by at most the soak time in total.
 func (d *decision) await(m *member) (nodeState, *hubv1.RolloutProblem) {
-	began, c := latest(m.step.Claim.At, m.Status.Since, d.Started), m.Stream.Status.Convergence
+	began := latest(m.step.Claim.At, m.Status.Since, d.Started)
+	c := m.Stream.Status.Convergence
 	extension := min(max(c.Since.Sub(began), 0), d.soak())
 	if !d.reached(began.Add(extension + d.deadline())) {
 		return updating, nil
@@ -331,15 +340,17 @@ func (d *decision) reached(t time.Time) bool {
 
 // sooner returns the shorter of two delays, where 0 means never.
 func sooner(a, b time.Duration) time.Duration {
-	if a == 0 || b != 0 && b < a {
-		return b
+	if a == 0 || b == 0 {
+		return max(a, b)
 	}
-	return a
+	return min(a, b)
 }
 
-// start updates up to limit pending nodes. Those left on an unfinished revision go first, beginning
-// with the ones that it has made unavailable. Those that were already unhealthy go last, because
-// they make poor canaries.
+// start updates up to limit pending nodes. It takes them in this order:
+//  1. Nodes that are unhealthy on an unfinished revision.
+//  2. Other nodes on an unfinished revision.
+//  3. Nodes that the rollout has not changed since the stable revision.
+//  4. Nodes that were unhealthy before the rollout, which make poor canaries.
 func (d *decision) start(target hubv1.RolloutRevision, limit int) {
 	if d.paused() || limit <= 0 {
 		return
@@ -391,7 +402,9 @@ func (d *decision) claim(m *member, target hubv1.RolloutRevision) {
 }
 
 func (d *decision) declare(m *member, verb hubv1.Verb, state hubv1.State, version string) {
-	m.step.Verb, m.step.State, m.step.ConfigVersion = verb, state, version
+	m.step.Verb = verb
+	m.step.State = state
+	m.step.ConfigVersion = version
 	m.state = updating
 	if !m.online() {
 		m.state = offline
@@ -420,13 +433,15 @@ func (d *decision) rollBack() {
 	budget := d.maxUnavailable() - d.count()[updating]
 	for _, m := range working {
 		if budget > 0 {
-			if d.restore(m); m.state == updating {
+			d.restore(m)
+			if m.state == updating {
 				budget--
 			}
 		}
 	}
 	s.Phase = hubv1.RolloutRolledBack
-	n, declared := d.count(), slices.ContainsFunc(d.members, func(m *member) bool { return m.step.Verb != "" })
+	n := d.count()
+	declared := slices.ContainsFunc(d.members, func(m *member) bool { return m.step.Verb != "" })
 	switch {
 	case n[pending]+n[updating] > 0 || declared:
 		s.Phase = hubv1.RolloutRollingBack
@@ -437,12 +452,13 @@ func (d *decision) rollBack() {
 
 // assessRollback is like assess, for the state that the node had before.
 func (d *decision) assessRollback(m *member) (nodeState, *hubv1.RolloutProblem) {
-	c, bad := m.step.Claim, d.status.Current
+	c := m.step.Claim
+	bad := d.status.Current
 	switch {
 	case d.unfinished(m):
 		return pending, nil
 	case c == nil && m.desires(bad.ConfigVersion) && m.baseline().ConfigVersion != bad.ConfigVersion:
-		d.claim(m, bad) // it was released, and has fallen back from the version
+		d.claim(m, bad) // the node has no claim, but is still declared to run the failed version
 		return pending, nil
 	case !m.online():
 		return offline, nil
@@ -463,7 +479,8 @@ func (d *decision) restore(m *member) {
 	previous := m.step.Claim.Previous
 	m.step.Claim = &hub.Claim{Rollout: d.Name, UID: d.UID, Revision: previous.Revision, At: d.Now, Retries: d.Spec.Retries}
 	if previous.State == hubv1.StateRunning && m.desires(previous.ConfigVersion) {
-		m.step.Claim.Passed, m.state = true, passed
+		m.step.Claim.Passed = true
+		m.state = passed
 		return
 	}
 	d.declare(m, hubv1.VerbConfigRollback, previous.State, cmp.Or(previous.ConfigVersion, m.Stream.Spec.Desired.ConfigVersion))

@@ -15,10 +15,11 @@ const (
 	maxNames = 3
 )
 
-// report completes the status. It depends on the time only through the states of the nodes, so
-// that a rollout at rest is not written.
+// report completes the status. The status does not contain the current time, so it is stored
+// again only when the state of a node changes.
 func (d *decision) report() {
-	s, n := &d.status, d.count()
+	s := &d.status
+	n := d.count()
 	s.ObservedGeneration = d.Generation
 	s.Nodes = hubv1.RolloutNodes{
 		Total: len(d.members) + len(d.lost), Updated: n[passed], Soaking: n[soaking], Updating: n[updating], Pending: n[pending],
@@ -36,7 +37,8 @@ func (d *decision) report() {
 	if d.paused() {
 		s.Phase = hubv1.RolloutPaused
 	}
-	if ready.Message = s.Message; ready.Reason == reasonCompleted {
+	ready.Message = s.Message
+	if ready.Reason == reasonCompleted {
 		ready.Status = meta.ConditionTrue
 	}
 	conflict := d.contested
@@ -133,7 +135,8 @@ func (d *decision) names(state nodeState) string {
 
 // describe returns the first of the problems, and the number of the others.
 func describe(problems []hubv1.RolloutProblem) string {
-	p, others := problems[0], ""
+	p := problems[0]
+	others := ""
 	if len(problems) > 1 {
 		others = fmt.Sprintf(" and %d more", len(problems)-1)
 	}
