@@ -75,7 +75,8 @@ func readToken(given string, in io.Reader) (string, error) {
 		}
 		given = string(raw)
 	}
-	if given = strings.TrimSpace(given); given == "" {
+	given = strings.TrimSpace(given)
+	if given == "" {
 		return "", errors.New("an enrollment token is required: get one with freehold create node, and set --token or " + tokenVariable)
 	}
 	return given, nil

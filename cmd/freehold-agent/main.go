@@ -71,7 +71,7 @@ func dataFlag(cmd *cobra.Command) {
 func config(cmd *cobra.Command) (agent.Config, error) {
 	exe, err := os.Executable()
 	if err != nil {
-		return agent.Config{}, err
+		return agent.Config{}, fmt.Errorf("locate the freehold-agent binary: %w", err)
 	}
 	data, _ := cmd.Flags().GetString("data")
 	return agent.Config{

@@ -43,7 +43,10 @@ func (c *Core) RemoveAll(ctx context.Context) error {
 	for _, s := range c.streams {
 		if r := &s.rec; r.Target.State != hubv1.StateAbsent {
 			s.retryNow(time.Time{})
-			r.Target.State, r.Target.ActionID, r.Applied, s.dirty = hubv1.StateAbsent, "", nil, true
+			r.Target.State = hubv1.StateAbsent
+			r.Target.ActionID = ""
+			r.Applied = nil
+			s.dirty = true
 			s.interruptActions()
 		}
 	}
@@ -98,7 +101,7 @@ func (b *batch) add(cmd *agentv1.Command) *hubv1.Failure {
 		return failure(hubv1.ClassIncompatible, hubv1.CodeGenerationConflict,
 			fmt.Sprintf("node has already accepted generation %d with a different spec", known.Generation))
 	}
-	if _, before := b.undo[s]; !before {
+	if _, saved := b.undo[s]; !saved {
 		b.undo[s] = s.copy()
 	}
 	if known.Generation == 0 {
@@ -106,7 +109,8 @@ func (b *batch) add(cmd *agentv1.Command) *hubv1.Failure {
 	}
 	s.retryNow(b.core.config.Now().Add(b.core.timing.ReadyWithin))
 	if target.Generation > known.Generation {
-		s.rec.Target, s.exits = target, 0
+		s.rec.Target = target
+		s.exits = 0
 		s.interruptActions()
 	}
 	s.rec.addAttempt(cmd.AttemptID, cmd.Generation)
@@ -153,7 +157,9 @@ func validateCommand(cmd *agentv1.Command) *hubv1.Failure {
 // retryNow clears any failure and backoff, supersedes the open attempt and sets a new readiness
 // deadline.
 func (s *stream) retryNow(deadline time.Time) {
-	s.rec.Failure, s.lastFailure, s.check = nil, nil, nil
+	s.rec.Failure = nil
+	s.lastFailure = nil
+	s.check = nil
 	s.resetBackoff()
 	if s.run != nil && s.run.phase != stopping {
 		s.run.deadline, s.run.abandoned = deadline, false
@@ -162,7 +168,10 @@ func (s *stream) retryNow(deadline time.Time) {
 }
 
 func (s *stream) resetBackoff() {
-	s.failures, s.retryAt, s.halted, s.failing = 0, time.Time{}, false, Target{}
+	s.failures = 0
+	s.retryAt = time.Time{}
+	s.halted = false
+	s.failing = Target{}
 }
 
 // closeAttempt finishes the latest attempt if it is open. A nil cause means success.

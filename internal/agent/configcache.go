@@ -39,7 +39,7 @@ type fetch struct {
 func loadContents(r store.Reader) (map[contentKey]hubv1.Engine, error) {
 	blobs, err := r.Blobs(contentPrefix)
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("list cached configs: %w", err)
 	}
 	out := map[contentKey]hubv1.Engine{}
 	for _, b := range blobs {
@@ -56,11 +56,11 @@ func loadContents(r store.Reader) (map[contentKey]hubv1.Engine, error) {
 func readContent(r store.Reader, key contentKey) (*agentv1.ConfigContent, error) {
 	raw, err := r.Blob(key.blob())
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("read cached config %s: %w", key.version, err)
 	}
 	content := &agentv1.ConfigContent{}
 	if err := json.Unmarshal(raw, content); err != nil {
-		return nil, err
+		return nil, fmt.Errorf("decode cached config %s: %w", key.version, err)
 	}
 	if hubv1.Digest(content.Content) != key.digest {
 		return nil, fmt.Errorf("cached config %s is corrupt", key.version)
@@ -137,20 +137,21 @@ func storeFailure(err error) *hubv1.Failure {
 func (c *Core) cacheContent(ctx context.Context, key contentKey, content *agentv1.ConfigContent) error {
 	raw, err := json.Marshal(agentv1.ConfigContent{ConfigVersion: key.version, Engine: content.Engine, Digest: key.digest, Content: content.Content})
 	if err != nil {
-		return err
+		return fmt.Errorf("encode config %s: %w", key.version, err)
 	}
 	used := c.usedContents()
 	used[key] = true
 	var evicted []contentKey
 	err = c.config.Store.Update(ctx, func(tx store.Tx) error {
 		if err := tx.PutBlob(key.blob(), raw); err != nil {
-			return err
+			return fmt.Errorf("cache config %s: %w", key.version, err)
 		}
 		var err error
 		evicted, err = evictContents(tx, used)
 		return err
 	})
-	if c.storeErr = err; err != nil {
+	c.storeErr = err
+	if err != nil {
 		return err
 	}
 	c.contents[key] = content.Engine
@@ -181,7 +182,7 @@ func (c *Core) usedContents() map[contentKey]bool {
 func evictContents(tx store.Tx, used map[contentKey]bool) (evicted []contentKey, err error) {
 	blobs, err := tx.Blobs(contentPrefix)
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("list cached configs: %w", err)
 	}
 	blobs = slices.DeleteFunc(blobs, func(b store.BlobInfo) bool { return used[keyOfBlob(b.Name)] })
 	slices.SortFunc(blobs, func(a, b store.BlobInfo) int {
@@ -189,7 +190,7 @@ func evictContents(tx store.Tx, used map[contentKey]bool) (evicted []contentKey,
 	})
 	for _, b := range blobs[min(len(blobs), maxUnusedContents):] {
 		if err := tx.DeleteBlob(b.Name); err != nil {
-			return nil, err
+			return nil, fmt.Errorf("evict %s: %w", b.Name, err)
 		}
 		evicted = append(evicted, keyOfBlob(b.Name))
 	}

@@ -32,8 +32,8 @@ type Timing struct {
 	FetchMin, FetchMax time.Duration
 	// StoreRetry is the delay after a failed database write (2s).
 	StoreRetry time.Duration
-	// UnhealthyAfter is how long a problem lasts before it is reported (10s), and FallBackAfter
-	// before an unproved version is replaced by the last healthy one (20s).
+	// UnhealthyAfter is how long a problem lasts before it is reported (10s). FallBackAfter is how
+	// long it lasts before the last healthy version replaces an unproved one (20s).
 	UnhealthyAfter, FallBackAfter time.Duration
 	// ProveAfter is how long a version must be ready without a problem to prove healthy (3s).
 	// ProveIdleAfter applies until it has delivered a message (30s).
@@ -176,12 +176,12 @@ func (c *Core) load(tx store.Tx) error {
 	c.streams = map[string]*stream{}
 	all, _, err := records.List(tx, store.Query{})
 	if err != nil {
-		return err
+		return fmt.Errorf("list stream records: %w", err)
 	}
 	for _, r := range all {
 		if recoverRecord(&r.Spec) {
 			if err := records.Update(tx, r); err != nil {
-				return err
+				return fmt.Errorf("update the record of stream %s: %w", r.Name, err)
 			}
 		}
 		s := &stream{id: r.Name, rec: r.Spec, saved: r.Spec.clone(), queuedAttempts: map[string]hubv1.AttemptState{}}
@@ -196,7 +196,7 @@ func (c *Core) load(tx store.Tx) error {
 func nextBoot(tx store.Tx) (int64, error) {
 	raw, err := tx.Blob(bootBlob)
 	if err != nil && !errors.Is(err, store.ErrNotFound) {
-		return 0, err
+		return 0, fmt.Errorf("read boot counter: %w", err)
 	}
 	seq := int64(0)
 	if err == nil {
@@ -212,7 +212,9 @@ func nextBoot(tx store.Tx) (int64, error) {
 func recoverRecord(r *Record) (changed bool) {
 	changed = r.interruptActions()
 	if r.Failure != nil && r.Failure.Code == hubv1.CodeVariableMissing {
-		r.Failure, changed = nil, true // the agent's environment may define it now
+		// The agent's environment may define it now.
+		r.Failure = nil
+		changed = true
 	}
 	if a := r.attempt(); a.open() && r.interrupted() {
 		a.State, a.Failure = hubv1.AttemptFailed, interruptedFailure(r.Target.ActionID)
@@ -288,7 +290,8 @@ func (c *Core) saveStreams(ctx context.Context, changed ...*stream) error {
 	}
 	c.storeErr, c.storeRetryAt = nil, time.Time{}
 	for _, s := range changed {
-		s.saved, s.dirty = s.rec.clone(), false
+		s.saved = s.rec.clone()
+		s.dirty = false
 		c.queueAttempts(s)
 	}
 	return nil

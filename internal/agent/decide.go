@@ -116,7 +116,8 @@ func (s *decisionInput) decideRunning() stepKind {
 		return stepNone // keep running until the new config is downloaded
 	}
 	isTarget := s.goal.Generation == s.rec.Target.Generation
-	replace := !s.goal.sameVersion(&s.run.target) || isTarget && s.rec.actionDue()
+	restartDue := isTarget && s.rec.actionDue()
+	replace := restartDue || !s.goal.sameVersion(&s.run.target)
 	switch {
 	case replace && isTarget && !s.checked:
 		return stepCheck

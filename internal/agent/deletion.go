@@ -2,13 +2,14 @@ package agent
 
 import (
 	"context"
+	"fmt"
 	"time"
 
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// removeStreams removes the streams of a deleted node. The hub repeats its statement in response to
-// every request, so a failure is retried.
+// removeStreams removes the streams of a deleted node. If that fails, the next request to the hub
+// returns node_deleted again, which causes a retry.
 func (a *agent) removeStreams(ctx context.Context) {
 	if err := a.core.RemoveAll(ctx); err != nil {
 		a.config.Logger.ErrorContext(ctx, "failed to remove the streams of this deleted node", "error", err)
@@ -16,7 +17,8 @@ func (a *agent) removeStreams(ctx context.Context) {
 	a.driver.wake()
 }
 
-// deletionCheckTimeout limits how long an enrollment waits for the hub of the previous one.
+// deletionCheckTimeout limits how long an enrollment waits for the hub that the node was
+// enrolled with before.
 const deletionCheckTimeout = 5 * time.Second
 
 // wasDeleted reports whether the hub of the stored identity states that its node was deleted. The
@@ -40,10 +42,13 @@ func (c *Config) wasDeleted(ctx context.Context, s store.Store, boot Boot) bool 
 // node. The next agent kills the runs that have no record.
 func forgetStreams(tx store.Tx) error {
 	all, _, err := records.List(tx, store.Query{})
+	if err != nil {
+		return fmt.Errorf("list stream records: %w", err)
+	}
 	for _, r := range all {
 		if _, err := tx.Delete(records.Kind.Name, r.Name, 0); err != nil {
-			return err
+			return fmt.Errorf("delete the record of stream %s: %w", r.Name, err)
 		}
 	}
-	return err
+	return nil
 }

@@ -78,7 +78,8 @@ func (d *driver) run(ctx context.Context) {
 			d.wg.Go(func() { d.do(ctx, e) })
 		}
 		d.notify()
-		if waitUntil(ctx, at, d.wakeCh); ctx.Err() != nil {
+		waitUntil(ctx, at, d.wakeCh)
+		if ctx.Err() != nil {
 			return
 		}
 	}
@@ -162,7 +163,8 @@ func (d *driver) check(ctx context.Context, e Effect) *hubv1.Failure {
 	ctx, cancel := context.WithTimeout(ctx, checkTimeout)
 	defer cancel()
 	spec, _ := d.spec(e)
-	if cause = d.redact(failureOf(eng.Check(ctx, spec))); cause != nil {
+	cause = d.redact(failureOf(eng.Check(ctx, spec)))
+	if cause != nil {
 		d.logf(e, "config %s rejected: %s", e.ConfigVersion, cause.Message)
 	}
 	return cause
@@ -222,7 +224,8 @@ func (d *driver) newRun(ctx context.Context, e Effect) (engine.Spec, *liveRun) {
 func (d *driver) relay(ctx context.Context, e Effect, run *liveRun, change func()) {
 	run.mu.Lock()
 	defer run.mu.Unlock()
-	if change(); !run.known {
+	change()
+	if !run.known {
 		return
 	}
 	if run.stopping {

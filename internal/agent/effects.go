@@ -112,7 +112,8 @@ func (p *pass) reconcile(s *stream) {
 	}
 	if s.id == hubv1.NodeConfig {
 		pending := !s.rec.reached() && s.rec.Failure == nil && s.lastFailure == nil
-		p.hold = pending || s.run != nil && s.run.phase == launching
+		applying := s.run != nil && s.run.phase == launching
+		p.hold = pending || applying
 	}
 }
 
@@ -193,8 +194,11 @@ func (p *pass) start(s *stream, goal *Target) {
 			run.action = a.ID
 		}
 	}
-	s.rec.Runs, s.rec.LastRun = append(s.rec.Runs, run.token), &StartedRun{Token: run.token, Target: *goal}
-	s.run, s.check, s.dirty = run, nil, true
+	s.rec.Runs = append(s.rec.Runs, run.token)
+	s.rec.LastRun = &StartedRun{Token: run.token, Target: *goal}
+	s.run = run
+	s.check = nil
+	s.dirty = true
 	s.starts++
 	e := c.effect(EffectStart, s, run.token, goal)
 	e.Content = content
@@ -245,7 +249,8 @@ func (p *pass) commit() {
 
 // content reads the goal's config from the cache. An unreadable entry is evicted and refetched.
 func (p *pass) content(goal *Target) (string, bool) {
-	c, key := p.core, goal.content()
+	c := p.core
+	key := goal.content()
 	out, err := c.readCached(p.ctx, goal)
 	if err != nil {
 		delete(c.contents, key)

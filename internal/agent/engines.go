@@ -22,7 +22,8 @@ func (c *Config) engines(nodeID string) (map[hubv1.Engine]engine.Engine, error) 
 		if err != nil {
 			return nil, err
 		}
-		if c.limitsErr = s.LimitsError(); c.limitsErr != nil {
+		c.limitsErr = s.LimitsError()
+		if c.limitsErr != nil {
 			c.Logger.Warn("stream resource limits are not enforced", "error", c.limitsErr)
 		} else {
 			c.capabilities = append(c.capabilities, "cgroup")
@@ -59,7 +60,8 @@ func (c *Config) pipelineLinter() func(context.Context, string) ([]hubv1.Lint, e
 		Wait:   startTimeout, Rules: bento.Rules{NoCommands: c.DisableProcessEngine}, Logger: c.Logger,
 	})
 	return func(ctx context.Context, content string) ([]hubv1.Lint, error) {
-		// With each config as a caller of its own, a slow one occupies only one slot.
+		// The linter gives each caller one slot. Use the content as the caller, so that a slow config
+		// cannot occupy them all.
 		return linter.Lint(ctx, content, hubv1.EngineBenthos, content)
 	}
 }

@@ -53,7 +53,7 @@ func (c *Config) openStore(ctx context.Context, enrolling bool) (store.Store, er
 	}
 	c.Logger.WarnContext(ctx, "moving the damaged database aside to enroll again", "error", err)
 	if err := sqlite.Discard(ctx, c.database()); err != nil {
-		return nil, err
+		return nil, fmt.Errorf("move the damaged database aside: %w", err)
 	}
 	return sqlite.Open(ctx, c.database(), options)
 }
@@ -98,7 +98,8 @@ func enroll(ctx context.Context, s store.Store, c Config, e Enrollment) (*Identi
 	if err != nil {
 		return nil, fmt.Errorf("enroll node %s at %s: %w", e.NodeID, e.Server, err)
 	}
-	pending.RefreshCredential, pending.EnrolledAt = resp.RefreshCredential, time.Now().UTC()
+	pending.RefreshCredential = resp.RefreshCredential
+	pending.EnrolledAt = time.Now().UTC()
 	if err := s.Update(ctx, func(tx store.Tx) error { return put(tx, identities, identityName, *pending) }); err != nil {
 		return nil, fmt.Errorf("save node identity: %w", err)
 	}

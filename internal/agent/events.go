@@ -74,7 +74,8 @@ func (s *stream) runSucceeded(run *activeRun) {
 		s.lastFailure = nil
 	}
 	if a := s.rec.action(run.action); a != nil && a.State == ActionStarted {
-		a.State, s.dirty = ActionCompleted, true
+		a.State = ActionCompleted
+		s.dirty = true
 	}
 	if s.runsTarget(run) {
 		s.markApplied()
@@ -104,7 +105,8 @@ func (c *Core) Ended(ctx context.Context, id, token string, cause *hubv1.Failure
 
 func (c *Core) handleExit(s *stream, cause *hubv1.Failure) {
 	run := s.run
-	s.run, s.dirty = nil, true
+	s.run = nil
+	s.dirty = true
 	s.rec.removeRun(run.token)
 	if run.phase == stopping {
 		s.retryAt = time.Time{}
@@ -119,21 +121,27 @@ func (c *Core) handleExit(s *stream, cause *hubv1.Failure) {
 	}
 }
 
-// handleFailure records a failure of config. An unproved version that fails permanently or
-// repeatedly falls back to the last healthy one. Without one, after a permanent failure, a target
-// that was never reached leaves the applied one in effect, and one that was reached halts until the
-// next command or boot. Other failures are retried with backoff.
+// handleFailure records a failure of config. The first rule that matches applies:
+//   - If an unproved version fails permanently or repeatedly, the last healthy one replaces it.
+//   - If that fallback fails permanently, the target is tried again.
+//   - If a target that was never reached fails permanently, the applied one stays in effect.
+//   - Any other permanent failure halts the stream until the next command or boot.
+//   - Other failures are retried with backoff.
 func (c *Core) handleFailure(s *stream, cause *hubv1.Failure, config Target, isTarget bool) {
 	r := &s.rec
 	if s.run == nil && r.canFallBack(&config) {
-		if s.exits++; cause.Class.Blocks() || s.exits >= fallbackAfterExits {
+		s.exits++
+		if cause.Class.Blocks() || s.exits >= fallbackAfterExits {
 			s.fallBack(config, cause)
 			return
 		}
 	}
 	if cause.Class.Blocks() && r.Failure != nil && r.Failure.Code == hubv1.CodeFellBack {
 		// The fallback cannot run either, whereas the target may yet recover.
-		r.Failure, r.Applied, r.Healthy, s.dirty = nil, nil, nil, true
+		r.Failure = nil
+		r.Applied = nil
+		r.Healthy = nil
+		s.dirty = true
 		return
 	}
 	if isTarget && cause.Class.Blocks() && !r.reached() {

@@ -37,7 +37,7 @@ func (d *driver) adoptAll(ctx context.Context) (adopted []string) {
 			}
 		}
 		if e.Stream == hubv1.NodeConfig {
-			adopt() // the streams are compared with it
+			adopt() // must finish first, because the other streams read the node configuration
 		} else {
 			wg.Go(adopt)
 		}
@@ -111,7 +111,8 @@ func (d *driver) cleanOnce(ctx context.Context, adopted []string) error {
 // the result, or it would run a completed job again.
 func (d *driver) release(ctx context.Context, e Effect, run *liveRun) {
 	for !d.core.ExitSaved(e.Stream, e.Token) {
-		if wait(ctx, d.core.timing.StoreRetry); ctx.Err() != nil {
+		wait(ctx, d.core.timing.StoreRetry)
+		if ctx.Err() != nil {
 			run.Detach()
 			return
 		}

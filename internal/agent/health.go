@@ -25,10 +25,13 @@ func (c *Core) Health(ctx context.Context, id, token string, h engine.Health) {
 			return
 		}
 		if (h.Problem == nil) != (run.health.Problem == nil) {
-			run.changedAt, run.unhealthy = c.config.Now(), nil
+			run.changedAt = c.config.Now()
+			run.unhealthy = nil
 		}
 		if run.adopted {
-			run.adopted, run.unhealthy = false, h.Problem // it may have begun long ago
+			// Report it at once, because it may have begun long ago.
+			run.adopted = false
+			run.unhealthy = h.Problem
 		}
 		run.health = h
 	})
@@ -43,9 +46,11 @@ func (c *Core) SetConditions(id, token string, conditions []hubv1.StreamConditio
 	}
 }
 
-// assess acts on how long the stream's run has been with or without a problem.
+// assess marks the run's version healthy once it has had no problem for long enough. If a problem
+// persists, assess reports it and, if possible, falls back to the last healthy version.
 func (p *pass) assess(s *stream) {
-	run, timing := s.run, p.core.timing
+	run := s.run
+	timing := p.core.timing
 	if run == nil || run.phase == launching || run.phase == stopping {
 		return
 	}
@@ -84,16 +89,18 @@ func (s *stream) runsTarget(run *activeRun) bool {
 
 // prove records that t's version is healthy, which makes it the fallback.
 func (s *stream) prove(t Target) {
-	s.rec.Healthy, s.rec.HealthyVersion, s.dirty = &t, t.ConfigVersion, true
+	s.rec.Healthy = &t
+	s.rec.HealthyVersion = t.ConfigVersion
+	s.dirty = true
 }
 
-// assessStopped judges a run that has exited after it was told to stop.
+// assessStopped updates the fallback version after a run was stopped on request.
 func (c *Core) assessStopped(s *stream, run *activeRun) {
 	// A slow drain without a delivery means that the output is stuck, even if it logged no error.
 	stuck := !run.health.Delivered && c.config.Now().Sub(run.stoppedAt) >= c.timing.UnhealthyAfter
 	switch {
 	case run.unhealthy != nil && s.rec.isHealthy(&run.target):
-		// Its successor may be the remedy, or may be waiting for the same outage to end.
+		// This version no longer works, so it must not replace the next one if that fails too.
 		s.rec.Healthy = nil
 	case !run.readyAt.IsZero() && run.health.Problem == nil && !stuck && !run.abandoned:
 		s.prove(run.target)
@@ -103,7 +110,8 @@ func (c *Core) assessStopped(s *stream, run *activeRun) {
 // fallBack abandons the version of bad, which failed with cause, for the last healthy one.
 func (s *stream) fallBack(bad Target, cause *hubv1.Failure) {
 	r := &s.rec
-	r.Applied, s.dirty = new(*r.Healthy), true
+	r.Applied = new(*r.Healthy)
+	s.dirty = true
 	if r.Failure != nil || r.Target.State != hubv1.StateRunning || !bad.sameVersion(&r.Target) {
 		return
 	}
@@ -117,7 +125,9 @@ func (s *stream) fallBack(bad Target, cause *hubv1.Failure) {
 // failTarget marks the target as failed until the next command.
 func (s *stream) failTarget(cause *hubv1.Failure) {
 	s.closeAttempt(cause)
-	s.rec.Failure, s.lastFailure, s.dirty = cloneFailure(cause), nil, true
+	s.rec.Failure = cloneFailure(cause)
+	s.lastFailure = nil
+	s.dirty = true
 	s.resetBackoff()
 	s.interruptActions()
 }
@@ -129,7 +139,8 @@ func (c *Core) retryRejected() {
 	}
 	for _, s := range c.streams {
 		if fixable(s.rec.Failure) {
-			s.rec.Failure, s.dirty = nil, true
+			s.rec.Failure = nil
+			s.dirty = true
 		}
 		if fixable(s.lastFailure) {
 			s.resetBackoff()

@@ -144,21 +144,27 @@ func (l *link) ensureSession(ctx context.Context) error {
 
 // operatorHints explains the error codes that require operator action.
 var operatorHints = map[string]string{
-	agentv1.CodeSessionSuperseded:   "a newer boot of this node is connected, so its data directory was copied or restored from a backup; delete the copy or enroll this node again",
-	agentv1.CodeIdentityConflict:    "another agent uses this node's identity, so its data directory was copied; delete the copy or enroll this machine as a separate node",
+	agentv1.CodeSessionSuperseded: "a newer boot of this node is connected, so its data directory was copied or restored from a backup; " +
+		"delete the copy or enroll this node again",
+	agentv1.CodeIdentityConflict: "another agent uses this node's identity, so its data directory was copied; " +
+		"delete the copy or enroll this machine as a separate node",
 	agentv1.CodeNotEnrolled:         "the hub does not know this node, or it was enrolled on another machine; its streams keep running; enroll it again",
 	agentv1.CodeNodeDeleted:         "the node was deleted, so its streams are removed; to use this machine again, create the node and enroll it",
 	agentv1.CodeProtocolUnsupported: "unsupported protocol version; install an agent version that the hub supports",
+}
+
+// isRequestError reports whether err concerns only one request, and the connection is healthy.
+func isRequestError(err *agentapi.Error) bool {
+	nodeRejected := err.Code == hubv1.CodeUnauthorized || operatorHints[err.Code] != ""
+	return err.Status < 500 && err.RetryAfter == 0 && !nodeRejected
 }
 
 // recordResult updates the connection state and backoff after a request.
 func (l *link) recordResult(ctx context.Context, err error) {
 	var apiErr *agentapi.Error
 	isAPIErr := errors.As(err, &apiErr)
-	// Other client errors concern only the request; the connection is healthy.
-	requestError := isAPIErr && apiErr.Status < 500 && operatorHints[apiErr.Code] == "" && apiErr.RetryAfter == 0 &&
-		apiErr.Code != hubv1.CodeUnauthorized
-	if err == nil || requestError {
+	connected := err == nil || (isAPIErr && isRequestError(apiErr))
+	if connected {
 		l.markConnected()
 		return
 	}
@@ -181,7 +187,9 @@ func (l *link) recordResult(ctx context.Context, err error) {
 	if l.state.Connected {
 		l.state.Since = time.Now().UTC()
 	}
-	l.state.Connected, l.state.Code, l.state.Error = false, code, err.Error()
+	l.state.Connected = false
+	l.state.Code = code
+	l.state.Error = err.Error()
 	// Log under the lock so that the log and the state change in the same order.
 	switch {
 	case operatorHints[code] != "":

@@ -109,7 +109,9 @@ func (r *Record) clone() Record {
 		c.Applied = new(*r.Applied)
 	}
 	c.Failure = cloneFailure(r.Failure)
-	c.Attempts, c.Actions, c.Runs = slices.Clone(r.Attempts), slices.Clone(r.Actions), slices.Clone(r.Runs)
+	c.Attempts = slices.Clone(r.Attempts)
+	c.Actions = slices.Clone(r.Actions)
+	c.Runs = slices.Clone(r.Runs)
 	return c
 }
 
@@ -130,8 +132,11 @@ func (r *Record) desired() *Target {
 
 // completed reports whether t, which may be nil, asks for a job that has already run.
 func (r *Record) completed(t *Target) bool {
-	return t != nil && t.State == hubv1.StateRunning && r.Completed != nil && r.Completed.Target.sameVersion(t) &&
-		(t.Generation != r.Target.Generation || !r.actionDue())
+	if t == nil || t.State != hubv1.StateRunning || r.Completed == nil {
+		return false
+	}
+	restartDue := t.Generation == r.Target.Generation && r.actionDue()
+	return r.Completed.Target.sameVersion(t) && !restartDue
 }
 
 func (r *Record) isHealthy(t *Target) bool { return r.Healthy != nil && r.Healthy.sameVersion(t) }
@@ -154,7 +159,8 @@ func (r *Record) apply() {
 	if absent {
 		r.HealthyVersion = ""
 	}
-	if absent || r.Completed != nil && !r.Completed.Target.sameVersion(&r.Target) {
+	completedOtherVersion := r.Completed != nil && !r.Completed.Target.sameVersion(&r.Target)
+	if absent || completedOtherVersion {
 		r.Completed = nil
 	}
 }
@@ -207,7 +213,8 @@ func (r *Record) beginAction() {
 func (r *Record) interruptActions(except ...string) (changed bool) {
 	for i := range r.Actions {
 		if a := &r.Actions[i]; a.State == ActionStarted && !slices.Contains(except, a.ID) {
-			a.State, changed = ActionInterrupted, true
+			a.State = ActionInterrupted
+			changed = true
 		}
 	}
 	return changed

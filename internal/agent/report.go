@@ -86,9 +86,13 @@ func (s *stream) report() agentv1.StreamReport {
 	cause := cmp.Or(s.rec.Failure, s.lastFailure)
 	config := cmp.Or(s.rec.desired(), &s.rec.Target)
 	if s.run != nil {
-		config, cause, out.Conditions = &s.run.target, cmp.Or(cause, s.run.unhealthy), s.run.conditions
+		config = &s.run.target
+		cause = cmp.Or(cause, s.run.unhealthy)
+		out.Conditions = s.run.conditions
 	}
-	out.ConfigVersion, out.ConfigDigest, out.Error = config.ConfigVersion, config.Digest, cloneFailure(cause)
+	out.ConfigVersion = config.ConfigVersion
+	out.ConfigDigest = config.Digest
+	out.Error = cloneFailure(cause)
 	return out
 }
 
@@ -130,7 +134,9 @@ func (c *Core) Report(heartbeat bool, metrics func(stream string) *hubv1.Metrics
 	}
 	for _, id := range c.streamIDs() {
 		s := c.streams[id]
-		if a := s.saved.attempt(); a != nil && (out.Full || heartbeat && a.open()) {
+		a := s.saved.attempt()
+		renewLease := heartbeat && a.open()
+		if a != nil && (out.Full || renewLease) {
 			if _, queued := r.attempts[a.ID]; !queued {
 				out.Attempts = append(out.Attempts, a.report())
 			}
@@ -145,7 +151,8 @@ func (c *Core) Report(heartbeat bool, metrics func(stream string) *hubv1.Metrics
 		if current.Metrics != nil {
 			current.Metrics.Restarts = max(0, s.starts-1)
 		}
-		if out.Full || changed || heartbeat && current.Metrics != nil {
+		metricsDue := heartbeat && current.Metrics != nil
+		if out.Full || changed || metricsDue {
 			out.Streams = append(out.Streams, current)
 		}
 	}

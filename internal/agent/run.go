@@ -18,8 +18,8 @@ import (
 )
 
 // Run runs the agent until ctx is canceled, and then returns nil. Streams keep running unless
-// StopStreamsOnExit is set. It returns an error if the data directory is in use, corrupt or not
-// enrolled.
+// StopStreamsOnExit is set. It returns an error if the data directory is in use, corrupt, not
+// enrolled or in another format.
 func Run(ctx context.Context, c Config) (err error) {
 	if err := c.prepare(); err != nil {
 		return err
@@ -72,8 +72,11 @@ func (c *Config) nodeID(ctx context.Context, s store.Store) string {
 // identity returns the node's identity, enrolling first if necessary.
 func (c *Config) identity(ctx context.Context, s store.Store) (*Identity, error) {
 	id, err := loadIdentity(ctx, s)
-	if c.Enrollment == nil || err == nil && id.TokenHash == tokenHash(c.Enrollment.Token) {
+	if c.Enrollment == nil {
 		return id, err
+	}
+	if err == nil && id.TokenHash == tokenHash(c.Enrollment.Token) {
+		return id, nil
 	}
 	if err != nil && !errors.Is(err, ErrNotEnrolled) {
 		return nil, err
@@ -98,7 +101,8 @@ func openCoreWithRetry(ctx context.Context, c *Config, s store.Store) (*Core, er
 			return core, err
 		}
 		c.Logger.ErrorContext(ctx, "disk is full; streams will not start until space is freed", "dir", c.Data)
-		if wait(ctx, c.Network.RetryMin); ctx.Err() != nil {
+		wait(ctx, c.Network.RetryMin)
+		if ctx.Err() != nil {
 			return nil, ctx.Err()
 		}
 	}
@@ -132,7 +136,7 @@ const reportAfterAdoption = 3 * time.Second
 func newAgent(c *Config, core *Core, id *Identity, engines map[hubv1.Engine]engine.Engine) (*agent, error) {
 	client, err := id.client(c)
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("configure the connection to %s: %w", id.Server, err)
 	}
 	logs, err := streamlog.Open(c.logs(), core.Boot().Seq)
 	if err != nil {
@@ -142,7 +146,8 @@ func newAgent(c *Config, core *Core, id *Identity, engines map[hubv1.Engine]engi
 		config: c, core: core, identity: id, link: newLink(client, id, core.Boot(), c), logs: logs,
 		report: make(chan struct{}, 1), logSlots: make(chan struct{}, maxLogRequests), startedAt: time.Now().UTC(), reported: make(chan struct{}),
 	}
-	a.link.deleted, a.recheck = a.removeStreams, make(chan struct{}, 1)
+	a.link.deleted = a.removeStreams
+	a.recheck = make(chan struct{}, 1)
 	node := newNodeEngine(c)
 	engines[hubv1.EngineNode] = node
 	a.driver = &driver{
@@ -168,7 +173,8 @@ func (a *agent) run(ctx context.Context) (err error) {
 	wg.Go(func() {
 		adopted := a.driver.adoptAll(ctx)
 		close(adoptionDone)
-		if a.driver.clean(ctx, adopted, a.config.Network.RetryMin); ctx.Err() == nil {
+		a.driver.clean(ctx, adopted, a.config.Network.RetryMin)
+		if ctx.Err() == nil {
 			a.driver.run(ctx)
 		}
 	})
@@ -194,7 +200,8 @@ func (a *agent) wakeReporter() {
 
 // reportLoop sends heartbeats and reports changes immediately, with one report in flight at a time.
 func (a *agent) reportLoop(ctx context.Context) {
-	beat, failures := time.Now(), 0
+	beat := time.Now()
+	failures := 0
 	for ctx.Err() == nil {
 		due := !time.Now().Before(beat)
 		if !due && !a.core.Dirty() {

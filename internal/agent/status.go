@@ -63,10 +63,10 @@ func (a *agent) status() Status {
 func (a *agent) listen(ctx context.Context) (l net.Listener, err error) {
 	staging := filepath.Join(a.config.Data, socketName+".new")
 	if err := os.RemoveAll(staging); err != nil {
-		return nil, err
+		return nil, fmt.Errorf("remove stale status socket: %w", err)
 	}
 	if err := os.Mkdir(staging, 0o700); err != nil {
-		return nil, err
+		return nil, fmt.Errorf("create status socket: %w", err)
 	}
 	defer func() { err = errors.Join(err, os.RemoveAll(staging)) }()
 	socket := filepath.Join(staging, socketName)
@@ -75,7 +75,7 @@ func (a *agent) listen(ctx context.Context) (l net.Listener, err error) {
 		return nil, fmt.Errorf("create status socket in %s: %w", a.config.Data, err)
 	}
 	if err := errors.Join(os.Chmod(socket, 0o600), os.Rename(socket, filepath.Join(a.config.Data, socketName))); err != nil {
-		return nil, errors.Join(err, l.Close())
+		return nil, errors.Join(fmt.Errorf("publish status socket: %w", err), l.Close())
 	}
 	return l, nil
 }
@@ -131,7 +131,10 @@ func queryStatus(ctx context.Context, data string) (*Status, error) {
 	defer func() { _ = conn.Close() }()
 	_ = conn.SetDeadline(time.Now().Add(statusTimeout))
 	s := &Status{}
-	return s, json.NewDecoder(conn).Decode(s)
+	if err := json.NewDecoder(conn).Decode(s); err != nil {
+		return nil, fmt.Errorf("decode status: %w", err)
+	}
+	return s, nil
 }
 
 // storedStatus returns the status of a stopped agent from its database and its runs.

@@ -120,7 +120,9 @@ func (h *Hub) session(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	if h.boot.ID != in.BootID {
-		h.boot, h.seq, h.queue = agent.Boot{ID: in.BootID, Seq: in.BootSeq}, 0, nil
+		h.boot = agent.Boot{ID: in.BootID, Seq: in.BootSeq}
+		h.seq = 0
+		h.queue = nil
 		for _, c := range h.newest {
 			if _, acked := h.attempts[c.AttemptID]; !acked {
 				h.queue = append(h.queue, c)
@@ -169,7 +171,8 @@ func (h *Hub) commands(w http.ResponseWriter, r *http.Request) {
 	expired := time.After(timeout)
 	for {
 		h.mu.Lock()
-		out, next := agentv1.Commands{Commands: h.queue, Requests: h.requests}, h.changed
+		out := agentv1.Commands{Commands: h.queue, Requests: h.requests}
+		next := h.changed
 		h.queue, h.requests = nil, nil
 		h.mu.Unlock()
 		if len(out.Commands)+len(out.Requests) > 0 {
@@ -324,7 +327,9 @@ func (h *Hub) Logs(stream, text string) agentv1.LogResponse {
 			r.WaitMS = wait.Timeout.Milliseconds() / 2
 		}
 		got := h.request(r)
-		all.Lines, all.Next, all.Error = append(all.Lines, got.Lines...), got.Next, got.Error
+		all.Lines = append(all.Lines, got.Lines...)
+		all.Next = got.Next
+		all.Error = got.Error
 		for _, l := range got.Lines {
 			output.WriteString(l.Text + "\n")
 		}

@@ -26,7 +26,7 @@ var variableName = regexp.MustCompile(`^[A-Za-z_][A-Za-z0-9_]{0,127}$`)
 // Variable looks up a variable in c and then, unless that source is disabled, in the agent's
 // environment, which may be nil.
 func (c *Config) Variable(name string, environment func(string) (string, bool)) (value string, defined bool) {
-	if value, defined = c.Variables[name]; defined {
+	if value, ok := c.Variables[name]; ok {
 		return value, true
 	}
 	disabled := c.VariablesFromEnvironment != nil && !*c.VariablesFromEnvironment

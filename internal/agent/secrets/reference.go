@@ -27,7 +27,8 @@ func CheckReferences(text string) error {
 	var errs []error
 	for _, m := range reference.FindAllStringSubmatch(text, -1) {
 		if !strings.HasSuffix(m[0], "}") || !validName.MatchString(strings.TrimSuffix(m[1], urlSuffix)) {
-			errs = append(errs, fmt.Errorf("invalid secret reference %q: use ${secret:name} or ${secret:name|url}, where name consists of letters, digits, '.', '_' and '-'", m[0]))
+			errs = append(errs, fmt.Errorf("invalid secret reference %q: use ${secret:name} or ${secret:name|url}, "+
+				"where name consists of letters, digits, '.', '_' and '-'", m[0]))
 		}
 	}
 	return errors.Join(errs...)
@@ -73,7 +74,8 @@ func Limit(get func(name string) (string, error)) func(name string) (string, err
 	total := 0
 	return func(name string) (string, error) {
 		value, err := get(name)
-		if total += len(value); total > maxExpansion {
+		total += len(value)
+		if total > maxExpansion {
 			return "", errTooLarge
 		}
 		return value, err

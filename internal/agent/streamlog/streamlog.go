@@ -155,9 +155,12 @@ func (l *log) write(e entry) {
 	if n > 0 {
 		l.torn = n < len(raw)
 	}
-	if l.size += int64(n); l.size >= maxFile {
+	l.size += int64(n)
+	if l.size >= maxFile {
 		_ = l.file.Close()
-		l.file, l.size, l.torn = nil, 0, false
+		l.file = nil
+		l.size = 0
+		l.torn = false
 		_ = os.Rename(l.path+suffix, l.path+oldSuffix)
 	}
 }
@@ -262,7 +265,10 @@ func (s *Store) Remove(stream string) error {
 	if l.file != nil {
 		_ = l.file.Close()
 	}
-	l.lines, l.bytes, l.file, l.size = nil, 0, nil, 0
+	l.lines = nil
+	l.bytes = 0
+	l.file = nil
+	l.size = 0
 	var errs []error
 	for _, name := range []string{l.path + oldSuffix, l.path + suffix} {
 		if err := os.Remove(name); err != nil && !errors.Is(err, fs.ErrNotExist) {

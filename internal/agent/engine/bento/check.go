@@ -64,7 +64,9 @@ var (
 )
 
 func (v *value) checkScalar(n *yaml.Node, defined labels) error {
-	f, c, s := v.field, v.owner, n.Value
+	f := v.field
+	c := v.owner
+	s := n.Value
 	switch kind := v.resourceKind(s); {
 	case n.Tag == "!!null", f.Interpolated && strings.Contains(s, "${!"):
 		return nil
@@ -121,7 +123,8 @@ func (v *value) resourceKind(s string) string {
 		return "cache"
 	case c.name == "rate_limit" && name == "resource":
 		return "rate_limit"
-	case c.name == "workflow" && (name == "branch_resources" || name == "order" && lookup(lookup(c.config, "branches"), s) == nil):
+	case c.name == "workflow" && name == "branch_resources",
+		c.name == "workflow" && name == "order" && lookup(lookup(c.config, "branches"), s) == nil:
 		return "processor"
 	case s == "":
 		return "" // the remaining fields are optional
@@ -136,7 +139,8 @@ func (v *value) resourceKind(s string) string {
 // durationNames are the duration fields that have neither a default nor an example.
 var durationNames = []string{"conn_max_idle_time", "conn_max_life_time", "default_ttl", "duration", "expiry_window", "timeout", "ttl"}
 
-// isDuration infers what the schema does not say: to Bento, a duration field is a string.
+// isDuration reports whether f holds a duration. Bento's schema declares such fields as strings, so
+// this is inferred from the name, the default and the examples.
 func (f *field) isDuration() bool {
 	return slices.Contains(durationNames, f.Name) || slices.ContainsFunc(append([]any{f.Default}, f.Examples...), func(example any) bool {
 		s, _ := example.(string)

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 	"log/slog"
+	"slices"
 	"strings"
 	"sync"
 	"time"
@@ -15,12 +16,13 @@ const (
 	// stallAfter is how long a connection attempt or a write may take before it is a problem.
 	stallAfter = 10 * time.Second
 	// settleAfter is how long a problem must be gone before it clears, unless a message gets through.
-	// It is also how long an input must fail, and how long a component must be silent to be probed.
+	// An input must also fail for this long to be unhealthy, and a component must be idle for this
+	// long to be probed.
 	settleAfter = 2 * time.Second
-	// forgetAfter is how long a failed operation counts if no other operation follows it.
+	// forgetAfter is the time after which an error clears if there is no further activity.
 	forgetAfter = 30 * time.Second
-	// fallbackFailures is how many consecutive failures make a problem of an output that has a
-	// fallback. Fewer are taken to be bad messages, which the fallback is there to handle.
+	// fallbackFailures is the number of consecutive failures at which an output with a fallback makes
+	// the stream unhealthy. Fewer failures are probably bad messages, which the fallback handles.
 	fallbackFailures = 3
 	// natsGivesUp is a little less than the time after which the NATS client stops reconnecting.
 	natsGivesUp = 100 * time.Second
@@ -44,9 +46,9 @@ type component struct {
 	// unreachable is the error of the latest probe.
 	unreachable      string
 	unreachableSince time.Time
-	// closed means that an input has ended, and unread that it did so after a failed read.
-	closed, unread bool
-	closedAt       time.Time
+	// closed means that an input has ended. readFailed means that its last read failed.
+	closed, readFailed bool
+	closedAt           time.Time
 
 	// failures counts consecutive failed operations, the first of them at failingSince.
 	failures     int
@@ -60,6 +62,7 @@ type component struct {
 	writes       int
 	writingSince time.Time
 
+	// held is the latest fault. It is reported until heldUntil, so that health does not flap.
 	held      fault
 	heldUntil time.Time
 }
@@ -87,12 +90,17 @@ func (c *component) count(counter string, n int64) {
 		if c.connectFailed {
 			c.failures, c.unreachable = 0, ""
 		}
-		c.connectingSince, c.connectFailed, c.closed, c.unread = time.Time{}, false, false, false
+		c.connectingSince = time.Time{}
+		c.connectFailed = false
+		c.closed = false
+		c.readFailed = false
 	case "connection_lost":
 		c.connectingSince = time.Now()
 	case "connection_failed":
 		c.errors += n
-		c.connectFailed, c.networked, c.closed = true, true, false
+		c.connectFailed = true
+		c.networked = true
+		c.closed = false
 	}
 }
 
@@ -100,7 +108,9 @@ func (c *component) count(counter string, n int64) {
 func (c *component) buffers() bool { return c.kind == kindOutput && c.typ == "nats" }
 
 func (c *component) succeeded() {
-	c.succeededAt, c.failures, c.unread = time.Now(), 0, false
+	c.succeededAt = time.Now()
+	c.failures = 0
+	c.readFailed = false
 	c.endWrite(c.succeededAt)
 	if !c.buffers() {
 		c.unreachable, c.held = "", fault{}
@@ -109,12 +119,14 @@ func (c *component) succeeded() {
 
 func (c *component) endWrite(now time.Time) { c.writes, c.writingSince = max(c.writes-1, 0), now }
 
+// healthMessages are the prefixes of the messages below the error level that affect health.
+var healthMessages = []string{"Attempting to write ", "Rejecting message: ", "Waiting for pending acks ", "Processor failed: "}
+
 // log records one of the component's log messages. Bento reports the text of an error, the start of
 // a write and the end of an input in no other way.
 func (c *component) log(level slog.Level, message string) {
 	has := func(prefix string) bool { return strings.HasPrefix(message, prefix) }
-	if level < slog.LevelError && !has("Attempting to write ") && !has("Rejecting message: ") &&
-		!has("Waiting for pending acks ") && !has("Processor failed: ") {
+	if level < slog.LevelError && !slices.ContainsFunc(healthMessages, has) {
 		return
 	}
 	now := time.Now()
@@ -122,7 +134,8 @@ func (c *component) log(level slog.Level, message string) {
 	defer c.mu.Unlock()
 	switch {
 	case has("Attempting to write "):
-		if c.writes++; c.writes == 1 {
+		c.writes++
+		if c.writes == 1 {
 			c.writingSince = now
 		}
 		return
@@ -137,7 +150,7 @@ func (c *component) log(level slog.Level, message string) {
 		c.gaveUpAt = now
 	case has("Failed to read message: "):
 		c.errors++
-		c.unread = true
+		c.readFailed = true
 		c.failed(now)
 	case has("Failed to connect to "), strings.HasSuffix(c.typ, "_server"):
 	case c.kind == kindInput, c.writes > 0:
@@ -147,24 +160,33 @@ func (c *component) log(level slog.Level, message string) {
 }
 
 func (c *component) failed(now time.Time) {
-	if c.failures == 0 || c.kind == kindInput && now.Sub(c.failedAt) >= forgetAfter {
-		c.failures, c.failingSince, c.failedBroker = 0, now, ""
+	expired := c.kind == kindInput && now.Sub(c.failedAt) >= forgetAfter
+	if c.failures == 0 || expired {
+		c.failures = 0
+		c.failingSince = now
+		c.failedBroker = ""
 	}
 	c.failures++
 	c.failedAt = now
 }
 
-// lostMessage reports whether an output failed for good to write a message of a job whose inputs had
-// all ended at inputEnd. Some inputs, such as file, do not resend a message after their end.
+// lostMessage reports whether an output lost a message of a finite job. inputEnd is when the last
+// input ended. A write that fails after that is lost, because inputs such as file no longer resend.
 func (c *component) lostMessage(inputEnd time.Time, delivered bool) bool {
 	h := c.handling
 	if c.kind != kindOutput || c.gaveUpAt.IsZero() || h.fallback || h.drops(c.lastError) {
 		return false
 	}
-	return !delivered || !inputEnd.IsZero() && !c.gaveUpAt.Before(inputEnd) && (!h.retried || c.failures > 0)
+	if !delivered {
+		return true
+	}
+	failedAfterInputEnd := !inputEnd.IsZero() && !c.gaveUpAt.Before(inputEnd)
+	retrySucceeded := h.retried && c.failures == 0
+	return failedAfterInputEnd && !retrySucceeded
 }
 
-// needsProbe reports whether nothing else shows that the component's server is reachable.
+// needsProbe reports whether to probe the component's server. That is unnecessary while messages
+// reach it.
 func (c *component) needsProbe() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -199,8 +221,10 @@ func (c *component) probed(err error) {
 func (c *component) abandoned() *hubv1.Failure {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.kind != kindInput || !strings.HasPrefix(c.typ, "nats") || !c.connectingSince.IsZero() ||
-		c.closed || c.unreachable == "" || time.Since(c.unreachableSince) < natsGivesUp {
+	natsInput := c.kind == kindInput && strings.HasPrefix(c.typ, "nats")
+	appearsConnected := c.connectingSince.IsZero() && !c.closed
+	longOutage := c.unreachable != "" && time.Since(c.unreachableSince) >= natsGivesUp
+	if !natsInput || !appearsConnected || !longOutage {
 		return nil
 	}
 	return &hubv1.Failure{Class: hubv1.ClassTransient, Code: hubv1.CodeDisconnected, Message: c.name() + ": " + c.unreachable}
@@ -217,19 +241,22 @@ func (c *component) diagnose(now time.Time) fault {
 	case c.closed:
 		return fault{}
 	case c.connectFailed:
-		return fault{disconnected, c.lastError, h.dropBlocked}
+		return fault{code: disconnected, cause: c.lastError, handled: h.dropBlocked}
 	case c.unreachable != "":
-		return fault{disconnected, c.unreachable, h.dropBlocked && !failed || h.drops(c.lastError) && !stalled}
+		dropsBlocked := h.dropBlocked && !failed
+		dropsFailed := h.drops(c.lastError) && !stalled
+		return fault{code: disconnected, cause: c.unreachable, handled: dropsBlocked || dropsFailed}
 	case stalled && failed:
-		return fault{failing, c.lastError, h.dropBlocked}
+		return fault{code: failing, cause: c.lastError, handled: h.dropBlocked}
 	case stalled:
-		return fault{failing, fmt.Sprintf("no write has completed for %s", c.stallAfter), h.dropBlocked}
+		return fault{code: failing, cause: fmt.Sprintf("no write has completed for %s", c.stallAfter), handled: h.dropBlocked}
 	case !c.connectingSince.IsZero() && now.Sub(c.connectingSince) > stallAfter:
-		return fault{disconnected, fmt.Sprintf("still connecting after %s", stallAfter), h.dropBlocked}
+		return fault{code: disconnected, cause: fmt.Sprintf("still connecting after %s", stallAfter), handled: h.dropBlocked}
 	case !failed, c.kind == kindInput && c.failedAt.Sub(c.failingSince) < settleAfter:
 		return fault{}
 	}
-	return fault{failing, c.lastError, h.drops(c.lastError) || h.fallback && c.failures < fallbackFailures}
+	fallbackHandles := h.fallback && c.failures < fallbackFailures
+	return fault{code: failing, cause: c.lastError, handled: h.drops(c.lastError) || fallbackHandles}
 }
 
 // health returns the component's health and its fault. Neither is redacted or limited in length.

@@ -160,8 +160,8 @@ func TestProberDialsOnlyWithoutAConnection(t *testing.T) {
 	}
 	defer listener.Close()
 	p := prober{target: target{addresses: []string{listener.Addr().String()}}}
-	sparing := prober{target: target{addresses: p.addresses, sparing: true}}
-	if err := errors.Join(p.check(t.Context()), sparing.check(t.Context())); err != nil {
+	limitDials := prober{target: target{addresses: p.addresses, limitDials: true}}
+	if err := errors.Join(p.check(t.Context()), limitDials.check(t.Context())); err != nil {
 		t.Fatal(err)
 	}
 	client, err := net.Dial("tcp", p.addresses[0])
@@ -183,8 +183,8 @@ func TestProberDialsOnlyWithoutAConnection(t *testing.T) {
 	if err := p.check(t.Context()); err == nil {
 		t.Error("a stopped server is reachable")
 	}
-	if err := sparing.check(t.Context()); err != nil {
-		t.Errorf("a sparing prober dialed twice: %v", err)
+	if err := limitDials.check(t.Context()); err != nil {
+		t.Errorf("a limitDials prober dialed twice: %v", err)
 	}
 }
 

@@ -72,7 +72,7 @@ func (h *host) log(text string) {
 	text = h.redactor.Redact(text)
 	line, _ := json.Marshal(hostEvent{Log: text[:min(len(text), supervise.MaxLine/2)]})
 	if len(line) >= supervise.MaxLine {
-		line, _ = json.Marshal(hostEvent{Log: text[:supervise.MaxLine/8]}) // an escape takes up to six bytes
+		line, _ = json.Marshal(hostEvent{Log: text[:supervise.MaxLine/8]}) // JSON escaping expands a byte to at most six
 	}
 	_, _ = h.events.Write(append(line, '\n'))
 }
@@ -94,7 +94,8 @@ func (h *host) run(terminated <-chan os.Signal) *hubv1.Failure {
 	cancel()
 	reporter.Wait()
 	s := h.status()
-	if s.Finished = finished; finished {
+	s.Finished = finished
+	if finished {
 		s.Health.Problem = nil
 	}
 	if failed != nil {

@@ -20,7 +20,8 @@ func (c *component) logKafka(level slog.Level, message, broker string, hasError 
 	}
 }
 
-// brokerFailed attributes an input's consecutive failures to a broker, unless they began otherwise.
+// brokerFailed attributes an input's consecutive failures to broker, unless the first of them was
+// not a broker's failure.
 func (c *component) brokerFailed(broker string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

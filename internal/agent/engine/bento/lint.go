@@ -51,7 +51,7 @@ func (r Rules) Lint(content string) []hubv1.Lint {
 		if c.kind == "input" && c.name == "stdin" {
 			p.warnf(c.key, "stdin ends at once without a message, because streams have no standard input")
 		}
-		if bind := text(c.config, "bind"); c.kind == "input" && c.name == "nats_jetstream" && text(c.config, "subject") == "" && (bind == "" || bind == "false") {
+		if c.kind == "input" && c.name == "nats_jetstream" && !hasSubjectOrBind(c.config) {
 			p.errorf(c.key, "nats_jetstream needs a subject, or bind: true to use an existing consumer")
 		}
 	}
@@ -62,6 +62,12 @@ func (r Rules) Lint(content string) []hubv1.Lint {
 		return cmp.Or(cmp.Compare(a.Line, b.Line), cmp.Compare(a.Column, b.Column), cmp.Compare(a.Message, b.Message))
 	})
 	return slices.Compact(p.lints) // aliases repeat their anchor's problems
+}
+
+func hasSubjectOrBind(config *yaml.Node) bool {
+	bind := text(config, "bind")
+	binds := bind != "" && bind != "false"
+	return binds || text(config, "subject") != ""
 }
 
 type linter struct {
@@ -78,7 +84,8 @@ const standIn = "1"
 var importStatement = regexp.MustCompile(`(?m)^\s*(import|from)\s+"`)
 
 func (l *linter) substitute(p *pipeline, v *value) {
-	n, isCode := v.node, false
+	n := v.node
+	isCode := false
 	if err := secrets.CheckReferences(n.Value); err != nil {
 		p.errorf(n, "%v", err)
 	}
@@ -86,8 +93,10 @@ func (l *linter) substitute(p *pipeline, v *value) {
 		if u.name == "" {
 			checkSecret(p, v, u)
 		}
-		v.unknown = v.unknown || !u.hasDefault
-		isCode = isCode || !u.hasDefault && u.at == inCode
+		if !u.hasDefault {
+			v.unknown = true
+			isCode = isCode || u.at == inCode
+		}
 		return standIn, !u.hasDefault
 	})
 	if lexed.at != inPlainText && nesting(expanded) > maxNesting {
@@ -106,7 +115,8 @@ func (l *linter) substitute(p *pipeline, v *value) {
 		return
 	}
 	if v.unknown {
-		p.unchecked[n], l.partial[n] = true, !isCode
+		p.unchecked[n] = true
+		l.partial[n] = !isCode
 		if v.field.Kind == "map" || v.field.Kind == "array" {
 			expanded = ""
 		} else if v.field.Type == "bool" {
@@ -129,7 +139,8 @@ var (
 // checkSecret reports a reference at which some values would be read as syntax.
 func checkSecret(p *pipeline, v *value, u use) {
 	name, encoded := strings.CutSuffix(strings.TrimPrefix(u.text[:len(u.text)-1], "${secret:"), "|url")
-	before, after := u.before[max(0, len(u.before)-256):], u.after[:min(len(u.after), 256)]
+	before := u.before[max(0, len(u.before)-256):]
+	after := u.after[:min(len(u.after), 256)]
 	switch {
 	case u.at == inCode || u.at == inString || u.at == inRawString:
 		p.errorf(v.node, `%s: %s is not allowed in Bloblang, where its value could become code: use secret(%q)`, v.name(), u.text, name)
@@ -173,13 +184,14 @@ func (l *linter) runBento(p *pipeline) {
 	}
 }
 
-// containsUnchecked reports whether a rule for n as a whole may have seen a stand-in.
+// containsUnchecked reports whether n or a descendant is unchecked. Bento's rules for n may then
+// have seen a stand-in.
 func (p *pipeline) containsUnchecked(n *yaml.Node) bool {
 	return p.unchecked[n] || slices.ContainsFunc(n.Content, p.containsUnchecked)
 }
 
-// locate moves lint to a column of the line of n's value with the given index, if that line appears
-// verbatim in the config.
+// locate converts a position in n's value, given as a line index and a column, to a position in the
+// config, and stores it in lint. It sets the column only if the line appears verbatim in the config.
 func (l *linter) locate(lint *hubv1.Lint, n *yaml.Node, index, column int) {
 	if n.Style == yaml.LiteralStyle {
 		lint.Line += 1 + index

@@ -95,7 +95,9 @@ func (m *monitor) keepProbing(c *component) {
 	var messages int64
 	for {
 		if h, _ := c.health(); h.Messages != messages {
-			messages, p.dialed = h.Messages, false // a proper connection resets the server's count
+			// A real connection resets MySQL's count of connection errors.
+			messages = h.Messages
+			p.dialed = false
 		}
 		if c.needsProbe() {
 			c.probed(p.check(context.Background()))
@@ -135,22 +137,26 @@ func (m *monitor) read() (s status) {
 			s.Health.Problem = &hubv1.Failure{Class: hubv1.ClassTransient, Code: f.code, Message: m.errorText(c.name() + ": " + f.cause)}
 		}
 	}
-	if s.Health.Delivered = s.Output > 0; !s.Health.Delivered && s.Health.Problem == nil {
+	s.Health.Delivered = s.Output > 0
+	if !s.Health.Delivered && s.Health.Problem == nil {
 		s.Health.Problem = m.rejectsAll(s.Input)
 	}
 	return s
 }
 
 // rejectsAll returns a problem if one component has caused all the received messages to be rejected.
-// Rejecting some is what the config asks for.
+// Rejecting only some messages is not a problem, because the config asks for it.
 func (m *monitor) rejectsAll(received int64) *hubv1.Failure {
 	components := m.sorted()
 	rejectErrored := lookup(lookup(m.topology.root, kindOutput), "reject_errored") != nil &&
 		!slices.ContainsFunc(components, func(c *component) bool { return c.typ == "catch" })
 	for _, c := range components {
 		h, _ := c.health()
-		rejects := c.typ == "reject" && !c.handling.fallback && !c.handling.drops(h.LastError) || c.kind == kindProcessor && rejectErrored
-		if rejects && received >= fallbackFailures && h.Errors >= received && h.LastErrorAt != nil && time.Since(*h.LastErrorAt) < forgetAfter {
+		rejectOutput := c.typ == "reject" && !c.handling.fallback && !c.handling.drops(h.LastError)
+		rejectingProcessor := c.kind == kindProcessor && rejectErrored
+		allFailed := received >= fallbackFailures && h.Errors >= received
+		recent := h.LastErrorAt != nil && time.Since(*h.LastErrorAt) < forgetAfter
+		if (rejectOutput || rejectingProcessor) && allFailed && recent {
 			message := m.errorText(c.name() + ": every message is rejected: " + h.LastError)
 			return &hubv1.Failure{Class: hubv1.ClassTransient, Code: hubv1.CodeComponentFailing, Message: message}
 		}
@@ -165,7 +171,9 @@ func (m *monitor) incomplete() *hubv1.Failure {
 	var inputEnd time.Time
 	for _, c := range m.sorted() {
 		c.mu.Lock()
-		failed, cause := c.unread || c.kind == kindInput && c.connectFailed, c.lastError
+		inputDisconnected := c.kind == kindInput && c.connectFailed
+		failed := c.readFailed || inputDisconnected
+		cause := c.lastError
 		if c.closedAt.After(inputEnd) {
 			inputEnd = c.closedAt
 		}
@@ -189,7 +197,8 @@ func (m *monitor) incomplete() *hubv1.Failure {
 // errorText redacts text before it shortens it, since part of a secret would not be recognized. It
 // keeps the end, where Go errors have their cause.
 func (m *monitor) errorText(text string) string {
-	if text = m.redact(text); len(text) > maxErrorText {
+	text = m.redact(text)
+	if len(text) > maxErrorText {
 		text = text[:maxErrorText/2] + "..." + text[len(text)-maxErrorText/2+len("..."):]
 	}
 	return strings.ToValidUTF8(text, "")

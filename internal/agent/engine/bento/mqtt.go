@@ -67,9 +67,21 @@ type mqttSession struct {
 
 func newMQTTSession(conf *service.ParsedConfig) (*mqttSession, error) {
 	var errs []error
-	text := func(path ...string) string { v, err := conf.FieldString(path...); errs = append(errs, err); return v }
-	number := func(path ...string) int { v, err := conf.FieldInt(path...); errs = append(errs, err); return v }
-	flag := func(path ...string) bool { v, err := conf.FieldBool(path...); errs = append(errs, err); return v }
+	text := func(path ...string) string {
+		v, err := conf.FieldString(path...)
+		errs = append(errs, err)
+		return v
+	}
+	number := func(path ...string) int {
+		v, err := conf.FieldInt(path...)
+		errs = append(errs, err)
+		return v
+	}
+	flag := func(path ...string) bool {
+		v, err := conf.FieldBool(path...)
+		errs = append(errs, err)
+		return v
+	}
 
 	urls, urlsErr := conf.FieldURLList("urls")
 	topics, topicsErr := conf.FieldStringList("topics")
@@ -195,8 +207,10 @@ func (c *mqttConn) track(m mqtt.Message) service.AckFunc {
 	return func(context.Context, error) error {
 		c.mu.Lock()
 		defer c.mu.Unlock()
-		for d.done = true; len(c.inFlight) > 0 && c.inFlight[0].done; c.inFlight = c.inFlight[1:] {
+		d.done = true
+		for len(c.inFlight) > 0 && c.inFlight[0].done {
 			c.inFlight[0].message.Ack()
+			c.inFlight = c.inFlight[1:]
 		}
 		return nil
 	}

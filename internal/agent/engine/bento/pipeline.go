@@ -112,10 +112,12 @@ func (p *pipeline) removeIgnored() {
 
 // walk records the components and values in n. It skips what Bento's linter rejects.
 func (p *pipeline) walk(n *yaml.Node, f *field, owner *instance) {
-	isComponent, isObject := catalog()[f.Type] != nil, len(f.Children) > 0
+	isComponent := catalog()[f.Type] != nil
+	isObject := len(f.Children) > 0
 	isCollection := f.Kind != "" && f.Kind != "scalar"
+	isStructured := isComponent || isObject || f.Kind == "2darray"
 	switch {
-	case n.Kind == yaml.ScalarNode && (isComponent || isObject || f.Kind == "2darray") && reference.MatchString(n.Value):
+	case n.Kind == yaml.ScalarNode && isStructured && reference.MatchString(n.Value):
 		p.unchecked[n] = true
 		p.errorf(n, "%s: %s", cmp.Or(f.Name, owner.name), onlyValues)
 	case isComponent && !isCollection:
@@ -134,7 +136,8 @@ func (p *pipeline) walk(n *yaml.Node, f *field, owner *instance) {
 			}
 		}
 	default:
-		key, element := &field{Name: f.Name, Type: "string"}, f.element()
+		key := &field{Name: f.Name, Type: "string"}
+		element := f.element()
 		for pair := range slices.Chunk(n.Content, 2) {
 			if pair[0].Kind == yaml.ScalarNode && reference.MatchString(pair[0].Value) {
 				p.walk(pair[0], key, owner)
@@ -147,7 +150,8 @@ func (p *pipeline) walk(n *yaml.Node, f *field, owner *instance) {
 const onlyValues = "a variable or secret can supply a value or a list of values, but not a component or an object"
 
 func (p *pipeline) walkComponent(n *yaml.Node, f *field) {
-	kind, specs := f.Type, catalog()[f.Type]
+	kind := f.Type
+	specs := catalog()[f.Type]
 	if n.Tag == "!!null" && f.Optional {
 		return
 	}
@@ -202,7 +206,8 @@ func unknownComponent(kind, name string) string {
 	case kind == "output" && name == "postgres":
 		return problem + ": use sql_raw or sql_insert with driver: postgres; " + listHint
 	}
-	best, limit := "", min(3, (len(name)+1)/3)+1
+	best := ""
+	limit := min(3, (len(name)+1)/3) + 1
 	for _, candidate := range slices.Sorted(maps.Keys(catalog()[kind])) {
 		if len(name) > len(candidate)+limit {
 			continue

@@ -50,9 +50,9 @@ var (
 type target struct {
 	// addresses are alternatives. Each is host:port or the path of a Unix socket.
 	addresses []string
-	// sparing means that the server counts bare connections against the client: MySQL blocks a host
+	// limitDials means that the server counts bare connections against the client: MySQL blocks a host
 	// after max_connect_errors of them.
-	sparing bool
+	limitDials bool
 }
 
 // targetOf returns the servers in a component's fields, leaving out those that it cannot determine.
@@ -63,7 +63,7 @@ func targetOf(typ string, conf *yaml.Node) (t target) {
 	if dsn := text(conf, "dsn"); dsn != "" {
 		driver := text(conf, "driver")
 		if a := databaseAddress(driver, dsn); a != "" {
-			t = target{addresses: []string{a}, sparing: driver == "mysql"}
+			t = target{addresses: []string{a}, limitDials: driver == "mysql"}
 		}
 		return t
 	}
@@ -154,7 +154,7 @@ func (p *prober) check(ctx context.Context) (err error) {
 		p.dialed = false
 		return nil
 	}
-	if p.sparing && p.dialed {
+	if p.limitDials && p.dialed {
 		return nil
 	}
 	results := make(chan error, len(p.addresses))

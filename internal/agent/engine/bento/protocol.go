@@ -55,14 +55,23 @@ func (s status) encode() []byte {
 		if len(line) < supervise.MaxLine-1 || len(s.Components) == 0 {
 			return append(line, '\n')
 		}
-		s.Components = mostImportant(s.Components, min(len(s.Components)-1, len(s.Components)*supervise.MaxLine/len(line)))
+		fitting := len(s.Components) * supervise.MaxLine / len(line) // an estimate
+		s.Components = mostImportant(s.Components, min(fitting, len(s.Components)-1))
 	}
 }
 
 // mostImportant returns n of the components, in their original order.
 func mostImportant(components []hubv1.ComponentHealth, n int) []hubv1.ComponentHealth {
 	rank := func(c hubv1.ComponentHealth) int {
-		return slices.Index([]bool{!c.Healthy, c.Kind != kindProcessor, c.Errors > 0, true}, true)
+		switch {
+		case !c.Healthy:
+			return 0
+		case c.Kind != kindProcessor:
+			return 1
+		case c.Errors > 0:
+			return 2
+		}
+		return 3
 	}
 	kept := slices.SortedStableFunc(slices.Values(components), func(a, b hubv1.ComponentHealth) int { return rank(a) - rank(b) })[:n]
 	return slices.DeleteFunc(slices.Clone(components), func(c hubv1.ComponentHealth) bool { return !slices.Contains(kept, c) })

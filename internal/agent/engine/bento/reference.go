@@ -43,6 +43,7 @@ func expand(v *value, get func(use) (string, bool)) (string, *lexer) {
 			literal(s[end:m[0]])
 			end = m[1]
 			u := use{text: s[m[0]:end], before: s[:m[0]], after: s[end:], at: l.at}
+			// m[2:4] locates the name and m[4:6] the default. The escaped form has neither.
 			if m[2] < 0 {
 				literal("$" + u.text[2:len(u.text)-1])
 				continue
@@ -66,7 +67,7 @@ func expand(v *value, get func(use) (string, bool)) (string, *lexer) {
 	return out.String(), l
 }
 
-// unquote decodes s if it is a quoted YAML string, as the default in ${NAME:""} is to Bento.
+// unquote decodes s if it is a quoted YAML string. Bento reads the default in ${NAME:""} that way.
 func unquote(s string) string {
 	if strings.HasPrefix(s, `"`) || strings.HasPrefix(s, "'") {
 		if n, lints := strict.Parse(s); len(lints) == 0 && n.Kind == yaml.ScalarNode {
@@ -106,9 +107,11 @@ func tagOf(s string) string {
 }
 
 func (v *value) assignCollection(s string) error {
-	kind, invalid := yaml.SequenceNode, errors.New("must be a list of values, such as [a, b]")
+	kind := yaml.SequenceNode
+	invalid := errors.New("must be a list of values, such as [a, b]")
 	if v.field.Kind == "map" {
-		kind, invalid = yaml.MappingNode, errors.New("must be a map of values, such as {a: b}")
+		kind = yaml.MappingNode
+		invalid = errors.New("must be a map of values, such as {a: b}")
 	}
 	var items []*yaml.Node
 	switch trimmed := strings.TrimSpace(s); {
@@ -127,6 +130,9 @@ func (v *value) assignCollection(s string) error {
 	for _, item := range items {
 		item.Line, item.Column = v.node.Line, v.node.Column
 	}
-	v.node.Kind, v.node.Tag, v.node.Value, v.node.Content = kind, "", "", items
+	v.node.Kind = kind
+	v.node.Tag = ""
+	v.node.Value = ""
+	v.node.Content = items
 	return nil
 }

@@ -57,7 +57,8 @@ func resolve(content string, secret func(string) (string, error), variable func(
 	if r.err != nil {
 		return job{}, r.err
 	}
-	if r.job.Config = encode(root).out.String(); len(r.job.Config) > maxResolved {
+	r.job.Config = encode(root).out.String()
+	if len(r.job.Config) > maxResolved {
 		return job{}, engine.InvalidConfig("config exceeds %d MiB after substituting variables and secrets", maxResolved>>20)
 	}
 	r.job.Server, r.job.Grace = p.server, engine.StopGrace
@@ -67,15 +68,16 @@ func resolve(content string, secret func(string) (string, error), variable func(
 	return r.job, nil
 }
 
-// reject records that v is unusable, unless err is nil. It uses the codes for absent values, after
-// which the agent retries when the node changes.
+// reject records that v is unusable, unless err is nil. It reports the value as missing, so that
+// the agent tries again when the variable or secret changes.
 func (r *resolver) reject(v *value, err error) {
 	if err == nil || r.err != nil {
 		return
 	}
 	where := fmt.Sprintf("line %d: %s: %v", v.node.Line, v.name(), err)
 	if len(v.variables) > 0 {
-		r.err = engine.Errorf(hubv1.ClassPermanent, hubv1.CodeVariableMissing, "no usable value for ${%s} on this node: %s", strings.Join(v.variables, "}, ${"), where)
+		r.err = engine.Errorf(hubv1.ClassPermanent, hubv1.CodeVariableMissing,
+			"no usable value for ${%s} on this node: %s", strings.Join(v.variables, "}, ${"), where)
 	} else {
 		r.err = engine.Errorf(hubv1.ClassTransient, "secret_missing", "no usable value for %s on this node: %s", strings.Join(v.secrets, ", "), where)
 	}
@@ -85,7 +87,8 @@ func (r *resolver) substitute(_ *pipeline, v *value) {
 	isCollection := v.field.Kind == "array" || v.field.Kind == "map"
 	expanded, l := expand(v, func(u use) (string, bool) {
 		s, ok := r.get(v, u)
-		if r.size += len(s); r.size > maxSubstituted {
+		r.size += len(s)
+		if r.size > maxSubstituted {
 			r.err = cmp.Or[error](r.err, engine.InvalidConfig("variables and secrets expand to more than %d MiB", maxSubstituted>>20))
 			return "", true
 		}
@@ -107,7 +110,8 @@ func (r *resolver) substitute(_ *pipeline, v *value) {
 	for _, name := range l.secrets {
 		if _, done := r.job.NamedSecrets[name]; !done {
 			s, err := secrets.Expand("${secret:"+name+"}", r.secret)
-			r.job.NamedSecrets[name], r.err = []byte(s), cmp.Or(r.err, err)
+			r.job.NamedSecrets[name] = []byte(s)
+			r.err = cmp.Or(r.err, err)
 		}
 	}
 	for _, name := range slices.DeleteFunc(l.variables, func(name string) bool { return name == "" }) {
@@ -124,7 +128,8 @@ func (r *resolver) get(v *value, u use) (string, bool) {
 	}
 	if u.name == "" {
 		s, err := secrets.Expand(u.text, r.secret)
-		v.secrets, r.err = append(v.secrets, u.text), cmp.Or(r.err, err)
+		v.secrets = append(v.secrets, u.text)
+		r.err = cmp.Or(r.err, err)
 		return s, true
 	}
 	s, ok := r.variable(u.name)
@@ -141,7 +146,8 @@ func (r *resolver) get(v *value, u use) (string, bool) {
 var inert = regexp.MustCompile(`^[\w.-]*$`)
 
 // escape returns the text that stands for s at the position of u. Only a variable outside of any
-// Bloblang string is code. The linter rejects secrets in Bloblang; checking them here is a second defense.
+// Bloblang string is code. The linter rejects secrets in Bloblang;
+// checking them here is a second defense.
 func escape(s string, u use) (string, error) {
 	switch {
 	case u.at == inTemplateText:

@@ -38,7 +38,8 @@ func (f *field) child(name string) *field {
 // element returns the description of the elements of a list or map.
 func (f *field) element() *field {
 	e := *f
-	if e.Kind = "scalar"; f.Kind == "2darray" {
+	e.Kind = "scalar"
+	if f.Kind == "2darray" {
 		e.Kind = "array"
 	}
 	return &e

@@ -35,7 +35,10 @@ const (
 // if the config omits the field. add loads a part of the config.
 func (p *pipeline) configureServer(key, http *yaml.Node, add func(*yaml.Node, *field)) {
 	i := slices.IndexFunc(p.components, func(c *instance) bool {
-		return c.name == "dynamic" || c.name == "http_server" && text(c.config, "address") == ""
+		if c.name == "http_server" {
+			return text(c.config, "address") == ""
+		}
+		return c.name == "dynamic"
 	})
 	if i < 0 {
 		if key != nil && text(http, "enabled") != "false" {
@@ -88,7 +91,7 @@ func (s *sharedServer) probe(ctx context.Context) error {
 func (s *sharedServer) await(ctx context.Context) error {
 	address, err := net.ResolveTCPAddr("tcp", s.Address)
 	if err != nil {
-		return err
+		return fmt.Errorf("resolve http.address: %w", err)
 	}
 	tick := time.NewTicker(listenPoll)
 	defer tick.Stop()

@@ -80,7 +80,8 @@ func (l *lexer) code(s string) int {
 	case s[0] == '{' && l.braces > 0:
 		l.braces++
 	case s[0] == '}' && l.braces > 0:
-		if l.braces--; l.braces == 0 {
+		l.braces--
+		if l.braces == 0 {
 			l.at = inTemplateText
 		}
 	}

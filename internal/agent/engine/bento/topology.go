@@ -151,7 +151,8 @@ func (t *topology) walk(kind string, c located, h handling) {
 	case c.path == kind:
 		key = c.path
 	default:
-		key, t.edited = generatedLabel+strings.ReplaceAll(c.path, ".", "_"), true
+		key = generatedLabel + strings.ReplaceAll(c.path, ".", "_")
+		t.edited = true
 		if empty := lookup(c.node, "label"); empty != nil {
 			empty.SetString(key)
 		} else {

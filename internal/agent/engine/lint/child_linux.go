@@ -60,14 +60,14 @@ func Confine(l Limits) error {
 	// Opening a file also makes the runtime create its poller, which it could not do later.
 	statm, err := os.ReadFile("/proc/self/statm")
 	if err != nil {
-		return err
+		return fmt.Errorf("measure memory use: %w", err)
 	}
 	var size, data, other uint64
 	if _, err := fmt.Sscan(string(statm), &size, &other, &other, &other, &other, &data); err != nil {
 		return fmt.Errorf("parse /proc/self/statm: %w", err)
 	}
 	if err := closeInherited(); err != nil {
-		return err
+		return fmt.Errorf("close inherited descriptors: %w", err)
 	}
 	// If the machine runs out of memory, the kernel should kill this process first.
 	_ = os.WriteFile("/proc/self/oom_score_adj", []byte("1000"), 0)

@@ -31,7 +31,7 @@ var outOfMemory = regexp.MustCompile(`out of memory|cannot allocate memory|pthre
 func runChild(ctx context.Context, command []string, j job, content string) ([]hubv1.Lint, error) {
 	arg, err := json.Marshal(j)
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("encode job: %w", err)
 	}
 	ctx, cancel := context.WithTimeout(ctx, j.Limits.Time)
 	defer cancel()
@@ -39,7 +39,9 @@ func runChild(ctx context.Context, command []string, j job, content string) ([]h
 	cmd := exec.CommandContext(ctx, command[0], append(slices.Clone(command[1:]), string(arg))...)
 	cmd.Args[0] = os.Args[0] // for ps
 	cmd.Env, cmd.Dir = []string{}, "/"
-	cmd.Stdin, cmd.Stdout, cmd.Stderr = strings.NewReader(content), stdout, stderr
+	cmd.Stdin = strings.NewReader(content)
+	cmd.Stdout = stdout
+	cmd.Stderr = stderr
 	// In its own process group, the child does not receive a terminal's interrupt.
 	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL, Setpgid: true}
 	// The kernel sends Pdeathsig when the starting thread exits, so keep that thread.
@@ -47,7 +49,8 @@ func runChild(ctx context.Context, command []string, j job, content string) ([]h
 	err = cmd.Run()
 	runtime.UnlockOSThread()
 
-	state, report := cmd.ProcessState, string(stderr.data)
+	state := cmd.ProcessState
+	report := string(stderr.data)
 	cause, _, _ := strings.Cut(report, "\n")
 	result, started := bytes.CutPrefix(stdout.data, []byte(startedMarker))
 	switch {

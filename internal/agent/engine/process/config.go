@@ -62,7 +62,8 @@ type CPU int
 
 // UnmarshalText parses values such as "500m" and "1.5".
 func (c *CPU) UnmarshalText(text []byte) error {
-	s, scale := string(text), 1000.0
+	s := string(text)
+	scale := 1000.0
 	if milli, ok := strings.CutSuffix(s, "m"); ok {
 		s, scale = milli, 1
 	}
@@ -77,16 +78,23 @@ func (c *CPU) UnmarshalText(text []byte) error {
 // Memory is a memory limit in MiB.
 type Memory int
 
+const (
+	minMemoryMiB = 4
+	maxMemoryMiB = 1 << 24
+)
+
 // UnmarshalText parses values such as "256Mi" and "2Gi".
 func (m *Memory) UnmarshalText(text []byte) error {
-	s, scale := string(text), 0
+	s := string(text)
+	scale := 0
 	for unit, mib := range map[string]int{"Mi": 1, "MiB": 1, "Gi": 1024, "GiB": 1024} {
 		if n, ok := strings.CutSuffix(s, unit); ok {
 			s, scale = n, mib
 		}
 	}
 	n, err := strconv.Atoi(s)
-	if err != nil || scale == 0 || n < 1 || n*scale < 4 || n > 1<<24/scale {
+	wellFormed := err == nil && scale != 0 && n >= 1
+	if !wellFormed || n > maxMemoryMiB/scale || n*scale < minMemoryMiB {
 		return fmt.Errorf("invalid memory quantity %q: use a value from 4Mi to 16384Gi, such as 256Mi or 2Gi", text)
 	}
 	*m = Memory(n * scale)

@@ -231,7 +231,8 @@ func exitFailure(exit supervise.Exit, c Content) *hubv1.Failure {
 	case exit.Lost:
 		f.Code, f.Message = "supervisor_lost", "the supervisor of "+c.Command+" was killed"
 	case exit.Signal != 0:
-		f.Code, f.Message = "signal", fmt.Sprintf("%s was killed by signal %d (%s)", c.Command, exit.Signal, syscall.Signal(exit.Signal))
+		f.Code = "signal"
+		f.Message = fmt.Sprintf("%s was killed by signal %d (%s)", c.Command, exit.Signal, syscall.Signal(exit.Signal))
 	case exit.Code == 0 && c.Restart != RestartAlways:
 		return nil
 	}

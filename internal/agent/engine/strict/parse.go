@@ -65,10 +65,12 @@ func firstInvalidLine(content string) int {
 	for line := range strings.Lines(content) {
 		ends = append(ends, ends[len(ends)-1]+len(line))
 	}
-	good, bad := 0, len(ends)-1
+	good := 0
+	bad := len(ends) - 1
 	reparsed := 0
 	parses := func(lines int) bool {
-		if reparsed += ends[lines]; reparsed > maxReparseBytes {
+		reparsed += ends[lines]
+		if reparsed > maxReparseBytes {
 			return false
 		}
 		_, err := parseAll(content[:ends[lines]])

@@ -30,7 +30,7 @@ func dial(ctx context.Context, dir string) (*connection, error) {
 		return nil, ErrGone
 	}
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("connect to the supervisor: %w", err)
 	}
 	return newConnection(conn), nil
 }

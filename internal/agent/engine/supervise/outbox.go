@@ -110,7 +110,11 @@ func (o *outbox) deliver(hello event, send func(event) error) {
 			e.State = o.currentLocked()
 		}
 		e.Lines, e.Dropped = o.lines, o.dropped
-		o.lines, o.size, o.dropped, o.dirty, o.sendingSince = nil, 0, 0, false, time.Now()
+		o.lines = nil
+		o.size = 0
+		o.dropped = 0
+		o.dirty = false
+		o.sendingSince = time.Now()
 		o.changed.Broadcast()
 		o.mu.Unlock()
 		stalled := time.AfterFunc(stallAfter, func() { o.change(func() {}) })
@@ -120,7 +124,10 @@ func (o *outbox) deliver(hello event, send func(event) error) {
 		o.sendingSince = time.Time{}
 		if err != nil {
 			newer := o.lines
-			o.lines, o.size, o.dropped, o.attached = nil, 0, o.dropped+e.Dropped, false
+			o.lines = nil
+			o.size = 0
+			o.dropped = o.dropped + e.Dropped
+			o.attached = false
 			o.push(append(e.Lines, newer...)...)
 		}
 		o.changed.Broadcast()

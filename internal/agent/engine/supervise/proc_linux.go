@@ -40,7 +40,8 @@ func findProcesses(tokens []string, members []int) []int {
 	var found []int
 	for _, p := range procs {
 		environ, _ := p.Environ()
-		if p.PID == os.Getpid() || !slices.Contains(members, p.PID) && !slices.ContainsFunc(environ, hasToken) {
+		belongs := slices.Contains(members, p.PID) || slices.ContainsFunc(environ, hasToken)
+		if !belongs || p.PID == os.Getpid() {
 			continue
 		}
 		if stat, err := p.Stat(); err == nil && isAlive(stat) {

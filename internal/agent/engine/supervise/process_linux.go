@@ -114,19 +114,19 @@ func (p *Process) launch(ctx context.Context, program Program) (event, error) {
 // spawn creates the run's socket, connects to it and starts a shim that inherits it.
 func (p *Process) spawn(ctx context.Context, socket string) error {
 	if err := os.MkdirAll(filepath.Dir(socket), 0o700); err != nil {
-		return err
+		return fmt.Errorf("create run directory: %w", err)
 	}
 	listener, err := fspath.Listen(ctx, socket)
 	if err != nil {
-		return err
+		return fmt.Errorf("create socket: %w", err)
 	}
 	defer func() { _ = listener.Close() }()
 	if err := os.Chmod(socket, 0o600); err != nil {
-		return err
+		return fmt.Errorf("restrict socket: %w", err)
 	}
 	file, err := listener.(*net.UnixListener).File()
 	if err != nil {
-		return err
+		return fmt.Errorf("duplicate socket: %w", err)
 	}
 	defer func() { _ = file.Close() }()
 	if p.conn, err = dial(ctx, filepath.Dir(socket)); err != nil {
@@ -271,12 +271,12 @@ func (p *Process) handle(e event) {
 	}
 }
 
-func (p *Process) send(o command) {
+func (p *Process) send(request command) {
 	if p.isDone() || p.attached.Err() != nil {
 		return
 	}
 	// The write fails only if the shim has exited. SIGCONT undoes any SIGSTOP from the program.
-	_ = json.NewEncoder(p.conn).Encode(o)
+	_ = json.NewEncoder(p.conn).Encode(request)
 	_ = syscall.Kill(p.run.ShimPID, syscall.SIGCONT)
 }
 

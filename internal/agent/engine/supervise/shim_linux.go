@@ -5,6 +5,7 @@ import (
 	"bytes"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"io"
 	"io/fs"
 	"maps"
@@ -112,7 +113,7 @@ func (s *shim) start() error {
 	}
 	for _, file := range s.config.Run.Group.ProcsFiles() {
 		if err := os.WriteFile(file, []byte("0"), 0); err != nil {
-			return err
+			return fmt.Errorf("join cgroup: %w", err)
 		}
 	}
 	s.pid, err = syscall.ForkExec(s.config.Argv[0], s.config.Argv, &syscall.ProcAttr{
@@ -131,7 +132,7 @@ func (s *shim) start() error {
 func (s *shim) pipes() ([]*os.File, error) {
 	stdin, input, err := os.Pipe()
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("create stdin pipe: %w", err)
 	}
 	go func() {
 		// The program is not required to read its input.
@@ -145,7 +146,7 @@ func (s *shim) pipes() ([]*os.File, error) {
 	for _, source := range sources {
 		r, w, err := os.Pipe()
 		if err != nil {
-			return nil, err
+			return nil, fmt.Errorf("create %s pipe: %w", source, err)
 		}
 		files = append(files, w)
 		s.readers.Go(func() { s.read(source, r) })
@@ -221,14 +222,14 @@ func (s *shim) attach(c *connection) {
 	wg.Go(func() {
 		defer s.outbox.setAttached(false)
 		for {
-			var o command
-			switch err := c.decoder.Decode(&o); {
+			var request command
+			switch err := c.decoder.Decode(&request); {
 			case err != nil:
 				return
-			case o.Kill:
+			case request.Kill:
 				s.kill()
-			case o.Stop > 0:
-				s.stop(o.Stop)
+			case request.Stop > 0:
+				s.stop(request.Stop)
 			}
 		}
 	})
@@ -286,7 +287,10 @@ func (s *shim) finish() {
 		case <-time.After(signalWindow):
 		}
 	}
-	final.Status, final.Stopping, final.Exit, final.CPU = s.outbox.current().Status, exit.Stopped, &exit, stats.CPU
+	final.Status = s.outbox.current().Status
+	final.Stopping = exit.Stopped
+	final.Exit = &exit
+	final.CPU = stats.CPU
 	if exit == (Exit{}) {
 		s.recordCompletion(*final)
 	}

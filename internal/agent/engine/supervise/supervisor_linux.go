@@ -34,7 +34,7 @@ func New(c Config) (*Supervisor, error) {
 	}
 	var err error
 	if c.Dir, err = fspath.Abs(c.Dir); err != nil {
-		return nil, err
+		return nil, fmt.Errorf("resolve the directory of runs: %w", err)
 	}
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)
@@ -67,7 +67,7 @@ func (p *Program) validate() error {
 func Tokens(dir string) ([]string, error) {
 	entries, err := os.ReadDir(dir)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
-		return nil, err
+		return nil, fmt.Errorf("list runs: %w", err)
 	}
 	var tokens []string
 	for _, e := range entries {
