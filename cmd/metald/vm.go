@@ -59,7 +59,7 @@ func vmCommand() *cobra.Command {
 				return errors.New("metald is not running; start it to use consoles")
 			}
 			if err != nil {
-				return err
+				return fmt.Errorf("open the console of %s: %w", args[0], err)
 			}
 			return metal.AttachTerminal(cmd.Context(), conn, cmd.InOrStdin(), cmd.OutOrStdout())
 		},

@@ -3,6 +3,7 @@ package api
 import (
 	"bytes"
 	_ "embed" // the page's template
+	"fmt"
 	"html/template"
 	"maps"
 	"slices"
@@ -32,7 +33,7 @@ func renderPage(doc *huma.OpenAPI) ([]byte, error) {
 	}
 	page, err := template.New("page").Funcs(template.FuncMap{"fields": fields}).Parse(pageText)
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("parse the documentation template: %w", err)
 	}
 	var out bytes.Buffer
 	err = page.Execute(&out, map[string]any{"Info": doc.Info, "Groups": byTag})

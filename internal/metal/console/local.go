@@ -67,7 +67,7 @@ func failLocal(w http.ResponseWriter, err error) {
 // listenLocal listens on a Unix socket, replacing a stale one. The caller must remove it.
 func listenLocal(path string) (net.Listener, error) {
 	if err := fsutil.Remove(path); err != nil {
-		return nil, err
+		return nil, fmt.Errorf("remove stale socket: %w", err)
 	}
 	l, err := fspath.Listen(context.Background(), path)
 	if err != nil {
@@ -75,7 +75,7 @@ func listenLocal(path string) (net.Listener, error) {
 	}
 	if err := os.Chmod(path, 0o600); err != nil {
 		_ = l.Close()
-		return nil, err
+		return nil, fmt.Errorf("restrict access: %w", err)
 	}
 	return l, nil
 }

@@ -98,13 +98,13 @@ func (b *Broker) login(ctx context.Context, r *vm.Record) (*ssh.Client, error) {
 func (b *Broker) connect(ctx context.Context, slot int, config *ssh.ClientConfig) (*ssh.Client, error) {
 	conn, err := b.cfg.Dial(ctx, slot, sshPort)
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("connect to the guest's SSH port: %w", err)
 	}
 	defer context.AfterFunc(ctx, func() { _ = conn.Close() })()
 	c, channels, requests, err := ssh.NewClientConn(conn, "guest", config)
 	if err != nil {
 		_ = conn.Close()
-		return nil, err
+		return nil, fmt.Errorf("log in as %s: %w", config.User, err)
 	}
 	return ssh.NewClient(c, channels, requests), nil
 }
@@ -116,7 +116,7 @@ func sessionKey() (ssh.Signer, string, error) {
 	}
 	signer, err := ssh.NewSignerFromKey(private)
 	if err != nil {
-		return nil, "", err
+		return nil, "", fmt.Errorf("create signer for session key: %w", err)
 	}
 	return signer, strings.TrimSpace(string(ssh.MarshalAuthorizedKey(signer.PublicKey()))) + guest.SessionKeySuffix, nil
 }
@@ -124,21 +124,21 @@ func sessionKey() (ssh.Signer, string, error) {
 func startShell(client *ssh.Client) (session, error) {
 	sh, err := client.NewSession()
 	if err != nil {
-		return session{}, err
+		return session{}, fmt.Errorf("open SSH session: %w", err)
 	}
 	in, err := sh.StdinPipe()
 	if err != nil {
-		return session{}, err
+		return session{}, fmt.Errorf("open shell input: %w", err)
 	}
 	out, err := sh.StdoutPipe()
 	if err != nil {
-		return session{}, err
+		return session{}, fmt.Errorf("open shell output: %w", err)
 	}
 	if err := sh.RequestPty("xterm-256color", 24, 80, ssh.TerminalModes{}); err != nil {
-		return session{}, err
+		return session{}, fmt.Errorf("request a terminal: %w", err)
 	}
 	if err := sh.Shell(); err != nil {
-		return session{}, err
+		return session{}, fmt.Errorf("start shell: %w", err)
 	}
 	return session{
 		output: func(ctx context.Context, s *socket) error {
@@ -209,7 +209,7 @@ func (s *keyTracker) add(ctx context.Context, id, key string) error {
 	defer g.mu.Unlock()
 	err := s.store.Update(ctx, func(tx store.Tx) error { return tx.PutBlob(sessionsPrefix+id, []byte("1")) })
 	if err != nil {
-		return err
+		return fmt.Errorf("store session key marker: %w", err)
 	}
 	g.keys = append(g.keys, key)
 	s.push(ctx, id, g)
@@ -257,7 +257,7 @@ func (s *keyTracker) sweepOnce(ctx context.Context) error {
 		return err
 	})
 	if err != nil {
-		return err
+		return fmt.Errorf("list session key markers: %w", err)
 	}
 	for _, mark := range marks {
 		id := strings.TrimPrefix(mark.Name, sessionsPrefix)
@@ -267,7 +267,7 @@ func (s *keyTracker) sweepOnce(ctx context.Context) error {
 		}
 		if done {
 			if err := s.clearMarker(ctx, id); err != nil {
-				return err
+				return fmt.Errorf("clear session key marker of %s: %w", id, err)
 			}
 		}
 	}
@@ -287,7 +287,7 @@ func (s *keyTracker) sweepOne(ctx context.Context, id string, since time.Time) (
 		return true, nil
 	}
 	if err != nil {
-		return false, err
+		return false, fmt.Errorf("load VM %s: %w", id, err)
 	}
 	return s.push(ctx, id, g) || time.Since(since) > revokeTimeout, nil
 }

@@ -140,7 +140,7 @@ func (c *Controller) Reconcile(ctx context.Context, id string) (reconcile.Result
 			return reconcile.Result{}, nil
 		}
 		if err != nil {
-			return reconcile.Result{}, err
+			return reconcile.Result{}, fmt.Errorf("load VM: %w", err)
 		}
 		obs, err := c.observe(ctx, r, cached)
 		if err != nil {
@@ -152,7 +152,7 @@ func (c *Controller) Reconcile(ctx context.Context, id string) (reconcile.Result
 		case errors.Is(err, store.ErrConflict):
 			continue // the spec changed concurrently
 		case err != nil:
-			return reconcile.Result{}, err
+			return reconcile.Result{}, fmt.Errorf("store VM status: %w", err)
 		}
 		if step.Action == vm.DoNothing {
 			return reconcile.Result{After: step.After}, nil

@@ -3,6 +3,7 @@ package controller
 import (
 	"context"
 	"errors"
+	"fmt"
 	"hash/fnv"
 	"time"
 
@@ -65,7 +66,7 @@ func (c *Controller) observe(ctx context.Context, r *vm.Record, cached *cache) (
 	}
 	if obs.Instance, err = c.cfg.Hypervisor.Probe(ctx, r.Name); err != nil {
 		if !stopRequested(r) {
-			return obs, err
+			return obs, fmt.Errorf("probe the process: %w", err)
 		}
 		c.cfg.Logger.WarnContext(ctx, "stopping VM is unresponsive", "vm", r.Name, "error", err)
 		obs.Instance = lastKnownInstance(r)
@@ -74,7 +75,7 @@ func (c *Controller) observe(ctx context.Context, r *vm.Record, cached *cache) (
 	case err == nil:
 		obs.Disk = &disk
 	case !errors.Is(err, vm.ErrNotFound):
-		return obs, err
+		return obs, fmt.Errorf("look up the disk: %w", err)
 	}
 	now := c.cfg.Now()
 	obs.Image, obs.ImagePinned, obs.ShutdownRequestedAt, obs.SeedDigest = cached.image, cached.imagePinned, cached.shutdownRequestedAt, cached.seedDigest

@@ -93,7 +93,7 @@ func (c *Controller) logShutdownError(ctx context.Context, id string, a vm.Actio
 func (c *Controller) admit(ctx context.Context, r *vm.Record) error {
 	total, err := c.cfg.Host.Total(ctx)
 	if err != nil {
-		return err
+		return fmt.Errorf("get host capacity: %w", err)
 	}
 	return c.cfg.Store.Update(ctx, func(tx store.Tx) error {
 		fresh, err := vm.Records.Get(tx, r.Name)
@@ -235,7 +235,7 @@ func (c *Controller) removeRecord(ctx context.Context, r *vm.Record) error {
 	}
 	waiting, err := vm.LoadAll(ctx, c.cfg.Store)
 	if err != nil {
-		return err
+		return fmt.Errorf("list VMs that wait for capacity: %w", err)
 	}
 	for _, other := range waiting {
 		if !other.Status.Checkpoint.Admitted && other.Name != r.Name {

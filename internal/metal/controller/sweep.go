@@ -19,7 +19,7 @@ var ErrNoRecords = errors.New("found VM disks but no VM records: restore metald.
 func (c *Controller) Sweep(ctx context.Context) error {
 	records, err := vm.LoadAll(ctx, c.cfg.Store)
 	if err != nil {
-		return err
+		return fmt.Errorf("list VMs: %w", err)
 	}
 	ids, slots := map[string]bool{}, map[int]bool{}
 	for _, r := range records {

@@ -37,7 +37,7 @@ func Check(ctx context.Context, cfg Config, out io.Writer) (err error) {
 	defer cancel()
 	for _, f := range runChecks(ctx, cfg) {
 		if _, err := fmt.Fprintf(out, "%-5s %-16s %s\n", f.status, f.name, f.detail); err != nil {
-			return err
+			return fmt.Errorf("print check result: %w", err)
 		}
 		if f.status == statusFail {
 			err = errors.New("this host cannot run VMs: fix the failed checks")

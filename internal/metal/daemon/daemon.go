@@ -193,7 +193,7 @@ func (d *daemon) build(ctx context.Context, stream net.Listener) error {
 	registry.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
 	metrics, err := rest.NewMetrics(registry)
 	if err != nil {
-		return err
+		return fmt.Errorf("register API metrics: %w", err)
 	}
 	d.controllers = reconcile.New(d.store, d.logger, registry)
 	wake := func(id string) { d.controllers.Wake(controller.Name, id) }
@@ -217,7 +217,7 @@ func (d *daemon) build(ctx context.Context, stream net.Listener) error {
 	})
 	d.network, err = linux.New(linux.Config{Prefix: cfg.NamePrefix, Uplink: cfg.Uplink, Metadata: d.guests, Log: d.logger})
 	if err != nil {
-		return err
+		return fmt.Errorf("open the host network: %w", err)
 	}
 	self, err := os.Executable()
 	if err != nil {
@@ -235,13 +235,13 @@ func (d *daemon) build(ctx context.Context, stream net.Listener) error {
 		InUse: func(ctx context.Context) ([]string, error) { return d.vms.ImagesInUse(ctx) },
 	})
 	if err != nil {
-		return err
+		return fmt.Errorf("open the image library: %w", err)
 	}
 	d.disks, err = storage.New(ctx, storage.Config{
 		BaseDir: cfg.BaseDir, GID: cfg.VMUIDBase, Pool: pool, Hypervisor: d.hypervisor, Exclusive: d.unlessMigrating, Logger: d.logger,
 	})
 	if err != nil {
-		return err
+		return fmt.Errorf("open VM disks: %w", err)
 	}
 	var (
 		migrations *migration.Destination
@@ -274,7 +274,7 @@ func (d *daemon) build(ctx context.Context, stream net.Listener) error {
 		Exclusive: d.unlessMigrating, WhileFrozen: d.controller.WhileFrozen, Logger: d.logger, S3: s3.Client{Server: d.server},
 	})
 	if err != nil {
-		return err
+		return fmt.Errorf("open the snapshot store: %w", err)
 	}
 	if err := d.controllers.Add(d.snapshots.Controller()); err != nil {
 		return err
@@ -316,7 +316,7 @@ func (d *daemon) newHypervisor(ctx context.Context, machine qemu.Host) (*qemu.Hy
 	if errors.Is(err, cgroup.ErrUnavailable) {
 		d.logger.WarnContext(ctx, "cgroups are unavailable; VM CPU and memory limits are not enforced", "error", err)
 	} else if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("open cgroups: %w", err)
 	}
 	c.Cgroups = d.cgroups
 	return qemu.New(c)

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"crypto/sha256"
 	"errors"
+	"fmt"
 	"net"
 	"path/filepath"
 	"strings"
@@ -47,7 +48,7 @@ func (cfg *Config) PrepareDev() error {
 		// Each host needs a name of its own, and a certificate for the addresses that others use.
 		addresses, err := net.InterfaceAddrs()
 		if err != nil {
-			return err
+			return fmt.Errorf("list the host's addresses: %w", err)
 		}
 		for _, a := range addresses {
 			hosts = append(hosts, a.(*net.IPNet).IP.String())
@@ -62,7 +63,10 @@ func (cfg *Config) PrepareDev() error {
 	}
 	dir := cfg.PKIDir()
 	cfg.TLSCert, cfg.TLSKey, cfg.TLSCA = filepath.Join(dir, name+".crt"), filepath.Join(dir, name+".key"), filepath.Join(dir, "ca.crt")
-	return pki.EnsureDir(dir, time.Now(), subjects)
+	if err := pki.EnsureDir(dir, time.Now(), subjects); err != nil {
+		return fmt.Errorf("create development certificates: %w", err)
+	}
+	return nil
 }
 
 // derivePrefix gives each development host its own device name prefix.

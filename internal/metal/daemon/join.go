@@ -80,8 +80,11 @@ func (cfg *JoinConfig) hostName() (string, error) {
 		return m.Name, nil
 	}
 	name, err := os.Hostname()
+	if err != nil {
+		return "", fmt.Errorf("get the host name: %w; set --name", err)
+	}
 	name, _, _ = strings.Cut(strings.ToLower(name), ".")
-	return name, err
+	return name, nil
 }
 
 func (cfg *JoinConfig) registration() (r atlasv1.Registration, err error) {
@@ -136,7 +139,7 @@ func (d *daemon) loadMembership(ctx context.Context) error {
 	}
 	region, err := membership.In(d.cfg.BaseDir).Connect(m)
 	if err != nil {
-		return err
+		return fmt.Errorf("configure the connection to the server: %w", err)
 	}
 	d.server = outbound.Origin{URL: region.URL, TLS: region.TLS}
 	if r := m.Registration; r.APIPort != port(d.cfg.Listen) || r.CoordinationPort != port(d.cfg.CoordinationListen) || r.MeshPort != d.cfg.MeshPort {

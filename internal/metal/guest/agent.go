@@ -44,7 +44,7 @@ func (e *agentError) Error() string { return fmt.Sprintf("guest agent: %s: %.200
 func dialAgent(ctx context.Context, socket string) (*agent, error) {
 	conn, err := fspath.Dial(ctx, socket)
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("connect to guest agent: %w", err)
 	}
 	stop := context.AfterFunc(ctx, func() { _ = conn.SetDeadline(time.Unix(1, 0)) })
 	a := &agent{conn: conn, r: bufio.NewReaderSize(conn, maxReply), stop: stop}
@@ -64,7 +64,7 @@ func (a *agent) close() {
 func (a *agent) sync() error {
 	id := rand.Int64()
 	if _, err := a.conn.Write([]byte{sentinel}); err != nil {
-		return err
+		return fmt.Errorf("reset guest agent's parser: %w", err)
 	}
 	if err := a.send("guest-sync-delimited", arguments{"id": id}); err != nil {
 		return err
@@ -80,7 +80,7 @@ func (a *agent) await(id int64) error {
 			continue
 		}
 		if err != nil {
-			return err
+			return fmt.Errorf("wait for guest agent's sync reply: %w", err)
 		}
 		var echoed int64
 		err = a.receive(&echoed)
@@ -106,10 +106,12 @@ type arguments map[string]any
 func (a *agent) send(command string, args arguments) error {
 	request, err := json.Marshal(map[string]any{"execute": command, "arguments": args})
 	if err != nil {
-		return err
+		return fmt.Errorf("encode %s: %w", command, err)
 	}
-	_, err = a.conn.Write(append(request, '\n'))
-	return err
+	if _, err := a.conn.Write(append(request, '\n')); err != nil {
+		return fmt.Errorf("send %s to guest agent: %w", command, err)
+	}
+	return nil
 }
 
 // receive decodes one reply into result.
@@ -120,7 +122,7 @@ func (a *agent) receive(result any) error {
 		return fmt.Errorf("guest agent: reply exceeds %d bytes", maxReply)
 	}
 	if err != nil {
-		return err
+		return fmt.Errorf("read guest agent's reply: %w", err)
 	}
 	var reply struct {
 		Return json.RawMessage `json:"return"`

@@ -98,7 +98,7 @@ func (g *Guests) runKeyScript(ctx context.Context, m *machine, a *agent) error {
 	var started struct{ PID int64 }
 	script := []byte(keyScript(d, false))
 	if err := a.call("guest-exec", arguments{"path": "/bin/sh", "input-data": script, "capture-output": true}, &started); err != nil {
-		return err
+		return fmt.Errorf("start the key script: %w", err)
 	}
 	g.mu.Lock()
 	m.keyRun = &keyRun{pid: started.PID, generation: d.SSHKeysGeneration}
@@ -169,7 +169,7 @@ func (g *Guests) SetSessionKeys(ctx context.Context, id string, keys []string) b
 func (a *agent) setSessionKeys(keys []string) error {
 	if len(keys) > 0 {
 		if err := a.call("guest-ssh-add-authorized-keys", arguments{"username": sessionUser, "keys": keys}, &struct{}{}); err != nil {
-			return err
+			return fmt.Errorf("add session keys: %w", err)
 		}
 	}
 	var listed struct{ Keys []string }

@@ -41,7 +41,7 @@ func (g *Guests) writeSeed(path string, d vm.GuestData) error {
 	}
 	work, err := os.MkdirTemp(filepath.Dir(path), ".seed-*")
 	if err != nil {
-		return err
+		return fmt.Errorf("create work directory: %w", err)
 	}
 	defer os.RemoveAll(work)
 	image := filepath.Join(work, "seed.iso")
@@ -51,7 +51,7 @@ func (g *Guests) writeSeed(path string, d vm.GuestData) error {
 	// The seed holds secrets and all VMs share the group, so only the owner may read it. It needs no
 	// fsync because it is rewritten before every start.
 	if err := errors.Join(os.Chown(image, d.UID, g.cfg.UIDBase), os.Chmod(image, 0o400)); err != nil {
-		return err
+		return fmt.Errorf("restrict access: %w", err)
 	}
 	return os.Rename(image, path)
 }
@@ -67,16 +67,16 @@ func seedFiles(d vm.GuestData) (map[string][]byte, error) {
 	}
 	meta, err := yaml.Marshal(m)
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("encode meta-data: %w", err)
 	}
 	vendor, err := vendorData(d)
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("encode vendor-data: %w", err)
 	}
 	documents := map[string][]byte{"meta-data": meta, "user-data": []byte(d.UserData), "vendor-data": vendor}
 	if d.Network.MAC != "" {
 		if documents["network-config"], err = yaml.Marshal(networkConfigOf(d.Network)); err != nil {
-			return nil, err
+			return nil, fmt.Errorf("encode network-config: %w", err)
 		}
 	}
 	return documents, nil
@@ -168,32 +168,32 @@ const (
 // createISO writes an ISO 9660 image with Rock Ridge and Joliet names, staging the files in dir.
 func createISO(path, dir string, documents map[string][]byte) error {
 	if err := os.Mkdir(dir, 0o700); err != nil {
-		return err
+		return fmt.Errorf("create staging directory: %w", err)
 	}
 	size := int64(512 << 10)
 	for name, content := range documents {
 		size += int64(len(content)) + isoSector
 		if err := os.WriteFile(filepath.Join(dir, name), content, 0o400); err != nil {
-			return err
+			return fmt.Errorf("stage %s: %w", name, err)
 		}
 	}
 	storage, err := file.CreateFromPath(path, size)
 	if err != nil {
-		return err
+		return fmt.Errorf("create ISO file: %w", err)
 	}
 	defer storage.Close()
 	image, err := iso9660.Create(storage, size, 0, isoSector, dir)
 	if err != nil {
-		return err
+		return fmt.Errorf("create ISO file system: %w", err)
 	}
 	if err := image.Finalize(iso9660.FinalizeOptions{RockRidge: true, Joliet: true, VolumeIdentifier: seedLabel}); err != nil {
-		return err
+		return fmt.Errorf("write ISO file system: %w", err)
 	}
 	if size > seedBytes {
 		return fmt.Errorf("the content exceeds %d bytes", seedBytes)
 	}
 	if err := normalizeISO(path); err != nil {
-		return err
+		return fmt.Errorf("normalize ISO image: %w", err)
 	}
 	return os.Truncate(path, seedBytes)
 }

@@ -102,7 +102,7 @@ func nearestExisting(dir string) string {
 func memoryMiB() (int64, error) {
 	data, err := os.ReadFile("/proc/meminfo")
 	if err != nil {
-		return 0, err
+		return 0, fmt.Errorf("measure host memory: %w", err)
 	}
 	var kib int64
 	if _, err := fmt.Sscanf(string(data), "MemTotal: %d kB", &kib); err != nil {

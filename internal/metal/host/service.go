@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"log/slog"
 	"maps"
 	"time"
@@ -97,7 +98,7 @@ func (s *Service) Sync(ctx context.Context, r SyncRequest) (SyncResponse, error)
 	}
 	data, err := json.Marshal(region{Peers: r.WireGuardPeers, Images: r.Images})
 	if err != nil {
-		return SyncResponse{}, err
+		return SyncResponse{}, fmt.Errorf("encode regional configuration: %w", err)
 	}
 	err = s.Store.Update(ctx, func(tx store.Tx) error {
 		if err := token.Replace(tx, r.TrustedKeys); err != nil {
@@ -122,7 +123,7 @@ func putIfChanged(tx store.Tx, data []byte) error {
 		return nil
 	}
 	if err != nil && !errors.Is(err, store.ErrNotFound) {
-		return err
+		return fmt.Errorf("load regional configuration: %w", err)
 	}
 	return tx.PutBlob(regionBlob, data)
 }
@@ -170,7 +171,7 @@ func (s *Service) apply(ctx context.Context) error {
 		return json.Unmarshal(data, &wanted)
 	})
 	if err != nil {
-		return err
+		return fmt.Errorf("load regional configuration: %w", err)
 	}
 	return errors.Join(s.Mesh.Ensure(ctx, wanted.Peers), s.Images.Sync(ctx, wanted.Images))
 }
@@ -179,11 +180,11 @@ func (s *Service) apply(ctx context.Context) error {
 func (s *Service) Report(ctx context.Context) (SyncResponse, error) {
 	total, err := s.Meter.Total(ctx)
 	if err != nil {
-		return SyncResponse{}, err
+		return SyncResponse{}, fmt.Errorf("get host capacity: %w", err)
 	}
 	records, err := s.VMs.List(ctx)
 	if err != nil {
-		return SyncResponse{}, err
+		return SyncResponse{}, fmt.Errorf("list VMs: %w", err)
 	}
 	reserved := vm.Reserved(records, "")
 	// Add the space that admitted VMs will reserve when their disks are created or grown.

@@ -63,7 +63,7 @@ func (d Dir) Join(ctx context.Context, r Request) (*Membership, error) {
 	}
 	key, err := d.ensureKey()
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("load or create the host key: %w", err)
 	}
 	csr, err := pki.NewCSR(m.Name, key)
 	if err != nil {
@@ -143,21 +143,24 @@ func (d Dir) save(m *Membership, issued atlasv1.Certificates, caFile string) err
 	if caFile != "" {
 		ca, err := os.ReadFile(caFile)
 		if err != nil {
-			return err
+			return fmt.Errorf("read the server's CA: %w", err)
 		}
 		if err := atomicfile.Write(d.path(serverCAFile), ca, 0o600); err != nil {
-			return err
+			return fmt.Errorf("save the server's CA: %w", err)
 		}
 	}
 	if err := atomicfile.Write(d.Files().CA, []byte(issued.CA), 0o600); err != nil {
-		return err
+		return fmt.Errorf("save the regional CA: %w", err)
 	}
 	if err := atomicfile.Write(d.Files().Certificate, []byte(issued.Certificate), 0o600); err != nil {
-		return err
+		return fmt.Errorf("save the host certificate: %w", err)
 	}
 	record, err := json.MarshalIndent(m, "", "  ")
 	if err != nil {
-		return err
+		return fmt.Errorf("encode membership: %w", err)
 	}
-	return atomicfile.Write(d.path(recordFile), append(record, '\n'), 0o600)
+	if err := atomicfile.Write(d.path(recordFile), append(record, '\n'), 0o600); err != nil {
+		return fmt.Errorf("save membership: %w", err)
+	}
+	return nil
 }

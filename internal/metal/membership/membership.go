@@ -54,7 +54,7 @@ func (d Dir) Load() (m *Membership, err error) {
 		return nil, nil
 	}
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("load membership: %w", err)
 	}
 	if err := json.Unmarshal(data, &m); err != nil {
 		return nil, fmt.Errorf(`read %s: %w; delete it and run "metald join" again`, d.path(recordFile), err)

@@ -3,6 +3,7 @@ package membership
 import (
 	"context"
 	"errors"
+	"fmt"
 	"log/slog"
 	"os"
 	"time"
@@ -80,26 +81,29 @@ func (d Dir) renew(ctx context.Context) error {
 	}
 	region, err := d.Connect(m)
 	if err != nil {
-		return err
+		return fmt.Errorf("configure the connection to the server: %w", err)
 	}
 	key, err := os.ReadFile(d.Files().Key)
 	if err != nil {
-		return err
+		return fmt.Errorf("read the host key: %w", err)
 	}
 	csr, err := pki.NewCSR(m.Name, key)
 	if err != nil {
-		return err
+		return fmt.Errorf("create certificate request: %w", err)
 	}
 	issued, err := region.Renew(ctx, atlasv1.RenewRequest{CSR: string(csr)})
 	if err != nil {
-		return err
+		return fmt.Errorf("request a certificate: %w", err)
 	}
 	ca, err := os.ReadFile(d.Files().CA)
 	if err != nil {
-		return err
+		return fmt.Errorf("read the regional CA: %w", err)
 	}
 	if err := checkCertificate([]byte(issued.Certificate), key, ca); err != nil {
 		return err
 	}
-	return atomicfile.Write(d.Files().Certificate, []byte(issued.Certificate), 0o600)
+	if err := atomicfile.Write(d.Files().Certificate, []byte(issued.Certificate), 0o600); err != nil {
+		return fmt.Errorf("save the host certificate: %w", err)
+	}
+	return nil
 }

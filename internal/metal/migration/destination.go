@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"log/slog"
 	"net/url"
 	"reflect"
@@ -138,7 +139,7 @@ func (d *Destination) Create(ctx context.Context, id string, spec metalv1.Migrat
 	}
 	total, err := d.Host.Total(ctx)
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("get host capacity: %w", err)
 	}
 	var r *Record
 	err = d.Store.Update(ctx, func(tx store.Tx) (err error) {
@@ -189,7 +190,7 @@ func begin(tx store.Tx, total metalv1.Capacity, r *Record) error {
 	id := r.Spec.VirtualMachineID
 	others, _, err := Records.List(tx, store.Query{Kind: Records.Kind.Name})
 	if err != nil {
-		return err
+		return fmt.Errorf("list migrations: %w", err)
 	}
 	for _, other := range others {
 		if other.Spec.VirtualMachineID == id && !other.Status.Step.ended() {

@@ -111,7 +111,7 @@ func (d *Destination) Reconcile(ctx context.Context, id string) (reconcile.Resul
 	case errors.Is(err, ErrNotFound) || err == nil && r.Status.Step == StepReady:
 		return reconcile.Result{}, nil
 	case err != nil:
-		return reconcile.Result{}, err
+		return reconcile.Result{}, fmt.Errorf("load migration: %w", err)
 	case r.Status.Step.ended():
 		after, err := expire(ctx, d.Store, Records.Kind, r.Metadata, d.Now())
 		return reconcile.Result{After: after}, err
@@ -128,7 +128,7 @@ func (d *Destination) Reconcile(ctx context.Context, id string) (reconcile.Resul
 		}
 	}
 	if err != nil && !errors.Is(err, errSuperseded) {
-		return reconcile.Result{}, err
+		return reconcile.Result{}, fmt.Errorf("record failed step: %w", err)
 	}
 	delay := minRetryDelay
 	if retry := a.record.Status.Retry; retry != nil {

@@ -203,10 +203,10 @@ func (s *Source) Lock(ctx context.Context, ref Ref, lock metalv1.SourceLock) (ou
 	}
 	out = &metalv1.SourceVM{}
 	if out.VM, err = json.Marshal(vm.ExportOf(machine)); err != nil {
-		return nil, err
+		return nil, fmt.Errorf("encode VM %s: %w", ref.VM, err)
 	}
 	if out.Image, err = s.Sender.Describe(s.ExportImage(machine.Spec.Image)); err != nil {
-		return nil, err
+		return nil, fmt.Errorf("describe image files: %w", err)
 	}
 	return out, nil
 }
@@ -295,7 +295,7 @@ func (st SourceStatus) checkReceived(received int) error {
 func (s *Source) nextSnapshot(ctx context.Context, ref Ref, before SourceStatus, received int, final bool) (*metalv1.SourceSnapshot, error) {
 	layers, others, err := s.ExportDisk(ctx, ref.VM, !final)
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("export the disk: %w", err)
 	}
 	next := before
 	if received == before.Snapshot.Sequence {
@@ -306,7 +306,7 @@ func (s *Source) nextSnapshot(ctx context.Context, ref Ref, before SourceStatus,
 	layers = slices.DeleteFunc(layers, func(path string) bool { return slices.Contains(next.Received, filepath.Base(path)) })
 	next.Paths, next.Layers, next.Final = slices.Concat(layers, others), len(layers), final
 	if next.Snapshot, err = s.Sender.Describe(next.Paths); err != nil {
-		return nil, err
+		return nil, fmt.Errorf("describe snapshot files: %w", err)
 	}
 	next.Snapshot.Sequence = before.Snapshot.Sequence + 1
 	r, err := s.update(ctx, ref, func(tx store.Tx, st *SourceStatus) error {
@@ -516,7 +516,7 @@ func (s *Source) Reconcile(ctx context.Context, id string) (reconcile.Result, er
 		return reconcile.Result{}, nil
 	}
 	if err != nil {
-		return reconcile.Result{}, err
+		return reconcile.Result{}, fmt.Errorf("load migration: %w", err)
 	}
 	ref, now := r.Spec, s.Now()
 	ref.ID = id

@@ -101,7 +101,7 @@ func mib(bytes int64) int64 { return (bytes + 1<<20 - 1) >> 20 }
 // lock locks the source, and creates the VM's record if this host can run it.
 func (a *attempt) lock(ctx context.Context) error {
 	if err := a.reserveHeadroom(); err != nil {
-		return err
+		return fmt.Errorf("reserve space for a rollback: %w", err)
 	}
 	source, err := a.source.Lock(ctx, metalv1.SourceLock{Grant: a.record.Spec.Grant})
 	if err != nil {
@@ -132,7 +132,7 @@ func (a *attempt) lock(ctx context.Context) error {
 	}
 	total, err := a.Host.Total(ctx)
 	if err != nil {
-		return err
+		return fmt.Errorf("get host capacity: %w", err)
 	}
 	return a.advance(ctx, next, func(tx store.Tx, p *Progress) error {
 		p.Live, p.Imported = live, true

@@ -21,7 +21,7 @@ func (s *Store) Reconcile(ctx context.Context, id string) (reconcile.Result, err
 	case errors.Is(err, store.ErrNotFound):
 		return reconcile.Result{}, nil
 	case err != nil:
-		return reconcile.Result{}, err
+		return reconcile.Result{}, fmt.Errorf("load snapshot: %w", err)
 	case r.Deleting():
 		return reconcile.Result{}, s.remove(ctx, id)
 	case r.Status.Phase == Sealing:

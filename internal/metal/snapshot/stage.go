@@ -50,14 +50,14 @@ func (s *Store) stage(ctx context.Context, r *Record) error {
 		if err := s.updateState(ctx, r.Name, func(st *State) {
 			st.Artifacts[i].SHA256, st.Artifacts[i].SizeBytes, st.Artifacts[i].StoredSizeBytes = done.SHA256, done.SizeBytes, done.StoredSizeBytes
 		}); err != nil {
-			return err
+			return fmt.Errorf("record staged %s: %w", a.Name, err)
 		}
 		if err := os.Remove(plain); err != nil {
-			return fsutil.StripPath(err)
+			return fmt.Errorf("remove uncompressed %s: %w", a.Name, fsutil.StripPath(err))
 		}
 	}
 	if err := s.updateState(ctx, r.Name, func(st *State) { st.Phase, st.Chain = Ready, nil }); err != nil {
-		return err
+		return fmt.Errorf("record end of staging: %w", err)
 	}
 	if err := removeUnstaged(dir, r.Status.Artifacts); err != nil {
 		return err
@@ -117,11 +117,11 @@ func (s *Store) flatten(ctx context.Context, r *Record, to string) error {
 		return fmt.Errorf("read the sealed disk: %w", fsutil.StripPath(err))
 	}
 	if err := fsutil.Remove(to); err != nil {
-		return err
+		return fmt.Errorf("remove previous flattened disk: %w", err)
 	}
 	err = qcow2.Create(to, header.Bytes, "", "", func(f *os.File) error { return fsutil.Chown(f, user.UID, user.GID) })
 	if err != nil {
-		return fsutil.StripPath(err)
+		return fmt.Errorf("create flattened disk: %w", fsutil.StripPath(err))
 	}
 	return qcow2.Flatten(ctx, user, from, image.QCOW2, to)
 }
@@ -142,7 +142,7 @@ func compress(ctx context.Context, from, to string) (artifactState, error) {
 	defer dst.Close()
 	z, err := zstd.NewWriter(dst, zstd.WithEncoderConcurrency(1), zstd.WithEncoderLevel(zstd.SpeedFastest))
 	if err != nil {
-		return artifactState{}, err
+		return artifactState{}, fmt.Errorf("create zstd encoder: %w", err)
 	}
 	sum := sha256.New()
 	n, err := io.Copy(io.MultiWriter(sum, z), &contextReader{ctx, src})
@@ -176,14 +176,17 @@ func (c *contextReader) Read(p []byte) (int, error) {
 func removeUnstaged(dir string, artifacts []artifactState) error {
 	entries, err := os.ReadDir(dir)
 	if err != nil {
-		return fsutil.StripPath(err)
+		return fmt.Errorf("list snapshot files: %w", fsutil.StripPath(err))
 	}
 	for _, e := range entries {
 		if !slices.ContainsFunc(artifacts, func(a artifactState) bool { return a.Name+stagedSuffix == e.Name() }) {
 			if err := os.Remove(filepath.Join(dir, e.Name())); err != nil {
-				return fsutil.StripPath(err)
+				return fmt.Errorf("remove %s: %w", e.Name(), fsutil.StripPath(err))
 			}
 		}
 	}
-	return fsutil.Sync(dir)
+	if err := fsutil.Sync(dir); err != nil {
+		return fmt.Errorf("sync snapshot directory: %w", err)
+	}
+	return nil
 }

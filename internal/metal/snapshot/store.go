@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"log/slog"
 	"os"
 	"path/filepath"
@@ -87,7 +88,7 @@ func New(ctx context.Context, c Config) (*Store, error) {
 	}
 	s := &Store{Config: c, working: map[string]context.CancelCauseFunc{}, stageFailures: map[string]int{}}
 	if err := os.MkdirAll(c.Dir, 0o711); err != nil {
-		return nil, err
+		return nil, fmt.Errorf("create snapshot directory: %w", err)
 	}
 	return s, s.recover(ctx)
 }
@@ -99,13 +100,13 @@ func (s *Store) recover(ctx context.Context) error {
 		return err
 	})
 	if err != nil {
-		return err
+		return fmt.Errorf("list snapshots: %w", err)
 	}
 	known := map[string]bool{}
 	for _, r := range records {
 		if r.Status.Phase == Sealing {
 			if err := s.remove(ctx, r.Name); err != nil {
-				return err
+				return fmt.Errorf("remove incomplete snapshot %s: %w", r.Name, err)
 			}
 			continue
 		}
@@ -201,7 +202,7 @@ func (s *Store) seal(ctx context.Context, r *Record) error {
 	}
 	dir := s.dir(r.Name)
 	if err := fsutil.EnsureDir(dir, 0o710, s.GID); err != nil {
-		return err
+		return fmt.Errorf("create snapshot directory: %w", err)
 	}
 	r.Status.Artifacts = []artifactState{{Name: rootfs}}
 	for _, a := range []struct{ name, path string }{{kernel, files.Kernel}, {initrd, files.Initrd}} {
@@ -209,7 +210,7 @@ func (s *Store) seal(ctx context.Context, r *Record) error {
 			continue
 		}
 		if err := os.Link(a.path, filepath.Join(dir, a.name)); err != nil {
-			return err
+			return fmt.Errorf("add %s to the snapshot: %w", a.name, err)
 		}
 		r.Status.Artifacts = append(r.Status.Artifacts, artifactState{Name: a.name})
 	}
@@ -342,10 +343,10 @@ func (s *Store) updateState(ctx context.Context, id string, f func(*State)) erro
 // remove deletes the files before the record, so that a crash cannot orphan them.
 func (s *Store) remove(ctx context.Context, id string) error {
 	if err := os.RemoveAll(s.dir(id)); err != nil {
-		return err
+		return fmt.Errorf("remove snapshot files: %w", err)
 	}
 	if err := fsutil.Sync(s.Dir); err != nil {
-		return err
+		return fmt.Errorf("sync snapshot directory: %w", err)
 	}
 	if err := s.Images.Release(ctx, ownerKey(id)); err != nil {
 		return err

@@ -108,7 +108,7 @@ func partCount(a *artifactState, size int64) int { return int((a.StoredSizeBytes
 func (s *Store) upload(ctx context.Context, id string) error {
 	r, err := s.load(ctx, id)
 	if err != nil {
-		return err
+		return fmt.Errorf("load snapshot: %w", err)
 	}
 	for i := range r.Status.Artifacts {
 		if r.Status.Artifacts[i].Completed {
@@ -133,7 +133,7 @@ func (s *Store) uploadArtifact(ctx context.Context, id string, i int) error {
 	defer file.Close()
 	info, err := file.Stat()
 	if err != nil {
-		return fsutil.StripPath(err)
+		return fmt.Errorf("stat %s: %w", a.Name, fsutil.StripPath(err))
 	}
 	if info.Size() != a.StoredSizeBytes {
 		return permanentf(metalv1.CodeInternal, "staged %s is corrupt; take a new snapshot", a.Name)
@@ -151,7 +151,7 @@ func (s *Store) uploadArtifact(ctx context.Context, id string, i int) error {
 		if errors.As(err, &s3Err) && s3Err.Code == s3.InvalidPart && !retried {
 			// The server lost a part that it acknowledged. Upload all parts again, once.
 			if err := s.updateState(ctx, id, func(st *State) { st.Artifacts[i].reset() }); err != nil {
-				return err
+				return fmt.Errorf("reset upload of %s: %w", a.Name, err)
 			}
 			continue
 		}
@@ -163,7 +163,7 @@ func (s *Store) uploadArtifact(ctx context.Context, id string, i int) error {
 func (s *Store) loadArtifact(ctx context.Context, id string, i int) (artifactState, error) {
 	r, err := s.load(ctx, id)
 	if err != nil {
-		return artifactState{}, err
+		return artifactState{}, fmt.Errorf("load snapshot: %w", err)
 	}
 	return r.Status.Artifacts[i], nil
 }
@@ -193,7 +193,7 @@ func (s *Store) uploadParts(ctx context.Context, id string, i int, file *os.File
 			st.Artifacts[i].Parts = parts
 			st.UsedAt = s.Now().UTC()
 		}); err != nil {
-			return err
+			return fmt.Errorf("record part %d of %s: %w", number, a.Name, err)
 		}
 	}
 	return nil
@@ -229,7 +229,7 @@ func (s *Store) complete(ctx context.Context, id string, i int) error {
 		to := st.Artifacts[i].Upload
 		st.Artifacts[i].Completed, to.Parts, to.CompleteURL = true, nil, "" // the URLs are large and no longer needed
 	}); err != nil {
-		return err
+		return fmt.Errorf("record completed upload of %s: %w", a.Name, err)
 	}
 	s.unconfirmed.Delete(a.Upload.UploadID)
 	return nil

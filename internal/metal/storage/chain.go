@@ -48,7 +48,7 @@ type chain struct {
 func readChain(dir string) (chain, error) {
 	entries, err := os.ReadDir(dir)
 	if err != nil && !errors.Is(err, os.ErrNotExist) {
-		return chain{}, err
+		return chain{}, fmt.Errorf("list disk layers: %w", err)
 	}
 	var numbers []int
 	for _, e := range entries {
@@ -126,12 +126,15 @@ func (c chain) prune() error {
 		return nil
 	}
 	if err := fsutil.Sync(c.path(c.top().number)); err != nil {
-		return err
+		return fmt.Errorf("sync top disk layer: %w", err)
 	}
 	for _, n := range c.unused {
 		if err := fsutil.Remove(c.path(n)); err != nil {
-			return err
+			return fmt.Errorf("remove unused disk layer %d: %w", n, err)
 		}
 	}
-	return fsutil.Sync(c.dir)
+	if err := fsutil.Sync(c.dir); err != nil {
+		return fmt.Errorf("sync VM directory: %w", err)
+	}
+	return nil
 }

@@ -64,7 +64,7 @@ func New(ctx context.Context, c Config) (*Disks, error) {
 	c.MaxDepth = cmp.Or(c.MaxDepth, 4)
 	d := &Disks{Config: c, offline: map[string]*offlineJob{}}
 	if err := os.MkdirAll(filepath.Join(c.BaseDir, "vms"), 0o711); err != nil {
-		return nil, err
+		return nil, fmt.Errorf("create vms directory: %w", err)
 	}
 	ids, err := d.IDs(ctx)
 	if err != nil {
@@ -81,11 +81,11 @@ func New(ctx context.Context, c Config) (*Disks, error) {
 func (d *Disks) recover(id string) error {
 	temp, err := fspath.Glob(d.dir(id), "disk.*"+tempSuffix)
 	if err != nil {
-		return err
+		return fmt.Errorf("list incomplete layers: %w", err)
 	}
 	for _, path := range temp {
 		if err := os.Remove(path); err != nil {
-			return err
+			return fmt.Errorf("discard incomplete layer: %w", err)
 		}
 	}
 	c, err := readChain(d.dir(id))
@@ -127,13 +127,13 @@ func (d *Disks) create(ctx context.Context, id string, uid int, base image.Files
 	}
 	backing, err := filepath.Rel(d.dir(id), base.RootFS)
 	if err != nil {
-		return vm.Disk{}, err
+		return vm.Disk{}, fmt.Errorf("locate base image: %w", err)
 	}
 	if err := d.Pool.Reserve(ctx, DiskKey(id), bytes); err != nil {
 		return vm.Disk{}, err
 	}
 	if err := fsutil.EnsureDir(d.dir(id), 0o710, d.GID); err != nil {
-		return vm.Disk{}, err
+		return vm.Disk{}, fmt.Errorf("create VM directory: %w", err)
 	}
 	if err := d.addLayer(id, 0, qcow2.User{UID: uid, GID: d.GID}, bytes, backing, base.Format); err != nil {
 		return vm.Disk{}, err
@@ -146,7 +146,7 @@ func (d *Disks) addLayer(id string, n int, owner qcow2.User, bytes int64, backin
 	path := filepath.Join(d.dir(id), layerName(n))
 	temp := path + tempSuffix
 	if err := fsutil.Remove(temp); err != nil {
-		return err
+		return fmt.Errorf("remove incomplete disk layer %d: %w", n, err)
 	}
 	err := qcow2.Create(temp, bytes, backing, format, func(f *os.File) error { return fsutil.Chown(f, owner.UID, owner.GID) })
 	if err == nil {
@@ -156,9 +156,12 @@ func (d *Disks) addLayer(id string, n int, owner qcow2.User, bytes int64, backin
 		return fmt.Errorf("%w: host file system is full", vm.ErrInsufficientCapacity)
 	}
 	if err != nil {
-		return fsutil.StripPath(err)
+		return fmt.Errorf("create disk layer %d: %w", n, fsutil.StripPath(err))
 	}
-	return fsutil.Sync(d.dir(id))
+	if err := fsutil.Sync(d.dir(id)); err != nil {
+		return fmt.Errorf("sync VM directory: %w", err)
+	}
+	return nil
 }
 
 // Lookup implements [vm.Storage].
@@ -197,10 +200,10 @@ func (d *Disks) Remove(_ context.Context, id string) error {
 	}
 	d.interrupt(id)
 	if err := os.RemoveAll(d.dir(id)); err != nil {
-		return fsutil.StripPath(err)
+		return fmt.Errorf("remove VM directory: %w", fsutil.StripPath(err))
 	}
 	if err := fsutil.Sync(filepath.Dir(d.dir(id))); err != nil {
-		return err
+		return fmt.Errorf("sync vms directory: %w", err)
 	}
 	d.Pool.Release(DiskKey(id))
 	return nil
@@ -210,7 +213,7 @@ func (d *Disks) Remove(_ context.Context, id string) error {
 func (d *Disks) IDs(context.Context) ([]string, error) {
 	entries, err := os.ReadDir(filepath.Join(d.BaseDir, "vms"))
 	if err != nil {
-		return nil, fsutil.StripPath(err)
+		return nil, fmt.Errorf("read vms directory: %w", fsutil.StripPath(err))
 	}
 	var ids []string
 	for _, e := range entries {

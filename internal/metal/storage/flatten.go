@@ -3,6 +3,7 @@ package storage
 import (
 	"context"
 	"errors"
+	"fmt"
 	"log/slog"
 	"time"
 
@@ -80,7 +81,7 @@ func (d *Disks) flatten(ctx context.Context, id string) (idle *chain, err error)
 	}
 	instance, err := d.Hypervisor.Probe(ctx, id)
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("probe the process: %w", err)
 	}
 	if instance.State == vm.Absent {
 		return &c, nil

@@ -56,7 +56,7 @@ func (d *Disks) Stage(ctx context.Context, id string, bytes int64) (dir string, 
 		return "", err
 	}
 	if err := fsutil.EnsureDir(d.dir(id), 0o710, d.GID); err != nil {
-		return "", err
+		return "", fmt.Errorf("create VM directory: %w", err)
 	}
 	dir = filepath.Join(d.dir(id), stagingDir)
 	return dir, fsutil.EnsureDir(dir, 0o700, d.GID)
@@ -69,18 +69,18 @@ func (d *Disks) Install(ctx context.Context, id string, uid int, base image.File
 	staging := filepath.Join(d.dir(id), stagingDir)
 	entries, err := os.ReadDir(staging)
 	if err != nil && !errors.Is(err, os.ErrNotExist) {
-		return fsutil.StripPath(err)
+		return fmt.Errorf("list received files: %w", fsutil.StripPath(err))
 	}
 	for _, e := range entries {
 		if _, isLayer := layerNumber(e.Name()); !isLayer && e.Name() != vm.FirmwareVarsFile {
 			continue
 		}
 		if err := d.installFile(id, e.Name(), uid); err != nil {
-			return fsutil.StripPath(err)
+			return fmt.Errorf("install received %s: %w", e.Name(), fsutil.StripPath(err))
 		}
 	}
 	if err := errors.Join(fsutil.StripPath(os.RemoveAll(staging)), fsutil.Sync(d.dir(id))); err != nil {
-		return err
+		return fmt.Errorf("remove staging directory: %w", err)
 	}
 	c, err := readChain(d.dir(id))
 	if err == nil {

@@ -39,18 +39,18 @@ func (d *Disks) Seal(ctx context.Context, id, dir string) (Sealed, error) {
 	}
 	for _, l := range c.layers {
 		if err := os.Link(c.path(l.number), filepath.Join(dir, layerName(l.number))); err != nil {
-			return Sealed{}, fsutil.StripPath(err)
+			return Sealed{}, fmt.Errorf("link disk layer %d: %w", l.number, fsutil.StripPath(err))
 		}
 	}
 	if err := fsutil.Sync(dir); err != nil {
-		return Sealed{}, err
+		return Sealed{}, fmt.Errorf("sync snapshot directory: %w", err)
 	}
 	base, _, err := d.imagePath(c)
 	if err != nil {
 		return Sealed{}, err
 	}
 	if _, err := os.Stat(base); err != nil {
-		return Sealed{}, fsutil.StripPath(err)
+		return Sealed{}, fmt.Errorf("stat base image: %w", fsutil.StripPath(err))
 	}
 	return Sealed{Path: filepath.Join(dir, layerName(c.top().number)), Owner: c.top().owner}, nil
 }
@@ -88,9 +88,12 @@ func (d *Disks) extend(ctx context.Context, id string, c chain) error {
 	return d.switchTo(ctx, id, c.path(next), func() error {
 		d.Pool.Set(DiskKey(id), before)
 		if err := os.Remove(c.path(next)); err != nil {
-			return fsutil.StripPath(err)
+			return fmt.Errorf("remove unused overlay: %w", fsutil.StripPath(err))
 		}
-		return fsutil.Sync(d.dir(id))
+		if err := fsutil.Sync(d.dir(id)); err != nil {
+			return fmt.Errorf("sync VM directory: %w", err)
+		}
+		return nil
 	})
 }
 

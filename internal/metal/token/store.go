@@ -67,7 +67,7 @@ func Replace(tx store.Tx, keys []Key) error {
 	}
 	data, err := json.Marshal(set)
 	if err != nil {
-		return err
+		return fmt.Errorf("encode trusted keys: %w", err)
 	}
 	return tx.PutBlob(keysBlob, data)
 }
@@ -79,7 +79,7 @@ func trustedKeys(r store.Reader) (map[string]ed25519.PublicKey, error) {
 		return keys, nil
 	}
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("load trusted keys: %w", err)
 	}
 	if err := json.Unmarshal(data, &keys); err != nil {
 		return nil, fmt.Errorf("decode trusted keys: %w", err)
@@ -147,14 +147,14 @@ func (s *Store) markUsed(tx store.Tx, kid string, c *claims) error {
 	key := hex.EncodeToString(sum[:])
 	used, err := tx.Scan(usedTable, store.Scan{Key: key, Limit: 1})
 	if err != nil {
-		return err
+		return fmt.Errorf("look up used token: %w", err)
 	}
 	if len(used) > 0 {
 		return ErrUnauthorized
 	}
 	oldest, err := tx.Scan(usedTable, store.Scan{Limit: 64})
 	if err != nil {
-		return err
+		return fmt.Errorf("list used tokens: %w", err)
 	}
 	// Only a prefix of the table can be trimmed, so an expired row may linger for one token lifetime.
 	var below int64
@@ -166,11 +166,13 @@ func (s *Store) markUsed(tx store.Tx, kid string, c *claims) error {
 	}
 	if below > 0 {
 		if err := tx.Trim(usedTable, "", below); err != nil {
-			return err
+			return fmt.Errorf("prune used tokens: %w", err)
 		}
 	}
-	_, err = tx.Append(usedTable, key, []byte(c.ExpiresAt.UTC().Format(time.RFC3339)))
-	return err
+	if _, err := tx.Append(usedTable, key, []byte(c.ExpiresAt.UTC().Format(time.RFC3339))); err != nil {
+		return fmt.Errorf("mark token as used: %w", err)
+	}
+	return nil
 }
 
 func (s *Store) now() time.Time {

@@ -43,7 +43,7 @@ func Reserved(records []*Record, except string) metalv1.Capacity {
 func Admit(tx store.Reader, total metalv1.Capacity, r *Record) error {
 	records, _, err := Records.List(tx, store.Query{Kind: Records.Kind.Name})
 	if err != nil {
-		return err
+		return fmt.Errorf("list VMs: %w", err)
 	}
 	reserved, want := Reserved(records, r.Name), reservation(r)
 	if reserved.VirtualMachineCount >= total.VirtualMachineCount {
@@ -59,7 +59,7 @@ func Admit(tx store.Reader, total metalv1.Capacity, r *Record) error {
 func checkResize(tx store.Reader, total metalv1.Capacity, before, after *Record) error {
 	records, _, err := Records.List(tx, store.Query{Kind: Records.Kind.Name})
 	if err != nil {
-		return err
+		return fmt.Errorf("list VMs: %w", err)
 	}
 	reserved, old, want := Reserved(records, before.Name), reservation(before), reservation(after)
 	if want.MemoryMiB > old.MemoryMiB {

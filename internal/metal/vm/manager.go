@@ -149,7 +149,7 @@ func freeSlot(tx store.Tx, id string) (int, error) {
 func claimAddresses(tx store.Tx, id string, from, to metalv1.NetworkSpec) error {
 	for _, a := range addresses(from) {
 		if err := tx.Release(ClaimAddress, a.String()); err != nil {
-			return err
+			return fmt.Errorf("release address %s: %w", a, err)
 		}
 	}
 	for _, a := range addresses(to) {
@@ -177,7 +177,7 @@ func addresses(n metalv1.NetworkSpec) (all []netip.Addr) {
 // Finalize releases the claims of a VM that has been torn down and removes its record.
 func Finalize(tx store.Tx, r *Record) error {
 	if err := tx.Release(ClaimSlot, strconv.Itoa(r.Spec.Slot)); err != nil {
-		return err
+		return fmt.Errorf("release slot %d: %w", r.Spec.Slot, err)
 	}
 	if err := claimAddresses(tx, r.Name, r.Spec.Network, metalv1.NetworkSpec{}); err != nil {
 		return err

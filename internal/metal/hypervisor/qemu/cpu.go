@@ -19,7 +19,7 @@ import (
 func expandCPU(ctx context.Context, binary string, accelerator vm.Accelerator, model string) (vm.CPU, error) {
 	name, err := json.Marshal(model)
 	if err != nil {
-		return vm.CPU{}, err
+		return vm.CPU{}, fmt.Errorf("encode CPU model %q: %w", model, err)
 	}
 	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
@@ -30,7 +30,7 @@ func expandCPU(ctx context.Context, binary string, accelerator vm.Accelerator, m
 	// The pipe stays open, because QEMU discards queued commands at the end of its input.
 	stdin, err := cmd.StdinPipe()
 	if err != nil {
-		return vm.CPU{}, err
+		return vm.CPU{}, fmt.Errorf("open QEMU's standard input: %w", err)
 	}
 	_, _ = fmt.Fprintf(stdin, `{"execute": "qmp_capabilities"}
 		{"execute": "query-cpu-model-expansion", "arguments": {"type": "static", "model": {"name": %s}}, "id": 1}

@@ -2,6 +2,7 @@ package qemu
 
 import (
 	"errors"
+	"fmt"
 	"os"
 
 	"golang.org/x/sys/unix"
@@ -29,7 +30,7 @@ func ensureFile(path string, flags, uid, gid int) error {
 func ensureCopy(path, template string, uid, gid int) error {
 	content, err := os.ReadFile(template)
 	if err != nil {
-		return err
+		return fmt.Errorf("read template: %w", err)
 	}
 	if info, err := os.Stat(path); err != nil || info.Size() < int64(len(content)) {
 		if err := atomicfile.Write(path, content, 0o600); err != nil {

@@ -92,7 +92,7 @@ func Detect(ctx context.Context, c DetectConfig) (Host, error) {
 	for _, name := range names {
 		if path, err := exec.LookPath(name); err == nil {
 			if h.Binary, err = fspath.Abs(path); err != nil {
-				return Host{}, err
+				return Host{}, fmt.Errorf("resolve the path of QEMU: %w", err)
 			}
 			break
 		}

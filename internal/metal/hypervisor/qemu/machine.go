@@ -129,7 +129,7 @@ func (m *machine) connect(ctx context.Context) (*qmp.Client, error) {
 func (m *machine) readLaunchInfo(ctx context.Context) (vm.Instance, error) {
 	line, err := os.ReadFile("/proc/" + strconv.Itoa(m.process.pid) + "/cmdline")
 	if err != nil {
-		return vm.Instance{}, err
+		return vm.Instance{}, fmt.Errorf("read QEMU's command line: %w", err)
 	}
 	var i vm.Instance
 	if i.RestartGeneration, i.Compute, err = parseArguments(strings.Split(string(line), "\x00")); err != nil {

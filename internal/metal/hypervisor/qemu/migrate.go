@@ -66,7 +66,7 @@ func (h *Hypervisor) ReceiveLive(ctx context.Context, id string, connect func(di
 	}
 	disk, err := m.exportDisk(ctx)
 	if err != nil {
-		return err
+		return fmt.Errorf("export the disk over NBD: %w", err)
 	}
 	memory, err := m.socketPair(ctx, memoryFile)
 	if err != nil {
@@ -123,7 +123,7 @@ func (h *Hypervisor) SendLive(ctx context.Context, id string, o vm.SendOptions, 
 		return pausedAt, err
 	}
 	if err := errors.Join(m.cancelLive(ctx), m.cancelJob(ctx, flattenJob)); err != nil {
-		return pausedAt, err
+		return pausedAt, fmt.Errorf("cancel earlier jobs: %w", err)
 	}
 	disk, err := m.socketPair(ctx, mirrorJob)
 	if err != nil {
@@ -328,7 +328,7 @@ func (m *machine) await(ctx context.Context, done func() (bool, error)) error {
 func (m *machine) socketPair(ctx context.Context, name string) (net.Conn, error) {
 	fds, err := unix.Socketpair(unix.AF_UNIX, unix.SOCK_STREAM|unix.SOCK_CLOEXEC, 0)
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("create %s socket pair: %w", name, err)
 	}
 	ours, theirs := os.NewFile(uintptr(fds[0]), name), os.NewFile(uintptr(fds[1]), name)
 	defer ours.Close()

@@ -73,7 +73,7 @@ func (p *process) release() { _ = p.file.Close() }
 func (p *process) kill(ctx context.Context) error {
 	raw, err := p.file.SyscallConn()
 	if err != nil {
-		return err
+		return fmt.Errorf("access pidfd of process %d: %w", p.pid, err)
 	}
 	var signalErr error
 	if err := raw.Control(func(fd uintptr) { signalErr = unix.PidfdSendSignal(int(fd), unix.SIGKILL, nil, 0) }); err != nil {
@@ -81,7 +81,7 @@ func (p *process) kill(ctx context.Context) error {
 		case <-p.exited: // already exited and released
 			return nil
 		default:
-			return err
+			return fmt.Errorf("access pidfd of process %d: %w", p.pid, err)
 		}
 	}
 	if signalErr != nil && !errors.Is(signalErr, unix.ESRCH) {

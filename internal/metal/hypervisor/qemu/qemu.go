@@ -94,7 +94,7 @@ func New(c Config) (*Hypervisor, error) {
 	}
 	for _, name := range []string{"vms", "run"} {
 		if err := os.MkdirAll(filepath.Join(c.BaseDir, name), 0o711); err != nil {
-			return nil, err
+			return nil, fmt.Errorf("create %s directory: %w", name, err)
 		}
 	}
 	ctx, stop := context.WithCancel(context.Background())
@@ -131,13 +131,13 @@ func (h *Hypervisor) lockVM(id string) func() {
 func (h *Hypervisor) Instances(ctx context.Context) ([]string, error) {
 	entries, err := os.ReadDir(filepath.Join(h.BaseDir, "vms"))
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("list VM directories: %w", err)
 	}
 	var ids []string
 	for _, e := range entries {
 		holder, err := launcher.FindHolder(ctx, h.vmDir(e.Name()))
 		if err != nil {
-			return nil, err
+			return nil, fmt.Errorf("inspect VM %s: %w", e.Name(), err)
 		}
 		if holder != nil {
 			ids = append(ids, e.Name())
@@ -208,7 +208,7 @@ func (h *Hypervisor) Probe(ctx context.Context, id string) (vm.Instance, error) 
 		return absent, err
 	}
 	if err := truncateLog(filepath.Join(h.vmDir(id), logName)); err != nil {
-		return absent, err
+		return absent, fmt.Errorf("truncate QEMU's log: %w", err)
 	}
 	i, err := m.probe(ctx)
 	if errors.Is(err, errExited) {
@@ -334,15 +334,15 @@ func (h *Hypervisor) remove(ctx context.Context, id string) (err error) {
 	}
 	if slot := claim.Holder.Slot; slot > 0 {
 		if err := os.RemoveAll(h.socketDir(slot)); err != nil {
-			return err
+			return fmt.Errorf("remove socket directory: %w", err)
 		}
 		if err := h.removeCgroup(ctx, slot); err != nil {
-			return err
+			return fmt.Errorf("clean up slot %d: %w", slot, err)
 		}
 	}
 	for _, name := range []string{varsName, logName} {
 		if err := os.Remove(filepath.Join(h.vmDir(id), name)); err != nil && !errors.Is(err, os.ErrNotExist) {
-			return err
+			return fmt.Errorf("clean up runtime files: %w", err)
 		}
 	}
 	// Remove the lock file last: a retry needs the slot that it records.
@@ -470,7 +470,7 @@ func (h *Hypervisor) prepare(m vm.Machine) (err error) {
 	}
 	dir := h.vmDir(m.ID)
 	if err := ensureDir(dir, 0o710, h.UIDBase); err != nil {
-		return err
+		return fmt.Errorf("create VM directory: %w", err)
 	}
 	claim, err := launcher.NewClaim(dir, m.Slot)
 	if err != nil {
@@ -478,20 +478,20 @@ func (h *Hypervisor) prepare(m vm.Machine) (err error) {
 	}
 	defer func() { err = errors.Join(err, claim.Release()) }()
 	if err := ensureDir(h.socketDir(m.Slot), 0o700, 0); err != nil {
-		return err
+		return fmt.Errorf("create socket directory: %w", err)
 	}
 	uid := h.UIDBase + m.Slot
 	f := vmFiles{serialLog: filepath.Join(dir, serialName)}
 	if err := ensureFile(f.serialLog, os.O_APPEND, uid, h.UIDBase); err != nil {
-		return err
+		return fmt.Errorf("create serial log: %w", err)
 	}
 	if err := ensureFile(filepath.Join(dir, logName), os.O_TRUNC, 0, 0); err != nil {
-		return err
+		return fmt.Errorf("create QEMU's log: %w", err)
 	}
 	if uefi := host.uefiFiles(m.Hardware.Firmware); uefi != nil {
 		f.code, f.vars = uefi.Code, filepath.Join(dir, varsName)
 		if err := ensureCopy(f.vars, uefi.Vars, uid, h.UIDBase); err != nil {
-			return err
+			return fmt.Errorf("create UEFI variable store: %w", err)
 		}
 	}
 	p := launcher.Plan{
@@ -504,7 +504,7 @@ func (h *Hypervisor) prepare(m vm.Machine) (err error) {
 	if h.Cgroups != nil {
 		group := h.Cgroups.Group(strconv.Itoa(m.Slot))
 		if err := group.Create(limits(m)); err != nil {
-			return err
+			return fmt.Errorf("set CPU and memory limits: %w", err)
 		}
 		p.CgroupProcs = group.ProcsFiles()
 	}

@@ -38,7 +38,7 @@ func (h *Hypervisor) Usage(ctx context.Context, id string) (*metalv1.Usage, erro
 	case errors.Is(err, os.ErrNotExist), errors.Is(err, syscall.ESRCH), err == nil && stat.Starttime != m.process.start:
 		return nil, nil
 	case err != nil:
-		return nil, err
+		return nil, fmt.Errorf("read process statistics: %w", err)
 	}
 	usage.CPUSeconds, usage.MemoryBytes = stat.CPUTime(), int64(stat.ResidentMemory())
 	return usage, nil

@@ -51,11 +51,11 @@ func (f *fetch) decompress(ctx context.Context, name string, src *os.File, path 
 	}
 	defer plain.Close()
 	if err := fsutil.Remove(path); err != nil {
-		return 0, "", err
+		return 0, "", fmt.Errorf("remove previous decompressed file: %w", err)
 	}
 	to, err := os.OpenFile(path, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
 	if err != nil {
-		return 0, "", fsutil.StripPath(err)
+		return 0, "", fmt.Errorf("create decompressed file: %w", fsutil.StripPath(err))
 	}
 	defer to.Close()
 
@@ -92,7 +92,7 @@ func (f *fetch) decompress(ctx context.Context, name string, src *os.File, path 
 				}
 			}
 			if _, err := to.WriteAt(buffer[:n], size-int64(n)); err != nil {
-				return 0, "", fsutil.StripPath(err)
+				return 0, "", fmt.Errorf("write decompressed file: %w", fsutil.StripPath(err))
 			}
 		}
 		if errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) {
@@ -114,7 +114,7 @@ func (f *fetch) decompress(ctx context.Context, name string, src *os.File, path 
 		return 0, "", fmt.Errorf("%w: file is empty", image.ErrIntegrity)
 	}
 	if err := errors.Join(to.Truncate(size), shareReadOnly(to, f.library.GID), to.Sync()); err != nil {
-		return 0, "", fsutil.StripPath(err)
+		return 0, "", fmt.Errorf("finish decompressed file: %w", fsutil.StripPath(err))
 	}
 	return size, hex.EncodeToString(hash.Sum(nil)), nil
 }
@@ -146,7 +146,7 @@ func (p *decompressor) Close() { p.close() }
 func newDecompressor(ctx context.Context, src *os.File, limit int64) (*decompressor, error) {
 	prefix, err := readPrefix(src, 64)
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("read file header: %w", err)
 	}
 	if bytes.HasPrefix(prefix, xzMagic) {
 		r, err := newXZReader(ctx, src)

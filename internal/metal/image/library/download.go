@@ -63,11 +63,11 @@ func (d *fileDownload) run(ctx context.Context) (digest string, err error) {
 	l := d.fetch.library
 	file, err := os.OpenFile(d.path, os.O_RDWR|os.O_CREATE, 0o600)
 	if err != nil {
-		return "", fsutil.StripPath(err)
+		return "", fmt.Errorf("open partial download: %w", fsutil.StripPath(err))
 	}
 	defer file.Close()
 	if err := d.load(file); err != nil {
-		return "", fsutil.StripPath(err)
+		return "", fmt.Errorf("resume partial download: %w", fsutil.StripPath(err))
 	}
 	delays := retry.NewBackOff(l.Backoff, l.Backoff*maxBackoffFactor)
 	furthest := d.offset
@@ -170,7 +170,7 @@ func (d *fileDownload) attempt(ctx context.Context, file *os.File) error {
 				}
 			}
 			if _, err := file.WriteAt(buffer[:n], d.offset); err != nil {
-				return fsutil.StripPath(err)
+				return fmt.Errorf("write partial download: %w", fsutil.StripPath(err))
 			}
 			d.hash.Write(buffer[:n])
 			d.offset += int64(n)
@@ -222,7 +222,7 @@ func (d *fileDownload) handleHeaders(ctx context.Context, file *os.File, resp *h
 	case http.StatusOK:
 		if d.offset > 0 {
 			if err := d.restart(file); err != nil {
-				return fsutil.StripPath(err)
+				return fmt.Errorf("truncate partial download: %w", fsutil.StripPath(err))
 			}
 		}
 		total = max(resp.ContentLength, 0)
@@ -252,7 +252,7 @@ func (d *fileDownload) handleHeaders(ctx context.Context, file *os.File, resp *h
 
 func (d *fileDownload) startOver(file *os.File) error {
 	if err := d.restart(file); err != nil {
-		return fsutil.StripPath(err)
+		return fmt.Errorf("truncate partial download: %w", fsutil.StripPath(err))
 	}
 	return errRangeMismatch
 }

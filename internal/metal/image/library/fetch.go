@@ -113,7 +113,7 @@ func (f *fetch) fetch(ctx context.Context) (*record, error) {
 	l := f.library
 	dir := l.fetchDir(f.ref)
 	if err := fsutil.EnsureDir(dir, 0o750, l.GID); err != nil {
-		return nil, err
+		return nil, fmt.Errorf("create download directory: %w", err)
 	}
 	r := &record{Ref: f.ref, Files: map[string]fileRecord{}}
 	for _, name := range []string{kernel, initrd, rootfs} { // smallest first
@@ -132,7 +132,7 @@ func (f *fetch) fetch(ctx context.Context) (*record, error) {
 		return nil, fmt.Errorf("%s: %w", rootfs, err)
 	}
 	if err := f.install(dir, r); err != nil {
-		return nil, fsutil.StripPath(err)
+		return nil, fmt.Errorf("install image: %w", fsutil.StripPath(err))
 	}
 	l.Pool.Set(poolKey(f.ref), f.verifiedBytes)
 	return r, nil
@@ -175,7 +175,7 @@ func (f *fetch) ensureArtifact(ctx context.Context, dir, name string) (fileRecor
 	}
 	// These describe other content, which is about to be overwritten.
 	if err := errors.Join(fsutil.Remove(path+".json"), fsutil.Remove(path+originalSuffix), fsutil.Sync(dir)); err != nil {
-		return fileRecord{}, err
+		return fileRecord{}, fmt.Errorf("remove previous download: %w", err)
 	}
 	d := &fileDownload{fetch: f, name: name, path: path + partSuffix}
 	served, err := d.run(ctx)
@@ -196,7 +196,7 @@ func (f *fetch) ensureArtifact(ctx context.Context, dir, name string) (fileRecor
 		return fileRecord{}, err
 	}
 	if err := writeJSON(dir, name+".json", s, f.library.GID); err != nil {
-		return fileRecord{}, fsutil.StripPath(err)
+		return fileRecord{}, fmt.Errorf("write file record: %w", fsutil.StripPath(err))
 	}
 	d.discard()
 	return s, nil
@@ -219,12 +219,12 @@ func readFileRecord(path string) (fileRecord, bool) {
 func (f *fetch) verify(ctx context.Context, name, path, part, served, want string) (fileRecord, error) {
 	file, err := os.Open(part)
 	if err != nil {
-		return fileRecord{}, fsutil.StripPath(err)
+		return fileRecord{}, fmt.Errorf("open download: %w", fsutil.StripPath(err))
 	}
 	defer file.Close()
 	prefix, err := readPrefix(file, 64)
 	if err != nil {
-		return fileRecord{}, err
+		return fileRecord{}, fmt.Errorf("read file header: %w", err)
 	}
 	// Kernels accept a compressed initrd, so keep it as is if its digest matches.
 	if !compressed(prefix) || name == initrd && served == want {
@@ -260,14 +260,14 @@ func mismatch(got, want string) error {
 func (f *fetch) storeAsIs(path, part, digest string) (fileRecord, error) {
 	file, err := os.OpenFile(part, os.O_RDWR, 0)
 	if err != nil {
-		return fileRecord{}, fsutil.StripPath(err)
+		return fileRecord{}, fmt.Errorf("open download: %w", fsutil.StripPath(err))
 	}
 	info, err := file.Stat()
 	if err = errors.Join(err, shareReadOnly(file, f.library.GID), file.Sync(), file.Close()); err != nil {
-		return fileRecord{}, fsutil.StripPath(err)
+		return fileRecord{}, fmt.Errorf("finish download: %w", fsutil.StripPath(err))
 	}
 	if err := os.Rename(part, path); err != nil {
-		return fileRecord{}, fsutil.StripPath(err)
+		return fileRecord{}, fmt.Errorf("rename download: %w", fsutil.StripPath(err))
 	}
 	return fileRecord{Bytes: info.Size(), DownloadSHA256: digest, ContentSHA256: digest}, nil
 }
@@ -288,16 +288,16 @@ func errTooLarge(limit int64) error {
 func (l *Library) probe(ctx context.Context, path string) (image.Format, int64, error) {
 	file, err := os.Open(path)
 	if err != nil {
-		return "", 0, fsutil.StripPath(err)
+		return "", 0, fmt.Errorf("open disk image: %w", fsutil.StripPath(err))
 	}
 	defer file.Close()
 	info, err := file.Stat()
 	if err != nil {
-		return "", 0, fsutil.StripPath(err)
+		return "", 0, fmt.Errorf("stat disk image: %w", fsutil.StripPath(err))
 	}
 	prefix, err := readPrefix(file, probeBytes)
 	if err != nil {
-		return "", 0, err
+		return "", 0, fmt.Errorf("read file header: %w", err)
 	}
 	if !qcow2.IsQCOW2(prefix) {
 		if err := checkRaw(prefix); err != nil {

@@ -107,17 +107,17 @@ func New(c Config) (*Library, error) {
 	l := &Library{Config: c, entries: map[string]*entry{}, slots: make(chan struct{}, c.Parallel), client: newClient(c)}
 	l.ctx, l.stop = context.WithCancelCause(context.Background())
 	if err := os.MkdirAll(c.Dir, 0o711); err != nil {
-		return nil, err
+		return nil, fmt.Errorf("create image directory: %w", err)
 	}
 	dirs, err := os.ReadDir(c.Dir)
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("list images: %w", err)
 	}
 	for _, f := range dirs {
 		path := filepath.Join(c.Dir, f.Name())
 		if strings.HasPrefix(f.Name(), trashPrefix) {
 			if err := os.RemoveAll(path); err != nil {
-				return nil, err
+				return nil, fmt.Errorf("empty the trash: %w", err)
 			}
 		}
 		if hash, isPartial := strings.CutPrefix(f.Name(), fetchPrefix); isPartial {
@@ -277,7 +277,7 @@ func (l *Library) Sync(_ context.Context, wanted []metalv1.ImageSpec) error {
 func (l *Library) Prune(ctx context.Context) error {
 	inUse, err := l.InUse(ctx)
 	if err != nil {
-		return err
+		return fmt.Errorf("list images in use: %w", err)
 	}
 	keep := map[string]bool{}
 	for _, ref := range inUse {
@@ -333,7 +333,7 @@ func (l *Library) trashUnused(keep map[string]bool) (trash []string, err error) 
 func (l *Library) moveToTrash(path string) (trash string, err error) {
 	trash = filepath.Join(l.Dir, trashPrefix+rand.Text())
 	if err := os.Rename(path, trash); err != nil && !errors.Is(err, os.ErrNotExist) {
-		return "", fsutil.StripPath(err)
+		return "", fmt.Errorf("move image to the trash: %w", fsutil.StripPath(err))
 	}
 	return trash, nil
 }

@@ -2,6 +2,7 @@ package library
 
 import (
 	"errors"
+	"fmt"
 	"maps"
 	"os"
 	"path/filepath"
@@ -55,7 +56,7 @@ func (l *Library) Import(spec metalv1.ImageSpec, dir string) error {
 	e.err, e.tried, e.failures = nil, nil, 0
 	to := l.fetchDir(spec.Ref)
 	if err := fsutil.EnsureDir(to, 0o750, l.GID); err != nil {
-		return err
+		return fmt.Errorf("create download directory: %w", err)
 	}
 	for name, source := range image.Sources(e.spec) {
 		for _, from := range []string{filepath.Join(dir, name), filepath.Join(dir, name+originalSuffix)} {
@@ -66,10 +67,10 @@ func (l *Library) Import(spec metalv1.ImageSpec, dir string) error {
 			// Link instead of renaming, so that an interrupted import can be repeated.
 			part := filepath.Join(to, name+partSuffix)
 			if err := errors.Join(err, fsutil.Remove(part), os.Link(from, part)); err != nil {
-				return fsutil.StripPath(err)
+				return fmt.Errorf("link imported %s: %w", name, fsutil.StripPath(err))
 			}
 			if err := writeJSON(to, name+partSuffix+".json", resumeInfo{SHA256: source.SHA256, Total: info.Size()}, l.GID); err != nil {
-				return fsutil.StripPath(err)
+				return fmt.Errorf("record imported %s: %w", name, fsutil.StripPath(err))
 			}
 		}
 	}

@@ -84,7 +84,7 @@ func (r *record) check(dir string) error {
 	for name, s := range r.Files {
 		info, err := os.Stat(filepath.Join(dir, name))
 		if err != nil {
-			return fsutil.StripPath(err)
+			return fmt.Errorf("stat %s: %w", name, fsutil.StripPath(err))
 		}
 		if info.Size() != s.Bytes {
 			return fmt.Errorf("%s is %d bytes, expected %d", name, info.Size(), s.Bytes)
@@ -108,7 +108,7 @@ func artifactUsage(path string) int64 {
 func readRecord(dir string) (*record, error) {
 	data, err := os.ReadFile(filepath.Join(dir, recordName))
 	if err != nil {
-		return nil, fsutil.StripPath(err)
+		return nil, fmt.Errorf("read image record: %w", fsutil.StripPath(err))
 	}
 	r := &record{}
 	if err := json.Unmarshal(data, r); err != nil {
@@ -126,7 +126,7 @@ func (r *record) write(dir string, gid int) error { return writeJSON(dir, record
 func writeJSON(dir, name string, v any, gid int) error {
 	data, err := json.Marshal(v)
 	if err != nil {
-		return err
+		return fmt.Errorf("encode %s: %w", name, err)
 	}
 	f, err := renameio.NewPendingFile(filepath.Join(dir, name), renameio.WithTempDir(dir))
 	if err != nil {

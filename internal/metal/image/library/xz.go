@@ -47,7 +47,7 @@ func checkXZ(r *bufio.Reader) error {
 		b, err := r.Peek(xzMaxBlockHeader)
 		switch {
 		case err != nil && err != io.EOF:
-			return fsutil.StripPath(err)
+			return fmt.Errorf("read xz file: %w", fsutil.StripPath(err))
 		case len(b) == 0 && complete:
 			return nil
 		case len(b) < 4:

@@ -73,10 +73,10 @@ func extents(path string, offset int64, f func(file *os.File, start, end int64) 
 			return nil
 		}
 		if err != nil {
-			return err
+			return fmt.Errorf("find next data extent: %w", err)
 		}
 		if offset, err = file.Seek(start, unix.SEEK_HOLE); err != nil {
-			return err
+			return fmt.Errorf("find next hole: %w", err)
 		}
 		if err := f(file, start, offset); err != nil {
 			return err
@@ -128,17 +128,19 @@ func sendFiles(ctx context.Context, conn net.Conn, paths []string, at position, 
 		binary.BigEndian.PutUint32(frame[16:], uint32(len(data)))
 		binary.BigEndian.PutUint32(frame, crc32.Checksum(frame[4:], castagnoli))
 		if err := errors.Join(limiter.WaitN(ctx, len(frame)-headerBytes), conn.SetWriteDeadline(time.Now().Add(2*stallTimeout))); err != nil {
-			return err
+			return fmt.Errorf("wait to send frame: %w", err)
 		}
-		_, err := conn.Write(frame)
-		return err
+		if _, err := conn.Write(frame); err != nil {
+			return fmt.Errorf("send frame: %w", err)
+		}
+		return nil
 	}
 	for ; at.file < len(paths); at = (position{file: at.file + 1}) {
 		err := extents(paths[at.file], at.offset, func(file *os.File, start, end int64) error {
 			for ; start < end; start += chunkBytes {
 				data := buffer[headerBytes:][:min(end-start, chunkBytes)]
 				if _, err := file.ReadAt(data, start); err != nil {
-					return err
+					return fmt.Errorf("read chunk at offset %d: %w", start, err)
 				}
 				if err := send(position{at.file, start}, data); err != nil {
 					return err
@@ -195,7 +197,7 @@ func (r *receiver) prepare() error {
 		if _, err := os.Stat(filepath.Join(r.dir, f.Name)); err != nil {
 			r.at = position{}
 			if err := r.stored(r.at.String(), 0); err != nil {
-				return err
+				return fmt.Errorf("reset resume token: %w", err)
 			}
 		}
 	}
@@ -217,10 +219,13 @@ func (r *receiver) receive(conn net.Conn) error {
 			return err
 		}
 		if at.file == len(r.files) {
-			return fsutil.Sync(r.dir)
+			if err := fsutil.Sync(r.dir); err != nil {
+				return fmt.Errorf("sync received files: %w", err)
+			}
+			return nil
 		}
 		if _, err := r.file.WriteAt(data, at.offset); err != nil {
-			return err
+			return fmt.Errorf("store received data: %w", err)
 		}
 		// Start the writeback now, so that the next sync has little to wait for.
 		_ = unix.SyncFileRange(int(r.file.Fd()), at.offset, length, unix.SYNC_FILE_RANGE_WRITE)
@@ -237,10 +242,10 @@ func (r *receiver) receive(conn net.Conn) error {
 // readFrame returns no data for a frame of zeros.
 func readFrame(conn net.Conn, buffer []byte) (at position, length int64, data []byte, err error) {
 	if err := conn.SetReadDeadline(time.Now().Add(stallTimeout)); err != nil {
-		return at, 0, nil, err
+		return at, 0, nil, fmt.Errorf("set read deadline: %w", err)
 	}
 	if _, err := io.ReadFull(conn, buffer[:headerBytes]); err != nil {
-		return at, 0, nil, err
+		return at, 0, nil, fmt.Errorf("read frame header: %w", err)
 	}
 	at = position{int(binary.BigEndian.Uint16(buffer[4:])), int64(binary.BigEndian.Uint64(buffer[8:]))}
 	if length = int64(binary.BigEndian.Uint32(buffer[16:])); length > chunkBytes {
@@ -250,7 +255,7 @@ func readFrame(conn net.Conn, buffer []byte) (at position, length int64, data []
 		data = buffer[headerBytes:][:length]
 	}
 	if _, err := io.ReadFull(conn, data); err != nil {
-		return at, 0, nil, err
+		return at, 0, nil, fmt.Errorf("read frame data: %w", err)
 	}
 	if binary.BigEndian.Uint32(buffer) != crc32.Checksum(buffer[4:headerBytes+len(data)], castagnoli) {
 		return at, 0, nil, errors.New("checksum mismatch")
@@ -275,22 +280,22 @@ func (r *receiver) seek(at position) (err error) {
 			path := filepath.Join(r.dir, f.Name)
 			if r.at.offset == 0 { // an earlier file of this name may be linked into the image library
 				if err := fsutil.Remove(path); err != nil {
-					return err
+					return fmt.Errorf("remove previous %s: %w", f.Name, err)
 				}
 			}
 			if r.file, err = os.OpenFile(path, os.O_WRONLY|os.O_CREATE, 0o600); err != nil {
-				return err
+				return fmt.Errorf("create received file: %w", err)
 			}
 			// Discard whatever is beyond the position, because holes are not sent.
 			if err := errors.Join(r.file.Truncate(r.at.offset), r.file.Truncate(f.LengthBytes)); err != nil {
-				return err
+				return fmt.Errorf("resize received file: %w", err)
 			}
 		}
 		if r.at.file == at.file {
 			return nil
 		}
 		if err := errors.Join(r.file.Sync(), r.file.Close()); err != nil {
-			return err
+			return fmt.Errorf("finish received file: %w", err)
 		}
 	}
 	return nil
@@ -302,7 +307,7 @@ func (r *receiver) sync() error {
 		return nil
 	}
 	if err := errors.Join(r.file.Sync(), fsutil.Sync(r.dir)); err != nil {
-		return err
+		return fmt.Errorf("sync received data: %w", err)
 	}
 	n := r.unsynced
 	r.unsynced = 0

@@ -78,7 +78,7 @@ func (l *link) send(m message) error { return json.NewEncoder(l.conns[controlCon
 
 func (l *link) receive() (m message, err error) {
 	if err := l.conns[controlConn].SetReadDeadline(time.Now().Add(heartbeatTimeout)); err != nil {
-		return m, err
+		return m, fmt.Errorf("set read deadline: %w", err)
 	}
 	if !l.lines.Scan() {
 		return m, cmp.Or(l.lines.Err(), io.ErrUnexpectedEOF)
@@ -120,7 +120,7 @@ func (s *Server) OfferLive(ref migration.Ref, req metalv1.StreamRequest, begin, 
 		var sent, total atomic.Int64
 		l.heartbeat(func() message { return message{Sent: sent.Load(), Total: total.Load()} })
 		if _, err := l.receive(); err != nil {
-			return err
+			return fmt.Errorf("wait for the destination's QEMU: %w", err)
 		}
 		l.running.Go(func() {
 			for {
@@ -153,7 +153,7 @@ func (s *Server) OfferLive(ref migration.Ref, req metalv1.StreamRequest, begin, 
 		done := message{Done: true, Sent: sent.Load(), Total: total.Load(), Connections: s.Connections(ctx, ref.VM)}
 		done.Paused = time.Since(pausedAt)
 		if err := l.send(done); err != nil {
-			return err
+			return fmt.Errorf("confirm the handover: %w", err)
 		}
 		<-l.ctx.Done() // the relay has data in flight until the destination hangs up
 		return nil

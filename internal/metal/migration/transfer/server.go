@@ -11,6 +11,7 @@ import (
 	"crypto/subtle"
 	"crypto/tls"
 	"errors"
+	"fmt"
 	"io"
 	"log/slog"
 	"net"
@@ -111,7 +112,7 @@ func (s *Server) admit(ctx context.Context, raw net.Conn) error {
 	conn := tls.Server(raw, s.TLS)
 	var hello [ticketBytes + 1]byte
 	if _, err := io.ReadFull(conn, hello[:]); err != nil {
-		return err
+		return fmt.Errorf("read ticket: %w", err)
 	}
 	caller, index := conn.ConnectionState().PeerCertificates[0].Subject.CommonName, int(hello[ticketBytes])
 	s.mu.Lock()

@@ -35,7 +35,7 @@ const (
 func (n *Network) Connections(slot int, spec metalv1.NetworkSpec) ([]network.Connection, error) {
 	ns, err := openNamespace(n.path(slot))
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("open network namespace of slot %d: %w", slot, err)
 	}
 	defer ns.close()
 	var flows []*netlink.ConntrackFlow
@@ -122,7 +122,7 @@ func hasAddress(spec metalv1.NetworkSpec, a netip.Addr) bool {
 func (n *Network) RestoreConnections(slot int, spec metalv1.NetworkSpec, all []network.Connection) error {
 	ns, err := openNamespace(n.path(slot))
 	if err != nil {
-		return err
+		return fmt.Errorf("open network namespace of slot %d: %w", slot, err)
 	}
 	defer ns.close()
 	socket, err := nl.GetNetlinkSocketAt(netns.NsHandle(ns.fd), netns.None(), unix.NETLINK_NETFILTER)

@@ -2,6 +2,7 @@ package linux
 
 import (
 	"errors"
+	"fmt"
 	"net"
 	"time"
 
@@ -19,7 +20,7 @@ func (s *services) serveDHCP(c net.PacketConn) error {
 	for {
 		n, _, err := c.ReadFrom(buf)
 		if err != nil {
-			return err
+			return fmt.Errorf("receive DHCP request: %w", err)
 		}
 		req, err := dhcpv4.FromBytes(buf[:n])
 		if err != nil || req.OpCode != dhcpv4.OpcodeBootRequest || req.ClientHWAddr.String() != s.mac {
@@ -80,7 +81,7 @@ func (v *serviceConfig) dhcpReply(req *dhcpv4.DHCPv4) (*dhcpv4.DHCPv4, error) {
 	}
 	reply, err := dhcpv4.NewReplyFromRequest(req, dhcpv4.WithMessageType(kind))
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("build DHCP reply: %w", err)
 	}
 	if req.MessageType() != dhcpv4.MessageTypeInform {
 		reply.YourIPAddr = guest4.AsSlice()

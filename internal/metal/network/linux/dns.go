@@ -3,6 +3,7 @@ package linux
 import (
 	"context"
 	"errors"
+	"fmt"
 	"io"
 	"net"
 	"time"
@@ -47,7 +48,7 @@ func (r *resolver) tcpServer(l net.Listener) *dnsServer {
 
 func (r *dnsServer) serve() error {
 	if err := r.server.ActivateAndServe(); err != nil {
-		return err
+		return fmt.Errorf("serve DNS: %w", err)
 	}
 	return net.ErrClosed
 }
@@ -112,7 +113,7 @@ func (r *resolver) exchange(ctx context.Context, server string, req *dns.Msg, da
 	}
 	raw, err := r.network.host.dial(ctx, kind, server)
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("connect to name server: %w", err)
 	}
 	defer func() { _ = raw.Close() }()
 	defer context.AfterFunc(ctx, func() { _ = raw.Close() })()
@@ -120,12 +121,12 @@ func (r *resolver) exchange(ctx context.Context, server string, req *dns.Msg, da
 	query.Id = dns.Id()
 	conn := &dns.Conn{Conn: raw, UDPSize: dns.MaxMsgSize}
 	if err := conn.WriteMsg(query); err != nil {
-		return nil, err
+		return nil, fmt.Errorf("send DNS query: %w", err)
 	}
 	for {
 		reply, err := conn.ReadMsg()
 		if err != nil && reply == nil {
-			return nil, err
+			return nil, fmt.Errorf("read DNS reply: %w", err)
 		}
 		// Ignore replies that do not match the query.
 		if err == nil && reply.Response && reply.Id == query.Id && len(reply.Question) == 1 && reply.Question[0] == query.Question[0] {

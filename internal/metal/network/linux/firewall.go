@@ -56,11 +56,11 @@ func tableFlag(table string) string {
 func checkForwardChains(host *namespace, n names) (all []Finding, err error) {
 	conn, err := nftables.New(nftables.WithNetNSFd(host.fd))
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("open nftables: %w", err)
 	}
 	chains, err := conn.ListChains()
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("list nftables chains: %w", err)
 	}
 	for _, c := range chains {
 		family := familyNames[c.Table.Family]

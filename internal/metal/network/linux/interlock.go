@@ -152,9 +152,12 @@ func requeueLocalRule(family int) error {
 		return err
 	}
 	if err := request(unix.RTM_NEWRULE, unix.NLM_F_CREATE); err != nil {
-		return err
+		return fmt.Errorf("append a copy: %w", err)
 	}
-	return request(unix.RTM_DELRULE, 0)
+	if err := request(unix.RTM_DELRULE, 0); err != nil {
+		return fmt.Errorf("delete the original: %w", err)
+	}
+	return nil
 }
 
 func (v *view) deleteBlackhole(mark uint32) error {

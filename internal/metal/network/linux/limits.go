@@ -37,7 +37,10 @@ func (v *view) ensureLimits(link netlink.Link, privateMbps, publicMbps int) erro
 		if root == nil {
 			return nil
 		}
-		return v.QdiscDel(root)
+		if err := v.QdiscDel(root); err != nil {
+			return fmt.Errorf("remove rate limit from %s: %w", link.Attrs().Name, err)
+		}
+		return nil
 	}
 	index := link.Attrs().Index
 	if root == nil {
@@ -76,7 +79,7 @@ func (v *view) ensureClass(index int, class uint32, mbps int, classes []netlink.
 			Rate:       rate, Ceil: rate, Buffer: burst, Cbuffer: burst, Quantum: 64 << 10,
 		}
 		if err := v.ClassReplace(c); err != nil {
-			return err
+			return fmt.Errorf("replace HTB class: %w", err)
 		}
 	}
 	queue := (class & 0xffff) << 20
@@ -95,7 +98,9 @@ func (v *view) replaceQueue(index int, parent, handle, size uint32) error {
 	req.AddData(nl.NewRtAttr(nl.TCA_KIND, nl.ZeroTerminated("bfifo")))
 	req.AddData(nl.NewRtAttr(nl.TCA_OPTIONS, native(size)))
 	return v.ns.do(func() error {
-		_, err := req.Execute(unix.NETLINK_ROUTE, 0)
-		return err
+		if _, err := req.Execute(unix.NETLINK_ROUTE, 0); err != nil {
+			return fmt.Errorf("replace bfifo qdisc: %w", err)
+		}
+		return nil
 	})
 }

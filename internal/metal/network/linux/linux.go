@@ -81,7 +81,7 @@ func New(c Config) (*Network, error) {
 	c.HostCacheTTL = cmp.Or(c.HostCacheTTL, 2*time.Second)
 	host, err := openNamespace(c.Host)
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("find the host's network namespace: %w", err)
 	}
 	n := &Network{Config: c, names: names{c.Prefix}, host: host, attachments: map[int]*attachment{}}
 	n.shared.network = n
@@ -338,16 +338,19 @@ func createTap(uid int) error {
 	defer func() { _ = unix.Close(fd) }()
 	req, err := unix.NewIfreq(tapName)
 	if err != nil {
-		return err
+		return fmt.Errorf("invalid device name: %w", err)
 	}
 	req.SetUint16(unix.IFF_TAP | unix.IFF_NO_PI | unix.IFF_VNET_HDR)
 	if err := unix.IoctlIfreq(fd, unix.TUNSETIFF, req); err != nil {
-		return err
+		return fmt.Errorf("allocate tap device: %w", err)
 	}
 	if err := unix.IoctlSetInt(fd, unix.TUNSETOWNER, uid); err != nil {
-		return err
+		return fmt.Errorf("set owner to UID %d: %w", uid, err)
 	}
-	return unix.IoctlSetInt(fd, unix.TUNSETPERSIST, 1)
+	if err := unix.IoctlSetInt(fd, unix.TUNSETPERSIST, 1); err != nil {
+		return fmt.Errorf("make device persistent: %w", err)
+	}
+	return nil
 }
 
 // ensureUp brings a link up and sets its MTU unless mtu is 0.
@@ -424,7 +427,7 @@ func (n *Network) deleteLinks(ns *namespace) error {
 func (n *Network) Slots(context.Context) ([]int, error) {
 	slots, err := n.namespaceSlots()
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("list network namespaces: %w", err)
 	}
 	more, err := n.shared.slots()
 	slots = append(slots, more...)

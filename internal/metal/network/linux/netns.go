@@ -54,7 +54,7 @@ func createNamespace(path string) (*namespace, error) {
 	}
 	f, err := os.OpenFile(path, os.O_RDONLY|os.O_CREATE, 0o444)
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("create mount point for network namespace: %w", err)
 	}
 	_ = f.Close()
 	err = onThread(func() error {
@@ -91,9 +91,12 @@ func makeSharedMount(dir string) error {
 		return err
 	}
 	if err := unix.Mount(dir, dir, "none", unix.MS_BIND|unix.MS_REC, ""); err != nil {
-		return err
+		return fmt.Errorf("create bind mount: %w", err)
 	}
-	return unix.Mount("", dir, "none", unix.MS_SHARED|unix.MS_REC, "")
+	if err := unix.Mount("", dir, "none", unix.MS_SHARED|unix.MS_REC, ""); err != nil {
+		return fmt.Errorf("make mount shared: %w", err)
+	}
+	return nil
 }
 
 // removeNamespace unmounts and deletes path. The namespace is destroyed with its last reference.
@@ -108,7 +111,7 @@ func removeNamespace(path string) error {
 		}
 	}
 	if err := os.Remove(path); err != nil && !os.IsNotExist(err) {
-		return err
+		return fmt.Errorf("delete mount point of network namespace: %w", err)
 	}
 	return nil
 }
@@ -143,7 +146,7 @@ func onThread(f func() error) error {
 		runtime.LockOSThread()
 		original, err := unix.Open("/proc/thread-self/ns/net", unix.O_RDONLY|unix.O_CLOEXEC, 0)
 		if err != nil {
-			done <- err
+			done <- fmt.Errorf("open the thread's network namespace: %w", err)
 			return
 		}
 		defer func() { _ = unix.Close(original) }()

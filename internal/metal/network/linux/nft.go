@@ -29,7 +29,7 @@ type ruleset struct {
 func (n *namespace) newRuleset(table string) (*ruleset, error) {
 	conn, err := nftables.New(nftables.WithNetNSFd(n.fd))
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("open nftables: %w", err)
 	}
 	r := &ruleset{conn: conn, table: &nftables.Table{Name: table, Family: nftables.TableFamilyINet}}
 	// Add the table first so that deleting it cannot fail.
@@ -68,7 +68,7 @@ func (r *ruleset) rule(c *nftables.Chain, parts ...[]expr.Any) {
 func (n *namespace) deleteTable(table string) error {
 	conn, err := nftables.New(nftables.WithNetNSFd(n.fd))
 	if err != nil {
-		return err
+		return fmt.Errorf("open nftables: %w", err)
 	}
 	t := &nftables.Table{Name: table, Family: nftables.TableFamilyINet}
 	conn.AddTable(t)
@@ -149,7 +149,7 @@ func (t *nftQuery) close() { _ = t.conn.Close() }
 func (t *nftQuery) request(message uint16, flags nl.HeaderFlags, attributes ...nl.Attribute) ([]nl.Message, error) {
 	data, err := nl.MarshalAttributes(attributes)
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("encode netlink attributes: %w", err)
 	}
 	return t.conn.Execute(nl.Message{
 		Header: nl.Header{Type: nl.HeaderType(unix.NFNL_SUBSYS_NFTABLES<<8 | message), Flags: nl.Request | flags},
@@ -165,7 +165,7 @@ func (t *nftQuery) generation() (uint32, error) {
 	for _, m := range replies {
 		attributes, err := nl.UnmarshalAttributes(m.Data[4:])
 		if err != nil {
-			return 0, err
+			return 0, fmt.Errorf("decode nftables generation: %w", err)
 		}
 		for _, a := range attributes {
 			if a.Type == unix.NFTA_GEN_ID && len(a.Data) == 4 {

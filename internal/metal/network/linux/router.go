@@ -36,7 +36,7 @@ type router struct {
 func openRouter(s *services) (*router, error) {
 	tap, err := net.InterfaceByName(tapName)
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("look up %s: %w", tapName, err)
 	}
 	// Use a numeric zone, because package net caches interface names across namespaces.
 	tap.Name = strconv.Itoa(tap.Index)
@@ -65,7 +65,7 @@ func (r *router) serve() error {
 	for {
 		// Set the deadline before sending so that a concurrent call to advertise is not lost.
 		if err := r.conn.SetReadDeadline(time.Now().Add(advertiseInterval)); err != nil {
-			return err
+			return fmt.Errorf("schedule router advertisement: %w", err)
 		}
 		// This can fail while the guest is not running.
 		_ = r.conn.WriteTo(r.message(), nil, allNodes)
@@ -76,7 +76,7 @@ func (r *router) serve() error {
 			case errors.Is(err, os.ErrDeadlineExceeded):
 				due = true
 			case errors.As(err, &failed):
-				return err
+				return fmt.Errorf("receive router solicitation: %w", err)
 			case err == nil:
 				_, due = m.(*ndp.RouterSolicitation)
 			}

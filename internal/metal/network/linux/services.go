@@ -80,7 +80,7 @@ func (n *Network) openServices(ns *namespace, s *services) error {
 		ctx := s.ctx
 		leases, err := lc.ListenPacket(ctx, "udp4", ":67")
 		if err != nil {
-			return err
+			return fmt.Errorf("open DHCP socket: %w", err)
 		}
 		s.closers = append(s.closers, leases)
 		all = append(all, running{"DHCP", func() error { return s.serveDHCP(leases) }})
@@ -93,14 +93,14 @@ func (n *Network) openServices(ns *namespace, s *services) error {
 
 		queries, err := lc.ListenPacket(ctx, "udp", ":53")
 		if err != nil {
-			return err
+			return fmt.Errorf("open DNS socket: %w", err)
 		}
 		resolver := n.newResolver(s)
 		packets := resolver.udpServer(queries)
 		s.closers = append(s.closers, packets)
 		streams, err := lc.Listen(ctx, "tcp", ":53")
 		if err != nil {
-			return err
+			return fmt.Errorf("open DNS socket: %w", err)
 		}
 		connections := resolver.tcpServer(limit(streams, maxConnections))
 		s.closers = append(s.closers, connections)
@@ -111,7 +111,7 @@ func (n *Network) openServices(ns *namespace, s *services) error {
 		}
 		requests, err := lc.Listen(ctx, "tcp4", netip.AddrPortFrom(network.MetadataIPv4, 80).String())
 		if err != nil {
-			return err
+			return fmt.Errorf("open metadata socket: %w", err)
 		}
 		metadata := limit(requests, maxConnections)
 		s.closers = append(s.closers, metadata)

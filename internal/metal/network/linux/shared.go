@@ -104,7 +104,7 @@ func (s *shared) repair() (err error) {
 	}
 	return s.network.host.do(func() error {
 		if err := forwardIPv6(); err != nil {
-			return err
+			return fmt.Errorf("enable IPv6 forwarding: %w", err)
 		}
 		for _, name := range append(slices.Clone(s.info.uplinks), s.network.mesh()) {
 			if s.view.index(name) == 0 {
@@ -409,7 +409,7 @@ func (s *shared) slots() ([]int, error) {
 func (n *namespace) publicAddresses(table string) (map[string]netip.Addr, error) {
 	conn, err := nftables.New(nftables.WithNetNSFd(n.fd))
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("open nftables: %w", err)
 	}
 	public := map[string]netip.Addr{}
 	set, err := conn.GetSetByName(&nftables.Table{Name: table, Family: nftables.TableFamilyINet}, publicAddressMap)

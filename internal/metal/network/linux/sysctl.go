@@ -40,7 +40,7 @@ func forwardIPv6() error {
 	}
 	interfaces, err := os.ReadDir(filepath.Join(sysctlDir, "ipv6/conf"))
 	if err != nil {
-		return err
+		return fmt.Errorf("list interfaces: %w", err)
 	}
 	for _, i := range interfaces {
 		name := "ipv6/conf/" + i.Name() + "/accept_ra"

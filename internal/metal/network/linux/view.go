@@ -68,7 +68,7 @@ func (v *view) read() error {
 		}
 	}
 	if err != nil {
-		return fmt.Errorf("read links, addresses, routes and neighbors: %w", err)
+		return fmt.Errorf("read network state: %w", err)
 	}
 	return nil
 }
@@ -78,14 +78,14 @@ func (v *view) readOnce() error {
 	v.default4, v.default6 = 0, 0
 	links, err := v.LinkList()
 	if err != nil {
-		return err
+		return fmt.Errorf("list links: %w", err)
 	}
 	for _, l := range links {
 		v.links[l.Attrs().Name] = l
 	}
 	addrs, err := v.AddrList(nil, netlink.FAMILY_ALL)
 	if err != nil {
-		return err
+		return fmt.Errorf("list addresses: %w", err)
 	}
 	for _, a := range addrs {
 		if p, ok := prefixOf(a.IPNet); ok {
@@ -117,12 +117,12 @@ func (v *view) readOnce() error {
 			return true
 		})
 		if err != nil {
-			return err
+			return fmt.Errorf("list routes: %w", err)
 		}
 	}
 	neighs, err := v.NeighList(0, 0)
 	if err != nil {
-		return err
+		return fmt.Errorf("list neighbors: %w", err)
 	}
 	for _, n := range neighs {
 		if a, ok := netip.AddrFromSlice(n.IP); ok && n.State&netlink.NUD_PERMANENT != 0 && !a.IsMulticast() {
@@ -131,7 +131,7 @@ func (v *view) readOnce() error {
 	}
 	proxies, err := v.NeighProxyList(0, 0)
 	if err != nil {
-		return err
+		return fmt.Errorf("list proxy ARP entries: %w", err)
 	}
 	for _, n := range proxies {
 		if a, ok := netip.AddrFromSlice(n.IP); ok {

@@ -97,7 +97,7 @@ func hostKey(path string) (wgtypes.Key, error) {
 	}
 	key, err := wgtypes.GeneratePrivateKey()
 	if err != nil {
-		return wgtypes.Key{}, err
+		return wgtypes.Key{}, fmt.Errorf("generate key: %w", err)
 	}
 	return key, atomicfile.Write(path, []byte(key.String()), 0o600)
 }
@@ -130,11 +130,11 @@ func (m *Mesh) ensure(ctx context.Context, peers []metalv1.Peer) error {
 	}
 	mtu, err := m.Guard(ctx)
 	if err != nil {
-		return err
+		return fmt.Errorf("update the host firewall: %w", err)
 	}
 	client, err := wgctrl.New()
 	if err != nil {
-		return err
+		return fmt.Errorf("open WireGuard control client: %w", err)
 	}
 	defer func() { _ = client.Close() }()
 	device, err := client.Device(m.Device)
@@ -151,7 +151,7 @@ func (m *Mesh) ensure(ctx context.Context, peers []metalv1.Peer) error {
 	for _, p := range peers {
 		key, err := wgtypes.ParseKey(p.PublicKey)
 		if err != nil {
-			return err
+			return fmt.Errorf("parse public key of peer %s: %w", p.Node, err)
 		}
 		m.configured[key] = p.Endpoint
 		prefixes = append(prefixes, p.AllowedPrefixes...)
@@ -303,8 +303,10 @@ func (m *Mesh) remove(ctx context.Context) error {
 	if err := netlink.LinkDel(link); err != nil {
 		return fmt.Errorf("remove %s: %w", m.Device, err)
 	}
-	_, err = m.Guard(ctx)
-	return err
+	if _, err := m.Guard(ctx); err != nil {
+		return fmt.Errorf("update the host firewall: %w", err)
+	}
+	return nil
 }
 
 // findLink returns the named link, or nil if it does not exist.
@@ -313,5 +315,8 @@ func findLink(name string) (netlink.Link, error) {
 	if errors.As(err, &netlink.LinkNotFoundError{}) {
 		return nil, nil
 	}
-	return link, err
+	if err != nil {
+		return nil, fmt.Errorf("look up %s: %w", name, err)
+	}
+	return link, nil
 }

@@ -34,12 +34,12 @@ func (m *Mesh) startProcess(ctx context.Context) (err error) {
 	defer cancel()
 	log, err := os.OpenFile(filepath.Join(m.BaseDir, "mesh.log"), os.O_WRONLY|os.O_CREATE|os.O_TRUNC, 0o600)
 	if err != nil {
-		return err
+		return fmt.Errorf("create log of userspace WireGuard: %w", err)
 	}
 	defer func() { err = errors.Join(err, log.Close()) }()
 	out, in, err := os.Pipe()
 	if err != nil {
-		return err
+		return fmt.Errorf("create readiness pipe: %w", err)
 	}
 	defer func() { _ = out.Close() }()
 	command := slices.Concat(m.Command, []string{m.Device})
@@ -48,7 +48,7 @@ func (m *Mesh) startProcess(ctx context.Context) (err error) {
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true}
 	if err := cmd.Start(); err != nil {
 		_ = in.Close()
-		return err
+		return fmt.Errorf("start userspace WireGuard: %w", err)
 	}
 	_ = in.Close()
 	go func() { _ = cmd.Wait() }() // reap the child
@@ -105,7 +105,7 @@ func run(name string, out, stderr io.Writer) error {
 	failed := make(chan error, 1)
 	go func() { failed <- serve(control, wireguard) }()
 	if _, err := fmt.Fprintln(out, readyLine); err != nil {
-		return err
+		return fmt.Errorf("report readiness: %w", err)
 	}
 	select {
 	case <-sigterm:

@@ -62,7 +62,7 @@ type Client struct {
 func (c Client) PutPart(ctx context.Context, target string, body io.ReaderAt, offset, n int64) (etag string, err error) {
 	sum := md5.New() // for Content-MD5
 	if _, err := io.Copy(sum, io.NewSectionReader(body, offset, n)); err != nil {
-		return "", err
+		return "", fmt.Errorf("checksum part: %w", err)
 	}
 	// Expect lets the server reject the request before the body is sent.
 	header := http.Header{"Content-Md5": {base64.StdEncoding.EncodeToString(sum.Sum(nil))}, "Expect": {"100-continue"}}
@@ -84,7 +84,7 @@ func (c Client) Complete(ctx context.Context, target string, parts []Part) error
 	}{Part: parts}
 	body, err := xml.Marshal(list)
 	if err != nil {
-		return err
+		return fmt.Errorf("encode part list: %w", err)
 	}
 	header := http.Header{"Content-Type": {"application/xml"}}
 	// Assembling many parts can be slow.

@@ -69,7 +69,7 @@ func ReadStart(ctx context.Context, user User, path string, format image.Format,
 	// qemu-img needs a file that it can open and seek in.
 	fd, err := unix.MemfdCreate("disk", unix.MFD_CLOEXEC)
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("create memory file for qemu-img: %w", err)
 	}
 	out := os.NewFile(uintptr(fd), "disk")
 	defer out.Close()

@@ -53,20 +53,23 @@ const planName = "launch.json"
 func (c *Claim) SetPlan(p Plan) error {
 	data, err := json.Marshal(p)
 	if err != nil {
-		return err
+		return fmt.Errorf("encode launch plan: %w", err)
 	}
 	path := filepath.Join(filepath.Dir(c.file.Name()), planName)
 	if err := os.WriteFile(path+".new", data, 0o600); err != nil {
-		return err
+		return fmt.Errorf("write launch plan: %w", err)
 	}
-	return os.Rename(path+".new", path)
+	if err := os.Rename(path+".new", path); err != nil {
+		return fmt.Errorf("install launch plan: %w", err)
+	}
+	return nil
 }
 
 // Revoke deletes the plan, so that a pending launcher exits without starting QEMU.
 func (c *Claim) Revoke() error {
 	for _, name := range []string{planName, planName + ".new"} {
 		if err := os.Remove(filepath.Join(filepath.Dir(c.file.Name()), name)); err != nil && !errors.Is(err, os.ErrNotExist) {
-			return err
+			return fmt.Errorf("revoke launch plan: %w", err)
 		}
 	}
 	return nil
@@ -77,7 +80,7 @@ func (c *Claim) Revoke() error {
 func Command(name string) ([]string, error) {
 	self, err := os.Executable()
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("locate the metald binary: %w", err)
 	}
 	standalone := filepath.Join(filepath.Dir(self), "metald-launch")
 	if info, err := os.Stat(standalone); err == nil && info.Mode().IsRegular() {
@@ -113,7 +116,7 @@ func launch(dir string) error {
 	runtime.LockOSThread()
 	dir, err := fspath.Abs(dir)
 	if err != nil {
-		return err
+		return fmt.Errorf("resolve the VM directory: %w", err)
 	}
 	claim, err := OpenClaim(dir)
 	if err != nil {
@@ -132,7 +135,7 @@ func launch(dir string) error {
 		return ErrRevoked
 	}
 	if err != nil {
-		return err
+		return fmt.Errorf("read launch plan: %w", err)
 	}
 	var p Plan
 	if err := json.Unmarshal(data, &p); err != nil {
@@ -161,10 +164,10 @@ func launch(dir string) error {
 	}
 	lock, err := claim.inherit()
 	if err != nil {
-		return err
+		return fmt.Errorf("take the liveness lock: %w", err)
 	}
 	if err := inheritAs(int(lock.Fd()), LockFD); err != nil {
-		return err
+		return fmt.Errorf("pass the lock to QEMU: %w", err)
 	}
 	if err := dropPrivileges(p); err != nil {
 		return fmt.Errorf("drop privileges: %w", err)
@@ -180,7 +183,10 @@ func inheritAs(fd, number int) error {
 	if _, err := unix.FcntlInt(uintptr(number), unix.F_GETFD, 0); err == nil {
 		return fmt.Errorf("descriptor %d is in use", number)
 	}
-	return unix.Dup3(fd, number, 0)
+	if err := unix.Dup3(fd, number, 0); err != nil {
+		return fmt.Errorf("duplicate to descriptor %d: %w", number, err)
+	}
+	return nil
 }
 
 func enterNamespace(path string) error {
@@ -189,7 +195,7 @@ func enterNamespace(path string) error {
 	}
 	fd, err := unix.Open(path, unix.O_RDONLY|unix.O_CLOEXEC, 0)
 	if err != nil {
-		return err
+		return fmt.Errorf("open %s: %w", path, err)
 	}
 	defer unix.Close(fd)
 	return unix.Setns(fd, unix.CLONE_NEWNET)
@@ -198,44 +204,44 @@ func enterNamespace(path string) error {
 func openTap(name string, number int) error {
 	request, err := unix.NewIfreq(name)
 	if err != nil {
-		return err
+		return fmt.Errorf("invalid device name: %w", err)
 	}
 	// Check that the device exists, because TUNSETIFF would create it.
 	s, err := unix.Socket(unix.AF_INET, unix.SOCK_DGRAM|unix.SOCK_CLOEXEC, 0)
 	if err != nil {
-		return err
+		return fmt.Errorf("open control socket: %w", err)
 	}
 	defer unix.Close(s)
 	if err := unix.IoctlIfreq(s, unix.SIOCGIFINDEX, request); err != nil {
-		return err
+		return fmt.Errorf("look up device: %w", err)
 	}
 	fd, err := unix.Open("/dev/net/tun", unix.O_RDWR|unix.O_CLOEXEC|unix.O_NONBLOCK, 0)
 	if err != nil {
-		return err
+		return fmt.Errorf("open /dev/net/tun: %w", err)
 	}
 	defer unix.Close(fd)
 	request.SetUint16(unix.IFF_TAP | unix.IFF_NO_PI | unix.IFF_VNET_HDR)
 	if err := unix.IoctlIfreq(fd, unix.TUNSETIFF, request); err != nil {
-		return err
+		return fmt.Errorf("attach to device: %w", err)
 	}
 	return inheritAs(fd, number)
 }
 
 func listen(path string, number int) error {
 	if err := unix.Unlink(path); err != nil && !errors.Is(err, unix.ENOENT) {
-		return err
+		return fmt.Errorf("remove stale socket: %w", err)
 	}
 	fd, err := unix.Socket(unix.AF_UNIX, unix.SOCK_STREAM|unix.SOCK_CLOEXEC, 0)
 	if err != nil {
-		return err
+		return fmt.Errorf("create socket: %w", err)
 	}
 	defer unix.Close(fd)
 	bind := func(address string) (any, error) { return nil, unix.Bind(fd, &unix.SockaddrUnix{Name: address}) }
 	if _, err := fspath.Socket(path, bind); err != nil {
-		return err
+		return fmt.Errorf("bind socket: %w", err)
 	}
 	if err := unix.Chmod(path, 0o600); err != nil {
-		return err
+		return fmt.Errorf("restrict access: %w", err)
 	}
 	if err := unix.Listen(fd, 16); err != nil {
 		return err
@@ -247,19 +253,22 @@ func dropPrivileges(p Plan) error {
 	unix.Umask(0o077)
 	// A core dump would expose guest memory.
 	if err := unix.Setrlimit(unix.RLIMIT_CORE, &unix.Rlimit{}); err != nil {
-		return err
+		return fmt.Errorf("disable core dumps: %w", err)
 	}
 	if err := os.Chdir("/"); err != nil {
 		return err
 	}
 	if err := unix.Prctl(unix.PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0); err != nil {
-		return err
+		return fmt.Errorf("set no_new_privs: %w", err)
 	}
 	if err := unix.Setgroups(p.Groups); err != nil {
-		return err
+		return fmt.Errorf("set supplementary groups: %w", err)
 	}
 	if err := unix.Setresgid(p.GID, p.GID, p.GID); err != nil {
-		return err
+		return fmt.Errorf("set GID %d: %w", p.GID, err)
 	}
-	return unix.Setresuid(p.UID, p.UID, p.UID)
+	if err := unix.Setresuid(p.UID, p.UID, p.UID); err != nil {
+		return fmt.Errorf("set UID %d: %w", p.UID, err)
+	}
+	return nil
 }

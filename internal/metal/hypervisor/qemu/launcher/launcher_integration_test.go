@@ -26,9 +26,9 @@ func TestLaunchErrors(t *testing.T) {
 		{func(p *Plan) { p.GID = 0 }, "non-root"},
 		{func(p *Plan) { p.Argv = nil }, "a command"},
 		{func(p *Plan) { p.Argv = []string{"/nowhere/qemu"} }, "run /nowhere/qemu: no such file"},
-		{func(p *Plan) { p.Namespace = "/nowhere" }, "enter network namespace: no such file"},
+		{func(p *Plan) { p.Namespace = "/nowhere" }, "enter network namespace: open /nowhere: no such file"},
 		{func(p *Plan) { p.Namespace = "/etc/passwd" }, "enter network namespace: invalid argument"},
-		{func(p *Plan) { p.Tap = "tap0" }, "open tap device tap0: no such device"},
+		{func(p *Plan) { p.Tap = "tap0" }, "open tap device tap0: look up device: no such device"},
 		{func(p *Plan) { p.CgroupProcs = []string{"/nowhere/cgroup.procs"} }, "join cgroup"},
 		{func(p *Plan) { p.Sockets = []string{"/nowhere/qmp.sock"} }, "listen on /nowhere/qmp.sock"},
 	} {

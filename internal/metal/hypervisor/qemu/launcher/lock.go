@@ -82,7 +82,7 @@ func claim(dir string, flags int) (*Claim, error) {
 	path := filepath.Join(dir, lockName)
 	f, err := os.OpenFile(path, os.O_RDWR|flags, 0o600)
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("claim the VM: %w", err)
 	}
 	c := &Claim{file: f}
 	if err := c.lock(path); err != nil {
@@ -101,14 +101,14 @@ func (c *Claim) lock(path string) error {
 	// The file may have been removed or replaced since it was opened.
 	opened, err := c.file.Stat()
 	if err != nil {
-		return err
+		return fmt.Errorf("identify the lock file: %w", err)
 	}
 	current, err := os.Stat(path)
 	if errors.Is(err, os.ErrNotExist) || err == nil && !os.SameFile(opened, current) {
 		return ErrRevoked
 	}
 	if err != nil {
-		return err
+		return fmt.Errorf("identify the lock file: %w", err)
 	}
 	c.Holder, err = readHolder(c.file)
 	return err
@@ -117,11 +117,13 @@ func (c *Claim) lock(path string) error {
 func (c *Claim) write() error {
 	data, err := json.Marshal(c.Holder)
 	if err != nil {
-		return err
+		return fmt.Errorf("encode lock holder: %w", err)
 	}
 	// A single fixed-length write is atomic if the process is killed.
-	_, err = c.file.WriteAt(fmt.Appendf(nil, "%-*s\n", holderSize-1, data), 0)
-	return err
+	if _, err := c.file.WriteAt(fmt.Appendf(nil, "%-*s\n", holderSize-1, data), 0); err != nil {
+		return fmt.Errorf("record lock holder: %w", err)
+	}
+	return nil
 }
 
 // Release releases the claim.
@@ -154,7 +156,7 @@ func FindHolder(ctx context.Context, dir string) (*Holder, error) {
 		return nil, nil
 	}
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("find lock holder: %w", err)
 	}
 	defer f.Close()
 	for {
@@ -178,7 +180,7 @@ func readHolder(f *os.File) (Holder, error) {
 	var h Holder
 	data, err := io.ReadAll(io.NewSectionReader(f, 0, holderSize))
 	if err != nil {
-		return h, err
+		return h, fmt.Errorf("read lock holder: %w", err)
 	}
 	if !json.Valid(data) { // new, or corrupted by a power loss
 		return h, nil
@@ -191,20 +193,25 @@ func setLock(f *os.File, kind int16, at int64) error {
 	if errors.Is(err, unix.EAGAIN) || errors.Is(err, unix.EACCES) {
 		return ErrClaimed // Only the claim lock can conflict; the liveness lock is shared.
 	}
-	return err
+	if err != nil {
+		return fmt.Errorf("set lock on %s: %w", f.Name(), err)
+	}
+	return nil
 }
 
 func isLocked(f *os.File, at, length int64) (bool, error) {
 	l := unix.Flock_t{Type: unix.F_WRLCK, Whence: io.SeekStart, Start: at, Len: length}
-	err := unix.FcntlFlock(f.Fd(), unix.F_OFD_GETLK, &l)
-	return l.Type != unix.F_UNLCK, err
+	if err := unix.FcntlFlock(f.Fd(), unix.F_OFD_GETLK, &l); err != nil {
+		return true, fmt.Errorf("test lock on %s: %w", f.Name(), err)
+	}
+	return l.Type != unix.F_UNLCK, nil
 }
 
 // StartTime returns the start time of a process in clock ticks since boot.
 func StartTime(pid int) (uint64, error) {
 	stat, err := os.ReadFile("/proc/" + strconv.Itoa(pid) + "/stat")
 	if err != nil {
-		return 0, err
+		return 0, fmt.Errorf("read process start time: %w", err)
 	}
 	// The second field is the command name in parentheses, which may contain any character.
 	_, rest, found := strings.Cut(string(stat[strings.LastIndexByte(string(stat), ')')+1:]), " ")

@@ -45,7 +45,7 @@ func stop(dir, socket string) error {
 func writeHolder(dir string, h Holder) error {
 	f, err := os.OpenFile(filepath.Join(dir, lockName), os.O_WRONLY, 0)
 	if err != nil {
-		return err
+		return fmt.Errorf("record lock holder: %w", err)
 	}
 	return errors.Join((&Claim{f, h}).write(), f.Close())
 }

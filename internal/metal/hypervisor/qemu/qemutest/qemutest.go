@@ -63,18 +63,18 @@ func prepare(ctx context.Context) error {
 	}
 	var err error
 	if shared.dir, err = os.MkdirTemp("", "fh-guest-"); err != nil {
-		return err
+		return fmt.Errorf("create guest directory: %w", err)
 	}
 	if err := os.Chmod(shared.dir, 0o711); err != nil {
 		return err
 	}
 	kernel, err := os.ReadFile(filepath.Join(guestDir, "vmlinuz"))
 	if err != nil {
-		return err
+		return fmt.Errorf("read guest kernel: %w", err)
 	}
 	modules, err := os.ReadFile(filepath.Join(guestDir, "initrd"))
 	if err != nil {
-		return err
+		return fmt.Errorf("read guest modules: %w", err)
 	}
 	build := exec.CommandContext(ctx, "go", "build", "-buildvcs=false", "-trimpath", "-ldflags", "-s -w", "-o", shared.dir,
 		"freehold.dev/freehold/internal/metal/hypervisor/qemu/qemutest/guest", "freehold.dev/freehold/cmd/metald-launch")
@@ -84,13 +84,13 @@ func prepare(ctx context.Context) error {
 	}
 	init, err := os.ReadFile(filepath.Join(shared.dir, "guest"))
 	if err != nil {
-		return err
+		return fmt.Errorf("read guest init: %w", err)
 	}
 	// The kernel unpacks concatenated archives in order, so the second one replaces init.
 	initrd := append(pad(modules), archive("init", init)...)
 	for name, data := range map[string][]byte{"vmlinuz": kernel, "initrd": initrd} {
 		if err := os.WriteFile(filepath.Join(shared.dir, name), data, 0o644); err != nil {
-			return err
+			return fmt.Errorf("write guest image: %w", err)
 		}
 	}
 	shared.host, err = qemu.Detect(ctx, qemu.DetectConfig{UID: UIDBase, GID: UIDBase, AllowEmulation: true})

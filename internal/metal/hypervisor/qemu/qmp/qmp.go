@@ -99,15 +99,15 @@ func Dial(ctx context.Context, path string, pid int, timeout time.Duration, even
 func checkPeer(conn *net.UnixConn, pid int) error {
 	raw, err := conn.SyscallConn()
 	if err != nil {
-		return err
+		return fmt.Errorf("access QMP socket: %w", err)
 	}
 	var peer *unix.Ucred
 	var sockErr error
 	if err := raw.Control(func(fd uintptr) { peer, sockErr = unix.GetsockoptUcred(int(fd), unix.SOL_SOCKET, unix.SO_PEERCRED) }); err != nil {
-		return err
+		return fmt.Errorf("access QMP socket: %w", err)
 	}
 	if sockErr != nil {
-		return sockErr
+		return fmt.Errorf("get credentials of QMP peer: %w", sockErr)
 	}
 	if int(peer.Pid) != pid {
 		return ErrWrongPeer
@@ -135,7 +135,7 @@ func (c *Client) Execute(ctx context.Context, command string, arguments, result 
 func (c *Client) PassFile(ctx context.Context, name string, f syscall.Conn) error {
 	raw, err := f.SyscallConn()
 	if err != nil {
-		return err
+		return fmt.Errorf("access descriptor %s: %w", name, err)
 	}
 	controlErr := raw.Control(func(fd uintptr) {
 		err = c.execute(ctx, "getfd", map[string]string{"fdname": name}, nil, unix.UnixRights(int(fd)))
@@ -170,7 +170,10 @@ func (c *Client) execute(ctx context.Context, command string, arguments, result 
 		if result == nil {
 			return nil
 		}
-		return json.Unmarshal(m.Return, result)
+		if err := json.Unmarshal(m.Return, result); err != nil {
+			return fmt.Errorf("%s: decode reply: %w", command, err)
+		}
+		return nil
 	case <-c.done:
 		return fmt.Errorf("%s: %w", command, ErrClosed)
 	case <-timer.C:
@@ -187,7 +190,7 @@ func (c *Client) write(command string, arguments any, id uint64, oob []byte) err
 		ID        uint64 `json:"id"`
 	}{command, arguments, id})
 	if err != nil {
-		return err
+		return fmt.Errorf("encode command: %w", err)
 	}
 	c.writeMu.Lock()
 	defer c.writeMu.Unlock()

@@ -4,6 +4,7 @@ package supervisor
 import (
 	"context"
 	"errors"
+	"fmt"
 	"os"
 	"syscall"
 	"time"
@@ -38,12 +39,12 @@ type Detached struct{}
 func (Detached) Start(_ context.Context, s Service) (int, error) {
 	null, err := os.Open(os.DevNull)
 	if err != nil {
-		return 0, err
+		return 0, fmt.Errorf("set up standard input: %w", err)
 	}
 	defer null.Close()
 	log, err := os.OpenFile(s.Log, os.O_WRONLY|os.O_CREATE|os.O_APPEND, 0o600)
 	if err != nil {
-		return 0, err
+		return 0, fmt.Errorf("set up the log: %w", err)
 	}
 	defer log.Close()
 	p, err := os.StartProcess(s.Command[0], s.Command, &os.ProcAttr{
@@ -53,7 +54,7 @@ func (Detached) Start(_ context.Context, s Service) (int, error) {
 		Sys:   &syscall.SysProcAttr{Setsid: true},
 	})
 	if err != nil {
-		return 0, err
+		return 0, fmt.Errorf("start %s: %w", s.Name, err)
 	}
 	pid := p.Pid
 	return pid, p.Release()

@@ -91,7 +91,7 @@ func setUp() (*os.File, error) {
 	}
 	t, err := unix.IoctlGetTermios(int(port.Fd()), unix.TCGETS)
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("get serial port settings: %w", err)
 	}
 	t.Lflag &^= unix.ECHO | unix.ICANON | unix.ISIG
 	t.Iflag &^= unix.ICRNL | unix.IXON
