@@ -62,11 +62,19 @@ func NewCoordination(c Config, d Dependencies) *Server {
 
 func newServer(c Config, d Dependencies, verifyClient func(*x509.Certificate) error, rc rest.Config) *Server {
 	s := &Server{Dependencies: d, logger: c.Logger, verifyClient: verifyClient}
-	rc.Version, rc.Logger, rc.Metrics = c.Version, c.Logger, c.Metrics
-	rc.Prefixes, rc.HideMethods, rc.FallbackAccess = []string{"/"}, true, rest.View
-	rc.CorrelationHeader, rc.OperationHeader = metalv1.RequestIDHeader, metalv1.OperationIDHeader
-	rc.Envelope, rc.Problem = envelope, problemOf
-	rc.Authenticate, rc.Authorize, rc.Caller = s.authenticate, authorize, caller
+	rc.Version = c.Version
+	rc.Logger = c.Logger
+	rc.Metrics = c.Metrics
+	rc.Prefixes = []string{"/"}
+	rc.HideMethods = true
+	rc.FallbackAccess = rest.View
+	rc.CorrelationHeader = metalv1.RequestIDHeader
+	rc.OperationHeader = metalv1.OperationIDHeader
+	rc.Envelope = envelope
+	rc.Problem = problemOf
+	rc.Authenticate = s.authenticate
+	rc.Authorize = authorize
+	rc.Caller = caller
 	rc.SecuritySchemes = map[string]*huma.SecurityScheme{"mutualTLS": {
 		Type: "mutualTLS", Description: "A client certificate signed by the regional CA.",
 	}}

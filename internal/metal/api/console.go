@@ -12,14 +12,22 @@ import (
 
 func (s *Server) registerConsole() {
 	s.api.Handle(route("Virtual machines", http.MethodGet, vmPath+"/console", "open-console", http.StatusSwitchingProtocols, "Open a console",
-		"Upgrades to a WebSocket. Binary messages carry terminal data in both directions. To resize the terminal, send a text message such as {\"resize\":{\"cols\":80,\"rows\":24}}."),
+		"Upgrades to a WebSocket. Binary messages carry terminal data in both directions. "+
+			`To resize the terminal, send a text message such as {"resize":{"cols":80,"rows":24}}.`),
 		http.HandlerFunc(s.openConsole))
 	doc := s.api.OpenAPI().Paths[vmPath+"/console"].Get
 	doc.Parameters[0].Description = "The ID of the virtual machine."
 	doc.Parameters = append(doc.Parameters,
-		&huma.Param{Name: "mode", In: "query", Description: "tty attaches to the serial console, replays its scrollback and stays open across VM restarts. ssh opens a new root shell.",
-			Schema: &huma.Schema{Type: "string", Enum: []any{metalv1.ConsoleTTY, metalv1.ConsoleSSH}, Default: metalv1.ConsoleTTY}},
-		&huma.Param{Name: metalv1.ConsoleTokenHeader, In: "header", Required: true, Description: "A single-use token for this VM and mode.", Schema: &huma.Schema{Type: "string"}})
+		&huma.Param{
+			Name: "mode", In: "query",
+			Description: "tty attaches to the serial console, replays its scrollback and stays open across VM restarts. ssh opens a new root shell.",
+			Schema:      &huma.Schema{Type: "string", Enum: []any{metalv1.ConsoleTTY, metalv1.ConsoleSSH}, Default: metalv1.ConsoleTTY},
+		},
+		&huma.Param{
+			Name: metalv1.ConsoleTokenHeader, In: "header", Required: true,
+			Description: "A single-use token for this VM and mode.",
+			Schema:      &huma.Schema{Type: "string"},
+		})
 	doc.Responses["101"] = &huma.Response{Description: "The connection was upgraded to a WebSocket."}
 }
 

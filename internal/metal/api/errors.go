@@ -39,7 +39,8 @@ func retryable(status int) bool {
 // errorCode returns a problem's Metal error code. Problems from package rest have a CamelCase
 // reason instead, so their code derives from the status.
 func errorCode(p *rest.Problem) string {
-	if p.Reason != "" && p.Reason[0] >= 'a' && p.Reason[0] <= 'z' {
+	isMetalCode := p.Reason != "" && p.Reason[0] >= 'a' && p.Reason[0] <= 'z'
+	if isMetalCode {
 		return p.Reason
 	}
 	switch p.Status {
@@ -84,7 +85,8 @@ var domainErrors = []struct {
 	{network.ErrInvalidPeers, http.StatusBadRequest, metalv1.CodeInvalidRequest, ""},
 	{snapshot.ErrInvalidUpload, http.StatusBadRequest, metalv1.CodeInvalidRequest, ""},
 	{snapshot.ErrNotImplemented, http.StatusNotImplemented, metalv1.CodeNotImplemented, "memory snapshots are not implemented; omit the memory field"},
-	{token.ErrUnauthorized, http.StatusUnauthorized, metalv1.CodeUnauthorized, "the console token is missing, malformed, expired, already used or not signed by a trusted key; request a new one"},
+	{token.ErrUnauthorized, http.StatusUnauthorized, metalv1.CodeUnauthorized,
+		"the console token is missing, malformed, expired, already used or not signed by a trusted key; request a new one"},
 	{token.ErrForbidden, http.StatusForbidden, metalv1.CodeForbidden, "the console token was issued for a different virtual machine or mode"},
 	{token.ErrInvalidKeys, http.StatusBadRequest, metalv1.CodeInvalidRequest, ""},
 	{token.ErrKeyConflict, http.StatusConflict, metalv1.CodeConflict, "a key ID is already in use for a different key; use a new ID"},

@@ -85,14 +85,22 @@ func (s *Server) endMigration(ctx context.Context, in *migrationEnd, finish bool
 	if finish {
 		end = s.Migrations.Finish
 	}
-	// An earlier migration to this host may have had the same ID.
-	if m, err := s.Migrations.Get(ctx, in.ID); in.Force && (errors.Is(err, migration.ErrNotFound) ||
-		err == nil && m.Status != metalv1.MigrationRunning && m.Status != metalv1.MigrationReady) {
+	if in.Force && s.mayBeSource(ctx, in.ID) {
 		if m, err := s.Source.Force(ctx, in.ID, finish); !errors.Is(err, migration.ErrNotFound) {
 			return m, err
 		}
 	}
 	return end(ctx, in.ID, in.Force)
+}
+
+// mayBeSource reports whether no migration to this host with the ID is in progress. One that has
+// ended does not count, because a migration from this host may have reused its ID.
+func (s *Server) mayBeSource(ctx context.Context, id string) bool {
+	m, err := s.Migrations.Get(ctx, id)
+	if err != nil {
+		return errors.Is(err, migration.ErrNotFound)
+	}
+	return m.Status != metalv1.MigrationRunning && m.Status != metalv1.MigrationReady
 }
 
 // registerCoordination registers the source-side routes.

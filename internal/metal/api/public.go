@@ -21,13 +21,15 @@ func (s *Server) registerPublic() {
 	rest.Register(s.api, public("/health", "health", "Check liveness"), func(context.Context, *struct{}) (*healthOutput, error) {
 		return &healthOutput{metalv1.Health{Status: "ok"}}, nil
 	})
-	page, document := public("/docs", "docs", "Get the API documentation"), public("/docs/swagger.json", "openapi", "Get the OpenAPI document")
-	page.Produces, document.Produces = "text/html", "application/json"
+	page := public("/docs", "docs", "Get the API documentation")
+	document := public("/docs/swagger.json", "openapi", "Get the OpenAPI document")
+	page.Produces = "text/html"
+	document.Produces = "application/json"
 	var pageBytes, documentBytes []byte
 	s.api.Handle(page, static("text/html; charset=utf-8", &pageBytes))
 	s.api.Handle(document, static("application/json", &documentBytes))
-	var err error
-	if documentBytes, err = s.Document(); err == nil {
+	documentBytes, err := s.Document()
+	if err == nil {
 		pageBytes, err = renderPage(s.api.OpenAPI())
 	}
 	if err != nil {

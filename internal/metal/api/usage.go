@@ -27,7 +27,8 @@ func (s *Server) addUsage(ctx context.Context, q UsageQuery, vms []metalv1.VM) {
 	for i := range vms {
 		wg.Go(func() {
 			var err error
-			if vms[i].Usage, err = s.Usage.Usage(ctx, vms[i].ID); err != nil && ctx.Err() == nil {
+			vms[i].Usage, err = s.Usage.Usage(ctx, vms[i].ID)
+			if err != nil && ctx.Err() == nil {
 				s.logger.WarnContext(ctx, "failed to read VM usage", "vm", vms[i].ID, "error", err)
 			}
 		})

@@ -20,7 +20,8 @@ func View(r *vm.Record) metalv1.VM {
 		Hostname: s.Hostname, SSHKeys: s.SSHKeys, Metadata: s.Metadata, Network: s.Network,
 		Power: s.Power, Generation: s.Generation, RestartGeneration: s.RestartGeneration,
 	}}
-	v.Image.Ref, v.Image.Digests = s.Image.Ref, map[string]string{}
+	v.Image.Ref = s.Image.Ref
+	v.Image.Digests = map[string]string{}
 	for name, source := range image.Sources(s.Image) {
 		v.Image.Digests[name] = source.SHA256
 	}

@@ -136,7 +136,8 @@ func (p *port) drain(conn net.Conn) {
 
 	joined := p.join(conn, path, nil)
 	p.trim(path)
-	buf, since := make([]byte, chunkSize), 0
+	buf := make([]byte, chunkSize)
+	bytesSinceTrim := 0
 	for {
 		n, err := conn.Read(buf)
 		if joined {
@@ -144,8 +145,9 @@ func (p *port) drain(conn net.Conn) {
 		} else {
 			joined = p.join(conn, path, buf[:n])
 		}
-		if since += n; since >= trimEvery {
-			since = 0
+		bytesSinceTrim += n
+		if bytesSinceTrim >= trimEvery {
+			bytesSinceTrim = 0
 			p.trim(path)
 		}
 		if err != nil {
@@ -154,9 +156,11 @@ func (p *port) drain(conn net.Conn) {
 	}
 }
 
-// join publishes the output that only the log has, then the connection's first output, of which
-// received was already read. It reports whether the connection had any. If not, QEMU may not have
-// accepted it yet and may log more that it never sends, so the caller must join again.
+// join closes the gap between the log and a new connection. It publishes the output that is only in
+// the log, and then the connection's first output, starting with the bytes already received.
+//
+// It reports whether the connection had any output. If not, the caller must call it again: QEMU may
+// not have accepted the connection yet, and until then it writes output only to the log.
 func (p *port) join(conn net.Conn, path string, received []byte) bool {
 	first := slices.Concat(received, p.readInitial(conn))
 	if log, end, err := readLog(path, p.logOffset); err == nil {
@@ -175,7 +179,8 @@ func buffered(conn net.Conn) []byte {
 	if !ok {
 		return nil
 	}
-	buf, n := make([]byte, Scrollback), 0
+	buf := make([]byte, Scrollback)
+	n := 0
 	if raw, err := socket.SyscallConn(); err == nil {
 		// The next Read notices a broken connection.
 		_ = raw.Control(func(fd uintptr) { n, _ = syscall.Read(int(fd), buf) })
@@ -202,7 +207,8 @@ func (p *port) readInitial(conn net.Conn) []byte {
 func (p *port) setConnected(connected bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.connected, p.connecting = connected, false
+	p.connected = connected
+	p.connecting = false
 	for !connected { // discard queued input, so that it does not reach the next process
 		select {
 		case <-p.input:

@@ -50,12 +50,12 @@ func (b *Broker) openShell(ctx context.Context, r *vm.Record, user string) (http
 		return nil, err
 	}
 	stopTimeout := context.AfterFunc(loginCtx, func() { _ = client.Close() })
-	v, err := startShell(client)
+	shell, err := startShell(client)
 	if !stopTimeout() || err != nil {
 		_ = client.Close()
 		return nil, rest.Unavailable("the guest's SSH server failed to start a shell")
 	}
-	return b.handler(token.Grant{VM: r.Name, Mode: metalv1.ConsoleSSH, User: user}, v), nil
+	return b.handler(token.Grant{VM: r.Name, Mode: metalv1.ConsoleSSH, User: user}, shell), nil
 }
 
 // login connects with a one-time key, which it revokes afterward.
@@ -89,7 +89,8 @@ func (b *Broker) login(ctx context.Context, r *vm.Record) (*ssh.Client, error) {
 		select {
 		case <-ctx.Done():
 			b.cfg.Logger.Info("SSH login to guest failed", slog.String("vm", r.Name), slog.String("request_id", rest.RequestID(ctx)), slog.String("error", reason(err)))
-			return nil, rest.Unavailable("SSH login failed: the guest must have booted, run an SSH server on port 22 and load root's keys from the metadata service or the guest agent")
+			return nil, rest.Unavailable("SSH login failed: the guest must have booted, run an SSH server on port 22 " +
+				"and load root's keys from the metadata service or the guest agent")
 		case <-time.After(loginRetryInterval):
 		}
 	}
@@ -146,7 +147,10 @@ func startShell(client *ssh.Client) (session, error) {
 			defer context.AfterFunc(ctx, func() { _ = client.Close() })()
 			return relay(ctx, out, s)
 		},
-		input:  func(_ context.Context, data []byte) error { _, err := in.Write(data); return err },
+		input: func(_ context.Context, data []byte) error {
+			_, err := in.Write(data)
+			return err
+		},
 		resize: func(to terminalSize) error { return sh.WindowChange(to.Rows, to.Cols) },
 		close:  func() { _ = client.Close() },
 	}, nil

@@ -57,7 +57,10 @@ func newViewer() *viewer { return &viewer{wake: make(chan struct{}, 1)} }
 func (v *viewer) push(data []byte) bool {
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	if v.overflowed = v.overflowed || len(v.pending)+len(data) > maxPending; v.overflowed {
+	if len(v.pending)+len(data) > maxPending {
+		v.overflowed = true
+	}
+	if v.overflowed {
 		v.pending = nil
 	} else {
 		v.pending = append(v.pending, data...)
@@ -104,6 +107,11 @@ type terminalSize struct {
 	Rows int `json:"rows" required:"true"`
 }
 
+func (s terminalSize) valid() bool {
+	const limit = 4096
+	return s.Cols >= 1 && s.Cols <= limit && s.Rows >= 1 && s.Rows <= limit
+}
+
 type control struct {
 	Resize *terminalSize `json:"resize" required:"true"`
 }
@@ -139,7 +147,7 @@ func (s *socket) receive(ctx context.Context, input func([]byte) error, resize f
 			err = input(data)
 		} else {
 			var c control
-			if controls.Decode(data, &c) != nil || c.Resize.Cols < 1 || c.Resize.Cols > 4096 || c.Resize.Rows < 1 || c.Resize.Rows > 4096 {
+			if err := controls.Decode(data, &c); err != nil || !c.Resize.valid() {
 				return errProtocol
 			}
 			err = resize(*c.Resize)
@@ -182,9 +190,9 @@ type session struct {
 }
 
 // handler upgrades a request to a WebSocket and serves the session until either side closes it.
-func (b *Broker) handler(g token.Grant, v session) http.Handler {
+func (b *Broker) handler(g token.Grant, sess session) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		defer v.close()
+		defer sess.close()
 		if !b.track() {
 			http.Error(w, errClosed().Error(), http.StatusServiceUnavailable)
 			return
@@ -199,14 +207,14 @@ func (b *Broker) handler(g token.Grant, v session) http.Handler {
 			slog.String("request_id", rest.RequestID(r.Context())), slog.String("operation_id", rest.ClientOperationID(r.Context())))
 		log.Info("console opened")
 		b.metrics.opened(g.Mode)
-		err = b.serve(r.Context(), &socket{conn, b.cfg.WriteTimeout}, v)
+		err = b.serve(r.Context(), &socket{conn, b.cfg.WriteTimeout}, sess)
 		b.metrics.closed(g.Mode, errors.Is(err, errSlow))
 		log.Info("console closed", slog.String("reason", reason(err)))
 	})
 }
 
 // serve runs a session and sends the viewer a close reason when it ends.
-func (b *Broker) serve(ctx context.Context, s *socket, v session) error {
+func (b *Broker) serve(ctx context.Context, s *socket, sess session) error {
 	sessionCtx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	defer context.AfterFunc(b.ctx, cancel)()
@@ -226,9 +234,9 @@ func (b *Broker) serve(ctx context.Context, s *socket, v session) error {
 	received := make(chan error, 1)
 	wg.Go(func() {
 		defer cancel()
-		received <- s.receive(ctx, func(data []byte) error { return v.input(sessionCtx, data) }, v.resize)
+		received <- s.receive(ctx, func(data []byte) error { return sess.input(sessionCtx, data) }, sess.resize)
 	})
-	err := v.output(sessionCtx, s)
+	err := sess.output(sessionCtx, s)
 	if errors.Is(err, context.Canceled) { // prefer the reader's error if it caused the cancellation
 		select {
 		case err = <-received:
@@ -238,7 +246,7 @@ func (b *Broker) serve(ctx context.Context, s *socket, v session) error {
 	_ = s.conn.Close(closeStatus(err), closeReason(err))
 	_ = s.conn.CloseNow()
 	cancel()
-	v.close()
+	sess.close()
 	wg.Wait()
 	return err
 }

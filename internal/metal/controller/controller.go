@@ -210,7 +210,8 @@ func (c *Controller) updateStatus(ctx context.Context, r *vm.Record, s vm.Status
 	if r.Status.Equal(s) {
 		return nil
 	}
-	oldState, changed := r.Status.State, *r
+	oldState := r.Status.State
+	changed := *r
 	changed.Status = s
 	err := c.cfg.Store.Update(ctx, func(tx store.Tx) error {
 		updated := changed

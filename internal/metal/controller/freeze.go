@@ -66,7 +66,8 @@ func (c *Controller) setFrozen(ctx context.Context, id string, frozen bool) erro
 		if err != nil {
 			return err
 		}
-		// A migration may have started since the caller checked, and would not thaw the guest.
+		// Refuse to freeze if a migration has started since the caller's check, because the migration
+		// would not thaw the guest.
 		if err := vm.CheckMutable(r); frozen && err != nil {
 			return err
 		}

@@ -78,22 +78,27 @@ func (c *Controller) observe(ctx context.Context, r *vm.Record, cached *cache) (
 		return obs, fmt.Errorf("look up the disk: %w", err)
 	}
 	now := c.cfg.Now()
-	obs.Image, obs.ImagePinned, obs.ShutdownRequestedAt, obs.SeedDigest = cached.image, cached.imagePinned, cached.shutdownRequestedAt, cached.seedDigest
+	obs.Image = cached.image
+	obs.ImagePinned = cached.imagePinned
+	obs.ShutdownRequestedAt = cached.shutdownRequestedAt
+	obs.SeedDigest = cached.seedDigest
 	if cached.link != nil && cached.linkDigest == r.Spec.NetworkDigest() {
-		obs.Link, obs.LinkStale = cached.link, now.Sub(cached.linkedAt) >= networkCheckInterval(r.Name)
+		obs.Link = cached.link
+		obs.LinkStale = now.Sub(cached.linkedAt) >= networkCheckInterval(r.Name)
 	}
 	if cached.keys.generation != r.Spec.SSHKeysGeneration {
 		cached.keys = keyAttempts{generation: r.Spec.SSHKeysGeneration}
 	}
-	obs.InstalledKeys, obs.KeysRetryAt = c.cfg.Guest.InstalledKeys(r.Name), cached.keys.retryAt
+	obs.InstalledKeys = c.cfg.Guest.InstalledKeys(r.Name)
+	obs.KeysRetryAt = cached.keys.retryAt
 	if obs.Instance.State != vm.Absent {
 		c.attachServices(r, cached)
 	}
 	return obs, nil
 }
 
-// stopRequested reports whether a stop or restart is pending. Only then may an unresponsive process
-// be killed.
+// stopRequested reports whether a stop or restart is pending. The controller kills an unresponsive
+// process only in that case.
 func stopRequested(r *vm.Record) bool {
 	return r.Spec.Power == metalv1.PowerStopped || r.Spec.Hold().Stops() || r.Spec.RestartGeneration > lastRestart(r)
 }
@@ -106,25 +111,25 @@ func lastRestart(r *vm.Record) int64 {
 
 // lastKnownInstance describes an unresponsive process from the stored status.
 func lastKnownInstance(r *vm.Record) vm.Instance {
-	i := vm.Instance{State: vm.Stuck, RestartGeneration: lastRestart(r), Compute: r.Spec.Compute}
+	instance := vm.Instance{State: vm.Stuck, RestartGeneration: lastRestart(r), Compute: r.Spec.Compute}
 	if seen := r.Status.Checkpoint.Process; seen != nil {
-		i.Compute = *seen
+		instance.Compute = *seen
 	}
 	if r.Status.StartedAt != nil {
-		i.StartedAt = *r.Status.StartedAt
+		instance.StartedAt = *r.Status.StartedAt
 	}
-	return i
+	return instance
 }
 
 // observeDeleted observes a VM during teardown. It never fails, because an unresponsive process or
 // a partly deleted disk can still be removed.
 func (c *Controller) observeDeleted(ctx context.Context, r *vm.Record) (obs vm.Observation) {
-	i, err := c.cfg.Hypervisor.Probe(ctx, r.Name)
+	instance, err := c.cfg.Hypervisor.Probe(ctx, r.Name)
 	if err != nil {
 		c.cfg.Logger.WarnContext(ctx, "deleted VM is unresponsive", "vm", r.Name, "error", err)
-		i = vm.Instance{State: vm.Stuck}
+		instance = vm.Instance{State: vm.Stuck}
 	}
-	obs.Instance = i
+	obs.Instance = instance
 	return obs
 }
 

@@ -14,7 +14,8 @@ import (
 
 // perform executes an action. All policy is in [vm.Decide].
 func (c *Controller) perform(ctx context.Context, a vm.Action, r *vm.Record, obs vm.Observation, cached *cache) error {
-	id, bytes := r.Name, r.Spec.DiskMiB<<20
+	id := r.Name
+	bytes := r.Spec.DiskMiB << 20
 	switch a {
 	case vm.DoAdmit:
 		return c.admit(ctx, r)
@@ -113,7 +114,8 @@ func (c *Controller) fetch(ctx context.Context, r *vm.Record, cached *cache) err
 	if err != nil {
 		return err
 	}
-	cached.image, cached.imagePinned = &files, true
+	cached.image = &files
+	cached.imagePinned = true
 	return nil
 }
 
@@ -125,7 +127,9 @@ func (c *Controller) attach(ctx context.Context, r *vm.Record, cached *cache) er
 	if err != nil {
 		return err
 	}
-	cached.link, cached.linkDigest, cached.linkedAt = &link, r.Spec.NetworkDigest(), c.cfg.Now()
+	cached.link = &link
+	cached.linkDigest = r.Spec.NetworkDigest()
+	cached.linkedAt = c.cfg.Now()
 	return nil
 }
 
@@ -141,8 +145,10 @@ func (c *Controller) launch(ctx context.Context, r *vm.Record, obs vm.Observatio
 		return err
 	}
 	c.cfg.Guest.Update(data)
-	cached.seedDigest, cached.served = data.Digest(), guestVersion{data.Version, data.Digest()}
-	cached.shutdownRequestedAt, cached.keys = time.Time{}, keyAttempts{}
+	cached.seedDigest = data.Digest()
+	cached.served = guestVersion{data.Version, data.Digest()}
+	cached.shutdownRequestedAt = time.Time{}
+	cached.keys = keyAttempts{}
 	process := r.Spec.NextProcess()
 	m := vm.Machine{
 		ID: r.Name, Slot: r.Spec.Slot, RestartGeneration: process.RestartGeneration, Compute: process.Compute,
@@ -150,14 +156,18 @@ func (c *Controller) launch(ctx context.Context, r *vm.Record, obs vm.Observatio
 		Boot: r.Spec.Image.Boot, Kernel: obs.Image.Kernel, Initrd: obs.Image.Initrd, Cmdline: r.Spec.Image.Cmdline,
 		Disk: disk, DiskLimits: r.Spec.DiskLimits, Seed: seed, MAC: r.Spec.MAC, Link: *obs.Link,
 	}
-	if m.Hardware, err = c.pinHardware(ctx, r, m); errors.Is(err, store.ErrConflict) {
+	m.Hardware, err = c.pinHardware(ctx, r, m)
+	if errors.Is(err, store.ErrConflict) {
 		return nil // the spec changed concurrently, so decide again
-	} else if err != nil {
+	}
+	if err != nil {
 		return err
 	}
 	err = c.cfg.Hypervisor.Launch(ctx, m)
 	if err != nil && !errors.Is(err, vm.ErrConflict) {
-		cached.image, cached.link = nil, nil // either may be stale
+		// A stale image or link may have caused the failure, so resolve both again.
+		cached.image = nil
+		cached.link = nil
 	}
 	if err != nil {
 		return err
@@ -187,7 +197,8 @@ func (c *Controller) updateGuest(ctx context.Context, r *vm.Record, cached *cach
 		return err
 	}
 	c.cfg.Guest.Update(data)
-	cached.seedDigest, cached.served = data.Digest(), guestVersion{data.Version, data.Digest()}
+	cached.seedDigest = data.Digest()
+	cached.served = guestVersion{data.Version, data.Digest()}
 	return nil
 }
 

@@ -23,7 +23,8 @@ func (c *Controller) Sweep(ctx context.Context) error {
 	}
 	ids, slots := map[string]bool{}, map[int]bool{}
 	for _, r := range records {
-		ids[r.Name], slots[r.Spec.Slot] = true, true
+		ids[r.Name] = true
+		slots[r.Spec.Slot] = true
 	}
 	disks, err := c.cfg.Storage.IDs(ctx)
 	if err != nil {

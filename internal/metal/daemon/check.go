@@ -78,7 +78,8 @@ func checkQEMU(ctx context.Context, cfg Config) []checkResult {
 	if machine.Accelerator == vm.KVM || cfg.AllowEmulation {
 		result := checkResult{"CPU model", statusOK, machine.CPU.Name}
 		if err := machine.Check(); err != nil {
-			result.status, result.detail = statusFail, fmt.Sprintf("%v: choose another --cpu-model", err)
+			result.status = statusFail
+			result.detail = fmt.Sprintf("%v: choose another --cpu-model", err)
 		}
 		all = append(all, result)
 	}
@@ -131,7 +132,8 @@ func checkCapacity(ctx context.Context, cfg Config) []checkResult {
 	}
 	return []checkResult{
 		{"memory", rate(total.MemoryMiB), fmt.Sprintf("%d MiB for VMs (%d MiB reserved for the host)", total.MemoryMiB, cfg.MemoryReserveMiB)},
-		{"disk", rate(total.StorageMiB), fmt.Sprintf("%d MiB for VMs and images in %s (%d MiB reserved for the host)", total.StorageMiB, cfg.BaseDir, cfg.StorageReserveMiB)},
+		{"disk", rate(total.StorageMiB),
+			fmt.Sprintf("%d MiB for VMs and images in %s (%d MiB reserved for the host)", total.StorageMiB, cfg.BaseDir, cfg.StorageReserveMiB)},
 		{"CPUs", statusOK, fmt.Sprintf("%d", total.CPUMillicores/1000)},
 	}
 }

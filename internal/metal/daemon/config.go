@@ -108,7 +108,8 @@ func (cfg *Config) ensureBaseDir() error {
 			return fmt.Errorf("%s: %w", setting, err)
 		}
 		if info.Mode().Perm()&0o001 == 0 {
-			return fmt.Errorf("%s: %s is not searchable by other users, so VMs cannot reach their disks in %s: run chmod o+x on it or choose another directory", setting, dir, cfg.BaseDir)
+			return fmt.Errorf("%s: %s is not searchable by other users, so VMs cannot reach their disks in %s: "+
+				"run chmod o+x on it or choose another directory", setting, dir, cfg.BaseDir)
 		}
 		if dir == filepath.Dir(dir) {
 			return nil

@@ -159,8 +159,8 @@ func Run(ctx context.Context, cfg Config, ready func(atlas, coordination net.Add
 	return group.Wait()
 }
 
-// openStore opens the database. Startup deletes the VMs and snapshots that it has no record of, so
-// the database must be intact, and must exist if there are any.
+// openStore opens the database. Startup deletes all VMs and snapshots that have no record, so
+// openStore verifies the database, and does not create an empty one if VMs or snapshots exist.
 func openStore(ctx context.Context, baseDir string, logger *slog.Logger) (store.Store, error) {
 	if err := ensureFormat(baseDir); err != nil {
 		return nil, err

@@ -21,7 +21,8 @@ func (cfg *Config) PrepareDev() error {
 	if cfg.Data == "" {
 		return errors.New("--data is required")
 	}
-	cfg.BaseDir, cfg.AtlasName = cfg.Data, "atlas"
+	cfg.BaseDir = cfg.Data
+	cfg.AtlasName = "atlas"
 	if cfg.NamePrefix == "" {
 		cfg.NamePrefix = derivePrefix(cfg.Data)
 	}
@@ -62,7 +63,9 @@ func (cfg *Config) PrepareDev() error {
 		subjects[name] = pki.Subject{Name: name, Role: pki.Node, Hosts: hosts}
 	}
 	dir := cfg.PKIDir()
-	cfg.TLSCert, cfg.TLSKey, cfg.TLSCA = filepath.Join(dir, name+".crt"), filepath.Join(dir, name+".key"), filepath.Join(dir, "ca.crt")
+	cfg.TLSCert = filepath.Join(dir, name+".crt")
+	cfg.TLSKey = filepath.Join(dir, name+".key")
+	cfg.TLSCA = filepath.Join(dir, "ca.crt")
 	if err := pki.EnsureDir(dir, time.Now(), subjects); err != nil {
 		return fmt.Errorf("create development certificates: %w", err)
 	}

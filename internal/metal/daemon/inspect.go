@@ -48,7 +48,8 @@ func PrintVMs(out io.Writer, records []*vm.Record) error {
 	w := tabwriter.NewWriter(out, 0, 0, 3, ' ', 0)
 	_, _ = fmt.Fprintln(w, "ID\tDESIRED\tSTATE\tPHASE\tCPU\tMEMORY\tDISK\tAGE\tERROR")
 	for _, r := range records {
-		desired, code := string(r.Spec.Power), "-"
+		desired := string(r.Spec.Power)
+		code := "-"
 		if r.Deleting() {
 			desired = "deleted"
 		} else if lock := r.Spec.Lock; lock != nil {

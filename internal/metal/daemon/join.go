@@ -88,8 +88,11 @@ func (cfg *JoinConfig) hostName() (string, error) {
 }
 
 func (cfg *JoinConfig) registration() (r atlasv1.Registration, err error) {
-	r.ServerURL, r.Architecture = cfg.Server, runtime.GOARCH
-	r.APIPort, r.CoordinationPort, r.MeshPort = port(cfg.Listen), port(cfg.CoordinationListen), cfg.MeshPort
+	r.ServerURL = cfg.Server
+	r.Architecture = runtime.GOARCH
+	r.APIPort = port(cfg.Listen)
+	r.CoordinationPort = port(cfg.CoordinationListen)
+	r.MeshPort = cfg.MeshPort
 	if r.APIPort == 0 || r.CoordinationPort == 0 || r.MeshPort == 0 {
 		return r, errors.New("--listen, --coordination-listen and --mesh-port need fixed port numbers, which the server records")
 	}
@@ -125,7 +128,9 @@ func (cfg *Config) applyMembership() (*membership.Membership, error) {
 		return nil, fmt.Errorf("%w; or, to leave the region, delete %s", errTLSSettings, dir)
 	}
 	files := dir.Files()
-	cfg.TLSCert, cfg.TLSKey, cfg.TLSCA = files.Certificate, files.Key, files.CA
+	cfg.TLSCert = files.Certificate
+	cfg.TLSKey = files.Key
+	cfg.TLSCA = files.CA
 	// A removed host keeps a valid certificate, so a certificate alone must not be enough to pull a VM.
 	cfg.RequireMigrationGrant = true
 	return m, nil
@@ -142,7 +147,9 @@ func (d *daemon) loadMembership(ctx context.Context) error {
 		return fmt.Errorf("configure the connection to the server: %w", err)
 	}
 	d.server = outbound.Origin{URL: region.URL, TLS: region.TLS}
-	if r := m.Registration; r.APIPort != port(d.cfg.Listen) || r.CoordinationPort != port(d.cfg.CoordinationListen) || r.MeshPort != d.cfg.MeshPort {
+	r := m.Registration
+	portsMatch := r.APIPort == port(d.cfg.Listen) && r.CoordinationPort == port(d.cfg.CoordinationListen) && r.MeshPort == d.cfg.MeshPort
+	if !portsMatch {
 		d.logger.WarnContext(ctx, `the server expects this host on other ports; use these, or run "metald join" again`,
 			"listen", r.APIPort, "coordination-listen", r.CoordinationPort, "mesh-port", r.MeshPort)
 	}

@@ -39,7 +39,8 @@ func (d *daemon) buildMigrations(l net.Listener, capacity vm.Host, tokens *token
 			}
 			return tokens.CheckMigration(r, text, want)
 		},
-		Wait: 40 * time.Second, Now: time.Now, Logger: d.logger, // longer than a guest may take to shut down
+		Wait: 40 * time.Second, // longer than a guest may take to shut down
+		Now:  time.Now, Logger: d.logger,
 	})
 	client := &transfer.Client{TLS: d.peerTLS, Hypervisor: d.hypervisor, RestoreConnections: d.restoreConnections}
 	destination := migration.NewDestination(migration.DestinationConfig{
@@ -50,8 +51,8 @@ func (d *daemon) buildMigrations(l net.Listener, capacity vm.Host, tokens *token
 	return destination, source, errors.Join(d.controllers.Add(source.Controller()), d.controllers.Add(destination.Controller()))
 }
 
-// connections only logs a failure, as restoreConnections does. That is not worth a rollback, because
-// most connections resume without their state.
+// connections returns the tracked connections of a VM. Like restoreConnections, it logs a failure
+// instead of failing the migration, because most connections resume without their tracking state.
 func (d *daemon) connections(ctx context.Context, id string) (all []network.Connection) {
 	r, err := vm.Load(ctx, d.store, id)
 	if err == nil {
@@ -100,8 +101,8 @@ func (d *daemon) exclusiveIf(ctx context.Context, id string, check func(*vm.Reco
 	})
 }
 
-// arrivingDisks implements migration.Disks. It excludes the teardown that an abort starts, after
-// which a new directory or reservation would never be removed.
+// arrivingDisks implements migration.Disks. Its methods take the VM's lock and refuse a VM that is
+// being deleted; otherwise an abort could leak a directory or reservation created during teardown.
 type arrivingDisks struct{ *daemon }
 
 func (d arrivingDisks) Stage(ctx context.Context, id string, bytes int64) (dir string, err error) {

@@ -44,7 +44,8 @@ func (g *Guests) Freeze(ctx context.Context, d vm.GuestData) error {
 func (g *Guests) Thaw(ctx context.Context, d vm.GuestData) (wasFrozen bool, err error) {
 	g.Update(d)
 	err = g.withAgent(ctx, d, func(m *machine, a *agent) (err error) {
-		if wasFrozen, err = a.thaw(); err == nil {
+		wasFrozen, err = a.thaw()
+		if err == nil {
 			g.replaceWatchdog(m, nil)
 		}
 		return err
@@ -77,7 +78,8 @@ func startWatchdog(command []string, socket string) (stop func(), err error) {
 	ctx, kill := context.WithCancel(context.Background())
 	cmd := exec.CommandContext(ctx, command[0], append(command[1:len(command):len(command)], socket)...)
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true}
-	if _, err = cmd.StdinPipe(); err == nil {
+	_, err = cmd.StdinPipe()
+	if err == nil {
 		err = cmd.Start()
 	}
 	if err != nil {
@@ -89,7 +91,10 @@ func startWatchdog(command []string, socket string) (stop func(), err error) {
 		defer close(exited)
 		_ = cmd.Wait()
 	}()
-	return func() { kill(); <-exited }, nil
+	return func() {
+		kill()
+		<-exited
+	}, nil
 }
 
 // ThawMain is the main function of the watchdog. It thaws the guest behind an agent socket when

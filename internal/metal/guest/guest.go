@@ -52,9 +52,10 @@ type machine struct {
 	sessionKeys []string
 	// etag identifies data and sessionKeys. acked is the last ETag that the guest acknowledged.
 	etag, acked string
-	// scriptedKeys and reportedKeys are the generations of SSH keys that the agent installed and that
-	// the guest reported.
-	scriptedKeys, reportedKeys int64
+	// scriptedKeys is the generation of SSH keys that the key script installed through the agent.
+	scriptedKeys int64
+	// reportedKeys is the generation that the guest itself reported to the metadata service.
+	reportedKeys int64
 	// keyRun may be read with either Guests.mu or agentSem held. Writing it requires both.
 	keyRun *keyRun
 	// changed is closed when any of the above changes or the VM is removed.

@@ -35,7 +35,8 @@ func keyScript(d vm.GuestData, booting bool) string {
 		d.ID, d.RecordUID, d.SSHKeysGeneration, booting, encode(d.SSHKeys), encode(d.FormerSSHKeys), keysScript)
 }
 
-// keyRun is a run of the key script whose exit has not been seen. It can outlast many calls.
+// keyRun is a run of the key script that is not known to have exited. It is kept across calls to
+// InstallKeys, because the script can take longer than their timeout.
 type keyRun struct{ pid, generation int64 }
 
 // InstallKeys implements [vm.Guest].
@@ -62,7 +63,8 @@ func (g *Guests) InstalledKeys(id string) int64 {
 	return 0
 }
 
-// installedKeys disregards the guest's own report while an older script may still undo its work.
+// installedKeys returns the generation of SSH keys that the guest is known to have. It ignores the
+// guest's own report while a script for an older generation runs, which could restore older keys.
 func (m *machine) installedKeys() int64 {
 	if m.keyRun != nil && m.keyRun.generation < m.reportedKeys {
 		return m.scriptedKeys
@@ -90,7 +92,8 @@ func (g *Guests) runKeyScript(ctx context.Context, m *machine, a *agent) error {
 		return err
 	}
 	g.mu.Lock()
-	d, installed := *m.data, m.scriptedKeys
+	d := *m.data
+	installed := m.scriptedKeys
 	g.mu.Unlock()
 	if installed >= d.SSHKeysGeneration {
 		return nil
@@ -134,7 +137,8 @@ func (g *Guests) finishKeyScript(ctx context.Context, m *machine, a *agent) erro
 	}
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	m.keyRun, m.reportedKeys = nil, min(m.reportedKeys, run.generation)
+	m.keyRun = nil
+	m.reportedKeys = min(m.reportedKeys, run.generation)
 	if err == nil {
 		m.scriptedKeys = run.generation
 	}
@@ -143,8 +147,8 @@ func (g *Guests) finishKeyScript(ctx context.Context, m *machine, a *agent) erro
 }
 
 // SetSessionKeys replaces root's temporary SSH keys, which must end in SessionKeySuffix, and reports
-// whether the guest received them. They are not persisted. For an unknown VM, only the metadata
-// service has them, after the first Update.
+// whether the guest received them. They are not persisted. Before the VM's first Update, it returns
+// false and only keeps the keys for the metadata service to serve later.
 func (g *Guests) SetSessionKeys(ctx context.Context, id string, keys []string) bool {
 	g.mu.Lock()
 	m := g.machine(id)
@@ -156,13 +160,19 @@ func (g *Guests) SetSessionKeys(ctx context.Context, id string, keys []string) b
 		return false
 	}
 	err := g.withAgent(ctx, *d, func(m *machine, a *agent) error {
-		// The agent rewrites the whole file, and could restore a key that the script just removed.
-		if err := g.finishKeyScript(ctx, m, a); m.keyRun != nil {
+		// Wait for the key script first. The agent rewrites the whole authorized_keys file, and could
+		// otherwise restore a key that the script has just removed.
+		err := g.finishKeyScript(ctx, m, a)
+		if m.keyRun != nil { // the script may still be running
 			return err
 		}
 		return a.setSessionKeys(keys)
 	})
-	return err == nil || !notRunning(err) && g.await(ctx, id, (*machine).upToDate)
+	if err == nil {
+		return true
+	}
+	// Without the agent, a running guest can still read the keys from the metadata service.
+	return !notRunning(err) && g.await(ctx, id, (*machine).upToDate)
 }
 
 // setSessionKeys adds keys to root's authorized keys and removes all other session keys.

@@ -43,49 +43,50 @@ type Meter struct {
 const usageTTL = time.Minute
 
 // Total implements [vm.Host].
-func (s *Meter) Total(ctx context.Context) (metalv1.Capacity, error) {
+func (m *Meter) Total(ctx context.Context) (metalv1.Capacity, error) {
 	memory, err := memoryMiB()
 	if err != nil {
 		return metalv1.Capacity{}, err
 	}
-	storage, err := s.storageMiB(ctx)
+	storage, err := m.storageMiB(ctx)
 	if err != nil {
 		return metalv1.Capacity{}, err
 	}
-	if s.Limits.StorageMiB > 0 {
-		storage = min(storage, s.Limits.StorageMiB)
+	if m.Limits.StorageMiB > 0 {
+		storage = min(storage, m.Limits.StorageMiB)
 	}
 	return metalv1.Capacity{
 		CPUMillicores:       int64(runtime.NumCPU()) * 1000,
-		MemoryMiB:           max(memory-s.Limits.MemoryReserveMiB, 0),
+		MemoryMiB:           max(memory-m.Limits.MemoryReserveMiB, 0),
 		StorageMiB:          max(storage, 0),
-		VirtualMachineCount: s.Limits.VirtualMachines,
+		VirtualMachineCount: m.Limits.VirtualMachines,
 	}, nil
 }
 
 // storageMiB returns the free space plus the usage of BaseDir, minus the reserve.
-func (s *Meter) storageMiB(ctx context.Context) (int64, error) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
+func (m *Meter) storageMiB(ctx context.Context) (int64, error) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
 	now := time.Now
-	if s.Now != nil {
-		now = s.Now
+	if m.Now != nil {
+		now = m.Now
 	}
-	if at := now(); s.measuredAt.IsZero() || at.Sub(s.measuredAt) >= usageTTL {
+	if at := now(); m.measuredAt.IsZero() || at.Sub(m.measuredAt) >= usageTTL {
 		// The trailing slash resolves a BaseDir that is a symbolic link.
-		usedBytes, err := fsutil.DiskUsage(ctx, s.BaseDir+"/")
+		usedBytes, err := fsutil.DiskUsage(ctx, m.BaseDir+"/")
 		if err != nil {
 			return 0, fmt.Errorf("measure base directory usage: %w", err)
 		}
-		s.usedBytes, s.measuredAt = usedBytes, at
+		m.usedBytes = usedBytes
+		m.measuredAt = at
 	}
 	var fsInfo unix.Statfs_t
-	if err := unix.Statfs(nearestExisting(s.BaseDir), &fsInfo); err != nil {
+	if err := unix.Statfs(nearestExisting(m.BaseDir), &fsInfo); err != nil {
 		return 0, fmt.Errorf("statfs base directory: %w", err)
 	}
 	free := float64(fsInfo.Bavail) * float64(fsInfo.Bsize)
-	bytes := int64(math.Min(free, math.MaxInt64/2)) + s.usedBytes
-	return bytes>>20 - s.Limits.StorageReserveMiB, nil
+	bytes := int64(math.Min(free, math.MaxInt64/2)) + m.usedBytes
+	return bytes>>20 - m.Limits.StorageReserveMiB, nil
 }
 
 // nearestExisting returns dir, or its closest ancestor that exists.

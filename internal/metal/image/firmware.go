@@ -30,7 +30,9 @@ func DetectFirmware(start []byte) (metalv1.Firmware, error) {
 		return metalv1.FirmwareBIOS, nil
 	}
 	for entry := mbrPartitions; entry < mbrSignature; entry += mbrEntryBytes {
-		if kind := start[entry+4]; kind == mbrTypeEFI || kind == mbrTypeGPT && bytes.Contains(start, []byte(gptTypeEFI)) {
+		kind := start[entry+4]
+		hasGPTSystemPartition := kind == mbrTypeGPT && bytes.Contains(start, []byte(gptTypeEFI))
+		if kind == mbrTypeEFI || hasGPTSystemPartition {
 			return metalv1.FirmwareUEFI, nil
 		}
 	}

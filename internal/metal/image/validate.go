@@ -104,7 +104,8 @@ func checkURL(raw string) string {
 		return fmt.Sprintf("must not be longer than %d bytes", metalv1.MaxImageURL)
 	}
 	u, err := url.Parse(raw)
-	if err != nil || u.Host == "" || u.Scheme != "http" && u.Scheme != "https" {
+	isHTTP := err == nil && (u.Scheme == "http" || u.Scheme == "https")
+	if !isHTTP || u.Host == "" {
 		return "must be an absolute http or https URL"
 	}
 	return ""

@@ -96,8 +96,11 @@ func (h *Host) Ports(wake func(id string)) controller.Ports {
 func (h *Host) Restart() {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	h.pinned, h.served, h.consoles = map[string]string{}, map[string]vm.GuestData{}, map[string]bool{}
-	h.changed, h.wake = func(string) {}, func(string) {}
+	h.pinned = map[string]string{}
+	h.served = map[string]vm.GuestData{}
+	h.consoles = map[string]bool{}
+	h.changed = func(string) {}
+	h.wake = func(string) {}
 	for _, f := range h.refs {
 		f.waiting = nil
 	}
@@ -183,7 +186,8 @@ func run(h *Host, name string, effect func() error) error {
 // runInfallible is like run for a call that cannot return an error.
 func runInfallible(h *Host, name string, effect func()) {
 	fault := h.fault(name)
-	fault.FailBefore, fault.FailAfter = false, false
+	fault.FailBefore = false
+	fault.FailAfter = false
 	_ = fault.around(name, func() error {
 		h.mu.Lock()
 		defer h.mu.Unlock()

@@ -52,7 +52,10 @@ func (h *Host) probe(id string) vm.Instance {
 		return vm.Instance{State: vm.Absent}
 	}
 	m := p.machine
-	return vm.Instance{State: p.state, RestartGeneration: m.RestartGeneration, Compute: m.Compute, StartedAt: p.started, Disk: m.Disk.Path, DiskLimits: m.DiskLimits}
+	return vm.Instance{
+		State: p.state, RestartGeneration: m.RestartGeneration, Compute: m.Compute,
+		StartedAt: p.started, Disk: m.Disk.Path, DiskLimits: m.DiskLimits,
+	}
 }
 
 // PinHardware keeps the UUID and firmware, and pins the host's machine type.
@@ -68,7 +71,8 @@ func (hv hypervisor) PinHardware(_ context.Context, m vm.Machine, firmware metal
 		delete(h.late, m.ID)
 		hw := m.Hardware
 		if hw == (vm.Hardware{}) {
-			hw.UUID, hw.Firmware.Type = uuid.NewString(), cmp.Or(firmware, metalv1.FirmwareBIOS)
+			hw.UUID = uuid.NewString()
+			hw.Firmware.Type = cmp.Or(firmware, metalv1.FirmwareBIOS)
 		}
 		hw.MachineType = h.MachineType
 		return hw, h.HardwareError
@@ -106,7 +110,9 @@ func (hv hypervisor) Launch(_ context.Context, m vm.Machine) error {
 func (h *Host) launch(m vm.Machine) *process {
 	p := &process{machine: m, state: vm.Running, started: h.now}
 	delete(h.late, m.ID)
-	h.runtimeFiles[m.ID], h.processes[m.ID], h.received[m.ID] = true, p, h.seeds[m.ID]
+	h.runtimeFiles[m.ID] = true
+	h.processes[m.ID] = p
+	h.received[m.ID] = h.seeds[m.ID]
 	if h.OnLaunch != nil {
 		h.OnLaunch(m.ID, m)
 	}

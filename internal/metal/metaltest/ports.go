@@ -248,7 +248,8 @@ func (g guest) setFrozen(name, id string, frozen bool) (was bool, err error) {
 		if p == nil || p.state != vm.Running {
 			return false, errNoProcess
 		}
-		was, p.frozen = p.frozen, frozen
+		was = p.frozen
+		p.frozen = frozen
 		return was, nil
 	})
 }

@@ -34,7 +34,7 @@ type Progress struct {
 	Step      Step               `json:"step"`
 	Live      bool               `json:"live,omitempty"`
 	Transfers []metalv1.Transfer `json:"transfers,omitempty"`
-	// Snapshot is the latest one. ResumeToken is how far it has been stored.
+	// Snapshot is the source's latest snapshot. ResumeToken marks how much of it this host has stored.
 	Snapshot    *metalv1.SourceSnapshot `json:"snapshot,omitempty"`
 	ResumeToken string                  `json:"resume_token,omitempty"`
 	// Bytes is the length of the files of all disk snapshots so far.
@@ -143,14 +143,16 @@ func (d *Destination) Create(ctx context.Context, id string, spec metalv1.Migrat
 	}
 	var r *Record
 	err = d.Store.Update(ctx, func(tx store.Tx) (err error) {
-		if r, err = get(tx, Records, id); errors.Is(err, ErrNotFound) {
+		r, err = get(tx, Records, id)
+		if errors.Is(err, ErrNotFound) {
 			r = &Record{Metadata: store.Metadata{Name: id}, Spec: Request{MigrationSpec: spec}}
 			return cmp.Or(begin(tx, total, r), Records.Create(tx, r))
 		}
 		if err != nil {
 			return err
 		}
-		if r.Spec.Grant = spec.Grant; !reflect.DeepEqual(r.Spec.MigrationSpec, spec) {
+		r.Spec.Grant = spec.Grant
+		if !reflect.DeepEqual(r.Spec.MigrationSpec, spec) {
 			return conflictf("migration %s already exists with a different request; use a new ID", id)
 		}
 		if r.Status.Step == StepRolledBack && !r.Status.Aborted {
@@ -165,7 +167,8 @@ func (d *Destination) Create(ctx context.Context, id string, spec metalv1.Migrat
 }
 
 func canonical(spec metalv1.MigrationSpec) metalv1.MigrationSpec {
-	spec.Mode, spec.Source = cmp.Or(spec.Mode, metalv1.MigrationCold), strings.TrimSuffix(spec.Source, "/")
+	spec.Mode = cmp.Or(spec.Mode, metalv1.MigrationCold)
+	spec.Source = strings.TrimSuffix(spec.Source, "/")
 	spec.Resize = cmp.Or(spec.Resize, &metalv1.Resize{})
 	return spec
 }
@@ -197,8 +200,10 @@ func begin(tx store.Tx, total metalv1.Capacity, r *Record) error {
 			return conflictf("migration %s is already moving virtual machine %s to this host", other.Name, id)
 		}
 	}
+	// The VM's size is not known yet, so check that at least its smallest possible size fits.
 	atLeast := &vm.Record{}
-	atLeast.Spec.MemoryMiB, atLeast.Spec.DiskMiB = cmp.Or(r.Spec.Resize.MemoryMiB, metalv1.MinMemoryMiB), cmp.Or(r.Spec.Resize.DiskMiB, metalv1.MinDiskMiB)
+	atLeast.Spec.MemoryMiB = cmp.Or(r.Spec.Resize.MemoryMiB, metalv1.MinMemoryMiB)
+	atLeast.Spec.DiskMiB = cmp.Or(r.Spec.Resize.DiskMiB, metalv1.MinDiskMiB)
 	r.Status = Progress{Step: StepLock, Live: r.Spec.Mode == metalv1.MigrationLive}
 	return cmp.Or(vm.CheckAbsent(tx, id), vm.Admit(tx, total, atLeast))
 }
@@ -213,11 +218,15 @@ func (d *Destination) Get(ctx context.Context, id string) (*metalv1.Migration, e
 func (d *Destination) Finish(ctx context.Context, id string, force bool) (*metalv1.Migration, error) {
 	return d.request(ctx, id, force, func(tx store.Tx, r *Record) error {
 		p := &r.Status
+		copyDeleted := p.Step == StepRemove || p.Step == StepUnlock || p.Step == StepRolledBack
+		canForce := force && p.Committed && !copyDeleted
 		switch {
 		case p.Step == StepDestroy || p.Step == StepCompleted:
 			return nil
-		case p.Step == StepReady, force && p.Committed && p.Step != StepRemove && p.Step != StepUnlock && p.Step != StepRolledBack:
-			p.Step, p.Aborted, p.Retry = StepDestroy, false, nil
+		case p.Step == StepReady || canForce:
+			p.Step = StepDestroy
+			p.Aborted = false
+			p.Retry = nil
 			return vm.SetHold(tx, r.Spec.VirtualMachineID, vm.HoldNone)
 		case p.Aborted:
 			return conflictf("cannot finish migration %s: it was aborted", id)
@@ -276,11 +285,12 @@ func (d *Destination) request(ctx context.Context, id string, force bool, f func
 	return viewOf(r, err)
 }
 
-// rollBack starts the rollback. A copy that may have run is the latest one, so it is kept until the
-// source has taken the VM back. Any other copy is deleted at once.
+// rollBack starts the rollback. If the guest may have run here, this host has its latest data, so
+// the local copy is kept until the source has taken the VM back. Otherwise it is deleted at once.
 func rollBack(tx store.Tx, r *Record) error {
 	p := &r.Status
-	p.Step, p.Retry = StepRestore, nil
+	p.Step = StepRestore
+	p.Retry = nil
 	switch {
 	case p.Committed:
 		p.Step = StepHalt

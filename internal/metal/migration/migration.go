@@ -4,8 +4,8 @@
 // At most one copy runs, because of two rules:
 //
 //   - The destination runs the guest only after the source has recorded that its copy is stopped.
-//   - The source then runs the guest again only when the destination asks, which it does only after
-//     recording that it never will, and killing its own copy.
+//   - The source then runs the guest again only when the destination asks. Before it asks, the
+//     destination records the rollback and kills its own copy.
 //
 // No timeout overrides these rules. Only an operator can, when a host is lost.
 package migration
@@ -102,7 +102,8 @@ func poll(ctx context.Context, timeout time.Duration, f func() error) error {
 // awaitHold returns a VM once it has reached its hold, and ErrPending if it has not within timeout.
 func awaitHold(ctx context.Context, s store.Store, timeout time.Duration, id, waitingFor string) (r *vm.Record, err error) {
 	err = poll(ctx, timeout, func() error {
-		if r, err = vm.Load(ctx, s, id); err != nil || r.Status.Checkpoint.HoldApplied {
+		r, err = vm.Load(ctx, s, id)
+		if err != nil || r.Status.Checkpoint.HoldApplied {
 			return err
 		}
 		return pending(waitingFor, r)
@@ -114,11 +115,14 @@ func awaitHold(ctx context.Context, s store.Store, timeout time.Duration, id, wa
 func awaitRemoval(ctx context.Context, s store.Store, timeout time.Duration, id, migration string) error {
 	return poll(ctx, timeout, func() error {
 		r, err := vm.Load(ctx, s, id)
-		if errors.Is(err, vm.ErrNotFound) || err == nil && !lockedBy(r, migration) {
+		if errors.Is(err, vm.ErrNotFound) {
 			return nil
 		}
 		if err != nil {
 			return err
+		}
+		if !lockedBy(r, migration) {
+			return nil // another VM has the ID now
 		}
 		return pending("be removed", r)
 	})

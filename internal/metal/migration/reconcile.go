@@ -56,6 +56,7 @@ func (s Step) rollingBack() bool {
 }
 
 func (p Progress) phase() metalv1.MigrationPhase {
+	preparingBoot := !p.Live && (p.Step == StepInstall || p.Step == StepLaunch)
 	switch s := p.Step; {
 	case s.ended() || s == StepReady:
 		return ""
@@ -65,7 +66,7 @@ func (p Progress) phase() metalv1.MigrationPhase {
 		return metalv1.MigrationPreparing
 	case s == StepDestroy:
 		return metalv1.MigrationFinishing
-	case p.Committed || !p.Live && (s == StepInstall || s == StepLaunch):
+	case p.Committed || preparingBoot:
 		return metalv1.MigrationStarting
 	case !p.Live && p.StoppedAt != nil:
 		return metalv1.MigrationStopping
@@ -74,11 +75,12 @@ func (p Progress) phase() metalv1.MigrationPhase {
 }
 
 const (
-	// How long a step may fail without progress. The first limit is shorter, because an unreachable
-	// source is then probably a wrong address.
-	lockTimeout = time.Minute
+	// stepTimeout is how long a step may keep failing without progress.
 	stepTimeout = 10 * time.Minute
-	// Decompressing or downloading an image reports no progress.
+	// lockTimeout applies until the source is locked. It is shorter, because the address is
+	// probably wrong if the source has never responded.
+	lockTimeout = time.Minute
+	// importTimeout is longer, because decompressing or downloading an image reports no progress.
 	importTimeout = 6 * time.Hour
 
 	minRetryDelay = 250 * time.Millisecond
@@ -108,10 +110,12 @@ func (d *Destination) Reconcile(ctx context.Context, id string) (reconcile.Resul
 	defer d.interrupts.Delete(id)
 	r, err := load(ctx, d.Store, Records, id)
 	switch {
-	case errors.Is(err, ErrNotFound) || err == nil && r.Status.Step == StepReady:
+	case errors.Is(err, ErrNotFound):
 		return reconcile.Result{}, nil
 	case err != nil:
 		return reconcile.Result{}, fmt.Errorf("load migration: %w", err)
+	case r.Status.Step == StepReady:
+		return reconcile.Result{}, nil
 	case r.Status.Step.ended():
 		after, err := expire(ctx, d.Store, Records.Kind, r.Metadata, d.Now())
 		return reconcile.Result{After: after}, err
@@ -122,8 +126,11 @@ func (d *Destination) Reconcile(ctx context.Context, id string) (reconcile.Resul
 		return reconcile.Result{After: time.Millisecond}, nil
 	}
 	d.Logger.WarnContext(ctx, "migration step failed", "migration", id, "vm", a.vm, "step", r.Status.Step, "error", cause)
-	if err = a.fail(ctx, cause); isFull(cause) || isFull(err) {
-		if os.Remove(d.Headroom) == nil && isFull(err) {
+	err = a.fail(ctx, cause)
+	if isFull(cause) || isFull(err) {
+		// Give up the reserved space, so that the store can record the rollback.
+		freed := os.Remove(d.Headroom) == nil
+		if freed && isFull(err) {
 			err = a.fail(ctx, cause)
 		}
 	}
@@ -173,7 +180,8 @@ func (a *attempt) update(ctx context.Context, f func(tx store.Tx, r *Record) err
 // advance records progress: f, if not nil, runs in the transaction that records the next step.
 func (a *attempt) advance(ctx context.Context, next Step, f func(tx store.Tx, p *Progress) error) error {
 	return a.update(ctx, func(tx store.Tx, r *Record) error {
-		r.Status.Step, r.Status.Retry = next, nil
+		r.Status.Step = next
+		r.Status.Retry = nil
 		if f == nil {
 			return nil
 		}
@@ -191,7 +199,9 @@ func (a *attempt) fail(ctx context.Context, cause error) error {
 			p.Retry = &Retry{Since: a.Now().UTC()}
 		}
 		p.Retry.Fault = fault
-		if p.Committed || p.Step.rollingBack() || !permanent && p.Step != StepLive && !p.timedOut(a.Now()) {
+		canRollBack := !p.Committed && !p.Step.rollingBack()
+		canRetry := !permanent && p.Step != StepLive && !p.timedOut(a.Now())
+		if canRetry || !canRollBack {
 			return nil
 		}
 		p.Failure = &fault
@@ -213,10 +223,14 @@ func (p Progress) timedOut(now time.Time) bool {
 
 func isFull(err error) bool { return fsutil.IsFull(err) || errors.Is(err, store.ErrFull) }
 
-// reserveHeadroom creates the headroom file, unless it is complete. Random data cannot be compressed.
+// reserveHeadroom creates the headroom file, unless it is complete. It writes random data, so that
+// the file takes up its full size even on a file system that compresses.
 func (d *Destination) reserveHeadroom() error {
 	const size = 4 << 20
-	if info, err := os.Stat(d.Headroom); d.Headroom == "" || err == nil && info.Size() == size {
+	if d.Headroom == "" {
+		return nil
+	}
+	if info, err := os.Stat(d.Headroom); err == nil && info.Size() == size {
 		return nil
 	}
 	data := make([]byte, size)

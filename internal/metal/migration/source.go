@@ -32,6 +32,11 @@ type Ref struct {
 	Attempt int `json:"attempt"`
 }
 
+// restarts reports whether r is a later attempt of the same migration as previous.
+func (r Ref) restarts(previous Ref) bool {
+	return r.Destination == previous.Destination && r.VM == previous.VM && r.Attempt > previous.Attempt
+}
+
 // SourceState is the state of a migration on its source.
 type SourceState string
 
@@ -55,7 +60,8 @@ type SourceStatus struct {
 	State SourceState `json:"state"`
 	// StartedAt identifies the process that was described to the destination.
 	StartedAt *time.Time `json:"started_at,omitempty"`
-	// Snapshot is the latest one. Its Layers are the first files in Paths.
+	// Snapshot is the latest snapshot, and Paths are its files. Layers is the number of disk layers,
+	// which come first in Paths.
 	Snapshot metalv1.SourceSnapshot `json:"snapshot"`
 	Paths    []string               `json:"paths,omitempty"`
 	Layers   int                    `json:"layers,omitempty"`
@@ -220,7 +226,7 @@ func (s *Source) lock(tx store.Tx, ref Ref, grant string) (*vm.Record, error) {
 		return nil, err
 	case r.Spec.Destination != ref.Destination && r.Status.State.ended():
 		// Another host is reusing the ID.
-	case r.Spec.Destination == ref.Destination && r.Spec.VM == ref.VM && r.Spec.Attempt < ref.Attempt && r.Status.State.abandonable():
+	case ref.restarts(r.Spec) && r.Status.State.abandonable():
 		// The destination has started over, possibly without being able to unlock the VM.
 		if err := release(tx, r); err != nil {
 			return nil, err
@@ -242,7 +248,8 @@ func (s *Source) lock(tx store.Tx, ref Ref, grant string) (*vm.Record, error) {
 		return nil, err
 	}
 	s.contacts.Store(ref.ID, s.Now())
-	r.Spec, r.Status = ref, SourceStatus{State: Locked, StartedAt: machine.Status.StartedAt}
+	r.Spec = ref
+	r.Status = SourceStatus{State: Locked, StartedAt: machine.Status.StartedAt}
 	if r.Revision == 0 {
 		return machine, SourceRecords.Create(tx, r)
 	}
@@ -304,14 +311,19 @@ func (s *Source) nextSnapshot(ctx context.Context, ref Ref, before SourceStatus,
 		}
 	}
 	layers = slices.DeleteFunc(layers, func(path string) bool { return slices.Contains(next.Received, filepath.Base(path)) })
-	next.Paths, next.Layers, next.Final = slices.Concat(layers, others), len(layers), final
+	next.Paths = slices.Concat(layers, others)
+	next.Layers = len(layers)
+	next.Final = final
 	if next.Snapshot, err = s.Sender.Describe(next.Paths); err != nil {
 		return nil, fmt.Errorf("describe snapshot files: %w", err)
 	}
 	next.Snapshot.Sequence = before.Snapshot.Sequence + 1
 	r, err := s.update(ctx, ref, func(tx store.Tx, st *SourceStatus) error {
-		if err := st.expect(before.State); err != nil || st.Snapshot.Sequence != before.Snapshot.Sequence {
+		if err := st.expect(before.State); err != nil {
 			return err
+		}
+		if st.Snapshot.Sequence != before.Snapshot.Sequence {
+			return nil // a concurrent request has stored the snapshot
 		}
 		machine, err := vm.Get(tx, ref.VM)
 		if err != nil {
@@ -394,8 +406,8 @@ func (s *Source) Stream(ctx context.Context, ref Ref, req metalv1.StreamRequest)
 	return new(s.Sender.OfferFiles(ref, req, st.Paths)), nil
 }
 
-// beginLive takes the process from the VM controller, and checks that the destination has everything
-// but its memory and top layer.
+// beginLive stops the VM controller from managing the process. It then checks that only the guest's
+// memory and the disk's top layer remain to be sent.
 func (s *Source) beginLive(ctx context.Context, ref Ref, st SourceStatus) error {
 	if err := s.advance(ctx, ref, Locked, Sending, vm.HoldSending); err != nil {
 		return err
@@ -404,7 +416,9 @@ func (s *Source) beginLive(ctx context.Context, ref Ref, st SourceStatus) error 
 	if err != nil {
 		return err
 	}
-	if now := machine.Status.StartedAt; now == nil || st.StartedAt == nil || !now.Equal(*st.StartedAt) {
+	startedAt := machine.Status.StartedAt
+	sameProcess := startedAt != nil && st.StartedAt != nil && startedAt.Equal(*st.StartedAt)
+	if !sameProcess {
 		return conflictf("the virtual machine stopped or restarted during the migration")
 	}
 	layers, _, err := s.ExportDisk(ctx, ref.VM, false)
@@ -518,7 +532,8 @@ func (s *Source) Reconcile(ctx context.Context, id string) (reconcile.Result, er
 	if err != nil {
 		return reconcile.Result{}, fmt.Errorf("load migration: %w", err)
 	}
-	ref, now := r.Spec, s.Now()
+	ref := r.Spec
+	now := s.Now()
 	ref.ID = id
 	switch st := r.Status.State; {
 	case st.ended():
@@ -535,7 +550,8 @@ func (s *Source) Reconcile(ctx context.Context, id string) (reconcile.Result, er
 		}
 		return reconcile.Result{}, s.advance(ctx, ref, Sending, Restored, vm.HoldNone)
 	}
-	if last, _ := s.contacts.LoadOrStore(id, now); now.Sub(last.(time.Time)) < lease {
+	lastContact, _ := s.contacts.LoadOrStore(id, now)
+	if now.Sub(lastContact.(time.Time)) < lease {
 		return reconcile.Result{After: lease / 15}, nil
 	}
 	s.Logger.WarnContext(ctx, "migration expired because its destination is unreachable", "migration", id, "vm", ref.VM)

@@ -86,13 +86,16 @@ func (p Progress) received() int {
 func (p Progress) transfer() *metalv1.Transfer { return &p.Transfers[len(p.Transfers)-1] }
 
 func (p *Progress) beginTransfer(s *metalv1.SourceSnapshot, now time.Time) {
-	p.Snapshot, p.ResumeToken = s, ""
+	p.Snapshot = s
+	p.ResumeToken = ""
 	p.Transfers = append(p.Transfers, metalv1.Transfer{Sequence: s.Sequence, StartedAt: now.UTC(), TotalMiB: mib(s.SizeBytes)})
 }
 
 func (p *Progress) endTransfer(now time.Time) {
 	t := p.transfer()
-	t.TransferredMiB, t.FinishedAt, t.Completed = t.TotalMiB, new(now.UTC()), true
+	t.TransferredMiB = t.TotalMiB
+	t.FinishedAt = new(now.UTC())
+	t.Completed = true
 }
 
 // mib converts bytes to MiB, rounding up.
@@ -107,27 +110,27 @@ func (a *attempt) lock(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	e, err := vm.ParseExport(source.VM)
+	export, err := vm.ParseExport(source.VM)
 	if err != nil {
 		return err
 	}
-	live := a.record.Status.Live && e.Process != nil
-	if live && e.Hardware == nil {
+	live := a.record.Status.Live && export.Process != nil
+	if live && export.Hardware == nil {
 		return conflictf("the source described a running virtual machine without its hardware")
 	}
 	if !live {
-		e.Process = nil
+		export.Process = nil
 	}
-	if e.Hardware != nil {
-		if err := a.CheckHardware(ctx, *e.Hardware, live); err != nil {
+	if export.Hardware != nil {
+		if err := a.CheckHardware(ctx, *export.Hardware, live); err != nil {
 			return err
 		}
 	}
-	if err := a.Images.Check(e.Spec.Image); err != nil {
+	if err := a.Images.Check(export.Spec.Image); err != nil {
 		return err
 	}
 	next := StepSnapshot
-	if len(a.Images.Export(e.Spec.Image)) == 0 {
+	if len(a.Images.Export(export.Spec.Image)) == 0 {
 		next = StepImage
 	}
 	total, err := a.Host.Total(ctx)
@@ -135,12 +138,13 @@ func (a *attempt) lock(ctx context.Context) error {
 		return fmt.Errorf("get host capacity: %w", err)
 	}
 	return a.advance(ctx, next, func(tx store.Tx, p *Progress) error {
-		p.Live, p.Imported = live, true
+		p.Live = live
+		p.Imported = true
 		if next == StepImage {
 			source.Image.Sequence = 0
 			p.beginTransfer(&source.Image, a.Now())
 		}
-		return vm.Import(tx, total, a.vm, e, *a.record.Spec.Resize, a.record.Name)
+		return vm.Import(tx, total, a.vm, export, *a.record.Spec.Resize, a.record.Name)
 	})
 }
 
@@ -151,17 +155,18 @@ func (a *attempt) stage(ctx context.Context) (dir string, r *vm.Record, err erro
 	}
 	p := a.record.Status
 	bytes := r.Spec.DiskMiB<<20 + p.Bytes
-	if p.Step == StepImage { // the library takes over this space before the disk arrives
-		bytes = max(bytes, length(p.Snapshot.Files))
+	if p.Step == StepImage {
+		// The image moves to the library before the disk arrives, so they never need this space at once.
+		bytes = max(bytes, maxWriteBytes(p.Snapshot.Files))
 	}
 	dir, err = a.Disks.Stage(ctx, a.vm, bytes)
 	return dir, r, err
 }
 
-// length returns the most that receiving the files can write, in bytes. The source's figure for the
-// amount of data is not enforced, because it changes when a file system turns a hole into zeros.
-func length(files []metalv1.SourceFile) (sum int64) {
-	const tooLarge = 1 << 56 // for any host, and small enough not to overflow
+// maxWriteBytes returns the most that receiving the files can write: the sum of their lengths. The
+// snapshot's SizeBytes is not a reliable limit, because a file system can turn a hole into zeros.
+func maxWriteBytes(files []metalv1.SourceFile) (sum int64) {
+	const tooLarge = 1 << 56 // more than any host has, but small enough that sums do not overflow
 	for _, f := range files {
 		sum = min(sum+min(max(f.LengthBytes, 0), tooLarge), tooLarge)
 	}
@@ -169,7 +174,8 @@ func length(files []metalv1.SourceFile) (sum int64) {
 }
 
 func (a *attempt) streamRequest() metalv1.StreamRequest {
-	spec, p := a.record.Spec, a.record.Status
+	spec := a.record.Spec
+	p := a.record.Status
 	return metalv1.StreamRequest{
 		Sequence: p.received(), ResumeToken: p.ResumeToken, ThroughputMiBps: spec.ThroughputMiBps,
 		Live: p.Step == StepLive, TimeoutSeconds: spec.TimeoutSeconds,
@@ -187,7 +193,8 @@ func (a *attempt) copy(ctx context.Context) error {
 	err = a.source.ReceiveFiles(ctx, a.streamRequest(), p.Snapshot.Files, dir, func(token string, bytes int64) error {
 		stored += bytes
 		return a.advance(ctx, p.Step, func(_ store.Tx, p *Progress) error {
-			p.ResumeToken, p.transfer().TransferredMiB = token, min(stored>>20, p.transfer().TotalMiB)
+			p.ResumeToken = token
+			p.transfer().TransferredMiB = min(stored>>20, p.transfer().TotalMiB)
 			return nil
 		})
 	})
@@ -247,7 +254,8 @@ func (a *attempt) importImage(ctx context.Context) error {
 
 func (a *attempt) awaitImage(ctx context.Context, r *vm.Record) (files image.Files, err error) {
 	err = poll(ctx, a.Wait, func() error {
-		if files, err = a.Images.Ensure(ctx, r.Spec.Image, a.vm); errors.Is(err, image.ErrFetching) {
+		files, err = a.Images.Ensure(ctx, r.Spec.Image, a.vm)
+		if errors.Is(err, image.ErrFetching) {
 			return rejectf(ErrPending, "waiting for the image to be installed")
 		}
 		return err
@@ -267,7 +275,7 @@ func (a *attempt) snapshot(ctx context.Context, request func(context.Context, in
 	}
 	return a.advance(ctx, StepCopy, func(tx store.Tx, p *Progress) error {
 		p.beginTransfer(s, a.Now())
-		p.Bytes += length(s.Files)
+		p.Bytes += maxWriteBytes(s.Files)
 		if s.PoweredOff {
 			return vm.SetPoweredOff(tx, a.vm)
 		}
@@ -284,7 +292,8 @@ func (a *attempt) install(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	live, hold := a.record.Status.Live, vm.HoldPaused
+	live := a.record.Status.Live
+	hold := vm.HoldPaused
 	if live {
 		hold = vm.HoldIncoming
 	}
@@ -336,12 +345,14 @@ func (a *attempt) receiveLive(ctx context.Context) error {
 	var sent int64
 	var recordedAt time.Time
 	paused, err := a.source.ReceiveLive(ctx, a.streamRequest(), func(done, total int64) {
-		if sent = done; a.Now().Sub(recordedAt) < time.Second {
+		sent = done
+		if a.Now().Sub(recordedAt) < time.Second {
 			return
 		}
 		recordedAt = a.Now()
 		_ = a.advance(ctx, StepLive, func(_ store.Tx, p *Progress) error { // only for display
-			p.transfer().TransferredMiB, p.transfer().TotalMiB = done>>20, mib(total)
+			p.transfer().TransferredMiB = done >> 20
+			p.transfer().TotalMiB = mib(total)
 			return nil
 		})
 	})
@@ -350,7 +361,8 @@ func (a *attempt) receiveLive(ctx context.Context) error {
 	}
 	stoppedAt := a.Now().Add(-paused).UTC()
 	return a.advance(ctx, StepStart, func(tx store.Tx, p *Progress) error {
-		p.StoppedAt, p.transfer().TotalMiB = &stoppedAt, mib(sent)
+		p.StoppedAt = &stoppedAt
+		p.transfer().TotalMiB = mib(sent)
 		p.endTransfer(a.Now())
 		return a.commit(tx, p)
 	})
@@ -364,7 +376,10 @@ func (a *attempt) start(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		if state := r.Status.State; state != vm.PowerState(r) || state != metalv1.StateRunning && !r.Status.Checkpoint.HoldApplied {
+		// A running guest ends the downtime at once. Any other state is final only once the VM
+		// controller has applied the change of hold.
+		settled := r.Status.State == metalv1.StateRunning || r.Status.Checkpoint.HoldApplied
+		if r.Status.State != vm.PowerState(r) || !settled {
 			return pending("start", r)
 		}
 		startedAt = a.Now()
@@ -404,9 +419,11 @@ func (a *attempt) restore(ctx context.Context) error {
 	})
 }
 
-// undo sends a rollback request. Unless the guest has run here, it accepts a source that has moved
-// on. Unless the request is required, it also ignores one that rejects it or stays unreachable,
-// because the source's lock then expires.
+// undo sends a rollback request to the source, and returns an error if it must be repeated.
+//
+// A required request must succeed if the guest may have run here. In all other cases, it is enough
+// that the source has already left the migration. A request that is not required is also skipped
+// if the source rejects it or stays unreachable, because the source's lock expires by itself.
 func (a *attempt) undo(ctx context.Context, request func(context.Context) error, required bool) error {
 	p := a.record.Status
 	if p.Force || !p.Imported {
@@ -414,11 +431,14 @@ func (a *attempt) undo(ctx context.Context, request func(context.Context) error,
 		return nil
 	}
 	err := request(ctx)
-	if err == nil || required && p.Committed {
+	mustSucceed := required && p.Committed
+	if err == nil || mustSucceed {
 		return err
 	}
 	fault, permanent := classify(err)
-	if fault.Code == metalv1.CodeNotFound || fault.Code == metalv1.CodeConflict || !required && (permanent || p.timedOut(a.Now())) {
+	sourceMovedOn := fault.Code == metalv1.CodeNotFound || fault.Code == metalv1.CodeConflict
+	canSkip := !required && (permanent || p.timedOut(a.Now()))
+	if sourceMovedOn || canSkip {
 		return nil
 	}
 	return err

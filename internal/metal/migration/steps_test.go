@@ -9,14 +9,14 @@ import (
 	metalclient "freehold.dev/freehold/client/metal"
 )
 
-func TestLengthOfHostileFiles(t *testing.T) {
+func TestMaxWriteBytesOfHostileFiles(t *testing.T) {
 	const disk = metalv1.MaxDiskMiB << 20
 	for _, lengths := range [][]int64{{math.MaxInt64}, {math.MaxInt64, math.MaxInt64, 2}, {disk, -disk}} {
 		var files []metalv1.SourceFile
 		for _, n := range lengths {
 			files = append(files, metalv1.SourceFile{LengthBytes: n})
 		}
-		if got := length(files); got < disk || got+disk < 0 {
+		if got := maxWriteBytes(files); got < disk || got+disk < 0 {
 			t.Errorf("length of %v = %d", lengths, got)
 		}
 	}

@@ -69,7 +69,8 @@ func validateRate(mbps int, path *field.Path) field.ErrorList {
 }
 
 func validateFirewall(f metalv1.Firewall, path *field.Path) field.ErrorList {
-	rules, entries := len(f.Ingress)+len(f.Egress), 0
+	rules := len(f.Ingress) + len(f.Egress)
+	entries := 0
 	for _, r := range slices.Concat(f.Ingress, f.Egress) {
 		entries += len(r.Prefixes)
 	}
@@ -200,7 +201,8 @@ func ValidatePeers(peers []metalv1.Peer, path *field.Path) error {
 		keys[p.PublicKey] = i
 		if p.Endpoint != "" {
 			if e, err := netip.ParseAddrPort(p.Endpoint); err != nil || e.Port() == 0 || e.Addr().IsUnspecified() || e.Addr().IsMulticast() {
-				errs = append(errs, field.Invalid(path.Child("endpoint"), truncate(p.Endpoint), "must be address:port, such as 192.0.2.7:51820 or [2001:db8::7]:51820, or empty"))
+				errs = append(errs, field.Invalid(path.Child("endpoint"), truncate(p.Endpoint),
+					"must be address:port, such as 192.0.2.7:51820 or [2001:db8::7]:51820, or empty"))
 			}
 		}
 		for j, prefix := range p.AllowedPrefixes {

@@ -73,7 +73,8 @@ func (s *Store) stageAndUpload(ctx context.Context, r *Record) error {
 		s.Logger.Warn("snapshot failed", slog.String("snapshot", r.Name), slog.String("vm", r.Spec.VM), slog.String("error", fault.Message))
 		return s.updateState(ctx, r.Name, func(st *State) {
 			if st.UploadRequests == r.Status.UploadRequests { // a newer request may have working URLs
-				st.Status, st.Error = metalv1.SnapshotFailed, fault
+				st.Status = metalv1.SnapshotFailed
+				st.Error = fault
 			}
 		})
 	}
@@ -93,7 +94,8 @@ func (s *Store) tryStage(ctx context.Context, r *Record) error {
 	case deferred || ctx.Err() != nil || faultOf(err) != nil:
 		return err
 	}
-	if s.stageFailures[r.Name]++; s.stageFailures[r.Name] < maxStageAttempts {
+	s.stageFailures[r.Name]++
+	if s.stageFailures[r.Name] < maxStageAttempts {
 		return err
 	}
 	delete(s.stageFailures, r.Name)

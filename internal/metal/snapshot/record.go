@@ -73,7 +73,10 @@ func (a *artifactState) hasPart(number int) bool {
 }
 
 // reset discards the upload progress.
-func (a *artifactState) reset() { a.Parts, a.Completed = nil, false }
+func (a *artifactState) reset() {
+	a.Parts = nil
+	a.Completed = false
+}
 
 // Record is a stored snapshot.
 type Record = store.Resource[Source, State]

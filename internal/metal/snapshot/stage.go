@@ -46,17 +46,26 @@ func (s *Store) stage(ctx context.Context, r *Record) error {
 		if err != nil {
 			return err
 		}
-		a.SHA256, a.SizeBytes, a.StoredSizeBytes = done.SHA256, done.SizeBytes, done.StoredSizeBytes
-		if err := s.updateState(ctx, r.Name, func(st *State) {
-			st.Artifacts[i].SHA256, st.Artifacts[i].SizeBytes, st.Artifacts[i].StoredSizeBytes = done.SHA256, done.SizeBytes, done.StoredSizeBytes
-		}); err != nil {
+		a.SHA256 = done.SHA256
+		a.SizeBytes = done.SizeBytes
+		a.StoredSizeBytes = done.StoredSizeBytes
+		err = s.updateState(ctx, r.Name, func(st *State) {
+			st.Artifacts[i].SHA256 = done.SHA256
+			st.Artifacts[i].SizeBytes = done.SizeBytes
+			st.Artifacts[i].StoredSizeBytes = done.StoredSizeBytes
+		})
+		if err != nil {
 			return fmt.Errorf("record staged %s: %w", a.Name, err)
 		}
 		if err := os.Remove(plain); err != nil {
 			return fmt.Errorf("remove uncompressed %s: %w", a.Name, fsutil.StripPath(err))
 		}
 	}
-	if err := s.updateState(ctx, r.Name, func(st *State) { st.Phase, st.Chain = Ready, nil }); err != nil {
+	err := s.updateState(ctx, r.Name, func(st *State) {
+		st.Phase = Ready
+		st.Chain = nil
+	})
+	if err != nil {
 		return fmt.Errorf("record end of staging: %w", err)
 	}
 	if err := removeUnstaged(dir, r.Status.Artifacts); err != nil {

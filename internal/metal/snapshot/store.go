@@ -263,7 +263,8 @@ func (s *Store) Get(ctx context.Context, id string) (metalv1.Snapshot, error) {
 // getVisible returns a record, or ErrNotFound if the snapshot is being created or deleted.
 func getVisible(reader store.Reader, id string) (*Record, error) {
 	r, err := Records.Get(reader, id)
-	if errors.Is(err, store.ErrNotFound) || err == nil && (r.Deleting() || r.Status.Phase == Sealing) {
+	hidden := err == nil && (r.Deleting() || r.Status.Phase == Sealing)
+	if hidden || errors.Is(err, store.ErrNotFound) {
 		return nil, ErrNotFound
 	}
 	return r, err

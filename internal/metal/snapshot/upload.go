@@ -58,7 +58,10 @@ func validate(u metalv1.SnapshotUpload) error {
 
 func validURL(raw string) bool {
 	u, err := url.Parse(raw)
-	return err == nil && len(raw) <= 8192 && u.Host != "" && (u.Scheme == "http" || u.Scheme == "https")
+	if err != nil || len(raw) > 8192 {
+		return false
+	}
+	return u.Host != "" && (u.Scheme == "http" || u.Scheme == "https")
 }
 
 func invalid(format string, args ...any) error {
@@ -84,7 +87,8 @@ func startUpload(st *State, u metalv1.SnapshotUpload) error {
 		if need := partCount(a, to.PartSizeBytes); len(to.Parts) < need {
 			return invalid("%s: %d parts are required at this part size", a.Name, need)
 		}
-		if same := a.Upload != nil && a.Upload.UploadID == to.UploadID && a.Upload.PartSizeBytes == to.PartSizeBytes; !same {
+		resumes := a.Upload != nil && a.Upload.UploadID == to.UploadID && a.Upload.PartSizeBytes == to.PartSizeBytes
+		if !resumes {
 			if st.Status == metalv1.SnapshotUploading {
 				return ErrInUse
 			}
@@ -95,7 +99,8 @@ func startUpload(st *State, u metalv1.SnapshotUpload) error {
 		}
 	}
 	if st.Status != metalv1.SnapshotCompleted || slices.ContainsFunc(st.Artifacts, func(a artifactState) bool { return !a.Completed }) {
-		st.Status, st.Error = metalv1.SnapshotUploading, nil
+		st.Status = metalv1.SnapshotUploading
+		st.Error = nil
 	}
 	st.UploadRequests++
 	return nil
@@ -118,7 +123,11 @@ func (s *Store) upload(ctx context.Context, id string) error {
 			return err
 		}
 	}
-	return s.updateState(ctx, id, func(st *State) { st.Status, st.Error, st.UsedAt = metalv1.SnapshotCompleted, nil, s.Now().UTC() })
+	return s.updateState(ctx, id, func(st *State) {
+		st.Status = metalv1.SnapshotCompleted
+		st.Error = nil
+		st.UsedAt = s.Now().UTC()
+	})
 }
 
 func (s *Store) uploadArtifact(ctx context.Context, id string, i int) error {
@@ -140,7 +149,8 @@ func (s *Store) uploadArtifact(ctx context.Context, id string, i int) error {
 	}
 	need := partCount(&a, a.Upload.PartSizeBytes)
 	if need > len(a.Upload.Parts) {
-		return permanentf(metalv1.CodeInvalidRequest, "%s is %d bytes and needs %d parts at this part size; retry the upload with enough parts", a.Name, a.StoredSizeBytes, need)
+		return permanentf(metalv1.CodeInvalidRequest, "%s is %d bytes and needs %d parts at this part size; retry the upload with enough parts",
+			a.Name, a.StoredSizeBytes, need)
 	}
 	for retried := false; ; retried = true {
 		if err := s.uploadParts(ctx, id, i, file, need); err != nil {
@@ -187,12 +197,13 @@ func (s *Store) uploadParts(ctx context.Context, id string, i int, file *os.File
 		if err != nil {
 			return asFault(fmt.Sprintf("part %d of %s", number, a.Name), err)
 		}
-		if err := s.updateState(ctx, id, func(st *State) {
+		err = s.updateState(ctx, id, func(st *State) {
 			parts := append(st.Artifacts[i].Parts, metalv1.ArtifactPart{Number: number, ETag: etag, SizeBytes: n})
 			slices.SortFunc(parts, func(a, b metalv1.ArtifactPart) int { return cmp.Compare(a.Number, b.Number) })
 			st.Artifacts[i].Parts = parts
 			st.UsedAt = s.Now().UTC()
-		}); err != nil {
+		})
+		if err != nil {
 			return fmt.Errorf("record part %d of %s: %w", number, a.Name, err)
 		}
 	}
@@ -225,10 +236,14 @@ func (s *Store) complete(ctx context.Context, id string, i int) error {
 	if err != nil {
 		return err
 	}
-	if err := s.updateState(ctx, id, func(st *State) {
-		to := st.Artifacts[i].Upload
-		st.Artifacts[i].Completed, to.Parts, to.CompleteURL = true, nil, "" // the URLs are large and no longer needed
-	}); err != nil {
+	err = s.updateState(ctx, id, func(st *State) {
+		stored := &st.Artifacts[i]
+		stored.Completed = true
+		// The URLs are large and no longer needed.
+		stored.Upload.Parts = nil
+		stored.Upload.CompleteURL = ""
+	})
+	if err != nil {
 		return fmt.Errorf("record completed upload of %s: %w", a.Name, err)
 	}
 	s.unconfirmed.Delete(a.Upload.UploadID)

@@ -43,7 +43,10 @@ func (d *Disks) Flatten(ctx context.Context) {
 	}
 	for _, id := range ids {
 		c, err := readChain(d.dir(id))
-		if err != nil || len(c.layers) <= d.MaxDepth && len(c.unused) == 0 {
+		if err != nil {
+			continue
+		}
+		if len(c.layers) <= d.MaxDepth && len(c.unused) == 0 {
 			continue
 		}
 		err = d.Exclusive(ctx, id, func(inner context.Context) error {
@@ -121,15 +124,15 @@ func (d *Disks) startOffline(ctx context.Context, id string, c chain) {
 		return
 	}
 	ctx, cancel := context.WithCancel(ctx)
-	o := &offlineJob{cancel: cancel, done: make(chan struct{})}
-	d.offline[id] = o
+	job := &offlineJob{cancel: cancel, done: make(chan struct{})}
+	d.offline[id] = job
 	d.running.Go(func() {
 		backing, format := c.image()
 		err := qcow2.Rebase(ctx, c.top().owner, c.path(c.top().number), backing, format)
 		d.mu.Lock()
 		delete(d.offline, id)
 		d.mu.Unlock()
-		close(o.done)
+		close(job.done)
 		if err == nil {
 			err = d.Exclusive(ctx, id, func(context.Context) error {
 				c, err := readChain(d.dir(id))
@@ -155,10 +158,10 @@ func (d *Disks) isOffline(id string) bool {
 // interrupt cancels a disk's offline job, if any, and waits for it to exit.
 func (d *Disks) interrupt(id string) {
 	d.mu.Lock()
-	o := d.offline[id]
+	job := d.offline[id]
 	d.mu.Unlock()
-	if o != nil {
-		o.cancel()
-		<-o.done
+	if job != nil {
+		job.cancel()
+		<-job.done
 	}
 }

@@ -26,8 +26,10 @@ const stagingDir = "incoming"
 func (d *Disks) Export(ctx context.Context, id string, seal bool) (layers, others []string, err error) {
 	var c chain
 	if seal {
-		if c, err = d.seal(ctx, id); errors.Is(err, errTooDeep) {
-			c.layers, err = c.layers[1:], nil // the top layer stays in use, and is sent last
+		c, err = d.seal(ctx, id)
+		if errors.Is(err, errTooDeep) {
+			c.layers = c.layers[1:] // the top layer stays in use, and is sent last
+			err = nil
 		}
 	} else {
 		d.interrupt(id)
@@ -108,14 +110,17 @@ func (d *Disks) installFile(id, name string, uid int) error {
 }
 
 // checkReceived rejects a chain that would make QEMU open any file but its own layers and image.
-// Another host, or a guest that compromised QEMU there, wrote its headers.
+// The headers are untrusted: they come from another host, where a guest may have compromised QEMU.
 func (d *Disks) checkReceived(c chain, base image.Files, bytes int64) error {
 	path, _, err := d.imagePath(c)
 	if _, format := c.image(); err != nil || path != base.RootFS || format != base.Format {
 		return errors.New("it is not based on the virtual machine's image")
 	}
 	for i, l := range c.layers {
-		if h := l.header; h.DataFile || h.Encrypted || h.Bytes > bytes || i < len(c.layers)-1 && h.BackingFormat != string(image.QCOW2) {
+		h := l.header
+		isBottom := i == len(c.layers)-1
+		wrongBacking := !isBottom && h.BackingFormat != string(image.QCOW2)
+		if h.DataFile || h.Encrypted || h.Bytes > bytes || wrongBacking {
 			return fmt.Errorf("layer %d: %w", l.number, qcow2.ErrFormat)
 		}
 	}

@@ -45,7 +45,8 @@ func Admit(tx store.Reader, total metalv1.Capacity, r *Record) error {
 	if err != nil {
 		return fmt.Errorf("list VMs: %w", err)
 	}
-	reserved, want := Reserved(records, r.Name), reservation(r)
+	reserved := Reserved(records, r.Name)
+	want := reservation(r)
 	if reserved.VirtualMachineCount >= total.VirtualMachineCount {
 		return insufficient("VM slots", 1, total.VirtualMachineCount-reserved.VirtualMachineCount, "")
 	}
@@ -61,7 +62,9 @@ func checkResize(tx store.Reader, total metalv1.Capacity, before, after *Record)
 	if err != nil {
 		return fmt.Errorf("list VMs: %w", err)
 	}
-	reserved, old, want := Reserved(records, before.Name), reservation(before), reservation(after)
+	reserved := Reserved(records, before.Name)
+	old := reservation(before)
+	want := reservation(after)
 	if want.MemoryMiB > old.MemoryMiB {
 		if err := fits("memory", want.MemoryMiB, total.MemoryMiB-reserved.MemoryMiB); err != nil {
 			return err

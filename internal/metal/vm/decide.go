@@ -151,10 +151,16 @@ func (d *decision) decide() Step {
 	}
 }
 
-func (d *decision) do(a Action) Step                     { return Step{Status: d.status, Action: a} }
-func (d *decision) wait(after time.Duration) Step        { return Step{Status: d.status, After: after} }
-func (d *decision) enter(p metalv1.Phase, a Action) Step { d.status.Phase = p; return d.do(a) }
-func (d *decision) diskBytes() int64                     { return d.spec.DiskMiB << 20 }
+func (d *decision) do(a Action) Step              { return Step{Status: d.status, Action: a} }
+func (d *decision) wait(after time.Duration) Step { return Step{Status: d.status, After: after} }
+
+func (d *decision) enter(p metalv1.Phase, a Action) Step {
+	d.status.Phase = p
+	return d.do(a)
+}
+
+func (d *decision) diskBytes() int64 { return d.spec.DiskMiB << 20 }
+
 func (d *decision) restarting() bool {
 	return d.obs.Instance.RestartGeneration < d.spec.RestartGeneration
 }
@@ -200,43 +206,53 @@ func (d *decision) inFuture(t time.Time, limit time.Duration) bool {
 
 // observe updates the status from the observation.
 func (d *decision) observe() {
-	cp, i := &d.status.Checkpoint, d.obs.Instance
+	cp := &d.status.Checkpoint
+	instance := d.obs.Instance
 	if d.obs.Disk != nil {
 		cp.HasDisk = true
 		d.status.DiskUsedMiB = dampen(d.status.DiskUsedMiB, d.obs.Disk.UsedBytes>>20)
 	}
-	if i.State == Absent {
-		cp.BootAddresses, cp.Frozen = nil, false
+	if instance.State == Absent {
+		cp.BootAddresses = nil
+		cp.Frozen = false
 	} else if d.spec.Hold() == HoldIncoming {
 		cp.BootAddresses = d.spec.Lock.Process.BootAddresses
 	} else if cp.BootAddresses == nil && cp.Network != nil {
 		cp.BootAddresses = cp.Network.Addresses
 	}
 	if d.obs.LastAction == DoDetach {
-		cp.Attached, cp.Network, cp.NetworkDigest = false, nil, ""
+		cp.Attached = false
+		cp.Network = nil
+		cp.NetworkDigest = ""
 	} else if d.obs.Link != nil {
 		guest := d.obs.Link.Guest
-		cp.Network, cp.NetworkDigest = &guest, d.spec.NetworkDigest()
+		cp.Network = &guest
+		cp.NetworkDigest = d.spec.NetworkDigest()
 	}
 	d.status.Addresses = d.addresses()
 	if d.obs.SeedDigest != "" {
 		cp.SeedDigest = d.obs.SeedDigest
 	}
 	cp.InstalledKeys = max(cp.InstalledKeys, d.obs.InstalledKeys)
-	if i.State == Absent {
-		d.status.StartedAt, d.status.RestartRequired = nil, false
+	if instance.State == Absent {
+		d.status.StartedAt = nil
+		d.status.RestartRequired = false
 		return
 	}
-	compute := i.Compute
-	cp.Process, cp.Admitted = &compute, true
-	d.status.RestartGeneration = i.RestartGeneration
-	d.status.RestartRequired = i.Compute != d.spec.Compute || cp.Network != nil && !slices.Equal(cp.Network.Addresses, cp.BootAddresses)
-	if started := i.StartedAt.UTC().Truncate(time.Second); d.status.StartedAt == nil || started.Sub(*d.status.StartedAt).Abs() > 2*time.Second {
+	compute := instance.Compute
+	cp.Process = &compute
+	cp.Admitted = true
+	d.status.RestartGeneration = instance.RestartGeneration
+	addressesChanged := cp.Network != nil && !slices.Equal(cp.Network.Addresses, cp.BootAddresses)
+	d.status.RestartRequired = instance.Compute != d.spec.Compute || addressesChanged
+	started := instance.StartedAt.UTC().Truncate(time.Second)
+	if d.status.StartedAt == nil || started.Sub(*d.status.StartedAt).Abs() > 2*time.Second {
 		d.status.StartedAt = &started
 	}
-	switch i.State {
+	switch instance.State {
 	case Running:
-		d.status.State, cp.PoweredOff = metalv1.StateRunning, nil
+		d.status.State = metalv1.StateRunning
+		cp.PoweredOff = nil
 	case Paused, Incoming:
 		d.status.State = metalv1.StatePaused
 	case Stuck:
@@ -250,11 +266,13 @@ func (d *decision) observe() {
 }
 
 // dampen returns old unless the measurement has changed enough to justify a store write.
-func dampen(old, now int64) int64 {
-	if diff := now - old; max(diff, -diff) < max(16, old/16) && (old > 0 || now == 0) {
+func dampen(old, measured int64) int64 {
+	smallChange := max(measured-old, old-measured) < max(16, old/16)
+	firstUse := old <= 0 && measured != 0
+	if smallChange && !firstUse {
 		return old
 	}
-	return now
+	return measured
 }
 
 // addresses returns the VM's addresses, or an empty list if its network is not configured.
@@ -291,7 +309,8 @@ func (d *decision) absent() Step {
 		case !d.obs.ImagePinned:
 			return d.do(DoPinImage)
 		}
-		d.status.State, d.status.RestartGeneration = metalv1.StateStopped, d.spec.RestartGeneration
+		d.status.State = metalv1.StateStopped
+		d.status.RestartGeneration = d.spec.RestartGeneration
 		return d.settled()
 	}
 	if d.obs.Image == nil {
@@ -312,7 +331,8 @@ func (d *decision) recordExit() {
 	case cp.StopDeadline != nil:
 		d.status.State = metalv1.StateStopped
 	case cp.Process != nil && d.wantsProcess() && !d.obs.Instance.StoppedByHost:
-		d.status.State, d.status.Phase = metalv1.StateFailed, metalv1.PhaseLaunch
+		d.status.State = metalv1.StateFailed
+		d.status.Phase = metalv1.PhaseLaunch
 		d.fail(DoLaunch, metalv1.Fault{Code: metalv1.CodeInternal, Message: "the virtual machine process exited unexpectedly and will be restarted"}, 0)
 	case cp.Process != nil:
 		d.status.State = metalv1.StateStopped
@@ -321,7 +341,8 @@ func (d *decision) recordExit() {
 	case d.status.State == metalv1.StateUnknown:
 		d.status.State = metalv1.StateCreated
 	}
-	cp.StopDeadline, cp.Process = nil, nil
+	cp.StopDeadline = nil
+	cp.Process = nil
 }
 
 // ensureDisk reports whether the disk of a VM without a process is ready. If not, it returns the
@@ -370,7 +391,8 @@ func (d *decision) alive() Step {
 	if hold := d.spec.Hold(); hold.arriving() || hold.leaving() {
 		return d.held()
 	}
-	// Thaw first, because a frozen guest cannot shut down, but let other changes pass a failed thaw.
+	// Thaw first, because a frozen guest cannot shut down. While a failed thaw is backing off, continue
+	// with the other changes.
 	frozen := cp.Frozen && d.obs.Instance.State == Running
 	if _, failed := d.backoff(DoThaw); frozen && !failed {
 		return d.do(DoThaw)
@@ -443,14 +465,17 @@ func (d *decision) resumeAfterIOError() Step {
 	return d.do(DoResume)
 }
 
-// settled marks the VM ready. The generation does not advance while CPU or memory await a restart,
-// or while the guest could run in this generation and still accept replaced SSH keys.
+// settled marks the VM ready. Two things keep the observed generation from advancing: a change of
+// CPU or memory that awaits a restart, and SSH keys that the guest has not confirmed. The keys do not
+// count if the VM is stopped and is meant to stay stopped.
 func (d *decision) settled() Step {
-	d.status.Phase, d.status.Error = metalv1.PhaseReady, nil
+	d.status.Phase = metalv1.PhaseReady
+	d.status.Error = nil
 	d.status.Checkpoint.HoldApplied = d.spec.Lock != nil
-	i := d.obs.Instance
-	computeApplied := i.State == Absent || i.Compute == d.spec.Compute
-	keysApplied := !d.status.KeysPending(d.spec) || i.State == Absent && d.spec.Power == metalv1.PowerStopped
+	instance := d.obs.Instance
+	computeApplied := instance.State == Absent || instance.Compute == d.spec.Compute
+	staysStopped := instance.State == Absent && d.spec.Power == metalv1.PowerStopped
+	keysApplied := !d.status.KeysPending(d.spec) || staysStopped
 	if computeApplied && keysApplied {
 		d.status.Generation = d.spec.Generation
 	}
@@ -465,7 +490,8 @@ func (d *decision) tearDown() Step {
 	cp := &d.status.Checkpoint
 	inTeardown := slices.Contains([]metalv1.Phase{metalv1.PhaseTeardownRuntime, metalv1.PhaseTeardownNetwork, metalv1.PhaseTeardownDisk}, d.status.Phase)
 	if !inTeardown {
-		cp.Failures, d.status.Error = nil, nil
+		cp.Failures = nil
+		d.status.Error = nil
 	}
 	phase := d.status.Phase
 	switch {
@@ -474,13 +500,19 @@ func (d *decision) tearDown() Step {
 	case phase == metalv1.PhaseTeardownRuntime && d.obs.LastAction != DoRemoveRuntime:
 		return d.do(DoRemoveRuntime)
 	case phase == metalv1.PhaseTeardownRuntime:
-		d.status.State, d.status.StartedAt, d.status.RestartRequired = metalv1.StateStopped, nil, false
-		cp.Process, cp.StopDeadline = nil, nil
+		d.status.State = metalv1.StateStopped
+		d.status.StartedAt = nil
+		d.status.RestartRequired = false
+		cp.Process = nil
+		cp.StopDeadline = nil
 		return d.enter(metalv1.PhaseTeardownNetwork, DoRemoveNetwork)
 	case phase == metalv1.PhaseTeardownNetwork && d.obs.LastAction != DoRemoveNetwork:
 		return d.do(DoRemoveNetwork)
 	case phase == metalv1.PhaseTeardownNetwork:
-		cp.Attached, cp.Network, cp.NetworkDigest, d.status.Addresses = false, nil, "", []string{}
+		cp.Attached = false
+		cp.Network = nil
+		cp.NetworkDigest = ""
+		d.status.Addresses = []string{}
 		return d.enter(metalv1.PhaseTeardownDisk, DoRemoveDisk)
 	case d.obs.LastAction != DoRemoveDisk:
 		return d.do(DoRemoveDisk)

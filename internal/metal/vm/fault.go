@@ -22,7 +22,8 @@ func StatusAfterFailure(r *Record, obs Observation, action Action, err error, no
 	if !r.Deleting() && obs.Instance.State == Absent {
 		d.status.State = metalv1.StateFailed
 	}
-	fault, delay := faultOf(action, err), time.Duration(0)
+	fault := faultOf(action, err)
+	delay := time.Duration(0)
 	switch fault.Code {
 	case metalv1.CodeImageContentConflict, metalv1.CodeImageIntegrityFailed, metalv1.CodeInvalidRequest:
 		delay = MaxRetryDelay // a retry will probably fail the same way

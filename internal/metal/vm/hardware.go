@@ -17,7 +17,7 @@ type Hardware struct {
 	// Firmware never changes.
 	Firmware Firmware `json:"firmware"`
 
-	// The remaining fields are pinned again by a launch on a host that does not support them.
+	// A launch replaces any of the remaining fields that its host does not support.
 
 	// MachineType is a versioned QEMU machine type, such as "pc-q35-7.2".
 	MachineType string      `json:"machine_type"`

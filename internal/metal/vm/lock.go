@@ -36,7 +36,7 @@ type Hold string
 // Holds.
 const (
 	HoldNone Hold = ""
-	// HoldIdle leaves a VM whose disk has not arrived untouched.
+	// HoldIdle makes the controller ignore the VM, because its disk has not arrived yet.
 	HoldIdle Hold = "idle"
 	// HoldPaused launches the process without running the guest or routing its addresses.
 	HoldPaused Hold = "paused"
@@ -120,7 +120,8 @@ func SetHold(tx store.Tx, id string, h Hold) error {
 	if r.Spec.Lock == nil {
 		return fmt.Errorf("hold VM %s: not locked", id)
 	}
-	r.Spec.Lock.Hold, r.Status.Checkpoint.HoldApplied = h, false
+	r.Spec.Lock.Hold = h
+	r.Status.Checkpoint.HoldApplied = false
 	return Records.Update(tx, r)
 }
 
@@ -130,7 +131,8 @@ func Unlock(tx store.Tx, id string) error {
 	if err != nil {
 		return err
 	}
-	r.Spec.Lock, r.Status.Checkpoint.HoldApplied = nil, false
+	r.Spec.Lock = nil
+	r.Status.Checkpoint.HoldApplied = false
 	return Records.Update(tx, r)
 }
 
@@ -205,7 +207,10 @@ func ParseExport(data []byte) (Export, error) {
 
 // ValidateResize validates the fields of a resize that are set.
 func ValidateResize(r metalv1.Resize, at *field.Path) field.ErrorList {
-	errs := validateCompute(metalv1.Compute{CPUMillicores: cmp.Or(r.CPUMillicores, metalv1.MinCPUMillicores), MemoryMiB: cmp.Or(r.MemoryMiB, metalv1.MinMemoryMiB)})
+	errs := validateCompute(metalv1.Compute{
+		CPUMillicores: cmp.Or(r.CPUMillicores, metalv1.MinCPUMillicores),
+		MemoryMiB:     cmp.Or(r.MemoryMiB, metalv1.MinMemoryMiB),
+	})
 	errs = append(errs, validateDisk(cmp.Or(r.DiskMiB, metalv1.MinDiskMiB), nil)...)
 	for _, e := range errs {
 		e.Field = at.Child(e.Field).String()
@@ -217,14 +222,16 @@ func ValidateResize(r metalv1.Resize, at *field.Path) field.ErrorList {
 // capacity and addresses. It returns an *InvalidError, ErrConflict or ErrInsufficientCapacity.
 func Import(tx store.Tx, total metalv1.Capacity, id string, e Export, resize metalv1.Resize, migration string) error {
 	spec := e.Spec
-	spec.CPUMillicores, spec.MemoryMiB = cmp.Or(resize.CPUMillicores, spec.CPUMillicores), cmp.Or(resize.MemoryMiB, spec.MemoryMiB)
+	spec.CPUMillicores = cmp.Or(resize.CPUMillicores, spec.CPUMillicores)
+	spec.MemoryMiB = cmp.Or(resize.MemoryMiB, spec.MemoryMiB)
 	spec.DiskMiB = cmp.Or(resize.DiskMiB, spec.DiskMiB)
 	if !equalJSON(spec, e.Spec) {
 		spec.Generation++
 	}
 	errs := validateSpec(spec.VMSpec)
 	if spec.DiskMiB < e.Spec.DiskMiB {
-		errs = append(errs, field.Invalid(field.NewPath("resize", "disk_mib"), spec.DiskMiB, fmt.Sprintf("must be at least the current size of %d MiB", e.Spec.DiskMiB)))
+		detail := fmt.Sprintf("must be at least the current size of %d MiB", e.Spec.DiskMiB)
+		errs = append(errs, field.Invalid(field.NewPath("resize", "disk_mib"), spec.DiskMiB, detail))
 	}
 	if e.Process != nil {
 		errs = append(errs, validateCompute(e.Process.Compute)...)
@@ -239,7 +246,8 @@ func Import(tx store.Tx, total metalv1.Capacity, id string, e Export, resize met
 	if err != nil {
 		return err
 	}
-	spec.Slot, spec.MAC = r.Spec.Slot, r.Spec.MAC
+	spec.Slot = r.Spec.Slot
+	spec.MAC = r.Spec.MAC
 	spec.Lock = &Lock{VMMigration: metalv1.VMMigration{ID: migration, Role: metalv1.RoleDestination}, Hold: HoldIdle, Process: e.Process}
 	r.Spec = spec
 	if err := Admit(tx, total, r); err != nil {
@@ -270,8 +278,9 @@ func (d *decision) held() Step {
 // running on another host or its memory will never arrive.
 func (d *decision) mustKill() bool {
 	hold := d.spec.Hold()
-	return hold == HoldKilled || hold == HoldStopped && d.status.Checkpoint.HoldApplied ||
-		d.obs.Instance.State == Incoming && hold != HoldIncoming
+	appearedAfterStop := hold == HoldStopped && d.status.Checkpoint.HoldApplied
+	abandonedIncoming := d.obs.Instance.State == Incoming && hold != HoldIncoming
+	return hold == HoldKilled || appearedAfterStop || abandonedIncoming
 }
 
 // SendOptions configures the outgoing side of a live migration.

@@ -83,7 +83,8 @@ func (m *Manager) Create(ctx context.Context, id string, spec metalv1.VMSpec) (*
 	}
 	var r *Record
 	err := m.cfg.Store.Update(ctx, func(tx store.Tx) (err error) {
-		switch r, err = Records.Get(tx, id); {
+		r, err = Records.Get(tx, id)
+		switch {
 		case errors.Is(err, store.ErrNotFound):
 			r, err = create(tx, id, "", spec)
 		case err == nil:
@@ -182,7 +183,8 @@ func Finalize(tx store.Tx, r *Record) error {
 	if err := claimAddresses(tx, r.Name, r.Spec.Network, metalv1.NetworkSpec{}); err != nil {
 		return err
 	}
-	r.Status.State, r.Finalizers = metalv1.StateDestroyed, nil
+	r.Status.State = metalv1.StateDestroyed
+	r.Finalizers = nil
 	return Records.Update(tx, r)
 }
 
@@ -375,14 +377,15 @@ func (m *Manager) SetSSHKeys(ctx context.Context, id string, keys []string) (r *
 		pending = r.Status.KeysPending(r.Spec)
 	}
 	install := func(ctx context.Context, d GuestData) bool { return !pending || m.cfg.Guest.InstallKeys(ctx, d) }
-	if r, applied, err = m.updateGuestData(ctx, id, change, install); applied {
+	r, applied, err = m.updateGuestData(ctx, id, change, install)
+	if applied {
 		r.Status.Checkpoint.InstalledKeys = r.Spec.SSHKeysGeneration // the controller stores this
 	}
 	return r, applied, err
 }
 
-// maxFormerKeyBytes bounds the record of a guest that never confirms its keys. The oldest keys are
-// kept, because those are the ones that its first boot installed.
+// maxFormerKeyBytes limits FormerSSHKeys, which grows while a guest does not confirm its keys. At the
+// limit, the oldest keys are kept, because the guest installed those at its first boot.
 const maxFormerKeyBytes = 256 << 10
 
 func replaceKeys(r *Record, keys []string) {
@@ -395,7 +398,8 @@ func replaceKeys(r *Record, keys []string) {
 	} else if len(strings.Join(s.FormerSSHKeys, "")) < maxFormerKeyBytes {
 		s.FormerSSHKeys = slices.Compact(slices.Sorted(slices.Values(slices.Concat(s.FormerSSHKeys, s.SSHKeys))))
 	}
-	s.SSHKeys, s.SSHKeysGeneration = keys, s.Generation+1
+	s.SSHKeys = keys
+	s.SSHKeysGeneration = s.Generation + 1
 }
 
 // SetMetadata replaces the metadata and reports whether the running guest read it within

@@ -175,7 +175,7 @@ type GuestData struct {
 	UserData string
 	Metadata map[string]string
 	Network  network.GuestConfig
-	// RecordUID distinguishes the VM from an earlier one with its ID, whose disk it may have.
+	// RecordUID distinguishes the VM from a deleted one with the same ID, of which it may be a clone.
 	RecordUID         string
 	SSHKeysGeneration int64
 	FormerSSHKeys     []string

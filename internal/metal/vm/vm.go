@@ -154,7 +154,8 @@ func (d Desired) NetworkDigest() string {
 	return digest(d.Network)
 }
 
-// standbyDigest needs no detail, because the network of a locked VM cannot change.
+// standbyDigest is the network digest of a VM on standby. A constant is enough, because the network
+// of a locked VM cannot change.
 const standbyDigest = "standby"
 
 // UID returns the user that runs the VM's process and owns its disk.
@@ -178,6 +179,7 @@ func GuestDataOf(r *Record, uidBase int) GuestData {
 
 // Digest returns a digest of the data that ignores Version and UID.
 func (d GuestData) Digest() string {
-	d.Version, d.UID = 0, 0
+	d.Version = 0
+	d.UID = 0
 	return digest(d)
 }

@@ -56,7 +56,8 @@ func memoryBytes(m vm.Machine) int64 {
 // before changing it.
 func arguments(binary string, m vm.Machine, f vmFiles) []string {
 	hw := m.Hardware
-	machine, accelerator := hw.MachineType, string(hw.Accelerator)
+	machine := hw.MachineType
+	accelerator := string(hw.Accelerator)
 	if hw.Accelerator == vm.TCG {
 		accelerator += fmt.Sprintf(",thread=multi,tb-size=%d", codeBufferMiB(m.Compute))
 	}
@@ -64,7 +65,7 @@ func arguments(binary string, m vm.Machine, f vmFiles) []string {
 	if uefi {
 		machine += ",pflash0=code,pflash1=vars"
 	}
-	a := []string{
+	args := []string{
 		binary,
 		"-name", "debug-threads=on,guest=" + m.ID, "-uuid", hw.UUID,
 		"-nodefaults", "-no-user-config", "-display", "none",
@@ -79,16 +80,16 @@ func arguments(binary string, m vm.Machine, f vmFiles) []string {
 		"-fw_cfg", fmt.Sprintf("name=%s,string=%d", cpuItem, m.Compute.CPUMillicores),
 	}
 	if m.Incoming {
-		a = append(a, "-incoming", "defer")
+		args = append(args, "-incoming", "defer")
 	}
 	for i, name := range []string{"monitor", "serial", "agent"} {
 		chardev := fmt.Sprintf("socket,id=%s,fd=%d,server=on,wait=off", name, launcher.SocketFD+i)
 		if name == "serial" {
 			chardev += ",logfile=" + escape(f.serialLog) + ",logappend=on"
 		}
-		a = append(a, "-chardev", chardev)
+		args = append(args, "-chardev", chardev)
 	}
-	a = append(a,
+	args = append(args,
 		"-mon", "chardev=monitor,mode=control",
 		"-serial", "chardev:serial",
 		"-device", "virtio-serial-pci,id=ports",
@@ -96,15 +97,15 @@ func arguments(binary string, m vm.Machine, f vmFiles) []string {
 		"-object", "rng-builtin,id=rng", "-device", "virtio-rng-pci,rng=rng",
 	)
 	if uefi {
-		a = append(a,
+		args = append(args,
 			"-blockdev", blockdev(newRaw("code", f.code, true)),
 			"-blockdev", blockdev(newRaw("vars", f.vars, false)))
 	}
-	a = append(a,
+	args = append(args,
 		"-blockdev", blockdev(newLayer(m.Disk.Format, m.Disk.Path)),
 		"-device", "virtio-blk-pci,id=disk,serial=disk,drive="+nodeName(m.Disk.Path)+",bootindex=1,werror=stop,rerror=report")
 	if m.Seed != "" {
-		a = append(a,
+		args = append(args,
 			"-blockdev", blockdev(newRaw("seed", m.Seed, true)),
 			"-device", "virtio-blk-pci,id=seed,serial=seed,drive=seed")
 	}
@@ -113,19 +114,19 @@ func arguments(binary string, m vm.Machine, f vmFiles) []string {
 		if m.Link.MTU > 0 {
 			nic += fmt.Sprintf(",host_mtu=%d", m.Link.MTU)
 		}
-		a = append(a, "-netdev", fmt.Sprintf("tap,id=net,fd=%d", launcher.TapFD), "-device", "virtio-net-pci,"+nic+",romfile=")
+		args = append(args, "-netdev", fmt.Sprintf("tap,id=net,fd=%d", launcher.TapFD), "-device", "virtio-net-pci,"+nic+",romfile=")
 	}
 	if m.Boot == metalv1.BootKernel {
 		cmdline := "console=ttyS0 root=/dev/vda rw panic=1"
 		if m.Cmdline != "" {
 			cmdline += " " + m.Cmdline
 		}
-		a = append(a, "-kernel", m.Kernel, "-append", cmdline)
+		args = append(args, "-kernel", m.Kernel, "-append", cmdline)
 		if m.Initrd != "" {
-			a = append(a, "-initrd", m.Initrd)
+			args = append(args, "-initrd", m.Initrd)
 		}
 	}
-	return a
+	return args
 }
 
 // blockNode holds the options of -blockdev and blockdev-add.

@@ -72,8 +72,14 @@ func parseExpansion(transcript []byte) (vm.CPU, error) {
 			}
 		}
 		slices.Sort(features)
-		text := func(name string) string { s, _ := props[name].(string); return s }
-		number := func(name string) float64 { n, _ := props[name].(float64); return n }
+		text := func(name string) string {
+			s, _ := props[name].(string)
+			return s
+		}
+		number := func(name string) float64 {
+			n, _ := props[name].(float64)
+			return n
+		}
 		return vm.CPU{
 			Vendor: text("vendor"), Name: text("model-id"),
 			Family: int(number("family")), Model: int(number("model")), Stepping: int(number("stepping")),

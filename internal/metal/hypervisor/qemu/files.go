@@ -45,7 +45,10 @@ const maxLogBytes = 1 << 20
 // truncateLog empties a log that exceeds maxLogBytes. The writer must use O_APPEND.
 func truncateLog(path string) error {
 	info, err := os.Stat(path)
-	if errors.Is(err, os.ErrNotExist) || err == nil && info.Size() <= maxLogBytes {
+	if errors.Is(err, os.ErrNotExist) {
+		return nil
+	}
+	if err == nil && info.Size() <= maxLogBytes {
 		return nil
 	}
 	return errors.Join(err, os.Truncate(path, 0))

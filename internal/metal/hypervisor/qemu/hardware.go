@@ -63,7 +63,7 @@ func (h *Hypervisor) firstFirmware(ctx context.Context, host Host, m vm.Machine,
 }
 
 // CheckHardware returns a *vm.RejectedError that wraps vm.ErrUnsupportedHardware if this host
-// cannot run a VM with hw. Unless live is set, it ignores what a launch can pin again.
+// cannot run a VM with hw. Unless live is set, it ignores the parts that the next launch can replace.
 func (h *Hypervisor) CheckHardware(ctx context.Context, hw vm.Hardware, live bool) error {
 	host, err := h.refreshHost(ctx)
 	if err != nil {
@@ -82,7 +82,8 @@ func (h Host) repin(hw vm.Hardware) (vm.Hardware, error) {
 		hw.MachineType = h.Machine
 	}
 	if hw.Accelerator != h.Accelerator || len(h.lacksCPU(hw.CPU, h.CPU)) > 0 {
-		hw.Accelerator, hw.CPU = h.Accelerator, h.CPU
+		hw.Accelerator = h.Accelerator
+		hw.CPU = h.CPU
 	}
 	hw.Layout = layout
 	if err := h.check(hw); err != nil {
@@ -111,6 +112,7 @@ func (h Host) check(hw vm.Hardware) error {
 	}
 	switch f := hw.Firmware; {
 	case f == vm.Firmware{Type: metalv1.FirmwareBIOS} || h.uefiFiles(f) != nil:
+		// The firmware is available.
 	case f.Type != metalv1.FirmwareUEFI:
 		lacks = append(lacks, fmt.Sprintf("firmware %q", f.Type))
 	case f.VarsBytes == 0:

@@ -116,7 +116,8 @@ func Detect(ctx context.Context, c DetectConfig) (Host, error) {
 	if m == nil {
 		return Host{}, fmt.Errorf("%w: no versioned q35 machine type", ErrNoQEMU)
 	}
-	h.Machine, h.Machines = string(m[1]), q35Type.FindAllString(string(machines), -1)
+	h.Machine = string(m[1])
+	h.Machines = q35Type.FindAllString(string(machines), -1)
 	h.probeKVM(ctx)
 	if err := h.detectCPU(ctx); err != nil {
 		return Host{}, err
@@ -130,9 +131,12 @@ func (h *Host) probeKVM(ctx context.Context) {
 	cred := syscall.Credential{Uid: uint32(h.Config.UID), Gid: uint32(h.Config.GID), Groups: toUint32s(groups)}
 	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
-	h.Accelerator, h.KVMGroups, h.KVMHungAt = vm.TCG, nil, time.Time{}
+	h.Accelerator = vm.TCG
+	h.KVMGroups = nil
+	h.KVMHungAt = time.Time{}
 	if runsGuest(ctx, h.Binary, "kvm", cred) {
-		h.Accelerator, h.KVMGroups = vm.KVM, groups
+		h.Accelerator = vm.KVM
+		h.KVMGroups = groups
 	} else if ctx.Err() != nil {
 		h.KVMHungAt = time.Now()
 	}
@@ -178,7 +182,8 @@ func (h *Hypervisor) refreshHost(ctx context.Context) (host Host, err error) {
 	case !modTime(host.Binary).Equal(host.Installed):
 		host, err = Detect(ctx, host.Config)
 	case (before != vm.KVM || h.suspectKVM.Swap(false)) && time.Since(host.KVMHungAt) >= hungProbeInterval:
-		if host.probeKVM(ctx); host.Accelerator != before {
+		host.probeKVM(ctx)
+		if host.Accelerator != before {
 			err = host.detectCPU(ctx)
 		}
 	}
@@ -249,7 +254,8 @@ func runsGuest(ctx context.Context, binary, accelerator string, cred syscall.Cre
 	defer runtime.UnlockOSThread()
 	cmd := exec.CommandContext(ctx, binary, "-machine", "q35", "-accel", accelerator, "-m", "16", "-nodefaults", "-no-user-config",
 		"-display", "none", "-bios", "/proc/self/fd/3", "-device", "isa-debug-exit,iobase=0xf4,iosize=4")
-	cmd.Dir, cmd.ExtraFiles = "/", []*os.File{firmware}
+	cmd.Dir = "/"
+	cmd.ExtraFiles = []*os.File{firmware}
 	cmd.SysProcAttr = &syscall.SysProcAttr{Credential: &cred, Pdeathsig: syscall.SIGKILL}
 	var exit *exec.ExitError
 	return errors.As(cmd.Run(), &exit) && exit.ExitCode() == probeExit

@@ -81,7 +81,8 @@ func (m *machine) serve(ctx context.Context) {
 			case <-ctx.Done():
 			}
 			m.mu.Lock()
-			m.client, m.connected = nil, make(chan struct{})
+			m.client = nil
+			m.connected = make(chan struct{})
 			m.mu.Unlock()
 			client.Close()
 		}
@@ -114,7 +115,8 @@ func (m *machine) connect(ctx context.Context) (*qmp.Client, error) {
 		return nil, err
 	}
 	reconnected := m.everConnected()
-	m.client, m.started = client, started
+	m.client = client
+	m.started = started
 	close(m.connected)
 	if reconnected {
 		m.changed() // events may have been missed
@@ -201,7 +203,8 @@ func (m *machine) connection(ctx context.Context) (*qmp.Client, error) {
 	defer timer.Stop()
 	for {
 		m.mu.Lock()
-		client, connected := m.client, m.connected
+		client := m.client
+		connected := m.connected
 		m.mu.Unlock()
 		if client != nil {
 			return client, nil
@@ -240,9 +243,11 @@ func (m *machine) probe(ctx context.Context) (vm.Instance, error) {
 		if err != nil {
 			return vm.Instance{}, err
 		}
-		m.top, m.limits = disk.Path, disk.Limits
+		m.top = disk.Path
+		m.limits = disk.Limits
 	}
-	i.Disk, i.DiskLimits = m.top, m.limits
+	i.Disk = m.top
+	i.DiskLimits = m.limits
 	return i, nil
 }
 
@@ -449,7 +454,8 @@ func (m *machine) finalizeFlatten(ctx context.Context) error {
 	if err := m.execute(ctx, "human-monitor-command", map[string]any{"command-line": command}, &output); err != nil {
 		return err
 	}
-	if output = strings.TrimSpace(output); output != "" {
+	output = strings.TrimSpace(output)
+	if output != "" {
 		return fmt.Errorf("flush disk: %s", output)
 	}
 	return m.execute(ctx, "job-finalize", map[string]any{"id": flattenJob}, nil)

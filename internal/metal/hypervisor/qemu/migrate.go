@@ -200,7 +200,8 @@ func (m *machine) sendMemory(ctx context.Context, o vm.SendOptions) error {
 			return false, err
 		}
 		info, err := m.migration(ctx)
-		if sent := j.Current + info.RAM.Transferred; err == nil {
+		if err == nil {
+			sent := j.Current + info.RAM.Transferred
 			o.Progress(sent, sent+info.RAM.Remaining)
 		}
 		return info.Status == "pre-switchover", err
@@ -260,7 +261,8 @@ type migrationInfo struct {
 
 // migration returns the state of the migration, or its error if it has failed.
 func (m *machine) migration(ctx context.Context) (info migrationInfo, err error) {
-	if err = m.execute(ctx, "query-migrate", nil, &info); err == nil && info.failed() {
+	err = m.execute(ctx, "query-migrate", nil, &info)
+	if err == nil && info.failed() {
 		err = fmt.Errorf("move the memory: %s: %s", info.Status, info.Error)
 	}
 	return info, err

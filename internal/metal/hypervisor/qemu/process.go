@@ -34,7 +34,7 @@ func openProcess(pid int, start uint64) (*process, error) {
 	}
 	// A non-blocking pidfd uses the runtime poller instead of occupying a thread.
 	p := &process{pid: pid, start: start, file: os.NewFile(uintptr(fd), "pidfd"), exited: make(chan struct{})}
-	if now, err := launcher.StartTime(pid); err != nil || now != start {
+	if actual, err := launcher.StartTime(pid); err != nil || actual != start {
 		p.release()
 		return nil, errExited
 	}

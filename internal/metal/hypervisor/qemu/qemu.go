@@ -489,7 +489,8 @@ func (h *Hypervisor) prepare(m vm.Machine) (err error) {
 		return fmt.Errorf("create QEMU's log: %w", err)
 	}
 	if uefi := host.uefiFiles(m.Hardware.Firmware); uefi != nil {
-		f.code, f.vars = uefi.Code, filepath.Join(dir, varsName)
+		f.code = uefi.Code
+		f.vars = filepath.Join(dir, varsName)
 		if err := ensureCopy(f.vars, uefi.Vars, uid, h.UIDBase); err != nil {
 			return fmt.Errorf("create UEFI variable store: %w", err)
 		}

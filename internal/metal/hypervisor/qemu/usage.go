@@ -40,12 +40,13 @@ func (h *Hypervisor) Usage(ctx context.Context, id string) (*metalv1.Usage, erro
 	case err != nil:
 		return nil, fmt.Errorf("read process statistics: %w", err)
 	}
-	usage.CPUSeconds, usage.MemoryBytes = stat.CPUTime(), int64(stat.ResidentMemory())
+	usage.CPUSeconds = stat.CPUTime()
+	usage.MemoryBytes = int64(stat.ResidentMemory())
 	return usage, nil
 }
 
-// diskUsage returns nil if the query fails or ctx is done first. The query runs under shared and
-// serves all callers, so that requests do not pile up on the socket of a hung process.
+// diskUsage returns nil if the query fails or ctx is done first. Concurrent callers share one query,
+// which uses the shared context, so that requests do not pile up on the socket of a hung process.
 func (m *machine) diskUsage(ctx, shared context.Context) *metalv1.DiskUsage {
 	select {
 	case result := <-m.queries.DoChan("blockstats", func() (any, error) { return m.queryBlockStats(shared) }):

@@ -62,22 +62,27 @@ func (f *fetch) decompress(ctx context.Context, name string, src *os.File, path 
 	hash := sha256.New()
 	buffer := make([]byte, block)
 	var start []byte
-	used, reserved := fsutil.Allocated(src.Name()), int64(0)
+	used := fsutil.Allocated(src.Name())
+	reserved := int64(0)
 	for {
 		if err := ctx.Err(); err != nil {
 			return 0, "", context.Cause(ctx)
 		}
 		n, err := io.ReadFull(plain, buffer)
-		if size += int64(n); size > limit {
+		size += int64(n)
+		if size > limit {
 			return 0, "", errTooLarge(limit)
 		}
-		// Otherwise the digest of a compressed kernel would match two different files.
-		if name == kernel && size == int64(n) && compressed(buffer[:n]) {
+		// Reject a kernel that is compressed twice. The digest of the inner archive would otherwise
+		// identify two different stored files: the archive itself, and the kernel in it.
+		firstBlock := size == int64(n)
+		if name == kernel && firstBlock && compressed(buffer[:n]) {
 			return 0, "", fmt.Errorf("%w: file is compressed twice", image.ErrIntegrity)
 		}
 		if name == rootfs && len(start) < probeBytes {
 			// Do not spend time and space on the rest of something that is not a disk.
-			if start = append(start, buffer[:n]...); len(start) >= probeBytes && !qcow2.IsQCOW2(start) {
+			start = append(start, buffer[:n]...)
+			if len(start) >= probeBytes && !qcow2.IsQCOW2(start) {
 				if err := checkRaw(start); err != nil {
 					return 0, "", err
 				}
@@ -85,7 +90,8 @@ func (f *fetch) decompress(ctx context.Context, name string, src *os.File, path 
 		}
 		hash.Write(buffer[:n])
 		if !bytes.Equal(buffer[:n], zeros[:n]) {
-			if used += int64(n); used > reserved {
+			used += int64(n)
+			if used > reserved {
 				reserved = used + reserveStep
 				if err := f.reserve(ctx, reserved); err != nil {
 					return 0, "", err

@@ -88,7 +88,8 @@ func (d *fileDownload) run(ctx context.Context) (digest string, err error) {
 		case download.IsPermanent(err):
 			return "", fmt.Errorf("%w: %s", image.ErrUnavailable, reason(err))
 		case d.offset > furthest:
-			failures, furthest = 0, d.offset
+			failures = 0
+			furthest = d.offset
 			delays.Reset()
 		default:
 			failures++
@@ -112,7 +113,8 @@ func (d *fileDownload) run(ctx context.Context) (digest string, err error) {
 // load restores the state of a partial download.
 func (d *fileDownload) load(file *os.File) error {
 	src, _ := d.fetch.source(d.name)
-	d.hash, d.offset = sha256.New(), 0
+	d.hash = sha256.New()
+	d.offset = 0
 	data, err := os.ReadFile(d.path + ".json")
 	if err != nil || json.Unmarshal(data, &d.info) != nil || d.info.SHA256 != src.SHA256 {
 		return d.restart(file)
@@ -127,7 +129,9 @@ func (d *fileDownload) load(file *os.File) error {
 // restart discards the data downloaded so far.
 func (d *fileDownload) restart(file *os.File) error {
 	src, _ := d.fetch.source(d.name)
-	d.hash, d.offset, d.resumed = sha256.New(), 0, false
+	d.hash = sha256.New()
+	d.offset = 0
+	d.resumed = false
 	d.info = resumeInfo{SHA256: src.SHA256}
 	return file.Truncate(0)
 }
@@ -154,7 +158,8 @@ func (d *fileDownload) attempt(ctx context.Context, file *os.File) error {
 	l := d.fetch.library
 	watchdog := time.AfterFunc(l.StallTimeout, func() { cancel(outbound.ErrStalled) })
 	defer watchdog.Stop()
-	limit, reserved := l.limit(d.name), max(d.info.Total, d.offset)
+	limit := l.limit(d.name)
+	reserved := max(d.info.Total, d.offset)
 	buffer := make([]byte, 256<<10)
 	for {
 		n, err := body.Read(buffer)
@@ -228,7 +233,8 @@ func (d *fileDownload) handleHeaders(ctx context.Context, file *os.File, resp *h
 		total = max(resp.ContentLength, 0)
 	case http.StatusPartialContent:
 		start, length, ok := parseContentRange(resp.Header.Get("Content-Range"))
-		if !ok || start != d.offset || d.info.Total > 0 && length > 0 && length != d.info.Total {
+		sizeChanged := d.info.Total > 0 && length > 0 && length != d.info.Total
+		if !ok || start != d.offset || sizeChanged {
 			return d.startOver(file)
 		}
 		d.resumed = true
@@ -246,7 +252,8 @@ func (d *fileDownload) handleHeaders(ctx context.Context, file *os.File, resp *h
 			return err
 		}
 	}
-	d.info.Total, d.info.Validator = total, validator(resp.Header)
+	d.info.Total = total
+	d.info.Validator = validator(resp.Header)
 	return fsutil.StripPath(writeJSON(filepath.Dir(d.path), filepath.Base(d.path)+".json", d.info, d.fetch.library.GID))
 }
 

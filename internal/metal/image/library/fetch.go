@@ -49,10 +49,10 @@ func (f *fetch) run(ctx context.Context) (*record, error) {
 	if err != nil && ctx.Err() != nil {
 		return nil, f.contextError(ctx)
 	}
-	if full := fsutil.IsFull(err); full || errors.Is(err, image.ErrIntegrity) || errors.Is(err, vm.ErrInsufficientCapacity) {
-		if full {
-			err = fmt.Errorf("%w: host file system is full", vm.ErrInsufficientCapacity)
-		}
+	if fsutil.IsFull(err) {
+		err = fmt.Errorf("%w: host file system is full", vm.ErrInsufficientCapacity)
+	}
+	if errors.Is(err, image.ErrIntegrity) || errors.Is(err, vm.ErrInsufficientCapacity) {
 		trash, trashErr := l.trashPartial(f.ref)
 		err = errors.Join(err, trashErr, fsutil.StripPath(os.RemoveAll(trash)))
 	}
@@ -69,13 +69,14 @@ func (f *fetch) contextError(ctx context.Context) error {
 
 // finish records the result and wakes the image's users.
 func (f *fetch) finish(r *record, err error) {
-	l, e := f.library, f.entry
+	l := f.library
+	e := f.entry
 	l.mu.Lock()
 	e.fetch = nil
 	switch {
 	case err == nil:
 		e.record = r
-		e.err, e.tried, e.failures = nil, nil, 0
+		e.clearFailure()
 		l.setCacheFlag(e, e.spec.CacheImage)
 	case l.closed:
 	case e.idle():
@@ -120,11 +121,11 @@ func (f *fetch) fetch(ctx context.Context) (*record, error) {
 		if _, ok := f.source(name); !ok {
 			continue
 		}
-		s, err := f.ensureArtifact(ctx, dir, name)
+		stored, err := f.ensureArtifact(ctx, dir, name)
 		if err != nil {
 			return nil, fmt.Errorf("%s: %w", name, err)
 		}
-		r.Files[name] = s
+		r.Files[name] = stored
 		f.verifiedBytes += artifactUsage(filepath.Join(dir, name))
 	}
 	var err error
@@ -170,10 +171,10 @@ func (f *fetch) install(dir string, r *record) error {
 func (f *fetch) ensureArtifact(ctx context.Context, dir, name string) (fileRecord, error) {
 	src, _ := f.source(name)
 	path := filepath.Join(dir, name)
-	if s, ok := readFileRecord(path); ok && s.hasDigest(src.SHA256) {
-		return s, nil
+	if stored, ok := readFileRecord(path); ok && stored.hasDigest(src.SHA256) {
+		return stored, nil
 	}
-	// These describe other content, which is about to be overwritten.
+	// Remove the record and the original of any earlier content before the download overwrites it.
 	if err := errors.Join(fsutil.Remove(path+".json"), fsutil.Remove(path+originalSuffix), fsutil.Sync(dir)); err != nil {
 		return fileRecord{}, fmt.Errorf("remove previous download: %w", err)
 	}
@@ -182,7 +183,7 @@ func (f *fetch) ensureArtifact(ctx context.Context, dir, name string) (fileRecor
 	if err != nil {
 		return fileRecord{}, err
 	}
-	s, err := f.verify(ctx, name, path, d.path, served, src.SHA256)
+	stored, err := f.verify(ctx, name, path, d.path, served, src.SHA256)
 	if errors.Is(err, image.ErrIntegrity) && d.resumed {
 		// The file may have changed between responses, been corrupted by a power loss, or been
 		// imported. Retry once from the start.
@@ -190,16 +191,16 @@ func (f *fetch) ensureArtifact(ctx context.Context, dir, name string) (fileRecor
 		if served, err = d.run(ctx); err != nil {
 			return fileRecord{}, err
 		}
-		s, err = f.verify(ctx, name, path, d.path, served, src.SHA256)
+		stored, err = f.verify(ctx, name, path, d.path, served, src.SHA256)
 	}
 	if err != nil {
 		return fileRecord{}, err
 	}
-	if err := writeJSON(dir, name+".json", s, f.library.GID); err != nil {
+	if err := writeJSON(dir, name+".json", stored, f.library.GID); err != nil {
 		return fileRecord{}, fmt.Errorf("write file record: %w", fsutil.StripPath(err))
 	}
 	d.discard()
-	return s, nil
+	return stored, nil
 }
 
 func readFileRecord(path string) (fileRecord, bool) {
@@ -207,12 +208,12 @@ func readFileRecord(path string) (fileRecord, bool) {
 	if err != nil {
 		return fileRecord{}, false
 	}
-	var s fileRecord
-	if err := json.Unmarshal(data, &s); err != nil {
+	var stored fileRecord
+	if err := json.Unmarshal(data, &stored); err != nil {
 		return fileRecord{}, false
 	}
 	info, err := os.Stat(path)
-	return s, err == nil && info.Size() == s.Bytes
+	return stored, err == nil && info.Size() == stored.Bytes
 }
 
 // verify checks the download at part and stores it at path, decompressing it if needed.
@@ -227,7 +228,8 @@ func (f *fetch) verify(ctx context.Context, name, path, part, served, want strin
 		return fileRecord{}, fmt.Errorf("read file header: %w", err)
 	}
 	// Kernels accept a compressed initrd, so keep it as is if its digest matches.
-	if !compressed(prefix) || name == initrd && served == want {
+	keepCompressed := name == initrd && served == want
+	if !compressed(prefix) || keepCompressed {
 		if served != want {
 			return fileRecord{}, mismatch(served, want)
 		}

@@ -101,6 +101,12 @@ type entry struct {
 
 func (e *entry) idle() bool { return len(e.users) == 0 && !e.wanted }
 
+func (e *entry) clearFailure() {
+	e.err = nil
+	e.tried = nil
+	e.failures = 0
+}
+
 // New returns a Library with the images found in c.Dir.
 func New(c Config) (*Library, error) {
 	defaults(&c)
@@ -246,7 +252,8 @@ func (l *Library) Sync(_ context.Context, wanted []metalv1.ImageSpec) error {
 	}
 	before := map[string]bool{}
 	for ref, e := range l.entries {
-		before[ref], e.wanted = e.wanted, false
+		before[ref] = e.wanted
+		e.wanted = false
 	}
 	var errs error
 	for _, spec := range wanted {
@@ -300,7 +307,8 @@ func (l *Library) trashUnused(keep map[string]bool) (trash []string, err error) 
 			keep[dirName(ref)] = true
 			continue
 		}
-		if !e.idle() || e.record.Cache || keep[dirName(ref)] || !l.expired(filepath.Join(l.dir(ref), recordName)) {
+		needed := !e.idle() || e.record.Cache || keep[dirName(ref)]
+		if needed || !l.expired(filepath.Join(l.dir(ref), recordName)) {
 			continue
 		}
 		to, err := l.moveToTrash(l.dir(ref))
@@ -356,7 +364,7 @@ func (l *Library) upsert(spec metalv1.ImageSpec) (*entry, error) {
 		l.entries[spec.Ref] = e
 	}
 	if e.err != nil && !sameDigests(e.spec, spec) {
-		e.err, e.tried, e.failures = nil, nil, 0
+		e.clearFailure()
 	}
 	e.spec = spec
 	return e, nil
@@ -383,7 +391,11 @@ func (l *Library) checkConflict(spec metalv1.ImageSpec) error {
 	switch {
 	case e == nil:
 		return nil
-	case e.record != nil && e.record.matches(spec), e.record == nil && (e.fetch == nil || sameDigests(e.spec, spec)):
+	case e.record != nil:
+		if e.record.matches(spec) {
+			return nil
+		}
+	case e.fetch == nil || sameDigests(e.spec, spec):
 		return nil
 	}
 	return fmt.Errorf("%w: %s already exists on this host with different digests; use a new ref", image.ErrConflict, spec.Ref)

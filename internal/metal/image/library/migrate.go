@@ -53,7 +53,7 @@ func (l *Library) Import(spec metalv1.ImageSpec, dir string) error {
 	case e.record != nil && e.record.check(l.dir(spec.Ref)) == nil:
 		return nil
 	}
-	e.err, e.tried, e.failures = nil, nil, 0
+	e.clearFailure()
 	to := l.fetchDir(spec.Ref)
 	if err := fsutil.EnsureDir(to, 0o750, l.GID); err != nil {
 		return fmt.Errorf("create download directory: %w", err)

@@ -22,7 +22,8 @@ func (s signature) in(prefix []byte) bool {
 	return len(prefix) > s.offset && bytes.HasPrefix(prefix[s.offset:], []byte(s.magic))
 }
 
-// unsupportedFormats can contain the signature of a raw disk, or deserve a specific message.
+// unsupportedFormats are rejected by name. They are checked before rawFormats, because a file in
+// one of these formats can also contain the signature of a raw disk.
 var unsupportedFormats = []signature{
 	{"bzip2", 0, "BZh"}, {"lz4", 0, "\x04\x22\x4d\x18"}, {"zip", 0, "PK\x03\x04"}, {"tar", 257, "ustar"},
 	{"VMDK", 0, "KDMV"}, {"VMDK", 0, "# Disk DescriptorFile"}, {"VHDX", 0, "vhdxfile"}, {"VHD", 0, "conectix"}, {"VDI", 0, "<<< "},

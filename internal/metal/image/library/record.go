@@ -114,7 +114,8 @@ func readRecord(dir string) (*record, error) {
 	if err := json.Unmarshal(data, r); err != nil {
 		return nil, fmt.Errorf("decode image record: %w", err)
 	}
-	if r.Ref == "" || r.VirtualBytes <= 0 || r.Format != image.Raw && r.Format != image.QCOW2 {
+	knownFormat := r.Format == image.Raw || r.Format == image.QCOW2
+	if r.Ref == "" || r.VirtualBytes <= 0 || !knownFormat {
 		return nil, errors.New("invalid image record")
 	}
 	return r, r.check(dir)

@@ -72,7 +72,10 @@ func checkXZ(r *bufio.Reader) error {
 func parseXZBlockHeader(b []byte) (filter uint64, property byte, ok bool) {
 	const reservedFlags, sizeFlags = 0x3c, 0xc0
 	size := int(b[0]) * 4 // without the checksum
-	if size == 0 || len(b) < size+4 || b[1]&reservedFlags != 0 || crc32.ChecksumIEEE(b[:size]) != binary.LittleEndian.Uint32(b[size:]) {
+	if size == 0 || len(b) < size+4 || b[1]&reservedFlags != 0 {
+		return 0, 0, false
+	}
+	if crc32.ChecksumIEEE(b[:size]) != binary.LittleEndian.Uint32(b[size:]) {
 		return 0, 0, false
 	}
 	r := bytes.NewReader(b[2:size])

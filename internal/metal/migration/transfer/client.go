@@ -36,7 +36,7 @@ func (c *Client) Peer(id string, req migration.Request) migration.Peer {
 	if u, err := url.Parse(req.Source); err == nil { // validated when the request was stored
 		p.host = u.Hostname()
 	}
-	// A kept connection could be one that a network failure has silently broken.
+	// Disable keep-alives, because a network failure can break an idle connection without notice.
 	transport := &http.Transport{DialTLSContext: p.dial, DisableKeepAlives: true, ResponseHeaderTimeout: requestTimeout}
 	client := &http.Client{Transport: roundTripper{transport}, Timeout: 2 * requestTimeout}
 	p.Source = metalclient.NewSource(req.Source, client, id, req.VirtualMachineID, req.Attempt)
@@ -84,7 +84,8 @@ func (p *peer) open(ctx context.Context, req metalv1.StreamRequest, n int, recei
 	conns := make([]net.Conn, n)
 	defer closeAll(conns...)
 	for i := range conns {
-		if conns[i], err = p.dial(ctx, "tcp", net.JoinHostPort(p.host, strconv.Itoa(stream.Port))); err == nil {
+		conns[i], err = p.dial(ctx, "tcp", net.JoinHostPort(p.host, strconv.Itoa(stream.Port)))
+		if err == nil {
 			_, err = conns[i].Write(append([]byte(stream.Ticket), byte(i)))
 		}
 		if err != nil {

@@ -26,7 +26,7 @@ import (
 // Files are sent as frames, in order. Holes are skipped. A frame's big-endian header holds:
 //
 //	checksum  uint32  CRC-32C of the rest of the frame
-//	file      uint16  index of the file; the number of files ends the stream
+//	file      uint16  index of the file; an index equal to the number of files ends the stream
 //	zeros     uint16  1 if the data is all zeros, and omitted
 //	offset    uint64
 //	length    uint32
@@ -118,9 +118,11 @@ func sendFiles(ctx context.Context, conn net.Conn, paths []string, at position, 
 	}
 	buffer := make([]byte, headerBytes+chunkBytes)
 	send := func(at position, data []byte) error {
-		frame, omitted := buffer[:headerBytes+len(data)], uint16(0)
+		frame := buffer[:headerBytes+len(data)]
+		omitted := uint16(0)
 		if bytes.Equal(data, zeros[:len(data)]) {
-			frame, omitted = frame[:headerBytes], 1
+			frame = frame[:headerBytes]
+			omitted = 1
 		}
 		binary.BigEndian.PutUint16(frame[4:], uint16(at.file))
 		binary.BigEndian.PutUint16(frame[6:], omitted)
@@ -156,7 +158,9 @@ func sendFiles(ctx context.Context, conn net.Conn, paths []string, at position, 
 }
 
 // ReceiveFiles implements [migration.Peer].
-func (p *peer) ReceiveFiles(ctx context.Context, req metalv1.StreamRequest, files []metalv1.SourceFile, dir string, stored func(token string, bytes int64) error) error {
+func (p *peer) ReceiveFiles(
+	ctx context.Context, req metalv1.StreamRequest, files []metalv1.SourceFile, dir string, stored func(token string, bytes int64) error,
+) error {
 	r := &receiver{files: files, dir: dir, stored: stored, at: parsePosition(req.ResumeToken)}
 	if err := r.prepare(); err != nil {
 		return err
@@ -191,7 +195,8 @@ func (r *receiver) prepare() error {
 		if !fileName.MatchString(f.Name) || f.LengthBytes < 0 {
 			return &vm.RejectedError{Err: vm.ErrConflict, Message: fmt.Sprintf("the source offered an invalid file %q", f.Name)}
 		}
-		if i > r.at.file || r.at == (position{file: i}) {
+		notStarted := i > r.at.file || r.at == (position{file: i})
+		if notStarted {
 			continue
 		}
 		if _, err := os.Stat(filepath.Join(r.dir, f.Name)); err != nil {
@@ -229,7 +234,8 @@ func (r *receiver) receive(conn net.Conn) error {
 		}
 		// Start the writeback now, so that the next sync has little to wait for.
 		_ = unix.SyncFileRange(int(r.file.Fd()), at.offset, length, unix.SYNC_FILE_RANGE_WRITE)
-		r.at.offset, r.unsynced = at.offset+length, r.unsynced+length
+		r.at.offset = at.offset + length
+		r.unsynced += length
 		if time.Since(syncedAt) >= syncInterval {
 			if err := r.sync(); err != nil {
 				return err
@@ -248,7 +254,8 @@ func readFrame(conn net.Conn, buffer []byte) (at position, length int64, data []
 		return at, 0, nil, fmt.Errorf("read frame header: %w", err)
 	}
 	at = position{int(binary.BigEndian.Uint16(buffer[4:])), int64(binary.BigEndian.Uint64(buffer[8:]))}
-	if length = int64(binary.BigEndian.Uint32(buffer[16:])); length > chunkBytes {
+	length = int64(binary.BigEndian.Uint32(buffer[16:]))
+	if length > chunkBytes {
 		return at, 0, nil, errors.New("a frame is too long")
 	}
 	if binary.BigEndian.Uint16(buffer[6:]) == 0 {
@@ -268,13 +275,14 @@ func (r *receiver) follows(at position, length int64) bool {
 	if at.file >= len(r.files) {
 		return at.file == len(r.files)
 	}
-	after := at.file > r.at.file && at.offset >= 0 || at.file == r.at.file && at.offset >= r.at.offset
-	return after && at.offset <= r.files[at.file].LengthBytes-length
+	inLaterFile := at.file > r.at.file && at.offset >= 0
+	laterInSameFile := at.file == r.at.file && at.offset >= r.at.offset
+	return (inLaterFile || laterInSameFile) && at.offset <= r.files[at.file].LengthBytes-length
 }
 
 // seek completes the files before at, and opens the one that contains it.
 func (r *receiver) seek(at position) (err error) {
-	for ; r.at.file < len(r.files); r.at, r.file = (position{file: r.at.file + 1}), nil {
+	for r.at.file < len(r.files) {
 		if r.file == nil {
 			f := r.files[r.at.file]
 			path := filepath.Join(r.dir, f.Name)
@@ -297,6 +305,8 @@ func (r *receiver) seek(at position) (err error) {
 		if err := errors.Join(r.file.Sync(), r.file.Close()); err != nil {
 			return fmt.Errorf("finish received file: %w", err)
 		}
+		r.file = nil
+		r.at = position{file: r.at.file + 1}
 	}
 	return nil
 }

@@ -45,7 +45,7 @@ const (
 type message struct {
 	Sent  int64 `json:"sent,omitempty"`
 	Total int64 `json:"total,omitempty"`
-	// Done means that the source has recorded the handover. The guest has been paused for Paused.
+	// Done means that the source has recorded the handover. Paused is then how long ago the guest stopped.
 	Done        bool                 `json:"done,omitempty"`
 	Paused      time.Duration        `json:"paused_ns,omitempty"`
 	Connections []network.Connection `json:"connections,omitempty"`
@@ -140,7 +140,10 @@ func (s *Server) OfferLive(ref migration.Ref, req metalv1.StreamRequest, begin, 
 		if err == nil {
 			pausedAt, err = s.Hypervisor.SendLive(ctx, ref.VM, vm.SendOptions{
 				BytesPerSecond: int64(req.ThroughputMiBps) << 20,
-				Progress:       func(n, of int64) { sent.Store(n); total.Store(of) },
+				Progress: func(n, estimate int64) {
+					sent.Store(n)
+					total.Store(estimate)
+				},
 			}, l.relay)
 		}
 		if err == nil {
@@ -187,7 +190,7 @@ func errorOf(fault *metalv1.Fault) error {
 
 // ReceiveLive implements [migration.Peer].
 func (p *peer) ReceiveLive(ctx context.Context, req metalv1.StreamRequest, progress func(sent, total int64)) (paused time.Duration, err error) {
-	// The source enforces the timeout, unless it is faulty.
+	// The source enforces the timeout. This longer one only guards against a faulty source.
 	ctx, cancel := context.WithTimeout(ctx, liveTimeout(req)+2*loadTimeout)
 	defer cancel()
 	err = p.open(ctx, req, liveConns, func(conns []net.Conn) error {
@@ -199,7 +202,8 @@ func (p *peer) ReceiveLive(ctx context.Context, req metalv1.StreamRequest, progr
 				l.relay(disk, memory)
 				l.heartbeat(func() message { return message{} })
 			})
-			if loaded <- err; err != nil {
+			loaded <- err
+			if err != nil {
 				closeAll(conns[diskConn], conns[memoryConn]) // the source fails and reports the cause
 			}
 		})
@@ -234,7 +238,8 @@ func (l *link) awaitSource(progress func(sent, total int64)) (message, error) {
 		if m.Error != nil {
 			return m, errorOf(m.Error)
 		}
-		if progress(m.Sent, m.Total); m.Done {
+		progress(m.Sent, m.Total)
+		if m.Done {
 			return m, nil
 		}
 	}

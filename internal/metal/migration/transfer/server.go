@@ -97,8 +97,8 @@ func (s *Server) Run(ctx context.Context) error {
 func (s *Server) close() {
 	s.mu.Lock()
 	s.closed = true
-	for _, t := range s.sessions {
-		t.cancel()
+	for _, sess := range s.sessions {
+		sess.cancel()
 	}
 	s.mu.Unlock()
 	s.running.Wait()
@@ -114,14 +114,17 @@ func (s *Server) admit(ctx context.Context, raw net.Conn) error {
 	if _, err := io.ReadFull(conn, hello[:]); err != nil {
 		return fmt.Errorf("read ticket: %w", err)
 	}
-	caller, index := conn.ConnectionState().PeerCertificates[0].Subject.CommonName, int(hello[ticketBytes])
+	caller := conn.ConnectionState().PeerCertificates[0].Subject.CommonName
+	index := int(hello[ticketBytes])
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for _, t := range s.sessions {
-		if subtle.ConstantTimeCompare([]byte(t.ticket), hello[:ticketBytes]) == 1 && t.destination == caller && index < len(t.conns) && t.conns[index] == nil {
-			t.conns[index] = abruptConn{conn}
-			if t.missing--; t.missing == 0 {
-				close(t.connected)
+	for _, sess := range s.sessions {
+		authorized := subtle.ConstantTimeCompare([]byte(sess.ticket), hello[:ticketBytes]) == 1 && sess.destination == caller
+		if authorized && index < len(sess.conns) && sess.conns[index] == nil {
+			sess.conns[index] = abruptConn{conn}
+			sess.missing--
+			if sess.missing == 0 {
+				close(sess.connected)
 			}
 			return nil
 		}
@@ -138,11 +141,11 @@ func (c abruptConn) Close() error { return c.NetConn().Close() }
 // offer replaces a migration's transfer with one that calls serve once it has n connections.
 func (s *Server) offer(ref migration.Ref, n int, serve func(context.Context, []net.Conn) error) metalv1.Stream {
 	ctx, cancel := context.WithCancel(context.Background())
-	t := &session{
+	sess := &session{
 		destination: ref.Destination, ticket: rand.Text()[:ticketBytes], cancel: cancel, done: make(chan struct{}),
 		conns: make([]net.Conn, n), missing: n, connected: make(chan struct{}),
 	}
-	stream := metalv1.Stream{Port: s.Listener.Addr().(*net.TCPAddr).Port, Ticket: t.ticket}
+	stream := metalv1.Stream{Port: s.Listener.Addr().(*net.TCPAddr).Port, Ticket: sess.ticket}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.closed {
@@ -153,15 +156,15 @@ func (s *Server) offer(ref migration.Ref, n int, serve func(context.Context, []n
 	if s.sessions == nil {
 		s.sessions = map[string]*session{}
 	}
-	s.sessions[ref.ID] = t
+	s.sessions[ref.ID] = sess
 	s.running.Go(func() {
 		defer s.Ended(ref.ID)
-		defer s.end(ref.ID, t)
+		defer s.end(ref.ID, sess)
 		previous.stop()
 		select {
-		case <-t.connected:
-			defer context.AfterFunc(ctx, func() { closeAll(t.conns...) })()
-			if err := serve(ctx, t.conns); err != nil {
+		case <-sess.connected:
+			defer context.AfterFunc(ctx, func() { closeAll(sess.conns...) })()
+			if err := serve(ctx, sess.conns); err != nil {
 				s.Logger.Warn("migration transfer failed", "migration", ref.ID, "vm", ref.VM, "error", err)
 			}
 		case <-time.After(offerTimeout):
@@ -171,22 +174,22 @@ func (s *Server) offer(ref migration.Ref, n int, serve func(context.Context, []n
 	return stream
 }
 
-func (s *Server) end(id string, t *session) {
+func (s *Server) end(id string, sess *session) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.sessions[id] == t {
+	if s.sessions[id] == sess {
 		delete(s.sessions, id)
 	}
-	t.cancel()
-	closeAll(t.conns...)
-	close(t.done)
+	sess.cancel()
+	closeAll(sess.conns...)
+	close(sess.done)
 }
 
 // stop cancels the session, if there is one, and waits for it.
-func (t *session) stop() {
-	if t != nil {
-		t.cancel()
-		<-t.done
+func (sess *session) stop() {
+	if sess != nil {
+		sess.cancel()
+		<-sess.done
 	}
 }
 

@@ -67,7 +67,8 @@ func checkTap(ns *namespace) Finding {
 func checkVeth(ns *namespace) Finding {
 	return finding("veth pairs", "create veth", ns.do(func() error {
 		attrs := netlink.NewLinkAttrs()
-		attrs.Name, attrs.Group = innerName, 1
+		attrs.Name = innerName
+		attrs.Group = 1
 		pair := netlink.NewVeth(attrs)
 		pair.PeerName = "other"
 		return netlink.LinkAdd(pair)
@@ -140,18 +141,18 @@ func checkUplink(host *namespace, uplink string) []Finding {
 	}
 	defer v.Close()
 	s := shared{network: &Network{Config: Config{Uplink: uplink}}, view: v}
-	f := s.inspect()
-	up := finding("uplink", fmt.Sprintf("%s, MTU %d", strings.Join(f.uplinks, ", "), f.mtu), nil)
+	info := s.inspect()
+	up := finding("uplink", fmt.Sprintf("%s, MTU %d", strings.Join(info.uplinks, ", "), info.mtu), nil)
 	switch {
 	case uplink != "" && v.index(uplink) == 0:
 		up = finding("uplink", "", fmt.Errorf("interface %s not found: check uplink in the configuration", uplink))
-	case len(f.uplinks) == 0:
+	case len(info.uplinks) == 0:
 		up = Finding{"uplink", Warn, "no default route, so VMs can reach only the mesh: set uplink in the configuration"}
 	}
 	ipv6 := finding("IPv6", "NAT through the uplink", nil)
 	if _, err := os.Stat(filepath.Join(sysctlDir, "ipv6")); err != nil {
 		ipv6 = finding("IPv6", "", errors.New("disabled in the kernel but required by VMs"))
-	} else if !f.ipv6 {
+	} else if !info.ipv6 {
 		ipv6 = Finding{"IPv6", Warn, "between VMs only: the host has no default route"}
 	}
 	forwarding := finding("forwarding", "on", nil)

@@ -17,17 +17,24 @@ import (
 	"freehold.dev/freehold/internal/metal/network"
 )
 
-// A migrated VM's connections are recreated only in its own namespace, so the other host cannot
-// open a path that the VM's spec could not. They are translated there straight to the public or
-// mesh address. The host then has nothing to translate, and tracks them from whichever side sends
-// first.
+// A migrated VM's connections are recreated only in the VM's namespace, never in the host's. The
+// source host therefore cannot use them to open a path that no spec of the VM could allow.
+//
+// The recreated entries translate directly to the VM's public or mesh address. The host needs no
+// NAT state for them, and starts to track each one at its next packet in either direction.
 
 // Definitions from linux/netfilter that package nl lacks.
 const (
-	ctaNATSrc, ctaNATV4MinIP, ctaNATProto, ctaNATV6MinIP, ctaProtoNATPortMin = 6, 1, 3, 4, 1
+	ctaNATSrc          = 6
+	ctaNATV4MinIP      = 1
+	ctaNATProto        = 3
+	ctaNATV6MinIP      = 4
+	ctaProtoNATPortMin = 1
 
-	ipsSeenReply, ipsAssured, ipsConfirmed = 1 << 1, 1 << 2, 1 << 3
-	tcpFlagBeLiberal                       = 8
+	ipsSeenReply     = 1 << 1
+	ipsAssured       = 1 << 2
+	ipsConfirmed     = 1 << 3
+	tcpFlagBeLiberal = 8
 )
 
 // Connections returns the TCP and UDP connections of a VM that can continue on another host. If
@@ -82,8 +89,8 @@ func connectionOf(f *netlink.ConntrackFlow, spec metalv1.NetworkSpec, mesh []net
 	}
 	tcp, _ := f.ProtoInfo.(*netlink.ProtoInfoTCP)
 	// An unanswered SYN must be tracked anew: an established entry would drop its retransmissions.
-	open := c.Protocol == unix.IPPROTO_UDP ||
-		tcp != nil && !slices.Contains([]uint8{nl.TCP_CONNTRACK_SYN_SENT, nl.TCP_CONNTRACK_TIME_WAIT, nl.TCP_CONNTRACK_CLOSE}, tcp.State)
+	openTCP := tcp != nil && !slices.Contains([]uint8{nl.TCP_CONNTRACK_SYN_SENT, nl.TCP_CONNTRACK_TIME_WAIT, nl.TCP_CONNTRACK_CLOSE}, tcp.State)
+	open := openTCP || c.Protocol == unix.IPPROTO_UDP
 	if !contains(mesh, c.Remote.Addr()) {
 		c.External = netip.AddrPortFrom(spec.PublicIPv4, c.External.Port())
 	}
@@ -94,8 +101,11 @@ func connectionOf(f *netlink.ConntrackFlow, spec metalv1.NetworkSpec, mesh []net
 // destination that a firewall rule could allow.
 func movable(c network.Connection, spec metalv1.NetworkSpec) bool {
 	guest, external, remote := c.Guest.Addr(), c.External.Addr(), c.Remote.Addr()
-	return isGuest(spec, guest) && hasAddress(spec, external) && guest.Is4() == external.Is4() && remote.Is4() == external.Is4() &&
-		remote.IsGlobalUnicast() && remote.Zone() == "" && remote != gateway4 && remote != gateway6 && !contains(cloudMetadataPrefixes, remote)
+	ownAddresses := isGuest(spec, guest) && hasAddress(spec, external)
+	sameFamily := guest.Is4() == external.Is4() && remote.Is4() == external.Is4()
+	routable := remote.IsGlobalUnicast() && remote.Zone() == ""
+	forbidden := remote == gateway4 || remote == gateway6 || contains(cloudMetadataPrefixes, remote)
+	return ownAddresses && sameFamily && routable && !forbidden
 }
 
 func contains(prefixes []netip.Prefix, a netip.Addr) bool {
@@ -104,7 +114,9 @@ func contains(prefixes []netip.Prefix, a netip.Addr) bool {
 
 // isGuest reports whether the guest may use a as a source address.
 func isGuest(spec metalv1.NetworkSpec, a netip.Addr) bool {
-	return a == guest4 || network.PrivateIPv6.Contains(a) || a != spec.PublicIPv4 && hasAddress(spec, a)
+	isPrivate := a == guest4 || network.PrivateIPv6.Contains(a)
+	isMesh := a != spec.PublicIPv4 && hasAddress(spec, a)
+	return isPrivate || isMesh
 }
 
 func addrOf(ip net.IP) netip.Addr {
@@ -199,5 +211,8 @@ type staleFlows metalv1.NetworkSpec
 // MatchConntrackFlow implements netlink.CustomConntrackFilter.
 func (s staleFlows) MatchConntrackFlow(f *netlink.ConntrackFlow) bool {
 	spec := metalv1.NetworkSpec(s)
-	return hasAddress(spec, addrOf(f.Reverse.DstIP)) || hasAddress(spec, addrOf(f.Forward.DstIP)) && f.Forward.SrcIP.Equal(f.Reverse.DstIP)
+	fromVM := hasAddress(spec, addrOf(f.Reverse.DstIP))
+	toVM := hasAddress(spec, addrOf(f.Forward.DstIP))
+	sourceTranslated := !f.Forward.SrcIP.Equal(f.Reverse.DstIP)
+	return fromVM || (toVM && !sourceTranslated)
 }

@@ -42,7 +42,7 @@ func (s *services) serveDHCP(c net.PacketConn) error {
 }
 
 // dhcpReply returns the reply to req, or nil if req should be ignored.
-func (v *serviceConfig) dhcpReply(req *dhcpv4.DHCPv4) (*dhcpv4.DHCPv4, error) {
+func (c *serviceConfig) dhcpReply(req *dhcpv4.DHCPv4) (*dhcpv4.DHCPv4, error) {
 	kind := dhcpv4.MessageTypeAck
 	gateway := net.IP(gateway4.AsSlice())
 	switch req.MessageType() {
@@ -68,13 +68,13 @@ func (v *serviceConfig) dhcpReply(req *dhcpv4.DHCPv4) (*dhcpv4.DHCPv4, error) {
 		dhcpv4.OptServerIdentifier(gateway),
 		dhcpv4.OptSubnetMask(net.CIDRMask(private.Bits(), 32)),
 		dhcpv4.OptRouter(gateway),
-		dhcpv4.OptGeneric(dhcpv4.OptionInterfaceMTU, []byte{byte(v.guest.MTU >> 8), byte(v.guest.MTU)}),
+		dhcpv4.OptGeneric(dhcpv4.OptionInterfaceMTU, []byte{byte(c.guest.MTU >> 8), byte(c.guest.MTU)}),
 		// Clients that support this option ignore the router option (RFC 3442).
 		dhcpv4.OptClasslessStaticRoute(
 			&dhcpv4.Route{Dest: &net.IPNet{IP: network.MetadataIPv4.AsSlice(), Mask: net.CIDRMask(32, 32)}, Router: gateway},
 			&dhcpv4.Route{Dest: &net.IPNet{IP: net.IPv4zero.To4(), Mask: net.CIDRMask(0, 32)}, Router: gateway}),
 	}
-	for _, a := range v.guest.DNS {
+	for _, a := range c.guest.DNS {
 		if a.Is4() {
 			options = append(options, dhcpv4.OptDNS(a.AsSlice()))
 		}

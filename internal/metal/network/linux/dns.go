@@ -129,11 +129,15 @@ func (r *resolver) exchange(ctx context.Context, server string, req *dns.Msg, da
 			return nil, fmt.Errorf("read DNS reply: %w", err)
 		}
 		// Ignore replies that do not match the query.
-		if err == nil && reply.Response && reply.Id == query.Id && len(reply.Question) == 1 && reply.Question[0] == query.Question[0] {
+		if err == nil && isReplyTo(reply, query) {
 			return reply, nil
 		}
 		if !datagram {
 			return nil, errors.New("DNS reply does not match the query")
 		}
 	}
+}
+
+func isReplyTo(reply, query *dns.Msg) bool {
+	return reply.Response && reply.Id == query.Id && len(reply.Question) == 1 && reply.Question[0] == query.Question[0]
 }

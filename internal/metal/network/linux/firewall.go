@@ -109,7 +109,8 @@ func newChainWalk(n names, rules func(chain string) ([]*nftables.Rule, error)) *
 
 // blocksVMs reports the result of walking a base chain.
 func (w *chainWalk) blocksVMs(policyDrops bool) bool {
-	excepted := w.acceptsAll || w.accepted[expr.MetaKeyIIFNAME] && w.accepted[expr.MetaKeyOIFNAME]
+	acceptsBothDirections := w.accepted[expr.MetaKeyIIFNAME] && w.accepted[expr.MetaKeyOIFNAME]
+	excepted := w.acceptsAll || acceptsBothDirections
 	return (w.dropsAll || policyDrops) && !excepted
 }
 
@@ -133,7 +134,8 @@ func (w *chainWalk) walk(chain string) error {
 		case *expr.Target:
 			w.dropsAll = e.Name == "REJECT"
 		case *expr.Verdict:
-			w.acceptsAll, w.dropsAll = e.Kind == expr.VerdictAccept, e.Kind == expr.VerdictDrop
+			w.acceptsAll = e.Kind == expr.VerdictAccept
+			w.dropsAll = e.Kind == expr.VerdictDrop
 			if e.Chain != "" && !w.visited[e.Chain] {
 				err = w.walk(e.Chain)
 			}

@@ -77,7 +77,8 @@ func (i interlock) close() {
 
 // ensureFilters installs the tc filters on a link.
 func (i interlock) ensureFilters(v *view, link netlink.Link) error {
-	index, name := link.Attrs().Index, link.Attrs().Name
+	index := link.Attrs().Index
+	name := link.Attrs().Name
 	for parent, program := range i {
 		filters, err := v.FilterList(link, parent)
 		if err != nil {
@@ -104,11 +105,15 @@ func (i interlock) ensureFilters(v *view, link netlink.Link) error {
 	return nil
 }
 
-// blackholeRule returns the routing rule that discards packets with the mark. It claims to be the
-// kernel's, because systemd-networkd deletes all other rules that it did not create.
+// blackholeRule returns the routing rule that discards packets with the mark. Its protocol is
+// "kernel", because systemd-networkd deletes foreign rules of any other protocol.
 func blackholeRule(family int, mark uint32) *netlink.Rule {
 	r := netlink.NewRule()
-	r.Family, r.Priority, r.Mark, r.Type, r.Protocol = family, 0, mark, nl.FR_ACT_BLACKHOLE, unix.RTPROT_KERNEL
+	r.Family = family
+	r.Priority = 0
+	r.Mark = mark
+	r.Type = nl.FR_ACT_BLACKHOLE
+	r.Protocol = unix.RTPROT_KERNEL
 	return r
 }
 
@@ -138,8 +143,8 @@ func (v *view) ensureBlackhole(mark uint32) error {
 }
 
 // requeueLocalRule moves the kernel's "lookup local" rule behind the other rules of priority 0. It
-// appends a copy, which package netlink refuses to do, before it deletes the original, so that the
-// host is never without one.
+// appends a copy before it deletes the original, so that the host always has such a rule. It sends
+// raw requests, because package netlink refuses to add a duplicate.
 func requeueLocalRule(family int) error {
 	request := func(message, flags int) error {
 		req := nl.NewNetlinkRequest(message, flags|unix.NLM_F_ACK)

@@ -111,7 +111,9 @@ func (a *attachment) reset() {
 		a.table.close()
 		a.ns.close()
 	}
-	a.ns, a.table, a.services = nil, nil, nil
+	a.ns = nil
+	a.table = nil
+	a.services = nil
 }
 
 func (n *Network) attachment(slot int) *attachment {
@@ -152,7 +154,9 @@ func (n *Network) ensure(a *attachment, want network.Attachment) (network.Link, 
 	}
 	routed := want
 	if want.Standby {
-		routed.Spec.PublicIPv4, routed.Spec.MeshIPv4, routed.Spec.MeshIPv6 = netip.Addr{}, netip.Addr{}, netip.Addr{}
+		routed.Spec.PublicIPv4 = netip.Addr{}
+		routed.Spec.MeshIPv4 = netip.Addr{}
+		routed.Spec.MeshIPv6 = netip.Addr{}
 	}
 	host, err := n.shared.ensure(want.Slot, routed.Spec)
 	if err != nil {
@@ -171,7 +175,8 @@ func (n *Network) ensure(a *attachment, want network.Attachment) (network.Link, 
 	// Install the rules before the routes so that traffic is never unfiltered.
 	rules := guestRules{Prefix: n.Prefix, MAC: want.MAC, Link4: n.link4(want.Slot), Link6: n.link6(want.Slot), Spec: want.Spec}
 	for _, p := range host.mesh {
-		if own := p.Addr(); !p.IsSingleIP() || own != want.Spec.MeshIPv4 && own != want.Spec.MeshIPv6 {
+		isOwn := p.IsSingleIP() && (p.Addr() == want.Spec.MeshIPv4 || p.Addr() == want.Spec.MeshIPv6)
+		if !isOwn {
 			rules.Mesh = append(rules.Mesh, p)
 		}
 	}
@@ -206,7 +211,8 @@ func (n *Network) openNamespace(a *attachment, slot int) error {
 		return nil
 	}
 	a.reset()
-	a.ns, a.table = ns, watchGuestTable(ns, n.Log.With("slot", slot))
+	a.ns = ns
+	a.table = watchGuestTable(ns, n.Log.With("slot", slot))
 	return nil
 }
 
@@ -288,25 +294,30 @@ func (n *Network) ensureVeth(ns *namespace, v *view, want network.Attachment, mt
 	defer n.shared.mu.Unlock()
 	host := n.shared.view
 	name := n.veth(want.Slot)
-	inner, ok := v.links[innerName]
+	inner, innerExists := v.links[innerName]
 	outer, outerExists := host.links[name]
-	if ok && outerExists && inner.Attrs().ParentIndex == outer.Attrs().Index && outer.Attrs().ParentIndex == inner.Attrs().Index &&
-		inner.Attrs().HardwareAddr.String() == n.mac(want.Slot, true).String() {
+	paired := innerExists && outerExists && arePeers(inner, outer)
+	if paired && inner.Attrs().HardwareAddr.String() == n.mac(want.Slot, true).String() {
 		return nil
 	}
 	if err := v.deleteLink(innerName); err != nil {
 		return err
 	}
-	if left, err := host.LinkByName(name); err == nil {
-		if err := host.LinkDel(left); err != nil && !isNotExist(err) {
+	if leftover, err := host.LinkByName(name); err == nil {
+		if err := host.LinkDel(leftover); err != nil && !isNotExist(err) {
 			return fmt.Errorf("remove %s: %w", name, err)
 		}
 	}
 	attrs := netlink.NewLinkAttrs()
-	attrs.Name, attrs.MTU, attrs.HardwareAddr = name, mtu, n.mac(want.Slot, false)
+	attrs.Name = name
+	attrs.MTU = mtu
+	attrs.HardwareAddr = n.mac(want.Slot, false)
 	attrs.Group = n.group(metalv1.EgressNone)
 	pair := netlink.NewVeth(attrs)
-	pair.PeerName, pair.PeerHardwareAddr, pair.PeerNamespace, pair.PeerMTU = innerName, n.mac(want.Slot, true), netlink.NsFd(ns.fd), uint32(mtu)
+	pair.PeerName = innerName
+	pair.PeerHardwareAddr = n.mac(want.Slot, true)
+	pair.PeerNamespace = netlink.NsFd(ns.fd)
+	pair.PeerMTU = uint32(mtu)
 	err := host.LinkAdd(pair)
 	n.shared.invalidate()
 	if err != nil {
@@ -315,9 +326,16 @@ func (n *Network) ensureVeth(ns *namespace, v *view, want network.Attachment, mt
 	return v.read()
 }
 
+// arePeers reports whether a and b are the two ends of one veth pair.
+func arePeers(a, b netlink.Link) bool {
+	return a.Attrs().ParentIndex == b.Attrs().Index && b.Attrs().ParentIndex == a.Attrs().Index
+}
+
 // ensureTap creates the tap device, owned by the VM's user.
 func (n *Network) ensureTap(ns *namespace, v *view, want network.Attachment) error {
-	if tap, ok := v.links[tapName].(*netlink.Tuntap); ok && tap.Mode == netlink.TUNTAP_MODE_TAP && int(tap.Owner) == want.UID && !tap.NonPersist {
+	tap, ok := v.links[tapName].(*netlink.Tuntap)
+	isPersistentTap := ok && tap.Mode == netlink.TUNTAP_MODE_TAP && !tap.NonPersist
+	if isPersistentTap && int(tap.Owner) == want.UID {
 		return nil
 	}
 	if err := v.deleteLink(tapName); err != nil {

@@ -54,7 +54,9 @@ func (n names) vethSlot(name string) (int, bool) { return slotOf(name, "fh"+n.pr
 func slotOf(name, prefix string) (int, bool) {
 	digits, ok := strings.CutPrefix(name, prefix)
 	slot, err := strconv.Atoi(digits)
-	return slot, ok && err == nil && slot > 0 && slot <= maxSlot && strconv.Itoa(slot) == digits
+	canonical := err == nil && strconv.Itoa(slot) == digits
+	inRange := slot > 0 && slot <= maxSlot
+	return slot, ok && canonical && inRange
 }
 
 // salt separates the link addresses and interface groups of different daemons. It is 0 for the

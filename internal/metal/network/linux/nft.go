@@ -43,7 +43,9 @@ func (r *ruleset) chain(name string) *nftables.Chain {
 	return r.conn.AddChain(&nftables.Chain{Name: name, Table: r.table})
 }
 
-func (r *ruleset) hook(name string, t nftables.ChainType, hook *nftables.ChainHook, priority *nftables.ChainPriority, policy nftables.ChainPolicy) *nftables.Chain {
+func (r *ruleset) hook(
+	name string, t nftables.ChainType, hook *nftables.ChainHook, priority *nftables.ChainPriority, policy nftables.ChainPolicy,
+) *nftables.Chain {
 	return r.conn.AddChain(&nftables.Chain{Name: name, Table: r.table, Type: t, Hooknum: hook, Priority: priority, Policy: &policy})
 }
 

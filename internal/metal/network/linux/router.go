@@ -85,22 +85,22 @@ func (r *router) serve() error {
 }
 
 func (r *router) message() *ndp.RouterAdvertisement {
-	v := r.services.current.Load()
+	config := r.services.current.Load()
 	m := &ndp.RouterAdvertisement{
 		CurrentHopLimit: 64,
 		Options: []ndp.Option{
 			&ndp.LinkLayerAddress{Direction: ndp.Source, Addr: r.tap.HardwareAddr},
-			ndp.NewMTU(uint32(v.guest.MTU)),
+			ndp.NewMTU(uint32(config.guest.MTU)),
 			&ndp.PrefixInformation{
 				Prefix: network.PrivateIPv6.Addr(), PrefixLength: uint8(network.PrivateIPv6.Bits()),
 				OnLink: true, AutonomousAddressConfiguration: true, ValidLifetime: ndp.Infinity, PreferredLifetime: ndp.Infinity,
 			},
 		},
 	}
-	if v.routes6 {
+	if config.routes6 {
 		m.RouterLifetime = routerLifetime
 	}
-	servers := slices.DeleteFunc(slices.Clone(v.guest.DNS), netip.Addr.Is4)
+	servers := slices.DeleteFunc(slices.Clone(config.guest.DNS), netip.Addr.Is4)
 	if len(servers) > 0 {
 		m.Options = append(m.Options, &ndp.RecursiveDNSServer{Lifetime: routerLifetime, Servers: servers})
 	}

@@ -79,12 +79,14 @@ func (h hostRules) build(r *ruleset) {
 	}, byInterface)
 
 	// This chain runs after conntrack, but before NAT and before other tables set marks.
-	prerouting := r.hook("prerouting", nftables.ChainTypeFilter, nftables.ChainHookPrerouting, nftables.ChainPriorityRef(*nftables.ChainPriorityMangle-1), nftables.ChainPolicyAccept)
+	beforeMangle := nftables.ChainPriorityRef(*nftables.ChainPriorityMangle - 1)
+	prerouting := r.hook("prerouting", nftables.ChainTypeFilter, nftables.ChainHookPrerouting, beforeMangle, nftables.ChainPolicyAccept)
 	// Drop packets addressed to link addresses. Replies are translated to them only later.
 	r.rule(prerouting, to(n.links4()), drop())
 	r.rule(prerouting, to(n.links6()), drop())
-	// Release the interlock. The same chain protects the host, so that one cannot go without the
-	// other, even for a packet that is in flight while the table is deleted.
+	// Release the interlock by clearing the mark. New connections to the host are dropped in this same
+	// chain; otherwise a released packet could reach the host if the table were deleted before the
+	// packet got to the input chain.
 	unchecked := meta(expr.MetaKeyMARK, native(n.uncheckedMark())...)
 	r.rule(prerouting, unchecked, established(), setMark(0))
 	for _, kind := range []uint32{unix.RTN_LOCAL, unix.RTN_BROADCAST, unix.RTN_ANYCAST} {
@@ -194,7 +196,8 @@ func (g guestRules) buildAntiSpoofing(r *ruleset) {
 	}
 	r.rule(c, fromHost(netip.IPv4Unspecified()), l4(unix.IPPROTO_UDP), ports(67, 67), accept())
 	for _, p := range []netip.Prefix{network.PrivateIPv6, linkLocal6} {
-		r.rule(c, from(p), []expr.Any{loadAddress(false, true), &expr.Dynset{SrcRegKey: 1, SetName: own.Name, SetID: own.ID, Operation: unix.NFT_DYNSET_OP_UPDATE}}, accept())
+		remember := &expr.Dynset{SrcRegKey: 1, SetName: own.Name, SetID: own.ID, Operation: unix.NFT_DYNSET_OP_UPDATE}
+		r.rule(c, from(p), []expr.Any{loadAddress(false, true), remember}, accept())
 	}
 	for _, kind := range []byte{icmp6RouterSolicit, icmp6NeighborSolicit, icmp6ListenerV2} {
 		r.rule(c, fromHost(netip.IPv6Unspecified()), icmp6(kind), accept())

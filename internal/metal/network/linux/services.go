@@ -46,11 +46,12 @@ type serviceConfig struct {
 
 // ensureServices starts the guest's services or updates their configuration.
 func (n *Network) ensureServices(a *attachment, tap int, want network.Attachment, g network.GuestConfig, uplink6 bool) error {
-	now := &serviceConfig{g, want.Spec.MeshIPv6.IsValid() || uplink6 && want.Spec.Egress == metalv1.EgressUplink}
+	usesUplink6 := uplink6 && want.Spec.Egress == metalv1.EgressUplink
+	config := &serviceConfig{guest: g, routes6: usesUplink6 || want.Spec.MeshIPv6.IsValid()}
 	if s := a.services; s != nil {
 		if s.id == want.ID && s.mac == want.MAC && s.tap == tap && !s.stopped.Load() {
-			prev := s.current.Swap(now)
-			if digest(prev.guest) != digest(g) || prev.routes6 != now.routes6 {
+			prev := s.current.Swap(config)
+			if digest(prev.guest) != digest(g) || prev.routes6 != config.routes6 {
 				s.router.advertise()
 			}
 			return nil
@@ -60,7 +61,7 @@ func (n *Network) ensureServices(a *attachment, tap int, want network.Attachment
 	}
 	s := &services{id: want.ID, mac: want.MAC, tap: tap}
 	s.ctx, s.cancel = context.WithCancel(context.Background())
-	s.current.Store(now)
+	s.current.Store(config)
 	if err := n.openServices(a.ns, s); err != nil {
 		s.close()
 		return err

@@ -65,11 +65,11 @@ func (s *shared) ensure(slot int, spec metalv1.NetworkSpec) (hostInfo, error) {
 	if err := s.setPublic(slot, spec.PublicIPv4); err != nil {
 		return hostInfo{}, err
 	}
-	f := s.info
+	info := s.info
 	if hasRateLimit(spec) {
-		f.mesh = s.meshPrefixes()
+		info.mesh = s.meshPrefixes()
 	}
-	return f, nil
+	return info, nil
 }
 
 // refreshAndRepair calls refresh, and repair if the cache had expired.
@@ -189,39 +189,41 @@ func (s *shared) refresh() error {
 		return err
 	}
 	s.info = s.inspect()
-	s.refreshedAt, s.repaired = time.Now(), false
+	s.refreshedAt = time.Now()
+	s.repaired = false
 	return nil
 }
 
 func (s *shared) inspect() hostInfo {
-	n, v := s.network, s.view
-	f := hostInfo{mtu: defaultMTU}
+	n := s.network
+	v := s.view
+	info := hostInfo{mtu: defaultMTU}
 	up4, up6 := v.default4, v.default6
 	if n.Uplink != "" {
 		up4 = v.index(n.Uplink)
 		if up6 != up4 {
 			up6 = 0
 		}
-		f.uplinks = []string{n.Uplink}
+		info.uplinks = []string{n.Uplink}
 	} else {
 		for _, i := range []int{up4, up6} {
-			if name := v.name(i); name != "" && !slices.Contains(f.uplinks, name) {
-				f.uplinks = append(f.uplinks, name)
+			if name := v.name(i); name != "" && !slices.Contains(info.uplinks, name) {
+				info.uplinks = append(info.uplinks, name)
 			}
 		}
 	}
-	slices.Sort(f.uplinks)
-	f.ipv6 = up6 != 0
-	for i, name := range f.uplinks {
-		if l, ok := v.links[name]; ok && (i == 0 || l.Attrs().MTU < f.mtu) {
-			f.mtu = l.Attrs().MTU
+	slices.Sort(info.uplinks)
+	info.ipv6 = up6 != 0
+	for i, name := range info.uplinks {
+		if l, ok := v.links[name]; ok && (i == 0 || l.Attrs().MTU < info.mtu) {
+			info.mtu = l.Attrs().MTU
 		}
 	}
-	f.meshMTU = meshMTU(f.mtu)
+	info.meshMTU = meshMTU(info.mtu)
 	if l, ok := v.links[n.mesh()]; ok {
-		f.meshMTU = l.Attrs().MTU
+		info.meshMTU = l.Attrs().MTU
 	}
-	return f
+	return info
 }
 
 // meshPrefixes returns the prefixes of peers and the mesh addresses of local VMs: all our routes
@@ -233,7 +235,11 @@ func (s *shared) meshPrefixes() (mesh []netip.Prefix) {
 	}
 	n := s.network
 	for e := range s.view.state {
-		if e.kind == route && !e.foreign && e.bits > 0 && !public[e.addr] && !n.links4().Contains(e.addr) && !n.links6().Contains(e.addr) {
+		if e.kind != route || e.foreign || e.bits <= 0 {
+			continue
+		}
+		isLinkAddress := n.links4().Contains(e.addr) || n.links6().Contains(e.addr)
+		if !isLinkAddress && !public[e.addr] {
 			mesh = append(mesh, netip.PrefixFrom(e.addr, e.bits))
 		}
 	}
@@ -245,11 +251,12 @@ func (s *shared) meshPrefixes() (mesh []netip.Prefix) {
 func (s *shared) attach(want network.Attachment) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	// The table was deleted if the last other VM was removed before this one had its veth.
+	// Repair again: removing the last other VM deletes the table if this VM has no veth yet.
 	if err := s.refreshAndRepair(); err != nil {
 		return err
 	}
-	n, v := s.network, s.view
+	n := s.network
+	v := s.view
 	name := n.veth(want.Slot)
 	link, ok := v.links[name]
 	if !ok {
@@ -376,7 +383,8 @@ func (s *shared) deleteTableIfUnused() error {
 	if !s.unused() {
 		return nil
 	}
-	s.table, s.inUse = nil, false
+	s.table = nil
+	s.inUse = false
 	if err := s.network.host.deleteTable(s.network.table()); err != nil {
 		return fmt.Errorf("remove table %s: %w", s.network.table(), err)
 	}

@@ -63,7 +63,8 @@ func (n *namespace) view() (*view, error) {
 func (v *view) read() error {
 	var err error
 	for range 10 {
-		if err = v.readOnce(); !errors.Is(err, netlink.ErrDumpInterrupted) {
+		err = v.readOnce()
+		if !errors.Is(err, netlink.ErrDumpInterrupted) {
 			break
 		}
 	}
@@ -74,7 +75,8 @@ func (v *view) read() error {
 }
 
 func (v *view) readOnce() error {
-	v.links, v.state = map[string]netlink.Link{}, map[entry]bool{}
+	v.links = map[string]netlink.Link{}
+	v.state = map[entry]bool{}
 	v.default4, v.default6 = 0, 0
 	links, err := v.LinkList()
 	if err != nil {
@@ -96,7 +98,8 @@ func (v *view) readOnce() error {
 		best := math.MaxInt
 		err := v.RouteListFilteredIter(family, &netlink.Route{}, 0, func(r netlink.Route) bool {
 			to, ok := prefixOf(r.Dst)
-			if r.Dst == nil || ok && to.Bits() == 0 {
+			isDefault := r.Dst == nil || (ok && to.Bits() == 0)
+			if isDefault {
 				to, ok = defaultPrefix(family), true
 				if r.LinkIndex == 0 && len(r.MultiPath) > 0 {
 					r.LinkIndex = r.MultiPath[0].LinkIndex
@@ -175,8 +178,8 @@ func (v *view) deleteLink(name string) error {
 }
 
 func isNotExist(err error) bool {
-	return errors.Is(err, unix.ENOENT) || errors.Is(err, unix.ESRCH) || errors.Is(err, unix.ENODEV) ||
-		errors.Is(err, unix.EADDRNOTAVAIL) || errors.Is(err, os.ErrNotExist)
+	missing := []error{unix.ENOENT, unix.ESRCH, unix.ENODEV, unix.EADDRNOTAVAIL, os.ErrNotExist}
+	return slices.ContainsFunc(missing, func(target error) bool { return errors.Is(err, target) })
 }
 
 func (v *view) change(e entry, add bool) error {
@@ -196,7 +199,8 @@ func (v *view) change(e entry, add bool) error {
 	case route:
 		r := &netlink.Route{LinkIndex: e.link, Dst: to, Protocol: routeProtocol, Priority: routePriority}
 		if e.via.IsValid() {
-			r.Gw, r.Flags = e.via.AsSlice(), int(netlink.FLAG_ONLINK)
+			r.Gw = e.via.AsSlice()
+			r.Flags = int(netlink.FLAG_ONLINK)
 		} else if e.addr.Is4() {
 			r.Scope = netlink.SCOPE_LINK
 		}
@@ -255,11 +259,11 @@ func prefixOf(n *net.IPNet) (netip.Prefix, bool) {
 		return netip.Prefix{}, false
 	}
 	a, ok := netip.AddrFromSlice(n.IP)
-	bits, of := n.Mask.Size()
-	if of == 32 {
+	bits, maskBits := n.Mask.Size()
+	if maskBits == 32 {
 		a = a.Unmap()
 	}
-	return netip.PrefixFrom(a, bits), ok && a.BitLen() == of
+	return netip.PrefixFrom(a, bits), ok && a.BitLen() == maskBits
 }
 
 func defaultPrefix(family int) netip.Prefix {

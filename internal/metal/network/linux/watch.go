@@ -1,7 +1,6 @@
 package linux
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -26,7 +25,7 @@ func (n *Network) Run(ctx context.Context) error {
 	return n.host.watchTables(ctx, n.Log, n.shared.restoreTable)
 }
 
-// watchTables calls restore at first and after changes to any table, until ctx is done.
+// watchTables calls restore once at the start and again after any table changes, until ctx is done.
 func (n *namespace) watchTables(ctx context.Context, log *slog.Logger, restore func() error) error {
 	events, err := nl.Dial(unix.NETLINK_NETFILTER, &nl.Config{NetNS: n.fd, Groups: 1 << (unix.NFNLGRP_NFTABLES - 1)})
 	if err != nil {
@@ -55,7 +54,8 @@ func (n *namespace) watchTables(ctx context.Context, log *slog.Logger, restore f
 				log.Error("failed to restore an nftables table; VM traffic may be blocked", "error", err)
 				retry = time.After(restoreRetry)
 			}
-			// The jitter keeps daemons that share a host from disturbing each other's writes forever.
+			// Without jitter, daemons that share a host could keep writing at the same moment, and each
+			// concurrent write causes another rewrite.
 			pause := time.After(restorePause + rand.N(restorePause))
 			select {
 			case <-changed:
@@ -96,7 +96,10 @@ type guestTable struct {
 func watchGuestTable(ns *namespace, log *slog.Logger) *guestTable {
 	ctx, cancel := context.WithCancel(context.Background())
 	var watcher sync.WaitGroup
-	t := &guestTable{ns: ns, close: func() { cancel(); watcher.Wait() }}
+	t := &guestTable{ns: ns, close: func() {
+		cancel()
+		watcher.Wait()
+	}}
 	watcher.Go(func() {
 		if err := ns.watchTables(ctx, log, func() error { return t.ensure(nil) }); err != nil {
 			log.Error("failed to watch a VM's nftables table; only the periodic check will restore it", "error", err)
@@ -109,7 +112,10 @@ func watchGuestTable(ns *namespace, log *slog.Logger) *guestTable {
 func (t *guestTable) ensure(rules *guestRules) (err error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if t.rules = cmp.Or(rules, t.rules); t.rules != nil {
+	if rules != nil {
+		t.rules = rules
+	}
+	if t.rules != nil {
 		t.applied, err = t.ns.ensureTable("freehold", t.applied, digest(t.rules), t.rules.build)
 	}
 	return err

@@ -179,7 +179,8 @@ func (m *Mesh) ensureRoutes(link netlink.Link, mtu int, prefixes []netip.Prefix)
 		want[p] = true
 	}
 	for _, family := range []int{netlink.FAMILY_V4, netlink.FAMILY_V6} {
-		routes, err := netlink.RouteListFiltered(family, &netlink.Route{LinkIndex: link.Attrs().Index, Protocol: routeProtocol}, netlink.RT_FILTER_OIF|netlink.RT_FILTER_PROTOCOL)
+		filter := &netlink.Route{LinkIndex: link.Attrs().Index, Protocol: routeProtocol}
+		routes, err := netlink.RouteListFiltered(family, filter, netlink.RT_FILTER_OIF|netlink.RT_FILTER_PROTOCOL)
 		if err != nil {
 			return fmt.Errorf("read routes of %s: %w", m.Device, err)
 		}
@@ -236,11 +237,15 @@ func (m *Mesh) plan(device *wgtypes.Device, peers []metalv1.Peer, now time.Time)
 			// Keep the endpoint of an active peer that has roamed, unless its configured endpoint
 			// changed.
 			active := now.Sub(current.LastHandshakeTime) < sessionTimeout
-			if differs := current.Endpoint == nil || current.Endpoint.AddrPort() != e; differs && (!active || m.configured[key] != p.Endpoint && m.configured[key] != "") {
-				want.Endpoint, changed = net.UDPAddrFromAddrPort(e), true
+			differs := current.Endpoint == nil || current.Endpoint.AddrPort() != e
+			reconfigured := m.configured[key] != "" && m.configured[key] != p.Endpoint
+			if differs && (!active || reconfigured) {
+				want.Endpoint = net.UDPAddrFromAddrPort(e)
+				changed = true
 			}
 			if current.PersistentKeepaliveInterval != keepalive {
-				want.PersistentKeepaliveInterval, changed = new(keepalive), true
+				want.PersistentKeepaliveInterval = new(keepalive)
+				changed = true
 			}
 		}
 		if changed {

@@ -44,7 +44,9 @@ func (m *Mesh) startProcess(ctx context.Context) (err error) {
 	defer func() { _ = out.Close() }()
 	command := slices.Concat(m.Command, []string{m.Device})
 	cmd := exec.Command(command[0], command[1:]...) //nolint:noctx // must outlive ctx
-	cmd.Dir, cmd.Stdout, cmd.Stderr = "/", in, log
+	cmd.Dir = "/"
+	cmd.Stdout = in
+	cmd.Stderr = log
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true}
 	if err := cmd.Start(); err != nil {
 		_ = in.Close()

@@ -70,7 +70,8 @@ func (c Client) PutPart(ctx context.Context, target string, body io.ReaderAt, of
 	if err != nil {
 		return "", err
 	}
-	if etag = resp.Get("ETag"); etag == "" {
+	etag = resp.Get("ETag")
+	if etag == "" {
 		return "", &Error{Status: http.StatusBadGateway, text: "response has no ETag header"}
 	}
 	return etag, nil
@@ -102,7 +103,9 @@ func (c Client) Complete(ctx context.Context, target string, parts []Part) error
 	return &Error{Status: http.StatusBadGateway, text: "unexpected response to CompleteMultipartUpload"}
 }
 
-func (c Client) do(ctx context.Context, method, target string, header http.Header, stallTimeout time.Duration, n int64, body func() io.Reader) (http.Header, []byte, error) {
+func (c Client) do(
+	ctx context.Context, method, target string, header http.Header, stallTimeout time.Duration, n int64, body func() io.Reader,
+) (http.Header, []byte, error) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	watchdog := time.AfterFunc(stallTimeout, func() { cancel(outbound.ErrStalled) })

@@ -131,7 +131,8 @@ func (h *Header) parseExtensions(b []byte) error {
 		b = b[:cluster]
 	}
 	for len(b) >= 8 {
-		kind, n := binary.BigEndian.Uint32(b), int64(binary.BigEndian.Uint32(b[4:]))
+		kind := binary.BigEndian.Uint32(b)
+		n := int64(binary.BigEndian.Uint32(b[4:]))
 		b = b[8:]
 		if kind == extensionEnd {
 			return nil
@@ -151,7 +152,8 @@ func (h *Header) parseExtensions(b []byte) error {
 }
 
 func (h *Header) parseBacking(b []byte) error {
-	at, n := binary.BigEndian.Uint64(b[8:]), uint64(binary.BigEndian.Uint32(b[16:]))
+	at := binary.BigEndian.Uint64(b[8:])
+	n := uint64(binary.BigEndian.Uint32(b[16:]))
 	if at == 0 {
 		h.BackingFormat = ""
 		return nil

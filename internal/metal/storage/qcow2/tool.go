@@ -37,7 +37,8 @@ func Check(ctx context.Context, user User, path string) error {
 		case 3: // leaked clusters are harmless
 			return nil
 		case 1, 2:
-			// qemu-img reports a file that it cannot open in the same way. Any file is a raw image.
+			// qemu-img uses the same exit codes for a file that it cannot open. Opening the file as raw
+			// tells the two cases apart, because that succeeds for any readable file.
 			if err := run(ctx, user, checkTimeout, "info", "-f", string(image.Raw), path); err != nil {
 				return fmt.Errorf("cannot read the file as UID %d; check the permissions of the base directory: %w", user.UID, err)
 			}
@@ -73,7 +74,8 @@ func ReadStart(ctx context.Context, user User, path string, format image.Format,
 	}
 	out := os.NewFile(uintptr(fd), "disk")
 	defer out.Close()
-	err = runTo(ctx, user, checkTimeout, out, "dd", "-f", string(format), "-O", string(image.Raw), "bs="+strconv.Itoa(n), "count=1", "if="+path, "of=/proc/self/fd/1")
+	err = runTo(ctx, user, checkTimeout, out,
+		"dd", "-f", string(format), "-O", string(image.Raw), "bs="+strconv.Itoa(n), "count=1", "if="+path, "of=/proc/self/fd/1")
 	if err != nil {
 		return nil, err
 	}
@@ -94,7 +96,8 @@ func runTo(ctx context.Context, user User, limit time.Duration, stdout io.Writer
 	cmd := exec.CommandContext(ctx, "prlimit", append([]string{
 		"--as=" + strconv.Itoa(toolMemory), "--nofile=" + strconv.Itoa(toolFiles), "--core=0", "--", "qemu-img",
 	}, args...)...)
-	cmd.Dir, cmd.Stdout = "/", stdout
+	cmd.Dir = "/"
+	cmd.Stdout = stdout
 	cmd.Env = []string{"PATH=" + os.Getenv("PATH"), "LC_ALL=C"}
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true, Pdeathsig: syscall.SIGKILL}
 	if os.Geteuid() == 0 {

@@ -126,7 +126,8 @@ func launch(dir string) error {
 	if claim.Holder.Start, err = StartTime(os.Getpid()); err != nil {
 		return err
 	}
-	claim.Holder.StartedAt, claim.Holder.BootID = time.Now().UTC(), bootID()
+	claim.Holder.StartedAt = time.Now().UTC()
+	claim.Holder.BootID = bootID()
 	if err := claim.write(); err != nil {
 		return err
 	}

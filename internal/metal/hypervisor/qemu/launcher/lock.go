@@ -104,11 +104,14 @@ func (c *Claim) lock(path string) error {
 		return fmt.Errorf("identify the lock file: %w", err)
 	}
 	current, err := os.Stat(path)
-	if errors.Is(err, os.ErrNotExist) || err == nil && !os.SameFile(opened, current) {
+	if errors.Is(err, os.ErrNotExist) {
 		return ErrRevoked
 	}
 	if err != nil {
 		return fmt.Errorf("identify the lock file: %w", err)
+	}
+	if !os.SameFile(opened, current) {
+		return ErrRevoked
 	}
 	c.Holder, err = readHolder(c.file)
 	return err

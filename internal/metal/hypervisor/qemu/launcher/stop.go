@@ -100,8 +100,13 @@ func StoppedByHost(dir string) bool {
 	}
 	defer f.Close()
 	h, err := readHolder(f)
+	if err != nil {
+		return false
+	}
 	// The file is not synced, so a power loss soon after the launch can erase the holder.
-	return err == nil && (h.Stopping || h.PID == 0 || h.BootID != "" && h.BootID != bootID())
+	erased := h.PID == 0
+	rebooted := h.BootID != "" && h.BootID != bootID()
+	return h.Stopping || erased || rebooted
 }
 
 // bootID identifies the current boot of the host. It is empty if unknown.

@@ -25,7 +25,7 @@ const Slice = "freehold.slice"
 var errStart = errors.New("systemd did not start the unit")
 
 // Start starts the service and returns its PID.
-func (s Systemd) Start(ctx context.Context, v Service) (int, error) {
+func (s Systemd) Start(ctx context.Context, service Service) (int, error) {
 	connect := s.Connect
 	if connect == nil {
 		connect = dbus.NewWithContext
@@ -39,9 +39,9 @@ func (s Systemd) Start(ctx context.Context, v Service) (int, error) {
 	if err != nil {
 		return 0, fmt.Errorf("find the unit of this process: %w", err)
 	}
-	unit := v.Name + ".service"
+	unit := service.Name + ".service"
 	result := make(chan string, 1)
-	if _, err := conn.StartTransientUnitContext(ctx, unit, "fail", properties(v, caller), result); err != nil {
+	if _, err := conn.StartTransientUnitContext(ctx, unit, "fail", properties(service, caller), result); err != nil {
 		return 0, fmt.Errorf("start unit %s: %w", unit, err)
 	}
 	select {
@@ -72,32 +72,32 @@ func execProperty(name string, command []string) dbus.Property {
 	return dbus.Property{Name: name, Value: dbus.PropExecStart(command, false).Value}
 }
 
-func properties(v Service, caller string) []dbus.Property {
+func properties(service Service, caller string) []dbus.Property {
 	set := func(name string, value any) dbus.Property {
 		return dbus.Property{Name: name, Value: godbus.MakeVariant(value)}
 	}
 	return []dbus.Property{
-		dbus.PropDescription(v.Description),
+		dbus.PropDescription(service.Description),
 		// With Type=exec, MainPID is set by the time the job completes.
 		dbus.PropType("exec"),
-		execProperty("ExecStart", v.Command),
-		execProperty("ExecStop", v.Stop),
-		set("TimeoutStopUSec", uint64(v.StopTimeout.Microseconds())),
+		execProperty("ExecStart", service.Command),
+		execProperty("ExecStop", service.Stop),
+		set("TimeoutStopUSec", uint64(service.StopTimeout.Microseconds())),
 		// Units stop in the reverse order: after the caller, but while networks and storage work.
 		dbus.PropBefore(caller),
 		dbus.PropAfter("network.target", "remote-fs.target"),
 		dbus.PropSlice(Slice),
 		set("Environment", environment),
 		set("StandardInput", "null"),
-		set("StandardOutputFileToAppend", v.Log),
-		set("StandardErrorFileToAppend", v.Log),
+		set("StandardOutputFileToAppend", service.Log),
+		set("StandardErrorFileToAppend", service.Log),
 		// Do not kill other processes that join the cgroup.
 		set("KillMode", "process"),
 		set("Restart", "no"),
 		set("CollectMode", "inactive-or-failed"),
-		set("CPUQuotaPerSecUSec", uint64(v.Limits.CPUMillicores)*1000),
-		set("CPUWeight", uint64(v.Limits.CPUWeight)),
-		set("MemoryMax", uint64(v.Limits.MemoryBytes)),
+		set("CPUQuotaPerSecUSec", uint64(service.Limits.CPUMillicores)*1000),
+		set("CPUWeight", uint64(service.Limits.CPUWeight)),
+		set("MemoryMax", uint64(service.Limits.MemoryBytes)),
 		set("LimitCORE", uint64(0)),
 	}
 }
