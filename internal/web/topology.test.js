@@ -17,7 +17,8 @@ function impactOfH1(...members) {
 }
 
 test("a tenant keeps its quorum only with a majority of working control planes", () => {
-  const [a, b] = [vm("a", "h1", "controlplane"), vm("b", "h2", "controlplane")];
+  const a = vm("a", "h1", "controlplane");
+  const b = vm("b", "h2", "controlplane");
   const metal = { ...vm("c", undefined, "controlplane"), kind: "Machine", parent: "prod" };
   for (const [members, want] of [
     [

@@ -116,7 +116,9 @@ test("a stream's dialogs follow its changes", async ({ page, ui, sandbox }) => {
 
   await ui.actInShell("Stop");
   const starts = [];
-  page.on("request", (request) => request.url().endsWith("/start") && starts.push(request));
+  page.on("request", (request) => {
+    if (request.url().endsWith("/start")) starts.push(request);
+  });
   await page.getByRole("button", { name: "Start", exact: true }).dblclick();
   await ui.expectStatus("In sync");
   expect(starts).toHaveLength(1);

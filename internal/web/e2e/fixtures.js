@@ -35,7 +35,11 @@ class Sandbox {
     this.exited = once(this.process, "exit");
     for await (const line of readline.createInterface(this.process.stdout)) {
       const login = line.match(/^Console: (\S+) +user: admin +password: (\S+)$/);
-      if (login) return ([, this.url, this.password] = login);
+      if (login) {
+        this.url = login[1];
+        this.password = login[2];
+        return;
+      }
     }
     throw new Error(`the sandbox exited:\n${fs.readFileSync(log)}`);
   }
@@ -106,8 +110,9 @@ class Console {
 
   async click(name) {
     // The queries of a page can still be running when its object is deleted.
-    if (name === "Delete")
+    if (name === "Delete") {
       this.expectedErrors.push(new RegExp(`status of 404.*/${new URL(this.page.url()).pathname.split("/").pop()}\\b`));
+    }
     const scope = (await this.dialog.count()) ? this.dialog : this.page;
     await scope.getByRole("button", { name, exact: true }).click();
   }
@@ -204,19 +209,18 @@ export const test = base.extend({
   ui: async ({ page, sandbox }, use) => {
     const ui = new Console(page, sandbox);
     const errors = [];
-    page.on(
-      "console",
-      (message) => message.type() === "error" && errors.push(`${message.text()} ${message.location().url}`),
-    );
+    page.on("console", (message) => {
+      if (message.type() === "error") errors.push(`${message.text()} ${message.location().url}`);
+    });
     page.on("pageerror", (error) => errors.push(error.stack));
-    page.on(
-      "request",
-      (r) => r.url().includes(sandbox.url) || r.url().startsWith("data:") || errors.push(`requested ${r.url()}`),
-    );
-    page.on(
-      "dialog",
-      (dialog) => (dialog.type() === "beforeunload" || errors.push(`opened ${dialog.type()}`), dialog.accept()),
-    );
+    page.on("request", (request) => {
+      const url = request.url();
+      if (!url.includes(sandbox.url) && !url.startsWith("data:")) errors.push(`requested ${url}`);
+    });
+    page.on("dialog", (dialog) => {
+      if (dialog.type() !== "beforeunload") errors.push(`opened ${dialog.type()}`);
+      return dialog.accept();
+    });
     await use(ui);
     expect(errors.filter((error) => !ui.expectedErrors.some((pattern) => pattern.test(error)))).toEqual([]);
   },

@@ -117,7 +117,10 @@ test("another origin can neither write nor open a terminal", async ({ page, ui, 
   const outcome = await other.evaluate(async (url) => {
     await fetch(`${url}/api/v1/auth/logout`, { method: "POST", mode: "no-cors", credentials: "include" });
     const socket = new WebSocket(`${url.replace("http", "ws")}/api/v1/virtual-machines/web/console?mode=ssh`);
-    return new Promise((resolve) => (socket.onopen = socket.onerror = (event) => resolve(event.type)));
+    return new Promise((resolve) => {
+      socket.onopen = () => resolve("open");
+      socket.onerror = () => resolve("error");
+    });
   }, sandbox.url);
   attacker.close().closeAllConnections();
   expect(outcome).toBe("error");
@@ -223,8 +226,10 @@ test("a plan that destroys resources is approved", async ({ page, ui, sandbox })
   await expect
     .poll(async () => {
       const [{ metadata, status }] = JSON.parse(await sandbox.cli("get applies -t lab -o json")).items;
-      if (status.result === "succeeded" && !changed.has(metadata.name))
-        await change(`!key${changed.add(metadata.name).size}`);
+      if (status.result === "succeeded" && !changed.has(metadata.name)) {
+        changed.add(metadata.name);
+        await change(`!key${changed.size}`);
+      }
       return status.result;
     })
     .toBe("blocked");

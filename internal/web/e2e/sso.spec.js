@@ -133,7 +133,10 @@ test("the CLI logs in with a code from the browser", async ({ page, ui, sandbox 
   const env = { ...sandbox.env, BROWSER: browser };
   const cli = spawn(sandbox.binary, ["login", sandbox.url, "--sso", "--name", "sso"], { env });
   let url;
-  for await (const line of readline.createInterface(cli.stderr)) if ((url = line.match(/http\S+/)?.[0])) break;
+  for await (const line of readline.createInterface(cli.stderr)) {
+    url = line.match(/http\S+/)?.[0];
+    if (url) break;
+  }
   await expect.poll(() => fs.existsSync(opened) && fs.readFileSync(opened, "utf8")).toBe(url);
   await page.goto(url);
   await signIn(page, "grace");

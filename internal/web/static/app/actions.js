@@ -39,11 +39,12 @@ export function patchSpec(target, object, change, fieldsOf = () => []) {
   }
   const save = unlessChanged(target, object, {
     format: ({ metadata: { uid }, spec }) => toYAML({ uid, spec }),
-    conflicts: (seen, latest, values) =>
-      seen.metadata.uid !== latest.metadata.uid ||
-      Object.keys({ ...patchOf(values, object), ...patchOf(values, latest) }).some(
-        (key) => !same(seen.spec[key], latest.spec[key]),
-      ),
+    conflicts(seen, latest, values) {
+      const recreated = seen.metadata.uid !== latest.metadata.uid;
+      if (recreated) return true;
+      const patchedKeys = Object.keys({ ...patchOf(values, object), ...patchOf(values, latest) });
+      return patchedKeys.some((key) => !same(seen.spec[key], latest.spec[key]));
+    },
     write: (latest, values) =>
       api.patch(objectPath(target), {
         metadata: { resourceVersion: latest.metadata.resourceVersion },
@@ -64,16 +65,18 @@ export function patchSpec(target, object, change, fieldsOf = () => []) {
 /** Returns the action that deletes an object. The values of its `fields` become query parameters. */
 export function deleteAction(target, options) {
   const kind = kinds[target.kind];
-  const flags = (values) => Object.fromEntries(Object.entries(values).filter(([, value]) => value === true));
-  const kebab = ([name, value]) => [name.replace(/[A-Z]/g, (c) => `-${c.toLowerCase()}`), value];
+  const checked = (values) => Object.keys(values).filter((name) => values[name] === true);
+  const toFlag = (name) => `--${name.replace(/[A-Z]/g, (letter) => `-${letter.toLowerCase()}`)}`;
   return {
     label: "Delete",
     title: `Delete ${kind.noun} ${target.title ?? target.name}`,
     role: kind.writeRole,
     danger: `The ${kind.noun} will be deleted. This cannot be undone.`,
-    submit: (values) => api.delete(withQuery(objectPath(target), flags(values))),
-    equivalent: (values) =>
-      cli("delete", ...cliArgs(target), Object.fromEntries(Object.entries(flags(values)).map(kebab))),
+    submit(values) {
+      const params = Object.fromEntries(checked(values).map((name) => [name, true]));
+      return api.delete(withQuery(objectPath(target), params));
+    },
+    equivalent: (values) => cli("delete", ...cliArgs(target), ...checked(values).map(toFlag)),
     done: `Deleting ${target.title ?? target.name}.`,
     then: () => navigate(kind.nested ? pageOf({ kind: kind.parent, name: target.parent }) : `/ui/${kind.plural}`),
     ...options,
@@ -86,9 +89,11 @@ export const secretNotice = html`<${Notice} health="warning">The token is not sh
 export async function joinInstructions(noun) {
   const { fingerprint } = await api.get("/status");
   const loopback = /^(localhost|127\.|\[::1\])/.test(location.hostname);
-  return (join, flags, start) => html`
-    <p>Install <code>${join[0]}</code> on the ${noun}, and run this there${noun === "host" && " as root"}:</p>
-    <${Code} text=${`${command(...join, { server: location.origin, ...flags, fingerprint })}\n${start}`} />
+  return (joinCommand, flags, startCommand) => html`
+    <p>Install <code>${joinCommand[0]}</code> on the ${noun}, and run this there${noun === "host" && " as root"}:</p>
+    <${Code}
+      text=${`${command(...joinCommand, { server: location.origin, ...flags, fingerprint })}\n${startCommand}`}
+    />
     ${loopback && html`<p class="muted">On another machine, replace ${location.host} with an address that it can reach.</p>`}
     ${secretNotice}
   `;

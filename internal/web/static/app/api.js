@@ -6,7 +6,8 @@ const timeoutSeconds = 60;
 export class ApiError extends Error {
   constructor(status, message, causes = []) {
     super(message);
-    Object.assign(this, { status, causes });
+    this.status = status;
+    this.causes = causes;
   }
 }
 
@@ -22,9 +23,10 @@ export function withQuery(base, params) {
   return query ? `${base}?${query}` : base;
 }
 
-/** Converts an error response in either of the API's envelopes. */
+/** Converts an error response, in the resource API's format or the hub's. A 401 also marks the session as expired. */
 function toError(status, text) {
-  if (status === 401 && session.get()) session.set({ ...session.get(), expired: true });
+  const current = session.get();
+  if (status === 401 && current) session.set({ ...current, expired: true });
   try {
     const { message, details } = JSON.parse(text);
     return new ApiError(status, message, details?.causes ?? details?.fields ?? details?.lints);
@@ -48,6 +50,7 @@ export async function send(method, url, body, { headers, signal = AbortSignal.ti
     throw new ApiError(0, `The server did not respond.${outcome}`);
   }
   if (!response.ok) throw toError(response.status, await response.text());
+  // Each warning has the form: 299 - "quoted text"
   for (const [, warning] of (response.headers.get("Warning") ?? "").matchAll(/299 \S+ "((?:[^"\\]|\\.)*)"/g)) {
     toast(warning.replace(/\\(["\\])/g, "$1"), "warning");
   }
@@ -82,7 +85,9 @@ export async function listAll(url, params = {}) {
 export async function* readLines(response) {
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
   let partial = "";
-  for (let chunk; !(chunk = await reader.read()).done;) {
+  for (;;) {
+    const chunk = await reader.read();
+    if (chunk.done) break;
     const lines = (partial + chunk.value).split("\n");
     partial = lines.pop();
     yield lines;
@@ -90,12 +95,13 @@ export async function* readLines(response) {
   if (partial) yield [partial];
 }
 
-/** Lets the browser download a URL, and show the progress. */
+/** Hands a download to the browser, which shows its progress. */
 export const saveLink = (href, download) => Object.assign(document.createElement("a"), { href, download }).click();
 
 /** Saves a small response as a file. Unlike saveLink, it throws the server's error. */
 export async function download(url, filename) {
-  const href = URL.createObjectURL(await (await send("GET", url)).blob());
+  const response = await send("GET", url);
+  const href = URL.createObjectURL(await response.blob());
   saveLink(href, filename);
   URL.revokeObjectURL(href);
 }
@@ -107,8 +113,13 @@ export function upload(url, file, { signal, onProgress }) {
     xhr.open("PUT", `/api/v1${url}`);
     xhr.setRequestHeader("Content-Type", "application/octet-stream");
     xhr.upload.onprogress = (event) => onProgress(event.loaded, event.total);
-    xhr.onload = () => (xhr.status < 300 ? resolve() : reject(toError(xhr.status, xhr.responseText)));
-    xhr.onerror = xhr.onabort = () => reject(new ApiError(0, "The upload was interrupted."));
+    xhr.onload = () => {
+      if (xhr.status < 300) resolve();
+      else reject(toError(xhr.status, xhr.responseText));
+    };
+    const interrupted = () => reject(new ApiError(0, "The upload was interrupted."));
+    xhr.onerror = interrupted;
+    xhr.onabort = interrupted;
     signal.addEventListener("abort", () => xhr.abort());
     xhr.send(file);
   });

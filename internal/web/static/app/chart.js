@@ -5,7 +5,22 @@ import { Card } from "./ui.js";
 // These have enough contrast in both color schemes.
 const colors = { blue: "#4c7cf0", green: "#2a9d74", red: "#e5534b", axis: "#808895", grid: "#80889526" };
 
-/** A line chart. `times` are in seconds, and `series` is a list of [name, color, values]. */
+const minSpanSeconds = 120;
+
+/** Returns the range of the time axis, which covers at least `minSpanSeconds`. */
+function timeRange({ data: [times] }) {
+  if (times.length === 0) return [null, null];
+  const last = times[times.length - 1];
+  return [Math.min(times[0], last - minSpanSeconds), last];
+}
+
+/** Returns a function that formats a series' value under the cursor, or else its latest value. */
+const legend = (format) => (plot, hovered, seriesIndex) => {
+  const value = hovered ?? plot.data[seriesIndex].at(-1);
+  return typeof value === "number" ? format(value) : "";
+};
+
+/** A line chart. `times` are in seconds. With `binary`, the distance between ticks is a power of two. */
 export function Chart({ title, times, series, format, binary }) {
   const parent = useRef();
   const [plot, setPlot] = useState();
@@ -25,7 +40,7 @@ export function Chart({ title, times, series, format, binary }) {
       ...size(),
       cursor: { y: false, drag: { x: false } },
       scales: {
-        x: { range: ({ data: [x] }) => (x.length ? [Math.min(x[0], x.at(-1) - 120), x.at(-1)] : [null, null]) },
+        x: { range: timeRange },
         y: { range: (_, min, max) => [0, Math.max(max * 1.15, binary ? 1024 : 1)] },
       },
       axes: [
@@ -33,21 +48,26 @@ export function Chart({ title, times, series, format, binary }) {
         { ...axis, size: 70, incrs, values: (_, ticks) => ticks.map(format) },
       ],
       series: [
-        { label: "Time", value: (u, v) => ((v ?? u.data[0].at(-1)) ? clock(v ?? u.data[0].at(-1)) : "") },
+        { label: "Time", value: legend(clock) },
         ...series.map(([label, color]) => ({
           label,
           stroke: colors[color],
           fill: `${colors[color]}14`,
           width: 1.5,
           points: { size: 4 },
-          value: (u, v, i) => ((v ??= u.data[i].at(-1)) == null ? "" : format(v)),
+          value: legend(format),
         })),
       ],
     };
     const chart = new uPlot(options, [[], ...series.map(() => [])], parent.current);
-    const observer = new ResizeObserver(() => parent.current && chart.setSize(size()));
+    const observer = new ResizeObserver(() => {
+      if (parent.current) chart.setSize(size());
+    });
     observer.observe(parent.current);
-    signal.addEventListener("abort", () => (observer.disconnect(), chart.destroy()));
+    signal.addEventListener("abort", () => {
+      observer.disconnect();
+      chart.destroy();
+    });
     setPlot(chart);
   }, []);
   useEffect(() => plot?.setData([times, ...series.map(([, , values]) => values)]));

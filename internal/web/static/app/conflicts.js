@@ -2,6 +2,8 @@
 import { api, ApiError } from "./api.js";
 import { objectPath } from "./kinds.js";
 
+const maxAttempts = 3;
+
 /** The object was changed by someone else. `diff` has its text `before` and `after` that change. */
 export class ConflictError extends ApiError {
   constructor(before, after) {
@@ -11,23 +13,25 @@ export class ConflictError extends ApiError {
 }
 
 /**
- * Calls `write` with the latest version of an object, and again if that version is replaced before
- * the write. Status updates also replace it, so that alone is not a conflict.
+ * Reads an object and passes it to `write`. If the server rejects the write because the object has changed
+ * since the read, it starts over: the change is often only a status update. A ConflictError is never retried.
  */
 export async function withLatest(target, write) {
   for (let attempt = 1; ; attempt++) {
     try {
       return await write(await api.get(objectPath(target)));
     } catch (error) {
-      if (error instanceof ConflictError || ![409, 412].includes(error.status) || attempt === 3) throw error;
+      const stale = !(error instanceof ConflictError) && [409, 412].includes(error.status);
+      if (!stale || attempt === maxAttempts) throw error;
     }
   }
 }
 
 /**
- * Returns the submit function of a form that is based on `object`. It calls `write(latest, values)`,
- * unless `conflicts(seen, latest, values)`. In that case it throws a ConflictError with the texts that
- * `format` returns, and the next submission is compared with the version that this error showed.
+ * Returns the submit function of a form that edits `object`. That function reads the latest version and
+ * calls `write`, unless `conflicts` reports a relevant change since the version that the user has seen.
+ * It then throws a ConflictError, which shows the user both versions as `format` renders them. The user
+ * has now seen the change, so submitting again succeeds.
  */
 export function unlessChanged(target, object, { format, conflicts = (a, b) => format(a) !== format(b), write }) {
   let seen = object;
@@ -40,13 +44,16 @@ export function unlessChanged(target, object, { format, conflicts = (a, b) => fo
     });
 }
 
-/** Returns `base` with null wherever `mine` differs, so that rebase treats any later value there as a change. */
+/**
+ * Returns `base` with null for each value that differs in `mine`. From then on, rebase treats that value as
+ * changed by the user, even if the user types the original value again.
+ */
 export function markChanged(base, mine) {
   if (typeof mine !== "object") return mine === base ? base : null;
   return Object.fromEntries(Object.keys(mine).map((key) => [key, markChanged(base?.[key], mine[key])]));
 }
 
-/** Applies the changes from `base` to `mine` to `theirs`. Objects are merged by key. */
+/** A three-way merge: takes each value from `mine` if it differs from `base`, and otherwise from `theirs`. */
 export function rebase(base, mine, theirs) {
   if (typeof mine !== "object") return mine === base ? theirs : mine;
   return Object.fromEntries(

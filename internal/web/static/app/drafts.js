@@ -6,7 +6,9 @@ import { createStore } from "./store.js";
 /** The drafts by the URL of their page. Each has a `title` and `values`; an editor's also has `text` and `base`. */
 export const drafts = createStore({});
 
-addEventListener("beforeunload", (event) => Object.keys(drafts.get()).length > 0 && event.preventDefault());
+addEventListener("beforeunload", (event) => {
+  if (Object.keys(drafts.get()).length > 0) event.preventDefault();
+});
 
 /** Returns the drafts on all tabs of a page, as [URL, draft]. */
 export const draftsOn = (pathname) => Object.entries(drafts.get()).filter(([url]) => url.split("?")[0] === pathname);
@@ -17,7 +19,10 @@ export const discardDrafts = (urls) =>
 /** Returns the URLs of the current creation page as a form and as YAML. */
 export const creationURLs = () => [false, true].map((yaml) => withParams({ yaml }));
 
-/** Returns the draft of the current URL, and a function that sets it to `change(draft)` or, without one, discards it. */
+/**
+ * Returns the draft of the current URL and a setter. `setDraft(change)` replaces the draft with
+ * `change(draft)`. The draft is discarded if `change` is omitted or returns nothing.
+ */
 export function useDraft() {
   const [url] = useState(() => withParams({}));
   function setDraft(change) {

@@ -32,8 +32,8 @@ function CodeEditor({ name, value, onChange, problems, readOnly }) {
           cm.EditorView.cspNonce.of(document.documentElement.dataset.nonce),
           cm.EditorView.contentAttributes.of({ "aria-label": name, tabindex: 0 }),
           cm.EditorView.updateListener.of((update) => {
-            const text = update.docChanged && update.state.doc.toString();
-            if (update.docChanged && !update.transactions[0].isUserEvent("reset")) latest.current.onChange(text);
+            const editedByUser = update.docChanged && !update.transactions[0].isUserEvent("reset");
+            if (editedByUser) latest.current.onChange(update.state.doc.toString());
           }),
         ],
       });
@@ -46,8 +46,9 @@ function CodeEditor({ name, value, onChange, problems, readOnly }) {
   useEffect(() => {
     const doc = editor?.view.state.doc;
     const { value } = latest.current;
-    if (doc && doc.toString() !== value)
+    if (doc && doc.toString() !== value) {
       editor.view.dispatch({ changes: { from: 0, to: doc.length, insert: value }, userEvent: "reset" });
+    }
   }, [editor, value]);
 
   useEffect(() => {
@@ -112,20 +113,24 @@ export function SourceEditor({
   const [effects, setEffects] = useState();
   const { busy, error, run, clear } = useSubmit(form);
 
-  // What was just saved stands in for the source until that has been loaded again.
+  // After a save, `loaded` is out of date until the next refresh. Show the saved text in the meantime.
   const outdated = saved?.replaces === loaded && !error?.diff;
-  useEffect(() => void (outdated || setSaved()), [saved, outdated]);
+  useEffect(() => {
+    if (!outdated) setSaved(undefined);
+  }, [saved, outdated]);
   const source = outdated ? saved.source : loaded;
 
   const unedited = { text: source, base: source, values: initialValues(fields) };
   const { text, base, values } = draft ?? unedited;
   const dirty = text !== source;
-  const conflict = dirty && !creating && !busy && base !== source;
+  const changedOnServer = !creating && !busy && base !== source;
+  const conflict = dirty && changedOnServer;
 
   function edit(change) {
     setDraft((old = unedited) => {
       const next = { ...old, ...change(old) };
-      return (next.text !== source || !same(next.values, unedited.values)) && next;
+      const edited = next.text !== source || !same(next.values, unedited.values);
+      return edited ? next : undefined;
     });
   }
 
@@ -153,16 +158,37 @@ export function SourceEditor({
       if (creating) return discardDrafts(urls);
       setSaved({ source: stored, replaces: loaded });
       // Keep what was typed while the request ran.
-      setDraft((old) => old && old.text !== text && { ...old, base: stored });
+      setDraft((old) => (old && old.text !== text ? { ...old, base: stored } : undefined));
     });
   }
 
+  function keepMyText() {
+    edit(() => ({ base: source }));
+    clear();
+  }
+
+  function discard() {
+    setDraft();
+    clear();
+  }
+
+  async function dryRun() {
+    const content = await preview(text, values);
+    setEffects({ text, values, content });
+  }
+
+  const setValues = (change) => edit((old) => ({ values: change(old.values) }));
+
+  // Causes that are not about one of the fields are about the text.
   const causes = (error?.causes ?? []).filter((cause) => !fields.some((field) => concerns(field, cause)));
   const problems =
     causes.length > 0 ? causes.map((cause) => ({ line: locate?.(text, cause.field ?? ""), ...cause })) : lints;
+  const showError = error && !error.causes?.length && !conflict;
+  const effectsAreCurrent = effects?.text === text && same(effects.values, values);
+  const hasInput = dirty || creating;
   return html`
     <form class="form" ref=${form} onSubmit=${onSubmit}>
-      ${fields.length > 0 && html`<${Fields} fields=${fields} values=${values} setValues=${(change) => edit((old) => ({ values: change(old.values) }))} error=${error} />`}
+      ${fields.length > 0 && html`<${Fields} fields=${fields} values=${values} setValues=${setValues} error=${error} />`}
       ${
         conflict &&
         html`
@@ -170,9 +196,7 @@ export function SourceEditor({
             <strong>This was changed by someone else while you were editing.</strong> Their change is below. To keep it,
             make it in your text too.
             <${Diff} before=${base} after=${source} />
-            <button type="button" onClick=${() => (edit(() => ({ base: source })), clear())}>
-              Continue with my text
-            </button>
+            <button type="button" onClick=${keepMyText}>Continue with my text</button>
           <//>
         `
       }
@@ -185,19 +209,17 @@ export function SourceEditor({
           readOnly=${Boolean(readOnly)}
         />
       </div>
-      ${error && !error.causes?.length && !conflict && html`<${Notice}>${capitalize(error.message)}<//>`}
+      ${showError && html`<${Notice}>${capitalize(error.message)}<//>`}
       ${dirty && !creating && html`<${Card} title="Your changes"><${Diff} before=${source} after=${text} /><//>`}
-      ${effects?.text === text && same(effects.values, values) && effects.content}
+      ${effectsAreCurrent && effects.content}
       ${
         !readOnly &&
         html`
           ${equivalent && html`<${Equivalent} text=${equivalent(text, values)} />`}
           <div class="buttons">
-            ${draft && html`<button type="button" onClick=${() => (setDraft(), clear())}>Discard changes</button>`}
-            ${preview && html`<button type="button" onClick=${() => run(async () => setEffects({ text, values, content: await preview(text, values) }))}>Dry run</button>`}
-            <button class="primary" aria-busy=${busy} disabled=${conflict || (!dirty && !creating)}>
-              ${saveLabel}
-            </button>
+            ${draft && html`<button type="button" onClick=${discard}>Discard changes</button>`}
+            ${preview && html`<button type="button" onClick=${() => run(dryRun)}>Dry run</button>`}
+            <button class="primary" aria-busy=${busy} disabled=${conflict || !hasInput}>${saveLabel}</button>
           </div>
         `
       }

@@ -31,7 +31,11 @@ function ObjectSelect({ field: { kind, except, placeholder }, ...props }) {
 export function Field({ field, value = "", error, onChange }) {
   const id = useId();
   const { type = "text", options, control } = field;
-  const read = { checkbox: (t) => t.checked, file: (t) => t.files[0] }[type] ?? ((t) => t.value);
+  function read(input) {
+    if (type === "checkbox") return input.checked;
+    if (type === "file") return input.files[0];
+    return input.value;
+  }
   const props = {
     id,
     name: field.name,
@@ -77,23 +81,22 @@ export function Field({ field, value = "", error, onChange }) {
 export const initialValues = (fields) =>
   Object.fromEntries(fields.map((f) => [f.name, f.value ?? Object.keys(f.options ?? {})[0] ?? ""]));
 
-/** Reports whether an error cause is about a field. `path` lists the field's names in the API. */
-export const concerns = (field, cause) =>
-  [field.name, field.path ?? []]
-    .flat()
-    .some((p) => cause.field === p || [".", "["].some((s) => cause.field?.startsWith(p + s)));
+/** Reports whether an error cause is about a field, or about something nested in it. */
+export function concerns(field, cause) {
+  const paths = [field.name, field.path ?? []].flat();
+  const actual = cause.field ?? "";
+  return paths.some((path) => actual === path || actual.startsWith(`${path}.`) || actual.startsWith(`${path}[`));
+}
 
 /** Renders the fields whose `when(values)` holds, each with its errors. */
 export function Fields({ fields, values, setValues, error }) {
   // An error no longer applies to a field that has been changed since.
   const rejected = useMemo(() => values, [error]);
-  const errorOf = (field) =>
-    values[field.name] === rejected[field.name]
-      ? error?.causes
-          ?.filter((cause) => concerns(field, cause))
-          .map((cause) => cause.message)
-          .join("; ")
-      : undefined;
+  function errorOf(field) {
+    if (values[field.name] !== rejected[field.name]) return undefined;
+    const causes = error?.causes?.filter((cause) => concerns(field, cause));
+    return causes?.map((cause) => cause.message).join("; ");
+  }
   return html`
     <div class="fields">
       ${fields.map(
@@ -115,7 +118,9 @@ export function Fields({ fields, values, setValues, error }) {
 export function useSubmit(form) {
   const [state, setState] = useState({});
   const running = useRef(false);
-  useEffect(() => state.error && form.current.querySelector("[aria-invalid=true]")?.focus(), [state.error]);
+  useEffect(() => {
+    if (state.error) form.current.querySelector("[aria-invalid=true]")?.focus();
+  }, [state.error]);
   async function run(task) {
     if (running.current) return;
     running.current = true;
@@ -181,14 +186,16 @@ export function Form({
     </div>`;
   }
   const shown = fields.filter((field) => field.when?.(values) ?? true);
-  const atFields =
-    error?.causes?.length > 0 && error.causes.every((cause) => shown.some((field) => concerns(field, cause)));
+  const causes = error?.causes ?? [];
+  const shownAtFields = causes.length > 0 && causes.every((cause) => shown.some((field) => concerns(field, cause)));
+  const theirChange =
+    error?.diff && html` Their change is below. Submit again to apply yours on top of it.<${Diff} ...${error.diff} />`;
   return html`
     <form class="form" ref=${form} onSubmit=${onSubmit}>
       ${intro && html`<div>${intro}</div>`} ${danger && html`<${Notice} health="warning">${danger}<//>`}
       ${fields.length > 0 && html`<${Fields} fields=${fields} values=${values} setValues=${setValues} error=${error} />`}
       ${equivalent && html`<${Equivalent} text=${equivalent(values)} />`}
-      ${error && !atFields && html`<${Notice}>${capitalize(error.message)}${error.diff && html` Their change is below. Submit again to apply yours on top of it.<${Diff} ...${error.diff} />`}<//>`}
+      ${error && !shownAtFields && html`<${Notice}>${capitalize(error.message)}${theirChange}<//>`}
       ${busy && progress && html`<${Bar} ...${progress} />`}
       <div class="buttons">
         ${onCancel && html`<button type="button" autofocus=${fields.length === 0} onClick=${onCancel}>${cancelLabel}</button>`}
@@ -205,7 +212,7 @@ export function PageForm(props) {
   const setValues = (change) =>
     setDraft((old) => {
       const values = change(old?.values ?? initial);
-      return !same(values, initial) && { values };
+      return same(values, initial) ? undefined : { values };
     });
   async function submit(...args) {
     const urls = creationURLs();
@@ -309,20 +316,21 @@ export function Actions({ of }) {
     menu.current.open = true;
     const items = [...menu.current.lastChild.children];
     const current = items.indexOf(event.target);
-    items.at(current < 0 ? Math.min(step, 0) : (current + step) % items.length).focus();
+    const entryIndex = step > 0 ? 0 : -1;
+    const next = current < 0 ? entryIndex : (current + step) % items.length;
+    items.at(next).focus();
   }
-  // The menu closes before an action opens its dialog, which returns the focus to where it was then.
+  function onFocusOut({ relatedTarget }) {
+    if (relatedTarget && !menu.current.contains(relatedTarget)) menu.current.open = false;
+  }
+  // Close the menu in the capture phase, before the action opens its dialog. The dialog then returns the
+  // focus to the menu's button when it closes.
   return html`
     ${allowed.filter((action) => !hidden.includes(action)).map(button)}
     ${
       hidden.length > 0 &&
       html`
-        <details
-          class="menu"
-          ref=${menu}
-          onKeyDown=${onKeyDown}
-          onFocusOut=${(e) => e.relatedTarget && !menu.current.contains(e.relatedTarget) && (menu.current.open = false)}
-        >
+        <details class="menu" ref=${menu} onKeyDown=${onKeyDown} onFocusOut=${onFocusOut}>
           <summary class="button" aria-label="More actions"><${Icon} name="ellipsis" /></summary>
           <div onClickCapture=${close}>${hidden.map(button)}</div>
         </details>

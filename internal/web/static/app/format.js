@@ -1,6 +1,6 @@
 import { Scalar, stringify } from "../lib/core.js";
 
-// The library's block scalars lose the spaces of a line that has nothing else.
+// In a block scalar, the YAML library drops the spaces of a whitespace-only line. Quote such strings instead.
 const quoteBlankLines = (_, value) =>
   typeof value === "string" && /^[ \t]+$/m.test(value)
     ? Object.assign(new Scalar(value), { type: Scalar.QUOTE_DOUBLE })
@@ -40,7 +40,13 @@ export const label = (name) => capitalize(renamed.get(words(name)) ?? words(name
 
 export const count = (n, noun) => `${n.toLocaleString("en")} ${noun}${n === 1 ? "" : "s"}`;
 
-export const number = (n) => n.toLocaleString("en", { maximumFractionDigits: n < 10 ? 2 : n < 100 ? 1 : 0 });
+/** Formats a number with fewer decimals the larger it is. */
+export function number(n) {
+  let decimals = 0;
+  if (n < 10) decimals = 2;
+  else if (n < 100) decimals = 1;
+  return n.toLocaleString("en", { maximumFractionDigits: decimals });
+}
 
 export function bytes(n = 0) {
   const units = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
@@ -52,12 +58,14 @@ export const mebibytes = (n = 0) => bytes(n * 2 ** 20);
 
 export const cpus = (millicores = 0) => `${number(millicores / 1000)} CPU`;
 
+const timeUnits = [
+  { size: 86400, unit: "d" },
+  { size: 3600, unit: "h" },
+  { size: 60, unit: "m" },
+];
+
 export function duration(seconds) {
-  const [size, unit] = [
-    [86400, "d"],
-    [3600, "h"],
-    [60, "m"],
-  ].find(([size]) => seconds >= 1.5 * size) ?? [1, "s"];
+  const { size, unit } = timeUnits.find(({ size }) => seconds >= 1.5 * size) ?? { size: 1, unit: "s" };
   return `${Math.max(0, Math.round(seconds / size))}${unit}`;
 }
 
@@ -70,15 +78,25 @@ export const total = (counts = {}) => sum(Object.values(counts), Number);
 
 /** Like Map.groupBy, which Node.js 20 lacks. */
 export function groupBy(items, keyOf) {
-  const groups = new Map(items.map((item) => [keyOf(item), []]));
-  for (const item of items) groups.get(keyOf(item)).push(item);
+  const groups = new Map();
+  for (const item of items) {
+    const key = keyOf(item);
+    if (!groups.has(key)) groups.set(key, []);
+    groups.get(key).push(item);
+  }
   return groups;
 }
 
 /** Parses "a=b, c=d". */
 export function parseLabels(text) {
   const pairs = text.split(/[\s,]+/).filter(Boolean);
-  return pairs.length ? Object.fromEntries(pairs.map((pair) => pair.match(/^([^=]*)=?(.*)$/).slice(1))) : undefined;
+  if (pairs.length === 0) return undefined;
+  return Object.fromEntries(
+    pairs.map((pair) => {
+      const [key, ...value] = pair.split("=");
+      return [key, value.join("=")];
+    }),
+  );
 }
 
 /** Converts the text of a labels field to the value of a --labels flag. */
@@ -90,11 +108,16 @@ export const labelsFlag = (text) =>
 
 const quote = (word) => (/^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", `'\\''`)}'`);
 
+function flagWords([name, value]) {
+  if (value === true) return [`--${name}`];
+  if (value || value === 0) return [`--${name}`, String(value)];
+  return [];
+}
+
 /** Returns a shell command from words and objects of flags. Flags without a value are omitted. */
 export function command(...parts) {
-  const flag = ([name, value]) => (value === true ? [`--${name}`] : value || value === 0 ? [`--${name}`, value] : []);
   return parts
-    .flatMap((part) => (typeof part === "object" ? Object.entries(part).flatMap(flag) : (part ?? [])))
+    .flatMap((part) => (typeof part === "object" ? Object.entries(part).flatMap(flagWords) : (part ?? [])))
     .map((word) => quote(String(word)))
     .join(" ");
 }

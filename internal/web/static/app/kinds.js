@@ -61,12 +61,22 @@ export const createPage = (kind, params = {}) => withQuery(path`/ui/new/${kinds[
 
 /** Returns the CLI arguments that name an object. */
 export function cliArgs({ kind, parent, name }) {
-  const k = kinds[kind];
-  if (kind === "Stream") return [k.singular, `${parent}/${name}`];
-  return [k.singular, name, { [kinds[k.parent]?.singular]: k.nested && parent }];
+  const { singular, nested, parent: parentKind } = kinds[kind];
+  if (kind === "Stream") return [singular, `${parent}/${name}`];
+  if (nested) return [singular, name, { [kinds[parentKind].singular]: parent }];
+  return [singular, name];
 }
 
 export const summaries = (params) => withQuery("/summaries", params);
+
+/** Reports whether an object exists. Unlike a GET of the object, this logs no 404 error in the browser. */
+export async function exists(target) {
+  const { total } = await api.get(summaries(target));
+  return total > 0;
+}
+
+/** Reports whether an object is in its desired state, so that there is no cause to show. */
+export const isSettled = ({ health }) => health === "healthy" || health === "idle";
 
 /** Returns an object's condition of the given type, if it has one. */
 export const conditionOf = (object, type) => object.status?.conditions?.find((c) => c.type === type);

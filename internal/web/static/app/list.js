@@ -1,14 +1,14 @@
 import { html } from "../lib/core.js";
 import { Field } from "./form.js";
 import { bytes, label, mebibytes, number, percent, sum } from "./format.js";
-import { kinds, summaries } from "./kinds.js";
+import { isSettled, kinds, summaries } from "./kinds.js";
 import { useQuery } from "./live.js";
 import { setFilters, useParams } from "./router.js";
 import { Card, healthIcons, link, Loaded, ObjectLink, pageNumber, Pager, Status, Table, Time } from "./ui.js";
 
 const pageSize = 50;
 
-// The name and status, or the capacity bars of hosts, replace these columns.
+// These server-defined columns are hidden. They would repeat the Name and Status columns or a host's capacity bars.
 const replacedColumns = [
   "NAME",
   "READY",
@@ -36,24 +36,24 @@ function cell({ name, format, default: fallback }, text) {
   return kind ? link(kind, text) : text;
 }
 
-export const kindAndParent = (s) =>
-  label(s.kind) + (s.parent ? ` ${s.kind === "Stream" ? "on" : "of"} ${s.parent}` : "");
+export function kindAndParent({ kind, parent }) {
+  if (!parent) return label(kind);
+  return `${label(kind)} ${kind === "Stream" ? "on" : "of"} ${parent}`;
+}
 
 function SummaryTable({ list, omit, empty }) {
-  const cause = (s) =>
-    s.health !== "healthy" &&
-    s.health !== "idle" &&
-    s.message &&
-    html`<div class="cause" title=${s.message}>${s.message}</div>`;
+  const cause = (s) => !isSettled(s) && s.message && html`<div class="cause" title=${s.message}>${s.message}</div>`;
   const progress = (s) => s.health === "progressing" && s.total > 0 && ` ${percent(s.done, s.total)}`;
+  const hidden = [...replacedColumns, ...omit];
+  function serverColumn(column, i) {
+    if (column.wide || hidden.includes(column.name)) return null;
+    return [label(column.name), (s) => cell(column, s.cells[i])];
+  }
   const columns = [
     ["Name", (s) => html`<${ObjectLink} to=${s} />`],
     !list.columns && ["Kind", kindAndParent],
     ["Status", (s) => html`<${Status} of=${s} />${progress(s)}${cause(s)}`],
-    ...(list.columns ?? []).map(
-      (c, i) =>
-        !c.wide && ![...replacedColumns, ...omit].includes(c.name) && [label(c.name), (s) => cell(c, s.cells[i])],
-    ),
+    ...(list.columns ?? []).map(serverColumn),
   ];
   return html`<${Table}
     columns=${columns}

@@ -44,10 +44,15 @@ export function useTask(task, deps) {
 /** Like useTask, but stops while the tab is hidden: over HTTP/1.1, all tabs share six connections. */
 export function useStream(task, deps) {
   const shown = visible.use();
-  useTask((signal) => shown && task(signal), [shown, ...deps]);
+  useTask(
+    (signal) => {
+      if (shown) task(signal);
+    },
+    [shown, ...deps],
+  );
 }
 
-/** Calls `report({online, changed})` for each line of the server's stream, and whenever that ends. */
+/** Calls `report({online, changed})` for each line of the server's stream, and on each disconnection. */
 async function follow(signal, report) {
   while (!signal.aborted) {
     const silence = new AbortController();
@@ -61,7 +66,7 @@ async function follow(signal, report) {
         report({ online: true, changed: lines.some(Boolean) });
       }
     } catch {
-      // Every end of the stream is handled below.
+      // A failure is handled like the normal end of the stream: report it and reconnect.
     }
     watchdog.stop();
     if (!signal.aborted) report({ online: false });
@@ -73,7 +78,11 @@ async function follow(signal, report) {
 function createWatchdog(expire) {
   let timer = setTimeout(expire, silenceMs);
   const stop = () => clearTimeout(timer);
-  return { stop, reset: () => (stop(), (timer = setTimeout(expire, silenceMs))) };
+  function reset() {
+    stop();
+    timer = setTimeout(expire, silenceMs);
+  }
+  return { stop, reset };
 }
 
 /** Follows the server's changes while `enabled`. To save connections, one visible tab does so for all. */
@@ -83,16 +92,27 @@ export function useLiveUpdates(enabled) {
       if (!enabled) return;
       const watchdog = createWatchdog(() => connected.set(false));
       const tabs = new BroadcastChannel("changes");
-      signal.addEventListener("abort", () => (watchdog.stop(), tabs.close()));
+      signal.addEventListener("abort", () => {
+        watchdog.stop();
+        tabs.close();
+      });
       function receive({ online, changed }) {
         watchdog.reset();
-        if (changed || (online && !connected.get())) refresh();
+        const reconnected = online && !connected.get();
+        if (changed || reconnected) refresh();
         connected.set(online);
       }
       tabs.onmessage = (event) => receive(event.data);
-      const lead = () => follow(signal, (news) => signal.aborted || (receive(news), tabs.postMessage(news)));
-      // Locks exist only in secure contexts. The request is rejected if the signal aborts it.
-      await (navigator.locks?.request("changes", { signal }, lead).catch(() => {}) ?? lead());
+      function broadcast(update) {
+        if (signal.aborted) return;
+        receive(update);
+        tabs.postMessage(update);
+      }
+      const lead = () => follow(signal, broadcast);
+      // Locks exist only in secure contexts. Elsewhere, each tab has its own stream.
+      if (!navigator.locks) return lead();
+      // Aborting the signal rejects a request that is still waiting for the lock.
+      await navigator.locks.request("changes", { signal }, lead).catch(() => {});
     },
     [enabled],
   );
@@ -117,17 +137,21 @@ export function useQuery(key, { load = api.get, poll, keep } = {}) {
       while (key && !signal.aborted) {
         wake = new AbortController();
         const started = performance.now();
-        let next = poll ?? 60000; // relative times also change
+        let next = poll ?? 60000; // Reload even without an event, to keep relative times current.
         let late = false;
-        const watchdog = createWatchdog(() => ((late = true), overdue.set(overdue.get() + 1)));
+        const watchdog = createWatchdog(() => {
+          late = true;
+          overdue.set(overdue.get() + 1);
+        });
         try {
           const data = await load(key);
           if (!signal.aborted) setState({ key, data });
         } catch (error) {
           const transient = !error.status || error.status >= 500 || [401, 429].includes(error.status);
           if (transient) next = Math.min(next, 5000);
-          if (!signal.aborted)
+          if (!signal.aborted) {
             setState((old) => ({ key, error, data: transient && old.key === key ? old.data : undefined }));
+          }
         }
         watchdog.stop();
         if (late) overdue.set(overdue.get() - 1);

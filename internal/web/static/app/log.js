@@ -27,7 +27,8 @@ export function Log({ url, read = textLog, endless }) {
         try {
           let all = [];
           for await (const batch of read(url, signal)) {
-            setLines((all = [...all, ...batch.filter(Boolean)].slice(-maxLines)));
+            all = [...all, ...batch.filter(Boolean)].slice(-maxLines);
+            setLines(all);
             setError();
           }
           if (!endless) return;
@@ -40,8 +41,14 @@ export function Log({ url, read = textLog, endless }) {
     },
     [url],
   );
-  useLayoutEffect(() => void (atEnd.current && (box.current.scrollTop = box.current.scrollHeight)), [lines]);
-  const onScroll = ({ target }) => (atEnd.current = target.scrollHeight - target.scrollTop - target.clientHeight < 24);
+  // Keep the newest line in view, unless the user has scrolled up.
+  useLayoutEffect(() => {
+    if (atEnd.current) box.current.scrollTop = box.current.scrollHeight;
+  }, [lines]);
+  function onScroll() {
+    const { scrollHeight, scrollTop, clientHeight } = box.current;
+    atEnd.current = scrollHeight - scrollTop - clientHeight < 24;
+  }
   return html`
     ${error && html`<${Notice} health="warning">${error.status ? capitalize(error.message) : "The log was interrupted. Reconnecting…"}<//>`}
     <pre class="log" role="log" aria-label="Log" tabindex="0" ref=${box} onScroll=${onScroll}>

@@ -38,15 +38,18 @@ function decodeSegment(segment) {
 function Content({ pathname }) {
   const [error] = useErrorBoundary((error) => console.error(error));
   if (error) return html`<${Page} title="Error"><${Notice}>This page could not be shown: ${error.message}<//><//>`;
-  if (pages.has(pathname)) return html`<${pages.get(pathname)} />`;
+  const FixedPage = pages.get(pathname);
+  if (FixedPage) return html`<${FixedPage} />`;
   const [first, ...rest] = pathname.split("/").slice(2).filter(Boolean).map(decodeSegment);
   const kind = Object.values(kinds).find((k) => k.plural === (first === "new" ? rest[0] : first));
-  if (kind && !can(kind.readRole))
+  if (kind && !can(kind.readRole)) {
     return html`<${Page} title=${kind.title}><${Notice}>This requires the ${kind.readRole} role.<//><//>`;
+  }
   if (kind && first === "new") return html`<${CreatePage} kind=${kind} />`;
   if (kind && rest.length === 0) return html`<${ListPage} kind=${kind} />`;
-  if (kind && rest.length === (kind.nested ? 2 : 1))
+  if (kind && rest.length === (kind.nested ? 2 : 1)) {
     return html`<${ObjectPage} target=${{ kind: kind.kind, parent: rest.at(-2), name: rest.at(-1) }} />`;
+  }
   return html`<${Page} title="Not found"
     ><${Card}
       ><${Empty}>There is no such page. <a href="/">Go to the overview.</a><//><//
@@ -86,21 +89,26 @@ const navigation = {
   ],
 };
 
+function attentionBadge({ failing = 0, warning = 0 } = {}) {
+  const total = failing + warning;
+  if (total === 0) return null;
+  const health = failing ? "failing" : "warning";
+  return html`<span class="badge end ${health}">${total}<span class="hidden"> need attention</span></span>`;
+}
+
 function Navigation({ pathname }) {
   const counts = useQuery(summaries({ limit: 1 })).data?.counts ?? {};
-  const entry = ([icon, name, href = `/ui/${kinds[name].plural}`, role = kinds[name]?.readRole ?? "view"]) => {
-    const { failing = 0, warning = 0 } = counts[name] ?? {};
+  function entry([icon, name, url, requiredRole]) {
+    const kind = kinds[name];
+    if (!can(requiredRole ?? kind?.readRole ?? "view")) return null;
+    const href = url ?? `/ui/${kind.plural}`;
     const current = `${pathname.replace("/ui/new/", "/ui/")}/`.startsWith(`${href}/`);
-    return (
-      can(role) &&
-      html`
-        <a href=${href} aria-current=${current ? "page" : undefined}>
-          <${Icon} name=${icon} />${kinds[name]?.title ?? name}
-          ${failing + warning > 0 && html`<span class="badge end ${failing ? "failing" : "warning"}">${failing + warning}<span class="hidden"> need attention</span></span>`}
-        </a>
-      `
-    );
-  };
+    return html`
+      <a href=${href} aria-current=${current ? "page" : undefined}>
+        <${Icon} name=${icon} />${kind?.title ?? name}${attentionBadge(counts[name])}
+      </a>
+    `;
+  }
   return Object.entries(navigation).map(
     ([title, entries]) => html`${title && html`<div class="group">${title}</div>`}${entries.map(entry)}`,
   );
@@ -119,7 +127,8 @@ function Drafts() {
 
 /** Says why the page may be out of date. */
 function ConnectionNotice() {
-  const [online, slow] = [connected.use(), overdue.use() > 0];
+  const online = connected.use();
+  const slow = overdue.use() > 0;
   if (online && !slow) return null;
   const [title, advice] = online
     ? ["Waiting for the server.", "If many console windows show logs, close some of them."]
@@ -130,14 +139,15 @@ function ConnectionNotice() {
 }
 
 function setTheme(theme) {
-  if (theme) localStorage.theme = document.documentElement.dataset.theme = theme;
+  if (!theme) return;
+  document.documentElement.dataset.theme = theme;
+  localStorage.theme = theme;
 }
 
 function toggleTheme() {
-  const dark =
-    (document.documentElement.dataset.theme ?? (matchMedia("(prefers-color-scheme: dark)").matches ? "dark" : "")) ===
-    "dark";
-  setTheme(dark ? "light" : "dark");
+  const preferred = matchMedia("(prefers-color-scheme: dark)").matches ? "dark" : "light";
+  const current = document.documentElement.dataset.theme ?? preferred;
+  setTheme(current === "dark" ? "light" : "dark");
 }
 
 const brand = html`<a class="brand" href="/"><img src="/static/logo.svg" alt="" />Freehold</a>`;
@@ -201,10 +211,9 @@ function Console({ user, expired }) {
   useLiveUpdates(!expired);
   // An admin can change the role, and a login in another tab changes the user.
   const { data: identity } = useQuery(expired ? null : "/auth/whoami");
-  useEffect(
-    () => identity && session.set({ ...session.get(), user: identity.user, role: identity.role }),
-    [identity?.user, identity?.role],
-  );
+  useEffect(() => {
+    if (identity) session.set({ ...session.get(), user: identity.user, role: identity.role });
+  }, [identity?.user, identity?.role]);
   useEffect(() => {
     let previous = route.get().pathname;
     return route.subscribe((url) => {

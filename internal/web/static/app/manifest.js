@@ -7,7 +7,7 @@ import { cli, toYAML } from "./format.js";
 import { cliArgs, collectionPath, kinds, objectPath, pageOf } from "./kinds.js";
 import { useQuery } from "./live.js";
 import { navigate } from "./router.js";
-import { Schema } from "./schema.js";
+import { Schema, typeName } from "./schema.js";
 import { can, toast } from "./store.js";
 import { Card, Code, Diff, Disclosure, Loaded, Notice } from "./ui.js";
 
@@ -21,22 +21,25 @@ export async function lintYAML(text) {
     .map((e) => ({ line: e.linePos?.[0].line, message: e.message.replace(/ at line \d+, column [^]*/, "") }));
 }
 
-/** Also reports what cannot be sent as one JSON object without changing it. */
+/** Reports syntax errors, and valid YAML that cannot be converted to a single JSON object without loss. */
 async function lintManifest(text) {
   const problems = await lintYAML(text);
-  const add = (node, message) => void problems.push({ line: lineAt(text, node.range[0]), message });
+  const add = (node, message) => problems.push({ line: lineAt(text, node.range[0]), message });
   const [document, ...others] = parseAllDocuments(text);
   const second = others.find((other) => other.contents?.value !== null);
   if (second) add(second, "Only one object is allowed here. For several, use freehold apply -f.");
   visit(document ?? null, {
     Scalar(_, node) {
-      if (typeof node.value === "number" && !(Math.abs(node.value) <= Number.MAX_SAFE_INTEGER))
+      if (typeof node.value !== "number") return;
+      if (Number.isNaN(node.value) || Math.abs(node.value) > Number.MAX_SAFE_INTEGER) {
         add(node, "A browser cannot send this number exactly. Use the CLI, or make it a string.");
+      }
     },
     Alias(_, node, ancestors) {
       const anchor = node.resolve(document);
-      if (!anchor || ancestors.includes(anchor))
+      if (!anchor || ancestors.includes(anchor)) {
         add(node, "An alias must refer to an earlier value that does not contain it.");
+      }
     },
   });
   return problems;
@@ -44,10 +47,11 @@ async function lintManifest(text) {
 
 async function parse(text) {
   const problems = await lintManifest(text);
-  const object = problems.length === 0 && parseDocument(text).toJS();
-  if (problems.length === 0 && typeof object?.metadata !== "object")
-    problems.push({ field: "metadata", message: "is required" });
   if (problems.length > 0) throw new ApiError(400, "invalid YAML", problems);
+  const object = parseDocument(text).toJS();
+  if (typeof object?.metadata !== "object") {
+    throw new ApiError(400, "invalid YAML", [{ field: "metadata", message: "is required" }]);
+  }
   return object;
 }
 
@@ -145,11 +149,20 @@ export function ManifestEditor({ target, object }) {
   `;
 }
 
+/** Returns the initial value of a required field: its first allowed value, or else its type's zero value. */
+function blank(schema) {
+  const zeroValues = { integer: 0, boolean: false, array: [], object: {} };
+  return schema.enum?.[0] ?? zeroValues[typeName(schema)] ?? "";
+}
+
 /** Creates an object from YAML, starting with `initial` or else with the fields that its schema requires. */
 export function ManifestCreator({ kind, parent, initial }) {
-  const k = kinds[kind];
-  const blank = ({ type, enum: values }) =>
-    values?.[0] ?? { integer: 0, boolean: false, array: [], object: {} }[[type].flat()[0]] ?? "";
+  const { nested, parent: parentKind } = kinds[kind];
+  const parentField = { name: "parent", label: parentKind, kind: parentKind, value: parent, required: true };
+  function equivalent(text, { parent }) {
+    const parentLine = parent ? `${kinds[parentKind].singular}: ${parent}\n` : "";
+    return `freehold apply -f - <<'EOF'\n${parentLine}${text.trimEnd()}\nEOF`;
+  }
   const post = async (text, values, query = "") =>
     api.post(collectionPath(kind, values.parent) + query, await parse(text));
   async function save(text, values) {
@@ -166,13 +179,13 @@ export function ManifestCreator({ kind, parent, initial }) {
             name="YAML"
             creating
             source=${toYAML(initial ?? { kind, metadata: { name: "" }, spec })}
-            fields=${k.nested ? [{ name: "parent", label: k.parent, kind: k.parent, value: parent, required: true }] : []}
+            fields=${nested ? [parentField] : []}
             lint=${lintManifest}
             locate=${locate}
             preview=${async (text, values) => dryRunResult(await post(text, values, "?dryRun=true"))}
             save=${save}
             saveLabel="Create"
-            equivalent=${(text, { parent }) => `freehold apply -f - <<'EOF'\n${parent ? `${kinds[k.parent].singular}: ${parent}\n` : ""}${text.trimEnd()}\nEOF`}
+            equivalent=${equivalent}
           />
           ${fieldReference(schema)}
         `;

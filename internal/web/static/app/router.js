@@ -4,7 +4,8 @@ import { createStore } from "./store.js";
 export const route = createStore(new URL(location.href));
 
 export function navigate(url, { replace } = {}) {
-  history[replace ? "replaceState" : "pushState"](null, "", url);
+  if (replace) history.replaceState(null, "", url);
+  else history.pushState(null, "", url);
   route.set(new URL(location.href));
 }
 
@@ -28,7 +29,8 @@ addEventListener("popstate", () => route.set(new URL(location.href)));
 addEventListener("click", (event) => {
   const href = event.target.closest?.("a")?.getAttribute("href") ?? "";
   const modified = event.ctrlKey || event.metaKey || event.shiftKey || event.altKey;
-  if (!modified && !event.defaultPrevented && /^\/(ui\/|docs|\?|$)/.test(href)) {
+  const isConsolePage = /^\/(ui\/|docs|\?|$)/.test(href);
+  if (isConsolePage && !modified && !event.defaultPrevented) {
     event.preventDefault();
     navigate(href);
   }

@@ -13,12 +13,14 @@ export function Search() {
   const [active, setActive] = useState(-1);
   const q = text.trim();
   const { data } = useQuery(q ? summaries({ q, limit: 8 }) : null, { keep: true });
-  const items = (q && data?.items) || [];
+  const items = q && data ? data.items : [];
 
   useEffect(() => {
     const focus = (event) => {
       const typing = event.target.closest("input, textarea, select, [contenteditable]");
-      if (!((event.key === "/" && !typing) || (event.key === "k" && (event.ctrlKey || event.metaKey)))) return;
+      const isSlash = event.key === "/" && !typing;
+      const isCtrlK = event.key === "k" && (event.ctrlKey || event.metaKey);
+      if (!isSlash && !isCtrlK) return;
       event.preventDefault();
       input.current.focus();
     };
@@ -29,6 +31,11 @@ export function Search() {
   function open(summary) {
     navigate(summary ? pageOf(summary) : withQuery("/ui/search", { q }));
     setText("");
+  }
+
+  function onInput() {
+    setText(input.current.value);
+    setActive(-1);
   }
 
   function onKeyDown(event) {
@@ -53,7 +60,7 @@ export function Search() {
         placeholder="Search everything"
         maxlength="200"
         value=${text}
-        onInput=${(event) => (setText(event.target.value), setActive(-1))}
+        onInput=${onInput}
         onKeyDown=${onKeyDown}
       />
       <kbd aria-hidden="true">/</kbd>

@@ -14,10 +14,15 @@ const logins = new BroadcastChannel("sso");
 /** The login button, if the server has a provider. `newTab` keeps this page and its input. */
 export function SSOButton({ newTab, onLogin }) {
   const [url, setURL] = useState();
-  useTask(async () => setURL((await api.get("/auth/sso").catch(() => ({}))).url), []);
+  useTask(async () => {
+    const settings = await api.get("/auth/sso").catch(() => null);
+    setURL(settings?.url);
+  }, []);
   useEffect(() => {
     logins.onmessage = (event) => onLogin(event.data);
-    return () => (logins.onmessage = null);
+    return () => {
+      logins.onmessage = null;
+    };
   });
   const { pathname, search, hash } = route.use();
   return (
@@ -37,8 +42,12 @@ export function SSOButton({ newTab, onLogin }) {
 async function start({ next, challenge }) {
   // The login's cookie must be set on the host that the provider returns to.
   const { url } = await api.get("/auth/sso");
-  if (url && new URL(url).origin !== location.origin) return location.replace(url + location.search);
-  location.replace((await api.post("/auth/sso/start", { next, challenge })).url);
+  if (url && new URL(url).origin !== location.origin) {
+    location.replace(url + location.search);
+    return;
+  }
+  const redirect = await api.post("/auth/sso/start", { next, challenge });
+  location.replace(redirect.url);
 }
 
 async function finish({ state = "", code, error, error_description: errorDescription }) {
@@ -69,7 +78,12 @@ export function SSOPage() {
   useTask(async () => {
     const { pathname, searchParams } = route.get();
     const step = pathname.endsWith("/callback") ? finish : start;
-    setState((await step(Object.fromEntries(searchParams)).catch((error) => ({ error }))) ?? {});
+    try {
+      const result = await step(Object.fromEntries(searchParams));
+      setState(result ?? {});
+    } catch (error) {
+      setState({ error });
+    }
   }, []);
   return html`<${Card}>
     <h1>${state.code ? "Log in to the CLI" : "Single sign-on"}</h1>

@@ -23,6 +23,12 @@ function setAttribute(name, value) {
 
 const modes = { name: "mode", label: "Connection", options: { tty: "Serial console", ssh: "Root shell (SSH)" } };
 
+function closeReason({ reason, wasClean }) {
+  if (reason) return reason;
+  if (wasClean) return "the session has ended";
+  return "the connection failed; check that the VM is running and its host is reachable";
+}
+
 /** The console of a VM. */
 export function Terminal({ vm }) {
   const mode = useParams().mode === "ssh" ? "ssh" : "tty";
@@ -55,25 +61,27 @@ export function Terminal({ vm }) {
         location.origin.replace("http", "ws") + path`/api/v1/virtual-machines/${vm}/console?mode=${mode}`,
       );
       socket.binaryType = "arraybuffer";
-      const write = (data) => socket.readyState === WebSocket.OPEN && socket.send(data);
+      const write = (data) => {
+        if (socket.readyState === WebSocket.OPEN) socket.send(data);
+      };
       const resize = () => write(JSON.stringify({ resize: { cols: terminal.cols, rows: terminal.rows } }));
       terminal.onData((text) => write(new TextEncoder().encode(text)));
       terminal.onResize(resize);
-      socket.onmessage = ({ data }) => typeof data !== "string" && terminal.write(new Uint8Array(data));
-      socket.onopen = () => (setState({ open: true }), resize(), terminal.focus());
-      socket.onclose = ({ reason, wasClean }) =>
-        setState({
-          closed:
-            reason ||
-            (wasClean
-              ? "the session has ended"
-              : "the connection failed; check that the VM is running and its host is reachable"),
-        });
+      socket.onmessage = ({ data }) => {
+        if (typeof data !== "string") terminal.write(new Uint8Array(data));
+      };
+      socket.onopen = () => {
+        setState({ open: true });
+        resize();
+        terminal.focus();
+      };
+      socket.onclose = (event) => setState({ closed: closeReason(event) });
 
       const observer = new ResizeObserver(() => fit.fit());
       observer.observe(parent.current);
       signal.addEventListener("abort", () => {
-        socket.onclose = socket.onmessage = null;
+        socket.onclose = null;
+        socket.onmessage = null;
         socket.close();
         observer.disconnect();
         terminal.dispose();
@@ -82,13 +90,14 @@ export function Terminal({ vm }) {
     [vm, mode, attempt],
   );
 
+  const reconnect = html`<button onClick=${() => setAttempt(attempt + 1)}>Reconnect</button>`;
   return html`
     <div class="filters" ref=${toolbar}>
       <${Field} field=${modes} value=${mode} onChange=${(mode) => setFilters({ mode })} />
       ${!state.closed && html`<${Badge} health=${state.open ? "healthy" : "progressing"}>${state.open ? "Connected" : "Connecting"}<//>`}
       <span class="muted">Press Ctrl+] to move the focus out of the terminal.</span>
     </div>
-    ${state.closed && html`<${Notice} health="warning" action=${html`<button onClick=${() => setAttempt(attempt + 1)}>Reconnect</button>`}>${capitalize(state.closed)}.<//>`}
+    ${state.closed && html`<${Notice} health="warning" action=${reconnect}>${capitalize(state.closed)}.<//>`}
     <div class="terminal-frame"><div ref=${parent}></div></div>
   `;
 }

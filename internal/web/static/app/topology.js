@@ -31,29 +31,24 @@ export function buildTopology(summaries) {
 
 const isControlPlane = (m) => m.summary.labels[labels.role] === "controlplane";
 
-/** Returns what the tenants on a group's host lose with it, as `{tenant, health, text}`. */
+/** Describes what each tenant loses if the host of `group` goes down. */
 export function tenantImpact(groups, group) {
   const everywhere = groups.flatMap((g) => g.members);
   const tenants = new Set(group.members.map((m) => m.tenant).filter(Boolean));
   return [...tenants].map((tenant) => {
     const members = everywhere.filter((m) => m.tenant === tenant);
-    const planes = members.filter(isControlPlane);
+    const controlPlanes = members.filter(isControlPlane);
     const workers = members.filter((m) => !isControlPlane(m));
     const lost = (list) => list.filter((m) => group.members.includes(m)).length;
-    const remaining = planes.filter(
+    const remaining = controlPlanes.filter(
       (m) => !group.members.includes(m) && !["failing", "idle"].includes(m.summary.health),
     );
-    const quorum = remaining.length > planes.length / 2;
-    const losses = [
-      [planes, "control plane"],
-      [workers, "worker"],
-    ]
-      .filter(([list]) => lost(list))
-      .map(([list, noun]) => `${lost(list)} of ${count(list.length, noun)}`);
-    return {
-      tenant,
-      health: quorum ? "warning" : "failing",
-      text: `loses ${losses.join(" and ")}; ${quorum ? "etcd keeps its quorum, and the API stays up unless its endpoint is on this host" : "etcd has no quorum, so the Kubernetes API is down"}`,
-    };
+    const quorum = remaining.length > controlPlanes.length / 2;
+    const loss = (list, noun) => (lost(list) > 0 ? [`${lost(list)} of ${count(list.length, noun)}`] : []);
+    const losses = [...loss(controlPlanes, "control plane"), ...loss(workers, "worker")];
+    const outcome = quorum
+      ? "etcd keeps its quorum, and the API stays up unless its endpoint is on this host"
+      : "etcd has no quorum, so the Kubernetes API is down";
+    return { tenant, health: quorum ? "warning" : "failing", text: `loses ${losses.join(" and ")}; ${outcome}` };
   });
 }

@@ -33,26 +33,34 @@ export const ObjectLink = ({ to, tab }) =>
 export const link = (kind, name, parent) => name && html`<${ObjectLink} to=${{ kind, name, parent }} />`;
 
 const clock = createStore(Date.now());
-setInterval(() => document.hidden || clock.set(Date.now()), 5000);
+setInterval(() => {
+  if (!document.hidden) clock.set(Date.now());
+}, 5000);
 
 /** A time relative to now. With `age`, it omits "ago". */
 export function Time({ value, age }) {
   clock.use();
   const date = new Date(value);
-  if (!(date > 0)) return null;
-  const seconds = (Date.now() - date) / 1000;
-  const text = age ? duration(seconds) : seconds < -60 ? `in ${duration(-seconds)}` : `${duration(seconds)} ago`;
+  const ms = date.getTime();
+  // An unset time is either missing or Go's zero time, which is before 1970.
+  if (Number.isNaN(ms) || ms <= 0) return null;
+  const seconds = (Date.now() - ms) / 1000;
+  const relative = seconds < -60 ? `in ${duration(-seconds)}` : `${duration(seconds)} ago`;
+  const text = age ? duration(seconds) : relative;
   return html`<time datetime=${value} title=${date.toLocaleString()}>${text}</time>`;
 }
 
 export const time = (value) => value && html`<${Time} value=${value} />`;
 
 export function Page({ title, status, crumbs = [], description, actions, children }) {
-  useEffect(() => void (document.title = `${title} · Freehold`), [title]);
+  useEffect(() => {
+    document.title = `${title} · Freehold`;
+  }, [title]);
+  const trail = crumbs.map(([text, href]) => html`<a href=${href}>${text}</a>`);
   return html`
     <header class="page-header">
       <div>
-        ${crumbs.length > 0 && html`<nav class="crumbs" aria-label="Breadcrumbs">${crumbs.map(([text, href]) => html`<a href=${href}>${text}</a>`)}</nav>`}
+        ${crumbs.length > 0 && html`<nav class="crumbs" aria-label="Breadcrumbs">${trail}</nav>`}
         <div class="row">
           <h1>${title}</h1>
           ${status}
@@ -91,8 +99,10 @@ export const Notice = ({ health = "failing", action, children }) => html`
 /** Renders `children(data)` for the result of useQuery, and its error unless the connection is lost. */
 export function Loaded({ query: { data, error }, children }) {
   const online = connected.use();
+  // While offline, a banner already explains why the data is stale.
+  const showError = online || data === undefined;
   return html`
-    ${error && (online || data === undefined) && html`<${Notice}>${capitalize(error.message)}<//>`}
+    ${error && showError && html`<${Notice}>${capitalize(error.message)}<//>`}
     ${data === undefined ? !error && html`<div class="empty loading">Loading…</div>` : children(data)}
   `;
 }
@@ -160,7 +170,9 @@ export const tags = (labels) =>
 /** A bar for `value` of `max`, as a percentage unless it has a `format`. With `limit`, its color warns as it fills up. */
 export function Bar({ name, value = 0, max, format, limit }) {
   const share = max ? value / max : 0;
-  const health = limit && share >= 0.95 ? "failing" : limit && share >= 0.8 ? "warning" : "progressing";
+  let health = "progressing";
+  if (limit && share >= 0.95) health = "failing";
+  else if (limit && share >= 0.8) health = "warning";
   return html`
     <div class="bar ${health}">
       <div>
@@ -173,14 +185,20 @@ export function Bar({ name, value = 0, max, format, limit }) {
 }
 
 /** A sequence of steps, of which the one at index `current` is in progress. */
-export const Steps = ({ steps, current, failed }) => html`
-  <ol class="steps">
-    ${steps.map((step, i) => {
-      const health = i < current ? "healthy" : i > current ? "idle" : failed ? "failing" : "progressing";
-      return html`<li aria-current=${i === current ? "step" : undefined}><${Badge} health=${health}>${step}<//></li>`;
-    })}
-  </ol>
-`;
+export function Steps({ steps, current, failed }) {
+  function health(i) {
+    if (i < current) return "healthy";
+    if (i > current) return "idle";
+    return failed ? "failing" : "progressing";
+  }
+  const items = steps.map(
+    (step, i) =>
+      html`<li aria-current=${i === current ? "step" : undefined}><${Badge} health=${health(i)}>${step}<//></li>`,
+  );
+  return html`<ol class="steps">
+    ${items}
+  </ol>`;
+}
 
 export function Code({ text }) {
   const [copied, setCopied] = useState();
@@ -201,16 +219,17 @@ export function Code({ text }) {
 export const Equivalent = ({ text }) =>
   html`<div class="equivalent"><span class="muted">Equivalent</span><${Code} text=${text} /></div>`;
 
+const withoutFileHeader = (diff) => diff.replace(/^--- .*\n\+\+\+ .*\n/, "");
+
+function diffLines(before, after) {
+  const patch = structuredPatch("", "", before, after, "", "", { timeout: 1000 });
+  if (!patch) return ["The difference is too large to show."];
+  return patch.hunks.flatMap((hunk) => [`@@ line ${hunk.newStart}`, ...hunk.lines]);
+}
+
 /** Shows a unified diff, or the difference between the texts `before` and `after`. */
 export function Diff({ unified, before, after }) {
-  const lines = unified
-    ?.replace(/^--- .*\n\+\+\+ .*\n/, "")
-    .trimEnd()
-    .split("\n") ??
-    structuredPatch("", "", before, after, "", "", { timeout: 1000 })?.hunks.flatMap((hunk) => [
-      `@@ line ${hunk.newStart}`,
-      ...hunk.lines,
-    ]) ?? ["The difference is too large to show."];
+  const lines = unified === undefined ? diffLines(before, after) : withoutFileHeader(unified).trimEnd().split("\n");
   if (lines.length === 0) return html`<${Empty}>No differences.<//>`;
   const classes = { "+": "added", "-": "removed", "@": "muted" };
   return html`<pre class="diff" tabindex="0">

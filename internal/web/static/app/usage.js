@@ -20,8 +20,14 @@ export function Usage({ vms }) {
         if (usage) samples.set(vm, { ...usage, time: Date.now() / 1000 });
       }
       const pairs = [...samples].filter(([vm]) => previous.has(vm)).map(([vm, sample]) => [previous.get(vm), sample]);
-      // Counters restart when a VM starts or moves.
-      const rate = (counter) => sum(pairs, ([a, b]) => Math.max(0, counter(b) - counter(a) || 0) / (b.time - a.time));
+      const rate = (counter) =>
+        sum(pairs, ([before, after]) => {
+          const from = counter(before);
+          const to = counter(after);
+          if (from === undefined || to === undefined) return 0;
+          // A counter returns to zero when its VM starts or moves.
+          return Math.max(0, to - from) / (after.time - before.time);
+        });
       const point = {
         time: Date.now() / 1000,
         cpu: rate((u) => u.cpu_seconds),
@@ -36,36 +42,41 @@ export function Usage({ vms }) {
       await delay(Math.max(2000, 200 * samples.size), signal);
     }
   }, []);
-  const of = (name) => points.map((point) => point[name]);
+  const valuesOf = (name) => points.map((point) => point[name]);
   const perSecond = (n) => `${bytes(n)}/s`;
   return html`
     <div class="grid">
-      <${Chart} title="CPU" times=${of("time")} format=${number} series=${[["CPUs in use", "blue", of("cpu")]]} />
+      <${Chart}
+        title="CPU"
+        times=${valuesOf("time")}
+        format=${number}
+        series=${[["CPUs in use", "blue", valuesOf("cpu")]]}
+      />
       <${Chart}
         title="Memory"
-        times=${of("time")}
+        times=${valuesOf("time")}
         binary
         format=${bytes}
-        series=${[["On the host, with QEMU", "blue", of("memory")]]}
+        series=${[["On the host, with QEMU", "blue", valuesOf("memory")]]}
       />
       <${Chart}
         title="Disk"
-        times=${of("time")}
+        times=${valuesOf("time")}
         binary
         format=${perSecond}
         series=${[
-          ["Read", "blue", of("read")],
-          ["Written", "green", of("written")],
+          ["Read", "blue", valuesOf("read")],
+          ["Written", "green", valuesOf("written")],
         ]}
       />
       <${Chart}
         title="Network"
-        times=${of("time")}
+        times=${valuesOf("time")}
         binary
         format=${perSecond}
         series=${[
-          ["Received", "blue", of("received")],
-          ["Sent", "green", of("sent")],
+          ["Received", "blue", valuesOf("received")],
+          ["Sent", "green", valuesOf("sent")],
         ]}
       />
     </div>

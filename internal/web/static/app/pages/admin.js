@@ -9,6 +9,8 @@ import { useParams } from "../router.js";
 import { can } from "../store.js";
 import { Badge, Card, Code, Facts, Loaded, Notice, Page, pageNumber, Pager, Table, time } from "../ui.js";
 
+const msPerDay = 24 * 60 * 60 * 1000;
+
 const roleField = {
   name: "role",
   label: "Role",
@@ -47,11 +49,12 @@ function Tokens({ user }) {
         attributes: { min: 1, max: 3650 },
       },
     ],
-    equivalent: (v) => cli("create", "token", v.name || "NAME", { user, ttl: `${v.days * 24}h` }),
+    equivalent: (values) =>
+      cli("create", "token", values.name || "NAME", { user, ttl: `${Number(values.days) * 24}h` }),
     async submit({ name, days }) {
       const { token } = await api.post(url, {
         metadata: { name },
-        spec: { expiresAt: new Date(Date.now() + days * 864e5) },
+        spec: { expiresAt: new Date(Date.now() + Number(days) * msPerDay).toJSON() },
       });
       return html`<${Code} text=${token} />${secretNotice}`;
     },
@@ -74,7 +77,13 @@ function Tokens({ user }) {
   return html`
     <${Card} title="API tokens" actions=${html`<${ActionButton} small action=${issue} />`}>
       <${Loaded} query=${query}
-        >${(rows) => html`<${Table} columns=${columns} rows=${rows} rowKey=${(t) => t.metadata.name} empty="A token lets a script act as this user." />`}<//
+        >${(rows) =>
+          html`<${Table}
+            columns=${columns}
+            rows=${rows}
+            rowKey=${(t) => t.metadata.name}
+            empty="A token lets a script act as this user."
+          />`}<//
       >
     <//>
   `;
@@ -173,10 +182,16 @@ export function StatusPage() {
   return html`
     <${Page} title="Server status">
       <${Loaded} query=${useQuery("/status", { poll: 5000 })}>
-        ${({ version: v, startedAt, fingerprint, components }) => html`
+        ${({ version, startedAt, fingerprint, components }) => html`
           <${Card} title="Server">
             <${Facts}
-              of=${{ Version: v.version, Started: time(startedAt), Platform: `${v.platform}, ${v.goVersion}`, OpenTofu: v.openTofu, Certificate: fingerprint }}
+              of=${{
+                Version: version.version,
+                Started: time(startedAt),
+                Platform: `${version.platform}, ${version.goVersion}`,
+                OpenTofu: version.openTofu,
+                Certificate: fingerprint,
+              }}
             />
           <//>
           <${Card} title="Components"><${Table} columns=${columns} rows=${components} /><//>
@@ -190,7 +205,7 @@ const userForm = {
   fields: [nameField, roleField, { ...passwordField("password", "Password"), path: "spec.password" }],
   submitLabel: "Create user",
   submit: ({ name, role, password }) => create("User", { metadata: { name }, spec: { role, password } }),
-  equivalent: (v) => cli("create", "user", v.name || "NAME", { role: v.role }),
+  equivalent: (values) => cli("create", "user", values.name || "NAME", { role: values.role }),
 };
 
 const accountFacts = (sso) => sso && { "Identity provider": sso.issuer, Account: sso.username, Subject: sso.subject };
@@ -213,7 +228,7 @@ export const adminViews = {
         ...patchSpec(
           target,
           user,
-          (v) => v,
+          (values) => values,
           (spec) => [{ ...roleField, value: spec.role }],
         ),
       },
@@ -221,7 +236,7 @@ export const adminViews = {
         ...patchSpec(
           target,
           user,
-          (v) => v,
+          (values) => values,
           () => [{ ...passwordField("password", "New password"), path: "spec.password" }],
         ),
         label: "Set password",

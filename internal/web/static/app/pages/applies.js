@@ -15,19 +15,18 @@ const isActive = (apply) => ["queued", "running"].includes(apply.result);
 const planSummary = ({ add = 0, change = 0, destroy = 0 }) =>
   `${add} to add, ${change} to change, ${destroy} to destroy`;
 
-const approve = (tenant, apply) =>
-  apply.result === "blocked" && {
-    label: "Approve plan",
-    primary: true,
-    danger: html`These resources will be destroyed or replaced, and their data will be lost:
-      <ul>
-        ${apply.blocked.map((address) => html`<li><code>${address}</code></li>`)}
-      </ul>`,
-    confirm: tenant,
-    submit: () => api.post(path`/tenants/${tenant}/applies`, { approve: apply.planId }),
-    equivalent: () => cli("approve", tenant, apply.planId),
-    done: "The plan is approved.",
-  };
+const approve = (tenant, apply) => ({
+  label: "Approve plan",
+  primary: true,
+  danger: html`These resources will be destroyed or replaced, and their data will be lost:
+    <ul>
+      ${apply.blocked.map((address) => html`<li><code>${address}</code></li>`)}
+    </ul>`,
+  confirm: tenant,
+  submit: () => api.post(path`/tenants/${tenant}/applies`, { approve: apply.planId }),
+  equivalent: () => cli("approve", tenant, apply.planId),
+  done: "The plan is approved.",
+});
 
 const cancel = (tenant, apply) =>
   isActive(apply) && {
@@ -37,13 +36,12 @@ const cancel = (tenant, apply) =>
     equivalent: () => cli("cancel", "apply", apply.id, { tenant }),
   };
 
-const retry = (tenant, apply) =>
-  !["succeeded", "blocked"].includes(apply.result) && {
-    label: "Retry now",
-    visible: true,
-    run: () => api.post(path`/tenants/${tenant}/applies`, {}),
-    done: "An apply was requested.",
-  };
+const retry = (tenant) => ({
+  label: "Retry now",
+  visible: true,
+  run: () => api.post(path`/tenants/${tenant}/applies`, {}),
+  done: "An apply was requested.",
+});
 
 const plan = (tenant) => ({
   label: "Plan",
@@ -90,14 +88,25 @@ function Progress({ tenant, apply, title, actions }) {
   `;
 }
 
+/** Returns the action that the latest apply calls for, if any. */
+function nextAction(tenant, apply, tenantBlocked) {
+  if (isActive(apply)) return cancel(tenant, apply);
+  if (apply.result === "blocked") return tenantBlocked && approve(tenant, apply);
+  return apply.result !== "succeeded" && retry(tenant);
+}
+
 /** The applies tab of a tenant. */
 export function Applies({ target: { name: tenant }, object }) {
   const latest = useQuery(path`/tenants/${tenant}/applies?limit=1`).data?.items[0];
   const blocked = conditionOf(object, "Blocked")?.status === "True";
-  const next = latest && (cancel(tenant, latest) || (blocked && approve(tenant, latest)) || retry(tenant, latest));
+  const next = latest && nextAction(tenant, latest, blocked);
   const actions = html`<${Actions} of=${[{ ...plan(tenant), visible: true }, next]} />`;
   return html`
-    ${latest ? html`<${Progress} tenant=${tenant} apply=${latest} title="Latest apply" actions=${actions} />` : html`<div class="row">${actions}</div>`}
+    ${
+      latest
+        ? html`<${Progress} tenant=${tenant} apply=${latest} title="Latest apply" actions=${actions} />`
+        : html`<div class="row">${actions}</div>`
+    }
     <${ObjectList}
       kind="Apply"
       filter=${{ parent: tenant }}

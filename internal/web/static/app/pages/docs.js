@@ -6,9 +6,10 @@ import { useParams } from "../router.js";
 import { Schema } from "../schema.js";
 import { Card, Code, Disclosure, Empty, Loaded, Page, Table } from "../ui.js";
 
-function Operation({ operation: o, components }) {
+function Operation({ operation, components }) {
   const body = (title, { description, content }) => {
-    const [type, { schema } = {}] = Object.entries(content ?? {})[0] ?? [];
+    const [type] = Object.keys(content ?? {});
+    const schema = content?.[type]?.schema;
     return html`<h3>${title} <span class="muted">${type ?? description}</span></h3>
       <${Schema} schema=${schema} components=${components} />`;
   };
@@ -18,38 +19,42 @@ function Operation({ operation: o, components }) {
     ["Type", (p) => p.schema?.enum?.join(" | ") ?? [p.schema?.type].flat()[0]],
     ["Description", (p) => p.description],
   ];
-  const access = o["x-access"];
+  const access = operation["x-access"];
   const request = [
-    `curl -X ${o.method}`,
+    `curl -X ${operation.method}`,
     access !== "public" && '-H "Authorization: Bearer $TOKEN"',
-    o.requestBody && `-H "Content-Type: ${Object.keys(o.requestBody.content)[0]}" --data-binary @FILE`,
-    `"${location.origin}${o.path}"`,
+    operation.requestBody && `-H "Content-Type: ${Object.keys(operation.requestBody.content)[0]}" --data-binary @FILE`,
+    `"${location.origin}${operation.path}"`,
   ];
   return html`
     <div class="padded">
-      <p>${o.description} ${access !== "public" && `Requires the ${access} role.`}</p>
+      <p>${operation.description} ${access !== "public" && `Requires the ${access} role.`}</p>
       <${Code} text=${request.filter(Boolean).join(" ")} />
-      ${o.parameters?.length > 0 && html`<${Table} columns=${columns} rows=${o.parameters} />`}
-      ${o.requestBody && body("Request", o.requestBody)}
-      ${Object.entries(o.responses).map(([status, response]) => body(status === "default" ? "Error" : `Response ${status}`, response))}
+      ${operation.parameters?.length > 0 && html`<${Table} columns=${columns} rows=${operation.parameters} />`}
+      ${operation.requestBody && body("Request", operation.requestBody)}
+      ${Object.entries(operation.responses).map(([status, response]) => body(status === "default" ? "Error" : `Response ${status}`, response))}
     </div>
   `;
 }
 
 function Reference({ document: { paths, components } }) {
   const words = (useParams().q ?? "").toLowerCase().split(/\s+/);
+  function matches({ method, path, summary, tags }) {
+    const text = `${method} ${path} ${summary} ${tags}`.toLowerCase();
+    return words.every((word) => text.includes(word));
+  }
   const operations = Object.entries(paths)
     .flatMap(([path, methods]) =>
-      Object.entries(methods).map(([method, o]) => ({ ...o, path, method: method.toUpperCase() })),
+      Object.entries(methods).map(([method, operation]) => ({ ...operation, path, method: method.toUpperCase() })),
     )
-    .filter((o) => words.every((word) => `${o.method} ${o.path} ${o.summary} ${o.tags}`.toLowerCase().includes(word)));
-  const groups = [...groupBy(operations, (o) => o.tags?.[0] ?? "Other")].sort(([a], [b]) => a.localeCompare(b));
-  const entry = (o) => html`
-    <${Disclosure}
-      key=${o.operationId}
-      summary=${html`<span class="method ${o.method}">${o.method}</span> <code>${o.path}</code> <span class="muted">${o.summary}</span>`}
-    >
-      <${Operation} operation=${o} components=${components.schemas} />
+    .filter(matches);
+  const byTag = groupBy(operations, ({ tags }) => tags?.[0] ?? "Other");
+  const groups = [...byTag].sort(([a], [b]) => a.localeCompare(b));
+  const heading = ({ method, path, summary }) =>
+    html`<span class="method ${method}">${method}</span> <code>${path}</code> <span class="muted">${summary}</span>`;
+  const entry = (operation) => html`
+    <${Disclosure} key=${operation.operationId} summary=${heading(operation)}>
+      <${Operation} operation=${operation} components=${components.schemas} />
     <//>
   `;
   if (groups.length === 0) return html`<${Card}><${Empty}>No operation matches this filter.<//><//>`;
@@ -58,16 +63,14 @@ function Reference({ document: { paths, components } }) {
 
 export function DocsPage() {
   const [query, setQuery] = useState({});
-  useTask(
-    (signal) =>
-      fetch("/openapi.json", { signal })
-        .then((r) => r.json())
-        .then(
-          (data) => setQuery({ data }),
-          (error) => setQuery({ error }),
-        ),
-    [],
-  );
+  useTask(async (signal) => {
+    try {
+      const response = await fetch("/openapi.json", { signal });
+      setQuery({ data: await response.json() });
+    } catch (error) {
+      setQuery({ error });
+    }
+  }, []);
   return html`
     <${Page}
       title="API reference"

@@ -32,10 +32,10 @@ export const addHost = {
   primary: true,
   intro: "Creates a single-use join token for a VM host.",
   fields: [labelsField],
-  equivalent: (v) => cli("create", "host-token", { labels: labelsFlag(v.labels) }),
-  async submit(v) {
+  equivalent: (values) => cli("create", "host-token", { labels: labelsFlag(values.labels) }),
+  async submit(values) {
     const instructions = await joinInstructions("host");
-    const { status } = await api.post("/host-tokens", { metadata: metadataOf(v), spec: {} });
+    const { status } = await api.post("/host-tokens", { metadata: metadataOf(values), spec: {} });
     return instructions(["metald", "join"], { token: status.token }, "metald serve");
   },
 };

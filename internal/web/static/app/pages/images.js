@@ -14,14 +14,14 @@ const uploadFile = (image, name, file, { signal, onProgress }) =>
     onProgress: (value, max) => onProgress({ name: "Uploaded", value, max, format: bytes }),
   });
 
-const from = (source) => (v) => v.source === source;
+const from = (source) => (values) => values.source === source;
 
-function manifest(v) {
-  const rootfs = { url: v.source === "url" ? v.url : undefined, sha256: v.sha256 || undefined };
+function manifest(values) {
+  const rootfs = { url: values.source === "url" ? values.url : undefined, sha256: values.sha256 || undefined };
   return {
     kind: "Image",
-    metadata: { name: v.name },
-    spec: v.source === "snapshot" ? { snapshot: v.snapshot } : { rootfs },
+    metadata: { name: values.name },
+    spec: values.source === "snapshot" ? { snapshot: values.snapshot } : { rootfs },
   };
 }
 
@@ -63,24 +63,24 @@ const imageForm = {
       label: "SHA-256",
       path: "spec.rootfs.sha256",
       help: "If set, the file is verified.",
-      when: (v) => v.source !== "snapshot",
+      when: (values) => values.source !== "snapshot",
     },
   ],
   submitLabel: "Create image",
-  equivalent: (v) =>
-    cli("create", "image", v.name || "NAME", {
-      [v.source]: v.source === "file" ? v.file?.name : v[v.source],
-      sha256: v.source !== "snapshot" && v.sha256,
+  equivalent: (values) =>
+    cli("create", "image", values.name || "NAME", {
+      [values.source]: values.source === "file" ? values.file?.name : values[values.source],
+      sha256: values.source !== "snapshot" && values.sha256,
     }),
-  async submit(v, context) {
-    const image = manifest(v);
-    if (v.source !== "file") return create("Image", image);
+  async submit(values, context) {
+    const image = manifest(values);
+    if (values.source !== "file") return create("Image", image);
     await api.post("/images", image);
     // The image's page can repeat a failed upload.
-    await uploadFile(v.name, "rootfs", v.file, context).catch((error) =>
-      toast(`Image ${v.name}: ${error.message}`, "failing"),
+    await uploadFile(values.name, "rootfs", values.file, context).catch((error) =>
+      toast(`Image ${values.name}: ${error.message}`, "failing"),
     );
-    if (!context.signal.aborted) navigate(pageOf({ kind: "Image", name: v.name }));
+    if (!context.signal.aborted) navigate(pageOf({ kind: "Image", name: values.name }));
   },
 };
 
@@ -122,7 +122,7 @@ export const imageViews = {
             label: `Upload ${name}`,
             visible: true,
             fields: [{ name: "file", label: "File", type: "file", required: true }],
-            submit: (v, context) => uploadFile(target.name, name, v.file, context),
+            submit: (values, context) => uploadFile(target.name, name, values.file, context),
           },
       ),
     ],

@@ -10,22 +10,18 @@ import { useParams } from "../router.js";
 import { can } from "../store.js";
 import { Badge, Card, Facts, link, Loaded, Notice, Steps, Table } from "../ui.js";
 
-const tenantOf = (m) => m.metadata.labels?.[labels.tenant];
+const tenantOf = (machine) => machine.metadata.labels?.[labels.tenant];
 
-export const machineTitle = (m) => m.status.network?.hostname || m.spec.managementAddress || m.metadata.name;
+export const machineTitle = (machine) =>
+  machine.status.network?.hostname || machine.spec.managementAddress || machine.metadata.name;
 
 function hardwareOf({ status: { hardware = {} } }) {
   const { processors = [], memoryModules = [], blockDevices = [] } = hardware;
   if (processors.length === 0) return "Not observed";
   const disks = blockDevices.map((d) => bytes(d.size)).join(" + ");
-  return [
-    count(
-      sum(processors, (p) => p.coreCount),
-      "core",
-    ),
-    mebibytes(sum(memoryModules, (m) => m.sizeMb)),
-    disks,
-  ].join(" · ");
+  const cores = sum(processors, (processor) => processor.coreCount);
+  const memory = sum(memoryModules, (module) => module.sizeMb);
+  return [count(cores, "core"), mebibytes(memory), disks].join(" · ");
 }
 
 const stages = ["initializing", "installing", "configuring", "ready"];
@@ -33,31 +29,33 @@ const stages = ["initializing", "installing", "configuring", "ready"];
 /** The stage of a machine: as steps while it joins its tenant, and otherwise as a badge. */
 export function Stage({ machine: { status } }) {
   const current = stages.indexOf(status.stage || "initializing");
-  if (status.stage === "ready")
+  if (status.stage === "ready") {
     return html`<${Badge} health=${status.connected ? "healthy" : "failing"}
       >${status.connected ? "Ready" : "Disconnected"}<//
     >`;
-  if (current < 0)
+  }
+  if (current < 0) {
     return html`<${Badge} health=${status.stage === "off" ? "failing" : "progressing"}>${label(status.stage)}<//>`;
+  }
   return html`<${Steps} steps=${stages.map(label)} current=${current} />`;
 }
 
 const withPort = (address) => (address?.includes(":") ? address : `${address}:50000`);
 
 /**
- * Returns a form control that gives unassigned machines, and those at the addresses `include`, one
- * of `roles` ({role: text}). Its value maps addresses to roles.
+ * Returns a form control that assigns one of `roles` ({role: text}) to each machine. It lists the machines
+ * without a tenant, and those whose address is in `include`. Its value maps addresses to roles.
  */
 export function machinePicker(roles, include = []) {
   return function MachinePicker({ value, onChange }) {
     const query = useQuery("/machines", { load: listAll });
     const address = ({ spec }) =>
       include.find((a) => withPort(a) === withPort(spec.managementAddress)) ?? spec.managementAddress;
-    const select = (m) => html`
+    const select = (machine) => html`
       <select
-        aria-label="Role of ${address(m)}"
-        value=${value[address(m)] ?? ""}
-        onInput=${(e) => onChange({ ...value, [address(m)]: e.target.value })}
+        aria-label="Role of ${address(machine)}"
+        value=${value[address(machine)] ?? ""}
+        onInput=${(e) => onChange({ ...value, [address(machine)]: e.target.value })}
       >
         ${Object.entries({ "": "Not used", ...roles }).map(([role, text]) => html`<option value=${role}>${text}</option>`)}
       </select>
@@ -66,17 +64,18 @@ export function machinePicker(roles, include = []) {
       ["Role", select],
       [
         "Address",
-        (m) => html`${address(m)} ${!m.status.connected && html`<${Badge} health="warning">Not connected<//>`}`,
+        (machine) =>
+          html`${address(machine)} ${!machine.status.connected && html`<${Badge} health="warning">Not connected<//>`}`,
       ],
-      ["Hostname", (m) => m.status.network?.hostname],
+      ["Hostname", (machine) => machine.status.network?.hostname],
       ["Hardware", hardwareOf],
     ];
     // A listed address may have no machine, for example after that machine has moved.
     const available = (all) => [
       ...include
-        .filter((a) => !all.some((m) => address(m) === a))
+        .filter((a) => !all.some((machine) => address(machine) === a))
         .map((a) => ({ spec: { managementAddress: a }, status: {} })),
-      ...all.filter((m) => !tenantOf(m) || include.includes(address(m)) || value[address(m)]),
+      ...all.filter((machine) => !tenantOf(machine) || include.includes(address(machine)) || value[address(machine)]),
     ];
     const empty = html`No machine is available. <a href="/ui/machines">Register machines</a> first.`;
     return html`<${Card}
@@ -98,15 +97,15 @@ export const registerMachine = {
     { name: "address", label: "Address", path: "spec.managementAddress", required: true, placeholder: "10.0.0.9" },
     labelsField,
   ],
-  submit: (v) => create("Machine", { metadata: metadataOf(v), spec: { managementAddress: v.address } }),
-  equivalent: (v) => cli("create", "machine", { address: v.address, labels: labelsFlag(v.labels) }),
+  submit: (values) => create("Machine", { metadata: metadataOf(values), spec: { managementAddress: values.address } }),
+  equivalent: (values) => cli("create", "machine", { address: values.address, labels: labelsFlag(values.labels) }),
 };
 
 const scanNetwork = {
   label: "Scan network",
   intro: "Registers every machine that is running Talos in maintenance mode.",
   fields: [{ name: "cidr", label: "Network", required: true, placeholder: "10.0.0.0/24" }, labelsField],
-  equivalent: (v) => cli("discover", v.cidr || "CIDR", { labels: labelsFlag(v.labels) }),
+  equivalent: (values) => cli("discover", values.cidr || "CIDR", { labels: labelsFlag(values.labels) }),
   async submit({ cidr, labels }, { signal, onProgress }) {
     const response = await send(
       "POST",
@@ -128,19 +127,19 @@ const scanNetwork = {
   },
 };
 
-function Overview({ object: m }) {
-  const { hardware = {}, network = {}, ...s } = m.status;
+function Overview({ object: machine }) {
+  const { hardware = {}, network = {}, ...status } = machine.status;
   const facts = {
-    Stage: tenantOf(m) ? html`<${Stage} machine=${m} />` : s.maintenance && "Maintenance mode",
-    Address: m.spec.managementAddress,
-    Role: roleNames[m.metadata.labels?.[labels.role]],
-    "Node group": link("NodeGroup", m.metadata.labels?.[labels.nodeGroup], tenantOf(m)),
-    Talos: s.talosVersion,
-    Kubernetes: s.kubernetesVersion,
-    Platform: s.platform,
-    "Secure Boot": s.secureBoot ? "On" : "Off",
-    Extensions: s.schematic?.extensions?.join(", "),
-    "Last error": s.lastError,
+    Stage: tenantOf(machine) ? html`<${Stage} machine=${machine} />` : status.maintenance && "Maintenance mode",
+    Address: machine.spec.managementAddress,
+    Role: roleNames[machine.metadata.labels?.[labels.role]],
+    "Node group": link("NodeGroup", machine.metadata.labels?.[labels.nodeGroup], tenantOf(machine)),
+    Talos: status.talosVersion,
+    Kubernetes: status.kubernetesVersion,
+    Platform: status.platform,
+    "Secure Boot": status.secureBoot ? "On" : "Off",
+    Extensions: status.schematic?.extensions?.join(", "),
+    "Last error": status.lastError,
   };
   const components = {
     CPUs: hardware.processors?.map((p) => html`<div>${p.description} (${count(p.coreCount, "core")})</div>`),
@@ -176,9 +175,9 @@ function Overview({ object: m }) {
   `;
 }
 
-const machinePath = (m) => path`/tenants/${tenantOf(m)}/machines/${m.metadata.name}`;
+const machinePath = (machine) => path`/tenants/${tenantOf(machine)}/machines/${machine.metadata.name}`;
 
-function Logs({ object: m }) {
+function Logs({ object: machine }) {
   const { service } = useParams();
   const options = {
     "": "machined",
@@ -190,7 +189,7 @@ function Logs({ object: m }) {
   };
   return html`
     <${Filters} fields=${[{ name: "service", label: "Service", options }]} />
-    <${Log} url=${withQuery(`${machinePath(m)}/logs`, { service, tail: 500, follow: true })} endless />
+    <${Log} url=${withQuery(`${machinePath(machine)}/logs`, { service, tail: 500, follow: true })} endless />
   `;
 }
 
@@ -198,20 +197,20 @@ export const machineViews = {
   Machine: {
     Overview,
     listActions: () => [scanNetwork, registerMachine],
-    tabs: (m) => tenantOf(m) && { logs: ["Logs", Logs] },
-    actions: (_, m) => [
-      tenantOf(m) && {
+    tabs: (machine) => tenantOf(machine) && { logs: ["Logs", Logs] },
+    actions: (_, machine) => [
+      tenantOf(machine) && {
         label: "Restart",
-        title: `Restart ${machineTitle(m)}`,
+        title: `Restart ${machineTitle(machine)}`,
         intro: "The machine is drained and then reboots. Its pods are evicted.",
-        submit: () => api.post(`${machinePath(m)}/restart`),
-        equivalent: () => cli("restart", "machine", m.metadata.name),
+        submit: () => api.post(`${machinePath(machine)}/restart`),
+        equivalent: () => cli("restart", "machine", machine.metadata.name),
       },
     ],
-    deletion: (target, m) =>
-      tenantOf(m)
+    deletion: (target, machine) =>
+      tenantOf(machine)
         ? {
-            danger: `The machine leaves the tenant ${tenantOf(m)} and is unregistered. It is reset, which erases its data; if it is lost, its disk keeps the tenant's secrets.`,
+            danger: `The machine leaves the tenant ${tenantOf(machine)} and is unregistered. It is reset, which erases its data; if it is lost, its disk keeps the tenant's secrets.`,
             confirm: target.title,
             fields: [
               { name: "scaleDown", type: "checkbox", label: "Scale its node group down instead of replacing it" },
@@ -222,7 +221,7 @@ export const machineViews = {
                 when: () => can("admin"),
               },
             ],
-            submit: ({ scaleDown, force }) => api.delete(withQuery(machinePath(m), { scaleDown, force })),
+            submit: ({ scaleDown, force }) => api.delete(withQuery(machinePath(machine), { scaleDown, force })),
           }
         : { danger: "The machine's registration and labels will be deleted. The machine itself is not changed." },
   },

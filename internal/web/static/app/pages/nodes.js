@@ -4,7 +4,7 @@ import { api, withQuery } from "../api.js";
 import { unlessChanged } from "../conflicts.js";
 import { ActionButton } from "../form.js";
 import { cli, label, labelsFlag, parseLabels, toYAML } from "../format.js";
-import { createPage, objectPath, summaries } from "../kinds.js";
+import { createPage, exists, objectPath } from "../kinds.js";
 import { ObjectCard } from "../list.js";
 import { useQuery } from "../live.js";
 import { can } from "../store.js";
@@ -23,8 +23,8 @@ export const addNode = {
   primary: true,
   intro: "Registers a Linux machine that runs streams, and creates its enrollment token.",
   fields: [{ ...nameField, path: "node_id" }, labelsField],
-  submit: (v) => enroll("/nodes", { node_id: v.name, labels: parseLabels(v.labels) }),
-  equivalent: (v) => cli("create", "node", v.name || "NAME", { labels: labelsFlag(v.labels) }),
+  submit: (values) => enroll("/nodes", { node_id: values.name, labels: parseLabels(values.labels) }),
+  equivalent: (values) => cli("create", "node", values.name || "NAME", { labels: labelsFlag(values.labels) }),
 };
 
 function Overview({ target: { name: parent }, object: node }) {
@@ -52,7 +52,10 @@ function Overview({ target: { name: parent }, object: node }) {
 
 function NodeConfig({ target: { name: parent } }) {
   const target = { kind: "Stream", parent, name: nodeConfigName };
-  const load = async (url) => ((await api.get(summaries(target))).total > 0 ? api.get(url) : {});
+  async function load(url) {
+    const configured = await exists(target);
+    return configured ? api.get(url) : {};
+  }
   return html`<${Loaded} query=${useQuery(objectPath(target), { load })}
     >${(object) => html`<${Config} target=${target} object=${object} />`}<//
   >`;
@@ -60,8 +63,10 @@ function NodeConfig({ target: { name: parent } }) {
 
 function editLabels(target, node) {
   const removed = Object.fromEntries(Object.keys(node.labels).map((name) => [name, null]));
-  const changes = (v) =>
-    Object.entries({ ...removed, ...parseLabels(v.labels) }).filter(([name, value]) => node.labels[name] !== value);
+  const changes = (values) =>
+    Object.entries({ ...removed, ...parseLabels(values.labels) }).filter(
+      ([name, value]) => node.labels[name] !== value,
+    );
   return {
     label: "Edit labels",
     visible: true,
@@ -76,16 +81,17 @@ function editLabels(target, node) {
     ],
     submit: unlessChanged(target, node, {
       format: ({ labels }) => toYAML(labels),
-      conflicts: (seen, latest, v) => changes(v).some(([name]) => seen.labels[name] !== latest.labels[name]),
-      write: (_, v) => api.patch(objectPath(target), { labels: Object.fromEntries(changes(v)) }, "application/json"),
+      conflicts: (seen, latest, values) => changes(values).some(([name]) => seen.labels[name] !== latest.labels[name]),
+      write: (_, values) =>
+        api.patch(objectPath(target), { labels: Object.fromEntries(changes(values)) }, "application/json"),
     }),
-    equivalent: (v) =>
+    equivalent: (values) =>
       cli(
         "label",
         "node",
         target.name,
         { overwrite: true },
-        ...changes(v).map(([name, value]) => (value === null ? `${name}-` : `${name}=${value}`)),
+        ...changes(values).map(([name, value]) => (value === null ? `${name}-` : `${name}=${value}`)),
       ),
   };
 }

@@ -33,39 +33,39 @@ function FirstSteps({ counts }) {
   const has = (kind) => total(counts[kind]) > 0;
   const create = (kind, label) => ({ label, href: createPage(kind), role: kinds[kind].writeRole });
   const paths = [
-    [
-      "boxes",
-      "Run Kubernetes",
-      "Boot machines into Talos maintenance mode, and form a cluster from them.",
-      [
+    {
+      icon: "boxes",
+      title: "Run Kubernetes",
+      text: "Boot machines into Talos maintenance mode, and form a cluster from them.",
+      steps: [
         ["Machine", registerMachine],
         ["Tenant", create("Tenant", "Create tenant")],
       ],
-    ],
-    [
-      "monitor",
-      "Run virtual machines",
-      "Join Linux hosts, add a disk image, and let the server place VMs.",
-      [
+    },
+    {
+      icon: "monitor",
+      title: "Run virtual machines",
+      text: "Join Linux hosts, add a disk image, and let the server place VMs.",
+      steps: [
         ["Host", addHost],
         ["Image", create("Image", "Create image")],
         ["VirtualMachine", create("VirtualMachine", "Create VM")],
       ],
-    ],
-    [
-      "workflow",
-      "Run streams",
-      "Enroll a node, and run data pipelines or processes on it.",
-      [
+    },
+    {
+      icon: "workflow",
+      title: "Run streams",
+      text: "Enroll a node, and run data pipelines or processes on it.",
+      steps: [
         ["Node", addNode],
         ["Stream", create("Stream", "Create stream")],
       ],
-    ],
+    },
   ];
   return html`
     <${Card} title="First steps">
       <div class="first-steps">
-        ${paths.map(([icon, title, text, steps]) => {
+        ${paths.map(({ icon, title, text, steps }) => {
           const next = steps.find(([kind]) => !has(kind))?.[0];
           return html`
             <div>
@@ -124,15 +124,21 @@ function problem(s) {
 const work = (s) =>
   html`${message(s)}${s.total > 0 && html`<${Bar} name="Progress" value=${s.done} max=${s.total} />`}`;
 
+function serverProblem({ name, message }) {
+  const details = html`<a class="button" href="/ui/status">Server status</a>`;
+  return html`<${Notice} action=${details}><strong>Server: ${label(name)}.</strong> ${message}<//>`;
+}
+
 export function OverviewPage() {
   const query = useQuery(summaries({ limit: 1 }));
   const hosts = useQuery("/hosts", { load: listAll }).data ?? [];
   const assigned = useQuery(summaries({ kind: "Machine", labelSelector: labels.tenant, limit: 1 })).data?.total;
   const failing = useQuery("/status", { poll: 15000 }).data?.components.filter((c) => c.status !== "ok") ?? [];
   const attention = { health: "failing,warning", sort: "health" };
+  const recentKinds = overviewKinds().filter((k) => kinds[k].readRole === "view" && k !== "Provider");
   return html`
     <${Page} title="Overview" description="What differs from the desired state, why, and what to do about it.">
-      ${failing.map((c) => html`<${Notice} action=${html`<a class="button" href="/ui/status">Server status</a>`}><strong>Server: ${label(c.name)}.</strong> ${c.message}<//>`)}
+      ${failing.map(serverProblem)}
       <${Loaded} query=${query}>
         ${({ counts }) => html`
           ${["Tenant", "VirtualMachine", "Stream"].every((kind) => !total(counts[kind])) && html`<${FirstSteps} counts=${counts} />`}
@@ -165,7 +171,7 @@ export function OverviewPage() {
               <//>
               <${Feed}
                 title="Recent changes"
-                params=${{ kind: overviewKinds().filter((k) => kinds[k].readRole === "view" && k !== "Provider"), sort: "updated", limit: 8 }}
+                params=${{ kind: recentKinds, sort: "updated", limit: 8 }}
                 more=${{ sort: "updated" }}
                 empty="Nothing has changed yet."
               />

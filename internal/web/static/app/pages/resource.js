@@ -17,7 +17,7 @@ import { api, withQuery } from "../api.js";
 import { discardDrafts, drafts, draftsOn } from "../drafts.js";
 import { ActionButton, Actions } from "../form.js";
 import { capitalize, label, total, toYAML } from "../format.js";
-import { createPage, kinds, objectPath, pageOf, summaries } from "../kinds.js";
+import { createPage, isSettled, kinds, objectPath, pageOf, summaries } from "../kinds.js";
 import { ObjectList } from "../list.js";
 import { useQuery } from "../live.js";
 import { ManifestCreator, ManifestEditor } from "../manifest.js";
@@ -64,54 +64,66 @@ const views = {
   ...vmViews,
 };
 
-function listActions(k, parent) {
-  const creatable = views[k.kind]?.New || k.verbs.includes("create");
-  const href = createPage(k.kind, { parent });
+function listActions(info, parent) {
+  const creatable = views[info.kind]?.New || info.verbs.includes("create");
+  const href = createPage(info.kind, { parent });
   return (
-    views[k.kind]?.listActions?.() ?? [
-      creatable && { label: `Create ${k.noun}`, href, role: k.writeRole, primary: true },
+    views[info.kind]?.listActions?.() ?? [
+      creatable && { label: `Create ${info.noun}`, href, role: info.writeRole, primary: true },
     ]
   );
 }
 
-export function ListPage({ kind: k }) {
+export function ListPage({ kind: info }) {
   const { parent } = useParams();
-  const within = k.parent && parent;
-  const plural = k.title.replace(/^.[a-z]/, (s) => s.toLowerCase());
+  const within = info.parent && parent;
+  const plural = info.title.replace(/^.[a-z]/, (s) => s.toLowerCase());
   const description = within
-    ? html`Only those of the ${kinds[k.parent].noun} ${link(k.parent, within)}. <a href="/ui/${k.plural}">Show all</a>`
-    : k.description;
+    ? html`Only those of the ${kinds[info.parent].noun} ${link(info.parent, within)}.
+        <a href="/ui/${info.plural}">Show all</a>`
+    : info.description;
   return html`
-    <${Page} title=${k.title} description=${description} actions=${html`<${Actions} of=${listActions(k, parent)} />`}>
+    <${Page}
+      title=${info.title}
+      description=${description}
+      actions=${html`<${Actions} of=${listActions(info, parent)} />`}
+    >
       <${ObjectList}
-        Below=${views[k.kind]?.BelowList}
-        kind=${k.kind}
+        Below=${views[info.kind]?.BelowList}
+        kind=${info.kind}
         filter=${{ parent: within }}
-        empty=${within ? `The ${kinds[k.parent].noun} ${within} has no ${plural}, or does not exist.` : `There are no ${plural} yet.`}
+        empty=${within ? `The ${kinds[info.parent].noun} ${within} has no ${plural}, or does not exist.` : `There are no ${plural} yet.`}
       />
     <//>
   `;
 }
 
-export function CreatePage({ kind: k }) {
+export function CreatePage({ kind: info }) {
   const { parent, yaml } = useParams();
-  const Form = views[k.kind]?.New;
-  const generic = k.verbs.includes("create");
-  const toggle = Form && generic && { label: yaml ? "Use the form" : "Write YAML", href: withParams({ yaml: !yaml }) };
-  const New = Form && !(yaml && generic) ? Form : generic && ManifestCreator;
+  const Form = views[info.kind]?.New;
+  const acceptsYAML = info.verbs.includes("create");
+  const toggle = Form &&
+    acceptsYAML && { label: yaml ? "Use the form" : "Write YAML", href: withParams({ yaml: !yaml }) };
+  const wantsYAML = yaml || !Form;
+  const New = acceptsYAML && wantsYAML ? ManifestCreator : Form;
   const draft = yaml ? drafts.get()[withParams({ yaml: false })] : undefined;
-  const initial = draft && views[k.kind]?.manifest?.(draft.values, draft.text);
-  let content = html`<${New}
-    key=${withParams({})}
-    kind=${k.kind}
-    parent=${draft?.values.tenant ?? parent}
-    initial=${initial}
-  />`;
-  if (!New) content = html`<${Notice}>This kind cannot be created here.<//>`;
-  if (!can(k.writeRole)) content = html`<${Notice}>This requires the ${k.writeRole} role.<//>`;
+  const initial = draft && views[info.kind]?.manifest?.(draft.values, draft.text);
+  let content;
+  if (!can(info.writeRole)) {
+    content = html`<${Notice}>This requires the ${info.writeRole} role.<//>`;
+  } else if (!New) {
+    content = html`<${Notice}>This kind cannot be created here.<//>`;
+  } else {
+    content = html`<${New}
+      key=${withParams({})}
+      kind=${info.kind}
+      parent=${draft?.values.tenant ?? parent}
+      initial=${initial}
+    />`;
+  }
   return html`<${Page}
-    title="Create ${k.noun}"
-    crumbs=${[[k.title, `/ui/${k.plural}`]]}
+    title="Create ${info.noun}"
+    crumbs=${[[info.title, `/ui/${info.plural}`]]}
     actions=${html`<${Actions} of=${[toggle]} />`}
     >${content}<//
   >`;
@@ -124,22 +136,22 @@ async function load(target) {
 }
 
 export function ObjectPage({ target }) {
-  const k = kinds[target.kind];
-  const view = views[k.kind] ?? {};
+  const info = kinds[target.kind];
+  const view = views[info.kind] ?? {};
   const params = useParams();
   const query = useQuery(pageOf(target), { load: () => load(target) });
   const { summary, object } = query.data ?? {};
   const parent = summary?.parent ?? target.parent;
   const crumbs = parent
     ? [
-        [kinds[k.parent].title, `/ui/${kinds[k.parent].plural}`],
-        [parent, pageOf({ kind: k.parent, name: parent })],
-        [k.title, withQuery(`/ui/${k.plural}`, { parent })],
+        [kinds[info.parent].title, `/ui/${kinds[info.parent].plural}`],
+        [parent, pageOf({ kind: info.parent, name: parent })],
+        [info.title, withQuery(`/ui/${info.plural}`, { parent })],
       ]
-    : [[k.title, `/ui/${k.plural}`]];
+    : [[info.title, `/ui/${info.plural}`]];
   if (!object) {
     const missing = () =>
-      html`<${Card}><${Empty}>The ${k.noun} ${target.name} does not exist. It may have been deleted.<//><//
+      html`<${Card}><${Empty}>The ${info.noun} ${target.name} does not exist. It may have been deleted.<//><//
         ><${OrphanedDrafts} />`;
     return html`<${Page} title=${target.name} crumbs=${crumbs}><${Loaded} query=${query}>${missing}<//><//>`;
   }
@@ -147,14 +159,18 @@ export function ObjectPage({ target }) {
   const tabs = {
     "": ["Overview", Overview],
     ...view.tabs?.(object),
-    yaml: ["YAML", k.schemaPath ? ManifestEditor : WholeObject],
+    yaml: ["YAML", info.schemaPath ? ManifestEditor : WholeObject],
     events: ["Events", view.Events ?? Events],
   };
   const current = Object.hasOwn(tabs, params.tab) ? params.tab : "";
   const Tab = tabs[current][1];
   const named = { ...target, title: summary.title };
-  const deletion = view.deletion ? view.deletion(named, object) : k.verbs.includes("delete") && {};
+  const deletion = view.deletion ? view.deletion(named, object) : info.verbs.includes("delete") && {};
   const actions = [...(view.actions?.(target, object) ?? []), deletion && deleteAction(named, deletion)];
+  const tabLinks = Object.entries(tabs).map(
+    ([id, [title]]) =>
+      html`<a key=${id} href=${pageOf(target, id)} aria-current=${id === current ? "page" : undefined}>${title}</a>`,
+  );
   return html`
     <${Page}
       title=${summary.title ?? target.name}
@@ -163,9 +179,7 @@ export function ObjectPage({ target }) {
       actions=${html`<${Actions} of=${actions} />`}
     >
       <${Loaded} query=${query}>${() => html`<${Cause} summary=${summary} tab=${current} />`}<//>
-      <nav class="tabs" aria-label="Sections">
-        ${Object.entries(tabs).map(([id, [title]]) => html`<a key=${id} href=${pageOf(target, id)} aria-current=${id === current ? "page" : undefined}>${title}</a>`)}
-      </nav>
+      <nav class="tabs" aria-label="Sections">${tabLinks}</nav>
       <${Tab} key=${current} target=${target} object=${object} summary=${summary} />
     <//>
   `;
@@ -186,11 +200,9 @@ function OrphanedDrafts() {
 
 const WholeObject = ({ object }) => html`<${Card}><${Code} text=${toYAML(object)} /><//>`;
 
-const hasCause = ({ health }) => health !== "healthy" && health !== "idle";
-
 /** Says why an object differs from its desired state, and what to do about it. */
 function Cause({ summary, tab: current }) {
-  if (!hasCause(summary)) return null;
+  if (isSettled(summary)) return null;
   const { advice, text, tab, href } = summary.health === "progressing" ? {} : remedy(summary);
   if (!summary.message && !advice) return null;
   return html`
@@ -213,6 +225,16 @@ const DesiredAndObserved = ({ object }) => html`
   </div>
 `;
 
+/** Reports whether the overview lists a condition. The YAML tab has all of them. */
+function isNoteworthy({ type, status, message }, summary) {
+  if (message) {
+    const shownAsCause = !isSettled(summary) && message === summary.message;
+    return !shownAsCause;
+  }
+  // Normally, Ready is the only condition that is true.
+  return type === "Ready" ? status !== "True" : status === "True";
+}
+
 function Overview(props) {
   const { target, object, summary } = props;
   const Content = views[target.kind]?.Overview ?? DesiredAndObserved;
@@ -223,10 +245,7 @@ function Overview(props) {
     ["Message", (c) => c.message],
     ["Changed", (c) => time(c.lastTransitionTime)],
   ];
-  // Conditions that have nothing to report, or that repeat the cause above, are in the YAML tab.
-  const conditions = object.status?.conditions?.filter((c) =>
-    c.message ? !hasCause(summary) || c.message !== summary.message : (c.type === "Ready") !== (c.status === "True"),
-  );
+  const conditions = object.status?.conditions?.filter((condition) => isNoteworthy(condition, summary));
   const { parent } = kinds[target.kind];
   const facts = {
     [parent]: link(parent, summary.parent),
@@ -241,6 +260,18 @@ function Overview(props) {
   `;
 }
 
+function eventTitle(type, previous, object) {
+  if (type === "ADDED") return "Created";
+  if (type !== "MODIFIED") return "Deleted";
+  if (previous && previous.metadata.generation !== object.metadata.generation) return "The desired state changed";
+  const before = previous?.status?.conditions ?? [];
+  const changes = (object.status?.conditions ?? [])
+    .filter((c) => c.status === "True" || c.message)
+    .filter((c) => !before.some((old) => old.type === c.type && old.status === c.status && old.message === c.message))
+    .map(({ type, status, message }) => (message ? `${type} is ${status}: ${message}` : `${type} is ${status}`));
+  return changes.join("; ") || "Updated";
+}
+
 /** Returns the recent changes of an object, newest first, each with the text before and after it. */
 async function loadEvents(url) {
   const { items } = await api.get(url);
@@ -249,18 +280,8 @@ async function loadEvents(url) {
   return items
     .map(({ type, object }, i) => {
       const previous = items[i - 1]?.object;
-      const before = previous?.status?.conditions ?? [];
-      const changed = (object.status?.conditions ?? []).filter(
-        (c) =>
-          (c.status === "True" || c.message) &&
-          !before.some((b) => b.type === c.type && b.status === c.status && b.message === c.message),
-      );
-      let title =
-        changed.map((c) => `${c.type} is ${c.status}${c.message ? `: ${c.message}` : ""}`).join("; ") || "Updated";
-      if (previous && previous.metadata.generation !== object.metadata.generation) title = "The desired state changed";
-      if (type !== "MODIFIED") title = type === "ADDED" ? "Created" : "Deleted";
       return {
-        title,
+        title: eventTitle(type, previous, object),
         metadata: object.metadata,
         diff: () => ({ before: previous ? text(previous) : "", after: text(object) }),
       };
@@ -272,20 +293,27 @@ async function loadEvents(url) {
 const EventDiff = ({ event }) => html`<${Diff} ...${event.diff()} />`;
 
 function Events({ target }) {
-  const k = kinds[target.kind];
-  const query = useQuery(k.verbs.includes("watch") ? `${objectPath(target)}/events` : null, { load: loadEvents });
+  const info = kinds[target.kind];
+  const watchable = info.verbs.includes("watch");
+  const query = useQuery(watchable ? `${objectPath(target)}/events` : null, { load: loadEvents });
   const columns = [
     ["Time", (e) => time(e.metadata.updatedAt)],
     ["Change", (e) => html`<${Disclosure} summary=${e.title}><${EventDiff} event=${e} /><//>`],
   ];
-  const resource = [k.kind.toLowerCase(), target.parent, target.name].filter(Boolean).join("/");
+  const resource = [info.kind.toLowerCase(), target.parent, target.name].filter(Boolean).join("/");
   return html`
     ${
-      k.verbs.includes("watch") &&
+      watchable &&
       html`
         <${Card} title="Recent changes">
           <${Loaded} query=${query}
-            >${(events) => html`<${Table} columns=${columns} rows=${events} rowKey=${(e) => e.metadata.resourceVersion} empty="No recent changes." />`}<//
+            >${(events) =>
+              html`<${Table}
+                columns=${columns}
+                rows=${events}
+                rowKey=${(e) => e.metadata.resourceVersion}
+                empty="No recent changes."
+              />`}<//
           >
         <//>
       `
@@ -295,8 +323,7 @@ function Events({ target }) {
         ? html`<${Card} title="Requests" actions=${html`<a href=${withQuery("/ui/audit", { resource })}>Audit log</a>`}
             ><${AuditTable} params=${{ resource, page_size: 20 }}
           /><//>`
-        : !k.verbs.includes("watch") &&
-          html`<${Card}><${Empty}>Only the audit log has the history of this object.<//><//>`
+        : !watchable && html`<${Card}><${Empty}>Only the audit log has the history of this object.<//><//>`
     }
   `;
 }
@@ -308,12 +335,12 @@ export function KindsPage() {
       <${Loaded} query=${query}>
         ${({ counts }) => {
           const columns = [
-            ["Name", (k) => html`<a href="/ui/${k.plural}">${k.title}</a>`],
-            ["Objects", (k) => total(counts[k.kind])],
-            ["Description", (k) => k.description],
+            ["Name", (info) => html`<a href="/ui/${info.plural}">${info.title}</a>`],
+            ["Objects", (info) => total(counts[info.kind])],
+            ["Description", (info) => info.description],
           ];
           const rows = Object.values(kinds)
-            .filter((k) => counts[k.kind])
+            .filter((info) => counts[info.kind])
             .sort((a, b) => a.title.localeCompare(b.title));
           return html`<${Card}><${Table} columns=${columns} rows=${rows} /><//>`;
         }}

@@ -56,19 +56,21 @@ const New = () => html`
       },
     ]}
     lint=${lintConfig}
-    save=${(config, v) => create("Rollout", manifest(v, config))}
+    save=${(config, values) => create("Rollout", manifest(values, config))}
     saveLabel="Start rollout"
-    equivalent=${(config, v) => toYAML(manifest(v, config))}
+    equivalent=${(config, values) => toYAML(manifest(values, config))}
   />
 `;
 
 /** Returns a label for each wave that has nodes. */
 function waveLabels({ canary = "1", waves = [] }, total) {
-  const size = (amount) =>
-    Math.min(total, String(amount).endsWith("%") ? Math.ceil((parseInt(amount) * total) / 100) : Number(amount));
+  function size(amount) {
+    const nodes = amount.endsWith("%") ? Math.ceil((parseInt(amount) * total) / 100) : Number(amount);
+    return Math.min(total, nodes);
+  }
   const labels = [];
   let covered = 0;
-  for (const [i, end] of [canary, ...waves, total].map(size).entries()) {
+  for (const [i, end] of [canary, ...waves, "100%"].map(size).entries()) {
     if (end <= covered) continue;
     labels.push(`${i === 0 ? "Canary" : `Wave ${labels.length + 1}`}: ${count(end - covered, "node")}`);
     covered = end;

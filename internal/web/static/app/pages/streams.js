@@ -6,7 +6,7 @@ import { ConflictError, unlessChanged, withLatest } from "../conflicts.js";
 import { SourceEditor } from "../editor.js";
 import { ActionButton } from "../form.js";
 import { bytes, cli, count, duration, label, number, toYAML } from "../format.js";
-import { cliArgs, objectPath, pageOf, summaries } from "../kinds.js";
+import { cliArgs, exists, objectPath, pageOf } from "../kinds.js";
 import { Filters } from "../list.js";
 import { useQuery } from "../live.js";
 import { Log } from "../log.js";
@@ -57,7 +57,8 @@ const unlessRedeployed = (target, stream, write) =>
   });
 
 function ConfigDiff({ from, to }) {
-  const [before, after] = [useConfig(from), useConfig(to)];
+  const before = useConfig(from);
+  const after = useConfig(to);
   return html`<${Loaded} query=${before}
     >${(a) => html`<${Loaded} query=${after}>${(b) => html`<${Diff} before=${a.content} after=${b.content} />`}<//>`}<//
   >`;
@@ -73,23 +74,30 @@ const publish = async (engine, content) => (await api.post("/config-versions", {
 function New({ parent }) {
   async function save(content, { node, name, engine }) {
     const target = { kind: "Stream", parent: node, name };
-    if (/^\.\.?$/.test(name)) throw fieldError("name", "must start with a letter or digit"); // a URL cannot contain it
-    if ((await api.get(summaries(target))).total > 0) throw fieldError("name", `already exists on ${node}`);
+    // The server cannot reject "." and "..", because the browser removes them from the URL.
+    if (/^\.\.?$/.test(name)) throw fieldError("name", "must start with a letter or digit");
+    if (await exists(target)) throw fieldError("name", `already exists on ${node}`);
     const desired = { state: "running", config_version: await publish(engine, content) };
     await setDesired(target, desired, { headers: { "If-None-Match": "*" } }).catch(async (error) => {
-      // A removed stream keeps its generation.
-      const existing = error.status === 412 && (await api.get(objectPath(target)));
+      if (error.status !== 412) throw error;
+      // A removed stream still exists, in the state "absent". Only such a stream may be replaced.
+      const existing = await api.get(objectPath(target));
       if (existing.desired?.state !== "absent") throw error;
       return setDesired(target, desired, ifUnchanged(existing));
     });
     navigate(pageOf(target));
   }
+  const fields = [
+    { ...nameField, path: "stream_id" },
+    { name: "node", label: "Node", kind: "Node", value: parent, required: true },
+    engineField,
+  ];
   return html`
     <${SourceEditor}
       name="Configuration"
       creating
       source=${exampleConfig}
-      fields=${[{ ...nameField, path: "stream_id" }, { name: "node", label: "Node", kind: "Node", value: parent, required: true }, engineField]}
+      fields=${fields}
       lint=${lintConfig}
       save=${save}
       saveLabel="Create stream"
@@ -98,22 +106,21 @@ function New({ parent }) {
   `;
 }
 
+function componentBadge({ healthy, connected }) {
+  if (healthy) return html`<${Badge} health="healthy">Healthy<//>`;
+  return html`<${Badge} health="failing">${connected === false ? "Disconnected" : "Failing"}<//>`;
+}
+
 function Metrics({ target }) {
   const points = useQuery(`${objectPath(target)}/metrics/history`, { poll: 5000 }).data?.items ?? [];
   const now = useQuery(`${objectPath(target)}/metrics`, { poll: 5000 }).data;
-  const of = (name) => points.map((point) => point[name]);
+  const valuesOf = (name) => points.map((point) => point[name]);
   const times = points.map((point) => new Date(point.time) / 1000);
   const rate = (n) => `${number(n)}/s`;
   const columns = [
     ["Component", (c) => html`<code>${c.label || c.path}</code>`],
     ["Type", (c) => c.type],
-    [
-      "Status",
-      (c) =>
-        html`<${Badge} health=${c.healthy ? "healthy" : "failing"}
-          >${c.healthy ? "Healthy" : c.connected === false ? "Disconnected" : "Failing"}<//
-        >`,
-    ],
+    ["Status", componentBadge],
     ["Messages", (c) => number(c.messages)],
     ["Errors", (c) => number(c.errors)],
     ["Last error", (c) => c.last_error],
@@ -130,11 +137,16 @@ function Metrics({ target }) {
         times=${times}
         format=${rate}
         series=${[
-          ["In", "blue", of("input_per_second")],
-          ["Out", "green", of("output_per_second")],
+          ["In", "blue", valuesOf("input_per_second")],
+          ["Out", "green", valuesOf("output_per_second")],
         ]}
       />
-      <${Chart} title="Errors" times=${times} format=${rate} series=${[["Errors", "red", of("errors_per_second")]]} />
+      <${Chart}
+        title="Errors"
+        times=${times}
+        format=${rate}
+        series=${[["Errors", "red", valuesOf("errors_per_second")]]}
+      />
     </div>
     <${Card} title="Components" actions=${usage}
       ><${Table} columns=${columns} rows=${now?.components ?? []} empty="The node has reported no components."
@@ -143,15 +155,23 @@ function Metrics({ target }) {
 }
 
 function Overview({ target, object: stream, summary }) {
-  const [desired, observed] = [stream.desired ?? {}, stream.observed ?? {}];
-  const compared = { State: "state", Version: "config_version", Generation: "generation" };
-  const side = (of, other) =>
-    Object.fromEntries(
-      Object.entries(compared).map(([name, field]) => [
-        name,
-        other && of[field] !== other[field] ? html`<mark>${of[field] ?? "None"}</mark>` : (of[field] ?? "None"),
-      ]),
-    );
+  const { desired, observed } = stream;
+  const desiredFacts = {
+    State: desired?.state ?? "None",
+    Version: desired?.config_version ?? "None",
+    Generation: desired?.generation ?? "None",
+  };
+  /** Returns an observed value, highlighted if it differs from the desired one. */
+  function compared(field) {
+    const value = observed?.[field] ?? "None";
+    return observed?.[field] === desired?.[field] ? value : html`<mark>${value}</mark>`;
+  }
+  const observedFacts = {
+    State: compared("state"),
+    Version: compared("config_version"),
+    Generation: compared("generation"),
+    Failure: observed?.failure && label(observed.failure.code),
+  };
   const convergence = {
     State: html`<${Badge} health=${summary.health}>${label(stream.convergence)}<//>`,
     Since: time(stream.convergence_since),
@@ -161,10 +181,8 @@ function Overview({ target, object: stream, summary }) {
   };
   return html`
     <div class="cards">
-      <${Card} title="Desired"><${Facts} of=${side(desired)} /><//>
-      <${Card} title="Observed"
-        ><${Facts} of=${{ ...side(observed, desired), Failure: observed.failure && label(observed.failure.code) }}
-      /><//>
+      <${Card} title="Desired"><${Facts} of=${desiredFacts} /><//>
+      <${Card} title="Observed"><${Facts} of=${observedFacts} /><//>
       <${Card} title="Convergence"><${Facts} of=${convergence} /><//>
     </div>
     ${!isNodeConfig(target) && html`<${Metrics} target=${target} />`}
@@ -190,18 +208,19 @@ const emptyNodeConfig = { engine: "node", content: "variables: {}\n" };
 export function Config({ target, object: stream }) {
   const version = stream.desired?.config_version;
   const query = useConfig(version);
-  if (!version && !isNodeConfig(target))
+  if (!version && !isNodeConfig(target)) {
     return html`<${Card}><${Empty}>The stream has no desired configuration.<//><//>`;
+  }
   async function save(content, base, engine) {
     async function write(latest) {
       if (latest.desired) await checkConfig(latest.desired.config_version, base);
       const next = await publish(engine, content);
-      await (isNodeConfig(target)
-        ? applyConfig(target, latest, next)
-        : setDesired(target, { state: latest.desired.state, config_version: next }, ifUnchanged(latest)));
+      if (isNodeConfig(target)) await applyConfig(target, latest, next);
+      else await setDesired(target, { state: latest.desired.state, config_version: next }, ifUnchanged(latest));
       toast(`Deploying ${next}.`);
     }
-    await (version ? withLatest(target, write) : write(stream));
+    if (version) await withLatest(target, write);
+    else await write(stream);
   }
   return html`
     ${stream.rollout && html`<p>A change here overrides the rollout ${link("Rollout", stream.rollout)} on this node.</p>`}
@@ -222,15 +241,15 @@ export function Config({ target, object: stream }) {
 }
 
 async function* readLog(url, signal) {
-  for (let after = 0; ;) {
-    const page = await (
-      await send("GET", withQuery(url, { after, limit: 500, wait: "20s" }), undefined, { signal })
-    ).json();
+  let after = 0;
+  for (;;) {
+    const response = await send("GET", withQuery(url, { after, limit: 500, wait: "20s" }), undefined, { signal });
+    const page = await response.json();
     after = page.next;
-    yield page.items.map(
-      (line) =>
-        `${new Date(line.time).toLocaleTimeString(undefined, { hourCycle: "h23" })}  ${line.source.padEnd(6)}  ${line.text}`,
-    );
+    yield page.items.map((line) => {
+      const clock = new Date(line.time).toLocaleTimeString(undefined, { hourCycle: "h23" });
+      return `${clock}  ${line.source.padEnd(6)}  ${line.text}`;
+    });
   }
 }
 
@@ -241,10 +260,16 @@ function Versions({ target, object: stream }) {
   const { data } = useQuery(
     withQuery("/operations", { node_id: target.parent, resource_id: target.name, page_size: 100 }),
   );
-  const versions = [...new Set([stream.desired, ...(data?.items ?? [])].map((o) => o?.config_version).filter(Boolean))];
-  const [from, to] = [params.from || (versions[1] ?? versions[0]), params.to || versions[0]];
-  const notes = { [stream.healthy_config_version]: " (last healthy)", [stream.desired?.config_version]: " (desired)" };
-  const options = Object.fromEntries(versions.map((version) => [version, version + (notes[version] ?? "")]));
+  const newestFirst = [stream.desired, ...(data?.items ?? [])];
+  const versions = [...new Set(newestFirst.flatMap((item) => item?.config_version || []))];
+  const from = params.from || versions[1] || versions[0];
+  const to = params.to || versions[0];
+  function describe(version) {
+    if (version === stream.desired?.config_version) return `${version} (desired)`;
+    if (version === stream.healthy_config_version) return `${version} (last healthy)`;
+    return version;
+  }
+  const options = Object.fromEntries(versions.map((version) => [version, describe(version)]));
   const deploy = (version) =>
     version !== stream.desired.config_version && {
       label: `Deploy ${version}`,

@@ -4,7 +4,7 @@ import { api, download, fieldError, listAll, path, saveLink, withQuery } from ".
 import { SourceEditor } from "../editor.js";
 import { ActionButton, PageForm } from "../form.js";
 import { bytes, cli, count, label, toYAML } from "../format.js";
-import { collectionPath, conditionOf, createPage, labels, objectPath, pageOf, roleNames, summaries } from "../kinds.js";
+import { collectionPath, conditionOf, createPage, exists, labels, objectPath, pageOf, roleNames } from "../kinds.js";
 import { ObjectCard, ObjectList } from "../list.js";
 import { delay, useQuery } from "../live.js";
 import { dryRunResult, lintYAML, update } from "../manifest.js";
@@ -14,8 +14,8 @@ import { Badge, Bar, Card, Facts, link, Loaded, ObjectLink, Steps, Table, time }
 import { Applies, applyView } from "./applies.js";
 import { machinePicker, machineTitle, picked, Stage } from "./machines.js";
 
-const onMachines = (v) => v.provider === "metal";
-const onVMs = (v) => v.provider === "atlas";
+const onMachines = (values) => values.provider === "metal";
+const onVMs = (values) => values.provider === "atlas";
 const countField = { type: "number", required: true, attributes: { min: 0, max: 1000 } };
 
 const providerField = {
@@ -40,49 +40,60 @@ const pickerField = {
   when: onMachines,
 };
 
-/** Returns the node group of a role from the values of a form. `size` is for VMs. */
-function nodeGroup(name, role, v, size) {
-  const addresses = picked(v.machines, role);
-  const spec = onVMs(v)
-    ? { count: Number(size), providerClass: "atlas", providerConfig: v.image ? { image: v.image } : undefined }
+/** Returns the node group of a role from the values of a form. `size` is its number of VMs, if it runs on VMs. */
+function nodeGroup(name, role, values, size) {
+  const addresses = picked(values.machines, role);
+  const spec = onVMs(values)
+    ? {
+        count: Number(size),
+        providerClass: "atlas",
+        providerConfig: values.image ? { image: values.image } : undefined,
+      }
     : { count: addresses.length, providerClass: "metal", providerConfig: { addresses } };
   return { kind: "NodeGroup", metadata: { name, labels: { [labels.role]: role } }, spec };
 }
 
-function tenantManifests(v) {
+function tenantManifests(values) {
   const spec = {
-    kubernetesVersion: v.kubernetesVersion,
-    talosVersion: v.talosVersion || undefined,
-    controlPlaneVIP: v.vip || undefined,
+    kubernetesVersion: values.kubernetesVersion,
+    talosVersion: values.talosVersion || undefined,
+    controlPlaneVIP: values.vip || undefined,
   };
   const groups = [
-    nodeGroup(`${v.name}-control-plane`, "controlplane", v, v.controlPlanes),
-    nodeGroup(`${v.name}-worker`, "worker", v, v.workers),
+    nodeGroup(`${values.name}-control-plane`, "controlplane", values, values.controlPlanes),
+    nodeGroup(`${values.name}-worker`, "worker", values, values.workers),
   ];
-  return [{ kind: "Tenant", metadata: metadataOf(v), spec }, ...groups.filter((g) => g.spec.count > 0)];
+  return [{ kind: "Tenant", metadata: metadataOf(values), spec }, ...groups.filter((g) => g.spec.count > 0)];
 }
 
-async function createTenant(v, { signal }) {
-  const [tenant, ...groups] = tenantManifests(v);
-  const target = { kind: "Tenant", name: v.name };
+/** Waits up to ten seconds for an object to disappear. */
+async function waitUntilDeleted(target, signal) {
+  for (let i = 0; i < 40 && !signal.aborted; i++) {
+    if (!(await exists(target))) return;
+    await delay(250, signal);
+  }
+}
+
+async function createTenant(values, { signal }) {
+  const [tenant, ...groups] = tenantManifests(values);
+  const target = { kind: "Tenant", name: values.name };
   await api.post("/tenants?dryRun=true", tenant);
   if (groups[0]?.metadata.labels[labels.role] !== "controlplane") {
-    throw fieldError(onVMs(v) ? "controlPlanes" : "machines", "at least one machine must be a control plane");
+    throw fieldError(onVMs(values) ? "controlPlanes" : "machines", "at least one machine must be a control plane");
   }
   await api.post("/tenants", tenant);
   // Node groups can be validated only once their tenant exists. If they are invalid, remove the
   // empty tenant, so that the form can be submitted again.
   try {
-    for (const group of groups) await api.post(`${collectionPath("NodeGroup", v.name)}?dryRun=true`, group);
+    for (const group of groups) await api.post(`${collectionPath("NodeGroup", values.name)}?dryRun=true`, group);
   } catch (error) {
     await api.delete(objectPath(target));
-    for (let i = 0; i < 40 && !signal.aborted && (await api.get(summaries(target))).total > 0; i++)
-      await delay(250, signal);
+    await waitUntilDeleted(target, signal);
     throw error;
   }
   for (const group of groups) {
     await api
-      .post(collectionPath("NodeGroup", v.name), group)
+      .post(collectionPath("NodeGroup", values.name), group)
       .catch((e) => toast(`Node group ${group.metadata.name} was not created: ${e.message}`, "failing"));
   }
   navigate(pageOf(target));
@@ -118,16 +129,16 @@ const tenantForm = {
   ],
   submit: createTenant,
   submitLabel: "Create tenant",
-  equivalent: (v) =>
-    tenantManifests(v)
-      .map((m, i) => toYAML(i ? { kind: m.kind, tenant: v.name, ...m } : m))
+  equivalent: (values) =>
+    tenantManifests(values)
+      .map((m, i) => toYAML(i ? { kind: m.kind, tenant: values.name, ...m } : m))
       .join("---\n"),
 };
 
 function addNodeGroup(tenant) {
-  const manifest = (v) => {
-    const machines = Object.fromEntries(picked(v.machines, "member").map((address) => [address, v.role]));
-    return nodeGroup(v.name, v.role, { ...v, machines }, v.count);
+  const manifest = (values) => {
+    const machines = Object.fromEntries(picked(values.machines, "member").map((address) => [address, values.role]));
+    return nodeGroup(values.name, values.role, { ...values, machines }, values.count);
   };
   return {
     label: "Add node group",
@@ -139,8 +150,8 @@ function addNodeGroup(tenant) {
       { ...countField, name: "count", label: "Machines", value: "1", path: "spec.count", when: onVMs },
       { ...pickerField, control: machinePicker({ member: "Add" }) },
     ],
-    submit: (v) => api.post(collectionPath("NodeGroup", tenant), manifest(v)),
-    equivalent: (v) => toYAML({ kind: "NodeGroup", tenant, ...manifest(v) }),
+    submit: (values) => api.post(collectionPath("NodeGroup", tenant), manifest(values)),
+    equivalent: (values) => toYAML({ kind: "NodeGroup", tenant, ...manifest(values) }),
   };
 }
 
@@ -149,15 +160,16 @@ const listedAddresses = ({ providerConfig = {} }) =>
 
 function scaleFields(spec) {
   const members = listedAddresses(spec);
-  if (members.length === 0)
+  if (members.length === 0) {
     return [{ ...countField, name: "count", label: "Machines", value: String(spec.count), path: "spec.count" }];
+  }
   const value = Object.fromEntries(members.map((address) => [address, "member"]));
   return [{ ...pickerField, when: undefined, value, control: machinePicker({ member: "Member" }, members) }];
 }
 
-function scaledSpec(v) {
-  if (!v.machines) return { count: Number(v.count) };
-  const addresses = picked(v.machines, "member");
+function scaledSpec(values) {
+  if (!values.machines) return { count: Number(values.count) };
+  const addresses = picked(values.machines, "member");
   return { count: addresses.length, providerConfig: { address: null, addresses: addresses.length ? addresses : null } };
 }
 
@@ -198,7 +210,13 @@ function Machines({ query }) {
   return html`
     <${Card} title="Machines">
       <${Loaded} query=${query}
-        >${(machines) => html`<${Table} columns=${columns} rows=${sorted(machines).slice(0, 100)} rowKey=${(m) => m.metadata.name} empty="No machine has been assigned yet." />`}<//
+        >${(machines) =>
+          html`<${Table}
+            columns=${columns}
+            rows=${sorted(machines).slice(0, 100)}
+            rowKey=${(m) => m.metadata.name}
+            empty="No machine has been assigned yet."
+          />`}<//
       >
     <//>
   `;
@@ -210,12 +228,13 @@ function Overview({ target: { name }, object: { spec, status } }) {
   const all = machines.data ?? [];
   const groupOf = (m) => groups.data?.find((g) => g.metadata.name === m.metadata.labels[labels.nodeGroup]);
   const running = (field, desired) => all.filter((m) => m.status[field]?.replace(/^v/, "") === desired(m)).length;
-  const check = (ok, yes, no) =>
-    html`<${Badge} health=${ok ? "healthy" : status.phase === "forming" ? "idle" : "failing"}>${ok ? yes : no}<//>`;
+  const notReadyHealth = status.phase === "forming" ? "idle" : "failing";
+  const readiness = (ready, text) =>
+    html`<${Badge} health=${ready ? "healthy" : notReadyHealth}>${ready ? text : "Not ready"}<//>`;
   const facts = {
     Endpoint: status.controlPlaneEndpoint,
-    "Kubernetes API": check(status.apiReady, "Ready", "Not ready"),
-    "Control plane": check(status.controlPlaneReady, "Ready, with quorum", "Not ready"),
+    "Kubernetes API": readiness(status.apiReady, "Ready"),
+    "Control plane": readiness(status.controlPlaneReady, "Ready, with quorum"),
     "Network plugin": spec.plugins?.cni?.type ?? "flannel",
     "Pod network": spec.podNetwork?.join(", "),
   };
@@ -250,7 +269,13 @@ function Overview({ target: { name }, object: { spec, status } }) {
     </div>
     <${Card} title="Node groups" actions=${html`<${ActionButton} small action=${addNodeGroup(name)} />`}>
       <${Loaded} query=${groups}
-        >${(rows) => html`<${Table} columns=${columns} rows=${rows} rowKey=${(g) => g.metadata.name} empty="Add a control plane to form the cluster." />`}<//
+        >${(rows) =>
+          html`<${Table}
+            columns=${columns}
+            rows=${rows}
+            rowKey=${(g) => g.metadata.name}
+            empty="Add a control plane to form the cluster."
+          />`}<//
       >
     <//>
     <${Machines} query=${machines} />
@@ -268,10 +293,10 @@ const Patches = ({ target: { name: parent } }) => html`
   />
 `;
 
-const patchManifest = (v, patch) => ({
+const patchManifest = (values, patch) => ({
   kind: "ConfigPatch",
-  metadata: { name: v.name },
-  spec: { targetRole: v.role || undefined, patch },
+  metadata: { name: values.name },
+  spec: { targetRole: values.role || undefined, patch },
 });
 
 function NewPatch({ parent }) {
@@ -280,10 +305,10 @@ function NewPatch({ parent }) {
     nameField,
     { name: "role", label: "Applies to", path: "spec.targetRole", options: { "": "All machines", ...roleNames } },
   ];
-  async function preview(patch, v) {
-    if (!v.tenant) throw fieldError("tenant", "is required");
+  async function preview(patch, values) {
+    if (!values.tenant) throw fieldError("tenant", "is required");
     return dryRunResult(
-      await api.post(`${collectionPath("ConfigPatch", v.tenant)}?dryRun=true`, patchManifest(v, patch)),
+      await api.post(`${collectionPath("ConfigPatch", values.tenant)}?dryRun=true`, patchManifest(values, patch)),
     );
   }
   return html`
@@ -294,9 +319,9 @@ function NewPatch({ parent }) {
       fields=${fields}
       lint=${lintYAML}
       preview=${preview}
-      save=${(patch, v) => create("ConfigPatch", patchManifest(v, patch), v.tenant)}
+      save=${(patch, values) => create("ConfigPatch", patchManifest(values, patch), values.tenant)}
       saveLabel="Create patch"
-      equivalent=${(patch, v) => toYAML({ kind: "ConfigPatch", tenant: v.tenant, ...patchManifest(v, patch) })}
+      equivalent=${(patch, values) => toYAML({ kind: "ConfigPatch", tenant: values.tenant, ...patchManifest(values, patch) })}
     />
   `;
 }
@@ -325,13 +350,13 @@ function Etcd({ target: { name: parent } }) {
   const take = {
     label: "Take snapshot",
     fields: [optionalName, { name: "description", label: "Description", path: "spec.description" }],
-    submit: (v) =>
+    submit: (values) =>
       api.post(collectionPath("EtcdSnapshot", parent), {
-        metadata: metadataOf(v),
-        spec: { description: v.description },
+        metadata: metadataOf(values),
+        spec: { description: values.description },
       }),
-    equivalent: (v) =>
-      cli("create", "etcd-snapshot", v.name || undefined, { tenant: parent, description: v.description }),
+    equivalent: (values) =>
+      cli("create", "etcd-snapshot", values.name || undefined, { tenant: parent, description: values.description }),
   };
   return html`
     <${ObjectCard}
@@ -385,7 +410,7 @@ export const tenantViews = {
   Tenant: {
     Overview,
     New: () => html`<${PageForm} ...${tenantForm} />`,
-    manifest: (v) => tenantManifests(v)[0],
+    manifest: (values) => tenantManifests(values)[0],
     tabs: () => ({
       machines: ["Machines", TenantMachines],
       applies: ["Applies", Applies],
@@ -398,7 +423,7 @@ export const tenantViews = {
         label: "Upgrade",
         visible: true,
         intro: "Machines are upgraded one at a time, starting with the control plane. A Talos upgrade reboots them.",
-        ...patchSpec(target, tenant, (v) => v, versionFields),
+        ...patchSpec(target, tenant, (values) => values, versionFields),
       },
       credential(target.name, "talosconfig"),
       {
@@ -454,13 +479,14 @@ export const tenantViews = {
                   path: "spec.force",
                 },
               ],
-              submit: (v) =>
+              submit: (values) =>
                 create(
                   "EtcdRestore",
-                  { metadata: {}, spec: { snapshot: target.name, force: Boolean(v.force) } },
+                  { metadata: {}, spec: { snapshot: target.name, force: Boolean(values.force) } },
                   target.parent,
                 ),
-              equivalent: (v) => cli("restore", "tenant", target.parent, { snapshot: target.name, force: v.force }),
+              equivalent: (values) =>
+                cli("restore", "tenant", target.parent, { snapshot: target.name, force: values.force }),
             },
           ]
         : [],

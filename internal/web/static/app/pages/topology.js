@@ -26,6 +26,7 @@ const useTopology = () =>
   useQuery("topology", {
     async load() {
       const summaries = await listAll("/summaries", { kind: Object.keys(icons) });
+      // Failing objects come first, then those with warnings. The others keep their order.
       const urgency = (s) => Math.min(2, Object.keys(healthIcons).indexOf(s.health));
       return buildTopology(summaries.sort((a, b) => urgency(a) - urgency(b)));
     },
@@ -67,31 +68,34 @@ function layout(groups, selected) {
     }
     y += rows.length ? 20 : box.pitch + 20;
   }
-  // Each workload is level with the middle of its members, unless that place is taken.
-  for (const w of workloads.values()) {
-    Object.assign(w, { y: (w.sources[0].y + w.sources.at(-1).y) / 2, active: w.sources.some((s) => s.active) });
+  // Center each tenant or stream on the members that it runs on. Then move it down if it overlaps the one above.
+  for (const workload of workloads.values()) {
+    workload.y = (workload.sources[0].y + workload.sources[workload.sources.length - 1].y) / 2;
+    workload.active = workload.sources.some((source) => source.active);
   }
   let free = 0;
-  for (const w of [...workloads.values()].sort((a, b) => a.y - b.y)) {
-    w.y = Math.max(w.y, free);
-    free = w.y + box.pitch;
-    boxes.push(w);
+  for (const workload of [...workloads.values()].sort((a, b) => a.y - b.y)) {
+    workload.y = Math.max(workload.y, free);
+    free = workload.y + box.pitch;
+    boxes.push(workload);
   }
   return { boxes, edges, height: Math.max(y - 20, free) };
 }
 
-function Box({ column, y, summary: s, title = s.title ?? s.name, href = s && pageOf(s), active }) {
-  const role = roleNames[s?.labels?.[labels.role]];
+function Box({ column, y, summary, active, ...overrides }) {
+  const title = overrides.title ?? summary?.title ?? summary?.name;
+  const href = overrides.href ?? (summary && pageOf(summary));
+  const role = roleNames[summary?.labels?.[labels.role]];
   const content = html`
-    ${s && html`<${Icon} name=${icons[s.kind]} />`}
+    ${summary && html`<${Icon} name=${icons[summary.kind]} />`}
     <span
       ><strong>${title}</strong
-      >${s && html`<small>${role ?? label(s.kind)} · ${label(s.reason || s.health)}</small>`}</span
+      >${summary && html`<small>${role ?? label(summary.kind)} · ${label(summary.reason || summary.health)}</small>`}</span
     >
-    ${s && html`<${Icon} name=${healthIcons[s.health]} />`}
+    ${summary && html`<${Icon} name=${healthIcons[summary.health]} />`}
   `;
   const props = {
-    class: `node ${s?.health ?? "group"} ${active ? "" : "inactive"}`,
+    class: `node ${summary?.health ?? "group"} ${active ? "" : "inactive"}`,
     style: { left: `${columnX[column]}%`, top: `${y}px` },
     title,
   };
@@ -101,10 +105,13 @@ function Box({ column, y, summary: s, title = s.title ?? s.name, href = s && pag
 function Graph({ groups, selected }) {
   const { boxes, edges, height } = layout(groups, selected);
   const curve = ([from, to]) => {
-    const [x1, x2] = [columnX[from.column] + box.width, columnX[to.column]];
-    const [y1, y2] = [from.y + box.height / 2, to.y + box.height / 2];
-    const style =
-      from.active && to.active && selected ? "selected" : from.summary?.health === "failing" ? "failing" : "";
+    const x1 = columnX[from.column] + box.width;
+    const y1 = from.y + box.height / 2;
+    const x2 = columnX[to.column];
+    const y2 = to.y + box.height / 2;
+    let style = "";
+    if (selected && from.active && to.active) style = "selected";
+    else if (from.summary?.health === "failing") style = "failing";
     return html`<path class=${style} d="M${x1} ${y1}C${(x1 + x2) / 2} ${y1} ${(x1 + x2) / 2} ${y2} ${x2} ${y2}" />`;
   };
   const id = (b) => (b.summary ? pageOf(b.summary) : `${b.title}@${b.y}`);
@@ -150,11 +157,11 @@ export function TopologyPage() {
   const page = pageNumber(params);
   const query = useTopology();
   const text = (params.q ?? "").toLowerCase();
-  const matches = ({ title, members }) =>
-    [
-      title,
-      ...members.flatMap((m) => [m.summary, m.tenant ?? [], m.streams].flat().map((s) => s.title ?? s.name)),
-    ].some((name) => name.toLowerCase().includes(text));
+  function matches({ title, members }) {
+    const objects = members.flatMap((m) => [m.summary, m.tenant ?? [], m.streams].flat());
+    const names = [title, ...objects.map((s) => s.title ?? s.name)];
+    return names.some((name) => name.toLowerCase().includes(text));
+  }
   return html`
     <${Page} title="Topology" description="What runs where. Select a host to see what is affected if it goes down.">
       <${Loaded} query=${query}>
@@ -162,13 +169,14 @@ export function TopologyPage() {
           const selected = groups.find((g) => g.host && g.title === params.host);
           const found = groups.filter(matches);
           const shown = found.slice((page - 1) * groupsPerPage, page * groupsPerPage);
+          const empty = groups.length ? "Nothing matches this filter." : "There are no hosts, tenants or nodes yet.";
           return html`
             <${Filters}
               fields=${[{ name: "q", label: "Filter", type: "search", placeholder: "Host, VM, tenant or stream" }]}
             />
             ${selected && html`<${Impact} groups=${groups} group=${selected} />`}
             <${Card}>
-              ${shown.length ? html`<${Graph} groups=${shown} selected=${selected} />` : html`<${Empty}>${groups.length ? "Nothing matches this filter." : "There are no hosts, tenants or nodes yet."}<//>`}
+              ${shown.length ? html`<${Graph} groups=${shown} selected=${selected} />` : html`<${Empty}>${empty}<//>`}
             <//>
             <${Pager} page=${page} size=${groupsPerPage} total=${found.length} />
           `;

@@ -29,24 +29,24 @@ function sizeFields({ cpuMillicores, memoryMiB, diskMiB } = {}) {
   ];
 }
 
-const sizeOf = (v) => ({
-  cpuMillicores: Math.round(v.cpus * 1000) || undefined,
-  memoryMiB: Number(v.memory) || undefined,
-  diskMiB: Number(v.disk) || undefined,
+const sizeOf = (values) => ({
+  cpuMillicores: Math.round(values.cpus * 1000) || undefined,
+  memoryMiB: Number(values.memory) || undefined,
+  diskMiB: Number(values.disk) || undefined,
 });
 
-function manifest(v) {
-  const keys = v.sshKeys.split("\n").filter((line) => line.trim());
+function manifest(values) {
+  const keys = values.sshKeys.split("\n").filter((line) => line.trim());
   const spec = {
-    [v.source]: v[v.source],
-    ...sizeOf(v),
-    placement: v.hostSelector ? { hostSelector: v.hostSelector } : undefined,
-    network: v.pool ? { addressPool: v.pool } : undefined,
+    [values.source]: values[values.source],
+    ...sizeOf(values),
+    placement: values.hostSelector ? { hostSelector: values.hostSelector } : undefined,
+    network: values.pool ? { addressPool: values.pool } : undefined,
     sshKeys: keys.length ? keys : undefined,
-    userData: v.userData || undefined,
-    streamNode: v.streamNode || undefined,
+    userData: values.userData || undefined,
+    streamNode: values.streamNode || undefined,
   };
-  return { kind: "VirtualMachine", metadata: metadataOf(v), spec };
+  return { kind: "VirtualMachine", metadata: metadataOf(values), spec };
 }
 
 function New() {
@@ -67,7 +67,7 @@ function New() {
       path: "spec.image",
       value: image,
       required: true,
-      when: (v) => v.source === "image",
+      when: (values) => values.source === "image",
     },
     {
       name: "snapshot",
@@ -76,7 +76,7 @@ function New() {
       path: "spec.snapshot",
       value: snapshot,
       required: true,
-      when: (v) => v.source === "snapshot",
+      when: (values) => values.source === "snapshot",
     },
     ...sizeFields(),
     { name: "pool", label: "Address pool", kind: "AddressPool", path: "spec.network", placeholder: "Default" },
@@ -87,9 +87,9 @@ function New() {
   ];
   return html`<${PageForm}
     fields=${fields}
-    submit=${(v) => create("VirtualMachine", manifest(v))}
+    submit=${(values) => create("VirtualMachine", manifest(values))}
     submitLabel="Create virtual machine"
-    equivalent=${(v) => toYAML(manifest(v))}
+    equivalent=${(values) => toYAML(manifest(values))}
   />`;
 }
 
@@ -126,8 +126,8 @@ const takeSnapshot = (vm) => ({
   label: "Take snapshot",
   intro: "Copies the VM's disk to the server. The VM keeps running.",
   fields: [optionalName],
-  submit: (v) => create("VMSnapshot", { metadata: metadataOf(v), spec: { virtualMachine: vm } }),
-  equivalent: (v) => cli("create", "vm-snapshot", v.name || undefined, { vm }),
+  submit: (values) => create("VMSnapshot", { metadata: metadataOf(values), spec: { virtualMachine: vm } }),
+  equivalent: (values) => cli("create", "vm-snapshot", values.name || undefined, { vm }),
 });
 
 const restore = (snapshot) => ({ label: "Restore as a new VM", href: createPage("VirtualMachine", { snapshot }) });
@@ -143,7 +143,12 @@ function Snapshots({ target }) {
   return html`
     <${Card} title="Snapshots" actions=${html`<${ActionButton} small action=${takeSnapshot(target.name)} />`}>
       <${Loaded} query=${query}
-        >${(all) => html`<${Table} columns=${columns} rows=${all.filter((s) => s.spec.virtualMachine === target.name)} empty="This VM has no snapshots." />`}<//
+        >${(all) =>
+          html`<${Table}
+            columns=${columns}
+            rows=${all.filter((s) => s.spec.virtualMachine === target.name)}
+            empty="This VM has no snapshots."
+          />`}<//
       >
     <//>
   `;
@@ -210,9 +215,12 @@ function actions(target, object) {
           options: { auto: "Live if possible", live: "Live only", cold: "Cold, with a reboot" },
         },
       ],
-      submit: (v) =>
-        create("Migration", { metadata: {}, spec: { virtualMachine: vm, host: v.host || undefined, mode: v.mode } }),
-      equivalent: (v) => cli("migrate", "vm", vm, { to: v.host, mode: v.mode }),
+      submit: (values) =>
+        create("Migration", {
+          metadata: {},
+          spec: { virtualMachine: vm, host: values.host || undefined, mode: values.mode },
+        }),
+      equivalent: (values) => cli("migrate", "vm", vm, { to: values.host, mode: values.mode }),
     },
     takeSnapshot(vm),
   ];
