@@ -2,36 +2,7 @@
 import fs from "node:fs";
 import path from "node:path";
 import esbuild from "esbuild";
-
-const iconNames =
-  `activity arrow-right-left book-open boxes camera circle-exclamation-point circle-check circle-minus cpu disc ellipsis
-  git-branch key-round layout-dashboard list loader-circle log-out menu monitor network pencil radio-tower scroll-text
-  search server sun-moon triangle-exclamation-point users waypoints workflow x`.split(/\s+/);
-const iconNodes = JSON.parse(fs.readFileSync("node_modules/lucide-static/icon-nodes.json"));
-
-const unknown = iconNames.filter((name) => !iconNodes[name]);
-if (unknown.length > 0) throw new Error(`unknown icons: ${unknown}`);
-
-const bundles = {
-  "core.js": `
-    export { h, render } from "preact";
-    export * from "preact/hooks";
-    export { html } from "htm/preact";
-    export { parseAllDocuments, parseDocument, Scalar, stringify, visit } from "yaml";
-    export { structuredPatch } from "diff";
-    export const icons = ${JSON.stringify(Object.fromEntries(iconNames.map((name) => [name, iconNodes[name]])))};`,
-  "editor.js": `
-    export { EditorState } from "@codemirror/state";
-    export { EditorView, keymap, lineNumbers } from "@codemirror/view";
-    export { defaultKeymap, history, historyKeymap } from "@codemirror/commands";
-    export { syntaxHighlighting } from "@codemirror/language";
-    export { yaml } from "@codemirror/lang-yaml";
-    export { lintGutter, setDiagnostics } from "@codemirror/lint";
-    export { classHighlighter } from "@lezer/highlight";`,
-  "terminal.js": `export { Terminal } from "@xterm/xterm"; export { FitAddon } from "@xterm/addon-fit";`,
-  "chart.js": `export { default as uPlot } from "uplot";`,
-  "styles.css": `@import "@xterm/xterm/css/xterm.css"; @import "uplot/dist/uPlot.min.css";`,
-};
+import { bundles } from "./libraries.js";
 
 const files = {};
 const packages = new Set(["node_modules/lucide-static"]);

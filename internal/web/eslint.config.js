@@ -2,7 +2,7 @@ import js from "@eslint/js";
 import globals from "globals";
 
 export default [
-  { ignores: ["static/lib"] },
+  { ignores: ["static/lib", ".typecheck"] },
   js.configs.recommended,
   { languageOptions: { globals: globals.browser } },
   {
@@ -13,7 +13,7 @@ export default [
       "no-nested-ternary": "error",
       "no-return-assign": ["error", "always"],
       "no-sequences": ["error", { allowInParentheses: false }],
-      "no-unused-expressions": "error",
+      "no-unused-expressions": ["error", { allowTaggedTemplates: true }],
       "no-void": "error",
     },
   },

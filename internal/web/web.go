@@ -40,7 +40,8 @@ func Register(api *rest.API, sessionCookie string) {
 	for _, path := range []string{"/{$}", "/ui/{path...}", "/docs"} {
 		get(path, "get-console", func(w http.ResponseWriter, r *http.Request) {
 			_, err := r.Cookie(sessionCookie)
-			// A browser withholds the cookie when it follows a link from another site.
+			// Without a cookie, the page can show the login form at once. After a link from another
+			// site, however, the browser withholds the cookie, so the page must ask the API.
 			anonymous := err != nil && r.Header.Get("Sec-Fetch-Site") != "cross-site"
 			nonce := rand.Text()
 			w.Header().Set("Content-Type", "text/html; charset=utf-8")
@@ -58,7 +59,7 @@ func Register(api *rest.API, sessionCookie string) {
 		}
 		serveFile(w, r, data)
 	})
-	document := sync.OnceValues(api.Document) // routes may still be added
+	document := sync.OnceValues(api.Document) // rendered on first use, after all routes are registered
 	get("/openapi.json", "get-openapi", func(w http.ResponseWriter, r *http.Request) {
 		data, err := document()
 		if err != nil {

@@ -15,7 +15,7 @@ func run(t *testing.T, name string, args ...string) {
 	cmd.Dir = "../../internal/web"
 	cmd.Stdout, cmd.Stderr = t.Output(), t.Output()
 	if err := cmd.Run(); err != nil {
-		t.Fatal(err)
+		t.Fatalf("%s: %v", cmd, err)
 	}
 }
 
@@ -28,6 +28,8 @@ func runBrowser(t *testing.T, file string) {
 }
 
 func TestConsoleSources(t *testing.T) { run(t, "npm", "run", "--silent", "check") }
+
+func TestConsoleMatchesAPI(t *testing.T) { run(t, "npm", "run", "--silent", "typecheck") }
 
 func TestConsoleInBrowser(t *testing.T) { runBrowser(t, "general.spec.js") }
 

@@ -1,4 +1,4 @@
-// Actions that several kinds share. See form.js for their properties.
+// Actions that several kinds share. See UI.Action for their properties.
 import { html } from "../lib/core.js";
 import { api, withQuery } from "./api.js";
 import { markChanged, rebase, unlessChanged } from "./conflicts.js";
@@ -8,8 +8,18 @@ import { cliArgs, collectionPath, kinds, objectPath, pageOf } from "./kinds.js";
 import { navigate } from "./router.js";
 import { Code, Notice } from "./ui.js";
 
+/**
+ * @typedef {object} PatchAction
+ * @property {UI.Role} [role]
+ * @property {UI.Field[]} fields
+ * @property {(values?: UI.Values) => Promise<unknown>} submit
+ * @property {(values: UI.Values) => string} equivalent
+ */
+
+/** @type {UI.Field} */
 export const nameField = { name: "name", label: "Name", path: "metadata.name", required: true };
 export const optionalName = { ...nameField, required: false, placeholder: "Generated" };
+/** @type {UI.Field} */
 export const labelsField = {
   name: "labels",
   label: "Labels",
@@ -17,22 +27,56 @@ export const labelsField = {
   placeholder: "key=value, key=value",
 };
 
-/** Returns the metadata that nameField and labelsField describe. */
+/**
+ * Returns the metadata that nameField and labelsField describe.
+ * @param {UI.Values} values
+ */
 export const metadataOf = ({ name, labels = "" }) => ({ name: name || undefined, labels: parseLabels(labels) });
 
-/** Creates an object and opens its page. */
+/**
+ * Creates an object and opens its page.
+ * @template {HTTP.Kind} K
+ * @template {HTTP.Body<"post", HTTP.CollectionRoute<K>>} B
+ * @param {K} kind
+ * @param {HTTP.Exact<B, HTTP.Body<"post", HTTP.CollectionRoute<K>>>} object
+ * @param {string} [parent]
+ */
 export async function create(kind, object, parent) {
-  const { metadata } = await api.post(collectionPath(kind, parent), object);
+  // The signature has checked the object against its kind. The rest is the same for all kinds.
+  const url = collectionPath(/** @type {string} */ (kind), parent);
+  const { metadata } = await api.post(url, /** @type {object} */ (object));
   navigate(pageOf({ kind, parent, name: metadata.name }));
 }
 
 /**
- * Returns the properties of an action that merges `change(values, spec)` into an object's spec.
- * `fieldsOf(spec)` returns its fields. Only the input that the user changed is applied, to the latest spec.
+ * Returns the properties of an action that merges the result of `change` into an object's spec. Only the
+ * input that the user changed is applied, and it is applied to the latest spec.
+ * @template Spec
+ * @template {HTTP.MergePatch<Spec>} Patch
+ * @template {UI.Values} V
+ * @overload
+ * @param {UI.Ref} target
+ * @param {HTTP.Resource & { spec: Spec }} object
+ * @param {(values: V, spec: Spec) => HTTP.Exact<Patch, Spec>} change
+ * @param {(spec: Spec) => UI.Field[]} [fieldsOf]
+ * @returns {PatchAction}
+ */
+/**
+ * Callers see only the signature above. The implementation treats all specs alike.
+ * @param {UI.Ref} target
+ * @param {HTTP.Resource} object
+ * @param {(values: UI.Values, spec: object) => object} change
+ * @param {(spec: object) => UI.Field[]} fieldsOf
+ * @returns {PatchAction}
  */
 export function patchSpec(target, object, change, fieldsOf = () => []) {
   const fields = fieldsOf(object.spec);
+  /** @type {unknown} */
   let base = initialValues(fields);
+  /**
+   * @param {UI.Values} values
+   * @param {HTTP.Resource} object
+   */
   function patchOf(values, { spec }) {
     const rebased = rebase(base, values, initialValues(fieldsOf(spec)));
     return Object.fromEntries(Object.entries(change(rebased, spec)).filter(([key, value]) => !same(value, spec[key])));
@@ -62,10 +106,17 @@ export function patchSpec(target, object, change, fieldsOf = () => []) {
   };
 }
 
-/** Returns the action that deletes an object. The values of its `fields` become query parameters. */
+/**
+ * Returns the action that deletes an object. The values of its `fields` become query parameters.
+ * @param {UI.Ref} target
+ * @param {Partial<UI.DialogAction>} options
+ * @returns {UI.DialogAction}
+ */
 export function deleteAction(target, options) {
   const kind = kinds[target.kind];
+  /** @param {Record<string, UI.FieldValue>} values */
   const checked = (values) => Object.keys(values).filter((name) => values[name] === true);
+  /** @param {string} name */
   const toFlag = (name) => `--${name.replace(/[A-Z]/g, (letter) => `-${letter.toLowerCase()}`)}`;
   return {
     label: "Delete",
@@ -78,14 +129,21 @@ export function deleteAction(target, options) {
     },
     equivalent: (values) => cli("delete", ...cliArgs(target), ...checked(values).map(toFlag)),
     done: `Deleting ${target.title ?? target.name}.`,
-    then: () => navigate(kind.nested ? pageOf({ kind: kind.parent, name: target.parent }) : `/ui/${kind.plural}`),
+    then() {
+      if (kind.parent && target.parent) navigate(pageOf({ kind: kind.parent, name: target.parent }));
+      else navigate(`/ui/${kind.plural}`);
+    },
     ...options,
   };
 }
 
 export const secretNotice = html`<${Notice} health="warning">The token is not shown again.<//>`;
 
-/** Returns a function that shows the commands with which a host or node joins this server. */
+/**
+ * Returns a function that shows the commands with which a host or node joins this server.
+ * @param {"host" | "node"} noun
+ * @returns {Promise<(joinCommand: string[], flags: UI.Flags, startCommand: string) => UI.Content>}
+ */
 export async function joinInstructions(noun) {
   const { fingerprint } = await api.get("/status");
   const loopback = /^(localhost|127\.|\[::1\])/.test(location.hostname);

@@ -1,9 +1,20 @@
 import { session, toast } from "./store.js";
 
+/**
+ * @typedef {object} ErrorBody
+ * @property {API.Failure["message"] | API.Problem["message"]} message
+ * @property {API.Failure["details"] & { fields?: API.Cause[], lints?: API.Lint[] }} [details]
+ */
+
 const timeoutSeconds = 60;
 
 /** A failed request. `status` is 0 if there was no response. Each cause has a message, and a field or line. */
 export class ApiError extends Error {
+  /**
+   * @param {number} status
+   * @param {string} message
+   * @param {UI.Problem[]} [causes]
+   */
   constructor(status, message, causes = []) {
     super(message);
     this.status = status;
@@ -11,23 +22,49 @@ export class ApiError extends Error {
   }
 }
 
-/** Returns an error about one field of a form. */
+/**
+ * Returns an error about one field of a form.
+ * @param {string} field
+ * @param {string} message
+ */
 export const fieldError = (field, message) => new ApiError(400, message, [{ field, message }]);
 
-/** Builds a path, escaping the interpolated values. */
-export const path = (parts, ...values) => String.raw({ raw: parts }, ...values.map(encodeURIComponent));
-
-/** Appends the parameters that have a value to a path. */
-export function withQuery(base, params) {
-  const query = new URLSearchParams(Object.entries(params).filter(([, value]) => value)).toString();
-  return query ? `${base}?${query}` : base;
+/**
+ * Returns the URL of a route such as "/tenants/{name}", with its parameters replaced by the escaped values.
+ * @template {HTTP.AnyRoute} R
+ * @param {R} route
+ * @param {...(string | undefined)} values
+ */
+export function path(route, ...values) {
+  const url = route.replace(/{\w+}/g, () => encodeURIComponent(String(values.shift())));
+  return /** @type {R} */ (url);
 }
 
-/** Converts an error response, in the resource API's format or the hub's. A 401 also marks the session as expired. */
+/**
+ * Appends the parameters that have a value to a path.
+ * @template {string} R
+ * @param {R} base
+ * @param {HTTP.Params<R>} params
+ * @returns {R}
+ */
+export function withQuery(base, params) {
+  const query = new URLSearchParams();
+  for (const [name, value] of Object.entries(params)) {
+    if (value) query.append(name, String(value));
+  }
+  return query.toString() ? /** @type {R} */ (`${base}?${query}`) : base;
+}
+
+/**
+ * Converts an error response, in the resource API's format or the hub's. A 401 also marks the session as expired.
+ * @param {number} status
+ * @param {string} text
+ */
 function toError(status, text) {
   const current = session.get();
   if (status === 401 && current) session.set({ ...current, expired: true });
   try {
+    /** @type {ErrorBody} */
     const { message, details } = JSON.parse(text);
     return new ApiError(status, message, details?.causes ?? details?.fields ?? details?.lints);
   } catch {
@@ -35,7 +72,13 @@ function toError(status, text) {
   }
 }
 
-/** Sends a request for a path below /api/v1, and returns the Response. It throws an ApiError on failure. */
+/**
+ * Sends a request for a path below /api/v1, and returns the Response. It throws an ApiError on failure.
+ * @param {string} method
+ * @param {string} url
+ * @param {unknown} [body]
+ * @param {HTTP.Options} [options]
+ */
 export async function send(method, url, body, { headers, signal = AbortSignal.timeout(timeoutSeconds * 1000) } = {}) {
   let response;
   try {
@@ -43,7 +86,7 @@ export async function send(method, url, body, { headers, signal = AbortSignal.ti
       method,
       signal,
       body: JSON.stringify(body),
-      headers: { ...(body && { "Content-Type": "application/json" }), ...headers },
+      headers: { ...(body !== undefined && { "Content-Type": "application/json" }), ...headers },
     });
   } catch {
     const outcome = method === "GET" ? "" : " The request may still have taken effect.";
@@ -57,48 +100,69 @@ export async function send(method, url, body, { headers, signal = AbortSignal.ti
   return response;
 }
 
+/** @param {Parameters<typeof send>} args */
 async function json(...args) {
   const response = await send(...args);
   return response.status === 204 ? null : response.json();
 }
 
+/** @type {HTTP.Client} */
 export const api = {
   get: (url) => json("GET", url),
   post: (url, body, options) => json("POST", url, body, options),
   put: (url, body, options) => json("PUT", url, body, options),
-  patch: (url, body, type = "application/merge-patch+json") =>
-    json("PATCH", url, body, { headers: { "Content-Type": type } }),
-  delete: (url, options) => json("DELETE", url, undefined, options),
+  patch: (url, body, options = { headers: { "Content-Type": "application/merge-patch+json" } }) =>
+    json("PATCH", url, body, options),
+  delete: (url) => json("DELETE", url),
 };
 
-/** Returns the items on all pages of a list with offset and limit parameters. */
-export async function listAll(url, params = {}) {
+/**
+ * Returns the items on all pages of a list with offset and limit parameters.
+ * @template {HTTP.Route<"get">} R
+ * @param {R} url
+ * @param {HTTP.Params<R>} [params]
+ * @returns {Promise<HTTP.Item<R>[]>}
+ */
+export async function listAll(url, params) {
   const items = [];
   for (;;) {
-    const page = await api.get(withQuery(url, { ...params, limit: 500, offset: items.length }));
+    /** @type {{ items: HTTP.Item<R>[], total: number }} */
+    const page = await json("GET", withQuery(String(url), { ...params, limit: 500, offset: items.length }));
     items.push(...page.items);
     if (page.items.length === 0 || items.length >= page.total) return items;
   }
 }
 
-/** Yields the complete lines of a streamed response, in batches. */
+/**
+ * Yields the complete lines of a streamed response, in batches.
+ * @param {Response} response
+ */
 export async function* readLines(response) {
+  if (!response.body) return;
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
   let partial = "";
   for (;;) {
     const chunk = await reader.read();
     if (chunk.done) break;
     const lines = (partial + chunk.value).split("\n");
-    partial = lines.pop();
+    partial = lines.pop() ?? "";
     yield lines;
   }
   if (partial) yield [partial];
 }
 
-/** Hands a download to the browser, which shows its progress. */
+/**
+ * Hands a download to the browser, which shows its progress.
+ * @param {string} href
+ * @param {string} download
+ */
 export const saveLink = (href, download) => Object.assign(document.createElement("a"), { href, download }).click();
 
-/** Saves a small response as a file. Unlike saveLink, it throws the server's error. */
+/**
+ * Saves a small response as a file. Unlike saveLink, it throws the server's error.
+ * @param {HTTP.Route<"get">} url
+ * @param {string} filename
+ */
 export async function download(url, filename) {
   const response = await send("GET", url);
   const href = URL.createObjectURL(await response.blob());
@@ -106,7 +170,13 @@ export async function download(url, filename) {
   URL.revokeObjectURL(href);
 }
 
-/** Uploads a file with PUT. Unlike fetch, XMLHttpRequest reports the progress. */
+/**
+ * Uploads a file with PUT. Unlike fetch, XMLHttpRequest reports the progress.
+ * @param {HTTP.Route<"put">} url
+ * @param {File} file
+ * @param {{ signal: AbortSignal, onProgress(sent: number, total: number): void }} options
+ * @returns {Promise<void>}
+ */
 export function upload(url, file, { signal, onProgress }) {
   return new Promise((resolve, reject) => {
     const xhr = new XMLHttpRequest();

@@ -1,28 +1,48 @@
-import { html, useEffect, useRef, useState } from "../lib/core.js";
+import { html, useEffect, useState } from "../lib/core.js";
 import { useTask } from "./live.js";
-import { Card } from "./ui.js";
+import { Card, useElement } from "./ui.js";
+
+/** @import uPlot from "uplot" */
 
 // These have enough contrast in both color schemes.
 const colors = { blue: "#4c7cf0", green: "#2a9d74", red: "#e5534b", axis: "#808895", grid: "#80889526" };
 
 const minSpanSeconds = 120;
 
-/** Returns the range of the time axis, which covers at least `minSpanSeconds`. */
+/**
+ * Returns the range of the time axis, which covers at least `minSpanSeconds`.
+ * @param {uPlot} plot
+ * @returns {uPlot.Range.MinMax}
+ */
 function timeRange({ data: [times] }) {
   if (times.length === 0) return [null, null];
   const last = times[times.length - 1];
   return [Math.min(times[0], last - minSpanSeconds), last];
 }
 
-/** Returns a function that formats a series' value under the cursor, or else its latest value. */
+/**
+ * Returns a function that formats a series' value under the cursor, or else its latest value.
+ * @param {(value: number) => string} format
+ * @returns {uPlot.Series.Value}
+ */
 const legend = (format) => (plot, hovered, seriesIndex) => {
-  const value = hovered ?? plot.data[seriesIndex].at(-1);
+  const values = plot.data[seriesIndex];
+  const value = hovered ?? values[values.length - 1];
   return typeof value === "number" ? format(value) : "";
 };
 
-/** A line chart. `times` are in seconds. With `binary`, the distance between ticks is a power of two. */
+/**
+ * A line chart. `times` are in seconds. With `binary`, the distance between ticks is a power of two.
+ * @param {object} props
+ * @param {string} props.title
+ * @param {number[]} props.times
+ * @param {[name: string, color: keyof colors, values: number[]][]} props.series
+ * @param {(value: number) => string} props.format
+ * @param {boolean} [props.binary]
+ */
 export function Chart({ title, times, series, format, binary }) {
-  const parent = useRef();
+  const parent = useElement();
+  /** @type {UI.State<uPlot | undefined>} */
   const [plot, setPlot] = useState();
   useTask(async (signal) => {
     const { uPlot } = await import("../lib/chart.js");
@@ -34,8 +54,10 @@ export function Chart({ title, times, series, format, binary }) {
       ticks: { show: false },
       font: "11px system-ui",
     };
+    /** @param {number} seconds */
     const clock = (seconds) => new Date(seconds * 1000).toLocaleTimeString(undefined, { hourCycle: "h23" });
     const incrs = binary ? Array.from({ length: 50 }, (_, i) => 2 ** i) : undefined;
+    /** @type {uPlot.Options} */
     const options = {
       ...size(),
       cursor: { y: false, drag: { x: false } },

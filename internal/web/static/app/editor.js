@@ -3,14 +3,26 @@ import { creationURLs, discardDrafts, useDraft } from "./drafts.js";
 import { concerns, Fields, initialValues, useSubmit } from "./form.js";
 import { capitalize, same } from "./format.js";
 import { delay, useTask } from "./live.js";
-import { Card, Diff, Equivalent, Notice } from "./ui.js";
+import { Card, Diff, Equivalent, Notice, useElement } from "./ui.js";
 
-/** A YAML editor that marks `problems`, each with a `message` and optionally a `line`, `column` and `warning`. */
+/** @import * as CodeMirror from "../lib/editor.js" */
+
+/**
+ * A YAML editor that marks problems.
+ * @param {object} props
+ * @param {string} props.name
+ * @param {string} props.value
+ * @param {(text: string) => void} props.onChange
+ * @param {UI.Problem[]} props.problems
+ * @param {boolean} props.readOnly
+ */
 function CodeEditor({ name, value, onChange, problems, readOnly }) {
-  const parent = useRef();
+  const parent = useElement();
+  /** @type {UI.State<{ cm: typeof CodeMirror, view: CodeMirror.EditorView } | undefined>} */
   const [editor, setEditor] = useState();
+  /** @type {UI.State<Error | undefined>} */
   const [error, setError] = useState();
-  const latest = useRef();
+  const latest = useRef({ value, onChange });
   latest.current = { value, onChange };
 
   useTask(
@@ -29,8 +41,8 @@ function CodeEditor({ name, value, onChange, problems, readOnly }) {
           cm.syntaxHighlighting(cm.classHighlighter),
           cm.EditorState.readOnly.of(readOnly),
           cm.EditorView.lineWrapping,
-          cm.EditorView.cspNonce.of(document.documentElement.dataset.nonce),
-          cm.EditorView.contentAttributes.of({ "aria-label": name, tabindex: 0 }),
+          cm.EditorView.cspNonce.of(document.documentElement.dataset.nonce ?? ""),
+          cm.EditorView.contentAttributes.of({ "aria-label": name, tabindex: "0" }),
           cm.EditorView.updateListener.of((update) => {
             const editedByUser = update.docChanged && !update.transactions[0].isUserEvent("reset");
             if (editedByUser) latest.current.onChange(update.state.doc.toString());
@@ -54,16 +66,18 @@ function CodeEditor({ name, value, onChange, problems, readOnly }) {
   useEffect(() => {
     if (!editor) return;
     const { state } = editor.view;
-    const marks = problems
-      .filter((p) => p.line)
-      .map(({ line, message, warning }) => {
-        const { from, to, text } = state.doc.line(Math.min(line, state.doc.lines));
-        return { from: from + text.search(/\S|$/), to, message, severity: warning ? "warning" : "error" };
-      });
+    /** @type {import("@codemirror/lint").Diagnostic[]} */
+    const marks = problems.flatMap(({ line, message, warning }) => {
+      if (!line) return [];
+      const { from, to, text } = state.doc.line(Math.min(line, state.doc.lines));
+      return { from: from + text.search(/\S|$/), to, message, severity: warning ? "warning" : "error" };
+    });
     editor.view.dispatch(editor.cm.setDiagnostics(state, marks));
   }, [editor, JSON.stringify(problems)]);
 
+  /** @param {number} line */
   function goTo(line) {
+    if (!editor) return;
     const { doc } = editor.view.state;
     editor.view.dispatch({ selection: { anchor: doc.line(Math.min(line, doc.lines)).from }, scrollIntoView: true });
     editor.view.focus();
@@ -74,10 +88,10 @@ function CodeEditor({ name, value, onChange, problems, readOnly }) {
     <div class="editor" ref=${parent}></div>
     <ul class="problems" aria-label="Problems" aria-live="polite">
       ${problems.map(
-        (p) => html`
-          <li class=${p.warning ? "warning" : "failing"}>
-            ${p.line > 0 && html`<button type="button" class="small" onClick=${() => goTo(p.line)}>Line ${p.line}</button>`}
-            <span>${p.field && `${p.field}: `}${p.message}</span>
+        ({ line = 0, field, message, warning }) => html`
+          <li class=${warning ? "warning" : "failing"}>
+            ${line > 0 && html`<button type="button" class="small" onClick=${() => goTo(line)}>Line ${line}</button>`}
+            <span>${field && `${field}: `}${message}</span>
           </li>
         `,
       )}
@@ -86,12 +100,8 @@ function CodeEditor({ name, value, onChange, problems, readOnly }) {
 }
 
 /**
- * Edits the text `source`, which may change on the server meanwhile.
- *
- * `save`, `preview`, `lint` and `equivalent` are called with the text and the values of `fields`.
- * `save` also gets the source that the edit is based on, and returns the new source if that is not
- * the text. `preview` returns content to show, `lint` a list of problems, and `locate(text, field)` the
- * line of a field that an error names.
+ * Edits a text that someone else may change on the server in the meantime.
+ * @param {UI.Editor} props
  */
 export function SourceEditor({
   name,
@@ -106,10 +116,12 @@ export function SourceEditor({
   locate,
   equivalent,
 }) {
-  const form = useRef();
+  const form = useElement();
   const [draft, setDraft] = useDraft();
+  /** @type {UI.State<{ source: string, replaces: string } | undefined>} */
   const [saved, setSaved] = useState();
-  const [lints, setLints] = useState([]);
+  const [lints, setLints] = useState(/** @type {UI.Problem[]} */ ([]));
+  /** @type {UI.State<{ text: string, values: UI.Values, content: UI.Content } | undefined>} */
   const [effects, setEffects] = useState();
   const { busy, error, run, clear } = useSubmit(form);
 
@@ -121,11 +133,12 @@ export function SourceEditor({
   const source = outdated ? saved.source : loaded;
 
   const unedited = { text: source, base: source, values: initialValues(fields) };
-  const { text, base, values } = draft ?? unedited;
+  const { text, base, values } = { ...unedited, ...draft };
   const dirty = text !== source;
   const changedOnServer = !creating && !busy && base !== source;
   const conflict = dirty && changedOnServer;
 
+  /** @param {(old: UI.Draft) => Partial<UI.Draft>} change */
   function edit(change) {
     setDraft((old = unedited) => {
       const next = { ...old, ...change(old) };
@@ -134,6 +147,7 @@ export function SourceEditor({
     });
   }
 
+  /** @param {string} text */
   function onChange(text) {
     edit(() => ({ text }));
     if (error) clear();
@@ -149,6 +163,7 @@ export function SourceEditor({
     [text, values.engine],
   );
 
+  /** @param {Event} event */
   function onSubmit(event) {
     event.preventDefault();
     if (conflict) return;
@@ -173,10 +188,11 @@ export function SourceEditor({
   }
 
   async function dryRun() {
-    const content = await preview(text, values);
+    const content = await preview?.(text, values);
     setEffects({ text, values, content });
   }
 
+  /** @type {UI.SetValues} */
   const setValues = (change) => edit((old) => ({ values: change(old.values) }));
 
   // Causes that are not about one of the fields are about the text.

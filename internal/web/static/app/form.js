@@ -3,16 +3,17 @@ import { html, useEffect, useId, useLayoutEffect, useMemo, useRef, useState } fr
 import { fieldError, listAll } from "./api.js";
 import { creationURLs, discardDrafts, useDraft } from "./drafts.js";
 import { capitalize, same, words } from "./format.js";
-import { refresh, useQuery } from "./live.js";
+import { refresh, useLoader } from "./live.js";
 import { route } from "./router.js";
 import { can, createStore, toast } from "./store.js";
-import { Bar, Card, Diff, Equivalent, Icon, Notice } from "./ui.js";
+import { Bar, Card, Diff, Equivalent, Icon, Notice, useElement } from "./ui.js";
 
-/** A select of the objects of a kind, other than the one named `except`. */
+/**
+ * A select of the objects of a kind, other than the one named `except`.
+ * @param {{ field: UI.Field, value: string }} props
+ */
 function ObjectSelect({ field: { kind, except, placeholder }, ...props }) {
-  const { data = [] } = useQuery(`options:${kind}`, {
-    load: () => listAll("/summaries", { kind }),
-  });
+  const { data = [] } = useLoader(`options:${kind}`, () => listAll("/summaries", { kind }));
   const names = new Map(data.filter((s) => s.name !== except).map((s) => [s.name, s.title ?? s.name]));
   if (props.value && !names.has(props.value)) names.set(props.value, props.value);
   return html`
@@ -24,16 +25,16 @@ function ObjectSelect({ field: { kind, except, placeholder }, ...props }) {
 }
 
 /**
- * One labeled input. A field has a `name`, a `label`, and optionally `help`, `required`, and one of:
- * `type` (that of an input, or "textarea"), `options` ({value: text}), `kind` (to choose an object)
- * or `control` (a component). `attributes` are passed to the input.
+ * One labeled input.
+ * @param {{ field: UI.Field, value: UI.FieldValue, error?: string, onChange(value: UI.FieldValue): void }} props
  */
 export function Field({ field, value = "", error, onChange }) {
   const id = useId();
-  const { type = "text", options, control } = field;
+  const { type = "text", options, control: Control } = field;
+  /** @param {HTMLInputElement} input */
   function read(input) {
     if (type === "checkbox") return input.checked;
-    if (type === "file") return input.files[0];
+    if (type === "file") return input.files?.[0];
     return input.value;
   }
   const props = {
@@ -42,7 +43,8 @@ export function Field({ field, value = "", error, onChange }) {
     required: field.required,
     "aria-invalid": Boolean(error),
     "aria-describedby": `${id}-note`,
-    onInput: (event) => onChange(read(event.target)),
+    /** @param {Event} event */
+    onInput: (event) => onChange(read(/** @type {HTMLInputElement} */ (event.target))),
     ...field.attributes,
   };
   const text = {
@@ -54,10 +56,10 @@ export function Field({ field, value = "", error, onChange }) {
     ...props,
   };
   const note = html`<div id="${id}-note" class=${error ? "error" : "muted"}>${capitalize(error) || field.help}</div>`;
-  if (control) {
+  if (Control) {
     return html`<fieldset class="field wide" tabindex="-1" aria-invalid=${Boolean(error)}>
       <legend>${field.label}</legend>
-      <${control} value=${value} onChange=${onChange} />${note}
+      <${Control} value=${value} onChange=${onChange} />${note}
     </fieldset>`;
   }
   if (type === "checkbox") {
@@ -67,7 +69,7 @@ export function Field({ field, value = "", error, onChange }) {
   }
   let input = html`<input type=${type} ...${type === "file" ? props : text} />`;
   if (type === "textarea") input = html`<textarea rows="4" ...${text}></textarea>`;
-  if (field.kind) input = html`<${ObjectSelect} field=${field} value=${value} ...${props} />`;
+  if (field.kind) input = html`<${ObjectSelect} field=${field} value=${String(value)} ...${props} />`;
   if (options) {
     input = html`<select value=${value} ...${props}>
       ${Object.entries(options).map(([v, name]) => html`<option value=${v}>${name}</option>`)}
@@ -78,20 +80,34 @@ export function Field({ field, value = "", error, onChange }) {
   </div>`;
 }
 
-export const initialValues = (fields) =>
-  Object.fromEntries(fields.map((f) => [f.name, f.value ?? Object.keys(f.options ?? {})[0] ?? ""]));
+/**
+ * @param {UI.Field[]} fields
+ * @returns {UI.Values}
+ */
+export function initialValues(fields) {
+  const entries = fields.map(({ name, value, options = {} }) => [name, value ?? Object.keys(options)[0] ?? ""]);
+  return Object.fromEntries(entries);
+}
 
-/** Reports whether an error cause is about a field, or about something nested in it. */
+/**
+ * Reports whether an error cause is about a field, or about something nested in it.
+ * @param {UI.Field} field
+ * @param {UI.Problem} cause
+ */
 export function concerns(field, cause) {
   const paths = [field.name, field.path ?? []].flat();
   const actual = cause.field ?? "";
   return paths.some((path) => actual === path || actual.startsWith(`${path}.`) || actual.startsWith(`${path}[`));
 }
 
-/** Renders the fields whose `when(values)` holds, each with its errors. */
+/**
+ * Renders the fields whose `when(values)` holds, each with its errors.
+ * @param {{ fields: UI.Field[], values: UI.Values, setValues: UI.SetValues, error?: UI.Failure }} props
+ */
 export function Fields({ fields, values, setValues, error }) {
   // An error no longer applies to a field that has been changed since.
   const rejected = useMemo(() => values, [error]);
+  /** @param {UI.Field} field */
   function errorOf(field) {
     if (values[field.name] !== rejected[field.name]) return undefined;
     const causes = error?.causes?.filter((cause) => concerns(field, cause));
@@ -107,20 +123,30 @@ export function Fields({ fields, values, setValues, error }) {
             field=${field}
             value=${values[field.name]}
             error=${errorOf(field)}
-            onChange=${(value) => setValues((old) => ({ ...old, [field.name]: value }))}
+            onChange=${(value) => setValues((old) => /** @type {UI.Values} */ ({ ...old, [field.name]: value }))}
           />`,
       )}
     </div>
   `;
 }
 
-/** Returns `{busy, error, run}`. `run(task)` runs one task at a time, and moves the focus to its error. */
+/** @param {Element | null} [element] */
+function focus(element) {
+  if (element instanceof HTMLElement) element.focus();
+}
+
+/**
+ * Tracks the submission of a form. `run` runs one task at a time, and focuses the first invalid field if it fails.
+ * @param {{ current: HTMLElement }} form
+ */
 export function useSubmit(form) {
+  /** @type {UI.State<{ busy?: boolean, error?: UI.Failure }>} */
   const [state, setState] = useState({});
   const running = useRef(false);
   useEffect(() => {
-    if (state.error) form.current.querySelector("[aria-invalid=true]")?.focus();
+    if (state.error) focus(form.current.querySelector("[aria-invalid=true]"));
   }, [state.error]);
+  /** @param {() => Promise<void>} task */
   async function run(task) {
     if (running.current) return;
     running.current = true;
@@ -137,15 +163,22 @@ export function useSubmit(form) {
   return { ...state, run, clear: () => setState({}) };
 }
 
-/** Reports whether a value was returned by html, rather than by the API. */
-const isContent = (value) => Array.isArray(value) || Boolean(value?.props);
+/**
+ * Reports whether a value was returned by html, rather than by the API.
+ * @param {unknown} value
+ * @returns {value is UI.Content}
+ */
+const isContent = (value) => Array.isArray(value) || (value instanceof Object && "props" in value);
 
 /**
- * A form. `submit(values, {signal, onProgress})` may return content to show in its place, such as a
- * secret. `equivalent(values)` returns the command or YAML that has the same effect. `danger` says
- * what will be lost, and `confirm` is a name that the user must type. `state` is `[values, setValues]`,
- * if the caller keeps the input.
+ * @typedef {object} FormControls
+ * @property {[UI.Values, UI.SetValues]} [state] The input, if the caller keeps it.
+ * @property {() => void} [onDone]
+ * @property {() => void} [onCancel]
+ * @property {string} [cancelLabel]
  */
+
+/** @param {UI.Form & FormControls} props */
 export function Form({
   intro,
   danger,
@@ -160,15 +193,18 @@ export function Form({
   cancelLabel = "Cancel",
 }) {
   if (confirm) fields = [...fields, { name: "confirm", label: `Type ${confirm} to confirm`, required: true }];
-  const form = useRef();
+  const form = useElement();
   const ownState = useState(() => initialValues(fields));
   const [values, setValues] = state ?? ownState;
+  /** @type {UI.State<UI.Content>} */
   const [result, setResult] = useState();
+  /** @type {UI.State<UI.Progress | undefined>} */
   const [progress, setProgress] = useState();
   const [canceled] = useState(() => new AbortController());
   const { busy, error, run } = useSubmit(form);
   useEffect(() => () => canceled.abort(), []);
 
+  /** @param {Event} event */
   function onSubmit(event) {
     event.preventDefault();
     run(async () => {
@@ -182,7 +218,11 @@ export function Form({
   if (result) {
     return html`<div class="form">
       ${result}
-      <div class="buttons"><button class="primary" ref=${(b) => b?.focus()} onClick=${onDone}>Done</button></div>
+      <div class="buttons">
+        <button class="primary" ref=${(/** @type {Element | null} */ button) => focus(button)} onClick=${onDone}>
+          Done
+        </button>
+      </div>
     </div>`;
   }
   const shown = fields.filter((field) => field.when?.(values) ?? true);
@@ -205,15 +245,20 @@ export function Form({
   `;
 }
 
-/** A form that fills a page, and keeps its input as a draft. */
+/**
+ * A form that fills a page, and keeps its input as a draft.
+ * @param {UI.Form} props
+ */
 export function PageForm(props) {
   const [draft, setDraft] = useDraft();
-  const initial = initialValues(props.fields);
+  const initial = initialValues(props.fields ?? []);
+  /** @type {UI.SetValues} */
   const setValues = (change) =>
     setDraft((old) => {
       const values = change(old?.values ?? initial);
       return same(values, initial) ? undefined : { values };
     });
+  /** @param {Parameters<UI.Form["submit"]>} args */
   async function submit(...args) {
     const urls = creationURLs();
     await props.submit(...args);
@@ -229,15 +274,20 @@ export function PageForm(props) {
   /><//>`;
 }
 
-/** A modal dialog. Without `onClose`, the user cannot dismiss it. */
+/**
+ * A modal dialog. Without `onClose`, the user cannot dismiss it.
+ * @param {{ title: string, onClose?(): void, children: UI.Content }} props
+ */
 export function Dialog({ title, onClose, children }) {
-  const ref = useRef();
+  /** @type {{ current: HTMLDialogElement }} */
+  const ref = useElement();
   const id = useId();
   useLayoutEffect(() => {
     const dialog = ref.current;
     dialog.showModal();
     return () => dialog.close(); // returns the focus to where it was
   }, []);
+  /** @param {Event} event */
   const onCancel = (event) => {
     if (event.target !== ref.current) return; // a file input also fires this event
     event.preventDefault();
@@ -249,7 +299,7 @@ export function Dialog({ title, onClose, children }) {
   </dialog>`;
 }
 
-const openAction = createStore(null);
+const openAction = createStore(/** @type {UI.DialogAction | null} */ (null));
 route.subscribe(() => openAction.set(null));
 
 /** Shows the form of the action that was last performed. */
@@ -269,12 +319,12 @@ export function ActionDialog() {
   `;
 }
 
-// An action has a `label`, and an `href`, a function `run`, or the properties of a Form. `role` is
-// the role that it needs (default edit), `done` the message after its success, and `then` a function
-// to call afterward. Only a `primary` or `visible` action stays outside the menu.
-
+/**
+ * Runs an action, or opens its dialog.
+ * @param {UI.ImmediateAction | UI.DialogAction} action
+ */
 export async function perform(action) {
-  if (!action.run) return openAction.set(action);
+  if ("submit" in action) return openAction.set(action);
   try {
     await action.run();
     if (action.done) toast(action.done);
@@ -284,44 +334,54 @@ export async function perform(action) {
   refresh();
 }
 
+/** @param {{ action: UI.Maybe<UI.Action>, small?: boolean }} props */
 export function ActionButton({ action, small }) {
   const [busy, setBusy] = useState(false);
-  async function onClick(event) {
+  if (!action || !can(action.role ?? "edit")) return null;
+  const destructive = "danger" in action && action.danger;
+  const style = `button ${action.primary ? "primary" : ""} ${small ? "small" : ""} ${destructive ? "destructive" : ""}`;
+  if ("href" in action) return html`<a class=${style} href=${action.href}>${action.label}</a>`;
+  /** @param {MouseEvent} event */
+  const onClick = async (event) => {
     if (busy || event.detail > 1) return; // a double click counts once
     setBusy(true);
     await perform(action);
     setBusy(false);
-  }
-  if (!action || !can(action.role ?? "edit")) return null;
-  const style = `button ${action.primary ? "primary" : ""} ${small ? "small" : ""} ${action.danger ? "destructive" : ""}`;
-  if (action.href) return html`<a class=${style} href=${action.href}>${action.label}</a>`;
+  };
   return html`<button type="button" class=${style} aria-busy=${busy} onClick=${onClick}>${action.label}</button>`;
 }
 
-/** Buttons for the actions that the user may perform. Falsy entries are skipped. */
+/**
+ * Buttons for the actions that the user may perform. Falsy entries are skipped.
+ * @param {{ of: UI.Actions }} props
+ */
 export function Actions({ of }) {
-  const menu = useRef();
-  const allowed = of.filter((action) => action && can(action.role ?? "edit"));
+  /** @type {{ current: HTMLDetailsElement }} */
+  const menu = useElement();
+  const allowed = of.filter((action) => !!action).filter((action) => can(action.role ?? "edit"));
   const hidden = allowed.length > 2 ? allowed.filter((action) => !action.primary && !action.visible) : [];
+  /** @param {UI.Action} action */
   const button = (action) => html`<${ActionButton} key=${action.label} action=${action} />`;
   const close = () => {
     menu.current.open = false;
-    menu.current.firstChild.focus();
+    focus(menu.current.firstElementChild);
   };
+  /** @param {KeyboardEvent} event */
   function onKeyDown(event) {
     if (event.key === "Escape") close();
     const step = { ArrowDown: 1, ArrowUp: -1 }[event.key];
     if (!step) return;
     event.preventDefault();
     menu.current.open = true;
-    const items = [...menu.current.lastChild.children];
-    const current = items.indexOf(event.target);
+    const items = [...menu.current.querySelectorAll("a, button")];
+    const current = items.findIndex((item) => item === event.target);
     const entryIndex = step > 0 ? 0 : -1;
     const next = current < 0 ? entryIndex : (current + step) % items.length;
-    items.at(next).focus();
+    focus(items.at(next));
   }
+  /** @param {FocusEvent} event */
   function onFocusOut({ relatedTarget }) {
-    if (relatedTarget && !menu.current.contains(relatedTarget)) menu.current.open = false;
+    if (relatedTarget instanceof Node && !menu.current.contains(relatedTarget)) menu.current.open = false;
   }
   // Close the menu in the capture phase, before the action opens its dialog. The dialog then returns the
   // focus to the menu's button when it closes.

@@ -1,11 +1,16 @@
 import { Scalar, stringify } from "../lib/core.js";
 
-// In a block scalar, the YAML library drops the spaces of a whitespace-only line. Quote such strings instead.
+/**
+ * In a block scalar, the YAML library drops the spaces of a whitespace-only line. Quote such strings instead.
+ * @param {unknown} _
+ * @param {unknown} value
+ */
 const quoteBlankLines = (_, value) =>
   typeof value === "string" && /^[ \t]+$/m.test(value)
     ? Object.assign(new Scalar(value), { type: Scalar.QUOTE_DOUBLE })
     : value;
 
+/** @param {unknown} value */
 export const toYAML = (value) =>
   stringify(value, quoteBlankLines, {
     lineWidth: 0,
@@ -14,7 +19,11 @@ export const toYAML = (value) =>
     doubleQuotedAsJSON: true,
   });
 
-/** Reports whether two values have the same JSON encoding. */
+/**
+ * Reports whether two values have the same JSON encoding.
+ * @param {unknown} a
+ * @param {unknown} b
+ */
 export const same = (a, b) => JSON.stringify(a) === JSON.stringify(b);
 
 /** Capitalizes a sentence, unless it starts with an identifier. */
@@ -36,11 +45,19 @@ const renamed = new Map([
   ["qemu", "QEMU"],
 ]);
 
+/** @param {string} [name] */
 export const label = (name) => capitalize(renamed.get(words(name)) ?? words(name));
 
+/**
+ * @param {number} n
+ * @param {string} noun
+ */
 export const count = (n, noun) => `${n.toLocaleString("en")} ${noun}${n === 1 ? "" : "s"}`;
 
-/** Formats a number with fewer decimals the larger it is. */
+/**
+ * Formats a number with fewer decimals the larger it is.
+ * @param {number} n
+ */
 export function number(n) {
   let decimals = 0;
   if (n < 10) decimals = 2;
@@ -64,19 +81,39 @@ const timeUnits = [
   { size: 60, unit: "m" },
 ];
 
+/** @param {number} seconds */
 export function duration(seconds) {
   const { size, unit } = timeUnits.find(({ size }) => seconds >= 1.5 * size) ?? { size: 1, unit: "s" };
   return `${Math.max(0, Math.round(seconds / size))}${unit}`;
 }
 
-export const percent = (value = 0, max) => `${Math.floor((100 * value) / max)}%`;
+/**
+ * @param {number} value
+ * @param {number} max
+ */
+export const percent = (value, max) => `${Math.floor((100 * value) / max)}%`;
 
+/**
+ * @template T
+ * @param {T[]} items
+ * @param {(item: T) => number | undefined} value
+ */
 export const sum = (items, value) => items.reduce((total, item) => total + (value(item) ?? 0), 0);
 
-/** Adds up the counts by health in a list of summaries. */
+/**
+ * Adds up the counts by health in a list of summaries.
+ * @param {Record<string, number>} [counts]
+ */
 export const total = (counts = {}) => sum(Object.values(counts), Number);
 
-/** Like Map.groupBy, which Node.js 20 lacks. */
+/**
+ * Like Map.groupBy, which Node.js 20 lacks.
+ * @template T
+ * @template Key
+ * @param {T[]} items
+ * @param {(item: T) => Key} keyOf
+ * @returns {Map<Key, T[]>}
+ */
 export function groupBy(items, keyOf) {
   const groups = new Map();
   for (const item of items) {
@@ -87,7 +124,10 @@ export function groupBy(items, keyOf) {
   return groups;
 }
 
-/** Parses "a=b, c=d". */
+/**
+ * Parses "a=b, c=d".
+ * @param {string} text
+ */
 export function parseLabels(text) {
   const pairs = text.split(/[\s,]+/).filter(Boolean);
   if (pairs.length === 0) return undefined;
@@ -99,22 +139,30 @@ export function parseLabels(text) {
   );
 }
 
-/** Converts the text of a labels field to the value of a --labels flag. */
+/**
+ * Converts the text of a labels field to the value of a --labels flag.
+ * @param {string} text
+ */
 export const labelsFlag = (text) =>
   text
     .split(/[\s,]+/)
     .filter(Boolean)
     .join(",");
 
+/** @param {string} word */
 const quote = (word) => (/^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", `'\\''`)}'`);
 
+/** @param {[string, UI.Flags[string]]} flag */
 function flagWords([name, value]) {
   if (value === true) return [`--${name}`];
   if (value || value === 0) return [`--${name}`, String(value)];
   return [];
 }
 
-/** Returns a shell command from words and objects of flags. Flags without a value are omitted. */
+/**
+ * Returns a shell command from words and objects of flags. Flags without a value are omitted.
+ * @param {...(string | UI.Flags | undefined)} parts
+ */
 export function command(...parts) {
   return parts
     .flatMap((part) => (typeof part === "object" ? Object.entries(part).flatMap(flagWords) : (part ?? [])))
@@ -122,4 +170,5 @@ export function command(...parts) {
     .join(" ");
 }
 
+/** @param {Parameters<typeof command>} parts */
 export const cli = (...parts) => command("freehold", ...parts);

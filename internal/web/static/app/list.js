@@ -23,32 +23,49 @@ const replacedColumns = [
   "DISK-USED",
 ];
 
+/** @type {Partial<Record<NonNullable<API.Column["format"]>, (n: number) => string>>} */
 const numberFormats = { sum: String, length: bytes, bytes, mebibytes, millicores: (n) => number(n / 1000) };
 
+/**
+ * @param {API.Column} column
+ * @param {string} text
+ */
 function cell({ name, format, default: fallback }, text) {
   if (format === "bool") return /^true$/i.test(text) ? "Yes" : "No";
   if (!text.trim()) return html`<span class="muted">${fallback && !fallback.startsWith("<") ? fallback : "–"}</span>`;
   if (format === "age" || format === "time") return html`<${Time} value=${text} age=${format === "age"} />`;
   const total = sum(text.trim().split(/\s+/), Number);
-  if (numberFormats[format] && !Number.isNaN(total)) return numberFormats[format](total);
+  const formatNumber = format && numberFormats[format];
+  if (formatNumber && !Number.isNaN(total)) return formatNumber(total);
 
   const kind = { HOST: "Host", TENANT: "Tenant", NODE: "Node", VM: "VirtualMachine", ROLLOUT: "Rollout" }[name];
   return kind ? link(kind, text) : text;
 }
 
+/** @param {API.Summary} summary */
 export function kindAndParent({ kind, parent }) {
   if (!parent) return label(kind);
   return `${label(kind)} ${kind === "Stream" ? "on" : "of"} ${parent}`;
 }
 
+/** @param {{ list: API.SummaryList, omit: UI.Maybe<string>[], empty: string }} props */
 function SummaryTable({ list, omit, empty }) {
+  /** @param {API.Summary} s */
   const cause = (s) => !isSettled(s) && s.message && html`<div class="cause" title=${s.message}>${s.message}</div>`;
-  const progress = (s) => s.health === "progressing" && s.total > 0 && ` ${percent(s.done, s.total)}`;
+  /** @param {API.Summary} summary */
+  const progress = ({ health, done = 0, total = 0 }) =>
+    health === "progressing" && total > 0 && ` ${percent(done, total)}`;
   const hidden = [...replacedColumns, ...omit];
+  /**
+   * @param {API.Column} column
+   * @param {number} i
+   * @returns {UI.Column<API.Summary> | null}
+   */
   function serverColumn(column, i) {
     if (column.wide || hidden.includes(column.name)) return null;
-    return [label(column.name), (s) => cell(column, s.cells[i])];
+    return [label(column.name), (s) => cell(column, s.cells?.[i] ?? "")];
   }
+  /** @type {UI.Columns<API.Summary>} */
   const columns = [
     ["Name", (s) => html`<${ObjectLink} to=${s} />`],
     !list.columns && ["Kind", kindAndParent],
@@ -63,13 +80,29 @@ function SummaryTable({ list, omit, empty }) {
   />`;
 }
 
+/**
+ * @param {string | undefined} kind
+ * @param {UI.SummaryParams} filter
+ * @param {UI.SummaryParams} params
+ */
 function listQuery(kind, filter, params) {
   return summaries({ kind, table: Boolean(kind), ...filter, ...params });
 }
 
-const redundantColumns = (kind, filter) => [filter.parent && kinds[kind].parent.toUpperCase(), filter.host && "HOST"];
+/**
+ * Returns the columns that a filter makes the same in every row.
+ * @param {string | undefined} kind
+ * @param {UI.SummaryParams} filter
+ */
+function redundantColumns(kind, filter) {
+  const parentColumn = kind && kinds[kind].parent?.toUpperCase();
+  return [filter.parent && parentColumn, filter.host && "HOST"];
+}
 
-/** The objects of a kind, or of all kinds, with filters and pages that are kept in the URL. */
+/**
+ * The objects of a kind, or of all kinds, with filters and pages that are kept in the URL.
+ * @param {{ kind?: string, filter?: UI.SummaryParams, empty?: string, Below?: UI.View["BelowList"] }} props
+ */
 export function ObjectList({ kind, filter = {}, empty, Below }) {
   const params = useParams();
   const { q, health, labelSelector, sort } = params;
@@ -78,12 +111,15 @@ export function ObjectList({ kind, filter = {}, empty, Below }) {
   const query = useQuery(listQuery(kind, filter, { q, health, labelSelector, ...(sort && { sort }), ...range }), {
     keep: true,
   });
+  /** @param {string} health */
   const total = (health) =>
     sum(Object.values(query.data?.counts ?? {}), (counts) => sum(health.split(","), (h) => counts[h]));
+  /** @type {Record<string, string>} */
   const healthOptions = { "": "Any" };
   for (const h of ["failing,warning", ...Object.keys(healthIcons)]) {
     healthOptions[h] = `${h.includes(",") ? "Needs attention" : label(h)} (${total(h)})`;
   }
+  /** @type {UI.Field<keyof UI.SummaryParams>[]} */
   const fields = [
     {
       name: "q",
@@ -123,7 +159,10 @@ export function ObjectList({ kind, filter = {}, empty, Below }) {
   `;
 }
 
-/** Inputs for the query parameters that `fields` name. */
+/**
+ * Inputs for the query parameters that `fields` name.
+ * @param {{ fields: UI.Field[], error?: UI.Failure }} props
+ */
 export function Filters({ fields, error }) {
   const params = useParams();
   return html`
@@ -133,8 +172,8 @@ export function Filters({ fields, error }) {
           <${Field}
             field=${field}
             value=${params[field.name] ?? field.value}
-            error=${error?.causes?.find((cause) => cause.field.startsWith(field.name))?.message}
-            onChange=${(value) => setFilters({ [field.name]: value })}
+            error=${error?.causes?.find((cause) => cause.field?.startsWith(field.name))?.message}
+            onChange=${(value) => setFilters({ [field.name]: String(value) })}
           />
         `,
       )}
@@ -142,10 +181,20 @@ export function Filters({ fields, error }) {
   `;
 }
 
-/** A card with the first objects of a list. */
+/**
+ * A card with the first objects of a list.
+ * @param {object} props
+ * @param {string} props.title
+ * @param {string} props.kind
+ * @param {UI.SummaryParams} props.filter
+ * @param {UI.Content} [props.actions]
+ * @param {string} props.more The URL of the whole list.
+ * @param {string} [props.empty]
+ */
 export function ObjectCard({ title, kind, filter, actions, more, empty = "None." }) {
   const query = useQuery(listQuery(kind, filter, { limit: 20 }));
-  const all = query.data?.total > 20 && html`<a href=${more}>View all ${query.data.total}</a>`;
+  const total = query.data?.total ?? 0;
+  const all = total > 20 && html`<a href=${more}>View all ${total}</a>`;
   return html`
     <${Card} title=${title} actions=${[all, actions]}>
       <${Loaded} query=${query}

@@ -3,6 +3,8 @@ import { useEffect, useState } from "../lib/core.js";
 import { api, readLines, send } from "./api.js";
 import { createStore } from "./store.js";
 
+/** @typedef {{ online: boolean, changed?: boolean }} Update */
+
 const minRefreshMs = 400;
 const reconnectMs = 2000;
 const silenceMs = 15000; // three heartbeats
@@ -11,12 +13,17 @@ const silenceMs = 15000; // three heartbeats
 export const connected = createStore(true);
 /** The number of queries that have been waiting for the server for a long time. */
 export const overdue = createStore(0);
-const changes = createStore();
+const changes = createStore(undefined);
 
 /** Runs all queries again. */
-export const refresh = () => changes.set();
+export const refresh = () => changes.set(undefined);
 
-/** Resolves after a delay, or once the signal is aborted. */
+/**
+ * Resolves after a delay, or once the signal is aborted.
+ * @param {number} ms
+ * @param {AbortSignal} signal
+ * @returns {Promise<void>}
+ */
 export function delay(ms, signal) {
   return new Promise((resolve) => {
     const done = () => {
@@ -32,7 +39,11 @@ export function delay(ms, signal) {
 const visible = createStore(!document.hidden);
 document.addEventListener("visibilitychange", () => visible.set(!document.hidden));
 
-/** Runs `task(signal)` while the component is mounted, and again whenever the dependencies change. */
+/**
+ * Runs `task(signal)` while the component is mounted, and again whenever the dependencies change.
+ * @param {(signal: AbortSignal) => void} task
+ * @param {unknown[]} deps
+ */
 export function useTask(task, deps) {
   useEffect(() => {
     const controller = new AbortController();
@@ -41,7 +52,11 @@ export function useTask(task, deps) {
   }, deps);
 }
 
-/** Like useTask, but stops while the tab is hidden: over HTTP/1.1, all tabs share six connections. */
+/**
+ * Like useTask, but stops while the tab is hidden: over HTTP/1.1, all tabs share six connections.
+ * @param {(signal: AbortSignal) => void} task
+ * @param {unknown[]} deps
+ */
 export function useStream(task, deps) {
   const shown = visible.use();
   useTask(
@@ -52,7 +67,11 @@ export function useStream(task, deps) {
   );
 }
 
-/** Calls `report({online, changed})` for each line of the server's stream, and on each disconnection. */
+/**
+ * Calls `report` for each line of the server's stream, and on each disconnection.
+ * @param {AbortSignal} signal
+ * @param {(update: Update) => void} report
+ */
 async function follow(signal, report) {
   while (!signal.aborted) {
     const silence = new AbortController();
@@ -74,7 +93,10 @@ async function follow(signal, report) {
   }
 }
 
-/** Calls `expire` unless it is reset within `silenceMs`. */
+/**
+ * Calls `expire` unless it is reset within `silenceMs`.
+ * @param {() => void} expire
+ */
 function createWatchdog(expire) {
   let timer = setTimeout(expire, silenceMs);
   const stop = () => clearTimeout(timer);
@@ -85,7 +107,10 @@ function createWatchdog(expire) {
   return { stop, reset };
 }
 
-/** Follows the server's changes while `enabled`. To save connections, one visible tab does so for all. */
+/**
+ * Follows the server's changes while `enabled`. To save connections, one visible tab does so for all.
+ * @param {boolean} enabled
+ */
 export function useLiveUpdates(enabled) {
   useStream(
     async (signal) => {
@@ -96,6 +121,7 @@ export function useLiveUpdates(enabled) {
         watchdog.stop();
         tabs.close();
       });
+      /** @param {Update} update */
       function receive({ online, changed }) {
         watchdog.reset();
         const reconnected = online && !connected.get();
@@ -103,6 +129,7 @@ export function useLiveUpdates(enabled) {
         connected.set(online);
       }
       tabs.onmessage = (event) => receive(event.data);
+      /** @param {Update} update */
       function broadcast(update) {
         if (signal.aborted) return;
         receive(update);
@@ -119,16 +146,29 @@ export function useLiveUpdates(enabled) {
 }
 
 /**
- * Loads data and keeps it current. Returns `{data, error}`.
- *
- * `key` is the path to GET, or null to load nothing. With `load`, it only identifies the data.
- * `poll` is an interval in milliseconds for data that changes without an event. `keep` returns the
- * previous key's data until the new data arrives.
+ * Gets a URL, and keeps the result current. A null URL loads nothing.
+ * @template {HTTP.Route<"get">} R
+ * @param {R | null} url
+ * @param {UI.QueryOptions} [options]
+ * @returns {UI.Query<HTTP.Result<"get", R>>}
  */
-export function useQuery(key, { load = api.get, poll, keep } = {}) {
+export const useQuery = (url, options) => useLoader(url, api.get, options);
+
+/**
+ * Like useQuery, but gets the data from `load(key)`. The key identifies the data.
+ * @template {string} Key
+ * @template T
+ * @param {Key | null} key
+ * @param {(key: Key) => Promise<T>} load
+ * @param {UI.QueryOptions} [options]
+ * @returns {UI.Query<T>}
+ */
+export function useLoader(key, load, { poll, keep } = {}) {
+  /** @type {UI.State<UI.Query<T> & { key?: Key }>} */
   const [state, setState] = useState({});
   useStream(
     async (signal) => {
+      /** @type {AbortController | undefined} */
       let wake;
       signal.addEventListener(
         "abort",

@@ -2,11 +2,15 @@ import { html, useLayoutEffect, useRef, useState } from "../lib/core.js";
 import { readLines, send } from "./api.js";
 import { capitalize } from "./format.js";
 import { delay, useStream } from "./live.js";
-import { Notice } from "./ui.js";
+import { Notice, useElement } from "./ui.js";
 
 const maxLines = 2000;
 
-/** Yields the lines of a plain text log. */
+/**
+ * Yields the lines of a plain text log.
+ * @param {string} url
+ * @param {AbortSignal} signal
+ */
 async function* textLog(url, signal) {
   yield* readLines(await send("GET", url, undefined, { signal }));
 }
@@ -14,22 +18,26 @@ async function* textLog(url, signal) {
 /**
  * Follows a log. `read(url, signal)` yields batches of lines. The log is read again after a failure
  * and, if it is `endless`, after its end.
+ * @template {HTTP.Route<"get">} R
+ * @param {{ url: R, read?: (url: R, signal: AbortSignal) => AsyncIterable<string[]>, endless?: boolean }} props
  */
 export function Log({ url, read = textLog, endless }) {
-  const [lines, setLines] = useState([]);
+  const [lines, setLines] = useState(/** @type {string[]} */ ([]));
+  /** @type {UI.State<UI.Failure | undefined>} */
   const [error, setError] = useState();
-  const box = useRef();
+  const box = useElement();
   const atEnd = useRef(true);
   useStream(
     async (signal) => {
       setLines([]);
       while (!signal.aborted) {
         try {
+          /** @type {string[]} */
           let all = [];
           for await (const batch of read(url, signal)) {
             all = [...all, ...batch.filter(Boolean)].slice(-maxLines);
             setLines(all);
-            setError();
+            setError(undefined);
           }
           if (!endless) return;
         } catch (error) {

@@ -1,4 +1,4 @@
-import { html, render, useEffect, useErrorBoundary, useRef, useState } from "../lib/core.js";
+import { html, render, useEffect, useErrorBoundary, useState } from "../lib/core.js";
 import { api } from "./api.js";
 import { drafts } from "./drafts.js";
 import { ActionDialog, Dialog, Form, perform } from "./form.js";
@@ -13,7 +13,7 @@ import { route } from "./router.js";
 import { Search } from "./search.js";
 import { SSOButton, SSOPage } from "./sso.js";
 import { can, session, toasts } from "./store.js";
-import { Card, Empty, Icon, Notice, Page } from "./ui.js";
+import { Card, Empty, Icon, Notice, Page, useElement } from "./ui.js";
 
 const pages = new Map([
   ["/", OverviewPage],
@@ -26,6 +26,7 @@ const pages = new Map([
   ["/ui/topology", TopologyPage],
 ]);
 
+/** @param {string} segment */
 function decodeSegment(segment) {
   try {
     return decodeURIComponent(segment);
@@ -34,7 +35,10 @@ function decodeSegment(segment) {
   }
 }
 
-/** Renders /ui/KIND, /ui/KIND/[PARENT/]NAME, /ui/new/KIND, or one of `pages`. */
+/**
+ * Renders /ui/KIND, /ui/KIND/[PARENT/]NAME, /ui/new/KIND, or one of `pages`.
+ * @param {{ pathname: string }} props
+ */
 function Content({ pathname }) {
   const [error] = useErrorBoundary((error) => console.error(error));
   if (error) return html`<${Page} title="Error"><${Notice}>This page could not be shown: ${error.message}<//><//>`;
@@ -48,7 +52,7 @@ function Content({ pathname }) {
   if (kind && first === "new") return html`<${CreatePage} kind=${kind} />`;
   if (kind && rest.length === 0) return html`<${ListPage} kind=${kind} />`;
   if (kind && rest.length === (kind.nested ? 2 : 1)) {
-    return html`<${ObjectPage} target=${{ kind: kind.kind, parent: rest.at(-2), name: rest.at(-1) }} />`;
+    return html`<${ObjectPage} target=${{ kind: kind.kind, parent: rest.at(-2), name: rest[rest.length - 1] }} />`;
   }
   return html`<${Page} title="Not found"
     ><${Card}
@@ -57,7 +61,9 @@ function Content({ pathname }) {
   >`;
 }
 
-// An entry is [icon, kind] or [icon, title, URL, role].
+/** @typedef {[icon: string, kindOrTitle: string, url?: string, role?: UI.Role]} NavigationEntry */
+
+/** @type {Record<string, NavigationEntry[]>} */
 const navigation = {
   "": [
     ["layout-dashboard", "Overview", "/"],
@@ -96,8 +102,10 @@ function attentionBadge({ failing = 0, warning = 0 } = {}) {
   return html`<span class="badge end ${health}">${total}<span class="hidden"> need attention</span></span>`;
 }
 
+/** @param {{ pathname: string }} props */
 function Navigation({ pathname }) {
   const counts = useQuery(summaries({ limit: 1 })).data?.counts ?? {};
+  /** @param {NavigationEntry} entry */
   function entry([icon, name, url, requiredRole]) {
     const kind = kinds[name];
     if (!can(requiredRole ?? kind?.readRole ?? "view")) return null;
@@ -138,6 +146,7 @@ function ConnectionNotice() {
   </div>`;
 }
 
+/** @param {string} [theme] */
 function setTheme(theme) {
   if (!theme) return;
   document.documentElement.dataset.theme = theme;
@@ -154,6 +163,7 @@ const brand = html`<a class="brand" href="/"><img src="/static/logo.svg" alt="" 
 
 function Login() {
   const previous = session.get();
+  /** @param {UI.Login} login */
   async function enter({ user, role }) {
     if (previous && previous.user !== user) return location.reload();
     await discover();
@@ -177,7 +187,7 @@ function Login() {
   ];
   return html`<${SSOButton} newTab=${!!previous} onLogin=${enter} /><${Form}
       fields=${fields}
-      submit=${async (credentials) => enter(await api.post("/auth/login", credentials))}
+      submit=${async ({ username, password }) => enter(await api.post("/auth/login", { username, password }))}
       submitLabel="Log in"
       intro=${previous && "Log in again to continue. Your input is kept."}
     />`;
@@ -190,9 +200,16 @@ function logOut() {
     location.assign("/");
   }
   const unsaved = Object.keys(drafts.get()).length > 0;
-  perform(unsaved ? { label: "Log out", danger: "Your unsaved changes will be lost.", submit } : { run: submit });
+  if (unsaved) perform({ label: "Log out", danger: "Your unsaved changes will be lost.", submit });
+  else perform({ label: "Log out", run: submit });
 }
 
+/**
+ * @param {string} name
+ * @param {string} label
+ * @param {() => void} onClick
+ * @param {object} [props]
+ */
 const iconButton = (name, label, onClick, props) =>
   html`<button class="quiet" aria-label=${label} title=${label} onClick=${onClick} ...${props}>
     <${Icon} name=${name} />
@@ -204,9 +221,10 @@ const Toasts = () => html`
   </div>
 `;
 
+/** @param {UI.Session} props */
 function Console({ user, expired }) {
   const { pathname } = route.use();
-  const main = useRef();
+  const main = useElement();
   const [menuOpen, setMenuOpen] = useState(false);
   useLiveUpdates(!expired);
   // An admin can change the role, and a login in another tab changes the user.
@@ -252,6 +270,7 @@ function App() {
   const user = session.use();
   const { pathname } = route.use();
   const [checking, setChecking] = useState(document.documentElement.dataset.anonymous !== "true");
+  /** @type {UI.State<UI.Failure | undefined>} */
   const [error, setError] = useState();
   useTask(async (signal) => {
     while (checking && !signal.aborted) {

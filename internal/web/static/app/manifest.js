@@ -1,6 +1,6 @@
 // Creates and edits objects of any kind as YAML.
-import { html, parseAllDocuments, parseDocument, visit } from "../lib/core.js";
-import { api, ApiError, listAll } from "./api.js";
+import { html, isMap, isNode, isScalar, isSeq, parseAllDocuments, parseDocument, visit } from "../lib/core.js";
+import { api, ApiError, listAll, withQuery } from "./api.js";
 import { ConflictError, withLatest } from "./conflicts.js";
 import { SourceEditor } from "./editor.js";
 import { cli, toYAML } from "./format.js";
@@ -11,22 +11,41 @@ import { Schema, typeName } from "./schema.js";
 import { can, toast } from "./store.js";
 import { Card, Code, Diff, Disclosure, Loaded, Notice } from "./ui.js";
 
-const useSchema = (kind) => useQuery(kinds[kind].schemaPath.replace("/api/v1", ""));
+/**
+ * @typedef {{ properties: { spec: OpenAPI.Schema } }} KindSchema
+ * @param {string} kind
+ */
+function useSchema(kind) {
+  const url = /** @type {"/api-resources/{name}/schema"} */ (kinds[kind].schemaPath?.replace("/api/v1", ""));
+  return /** @type {UI.Query<KindSchema>} */ (useQuery(url));
+}
 
+/**
+ * @param {string} text
+ * @param {number} [offset]
+ */
 const lineAt = (text, offset) => text.slice(0, offset).split("\n").length;
 
+/** @param {string} text */
 export async function lintYAML(text) {
   return parseAllDocuments(text)
     .flatMap((document) => document.errors)
     .map((e) => ({ line: e.linePos?.[0].line, message: e.message.replace(/ at line \d+, column [^]*/, "") }));
 }
 
-/** Reports syntax errors, and valid YAML that cannot be converted to a single JSON object without loss. */
+/**
+ * Reports syntax errors, and valid YAML that cannot be converted to a single JSON object without loss.
+ * @param {string} text
+ */
 async function lintManifest(text) {
   const problems = await lintYAML(text);
-  const add = (node, message) => problems.push({ line: lineAt(text, node.range[0]), message });
+  /**
+   * @param {{ range?: number[] | null }} node
+   * @param {string} message
+   */
+  const add = (node, message) => problems.push({ line: lineAt(text, node.range?.[0]), message });
   const [document, ...others] = parseAllDocuments(text);
-  const second = others.find((other) => other.contents?.value !== null);
+  const second = others.find(({ contents }) => !isScalar(contents) || contents.value !== null);
   if (second) add(second, "Only one object is allowed here. For several, use freehold apply -f.");
   visit(document ?? null, {
     Scalar(_, node) {
@@ -45,6 +64,10 @@ async function lintManifest(text) {
   return problems;
 }
 
+/**
+ * @param {string} text
+ * @returns {Promise<HTTP.Resource>}
+ */
 async function parse(text) {
   const problems = await lintManifest(text);
   if (problems.length > 0) throw new ApiError(400, "invalid YAML", problems);
@@ -55,24 +78,44 @@ async function parse(text) {
   return object;
 }
 
-/** Returns the line of a field such as "spec.machines[0].match", or else of its closest ancestor. */
+/**
+ * Returns the entry of a YAML map or list with the given key or index. A list item serves as its own key.
+ * @param {unknown} node
+ * @param {string} step
+ */
+function childOf(node, step) {
+  if (isMap(node)) return node.items.find(({ key }) => isScalar(key) && String(key.value) === step);
+  if (!isSeq(node)) return undefined;
+  const item = node.items.find((_, i) => String(i) === step);
+  return { key: item, value: item };
+}
+
+/**
+ * Returns the line of a field such as "spec.machines[0].match", or else of its closest ancestor.
+ * @param {string} text
+ * @param {string} field
+ */
 function locate(text, field) {
+  /** @type {unknown} */
   let node = parseDocument(text).contents;
   let offset = 0;
   for (const [, bracketed, plain] of field.matchAll(/\[([^\]]*)\]|([^.[]+)/g)) {
-    const step = bracketed ?? plain;
-    const item = node?.items?.find((item, i) => String(item.key ? item.key.value : i) === step);
-    if (!item) break;
-    offset = (item.key ?? item).range[0];
-    node = item.key ? item.value : item;
+    const child = childOf(node, bracketed ?? plain);
+    if (!isNode(child?.key)) break;
+    offset = child.key.range?.[0] ?? offset;
+    node = child.value;
   }
   return lineAt(text, offset);
 }
 
-/** Shows the response to a dry run. */
+/**
+ * Shows the response to a dry run.
+ * @param {HTTP.Resource} object
+ */
 export async function dryRunResult({ dryRun }) {
   const machines = dryRun?.machines ?? [];
   const known = machines.length > 0 ? await listAll("/summaries", { kind: "Machine" }) : [];
+  /** @param {API.MachineDifference} machine */
   const title = ({ name }) => known.find((s) => s.name === name)?.title ?? name;
   return html`
     <${Notice} health="healthy"
@@ -89,21 +132,45 @@ export async function dryRunResult({ dryRun }) {
   `;
 }
 
-/** Replaces an object with `change(latest)`, if `format(latest)` is still `base`. */
-export const update = (target, { format, base, change, dryRun }) =>
-  withLatest(target, (latest) => {
+/**
+ * @template T
+ * @typedef {{ format(object: T): string, change(latest: T): T }} Edit
+ */
+
+/** @typedef {{ base: string, dryRun?: false } | { base?: undefined, dryRun: true }} UpdateMode */
+
+/**
+ * Replaces an object with `change(latest)`, if `format(latest)` is still `base`.
+ * @template {string} K
+ * @overload
+ * @param {UI.Ref<K>} target
+ * @param {UpdateMode & Edit<HTTP.ObjectOf<K>>} options
+ * @returns {Promise<HTTP.ObjectOf<K>>}
+ */
+/**
+ * Callers see only the signature above. The implementation treats all kinds alike.
+ * @param {UI.Ref} target
+ * @param {UpdateMode & Edit<HTTP.Resource>} options
+ */
+export function update(target, { format, base, change, dryRun }) {
+  return withLatest(target, (latest) => {
     if (!dryRun && format(latest) !== base) throw new ConflictError(base, format(latest));
     const next = change(latest);
     next.metadata = { ...next.metadata, resourceVersion: latest.metadata.resourceVersion };
-    return api.put(objectPath(target) + (dryRun ? "?dryRun=true" : ""), next);
+    return api.put(withQuery(objectPath(target), { dryRun }), next);
   });
+}
 
+/** @param {KindSchema} schema */
 const fieldReference = (schema) =>
   html`<${Card}
     ><${Disclosure} summary="Field reference"><${Schema} schema=${schema.properties.spec} /><//
   ><//>`;
 
-/** The YAML tab of an object. */
+/**
+ * The YAML tab of an object.
+ * @param {UI.TabProps} props
+ */
 export function ManifestEditor({ target, object }) {
   const kind = kinds[target.kind];
   const full = html`<${Card}
@@ -115,14 +182,21 @@ export function ManifestEditor({ target, object }) {
   return html`
     <${Loaded} query=${schema}>
       ${(schema) => {
+        /** @param {object} [map] */
         const nonEmpty = (map) => (Object.keys(map ?? {}).length ? map : undefined);
+        /** @param {[string, unknown]} field */
         const writable = ([name]) => !schema.properties.spec.properties?.[name]?.readOnly;
+        /** @param {HTTP.Resource} object */
         const format = ({ metadata: { name, labels, annotations }, spec }) =>
           toYAML({
             kind: kind.kind,
             metadata: { name, labels: nonEmpty(labels), annotations: nonEmpty(annotations) },
             spec: Object.fromEntries(Object.entries(spec).filter(writable)),
           });
+        /**
+         * @param {string} text
+         * @param {UpdateMode} options
+         */
         const put = async (text, options) => {
           const edited = await parse(text);
           return update(target, { format, change: () => ({ ...edited }), ...options });
@@ -149,22 +223,42 @@ export function ManifestEditor({ target, object }) {
   `;
 }
 
-/** Returns the initial value of a required field: its first allowed value, or else its type's zero value. */
+/**
+ * Returns the initial value of a required field: its first allowed value, or else its type's zero value.
+ * @param {OpenAPI.Schema} schema
+ */
 function blank(schema) {
+  /** @type {Record<string, unknown>} */
   const zeroValues = { integer: 0, boolean: false, array: [], object: {} };
   return schema.enum?.[0] ?? zeroValues[typeName(schema)] ?? "";
 }
 
-/** Creates an object from YAML, starting with `initial` or else with the fields that its schema requires. */
+/**
+ * Creates an object from YAML, starting with `initial` or else with the fields that its schema requires.
+ * @param {{ kind: string, parent?: string, initial?: object }} props
+ */
 export function ManifestCreator({ kind, parent, initial }) {
-  const { nested, parent: parentKind } = kinds[kind];
+  const { nested, parent: parentKind = "" } = kinds[kind];
   const parentField = { name: "parent", label: parentKind, kind: parentKind, value: parent, required: true };
+  /**
+   * @param {string} text
+   * @param {UI.Values} values
+   */
   function equivalent(text, { parent }) {
     const parentLine = parent ? `${kinds[parentKind].singular}: ${parent}\n` : "";
     return `freehold apply -f - <<'EOF'\n${parentLine}${text.trimEnd()}\nEOF`;
   }
-  const post = async (text, values, query = "") =>
-    api.post(collectionPath(kind, values.parent) + query, await parse(text));
+  /**
+   * @param {string} text
+   * @param {UI.Values} values
+   * @param {{ dryRun?: boolean }} [params]
+   */
+  const post = async (text, values, params = {}) =>
+    api.post(withQuery(collectionPath(kind, values.parent), params), await parse(text));
+  /**
+   * @param {string} text
+   * @param {UI.Values} values
+   */
   async function save(text, values) {
     const { metadata } = await post(text, values);
     navigate(pageOf({ kind, parent: values.parent, name: metadata.name }));
@@ -172,7 +266,7 @@ export function ManifestCreator({ kind, parent, initial }) {
   return html`
     <${Loaded} query=${useSchema(kind)}>
       ${(schema) => {
-        const { required, properties } = schema.properties.spec;
+        const { required, properties = {} } = schema.properties.spec;
         const spec = Object.fromEntries((required ?? []).map((name) => [name, blank(properties[name])]));
         return html`
           <${SourceEditor}
@@ -182,7 +276,7 @@ export function ManifestCreator({ kind, parent, initial }) {
             fields=${nested ? [parentField] : []}
             lint=${lintManifest}
             locate=${locate}
-            preview=${async (text, values) => dryRunResult(await post(text, values, "?dryRun=true"))}
+            preview=${async (text, values) => dryRunResult(await post(text, values, { dryRun: true }))}
             save=${save}
             saveLabel="Create"
             equivalent=${equivalent}

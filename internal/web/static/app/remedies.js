@@ -1,6 +1,9 @@
 import { pageOf } from "./kinds.js";
 
-// The next step for a kind and reason, as [advice, link text, tab]. "*" matches other reasons.
+/**
+ * The next step for each kind and reason. "*" matches other reasons.
+ * @type {Record<string, Record<string, [advice: string, linkText: string, tab?: string]>>}
+ */
 const remedies = {
   Tenant: {
     Blocked: ["Approve the plan, or revert the change that caused it.", "Review the plan", "applies"],
@@ -60,9 +63,12 @@ const remedies = {
   },
 };
 
-/** Returns what to do about a summary that needs attention, as `{advice, text, href}`. */
+/**
+ * Returns what to do about an object that needs attention.
+ * @param {API.Summary} summary
+ */
 export function remedy(summary) {
   const byReason = remedies[summary.kind] ?? {};
-  const [advice, text = "View the details", tab] = byReason[summary.reason] ?? byReason["*"] ?? [];
+  const [advice, text = "View the details", tab] = byReason[summary.reason ?? "*"] ?? byReason["*"] ?? [];
   return { advice, text, tab, href: pageOf(summary, tab) };
 }

@@ -1,14 +1,15 @@
-import { html, useEffect, useRef, useState } from "../lib/core.js";
+import { html, useEffect, useState } from "../lib/core.js";
 import { withQuery } from "./api.js";
 import { pageOf, summaries } from "./kinds.js";
 import { kindAndParent } from "./list.js";
 import { useQuery } from "./live.js";
 import { navigate } from "./router.js";
-import { Icon, Status } from "./ui.js";
+import { Icon, Status, useElement } from "./ui.js";
 
 /** The global search. "/" and Ctrl+K move the focus to it. */
 export function Search() {
-  const input = useRef();
+  /** @type {{ current: HTMLInputElement }} */
+  const input = useElement();
   const [text, setText] = useState("");
   const [active, setActive] = useState(-1);
   const q = text.trim();
@@ -16,8 +17,10 @@ export function Search() {
   const items = q && data ? data.items : [];
 
   useEffect(() => {
+    /** @param {KeyboardEvent} event */
     const focus = (event) => {
-      const typing = event.target.closest("input, textarea, select, [contenteditable]");
+      const typing =
+        event.target instanceof Element && event.target.closest("input, textarea, select, [contenteditable]");
       const isSlash = event.key === "/" && !typing;
       const isCtrlK = event.key === "k" && (event.ctrlKey || event.metaKey);
       if (!isSlash && !isCtrlK) return;
@@ -28,6 +31,7 @@ export function Search() {
     return () => removeEventListener("keydown", focus);
   }, []);
 
+  /** @param {API.Summary} [summary] */
   function open(summary) {
     navigate(summary ? pageOf(summary) : withQuery("/ui/search", { q }));
     setText("");
@@ -38,6 +42,7 @@ export function Search() {
     setActive(-1);
   }
 
+  /** @param {KeyboardEvent} event */
   function onKeyDown(event) {
     const step = { ArrowDown: 1, ArrowUp: -1 }[event.key];
     if (step) setActive(Math.max(-1, Math.min(items.length - 1, active + step)));

@@ -8,11 +8,17 @@ import { navigate, route } from "./router.js";
 import { session } from "./store.js";
 import { Card, Code, Notice } from "./ui.js";
 
+/** @typedef {Partial<API.SSOResult> & { error?: UI.Failure }} Outcome */
+
 /** Tells the console's other tabs about a login. */
 const logins = new BroadcastChannel("sso");
 
-/** The login button, if the server has a provider. `newTab` keeps this page and its input. */
+/**
+ * The login button, if the server has a provider. `newTab` keeps this page and its input.
+ * @param {{ newTab: boolean, onLogin(login: UI.Login): void }} props
+ */
 export function SSOButton({ newTab, onLogin }) {
+  /** @type {UI.State<string | undefined>} */
   const [url, setURL] = useState();
   useTask(async () => {
     const settings = await api.get("/auth/sso").catch(() => null);
@@ -39,6 +45,7 @@ export function SSOButton({ newTab, onLogin }) {
   );
 }
 
+/** @param {Record<string, string>} params */
 async function start({ next, challenge }) {
   // The login's cookie must be set on the host that the provider returns to.
   const { url } = await api.get("/auth/sso");
@@ -50,6 +57,7 @@ async function start({ next, challenge }) {
   location.replace(redirect.url);
 }
 
+/** @param {Record<string, string>} params */
 async function finish({ state = "", code, error, error_description: errorDescription }) {
   history.replaceState(null, "", location.pathname);
   const result = await api.post("/auth/sso/finish", { state, code, error, errorDescription });
@@ -61,6 +69,7 @@ async function finish({ state = "", code, error, error_description: errorDescrip
   navigate(next, { replace: true });
 }
 
+/** @param {Outcome} props */
 function Progress({ error, user, code }) {
   if (error) return html`<${Notice}>${capitalize(error.message)}<//><a href="/">Back to the login page</a>`;
   if (!code) return html`<p role="status">Contacting the identity provider…</p>`;
@@ -74,6 +83,7 @@ function Progress({ error, user, code }) {
 }
 
 export function SSOPage() {
+  /** @type {UI.State<Outcome>} */
   const [state, setState] = useState({});
   useTask(async () => {
     const { pathname, searchParams } = route.get();

@@ -1,21 +1,32 @@
-import { html, useRef, useState } from "../lib/core.js";
-import { path } from "./api.js";
+import { html, useState } from "../lib/core.js";
+import { path, withQuery } from "./api.js";
 import { Field } from "./form.js";
 import { capitalize } from "./format.js";
 import { useTask } from "./live.js";
 import { setFilters, useParams } from "./router.js";
-import { Badge, Notice } from "./ui.js";
+import { Badge, Notice, useElement } from "./ui.js";
 
 // xterm.js creates style elements and attributes, which the content security policy forbids, and its
 // documentOverride option does not cover them all. Give the elements the nonce, and set the
 // attributes through the CSS object model.
-document.createElement = (tag, options) => {
+document.createElement = createElement;
+
+/**
+ * @param {string} tag
+ * @param {ElementCreationOptions} [options]
+ */
+function createElement(tag, options) {
   const element = Document.prototype.createElement.call(document, tag, options);
   if (tag === "style") element.nonce = document.documentElement.dataset.nonce;
   if (tag === "span") element.setAttribute = setAttribute;
   return element;
-};
+}
 
+/**
+ * @this {HTMLElement}
+ * @param {string} name
+ * @param {string} value
+ */
 function setAttribute(name, value) {
   if (name === "style") this.style.cssText = value;
   else Element.prototype.setAttribute.call(this, name, value);
@@ -23,18 +34,23 @@ function setAttribute(name, value) {
 
 const modes = { name: "mode", label: "Connection", options: { tty: "Serial console", ssh: "Root shell (SSH)" } };
 
+/** @param {CloseEvent} event */
 function closeReason({ reason, wasClean }) {
   if (reason) return reason;
   if (wasClean) return "the session has ended";
   return "the connection failed; check that the VM is running and its host is reachable";
 }
 
-/** The console of a VM. */
+/**
+ * The console of a VM.
+ * @param {{ vm: string }} props
+ */
 export function Terminal({ vm }) {
   const mode = useParams().mode === "ssh" ? "ssh" : "tty";
-  const parent = useRef();
-  const toolbar = useRef();
+  const parent = useElement();
+  const toolbar = useElement();
   const [attempt, setAttempt] = useState(0);
+  /** @type {UI.State<{ open?: boolean, closed?: string }>} */
   const [state, setState] = useState({});
 
   useTask(
@@ -53,14 +69,14 @@ export function Terminal({ vm }) {
       terminal.open(parent.current);
       terminal.attachCustomKeyEventHandler((event) => {
         const leave = event.ctrlKey && event.key === "]";
-        if (leave) toolbar.current.querySelector("select").focus();
+        if (leave) toolbar.current.querySelector("select")?.focus();
         return !leave;
       });
 
-      const socket = new WebSocket(
-        location.origin.replace("http", "ws") + path`/api/v1/virtual-machines/${vm}/console?mode=${mode}`,
-      );
+      const url = withQuery(path("/virtual-machines/{name}/console", vm), { mode });
+      const socket = new WebSocket(`${location.origin.replace("http", "ws")}/api/v1${url}`);
       socket.binaryType = "arraybuffer";
+      /** @param {string | Uint8Array} data */
       const write = (data) => {
         if (socket.readyState === WebSocket.OPEN) socket.send(data);
       };
@@ -93,7 +109,7 @@ export function Terminal({ vm }) {
   const reconnect = html`<button onClick=${() => setAttempt(attempt + 1)}>Reconnect</button>`;
   return html`
     <div class="filters" ref=${toolbar}>
-      <${Field} field=${modes} value=${mode} onChange=${(mode) => setFilters({ mode })} />
+      <${Field} field=${modes} value=${mode} onChange=${(mode) => setFilters({ mode: String(mode) })} />
       ${!state.closed && html`<${Badge} health=${state.open ? "healthy" : "progressing"}>${state.open ? "Connected" : "Connecting"}<//>`}
       <span class="muted">Press Ctrl+] to move the focus out of the terminal.</span>
     </div>

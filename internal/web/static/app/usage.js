@@ -4,24 +4,38 @@ import { Chart } from "./chart.js";
 import { bytes, number, sum } from "./format.js";
 import { delay, useStream } from "./live.js";
 
+/** @typedef {Map<string, API.Usage & { time: number }>} Samples */
+/** @typedef {Record<"time" | "cpu" | "memory" | "read" | "written" | "received" | "sent", number>} Point */
+
 const maxPoints = 150;
 
-/** Graphs the combined usage of running VMs. The server keeps no history, so it starts empty. */
+/**
+ * Graphs the combined usage of running VMs. The server keeps no history, so it starts empty.
+ * @param {{ vms: string[] }} props
+ */
 export function Usage({ vms }) {
-  const [points, setPoints] = useState([]);
-  const names = useRef();
+  const [points, setPoints] = useState(/** @type {Point[]} */ ([]));
+  const names = useRef(vms);
   names.current = vms;
   useStream(async (signal) => {
+    /** @type {Samples} */
     let previous = new Map();
     while (!signal.aborted) {
+      /** @type {Samples} */
       const samples = new Map();
       for (const vm of names.current) {
-        const usage = signal.aborted ? null : await api.get(path`/virtual-machines/${vm}/usage`).catch(() => null);
+        const usage = signal.aborted
+          ? null
+          : await api.get(path("/virtual-machines/{name}/usage", vm)).catch(() => null);
         if (usage) samples.set(vm, { ...usage, time: Date.now() / 1000 });
       }
-      const pairs = [...samples].filter(([vm]) => previous.has(vm)).map(([vm, sample]) => [previous.get(vm), sample]);
+      const pairs = [...samples].flatMap(([vm, after]) => {
+        const before = previous.get(vm);
+        return before ? [{ before, after }] : [];
+      });
+      /** @param {(usage: API.Usage) => number | undefined} counter */
       const rate = (counter) =>
-        sum(pairs, ([before, after]) => {
+        sum(pairs, ({ before, after }) => {
           const from = counter(before);
           const to = counter(after);
           if (from === undefined || to === undefined) return 0;
@@ -42,7 +56,9 @@ export function Usage({ vms }) {
       await delay(Math.max(2000, 200 * samples.size), signal);
     }
   }, []);
+  /** @param {keyof Point} name */
   const valuesOf = (name) => points.map((point) => point[name]);
+  /** @param {number} n */
   const perSecond = (n) => `${bytes(n)}/s`;
   return html`
     <div class="grid">

@@ -4,13 +4,16 @@ import { api, fieldError, listAll, path, withQuery } from "../api.js";
 import { ActionButton, PageForm } from "../form.js";
 import { capitalize, cli, label } from "../format.js";
 import { Filters } from "../list.js";
-import { useQuery } from "../live.js";
+import { useLoader, useQuery } from "../live.js";
 import { useParams } from "../router.js";
 import { can } from "../store.js";
 import { Badge, Card, Code, Facts, Loaded, Notice, Page, pageNumber, Pager, Table, time } from "../ui.js";
 
+/** @typedef {UI.Values<Pick<API.UserSpec, "role">>} UserValues */
+
 const msPerDay = 24 * 60 * 60 * 1000;
 
+/** @type {UI.Field} */
 const roleField = {
   name: "role",
   label: "Role",
@@ -22,6 +25,10 @@ const roleField = {
   },
 };
 
+/**
+ * @param {string} name
+ * @param {string} label
+ */
 const passwordField = (name, label, autocomplete = "new-password") => ({
   name,
   label,
@@ -30,10 +37,14 @@ const passwordField = (name, label, autocomplete = "new-password") => ({
   attributes: { autocomplete },
 });
 
-/** The API tokens of `user`, or of the logged-in user. */
+/**
+ * The API tokens of `user`, or of the logged-in user.
+ * @param {{ user?: string }} props
+ */
 function Tokens({ user }) {
-  const url = user ? path`/users/${user}/tokens` : "/auth/tokens";
-  const query = useQuery(url, { load: listAll });
+  const url = user ? path("/users/{name}/tokens", user) : "/auth/tokens";
+  const query = useLoader(url, listAll);
+  /** @type {UI.DialogAction} */
   const issue = {
     label: "Create token",
     role: "view",
@@ -59,14 +70,19 @@ function Tokens({ user }) {
       return html`<${Code} text=${token} />${secretNotice}`;
     },
   };
+  /**
+   * @param {API.APIToken} token
+   * @returns {UI.DialogAction}
+   */
   const revoke = ({ metadata: { name } }) => ({
     label: "Revoke",
     title: `Revoke the token ${name}`,
     role: "view",
     danger: "Everything that uses this token loses its access immediately.",
-    submit: () => api.delete(url + path`/${name}`),
+    submit: () => api.delete(user ? path("/users/{name}/tokens/{id}", user, name) : path("/auth/tokens/{id}", name)),
     equivalent: () => cli("delete", "token", name, { user }),
   });
+  /** @type {UI.Columns<API.APIToken>} */
   const columns = [
     ["Name", (t) => t.metadata.name],
     ["Created", (t) => time(t.metadata.createdAt)],
@@ -89,6 +105,7 @@ function Tokens({ user }) {
   `;
 }
 
+/** @type {UI.DialogAction} */
 const changePassword = {
   label: "Change password",
   role: "view",
@@ -109,6 +126,7 @@ const changePassword = {
 };
 
 export function AccountPage() {
+  /** @param {API.Identity} identity */
   const profile = ({ user, role, sso }) => html`
     <${Card} title="Profile" actions=${!sso && html`<${ActionButton} small action=${changePassword} />`}
       ><${Facts} of=${{ User: user, Role: role, Login: sso ? "Single sign-on" : "Password" }}
@@ -118,6 +136,7 @@ export function AccountPage() {
   return html`<${Page} title="Account"><${Loaded} query=${useQuery("/auth/whoami")}>${profile}<//><//>`;
 }
 
+/** @type {UI.Columns<API.AuditEntry>} */
 const auditColumns = [
   ["Time", (e) => time(e.time)],
   ["User", (e) => e.principal],
@@ -131,12 +150,15 @@ const auditColumns = [
   ["Request ID", (e) => html`<code>${e.correlation_id}</code>`],
 ];
 
+/** @param {API.PageAuditEntry} page */
 const auditTable = ({ items }) =>
   html`<${Table} columns=${auditColumns} rows=${items} rowKey=${(e) => e.id} empty="No requests match." />`;
 
+/** @param {{ params: HTTP.Params<"/audit"> }} props */
 export const AuditTable = ({ params }) =>
   html`<${Loaded} query=${useQuery(withQuery("/audit", params))}>${auditTable}<//>`;
 
+/** @type {UI.Field<keyof HTTP.Params<"/audit">>[]} */
 const auditFilters = [
   { name: "principal", label: "User" },
   { name: "action", label: "Action", placeholder: "create-tenant" },
@@ -173,6 +195,7 @@ export function AuditPage() {
 }
 
 export function StatusPage() {
+  /** @type {UI.Columns<API.ComponentStatus>} */
   const columns = [
     ["Name", (c) => label(c.name)],
     ["Status", (c) => html`<${Badge} health=${c.status === "ok" ? "healthy" : "failing"} />`],
@@ -194,25 +217,30 @@ export function StatusPage() {
               }}
             />
           <//>
-          <${Card} title="Components"><${Table} columns=${columns} rows=${components} /><//>
+          <${Card} title="Components"><${Table} columns=${columns} rows=${components ?? []} /><//>
         `}
       <//>
     <//>
   `;
 }
 
+/** @type {UI.Form} */
 const userForm = {
   fields: [nameField, roleField, { ...passwordField("password", "Password"), path: "spec.password" }],
   submitLabel: "Create user",
+  /** @param {UserValues} values */
   submit: ({ name, role, password }) => create("User", { metadata: { name }, spec: { role, password } }),
   equivalent: (values) => cli("create", "user", values.name || "NAME", { role: values.role }),
 };
 
+/** @param {API.SSOAccount} [sso] */
 const accountFacts = (sso) => sso && { "Identity provider": sso.issuer, Account: sso.username, Subject: sso.subject };
 
+/** @type {UI.Views} */
 export const adminViews = {
   User: {
     New: () => html`<${PageForm} ...${userForm} />`,
+    /** @param {UserValues} values */
     manifest: ({ name, role }) => ({ kind: "User", metadata: { name }, spec: { role, password: "" } }),
     Overview: ({ target, object: { spec, status } }) => html`
       <${Card} title="User"
@@ -228,7 +256,7 @@ export const adminViews = {
         ...patchSpec(
           target,
           user,
-          (values) => values,
+          (/** @type {UserValues} */ { role }) => ({ role }),
           (spec) => [{ ...roleField, value: spec.role }],
         ),
       },
@@ -236,7 +264,7 @@ export const adminViews = {
         ...patchSpec(
           target,
           user,
-          (values) => values,
+          ({ password }) => ({ password }),
           () => [{ ...passwordField("password", "New password"), path: "spec.password" }],
         ),
         label: "Set password",

@@ -6,20 +6,28 @@ import { useParams } from "../router.js";
 import { Schema } from "../schema.js";
 import { Card, Code, Disclosure, Empty, Loaded, Page, Table } from "../ui.js";
 
+/** @typedef {OpenAPI.Operation & { method: string, path: string }} Endpoint */
+
+/** @param {{ operation: Endpoint, components: OpenAPI.Schemas }} props */
 function Operation({ operation, components }) {
+  /**
+   * @param {string} title
+   * @param {OpenAPI.Body} body
+   */
   const body = (title, { description, content }) => {
     const [type] = Object.keys(content ?? {});
     const schema = content?.[type]?.schema;
     return html`<h3>${title} <span class="muted">${type ?? description}</span></h3>
       <${Schema} schema=${schema} components=${components} />`;
   };
+  /** @type {UI.Columns<OpenAPI.Parameter>} */
   const columns = [
     ["Parameter", (p) => html`<code>${p.name}</code>`],
     ["In", (p) => p.in],
     ["Type", (p) => p.schema?.enum?.join(" | ") ?? [p.schema?.type].flat()[0]],
     ["Description", (p) => p.description],
   ];
-  const access = operation["x-access"];
+  const { "x-access": access, parameters = [] } = operation;
   const request = [
     `curl -X ${operation.method}`,
     access !== "public" && '-H "Authorization: Bearer $TOKEN"',
@@ -30,15 +38,17 @@ function Operation({ operation, components }) {
     <div class="padded">
       <p>${operation.description} ${access !== "public" && `Requires the ${access} role.`}</p>
       <${Code} text=${request.filter(Boolean).join(" ")} />
-      ${operation.parameters?.length > 0 && html`<${Table} columns=${columns} rows=${operation.parameters} />`}
+      ${parameters.length > 0 && html`<${Table} columns=${columns} rows=${parameters} />`}
       ${operation.requestBody && body("Request", operation.requestBody)}
       ${Object.entries(operation.responses).map(([status, response]) => body(status === "default" ? "Error" : `Response ${status}`, response))}
     </div>
   `;
 }
 
+/** @param {{ document: OpenAPI.Document }} props */
 function Reference({ document: { paths, components } }) {
   const words = (useParams().q ?? "").toLowerCase().split(/\s+/);
+  /** @param {Endpoint} operation */
   function matches({ method, path, summary, tags }) {
     const text = `${method} ${path} ${summary} ${tags}`.toLowerCase();
     return words.every((word) => text.includes(word));
@@ -50,8 +60,10 @@ function Reference({ document: { paths, components } }) {
     .filter(matches);
   const byTag = groupBy(operations, ({ tags }) => tags?.[0] ?? "Other");
   const groups = [...byTag].sort(([a], [b]) => a.localeCompare(b));
+  /** @param {Endpoint} operation */
   const heading = ({ method, path, summary }) =>
     html`<span class="method ${method}">${method}</span> <code>${path}</code> <span class="muted">${summary}</span>`;
+  /** @param {Endpoint} operation */
   const entry = (operation) => html`
     <${Disclosure} key=${operation.operationId} summary=${heading(operation)}>
       <${Operation} operation=${operation} components=${components.schemas} />
@@ -62,6 +74,7 @@ function Reference({ document: { paths, components } }) {
 }
 
 export function DocsPage() {
+  /** @type {UI.State<UI.Query<OpenAPI.Document>>} */
   const [query, setQuery] = useState({});
   useTask(async (signal) => {
     try {

@@ -4,13 +4,22 @@ import { api, listAll } from "../api.js";
 import { cli, count, cpus, label, labelsFlag, mebibytes, sum } from "../format.js";
 import { pageOf } from "../kinds.js";
 import { ObjectCard, ObjectList } from "../list.js";
-import { useQuery } from "../live.js";
+import { useLoader } from "../live.js";
 import { Bar, Card, Facts, time } from "../ui.js";
 import { Usage } from "../usage.js";
 import { ActiveMigrations } from "./migrations.js";
 
-/** Bars for the resources that VMs have reserved on hosts. */
+/**
+ * Bars for the resources that VMs have reserved on hosts.
+ * @param {{ hosts: API.Host[] }} props
+ */
 export function Capacity({ hosts }) {
+  /**
+   * @param {string} name
+   * @param {keyof API.Allocation} field
+   * @param {(value: number) => string} format
+   * @param {boolean} [limit]
+   */
   const bar = (name, field, format, limit) =>
     html`<${Bar}
       name=${name}
@@ -26,6 +35,7 @@ export function Capacity({ hosts }) {
   ];
 }
 
+/** @type {UI.DialogAction} */
 export const addHost = {
   label: "Add host",
   role: "admin",
@@ -40,9 +50,12 @@ export const addHost = {
   },
 };
 
-/** The capacity of the hosts on one page of a list. */
+/**
+ * The capacity of the hosts on one page of a list.
+ * @param {{ names: string[] }} props
+ */
 function Cards({ names }) {
-  const hosts = useQuery("/hosts", { load: listAll }).data?.filter((h) => names.includes(h.metadata.name)) ?? [];
+  const hosts = useLoader("/hosts", listAll).data?.filter((h) => names.includes(h.metadata.name)) ?? [];
   return html`
     <div class="cards">
       ${hosts.map(
@@ -60,14 +73,15 @@ function Cards({ names }) {
   `;
 }
 
+/** @param {UI.TabProps<"Host">} props */
 function Overview({ target, object: host, summary }) {
-  const { registration = {}, versions = {}, certificate, unknownVMs } = host.status;
-  const vms = useQuery(`vms:${target.name}`, {
-    load: () => listAll("/summaries", { kind: "VirtualMachine", host: target.name, health: "healthy,warning" }),
-  });
+  const { registration, versions = {}, certificate, unknownVMs } = host.status;
+  const { data: vms = [] } = useLoader(`vms:${target.name}`, () =>
+    listAll("/summaries", { kind: "VirtualMachine", host: target.name, health: "healthy,warning" }),
+  );
   const facts = {
-    Address: registration.address,
-    Architecture: registration.architecture,
+    Address: registration?.address,
+    Architecture: registration?.architecture,
     Scheduling: host.spec.drain || host.spec.unschedulable ? "Accepts no new VMs" : "Accepts VMs",
     ...Object.fromEntries(Object.entries(versions).map(([name, version]) => [label(name), version])),
     "Certificate expires": time(certificate?.expiresAt),
@@ -89,14 +103,25 @@ function Overview({ target, object: host, summary }) {
       filter=${{ host: target.name }}
       more=${pageOf(target, "vms")}
     />
-    ${summary.health !== "failing" && vms.data?.length > 0 && html`<${Usage} vms=${vms.data.map((s) => s.name)} />`}
+    ${summary.health !== "failing" && vms.length > 0 && html`<${Usage} vms=${vms.map((s) => s.name)} />`}
   `;
 }
 
+/** @param {UI.TabProps<"Host">} props */
 const HostVMs = ({ target }) => html`<${ObjectList} kind="VirtualMachine" filter=${{ host: target.name }} />`;
 
+/**
+ * @param {UI.Ref<"Host">} target
+ * @param {API.Host} host
+ * @returns {UI.Actions}
+ */
 function actions(target, host) {
   const { spec, status } = host;
+  /**
+   * @param {string} label
+   * @param {string} intro
+   * @param {API.HostSpec} change
+   */
   const action = (label, intro, change) => ({
     ...patchSpec(target, host, () => change),
     label,
@@ -117,6 +142,7 @@ function actions(target, host) {
   ];
 }
 
+/** @type {UI.Views} */
 export const hostViews = {
   Host: {
     Overview,

@@ -8,14 +8,26 @@ import { navigate } from "../router.js";
 import { toast } from "../store.js";
 import { Bar, Card, Facts, link, Table } from "../ui.js";
 
+/** @typedef {UI.Values<{ file: File }>} ImageValues */
+
+const fileNames = /** @type {const} */ (["rootfs", "kernel", "initrd"]);
+
+/**
+ * @param {string} image
+ * @param {string} name
+ * @param {File} file
+ * @param {UI.SubmitContext} context
+ */
 const uploadFile = (image, name, file, { signal, onProgress }) =>
-  upload(path`/images/${image}/files/${name}`, file, {
+  upload(path("/images/{name}/files/{file}", image, name), file, {
     signal,
     onProgress: (value, max) => onProgress({ name: "Uploaded", value, max, format: bytes }),
   });
 
+/** @type {(source: string) => UI.Field["when"]} */
 const from = (source) => (values) => values.source === source;
 
+/** @param {UI.Values} values */
 function manifest(values) {
   const rootfs = { url: values.source === "url" ? values.url : undefined, sha256: values.sha256 || undefined };
   return {
@@ -25,6 +37,7 @@ function manifest(values) {
   };
 }
 
+/** @type {UI.Form} */
 const imageForm = {
   fields: [
     nameField,
@@ -67,11 +80,16 @@ const imageForm = {
     },
   ],
   submitLabel: "Create image",
+  /** @param {ImageValues} values */
   equivalent: (values) =>
     cli("create", "image", values.name || "NAME", {
       [values.source]: values.source === "file" ? values.file?.name : values[values.source],
       sha256: values.source !== "snapshot" && values.sha256,
     }),
+  /**
+   * @param {ImageValues} values
+   * @param {UI.SubmitContext} context
+   */
   async submit(values, context) {
     const image = manifest(values);
     if (values.source !== "file") return create("Image", image);
@@ -84,6 +102,7 @@ const imageForm = {
   },
 };
 
+/** @param {UI.TabProps<"Image">} props */
 function Overview({ object: { spec, status } }) {
   const { content = {}, progress } = status;
   const facts = {
@@ -92,6 +111,7 @@ function Overview({ object: { spec, status } }) {
     Firmware: content.firmware,
     "Minimum disk size": content.diskMiB && mebibytes(content.diskMiB),
   };
+  /** @type {UI.Columns<[string, API.File]>} */
   const columns = [
     ["File", ([name]) => name],
     ["Size", ([, f]) => bytes(f.sizeBytes)],
@@ -108,6 +128,7 @@ function Overview({ object: { spec, status } }) {
   `;
 }
 
+/** @type {UI.Views} */
 export const imageViews = {
   Image: {
     Overview,
@@ -115,13 +136,17 @@ export const imageViews = {
     manifest,
     actions: (target, { spec, status }) => [
       { label: "Create virtual machine", href: createPage("VirtualMachine", { image: target.name }), visible: true },
-      ...["rootfs", "kernel", "initrd"].map(
+      ...fileNames.map(
         (name) =>
           spec[name] &&
           !status.content?.files?.[name] && {
             label: `Upload ${name}`,
             visible: true,
             fields: [{ name: "file", label: "File", type: "file", required: true }],
+            /**
+             * @param {ImageValues} values
+             * @param {UI.SubmitContext} context
+             */
             submit: (values, context) => uploadFile(target.name, name, values.file, context),
           },
       ),

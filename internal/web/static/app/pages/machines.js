@@ -2,19 +2,27 @@ import { html } from "../../lib/core.js";
 import { create, labelsField, metadataOf } from "../actions.js";
 import { api, ApiError, listAll, path, readLines, send, withQuery } from "../api.js";
 import { bytes, cli, count, label, labelsFlag, mebibytes, parseLabels, sum } from "../format.js";
-import { labels, roleNames } from "../kinds.js";
+import { labels, roleName } from "../kinds.js";
 import { Filters } from "../list.js";
-import { useQuery } from "../live.js";
+import { useLoader } from "../live.js";
 import { Log } from "../log.js";
 import { useParams } from "../router.js";
 import { can } from "../store.js";
 import { Badge, Card, Facts, link, Loaded, Notice, Steps, Table } from "../ui.js";
 
+/**
+ * A row of the machine picker: a machine, or an address at which none is registered.
+ * @typedef {{ spec: Pick<API.MachineSpec, "managementAddress">, status: Partial<API.MachineStatus> }} Candidate
+ */
+
+/** @param {API.Machine} machine */
 const tenantOf = (machine) => machine.metadata.labels?.[labels.tenant];
 
+/** @param {API.Machine} machine */
 export const machineTitle = (machine) =>
   machine.status.network?.hostname || machine.spec.managementAddress || machine.metadata.name;
 
+/** @param {Candidate} machine */
 function hardwareOf({ status: { hardware = {} } }) {
   const { processors = [], memoryModules = [], blockDevices = [] } = hardware;
   if (processors.length === 0) return "Not observed";
@@ -26,7 +34,10 @@ function hardwareOf({ status: { hardware = {} } }) {
 
 const stages = ["initializing", "installing", "configuring", "ready"];
 
-/** The stage of a machine: as steps while it joins its tenant, and otherwise as a badge. */
+/**
+ * The stage of a machine: as steps while it joins its tenant, and otherwise as a badge.
+ * @param {{ machine: API.Machine }} props
+ */
 export function Stage({ machine: { status } }) {
   const current = stages.indexOf(status.stage || "initializing");
   if (status.stage === "ready") {
@@ -40,26 +51,33 @@ export function Stage({ machine: { status } }) {
   return html`<${Steps} steps=${stages.map(label)} current=${current} />`;
 }
 
-const withPort = (address) => (address?.includes(":") ? address : `${address}:50000`);
+/** @param {string} address */
+const withPort = (address) => (address.includes(":") ? address : `${address}:50000`);
 
 /**
  * Returns a form control that assigns one of `roles` ({role: text}) to each machine. It lists the machines
  * without a tenant, and those whose address is in `include`. Its value maps addresses to roles.
+ * @param {Record<string, string>} roles
+ * @param {string[]} [include]
  */
 export function machinePicker(roles, include = []) {
+  /** @param {{ value: UI.Picks, onChange(value: UI.Picks): void }} props */
   return function MachinePicker({ value, onChange }) {
-    const query = useQuery("/machines", { load: listAll });
+    const query = useLoader("/machines", listAll);
+    /** @param {Candidate} machine */
     const address = ({ spec }) =>
       include.find((a) => withPort(a) === withPort(spec.managementAddress)) ?? spec.managementAddress;
+    /** @param {Candidate} machine */
     const select = (machine) => html`
       <select
         aria-label="Role of ${address(machine)}"
         value=${value[address(machine)] ?? ""}
-        onInput=${(e) => onChange({ ...value, [address(machine)]: e.target.value })}
+        onInput=${(e) => onChange({ ...value, [address(machine)]: e.currentTarget.value })}
       >
         ${Object.entries({ "": "Not used", ...roles }).map(([role, text]) => html`<option value=${role}>${text}</option>`)}
       </select>
     `;
+    /** @type {UI.Columns<Candidate>} */
     const columns = [
       ["Role", select],
       [
@@ -71,6 +89,10 @@ export function machinePicker(roles, include = []) {
       ["Hardware", hardwareOf],
     ];
     // A listed address may have no machine, for example after that machine has moved.
+    /**
+     * @param {API.Machine[]} all
+     * @returns {Candidate[]}
+     */
     const available = (all) => [
       ...include
         .filter((a) => !all.some((machine) => address(machine) === a))
@@ -86,9 +108,14 @@ export function machinePicker(roles, include = []) {
   };
 }
 
-/** Returns the addresses that have a role in the value of a machine picker. */
+/**
+ * Returns the addresses that have a role in the value of a machine picker.
+ * @param {UI.Picks} value
+ * @param {string} role
+ */
 export const picked = (value, role) => Object.keys(value).filter((address) => value[address] === role);
 
+/** @type {UI.DialogAction} */
 export const registerMachine = {
   label: "Register machine",
   primary: true,
@@ -101,20 +128,21 @@ export const registerMachine = {
   equivalent: (values) => cli("create", "machine", { address: values.address, labels: labelsFlag(values.labels) }),
 };
 
+/** @type {UI.DialogAction} */
 const scanNetwork = {
   label: "Scan network",
   intro: "Registers every machine that is running Talos in maintenance mode.",
   fields: [{ name: "cidr", label: "Network", required: true, placeholder: "10.0.0.0/24" }, labelsField],
   equivalent: (values) => cli("discover", values.cidr || "CIDR", { labels: labelsFlag(values.labels) }),
   async submit({ cidr, labels }, { signal, onProgress }) {
-    const response = await send(
-      "POST",
-      "/machines/discover?watch=true",
-      { cidr, labels: parseLabels(labels) },
-      { signal },
-    );
+    const url = withQuery(path("/machines/discover"), { watch: true });
+    /** @type {HTTP.Body<"post", typeof url>} */
+    const request = { cidr, labels: parseLabels(labels) };
+    const response = await send("POST", url, request, { signal });
     for await (const lines of readLines(response)) {
-      for (const { scanned, total, result } of lines.filter(Boolean).map((line) => JSON.parse(line))) {
+      for (const line of lines.filter(Boolean)) {
+        /** @type {API.DiscoveryEvent} */
+        const { scanned, total, result } = JSON.parse(line);
         onProgress({ name: "Addresses scanned", format: String, value: scanned, max: total });
         if (!result) continue;
         const added = result.items.filter((item) => item.new).length;
@@ -127,12 +155,13 @@ const scanNetwork = {
   },
 };
 
+/** @param {UI.TabProps<"Machine">} props */
 function Overview({ object: machine }) {
   const { hardware = {}, network = {}, ...status } = machine.status;
   const facts = {
     Stage: tenantOf(machine) ? html`<${Stage} machine=${machine} />` : status.maintenance && "Maintenance mode",
     Address: machine.spec.managementAddress,
-    Role: roleNames[machine.metadata.labels?.[labels.role]],
+    Role: roleName(machine.metadata.labels),
     "Node group": link("NodeGroup", machine.metadata.labels?.[labels.nodeGroup], tenantOf(machine)),
     Talos: status.talosVersion,
     Kubernetes: status.kubernetesVersion,
@@ -146,12 +175,14 @@ function Overview({ object: machine }) {
     Memory: hardware.memoryModules && mebibytes(sum(hardware.memoryModules, (module) => module.sizeMb)),
     UUID: hardware.uuid,
   };
+  /** @type {UI.Columns<API.BlockDevice>} */
   const disks = [
     ["Disk", (d) => d.name],
     ["Size", (d) => bytes(d.size)],
     ["Type", (d) => [d.type, d.transport].filter(Boolean).join(", ")],
     ["Use", (d) => d.systemDisk && "System"],
   ];
+  /** @type {UI.Columns<API.Link>} */
   const links = [
     ["Link", (l) => l.name],
     ["MAC address", (l) => l.mac],
@@ -175,10 +206,13 @@ function Overview({ object: machine }) {
   `;
 }
 
-const machinePath = (machine) => path`/tenants/${tenantOf(machine)}/machines/${machine.metadata.name}`;
+/** @param {API.Machine} machine */
+const machinePath = (machine) => path("/tenants/{name}/machines/{id}", tenantOf(machine), machine.metadata.name);
 
+/** @param {UI.TabProps<"Machine">} props */
 function Logs({ object: machine }) {
   const { service } = useParams();
+  const url = path("/tenants/{name}/machines/{id}/logs", tenantOf(machine), machine.metadata.name);
   const options = {
     "": "machined",
     kubelet: "kubelet",
@@ -189,10 +223,11 @@ function Logs({ object: machine }) {
   };
   return html`
     <${Filters} fields=${[{ name: "service", label: "Service", options }]} />
-    <${Log} url=${withQuery(`${machinePath(machine)}/logs`, { service, tail: 500, follow: true })} endless />
+    <${Log} url=${withQuery(url, { service, tail: 500, follow: true })} endless />
   `;
 }
 
+/** @type {UI.Views} */
 export const machineViews = {
   Machine: {
     Overview,
@@ -203,7 +238,7 @@ export const machineViews = {
         label: "Restart",
         title: `Restart ${machineTitle(machine)}`,
         intro: "The machine is drained and then reboots. Its pods are evicted.",
-        submit: () => api.post(`${machinePath(machine)}/restart`),
+        submit: () => api.post(path("/tenants/{name}/machines/{id}/restart", tenantOf(machine), machine.metadata.name)),
         equivalent: () => cli("restart", "machine", machine.metadata.name),
       },
     ],

@@ -4,35 +4,41 @@ import { api, withQuery } from "../api.js";
 import { unlessChanged } from "../conflicts.js";
 import { ActionButton } from "../form.js";
 import { cli, label, labelsFlag, parseLabels, toYAML } from "../format.js";
-import { createPage, exists, objectPath } from "../kinds.js";
+import { createPage, exists, objectPath, subresourcePath } from "../kinds.js";
 import { ObjectCard } from "../list.js";
-import { useQuery } from "../live.js";
+import { useLoader } from "../live.js";
 import { can } from "../store.js";
 import { Card, Facts, Loaded, time } from "../ui.js";
 import { Config, nodeConfigName, Operations } from "./streams.js";
 
-async function enroll(url, body) {
+/**
+ * Creates an enrollment token, and returns the instructions for using it.
+ * @param {() => Promise<API.NodeEnrollment>} createToken
+ */
+async function enroll(createToken) {
   const instructions = await joinInstructions("node");
-  const { node_id: node, enrollment_token: token, token_expires_at: expires } = await api.post(url, body);
+  const { node_id: node, enrollment_token: token, token_expires_at: expires } = await createToken();
   return html`${instructions(["freehold-agent", "enroll"], { node, token }, "freehold-agent run")}
     <p class="muted">It expires ${time(expires)}.</p>`;
 }
 
+/** @type {UI.DialogAction} */
 export const addNode = {
   label: "Enroll node",
   primary: true,
   intro: "Registers a Linux machine that runs streams, and creates its enrollment token.",
   fields: [{ ...nameField, path: "node_id" }, labelsField],
-  submit: (values) => enroll("/nodes", { node_id: values.name, labels: parseLabels(values.labels) }),
+  submit: (values) => enroll(() => api.post("/nodes", { node_id: values.name, labels: parseLabels(values.labels) })),
   equivalent: (values) => cli("create", "node", values.name || "NAME", { labels: labelsFlag(values.labels) }),
 };
 
+/** @param {UI.TabProps<"Node">} props */
 function Overview({ target: { name: parent }, object: node }) {
   const facts = {
     State: html`${label(node.state)} since ${time(node.since)}`,
     "Last report": time(node.last_report_at),
     Agent: node.agent_version,
-    Capabilities: node.capabilities.join(", "),
+    Capabilities: node.capabilities?.join(", "),
   };
   const create = html`<${ActionButton}
     small
@@ -50,19 +56,28 @@ function Overview({ target: { name: parent }, object: node }) {
   `;
 }
 
+/** @param {UI.TabProps<"Node">} props */
 function NodeConfig({ target: { name: parent } }) {
+  /** @type {UI.Ref<"Stream">} */
   const target = { kind: "Stream", parent, name: nodeConfigName };
+  /** @param {HTTP.ObjectRoute<"Stream">} url */
   async function load(url) {
     const configured = await exists(target);
     return configured ? api.get(url) : {};
   }
-  return html`<${Loaded} query=${useQuery(objectPath(target), { load })}
+  return html`<${Loaded} query=${useLoader(objectPath(target), load)}
     >${(object) => html`<${Config} target=${target} object=${object} />`}<//
   >`;
 }
 
+/**
+ * @param {UI.Ref<"Node">} target
+ * @param {API.Node} node
+ * @returns {UI.DialogAction}
+ */
 function editLabels(target, node) {
   const removed = Object.fromEntries(Object.keys(node.labels).map((name) => [name, null]));
+  /** @param {UI.Values} values */
   const changes = (values) =>
     Object.entries({ ...removed, ...parseLabels(values.labels) }).filter(
       ([name, value]) => node.labels[name] !== value,
@@ -83,7 +98,11 @@ function editLabels(target, node) {
       format: ({ labels }) => toYAML(labels),
       conflicts: (seen, latest, values) => changes(values).some(([name]) => seen.labels[name] !== latest.labels[name]),
       write: (_, values) =>
-        api.patch(objectPath(target), { labels: Object.fromEntries(changes(values)) }, "application/json"),
+        api.patch(
+          objectPath(target),
+          { labels: Object.fromEntries(changes(values)) },
+          { headers: { "Content-Type": "application/json" } },
+        ),
     }),
     equivalent: (values) =>
       cli(
@@ -96,6 +115,7 @@ function editLabels(target, node) {
   };
 }
 
+/** @type {UI.Views} */
 export const nodeViews = {
   Node: {
     Overview,
@@ -107,7 +127,7 @@ export const nodeViews = {
       {
         label: "New enrollment token",
         intro: "Using the new token revokes the node's current credentials.",
-        submit: () => enroll(`${objectPath(target)}/enrollment`, {}),
+        submit: () => enroll(() => api.post(subresourcePath(target, "enrollment"), {})),
         equivalent: () => cli("enroll", "node", target.name),
       },
     ],

@@ -4,9 +4,9 @@ import { ActionButton } from "../form.js";
 import { capitalize, count, label, total } from "../format.js";
 import { createPage, kinds, labels, summaries } from "../kinds.js";
 import { kindAndParent } from "../list.js";
-import { useQuery } from "../live.js";
+import { useLoader, useQuery } from "../live.js";
 import { remedy } from "../remedies.js";
-import { Badge, Bar, Card, Empty, healthIcons, Icon, Loaded, Notice, ObjectLink, Page, Status, time } from "../ui.js";
+import { Badge, Bar, Card, Empty, healthValues, Icon, Loaded, Notice, ObjectLink, Page, Status, time } from "../ui.js";
 import { addHost, Capacity } from "./hosts.js";
 import { registerMachine } from "./machines.js";
 import { addNode } from "./nodes.js";
@@ -16,8 +16,9 @@ const coveredByTenant = ["Apply", "ConfigPatch", "NodeGroup"];
 
 const overviewKinds = () => Object.keys(kinds).filter((kind) => !coveredByTenant.includes(kind));
 
+/** @param {{ kind: string, counts?: Record<string, number> }} props */
 function Tile({ kind, counts = {} }) {
-  const present = Object.keys(healthIcons).filter((health) => counts[health]);
+  const present = healthValues.filter((health) => counts[health]);
   return html`
     <a class="card tile" href="/ui/${kinds[kind].plural}">
       <span class="muted">${kinds[kind].title}</span>
@@ -29,9 +30,16 @@ function Tile({ kind, counts = {} }) {
   `;
 }
 
+/** @param {Pick<API.SummaryList, "counts">} props */
 function FirstSteps({ counts }) {
+  /** @param {string} kind */
   const has = (kind) => total(counts[kind]) > 0;
+  /**
+   * @param {string} kind
+   * @param {string} label
+   */
   const create = (kind, label) => ({ label, href: createPage(kind), role: kinds[kind].writeRole });
+  /** @type {{ icon: string, title: string, text: string, steps: [kind: string, action: UI.Action][] }[]} */
   const paths = [
     {
       icon: "boxes",
@@ -86,17 +94,26 @@ function FirstSteps({ counts }) {
   `;
 }
 
-/** A card that lists the summaries matching `params`. `children(summary)` adds details to each. */
+/**
+ * A card that lists the summaries matching `params`.
+ * @param {object} props
+ * @param {string} props.title
+ * @param {UI.SummaryParams & { limit: number }} props.params
+ * @param {UI.Content} props.empty
+ * @param {UI.SummaryParams} props.more The search that "View all" opens.
+ * @param {(summary: API.Summary) => UI.Content} [props.children] Adds details to each summary.
+ */
 function Feed({ title, params, empty, more, children }) {
   const query = useQuery(summaries({ kind: overviewKinds(), ...params }));
-  const all = query.data?.total > params.limit && html`<a href=${withQuery("/ui/search", more)}>View all</a>`;
-  const item = (s) => html`
-    <li key="${s.kind}/${s.parent}/${s.name}">
+  const all = (query.data?.total ?? 0) > params.limit && html`<a href=${withQuery("/ui/search", more)}>View all</a>`;
+  /** @param {API.Summary} summary */
+  const item = (summary) => html`
+    <li key="${summary.kind}/${summary.parent}/${summary.name}">
       <div class="row">
-        <${ObjectLink} to=${s} /><span class="muted">${kindAndParent(s)}</span><${Status} of=${s} />
-        <span class="muted end">${time(params.sort === "updated" ? s.updatedAt : s.since)}</span>
+        <${ObjectLink} to=${summary} /><span class="muted">${kindAndParent(summary)}</span><${Status} of=${summary} />
+        <span class="muted end">${time(params.sort === "updated" ? summary.updatedAt : summary.since)}</span>
       </div>
-      ${children?.(s)}
+      ${children?.(summary)}
     </li>
   `;
   return html`
@@ -113,17 +130,22 @@ function Feed({ title, params, empty, more, children }) {
   `;
 }
 
-const message = (s) => s.message && html`<p class="clamp" title=${s.message}>${capitalize(s.message)}</p>`;
+/** @param {API.Summary} summary */
+const message = (summary) =>
+  summary.message && html`<p class="clamp" title=${summary.message}>${capitalize(summary.message)}</p>`;
 
-function problem(s) {
-  const { advice, text, href } = remedy(s);
-  return html`${message(s)}
+/** @param {API.Summary} summary */
+function problem(summary) {
+  const { advice, text, href } = remedy(summary);
+  return html`${message(summary)}
     <p><span class="muted">${advice}</span> <a href=${href}>${text}</a></p>`;
 }
 
-const work = (s) =>
-  html`${message(s)}${s.total > 0 && html`<${Bar} name="Progress" value=${s.done} max=${s.total} />`}`;
+/** @param {API.Summary} summary */
+const work = (summary) =>
+  html`${message(summary)}${Boolean(summary.total) && html`<${Bar} name="Progress" value=${summary.done} max=${summary.total} />`}`;
 
+/** @param {API.ComponentStatus} component */
 function serverProblem({ name, message }) {
   const details = html`<a class="button" href="/ui/status">Server status</a>`;
   return html`<${Notice} action=${details}><strong>Server: ${label(name)}.</strong> ${message}<//>`;
@@ -131,9 +153,9 @@ function serverProblem({ name, message }) {
 
 export function OverviewPage() {
   const query = useQuery(summaries({ limit: 1 }));
-  const hosts = useQuery("/hosts", { load: listAll }).data ?? [];
+  const hosts = useLoader("/hosts", listAll).data ?? [];
   const assigned = useQuery(summaries({ kind: "Machine", labelSelector: labels.tenant, limit: 1 })).data?.total;
-  const failing = useQuery("/status", { poll: 15000 }).data?.components.filter((c) => c.status !== "ok") ?? [];
+  const failing = useQuery("/status", { poll: 15000 }).data?.components?.filter((c) => c.status !== "ok") ?? [];
   const attention = { health: "failing,warning", sort: "health" };
   const recentKinds = overviewKinds().filter((k) => kinds[k].readRole === "view" && k !== "Provider");
   return html`

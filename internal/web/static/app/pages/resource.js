@@ -1,25 +1,13 @@
-// The list, detail and creation pages of every kind. A kind's view, which is optional, extends them:
-//
-//   New                       the component that creates an object, instead of the YAML editor
-//   manifest(values, text)    the object that the input to New describes, for "Write YAML"
-//   listActions()             the actions of the list, instead of a link to New
-//   BelowList                 a component that gets the `names` on a page of the list
-//   Overview                  a component for the first tab, above the conditions
-//   Events                    a component for the events tab
-//   tabs(object)              more tabs, as {id: [title, component]}
-//   actions(target, object)   the object's actions
-//   deletion(target, object)  properties of the delete action
-//
-// Components get the properties `target` (a reference), `object` and `summary`.
+// The list, detail and creation pages of every kind. A kind may extend them with a UI.View.
 import { html } from "../../lib/core.js";
 import { deleteAction } from "../actions.js";
 import { api, withQuery } from "../api.js";
 import { discardDrafts, drafts, draftsOn } from "../drafts.js";
 import { ActionButton, Actions } from "../form.js";
 import { capitalize, label, total, toYAML } from "../format.js";
-import { createPage, isSettled, kinds, objectPath, pageOf, summaries } from "../kinds.js";
+import { createPage, isSettled, kinds, objectPath, pageOf, subresourcePath, summaries } from "../kinds.js";
 import { ObjectList } from "../list.js";
-import { useQuery } from "../live.js";
+import { useLoader, useQuery } from "../live.js";
 import { ManifestCreator, ManifestEditor } from "../manifest.js";
 import { remedy } from "../remedies.js";
 import { route, useParams, withParams } from "../router.js";
@@ -51,7 +39,8 @@ import { streamViews } from "./streams.js";
 import { tenantViews } from "./tenants.js";
 import { vmViews } from "./vms.js";
 
-const views = {
+// The pages below know an object's kind only at run time. They pass each view objects of its own kind.
+const views = /** @type {Record<string, UI.View | undefined>} */ ({
   ...adminViews,
   ...migrationViews,
   ...hostViews,
@@ -62,8 +51,12 @@ const views = {
   ...streamViews,
   ...tenantViews,
   ...vmViews,
-};
+});
 
+/**
+ * @param {UI.KindInfo} info
+ * @param {string} [parent]
+ */
 function listActions(info, parent) {
   const creatable = views[info.kind]?.New || info.verbs.includes("create");
   const href = createPage(info.kind, { parent });
@@ -74,13 +67,15 @@ function listActions(info, parent) {
   );
 }
 
+/** @param {{ kind: UI.KindInfo }} props */
 export function ListPage({ kind: info }) {
   const { parent } = useParams();
-  const within = info.parent && parent;
+  const parentKind = info.parent ?? "";
+  const within = parentKind && parent;
   const plural = info.title.replace(/^.[a-z]/, (s) => s.toLowerCase());
+  const showAll = html`<a href="/ui/${info.plural}">Show all</a>`;
   const description = within
-    ? html`Only those of the ${kinds[info.parent].noun} ${link(info.parent, within)}.
-        <a href="/ui/${info.plural}">Show all</a>`
+    ? html`Only those of the ${kinds[parentKind].noun} ${link(parentKind, within)}. ${showAll}`
     : info.description;
   return html`
     <${Page}
@@ -92,12 +87,13 @@ export function ListPage({ kind: info }) {
         Below=${views[info.kind]?.BelowList}
         kind=${info.kind}
         filter=${{ parent: within }}
-        empty=${within ? `The ${kinds[info.parent].noun} ${within} has no ${plural}, or does not exist.` : `There are no ${plural} yet.`}
+        empty=${within ? `The ${kinds[parentKind].noun} ${within} has no ${plural}, or does not exist.` : `There are no ${plural} yet.`}
       />
     <//>
   `;
 }
 
+/** @param {{ kind: UI.KindInfo }} props */
 export function CreatePage({ kind: info }) {
   const { parent, yaml } = useParams();
   const Form = views[info.kind]?.New;
@@ -129,36 +125,42 @@ export function CreatePage({ kind: info }) {
   >`;
 }
 
-/** Loads an object and its summary. Both are absent if the object does not exist. */
+/**
+ * Loads an object and its summary. Both are absent if the object does not exist.
+ * @param {UI.Ref} target
+ */
 async function load(target) {
   const [summary] = (await api.get(summaries(target))).items;
   return { summary, object: summary && (await api.get(objectPath(target))) };
 }
 
+/** @param {{ target: UI.Ref }} props */
 export function ObjectPage({ target }) {
   const info = kinds[target.kind];
   const view = views[info.kind] ?? {};
   const params = useParams();
-  const query = useQuery(pageOf(target), { load: () => load(target) });
+  const query = useLoader(pageOf(target), () => load(target));
   const { summary, object } = query.data ?? {};
   const parent = summary?.parent ?? target.parent;
-  const crumbs = parent
-    ? [
-        [kinds[info.parent].title, `/ui/${kinds[info.parent].plural}`],
-        [parent, pageOf({ kind: info.parent, name: parent })],
-        [info.title, withQuery(`/ui/${info.plural}`, { parent })],
-      ]
-    : [[info.title, `/ui/${info.plural}`]];
-  if (!object) {
+  const crumbs =
+    parent && info.parent
+      ? [
+          [kinds[info.parent].title, `/ui/${kinds[info.parent].plural}`],
+          [parent, pageOf({ kind: info.parent, name: parent })],
+          [info.title, withQuery(`/ui/${info.plural}`, { parent })],
+        ]
+      : [[info.title, `/ui/${info.plural}`]];
+  if (!object || !summary) {
     const missing = () =>
       html`<${Card}><${Empty}>The ${info.noun} ${target.name} does not exist. It may have been deleted.<//><//
         ><${OrphanedDrafts} />`;
     return html`<${Page} title=${target.name} crumbs=${crumbs}><${Loaded} query=${query}>${missing}<//><//>`;
   }
 
+  /** @type {UI.Tabs} */
   const tabs = {
     "": ["Overview", Overview],
-    ...view.tabs?.(object),
+    ...(view.tabs?.(object) || {}),
     yaml: ["YAML", info.schemaPath ? ManifestEditor : WholeObject],
     events: ["Events", view.Events ?? Events],
   };
@@ -188,19 +190,25 @@ export function ObjectPage({ target }) {
 /** Shows what was being edited when the object was deleted. */
 function OrphanedDrafts() {
   drafts.use();
+  /** @param {string} url */
   const discard = (url) =>
     html`<${ActionButton}
       small
       action=${{ label: "Discard changes", role: "view", run: () => discardDrafts([url]) }}
     />`;
   return draftsOn(route.get().pathname).map(
-    ([url, { text }]) => html`<${Card} title="Your unsaved text" actions=${discard(url)}><${Code} text=${text} /><//>`,
+    ([url, { text = "" }]) =>
+      html`<${Card} title="Your unsaved text" actions=${discard(url)}><${Code} text=${text} /><//>`,
   );
 }
 
+/** @param {UI.TabProps} props */
 const WholeObject = ({ object }) => html`<${Card}><${Code} text=${toYAML(object)} /><//>`;
 
-/** Says why an object differs from its desired state, and what to do about it. */
+/**
+ * Says why an object differs from its desired state, and what to do about it.
+ * @param {{ summary: API.Summary, tab: string }} props
+ */
 function Cause({ summary, tab: current }) {
   if (isSettled(summary)) return null;
   const { advice, text, tab, href } = summary.health === "progressing" ? {} : remedy(summary);
@@ -216,6 +224,7 @@ function Cause({ summary, tab: current }) {
   `;
 }
 
+/** @param {UI.TabProps} props */
 const DesiredAndObserved = ({ object }) => html`
   <div class="grid">
     <${Card} title="Desired"><${Code} text=${toYAML(object.spec ?? {})} /><//>
@@ -225,7 +234,11 @@ const DesiredAndObserved = ({ object }) => html`
   </div>
 `;
 
-/** Reports whether the overview lists a condition. The YAML tab has all of them. */
+/**
+ * Reports whether the overview lists a condition. The YAML tab has all of them.
+ * @param {API.Condition} condition
+ * @param {API.Summary} summary
+ */
 function isNoteworthy({ type, status, message }, summary) {
   if (message) {
     const shownAsCause = !isSettled(summary) && message === summary.message;
@@ -235,9 +248,11 @@ function isNoteworthy({ type, status, message }, summary) {
   return type === "Ready" ? status !== "True" : status === "True";
 }
 
+/** @param {UI.TabProps & { object: Partial<Pick<API.Node, "labels">> }} props */
 function Overview(props) {
   const { target, object, summary } = props;
   const Content = views[target.kind]?.Overview ?? DesiredAndObserved;
+  /** @type {UI.Columns<API.Condition>} */
   const columns = [
     ["Type", (c) => c.type],
     ["Status", (c) => c.status],
@@ -245,21 +260,26 @@ function Overview(props) {
     ["Message", (c) => c.message],
     ["Changed", (c) => time(c.lastTransitionTime)],
   ];
-  const conditions = object.status?.conditions?.filter((condition) => isNoteworthy(condition, summary));
+  const conditions = object.status?.conditions?.filter((condition) => isNoteworthy(condition, summary)) ?? [];
   const { parent } = kinds[target.kind];
   const facts = {
-    [parent]: link(parent, summary.parent),
+    ...(parent && { [parent]: link(parent, summary.parent) }),
     Created: time(summary.createdAt),
     Updated: time(summary.updatedAt),
     Labels: tags(object.metadata?.labels ?? object.labels),
   };
   return html`
     <${Content} ...${props} />
-    ${conditions?.length > 0 && html`<${Card} title="Conditions"><${Table} columns=${columns} rows=${conditions} /><//>`}
+    ${conditions.length > 0 && html`<${Card} title="Conditions"><${Table} columns=${columns} rows=${conditions} /><//>`}
     <${Card} title="Metadata"><${Facts} of=${facts} /><//>
   `;
 }
 
+/**
+ * @param {HTTP.ResourceEvent["type"]} type
+ * @param {HTTP.Resource | undefined} previous
+ * @param {HTTP.Resource} object
+ */
 function eventTitle(type, previous, object) {
   if (type === "ADDED") return "Created";
   if (type !== "MODIFIED") return "Deleted";
@@ -272,9 +292,13 @@ function eventTitle(type, previous, object) {
   return changes.join("; ") || "Updated";
 }
 
-/** Returns the recent changes of an object, newest first, each with the text before and after it. */
+/**
+ * Returns the recent changes of an object, newest first, each with the text before and after it.
+ * @param {"/{plural}/{name}/events"} url
+ */
 async function loadEvents(url) {
   const { items } = await api.get(url);
+  /** @param {HTTP.Resource} object */
   const text = ({ metadata: { labels, annotations, deletionTimestamp }, spec, status }) =>
     toYAML({ labels, annotations, deletionTimestamp, spec, status });
   return items
@@ -290,12 +314,17 @@ async function loadEvents(url) {
     .slice(0, 100);
 }
 
+/** @typedef {Awaited<ReturnType<typeof loadEvents>>[number]} Change */
+
+/** @param {{ event: Change }} props */
 const EventDiff = ({ event }) => html`<${Diff} ...${event.diff()} />`;
 
+/** @param {UI.TabProps} props */
 function Events({ target }) {
   const info = kinds[target.kind];
   const watchable = info.verbs.includes("watch");
-  const query = useQuery(watchable ? `${objectPath(target)}/events` : null, { load: loadEvents });
+  const query = useLoader(watchable ? subresourcePath(target, "events") : null, loadEvents);
+  /** @type {UI.Columns<Change>} */
   const columns = [
     ["Time", (e) => time(e.metadata.updatedAt)],
     ["Change", (e) => html`<${Disclosure} summary=${e.title}><${EventDiff} event=${e} /><//>`],
@@ -334,6 +363,7 @@ export function KindsPage() {
     <${Page} title="All resources" description="Every kind of object that you can read.">
       <${Loaded} query=${query}>
         ${({ counts }) => {
+          /** @type {UI.Columns<UI.KindInfo>} */
           const columns = [
             ["Name", (info) => html`<a href="/ui/${info.plural}">${info.title}</a>`],
             ["Objects", (info) => total(counts[info.kind])],

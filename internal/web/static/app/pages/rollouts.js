@@ -10,6 +10,12 @@ import { can, toast } from "../store.js";
 import { Bar, Card, Facts, link, Loaded, Steps, Table } from "../ui.js";
 import { checkConfig, engineField, exampleConfig, lintConfig, useConfig } from "./streams.js";
 
+/** @typedef {UI.Values<Pick<API.RolloutSpec, "engine">>} RolloutValues */
+
+/**
+ * @param {RolloutValues} values
+ * @param {string} config
+ */
 function manifest({ name, selector, engine, canary, waves, soak }, config) {
   const amounts = waves.split(/[\s,]+/).filter(Boolean);
   const spec = {
@@ -22,6 +28,18 @@ function manifest({ name, selector, engine, canary, waves, soak }, config) {
   };
   return { kind: "Rollout", metadata: { name }, spec };
 }
+
+/**
+ * @param {string} config
+ * @param {RolloutValues} values
+ */
+const start = (config, values) => create("Rollout", manifest(values, config));
+
+/**
+ * @param {string} config
+ * @param {RolloutValues} values
+ */
+const equivalent = (config, values) => toYAML(manifest(values, config));
 
 const New = () => html`
   <${SourceEditor}
@@ -56,14 +74,19 @@ const New = () => html`
       },
     ]}
     lint=${lintConfig}
-    save=${(config, values) => create("Rollout", manifest(values, config))}
+    save=${start}
     saveLabel="Start rollout"
-    equivalent=${(config, values) => toYAML(manifest(values, config))}
+    equivalent=${equivalent}
   />
 `;
 
-/** Returns a label for each wave that has nodes. */
+/**
+ * Returns a label for each wave that has nodes.
+ * @param {API.RolloutSpec} spec
+ * @param {number} total
+ */
 function waveLabels({ canary = "1", waves = [] }, total) {
+  /** @param {string} amount */
   function size(amount) {
     const nodes = amount.endsWith("%") ? Math.ceil((parseInt(amount) * total) / 100) : Number(amount);
     return Math.min(total, nodes);
@@ -78,6 +101,7 @@ function waveLabels({ canary = "1", waves = [] }, total) {
   return labels;
 }
 
+/** @param {UI.TabProps<"Rollout">} props */
 function Overview({ target, object: { spec, status } }) {
   const { total = 0, ...states } = status.nodes ?? {};
   const labelSelector = `freehold.dev/rollout=${target.name}`;
@@ -96,6 +120,7 @@ function Overview({ target, object: { spec, status } }) {
     "Last completed": status.stable?.configVersion,
   };
   const { problems = [] } = status;
+  /** @type {UI.Columns<API.RolloutProblem>} */
   const columns = [
     ["Node", (p) => link("Node", p.node)],
     ["Reason", (p) => label(p.reason)],
@@ -117,15 +142,21 @@ function Overview({ target, object: { spec, status } }) {
   `;
 }
 
+/** @param {UI.TabProps<"Rollout">} props */
 function Config({ target, object }) {
   const paused = object.spec.state === "paused";
+  /**
+   * @param {string} config
+   * @param {string} base
+   * @param {API.ConfigVersion["engine"]} engine
+   */
   async function save(config, base, engine) {
     const { spec } = await withLatest(target, async ({ metadata: { resourceVersion }, spec }) => {
       await checkConfig(spec.configVersion, base);
       // Without a state, a paused rollout stays paused and a canceled one starts again.
       return api.patch(objectPath(target), {
         metadata: { resourceVersion },
-        spec: { configVersion: null, state: null, config, engine },
+        spec: { configVersion: null, state: null, config, engine: /** @type {API.RolloutSpec["engine"]} */ (engine) },
       });
     });
     toast(
@@ -136,7 +167,7 @@ function Config({ target, object }) {
   }
   return html`
     <${Loaded} query=${useConfig(object.spec.configVersion)}>
-      ${({ content, engine }) => html`
+      ${({ content = "", engine }) => html`
         <${SourceEditor}
           name="Configuration"
           source=${content}
@@ -144,15 +175,28 @@ function Config({ target, object }) {
           lint=${(text) => lintConfig(text, { engine })}
           save=${(config, _, base) => save(config, base, engine)}
           saveLabel=${paused ? "Save" : "Roll out"}
-          equivalent=${!paused && (() => cli("rollout", "start", target.name, "-f", "FILE"))}
+          equivalent=${paused ? undefined : () => cli("rollout", "start", target.name, "-f", "FILE")}
         />
       `}
     <//>
   `;
 }
 
+/**
+ * @param {UI.Ref<"Rollout">} target
+ * @param {API.Rollout} rollout
+ * @returns {UI.Actions}
+ */
 function actions(target, rollout) {
   const { spec, status } = rollout;
+  /**
+   * @template {API.RolloutSpec} Patch
+   * @param {string} label
+   * @param {string} intro
+   * @param {(spec: API.RolloutSpec) => HTTP.Exact<Patch, API.RolloutSpec>} change
+   * @param {(string | UI.Flags)[]} args The subcommand of "freehold rollout", and its flags.
+   * @param {boolean} [visible]
+   */
   const action = (label, intro, change, args, visible) => ({
     ...patchSpec(target, rollout, (_, spec) => change(spec)),
     label,
@@ -161,6 +205,7 @@ function actions(target, rollout) {
     title: `${label}: ${target.name}`,
     equivalent: () => cli("rollout", args[0], target.name, ...args.slice(1)),
   });
+  /** @param {API.RolloutSpec["state"]} state */
   const setState = (state) => () => ({ state });
   const running = (spec.state ?? "running") === "running";
   const retriable = status.phase === "rolledBack" || status.nodes?.failed || status.nodes?.overridden;
@@ -197,6 +242,7 @@ function actions(target, rollout) {
   ];
 }
 
+/** @type {UI.Views} */
 export const rolloutViews = {
   Rollout: {
     New,

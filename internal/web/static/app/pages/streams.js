@@ -6,13 +6,16 @@ import { ConflictError, unlessChanged, withLatest } from "../conflicts.js";
 import { SourceEditor } from "../editor.js";
 import { ActionButton } from "../form.js";
 import { bytes, cli, count, duration, label, number, toYAML } from "../format.js";
-import { cliArgs, exists, objectPath, pageOf } from "../kinds.js";
+import { cliArgs, exists, objectPath, pageOf, subresourcePath } from "../kinds.js";
 import { Filters } from "../list.js";
-import { useQuery } from "../live.js";
+import { useLoader, useQuery } from "../live.js";
 import { Log } from "../log.js";
 import { navigate, useParams } from "../router.js";
 import { can, toast } from "../store.js";
 import { Badge, Card, Diff, Empty, Facts, link, Loaded, pageNumber, Pager, Status, Table, time } from "../ui.js";
+
+/** @typedef {API.ConfigContent["engine"]} Engine */
+/** @typedef {UI.Values<{ engine: Engine }>} StreamValues */
 
 export const engineField = {
   name: "engine",
@@ -28,34 +31,54 @@ output:
   stdout: {}
 `;
 
+/**
+ * @param {string} content
+ * @param {StreamValues} values
+ */
 export async function lintConfig(content, { engine }) {
   const { lints, warnings = [] } = await api.post("/config-versions/validate", { engine, content });
-  return [...lints, ...warnings.map((w) => ({ ...w, warning: true }))];
+  return [...(lints ?? []), ...warnings.map((w) => ({ ...w, warning: true }))];
 }
 
-// Config versions never change.
+/**
+ * A cache of config versions, which never change.
+ * @type {Map<string | undefined, API.ConfigVersion>}
+ */
 const configs = new Map();
 
+/** @param {string} [version] */
 async function getConfig(version) {
-  if (!configs.has(version)) configs.set(version, await api.get(path`/config-versions/${version}`));
-  return configs.get(version);
+  const config = configs.get(version) ?? (await api.get(path("/config-versions/{config_version}", version)));
+  configs.set(version, config);
+  return config;
 }
 
-export const useConfig = (version) => useQuery(version ?? null, { load: getConfig, keep: true });
+/** @param {string} [version] */
+export const useConfig = (version) => useLoader(version ?? null, getConfig, { keep: true });
 
-/** Throws a ConflictError unless a config version has the content `base`. */
+/**
+ * Throws a ConflictError unless a config version has the content `base`.
+ * @param {string | undefined} version
+ * @param {string} base
+ */
 export async function checkConfig(version, base) {
-  const { content } = await getConfig(version);
+  const { content = "" } = await getConfig(version);
   if (content !== base) throw new ConflictError(base, content);
 }
 
-/** Returns a submit function that calls `write(latest)`, unless the desired state or version has changed. */
+/**
+ * Returns a submit function that calls `write(latest)`, unless the desired state or version has changed.
+ * @param {UI.Ref<"Stream">} target
+ * @param {API.Stream} stream
+ * @param {(latest: API.Stream) => Promise<unknown>} write
+ */
 const unlessRedeployed = (target, stream, write) =>
   unlessChanged(target, stream, {
     format: ({ desired }) => toYAML({ state: desired?.state, version: desired?.config_version }),
     write,
   });
 
+/** @param {{ from?: string, to: string }} props */
 function ConfigDiff({ from, to }) {
   const before = useConfig(from);
   const after = useConfig(to);
@@ -64,19 +87,38 @@ function ConfigDiff({ from, to }) {
   >`;
 }
 
-/** Makes a request conditional on the generation of a stream. */
+/**
+ * Makes a request conditional on the generation of a stream.
+ * @param {Partial<API.Stream>} stream
+ */
 const ifUnchanged = (stream) => ({ headers: { "If-Match": `"generation-${stream.desired?.generation ?? 0}"` } });
 
-const setDesired = (target, desired, options) => api.put(`${objectPath(target)}/desired-state`, desired, options);
+/**
+ * @param {UI.Ref<"Stream">} target
+ * @param {API.DesiredState} desired
+ * @param {HTTP.Options} options
+ */
+const setDesired = (target, desired, options) => api.put(subresourcePath(target, "desired-state"), desired, options);
 
+/**
+ * @param {Engine} engine
+ * @param {string} content
+ */
 const publish = async (engine, content) => (await api.post("/config-versions", { engine, content })).config_version;
 
+/** @param {{ parent?: string }} props */
 function New({ parent }) {
+  /**
+   * @param {string} content
+   * @param {StreamValues} values
+   */
   async function save(content, { node, name, engine }) {
+    /** @type {UI.Ref<"Stream">} */
     const target = { kind: "Stream", parent: node, name };
     // The server cannot reject "." and "..", because the browser removes them from the URL.
     if (/^\.\.?$/.test(name)) throw fieldError("name", "must start with a letter or digit");
     if (await exists(target)) throw fieldError("name", `already exists on ${node}`);
+    /** @type {API.DesiredState} */
     const desired = { state: "running", config_version: await publish(engine, content) };
     await setDesired(target, desired, { headers: { "If-None-Match": "*" } }).catch(async (error) => {
       if (error.status !== 412) throw error;
@@ -87,6 +129,7 @@ function New({ parent }) {
     });
     navigate(pageOf(target));
   }
+  /** @type {UI.Field[]} */
   const fields = [
     { ...nameField, path: "stream_id" },
     { name: "node", label: "Node", kind: "Node", value: parent, required: true },
@@ -106,17 +149,22 @@ function New({ parent }) {
   `;
 }
 
+/** @param {API.ComponentHealth} component */
 function componentBadge({ healthy, connected }) {
   if (healthy) return html`<${Badge} health="healthy">Healthy<//>`;
   return html`<${Badge} health="failing">${connected === false ? "Disconnected" : "Failing"}<//>`;
 }
 
+/** @param {{ target: UI.Ref<"Stream"> }} props */
 function Metrics({ target }) {
-  const points = useQuery(`${objectPath(target)}/metrics/history`, { poll: 5000 }).data?.items ?? [];
-  const now = useQuery(`${objectPath(target)}/metrics`, { poll: 5000 }).data;
+  const points = useQuery(subresourcePath(target, "metrics/history"), { poll: 5000 }).data?.items ?? [];
+  const now = useQuery(subresourcePath(target, "metrics"), { poll: 5000 }).data;
+  /** @param {keyof API.MetricsPoint & `${string}_per_second`} name */
   const valuesOf = (name) => points.map((point) => point[name]);
-  const times = points.map((point) => new Date(point.time) / 1000);
+  const times = points.map((point) => Date.parse(point.time) / 1000);
+  /** @param {number} n */
   const rate = (n) => `${number(n)}/s`;
+  /** @type {UI.Columns<API.ComponentHealth>} */
   const columns = [
     ["Component", (c) => html`<code>${c.label || c.path}</code>`],
     ["Type", (c) => c.type],
@@ -154,6 +202,7 @@ function Metrics({ target }) {
   `;
 }
 
+/** @param {UI.TabProps<"Stream">} props */
 function Overview({ target, object: stream, summary }) {
   const { desired, observed } = stream;
   const desiredFacts = {
@@ -161,7 +210,10 @@ function Overview({ target, object: stream, summary }) {
     Version: desired?.config_version ?? "None",
     Generation: desired?.generation ?? "None",
   };
-  /** Returns an observed value, highlighted if it differs from the desired one. */
+  /**
+   * Returns an observed value, highlighted if it differs from the desired one.
+   * @param {keyof API.Desired & keyof API.Observed} field
+   */
   function compared(field) {
     const value = observed?.[field] ?? "None";
     return observed?.[field] === desired?.[field] ? value : html`<mark>${value}</mark>`;
@@ -191,32 +243,58 @@ function Overview({ target, object: stream, summary }) {
 
 export const nodeConfigName = "__configuration__";
 
+/** @param {UI.Ref} target */
 const isNodeConfig = (target) => target.name === nodeConfigName;
 
-/** Makes a stream or node use a config version. The stream keeps its desired state. */
+/**
+ * Makes a stream or node use a config version. The stream keeps its desired state.
+ * @param {UI.Ref<"Stream">} target
+ * @param {Partial<API.Stream>} latest
+ * @param {string} config_version
+ */
 function applyConfig(target, latest, config_version) {
-  const base = objectPath(isNodeConfig(target) ? { kind: "Node", name: target.parent } : target);
-  return api.post(`${base}/config/apply`, { config_version }, ifUnchanged(latest));
+  const url = isNodeConfig(target)
+    ? path("/nodes/{node_id}/config/apply", target.parent)
+    : subresourcePath(target, "config/apply");
+  return api.post(url, { config_version }, ifUnchanged(latest));
 }
 
+/**
+ * @param {UI.Ref} target
+ * @param {UI.Flags} flags
+ */
 const applyCommand = (target, flags) =>
   isNodeConfig(target) ? cli("configure", "node", target.parent, flags) : cli("run", ...cliArgs(target), flags);
 
+/** @type {Pick<API.ConfigVersion, "engine" | "content">} */
 const emptyNodeConfig = { engine: "node", content: "variables: {}\n" };
 
-/** Edits the configuration of a stream or node. A node may have none yet. */
+/**
+ * Edits the configuration of a stream or node. A node may have none yet.
+ * @param {{ target: UI.Ref<"Stream">, object: Partial<API.Stream> }} props
+ */
 export function Config({ target, object: stream }) {
   const version = stream.desired?.config_version;
   const query = useConfig(version);
   if (!version && !isNodeConfig(target)) {
     return html`<${Card}><${Empty}>The stream has no desired configuration.<//><//>`;
   }
+  /**
+   * @param {string} content
+   * @param {string} base
+   * @param {Engine} engine
+   */
   async function save(content, base, engine) {
+    /** @param {Partial<API.Stream>} latest */
     async function write(latest) {
       if (latest.desired) await checkConfig(latest.desired.config_version, base);
       const next = await publish(engine, content);
-      if (isNodeConfig(target)) await applyConfig(target, latest, next);
-      else await setDesired(target, { state: latest.desired.state, config_version: next }, ifUnchanged(latest));
+      if (isNodeConfig(target)) {
+        await applyConfig(target, latest, next);
+      } else {
+        const state = /** @type {API.DesiredState["state"]} */ (latest.desired?.state);
+        await setDesired(target, { state, config_version: next }, ifUnchanged(latest));
+      }
       toast(`Deploying ${next}.`);
     }
     if (version) await withLatest(target, write);
@@ -225,7 +303,7 @@ export function Config({ target, object: stream }) {
   return html`
     ${stream.rollout && html`<p>A change here overrides the rollout ${link("Rollout", stream.rollout)} on this node.</p>`}
     <${Loaded} query=${version ? query : { data: emptyNodeConfig }}>
-      ${({ content, engine }) => html`
+      ${({ content = "", engine }) => html`
         <${SourceEditor}
           name="Configuration"
           source=${content}
@@ -240,10 +318,15 @@ export function Config({ target, object: stream }) {
   `;
 }
 
+/**
+ * @param {"/nodes/{node_id}/streams/{stream_id}/logs"} url
+ * @param {AbortSignal} signal
+ */
 async function* readLog(url, signal) {
   let after = 0;
   for (;;) {
     const response = await send("GET", withQuery(url, { after, limit: 500, wait: "20s" }), undefined, { signal });
+    /** @type {HTTP.Result<"get", typeof url>} */
     const page = await response.json();
     after = page.next;
     yield page.items.map((line) => {
@@ -253,8 +336,10 @@ async function* readLog(url, signal) {
   }
 }
 
-const Logs = ({ target }) => html`<${Log} url="${objectPath(target)}/logs" read=${readLog} endless />`;
+/** @param {UI.TabProps<"Stream">} props */
+const Logs = ({ target }) => html`<${Log} url=${subresourcePath(target, "logs")} read=${readLog} endless />`;
 
+/** @param {UI.TabProps<"Stream">} props */
 function Versions({ target, object: stream }) {
   const params = useParams();
   const { data } = useQuery(
@@ -264,17 +349,19 @@ function Versions({ target, object: stream }) {
   const versions = [...new Set(newestFirst.flatMap((item) => item?.config_version || []))];
   const from = params.from || versions[1] || versions[0];
   const to = params.to || versions[0];
+  /** @param {string} version */
   function describe(version) {
     if (version === stream.desired?.config_version) return `${version} (desired)`;
     if (version === stream.healthy_config_version) return `${version} (last healthy)`;
     return version;
   }
   const options = Object.fromEntries(versions.map((version) => [version, describe(version)]));
+  /** @param {string} version */
   const deploy = (version) =>
-    version !== stream.desired.config_version && {
+    version !== stream.desired?.config_version && {
       label: `Deploy ${version}`,
-      intro: html`<p>This changes ${stream.desired.config_version} as follows:</p>
-        <${ConfigDiff} from=${stream.desired.config_version} to=${version} />`,
+      intro: html`<p>This changes ${stream.desired?.config_version} as follows:</p>
+        <${ConfigDiff} from=${stream.desired?.config_version} to=${version} />`,
       submit: unlessRedeployed(target, stream, (latest) => applyConfig(target, latest, version)),
       equivalent: () => applyCommand(target, { "config-version": version }),
     };
@@ -295,6 +382,7 @@ function Versions({ target, object: stream }) {
   `;
 }
 
+/** @type {Record<string, UI.Health>} */
 const operationHealth = {
   converged: "healthy",
   blocked: "failing",
@@ -303,38 +391,47 @@ const operationHealth = {
   canceled: "idle",
 };
 
-/** The operations on a node's streams, or on one of them. */
+/**
+ * The operations on a node's streams, or on one of them.
+ * @param {{ node?: string, stream?: string }} props
+ */
 export function Operations({ node, stream }) {
   const page = pageNumber(useParams());
   const query = useQuery(withQuery("/operations", { node_id: node, resource_id: stream, page, page_size: 25 }), {
     keep: true,
   });
-  const cancel = (o) =>
-    !o.finished_at && {
+  /** @param {API.Operation} operation */
+  const cancel = (operation) =>
+    !operation.finished_at && {
       label: "Cancel operation",
       danger: "What the node has already done is not undone, and the stream is blocked until its next change.",
-      submit: () => api.delete(path`/operations/${o.intent_id}`),
-      equivalent: () => cli("cancel", "operation", o.intent_id),
+      submit: () => api.delete(path("/operations/{intent_id}", operation.intent_id)),
+      equivalent: () => cli("cancel", "operation", operation.intent_id),
     };
+  /** @type {UI.Columns<API.Operation>} */
   const columns = [
-    ["Time", (o) => time(o.created_at)],
-    !stream && ["Stream", (o) => link("Stream", o.stream_id, node)],
-    ["Operation", (o) => label(o.operation)],
-    ["Desired", (o) => `${o.desired_state} ${o.config_version ?? ""}`],
+    ["Time", (operation) => time(operation.created_at)],
+    !stream && ["Stream", (operation) => link("Stream", operation.stream_id, node)],
+    ["Operation", (operation) => label(operation.operation)],
+    ["Desired", (operation) => `${operation.desired_state} ${operation.config_version ?? ""}`],
     [
       "Status",
-      (o) =>
-        html`<${Status} of=${{ health: operationHealth[o.state] ?? "progressing", reason: o.state }} />
-          <div class="cause">${o.failure?.message}</div>`,
+      (operation) =>
+        html`<${Status} of=${{ health: operationHealth[operation.state] ?? "progressing", reason: operation.state }} />
+          <div class="cause">${operation.failure?.message}</div>`,
     ],
-    ["User", (o) => o.principal],
-    ["", (o) => html`<${ActionButton} small action=${cancel(o)} />`],
+    ["User", (operation) => operation.principal],
+    ["", (operation) => html`<${ActionButton} small action=${cancel(operation)} />`],
   ];
   return html`
     <${Loaded} query=${query}>
       ${({ items, total }) => html`
         <${Card} title="Operations"
-          ><${Table} columns=${columns} rows=${items} rowKey=${(o) => o.intent_id} empty="No operations."
+          ><${Table}
+            columns=${columns}
+            rows=${items}
+            rowKey=${(operation) => operation.intent_id}
+            empty="No operations."
         /><//>
         <${Pager} page=${page} size=${25} total=${total} />
       `}
@@ -342,10 +439,25 @@ export function Operations({ node, stream }) {
   `;
 }
 
+/**
+ * @param {UI.Ref<"Stream">} target
+ * @param {API.Stream} stream
+ * @returns {UI.Actions}
+ */
 function actions(target, stream) {
   if (isNodeConfig(target)) return [];
-  const post = (route, options) => api.post(`${objectPath(target)}/${route}`, {}, options);
-  const confirmed = (label, verb, intro, submit = () => post(verb)) => ({
+  /**
+   * @param {"start" | "stop" | "restart" | "config/rollback"} route
+   * @param {HTTP.Options} [options]
+   */
+  const post = (route, options) => api.post(subresourcePath(target, route), {}, options);
+  /**
+   * @param {string} label
+   * @param {string} verb
+   * @param {string} intro
+   * @param {UI.Form["submit"]} submit
+   */
+  const confirmed = (label, verb, intro, submit) => ({
     label,
     intro,
     submit,
@@ -355,7 +467,10 @@ function actions(target, stream) {
   const running = stream.desired?.state === "running";
   return [
     running
-      ? { ...confirmed("Stop", "stop", "The stream stops processing messages until you start it."), visible: true }
+      ? {
+          ...confirmed("Stop", "stop", "The stream stops processing messages until you start it.", () => post("stop")),
+          visible: true,
+        }
       : { label: "Start", primary: true, run: () => post("start", ifUnchanged(stream)) },
     running &&
       confirmed(
@@ -373,6 +488,7 @@ function actions(target, stream) {
   ];
 }
 
+/** @type {UI.Views} */
 export const streamViews = {
   Stream: {
     New,

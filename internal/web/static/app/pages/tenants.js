@@ -4,9 +4,19 @@ import { api, download, fieldError, listAll, path, saveLink, withQuery } from ".
 import { SourceEditor } from "../editor.js";
 import { ActionButton, PageForm } from "../form.js";
 import { bytes, cli, count, label, toYAML } from "../format.js";
-import { collectionPath, conditionOf, createPage, exists, labels, objectPath, pageOf, roleNames } from "../kinds.js";
+import {
+  collectionPath,
+  conditionOf,
+  createPage,
+  exists,
+  labels,
+  objectPath,
+  pageOf,
+  roleName,
+  roleNames,
+} from "../kinds.js";
 import { ObjectCard, ObjectList } from "../list.js";
-import { delay, useQuery } from "../live.js";
+import { delay, useLoader } from "../live.js";
 import { dryRunResult, lintYAML, update } from "../manifest.js";
 import { navigate } from "../router.js";
 import { can, toast } from "../store.js";
@@ -14,15 +24,30 @@ import { Badge, Bar, Card, Facts, link, Loaded, ObjectLink, Steps, Table, time }
 import { Applies, applyView } from "./applies.js";
 import { machinePicker, machineTitle, picked, Stage } from "./machines.js";
 
+/** @typedef {UI.Values<{ machines: UI.Picks }>} GroupValues */
+/** @typedef {UI.Values<{ role: API.ConfigPatchSpec["targetRole"] | "" }>} PatchValues */
+
+/** @param {UI.Values} values */
 const onMachines = (values) => values.provider === "metal";
+/** @param {UI.Values} values */
 const onVMs = (values) => values.provider === "atlas";
 const countField = { type: "number", required: true, attributes: { min: 0, max: 1000 } };
 
+/** @type {UI.Field} */
+const kubernetesVersionField = {
+  name: "kubernetesVersion",
+  label: "Kubernetes version",
+  path: "spec.kubernetesVersion",
+  required: true,
+};
+/** @type {UI.Field} */
+const talosVersionField = { name: "talosVersion", label: "Talos version", path: "spec.talosVersion" };
 const providerField = {
   name: "provider",
   label: "Run on",
   options: { metal: "Registered machines", atlas: "New virtual machines" },
 };
+/** @type {UI.Field} */
 const imageField = {
   name: "image",
   label: "Talos image",
@@ -31,6 +56,7 @@ const imageField = {
   placeholder: "The server's default",
   when: onVMs,
 };
+/** @type {UI.Field} */
 const pickerField = {
   name: "machines",
   label: "Machines",
@@ -40,9 +66,15 @@ const pickerField = {
   when: onMachines,
 };
 
-/** Returns the node group of a role from the values of a form. `size` is its number of VMs, if it runs on VMs. */
-function nodeGroup(name, role, values, size) {
-  const addresses = picked(values.machines, role);
+/**
+ * Returns a node group of `size` VMs or of the machines at `addresses`, depending on the form's provider.
+ * @param {string} name
+ * @param {string} role
+ * @param {GroupValues} values
+ * @param {string} size
+ * @param {string[]} [addresses]
+ */
+function nodeGroup(name, role, values, size, addresses = picked(values.machines, role)) {
   const spec = onVMs(values)
     ? {
         count: Number(size),
@@ -53,6 +85,14 @@ function nodeGroup(name, role, values, size) {
   return { kind: "NodeGroup", metadata: { name, labels: { [labels.role]: role } }, spec };
 }
 
+/**
+ * Adds the tenant's name to a manifest, as "freehold apply" expects.
+ * @param {string} tenant
+ * @param {{ kind: string }} manifest
+ */
+const inTenant = (tenant, { kind, ...rest }) => ({ kind, tenant, ...rest });
+
+/** @param {GroupValues} values */
 function tenantManifests(values) {
   const spec = {
     kubernetesVersion: values.kubernetesVersion,
@@ -63,10 +103,17 @@ function tenantManifests(values) {
     nodeGroup(`${values.name}-control-plane`, "controlplane", values, values.controlPlanes),
     nodeGroup(`${values.name}-worker`, "worker", values, values.workers),
   ];
-  return [{ kind: "Tenant", metadata: metadataOf(values), spec }, ...groups.filter((g) => g.spec.count > 0)];
+  return {
+    tenant: { kind: "Tenant", metadata: metadataOf(values), spec },
+    groups: groups.filter((group) => group.spec.count > 0),
+  };
 }
 
-/** Waits up to ten seconds for an object to disappear. */
+/**
+ * Waits up to ten seconds for an object to disappear.
+ * @param {UI.Ref} target
+ * @param {AbortSignal} signal
+ */
 async function waitUntilDeleted(target, signal) {
   for (let i = 0; i < 40 && !signal.aborted; i++) {
     if (!(await exists(target))) return;
@@ -74,10 +121,14 @@ async function waitUntilDeleted(target, signal) {
   }
 }
 
+/**
+ * @param {GroupValues} values
+ * @param {UI.SubmitContext} context
+ */
 async function createTenant(values, { signal }) {
-  const [tenant, ...groups] = tenantManifests(values);
+  const { tenant, groups } = tenantManifests(values);
   const target = { kind: "Tenant", name: values.name };
-  await api.post("/tenants?dryRun=true", tenant);
+  await api.post(withQuery("/tenants", { dryRun: true }), tenant);
   if (groups[0]?.metadata.labels[labels.role] !== "controlplane") {
     throw fieldError(onVMs(values) ? "controlPlanes" : "machines", "at least one machine must be a control plane");
   }
@@ -85,7 +136,9 @@ async function createTenant(values, { signal }) {
   // Node groups can be validated only once their tenant exists. If they are invalid, remove the
   // empty tenant, so that the form can be submitted again.
   try {
-    for (const group of groups) await api.post(`${collectionPath("NodeGroup", values.name)}?dryRun=true`, group);
+    for (const group of groups) {
+      await api.post(withQuery(collectionPath("NodeGroup", values.name), { dryRun: true }), group);
+    }
   } catch (error) {
     await api.delete(objectPath(target));
     await waitUntilDeleted(target, signal);
@@ -99,18 +152,13 @@ async function createTenant(values, { signal }) {
   navigate(pageOf(target));
 }
 
+/** @type {UI.Form} */
 const tenantForm = {
   fields: [
     nameField,
     labelsField,
-    {
-      name: "kubernetesVersion",
-      label: "Kubernetes version",
-      path: "spec.kubernetesVersion",
-      value: "1.35.0",
-      required: true,
-    },
-    { name: "talosVersion", label: "Talos version", path: "spec.talosVersion", placeholder: "The server's default" },
+    { ...kubernetesVersionField, value: "1.35.0" },
+    { ...talosVersionField, placeholder: "The server's default" },
     providerField,
     imageField,
     {
@@ -129,17 +177,22 @@ const tenantForm = {
   ],
   submit: createTenant,
   submitLabel: "Create tenant",
-  equivalent: (values) =>
-    tenantManifests(values)
-      .map((m, i) => toYAML(i ? { kind: m.kind, tenant: values.name, ...m } : m))
-      .join("---\n"),
+  /** @param {GroupValues} values */
+  equivalent(values) {
+    const { tenant, groups } = tenantManifests(values);
+    const manifests = [tenant, ...groups.map((group) => inTenant(values.name, group))];
+    return manifests.map(toYAML).join("---\n");
+  },
 };
 
+/**
+ * @param {string} tenant
+ * @returns {UI.DialogAction}
+ */
 function addNodeGroup(tenant) {
-  const manifest = (values) => {
-    const machines = Object.fromEntries(picked(values.machines, "member").map((address) => [address, values.role]));
-    return nodeGroup(values.name, values.role, { ...values, machines }, values.count);
-  };
+  /** @param {GroupValues} values */
+  const manifest = (values) =>
+    nodeGroup(values.name, values.role, values, values.count, picked(values.machines, "member"));
   return {
     label: "Add node group",
     fields: [
@@ -150,14 +203,24 @@ function addNodeGroup(tenant) {
       { ...countField, name: "count", label: "Machines", value: "1", path: "spec.count", when: onVMs },
       { ...pickerField, control: machinePicker({ member: "Add" }) },
     ],
+    /** @param {GroupValues} values */
     submit: (values) => api.post(collectionPath("NodeGroup", tenant), manifest(values)),
-    equivalent: (values) => toYAML({ kind: "NodeGroup", tenant, ...manifest(values) }),
+    /** @param {GroupValues} values */
+    equivalent: (values) => toYAML(inTenant(tenant, manifest(values))),
   };
 }
 
-const listedAddresses = ({ providerConfig = {} }) =>
-  [providerConfig.address ?? [], providerConfig.addresses ?? []].flat();
+/** @param {API.NodeGroupSpec} spec */
+function listedAddresses({ providerConfig = {} }) {
+  // Each provider has its own schema for this field, so the OpenAPI document has none.
+  const { address, addresses } = /** @type {{ address?: string, addresses?: string[] }} */ (providerConfig);
+  return [address ?? [], addresses ?? []].flat();
+}
 
+/**
+ * @param {API.NodeGroupSpec} spec
+ * @returns {UI.Field[]}
+ */
 function scaleFields(spec) {
   const members = listedAddresses(spec);
   if (members.length === 0) {
@@ -167,12 +230,17 @@ function scaleFields(spec) {
   return [{ ...pickerField, when: undefined, value, control: machinePicker({ member: "Member" }, members) }];
 }
 
+/** @param {UI.Values<{ machines?: UI.Picks }>} values */
 function scaledSpec(values) {
   if (!values.machines) return { count: Number(values.count) };
   const addresses = picked(values.machines, "member");
   return { count: addresses.length, providerConfig: { address: null, addresses: addresses.length ? addresses : null } };
 }
 
+/**
+ * @param {UI.Ref} target
+ * @param {API.NodeGroup} group
+ */
 const scale = (target, group) => ({
   label: "Scale",
   title: `Scale ${target.name}`,
@@ -180,33 +248,40 @@ const scale = (target, group) => ({
   ...patchSpec(target, group, scaledSpec, scaleFields),
 });
 
-const versionFields = (spec) =>
-  Object.entries({ kubernetesVersion: "Kubernetes version", talosVersion: "Talos version" }).map(([name, label]) => ({
-    name,
-    label,
-    path: `spec.${name}`,
-    value: spec[name],
-    required: true,
-  }));
+/** @param {API.TenantSpec} spec */
+const versionFields = (spec) => [
+  { ...kubernetesVersionField, value: spec.kubernetesVersion },
+  { ...talosVersionField, value: spec.talosVersion, required: true },
+];
 
-const roleOf = (object) => roleNames[object.metadata.labels?.[labels.role]];
+/** @param {API.Machine | API.NodeGroup} object */
+const roleOf = (object) => roleName(object.metadata.labels);
 
+/** @param {{ query: UI.Query<API.Machine[]> }} props */
 function Machines({ query }) {
+  /** @type {UI.Columns<API.Machine>} */
   const columns = [
-    ["Name", (m) => html`<${ObjectLink} to=${{ kind: "Machine", name: m.metadata.name, title: machineTitle(m) }} />`],
+    [
+      "Name",
+      (machine) =>
+        html`<${ObjectLink} to=${{ kind: "Machine", name: machine.metadata.name, title: machineTitle(machine) }} />`,
+    ],
     ["Role", roleOf],
     [
       "Stage",
-      (m) =>
-        html`<${Stage} machine=${m} />
-          <div class="cause">${conditionOf(m, "Ready")?.message}</div>`,
+      (machine) =>
+        html`<${Stage} machine=${machine} />
+          <div class="cause">${conditionOf(machine, "Ready")?.message}</div>`,
     ],
-    ["Address", (m) => m.spec.managementAddress],
-    ["Talos", (m) => m.status.talosVersion],
-    ["Kubernetes", (m) => m.status.kubernetesVersion],
+    ["Address", (machine) => machine.spec.managementAddress],
+    ["Talos", (machine) => machine.status.talosVersion],
+    ["Kubernetes", (machine) => machine.status.kubernetesVersion],
   ];
+  /** @param {API.Machine[]} machines */
   const sorted = (machines) =>
-    machines.toSorted((a, b) => roleOf(a)?.localeCompare(roleOf(b)) || machineTitle(a).localeCompare(machineTitle(b)));
+    machines.toSorted(
+      (a, b) => roleOf(a)?.localeCompare(roleOf(b) ?? "") || machineTitle(a).localeCompare(machineTitle(b)),
+    );
   return html`
     <${Card} title="Machines">
       <${Loaded} query=${query}
@@ -214,7 +289,7 @@ function Machines({ query }) {
           html`<${Table}
             columns=${columns}
             rows=${sorted(machines).slice(0, 100)}
-            rowKey=${(m) => m.metadata.name}
+            rowKey=${(machine) => machine.metadata.name}
             empty="No machine has been assigned yet."
           />`}<//
       >
@@ -222,13 +297,25 @@ function Machines({ query }) {
   `;
 }
 
+/** @param {UI.TabProps<"Tenant">} props */
 function Overview({ target: { name }, object: { spec, status } }) {
-  const machines = useQuery(path`/tenants/${name}/machines`, { load: listAll });
-  const groups = useQuery(collectionPath("NodeGroup", name), { load: listAll });
+  const machines = useLoader(path("/tenants/{name}/machines", name), listAll);
+  const groups = useLoader(collectionPath("NodeGroup", name), listAll);
   const all = machines.data ?? [];
-  const groupOf = (m) => groups.data?.find((g) => g.metadata.name === m.metadata.labels[labels.nodeGroup]);
-  const running = (field, desired) => all.filter((m) => m.status[field]?.replace(/^v/, "") === desired(m)).length;
+  /** @param {API.Machine} machine */
+  const groupOf = (machine) =>
+    groups.data?.find((group) => group.metadata.name === machine.metadata.labels?.[labels.nodeGroup]);
+  /**
+   * @param {"kubernetesVersion" | "talosVersion"} field
+   * @param {(machine: API.Machine) => string | undefined} desired
+   */
+  const running = (field, desired) =>
+    all.filter((machine) => machine.status[field]?.replace(/^v/, "") === desired(machine)).length;
   const notReadyHealth = status.phase === "forming" ? "idle" : "failing";
+  /**
+   * @param {boolean} ready
+   * @param {string} text
+   */
   const readiness = (ready, text) =>
     html`<${Badge} health=${ready ? "healthy" : notReadyHealth}>${ready ? text : "Not ready"}<//>`;
   const facts = {
@@ -238,13 +325,15 @@ function Overview({ target: { name }, object: { spec, status } }) {
     "Network plugin": spec.plugins?.cni?.type ?? "flannel",
     "Pod network": spec.podNetwork?.join(", "),
   };
-  const target = (g) => ({ kind: "NodeGroup", parent: name, name: g.metadata.name });
+  /** @param {API.NodeGroup} group */
+  const target = (group) => ({ kind: "NodeGroup", parent: name, name: group.metadata.name });
+  /** @type {UI.Columns<API.NodeGroup>} */
   const columns = [
-    ["Name", (g) => link("NodeGroup", g.metadata.name, name)],
+    ["Name", (group) => link("NodeGroup", group.metadata.name, name)],
     ["Role", roleOf],
-    ["Provider", (g) => g.spec.providerClass],
-    ["Healthy", (g) => `${g.status.machines?.healthy ?? 0} of ${g.spec.count}`],
-    ["", (g) => html`<${ActionButton} small action=${scale(target(g), g)} />`],
+    ["Provider", (group) => group.spec.providerClass],
+    ["Healthy", (group) => `${group.status.machines?.healthy ?? 0} of ${group.spec.count}`],
+    ["", (group) => html`<${ActionButton} small action=${scale(target(group), group)} />`],
   ];
   return html`
     <div class="grid">
@@ -261,7 +350,7 @@ function Overview({ target: { name }, object: { spec, status } }) {
           <${Bar}
             format=${String}
             name="Talos ${spec.talosVersion}"
-            value=${running("talosVersion", (m) => groupOf(m)?.spec.talosVersion ?? spec.talosVersion)}
+            value=${running("talosVersion", (machine) => groupOf(machine)?.spec.talosVersion ?? spec.talosVersion)}
             max=${all.length}
           />
         </div>
@@ -273,7 +362,7 @@ function Overview({ target: { name }, object: { spec, status } }) {
           html`<${Table}
             columns=${columns}
             rows=${rows}
-            rowKey=${(g) => g.metadata.name}
+            rowKey=${(group) => group.metadata.name}
             empty="Add a control plane to form the cluster."
           />`}<//
       >
@@ -282,6 +371,7 @@ function Overview({ target: { name }, object: { spec, status } }) {
   `;
 }
 
+/** @param {UI.TabProps<"Tenant">} props */
 const Patches = ({ target: { name: parent } }) => html`
   <${ObjectCard}
     title="Config patches"
@@ -293,24 +383,47 @@ const Patches = ({ target: { name: parent } }) => html`
   />
 `;
 
+/**
+ * @param {PatchValues} values
+ * @param {string} patch
+ */
 const patchManifest = (values, patch) => ({
   kind: "ConfigPatch",
   metadata: { name: values.name },
   spec: { targetRole: values.role || undefined, patch },
 });
 
+/** @param {{ parent?: string }} props */
 function NewPatch({ parent }) {
+  /** @type {UI.Field[]} */
   const fields = [
     { name: "tenant", label: "Tenant", kind: "Tenant", value: parent, required: true },
     nameField,
     { name: "role", label: "Applies to", path: "spec.targetRole", options: { "": "All machines", ...roleNames } },
   ];
+  /**
+   * @param {string} patch
+   * @param {PatchValues} values
+   */
   async function preview(patch, values) {
     if (!values.tenant) throw fieldError("tenant", "is required");
     return dryRunResult(
-      await api.post(`${collectionPath("ConfigPatch", values.tenant)}?dryRun=true`, patchManifest(values, patch)),
+      await api.post(
+        withQuery(collectionPath("ConfigPatch", values.tenant), { dryRun: true }),
+        patchManifest(values, patch),
+      ),
     );
   }
+  /**
+   * @param {string} patch
+   * @param {PatchValues} values
+   */
+  const save = (patch, values) => create("ConfigPatch", patchManifest(values, patch), values.tenant);
+  /**
+   * @param {string} patch
+   * @param {PatchValues} values
+   */
+  const equivalent = (patch, values) => toYAML(inTenant(values.tenant, patchManifest(values, patch)));
   return html`
     <${SourceEditor}
       name="Patch"
@@ -319,21 +432,27 @@ function NewPatch({ parent }) {
       fields=${fields}
       lint=${lintYAML}
       preview=${preview}
-      save=${(patch, values) => create("ConfigPatch", patchManifest(values, patch), values.tenant)}
+      save=${save}
       saveLabel="Create patch"
-      equivalent=${(patch, values) => toYAML({ kind: "ConfigPatch", tenant: values.tenant, ...patchManifest(values, patch) })}
+      equivalent=${equivalent}
     />
   `;
 }
 
+/** @param {UI.TabProps<"ConfigPatch">} props */
 function PatchEditor({ target, object }) {
-  const format = (o) => o.spec.patch;
+  /** @param {API.ConfigPatch} object */
+  const format = (object) => object.spec.patch;
+  /**
+   * @param {string} patch
+   * @param {import("../manifest.js").UpdateMode} options
+   */
   const put = (patch, options) =>
-    update(target, { format, change: (o) => ({ ...o, spec: { ...o.spec, patch } }), ...options });
+    update(target, { format, change: (latest) => ({ ...latest, spec: { ...latest.spec, patch } }), ...options });
+  const { targetMachine, targetRole = "" } = object.spec;
+  const scope = link("Machine", targetMachine) || roleNames[targetRole] || "All machines";
   return html`
-    <p>
-      Applies to: ${link("Machine", object.spec.targetMachine) || roleNames[object.spec.targetRole] || "All machines"}
-    </p>
+    <p>Applies to: ${scope}</p>
     <${SourceEditor}
       name="Patch"
       source=${format(object)}
@@ -346,7 +465,9 @@ function PatchEditor({ target, object }) {
   `;
 }
 
+/** @param {UI.TabProps<"Tenant">} props */
 function Etcd({ target: { name: parent } }) {
+  /** @type {UI.DialogAction} */
   const take = {
     label: "Take snapshot",
     fields: [optionalName, { name: "description", label: "Description", path: "spec.description" }],
@@ -375,6 +496,7 @@ function Etcd({ target: { name: parent } }) {
   `;
 }
 
+/** @param {UI.TabProps<"EtcdSnapshot">} props */
 function SnapshotOverview({ object: { spec, status } }) {
   const facts = {
     Description: spec.description,
@@ -388,6 +510,7 @@ function SnapshotOverview({ object: { spec, status } }) {
   return html`<${Card} title="Snapshot"><${Facts} of=${facts} /><//>`;
 }
 
+/** @param {UI.TabProps<"EtcdRestore">} props */
 function RestoreOverview({ target, object: { spec, status } }) {
   const phases = ["verifying", "preparing", "wiping", "recovering", "restored"];
   const current = status.phase === "restored" ? phases.length : phases.indexOf(status.phase ?? "verifying");
@@ -399,18 +522,25 @@ function RestoreOverview({ target, object: { spec, status } }) {
   return html`<${Card} title="Restore"><${Facts} of=${facts} /><//>`;
 }
 
+/** @param {UI.TabProps<"Tenant">} props */
 const TenantMachines = ({ target }) => html`<${ObjectList} kind="Machine" filter=${{ parent: target.name }} />`;
 
+/**
+ * @param {string} tenant
+ * @param {"kubeconfig" | "talosconfig"} name
+ */
 const credential = (tenant, name) => ({
   label: `Download ${name}`,
-  run: () => download(path`/tenants/${tenant}/${name}`, `${tenant}.${name}`),
+  run: () => download(path(`/tenants/{name}/${name}`, tenant), `${tenant}.${name}`),
 });
 
+/** @type {UI.Views} */
 export const tenantViews = {
   Tenant: {
     Overview,
     New: () => html`<${PageForm} ...${tenantForm} />`,
-    manifest: (values) => tenantManifests(values)[0],
+    /** @param {GroupValues} values */
+    manifest: (values) => tenantManifests(values).tenant,
     tabs: () => ({
       machines: ["Machines", TenantMachines],
       applies: ["Applies", Applies],
@@ -423,7 +553,12 @@ export const tenantViews = {
         label: "Upgrade",
         visible: true,
         intro: "Machines are upgraded one at a time, starting with the control plane. A Talos upgrade reboots them.",
-        ...patchSpec(target, tenant, (values) => values, versionFields),
+        ...patchSpec(
+          target,
+          tenant,
+          ({ kubernetesVersion, talosVersion }) => ({ kubernetesVersion, talosVersion }),
+          versionFields,
+        ),
       },
       credential(target.name, "talosconfig"),
       {
@@ -463,7 +598,10 @@ export const tenantViews = {
               label: "Download",
               role: "admin",
               visible: true,
-              run: () => saveLink(`/api/v1${objectPath(target)}/data`, `${target.name}.db`),
+              run() {
+                const url = path("/tenants/{name}/etcd-snapshots/{id}/data", target.parent, target.name);
+                saveLink(`/api/v1${url}`, `${target.name}.db`);
+              },
             },
             {
               label: "Restore",
@@ -495,7 +633,7 @@ export const tenantViews = {
   EtcdRestore: {
     Overview: RestoreOverview,
     deletion: (_, { status }) =>
-      ["restored", "failed"].includes(status.phase)
+      status.phase === "restored" || status.phase === "failed"
         ? {}
         : {
             label: "Cancel restore",

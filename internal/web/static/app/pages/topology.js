@@ -1,18 +1,26 @@
 import { html } from "../../lib/core.js";
 import { listAll } from "../api.js";
 import { count, label } from "../format.js";
-import { labels, pageOf, roleNames } from "../kinds.js";
+import { pageOf, roleName } from "../kinds.js";
 import { Filters } from "../list.js";
-import { useQuery } from "../live.js";
+import { useLoader } from "../live.js";
 import { useParams, withParams } from "../router.js";
 import { buildTopology, tenantImpact } from "../topology.js";
 import { Badge, Card, Empty, healthIcons, Icon, Loaded, ObjectLink, Page, pageNumber, Pager } from "../ui.js";
+
+/** @import { Group, Member } from "../topology.js" */
+
+/**
+ * A box of the graph. Its title and link default to those of its summary.
+ * @typedef {{ column: number, y: number, active: boolean, summary?: API.Summary, title?: string, href?: string }} Vertex
+ */
 
 const groupsPerPage = 12;
 const maxMembers = 24;
 // Horizontal sizes are percentages, and vertical ones are pixels.
 const box = { width: 29, height: 42, pitch: 50 };
 const columnX = [0, 35.5, 71];
+/** @type {Record<string, string>} */
 const icons = {
   Host: "server",
   VirtualMachine: "monitor",
@@ -23,24 +31,31 @@ const icons = {
 };
 
 const useTopology = () =>
-  useQuery("topology", {
-    async load() {
-      const summaries = await listAll("/summaries", { kind: Object.keys(icons) });
-      // Failing objects come first, then those with warnings. The others keep their order.
-      const urgency = (s) => Math.min(2, Object.keys(healthIcons).indexOf(s.health));
-      return buildTopology(summaries.sort((a, b) => urgency(a) - urgency(b)));
-    },
+  useLoader("topology", async () => {
+    const summaries = await listAll("/summaries", { kind: Object.keys(icons) });
+    // Failing objects come first, then those with warnings. The others keep their order.
+    /** @param {API.Summary} s */
+    const urgency = (s) => Math.min(2, Object.keys(healthIcons).indexOf(s.health));
+    return buildTopology(summaries.sort((a, b) => urgency(a) - urgency(b)));
   });
 
-/** Positions the boxes of the groups in three columns, and returns them with the edges between them. */
+/**
+ * Positions the boxes of the groups in three columns, and returns them with the edges between them.
+ * @param {Group[]} groups
+ * @param {Group} [selected]
+ */
 function layout(groups, selected) {
+  /** @type {Vertex[]} */
   const boxes = [];
+  /** @type {[from: Vertex, to: Vertex][]} */
   const edges = [];
+  /** @type {Map<API.Summary, Vertex & { sources: Vertex[] }>} */
   const workloads = new Map();
   let y = 0;
   for (const group of groups) {
     const active = !selected || group === selected;
     const hidden = group.members.length - maxMembers;
+    /** @type {(Partial<Member> & { title?: string, streams: API.Summary[] })[]} */
     const rows = group.members
       .slice(0, maxMembers)
       .sort((a, b) => (b.tenant?.name ?? "").localeCompare(a.tenant?.name ?? ""));
@@ -60,9 +75,10 @@ function layout(groups, selected) {
       boxes.push(member);
       edges.push([root, member]);
       for (const workload of [tenant ?? [], streams].flat()) {
-        if (!workloads.has(workload)) workloads.set(workload, { column: 2, summary: workload, sources: [] });
-        workloads.get(workload).sources.push(member);
-        edges.push([member, workloads.get(workload)]);
+        const vertex = workloads.get(workload) ?? { column: 2, y: 0, active: false, summary: workload, sources: [] };
+        workloads.set(workload, vertex);
+        vertex.sources.push(member);
+        edges.push([member, vertex]);
       }
       y += box.pitch;
     }
@@ -82,10 +98,11 @@ function layout(groups, selected) {
   return { boxes, edges, height: Math.max(y - 20, free) };
 }
 
+/** @param {Vertex} props */
 function Box({ column, y, summary, active, ...overrides }) {
   const title = overrides.title ?? summary?.title ?? summary?.name;
   const href = overrides.href ?? (summary && pageOf(summary));
-  const role = roleNames[summary?.labels?.[labels.role]];
+  const role = roleName(summary?.labels);
   const content = html`
     ${summary && html`<${Icon} name=${icons[summary.kind]} />`}
     <span
@@ -102,8 +119,10 @@ function Box({ column, y, summary, active, ...overrides }) {
   return href ? html`<a href=${href} ...${props}>${content}</a>` : html`<div ...${props}>${content}</div>`;
 }
 
+/** @param {{ groups: Group[], selected?: Group }} props */
 function Graph({ groups, selected }) {
   const { boxes, edges, height } = layout(groups, selected);
+  /** @param {[Vertex, Vertex]} edge */
   const curve = ([from, to]) => {
     const x1 = columnX[from.column] + box.width;
     const y1 = from.y + box.height / 2;
@@ -114,6 +133,7 @@ function Graph({ groups, selected }) {
     else if (from.summary?.health === "failing") style = "failing";
     return html`<path class=${style} d="M${x1} ${y1}C${(x1 + x2) / 2} ${y1} ${(x1 + x2) / 2} ${y2} ${x2} ${y2}" />`;
   };
+  /** @param {Vertex} b */
   const id = (b) => (b.summary ? pageOf(b.summary) : `${b.title}@${b.y}`);
   return html`
     <div class="padded">
@@ -132,8 +152,15 @@ function Graph({ groups, selected }) {
   `;
 }
 
+/** @param {{ groups: Group[], group: Group }} props */
 function Impact({ groups, group }) {
+  /** @param {API.Summary[]} list */
   const links = (list) => list.slice(0, 30).map((s, i) => html`${i > 0 && ", "}<${ObjectLink} to=${s} />`);
+  /**
+   * @param {UI.Health} health
+   * @param {string} title
+   * @param {UI.Content} content
+   */
   const item = (health, title, content) =>
     html`<li>
       <div class="row"><${Badge} health=${health}>${title}<//><span>${content}</span></div>
@@ -141,7 +168,10 @@ function Impact({ groups, group }) {
   const running = group.members.filter((m) => m.summary.health !== "idle");
   const streams = running.flatMap((m) => m.streams).filter((s) => s.health !== "idle");
   return html`
-    <${Card} title="If ${group.title} goes down" actions=${html`<a href=${pageOf(group.host)}>Open the host</a>`}>
+    <${Card}
+      title="If ${group.title} goes down"
+      actions=${html`<a href=${pageOf({ kind: "Host", name: group.title })}>Open the host</a>`}
+    >
       <ul class="feed">
         ${running.length === 0 && item("healthy", "No impact", "No VM is running on it.")}
         ${running.length > 0 && item("failing", `${count(running.length, "VM")} down`, links(running.map((m) => m.summary)))}
@@ -157,6 +187,7 @@ export function TopologyPage() {
   const page = pageNumber(params);
   const query = useTopology();
   const text = (params.q ?? "").toLowerCase();
+  /** @param {Group} group */
   function matches({ title, members }) {
     const objects = members.flatMap((m) => [m.summary, m.tenant ?? [], m.streams].flat());
     const names = [title, ...objects.map((s) => s.title ?? s.name)];

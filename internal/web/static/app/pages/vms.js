@@ -4,7 +4,7 @@ import { listAll } from "../api.js";
 import { ActionButton, PageForm } from "../form.js";
 import { bytes, cli, cpus, mebibytes, sum, toYAML } from "../format.js";
 import { conditionOf, createPage, labels, pageOf } from "../kinds.js";
-import { useQuery } from "../live.js";
+import { useLoader } from "../live.js";
 import { useParams } from "../router.js";
 import { can } from "../store.js";
 import { Terminal } from "../terminal.js";
@@ -12,7 +12,15 @@ import { Bar, Card, Facts, link, Loaded, Table, time } from "../ui.js";
 import { Usage } from "../usage.js";
 import { ActiveMigrations } from "./migrations.js";
 
-function sizeFields({ cpuMillicores, memoryMiB, diskMiB } = {}) {
+/** @param {API.VirtualMachineSpec} [spec] */
+function sizeFields({ cpuMillicores = 0, memoryMiB, diskMiB } = {}) {
+  /**
+   * @param {string} name
+   * @param {string} label
+   * @param {UI.FieldPath} path
+   * @param {number | undefined} value
+   * @param {object} attributes
+   */
   const field = (name, label, path, value, attributes) => ({
     name,
     label,
@@ -29,28 +37,32 @@ function sizeFields({ cpuMillicores, memoryMiB, diskMiB } = {}) {
   ];
 }
 
+/** @param {UI.Values} values */
 const sizeOf = (values) => ({
-  cpuMillicores: Math.round(values.cpus * 1000) || undefined,
+  cpuMillicores: Math.round(Number(values.cpus) * 1000) || undefined,
   memoryMiB: Number(values.memory) || undefined,
   diskMiB: Number(values.disk) || undefined,
 });
 
+/** @param {UI.Values} values */
 function manifest(values) {
   const keys = values.sshKeys.split("\n").filter((line) => line.trim());
   const spec = {
-    [values.source]: values[values.source],
+    image: values.source === "image" ? values.image : undefined,
+    snapshot: values.source === "snapshot" ? values.snapshot : undefined,
     ...sizeOf(values),
     placement: values.hostSelector ? { hostSelector: values.hostSelector } : undefined,
     network: values.pool ? { addressPool: values.pool } : undefined,
     sshKeys: keys.length ? keys : undefined,
     userData: values.userData || undefined,
-    streamNode: values.streamNode || undefined,
+    streamNode: values.streamNode ? true : undefined,
   };
   return { kind: "VirtualMachine", metadata: metadataOf(values), spec };
 }
 
 function New() {
   const { image, snapshot } = useParams();
+  /** @type {UI.Field[]} */
   const fields = [
     nameField,
     labelsField,
@@ -93,6 +105,7 @@ function New() {
   />`;
 }
 
+/** @param {UI.TabProps<"VirtualMachine">} props */
 function Overview({ target, object: { metadata, spec, status } }) {
   const machine = {
     State: `${status.state ?? "Pending"} (desired: ${spec.power ?? "running"})`,
@@ -122,6 +135,10 @@ function Overview({ target, object: { metadata, spec, status } }) {
   `;
 }
 
+/**
+ * @param {string} vm
+ * @returns {UI.DialogAction}
+ */
 const takeSnapshot = (vm) => ({
   label: "Take snapshot",
   intro: "Copies the VM's disk to the server. The VM keeps running.",
@@ -130,10 +147,13 @@ const takeSnapshot = (vm) => ({
   equivalent: (values) => cli("create", "vm-snapshot", values.name || undefined, { vm }),
 });
 
+/** @param {string} snapshot */
 const restore = (snapshot) => ({ label: "Restore as a new VM", href: createPage("VirtualMachine", { snapshot }) });
 
+/** @param {UI.TabProps<"VirtualMachine">} props */
 function Snapshots({ target }) {
-  const query = useQuery("/vm-snapshots", { load: listAll });
+  const query = useLoader("/vm-snapshots", listAll);
+  /** @type {UI.Columns<API.VMSnapshot>} */
   const columns = [
     ["Name", (s) => link("VMSnapshot", s.metadata.name)],
     ["State", (s) => conditionOf(s, "Ready")?.reason],
@@ -154,6 +174,7 @@ function Snapshots({ target }) {
   `;
 }
 
+/** @param {UI.TabProps<"VMSnapshot">} props */
 function SnapshotOverview({ object: { spec, status } }) {
   const { takenAt, frozen, content, progress } = status;
   const facts = {
@@ -170,10 +191,21 @@ function SnapshotOverview({ object: { spec, status } }) {
   `;
 }
 
+/**
+ * @param {UI.Ref<"VirtualMachine">} target
+ * @param {API.VirtualMachine} object
+ * @returns {UI.Actions}
+ */
 function actions(target, object) {
   const { spec, status } = object;
   const vm = target.name;
   const running = (spec.power ?? "running") === "running";
+  /**
+   * @template {API.VirtualMachineSpec} Patch
+   * @param {string} label
+   * @param {(spec: API.VirtualMachineSpec) => HTTP.Exact<Patch, API.VirtualMachineSpec>} change
+   * @param {Pick<UI.DialogAction, "danger" | "visible">} [more]
+   */
   const power = (label, change, more) => ({
     ...patchSpec(target, object, (_, spec) => change(spec)),
     label,
@@ -215,6 +247,7 @@ function actions(target, object) {
           options: { auto: "Live if possible", live: "Live only", cold: "Cold, with a reboot" },
         },
       ],
+      /** @param {UI.Values<Pick<API.MigrationSpec, "mode">>} values */
       submit: (values) =>
         create("Migration", {
           metadata: {},
@@ -226,8 +259,10 @@ function actions(target, object) {
   ];
 }
 
+/** @param {UI.TabProps<"VirtualMachine">} props */
 const Console = ({ target }) => html`<${Terminal} vm=${target.name} />`;
 
+/** @type {UI.Views} */
 export const vmViews = {
   VirtualMachine: {
     New,
