@@ -29,7 +29,7 @@ export const same = (a, b) => JSON.stringify(a) === JSON.stringify(b);
 /** Capitalizes a sentence, unless it starts with an identifier. */
 export const capitalize = (text = "") => text.replace(/^[a-z](?=[a-z']*( |$))/, (c) => c.toUpperCase());
 
-const acronyms = /\b(api|ca|cni|cpus?|id|ip|mac|ssh|url|uuid|vip|vms?)\b/g;
+const acronyms = /\b(api|ca|cni|cpus?|id|ip|mac|qemu|ssh|url|uuid|vip|vms?)\b/g;
 
 /** Converts an identifier such as "HostUnreachable", "in_sync" or "VMSnapshot" to lowercase words. */
 export function words(name = "") {
@@ -40,13 +40,8 @@ export function words(name = "") {
     .replace(acronyms, (word) => word.toUpperCase().replace(/S$/, "s"));
 }
 
-const renamed = new Map([
-  ["cancelled", "canceled"],
-  ["qemu", "QEMU"],
-]);
-
 /** @param {string} [name] */
-export const label = (name) => capitalize(renamed.get(words(name)) ?? words(name));
+export const label = (name) => capitalize(words(name));
 
 /**
  * @param {number} n
