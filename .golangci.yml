@@ -141,8 +141,8 @@ linters:
           msg: write to an injected writer, or log with slog
     misspell:
       locale: US
-      # These are part of the wire format, or names.
-      ignore-rules: [cancelled, mosquitto]
+      # The name of an MQTT broker.
+      ignore-rules: [mosquitto]
     revive:
       rules:
         - name: exported

@@ -268,7 +268,7 @@ func (m *machine) migration(ctx context.Context) (info migrationInfo, err error)
 	return info, err
 }
 
-func (i migrationInfo) failed() bool { return i.Status == "failed" || i.Status == "cancelled" }
+func (i migrationInfo) failed() bool { return i.Status == "failed" || i.Status == "cancelled" } //nolint:misspell // QEMU's spelling
 
 // CancelLive removes whatever an outgoing migration has left in the VM's process, if it has one.
 // QEMU resumes a guest whose migration was incomplete; after a complete one, call Resume.
