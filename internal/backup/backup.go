@@ -8,6 +8,7 @@ import (
 	"archive/tar"
 	"bufio"
 	"bytes"
+	"cmp"
 	"crypto/sha256"
 	"encoding/hex"
 	"encoding/json"
@@ -30,12 +31,13 @@ var (
 	ErrPassphrase = errors.New("the backup is encrypted")
 	// ErrCorrupt means that the file is truncated, corrupt or not a backup.
 	ErrCorrupt = errors.New("file is corrupt or not a backup")
-	// ErrNewer means that the archive format is too new for this release.
-	ErrNewer = errors.New("the backup was created by a newer release")
+	// ErrVersion means that the backup has an older or newer format than this build supports.
+	ErrVersion = errors.New("unsupported backup format")
 )
 
-// format is the current archive format version.
-const format = 1
+// format is the version of the archive and of the files in it, including the database.
+// CONTRIBUTING.md says when to increment it.
+const format = 2
 
 const manifestName = "manifest.json"
 
@@ -165,33 +167,71 @@ func ReadPassphrase(path string, stdin io.Reader) (string, error) {
 // ageHeader starts every age-encrypted file.
 const ageHeader = "age-encryption.org/"
 
-// Extract verifies and extracts the backup at path into an existing directory. On error, it may
-// leave files there.
-func Extract(path, passphrase, dir string) (*Manifest, error) {
+// Reader is an open backup whose manifest has been read.
+type Reader struct {
+	file         *os.File
+	decompressed *zstd.Decoder
+	archive      *tar.Reader
+	manifest     Manifest
+}
+
+// Open opens the backup at path. It returns ErrVersion if the backup has another format.
+func Open(path, passphrase string) (*Reader, error) {
 	f, err := os.Open(path)
 	if err != nil {
 		return nil, fmt.Errorf("open the backup: %w", err)
 	}
-	defer func() { _ = f.Close() }()
-	in := bufio.NewReader(f)
+	decompressed, err := decode(f, passphrase)
+	if err != nil {
+		_ = f.Close()
+		return nil, err
+	}
+	r := &Reader{file: f, decompressed: decompressed, archive: tar.NewReader(decompressed)}
+	if err := r.readManifest(); err != nil {
+		defer r.Close()
+		return nil, cmp.Or(r.verifyChecksum(), err)
+	}
+	return r, nil
+}
+
+// Close closes the backup.
+func (r *Reader) Close() {
+	r.decompressed.Close()
+	_ = r.file.Close()
+}
+
+// Extract verifies and extracts the backup into an existing directory. On error, it may leave files
+// there.
+func (r *Reader) Extract(dir string) (*Manifest, error) {
+	extractErr := r.extractFiles(dir)
+	if err := cmp.Or(r.verifyChecksum(), extractErr); err != nil {
+		return nil, err
+	}
+	return &r.manifest, nil
+}
+
+// verifyChecksum reads to the end of the stream, whose checksum is all that protects the manifest.
+// Its error takes precedence, because a corrupt manifest can cause any other error.
+func (r *Reader) verifyChecksum() error {
+	if _, err := io.Copy(io.Discard, r.decompressed); err != nil {
+		return fmt.Errorf("%w: %w", ErrCorrupt, err)
+	}
+	return nil
+}
+
+// decode decrypts a backup, if it is encrypted, and decompresses it.
+func decode(file io.Reader, passphrase string) (decompressed *zstd.Decoder, err error) {
+	in := bufio.NewReader(file)
 	content := io.Reader(in)
 	if head, _ := in.Peek(len(ageHeader)); string(head) == ageHeader {
 		if content, err = decrypt(in, passphrase); err != nil {
 			return nil, err
 		}
 	}
-	compressed, err := zstd.NewReader(content)
-	if err != nil {
+	if decompressed, err = zstd.NewReader(content); err != nil {
 		return nil, fmt.Errorf("%w: %w", ErrCorrupt, err)
 	}
-	defer compressed.Close()
-	m, err := extract(tar.NewReader(compressed), dir)
-	// Only the checksum at the end of the stream protects the manifest. A mismatch takes precedence,
-	// because a corrupt manifest can cause any other error.
-	if _, err := io.Copy(io.Discard, compressed); err != nil {
-		return nil, fmt.Errorf("%w: %w", ErrCorrupt, err)
-	}
-	return m, err
+	return decompressed, nil
 }
 
 func decrypt(in io.Reader, passphrase string) (io.Reader, error) {
@@ -213,27 +253,31 @@ func decrypt(in io.Reader, passphrase string) (io.Reader, error) {
 	return out, nil
 }
 
-func extract(archive *tar.Reader, dir string) (*Manifest, error) {
-	head, err := archive.Next()
+func (r *Reader) readManifest() error {
+	head, err := r.archive.Next()
 	if err != nil || head.Name != manifestName {
-		return nil, fmt.Errorf("%w: missing manifest", ErrCorrupt)
+		return fmt.Errorf("%w: missing manifest", ErrCorrupt)
 	}
-	m := new(Manifest)
-	if err := json.NewDecoder(io.LimitReader(archive, 64<<20)).Decode(m); err != nil {
-		return nil, fmt.Errorf("%w: decode manifest: %w", ErrCorrupt, err)
+	if err := json.NewDecoder(io.LimitReader(r.archive, 64<<20)).Decode(&r.manifest); err != nil {
+		return fmt.Errorf("%w: decode manifest: %w", ErrCorrupt, err)
 	}
-	if m.Format > format {
-		return nil, fmt.Errorf("%w (%s): restore it with that release", ErrNewer, m.Program)
+	if r.manifest.Format != format {
+		return fmt.Errorf("%w: found version %d, but this build supports only version %d; restore and run it with the build that wrote it (%s)",
+			ErrVersion, r.manifest.Format, format, r.manifest.Program)
 	}
-	for _, want := range m.Files {
-		if head, err := archive.Next(); err != nil || head.Name != want.Name || head.Size != want.Size {
-			return nil, fmt.Errorf("%w: %s is missing", ErrCorrupt, want.Name)
+	return nil
+}
+
+func (r *Reader) extractFiles(dir string) error {
+	for _, want := range r.manifest.Files {
+		if head, err := r.archive.Next(); err != nil || head.Name != want.Name || head.Size != want.Size {
+			return fmt.Errorf("%w: %s is missing", ErrCorrupt, want.Name)
 		}
-		if err := want.extract(archive, dir); err != nil {
-			return nil, err
+		if err := want.extract(r.archive, dir); err != nil {
+			return err
 		}
 	}
-	return m, filepath.WalkDir(dir, func(path string, e fs.DirEntry, err error) error {
+	return filepath.WalkDir(dir, func(path string, e fs.DirEntry, err error) error {
 		if err != nil || !e.IsDir() {
 			return err
 		}

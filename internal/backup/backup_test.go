@@ -36,13 +36,36 @@ func newBackup(t *testing.T, passphrase string) string {
 	return path
 }
 
+func extract(path, passphrase, dir string) (*Manifest, error) {
+	r, err := Open(path, passphrase)
+	if err != nil {
+		return nil, err
+	}
+	defer r.Close()
+	return r.Extract(dir)
+}
+
+func TestOpenRefusesOtherFormats(t *testing.T) {
+	for _, version := range []int{format - 1, format + 1} {
+		var archive bytes.Buffer
+		m := &Manifest{Format: version, Program: "freehold v9"}
+		if err := m.stream(&archive, ""); err != nil {
+			t.Fatal(err)
+		}
+		_, err := Open(write(t, filepath.Join(t.TempDir(), "backup"), archive.String()), "")
+		if !errors.Is(err, ErrVersion) || !strings.Contains(err.Error(), m.Program) {
+			t.Errorf("format %d: got %v, want ErrVersion and the program that wrote it", version, err)
+		}
+	}
+}
+
 func TestRoundTrip(t *testing.T) {
 	for _, passphrase := range []string{"", "correct horse"} {
 		path, into := newBackup(t, passphrase), t.TempDir()
 		if info, err := os.Stat(path); err != nil || info.Mode().Perm() != 0o600 {
 			t.Errorf("mode %v, %v", info.Mode(), err)
 		}
-		m, err := Extract(path, passphrase, into)
+		m, err := extract(path, passphrase, into)
 		if err != nil || m.Program != "test" || len(m.Files) != 2 {
 			t.Fatalf("%+v, %v", m, err)
 		}
@@ -53,7 +76,7 @@ func TestRoundTrip(t *testing.T) {
 			continue
 		}
 		for _, wrong := range []string{"", "battery staple"} {
-			if _, err := Extract(path, wrong, t.TempDir()); !errors.Is(err, ErrPassphrase) {
+			if _, err := extract(path, wrong, t.TempDir()); !errors.Is(err, ErrPassphrase) {
 				t.Errorf("with %q: %v", wrong, err)
 			}
 		}
@@ -68,7 +91,7 @@ func TestExtractDetectsCorruption(t *testing.T) {
 	}
 	broken := func(change func([]byte) []byte) error {
 		path := write(t, filepath.Join(t.TempDir(), "broken"), string(change(append([]byte{}, whole...))))
-		_, err := Extract(path, "", t.TempDir())
+		_, err := extract(path, "", t.TempDir())
 		return err
 	}
 	if err := broken(func(b []byte) []byte { return []byte("no backup") }); !errors.Is(err, ErrCorrupt) {
@@ -79,14 +102,14 @@ func TestExtractDetectsCorruption(t *testing.T) {
 			t.Errorf("truncated to %d of %d bytes: %v", cut, len(whole), err)
 		}
 	}
-	want, err := Extract(original, "", t.TempDir())
+	want, err := extract(original, "", t.TempDir())
 	if err != nil {
 		t.Fatal(err)
 	}
 	for at := range whole {
 		flipped := bytes.Clone(whole)
 		flipped[at] ^= 4
-		got, err := Extract(write(t, original, string(flipped)), "", t.TempDir())
+		got, err := extract(write(t, original, string(flipped)), "", t.TempDir())
 		// Some bits, such as those of the window size, do not affect the content.
 		if !errors.Is(err, ErrCorrupt) && (err != nil || !reflect.DeepEqual(got, want)) {
 			t.Errorf("byte %d: got %+v, %v", at, got, err)
@@ -108,7 +131,7 @@ func TestExtractRejectsPathTraversal(t *testing.T) {
 	if err := os.Mkdir(into, 0o700); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := Extract(path, "", into); !errors.Is(err, ErrCorrupt) {
+	if _, err := extract(path, "", into); !errors.Is(err, ErrCorrupt) {
 		t.Errorf("%v", err)
 	}
 	if _, err := os.Stat(filepath.Join(dir, "escaped")); err == nil {

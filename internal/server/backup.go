@@ -202,7 +202,19 @@ const restoreStaging = ".restore-*"
 // Restore verifies and extracts a backup into the data directory, which must be empty or not exist,
 // and into the PostgreSQL database, if any, which must be empty. The root key is written to the data
 // directory, unless st has one, which must then be the backup's.
+//
+// If the backup or the database has an unsupported format, Restore writes nothing.
 func Restore(ctx context.Context, st Storage, file, passphrase string) (*backup.Manifest, error) {
+	archive, err := backup.Open(file, passphrase)
+	if err != nil {
+		return nil, fmt.Errorf("restore %s: %w", file, err)
+	}
+	defer archive.Close()
+	if st.DatabaseURL != "" {
+		if err := postgres.CheckVersion(ctx, st.DatabaseURL); err != nil {
+			return nil, fmt.Errorf("restore %s: --database-url: %w", file, err)
+		}
+	}
 	dir := st.Data
 	if err := os.MkdirAll(string(dir), 0o700); err != nil {
 		return nil, fmt.Errorf("--data: %w", err)
@@ -220,7 +232,7 @@ func Restore(ctx context.Context, st Storage, file, passphrase string) (*backup.
 		return nil, err
 	}
 	defer func() { _ = os.RemoveAll(staging) }()
-	m, err := backup.Extract(file, passphrase, staging)
+	m, err := archive.Extract(staging)
 	if err != nil {
 		return nil, fmt.Errorf("restore %s: %w", file, err)
 	}

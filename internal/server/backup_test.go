@@ -25,7 +25,7 @@ import (
 	"freehold.dev/freehold/internal/server/servertest"
 )
 
-var keep = flag.String("keep", "", "write testdata/NAME.backup, a fixture for later releases to open")
+var keep = flag.String("keep", "", "write testdata/NAME.backup, a fixture for TestRestoresFixtures")
 
 // populate creates one object of each writable kind.
 func populate(t *testing.T, admin *client.Client) {
@@ -197,10 +197,10 @@ func TestFailedRestoreLeavesDirectoryEmpty(t *testing.T) {
 	}
 }
 
-// Before changing the storage format, add a fixture:
+// A failure means that a stored format has changed; see CONTRIBUTING.md. To add a fixture:
 //
-//	go test ./internal/server -run TestBackupAndRestore -keep VERSION
-func TestOpensDataOfEarlierReleases(t *testing.T) {
+//	go test ./internal/server -run TestBackupAndRestore -keep NAME
+func TestRestoresFixtures(t *testing.T) {
 	files, err := filepath.Glob("testdata/*.backup")
 	if err != nil || len(files) == 0 {
 		t.Fatal("no fixtures:", err)

@@ -111,7 +111,16 @@ func verifyDatabase(ctx context.Context, path string, checkKey func(store.Reader
 	})
 }
 
-// requireDatabase returns an error if the directory has no database.
+// CheckVersion returns [store.ErrVersion] if the directory has a database in an unsupported format.
+// Call it before writing to the directory, so that such a directory stays untouched.
+func (d DataDir) CheckVersion() error {
+	if err := sqlite.CheckVersion(d.database()); err != nil {
+		return fmt.Errorf("open store %s: %w", d.database(), err)
+	}
+	return nil
+}
+
+// requireDatabase returns an error unless the directory has a database in the supported format.
 func (d DataDir) requireDatabase() error {
 	if err := d.checkNotReplica(); err != nil {
 		return err
@@ -119,7 +128,7 @@ func (d DataDir) requireDatabase() error {
 	_, err := os.Stat(d.database())
 	switch {
 	case err == nil:
-		return nil
+		return d.CheckVersion()
 	case errors.Is(err, os.ErrNotExist) && d.used():
 		return explainDamage(fmt.Errorf("%w: %s is missing", store.ErrCorrupt, d.database()))
 	}

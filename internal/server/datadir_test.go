@@ -72,7 +72,7 @@ func TestDamagedDirectoryIsRefused(t *testing.T) {
 			config := servertest.Config(t)
 			dir := config.Data
 			check(t, os.CopyFS(string(dir), os.DirFS(string(good))))
-			// Earlier releases did not write the revision file, so detection must not depend on it.
+			// The revision file may be lost too, so detection must not depend on it.
 			check(t, os.Remove(dir.Join("freehold.db.revision")), damage(dir.Join("freehold.db"), dir.Join("root.key")))
 			for range 2 {
 				err := server.Run(t.Context(), config, func(context.Context, *server.Server) error { return errors.New("it started") })
@@ -119,7 +119,7 @@ func TestCorruptionIsReported(t *testing.T) {
 	wantNoBackup(t, dir, file)
 	s.Stop()
 
-	// An earlier release would have backed up this database.
+	// Restore verifies the database itself, instead of relying on Backup.
 	bad, m := filepath.Join(t.TempDir(), "bad.backup"), &backup.Manifest{}
 	check(t, m.Add("freehold.db", db), m.Add("root.key", dir.Join("root.key")), m.Write(bad, ""))
 	restored := server.DataDir(t.TempDir())

@@ -109,6 +109,35 @@ func TestPostgresFirstStart(t *testing.T) {
 	}
 }
 
+func TestPostgresOlderSchemaIsLeftUntouched(t *testing.T) {
+	db := services.Postgres(t)
+	st := server.Storage{DatabaseURL: db.DSN, RootKey: newRootKey()}
+	servertest.Start(t, configOn(t, st)).Stop()
+	st.Data = server.DataDir(t.TempDir())
+	file := filepath.Join(t.TempDir(), "backup")
+	_, err := server.Backup(t.Context(), st, file, "", "test")
+	noError(t, err)
+	db.Exec("UPDATE freehold_head SET version = version - 1")
+
+	// Every write replaces this row, which changes its transaction ID.
+	const lastWriter = "SELECT xmin::text::bigint FROM freehold_head"
+	writerBefore := db.Count(lastWriter)
+	filesBefore := describeFiles(t, st.Data)
+	errs := openWithEachCommand(t, configOn(t, st))
+	_, errs["restore"] = server.Restore(t.Context(), st, file, "")
+	for command, err := range errs {
+		if !errors.Is(err, store.ErrVersion) {
+			t.Errorf("%s: got %v, want ErrVersion", command, err)
+		}
+	}
+	if db.Count(lastWriter) != writerBefore {
+		t.Error("the database changed")
+	}
+	if diff := cmp.Diff(filesBefore, describeFiles(t, st.Data)); diff != "" {
+		t.Errorf("the data directory changed:\n%s", diff)
+	}
+}
+
 func TestPostgresOutage(t *testing.T) {
 	db := services.Postgres(t)
 	s := servertest.Start(t, configOn(t, server.Storage{DatabaseURL: db.DSN, RootKey: newRootKey()}))

@@ -31,6 +31,8 @@ var (
 	ErrFull = errors.New("no space left for the store")
 	// ErrCorrupt means that stored data is damaged or lost.
 	ErrCorrupt = errors.New("database is corrupt or incomplete")
+	// ErrVersion means that the database has an older or newer schema version than this build supports.
+	ErrVersion = errors.New("unsupported database format")
 	// ErrUnavailable means that the database cannot be reached. The store recovers by itself. A
 	// failed update has changed nothing, unless the error is also ErrOutcomeUnknown.
 	ErrUnavailable = errors.New("database is unavailable")

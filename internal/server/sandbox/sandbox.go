@@ -63,6 +63,9 @@ func Run(ctx context.Context, c Config, out io.Writer) error {
 	if err := c.Server.Validate(); err != nil {
 		return err
 	}
+	if err := c.Server.Data.CheckVersion(); err != nil {
+		return err
+	}
 	var hosts *region
 	if c.Hosts > 0 {
 		var err error

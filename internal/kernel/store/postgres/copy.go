@@ -17,13 +17,12 @@ func Export(ctx context.Context, url string, f func(sqlstore.Source) error) erro
 		return err
 	}
 	err = db.maintain(ctx, beginRead, func(c *conn) error {
-		switch version, err := storedVersion(c); {
-		case err != nil:
+		exists, err := hasSchema(c)
+		if err != nil {
 			return err
-		case version == 0:
+		}
+		if !exists {
 			return errors.New("the database has no Freehold tables")
-		case version != schemaVersion:
-			return fmt.Errorf("schema version %d is not the supported version %d: use the release that wrote it", version, schemaVersion)
 		}
 		head, err := c.head("SELECT version, revision, last_entry FROM freehold_head")
 		if err != nil {
@@ -45,7 +44,7 @@ func Import(ctx context.Context, url string, from sqlstore.Source) error {
 		return err
 	}
 	err = db.maintain(ctx, beginWrite, func(c *conn) error {
-		if err := migrate(c); err != nil {
+		if err := ensureSchema(c); err != nil {
 			return err
 		}
 		c.queue("SELECT 1 FROM freehold_head FOR UPDATE")

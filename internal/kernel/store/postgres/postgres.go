@@ -33,7 +33,7 @@ const (
 	readers = 8
 	// beginTimeout limits the wait for a connection and, for an update, for the lock.
 	beginTimeout = 7 * time.Second
-	// maintenanceTimeout replaces callTimeout for migrations and copies.
+	// maintenanceTimeout replaces callTimeout while a store is created, reindexed or copied.
 	maintenanceTimeout = 2 * time.Minute
 	readAheadBytes     = 256 << 10
 )
@@ -80,7 +80,7 @@ type database struct {
 type slot struct{ *conn }
 
 // Open opens or creates the store in the database at url, which may also be a libpq connection
-// string. It fails if the store was written by a newer release. Errors never contain the password.
+// string. It returns [store.ErrVersion] if the schema version differs. Errors never contain the password.
 func Open(ctx context.Context, url string, options sqlstore.Options) (store.Store, error) {
 	db, err := newDatabase(url)
 	if err != nil {
@@ -93,7 +93,7 @@ func Open(ctx context.Context, url string, options sqlstore.Options) (store.Stor
 	}
 	var revision int64
 	err = db.maintain(ctx, beginWrite, func(c *conn) error {
-		if err := migrate(c); err != nil {
+		if err := ensureSchema(c); err != nil {
 			return err
 		}
 		return c.commit()

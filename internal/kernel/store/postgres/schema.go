@@ -1,16 +1,18 @@
 package postgres
 
 import (
+	"cmp"
+	"context"
 	"errors"
 	"fmt"
+
+	"freehold.dev/freehold/internal/kernel/store/sqlstore"
 )
 
-// schemaVersion is stored in freehold_head. To change the tables, increment it and add a migration.
-const schemaVersion = 1
-
-// migrations[v] migrates from schema version v to v+1. Package sqlite documents the tables that both
-// backends have. Strings are bytea, so that they compare bytewise and may contain any byte.
-var migrations = []string{0: `
+// schema creates the tables of [sqlstore.SchemaVersion], which is stored in freehold_head. Package
+// sqlite documents the tables that both backends have. Strings are bytea, so that they compare
+// bytewise and may contain any byte.
+const schema = `
 -- One row, which every writer locks. See sqlstore.Head. last_object and last_entry are the highest
 -- IDs issued. Sequences would cost a round trip for each.
 CREATE TABLE freehold_head (
@@ -81,23 +83,37 @@ CREATE TABLE facts (
 	value bigint NOT NULL
 );
 INSERT INTO facts VALUES ('compacted', 0);
-`}
+`
 
-// storedVersion returns the schema version, or 0 if there are no tables.
-func storedVersion(c *conn) (int64, error) {
+// CheckVersion returns store.ErrVersion if the database at url holds a store with another schema
+// version. It changes nothing, and accepts a database without a store.
+func CheckVersion(ctx context.Context, url string) error {
+	db, err := newDatabase(url)
+	if err != nil {
+		return err
+	}
+	err = db.maintain(ctx, beginRead, func(c *conn) error {
+		_, err := hasSchema(c)
+		return err
+	})
+	if err != nil {
+		return fmt.Errorf("read store %s: %w", db, cmp.Or(ctx.Err(), err))
+	}
+	return nil
+}
+
+// hasSchema reports whether the tables exist. It returns an error if they have another version.
+func hasSchema(c *conn) (bool, error) {
 	// Unlike to_regclass, this sees tables that were created while the transaction waited for a lock.
 	found, err := c.ints("SELECT 1::bigint FROM pg_catalog.pg_tables WHERE tablename = 'freehold_head' AND schemaname = ANY (current_schemas(false))")
 	if err != nil || found == nil {
-		return 0, err
+		return false, err
 	}
-	head, err := c.head("SELECT version FROM freehold_head")
-	if err != nil {
-		return 0, err
-	}
-	return head[0], nil
+	_, err = c.head("SELECT version FROM freehold_head")
+	return true, err
 }
 
-// head runs a query of freehold_head whose first column is the version, which must not be newer.
+// head runs a query of freehold_head whose first column is the version, and checks that version.
 func (c *conn) head(sql string) ([]int64, error) {
 	values, err := c.ints(sql)
 	switch {
@@ -105,27 +121,25 @@ func (c *conn) head(sql string) ([]int64, error) {
 		return nil, err
 	case values == nil:
 		return nil, errors.New("table freehold_head is empty: restore a backup")
-	case values[0] > schemaVersion:
-		return nil, fmt.Errorf("schema version %d is newer than the supported version %d: upgrade Freehold or restore a backup", values[0], schemaVersion)
+	}
+	if err := sqlstore.CheckVersion(values[0]); err != nil {
+		return nil, err
 	}
 	return values, nil
 }
 
-// migrate creates or upgrades the tables in the current transaction. An advisory lock excludes other
-// processes that do the same.
-func migrate(c *conn) error {
-	version, err := storedVersion(c)
-	if err != nil || version == schemaVersion {
+// ensureSchema creates the tables in the current transaction, unless they exist. An advisory lock
+// excludes other processes that do the same.
+func ensureSchema(c *conn) error {
+	if exists, err := hasSchema(c); err != nil || exists {
 		return err
 	}
 	c.queue("SELECT pg_advisory_xact_lock(?)", 0x46524844) // "FRHD"
-	if version, err = storedVersion(c); err != nil || version == schemaVersion {
+	if exists, err := hasSchema(c); err != nil || exists {
 		return err
 	}
-	for _, step := range migrations[version:] {
-		if err := c.script(step); err != nil {
-			return fmt.Errorf("create tables, which needs a database or schema that only Freehold uses: %w", err)
-		}
+	if err := c.script(schema); err != nil {
+		return fmt.Errorf("create tables, which needs a database or schema that only Freehold uses: %w", err)
 	}
-	return c.Exec("UPDATE freehold_head SET version = ?", schemaVersion)
+	return c.Exec("UPDATE freehold_head SET version = ?", sqlstore.SchemaVersion)
 }

@@ -15,7 +15,7 @@ import (
 )
 
 // Inspect calls f with a read-only snapshot of the store at path, which another process may have
-// open. It returns [os.ErrNotExist] if there is no store, and an error if the schema version
+// open. It returns [os.ErrNotExist] if there is no store, and [store.ErrVersion] if the schema version
 // differs.
 func Inspect(ctx context.Context, path string, kinds []store.Kind, f func(store.Reader) error) (err error) {
 	return Export(ctx, path, func(s sqlstore.Source) error { return s.Inspect(kinds, f) })
@@ -39,6 +39,9 @@ func withReadOnly(ctx context.Context, path, what string, f func(*conn) error) (
 		return err
 	}
 	if err := requireContent(target); err != nil {
+		return err
+	}
+	if err := CheckVersion(target); err != nil {
 		return err
 	}
 	marked := markedPath(path, target)
@@ -68,18 +71,15 @@ const busyTimeout = 10 * time.Second
 // checkFormat returns an error unless c is a store of the current schema version that has reached
 // the revision mark.
 func checkFormat(c *conn, path string, mark int64) error {
-	version, err := c.int64("PRAGMA user_version")
+	h, err := readHeader(c)
 	if err != nil {
 		return err
 	}
-	id, err := c.int64("PRAGMA application_id")
-	switch {
-	case err != nil:
-		return err
-	case id != applicationID || version < 1:
+	if !h.isStore() {
 		return corruptf("its header is not that of a Freehold database")
-	case version != schemaVersion:
-		return fmt.Errorf("schema version %d is not the supported version %d: use the release that wrote it", version, schemaVersion)
+	}
+	if err := sqlstore.CheckVersion(h.version); err != nil {
+		return err
 	}
 	return checkRevision(c, path, mark)
 }

@@ -1,15 +1,17 @@
 package sqlite
 
-import "fmt"
+import (
+	"errors"
+	"fmt"
 
-// schemaVersion is stored in user_version. To change the tables, increment it and add a migration.
-const schemaVersion = 1
+	"freehold.dev/freehold/internal/kernel/store/sqlstore"
+)
 
 // applicationID ("FRHD") distinguishes a store from other SQLite files.
 const applicationID = 0x46524844
 
-// migrations[v] migrates from schema version v to v+1. A new file has version 0.
-var migrations = []string{0: `
+// schema creates the tables of [sqlstore.SchemaVersion], which is stored in user_version.
+const schema = `
 -- Current objects. data is an encoded record (see package sqlstore). id reflects creation order.
 CREATE TABLE objects (
 	id   INTEGER PRIMARY KEY,
@@ -76,15 +78,12 @@ CREATE TABLE facts (
 	value INTEGER NOT NULL
 ) WITHOUT ROWID;
 INSERT INTO facts VALUES ('compacted', 0);
-`}
+`
 
-// migrate upgrades the tables, in one transaction. It creates them unless mustExist is set.
-func migrate(c *conn, mustExist bool) error {
-	version, err := c.int64("PRAGMA user_version")
-	if err != nil {
-		return err
-	}
-	id, err := c.int64("PRAGMA application_id")
+// ensureSchema checks that c is a store of the supported version. In a new file it creates the tables,
+// in one transaction, unless mustExist is set.
+func ensureSchema(c *conn, mustExist bool) error {
+	h, err := readHeader(c)
 	if err != nil {
 		return err
 	}
@@ -93,24 +92,23 @@ func migrate(c *conn, mustExist bool) error {
 		return err
 	}
 	switch {
-	case version == 0 && tables == 0 && !mustExist:
+	case h.version == 0 && tables == 0 && !mustExist:
+		return createSchema(c)
 	case tables == 0:
 		return corruptf("it has no tables")
-	case mustExist && id != applicationID, id == applicationID && version < 1:
+	case mustExist && h.applicationID != applicationID, h.applicationID == applicationID && h.version < 1:
 		return corruptf("its header is not that of a Freehold database")
-	case id != applicationID:
-		return fmt.Errorf("not a Freehold database; move the file or use another path")
-	case version > schemaVersion:
-		return fmt.Errorf("schema version %d is newer than the supported version %d: upgrade Freehold or restore a backup", version, schemaVersion)
-	case version == schemaVersion:
-		return nil
+	case h.applicationID != applicationID:
+		return errors.New("not a Freehold database; move the file or use another path")
 	}
+	return sqlstore.CheckVersion(h.version)
+}
+
+func createSchema(c *conn) error {
 	return c.transact(func() error {
-		for _, step := range migrations[version:] {
-			if err := c.script(step); err != nil {
-				return err
-			}
+		if err := c.script(schema); err != nil {
+			return fmt.Errorf("create tables: %w", err)
 		}
-		return c.script(fmt.Sprintf("PRAGMA application_id = %d; PRAGMA user_version = %d", applicationID, schemaVersion))
+		return c.script(fmt.Sprintf("PRAGMA application_id = %d; PRAGMA user_version = %d", applicationID, sqlstore.SchemaVersion))
 	})
 }

@@ -55,7 +55,7 @@ func Import(path string, from sqlstore.Source) (err error) {
 		return err
 	}
 	defer func() { err = errors.Join(err, c.Close()) }()
-	if err := migrate(c, false); err != nil {
+	if err := createSchema(c); err != nil {
 		return err
 	}
 	return c.transact(func() error {

@@ -94,9 +94,9 @@ type database struct {
 
 var _ store.Store = (*database)(nil)
 
-// Open opens or creates the store at path, with mode 0600. It fails if the file is in use, is not a
-// store, or was written by a newer release. It returns [store.ErrCorrupt] if the store at path has
-// been lost, or has lost committed updates.
+// Open opens or creates the store at path, with mode 0600. It fails if the file is in use or is not a
+// store. It returns [store.ErrVersion], without changing any file, if the schema version differs, and
+// [store.ErrCorrupt] if the store has been lost or has lost committed updates.
 func Open(ctx context.Context, path string, options Options) (store.Store, error) {
 	options = options.withDefaults()
 	db, err := newDatabase(options)
@@ -113,6 +113,9 @@ func Open(ctx context.Context, path string, options Options) (store.Store, error
 	link := path
 	if path, err = fspath.Target(link); err != nil {
 		return nil, fmt.Errorf("open store: %w", err)
+	}
+	if err := CheckVersion(path); err != nil {
+		return nil, fmt.Errorf("open store %s: %w", path, err)
 	}
 	if db.lock, err = lockFile(ctx, path); err != nil {
 		return nil, err
@@ -142,7 +145,7 @@ func newDatabase(o Options) (db *database, err error) {
 	return db, err
 }
 
-// prepare opens the connections and migrates the file. marked is the result of [markedPath].
+// prepare opens the connections and, in a new file, creates the tables. marked is the result of [markedPath].
 func (db *database) prepare(path, marked string, o Options) error {
 	db.path, db.intact = path, o.Intact
 	db.damage = &damage{remedy: o.Remedy, logger: slog.New(slog.DiscardHandler)}
@@ -175,7 +178,7 @@ func (db *database) prepare(path, marked string, o Options) error {
 	c, mark := db.conns[0], readMark(marked)
 	c.strict = true
 	defer func() { c.strict = false }()
-	if err := migrate(c, o.MustExist || mark > 0); err != nil {
+	if err := ensureSchema(c, o.MustExist || mark > 0); err != nil {
 		return err
 	}
 	if err := checkRevision(c, marked, mark); err != nil {
