@@ -47,7 +47,7 @@ type Entry struct {
 	UID  string `json:"uid,omitempty"`
 	// Address is the client's IP address.
 	Address string  `json:"address,omitempty"`
-	Outcome Outcome `json:"outcome,omitempty"`
+	Outcome Outcome `json:"outcome"`
 	// Code is the reason for a rejection.
 	Code string `json:"code,omitempty"`
 	// Detail must not contain secrets.
@@ -113,9 +113,7 @@ func decode(row store.Entry) (Entry, error) {
 	if err := json.Unmarshal(row.Data, &e); err != nil {
 		return e, fmt.Errorf("decode audit entry %d: %w", row.ID, err)
 	}
-	if e.Outcome == "" { // older releases recorded only accepted changes
-		e.Outcome = Accepted
-	}
+
 	return e, nil
 }
 

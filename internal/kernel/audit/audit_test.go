@@ -72,7 +72,7 @@ func TestListFilters(t *testing.T) {
 		entry(1, "bob", "set", "stream", "a/orders2", audit.Rejected),
 		entry(2, "ann", "restart", "stream", "b/orders", audit.Accepted),
 		entry(3, "", "set", "stream", "a/orders", audit.Rejected),
-		entry(4, "ann", "delete", "node", "a", ""),
+		entry(4, "ann", "delete", "node", "a", audit.Accepted),
 	)
 	for name, c := range map[string]struct {
 		filter        audit.Filter
@@ -222,24 +222,6 @@ func TestAnonymousRateLimit(t *testing.T) {
 	}
 	if anonymous != 205 || later != 5 || len(page.Entries)-anonymous != 1000 {
 		t.Errorf("got %d anonymous entries (%d after the refill) of %d", anonymous, later, len(page.Entries))
-	}
-}
-
-func TestLegacyEntries(t *testing.T) {
-	s := open(t)
-	if err := s.Update(t.Context(), func(tx store.Tx) error {
-		_, err := tx.Append("audit", "ann", []byte(`{"time":"2026-01-02T03:04:05Z","user":"ann","requestId":"r","action":"issue-kubeconfig","kind":"tenant","name":"prod","uid":"u","detail":{"ttl":"1h"}}`))
-		return err
-	}); err != nil {
-		t.Fatal(err)
-	}
-	page, err := audit.List(t.Context(), s, audit.Filter{Resource: "tenant/prod", Outcome: audit.Accepted}, 0, 10)
-	if err != nil || len(page.Entries) != 1 {
-		t.Fatal(page, err)
-	}
-	e := page.Entries[0]
-	if e.Principal != "ann" || e.CorrelationID != "r" || e.Resource() != "tenant/prod" || e.Outcome != audit.Accepted || string(e.Detail) != `{"ttl":"1h"}` {
-		t.Errorf("%+v", e)
 	}
 }
 

@@ -154,10 +154,6 @@ func TestConsumersAreUnreachableWhileBeingCreated(t *testing.T) {
 func TestConsumersBelongToTheirUser(t *testing.T) {
 	f := newUsersFixture(t)
 	ctx, config := t.Context(), jetstream.ConsumerConfig{Durable: "c"}
-	// An earlier release created the consumer, without an owner.
-	if _, err := f.asPublisher().CreateConsumer(ctx, meta.EventStream, config); err != nil {
-		t.Fatal(err)
-	}
 	if _, err := f.as("ann").CreateConsumer(ctx, meta.EventStream, config); err != nil {
 		t.Fatal(err)
 	}

@@ -38,8 +38,7 @@ var apiRequest = regexp.MustCompile(`^\$JS\.API\.(?:INFO|STREAM\.NAMES|` +
 	`(STREAM\.(?:INFO|MSG\.GET)|CONSUMER\.(?:NAMES|LIST|INFO|DELETE|CREATE|DURABLE\.CREATE))\.` + meta.EventStream + `(?:\.([^.]+)(?:\..+)?)?)$`)
 
 // consumerAPI makes JetStream API requests for clients, one at a time, and keeps them from using
-// each other's consumers. Consumers that earlier releases created have no owner until someone
-// updates them.
+// each other's consumers.
 type consumerAPI struct {
 	server *server.Server
 	// serial keeps owners from changing between the check of a request and its effect. It also
@@ -51,11 +50,10 @@ type consumerAPI struct {
 	owners map[string]ownership // by consumer name; may include consumers that no longer exist
 }
 
-// ownership describes a consumer. user is empty if it has no owner.
+// ownership says whose limits a consumer counts toward, and whether it is a push consumer.
 type ownership struct {
-	user       string
-	push       bool
-	maxWaiting int
+	user string
+	push bool
 }
 
 // loadOwners reads the owners of the existing consumers.
@@ -68,7 +66,7 @@ func (a *consumerAPI) loadOwners() (map[string]ownership, error) {
 	for _, account := range info.AccountDetails {
 		for _, stream := range account.Streams {
 			for _, c := range stream.Consumer {
-				owners[c.Name] = ownership{c.Config.Metadata[userKey], c.Config.DeliverSubject != "", c.Config.MaxWaiting}
+				owners[c.Name] = ownership{user: c.Config.Metadata[userKey], push: c.Config.DeliverSubject != ""}
 			}
 		}
 	}
@@ -78,11 +76,12 @@ func (a *consumerAPI) loadOwners() (map[string]ownership, error) {
 	return owners, nil
 }
 
+// permits reports whether caller may use a consumer. Anyone may ask for one that does not exist.
 func (a *consumerAPI) permits(caller Caller, consumer string) bool {
 	a.mu.RLock()
 	defer a.mu.RUnlock()
-	owner := a.owners[consumer].user
-	return owner == "" || owner == caller.Name || caller.Admin
+	owner, exists := a.owners[consumer]
+	return !exists || owner.user == caller.Name || caller.Admin
 }
 
 // known reports whether the owner of a consumer has been loaded.
@@ -179,20 +178,20 @@ func (a *consumerAPI) create(ctx context.Context, caller Caller, name string, m 
 	if err != nil {
 		return nil, err
 	}
-	owner, owned, pushing := caller.Name, 0, 0
-	for other, o := range owners {
-		switch named := other == name || other == config.Name || other == config.Durable; {
-		case !named && o.user == caller.Name:
-			if owned++; o.push {
+	owner := caller.Name
+	var owned, pushing int // the caller's other consumers
+	for existing, o := range owners {
+		isTarget := existing == name || existing == config.Name || existing == config.Durable
+		switch {
+		case isTarget && !a.permits(caller, existing):
+			return nil, errNotOwner(existing)
+		case isTarget:
+			owner = o.user // An admin's update keeps the owner.
+		case o.user == caller.Name:
+			owned++
+			if o.push {
 				pushing++
 			}
-		case !named:
-		case !a.permits(caller, other):
-			return nil, errNotOwner(other)
-		case o.user == "":
-			req.Action = server.ActionCreateOrUpdate // adding the owner is an update
-		default:
-			owner = o.user
 		}
 	}
 	if owner == caller.Name && owned >= maxUserConsumers {
@@ -208,7 +207,7 @@ func (a *consumerAPI) create(ctx context.Context, caller Caller, name string, m 
 		config.Metadata = map[string]string{}
 	}
 	config.Metadata[userKey] = owner
-	limitConsumer(config, owners[cmp.Or(config.Durable, config.Name, name)])
+	limitConsumer(config)
 	data, err := json.Marshal(req)
 	if err != nil {
 		return nil, err
@@ -221,14 +220,13 @@ func (a *consumerAPI) create(ctx context.Context, caller Caller, name string, m 
 }
 
 // limitConsumer brings the settings of c within the limits. Some libraries exceed them by default, so
-// that is not an error. existing is zero for a new consumer.
-func limitConsumer(c *server.ConsumerConfig, existing ownership) {
+// that is not an error.
+func limitConsumer(c *server.ConsumerConfig) {
 	if c.AckPolicy != server.AckNone && (c.MaxAckPending < 0 || c.MaxAckPending > maxAckPending) {
 		c.MaxAckPending = maxAckPending
 	}
 	if c.DeliverSubject == "" && (c.MaxWaiting <= 0 || c.MaxWaiting > maxWaiting) {
-		// The server cannot change this setting, and earlier releases allowed more.
-		c.MaxWaiting = max(maxWaiting, existing.maxWaiting)
+		c.MaxWaiting = maxWaiting
 	}
 	for _, d := range []*time.Duration{&c.AckWait, &c.InactiveThreshold, &c.PinnedTTL} {
 		if *d > 0 {

@@ -194,8 +194,8 @@ func TestExistingStreamKeepsConfig(t *testing.T) {
 		t.Fatal(err)
 	}
 	c := s.CachedInfo().Config
-	const formerMaxBytes = 64 << 20 // used by earlier releases
-	c.MaxBytes = formerMaxBytes
+	const customMaxBytes = 64 << 20
+	c.MaxBytes = customMaxBytes
 	if _, err := js.UpdateStream(t.Context(), c); err != nil {
 		t.Fatal(err)
 	}
@@ -210,8 +210,8 @@ func TestExistingStreamKeepsConfig(t *testing.T) {
 	if s, err = f.asPublisher().Stream(t.Context(), meta.EventStream); err != nil {
 		t.Fatal(err)
 	}
-	if got := s.CachedInfo().Config.MaxBytes; got != formerMaxBytes {
-		t.Errorf("MaxBytes = %d, want %d", got, formerMaxBytes)
+	if got := s.CachedInfo().Config.MaxBytes; got != customMaxBytes {
+		t.Errorf("MaxBytes = %d, want %d", got, customMaxBytes)
 	}
 }
 
