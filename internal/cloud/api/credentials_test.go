@@ -72,7 +72,7 @@ func TestKubeconfig(t *testing.T) {
 	}
 	p.As("edit").Do("GET", path, nil).Want(200)
 	entries := p.audit()
-	if len(entries) != 2 || entries[0]["action"] != "issue-kubeconfig" || entries[0]["user"] != "edit-user" || entries[0]["name"] != "prod" {
+	if len(entries) != 2 || entries[0]["action"] != "issue-kubeconfig" || entries[0]["principal"] != "edit-user" || entries[0]["name"] != "prod" {
 		t.Errorf("audit %v", entries)
 	}
 	for _, e := range entries {

@@ -267,7 +267,7 @@ func TestForceIsForAdminsAndAudited(t *testing.T) {
 	}
 	entries := p.audit()
 	last := entries[len(entries)-1]
-	if last["user"] != "admin-user" || last["action"] != "update-tenant" || fmt.Sprint(apitest.Field(last, "detail.removedFinalizers")) != "[rezuscloud.io/machines]" {
+	if last["principal"] != "admin-user" || last["action"] != "update-tenant" || fmt.Sprint(apitest.Field(last, "detail.removedFinalizers")) != "[rezuscloud.io/machines]" {
 		t.Errorf("audit %v", entries)
 	}
 	// A body without finalizers keeps them.

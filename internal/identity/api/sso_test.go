@@ -231,7 +231,7 @@ func TestSSOLogin(t *testing.T) {
 		t.Errorf("the result is %v", got)
 	}
 	_, log := f.stored()
-	for _, want := range []string{`"user":"ada"`, `"action":"login"`, `"role":"admin"`, `"subject":"ada"`, f.config.Issuer} {
+	for _, want := range []string{`"principal":"ada"`, `"action":"login"`, `"role":"admin"`, `"subject":"ada"`, f.config.Issuer} {
 		if !strings.Contains(log, want) {
 			t.Errorf("the audit log lacks %s: %s", want, log)
 		}

@@ -37,8 +37,8 @@ type Entry struct {
 	ID   int64     `json:"-"`
 	Time time.Time `json:"time"`
 	// Principal is the user name, or empty for an unauthenticated caller.
-	Principal     string `json:"user"`
-	CorrelationID string `json:"requestId,omitempty"`
+	Principal     string `json:"principal"`
+	CorrelationID string `json:"correlationId,omitempty"`
 	// Action is usually an operation ID, such as "restart-stream".
 	Action string `json:"action"`
 	// Kind, Name and UID identify the target, such as "stream" and "node-a/orders".

@@ -27,8 +27,8 @@ const (
 	// In a cluster, the stream survives the loss of one server.
 	clusterReplicas  = 3
 	codeNotClustered = 10074
-	// ownerKey is the stream metadata key that holds the publishing server's ID.
-	ownerKey = "freehold.dev/plane"
+	// serverIDKey is the stream metadata key that holds the publishing server's ID.
+	serverIDKey = "freehold.dev/server-id"
 )
 
 // journal appends to the stream as its only publisher.
@@ -62,7 +62,7 @@ func openJournal(ctx context.Context, nc *nats.Conn, serverID string) (*journal,
 		config := jetstream.StreamConfig{
 			Name: meta.EventStream, Subjects: []string{meta.EventStream + ".>"},
 			Description: "Ordered change events of a Freehold server",
-			Metadata:    map[string]string{ownerKey: serverID},
+			Metadata:    map[string]string{serverIDKey: serverID},
 			MaxMsgs:     maxMessages, MaxBytes: maxBytes, MaxConsumers: maxConsumers, AllowDirect: true, Replicas: clusterReplicas,
 		}
 		if j.stream, err = j.js.CreateStream(ctx, config); errors.Is(err, &jetstream.APIError{ErrorCode: codeNotClustered}) {
@@ -75,7 +75,7 @@ func openJournal(ctx context.Context, nc *nats.Conn, serverID string) (*journal,
 	if err != nil {
 		return nil, fmt.Errorf("open the stream %q: %w", meta.EventStream, err)
 	}
-	if owner := j.stream.CachedInfo().Config.Metadata[ownerKey]; owner != "" && owner != serverID {
+	if owner := j.stream.CachedInfo().Config.Metadata[serverIDKey]; owner != "" && owner != serverID {
 		return nil, fmt.Errorf("stream %q belongs to another Freehold server: use a separate NATS account for each server", meta.EventStream)
 	}
 	return j, nil

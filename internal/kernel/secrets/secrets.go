@@ -30,8 +30,8 @@ var ErrUnbound = errors.New("the database has not been set up by a server")
 
 const (
 	size = 32 // of the secret and derived keys, in bytes
-	// checkBlob can be unsealed only with the right secret. These two values must not change.
-	checkBlob    = "cloud/root-check"
+	// checkBlob can be unsealed only with the right secret. Both values are part of the stored format.
+	checkBlob    = "system/root-key-check"
 	checkPurpose = "root"
 )
 

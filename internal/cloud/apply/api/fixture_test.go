@@ -194,12 +194,12 @@ func (d *fixture) audit() []string {
 	err := d.store.View(d.Context(), func(r store.Reader) error {
 		rows, err := r.Scan("audit", store.Scan{})
 		for _, row := range rows {
-			var e struct{ Action, User, Name string }
+			var e struct{ Action, Principal, Name string }
 			if err := json.Unmarshal(row.Data, &e); err != nil {
 				return err
 			}
 			if e.Name == "prod" {
-				out = append(out, e.Action+" by "+e.User)
+				out = append(out, e.Action+" by "+e.Principal)
 			}
 		}
 		return err

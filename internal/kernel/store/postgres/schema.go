@@ -63,14 +63,14 @@ CREATE TABLE blobs (
 );
 
 CREATE TABLE entries (
-	id   bigint NOT NULL,
-	list bytea NOT NULL,
-	key  bytea NOT NULL,
-	time bigint NOT NULL,
-	data bytea NOT NULL,
-	PRIMARY KEY (list, id)
+	id         bigint NOT NULL,
+	table_name bytea NOT NULL,
+	key        bytea NOT NULL,
+	time       bigint NOT NULL,
+	data       bytea NOT NULL,
+	PRIMARY KEY (table_name, id)
 );
-CREATE INDEX entries_by_key ON entries (list, key, id);
+CREATE INDEX entries_by_key ON entries (table_name, key, id);
 
 CREATE TABLE kinds (
 	kind    bytea PRIMARY KEY,
@@ -78,11 +78,11 @@ CREATE TABLE kinds (
 	indexes bytea NOT NULL
 );
 
-CREATE TABLE facts (
+CREATE TABLE metadata (
 	name  bytea PRIMARY KEY,
 	value bigint NOT NULL
 );
-INSERT INTO facts VALUES ('compacted', 0);
+INSERT INTO metadata VALUES ('compacted', 0);
 `
 
 // CheckVersion returns store.ErrVersion if the database at url holds a store with another schema

@@ -56,14 +56,14 @@ CREATE TABLE blobs (
 
 -- Rows of the append-only tables. AUTOINCREMENT prevents reuse of IDs after trimming.
 CREATE TABLE entries (
-	id    INTEGER PRIMARY KEY AUTOINCREMENT,
-	list  TEXT NOT NULL,
-	key   TEXT NOT NULL,
-	time  INTEGER NOT NULL,
-	data  BLOB NOT NULL
+	id         INTEGER PRIMARY KEY AUTOINCREMENT,
+	table_name TEXT NOT NULL,
+	key        TEXT NOT NULL,
+	time       INTEGER NOT NULL,
+	data       BLOB NOT NULL
 );
-CREATE INDEX entries_by_list ON entries (list);
-CREATE INDEX entries_by_key ON entries (list, key);
+CREATE INDEX entries_by_table ON entries (table_name);
+CREATE INDEX entries_by_key ON entries (table_name, key);
 
 -- The version and index names with which each kind was last indexed.
 CREATE TABLE kinds (
@@ -73,11 +73,11 @@ CREATE TABLE kinds (
 ) WITHOUT ROWID;
 
 -- compacted: the highest revision that was dropped from the log.
-CREATE TABLE facts (
+CREATE TABLE metadata (
 	name  TEXT PRIMARY KEY,
 	value INTEGER NOT NULL
 ) WITHOUT ROWID;
-INSERT INTO facts VALUES ('compacted', 0);
+INSERT INTO metadata VALUES ('compacted', 0);
 `
 
 // ensureSchema checks that c is a store of the supported version. In a new file it creates the tables,

@@ -94,7 +94,7 @@ func BumpRevision(ctx context.Context, path string) (err error) {
 		return errors.Join(
 			c.Exec("DELETE FROM log"),
 			c.Exec("UPDATE sqlite_sequence SET seq = ? WHERE name = 'log'", revision+revisionBump),
-			c.Exec("UPDATE facts SET value = ? WHERE name = 'compacted'", revision+revisionBump),
+			c.Exec("UPDATE metadata SET value = ? WHERE name = 'compacted'", revision+revisionBump),
 		)
 	})
 	if err != nil {

@@ -40,11 +40,11 @@ func verify(c *conn, intact func(name string, data []byte) bool) error {
 		{"objects", "id, kind, name, data", validObject},
 		{"log", "revision, time, changes", validChanges},
 		{"blobs", "rowid, name, data, size, created", value},
-		{"entries", "id, list, data, key, time", value},
+		{"entries", "id, table_name, data, key, time", value},
 		{"terms", "kind, field, value, name, id", nil},
 		{"claims", "field, value, owner", nil},
 		{"kinds", "kind, version, indexes", nil},
-		{"facts", "name, value", nil},
+		{"metadata", "name, value", nil},
 	} {
 		sql := fmt.Sprintf("SELECT %s FROM %s", table.columns, table.name)
 		if table.valid == nil {

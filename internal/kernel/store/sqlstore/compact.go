@@ -50,7 +50,7 @@ func (t *tx) compact(cutoff time.Time, min int64) (more bool, err error) {
 	if err := t.exec("DELETE FROM log WHERE revision <= ?", last); err != nil {
 		return false, err
 	}
-	return scanned == compactChunk, t.exec("UPDATE facts SET value = ? WHERE name = 'compacted'", last)
+	return scanned == compactChunk, t.exec("UPDATE metadata SET value = ? WHERE name = 'compacted'", last)
 }
 
 // errStopScan ends a query early.

@@ -22,7 +22,7 @@ var copied = []struct{ table, columns, types string }{
 	{"terms", "kind, field, value, name, id", "ssssi"},
 	{"claims", "field, value, owner", "sss"},
 	{"blobs", "name, size, created, data", "siib"},
-	{"entries", "id, list, key, time, data", "issib"},
+	{"entries", "id, table_name, key, time, data", "issib"},
 	{"kinds", "kind, version, indexes", "sis"},
 }
 
@@ -49,7 +49,7 @@ func (s Source) CopyTo(c Conn) error {
 			return fmt.Errorf("copy table %s: %w", t.table, err)
 		}
 	}
-	return c.Exec("UPDATE facts SET value = ? WHERE name = 'compacted'", s.Revision)
+	return c.Exec("UPDATE metadata SET value = ? WHERE name = 'compacted'", s.Revision)
 }
 
 // Inspect calls f with a reader of the snapshot.

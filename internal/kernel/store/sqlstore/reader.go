@@ -155,7 +155,7 @@ func (r *reader) Scan(table string, s store.Scan) ([]store.Entry, error) {
 	if r.ended {
 		return nil, errTxDone
 	}
-	sql, args := "SELECT id, time, key, data FROM entries WHERE list"+equalSQL, []any{table}
+	sql, args := "SELECT id, time, key, data FROM entries WHERE table_name"+equalSQL, []any{table}
 	if s.Key != "" {
 		sql, args = sql+" AND key"+equalSQL, append(args, s.Key)
 	}

@@ -300,7 +300,7 @@ func (t *tx) DeleteBlob(name string) error {
 
 // Append implements [store.Tx].
 func (t *tx) Append(table, key string, data []byte) (int64, error) {
-	id, err := t.insert("entries", "INSERT INTO entries (id, list, key, time, data) VALUES (?, ?, ?, ?, ?)", table, key, t.now.UnixMicro(), data)
+	id, err := t.insert("entries", "INSERT INTO entries (id, table_name, key, time, data) VALUES (?, ?, ?, ?, ?)", table, key, t.now.UnixMicro(), data)
 	if err != nil {
 		return 0, fmt.Errorf("append to table %q: %w", table, err)
 	}
@@ -310,9 +310,9 @@ func (t *tx) Append(table, key string, data []byte) (int64, error) {
 // Trim implements [store.Tx].
 func (t *tx) Trim(table, key string, below int64) error {
 	if key == "" {
-		return t.exec("DELETE FROM entries WHERE list = ? AND id < ?", table, below)
+		return t.exec("DELETE FROM entries WHERE table_name = ? AND id < ?", table, below)
 	}
-	return t.exec("DELETE FROM entries WHERE list = ? AND key = ? AND id < ?", table, key, below)
+	return t.exec("DELETE FROM entries WHERE table_name = ? AND key = ? AND id < ?", table, key, below)
 }
 
 // newRecord returns the record of o and its encoding. Decoding it again yields a copy that shares

@@ -311,7 +311,7 @@ func (r *reader) checkRetained(revision int64) error {
 
 // compacted returns the highest revision that was deleted from the log.
 func (r *reader) compacted() (int64, error) {
-	revision, err := queryInt(r.conn, "SELECT value FROM facts WHERE name = 'compacted'")
+	revision, err := queryInt(r.conn, "SELECT value FROM metadata WHERE name = 'compacted'")
 	if err != nil {
 		return 0, fmt.Errorf("read the log: %w", err)
 	}
