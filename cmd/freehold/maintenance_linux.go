@@ -147,10 +147,13 @@ type maintenanceConfig struct {
 }
 
 func loadMaintenanceConfig(cmd *cobra.Command) (config maintenanceConfig, err error) {
-	if err = settings.Load(cmd, envPrefix, &config); err == nil && config.Data == "" {
-		err = errors.New("--data is required")
+	if err := settings.Load(cmd, envPrefix, &config); err != nil {
+		return config, err
 	}
-	return config, err
+	if config.Data == "" {
+		return config, errors.New("--data is required")
+	}
+	return config, nil
 }
 
 func addBackupFlags(cmd *cobra.Command) {

@@ -130,7 +130,8 @@ Stopping the sandbox powers them off, and they boot again at its next start.`,
 
 // addDatabaseFlags adds the flags of [server.Storage], except for --data.
 func addDatabaseFlags(f *pflag.FlagSet) {
-	f.String("database-url", "", "use this PostgreSQL database instead of SQLite: postgres://USER@HOST/DATABASE; if it has a password, set FREEHOLD_DATABASE_URL instead")
+	f.String("database-url", "", "use this PostgreSQL database instead of SQLite: postgres://USER@HOST/DATABASE; "+
+		"if it has a password, set FREEHOLD_DATABASE_URL instead")
 	settings.PathFlag(f, "root-key-file", `file that contains the root key, 32 bytes in base64; FREEHOLD_ROOT_KEY may hold the key instead (default with SQLite: "root.key" in the data directory)`)
 }
 
@@ -146,7 +147,8 @@ func addServerFlags(f *pflag.FlagSet, logLevel string) {
 	f.Int("apply-parallel", 0, "maximum concurrent OpenTofu runs (default: twice the number of CPUs, at least 8)")
 	f.Duration("unreachable-after", time.Minute, "time after which a disconnected machine is considered unreachable")
 	f.Duration("machine-timeout", 20*time.Minute, "time a machine may take to install Talos, upgrade or reboot; keep it below --apply-deadline")
-	f.Duration("change-settle", 0, "time an updated machine must stay healthy before the next is updated (default: 5s; 30s for Kubernetes control plane changes; 1s for simulated machines)")
+	f.Duration("change-settle", 0, "time an updated machine must stay healthy before the next is updated "+
+		"(default: 5s; 30s for Kubernetes control plane changes; 1s for simulated machines)")
 	f.Duration("max-kubeconfig-ttl", 0, "maximum lifetime of issued kubeconfigs and talosconfigs, which cannot be revoked (default: 8784h, one year)")
 	f.String("nats-listen", "127.0.0.1:4222", `listen address of the embedded NATS server for change events, or "off"`)
 	f.String("nats-url", "", "publish change events to this NATS cluster instead of the embedded server")

@@ -73,13 +73,13 @@ func (m *Manifest) AddBytes(name string, data []byte) {
 func (m *Manifest) add(name string, open func() (io.ReadCloser, error)) error {
 	f, err := open()
 	if err != nil {
-		return err
+		return fmt.Errorf("add %s to the backup: %w", name, err)
 	}
 	defer func() { _ = f.Close() }()
 	sum := sha256.New()
 	size, err := io.Copy(sum, f)
 	if err != nil {
-		return err
+		return fmt.Errorf("hash %s: %w", name, err)
 	}
 	m.Files = append(m.Files, File{Name: name, Size: size, SHA256: hex.EncodeToString(sum.Sum(nil)), open: open})
 	return nil
@@ -100,15 +100,15 @@ func (m *Manifest) stream(w io.Writer, passphrase string) error {
 	if passphrase != "" {
 		to, err := age.NewScryptRecipient(passphrase)
 		if err != nil {
-			return err
+			return fmt.Errorf("derive encryption key: %w", err)
 		}
 		if sealed, err = age.Encrypt(w, to); err != nil {
-			return err
+			return fmt.Errorf("start encryption: %w", err)
 		}
 	}
 	compressed, err := zstd.NewWriter(sealed)
 	if err != nil {
-		return err
+		return fmt.Errorf("start compression: %w", err)
 	}
 	archive := tar.NewWriter(compressed)
 	return errors.Join(m.pack(archive), archive.Close(), compressed.Close(), sealed.Close())
@@ -117,18 +117,18 @@ func (m *Manifest) stream(w io.Writer, passphrase string) error {
 func (m *Manifest) pack(archive *tar.Writer) error {
 	index, err := json.MarshalIndent(m, "", "  ")
 	if err != nil {
-		return err
+		return fmt.Errorf("encode manifest: %w", err)
 	}
 	if err := pack(archive, manifestName, int64(len(index)), bytes.NewReader(index)); err != nil {
-		return err
+		return fmt.Errorf("archive manifest: %w", err)
 	}
 	for _, file := range m.Files {
 		f, err := file.open()
 		if err != nil {
-			return err
+			return fmt.Errorf("archive %s: %w", file.Name, err)
 		}
 		if err := errors.Join(pack(archive, file.Name, file.Size, f), f.Close()); err != nil {
-			return err
+			return fmt.Errorf("archive %s: %w", file.Name, err)
 		}
 	}
 	return nil
@@ -158,10 +158,14 @@ func ReadPassphrase(path string, stdin io.Reader) (string, error) {
 		in = f
 	}
 	text, err := io.ReadAll(io.LimitReader(in, 64<<10))
-	if text = bytes.TrimRight(text, "\r\n"); err == nil && len(text) == 0 {
-		err = errors.New("the passphrase is empty")
+	if err != nil {
+		return "", fmt.Errorf("read passphrase: %w", err)
 	}
-	return string(text), err
+	text = bytes.TrimRight(text, "\r\n")
+	if len(text) == 0 {
+		return "", errors.New("the passphrase is empty")
+	}
+	return string(text), nil
 }
 
 // ageHeader starts every age-encrypted file.
@@ -240,11 +244,11 @@ func decrypt(in io.Reader, passphrase string) (io.Reader, error) {
 	}
 	identity, err := age.NewScryptIdentity(passphrase)
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("derive decryption key: %w", err)
 	}
 	out, err := age.Decrypt(in, identity)
-	var none *age.NoIdentityMatchError
-	if errors.As(err, &none) {
+	var noMatch *age.NoIdentityMatchError
+	if errors.As(err, &noMatch) {
 		return nil, fmt.Errorf("%w: incorrect passphrase", ErrPassphrase)
 	}
 	if err != nil {
@@ -291,16 +295,16 @@ func (want File) extract(content io.Reader, dir string) error {
 	}
 	path := filepath.Join(dir, filepath.FromSlash(want.Name))
 	if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
-		return err
+		return fmt.Errorf("extract %s: %w", want.Name, err)
 	}
 	f, err := os.OpenFile(path, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
 	if err != nil {
-		return err
+		return fmt.Errorf("extract %s: %w", want.Name, err)
 	}
 	sum := sha256.New()
 	_, err = io.Copy(io.MultiWriter(f, sum), content)
-	var disk *os.PathError
-	if err != nil && !errors.As(err, &disk) {
+	var diskErr *os.PathError
+	if err != nil && !errors.As(err, &diskErr) {
 		err = fmt.Errorf("%w: %s: %w", ErrCorrupt, want.Name, err)
 	}
 	if err := errors.Join(err, f.Sync(), f.Close()); err != nil {

@@ -103,9 +103,12 @@ func (s *Schedule) reconcile(ctx context.Context) (newest time.Time, err error) 
 	var keys []string
 	for _, key := range all {
 		started, _, _ := strings.Cut(path.Base(key), "-")
+		at, err := time.Parse(timeLayout, started)
+		ours := err == nil && key == s.key(at)
 		// A backup from the future, due to a wrong clock, must not suspend the schedule.
-		if at, err := time.Parse(timeLayout, started); err == nil && key == s.key(at) && at.Before(now.Add(s.config.Interval)) {
-			keys, newest = append(keys, key), at
+		if ours && at.Before(now.Add(s.config.Interval)) {
+			keys = append(keys, key)
+			newest = at
 		}
 	}
 	s.lastSuccess.WithLabelValues().Set(float64(max(newest.Unix(), 0)))
@@ -114,7 +117,8 @@ func (s *Schedule) reconcile(ctx context.Context) (newest time.Time, err error) 
 		if err := s.config.Take(ctx, func(file string) error { return s.upload(ctx, key, file) }); err != nil {
 			return newest, fmt.Errorf("take backup %s: %w", key, err)
 		}
-		keys, newest = append(keys, key), now
+		keys = append(keys, key)
+		newest = now
 		s.lastSuccess.WithLabelValues().Set(float64(now.Unix()))
 		s.config.Logger.Info("took a scheduled backup", "key", key)
 	}

@@ -58,7 +58,11 @@ func (s *Service) auditSession(ctx context.Context, tx store.Tx, action, user, u
 	if err != nil {
 		return err
 	}
-	e.Time, e.Action, e.Kind, e.Name, e.UID = s.config.Now().UTC(), action, Users.Kind.Name, user, uid
+	e.Time = s.config.Now().UTC()
+	e.Action = action
+	e.Kind = Users.Kind.Name
+	e.Name = user
+	e.UID = uid
 	return audit.Append(tx, e)
 }
 
@@ -80,7 +84,8 @@ func (s *Service) checkPassword(ctx context.Context, name, password string, from
 	}
 	hash, canMatch := s.decoy, false
 	if user != nil && user.Status.SSO == nil {
-		hash, canMatch = []byte(user.Spec.PasswordHash), true
+		hash = []byte(user.Spec.PasswordHash)
+		canMatch = true
 	}
 	if len(password) > maxPasswordBytes || password == "" {
 		// bcrypt would ignore the excess bytes and accept a wrong password.

@@ -52,14 +52,15 @@ func (s *Service) ChangePassword(ctx context.Context, current, password string, 
 	})
 }
 
-// requireOwner is like [requireAdmin], but also admits user with a credential that is still valid.
+// requireOwner is like [requireAdmin], but also admits the named user if their credential still exists.
 func requireOwner(ctx context.Context, r store.Reader, user string) error {
 	p := FromContext(ctx)
 	if p == nil || p.User != user {
 		return requireAdmin(ctx, r)
 	}
 	spec, err := credential(r, p.Kind, p.TokenID)
-	if errors.Is(err, store.ErrNotFound) || err == nil && spec.UserUID != p.UID {
+	userReplaced := err == nil && spec.UserUID != p.UID
+	if errors.Is(err, store.ErrNotFound) || userReplaced {
 		return ErrUnauthenticated
 	}
 	return err

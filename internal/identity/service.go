@@ -108,7 +108,10 @@ func (s *Service) Bootstrap(ctx context.Context, password string) (generated str
 // sessions until ctx is done.
 func (s *Service) Run(ctx context.Context) error {
 	group, ctx := errgroup.WithContext(ctx)
-	group.Go(panics.Guard(func() error { s.watchCredentials(ctx); return nil }))
+	group.Go(panics.Guard(func() error {
+		s.watchCredentials(ctx)
+		return nil
+	}))
 	group.Go(panics.Guard(func() error { return s.maintain(ctx) }))
 	return group.Wait()
 }

@@ -60,14 +60,15 @@ func (s *Service) LoginAccount(ctx context.Context, account Account) (login *ide
 	return login, err
 }
 
-// IssueLoginCode is like [Service.LoginAccount], but returns the user's name and a code that the
-// holder of the verifier of challenge can pass to [Service.RedeemLoginCode].
+// IssueLoginCode is like [Service.LoginAccount], but returns the user's name and a code for
+// [Service.RedeemLoginCode]. Redeeming the code requires the PKCE verifier of challenge.
 //
 // The code is stored as a short session for which no JWT is signed, so it is limited, swept and
 // revoked like any other.
 func (s *Service) IssueLoginCode(ctx context.Context, account Account, challenge string) (name, code string, err error) {
 	err = s.admit(ctx, account, func(tx store.Tx, user *User) error {
-		name, code = user.Name, user.Name+"."+rand.Text()
+		name = user.Name
+		code = user.Name + "." + rand.Text()
 		if _, err := s.storeSession(tx, user, hashLoginCode(code, challenge), loginCodeTTL); err != nil {
 			return err
 		}
@@ -123,13 +124,15 @@ func (s *Service) admit(ctx context.Context, account Account, grant func(store.T
 		if len(users) > 0 {
 			user, save = users[0], Users.Update
 		}
-		if name = user.Name; !account.Role.Valid() {
+		name = user.Name
+		if !account.Role.Valid() {
 			if name == "" {
 				return nil
 			}
 			return deleteCredentials(tx, Sessions.Kind, name, "")
 		}
-		user.Spec.Role, user.Status.SSO = string(account.Role), &account.SSOAccount
+		user.Spec.Role = string(account.Role)
+		user.Status.SSO = &account.SSOAccount
 		if err := save(tx, user); err != nil {
 			return err
 		}

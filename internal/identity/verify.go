@@ -55,7 +55,9 @@ func (s *Service) resolve(ctx context.Context, token string) (*Principal, error)
 		if !sameHash(rec.IDHash, hashID(c.ID)) || user.UID != c.UserUID || rec.UserUID != user.UID || user.Deleting() {
 			return ErrUnauthenticated
 		}
-		p.Role, p.SSO, p.ExpiresAt = Role(user.Spec.Role), user.Status.SSO != nil, expiry(rec)
+		p.Role = Role(user.Spec.Role)
+		p.SSO = user.Status.SSO != nil
+		p.ExpiresAt = expiry(rec)
 		return nil
 	})
 	if errors.Is(err, store.ErrNotFound) || errors.Is(err, ErrUnauthenticated) {
@@ -73,10 +75,13 @@ func credential(r store.Reader, kind CredentialKind, name string) (spec identity
 		return spec, ErrUnauthenticated
 	}
 	obj, err := r.Get(storedKind, name)
-	if err == nil {
-		err = json.Unmarshal(obj.Spec, &spec)
+	if err != nil {
+		return spec, err
 	}
-	return spec, err
+	if err := json.Unmarshal(obj.Spec, &spec); err != nil {
+		return spec, fmt.Errorf("decode %s %q: %w", storedKind, name, err)
+	}
+	return spec, nil
 }
 
 // usage is one use of an API token.

@@ -71,8 +71,10 @@ func (s *Server) buildAtlas(ctx context.Context) error {
 
 // connectHosts sets up the server's credentials for hosts.
 func (s *Server) connectHosts() {
-	s.atlas.ca, s.atlas.signer = hosts.NewCA(s.Store, s.rootKey), hosts.NewSigner(s.rootKey)
-	if s.atlas.connect = s.config.Hooks.Connect; s.atlas.connect == nil {
+	s.atlas.ca = hosts.NewCA(s.Store, s.rootKey)
+	s.atlas.signer = hosts.NewSigner(s.rootKey)
+	s.atlas.connect = s.config.Hooks.Connect
+	if s.atlas.connect == nil {
 		connector := hosts.NewConnector(s.atlas.ca)
 		s.atlas.connect = connector.Connect
 		s.onClose(connector.Close)

@@ -41,13 +41,13 @@ func Backup(ctx context.Context, st Storage, file, passphrase, version string) (
 	if err != nil {
 		return nil, fmt.Errorf("write backup: %w", err)
 	}
-	// Stage on the destination file system, unless it may be trusted only with an encrypted file, or
-	// SQLite cannot open a path that long.
+	// Stage the unencrypted copy beside file. If the backup is encrypted, that directory may be
+	// untrusted, so use the temporary directory instead.
 	parent := filepath.Dir(file)
 	if passphrase != "" && !strings.HasPrefix(file, string(dir)+"/") {
 		parent = os.TempDir()
 	}
-	if len(parent) > settings.MaxDataDir {
+	if len(parent) > settings.MaxDataDir { // too long for SQLite
 		parent = string(dir)
 	}
 	staging, err := os.MkdirTemp(parent, ".freehold-backup-*")
@@ -58,7 +58,7 @@ func Backup(ctx context.Context, st Storage, file, passphrase, version string) (
 	// Read spooled states before the database: a state that is delivered in between is then in both.
 	spooled, err := apply.Leftovers(dir.runs())
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("read spooled states: %w", err)
 	}
 	m := &backup.Manifest{Program: "freehold " + version, CreatedAt: time.Now().UTC()}
 	copied := DataDir(staging)
@@ -99,12 +99,15 @@ func Backup(ctx context.Context, st Storage, file, passphrase, version string) (
 	return m, m.Write(file, passphrase)
 }
 
-// snapshot copies the database to an SQLite file. It verifies an SQLite original, because copying can
-// hide damage, and the copy, because the original may change in between.
+// snapshot copies the database to an SQLite file. An SQLite original is verified first, because
+// copying can hide damage. The copy is always verified, because the original may change meanwhile.
 func snapshot(ctx context.Context, st Storage, to string) (err error) {
 	if st.DatabaseURL != "" {
 		err = postgres.Export(ctx, st.DatabaseURL, func(s sqlstore.Source) error { return sqlite.Import(to, s) })
-	} else if err = verifyDatabase(ctx, st.Data.database(), st.checkKey); err == nil {
+	} else {
+		if err := verifyDatabase(ctx, st.Data.database(), st.checkKey); err != nil {
+			return err
+		}
 		err = sqlite.Snapshot(ctx, st.Data.database(), to)
 	}
 	if err != nil {
@@ -161,7 +164,7 @@ func addSpooled(m *backup.Manifest, r store.Reader, dir DataDir, spooled map[str
 	return nil
 }
 
-// prepareForPostgres adds to the database in dir what replicas cannot read from files.
+// prepareForPostgres seals the TLS key in dir into its database, where all replicas can read it.
 func prepareForPostgres(ctx context.Context, dir DataDir) error {
 	root, err := Storage{RootKeyFile: dir.rootKey()}.externalKey()
 	if err != nil {
@@ -179,12 +182,12 @@ func prepareForPostgres(ctx context.Context, dir DataDir) error {
 
 // importDatabase copies the database in dir to the empty PostgreSQL database at url.
 func importDatabase(ctx context.Context, dir DataDir, url string) error {
-	var imported error // is returned separately, because Export would add the temporary path
+	var importErr error // is returned separately, because Export would add the temporary path
 	err := sqlite.Export(ctx, dir.database(), func(s sqlstore.Source) error {
-		imported = postgres.Import(ctx, url, s)
+		importErr = postgres.Import(ctx, url, s)
 		return nil
 	})
-	return errors.Join(imported, err)
+	return errors.Join(importErr, err)
 }
 
 // edit runs one update on the database in a staging directory.
@@ -200,8 +203,8 @@ func (d DataDir) edit(ctx context.Context, f func(store.Tx) error) error {
 const restoreStaging = ".restore-*"
 
 // Restore verifies and extracts a backup into the data directory, which must be empty or not exist,
-// and into the PostgreSQL database, if any, which must be empty. The root key is written to the data
-// directory, unless st has one, which must then be the backup's.
+// and into the PostgreSQL database, if any, which must be empty. If st has a root key, it must match the
+// backup. Otherwise the backup's key is written to the data directory.
 //
 // If the backup or the database has an unsupported format, Restore writes nothing.
 func Restore(ctx context.Context, st Storage, file, passphrase string) (*backup.Manifest, error) {
@@ -221,7 +224,7 @@ func Restore(ctx context.Context, st Storage, file, passphrase string) (*backup.
 	}
 	entries, err := os.ReadDir(string(dir))
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("--data: %w", err)
 	}
 	if i := slices.IndexFunc(entries, func(e fs.DirEntry) bool { return e.Name() != "lost+found" }); i >= 0 {
 		return nil, fmt.Errorf("%s is not empty (it contains %s); set --data to a new or empty directory",
@@ -229,7 +232,7 @@ func Restore(ctx context.Context, st Storage, file, passphrase string) (*backup.
 	}
 	staging, err := os.MkdirTemp(string(dir), restoreStaging)
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("create staging directory: %w", err)
 	}
 	defer func() { _ = os.RemoveAll(staging) }()
 	m, err := archive.Extract(staging)
@@ -241,7 +244,7 @@ func Restore(ctx context.Context, st Storage, file, passphrase string) (*backup.
 		return nil, fmt.Errorf("restore %s: the backup is unusable; try an earlier one: %w", file, err)
 	}
 	if st.hasExternalKey() {
-		// The operator keeps the key elsewhere, so it is not written to the data directory.
+		// The backup's own root key will be discarded, so the operator's must match the database.
 		if err := sqlite.Inspect(ctx, staged.Data.database(), nil, st.checkKey); err != nil {
 			return nil, fmt.Errorf("restore %s: %w", file, err)
 		}
@@ -250,7 +253,7 @@ func Restore(ctx context.Context, st Storage, file, passphrase string) (*backup.
 		return nil, fmt.Errorf("restore %s: %w", file, err)
 	}
 	if entries, err = os.ReadDir(staging); err != nil {
-		return nil, err
+		return nil, fmt.Errorf("list restored files: %w", err)
 	}
 	if st.DatabaseURL != "" {
 		if err := prepareForPostgres(ctx, staged.Data); err != nil {
@@ -258,11 +261,12 @@ func Restore(ctx context.Context, st Storage, file, passphrase string) (*backup.
 		}
 	}
 	for _, e := range entries {
-		if e.Name() == databaseName || e.Name() == rootKeyName && st.hasExternalKey() {
+		keptElsewhere := e.Name() == rootKeyName && st.hasExternalKey()
+		if e.Name() == databaseName || keptElsewhere {
 			continue
 		}
 		if err := os.Rename(filepath.Join(staging, e.Name()), dir.Join(e.Name())); err != nil {
-			return nil, err
+			return nil, fmt.Errorf("move %s into place: %w", e.Name(), err)
 		}
 	}
 	// Move the database last, so that an interrupted restore never looks complete.
@@ -280,9 +284,9 @@ func Restore(ctx context.Context, st Storage, file, passphrase string) (*backup.
 			return nil, fmt.Errorf("restore %s: --database-url: %w", file, err)
 		}
 	} else if err := os.Rename(filepath.Join(staging, databaseName), dir.database()); err != nil {
-		return nil, err
+		return nil, fmt.Errorf("move the database into place: %w", err)
 	}
-	// Restore may have created the directory too, but not in a parent that it cannot access.
+	// Sync the parent in case Restore created the directory. If the parent is inaccessible, it did not.
 	if err := atomicfile.SyncDir(dir.Join("..")); err != nil && !errors.Is(err, fs.ErrPermission) {
 		return nil, err
 	}

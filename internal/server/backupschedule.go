@@ -38,7 +38,7 @@ func (s *Server) buildBackups(ctx context.Context) error {
 		installation, err = secrets.InstallationID(r)
 		return err
 	}); err != nil {
-		return err
+		return fmt.Errorf("read installation ID: %w", err)
 	}
 	schedule := backup.NewSchedule(backup.ScheduleConfig{
 		Blobs: blobs, Installation: installation, Interval: c.BackupInterval, Keep: c.BackupKeep, Logger: s.Logger, Registry: s.metrics,
@@ -46,7 +46,7 @@ func (s *Server) buildBackups(ctx context.Context) error {
 			// The name is fixed, so that crashes cannot accumulate files.
 			staging := c.Data.Join("backup.tmp")
 			if err := errors.Join(os.RemoveAll(staging), os.Mkdir(staging, 0o700)); err != nil {
-				return err
+				return fmt.Errorf("create staging directory: %w", err)
 			}
 			defer func() { _ = os.RemoveAll(staging) }()
 			file := filepath.Join(staging, "freehold.backup")

@@ -64,16 +64,17 @@ func (s *Server) buildApplies(ctx context.Context) error {
 	return nil
 }
 
-// wakeTenant wakes the tenant controller if this process runs it. One that starts later reconciles
-// every tenant anyway.
+// wakeTenant wakes the tenant controller if this process runs it. Otherwise it does nothing, because
+// a controller reconciles every tenant when it starts.
 func (s *Server) wakeTenant(tenant string) {
+	var leader *Server
 	if s.replica != nil {
-		s = s.replica.leader.Load()
-	} else if !s.apiBuilt.Load() {
-		return
+		leader = s.replica.leader.Load()
+	} else if s.apiBuilt.Load() {
+		leader = s
 	}
-	if s != nil {
-		s.controllers.Wake(controller.TenantName, tenant)
+	if leader != nil {
+		leader.controllers.Wake(controller.TenantName, tenant)
 	}
 }
 
@@ -98,6 +99,9 @@ func (s *Server) buildCloud(context.Context) error {
 	if err != nil {
 		return err
 	}
-	s.onClose(func() error { c.controllers.Close(); return nil })
+	s.onClose(func() error {
+		c.controllers.Close()
+		return nil
+	})
 	return nil
 }

@@ -29,14 +29,14 @@ func explainDamage(err error) error {
 	if !errors.Is(err, store.ErrCorrupt) && !errors.Is(err, secrets.ErrMismatch) {
 		return err
 	}
-	if !strings.Contains(err.Error(), restoreRemedy) {
+	if !sqlite.HasRemedy(err) {
 		err = fmt.Errorf("%w; %s", err, restoreRemedy)
 	}
 	return fmt.Errorf("%w; or, to start a new installation, set --data to an empty directory", err)
 }
 
-// used reports whether the directory has files that a server creates only after its database. An
-// operator may have prepared links and mount points for them.
+// used reports whether the directory has files that a server creates only after its database. Dangling
+// links and empty mount points do not count, because an operator may have prepared them.
 func (d DataDir) used() bool {
 	if _, err := os.Stat(d.rootKey()); err == nil {
 		return true
@@ -69,7 +69,8 @@ func (s *Server) checkRootKey(ctx context.Context) (string, error) {
 // has one, is then from before the move to PostgreSQL.
 func (d DataDir) checkNotReplica() error {
 	if _, err := os.Stat(d.replica()); err == nil {
-		return fmt.Errorf("%s belongs to an installation on PostgreSQL: set --database-url or FREEHOLD_DATABASE_URL; to use SQLite in it anyway, delete %s", d, d.replica())
+		return fmt.Errorf("%s belongs to an installation on PostgreSQL: set --database-url or FREEHOLD_DATABASE_URL; "+
+			"to use SQLite in it anyway, delete %s", d, d.replica())
 	}
 	return nil
 }
@@ -139,7 +140,8 @@ func (d DataDir) requireDatabase() error {
 const writeRetry = 2 * time.Second
 
 // writeEventually performs a startup write that reads do not depend on. On a full disk, a worker
-// repeats it until it succeeds. The store's health check reports both that and corruption.
+// repeats it until it succeeds. Neither a full disk nor corruption is returned as an error, because
+// the store's health check reports them.
 func (s *Server) writeEventually(ctx context.Context, write func(context.Context) error) error {
 	err := write(ctx)
 	if errors.Is(err, store.ErrFull) {

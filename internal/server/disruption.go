@@ -44,7 +44,7 @@ func (g controlPlaneGuard) canDisrupt(r store.Reader, vm *atlas.VM) (waitFor str
 	if blocker := disruption.MoveBlocker(tenant, vm.Status.PublicIPv4.String()); blocker != "" {
 		return fmt.Sprintf("tenant %s: %s", name, blocker), nil
 	}
-	if vm.Status.Migration != "" { // the rest was checked when it started
+	if vm.Status.Migration != "" { // The checks below ran when this migration started.
 		return "", nil
 	}
 	// A machine that was just rebooted counts as healthy until its next probe.

@@ -14,7 +14,8 @@ import (
 )
 
 func (s *Server) buildLinter(context.Context) error {
-	if s.linter = s.config.Hooks.Linter; s.linter != nil {
+	s.linter = s.config.Hooks.Linter
+	if s.linter != nil {
 		return nil
 	}
 	// Wait and Time together stay below the 30 seconds after which clients time out.

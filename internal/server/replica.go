@@ -27,10 +27,10 @@ import (
 
 // replica is the part of a server that exists only with a shared database.
 //
-// A replica assembles the planes once without their workers, to serve the API. That assembly forwards
-// every operation that needs the planes' state to the leader's peer address, even if the leader is
-// this replica. For each term as the leader, it assembles the planes again, so that a term starts as
-// a restarted server does and inherits nothing stale.
+// A replica builds the planes twice; each result is called an assembly. The first assembly serves the
+// API and runs no workers. It forwards operations that need a plane's in-memory state to the leader's
+// peer address, even if this replica is the leader. The second runs the workers. It is built anew for
+// each term as the leader, so that no stale state survives from an earlier term.
 type replica struct {
 	name    string
 	elector *lease.Elector
@@ -61,7 +61,8 @@ func (s *Server) joinReplicas(ctx context.Context) error {
 		return err
 	}
 	s.onClose(peers.Close)
-	s.Store, s.replica = lease.Fence(s.Store), &replica{name: name, elector: elector, peers: peers}
+	s.Store = lease.Fence(s.Store)
+	s.replica = &replica{name: name, elector: elector, peers: peers}
 	return nil
 }
 
@@ -77,13 +78,19 @@ func (s *Server) claimReplicaName(ctx context.Context) (string, error) {
 		return "", fmt.Errorf("--data: %s: %w; each replica needs a data directory of its own", f.Name(), err)
 	}
 	stored, err := io.ReadAll(f)
-	if name := strings.TrimSpace(string(stored)); name != "" || err != nil {
-		return name, err
+	if err != nil {
+		return "", fmt.Errorf("read replica name: %w", err)
+	}
+	if name := strings.TrimSpace(string(stored)); name != "" {
+		return name, nil
 	}
 	host, _ := os.Hostname()
 	name := strings.ToLower(host + "-" + rand.Text()[:6])
 	_, err = fmt.Fprintln(f, name)
-	return name, errors.Join(err, f.Sync())
+	if err := errors.Join(err, f.Sync()); err != nil {
+		return "", fmt.Errorf("save replica name: %w", err)
+	}
+	return name, nil
 }
 
 // newAssembly returns a server that shares the kernel of s, but has its own health checks, metrics,
@@ -101,7 +108,10 @@ func (s *Server) buildReplica(ctx context.Context) error {
 	if err != nil {
 		return fmt.Errorf("%w; choose another address with --peer-listen", err)
 	}
-	s.onClose(func() error { _ = listener.Close(); return nil }) // campaign may have closed it
+	s.onClose(func() error {
+		_ = listener.Close() // campaign may have closed it
+		return nil
+	})
 	address, err := peer.Advertise(s.config.PeerAddress, listener.Addr())
 	if err != nil {
 		return fmt.Errorf("--peer-address: %w", err)
@@ -238,7 +248,8 @@ func (r *replica) checkLeader(ctx context.Context) (string, error) {
 	return fmt.Sprintf("this replica, %s, follows %s at %s", r.name, leader.Name, leader.Address), nil
 }
 
-// checkLocalBlobs returns an error if a replica whose blobs are in its data directory is not alone.
+// checkLocalBlobs is the health check of a replica that keeps blobs in its own data directory. It
+// fails if another replica is the leader, because that one cannot see them.
 func (r *replica) checkLocalBlobs() (string, error) {
 	if leader, _, err := r.elector.Leader(); err == nil && leader.Name != r.name {
 		return "", errors.New("each replica has its own images, snapshots and backups; set --s3-url, or set --blob-dir to a shared directory")

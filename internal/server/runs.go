@@ -5,6 +5,7 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"io"
 	"net/http"
 	"slices"
@@ -66,7 +67,8 @@ func (s *Server) restrictToOwner(r *http.Request, owner string) error {
 	case name != "":
 		return s.Store.View(r.Context(), func(tx store.Reader) error {
 			obj, err := tx.Get(kind, name)
-			if errors.Is(err, store.ErrNotFound) || err == nil && obj.Labels[atlasv1.LabelOwner] != owner {
+			otherOwner := err == nil && obj.Labels[atlasv1.LabelOwner] != owner
+			if errors.Is(err, store.ErrNotFound) || otherOwner {
 				return rest.NotFound("the tenant has no %q in %s", name, collection)
 			}
 			return err
@@ -74,7 +76,7 @@ func (s *Server) restrictToOwner(r *http.Request, owner string) error {
 	case r.Method == http.MethodPost:
 		body, err := io.ReadAll(io.LimitReader(r.Body, rest.DefaultMaxBody+1))
 		if err != nil {
-			return err
+			return fmt.Errorf("read request body: %w", err)
 		}
 		r.Body = io.NopCloser(bytes.NewReader(body))
 		var obj struct{ Metadata meta.Metadata }

@@ -51,7 +51,8 @@ func (st Storage) externalKey() (*secrets.Root, error) {
 
 // checkKey returns an error unless the root key belongs to the database that r reads.
 func (st Storage) checkKey(r store.Reader) error {
-	switch root, err := st.externalKey(); {
+	root, err := st.externalKey()
+	switch {
 	case err != nil:
 		return err
 	case root == nil:
@@ -128,7 +129,8 @@ func (s *Server) buildTLS(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	s.tls, s.fingerprint = certificate.Config(), certificate.Fingerprint()
+	s.tls = certificate.Config()
+	s.fingerprint = certificate.Fingerprint()
 	s.addHealthCheck("certificate", certificate.Health)
 	return nil
 }
@@ -152,7 +154,7 @@ func (s *Server) shareTLSKey(ctx context.Context) error {
 	}
 	key, err := s.rootKey.Unseal(sealed, tlsKeyBlob)
 	if err != nil {
-		return err
+		return fmt.Errorf("unseal %s: %w", tlsKeyBlob, err)
 	}
 	return pki.SetServingKey(string(s.config.Data), key)
 }

@@ -28,7 +28,8 @@ func (s *Server) buildStreamNodes() error {
 		}
 		nodes.Agent = filepath.Join(filepath.Dir(self), "freehold-agent")
 	}
-	// Only the self-signed certificate keeps its key, and guests behind a proxy never see it.
+	// Guests pin the fingerprint only if it is stable and is the one that they see. A configured
+	// certificate may get a new key at renewal, and a proxy presents its own.
 	if s.config.TLSCert == "" && len(s.config.TrustedProxies) == 0 {
 		nodes.Fingerprint = s.fingerprint
 	}
@@ -36,7 +37,7 @@ func (s *Server) buildStreamNodes() error {
 	return nodes.Add(s.controllers)
 }
 
-// admitStreamNodes extends the validation of new VMs by that of spec.streamNode.
+// admitStreamNodes makes d also validate spec.streamNode when a VM is created.
 // As a method, it would slow down the build; see [resource.Definition].
 func admitStreamNodes(s *Server, d *resource.Definition[atlasv1.VirtualMachineSpec, atlasv1.VirtualMachineStatus]) resource.Kind {
 	validate := d.Validate

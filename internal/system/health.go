@@ -138,7 +138,8 @@ func (h *Health) record(c *component, message string, err error) {
 	before := c.status
 	c.status = meta.ComponentStatus{Name: c.Name, Status: ok, Message: message, Since: before.Since}
 	if err != nil {
-		c.status.Status, c.status.Message = failing, err.Error()
+		c.status.Status = failing
+		c.status.Message = err.Error()
 	}
 	if before.Status == c.status.Status {
 		return

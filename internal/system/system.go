@@ -65,7 +65,8 @@ func Register(a *rest.API, c Config) {
 			return nil, err
 		}
 		for _, found := range components {
-			if checks[found.Name] = found.Status; found.Status != ok {
+			checks[found.Name] = found.Status
+			if found.Status != ok {
 				causes = append(causes, rest.Cause{Field: found.Name, Message: found.Message})
 			}
 		}

@@ -44,7 +44,8 @@ func (w *Workers) Run(ctx context.Context, worker func(context.Context) error) e
 		delay := backoff.NextBackOff()
 		w.Logger.Error("background worker panicked; will restart", "error", err, "stack", p.Stack, "after", delay)
 		w.mu.Lock()
-		w.last, w.until = err, time.Now().Add(delay+stableAfter)
+		w.last = err
+		w.until = time.Now().Add(delay + stableAfter)
 		w.mu.Unlock()
 		select {
 		case <-ctx.Done():

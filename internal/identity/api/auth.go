@@ -66,7 +66,8 @@ func (a *API) checkSameOrigin(r *http.Request) error {
 	case http.MethodGet, http.MethodHead, http.MethodOptions:
 		return nil
 	}
-	if r.Header.Get("Sec-Fetch-Site") == "" && r.Header.Get("Origin") == "" || a.origins.Check(r) != nil {
+	originUnknown := r.Header.Get("Sec-Fetch-Site") == "" && r.Header.Get("Origin") == ""
+	if originUnknown || a.origins.Check(r) != nil {
 		return rest.Forbidden("cookie-authenticated writes must come from the same origin; API clients should send Authorization: Bearer TOKEN")
 	}
 	return nil
@@ -93,8 +94,8 @@ func (a *API) registerAuth(api *rest.API) {
 		Description: "The session's token is also set as a cookie for browsers."}, a.login)
 	rest.Register(api, rest.Operation{Method: http.MethodPost, Path: "/api/v1/auth/logout", ID: "logout", Tags: []string{"Auth"}, Access: rest.View,
 		Summary: "End the session"}, a.logout)
-	rest.Register(api, rest.Operation{Method: http.MethodGet, Path: "/api/v1/auth/whoami", ID: "whoami", Tags: []string{"Auth"}, Access: rest.View, AnyReplica: true,
-		Summary: "Get the authenticated user"}, a.whoami)
+	rest.Register(api, rest.Operation{Method: http.MethodGet, Path: "/api/v1/auth/whoami", ID: "whoami", Tags: []string{"Auth"}, Access: rest.View,
+		AnyReplica: true, Summary: "Get the authenticated user"}, a.whoami)
 	rest.Register(api, rest.Operation{Method: http.MethodPost, Path: "/api/v1/auth/password", ID: "change-password", Tags: []string{"Auth"}, Access: rest.View,
 		MaxBody: maxCredentialsBody, Summary: "Change the authenticated user's password",
 		Description: "Ends the user's other sessions. API tokens remain valid. A wrong current password is a 403, and counts as a failed login."}, a.changePassword)

@@ -96,7 +96,8 @@ func (s *sso) start(ctx context.Context, in *struct{ Body identityv1.SSOStart })
 	}
 	rest.MarkAudited(ctx) // nothing has happened yet
 	cookie := s.flowCookie()
-	cookie.Value, cookie.MaxAge = ticket, int(oidc.FlowTTL.Seconds())
+	cookie.Value = ticket
+	cookie.MaxAge = int(oidc.FlowTTL.Seconds())
 	return &cookieOutput[identityv1.SSORedirect]{[]http.Cookie{cookie}, identityv1.SSORedirect{URL: authURL}}, nil
 }
 
@@ -117,10 +118,11 @@ func (s *sso) finish(ctx context.Context, in *struct{ Body identityv1.SSOCallbac
 	}
 	out := &cookieOutput[identityv1.SSOResult]{[]http.Cookie{cleared}, identityv1.SSOResult{Role: string(account.Role), Next: request.Next}}
 	if request.Challenge != "" {
-		// Whoever made the link chose the challenge, so only the person at the browser gets the code.
-		// The host keeps a CLI from sending it to another server that made such a link.
+		// An attacker may have made the link and chosen the challenge, so the code goes only to the person
+		// at the browser. It names this server, so that a CLI does not send it to a different one.
 		user, code, err := s.service.IssueLoginCode(ctx, account, request.Challenge)
-		out.Body.User, out.Body.Code = user, code+"@"+s.provider.Origin().Host
+		out.Body.User = user
+		out.Body.Code = code + "@" + s.provider.Origin().Host
 		return out, err
 	}
 	login, err := s.service.LoginAccount(ctx, account)
@@ -129,7 +131,8 @@ func (s *sso) finish(ctx context.Context, in *struct{ Body identityv1.SSOCallbac
 	}
 	session := sessionCookie(r, login.Token)
 	session.Expires, session.Secure = login.ExpiresAt, session.Secure || cleared.Secure
-	out.SetCookie, out.Body.User = append(out.SetCookie, session), login.User
+	out.SetCookie = append(out.SetCookie, session)
+	out.Body.User = login.User
 	return out, nil
 }
 

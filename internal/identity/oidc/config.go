@@ -46,7 +46,8 @@ type List []string
 // UnmarshalText parses an environment variable like a flag: as comma-separated values, with double
 // quotes around those that contain a comma.
 func (l *List) UnmarshalText(text []byte) (err error) {
-	if *l = nil; len(text) > 0 {
+	*l = nil
+	if len(text) > 0 {
 		*l, err = csv.NewReader(strings.NewReader(string(text))).Read()
 	}
 	return err
@@ -105,7 +106,8 @@ func (c Config) roles() (map[string]identity.Role, error) {
 	roles := map[string]identity.Role{}
 	for _, pair := range c.Roles {
 		i := strings.LastIndex(pair, "=") // an LDAP name contains equals signs
-		group, role := strings.TrimSpace(pair[:max(i, 0)]), identity.Role(strings.TrimSpace(pair[i+1:]))
+		group := strings.TrimSpace(pair[:max(i, 0)])
+		role := identity.Role(strings.TrimSpace(pair[i+1:]))
 		if group == "" || !role.Valid() {
 			return nil, fmt.Errorf("--oidc-roles: %q is not GROUP=view, GROUP=edit or GROUP=admin", pair)
 		}

@@ -106,7 +106,9 @@ func (p *Provider) Start(ctx context.Context, request identityv1.SSOStart) (auth
 
 // Finish verifies the provider's response, and returns the account and the request that was passed
 // to [Provider.Start]. Its errors are those of this package, or an [*identity.RefusedError].
-func (p *Provider) Finish(ctx context.Context, ticket string, response identityv1.SSOCallback) (account identity.Account, request identityv1.SSOStart, err error) {
+func (p *Provider) Finish(
+	ctx context.Context, ticket string, response identityv1.SSOCallback,
+) (account identity.Account, request identityv1.SSOStart, err error) {
 	var f flow
 	_, err = jwt.ParseWithClaims(ticket, &f, func(*jwt.Token) (any, error) { return p.key, nil },
 		jwt.WithValidMethods([]string{jwt.SigningMethodHS256.Alg()}), jwt.WithExpirationRequired(), jwt.WithTimeFunc(p.now))

@@ -82,9 +82,9 @@ func unionKeys[V any](a, b map[string]V) []string {
 // diffStrings compares labels or annotations.
 func (d *differ) diffStrings(path string, from, to map[string]string) {
 	for _, name := range unionKeys(from, to) {
-		was, before := from[name]
-		is, after := to[name]
-		if before != after || was != is {
+		oldValue, existed := from[name]
+		newValue, exists := to[name]
+		if existed != exists || oldValue != newValue {
 			d.add(Field{Path: path + "." + name})
 		}
 	}

@@ -53,7 +53,8 @@ func NewRecorder(s store.Store, logger *slog.Logger, now func() time.Time) *Reco
 
 // Record timestamps and queues e. It does not block.
 func (r *Recorder) Record(e Entry) {
-	e.Time, e.Name = r.now().UTC(), fmt.Sprintf("%.*s", maxName, e.Name)
+	e.Time = r.now().UTC()
+	e.Name = fmt.Sprintf("%.*s", maxName, e.Name)
 	if !r.allow(e) {
 		r.dropped.Add(1)
 		return

@@ -29,8 +29,8 @@ type Detail struct {
 	Fields     []Field `json:"fields,omitempty"`
 	// More counts the changed fields omitted from Fields.
 	More int `json:"more,omitempty"`
-	// Finalizers lists the removed finalizers, whose cleanup may not have run.
-	Finalizers []string `json:"removedFinalizers,omitempty"`
+	// RemovedFinalizers lists the finalizers that the request removed. Their cleanup may not have run.
+	RemovedFinalizers []string `json:"removedFinalizers,omitempty"`
 }
 
 // Store wraps s so that its updates are audited.
@@ -64,7 +64,11 @@ func (s *recordingStore) record(ctx context.Context, w *auditTx) error {
 		if err != nil {
 			return err
 		}
-		e.Time, e.Action, e.Kind, e.Name, e.UID = s.Now().UTC(), rest.OperationID(ctx), c.kind, c.name, c.after.UID
+		e.Time = s.Now().UTC()
+		e.Action = rest.OperationID(ctx)
+		e.Kind = c.kind
+		e.Name = c.name
+		e.UID = c.after.UID
 		if err := Append(w.Tx, e); err != nil {
 			return err
 		}
@@ -137,7 +141,8 @@ func (w *auditTx) track(before, after *store.Object) *change {
 	c := w.byKey[key]
 	if c == nil {
 		c = &change{kind: after.Kind, name: after.Name, before: before}
-		w.changes, w.byKey[key] = append(w.changes, c), c
+		w.changes = append(w.changes, c)
+		w.byKey[key] = c
 	}
 	c.after = after
 	return c
@@ -158,7 +163,7 @@ func (c *change) detail() Detail {
 		d.add(Field{Path: "status"})
 	}
 	removed := slices.DeleteFunc(slices.Clone(c.before.Finalizers), func(f string) bool { return slices.Contains(c.after.Finalizers, f) })
-	return Detail{Change: "updated", Generation: c.after.Generation, Fields: d.fields, More: d.more, Finalizers: removed}
+	return Detail{Change: "updated", Generation: c.after.Generation, Fields: d.fields, More: d.more, RemovedFinalizers: removed}
 }
 
 // Unrecorded returns a view of tx whose writes are not audited. Use it for bookkeeping that the

@@ -31,7 +31,8 @@ func (r Requests) Configure(c rest.Config) rest.Config {
 
 func (r Requests) rejected(rejection rest.Rejection) {
 	e := r.entry(&rejection.Mutation)
-	e.Outcome, e.Code = Rejected, rest.ReasonOf(rejection.Problem)
+	e.Outcome = Rejected
+	e.Code = rest.ReasonOf(rejection.Problem)
 	if rejection.Problem.Subject != "" {
 		e.Name = rejection.Problem.Subject
 	}
@@ -55,7 +56,8 @@ func (r Requests) entry(m *rest.Mutation) Entry {
 func (r Requests) subject(path string, req *http.Request) (kind, name string) {
 	for segment := range strings.SplitSeq(strings.Trim(path, "/"), "/") {
 		if k, ok := r.Kinds[segment]; ok {
-			if kind = k.Name; k.Global {
+			kind = k.Name
+			if k.Global {
 				name = ""
 			}
 			continue

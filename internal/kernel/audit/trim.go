@@ -71,7 +71,8 @@ func trimByCount(ctx context.Context, s store.Store, key string, keep int) error
 	if err != nil || newest[0].ID-oldest[0].ID < int64(keep) { // the ID range bounds the row count
 		return err
 	}
-	seen, last := 0, int64(0)
+	seen := 0
+	last := int64(0)
 	err = walk(ctx, s, key, func(row store.Entry) (bool, error) {
 		seen, last = seen+1, row.ID
 		return seen < keep, nil

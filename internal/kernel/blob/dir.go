@@ -30,11 +30,11 @@ func (d Dir) Put(ctx context.Context, key string, r io.Reader) error {
 		return err
 	}
 	if err := createDir(filepath.Dir(file)); err != nil {
-		return err
+		return fmt.Errorf("create directory of blob %s: %w", key, err)
 	}
 	f, err := os.OpenFile(partial, os.O_WRONLY|os.O_CREATE|os.O_TRUNC, 0o600)
 	if err != nil {
-		return err
+		return fmt.Errorf("create blob %s: %w", key, err)
 	}
 	defer func() { _ = os.Remove(partial) }()
 	if _, err = io.Copy(f, r); err == nil {
@@ -44,7 +44,7 @@ func (d Dir) Put(ctx context.Context, key string, r io.Reader) error {
 		return err
 	}
 	if err := os.Rename(partial, file); err != nil {
-		return err
+		return fmt.Errorf("commit blob %s: %w", key, err)
 	}
 	return atomicfile.SyncDir(filepath.Dir(file))
 }
@@ -87,10 +87,10 @@ func (d Dir) Move(_ context.Context, from, to string) error {
 		return err
 	}
 	if err := createDir(filepath.Dir(target)); err != nil {
-		return err
+		return fmt.Errorf("create directory of blob %s: %w", to, err)
 	}
 	if err := os.Rename(source, target); err != nil {
-		return err
+		return fmt.Errorf("move blob %s: %w", from, err)
 	}
 	return errors.Join(atomicfile.SyncDir(filepath.Dir(target)), atomicfile.SyncDir(filepath.Dir(source)))
 }

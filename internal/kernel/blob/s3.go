@@ -35,8 +35,7 @@ type S3 struct {
 // NewS3 returns a store in an existing bucket. It does not contact the service.
 func NewS3(c S3Config) (*S3, error) {
 	u, err := url.Parse(c.URL)
-	if err != nil || u.Scheme != "http" && u.Scheme != "https" || u.Host == "" || u.User != nil || u.RawQuery != "" ||
-		checkKey(strings.Trim(u.Path, "/")) != nil {
+	if err != nil || !isBucketURL(u) {
 		return nil, errors.New("the URL must have the form https://HOST/BUCKET[/PREFIX]")
 	}
 	s := &S3{}
@@ -45,6 +44,13 @@ func NewS3(c S3Config) (*S3, error) {
 		Creds: credentials.NewStaticV4(c.AccessKey, c.SecretKey, ""), Secure: u.Scheme == "https", Region: c.Region, MaxRetries: 3,
 	})
 	return s, err
+}
+
+func isBucketURL(u *url.URL) bool {
+	isHTTP := u.Scheme == "http" || u.Scheme == "https"
+	hasBucket := checkKey(strings.Trim(u.Path, "/")) == nil
+	hasExtras := u.User != nil || u.RawQuery != ""
+	return isHTTP && u.Host != "" && hasBucket && !hasExtras
 }
 
 func (s *S3) object(key string) (string, error) { return path.Join(s.prefix, key), checkKey(key) }
@@ -62,7 +68,7 @@ func (s *S3) Put(ctx context.Context, key string, r io.Reader) error {
 	return s.wrap("upload", key, err)
 }
 
-// strictReader wraps io.ErrUnexpectedEOF, which the client would take for the end of the last part.
+// strictReader replaces io.ErrUnexpectedEOF, which the client would take for the end of the last part.
 type strictReader struct{ io.Reader }
 
 func (r strictReader) Read(p []byte) (int, error) {

@@ -56,6 +56,7 @@ func open(mountinfo, membership, leaf string) *Root {
 	case dirs[unified] != "":
 		r.err = r.enableControllers(leaf)
 	case dirs["cpu"] != "" && dirs["memory"] != "":
+		// The controllers of cgroup v1 need no enabling.
 	case denied != nil:
 		r.err = denied
 	default:
@@ -79,9 +80,14 @@ func locate(mountinfo, membership string) map[string]string {
 		if len(mount) < 5 || len(super) < 3 {
 			continue
 		}
-		root, mountPoint, fsType, options := mount[3], mount[4], super[0], strings.Split(super[2], ",")
+		root := mount[3]
+		mountPoint := mount[4]
+		fsType := super[0]
+		options := strings.Split(super[2], ",")
 		for _, controller := range []string{unified, "cpu", "cpuacct", "memory"} {
-			mounted := fsType == "cgroup2" && controller == unified || fsType == "cgroup" && slices.Contains(options, controller)
+			mountedV2 := fsType == "cgroup2" && controller == unified
+			mountedV1 := fsType == "cgroup" && slices.Contains(options, controller)
+			mounted := mountedV2 || mountedV1
 			if !mounted || own[controller] == "" || dirs[controller] != "" {
 				continue
 			}

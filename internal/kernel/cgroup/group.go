@@ -122,7 +122,7 @@ func (l Limits) resources() *specs.LinuxResources {
 func (g Group) limitV2(l Limits) error {
 	m, err := g.managerV2()
 	if err != nil {
-		return err
+		return fmt.Errorf("load cgroup: %w", err)
 	}
 	r := cgroup2.ToResources(l.resources())
 	if l.CPUWeight > 0 {

@@ -2,6 +2,7 @@ package events
 
 import (
 	"bufio"
+	"cmp"
 	"context"
 	"crypto/tls"
 	"encoding/json"
@@ -37,8 +38,8 @@ const (
 	// recheckInterval bounds how long a connection outlives a revoked token.
 	recheckInterval = time.Second
 
-	// maxHandshakes limits unauthenticated connections. A new one displaces the oldest of the
-	// address that has the most, so that a stranger cannot keep clients out.
+	// maxHandshakes limits unauthenticated connections. At the limit, the address with the most of them
+	// loses its oldest, so that one stranger cannot keep other clients out.
 	maxHandshakes      = 128
 	maxConnections     = 128
 	maxUserConnections = 16
@@ -189,15 +190,16 @@ func (c *subscriber) handshake(ctx context.Context) error {
 		return err
 	}
 	if _, err := fmt.Fprintf(c.conn, "INFO %s\r\n", info); err != nil {
-		return err
+		return fmt.Errorf("send INFO: %w", err)
 	}
 	if c.tls != nil {
 		c.conn = tls.Server(c.conn, c.tls)
 	}
-	c.in, c.out = bufio.NewReaderSize(c.conn, maxLine), bufio.NewWriter(c.conn)
+	c.in = bufio.NewReaderSize(c.conn, maxLine)
+	c.out = bufio.NewWriter(c.conn)
 	line, err := c.in.ReadSlice('\n')
 	if err != nil {
-		return err
+		return fmt.Errorf("read CONNECT: %w", err)
 	}
 	var connect struct {
 		connectOptions
@@ -205,15 +207,17 @@ func (c *subscriber) handshake(ctx context.Context) error {
 		Password string `json:"pass"`
 	}
 	const op = "CONNECT"
-	if len(line) < len(op) || !strings.EqualFold(string(line[:len(op)]), op) || json.Unmarshal(line[len(op):], &connect) != nil {
+	isConnect := len(line) >= len(op) && strings.EqualFold(string(line[:len(op)]), op)
+	if !isConnect || json.Unmarshal(line[len(op):], &connect) != nil {
 		return errUnauthorized
 	}
-	if c.options, c.token = connect.connectOptions, connect.Token; c.token == "" {
-		c.token = connect.Password
-	}
-	if c.caller, err = c.checkToken(ctx); errors.Is(err, store.ErrUnavailable) {
+	c.options = connect.connectOptions
+	c.token = cmp.Or(connect.Token, connect.Password)
+	c.caller, err = c.checkToken(ctx)
+	if errors.Is(err, store.ErrUnavailable) {
 		return err // Clients stop reconnecting if they are told that their credential is wrong.
-	} else if err != nil {
+	}
+	if err != nil {
 		return errUnauthorized
 	}
 	return c.conn.SetDeadline(time.Time{})

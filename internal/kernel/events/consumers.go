@@ -101,7 +101,7 @@ func (a *consumerAPI) serve(ctx context.Context, caller Caller, m request) (resp
 	}
 	if a.conn == nil || a.conn.IsClosed() {
 		if a.conn, err = connectInProcess(a.server); err != nil {
-			return nil, err
+			return nil, fmt.Errorf("connect to NATS: %w", err)
 		}
 	}
 	if response, err = a.execute(ctx, caller, m); err != nil {

@@ -57,7 +57,8 @@ func messages(kinds map[string]Kind, b store.Batch) []message {
 	}
 	if len(out) > 1 {
 		for i := range out {
-			out[i].change.Part, out[i].change.Parts = i+1, len(out)
+			out[i].change.Part = i + 1
+			out[i].change.Parts = len(out)
 		}
 	}
 	return out
@@ -115,10 +116,12 @@ func parsePosition(data []byte) (position, error) {
 // resume returns the revision to watch from, and the number of messages of the first batch that are
 // already published.
 func (p position) resume() (since int64, skip int) {
+	partlyPublished := p.part < p.parts
 	switch {
-	case p.revision == 0 || p.part < p.parts && p.revision == 1:
+	case p.revision == 0, partlyPublished && p.revision == 1:
+		// A watch from revision 0 would start with a snapshot instead of the log.
 		return store.Oldest, p.part
-	case p.part < p.parts:
+	case partlyPublished:
 		return p.revision - 1, p.part
 	}
 	return p.revision, 0

@@ -55,7 +55,7 @@ func openJournal(ctx context.Context, nc *nats.Conn, serverID string) (*journal,
 	j.js, err = jetstream.New(nc, jetstream.WithPublishAsyncErrHandler(j.fail), jetstream.WithPublishAsyncTimeout(ackTimeout),
 		jetstream.WithPublishAsyncMaxPending(2*window), jetstream.WithDefaultTimeout(ackTimeout))
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("create JetStream client: %w", err)
 	}
 	j.stream, err = j.js.Stream(ctx, meta.EventStream)
 	if errors.Is(err, jetstream.ErrStreamNotFound) {
@@ -87,7 +87,8 @@ func (j *journal) position(ctx context.Context) (position, error) {
 	if err != nil {
 		return position{}, fmt.Errorf("get stream info: %w", err)
 	}
-	if j.last = info.State.LastSeq; info.State.Msgs == 0 {
+	j.last = info.State.LastSeq
+	if info.State.Msgs == 0 {
 		return position{}, nil
 	}
 	m, err := j.stream.GetMsg(ctx, j.last)
@@ -105,7 +106,7 @@ func (j *journal) position(ctx context.Context) (position, error) {
 func (j *journal) append(ctx context.Context, m message) error {
 	data, err := json.Marshal(m.change)
 	if err != nil {
-		return err
+		return fmt.Errorf("encode event: %w", err)
 	}
 	// Deduplicate by sequence number, not message ID: a restored store may reuse revisions.
 	j.lastAck, err = j.js.PublishAsync(m.subject, data, jetstream.WithExpectLastSequence(j.last))
@@ -113,7 +114,8 @@ func (j *journal) append(ctx context.Context, m message) error {
 		return fmt.Errorf("publish: %w", err)
 	}
 	j.last++
-	if j.pending++; j.pending >= window {
+	j.pending++
+	if j.pending >= window {
 		return j.flush(ctx)
 	}
 	return nil

@@ -62,8 +62,11 @@ func (e *Embedded) tlsConfig() (*tls.Config, error) {
 }
 
 func loopback(host string) bool {
+	if host == "localhost" {
+		return true
+	}
 	ip, err := netip.ParseAddr(host)
-	return host == "localhost" || err == nil && ip.IsLoopback()
+	return err == nil && ip.IsLoopback()
 }
 
 // embedded runs the in-process server and restarts it after a failure.
@@ -177,7 +180,11 @@ func (e *embedded) start(ctx context.Context) error {
 	e.lastAddress = l.Addr().String()
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	e.listening, e.stop = e.lastAddress, func() { stopClients(); shutdown() }
+	e.listening = e.lastAddress
+	e.stop = func() {
+		stopClients()
+		shutdown()
+	}
 	return nil
 }
 
@@ -215,7 +222,9 @@ func (e *embedded) quarantine() error {
 func (e *embedded) close() {
 	e.mu.Lock()
 	stop := e.stop
-	e.server, e.listening, e.stop = nil, "", nil
+	e.server = nil
+	e.listening = ""
+	e.stop = nil
 	e.mu.Unlock()
 	if stop != nil {
 		stop()

@@ -104,7 +104,8 @@ func (s *Service) register(r prometheus.Registerer) error {
 // Run publishes until ctx is done, retrying failures with backoff.
 func (s *Service) Run(ctx context.Context) error {
 	defer s.broker.close()
-	backoff, failures := retry.NewBackOff(minBackoff, maxBackoff), 0
+	backoff := retry.NewBackOff(minBackoff, maxBackoff)
+	failures := 0
 	for {
 		opened := false
 		err := s.publish(ctx, func() { opened = true })
@@ -112,7 +113,8 @@ func (s *Service) Run(ctx context.Context) error {
 			return nil
 		}
 		s.setError(err)
-		if failures++; opened {
+		failures++
+		if opened {
 			backoff.Reset()
 			failures = 0
 		}

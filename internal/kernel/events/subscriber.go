@@ -57,7 +57,7 @@ type subscriber struct {
 func (c *subscriber) run(ctx context.Context) error {
 	upstream, err := c.server.InProcessConn()
 	if err != nil {
-		return err
+		return fmt.Errorf("connect to NATS: %w", err)
 	}
 	group, ctx := errgroup.WithContext(ctx)
 	context.AfterFunc(ctx, func() {
@@ -75,15 +75,16 @@ func (c *subscriber) relayMessages(upstream *bufio.Reader) error {
 	for {
 		line, err := upstream.ReadSlice('\n')
 		if err != nil {
-			return err
+			return fmt.Errorf("read from NATS: %w", err)
 		}
 		size := 0
 		switch {
 		case bytes.HasPrefix(line, []byte("INFO ")):
-			line = nil // the client has the gateway's; earlier messages must still be flushed
+			// Drop the line, because the gateway has sent its own INFO. Earlier messages still need a flush.
+			line = nil
 		case bytes.HasPrefix(line, []byte("MSG ")), bytes.HasPrefix(line, []byte("HMSG ")):
 			if size, err = strconv.Atoi(string(bytes.TrimSpace(line[bytes.LastIndexByte(line, ' '):]))); err != nil {
-				return err
+				return fmt.Errorf("parse message size: %w", err)
 			}
 			size += len("\r\n")
 		}
@@ -134,13 +135,14 @@ func (c *subscriber) relayRequests(ctx context.Context, upstream io.Writer) erro
 func (c *subscriber) relayRequest(ctx context.Context, upstream io.Writer) error {
 	line, err := c.in.ReadSlice('\n')
 	if err != nil {
-		return err
+		return fmt.Errorf("read operation: %w", err)
 	}
 	fields := strings.Fields(string(line))
 	if len(fields) == 0 {
 		return errProtocol
 	}
-	op, args := strings.ToUpper(fields[0]), fields[1:]
+	op := strings.ToUpper(fields[0])
+	args := fields[1:]
 	if len(args) == 0 || !strings.HasPrefix(args[0], "$JS.ACK.") {
 		if err := c.user.requests.Wait(ctx); err != nil {
 			return err
@@ -197,7 +199,7 @@ func (c *subscriber) readMessage(op string, args []string) (m request, err error
 	}
 	data := make([]byte, size+2)
 	if _, err := io.ReadFull(c.in, data); err != nil {
-		return m, err
+		return m, fmt.Errorf("read payload: %w", err)
 	}
 	if string(data[size:]) != "\r\n" {
 		return m, errProtocol
@@ -213,21 +215,23 @@ func (c *subscriber) publish(ctx context.Context, upstream io.Writer, m request)
 	traffic := consumerTraffic.FindStringSubmatch(m.subject)
 	switch {
 	case traffic != nil:
+		kind, consumer := traffic[1], traffic[2]
 		const ackAndPull = "+NXT"
 		cost := 1
-		if options, ok := bytes.CutPrefix(m.data, []byte(ackAndPull)); ok && traffic[1] == "ACK" {
+		if options, ok := bytes.CutPrefix(m.data, []byte(ackAndPull)); ok && kind == "ACK" {
 			options, cost = limitPull(options)
 			m.data = append([]byte(ackAndPull+" "), options...)
-		} else if strings.HasSuffix(traffic[1], "NEXT") {
+		} else if strings.HasSuffix(kind, "NEXT") {
 			m.data, cost = limitPull(m.data)
 		}
 		if err := c.user.deliveries.WaitN(ctx, cost); err != nil {
 			return err
 		}
 		// Check only now, because another user may have created the consumer during the wait.
-		if !c.api.known(traffic[2]) {
-			m.subject = unanswered // it may exist by the time the server reads this
-		} else if !c.api.permits(c.caller, traffic[2]) {
+		if !c.api.known(consumer) {
+			// Do not pass it on: another user's consumer may exist by the time the server reads it.
+			m.subject = unanswered
+		} else if !c.api.permits(c.caller, consumer) {
 			return c.deny("Publish to", m.subject)
 		}
 	case m.subject == directGet || strings.HasPrefix(m.subject, directGet+"."):

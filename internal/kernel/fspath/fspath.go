@@ -86,11 +86,14 @@ func Target(path string) (string, error) {
 		}
 		path = filepath.Join(dir, name)
 		info, err := os.Lstat(path)
-		if errors.Is(err, fs.ErrNotExist) || err == nil && info.Mode()&fs.ModeSymlink == 0 {
+		if errors.Is(err, fs.ErrNotExist) {
 			return path, nil
 		}
 		if err != nil {
 			return "", err
+		}
+		if info.Mode()&fs.ModeSymlink == 0 {
+			return path, nil
 		}
 		if !mayFollow(dir, info) {
 			return "", fmt.Errorf("%s is another user's symbolic link in a shared directory: %w", path, fs.ErrPermission)

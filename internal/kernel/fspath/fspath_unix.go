@@ -10,7 +10,8 @@ import (
 
 func setUmask(umask int) {
 	if umask == InheritUmask {
-		if umask = syscall.Umask(PrivateUmask) & 0o077; umask&0o002 == 0 {
+		umask = syscall.Umask(PrivateUmask) & 0o077
+		if umask&0o002 == 0 {
 			umask |= 0o022
 		}
 	}

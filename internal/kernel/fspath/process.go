@@ -50,9 +50,10 @@ func editVariable(name string, edit func(string) string) {
 	}
 }
 
-// absIfPossible leaves errors to the code that uses the path, if there is any.
+// absIfPossible is like [Abs], but returns path unchanged on error. Whatever uses the path reports it.
 func absIfPossible(path string) string {
-	if path == "" || filepath.IsAbs(path) && !strings.Contains(path, "..") {
+	alreadyAbs := filepath.IsAbs(path) && !strings.Contains(path, "..")
+	if path == "" || alreadyAbs {
 		return path
 	}
 	if abs, err := Abs(path); err == nil {

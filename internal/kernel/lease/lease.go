@@ -60,13 +60,13 @@ func read(r store.Reader) (rec record, raw []byte, err error) {
 	return rec, raw, err
 }
 
-// Reset deletes the lease from a copy of the database, in which its holder has no part.
+// Reset deletes the lease from a copy of the database, so that a restored server need not wait for it.
 func Reset(tx store.Tx) error { return tx.DeleteBlob(blobName) }
 
 func (rec record) write(tx store.Tx) error {
 	raw, err := json.Marshal(rec)
 	if err != nil {
-		return err
+		return fmt.Errorf("encode lease: %w", err)
 	}
 	return tx.PutBlob(blobName, raw)
 }
@@ -84,7 +84,8 @@ func (o *Observer) Age(value []byte) time.Duration {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	if o.since.IsZero() || !bytes.Equal(value, o.value) {
-		o.value, o.since = value, time.Now()
+		o.value = value
+		o.since = time.Now()
 	}
 	return time.Since(o.since)
 }
@@ -127,7 +128,9 @@ func (e *Elector) Leader() (Holder, context.Context, error) {
 func (e *Elector) observe(rec record, err error) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	if e.err = err; err != nil || rec.Epoch == e.current.Epoch && rec.Holder == e.current.Holder {
+	e.err = err
+	sameTerm := rec.Epoch == e.current.Epoch && rec.Holder == e.current.Holder
+	if err != nil || sameTerm {
 		return
 	}
 	if e.depose != nil {
@@ -146,7 +149,8 @@ func (e *Elector) Acquire(ctx context.Context, self Holder) (*Term, error) {
 	for {
 		started := time.Now()
 		rec, won, err := e.tryAcquire(ctx, self)
-		if e.observe(rec, err); won {
+		e.observe(rec, err)
+		if won {
 			return e.begin(ctx, rec, started), nil
 		}
 		select {
@@ -191,7 +195,8 @@ func (e *Elector) tryAcquire(ctx context.Context, self Holder) (rec record, won 
 		return rec, false, err
 	}
 	err = e.store.Update(ctx, func(tx store.Tx) (err error) {
-		if won, err = vacant(tx); !won {
+		won, err = vacant(tx)
+		if !won {
 			return err
 		}
 		rec = record{Holder: self, Epoch: rec.Epoch + 1}

@@ -39,7 +39,10 @@ func (e *Elector) begin(ctx context.Context, rec record, acquired time.Time) *Te
 func (t *Term) Bind(ctx context.Context) (context.Context, context.CancelFunc) {
 	ctx, cancel := context.WithCancelCause(context.WithValue(ctx, termKey{}, t))
 	stop := context.AfterFunc(t.ctx, func() { cancel(context.Cause(t.ctx)) })
-	return ctx, func() { stop(); cancel(nil) }
+	return ctx, func() {
+		stop()
+		cancel(nil)
+	}
 }
 
 func (t *Term) renew() {

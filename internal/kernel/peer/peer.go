@@ -35,7 +35,7 @@ const (
 	// leaderTimeout is how long a request waits for a reachable leader. It covers a failover.
 	leaderTimeout = lease.Duration + 5*time.Second
 	// partitionTimeout ends a connection whose peer has stopped acknowledging packets, or reading them.
-	// That leader may still reach the database, and so keep its lease.
+	// Waiting for a failover is not enough: that leader may still reach the database and keep its lease.
 	partitionTimeout = 30 * time.Second
 	retryInterval    = 100 * time.Millisecond
 )
@@ -169,7 +169,7 @@ func (n *Network) send(deposed context.Context, r *http.Request, address string)
 	}
 	if res.StatusCode == http.StatusSwitchingProtocols {
 		upgraded := res.Body
-		context.AfterFunc(ctx, func() { _ = upgraded.Close() }) // the transport no longer does
+		context.AfterFunc(ctx, func() { _ = upgraded.Close() }) // The transport does not close an upgraded connection.
 	}
 	return res, sent, nil
 }
@@ -188,7 +188,10 @@ func (n *Network) Get(ctx context.Context, path string, v any) error {
 	if res.StatusCode != http.StatusOK {
 		return fmt.Errorf("the leader responded with %s", res.Status)
 	}
-	return json.NewDecoder(res.Body).Decode(v)
+	if err := json.NewDecoder(res.Body).Decode(v); err != nil {
+		return fmt.Errorf("decode the leader's response to %s: %w", path, err)
+	}
+	return nil
 }
 
 // Advertise returns the host:port at which other machines reach a listener. configured may omit the
@@ -196,20 +199,23 @@ func (n *Network) Get(ctx context.Context, path string, v any) error {
 func Advertise(configured string, listener net.Addr) (string, error) {
 	bound, err := netip.ParseAddrPort(listener.String())
 	if err != nil {
-		return "", err
+		return "", fmt.Errorf("parse listen address: %w", err)
 	}
 	host, port, err := net.SplitHostPort(configured)
 	if err != nil {
 		host = strings.Trim(configured, "[]")
 	}
 	if host == "" {
-		if host = bound.Addr().String(); bound.Addr().IsUnspecified() {
+		host = bound.Addr().String()
+		if bound.Addr().IsUnspecified() {
 			host = firstAddress()
 		}
 	}
 	port = cmp.Or(port, fmt.Sprint(bound.Port()))
 	ip, ipErr := netip.ParseAddr(host)
-	if _, err := strconv.ParseUint(port, 10, 16); err != nil || ip.IsUnspecified() || ipErr != nil && strings.ContainsAny(host, ":/ ") {
+	malformedName := ipErr != nil && strings.ContainsAny(host, ":/ ")
+	_, portErr := strconv.ParseUint(port, 10, 16)
+	if portErr != nil || ip.IsUnspecified() || malformedName {
 		return "", fmt.Errorf("%q is not a HOST or HOST:PORT that other replicas can connect to", configured)
 	}
 	return net.JoinHostPort(host, port), nil

@@ -21,7 +21,7 @@ func EnsureDir(path string, now time.Time, subjects map[string]Subject) error {
 	}
 	dir, err := os.Open(path)
 	if err != nil {
-		return err
+		return fmt.Errorf("open certificate directory: %w", err)
 	}
 	defer dir.Close()
 	if err := syscall.Flock(int(dir.Fd()), syscall.LOCK_EX); err != nil {
@@ -40,7 +40,7 @@ func EnsureDir(path string, now time.Time, subjects map[string]Subject) error {
 			return err
 		}
 		if err := writePair(path, name, pair); err != nil {
-			return err
+			return fmt.Errorf("save certificate %s: %w", name, err)
 		}
 	}
 	return nil
@@ -52,7 +52,7 @@ func ensureCA(path string, now time.Time) (*CA, error) {
 		return LoadCA(pair)
 	}
 	if !errors.Is(err, fs.ErrNotExist) {
-		return nil, err
+		return nil, fmt.Errorf("read CA: %w", err)
 	}
 	ca, err := NewCA("freehold "+filepath.Base(filepath.Dir(path)), now)
 	if err != nil {

@@ -73,7 +73,7 @@ func NewCA(name string, now time.Time) (*CA, error) {
 	}
 	certificate, err := x509.ParseCertificate(der)
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("parse CA certificate: %w", err)
 	}
 	return &CA{certificate: certificate, key: key}, nil
 }
@@ -171,7 +171,7 @@ func encodeCertificate(der []byte) []byte {
 func encodeKey(key *ecdsa.PrivateKey) ([]byte, error) {
 	der, err := x509.MarshalPKCS8PrivateKey(key)
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("encode key: %w", err)
 	}
 	return pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: der}), nil
 }

@@ -119,7 +119,7 @@ func SetServingKey(dir string, key []byte) error {
 		return nil
 	}
 	if err := os.Remove(filepath.Join(dir, "tls.crt")); err != nil && !errors.Is(err, fs.ErrNotExist) {
-		return err
+		return fmt.Errorf("remove certificate of previous key: %w", err)
 	}
 	return atomicfile.Write(path, key, 0o600)
 }

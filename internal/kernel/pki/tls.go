@@ -47,15 +47,15 @@ func Load(f Files) (*Credentials, error) {
 
 // refresh reloads the files if any has changed. On error it keeps the previous credentials.
 func (c *Credentials) refresh() error {
-	var now [3]stamp
+	var stamps [3]stamp
 	for i, path := range []string{c.files.Certificate, c.files.Key, c.files.CA} {
 		info, err := os.Stat(path)
 		if err != nil {
 			return err
 		}
-		now[i] = stampOf(info)
+		stamps[i] = stampOf(info)
 	}
-	if now == c.seen {
+	if stamps == c.seen {
 		return nil
 	}
 	pair, err := tls.LoadX509KeyPair(c.files.Certificate, c.files.Key)
@@ -64,13 +64,15 @@ func (c *Credentials) refresh() error {
 	}
 	ca, err := os.ReadFile(c.files.CA)
 	if err != nil {
-		return err
+		return fmt.Errorf("read CA: %w", err)
 	}
 	pool := x509.NewCertPool()
 	if !pool.AppendCertsFromPEM(ca) {
 		return fmt.Errorf("read CA %s: no PEM certificate found", c.files.CA)
 	}
-	c.tls, c.pool, c.seen = pair, pool, now
+	c.tls = pair
+	c.pool = pool
+	c.seen = stamps
 	return nil
 }
 

@@ -76,7 +76,8 @@ func (c *Claim) Renew(address netip.Addr) {
 func (c *Claim) move(caller string, address netip.Addr) {
 	if c.element != nil {
 		c.unlink()
-		c.caller, c.address = caller, ClientPrefix(address)
+		c.caller = caller
+		c.address = ClientPrefix(address)
 		c.link()
 	}
 }

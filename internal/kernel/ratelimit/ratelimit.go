@@ -33,8 +33,10 @@ func New[K comparable](burst int, interval time.Duration, now func() time.Time) 
 func (k *Keyed[K]) Take(key K) (retryAfter time.Duration) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	bucket, now := k.bucket(key), k.now()
-	if retryAfter = k.delay(bucket, now); retryAfter == 0 {
+	bucket := k.bucket(key)
+	now := k.now()
+	retryAfter = k.delay(bucket, now)
+	if retryAfter == 0 {
 		bucket.ReserveN(now, 1)
 	}
 	return retryAfter

@@ -41,7 +41,8 @@ func (s *Semaphore[K]) Acquire(ctx context.Context, key K, weight int64) (releas
 	leave := func() {
 		s.mu.Lock()
 		defer s.mu.Unlock()
-		if shared.users--; shared.users == 0 {
+		shared.users--
+		if shared.users == 0 {
 			delete(s.keys, key)
 		}
 	}

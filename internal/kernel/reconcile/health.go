@@ -29,7 +29,9 @@ func (m *Manager) Health() (string, error) {
 	for _, r := range m.runners {
 		n := r.queue.Len()
 		waiting += n
-		if active := r.lastActive.Load(); n > 0 && active > 0 && time.Since(time.Unix(active, 0)) > stuckAfter {
+		lastActive := r.lastActive.Load()
+		inactive := lastActive > 0 && time.Since(time.Unix(lastActive, 0)) > stuckAfter
+		if n > 0 && inactive {
 			problems = append(problems, fmt.Sprintf("controller %s made no progress for %s", r.Name, stuckAfter))
 		}
 		if count, example := r.failures.summary(); count > 0 {
@@ -82,6 +84,7 @@ func (f *failures) record(s subject, err error) {
 	case panics.From(err) != nil:
 		f.current[s] = failure{err: err, unhealthy: true}
 	case panics.From(last.err) != nil:
+		// Keep reporting the panic.
 	case expected(err):
 		delete(f.current, s)
 	case failed:
@@ -96,8 +99,10 @@ func (f *failures) record(s subject, err error) {
 func expected(err error) bool {
 	_, marked := errors.AsType[expectedError](err)
 	_, retry := RetryDelay(err)
-	return marked || retry || errors.Is(err, store.ErrConflict) || errors.Is(err, store.ErrClaimed) ||
-		errors.Is(err, store.ErrFull) || errors.Is(err, store.ErrUnavailable) || errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT)
+	contention := errors.Is(err, store.ErrConflict) || errors.Is(err, store.ErrClaimed)
+	diskFull := errors.Is(err, store.ErrFull) || errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT)
+	reportedByStore := diskFull || errors.Is(err, store.ErrUnavailable)
+	return marked || retry || contention || reportedByStore
 }
 
 // forget removes the failures of a source.
@@ -120,7 +125,8 @@ func (f *failures) summary() (count int, example string) {
 		if !failure.unhealthy {
 			continue
 		}
-		if count++; count == 1 || s.name < first.name {
+		count++
+		if count == 1 || s.name < first.name {
 			first = s
 		}
 	}

@@ -89,7 +89,7 @@ func (c *Controller) defaultAndValidate() error {
 		return errors.New("controller name is required")
 	case c.Reconciler == nil:
 		return fmt.Errorf("controller %q: reconciler is required", c.Name)
-	case c.Workers < 0 || c.Debounce < 0 || c.MaxDebounce < 0 || c.Resync < 0 || c.Timeout < 0 || c.BackoffMin < 0 || c.BackoffMax < 0:
+	case c.Workers < 0 || min(c.Debounce, c.MaxDebounce, c.Resync, c.Timeout, c.BackoffMin, c.BackoffMax) < 0:
 		return fmt.Errorf("controller %q: workers and durations cannot be negative", c.Name)
 	}
 	for i, s := range c.Sources {

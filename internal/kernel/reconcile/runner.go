@@ -53,9 +53,9 @@ func newRunner(c Controller, s Store, log *slog.Logger) *runner {
 // start starts the runner's goroutines in wg. It calls fail if a watch fails permanently.
 func (r *runner) start(ctx context.Context, wg *sync.WaitGroup, fail func(error)) {
 	r.lastActive.Store(time.Now().Unix())
-	for _, f := range r.watchers {
+	for _, w := range r.watchers {
 		wg.Go(func() {
-			if err := f.run(ctx); err != nil {
+			if err := w.run(ctx); err != nil {
 				fail(err)
 			}
 		})
@@ -160,8 +160,8 @@ func (r *runner) resync(ctx context.Context) {
 		case <-tick.C:
 		}
 		due := map[string]struct{}{}
-		for _, f := range r.watchers {
-			f.eachKey(func(key string) { due[key] = struct{}{} })
+		for _, w := range r.watchers {
+			w.eachKey(func(key string) { due[key] = struct{}{} })
 		}
 		for key := range due {
 			r.queue.AddAfter(key, offset(key, r.Resync))

@@ -30,82 +30,82 @@ type sourceWatcher struct {
 	keys map[string][]string
 }
 
-func (f *sourceWatcher) run(ctx context.Context) error {
-	return Follow(ctx, f.store, f.source.Query, f.log, func(b store.Batch) {
+func (w *sourceWatcher) run(ctx context.Context) error {
+	return Follow(ctx, w.store, w.source.Query, w.log, func(b store.Batch) {
 		if b.Initial {
-			f.snapshot(b.Events)
+			w.snapshot(b.Events)
 			return
 		}
 		for _, e := range b.Events {
-			f.change(e)
+			w.change(e)
 		}
 	})
 }
 
 // keysOf returns the keys for an event, or none if the source's function panics.
-func (f *sourceWatcher) keysOf(e store.Event) (keys []string) {
-	if f.source.Keys == nil {
+func (w *sourceWatcher) keysOf(e store.Event) (keys []string) {
+	if w.source.Keys == nil {
 		return []string{e.Object.Name}
 	}
 	err := panics.Catch(func() error {
-		keys = f.source.Keys(e)
+		keys = w.source.Keys(e)
 		return nil
 	})
 	if p := panics.From(err); p != nil {
-		f.log.Error("key function panicked", "kind", e.Object.Kind, "name", e.Object.Name, "panic", fmt.Sprint(p.Value), "stack", p.Stack)
+		w.log.Error("key function panicked", "kind", e.Object.Kind, "name", e.Object.Name, "panic", fmt.Sprint(p.Value), "stack", p.Stack)
 	}
 	if e.Type == store.Deleted {
 		err = nil // No later event could clear it.
 	}
-	f.failures.record(subject{f, e.Object.Name}, err)
+	w.failures.record(subject{w, e.Object.Name}, err)
 	return keys
 }
 
 // snapshot replaces the known objects and enqueues both their previous and current keys.
-func (f *sourceWatcher) snapshot(events []store.Event) {
-	f.failures.forget(f)
+func (w *sourceWatcher) snapshot(events []store.Event) {
+	w.failures.forget(w)
 	known := make(map[string][]string, len(events))
 	for _, e := range events {
-		known[e.Object.Name] = f.keysOf(e)
+		known[e.Object.Name] = w.keysOf(e)
 	}
-	f.mu.Lock()
-	before := f.keys
-	f.keys = known
-	f.mu.Unlock()
+	w.mu.Lock()
+	before := w.keys
+	w.keys = known
+	w.mu.Unlock()
 	for _, m := range []map[string][]string{known, before} {
 		for _, keys := range m {
 			for _, k := range keys {
-				f.initial(k)
+				w.initial(k)
 			}
 		}
 	}
 }
 
-func (f *sourceWatcher) change(e store.Event) {
-	keys := f.keysOf(e)
-	f.mu.Lock()
-	before := f.keys[e.Object.Name]
+func (w *sourceWatcher) change(e store.Event) {
+	keys := w.keysOf(e)
+	w.mu.Lock()
+	before := w.keys[e.Object.Name]
 	if e.Type == store.Deleted {
-		delete(f.keys, e.Object.Name)
+		delete(w.keys, e.Object.Name)
 	} else {
-		f.keys[e.Object.Name] = keys // allocated by snapshot, which always comes first
+		w.keys[e.Object.Name] = keys // allocated by snapshot, which always comes first
 	}
-	f.mu.Unlock()
+	w.mu.Unlock()
 	for _, k := range keys {
-		f.changed(k)
+		w.changed(k)
 	}
 	for _, k := range before {
 		if !slices.Contains(keys, k) {
-			f.changed(k)
+			w.changed(k)
 		}
 	}
 }
 
 // eachKey calls do for the keys of all known objects, possibly with duplicates.
-func (f *sourceWatcher) eachKey(do func(key string)) {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	for _, keys := range f.keys {
+func (w *sourceWatcher) eachKey(do func(key string)) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	for _, keys := range w.keys {
 		for _, k := range keys {
 			do(k)
 		}

@@ -121,7 +121,8 @@ func transact(ctx context.Context, s store.Store, dryRun bool, slow *slowWork, f
 			tx.Tx = inner
 			clear(tx.pending)
 			err := f(tx)
-			if len(tx.pending) > 0 || err == nil && dryRun {
+			dryRunSucceeded := dryRun && err == nil
+			if len(tx.pending) > 0 || dryRunSucceeded {
 				return errRollback
 			}
 			return err
@@ -153,7 +154,9 @@ func transact(ctx context.Context, s store.Store, dryRun bool, slow *slowWork, f
 }
 
 // write runs mutate, which stores c.New, along with the steps that all writes share.
-func (d *Definition[S, T]) write(ctx context.Context, s store.Store, req Request, in *meta.Resource[S, T], mutate func(*Change[S, T]) error) (*Result[S, T], error) {
+func (d *Definition[S, T]) write(
+	ctx context.Context, s store.Store, req Request, in *meta.Resource[S, T], mutate func(*Change[S, T]) error,
+) (*Result[S, T], error) {
 	if in != nil {
 		if err := d.checkType(in.APIVersion, in.Kind); err != nil {
 			return nil, err
@@ -185,7 +188,9 @@ func (d *Definition[S, T]) write(ctx context.Context, s store.Store, req Request
 		if after, err = d.snapshot(c); err != nil {
 			return err
 		}
-		old, result.Stored, result.Warnings = c.Old, c.New, c.Warnings
+		old = c.Old
+		result.Stored = c.New
+		result.Warnings = c.Warnings
 		result.Object, err = d.renderJoined(tx, c.New, req.reveal)
 		return err
 	})

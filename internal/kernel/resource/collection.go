@@ -62,7 +62,8 @@ func (c *collection) operation(method, path, verb, noun string) rest.Operation {
 		Summary: capitalize(verb) + " " + words(noun), Tags: []string{capitalize(words(c.Plural))},
 	}
 	if method != http.MethodGet {
-		op.Access, op.AnyReplica = c.writeRole(), !c.WriteOnLeader
+		op.Access = c.writeRole()
+		op.AnyReplica = !c.WriteOnLeader
 	}
 	return op
 }

@@ -115,9 +115,14 @@ func (d *Definition[S, T]) List(ctx context.Context, s store.Store, parent strin
 	return d.list(ctx, s, parent, in, false)
 }
 
-func (d *Definition[S, T]) list(ctx context.Context, s store.Store, parent string, in rest.ListInput, reveal bool) (out meta.List[meta.Resource[S, T]], err error) {
+func (d *Definition[S, T]) list(
+	ctx context.Context, s store.Store, parent string, in rest.ListInput, reveal bool,
+) (out meta.List[meta.Resource[S, T]], err error) {
 	q := d.query(Ref{Parent: parent})
-	q.Offset, q.Limit, q.MaxBytes, q.NewestFirst = in.Offset, in.Limit, rest.MaxListBytes, d.NewestFirst
+	q.Offset = in.Offset
+	q.Limit = in.Limit
+	q.MaxBytes = rest.MaxListBytes
+	q.NewestFirst = d.NewestFirst
 	if q.Selector, err = in.Selector(); err != nil {
 		return out, err
 	}
@@ -129,7 +134,8 @@ func (d *Definition[S, T]) list(ctx context.Context, s store.Store, parent strin
 		if err != nil {
 			return err
 		}
-		out.Metadata.ResourceVersion, out.Total = r.Revision(), total
+		out.Metadata.ResourceVersion = r.Revision()
+		out.Total = total
 		out.Items = make([]meta.Resource[S, T], len(objects))
 		for i, obj := range objects {
 			if out.Items[i], err = d.renderJoined(r, obj, reveal); err != nil {

@@ -63,7 +63,9 @@ func (k *Info) apiResource() meta.APIResource {
 		r.Path = k.collectionPath("")
 	}
 	if k.Parent != nil {
-		r.Parent, r.ParentLabel, r.ParentPath = k.Parent.Kind, k.ParentLabel, k.collectionPath("{parent}")
+		r.Parent = k.Parent.Kind
+		r.ParentLabel = k.ParentLabel
+		r.ParentPath = k.collectionPath("{parent}")
 	}
 	return r
 }
@@ -101,7 +103,9 @@ func inlineSchema(registry huma.Registry, s *huma.Schema, enclosing []string) *h
 	if s.Ref != "" {
 		enclosing = append(enclosing, s.Ref)
 		out = *registry.SchemaFromRef(s.Ref)
-		out.Description, out.ReadOnly, out.WriteOnly = s.Description, s.ReadOnly, s.WriteOnly
+		out.Description = s.Description
+		out.ReadOnly = s.ReadOnly
+		out.WriteOnly = s.WriteOnly
 	}
 	out.Properties = maps.Clone(out.Properties)
 	for name, property := range out.Properties {

@@ -69,7 +69,7 @@ type Info struct {
 	// ValidateName replaces the rule that a name is a DNS-1123 label.
 	ValidateName func(name string, path *field.Path) field.ErrorList
 
-	// The remaining fields preserve published APIs. New kinds do not need them.
+	// The remaining fields are exceptions to the naming rules. Most kinds do not need them.
 
 	// AllowEventsName permits an object named "events". A GET without ?watch=true then returns that
 	// object instead of the collection's recent events.

@@ -113,7 +113,9 @@ func (r routes[S, T]) registerCreate() {
 		return
 	}
 	op := r.objectOperation(http.MethodPost, "create")
-	op.Path, op.Status, op.Description = r.path(), http.StatusCreated, r.Description
+	op.Path = r.path()
+	op.Status = http.StatusCreated
+	op.Description = r.Description
 	handle(r.collection, op, func(ctx context.Context, ref Ref, in *createInput[S, T]) (*writeOutput[S, T], error) {
 		out, err := respond(r.def.Create(ctx, r.Store, r.request(ctx, ref, in.DryRunParams), &in.Body))
 		if err == nil && !in.DryRun {

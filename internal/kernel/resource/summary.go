@@ -2,6 +2,7 @@ package resource
 
 import (
 	"encoding/json"
+	"fmt"
 
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/kernel/store"
@@ -34,11 +35,11 @@ func (d *Definition[S, T]) summarize(r store.Reader, stored *store.Object) (*met
 	wire := d.convert(obj)
 	encoded, err := json.Marshal(wire)
 	if err != nil {
-		return nil, nil, err
+		return nil, nil, fmt.Errorf("encode object: %w", err)
 	}
 	var common struct{ Status meta.Readiness }
 	if err := json.Unmarshal(encoded, &common); err != nil {
-		return nil, nil, err
+		return nil, nil, fmt.Errorf("decode readiness: %w", err)
 	}
 	s := summary.Of(obj.Metadata, common.Status, d.Health)
 	s.Parent, s.Name = d.Locate(stored)

@@ -147,7 +147,8 @@ func (c *collection) scope(ctx context.Context, ref Ref) watch.Scope {
 // describeWatch adds the event schemas, which cannot be derived from the handler's types.
 func (c *collection) describeWatch(op *huma.Operation, children []Kind) {
 	schemas := c.api.OpenAPI().Components.Schemas
-	name, object := c.Kind+"Event", schemas.Schema(c.kind.wireType(), true, "")
+	name := c.Kind + "Event"
+	object := schemas.Schema(c.kind.wireType(), true, "")
 	kinds := []any{c.Kind}
 	if len(children) > 0 {
 		name, object = c.Kind+"ScopeEvent", &huma.Schema{AnyOf: []*huma.Schema{object}}

@@ -5,6 +5,7 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"slices"
 
 	jsonpatch "github.com/evanphx/json-patch/v5"
@@ -33,7 +34,8 @@ func (d *Definition[S, T]) Create(ctx context.Context, s store.Store, req Reques
 			}
 		}
 		c.New = &store.Resource[S, T]{Spec: in.Spec}
-		c.New.Name, c.New.Finalizers = d.storedName(c.Ref), slices.Clone(d.Finalizers)
+		c.New.Name = d.storedName(c.Ref)
+		c.New.Finalizers = slices.Clone(d.Finalizers)
 		if err := d.admit(ctx, c); err != nil {
 			return err
 		}
@@ -195,7 +197,7 @@ func (d *Definition[S, T]) tryPatch(ctx context.Context, s store.Store, req Requ
 	}
 	doc, err := json.Marshal(current)
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("encode %s %q: %w", d.Singular, req.Name, err)
 	}
 	const copies = 4 // a small patch can make several copies of a large object
 	defer rest.Hold(ctx, copies*len(doc))()

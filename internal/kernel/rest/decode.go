@@ -78,11 +78,12 @@ func newBodySchema(t reflect.Type, seen map[reflect.Type]*bodySchema) *bodySchem
 	case t == reflect.TypeFor[time.Time]():
 		s.kind, s.want = '"', "an RFC 3339 time"
 	case reflect.PointerTo(t).Implements(reflect.TypeFor[json.Unmarshaler]()):
+		// The type decides what it accepts.
 	case reflect.PointerTo(t).Implements(reflect.TypeFor[encoding.TextUnmarshaler]()):
 		s.kind, s.want = '"', "a string"
 	case zero.CanFloat(), t == reflect.TypeFor[json.Number]():
 		s.kind, s.want = '0', "a number"
-	case zero.CanInt(), zero.CanUint():
+	case isInteger(t):
 		s.kind, s.want = '0', "an integer"
 	case kind == reflect.String:
 		s.kind, s.want = '"', "a string"
@@ -124,6 +125,11 @@ func (s *bodySchema) addFields(seen map[reflect.Type]*bodySchema) {
 	slices.Sort(s.required)
 }
 
+func isInteger(t reflect.Type) bool {
+	zero := reflect.Zero(t)
+	return zero.CanInt() || zero.CanUint()
+}
+
 func deref(t reflect.Type) reflect.Type {
 	for t.Kind() == reflect.Pointer {
 		t = t.Elem()
@@ -144,7 +150,8 @@ func (s *bodySchema) validate(data []byte) error {
 	if _, err := v.dec.ReadToken(); !errors.Is(err, io.EOF) {
 		return v.syntaxProblem(errors.New("unexpected data after the JSON value"))
 	}
-	if null && s.elem != s {
+	acceptsAnyJSON := s.elem == s
+	if null && !acceptsAnyJSON {
 		return BadRequest("request body must be %s, not null", cmp.Or(s.want, "a value"))
 	}
 	if len(v.causes) > 0 {
@@ -220,7 +227,7 @@ func (v *validator) value(s *bodySchema, path *field.Path) error {
 func (v *validator) leaf(s *bodySchema, path *field.Path, raw []byte) {
 	switch err := json.Unmarshal(raw, reflect.New(s.typ).Interface()); {
 	case err == nil:
-	case s.want == "an integer" && bytes.ContainsAny(raw, ".eE"):
+	case isInteger(s.typ) && s.kind == '0' && bytes.ContainsAny(raw, ".eE"):
 		v.errorf(path, "must be an integer, not a fraction")
 	case s.kind == '0':
 		v.errorf(path, "is out of range")
@@ -286,7 +293,10 @@ func (s *bodySchema) childPath(path *field.Path, name string) *field.Path {
 	if len(name) > maxNameLength {
 		name = strings.ToValidUTF8(name[:maxNameLength], "") + "…"
 	}
-	if s.fields[name] != nil || s.typ.Kind() != reflect.Map && plainName.MatchString(name) {
+	if s.fields[name] != nil {
+		return path.Child(name)
+	}
+	if s.typ.Kind() != reflect.Map && plainName.MatchString(name) {
 		return path.Child(name)
 	}
 	if quoted := strconv.Quote(name); name == "" || len(quoted) != len(name)+2 {
@@ -304,7 +314,8 @@ func (s *bodySchema) suggest(unknown string) (hint string) {
 	for _, name := range slices.Sorted(maps.Keys(s.fields)) {
 		d := levenshtein.ComputeDistance(strings.ToLower(unknown), strings.ToLower(name))
 		if d < best && d <= 1+len(name)/4 {
-			best, hint = d, fmt.Sprintf("; did you mean %q?", name)
+			best = d
+			hint = fmt.Sprintf("; did you mean %q?", name)
 		}
 	}
 	return hint

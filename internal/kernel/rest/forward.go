@@ -69,7 +69,8 @@ func (a *API) forward(rt *route, w *response, r *http.Request) {
 				p = StoreProblem(store.ErrUnavailable)
 			}
 			p.Header = http.Header{"Retry-After": {"1"}}
-			if req.forwarded = false; ctx.Err() == nil {
+			req.forwarded = false
+			if ctx.Err() == nil {
 				req.failure = err
 			}
 			a.fail(w, r, p)

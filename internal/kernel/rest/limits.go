@@ -19,8 +19,8 @@ import (
 // listener. SECURITY.md lists them.
 const (
 	anonymousConnections, callerConnections = 512, 1500
-	// A connection between requests can hold many times the memory of one that is being served, as
-	// unfinished headers. An authenticated one therefore counts as idleWeight connections, and an
+	// Between requests, a client can make the server buffer unfinished headers, which no request is
+	// charged for. An idle authenticated connection therefore counts as idleWeight connections, and an
 	// anonymous one is closed after anonymousIdleTimeout.
 	idleWeight           = 8
 	anonymousIdleTimeout = 20 * time.Second
@@ -165,12 +165,15 @@ func (l *limiter) serve(w http.ResponseWriter, r *http.Request, next http.Handle
 	next.ServeHTTP(w, r)
 
 	beginResponse(r.Context())
-	switch rc := http.NewResponseController(w); {
-	case multiplexed:
+	rc := http.NewResponseController(w)
+	if multiplexed {
 		// net/http would otherwise send the rest of the response after the claim has ended, and a
 		// client can stall many such responses on one connection.
 		_ = rc.Flush()
-	case a.finish() && w.Header().Get("Connection") != "close":
+		return
+	}
+	evicted := a.finish()
+	if evicted && w.Header().Get("Connection") != "close" {
 		// An interrupted read leaves an HTTP/1 connection unusable.
 		_ = rc.Flush()
 		a.conn.close()
@@ -229,7 +232,7 @@ func headerMemory(r *http.Request) int64 {
 	return int64(size)
 }
 
-// meteredBody charges a request for the bytes that it reads, twice, because they are copied once.
+// meteredBody charges a request twice for each byte that it reads, because the body is also copied.
 type meteredBody struct {
 	io.ReadCloser
 	*admission

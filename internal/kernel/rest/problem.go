@@ -207,7 +207,8 @@ func (a *API) toProblem(ctx context.Context, err error) *Problem {
 	}
 	p := StoreProblem(err)
 	switch {
-	case errors.Is(err, store.ErrFull), errors.Is(err, store.ErrCorrupt), errors.Is(err, store.ErrUnavailable): // the only store problems that are logged
+	case errors.Is(err, store.ErrFull), errors.Is(err, store.ErrCorrupt), errors.Is(err, store.ErrUnavailable):
+		// These are faults of the server, so they are logged below.
 	case p != nil:
 		return p
 	case errors.Is(err, ratelimit.ErrBusy):

@@ -46,7 +46,8 @@ func (p Proxies) resolve(r *http.Request) *http.Request {
 		if !addr.IsValid() {
 			break
 		}
-		if client = addr; !p.contains(client) {
+		client = addr
+		if !p.contains(client) {
 			break
 		}
 	}

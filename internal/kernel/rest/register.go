@@ -98,7 +98,7 @@ type inputSpec struct {
 }
 
 func (a *API) newInputSpec(op Operation, input reflect.Type) *inputSpec {
-	g := &inputSpec{op: op, isList: input.Implements(reflect.TypeFor[listInput]())}
+	spec := &inputSpec{op: op, isList: input.Implements(reflect.TypeFor[listInput]())}
 	if input.Kind() != reflect.Struct {
 		panic(fmt.Sprintf("rest: the input of %s must be a struct", op.ID))
 	}
@@ -108,41 +108,42 @@ func (a *API) newInputSpec(op Operation, input reflect.Type) *inputSpec {
 		}
 	}
 	if f, ok := input.FieldByName("Body"); ok {
-		g.hasBody = true
-		g.schema = newBodySchema(f.Type, map[reflect.Type]*bodySchema{})
-		g.required = f.Type.Kind() != reflect.Pointer || f.Tag.Get("required") == "true"
+		spec.hasBody = true
+		spec.schema = newBodySchema(f.Type, map[reflect.Type]*bodySchema{})
+		spec.required = f.Type.Kind() != reflect.Pointer || f.Tag.Get("required") == "true"
 	} else if _, ok := input.FieldByName("RawBody"); ok {
-		g.hasBody = true
+		spec.hasBody = true
 	}
-	return g
+	return spec
 }
 
 // read checks the request's query and media type, and returns its body.
-func (g *inputSpec) read(w *response, r *http.Request) ([]byte, error) {
+func (spec *inputSpec) read(w *response, r *http.Request) ([]byte, error) {
 	if r.URL.RawQuery != "" {
 		if _, err := url.ParseQuery(r.URL.RawQuery); err != nil {
 			return nil, BadRequest("malformed query string: percent-encode its values")
 		}
 	}
 	// Read even an unwanted body, because only then does net/http detect a disconnection.
-	body, err := readBody(w, r, g.op.MaxBody)
+	body, err := readBody(w, r, spec.op.MaxBody)
 	switch {
-	case err != nil || !g.hasBody:
+	case err != nil || !spec.hasBody:
 		return nil, err
-	case g.schema != nil && len(body) > 0:
+	case spec.schema != nil && len(body) > 0:
 		err = checkMediaType(r, "application/json")
-	case g.schema == nil && g.op.Consumes != "":
-		err = checkMediaType(r, g.op.Consumes)
+	case spec.schema == nil && spec.op.Consumes != "":
+		err = checkMediaType(r, spec.op.Consumes)
 	}
 	return body, err
 }
 
 // validate checks a JSON body against the operation's schema.
-func (g *inputSpec) validate(body []byte) error {
-	if g.schema == nil || len(body) == 0 && !g.required {
+func (spec *inputSpec) validate(body []byte) error {
+	optionalAndAbsent := !spec.required && len(body) == 0
+	if spec.schema == nil || optionalAndAbsent {
 		return nil
 	}
-	return g.schema.validate(body)
+	return spec.schema.validate(body)
 }
 
 // adapter implements [huma.Adapter] on the API's mux.
@@ -152,38 +153,41 @@ func (ad adapter) ServeHTTP(w http.ResponseWriter, r *http.Request) { ad.api.mux
 
 func (ad adapter) Handle(doc *huma.Operation, handler func(huma.Context)) {
 	a := ad.api
-	g := doc.Metadata[inputSpecKey].(*inputSpec)
-	rt := a.route(g.op)
+	spec := doc.Metadata[inputSpecKey].(*inputSpec)
+	rt := a.route(spec.op)
 	rt.dryRun = slices.ContainsFunc(doc.Parameters, func(p *huma.Param) bool { return p.In == "query" && p.Name == dryRunParam })
-	a.mux.HandleFunc(g.op.Method+" "+g.op.Path, func(w http.ResponseWriter, r *http.Request) {
+	a.mux.HandleFunc(spec.op.Method+" "+spec.op.Path, func(w http.ResponseWriter, r *http.Request) {
 		a.serve(rt, w, r, func(w *response, r *http.Request) {
 			ctx, cancel := context.WithCancelCause(r.Context())
 			defer cancel(nil)
 			r = r.WithContext(ctx)
-			limit := handlerTimeout + g.op.MaxDuration
+			limit := handlerTimeout + spec.op.MaxDuration
 			timeout := time.AfterFunc(limit, func() { cancel(Unavailable("the request did not finish within %s; try again", limit)) })
 			defer timeout.Stop()
 
-			body, err := g.read(w, r)
+			body, err := spec.read(w, r)
 			if err != nil {
 				a.fail(w, r, err)
 				return
 			}
-			release, err := acquireHandler(ctx, g.isList, len(body))
+			release, err := acquireHandler(ctx, spec.isList, len(body))
 			if err != nil {
 				a.fail(w, r, err)
 				return
 			}
 			defer release()
-			if err := g.validate(body); err != nil {
+			if err := spec.validate(body); err != nil {
 				release()
 				a.fail(w, r, err)
 				return
 			}
 			x := &exchange{
 				humaContext: humago.NewContext(doc, r, w), r: r, w: w, body: body, out: new(bytes.Buffer),
-				reauthorize: func(access Access) error { return a.Reauthorize(r, cmp.Or(access, g.op.Access)) },
-				handled:     func() { timeout.Stop(); release() },
+				reauthorize: func(access Access) error { return a.Reauthorize(r, cmp.Or(access, spec.op.Access)) },
+				handled: func() {
+					timeout.Stop()
+					release()
+				},
 			}
 			handler(x)
 			x.handled()

@@ -62,7 +62,8 @@ func (s *streamWriter) writeHeartbeat() {
 // that of the operation.
 func (s *streamWriter) reauthorize(access Access) {
 	if s.err == nil && time.Since(s.authorizedAt) >= min(reauthorizeInterval, s.watch.Heartbeat) {
-		s.err, s.authorizedAt = s.x.reauthorize(access), time.Now()
+		s.err = s.x.reauthorize(access)
+		s.authorizedAt = time.Now()
 	}
 }
 
@@ -80,7 +81,8 @@ func (s *streamWriter) write(parts ...[]byte) {
 func (s *streamWriter) flush() {
 	if s.err == nil {
 		s.renewDeadline()
-		s.err, s.remaining = http.NewResponseController(s.x.w).Flush(), 0
+		s.err = http.NewResponseController(s.x.w).Flush()
+		s.remaining = 0
 	}
 }
 

@@ -58,17 +58,17 @@ func Parse(source string, text []byte) (*Root, error) {
 
 // Check returns an error unless r is the root secret of the database, or ErrUnbound if that has none.
 func (r *Root) Check(db store.Reader) error {
-	switch sealed, err := readCheck(db); {
-	case err != nil:
+	sealed, err := readCheck(db)
+	if err != nil {
 		return err
-	case sealed == nil:
-		return ErrUnbound
-	default:
-		if _, err := r.Unseal(sealed, checkPurpose); err != nil {
-			return fmt.Errorf("%s is not the root key of this database: use the key with which the installation was created", r.source)
-		}
-		return nil
 	}
+	if sealed == nil {
+		return ErrUnbound
+	}
+	if _, err := r.Unseal(sealed, checkPurpose); err != nil {
+		return fmt.Errorf("%s is not the root key of this database: use the key with which the installation was created", r.source)
+	}
+	return nil
 }
 
 // Bind is like Check, but makes r the root secret of a database that has none.
@@ -117,8 +117,9 @@ func Open(ctx context.Context, s store.Store, path string) (*Root, error) {
 	return root, nil
 }
 
-// install moves the staged secret, if it is the database's, to the target of path. It first creates
-// one if sealed is nil. It returns the database's record.
+// install creates the missing file at path from the staged secret, provided that this secret matches
+// the database. sealed is the database's checkBlob; if it is nil, install first stages and records a
+// new secret. It returns the resulting checkBlob.
 func install(ctx context.Context, s store.Store, path string, sealed []byte) ([]byte, error) {
 	target, err := fspath.Target(path)
 	if err != nil {
@@ -222,7 +223,7 @@ func parse(raw []byte) (*Root, error) {
 	root := &Root{secret: secret}
 	block, err := aes.NewCipher(root.Key("freehold sealed values"))
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("create cipher: %w", err)
 	}
 	root.aead, err = cipher.NewGCMWithRandomNonce(block)
 	return root, err

@@ -49,7 +49,7 @@ func ResolvePaths(flags *pflag.FlagSet) error {
 			return err
 		}
 		if err := f.Value.Set(path); err != nil {
-			return err
+			return fmt.Errorf("set --%s: %w", f.Name, err)
 		}
 	}
 	return nil
@@ -66,10 +66,12 @@ func pathFlags(flags *pflag.FlagSet) (found []*pflag.Flag) {
 
 // resolve returns the absolute path for a value of f. "-" is kept, as it can mean standard input.
 func resolve(f *pflag.Flag, value string) (string, error) {
-	dataDir, abs := isDataDir(f), fspath.Abs
-	if value == "" || value == "-" && !dataDir {
+	dataDir := isDataDir(f)
+	stdin := value == "-" && !dataDir
+	if value == "" || stdin {
 		return value, nil
 	}
+	abs := fspath.Abs
 	if dataDir {
 		abs = fspath.Real
 	}

@@ -44,10 +44,10 @@ func Load(cmd *cobra.Command, prefix string, into any) error {
 		return strings.ToLower(strings.ReplaceAll(strings.TrimPrefix(key, prefix), "_", "-")), value
 	}})
 	if err := k.Load(fromEnv, nil); err != nil {
-		return err
+		return fmt.Errorf("read environment: %w", err)
 	}
 	if err := k.Load(posflag.Provider(cmd.Flags(), noNesting, k), nil); err != nil {
-		return err
+		return fmt.Errorf("read flags: %w", err)
 	}
 	for _, f := range pathFlags(cmd.Flags()) {
 		switch k.Get(f.Name).(type) {
@@ -60,7 +60,7 @@ func Load(cmd *cobra.Command, prefix string, into any) error {
 			return err
 		}
 		if err := k.Set(f.Name, path); err != nil {
-			return err
+			return fmt.Errorf("set --%s: %w", f.Name, err)
 		}
 	}
 	if err := k.Unmarshal("", into); err != nil {

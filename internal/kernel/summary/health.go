@@ -33,7 +33,9 @@ func Of(m meta.Metadata, status meta.Readiness, rules Rules) meta.Summary {
 	case current && stalled != nil && stalled.Status == meta.ConditionTrue:
 		set(&s, cmp.Or(rules[stalled.Reason], rules[stalled.Type], meta.HealthFailing), *stalled)
 	case !current || ready == nil:
-		s.Health, s.Reason, s.Since = meta.HealthProgressing, meta.ReasonReconciling, m.UpdatedAt
+		s.Health = meta.HealthProgressing
+		s.Reason = meta.ReasonReconciling
+		s.Since = m.UpdatedAt
 	case rules[ready.Reason] != "":
 		set(&s, rules[ready.Reason], *ready)
 	case ready.Status == meta.ConditionTrue:
@@ -42,7 +44,9 @@ func Of(m meta.Metadata, status meta.Readiness, rules Rules) meta.Summary {
 		set(&s, meta.HealthProgressing, *ready)
 	}
 	if m.DeletionTimestamp != nil && compareHealth(s.Health, meta.HealthProgressing) >= 0 {
-		s.Health, s.Reason, s.Since = meta.HealthProgressing, "Deleting", *m.DeletionTimestamp
+		s.Health = meta.HealthProgressing
+		s.Reason = "Deleting"
+		s.Since = *m.DeletionTimestamp
 	}
 	for _, c := range status.Conditions {
 		if health := rules[c.Type]; health != "" && c.Status == meta.ConditionTrue {
@@ -67,5 +71,8 @@ func Raise(s *meta.Summary, health meta.Health, cause meta.Condition) {
 }
 
 func set(s *meta.Summary, health meta.Health, cause meta.Condition) {
-	s.Health, s.Reason, s.Message, s.Since = health, cause.Reason, cause.Message, cause.LastTransitionTime
+	s.Health = health
+	s.Reason = cause.Reason
+	s.Message = cause.Message
+	s.Since = cause.LastTransitionTime
 }

@@ -105,7 +105,8 @@ func (x *index) rebuild(r store.Reader) error {
 			}
 		}
 	}
-	x.entries, x.revision = entries, r.Revision()
+	x.entries = entries
+	x.revision = r.Revision()
 	return nil
 }
 

@@ -49,7 +49,8 @@ func (s *server) Collect(metrics chan<- prometheus.Metric) {
 	slices.SortFunc(unhealthy, order("health"))
 	named := map[string]int{}
 	for _, e := range unhealthy {
-		if named[e.Kind]++; named[e.Kind] <= maxNamed {
+		named[e.Kind]++
+		if named[e.Kind] <= maxNamed {
 			metrics <- prometheus.MustNewConstMetric(unhealthyDesc, prometheus.GaugeValue, 1, e.Kind, e.Parent, e.Name, string(e.Health), e.Reason)
 		}
 	}

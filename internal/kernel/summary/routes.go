@@ -86,9 +86,15 @@ func (s *server) list(ctx context.Context, in *listInput) (*listOutput, error) {
 	}
 	words := strings.Fields(strings.ToLower(in.Search))
 	matches := func(e *entry) bool {
-		return sources[e.Kind] != nil && cmp.Or(in.Parent, e.Parent) == e.Parent && cmp.Or(in.Name, e.Name) == e.Name &&
-			cmp.Or(in.Host, e.Host) == e.Host && selector.Matches(labels.Set(e.Labels)) &&
-			!slices.ContainsFunc(words, func(word string) bool { return !strings.Contains(e.text, word) })
+		switch {
+		case sources[e.Kind] == nil,
+			in.Parent != "" && in.Parent != e.Parent,
+			in.Name != "" && in.Name != e.Name,
+			in.Host != "" && in.Host != e.Host,
+			!selector.Matches(labels.Set(e.Labels)):
+			return false
+		}
+		return !slices.ContainsFunc(words, func(word string) bool { return !strings.Contains(e.text, word) })
 	}
 
 	out := meta.SummaryList{Items: []meta.Summary{}, Counts: map[string]map[meta.Health]int{}}
@@ -114,7 +120,8 @@ func (s *server) list(ctx context.Context, in *listInput) (*listOutput, error) {
 		}
 		unlock()
 		slices.SortFunc(found, order(in.Sort))
-		out.Metadata.ResourceVersion, out.Total = r.Revision(), len(found)
+		out.Metadata.ResourceVersion = r.Revision()
+		out.Total = len(found)
 		found = found[min(in.Offset, len(found)):]
 		found = found[:min(in.Limit, len(found))]
 		if in.Table {
@@ -197,11 +204,11 @@ func (s *server) table(r store.Reader, page []*entry, columns []meta.Column) ([]
 func cells(value any, columns []meta.Column) ([]string, error) {
 	encoded, err := json.Marshal(value)
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("encode table row: %w", err)
 	}
 	var data any
 	if err := kjson.UnmarshalCaseSensitivePreserveInts(encoded, &data); err != nil {
-		return nil, err
+		return nil, fmt.Errorf("decode table row: %w", err)
 	}
 	row := make([]string, len(columns))
 	for i, c := range columns {
@@ -211,7 +218,8 @@ func cells(value any, columns []meta.Column) ([]string, error) {
 		if path.Parse(c.JSONPath) != nil || path.Execute(&text, data) != nil || text.String() == "null" {
 			continue
 		}
-		if row[i] = text.String(); c.Format == meta.FormatLength && row[i] != meta.Redacted {
+		row[i] = text.String()
+		if c.Format == meta.FormatLength && row[i] != meta.Redacted {
 			row[i] = fmt.Sprint(text.Len())
 		}
 	}
@@ -220,7 +228,10 @@ func cells(value any, columns []meta.Column) ([]string, error) {
 
 func (s *server) watch(ctx context.Context, _ *struct{}) (*rest.Stream, error) {
 	var revision int64
-	if err := s.Store.View(ctx, func(r store.Reader) error { revision = r.Revision(); return nil }); err != nil {
+	if err := s.Store.View(ctx, func(r store.Reader) error {
+		revision = r.Revision()
+		return nil
+	}); err != nil {
 		return nil, err
 	}
 	watcher, err := s.Store.Watch(ctx, revision, s.index.queries...)

@@ -13,8 +13,11 @@ func Describe(op *huma.Operation, event string) {
 	op.Responses["200"] = &huma.Response{
 		Description: "A list of events or, with watch=true, a stream of JSON lines or Server-Sent Events.",
 		Content: map[string]*huma.MediaType{
-			"application/json":  {Schema: &huma.Schema{OneOf: []*huma.Schema{ref(event + "List"), ref(event)}}},
-			"text/event-stream": {Schema: &huma.Schema{Type: huma.TypeString, Description: "Messages with id (the revision to resume after) and data (an event as JSON)."}},
+			"application/json": {Schema: &huma.Schema{OneOf: []*huma.Schema{ref(event + "List"), ref(event)}}},
+			"text/event-stream": {Schema: &huma.Schema{
+				Type:        huma.TypeString,
+				Description: "Messages with id (the revision to resume after) and data (an event as JSON).",
+			}},
 		},
 	}
 	op.Responses["410"] = &huma.Response{
@@ -32,7 +35,8 @@ func EventSchema(title string, of *huma.Schema, kinds ...any) *huma.Schema {
 		Properties: map[string]*huma.Schema{
 			"type": {
 				Type: huma.TypeString, Enum: []any{meta.Added, meta.Modified, meta.Deleted, meta.Bookmark},
-				Description: "DELETED: the object was deleted or no longer matches; object is its last state. BOOKMARK: all existing objects have been sent; object has only metadata.resourceVersion.",
+				Description: "DELETED: the object was deleted or no longer matches; object is its last state. " +
+					"BOOKMARK: all existing objects have been sent; object has only metadata.resourceVersion.",
 			},
 			"object": &object,
 		},

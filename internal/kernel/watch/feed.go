@@ -20,10 +20,10 @@ type feed struct {
 	// initial is the unsent part of the initial state, as of revision.
 	initial  []store.Event
 	revision int64
-	// needsSnapshot is set until the initial state is loaded. release then lets the caller load
-	// another.
+	// needsSnapshot is set until the initial state is loaded.
 	needsSnapshot bool
-	release       func()
+	// release frees the caller's slot from [rest.AcquireSnapshot].
+	release func()
 }
 
 // close implements rest.Watch.Close.
@@ -51,7 +51,8 @@ func (f *feed) next(ctx context.Context) (rest.Frames, error) {
 	}
 	if b.Initial {
 		f.needsSnapshot = false
-		f.initial, f.revision = f.scope.filter(b.Events), b.Revision
+		f.initial = f.scope.filter(b.Events)
+		f.revision = b.Revision
 		// An object that was deleted between the first check and the snapshot gets no DELETED event.
 		// End the stream, so that the client reconnects and receives the check's error.
 		if len(f.initial) == 0 && f.scope.Check != nil {
@@ -104,7 +105,8 @@ func (f *feed) nextInitial() (rest.Frames, error) {
 		size += len(frames.Events[n])
 	}
 	clear(f.initial[:n])
-	if f.initial = f.initial[n:]; len(f.initial) > 0 {
+	f.initial = f.initial[n:]
+	if len(f.initial) > 0 {
 		return frames, nil
 	}
 	f.release()

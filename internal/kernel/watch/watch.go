@@ -20,7 +20,8 @@ type Options struct {
 }
 
 // Description is the OpenAPI description of a watch operation.
-const Description = "Lists up to 500 recent changes (at most 2 MiB) from the last 1000 revisions, oldest first. With watch=true, streams an ADDED event for each existing object " +
+const Description = "Lists up to 500 recent changes (at most 2 MiB) from the last 1000 revisions, oldest first. " +
+	"With watch=true, streams an ADDED event for each existing object " +
 	"and then every change, one JSON object per line. With sse=true, sends Server-Sent Events whose ID is the revision to resume after. " +
 	"With resourceVersion=N, returns only changes after revision N, or 410 if they have been compacted. " +
 	"An idle stream gets an empty line or an SSE comment every 15 seconds."
@@ -145,7 +146,10 @@ func (s *Server) Events(ctx context.Context, in *Options, sc Scope) (*rest.Strea
 		return nil, err
 	}
 	if since > current {
-		return nil, &rest.Problem{Status: http.StatusGone, Message: "resourceVersion is newer than the server's current revision; restart the watch without resourceVersion"}
+		return nil, &rest.Problem{
+			Status:  http.StatusGone,
+			Message: "resourceVersion is newer than the server's current revision; restart the watch without resourceVersion",
+		}
 	}
 	if !in.Watch {
 		return listRecent(sc, changes, current)

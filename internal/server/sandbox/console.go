@@ -26,8 +26,8 @@ func savedPassword(data server.DataDir) string {
 	return rand.Text()
 }
 
-// consoleLogin returns a line that says how to log in to the console. It saves and includes
-// generated if that is the password of devUser.
+// consoleLogin returns a line that says how to log in to the console. If generated is the current
+// password of devUser, it is saved and included in the line.
 func (s *sandbox) consoleLogin(ctx context.Context, generated string) (string, error) {
 	var hash string
 	err := s.Store.View(ctx, func(r store.Reader) error {

@@ -79,8 +79,8 @@ func newRegion(c *Config) (*region, error) {
 	return r, err
 }
 
-// RunHosts runs only the hosts of a sandbox, for a server elsewhere to which api and handler lead.
-// It calls ready once they serve requests.
+// RunHosts runs only the hosts of a sandbox, for a server that runs elsewhere. Both api and handler
+// must reach that server. It calls ready once the hosts serve requests.
 func RunHosts(ctx context.Context, c Config, api *client.Client, handler http.Handler, ready func(context.Context) error) error {
 	r, err := newRegion(&c)
 	if err != nil {
@@ -103,7 +103,7 @@ func (r *region) run(ctx context.Context, s *sandbox, ready func(context.Context
 	address := netip.AddrPortFrom(r.address(gatewayAddress), lanPort).String()
 	listener, err := new(net.ListenConfig).Listen(ctx, "tcp", address)
 	if err != nil {
-		return err
+		return fmt.Errorf("serve the API to hosts: %w", err)
 	}
 	group, ctx := errgroup.WithContext(ctx)
 	group.Go(func() error { return rest.Serve(ctx, listener, s.Handler, rest.ServeOptions{Logger: s.Logger}) })
@@ -155,7 +155,7 @@ func (r *region) join(ctx context.Context, c *client.Client, host int, server st
 	}
 	token, err := client.HostTokens(c).Create(ctx, &atlasv1.HostToken{})
 	if err != nil {
-		return err
+		return fmt.Errorf("create host token: %w", err)
 	}
 	cmd := r.command(ctx, host, "join", "--server", server, "--name", hostName(host), "--token", "-", "--force")
 	cmd.Stdin = strings.NewReader(token.Status.Token)
@@ -172,7 +172,7 @@ func (r *region) supervise(ctx context.Context, host int, started chan<- struct{
 	defer runtime.UnlockOSThread()
 	log, err := os.OpenFile(filepath.Join(r.dir, hostName(host)+".log"), os.O_CREATE|os.O_WRONLY|os.O_APPEND, 0o600)
 	if err != nil {
-		return err
+		return fmt.Errorf("create log of host %s: %w", hostName(host), err)
 	}
 	defer log.Close()
 	for {
@@ -234,8 +234,11 @@ func createIfMissing[S, T any](ctx context.Context, objects client.Collection[S,
 func uploadImage(ctx context.Context, c *client.Client, name, dir string) error {
 	upload := &atlasv1.ImageSource{}
 	image := &atlasv1.Image{Metadata: meta.Metadata{Name: name}, Spec: atlasv1.ImageSpec{RootFS: upload, Kernel: upload, Initrd: upload}}
-	if err := createIfMissing(ctx, client.Images(c), image); err != nil || image.Spec.Kernel == nil || image.Spec.Kernel.URL != "" {
-		return err // or the user has replaced the image
+	if err := createIfMissing(ctx, client.Images(c), image); err != nil {
+		return err
+	}
+	if image.Spec.Kernel == nil || image.Spec.Kernel.URL != "" {
+		return nil // The user has replaced the image.
 	}
 	for file, base := range guestFiles {
 		if _, stored := image.Status.Content.Files[file]; stored {

@@ -39,7 +39,7 @@ type lan struct {
 
 func openLAN(dir string) (*lan, error) {
 	if err := errors.Join(os.MkdirAll(dir, 0o700), os.Chmod(dir, 0o711)); err != nil {
-		return nil, err
+		return nil, fmt.Errorf("create directory of hosts: %w", err)
 	}
 	path := filepath.Join(dir, "id")
 	id, err := os.ReadFile(path)
@@ -72,7 +72,7 @@ func (l *lan) namespace(host int) string { return "fh-" + l.prefix(host) + "host
 func (l *lan) up(ctx context.Context, hosts int) error {
 	if _, err := os.Stat(filepath.Join(l.mountPoint(), "id")); err != nil {
 		if err := os.MkdirAll(l.mountPoint(), 0o700); err != nil {
-			return err
+			return fmt.Errorf("create mount point: %w", err)
 		}
 		if err := syscall.Mount(l.dir, l.mountPoint(), "", syscall.MS_BIND, ""); err != nil {
 			return fmt.Errorf("mount %s on %s: %w", l.dir, l.mountPoint(), err)
@@ -91,7 +91,8 @@ func (l *lan) up(ctx context.Context, hosts int) error {
 	add("address replace %s/24 dev %s", gateway, l.bridge())
 	add("link set %s up", l.bridge())
 	for host := 1; host <= hosts; host++ {
-		namespace, port := l.namespace(host), "fhdev"+l.prefix(host)
+		namespace := l.namespace(host)
+		port := "fhdev" + l.prefix(host)
 		if _, err := os.Stat(filepath.Join(netnsDir, namespace)); err != nil {
 			add("netns add %s", namespace)
 		}

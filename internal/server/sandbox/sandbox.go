@@ -58,8 +58,12 @@ func Run(ctx context.Context, c Config, out io.Writer) error {
 	if c.Hosts < 0 || c.Hosts > maxHosts {
 		return fmt.Errorf("--hosts must be between 0 and %d", maxHosts)
 	}
-	// These have no flags here. The environment may have those of a production installation.
-	c.Server.DatabaseURL, c.Server.RootKey, c.Server.RootKeyFile, c.Server.BackupInterval = "", "", "", 0
+	// "freehold dev" has no flags for these settings. Ignore values from the environment, which may
+	// belong to a production installation.
+	c.Server.DatabaseURL = ""
+	c.Server.RootKey = ""
+	c.Server.RootKeyFile = ""
+	c.Server.BackupInterval = 0
 	if err := c.Server.Validate(); err != nil {
 		return err
 	}
@@ -73,7 +77,9 @@ func Run(ctx context.Context, c Config, out io.Writer) error {
 			return err
 		}
 	}
-	c.Server.PlainHTTP, c.Server.TLSCert, c.Server.TLSKey = true, "", ""
+	c.Server.PlainHTTP = true
+	c.Server.TLSCert = ""
+	c.Server.TLSKey = ""
 	if c.Server.ChangeSettle == 0 && c.Machines+c.Hosts > 0 {
 		c.Server.ChangeSettle = time.Second // Simulated machines react immediately.
 	}
@@ -195,11 +201,11 @@ func (s *sandbox) savedToken(ctx context.Context, path string) string {
 	if err != nil {
 		return ""
 	}
-	x, ok := saved.Get(devContext)
-	if !ok || x.Token == "" {
+	dev, ok := saved.Get(devContext)
+	if !ok || dev.Token == "" {
 		return ""
 	}
-	c, err := s.newClient(x.Token)
+	c, err := s.newClient(dev.Token)
 	if err != nil {
 		return ""
 	}
@@ -207,7 +213,7 @@ func (s *sandbox) savedToken(ctx context.Context, path string) string {
 	if err != nil || who.User != devUser || who.Token != devToken || time.Until(who.ExpiresAt) < devTokenTTL/2 {
 		return ""
 	}
-	return x.Token
+	return dev.Token
 }
 
 // newToken replaces the sandbox's API token.

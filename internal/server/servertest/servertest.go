@@ -91,7 +91,8 @@ func start(t testing.TB, config server.Config, transport *http.Transport) *Serve
 		}
 	})
 	t.Cleanup(s.Stop)
-	if s.Server = <-ready; s.Server == nil {
+	s.Server = <-ready
+	if s.Server == nil {
 		t.FailNow()
 	}
 	s.Admin, s.Token = s.login(t, "admin", config.AdminPassword)

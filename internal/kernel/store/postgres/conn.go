@@ -23,7 +23,7 @@ const (
 	callTimeout = 5 * time.Second
 	// minBandwidth, in bytes per second, extends the timeout of a large write.
 	minBandwidth = 4 << 20
-	// Deferred statements are sent once there are this many of them, or of their bytes.
+	// Deferred statements are sent once their number or their total size reaches these limits.
 	maxPending      = 1000
 	maxPendingBytes = 1 << 20
 )
@@ -111,7 +111,8 @@ func (c *conn) queue(sql string, args ...any) { c.appendStatement(sql, args, fal
 // Exec implements [sqlstore.Conn].
 func (c *conn) Exec(sql string, args ...any) error {
 	c.writes++
-	if c.queue(sql, args...); len(c.pending) >= maxPending || c.pendingBytes >= maxPendingBytes {
+	c.queue(sql, args...)
+	if len(c.pending) >= maxPending || c.pendingBytes >= maxPendingBytes {
 		c.ensureSavepoint()
 		return c.flush(nil)
 	}
@@ -163,7 +164,8 @@ func (c *conn) Savepoint() error {
 // ensureSavepoint puts SAVEPOINT before the first deferred write of the nested transaction, if any.
 func (c *conn) ensureSavepoint() {
 	if c.savepoint >= 0 && c.savepoint < len(c.pending) {
-		c.pending, c.savepoint = slices.Insert(c.pending, c.savepoint, statement{sql: "SAVEPOINT request"}), savepointSent
+		c.pending = slices.Insert(c.pending, c.savepoint, statement{sql: "SAVEPOINT request"})
+		c.savepoint = savepointSent
 	}
 }
 
@@ -187,7 +189,9 @@ func (c *conn) Release(keep bool) error {
 // flush sends the deferred statements in one round trip, and calls each for the rows of the last.
 func (c *conn) flush(each func(sqlstore.Row) error) error {
 	statements, size := c.pending, c.pendingBytes
-	c.pending, c.pendingBytes, c.savepoint = nil, 0, min(c.savepoint, 0)
+	c.pending = nil
+	c.pendingBytes = 0
+	c.savepoint = min(c.savepoint, 0)
 	if c.err != nil {
 		return c.err
 	}
@@ -229,11 +233,11 @@ func (c *conn) flush(each func(sqlstore.Row) error) error {
 	return eachErr
 }
 
-func (c *conn) prepare(s statement) (description *pgconn.StatementDescription, err error) {
-	if description = c.prepared[s.sql]; description != nil {
-		return description, nil
+func (c *conn) prepare(s statement) (*pgconn.StatementDescription, error) {
+	if cached := c.prepared[s.sql]; cached != nil {
+		return cached, nil
 	}
-	description, err = c.pg.Prepare(context.Background(), "s"+strconv.Itoa(len(c.prepared)), translate(s.sql), s.types)
+	description, err := c.pg.Prepare(context.Background(), "s"+strconv.Itoa(len(c.prepared)), translate(s.sql), s.types)
 	if err == nil {
 		c.prepared[s.sql] = description
 	}
@@ -286,18 +290,39 @@ func (c *conn) commit() error {
 		}
 	}
 	err := c.flush(nil)
-	// A server that ends the session may have committed, unless it did so for lack of input.
-	if p := serverError(err); err == nil || p != nil && (p.SeverityUnlocalized == "ERROR" || p.Code == codeIdleInTransaction) {
+	if err == nil || provesRollback(err) {
 		return err
 	}
 	return fmt.Errorf("%w: %w", store.ErrOutcomeUnknown, c.cause)
 }
 
-// rollback ends the transaction, if any. If it cannot, it closes the connection, which does.
+// provesRollback reports whether the error of a commit shows that nothing was committed. A lost
+// connection or a fatal error does not, except for the timeout of an idle transaction.
+func provesRollback(err error) bool {
+	p := serverError(err)
+	if p == nil {
+		return false
+	}
+	return p.SeverityUnlocalized == "ERROR" || p.Code == codeIdleInTransaction
+}
+
+// rollback ends the transaction, if any. If ROLLBACK is impossible, it closes the connection, which
+// also ends the transaction.
 func (c *conn) rollback() {
 	broken := errors.Is(c.err, store.ErrUnavailable) && sqlState(c.err) != codeLockTimeout
-	c.pending, c.pendingBytes, c.savepoint, c.err = nil, 0, noSavepoint, nil
-	if broken || c.pg.TxStatus() != 'I' && c.script("ROLLBACK") != nil {
+	c.pending = nil
+	c.pendingBytes = 0
+	c.savepoint = noSavepoint
+	c.err = nil
+	if broken {
+		c.close()
+		return
+	}
+	const idle = 'I'
+	if c.pg.TxStatus() == idle {
+		return
+	}
+	if err := c.script("ROLLBACK"); err != nil {
 		c.close()
 	}
 }
@@ -310,7 +335,8 @@ func (c *conn) close() {
 
 // fail records the error that has aborted the transaction.
 func (c *conn) fail(err error) error {
-	c.cause, c.err = err, classify(err)
+	c.cause = err
+	c.err = classify(err)
 	return c.err
 }
 
@@ -328,6 +354,7 @@ func classify(err error) error {
 	p := serverError(err)
 	switch {
 	case p == nil:
+	// The connection failed.
 	case p.Code == codeDiskFull:
 		return fmt.Errorf("%w: %w", store.ErrFull, err)
 	case p.Code == codeDuplicateStatement:
@@ -335,6 +362,7 @@ func classify(err error) error {
 	case strings.HasPrefix(p.Code, "XX") && p.Code != "XX000":
 		return fmt.Errorf("%w: %w", store.ErrCorrupt, err)
 	case p.SeverityUnlocalized != "ERROR", p.Code == codeReadOnly, p.Code == codeLockTimeout:
+		// The session ended, or the server cannot take writes at the moment.
 	case !slices.Contains([]string{"08", "40", "53", "57", "58"}, p.Code[:min(2, len(p.Code))]):
 		// The listed classes are connection, rollback, resources, intervention and system errors.
 		return err

@@ -48,11 +48,12 @@ func Import(ctx context.Context, url string, from sqlstore.Source) error {
 			return err
 		}
 		c.queue("SELECT 1 FROM freehold_head FOR UPDATE")
-		switch used, err := c.ints(`SELECT 1::bigint WHERE EXISTS (TABLE objects) OR EXISTS (TABLE blobs)
-			OR EXISTS (TABLE entries) OR EXISTS (TABLE claims) OR EXISTS (TABLE log)`); {
-		case err != nil:
-			return err
-		case used != nil:
+		used, err := c.ints(`SELECT 1::bigint WHERE EXISTS (TABLE objects) OR EXISTS (TABLE blobs)
+			OR EXISTS (TABLE entries) OR EXISTS (TABLE claims) OR EXISTS (TABLE log)`)
+		if err != nil {
+			return fmt.Errorf("check for existing data: %w", err)
+		}
+		if used != nil {
 			return errors.New("the database is not empty; create a new one")
 		}
 		c.queue("DELETE FROM kinds")

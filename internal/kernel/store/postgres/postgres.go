@@ -103,13 +103,14 @@ func Open(ctx context.Context, url string, options sqlstore.Options) (store.Stor
 			c.queue("SET LOCAL statement_timeout = 0")
 			c.timeout = maintenanceTimeout
 			changed, err := db.Reindex(c)
-			if revision = head.Revision; changed {
+			revision = head.Revision
+			if changed {
 				head.Layout++
 			}
 			return err
 		})
 	}
-	db.writer.close() // It has the long timeout.
+	db.writer.close() // Later writes must not inherit maintenanceTimeout.
 	if err != nil {
 		return nil, fmt.Errorf("open store %s: %w", db, cmp.Or(ctx.Err(), err))
 	}
@@ -125,13 +126,15 @@ func Open(ctx context.Context, url string, options sqlstore.Options) (store.Stor
 
 func newDatabase(url string) (*database, error) {
 	config, err := pgconn.ParseConfig(url)
-	// In a URL, an unescaped delimiter makes a part of the password the host or the database.
-	if err != nil || strings.Contains(url, "://") && strings.Contains(config.Host+config.Database, "@") {
-		// The error quotes the URL, and cannot reliably find the password in a malformed one.
+	// In a URL, an unescaped delimiter puts part of the password into the host or the database name.
+	misparsed := err == nil && strings.Contains(url, "://") && strings.Contains(config.Host+config.Database, "@")
+	if err != nil || misparsed {
+		// Do not return pgconn's error: it quotes the URL, and may fail to redact a malformed one.
 		if path, ok := errors.AsType[*fs.PathError](err); ok {
 			return nil, fmt.Errorf("invalid database URL: %w", path)
 		}
-		return nil, errors.New("invalid database URL: want postgres://USER:PASSWORD@HOST:PORT/DATABASE with valid libpq parameters; percent-encode special characters in the password")
+		return nil, errors.New("invalid database URL: want postgres://USER:PASSWORD@HOST:PORT/DATABASE with valid libpq parameters; " +
+			"percent-encode special characters in the password")
 	}
 	config.RuntimeParams["application_name"] = cmp.Or(config.RuntimeParams["application_name"], "freehold")
 	// Of several hosts, use the primary. A standby would serve stale views.
@@ -151,7 +154,8 @@ func (db *database) String() string {
 func (db *database) connect(ctx context.Context, settings string, notify pgconn.NotificationHandler) (*conn, error) {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
-	config, generation := db.config.Copy(), db.generation.Load()
+	config := db.config.Copy()
+	generation := db.generation.Load()
 	config.OnNotification = notify
 	// After a timeout, pgconn would dial again to cancel the statement. Canceling a commit that waits
 	// for a synchronous standby makes it visible, although a failover can still lose it.
@@ -185,16 +189,19 @@ func (db *database) begin(ctx context.Context, deadline time.Time, s *slot, sett
 		if fresh {
 			ctx, cancel := context.WithDeadline(ctx, deadline)
 			s.conn, err = db.connect(ctx, settings, nil)
-			if cancel(); err != nil {
+			cancel()
+			if err != nil {
 				return err
 			}
 		}
 		s.deadline = deadline
 		err = start(s.conn)
-		if s.deadline = (time.Time{}); err == nil {
+		s.deadline = time.Time{}
+		if err == nil {
 			return nil
 		}
-		if db.end(s); fresh || !s.pg.IsClosed() || isTimeout(err) {
+		db.end(s)
+		if fresh || !s.pg.IsClosed() || isTimeout(err) {
 			return err
 		}
 		s.close()
@@ -275,10 +282,11 @@ func (c *conn) revision() (int64, error) {
 	if err != nil {
 		return 0, err
 	}
-	if head[2] != 0 {
+	revision, readOnly := head[1], head[2] != 0
+	if readOnly {
 		return 0, c.fail(errors.New("the server has become read-only"))
 	}
-	return head[1], nil
+	return revision, nil
 }
 
 // Observe implements [sqlstore.Backend].

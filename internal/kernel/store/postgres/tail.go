@@ -20,14 +20,16 @@ const (
 
 // tail delivers the commits of other handles to watchers until the store is closed.
 func (db *database) tail() {
-	failing, current := false, time.Now()
+	failing := false
+	caughtUpAt := time.Now()
 	for {
 		err := db.listen(func() {
 			if failing {
 				db.logger.Info("reconnected to the database", "database", db.String())
 				db.SetStalled(nil)
 			}
-			failing, current = false, time.Now()
+			failing = false
+			caughtUpAt = time.Now()
 		})
 		if db.ctx.Err() != nil {
 			return
@@ -35,7 +37,8 @@ func (db *database) tail() {
 		if !failing {
 			db.logger.Warn("following the change log failed; will retry", "database", db.String(), "error", err)
 		}
-		if failing = true; time.Since(current) >= callTimeout {
+		failing = true
+		if time.Since(caughtUpAt) >= callTimeout {
 			db.SetStalled(fmt.Errorf("follow the change log: %w", err))
 		}
 		select {
@@ -71,7 +74,8 @@ func (db *database) listen(caughtUp func()) error {
 		for !notified && err == nil {
 			err = c.pg.WaitForNotification(ctx)
 		}
-		if cancel(); c.pg.IsClosed() {
+		cancel()
+		if c.pg.IsClosed() {
 			return classify(err)
 		}
 		err = nil

@@ -47,7 +47,8 @@ func (db *database) write(ctx context.Context, f func(*conn, *sqlstore.Head) err
 		return err
 	}
 	if c.writes == writes {
-		return c.err // Unlike a commit, the rollback does not wait for the disk.
+		// Nothing was written. The deferred rollback is faster than a commit, which waits for the disk.
+		return c.err
 	}
 	c.saveHead(head)
 	if head.Revision != revision {

@@ -30,12 +30,12 @@ const (
 
 // checker is the state of [database.Check].
 type checker struct {
-	mu sync.Mutex
-	// running is set during a verification. The next four fields describe the last one.
-	running  bool
+	mu      sync.Mutex
+	running bool // whether a verification is in progress
+	// The remaining fields describe the last verification.
 	verified time.Time
-	modified [2]int64 // of the database and the write-ahead log
-	pause    time.Duration
+	modified [2]int64      // modification times of the database and the write-ahead log
+	pause    time.Duration // minimum time until the next one
 	err      error
 }
 
@@ -109,7 +109,10 @@ func (db *database) startVerification() <-chan struct{} {
 		}
 		c.mu.Lock()
 		defer c.mu.Unlock()
-		c.running, c.verified, c.modified, c.err = false, time.Now(), modified, err
+		c.running = false
+		c.verified = time.Now()
+		c.modified = modified
+		c.err = err
 		c.pause = time.Duration(max(1, size/verifyRate)) * time.Second
 	})
 	return done
@@ -164,7 +167,8 @@ func (d *disk) full(path string) bool {
 			_, err = f.Write(make([]byte, minFree))
 			_ = f.Close()
 		}
-		d.tested, d.reserved = time.Now(), err == nil
+		d.tested = time.Now()
+		d.reserved = err == nil
 	}
 	return !d.reserved
 }

@@ -18,8 +18,8 @@ type conn struct {
 	*sqlite.Conn
 	// damage, if set, records the corruption that statements run into.
 	damage *damage
-	// strict is set while only constant statements run. One that does not compile then shows that
-	// the schema is corrupt.
+	// strict is set while only constant statements run. Those always compile against an intact
+	// schema, so a compile error is reported as corruption.
 	strict bool
 }
 
@@ -179,7 +179,7 @@ func (c *conn) transact(f func() error) error {
 		return err
 	}
 	if err := c.Exec("BEGIN IMMEDIATE"); err != nil {
-		return err
+		return fmt.Errorf("begin transaction: %w", err)
 	}
 	defer func() { _ = c.rollback() }() // retried before the next transaction
 	if err := f(); err != nil {
@@ -224,6 +224,7 @@ func (c *conn) Writes() int64 {
 // isFull reports whether err is due to a lack of space.
 func isFull(err error) bool {
 	code := sqlite.ErrCode(err)
-	return code.ToPrimary() == sqlite.ResultFull || code == sqlite.ResultIOErrSHMSize || code == sqlite.ResultIOErrSHMOpen ||
-		errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT)
+	databaseFull := code.ToPrimary() == sqlite.ResultFull
+	walIndexFailed := code == sqlite.ResultIOErrSHMSize || code == sqlite.ResultIOErrSHMOpen
+	return databaseFull || walIndexFailed || errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT)
 }

@@ -39,6 +39,12 @@ type remedyError struct {
 func (e *remedyError) Error() string { return e.error.Error() + "; " + e.remedy }
 func (e *remedyError) Unwrap() error { return e.error }
 
+// HasRemedy reports whether the message of err already includes [Options.Remedy].
+func HasRemedy(err error) bool {
+	_, ok := errors.AsType[*remedyError](err)
+	return ok
+}
+
 // observe converts SQLite's corruption errors to [store.ErrCorrupt] and returns other errors
 // unchanged. Unless d is nil, it records corruption and adds the remedy.
 func (d *damage) observe(err error) error {
@@ -52,7 +58,7 @@ func (d *damage) observe(err error) error {
 		}
 		err = corruptf("%w", err)
 	}
-	if _, seen := errors.AsType[*remedyError](err); seen || d == nil {
+	if HasRemedy(err) || d == nil {
 		return err
 	}
 	found := &remedyError{err, d.remedy}
@@ -107,8 +113,8 @@ func explainMove(err error, link, target string) error {
 		link+walSuffix, target+walSuffix, markPath(link), markPath(target), err)
 }
 
-// openBeside opens or creates the file path+suffix. If root creates it, it gets the owner of the
-// database at path, who could not otherwise open the store again.
+// openBeside opens or creates the file path+suffix. When root creates the file, it hands it to
+// the owner of the database, who could otherwise not open the store again.
 func openBeside(path, suffix string) (*os.File, error) {
 	// O_EXCL does not follow links, so an existing file is never given away.
 	f, err := os.OpenFile(path+suffix, os.O_RDWR|os.O_CREATE|os.O_EXCL, 0o600)
@@ -155,7 +161,8 @@ func requireContent(path string) error {
 // existed reports whether other files show that there has been a store at path.
 func existed(path string) bool {
 	log, err := os.Stat(path + walSuffix)
-	return err == nil && log.Size() > 0 || readMark(path) > 0
+	hasLog := err == nil && log.Size() > 0
+	return hasLog || readMark(path) > 0
 }
 
 // openFiles identifies the files that the connections have open.
@@ -187,8 +194,9 @@ func (f *openFiles) check(remedy string) error {
 	return nil
 }
 
-// Discard renames the files of the closed store at link, which need not be a symbolic link, to
-// NAME.damaged and so on, replacing any earlier copy, so that [Open] creates a new store.
+// Discard moves the files of a closed store aside, so that [Open] creates a new one. They become
+// NAME.damaged, NAME.damaged-wal and so on, and replace any earlier copies. link is the path of the
+// store, or a symbolic link to it.
 func Discard(ctx context.Context, link string) error {
 	path, err := fspath.Target(link)
 	if err != nil {
@@ -203,7 +211,7 @@ func Discard(ctx context.Context, link string) error {
 		{path, walSuffix}, {path, "-shm"}, {path, ""}, {path, markSuffix}, {link, walSuffix}, {link, markSuffix},
 	} {
 		if err := os.Rename(f.path+f.suffix, f.path+".damaged"+f.suffix); err != nil && !errors.Is(err, os.ErrNotExist) {
-			return err
+			return fmt.Errorf("move damaged store aside: %w", err)
 		}
 	}
 	return nil

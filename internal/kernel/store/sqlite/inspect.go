@@ -22,16 +22,16 @@ func Inspect(ctx context.Context, path string, kinds []store.Kind, f func(store.
 }
 
 // withReadOnly calls f with a read-only connection, without taking the lock file.
-func withReadOnly(ctx context.Context, path, what string, f func(*conn) error) (err error) {
+func withReadOnly(ctx context.Context, path, operation string, f func(*conn) error) (err error) {
 	if err := ctx.Err(); err != nil {
 		return err
 	}
 	if _, err := os.Stat(path); err != nil {
-		return fmt.Errorf("%s store: %w", what, err)
+		return fmt.Errorf("%s store: %w", operation, err)
 	}
 	defer func() {
 		if err != nil {
-			err = fmt.Errorf("%s store %s: %w", what, path, err)
+			err = fmt.Errorf("%s store %s: %w", operation, path, err)
 		}
 	}()
 	target, err := fspath.Target(path)

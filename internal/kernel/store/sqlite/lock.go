@@ -16,7 +16,7 @@ import (
 func lockFile(ctx context.Context, path string) (*os.File, error) {
 	f, err := openBeside(path, ".lock")
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("lock store: %w", err)
 	}
 	if err := filelock.Lock(ctx, f); err != nil {
 		defer func() { _ = f.Close() }()

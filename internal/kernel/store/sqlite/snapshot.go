@@ -29,13 +29,13 @@ func Export(ctx context.Context, path string, f func(sqlstore.Source) error) err
 	return withReadOnly(ctx, path, "read", func(c *conn) (err error) {
 		s := sqlstore.Source{Conn: c}
 		if err := c.Exec("BEGIN"); err != nil {
-			return err
+			return fmt.Errorf("begin snapshot: %w", err)
 		}
 		if s.Revision, err = lastRevision(c); err != nil {
 			return err
 		}
 		if s.LastEntry, err = c.int64("SELECT seq FROM sqlite_sequence WHERE name = 'entries'"); err != nil {
-			return err
+			return fmt.Errorf("read last entry ID: %w", err)
 		}
 		return f(s)
 	})
@@ -45,14 +45,14 @@ func Export(ctx context.Context, path string, f func(sqlstore.Source) error) err
 func Import(path string, from sqlstore.Source) (err error) {
 	f, err := os.OpenFile(path, os.O_RDWR|os.O_CREATE|os.O_EXCL, 0o600)
 	if err != nil {
-		return err
+		return fmt.Errorf("create store: %w", err)
 	}
 	if err := f.Close(); err != nil {
-		return err
+		return fmt.Errorf("create store: %w", err)
 	}
 	c, err := connect(path, writerCacheKiB, false)
 	if err != nil {
-		return err
+		return fmt.Errorf("open store %s: %w", path, err)
 	}
 	defer func() { err = errors.Join(err, c.Close()) }()
 	if err := createSchema(c); err != nil {

@@ -124,14 +124,14 @@ func Open(ctx context.Context, path string, options Options) (store.Store, error
 	if err == nil && options.Verify {
 		_, err = db.verify(ctx)
 	}
-	if isFull(err) || err != nil && outOfInodes(path) {
-		err = fmt.Errorf("%w: free space and inodes on its disk: %w", store.ErrFull, err)
-	}
 	if err != nil {
+		if isFull(err) || outOfInodes(path) {
+			err = fmt.Errorf("%w: free space and inodes on its disk: %w", store.ErrFull, err)
+		}
 		err = explainMove(db.damage.observe(err), link, path)
 		return nil, errors.Join(fmt.Errorf("open store %s: %w", path, err), db.release())
 	}
-	db.damage.logger = options.Logger // Until now, errors were returned.
+	db.damage.logger = options.Logger // Open returns the corruption that it finds; later finds are logged.
 	db.ctx, db.stop = context.WithCancel(context.Background())
 	db.Start(db.head.Revision)
 	return db, nil
@@ -165,7 +165,7 @@ func (db *database) prepare(path, marked string, o Options) error {
 	if err := atomicfile.SyncDir(filepath.Dir(path)); err != nil {
 		return err
 	}
-	// Open may have created the directory too, but not in a parent that it cannot access.
+	// Sync the parent in case Open created the directory. If the parent is inaccessible, it did not.
 	if err := atomicfile.SyncDir(filepath.Dir(filepath.Dir(path))); err != nil && !errors.Is(err, os.ErrPermission) {
 		return err
 	}
@@ -175,7 +175,8 @@ func (db *database) prepare(path, marked string, o Options) error {
 	if err := db.connect(); err != nil {
 		return err
 	}
-	c, mark := db.conns[0], readMark(marked)
+	c := db.conns[0]
+	mark := readMark(marked)
 	c.strict = true
 	defer func() { c.strict = false }()
 	if err := ensureSchema(c, o.MustExist || mark > 0); err != nil {
@@ -184,7 +185,11 @@ func (db *database) prepare(path, marked string, o Options) error {
 	if err := checkRevision(c, marked, mark); err != nil {
 		return err
 	}
-	if err := c.transact(func() error { _, err := db.Reindex(c); return err }); err != nil {
+	err = c.transact(func() error {
+		_, err := db.Reindex(c)
+		return err
+	})
+	if err != nil {
 		return err
 	}
 	revision, err := lastRevision(c)
@@ -193,12 +198,13 @@ func (db *database) prepare(path, marked string, o Options) error {
 	}
 	newest, err := c.int64("SELECT time FROM log ORDER BY revision DESC LIMIT 1")
 	if err != nil {
-		return err
+		return fmt.Errorf("read time of last commit: %w", err)
 	}
 	if db.mark, err = openBeside(path, markSuffix); err != nil && !isFull(err) {
 		return err
 	}
-	// Only a commit raises a mark: the caller may yet find that this is the wrong database.
+	// Keep an existing mark until the first commit. The caller may yet find that this is the wrong
+	// database, and a higher mark would then make the right one look incomplete.
 	writeMark(db.mark, cmp.Or(mark, revision))
 	db.readers = make(chan *conn, o.Readers)
 	for _, r := range db.conns[1:] {
@@ -251,7 +257,8 @@ func (db *database) disconnect() error {
 	var errs []error
 	for _, c := range slices.Backward(db.conns) {
 		if c.Conn != nil {
-			errs, c.Conn = append(errs, c.Close()), nil
+			errs = append(errs, c.Close())
+			c.Conn = nil
 		}
 	}
 	return errors.Join(errs...)
@@ -260,7 +267,10 @@ func (db *database) disconnect() error {
 // leaveExclusive replaces exclusive connections once there is space, so that other processes can
 // read the store again. The writer calls it between transactions. It does not wait for views.
 func (db *database) leaveExclusive() error {
-	if !db.exclusive.Load() || db.disk.full(db.path) || db.checkFiles() != nil || !db.reconnecting.TryLock() {
+	if !db.exclusive.Load() || db.disk.full(db.path) || db.checkFiles() != nil {
+		return nil
+	}
+	if !db.reconnecting.TryLock() {
 		return nil
 	}
 	defer db.reconnecting.Unlock()
@@ -281,7 +291,11 @@ func (db *database) leaveExclusive() error {
 
 // lastRevision returns the highest revision issued so far.
 func lastRevision(c *conn) (int64, error) {
-	return c.int64("SELECT seq FROM sqlite_sequence WHERE name = 'log'")
+	revision, err := c.int64("SELECT seq FROM sqlite_sequence WHERE name = 'log'")
+	if err != nil {
+		return 0, fmt.Errorf("read revision: %w", err)
+	}
+	return revision, nil
 }
 
 // Read implements [sqlstore.Backend].

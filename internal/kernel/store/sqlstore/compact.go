@@ -13,11 +13,11 @@ import (
 const compactChunk = 500
 
 // Compact implements [store.Store].
-func (db *Store) Compact(ctx context.Context, keep time.Duration, min int) error {
+func (db *Store) Compact(ctx context.Context, keep time.Duration, minEntries int) error {
 	for {
 		more := false
 		err := db.writer.submit(ctx, func(t *tx) (err error) {
-			more, err = t.compact(t.now.Add(-keep), int64(min))
+			more, err = t.compact(t.now.Add(-keep), int64(minEntries))
 			return err
 		})
 		if err != nil || !more {
@@ -27,15 +27,16 @@ func (db *Store) Compact(ctx context.Context, keep time.Duration, min int) error
 }
 
 // compact deletes one chunk of the log entries that are older than cutoff and not among the last
-// min. It reports whether more may remain.
-func (t *tx) compact(cutoff time.Time, min int64) (more bool, err error) {
+// minEntries. It reports whether more may remain.
+func (t *tx) compact(cutoff time.Time, minEntries int64) (more bool, err error) {
 	if t.ended {
 		return false, errTxDone
 	}
-	last, scanned := int64(0), 0
+	last := int64(0)
+	scanned := 0
 	err = t.conn.Query(func(r Row) error {
 		revision, at := r.Int64(0), r.Int64(1)
-		if revision > t.revision-min || at >= cutoff.UnixMicro() {
+		if revision > t.revision-minEntries || at >= cutoff.UnixMicro() {
 			return errStopScan
 		}
 		last, scanned = revision, scanned+1

@@ -52,7 +52,7 @@ func newFeed(maxSize int) *feed {
 	}
 }
 
-// publish makes commits visible to watchers, in order. It ignores those that already are.
+// publish makes commits visible to watchers, in order. It skips any that is not the next revision.
 func (f *feed) publish(commits []*commit) {
 	if len(commits) == 0 {
 		return
@@ -99,8 +99,8 @@ func (f *feed) last() int64 {
 	return f.first + int64(len(f.recent)) - 1
 }
 
-// catchUp advances the feed to revision, which other processes have committed. known is the result
-// of last from before revision was read.
+// catchUp advances the feed to revision, which other processes have committed. known is the feed's
+// position before revision was read, so a lower revision means that the database has lost commits.
 func (f *feed) catchUp(c Conn, kinds kindSet, known, revision int64) error {
 	if revision < known {
 		f.jump(revision, true)
@@ -137,7 +137,9 @@ func (f *feed) jump(revision int64, lost bool) {
 	if revision < next && !lost {
 		return
 	}
-	f.recent, f.size, f.first = nil, 0, revision+1
+	f.recent = nil
+	f.size = 0
+	f.first = revision + 1
 	for kind, watchers := range f.subscribers {
 		for w := range watchers {
 			w.nextMatch.CompareAndSwap(0, next)
@@ -155,7 +157,8 @@ func (db *Store) SetStalled(err error) {
 	f := db.feed
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if f.stalled = err; err != nil {
+	f.stalled = err
+	if err != nil {
 		for kind := range f.subscribers {
 			f.markDirty(kind)
 		}

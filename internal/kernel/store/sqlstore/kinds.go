@@ -14,7 +14,7 @@ import (
 func (db *Store) Reindex(c Conn) (changed bool, err error) {
 	stale, err := db.kinds.stale(c)
 	if err != nil {
-		return false, err
+		return false, fmt.Errorf("read kind versions: %w", err)
 	}
 	for k, version := range stale {
 		if version > int64(k.Version) {
@@ -27,7 +27,7 @@ func (db *Store) Reindex(c Conn) (changed bool, err error) {
 		}
 		if err := c.Exec(`INSERT INTO kinds (kind, version, indexes) VALUES (?, ?, ?)
 			ON CONFLICT (kind) DO UPDATE SET version = excluded.version, indexes = excluded.indexes`, k.Name, k.Version, k.indexNames()); err != nil {
-			return false, err
+			return false, fmt.Errorf("record version of kind %q: %w", k.Name, err)
 		}
 	}
 	return len(stale) > 0, nil
@@ -40,10 +40,15 @@ func (s kindSet) stale(c Conn) (map[*kind]int64, error) {
 		stale[k] = 0
 	}
 	return stale, c.Query(func(r Row) error {
-		if k := s[r.Text(0)]; k != nil {
-			if stale[k] = r.Int64(1); stale[k] == int64(k.Version) && r.Text(2) == k.indexNames() {
-				delete(stale, k)
-			}
+		k := s[r.Text(0)]
+		if k == nil {
+			return nil
+		}
+		version, indexes := r.Int64(1), r.Text(2)
+		if version == int64(k.Version) && indexes == k.indexNames() {
+			delete(stale, k)
+		} else {
+			stale[k] = version
 		}
 		return nil
 	}, "SELECT kind, version, indexes FROM kinds")

@@ -36,7 +36,9 @@ func (r *reader) list(k *kind, q store.Query) (*store.List, error) {
 	l := &store.List{Revision: r.revision}
 	size := 0
 	full := func() bool {
-		return q.Limit > 0 && len(l.Objects) == q.Limit || q.MaxBytes > 0 && len(l.Objects) > 1 && size >= q.MaxBytes
+		atLimit := q.Limit > 0 && len(l.Objects) == q.Limit
+		atMaxBytes := q.MaxBytes > 0 && len(l.Objects) > 1 && size >= q.MaxBytes
+		return atLimit || atMaxBytes
 	}
 	add := func(o *store.Object) {
 		l.Objects = append(l.Objects, o)
@@ -46,7 +48,8 @@ func (r *reader) list(k *kind, q store.Query) (*store.List, error) {
 		// The selector cannot be expressed in SQL, so every candidate must be read.
 		return l, r.eachObject(k, p, 0, 0, func(o *store.Object) bool {
 			if q.Selector.Matches(labels.Set(o.Labels)) {
-				if l.Total++; l.Total > q.Offset && !full() {
+				l.Total++
+				if l.Total > q.Offset && !full() {
 					add(o)
 				}
 			}
@@ -58,7 +61,9 @@ func (r *reader) list(k *kind, q store.Query) (*store.List, error) {
 		return !full()
 	})
 	l.Total = q.Offset + len(l.Objects)
-	if beyond := q.Offset > 0 && len(l.Objects) == 0; err == nil && (full() || beyond) {
+	// The total is known only if the page includes the last match.
+	pastEnd := q.Offset > 0 && len(l.Objects) == 0
+	if err == nil && (full() || pastEnd) {
 		l.Total, err = r.count(p)
 	}
 	return l, err
@@ -150,7 +155,8 @@ func planOf(q store.Query) plan {
 	requirements := labels.Requirements{}
 	if q.Selector != nil {
 		var selectable bool
-		if requirements, selectable = q.Selector.Requirements(); !selectable {
+		requirements, selectable = q.Selector.Requirements()
+		if !selectable {
 			return plan{empty: true}
 		}
 	}
@@ -160,11 +166,14 @@ func planOf(q store.Query) plan {
 	if q.Index != "" {
 		p.from = "terms"
 		p.and("d.field"+equalSQL+" AND d.value"+equalSQL, indexField(q.Index), q.Value)
-	} else if driver = mostSelective(requirements); driver >= 0 {
+	} else {
+		driver = mostSelective(requirements)
+	}
+	if driver >= 0 {
 		p.from = "terms"
 		condition := "d.field" + equalSQL
 		if values := requirements[driver].ValuesUnsorted(); len(values) > 0 {
-			condition += " AND d.value" + in(values)
+			condition += " AND d.value" + inSQL(values)
 		}
 		p.and(condition, valuesOf(requirements[driver])...)
 	}
@@ -218,9 +227,9 @@ func (p *plan) require(r labels.Requirement) {
 	probe := "EXISTS (SELECT 1 FROM terms AS t WHERE t.kind = d.kind AND t.name = d.name AND t.field" + equalSQL
 	switch r.Operator() {
 	case selection.Equals, selection.DoubleEquals, selection.In:
-		p.and(probe+" AND t.value"+in(r.ValuesUnsorted())+")", valuesOf(r)...)
+		p.and(probe+" AND t.value"+inSQL(r.ValuesUnsorted())+")", valuesOf(r)...)
 	case selection.NotEquals, selection.NotIn:
-		p.and("NOT "+probe+" AND t.value"+in(r.ValuesUnsorted())+")", valuesOf(r)...)
+		p.and("NOT "+probe+" AND t.value"+inSQL(r.ValuesUnsorted())+")", valuesOf(r)...)
 	case selection.Exists:
 		p.and(probe+")", valuesOf(r)...)
 	case selection.DoesNotExist:
@@ -240,7 +249,8 @@ func valuesOf(r labels.Requirement) []any {
 	return args
 }
 
-func in(values []string) string {
+// inSQL returns a comparison with any of values, which are bound as parameters.
+func inSQL(values []string) string {
 	if len(values) == 1 {
 		return equalSQL
 	}

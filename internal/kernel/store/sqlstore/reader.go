@@ -99,7 +99,8 @@ func (r *reader) Claimed(index, value string) (string, error) {
 	}
 	owner, found := "", false
 	err := r.conn.Query(func(row Row) error {
-		owner, found = row.Text(0), true
+		owner = row.Text(0)
+		found = true
 		return nil
 	}, "SELECT owner FROM claims WHERE field = ? AND value = ?", index, value)
 	if err == nil && !found {
@@ -157,20 +158,24 @@ func (r *reader) Scan(table string, s store.Scan) ([]store.Entry, error) {
 	}
 	sql, args := "SELECT id, time, key, data FROM entries WHERE table_name"+equalSQL, []any{table}
 	if s.Key != "" {
-		sql, args = sql+" AND key"+equalSQL, append(args, s.Key)
+		sql += " AND key" + equalSQL
+		args = append(args, s.Key)
 	}
 	if s.After > 0 {
-		sql, args = sql+" AND id > ?", append(args, s.After)
+		sql += " AND id > ?"
+		args = append(args, s.After)
 	}
 	if s.Before > 0 {
-		sql, args = sql+" AND id < ?", append(args, s.Before)
+		sql += " AND id < ?"
+		args = append(args, s.Before)
 	}
 	sql += " ORDER BY id"
 	if s.NewestFirst {
 		sql += " DESC"
 	}
 	if s.Limit > 0 {
-		sql, args = sql+limitSQL, append(args, s.Limit)
+		sql += limitSQL
+		args = append(args, s.Limit)
 	}
 	var entries []store.Entry
 	err := r.conn.Query(func(row Row) error {

@@ -184,13 +184,17 @@ func (db *Store) CatchUp(c Conn, latest func() (int64, error)) error {
 // probeInterval limits the writes with which CheckWrites tests whether a failure has ended.
 const probeInterval = time.Second
 
-// CheckWrites returns the error of the last transaction, unless a later one has written.
+// CheckWrites returns the error of the last failed transaction, or nil if a write has succeeded since.
+// After a failure, it attempts a write of its own at most once per probeInterval.
 func (db *Store) CheckWrites(ctx context.Context) error {
 	if db.writer.failure.Load() == nil {
 		return nil
 	}
 	var err error
-	if last, now := db.probed.Load(), time.Now(); now.Sub(time.Unix(0, last)).Abs() >= probeInterval && db.probed.CompareAndSwap(last, now.UnixNano()) {
+	lastProbe := db.probed.Load()
+	now := time.Now()
+	probeDue := now.Sub(time.Unix(0, lastProbe)).Abs() >= probeInterval
+	if probeDue && db.probed.CompareAndSwap(lastProbe, now.UnixNano()) {
 		err = db.Update(ctx, func(tx store.Tx) error {
 			const name = "system/readiness"
 			return errors.Join(tx.PutBlob(name, []byte("probe")), tx.DeleteBlob(name))

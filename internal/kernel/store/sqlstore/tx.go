@@ -87,7 +87,9 @@ func (t *tx) create(o *store.Object) error {
 		obj.UID = uuid.NewString()
 	}
 	obj.Generation, obj.Revision = 1, t.next
-	obj.CreatedAt, obj.UpdatedAt, obj.DeletionTimestamp = t.now, t.now, nil
+	obj.CreatedAt = t.now
+	obj.UpdatedAt = t.now
+	obj.DeletionTimestamp = nil
 	rec, data := k.newRecord(&obj)
 	stored := storedRecord{record: rec}
 	if stored.id, err = t.insert("objects", "INSERT INTO objects (id, kind, name, data) VALUES (?, ?, ?, ?)", o.Kind, o.Name, data); err != nil {
@@ -126,7 +128,9 @@ func (t *tx) update(o *store.Object) error {
 		return store.ErrConflict
 	}
 	obj := *before.object
-	obj.Labels, obj.Annotations, obj.Finalizers = o.Labels, o.Annotations, o.Finalizers
+	obj.Labels = o.Labels
+	obj.Annotations = o.Annotations
+	obj.Finalizers = o.Finalizers
 	obj.Spec, obj.Status = o.Spec, o.Status
 	switch {
 	case obj.Deleting() && len(obj.Finalizers) == 0:
@@ -135,6 +139,7 @@ func (t *tx) update(o *store.Object) error {
 			return err
 		}
 	case sameContent(&obj, before.object):
+		// A no-op keeps the revision.
 	default:
 		if !bytes.Equal(obj.Spec, before.object.Spec) {
 			obj.Generation++
@@ -172,8 +177,11 @@ func (t *tx) delete(kindName, name string, revision int64) (*store.Object, error
 	if before.object.Deleting() {
 		return before.object, nil
 	}
-	obj, now := *before.object.Clone(), t.now
-	obj.Revision, obj.UpdatedAt, obj.DeletionTimestamp = t.next, now, &now
+	obj := *before.object.Clone()
+	now := t.now
+	obj.Revision = t.next
+	obj.UpdatedAt = now
+	obj.DeletionTimestamp = &now
 	if len(obj.Finalizers) > 0 {
 		err = t.replace(k, before, &obj)
 	} else {
@@ -189,7 +197,8 @@ func (t *tx) replace(k *kind, before storedRecord, obj *store.Object) error {
 		return err
 	}
 	t.rows[objectKey{obj.Kind, obj.Name}] = objectRow{before.id, data}
-	oldTerms, newTerms := before.terms(), rec.terms()
+	oldTerms := before.terms()
+	newTerms := rec.terms()
 	if err := deleteTerms(t.conn, before, without(oldTerms, newTerms)); err != nil {
 		return t.recordErr(err)
 	}
@@ -256,7 +265,7 @@ func (t *tx) finish() (*commit, error) {
 	encoded := encodeChanges(nil, t.changes)
 	err := t.exec("INSERT INTO log (revision, time, changes) VALUES (?, ?, ?)", t.next, t.now.UnixMicro(), encoded)
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("append to the log: %w", err)
 	}
 	return &commit{revision: t.next, changes: t.changes, size: len(encoded) + changeOverhead*len(t.changes)}, nil
 }
@@ -358,8 +367,8 @@ func without(a, b []term) []term {
 }
 
 func sameContent(a, b *store.Object) bool {
-	return maps.Equal(a.Labels, b.Labels) && maps.Equal(a.Annotations, b.Annotations) &&
-		slices.Equal(a.Finalizers, b.Finalizers) && bytes.Equal(a.Spec, b.Spec) && bytes.Equal(a.Status, b.Status)
+	sameMetadata := maps.Equal(a.Labels, b.Labels) && maps.Equal(a.Annotations, b.Annotations) && slices.Equal(a.Finalizers, b.Finalizers)
+	return sameMetadata && bytes.Equal(a.Spec, b.Spec) && bytes.Equal(a.Status, b.Status)
 }
 
 func checkJSON(o *store.Object) error {

@@ -141,7 +141,10 @@ func (w *watcher) snapshot(ctx context.Context) (store.Batch, error) {
 		batch.Revision, batch.Events = r.revision, nil
 		seen := map[objectKey]bool{}
 		for _, q := range w.queries {
-			q.Offset, q.Limit, q.MaxBytes, q.NewestFirst = 0, 0, 0, false
+			q.Offset = 0
+			q.Limit = 0
+			q.MaxBytes = 0
+			q.NewestFirst = false
 			l, err := r.List(q)
 			if err != nil {
 				return err
@@ -192,7 +195,9 @@ func (w *watcher) Ready() (store.Batch, bool) {
 
 // readLog advances the cursor in the log table and adds the matching batches to the backlog.
 func (w *watcher) readLog(ctx context.Context) error {
-	cursor, limit, room := w.cursor, scanLimit, w.db.options.ReadAhead
+	cursor := w.cursor
+	limit := scanLimit
+	room := w.db.options.ReadAhead
 	if room > 0 {
 		limit = readAheadLimit
 	}
@@ -204,7 +209,8 @@ func (w *watcher) readLog(ctx context.Context) error {
 		return r.eachCommit(cursor, limit, oldestFirst, func(c *commit) bool {
 			cursor = c.revision
 			if events := w.events(c.changes); len(events) > 0 {
-				batches, room = append(batches, store.Batch{Revision: c.revision, Events: events}), room-c.size
+				batches = append(batches, store.Batch{Revision: c.revision, Events: events})
+				room -= c.size
 			}
 			return room >= 0
 		})
@@ -222,14 +228,14 @@ func (qs queries) events(changes []change) []store.Event {
 	var events []store.Event
 	for i := range changes {
 		c := &changes[i]
-		was := c.op != created && qs.matches(c.object, c.previousLabels, c.previousTerms)
-		is := c.op != deleted && qs.matches(c.object, c.object.Labels, c.indexTerms)
+		matchedBefore := c.op != created && qs.matches(c.object, c.previousLabels, c.previousTerms)
+		matchesNow := c.op != deleted && qs.matches(c.object, c.object.Labels, c.indexTerms)
 		switch {
-		case was && is:
+		case matchedBefore && matchesNow:
 			events = append(events, store.Event{Type: store.Modified, Object: c.object})
-		case is:
+		case matchesNow:
 			events = append(events, store.Event{Type: store.Added, Object: c.object})
-		case was:
+		case matchedBefore:
 			events = append(events, store.Event{Type: store.Deleted, Object: c.object})
 		}
 	}
@@ -238,16 +244,24 @@ func (qs queries) events(changes []change) []store.Event {
 
 func (qs queries) matches(o *store.Object, set map[string]string, terms []term) bool {
 	for i := range qs {
-		q := &qs[i]
-		if q.Kind == o.Kind &&
-			(q.Name == "" || q.Name == o.Name) &&
-			(q.Prefix == "" || strings.HasPrefix(o.Name, q.Prefix)) &&
-			(q.Selector == nil || q.Selector.Matches(labels.Set(set))) &&
-			(q.Index == "" || slices.Contains(terms, term{indexField(q.Index), q.Value})) {
+		if queryMatches(&qs[i], o, set, terms) {
 			return true
 		}
 	}
 	return false
+}
+
+// queryMatches reports whether q selects o when o has the given labels and index terms.
+func queryMatches(q *store.Query, o *store.Object, set labels.Set, terms []term) bool {
+	switch {
+	case q.Kind != o.Kind, !strings.HasPrefix(o.Name, q.Prefix):
+		return false
+	case q.Name != "" && q.Name != o.Name:
+		return false
+	case q.Selector != nil && !q.Selector.Matches(set):
+		return false
+	}
+	return q.Index == "" || slices.Contains(terms, term{indexField(q.Index), q.Value})
 }
 
 // Changes implements [store.Reader].

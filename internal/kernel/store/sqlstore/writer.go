@@ -31,9 +31,9 @@ type request struct {
 	f    func(*tx) error
 	err  error
 	done chan struct{}
-	// taken is set by the writer when it first runs f, or by a caller that stops waiting. started
-	// records the former.
-	taken   atomic.Bool
+	// taken is set by whichever comes first: the writer, to run f, or the caller, to stop waiting.
+	taken atomic.Bool
+	// started is set if the writer came first.
 	started bool
 }
 
@@ -53,7 +53,7 @@ type writer struct {
 	stopped chan struct{}
 	// current is the request whose callback is running, if any.
 	current *request
-	// failure is the error of the last transaction, unless a later one has written.
+	// failure is the error of the last failed transaction. A successful write clears it.
 	failure atomic.Pointer[error]
 }
 
@@ -216,7 +216,9 @@ func (w *writer) tryCommit(batch []*request) (commits []*commit, n int, err erro
 				return err
 			}
 			if commit != nil {
-				commits, head.Revision, size = append(commits, commit), commit.revision, size+commit.size
+				commits = append(commits, commit)
+				head.Revision = commit.revision
+				size += commit.size
 			}
 		}
 		return nil
@@ -239,7 +241,7 @@ func (w *writer) synchronize(c Conn, head *Head) error {
 	if head.Layout != w.layout {
 		stale, err := w.kinds.stale(c)
 		if err != nil {
-			return err
+			return fmt.Errorf("read kind versions: %w", err)
 		}
 		// Writes would leave the new indexes incomplete, and may be based on reads of removed ones.
 		if len(stale) > 0 {
@@ -254,14 +256,18 @@ func (w *writer) synchronize(c Conn, head *Head) error {
 // The callback's error is stored in r.err. The returned error is a database error, which aborts the
 // whole transaction.
 func (w *writer) runRequest(conn WriteConn, rows rowCache, r *request, revision int64) (*commit, error) {
-	if r.err = r.ctx.Err(); r.err != nil {
+	r.err = r.ctx.Err()
+	if r.err != nil {
 		return nil, nil
 	}
-	if r.started = r.started || r.taken.CompareAndSwap(false, true); !r.started {
-		return nil, nil
+	if !r.started {
+		r.started = r.taken.CompareAndSwap(false, true)
+	}
+	if !r.started {
+		return nil, nil // The caller has stopped waiting.
 	}
 	if err := conn.Savepoint(); err != nil {
-		return nil, err
+		return nil, fmt.Errorf("create savepoint: %w", err)
 	}
 	t := &tx{
 		reader: reader{conn: conn, kinds: w.kinds, revision: revision, rows: rows},

@@ -206,7 +206,8 @@ func countOf(r store.Reader, writer int) (int, error) {
 	}
 	last := ""
 	for i, row := range rows {
-		if last = strconv.Itoa(i + 1); string(row.Data) != last {
+		last = strconv.Itoa(i + 1)
+		if string(row.Data) != last {
 			return 0, fmt.Errorf("writer %d: journal row %d is %s", writer, i+1, row.Data)
 		}
 	}

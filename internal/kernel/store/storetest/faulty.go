@@ -36,7 +36,8 @@ func (m *FaultyStore) Update(ctx context.Context, f func(store.Tx) error) error 
 		return fmt.Errorf("write: %w", store.ErrFull)
 	}
 	if m.Writes > 0 {
-		if m.Writes--; m.Writes == 0 {
+		m.Writes--
+		if m.Writes == 0 {
 			m.Dead = true
 			if !m.Durable {
 				return ErrCrashed

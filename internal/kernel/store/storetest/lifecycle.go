@@ -152,7 +152,11 @@ func testLifecycle(t *testing.T, b Backend) {
 			wait.Receive(t, "a transaction starts", running)
 			go func() { closed <- f.Close() }()
 			close(proceed)
-			if err := errors.Join(wait.Receive(t, "Update returns", updated), wait.Receive(t, "View returns", viewed), wait.Receive(t, "Close returns", closed)); err != nil {
+			if err := errors.Join(
+				wait.Receive(t, "Update returns", updated),
+				wait.Receive(t, "View returns", viewed),
+				wait.Receive(t, "Close returns", closed),
+			); err != nil {
 				t.Error(err)
 			}
 			f.open()

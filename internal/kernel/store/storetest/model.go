@@ -43,11 +43,17 @@ func (s state) selected(queries []store.Query) state {
 }
 
 func selects(q store.Query, o *store.Object) bool {
-	return q.Kind == o.Kind &&
-		(q.Name == "" || q.Name == o.Name) &&
-		strings.HasPrefix(o.Name, q.Prefix) &&
-		(q.Selector == nil || q.Selector.Matches(labels.Set(o.Labels))) &&
-		(q.Index == "" || q.Index == "owner" && slices.Contains(owners(o), q.Value))
+	switch {
+	case q.Kind != o.Kind, !strings.HasPrefix(o.Name, q.Prefix):
+		return false
+	case q.Name != "" && q.Name != o.Name:
+		return false
+	case q.Selector != nil && !q.Selector.Matches(labels.Set(o.Labels)):
+		return false
+	case q.Index == "":
+		return true
+	}
+	return q.Index == "owner" && slices.Contains(owners(o), q.Value)
 }
 
 // event is a comparable form of [store.Event]. A deletion has only a UID.

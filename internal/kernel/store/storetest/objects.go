@@ -20,7 +20,8 @@ func testObjects(t *testing.T, b Backend) {
 			o.Finalizers = []string{"teardown"}
 			o.Status = json.RawMessage(`{"stage":"running"}`)
 			f.create(o)
-			if o.UID == "" || o.Generation != 1 || o.Revision != f.revision() || o.CreatedAt.Before(before) || !o.UpdatedAt.Equal(o.CreatedAt) {
+			hasTimes := !o.CreatedAt.Before(before) && o.UpdatedAt.Equal(o.CreatedAt)
+			if o.UID == "" || o.Generation != 1 || o.Revision != f.revision() || !hasTimes {
 				t.Errorf("Create did not set all metadata: %+v", o)
 			}
 			if diff := cmp.Diff(o, f.get("machine", "m")); diff != "" {

@@ -283,7 +283,8 @@ func testWatches(t *testing.T, b Backend) {
 			w := f.watch(store.Oldest, store.Query{Kind: "tenant"})
 			for i := range 4 {
 				batch := f.next(w)
-				if expect(t, summarize(batch), fmt.Sprint("ADDED t-", i)); batch.Initial {
+				expect(t, summarize(batch), fmt.Sprint("ADDED t-", i))
+				if batch.Initial {
 					t.Error("a change is marked Initial")
 				}
 			}
@@ -378,7 +379,9 @@ func testCompaction(t *testing.T, b Backend) {
 					}
 					f.view(func(r store.Reader) error {
 						batches, err := r.Changes(revision, 100, store.Query{Kind: "tenant"})
-						if gone := errors.Is(err, store.ErrCompacted); gone != (i < 14) || !gone && len(batches) != 19-i {
+						gone := errors.Is(err, store.ErrCompacted)
+						wrongCount := !gone && len(batches) != 19-i
+						if gone != (i < 14) || wrongCount {
 							t.Errorf("changes after entry %d of 20, 5 kept: %d, %v", i, len(batches), err)
 						}
 						all, err := r.Changes(0, 100, store.Query{Kind: "tenant"})
