@@ -87,6 +87,10 @@ func (st Storage) openStore(ctx context.Context, kinds []store.Kind, logger *slo
 	if st.DatabaseURL == "" {
 		return st.Data.openStore(ctx, kinds, logger)
 	}
+	// A replica does not read an SQLite database, but it would use the other files beside it.
+	if err := st.Data.CheckVersion(); err != nil {
+		return nil, err
+	}
 	s, err := postgres.Open(ctx, st.DatabaseURL, sqlstore.Options{Kinds: kinds, Logger: logger})
 	if err != nil {
 		return nil, fmt.Errorf("--database-url: %w", err)

@@ -87,6 +87,9 @@ func TestUnsupportedDirectoryIsLeftUntouched(t *testing.T) {
 				config.Data = dir
 				errs := openWithEachCommand(t, config)
 				errs["dev"] = sandbox.Run(t.Context(), sandbox.Config{Server: config, Machines: 1, MachineTiming: "fast"}, io.Discard)
+				config.DatabaseURL = "postgres://127.0.0.1:1/unreachable"
+				config.RootKey = strings.Repeat("ab", 32)
+				errs["server with PostgreSQL"] = server.Run(t.Context(), config, nil)
 				for command, err := range errs {
 					for _, want := range []string{string(dir), fmt.Sprint("found schema version ", version), advice} {
 						if !errors.Is(err, store.ErrVersion) || !strings.Contains(err.Error(), want) {
