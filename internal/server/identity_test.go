@@ -5,6 +5,7 @@ import (
 	"testing"
 
 	"freehold.dev/freehold/internal/server/servertest"
+	"freehold.dev/freehold/internal/testkit/apitest"
 )
 
 func TestIdentityRoutesProtectCredentials(t *testing.T) {
@@ -39,7 +40,11 @@ func TestIdentityRoutesProtectCredentials(t *testing.T) {
 		{"POST", "auth/logout?dryRun=true", "", 400},
 		{"GET", "audit", "", 200},
 	} {
-		resp := s.RawClient(t, session.Token).Do(tt.method, "/api/v1/"+tt.path, tt.body)
+		contentType := "application/json"
+		if tt.method == "PATCH" {
+			contentType = apitest.MergePatch
+		}
+		resp := s.RawClient(t, session.Token).Do(tt.method, "/api/v1/"+tt.path, tt.body, "Content-Type", contentType)
 		if resp.Status != tt.status {
 			t.Errorf("%s: status %d, want %d: %s", resp.Request, resp.Status, tt.status, resp.Body)
 		}
