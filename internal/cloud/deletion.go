@@ -1,15 +1,6 @@
 package cloud
 
-import (
-	"errors"
-	"fmt"
-
-	cloudv1 "freehold.dev/freehold/api/cloud"
-)
-
-// ErrRefused is wrapped by errors for operations that the current state does not allow. The message
-// gives the reason and the remedy.
-var ErrRefused = errors.New("refused")
+import cloudv1 "freehold.dev/freehold/api/cloud"
 
 // CheckNodeGroupDeletion returns [ErrRefused] if deleting g would leave workers without a control
 // plane. others are the tenant's other node groups, and workers is its number of worker machines.
@@ -29,13 +20,13 @@ func CheckNodeGroupDeletion(g *NodeGroup, tenant *Tenant, others []*NodeGroup, w
 	_, name := SplitName(g.Name)
 	switch {
 	case workerGroup != "":
-		return fmt.Errorf("%w: %q is the last control-plane node group of tenant %q, and worker node group %q depends on it; "+
+		return Refusedf("%q is the last control-plane node group of tenant %q, and worker node group %q depends on it; "+
 			"delete the workers first, or delete the tenant",
-			ErrRefused, name, tenant.Name, workerGroup)
+			name, tenant.Name, workerGroup)
 	case workers > 0:
-		return fmt.Errorf("%w: %q is the last control-plane node group of tenant %q, and %d of its workers are still being removed; "+
+		return Refusedf("%q is the last control-plane node group of tenant %q, and %d of its workers are still being removed; "+
 			"wait for them, or delete the tenant",
-			ErrRefused, name, tenant.Name, workers)
+			name, tenant.Name, workers)
 	}
 	return nil
 }
@@ -55,9 +46,9 @@ func CheckMachineDeletion(m *Machine, tenant *Tenant, siblings []*Machine) error
 			return nil
 		}
 	}
-	return fmt.Errorf("%w: machine %s is the only control-plane machine of tenant %q, so deleting it would lose the cluster's data; "+
+	return Refusedf("machine %s is the only control-plane machine of tenant %q, so deleting it would lose the cluster's data; "+
 		"scale the node group up first, or delete the tenant; if the machine is lost, first %s",
-		ErrRefused, m.Name, tenant.Name, RestoreRemedy(tenant.Name))
+		m.Name, tenant.Name, RestoreRemedy(tenant.Name))
 }
 
 // KeepsCluster reports whether t was deleted with the request to leave its cluster running.

@@ -1,7 +1,6 @@
 package cloud
 
 import (
-	"fmt"
 	"time"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
@@ -20,11 +19,11 @@ func NewRestart(m *Machine, id string, now time.Time) *cloudv1.Restart {
 func CheckRestart(m *Machine) error {
 	switch {
 	case m.Deleting() || m.Status.Stage == cloudv1.StageRemoving:
-		return fmt.Errorf("%w: machine %s is being removed", ErrRefused, m.Name)
+		return Refusedf("machine %s is being removed", m.Name)
 	case m.Status.Stage == cloudv1.StageUpdating:
-		return fmt.Errorf("%w: machine %s is being updated; wait for the update to finish", ErrRefused, m.Name)
+		return Refusedf("machine %s is being updated; wait for the update to finish", m.Name)
 	case m.Status.Maintenance || m.Status.Role == "":
-		return fmt.Errorf("%w: machine %s cannot be restarted because it has no configuration yet", ErrRefused, m.Name)
+		return Refusedf("machine %s cannot be restarted because it has no configuration yet", m.Name)
 	}
 	return nil
 }

@@ -83,10 +83,10 @@ func (c ConfigPatchChange) CheckDeletion(rules Rules) error {
 	unchanged := c
 	unchanged.New = c.Old
 	if err := c.checkConfigs(rules); err != nil && unchanged.checkConfigs(rules) == nil {
-		return fmt.Errorf("%w: other patches depend on config patch %q; without it: %w", ErrRefused, name, err)
+		return Refusedf("other patches depend on config patch %q; without it: %w", name, err)
 	}
 	if err := c.checkSettings(rules); err != nil {
-		return fmt.Errorf("%w: config patch %q is needed: %w", ErrRefused, name, err)
+		return Refusedf("config patch %q is needed: %w", name, err)
 	}
 	return nil
 }

@@ -5,7 +5,6 @@ package api
 import (
 	"context"
 	"errors"
-	"strings"
 	"time"
 
 	"k8s.io/apimachinery/pkg/util/validation/field"
@@ -83,7 +82,7 @@ func Register(a *rest.API, config Config) {
 // ConflictIfRefused converts [cloud.ErrRefused] to a 409 response and returns other errors as is.
 func ConflictIfRefused(err error) error {
 	if errors.Is(err, cloud.ErrRefused) {
-		return rest.Conflict("%s", strings.TrimPrefix(err.Error(), cloud.ErrRefused.Error()+": "))
+		return rest.Conflict("%s", err)
 	}
 	return err
 }

@@ -2,7 +2,6 @@ package apply
 
 import (
 	"context"
-	"fmt"
 	"strings"
 	"time"
 
@@ -37,11 +36,6 @@ func configDigest(digest string) string {
 	return config
 }
 
-// refusedf returns an error that wraps cloud.ErrRefused.
-func refusedf(format string, args ...any) error {
-	return fmt.Errorf("%w: %s", cloud.ErrRefused, fmt.Sprintf(format, args...))
-}
-
 // Approve approves the tenant's blocked plan on behalf of user by, and wakes the tenant. It returns
 // store.ErrNotFound if the tenant does not exist, and cloud.ErrRefused if plan is not the currently
 // blocked plan.
@@ -51,11 +45,11 @@ func (s *Service) Approve(ctx context.Context, tenant, plan, by string) (*cloudv
 		last := rec.Last
 		switch {
 		case rec.Run != nil:
-			return refusedf("an apply is running for tenant %q: wait for it to finish", tenant)
+			return cloud.Refusedf("an apply is running for tenant %q: wait for it to finish", tenant)
 		case last == nil || len(last.Blocked) == 0:
-			return refusedf("tenant %q has no plan awaiting approval", tenant)
+			return cloud.Refusedf("tenant %q has no plan awaiting approval", tenant)
 		case last.Plan != plan:
-			return refusedf("plan %q is not awaiting approval: the blocked plan is %s, which would destroy %s", plan, last.Plan, strings.Join(last.Blocked, ", "))
+			return cloud.Refusedf("plan %q is not awaiting approval: the blocked plan is %s, which would destroy %s", plan, last.Plan, strings.Join(last.Blocked, ", "))
 		}
 		if !rec.Approves(plan) {
 			rec.Approval = &cloudv1.Approval{Plan: plan, By: by, At: s.Now().UTC()}
@@ -97,9 +91,9 @@ func (s *Service) Cancel(ctx context.Context, tenant, id, by string) (*cloudv1.A
 		}
 		switch {
 		case digest == "":
-			return refusedf("apply %s has already finished: %s", id, a.Result)
+			return cloud.Refusedf("apply %s has already finished: %s", id, a.Result)
 		case destroy:
-			return refusedf("apply %s is destroying a deleted tenant and cannot be canceled", id)
+			return cloud.Refusedf("apply %s is destroying a deleted tenant and cannot be canceled", id)
 		}
 		rec.Hold = &Hold{Config: configDigest(digest), Run: id, By: by, At: s.Now().UTC()}
 		uid = rec.UID
@@ -126,7 +120,7 @@ func (s *Service) updateAudited(ctx context.Context, tenant, by, action string, 
 			return err
 		}
 		if t.Deleting() {
-			return refusedf("tenant %q is being deleted", tenant)
+			return cloud.Refusedf("tenant %q is being deleted", tenant)
 		}
 		rec, err := ReadRecord(tx, t.UID)
 		if err != nil {

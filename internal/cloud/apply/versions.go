@@ -8,6 +8,7 @@ import (
 	"strings"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/tofu"
 	"freehold.dev/freehold/internal/kernel/store"
 )
@@ -92,7 +93,7 @@ func (s *Service) RestoreState(ctx context.Context, spec Spec, version int64, by
 		return nil, err
 	}
 	if before.State != nil && before.State.Version == version && !before.State.Deleted {
-		return nil, refusedf("state version %d is already current", version)
+		return nil, cloud.Refusedf("state version %d is already current", version)
 	}
 	body, err := s.StateVersion(ctx, spec.Tenant, version)
 	if err != nil {
@@ -104,14 +105,14 @@ func (s *Service) RestoreState(ctx context.Context, spec Spec, version int64, by
 	}
 	destructive := func(c cloudv1.PlanChange) bool { return c.Action != "create" && c.Action != "update" }
 	if destroyed := result.describe(destructive); len(destroyed) > 0 {
-		return nil, refusedf("cannot restore state version %d: the next apply would destroy %s", version, strings.Join(destroyed, ", "))
+		return nil, cloud.Refusedf("cannot restore state version %d: the next apply would destroy %s", version, strings.Join(destroyed, ", "))
 	}
 	projected, err := s.pull(ctx, readGrant{spec.UID, version})
 	if err != nil {
 		return nil, err
 	}
 	if err := s.acquire(spec.UID, spec.Tenant, true); err != nil {
-		return nil, refusedf("an apply is running for tenant %q: wait for it to finish", spec.Tenant)
+		return nil, cloud.Refusedf("an apply is running for tenant %q: wait for it to finish", spec.Tenant)
 	}
 	defer s.release(spec.UID)
 	env, err := tofu.ReadEnvelope(body)
@@ -121,7 +122,7 @@ func (s *Service) RestoreState(ctx context.Context, spec Spec, version int64, by
 	var next *StateInfo
 	err = s.updateAudited(ctx, spec.Tenant, by, "restore-state", map[string]any{"version": version}, func(tx store.Tx, rec *Record) error {
 		if rec.Run != nil || rec.State == nil || before.State == nil || rec.State.Version != before.State.Version {
-			return refusedf("the state of tenant %q changed during the restore: review it and try again", spec.Tenant)
+			return cloud.Refusedf("the state of tenant %q changed during the restore: review it and try again", spec.Tenant)
 		}
 		next = &StateInfo{
 			Version: rec.State.Version + 1, Serial: env.Serial, Lineage: env.Lineage, MD5: tofu.ContentMD5(body),

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"fmt"
 	"reflect"
 	"sync"
 	"time"
@@ -155,7 +154,7 @@ func (r *tenantReconciler) nextRun(ctx context.Context, tenant string) (apply.Sp
 		return apply.Spec{}, err
 	}
 	if s.Tenant.Deleting() {
-		return apply.Spec{}, fmt.Errorf("%w: tenant %q is being deleted", cloud.ErrRefused, tenant)
+		return apply.Spec{}, cloud.Refusedf("tenant %q is being deleted", tenant)
 	}
 	for i := range s.Removals.Entries {
 		s.Removals.Entries[i].Destroyable = true // Plan as if every removal had been prepared.

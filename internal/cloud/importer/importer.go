@@ -7,7 +7,6 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"fmt"
 	"slices"
 	"time"
 
@@ -44,10 +43,6 @@ type Importer struct {
 
 var errRollback = errors.New("dry run")
 
-func refused(format string, args ...any) error {
-	return fmt.Errorf("%w: %s", cloud.ErrRefused, fmt.Sprintf(format, args...))
-}
-
 // Import creates the named tenant or, in a dry run, only checks that it could. It returns a
 // validation problem for a bad request, and [cloud.ErrRefused] if the cluster cannot be imported.
 func (im *Importer) Import(ctx context.Context, name string, req cloudv1.ImportRequest, dryRun bool) (*Plan, error) {
@@ -71,7 +66,7 @@ func (im *Importer) Import(ctx context.Context, name string, req cloudv1.ImportR
 	}
 	p.Warnings = slices.Concat(s.warnings, p.Warnings)
 	if errs := (cloud.TenantChange{New: p.Tenant, Groups: p.Groups, Patches: p.Patches}).Validate(im.Rules); len(errs) > 0 {
-		return nil, refused("the cluster would not be a valid tenant: %v", errs.ToAggregate())
+		return nil, cloud.Refusedf("the cluster would not be a valid tenant: %v", errs.ToAggregate())
 	}
 	if !p.Tenant.Spec.Paused {
 		p.pauseForReboots(ctx, s)
@@ -143,9 +138,9 @@ func checkName(r store.Reader, name string) error {
 		case err != nil:
 			return err
 		case len(list.Objects) > 0 && i == 0:
-			return refused("tenant %q already exists; choose another name", name)
+			return cloud.Refusedf("tenant %q already exists; choose another name", name)
 		case len(list.Objects) > 0:
-			return refused("objects of an earlier tenant %q still exist; choose another name", name)
+			return cloud.Refusedf("objects of an earlier tenant %q still exist; choose another name", name)
 		}
 	}
 	return nil
@@ -194,17 +189,17 @@ func (m *Machine) checkAvailable(r store.Reader, registered []*cloud.Machine) er
 		}
 		switch tenant := o.Labels[cloudv1.LabelTenant]; {
 		case tenant != "" && (sameBoot || o.Status.ConfigDigest == m.Status.ConfigDigest):
-			return refused("this cluster is already managed as tenant %q", tenant)
+			return cloud.Refusedf("this cluster is already managed as tenant %q", tenant)
 		case tenant != "":
-			return refused("%s is machine %s of tenant %q; remove it from that tenant first", m.node, o.Name, tenant)
+			return cloud.Refusedf("%s is machine %s of tenant %q; remove it from that tenant first", m.node, o.Name, tenant)
 		case o.Deleting():
-			return refused("%s is machine %s, which is being deleted", m.node, o.Name)
+			return cloud.Refusedf("%s is machine %s, which is being deleted", m.node, o.Name)
 		}
 	}
 	groups, _, err := cloud.NodeGroups.List(r, store.Query{Index: "address", Value: m.node.address.String()})
 	if err == nil && len(groups) > 0 {
 		tenant, group := cloud.SplitName(groups[0].Name)
-		return refused("%s is listed in node group %q of tenant %q; remove it there first", m.node, group, tenant)
+		return cloud.Refusedf("%s is listed in node group %q of tenant %q; remove it there first", m.node, group, tenant)
 	}
 	return err
 }
@@ -242,7 +237,7 @@ func (m *Machine) bind(tx store.Tx, registered []*cloud.Machine) error {
 		return err
 	}
 	if cloud.Assigned(old) {
-		return refused("%s and another machine of the cluster both match the registered machine %s; delete that first", m.node, old.Name)
+		return cloud.Refusedf("%s and another machine of the cluster both match the registered machine %s; delete that first", m.node, old.Name)
 	}
 	old.Labels = labels.Merge(old.Labels, m.Labels)
 	old.Annotations = labels.Merge(old.Annotations, m.Annotations)

@@ -101,7 +101,7 @@ func tenantOf(name string, nodes []*node) (*cloud.Tenant, error) {
 	spec.DiskEncryption = cloudv1.DiskEncryptionNone // Patches keep the encryption that machines have.
 	for _, n := range nodes {
 		if err := talos.CheckTalosVersion(n.TalosVersion); err != nil {
-			return nil, refused("%s: %v", n, err)
+			return nil, cloud.Refusedf("%s: %v", n, err)
 		}
 		if spec.TalosVersion == "" || talos.Older(spec.TalosVersion, n.TalosVersion) {
 			spec.TalosVersion = n.TalosVersion
@@ -111,14 +111,14 @@ func tenantOf(name string, nodes []*node) (*cloud.Tenant, error) {
 		}
 		version := talos.VersionOf(n.tree.text("cluster.apiServer.image"))
 		if talos.CheckKubernetesVersion(version) != nil {
-			return nil, refused("%s has no cluster.apiServer.image whose tag is the Kubernetes version; set it first", n)
+			return nil, cloud.Refusedf("%s has no cluster.apiServer.image whose tag is the Kubernetes version; set it first", n)
 		}
 		if spec.KubernetesVersion == "" || talos.Older(spec.KubernetesVersion, version) {
 			spec.KubernetesVersion = version
 		}
 	}
 	if err := talos.CheckVersions(spec.TalosVersion, spec.KubernetesVersion); err != nil {
-		return nil, refused("%v", err)
+		return nil, cloud.Refusedf("%v", err)
 	}
 	c := nodes[0].config.Cluster()
 	endpoint := strings.TrimSuffix(c.Endpoint().String(), "/")
@@ -155,7 +155,7 @@ func (p *Plan) generate(g *cloud.NodeGroup, patches []string) (text []byte, t tr
 		text, err = talos.Patch(text, patches)
 	}
 	if err != nil {
-		return nil, nil, refused("cannot reproduce the %s configuration: %v", cloud.GroupRole(g), err)
+		return nil, nil, cloud.Refusedf("cannot reproduce the %s configuration: %v", cloud.GroupRole(g), err)
 	}
 	t, err = parseTree(text)
 	return text, t, err
@@ -321,7 +321,7 @@ func (p *Plan) finish(m *Machine, prefix string) error {
 	spec := p.Tenant.Spec
 	policy, err := talos.InstallPolicyOf(p.Tenant, p.Patches, m.group)
 	if err != nil {
-		return refused("cannot reproduce the configuration of %s: %v", n, err)
+		return cloud.Refusedf("cannot reproduce the configuration of %s: %v", n, err)
 	}
 	_, have, err := p.generate(m.group, policy.Patches(m.Machine))
 	if err != nil {

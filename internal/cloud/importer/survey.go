@@ -18,6 +18,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/kubeprobe"
 	"freehold.dev/freehold/internal/cloud/talos"
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
@@ -76,7 +77,7 @@ func (n *node) secrets() (*talos.Secrets, error) {
 	}
 	s, err := talos.FromBundle(bundle)
 	if err != nil {
-		return nil, refused("the configuration of %s: %v", n, err)
+		return nil, cloud.Refusedf("the configuration of %s: %v", n, err)
 	}
 	return s, nil
 }
@@ -107,20 +108,20 @@ func (s *survey) run(ctx context.Context, explicit, hints []string) error {
 			n.explicit = i < len(explicit)
 			s.add(n)
 		case i < len(explicit):
-			return refused("%v", errs[i])
+			return cloud.Refusedf("%v", errs[i])
 		default:
 			unreachable = append(unreachable, errs[i].Error())
 		}
 	}
 	if len(s.nodes) == 0 {
-		return refused("no machine in the talosconfig responds: %s", strings.Join(unreachable, "; "))
+		return cloud.Refusedf("no machine in the talosconfig responds: %s", strings.Join(unreachable, "; "))
 	}
 	complete, err := s.addListedMembers(ctx)
 	switch {
 	case err != nil:
 		return err
 	case !complete && len(unreachable) > 0:
-		return refused("%s", strings.Join(unreachable, "; "))
+		return cloud.Refusedf("%s", strings.Join(unreachable, "; "))
 	case !complete:
 		s.warnings = append(s.warnings, "neither Kubernetes nor cluster discovery lists the workers, so only those in the talosconfig or the request were found")
 	}
@@ -132,10 +133,10 @@ func (s *survey) run(ctx context.Context, explicit, hints []string) error {
 	})
 	for _, n := range s.nodes {
 		if n.atVirtualIP() {
-			return refused("%s was reached only at a virtual IP; add its own address to the nodes", n)
+			return cloud.Refusedf("%s was reached only at a virtual IP; add its own address to the nodes", n)
 		}
 		if first := s.nodes[0]; n.config.Cluster().ID() != first.config.Cluster().ID() {
-			return refused("%s and %s belong to different clusters", first, n)
+			return cloud.Refusedf("%s and %s belong to different clusters", first, n)
 		}
 	}
 	return nil
@@ -196,7 +197,7 @@ func (s *survey) etcdMembers(ctx context.Context) (members []member, via *node, 
 			return members, n, nil
 		}
 	}
-	return nil, nil, refused("the cluster must be bootstrapped and etcd must have quorum: %v", cmp.Or(err, errors.New("etcd has no members")))
+	return nil, nil, cloud.Refusedf("the cluster must be bootstrapped and etcd must have quorum: %v", cmp.Or(err, errors.New("etcd has no members")))
 }
 
 // kubernetesNodes returns the cluster's Talos Nodes, or nil if the Kubernetes API is unavailable.
@@ -268,7 +269,7 @@ func (s *survey) resolve(ctx context.Context, members []member) error {
 		if len(named) > 0 {
 			return nil, nil
 		}
-		return nil, refused("cannot read cluster member %s: %v; start it, add a reachable address to the nodes or, if it is gone, %s",
+		return nil, cloud.Refusedf("cannot read cluster member %s: %v; start it, add a reachable address to the nodes or, if it is gone, %s",
 			m.name, cmp.Or(cause, errors.New("it has no address of its own")), m.remedy)
 	})
 	for _, n := range nodes {

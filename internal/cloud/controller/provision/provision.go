@@ -105,10 +105,10 @@ func (p *Provisioner) begin(ctx context.Context, spec apply.Spec) (decision, err
 func (p *Provisioner) Spec(s *cluster.Snapshot) (apply.Spec, error) {
 	cfg, err := p.render(s, nil)
 	if err != nil {
-		return apply.Spec{}, fmt.Errorf("%w: %w", cloud.ErrRefused, err)
+		return apply.Spec{}, cloud.Refusedf("%w", err)
 	}
 	if cfg.blocker != "" {
-		return apply.Spec{}, fmt.Errorf("%w: tenant %q cannot be planned yet: %s", cloud.ErrRefused, s.Tenant.Name, cfg.blocker)
+		return apply.Spec{}, cloud.Refusedf("tenant %q cannot be planned yet: %s", s.Tenant.Name, cfg.blocker)
 	}
 	return specOf(s, cfg, "plan"), nil
 }
