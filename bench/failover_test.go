@@ -23,7 +23,7 @@ func BenchmarkFailover(b *testing.B) {
 			res, err := s.do(b.Context(), method, "/api/v1/nodes"+path, "application/json", []byte(body), s.client)
 			return err == nil && res.Body.Close() == nil && res.StatusCode/100 == 2
 		}
-		time.AfterFunc(span, func() { _ = leader.cmd.Process.Kill() })
+		time.AfterFunc(span, leader.Kill)
 		acknowledged := 0
 		for succeeds(leader, http.MethodPost, "", fmt.Sprintf(`{"node_id":"n-%d"}`, acknowledged)) {
 			acknowledged++

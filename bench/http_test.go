@@ -1,7 +1,6 @@
 package bench
 
 import (
-	"bufio"
 	"bytes"
 	"crypto/ecdsa"
 	"crypto/elliptic"
@@ -17,7 +16,6 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"strconv"
 	"strings"
@@ -25,64 +23,43 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"freehold.dev/freehold/internal/testkit/apitest"
+	"freehold.dev/freehold/internal/testkit/proctest"
 )
 
-const (
-	benchPassword = "only for a benchmark"
-	// passwordHash is a bcrypt hash of some password.
-	passwordHash = "$2a$12$R9h/cIPz0gi.URNNX3kh2OPST9/PgBkqquzi.Ss7KIUgO2t0jWMUW"
-)
+// passwordHash is a bcrypt hash of some password.
+const passwordHash = "$2a$12$R9h/cIPz0gi.URNNX3kh2OPST9/PgBkqquzi.Ss7KIUgO2t0jWMUW"
 
 // server is a `freehold server` process with TLS, and an administrator's session.
 type server struct {
+	*proctest.Process
 	tb     testing.TB
-	cmd    *exec.Cmd
 	url    string
 	client *http.Client
 	token  string
 }
 
-// startServer starts the binary in $FREEHOLD_BIN with an empty data directory.
+// startServer starts a server with an empty data directory.
 func startServer(tb testing.TB, args ...string) *server {
 	tb.Helper()
-	bin := os.Getenv("FREEHOLD_BIN")
-	if bin == "" {
-		tb.Fatal("FREEHOLD_BIN must be the directory of the binaries to measure; make bench sets it")
-	}
 	dir := diskDir(tb)
 	certFile, keyFile, roots := selfSigned(tb, dir)
 	s := &server{tb: tb, client: &http.Client{Transport: &http.Transport{
 		TLSClientConfig: &tls.Config{RootCAs: roots}, MaxIdleConnsPerHost: writers, MaxConnsPerHost: writers,
 	}}}
-	s.cmd = exec.Command(filepath.Join(bin, "freehold"), "server", "--data", filepath.Join(dir, "data"), "--listen", "127.0.0.1:0",
-		"--tls-cert", certFile, "--tls-key", keyFile, "--log-level", "warn")
-	s.cmd.Args = append(s.cmd.Args, args...)
-	s.cmd.Env = append(os.Environ(), "FREEHOLD_ADMIN_PASSWORD="+benchPassword)
-	s.cmd.Stderr = os.Stderr
-	out, err := s.cmd.StdoutPipe()
-	if err != nil {
-		tb.Fatal(err)
-	}
-	if err := s.cmd.Start(); err != nil {
-		tb.Fatal(err)
-	}
-	tb.Cleanup(func() {
-		_ = s.cmd.Process.Signal(syscall.SIGTERM)
-		_ = s.cmd.Wait()
-	})
-	line, err := bufio.NewReader(out).ReadString('\n')
-	if err != nil {
-		tb.Fatalf("the server is not ready: %v", err)
-	}
-	for word := range strings.FieldsSeq(line) {
-		if url, ok := strings.CutPrefix(word, "api="); ok {
-			s.url = url
-		}
-	}
-	var login struct{ Token string }
-	s.post("/api/v1/auth/login", []byte(`{"username":"admin","password":"`+benchPassword+`"}`), http.StatusOK, &login)
-	s.token = login.Token
+	cmd := proctest.ServerCommand(tb, filepath.Join(dir, "data"), "--tls-cert", certFile, "--tls-key", keyFile, "--log-level", "warn")
+	cmd.Args = append(cmd.Args, args...)
+	cmd.Stderr = os.Stderr
+	s.Process = proctest.NewOwner(tb, syscall.SIGTERM).Start(tb, cmd)
+	s.url = s.ReadyField("api")
+	s.token = s.api().Login("admin", proctest.AdminPassword)
 	return s
+}
+
+// api returns a client for the requests that are not measured.
+func (s *server) api() apitest.Client {
+	return apitest.Client{T: s.tb, URL: s.url, Token: s.token, HTTP: s.client}
 }
 
 func (s *server) post(path string, body []byte, want int, out any) {
@@ -114,7 +91,7 @@ func (s *server) post(path string, body []byte, want int, out any) {
 }
 
 // residentMiB returns the server's resident memory.
-func (s *server) residentMiB() float64 { return memoryMiB(s.tb, s.cmd.Process.Pid, "VmRSS") }
+func (s *server) residentMiB() float64 { return memoryMiB(s.tb, s.PID(), "VmRSS") }
 
 // memoryMiB returns a field of /proc/PID/status.
 func memoryMiB(tb testing.TB, pid int, field string) float64 {
@@ -132,7 +109,7 @@ func memoryMiB(tb testing.TB, pid int, field string) float64 {
 
 // cpuTime returns the server's CPU time, which is less sensitive to load than wall time.
 func (s *server) cpuTime() time.Duration {
-	stat, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", s.cmd.Process.Pid))
+	stat, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", s.PID()))
 	if err != nil {
 		s.tb.Fatal(err)
 	}

@@ -2,19 +2,13 @@ package bench
 
 import (
 	"bytes"
-	"encoding/json"
 	"fmt"
-	"io"
 	"net/http"
-	"os"
-	"os/exec"
-	"path/filepath"
-	"strconv"
 	"sync/atomic"
-	"syscall"
 	"testing"
 	"time"
 
+	"freehold.dev/freehold/internal/testkit/proctest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -45,13 +39,11 @@ func BenchmarkIdleTenants(b *testing.B) {
 			})
 		}
 		wait.Within(b, 5*time.Minute, "the last tenant is reconciled", func() (any, bool) {
-			res, err := s.do(b.Context(), http.MethodGet, fmt.Sprintf("/api/v1/tenants/t-%d", tenants), "", nil, s.client)
+			res, err := s.api().Try(http.MethodGet, fmt.Sprintf("/api/v1/tenants/t-%d", tenants), nil)
 			if err != nil {
 				return err, false
 			}
-			defer res.Body.Close()
-			data, _ := io.ReadAll(res.Body)
-			return string(data), bytes.Contains(data, []byte(`"Applied"`))
+			return string(res.Body), bytes.Contains(res.Body, []byte(`"Applied"`))
 		})
 		<-time.After(20 * time.Second) // Each status write triggers one more, debounced reconcile.
 		// Two minutes include one of the Go runtime's periodic garbage collections.
@@ -72,7 +64,7 @@ func BenchmarkIdleMachines(b *testing.B) {
 	for b.Loop() {
 		s := startServer(b)
 		b.ReportMetric(s.cpuPercent(10*time.Second), "empty-cpu-%")
-		for _, address := range startSimulator(b, tenants*(controlPlanes+workers)) {
+		for _, address := range proctest.StartSimulator(b, tenants*(controlPlanes+workers)).Addresses {
 			s.post("/api/v1/machines", fmt.Appendf(nil, `{"spec":{"managementAddress":%q}}`, address), http.StatusCreated, nil)
 		}
 		for i := range tenants {
@@ -90,40 +82,13 @@ func BenchmarkIdleMachines(b *testing.B) {
 	}
 }
 
-// startSimulator starts n machines, and returns their addresses.
-func startSimulator(tb testing.TB, n int) (addresses []string) {
-	tb.Helper()
-	cmd := exec.Command(filepath.Join(os.Getenv("FREEHOLD_BIN"), "talosim"), "--machines", strconv.Itoa(n), "--timing", "fast", "--control", "127.0.0.1:0")
-	out, err := cmd.StdoutPipe()
-	if err == nil {
-		err = cmd.Start()
-	}
-	if err != nil {
-		tb.Fatal(err)
-	}
-	tb.Cleanup(func() {
-		_ = cmd.Process.Signal(syscall.SIGTERM)
-		_ = cmd.Wait()
-	})
-	var ready struct{ Machines []struct{ Address string } }
-	if err := json.NewDecoder(out).Decode(&ready); err != nil {
-		tb.Fatalf("the simulator is not ready: %v", err)
-	}
-	for _, m := range ready.Machines {
-		addresses = append(addresses, m.Address)
-	}
-	return addresses
-}
-
 func (s *server) untilReady(tenant string) {
 	wait.Within(s.tb, 15*time.Minute, tenant+" is ready", func() (any, bool) {
-		res, err := s.do(s.tb.Context(), http.MethodGet, "/api/v1/tenants/"+tenant, "", nil, s.client)
+		res, err := s.api().Try(http.MethodGet, "/api/v1/tenants/"+tenant, nil)
 		if err != nil {
 			return err, false
 		}
-		defer res.Body.Close()
-		data, _ := io.ReadAll(res.Body)
-		return string(data), bytes.Contains(data, []byte(`"type":"Ready","status":"True"`))
+		return string(res.Body), bytes.Contains(res.Body, []byte(`"type":"Ready","status":"True"`))
 	})
 }
 

@@ -33,7 +33,7 @@ func BenchmarkTenantCreates(b *testing.B) {
 		}
 		s := startServer(b)
 		rate := s.createMany("/api/v1/tenants", paddedTenant)
-		mib := memoryMiB(b, s.cmd.Process.Pid, "RssAnon")
+		mib := memoryMiB(b, s.PID(), "RssAnon")
 		b.ReportMetric(rate, "creates/s")
 		b.ReportMetric(mib, "anon-MiB")
 		if kubernetesRate > 0 {

@@ -6,20 +6,16 @@ import (
 	"fmt"
 	"net/http"
 	"os"
-	"os/exec"
 	"path/filepath"
-	"strings"
 	"testing"
+
+	"freehold.dev/freehold/internal/testkit/proctest"
 )
 
 // run runs freehold and returns its output.
 func run(t *testing.T, args ...string) string {
 	t.Helper()
-	out, err := exec.Command(filepath.Join(bin, "freehold"), args...).CombinedOutput()
-	if err != nil {
-		t.Fatalf("freehold %s: %v\n%s", strings.Join(args, " "), err, out)
-	}
-	return string(out)
+	return proctest.Run(t, proctest.Command(t, "freehold", args...))
 }
 
 // A restored server does not know about machines added after the backup. It must not touch them.
@@ -27,7 +23,7 @@ func TestRestoredServerDestroysNothing(t *testing.T) {
 	t.Parallel()
 	sim := startSim(t, 4)
 	lost := startServer(t, t.TempDir())
-	lost.register(t, sim.addresses)
+	lost.register(t, sim.Addresses)
 	lost.create(t, "prod", 1, 1)
 	lost.untilActive(t, "prod", 2)
 	file := filepath.Join(t.TempDir(), "freehold.backup")
@@ -48,11 +44,11 @@ func TestRestoredServerDestroysNothing(t *testing.T) {
 	if len(before) != 3 {
 		t.Fatalf("machines of the tenant: %+v", before)
 	}
-	lost.kill()
+	lost.Kill()
 
 	dir := filepath.Join(t.TempDir(), "data")
 	run(t, "restore", file, "--data", dir)
-	if out, err := exec.Command(filepath.Join(bin, "freehold"), "restore", file, "--data", dir).CombinedOutput(); err == nil {
+	if out, err := proctest.Command(t, "freehold", "restore", file, "--data", dir).CombinedOutput(); err == nil {
 		t.Errorf("restore into a used directory succeeded: %s", out)
 	}
 	p := startServer(t, dir)

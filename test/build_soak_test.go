@@ -8,6 +8,8 @@ import (
 	"os"
 	"os/exec"
 	"testing"
+
+	"freehold.dev/freehold/internal/testkit/proctest"
 )
 
 func TestClientBuildsForOtherSystems(t *testing.T) {
@@ -15,9 +17,7 @@ func TestClientBuildsForOtherSystems(t *testing.T) {
 		t.Run(system, func(t *testing.T) {
 			cmd := exec.CommandContext(t.Context(), "go", "build", "../cmd/freehold", "../client/...")
 			cmd.Env = append(os.Environ(), "CGO_ENABLED=0", "GOOS="+system, "GOARCH="+arch)
-			if out, err := cmd.CombinedOutput(); err != nil {
-				t.Fatalf("go build: %v\n%s", err, out)
-			}
+			proctest.Run(t, cmd)
 		})
 	}
 }

@@ -20,7 +20,7 @@ import (
 func (s *simulator) armPowerLosses(t *testing.T) {
 	t.Helper()
 	stages := []string{"installing", "booting", "rebooting", "upgrading", "resetting"}
-	for i, address := range s.addresses {
+	for i, address := range s.Addresses {
 		s.fault(t, address, fmt.Sprintf(`{"kind":"power-loss","stage":%q}`, stages[i%len(stages)]))
 	}
 }

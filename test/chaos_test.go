@@ -17,6 +17,7 @@ import (
 	"testing"
 	"time"
 
+	"freehold.dev/freehold/internal/testkit/proctest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -30,7 +31,7 @@ func testChaos(t *testing.T, tenants, rounds, crashes int) {
 	}
 	sim := startSim(t, 8*tenants)
 	p := startServer(t, t.TempDir(), "--unreachable-after", "2s")
-	p.register(t, sim.addresses)
+	p.register(t, sim.Addresses)
 	wait.Until(t, "all machines are connected", func() (string, bool) {
 		for _, m := range p.want(http.StatusOK, "GET", "/api/v1/machines?limit=500", "").items() {
 			if !m.bool("spec.connected") {
@@ -185,7 +186,7 @@ func (p *server) metric(t *testing.T, name string) float64 {
 			return f
 		}
 	}
-	t.Fatalf("no metric %s in %s", name, tail(string(data), 2000))
+	t.Fatalf("no metric %s in %s", name, proctest.Tail(string(data), 2000))
 	return 0
 }
 
@@ -225,7 +226,7 @@ func (w *chaosEnv) breakMachines(rng *rand.Rand, ended *atomic.Bool) {
 		}
 		pause(w.t, time.Duration(rng.Int64N(int64(300*time.Millisecond))))
 	}
-	for _, a := range w.sim.addresses {
+	for _, a := range w.sim.Addresses {
 		heal(a)
 	}
 }
@@ -244,8 +245,8 @@ type change struct{ method, path, requestID string }
 
 func newUser(t *testing.T, p *server, w *chaosEnv, name string, rng *rand.Rand) *user {
 	t.Helper()
-	p.want(http.StatusCreated, "POST", "/api/v1/users", fmt.Sprintf(`{"metadata":{"name":%q},"spec":{"role":"edit","password":%q}}`, name, adminPassword))
-	login := p.want(http.StatusOK, "POST", "/api/v1/auth/login", fmt.Sprintf(`{"username":%q,"password":%q}`, name, adminPassword))
+	p.want(http.StatusCreated, "POST", "/api/v1/users", fmt.Sprintf(`{"metadata":{"name":%q},"spec":{"role":"edit","password":%q}}`, name, proctest.AdminPassword))
+	login := p.want(http.StatusOK, "POST", "/api/v1/auth/login", fmt.Sprintf(`{"username":%q,"password":%q}`, name, proctest.AdminPassword))
 	return &user{chaosEnv: w, name: name, token: login.str("token"), client: p.client, rng: rng}
 }
 

@@ -20,7 +20,7 @@ func testRandomKills(t *testing.T, kills int) {
 	rng := rand.New(rand.NewPCG(seed, 0))
 	sim := startSim(t, 8)
 	p := startServer(t, t.TempDir())
-	p.register(t, sim.addresses)
+	p.register(t, sim.Addresses)
 	crash := func(limit time.Duration) {
 		pause(t, time.Duration(rng.Int64N(int64(limit))))
 		assertOneTofuPerTenant(t, p.dir)

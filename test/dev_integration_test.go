@@ -15,7 +15,7 @@ func TestSandboxPersistsState(t *testing.T) {
 	s.cli(t, "create", "tenant", "prod", "--control-planes", "1", "--workers", "1", "--wait", "--timeout", "2m")
 	before := s.cli(t, "get", "machines", "-t", "prod", "-o", "name")
 
-	if code := s.stop(); code != 0 {
+	if code := s.Terminate(); code != 0 {
 		t.Errorf("stopped with exit code %d", code)
 	}
 	s = startSandbox(t, home)
@@ -25,14 +25,14 @@ func TestSandboxPersistsState(t *testing.T) {
 	}
 
 	s.cli(t, "scale", "node-group", "prod-worker", "--count", "2", "-t", "prod")
-	s.kill()
+	s.Kill()
 	s = startSandbox(t, home)
 	s.cli(t, "wait", "tenant/prod", "--for=ready", "--timeout", "2m")
 	s.cli(t, "delete", "tenant", "prod", "--timeout", "2m")
 	if out := s.cli(t, "get", "tenants"); strings.Contains(out, "prod") {
 		t.Errorf("the tenant is still there:\n%s", out)
 	}
-	if code := s.stop(); code != 0 {
+	if code := s.Terminate(); code != 0 {
 		t.Errorf("stopped with exit code %d", code)
 	}
 }

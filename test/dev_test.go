@@ -1,16 +1,15 @@
 package test
 
 import (
-	"os"
-	"os/exec"
 	"path/filepath"
-	"strings"
 	"testing"
+
+	"freehold.dev/freehold/internal/testkit/proctest"
 )
 
 // sandbox is a "freehold dev" process with its own HOME.
 type sandbox struct {
-	*process
+	*proctest.Process
 	home string
 }
 
@@ -18,7 +17,7 @@ func startSandbox(t *testing.T, home string) *sandbox {
 	t.Helper()
 	s := &sandbox{home: home}
 	env := append(s.env(), "FREEHOLD_DATABASE_URL=postgres://127.0.0.1:1/production") // must be ignored
-	s.process = start(t, env, "freehold", "dev", "--data", filepath.Join(home, "data"), "--listen", "127.0.0.1:0",
+	s.Process = start(t, env, "freehold", "dev", "--data", filepath.Join(home, "data"), "--listen", "127.0.0.1:0",
 		"--machines", "3", "--machine-timing", "fast", "--apply-debounce", "100ms")
 	return s
 }
@@ -30,11 +29,7 @@ func (s *sandbox) env() []string {
 // cli runs a client command against the sandbox and requires it to succeed.
 func (s *sandbox) cli(t *testing.T, args ...string) string {
 	t.Helper()
-	cmd := exec.Command(filepath.Join(bin, "freehold"), args...)
-	cmd.Env = append(os.Environ(), s.env()...)
-	out, err := cmd.CombinedOutput()
-	if err != nil {
-		t.Fatalf("freehold %s: %v\n%s", strings.Join(args, " "), err, out)
-	}
-	return string(out)
+	cmd := proctest.Command(t, "freehold", args...)
+	cmd.Env = append(cmd.Env, s.env()...)
+	return proctest.Run(t, cmd)
 }

@@ -19,6 +19,7 @@ import (
 	"testing"
 
 	"freehold.dev/freehold/internal/testkit/pathtest"
+	"freehold.dev/freehold/internal/testkit/proctest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -37,10 +38,10 @@ func copyBinaries(t *testing.T) string {
 	dir := pathtest.TempDir(t)
 	args := []string{"-m", "755", "-t", dir}
 	for _, name := range []string{"freehold", "freehold-agent", "talosim", "terraform-provider-talos"} {
-		args = append(args, filepath.Join(bin, name))
+		args = append(args, proctest.Binary(t, name))
 	}
 	pathtest.Must(t, exec.Command("install", args...).Run(),
-		exec.Command("install", "-m", "755", os.Getenv("FREEHOLD_TOFU"), filepath.Join(dir, "tofu")).Run())
+		exec.Command("install", "-m", "755", proctest.Tool(t, "tofu"), filepath.Join(dir, "tofu")).Run())
 	return dir
 }
 
@@ -91,7 +92,7 @@ func (s *site) command(env []string, argv ...string) *exec.Cmd {
 	cmd := s.Command(argv...)
 	cmd.Env = slices.DeleteFunc(cmd.Env, func(v string) bool { return strings.HasPrefix(v, "FREEHOLD_") || strings.HasPrefix(v, "XDG_") })
 	cmd.Env = append(cmd.Env, "PATH="+s.Rel("bin")+":/usr/bin:/bin", "HOME="+s.Rel("home"), "TMPDIR="+s.Rel("tmp"),
-		"FREEHOLD_NATS_LISTEN=127.0.0.1:0", "FREEHOLD_ADMIN_PASSWORD="+adminPassword)
+		"FREEHOLD_NATS_LISTEN=127.0.0.1:0", "FREEHOLD_ADMIN_PASSWORD="+proctest.AdminPassword)
 	cmd.Env = append(cmd.Env, env...)
 	if os.Geteuid() == 0 {
 		cmd.SysProcAttr = &syscall.SysProcAttr{Credential: &syscall.Credential{Uid: nobody, Gid: nobody}}
@@ -103,21 +104,15 @@ func (s *site) command(env []string, argv ...string) *exec.Cmd {
 func (s *site) run(env []string, argv ...string) string {
 	s.t.Helper()
 	cmd := s.command(env, argv...)
-	cmd.Stdin = strings.NewReader(adminPassword)
-	out, err := cmd.CombinedOutput()
-	if err != nil {
-		s.t.Fatalf("%s: %v\n%s", argv, err, out)
-	}
-	return string(out)
+	cmd.Stdin = strings.NewReader(proctest.AdminPassword)
+	return proctest.Run(s.t, cmd)
 }
 
 // start starts a daemon and waits for its ready line.
-func (s *site) start(env []string, argv ...string) *process {
+func (s *site) start(env []string, argv ...string) *proctest.Process {
 	s.t.Helper()
-	p, first := launchCommand(s.t, s.command(env, argv...))
-	if p.line = wait.Receive(s.t, "the ready line", first); p.line == "" {
-		s.t.Fatalf("%s exited before it was ready", argv)
-	}
+	p := proctest.Start(s.t, s.command(env, argv...))
+	p.ReadyLine()
 	return p
 }
 
@@ -125,9 +120,9 @@ func (s *site) start(env []string, argv ...string) *process {
 func (s *site) serve(name string, env []string, argv ...string) *server {
 	s.t.Helper()
 	env = append(env, "FREEHOLD_LISTEN=127.0.0.1:0", "FREEHOLD_APPLY_DEBOUNCE=100ms", "FREEHOLD_CHANGE_SETTLE=1s")
-	p := &server{dir: s.Abs(name), process: s.start(env, argv...)}
-	if !strings.Contains(p.line, "  data="+p.dir+"  ") {
-		s.t.Fatalf("the ready line does not have the data directory %s: %s", p.dir, p.line)
+	p := &server{dir: s.Abs(name), Process: s.start(env, argv...)}
+	if !strings.Contains(p.ReadyLine(), "  data="+p.dir+"  ") {
+		s.t.Fatalf("the ready line does not have the data directory %s: %s", p.dir, p.ReadyLine())
 	}
 	p.connect(s.t)
 	return p
@@ -184,7 +179,7 @@ func TestEnvironments(t *testing.T) {
 			"--machines", "1", "--machine-timing", "fast", "--apply-debounce", "100ms")
 		s.elsewhere().run(nil, "freehold", "create", "tenant", "prod", "--control-planes", "1", "--workers", "0", "--wait", "--timeout", "2m")
 		s.checkPrivate("rel", "home")
-		dev.stop()
+		dev.Terminate()
 	})
 	t.Run("demo", func(t *testing.T) {
 		t.Parallel()
@@ -200,10 +195,10 @@ func TestEnvironments(t *testing.T) {
 func (s *site) serveProvider() {
 	t := s.t
 	p := s.start([]string{"TF_PLUGIN_MAGIC_COOKIE=d602bf8f470bc67ca7faa0386276bbdd4330efaf76d1a219cb4d6991ca9872b2"}, "terraform-provider-talos")
-	defer p.kill()
-	fields := strings.Split(p.line, "|")
+	defer p.Kill()
+	fields := strings.Split(p.ReadyLine(), "|")
 	if len(fields) < 4 {
-		t.Fatalf("the provider's handshake: %s", p.line)
+		t.Fatalf("the provider's handshake: %s", p.ReadyLine())
 	}
 	defer os.Remove(fields[3])
 	conn, err := net.Dial("unix", fields[3])
@@ -219,13 +214,13 @@ func (s *site) serveProvider() {
 func (s *site) createTenant() *server {
 	t := s.t
 	var sim struct{ Machines []simMachine }
-	ready := s.start(nil, "talosim", "--machines", "1", "--timing", "fast", "--dir", s.Rel("machines/")).line
+	ready := s.start(nil, "talosim", "--machines", "1", "--timing", "fast", "--dir", s.Rel("machines/")).ReadyLine()
 	pathtest.Must(t, json.Unmarshal([]byte(ready), &sim))
 	s.write("defaults.yaml", "{}")
 
 	p := s.serve("data", nil, s.Rel("bin/freehold"), "server", "--data", s.Rel("data/"), "--provider-mirror", s.Rel("mirror"))
 	p.register(t, []string{sim.Machines[0].Address})
-	p.stop()
+	p.Terminate()
 	for _, name := range []string{"freehold.db", "root.key", "tls.key", "tls.crt"} {
 		s.link("data/" + name)
 	}
@@ -237,7 +232,7 @@ func (s *site) createTenant() *server {
 		applies := p.applies(t, "prod")
 		return applies, len(applies) > 0
 	})
-	p.kill()
+	p.Kill()
 
 	pathtest.Must(t, os.Symlink("data", s.Abs("alias")))
 	s.write("server.yaml", object{"data": s.Rel("alias"), "tofu": s.Rel("bin/tofu"), "provider-mirror": s.Rel("mirror/")}.json())
@@ -265,7 +260,7 @@ func (s *site) runStream(p *server) {
 	token := p.want(http.StatusCreated, "POST", "/api/v1/nodes", `{"node_id":"n"}`).str("enrollment_token")
 	out := s.run([]string{"FREEHOLD_AGENT_DATA=" + s.Rel("node")}, "freehold-agent", "enroll",
 		"--server", p.url, "--node", "n", "--token", token, "--certificate-authority", s.Rel("data/tls.crt"))
-	agent, _ := launchCommand(t, s.elsewhere().command(nil, s.hint(out, "start it with: ")...))
+	agent := proctest.Start(t, s.elsewhere().command(nil, s.hint(out, "start it with: ")...))
 
 	s.write("bin/greet", "#!/bin/sh\nmkdir \"$HOME/../output\" && echo hello | tee \"$HOME/../output/file\"\nexec sleep 100000\n")
 	command := "greet"
@@ -284,7 +279,7 @@ func (s *site) runStream(p *server) {
 	}
 	s.CheckModes(t, "output", func(fs.FileInfo) fs.FileMode { return 0o022 })
 	s.checkPrivate("node") // including the socket
-	agent.stop()
+	agent.Terminate()
 }
 
 // backUpAndRestore replaces the server with a restored one, started from another directory.
@@ -293,12 +288,12 @@ func (s *site) backUpAndRestore(p *server) {
 	s.link("backup")
 	s.run(nil, "freehold", "backup", s.Rel("backup"), "--data", s.Rel("alias"))
 	s.checkPrivate("data", "vault") // including the write-ahead log
-	p.stop()
+	p.Terminate()
 	s.run(nil, "freehold", "reset-password", "--data", s.Rel("alias"))
 	out := s.run(nil, "freehold", "restore", s.Rel("backup"), "--data", s.Rel("restored/data"))
 	p = s.elsewhere().serve("restored/data", nil, s.hint(out, "Start the server: ")...)
 	p.untilActive(t, "prod", 1)
 	p.want(http.StatusOK, "DELETE", "/api/v1/tenants/prod", "")
 	p.untilGone(t, "prod")
-	p.stop()
+	p.Terminate()
 }

@@ -5,7 +5,6 @@ package test
 import (
 	"context"
 	"fmt"
-	"path/filepath"
 	"sync"
 	"testing"
 	"time"
@@ -39,7 +38,7 @@ func startFleet(t *testing.T, nodes int) *fleetFixture {
 	ctx, cancel := context.WithTimeout(context.Background(), fleetTimeout)
 	t.Cleanup(cancel)
 	c := &fleetFixture{t: t, ctx: ctx, nodes: nodes, streams: 10}
-	c.server = fleet.StartServer(t, filepath.Join(bin, "freehold"))
+	c.server = fleet.StartServer(t)
 	c.operators = c.server.Operators(ctx, 4)
 	c.Fleet = fleet.New(t, c.server, c.operators, fleet.Options{Nodes: c.nodes, Start: 50 * time.Millisecond, Heartbeat: 3 * time.Second})
 	return c

@@ -14,6 +14,7 @@ import (
 	"syscall"
 	"testing"
 
+	"freehold.dev/freehold/internal/testkit/proctest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -42,10 +43,10 @@ func fillDisk(t *testing.T, dir string) string {
 func TestStartOnFullDisk(t *testing.T) {
 	t.Parallel()
 	for name, stop := range map[string]func(*server){
-		"after a clean stop": func(p *server) { p.stop() },
-		"after a crash":      func(p *server) { p.kill() },
+		"after a clean stop": func(p *server) { p.Terminate() },
+		"after a crash":      func(p *server) { p.Kill() },
 		"without its caches": func(p *server) {
-			p.stop()
+			p.Terminate()
 			// A new host name requires a new certificate.
 			p.args = append(p.args, "--listen", "127.0.0.2:0")
 			if err := errors.Join(os.RemoveAll(filepath.Join(p.dir, "nats")), os.RemoveAll(filepath.Join(p.dir, "tofu"))); err != nil {
@@ -61,14 +62,14 @@ func TestStartOnFullDisk(t *testing.T) {
 			t.Cleanup(func() { _ = syscall.Unmount(disk, syscall.MNT_DETACH) })
 			sim := startSim(t, 2)
 			p := startServer(t, filepath.Join(disk, "data"))
-			p.register(t, sim.addresses)
+			p.register(t, sim.Addresses)
 			p.create(t, "prod", 1, 0)
 			p.untilActive(t, "prod", 1)
 			stop(p)
 			ballast := fillDisk(t, disk)
 
-			p.process = start(t, nil, "freehold", append([]string{"server", "--data", p.dir, "--listen", "127.0.0.1:0", "--apply-debounce", "100ms"}, p.args...)...)
-			_, p.url, _ = strings.Cut(strings.Fields(p.line)[2], "=")
+			p.Process = start(t, nil, "freehold", append([]string{"server", "--data", p.dir, "--listen", "127.0.0.1:0", "--apply-debounce", "100ms"}, p.args...)...)
+			p.url = p.ReadyField("api")
 			p.client.Transport.(*http.Transport).TLSClientConfig.ServerName = "localhost"
 			p.want(http.StatusOK, "GET", "/api/v1/tenants/prod", "")
 			p.want(http.StatusServiceUnavailable, "GET", "/readyz", "")
@@ -83,7 +84,7 @@ func TestStartOnFullDisk(t *testing.T) {
 			p.create(t, "second", 1, 0)
 			p.untilActive(t, "second", 1)
 			p.untilActive(t, "prod", 1)
-			if code := p.stop(); code != 0 {
+			if code := p.Terminate(); code != 0 {
 				t.Errorf("exit code %d", code)
 			}
 		})
@@ -95,7 +96,7 @@ func TestFirstStartSurvivesKill(t *testing.T) {
 	t.Parallel()
 	for _, file := range []string{"tls.key", "freehold.db", "freehold.db-wal", "freehold.db.revision", "root.key*", "root.key", "tofu", "tofu/backend.url"} {
 		dir := t.TempDir()
-		p, _ := launch(t, []string{"FREEHOLD_ADMIN_PASSWORD=" + adminPassword}, "freehold", "server", "--data", dir, "--listen", "127.0.0.1:0")
+		p := proctest.Start(t, proctest.ServerCommand(t, dir))
 		wait.Until(t, file+" exists", func() (string, bool) {
 			for range 1000 { // Polling between waits would miss the moment.
 				if found, _ := filepath.Glob(filepath.Join(dir, file)); len(found) > 0 {
@@ -104,7 +105,7 @@ func TestFirstStartSurvivesKill(t *testing.T) {
 			}
 			return fmt.Sprint(os.ReadDir(dir)), false
 		})
-		p.kill()
-		startServer(t, dir).kill()
+		p.Kill()
+		startServer(t, dir).Kill()
 	}
 }

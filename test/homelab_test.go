@@ -13,15 +13,16 @@ import (
 	"time"
 
 	"freehold.dev/freehold/internal/talosim"
+	"freehold.dev/freehold/internal/testkit/proctest"
 )
 
 // TestHomelabPageWorks runs the sh blocks of the page, with loopback addresses in place of its own.
 func TestHomelabPageWorks(t *testing.T) {
 	t.Parallel()
 	home := t.TempDir()
-	env := []string{"HOME=" + home, "XDG_CONFIG_HOME=" + filepath.Join(home, ".config"), "FREEHOLD_ADMIN_PASSWORD=" + adminPassword}
+	env := []string{"HOME=" + home, "XDG_CONFIG_HOME=" + filepath.Join(home, ".config"), "FREEHOLD_ADMIN_PASSWORD=" + proctest.AdminPassword}
 	start(t, env, "freehold", "dev", "--data", filepath.Join(home, "data"), "--listen", "127.0.0.1:0", "--machines", "3", "--machine-timing", "fast")
-	env = append(env, "PATH="+bin+string(os.PathListSeparator)+os.Getenv("PATH"), "FREEHOLD_SERVER=", "FREEHOLD_TOKEN=", "FREEHOLD_CONTEXT=")
+	env = append(env, "PATH="+proctest.BinDir(t)+string(os.PathListSeparator)+os.Getenv("PATH"), "FREEHOLD_SERVER=", "FREEHOLD_TOKEN=", "FREEHOLD_CONTEXT=")
 	shell := func(script string) string {
 		t.Helper()
 		ctx, cancel := context.WithTimeout(t.Context(), 3*time.Minute)

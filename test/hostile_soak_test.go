@@ -28,6 +28,7 @@ import (
 	"golang.org/x/net/http2"
 	"golang.org/x/net/http2/hpack"
 
+	"freehold.dev/freehold/internal/testkit/proctest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -47,7 +48,7 @@ type attack struct {
 func TestServerSurvivesHostileInput(t *testing.T) {
 	sim := startSim(t, 1)
 	p := startServer(t, t.TempDir())
-	p.register(t, sim.addresses)
+	p.register(t, sim.Addresses)
 	p.create(t, "prod", 1, 0)
 	p.untilActive(t, "prod", 1)
 	viewer, editor := p.newUser(t, "view"), p.newUser(t, "edit")
@@ -56,7 +57,7 @@ func TestServerSurvivesHostileInput(t *testing.T) {
 			`{"metadata":{"name":"large-%d","annotations":{"a":%q}},"spec":{"kubernetesVersion":"1.35.0"}}`, i, strings.Repeat("x", 250<<10)))
 	}
 
-	stopSampling := sampleMemory(t, p.cmd.Process.Pid)
+	stopSampling := sampleMemory(t, p.PID())
 	var attackers sync.WaitGroup
 	for _, a := range slices.Concat(anonymousAttacks(t, p), viewerAttacks(viewer), editorAttacks(editor), nodeAttacks(t, p), natsAttacks(t, viewer)) {
 		var report sync.Once
@@ -85,7 +86,7 @@ func TestServerSurvivesHostileInput(t *testing.T) {
 		default:
 		}
 		start := time.Now()
-		p.token = elsewhere.want(http.StatusOK, "POST", "/api/v1/auth/login", credentials("admin", adminPassword)).str("token")
+		p.token = elsewhere.want(http.StatusOK, "POST", "/api/v1/auth/login", credentials("admin", proctest.AdminPassword)).str("token")
 		p.doNormalWork(t, len(rounds))
 		rounds = append(rounds, time.Since(start).Round(time.Millisecond))
 	}
@@ -99,7 +100,7 @@ func TestServerSurvivesHostileInput(t *testing.T) {
 	if status := p.want(http.StatusOK, "GET", "/api/v1/status", ""); status.str("status") != "ok" {
 		t.Errorf("status after the attack: %s", status.json())
 	}
-	if strings.Contains(p.log.String(), "component is unhealthy") {
+	if strings.Contains(p.Output(), "component is unhealthy") {
 		t.Error("a component became unhealthy during the attack")
 	}
 	p.untilActive(t, "prod", 1)
@@ -200,7 +201,7 @@ func nodeAttacks(t *testing.T, p *server) []attack {
 
 func natsAttacks(t *testing.T, p *server) []attack {
 	address := wait.Until(t, "the NATS address is logged", func() ([]string, bool) {
-		match := regexp.MustCompile(`NATS","address":"([^"]+)`).FindStringSubmatch(p.log.String())
+		match := regexp.MustCompile(`NATS","address":"([^"]+)`).FindStringSubmatch(p.Output())
 		return match, match != nil
 	})[1]
 	// Connect before the attack begins, so that the handshake does not compete with it.

@@ -3,7 +3,6 @@
 package test
 
 import (
-	"cmp"
 	"context"
 	"net/netip"
 	"os"
@@ -13,6 +12,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"freehold.dev/freehold/internal/testkit/proctest"
 )
 
 var shellBlock = regexp.MustCompile("(?ms)^```sh\n(.*?)^```$")
@@ -21,16 +22,12 @@ var shellBlock = regexp.MustCompile("(?ms)^```sh\n(.*?)^```$")
 func TestHowToPagesWork(t *testing.T) {
 	t.Parallel()
 	home := t.TempDir()
-	env := []string{"HOME=" + home, "XDG_CONFIG_HOME=" + filepath.Join(home, ".config"), "FREEHOLD_ADMIN_PASSWORD=" + adminPassword}
+	env := []string{"HOME=" + home, "XDG_CONFIG_HOME=" + filepath.Join(home, ".config"), "FREEHOLD_ADMIN_PASSWORD=" + proctest.AdminPassword}
 	server := start(t, env, "freehold", "dev", "--data", filepath.Join(home, "data"), "--listen", "127.0.0.1:0", "--machines", "5", "--machine-timing", "fast")
-	if !strings.HasPrefix(server.line, "freehold ready") {
-		t.Fatalf("dev is not ready: %q", server.line)
+	if !strings.HasPrefix(server.ReadyLine(), "freehold ready") {
+		t.Fatalf("dev is not ready: %q", server.ReadyLine())
 	}
-	path := bin + string(os.PathListSeparator) + os.Getenv("PATH")
-	kubectl := findKubectl()
-	if kubectl != "" {
-		path = filepath.Dir(kubectl) + string(os.PathListSeparator) + path
-	}
+	path := filepath.Dir(proctest.Tool(t, "kubectl")) + ":" + proctest.BinDir(t) + ":" + os.Getenv("PATH")
 	work := t.TempDir()
 	env = append(env, "FREEHOLD_DATA="+filepath.Join(home, "data"), "NETWORK="+networkOfMachines(t, env))
 	for _, page := range []string{
@@ -66,7 +63,7 @@ func TestHowToPagesWork(t *testing.T) {
 // networkOfMachines returns a CIDR that contains one of the sandbox's machines.
 func networkOfMachines(t *testing.T, env []string) string {
 	t.Helper()
-	cmd := exec.CommandContext(t.Context(), filepath.Join(bin, "freehold"), "get", "machines", "-o", "jsonpath={.items[0].spec.managementAddress}")
+	cmd := exec.CommandContext(t.Context(), proctest.Binary(t, "freehold"), "get", "machines", "-o", "jsonpath={.items[0].spec.managementAddress}")
 	cmd.Env = append(os.Environ(), env...)
 	out, err := cmd.Output()
 	if err != nil {
@@ -78,27 +75,4 @@ func networkOfMachines(t *testing.T, env []string) string {
 		t.Fatal(err)
 	}
 	return netip.PrefixFrom(address, 29).Masked().String()
-}
-
-// cached returns the path of a tool that make provided, or "".
-func cached(pattern string) string {
-	cache, err := os.UserCacheDir()
-	if err != nil {
-		return ""
-	}
-	found, err := filepath.Glob(filepath.Join(cache, "freehold", pattern))
-	if err != nil || len(found) == 0 {
-		return ""
-	}
-	return found[len(found)-1]
-}
-
-func findKubectl() string {
-	if given := os.Getenv("FREEHOLD_KUBECTL"); given != "" {
-		return given
-	}
-	if path, err := exec.LookPath("kubectl"); err == nil {
-		return path
-	}
-	return cmp.Or(cached("kubectl-*/kubectl"), cached("kubernetes-client-*/bin/kubectl"))
 }

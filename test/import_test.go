@@ -19,6 +19,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/talos"
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 	"freehold.dev/freehold/internal/talosim"
+	"freehold.dev/freehold/internal/testkit/proctest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -223,9 +224,9 @@ func TestImportPausesAndKeepsCluster(t *testing.T) {
 	if result := p.want(http.StatusOK, "POST", tenant+"/import", request); !result.bool("tenant.spec.paused") || !strings.Contains(result.json(), "runs Kubernetes 1.34.2") {
 		t.Fatalf("import: %s", result.json())
 	}
-	p.want(http.StatusCreated, "POST", "/api/v1/users", `{"metadata":{"name":"ada"},"spec":{"role":"edit","password":"`+adminPassword+`"}}`)
+	p.want(http.StatusCreated, "POST", "/api/v1/users", `{"metadata":{"name":"ada"},"spec":{"role":"edit","password":"`+proctest.AdminPassword+`"}}`)
 	editor := *p
-	editor.token = p.want(http.StatusOK, "POST", "/api/v1/auth/login", `{"username":"ada","password":"`+adminPassword+`"}`).str("token")
+	editor.token = p.want(http.StatusOK, "POST", "/api/v1/auth/login", `{"username":"ada","password":"`+proctest.AdminPassword+`"}`).str("token")
 	editor.wantRefusal(t, http.StatusForbidden, "DELETE", tenant+"?keepCluster=true", "", "keepCluster requires the admin role")
 
 	// Deleting a tenant normally ends its pause, which would let this restart begin.

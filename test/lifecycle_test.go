@@ -11,6 +11,7 @@ import (
 	"strings"
 	"testing"
 
+	"freehold.dev/freehold/internal/testkit/proctest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -19,7 +20,7 @@ func TestTenantLifecycleEndToEnd(t *testing.T) {
 	t.Parallel()
 	sim := startSim(t, 8)
 	p := startServer(t, t.TempDir())
-	p.register(t, sim.addresses)
+	p.register(t, sim.Addresses)
 
 	// 1. User creates tenant.
 	tenant := p.want(http.StatusCreated, "POST", "/api/v1/tenants", `{"metadata":{"name":"prod","labels":{"rezuscloud.io/environment":"prod"},
@@ -147,10 +148,7 @@ func kubectl(t *testing.T, kubeconfig []byte, args ...string) string {
 
 func tryKubectl(t *testing.T, kubeconfig []byte, args ...string) (string, error) {
 	t.Helper()
-	program := findKubectl()
-	if program == "" {
-		t.Fatal("kubectl not found: run make kubectl, or set FREEHOLD_KUBECTL")
-	}
+	program := proctest.Tool(t, "kubectl")
 	file := filepath.Join(t.TempDir(), "kubeconfig")
 	if err := os.WriteFile(file, kubeconfig, 0o600); err != nil {
 		t.Fatal(err)

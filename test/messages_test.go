@@ -77,7 +77,7 @@ output:
 			}
 			return "", true
 		})
-		n.kill()
+		n.Kill()
 		n.run()
 	}
 	wait.Until(t, "every message", func() (string, bool) {

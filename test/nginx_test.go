@@ -4,7 +4,6 @@ package test
 
 import (
 	"bufio"
-	"cmp"
 	"encoding/base64"
 	"fmt"
 	"io"
@@ -18,6 +17,7 @@ import (
 	"syscall"
 	"testing"
 
+	"freehold.dev/freehold/internal/testkit/proctest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -51,13 +51,10 @@ func startNginx(t *testing.T, p *server) string {
 	if err := os.WriteFile(filepath.Join(dir, "nginx.conf"), []byte(config), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	cmd := exec.CommandContext(t.Context(), cmp.Or(os.Getenv("FREEHOLD_NGINX"), "nginx"), "-p", dir, "-c", "nginx.conf", "-e", "stderr")
-	cmd.Env, cmd.ExtraFiles, cmd.Stderr = []string{"NGINX=3;"}, []*os.File{socket}, t.Output()
-	cmd.Cancel = func() error { return cmd.Process.Signal(syscall.SIGTERM) } // also stops the worker
-	if err := cmd.Start(); err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() { _ = cmd.Wait() })
+	cmd := exec.Command(proctest.Tool(t, "nginx"), "-p", dir, "-c", "nginx.conf", "-e", "stderr")
+	cmd.Env = []string{"NGINX=3;"}
+	cmd.ExtraFiles = []*os.File{socket}
+	proctest.NewOwner(t, syscall.SIGTERM).Start(t, cmd) // SIGKILL would leave the worker running.
 	return "https://" + l.Addr().String()
 }
 
@@ -69,25 +66,6 @@ func (p *server) from(t *testing.T, address string) *server {
 	t.Cleanup(transport.CloseIdleConnections)
 	view.client, view.token = &http.Client{Transport: transport}, ""
 	return &view
-}
-
-// send is like call with extra header names and values. The caller reads the response.
-func (p *server) send(t *testing.T, method, path, body string, header ...string) *http.Response {
-	t.Helper()
-	req, err := http.NewRequestWithContext(t.Context(), method, p.url+path, strings.NewReader(body))
-	if err != nil {
-		t.Fatal(err)
-	}
-	req.Header.Set("Authorization", "Bearer "+p.token)
-	for i := 0; i < len(header); i += 2 {
-		req.Header.Set(header[i], header[i+1])
-	}
-	res, err := p.client.Do(req)
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() { res.Body.Close() })
-	return res
 }
 
 func credentials(user, password string) string {
@@ -102,7 +80,7 @@ func enrollment(node, token string) string {
 func TestBehindNginx(t *testing.T) {
 	t.Parallel()
 	p := startServer(t, t.TempDir())
-	p.stop()
+	p.Terminate()
 	p.args = []string{"--plain-http", "--trusted-proxies", "192.0.2.0/24,127.0.0.1"}
 	p.boot(t)
 	const operatorAddress, strangerAddress = "127.0.0.2", "127.0.0.3"
@@ -115,13 +93,13 @@ func TestBehindNginx(t *testing.T) {
 		t.Helper()
 		for _, via := range []*server{stranger, direct} {
 			wait.Until(t, "the stranger is limited on "+path, func() (int, bool) {
-				res := via.send(t, "POST", path, body, "X-Forwarded-For", operatorAddress, "X-Real-IP", operatorAddress)
+				res := via.api().Open(t.Context(), "POST", path, body, "X-Forwarded-For", operatorAddress, "X-Real-IP", operatorAddress)
 				return res.StatusCode, res.StatusCode == http.StatusTooManyRequests
 			})
 		}
 	}
 	exhaust("/api/v1/auth/login", credentials("admin", "guess"))
-	login := operator.send(t, "POST", "/api/v1/auth/login", credentials("admin", adminPassword))
+	login := operator.api().Open(t.Context(), "POST", "/api/v1/auth/login", credentials("admin", proctest.AdminPassword))
 	if login.StatusCode != http.StatusOK || !login.Cookies()[0].Secure {
 		t.Fatalf("the operator's login returned %s with the cookies %v", login.Status, login.Cookies())
 	}
@@ -147,18 +125,18 @@ func TestBehindNginx(t *testing.T) {
 
 	version := operator.publish(t, "process", "command: sleep\nargs: ['1000']")
 	operator.setDesiredState("edge", "orders", "running", version)
-	etag := operator.send(t, "GET", streamPath("edge", "orders"), "").Header.Get("ETag")
+	etag := operator.api().Open(t.Context(), "GET", streamPath("edge", "orders"), "").Header.Get("ETag")
 	if etag != `W/"generation-1"` {
 		t.Fatalf("nginx did not weaken the ETag %s", etag)
 	}
 	for _, want := range []int{http.StatusAccepted, http.StatusPreconditionFailed} {
-		res := operator.send(t, "PUT", streamPath("edge", "orders")+"/desired-state", `{"state":"stopped","config_version":"`+version+`"}`, "If-Match", etag)
+		res := operator.api().Open(t.Context(), "PUT", streamPath("edge", "orders")+"/desired-state", `{"state":"stopped","config_version":"`+version+`"}`, "If-Match", etag)
 		if body, _ := io.ReadAll(res.Body); res.StatusCode != want {
 			t.Errorf("If-Match returned %s, want %d: %s", res.Status, want, body)
 		}
 	}
 
-	watch := operator.send(t, "GET", "/api/v1/tenants/events?watch=true", "")
+	watch := operator.api().Open(t.Context(), "GET", "/api/v1/tenants/events?watch=true", "")
 	operator.create(t, "prod", 0, 0)
 	event := make(chan string, 1)
 	go func() {

@@ -11,6 +11,7 @@ import (
 	"strings"
 	"testing"
 
+	"freehold.dev/freehold/internal/testkit/proctest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -29,23 +30,15 @@ func newEdge(t *testing.T, p *server, name string) edge {
 // cli runs freehold as the administrator, and returns its output.
 func (e edge) cli(stdin string, args ...string) string {
 	e.t.Helper()
-	cmd := exec.CommandContext(e.t.Context(), filepath.Join(bin, "freehold"), append(args, "--fingerprint", e.server.fingerprint)...)
+	cmd := exec.CommandContext(e.t.Context(), proctest.Binary(e.t, "freehold"), append(args, "--fingerprint", e.server.fingerprint)...)
 	cmd.Env = append(os.Environ(), "XDG_CONFIG_HOME="+e.data, "FREEHOLD_SERVER="+e.server.url, "FREEHOLD_TOKEN="+e.server.token)
 	cmd.Stdin = strings.NewReader(stdin)
-	out, err := cmd.CombinedOutput()
-	if err != nil {
-		e.t.Fatalf("freehold %v: %v\n%s", args, err, out)
-	}
-	return string(out)
+	return proctest.Run(e.t, cmd)
 }
 
 func (e edge) agent(args ...string) string {
 	e.t.Helper()
-	out, err := exec.CommandContext(e.t.Context(), filepath.Join(bin, "freehold-agent"), append(args, "--data", e.data)...).CombinedOutput()
-	if err != nil {
-		e.t.Fatalf("freehold-agent %v: %v\n%s", args, err, out)
-	}
-	return string(out)
+	return proctest.Run(e.t, exec.CommandContext(e.t.Context(), proctest.Binary(e.t, "freehold-agent"), append(args, "--data", e.data)...))
 }
 
 // create registers the node, and returns a function that enrolls its agent.
@@ -92,7 +85,7 @@ func TestNodeSettingsAndDeletion(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			own := *p
-			own.process = &process{t: t} // report failures to the subtest
+			own.t = t // report failures to the subtest
 			test(t, newEdge(t, &own, name))
 		})
 	}
@@ -108,7 +101,7 @@ func testVariables(t *testing.T, e edge) {
 	e.runStream("shell", `{command: sh, args: [-c, 'echo "at ${SITE} in ${RACK:-none}."; exec sleep 100000'], ready_after: 10ms}`)
 	e.runStream("line", logging("on ${LINE}."))
 	enroll()
-	e.process, _ = launch(t, []string{"SITE=overridden", "RACK=r7", "FREEHOLD_SECRET_DB=hush"}, "freehold-agent", "run", "--data", e.data)
+	e.Process = launch(t, []string{"SITE=overridden", "RACK=r7", "FREEHOLD_SECRET_DB=hush"}, "freehold-agent", "run", "--data", e.data)
 	e.untilLogged("pipe", "at berlin in r7 with nothing.")
 	e.untilLogged("shell", "at berlin in none.")
 	if got := e.until("line", "variable_missing", true); !strings.Contains(got, "LINE") {
@@ -140,7 +133,7 @@ func testSecretRotation(t *testing.T, e edge) {
 	e.runStream("job", `{command: sleep, args: ["100000"], env: {DB: "${secret:db}"}, ready_after: 10ms}`, "--wait")
 
 	// The next agent still knows which value the stream has.
-	e.kill()
+	e.Kill()
 	rotate("second-value")
 	e.run()
 	shown := e.until("job", "RestartRequired", true) + e.agent("status")
@@ -153,8 +146,8 @@ func testSecretRotation(t *testing.T, e edge) {
 
 func testUnenforcedLimits(t *testing.T, e edge) {
 	e.create()()
-	e.process, _ = launchCommand(t, exec.Command("unshare", "--mount", "sh", "-c", `mount -t tmpfs -o ro none /sys/fs/cgroup && exec "$@"`,
-		"sh", filepath.Join(bin, "freehold-agent"), "run", "--data", e.data))
+	e.Process = proctest.Start(t, exec.Command("unshare", "--mount", "sh", "-c", `mount -t tmpfs -o ro none /sys/fs/cgroup && exec "$@"`,
+		"sh", proctest.Binary(t, "freehold-agent"), "run", "--data", e.data))
 	e.runStream("pipe", idlePipeline)
 	e.runStream("job", `{command: sleep, args: ["100000"], limits: {cpu: 500m}, ready_after: 10ms}`)
 	e.until("job", "cannot enforce the CPU limit of 500m: cgroup", true)
@@ -184,13 +177,13 @@ func testDeleteOnlineNode(t *testing.T, e edge) {
 	e.cli("", "delete", "node", e.name, "--force")
 	untilExited(t, pid)
 
-	e.kill()
+	e.Kill()
 	e.run()
 	wait.Until(t, "the agent reports the deletion", func() (string, bool) {
-		out, _ := exec.CommandContext(t.Context(), filepath.Join(bin, "freehold-agent"), "status", "--data", e.data).CombinedOutput()
+		out, _ := exec.CommandContext(t.Context(), proctest.Binary(t, "freehold-agent"), "status", "--data", e.data).CombinedOutput()
 		return string(out), strings.Contains(string(out), "node_deleted") && !strings.Contains(string(out), "\njob")
 	})
-	e.stop()
+	e.Terminate()
 	if got := starts(); len(got) != 1 {
 		t.Errorf("the stream started again: %v", got)
 	}
@@ -207,7 +200,7 @@ func testDeleteOfflineNode(t *testing.T, e edge) {
 	e.create()()
 	e.run()
 	pid, _, _ := e.startSingleton()
-	e.kill()
+	e.Kill()
 	e.cli("", "delete", "node", e.name, "--force")
 
 	// Another machine takes the name before the first one returns.
@@ -222,12 +215,12 @@ func testDeleteOfflineNode(t *testing.T, e edge) {
 	}
 
 	// A machine that enrolls again without having heard of the deletion also drops its streams.
-	successor.kill()
+	successor.Kill()
 	e.cli("", "delete", "node", e.name, "--force")
 	successor.create()()
 	successor.run()
 	untilExited(t, kept)
-	successor.stop()
+	successor.Terminate()
 	if out := successor.agent("status"); strings.Contains(out, "\njob") {
 		t.Errorf("the deleted node's stream remains:\n%s", out)
 	}

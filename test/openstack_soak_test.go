@@ -24,7 +24,7 @@ func TestUntrackedInstanceIsImported(t *testing.T) {
 			wait.Until(t, "a server", func() (string, bool) {
 				return s.want(http.StatusOK, "GET", "/api/v1/tenants/prod", "").json(), s.cloud.Booted() == 1
 			})
-			s.kill()
+			s.Kill()
 			s.killRuns(t)
 			s.cloud.Release()
 			s.boot(t)

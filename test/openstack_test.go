@@ -13,6 +13,7 @@ import (
 	"syscall"
 	"testing"
 
+	"freehold.dev/freehold/internal/testkit/proctest"
 	"freehold.dev/freehold/test/openstack"
 )
 
@@ -24,13 +25,7 @@ type stack struct {
 
 func startStack(t *testing.T) *stack {
 	t.Helper()
-	mirror := os.Getenv("FREEHOLD_OPENSTACK")
-	if mirror == "" {
-		mirror = cached("openstack-*/mirror")
-	}
-	if mirror == "" {
-		t.Fatal("OpenStack provider not found: run make openstack, or set FREEHOLD_OPENSTACK to a mirror")
-	}
+	mirror := proctest.Tool(t, "openstack")
 	cloud, err := openstack.New()
 	if err != nil {
 		t.Fatal(err)

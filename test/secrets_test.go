@@ -10,6 +10,8 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+
+	"freehold.dev/freehold/internal/testkit/proctest"
 )
 
 // markers are strings that occur only in secrets.
@@ -20,13 +22,13 @@ var markers = []string{
 	"LS0tLS1CRUdJTiBSU0EgUFJJVkFURSBLRVkt",     // -----BEGIN RSA PRIVATE KEY
 	"secretboxEncryptionSecret",
 	"aescbcEncryptionSecret",
-	adminPassword,
+	proctest.AdminPassword,
 }
 
 // assertNothingLeaked checks the server's logs and files for secrets and loose permissions.
 func assertNothingLeaked(t *testing.T, p *server) {
 	t.Helper()
-	assertNoMarker(t, "the server's output", []byte(p.log.String()))
+	assertNoMarker(t, "the server's output", []byte(p.Output()))
 	err := filepath.WalkDir(p.dir, func(path string, d fs.DirEntry, err error) error {
 		if errors.Is(err, fs.ErrNotExist) {
 			return nil // A run directory was just pruned.

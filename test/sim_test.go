@@ -3,22 +3,15 @@
 package test
 
 import (
-	"context"
-	"encoding/json"
 	"net/http"
-	"strconv"
-	"strings"
 	"testing"
 
-	"freehold.dev/freehold/internal/testkit/wait"
+	"freehold.dev/freehold/internal/testkit/apitest"
+	"freehold.dev/freehold/internal/testkit/proctest"
 )
 
 // simulator is a talosim process. Its machines keep running when the server stops.
-type simulator struct {
-	*process
-	control   string
-	addresses []string
-}
+type simulator struct{ *proctest.Simulator }
 
 // simMachine is the simulator's view of a machine.
 type simMachine struct {
@@ -41,20 +34,7 @@ type simMachine struct {
 // startSim starts n machines that do everything in milliseconds.
 func startSim(t *testing.T, n int, args ...string) *simulator {
 	t.Helper()
-	args = append([]string{"--machines", strconv.Itoa(n), "--timing", "fast", "--control", "127.0.0.1:0"}, args...)
-	s := &simulator{process: start(t, nil, "talosim", args...)}
-	var ready struct {
-		Control  string       `json:"control"`
-		Machines []simMachine `json:"machines"`
-	}
-	if err := json.Unmarshal([]byte(s.line), &ready); err != nil {
-		t.Fatalf("talosim's ready line: %v: %s", err, s.line)
-	}
-	s.control = ready.Control
-	for _, m := range ready.Machines {
-		s.addresses = append(s.addresses, m.Address)
-	}
-	return s
+	return &simulator{proctest.StartSimulator(t, n, args...)}
 }
 
 func (s *simulator) machines(t *testing.T) []simMachine {
@@ -76,24 +56,12 @@ func (s *simulator) fault(t *testing.T, address, fault string) {
 
 func (s *simulator) request(t *testing.T, method, path, body string, out any) {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(context.Background(), wait.Timeout)
-	defer cancel()
-	req, err := http.NewRequestWithContext(ctx, method, s.control+path, strings.NewReader(body))
-	if err != nil {
-		t.Fatal(err)
-	}
-	res, err := http.DefaultClient.Do(req)
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer res.Body.Close()
-	if res.StatusCode >= 300 {
-		t.Fatalf("talosim %s %s: %s", method, path, res.Status)
+	resp := apitest.Client{T: t, URL: s.ControlURL}.Do(method, path, body)
+	if resp.Status >= 300 {
+		t.Fatalf("talosim: %s: status %d: %s", resp.Request, resp.Status, resp.Body)
 	}
 	if out != nil {
-		if err := json.NewDecoder(res.Body).Decode(out); err != nil {
-			t.Fatal(err)
-		}
+		resp.Decode(out)
 	}
 }
 

@@ -33,7 +33,7 @@ func TestSmokeTenant(t *testing.T) {
 	if out := s.cli(t, "get", "machines"); strings.Contains(out, "prod") {
 		t.Errorf("machines still belong to the deleted tenant:\n%s", out)
 	}
-	s.stop()
+	s.Terminate()
 }
 
 // TestSmokeStream runs a pipeline on the sandbox's node and reads its output.
@@ -52,7 +52,7 @@ output: {file: {path: %q, codec: lines}}
 		data, _ := os.ReadFile(output)
 		return data, bytes.HasPrefix(data, []byte("HELLO\n"))
 	})
-	if code := s.stop(); code != 0 {
+	if code := s.Terminate(); code != 0 {
 		t.Errorf("exit code %d after SIGTERM, want 0", code)
 	}
 }

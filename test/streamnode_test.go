@@ -17,6 +17,7 @@ import (
 	"freehold.dev/freehold/internal/atlas/atlastest"
 	"freehold.dev/freehold/internal/kernel/pki"
 	"freehold.dev/freehold/internal/metal/membership"
+	"freehold.dev/freehold/internal/testkit/proctest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -84,15 +85,13 @@ func TestStreamNode(t *testing.T) {
 	}
 	cli("", "create", "image", "debian", "--file", image)
 	const service = "/usr/local/sbin/freehold-agent-download && exec /usr/local/sbin/freehold-agent-start"
-	boot := func(name string) (id string, agent *process) {
+	boot := func(name string) (id string, agent *proctest.Process) {
 		cli("", "create", "vm", name, "--image", "debian", "--stream-node", "--labels", "tier=edge", "--address-pool", "none", "--wait")
 		id = p.want(http.StatusOK, "GET", "/api/v1/virtual-machines/"+name, "").str("status.id")
 		_, script, _ := strings.Cut(host.Spec(id).UserData, "filename=freehold-agent\n\n")
 		script, _, _ = strings.Cut(script, "\n--freehold-")
-		if out, err := disk.command(id, script).CombinedOutput(); err != nil {
-			t.Fatalf("install: %v\n%s", err, out)
-		}
-		agent, _ = launchCommand(t, disk.command(id, service))
+		proctest.Run(t, disk.command(id, script))
+		agent = proctest.Start(t, disk.command(id, service))
 		wait.Until(t, name+" enrolled", func() (string, bool) {
 			node, vm := p.want(http.StatusOK, "GET", "/api/v1/nodes/"+name, ""), p.want(http.StatusOK, "GET", "/api/v1/virtual-machines/"+name, "").json()
 			return node.json() + vm, strings.Contains(node.json(), `"online"`) && node.str("labels.tier") == "edge" && strings.Contains(vm, `"reason":"Enrolled"`)
@@ -100,14 +99,14 @@ func TestStreamNode(t *testing.T) {
 		return id, agent
 	}
 	_, agent := boot("web")
-	agent.stop()
+	agent.Terminate()
 
 	// The same disk now belongs to a VM that was restored from a snapshot.
 	if out, err := disk.command("copy", service).CombinedOutput(); err == nil || !strings.Contains(string(out), "copy of VM web") {
 		t.Errorf("the agent of a copied disk: %v\n%s", err, out)
 	}
 	id, agent := boot("copy")
-	agent.stop()
+	agent.Terminate()
 
 	const wrongKey = `rm /usr/local/bin/freehold-agent; sed 's|sha256//....|sha256//AAAA|' /usr/local/sbin/freehold-agent-download | sh`
 	if out, err := disk.command(id, wrongKey).CombinedOutput(); err == nil || !strings.Contains(string(out), "pinned public key") {

@@ -11,12 +11,12 @@ import (
 	"net/http/httptest"
 	"net/url"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"strings"
 	"sync"
 	"testing"
 
+	"freehold.dev/freehold/internal/testkit/proctest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -80,7 +80,7 @@ func (r *proxy) forward(in net.Conn) {
 
 // node is a machine with an agent.
 type node struct {
-	*process
+	*proctest.Process
 	t    *testing.T
 	name string
 	data string
@@ -91,10 +91,8 @@ func (p *server) join(t *testing.T, r *proxy, name string) *node {
 	t.Helper()
 	n := &node{t: t, name: name, data: t.TempDir()}
 	token := p.want(http.StatusCreated, "POST", "/api/v1/nodes", `{"node_id":"`+name+`"}`).str("enrollment_token")
-	enroll := exec.Command(filepath.Join(bin, "freehold-agent"), "enroll", "--server", r.url(), "--fingerprint", p.fingerprint, "--node", name, "--token", token, "--data", n.data)
-	if out, err := enroll.CombinedOutput(); err != nil {
-		t.Fatalf("enroll: %v\n%s", err, out)
-	}
+	enroll := proctest.Command(t, "freehold-agent", "enroll", "--server", r.url(), "--fingerprint", p.fingerprint, "--node", name, "--token", token, "--data", n.data)
+	proctest.Run(t, enroll)
 	t.Cleanup(n.stopStreams) // runs after the agent is killed
 	n.run()
 	return n
@@ -102,13 +100,13 @@ func (p *server) join(t *testing.T, r *proxy, name string) *node {
 
 func (n *node) run() {
 	n.t.Helper()
-	n.process, _ = launch(n.t, nil, "freehold-agent", "run", "--data", n.data, "--log-level", "debug")
+	n.Process = launch(n.t, nil, "freehold-agent", "run", "--data", n.data, "--log-level", "debug")
 }
 
 // stopStreams stops the streams that the agent has left running.
 func (n *node) stopStreams() {
 	n.t.Helper()
-	if out, err := exec.Command(filepath.Join(bin, "freehold-agent"), "stop-streams", "--data", n.data).CombinedOutput(); err != nil {
+	if out, err := proctest.Command(n.t, "freehold-agent", "stop-streams", "--data", n.data).CombinedOutput(); err != nil {
 		n.t.Errorf("stop-streams: %v\n%s", err, out)
 	}
 }
@@ -216,7 +214,7 @@ func TestStreamsSurviveCrashes(t *testing.T) {
 	started("at first", 1)
 
 	// Streams outlive the agent, and the next one adopts them.
-	n.kill()
+	n.Kill()
 	flowing("messages after the agent's crash")
 	n.run()
 
@@ -228,8 +226,8 @@ func TestStreamsSurviveCrashes(t *testing.T) {
 	started("after one restart", 2)
 
 	// After a reboot, the agent restores its streams even while the server is down.
-	p.kill()
-	n.kill()
+	p.Kill()
+	n.Kill()
 	n.stopStreams()
 	n.run()
 	flowing("messages while the server is down")

@@ -74,7 +74,7 @@ func TestConcurrentTenants(t *testing.T) {
 func testConcurrentTenants(t *testing.T, tenants int) {
 	sim := startSim(t, 3*tenants)
 	p := startServer(t, t.TempDir())
-	p.register(t, sim.addresses)
+	p.register(t, sim.Addresses)
 	for i := range tenants {
 		p.create(t, fmt.Sprintf("t%d", i), 1, 2)
 	}
@@ -120,7 +120,7 @@ func TestScalingAndEndpointChange(t *testing.T) {
 	t.Parallel()
 	sim := startSim(t, 6)
 	p := startServer(t, t.TempDir())
-	p.register(t, sim.addresses)
+	p.register(t, sim.Addresses)
 	p.create(t, "prod", 1, 2)
 	p.untilActive(t, "prod", 3)
 	boots := p.bootIDs(t, sim, "prod")
@@ -228,12 +228,12 @@ func TestUnreachableMachineBlocksOnlyItsTenant(t *testing.T) {
 	t.Parallel()
 	sim := startSim(t, 6)
 	p := startServer(t, t.TempDir(), "--unreachable-after", "1s", "--apply-parallel", "1") // A stuck run would block all others.
-	dead := sim.addresses[0]
+	dead := sim.Addresses[0]
 	sim.fault(t, dead, `{"kind":"network-hang"}`)
 	p.want(http.StatusCreated, "POST", "/api/v1/tenants", `{"metadata":{"name":"stuck"},"spec":{"kubernetesVersion":"1.35.0","talosVersion":"1.12.6"}}`)
 	p.want(http.StatusCreated, "POST", "/api/v1/tenants/stuck/node-groups",
 		fmt.Sprintf(`{"metadata":{"labels":{"rezuscloud.io/role":"controlplane"}},"spec":{"count":1,"providerClass":"metal","providerConfig":{"address":%q}}}`, dead+":50000"))
-	p.register(t, sim.addresses[1:])
+	p.register(t, sim.Addresses[1:])
 	p.create(t, "healthy", 1, 2)
 	p.untilActive(t, "healthy", 3)
 	wait.Until(t, "the condition names the machine", func() (string, bool) {

@@ -27,6 +27,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/kernel/store/sqlite"
 	"freehold.dev/freehold/internal/talosim"
+	"freehold.dev/freehold/internal/testkit/proctest"
 	talosprovider "freehold.dev/freehold/internal/tfprovider/talos"
 )
 
@@ -182,22 +183,8 @@ func newManual(b *testing.B, binary tofu.Binary, defaults bool) *manual {
 	}
 	h.encryption = string(raw)
 	at := filepath.Join(h.mirror, "registry.opentofu.org/siderolabs/talos/0.0.1/linux_amd64")
-	if err := os.MkdirAll(at, 0o700); err != nil {
+	if err := proctest.Install("terraform-provider-talos", filepath.Join(at, "terraform-provider-talos_v0.0.1")); err != nil {
 		b.Fatal(err)
-	}
-	executable := filepath.Join(at, "terraform-provider-talos_v0.0.1")
-	if built := filepath.Join(os.Getenv("FREEHOLD_BIN"), "terraform-provider-talos"); os.Getenv("FREEHOLD_BIN") != "" && os.Symlink(built, executable) == nil {
-		if _, err := os.Stat(executable); err == nil {
-			executable = ""
-		} else {
-			_ = os.Remove(executable)
-		}
-	}
-	if executable != "" {
-		build := exec.Command("go", "build", "-trimpath", "-ldflags=-s -w", "-o", executable, "freehold.dev/freehold/cmd/terraform-provider-talos")
-		if out, err := build.CombinedOutput(); err != nil {
-			b.Fatalf("build the provider: %v\n%s", err, out)
-		}
 	}
 	rc := fmt.Sprintf("disable_checkpoint = true\nprovider_installation {\n  filesystem_mirror {\n    path = %q\n  }\n}\n", h.mirror)
 	if err := os.WriteFile(filepath.Join(h.mirror, "rc"), []byte(rc), 0o600); err != nil {

@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"os"
 	"os/exec"
-	"path/filepath"
 	"runtime/debug"
 	"slices"
 	"strings"
@@ -19,6 +18,7 @@ import (
 	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/client"
+	"freehold.dev/freehold/internal/testkit/proctest"
 	"freehold.dev/freehold/test/fleet"
 )
 
@@ -35,43 +35,25 @@ const (
 	heartbeat = 4 * time.Second
 )
 
-// binary is the path of the server, from $FREEHOLD_BIN or built on demand.
-var binary string
-
 func TestMain(m *testing.M) {
 	debug.SetGCPercent(400) // reduces the load generator's CPU use; the server is unaffected
-	code, err := setUpAndRun(m)
-	if err != nil {
+	if err := setUpAndRun(m); err != nil {
 		fmt.Fprintln(os.Stderr, err)
-		code = 1
+		os.Exit(1)
 	}
-	os.Exit(code)
 }
 
-func setUpAndRun(m *testing.M) (int, error) {
+func setUpAndRun(m *testing.M) error {
 	if os.Getenv("FREEHOLD_TOFU") == "" { // required by the server
 		out, err := exec.Command("../../tools/need.sh", "tofu").Output()
 		if err != nil {
-			return 1, fmt.Errorf("find tofu: %w", err)
+			return fmt.Errorf("find tofu: %w", err)
 		}
 		if err := os.Setenv("FREEHOLD_TOFU", strings.TrimSpace(string(out))); err != nil {
-			return 1, err
+			return err
 		}
 	}
-	if bin := os.Getenv("FREEHOLD_BIN"); bin != "" {
-		binary = filepath.Join(bin, "freehold")
-		return m.Run(), nil
-	}
-	dir, err := os.MkdirTemp("", "freehold-bin-")
-	if err != nil {
-		return 1, err
-	}
-	defer os.RemoveAll(dir)
-	binary = filepath.Join(dir, "freehold")
-	if out, err := exec.Command("go", "build", "-o", binary, "../../cmd/freehold").CombinedOutput(); err != nil {
-		return 1, fmt.Errorf("build freehold: %w\n%s", err, out)
-	}
-	return m.Run(), nil
+	return proctest.RunTests(m, "freehold")
 }
 
 type fixture struct {
@@ -87,7 +69,7 @@ func newFixture(b *testing.B, o fleet.Options) *fixture {
 	b.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	b.Cleanup(cancel)
-	fx := &fixture{b: b, ctx: ctx, server: fleet.StartServer(b, binary)}
+	fx := &fixture{b: b, ctx: ctx, server: fleet.StartServer(b)}
 	// Mutations are rate limited per user.
 	fx.operators = fx.server.Operators(ctx, 4)
 	b.ReportMetric(fx.server.ResidentMiB(), "idle-MiB")
@@ -318,7 +300,7 @@ func (fx *fixture) changeAll(round string, accepted func()) {
 func BenchmarkLatency(b *testing.B) {
 	for b.Loop() {
 		ctx, cancel := context.WithTimeout(context.Background(), timeout)
-		fx := &fixture{b: b, ctx: ctx, server: fleet.StartServer(b, binary)}
+		fx := &fixture{b: b, ctx: ctx, server: fleet.StartServer(b)}
 		fx.operators = fx.server.Operators(ctx, 1)
 		fx.fleet = fleet.New(b, fx.server, fx.operators, fleet.Options{Nodes: 1})
 		published, err := fx.operators[0].PublishConfig(ctx, hubv1.ConfigContent{Engine: hubv1.EngineProcess, Content: "command: sleep\nargs: [\"1000\"]\n"}, client.MutationOptions{})

@@ -36,7 +36,7 @@ func TestCrashLeavesNoOrphansOrDuplicates(t *testing.T) {
 		case 0:
 			wait.Until(t, "the agent has opened its data", func() (int, bool) {
 				pid := holder(data)
-				return pid, pid == p.Process.Pid
+				return pid, pid == p.PID()
 			})
 		case 1:
 			wait.Until(t, "the program is started", func() (int, bool) {

@@ -1,7 +1,6 @@
 package main
 
 import (
-	"bytes"
 	"context"
 	"encoding/json"
 	"errors"
@@ -12,7 +11,6 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
-	"sync"
 	"syscall"
 	"testing"
 	"time"
@@ -26,6 +24,7 @@ import (
 	"freehold.dev/freehold/internal/agent/engine/lint"
 	"freehold.dev/freehold/internal/agent/engine/supervise"
 	"freehold.dev/freehold/internal/agent/hubtest"
+	"freehold.dev/freehold/internal/testkit/proctest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -114,11 +113,7 @@ func run(t *testing.T, args ...string) (string, error) {
 	return string(out), err
 }
 
-type agentProcess struct {
-	*exec.Cmd
-	log  *bytes.Buffer
-	wait func() error // Cmd.Wait, safe for repeated and concurrent calls.
-}
+type agentProcess struct{ *proctest.Process }
 
 func startAgent(t *testing.T, data string, flags ...string) *agentProcess {
 	t.Helper()
@@ -129,32 +124,18 @@ func startAgent(t *testing.T, data string, flags ...string) *agentProcess {
 func startBinary(t *testing.T, binary, data string, flags ...string) *agentProcess {
 	t.Helper()
 	args := append([]string{"run", "--data", data, "--log-level", "debug"}, flags...)
-	p := &agentProcess{Cmd: exec.Command(binary, args...), log: &bytes.Buffer{}}
-	p.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
-	p.wait = sync.OnceValue(p.Wait)
-	p.Stderr = p.log
-	if err := p.Start(); err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() {
-		_ = p.Process.Kill()
-		_ = p.wait()
-		if t.Failed() {
-			t.Logf("agent %d:\n%s", p.Process.Pid, p.log)
-		}
-	})
-	return p
+	cmd := exec.Command(binary, args...)
+	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
+	return &agentProcess{proctest.Start(t, cmd)}
 }
 
 // end signals the agent's process group, as a terminal would, and waits for the agent.
 func (p *agentProcess) end(t *testing.T, signal syscall.Signal) error {
 	t.Helper()
-	if err := syscall.Kill(-p.Process.Pid, signal); err != nil {
+	if err := syscall.Kill(-p.PID(), signal); err != nil {
 		t.Fatal(err)
 	}
-	ended := make(chan error, 1)
-	go func() { ended <- p.wait() }()
-	return wait.Receive(t, "the agent exits", ended)
+	return p.Wait()
 }
 
 func enrolled(t *testing.T) (h *hubtest.Hub, data string) {

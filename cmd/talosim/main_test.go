@@ -1,15 +1,13 @@
 package main
 
 import (
-	"bufio"
 	"encoding/json"
 	"net/http"
 	"os"
 	"os/exec"
-	"syscall"
 	"testing"
 
-	"freehold.dev/freehold/internal/testkit/wait"
+	"freehold.dev/freehold/internal/testkit/proctest"
 )
 
 // TestMain runs main when a test re-executes this binary.
@@ -21,44 +19,29 @@ func TestMain(m *testing.M) {
 	os.Exit(m.Run())
 }
 
-func start(t *testing.T, args ...string) (*exec.Cmd, ready) {
+func start(t *testing.T, args ...string) (*proctest.Process, ready) {
 	t.Helper()
 	cmd := exec.CommandContext(t.Context(), os.Args[0], args...)
 	cmd.Env = append(os.Environ(), "TALOSIM_TEST_MAIN=1")
-	cmd.Stderr = os.Stderr
-	out, err := cmd.StdoutPipe()
-	if err != nil {
-		t.Fatal(err)
-	}
-	if err := cmd.Start(); err != nil {
-		t.Fatal(err)
-	}
-	line, err := bufio.NewReader(out).ReadBytes('\n')
-	if err != nil {
-		t.Fatal(err)
-	}
+	p := proctest.Start(t, cmd)
+	line := p.ReadyLine()
 	var r ready
-	if err := json.Unmarshal(line, &r); err != nil {
+	if err := json.Unmarshal([]byte(line), &r); err != nil {
 		t.Fatalf("ready line %q: %v", line, err)
 	}
-	return cmd, r
+	return p, r
 }
 
-func stop(t *testing.T, cmd *exec.Cmd) {
+func stop(t *testing.T, p *proctest.Process) {
 	t.Helper()
-	if err := cmd.Process.Signal(syscall.SIGTERM); err != nil {
-		t.Fatal(err)
-	}
-	done := make(chan error, 1)
-	go func() { done <- cmd.Wait() }()
-	if err := wait.Receive(t, "exit on SIGTERM", done); err != nil {
-		t.Fatalf("after SIGTERM: %v", err)
+	if code := p.Terminate(); code != 0 {
+		t.Fatalf("exit code %d after SIGTERM, want 0", code)
 	}
 }
 
 func TestRestartKeepsMachines(t *testing.T) {
 	dir := t.TempDir()
-	cmd, first := start(t, "--machines", "2", "--timing", "fast", "--dir", dir)
+	p, first := start(t, "--machines", "2", "--timing", "fast", "--dir", dir)
 	if len(first.Machines) != 2 {
 		t.Fatalf("ready: %+v", first)
 	}
@@ -77,8 +60,8 @@ func TestRestartKeepsMachines(t *testing.T) {
 	if err != nil || len(list.Machines) != 2 {
 		t.Errorf("list: %+v, %v", list, err)
 	}
-	stop(t, cmd)
-	cmd, second := start(t, "--machines", "3", "--timing", "fast", "--dir", dir)
+	stop(t, p)
+	p, second := start(t, "--machines", "3", "--timing", "fast", "--dir", dir)
 	if len(second.Machines) != 3 {
 		t.Fatalf("ready after a restart: %+v", second)
 	}
@@ -91,7 +74,7 @@ func TestRestartKeepsMachines(t *testing.T) {
 			t.Errorf("machine %+v was not restored", m)
 		}
 	}
-	stop(t, cmd)
+	stop(t, p)
 }
 
 func TestInvalidFlags(t *testing.T) {

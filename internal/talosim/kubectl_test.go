@@ -9,22 +9,12 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+
+	"freehold.dev/freehold/internal/testkit/proctest"
 )
 
-// findKubectl returns $FREEHOLD_KUBECTL, or else kubectl on PATH.
-func findKubectl(t *testing.T) string {
-	if p := os.Getenv("FREEHOLD_KUBECTL"); p != "" {
-		return p
-	}
-	p, err := exec.LookPath("kubectl")
-	if err != nil {
-		t.Fatal("no kubectl on PATH and FREEHOLD_KUBECTL is not set")
-	}
-	return p
-}
-
 func TestKubectl(t *testing.T) {
-	kubectl := findKubectl(t)
+	kubectl := proctest.Tool(t, "kubectl")
 	sim := newSim(t, "")
 	machines := addMachines(t, sim, 2)
 	te := createCluster(t, machines, 1)

@@ -16,14 +16,12 @@ import (
 	"github.com/siderolabs/talos/pkg/machinery/resources/runtime"
 
 	"freehold.dev/freehold/internal/talosim"
+	"freehold.dev/freehold/internal/testkit/proctest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 func TestTalosctl(t *testing.T) {
-	talosctl := os.Getenv("FREEHOLD_TALOSCTL")
-	if talosctl == "" {
-		t.Fatal("FREEHOLD_TALOSCTL is not set: run make test-integration")
-	}
+	talosctl := proctest.Tool(t, "talosctl")
 	// talosctl polls once a second and would miss a faster reboot.
 	timing := talosim.Fast
 	timing.Boot = 3 * time.Second

@@ -79,7 +79,7 @@ func TestTenantFormsWhenEndpointAppearsLast(t *testing.T) {
 
 func (s sandbox) killServer() {
 	s.Helper()
-	_ = s.signal(syscall.SIGKILL)
+	s.server.Kill()
 	s.start()
 }
 
@@ -87,7 +87,7 @@ func (s sandbox) killServer() {
 func (s sandbox) killHosts() {
 	s.Helper()
 	wait.Until(s, "a metald is killed", func() (killed []string, ok bool) {
-		lists, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/children", s.cmd.Process.Pid))
+		lists, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/children", s.server.PID()))
 		for _, list := range lists {
 			children, _ := os.ReadFile(list)
 			for child := range strings.FieldsSeq(string(children)) {

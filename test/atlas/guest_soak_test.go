@@ -6,18 +6,18 @@ package atlas
 
 import (
 	"os"
-	"os/exec"
 	"path/filepath"
 	"regexp"
 	"strings"
 	"testing"
 	"time"
 
+	"freehold.dev/freehold/internal/testkit/proctest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 func TestRegionDemo(t *testing.T) {
-	out, err := exec.Command(filepath.Join(os.Getenv("FREEHOLD_BIN"), "freehold"), "demo", "--region").CombinedOutput()
+	out, err := proctest.Command(t, "freehold", "demo", "--region").CombinedOutput()
 	if err != nil || !strings.Contains(string(out), "while the cluster stayed up") {
 		t.Fatalf("freehold demo --region: %v\n%s", err, out)
 	}
@@ -59,7 +59,7 @@ func TestStreamNode(t *testing.T) {
 		s.must(os.WriteFile(path, []byte(content), 0o600))
 		return path
 	}
-	s.freehold("create image debian --file %[1]s/rootfs.qcow2 --kernel %[1]s/vmlinuz --initrd %[1]s/initrd --wait", os.Getenv("FREEHOLD_DEBIAN_GUEST"))
+	s.freehold("create image debian --file %[1]s/rootfs.qcow2 --kernel %[1]s/vmlinuz --initrd %[1]s/initrd --wait", proctest.Tool(s, "debian-guest"))
 	s.freehold("apply -f %s", file("rollout.yaml", greetingRollout))
 	const node = "--stream-node --labels tier=edge --memory 768Mi --disk 2Gi --wait"
 

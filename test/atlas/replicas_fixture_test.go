@@ -26,11 +26,11 @@ import (
 	"freehold.dev/freehold/client"
 	"freehold.dev/freehold/internal/server"
 	devsandbox "freehold.dev/freehold/internal/server/sandbox"
+	"freehold.dev/freehold/internal/testkit/apitest"
+	"freehold.dev/freehold/internal/testkit/proctest"
 	"freehold.dev/freehold/internal/testkit/services"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
-
-const adminPassword = "correct horse battery staple"
 
 // installation is three replicas behind nginx, with PostgreSQL, a NATS cluster and two VM hosts. Its
 // sandbox has no process, but runs the CLI and reaches the guests.
@@ -45,11 +45,11 @@ type installation struct {
 }
 
 type replica struct {
+	*proctest.Process
 	url, dir  string
 	args, env []string
 	link      *services.Proxy
-	cmd       *exec.Cmd
-	ready     chan string
+	owner     *proctest.Owner
 }
 
 // tofuWrapper records two applies of one tenant, whose UID names the directory above, in "twice".
@@ -70,35 +70,30 @@ func startInstallation(t *testing.T) *installation {
 	transport := &http.Transport{TLSClientConfig: &tls.Config{InsecureSkipVerify: true}}
 	t.Cleanup(transport.CloseIdleConnections)
 	in := &installation{
-		sandbox: sandbox{t, &process{dir: t.TempDir()}},
+		sandbox: sandbox{t, &shared{dir: t.TempDir()}},
 		db:      services.Postgres(t), nats: services.NATSCluster(t, 3), http: &http.Client{Transport: transport},
 	}
-	in.must(os.WriteFile(in.path("tofu"), fmt.Appendf(nil, tofuWrapper, in.dir, os.Getenv("FREEHOLD_TOFU")), 0o700))
+	in.must(os.WriteFile(in.path("tofu"), fmt.Appendf(nil, tofuWrapper, in.dir, proctest.Tool(in, "tofu")), 0o700))
 	key := make([]byte, 32)
 	rand.Read(key)
 	for i := range 3 {
 		address := "127.0.0.1:" + services.Port(t)
 		r := &replica{url: "https://" + address, dir: in.path(fmt.Sprint("replica", i)), link: services.NewProxy(t, in.db.Address, 0)}
 		r.args = []string{
-			"server", "--data", r.dir, "--listen", address, "--peer-listen", "127.0.0.1:0", "--trusted-proxies", "127.0.0.1",
+			"--listen", address, "--peer-listen", "127.0.0.1:0", "--trusted-proxies", "127.0.0.1",
 			"--blob-dir", in.path("blobs"), "--nats-url", in.natsURL(), "--tofu", in.path("tofu"), "--apply-debounce", "100ms", "--change-settle", "1s",
 		}
 		r.env = []string{
 			"FREEHOLD_DATABASE_URL=postgres://freehold@" + r.link.Address + "/postgres?sslmode=disable",
-			"FREEHOLD_ROOT_KEY=" + base64.StdEncoding.EncodeToString(key), "FREEHOLD_ADMIN_PASSWORD=" + adminPassword,
+			"FREEHOLD_ROOT_KEY=" + base64.StdEncoding.EncodeToString(key), "XDG_CONFIG_HOME=" + in.getenv("XDG_CONFIG_HOME"),
 		}
+		r.owner = proctest.NewOwner(t, syscall.SIGKILL)
 		in.replicas = append(in.replicas, r)
 		in.launch(r) // all find the database empty
-		t.Cleanup(func() {
-			r.signal(syscall.SIGKILL)
-			if log, _ := os.ReadFile(r.dir + ".log"); t.Failed() {
-				t.Logf("%s:\n%s", r.dir, log[max(0, len(log)-10000):])
-			}
-		})
 	}
 	fingerprints := map[string]bool{}
 	for _, r := range in.replicas {
-		fingerprints[regexp.MustCompile(`fingerprint=\S+`).FindString(in.awaitReady(r))] = true
+		fingerprints[r.ReadyField("fingerprint")] = true
 	}
 	if len(fingerprints) != 1 || fingerprints[""] {
 		t.Fatalf("want one TLS identity, got %v", fingerprints)
@@ -106,7 +101,7 @@ func startInstallation(t *testing.T) *installation {
 	in.startNginx()
 
 	var session struct{ Token string }
-	in.must(in.call(in.url, "POST", "/api/v1/auth/login", `{"username":"admin","password":"`+adminPassword+`"}`, &session))
+	in.must(in.call(in.url, "POST", "/api/v1/auth/login", `{"username":"admin","password":"`+proctest.AdminPassword+`"}`, &session))
 	in.token = session.Token
 	t.Setenv("FREEHOLD_SERVER", in.url)
 	t.Setenv("FREEHOLD_TOKEN", in.token)
@@ -123,35 +118,11 @@ func (in *installation) natsURL() string {
 	return in.nats[0].Address + "," + in.nats[1].Address + "," + in.nats[2].Address
 }
 
-// background runs a binary until the test ends, and returns the first line of its output.
-func (in *installation) background(binary string, args ...string) chan string {
-	in.Helper()
-	cmd := in.command(binary, args...)
-	first := in.spawn(cmd, in.path(binary+".log"))
-	in.Cleanup(func() { _, _ = cmd.Process.Kill(), cmd.Wait() })
-	return first
-}
-
 func (in *installation) launch(r *replica) {
 	in.Helper()
-	r.cmd = in.command("freehold", r.args...)
-	r.cmd.Env = append(r.cmd.Env, r.env...)
-	r.ready = in.spawn(r.cmd, r.dir+".log")
-}
-
-func (in *installation) awaitReady(r *replica) string {
-	in.Helper()
-	line := wait.Receive(in, r.dir+" is ready", r.ready)
-	if line == "" {
-		in.Fatalf("%s exited before it was ready", r.dir)
-	}
-	return line
-}
-
-// signal ends the replica and waits for it.
-func (r *replica) signal(s syscall.Signal) error {
-	_ = r.cmd.Process.Signal(s)
-	return r.cmd.Wait()
+	cmd := proctest.ServerCommand(in, r.dir, r.args...)
+	cmd.Env = append(cmd.Env, r.env...)
+	r.Process = r.owner.Start(in, cmd)
 }
 
 // startNginx balances the replicas with the configuration from the how-to, without TLS for clients.
@@ -170,19 +141,18 @@ func (in *installation) startNginx() {
 		config += kind + "_temp_path temp;\n"
 	}
 	in.must(os.WriteFile(filepath.Join(dir, "nginx.conf"), []byte(config+strings.NewReplacer(replace...).Replace(string(block))+"}"), 0o600))
-	cmd := exec.Command(os.Getenv("FREEHOLD_NGINX"), "-p", dir, "-c", "nginx.conf", "-e", "stderr")
-	in.spawn(cmd, in.path("nginx.log"))
-	in.Cleanup(func() { _, _ = cmd.Process.Signal(syscall.SIGTERM), cmd.Wait() })
+	cmd := exec.Command(proctest.Tool(in, "nginx"), "-p", dir, "-c", "nginx.conf", "-e", "stderr")
+	proctest.NewOwner(in, syscall.SIGTERM).Start(in, cmd) // SIGKILL would leave the worker running.
 	in.url = "http://" + address
 	wait.NoError(in, "nginx serves", func() error { return in.call(in.url, "GET", "/readyz", "", nil) })
 }
 
 func (in *installation) startHosts() {
-	in.Setenv("PATH", os.Getenv("FREEHOLD_BIN")+":"+os.Getenv("PATH"))
+	in.Setenv("PATH", proctest.BinDir(in)+":"+os.Getenv("PATH"))
 	target, _ := url.Parse(in.url)
 	config := devsandbox.Config{
 		Server: server.Config{Data: server.DataDir(in.path("data"))}, Hosts: len(hosts),
-		Guest: os.Getenv("FREEHOLD_GUEST"), TalosimGuest: os.Getenv("FREEHOLD_TALOSIM_GUEST"),
+		Guest: proctest.Tool(in, "guest"), TalosimGuest: proctest.Tool(in, "talosim-guest"),
 	}
 	ready, stopped := make(chan error, 2), make(chan struct{})
 	go func() {
@@ -206,16 +176,12 @@ type statusError struct {
 func (e *statusError) Error() string { return fmt.Sprint(e.code, " ", e.body) }
 
 func (in *installation) open(ctx context.Context, base, method, path, body string) (io.ReadCloser, error) {
-	req, err := http.NewRequestWithContext(ctx, method, base+path, strings.NewReader(body))
-	if err != nil {
-		return nil, err
-	}
-	req.Header.Set("Authorization", "Bearer "+in.token)
-	req.Header.Set("Content-Type", "application/json")
+	contentType := "application/json"
 	if method == "PATCH" && !strings.HasPrefix(path, "/api/v1/nodes/") {
-		req.Header.Set("Content-Type", "application/merge-patch+json")
+		contentType = apitest.MergePatch
 	}
-	res, err := in.http.Do(req)
+	api := apitest.Client{T: in, URL: base, Token: in.token, HTTP: in.http}
+	res, err := api.TryOpen(ctx, method, path, body, "Content-Type", contentType)
 	if err != nil {
 		return nil, err
 	}

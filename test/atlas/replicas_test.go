@@ -20,6 +20,7 @@ import (
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/client"
+	"freehold.dev/freehold/internal/testkit/proctest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -32,17 +33,17 @@ type fault struct {
 
 var (
 	killLeader = fault{"kill", func(in *installation, leader *replica) func() {
-		_ = leader.signal(syscall.SIGKILL)
+		leader.Kill()
 		in.awaitFailover(leader)
 		return func() {
 			in.launch(leader)
-			in.awaitReady(leader)
+			leader.ReadyLine()
 		}
 	}}
 	suspendLeader = fault{"suspend", func(in *installation, leader *replica) func() {
-		in.must(leader.cmd.Process.Signal(syscall.SIGSTOP))
+		in.must(leader.Signal(syscall.SIGSTOP))
 		in.awaitFailover(leader)
-		in.must(leader.cmd.Process.Signal(syscall.SIGCONT))
+		in.must(leader.Signal(syscall.SIGCONT))
 		return func() {}
 	}}
 	isolateLeader = fault{"isolate", func(in *installation, leader *replica) func() {
@@ -70,9 +71,9 @@ var (
 	}}
 	restartReplicas = fault{"restart", func(in *installation, _ *replica) func() {
 		for _, r := range in.replicas {
-			in.must(r.signal(syscall.SIGTERM))
+			in.must(r.Stop(syscall.SIGTERM))
 			in.launch(r)
-			in.awaitReady(r)
+			r.ReadyLine()
 		}
 		return func() {}
 	}}
@@ -169,11 +170,8 @@ func testReplicas(t *testing.T, faults ...fault) {
 }
 
 func (in *installation) addMachines(n int) {
-	var sim struct{ Machines []struct{ Address string } }
-	ready := in.background("talosim", "--machines", fmt.Sprint(n), "--timing", "fast", "--control", "127.0.0.1:0")
-	in.must(json.Unmarshal([]byte(wait.Receive(in, "talosim is ready", ready)), &sim))
-	for _, m := range sim.Machines {
-		in.must(in.call(in.url, "POST", "/api/v1/machines", `{"spec":{"managementAddress":"`+m.Address+`:50000"}}`, nil))
+	for _, address := range proctest.StartSimulator(in, n).Addresses {
+		in.must(in.call(in.url, "POST", "/api/v1/machines", `{"spec":{"managementAddress":"`+address+`:50000"}}`, nil))
 	}
 }
 
@@ -182,11 +180,9 @@ func (in *installation) addNode(name string) {
 		Token string `json:"enrollment_token"`
 	}
 	in.must(in.call(in.url, "POST", "/api/v1/nodes", `{"node_id":"`+name+`","labels":{"agent":"yes"}}`, &node))
-	if out, err := in.command("freehold-agent", "enroll", "--server", in.url, "--node", name, "--token", node.Token, "--data", in.path(name)).CombinedOutput(); err != nil {
-		in.Fatalf("enroll: %v\n%s", err, out)
-	}
+	proctest.Run(in, in.command("freehold-agent", "enroll", "--server", in.url, "--node", name, "--token", node.Token, "--data", in.path(name)))
 	in.Cleanup(func() { _ = in.command("freehold-agent", "stop-streams", "--data", in.path(name)).Run() })
-	in.background("freehold-agent", "run", "--data", in.path(name))
+	proctest.Start(in, in.command("freehold-agent", "run", "--data", in.path(name)))
 }
 
 // beginApply creates a tenant, and holds the apply that configures its machine.

@@ -5,7 +5,6 @@
 package atlas
 
 import (
-	"bufio"
 	"fmt"
 	"io"
 	"net/http"
@@ -21,6 +20,7 @@ import (
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	"freehold.dev/freehold/client"
 	"freehold.dev/freehold/internal/cli/config"
+	"freehold.dev/freehold/internal/testkit/proctest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -43,20 +43,25 @@ var hosts = []string{"h1", "h2"}
 // sandbox is a "freehold dev" process with two hosts.
 type sandbox struct {
 	*testing.T
-	*process
+	*shared
 }
 
-type process struct {
+// shared is the part of a sandbox that its subtests share.
+type shared struct {
 	dir    string
-	cmd    *exec.Cmd
+	owner  *proctest.Owner
+	server *proctest.Process
 	client *client.Client
 }
 
 // startSandbox starts a sandbox. When the test ends, it stops it and checks that nothing remains.
 func startSandbox(t *testing.T) sandbox {
-	s := sandbox{t, &process{dir: t.TempDir()}}
+	s := sandbox{t, &shared{dir: t.TempDir(), owner: proctest.NewOwner(t, syscall.SIGKILL)}}
 	t.Cleanup(func() {
-		if err := s.signal(syscall.SIGTERM); err != nil {
+		if s.server == nil {
+			return
+		}
+		if err := s.server.Stop(syscall.SIGTERM); err != nil {
 			t.Errorf("stop the sandbox: %v", err)
 		}
 		for _, pattern := range []string{"/run/netns/fh-" + s.id() + "*", s.baseDir("")} {
@@ -65,9 +70,9 @@ func startSandbox(t *testing.T) sandbox {
 			}
 		}
 		if t.Failed() {
-			for _, name := range []string{"server.log", "data/hosts/h1.log", "data/hosts/h2.log"} {
+			for _, name := range []string{"data/hosts/h1.log", "data/hosts/h2.log"} {
 				log, _ := os.ReadFile(filepath.Join(s.dir, name))
-				t.Logf("%s:\n%s", name, log[max(0, len(log)-6000):])
+				t.Logf("%s:\n%s", name, proctest.Tail(string(log), 6000))
 			}
 		}
 	})
@@ -78,7 +83,7 @@ func startSandbox(t *testing.T) sandbox {
 // run runs a subtest, unless an earlier one has failed and left the sandbox in an unknown state.
 func (s sandbox) run(name string, f func(sandbox)) {
 	if !s.Failed() {
-		s.Run(name, func(t *testing.T) { f(sandbox{t, s.process}) })
+		s.Run(name, func(t *testing.T) { f(sandbox{t, s.shared}) })
 	}
 }
 
@@ -94,17 +99,16 @@ func (s sandbox) getenv(name string) string {
 }
 
 func (s sandbox) command(binary string, args ...string) *exec.Cmd {
-	cmd := exec.Command(filepath.Join(os.Getenv("FREEHOLD_BIN"), binary), args...)
-	cmd.Env = append(os.Environ(), "XDG_CONFIG_HOME="+s.getenv("XDG_CONFIG_HOME"))
+	cmd := proctest.Command(s, binary, args...)
+	cmd.Env = append(cmd.Env, "XDG_CONFIG_HOME="+s.getenv("XDG_CONFIG_HOME"))
 	return cmd
 }
 
 func (s sandbox) start() {
 	s.Helper()
-	s.cmd = s.command("freehold", "dev", "--data", filepath.Join(s.dir, "data"), "--machines", "0", "--hosts", fmt.Sprint(len(hosts)))
-	if <-s.spawn(s.cmd, filepath.Join(s.dir, "server.log")) == "" {
-		s.Fatal("the sandbox exited before it was ready")
-	}
+	cmd := s.command("freehold", "dev", "--data", filepath.Join(s.dir, "data"), "--machines", "0", "--hosts", fmt.Sprint(len(hosts)))
+	s.server = s.owner.Start(s, cmd)
+	s.server.ReadyLine()
 	path, err := config.Path(s.getenv)
 	s.must(err)
 	saved, err := config.Load(path)
@@ -112,30 +116,6 @@ func (s sandbox) start() {
 	dev, _ := saved.Get("dev")
 	s.client, err = client.New(client.Config{Server: dev.Server, Token: dev.Token})
 	s.must(err)
-}
-
-// spawn starts a binary that logs to a file, and returns the first line of its output.
-func (s sandbox) spawn(cmd *exec.Cmd, logPath string) chan string {
-	s.Helper()
-	log, err := os.OpenFile(logPath, os.O_CREATE|os.O_WRONLY|os.O_APPEND, 0o600)
-	s.must(err)
-	defer log.Close()
-	cmd.Stderr = log
-	out, err := cmd.StdoutPipe()
-	s.must(err)
-	s.must(cmd.Start())
-	first := make(chan string, 1)
-	go func() {
-		line, _ := bufio.NewReader(out).ReadString('\n')
-		first <- line
-	}()
-	return first
-}
-
-// signal ends the server and waits for it.
-func (s sandbox) signal(signal syscall.Signal) error {
-	_ = s.cmd.Process.Signal(signal)
-	return s.cmd.Wait()
 }
 
 func (s sandbox) id() string {
@@ -149,11 +129,7 @@ func (s sandbox) baseDir(host string) string { return filepath.Join("/run/freeho
 func (s sandbox) freehold(format string, args ...any) string {
 	s.Helper()
 	line := fmt.Sprintf(format, args...)
-	out, err := s.command("freehold", strings.Fields(line)...).CombinedOutput()
-	if err != nil {
-		s.Fatalf("freehold %s: %v\n%s", line, err, out)
-	}
-	return string(out)
+	return proctest.Run(s, s.command("freehold", strings.Fields(line)...))
 }
 
 // fails requires cmd to fail with a message that contains want.
@@ -199,18 +175,14 @@ func (s sandbox) meshRequest(vm string) string {
 func (s sandbox) shell(want, command string, args ...string) {
 	s.Helper()
 	cmd := s.command("freehold", append([]string{"console"}, args...)...)
-	screen, err := os.CreateTemp(s.dir, "screen")
-	s.must(err)
-	defer screen.Close()
-	cmd.Stdout, cmd.Stderr = screen, screen
 	keyboard, err := cmd.StdinPipe()
 	s.must(err)
-	s.must(cmd.Start())
-	defer func() { _, _ = cmd.Process.Kill(), cmd.Wait() }()
+	console := proctest.Start(s, cmd)
+	defer console.Kill()
 	wait.Until(s, "the console prints "+want, func() (string, bool) {
 		_, _ = io.WriteString(keyboard, command+"\n")
-		text, _ := os.ReadFile(screen.Name())
-		return string(text[max(0, len(text)-2000):]), strings.Contains(string(text), want)
+		screen := console.Output()
+		return proctest.Tail(screen, 2000), strings.Contains(screen, want)
 	})
 }
 

@@ -3,13 +3,13 @@
 package atlas
 
 import (
-	"os"
 	"os/exec"
 	"path/filepath"
 	"strings"
 	"testing"
 
 	"freehold.dev/freehold/client"
+	"freehold.dev/freehold/internal/testkit/proctest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -20,7 +20,7 @@ func TestTenantSurvivesDrain(t *testing.T) {
 	kubeconfig := filepath.Join(s.dir, "kubeconfig")
 	s.freehold("kubeconfig prod --file %s", kubeconfig)
 	nodes := func() (string, bool) {
-		out, err := exec.Command(os.Getenv("FREEHOLD_KUBECTL"), "--kubeconfig", kubeconfig, "--cache-dir", filepath.Join(s.dir, "kubectl"),
+		out, err := exec.Command(proctest.Tool(t, "kubectl"), "--kubeconfig", kubeconfig, "--cache-dir", filepath.Join(s.dir, "kubectl"),
 			"--request-timeout", "30s", "get", "nodes").CombinedOutput()
 		return string(out), err == nil && strings.Count(string(out), " Ready ") == 4
 	}
@@ -40,22 +40,17 @@ func TestTenantSurvivesDrain(t *testing.T) {
 
 	// The first control plane serves the Kubernetes endpoint.
 	host := s.vm(names[0]).Host
-	var output strings.Builder
-	drain := s.command("freehold", "drain", "host", host, "--wait", "--timeout", "10m")
-	drain.Stdout, drain.Stderr = &output, &output
-	s.must(drain.Start())
-	done := make(chan error, 1)
-	go func() { done <- drain.Wait() }()
+	drain := proctest.Start(t, s.command("freehold", "drain", "host", host, "--wait", "--timeout", "10m"))
 	requests := 0
-	for ; len(done) == 0; requests++ {
+	for ; drain.Running(); requests++ {
 		if out, ok := nodes(); !ok {
 			t.Errorf("kubectl get nodes during the drain:\n%s", out)
 		}
 	}
-	if err := <-done; err != nil {
-		t.Fatalf("drain: %v\n%s", err, &output)
+	if err := drain.Wait(); err != nil {
+		t.Fatalf("drain: %v", err)
 	}
-	t.Logf("kubectl ran %d times during the drain:\n%s", requests, &output)
+	t.Logf("kubectl ran %d times during the drain:\n%s", requests, drain.Output())
 	s.converged(names...)
 	for _, name := range names {
 		if s.vm(name).Host == host || s.get(name, "/boot-id") != boots[name] {

@@ -100,7 +100,7 @@ func TestVirtualMachines(t *testing.T) {
 
 	s.run("VMs boot again when the sandbox restarts", func(s sandbox) {
 		boot := s.get("a", "/boot-id")
-		s.must(s.signal(syscall.SIGTERM))
+		s.must(s.server.Stop(syscall.SIGTERM))
 		s.start()
 		if s.get("a", "/boot-id") == boot {
 			s.Error("the guest kept running")

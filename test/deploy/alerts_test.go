@@ -12,6 +12,7 @@ import (
 	"strings"
 	"testing"
 
+	"freehold.dev/freehold/internal/testkit/proctest"
 	"freehold.dev/freehold/internal/testkit/services"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
@@ -19,8 +20,8 @@ import (
 const alerts = repository + "/deploy/prometheus"
 
 func TestAlertRules(t *testing.T) {
-	run(t, tool(t, "promtool"), "check", "rules", "--lint-fatal", alerts+"/alerts.yaml")
-	run(t, tool(t, "promtool"), "test", "rules", alerts+"/alerts_test.yaml")
+	run(t, proctest.Tool(t, "promtool"), "check", "rules", "--lint-fatal", alerts+"/alerts.yaml")
+	run(t, proctest.Tool(t, "promtool"), "test", "rules", alerts+"/alerts_test.yaml")
 	for _, alert := range regexp.MustCompile(`alert: (\w+)`).FindAllStringSubmatch(readFile(t, alerts, "alerts.yaml"), -1) {
 		contains(t, readFile(t, alerts, "alerts_test.yaml"), alert[1])
 		contains(t, readFile(t, repository, "docs/how-to/monitor-a-server.md"), alert[1])
@@ -30,13 +31,13 @@ func TestAlertRules(t *testing.T) {
 // TestAlertMetricsExist scrapes a server with Prometheus, configured as the how-to describes.
 func TestAlertMetricsExist(t *testing.T) {
 	dir, address := t.TempDir(), "127.0.0.1:"+services.Port(t)
-	freehold := cli{command: []string{filepath.Join(tool(t, "bin"), "freehold")}, home: t.TempDir()}
+	freehold := cli{command: []string{proctest.Binary(t, "freehold")}, home: t.TempDir()}
 	passphrase := filepath.Join(t.TempDir(), "passphrase")
 	check(t, os.WriteFile(passphrase, []byte(password), 0o600))
 	server := exec.Command(freehold.command[0], "server", "--data", dir, "--listen", address,
 		"--backup-interval", "6h", "--backup-passphrase-file", passphrase)
 	server.Env = append(os.Environ(), "FREEHOLD_ADMIN_PASSWORD="+password)
-	daemon(t, server)
+	proctest.Start(t, server)
 	freehold.login(t, "https://"+address, password)
 	_, err := freehold.input(password, "create", "user", "prometheus", "--password-stdin")
 	check(t, err)
@@ -52,8 +53,8 @@ func TestAlertMetricsExist(t *testing.T) {
 	} {
 		check(t, os.WriteFile(filepath.Join(dir, name), []byte(content), 0o600))
 	}
-	promtool, web := tool(t, "promtool"), "127.0.0.1:"+services.Port(t)
-	daemon(t, exec.Command(filepath.Join(filepath.Dir(promtool), "prometheus"),
+	promtool, web := proctest.Tool(t, "promtool"), "127.0.0.1:"+services.Port(t)
+	proctest.Start(t, exec.Command(filepath.Join(filepath.Dir(promtool), "prometheus"),
 		"--config.file", dir+"/prometheus.yaml", "--storage.tsdb.path", t.TempDir(), "--web.listen-address", web))
 
 	// Every metric, kind and component that a rule names must exist.

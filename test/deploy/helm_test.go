@@ -11,6 +11,8 @@ import (
 	"testing"
 
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
+
+	"freehold.dev/freehold/internal/testkit/proctest"
 )
 
 func TestChart(t *testing.T) {
@@ -18,19 +20,20 @@ func TestChart(t *testing.T) {
 
 	t.Run("SQLite", func(t *testing.T) {
 		r := cluster.newRelease(t)
-		start := func(tag string) (cli, func(syscall.Signal) error) {
+		start := func(tag string) (cli, *proctest.Process) {
 			pod := r.pods(1, tag)[0]
 			c := r.container(pod, "")
-			stop, freehold := daemon(t, c.command(t)), c.cli(t)
+			server := proctest.Start(t, c.command(t))
+			freehold := c.cli(t)
 			_, err := freehold.input(r.secret("freehold-admin", "password"), "login", r.probe(pod, c), "--username", "admin", "--password-stdin")
 			check(t, err)
 			freehold.run(t, "status")
-			return freehold, stop
+			return freehold, server
 		}
 		r.apply("v1", "")
-		freehold, stop := start("v1")
+		freehold, server := start("v1")
 		freehold.run(t, "create", "node", "edge")
-		check(t, stop(syscall.SIGTERM))
+		check(t, server.Stop(syscall.SIGTERM))
 
 		// The data and the password survive an upgrade, and even a reinstallation.
 		r.apply("v2", "")
@@ -63,7 +66,7 @@ extraVolumes: [{name: mirror, emptyDir: {}}]
 extraVolumeMounts: [{name: mirror, mountPath: /mirror}]`)
 		pod := r.pods(1, "v1")[0]
 		c := r.container(pod, "")
-		daemon(t, c.command(t))
+		proctest.Start(t, c.command(t))
 		_, err := c.cli(t).input(password, "login", r.probe(pod, c), "--username", "admin", "--password-stdin", "--certificate-authority", filepath.Join(dir, "crt"))
 		check(t, err)
 		ingress, err := r.networking.Ingresses(r.namespace).Get(t.Context(), "freehold", metav1.GetOptions{})

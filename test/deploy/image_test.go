@@ -19,6 +19,7 @@ import (
 	"testing"
 
 	"freehold.dev/freehold/internal/testkit"
+	"freehold.dev/freehold/internal/testkit/proctest"
 )
 
 // unpackImage converts the image to a runtime bundle with independent tools.
@@ -106,7 +107,7 @@ func TestImage(t *testing.T) {
 	}
 	c.mounts = map[string]string{"/tmp": c.copyOf(t, "/tmp"), "/var/lib/freehold": c.copyOf(t, "/var/lib/freehold")}
 	c.Env = append(c.Env, "FREEHOLD_ADMIN_PASSWORD="+password)
-	stop := daemon(t, c.command(t))
+	server := proctest.Start(t, c.command(t))
 	freehold := c.cli(t)
 	freehold.login(t, "https://127.0.0.1:8080", password)
 	contains(t, freehold.run(t, "status"), version)
@@ -116,7 +117,7 @@ func TestImage(t *testing.T) {
 	check(t, err)
 	check(t, os.Chmod(agent, 0o700))
 	contains(t, run(t, agent, "version"), version)
-	check(t, stop(syscall.SIGTERM))
+	check(t, server.Stop(syscall.SIGTERM))
 
 	// The demo applies a tenant with the bundled OpenTofu.
 	c.Args = []string{c.Args[0], "demo", "--workers", "0"}

@@ -4,7 +4,6 @@
 package deploy
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"os"
@@ -14,7 +13,6 @@ import (
 	"runtime"
 	"strings"
 	"sync"
-	"syscall"
 	"testing"
 
 	"freehold.dev/freehold/internal/testkit/wait"
@@ -56,17 +54,6 @@ func artifact(t *testing.T, pattern string) string {
 	return found[0]
 }
 
-// tool returns the path that tools/need.sh printed for name.
-func tool(t *testing.T, name string) string {
-	t.Helper()
-	variable := "FREEHOLD_" + strings.ToUpper(name)
-	path := os.Getenv(variable)
-	if path == "" {
-		t.Fatalf("%s is not set; run the test through make", variable)
-	}
-	return path
-}
-
 func check(t *testing.T, err error) {
 	t.Helper()
 	if err != nil {
@@ -104,33 +91,6 @@ func readFile(t *testing.T, path ...string) string {
 	content, err := os.ReadFile(filepath.Join(path...))
 	check(t, err)
 	return string(content)
-}
-
-// daemon runs cmd until the test ends, and logs its output if the test fails. stop sends a signal
-// and returns the result of the process.
-func daemon(t *testing.T, cmd *exec.Cmd) (stop func(syscall.Signal) error) {
-	t.Helper()
-	log, err := os.Create(filepath.Join(t.TempDir(), "log"))
-	check(t, err)
-	defer log.Close()
-	cmd.Stdout, cmd.Stderr = log, log
-	check(t, cmd.Start())
-	result := sync.OnceValue(cmd.Wait)
-	stop = func(signal syscall.Signal) error {
-		ctx, cancel := context.WithTimeout(context.Background(), wait.Timeout)
-		defer cancel()
-		defer context.AfterFunc(ctx, func() { cmd.Process.Kill() })()
-		cmd.Process.Signal(signal)
-		return result()
-	}
-	t.Cleanup(func() {
-		stop(syscall.SIGKILL)
-		if t.Failed() {
-			text := readFile(t, log.Name())
-			t.Logf("%s:\n%s", cmd.Path, text[max(0, len(text)-3000):])
-		}
-	})
-	return stop
 }
 
 // cli runs the freehold command with a configuration of its own.

@@ -13,6 +13,7 @@ import (
 
 	"github.com/vishvananda/netns"
 
+	"freehold.dev/freehold/internal/testkit/proctest"
 	"freehold.dev/freehold/internal/testkit/services"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
@@ -37,7 +38,7 @@ func testPostgreSQL(t *testing.T, r *release) {
 		c.forward(t, db.Address)
 	}
 	for _, c := range replicas {
-		daemon(t, c.command(t))
+		proctest.Start(t, c.command(t))
 	}
 	clients := make([]cli, len(replicas))
 	for i, c := range replicas {

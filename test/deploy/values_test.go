@@ -8,13 +8,15 @@ import (
 	"regexp"
 	"strings"
 	"testing"
+
+	"freehold.dev/freehold/internal/testkit/proctest"
 )
 
 const chart = repository + "/deploy/helm/freehold"
 
 // helm runs Helm with values on its standard input.
 func helm(t *testing.T, values string, args ...string) (string, error) {
-	cmd := exec.CommandContext(t.Context(), tool(t, "helm"), args...)
+	cmd := exec.CommandContext(t.Context(), proctest.Tool(t, "helm"), args...)
 	cmd.Env, cmd.Stdin = []string{"HOME=" + t.TempDir()}, strings.NewReader(values)
 	return output(cmd)
 }

@@ -1,16 +1,13 @@
 package fleet
 
 import (
-	"bufio"
 	"context"
 	"crypto/tls"
 	"crypto/x509"
 	"fmt"
 	"net"
 	"net/http"
-	"net/url"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"strings"
 	"sync/atomic"
@@ -24,10 +21,10 @@ import (
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/client"
 	"freehold.dev/freehold/internal/kernel/pki"
+	"freehold.dev/freehold/internal/testkit/proctest"
 )
 
 const (
-	password = "only for a simulated fleet"
 	// passwordHash is a placeholder; the operators authenticate with tokens.
 	passwordHash = "$2a$12$R9h/cIPz0gi.URNNX3kh2OPST9/PgBkqquzi.Ss7KIUgO2t0jWMUW"
 	host         = "freehold.test"
@@ -37,27 +34,24 @@ const (
 // Server is a `freehold server` process with TLS. Its clients follow port changes across restarts.
 type Server struct {
 	tb      testing.TB
-	bin     string
 	dir     string
-	cmd     *exec.Cmd
+	owner   *proctest.Owner
+	process *proctest.Process
 	address atomic.Pointer[string]
 	tls     *tls.Config
 }
 
-// StartServer runs bin with an empty data directory until the test ends. The directory is created
-// in the working directory, because the temporary directory may be in memory.
-func StartServer(tb testing.TB, bin string) *Server {
+// StartServer runs a server with an empty data directory until the test ends. The directory is
+// created in the working directory, because the temporary directory may be in memory.
+func StartServer(tb testing.TB) *Server {
 	tb.Helper()
 	dir, err := os.MkdirTemp(".", "fleet-*.test")
 	if err != nil {
 		tb.Fatal(err)
 	}
-	s := &Server{tb: tb, bin: bin, dir: dir}
+	tb.Cleanup(func() { _ = os.RemoveAll(dir) })
+	s := &Server{tb: tb, dir: dir, owner: proctest.NewOwner(tb, syscall.SIGTERM)}
 	s.tls = s.setUpTLS()
-	tb.Cleanup(func() {
-		s.stop(syscall.SIGTERM)
-		_ = os.RemoveAll(dir)
-	})
 	s.Start()
 	return s
 }
@@ -65,43 +59,15 @@ func StartServer(tb testing.TB, bin string) *Server {
 // Start starts the server on its existing data and waits until it is ready.
 func (s *Server) Start() {
 	s.tb.Helper()
-	s.cmd = exec.CommandContext(context.Background(), s.bin, "server", "--data", s.data(), "--listen", "127.0.0.1:0",
-		"--tls-cert", s.certFile(), "--tls-key", s.keyFile(), "--log-level", "warn")
-	s.cmd.Env = append(os.Environ(), "FREEHOLD_ADMIN_PASSWORD="+password)
-	s.cmd.Stderr = os.Stderr
-	out, err := s.cmd.StdoutPipe()
-	if err != nil {
-		s.tb.Fatal(err)
-	}
-	if err := s.cmd.Start(); err != nil {
-		s.tb.Fatal(err)
-	}
-	line, err := bufio.NewReader(out).ReadString('\n')
-	if err != nil {
-		s.tb.Fatalf("wait for server: %v", err)
-	}
-	for word := range strings.FieldsSeq(line) {
-		if api, ok := strings.CutPrefix(word, "api="); ok {
-			u, err := url.Parse(api)
-			if err != nil {
-				s.tb.Fatal(err)
-			}
-			s.address.Store(&u.Host)
-		}
-	}
+	cmd := proctest.ServerCommand(s.tb, s.data(), "--tls-cert", s.certFile(), "--tls-key", s.keyFile(), "--log-level", "warn")
+	cmd.Stderr = os.Stderr // A log file would count toward WrittenKiB.
+	s.process = s.owner.Start(s.tb, cmd)
+	address := strings.TrimPrefix(s.process.ReadyField("api"), "https://")
+	s.address.Store(&address)
 }
 
 // Kill stops the server with SIGKILL.
-func (s *Server) Kill() { s.stop(syscall.SIGKILL) }
-
-func (s *Server) stop(by os.Signal) {
-	if s.cmd == nil {
-		return
-	}
-	_ = s.cmd.Process.Signal(by)
-	_ = s.cmd.Wait()
-	s.cmd = nil
-}
+func (s *Server) Kill() { s.process.Kill() }
 
 // ResidentMiB returns the server's resident memory.
 func (s *Server) ResidentMiB() float64 {
@@ -117,7 +83,7 @@ func (s *Server) CPU() time.Duration {
 }
 
 func readProc[T any](s *Server, read func(procfs.Proc) (T, error)) T {
-	proc, err := procfs.NewProc(s.cmd.Process.Pid)
+	proc, err := procfs.NewProc(s.process.PID())
 	if err != nil {
 		s.tb.Fatal(err)
 	}
@@ -191,7 +157,7 @@ func (s *Server) Admin(ctx context.Context) *client.Client {
 	if err != nil {
 		s.tb.Fatal(err)
 	}
-	session, err := anonymous.Login(ctx, "admin", password)
+	session, err := anonymous.Login(ctx, "admin", proctest.AdminPassword)
 	if err != nil {
 		s.tb.Fatal(err)
 	}

@@ -118,7 +118,7 @@ func (h *host) startByHand(b *testing.B, arguments []string, events func(string)
 	cmd := exec.Command(arguments[0], arguments[1:]...)
 	cmd.Stderr = &stderr
 	start := time.Now()
-	if err := h.namespace.start(cmd); err != nil {
+	if err := h.in(cmd.Start); err != nil {
 		b.Fatal(err)
 	}
 	kill = func() { _, _ = cmd.Process.Kill(), cmd.Wait() }
@@ -188,7 +188,7 @@ func BenchmarkIdle(b *testing.B) {
 // residentMiB returns the RSS of metald.
 func (h *host) residentMiB(b *testing.B) int {
 	b.Helper()
-	data, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", h.cmd.Process.Pid))
+	data, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", h.process.PID()))
 	if err != nil {
 		b.Fatal(err)
 	}
@@ -208,7 +208,7 @@ func (h *host) residentMiB(b *testing.B) int {
 // cpuTime returns the CPU time that metald has used.
 func (h *host) cpuTime(b *testing.B) time.Duration {
 	b.Helper()
-	data, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", h.cmd.Process.Pid))
+	data, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", h.process.PID()))
 	if err != nil {
 		b.Fatal(err)
 	}

@@ -13,7 +13,6 @@ import (
 	"fmt"
 	"maps"
 	"net/http"
-	"os"
 	"path/filepath"
 	"strings"
 	"testing"
@@ -23,6 +22,7 @@ import (
 
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/testkit/pathtest"
+	"freehold.dev/freehold/internal/testkit/proctest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -111,7 +111,7 @@ func (v *cloudInitVM) waitBooted() {
 func (v *cloudInitVM) replaceKey(t *testing.T) (old loginKey) {
 	old, v.key = v.key, newLoginKey(t)
 	a, err := v.try(http.MethodPut, vmPath(v.id)+"/ssh-keys", metalv1.SSHKeys{SSHKeys: []string{v.key.line}})
-	if err != nil || a.status >= 300 {
+	if err != nil || a.Status >= 300 {
 		t.Fatalf("replace the keys: %+v, %v", a, err)
 	}
 	return old
@@ -133,10 +133,7 @@ func (v *cloudInitVM) checkKeys(old loginKey) {
 
 // TestCloudInitGuest boots Debian three times: a new VM, that VM without its agent, and a clone.
 func TestCloudInitGuest(t *testing.T) {
-	dir := os.Getenv("FREEHOLD_DEBIAN_GUEST")
-	if dir == "" {
-		t.Fatal("FREEHOLD_DEBIAN_GUEST is not set: use make test-soak, or set it to $(tools/need.sh debian-guest)")
-	}
+	dir := proctest.Tool(t, "debian-guest")
 	r := newRegion(t)
 	r.images = newImageServer(t, r.outside, dir)
 	h := r.newHost()
@@ -189,8 +186,8 @@ func TestCloudInitGuest(t *testing.T) {
 	t.Log("A snapshot has unsynced writes.")
 	v.run("echo unsynced >/written")
 	snapshot := h.call(http.StatusCreated, http.MethodPost, vmPath(v.id)+"/snapshots", nil)
-	if snapshot.at("frozen") != true {
-		t.Errorf("snapshot: %s", snapshot.text)
+	if snapshot.Field("frozen") != true {
+		t.Errorf("snapshot: %s", snapshot.Body)
 	}
 
 	t.Log("Without an agent, keys and the mesh address change at the next start.")
@@ -228,7 +225,7 @@ func TestCloudInitGuest(t *testing.T) {
 	h.waitDeleted(v.id)
 
 	t.Log("A clone has the file, but not the key of its source.")
-	id := snapshot.str("id")
+	id := snapshot.Text("id")
 	staged := wait.Within(t, stockBootTimeout, "the snapshot is staged", func() (*metalv1.Snapshot, bool) {
 		s, err := h.atlas().GetSnapshot(t.Context(), id)
 		return s, err == nil && s.Artifacts[0].SHA256 != ""

@@ -18,7 +18,6 @@ import (
 	"regexp"
 	"strings"
 	"sync"
-	"syscall"
 	"testing"
 	"time"
 
@@ -27,6 +26,7 @@ import (
 
 	metalv1 "freehold.dev/freehold/api/metal"
 	metalclient "freehold.dev/freehold/client/metal"
+	"freehold.dev/freehold/internal/testkit/proctest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -141,7 +141,7 @@ func (v *viewer) expect(pattern string) []string {
 		if found = exp.FindStringSubmatch(screen); found == nil {
 			v.mu.Lock()
 			defer v.mu.Unlock()
-			return fmt.Errorf("%w: %q", v.ended, tail(screen, 2000))
+			return fmt.Errorf("%w: %q", v.ended, proctest.Tail(screen, 2000))
 		}
 		return nil
 	})
@@ -228,7 +228,7 @@ func TestConsoles(t *testing.T) {
 		}
 		wait.Until(t, "the stalled viewer is disconnected", func() (string, bool) {
 			log := h.logs.String()
-			return tail(log, 2000), strings.Contains(log, "the viewer reads too slowly")
+			return proctest.Tail(log, 2000), strings.Contains(log, "the viewer reads too slowly")
 		})
 		ctx, cancel := context.WithTimeout(t.Context(), wait.Timeout)
 		defer cancel()
@@ -299,11 +299,7 @@ func TestConsoles(t *testing.T) {
 func (h *host) checkLocalCommands(t *testing.T, boot string) {
 	t.Helper()
 	metald := func(args ...string) string {
-		out, err := exec.Command(binary(t, "metald"), append(args, "--base-dir", h.base)...).CombinedOutput()
-		if err != nil {
-			t.Fatalf("metald %v: %v: %s", args, err, out)
-		}
-		return string(out)
+		return proctest.Run(t, proctest.Command(t, "metald", append(args, "--base-dir", h.base)...))
 	}
 	list := metald("vm", "list")
 	want := `^ID +DESIRED +STATE +PHASE +CPU +MEMORY +DISK +AGE +ERROR\nweb +running +running +ready +1000m +128Mi +256Mi +\d+[sm] +-\n$`
@@ -321,42 +317,27 @@ func (h *host) checkLocalCommands(t *testing.T, boot string) {
 			t.Errorf("metald vm describe leaks %s:\n%s", secret, described)
 		}
 	}
-	if out, err := exec.Command(binary(t, "metald"), "vm", "console", "db", "--base-dir", h.base).CombinedOutput(); err == nil || !strings.Contains(string(out), `virtual machine "db" not found`) {
+	if out, err := proctest.Command(t, "metald", "vm", "console", "db", "--base-dir", h.base).CombinedOutput(); err == nil || !strings.Contains(string(out), `virtual machine "db" not found`) {
 		t.Errorf("console of a missing VM: %v: %s", err, out)
 	}
 
 	// script gives the command a terminal.
-	cmd := exec.Command("script", "-qec", binary(t, "metald")+" vm console web --base-dir "+h.base, "/dev/null")
+	cmd := exec.Command("script", "-qec", proctest.Binary(t, "metald")+" vm console web --base-dir "+h.base, "/dev/null")
 	keyboard, err := cmd.StdinPipe()
 	if err != nil {
 		t.Fatal(err)
 	}
-	screen := &lockedBuffer{}
-	cmd.Stdout, cmd.Stderr = screen, screen
-	if err := cmd.Start(); err != nil {
-		t.Fatal(err)
-	}
-	ended := make(chan error, 1)
-	go func() { ended <- cmd.Wait() }()
-	defer func() { _ = cmd.Process.Signal(syscall.SIGKILL) }()
-	expect := func(text string) {
-		t.Helper()
-		wait.NoError(t, "the terminal shows "+text, func() error {
-			if s := screen.String(); !strings.Contains(s, text) {
-				return fmt.Errorf("%q", tail(s, 2000))
-			}
-			return nil
-		})
-	}
-	expect("after-the-daemon")
+	terminal := proctest.Start(t, cmd)
+	defer terminal.Kill()
+	terminal.AwaitOutput("after-the-daemon")
 	if _, err := io.WriteString(keyboard, "echo in-a''-terminal $(cat /proc/sys/kernel/random/boot_id)\r"); err != nil {
 		t.Fatal(err)
 	}
-	expect("in-a-terminal " + boot)
+	terminal.AwaitOutput("in-a-terminal " + boot)
 	if _, err := io.WriteString(keyboard, "\x1d"); err != nil {
 		t.Fatal(err)
 	}
-	if err := wait.Receive(t, "Ctrl-] ends metald vm console", ended); err != nil {
+	if err := terminal.Wait(); err != nil {
 		t.Errorf("metald vm console: %v", err)
 	}
 }

@@ -15,6 +15,7 @@ import (
 
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/testkit/pathtest"
+	"freehold.dev/freehold/internal/testkit/proctest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -25,9 +26,9 @@ func TestEnvironments(t *testing.T) {
 		t.Run(e.Name, func(t *testing.T) {
 			s, r := e.Create(t), newRegion(t)
 			// The link is in a directory that VMs cannot search.
-			pathtest.Must(t, os.Symlink("../base", s.Abs("sub/alias")), os.Symlink(binary(t, "metald"), s.Abs("sub/metald")))
+			pathtest.Must(t, os.Symlink("../base", s.Abs("sub/alias")), os.Symlink(proctest.Binary(t, "metald"), s.Abs("sub/metald")))
 			data := s.Rel("base/")
-			h := &host{t: t, region: r, base: s.Abs("base"), temp: s.Abs("tmp"), prefix: letters(6), logs: &lockedBuffer{}}
+			h := &host{t: t, region: r, base: s.Abs("base"), temp: s.Abs("tmp"), prefix: letters(6), logs: &hostLog{}}
 			h.command = func(args ...string) *exec.Cmd {
 				return s.Command(append(append([]string{s.Rel("sub/metald")}, args...), "--data", data)...)
 			}
@@ -43,7 +44,7 @@ func TestEnvironments(t *testing.T) {
 			h.start()
 			h.waitConverged("web")
 
-			id := h.call(http.StatusCreated, http.MethodPost, vmPath("web")+"/snapshots", nil).str("id")
+			id := h.call(http.StatusCreated, http.MethodPost, vmPath("web")+"/snapshots", nil).Text("id")
 			h.snapshotUntil(id, "staged", func(s *metalv1.Snapshot) bool { return len(s.Artifacts) > 0 && s.Artifacts[0].SHA256 != "" })
 			checkConsole(t, s, boot)
 			if again := r.bootID(address); again != boot {
@@ -66,13 +67,12 @@ func checkConsole(t *testing.T, s *pathtest.Site, boot string) {
 	t.Helper()
 	cmd := s.Command(s.Rel("sub/metald"), "vm", "console", "web")
 	cmd.Env = append(cmd.Env, "METALD_BASE_DIR="+s.Rel("base"))
-	screen := &lockedBuffer{}
-	cmd.Stdout, cmd.Stderr = screen, screen
 	keyboard, err := cmd.StdinPipe()
-	pathtest.Must(t, err, cmd.Start())
-	defer func() { _, _ = cmd.Process.Kill(), cmd.Wait() }()
+	pathtest.Must(t, err)
+	console := proctest.Start(t, cmd)
+	defer console.Kill()
 	wait.Until(t, "the console responds", func() (string, bool) {
 		_, _ = io.WriteString(keyboard, "echo id=$(cat /proc/sys/kernel/random/boot_id)\n")
-		return tail(screen.String(), 2000), strings.Contains(screen.String(), "id="+boot)
+		return proctest.Tail(console.Output(), 2000), strings.Contains(console.Output(), "id="+boot)
 	})
 }

@@ -61,8 +61,8 @@ func TestUpdateKeysAndMetadata(t *testing.T) {
 			if err != nil {
 				return err
 			}
-			if status = a.status; status != http.StatusOK {
-				return fmt.Errorf("%d %s", status, a.text)
+			if status = a.Status; status != http.StatusOK {
+				return fmt.Errorf("%d %s", status, a.Body)
 			}
 			return nil
 		})

@@ -3,7 +3,6 @@
 package metal
 
 import (
-	"bufio"
 	"bytes"
 	"cmp"
 	"context"
@@ -28,6 +27,8 @@ import (
 
 	metalv1 "freehold.dev/freehold/api/metal"
 	metalclient "freehold.dev/freehold/client/metal"
+	"freehold.dev/freehold/internal/testkit/apitest"
+	"freehold.dev/freehold/internal/testkit/proctest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -45,25 +46,32 @@ type host struct {
 	temp string
 	// command, if set, returns the metald command and adds --data.
 	command func(args ...string) *exec.Cmd
+	owner   *proctest.Owner
 
-	mu     sync.Mutex
-	cmd    *exec.Cmd
-	exited chan struct{}
-	api    string // https://127.0.0.1:port
+	mu      sync.Mutex
+	process *proctest.Process
+	api     string // https://127.0.0.1:port
 	// coordination is the API for other hosts.
 	coordination string
-	logs         *lockedBuffer
+	logs         *hostLog
 	clients      map[string]*http.Client
 }
 
-type lockedBuffer struct {
+// hostLog is the log of all of a host's metald processes.
+type hostLog struct {
 	mu  sync.Mutex
 	buf bytes.Buffer // Not embedded: io.Copy would bypass the lock through ReadFrom.
 	// observe, if set, is called after each write with everything that has been written.
 	observe func(all []byte)
 }
 
-func (b *lockedBuffer) Write(p []byte) (int, error) {
+func (b *hostLog) String() string {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return b.buf.String()
+}
+
+func (b *hostLog) Write(p []byte) (int, error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	n, err := b.buf.Write(p)
@@ -71,12 +79,6 @@ func (b *lockedBuffer) Write(p []byte) (int, error) {
 		b.observe(b.buf.Bytes())
 	}
 	return n, err
-}
-
-func (b *lockedBuffer) String() string {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	return b.buf.String()
 }
 
 // newHost starts a host. When the test ends, it deletes the host's VMs and checks for leaks.
@@ -93,7 +95,7 @@ func (r *region) newHostWith(variable string, flags ...string) *host {
 	if err := os.Chmod(base, 0o711); err != nil {
 		r.t.Fatal(err)
 	}
-	h := &host{t: r.t, region: r, base: base, temp: base + "-tmp", prefix: letters(6), flags: flags, logs: &lockedBuffer{}}
+	h := &host{t: r.t, region: r, base: base, temp: base + "-tmp", prefix: letters(6), flags: flags, logs: &hostLog{}}
 	if err := os.Mkdir(h.temp, 0o711); err != nil {
 		r.t.Fatal(err)
 	}
@@ -108,11 +110,12 @@ func (r *region) newHostWith(variable string, flags ...string) *host {
 
 func (h *host) startWithCleanup() {
 	h.t.Helper()
+	h.owner = h.namespace.newOwner(h.t)
 	h.t.Cleanup(func() {
 		defer func() { // runs even if cleanup calls Fatal
 			h.stop()
 			if h.t.Failed() {
-				h.t.Logf("logs of %s:\n%s", h.base, tail(h.logs.String(), 20000))
+				h.t.Logf("logs of %s:\n%s", h.base, proctest.Tail(h.logs.String(), 20000))
 			}
 			_ = os.RemoveAll(h.base)
 			_ = os.RemoveAll(h.temp)
@@ -122,56 +125,34 @@ func (h *host) startWithCleanup() {
 	h.start()
 }
 
-func tail(s string, n int) string { return s[max(0, len(s)-n):] }
-
 var readyLine = regexp.MustCompile(`^metald ready  api=(\S+)  coordination=(\S+)`)
 
 // start starts metald and waits until it is ready.
 func (h *host) start() {
 	h.t.Helper()
-	if err := h.tryStart(); err != nil {
-		h.t.Fatalf("%v\n%s", err, tail(h.logs.String(), 5000))
-	}
-}
-
-func (h *host) tryStart() error {
-	cmd, out, err := h.launch()
-	if err != nil {
-		return err
-	}
-	line, readErr := bufio.NewReader(out).ReadString('\n')
-	match := readyLine.FindStringSubmatch(line)
-	exited := make(chan struct{})
-	go func() {
-		_, _ = io.Copy(io.Discard, out)
-		_ = cmd.Wait()
-		close(exited)
-	}()
+	p := h.launch()
+	match := readyLine.FindStringSubmatch(p.ReadyLine())
 	if match == nil {
-		_ = cmd.Process.Kill()
-		<-exited
-		return fmt.Errorf("metald did not become ready: %q, %w", line, readErr)
+		p.Kill()
+		h.t.Fatalf("metald printed %q, want its ready line", p.ReadyLine())
 	}
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	h.cmd, h.exited, h.api, h.coordination, h.clients = cmd, exited, match[1], match[2], nil
-	return nil
+	h.process = p
+	h.api, h.coordination = match[1], match[2]
+	h.clients = nil
 }
 
 // startAndKill starts metald and kills it after delay, whether or not it is ready.
 func (h *host) startAndKill(delay time.Duration) {
 	h.t.Helper()
-	cmd, out, err := h.launch()
-	if err != nil {
-		h.t.Fatal(err)
-	}
+	p := h.launch()
 	<-time.After(delay)
-	_ = cmd.Process.Kill()
-	_, _ = io.Copy(io.Discard, out)
-	_ = cmd.Wait()
+	p.Kill()
 }
 
-func (h *host) launch() (*exec.Cmd, io.Reader, error) {
+func (h *host) launch() *proctest.Process {
+	h.t.Helper()
 	args := append([]string{
 		"dev", "--listen", "127.0.0.1:0", "--coordination-listen", "127.0.0.1:0", "--stream-listen", "127.0.0.1:0",
 		"--name-prefix", h.prefix, "--log-level", "debug",
@@ -180,15 +161,18 @@ func (h *host) launch() (*exec.Cmd, io.Reader, error) {
 	if h.command != nil {
 		cmd = h.command(args...)
 	} else { // metald must work under any umask.
-		cmd = exec.Command("sh", slices.Concat([]string{"-c", `umask 077; exec "$0" "$@"`, binary(h.t, "metald")}, args, []string{"--data", h.base})...)
+		cmd = exec.Command("sh", slices.Concat([]string{"-c", `umask 077; exec "$0" "$@"`, proctest.Binary(h.t, "metald")}, args, []string{"--data", h.base})...)
 	}
 	cmd.Stderr = h.logs
 	cmd.Env = append(cmd.Environ(), h.env...)
-	out, err := cmd.StdoutPipe()
-	if err != nil {
-		return nil, nil, err
-	}
-	return cmd, out, h.namespace.start(cmd)
+	return h.owner.Start(h.t, cmd)
+}
+
+// current returns the last metald that became ready, or nil.
+func (h *host) current() *proctest.Process {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return h.process
 }
 
 func (h *host) kill() { h.signal(syscall.SIGKILL) }
@@ -196,35 +180,21 @@ func (h *host) kill() { h.signal(syscall.SIGKILL) }
 func (h *host) stop() { h.signal(syscall.SIGTERM) }
 
 func (h *host) signal(s syscall.Signal) {
-	h.mu.Lock()
-	exited := h.exited
-	h.mu.Unlock()
-	h.send(s)
-	if exited != nil {
-		<-exited
+	if p := h.current(); p != nil {
+		_ = p.Stop(s)
 	}
 }
 
 // send signals metald without waiting for it to exit.
 func (h *host) send(s syscall.Signal) {
-	h.mu.Lock()
-	cmd := h.cmd
-	h.mu.Unlock()
-	if cmd != nil {
-		_ = cmd.Process.Signal(s)
+	if p := h.current(); p != nil {
+		_ = p.Signal(s)
 	}
 }
 
 func (h *host) running() bool {
-	if h.exited == nil {
-		return false
-	}
-	select {
-	case <-h.exited:
-		return false
-	default:
-		return true
-	}
+	p := h.current()
+	return p != nil && p.Running()
 }
 
 // client returns an HTTP client with the named certificate, "atlas" or "node".
@@ -256,81 +226,22 @@ func (h *host) client(name string) *http.Client {
 	return c
 }
 
-// rawResponse is an HTTP response, for tests that check status codes or headers.
-type rawResponse struct {
-	status int
-	header http.Header
-	text   string
-	body   map[string]any
-}
-
-// at finds a value by its path: at("observed", "state").
-func (a *rawResponse) at(path ...string) any {
-	var v any = a.body
-	for _, name := range path {
-		m, ok := v.(map[string]any)
-		if !ok {
-			return nil
-		}
-		v = m[name]
-	}
-	return v
-}
-
-func (a *rawResponse) str(path ...string) string {
-	s, _ := a.at(path...).(string)
-	return s
-}
-
 // try sends a raw request as Atlas. It returns an error while metald is down.
-func (h *host) try(method, path string, body any) (*rawResponse, error) {
-	var reader io.Reader
-	if body != nil {
-		data, err := json.Marshal(body)
-		if err != nil {
-			return nil, err
-		}
-		reader = bytes.NewReader(data)
-	}
+func (h *host) try(method, path string, body any) (*apitest.Response, error) {
 	h.mu.Lock()
-	api := h.api
+	url := h.api
 	h.mu.Unlock()
-	request, err := http.NewRequestWithContext(context.Background(), method, api+path, reader)
-	if err != nil {
-		return nil, err
-	}
-	if body != nil {
-		request.Header.Set("Content-Type", "application/json")
-	}
-	response, err := h.client("atlas").Do(request)
-	if err != nil {
-		return nil, err
-	}
-	defer response.Body.Close()
-	data, err := io.ReadAll(response.Body)
-	if err != nil {
-		return nil, err
-	}
-	a := &rawResponse{status: response.StatusCode, header: response.Header, text: string(data)}
-	if len(data) > 0 && data[0] == '{' {
-		if err := json.Unmarshal(data, &a.body); err != nil {
-			return nil, err
-		}
-	}
-	return a, nil
+	return apitest.Client{T: h.t, URL: url, HTTP: h.client("atlas")}.Try(method, path, body)
 }
 
 // call sends a raw request and checks its status.
-func (h *host) call(status int, method, path string, body any) *rawResponse {
+func (h *host) call(status int, method, path string, body any) *apitest.Response {
 	h.t.Helper()
 	a, err := h.try(method, path, body)
 	if err != nil {
 		h.t.Fatalf("%s %s: %v", method, path, err)
 	}
-	if a.status != status {
-		h.t.Fatalf("%s %s: %d, want %d: %s", method, path, a.status, status, a.text)
-	}
-	return a
+	return a.Want(status)
 }
 
 func vmPath(id string) string { return "/v1/vms/" + id }
@@ -447,10 +358,7 @@ func (r *region) page(address, path string) (text string) {
 // cleanup deletes all VMs, stops metald and checks for leaks.
 func (h *host) cleanup() {
 	if !h.running() {
-		if err := h.tryStart(); err != nil {
-			h.t.Errorf("restart metald for cleanup: %v", err)
-			return
-		}
+		h.start()
 	}
 	for _, id := range h.ids() {
 		h.endMigration(id)

@@ -77,8 +77,8 @@ func TestLifecycle(t *testing.T) {
 			t.Error(toJSON(v))
 		}
 		again.MemoryMiB = 160
-		if a := h.call(http.StatusConflict, http.MethodPut, vmPath("web"), again); a.str("error", "code") != "conflict" {
-			t.Errorf("%s", a.text)
+		if a := h.call(http.StatusConflict, http.MethodPut, vmPath("web"), again); a.Text("error.code") != "conflict" {
+			t.Errorf("%s", a.Body)
 		}
 	})
 	t.Run("a restart happens once", func(t *testing.T) {
@@ -147,8 +147,8 @@ func TestLifecycle(t *testing.T) {
 		if p := h.processes(); len(p) > 0 {
 			t.Errorf("stopped VM has processes %v", p)
 		}
-		if a := h.call(http.StatusConflict, http.MethodPost, vmPath("web")+"/restart", nil); a.str("error", "code") != "conflict" {
-			t.Errorf("%s", a.text)
+		if a := h.call(http.StatusConflict, http.MethodPost, vmPath("web")+"/restart", nil); a.Text("error.code") != "conflict" {
+			t.Errorf("%s", a.Body)
 		}
 		h.setPower("web", metalv1.PowerRunning)
 		h.waitConverged("web")

@@ -24,6 +24,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/testkit/proctest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -77,14 +78,14 @@ func TestInsufficientCapacity(t *testing.T) {
 			h.create("second", second)
 			refused := h.waitError("second", "insufficient_capacity")
 			a := h.call(http.StatusConflict, http.MethodPut, vmPath("first")+c.grow, c.body)
-			if a.str("error", "code") != "insufficient_capacity" || a.at("error", "retryable") != false {
-				t.Errorf("%s", a.text)
+			if a.Text("error.code") != "insufficient_capacity" || a.Field("error.retryable") != false {
+				t.Errorf("%s", a.Body)
 			}
 			h.waitConverged("first")
 			if got := r.bootID(public(1)); got != boot {
 				t.Errorf("the guest rebooted: %s, was %s", got, boot)
 			}
-			h.noSecrets(toJSON(refused), a.text)
+			h.noSecrets(toJSON(refused), string(a.Body))
 
 			h.must(h.atlas().DeleteVM(t.Context(), "first"))
 			h.waitConverged("second")
@@ -174,7 +175,7 @@ func TestFullFileSystemPausesGuest(t *testing.T) {
 	if lines == 0 {
 		t.Error("the guest has written nothing")
 	}
-	h.noSecrets(a.text)
+	h.noSecrets(string(a.Body))
 }
 
 // fill grows a file until the file system is full.
@@ -267,7 +268,7 @@ func TestInvalidImages(t *testing.T) {
 	dir := t.TempDir()
 	l := r.outside.listen(t, net.JoinHostPort(outside4, "0"))
 	serve(t, l, http.FileServer(http.Dir(dir)))
-	guest := guestDir(t)
+	guest := proctest.Tool(t, "guest")
 	whole, err := os.ReadFile(filepath.Join(guest, "rootfs.qcow2"))
 	if err != nil {
 		t.Fatal(err)
@@ -283,9 +284,7 @@ func TestInvalidImages(t *testing.T) {
 	qcow2 := func(name string, arguments ...string) string {
 		t.Helper()
 		path := filepath.Join(dir, name)
-		if out, err := exec.Command("qemu-img", append(append([]string{"create", "-q", "-u", "-f", "qcow2"}, arguments...), path, "64M")...).CombinedOutput(); err != nil {
-			t.Fatalf("%v: %s", err, out)
-		}
+		proctest.Run(t, exec.Command("qemu-img", append(append([]string{"create", "-q", "-u", "-f", "qcow2"}, arguments...), path, "64M")...))
 		data, err := os.ReadFile(path)
 		if err != nil {
 			t.Fatal(err)

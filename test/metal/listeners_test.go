@@ -17,6 +17,7 @@ import (
 	"time"
 
 	"freehold.dev/freehold/internal/kernel/pki"
+	"freehold.dev/freehold/internal/testkit/proctest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -102,20 +103,20 @@ func TestListeners(t *testing.T) {
 	}
 
 	t.Run("the documentation needs no network", func(t *testing.T) {
-		if a := h.call(http.StatusOK, http.MethodGet, "/health", nil); a.str("status") != "ok" {
-			t.Errorf("%s", a.text)
+		if a := h.call(http.StatusOK, http.MethodGet, "/health", nil); a.Text("status") != "ok" {
+			t.Errorf("%s", a.Body)
 		}
 		page := h.call(http.StatusOK, http.MethodGet, "/docs", nil)
-		if kind := page.header.Get("Content-Type"); !strings.HasPrefix(kind, "text/html") {
+		if kind := page.Header.Get("Content-Type"); !strings.HasPrefix(kind, "text/html") {
 			t.Errorf("the page is %s", kind)
 		}
 		// The page must not load external resources.
-		for _, m := range regexp.MustCompile(`(?:src|href|action)\s*=\s*["']?([^"'\s>]+)|url\(([^)]+)\)|@import|fetch\(([^)]+)\)`).FindAllStringSubmatch(page.text, -1) {
+		for _, m := range regexp.MustCompile(`(?:src|href|action)\s*=\s*["']?([^"'\s>]+)|url\(([^)]+)\)|@import|fetch\(([^)]+)\)`).FindAllStringSubmatch(string(page.Body), -1) {
 			if strings.Contains(m[0], "//") {
 				t.Errorf("the page refers to %s", m[0])
 			}
 		}
-		if policy := page.header.Get("Content-Security-Policy"); !strings.Contains(policy, "default-src 'none'") {
+		if policy := page.Header.Get("Content-Security-Policy"); !strings.Contains(policy, "default-src 'none'") {
 			t.Errorf("Content-Security-Policy = %q, want default-src 'none'", policy)
 		}
 		var document struct {
@@ -123,12 +124,12 @@ func TestListeners(t *testing.T) {
 			Paths   map[string]map[string]any
 		}
 		swagger := h.call(http.StatusOK, http.MethodGet, "/docs/swagger.json", nil)
-		if err := json.Unmarshal([]byte(swagger.text), &document); err != nil || document.OpenAPI != "3.1.0" || len(document.Paths) == 0 {
-			t.Fatalf("%v: %s", err, tail(swagger.text, 500))
+		if err := json.Unmarshal(swagger.Body, &document); err != nil || document.OpenAPI != "3.1.0" || len(document.Paths) == 0 {
+			t.Fatalf("%v: %s", err, proctest.Tail(string(swagger.Body), 500))
 		}
 		// Every $ref must resolve.
-		for _, m := range regexp.MustCompile(`"\$ref":"#/([^"]+)"`).FindAllStringSubmatch(swagger.text, -1) {
-			var at any = swagger.body
+		for _, m := range regexp.MustCompile(`"\$ref":"#/([^"]+)"`).FindAllStringSubmatch(string(swagger.Body), -1) {
+			var at any = swagger.Object()
 			for _, name := range strings.Split(m[1], "/") {
 				in, _ := at.(map[string]any)
 				at = in[name]

@@ -20,6 +20,7 @@ import (
 	"time"
 
 	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/testkit/proctest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -227,7 +228,7 @@ func (c *chaos) move(g guarantees, migrate func() (owner *host)) {
 	}
 	if again := c.bootID(c.address); g.keepsRunning && again != boot {
 		console, _ := os.ReadFile(filepath.Join(c.source.base, "vms", migratingVM, "serial.log"))
-		c.t.Errorf("the guest rebooted: boot ID %s, then %s; console:\n%s", boot, again, tail(string(console), 40000))
+		c.t.Errorf("the guest rebooted: boot ID %s, then %s; console:\n%s", boot, again, proctest.Tail(string(console), 40000))
 	}
 }
 

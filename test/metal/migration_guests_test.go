@@ -7,7 +7,6 @@ package metal
 import (
 	"fmt"
 	"net/http"
-	"os"
 	"path/filepath"
 	"strings"
 	"testing"
@@ -17,6 +16,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/store/sqlite"
 	"freehold.dev/freehold/internal/metal/vm"
 	"freehold.dev/freehold/internal/testkit/pathtest"
+	"freehold.dev/freehold/internal/testkit/proctest"
 )
 
 // succeed migrates the guest without faults.
@@ -138,7 +138,7 @@ func TestMigrationToIncompatibleHost(t *testing.T) {
 // This test is not parallel, because its guest uses a whole CPU.
 func TestMigrationOfCloudInitGuest(t *testing.T) {
 	r := newRegion(t)
-	r.images = newImageServer(t, r.outside, os.Getenv("FREEHOLD_DEBIAN_GUEST"))
+	r.images = newImageServer(t, r.outside, proctest.Tool(t, "debian-guest"))
 	p := r.newPair()
 	v := &cloudInitVM{host: p.a, id: migratingVM, public: p.address, key: newLoginKey(t)}
 	spec := p.a.spec(p.address)

@@ -175,8 +175,8 @@ func TestMigrationWithLostHost(t *testing.T) {
 	force := func(h *host, action string) {
 		wait.NoError(c.t, "a forced "+action+" is accepted", func() error {
 			a, err := h.try("POST", migrationPath(c.id)+"/"+action+"?force=true", nil)
-			if err == nil && a.status >= 300 {
-				err = errors.New(a.text)
+			if err == nil && a.Status >= 300 {
+				err = errors.New(string(a.Body))
 			}
 			return err
 		})

@@ -8,6 +8,8 @@ import (
 	"regexp"
 	"strings"
 	"testing"
+
+	"freehold.dev/freehold/internal/testkit/proctest"
 )
 
 // TestPackagesUnderSystemd installs all packages on one machine as the how-to guides describe, uses
@@ -64,7 +66,7 @@ func TestPackagesUnderSystemd(t *testing.T) {
 	healthy("v1.0.0")
 
 	t.Log("an OpenTofu run outlives the server")
-	s.upload("/usr/local/bin", binary(t, "talosim"))
+	s.upload("/usr/local/bin", proctest.Binary(t, "talosim"))
 	s.run(`chmod 755 /usr/local/bin/talosim
 		systemd-run --quiet talosim --timing fast --addresses 127.1.0.1
 		freehold create machine --address 127.1.0.1

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/testkit/proctest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -108,7 +109,7 @@ func (p *pair) journalAfter(n int) (lines []string) {
 		text, err := p.guestPage(p.address, "/log/lines")
 		// The last line may not be synced yet.
 		if lines = strings.Split(text, "\n"); err == nil && len(lines)-1 <= n {
-			err = errors.New(tail(text, 200))
+			err = errors.New(proctest.Tail(text, 200))
 		}
 		return err, err == nil
 	})

@@ -15,11 +15,11 @@ import (
 	"net/http"
 	"net/netip"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"runtime"
 	"strings"
 	"sync"
+	"syscall"
 	"testing"
 	"time"
 
@@ -28,6 +28,7 @@ import (
 
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/testkit"
+	"freehold.dev/freehold/internal/testkit/proctest"
 )
 
 // region is an external network and the hosts attached to it.
@@ -141,7 +142,7 @@ func newRegion(t testing.TB) *region {
 			_, _ = io.WriteString(w, "hello "+q.RemoteAddr)
 		}))
 	}
-	r.images = newImageServer(t, r.outside, guestDir(t))
+	r.images = newImageServer(t, r.outside, proctest.Tool(t, "guest"))
 	return r
 }
 
@@ -220,15 +221,6 @@ type imageServer struct {
 	served  map[string]int
 }
 
-func guestDir(t testing.TB) string {
-	t.Helper()
-	dir := os.Getenv("FREEHOLD_GUEST")
-	if dir == "" {
-		t.Fatal("FREEHOLD_GUEST is not set: use make test-integration, or set it to $(tools/need.sh guest)")
-	}
-	return dir
-}
-
 func newImageServer(t testing.TB, outside *namespace, dir string) *imageServer {
 	t.Helper()
 	s := &imageServer{digests: map[string]string{}, served: map[string]int{}}
@@ -264,14 +256,9 @@ func newSecret(what string) string {
 	return "SECRET" + hex.EncodeToString(sum[:8])
 }
 
-func binary(t testing.TB, name string) string {
-	t.Helper()
-	dir := os.Getenv("FREEHOLD_BIN")
-	if dir == "" {
-		t.Fatal("FREEHOLD_BIN is not set: run make build and set it to the bin directory")
-	}
-	return filepath.Join(dir, name)
+// newOwner returns an owner whose processes run inside the namespace.
+func (s *namespace) newOwner(t testing.TB) *proctest.Owner {
+	owner := proctest.NewOwner(t, syscall.SIGKILL)
+	owner.Enter = s.in
+	return owner
 }
-
-// start starts cmd inside the namespace.
-func (s *namespace) start(cmd *exec.Cmd) error { return s.in(cmd.Start) }

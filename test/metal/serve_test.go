@@ -3,7 +3,6 @@
 package metal
 
 import (
-	"bufio"
 	"errors"
 	"fmt"
 	"net/http"
@@ -12,21 +11,17 @@ import (
 	"path/filepath"
 	"regexp"
 	"strings"
-	"syscall"
 	"testing"
+
+	"freehold.dev/freehold/internal/testkit/proctest"
 )
 
 // metald runs metald in the namespace and returns its combined output.
 func (s *namespace) metald(t *testing.T, args ...string) (string, error) {
 	t.Helper()
-	var out lockedBuffer
-	cmd := exec.CommandContext(t.Context(), binary(t, "metald"), args...)
-	cmd.Stdout, cmd.Stderr = &out, &out
-	if err := s.start(cmd); err != nil {
-		t.Fatal(err)
-	}
-	err := cmd.Wait()
-	return out.String(), err
+	p := s.newOwner(t).Start(t, proctest.Command(t, "metald", args...))
+	err := p.Wait()
+	return p.Output(), err
 }
 
 // TestHostHowTo runs check and serve with the certificates and configuration from the how-to guide.
@@ -63,9 +58,7 @@ func TestHostHowTo(t *testing.T) {
 	}
 	certify := exec.CommandContext(t.Context(), "sh", "-ec", strings.ReplaceAll(block("sh", "issue node"), "192.0.2.11", "127.0.0.1"))
 	certify.Dir = dir
-	if out, err := certify.CombinedOutput(); err != nil {
-		t.Fatalf("certificates: %v\n%s", err, out)
-	}
+	proctest.Run(t, certify)
 	file := filepath.Join(h.base, "metald.yaml")
 	settings := strings.ReplaceAll(block("yaml", "tls-cert"), "/etc/freehold/pki", dir) + fmt.Sprintf(
 		"allow-emulation: true\nbase-dir: %s\nname-prefix: %s\nlisten: 127.0.0.1:0\ncoordination-listen: 127.0.0.1:0\n", filepath.Join(h.base, "data"), h.prefix)
@@ -108,28 +101,15 @@ func TestHostHowTo(t *testing.T) {
 		t.Errorf("failed metald dev created its directory: %v", err)
 	}
 
-	cmd := exec.Command(binary(t, "metald"), "serve", "--config", file)
-	var log lockedBuffer
-	cmd.Stderr = &log
-	out, err := cmd.StdoutPipe()
-	if err != nil {
-		t.Fatal(err)
-	}
-	if err := h.namespace.start(cmd); err != nil {
-		t.Fatal(err)
-	}
-	defer func() { _ = cmd.Process.Kill() }()
-	line, _ := bufio.NewReader(out).ReadString('\n')
+	metald := h.newOwner(t).Start(t, proctest.Command(t, "metald", "serve", "--config", file))
+	line := metald.ReadyLine()
 	ready := regexp.MustCompile(`^metald ready  atlas=(\S+)  coordination=\S+  base=`).FindStringSubmatch(line)
 	if ready == nil {
-		t.Fatalf("metald serve printed %q\n%s", line, log.String())
+		t.Fatalf("metald serve printed %q", line)
 	}
 	h.api = "https://" + ready[1]
 	h.call(http.StatusOK, http.MethodGet, "/v1/vms", nil)
-	if err := cmd.Process.Signal(syscall.SIGTERM); err != nil {
-		t.Fatal(err)
-	}
-	if err := cmd.Wait(); err != nil {
-		t.Errorf("metald serve: %v\n%s", err, log.String())
+	if code := metald.Terminate(); code != 0 {
+		t.Errorf("exit code %d after SIGTERM, want 0", code)
 	}
 }

@@ -170,19 +170,19 @@ func TestSnapshotAndRestore(t *testing.T) {
 	response.Body.Close()
 	synced := r.logged(address, 20)
 
-	if a := h.call(http.StatusNotImplemented, http.MethodPost, vmPath("source")+"/snapshots", map[string]any{"memory": true}); a.str("error", "code") != "not_implemented" {
-		t.Errorf("%s", a.text)
+	if a := h.call(http.StatusNotImplemented, http.MethodPost, vmPath("source")+"/snapshots", map[string]any{"memory": true}); a.Text("error.code") != "not_implemented" {
+		t.Errorf("%s", a.Body)
 	}
 	taken := h.call(http.StatusCreated, http.MethodPost, vmPath("source")+"/snapshots", nil)
-	path := taken.header.Get("Location")
-	if path != "/v1/snapshots/"+taken.str("id") || taken.str("virtual_machine_id") != "source" || taken.str("status") != "staged" {
-		t.Errorf("Location %q of %s", path, taken.text)
+	path := taken.Header.Get("Location")
+	if path != "/v1/snapshots/"+taken.Text("id") || taken.Text("virtual_machine_id") != "source" || taken.Text("status") != "staged" {
+		t.Errorf("Location %q of %s", path, taken.Body)
 	}
 	r.logged(address, synced+20) // the guest keeps running
 	if got := r.bootID(address); got != boot {
 		t.Errorf("the guest rebooted for the snapshot")
 	}
-	id := taken.str("id")
+	id := taken.Text("id")
 	staged := h.snapshotUntil(id, "staged", func(s *metalv1.Snapshot) bool {
 		return !slices.ContainsFunc(s.Artifacts, func(a metalv1.Artifact) bool { return a.SHA256 == "" })
 	}).Artifacts
@@ -197,11 +197,11 @@ func TestSnapshotAndRestore(t *testing.T) {
 	upload := b.upload(staged)
 	h.call(http.StatusAccepted, http.MethodPost, path+"/upload", upload)
 	wait.Receive(t, "part 2 of the kernel arrives", hold.arrived)
-	if a := h.call(http.StatusConflict, http.MethodDelete, path, nil); a.str("error", "code") != "conflict" {
-		t.Errorf("%s", a.text)
+	if a := h.call(http.StatusConflict, http.MethodDelete, path, nil); a.Text("error.code") != "conflict" {
+		t.Errorf("%s", a.Body)
 	}
-	if a := h.call(http.StatusConflict, http.MethodPost, path+"/upload", b.upload(staged)); a.str("error", "code") != "conflict" {
-		t.Errorf("concurrent upload: %s", a.text)
+	if a := h.call(http.StatusConflict, http.MethodPost, path+"/upload", b.upload(staged)); a.Text("error.code") != "conflict" {
+		t.Errorf("concurrent upload: %s", a.Body)
 	}
 	half, err := h.atlas().GetSnapshot(t.Context(), id)
 	if err != nil {

@@ -121,20 +121,20 @@ func (s *soak) send(v *vmModel, q request) bool {
 	case err != nil:
 		v.pending = &q
 		return false
-	case a.status == q.status || q.method == http.MethodPut && a.status == http.StatusOK:
+	case a.Status == q.status || q.method == http.MethodPut && a.Status == http.StatusOK:
 		q.apply(v)
 		if q.name == "snapshot" {
 			s.mu.Lock()
-			s.snapshots[a.str("id")] = true
+			s.snapshots[a.Text("id")] = true
 			s.mu.Unlock()
 		}
 	default:
 		for _, status := range q.others {
-			if a.status == status {
+			if a.Status == status {
 				return true
 			}
 		}
-		s.t.Errorf("%s %s: %d %s", q.method, q.path, a.status, a.text)
+		s.t.Errorf("%s %s: %d %s", q.method, q.path, a.Status, a.Body)
 	}
 	return true
 }
@@ -156,11 +156,11 @@ func (s *soak) resolve(v *vmModel) {
 			switch {
 			case err != nil:
 				return err
-			case a.status == http.StatusAccepted, q.name == "delete" && a.status == http.StatusNotFound:
+			case a.Status == http.StatusAccepted, q.name == "delete" && a.Status == http.StatusNotFound:
 				q.apply(v)
 				return nil
 			}
-			return fmt.Errorf("%d %s", a.status, a.text)
+			return fmt.Errorf("%d %s", a.Status, a.Body)
 		})
 		return
 	}

@@ -406,8 +406,8 @@ func (s *soak) deleteSnapshots() {
 	for id := range s.snapshots {
 		wait.NoError(s.t, "the snapshot "+id+" is deleted", func() error {
 			a, err := s.h.try(http.MethodDelete, "/v1/snapshots/"+id, nil)
-			if err == nil && a.status != http.StatusNoContent && a.status != http.StatusNotFound {
-				err = fmt.Errorf("%d %s", a.status, a.text)
+			if err == nil && a.Status != http.StatusNoContent && a.Status != http.StatusNotFound {
+				err = fmt.Errorf("%d %s", a.Status, a.Body)
 			}
 			return err
 		})

@@ -24,6 +24,7 @@ import (
 
 	metalv1 "freehold.dev/freehold/api/metal"
 	metalclient "freehold.dev/freehold/client/metal"
+	"freehold.dev/freehold/internal/testkit/proctest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -53,10 +54,7 @@ func newSystemdHost(t *testing.T) *systemdHost {
 	if err != nil {
 		t.Fatal(err)
 	}
-	dir := os.Getenv("FREEHOLD_DEBIAN_GUEST")
-	if dir == "" {
-		t.Fatal("FREEHOLD_DEBIAN_GUEST is not set: use make test-soak, or set it to $(tools/need.sh debian-guest)")
-	}
+	dir := proctest.Tool(t, "debian-guest")
 	debian := newImageServer(t, r.outside, dir)
 	spec := s.outer.spec(public(1))
 	spec.MemoryMiB, spec.DiskMiB = 1536, 4096
@@ -128,9 +126,7 @@ func (s *systemdHost) upload(dir string, files ...string) {
 func (s *systemdHost) uploadPackages(version string) {
 	s.t.Helper()
 	dir := s.t.TempDir()
-	if out, err := exec.Command("make", "-C", "../..", "dist", "PLATFORMS=linux/amd64", "VERSION="+version, "DIST="+dir).CombinedOutput(); err != nil {
-		s.t.Fatalf("make dist: %v\n%s", err, out)
-	}
+	proctest.Run(s.t, exec.Command("make", "-C", "../..", "dist", "PLATFORMS=linux/amd64", "VERSION="+version, "DIST="+dir))
 	debs, _ := filepath.Glob(dir + "/*.deb")
 	s.run("rm -f ./*.deb; echo 'APT::Get::Assume-Yes true;' >/etc/apt/apt.conf.d/90yes")
 	s.upload(".", debs...)
@@ -313,7 +309,7 @@ func TestHostUnderSystemd(t *testing.T) {
 		t.Errorf("the guest still has the boot ID %s", boot)
 	}
 	if log := s.run("cat /var/lib/freehold/metald/vms/web/serial.log"); strings.Count(log, "reboot: Power down") != 1 {
-		t.Errorf("the guest did not power off once:\n%s", tail(log, 3000))
+		t.Errorf("the guest did not power off once:\n%s", proctest.Tail(log, 3000))
 	}
 	if failures := s.failures(); failures != "" {
 		t.Errorf("the VM failed:\n%s", failures)

@@ -12,6 +12,9 @@ import (
 	"strings"
 	"syscall"
 	"testing"
+
+	"freehold.dev/freehold/internal/testkit"
+	"freehold.dev/freehold/internal/testkit/proctest"
 )
 
 var shellBlock = regexp.MustCompile("(?ms)^```sh\n(.*?)^```$")
@@ -65,19 +68,19 @@ func runGuide(t *testing.T, name string) {
 	// Use the prebuilt binaries and guest, and a private directory instead of /tmp.
 	text := strings.ReplaceAll(script.String(), "make build guest\n", "")
 	text = strings.ReplaceAll(text, "/tmp/", dir+"/")
-	text = strings.ReplaceAll(text, "bin/metald ", binary(t, "metald")+" ")
-	text = strings.ReplaceAll(text, "build/guest/", guestDir(t)+"/")
+	text = strings.ReplaceAll(text, "bin/metald ", proctest.Binary(t, "metald")+" ")
+	text = strings.ReplaceAll(text, "build/guest/", proctest.Tool(t, "guest")+"/")
 	r := newRegion(t)
 	host, _ := r.newHostNamespace()
 	cmd := exec.CommandContext(t.Context(), "timeout", "-k", "10", "240", "bash", "-c", text)
-	var out lockedBuffer
+	var out testkit.Buffer
 	cmd.Stdout, cmd.Stderr = &out, &out
-	if err := host.start(cmd); err != nil {
+	if err := host.in(cmd.Start); err != nil {
 		t.Fatal(err)
 	}
 	if err := cmd.Wait(); err != nil || !strings.Contains(out.String(), "tutorial is done") {
 		log, _ := os.ReadFile(filepath.Join(dir, "metal.log"))
-		t.Fatalf("%v\n%s\n%s", err, out.String(), tail(string(log), 5000))
+		t.Fatalf("%v\n%s\n%s", err, out.String(), proctest.Tail(string(log), 5000))
 	}
 	if !strings.Contains(out.String(), "running   ready") {
 		t.Errorf("the list is not as the tutorial shows it:\n%s", out.String())

@@ -16,12 +16,12 @@ import (
 	"path/filepath"
 	"regexp"
 	"strings"
-	"sync"
 	"syscall"
 	"testing"
 	"time"
 
 	"freehold.dev/freehold/internal/testkit/pathtest"
+	"freehold.dev/freehold/internal/testkit/proctest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -52,11 +52,11 @@ func startLab(t *testing.T) *lab {
 	}
 	dir, err := filepath.Abs("../../build/taloslab/" + t.Name())
 	pathtest.Must(t, err, os.RemoveAll(dir), os.MkdirAll(dir, 0o700))
-	l := &lab{root: t, t: t, images: os.Getenv("FREEHOLD_TALOSLAB"), dir: dir}
+	l := &lab{root: t, t: t, images: proctest.Tool(t, "taloslab"), dir: dir}
 	l.env = append(os.Environ(), "XDG_CONFIG_HOME="+l.path("config"), "KUBECONFIG="+l.path("kubeconfig"),
-		"TALOSCONFIG="+l.path("talosconfig"), "FREEHOLD_ADMIN_PASSWORD=correct horse battery staple",
-		"PATH="+strings.Join([]string{os.Getenv("FREEHOLD_BIN"), filepath.Dir(os.Getenv("FREEHOLD_KUBECTL")),
-			filepath.Dir(os.Getenv("FREEHOLD_TALOSCTL")), os.Getenv("PATH")}, ":"))
+		"TALOSCONFIG="+l.path("talosconfig"), "FREEHOLD_ADMIN_PASSWORD="+proctest.AdminPassword,
+		"PATH="+strings.Join([]string{proctest.BinDir(t), filepath.Dir(proctest.Tool(t, "kubectl")),
+			filepath.Dir(proctest.Tool(t, "talosctl")), os.Getenv("PATH")}, ":"))
 
 	l.run("ip link set lo up && ip link add br0 up type bridge && ip address add %s/28 dev br0", hostAddress)
 	t.Cleanup(func() { // for the next test
@@ -170,13 +170,8 @@ func (l *lab) start(name, command string) (stop func()) {
 	defer log.Close()
 	cmd := l.command(context.Background(), "exec "+command)
 	cmd.Stdout, cmd.Stderr = log, log
-	pathtest.Must(l.t, cmd.Start())
-	stop = sync.OnceFunc(func() {
-		_ = cmd.Process.Signal(syscall.SIGTERM)
-		_ = cmd.Wait()
-	})
-	l.root.Cleanup(stop)
-	return stop
+	p := proctest.NewOwner(l.root, syscall.SIGTERM).Start(l.t, cmd)
+	return func() { _ = p.Stop(syscall.SIGTERM) }
 }
 
 // machine is a QEMU guest with one disk, which ignores discard requests. It always boots the lab's

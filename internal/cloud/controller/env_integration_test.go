@@ -29,6 +29,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/kernel/store/sqlite"
 	"freehold.dev/freehold/internal/talosim"
+	"freehold.dev/freehold/internal/testkit/proctest"
 	"freehold.dev/freehold/internal/testkit/wait"
 	talosprovider "freehold.dev/freehold/internal/tfprovider/talos"
 )
@@ -240,21 +241,12 @@ func (r *tofuEnv) killServer(after time.Duration, everything bool) {
 	if err != nil {
 		r.Fatal(err)
 	}
-	cmd := exec.Command(self, "server", r.dir)
-	var out strings.Builder
-	cmd.Stderr = &out
-	if err := cmd.Start(); err != nil {
-		r.Fatal(err)
+	server := proctest.Start(r, exec.Command(self, "server", r.dir))
+	<-time.After(after)
+	if !server.Running() {
+		r.Fatalf("the server exited unexpectedly: %v", server.Wait())
 	}
-	exited := make(chan error, 1)
-	go func() { exited <- cmd.Wait() }()
-	select {
-	case err := <-exited:
-		r.Fatalf("the server exited unexpectedly: %v\n%s", err, out.String())
-	case <-time.After(after):
-	}
-	_ = cmd.Process.Kill()
-	<-exited
+	server.Kill()
 	if everything {
 		r.killRuns()
 	}

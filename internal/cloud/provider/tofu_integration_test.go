@@ -11,14 +11,13 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+
+	"freehold.dev/freehold/internal/testkit/proctest"
 )
 
 // The import expressions are evaluated with "tofu console".
 func TestOCIInstanceIsFoundByItsTags(t *testing.T) {
-	tofu := os.Getenv("FREEHOLD_TOFU")
-	if tofu == "" {
-		t.Fatal("FREEHOLD_TOFU is not set: run make test-integration")
-	}
+	tofu := proctest.Tool(t, "tofu")
 	m, _ := Default().Provisioner("oci")
 	f, err := m.Render(Group{
 		Name: "w", Tenant: "prod", UID: testID, UserData: `"x"`, Slots: []Slot{{Key: "w-0"}, {Key: "w-1", Untracked: true}, {Key: "w-2", Untracked: true, Surplus: true}, {Key: "w-3", Untracked: true, Surplus: true}},
@@ -62,10 +61,7 @@ func TestOCIInstanceIsFoundByItsTags(t *testing.T) {
 
 // The rendered configuration is validated by the real provider.
 func TestOpenStackRenderingIsValid(t *testing.T) {
-	mirror, tofu := os.Getenv("FREEHOLD_OPENSTACK"), os.Getenv("FREEHOLD_TOFU")
-	if mirror == "" || tofu == "" {
-		t.Fatal("FREEHOLD_OPENSTACK or FREEHOLD_TOFU is not set: run make test-integration")
-	}
+	mirror, tofu := proctest.Tool(t, "openstack"), proctest.Tool(t, "tofu")
 	m, _ := Default().Provisioner("openstack")
 	config := configuration(t, m, groups(
 		`{"image":"talos ${x}","flavor":"m1","network":"net"}`,

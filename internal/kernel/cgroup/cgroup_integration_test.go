@@ -8,6 +8,8 @@ import (
 	"slices"
 	"strconv"
 	"testing"
+
+	"freehold.dev/freehold/internal/testkit/proctest"
 )
 
 // This test covers whichever cgroup version the host uses.
@@ -40,10 +42,8 @@ func TestLimitsAndStats(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := cmd.Start(); err != nil {
-		t.Fatal(err)
-	}
-	pid := strconv.Itoa(cmd.Process.Pid)
+	child := proctest.Start(t, cmd)
+	pid := strconv.Itoa(child.PID())
 	for _, path := range g.ProcsFiles() {
 		if err := os.WriteFile(path, []byte(pid), 0); err != nil {
 			t.Fatal(err)
@@ -52,14 +52,14 @@ func TestLimitsAndStats(t *testing.T) {
 	for _, dir := range g.dirs {
 		checkFiles(t, dir, map[string]string{"cgroup.procs": pid})
 	}
-	if got := g.PIDs(); !slices.Equal(got, []int{cmd.Process.Pid}) {
+	if got := g.PIDs(); !slices.Equal(got, []int{child.PID()}) {
 		t.Errorf("PIDs = %v, want %s", got, pid)
 	}
 	if err := g.Remove(); err == nil {
 		t.Error("Remove succeeded with a running process")
 	}
 	in.Close()
-	cmd.Wait()
+	child.Wait()
 	if s := g.Stats(); s.CPU <= 0 || s.OOMKilled {
 		t.Errorf("Stats = %+v", s)
 	}

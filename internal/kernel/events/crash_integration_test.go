@@ -19,7 +19,7 @@ func TestExactlyOnceAcrossCrashes(t *testing.T) {
 		for range 1 + rand.IntN(300) {
 			c.line(t)
 		}
-		c.kill()
+		c.Kill()
 	}
 	f := &fixture{t: t, dir: dir}
 	f.use(testkit.StoreIn(t, dir, logged...))
@@ -41,7 +41,7 @@ func TestRemoteNATSRestart(t *testing.T) {
 		for i := range 100 {
 			f.touch("tenant", fmt.Sprint("t-", i%7))
 		}
-		c.kill()
+		c.Kill()
 		wait.Until(t, "the publisher notices that NATS is gone", func() (string, bool) {
 			health, _ := f.service.Health()
 			return health, f.lastError() != nil

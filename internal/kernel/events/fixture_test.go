@@ -1,7 +1,6 @@
 package events
 
 import (
-	"bufio"
 	"context"
 	"encoding/json"
 	"errors"
@@ -23,6 +22,7 @@ import (
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/testkit"
+	"freehold.dev/freehold/internal/testkit/proctest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -245,40 +245,22 @@ func (f *fixture) expectMatchesLog(got []meta.Change) {
 }
 
 // child is a re-executed test binary.
-type child struct {
-	cmd *exec.Cmd
-	out *bufio.Reader
-}
+type child struct{ *proctest.Process }
 
 func startChild(t testing.TB, what ...string) *child {
 	t.Helper()
-	c := &child{cmd: exec.Command(os.Args[0])}
-	c.cmd.Env = append(os.Environ(), childEnv+"="+strings.Join(what, " "))
-	c.cmd.Stderr = os.Stderr
-	out, err := c.cmd.StdoutPipe()
-	if err != nil {
-		t.Fatal(err)
-	}
-	if err := c.cmd.Start(); err != nil {
-		t.Fatal(err)
-	}
-	c.out = bufio.NewReader(out)
-	t.Cleanup(c.kill)
-	return c
+	cmd := exec.Command(os.Args[0])
+	cmd.Env = append(os.Environ(), childEnv+"="+strings.Join(what, " "))
+	return &child{proctest.Start(t, cmd)}
 }
 
 func (c *child) line(t testing.TB) string {
 	t.Helper()
-	line, err := c.out.ReadString('\n')
-	if err != nil || strings.HasPrefix(line, "error") {
-		t.Fatalf("the child: %q %v", line, err)
+	line := c.NextLine()
+	if strings.HasPrefix(line, "error") {
+		t.Fatalf("the child printed %q", line)
 	}
 	return strings.TrimSpace(line)
-}
-
-func (c *child) kill() {
-	_ = c.cmd.Process.Kill()
-	_ = c.cmd.Wait()
 }
 
 // serveNATS runs an external NATS server and prints its port.

@@ -83,7 +83,7 @@ func TestHowToExample(t *testing.T) {
 		}
 		f.touch("tenant", "a")
 	}
-	c.kill()
+	c.Kill()
 	// A message for the dead process would be delivered again only after 30 seconds.
 	js := f.asPublisher()
 	wait.Until(t, "NATS has dropped the pull request", func() (any, bool) {

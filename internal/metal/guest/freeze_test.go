@@ -10,6 +10,7 @@ import (
 
 	"freehold.dev/freehold/internal/metal/guest"
 	"freehold.dev/freehold/internal/testkit/pathtest"
+	"freehold.dev/freehold/internal/testkit/proctest"
 )
 
 // Subcommands of the test binary.
@@ -57,13 +58,14 @@ func TestThawReportsWhetherFrozen(t *testing.T) {
 func TestWatchdogThawsWhenDaemonIsKilled(t *testing.T) {
 	_, base := newGuests(t)
 	agent := startAgent(t, base).run()
-	daemon := exec.CommandContext(t.Context(), "/proc/self/exe", freezeCommand, base)
-	_, err := daemon.StdinPipe()
-	pathtest.Must(t, err, daemon.Start())
+	cmd := exec.CommandContext(t.Context(), "/proc/self/exe", freezeCommand, base)
+	_, err := cmd.StdinPipe()
+	pathtest.Must(t, err)
+	daemon := proctest.Start(t, cmd)
 	agent.await("guest-fsfreeze-freeze")
 	if agent.count("guest-fsfreeze-thaw") > 0 {
 		t.Error("thawed while the daemon is alive")
 	}
-	_, _ = daemon.Process.Kill(), daemon.Wait()
+	daemon.Kill()
 	agent.await("guest-fsfreeze-thaw")
 }

@@ -21,6 +21,7 @@ import (
 	"time"
 
 	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/testkit/proctest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -46,10 +47,7 @@ type Server struct {
 // New runs the binary named by FREEHOLD_VERSITYGW until the test ends.
 func New(t testing.TB) *Server {
 	t.Helper()
-	binary := os.Getenv("FREEHOLD_VERSITYGW")
-	if binary == "" {
-		t.Fatal("FREEHOLD_VERSITYGW is not set: use make test-integration, or set it to $(tools/need.sh versitygw)")
-	}
+	binary := proctest.Tool(t, "versitygw")
 	dir := t.TempDir()
 	data, meta := filepath.Join(dir, "data"), filepath.Join(dir, "meta")
 	for _, d := range []string{data, meta} {
@@ -60,15 +58,9 @@ func New(t testing.TB) *Server {
 	cmd := exec.CommandContext(context.Background(), binary, "--port", "127.0.0.1:0", "--quiet", "posix", "--sidecar", meta, data)
 	cmd.Dir = dir
 	cmd.Env = []string{"ROOT_ACCESS_KEY=" + AccessKey, "ROOT_SECRET_KEY=" + SecretKey, "HOME=" + dir}
-	if err := cmd.Start(); err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() {
-		_ = cmd.Process.Kill()
-		_ = cmd.Wait()
-	})
+	gateway := proctest.Start(t, cmd)
 	port := wait.Until(t, "versitygw listens on a port", func() (int, bool) {
-		port := listenPort(cmd.Process.Pid)
+		port := listenPort(gateway.PID())
 		return port, port != 0
 	})
 	s := &Server{t: t, URL: "http://127.0.0.1:" + strconv.Itoa(port)}

@@ -6,6 +6,7 @@ import (
 	"path/filepath"
 	"testing"
 
+	"freehold.dev/freehold/internal/testkit/proctest"
 	"freehold.dev/freehold/internal/testkit/s3test"
 )
 
@@ -24,21 +25,21 @@ func Mosquitto(t testing.TB) *Server {
 	dir, port := t.TempDir(), Port(t)
 	config := writeFile(t, filepath.Join(dir, "mosquitto.conf"),
 		"listener %s 127.0.0.1\nuser %s\nallow_anonymous true\npersistence true\nmax_queued_messages 0\n", port, currentUser(t))
-	return serve(t, port, process(t, dir, nil, tool(t, "mosquitto"), "-c", config))
+	return serve(t, port, process(t, dir, nil, proctest.Tool(t, "mosquitto"), "-c", config))
 }
 
 // Redis runs a server with an append-only file until the test ends.
 func Redis(t testing.TB) *Server {
 	t.Helper()
 	port := Port(t)
-	return serve(t, port, process(t, t.TempDir(), nil, tool(t, "redis"), "--bind", "127.0.0.1", "--port", port, "--appendonly", "yes"))
+	return serve(t, port, process(t, t.TempDir(), nil, proctest.Tool(t, "redis"), "--bind", "127.0.0.1", "--port", port, "--appendonly", "yes"))
 }
 
 // Kafka runs kfake with one topic of two partitions until the test ends.
 func Kafka(t testing.TB, topic string) *Server {
 	t.Helper()
 	dir, port := t.TempDir(), Port(t)
-	return serve(t, port, process(t, dir, nil, tool(t, "kfake"), port, dir, topic))
+	return serve(t, port, process(t, dir, nil, proctest.Tool(t, "kfake"), port, dir, topic))
 }
 
 // S3 runs versitygw with one bucket and the credentials of [s3test] until the test ends.
@@ -50,7 +51,7 @@ func S3(t testing.TB, bucket string) *Server {
 	}
 	env := []string{"ROOT_ACCESS_KEY=" + s3test.AccessKey, "ROOT_SECRET_KEY=" + s3test.SecretKey}
 	return serve(t, port, process(t, data, env,
-		tool(t, "versitygw"), "--port", "127.0.0.1:"+port, "--quiet", "posix", "--sidecar", t.TempDir(), data))
+		proctest.Tool(t, "versitygw"), "--port", "127.0.0.1:"+port, "--quiet", "posix", "--sidecar", t.TempDir(), data))
 }
 
 // RabbitMQ runs an AMQP broker until the test ends. The user and password are "guest".
@@ -65,7 +66,7 @@ func RabbitMQ(t testing.TB) *Server {
 		"RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS=+S 1 +sbwt none +sbwtdcpu none +sbwtdio none -start_epmd false -kernel inet_dist_use_interface {127,0,0,1}",
 		"RABBITMQ_CONFIG_FILE=" + config, "RABBITMQ_MNESIA_BASE=" + dir, "RABBITMQ_LOG_BASE=" + dir, "RABBITMQ_LOGS=-",
 		"RABBITMQ_ENABLED_PLUGINS_FILE=" + filepath.Join(dir, "plugins"),
-	}, tool(t, "rabbitmq")))
+	}, proctest.Tool(t, "rabbitmq")))
 }
 
 // MariaDB runs a server with the database "test" until the test ends. It accepts any user.
@@ -75,6 +76,6 @@ func MariaDB(t testing.TB) *Server {
 	if err := os.Mkdir(filepath.Join(dir, "test"), 0o700); err != nil {
 		t.Fatal(err)
 	}
-	return serve(t, port, process(t, dir, nil, tool(t, "mariadb"), "--no-defaults", "--skip-grant-tables", "--datadir="+dir,
+	return serve(t, port, process(t, dir, nil, proctest.Tool(t, "mariadb"), "--no-defaults", "--skip-grant-tables", "--datadir="+dir,
 		"--user="+currentUser(t), "--bind-address=127.0.0.1", "--port="+port, "--socket=socket", "--innodb-log-file-size=8M"))
 }

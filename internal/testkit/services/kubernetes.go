@@ -4,11 +4,11 @@ import (
 	"crypto/tls"
 	"fmt"
 	"net/http"
-	"os"
 	"os/exec"
 	"path/filepath"
 	"testing"
 
+	"freehold.dev/freehold/internal/testkit/proctest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -37,9 +37,7 @@ users: [{name: test, user: {token: %s}}]
 contexts: [{name: test, context: {cluster: test, user: test}}]`, c.URL, KubernetesToken)
 	writeFile(t, filepath.Join(dir, "tokens"), "%s,admin,admin,system:masters\n", KubernetesToken)
 	key := exec.CommandContext(t.Context(), "openssl", "ecparam", "-genkey", "-name", "prime256v1", "-noout", "-out", filepath.Join(dir, "key"))
-	if out, err := key.CombinedOutput(); err != nil {
-		t.Fatalf("openssl: %v\n%s", err, out)
-	}
+	proctest.Run(t, key)
 	c.Start("etcd", "--listen-client-urls="+etcd, "--advertise-client-urls="+etcd, "--listen-peer-urls=http://127.0.0.1:0")
 	c.Start("kube-apiserver", "--etcd-servers="+etcd, "--bind-address=127.0.0.1", "--secure-port="+port, "--cert-dir=certs",
 		"--advertise-address=192.0.2.1", "--endpoint-reconciler-type=none", "--service-cluster-ip-range=10.0.0.0/24", "--token-auth-file=tokens",
@@ -64,21 +62,7 @@ contexts: [{name: test, context: {cluster: test, user: test}}]`, c.URL, Kubernet
 // Start runs another component, such as kube-controller-manager, until the test ends.
 func (c *ControlPlane) Start(name string, args ...string) {
 	c.t.Helper()
-	log, err := os.Create(filepath.Join(c.dir, name+".log"))
-	if err != nil {
-		c.t.Fatal(err)
-	}
-	defer log.Close()
-	cmd := exec.CommandContext(c.t.Context(), filepath.Join(tool(c.t, "kubernetes"), name), args...)
-	cmd.Dir, cmd.Stdout, cmd.Stderr = c.dir, log, log
-	if err := cmd.Start(); err != nil {
-		c.t.Fatal(err)
-	}
-	c.PIDs = append(c.PIDs, cmd.Process.Pid)
-	c.t.Cleanup(func() {
-		_ = cmd.Wait()
-		if text, _ := os.ReadFile(log.Name()); c.t.Failed() {
-			c.t.Logf("output of %s:\n%s", name, text[max(0, len(text)-2000):])
-		}
-	})
+	cmd := exec.CommandContext(c.t.Context(), filepath.Join(proctest.Tool(c.t, "kubernetes"), name), args...)
+	cmd.Dir = c.dir
+	c.PIDs = append(c.PIDs, proctest.Start(c.t, cmd).PID())
 }

@@ -10,6 +10,7 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
+	"freehold.dev/freehold/internal/testkit/proctest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -74,16 +75,14 @@ func postgres(t testing.TB, parent string, settings ...string) *Database {
 		c.Env = []string{"PATH=" + os.Getenv("PATH"), "LC_ALL=C", "HOME=" + dir}
 		return c
 	}
-	if out, err := run("initdb", "-D", data, "-U", "freehold", "--auth=trust", "--no-sync", "-E", "UTF8").CombinedOutput(); err != nil {
-		t.Fatalf("initdb: %v\n%s", err, out)
-	}
+	proctest.Run(t, run("initdb", "-D", data, "-U", "freehold", "--auth=trust", "--no-sync", "-E", "UTF8"))
 	port := Port(t)
 	db := &Database{DSN: "host=127.0.0.1 port=" + port + " user=freehold dbname=postgres sslmode=disable"}
+	const fastShutdown = syscall.SIGINT // SIGTERM would wait for all sessions to end.
+	owner := proctest.NewOwner(t, fastShutdown)
 	db.Server = serve(t, port, func() func() {
 		cmd := run("postgres", append([]string{"-D", data, "-k", dir, "-h", "127.0.0.1", "-p", port}, settings...)...)
-		if err := cmd.Start(); err != nil {
-			t.Fatal(err)
-		}
+		p := owner.Start(t, cmd)
 		wait.NoError(t, "PostgreSQL accepts connections", func() error {
 			c, err := pgx.Connect(t.Context(), db.DSN)
 			if err != nil {
@@ -91,10 +90,7 @@ func postgres(t testing.TB, parent string, settings ...string) *Database {
 			}
 			return c.Close(t.Context())
 		})
-		return func() {
-			_ = cmd.Process.Signal(syscall.SIGINT) // terminates all sessions
-			_ = cmd.Wait()
-		}
+		return func() { _ = p.Stop(fastShutdown) }
 	})
 	return db
 }

@@ -7,12 +7,11 @@ import (
 	"net"
 	"os"
 	"os/exec"
-	"path/filepath"
 	"strconv"
-	"strings"
 	"syscall"
 	"testing"
 
+	"freehold.dev/freehold/internal/testkit/proctest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -79,44 +78,17 @@ func Port(t testing.TB) string {
 	return ""
 }
 
-// tool returns the path of a binary that tools/need.sh provides.
-func tool(t testing.TB, name string) string {
-	t.Helper()
-	variable := "FREEHOLD_" + strings.ToUpper(name)
-	path := os.Getenv(variable)
-	if path == "" {
-		t.Fatalf("%s is not set: use make, or set it to $(tools/need.sh %s)", variable, name)
-	}
-	return path
-}
-
 // process returns a function that starts a command in dir. The command's output is logged if the
 // test fails.
 func process(t testing.TB, dir string, env []string, argv ...string) func() (stop func()) {
 	t.Helper()
-	output, err := os.Create(filepath.Join(t.TempDir(), "output"))
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() {
-		output.Close()
-		if text, _ := os.ReadFile(output.Name()); t.Failed() {
-			t.Logf("output of %s:\n%s", argv[0], text[max(0, len(text)-2000):])
-		}
-	})
+	owner := proctest.NewOwner(t, syscall.SIGTERM)
 	return func() func() {
-		ctx, cancel := context.WithCancel(context.Background())
-		cmd := exec.CommandContext(ctx, argv[0], argv[1:]...)
-		cmd.Dir, cmd.Stdout, cmd.Stderr = dir, output, output
+		cmd := exec.CommandContext(context.Background(), argv[0], argv[1:]...)
+		cmd.Dir = dir
 		cmd.Env = append([]string{"PATH=" + os.Getenv("PATH"), "HOME=" + dir}, env...)
-		cmd.Cancel, cmd.WaitDelay = func() error { return cmd.Process.Signal(syscall.SIGTERM) }, wait.Timeout
-		if err := cmd.Start(); err != nil {
-			t.Fatal(err)
-		}
-		return func() {
-			cancel()
-			_ = cmd.Wait()
-		}
+		p := owner.Start(t, cmd)
+		return func() { _ = p.Stop(syscall.SIGTERM) }
 	}
 }
 

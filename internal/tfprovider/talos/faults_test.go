@@ -3,8 +3,8 @@
 package talos_test
 
 import (
-	"bytes"
 	"encoding/json"
+	"errors"
 	"os"
 	"strings"
 	"syscall"
@@ -14,6 +14,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 
 	"freehold.dev/freehold/internal/talosim"
+	"freehold.dev/freehold/internal/testkit/proctest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -183,19 +184,15 @@ func TestResumeAfterInterrupt(t *testing.T) {
 	c := cluster{Slots: []slot{controlPlane(machines[0]), worker(0, machines[1])}, Create: "10m"}
 	w.write(c.config(t))
 	cmd := w.command("apply", "-auto-approve", "-no-color", "-input=false")
-	var out bytes.Buffer
-	cmd.Stdout, cmd.Stderr = &out, &out
-	if err := cmd.Start(); err != nil {
-		t.Fatal(err)
-	}
+	apply := proctest.Start(t, cmd)
 	wait.Until(t, "one machine is configured", func() (any, bool) { return machines[0].State(), machines[0].State().Applies > 0 })
-	if err := cmd.Process.Signal(os.Interrupt); err != nil {
+	if err := apply.Signal(syscall.SIGINT); err != nil {
 		t.Fatal(err)
 	}
-	if err := cmd.Wait(); err == nil {
+	if err := apply.Wait(); err == nil {
 		t.Fatal("an interrupted apply succeeded")
 	}
-	if text := flat(out.String()); !strings.Contains(text, "Interrupted at "+machines[1].Address().String()) {
+	if text := flat(apply.Output()); !strings.Contains(text, "Interrupted at "+machines[1].Address().String()) {
 		t.Errorf("output: %s", text)
 	}
 	machines[1].PowerOn()
@@ -224,14 +221,13 @@ func TestResumeAfterKill(t *testing.T) {
 				t.Fatal(err)
 			}
 			cmd := w.command("apply", "-auto-approve", "-no-color", "-input=false")
-			if err := cmd.Start(); err != nil {
-				t.Fatal(err)
-			}
+			apply := proctest.Start(t, cmd)
 			wait.Until(t, moment, func() (any, bool) { return machines[0].State(), reached(machines[0]) })
-			if err := syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL); err != nil {
+			// The apply may have finished already.
+			if err := syscall.Kill(-apply.PID(), syscall.SIGKILL); err != nil && !errors.Is(err, syscall.ESRCH) {
 				t.Fatal(err)
 			}
-			_ = cmd.Wait()
+			_ = apply.Wait()
 			// The local backend rewrites its file in place, so a kill can truncate it. The server's
 			// HTTP backend would still have the previous version.
 			if state, _ := os.ReadFile(stateFile); !json.Valid(state) {

@@ -3,14 +3,13 @@
 package talos_test
 
 import (
-	"errors"
-	"fmt"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"runtime"
 	"sync"
 	"testing"
+
+	"freehold.dev/freehold/internal/testkit/proctest"
 )
 
 // mirror is the directory that tofu installs the provider from.
@@ -20,18 +19,7 @@ var mirror string
 var mirrorProvider = sync.OnceValue(func() error {
 	const version = "0.9.99"
 	executable := filepath.Join(mirror, "registry.opentofu.org", "siderolabs", "talos", version, runtime.GOOS+"_"+runtime.GOARCH, "terraform-provider-talos_v"+version)
-	if bin := os.Getenv("FREEHOLD_BIN"); bin != "" {
-		built, err := os.ReadFile(filepath.Join(bin, "terraform-provider-talos"))
-		if err != nil {
-			return err
-		}
-		return errors.Join(os.MkdirAll(filepath.Dir(executable), 0o700), os.WriteFile(executable, built, 0o700))
-	}
-	out, err := exec.Command("go", "build", "-o", executable, "freehold.dev/freehold/cmd/terraform-provider-talos").CombinedOutput()
-	if err != nil {
-		return fmt.Errorf("build the provider: %w\n%s", err, out)
-	}
-	return nil
+	return proctest.Install("terraform-provider-talos", executable)
 })
 
 // TestMain disables the plugin libraries' request logging.

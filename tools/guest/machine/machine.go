@@ -8,7 +8,6 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"io"
 	"net"
 	"net/http"
 	"os"
@@ -18,6 +17,8 @@ import (
 	"strings"
 	"testing"
 
+	"freehold.dev/freehold/internal/testkit/apitest"
+	"freehold.dev/freehold/internal/testkit/proctest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -50,24 +51,14 @@ type Machine struct {
 	// AgentSocket is the path of the guest agent's socket.
 	AgentSocket string
 	dir         string
-	exited      chan struct{}
+	qemu        *proctest.Process
 	http, ssh   string
-}
-
-// imageDir returns the directory that holds the guest image.
-func imageDir(t testing.TB) string {
-	t.Helper()
-	dir := os.Getenv("FREEHOLD_GUEST")
-	if dir == "" {
-		t.Fatal("FREEHOLD_GUEST is not set: run make guest and set it to $PWD/build/guest")
-	}
-	return dir
 }
 
 // Start boots a guest and waits until it is ready. The guest is killed when the test ends.
 func Start(t testing.TB, o Options) *Machine {
 	t.Helper()
-	m := &Machine{t: t, dir: t.TempDir(), exited: make(chan struct{})}
+	m := &Machine{t: t, dir: t.TempDir()}
 	// t.TempDir can exceed the maximum socket path length.
 	sockets, err := os.MkdirTemp("", "guest")
 	if err != nil {
@@ -78,22 +69,12 @@ func Start(t testing.TB, o Options) *Machine {
 	monitor := filepath.Join(sockets, "qmp.sock")
 
 	cmd := exec.CommandContext(context.WithoutCancel(t.Context()), "qemu-system-x86_64", m.arguments(o, monitor)...)
-	var stderr strings.Builder
-	cmd.Stderr = &stderr
-	if err := cmd.Start(); err != nil {
-		t.Fatal(err)
-	}
-	go func() {
-		_ = cmd.Wait()
-		close(m.exited)
-	}()
 	t.Cleanup(func() {
-		_ = cmd.Process.Kill()
-		<-m.exited
 		if t.Failed() {
-			t.Logf("console:\n%s\nqemu: %s", m.Console(), stderr.String())
+			t.Logf("console:\n%s", m.Console())
 		}
 	})
+	m.qemu = proctest.Start(t, cmd)
 	m.Until("the guest is ready", func() error {
 		if !strings.Contains(m.Console(), " is ready: ") {
 			return errors.New("no ready message on the console")
@@ -106,7 +87,7 @@ func Start(t testing.TB, o Options) *Machine {
 
 func (m *Machine) arguments(o Options, monitor string) []string {
 	m.t.Helper()
-	guest := imageDir(m.t)
+	guest := proctest.Tool(m.t, "guest")
 	image, memory := "disk.qcow2", "128"
 	var boot []string
 	switch o.Kind {
@@ -132,9 +113,7 @@ func (m *Machine) arguments(o Options, monitor string) []string {
 	}
 	if _, err := os.Stat(disk); err != nil {
 		create := exec.CommandContext(m.t.Context(), "qemu-img", "create", "-q", "-f", "qcow2", "-b", filepath.Join(guest, image), "-F", "qcow2", disk, "512M")
-		if output, err := create.CombinedOutput(); err != nil {
-			m.t.Fatalf("qemu-img: %v\n%s", err, output)
-		}
+		proctest.Run(m.t, create)
 	}
 	network := "user,id=net,net=169.254.0.0/16,host=169.254.0.2,dns=169.254.0.3,dhcpstart=169.254.0.15," +
 		"hostfwd=tcp:127.0.0.1:0-:80,hostfwd=tcp:127.0.0.1:0-:22"
@@ -171,18 +150,12 @@ func (m *Machine) Get(path string) string {
 	m.t.Helper()
 	var body string
 	m.Until("GET "+path, func() error {
-		request, err := http.NewRequestWithContext(m.t.Context(), http.MethodGet, "http://"+m.http+path, nil)
+		resp, err := m.client().Try(http.MethodGet, path, nil)
 		if err != nil {
 			return err
 		}
-		response, err := http.DefaultClient.Do(request)
-		if err != nil {
-			return err
-		}
-		defer response.Body.Close()
-		content, err := io.ReadAll(response.Body)
-		body = strings.TrimSuffix(string(content), "\n")
-		return err
+		body = strings.TrimSuffix(string(resp.Body), "\n")
+		return nil
 	})
 	return body
 }
@@ -190,18 +163,11 @@ func (m *Machine) Get(path string) string {
 // Post sends an empty HTTP POST to the guest and requires status 200.
 func (m *Machine) Post(path string) {
 	m.t.Helper()
-	request, err := http.NewRequestWithContext(m.t.Context(), http.MethodPost, "http://"+m.http+path, nil)
-	if err != nil {
-		m.t.Fatal(err)
-	}
-	response, err := http.DefaultClient.Do(request)
-	if err != nil {
-		m.t.Fatal(err)
-	}
-	response.Body.Close()
-	if response.StatusCode != http.StatusOK {
-		m.t.Fatalf("POST %s: %s", path, response.Status)
-	}
+	m.client().Do(http.MethodPost, path, nil).Want(http.StatusOK)
+}
+
+func (m *Machine) client() apitest.Client {
+	return apitest.Client{T: m.t, URL: "http://" + m.http}
 }
 
 // SSH returns the host address that is forwarded to the guest's SSH server.
@@ -211,7 +177,7 @@ func (m *Machine) SSH() string { return m.ssh }
 func (m *Machine) PowerOff() {
 	m.t.Helper()
 	m.execute(filepath.Join(filepath.Dir(m.AgentSocket), "qmp.sock"), `{"execute":"system_powerdown"}`)
-	wait.Receive(m.t, "the guest powers off", m.exited)
+	_ = m.qemu.Wait()
 }
 
 // Until waits until f returns nil. It fails the test at once if QEMU exits.
@@ -219,12 +185,8 @@ func (m *Machine) Until(what string, f func() error) {
 	m.t.Helper()
 	wait.NoError(m.t, what, func() error {
 		err := f()
-		select {
-		case <-m.exited:
-			if err != nil {
-				m.t.Fatalf("%s: %v; QEMU has exited", what, err)
-			}
-		default:
+		if err != nil && !m.qemu.Running() {
+			m.t.Fatalf("%s: %v; QEMU has exited", what, err)
 		}
 		return err
 	})

@@ -19,6 +19,7 @@ import (
 
 	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/testkit"
+	"freehold.dev/freehold/internal/testkit/proctest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -196,13 +197,9 @@ func TestCancelKillsChild(t *testing.T) {
 
 func TestChildDiesWithParent(t *testing.T) {
 	argv := testkit.ReexecCommand("parent", child)
-	parent := exec.CommandContext(t.Context(), argv[0], argv[1:]...)
-	if err := parent.Start(); err != nil {
-		t.Fatal(err)
-	}
-	pidfd := awaitChild(t, parent.Process.Pid)
-	_ = parent.Process.Kill()
-	_ = parent.Wait()
+	parent := proctest.Start(t, exec.Command(argv[0], argv[1:]...))
+	pidfd := awaitChild(t, parent.PID())
+	parent.Kill()
 	awaitExit(t, pidfd)
 }
 

@@ -1,7 +1,6 @@
 package sqlite_test
 
 import (
-	"bufio"
 	"context"
 	"fmt"
 	"io"
@@ -13,6 +12,7 @@ import (
 
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/kernel/store/sqlite"
+	"freehold.dev/freehold/internal/testkit/proctest"
 )
 
 func TestFileModes(t *testing.T) {
@@ -58,25 +58,19 @@ func TestOpenRejectsSecondProcess(t *testing.T) {
 		return
 	}
 	path := filepath.Join(t.TempDir(), "store.db")
-	holder := exec.Command(os.Args[0], "-test.run=^TestOpenRejectsSecondProcess$")
-	holder.Env = append(os.Environ(), holderEnv+"="+path)
-	stdin, err := holder.StdinPipe()
+	cmd := exec.Command(os.Args[0], "-test.run=^TestOpenRejectsSecondProcess$")
+	cmd.Env = append(os.Environ(), holderEnv+"="+path)
+	stdin, err := cmd.StdinPipe()
 	if err != nil {
 		t.Fatal(err)
 	}
-	stdout, err := holder.StdoutPipe()
-	if err != nil {
-		t.Fatal(err)
-	}
-	if err := holder.Start(); err != nil {
-		t.Fatal(err)
-	}
-	if line, _ := bufio.NewReader(stdout).ReadString('\n'); line != "opened <nil>\n" {
+	holder := proctest.Start(t, cmd)
+	if line := holder.ReadyLine(); line != "opened <nil>" {
 		t.Errorf("child printed %q", line)
 	}
 	_, err = sqlite.Open(ctx, path, sqlite.Options{Kinds: tenants})
-	if err == nil || !strings.Contains(err.Error(), fmt.Sprintf("process %d", holder.Process.Pid)) {
-		t.Errorf("got %v, want an error that names process %d", err, holder.Process.Pid)
+	if err == nil || !strings.Contains(err.Error(), fmt.Sprintf("process %d", holder.PID())) {
+		t.Errorf("got %v, want an error that names process %d", err, holder.PID())
 	}
 	_ = stdin.Close()
 	_ = holder.Wait()

@@ -3,7 +3,6 @@
 package qemu_test
 
 import (
-	"bufio"
 	"bytes"
 	"context"
 	"encoding/json"
@@ -20,6 +19,7 @@ import (
 	"freehold.dev/freehold/internal/metal/hypervisor/qemu/qemutest"
 	"freehold.dev/freehold/internal/metal/hypervisor/qemu/supervisor"
 	"freehold.dev/freehold/internal/metal/vm"
+	"freehold.dev/freehold/internal/testkit/proctest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -46,7 +46,7 @@ func launch(arguments []string) {
 }
 
 // launcherProcess starts another process that launches the machine.
-func launcherProcess(t *testing.T, r *qemutest.Rig, m vm.Machine) (*exec.Cmd, *bufio.Reader) {
+func launcherProcess(t *testing.T, r *qemutest.Rig, m vm.Machine) *proctest.Process {
 	t.Helper()
 	c := r.Config
 	c.Cgroups, c.Supervisor, c.Logger = nil, nil, nil
@@ -54,40 +54,25 @@ func launcherProcess(t *testing.T, r *qemutest.Rig, m vm.Machine) (*exec.Cmd, *b
 	if err != nil {
 		t.Fatal(err)
 	}
-	cmd := exec.Command(os.Args[0], "launch", string(plan))
-	out, err := cmd.StdoutPipe()
-	if err != nil {
-		t.Fatal(err)
-	}
-	if err := cmd.Start(); err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() {
-		cmd.Process.Kill()
-		cmd.Wait()
-	})
+	daemon := proctest.Start(t, exec.Command(os.Args[0], "launch", string(plan)))
 	// Return as the launch begins, so that callers poll its progress before their wait backs off.
-	lines := bufio.NewReader(out)
-	if line, err := lines.ReadString('\n'); line != "launching\n" {
-		t.Fatalf("%s: %v", line, err)
+	if line := daemon.NextLine(); line != "launching" {
+		t.Fatalf("the daemon printed %q", line)
 	}
-	return cmd, lines
+	return daemon
 }
 
 func TestVMSurvivesDaemonCrash(t *testing.T) {
 	t.Parallel()
 	r := qemutest.New(t)
 	m := r.Machine("a", 1, diskBytes)
-	daemon, out := launcherProcess(t, r, m)
-	if line, err := out.ReadString('\n'); line != "launched\n" {
-		t.Fatalf("%s: %v", line, err)
+	daemon := launcherProcess(t, r, m)
+	if line := daemon.NextLine(); line != "launched" {
+		t.Fatalf("the daemon printed %q", line)
 	}
 	g := r.Attach(m)
 	boot := g.Run("boot")
-	if err := daemon.Process.Kill(); err != nil {
-		t.Fatal(err)
-	}
-	daemon.Wait()
+	daemon.Kill()
 	if i := r.MustProbe("a"); i.State != vm.Running {
 		t.Fatalf("instance = %+v", i)
 	}
@@ -112,17 +97,14 @@ func TestInterruptedLaunch(t *testing.T) {
 	r := qemutest.New(t)
 	m := r.Machine("a", 1, diskBytes)
 	for round := range 12 {
-		daemon, _ := launcherProcess(t, r, m)
+		daemon := launcherProcess(t, r, m)
 		// Each file marks a stage of the launch.
 		marks := []string{"vms/a/lock", "vms/a/launch.json", "vms/a/qemu.log", "run/1/qmp.sock"}
 		wait.NoError(t, "the launch reaches its mark", func() error {
 			_, err := os.Lstat(filepath.Join(r.Config.BaseDir, marks[round%len(marks)]))
 			return err
 		})
-		if err := daemon.Process.Kill(); err != nil {
-			t.Fatal(err)
-		}
-		daemon.Wait()
+		daemon.Kill()
 		if round%2 == 0 {
 			// No process may start after Kill.
 			if err := r.Kill(t.Context(), "a"); err != nil {

@@ -6,7 +6,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"log/slog"
 	"math/rand/v2"
 	"os"
@@ -25,6 +24,7 @@ import (
 
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/metal/network"
+	"freehold.dev/freehold/internal/testkit/proctest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -224,20 +224,11 @@ func TestCrashRecovery(t *testing.T) {
 	for i := range 25 {
 		// One daemon serves a guest at a time.
 		m.net.Close()
-		c := exec.Command(os.Args[0], "churn", m.prefix, m.hostPath)
-		out, err := c.StderrPipe()
-		if err != nil {
-			t.Fatal(err)
-		}
-		if err := c.Start(); err != nil {
-			t.Fatal(err)
-		}
+		daemon := proctest.Start(t, exec.Command(os.Args[0], "churn", m.prefix, m.hostPath))
 		<-time.After(time.Duration(20+rand.IntN(300)) * time.Millisecond)
-		_ = c.Process.Kill()
-		stderr, _ := io.ReadAll(out)
-		_ = c.Wait()
-		if len(stderr) > 0 {
-			t.Fatalf("the daemon failed: %s", stderr)
+		daemon.Kill()
+		if output := daemon.Output(); output != "" {
+			t.Fatalf("the daemon failed: %s", output)
 		}
 		m.start()
 		if i%2 == 0 {

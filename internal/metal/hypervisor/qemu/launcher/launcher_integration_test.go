@@ -13,6 +13,7 @@ import (
 	"testing"
 	"time"
 
+	"freehold.dev/freehold/internal/testkit/proctest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -75,9 +76,7 @@ func TestLockHeldUntilExit(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := cmd.Start(); err != nil {
-		t.Fatal(err)
-	}
+	child := proctest.Start(t, cmd)
 	ctx := t.Context()
 	h := wait.Until(t, "the launcher holds the lock", func() (*Holder, bool) {
 		h, err := FindHolder(ctx, dir)
@@ -86,7 +85,7 @@ func TestLockHeldUntilExit(t *testing.T) {
 		}
 		return h, h != nil
 	})
-	if h.PID != cmd.Process.Pid || h.Slot != 3 || time.Since(h.StartedAt) > time.Hour {
+	if h.PID != child.PID() || h.Slot != 3 || time.Since(h.StartedAt) > time.Hour {
 		t.Fatalf("holder = %+v", h)
 	}
 	wait.Until(t, "the launcher executes the command", func() ([]byte, bool) {
@@ -104,7 +103,7 @@ func TestLockHeldUntilExit(t *testing.T) {
 		t.Fatalf("holder changed to %+v: %v", again, err)
 	}
 	in.Close()
-	cmd.Wait()
+	child.Wait()
 	if h, err := FindHolder(ctx, dir); err != nil || h != nil {
 		t.Fatalf("lock still held after exit: %+v %v", h, err)
 	}
