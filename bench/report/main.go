@@ -58,7 +58,9 @@ var (
 )
 
 func report(out io.Writer, in io.Reader) error {
-	values, benchmark := map[[2]string]float64{}, ""
+	type key struct{ benchmark, metric string }
+	values := map[key]float64{}
+	var benchmark string
 	lines := bufio.NewScanner(in)
 	for lines.Scan() {
 		if m := name.FindStringSubmatch(lines.Text()); m != nil {
@@ -66,7 +68,7 @@ func report(out io.Writer, in io.Reader) error {
 		}
 		if results.MatchString(lines.Text()) {
 			for _, m := range metric.FindAllStringSubmatch(lines.Text(), -1) {
-				values[[2]string{benchmark, m[2]}], _ = strconv.ParseFloat(m[1], 64)
+				values[key{benchmark, m[2]}], _ = strconv.ParseFloat(m[1], 64)
 			}
 		}
 	}
@@ -76,14 +78,27 @@ func report(out io.Writer, in io.Reader) error {
 		if t.bound != "" {
 			goal = t.bound + " " + t.format(t.limit)
 		}
-		if value, ok := values[[2]string{t.benchmark, t.metric}]; ok {
-			if result = t.format(value); t.bound == "≤" && value > t.limit || t.bound == "≥" && value < t.limit {
+		if value, ok := values[key{t.benchmark, t.metric}]; ok {
+			result = t.format(value)
+			if t.missedBy(value) {
 				result = "**" + result + ", missed**"
 			}
 		}
 		fmt.Fprintf(out, "| %s | `%s` | %s | %s |\n", t.measure, t.benchmark, goal, result)
 	}
 	return lines.Err()
+}
+
+// missedBy reports whether value is on the wrong side of the limit.
+func (t target) missedBy(value float64) bool {
+	switch t.bound {
+	case "≤":
+		return value > t.limit
+	case "≥":
+		return value < t.limit
+	default:
+		return false
+	}
 }
 
 // format rounds to three significant digits.

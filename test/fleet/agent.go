@@ -31,11 +31,11 @@ const (
 
 func (a *agent) reportLoop(ctx context.Context) {
 	failures := 0
-	beat := time.Now().Add(a.jitteredHeartbeat())
+	nextHeartbeat := time.Now().Add(a.jitteredHeartbeat())
 	for ctx.Err() == nil {
-		due := !time.Now().Before(beat)
+		due := !time.Now().Before(nextHeartbeat)
 		if !due && !a.dirty() {
-			a.waitForChange(ctx, beat)
+			a.waitForChange(ctx, nextHeartbeat)
 			continue
 		}
 		if err := a.sendReport(ctx); err != nil {
@@ -45,19 +45,19 @@ func (a *agent) reportLoop(ctx context.Context) {
 		}
 		failures = 0
 		if due {
-			beat = time.Now().Add(a.jitteredHeartbeat())
+			nextHeartbeat = time.Now().Add(a.jitteredHeartbeat())
 		}
 	}
 }
 
 func (a *agent) jitteredHeartbeat() time.Duration {
-	return time.Duration(float64(a.fleet.beat.Load()) * (0.9 + 0.2*rand.Float64()))
+	return time.Duration(float64(a.fleet.heartbeat.Load()) * (0.9 + 0.2*rand.Float64()))
 }
 
-func (a *agent) waitForChange(ctx context.Context, beat time.Time) {
+func (a *agent) waitForChange(ctx context.Context, nextHeartbeat time.Time) {
 	select {
 	case <-a.wake:
-	case <-time.After(time.Until(beat)):
+	case <-time.After(time.Until(nextHeartbeat)):
 	case <-ctx.Done():
 	}
 }
@@ -102,7 +102,7 @@ func (a *agent) pollLoop(ctx context.Context) {
 		case err == nil:
 			failures = 0
 			a.handleCommands(ctx, got)
-		case polls.Err() != nil:
+		case polls.Err() != nil: // The fleet was paused or stopped, which is not a failure.
 		default:
 			a.renew(ctx, err)
 			pause(ctx, backoff(failures))

@@ -34,17 +34,19 @@ type Options struct {
 type Fleet struct {
 	Traffic Traffic
 
-	start  atomic.Int64
-	beat   atomic.Int64
-	behind atomic.Int64
-	agents []*agent
-	stop   context.CancelFunc
-	work   sync.WaitGroup
+	// startDelay and heartbeat are durations in nanoseconds.
+	startDelay atomic.Int64
+	heartbeat  atomic.Int64
+	behind     atomic.Int64
+	agents     []*agent
+	stop       context.CancelFunc
+	work       sync.WaitGroup
 
 	mu     sync.Mutex
 	faults []string
-	// held is non-nil from Hold until Release closes it. Hold cancels poll.
-	held    chan struct{}
+	// held is non-nil while polling is paused. Release closes it.
+	held chan struct{}
+	// poll is the context of all polls. Hold cancels it with endPoll.
 	poll    context.Context
 	endPoll context.CancelFunc
 }
@@ -86,26 +88,26 @@ func New(tb testing.TB, s *Server, operators []client.Hub, o Options) *Fleet {
 func (f *Fleet) enroll(ctx context.Context, s *Server, h client.Hub, name string) (*agent, error) {
 	registered, err := h.RegisterNode(ctx, hubv1.NodeRegistration{NodeID: name}, client.MutationOptions{})
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("register node %s: %w", name, err)
 	}
 	public, key, err := ed25519.GenerateKey(rand.Reader)
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("generate the key of node %s: %w", name, err)
 	}
 	t := s.transport()
 	t.ForceAttemptHTTP2 = true
 	t.HTTP2 = &http.HTTP2Config{SendPingTimeout: 15 * time.Second, PingTimeout: 10 * time.Second}
-	a := &agent{node: newNode(&f.start, &f.behind), fleet: f, key: key}
+	a := &agent{node: newNode(&f.startDelay, &f.behind), fleet: f, key: key}
 	a.client, err = agentapi.New(agentapi.Options{Server: base, HTTPClient: &http.Client{Transport: &countingTransport{t, &f.Traffic}}, Timeout: time.Minute})
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("create the client of node %s: %w", name, err)
 	}
 	resp, err := a.client.Enroll(ctx, agentv1.EnrollRequest{
 		NodeID: name, EnrollmentToken: registered.EnrollmentToken, ProtocolVersion: agentv1.ProtocolVersion, AgentVersion: "simulated",
 		PublicKey: base64.StdEncoding.EncodeToString(public), Capabilities: []string{"process"}, BootID: a.boot.ID, BootSeq: a.boot.Seq,
 	})
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("enroll node %s: %w", name, err)
 	}
 	a.request = agentv1.SessionRequest{
 		NodeID: name, RefreshCredential: resp.RefreshCredential, BootID: a.boot.ID, BootSeq: a.boot.Seq,
@@ -127,10 +129,10 @@ func (f *Fleet) Stop() {
 }
 
 // SetStart sets the simulated engine startup time.
-func (f *Fleet) SetStart(d time.Duration) { f.start.Store(int64(d)) }
+func (f *Fleet) SetStart(d time.Duration) { f.startDelay.Store(int64(d)) }
 
 // SetHeartbeat sets the heartbeat interval, starting after each agent's next heartbeat.
-func (f *Fleet) SetHeartbeat(d time.Duration) { f.beat.Store(int64(d)) }
+func (f *Fleet) SetHeartbeat(d time.Duration) { f.heartbeat.Store(int64(d)) }
 
 // Hold pauses polling. The agents keep reporting.
 func (f *Fleet) Hold() {

@@ -14,9 +14,9 @@ import (
 
 // node is the state that a real agent would keep on disk.
 type node struct {
-	// start is the engine startup time in nanoseconds.
-	start *atomic.Int64
-	wake  chan struct{}
+	// startDelay is the engine startup time in nanoseconds.
+	startDelay *atomic.Int64
+	wake       chan struct{}
 
 	mu       sync.Mutex
 	boot     hub.Boot
@@ -45,9 +45,9 @@ type stream struct {
 	repeats int
 }
 
-func newNode(start, behind *atomic.Int64) *node {
+func newNode(startDelay, behind *atomic.Int64) *node {
 	return &node{
-		start: start, behind: behind, wake: make(chan struct{}, 1), boot: hub.Boot{ID: "boot-1", Seq: 1}, full: true,
+		startDelay: startDelay, behind: behind, wake: make(chan struct{}, 1), boot: hub.Boot{ID: "boot-1", Seq: 1}, full: true,
 		streams: map[string]*stream{}, attempts: map[string]agentv1.AttemptReport{}, outbox: map[string]bool{},
 		changed: map[string]bool{}, reported: make(chan struct{}), wanted: map[string]int64{}, confirmed: map[string]int64{},
 	}
@@ -82,7 +82,9 @@ func (n *node) acceptOne(c *agentv1.Command) {
 		n.finishAttempt(c, &hubv1.Failure{Class: hubv1.ClassIncompatible, Code: "stale_generation", Message: "a newer generation was accepted"})
 		return
 	case c.Generation == s.accepted.Generation && (c.State != s.accepted.State || c.ConfigVersion != s.accepted.ConfigVersion):
-		n.finishAttempt(c, &hubv1.Failure{Class: hubv1.ClassIncompatible, Code: "generation_conflict", Message: "generation was already accepted with a different target"})
+		n.finishAttempt(c, &hubv1.Failure{
+			Class: hubv1.ClassIncompatible, Code: "generation_conflict", Message: "generation was already accepted with a different target",
+		})
 		n.faults = append(n.faults, fmt.Sprintf("%s: conflicting commands for generation %d", c.StreamID, c.Generation))
 		return
 	}
@@ -99,7 +101,7 @@ func (n *node) acceptOne(c *agentv1.Command) {
 	s.accepted = *c
 	n.queueResult(c.AttemptID, agentv1.AttemptReport{AttemptID: c.AttemptID, State: hubv1.AttemptAcknowledged})
 	n.changed[c.StreamID] = true
-	start := time.Duration(n.start.Load())
+	start := time.Duration(n.startDelay.Load())
 	if start == 0 || c.State != hubv1.StateRunning {
 		n.settle(s)
 		return
@@ -140,7 +142,7 @@ func (n *node) queueResult(attempt string, a agentv1.AttemptReport) {
 	n.outbox[attempt] = true
 }
 
-// wakeReporter wakes the reporter.
+// wakeReporter makes the report loop check for changes. It never blocks.
 func (n *node) wakeReporter() {
 	select {
 	case n.wake <- struct{}{}:
@@ -207,12 +209,13 @@ func (n *node) reportAccepted(r *agentv1.Report, fullRequired bool) {
 
 // trackBehind runs change, which modifies wanted or confirmed, and adjusts the behind counter.
 func (n *node) trackBehind(stream string, change func()) {
-	was := n.confirmed[stream] < n.wanted[stream]
+	wasBehind := n.confirmed[stream] < n.wanted[stream]
 	change()
-	switch is := n.confirmed[stream] < n.wanted[stream]; {
-	case is && !was:
+	isBehind := n.confirmed[stream] < n.wanted[stream]
+	switch {
+	case isBehind && !wasBehind:
 		n.behind.Add(1)
-	case was && !is:
+	case wasBehind && !isBehind:
 		n.behind.Add(-1)
 	}
 }

@@ -22,7 +22,9 @@ type Traffic struct {
 func (t *Traffic) Reset() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	t.since, t.slots, t.total = time.Now(), map[int]int{}, map[string]int{}
+	t.since = time.Now()
+	t.slots = map[int]int{}
+	t.total = map[string]int{}
 }
 
 func (t *Traffic) count(kind string, at time.Time) {

@@ -48,7 +48,7 @@ type Cloud struct {
 func New() (*Cloud, error) {
 	sim, err := talosim.New(talosim.Options{Timing: talosim.Fast})
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("start the simulator: %w", err)
 	}
 	c := &Cloud{sim: sim, ids: map[string]string{}, ports: map[string]*port{}, servers: map[string]*server{}}
 	for _, name := range []string{Network, Image, Flavor, LargeFlavor, SecurityGroup} {
@@ -172,7 +172,8 @@ func (c *Cloud) keystone(mux *http.ServeMux) {
 				}
 			}
 		}
-		if readJSON(w, r, &in); in.Auth.Identity.Password.User.Password != password {
+		readJSON(w, r, &in)
+		if in.Auth.Identity.Password.User.Password != password {
 			http.Error(w, `{"error":{"code":401,"message":"The request you have made requires authentication."}}`, http.StatusUnauthorized)
 			return
 		}

@@ -29,7 +29,7 @@ type fixedIP struct {
 }
 
 func (c *Cloud) neutron(mux *http.ServeMux) {
-	named := func(path, list, name string) {
+	listPredefined := func(path, list, name string) {
 		mux.HandleFunc("GET /network/v2.0/"+path, func(w http.ResponseWriter, r *http.Request) {
 			out := []any{}
 			if matches(r, map[string]string{"name": name, "id": c.ids[name]}) {
@@ -38,8 +38,8 @@ func (c *Cloud) neutron(mux *http.ServeMux) {
 			writeJSON(w, http.StatusOK, map[string]any{list: out})
 		})
 	}
-	named("networks", "networks", Network)
-	named("security-groups", "security_groups", SecurityGroup)
+	listPredefined("networks", "networks", Network)
+	listPredefined("security-groups", "security_groups", SecurityGroup)
 
 	mux.HandleFunc("GET /network/v2.0/ports", func(w http.ResponseWriter, r *http.Request) {
 		c.mu.Lock()
@@ -65,8 +65,13 @@ func (c *Cloud) neutron(mux *http.ServeMux) {
 			http.Error(w, err.Error(), http.StatusConflict)
 			return
 		}
-		p.ID, p.Status, p.ProjectID, p.AdminStateUp, p.Tags = uuid.NewString(), "DOWN", "tenants", true, []string{}
-		p.MAC, p.FixedIPs = mac(p.ID), []fixedIP{{SubnetID: "subnet", Address: ip}}
+		p.ID = uuid.NewString()
+		p.Status = "DOWN"
+		p.ProjectID = "tenants"
+		p.AdminStateUp = true
+		p.Tags = []string{}
+		p.MAC = mac(p.ID)
+		p.FixedIPs = []fixedIP{{SubnetID: "subnet", Address: ip}}
 		if p.SecurityGroups == nil {
 			p.SecurityGroups = []string{"default"}
 		}
@@ -75,7 +80,7 @@ func (c *Cloud) neutron(mux *http.ServeMux) {
 		c.ports[p.ID] = p
 		writeJSON(w, http.StatusCreated, map[string]any{"port": p})
 	})
-	one := func(method string, f func(w http.ResponseWriter, r *http.Request, p *port)) {
+	handlePort := func(method string, f func(w http.ResponseWriter, r *http.Request, p *port)) {
 		mux.HandleFunc(method+" /network/v2.0/ports/{id}", func(w http.ResponseWriter, r *http.Request) {
 			c.mu.Lock()
 			defer c.mu.Unlock()
@@ -87,15 +92,15 @@ func (c *Cloud) neutron(mux *http.ServeMux) {
 			f(w, r, p)
 		})
 	}
-	one("GET", func(w http.ResponseWriter, _ *http.Request, p *port) {
+	handlePort("GET", func(w http.ResponseWriter, _ *http.Request, p *port) {
 		writeJSON(w, http.StatusOK, map[string]any{"port": p})
 	})
-	one("PUT", func(w http.ResponseWriter, r *http.Request, p *port) {
+	handlePort("PUT", func(w http.ResponseWriter, r *http.Request, p *port) {
 		in := struct{ Port *port }{p}
 		readJSON(w, r, &in)
 		writeJSON(w, http.StatusOK, map[string]any{"port": p})
 	})
-	one("DELETE", func(w http.ResponseWriter, _ *http.Request, p *port) {
+	handlePort("DELETE", func(w http.ResponseWriter, _ *http.Request, p *port) {
 		delete(c.ports, p.ID)
 		w.WriteHeader(http.StatusNoContent)
 	})

@@ -20,14 +20,14 @@ type server struct {
 
 type serverRequest struct {
 	Server struct {
-		Name      string
-		ImageRef  string `json:"imageRef"`
-		FlavorRef string `json:"flavorRef"`
-		UserData  string `json:"user_data"`
-		Drive     bool   `json:"config_drive"`
-		Metadata  map[string]string
-		Networks  []struct{ Port string }
-		Volumes   []struct {
+		Name        string
+		ImageRef    string `json:"imageRef"`
+		FlavorRef   string `json:"flavorRef"`
+		UserData    string `json:"user_data"`
+		ConfigDrive bool   `json:"config_drive"`
+		Metadata    map[string]string
+		Networks    []struct{ Port string }
+		Volumes     []struct {
 			UUID string
 			Size int `json:"volume_size"`
 		} `json:"block_device_mapping_v2"`
@@ -47,7 +47,7 @@ func (c *Cloud) nova(mux *http.ServeMux) {
 		writeJSON(w, http.StatusOK, map[string]any{"flavors": flavors})
 	})
 	mux.HandleFunc("POST /compute/v2.1/servers", c.createServer)
-	one := func(pattern string, f func(w http.ResponseWriter, r *http.Request, s *server)) {
+	handleServer := func(pattern string, f func(w http.ResponseWriter, r *http.Request, s *server)) {
 		mux.HandleFunc(pattern, func(w http.ResponseWriter, r *http.Request) {
 			c.mu.Lock()
 			defer c.mu.Unlock()
@@ -59,16 +59,16 @@ func (c *Cloud) nova(mux *http.ServeMux) {
 			f(w, r, s)
 		})
 	}
-	one("GET /compute/v2.1/servers/{id}", func(w http.ResponseWriter, _ *http.Request, s *server) {
+	handleServer("GET /compute/v2.1/servers/{id}", func(w http.ResponseWriter, _ *http.Request, s *server) {
 		writeJSON(w, http.StatusOK, map[string]any{"server": s.wire()})
 	})
-	one("GET /compute/v2.1/servers/{id}/metadata", func(w http.ResponseWriter, _ *http.Request, s *server) {
+	handleServer("GET /compute/v2.1/servers/{id}/metadata", func(w http.ResponseWriter, _ *http.Request, s *server) {
 		writeJSON(w, http.StatusOK, map[string]any{"metadata": s.Metadata})
 	})
-	one("GET /compute/v2.1/servers/{id}/tags", func(w http.ResponseWriter, _ *http.Request, _ *server) {
+	handleServer("GET /compute/v2.1/servers/{id}/tags", func(w http.ResponseWriter, _ *http.Request, _ *server) {
 		writeJSON(w, http.StatusOK, map[string]any{"tags": []string{}})
 	})
-	one("DELETE /compute/v2.1/servers/{id}", func(w http.ResponseWriter, _ *http.Request, s *server) {
+	handleServer("DELETE /compute/v2.1/servers/{id}", func(w http.ResponseWriter, _ *http.Request, s *server) {
 		c.remove(s)
 		w.WriteHeader(http.StatusNoContent)
 	})
@@ -88,7 +88,9 @@ func (c *Cloud) Delete(name string) {
 func (c *Cloud) remove(s *server) {
 	delete(c.servers, s.ID)
 	_ = c.sim.Remove(s.port.FixedIPs[0].Address)
-	s.port.DeviceID, s.port.DeviceOwner, s.port.Status = "", "", "DOWN"
+	s.port.DeviceID = ""
+	s.port.DeviceOwner = ""
+	s.port.Status = "DOWN"
 }
 
 // createServer boots a machine at the address of its port.
@@ -108,10 +110,11 @@ func (c *Cloud) createServer(w http.ResponseWriter, r *http.Request) {
 	if len(in.Server.Networks) == 1 {
 		p = c.ports[in.Server.Networks[0].Port]
 	}
+	knownFlavor := in.Server.FlavorRef == c.ids[Flavor] || in.Server.FlavorRef == c.ids[LargeFlavor]
 	switch {
-	case err != nil || !in.Server.Drive:
+	case err != nil || !in.Server.ConfigDrive:
 		badRequest("user_data is not base64, or there is no config drive")
-	case image != c.ids[Image] || in.Server.FlavorRef != c.ids[Flavor] && in.Server.FlavorRef != c.ids[LargeFlavor]:
+	case image != c.ids[Image] || !knownFlavor:
 		badRequest("no such image or flavor")
 	case p == nil:
 		badRequest("exactly one port is required")
@@ -129,7 +132,9 @@ func (c *Cloud) createServer(w http.ResponseWriter, r *http.Request) {
 			badRequest(err.Error())
 			break
 		}
-		p.DeviceID, p.DeviceOwner, p.Status = s.ID, "compute:nova", "ACTIVE"
+		p.DeviceID = s.ID
+		p.DeviceOwner = "compute:nova"
+		p.Status = "ACTIVE"
 		c.servers[s.ID] = s
 		c.booted++
 		if held := c.held; held != nil {

@@ -46,15 +46,17 @@ func (r *release) writeTar(w io.Writer, files []file) error {
 		if f.source != "" {
 			var err error
 			if content, err = os.ReadFile(f.source); err != nil {
-				return err
+				return fmt.Errorf("read the content of %s: %w", f.path, err)
 			}
-			header.Typeflag, header.Name, header.Size = tar.TypeReg, f.path, int64(len(content))
+			header.Typeflag = tar.TypeReg
+			header.Name = f.path
+			header.Size = int64(len(content))
 		}
 		if err := archive.WriteHeader(header); err != nil {
-			return err
+			return fmt.Errorf("write the header of %s: %w", f.path, err)
 		}
 		if _, err := archive.Write(content); err != nil {
-			return err
+			return fmt.Errorf("archive %s: %w", f.path, err)
 		}
 	}
 	return archive.Close()
@@ -65,16 +67,16 @@ func (r *release) writeZip(w io.Writer, files []file) error {
 	for _, f := range files {
 		content, err := os.ReadFile(f.source)
 		if err != nil {
-			return err
+			return fmt.Errorf("read the content of %s: %w", f.path, err)
 		}
 		header := &zip.FileHeader{Name: f.path, Method: zip.Deflate, Modified: r.date}
 		header.SetMode(f.mode)
 		entry, err := archive.CreateHeader(header)
 		if err != nil {
-			return err
+			return fmt.Errorf("write the header of %s: %w", f.path, err)
 		}
 		if _, err := entry.Write(content); err != nil {
-			return err
+			return fmt.Errorf("archive %s: %w", f.path, err)
 		}
 	}
 	return archive.Close()

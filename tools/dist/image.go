@@ -24,11 +24,12 @@ import (
 // imageUser is the UID and GID of the server. The Helm chart uses the same.
 const imageUser = 65532
 
-// writeImage writes an OCI archive with one multi-platform image. byArch has the files below /usr.
+// writeImage writes an OCI archive with one multi-platform image. byArch maps each architecture to
+// the files to install in /usr.
 func (r *release) writeImage(byArch map[string][]file) error {
 	dir, err := os.MkdirTemp(r.stage, "image-")
 	if err != nil {
-		return err
+		return fmt.Errorf("create the image directory: %w", err)
 	}
 	defer os.RemoveAll(dir)
 	base, err := baseFiles(dir)
@@ -39,26 +40,28 @@ func (r *release) writeImage(byArch map[string][]file) error {
 	for _, arch := range slices.Sorted(maps.Keys(byArch)) {
 		image, err := r.image(filepath.Join(dir, arch+".tar.gz"), arch, slices.Concat(base, under("usr", byArch[arch])))
 		if err != nil {
-			return err
+			return fmt.Errorf("build the %s image: %w", arch, err)
 		}
 		index = mutate.AppendManifests(index, mutate.IndexAddendum{
 			Add: image, Descriptor: v1.Descriptor{Platform: &v1.Platform{OS: "linux", Architecture: arch}},
 		})
 	}
 	root := filepath.Join(dir, "layout")
-	if _, err := layout.Write(root, mutate.AppendManifests(empty.Index, mutate.IndexAddendum{
+	tagged := mutate.AppendManifests(empty.Index, mutate.IndexAddendum{
 		Add: index, Descriptor: v1.Descriptor{Annotations: map[string]string{"org.opencontainers.image.ref.name": r.version}},
-	})); err != nil {
-		return err
+	})
+	if _, err := layout.Write(root, tagged); err != nil {
+		return fmt.Errorf("write the OCI layout: %w", err)
 	}
 	var files []file
-	if err := fs.WalkDir(os.DirFS(root), ".", func(name string, entry fs.DirEntry, err error) error {
+	err = fs.WalkDir(os.DirFS(root), ".", func(name string, entry fs.DirEntry, err error) error {
 		if err == nil && !entry.IsDir() {
 			files = append(files, file{path: name, source: filepath.Join(root, name), mode: 0o644})
 		}
 		return err
-	}); err != nil {
-		return err
+	})
+	if err != nil {
+		return fmt.Errorf("list the OCI layout: %w", err)
 	}
 	return r.create("freehold_"+r.version+"_oci.tar", func(w io.Writer) error { return r.writeTar(w, withParents(files)) })
 }
@@ -70,7 +73,7 @@ func (r *release) image(layerPath, arch string, files []file) (v1.Image, error) 
 	}
 	layer, err := tarball.LayerFromFile(layerPath, tarball.WithMediaType(types.OCILayer))
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("load the layer: %w", err)
 	}
 	image := mutate.ConfigMediaType(mutate.MediaType(empty.Image, types.OCIManifestSchema1), types.OCIConfigJSON)
 	image, err = mutate.ConfigFile(image, &v1.ConfigFile{
@@ -83,17 +86,17 @@ func (r *release) image(layerPath, arch string, files []file) (v1.Image, error) 
 		},
 	})
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("set the configuration: %w", err)
 	}
 	return mutate.AppendLayers(image, layer)
 }
 
 // baseFiles returns what a base image would provide, and stores the contents in dir.
 func baseFiles(dir string) ([]file, error) {
-	// The build machine's bundle may include private CAs.
+	// Use Go's copy of the roots, because the build machine's bundle may include private CAs.
 	roots := []byte("# Mozilla's root certificates, under the Mozilla Public License 2.0 (https://mozilla.org/MPL/2.0/).\n")
 	for root := range bundle.Roots() {
-		if root.Constraint == nil { // PEM cannot express one
+		if root.Constraint == nil { // PEM cannot express a root's constraints.
 			roots = append(roots, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: root.Certificate})...)
 		}
 	}
@@ -105,7 +108,7 @@ func baseFiles(dir string) ([]file, error) {
 	} {
 		source := filepath.Join(dir, path.Base(name))
 		if err := os.WriteFile(source, content, 0o644); err != nil {
-			return nil, err
+			return nil, fmt.Errorf("stage %s: %w", name, err)
 		}
 		files = append(files, file{path: name, source: source, mode: 0o644})
 	}

@@ -46,7 +46,7 @@ func (r *release) write(platforms []string) error {
 		return errors.New("usage: dist -version VERSION -date SECONDS -stage DIR -out DIR OS/ARCH...")
 	}
 	if err := r.clean(); err != nil {
-		return err
+		return fmt.Errorf("clean the output directory: %w", err)
 	}
 	images := map[string][]file{}
 	for _, platform := range platforms {

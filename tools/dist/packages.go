@@ -2,6 +2,7 @@ package main
 
 import (
 	"bytes"
+	"fmt"
 	"io"
 	"os"
 	"path/filepath"
@@ -35,10 +36,14 @@ func (r *release) writePackages(p product, arch string) error {
 			MTime: r.date, DisableGlobbing: true,
 			Overridables: nfpm.Overridables{
 				Depends: append([]string{"systemd"}, format.depends...), Recommends: format.recommends,
-				Contents: slices.Concat(contents("/usr", p.files, files.TypeFile), contents("/usr", p.service, files.TypeFile), contents("/", p.config, files.TypeConfigNoReplace)),
-				Scripts:  nfpm.Scripts{PostInstall: postInstall, PreRemove: preRemove},
-				Deb:      nfpm.Deb{Compression: "zstd"},
-				RPM:      nfpm.RPM{Compression: "zstd", BuildHost: "localhost"},
+				Contents: slices.Concat(
+					contents("/usr", p.files, files.TypeFile),
+					contents("/usr", p.service, files.TypeFile),
+					contents("/", p.config, files.TypeConfigNoReplace),
+				),
+				Scripts: nfpm.Scripts{PostInstall: postInstall, PreRemove: preRemove},
+				Deb:     nfpm.Deb{Compression: "zstd"},
+				RPM:     nfpm.RPM{Compression: "zstd", BuildHost: "localhost"},
 			},
 		})
 		if err := r.create(format.ConventionalFileName(info), func(w io.Writer) error { return format.Package(info, w) }); err != nil {
@@ -59,7 +64,7 @@ func contents(dir string, list []file, kind string) (all files.Contents) {
 func (r *release) script(p product, name string) (string, error) {
 	text, err := os.ReadFile("deploy/packages/" + name)
 	if err != nil {
-		return "", err
+		return "", fmt.Errorf("read the maintainer script: %w", err)
 	}
 	path := filepath.Join(r.stage, p.name+"."+name)
 	return path, os.WriteFile(path, bytes.ReplaceAll(text, []byte("@NAME@"), []byte(p.name)), 0o644)
@@ -71,11 +76,12 @@ var described = regexp.MustCompile(`^v?(\d+\.\d+\.\d+)(-.*?)??((?:-\d+-g[0-9a-f]
 // packageVersion returns a version that dpkg and rpm sort in the order of the commits. A prerelease
 // sorts before its release, and a commit without any tag before all releases.
 func (r *release) packageVersion() string {
-	mark := func(separator, part string) string {
+	// suffix turns a part such as "-rc-1" into separator + "rc.1".
+	suffix := func(separator, part string) string {
 		return strings.ReplaceAll(strings.Replace(part, "-", separator, 1), "-", ".")
 	}
 	if m := described.FindStringSubmatch(r.version); m != nil {
-		return m[1] + mark("~", m[2]) + mark("+", m[3])
+		return m[1] + suffix("~", m[2]) + suffix("+", m[3])
 	}
-	return "0.0.0" + mark("+", r.date.Format("-20060102150405-")+r.version)
+	return "0.0.0" + suffix("+", r.date.Format("-20060102150405-")+r.version)
 }

@@ -87,9 +87,9 @@ func (r *release) products(system, arch string) ([]product, error) {
 		}
 		source := filepath.Join(stage, p.name+".notices")
 		if err := os.WriteFile(source, text, 0o644); err != nil {
-			return nil, err
+			return nil, fmt.Errorf("stage the licenses of %s: %w", p.name, err)
 		}
-		// Minimal installations leave out share/doc.
+		// Licenses do not go in share/doc, which minimal installations leave out.
 		dir := "share/licenses/" + p.name
 		p.files = append(p.files, file{path: dir + "/LICENSE", source: "LICENSE", mode: 0o644}, file{path: dir + "/THIRD-PARTY", source: source, mode: 0o644})
 	}
@@ -114,7 +114,9 @@ func notices(binaries []file, system, arch string) ([]byte, error) {
 			dir, pkg = "tools/tofu", "github.com/opentofu/opentofu/cmd/tofu"
 		}
 		cmd := exec.Command("go", "list", "-buildvcs=false", "-deps", "-f", format, pkg)
-		cmd.Dir, cmd.Stderr, cmd.Env = dir, os.Stderr, append(os.Environ(), "CGO_ENABLED=0", "GOOS="+system, "GOARCH="+arch)
+		cmd.Dir = dir
+		cmd.Stderr = os.Stderr
+		cmd.Env = append(os.Environ(), "CGO_ENABLED=0", "GOOS="+system, "GOARCH="+arch)
 		out, err := cmd.Output()
 		if err != nil {
 			return nil, fmt.Errorf("go list %s: %w", pkg, err)
@@ -128,7 +130,7 @@ func notices(binaries []file, system, arch string) ([]byte, error) {
 		module, dir, _ := strings.Cut(strings.TrimSuffix(line, "\n"), " ")
 		entries, err := os.ReadDir(dir)
 		if err != nil {
-			return nil, err
+			return nil, fmt.Errorf("list module %s: %w", module, err)
 		}
 		fmt.Fprintf(text, "\n======== %s\n", module)
 		found := false
@@ -138,7 +140,7 @@ func notices(binaries []file, system, arch string) ([]byte, error) {
 			}
 			content, err := os.ReadFile(filepath.Join(dir, entry.Name()))
 			if err != nil {
-				return nil, err
+				return nil, fmt.Errorf("read the license of %s: %w", module, err)
 			}
 			fmt.Fprintf(text, "\n-------- %s\n\n%s", entry.Name(), content)
 			found = true

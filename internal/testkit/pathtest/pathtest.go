@@ -19,9 +19,11 @@ type Environment struct {
 	Name, Umask string
 	// Dir is the name of the directory that contains all files.
 	Dir string
-	// Prefix is the relative path to Dir from Cwd, which is relative to Dir's parent. That parent
-	// also has the symbolic links "link", to Dir, and "inner", to a subdirectory of Dir.
-	Cwd, Prefix string
+	// Cwd is the working directory, relative to the parent of Dir. That parent also contains two
+	// symbolic links: "link" points to Dir, and "inner" to a subdirectory of Dir.
+	Cwd string
+	// Prefix is the path from Cwd to Dir.
+	Prefix string
 }
 
 // Environments covers each kind of name, spelling and umask once.
@@ -73,8 +75,8 @@ func (s *Site) Command(argv ...string) *exec.Cmd {
 	return cmd
 }
 
-// CheckModes reports every file under the named one that is world-writable, that its owner cannot
-// read, or for which forbidden returns permissions that it has.
+// CheckModes checks the permissions of each file in the named directory tree. A file must be readable
+// by its owner, must not be world-writable, and must have none of the bits that forbidden returns.
 func (s *Site) CheckModes(t testing.TB, name string, forbidden func(fs.FileInfo) fs.FileMode) {
 	t.Helper()
 	_, err := os.Stat(s.Abs(name))
@@ -82,10 +84,15 @@ func (s *Site) CheckModes(t testing.TB, name string, forbidden func(fs.FileInfo)
 		if os.IsNotExist(err) { // a temporary file
 			return nil
 		}
-		if err == nil && info.Mode()&fs.ModeSymlink == 0 && (info.Mode()&(0o002|forbidden(info)) != 0 || info.Mode()&0o400 == 0) {
+		if err != nil || info.Mode()&fs.ModeSymlink != 0 {
+			return err
+		}
+		tooOpen := info.Mode()&(0o002|forbidden(info)) != 0
+		unreadable := info.Mode()&0o400 == 0
+		if tooOpen || unreadable {
 			t.Errorf("%s has mode %v", path, info.Mode())
 		}
-		return err
+		return nil
 	}))
 }
 

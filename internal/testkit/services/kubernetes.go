@@ -18,7 +18,7 @@ const KubernetesToken = "secret"
 // ControlPlane is kube-apiserver with etcd. Its certificate is self-signed.
 type ControlPlane struct {
 	URL string
-	// Kubeconfig is the path of the administrator's.
+	// Kubeconfig is the path of the administrator's kubeconfig.
 	Kubeconfig string
 	PIDs       []int
 
@@ -29,7 +29,8 @@ type ControlPlane struct {
 // Kubernetes runs a control plane with its data in dir until the test ends.
 func Kubernetes(t testing.TB, dir string) *ControlPlane {
 	t.Helper()
-	etcd, port := "http://127.0.0.1:"+Port(t), Port(t)
+	etcd := "http://127.0.0.1:" + Port(t)
+	port := Port(t)
 	c := &ControlPlane{URL: "https://127.0.0.1:" + port, t: t, dir: dir}
 	c.Kubeconfig = writeFile(t, filepath.Join(dir, "kubeconfig"), `current-context: test
 clusters: [{name: test, cluster: {server: %q, insecure-skip-tls-verify: true}}]

@@ -1,4 +1,4 @@
-// Package services starts real brokers and databases for stream tests.
+// Package services starts real brokers, databases and other servers for tests.
 package services
 
 import (
@@ -29,7 +29,11 @@ func NATSServer(t testing.TB) *Server {
 func serveNATS(t testing.TB, o server.Options) *Server {
 	t.Helper()
 	port := Port(t)
-	o.Host, o.JetStream, o.StoreDir, o.NoLog, o.NoSigs = "127.0.0.1", true, t.TempDir(), true, true
+	o.Host = "127.0.0.1"
+	o.JetStream = true
+	o.StoreDir = t.TempDir()
+	o.NoLog = true
+	o.NoSigs = true
 	o.Port, _ = strconv.Atoi(port)
 	return serve(t, port, func() func() {
 		s, err := server.NewServer(o.Clone())

@@ -71,7 +71,8 @@ func postgres(t testing.TB, parent string, settings ...string) *Database {
 	}
 	run := func(binary string, args ...string) *exec.Cmd {
 		c := exec.CommandContext(context.Background(), filepath.Join(binDir, binary), args...)
-		c.Dir, c.SysProcAttr = dir, attr
+		c.Dir = dir
+		c.SysProcAttr = attr
 		c.Env = []string{"PATH=" + os.Getenv("PATH"), "LC_ALL=C", "HOME=" + dir}
 		return c
 	}

@@ -77,7 +77,8 @@ func (p *Proxy) forward(to, from net.Conn, toServer bool, latency time.Duration)
 	buffer := make([]byte, 256<<10)
 	for {
 		n, err := from.Read(buffer)
-		data, filter := buffer[:n], p.filter.Load()
+		data := buffer[:n]
+		filter := p.filter.Load()
 		if err != nil {
 			if filter == nil {
 				to.Close()
