@@ -32,9 +32,10 @@ type debian string
 func fetch(ctx context.Context, cache, dir string) (debian, error) {
 	attempt := 0
 	return backoff.Retry(ctx, func() (debian, error) {
-		if attempt++; attempt > 1 {
+		attempt++
+		if attempt > 1 {
 			if err := errors.Join(run(ctx, "apt-get", "-qq", "update"), os.RemoveAll(dir)); err != nil {
-				return "", err
+				return "", fmt.Errorf("prepare to retry: %w", err)
 			}
 		}
 		return debian(dir), unpack(ctx, cache, dir)
@@ -43,7 +44,7 @@ func fetch(ctx context.Context, cache, dir string) (debian, error) {
 
 func unpack(ctx context.Context, cache, dir string) error {
 	if err := os.MkdirAll(cache, 0o755); err != nil {
-		return err
+		return fmt.Errorf("create the package cache: %w", err)
 	}
 	kernel, err := kernelPackage(ctx)
 	if err != nil {
@@ -64,7 +65,7 @@ func unpack(ctx context.Context, cache, dir string) error {
 		return fmt.Errorf("apt-get download: %w\n%s", err, output)
 	}
 	if err := os.MkdirAll(dir, 0o755); err != nil {
-		return err
+		return fmt.Errorf("create the package directory: %w", err)
 	}
 	// --print-uris omits files in the working directory, so run it in the empty one.
 	list := exec.CommandContext(ctx, "apt-get", append([]string{"--print-uris"}, args...)...)
@@ -118,7 +119,7 @@ func (d debian) kernel(to string) (version string, err error) {
 		return "", fmt.Errorf("expected one kernel image, found %d: %w", len(found), err)
 	}
 	if err := copyFile(to, found[0]); err != nil {
-		return "", err
+		return "", fmt.Errorf("copy the kernel: %w", err)
 	}
 	return strings.TrimPrefix(filepath.Base(found[0]), "vmlinuz-"), os.Chmod(to, 0o644)
 }
@@ -144,12 +145,12 @@ func (d debian) libraries(executable string) ([]string, error) {
 	for len(todo) > 0 {
 		file, err := elf.Open(todo[0])
 		if err != nil {
-			return nil, err
+			return nil, fmt.Errorf("read the ELF file %s: %w", todo[0], err)
 		}
 		needed, err := file.ImportedLibraries()
 		file.Close()
 		if err != nil {
-			return nil, fmt.Errorf("%s: %w", todo[0], err)
+			return nil, fmt.Errorf("list the libraries of %s: %w", todo[0], err)
 		}
 		todo = todo[1:]
 		for _, name := range needed {
@@ -161,7 +162,8 @@ func (d debian) libraries(executable string) ([]string, error) {
 			if err != nil {
 				return nil, err
 			}
-			found, todo = append(found, path), append(todo, path)
+			found = append(found, path)
+			todo = append(todo, path)
 		}
 	}
 	return found, nil

@@ -35,16 +35,16 @@ var bootFiles = map[string]string{
 func writeDisk(ctx context.Context, to string, d debian, vmlinuz, initrd, rootfs string) error {
 	root, err := os.Open(rootfs)
 	if err != nil {
-		return err
+		return fmt.Errorf("open the root file system: %w", err)
 	}
 	defer root.Close()
 	info, err := root.Stat()
 	if err != nil {
-		return err
+		return fmt.Errorf("measure the root file system: %w", err)
 	}
 	image, err := diskfs.Create(to, rootStart*sector+info.Size(), diskfs.SectorSizeDefault)
 	if err != nil {
-		return err
+		return fmt.Errorf("create the image: %w", err)
 	}
 	defer image.Close()
 	err = image.Partition(&mbr.Table{LogicalSectorSize: sector, PhysicalSectorSize: sector, Partitions: []*mbr.Partition{
@@ -52,11 +52,11 @@ func writeDisk(ctx context.Context, to string, d debian, vmlinuz, initrd, rootfs
 		{Index: 2, Type: mbr.Linux, Start: rootStart, Size: uint32(info.Size() / sector)},
 	}})
 	if err != nil {
-		return err
+		return fmt.Errorf("write the partition table: %w", err)
 	}
 	boot, err := image.CreateFilesystem(disk.FilesystemSpec{Partition: 1, FSType: filesystem.TypeFat16, VolumeLabel: "BOOT"})
 	if err != nil {
-		return err
+		return fmt.Errorf("format the boot partition: %w", err)
 	}
 	for name, from := range map[string]string{
 		"/vmlinuz":              vmlinuz,
@@ -65,7 +65,7 @@ func writeDisk(ctx context.Context, to string, d debian, vmlinuz, initrd, rootfs
 	} {
 		content, err := os.ReadFile(from)
 		if err != nil {
-			return err
+			return fmt.Errorf("read the content of %s: %w", name, err)
 		}
 		if err := writeFile(boot, name, content); err != nil {
 			return err
@@ -77,18 +77,18 @@ func writeDisk(ctx context.Context, to string, d debian, vmlinuz, initrd, rootfs
 		}
 	}
 	if _, err := image.WritePartitionContents(2, root); err != nil {
-		return err
+		return fmt.Errorf("write the root partition: %w", err)
 	}
 	return embedGRUB(ctx, to, d)
 }
 
 func writeFile(fs filesystem.FileSystem, name string, content []byte) error {
 	if err := fs.Mkdir(path.Dir(name)); err != nil {
-		return fmt.Errorf("%s: %w", name, err)
+		return fmt.Errorf("create the directory of %s: %w", name, err)
 	}
 	f, err := fs.OpenFile(name, os.O_CREATE|os.O_RDWR)
 	if err != nil {
-		return fmt.Errorf("%s: %w", name, err)
+		return fmt.Errorf("create %s: %w", name, err)
 	}
 	_, err = f.Write(content)
 	return errors.Join(err, f.Close())
@@ -109,30 +109,30 @@ func embedGRUB(ctx context.Context, image string, d debian) error {
 	}
 	core, err := os.ReadFile(coreFile)
 	if err != nil {
-		return err
+		return fmt.Errorf("read GRUB's core image: %w", err)
 	}
-	first, err := os.ReadFile(d.path("usr/lib/grub/i386-pc/boot.img"))
+	bootSector, err := os.ReadFile(d.path("usr/lib/grub/i386-pc/boot.img"))
 	if err != nil {
-		return err
+		return fmt.Errorf("read GRUB's boot sector: %w", err)
 	}
-	core = append(core, make([]byte, -len(core)&(sector-1))...)
-	if len(first) != sector || len(core) < 2*sector || len(core) > (bootStart-1)*sector {
-		return fmt.Errorf("GRUB's images have unexpected sizes: %d and %d bytes", len(first), len(core))
+	core = append(core, make([]byte, -len(core)&(sector-1))...) // Pad to whole sectors.
+	if len(bootSector) != sector || len(core) < 2*sector || len(core) > (bootStart-1)*sector {
+		return fmt.Errorf("GRUB's images have unexpected sizes: %d and %d bytes", len(bootSector), len(core))
 	}
 	const (
 		kernelSector = 0x5c  // in boot.img: first sector of the core
 		blockList    = 0x1f4 // in the core: start and length of its remaining sectors
 	)
-	binary.LittleEndian.PutUint64(first[kernelSector:], 1)
+	binary.LittleEndian.PutUint64(bootSector[kernelSector:], 1)
 	binary.LittleEndian.PutUint64(core[blockList:], 2)
 	binary.LittleEndian.PutUint16(core[blockList+8:], uint16(len(core)/sector-1))
 
 	f, err := os.OpenFile(image, os.O_RDWR, 0)
 	if err != nil {
-		return err
+		return fmt.Errorf("install GRUB: %w", err)
 	}
 	const table = 0x1b8 // offset of the disk signature and partition table
-	_, bootErr := f.WriteAt(first[:table], 0)
+	_, bootErr := f.WriteAt(bootSector[:table], 0)
 	_, err = f.WriteAt(core, sector)
 	return errors.Join(bootErr, err, f.Close())
 }

@@ -29,11 +29,11 @@ func writeInitrd(ctx context.Context, to string, d debian, version string) error
 	defer os.Remove(to + ".init")
 	executable, err := os.ReadFile(to + ".init")
 	if err != nil {
-		return err
+		return fmt.Errorf("read init: %w", err)
 	}
 	paths, err := modulePaths(d.path("lib/modules/" + version))
 	if err != nil {
-		return err
+		return fmt.Errorf("list the kernel modules: %w", err)
 	}
 	var archive cpio
 	for _, subdir := range []string{"dev", "proc", "sys", "sysroot", "modules"} {

@@ -37,23 +37,23 @@ func main() {
 func build(ctx context.Context, out, packages string) error {
 	out, err := filepath.Abs(out)
 	if err != nil {
-		return err
+		return fmt.Errorf("resolve the output directory: %w", err)
 	}
 	if err := os.MkdirAll(filepath.Dir(out), 0o755); err != nil {
-		return err
+		return fmt.Errorf("create the parent of the output directory: %w", err)
 	}
 	work, err := os.MkdirTemp(filepath.Dir(out), ".guest-*")
 	if err != nil {
-		return err
+		return fmt.Errorf("create the work directory: %w", err)
 	}
 	defer os.RemoveAll(work)
 	debian, err := fetch(ctx, packages, filepath.Join(work, "debian"))
 	if err != nil {
-		return err
+		return fmt.Errorf("fetch the packages: %w", err)
 	}
 	staging := filepath.Join(work, "out")
 	if err := os.MkdirAll(staging, 0o755); err != nil {
-		return err
+		return fmt.Errorf("create the staging directory: %w", err)
 	}
 	vmlinuz, initrd := filepath.Join(staging, "vmlinuz"), filepath.Join(staging, "initrd")
 	version, err := debian.kernel(vmlinuz)
@@ -61,15 +61,15 @@ func build(ctx context.Context, out, packages string) error {
 		return err
 	}
 	if err := writeInitrd(ctx, initrd, debian, version); err != nil {
-		return fmt.Errorf("initrd: %w", err)
+		return fmt.Errorf("write the initrd: %w", err)
 	}
 	rootfs := filepath.Join(work, "rootfs.raw")
 	if err := writeRootFS(ctx, rootfs, filepath.Join(work, "root"), debian); err != nil {
-		return fmt.Errorf("rootfs: %w", err)
+		return fmt.Errorf("write the root file system: %w", err)
 	}
 	disk := filepath.Join(work, "disk.raw")
 	if err := writeDisk(ctx, disk, debian, vmlinuz, initrd, rootfs); err != nil {
-		return fmt.Errorf("disk: %w", err)
+		return fmt.Errorf("write the bootable disk: %w", err)
 	}
 	for _, raw := range []string{rootfs, disk} {
 		name := strings.TrimSuffix(filepath.Base(raw), ".raw") + ".qcow2"
@@ -78,10 +78,10 @@ func build(ctx context.Context, out, packages string) error {
 		}
 	}
 	if err := writeSums(staging, "vmlinuz", "initrd", "rootfs.qcow2", "disk.qcow2"); err != nil {
-		return err
+		return fmt.Errorf("write the checksums: %w", err)
 	}
 	if err := os.RemoveAll(out); err != nil {
-		return err
+		return fmt.Errorf("remove the previous output: %w", err)
 	}
 	return os.Rename(staging, out)
 }

@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"fmt"
 	"os"
 	"path/filepath"
 )
@@ -38,7 +39,10 @@ esac
 
 // writeRootFS stages the root file system in dir and writes it as an ext4 image.
 func writeRootFS(ctx context.Context, to, dir string, d debian) error {
-	for _, subdir := range []string{"bin", "dev", "etc/dropbear", "lib64", "mnt", "proc", "root", "run", "sbin", "sys", "tmp", "usr/lib", "var/lib/freehold", "var/log"} {
+	subdirs := []string{
+		"bin", "dev", "etc/dropbear", "lib64", "mnt", "proc", "root", "run", "sbin", "sys", "tmp", "usr/lib", "var/lib/freehold", "var/log",
+	}
+	for _, subdir := range subdirs {
 		if err := os.MkdirAll(filepath.Join(dir, subdir), 0o755); err != nil {
 			return err
 		}
@@ -48,7 +52,7 @@ func writeRootFS(ctx context.Context, to, dir string, d debian) error {
 	}
 	for from, to := range map[string]string{"bin/busybox": "bin/busybox", "usr/sbin/dropbear": "sbin/dropbear", "usr/sbin/qemu-ga": "sbin/qemu-ga"} {
 		if err := install(dir, to, d, from); err != nil {
-			return err
+			return fmt.Errorf("install %s: %w", to, err)
 		}
 	}
 	for name, content := range files {

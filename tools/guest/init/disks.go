@@ -22,7 +22,7 @@ const rootLabel = "freehold-root"
 func loadModules(dir string) error {
 	entries, err := os.ReadDir(dir)
 	if err != nil {
-		return err
+		return fmt.Errorf("list the kernel modules: %w", err)
 	}
 	var errs []error
 	for _, entry := range entries {
@@ -58,7 +58,7 @@ func seedDevice() (string, error) {
 func deviceWith(what string, matches func(io.ReaderAt) bool) (string, error) {
 	entries, err := os.ReadDir("/sys/class/block")
 	if err != nil {
-		return "", err
+		return "", fmt.Errorf("list the block devices: %w", err)
 	}
 	for _, entry := range entries {
 		device := "/dev/" + entry.Name()
@@ -79,7 +79,7 @@ func deviceWith(what string, matches func(io.ReaderAt) bool) (string, error) {
 func ext4Label(r io.ReaderAt) (string, error) {
 	super := make([]byte, 136)
 	if _, err := r.ReadAt(super, 1024); err != nil {
-		return "", err
+		return "", fmt.Errorf("read the superblock: %w", err)
 	}
 	if binary.LittleEndian.Uint16(super[56:]) != 0xef53 {
 		return "", errors.New("no ext file system")
@@ -91,7 +91,7 @@ func ext4Label(r io.ReaderAt) (string, error) {
 func isoLabel(r io.ReaderAt) (string, error) {
 	descriptor := make([]byte, 72)
 	if _, err := r.ReadAt(descriptor, 16*2048); err != nil {
-		return "", err
+		return "", fmt.Errorf("read the volume descriptor: %w", err)
 	}
 	if string(descriptor[:7]) != "\x01CD001\x01" {
 		return "", errors.New("no ISO 9660 volume")
@@ -116,14 +116,14 @@ func enterRoot(device string) error {
 		return fmt.Errorf("move the root: %w", err)
 	}
 	if err := unix.Chroot("."); err != nil {
-		return err
+		return fmt.Errorf("change the root: %w", err)
 	}
 	if err := os.Chdir("/"); err != nil {
 		return err
 	}
 	for _, dir := range []string{"/run", "/tmp"} {
 		if err := unix.Mount("tmpfs", dir, "tmpfs", unix.MS_NOSUID|unix.MS_NODEV, "mode=0755"); err != nil {
-			return err
+			return fmt.Errorf("mount %s: %w", dir, err)
 		}
 	}
 	if err := os.MkdirAll("/dev/pts", 0o755); err != nil {
@@ -143,7 +143,7 @@ func growFileSystem(dir, device string) error {
 	}
 	var stat unix.Statfs_t
 	if err := unix.Statfs(dir, &stat); err != nil {
-		return err
+		return fmt.Errorf("statfs %s: %w", dir, err)
 	}
 	f, err := os.Open(dir)
 	if err != nil {
@@ -152,7 +152,7 @@ func growFileSystem(dir, device string) error {
 	defer f.Close()
 	blocks := size / uint64(stat.Bsize)
 	if _, _, errno := unix.Syscall(unix.SYS_IOCTL, f.Fd(), ext4ResizeFS, uintptr(unsafe.Pointer(&blocks))); errno != 0 {
-		return errno
+		return fmt.Errorf("resize to %d blocks: %w", blocks, errno)
 	}
 	return nil
 }
@@ -179,29 +179,29 @@ func growPartition(device string) error {
 	if err != nil {
 		return err
 	}
-	whole := "/dev/" + filepath.Base(filepath.Dir(sys))
-	size, err := deviceBytes(whole)
+	diskPath := "/dev/" + filepath.Base(filepath.Dir(sys))
+	size, err := deviceBytes(diskPath)
 	if err != nil {
 		return err
 	}
-	disk, err := os.OpenFile(whole, os.O_RDWR, 0)
+	disk, err := os.OpenFile(diskPath, os.O_RDWR, 0)
 	if err != nil {
 		return err
 	}
 	defer disk.Close()
 	table := make([]byte, 512)
 	if _, err := disk.ReadAt(table, 0); err != nil {
-		return err
+		return fmt.Errorf("read the partition table: %w", err)
 	}
 	grown, err := growEntry(table, int(number), uint32(start), size/512)
 	if err != nil || !grown {
 		return err
 	}
 	if _, err := disk.WriteAt(table, 0); err != nil {
-		return err
+		return fmt.Errorf("write the partition table: %w", err)
 	}
 	if err := disk.Sync(); err != nil {
-		return err
+		return fmt.Errorf("sync the partition table: %w", err)
 	}
 	return resizePartition(disk, int(number), int64(start)*512, int64(size)-int64(start)*512)
 }
@@ -231,7 +231,7 @@ func resizePartition(disk *os.File, number int, start, length int64) error {
 		Op: unix.BLKPG_RESIZE_PARTITION, Datalen: int32(unsafe.Sizeof(partition)), Data: (*byte)(unsafe.Pointer(&partition)),
 	}
 	if _, _, errno := unix.Syscall(unix.SYS_IOCTL, disk.Fd(), unix.BLKPG, uintptr(unsafe.Pointer(&request))); errno != 0 {
-		return errno
+		return fmt.Errorf("resize partition %d: %w", number, errno)
 	}
 	return nil
 }

@@ -140,7 +140,11 @@ func addresses() []string {
 	list := []string{}
 	all, _ := net.InterfaceAddrs()
 	for _, address := range all {
-		if prefix, ok := address.(*net.IPNet); ok && !prefix.IP.IsLoopback() && (prefix.IP.To4() != nil || prefix.IP.IsGlobalUnicast()) {
+		prefix, ok := address.(*net.IPNet)
+		if !ok || prefix.IP.IsLoopback() {
+			continue
+		}
+		if prefix.IP.To4() != nil || prefix.IP.IsGlobalUnicast() {
 			list = append(list, prefix.String())
 		}
 	}

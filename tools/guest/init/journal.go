@@ -76,11 +76,11 @@ func (j *journal) write(interval time.Duration, cancel chan struct{}) error {
 	if err != nil {
 		return err
 	}
-	last, whole := lastLine(content)
-	if err := f.Truncate(int64(whole)); err != nil {
-		return err
+	last, end := lastLine(content)
+	if err := f.Truncate(int64(end)); err != nil {
+		return fmt.Errorf("drop the incomplete last line: %w", err)
 	}
-	if _, err := f.Seek(int64(whole), io.SeekStart); err != nil {
+	if _, err := f.Seek(int64(end), io.SeekStart); err != nil {
 		return err
 	}
 	boot := bootID()
@@ -89,10 +89,10 @@ func (j *journal) write(interval time.Duration, cancel chan struct{}) error {
 	for {
 		last++
 		if _, err := fmt.Fprintf(f, "%d %s %d\n", last, boot, time.Now().UnixNano()); err != nil {
-			return err
+			return fmt.Errorf("append line %d: %w", last, err)
 		}
 		if err := f.Sync(); err != nil {
-			return err
+			return fmt.Errorf("sync line %d: %w", last, err)
 		}
 		j.mu.Lock()
 		j.last = last
@@ -106,13 +106,13 @@ func (j *journal) write(interval time.Duration, cancel chan struct{}) error {
 }
 
 // lastLine returns the number of the last complete line and the offset of its end.
-func lastLine(content []byte) (number int64, whole int) {
-	whole = bytes.LastIndexByte(content, '\n') + 1
-	if whole == 0 {
+func lastLine(content []byte) (number int64, end int) {
+	end = bytes.LastIndexByte(content, '\n') + 1
+	if end == 0 {
 		return 0, 0
 	}
-	line := content[bytes.LastIndexByte(content[:whole-1], '\n')+1 : whole-1]
+	line := content[bytes.LastIndexByte(content[:end-1], '\n')+1 : end-1]
 	first, _, _ := bytes.Cut(line, []byte(" "))
 	number, _ = strconv.ParseInt(string(first), 10, 64)
-	return number, whole
+	return number, end
 }

@@ -93,7 +93,7 @@ func (g *guest) boot(ctx context.Context) error {
 func (g *guest) prepare(ctx context.Context) error {
 	for name, value := range map[string]string{"PATH": "/sbin:/bin:/usr/sbin:/usr/bin", "HOME": "/root"} {
 		if err := os.Setenv(name, value); err != nil {
-			return err
+			return fmt.Errorf("set %s: %w", name, err)
 		}
 	}
 	if !exists("/bin/sh") {
@@ -111,7 +111,7 @@ func (g *guest) prepare(ctx context.Context) error {
 			err = os.Symlink("/dev/"+filepath.Base(filepath.Dir(port)), filepath.Join(portsDir, strings.TrimSpace(string(name))))
 		}
 		if err != nil {
-			return err
+			return fmt.Errorf("link a virtio port: %w", err)
 		}
 	}
 	return nil
@@ -145,9 +145,9 @@ func (g *guest) serve(ctx context.Context) {
 	if exists(journalMarker()) {
 		g.journal.start(journalInterval)
 	}
-	first := make(chan struct{})
+	firstBootDone := make(chan struct{})
 	go func() {
-		defer close(first)
+		defer close(firstBootDone)
 		g.firstBoot(ctx)
 	}()
 	go g.followMetadata(ctx)
@@ -158,7 +158,7 @@ func (g *guest) serve(ctx context.Context) {
 	signal.Notify(signals, unix.SIGUSR1, unix.SIGUSR2, unix.SIGTERM, unix.SIGINT)
 	sig := <-signals
 	select {
-	case <-first: // User data that powers off must be recorded as done first.
+	case <-firstBootDone: // User data that powers off must be recorded as done first.
 	case <-time.After(5 * time.Second):
 	}
 	switch sig {

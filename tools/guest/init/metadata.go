@@ -24,10 +24,10 @@ type metadata struct {
 
 // followMetadata long-polls the metadata service and applies each change.
 func (g *guest) followMetadata(ctx context.Context) {
-	known := ""
+	lastTag := ""
 	for ctx.Err() == nil {
-		m, tag, err := readMetadata(ctx, known)
-		if err == nil && tag != known {
+		m, tag, err := readMetadata(ctx, lastTag)
+		if err == nil && tag != lastTag {
 			if err = g.identity.update(m); err == nil {
 				err = reportKeys(ctx, m.SSHKeysGeneration)
 			}
@@ -36,7 +36,7 @@ func (g *guest) followMetadata(ctx context.Context) {
 			pause(ctx, time.Second)
 			continue
 		}
-		known = tag
+		lastTag = tag
 		if m.Metadata["freehold-log"] == "on" {
 			g.journal.start(journalInterval)
 		}
@@ -56,14 +56,14 @@ func reportKeys(ctx context.Context, generation int64) error {
 	client := http.Client{Transport: &http.Transport{DialContext: dialer.DialContext, DisableKeepAlives: true}}
 	response, err := client.Do(request)
 	if err != nil {
-		return err
+		return fmt.Errorf("report the installed SSH keys: %w", err)
 	}
 	return response.Body.Close()
 }
 
-// readMetadata waits for metadata whose ETag differs from known. If the poll times out, it returns
-// known as the tag.
-func readMetadata(ctx context.Context, known string) (m metadata, tag string, err error) {
+// readMetadata waits for metadata whose ETag differs from lastTag. If the poll times out, it returns
+// lastTag as the tag.
+func readMetadata(ctx context.Context, lastTag string) (m metadata, tag string, err error) {
 	const wait = 30
 	ctx, cancel := context.WithTimeout(ctx, (wait+10)*time.Second)
 	defer cancel()
@@ -71,18 +71,18 @@ func readMetadata(ctx context.Context, known string) (m metadata, tag string, er
 	if err != nil {
 		return m, "", err
 	}
-	if known != "" {
-		request.Header.Set("If-None-Match", known)
+	if lastTag != "" {
+		request.Header.Set("If-None-Match", lastTag)
 		request.Header.Set("Prefer", fmt.Sprintf("wait=%d", wait))
 	}
 	response, err := http.DefaultClient.Do(request)
 	if err != nil {
-		return m, "", err
+		return m, "", fmt.Errorf("read the metadata: %w", err)
 	}
 	defer response.Body.Close()
 	switch response.StatusCode {
 	case http.StatusNotModified:
-		return m, known, nil
+		return m, lastTag, nil
 	case http.StatusOK:
 		err = json.NewDecoder(io.LimitReader(response.Body, 4<<20)).Decode(&m)
 		return m, response.Header.Get("ETag"), err

@@ -49,7 +49,9 @@ func (c *networkConfig) find(name, mac string) *ethernet {
 		return nil
 	}
 	for key, e := range c.Ethernets {
-		if e.Match.MAC == "" && key == name || e.Match.MAC != "" && strings.EqualFold(e.Match.MAC, mac) {
+		matchesName := e.Match.MAC == "" && key == name
+		matchesMAC := e.Match.MAC != "" && strings.EqualFold(e.Match.MAC, mac)
+		if matchesName || matchesMAC {
 			return &e
 		}
 	}
@@ -71,14 +73,20 @@ type plannedRoute struct {
 	onLink bool
 }
 
-var defaults = map[bool]netip.Prefix{true: netip.MustParsePrefix("0.0.0.0/0"), false: netip.MustParsePrefix("::/0")}
+// defaultRoute returns the destination of a default route through gateway.
+func defaultRoute(gateway netip.Addr) netip.Prefix {
+	if gateway.Is4() {
+		return netip.MustParsePrefix("0.0.0.0/0")
+	}
+	return netip.MustParsePrefix("::/0")
+}
 
 func (e *ethernet) plan() (plan, error) {
 	p := plan{mtu: e.MTU}
 	for _, text := range e.Addresses {
 		address, err := netip.ParsePrefix(text)
 		if err != nil {
-			return p, err
+			return p, fmt.Errorf("address: %w", err)
 		}
 		p.addresses = append(p.addresses, address)
 	}
@@ -97,7 +105,7 @@ func (e *ethernet) plan() (plan, error) {
 	for _, text := range e.Nameservers.Addresses {
 		address, err := netip.ParseAddr(text)
 		if err != nil {
-			return p, err
+			return p, fmt.Errorf("name server: %w", err)
 		}
 		p.nameservers = append(p.nameservers, address)
 	}
@@ -109,15 +117,15 @@ func (p *plan) addRoute(r route) error {
 	if err != nil {
 		return fmt.Errorf("route to %s: %w", r.To, err)
 	}
-	planned := plannedRoute{to: defaults[via.Is4()], via: via, onLink: true}
+	planned := plannedRoute{to: defaultRoute(via), via: via, onLink: true}
 	if r.To != "default" {
 		if planned.to, err = netip.ParsePrefix(r.To); err != nil {
-			return err
+			return fmt.Errorf("route destination: %w", err)
 		}
 	}
 	if r.From != "" {
 		if planned.src, err = netip.ParseAddr(r.From); err != nil {
-			return err
+			return fmt.Errorf("route source: %w", err)
 		}
 	}
 	for _, address := range p.addresses {
@@ -170,22 +178,22 @@ func (g *guest) configureLink(ctx context.Context, link netlink.Link, c *network
 
 func (p plan) apply(link netlink.Link) error {
 	var errs []error
-	do := func(what any, err error) {
+	collect := func(what any, err error) {
 		if err != nil {
 			errs = append(errs, fmt.Errorf("%v: %w", what, err))
 		}
 	}
-	do("accept_ra", os.WriteFile(filepath.Join("/proc/sys/net/ipv6/conf", link.Attrs().Name, "accept_ra"), []byte("0"), 0))
+	collect("accept_ra", os.WriteFile(filepath.Join("/proc/sys/net/ipv6/conf", link.Attrs().Name, "accept_ra"), []byte("0"), 0))
 	if p.mtu != 0 {
-		do("mtu", netlink.LinkSetMTU(link, p.mtu))
+		collect("mtu", netlink.LinkSetMTU(link, p.mtu))
 	}
-	do("up", netlink.LinkSetUp(link))
+	collect("up", netlink.LinkSetUp(link))
 	for _, address := range p.addresses {
 		a := &netlink.Addr{IPNet: ipNet(address)}
 		if address.Addr().Is6() {
 			a.Flags = unix.IFA_F_NODAD // The address is unique, and DAD takes a second.
 		}
-		do(address, netlink.AddrReplace(link, a))
+		collect(address, netlink.AddrReplace(link, a))
 	}
 	for _, r := range p.routes {
 		planned := &netlink.Route{LinkIndex: link.Attrs().Index, Dst: ipNet(r.to), Gw: r.via.AsSlice()}
@@ -195,13 +203,13 @@ func (p plan) apply(link netlink.Link) error {
 		if r.onLink {
 			planned.SetFlag(netlink.FLAG_ONLINK)
 		}
-		do(r.to, netlink.RouteReplace(planned))
+		collect(r.to, netlink.RouteReplace(planned))
 	}
 	var resolver strings.Builder
 	for _, address := range p.nameservers {
 		fmt.Fprintf(&resolver, "nameserver %s\n", address)
 	}
-	do("resolv.conf", atomicfile.Write("/etc/resolv.conf", []byte(resolver.String()), 0o644))
+	collect("resolv.conf", atomicfile.Write("/etc/resolv.conf", []byte(resolver.String()), 0o644))
 	return errors.Join(errs...)
 }
 

@@ -152,7 +152,8 @@ func (i *identity) apply() error {
 
 // installKeys replaces the lines that the previous call added to root's authorized keys.
 func installKeys(keys []string) error {
-	record, content := filepath.Join(stateDir, "keys"), ""
+	record := filepath.Join(stateDir, "keys")
+	var content string
 	for _, key := range keys {
 		content += key + "\n"
 	}
@@ -161,14 +162,15 @@ func installKeys(keys []string) error {
 		return nil
 	}
 	existing, _ := os.ReadFile(authorizedKeys)
-	ours, others := strings.Split(string(previous)+content, "\n"), ""
+	ours := strings.Split(string(previous)+content, "\n")
+	var others string
 	for line := range strings.SplitSeq(string(existing), "\n") {
 		if !slices.Contains(ours, line) {
 			others += line + "\n"
 		}
 	}
 	if err := errors.Join(os.MkdirAll(filepath.Dir(authorizedKeys), 0o700), atomicfile.Write(authorizedKeys, []byte(others+content), 0o600)); err != nil {
-		return err
+		return fmt.Errorf("install the authorized keys: %w", err)
 	}
 	return atomicfile.Write(record, []byte(content), 0o600)
 }
@@ -201,8 +203,10 @@ func (i *identity) setFirstBoot(state string) {
 // firstBoot runs the user data once per instance ID.
 func (g *guest) firstBoot(ctx context.Context) {
 	id := g.identity.instance()
-	mark := filepath.Join(stateDir, "instance")
-	if done, err := os.ReadFile(mark); id == "" || err == nil && string(done) == id {
+	marker := filepath.Join(stateDir, "instance")
+	lastID, err := os.ReadFile(marker)
+	alreadyRan := err == nil && string(lastID) == id
+	if id == "" || alreadyRan {
 		g.identity.setFirstBoot("done")
 		return
 	}
@@ -213,7 +217,7 @@ func (g *guest) firstBoot(ctx context.Context) {
 	} else {
 		g.identity.setFirstBoot("done")
 	}
-	if err := atomicfile.Write(mark, []byte(id), 0o644); err != nil {
+	if err := atomicfile.Write(marker, []byte(id), 0o644); err != nil {
 		g.logf("record first boot: %v", err)
 	}
 	g.logf("user data: %s", g.identity.firstBootState())

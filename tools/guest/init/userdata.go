@@ -16,17 +16,20 @@ import (
 
 // cloudConfig is the supported subset of #cloud-config.
 type cloudConfig struct {
-	Hostname   string   `yaml:"hostname"`
-	Keys       []string `yaml:"ssh_authorized_keys"`
-	WriteFiles []struct {
-		Path        string `yaml:"path"`
-		Content     string `yaml:"content"`
-		Encoding    string `yaml:"encoding"`
-		Permissions string `yaml:"permissions"`
-		Append      bool   `yaml:"append"`
-	} `yaml:"write_files"`
+	Hostname   string      `yaml:"hostname"`
+	Keys       []string    `yaml:"ssh_authorized_keys"`
+	WriteFiles []fileEntry `yaml:"write_files"`
 	// RunCmd entries are shell commands or argument lists.
 	RunCmd []any `yaml:"runcmd"`
+}
+
+// fileEntry is an entry of write_files.
+type fileEntry struct {
+	Path        string `yaml:"path"`
+	Content     string `yaml:"content"`
+	Encoding    string `yaml:"encoding"`
+	Permissions string `yaml:"permissions"`
+	Append      bool   `yaml:"append"`
 }
 
 // runUserData runs a user data script or applies a #cloud-config.
@@ -41,7 +44,8 @@ func (g *guest) runUserData(ctx context.Context, s seed) error {
 	defer output.Close()
 	run := func(name string, args ...string) error {
 		cmd := exec.CommandContext(ctx, name, args...)
-		cmd.Dir, cmd.Stdout, cmd.Stderr = "/", output, output
+		cmd.Dir = "/"
+		cmd.Stdout, cmd.Stderr = output, output
 		return g.processes.run(cmd)
 	}
 	if bytes.HasPrefix(s.userData, []byte("#!")) {
@@ -53,25 +57,7 @@ func (g *guest) runUserData(ctx context.Context, s seed) error {
 	}
 	var errs []error
 	for _, file := range s.config.WriteFiles {
-		content, mode, err := file.Content, os.FileMode(0o644), error(nil)
-		switch file.Encoding {
-		case "", "text/plain":
-		case "b64", "base64":
-			var plain []byte
-			plain, err = base64.StdEncoding.DecodeString(content)
-			content = string(plain)
-		default:
-			err = fmt.Errorf("unknown encoding %q", file.Encoding)
-		}
-		if err == nil && file.Permissions != "" {
-			var bits uint64
-			bits, err = strconv.ParseUint(file.Permissions, 8, 12)
-			mode = os.FileMode(bits)
-		}
-		if err == nil {
-			err = writeFile(file.Path, content, mode, file.Append)
-		}
-		if err != nil {
+		if err := file.write(); err != nil {
 			errs = append(errs, fmt.Errorf("write_files %s: %w", file.Path, err))
 		}
 	}
@@ -85,6 +71,30 @@ func (g *guest) runUserData(ctx context.Context, s seed) error {
 		}
 	}
 	return errors.Join(errs...)
+}
+
+func (f fileEntry) write() error {
+	content := f.Content
+	switch f.Encoding {
+	case "", "text/plain":
+	case "b64", "base64":
+		plain, err := base64.StdEncoding.DecodeString(content)
+		if err != nil {
+			return fmt.Errorf("decode the content: %w", err)
+		}
+		content = string(plain)
+	default:
+		return fmt.Errorf("unknown encoding %q", f.Encoding)
+	}
+	mode := os.FileMode(0o644)
+	if f.Permissions != "" {
+		bits, err := strconv.ParseUint(f.Permissions, 8, 12)
+		if err != nil {
+			return fmt.Errorf("parse the permissions: %w", err)
+		}
+		mode = os.FileMode(bits)
+	}
+	return writeFile(f.Path, content, mode, f.Append)
 }
 
 func writeFile(path, content string, mode os.FileMode, appendTo bool) error {

@@ -42,13 +42,13 @@ func run() error {
 		},
 	})
 	if err != nil {
-		return err
+		return fmt.Errorf("start the simulator: %w", err)
 	}
 	defer sim.Close()
 	if m := sim.Machine(spec.Address); m != nil {
 		m.PowerOn()
 	} else if _, err := sim.Add(spec); err != nil {
-		return err
+		return fmt.Errorf("add machine %s: %w", spec.Address, err)
 	}
 	<-ctx.Done()
 	return nil
@@ -58,15 +58,15 @@ func machineSpec() (talosim.MachineSpec, error) {
 	spec := talosim.MachineSpec{UUID: uuid.NewString(), Cores: runtime.NumCPU(), Disks: []talosim.DiskSpec{{Name: "vda", GiB: 64}}}
 	userData, err := os.ReadFile("/run/user-data")
 	if err != nil {
-		return spec, err
+		return spec, fmt.Errorf("read the user data: %w", err)
 	}
 	spec.UserData = string(userData)
 	if spec.Hostname, err = os.Hostname(); err != nil {
-		return spec, err
+		return spec, fmt.Errorf("read the hostname: %w", err)
 	}
 	addrs, err := net.InterfaceAddrs()
 	if err != nil {
-		return spec, err
+		return spec, fmt.Errorf("list the addresses: %w", err)
 	}
 	for _, a := range addrs {
 		// The mesh address is the only one without a subnet.
