@@ -54,7 +54,9 @@ func (s *Service) Approve(ctx context.Context, tenant, plan, by string) (*cloudv
 		if !rec.Approves(plan) {
 			rec.Approval = &cloudv1.Approval{Plan: plan, By: by, At: s.Now().UTC()}
 		}
-		out, rec.RetryAt, rec.Hold = rec.Approval, time.Time{}, nil
+		out = rec.Approval
+		rec.RetryAt = time.Time{}
+		rec.Hold = nil
 		return nil
 	})
 	return out, err
@@ -65,7 +67,10 @@ func (s *Service) Approve(ctx context.Context, tenant, plan, by string) (*cloudv
 func (s *Service) Retry(ctx context.Context, tenant, by string) (retried bool, err error) {
 	err = s.updateAudited(ctx, tenant, by, "retry-apply", nil, func(_ store.Tx, rec *Record) error {
 		retried = rec.Hold != nil || rec.Failures > 0
-		rec.Hold, rec.Failures, rec.RetryAt, rec.Drift = nil, 0, time.Time{}, nil
+		rec.Hold = nil
+		rec.Failures = 0
+		rec.RetryAt = time.Time{}
+		rec.Drift = nil
 		return nil
 	})
 	return retried, err
@@ -82,12 +87,14 @@ func (s *Service) Cancel(ctx context.Context, tenant, id, by string) (*cloudv1.A
 	var uid string
 	var queued bool
 	err = s.updateAudited(ctx, tenant, by, "cancel-apply", map[string]any{"apply": id}, func(tx store.Tx, rec *Record) error {
-		digest, destroy := "", false
-		if queued = rec.Queued != nil && rec.Queued.ID == id; queued {
-			digest, destroy = rec.Queued.Digest, rec.Queued.Destroy
-		}
-		if rec.Run != nil && rec.Run.ID == id {
+		var digest string
+		var destroy bool
+		queued = rec.isQueued(id)
+		switch {
+		case rec.isRunning(id):
 			digest, destroy = rec.Run.Digest, rec.Run.Destroy
+		case queued:
+			digest, destroy = rec.Queued.Digest, rec.Queued.Destroy
 		}
 		switch {
 		case digest == "":
@@ -146,6 +153,10 @@ func (s *Service) audit(ctx context.Context, tx store.Tx, t *cloud.Tenant, by, a
 	if err != nil {
 		return err
 	}
-	e.Time, e.Action, e.Kind, e.Name, e.UID = s.Now().UTC(), action, "tenant", t.Name, t.UID
+	e.Time = s.Now().UTC()
+	e.Action = action
+	e.Kind = "tenant"
+	e.Name = t.Name
+	e.UID = t.UID
 	return audit.Append(tx, e)
 }

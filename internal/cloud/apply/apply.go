@@ -2,6 +2,8 @@
 // history, resumes monitoring runs after a restart, and reads secrets and machines back from the
 // state. The tenant controller decides what to apply.
 //
+// A run is settled once its process has exited and its outcome and final state are in the store.
+//
 // State and keys are stored by tenant UID, so a tenant that reuses a name inherits neither.
 package apply
 
@@ -54,8 +56,8 @@ type Config struct {
 	Mirror string
 	// Machines extracts provisioned machines from the state. It may be nil.
 	Machines Machines
-	// ProviderAPI, if set, serves the API requests of built-in providers; see [tofu.ServerUser]. They
-	// come from an active run of the given tenant, or from a plan if they only read.
+	// ProviderAPI, if set, serves the API requests of built-in providers; see [tofu.ServerUser]. Each
+	// request comes from an active run of the given tenant. A GET may also come from a plan.
 	ProviderAPI func(w http.ResponseWriter, r *http.Request, tenant, uid string)
 	// Supervisor is the command that calls [tofu.RunMain].
 	Supervisor []string

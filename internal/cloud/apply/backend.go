@@ -6,6 +6,7 @@ import (
 	"crypto/subtle"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"io"
 	"net/http"
 
@@ -149,7 +150,7 @@ func (s *Service) postState(w http.ResponseWriter, r *http.Request) error {
 	rest.ChargeTo(r.Context(), "apply:"+r.PathValue("name"))
 	body, err := io.ReadAll(http.MaxBytesReader(w, r.Body, tofu.MaxStateBytes))
 	if err != nil {
-		return err
+		return fmt.Errorf("read the uploaded state: %w", err)
 	}
 	if sum := r.Header.Get("Content-MD5"); sum != "" && sum != tofu.ContentMD5(body) {
 		return errChecksum
@@ -185,7 +186,7 @@ func checkLock(rec *Record, id string) error {
 
 func readLockInfo(w http.ResponseWriter, r *http.Request) (id string, raw []byte, err error) {
 	if raw, err = io.ReadAll(http.MaxBytesReader(w, r.Body, 64<<10)); err != nil {
-		return "", nil, err
+		return "", nil, fmt.Errorf("read the lock info: %w", err)
 	}
 	var info struct{ ID string }
 	if err := json.Unmarshal(raw, &info); err != nil || info.ID == "" {

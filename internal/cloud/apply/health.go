@@ -38,16 +38,24 @@ func newBinaryCheck(path string, run func(context.Context) error) *binaryCheck {
 func (b *binaryCheck) check(ctx context.Context) error {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	file, _ := os.Stat(b.path) // Running it gives the better error.
-	unchanged := file != nil && b.file != nil && os.SameFile(file, b.file) &&
-		file.ModTime().Equal(b.file.ModTime()) && file.Size() == b.file.Size() && file.Mode() == b.file.Mode()
-	if !unchanged || b.err != nil && time.Since(b.checked) >= binaryRecheck {
+	file, _ := os.Stat(b.path) // If this fails, running the binary returns a clearer error.
+	retryDue := b.err != nil && time.Since(b.checked) >= binaryRecheck
+	if fileChanged(b.file, file) || retryDue {
 		ctx, cancel := context.WithTimeout(ctx, binaryCheckTimeout)
 		defer cancel()
 		b.err = b.run(ctx)
-		b.file, b.checked = file, time.Now()
+		b.file = file
+		b.checked = time.Now()
 	}
 	return b.err
+}
+
+// fileChanged reports whether a file was replaced or modified. A nil FileInfo counts as a change.
+func fileChanged(before, after os.FileInfo) bool {
+	if before == nil || after == nil || !os.SameFile(before, after) {
+		return true
+	}
+	return !before.ModTime().Equal(after.ModTime()) || before.Size() != after.Size() || before.Mode() != after.Mode()
 }
 
 // invalidate makes the next check run the binary.
@@ -85,7 +93,7 @@ func (s *Service) notStarted(err error) *tofu.Outcome {
 // startFailure is the reason why a tenant's last run could not start.
 type startFailure struct {
 	err error
-	// expires is a time by which the run has been retried, if it is still needed.
+	// expires is when Health stops reporting the failure. A run that is still needed is retried sooner.
 	expires time.Time
 }
 
@@ -97,7 +105,8 @@ func (s *Service) observe(uid, tenant string, o *tofu.Outcome) {
 	var cause error
 	if o.Error != nil && o.Error.NotStarted {
 		s.Logger.Error("run could not start", "tenant", tenant, "error", o.Error.String())
-		// A broken binary is reported by its own check, which notices a repair without a retry.
+		// Do not record a failure that a broken binary explains. Health checks the binaries itself,
+		// and so notices a repair before the run is retried.
 		s.supervisorCheck.invalidate()
 		if s.checkBinaries() == nil {
 			cause = fmt.Errorf("tenant %q: %s", tenant, o.Error)

@@ -44,8 +44,11 @@ func applyResources(resources []tofu.Resource) []cloudv1.ApplyResource {
 // appendHistory stores the result of a run and prunes the oldest applies.
 func appendHistory(tx store.Tx, rec *Record, run Run, o tofu.Outcome) error {
 	a := runningApply(run, o.Progress)
-	a.FinishedAt, a.Seconds = &o.Finished, o.Finished.Sub(run.Started).Seconds()
-	a.Result, a.Error, a.Blocked = string(o.Result), errorMessage(o), o.Blocked
+	a.FinishedAt = &o.Finished
+	a.Seconds = o.Finished.Sub(run.Started).Seconds()
+	a.Result = string(o.Result)
+	a.Error = errorMessage(o)
+	a.Blocked = o.Blocked
 	approved := run.Approval != nil && run.Approval.Plan == o.Plan
 	if approved {
 		a.ApprovedBy = run.Approval.By
@@ -124,10 +127,11 @@ func (s *Service) publish(ctx context.Context, uid string, run Run) {
 		lease := s.newLease()
 		var owned, stop bool
 		err := s.withRecord(ctx, uid, func(tx store.Tx, rec *Record) error {
-			if owned = rec.Run != nil && rec.Run.ID == run.ID; !owned {
+			owned = rec.isRunning(run.ID)
+			if !owned {
 				return nil
 			}
-			stop = rec.Run.Interrupt || rec.Hold != nil && rec.Hold.Run == run.ID
+			stop = rec.Run.Interrupt || rec.isCanceled(run.ID)
 			logged := rec.Run.Logged
 			err := errors.Join(renewLease(tx, uid, lease), s.appendLog(tx, rec))
 			if rec.Run.Logged != logged {
@@ -139,9 +143,10 @@ func (s *Service) publish(ctx context.Context, uid string, run Run) {
 			return err
 		})
 		switch {
-		case err != nil || lease == nil: // The next tick retries.
+		case err != nil: // The next tick retries.
+		case lease == nil: // A single server has no lease to renew.
 		case !owned:
-			_ = dir.Renew(run.ID, 0)
+			_ = dir.Renew(run.ID, 0) // The run is no longer current, so let its lease expire.
 		default:
 			_ = dir.Renew(run.ID, lease.Expires) // If this keeps failing, the run stops.
 			if stop {

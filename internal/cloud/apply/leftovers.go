@@ -2,6 +2,7 @@ package apply
 
 import (
 	"errors"
+	"fmt"
 	"os"
 	"path/filepath"
 	"strings"
@@ -18,7 +19,7 @@ func Leftovers(dir string) (map[string][]tofu.Leftover, error) {
 		return nil, nil
 	}
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("list working directories: %w", err)
 	}
 	left := map[string][]tofu.Leftover{}
 	for _, e := range entries {

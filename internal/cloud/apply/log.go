@@ -34,7 +34,7 @@ func (s *Service) appendLog(tx store.Tx, rec *Record) error {
 		return nil // No output yet, or the run is remote.
 	}
 	if err != nil {
-		return err
+		return fmt.Errorf("open the log of run %s: %w", rec.Run.ID, err)
 	}
 	defer f.Close() //nolint:errcheck // read-only
 	reader := bufio.NewReader(io.NewSectionReader(f, rec.Run.Logged, math.MaxInt64-rec.Run.Logged))
@@ -47,9 +47,10 @@ func (s *Service) appendLog(tx store.Tx, rec *Record) error {
 				row = append(append(row, text...), '\n')
 			}
 		}
-		if len(row) >= logRowBytes || err != nil && len(row) > 0 {
+		isLastRow := err != nil && len(row) > 0
+		if len(row) >= logRowBytes || isLastRow {
 			if _, err := tx.Append(logTable, rec.Run.ID, row); err != nil {
-				return err
+				return fmt.Errorf("store the log of run %s: %w", rec.Run.ID, err)
 			}
 			row = nil
 		}
@@ -57,7 +58,7 @@ func (s *Service) appendLog(tx store.Tx, rec *Record) error {
 			return nil
 		}
 		if err != nil {
-			return err
+			return fmt.Errorf("read the log of run %s: %w", rec.Run.ID, err)
 		}
 	}
 }
@@ -66,7 +67,7 @@ func (s *Service) appendLog(tx store.Tx, rec *Record) error {
 func pruneLogs(tx store.Tx, rec *Record, keep int) error {
 	for ; len(rec.Logs) > keep; rec.Logs = rec.Logs[1:] {
 		if err := tx.Trim(logTable, rec.Logs[0], math.MaxInt64); err != nil {
-			return err
+			return fmt.Errorf("delete the log of run %s: %w", rec.Logs[0], err)
 		}
 	}
 	return nil
@@ -106,8 +107,10 @@ func (s *Service) Log(ctx context.Context, tenant, id string) (*Log, error) {
 func (l *Log) Next(ctx context.Context) ([][]byte, error) {
 	for {
 		lines, err := l.read(ctx)
-		// A stream cannot report an outage, and would look complete.
-		if err != nil && !errors.Is(err, store.ErrUnavailable) || len(lines) > 0 {
+		// Retry during a store outage; otherwise the client would mistake a truncated log for a
+		// complete one.
+		failed := err != nil && !errors.Is(err, store.ErrUnavailable)
+		if failed || len(lines) > 0 {
 			return lines, err
 		}
 		select {
@@ -123,14 +126,15 @@ func (l *Log) read(ctx context.Context) (lines [][]byte, err error) {
 	err = l.store.View(ctx, func(r store.Reader) error {
 		rows, err := r.Scan(logTable, store.Scan{Key: l.id, After: l.after, Limit: 1})
 		if err != nil {
-			return err
+			return fmt.Errorf("read the log of run %s: %w", l.id, err)
 		}
 		if len(rows) > 0 {
-			l.after, lines = rows[0].ID, bytes.Split(bytes.TrimSuffix(rows[0].Data, []byte("\n")), []byte("\n"))
+			l.after = rows[0].ID
+			lines = bytes.Split(bytes.TrimSuffix(rows[0].Data, []byte("\n")), []byte("\n"))
 			return nil
 		}
 		rec, err := ReadRecord(r, l.uid)
-		if err == nil && (rec.Queued == nil || rec.Queued.ID != l.id) && (rec.Run == nil || rec.Run.ID != l.id) {
+		if err == nil && !rec.isQueued(l.id) && !rec.isRunning(l.id) {
 			return io.EOF
 		}
 		return err

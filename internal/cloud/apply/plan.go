@@ -149,11 +149,11 @@ func (s *Service) track() bool {
 func (s *Service) clearPlans() error {
 	root := filepath.Join(s.Dir, plansDir)
 	if err := os.MkdirAll(root, 0o700); err != nil {
-		return err
+		return fmt.Errorf("create the directory for plans: %w", err)
 	}
 	entries, err := os.ReadDir(root)
 	if err != nil {
-		return err
+		return fmt.Errorf("list plan directories: %w", err)
 	}
 	for _, e := range entries {
 		if err := tofu.Dir(filepath.Join(root, e.Name())).RemoveAll(); err != nil && !errors.Is(err, tofu.ErrBusy) {
@@ -211,8 +211,9 @@ func (s *Service) checkDrift(ctx context.Context, spec Spec) error {
 		if !sameState(rec, before) {
 			return nil // The plan is stale.
 		}
-		drifted = planErr == nil && rec.recordDrift(spec.Digest, result, s.Now().UTC())
-		if planErr != nil {
+		if planErr == nil {
+			drifted = rec.recordDrift(spec.Digest, result, s.Now().UTC())
+		} else {
 			// Record the attempt, so that it is not repeated until the next check is due.
 			rec.Drift = &DriftCheck{Digest: spec.Digest, At: s.Now().UTC()}
 		}
@@ -226,13 +227,9 @@ func (s *Service) checkDrift(ctx context.Context, spec Spec) error {
 
 // sameState reports whether no run or state write happened between two reads of a record.
 func sameState(a, b *Record) bool {
-	state := func(r *Record) int64 {
-		if r.State == nil {
-			return 0
-		}
-		return r.State.Version
-	}
-	return a.Run == nil && b.Run == nil && a.UID == b.UID && a.Tenant == b.Tenant && a.FinishedRuns == b.FinishedRuns && state(a) == state(b)
+	idle := a.Run == nil && b.Run == nil
+	sameTenant := a.UID == b.UID && a.Tenant == b.Tenant
+	return idle && sameTenant && a.FinishedRuns == b.FinishedRuns && a.stateVersion() == b.stateVersion()
 }
 
 // recordDrift stores the result of a drift check and reports whether the tenant needs to be

@@ -10,7 +10,6 @@ import (
 	"strings"
 
 	"freehold.dev/freehold/internal/cloud"
-	"freehold.dev/freehold/internal/cloud/provider"
 	"freehold.dev/freehold/internal/cloud/talos"
 	"freehold.dev/freehold/internal/cloud/tofu"
 	"freehold.dev/freehold/internal/kernel/panics"
@@ -31,14 +30,16 @@ type projection struct {
 type stateJSON struct {
 	Version   int `json:"version"`
 	Resources []struct {
-		Mode      string `json:"mode"`
-		Type      string `json:"type"`
-		Instances []struct {
-			Key        any             `json:"index_key"`
-			Status     string          `json:"status"`
-			Attributes json.RawMessage `json:"attributes"`
-		} `json:"instances"`
+		Mode      string         `json:"mode"`
+		Type      string         `json:"type"`
+		Instances []instanceJSON `json:"instances"`
 	} `json:"resources"`
+}
+
+type instanceJSON struct {
+	Key        any             `json:"index_key"`
+	Status     string          `json:"status"`
+	Attributes json.RawMessage `json:"attributes"`
 }
 
 func parseState(raw []byte, machines Machines) (*projection, error) {
@@ -46,53 +47,68 @@ func parseState(raw []byte, machines Machines) (*projection, error) {
 	if err := json.Unmarshal(raw, &v); err != nil || v.Version != 4 {
 		return nil, errors.New("unsupported state format: want version 4")
 	}
-	h := &projection{slots: map[string]bool{}}
+	p := &projection{slots: map[string]bool{}}
 	for _, r := range v.Resources {
-		for _, i := range r.Instances {
-			if r.Mode != "managed" {
-				continue
-			}
-			err := h.read(r.Type, i.Key, i.Attributes)
-			if slot, ok := i.Key.(string); ok && err == nil && machines != nil {
-				var m provider.Machine
-				if m, ok, err = machines.Machine(r.Type, i.Attributes); ok {
-					h.provisioned = append(h.provisioned, ProvisionedMachine{Slot: slot, ID: m.ID, Address: m.Address, Fingerprint: m.Fingerprint, Tainted: i.Status == "tainted"})
-				}
+		if r.Mode != "managed" {
+			continue
+		}
+		for _, instance := range r.Instances {
+			err := p.readTalos(r.Type, instance)
+			if err == nil && machines != nil {
+				err = p.readMachine(machines, r.Type, instance)
 			}
 			if err != nil {
 				return nil, fmt.Errorf("read %s from the state: %w", r.Type, err)
 			}
 		}
 	}
-	slices.SortFunc(h.provisioned, func(a, b ProvisionedMachine) int { return strings.Compare(a.Slot, b.Slot) })
-	return h, nil
+	slices.SortFunc(p.provisioned, func(a, b ProvisionedMachine) int { return strings.Compare(a.Slot, b.Slot) })
+	return p, nil
 }
 
-func (h *projection) read(kind string, key any, attributes json.RawMessage) error {
+// readMachine adds the instance if it is a machine that a provider created.
+func (p *projection) readMachine(machines Machines, kind string, instance instanceJSON) error {
+	slot, ok := instance.Key.(string)
+	if !ok {
+		return nil
+	}
+	m, ok, err := machines.Machine(kind, instance.Attributes)
+	if err != nil || !ok {
+		return err
+	}
+	p.provisioned = append(p.provisioned, ProvisionedMachine{
+		Slot: slot, ID: m.ID, Address: m.Address, Fingerprint: m.Fingerprint, Tainted: instance.Status == "tainted",
+	})
+	return nil
+}
+
+// readTalos adds the instance if it is a machine configuration or the tenant's secrets.
+func (p *projection) readTalos(kind string, instance instanceJSON) error {
 	switch kind {
 	case "talos_machine_configuration_apply":
-		if slot, ok := key.(string); ok {
-			h.slots[slot] = true
+		if slot, ok := instance.Key.(string); ok {
+			p.slots[slot] = true
 		}
 	case "talos_machine_secrets":
 		var a struct {
 			MachineSecrets json.RawMessage `json:"machine_secrets"`
 		}
-		if err := json.Unmarshal(attributes, &a); err != nil {
+		if err := json.Unmarshal(instance.Attributes, &a); err != nil {
 			return err
 		}
 		secrets, err := talos.SecretsFromState(a.MachineSecrets)
 		if err != nil {
 			return err
 		}
-		h.secrets = secrets
+		p.secrets = secrets
 	}
 	return nil
 }
 
-func (rec *Record) setProjection(h *projection) {
-	rec.Slots, rec.Provisioned = slices.Sorted(maps.Keys(h.slots)), h.provisioned
-	rec.Projected = h.version
+func (rec *Record) setProjection(p *projection) {
+	rec.Slots = slices.Sorted(maps.Keys(p.slots))
+	rec.Provisioned = p.provisioned
+	rec.Projected = p.version
 }
 
 // pull decrypts and parses the state version that grant selects. It returns nil if the tenant has
@@ -120,21 +136,21 @@ func (s *Service) pull(ctx context.Context, grant readGrant) (*projection, error
 	if err != nil {
 		return nil, fmt.Errorf("read the state of tenant %q: %w", rec.Tenant, err)
 	}
-	h, err := parseState(raw, s.Machines)
+	p, err := parseState(raw, s.Machines)
 	if err != nil {
 		return nil, fmt.Errorf("tenant %q: %w", rec.Tenant, err)
 	}
-	h.version = rec.State.Version
-	return h, nil
+	p.version = rec.State.Version
+	return p, nil
 }
 
 // project pulls the current state and caches its secrets.
 func (s *Service) project(ctx context.Context, uid string) (*projection, error) {
-	h, err := s.pull(ctx, readGrant{uid: uid})
-	if h != nil && h.secrets != nil {
-		s.secrets.Store(uid, h.secrets)
+	p, err := s.pull(ctx, readGrant{uid: uid})
+	if p != nil && p.secrets != nil {
+		s.secrets.Store(uid, p.secrets)
 	}
-	return h, err
+	return p, err
 }
 
 // TenantSecrets returns a tenant's secrets, which are decrypted from its state and cached only in
@@ -156,12 +172,12 @@ func (s *Service) TenantSecrets(ctx context.Context, tenant string) (*talos.Secr
 		return known.(*talos.Secrets), nil
 	}
 	// The pull continues if ctx is canceled, so that the next caller finds the result cached.
-	result := s.pulls.DoChan(uid, func() (h any, err error) {
+	result := s.pulls.DoChan(uid, func() (p any, err error) {
 		err = panics.Catch(func() (err error) {
-			h, err = s.project(s.ctx, uid)
+			p, err = s.project(s.ctx, uid)
 			return err
 		})
-		return h, err
+		return p, err
 	})
 	select {
 	case <-ctx.Done():
@@ -170,8 +186,8 @@ func (s *Service) TenantSecrets(ctx context.Context, tenant string) (*talos.Secr
 		if r.Err != nil {
 			return nil, r.Err
 		}
-		if h := r.Val.(*projection); h != nil && h.secrets != nil {
-			return h.secrets, nil
+		if p := r.Val.(*projection); p != nil && p.secrets != nil {
+			return p.secrets, nil
 		}
 		return nil, ErrNoSecrets
 	}

@@ -119,7 +119,8 @@ func (s *Service) recordQueued(ctx context.Context, spec Spec) error {
 			return nil
 		}
 		q.Digest, q.Destroy = spec.Digest, spec.Destroy
-		rec.Tenant, rec.Queued = spec.Tenant, q
+		rec.Tenant = spec.Tenant
+		rec.Queued = q
 		a := cloudv1.Apply{ID: q.ID, Trigger: spec.Trigger, Destroy: q.Destroy, StartedAt: q.Since, Result: cloudv1.ApplyQueued}
 		return errors.Join(putApply(tx, rec, a), rec.write(tx))
 	})

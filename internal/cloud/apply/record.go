@@ -73,11 +73,10 @@ type ProvisionedMachine struct {
 
 // Run describes a started run. See [Spec] for the fields they share.
 type Run struct {
-	ID      string `json:"id"`
-	Trigger string `json:"trigger"`
-	Destroy bool   `json:"destroy,omitempty"`
-	Partial bool   `json:"partial,omitempty"`
-	// Addresses is as in [Spec].
+	ID        string            `json:"id"`
+	Trigger   string            `json:"trigger"`
+	Destroy   bool              `json:"destroy,omitempty"`
+	Partial   bool              `json:"partial,omitempty"`
 	Addresses map[string]string `json:"addresses,omitempty"`
 	// Projected is true if the record reflected the current state when the run started.
 	Projected   bool     `json:"projected,omitempty"`
@@ -174,6 +173,21 @@ func (s *Service) withRecord(ctx context.Context, uid string, f func(store.Tx, *
 
 func (rec *Record) write(tx store.Tx) error { return applyRecord.Write(tx, rec.UID, *rec) }
 
+// isRunning reports whether the run with the given ID has started and is not yet settled.
+func (rec *Record) isRunning(id string) bool { return rec.Run != nil && rec.Run.ID == id }
+
+func (rec *Record) isQueued(id string) bool { return rec.Queued != nil && rec.Queued.ID == id }
+
+func (rec *Record) isCanceled(id string) bool { return rec.Hold != nil && rec.Hold.Run == id }
+
+// stateVersion returns the current state version, or zero if there is none.
+func (rec *Record) stateVersion() int64 {
+	if rec.State == nil {
+		return 0
+	}
+	return rec.State.Version
+}
+
 // HasSlot reports whether the state contains a configuration or a machine for the slot.
 func (rec *Record) HasSlot(slot string) bool {
 	return slices.Contains(rec.Slots, slot) || slices.ContainsFunc(rec.Provisioned, func(m ProvisionedMachine) bool { return m.Slot == slot })
@@ -184,6 +198,13 @@ func (rec *Record) touch(slots []string) {
 	rec.Touched = append(rec.Touched, slots...)
 	slices.Sort(rec.Touched)
 	rec.Touched = slices.Compact(rec.Touched)
+}
+
+// untouch removes from [Record.Touched] those of the given slots that are not in the state.
+func (rec *Record) untouch(slots []string) {
+	rec.Touched = slices.DeleteFunc(rec.Touched, func(slot string) bool {
+		return slices.Contains(slots, slot) && !rec.HasSlot(slot)
+	})
 }
 
 // ForgetSlot stops tracking a slot whose machine has been released.

@@ -34,7 +34,7 @@ func (s *Service) Lead(ctx context.Context) error {
 func Disown(tx store.Tx, replica string) (remote []string, err error) {
 	infos, err := tx.Blobs(record.Prefix)
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("list tenant records: %w", err)
 	}
 	for _, info := range infos {
 		uid, ok := applyRecord.TenantOf(info.Name)
@@ -62,8 +62,9 @@ func Disown(tx store.Tx, replica string) (remote []string, err error) {
 // isRemote reports whether another replica started the tenant's latest run.
 func (s *Service) isRemote(rec *Record) bool { return rec.Owner != "" && rec.Owner != s.Replica }
 
-// newLease returns the lease of a run whose next transaction has yet to start, or nil if the service
-// is not a replica.
+// newLease returns a lease that starts now, or nil if the service is not a replica. Call it before
+// the transaction that stores the lease, so that it expires here no later than the other replicas
+// assume.
 func (s *Service) newLease() *tofu.Lease {
 	if s.Replica == "" {
 		return nil
@@ -107,13 +108,14 @@ func (e *OwnerError) Error() string {
 
 func (e *OwnerError) Unwrap() error { return ErrRunning }
 
-// settleOwn settles a run of this service. A replica retries, because only the leader has a
-// controller that would, and only the owner has the run's outcome and leftover states.
+// settleOwn settles a run that this service started. A single server leaves retries to the tenant
+// controller. A replica retries by itself, because the controller runs on the leader, which cannot
+// read this replica's outcome and state files.
 func (s *Service) settleOwn(uid, run string) error {
 	deadline := time.Now().Add(s.Lease)
 	for {
 		rec, err := s.Record(s.ctx, uid)
-		if err == nil && rec.Run != nil && rec.Run.ID == run {
+		if err == nil && rec.isRunning(run) {
 			err = s.settle(s.ctx, uid, nil)
 		}
 		if errors.Is(err, store.ErrUnavailable) {

@@ -76,7 +76,8 @@ func (s *Service) begin(ctx context.Context, spec Spec) (*Run, error) {
 	if err := s.recoverStates(ctx, spec.UID, spec.Tenant); err != nil {
 		return nil, err
 	}
-	credential, now := rand.Text(), s.Now()
+	credential := rand.Text()
+	now := s.Now()
 	run := &Run{
 		Trigger: spec.Trigger, Destroy: spec.Destroy, Partial: spec.Partial, Digest: spec.Digest, Addresses: spec.Addresses,
 		ImportSlots: spec.ImportSlots, Credential: hashCredential(credential),
@@ -105,15 +106,20 @@ func (s *Service) begin(ctx context.Context, spec Spec) (*Run, error) {
 			return err
 		}
 		run.Projected = rec.State != nil && rec.State.Version == rec.Projected
-		if run.Approval = rec.Approval; run.Approval != nil {
+		run.Approval = rec.Approval
+		if run.Approval != nil {
 			req.Guard.Approved = run.Approval.Plan
 		}
 		run.ID = newID()
 		if rec.Queued != nil {
 			run.ID = rec.Queued.ID
 		}
-		rec.Tenant, rec.Run, rec.Lock = spec.Tenant, run, reservedLock(run)
-		rec.Owner, rec.Queued, rec.Hold = s.Replica, nil, nil
+		rec.Tenant = spec.Tenant
+		rec.Run = run
+		rec.Lock = reservedLock(run)
+		rec.Owner = s.Replica
+		rec.Queued = nil
+		rec.Hold = nil
 		run.Touched = slices.DeleteFunc(slices.Clone(spec.Slots), func(s string) bool { return slices.Contains(rec.Touched, s) })
 		rec.touch(spec.Slots)
 		return errors.Join(putApply(tx, rec, runningApply(*run, tofu.Progress{})), rec.write(tx))
@@ -136,7 +142,7 @@ func (s *Service) begin(ctx context.Context, spec Spec) (*Run, error) {
 // stopIfHeld interrupts a run that was canceled before its process existed.
 func (s *Service) stopIfHeld(ctx context.Context, uid, run string) error {
 	rec, err := s.Record(context.WithoutCancel(ctx), uid)
-	if err != nil || rec.Hold == nil || rec.Hold.Run != run {
+	if err != nil || !rec.isCanceled(run) {
 		return err
 	}
 	return s.dir(uid).Interrupt(run)
@@ -225,12 +231,14 @@ func (s *Service) settle(ctx context.Context, uid string, known *tofu.Outcome) e
 	s.observe(uid, rec.Tenant, &outcome)
 	// In-place updates cannot change the projection, so the pull can be skipped. Imports can, and
 	// they do not appear in the progress.
-	same := run.Projected && len(run.ImportSlots) == 0 && outcome.Result == tofu.Succeeded && outcome.Progress.OnlyUpdates()
+	projectionUnchanged := run.Projected && len(run.ImportSlots) == 0 && outcome.Result == tofu.Succeeded && outcome.Progress.OnlyUpdates()
 	var projected *projection
 	var pullErr error
-	if after, err := s.Record(ctx, uid); err != nil {
+	after, err := s.Record(ctx, uid)
+	if err != nil {
 		return err
-	} else if !same && after.State != nil && after.State.Version != after.Projected {
+	}
+	if !projectionUnchanged && after.State != nil && after.State.Version != after.Projected {
 		projected, pullErr = s.project(ctx, uid)
 	}
 	switch {
@@ -243,7 +251,7 @@ func (s *Service) settle(ctx context.Context, uid string, known *tofu.Outcome) e
 		return pullErr
 	}
 	err = s.withRecord(ctx, uid, func(tx store.Tx, rec *Record) error {
-		if rec.Run == nil || rec.Run.ID != run.ID {
+		if !rec.isRunning(run.ID) {
 			return nil
 		}
 		if s.isRemote(rec) {
@@ -258,12 +266,13 @@ func (s *Service) settle(ctx context.Context, uid string, known *tofu.Outcome) e
 		switch {
 		case projected != nil:
 			rec.setProjection(projected)
-		case same:
+		case projectionUnchanged:
 			rec.Projected = rec.State.Version
 		}
-		if h := rec.Hold; h != nil && h.Run == run.ID && (outcome.Result == tofu.Interrupted || outcome.Result == tofu.Killed) {
+		stopped := outcome.Result == tofu.Interrupted || outcome.Result == tofu.Killed
+		if stopped && rec.isCanceled(run.ID) {
 			outcome.Result = Canceled
-			outcome.Error = &tofu.Failure{Summary: "Canceled by " + h.By}
+			outcome.Error = &tofu.Failure{Summary: "Canceled by " + rec.Hold.By}
 		}
 		s.finishRun(rec, outcome)
 		if err := appendHistory(tx, rec, run, outcome); err != nil {
@@ -308,8 +317,12 @@ func (s *Service) finishRun(rec *Record, o tofu.Outcome) {
 	}
 	switch o.Result {
 	case tofu.Succeeded:
-		rec.Applied, rec.Failures, rec.RetryAt, rec.Drift, rec.Hold = rec.Run.Digest, 0, time.Time{}, nil, nil
-		rec.Touched = slices.DeleteFunc(rec.Touched, func(s string) bool { return slices.Contains(rec.Run.ImportSlots, s) && !rec.HasSlot(s) })
+		rec.Applied = rec.Run.Digest
+		rec.Failures = 0
+		rec.RetryAt = time.Time{}
+		rec.Drift = nil
+		rec.Hold = nil
+		rec.untouch(rec.Run.ImportSlots) // The run has imported the machines that exist.
 		if rec.Run.Destroy {
 			rec.Applied = ""
 		}
@@ -322,11 +335,12 @@ func (s *Service) finishRun(rec *Record, o tofu.Outcome) {
 		rec.backOff(s.Now(), s.BackoffMin/10, s.BackoffMax) // Probably transient.
 	default:
 		if o.Error != nil && (o.Error.Phase == tofu.PhasePreparing || o.Error.Phase == tofu.PhasePlanning) {
-			// Nothing was created, so deleting these slots must not need their provider.
-			rec.Touched = slices.DeleteFunc(rec.Touched, func(s string) bool { return slices.Contains(rec.Run.Touched, s) && !rec.HasSlot(s) })
+			// The run created nothing. Forget its slots, so that their node group can be deleted even
+			// if its provider never works.
+			rec.untouch(rec.Run.Touched)
 		}
 		if o.Error != nil && o.Error.NotStarted {
-			// Retries are cheap, and must follow a repair soon.
+			// Use a shorter backoff: an attempt is cheap, and should come soon after the server is repaired.
 			rec.backOff(s.Now(), s.BackoffMin, max(s.BackoffMin, s.BackoffMax/10))
 			break
 		}
@@ -410,7 +424,7 @@ func (s *Service) Interrupt(ctx context.Context, uid string) error {
 		return s.dir(uid).Interrupt(rec.Run.ID)
 	}
 	return s.withRecord(ctx, uid, func(tx store.Tx, current *Record) error {
-		if current.Run == nil || current.Run.ID != rec.Run.ID || current.Run.Interrupt {
+		if !current.isRunning(rec.Run.ID) || current.Run.Interrupt {
 			return nil
 		}
 		current.Run.Interrupt = true
@@ -439,11 +453,11 @@ func (s *Service) Erase(ctx context.Context, uid string) error {
 	return s.withRecord(ctx, uid, func(tx store.Tx, rec *Record) error {
 		infos, err := tx.Blobs(blobName(uid, ""))
 		if err != nil {
-			return err
+			return fmt.Errorf("list the data of tenant %s: %w", uid, err)
 		}
 		for _, info := range infos {
 			if err := tx.DeleteBlob(info.Name); err != nil {
-				return err
+				return fmt.Errorf("erase tenant %s: %w", uid, err)
 			}
 		}
 		return errors.Join(pruneApplies(tx, rec, 0), pruneLogs(tx, rec, 0), tx.Trim(versionTable, uid, math.MaxInt64))

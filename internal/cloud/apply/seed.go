@@ -2,6 +2,7 @@ package apply
 
 import (
 	"encoding/json"
+	"fmt"
 	"slices"
 	"time"
 
@@ -26,7 +27,7 @@ func (s *Service) SeedState(tx store.Tx, t *cloud.Tenant, secrets *talos.Secrets
 	type object = map[string]any
 	ca, cert, key, err := secrets.ClientCredentials(365 * 24 * time.Hour)
 	if err != nil {
-		return err
+		return fmt.Errorf("issue a client certificate for OpenTofu: %w", err)
 	}
 	client := object{"ca_certificate": ca, "client_certificate": cert, "client_key": key}
 	resource := func(kind, name string, instances ...object) object {
@@ -48,7 +49,7 @@ func (s *Service) SeedState(tx store.Tx, t *cloud.Tenant, secrets *talos.Secrets
 		resource("talos_machine_configuration_apply", "machine", instances...),
 	})
 	if err != nil {
-		return err
+		return fmt.Errorf("encode the initial state: %w", err)
 	}
 	passphrase, err := ensurePassphrase(tx, s.Root, rec.UID)
 	if err != nil {
@@ -56,7 +57,7 @@ func (s *Service) SeedState(tx store.Tx, t *cloud.Tenant, secrets *talos.Secrets
 	}
 	body, err := tofu.NewState(resources, passphrase)
 	if err != nil {
-		return err
+		return fmt.Errorf("create the initial state: %w", err)
 	}
 	slices.Sort(rec.Slots)
 	rec.touch(rec.Slots)

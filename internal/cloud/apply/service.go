@@ -66,7 +66,7 @@ func New(ctx context.Context, c Config) (*Service, error) {
 	// Runs have their own working directories, so the paths passed to them must be absolute.
 	var err error
 	if c.Dir, err = fspath.Abs(c.Dir); err != nil {
-		return nil, err
+		return nil, fmt.Errorf("resolve the OpenTofu directory: %w", err)
 	}
 	l, err := c.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -114,7 +114,7 @@ func (s *Service) setUp(ctx context.Context) (err error) {
 // prepare writes the files that all runs share. The caller holds s.preparing.
 func (s *Service) prepare(ctx context.Context) error {
 	if err := os.MkdirAll(s.Dir, 0o700); err != nil {
-		return err
+		return fmt.Errorf("create the OpenTofu directory: %w", err)
 	}
 	if _, err := tofu.Prepare(ctx, s.Dir, s.Tofu, s.Mirror); err != nil {
 		return err
@@ -162,7 +162,8 @@ func (s *Service) setUpError() error {
 	return nil
 }
 
-// isFull reports whether err is due to a lack of space. Errors of OpenTofu are only text.
+// isFull reports whether err is due to a lack of space. It also checks the message, because the
+// OpenTofu process reports its errors only as text.
 func isFull(err error) bool {
 	text := err.Error()
 	return errors.Is(err, store.ErrFull) || strings.Contains(text, syscall.ENOSPC.Error()) || strings.Contains(text, syscall.EDQUOT.Error())
@@ -206,7 +207,7 @@ func (s *Service) readPending(ctx context.Context) (known map[string]bool, pendi
 	err = s.Store.View(ctx, func(r store.Reader) error {
 		infos, err := r.Blobs(record.Prefix)
 		if err != nil {
-			return err
+			return fmt.Errorf("list tenant records: %w", err)
 		}
 		for _, info := range infos {
 			uid, isApplyRecord := applyRecord.TenantOf(info.Name)
@@ -261,13 +262,15 @@ func (s *Service) adoptTenant(ctx context.Context, rec *Record) error {
 	return err
 }
 
-// removeOrphans removes the directories of unknown tenants, unless they contain leftover states. A
-// directory is created after its record and removed before it, so directories without any records
-// at all mean ErrDatabaseLost, unless another replica may have erased the tenants.
+// removeOrphans removes the directories of unknown tenants, unless they contain leftover states.
+//
+// A directory is created after its record and removed before it. If there are directories but no
+// records at all, it therefore returns ErrDatabaseLost. Replicas skip that check, because another
+// replica may have erased the tenants.
 func (s *Service) removeOrphans(known map[string]bool) error {
 	entries, err := os.ReadDir(s.Dir)
 	if err != nil {
-		return err
+		return fmt.Errorf("list working directories: %w", err)
 	}
 	var orphans []string
 	for _, e := range entries {
@@ -276,7 +279,8 @@ func (s *Service) removeOrphans(known map[string]bool) error {
 		}
 	}
 	if len(known) == 0 && len(orphans) > 0 && s.Replica == "" {
-		return fmt.Errorf("%w: %s has working directories for %d tenants, but the database has none: restore the database from a backup, or move the directory away to start over",
+		return fmt.Errorf("%w: %s has working directories for %d tenants, but the database has none: "+
+			"restore the database from a backup, or move the directory away to start over",
 			ErrDatabaseLost, s.Dir, len(orphans))
 	}
 	for _, uid := range orphans {

@@ -19,14 +19,14 @@ const versionTable = "states"
 // putVersion stores a new state version and prunes the oldest.
 func (s *Service) putVersion(tx store.Tx, rec *Record, next *StateInfo, body []byte) error {
 	if err := tx.PutBlob(stateBlob(rec.UID, next.Version), body); err != nil {
-		return err
+		return fmt.Errorf("store state version %d: %w", next.Version, err)
 	}
 	raw, err := json.Marshal(next)
 	if err != nil {
-		return err
+		return fmt.Errorf("encode the metadata of state version %d: %w", next.Version, err)
 	}
 	if _, err := tx.Append(versionTable, rec.UID, raw); err != nil {
-		return err
+		return fmt.Errorf("store the metadata of state version %d: %w", next.Version, err)
 	}
 	rec.State = next
 	old := next.Version - int64(s.KeepStates)
@@ -34,7 +34,7 @@ func (s *Service) putVersion(tx store.Tx, rec *Record, next *StateInfo, body []b
 		return nil
 	}
 	if err := tx.DeleteBlob(stateBlob(rec.UID, old)); err != nil && !errors.Is(err, store.ErrNotFound) {
-		return err
+		return fmt.Errorf("prune state version %d: %w", old, err)
 	}
 	rows, err := tx.Scan(versionTable, store.Scan{Key: rec.UID, NewestFirst: true, Limit: s.KeepStates + 1})
 	if err != nil || len(rows) <= s.KeepStates {
@@ -54,7 +54,7 @@ func (s *Service) StateVersions(ctx context.Context, tenant string) (out []State
 		}
 		rows, err := r.Scan(versionTable, store.Scan{Key: rec.UID, NewestFirst: true})
 		if err != nil {
-			return err
+			return fmt.Errorf("list the state versions of tenant %q: %w", tenant, err)
 		}
 		for i, row := range rows {
 			var v StateInfo
@@ -117,7 +117,7 @@ func (s *Service) RestoreState(ctx context.Context, spec Spec, version int64, by
 	defer s.release(spec.UID)
 	env, err := tofu.ReadEnvelope(body)
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("read state version %d: %w", version, err)
 	}
 	var next *StateInfo
 	err = s.updateAudited(ctx, spec.Tenant, by, "restore-state", map[string]any{"version": version}, func(tx store.Tx, rec *Record) error {
@@ -133,7 +133,8 @@ func (s *Service) RestoreState(ctx context.Context, spec Spec, version int64, by
 		}
 		projected.version = next.Version
 		rec.setProjection(projected)
-		rec.Applied, rec.Drift = "", nil
+		rec.Applied = ""
+		rec.Drift = nil
 		return nil
 	})
 	return next, err

@@ -28,7 +28,7 @@ func Applies() *resource.Definition[struct{}, cloudv1.Apply] {
 			Verbs:       []meta.Verb{meta.VerbWatch},
 			CustomVerbs: []meta.Verb{meta.VerbList, meta.VerbGet},
 			NewestFirst: true,
-			// A failed apply has ended, and the tenant reports whether the problem remains.
+			// A failed apply is only history. If the problem persists, the tenant is reported as unhealthy.
 			Health: summary.Rules{meta.ConditionStalled: meta.HealthIdle},
 			Columns: []meta.Column{
 				{Name: "RESULT", JSONPath: "{.status.result}"},
@@ -52,7 +52,8 @@ func wireApply(obj meta.Resource[struct{}, cloudv1.Apply]) cloudv1.ApplyObject {
 
 	ready := meta.Condition{Type: meta.ConditionReady, Status: meta.ConditionFalse, Reason: a.Result, Message: a.Error, LastTransitionTime: a.StartedAt}
 	if a.Result == string(tofu.Succeeded) && a.FinishedAt != nil {
-		ready.Status, ready.LastTransitionTime = meta.ConditionTrue, *a.FinishedAt
+		ready.Status = meta.ConditionTrue
+		ready.LastTransitionTime = *a.FinishedAt
 	}
 	readiness := meta.Readiness{ObservedGeneration: obj.Metadata.Generation, Conditions: []meta.Condition{ready}}
 	if a.FinishedAt != nil && ready.Status != meta.ConditionTrue {

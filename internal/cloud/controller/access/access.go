@@ -6,6 +6,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"sync"
 	"time"
 
@@ -76,7 +77,8 @@ func (c *Cache) entry(tenant string) *entry {
 	e := c.tenants[tenant]
 	if e == nil {
 		e = &entry{configs: map[string]Desired{}}
-		e.Talos.Now, e.Kubernetes.Dial = c.Now, c.Dialer
+		e.Talos.Now = c.Now
+		e.Kubernetes.Dial = c.Dialer
 		c.tenants[tenant] = e
 	}
 	return e
@@ -117,13 +119,15 @@ func (c *Cache) Credentials(ctx context.Context, tenant string) (Credentials, er
 	e.mu.Lock()
 	e.loading = false
 	if err != nil && ctx.Err() != nil {
-		return Credentials{}, err // This caller's deadline says nothing about the next one's.
+		return Credentials{}, err // Do not cache an error that this caller's context caused.
 	}
 	// The secrets differ if the tenant was recreated under the same name.
 	if now := c.Now(); err == nil && (s != e.Secrets || !now.Before(e.renewAt)) {
 		err = e.renew(s, now)
 	}
-	if e.loadedAt, e.err = time.Now(), err; err != nil {
+	e.loadedAt = time.Now()
+	e.err = err
+	if err != nil {
 		return Credentials{}, err
 	}
 	return e.Credentials, nil
@@ -132,15 +136,16 @@ func (c *Cache) Credentials(ctx context.Context, tenant string) (Credentials, er
 func (e *entry) renew(s *talos.Secrets, now time.Time) (err error) {
 	t, k := &e.Talos, &e.Kubernetes
 	if t.CA, t.Certificate, t.Key, err = s.ClientCredentials(CertificateTTL); err != nil {
-		return err
+		return fmt.Errorf("issue a Talos client certificate: %w", err)
 	}
 	if k.CA, k.Certificate, k.Key, err = s.KubernetesCredentials(probeUser, CertificateTTL); err != nil {
-		return err
+		return fmt.Errorf("issue a Kubernetes client certificate: %w", err)
 	}
 	if e.ExpiringCA, err = s.FirstExpiringCA(); err != nil {
 		return err
 	}
-	e.Secrets, e.renewAt = s, now.Add(CertificateTTL/2)
+	e.Secrets = s
+	e.renewAt = now.Add(CertificateTTL / 2)
 	return nil
 }
 
@@ -210,7 +215,8 @@ func (c *Cache) Call(ctx context.Context, m *cloud.Machine, f func(*machineapi.C
 func (c *Cache) talosCredentials(tenant string, s *talos.Secrets) (creds machineapi.Credentials, err error) {
 	e := c.entry(tenant)
 	e.mu.Lock()
-	creds, valid := e.Talos, e.Secrets == s && c.Now().Before(e.renewAt)
+	creds = e.Talos
+	valid := e.Secrets == s && c.Now().Before(e.renewAt)
 	e.mu.Unlock()
 	if !valid {
 		creds.CA, creds.Certificate, creds.Key, err = s.ClientCredentials(CertificateTTL)

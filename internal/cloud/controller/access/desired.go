@@ -28,12 +28,12 @@ type Desired struct {
 	// TalosVersion is empty if a custom installer image determines the version.
 	TalosVersion string
 	Install      talos.InstallPolicy
-	// Adopted is set by For if no installation was chosen for the machine.
+	// Adopted is true if Freehold did not install the machine. It is set by For.
 	Adopted bool
 
-	digests *sync.Map // of the configurations of single machines, by their patches
+	digests *sync.Map // caches the results of WithInstall, keyed by the machine's patches
 
-	patches []*cloud.ConfigPatch // including those of single machines
+	patches []*cloud.ConfigPatch // all of the tenant's patches, including those that target one machine
 
 	// The cache key, along with Install.Schematic.
 	input   talos.ConfigInput
@@ -45,8 +45,10 @@ func (d Desired) NeedsUpgrade(version string) bool {
 	return d.TalosVersion != "" && !talos.SameVersion(d.TalosVersion, version)
 }
 
-// For returns d for a machine that runs the given Talos version. A later version than the spec's is
-// kept, unless the spec has been lowered since m was last asked to run one, or m has only just joined.
+// For returns d for machine m, which runs the given Talos version. If that is later than the spec's
+// version, the result keeps it, so that an upgrade made by hand is not undone. The machine is
+// downgraded only if the spec has been lowered below its status.RequestedTalos, or if it has just
+// joined and that field is still empty.
 func (d Desired) For(m *cloud.Machine, version string) Desired {
 	d.Adopted = m.Status.Install == nil
 	requested := m.Status.RequestedTalos
@@ -122,8 +124,8 @@ func (d Desired) generate(patches []string) ([]byte, error) {
 	return talos.Patch(text, patches)
 }
 
-// WithInstall returns d with the digest of the configuration of m. It is empty, and so matches no
-// machine, if that configuration cannot be generated; GenerateFor reports why.
+// WithInstall returns d with the digest of the configuration of m. If that configuration cannot be
+// generated, the digest is empty and matches no machine; GenerateFor returns the error.
 func (d Desired) WithInstall(m *cloud.Machine) Desired {
 	patches := d.patchesOf(m)
 	if len(patches) == 0 || d.digests == nil {

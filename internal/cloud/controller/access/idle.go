@@ -22,7 +22,7 @@ const (
 type peer struct {
 	tenant, address string
 	identity        cloudv1.Identity
-	certificate     []byte // ours, which a machine checks only during the handshake
+	certificate     []byte // our client certificate, which the machine checks only during the handshake
 }
 
 type idleClient struct {

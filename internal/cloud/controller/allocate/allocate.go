@@ -28,19 +28,28 @@ import (
 func Needed(s *cluster.Snapshot, modules *provider.Registry, policies Policies) bool {
 	provisioners := s.Provisioners(modules)
 	for _, g := range s.Groups {
-		if (provisioners[cluster.GroupName(g)] == nil || s.AwaitsSettings(g, modules) != "") && len(s.FreeSlots(g)) > 0 {
+		providerFillsSlots := provisioners[cluster.GroupName(g)] != nil && s.AwaitsSettings(g, modules) == ""
+		if !providerFillsSlots && len(s.FreeSlots(g)) > 0 {
 			return true
 		}
 	}
-	return !slices.Equal(plannedRemovals(s, claimsOf(s, modules), time.Time{}), s.Removals.Entries) ||
-		len(unadopted(s)) > 0 ||
+	removalsChange := !slices.Equal(plannedRemovals(s, claimsOf(s, modules), time.Time{}), s.Removals.Entries)
+	return removalsChange || machinesChange(s, policies) || endpointChanges(s, provisioners) || Starved(s)
+}
+
+// machinesChange reports whether Run would adopt a machine, or change its settings or installation.
+func machinesChange(s *cluster.Snapshot, policies Policies) bool {
+	return len(unadopted(s)) > 0 ||
 		len(policies.changedSettings(s)) > 0 ||
-		slices.ContainsFunc(s.Machines, func(m *cloud.Machine) bool { return policies.nextInstall(s, m) != nil }) ||
-		endpointSlot(s, provisioners) != s.Endpoint.Slot ||
+		slices.ContainsFunc(s.Machines, func(m *cloud.Machine) bool { return policies.nextInstall(s, m) != nil })
+}
+
+// endpointChanges reports whether Run would change the endpoint or choose the bootstrap machine.
+func endpointChanges(s *cluster.Snapshot, provisioners map[string]provider.Provisioner) bool {
+	return endpointSlot(s, provisioners) != s.Endpoint.Slot ||
 		bootstrapCandidate(s) != nil ||
 		endpointSuccessor(s) != nil ||
-		s.Tenant.Status.ControlPlaneEndpoint != cmp.Or(cloud.SpecifiedEndpoint(s.Tenant), s.Endpoint.URL) ||
-		Starved(s)
+		s.Tenant.Status.ControlPlaneEndpoint != cmp.Or(cloud.SpecifiedEndpoint(s.Tenant), s.Endpoint.URL)
 }
 
 // Starved reports whether the last Run could not fill every slot.
@@ -82,6 +91,7 @@ func Run(tx store.Tx, tenant string, modules *provider.Registry, policies Polici
 	status := &s.Tenant.Status
 	endpoint := cmp.Or(cloud.SpecifiedEndpoint(s.Tenant), s.Endpoint.URL)
 	if endpoint != status.ControlPlaneEndpoint && (s.Bootstrap.Done || len(s.Apply.Slots) > 0) {
+		// Keep the first endpoint as the issuer, so that existing service account tokens stay valid.
 		status.ServiceAccountIssuer = cmp.Or(status.ServiceAccountIssuer, status.ControlPlaneEndpoint)
 	}
 	status.ControlPlaneEndpoint = endpoint

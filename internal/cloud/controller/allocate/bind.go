@@ -65,7 +65,8 @@ func (a *allocation) bindFromPool(g *cloud.NodeGroup, claim provider.Claim) erro
 
 func (a *allocation) bindByAddress(g *cloud.NodeGroup, claim provider.Claim) error {
 	var problems []string
-	free, addresses := a.FreeSlots(g), unboundAddresses(a.Snapshot, cluster.GroupName(g), claim)
+	free := a.FreeSlots(g)
+	addresses := unboundAddresses(a.Snapshot, cluster.GroupName(g), claim)
 	for i, slot := range free[:min(len(free), len(addresses))] {
 		m, problem, err := a.machineAt(addresses[i], a.derivedName(slot, addresses[i]), cluster.OriginConfig)
 		if err != nil {
@@ -93,13 +94,15 @@ func unboundAddresses(s *cluster.Snapshot, group string, claim provider.Claim) [
 // as possible, each to one address, and prefers current addresses to former ones.
 func matchAddresses(machines []*cloud.Machine, addresses []string) map[string]*cloud.Machine {
 	listed := map[string]*cloud.Machine{}
+	// match gives m a free address, or one whose machine can move to another (bipartite matching).
 	var match func(m *cloud.Machine, tried map[string]bool) bool
 	match = func(m *cloud.Machine, tried map[string]bool) bool {
 		for _, a := range addresses {
 			if tried[a] || !cloud.IsListedAs(m, a) {
 				continue
 			}
-			if tried[a] = true; listed[a] == nil || match(listed[a], tried) {
+			tried[a] = true
+			if listed[a] == nil || match(listed[a], tried) {
 				listed[a] = m
 				return true
 			}

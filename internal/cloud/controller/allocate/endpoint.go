@@ -85,12 +85,17 @@ func endpointAt(m *cloud.Machine) string {
 	return cloud.EndpointAt(host)
 }
 
-// endpointSuccessor returns the machine that takes over a derived endpoint whose machine is being
-// removed, or one that was removed from the spec, or nil. After bootstrap, only a machine that has
-// joined the cluster qualifies. Until then, the machine that will bootstrap is preferred.
+// endpointSuccessor returns the machine that should take over the endpoint, or nil. A successor is
+// needed when no retained machine has the derived endpoint, or when the user removes the endpoint
+// from the spec. After bootstrap, only a machine that has joined the cluster qualifies. Before that,
+// the machine that will bootstrap is preferred.
 func endpointSuccessor(s *cluster.Snapshot) (best *cloud.Machine) {
-	undecided := s.Endpoint.Slot != "" || s.Bootstrap.Slot == "" && !s.Bootstrap.Done
-	if s.Endpoint.URL == "" && undecided || cloud.SpecifiedEndpoint(s.Tenant) != "" {
+	if cloud.SpecifiedEndpoint(s.Tenant) != "" {
+		return nil
+	}
+	bootstrapChosen := s.Bootstrap.Slot != "" || s.Bootstrap.Done
+	awaitsFirstEndpoint := s.Endpoint.URL == "" && (s.Endpoint.Slot != "" || !bootstrapChosen)
+	if awaitsFirstEndpoint {
 		return nil
 	}
 	retained := cluster.Filter(s.ControlPlane(), s.Retained)
@@ -98,8 +103,8 @@ func endpointSuccessor(s *cluster.Snapshot) (best *cloud.Machine) {
 		switch {
 		case endpointAt(m) == s.Endpoint.URL, m.Status.ConfigDigest != "" && cloud.EndpointAt(cloud.HostOf(m)) == s.Endpoint.URL:
 			return nil
-		case s.Bootstrap.Done && !s.InState(m):
-		case best == nil || cluster.Disconnected(best) && !cluster.Disconnected(m):
+		case s.Bootstrap.Done && !s.InState(m): // It has not joined yet.
+		case best == nil, cluster.Disconnected(best) && !cluster.Disconnected(m):
 			best = m
 		}
 	}
@@ -114,7 +119,8 @@ func endpointSuccessor(s *cluster.Snapshot) (best *cloud.Machine) {
 // control plane. It is chosen in advance because each machine's user data contains the endpoint.
 func endpointSlot(s *cluster.Snapshot, provisioners map[string]provider.Provisioner) (slot string) {
 	current := s.Group(cluster.SlotGroup(s.Endpoint.Slot))
-	if cloud.SpecifiedEndpoint(s.Tenant) != "" || s.Endpoint.URL != "" || current != nil && !current.Deleting() {
+	slotStillValid := current != nil && !current.Deleting()
+	if cloud.SpecifiedEndpoint(s.Tenant) != "" || s.Endpoint.URL != "" || slotStillValid {
 		return s.Endpoint.Slot
 	}
 	for _, g := range s.Groups {

@@ -35,16 +35,19 @@ func PoliciesOf(s *cluster.Snapshot) Policies {
 // once the machine has a configuration.
 func (p Policies) nextInstall(s *cluster.Snapshot, m *cloud.Machine) *cloudv1.Install {
 	policy, known := p[cluster.GroupOf(m)]
-	waiting := m.Status.Maintenance || m.Status.ConfigDigest == "" && !s.Configured(m)
-	if !known || !waiting || !m.Status.Connected || cluster.Provisioned(m) || !s.Retained(m) {
+	neverConfigured := m.Status.ConfigDigest == "" && !s.Configured(m)
+	awaitsInstall := m.Status.Connected && (m.Status.Maintenance || neverConfigured)
+	if !known || !awaitsInstall || cluster.Provisioned(m) || !s.Retained(m) {
 		return nil
 	}
 	next := policy.Choose(m)
-	if old := m.Status.Install; s.Configured(m) || old != nil && old.Error == "" {
-		// The machine may have been sent its configuration, and a volume cannot be converted.
+	old := m.Status.Install
+	alreadyChosen := old != nil && old.Error == ""
+	if s.Configured(m) || alreadyChosen {
+		// The machine may have been sent its configuration, and Talos cannot change a volume's encryption.
 		next.Encrypted = old != nil && old.Encrypted
 	}
-	if m.Status.Install != nil && *m.Status.Install == next {
+	if old != nil && *old == next {
 		return nil
 	}
 	return &next

@@ -50,7 +50,7 @@ func unavailable(all []*cloud.Machine, i int) string {
 	case !s.Connected && (s.DisconnectedAt != nil || s.LastError != "" || s.Stage != ""):
 		return "cannot be used: " + cmp.Or(s.LastError, "unreachable")
 	}
-	// Of duplicate registrations, an assigned one wins, then the first.
+	// If a machine is registered twice, use the registration that is assigned, or else the first one.
 	for j, other := range all {
 		if j != i && (j < i || cloud.Assigned(other)) && sameHardware(&other.Status, &all[i].Status) {
 			return fmt.Sprintf("is the same machine as %s (%s)", other.Name, other.Spec.ManagementAddress)
@@ -62,8 +62,13 @@ func unavailable(all []*cloud.Machine, i int) string {
 // sameHardware reports whether one machine was registered under two of its addresses. Clones can
 // share all hardware identifiers, so the addresses must match too.
 func sameHardware(a, b *cloudv1.MachineStatus) bool {
-	return a.Connected && b.Connected && !a.Hardware.Identity().IsZero() && a.Hardware.Identity().Matches(b.Hardware.Identity()) &&
-		len(a.Network.Addresses) > 0 && sets.New(a.Network.Addresses...).Equal(sets.New(b.Network.Addresses...))
+	if !a.Connected || !b.Connected {
+		return false
+	}
+	if id := a.Hardware.Identity(); id.IsZero() || !id.Matches(b.Hardware.Identity()) {
+		return false
+	}
+	return len(a.Network.Addresses) > 0 && sets.New(a.Network.Addresses...).Equal(sets.New(b.Network.Addresses...))
 }
 
 // prefer moves the machines that have an entry in g to the front, and those that have one in another

@@ -13,8 +13,9 @@ import (
 	"freehold.dev/freehold/internal/cloud/provider"
 )
 
-// plannedRemovals returns the removal list that s calls for. Removals that have not begun are
-// chosen anew, so they are canceled when they are no longer needed, and give way to better choices.
+// plannedRemovals returns the removal list that s should have. Removals that have not begun are
+// chosen again each time. They are therefore canceled when they are no longer needed, or when
+// another machine has become a better choice.
 func plannedRemovals(s *cluster.Snapshot, claims map[string]provider.Claim, now time.Time) []cluster.Removal {
 	// Choose as if the cancelable removals had never been scheduled.
 	base := *s
@@ -35,7 +36,8 @@ func plannedRemovals(s *cluster.Snapshot, claims map[string]provider.Claim, now 
 	return out
 }
 
-// cancelable excludes replacements, whose new machine is created as soon as they are scheduled.
+// cancelable reports whether r may be dropped from the removal list. The removal of an outdated
+// machine may not, because its replacement is created as soon as the removal is scheduled.
 func cancelable(s *cluster.Snapshot, r cluster.Removal) bool {
 	return !r.InProgress() && r.Reason != cluster.RemovalConfigChanged && s.Machine(r.Machine) != nil
 }
@@ -43,14 +45,14 @@ func cancelable(s *cluster.Snapshot, r cluster.Removal) bool {
 // nextRemovals returns the machines to add to the removal list: all surplus workers, but only one
 // control-plane machine at a time. That is the least healthy one, which etcd can spare best.
 func nextRemovals(s *cluster.Snapshot, claims map[string]provider.Claim, now time.Time) (out []cluster.Removal) {
-	var controlPlaneBusy, stuck bool
+	var controlPlaneBusy, peerWaiting bool
 	for _, r := range s.Removals.Entries {
 		switch m := s.Machine(r.Machine); {
 		case m == nil || !cluster.IsControlPlane(m) || s.Departed(m):
 		case r.HoldsLock:
 			controlPlaneBusy = true
 		default:
-			stuck = true // Removing an unhealthy peer may be what unblocks it.
+			peerWaiting = true
 		}
 	}
 	var candidates []candidate
@@ -61,11 +63,13 @@ func nextRemovals(s *cluster.Snapshot, claims map[string]provider.Claim, now tim
 			candidates = append(candidates, surplus(s, group, claims[group])...)
 		}
 	}
-	slices.SortStableFunc(candidates, func(a, b candidate) int { return cmp.Compare(sickness(b.machine), sickness(a.machine)) })
+	slices.SortStableFunc(candidates, func(a, b candidate) int { return cmp.Compare(unhealthiness(b.machine), unhealthiness(a.machine)) })
 	for _, c := range candidates {
 		m := c.machine
 		if cluster.IsControlPlane(m) {
-			if controlPlaneBusy || stuck && sickness(m) == 0 {
+			// An unhealthy machine does not queue behind a waiting removal, because it may be the cause.
+			queued := peerWaiting && unhealthiness(m) == 0
+			if controlPlaneBusy || queued {
 				continue
 			}
 			controlPlaneBusy = true
@@ -75,8 +79,8 @@ func nextRemovals(s *cluster.Snapshot, claims map[string]provider.Claim, now tim
 	return out
 }
 
-// sickness ranks machines from healthy (0) to unreachable.
-func sickness(m *cloud.Machine) int {
+// unhealthiness ranks machines from healthy (0) to unreachable.
+func unhealthiness(m *cloud.Machine) int {
 	switch {
 	case cluster.Disconnected(m):
 		return 2
@@ -93,7 +97,8 @@ type candidate struct {
 
 // surplus returns, in removal order, the unwanted machines of a group that are not yet scheduled.
 func surplus(s *cluster.Snapshot, group string, claim provider.Claim) (out []candidate) {
-	g, members := s.Group(group), s.Members(group)
+	g := s.Group(group)
+	members := s.Members(group)
 	listed := slices.Collect(maps.Values(matchAddresses(cluster.Filter(members, s.Retained), claim.Addresses)))
 	var keep []*cloud.Machine
 	for _, m := range members {
@@ -109,12 +114,12 @@ func surplus(s *cluster.Snapshot, group string, claim provider.Claim) (out []can
 			keep = append(keep, m)
 		}
 	}
-	unhealthy := func(m *cloud.Machine) bool { return sickness(m) > 0 }
+	unhealthy := func(m *cloud.Machine) bool { return unhealthiness(m) > 0 }
 	switch {
 	case len(keep) == 0:
 	case len(keep) > g.Spec.Count:
 		slices.SortStableFunc(keep, func(a, b *cloud.Machine) int {
-			return cmp.Or(cmp.Compare(deletePriority(b), deletePriority(a)), cmp.Compare(sickness(b), sickness(a)), cluster.CompareSlots(b, a))
+			return cmp.Or(cmp.Compare(deletePriority(b), deletePriority(a)), cmp.Compare(unhealthiness(b), unhealthiness(a)), cluster.CompareSlots(b, a))
 		})
 		for _, m := range keep[:len(keep)-g.Spec.Count] {
 			out = append(out, candidate{m, cluster.RemovalScaleDown})

@@ -13,7 +13,7 @@ import (
 // ReasonPaused is the reason of the Applied and Paused conditions of a paused tenant.
 const ReasonPaused = "Paused"
 
-// PanicMessage describes a condition that a controller's panic left unknown. It omits the panic's
+// PanicMessage is the message of a condition whose controller panicked. It omits the panic's
 // value, which may be secret.
 const PanicMessage = "a controller panicked and is being retried; see the server's log, and revert the last change if this persists"
 

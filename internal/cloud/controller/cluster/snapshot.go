@@ -94,7 +94,8 @@ func Load(ctx context.Context, db store.Store, name string) (s *Snapshot, err er
 func Update(ctx context.Context, db store.Store, t *cloud.Tenant, f func(store.Tx, *Snapshot) error) error {
 	return db.Update(ctx, func(tx store.Tx) error {
 		current, err := Read(tx, t.Name)
-		if errors.Is(err, store.ErrNotFound) || err == nil && current.Tenant.UID != t.UID {
+		replaced := err == nil && current.Tenant.UID != t.UID
+		if replaced || errors.Is(err, store.ErrNotFound) {
 			return store.ErrConflict
 		}
 		if err != nil {
@@ -199,10 +200,13 @@ func (s *Snapshot) Departed(m *cloud.Machine) bool {
 // ErrPaused explains why a change to a paused tenant does not start.
 var ErrPaused = errors.New("the tenant is paused; set spec.paused to false to resume")
 
-// Paused reports whether changes to machines must not start. Deleting a tenant overrides its pause,
-// unless its cluster is kept.
+// Paused reports whether changes to machines must not start. A deleted tenant ignores spec.paused:
+// it is paused only if it was deleted with keepCluster.
 func (s *Snapshot) Paused() bool {
-	return s.Tenant.Spec.Paused && !s.Tenant.Deleting() || cloud.KeepsCluster(s.Tenant)
+	if cloud.KeepsCluster(s.Tenant) {
+		return true
+	}
+	return s.Tenant.Spec.Paused && !s.Tenant.Deleting()
 }
 
 // InRollout reports whether rolling changes apply to m. A machine that lost its configuration gets
@@ -221,7 +225,8 @@ func (s *Snapshot) FreeSlots(g *cloud.NodeGroup) (free []string) {
 	if g.Deleting() {
 		return nil
 	}
-	used, missing := map[string]bool{}, g.Spec.Count
+	used := map[string]bool{}
+	missing := g.Spec.Count
 	for _, m := range s.Members(GroupName(g)) {
 		used[Slot(m)] = true
 		if s.Retained(m) {

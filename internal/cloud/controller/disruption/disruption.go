@@ -28,7 +28,8 @@ const (
 // inProgress returns the unfinished operation on m, if any. A failed update does not count until
 // it is retried.
 func inProgress(s *cluster.Snapshot, m *cloud.Machine) Operation {
-	removal, step := s.Removals.Of(cluster.Slot(m)), s.Rollout.StepOf(m.Name)
+	removal := s.Removals.Of(cluster.Slot(m))
+	step := s.Rollout.StepOf(m.Name)
 	switch {
 	case s.Departed(m):
 	case removal != nil && removal.HoldsLock:
@@ -66,16 +67,17 @@ func Blocker(s *cluster.Snapshot, m *cloud.Machine, op Operation) string {
 			return describe(other, string(current))
 		}
 	}
-	// An update does not wait for a third machine, which may never come. An update in progress holds
-	// the lock, so the removal waits for it.
+	// With two control-plane machines, a new update waits for a scale-down to one. It does not wait
+	// for a scale-up, because the third machine may never arrive. An update in progress continues,
+	// because it holds the lock that the scale-down needs.
 	if op == Update && inProgress(s, m) == "" && s.Desired(cloudv1.RoleControlPlane) < 2 {
 		return scalingPair(s, m)
 	}
 	return ""
 }
 
-// scalingPair returns a blocker if m is a ready member of a control plane that has two machines only
-// until it has finished scaling.
+// scalingPair returns a blocker if m is a ready control-plane machine, and the control plane has two
+// machines but is scaling to another size.
 func scalingPair(s *cluster.Snapshot, m *cloud.Machine) string {
 	desired := s.Desired(cloudv1.RoleControlPlane)
 	if !cluster.IsControlPlane(m) || !m.Status.Ready || desired == 2 || len(slices.DeleteFunc(s.ControlPlane(), s.Departed)) != 2 {

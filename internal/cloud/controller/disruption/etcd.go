@@ -114,7 +114,8 @@ func (e Etcd) Voters() (total, healthy int) { return e.votersExcept(0) }
 
 func (e Etcd) votersExcept(id uint64) (total, healthy int) {
 	for _, member := range e.Members {
-		if member.Learner || id != 0 && member.ID == id {
+		excluded := id != 0 && member.ID == id
+		if member.Learner || excluded {
 			continue
 		}
 		total++
@@ -129,9 +130,10 @@ func (e Etcd) votersExcept(id uint64) (total, healthy int) {
 // members must form a quorum. For a removal that is a quorum of the members that remain. The health
 // of m does not matter, so a failed query can only make an operation wait.
 //
-// There are two exceptions for restarts and updates. A complete, healthy cluster of one or two
-// members can never spare one. And without a quorum, a machine that Talos does not report as ready
-// has nothing to lose, so the operation may go ahead and perhaps repair it.
+// Restarts and updates are also allowed in two other cases:
+//   - The cluster has one or two members, all healthy, and no other machine has yet to join. Such a
+//     cluster always loses quorum during a reboot, so waiting would not help.
+//   - etcd has no quorum, and Talos does not report m as ready. The operation may repair it.
 func (e Etcd) QuorumBlocker(m *cloud.Machine, op Operation, ready bool) string {
 	if len(e.Members) == 0 {
 		if op != Remove && !ready {
@@ -144,7 +146,7 @@ func (e Etcd) QuorumBlocker(m *cloud.Machine, op Operation, ready bool) string {
 	for _, r := range e.Reports {
 		if r.Problem != "" && r.Machine.Name != m.Name {
 			problems = append(problems, cluster.Describe(r.Machine)+": "+r.Problem)
-			// The removal of a dead machine may never finish.
+			// Do not wait for a dead machine that is being removed, because that may never finish.
 			abandoned := cluster.Disconnected(r.Machine) && (r.Machine.Deleting() || r.Machine.Status.Stage == cloudv1.StageRemoving)
 			complete = complete && abandoned
 		}
@@ -158,13 +160,14 @@ func (e Etcd) QuorumBlocker(m *cloud.Machine, op Operation, ready bool) string {
 		return err.Error()
 	}
 	voters, healthy := e.Voters()
-	remaining, spare := e.votersExcept(id)
+	remaining, healthyRemaining := e.votersExcept(id)
+	smallAndHealthy := voters <= 2 && healthy == voters && complete
 	switch {
 	case op == Remove && remaining == 0:
 		return "no other control-plane machine has joined etcd yet"
-	case op == Remove && (id == 0 || spare > remaining/2):
+	case op == Remove && (id == 0 || healthyRemaining > remaining/2):
 		return ""
-	case op != Remove && (spare > voters/2 || voters <= 2 && healthy == voters && complete):
+	case op != Remove && (healthyRemaining > voters/2 || smallAndHealthy):
 		return ""
 	}
 	return fmt.Sprintf("%d of %d etcd members are healthy, leaving no quorum without %s; %s", healthy, voters, cluster.Slot(m), remedy)

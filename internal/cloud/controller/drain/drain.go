@@ -65,7 +65,8 @@ func (c *Reconciler) Reconcile(ctx context.Context, name string) (reconcile.Resu
 	if err != nil {
 		return reconcile.Result{}, err
 	}
-	if m = s.Machine(name); m == nil || m.Status.Drain == nil {
+	m = s.Machine(name)
+	if m == nil || m.Status.Drain == nil {
 		return reconcile.Result{}, nil
 	}
 	next := c.step(ctx, s, m)
@@ -88,12 +89,15 @@ func (c *Reconciler) step(ctx context.Context, s *cluster.Snapshot, m *cloud.Mac
 		}
 		d.Message = err.Error()
 	case !needed(s, m):
-		// Store this first, so that no operation relies on the drain any longer.
-		d.Phase, d.Message = cloudv1.DrainUncordoning, ""
+		// Store the phase before uncordoning, so that no operation takes the Node for drained.
+		d.Phase = cloudv1.DrainUncordoning
+		d.Message = ""
 	case d.In(cloudv1.DrainEvicting):
-		var finished bool
-		if finished, d.Message = c.evict(ctx, s, m); finished {
-			d.Phase, d.FinishedAt = cloudv1.DrainFinished, new(time.Now().UTC().Truncate(time.Second))
+		finished, message := c.evict(ctx, s, m)
+		d.Message = message
+		if finished {
+			d.Phase = cloudv1.DrainFinished
+			d.FinishedAt = new(time.Now().UTC().Truncate(time.Second))
 		}
 		if finished && d.Message != "" {
 			c.Logger.WarnContext(ctx, "proceeding without a complete drain", "tenant", s.Tenant.Name, "machine", m.Name, "cause", d.Message)
@@ -107,12 +111,14 @@ func (c *Reconciler) evict(ctx context.Context, s *cluster.Snapshot, m *cloud.Ma
 	if why := exemption(s, m); why != "" {
 		return true, "skipped: " + why
 	}
-	d, timeout := m.Status.Drain, s.Tenant.Spec.Drain.Timeout()
+	d := m.Status.Drain
+	timeout := s.Tenant.Spec.Drain.Timeout()
 	var remaining []string
 	var dead bool
 	err := c.withNode(ctx, s, d.Node, func(k *kubeprobe.Client, n *kubeprobe.Node) (err error) {
 		// Without a kubelet, evicted pods never finish terminating.
-		if dead = n.Ready().Status == "Unknown"; !dead {
+		dead = n.Ready().Status == "Unknown"
+		if !dead {
 			remaining, err = evictPods(ctx, k, n, d.StartedAt)
 		}
 		return err
@@ -126,7 +132,8 @@ func (c *Reconciler) evict(ctx context.Context, s *cluster.Snapshot, m *cloud.Ma
 		c.failing.Delete(m.Name)
 		message = "waiting for the server: " + err.Error()
 	default:
-		// A brief outage must not bypass the budgets. A long one may need this very operation.
+		// Wait through a brief outage, so that it does not bypass the disruption budgets. Skip the
+		// drain after a long one, because the waiting operation may be what repairs the API.
 		since, _ := c.failing.LoadOrStore(m.Name, time.Now())
 		if code := kubeprobe.Code(err); code/100 != 4 && time.Since(since.(time.Time)) >= c.Timing.UnreachableAfter/2 {
 			return true, "skipped: " + err.Error()
@@ -186,7 +193,8 @@ func evictPods(ctx context.Context, client *kubeprobe.Client, n *kubeprobe.Node,
 	return append(refused, terminating...), nil
 }
 
-// refusal explains a failed eviction. Only the cause of a 429 names the budget.
+// refusal explains a failed eviction. For status 429 it returns the first cause, because only that
+// names the PodDisruptionBudget.
 func refusal(err error) string {
 	if e, ok := errors.AsType[*kubeprobe.StatusError](err); ok && e.Code == http.StatusTooManyRequests && e.Details != nil && len(e.Details.Causes) > 0 {
 		return e.Details.Causes[0].Message
@@ -202,7 +210,11 @@ func (c *Reconciler) record(ctx context.Context, s *cluster.Snapshot, m *cloud.M
 	}
 	return cluster.Update(ctx, c.Store, s.Tenant, func(tx store.Tx, current *cluster.Snapshot) error {
 		fresh := current.Machine(m.Name)
-		if fresh == nil || !fresh.Status.Drain.In(old.Phase) || next.In(cloudv1.DrainUncordoning) && old.Phase != next.Phase && needed(current, fresh) {
+		if fresh == nil || !fresh.Status.Drain.In(old.Phase) {
+			return nil
+		}
+		startsUncordon := next.In(cloudv1.DrainUncordoning) && old.Phase != next.Phase
+		if startsUncordon && needed(current, fresh) {
 			return nil
 		}
 		fresh.Status.Drain = next

@@ -49,8 +49,9 @@ func Begin(m *cloud.Machine, now time.Time) {
 	}
 }
 
-// Recheck requests that the Node of m be uncordoned if a drain has left it cordoned, as it is in
-// an etcd snapshot that was taken during one. It reports whether the caller must store m.
+// Recheck requests that the Node of m be uncordoned if a drain has left it cordoned. That happens
+// when an etcd snapshot taken during a drain is restored. It reports whether the caller must store
+// m.
 func Recheck(m *cloud.Machine, now time.Time) bool {
 	if m.Status.Drain != nil || m.Status.Role == "" || cluster.NodeName(m) == "" {
 		return false
@@ -93,12 +94,20 @@ func Await(ctx context.Context, db store.Store, s *cluster.Snapshot, m *cloud.Ma
 	return fmt.Errorf("%w: %s", ErrDraining, Describe(m))
 }
 
-// Blocker returns why m must not begin to drain, or "". Control-plane machines take turns. A drain
-// whose operation does not start soon after it loses its turn, because it may be waiting for m.
+// Blocker returns why m must not begin to drain, or "". Control-plane machines drain one at a time.
+// A finished drain blocks the others only for the handover period, because its operation may itself
+// be waiting for an operation on m.
 func Blocker(s *cluster.Snapshot, m *cloud.Machine, now time.Time) string {
+	if !cluster.IsControlPlane(m) {
+		return ""
+	}
 	for _, other := range s.ControlPlane() {
+		if other.Name == m.Name {
+			continue
+		}
 		d := other.Status.Drain
-		if other.Name != m.Name && cluster.IsControlPlane(m) && (d.In(cloudv1.DrainEvicting) || d.In(cloudv1.DrainFinished) && now.Sub(*d.FinishedAt) < handover) {
+		justFinished := d.In(cloudv1.DrainFinished) && now.Sub(*d.FinishedAt) < handover
+		if d.In(cloudv1.DrainEvicting) || justFinished {
 			return cluster.Describe(other) + " goes first"
 		}
 	}
@@ -110,10 +119,14 @@ func needed(s *cluster.Snapshot, m *cloud.Machine) bool {
 	if cloud.KeepsCluster(s.Tenant) {
 		return false
 	}
-	removal, step := s.Removals.Of(cluster.Slot(m)), s.Rollout.StepOf(m.Name)
+	removal := s.Removals.Of(cluster.Slot(m))
+	step := s.Rollout.StepOf(m.Name)
 	updating := step.Active() && s.InRollout(m)
-	if m.Spec.Restart.InProgress() || removal != nil && (removal.HoldsLock || removal.Committed || removal.Destroyable) || updating && !step.Draining {
+	updateStarted := updating && !step.Draining
+	removalStarted := removal != nil && removal.InProgress()
+	if m.Spec.Restart.InProgress() || removalStarted || updateStarted {
 		return true
 	}
-	return !s.Paused() && (m.Spec.Restart.Pending() && !m.Deleting() || removal != nil || updating)
+	restartRequested := m.Spec.Restart.Pending() && !m.Deleting()
+	return !s.Paused() && (restartRequested || removal != nil || updating)
 }

@@ -79,7 +79,8 @@ func (j *Joiner) Step(ctx context.Context, s *cluster.Snapshot) (*cluster.Snapsh
 			return nil, cluster.Result{}, err
 		}
 	} else if waited := time.Since(a.bootstrap.since); waited >= j.Timing.UnreachableAfter {
-		waits, after = append(waits, describeBootstrap(s, a.bootstrap)), j.Timing.ProbeInterval
+		waits = append(waits, describeBootstrap(s, a.bootstrap))
+		after = j.Timing.ProbeInterval
 	} else {
 		after = min(max(j.Timing.FastProbeInterval/4, waited/4), j.Timing.ProbeInterval)
 	}
@@ -87,7 +88,7 @@ func (j *Joiner) Step(ctx context.Context, s *cluster.Snapshot) (*cluster.Snapsh
 		switch {
 		case m.Status.Role != "" || !s.Retained(m):
 			delete(a.configure, m.UID)
-		case s.Apply.Run == nil && s.Configured(m) && m.Status.Connected && m.Status.Maintenance && !cluster.Provisioned(m):
+		case s.Apply.Run == nil && lostConfig(s, m):
 			if a.configure[m.UID] == nil {
 				// A machine that has just accepted its configuration is in maintenance mode for a moment.
 				a.configure[m.UID] = &attempt{next: time.Now().Add(j.Timing.Settle)}
@@ -104,6 +105,12 @@ func (j *Joiner) Step(ctx context.Context, s *cluster.Snapshot) (*cluster.Snapsh
 
 func joining(message string, after time.Duration) cluster.Result {
 	return cluster.Result{Conditions: []meta.Condition{cluster.Abnormal(cloudv1.ConditionJoining, "NotJoined", message, "AllJoined")}, After: after}
+}
+
+// lostConfig reports whether m was configured but is back in maintenance mode. Provisioned machines
+// are excluded, because they read their configuration from user data.
+func lostConfig(s *cluster.Snapshot, m *cloud.Machine) bool {
+	return s.Configured(m) && m.Status.Connected && m.Status.Maintenance && !cluster.Provisioned(m)
 }
 
 func runsControlPlane(m *cloud.Machine) bool {
@@ -139,7 +146,9 @@ func (j *Joiner) bootstrap(ctx context.Context, s *cluster.Snapshot, try *attemp
 	})
 	if try.err == nil && !formed {
 		j.Logger.InfoContext(ctx, "bootstrapping etcd", "tenant", s.Tenant.Name, "machine", m.Name)
-		try.sent, try.bootID, try.next = try.sent+1, m.Status.BootID, time.Now().Add(j.Timing.MachineTimeout)
+		try.sent++
+		try.bootID = m.Status.BootID
+		try.next = time.Now().Add(j.Timing.MachineTimeout)
 	}
 	return formed
 }
@@ -171,7 +180,8 @@ func (j *Joiner) recordBootstrap(ctx context.Context, s *cluster.Snapshot) (*clu
 // reconfigure sends m its configuration if that is due. It returns a problem to report, or "".
 func (j *Joiner) reconfigure(ctx context.Context, s *cluster.Snapshot, m *cloud.Machine, try *attempt) string {
 	if !time.Now().Before(try.next) {
-		if try.err = j.configure(ctx, s, m); try.err != nil {
+		try.err = j.configure(ctx, s, m)
+		if try.err != nil {
 			try.next = time.Now().Add(j.Timing.Settle)
 		} else {
 			j.Logger.InfoContext(ctx, "reconfiguring machine found in maintenance mode", "tenant", s.Tenant.Name, "machine", m.Name)

@@ -98,7 +98,7 @@ func (y *Syncer) Sync(ctx context.Context, s *cluster.Snapshot, outdated map[str
 	}
 	digests, changed := compare(known.Digests, objects)
 	if err = y.apply(ctx, s, changed, digests); err != nil {
-		source = "" // Even a return to the previous source needs another pass.
+		source = "" // Some objects may have changed, so sync again even if the spec is reverted.
 	}
 	return errors.Join(err, y.save(ctx, s.Tenant, known, digests, source))
 }
@@ -130,7 +130,8 @@ func (y *Syncer) read(ctx context.Context, s *cluster.Snapshot) (objects []map[s
 // that have changed. Jobs are left alone: they are immutable, and applying one could run it again.
 // If several manifests define an object, the first counts, as it does for Talos.
 func compare(known map[string]string, objects []map[string]any) (digests map[string]string, changed []*unstructured.Unstructured) {
-	digests, seen := map[string]string{}, map[string]bool{}
+	digests = map[string]string{}
+	seen := map[string]bool{}
 	maps.Copy(digests, known)
 	for _, fields := range objects {
 		o := &unstructured.Unstructured{Object: fields}

@@ -33,9 +33,17 @@ func (p *Prober) checkHardware(ctx context.Context, m *cloud.Machine, observed c
 	case observed.IsZero() || !replaceable:
 		return wrong
 	}
-	// A new object may be a second address of a machine, but must not take over one that has moved.
+	// owns reports whether the observed hardware belongs to another machine object.
 	owns := func(other *cloud.Machine) bool {
-		return cloud.HasHardware(other, observed) && (!first || cloud.Assigned(other) && (cloud.Assigned(m) || cluster.Disconnected(other)))
+		if !cloud.HasHardware(other, observed) {
+			return false
+		}
+		if !first {
+			return true
+		}
+		// A new object may be a second address of a known machine. It is rejected only if both are
+		// assigned, or if the assigned one is unreachable and so has probably moved to this address.
+		return cloud.Assigned(other) && (cloud.Assigned(m) || cluster.Disconnected(other))
 	}
 	return p.Store.View(ctx, func(r store.Reader) error {
 		all, _, err := cloud.Machines.List(r, store.Query{})
@@ -50,13 +58,15 @@ func (p *Prober) checkHardware(ctx context.Context, m *cloud.Machine, observed c
 // found. It tries the static addresses in the machine's configuration, and the addresses at which
 // other probes met an unexpected machine.
 func (p *Prober) follow(ctx context.Context, m *cloud.Machine, s *session, cause error) error {
-	if _, wrong := errors.AsType[*machineapi.WrongMachineError](cause); wrong || errors.Is(cause, machineapi.ErrUnauthorized) || errors.Is(cause, errForeign) {
+	_, wrong := errors.AsType[*machineapi.WrongMachineError](cause)
+	if wrong || errors.Is(cause, machineapi.ErrUnauthorized) || errors.Is(cause, errForeign) {
 		p.occupied.Store(m.Name, m.Spec.ManagementAddress)
 	} else {
 		p.occupied.Delete(m.Name)
 	}
-	want := m.Status.Hardware.Identity()
-	if cause == nil || !cluster.Disconnected(m) || want.IsZero() || cluster.Provisioned(m) || time.Since(s.searched) < searchInterval {
+	lost := cause != nil && cluster.Disconnected(m)
+	identifiable := !m.Status.Hardware.Identity().IsZero() && !cluster.Provisioned(m)
+	if !lost || !identifiable || time.Since(s.searched) < searchInterval {
 		return nil
 	}
 	defer func() { s.searched = time.Now() }()

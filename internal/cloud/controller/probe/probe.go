@@ -106,7 +106,8 @@ func (p *Prober) reconcile(ctx context.Context, name string) (time.Duration, err
 		return 0, err
 	}
 	wait := interval(p.Timing, m, s.changed, now, now.Sub(start))
-	s.revision, s.due = m.Revision, now.Add(wait)
+	s.revision = m.Revision
+	s.due = now.Add(wait)
 	return wait, nil
 }
 

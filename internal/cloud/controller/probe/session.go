@@ -15,7 +15,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// sessionKey is what a probe result is valid for. A session ends when it changes.
+// sessionKey identifies the target of a session. The session ends when any of its fields changes.
 type sessionKey struct{ uid, tenant, address string }
 
 func keyOf(m *cloud.Machine) sessionKey {
@@ -206,8 +206,8 @@ func (p *Prober) connect(ctx context.Context, m *cloud.Machine, address string) 
 		}
 		return verify(p.Access.Dialer.Once().DialSecured(address, creds.Talos))
 	}
-	if tenant != "" && (m.Status.Role != "" || p.Access.Loaded(tenant) && !m.Status.Maintenance) {
-		// It was configured when last seen. If it rejects our certificate, it may have been reset.
+	if tenant != "" && p.expectsConfigured(m, tenant) {
+		// If the machine rejects our certificate, it may have been reset.
 		c, err := secured()
 		if errors.Is(err, machineapi.ErrUnauthorized) {
 			if c, err := verify(p.Access.Dialer.Once().DialMaintenance(address)); err == nil {
@@ -223,6 +223,14 @@ func (p *Prober) connect(ctx context.Context, m *cloud.Machine, address string) 
 		return nil, errForeign
 	}
 	return secured()
+}
+
+// expectsConfigured reports whether to try the tenant's certificate before maintenance mode.
+func (p *Prober) expectsConfigured(m *cloud.Machine, tenant string) bool {
+	if m.Status.Role != "" {
+		return true
+	}
+	return p.Access.Loaded(tenant) && !m.Status.Maintenance
 }
 
 // watch follows a machine's changes. It returns once the watch is established, so that no change

@@ -18,7 +18,7 @@ import (
 // readyGracePeriod is how long a configured machine may be unready before lastError says why.
 const readyGracePeriod = time.Minute
 
-// outcome is the result of a probe. If err is set, only installing can be too.
+// outcome is the result of a probe. If err is set, all other fields except installing are zero.
 type outcome struct {
 	err          error
 	installing   bool // an installation explains err
@@ -30,12 +30,17 @@ type outcome struct {
 // nextStatus returns the status of m after a probe.
 func nextStatus(m *cloud.Machine, out outcome, now time.Time, unreachableAfter time.Duration) cloudv1.MachineStatus {
 	old, s := m.Status, m.Status
-	s.Connected, s.DisconnectedAt, s.LastError = true, nil, ""
+	s.Connected = true
+	s.DisconnectedAt = nil
+	s.LastError = ""
 	switch o := out.observed; {
 	case errors.Is(out.err, errNoCredentials):
-		s.Stage, s.Ready, s.Maintenance = cloudv1.StageConfiguring, false, false
+		s.Stage = cloudv1.StageConfiguring
+		s.Ready = false
+		s.Maintenance = false
 	case out.err != nil:
-		s.Connected, s.LastError = false, access.Cause(out.err)
+		s.Connected = false
+		s.LastError = access.Cause(out.err)
 		if _, wrong := errors.AsType[*machineapi.WrongMachineError](out.err); wrong {
 			s.LastError += "; if the machine has moved, edit spec.managementAddress; if parts of it were replaced, annotate it with " +
 				cloudv1.AnnotationAcceptHardware + "=true"
@@ -43,18 +48,29 @@ func nextStatus(m *cloud.Machine, out outcome, now time.Time, unreachableAfter t
 		s.DisconnectedAt = cmp.Or(old.DisconnectedAt, new(now.UTC().Truncate(time.Second)))
 		s.Ready = s.Ready && now.Sub(*s.DisconnectedAt) < unreachableAfter
 		if out.installing {
-			s.Stage, s.LastError = cloudv1.StageInstalling, ""
+			s.Stage = cloudv1.StageInstalling
+			s.LastError = ""
 		} else if s.Stage == cloudv1.StageInstalling {
 			s.LastError = "machine has not returned from its installation; check its console and boot order: " + s.LastError
 		}
 	default:
-		s.Stage, s.Ready, s.Maintenance = o.Stage, o.Ready, o.Maintenance
-		s.Role, s.KubernetesVersion = o.Role, o.KubernetesVersion
+		s.Stage = o.Stage
+		s.Ready = o.Ready
+		s.Maintenance = o.Maintenance
+		s.Role = o.Role
+		s.KubernetesVersion = o.KubernetesVersion
 		s.TalosVersion = o.TalosVersion
-		s.ConfigUpToDate, s.ConfigDigest = out.upToDate, o.ConfigDigest
-		s.HadDataDisks = s.HadDataDisks || o.Role != "" && len(talos.SuitableDisks(o.Hardware.BlockDevices)) > 1
-		s.Hardware, s.Network, s.Schematic = o.Hardware, o.Network, o.Schematic
-		s.BootID, s.Platform, s.SecureBoot = o.BootID, o.Platform, o.SecureBoot
+		s.ConfigUpToDate = out.upToDate
+		s.ConfigDigest = o.ConfigDigest
+		if o.Role != "" && len(talos.SuitableDisks(o.Hardware.BlockDevices)) > 1 {
+			s.HadDataDisks = true
+		}
+		s.Hardware = o.Hardware
+		s.Network = o.Network
+		s.Schematic = o.Schematic
+		s.BootID = o.BootID
+		s.Platform = o.Platform
+		s.SecureBoot = o.SecureBoot
 		if !out.unreadySince.IsZero() && now.Sub(out.unreadySince) >= readyGracePeriod && len(o.Unmet) > 0 {
 			s.LastError = "not ready: " + strings.Join(o.Unmet, "; ")
 		}

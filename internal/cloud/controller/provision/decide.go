@@ -41,7 +41,8 @@ func decide(s *cluster.Snapshot, cfg *rendered, c Constraints, now time.Time) de
 	rec := s.Apply
 	// An apply that adds and removes nothing only records what a rollout did, so it can wait.
 	structural := rec.State == nil || !slices.Equal(cfg.slots, rec.Slots)
-	// No step can complete before bootstrap, which may need this apply to replace a machine.
+	// Do not wait for the rollout before bootstrap or during a restore. Its steps cannot complete
+	// without etcd, and starting etcd may need this apply to replace a machine.
 	etcdBusy := c.Rollout.ControlPlaneBusy && s.Bootstrap.Done && s.Restore == nil
 	switch {
 	case cfg.blocker != "":
@@ -57,7 +58,9 @@ func decide(s *cluster.Snapshot, cfg *rendered, c Constraints, now time.Time) de
 	if err := checkScaleUp(s, cfg); err != nil {
 		return decision{reason: reasonWaiting, message: err.Error(), after: blockedRetry}
 	}
-	if last := rec.Last; last != nil && last.Digest == cfg.goal() && !last.Destroy && rec.Failures > 0 && !rec.Approves(last.Plan) {
+	last := rec.Last
+	alreadyTried := last != nil && last.Digest == cfg.goal() && !last.Destroy
+	if alreadyTried && rec.Failures > 0 && !rec.Approves(last.Plan) {
 		if last.Result == string(tofu.Blocked) {
 			blocked := fmt.Sprintf("the plan would destroy or replace resources that are not scheduled for removal: %s; to proceed, approve plan %s",
 				cluster.Summarize(last.Blocked), last.Plan)

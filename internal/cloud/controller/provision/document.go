@@ -93,7 +93,8 @@ func (p *Provisioner) buildDocument(s *cluster.Snapshot, slots []provider.Slot, 
 		if bound := s.At(slot); bound != nil {
 			for _, patch := range cloud.MachinePatches(s.Patches, bound) {
 				earlier, _ := m["config_patches"].([]string)
-				m["config_patches"], doc.patched = append(earlier, provider.Literal(patch)), true
+				m["config_patches"] = append(earlier, provider.Literal(patch))
+				doc.patched = true
 			}
 		}
 	}
@@ -107,8 +108,8 @@ func (d *document) addInstallPatches(in talos.ConfigInput, machines []*cloud.Mac
 		return talos.PatchedInstall(in)
 	})
 	for _, m := range machines {
-		slot, install := d.machines[cluster.Slot(m)], m.Status.Install
-		if slot == nil || m.Status.Settings == nil && (install == nil || install.Disk+install.Image == "" && !install.Encrypted) {
+		slot := d.machines[cluster.Slot(m)]
+		if slot == nil || !needsInstallPatches(m) {
 			continue
 		}
 		policy, err := policyOf()
@@ -118,10 +119,19 @@ func (d *document) addInstallPatches(in talos.ConfigInput, machines []*cloud.Mac
 		var patches []string
 		for _, patch := range policy.Patches(m) {
 			patches = append(patches, provider.Literal(patch))
-			slot["config_patches"], d.patched = patches, true
+			slot["config_patches"] = patches
+			d.patched = true
 		}
 	}
 	return nil
+}
+
+func needsInstallPatches(m *cloud.Machine) bool {
+	if m.Status.Settings != nil {
+		return true
+	}
+	install := m.Status.Install
+	return install != nil && (install.Disk != "" || install.Image != "" || install.Encrypted)
 }
 
 // hardwareIDs returns the identity that the Talos provider verifies before it changes m. There is

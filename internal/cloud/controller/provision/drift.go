@@ -37,7 +37,8 @@ func (d drift) condition() meta.Condition {
 
 // checkDrift starts a drift check if one is due.
 func (p *Provisioner) checkDrift(s *cluster.Snapshot, cfg *rendered) drift {
-	now, interval := time.Now(), p.Timing.Resync
+	now := time.Now()
+	interval := p.Timing.Resync
 	if suspectDeleted(s, 2*interval, now) {
 		interval = min(interval, 2*p.Timing.YieldAfter)
 	}
@@ -56,12 +57,14 @@ func (p *Provisioner) checkDrift(s *cluster.Snapshot, cfg *rendered) drift {
 func decideDrift(rec *apply.Record, goal string, applied bool, interval time.Duration, now time.Time) (d drift) {
 	last := rec.Last
 	blocked := last != nil && last.Result == string(tofu.Blocked) && last.Digest == goal
-	if last == nil || rec.State == nil || !applied && !blocked {
+	checkable := applied || blocked
+	if last == nil || rec.State == nil || !checkable {
 		return drift{}
 	}
 	checked := last.At
 	if c := rec.Drift; c != nil && c.Digest == goal && c.At.After(last.At) {
-		checked, d.changes = c.At, c.Changes
+		checked = c.At
+		d.changes = c.Changes
 		recurring := slices.Equal(c.Changes, last.Repaired) && now.Sub(last.At) < repairBackoff*interval
 		d.repair = applied && len(c.Changes) > 0 && !recurring
 	}

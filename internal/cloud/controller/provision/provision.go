@@ -87,13 +87,15 @@ func (p *Provisioner) begin(ctx context.Context, spec apply.Spec) (decision, err
 	d := decision{reason: reasonApplying, message: spec.Trigger}
 	switch err := p.Applier.Begin(ctx, spec); {
 	case errors.Is(err, apply.ErrSaturated):
-		d.reason, d.after = "Queued", p.Timing.Resync/10 // The applier wakes the tenant sooner if it can.
+		d.reason = "Queued"
+		d.after = p.Timing.Resync / 10 // The applier wakes the tenant sooner if it can.
 	case errors.Is(err, apply.ErrRunning):
 		d.after = time.Second
 	case errors.Is(err, errScaleUpBlocked), errors.Is(err, cluster.ErrPaused):
 		d = decision{reason: reasonWaiting, message: err.Error(), after: time.Second}
 	case errors.Is(err, apply.ErrHeld):
-		d.reason, d.after = cloudv1.ReasonApplyCanceled, cluster.Immediately
+		d.reason = cloudv1.ReasonApplyCanceled
+		d.after = cluster.Immediately
 	case err != nil:
 		err = fmt.Errorf("apply tenant %q: %w", spec.Tenant, err)
 		return decision{reason: cloudv1.ReasonStartFailed, message: err.Error()}, err
@@ -120,7 +122,7 @@ func specOf(s *cluster.Snapshot, cfg *rendered, trigger string) apply.Spec {
 			addresses[m.Name] = m.Spec.ManagementAddress
 		}
 	}
-	// The state has no machine for an untracked slot, but may have its address.
+	// An untracked slot has no machine in the state, but may have an address resource to destroy.
 	allowed := guard(s)
 	allowed.Slots = append(allowed.Slots, cfg.imports...)
 	return apply.Spec{
@@ -162,7 +164,7 @@ func guard(s *cluster.Snapshot) (g tofu.Guard) {
 	return g
 }
 
-// Monitor tends the run in s.Apply.Run: it records the outcome of one that has exited, and
+// Monitor checks on the run in s.Apply.Run: it records the outcome of one that has exited, and
 // interrupts one that is no longer worth waiting for.
 func (p *Provisioner) Monitor(ctx context.Context, s *cluster.Snapshot) (cluster.Result, error) {
 	if p.Applier.IsActive(s.Tenant.UID) {
@@ -184,15 +186,18 @@ func (p *Provisioner) Monitor(ctx context.Context, s *cluster.Snapshot) (cluster
 }
 
 func (p *Provisioner) monitorActive(ctx context.Context, s *cluster.Snapshot) (cluster.Result, error) {
-	run, uid := s.Apply.Run, s.Tenant.UID
+	run := s.Apply.Run
+	uid := s.Tenant.UID
 	if s.Tenant.Deleting() && !run.Destroy {
 		return cluster.Result{After: 10 * time.Second}, p.Applier.Interrupt(ctx, uid)
 	}
 	result := cluster.NotApplied(reasonApplying, run.Trigger, 0)
 	for _, m := range s.Machines {
 		if address, ok := run.Addresses[m.Name]; ok && address != m.Spec.ManagementAddress {
-			// The run may be waiting at the old address. It gets a moment to finish in case it is not.
-			if result.After = p.Timing.YieldAfter/3 - time.Since(run.Started); result.After <= 0 {
+			// The machine has moved, and the run may be stuck on its old address. Interrupt the run
+			// unless it finishes soon.
+			result.After = p.Timing.YieldAfter/3 - time.Since(run.Started)
+			if result.After <= 0 {
 				result.After = time.Second
 				return result, p.Applier.Interrupt(ctx, uid)
 			}
@@ -238,7 +243,7 @@ func (p *Provisioner) Destroy(ctx context.Context, s *cluster.Snapshot, blockers
 	}
 	var stages []tofu.Stage
 	if len(imports) > 0 {
-		stages = append(stages, tofu.Stage{Name: "find", Config: config})
+		stages = append(stages, tofu.Stage{Name: "import", Config: config})
 	}
 	stages = append(stages, tofu.Stage{Name: "destroy", Config: p.newDocument(s).encode(), Destroy: !partial})
 	d, err := p.begin(ctx, apply.Spec{

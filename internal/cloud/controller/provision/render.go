@@ -33,9 +33,13 @@ type rendered struct {
 	deferred deferred
 }
 
-// deferred describes the unreachable machines, by what happens when they reconnect, and the
-// machines without an install disk or usable settings.
-type deferred struct{ update, join, noDisk, settings []string }
+// deferred describes the machines that an apply has to leave out.
+type deferred struct {
+	update   []string // configured, but unreachable
+	join     []string // not configured yet, and unreachable
+	noDisk   []string // without an install disk
+	settings []string // with invalid settings
+}
 
 func (d deferred) String() string {
 	var parts []string
@@ -74,7 +78,8 @@ func (p *Provisioner) render(s *cluster.Snapshot, outdated map[string]bool) (*re
 	if cfg.blocker != "" {
 		return cfg, nil
 	}
-	rec, provisioners := s.Apply, s.Provisioners(p.Modules)
+	rec := s.Apply
+	provisioners := s.Provisioners(p.Modules)
 	endpoint := endpointExpr(s, provisioners)
 	var instances []provider.Slot
 	for _, g := range s.Groups {
@@ -103,8 +108,10 @@ func (p *Provisioner) render(s *cluster.Snapshot, outdated map[string]bool) (*re
 	if err != nil {
 		return nil, err
 	}
-	find := doc.encode()
-	cfg.config = find
+	// Surplus instances that are missing from the state must be imported in one stage, so that the
+	// next can destroy them.
+	withSurplus := doc.encode()
+	cfg.config = withSurplus
 	if slices.ContainsFunc(slots, func(slot provider.Slot) bool { return slot.Surplus }) {
 		for i := range slots {
 			slots[i].Prune = slots[i].Surplus
@@ -119,8 +126,8 @@ func (p *Provisioner) render(s *cluster.Snapshot, outdated map[string]bool) (*re
 		// Store the secrets first, so that a killed run cannot leave a machine whose keys are lost.
 		cfg.stages = append(cfg.stages, tofu.Stage{Name: "secrets", Config: p.newDocument(s).encode()})
 	}
-	if !bytes.Equal(find, cfg.config) {
-		cfg.stages = append(cfg.stages, tofu.Stage{Name: "find", Config: find, Exclude: cfg.exclude})
+	if !bytes.Equal(withSurplus, cfg.config) {
+		cfg.stages = append(cfg.stages, tofu.Stage{Name: "import", Config: withSurplus, Exclude: cfg.exclude})
 	}
 	cfg.stages = append(cfg.stages, tofu.Stage{Name: "machines", Config: cfg.config, Exclude: cfg.exclude})
 	return cfg, nil
@@ -133,7 +140,10 @@ func selectMachines(s *cluster.Snapshot, outdated map[string]bool) (cfg *rendere
 	exclude := func(slot string) { cfg.exclude = append(cfg.exclude, MachineAddress(slot)) }
 	var unprobed []string
 	for _, m := range s.Machines {
-		slot, configured, disconnected := cluster.Slot(m), s.Configured(m), cluster.Disconnected(m)
+		slot := cluster.Slot(m)
+		configured := s.Configured(m)
+		disconnected := cluster.Disconnected(m)
+		installUndecided := m.Status.Maintenance && m.Status.Install == nil && !cluster.Provisioned(m)
 		removal := s.Removals.Of(slot)
 		switch {
 		case removal != nil && (removal.Destroyable || !s.InState(m)):
@@ -161,11 +171,12 @@ func selectMachines(s *cluster.Snapshot, outdated map[string]bool) (cfg *rendere
 			exclude(slot)
 		case configured && m.Status.Maintenance:
 			exclude(slot) // Package join configures it, after removing its former etcd member.
-		case !configured && (!m.Status.Connected || m.Status.Maintenance && m.Status.Install == nil && !cluster.Provisioned(m)):
+		case !configured && (!m.Status.Connected || installUndecided):
 			unprobed = append(unprobed, cluster.Describe(m))
 			continue
 		}
-		machines, cfg.slots = append(machines, m), append(cfg.slots, slot)
+		machines = append(machines, m)
+		cfg.slots = append(cfg.slots, slot)
 	}
 	if len(unprobed) > 0 {
 		cfg.blocker = "waiting for the first probe of " + cluster.Summarize(unprobed)

@@ -17,9 +17,11 @@ import (
 // nodeRetry is how often the deletion of a Node is retried.
 const nodeRetry = 30 * time.Second
 
-// drain returns nil once the pods have left m, or need not. The removal can be canceled until then.
+// drain returns nil once m has been drained, or if it needs no drain. Until then, the removal can
+// still be canceled.
 func (r *Remover) drain(ctx context.Context, s *cluster.Snapshot, entry cluster.Removal, m *cloud.Machine, peers []*cloud.Machine) error {
-	// A drain that has begun outlasts a disconnection, which may be brief.
+	// Do not start to drain a disconnected machine. Continue a drain that has begun, because the
+	// disconnection may be brief.
 	dead := cluster.Disconnected(m) && m.Status.Drain == nil
 	if entry.InProgress() || dead || clusterEnds(s) || !drain.Pending(s, m) {
 		return nil
@@ -41,7 +43,8 @@ func (r *Remover) drain(ctx context.Context, s *cluster.Snapshot, entry cluster.
 // failure does not block the removal, which may be what repairs the Kubernetes API.
 func (r *Remover) deleteNode(ctx context.Context, s *cluster.Snapshot, name string) bool {
 	reused := slices.ContainsFunc(s.Machines, func(m *cloud.Machine) bool { return s.Retained(m) && cluster.NodeName(m) == name })
-	if name == "" || reused || !s.Bootstrap.Done || s.Tenant.Deleting() || clusterEnds(s) {
+	clusterRemains := s.Bootstrap.Done && !s.Tenant.Deleting() && !clusterEnds(s)
+	if name == "" || reused || !clusterRemains {
 		return true
 	}
 	client, err := r.Access.Kubernetes(ctx, s, r.Timing.APIProbeTimeout)
@@ -67,7 +70,10 @@ func (r *Remover) DeleteStaleNodes(ctx context.Context, s *cluster.Snapshot) (ti
 		return 0, nil
 	}
 	name := s.Removals.StaleNodes[0]
-	if !s.Tenant.Status.APIReady && !clusterEnds(s) || !r.deleteNode(ctx, s, name) {
+	if !s.Tenant.Status.APIReady && !clusterEnds(s) {
+		return nodeRetry, nil
+	}
+	if !r.deleteNode(ctx, s, name) {
 		return nodeRetry, nil
 	}
 	return cluster.Immediately, cluster.Update(ctx, r.Store, s.Tenant, func(tx store.Tx, current *cluster.Snapshot) error {

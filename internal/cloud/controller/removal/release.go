@@ -93,7 +93,8 @@ func endCluster(tx store.Tx, s *cluster.Snapshot) error {
 	return join.ForgetCluster(tx, s.Tenant.UID)
 }
 
-// markFinalSnapshot keeps the snapshots of a later, empty cluster from displacing the newest one.
+// markFinalSnapshot exempts the newest restorable etcd snapshot from pruning. Otherwise the
+// snapshots of a later, empty cluster would replace it.
 func markFinalSnapshot(tx store.Tx, t *cloud.Tenant) error {
 	list, err := cloud.ListEtcdSnapshots(tx, t.Name)
 	last := cluster.Find(list, func(s *cloud.EtcdSnapshot) bool { return cloud.Restorable(t, s) })
@@ -131,8 +132,10 @@ func (r *Remover) drainedGroups(s *cluster.Snapshot) []*cloud.NodeGroup {
 			return false
 		}
 		inState := slices.ContainsFunc(s.Apply.Provisioned, func(m apply.ProvisionedMachine) bool { return cluster.SlotGroup(m.Slot) == name })
-		// The first run stores a state before it creates anything.
-		return s.Provisioners(r.Modules)[name] == nil || !inState && (s.Apply.State == nil || len(s.UntrackedSlots(name)) == 0)
+		// Without a state there are no instances, because the first run stores one before it creates any.
+		mayHaveUntracked := s.Apply.State != nil && len(s.UntrackedSlots(name)) > 0
+		mayHaveInstances := inState || mayHaveUntracked
+		return s.Provisioners(r.Modules)[name] == nil || !mayHaveInstances
 	})
 }
 
@@ -146,15 +149,26 @@ func unbind(tx store.Tx, m *cloud.Machine) error {
 	delete(m.Annotations, cloudv1.AnnotationDeleteMachine)
 	delete(m.Annotations, cloudv1.AnnotationForceDelete)
 	m.Finalizers = without(m.Finalizers, cloudv1.FinalizerTeardown)
-	m.Spec.Restart, m.Status.Install, m.Status.Settings = nil, nil, nil
+	m.Spec.Restart = nil
+	m.Status.Install = nil
+	m.Status.Settings = nil
 	m.Status.Drain = nil
 	deleted := m.Deleting() && len(m.Finalizers) == 0
 	if !deleted {
 		// The prober fills these in again.
 		s := &m.Status
-		s.Stage, s.Ready, s.Maintenance, s.LastError, s.Conditions = cloudv1.StageInitializing, false, false, "", nil
-		s.Role, s.KubernetesVersion, s.ConfigDigest, s.ConfigUpToDate = "", "", "", false
-		s.EtcdMemberID, s.RequestedTalos, s.HadDataDisks = "", "", false
+		s.Stage = cloudv1.StageInitializing
+		s.Ready = false
+		s.Maintenance = false
+		s.LastError = ""
+		s.Conditions = nil
+		s.Role = ""
+		s.KubernetesVersion = ""
+		s.ConfigDigest = ""
+		s.ConfigUpToDate = false
+		s.EtcdMemberID = ""
+		s.RequestedTalos = ""
+		s.HadDataDisks = false
 	}
 	if err := cloud.Machines.Update(tx, m); err != nil {
 		return err
@@ -171,8 +185,8 @@ func unbind(tx store.Tx, m *cloud.Machine) error {
 	return nil
 }
 
-func without(finalizers []string, name string) []string {
-	return cluster.Filter(finalizers, func(f string) bool { return f != name })
+func without(list []string, item string) []string {
+	return cluster.Filter(list, func(s string) bool { return s != item })
 }
 
 // ReleaseAll unbinds the machines of a tenant whose cluster is destroyed or kept, deletes its node
@@ -181,7 +195,8 @@ func (r *Remover) ReleaseAll(ctx context.Context, t *cloud.Tenant) error {
 	return cluster.Update(ctx, r.Store, t, func(tx store.Tx, current *cluster.Snapshot) error {
 		for _, m := range current.Machines {
 			if cloud.KeepsCluster(current.Tenant) {
-				// It is still in use, so it must not return to the pool. unbind deletes such objects.
+				// The machine is still in use, so it must not return to the pool. With this annotation,
+				// unbind deletes its object instead.
 				m.Annotations = labels.Merge(m.Annotations, labels.Set{cluster.AnnotationOrigin: cluster.OriginConfig})
 			}
 			if err := unbind(tx, m); err != nil {

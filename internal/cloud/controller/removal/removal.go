@@ -50,7 +50,11 @@ func (r *Remover) Prepare(ctx context.Context, s *cluster.Snapshot) (blockers Bl
 	g.SetLimit(maxConcurrent)
 	for i, entry := range entries {
 		g.Go(panics.Guard(func() error {
-			if waits[i] = r.prepare(ctx, s, entry); waits[i] == nil && !entry.Destroyable && !r.deleteNode(ctx, s, entry.Node) {
+			waits[i] = r.prepare(ctx, s, entry)
+			if waits[i] != nil || entry.Destroyable {
+				return nil
+			}
+			if !r.deleteNode(ctx, s, entry.Node) {
 				stale[i] = entry.Node
 			}
 			return nil
@@ -123,7 +127,7 @@ func (r *Remover) prepare(ctx context.Context, s *cluster.Snapshot, entry cluste
 func (r *Remover) prepareMember(ctx context.Context, s *cluster.Snapshot, entry cluster.Removal, m *cloud.Machine, peers []*cloud.Machine) error {
 	offline := cluster.Disconnected(m) || cluster.Forced(m)
 	wipe := needsReset(s, m) && (!offline || !cluster.Provisioned(m))
-	// A machine that is no longer listed may be running at the address that is listed instead.
+	// If the node group's addresses were edited, the machine may still be running at its new one.
 	mayHaveMoved := offline && entry.Reason == cluster.RemovalAddressChanged && !entry.Committed && s.InState(m)
 	if wipe && (s.Departed(m) || mayHaveMoved) {
 		return r.unreachable(m, entry)
@@ -151,7 +155,9 @@ func (r *Remover) prepareMember(ctx context.Context, s *cluster.Snapshot, entry 
 	// A machine that disconnected during its removal is probably rebooting after the reset.
 	dead := wipe && offline && (!entry.Committed || time.Since(*m.Status.DisconnectedAt) >= r.Timing.UnreachableAfter)
 	err := r.update(ctx, s.Tenant, m, func(_ *cluster.Snapshot, e *cluster.Removal) error {
-		e.HoldsLock, e.Committed, e.LeftEtcd = !dead, true, true
+		e.HoldsLock = !dead
+		e.Committed = true
+		e.LeftEtcd = true
 		return nil
 	})
 	switch {
@@ -192,13 +198,16 @@ func (r *Remover) removeMember(ctx context.Context, t *cloud.Tenant, m *cloud.Ma
 // etcdIsForming reports whether etcd may have members that have not been observed yet. Wiping one of
 // them without removing it could cost the new cluster its quorum for good.
 func etcdIsForming(s *cluster.Snapshot) bool {
+	if s.Bootstrap.Done || cloud.DiscardsEtcd(s.Restore) {
+		return false
+	}
 	first := s.At(s.Bootstrap.Slot)
-	return !s.Bootstrap.Done && !cloud.DiscardsEtcd(s.Restore) &&
-		first != nil && s.Retained(first) && first.Status.Connected && first.Status.Role == cloudv1.RoleControlPlane
+	return first != nil && s.Retained(first) && first.Status.Connected && first.Status.Role == cloudv1.RoleControlPlane
 }
 
-// discarded reports whether a restore lets m be removed without regard for etcd. Until it starts
-// wiping, a restore can end without loss, so that applies only if the data of m is lost already.
+// discarded reports whether a restore allows m to be removed without the quorum rule. While the
+// restore is still preparing, it can be canceled with all data intact. In that phase, only a machine
+// whose data is already lost is exempt.
 func discarded(s *cluster.Snapshot, m *cloud.Machine) bool {
 	return cloud.DiscardsEtcd(s.Restore) && (s.Restore.Status.Phase != cloudv1.RestorePreparing || cluster.Forced(m) || m.Status.Maintenance)
 }

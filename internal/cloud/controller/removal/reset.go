@@ -23,8 +23,8 @@ var (
 // from a control-plane machine at every boot, so without one it could never be reset after a reboot.
 func needsTrustd(s *cluster.Snapshot) func(*cloud.Machine) bool {
 	return func(m *cloud.Machine) bool {
-		entry := s.Removals.Of(cluster.Slot(m))
-		wiped := entry != nil && entry.Destroyable || m.Status.Connected && m.Status.Maintenance
+		inMaintenance := m.Status.Connected && m.Status.Maintenance
+		wiped := inMaintenance || s.Removals.Destroyable(cluster.Slot(m))
 		return !cluster.IsControlPlane(m) && !cluster.Provisioned(m) && needsReset(s, m) && !wiped
 	}
 }
@@ -94,7 +94,7 @@ func (r *Remover) reset(ctx context.Context, m *cloud.Machine, graceful bool) er
 	case errors.Is(err, store.ErrNotFound):
 		return nil // A tenant without secrets cannot have configured a machine.
 	case errors.Is(err, machineapi.ErrUnauthorized):
-		// Another cluster's machine at this address says nothing about m, so that is an error too.
+		// Either m has been reset, or a machine of another cluster now has its address.
 		if err = r.confirmMaintenance(ctx, m); err == nil || errors.Is(err, errResetting) {
 			return err
 		}

@@ -55,7 +55,7 @@ func (c *Reconciler) Reconcile(ctx context.Context, name string) (reconcile.Resu
 	if err != nil && !errors.Is(err, store.ErrNotFound) {
 		return reconcile.Result{}, err
 	}
-	if errors.Is(err, store.ErrNotFound) || !m.Spec.Restart.Pending() || !cloud.Assigned(m) || m.Deleting() && !m.Spec.Restart.InProgress() {
+	if errors.Is(err, store.ErrNotFound) || !wantsRestart(m) {
 		c.sent.Delete(name)
 		return reconcile.Result{}, nil
 	}
@@ -67,16 +67,26 @@ func (c *Reconciler) Reconcile(ctx context.Context, name string) (reconcile.Resu
 		next.Message = access.Cause(err)
 	}
 	if cause := timedOut(m, next, time.Now(), c.Timeout); cause != "" {
-		next.FailedAt, next.Message = timestamp(), cause
+		next.FailedAt = timestamp()
+		next.Message = cause
 		c.sent.Delete(name)
 		c.Logger.Warn("restart failed", "machine", name, "tenant", m.Labels[cloudv1.LabelTenant], "cause", cause)
 	}
 	return reconcile.Result{After: pollInterval}, c.record(ctx, m, next)
 }
 
+// wantsRestart reports whether m has a restart to start or finish. A deleted machine only finishes one.
+func wantsRestart(m *cloud.Machine) bool {
+	if !m.Spec.Restart.Pending() || !cloud.Assigned(m) {
+		return false
+	}
+	return !m.Deleting() || m.Spec.Restart.InProgress()
+}
+
 // step performs the next action and returns the updated restart. An error means it has to wait.
 func (c *Reconciler) step(ctx context.Context, m *cloud.Machine) (cloudv1.Restart, error) {
-	r, tenant := *m.Spec.Restart, m.Labels[cloudv1.LabelTenant]
+	r := *m.Spec.Restart
+	tenant := m.Labels[cloudv1.LabelTenant]
 	r.Message = ""
 	client, err := c.Access.Client(ctx, m)
 	if err != nil {
@@ -99,7 +109,8 @@ func (c *Reconciler) step(ctx context.Context, m *cloud.Machine) (cloudv1.Restar
 	case actionReboot:
 		if r.StartedAt == nil {
 			started := r
-			started.BootID, started.StartedAt = boot.ID, timestamp()
+			started.BootID = boot.ID
+			started.StartedAt = timestamp()
 			if err := c.start(ctx, m, started, boot.Ready); err != nil {
 				return r, err
 			}
@@ -162,7 +173,8 @@ func (c *Reconciler) start(ctx context.Context, m *cloud.Machine, r cloudv1.Rest
 	if err != nil {
 		return err
 	}
-	if m = s.Machine(m.Name); m == nil || m.Spec.Restart == nil || m.Spec.Restart.ID != r.ID {
+	m = s.Machine(m.Name)
+	if m == nil || m.Spec.Restart == nil || m.Spec.Restart.ID != r.ID {
 		return errors.New("the machine was modified concurrently")
 	}
 	if blocker := disruption.RestartBlocker(s, m); blocker != "" {
@@ -174,7 +186,7 @@ func (c *Reconciler) start(ctx context.Context, m *cloud.Machine, r cloudv1.Rest
 			return errors.New(blocker)
 		}
 	}
-	// This passes only if the drain had finished in s, and so before etcd was queried.
+	// Await uses s, which predates the etcd query. If it succeeds, quorum was checked after the drain.
 	if err := drain.Await(ctx, c.Store, s, m); err != nil {
 		return err
 	}

@@ -63,7 +63,8 @@ func decide(members []*member, last cloudv1.EtcdRecovery, now time.Time, timeout
 	case len(problems) > 0:
 		return decision{wait: "waiting for every control-plane machine: " + cluster.Summarize(problems)}
 	case len(d.wipe) == 0:
-		// A machine that has accepted a request may still act on it, so it is asked again.
+		// Prefer the machine of the last attempt. It may still act on that request, so choosing
+		// another could create two clusters.
 		d.recover = members[max(0, slices.IndexFunc(members, func(m *member) bool { return m.machine.Name == last.Machine }))]
 	}
 	return d
@@ -72,6 +73,7 @@ func decide(members []*member, last cloudv1.EtcdRecovery, now time.Time, timeout
 // mayHoldData reports whether m may have been configured, and its removal is not complete.
 func mayHoldData(s *cluster.Snapshot, m *cloud.Machine) bool {
 	slot := cluster.Slot(m)
-	removal := s.Removals.Of(slot)
-	return (s.InState(m) || slices.Contains(s.Apply.Touched, slot)) && !cluster.Forced(m) && !s.Departed(m) && (removal == nil || !removal.Destroyable)
+	mayBeConfigured := s.InState(m) || slices.Contains(s.Apply.Touched, slot)
+	removed := cluster.Forced(m) || s.Departed(m) || s.Removals.Destroyable(slot)
+	return mayBeConfigured && !removed
 }

@@ -10,7 +10,6 @@
 package restore
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -80,7 +79,7 @@ func Sources() []reconcile.Source {
 func (r *Reconciler) Reconcile(ctx context.Context, tenant string) (reconcile.Result, error) {
 	s, err := cluster.Load(ctx, r.Store, tenant)
 	switch {
-	case errors.Is(err, store.ErrNotFound) || err == nil && s.Tenant.Deleting():
+	case errors.Is(err, store.ErrNotFound), err == nil && s.Tenant.Deleting():
 		return reconcile.Result{}, r.deleteAll(ctx, tenant)
 	case err != nil || s.Restore == nil:
 		return reconcile.Result{}, err
@@ -110,7 +109,11 @@ func (r *Reconciler) Reconcile(ctx context.Context, tenant string) (reconcile.Re
 
 func (r *Reconciler) deleteAll(ctx context.Context, tenant string) error {
 	return r.Store.Update(ctx, func(tx store.Tx) error {
-		if t, err := cloud.Tenants.Get(tx, tenant); !errors.Is(err, store.ErrNotFound) && (err != nil || !t.Deleting()) {
+		t, err := cloud.Tenants.Get(tx, tenant)
+		if err == nil && !t.Deleting() {
+			return nil // A new tenant has taken the name.
+		}
+		if err != nil && !errors.Is(err, store.ErrNotFound) {
 			return err
 		}
 		list, _, err := cloud.EtcdRestores.List(tx, store.Query{Prefix: cloud.SubName(tenant, "")})
@@ -135,7 +138,8 @@ func (r *Reconciler) step(ctx context.Context, s *cluster.Snapshot) error {
 	}
 	// Machines that were thought lost may have returned since the request.
 	etcd := disruption.QueryEtcd(ctx, r.Access, s.ControlPlane())
-	if untouched := phase == cloudv1.RestoreVerifying || phase == cloudv1.RestorePreparing; untouched && !s.Restore.Spec.Force && len(etcd.Healthy()) > 0 {
+	untouched := phase == cloudv1.RestoreVerifying || phase == cloudv1.RestorePreparing
+	if untouched && !s.Restore.Spec.Force && len(etcd.Healthy()) > 0 {
 		return r.report(ctx, s, cloudv1.RestoreFailed, "etcd has quorum again, so nothing was wiped; to restore anyway, use --force")
 	}
 	if phase == cloudv1.RestoreVerifying {
@@ -175,14 +179,15 @@ func (r *Reconciler) observe(ctx context.Context, s *cluster.Snapshot, etcd disr
 	wiping := s.Restore.Status.Phase == cloudv1.RestoreWiping
 	forEach(members, func(o *member) {
 		switch m := o.machine; {
-		case cluster.Installing(m) || m.Status.Connected && m.Status.Maintenance:
+		case cluster.Installing(m), m.Status.Connected && m.Status.Maintenance:
 			o.problem = "is being installed"
 		case cluster.Disconnected(m) && wiping && time.Since(*m.Status.DisconnectedAt) < r.Timing.MachineTimeout:
 			o.problem = "is rebooting"
 		case cluster.Disconnected(m):
 			o.problem = "is unreachable; " + cluster.ForceRemedy(m)
 		case !s.Retained(m) && s.Restore.Status.Phase == cloudv1.RestorePreparing:
-			o.Data = true // Its removal may be waiting for a quorum, which it needs until wiping starts.
+			// Do not wait for the removal, because it needs a quorum until wiping starts.
+			o.Data = true
 		case !s.Retained(m):
 			o.problem = "is being removed"
 		default:
@@ -215,7 +220,8 @@ func forEach[T any](items []T, f func(T)) {
 
 func (r *Reconciler) wipe(ctx context.Context, s *cluster.Snapshot, machines []*cloud.Machine) error {
 	if s.Restore.Status.Phase == cloudv1.RestorePreparing {
-		// The wait for the machines may have been long, and so may this verification.
+		// The wait for the machines may have been long, so verify the snapshot again. That is slow
+		// too, so check afterward that etcd has not regained quorum.
 		if err := r.verify(ctx, s); err != nil {
 			return err
 		}
@@ -301,7 +307,7 @@ func (r *Reconciler) read(ctx context.Context, s *cluster.Snapshot, verb string,
 	})
 }
 
-// report stores a message and, unless it is empty, a phase.
+// report stores the message and phase of the restore. An empty phase keeps the current one.
 func (r *Reconciler) report(ctx context.Context, s *cluster.Snapshot, phase cloudv1.RestorePhase, message string) error {
 	return r.update(ctx, s, phase, message, func(store.Tx, *cluster.Snapshot) error { return nil })
 }
@@ -339,12 +345,18 @@ func rewind(tx store.Tx, s *cluster.Snapshot) error {
 			}
 		}
 	}
-	// The tenant is not ready until its controller, which can miss a short restore, has made a pass.
+	// Keep the tenant from being Ready until its controller has run again. The controller might
+	// otherwise never notice a short restore.
 	s.Tenant.Status.ObservedInputs = ""
 	return cloud.Tenants.Update(tx, s.Tenant)
 }
 
-func (r *Reconciler) update(ctx context.Context, s *cluster.Snapshot, phase cloudv1.RestorePhase, message string, f func(store.Tx, *cluster.Snapshot) error) error {
+// update calls f and then stores the phase and message, in one transaction. It returns errCanceled if
+// the restore is no longer active.
+func (r *Reconciler) update(
+	ctx context.Context, s *cluster.Snapshot, phase cloudv1.RestorePhase, message string,
+	f func(store.Tx, *cluster.Snapshot) error,
+) error {
 	return cluster.Update(ctx, r.Store, s.Tenant, func(tx store.Tx, current *cluster.Snapshot) error {
 		if current.Restore == nil || current.Restore.UID != s.Restore.UID || current.Tenant.Deleting() {
 			return errCanceled
@@ -356,8 +368,14 @@ func (r *Reconciler) update(ctx context.Context, s *cluster.Snapshot, phase clou
 		if phase != "" {
 			status.Phase = phase
 		}
-		reason := map[cloudv1.RestorePhase]string{cloudv1.RestoreDone: "Restored", cloudv1.RestoreFailed: "Failed"}[phase]
-		cloud.SetProgress(&status.Readiness, phase == cloudv1.RestoreDone, phase == cloudv1.RestoreFailed, cmp.Or(reason, "Restoring"), message)
+		reason := "Restoring"
+		switch phase {
+		case cloudv1.RestoreDone:
+			reason = "Restored"
+		case cloudv1.RestoreFailed:
+			reason = "Failed"
+		}
+		cloud.SetProgress(&status.Readiness, phase == cloudv1.RestoreDone, phase == cloudv1.RestoreFailed, reason, message)
 		return cloud.EtcdRestores.Update(tx, current.Restore)
 	})
 }

@@ -37,7 +37,7 @@ func (r *state) decide() decision {
 		case n.step == nil:
 		case n.draining():
 			switch {
-			case n.needsStep() && n.reachable && !r.obstructed(n):
+			case n.needsStep() && n.reachable && !r.obstructed(n): // Keep draining.
 			case n.step.Serving && !n.serving:
 				// The step may have replaced a failed one, so dropping it would resume the rollout.
 				d.failed[n] = "drain was interrupted, and the API server is not ready"
@@ -72,7 +72,8 @@ func (r *state) obstructed(n *node) bool {
 
 // completed reports whether n has its step's change, is healthy, and has had time to settle.
 func (r *state) completed(n *node) bool {
-	if !n.healthy || n.needsStep() || n.step.Reboots && !n.rebooted() {
+	awaitsReboot := n.step.Reboots && !n.rebooted()
+	if !n.healthy || n.needsStep() || awaitsReboot {
 		return false
 	}
 	sent := n.step.Sent
@@ -121,7 +122,8 @@ func (r *state) eligible(n *node) bool {
 func (r *state) decideControlPlane() (d decision, pending bool) {
 	nodes := cluster.Filter(r.nodes, func(n *node) bool { return n.controlPlane })
 	if active := cluster.Find(nodes, func(n *node) bool { return n.step != nil }); active != nil {
-		nodes, pending = []*node{active}, true
+		nodes = []*node{active}
+		pending = true
 	}
 	oldAPIServers := slices.ContainsFunc(nodes, func(n *node) bool { return n.needs.kubernetes && n.needs.kind != changeConfig })
 	candidates := cluster.Filter(nodes, r.eligible)
@@ -163,7 +165,7 @@ func (r *state) decideWorkers() (d decision) {
 		switch {
 		case oldControlPlane && n.needs.kubernetes:
 			d.blocker = cmp.Or(d.blocker, "workers are waiting for the control plane's Kubernetes upgrade")
-		case halted && n.step == nil:
+		case halted && n.step == nil: // Only steps that have begun may continue.
 		case n.unavailable():
 			d.start = append(d.start, n)
 		case unavailable[n.group] >= max(1, r.maxUnavailable[n.group]):

@@ -8,14 +8,14 @@ import (
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 )
 
-// planDrains determines which of the nodes that are about to start must be drained first. A drain
-// counts as finished only if it was in s, which is older than the etcd health that admitted the node.
+// planDrains determines which of the nodes that are about to start must be drained first. It reads
+// the drains from s, which predates the etcd query, so quorum is always checked again after a drain.
 func (u *Updater) planDrains(ctx context.Context, s *cluster.Snapshot, nodes []*node) {
 	forEach(nodes, func(_ int, n *node) {
 		switch {
 		case !drain.Applies(s, n.machine):
 		case n.step.Active() && !drain.Pending(s, n.machine):
-			// Without a step, a finished drain may be about to be released.
+			// The drain has finished, and the active step keeps the Node from being uncordoned.
 		case n.draining() || n.needs.kind == changeTalos:
 			n.drains = true
 		default:

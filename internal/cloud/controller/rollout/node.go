@@ -88,20 +88,23 @@ type node struct {
 	reachable, healthy bool
 	problem            string // why it is unhealthy
 	serving            bool   // its own API server is ready
-	force              bool   // Talos would refuse an upgrade for the sake of etcd's quorum
+	force              bool   // an upgrade must skip Talos's own check of etcd
 	bootID             string
 
 	needs   change
 	step    *cluster.Step // the change in progress, or nil
 	blocker string        // from disruption.Blocker
 	drains  bool          // its next change has to wait for a drain
-	planErr error         // why it is unknown whether that change reboots
+	planErr error         // from asking the machine whether that change needs a reboot
 }
 
 // pending reports whether the rollout has anything to do or to wait for on n.
 func (n *node) pending() bool {
 	status := n.machine.Status
-	return n.step != nil || status.Stage == cloudv1.StageUpdating || n.reachable && (n.needs.kind != "" || status.ConfigDigest == "")
+	if n.step != nil || status.Stage == cloudv1.StageUpdating {
+		return true
+	}
+	return n.reachable && (n.needs.kind != "" || status.ConfigDigest == "")
 }
 
 // needsStep reports whether n still needs the change that its step was started for.
@@ -121,4 +124,9 @@ func (n *node) rebooted() bool { return n.bootID != "" && n.bootID != n.step.Boo
 
 // unavailable reports whether a worker counts against maxUnavailable. One that is unreachable for
 // unrelated reasons does not, because it could block the rollout forever.
-func (n *node) unavailable() bool { return n.step != nil || n.reachable && !n.healthy }
+func (n *node) unavailable() bool {
+	if n.step != nil {
+		return true
+	}
+	return n.reachable && !n.healthy
+}

@@ -32,16 +32,21 @@ func upToDate(after time.Duration) Progress { return Progress{Result: updating("
 
 // progress describes the rollout once d has been carried out.
 func (r *state) progress(d decision) Progress {
-	p, reason := Progress{Outdated: map[string]bool{}}, "Configuring"
+	p := Progress{Outdated: map[string]bool{}}
+	reason := "Configuring"
 	var active, failed, unreachable []string
 	for _, n := range r.nodes {
-		inStep, starts := n.step != nil && !slices.Contains(d.done, n), slices.Contains(d.start, n)
+		inStep := n.step != nil && !slices.Contains(d.done, n)
+		starts := slices.Contains(d.start, n)
 		if n.needs.kind == "" && !inStep && n.machine.Status.ConfigDigest != "" {
 			continue
 		}
 		p.Outdated[n.slot] = true
-		// Between two API servers, a machine that joined would have a newer kubelet than the rest.
-		p.ControlPlaneBusy = p.ControlPlaneBusy || len(d.done) > 0 && n.controlPlane && n.needs.kubernetes
+		// Stay busy between the steps of a Kubernetes upgrade. A machine that joined now would have a
+		// newer kubelet than the remaining API servers.
+		if len(d.done) > 0 && n.controlPlane && n.needs.kubernetes {
+			p.ControlPlaneBusy = true
+		}
 		if n.needs.isUpgrade() {
 			reason = "Upgrading"
 		}
@@ -49,7 +54,8 @@ func (r *state) progress(d decision) Progress {
 		case d.failed[n] != "", inStep && n.failed() && !starts:
 			failed = append(failed, name+": "+cmp.Or(d.failed[n], n.step.Error))
 		case starts, inStep:
-			if name += n.needs.describeTarget(); n.drains {
+			name += n.needs.describeTarget()
+			if n.drains {
 				name += " after draining it: " + drain.Describe(n.machine)
 			} else if inStep && !n.healthy && n.problem != "" {
 				name += ", which is not ready: " + n.problem

@@ -87,7 +87,8 @@ func (u *Updater) newState(s *cluster.Snapshot, machines []*cloud.Machine, desir
 		r.maxUnavailable[cluster.GroupName(g)] = g.Spec.MaxUnavailable
 	}
 	for _, m := range machines {
-		status, group := m.Status, cluster.GroupOf(m)
+		status := m.Status
+		group := cluster.GroupOf(m)
 		n := &node{
 			machine: m, slot: cluster.Slot(m), group: group, controlPlane: cluster.IsControlPlane(m), desired: desired[group].WithInstall(m),
 			reachable: status.Connected, healthy: status.Connected && status.Ready && status.Stage == cloudv1.StageReady,
@@ -109,22 +110,26 @@ func (u *Updater) newState(s *cluster.Snapshot, machines []*cloud.Machine, desir
 // inspect refreshes the nodes that the next decision depends on: those with a step in progress, and
 // the entire control plane when its next machine is to be chosen.
 func (u *Updater) inspect(ctx context.Context, s *cluster.Snapshot, r *state) {
-	controlPlane := slices.ContainsFunc(r.nodes, func(n *node) bool {
+	controlPlanePending := slices.ContainsFunc(r.nodes, func(n *node) bool {
 		return n.controlPlane && (n.step != nil || n.needs.kind != "")
 	})
 	active := cluster.Find(r.nodes, func(n *node) bool { return n.controlPlane && n.step != nil })
+	choosingNext := controlPlanePending && active == nil
 	forEach(r.nodes, func(_ int, n *node) {
-		if n.reachable && (n.step != nil || n.controlPlane && controlPlane && active == nil) {
+		isCandidate := choosingNext && n.controlPlane
+		if n.reachable && (n.step != nil || isCandidate) {
 			u.observe(ctx, s, n)
 		}
 	})
-	if !controlPlane || active != nil && !r.eligible(active) {
+	awaitsActive := active != nil && !r.eligible(active)
+	if !controlPlanePending || awaitsActive {
 		return
 	}
 	r.etcd = disruption.QueryEtcd(ctx, u.Access, s.ControlPlane())
 	voters, healthy := r.etcd.Voters()
 	for _, n := range r.nodes {
-		// The quorum rule decides instead, so that an unhealthy member, or one of two, can be upgraded.
+		// Talos refuses to upgrade while a member is unhealthy, or if there are exactly two. Skip its
+		// check in those cases, and rely on the quorum rule.
 		n.force = n.controlPlane && (healthy < voters || len(r.etcd.Members) == 2)
 	}
 }
@@ -139,7 +144,9 @@ func (u *Updater) observe(ctx context.Context, s *cluster.Snapshot, n *node) {
 		return err
 	})
 	if err != nil {
-		n.reachable, n.healthy, n.problem = false, false, access.Cause(err)
+		n.reachable = false
+		n.healthy = false
+		n.problem = access.Cause(err)
 		return
 	}
 	if cluster.CNIMissing(s.Tenant) {
@@ -197,7 +204,9 @@ func (u *Updater) sendAll(ctx context.Context, t *cloud.Tenant, nodes []*node) e
 			switch step, resp := steps.Rollout.StepOf(n.machine.Name), responses[i]; {
 			case step == nil:
 			case resp.err == nil:
-				step.Sent, step.Reboots, step.Settle = time.Now().UTC(), resp.reboots, resp.settle
+				step.Sent = time.Now().UTC()
+				step.Reboots = resp.reboots
+				step.Settle = resp.settle
 			case errors.Is(resp.err, machineapi.ErrUnreachable):
 				// The request may or may not have arrived. The next observation will show.
 			default:

@@ -39,9 +39,15 @@ func (u *Updater) record(ctx context.Context, s *cluster.Snapshot, r *state, d d
 		for n, cause := range d.failed {
 			steps.fail(n, cause)
 		}
-		// If the change was reverted in the meantime, the machines may already be reported Ready.
-		current := steps.Inputs() == s.Inputs()
-		started = cluster.Filter(d.start, func(n *node) bool { return current && steps.start(n, r.now) })
+		started = nil
+		if steps.Inputs() != s.Inputs() {
+			return // The change may have been reverted, and the machines already reported as Ready.
+		}
+		for _, n := range d.start {
+			if steps.start(n, r.now) {
+				started = append(started, n)
+			}
+		}
 	})
 	return started, err
 }
@@ -83,11 +89,12 @@ func (w *stepWriter) start(n *node, now time.Time) bool {
 		return false
 	}
 	step := cluster.Step{Slot: n.slot, Machine: m.Name, Kind: n.needs.kind, Target: n.needs.target, Since: now.UTC(), BootID: n.bootID, Serving: n.serving}
-	if step.Draining = n.drains; step.Draining {
+	step.Draining = n.drains
+	if step.Draining {
 		drain.Begin(m, now)
 		w.modified = append(w.modified, m)
 		if n.draining() {
-			step.Since = n.step.Since // Waiting causes no writes.
+			step.Since = n.step.Since // Keep the step unchanged while it waits.
 		}
 	}
 	if old := w.Rollout.StepOf(m.Name); old == nil {
@@ -96,14 +103,19 @@ func (w *stepWriter) start(n *node, now time.Time) bool {
 		if old.Kind == step.Kind && old.Target == step.Target {
 			step.Failures = old.Failures
 		}
-		// An edit after a failed patch ends the wait for the API server, which may have moved on purpose.
+		// Keep waiting for the API server, unless the user has edited a patch that failed. That patch
+		// may have moved the API server to another port on purpose.
 		corrected := old.Error != "" && old.Kind == changeConfig && step.Kind == changeConfig && old.Target != step.Target
-		step.Serving = step.Serving || old.Serving && !corrected
+		if old.Serving && !corrected {
+			step.Serving = true
+		}
 		*old = step
 	}
 	if n.needs.isUpgrade() && !n.drains {
 		s := w.status(n)
-		s.Stage, s.Ready, s.LastError = cloudv1.StageUpdating, false, ""
+		s.Stage = cloudv1.StageUpdating
+		s.Ready = false
+		s.LastError = ""
 		if talos.Older(s.RequestedTalos, n.desired.TalosVersion) {
 			s.RequestedTalos = n.desired.TalosVersion // Reverting the spec then requests a downgrade.
 		}
@@ -115,7 +127,9 @@ func (w *stepWriter) finish(n *node) {
 	w.Rollout.Steps = slices.DeleteFunc(w.Rollout.Steps, func(s cluster.Step) bool { return s.Machine == n.machine.Name })
 	s := w.status(n)
 	if s.Stage == cloudv1.StageUpdating {
-		s.Stage, s.Ready, s.LastError = cloudv1.StageConfiguring, n.healthy, ""
+		s.Stage = cloudv1.StageConfiguring
+		s.Ready = n.healthy
+		s.LastError = ""
 	}
 	if n.healthy && s.Stage == cloudv1.StageConfiguring {
 		s.Stage = cloudv1.StageReady
@@ -127,7 +141,8 @@ func (w *stepWriter) fail(n *node, cause string) {
 	if step == nil {
 		return
 	}
-	step.Error, step.Failures = cause, step.Failures+1
+	step.Error = cause
+	step.Failures++
 	step.RetryAt = time.Now().UTC().Add(retry.Delay(step.Failures, w.retry, maxRetryDelay))
 	if s := w.status(n); s.Stage == cloudv1.StageUpdating {
 		s.LastError = cause

@@ -36,7 +36,8 @@ func nextScheduled(t *cloud.Tenant, list []*cloud.EtcdSnapshot, now time.Time) (
 }
 
 // expired returns the snapshots to delete. An automatic snapshot expires only once enough newer
-// ones with its trigger are ready, so failures never displace a good one. t is nil if it is gone.
+// ones with its trigger are ready, so failures never displace a good one. t is nil if the tenant
+// no longer exists.
 func expired(t *cloud.Tenant, list []*cloud.EtcdSnapshot, restore *cloud.EtcdRestore) []*cloud.EtcdSnapshot {
 	ready := map[cloudv1.SnapshotTrigger]int{}
 	return cluster.Filter(list, func(s *cloud.EtcdSnapshot) bool {
@@ -56,8 +57,9 @@ func expired(t *cloud.Tenant, list []*cloud.EtcdSnapshot, restore *cloud.EtcdRes
 		}
 		// An attempt that has failed is abandoned if the policy no longer asks for it.
 		policy := t.Spec.EtcdSnapshots
-		return readyCondition(s).Reason == reasonRetrying &&
-			(trigger == cloudv1.TriggerScheduled && policy.Interval == "" || trigger == cloudv1.TriggerUpgrade && policy.SkipBeforeUpgrade)
+		scheduleDisabled := trigger == cloudv1.TriggerScheduled && policy.Interval == ""
+		upgradeSkips := trigger == cloudv1.TriggerUpgrade && policy.SkipBeforeUpgrade
+		return readyCondition(s).Reason == reasonRetrying && (scheduleDisabled || upgradeSkips)
 	})
 }
 
@@ -83,8 +85,8 @@ func request(tx store.Tx, t *cloud.Tenant, trigger cloudv1.SnapshotTrigger, upgr
 	return s, cloud.EtcdSnapshots.Create(tx, s)
 }
 
-// BeforeUpgrade requests a snapshot for the upgrade to the described versions, unless the last one
-// before an upgrade was for the same. It returns why the upgrade must wait, or "".
+// BeforeUpgrade requests a snapshot for the upgrade to the described versions, unless the newest
+// upgrade snapshot is already for those versions. It returns why the upgrade must wait, or "".
 func BeforeUpgrade(ctx context.Context, db store.Store, s *cluster.Snapshot, versions string) (string, error) {
 	if !s.Bootstrap.Done || s.Tenant.Spec.EtcdSnapshots.SkipBeforeUpgrade {
 		return "", nil
@@ -92,8 +94,12 @@ func BeforeUpgrade(ctx context.Context, db store.Store, s *cluster.Snapshot, ver
 	var last *cloud.EtcdSnapshot
 	err := db.Update(ctx, func(tx store.Tx) error {
 		list, err := cloud.ListEtcdSnapshots(tx, s.Tenant.Name)
-		switch last = newest(s.Tenant, list, cloudv1.TriggerUpgrade); {
-		case err != nil || last != nil && last.Status.Upgrade == versions:
+		if err != nil {
+			return err
+		}
+		last = newest(s.Tenant, list, cloudv1.TriggerUpgrade)
+		switch {
+		case last != nil && last.Status.Upgrade == versions: // Already requested.
 		case last != nil && last.Status.Phase == cloudv1.SnapshotPending:
 			last.Status.Upgrade = versions
 			err = cloud.EtcdSnapshots.Update(tx, last)

@@ -35,7 +35,8 @@ import (
 const (
 	// manualTimeout is how long a manual snapshot is retried. Automatic ones are retried indefinitely.
 	manualTimeout          = time.Minute
-	firstRetry, maxRetry   = 2 * time.Second, time.Minute
+	firstRetry             = 2 * time.Second
+	maxRetry               = time.Minute
 	reasonRetrying         = "Retrying"
 	blobOperationTimeout   = 30 * time.Second
 	unreadableStoreRecheck = time.Minute
@@ -76,8 +77,9 @@ func Sources() []reconcile.Source {
 	}
 }
 
-// Reconcile advances the snapshots of one tenant. Each write wakes it again. It outlives the tenant,
-// so that an unavailable blob store does not block the tenant's deletion.
+// Reconcile advances the snapshots of one tenant. Each write wakes it again. It also deletes the
+// snapshots of tenants that no longer exist, so that deleting a tenant never waits for the blob
+// store.
 func (r *Reconciler) Reconcile(ctx context.Context, tenant string) (reconcile.Result, error) {
 	var (
 		t       *cloud.Tenant
@@ -246,7 +248,8 @@ func fail(s *cloud.EtcdSnapshot, message string) {
 func (r *Reconciler) update(ctx context.Context, s *cloud.EtcdSnapshot, change func(*cloud.EtcdSnapshot)) error {
 	return r.Store.Update(ctx, func(tx store.Tx) error {
 		current, err := cloud.EtcdSnapshots.Get(tx, s.Name)
-		if errors.Is(err, store.ErrNotFound) || err == nil && (current.UID != s.UID || current.Deleting() != s.Deleting()) {
+		deletedSince := err == nil && (current.UID != s.UID || current.Deleting() != s.Deleting())
+		if deletedSince || errors.Is(err, store.ErrNotFound) {
 			return errDeleted
 		}
 		if err != nil {
@@ -291,7 +294,9 @@ func (r *Reconciler) take(ctx context.Context, s *cloud.EtcdSnapshot) error {
 			fail(s, err.Error())
 			return
 		}
-		s.Status.Phase, s.Status.Size, s.Status.SHA256 = cloudv1.SnapshotReady, size, hex.EncodeToString(digest.Sum(nil))
+		s.Status.Phase = cloudv1.SnapshotReady
+		s.Status.Size = size
+		s.Status.SHA256 = hex.EncodeToString(digest.Sum(nil))
 		cloud.SetProgress(&s.Status.Readiness, true, false, "Ready", "")
 	})
 }
@@ -299,7 +304,7 @@ func (r *Reconciler) take(ctx context.Context, s *cloud.EtcdSnapshot) error {
 func (r *Reconciler) transfer(ctx context.Context, s *cloud.EtcdSnapshot, verb string, f func(context.Context, io.Writer) error) error {
 	return etcdarchive.Transfer(ctx, func(bytes int64) error {
 		return r.update(ctx, s, func(s *cloud.EtcdSnapshot) {
-			if bytes > 0 { // Otherwise the last failure is more useful.
+			if bytes > 0 { // Until data flows, keep showing the last failure.
 				cloud.SetProgress(&s.Status.Readiness, false, false, "Transferring", fmt.Sprintf("%s %d MiB", verb, bytes>>20))
 			}
 		})
@@ -322,10 +327,11 @@ func (r *Reconciler) capture(ctx context.Context, s *cloud.EtcdSnapshot) error {
 	if len(healthy) == 0 {
 		return errors.New("etcd has no healthy member")
 	}
-	// Retries take turns, because a member can be healthy and still fail to send a snapshot.
+	// Each retry uses the next member, because one can be healthy and still fail to send a snapshot.
 	entry, _ := r.retries.Load(s.UID)
 	b, _ := entry.(backoff)
-	m, started := healthy[b.failures%len(healthy)], time.Now().UTC()
+	m := healthy[b.failures%len(healthy)]
+	started := time.Now().UTC()
 	err = r.transfer(ctx, s, "stored", func(ctx context.Context, progress io.Writer) error {
 		return r.Access.Call(ctx, m, func(c *machineapi.Client) error {
 			data, err := c.EtcdSnapshot(ctx)
@@ -339,6 +345,8 @@ func (r *Reconciler) capture(ctx context.Context, s *cloud.EtcdSnapshot) error {
 		return err
 	}
 	return r.update(ctx, s, func(s *cloud.EtcdSnapshot) {
-		s.Status.TakenAt, s.Status.Machine, s.Status.KubernetesVersion = started, m.Name, m.Status.KubernetesVersion
+		s.Status.TakenAt = started
+		s.Status.Machine = m.Name
+		s.Status.KubernetesVersion = m.Status.KubernetesVersion
 	})
 }

@@ -17,7 +17,8 @@ func (c *Reconciler) lacksCNI(ctx context.Context, v view, target kubeprobe.Targ
 	missing := cluster.CNIMissing(v.Tenant)
 	g := v.Group(cluster.GroupOf(v.activeControlPlane()[0]))
 	unready := slices.ContainsFunc(v.Machines, func(m *cloud.Machine) bool { return m.Status.Connected && !m.Status.Ready })
-	if g == nil || !missing && !unready || v.Tenant.Spec.Plugins.CNI.Type == cloud.CNICilium {
+	suspected := missing || unready
+	if g == nil || !suspected || v.Tenant.Spec.Plugins.CNI.Type == cloud.CNICilium {
 		return false
 	}
 	desired, err := c.Access.Desired(ctx, v.Tenant, v.Patches, g)

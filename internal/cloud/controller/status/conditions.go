@@ -35,7 +35,8 @@ func (v *view) unreachableCondition(machines []*cloud.Machine) meta.Condition {
 // rebooting reports whether m was told to reboot and has not timed out yet. Firmware can take minutes.
 func (v *view) rebooting(m *cloud.Machine) bool {
 	step := v.Rollout.StepOf(m.Name)
-	return !v.Paused() && (m.Spec.Restart.InProgress() || step != nil && step.Reboots && step.Error == "" && v.InRollout(m))
+	updateReboots := step.Active() && step.Reboots && v.InRollout(m)
+	return !v.Paused() && (m.Spec.Restart.InProgress() || updateReboots)
 }
 
 // apiCondition reports an unready Kubernetes API, but not before a control-plane machine is healthy.
@@ -86,20 +87,25 @@ func (v *view) etcdCondition() meta.Condition {
 // expectedDown reports whether the named machine is being restarted, updated or removed, or has only
 // just disconnected.
 func (v *view) expectedDown(name string) bool {
-	m, step := v.Machine(name), v.Rollout.StepOf(name)
-	return m == nil || !active(m) || m.Spec.Restart.InProgress() || step.Active() && !m.Status.Maintenance ||
-		cluster.Disconnected(m) && !v.unreachable(m)
+	m := v.Machine(name)
+	if m == nil || !active(m) {
+		return true
+	}
+	updating := v.Rollout.StepOf(name).Active() && !m.Status.Maintenance
+	justDisconnected := cluster.Disconnected(m) && !v.unreachable(m)
+	return m.Spec.Restart.InProgress() || updating || justDisconnected
 }
 
-// etcdExpected reports whether etcd should be responding by now. Unhealthy machines excuse it only
-// briefly after an apply, because etcd may be the reason that they are unhealthy.
+// etcdExpected reports whether etcd should be responding by now. That is so once all control-plane
+// machines are healthy. If some are not, it is so after a grace period, because etcd may be the
+// reason that they are unhealthy.
 func (v *view) etcdExpected() bool {
 	machines := v.activeControlPlane()
 	applied := v.tenantCondition(cloudv1.ConditionApplied)
-	// A change that waits for etcd, or has failed, must not hide the reason.
+	// A change that has failed or is waiting for etcd keeps Applied False. etcd is still expected then.
 	stalled := v.Bootstrap.Done && v.Apply.Run == nil && !slices.ContainsFunc(machines, func(m *cloud.Machine) bool { return v.expectedDown(m.Name) })
-	settled := (applied.Status == meta.ConditionTrue || applied.Reason == cloudv1.ReasonRemovalBlocked || v.Paused() || stalled) &&
-		v.now.Sub(applied.LastTransitionTime) >= v.unreachableAfter
+	idle := applied.Status == meta.ConditionTrue || applied.Reason == cloudv1.ReasonRemovalBlocked || v.Paused() || stalled
+	settled := idle && v.now.Sub(applied.LastTransitionTime) >= v.unreachableAfter
 	return slices.ContainsFunc(machines, mayRunEtcd) && (settled || v.counts(machines).Healthy == len(machines))
 }
 

@@ -58,10 +58,13 @@ func (v *view) counts(machines []*cloud.Machine) cloudv1.MachineCounts {
 func (v *view) machineStatus(m *cloud.Machine) cloudv1.MachineStatus {
 	s := m.Status
 	s.ObservedGeneration = m.Generation
-	// The previous request stands until a downgrade, or any change in progress, has finished.
-	if d, known := v.desired[cluster.GroupOf(m)]; known && s.ConfigDigest != "" && v.Rollout.StepOf(m.Name) == nil &&
-		!talos.Older(d.For(m, s.TalosVersion).TalosVersion, s.TalosVersion) {
-		s.RequestedTalos = d.TalosVersion
+	// RequestedTalos keeps its value until a downgrade, or any change in progress, has finished.
+	desired, known := v.desired[cluster.GroupOf(m)]
+	if known && s.ConfigDigest != "" && v.Rollout.StepOf(m.Name) == nil {
+		downgrading := talos.Older(desired.For(m, s.TalosVersion).TalosVersion, s.TalosVersion)
+		if !downgrading {
+			s.RequestedTalos = desired.TalosVersion
+		}
 	}
 	if mayRunEtcd(m) {
 		s.EtcdMemberID = v.probe.etcd.MemberID(m)
@@ -78,7 +81,8 @@ func (v *view) patchStatus(p *cloud.ConfigPatch) cloudv1.ConfigPatchStatus {
 }
 
 func (v *view) groupStatus(g *cloud.NodeGroup) cloudv1.NodeGroupStatus {
-	s, machines := g.Status, v.Members(cluster.GroupName(g))
+	s := g.Status
+	machines := v.Members(cluster.GroupName(g))
 	s.ObservedGeneration = g.Generation
 	s.Machines = v.counts(machines)
 	s.Phase = v.groupPhase(g)
@@ -121,8 +125,9 @@ func (v *view) tenantStatus() cloudv1.TenantStatus {
 		s.Conditions = cluster.WithConditions(s.Conditions, v.now, v.versionCondition())
 	}
 	s.ControlPlaneReady = v.controlPlaneReady()
-	s.Ready = !v.Tenant.Deleting() && s.Available && s.APIReady && s.ControlPlaneReady &&
-		v.wantsMachines() && !slices.ContainsFunc(v.Groups, v.degraded)
+	serving := s.Available && s.APIReady && s.ControlPlaneReady
+	groupsHealthy := v.wantsMachines() && !slices.ContainsFunc(v.Groups, v.degraded)
+	s.Ready = !v.Tenant.Deleting() && serving && groupsHealthy
 	s.TalosVersion = v.lowestVersion(func(m *cloud.Machine) string { return m.Status.TalosVersion })
 	s.KubernetesVersion = v.lowestVersion(func(m *cloud.Machine) string { return m.Status.KubernetesVersion })
 	s.Conditions = cluster.WithConditions(s.Conditions, v.now, v.unreachableCondition(v.Machines), v.tenantReadiness(s).condition())

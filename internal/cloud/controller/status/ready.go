@@ -10,6 +10,7 @@ import (
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/controller/access"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 )
 
@@ -44,12 +45,15 @@ func (v *view) applied() readiness {
 // machineReadiness requires that m is healthy and has been observed running its current desired
 // configuration and Talos version.
 func (v *view) machineReadiness(m *cloud.Machine) readiness {
-	s, g, step := m.Status, v.Group(cluster.GroupOf(m)), v.Rollout.StepOf(m.Name)
+	s := m.Status
+	g := v.Group(cluster.GroupOf(m))
+	step := v.Rollout.StepOf(m.Name)
 	desired, known := v.desired[cluster.GroupOf(m)]
 	// Any change to the inputs resets the condition, so True remains valid while secrets are loading.
 	wasReady := cluster.Condition(s.Conditions, meta.ConditionReady).Status == meta.ConditionTrue
+	ownerDeleted := g == nil || g.Deleting() || v.Tenant.Deleting()
 	switch {
-	case !active(m) || g == nil || g.Deleting() || v.Tenant.Deleting() || unlisted(g, m):
+	case !active(m) || ownerDeleted || unlisted(g, m):
 		return readiness{"Removing", "machine is being removed"}
 	case step != nil && step.Error != "":
 		return readiness{"UpdateFailed", step.Error}
@@ -73,12 +77,20 @@ func (v *view) machineReadiness(m *cloud.Machine) readiness {
 		return readiness{"Uncordoning", cmp.Or(s.Drain.Message, "the Node is being uncordoned")}
 	case !known && !wasReady:
 		return readiness{"Reconciling", "the desired configuration is not available yet"}
-	case known && (s.ConfigDigest != desired.WithInstall(m).Digest || desired.For(m, s.TalosVersion).NeedsUpgrade(s.TalosVersion) || desired.Install.NextSchematic(s.Schematic, s.Install == nil) != ""):
+	case known && outdated(m, desired):
 		return readiness{"Outdated", "machine does not run the desired configuration and Talos version yet"}
 	case cluster.Provisioned(m) && !wasReady:
 		return v.applied() // Only an apply shows whether the instance matches the provider config.
 	}
 	return readiness{}
+}
+
+// outdated reports whether m lacks its desired configuration, Talos version or schematic.
+func outdated(m *cloud.Machine, desired access.Desired) bool {
+	s := m.Status
+	return s.ConfigDigest != desired.WithInstall(m).Digest ||
+		desired.For(m, s.TalosVersion).NeedsUpgrade(s.TalosVersion) ||
+		desired.Install.NextSchematic(s.Schematic, s.Install == nil) != ""
 }
 
 // settingsPending reports whether the tenant controller has yet to update the settings of m.
@@ -136,7 +148,8 @@ func (v *view) restoreReadiness() readiness {
 	return readiness{"Restoring", fmt.Sprintf("restoring etcd snapshot %s: %s", v.Restore.Spec.Snapshot, progress)}
 }
 
-// tenantReadiness takes the newly derived status s.
+// tenantReadiness returns the first reason why the tenant is not ready, given its newly derived
+// status s.
 func (v *view) tenantReadiness(s cloudv1.TenantStatus) readiness {
 	missing := v.tenantCondition(cloudv1.ConditionMachinesMissing)
 	etcd := cluster.Condition(s.Conditions, cloudv1.ConditionEtcdUnhealthy)

@@ -191,10 +191,12 @@ func (c *Reconciler) query(ctx context.Context, v view) probeResult {
 		c.Logger.Debug("cannot probe tenant", "tenant", v.Tenant.Name, "error", err)
 		return probeResult{unknown: true}
 	}
-	result, target := probeResult{expiringCA: creds.ExpiringCA}, creds.Kubernetes
+	result := probeResult{expiringCA: creds.ExpiringCA}
+	target := creds.Kubernetes
 	var g errgroup.Group
 	g.Go(panics.Guard(func() error { result.etcd = c.observeEtcd(ctx, v); return nil }))
-	if target.Endpoint = cloud.EndpointOf(v.Tenant); target.Endpoint != "" {
+	target.Endpoint = cloud.EndpointOf(v.Tenant)
+	if target.Endpoint != "" {
 		result.api = kubeprobe.Probe(apiCtx, target, c.Timing.APIProbeTimeout)
 		result.lacksCNI = c.lacksCNI(apiCtx, v, target)
 	}
@@ -210,10 +212,10 @@ func (c *Reconciler) observeEtcd(ctx context.Context, v view) disruption.Etcd {
 		defer cancel()
 		return disruption.QueryEtcd(ctx, c.Access, machines)
 	}
-	machines, last := v.ControlPlane(), v.probe.etcd
-	if len(last.Reports) == len(machines) && !slices.ContainsFunc(machines, func(m *cloud.Machine) bool {
-		return !last.Voting(m) || !m.Status.Connected || !v.healthy(m)
-	}) {
+	machines := v.ControlPlane()
+	last := v.probe.etcd
+	suspect := func(m *cloud.Machine) bool { return !last.Voting(m) || !m.Status.Connected || !v.healthy(m) }
+	if len(last.Reports) == len(machines) && !slices.ContainsFunc(machines, suspect) {
 		next := query(v.Machine(last.Reports[0].Machine.Name))
 		if reflect.DeepEqual(next.Members, last.Members) && next.Reports[0].ID == last.Reports[0].ID {
 			next.Reports = slices.Concat(last.Reports[1:], next.Reports)
