@@ -11,8 +11,6 @@ import (
 type Guard struct {
 	// Slots are the for_each keys of the machines that are being removed.
 	Slots []string `json:"slots,omitempty"`
-	// Addresses are individual resource addresses.
-	Addresses []string `json:"addresses,omitempty"`
 	// All allows everything, for tenant teardown.
 	All bool `json:"all,omitempty"`
 	// Approved is the ID of a plan that a user has exempted from the guard.
@@ -58,15 +56,15 @@ func (g Guard) Check(p *Plan) []string {
 }
 
 func (g Guard) blocks(rc *resourceChange) bool {
-	return rc.Mode != tfjson.DataResourceMode && destructive(rc.Change.Actions) && !g.allows(rc.Address, rc.Index)
+	return rc.Mode != tfjson.DataResourceMode && destructive(rc.Change.Actions) && !g.allows(rc.Index)
 }
 
 func destructive(actions tfjson.Actions) bool {
 	return slices.ContainsFunc(actions, func(a tfjson.Action) bool { return !slices.Contains(safeActions, a) })
 }
 
-func (g Guard) allows(address string, index any) bool {
+func (g Guard) allows(index any) bool {
 	key, _ := index.(string)
 	inRemovedSlot := key != "" && slices.Contains(g.Slots, key)
-	return g.All || inRemovedSlot || slices.Contains(g.Addresses, address)
+	return g.All || inRemovedSlot
 }

@@ -23,20 +23,19 @@ func TestGuardCheck(t *testing.T) {
 		blocked int
 		broken  bool
 	}{
-		"harmless":        {Guard{}, plan(change("a", "managed", "", "create"), change("b", "managed", "", "update"), change("c", "managed", "", "no-op")), 0, false},
-		"delete":          {Guard{}, plan(change("a", "managed", `"w-0"`, "delete")), 1, false},
-		"replace":         {Guard{}, plan(change("a", "managed", `"w-0"`, "delete", "create"), change("b", "managed", "", "create", "delete")), 2, false},
-		"forget":          {Guard{}, plan(change("a", "managed", "", "forget")), 1, false},
-		"unknown action":  {Guard{}, plan(change("a", "managed", "", "teleport")), 1, false},
-		"allowed slot":    {Guard{Slots: []string{"w-0"}}, plan(change("a", "managed", `"w-0"`, "delete"), change("a", "managed", `"w-1"`, "delete")), 1, false},
-		"numeric index":   {Guard{Slots: []string{"0"}}, plan(change("a", "managed", "0", "delete")), 1, false},
-		"allowed address": {Guard{Addresses: []string{"a"}}, plan(change("a", "managed", "", "delete"), change("b", "managed", "", "delete")), 1, false},
-		"all":             {Guard{All: true}, plan(change("a", "managed", "", "delete")), 0, false},
-		"data sources":    {Guard{}, plan(change("a", "data", "", "delete")), 0, false},
-		"no plan":         {Guard{}, `[]`, 0, true},
-		"unknown format":  {Guard{}, `{"format_version":"2.0"}`, 0, true},
-		"missing change":  {Guard{}, plan(`{"address":"a","mode":"managed"}`), 0, true},
-		"incomplete":      {Guard{All: true}, `{"format_version":"1.2","errored":true}`, 0, true},
+		"harmless":       {Guard{}, plan(change("a", "managed", "", "create"), change("b", "managed", "", "update"), change("c", "managed", "", "no-op")), 0, false},
+		"delete":         {Guard{}, plan(change("a", "managed", `"w-0"`, "delete")), 1, false},
+		"replace":        {Guard{}, plan(change("a", "managed", `"w-0"`, "delete", "create"), change("b", "managed", "", "create", "delete")), 2, false},
+		"forget":         {Guard{}, plan(change("a", "managed", "", "forget")), 1, false},
+		"unknown action": {Guard{}, plan(change("a", "managed", "", "teleport")), 1, false},
+		"allowed slot":   {Guard{Slots: []string{"w-0"}}, plan(change("a", "managed", `"w-0"`, "delete"), change("a", "managed", `"w-1"`, "delete")), 1, false},
+		"numeric index":  {Guard{Slots: []string{"0"}}, plan(change("a", "managed", "0", "delete")), 1, false},
+		"all":            {Guard{All: true}, plan(change("a", "managed", "", "delete")), 0, false},
+		"data sources":   {Guard{}, plan(change("a", "data", "", "delete")), 0, false},
+		"no plan":        {Guard{}, `[]`, 0, true},
+		"unknown format": {Guard{}, `{"format_version":"2.0"}`, 0, true},
+		"missing change": {Guard{}, plan(`{"address":"a","mode":"managed"}`), 0, true},
+		"incomplete":     {Guard{All: true}, `{"format_version":"1.2","errored":true}`, 0, true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			p, err := ReadPlan([]byte(c.plan))
