@@ -19,12 +19,24 @@ func statesPath(tenant string) string { return tenantPath(tenant) + "/state/vers
 // Applies returns up to limit of a tenant's applies, newest first, including one in progress. A
 // limit of 0 selects the server's default.
 func (c *Client) Applies(ctx context.Context, tenant string, limit int) ([]cloudv1.Apply, error) {
-	return fetchItems[cloudv1.Apply](ctx, c, appliesPath(tenant), params{"limit": positive(limit)})
+	objects, err := fetchItems[cloudv1.ApplyObject](ctx, c, appliesPath(tenant), params{"limit": positive(limit)})
+	if err != nil {
+		return nil, err
+	}
+	applies := make([]cloudv1.Apply, len(objects))
+	for i, obj := range objects {
+		applies[i] = obj.Status.Apply
+	}
+	return applies, nil
 }
 
 // Apply returns one apply of a tenant.
 func (c *Client) Apply(ctx context.Context, tenant, id string) (*cloudv1.Apply, error) {
-	return fetch[cloudv1.Apply](ctx, c, appliesPath(tenant)+"/"+url.PathEscape(id), nil)
+	obj, err := fetch[cloudv1.ApplyObject](ctx, c, appliesPath(tenant)+"/"+url.PathEscape(id), nil)
+	if err != nil {
+		return nil, err
+	}
+	return &obj.Status.Apply, nil
 }
 
 // ApplyLog copies the text log of an apply to w, following it until the apply ends.
@@ -44,7 +56,11 @@ func (c *Client) ApplyLog(ctx context.Context, tenant, id string, w io.Writer) e
 // CancelApply cancels a running or queued apply. The tenant is not applied again until its spec
 // changes or [Client.RequestApply] is called.
 func (c *Client) CancelApply(ctx context.Context, tenant, id string) (*cloudv1.Apply, error) {
-	return call[cloudv1.Apply](ctx, c, request{Method: http.MethodDelete, Path: appliesPath(tenant) + "/" + url.PathEscape(id)})
+	obj, err := call[cloudv1.ApplyObject](ctx, c, request{Method: http.MethodDelete, Path: appliesPath(tenant) + "/" + url.PathEscape(id)})
+	if err != nil {
+		return nil, err
+	}
+	return &obj.Status.Apply, nil
 }
 
 // RequestApply approves a blocked plan, or retries a failed, canceled or blocked apply now.

@@ -59,11 +59,15 @@ func (p *server) applies(t *testing.T, tenant string) []apply {
 	if status != http.StatusOK {
 		t.Fatalf("applies of %s: %d %s", tenant, status, data)
 	}
-	var list struct{ Items []apply }
+	var list struct{ Items []struct{ Status apply } }
 	if err := json.Unmarshal(data, &list); err != nil {
 		t.Fatal(err)
 	}
-	return list.Items
+	var applies []apply
+	for _, item := range list.Items {
+		applies = append(applies, item.Status)
+	}
+	return applies
 }
 
 func TestConcurrentTenants(t *testing.T) {

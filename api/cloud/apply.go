@@ -15,14 +15,12 @@ const (
 // ApplyBlocked is the result of an apply whose plan requires approval.
 const ApplyBlocked = "blocked"
 
-// ApplyObject is an apply as it is served. The record appears in the status, as for other kinds,
-// and also at the top level, where existing clients read it.
+// ApplyObject is an apply as it is served. It has no spec.
 type ApplyObject struct {
 	APIVersion string        `json:"apiVersion" doc:"The version of the object's schema."`
 	Kind       string        `json:"kind" doc:"Always Apply."`
 	Metadata   meta.Metadata `json:"metadata" doc:"Standard metadata. The name is the ID."`
 	Status     ApplyStatus   `json:"status" doc:"The progress and result."`
-	Apply
 }
 
 // ApplyStatus is the status of an apply. It is ready once the apply has succeeded.

@@ -25,7 +25,7 @@ func testApplyHistoryCommands(t *testing.T, s *shell) {
 	s.putApply(blocked)
 	s.stub("GET "+prod+"/applies/a-2/log", 200, "2026-05-28T09:00:00.000Z Plan: 1 to add\n")
 	s.stub("POST "+prod+"/applies", 202, cloudv1.ApplyRequested{Retried: true})
-	s.stub("DELETE "+prod+"/applies/a-2", 202, blocked)
+	s.stub("DELETE "+prod+"/applies/a-2", 202, cloudv1.ApplyObject{Status: cloudv1.ApplyStatus{Apply: blocked}})
 	s.stub("POST "+prod+"/plan", 200, cloudv1.Plan{
 		ID: "5f1d0c2ab93e7744", Blocked: true, Summary: cloudv1.PlanSummary{Add: 2, Change: 1, Destroy: 1},
 		Changes: []cloudv1.PlanChange{

@@ -64,7 +64,6 @@ func wireApply(obj meta.Resource[struct{}, cloudv1.Apply]) cloudv1.ApplyObject {
 	return cloudv1.ApplyObject{
 		APIVersion: obj.APIVersion, Kind: obj.Kind, Metadata: obj.Metadata,
 		Status: cloudv1.ApplyStatus{Apply: a, Readiness: readiness},
-		Apply:  a,
 	}
 }
 

@@ -10,7 +10,7 @@ import { Badge, Card, Facts, link, Notice, Steps, Table, time } from "../ui.js";
 
 const phases = ["preparing", "planning", "checking", "applying", "saving", "done"];
 
-/** @param {API.ApplyObject} apply */
+/** @param {API.ApplyStatus} apply */
 const isActive = (apply) => ["queued", "running"].includes(apply.result);
 
 /** @param {API.PlanSummary} plan */
@@ -18,7 +18,7 @@ const planSummary = ({ add, change, destroy }) => `${add} to add, ${change} to c
 
 /**
  * @param {string} tenant
- * @param {API.ApplyObject} apply
+ * @param {API.ApplyStatus} apply
  */
 const approve = (tenant, apply) => ({
   label: "Approve plan",
@@ -35,7 +35,7 @@ const approve = (tenant, apply) => ({
 
 /**
  * @param {string | undefined} tenant
- * @param {API.ApplyObject} apply
+ * @param {API.ApplyStatus} apply
  */
 const cancel = (tenant, apply) =>
   isActive(apply) && {
@@ -75,7 +75,7 @@ const plan = (tenant) => ({
   },
 });
 
-/** @param {{ tenant?: string, apply: API.ApplyObject, title: string, actions?: UI.Content }} props */
+/** @param {{ tenant?: string, apply: API.ApplyStatus, title: string, actions?: UI.Content }} props */
 function Progress({ tenant, apply, title, actions }) {
   /** @type {Record<string, UI.Health>} */
   const health = { pending: "idle", running: "progressing", done: "healthy", failed: "failing" };
@@ -111,7 +111,7 @@ function Progress({ tenant, apply, title, actions }) {
 /**
  * Returns the action that the latest apply calls for, if any.
  * @param {string} tenant
- * @param {API.ApplyObject} apply
+ * @param {API.ApplyStatus} apply
  * @param {boolean} tenantBlocked
  */
 function nextAction(tenant, apply, tenantBlocked) {
@@ -125,7 +125,7 @@ function nextAction(tenant, apply, tenantBlocked) {
  * @param {UI.TabProps<"Tenant">} props
  */
 export function Applies({ target: { name: tenant }, object }) {
-  const latest = useQuery(withQuery(path("/tenants/{name}/applies", tenant), { limit: 1 })).data?.items[0];
+  const latest = useQuery(withQuery(path("/tenants/{name}/applies", tenant), { limit: 1 })).data?.items[0]?.status;
   const blocked = conditionOf(object, "Blocked")?.status === "True";
   const next = latest && nextAction(tenant, latest, blocked);
   const actions = html`<${Actions} of=${[{ ...plan(tenant), visible: true }, next]} />`;
@@ -145,8 +145,9 @@ export function Applies({ target: { name: tenant }, object }) {
 
 /** @type {UI.View<"Apply">} */
 export const applyView = {
-  Overview: ({ target, object }) => html`<${Progress} tenant=${target.parent} apply=${object} title="Progress" />`,
+  Overview: ({ target, object }) =>
+    html`<${Progress} tenant=${target.parent} apply=${object.status} title="Progress" />`,
   listActions: () => [],
-  actions: (target, apply) => [cancel(target.parent, apply)],
+  actions: (target, apply) => [cancel(target.parent, apply.status)],
   deletion: () => null,
 };
