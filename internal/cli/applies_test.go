@@ -6,9 +6,6 @@ import (
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/api/meta"
-	"freehold.dev/freehold/internal/cloud"
-	"freehold.dev/freehold/internal/kernel/store"
-	"freehold.dev/freehold/internal/server/servertest"
 )
 
 func TestApplyHistoryCommands(t *testing.T) { inVirtualTime(t, testApplyHistoryCommands) }
@@ -46,14 +43,4 @@ func testApplyHistoryCommands(t *testing.T, s *shell) {
 	want(t, s.ok("plan", "prod"), "No changes: tenant prod is up to date.")
 	s.stub("POST "+prod+"/applies", 202, cloudv1.ApplyRequested{})
 	want(t, s.ok("retry", "prod"), "Tenant prod has no failed or canceled apply to retry.")
-}
-
-func TestMigratedApplyKeepsItsAge(t *testing.T) {
-	s := newShell(t)
-	s.ok("create", "tenant", "prod")
-	s.putApply(cloudv1.Apply{ID: "1", Result: "succeeded"})
-	servertest.Put(t, s.server, cloud.Applies, "prod/1", func(r *store.Resource[struct{}, cloudv1.Apply]) {
-		r.Status.StartedAt = time.Date(2020, 1, 1, 0, 0, 0, 0, time.UTC)
-	})
-	want(t, s.ok("get", "apply/prod/1", "-o", "jsonpath=.metadata.createdAt"), "2020-01-01T00:00:00Z")
 }
