@@ -247,7 +247,7 @@ func TestRemovalIsNotCanceledAfterLeavingEtcd(t *testing.T) {
 			}
 			blockers, err := remover.Prepare(r.Context(), r.snapshot("prod"))
 			if err != nil || len(blockers) != 1 || !hasLeft() {
-				r.Fatalf("got blockers %q, error %v, left etcd = %t; want a removal that stops after leaving", blockers, err, hasLeft())
+				r.Fatalf("got blockers %v, error %v, left etcd = %t; want a removal that stops after leaving", blockers, err, hasLeft())
 			}
 		}
 		r.whileStopped(func() {
