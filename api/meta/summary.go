@@ -19,7 +19,7 @@ const (
 
 // Summary describes an object of any kind in a common form.
 type Summary struct {
-	Kind    string            `json:"kind" doc:"A kind from discovery, Node or Stream."`
+	Kind    string            `json:"kind" doc:"The object's kind: Node, Stream, or any kind that discovery lists."`
 	Parent  string            `json:"parent,omitempty" doc:"The tenant, node or user that the object belongs to."`
 	Name    string            `json:"name" doc:"The object's name."`
 	Title   string            `json:"title,omitempty" doc:"A more readable name, such as a machine's hostname."`
@@ -32,12 +32,12 @@ type Summary struct {
 	Reason  string    `json:"reason,omitempty" doc:"The machine-readable cause of the health."`
 	Message string    `json:"message,omitempty" doc:"The human-readable cause of the health."`
 	Since   time.Time `json:"since" doc:"When the condition that determines the health last changed."`
-	Done    int64     `json:"done,omitempty" doc:"The finished part of the work in progress, in the unit of total."`
+	Done    int64     `json:"done,omitempty" doc:"How much of the work in progress is finished, in the same unit as total."`
 	Total   int64     `json:"total,omitempty" doc:"The amount of work in progress, if it is known."`
 
 	CreatedAt time.Time `json:"createdAt" doc:"When the object was created."`
 	UpdatedAt time.Time `json:"updatedAt" doc:"When the object last changed."`
-	Cells     []string  `json:"cells,omitempty" doc:"In a table, the unformatted output of each column's template, or its length for the format length."`
+	Cells     []string  `json:"cells,omitempty" doc:"In a table, the unformatted value of each column. A column whose format is 'length' holds the value's size in bytes instead."`
 }
 
 // SummaryList is one page of summaries.

@@ -28,14 +28,17 @@ func (m *Machine) boot() {
 	m.update(func(r *record) { r.Boots++ })
 	s := newSession(m)
 	defer s.end()
-	slow, _ := m.fault(SlowBoot)
+	slow, _ := m.fault(SlowBoot) // Delay is zero without the fault.
+	if !sleep(s.ctx, m.sim.timing.Boot+slow.Delay) {
+		return
+	}
 	// PowerOff may have been called before there was a session for it to cancel.
-	if !sleep(s.ctx, m.sim.timing.Boot+slow.Delay) || m.off() {
+	if m.off() {
 		return
 	}
 	s.emit("", &machineapi.SequenceEvent{Sequence: "boot", Action: machineapi.SequenceEvent_START})
 	if s.installStaged() {
-		return
+		return // Reboot after a staged upgrade.
 	}
 	m.setVIP(netip.Addr{})
 	m.update((*record).applyUserData)
@@ -59,13 +62,15 @@ func (m *Machine) boot() {
 
 // applyUserData installs the user data as the config if the disk has none.
 func (r *record) applyUserData() {
-	if r.UserData != "" && (r.Disk == nil || r.Disk.Config == nil) {
-		if r.Disk == nil {
-			r.Disk = &disk{TalosVersion: r.TalosVersion, Schematic: r.Schematic}
-		}
-		r.Disk.Config = []byte(r.UserData)
-		r.Disk.NodeID = newNodeID()
+	configured := r.Disk != nil && r.Disk.Config != nil
+	if configured || r.UserData == "" {
+		return
 	}
+	if r.Disk == nil {
+		r.Disk = &disk{TalosVersion: r.TalosVersion, Schematic: r.Schematic}
+	}
+	r.Disk.Config = []byte(r.UserData)
+	r.Disk.NodeID = newNodeID()
 }
 
 // awaitCommand waits for the command that ends this boot. It returns false on power loss.
@@ -179,7 +184,8 @@ func (s *session) reset(cmd command) {
 	s.finishSequence(cmd, "reset")
 }
 
-// wipe erases the partitions that cmd selects.
+// wipe erases the partitions that cmd selects, and marks the machine as off unless cmd asks for a
+// reboot.
 func (s *session) wipe(cmd command) {
 	s.etcdMu.Lock()
 	defer s.etcdMu.Unlock()

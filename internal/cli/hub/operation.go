@@ -75,10 +75,11 @@ type operations struct {
 }
 
 func operationObject(o *hubv1.Operation) *meta.Object {
+	const generation = 1 // of the Operation object; o.Generation is the stream's
 	ready := o.State == hubv1.IntentConverged
 	message := fmt.Sprintf("the operation is %s; convergence is %s", o.State, convergenceText(o.Convergence, o.ConvergenceReason))
 	status := operationStatus{
-		Status: resource.NewStatus(1, ready, string(o.State), message, o.UpdatedAt),
+		Status: resource.NewStatus(generation, ready, string(o.State), message, o.UpdatedAt),
 		State:  o.State, Attempts: o.Attempts, AttemptID: o.AttemptID, Attempt: o.Attempt, Retry: o.Retry,
 		Failure: o.Failure, Observed: o.Observed, FinishedAt: o.FinishedAt,
 	}
@@ -89,7 +90,13 @@ func operationObject(o *hubv1.Operation) *meta.Object {
 	if o.FinishedAt != nil {
 		status.Duration = ui.Elapsed(o.FinishedAt.Sub(o.CreatedAt))
 	}
-	m := meta.Metadata{Name: o.IntentID, Generation: 1, CreatedAt: o.CreatedAt, UpdatedAt: o.UpdatedAt, Labels: map[string]string{hubv1.LabelNode: o.NodeID}}
+	m := meta.Metadata{
+		Name:       o.IntentID,
+		Generation: generation,
+		CreatedAt:  o.CreatedAt,
+		UpdatedAt:  o.UpdatedAt,
+		Labels:     map[string]string{hubv1.LabelNode: o.NodeID},
+	}
 	return resource.NewObject(m, operationSpec{
 		Stream: o.ResourceID, Type: o.Operation, State: o.DesiredState, Generation: o.Generation,
 		ConfigVersion: o.ConfigVersion, ActionID: o.ActionID, User: o.Principal, CorrelationID: o.CorrelationID,
@@ -105,22 +112,26 @@ func (c operations) Get(ctx context.Context, name string) (*meta.Object, error) 
 }
 
 func (c operations) List(ctx context.Context, q resource.Query) ([]meta.Object, error) {
-	all, err := c.hub.Operations(ctx, client.OperationFilter{
+	filter := client.OperationFilter{
 		Node: c.node, Resource: q.Field("spec.stream"), Operation: q.Field("spec.type"),
 		State: q.Field("status.state"), CorrelationID: q.Field("spec.correlationId"),
-	}, q.ServerLimit("spec.stream", "spec.type", "status.state", "spec.correlationId"))
+	}
+	limit := q.ServerLimit("spec.stream", "spec.type", "status.state", "spec.correlationId")
+	all, err := c.hub.Operations(ctx, filter, limit)
 	return resource.Convert(all, operationObject), err
 }
 
 func (a *app) cancelCommand() *cobra.Command {
-	return a.Action(&cobra.Command{
+	cmd := &cobra.Command{
 		Use:     "operation NAME",
 		Aliases: []string{"operations", "op"},
 		Short:   "Cancel an operation",
 		Long: "Cancel an operation. The stream is blocked until its next change, which starts from what the node runs.\n" +
 			"Commands already sent to the node are not undone.",
 		Example: "  freehold cancel operation intent-4-17",
-	}, "", func(ctx context.Context, c *client.Client, t resource.Target) error {
+	}
+	const noParent = ""
+	return a.Action(cmd, noParent, func(ctx context.Context, c *client.Client, t resource.Target) error {
 		o, err := c.Hub().CancelOperation(ctx, t.Name, client.MutationOptions{})
 		if err != nil {
 			return err

@@ -30,7 +30,8 @@ Failures are listed below the table.`,
 		Example: "  freehold top streams\n  freehold top streams --node local --sort cpu",
 		Args:    cmdutil.MaxArgs(1),
 	}
-	keys := slices.Sorted(maps.Keys(new(topRow).sortKeys()))
+	var emptyRow topRow // every row has the same sort keys
+	keys := slices.Sorted(maps.Keys(emptyRow.sortKeys()))
 	interval := cmd.Flags().Duration("interval", 2*time.Second, "refresh interval")
 	sortBy := cmd.Flags().String("sort", "name", "sort key: "+strings.Join(keys, ", "))
 	cmdutil.CompleteFlag(cmd, "sort", keys...)
@@ -73,7 +74,8 @@ func (r *topRow) name() string { return hubv1.StreamName(r.stream.NodeID, r.stre
 func (r *topRow) sortKeys() map[string]float64 {
 	m := cmp.Or(r.metrics, &hubv1.StreamMetrics{})
 	return map[string]float64{
-		"name": 0, "in": m.InputPerSecond, "out": m.OutputPerSecond, "errors": m.ErrorsPerSecond,
+		"name": 0, // all rows tie, so their names decide
+		"in":   m.InputPerSecond, "out": m.OutputPerSecond, "errors": m.ErrorsPerSecond,
 		"cpu": r.cpu(), "memory": float64(m.MemoryBytes),
 	}
 }
@@ -81,11 +83,13 @@ func (r *topRow) sortKeys() map[string]float64 {
 func (a *app) top(ctx context.Context, h client.Hub, v *topView, interval time.Duration) error {
 	screen := ui.NewScreen(a.Out, a.Getenv)
 	warn := a.RetryWarner()
-	for started := false; ; started = true {
+	for first := true; ; first = false {
 		err := v.read(ctx, h)
 		switch {
-		case started && client.IsTransient(err):
-			screen.Draw(nil) // the next Draw would erase the wrong lines after a warning
+		case !first && client.IsTransient(err):
+			// Erase the table first. The warning moves the cursor, so a later Draw would erase
+			// the wrong lines.
+			screen.Draw(nil)
 			warn(err)
 		case err != nil:
 			return err
@@ -157,19 +161,25 @@ func (v *topView) lines(screen *ui.Screen, now time.Time, height int) []string {
 		t.Add(r.cells(now)...)
 	}
 	lines := strings.Split(strings.TrimSuffix(t.Flush(), "\n"), "\n")
-	if height > 4 && len(lines) > height-3 {
-		more := len(lines) - (height - 4)
-		lines = append(lines[:height-4], fmt.Sprintf("… and %d more", more))
+	// Leave one line for the summary and one for the cursor. The table leaves one more for a failure.
+	maxLines := height - 2
+	maxTableLines := maxLines - 1
+	if maxTableLines > 1 && len(lines) > maxTableLines {
+		shown := maxTableLines - 1
+		hidden := len(lines) - shown
+		lines = append(lines[:shown], fmt.Sprintf("… and %d more", hidden))
 	}
 	lines[0] = screen.Paint(ui.Bold, lines[0])
 	for i := range v.rows {
 		r := &v.rows[i]
-		hasRoom := height == 0 || len(lines) < height-2
+		hasRoom := height == 0 || len(lines) < maxLines
 		if hasRoom && failureOf(r.stream.Observed) != "" {
-			lines = append(lines, screen.Paint(ui.Red, "! "+r.name()+": "+strings.Join(strings.Fields(r.stream.Observed.Failure.Message), " ")))
+			oneLine := strings.Join(strings.Fields(r.stream.Observed.Failure.Message), " ")
+			lines = append(lines, screen.Paint(ui.Red, "! "+r.name()+": "+oneLine))
 		}
 	}
-	return append([]string{ui.Count(len(v.rows), "stream") + statesText(states)}, lines...)
+	summary := ui.Count(len(v.rows), "stream") + statesText(states)
+	return append([]string{summary}, lines...)
 }
 
 // statesText formats counts by convergence, each preceded by a comma.
@@ -187,13 +197,17 @@ func statesText(states map[hubv1.ConvergenceState]int) string {
 }
 
 func (r *topRow) cells(now time.Time) []string {
-	head := []string{r.stream.NodeID, r.stream.StreamID, string(r.stream.Convergence)}
-	if o := r.stream.Observed; r.stream.Convergence == hubv1.ConvergenceInSync && o != nil && o.State != hubv1.StateRunning {
-		head[2] = string(o.State) // explains why there is no traffic
+	state := string(r.stream.Convergence)
+	observed := r.stream.Observed
+	notRunning := observed != nil && observed.State != hubv1.StateRunning
+	if r.stream.Convergence == hubv1.ConvergenceInSync && notRunning {
+		state = string(observed.State) // explains why there is no traffic
 	}
+	head := []string{r.stream.NodeID, r.stream.StreamID, state}
 	m := r.metrics
 	if m == nil {
-		return append(head, make([]string, 12)...)
+		const metricColumns = 12 // IN/S through SEEN
+		return append(head, make([]string, metricColumns)...)
 	}
 	cpu := ""
 	if r.cpu() >= 0 {

@@ -14,7 +14,8 @@ import (
 	"freehold.dev/freehold/internal/kernel/rest"
 )
 
-// maxConfigPatches limits both the patches that a tenant's machines share, and those of each machine.
+// maxConfigPatches limits the number of patches. It applies separately to a tenant's shared patches
+// and to the patches that target each machine.
 const maxConfigPatches = 64
 
 type patchChange = resource.Change[cloudv1.ConfigPatchSpec, cloudv1.ConfigPatchStatus]
@@ -48,7 +49,8 @@ func ConfigPatches(rules cloud.Rules) resource.Kind {
 	}
 }
 
-// redactPatches returns the names of patches without their text, any part of which may be secret.
+// redactPatches returns a copy of patches with the text of each replaced by [cloudv1.Redacted],
+// because any part of it may be secret.
 func redactPatches(patches []cloudv1.InlinePatch) []cloudv1.InlinePatch {
 	patches = slices.Clone(patches)
 	for i := range patches {
@@ -57,8 +59,8 @@ func redactPatches(patches []cloudv1.InlinePatch) []cloudv1.InlinePatch {
 	return patches
 }
 
-// restorePatches replaces placeholders with the old patch of the same name. Validation rejects
-// those that remain.
+// restorePatches returns a copy of patches in which each redacted patch is replaced by the old patch
+// of the same name. A patch without a match stays redacted and fails validation.
 func restorePatches(patches, old []cloudv1.InlinePatch) []cloudv1.InlinePatch {
 	patches = slices.Clone(patches)
 	for _, o := range old {
@@ -69,6 +71,7 @@ func restorePatches(patches, old []cloudv1.InlinePatch) []cloudv1.InlinePatch {
 	return patches
 }
 
+// defaultPatch keeps the stored text when a client sends back a redacted patch.
 func defaultPatch(_ context.Context, c *patchChange) error {
 	if c.Old != nil && c.New.Spec.Patch == cloudv1.Redacted {
 		c.New.Spec.Patch = c.Old.Spec.Patch
@@ -78,15 +81,20 @@ func defaultPatch(_ context.Context, c *patchChange) error {
 
 func (v validator) patch(c *patchChange) (field.ErrorList, error) {
 	t, change, err := loadPatchChange(c)
-	sameTarget := slices.DeleteFunc(slices.Clone(change.Others), func(p *cloud.ConfigPatch) bool {
-		return p.Spec.TargetMachine != c.New.Spec.TargetMachine
-	})
-	switch {
-	case err != nil:
+	if err != nil {
 		return nil, err
-	case slices.ContainsFunc(change.Others, func(p *cloud.ConfigPatch) bool { return p.Name == c.New.Name }):
+	}
+	nameTaken := slices.ContainsFunc(change.Others, func(p *cloud.ConfigPatch) bool { return p.Name == c.New.Name })
+	sameTarget := 0
+	for _, p := range change.Others {
+		if p.Spec.TargetMachine == c.New.Spec.TargetMachine {
+			sameTarget++
+		}
+	}
+	switch {
+	case nameTaken:
 		return nil, rest.Conflict("patch %q already exists", c.Name)
-	case len(sameTarget) >= maxConfigPatches:
+	case sameTarget >= maxConfigPatches:
 		return nil, rest.Conflict("tenant %q has reached the limit of %d config patches; merge some of them", c.Parent, maxConfigPatches)
 	}
 	growth := len(c.New.Spec.Patch)
@@ -109,5 +117,16 @@ func (v validator) beforePatchDelete(_ context.Context, c *patchChange) error {
 
 func loadPatchChange(c *patchChange) (tenantSnapshot, cloud.ConfigPatchChange, error) {
 	t, err := loadTenant(c.Tx, c.Parent)
-	return t, cloud.ConfigPatchChange{New: c.New, Old: c.Old, Tenant: t.tenant, Groups: t.groups, Machines: t.machines, Others: without(t.patches, c.Old)}, err
+	if err != nil {
+		return tenantSnapshot{}, cloud.ConfigPatchChange{}, err
+	}
+	change := cloud.ConfigPatchChange{
+		New:      c.New,
+		Old:      c.Old,
+		Tenant:   t.tenant,
+		Groups:   t.groups,
+		Machines: t.machines,
+		Others:   without(t.patches, c.Old),
+	}
+	return t, change, nil
 }

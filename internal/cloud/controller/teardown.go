@@ -40,7 +40,8 @@ func (r *tenantReconciler) tearDown(ctx context.Context, s *cluster.Snapshot) (c
 }
 
 // awaitsUncordon reports whether a drain has left a Node cordoned, and the drain controller still
-// has time to undo that. The time starts again when the server restarts.
+// has time to undo that. The timeout runs from the tenant's deletion or the server's start,
+// whichever is later.
 func (r *tenantReconciler) awaitsUncordon(s *cluster.Snapshot) bool {
 	cordoned := slices.ContainsFunc(s.Machines, func(m *cloud.Machine) bool { return m.Status.Drain != nil })
 	waited := min(time.Since(*s.Tenant.DeletionTimestamp), time.Since(r.started))

@@ -7,7 +7,7 @@ import (
 	metalv1 "freehold.dev/freehold/api/metal"
 )
 
-// Usage measures VMs.
+// Usage measures the resource usage of VMs.
 type Usage interface {
 	// Usage returns nil if the VM has no process. It returns within seconds even if the VM is hung.
 	Usage(ctx context.Context, id string) (*metalv1.Usage, error)
@@ -18,7 +18,8 @@ type UsageQuery struct {
 	Usage bool `query:"usage" doc:"Include the resource usage of each VM that has a process."`
 }
 
-// addUsage measures the VMs concurrently, so that the delays of hung ones do not add up.
+// addUsage fills in each VM's Usage if q asks for it. It measures the VMs concurrently, because
+// each hung VM can take seconds.
 func (s *Server) addUsage(ctx context.Context, q UsageQuery, vms []metalv1.VM) {
 	if !q.Usage {
 		return

@@ -10,15 +10,14 @@ import (
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/controller/disruption"
 	"freehold.dev/freehold/internal/cloud/controller/drain"
-	"freehold.dev/freehold/internal/cloud/kubeprobe"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
 // nodeRetry is how often the deletion of a Node is retried.
 const nodeRetry = 30 * time.Second
 
-// drain returns nil once m has been drained, or if it needs no drain. Until then, the removal can
-// still be canceled.
+// drain returns nil once m has been drained, or if it needs no drain. Otherwise its error says
+// what the removal is waiting for. The removal can be canceled until drain returns nil.
 func (r *Remover) drain(ctx context.Context, s *cluster.Snapshot, entry cluster.Removal, m *cloud.Machine, peers []*cloud.Machine) error {
 	// Do not start to drain a disconnected machine. Continue a drain that has begun, because the
 	// disconnection may be brief.
@@ -27,10 +26,12 @@ func (r *Remover) drain(ctx context.Context, s *cluster.Snapshot, entry cluster.
 		return nil
 	}
 	if len(peers) > 0 && m.Status.Drain == nil {
-		// Evict nothing for a removal that could not start. Both rules are checked again afterward.
+		// Do not evict pods if the disruption rules or etcd quorum would block the removal anyway.
+		// Both are checked again after the drain.
 		blocker := disruption.Blocker(s, m, disruption.Remove)
 		if blocker == "" {
-			blocker = disruption.QueryEtcd(ctx, r.Access, append(slices.Clone(peers), m)).QuorumBlocker(m, disruption.Remove, false)
+			etcd := disruption.QueryEtcd(ctx, r.Access, append(slices.Clone(peers), m))
+			blocker = etcd.QuorumBlocker(m, disruption.Remove, false)
 		}
 		if blocker != "" {
 			return errors.New(blocker)
@@ -47,20 +48,26 @@ func (r *Remover) deleteNode(ctx context.Context, s *cluster.Snapshot, name stri
 	if name == "" || reused || !clusterRemains {
 		return true
 	}
-	client, err := r.Access.Kubernetes(ctx, s, r.Timing.APIProbeTimeout)
-	if err == nil {
-		defer client.Close()
-		ctx, cancel := context.WithTimeout(ctx, r.Timing.APIProbeTimeout)
-		defer cancel()
-		var node *kubeprobe.Node
-		if node, err = client.Node(ctx, name); err == nil && node != nil {
-			err = client.DeleteNode(ctx, node.Metadata.Name)
-		}
-	}
-	if err != nil {
+	if err := r.deleteNodeIfExists(ctx, s, name); err != nil {
 		r.Logger.WarnContext(ctx, "failed to delete the Node of a removed machine; will retry", "tenant", s.Tenant.Name, "node", name, "error", err)
+		return false
 	}
-	return err == nil
+	return true
+}
+
+func (r *Remover) deleteNodeIfExists(ctx context.Context, s *cluster.Snapshot, name string) error {
+	client, err := r.Access.Kubernetes(ctx, s, r.Timing.APIProbeTimeout)
+	if err != nil {
+		return err
+	}
+	defer client.Close()
+	ctx, cancel := context.WithTimeout(ctx, r.Timing.APIProbeTimeout)
+	defer cancel()
+	node, err := client.Node(ctx, name)
+	if err != nil || node == nil {
+		return err
+	}
+	return client.DeleteNode(ctx, node.Metadata.Name)
 }
 
 // DeleteStaleNodes retries the deletions of Nodes that Prepare could not complete. It returns the

@@ -26,11 +26,12 @@ type Client struct {
 	// TLS returns the configuration for connecting to a host.
 	TLS        func(serverName string) *tls.Config
 	Hypervisor Hypervisor
-	// RestoreConnections tracks an arriving VM's network connections, and skips any that fail.
+	// RestoreConnections adds an arriving VM's network connections to this host's connection
+	// tracking. It skips those that it cannot add.
 	RestoreConnections func(ctx context.Context, id string, all []network.Connection)
 }
 
-// Peer returns the source of a migration.
+// Peer returns a client for the source host of migration id.
 func (c *Client) Peer(id string, req migration.Request) migration.Peer {
 	p := &peer{Client: c, vm: req.VirtualMachineID}
 	if u, err := url.Parse(req.Source); err == nil { // validated when the request was stored
@@ -86,12 +87,14 @@ func (p *peer) open(ctx context.Context, req metalv1.StreamRequest, n int, recei
 	for i := range conns {
 		conns[i], err = p.dial(ctx, "tcp", net.JoinHostPort(p.host, strconv.Itoa(stream.Port)))
 		if err == nil {
+			// Each connection starts with the ticket and a byte that holds its index.
 			_, err = conns[i].Write(append([]byte(stream.Ticket), byte(i)))
 		}
 		if err != nil {
 			return failed("connect to the source's stream port", err)
 		}
 	}
-	defer context.AfterFunc(ctx, func() { closeAll(conns...) })()
+	stop := context.AfterFunc(ctx, func() { closeAll(conns...) })
+	defer stop()
 	return receive(conns)
 }
