@@ -341,3 +341,19 @@ func TestSubjectEscaping(t *testing.T) {
 		}
 	}
 }
+
+func TestOwnedByOther(t *testing.T) {
+	for _, c := range []struct {
+		key, value string
+		want       bool
+	}{
+		{"_nats.ver", "2", false},
+		{serverIDKey, "this", false},
+		{serverIDKey, "other", true},
+		{"freehold.dev/unknown", "other", true},
+	} {
+		if got := ownedByOther(map[string]string{c.key: c.value}, "this"); got != c.want {
+			t.Errorf("%s=%s: got %t, want %t", c.key, c.value, got, c.want)
+		}
+	}
+}

@@ -6,6 +6,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"strings"
 	"sync"
 	"time"
 
@@ -75,10 +76,22 @@ func openJournal(ctx context.Context, nc *nats.Conn, serverID string) (*journal,
 	if err != nil {
 		return nil, fmt.Errorf("open the stream %q: %w", meta.EventStream, err)
 	}
-	if owner := j.stream.CachedInfo().Config.Metadata[serverIDKey]; owner != "" && owner != serverID {
-		return nil, fmt.Errorf("stream %q belongs to another Freehold server: use a separate NATS account for each server", meta.EventStream)
+	if ownedByOther(j.stream.CachedInfo().Config.Metadata, serverID) {
+		return nil, fmt.Errorf("stream %q belongs to another Freehold server: use a separate NATS account for each server, "+
+			"or delete the stream if that server is gone", meta.EventStream)
 	}
 	return j, nil
+}
+
+// ownedByOther reports whether a stream's metadata marks it as another server's, in any format.
+// A stream that the operator created has no such mark.
+func ownedByOther(metadata map[string]string, serverID string) bool {
+	for key := range metadata {
+		if strings.HasPrefix(key, "freehold.dev/") {
+			return metadata[serverIDKey] != serverID
+		}
+	}
+	return false
 }
 
 // position returns the position of the last message, or zero if the stream is empty.
