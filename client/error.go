@@ -54,7 +54,8 @@ func (e *Error) Error() string {
 }
 
 // ConnectError means that no complete response arrived. The server may still have processed the
-// request. The methods Refused and Untrusted identify common causes.
+// request. Its field Server is the URL, and Err is the cause. The methods Refused and Untrusted
+// identify common causes, and Certificate returns the certificate that was not trusted.
 type ConnectError = httpapi.ConnectError
 
 // FingerprintError means that the server's key does not match the pinned fingerprint.

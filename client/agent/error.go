@@ -54,7 +54,8 @@ func HasCode(err error, codes ...string) bool {
 type FingerprintError = dial.FingerprintError
 
 // ConnectError means that no complete response arrived. The hub may still have processed the
-// request. The methods Refused and Untrusted identify common causes.
+// request. Its field Server is the URL, and Err is the cause. The methods Refused and Untrusted
+// identify common causes, and Certificate returns the certificate that was not trusted.
 type ConnectError = httpapi.ConnectError
 
 func decodeError(resp *httpapi.ErrorResponse) error {

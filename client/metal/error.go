@@ -32,7 +32,8 @@ func ErrorCode(err error) string {
 }
 
 // ConnectError means that no complete response arrived. The host may still have processed the
-// request. The methods Refused and Untrusted identify common causes.
+// request. Its field Server is the URL, and Err is the cause. The methods Refused and Untrusted
+// identify common causes, and Certificate returns the certificate that was not trusted.
 type ConnectError = httpapi.ConnectError
 
 // decodeError accepts the error formats of metald and, for [Region], of the Freehold server.

@@ -53,7 +53,7 @@ func (c *Config) openStore(ctx context.Context, enrolling bool) (store.Store, er
 	}
 	c.Logger.WarnContext(ctx, "moving the damaged database aside to enroll again", "error", err)
 	if err := sqlite.Discard(ctx, c.database()); err != nil {
-		return nil, fmt.Errorf("move the damaged database aside: %w", err)
+		return nil, err
 	}
 	return sqlite.Open(ctx, c.database(), options)
 }

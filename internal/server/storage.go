@@ -89,7 +89,7 @@ func (st Storage) openStore(ctx context.Context, kinds []store.Kind, logger *slo
 	}
 	// A replica does not read an SQLite database, but it would use the other files beside it.
 	if err := st.Data.CheckVersion(); err != nil {
-		return nil, err
+		return nil, fmt.Errorf("--data: %w", err)
 	}
 	s, err := postgres.Open(ctx, st.DatabaseURL, sqlstore.Options{Kinds: kinds, Logger: logger})
 	if err != nil {

@@ -105,7 +105,7 @@ func (c *Connector) dial(ctx context.Context, id identity) (net.Conn, error) {
 	}
 	raw, err := c.Dial(ctx, "tcp", id.address.String())
 	if err != nil {
-		return nil, fmt.Errorf("connect to host %s: %w", id.name, err)
+		return nil, err // it names the operation and the address
 	}
 	conn := tls.Client(raw, &tls.Config{
 		MinVersion: tls.VersionTLS13, Certificates: []tls.Certificate{*certificate}, RootCAs: ca.Pool(), ServerName: id.address.Addr().String(),
@@ -118,7 +118,7 @@ func (c *Connector) dial(ctx context.Context, id identity) (net.Conn, error) {
 	})
 	if err := conn.HandshakeContext(ctx); err != nil {
 		_ = raw.Close()
-		return nil, fmt.Errorf("TLS handshake with host %s: %w", id.name, err)
+		return nil, fmt.Errorf("TLS handshake: %w", err)
 	}
 	return conn, nil
 }

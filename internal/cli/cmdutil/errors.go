@@ -88,7 +88,7 @@ func explainConnectError(err error, e *client.ConnectError) []string {
 		}
 	case e.Untrusted() && cert != nil:
 		return []string{
-			fmt.Sprintf("the certificate of %s is not trusted: %v", e.Server, e.Err),
+			e.Error(),
 			"pass its CA with --certificate-authority FILE or, if the server prints this fingerprint at startup, pass",
 			"--fingerprint " + client.Fingerprint(cert),
 		}

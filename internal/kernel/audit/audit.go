@@ -113,7 +113,6 @@ func decode(row store.Entry) (Entry, error) {
 	if err := json.Unmarshal(row.Data, &e); err != nil {
 		return e, fmt.Errorf("decode audit entry %d: %w", row.ID, err)
 	}
-
 	return e, nil
 }
 

@@ -261,7 +261,8 @@ func openMachine(node, endpoint types.String, clientConfiguration types.Object, 
 	}
 	m, err := newMachine(node.ValueString(), endpoint.ValueString(), creds)
 	if err != nil {
-		diags.AddAttributeError(path.Root("client_configuration"), "Invalid client configuration", sentence(err))
+		diags.AddAttributeError(path.Root("client_configuration"), "Invalid client configuration",
+			sentence(err)+" Check ca_certificate, client_certificate and client_key.")
 		return nil, false
 	}
 	return m, true

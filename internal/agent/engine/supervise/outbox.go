@@ -126,7 +126,7 @@ func (o *outbox) deliver(hello event, send func(event) error) {
 			newer := o.lines
 			o.lines = nil
 			o.size = 0
-			o.dropped = o.dropped + e.Dropped
+			o.dropped += e.Dropped
 			o.attached = false
 			o.push(append(e.Lines, newer...)...)
 		}

@@ -98,7 +98,7 @@ func (c *Client) explainTransport(transportErr error, code codes.Code, err error
 	case errors.As(transportErr, &invalid):
 		return fmt.Sprintf("invalid certificate (%v): check the clocks of the machine and this server", invalid), ErrUnauthorized
 	case transportErr != nil && isAlert(transportErr) && c.secured:
-		return fmt.Sprintf("client certificate rejected (%v): the machine belongs to another cluster", transportErr), ErrUnauthorized
+		return fmt.Sprintf("client certificate rejected (%v): the machine belongs to another cluster, or the certificate has expired", transportErr), ErrUnauthorized
 	case transportErr != nil && isAlert(transportErr):
 		return fmt.Sprintf("client certificate required (%v): the machine is not in maintenance mode", transportErr), ErrUnauthorized
 	case transportErr != nil:

@@ -131,7 +131,7 @@ func Open(ctx context.Context, path string, options Options) (store.Store, error
 		err = explainMove(db.damage.observe(err), link, path)
 		return nil, errors.Join(fmt.Errorf("open store %s: %w", path, err), db.release())
 	}
-	db.damage.logger = options.Logger // Open returns the corruption that it finds; later finds are logged.
+	db.damage.logger = options.Logger // Corruption found after Open is logged.
 	db.ctx, db.stop = context.WithCancel(context.Background())
 	db.Start(db.head.Revision)
 	return db, nil
