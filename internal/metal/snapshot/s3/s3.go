@@ -121,6 +121,9 @@ func (c Client) do(
 	req.Header = header
 	req.Header.Set("User-Agent", "freehold-metald")
 	resp, err := c.newHTTPClient(stallTimeout).Do(req)
+	if download.IsPermanent(err) {
+		return nil, nil, &Error{Status: http.StatusForbidden, text: outbound.Reason(ctx, err)}
+	}
 	if err != nil {
 		return nil, nil, &Error{text: outbound.Reason(ctx, err)}
 	}

@@ -42,3 +42,10 @@ func TestEarlyErrorResponse(t *testing.T) {
 		t.Errorf("error = %v, want AccessDenied", err)
 	}
 }
+
+func TestMetadataAddressIsRefusedPermanently(t *testing.T) {
+	_, err := s3.Client{}.PutPart(t.Context(), "http://169.254.169.254/", body, 0, 1)
+	if refusal, ok := errors.AsType[*s3.Error](err); !ok || !refusal.Permanent() {
+		t.Errorf("got %v, want a permanent error", err)
+	}
+}
