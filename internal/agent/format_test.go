@@ -51,10 +51,10 @@ func TestOtherFormatIsRefusedAndUntouched(t *testing.T) {
 		files map[string]string
 		want  string
 	}{
-		"older":                  {map[string]string{"agent.db": "state"}, "an older freehold-agent"},
-		"older without database": {map[string]string{"runs/a/exit.json": "{}"}, "an older freehold-agent"},
-		"newer":                  {map[string]string{"agent.db": "state", "format": fmt.Sprintln(formatVersion + 1)}, "a newer freehold-agent"},
-		"damaged":                {map[string]string{"agent.db": "state", "format": ""}, "instead of a format version"},
+		"older":                  {map[string]string{"agent.db": "state"}, "keep using the freehold-agent that wrote it"},
+		"older without database": {map[string]string{"runs/a/exit.json": "{}"}, "keep using the freehold-agent that wrote it"},
+		"newer":                  {map[string]string{"agent.db": "state", "format": fmt.Sprintln(dataFormat.Version + 1)}, "upgrade freehold-agent"},
+		"damaged":                {map[string]string{"agent.db": "state", "format": ""}, "instead of a version number"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			c := configWithFiles(t, tc.files)
@@ -77,9 +77,10 @@ func TestOtherFormatIsRefusedAndUntouched(t *testing.T) {
 func TestNewDirectoryIsInitialized(t *testing.T) {
 	for name, files := range map[string]map[string]string{
 		"empty":                          {},
+		"mount point":                    {"runs/lost+found/1": ""},
 		"provisioned with secrets":       {"secrets/db": "password"},
 		"crash while writing the format": {".format123": ""},
-		"crash before the database":      {"format": fmt.Sprintln(formatVersion)},
+		"crash before the database":      {"format": fmt.Sprintln(dataFormat.Version)},
 	} {
 		t.Run(name, func(t *testing.T) {
 			c := configWithFiles(t, files)

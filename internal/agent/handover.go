@@ -144,7 +144,7 @@ func StopStreams(ctx context.Context, c Config) (stopped int, err error) {
 	if err := c.prepare(); err != nil {
 		return 0, err
 	}
-	if _, err := c.checkFormat(); err != nil {
+	if err := dataFormat.Check(c.Data); err != nil {
 		return 0, err
 	}
 	if _, err := os.Stat(c.runs()); errors.Is(err, fs.ErrNotExist) {

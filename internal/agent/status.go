@@ -103,14 +103,14 @@ func (a *agent) serve(ctx context.Context, l net.Listener) {
 // it is not running. It returns ErrNotEnrolled if there is no identity.
 func ReadStatus(ctx context.Context, data string) (*Status, error) {
 	c := Config{Data: data, Logger: slog.New(slog.DiscardHandler)}
-	if _, err := c.checkFormat(); err != nil {
+	if err := dataFormat.Check(c.Data); err != nil {
 		return nil, err
 	}
 	s, err := queryStatus(ctx, data)
 	if err == nil {
 		return s, nil
 	}
-	if !exists(c.database()) {
+	if _, err := os.Stat(c.database()); err != nil {
 		return nil, fmt.Errorf("%w (no database in %s)", ErrNotEnrolled, data)
 	}
 	db, openErr := c.openStore(ctx, false)

@@ -15,9 +15,11 @@ import (
 	"freehold.dev/freehold/internal/cloud/apply"
 	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/internal/identity"
+	"freehold.dev/freehold/internal/kernel/dirformat"
 	"freehold.dev/freehold/internal/kernel/secrets"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/kernel/store/sqlite"
+	"freehold.dev/freehold/internal/kernel/store/sqlstore"
 )
 
 // restoreRemedy explains how to recover from a damaged data directory. It is public through
@@ -68,7 +70,7 @@ func (s *Server) checkRootKey(ctx context.Context) (string, error) {
 // checkNotReplica returns an error if a replica has used the directory. Its SQLite database, if it
 // has one, is then from before the move to PostgreSQL.
 func (d DataDir) checkNotReplica() error {
-	if _, err := os.Stat(d.replica()); err == nil {
+	if d.isReplica() {
 		return fmt.Errorf("%s belongs to an installation on PostgreSQL: set --database-url or FREEHOLD_DATABASE_URL; "+
 			"to use SQLite in it anyway, delete %s", d, d.replica())
 	}
@@ -112,9 +114,27 @@ func verifyDatabase(ctx context.Context, path string, checkKey func(store.Reader
 	})
 }
 
-// CheckVersion returns [store.ErrVersion] if the directory has a database in an unsupported format.
+// replicaFormat covers the data directory of a replica, which has no database to hold a version.
+var replicaFormat = dirformat.Format{
+	Program:   "server",
+	Version:   sqlstore.SchemaVersion,
+	HasState:  func(dir string) (bool, error) { return DataDir(dir).isReplica(), nil },
+	StartOver: "start over with an empty data directory and an empty database",
+}
+
+func (d DataDir) isReplica() bool {
+	_, err := os.Stat(d.replica())
+	return err == nil
+}
+
+// CheckVersion returns an error if the directory or its database has an unsupported format.
 // Call it before writing to the directory, so that such a directory stays untouched.
 func (d DataDir) CheckVersion() error {
+	if d.isReplica() {
+		if err := replicaFormat.Check(string(d)); err != nil {
+			return err
+		}
+	}
 	if err := sqlite.CheckVersion(d.database()); err != nil {
 		return fmt.Errorf("open store %s: %w", d.database(), err)
 	}

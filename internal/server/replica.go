@@ -69,6 +69,9 @@ func (s *Server) joinReplicas(ctx context.Context) error {
 // claimReplicaName locks the data directory, and returns the name that is stored in it. The name
 // identifies the directory, because OpenTofu runs belong to their working directories.
 func (s *Server) claimReplicaName(ctx context.Context) (string, error) {
+	if err := replicaFormat.Ensure(string(s.config.Data)); err != nil {
+		return "", fmt.Errorf("--data: %w", err)
+	}
 	f, err := os.OpenFile(s.config.Data.replica(), os.O_RDWR|os.O_CREATE, 0o600)
 	if err != nil {
 		return "", fmt.Errorf("--data: %w", err)

@@ -70,6 +70,9 @@ func (st Storage) requireDatabase(ctx context.Context) error {
 	if st.DatabaseURL == "" {
 		return st.Data.requireDatabase()
 	}
+	if err := st.Data.CheckVersion(); err != nil {
+		return fmt.Errorf("--data: %w", err)
+	}
 	if err := postgres.Export(ctx, st.DatabaseURL, func(s sqlstore.Source) error { return s.Inspect(nil, st.checkKey) }); err != nil {
 		return fmt.Errorf("--database-url: %w", err)
 	}

@@ -105,6 +105,27 @@ func TestUnsupportedDirectoryIsLeftUntouched(t *testing.T) {
 	}
 }
 
+func TestUnsupportedReplicaDirectoryIsLeftUntouched(t *testing.T) {
+	config := servertest.Config(t)
+	config.Data = server.DataDir(t.TempDir())
+	config.DatabaseURL = "postgres://127.0.0.1:1/unreachable"
+	config.RootKey = strings.Repeat("ab", 32)
+	if err := os.WriteFile(config.Data.Join("replica"), []byte("a\n"), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	before := describeFiles(t, config.Data)
+	errs := openWithEachCommand(t, config)
+	errs["dev"] = sandbox.Run(t.Context(), sandbox.Config{Server: config, Machines: 1, MachineTiming: "fast"}, io.Discard)
+	for command, err := range errs {
+		if err == nil || !strings.Contains(err.Error(), "has format version 1") {
+			t.Errorf("%s: got %v, want a refusal of the format", command, err)
+		}
+	}
+	if diff := cmp.Diff(before, describeFiles(t, config.Data)); diff != "" {
+		t.Errorf("the directory changed:\n%s", diff)
+	}
+}
+
 func TestUnsupportedBackupLeavesTargetUntouched(t *testing.T) {
 	files, err := filepath.Glob("testdata/unsupported/*.backup")
 	if err != nil || len(files) == 0 {

@@ -140,7 +140,7 @@ func checkCapacity(ctx context.Context, cfg Config) []checkResult {
 
 func checkBaseDir(cfg Config) checkResult {
 	const name = "base directory"
-	if err := checkFormat(cfg.BaseDir); err != nil {
+	if err := baseDirFormat.Check(cfg.BaseDir); err != nil {
 		return checkResult{name, statusFail, err.Error()}
 	}
 	return checkResult{name, statusOK, cfg.BaseDir}

@@ -94,7 +94,7 @@ func Run(ctx context.Context, cfg Config, ready func(atlas, coordination net.Add
 	if err := requireRoot(); err != nil {
 		return err
 	}
-	if err := checkFormat(cfg.BaseDir); err != nil {
+	if err := baseDirFormat.Check(cfg.BaseDir); err != nil {
 		return err
 	}
 	d := &daemon{cfg: cfg}
@@ -162,7 +162,7 @@ func Run(ctx context.Context, cfg Config, ready func(atlas, coordination net.Add
 // openStore opens the database. Startup deletes all VMs and snapshots that have no record, so
 // openStore verifies the database, and does not create an empty one if VMs or snapshots exist.
 func openStore(ctx context.Context, baseDir string, logger *slog.Logger) (store.Store, error) {
-	if err := ensureFormat(baseDir); err != nil {
+	if err := baseDirFormat.Ensure(baseDir); err != nil {
 		return nil, err
 	}
 	return sqlite.Open(ctx, databasePath(baseDir), sqlite.Options{

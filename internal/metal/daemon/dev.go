@@ -33,7 +33,7 @@ func (cfg *Config) PrepareDev() error {
 	if err := requireRoot(); err != nil {
 		return err
 	}
-	if err := checkFormat(cfg.BaseDir); err != nil {
+	if err := baseDirFormat.Check(cfg.BaseDir); err != nil {
 		return err
 	}
 	if err := cfg.ensureBaseDir(); err != nil {

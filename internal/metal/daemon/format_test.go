@@ -93,10 +93,10 @@ func TestOtherFormatsAreRefused(t *testing.T) {
 		"older, only VMs":       {tree{"vms/a/lock": ""}, older},
 		"older, only snapshots": {tree{"snapshots/a/rootfs.zst": ""}, older},
 		"older, only images":    {tree{"images/a/image.json": "{}"}, older},
-		"newer":                 {tree{formatFile: "3\n", "metald.db": "data", "region/membership.json": "[]"}, newer},
-		"newer, no state":       {tree{formatFile: "3\n"}, newer},
-		"empty format file":     {tree{formatFile: "", "metald.db": "data"}, "instead of a version number"},
-		"version zero":          {tree{formatFile: "0\n", "metald.db": "data"}, "instead of a version number"},
+		"newer":                 {tree{"format": "3\n", "metald.db": "data", "region/membership.json": "[]"}, newer},
+		"newer, no state":       {tree{"format": "3\n"}, newer},
+		"empty format file":     {tree{"format": "", "metald.db": "data"}, "instead of a version number"},
+		"version zero":          {tree{"format": "0\n", "metald.db": "data"}, "instead of a version number"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			base := c.files.create(t)
@@ -125,8 +125,8 @@ func TestDirectoryWithoutStateIsInitialized(t *testing.T) {
 		"other files":  {"metald.yaml": "", "images/debian/disk.qcow2": ""},
 
 		"crash while writing the format file": {".format123": ""},
-		"crash before creating the database":  {formatFile: "2\n"},
-		"crash while creating the database":   {formatFile: "2\n", "metald.db": ""},
+		"crash before creating the database":  {"format": "2\n"},
+		"crash while creating the database":   {"format": "2\n", "metald.db": ""},
 	} {
 		t.Run(name, func(t *testing.T) {
 			base := files.create(t)
@@ -139,8 +139,8 @@ func TestDirectoryWithoutStateIsInitialized(t *testing.T) {
 					t.Fatal(err)
 				}
 			}
-			if version, err := readFormat(base); err != nil || version != currentFormat {
-				t.Errorf("format = %d, %v; want %d", version, err, currentFormat)
+			if version, err := os.ReadFile(filepath.Join(base, "format")); string(version) != "2\n" {
+				t.Errorf("format = %q, %v; want 2", version, err)
 			}
 		})
 	}

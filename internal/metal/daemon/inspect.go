@@ -19,7 +19,7 @@ import (
 // ReadVMs returns the VM with the given ID, or all VMs if id is empty. It reads the database in
 // baseDir directly, so it works whether or not the daemon is running.
 func ReadVMs(ctx context.Context, baseDir, id string) (records []*vm.Record, err error) {
-	err = checkFormat(baseDir)
+	err = baseDirFormat.Check(baseDir)
 	if errors.Is(err, os.ErrPermission) {
 		return nil, fmt.Errorf("%w; run this command as root", err)
 	}

@@ -46,7 +46,7 @@ func Join(ctx context.Context, cfg JoinConfig) (*membership.Membership, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := checkFormat(cfg.BaseDir); err != nil {
+	if err := baseDirFormat.Check(cfg.BaseDir); err != nil {
 		return nil, err
 	}
 	if err := cfg.ensureBaseDir(); err != nil {

@@ -12,7 +12,7 @@ import (
 func TestLostDatabaseIsRefused(t *testing.T) {
 	for dir, want := range map[string]error{"vms": nil, "vms/a": store.ErrCorrupt, "snapshots/a": store.ErrCorrupt} {
 		base := t.TempDir()
-		if err := ensureFormat(base); err != nil {
+		if err := baseDirFormat.Ensure(base); err != nil {
 			t.Fatal(err)
 		}
 		if err := os.MkdirAll(filepath.Join(base, dir), 0o700); err != nil {
