@@ -11,8 +11,12 @@ import (
 	"net/http"
 	"net/netip"
 	"net/url"
+	"regexp"
+	"strings"
 	"syscall"
 	"time"
+
+	"golang.org/x/net/idna"
 )
 
 const (
@@ -21,6 +25,9 @@ const (
 	connectTimeout = 10 * time.Second
 	idleTimeout    = 30 * time.Second
 )
+
+// numericHost matches the spellings of an IPv4 address that a proxy may accept, such as 0xa9fea9fe.
+var numericHost = regexp.MustCompile(`^((\d+|0x[0-9a-f]+)(\.|$))+$`)
 
 // RefusedError means that the policy forbids a request. A retry would be refused too. Its text
 // contains neither the URL nor the address.
@@ -32,7 +39,16 @@ func (e *RefusedError) Error() string { return e.reason }
 // could hand out this machine's credentials. Other private addresses are allowed, because mirrors
 // have them. Names are allowed too: the transport checks their addresses, unless a proxy resolves them.
 func CheckHost(host string) error {
-	if addr, err := netip.ParseAddr(host); err == nil && isMetadataAddress(addr) {
+	// net/http maps Unicode digits and dots to ASCII before it connects.
+	if ascii, err := idna.Lookup.ToASCII(host); err == nil {
+		host = ascii
+	}
+	host = strings.TrimSuffix(host, ".")
+	addr, err := netip.ParseAddr(host)
+	if err != nil && numericHost.MatchString(host) {
+		return &RefusedError{"an IPv4 address must consist of four decimal numbers"}
+	}
+	if isMetadataAddress(addr) {
 		return &RefusedError{"link-local and cloud metadata addresses are not allowed"}
 	}
 	return nil

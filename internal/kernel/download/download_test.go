@@ -11,6 +11,8 @@ import (
 func TestCheckHost(t *testing.T) {
 	for host, refused := range map[string]bool{
 		"169.254.169.254": true, "::ffff:169.254.169.254": true, "fe80::1%eth0": true, "fd00:ec2::254": true, "100.100.100.200": true,
+		"\uff1169.254.169.254": true, "169.254.169.254.": true, "2852039166": true, "0XA9FEA9FE": true, "0251.254.169.254": true,
+		"1.example.com": false, "2001:db8::1": false,
 		"10.0.0.1": false, "127.0.0.1": false, "example.com": false,
 	} {
 		if err := CheckHost(host); IsPermanent(err) != refused {
