@@ -114,7 +114,7 @@ type Network struct {
 type Link struct {
 	Name      string   `json:"name" doc:"The interface name, such as eth0."`
 	MAC       string   `json:"mac,omitempty" doc:"The MAC address, if the link is physical and uses its permanent one."`
-	Addresses []string `json:"addresses,omitempty" doc:"With their prefix lengths."`
+	Addresses []string `json:"addresses,omitempty" doc:"The addresses of the link, with their prefix lengths."`
 }
 
 // Schematic identifies the Image Factory schematic that a machine was installed from.

@@ -211,7 +211,7 @@ type Metrics struct {
 type StreamMetrics struct {
 	NodeID     string     `json:"node_id" doc:"Name of the node."`
 	StreamID   string     `json:"stream_id" doc:"Name of the stream."`
-	ReportedAt *time.Time `json:"reported_at" doc:"Time of the latest report. Null if there was none since the server started."`
+	ReportedAt *time.Time `json:"reported_at" doc:"When the node last reported metrics for the stream. Null if it has not since the server started."`
 	Metrics
 	InputPerSecond  float64 `json:"input_per_second" doc:"Input rate between the last two reports."`
 	OutputPerSecond float64 `json:"output_per_second" doc:"Output rate between the last two reports."`

@@ -9,7 +9,7 @@ import (
 type AuditEntry struct {
 	ID            int64           `json:"id" doc:"The entry's sequence number."`
 	Time          time.Time       `json:"time" doc:"When the entry was recorded."`
-	Principal     string          `json:"principal" doc:"The user; empty if the request was not authenticated."`
+	Principal     string          `json:"principal" doc:"The user, or another caller such as node:NAME. Empty if the request was not authenticated."`
 	Action        string          `json:"action" doc:"The operation ID, or an action such as issue-kubeconfig."`
 	Resource      string          `json:"resource" doc:"A kind and a name: stream/node-a/orders."`
 	ResourceUID   string          `json:"resource_uid,omitempty" doc:"The object's UID, which distinguishes objects that had the same name."`

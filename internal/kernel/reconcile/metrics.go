@@ -45,7 +45,7 @@ func newMetrics(controller string, depth, failing func() float64) *metrics {
 			Name: "freehold_reconcile_running", Help: "Reconciles in progress.", ConstLabels: labels,
 		}),
 		depth: prometheus.NewGaugeFunc(prometheus.GaugeOpts{
-			Name: "freehold_reconcile_depth", Help: "Keys waiting in the work queue.", ConstLabels: labels,
+			Name: "freehold_reconcile_queue_depth", Help: "Keys waiting in the work queue.", ConstLabels: labels,
 		}, depth),
 		failing: prometheus.NewGaugeFunc(prometheus.GaugeOpts{
 			Name: "freehold_reconcile_failing_keys", Help: "Keys that panicked or keep failing with an unexpected error.", ConstLabels: labels,

@@ -418,7 +418,7 @@ func TestMetrics(t *testing.T) {
 			t.Fatal(err)
 		}
 		m.Wake("c", "a")
-		if got := gather(t, reg)["freehold_reconcile_depth"]; got != 1 {
+		if got := gather(t, reg)["freehold_reconcile_queue_depth"]; got != 1 {
 			t.Errorf("depth %v, want 1", got)
 		}
 		ctx, cancel := context.WithCancel(t.Context())

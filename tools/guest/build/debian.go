@@ -115,8 +115,11 @@ func (d debian) path(name string) string { return filepath.Join(string(d), name)
 // kernel copies the kernel image and returns its version.
 func (d debian) kernel(to string) (version string, err error) {
 	found, err := filepath.Glob(d.path("boot/vmlinuz-*"))
-	if err != nil || len(found) != 1 {
-		return "", fmt.Errorf("expected one kernel image, found %d: %w", len(found), err)
+	if err != nil {
+		return "", fmt.Errorf("find the kernel image: %w", err)
+	}
+	if len(found) != 1 {
+		return "", fmt.Errorf("expected one kernel image, found %d", len(found))
 	}
 	if err := copyFile(to, found[0]); err != nil {
 		return "", fmt.Errorf("copy the kernel: %w", err)
