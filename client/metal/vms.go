@@ -95,7 +95,8 @@ func (c *Client) SetNetwork(ctx context.Context, id string, spec metalv1.Network
 }
 
 func withRuleLists(spec metalv1.NetworkSpec) metalv1.NetworkSpec {
-	spec.Firewall.Ingress, spec.Firewall.Egress = nonNil(spec.Firewall.Ingress), nonNil(spec.Firewall.Egress)
+	spec.Firewall.Ingress = nonNil(spec.Firewall.Ingress)
+	spec.Firewall.Egress = nonNil(spec.Firewall.Egress)
 	return spec
 }
 

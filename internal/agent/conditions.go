@@ -52,7 +52,8 @@ func (d *driver) provide(e Effect, s *engine.Spec) *references {
 		r.Variables[name] = lookup{[]byte(value), defined}
 		return value, defined
 	}
-	s.Exported, s.Limits = slices.Sorted(maps.Keys(c.Variables)), c.EngineLimits()
+	s.Exported = slices.Sorted(maps.Keys(c.Variables))
+	s.Limits = c.EngineLimits()
 	if e.Engine == hubv1.EngineProcess {
 		content, _ := process.Parse(e.Content) // the engine reports errors
 		r.Requested = content.Limits.Engine()

@@ -217,7 +217,8 @@ func recoverRecord(r *Record) (changed bool) {
 		changed = true
 	}
 	if a := r.attempt(); a.open() && r.interrupted() {
-		a.State, a.Failure = hubv1.AttemptFailed, interruptedFailure(r.Target.ActionID)
+		a.State = hubv1.AttemptFailed
+		a.Failure = interruptedFailure(r.Target.ActionID)
 		changed = true
 	}
 	return changed
@@ -285,7 +286,8 @@ func (c *Core) saveStreams(ctx context.Context, changed ...*stream) error {
 		return nil
 	})
 	if err != nil {
-		c.storeRetryAt, c.storeErr = c.config.Now().Add(c.timing.StoreRetry), err
+		c.storeRetryAt = c.config.Now().Add(c.timing.StoreRetry)
+		c.storeErr = err
 		return fmt.Errorf("save stream records: %w", err)
 	}
 	c.storeErr, c.storeRetryAt = nil, time.Time{}

@@ -129,7 +129,8 @@ func (c *Config) providers() (*provider.Registry, error) {
 		return nil, fmt.Errorf("--provider-defaults: %w", err)
 	}
 	var defaults map[string]json.RawMessage
-	if raw, err = yaml.YAMLToJSON(raw); err == nil {
+	raw, err = yaml.YAMLToJSON(raw)
+	if err == nil {
 		err = json.Unmarshal(raw, &defaults)
 	}
 	if err != nil {

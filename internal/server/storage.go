@@ -146,7 +146,8 @@ func (s *Server) buildTLS(ctx context.Context) error {
 func (s *Server) shareTLSKey(ctx context.Context) error {
 	var sealed []byte
 	err := s.Store.Update(ctx, func(tx store.Tx) (err error) {
-		if sealed, err = tx.Blob(tlsKeyBlob); !errors.Is(err, store.ErrNotFound) {
+		sealed, err = tx.Blob(tlsKeyBlob)
+		if !errors.Is(err, store.ErrNotFound) {
 			return err
 		}
 		key, err := pki.ServingKey(string(s.config.Data))

@@ -233,7 +233,8 @@ func (h *Hub) Send(stream string, generation int64, state hubv1.State, version, 
 		AttemptID: id, IntentID: fmt.Sprintf("intent-%d-%d", generation, h.attempt), StreamID: stream, Generation: generation, State: state,
 		ConfigVersion: version, Digest: h.configs[version].Digest, ActionID: action, ExpiresInMS: 30_000,
 	}
-	h.queue, h.newest[stream] = append(h.queue, c), c
+	h.queue = append(h.queue, c)
+	h.newest[stream] = c
 	h.notify()
 	return id
 }

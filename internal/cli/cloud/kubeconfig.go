@@ -143,17 +143,20 @@ func mergeKubeconfig(path string, data []byte, name string, overwrite bool) erro
 	case err != nil:
 		return fmt.Errorf("parse %s: %w", path, err)
 	}
-	cluster, user := issued.Clusters[from.Cluster], issued.AuthInfos[from.AuthInfo]
+	cluster := issued.Clusters[from.Cluster]
+	user := issued.AuthInfos[from.AuthInfo]
 	clusterName, userName := name, "freehold-"+name
 	if old, ok := existing.Contexts[name]; ok {
 		if !overwrite && !sameCluster(existing.Clusters[old.Cluster], cluster) {
 			return fmt.Errorf("context %[2]q in %[1]s points to another cluster; use --context-name or --overwrite", path, name)
 		}
-		clusterName, userName = cmp.Or(old.Cluster, clusterName), cmp.Or(old.AuthInfo, userName)
+		clusterName = cmp.Or(old.Cluster, clusterName)
+		userName = cmp.Or(old.AuthInfo, userName)
 	}
 	clusterName = freeName(clusterName, name, existing.Contexts, existing.Clusters, func(c *clientapi.Context) string { return c.Cluster })
 	userName = freeName(userName, name, existing.Contexts, existing.AuthInfos, func(c *clientapi.Context) string { return c.AuthInfo })
-	existing.Clusters[clusterName], existing.AuthInfos[userName] = cluster, user
+	existing.Clusters[clusterName] = cluster
+	existing.AuthInfos[userName] = user
 	next := from.DeepCopy()
 	next.Cluster, next.AuthInfo = clusterName, userName
 	existing.Contexts[name] = next

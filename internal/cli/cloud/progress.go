@@ -197,7 +197,8 @@ func (p *progress) releaseMachine(name string, now time.Time) []ui.Note {
 }
 
 func slotName(m *cloudv1.Machine) string {
-	group, slot := m.Metadata.Labels[cloudv1.LabelNodeGroup], m.Metadata.Annotations[cloudv1.AnnotationSlot]
+	group := m.Metadata.Labels[cloudv1.LabelNodeGroup]
+	slot := m.Metadata.Annotations[cloudv1.AnnotationSlot]
 	if group == "" || slot == "" {
 		return m.Metadata.Name[:min(8, len(m.Metadata.Name))]
 	}
@@ -365,9 +366,11 @@ func (p *progress) machineLines(screen *ui.Screen, frame string, now time.Time) 
 		mark, took := frame, "for "+ui.Elapsed(now.Sub(m.since))
 		switch {
 		case m.released:
-			mark, took = screen.Paint(ui.Green, "✓"), "after "+ui.Elapsed(m.releasedAfter)
+			mark = screen.Paint(ui.Green, "✓")
+			took = "after " + ui.Elapsed(m.releasedAfter)
 		case m.ready && m.readyAfter > 0:
-			mark, took = screen.Paint(ui.Green, "✓"), "after "+ui.Elapsed(m.readyAfter)
+			mark = screen.Paint(ui.Green, "✓")
+			took = "after " + ui.Elapsed(m.readyAfter)
 		case m.ready:
 			mark, took = screen.Paint(ui.Green, "✓"), ""
 		}

@@ -219,7 +219,8 @@ func (p *convergence) Lines(screen *ui.Screen, now time.Time) []string {
 	succeeded := done && err == nil
 	switch {
 	case succeeded:
-		mark, state = screen.Paint(ui.Green, "✓"), string(hubv1.ConvergenceInSync)
+		mark = screen.Paint(ui.Green, "✓")
+		state = string(hubv1.ConvergenceInSync)
 	case done:
 		mark = screen.Paint(ui.Red, "✗")
 	}

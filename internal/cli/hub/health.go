@@ -34,9 +34,11 @@ func healthConditions(s *hubv1.Stream) []meta.Condition {
 			c.Status = meta.ConditionTrue
 			c.Reason, c.Message = "proved", d.ConfigVersion+" has proved healthy"
 		case s.Convergence == hubv1.ConvergenceInSync:
-			c.Reason, c.Message = "unproved", d.ConfigVersion+" has not proved healthy yet"
+			c.Reason = "unproved"
+			c.Message = d.ConfigVersion + " has not proved healthy yet"
 		default:
-			c.Reason, c.Message = string(s.Convergence), "the stream is not in sync"
+			c.Reason = string(s.Convergence)
+			c.Message = "the stream is not in sync"
 			c.LastTransitionTime = s.ConvergenceSince
 		}
 		all = append(all, c)

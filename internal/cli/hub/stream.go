@@ -105,7 +105,8 @@ func readiness(s *hubv1.Stream) resource.Status {
 }
 
 func (c streams) object(ctx context.Context, s *hubv1.Stream, brief bool) (_ *meta.Object, err error) {
-	desired, observed := desiredOf(s), cmp.Or(s.Observed, &hubv1.Observed{})
+	desired := desiredOf(s)
+	observed := cmp.Or(s.Observed, &hubv1.Observed{})
 	m := meta.Metadata{
 		Name: s.StreamID, Generation: desired.Generation, CreatedAt: s.CreatedAt, UpdatedAt: s.UpdatedAt,
 		Labels: s.Labels(),

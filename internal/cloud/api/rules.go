@@ -81,7 +81,8 @@ func (TalosRules) CheckConfig(c cloud.ConfigCheck) error {
 	err := talos.CheckConfig(in)
 	if err == nil && c.Upgrade {
 		var policy talos.InstallPolicy
-		if policy, err = talos.PatchedInstall(in); err == nil {
+		policy, err = talos.PatchedInstall(in)
+		if err == nil {
 			err = policy.CheckVersion()
 		}
 	}

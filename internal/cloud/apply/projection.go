@@ -118,7 +118,8 @@ func (s *Service) pull(ctx context.Context, grant readGrant) (*projection, error
 	var rec *Record
 	var passphrase string
 	err := s.Store.View(ctx, func(r store.Reader) (err error) {
-		if rec, err = ReadRecord(r, uid); err != nil || rec.State == nil || rec.State.Deleted {
+		rec, err = ReadRecord(r, uid)
+		if err != nil || rec.State == nil || rec.State.Deleted {
 			return err
 		}
 		passphrase, err = readPassphrase(r, s.Root, uid)

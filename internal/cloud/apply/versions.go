@@ -76,7 +76,8 @@ func (s *Service) StateVersion(ctx context.Context, tenant string, version int64
 		if err != nil {
 			return err
 		}
-		if body, err = r.Blob(stateBlob(rec.UID, version)); errors.Is(err, store.ErrNotFound) {
+		body, err = r.Blob(stateBlob(rec.UID, version))
+		if errors.Is(err, store.ErrNotFound) {
 			return fmt.Errorf("state version %d of tenant %q: %w", version, tenant, store.ErrNotFound)
 		}
 		return err

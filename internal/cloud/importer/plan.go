@@ -151,7 +151,8 @@ func newGroup(t *cloud.Tenant, name string, role cloudv1.Role) *cloud.NodeGroup 
 
 // generate returns the configuration of g with further patches, as the controllers generate it.
 func (p *Plan) generate(g *cloud.NodeGroup, patches []string) (text []byte, t tree, err error) {
-	if text, err = talos.Generate(talos.InputOf(p.Tenant, p.Patches, g), p.secrets); err == nil {
+	text, err = talos.Generate(talos.InputOf(p.Tenant, p.Patches, g), p.secrets)
+	if err == nil {
 		text, err = talos.Patch(text, patches)
 	}
 	if err != nil {

@@ -213,7 +213,8 @@ func (s *survey) kubernetesNodes(ctx context.Context, via *node) (members []memb
 	own := net.JoinHostPort(via.address.Host, fmt.Sprint(via.config.Cluster().LocalAPIServerPort()))
 	for _, endpoint := range []string{via.config.Cluster().Endpoint().String(), "https://" + own} {
 		t.Endpoint = endpoint
-		if members, err = talosNodes(ctx, t); err == nil {
+		members, err = talosNodes(ctx, t)
+		if err == nil {
 			return members
 		}
 	}

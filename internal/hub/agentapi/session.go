@@ -168,7 +168,8 @@ func (s *service) recordConflict(ctx context.Context, c *claims, boot hub.Boot, 
 		}
 		entry := s.auditEntry(ctx, "renew-agent-session", c.Subject)
 		entry.Principal, entry.UID = principal(c.Subject), c.NodeUID
-		entry.Outcome, entry.Code = audit.Rejected, agentv1.CodeIdentityConflict
+		entry.Outcome = audit.Rejected
+		entry.Code = agentv1.CodeIdentityConflict
 		return audit.Append(tx, entry)
 	})
 }

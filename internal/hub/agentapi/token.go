@@ -62,7 +62,8 @@ func newTokens(key []byte, now func() time.Time) *tokens {
 func (t *tokens) sign(c claims, audience string, ttl time.Duration) (string, time.Time, error) {
 	now := t.now().UTC().Truncate(time.Second)
 	c.Issuer, c.Audience = issuer, jwt.ClaimStrings{audience}
-	c.IssuedAt, c.ExpiresAt = jwt.NewNumericDate(now), jwt.NewNumericDate(now.Add(ttl))
+	c.IssuedAt = jwt.NewNumericDate(now)
+	c.ExpiresAt = jwt.NewNumericDate(now.Add(ttl))
 	text, err := jwt.NewWithClaims(jwt.SigningMethodHS256, c).SignedString(t.key)
 	if err != nil {
 		return "", time.Time{}, fmt.Errorf("sign token for node %q: %w", c.Subject, err)

@@ -83,7 +83,8 @@ func rejectionEntry(r rest.Rejection) audit.Entry {
 		Principal: r.Caller, CorrelationID: r.RequestID, Action: r.Operation.ID, Outcome: audit.Rejected,
 		Address: audit.Address(r.Request), Code: problem.Code(r.Problem),
 	}
-	node, stream := r.Request.PathValue("node_id"), r.Request.PathValue("stream_id")
+	node := r.Request.PathValue("node_id")
+	stream := r.Request.PathValue("stream_id")
 	switch {
 	case stream != "":
 		e.Kind, e.Name = kindStream, hubv1.StreamName(node, stream)

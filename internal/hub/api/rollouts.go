@@ -59,7 +59,8 @@ func Rollouts(l *ledger.Ledger, linter Linter) resource.Kind {
 			},
 		},
 		Summarize: func(r *hubv1.Rollout, s *meta.Summary) {
-			s.Done, s.Total = int64(r.Status.Nodes.Updated), int64(r.Status.Nodes.Total)
+			s.Done = int64(r.Status.Nodes.Updated)
+			s.Total = int64(r.Status.Nodes.Total)
 		},
 		Default: func(ctx context.Context, c *rolloutChange) error {
 			if err := publishInline(ctx, c, l, linter); err != nil {

@@ -52,7 +52,8 @@ func summarizeNode(_ store.Reader, stored *store.Object) (*meta.Summary, any, er
 		s.Reason = "Deleting"
 		s.Message = "waiting for the node's streams to stop"
 	case n.State == hubv1.PresencePending:
-		s.Health, s.Message = meta.HealthProgressing, "waiting for the agent to enroll"
+		s.Health = meta.HealthProgressing
+		s.Message = "waiting for the agent to enroll"
 	}
 	for _, c := range n.Conditions {
 		summary.Raise(s, meta.HealthWarning, meta.Condition{Reason: c.Type, Message: c.Message, LastTransitionTime: c.Since})

@@ -71,7 +71,8 @@ func (l *Ledger) finalize(tx store.Tx, d Deletion) (gone bool, err error) {
 		m := Mutation{Node: d.Node, Resource: s.resource, Verb: hubv1.VerbSetState, Principal: d.Principal, CorrelationID: d.CorrelationID}
 		target := hubv1.Desired{State: hubv1.StateAbsent}
 		if prev := s.Spec.Desired; prev != nil {
-			target.ConfigVersion, target.ConfigDigest = prev.ConfigVersion, prev.ConfigDigest
+			target.ConfigVersion = prev.ConfigVersion
+			target.ConfigDigest = prev.ConfigDigest
 		}
 		if _, err := nt.declare(tx, s, target, &m); err != nil {
 			return false, err

@@ -76,7 +76,8 @@ func (n *node) recordMetrics(in *agentv1.Report, now time.Time, interrupted bool
 }
 
 func (c *samples) record(s *agentv1.StreamReport, now time.Time) {
-	c.state, c.failing = s.State, s.Error != nil || s.State == hubv1.StateFailed
+	c.state = s.State
+	c.failing = s.Error != nil || s.State == hubv1.StateFailed
 	m := &c.metrics
 	switch {
 	case s.Metrics != nil:

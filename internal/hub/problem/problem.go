@@ -44,7 +44,8 @@ func Invalid(causes ...rest.Cause) error {
 
 func validationFailed(causes []rest.Cause) *rest.Problem {
 	p := rest.Invalid(causes...)
-	p.Status, p.Reason = http.StatusUnprocessableEntity, hubv1.CodeValidationFailed
+	p.Status = http.StatusUnprocessableEntity
+	p.Reason = hubv1.CodeValidationFailed
 	return p
 }
 

@@ -86,7 +86,8 @@ func (c *Controller) Reconcile(ctx context.Context, stream string) (reconcile.Re
 	var nodes []*Node
 	asOf := time.Now()
 	err := c.Store.View(ctx, func(r store.Reader) (err error) {
-		if rollouts, _, err = hub.Rollouts.List(r, store.Query{NewestFirst: true}); err != nil || stream == nodesKey {
+		rollouts, _, err = hub.Rollouts.List(r, store.Query{NewestFirst: true})
+		if err != nil || stream == nodesKey {
 			return err
 		}
 		nodes, err = c.loadNodes(r, stream, asOf)

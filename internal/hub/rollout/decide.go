@@ -219,7 +219,8 @@ func (d *decision) waveLimits(total int) (limits []int) {
 	last := 0
 	for _, amount := range slices.Concat([]hubv1.Amount{d.Spec.Canary}, d.Spec.Waves, []hubv1.Amount{"100%"}) {
 		if n := amount.Of(total); n > last {
-			limits, last = append(limits, n), n
+			limits = append(limits, n)
+			last = n
 		}
 	}
 	return limits

@@ -130,7 +130,8 @@ func (s *sso) finish(ctx context.Context, in *struct{ Body identityv1.SSOCallbac
 		return nil, err
 	}
 	session := sessionCookie(r, login.Token)
-	session.Expires, session.Secure = login.ExpiresAt, session.Secure || cleared.Secure
+	session.Expires = login.ExpiresAt
+	session.Secure = session.Secure || cleared.Secure
 	out.SetCookie = append(out.SetCookie, session)
 	out.Body.User = login.User
 	return out, nil

@@ -60,7 +60,8 @@ func (a *API) registerTokens(api *rest.API) {
 		}
 	}
 	create := own(http.MethodPost, "", "create-own-token", "Create a token for the authenticated user")
-	create.Status, create.Description = http.StatusCreated, "Requires a session, not an API token. "+description
+	create.Status = http.StatusCreated
+	create.Description = "Requires a session, not an API token. " + description
 	rest.Register(api, create, a.createOwnToken)
 	rest.Register(api, own(http.MethodGet, "", "list-own-tokens", "List the authenticated user's tokens"), a.listOwnTokens)
 	rest.Register(api, own(http.MethodGet, "/{id}", "get-own-token", "Get one of the authenticated user's tokens"), a.getOwnToken)

@@ -66,7 +66,8 @@ func openJournal(ctx context.Context, nc *nats.Conn, serverID string) (*journal,
 			Metadata:    map[string]string{serverIDKey: serverID},
 			MaxMsgs:     maxMessages, MaxBytes: maxBytes, MaxConsumers: maxConsumers, AllowDirect: true, Replicas: clusterReplicas,
 		}
-		if j.stream, err = j.js.CreateStream(ctx, config); errors.Is(err, &jetstream.APIError{ErrorCode: codeNotClustered}) {
+		j.stream, err = j.js.CreateStream(ctx, config)
+		if errors.Is(err, &jetstream.APIError{ErrorCode: codeNotClustered}) {
 			config.Replicas = 1
 			j.stream, err = j.js.CreateStream(ctx, config)
 		} else if err != nil {

@@ -51,7 +51,8 @@ type record struct {
 }
 
 func read(r store.Reader) (rec record, raw []byte, err error) {
-	if raw, err = r.Blob(blobName); errors.Is(err, store.ErrNotFound) {
+	raw, err = r.Blob(blobName)
+	if errors.Is(err, store.ErrNotFound) {
 		return rec, nil, nil
 	}
 	if err == nil {

@@ -68,7 +68,8 @@ func nonNil(m map[string]string) map[string]string {
 func (k *Info) mergeMetadata(m *store.Metadata, in *meta.Metadata, force bool) field.ErrorList {
 	path := field.NewPath("metadata")
 	old := *m
-	m.Labels, m.Annotations = nonNil(maps.Clone(in.Labels)), nonNil(maps.Clone(in.Annotations))
+	m.Labels = nonNil(maps.Clone(in.Labels))
+	m.Annotations = nonNil(maps.Clone(in.Annotations))
 	if in.Finalizers != nil {
 		m.Finalizers = slices.Clone(in.Finalizers)
 	}

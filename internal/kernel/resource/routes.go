@@ -177,7 +177,8 @@ func (r routes[S, T]) registerDelete() {
 	op.Description = "An object with finalizers gets a metadata.deletionTimestamp and is removed once they are cleared."
 	doc := handle(r.collection, op, func(ctx context.Context, ref Ref, in *deleteInput) (_ *writeOutput[S, T], err error) {
 		req := r.request(ctx, ref, in.DryRunParams)
-		req.ResourceVersion, req.Flags = in.ResourceVersion, map[string]bool{}
+		req.ResourceVersion = in.ResourceVersion
+		req.Flags = map[string]bool{}
 		for name := range r.DeleteFlags {
 			value := cmp.Or(rest.Request(ctx).URL.Query().Get(name), "false")
 			if req.Flags[name], err = strconv.ParseBool(value); err != nil {

@@ -151,7 +151,8 @@ func (c *collection) describeWatch(op *huma.Operation, children []Kind) {
 	object := schemas.Schema(c.kind.wireType(), true, "")
 	kinds := []any{c.Kind}
 	if len(children) > 0 {
-		name, object = c.Kind+"ScopeEvent", &huma.Schema{AnyOf: []*huma.Schema{object}}
+		name = c.Kind + "ScopeEvent"
+		object = &huma.Schema{AnyOf: []*huma.Schema{object}}
 	}
 	for _, child := range children {
 		object.AnyOf = append(object.AnyOf, schemas.Schema(child.wireType(), true, ""))

@@ -94,7 +94,9 @@ func newBodySchema(t reflect.Type, seen map[reflect.Type]*bodySchema) *bodySchem
 	case kind == reflect.Slice, kind == reflect.Array:
 		s.kind, s.want, s.elem = '[', "a list", newBodySchema(t.Elem(), seen)
 	case kind == reflect.Map && t.Key().Kind() == reflect.String:
-		s.kind, s.want, s.elem = '{', "an object", newBodySchema(t.Elem(), seen)
+		s.kind = '{'
+		s.want = "an object"
+		s.elem = newBodySchema(t.Elem(), seen)
 	case kind == reflect.Struct:
 		s.kind, s.want, s.fields = '{', "an object", map[string]*bodySchema{}
 		s.addFields(seen)

@@ -298,7 +298,8 @@ func applyPatch(t target, typ string, old Object, body []byte) (Object, error) {
 	switch types.PatchType(typ) {
 	case types.JSONPatchType:
 		var p jsonpatch.Patch
-		if p, err = jsonpatch.DecodePatch(body); err == nil {
+		p, err = jsonpatch.DecodePatch(body)
+		if err == nil {
 			after, err = p.Apply(before)
 		}
 	case types.MergePatchType:
@@ -306,7 +307,8 @@ func applyPatch(t target, typ string, old Object, body []byte) (Object, error) {
 	case types.StrategicMergePatchType:
 		after, err = strategicpatch.StrategicMergePatch(before, body, t.resource.Type)
 	case types.ApplyYAMLPatchType:
-		if body, err = yamlToJSON(body); err == nil {
+		body, err = yamlToJSON(body)
+		if err == nil {
 			after, err = strategicpatch.StrategicMergePatch(before, body, t.resource.Type)
 		}
 	default:

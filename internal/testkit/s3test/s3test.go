@@ -176,7 +176,8 @@ func (s *Server) do(method, path string, query url.Values) []byte {
 // presign returns a URL signed with AWS Signature Version 4. The signed host is the server's, even
 // if base is set.
 func (s *Server) presign(method, base, path string, query url.Values, at time.Time, valid time.Duration) string {
-	day, now := at.UTC().Format("20060102"), at.UTC().Format("20060102T150405Z")
+	day := at.UTC().Format("20060102")
+	now := at.UTC().Format("20060102T150405Z")
 	scope := day + "/" + region + "/s3/aws4_request"
 	q := url.Values{
 		"X-Amz-Algorithm": {"AWS4-HMAC-SHA256"}, "X-Amz-Credential": {AccessKey + "/" + scope}, "X-Amz-Date": {now},

@@ -42,7 +42,8 @@ func (d *ownedData) Read(ctx context.Context, req datasource.ReadRequest, resp *
 		return
 	}
 	var err error
-	if m.VMs, err = vms(d.client).names(ctx, m.Owner); err == nil {
+	m.VMs, err = vms(d.client).names(ctx, m.Owner)
+	if err == nil {
 		m.Addresses, err = addresses(d.client).names(ctx, m.Owner)
 	}
 	if !report(&resp.Diagnostics, "Failed to list the objects of "+m.Owner, err) {

@@ -213,7 +213,8 @@ var observedCounters = []string{
 
 // NewCounterCtor implements service.MetricsExporter.
 func (m *monitor) NewCounterCtor(name string, keys ...string) service.MetricsExporterCounterCtor {
-	path, label := slices.Index(keys, "path"), slices.Index(keys, "label")
+	path := slices.Index(keys, "path")
+	label := slices.Index(keys, "label")
 	if path < 0 || label < 0 || !slices.Contains(observedCounters, name) {
 		return func(...string) service.MetricsExporterCounter { return discard{} }
 	}

@@ -48,7 +48,8 @@ func (p *pipeline) configureServer(key, http *yaml.Node, add func(*yaml.Node, *f
 	}
 	user := p.components[i]
 	if key == nil {
-		key, http = newScalar("!!str", "http"), &yaml.Node{Kind: yaml.MappingNode}
+		key = newScalar("!!str", "http")
+		http = &yaml.Node{Kind: yaml.MappingNode}
 	}
 	if k, v := remove(http, "debug_endpoints"); k != nil && v.Value != "false" {
 		p.warnf(k, "http.debug_endpoints is ignored: the endpoints would reveal secrets")

@@ -35,7 +35,8 @@ func runChild(ctx context.Context, command []string, j job, content string) ([]h
 	}
 	ctx, cancel := context.WithTimeout(ctx, j.Limits.Time)
 	defer cancel()
-	stdout, stderr := &prefixWriter{limit: maxResult}, &prefixWriter{limit: maxStderr}
+	stdout := &prefixWriter{limit: maxResult}
+	stderr := &prefixWriter{limit: maxStderr}
 	cmd := exec.CommandContext(ctx, command[0], append(slices.Clone(command[1:]), string(arg))...)
 	cmd.Args[0] = os.Args[0] // for ps
 	cmd.Env, cmd.Dir = []string{}, "/"

@@ -229,7 +229,8 @@ func exitFailure(exit supervise.Exit, c Content) *hubv1.Failure {
 		f.Class, f.Code = hubv1.ClassCapacity, "out_of_memory"
 		f.Message = fmt.Sprintf("%s was killed: memory limit exceeded", c.Command)
 	case exit.Lost:
-		f.Code, f.Message = "supervisor_lost", "the supervisor of "+c.Command+" was killed"
+		f.Code = "supervisor_lost"
+		f.Message = "the supervisor of " + c.Command + " was killed"
 	case exit.Signal != 0:
 		f.Code = "signal"
 		f.Message = fmt.Sprintf("%s was killed by signal %d (%s)", c.Command, exit.Signal, syscall.Signal(exit.Signal))

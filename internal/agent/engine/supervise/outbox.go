@@ -86,7 +86,8 @@ func (o *outbox) add(l line) {
 
 func (o *outbox) push(lines ...line) {
 	for _, l := range lines {
-		o.lines, o.size = append(o.lines, l), o.size+len(l.Text)+lineOverhead
+		o.lines = append(o.lines, l)
+		o.size = o.size + len(l.Text) + lineOverhead
 	}
 	for o.size > maxBuffered {
 		o.size -= len(o.lines[0].Text) + lineOverhead

@@ -152,7 +152,8 @@ func (s *Supervisor) Adopt(ctx context.Context, token string, o Observer) (*Proc
 	p := s.newProcess(token, o)
 	var hello event
 	var err error
-	if p.conn, err = dial(ctx, s.dir(token)); err == nil {
+	p.conn, err = dial(ctx, s.dir(token))
+	if err == nil {
 		hello, err = p.conn.greet(ctx, command{Attach: true}, adoptTimeout)
 	}
 	if errors.Is(err, syscall.ECONNRESET) || errors.Is(err, syscall.EPIPE) || errors.Is(err, io.EOF) {

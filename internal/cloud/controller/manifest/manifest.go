@@ -114,7 +114,8 @@ func (y *Syncer) read(ctx context.Context, s *cluster.Snapshot) (objects []map[s
 	err = errors.New("no control-plane machine is reachable")
 	for _, m := range cluster.Filter(sources(s), connected) {
 		err = y.Access.Call(ctx, m, func(c *machineapi.Client) (err error) {
-			if objects, err = c.Manifests(ctx); err == nil && len(objects) == 0 {
+			objects, err = c.Manifests(ctx)
+			if err == nil && len(objects) == 0 {
 				return fmt.Errorf("%s has not rendered them yet", cluster.Describe(m))
 			}
 			return err

@@ -89,7 +89,8 @@ func (p *Prober) reconcile(ctx context.Context, name string) (time.Duration, err
 	if accepted || !reflect.DeepEqual(m.Status, nextStatus(m, out, now, p.Timing.UnreachableAfter)) {
 		s.changed = now
 		err = p.Store.Update(ctx, func(tx store.Tx) (err error) {
-			if m, err = cloud.Machines.Get(tx, name); err != nil || keyOf(m) != s.key {
+			m, err = cloud.Machines.Get(tx, name)
+			if err != nil || keyOf(m) != s.key {
 				return err
 			}
 			m.Status = nextStatus(m, out, now, p.Timing.UnreachableAfter)

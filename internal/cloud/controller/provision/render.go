@@ -191,7 +191,8 @@ func instanceSlots(s *cluster.Snapshot, g *cloud.NodeGroup) (out []provider.Slot
 			out = append(out, provider.Slot{Key: slot})
 		}
 	}
-	free, untracked := s.FreeSlots(g), s.UntrackedSlots(cluster.GroupName(g))
+	free := s.FreeSlots(g)
+	untracked := s.UntrackedSlots(cluster.GroupName(g))
 	for _, slot := range free {
 		out = append(out, provider.Slot{Key: slot, Untracked: slices.Contains(untracked, slot)})
 	}

@@ -222,7 +222,8 @@ func clusterEnds(s *cluster.Snapshot) bool {
 // update changes the removal of m in a transaction.
 func (r *Remover) update(ctx context.Context, t *cloud.Tenant, m *cloud.Machine, change func(*cluster.Snapshot, *cluster.Removal) error) error {
 	return cluster.Update(ctx, r.Store, t, func(tx store.Tx, current *cluster.Snapshot) error {
-		entry, fresh := current.Removals.Of(cluster.Slot(m)), current.Machine(m.Name)
+		entry := current.Removals.Of(cluster.Slot(m))
+		fresh := current.Machine(m.Name)
 		if entry == nil || entry.Machine != m.Name || fresh == nil {
 			return errors.New("the removal was modified concurrently")
 		}

@@ -87,7 +87,8 @@ func (r *Reconciler) Reconcile(ctx context.Context, tenant string) (reconcile.Re
 		restore *cloud.EtcdRestore
 	)
 	err := r.Store.View(ctx, func(rd store.Reader) (err error) {
-		if t, err = cloud.Tenants.Get(rd, tenant); err != nil && !errors.Is(err, store.ErrNotFound) {
+		t, err = cloud.Tenants.Get(rd, tenant)
+		if err != nil && !errors.Is(err, store.ErrNotFound) {
 			return err
 		}
 		if restore, err = cloud.ActiveRestore(rd, tenant); err != nil {

@@ -90,13 +90,17 @@ func (c *conn) appendStatement(sql string, args []any, once bool) {
 		// A nil value would be NULL.
 		switch a := a.(type) {
 		case string:
-			s.values[i], s.types[i] = append([]byte{}, a...), pgtype.ByteaOID
+			s.values[i] = append([]byte{}, a...)
+			s.types[i] = pgtype.ByteaOID
 		case []byte:
-			s.values[i], s.types[i] = append([]byte{}, a...), pgtype.ByteaOID
+			s.values[i] = append([]byte{}, a...)
+			s.types[i] = pgtype.ByteaOID
 		case int64:
-			s.values[i], s.types[i] = binary.BigEndian.AppendUint64(nil, uint64(a)), pgtype.Int8OID
+			s.values[i] = binary.BigEndian.AppendUint64(nil, uint64(a))
+			s.types[i] = pgtype.Int8OID
 		case int:
-			s.values[i], s.types[i] = binary.BigEndian.AppendUint64(nil, uint64(a)), pgtype.Int8OID
+			s.values[i] = binary.BigEndian.AppendUint64(nil, uint64(a))
+			s.types[i] = pgtype.Int8OID
 		default:
 			c.err = fmt.Errorf("argument %d has unsupported type %T", i+1, a)
 		}

@@ -173,7 +173,8 @@ type openFiles struct {
 
 func statFiles(path string) (f *openFiles, err error) {
 	f = &openFiles{path: path, walPath: path + walSuffix}
-	if f.db, err = os.Stat(f.path); err == nil {
+	f.db, err = os.Stat(f.path)
+	if err == nil {
 		f.wal, err = os.Stat(f.walPath)
 	}
 	return f, err

@@ -200,7 +200,8 @@ func (db *database) prepare(path, marked string, o Options) error {
 	if err != nil {
 		return fmt.Errorf("read time of last commit: %w", err)
 	}
-	if db.mark, err = openBeside(path, markSuffix); err != nil && !isFull(err) {
+	db.mark, err = openBeside(path, markSuffix)
+	if err != nil && !isFull(err) {
 		return err
 	}
 	// Keep an existing mark until the first commit. The caller may yet find that this is the wrong

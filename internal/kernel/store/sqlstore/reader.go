@@ -71,7 +71,8 @@ func (r *reader) load(kindName, name string) (storedRecord, error) {
 	}
 	err = r.conn.Query(func(row Row) (err error) {
 		found.id = row.Int64(0)
-		if found.record, err = k.decode(row.Bytes(1)); err == nil && r.rows != nil {
+		found.record, err = k.decode(row.Bytes(1))
+		if err == nil && r.rows != nil {
 			r.rows[key] = objectRow{found.id, row.Bytes(1)}
 		}
 		return err
@@ -156,7 +157,8 @@ func (r *reader) Scan(table string, s store.Scan) ([]store.Entry, error) {
 	if r.ended {
 		return nil, errTxDone
 	}
-	sql, args := "SELECT id, time, key, data FROM entries WHERE table_name"+equalSQL, []any{table}
+	sql := "SELECT id, time, key, data FROM entries WHERE table_name" + equalSQL
+	args := []any{table}
 	if s.Key != "" {
 		sql += " AND key" + equalSQL
 		args = append(args, s.Key)

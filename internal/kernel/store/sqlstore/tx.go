@@ -250,7 +250,8 @@ func (t *tx) log(c change) {
 	case earlier.op == created:
 		c.op = created
 	}
-	c.previousLabels, c.previousTerms = earlier.previousLabels, earlier.previousTerms
+	c.previousLabels = earlier.previousLabels
+	c.previousTerms = earlier.previousTerms
 	*earlier = c
 }
 

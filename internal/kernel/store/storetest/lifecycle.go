@@ -133,7 +133,9 @@ func testLifecycle(t *testing.T, b Backend) {
 		},
 		"CloseWaitsForTransactions": func(t *testing.T, f *fixture) {
 			running, proceed := make(chan struct{}), make(chan struct{})
-			updated, viewed, closed := make(chan error, 1), make(chan error, 1), make(chan error, 1)
+			updated := make(chan error, 1)
+			viewed := make(chan error, 1)
+			closed := make(chan error, 1)
 			go func() {
 				viewed <- f.View(ctx, func(r store.Reader) error {
 					running <- struct{}{}

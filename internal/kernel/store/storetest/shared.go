@@ -66,7 +66,8 @@ func testShared(t *testing.T, b Backend) {
 		},
 		"CompactionByOtherHandle": func(t *testing.T, f *fixture) {
 			g := f.another()
-			first, last := f.create(tenant("a")).Revision, f.create(tenant("b")).Revision
+			first := f.create(tenant("a")).Revision
+			last := f.create(tenant("b")).Revision
 			if err := g.Compact(ctx, 0, 0); err != nil {
 				t.Fatal(err)
 			}

@@ -332,7 +332,8 @@ func (m *machine) socketPair(ctx context.Context, name string) (net.Conn, error)
 	if err != nil {
 		return nil, fmt.Errorf("create %s socket pair: %w", name, err)
 	}
-	ours, theirs := os.NewFile(uintptr(fds[0]), name), os.NewFile(uintptr(fds[1]), name)
+	ours := os.NewFile(uintptr(fds[0]), name)
+	theirs := os.NewFile(uintptr(fds[1]), name)
 	defer ours.Close()
 	defer theirs.Close()
 	if err := m.passFile(ctx, name, theirs); err != nil {

@@ -100,7 +100,9 @@ func connectionOf(f *netlink.ConntrackFlow, spec metalv1.NetworkSpec, mesh []net
 // movable reports whether c leaves the namespace through one of the VM's own addresses, to a
 // destination that a firewall rule could allow.
 func movable(c network.Connection, spec metalv1.NetworkSpec) bool {
-	guest, external, remote := c.Guest.Addr(), c.External.Addr(), c.Remote.Addr()
+	guest := c.Guest.Addr()
+	external := c.External.Addr()
+	remote := c.Remote.Addr()
 	ownAddresses := isGuest(spec, guest) && hasAddress(spec, external)
 	sameFamily := guest.Is4() == external.Is4() && remote.Is4() == external.Is4()
 	routable := remote.IsGlobalUnicast() && remote.Zone() == ""
@@ -161,9 +163,15 @@ func (n *Network) RestoreConnections(slot int, spec metalv1.NetworkSpec, all []n
 // createRequest returns the request that creates an established conntrack entry. It exists because
 // netlink.ConntrackCreate can set neither the status nor NAT.
 func createRequest(c network.Connection) *nl.NetlinkRequest {
-	family, srcIP, dstIP, natIP := uint8(unix.AF_INET), nl.CTA_IP_V4_SRC, nl.CTA_IP_V4_DST, ctaNATV4MinIP
+	family := uint8(unix.AF_INET)
+	srcIP := nl.CTA_IP_V4_SRC
+	dstIP := nl.CTA_IP_V4_DST
+	natIP := ctaNATV4MinIP
 	if c.External.Addr().Is6() {
-		family, srcIP, dstIP, natIP = unix.AF_INET6, nl.CTA_IP_V6_SRC, nl.CTA_IP_V6_DST, ctaNATV6MinIP
+		family = unix.AF_INET6
+		srcIP = nl.CTA_IP_V6_SRC
+		dstIP = nl.CTA_IP_V6_DST
+		natIP = ctaNATV6MinIP
 	}
 	nested := func(kind int, children ...*nl.RtAttr) *nl.RtAttr {
 		parent := nl.NewRtAttr(kind|unix.NLA_F_NESTED, nil)

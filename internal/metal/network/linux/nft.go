@@ -291,7 +291,8 @@ func inSet(s *nftables.Set, source bool) []expr.Any {
 
 func ports(first, last uint16) []expr.Any {
 	load := &expr.Payload{DestRegister: 1, Base: expr.PayloadBaseTransportHeader, Offset: 2, Len: 2}
-	a, b := binary.BigEndian.AppendUint16(nil, first), binary.BigEndian.AppendUint16(nil, last)
+	a := binary.BigEndian.AppendUint16(nil, first)
+	b := binary.BigEndian.AppendUint16(nil, last)
 	if first == last {
 		return []expr.Any{load, compare(expr.CmpOpEq, a...)}
 	}

@@ -245,7 +245,9 @@ func layout(bytes int64, backing, format string) (head []byte, length int64) {
 	clusters := 3 + (entries*8-1)/cluster + 1
 
 	head = make([]byte, 3*cluster)
-	u16, u32, u64 := binary.BigEndian.PutUint16, binary.BigEndian.PutUint32, binary.BigEndian.PutUint64
+	u16 := binary.BigEndian.PutUint16
+	u32 := binary.BigEndian.PutUint32
+	u64 := binary.BigEndian.PutUint64
 	copy(head, magic)
 	u32(head[4:], 3)
 	u32(head[20:], overlayClusterBits)

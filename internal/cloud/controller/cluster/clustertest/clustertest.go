@@ -31,7 +31,9 @@ func Machine(n int, group string, role cloudv1.Role, state rune) *cloud.Machine 
 	disconnect := func(d time.Duration) {
 		at := Now.Add(-d)
 		m.Status = ready
-		m.Status.Connected, m.Status.DisconnectedAt, m.Status.LastError = false, &at, "timed out"
+		m.Status.Connected = false
+		m.Status.DisconnectedAt = &at
+		m.Status.LastError = "timed out"
 	}
 	switch state {
 	case 'r', 'g', 'x':
@@ -68,7 +70,8 @@ func New() Builder {
 // Full returns a tenant that exercises every part of the rendered configuration.
 func Full() Builder {
 	s := New().With("cp", cloudv1.RoleControlPlane, 3, 0, 1, 2).With("w", cloudv1.RoleWorker, 2, 0, 10)
-	s.Tenant.Spec.PodNetwork, s.Tenant.Spec.ServiceNetwork = []string{"10.244.0.0/16"}, []string{"10.96.0.0/12"}
+	s.Tenant.Spec.PodNetwork = []string{"10.244.0.0/16"}
+	s.Tenant.Spec.ServiceNetwork = []string{"10.96.0.0/12"}
 	s.Tenant.Spec.ConfigPatches = []cloudv1.InlinePatch{{Name: "a", Patch: "machine:\n  sysctls:\n    a: \"${evil} %{if true}<&>\"\n"}}
 	s.Groups[1].Spec.ConfigPatches = []cloudv1.InlinePatch{{Name: "b", Patch: "machine: {}\n"}}
 	s.Groups[1].Spec.TalosVersion = "1.12.5"
@@ -118,7 +121,8 @@ func (s Builder) Removing(slots ...string) Builder {
 // InCloud turns all machines of s into OpenStack instances.
 func InCloud(s Builder) Builder {
 	for _, g := range s.Groups {
-		g.Spec.ProviderClass, g.Spec.ProviderConfig = "openstack", []byte(`{"image":"i","flavor":"f","network":"n"}`)
+		g.Spec.ProviderClass = "openstack"
+		g.Spec.ProviderConfig = []byte(`{"image":"i","flavor":"f","network":"n"}`)
 	}
 	for _, m := range s.Machines {
 		m.Annotations[cluster.AnnotationOrigin] = cluster.OriginProvider

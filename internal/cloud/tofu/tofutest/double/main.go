@@ -301,7 +301,8 @@ func (p *command) show(path string) error {
 	for _, c := range changes {
 		actions, reason := []string{c.Action}, ""
 		if c.Action == "replace" {
-			actions, reason = []string{"delete", "create"}, "replace_because_cannot_update"
+			actions = []string{"delete", "create"}
+			reason = "replace_because_cannot_update"
 		}
 		secret := map[string]any{"secret": true}
 		all = append(all, map[string]any{
