@@ -67,7 +67,6 @@ func releaseSlot(tx store.Tx, s *cluster.Snapshot, entry cluster.Removal) error 
 	err := errors.Join(
 		save(tx, s),
 		deletePatchesOf(tx, s, entry.Machine),
-		apply.ForgetSlot(tx, uid, entry.Slot),
 		join.ForgetSlot(tx, uid, entry.Slot),
 		rollout.ForgetSlot(tx, uid, entry.Slot),
 	)
@@ -79,7 +78,7 @@ func releaseSlot(tx store.Tx, s *cluster.Snapshot, entry cluster.Removal) error 
 		// The run that destroyed the VM may not have released its address.
 		return apply.MarkTouched(tx, uid, entry.Slot)
 	}
-	return nil
+	return apply.ForgetSlot(tx, uid, entry.Slot)
 }
 
 // endCluster records that the user has removed the entire control plane. A later control plane then

@@ -1,5 +1,5 @@
 // Package rollout upgrades and reconfigures running machines a few at a time. It uses the Talos API
-// directly, because an apply would change all of them at once; a later rollout records the result.
+// directly, because an apply would change all of them at once; a later apply records the result.
 //
 // Inputs: a snapshot, each group's desired configuration, and live observations of the machines.
 //
