@@ -45,7 +45,7 @@ func TestRegisterNode(t *testing.T) {
 		`{}`: {"node_id"}, `{"node_id":"a/b"}`: {"node_id"}, `{"node_id":".a"}`: {"node_id"}, `{"node_id":"__a"}`: {"node_id"},
 		`{"node_id":"x","enrollment_ttl_seconds":-1}`:     {"enrollment_ttl_seconds"},
 		`{"node_id":"x","enrollment_ttl_seconds":604801}`: {"enrollment_ttl_seconds"},
-		`{"node_id":"x","labels":{"a b":"c"}}`:           {"labels[a b]"},
+		`{"node_id":"x","labels":{"a b":"c"}}`:            {"labels[a b]"},
 	} {
 		fx.post("/nodes", body).WantHubError(422, "validation_failed", fields...)
 	}

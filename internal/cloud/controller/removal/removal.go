@@ -51,10 +51,8 @@ func (r *Remover) Prepare(ctx context.Context, s *cluster.Snapshot) (blockers Bl
 	for i, entry := range entries {
 		g.Go(panics.Guard(func() error {
 			waits[i] = r.prepare(ctx, s, entry)
-			if waits[i] != nil || entry.Destroyable {
-				return nil
-			}
-			if !r.deleteNode(ctx, s, entry.Node) {
+			justPrepared := waits[i] == nil && !entry.Destroyable
+			if justPrepared && !r.deleteNode(ctx, s, entry.Node) {
 				stale[i] = entry.Node
 			}
 			return nil
