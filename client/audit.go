@@ -34,5 +34,6 @@ func (f AuditFilter) query() params {
 // Audit returns up to limit audit entries, newest first. A limit of 0 returns all that the server
 // can page through.
 func (c *Client) Audit(ctx context.Context, f AuditFilter, limit int) ([]meta.AuditEntry, error) {
-	return pages(ctx, c.Hub(), api+"/audit", f.query(), limit, func(e meta.AuditEntry) string { return strconv.FormatInt(e.ID, 10) })
+	entryID := func(e meta.AuditEntry) string { return strconv.FormatInt(e.ID, 10) }
+	return pages(ctx, c.Hub(), api+"/audit", f.query(), limit, entryID)
 }

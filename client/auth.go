@@ -32,7 +32,8 @@ func (c *Client) ChangePassword(ctx context.Context, current, password string) e
 	return c.do(ctx, request{Method: http.MethodPost, Path: api + "/auth/password", Body: in}, nil)
 }
 
-// CreateToken creates an API token for user, as in [Tokens]. The server returns the secret only once.
+// CreateToken creates an API token for user, or for the authenticated user if user is empty; see
+// [Tokens] for the required role. The server returns the secret only once.
 func (c *Client) CreateToken(ctx context.Context, user string, in *identityv1.APIToken) (*identityv1.CreatedToken, error) {
 	return call[identityv1.CreatedToken](ctx, c, request{Method: http.MethodPost, Path: Tokens(c, user).path, Body: writable(in)})
 }

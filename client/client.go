@@ -94,7 +94,8 @@ type (
 	params  = httpapi.Params
 )
 
-// positive formats n as a parameter that is sent only if n is greater than zero.
+// positive formats n as a query parameter. It returns "", which omits the parameter, unless n is
+// greater than zero.
 func positive[N ~int | ~int64](n N) string {
 	if n <= 0 {
 		return ""

@@ -47,13 +47,16 @@ func (r Collection[S, T]) Page(ctx context.Context, o ListOptions, offset, limit
 // List reads all pages. Every object that exists throughout the call appears exactly once. The
 // list's resource version is that of its first page.
 func (r Collection[S, T]) List(ctx context.Context, o ListOptions) (*meta.List[meta.Resource[S, T]], error) {
-	return collect(func(offset int) (*meta.List[meta.Resource[S, T]], error) {
+	readPage := func(offset int) (*meta.List[meta.Resource[S, T]], error) {
 		return r.Page(ctx, o, offset, pageLimit)
-	}, func(i meta.Resource[S, T]) string { return i.Metadata.Name })
+	}
+	nameOf := func(item meta.Resource[S, T]) string { return item.Metadata.Name }
+	return collect(readPage, nameOf)
 }
 
-// collect joins pages that are ordered by key. Consecutive pages overlap by one item. A missing
-// overlap means that deletions shifted unread items before the offset, so collect steps back.
+// collect joins pages that are ordered by key. It requests each page so that it begins with the last
+// item already read. If the page begins later than that, deletions may have moved unread items to
+// lower offsets, so collect steps back by half a page and tries again.
 func collect[R any](page func(offset int) (*meta.List[R], error), key func(R) string) (*meta.List[R], error) {
 	all, err := page(0)
 	if err != nil {
@@ -176,7 +179,7 @@ func (r Collection[S, T]) Delete(ctx context.Context, name string, o DeleteOptio
 
 func (r Collection[S, T]) objectPath(name string) string { return r.path + "/" + url.PathEscape(name) }
 
-// writable returns an object without its server-owned fields.
+// writable returns the body of a create request: the object's name, labels, annotations and spec.
 func writable[S, T any](in *meta.Resource[S, T]) any {
 	type metadata struct {
 		Name        string            `json:"name,omitempty"`

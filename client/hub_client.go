@@ -68,6 +68,9 @@ func pages[R any](ctx context.Context, h Hub, path string, q params, limit int, 
 	}
 }
 
+// readPages makes one pass over the pages, dropping items whose key it has already seen. stable is
+// true if it reached the limit, or if the first and last pages reported the same total. It sets the
+// paging parameters in q.
 func readPages[R any](ctx context.Context, h Hub, path string, q params, limit int, key func(R) string) (all []R, stable bool, err error) {
 	size := hubPageSize
 	if limit > 0 {

@@ -26,7 +26,8 @@ type StreamWatch struct {
 func (h Hub) Watch(ctx context.Context, o StreamWatch) iter.Seq2[meta.Event[hubv1.Stream], error] {
 	return func(yield func(meta.Event[hubv1.Stream], error) bool) {
 		w := &streamWatch{hub: h, options: o, known: map[string]hubv1.Stream{}, fresh: map[string]bool{}}
-		w.run(ctx, yield, o.OnRetry, w.step, func() { w.since = 0 })
+		onCompacted := func() { w.since = 0 }
+		w.run(ctx, yield, o.OnRetry, w.step, onCompacted)
 	}
 }
 
@@ -53,9 +54,13 @@ func (w *streamWatch) step(ctx context.Context) error {
 	clear(w.fresh)
 	return w.hub.c.stream(ctx, api+"/streams/events", q, w.since, func(m message) error {
 		w.started = true
-		if err := w.dispatch(m, w.report); err != nil || m.id == 0 {
+		if err := w.dispatch(m, w.report); err != nil {
 			return err
 		}
+		if m.id == 0 {
+			return nil
+		}
+		// The first message with an ID marks the end of the list of existing streams.
 		initial := w.since == 0
 		w.since = max(w.since, m.id)
 		if initial {

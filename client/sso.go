@@ -40,7 +40,7 @@ func (c *Client) StartSSOLogin(ctx context.Context) (*SSOLogin, error) {
 	if !c.hasHost(page.Host) {
 		return nil, fmt.Errorf("single sign-on requires the server's public address; log in to %s://%s", page.Scheme, page.Host)
 	}
-	verifier := rand.Text() + rand.Text()
+	verifier := rand.Text() + rand.Text() // RFC 7636 requires at least 43 characters
 	challenge := sha256.Sum256([]byte(verifier))
 	page.RawQuery = "challenge=" + base64.RawURLEncoding.EncodeToString(challenge[:])
 	return &SSOLogin{URL: page.String(), client: c, verifier: verifier}, nil
@@ -64,6 +64,6 @@ func (l *SSOLogin) Finish(ctx context.Context, code string) (*identityv1.Session
 
 // hasHost reports whether host, with an optional port, is that of the client's server.
 func (c *Client) hasHost(host string) bool {
-	port := map[string]string{"http": ":80", "https": ":443"}[c.base.Scheme]
-	return strings.EqualFold(strings.TrimSuffix(host, port), strings.TrimSuffix(c.base.Host, port))
+	defaultPort := map[string]string{"http": ":80", "https": ":443"}[c.base.Scheme]
+	return strings.EqualFold(strings.TrimSuffix(host, defaultPort), strings.TrimSuffix(c.base.Host, defaultPort))
 }

@@ -61,7 +61,7 @@ func (c *Client) stream(ctx context.Context, path string, q params, since int64,
 // messageReader parses server-sent events. It drops a truncated final event.
 type messageReader struct {
 	r     *bufio.Reader
-	alive func()
+	alive func() // called for every line, including heartbeats
 }
 
 func (s *messageReader) next() (message, error) {

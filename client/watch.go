@@ -38,7 +38,8 @@ func (r Collection[S, T]) Watch(ctx context.Context, o WatchOptions) iter.Seq2[m
 			return
 		}
 		w := &watch[S, T]{collection: r, options: o, selector: selector, seen: map[string]meta.Resource[S, T]{}}
-		w.run(ctx, yield, o.OnRetry, w.step, func() { w.listed = false })
+		onCompacted := func() { w.listed = false }
+		w.run(ctx, yield, o.OnRetry, w.step, onCompacted)
 	}
 }
 
@@ -126,14 +127,15 @@ type watch[S, T any] struct {
 	selector   labels.Selector
 	// seen holds the last reported state of each object, by name.
 	seen map[string]meta.Resource[S, T]
-	// listed is true if seen is current as of revision since. If since is 0, the server resends the
-	// current state.
+	// listed is false until the objects have been listed, and whenever they must be listed again.
 	listed bool
-	since  int64
+	// since is the revision to resume after. If it is 0, the server resends the current state.
+	since int64
 	watcher[meta.Resource[S, T]]
 }
 
-// step performs one list, or follows one connection.
+// step lists the objects if a list is needed. Otherwise it connects and yields events until the
+// connection ends.
 func (w *watch[S, T]) step(ctx context.Context) error {
 	if !w.listed {
 		return w.relist(ctx)
@@ -159,6 +161,7 @@ func (w *watch[S, T]) step(ctx context.Context) error {
 	return err
 }
 
+// relist reads the current objects and yields how they differ from w.seen, followed by a bookmark.
 func (w *watch[S, T]) relist(ctx context.Context) error {
 	items, revision, err := w.read(ctx)
 	if err != nil {
@@ -184,6 +187,8 @@ func (w *watch[S, T]) relist(ctx context.Context) error {
 	return w.emit(meta.Bookmark, meta.Resource[S, T]{Metadata: meta.Metadata{ResourceVersion: revision}})
 }
 
+// read returns the watched objects and the revision to resume after, which is 0 when watching a
+// single object. If that object has been deleted, read yields the deletion and returns errStopped.
 func (w *watch[S, T]) read(ctx context.Context) ([]meta.Resource[S, T], int64, error) {
 	if w.options.Name == "" {
 		l, err := w.collection.List(ctx, ListOptions{Selector: w.options.Selector})

@@ -5,8 +5,8 @@ package atlas
 // Finalizer is removed from an Atlas object once nothing of it remains on hosts or in the blob store.
 const Finalizer = "freehold.dev/atlas"
 
-// LabelOwner identifies who manages a VM or reserved address through the OpenTofu provider. For
-// those of a tenant, it is the tenant's UID.
+// LabelOwner identifies who manages a VM or reserved address through the OpenTofu provider. If the
+// object belongs to a tenant, the value is the tenant's UID.
 const LabelOwner = "freehold.dev/owner"
 
 // Resources is an amount of CPU, memory and disk.

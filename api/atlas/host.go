@@ -48,7 +48,7 @@ type HostCertificate struct {
 	ExpiresAt   time.Time `json:"expiresAt" doc:"When the certificate expires unless the host renews it."`
 }
 
-// Allocation is the resources of a number of VMs.
+// Allocation is an amount of CPU, memory and disk, together with a count of VMs.
 type Allocation struct {
 	Resources
 	VirtualMachines int64 `json:"virtualMachines,omitempty" doc:"The number of VMs."`

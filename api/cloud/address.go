@@ -49,6 +49,7 @@ func ParseMachineAddress(s string) (MachineAddress, error) {
 	return a, err
 }
 
+// parsePort parses a port from 1 to 65535. It rejects leading zeros.
 func parsePort(s string) (uint16, error) {
 	n, err := strconv.ParseUint(s, 10, 16)
 	if err != nil || n == 0 || strconv.FormatUint(n, 10) != s {
@@ -74,8 +75,9 @@ func canonicalHost(s string) (string, error) {
 	if errs := validation.IsDNS1123Subdomain(host); len(errs) > 0 {
 		return "", errors.New("host must be an IP address or a DNS name (letters, digits, '-' and '.')")
 	}
-	last := host[strings.LastIndex(host, ".")+1:]
-	if strings.Trim(last, "0123456789") == "" {
+	// A name that ends in a numeric label, such as 10.0.0.256, is a mistyped IPv4 address.
+	lastLabel := host[strings.LastIndex(host, ".")+1:]
+	if strings.Trim(lastLabel, "0123456789") == "" {
 		return "", errors.New("host is not a valid IPv4 address")
 	}
 	return host, nil

@@ -15,7 +15,7 @@ const (
 // ApplyBlocked is the result of an apply whose plan requires approval.
 const ApplyBlocked = "blocked"
 
-// ApplyObject is an apply as it is served. It has no spec.
+// ApplyObject is an [Apply] in the form of an API resource. It has no spec.
 type ApplyObject struct {
 	APIVersion string        `json:"apiVersion" doc:"The version of the object's schema."`
 	Kind       string        `json:"kind" doc:"Always Apply."`

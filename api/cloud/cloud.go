@@ -22,8 +22,9 @@ const (
 	// AnnotationReplaceMachines, if "true" on a node group, replaces machines that were created
 	// from an earlier providerConfig, one at a time.
 	AnnotationReplaceMachines = "rezuscloud.io/replace-machines"
-	// AnnotationAcceptHardware, if "true" on a machine, accepts the hardware at its address as its
-	// own, such as after a mainboard was replaced. The server then removes the annotation.
+	// AnnotationAcceptHardware, if "true" on a machine, tells the server that the hardware now at the
+	// machine's address is that machine, for example after a mainboard was replaced. The server then
+	// removes the annotation.
 	AnnotationAcceptHardware = "rezuscloud.io/accept-hardware"
 	// AnnotationSlot is the index of the slot that a machine occupies in its node group, from "0".
 	AnnotationSlot = "rezuscloud.io/slot"
@@ -114,8 +115,8 @@ const (
 	ConditionDrifted = "Drifted"
 )
 
-// Redacted replaces config patches and Helm values for users with the view role. In an update, it
-// keeps the stored value.
+// Redacted replaces config patches and Helm values for users with the view role. Sending it back in
+// an update keeps the stored value.
 const Redacted = meta.Redacted
 
 // InlinePatch is a Talos config patch embedded in a tenant or node group.

@@ -68,7 +68,7 @@ type EtcdSnapshotStatus struct {
 // EtcdRestore is a request to replace a tenant's etcd data with a snapshot. Deleting it cancels it.
 type EtcdRestore = meta.Resource[EtcdRestoreSpec, EtcdRestoreStatus]
 
-// EtcdRestoreSpec is immutable.
+// EtcdRestoreSpec is the desired state of a restore. It cannot be changed.
 type EtcdRestoreSpec struct {
 	Snapshot string `json:"snapshot,omitempty" doc:"The name of the etcd snapshot. Defaults to the newest ready one."`
 	Force    bool   `json:"force,omitempty" doc:"Restore even if etcd has quorum, discarding its data."`

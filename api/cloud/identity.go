@@ -26,7 +26,8 @@ func (h Hardware) Identity() Identity {
 	return ParseIdentity(append([]string{h.UUID}, h.MACAddresses...))
 }
 
-// ParseIdentity is the inverse of [Identity.Strings].
+// ParseIdentity is the inverse of [Identity.Strings]. It converts the identifiers to lowercase and
+// drops placeholder UUIDs.
 func ParseIdentity(ids []string) (id Identity) {
 	for _, s := range ids {
 		s = strings.ToLower(s)
@@ -68,7 +69,9 @@ func (id Identity) Matches(observed Identity) bool {
 	switch {
 	case len(id.MACs) == 0:
 		return id.UUID == "" || id.UUID == observed.UUID
-	case len(observed.MACs) == 0, id.UUID != "" && observed.UUID != "" && id.UUID != observed.UUID:
+	case len(observed.MACs) == 0:
+		return false
+	case id.UUID != "" && observed.UUID != "" && id.UUID != observed.UUID:
 		return false
 	}
 	return isSubset(id.MACs, observed.MACs) || isSubset(observed.MACs, id.MACs)

@@ -20,8 +20,9 @@ func (r *Restart) Pending() bool { return r != nil && r.FinishedAt == nil && r.F
 // InProgress reports whether the restart is pending and the reboot command may have been sent.
 func (r *Restart) InProgress() bool { return r.Pending() && r.StartedAt != nil }
 
-// EndsBoot reports whether the restart is pending and will end the given boot, in which case another
-// request would be redundant.
+// EndsBoot reports whether the restart is pending and will reboot a machine whose current boot ID is
+// bootID, in which case another request would be redundant. An unknown (empty) boot ID on either side
+// counts as a match.
 func (r *Restart) EndsBoot(bootID string) bool {
 	return r.Pending() && (r.BootID == "" || bootID == "" || r.BootID == bootID)
 }

@@ -46,7 +46,7 @@ type RolloutPhase string
 // Values of [RolloutPhase].
 const (
 	RolloutProgressing RolloutPhase = "progressing"
-	RolloutCompleted   RolloutPhase = "completed" // later nodes are still updated
+	RolloutCompleted   RolloutPhase = "completed" // nodes that match later are still updated
 	RolloutRollingBack RolloutPhase = "rollingBack"
 	RolloutRolledBack  RolloutPhase = "rolledBack"
 	RolloutPaused      RolloutPhase = "paused"
@@ -122,15 +122,15 @@ func (a *Amount) UnmarshalJSON(data []byte) error {
 	return nil
 }
 
-// Parse returns the number in a. ok is false unless it is a whole number, and at most 100 for a
-// percentage.
+// Parse returns the amount's number and whether it is a percentage. ok is false if the number is not
+// a non-negative integer, or is a percentage above 100.
 func (a Amount) Parse() (n int, percent, ok bool) {
 	digits, percent := strings.CutSuffix(string(a), "%")
-	u, err := strconv.ParseUint(digits, 10, 31)
+	u, err := strconv.ParseUint(digits, 10, 31) // 31 bits fit in an int on every platform
 	return int(u), percent, err == nil && (!percent || u <= 100)
 }
 
-// Of returns the number of nodes that a stands for, at most total. Percentages are rounded up.
+// Of converts the amount to a number of nodes, at most total. Percentages are rounded up.
 func (a Amount) Of(total int) int {
 	n, percent, _ := a.Parse()
 	if percent {

@@ -149,7 +149,8 @@ const (
 	ReasonAmbiguous     = "ambiguous"
 )
 
-// Removed reports whether a stream is a tombstone: desired absent and not known to be on its node.
+// Removed reports whether a stream is a tombstone: its desired state is absent, and it is not known
+// to exist on its node.
 func Removed(d *Desired, c ConvergenceState, reason string) bool {
 	if d == nil || d.State != StateAbsent {
 		return false

@@ -25,7 +25,7 @@ const Gap = "GAP"
 // Change is the NATS message for a changed object, published on freehold.<kind>.<scope>.<name>. It
 // only refers to the object; read the contents through the API, which checks permissions.
 type Change struct {
-	// Type is ADDED, MODIFIED or DELETED, or GAP or BOOKMARK, which refer to no object.
+	// Type is ADDED, MODIFIED, DELETED, GAP or BOOKMARK. The last two refer to no object.
 	Type string `json:"type"`
 	Kind string `json:"kind,omitempty"`
 	// Scope is the tenant or the node that the object belongs to, "" for none.

@@ -45,7 +45,8 @@ type Fault struct {
 // FaultReason distinguishes faults that have the same code but different remedies.
 type FaultReason string
 
-// Reasons for which a migration fails with [CodeConflict]. If it was live, a cold one may succeed.
+// Reasons for which a migration fails with [CodeConflict]. If a live migration failed for one of
+// these reasons, a cold migration may still succeed.
 const (
 	ReasonUnsupportedHardware FaultReason = "unsupported_hardware"
 	ReasonLiveTimeout         FaultReason = "live_timeout"

@@ -5,7 +5,7 @@ import (
 	"time"
 )
 
-// MigrationSpec is the request that moves a VM to the host that receives it.
+// MigrationSpec is the request that moves a VM. It is sent to the destination host.
 type MigrationSpec struct {
 	VirtualMachineID string        `json:"virtual_machine_id" required:"true" doc:"The ID of the VM to move, which is the same on both hosts."`
 	Source           string        `json:"source" required:"true" doc:"URL of the coordination API of the host that has the VM, such as https://192.0.2.11:9001."`
@@ -107,7 +107,7 @@ type SourceVM struct {
 	Image SourceSnapshot  `json:"image" doc:"The base image, whose sequence is 0."`
 }
 
-// SourceAck is the request for the next snapshot.
+// SourceAck acknowledges the snapshots received so far and requests the next one.
 type SourceAck struct {
 	ReceivedSequence int `json:"received_sequence" required:"false" minimum:"0" doc:"The last snapshot that the destination has stored, or 0."`
 }

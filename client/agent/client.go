@@ -122,7 +122,8 @@ func (c *Client) Session(ctx context.Context, in agentv1.SessionRequest, key ed2
 		if in.Challenge == "" {
 			return nil, fmt.Errorf("renew session: response has no challenge: %w", err)
 		}
-		in.Signature = base64.StdEncoding.EncodeToString(ed25519.Sign(key, agentv1.SessionStatement(in.NodeID, in.BootID, in.Challenge)))
+		statement := agentv1.SessionStatement(in.NodeID, in.BootID, in.Challenge)
+		in.Signature = base64.StdEncoding.EncodeToString(ed25519.Sign(key, statement))
 		out, err = send()
 	}
 	if err != nil {
@@ -144,7 +145,8 @@ func (c *Client) Report(ctx context.Context, in agentv1.Report) (*agentv1.Report
 	return call[agentv1.ReportResponse](ctx, c.authenticated(), post("/agent/v1/reports", in))
 }
 
-// Commands waits up to wait for work. The response is empty if there is none.
+// Commands long-polls the hub for commands and requests. The response is empty if none arrive within
+// the given duration.
 func (c *Client) Commands(ctx context.Context, wait time.Duration) (*agentv1.Commands, error) {
 	r := httpapi.Request{Method: http.MethodGet, Path: "/agent/v1/commands", Query: httpapi.Params{"wait": wait.String()}, Wait: wait}
 	return call[agentv1.Commands](ctx, c.authenticated(), r)

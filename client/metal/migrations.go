@@ -22,8 +22,8 @@ func (c *Client) GetMigration(ctx context.Context, id string) (*metalv1.Migratio
 	return call[metalv1.Migration](ctx, c, http.MethodGet, migrationPath(id), nil)
 }
 
-// FinishMigration destroys the source's copy of a VM whose migration is ready. With force, the host
-// does not wait for the other one, which must be off or have received the same request.
+// FinishMigration destroys the source's copy of a VM whose migration is ready. With force, this host
+// does not wait for the migration's other host, which must be off or have received the same request.
 func (c *Client) FinishMigration(ctx context.Context, id string, force bool) (*metalv1.Migration, error) {
 	return call[metalv1.Migration](ctx, c, http.MethodPost, migrationPath(id)+"/finish?force="+strconv.FormatBool(force), nil)
 }
@@ -59,7 +59,8 @@ func (s *Source) Lock(ctx context.Context, lock metalv1.SourceLock) (*metalv1.So
 	return call[metalv1.SourceVM](ctx, s.client, http.MethodPut, s.path+"/source"+s.query, lock)
 }
 
-// Snapshot returns the snapshot that follows the received one.
+// Snapshot returns the next snapshot. received is the sequence number of the last snapshot that the
+// destination has stored, or 0.
 func (s *Source) Snapshot(ctx context.Context, received int) (*metalv1.SourceSnapshot, error) {
 	return call[metalv1.SourceSnapshot](ctx, s.client, http.MethodPost, s.path+"/snapshot"+s.query, metalv1.SourceAck{ReceivedSequence: received})
 }

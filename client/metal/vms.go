@@ -66,7 +66,8 @@ func (c *Client) RestartVM(ctx context.Context, id string) (*metalv1.VM, error) 
 	return call[metalv1.VM](ctx, c, http.MethodPost, vmPath(id)+"/restart", nil)
 }
 
-// SetPower sets the desired power state. Running also starts a guest that powered itself off.
+// SetPower sets the desired power state. Setting it to running also starts a guest that powered
+// itself off.
 func (c *Client) SetPower(ctx context.Context, id string, state metalv1.PowerState) (*metalv1.VM, error) {
 	return call[metalv1.VM](ctx, c, http.MethodPut, vmPath(id)+"/power", metalv1.Power{State: state})
 }
@@ -94,6 +95,7 @@ func (c *Client) SetNetwork(ctx context.Context, id string, spec metalv1.Network
 	return call[metalv1.VM](ctx, c, http.MethodPut, vmPath(id)+"/network", metalv1.NetworkReplacement(withRuleLists(spec)))
 }
 
+// withRuleLists replaces nil firewall rule lists with empty ones, because the API rejects null.
 func withRuleLists(spec metalv1.NetworkSpec) metalv1.NetworkSpec {
 	spec.Firewall.Ingress = nonNil(spec.Firewall.Ingress)
 	spec.Firewall.Egress = nonNil(spec.Firewall.Egress)

@@ -44,7 +44,10 @@ func enroll(cmd *cobra.Command, _ []string) error {
 		return err
 	}
 	f := cmd.Flags()
-	text := func(name string) string { value, _ := f.GetString(name); return value }
+	text := func(name string) string {
+		value, _ := f.GetString(name)
+		return value
+	}
 	e := agent.Enrollment{
 		Server: text("server"), NodeID: text("node"), Token: text("token"),
 		CAFile: text("certificate-authority"), Fingerprint: text("fingerprint"),
@@ -69,7 +72,8 @@ func readToken(given string, in io.Reader) (string, error) {
 	case "":
 		given = os.Getenv(tokenVariable)
 	case "-":
-		raw, err := io.ReadAll(io.LimitReader(in, 4<<10))
+		const maxTokenBytes = 4 << 10
+		raw, err := io.ReadAll(io.LimitReader(in, maxTokenBytes))
 		if err != nil {
 			return "", fmt.Errorf("read the token: %w", err)
 		}

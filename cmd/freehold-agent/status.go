@@ -61,6 +61,7 @@ func printStatus(out io.Writer, s *agent.Status) error {
 		}
 		line("%s\t%s\t%s\t%d\t%s\t%d\t%s", st.StreamID, st.State, st.Target.State, st.Generation, st.ConfigVersion, st.Restarts, describeError(st.Error))
 	}
+	// Print the header with the first condition, so that it is omitted if there are none.
 	header := "\nSTREAM\tCONDITION\tMESSAGE\n"
 	for _, st := range s.Streams {
 		for _, c := range st.Conditions {

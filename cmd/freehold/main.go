@@ -35,7 +35,8 @@ func rootCommand() *cobra.Command {
 	cli.Attach(root, cli.Options{Version: version})
 	for _, c := range serverCommands() {
 		c.GroupID = cli.GroupServer
-		// "restore FILE" shares its verb with the client's "restore tenant".
+		// "restore FILE" shares its verb with the client's "restore tenant". In such a case the
+		// server command replaces the client command and takes over its subcommands.
 		if verb, _, err := root.Find([]string{c.Name()}); err == nil && verb != root {
 			root.RemoveCommand(verb)
 			c.AddCommand(verb.Commands()...)

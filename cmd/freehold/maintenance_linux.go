@@ -91,11 +91,12 @@ func describe(storage server.Storage) string {
 // startHint explains how to start a restored installation.
 func startHint(storage server.Storage) string {
 	start := "Start the server: freehold server --data " + fspath.Quote(string(storage.Data))
-	switch key := fspath.Quote(storage.Data.Join("root.key")); {
+	keyFile := fspath.Quote(storage.Data.Join("root.key"))
+	switch {
 	case storage.RootKey != "" || storage.RootKeyFile != "":
 		return start + "\nGive it the same database and root key settings as this command."
 	case storage.DatabaseURL != "":
-		return start + " --database-url URL --root-key-file " + key +
+		return start + " --database-url URL --root-key-file " + keyFile +
 			"\nEvery replica needs the root key: copy that file, or set FREEHOLD_ROOT_KEY to its contents."
 	}
 	return start

@@ -41,7 +41,8 @@ func join(cmd *cobra.Command, _ []string) error {
 		return err
 	}
 	if cfg.Token == "-" {
-		token, err := io.ReadAll(io.LimitReader(cmd.InOrStdin(), 4<<10))
+		const maxTokenBytes = 4 << 10
+		token, err := io.ReadAll(io.LimitReader(cmd.InOrStdin(), maxTokenBytes))
 		if err != nil {
 			return fmt.Errorf("read the token: %w", err)
 		}

@@ -57,11 +57,14 @@ func (c *Core) RemoveAll(ctx context.Context) error {
 type batch struct {
 	core     *Core
 	accepted []*agentv1.Command
-	// undo holds the previous state of each changed stream, and added the new streams.
-	undo  map[*stream]stream
+	// undo holds the previous state of each changed stream.
+	undo map[*stream]stream
+	// added holds the new streams, which join the core only once the batch is committed.
 	added map[string]*stream
 }
 
+// commit saves the changed streams. If the write fails, it restores their previous state and reports
+// every command of the batch as rejected.
 func (b *batch) commit(ctx context.Context) error {
 	if err := b.core.saveStreams(ctx, slices.Collect(maps.Keys(b.undo))...); err != nil {
 		for s, before := range b.undo {
@@ -83,6 +86,7 @@ func (b *batch) add(cmd *agentv1.Command) *hubv1.Failure {
 	}
 	s := cmp.Or(b.core.streams[cmd.StreamID], b.added[cmd.StreamID], &stream{id: cmd.StreamID})
 	if s.rec.knownAttempt(cmd.AttemptID) != nil {
+		// The command is a duplicate. Report the attempt's stored state again.
 		if stored := s.saved.knownAttempt(cmd.AttemptID); stored != nil {
 			b.core.reporting.put(stored.report())
 		}

@@ -44,8 +44,9 @@ func (c *Core) Adopted(_ context.Context, id, token string) {
 	s.starts++
 }
 
-// Stopping records that a run is being stopped without an [EffectStop] of this boot. Its exit is
-// then neither a failure nor a completion.
+// Stopping records that a run is being stopped, even if this boot issued no [EffectStop] for it: an
+// earlier agent or a signal may have asked for the stop. Its exit is then neither a failure nor a
+// completion.
 func (c *Core) Stopping(ctx context.Context, id, token string) {
 	c.updateRun(ctx, id, token, func(s *stream) {
 		if s.run.phase != stopping {
@@ -55,7 +56,8 @@ func (c *Core) Stopping(ctx context.Context, id, token string) {
 	})
 }
 
-// ExitSaved reports whether the store no longer lists a run as one that may have processes.
+// ExitSaved reports whether a run's exit has been stored, that is, whether its token is gone from the
+// stream's saved list of runs.
 func (c *Core) ExitSaved(id, token string) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -14,8 +14,8 @@ import (
 	"freehold.dev/freehold/internal/agent/secrets"
 )
 
-// references records what a run took from the node when it started. The engine's lookups fill it in
-// before the run's first process starts, and it is read-only from then on.
+// references records the secrets, variables and limits that a run started with. The engine's lookups
+// fill it in before the run's first process starts, and it is read-only from then on.
 //
 // Its JSON form lets the next agent take over the run. It contains secret values, so it must stay
 // in memory. Values are bytes because JSON strings do not preserve invalid UTF-8.
@@ -95,9 +95,10 @@ func (a *agent) streamsChanged() {
 func (d *driver) updateConditions() {
 	// Adopted runs must not be compared with the defaults that apply until the node configuration
 	// has been restored.
-	if slices.ContainsFunc(d.core.Streams(), func(s StreamStatus) bool {
+	isStartingNodeConfig := func(s StreamStatus) bool {
 		return s.StreamID == hubv1.NodeConfig && s.State == hubv1.StateStarting
-	}) {
+	}
+	if slices.ContainsFunc(d.core.Streams(), isStartingNodeConfig) {
 		return
 	}
 	d.mu.Lock()
@@ -116,8 +117,10 @@ const maxChanges = 5
 func (r *references) conditions(stream string, node *nodeEngine) []hubv1.StreamCondition {
 	var out []hubv1.StreamCondition
 	changes := r.changes(node)
-	switch want := r.Requested.Min(node.current.Load().EngineLimits()); {
+	want := r.Requested.Min(node.current.Load().EngineLimits())
+	switch {
 	case want == r.Enforced:
+		// The limits in effect are up to date.
 	case want != engine.Limits{} && node.config.limitsErr != nil:
 		out = append(out, hubv1.StreamCondition{
 			Type:    hubv1.ConditionLimitsNotEnforced,

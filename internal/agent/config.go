@@ -12,8 +12,8 @@ import (
 	"freehold.dev/freehold/internal/agent/engine"
 )
 
-// Config configures an agent. Data is required, as is either Engines or both commands.
-// The built-in engines also require the running binary to provide [lint.Subcommand].
+// Config configures an agent. Data is required. Unless Engines is set, so are SuperviseCommand and
+// HostCommand. The built-in engines also require the running binary to provide [lint.Subcommand].
 type Config struct {
 	// Data is the private directory that holds the database, secrets and logs.
 	Data    string
@@ -33,7 +33,8 @@ type Config struct {
 	// DisableProcessEngine rejects process streams, and pipelines that run commands. It must come
 	// only from the node's operator, never from the hub.
 	DisableProcessEngine bool
-	// StopStreamsOnExit drains the streams when the agent exits, instead of leaving them to the next.
+	// StopStreamsOnExit drains the streams when the agent exits, instead of leaving them running for
+	// the next agent to adopt.
 	StopStreamsOnExit bool
 	// Engines, if set, replaces the built-in engines.
 	Engines map[hubv1.Engine]engine.Engine

@@ -179,6 +179,7 @@ func (c *Core) usedContents() map[contentKey]bool {
 	return used
 }
 
+// evictContents deletes the unused configs, except for the newest maxUnusedContents of them.
 func evictContents(tx store.Tx, used map[contentKey]bool) (evicted []contentKey, err error) {
 	blobs, err := tx.Blobs(contentPrefix)
 	if err != nil {

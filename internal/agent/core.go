@@ -32,11 +32,12 @@ type Timing struct {
 	FetchMin, FetchMax time.Duration
 	// StoreRetry is the delay after a failed database write (2s).
 	StoreRetry time.Duration
-	// UnhealthyAfter is how long a problem lasts before it is reported (10s). FallBackAfter is how
-	// long it lasts before the last healthy version replaces an unproved one (20s).
+	// UnhealthyAfter is how long a problem must last before it is reported (10s). FallBackAfter is
+	// how long it must last before a version that never proved healthy is replaced with the last one
+	// that did (20s).
 	UnhealthyAfter, FallBackAfter time.Duration
 	// ProveAfter is how long a version must be ready without a problem to prove healthy (3s).
-	// ProveIdleAfter applies until it has delivered a message (30s).
+	// ProveIdleAfter applies instead while the run has not delivered a message (30s).
 	ProveAfter, ProveIdleAfter time.Duration
 }
 
@@ -101,7 +102,7 @@ type stream struct {
 	check      *check
 	failures   int
 	retryAt    time.Time
-	halted     bool
+	halted     bool // the last failure is not retryable
 	// failing is the config to which failures, retryAt and halted apply. They do not delay other
 	// configs.
 	failing Target
@@ -185,8 +186,10 @@ func (c *Core) load(tx store.Tx) error {
 			}
 		}
 		s := &stream{id: r.Name, rec: r.Spec, saved: r.Spec.clone(), queuedAttempts: map[string]hubv1.AttemptState{}}
-		for _, a := range s.saved.Attempts[:max(0, len(s.saved.Attempts)-1)] {
-			s.queuedAttempts[a.ID] = a.State // superseded, so the hub no longer needs the result
+		// Mark all attempts but the latest as already queued: the hub no longer needs their results.
+		superseded := s.saved.Attempts[:max(0, len(s.saved.Attempts)-1)]
+		for _, a := range superseded {
+			s.queuedAttempts[a.ID] = a.State
 		}
 		c.streams[s.id] = s
 	}
@@ -208,11 +211,12 @@ func nextBoot(tx store.Tx) (int64, error) {
 	return seq, tx.PutBlob(bootBlob, strconv.AppendInt(nil, seq, 10))
 }
 
-// recoverRecord interrupts unfinished restarts and fails the attempt that was waiting for one.
+// recoverRecord interrupts unfinished restarts and fails the attempt that was waiting for one. It
+// also clears a failure that a missing variable caused.
 func recoverRecord(r *Record) (changed bool) {
 	changed = r.interruptActions()
 	if r.Failure != nil && r.Failure.Code == hubv1.CodeVariableMissing {
-		// The agent's environment may define it now.
+		// The agent's environment may define the variable now.
 		r.Failure = nil
 		changed = true
 	}

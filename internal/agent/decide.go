@@ -76,7 +76,8 @@ type decisionInput struct {
 	now     time.Time
 }
 
-// goal returns the desired target or, until its config is cached, the last applied one.
+// goal returns the desired target or, until its config is cached, the last applied one. It returns
+// nil if neither is usable. have reports whether a target's config is cached.
 func goal(rec *Record, have func(*Target) bool) *Target {
 	want := rec.desired()
 	switch {

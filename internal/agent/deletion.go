@@ -21,8 +21,8 @@ func (a *agent) removeStreams(ctx context.Context) {
 // enrolled with before.
 const deletionCheckTimeout = 5 * time.Second
 
-// wasDeleted reports whether the hub of the stored identity states that its node was deleted. The
-// agent may have been stopped since before the deletion.
+// wasDeleted reports whether the hub that the node last enrolled with says that the node was deleted.
+// It has to ask, because an agent that was stopped at the time never learned of the deletion.
 func (c *Config) wasDeleted(ctx context.Context, s store.Store, boot Boot) bool {
 	id, err := loadIdentity(ctx, s)
 	if err != nil {

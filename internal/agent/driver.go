@@ -120,6 +120,7 @@ func (d *driver) do(ctx context.Context, e Effect) {
 
 func (d *driver) engine(e Effect) (engine.Engine, *hubv1.Failure) {
 	found := d.engines[e.Engine]
+	// The node configuration must use the node engine, and no other stream may.
 	if (e.Engine == hubv1.EngineNode) != (e.Stream == hubv1.NodeConfig) {
 		return nil, failure(hubv1.ClassConfigRejected, "invalid_config", fmt.Sprintf("a config for engine %q cannot be applied to %s", e.Engine, e.Stream))
 	}

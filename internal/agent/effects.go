@@ -58,7 +58,8 @@ func (c *Core) Effects(ctx context.Context) ([]Effect, time.Time) {
 func (c *Core) passOrder() []string {
 	order := c.streamIDs()
 	if at := slices.Index(order, hubv1.NodeConfig); at > 0 {
-		order = slices.Insert(slices.Delete(order, at, at+1), 0, hubv1.NodeConfig)
+		order = slices.Delete(order, at, at+1)
+		order = slices.Insert(order, 0, hubv1.NodeConfig)
 	}
 	return order
 }
@@ -87,7 +88,10 @@ func (p *pass) deferUntil(t time.Time) bool {
 func (p *pass) reconcile(s *stream) {
 	c := p.core
 	p.assess(s)
-	have := func(t *Target) bool { _, ok := c.contents[t.content()]; return ok }
+	have := func(t *Target) bool {
+		_, ok := c.contents[t.content()]
+		return ok
+	}
 	if want := s.rec.desired(); want != nil && want.State == hubv1.StateRunning && !have(want) {
 		p.fetch(s, want)
 	}
@@ -123,6 +127,7 @@ func (p *pass) wait(s *stream) {
 	case s.run == nil:
 		p.deferUntil(s.retryAt)
 	case s.run.phase != starting || s.run.deadline.IsZero() || s.run.health.Problem != nil:
+		// The readiness deadline does not apply.
 	case !p.deferUntil(s.run.deadline):
 		s.run.deadline = time.Time{}
 		s.lastFailure = failure(hubv1.ClassTimeout, "not_ready", "stream started but is not ready yet")
@@ -218,6 +223,7 @@ func (p *pass) replace(s *stream) {
 	p.stop(s, false)
 }
 
+// stop emits the effect that drains the current run. final means that no run will replace it.
 func (p *pass) stop(s *stream, final bool) {
 	s.run.phase, s.run.stoppedAt = stopping, p.now
 	s.interruptActions()

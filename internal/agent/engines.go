@@ -14,7 +14,7 @@ import (
 	"freehold.dev/freehold/internal/agent/engine/supervise"
 )
 
-// engines returns the stream engines and sets c.capabilities.
+// engines returns the stream engines and sets c.capabilities and c.limitsErr.
 func (c *Config) engines(nodeID string) (map[hubv1.Engine]engine.Engine, error) {
 	engines := maps.Clone(c.Engines)
 	if engines == nil {

@@ -117,11 +117,14 @@ func (c *Core) handleExit(s *stream, cause *hubv1.Failure) {
 		s.failures = 0
 	}
 	if cause != nil {
-		c.handleFailure(s, cause, run.target, s.rec.Failure == nil && run.target.sameVersion(&s.rec.Target))
+		isTarget := s.rec.Failure == nil && run.target.sameVersion(&s.rec.Target)
+		c.handleFailure(s, cause, run.target, isTarget)
 	}
 }
 
-// handleFailure records a failure of config. The first rule that matches applies:
+// handleFailure records a failure of config. isTarget means that config is the version of the
+// stream's target, and that the target is not already marked as failed. The first rule that matches
+// applies:
 //   - If an unproved version fails permanently or repeatedly, the last healthy one replaces it.
 //   - If that fallback fails permanently, the target is tried again.
 //   - If a target that was never reached fails permanently, the applied one stays in effect.

@@ -91,12 +91,14 @@ func (d *driver) clean(ctx context.Context, adopted []string, retry time.Duratio
 }
 
 func (d *driver) cleanOnce(ctx context.Context, adopted []string) error {
-	// The directory also has runs that the database lacks, for example because it was replaced.
+	// The directory also has runs that the database lacks, for example because the database was
+	// replaced.
 	tokens, err := supervise.Tokens(d.node.config.runs())
 	if err != nil {
 		return err
 	}
-	tokens = slices.DeleteFunc(append(tokens, d.core.Leftovers()...), func(t string) bool { return slices.Contains(adopted, t) })
+	tokens = append(tokens, d.core.Leftovers()...)
+	tokens = slices.DeleteFunc(tokens, func(t string) bool { return slices.Contains(adopted, t) })
 	ctx, cancel := context.WithTimeout(ctx, cleanTimeout)
 	defer cancel()
 	for name, eng := range d.engines {

@@ -24,12 +24,13 @@ func (c *Core) Health(ctx context.Context, id, token string, h engine.Health) {
 			run.health.Delivered = h.Delivered // components disconnect while they drain
 			return
 		}
-		if (h.Problem == nil) != (run.health.Problem == nil) {
+		problemBeganOrEnded := (h.Problem == nil) != (run.health.Problem == nil)
+		if problemBeganOrEnded {
 			run.changedAt = c.config.Now()
 			run.unhealthy = nil
 		}
 		if run.adopted {
-			// Report it at once, because it may have begun long ago.
+			// Report an adopted run's problem at once, because it may have begun long ago.
 			run.adopted = false
 			run.unhealthy = h.Problem
 		}
@@ -107,7 +108,8 @@ func (c *Core) assessStopped(s *stream, run *activeRun) {
 	}
 }
 
-// fallBack abandons the version of bad, which failed with cause, for the last healthy one.
+// fallBack returns the stream to its last healthy version after bad has failed with cause. If the
+// target still asks to run bad's version, fallBack also marks the target as failed.
 func (s *stream) fallBack(bad Target, cause *hubv1.Failure) {
 	r := &s.rec
 	r.Applied = new(*r.Healthy)

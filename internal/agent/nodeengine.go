@@ -20,7 +20,7 @@ import (
 type nodeEngine struct {
 	current  atomic.Pointer[nodeconfig.Config]
 	config   *Config
-	logLevel slog.Level
+	logLevel slog.Level // the level at startup, used when the node configuration sets none
 }
 
 func newNodeEngine(c *Config) *nodeEngine {

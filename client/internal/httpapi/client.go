@@ -100,8 +100,8 @@ func (c *Client) OpenWebSocket(ctx context.Context, r Request) (*websocket.Conn,
 	return conn, nil
 }
 
-// withTimeout makes the client's timeout a [*ConnectError], so that callers can tell it from the
-// end of their own context.
+// withTimeout limits ctx to the client's timeout plus r.Wait. The cause of that timeout is a
+// [*ConnectError], so that callers can tell it from the end of their own context.
 func (c *Client) withTimeout(ctx context.Context, r Request) (context.Context, context.CancelFunc) {
 	if c.Timeout == 0 {
 		return ctx, func() {}

@@ -15,7 +15,8 @@ import (
 // Request describes a call of an API.
 type Request struct {
 	Method string
-	// Path is escaped, and is appended to the base URL. It may end in a query if Query is empty.
+	// Path must already be escaped. It is appended to the base URL. It may end in a query if Query is
+	// empty.
 	Path  string
 	Query Params
 	// Header adds to the default headers, or replaces them.

@@ -46,7 +46,8 @@ type Spec struct {
 	// Health is called whenever the run's health changes, and not after Done is closed.
 	Health func(Health)
 	// Stopping, if set, is called when the run begins to stop, whether through Stop or because an
-	// earlier agent or a signal asked for it. A run that is done without it has ended by itself.
+	// earlier agent or a signal asked for it. A run that is done without a call to Stopping has ended
+	// by itself.
 	Stopping func()
 	// Memo, if set, is called by Start after its last lookup. The result is kept with the run, in
 	// memory only, and Adopt passes it to Recall before it uses any other callback.
@@ -70,6 +71,7 @@ type Limits struct {
 
 // Min returns the stricter of l and o for each resource.
 func (l Limits) Min(o Limits) Limits {
+	// Zero means unlimited, so a zero on either side is replaced with the other value.
 	stricter := func(a, b int) int { return min(cmp.Or(a, b), cmp.Or(b, a)) }
 	return Limits{CPUMillicores: stricter(l.CPUMillicores, o.CPUMillicores), MemoryMiB: stricter(l.MemoryMiB, o.MemoryMiB)}
 }

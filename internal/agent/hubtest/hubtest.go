@@ -286,7 +286,7 @@ func (h *Hub) AwaitAttempt(id string) agentv1.AttemptReport {
 	})
 }
 
-// AwaitBoot waits for a full report of a boot.
+// AwaitBoot waits for a full report from the boot with sequence number seq, or from a later one.
 func (h *Hub) AwaitBoot(seq int64) {
 	h.t.Helper()
 	until(h, fmt.Sprintf("a report of boot %d", seq), func() (agent.Boot, bool) { return h.boot, h.boot.Seq >= seq && h.seq > 0 })

@@ -40,7 +40,7 @@ func (v *value) check(defined labels) error {
 	}
 	for i, n := range v.node.Content {
 		if v.node.Kind == yaml.MappingNode && i%2 == 0 {
-			continue
+			continue // n is a key, not a value
 		}
 		if err := v.checkScalar(n, defined); err != nil {
 			return err
@@ -114,7 +114,8 @@ func oneOf(s string, options []string) error {
 	return require(slices.Contains(options, s), "%.100q is not available: use one of %s", s, strings.Join(options, ", "))
 }
 
-// resourceKind returns the type of resource that v names with s, or "".
+// resourceKind returns the type of resource that v's field refers to, such as "cache", or "" if it
+// refers to none. s is the field's value or one of its elements.
 func (v *value) resourceKind(s string) string {
 	switch c, name := v.owner, v.field.Name; {
 	case c.name == "resource":
@@ -142,7 +143,11 @@ var durationNames = []string{"conn_max_idle_time", "conn_max_life_time", "defaul
 // isDuration reports whether f holds a duration. Bento's schema declares such fields as strings, so
 // this is inferred from the name, the default and the examples.
 func (f *field) isDuration() bool {
-	return slices.Contains(durationNames, f.Name) || slices.ContainsFunc(append([]any{f.Default}, f.Examples...), func(example any) bool {
+	if slices.Contains(durationNames, f.Name) {
+		return true
+	}
+	examples := append([]any{f.Default}, f.Examples...)
+	return slices.ContainsFunc(examples, func(example any) bool {
 		s, _ := example.(string)
 		return s != "0" && isDuration(s)
 	})

@@ -37,6 +37,8 @@ func parse(content string) (*yaml.Node, []hubv1.Lint) {
 	return root, nil
 }
 
+// normalize expands the aliases and merge keys (<<) in n, and restores the punctuation that mask
+// replaced. It modifies the tree in place.
 func normalize(n *yaml.Node) {
 	if n.Alias != nil {
 		*n = *clone(n.Alias) // an anchor precedes its aliases, so it is already normalized
@@ -119,7 +121,8 @@ func newScalar(tag, value string) *yaml.Node {
 }
 
 // encoder writes a tree as YAML in which Bento finds no references to substitute. Bento's lint
-// errors mostly lack a column, so each node has lines of its own: one for each line of its value.
+// errors mostly lack a column, so a line number alone must identify a node. The encoder therefore
+// never puts two nodes on one line, and gives a scalar as many lines as its value has.
 type encoder struct {
 	out strings.Builder
 	// lines holds the node of each line.
@@ -166,7 +169,8 @@ func (e *encoder) node(n *yaml.Node, suffix string) {
 	}
 }
 
-// quote relies on Go's escapes being a subset of YAML's.
+// quote returns s as a double-quoted YAML string, with "${" escaped so that Bento does not see a
+// reference. It relies on Go's escapes being a subset of YAML's.
 func quote(s string) string { return strings.ReplaceAll(strconv.Quote(s), "${", `\x24{`) }
 
 // source returns the node at a line of the output, and the line's index within the node's value.

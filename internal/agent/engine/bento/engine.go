@@ -86,6 +86,7 @@ func (e *Engine) variable(s engine.Spec, name string) (string, bool) {
 
 // Start starts the pipeline in a new process.
 func (e *Engine) Start(ctx context.Context, s engine.Spec) (engine.Run, error) {
+	// Record the secret values that the config uses, so that the host process can redact them.
 	var used []string
 	recording := s
 	recording.Secret = func(name string) (string, error) {
@@ -148,7 +149,7 @@ func (r *run) handleEvent(line []byte) {
 	n.Ready = n.Ready || before.Ready
 	r.status = n.status
 	r.mu.Unlock()
-	// A run that starts with a problem must not appear ready and healthy first.
+	// Report health before readiness, so that a run that starts with a problem never appears healthy.
 	if r.spec.Health != nil && !reflect.DeepEqual(n.Health, before.Health) {
 		h := n.Health
 		if h.Problem != nil {

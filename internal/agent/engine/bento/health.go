@@ -15,7 +15,7 @@ import (
 const (
 	// stallAfter is how long a connection attempt or a write may take before it is a problem.
 	stallAfter = 10 * time.Second
-	// settleAfter is how long a problem must be gone before it clears, unless a message gets through.
+	// settleAfter is how long a problem is still reported after it ends, unless a message gets through.
 	// An input must also fail for this long to be unhealthy, and a component must be idle for this
 	// long to be probed.
 	settleAfter = 2 * time.Second
@@ -54,7 +54,8 @@ type component struct {
 	failures     int
 	failingSince time.Time
 	failedAt     time.Time
-	// failedBroker is the Kafka broker that failed last, if the failures began with a broker's.
+	// failedBroker is the Kafka broker that failed last, or "" if the first of the consecutive
+	// failures was not a broker failure.
 	failedBroker string
 	// gaveUpAt is when a write last ended in failure, after any retries of the client.
 	gaveUpAt time.Time
@@ -70,11 +71,13 @@ type component struct {
 // fault is the reason why a component is unhealthy. The zero value means that it is healthy.
 type fault struct {
 	code, cause string
-	// handled means that the config provides for the fault, so it is not a problem of the stream.
+	// handled means that the config deals with the fault, through drop_on or fallback, so it does not
+	// make the stream unhealthy.
 	handled bool
 }
 
-// count records an increment of one of Bento's counters, named without the prefix of its kind.
+// count records an increment of one of Bento's counters. counter is the name without the component's
+// kind, such as "received" for input_received.
 func (c *component) count(counter string, n int64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -117,7 +120,10 @@ func (c *component) succeeded() {
 	}
 }
 
-func (c *component) endWrite(now time.Time) { c.writes, c.writingSince = max(c.writes-1, 0), now }
+func (c *component) endWrite(now time.Time) {
+	c.writes = max(c.writes-1, 0)
+	c.writingSince = now
+}
 
 // healthMessages are the prefixes of the messages below the error level that affect health.
 var healthMessages = []string{"Attempting to write ", "Rejecting message: ", "Waiting for pending acks ", "Processor failed: "}
@@ -153,6 +159,7 @@ func (c *component) log(level slog.Level, message string) {
 		c.readFailed = true
 		c.failed(now)
 	case has("Failed to connect to "), strings.HasSuffix(c.typ, "_server"):
+		// Keep the error's text, but do not count a failed operation.
 	case c.kind == kindInput, c.writes > 0:
 		c.failed(now) // the client retries or reconnects
 	}
@@ -172,6 +179,7 @@ func (c *component) failed(now time.Time) {
 
 // lostMessage reports whether an output lost a message of a finite job. inputEnd is when the last
 // input ended. A write that fails after that is lost, because inputs such as file no longer resend.
+// delivered is whether any output of the pipeline has accepted a message.
 func (c *component) lostMessage(inputEnd time.Time, delivered bool) bool {
 	h := c.handling
 	if c.kind != kindOutput || c.gaveUpAt.IsZero() || h.fallback || h.drops(c.lastError) {

@@ -37,8 +37,9 @@ const (
 // Host runs one pipeline and returns an exit code. It reads the job from standard input and writes
 // events to file descriptor 3. SIGTERM drains the pipeline.
 func Host() int {
-	syscall.CloseOnExec(3)
-	h := &host{events: os.NewFile(3, "status")}
+	const eventsFD = 3
+	syscall.CloseOnExec(eventsFD)
+	h := &host{events: os.NewFile(eventsFD, "status")}
 	// Keep draining if the agent dies and its pipes close.
 	signal.Notify(make(chan os.Signal, 1), syscall.SIGPIPE)
 	terminated := make(chan os.Signal, 1)
@@ -48,7 +49,8 @@ func Host() int {
 	}
 	if h.job.MemoryMiB > 0 {
 		// The Go runtime does not see the cgroup limit. Collect garbage before being OOM-killed.
-		debug.SetMemoryLimit(int64(h.job.MemoryMiB) << 20 / 10 * 9)
+		limitBytes := int64(h.job.MemoryMiB) << 20
+		debug.SetMemoryLimit(limitBytes / 10 * 9) // 90% of the limit
 	}
 	for _, value := range h.job.Secrets {
 		h.redactor.Add(value)
@@ -155,7 +157,9 @@ func (h *host) build(config string) (*service.Stream, *hubv1.Failure) {
 		return nil, &hubv1.Failure{Class: hubv1.ClassPermanent, Code: "start_failed", Message: err.Error()}
 	}
 	b := env.NewStreamBuilder()
-	b.SetLogger(slog.New(&logHandler{host: h, level: logLevel(text(lookup(h.monitor.topology.root, "logger"), "level"))}))
+	loggerConfig := lookup(h.monitor.topology.root, "logger")
+	level := logLevel(text(loggerConfig, "level"))
+	b.SetLogger(slog.New(&logHandler{host: h, level: level}))
 	if h.job.Server == nil {
 		b.SetHTTPMux(noEndpoints{})
 	}
@@ -203,8 +207,10 @@ func (noEndpoints) HandleFunc(string, func(http.ResponseWriter, *http.Request)) 
 
 func (h *host) awaitReady(ctx context.Context, stream *service.Stream) {
 	for start := time.Now(); !stream.IsReady(); {
+		// Poll often at first, and less often the longer the stream takes.
+		delay := min(5*time.Millisecond+time.Since(start)/10, statusPeriod)
 		select {
-		case <-time.After(min(5*time.Millisecond+time.Since(start)/10, statusPeriod)):
+		case <-time.After(delay):
 		case <-ctx.Done():
 			return
 		}

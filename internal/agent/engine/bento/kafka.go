@@ -35,7 +35,8 @@ func (c *component) brokerFailed(broker string) {
 }
 
 // brokerResponded clears the failures that are attributed to a broker. A response to a discovery
-// request shows only that the seeds and its sender work: other advertised addresses may be wrong.
+// request shows only that the seed brokers and the responding broker work: other advertised addresses
+// may be wrong.
 func (c *component) brokerResponded(broker string, discovery bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

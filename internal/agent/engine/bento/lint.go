@@ -78,11 +78,14 @@ type linter struct {
 	tooDeep bool
 }
 
-// standIn replaces the values that only nodes know. It is valid in most places, including Bloblang.
+// standIn replaces variables and secrets, whose values only the agent knows. It is valid in most
+// places, including Bloblang.
 const standIn = "1"
 
 var importStatement = regexp.MustCompile(`(?m)^\s*(import|from)\s+"`)
 
+// substitute replaces each reference in v with its default, or with standIn if it has none. It also
+// reports misused secrets, imports and brackets that are nested too deeply.
 func (l *linter) substitute(p *pipeline, v *value) {
 	n := v.node
 	isCode := false
@@ -136,11 +139,15 @@ var (
 	dsnPassword    = regexp.MustCompile(`(^|\s)password\s*=\s*'?$`)
 )
 
-// checkSecret reports a reference at which some values would be read as syntax.
+// checkSecret reports a secret reference in a place where the secret's characters could be read as
+// syntax: in Bloblang, a URL or a DSN.
 func checkSecret(p *pipeline, v *value, u use) {
-	name, encoded := strings.CutSuffix(strings.TrimPrefix(u.text[:len(u.text)-1], "${secret:"), "|url")
-	before := u.before[max(0, len(u.before)-256):]
-	after := u.after[:min(len(u.after), 256)]
+	// contextBytes is how much text to examine on each side of the reference.
+	const contextBytes = 256
+	body := strings.TrimPrefix(u.text[:len(u.text)-1], "${secret:") // NAME or NAME|url
+	name, encoded := strings.CutSuffix(body, "|url")
+	before := u.before[max(0, len(u.before)-contextBytes):]
+	after := u.after[:min(len(u.after), contextBytes)]
 	switch {
 	case u.at == inCode || u.at == inString || u.at == inRawString:
 		p.errorf(v.node, `%s: %s is not allowed in Bloblang, where its value could become code: use secret(%q)`, v.name(), u.text, name)

@@ -18,7 +18,7 @@ import (
 const maxErrorText = 400
 
 // monitor observes the components of a pipeline. It is Bento's metrics exporter, and learns of a
-// component when that creates its counters.
+// component when the component creates its counters.
 type monitor struct {
 	topology *topology
 	redact   func(string) string
@@ -195,7 +195,7 @@ func (m *monitor) incomplete() *hubv1.Failure {
 }
 
 // errorText redacts text before it shortens it, since part of a secret would not be recognized. It
-// keeps the end, where Go errors have their cause.
+// cuts out the middle rather than the end, where Go errors have their cause.
 func (m *monitor) errorText(text string) string {
 	text = m.redact(text)
 	if len(text) > maxErrorText {
@@ -222,7 +222,8 @@ func (m *monitor) NewCounterCtor(name string, keys ...string) service.MetricsExp
 	return func(values ...string) service.MetricsExporterCounter {
 		c := m.register(kind, strings.TrimPrefix(values[path], "root."), values[label])
 		if name == "connection_up" {
-			c.count("connection_lost", 1) // it starts to connect
+			// The component is about to connect. Counting a lost connection marks it as connecting.
+			c.count("connection_lost", 1)
 		}
 		return &counter{monitor: m, component: c, name: name}
 	}

@@ -16,8 +16,9 @@ import (
 )
 
 // mqttSessionInput replaces Bento's mqtt input when the config asks for a persistent session.
-// Bento's acknowledges a message on receipt, so a crash loses the messages in flight, and it ignores
-// the backlog that a broker sends before the subscription is renewed. This one has the same fields.
+// Bento's input acknowledges a message on receipt, so a crash loses the messages in flight, and it
+// ignores the backlog that a broker sends before the subscription is renewed. The replacement has the
+// same fields.
 const mqttSessionInput = "mqtt_session"
 
 // useMQTTSession switches an mqtt input with a persistent session to [mqttSessionInput], and
@@ -27,6 +28,7 @@ func useMQTTSession(input *yaml.Node) bool {
 	if clean, err := strconv.ParseBool(text(conf, "clean_session")); err != nil || clean {
 		return false
 	}
+	// Content alternates keys and values. Rename the key "mqtt" and the value in "type: mqtt".
 	for i, n := range input.Content {
 		if n.Value == "mqtt" && (i%2 == 0 || input.Content[i-1].Value == "type") {
 			n.Value = mqttSessionInput
@@ -190,15 +192,17 @@ func (c *mqttConn) subscribe(topics map[string]byte) {
 	if err := token.Error(); err != nil {
 		c.lose(fmt.Errorf("subscribe: %w", err))
 	}
+	const maxQoS = 2 // the broker returns the granted QoS level, or a higher code for a refusal
 	for topic, granted := range token.Result() {
-		if granted > 2 {
+		if granted > maxQoS {
 			c.lose(fmt.Errorf("the broker refused the subscription to %q", topic))
 		}
 	}
 }
 
-// track returns the function that completes m. MQTT requires acknowledgments in order of arrival,
-// and has no negative ones: without auto_replay_nacks, a rejected message is dropped.
+// track adds m to the messages in flight and returns the function that acknowledges it. MQTT requires
+// acknowledgments in order of arrival, and has no negative ones: without auto_replay_nacks, a
+// rejected message is dropped.
 func (c *mqttConn) track(m mqtt.Message) service.AckFunc {
 	d := &mqttDelivery{message: m}
 	c.mu.Lock()

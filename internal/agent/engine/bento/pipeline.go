@@ -29,7 +29,8 @@ type pipeline struct {
 // instance is one use of a component.
 type instance struct {
 	kind, name string
-	// key is where the name appears. config is nil if it is omitted.
+	// key is where the name appears. config holds the component's fields, or is nil if they are
+	// omitted.
 	key, config *yaml.Node
 }
 
@@ -77,6 +78,8 @@ func (p *pipeline) warnf(at *yaml.Node, format string, args ...any) {
 	p.report(at, true, format, args...)
 }
 
+// removeIgnored warns about the top-level settings that have no effect in a stream, and removes all
+// of them but shutdown_delay. It also reports a missing input or output.
 func (p *pipeline) removeIgnored() {
 	if lookup(p.root, "input") == nil {
 		p.errorf(p.root, "input is missing, and streams have no standard input to default to")
@@ -206,6 +209,8 @@ func unknownComponent(kind, name string) string {
 	case kind == "output" && name == "postgres":
 		return problem + ": use sql_raw or sql_insert with driver: postgres; " + listHint
 	}
+	// Suggest the closest name, allowing about one edit for every three characters and at most three.
+	// Failing that, suggest the first name that contains the given one.
 	best := ""
 	limit := min(3, (len(name)+1)/3) + 1
 	for _, candidate := range slices.Sorted(maps.Keys(catalog()[kind])) {

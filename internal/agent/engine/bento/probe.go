@@ -30,7 +30,8 @@ var addressFields = []string{
 	"lookupd_http_addresses",
 }
 
-// unprobed components listen, or have peers for which a bare connection has side effects.
+// unprobed lists the components that are never probed. They either listen for connections themselves,
+// or have peers for which a bare connection has side effects.
 var unprobed = []string{"http_server", "socket_server", "socket", "sftp"}
 
 // defaultPorts is keyed by URL scheme or, for an address without one, by component type.
@@ -89,12 +90,14 @@ func serverAddress(defaultScheme, text string) string {
 	if m == nil {
 		return ""
 	}
-	port := cmp.Or(m[3], defaultPorts[cmp.Or(m[1], defaultScheme)])
+	scheme, host, explicitPort := m[1], m[2], m[3]
+	port := cmp.Or(explicitPort, defaultPorts[cmp.Or(scheme, defaultScheme)])
 	if port == "" {
 		return ""
 	}
-	address := m[2] + ":" + port
-	proxy, _ := http.ProxyFromEnvironment(&http.Request{URL: &url.URL{Scheme: strings.Replace(m[1], "ws", "http", 1), Host: address}})
+	address := host + ":" + port
+	httpScheme := strings.Replace(scheme, "ws", "http", 1) // ws and wss use the HTTP proxy settings
+	proxy, _ := http.ProxyFromEnvironment(&http.Request{URL: &url.URL{Scheme: httpScheme, Host: address}})
 	if proxy != nil {
 		return ""
 	}
@@ -122,7 +125,8 @@ func databaseAddress(driver, dsn string) string {
 	}
 	settings := map[string]string{"port": defaultPorts[driver]}
 	for _, m := range dsnSetting.FindAllStringSubmatch(dsn, -1) {
-		settings[m[1]] = m[2] + m[3]
+		name, quoted, unquoted := m[1], m[2], m[3]
+		settings[name] = quoted + unquoted // at most one of them is set
 	}
 	if strings.HasPrefix(settings["host"], "/") {
 		return settings["host"] + "/.s.PGSQL." + settings["port"]

@@ -73,6 +73,7 @@ func mostImportant(components []hubv1.ComponentHealth, n int) []hubv1.ComponentH
 		}
 		return 3
 	}
-	kept := slices.SortedStableFunc(slices.Values(components), func(a, b hubv1.ComponentHealth) int { return rank(a) - rank(b) })[:n]
+	byRank := func(a, b hubv1.ComponentHealth) int { return rank(a) - rank(b) }
+	kept := slices.SortedStableFunc(slices.Values(components), byRank)[:n]
 	return slices.DeleteFunc(slices.Clone(components), func(c hubv1.ComponentHealth) bool { return !slices.Contains(kept, c) })
 }

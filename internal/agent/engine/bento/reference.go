@@ -54,8 +54,9 @@ func expand(v *value, get func(use) (string, bool)) (string, *lexer) {
 			if replacement, ok := get(u); ok || !u.hasDefault {
 				out.WriteString(replacement)
 			} else if fallback := s[m[4]:m[5]]; depth > 0 {
-				literal(fallback)
+				literal(fallback) // references nest only one level deep
 			} else if u.text == s && v.node.Style == 0 {
+				// The reference is the whole value, and is not quoted in the YAML.
 				each(unquote(fallback), depth+1)
 			} else {
 				each(fallback, depth+1)
@@ -117,12 +118,14 @@ func (v *value) assignCollection(s string) error {
 	switch trimmed := strings.TrimSpace(s); {
 	case trimmed == "":
 	case kind == yaml.SequenceNode && !(strings.HasPrefix(trimmed, "[") && strings.HasSuffix(trimmed, "]")):
+		// A value without brackets becomes a list of one item.
 		item := &value{node: newScalar("", ""), field: v.field.element()}
 		_ = item.assign(s) // fails only for collections
 		items = append(items, item.node)
 	default:
 		parsed, lints := strict.Parse(s)
-		if len(lints) > 0 || parsed.Kind != kind || slices.ContainsFunc(parsed.Content, func(c *yaml.Node) bool { return c.Kind != yaml.ScalarNode }) {
+		notScalar := func(c *yaml.Node) bool { return c.Kind != yaml.ScalarNode }
+		if len(lints) > 0 || parsed.Kind != kind || slices.ContainsFunc(parsed.Content, notScalar) {
 			return invalid
 		}
 		items = parsed.Content

@@ -103,7 +103,9 @@ func (r *resolver) substitute(_ *pipeline, v *value) {
 		r.reject(v, v.assign(expanded))
 	}
 	for i, item := range v.node.Content {
-		if v.field.Interpolated && (v.field.Kind == "array" || i%2 == 1) && len(v.variables)+len(v.secrets) > 0 {
+		isValue := v.field.Kind == "array" || i%2 == 1 // a map alternates keys and values
+		substituted := len(v.variables)+len(v.secrets) > 0
+		if v.field.Interpolated && isValue && substituted {
 			item.Value, _ = escape(item.Value, use{at: inTemplateText})
 		}
 	}
@@ -143,11 +145,12 @@ func (r *resolver) get(v *value, u use) (string, bool) {
 	return s, true
 }
 
+// inert matches text that has only letters, digits, underscores, dots and hyphens.
 var inert = regexp.MustCompile(`^[\w.-]*$`)
 
-// escape returns the text that stands for s at the position of u. Only a variable outside of any
-// Bloblang string is code. The linter rejects secrets in Bloblang;
-// checking them here is a second defense.
+// escape returns s in a form that Bento reads as literal text at the position of u, or an error if it
+// cannot. The exception is a variable in Bloblang outside of any string, which is inserted as code.
+// The linter rejects secrets in Bloblang; checking them here is a second defense.
 func escape(s string, u use) (string, error) {
 	switch {
 	case u.at == inTemplateText:

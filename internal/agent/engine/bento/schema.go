@@ -105,6 +105,8 @@ var (
 
 // firstSentence shortens Markdown to a line of plain text.
 func firstSentence(markdown string) string {
-	plain := markdownLink.ReplaceAllString(strings.Join(strings.Fields(markdown), " "), "$1")
-	return strings.ReplaceAll(sentence.ReplaceAllString(plain, "$1"), "`", "")
+	oneLine := strings.Join(strings.Fields(markdown), " ")
+	withoutLinks := markdownLink.ReplaceAllString(oneLine, "$1")
+	first := sentence.ReplaceAllString(withoutLinks, "$1")
+	return strings.ReplaceAll(first, "`", "")
 }

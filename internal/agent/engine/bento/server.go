@@ -31,8 +31,8 @@ const (
 	listenPoll     = 10 * time.Millisecond
 )
 
-// configureServer restores the top-level field http if a component needs it. key and http are nil
-// if the config omits the field. add loads a part of the config.
+// configureServer restores the top-level field http, which load has removed, if a component needs it.
+// key and http are nil if the config omits the field. add loads a part of the config.
 func (p *pipeline) configureServer(key, http *yaml.Node, add func(*yaml.Node, *field)) {
 	i := slices.IndexFunc(p.components, func(c *instance) bool {
 		if c.name == "http_server" {
@@ -73,7 +73,7 @@ func listenFailure(err error) *hubv1.Failure {
 	return &hubv1.Failure{Class: hubv1.ClassTransient, Code: "listen_failed", Message: err.Error()}
 }
 
-// probe returns the error that starting the server would cause. Bento discards it.
+// probe returns the error that starting the server would cause. Bento itself discards that error.
 func (s *sharedServer) probe(ctx context.Context) error {
 	if s.CertFile != "" && s.KeyFile != "" {
 		if _, err := tls.LoadX509KeyPair(s.CertFile, s.KeyFile); err != nil {
@@ -87,7 +87,7 @@ func (s *sharedServer) probe(ctx context.Context) error {
 	return l.Close()
 }
 
-// await waits until this process listens on the server's port. Another one may have taken the port
+// await waits until this process listens on the server's port. Another process may have taken the port
 // since the probe, so connecting to it would prove nothing.
 func (s *sharedServer) await(ctx context.Context) error {
 	address, err := net.ResolveTCPAddr("tcp", s.Address)
@@ -112,7 +112,8 @@ func listensOn(port int) bool {
 	entries, _ := os.ReadDir("/proc/self/fd")
 	return slices.ContainsFunc(entries, func(e os.DirEntry) bool {
 		fd, _ := strconv.Atoi(e.Name())
-		switch address, _ := unix.Getsockname(fd); a := address.(type) {
+		address, _ := unix.Getsockname(fd)
+		switch a := address.(type) {
 		case *unix.SockaddrInet4:
 			return a.Port == port
 		case *unix.SockaddrInet6:

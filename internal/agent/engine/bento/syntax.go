@@ -20,7 +20,7 @@ const (
 // lexer follows the Bloblang in a value, far enough to tell how to escape an inserted text.
 type lexer struct {
 	at position
-	// braces is the nesting within ${! }. It is 0 in a mapping.
+	// braces is the nesting within ${! }. It is 0 in a field that is entirely Bloblang.
 	braces int
 	// secrets and variables hold the arguments of secret() and env(). An argument that is not a
 	// string literal is "".
@@ -29,7 +29,8 @@ type lexer struct {
 
 func newLexer(f *field) *lexer {
 	switch {
-	case f.Bloblang, f.Name == "functions": // of the template processor, which does not mark them
+	case f.Bloblang, f.Name == "functions":
+		// The template processor's functions are Bloblang, although its schema does not say so.
 		return &lexer{at: inCode}
 	case f.Interpolated:
 		return &lexer{at: inTemplateText}

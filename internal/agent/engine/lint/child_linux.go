@@ -62,6 +62,7 @@ func Confine(l Limits) error {
 	if err != nil {
 		return fmt.Errorf("measure memory use: %w", err)
 	}
+	// The first field is the size of the address space, and the sixth is data plus stack, in pages.
 	var size, data, other uint64
 	if _, err := fmt.Sscan(string(statm), &size, &other, &other, &other, &other, &data); err != nil {
 		return fmt.Errorf("parse /proc/self/statm: %w", err)
@@ -105,7 +106,9 @@ func closeInherited() error {
 	entries, err := os.ReadDir("/proc/self/fd")
 	for _, e := range entries {
 		fd, _ := strconv.Atoi(e.Name())
-		if flags, err := unix.FcntlInt(uintptr(fd), unix.F_GETFD, 0); fd > 2 && err == nil && flags&unix.FD_CLOEXEC == 0 {
+		flags, err := unix.FcntlInt(uintptr(fd), unix.F_GETFD, 0)
+		inherited := err == nil && flags&unix.FD_CLOEXEC == 0
+		if fd > 2 && inherited { // keep standard input, output and error
 			_ = unix.Close(fd)
 		}
 	}

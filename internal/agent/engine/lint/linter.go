@@ -74,8 +74,9 @@ func New(c Config) *Linter {
 	return &Linter{config: c, queue: ratelimit.NewQueue(slots, c.Wait), valid: valid}
 }
 
-// Lint returns up to 100 errors, then up to 20 warnings. Exceeding a limit is such an error. Each
-// caller runs one child process at a time, so that none can starve the others.
+// Lint returns up to 100 errors, then up to 20 warnings. A config that exceeds one of the [Limits]
+// gets a lint error that says so. Each caller runs one child process at a time, so that none can
+// starve the others.
 //
 // It returns [ratelimit.ErrBusy] if no slot became free within Config.Wait, and the cause of ctx if
 // that is done. Any other error means that the child failed for a reason other than the config.
@@ -120,8 +121,8 @@ func (l *Linter) Health() (string, error) {
 	return "", l.failure
 }
 
-// Run keeps [Linter.Health] current without requests, until ctx is canceled. It starts a child
-// process once, and then repeatedly while that fails.
+// Run keeps [Linter.Health] current even when nothing calls Lint, until ctx is canceled. It lints an
+// empty config at the start, and again every probeInterval while Health returns an error.
 func (l *Linter) Run(ctx context.Context) error {
 	tick := time.NewTicker(probeInterval)
 	defer tick.Stop()

@@ -78,7 +78,8 @@ func runChild(ctx context.Context, command []string, j job, content string) ([]h
 	case state.Exited():
 		return reject("config crashed the linter: %.200s", cause), nil
 	case state.UserTime()+state.SystemTime() > j.Limits.CPU/2:
-		// RLIMIT_CPU sends SIGKILL. The kernel counts ticks for it, so the reported time differs.
+		// RLIMIT_CPU sends SIGKILL. The kernel counts ticks for it, so the reported CPU time can be
+		// below the limit. More than half of the limit counts as having reached it.
 		return tooComplex("CPU time", j.Limits.CPU.String()), nil
 	}
 	return nil, err // killed by another process

@@ -124,7 +124,8 @@ var signals = map[string]syscall.Signal{
 
 // UnmarshalText parses a signal name, with or without the SIG prefix.
 func (s *Signal) UnmarshalText(text []byte) error {
-	value, known := signals["SIG"+strings.TrimPrefix(strings.ToUpper(string(text)), "SIG")]
+	bareName := strings.TrimPrefix(strings.ToUpper(string(text)), "SIG")
+	value, known := signals["SIG"+bareName]
 	if !known {
 		return fmt.Errorf("invalid signal %q: must be one of %s", text, strings.Join(slices.Sorted(maps.Keys(signals)), ", "))
 	}
@@ -170,6 +171,7 @@ func Parse(content string) (Content, []hubv1.Lint) {
 // lintStrings checks that the strings are valid for exec and do not expose secrets.
 func (c *Content) lintStrings(doc *strict.Document) []hubv1.Lint {
 	var lints []hubv1.Lint
+	// visible checks a string that other users of the machine could see.
 	visible := func(text string, at ...string) {
 		switch {
 		case strings.ContainsRune(text, 0):

@@ -29,9 +29,11 @@ func environment(base []string, c Content, s engine.Spec) ([]string, error) {
 	}
 	// Look up the other names that the arguments mention, so that the agent notices if the node
 	// defines one later.
-	for _, m := range shellVariable.FindAllStringSubmatch(strings.Join(c.Args, " "), 1000) {
-		if _, set := values[m[1]]; !set && s.Variable != nil {
-			s.Variable(m[1])
+	const maxMentions = 1000
+	for _, m := range shellVariable.FindAllStringSubmatch(strings.Join(c.Args, " "), maxMentions) {
+		name := m[1]
+		if _, set := values[name]; !set && s.Variable != nil {
+			s.Variable(name)
 		}
 	}
 	env := slices.DeleteFunc(slices.Clone(base), func(variable string) bool {

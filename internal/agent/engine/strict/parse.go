@@ -61,7 +61,7 @@ const (
 // firstInvalidLine bisects for the line at which content stops parsing. It returns 0 if the search
 // exceeds maxReparseBytes.
 func firstInvalidLine(content string) int {
-	ends := []int{0}
+	ends := []int{0} // ends[n] is the length of the first n lines
 	for line := range strings.Lines(content) {
 		ends = append(ends, ends[len(ends)-1]+len(line))
 	}
@@ -76,7 +76,8 @@ func firstInvalidLine(content string) int {
 		_, err := parseAll(content[:ends[lines]])
 		return err == nil
 	}
-	for range 8 {
+	const maxBisections = 8
+	for range maxBisections {
 		for bad-good > 1 {
 			if middle := (good + bad) / 2; parses(middle) {
 				good = middle
@@ -84,6 +85,8 @@ func firstInvalidLine(content string) int {
 				bad = middle
 			}
 		}
+		// The prefix may have failed only because it ends inside a multi-line value. If a slightly
+		// longer one parses, bisect again from there.
 		further := bad + 1
 		for further < min(bad+lookAhead, len(ends)-1) && !parses(further) {
 			further++

@@ -88,10 +88,12 @@ func walk(n *yaml.Node, path []string, visit func(*yaml.Node, []string)) {
 }
 
 func fieldName(path []string) string {
-	return fmt.Sprintf("%.200s", cmp.Or(strings.TrimPrefix(strings.Join(path, ""), "."), "config"))
+	name := strings.TrimPrefix(strings.Join(path, ""), ".")
+	return fmt.Sprintf("%.200s", cmp.Or(name, "config"))
 }
 
-// checkNodes rejects input that the library would accept silently or process too slowly.
+// checkNodes rejects input that the library would accept silently or process too slowly. It also
+// retags every mapping key as a string.
 func checkNodes(root *yaml.Node) (lints []hubv1.Lint) {
 	walk(root, nil, func(n *yaml.Node, path []string) {
 		report := func(at *yaml.Node, message string) {

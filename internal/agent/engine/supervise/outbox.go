@@ -84,6 +84,8 @@ func (o *outbox) add(l line) {
 	})
 }
 
+// push appends lines, and then drops the oldest ones until the buffer fits within maxBuffered. The
+// caller must hold o.mu.
 func (o *outbox) push(lines ...line) {
 	for _, l := range lines {
 		o.lines = append(o.lines, l)
@@ -92,7 +94,8 @@ func (o *outbox) push(lines ...line) {
 	for o.size > maxBuffered {
 		o.size -= len(o.lines[0].Text) + lineOverhead
 		o.lines[0] = line{}
-		o.lines, o.dropped = o.lines[1:], o.dropped+1
+		o.lines = o.lines[1:]
+		o.dropped++
 	}
 }
 
@@ -118,6 +121,7 @@ func (o *outbox) deliver(hello event, send func(event) error) {
 		o.sendingSince = time.Now()
 		o.changed.Broadcast()
 		o.mu.Unlock()
+		// If the send stalls, wake the waiters so that they see that the agent is no longer reading.
 		stalled := time.AfterFunc(stallAfter, func() { o.change(func() {}) })
 		err := send(e)
 		stalled.Stop()

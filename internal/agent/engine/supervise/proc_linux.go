@@ -27,6 +27,7 @@ func descendants(root int) []int {
 	return all
 }
 
+// isAlive reports whether a process is neither a zombie (Z) nor dead (X).
 func isAlive(stat procfs.ProcStat) bool { return stat.State != "Z" && stat.State != "X" }
 
 // findProcesses returns the other live processes that have one of the tokens in their environment

@@ -157,11 +157,12 @@ func (s *Supervisor) Adopt(ctx context.Context, token string, o Observer) (*Proc
 		hello, err = p.conn.greet(ctx, command{Attach: true}, adoptTimeout)
 	}
 	if errors.Is(err, syscall.ECONNRESET) || errors.Is(err, syscall.EPIPE) || errors.Is(err, io.EOF) {
-		err = ErrGone // it was exiting
+		err = ErrGone // the shim was exiting
 	}
 	if err != nil {
 		p.disconnect()
 		p.conn = nil
+		// Without its shim, a run can be adopted only if it completed and left an exit file.
 		hello = event{State: p.completion()}
 		if hello.State == nil || s.killNow(ctx, token) != nil {
 			return nil, err
@@ -172,7 +173,8 @@ func (s *Supervisor) Adopt(ctx context.Context, token string, o Observer) (*Proc
 	}
 	p.follow(hello)
 	if hello.State.Exit == nil {
-		// The limits are lost if the controllers were disabled so that the agent could start.
+		// The limits are lost if the cgroup controllers were disabled so that the agent could start.
+		// Set them again.
 		if err := p.run.Group.Create(p.run.limits()); err != nil {
 			s.config.Logger.WarnContext(ctx, "failed to restore the resource limits of an adopted run", "run", token, "error", err)
 		}
@@ -193,7 +195,8 @@ func (p *Process) completion() *state {
 // follow handles the first event, and later ones in the background.
 func (p *Process) follow(hello event) {
 	if hello.Run != nil {
-		p.run, p.run.Memo = *hello.Run, nil
+		p.run = *hello.Run
+		p.run.Memo = nil
 	}
 	p.handle(hello)
 	if p.conn != nil {
@@ -201,6 +204,8 @@ func (p *Process) follow(hello event) {
 	}
 }
 
+// watch handles the shim's events until the connection ends. If the run is then neither done nor
+// detached, watch kills its remaining processes and reports the exit itself.
 func (p *Process) watch() {
 	defer p.disconnect()
 	for {
@@ -328,7 +333,8 @@ func (p *Process) Stop(ctx context.Context) error {
 	p.mu.Unlock()
 	timeout := p.run.StopTimeout
 	if deadline, ok := ctx.Deadline(); ok {
-		timeout = max(1, min(timeout, time.Until(deadline)))
+		// Keep the timeout positive; otherwise the shim would ignore the command.
+		timeout = max(time.Nanosecond, min(timeout, time.Until(deadline)))
 	}
 	p.send(command{Stop: timeout})
 	// The shim enforces the timeout, but the program may have suspended the shim.

@@ -61,7 +61,8 @@ type startCommand struct {
 	// Status gives the program a pipe as descriptor 3.
 	Status    bool   `json:"status"`
 	LogPrefix string `json:"log_prefix,omitempty"`
-	// The shim forks in the run's cgroup, and then joins the cgroup.procs files in Leave.
+	// Leave lists cgroup.procs files. The shim enters the run's cgroup to fork the program, and then
+	// leaves it again by adding itself to these files.
 	Leave []string `json:"leave,omitempty"`
 }
 

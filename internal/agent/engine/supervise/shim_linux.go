@@ -111,6 +111,7 @@ func (s *shim) start() error {
 		defer func() { _ = f.Close() }()
 		fds = append(fds, f.Fd())
 	}
+	// Join the run's cgroup, so that the program starts in it. Writing "0" moves the calling process.
 	for _, file := range s.config.Run.Group.ProcsFiles() {
 		if err := os.WriteFile(file, []byte("0"), 0); err != nil {
 			return fmt.Errorf("join cgroup: %w", err)
@@ -291,7 +292,7 @@ func (s *shim) finish() {
 	final.Stopping = exit.Stopped
 	final.Exit = &exit
 	final.CPU = stats.CPU
-	if exit == (Exit{}) {
+	if exit == (Exit{}) { // the program exited with status 0 without being stopped
 		s.recordCompletion(*final)
 	}
 	s.outbox.update(func(st *state) { *st = *final })
@@ -341,7 +342,7 @@ func (s *shim) stop(grace time.Duration) {
 	s.outbox.update(func(st *state) { st.Stopping = true })
 	target := s.pid
 	if s.config.StopGroup {
-		target = -s.pid
+		target = -s.pid // a negative PID signals the process group
 	}
 	_ = syscall.Kill(target, syscall.Signal(s.config.StopSignal))
 }
@@ -386,6 +387,8 @@ func (s *shim) reap() {
 	}
 }
 
+// collect reaps the children that have exited. If the main process is among them, it records the exit
+// status and stops the remaining processes.
 func (s *shim) collect() {
 	s.mu.Lock()
 	defer s.mu.Unlock()

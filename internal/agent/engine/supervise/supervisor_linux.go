@@ -127,7 +127,7 @@ func (s *Supervisor) Clean(ctx context.Context, tokens []string) error {
 	return err
 }
 
-// killNow is like kill, but waits for killGrace even if ctx is done.
+// killNow is like kill, but ignores the cancellation of ctx and waits for up to killGrace instead.
 func (s *Supervisor) killNow(ctx context.Context, tokens ...string) error {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), killGrace)
 	defer cancel()
