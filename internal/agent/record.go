@@ -71,8 +71,8 @@ type Record struct {
 	// Applied is the latest generation that was reached and not abandoned. It is used if Target
 	// fails.
 	Applied *Target `json:"applied,omitempty"`
-	// Healthy replaces Applied when a version fails before it has proved healthy. It is nil if the
-	// stream has since stopped or completed.
+	// Healthy is the latest target that proved healthy. If a newer version fails before it has proved
+	// healthy, Applied reverts to this target. It is nil if the stream has since stopped or completed.
 	Healthy *Target `json:"healthy,omitempty"`
 	// HealthyVersion is the latest config version that proved healthy.
 	HealthyVersion string `json:"healthy_version,omitempty"`

@@ -18,10 +18,11 @@ type reporting struct {
 	// acknowledged one.
 	fullRequested, fullAcked int64
 	attempts                 map[string]agentv1.AttemptReport
-	order                    []string
+	order                    []string // the keys of attempts, oldest first
 	// fullAt is when the last full report was acknowledged.
 	fullAt time.Time
-	// fullInFlight maps the sequence number of each full report to fullRequested at that time.
+	// fullInFlight maps the sequence number of each unacknowledged full report to the value that
+	// fullRequested had when the report was built.
 	fullInFlight map[int64]int64
 }
 

@@ -178,7 +178,8 @@ func (a *agent) run(ctx context.Context) (err error) {
 			a.driver.run(ctx)
 		}
 	})
-	// An earlier report would show running streams as starting.
+	// Wait for adoption before the first report, which would otherwise show running streams as
+	// starting.
 	waitUntil(ctx, time.Now().Add(reportAfterAdoption), adoptionDone)
 	wg.Go(func() { a.reportLoop(ctx) })
 	wg.Go(func() { a.pollLoop(ctx) })
@@ -357,7 +358,8 @@ func (a *agent) readLog(ctx context.Context, r agentv1.Request) agentv1.LogRespo
 	if r.Kind != "logs" {
 		return agentv1.LogResponse{Lines: []hubv1.LogLine{}, Error: fmt.Sprintf("unsupported request kind %q", r.Kind)}
 	}
-	timeoutCtx, cancel := context.WithTimeout(ctx, min(max(time.Duration(r.WaitMS)*time.Millisecond, 0), maxLogWait))
+	requestedWait := max(time.Duration(r.WaitMS)*time.Millisecond, 0)
+	timeoutCtx, cancel := context.WithTimeout(ctx, min(requestedWait, maxLogWait))
 	defer cancel()
 	out, err := a.logs.Read(timeoutCtx, r.StreamID, r.After, r.Limit)
 	if err != nil {

@@ -45,7 +45,7 @@ func (a *agent) status() Status {
 	}
 	metrics := a.driver.metrics()
 	for i := range s.Streams {
-		if m, runs := metrics[s.Streams[i].StreamID]; runs {
+		if m, running := metrics[s.Streams[i].StreamID]; running {
 			m.Restarts = s.Streams[i].Restarts
 			s.Streams[i].Metrics = m
 		}
@@ -58,8 +58,9 @@ func (a *agent) status() Status {
 	return s
 }
 
-// listen creates the status socket, replacing any stale one; the database lock excludes other
-// agents. It binds in a private directory so that nobody can connect before the mode is set.
+// listen creates the status socket. It can safely replace an existing one, because the database lock
+// excludes other agents. It binds in a private directory so that nobody can connect before the mode is
+// set.
 func (a *agent) listen(ctx context.Context) (l net.Listener, err error) {
 	staging := filepath.Join(a.config.Data, socketName+".new")
 	if err := os.RemoveAll(staging); err != nil {

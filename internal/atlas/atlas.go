@@ -55,10 +55,10 @@ const ByVM = "vm"
 // server's, those of its unknown VMs, and the prefixes of the networks that those VMs are in.
 const ByAddress = "address"
 
-// NetworkBits is the length of the part of the mesh prefix that one network gets.
+// NetworkBits is the prefix length of each network within the mesh.
 const NetworkBits = 20
 
-// NetworkOf returns the prefix of the network that has a mesh address.
+// NetworkOf returns the prefix of the network that contains the given mesh address.
 func NetworkOf(address netip.Addr) netip.Prefix {
 	return netip.PrefixFrom(address, NetworkBits).Masked()
 }
@@ -191,7 +191,9 @@ type Connect func(*Host) *metal.Client
 func MetalID(m *store.Metadata) string {
 	const nameLength, uidLength = 51, 12 // an ID has at most 64 characters
 	uid := strings.ReplaceAll(m.UID, "-", "")
-	return m.Name[:min(len(m.Name), nameLength)] + "-" + uid[max(0, len(uid)-uidLength):]
+	namePrefix := m.Name[:min(len(m.Name), nameLength)]
+	uidSuffix := uid[max(0, len(uid)-uidLength):]
+	return namePrefix + "-" + uidSuffix
 }
 
 // LookupByMetalID returns the VM with the given [MetalID], or nil if there is none.

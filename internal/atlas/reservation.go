@@ -61,7 +61,8 @@ func RefreshHost(tx store.Tx, name string) error {
 	return SaveHost(tx, host)
 }
 
-// SaveHost updates host, after recomputing its allocation from its reservations and unknown VMs.
+// SaveHost updates host, after recomputing its allocation from its reservations and unknown VMs. If
+// the host has VMs, it also removes a Drained condition that is True.
 func SaveHost(tx store.Tx, host *Host) error {
 	vms, err := tx.List(store.Query{Kind: VMs.Kind.Name, Index: ByHost, Value: host.Name})
 	if err != nil {

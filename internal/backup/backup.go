@@ -146,7 +146,8 @@ type nopCloser struct{ io.Writer }
 
 func (nopCloser) Close() error { return nil }
 
-// ReadPassphrase returns the passphrase in the file at path, or in stdin if that is set and path is "-".
+// ReadPassphrase returns the passphrase in the file at path, without trailing line breaks. If path is
+// "-" and stdin is not nil, it reads stdin instead.
 func ReadPassphrase(path string, stdin io.Reader) (string, error) {
 	in := stdin
 	if path != "-" || in == nil {

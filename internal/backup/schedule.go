@@ -150,7 +150,7 @@ func (s *Schedule) report(detail string, err error) {
 	s.detail, s.err = detail, err
 }
 
-// Health returns the error of the last attempt, if it failed.
+// Health returns a description of the schedule's state, or the error of the last attempt if it failed.
 func (s *Schedule) Health() (string, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

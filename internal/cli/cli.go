@@ -111,7 +111,8 @@ func (a *app) configureRoot(root *cobra.Command) {
 	_ = root.RegisterFlagCompletionFunc("context", a.completeContexts)
 }
 
-// withSubcommands makes cmd print its help, or reject an unknown subcommand.
+// withSubcommands adds subcommands to cmd and returns cmd. Run by itself, cmd prints its help; it
+// rejects an unknown subcommand.
 func withSubcommands(cmd *cobra.Command, subcommands ...*cobra.Command) *cobra.Command {
 	cmd.Args = cmdutil.UnknownCommand
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error { return cmd.Help() }

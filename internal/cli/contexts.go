@@ -18,6 +18,7 @@ func (a *app) contextCommand() *cobra.Command {
 	return withSubcommands(cmd, a.contextCommands("list", "current", "use", "delete")...)
 }
 
+// contextCommands returns the four subcommands that manage contexts, under the given names.
 func (a *app) contextCommands(list, current, use, remove string) []*cobra.Command {
 	return []*cobra.Command{
 		{

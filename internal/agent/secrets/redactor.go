@@ -33,7 +33,7 @@ func (r *Redactor) Track(get func(name string) (string, error)) func(name string
 	}
 }
 
-// Add registers each line of value in the [forms] that errors give it.
+// Add registers each line of value for redaction, in all the [forms] in which an error might quote it.
 func (r *Redactor) Add(value string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -57,8 +57,8 @@ func (r *Redactor) Add(value string) {
 	r.replacer = strings.NewReplacer(pairs...)
 }
 
-// forms returns line as it is, quoted and URL-escaped, and the parts of it that url.Parse quotes when
-// a password in a URL is not escaped.
+// forms returns the ways in which line may appear in an error: verbatim, quoted and URL-escaped. It
+// includes the fragments that url.Parse quotes when a URL contains an unescaped password.
 func forms(line string) []string {
 	beforeFragment, _, _ := strings.Cut(line, "#")
 	var all []string
@@ -66,6 +66,8 @@ func forms(line string) []string {
 		all = append(all, s, strings.NewReplacer(`\`, `\\`, `"`, `\"`).Replace(s), strings.Trim(strconv.Quote(s), `"`))
 	}
 	all = append(all, url.PathEscape(line), url.QueryEscape(line), urlEncode(line), (&url.URL{Path: line}).EscapedPath())
+	// If a password contains a character such as "/", url.Parse takes the text before that character
+	// for a port, and quotes it in the error. Provoke that error to learn the text.
 	address := line
 	if !strings.Contains(line, "://") {
 		address = "scheme://user:" + line + "@host"

@@ -11,6 +11,8 @@ import (
 	"freehold.dev/freehold/internal/agent/engine"
 )
 
+// reference matches ${secret:name}. The closing brace is optional so that CheckReferences can report
+// an unterminated reference.
 var reference = regexp.MustCompile(`\$\{secret:([^}]*)\}?`)
 
 // urlSuffix follows the name in a reference whose value is percent-encoded.
@@ -68,8 +70,9 @@ const maxExpansion = 4 << 20
 
 var errTooLarge = fmt.Errorf("secret references expand to more than %d MiB", maxExpansion>>20)
 
-// Limit wraps get for use by one config, which could otherwise repeat a reference until it fills
-// the agent's memory. The result is not safe for concurrent use.
+// Limit wraps get so that it fails once the values add up to more than maxExpansion bytes. A config
+// could otherwise repeat a reference until it fills the agent's memory. Use the result for one config
+// only; it is not safe for concurrent use.
 func Limit(get func(name string) (string, error)) func(name string) (string, error) {
 	total := 0
 	return func(name string) (string, error) {

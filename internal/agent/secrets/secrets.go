@@ -65,7 +65,7 @@ func (s Store) fromFile(path string) (string, error) {
 		return "", err
 	case !info.Mode().IsRegular():
 		return "", fmt.Errorf("%s is not a regular file", path)
-	case info.Mode().Perm()&0o026 != 0:
+	case info.Mode().Perm()&0o026 != 0: // writable by the group, or readable or writable by others
 		return "", fmt.Errorf("%s has mode %04o, but must be readable only by its owner and group, and writable only by its owner: "+
 			"run chmod 600 or chmod 440 on it", path, info.Mode().Perm())
 	case info.Size() > MaxSize:

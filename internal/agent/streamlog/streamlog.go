@@ -40,7 +40,7 @@ var ErrUnknown = errors.New("the stream has no log on this node")
 // Store holds the logs of all streams. It is safe for concurrent use.
 type Store struct {
 	dir  string
-	boot int64
+	boot int64 // the boot number, shifted into the high bits of a cursor
 
 	mu   sync.Mutex
 	logs map[string]*log
@@ -123,6 +123,7 @@ func truncate(text string) string {
 	return strings.ToValidUTF8(text, "�")
 }
 
+// keep adds e to the lines in memory, and drops the oldest ones that exceed the limits.
 func (l *log) keep(e entry) {
 	l.lines = append(l.lines, e)
 	l.bytes += len(e.Text)
@@ -133,7 +134,8 @@ func (l *log) keep(e entry) {
 	}
 }
 
-// write ignores errors: a logging failure must not stop a stream.
+// write appends e to the file, and rotates the file when it is full. It ignores errors, because a
+// logging failure must not stop a stream.
 func (l *log) write(e entry) {
 	raw, err := json.Marshal(e)
 	if err != nil {

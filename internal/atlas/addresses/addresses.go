@@ -50,6 +50,7 @@ func hostUsing(r store.Reader, value fmt.Stringer) (string, error) {
 // nextFree returns the first free address after last, starting over at the end of the sorted
 // ranges. It returns the zero address if there is none.
 func nextFree(r store.Reader, ranges []netipx.IPRange, last netip.Addr) (netip.Addr, error) {
+	// The first pass covers the addresses after last, and the second those up to and including last.
 	for _, wrapped := range []bool{false, true} {
 		for _, rng := range ranges {
 			from, to := rng.From(), rng.To()
@@ -138,8 +139,9 @@ func checkExists(r store.Reader, kind store.Kind, name string, path *field.Path)
 	return nil, err
 }
 
-// Assign sets the addresses that the status of vm lacks. The caller must store vm in the same
-// transaction. If Assign returns [ErrExhausted], it has changed neither vm nor the store.
+// Assign allocates the addresses that vm does not have yet, and records them in its status. The caller
+// must store vm in the same transaction. If Assign returns [ErrExhausted], it has changed neither vm
+// nor the store.
 func Assign(tx store.Tx, vm *atlas.VM, mesh netip.Prefix) error {
 	// Look up the mesh address now, but claim it only after the public address has been assigned.
 	// That way, nothing is written if either kind is exhausted.

@@ -24,9 +24,10 @@ var (
 
 // NetworkSpec returns the network configuration of vm for its host.
 //
-// The firewall is always enabled, because it isolates networks: an egress prefix that is larger than
-// the mesh reaches only the VM's own network within it. A VM whose egress is not uplink keeps its
-// public address, but the host does not configure it.
+// The firewall is always enabled, because it isolates networks from each other. If an egress prefix is
+// larger than the mesh and contains it, the only part of the mesh that it allows is the VM's own
+// network. A VM whose egress is not uplink keeps its public address, but the host does not configure
+// it.
 func NetworkSpec(vm *atlas.VM, mesh netip.Prefix) metalv1.NetworkSpec {
 	n := vm.Spec.Network
 	spec := metalv1.NetworkSpec{
@@ -40,7 +41,8 @@ func NetworkSpec(vm *atlas.VM, mesh netip.Prefix) metalv1.NetworkSpec {
 	return spec
 }
 
-// firewall returns the rules of a VM in the network own, which may be unknown.
+// firewall converts f to the host's form. A nil f is treated as rules that allow everything. own is
+// the prefix of the VM's network, or the zero prefix if that is not known yet.
 func firewall(f *atlasv1.Firewall, mesh, own netip.Prefix) metalv1.Firewall {
 	if f == nil {
 		all := []atlasv1.FirewallRule{{Protocol: "any"}}
@@ -49,8 +51,8 @@ func firewall(f *atlasv1.Firewall, mesh, own netip.Prefix) metalv1.Firewall {
 	return metalv1.Firewall{Enabled: true, Ingress: convert(f.Ingress, netip.Prefix{}, netip.Prefix{}), Egress: convert(f.Egress, mesh, own)}
 }
 
-// convert merges the rules that have the same protocol and ports, because metald rejects
-// duplicates. It replaces mesh with own in every prefix that is larger than mesh.
+// convert merges the rules that have the same protocol and ports, because metald rejects duplicates.
+// It passes the prefixes of each merged rule through isolate.
 func convert(rules []atlasv1.FirewallRule, mesh, own netip.Prefix) []metalv1.FirewallRule {
 	out := []metalv1.FirewallRule{}
 	for _, rule := range rules {
@@ -71,6 +73,8 @@ func convert(rules []atlasv1.FirewallRule, mesh, own netip.Prefix) []metalv1.Fir
 	return out
 }
 
+// isolate cuts mesh out of each prefix that strictly contains it, and allows the VM's own network
+// instead. Other prefixes are allowed in full, even if they lie within the mesh.
 func isolate(prefixes []netip.Prefix, mesh, own netip.Prefix) []netip.Prefix {
 	coversMesh := func(p netip.Prefix) bool { return p.Bits() < mesh.Bits() && p.Overlaps(mesh) }
 	var b netipx.IPSetBuilder
@@ -133,7 +137,8 @@ func ValidateFirewall(vm *atlas.VM, mesh netip.Prefix) field.ErrorList {
 	}
 	// The VM's network is not known yet. Substituting the whole mesh gives the highest possible count,
 	// because no narrower rule can make that prefix redundant.
-	converted, count := firewall(f, mesh, mesh), 0
+	converted := firewall(f, mesh, mesh)
+	count := 0
 	for _, rule := range slices.Concat(converted.Ingress, converted.Egress) {
 		count += len(rule.Prefixes)
 	}

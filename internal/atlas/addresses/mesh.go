@@ -132,11 +132,13 @@ func nextNetwork(r store.Reader, mesh netip.Prefix) (netip.Prefix, error) {
 	return p, fmt.Errorf("%w in the mesh %s, which has room for %d networks; delete all VMs of one, or use an existing one", ErrExhausted, mesh, count)
 }
 
-// claim gives n.Last to owner.
+// claim gives n.Last to owner and saves the network. For the network's first address, it also claims
+// the network's prefix.
 func (n *network) claim(tx store.Tx, name, owner string) error {
 	n.Addresses++
 	if n.Addresses == 1 {
-		if err := errors.Join(tx.Claim(claimIndex, n.Prefix.String(), fmt.Sprintf("network %q", name)), save(tx, lastNetworkBlob, n.Prefix)); err != nil {
+		claimErr := tx.Claim(claimIndex, n.Prefix.String(), fmt.Sprintf("network %q", name))
+		if err := errors.Join(claimErr, save(tx, lastNetworkBlob, n.Prefix)); err != nil {
 			return err
 		}
 	}

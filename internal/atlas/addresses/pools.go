@@ -80,12 +80,14 @@ func addressesOf(pool *atlas.AddressPool) *netipx.IPSet {
 
 func size(set *netipx.IPSet) (n int64) {
 	for _, r := range set.Ranges() {
-		n += int64(binary.BigEndian.Uint32(r.To().AsSlice())-binary.BigEndian.Uint32(r.From().AsSlice())) + 1
+		first := binary.BigEndian.Uint32(r.From().AsSlice())
+		last := binary.BigEndian.Uint32(r.To().AsSlice())
+		n += int64(last-first) + 1
 	}
 	return n
 }
 
-// validatePool also sets status.total.
+// validatePool validates a new or changed pool, and sets its status.total.
 func validatePool(c *poolChange, mesh netip.Prefix) (errs field.ErrorList, _ error) {
 	pool, path := c.New, field.NewPath("spec", "ranges")
 	switch n := len(pool.Spec.Ranges); {
@@ -150,8 +152,8 @@ func validateRange(s string, mesh netip.Prefix, others map[*atlas.AddressPool]*n
 	return nil
 }
 
-// checkUnused returns a 409 that names the users of a pool whose address is affected. A VM that is
-// waiting for an address has the zero address.
+// checkUnused returns a 409 if affected is true for the address of any VM or reserved address in the
+// pool. For a VM that is still waiting for an address, affected is called with the zero address.
 func checkUnused(r store.Reader, pool, action string, affected func(netip.Addr) bool) error {
 	vms, err := atlas.FindVMs(r, atlas.BySpec, atlas.Reference("addressPool", pool))
 	if err != nil {

@@ -49,7 +49,8 @@ const (
 	Hang               // the call blocks until its context is done, and the host does not see it
 )
 
-// lock locks the region, after which the host has done all work that is due.
+// lock locks the region and does the work that is due: it advances all migrations and reconciles this
+// host's VMs.
 func (h *Host) lock() (unlock func()) {
 	h.region.mu.Lock()
 	h.region.active = slices.DeleteFunc(h.region.active, (*migration).advance)
@@ -149,7 +150,8 @@ func (h *Host) RoundTrip(req *http.Request) (*http.Response, error) {
 	if fault == LoseRequest {
 		return nil, errors.New("connection refused")
 	}
-	w, served := httptest.NewRecorder(), *req // the mux modifies the request
+	w := httptest.NewRecorder()
+	served := *req // a copy, because the mux modifies the request
 	if served.Body == nil {
 		served.Body = http.NoBody
 	}
@@ -178,7 +180,7 @@ func faultf(code, format string, args ...any) *metalv1.Fault {
 func WriteJSON(w http.ResponseWriter, status int, body any) {
 	w.Header().Set("Content-Type", "application/json")
 	w.WriteHeader(status)
-	_ = json.NewEncoder(w).Encode(body) // the client is gone
+	_ = json.NewEncoder(w).Encode(body) // an error means that the client is gone
 }
 
 // WriteError writes the error response for a code such as [metalv1.CodeNotFound].
@@ -240,7 +242,8 @@ func (h *Host) route() {
 // maxBody is the size of the largest request that metald accepts.
 const maxBody = 1 << 20
 
-// sync does not decode the request, which in a large region costs more than the server's own work.
+// sync stores the request body and responds with a report. It does not decode the body, because in a
+// large region that would cost more than the work of the server under test.
 func (h *Host) sync(w http.ResponseWriter, req *http.Request) {
 	var body bytes.Buffer
 	body.Grow(int(max(req.ContentLength, 0)) + bytes.MinRead)
@@ -276,7 +279,7 @@ func (h *Host) total() metalv1.Capacity {
 	return metalv1.Capacity{CPUMillicores: c.CPUMillicores, MemoryMiB: c.MemoryMiB, StorageMiB: c.DiskMiB, VirtualMachineCount: c.VirtualMachines}
 }
 
-// available returns the capacity that is not held by VMs other than except.
+// available returns the free capacity. What the VM except holds counts as free; except may be nil.
 func (h *Host) available(except *machine) metalv1.Capacity {
 	c := h.total()
 	for _, m := range h.vms {

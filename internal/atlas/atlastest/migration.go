@@ -148,7 +148,8 @@ func (m *migration) prepare() *metalv1.Fault {
 	to.observed.Generation = 0
 	from.lock = &metalv1.VMMigration{ID: m.ID, Role: metalv1.RoleSource}
 	to.lock = &metalv1.VMMigration{ID: m.ID, Role: metalv1.RoleDestination}
-	m.destination.vms[to.id], m.source.sources[m.ID] = &to, m
+	m.destination.vms[to.id] = &to
+	m.source.sources[m.ID] = m
 	m.enter(metalv1.MigrationRunning, metalv1.MigrationCopying)
 	return nil
 }
@@ -157,7 +158,10 @@ func (m *migration) checkGrant() *metalv1.Fault {
 	if !m.source.region.RequireGrants {
 		return nil
 	}
-	decode := func(s string) []byte { data, _ := base64.RawURLEncoding.DecodeString(s); return data }
+	decode := func(s string) []byte {
+		data, _ := base64.RawURLEncoding.DecodeString(s)
+		return data
+	}
 	var claims struct {
 		Migration, VM, Sub string
 		Exp                int64
@@ -199,12 +203,15 @@ func (m *migration) transfer() {
 	m.DowntimeMS = new(int64(85))
 	m.committed = true
 	from.stop(metalv1.StateStopped)
-	from.held, to.held, to.poweredOff = true, false, from.poweredOff
+	from.held = true
+	to.held = false
+	to.poweredOff = from.poweredOff
 	m.destination.apply(to)
 	m.enter(metalv1.MigrationReady, "")
 }
 
-// rollBack starts the rollback. A copy that has run is kept until the source has taken the VM back.
+// rollBack starts the rollback. If the guest has already moved, the destination's copy is stopped but
+// kept until the source has taken the VM back.
 func (m *migration) rollBack(failure *metalv1.Fault) {
 	if to := m.copyOn(m.destination); to != nil && m.committed {
 		to.stop(metalv1.StateStopped)

@@ -38,7 +38,8 @@ type Region struct {
 	Delay, MigrationTime time.Duration
 	// RequireGrants makes the source of a migration verify its grant with the keys of the last sync.
 	RequireGrants bool
-	// DiscardSyncs saves the memory that [Host.LastSync] and RequireGrants need.
+	// DiscardSyncs makes hosts drop sync requests to save memory. [Host.LastSync] and RequireGrants
+	// then do not work.
 	DiscardSyncs bool
 
 	t testing.TB
@@ -184,10 +185,13 @@ func (r *Region) View(f func(store.Reader) error) {
 	}
 }
 
-// Revision returns the store's revision, which does not change at rest.
+// Revision returns the store's revision, which changes only when something is written.
 func (r *Region) Revision() (revision int64) {
 	r.t.Helper()
-	r.View(func(v store.Reader) error { revision = v.Revision(); return nil })
+	r.View(func(v store.Reader) error {
+		revision = v.Revision()
+		return nil
+	})
 	return revision
 }
 
@@ -208,7 +212,10 @@ func List[S, T any](r *Region, kind store.Type[S, T]) []*store.Resource[S, T] {
 
 func list[S, T any](r *Region, kind store.Type[S, T], q store.Query) (all []*store.Resource[S, T]) {
 	r.t.Helper()
-	r.View(func(v store.Reader) (err error) { all, _, err = kind.List(v, q); return err })
+	r.View(func(v store.Reader) (err error) {
+		all, _, err = kind.List(v, q)
+		return err
+	})
 	return all
 }
 
@@ -225,8 +232,8 @@ func Edit[S, T any](r *Region, kind store.Type[S, T], name string, edit func(*st
 	})
 }
 
-// Run starts a new manager with the controllers that the functions add, such as a controller's Add
-// method. It runs until the test ends or stop is called. stop waits for it.
+// Run creates a manager, passes it to each add function (typically a controller's Add method) and runs
+// it until the test ends or stop is called. stop waits for the manager to exit.
 func (r *Region) Run(add ...func(*reconcile.Manager) error) (stop func()) {
 	r.t.Helper()
 	m := reconcile.New(r.Store, nil, nil)

@@ -63,7 +63,8 @@ func (h *Host) apply(m *machine) {
 	}
 	if m.restarts != o.RestartGeneration {
 		m.stop(metalv1.StateStopped)
-		m.poweredOff, o.RestartGeneration = false, m.restarts
+		m.poweredOff = false
+		o.RestartGeneration = m.restarts
 	}
 	if m.spec.Power == metalv1.PowerStopped || m.poweredOff {
 		m.stop(metalv1.StateStopped)
@@ -198,11 +199,11 @@ func fingerprint(s metalv1.VMSpec) string {
 			*source = &metalv1.ImageSource{URL: url, SHA256: (*source).SHA256}
 		}
 	}
-	data, _ := json.Marshal(s) // plain data
+	data, _ := json.Marshal(s) // a VMSpec always encodes
 	return digest(string(data))
 }
 
-// validate makes the checks of metald that depend on how the server builds a request.
+// validate repeats those of metald's checks that the server could fail by building a request wrongly.
 func (h *Host) validate(id string, s metalv1.VMSpec) *metalv1.Fault {
 	n, prefixes := s.Network, 0
 	for _, rule := range slices.Concat(n.Firewall.Ingress, n.Firewall.Egress) {

@@ -16,7 +16,8 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// caBlob holds the sealed certificate and key of the regional CA. It is also the seal's purpose.
+// caBlob names the blob that holds the sealed certificate and key of the regional CA. The name also
+// serves as the purpose argument of Seal and Unseal.
 const caBlob = "atlas/ca"
 
 // CA is the regional CA. It is created on first use, so a server starts without writing it.
@@ -88,8 +89,8 @@ func (c *CA) create(ctx context.Context) (sealed []byte, _ error) {
 // NewSigner returns the signer of console tokens and migration grants, whose key derives from root.
 func NewSigner(root *secrets.Root) metal.Signer {
 	key := ed25519.NewKeyFromSeed(root.Key("freehold atlas signing key"))
-	// Derive the ID from the key. A host that comes from another region still has that key, and
-	// would reject a different one under the same ID.
+	// Derive the ID from the key. A host that comes from another region still has that region's key,
+	// and would reject a different key under the same ID.
 	id := sha256.Sum256(key.Public().(ed25519.PublicKey))
 	return metal.Signer{KeyID: fmt.Sprintf("atlas-%x", id[:8]), Key: key}
 }

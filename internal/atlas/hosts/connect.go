@@ -24,7 +24,8 @@ const (
 	// clientName is the common name that hosts require of the server's client certificate.
 	clientName  = "atlas"
 	dialTimeout = 5 * time.Second
-	// idleTimeout is shorter than metald's, so that a request never races with its close.
+	// idleTimeout is shorter than metald's, so that a request is never sent on a connection that
+	// metald is about to close.
 	idleTimeout = time.Minute
 	// maxClients bounds the clients that are kept for removed hosts and former addresses.
 	maxClients = 10_000
@@ -123,7 +124,7 @@ func (c *Connector) dial(ctx context.Context, id identity) (net.Conn, error) {
 	return conn, nil
 }
 
-// verify checks a certificate whose chain is valid.
+// verify checks that c has the host's role, name and key. The caller has already verified its chain.
 func (id identity) verify(c *x509.Certificate) error {
 	if !pki.HasRole(c, pki.Node) || c.Subject.CommonName != id.name {
 		return fmt.Errorf("the certificate belongs to %q, not to host %q", c.Subject, id.name)

@@ -68,8 +68,9 @@ func Register(api *rest.API, s store.Store, ca *CA, mesh netip.Prefix) {
 	})
 }
 
-// issue signs a certificate request for the host that admit returns, with the stored address and
-// expiry. admit also reports whether it changed the store.
+// issue parses a certificate request, passes it to admit, and signs it with the address and expiry of
+// the host that admit returns. admit also reports whether it changed the store; a request that changed
+// nothing counts against the rate limit.
 func (r *routes) issue(ctx context.Context, request string, admit func(*pki.CSR) (*atlas.Host, bool, error)) (*issued, error) {
 	client := ratelimit.ClientPrefix(rest.ClientAddr(rest.Request(ctx)))
 	if wait := r.attempts.Delay(client); wait > 0 {
@@ -99,7 +100,8 @@ func (r *routes) issue(ctx context.Context, request string, admit func(*pki.CSR)
 		return nil, err
 	}
 	subject := pki.Subject{Name: host.Name, Role: pki.Node, Hosts: []string{host.Status.Registration.Address.String()}}
-	certificate, err := ca.Sign(csr.PublicKey, subject, host.Status.Certificate.ExpiresAt.Add(-pki.CertificateValidity))
+	issuedAt := host.Status.Certificate.ExpiresAt.Add(-pki.CertificateValidity)
+	certificate, err := ca.Sign(csr.PublicKey, subject, issuedAt)
 	if err != nil {
 		return nil, fmt.Errorf("sign the certificate of host %s: %w", host.Name, err)
 	}
@@ -160,7 +162,7 @@ func checkJoin(t *token, host *atlas.Host, csr *pki.CSR, registration atlasv1.Re
 	return nil
 }
 
-// register uses t to update host, or to create it if it is nil.
+// register stores the registration in host, creating the host if it is nil, and marks t as used.
 func register(tx store.Tx, host *atlas.Host, t *token, csr *pki.CSR, registration atlasv1.Registration) (*atlas.Host, error) {
 	exists := host != nil
 	if !exists {
@@ -192,7 +194,7 @@ func register(tx store.Tx, host *atlas.Host, t *token, csr *pki.CSR, registratio
 	return host, tokens.Update(tx, t)
 }
 
-// renew extends a host's certificate. Anyone who has seen a request can replay it, so it writes at
+// renew extends a host's certificate. Anyone who has seen a request can replay it, so renew writes at
 // most once per minRenewal. A replay gains nothing: certificates are public.
 func (r *routes) renew(ctx context.Context, csr *pki.CSR) (host *atlas.Host, changed bool, _ error) {
 	load := func(v store.Reader) (err error) {

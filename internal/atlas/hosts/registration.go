@@ -29,9 +29,10 @@ func validateRegistration(r atlasv1.Registration, mesh netip.Prefix) (errs field
 	case mesh.Contains(a):
 		invalid("address", a, fmt.Sprintf("is in the mesh prefix %s; change the server's --mesh-prefix", mesh))
 	}
+	portFields := []string{"apiPort", "coordinationPort", "meshPort"}
 	for i, port := range []int{r.APIPort, r.CoordinationPort, r.MeshPort} {
 		for _, message := range validation.IsValidPortNum(port) {
-			invalid([]string{"apiPort", "coordinationPort", "meshPort"}[i], port, message)
+			invalid(portFields[i], port, message)
 		}
 	}
 	if r.CoordinationPort == r.APIPort {
@@ -67,7 +68,8 @@ func isServerURL(raw string) bool {
 // claimIndex holds the claims of all hosts. See [claimsOf].
 const claimIndex = "host"
 
-// claimsOf describes the parts of a registration that no two hosts may share. The text is stored.
+// claimsOf describes the parts of a registration that no two hosts may share. The strings are stored
+// as claims, so their wording must not change.
 func claimsOf(r atlasv1.Registration) []string {
 	at := func(port int) string { return netip.AddrPortFrom(r.Address, uint16(port)).String() }
 	return []string{"mesh key " + r.MeshPublicKey, "TCP address " + at(r.APIPort), "TCP address " + at(r.CoordinationPort), "UDP address " + at(r.MeshPort)}

@@ -15,8 +15,8 @@ const (
 	// pollInterval is how often a host is asked for its status.
 	pollInterval   = 5 * time.Second
 	requestTimeout = 10 * time.Second
-	// gracePeriod is how long a host may fail before it is not Ready. It outlasts a restart of
-	// metald. Until then, it is tried every retryInterval.
+	// gracePeriod is how long a host may fail before it is marked as not Ready. It is longer than a
+	// restart of metald. During that period, the host is tried every retryInterval.
 	gracePeriod, retryInterval = 20 * time.Second, 500 * time.Millisecond
 	// coalesceDelay is the least time for which a sync that is not urgent waits for further changes.
 	coalesceDelay = 50 * time.Millisecond
@@ -77,7 +77,9 @@ func (s *Syncer) serve(ctx context.Context, name string, delay time.Duration) {
 			polled, admitted = false, false
 			continue
 		case u == outdated && healthy && admission == nil:
-			admission = time.After(max(coalesceDelay, s.limiter.ReserveN(time.Now(), min(x.cost, syncRate)).Delay()))
+			cost := min(x.cost, syncRate) // the limiter refuses more than its burst
+			reservation := s.limiter.ReserveN(time.Now(), cost)
+			admission = time.After(max(coalesceDelay, reservation.Delay()))
 		}
 		admitted = false
 		select {
@@ -105,7 +107,7 @@ func (x *session) exchange(ctx context.Context, send bool) time.Duration {
 			x.config.Observe(x.name, report.VirtualMachines)
 		}
 		if time.Now().After(x.resendAt) {
-			x.table.peek(x.name, outdated)
+			x.table.peek(x.name, outdated) // called only to raise the urgency
 		}
 	default:
 		if x.failingSince.IsZero() {
@@ -119,12 +121,13 @@ func (x *session) exchange(ctx context.Context, send bool) time.Duration {
 	return pollInterval
 }
 
-// call returns the host's report and its VMs that seem to be unknown.
+// call returns the host's report and those of its VMs that seem to be unknown. If send is set, it also
+// sends the host its configuration.
 func (x *session) call(ctx context.Context, send bool) (report *metalv1.HostReport, unknown []atlasv1.UnknownVM, err error) {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
 	client := x.config.Connect(x.host)
-	// The configuration can be large, so a failing host must respond before it is built.
+	// The configuration can be large, so check that a failing host responds before building it.
 	if !send || !x.failingSince.IsZero() {
 		report, err = client.Report(ctx)
 	}
@@ -146,7 +149,7 @@ func (x *session) call(ctx context.Context, send bool) (report *metalv1.HostRepo
 	recorded := x.host.Status.UnknownVMs
 	alreadyRecorded := slices.EqualFunc(ids, recorded, func(id string, vm atlasv1.UnknownVM) bool { return id == vm.ID })
 	if len(ids) == 0 || (alreadyRecorded && !send) {
-		return report, recorded[:len(ids)], nil
+		return report, recorded[:len(ids)], nil // either none or all of recorded
 	}
 	vms, err := client.ListVMs(ctx)
 	return report, describe(vms, ids), err

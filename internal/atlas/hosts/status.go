@@ -50,8 +50,9 @@ func reported(report *metalv1.HostReport) func(*atlasv1.HostStatus) {
 	}
 }
 
-// steadyDisk returns the disk capacity to record. A host derives it from the free space, which
-// changes constantly. The result never exceeds measured, and is at most 2% below it.
+// steadyDisk returns the disk capacity to record. It ignores small changes where it can, because a
+// host derives measured from its free space, which changes constantly. The result never exceeds
+// measured, and is at most 2% below it.
 func steadyDisk(recorded, measured int64) int64 {
 	switch margin := measured / 100; {
 	case recorded > measured:

@@ -68,7 +68,8 @@ func (s *Syncer) Run(ctx context.Context) error {
 			return follow(atlas.Hosts.Kind, func(b store.Batch) {
 				for i, name := range s.applyHosts(b) {
 					start(func() error {
-						s.serve(ctx, name, time.Duration(i)*stagger%pollInterval)
+						delay := (time.Duration(i) * stagger) % pollInterval
+						s.serve(ctx, name, delay)
 						return nil
 					})
 				}
@@ -125,7 +126,7 @@ func (s *Syncer) applyVMs(b store.Batch) {
 	}
 }
 
-// applyHosts returns the names of the members that it adds.
+// applyHosts applies a batch of host changes to the table, and returns the names of the new members.
 func (s *Syncer) applyHosts(b store.Batch) (added []string) {
 	changed := changes(s.config.Logger, atlas.Hosts, b, func(h *atlas.Host) (string, *atlas.Host) { return h.Name, h })
 	s.table.mu.Lock()

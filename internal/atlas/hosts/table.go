@@ -32,7 +32,8 @@ func newTable() *table {
 	return &table{vms: map[string]*endpoint{}, members: map[string]*member{}, byHost: map[string][]*endpoint{}, routed: map[netip.Addr]int{}}
 }
 
-// A handle is a name that is cheap to compare, which a sync does for every VM of the region.
+// A handle is an interned name that is cheap to compare. Each sync compares names for every VM of the
+// region.
 type handle = unique.Handle[string]
 
 // endpoint is the part of a VM that the mesh depends on.
@@ -127,7 +128,7 @@ func (t *table) setVM(id string, e *endpoint) {
 	}
 	u := outdated
 	if old.address.IsValid() && e.address.IsValid() && old.host != e.host {
-		u = urgent
+		u = urgent // the VM has moved to another host
 	}
 	for name, m := range t.members {
 		if m.needs(old) || m.needs(e) || slices.Contains(e.reserved, name) {
@@ -228,10 +229,12 @@ func (t *table) peers(name string, mesh netip.Prefix) []metalv1.Peer {
 	m := t.members[name]
 	m.networks, m.global = map[handle]bool{}, false
 	if m.host != nil { // a removal remains urgent
-		m.urgency, m.global = upToDate, len(m.host.Status.UnknownVMs) > 0
+		m.urgency = upToDate
+		m.global = len(m.host.Status.UnknownVMs) > 0
 	}
 	for _, e := range t.byHost[name] {
-		m.networks[e.network], m.global = true, m.global || e.global
+		m.networks[e.network] = true
+		m.global = m.global || e.global
 	}
 	peers := make([]metalv1.Peer, 0, len(t.members))
 	unknown := map[netip.Addr]bool{}

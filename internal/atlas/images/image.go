@@ -42,8 +42,8 @@ func pendingFiles(img *atlas.Image, lost []string) (download string, uploads []s
 	return download, uploads
 }
 
-// describeImage sets the conditions of img, after giving it the files of its snapshot if possible. It
-// keeps the conditions that a download has set.
+// describeImage sets the conditions of img, but keeps those that a download has set. If img is made
+// from a snapshot that has been stored, it first copies the content of the snapshot to img.
 func describeImage(r store.Reader, img *atlas.Image, lost []string) error {
 	state := &img.Status.Readiness
 	if img.Spec.Snapshot != "" && len(img.Status.Content.Files) == 0 {
@@ -100,7 +100,7 @@ func (s *Service) reconcileImage(ctx context.Context, img *atlas.Image) (time.Du
 			return err
 		}
 		if described.Revision != img.Revision {
-			return store.ErrConflict // lost may be stale
+			return store.ErrConflict // the list of lost files may be out of date
 		}
 		if err := describeImage(tx, described, lost); err != nil {
 			return err
@@ -112,7 +112,8 @@ func (s *Service) reconcileImage(ctx context.Context, img *atlas.Image) (time.Du
 	}
 	switch file, _ := pendingFiles(described, lost); {
 	case file != "" && !isStalled(described.Status.Readiness):
-		return 0, s.reportDownload(ctx, described, file, s.download(ctx, described, file))
+		failure := s.download(ctx, described, file)
+		return 0, s.reportDownload(ctx, described, file, failure)
 	case len(lost) > 0:
 		return recheckInterval, nil
 	case atlas.ReadyCondition(described.Status.Readiness).Reason == reasonPending:

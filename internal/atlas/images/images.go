@@ -36,8 +36,8 @@ type Service struct {
 	// partSize is the smallest part of a snapshot's upload.
 	partSize int64
 	wake     func(controller, key string)
-	// partError is the blob store's error for the latest part of a snapshot, or nil. Hosts report only
-	// the status code.
+	// partError is the blob store's error for the most recently uploaded snapshot part, or nil. The
+	// server keeps it because a host reports only the HTTP status code of a failed upload.
 	partError atomic.Pointer[error]
 }
 

@@ -28,7 +28,7 @@ import (
 //
 // A key is entered in a ledger in the database before it is written, and only keys in the ledger are
 // deleted. A crash therefore leaves no unknown blob, and a server that was restored from a backup
-// never deletes the blobs that were written after it.
+// never deletes the blobs that were written after the backup.
 type library struct {
 	db    store.Store
 	blobs blob.Store
@@ -49,7 +49,8 @@ func fileKey(digest string) string { return "images/" + digest }
 
 func incomingKey(name string) string { return "images/incoming/" + name }
 
-// tryLock locks id. If it is already locked, unlock is nil and released is closed when that ends.
+// tryLock locks id. If id is already locked, unlock is nil, and released is closed when the current
+// holder unlocks it.
 func (l *library) tryLock(id string) (unlock func(), released <-chan struct{}) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -66,7 +67,8 @@ func (l *library) tryLock(id string) (unlock func(), released <-chan struct{}) {
 	}, nil
 }
 
-// write enters key in the ledger and calls f, with id locked.
+// write enters key in the ledger and calls f, with id locked. It then wakes the collector, which
+// deletes the blob unless something refers to id.
 func (l *library) write(ctx context.Context, id, key string, f func() error) error {
 	unlock, released := l.tryLock(id)
 	for unlock == nil {
@@ -99,7 +101,9 @@ func (l *library) add(ctx context.Context, r io.Reader, want string, limit int64
 	id := rand.Text()
 	return l.write(ctx, id, incomingKey(id), func() error {
 		sum, head := sha256.New(), &headWriter{}
-		if err := l.blobs.Put(ctx, incomingKey(id), io.TeeReader(io.LimitReader(r, limit+1), io.MultiWriter(sum, head))); err != nil {
+		limited := io.LimitReader(r, limit+1) // the extra byte reveals a file that is too large
+		body := io.TeeReader(limited, io.MultiWriter(sum, head))
+		if err := l.blobs.Put(ctx, incomingKey(id), body); err != nil {
 			return err
 		}
 		f := received{File: atlasv1.File{SHA256: hex.EncodeToString(sum.Sum(nil)), SizeBytes: head.total}}

@@ -39,7 +39,8 @@ func (s *Service) parts(a metalv1.Artifact) (size int64, count int) {
 
 func partKey(uid, number string) string { return incomingKey(uid + "." + number) }
 
-// uploadRequest returns the same request for each call, so repeating it resumes the upload.
+// uploadRequest builds the request that tells host where to upload the artifacts. The result is
+// deterministic, so sending it again resumes the upload.
 func (s *Service) uploadRequest(snapshot *atlas.Snapshot, host *atlas.Host, artifacts []metalv1.Artifact) (req metalv1.SnapshotUpload) {
 	for _, a := range artifacts {
 		path := uploadsPath + snapshot.UID + "/" + a.Name
@@ -84,7 +85,7 @@ func (s *Service) partLimit(total int64, number string) int64 {
 	return min(size, total-int64(n-1)*size)
 }
 
-// putPart is UploadPart of S3.
+// putPart implements S3's UploadPart.
 func (s *Service) putPart(w http.ResponseWriter, r *http.Request) error {
 	ctx, uid := r.Context(), r.PathValue("uid")
 	total, err := s.uploadSize(ctx, uid)
@@ -121,8 +122,8 @@ func (s *Service) putPart(w http.ResponseWriter, r *http.Request) error {
 	return nil
 }
 
-// completeUpload is CompleteMultipartUpload of S3. It leaves the work to the controller, which is
-// not limited by the host's timeout.
+// completeUpload implements S3's CompleteMultipartUpload, but only acknowledges the request. The
+// controller joins the parts later, because it is not limited by the host's timeout.
 func (s *Service) completeUpload(w http.ResponseWriter, r *http.Request) error {
 	if _, err := s.uploadSize(r.Context(), r.PathValue("uid")); err != nil {
 		return err
@@ -139,7 +140,8 @@ func (s *Service) assemble(ctx context.Context, snapshot *atlas.Snapshot, disk m
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
-		w.CloseWithError(copyVerified(w, &partReader{ctx: ctx, blobs: s.cfg.Blobs, uid: snapshot.UID, count: count}, disk))
+		parts := &partReader{ctx: ctx, blobs: s.cfg.Blobs, uid: snapshot.UID, count: count}
+		w.CloseWithError(copyVerified(w, parts, disk))
 	}()
 	defer func() {
 		_ = r.Close()

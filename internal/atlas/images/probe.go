@@ -39,9 +39,12 @@ func diskMiB(head []byte, fileSize int64) int64 {
 	header, size := decompressHead(head, uint64(fileSize))
 	switch {
 	case len(header) >= 32 && string(header[:4]) == "QFI\xfb":
-		size = binary.BigEndian.Uint64(header[24:])
+		size = binary.BigEndian.Uint64(header[24:]) // the virtual size in a qcow2 header
 	case size == 0 && len(header) >= 552 && string(header[512:520]) == "EFI PART":
-		size = (binary.LittleEndian.Uint64(header[544:]) + 1) * 512 // the backup GPT is in the last sector
+		// The GPT header in the second sector points to its backup, which is in the last sector.
+		const sectorSize = 512
+		lastSector := binary.LittleEndian.Uint64(header[544:])
+		size = (lastSector + 1) * sectorSize
 	}
 	if size > maxDiskBytes {
 		return 0
@@ -49,7 +52,8 @@ func diskMiB(head []byte, fileSize int64) int64 {
 	return int64((size + 1<<20 - 1) >> 20)
 }
 
-// decompressHead returns the start of a file's decompressed data, and its size or 0.
+// decompressHead returns the start of a file's decompressed data, and the size of all that data, or 0
+// if the size is unknown.
 func decompressHead(head []byte, fileSize uint64) (header []byte, size uint64) {
 	var (
 		r     io.Reader
@@ -61,12 +65,13 @@ func decompressHead(head []byte, fileSize uint64) (header []byte, size uint64) {
 		r, err = gzip.NewReader(bytes.NewReader(head))
 	case bytes.HasPrefix(head, []byte("\xfd7zXZ\x00")):
 		// The xz reader would allocate any dictionary that the file declares, up to 4 GiB. Skip the
-		// stream header and the block header instead, and decode with a small one.
+		// stream header and the block header instead, and decode with a small dictionary.
 		const streamHeader = 12
 		if len(head) <= streamHeader {
 			return nil, 0
 		}
-		start := min(len(head), streamHeader+4*(int(head[streamHeader])+1))
+		blockHeader := 4 * (int(head[streamHeader]) + 1) // its first byte encodes its length
+		start := min(len(head), streamHeader+blockHeader)
 		r, err = lzma.Reader2Config{DictCap: 4 << 20}.NewReader2(bytes.NewReader(head[start:]))
 	case frame.Decode(head) == nil:
 		z, err := newZstdReader(bytes.NewReader(head))

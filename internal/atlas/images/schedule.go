@@ -21,7 +21,7 @@ import (
 const (
 	minInterval          = time.Minute
 	defaultKeep, maxKeep = 7, 1000
-	// retryInterval replaces a longer interval after a failed snapshot.
+	// retryInterval is the longest wait for the next snapshot after one has failed.
 	retryInterval = time.Hour
 )
 
@@ -62,7 +62,8 @@ type plan struct {
 	prune []*atlas.Snapshot
 }
 
-// planSchedule decides for a VM with a schedule, given the scheduled snapshots with its name.
+// planSchedule decides when to take the next snapshot of vm, which must have a schedule, and which
+// ones to prune. snapshots may include those of an earlier VM with the same name; they are ignored.
 func planSchedule(vm *atlas.VM, snapshots []*atlas.Snapshot) (p plan) {
 	interval, err := time.ParseDuration(vm.Spec.Snapshots.Interval)
 	if err != nil || vm.Deleting() {
@@ -88,7 +89,7 @@ func planSchedule(vm *atlas.VM, snapshots []*atlas.Snapshot) (p plan) {
 			}
 		case !isStalled(s.Status.Readiness):
 			wait = true
-		case i == 0: // the latest failure remains as the explanation
+		case i == 0: // the newest snapshot failed; keep it so that the user can see why
 			p.due = s.CreatedAt.Add(min(interval, retryInterval))
 		default:
 			p.prune = append(p.prune, s)
@@ -100,7 +101,7 @@ func planSchedule(vm *atlas.VM, snapshots []*atlas.Snapshot) (p plan) {
 	return p
 }
 
-// loadPlan returns the plan for the named VM, without the snapshots that are in use.
+// loadPlan returns the named VM and its plan. The plan does not prune snapshots that are in use.
 func loadPlan(r store.Reader, name string) (*atlas.VM, plan, error) {
 	vm, err := atlas.Lookup(r, atlas.VMs, name)
 	if vm == nil || vm.Spec.Snapshots == nil {

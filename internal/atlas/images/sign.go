@@ -25,7 +25,8 @@ const defaultArchitecture = "amd64"
 // ImageSpec returns the spec with which host downloads content. The result is always the same, and
 // its URLs work for as long as the host is a member of the region with its current key.
 func (s *Service) ImageSpec(content atlasv1.Content, host *atlas.Host) metalv1.ImageSpec {
-	// A host caches files by ref and takes the boot settings from each VM, so only files count.
+	// The ref is a hash of the files alone, because a host caches files by ref and takes the boot
+	// settings from each VM. Each call of source adds a file to the hash.
 	ref := sha256.New()
 	source := func(name string) *metalv1.ImageSource {
 		f, ok := content.Files[name]

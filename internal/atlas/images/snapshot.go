@@ -193,7 +193,8 @@ func (s *Service) fetch(ctx context.Context, snapshot *atlas.Snapshot) error {
 		return s.assemble(ctx, snapshot, remote.Artifacts[i])
 	}
 
-	// This comes first, because the server rejects parts for a snapshot without progress.
+	// Record the progress before starting the upload, because the server rejects the parts of a
+	// snapshot that has no status.progress.
 	if err := s.reportUpload(ctx, snapshot, remote.Artifacts[i]); err != nil || remote.Status == metalv1.SnapshotUploading {
 		return err
 	}
@@ -268,7 +269,9 @@ func (s *Service) finalize(ctx context.Context, snapshot *atlas.Snapshot) error 
 		failure = nil
 	}
 	err := s.editSnapshot(ctx, snapshot, func(latest *atlas.Snapshot) {
-		latest.Status.Progress = nil // ends an upload, during which the host keeps its copy
+		// Clearing the progress makes the server reject further parts. That ends any upload, which
+		// would keep the host from deleting its copy.
+		latest.Status.Progress = nil
 		if failure != nil {
 			setState(&latest.Status.Readiness, reasonDeleting, fmt.Sprintf("%s; retrying for up to %s", failure, deleteDeadline))
 			return

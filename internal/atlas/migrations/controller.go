@@ -25,7 +25,8 @@ const (
 	// waitPoll is how often a move that cannot start is considered again.
 	waitPoll       = 2 * time.Second
 	requestTimeout = 10 * time.Second
-	// workers is large, because a request to a dead host occupies one and must not delay a switch.
+	// workers is large because a request to a dead host blocks a worker until it times out, and that
+	// must not delay another migration whose guest is switching hosts.
 	workers = 64
 )
 
@@ -111,13 +112,16 @@ func (c *Controller) reconcile(ctx context.Context, name string) (reconcile.Resu
 		return reconcile.Result{After: waitPoll}, c.Store.Update(ctx, func(tx store.Tx) error { return c.pending(tx, name) })
 	}
 
-	p := decide(s, c.send(ctx, s, s.first()), time.Now())
+	resp := c.send(ctx, s, s.first())
+	p := decide(s, resp, time.Now())
 	if p.send != none {
 		if p.host != "" && s.vm != nil && p.host != s.vm.Status.Host {
-			// The write causes another reconcile, which sends the request.
+			// Store the VM's new host first. The write causes another reconcile, which sends the
+			// request.
 			return reconcile.Result{After: switchPoll}, c.save(ctx, s, p)
 		}
-		p = decide(s, c.send(ctx, s, p.send), time.Now())
+		resp = c.send(ctx, s, p.send)
+		p = decide(s, resp, time.Now())
 	}
 	return reconcile.Result{After: p.poll}, cmp.Or(ctx.Err(), c.save(ctx, s, p))
 }
@@ -241,9 +245,10 @@ func (s state) resize() *metalv1.Resize {
 func (c *Controller) save(ctx context.Context, s state, p plan) error {
 	old := s.migration.Status
 	if time.Since(s.migration.UpdatedAt) < progressInterval {
-		old.Progress = p.status.Progress
+		old.Progress = p.status.Progress // so that new progress alone causes no write yet
 	}
-	if resource.EqualJSON(old, p.status) && (p.host == "" || s.vm == nil || p.host == s.vm.Status.Host) {
+	hostUnchanged := p.host == "" || s.vm == nil || p.host == s.vm.Status.Host
+	if resource.EqualJSON(old, p.status) && hostUnchanged {
 		return nil
 	}
 	return c.Store.Update(ctx, func(tx store.Tx) error {

@@ -17,7 +17,8 @@ const (
 	// switchPoll bounds how long the mesh keeps routing to the source of a guest that has left it. A
 	// TCP peer retransmits after 0.2, 0.6 and 1.4 seconds.
 	switchPoll = 50 * time.Millisecond
-	// nearSwitchMiB is the remainder of a transfer below which the switch may come within slowPoll.
+	// Once a live migration has less than nearSwitchMiB left to copy, the guest may switch hosts
+	// before the next slowPoll, so switchPoll is used instead.
 	nearSwitchMiB = 1024
 	fastPoll      = 200 * time.Millisecond
 	slowPoll      = 500 * time.Millisecond
@@ -62,8 +63,8 @@ type response struct {
 // plan is the next step of an active migration.
 type plan struct {
 	status atlasv1.MigrationStatus
-	// host is the VM's new host, or empty to leave it. Once the status is not active, the VM keeps
-	// only the reservation on its host.
+	// host is the VM's new host, or empty if the host does not change. Once the migration is no longer
+	// active, the VM keeps only the reservation on its host.
 	host string
 	// send is the next request. It is sent after a change of host has been stored.
 	send request
@@ -99,7 +100,7 @@ func (s state) cancellation() string {
 	return ""
 }
 
-// decide returns what follows from a host's response.
+// decide returns the next step of a migration, given a host's response to the last request.
 func decide(s state, r response, now time.Time) plan {
 	p := plan{status: s.migration.Status, poll: errorPoll}
 	p.status.Conditions = slices.Clone(p.status.Conditions)
@@ -203,7 +204,7 @@ func (p *plan) follow(s state, m *metalv1.Migration, now time.Time) {
 		if live {
 			p.host = status.Destination
 		}
-		if m.Error != nil && (s.vm == nil || s.vm.Deleting()) { // it does not start, and its disk is not wanted
+		if m.Error != nil && (s.vm == nil || s.vm.Deleting()) { // the guest fails to start, and the VM was deleted
 			p.send = abort
 		}
 	default:
@@ -262,7 +263,8 @@ func restart(s *atlasv1.MigrationStatus) {
 	report(s, atlasv1.MigrationPending, "waiting to start again")
 }
 
-// shouldRetryCold reports whether m may fall back to a cold migration, and that may avoid the fault.
+// shouldRetryCold reports whether m is allowed to fall back to a cold migration, and fault is one that
+// a cold migration could avoid.
 func shouldRetryCold(m *atlas.Migration, fault *metalv1.Fault) bool {
 	if m.Spec.Mode != atlasv1.MigrationAuto || requestedMode(m) != metalv1.MigrationLive {
 		return false

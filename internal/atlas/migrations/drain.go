@@ -54,7 +54,8 @@ func (c *Controller) drain(ctx context.Context, name string) (result reconcile.R
 		}
 		reason, message := report.describe()
 		atlas.SetCondition(&host.Status.Readiness, atlasv1.ConditionDrained, report.remaining == 0, reason, message)
-		return atlas.SaveHost(tx, host) // starting a migration changes only the destination
+		// host is still current: the only host that starting a migration updates is the destination.
+		return atlas.SaveHost(tx, host)
 	})
 	return result, err
 }
@@ -75,7 +76,9 @@ func (r *drainReport) describe() (reason, message string) {
 	if r.moving == 0 {
 		reason = "Waiting"
 	}
-	parts := append([]string{fmt.Sprintf("VMs remaining: %d, moving: %d", r.remaining, r.moving)}, r.details[:min(len(r.details), maxDetails)]...)
+	counts := fmt.Sprintf("VMs remaining: %d, moving: %d", r.remaining, r.moving)
+	shown := r.details[:min(len(r.details), maxDetails)]
+	parts := append([]string{counts}, shown...)
 	if more := len(r.details) - maxDetails; more > 0 {
 		parts = append(parts, fmt.Sprintf("%d more are waiting", more))
 	}

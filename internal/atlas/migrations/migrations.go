@@ -2,7 +2,7 @@
 // drives each migration on its destination, and the controller that drains hosts.
 //
 // While a VM's status.migration is set, only this package changes the VM's host and reservations.
-// A Pending migration holds nothing.
+// A Pending migration has not set that field yet, and holds no reservation.
 package migrations
 
 import (
@@ -61,12 +61,14 @@ func Definition() *resource.Definition[atlasv1.MigrationSpec, atlasv1.MigrationS
 	}
 }
 
-// generateName returns a valid name even if vm is not one, so that only the spec gets an error.
+// generateName returns a name for a migration of vm. The name is valid even if vm is not a valid name,
+// so that validation reports only the error in the spec.
 func generateName(vm string) string {
 	if len(new(resource.Info).CheckName(vm)) > 0 {
 		vm = "vm"
 	}
-	return vm[:min(len(vm), 54)] + "-" + strings.ToLower(rand.Text()[:8])
+	const maxPrefix, suffixLength = 54, 8 // with the hyphen, at most 63 characters
+	return vm[:min(len(vm), maxPrefix)] + "-" + strings.ToLower(rand.Text()[:suffixLength])
 }
 
 func validate(c *change) (errs field.ErrorList, err error) {

@@ -25,8 +25,8 @@ type starter struct {
 	region *placement.Region // loaded on first use
 }
 
-// start reserves a destination for a Pending migration and gives it the VM, or else returns what it
-// has to wait for. It stores vm, but not m.
+// start reserves a destination for a Pending migration and sets the VM's status.migration, or else
+// returns what the migration has to wait for. It stores vm; the caller must store m.
 func (s *starter) start(m *atlas.Migration, vm *atlas.VM, source *atlas.Host) (waitFor string, err error) {
 	switch {
 	case !atlas.HostReady(source):
@@ -83,7 +83,8 @@ func (s *starter) automaticWait(vm *atlas.VM, source *atlas.Host) (string, error
 	return s.disruptionWait(s.tx, vm)
 }
 
-// backoff describes the last failure in history, which is newest first, until it is time to retry.
+// backoff returns a description of the latest failed automatic migration if it is too soon to retry,
+// and "" otherwise. history is sorted newest first. Migrations created before since are ignored.
 func backoff(history []*atlas.Migration, since, now time.Time) string {
 	var last *atlas.Migration
 	var delay time.Duration

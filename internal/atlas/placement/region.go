@@ -12,7 +12,8 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// Region places VMs within one transaction. Loading it reads every host, so place many VMs with one.
+// Region places VMs within one transaction. Loading it reads every host, so reuse one Region
+// for all the VMs of a transaction.
 type Region struct {
 	reader store.Reader
 	hosts  []Host // sorted by name
@@ -139,8 +140,9 @@ func Grow(r store.Reader, vm *atlas.VM) (fits bool, err error) {
 		return false, err
 	}
 	capacity, allocated := host.Status.Capacity, host.Status.Allocated
-	if want.MemoryMiB-held.MemoryMiB > max(0, capacity.MemoryMiB-allocated.MemoryMiB) ||
-		want.DiskMiB-held.DiskMiB > max(0, capacity.DiskMiB-allocated.DiskMiB) {
+	freeMemoryMiB := max(0, capacity.MemoryMiB-allocated.MemoryMiB)
+	freeDiskMiB := max(0, capacity.DiskMiB-allocated.DiskMiB)
+	if want.MemoryMiB-held.MemoryMiB > freeMemoryMiB || want.DiskMiB-held.DiskMiB > freeDiskMiB {
 		return false, nil
 	}
 	atlas.Reserve(vm, host.Name, want)

@@ -41,7 +41,8 @@ func checkAgent(path, architecture string) error {
 	file, err := elf.Open(path)
 	if err == nil {
 		defer func() { _ = file.Close() }()
-		if file.Machine == map[string]elf.Machine{"amd64": elf.EM_X86_64, "arm64": elf.EM_AARCH64}[architecture] {
+		machines := map[string]elf.Machine{"amd64": elf.EM_X86_64, "arm64": elf.EM_AARCH64}
+		if file.Machine == machines[architecture] {
 			return nil
 		}
 		err = fmt.Errorf("it is built for %s", file.Machine)

@@ -103,7 +103,9 @@ func setEnrolled(vm *atlas.VM, node *Node) bool {
 	old := meta.FindCondition(vm.Status.Conditions, atlasv1.ConditionEnrolled)
 	var reason, message string
 	switch {
-	case node == nil && old == nil: // not a stream node, or Ready reports what its creation waits for
+	case node == nil && old == nil:
+		// Either the VM is not a stream node, or its node has not been created yet. In the latter
+		// case, the VM's Ready condition says why.
 		return false
 	case node == nil:
 		reason = "NodeDeleted"

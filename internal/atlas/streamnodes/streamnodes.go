@@ -35,7 +35,7 @@ type Nodes interface {
 	Kind() string
 	// Get returns a node, or nil if it does not exist.
 	Get(r store.Reader, name string) (*Node, error)
-	// Create creates a node that can enroll once with token, however late.
+	// Create creates a node that can enroll once with token. The token does not expire.
 	Create(tx store.Tx, name, token string) error
 	// SetMetadata replaces a node's labels and annotations.
 	SetMetadata(tx store.Tx, name string, labels, annotations map[string]string) error

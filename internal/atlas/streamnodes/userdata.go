@@ -62,15 +62,19 @@ func userData(spec *atlasv1.VirtualMachineSpec, i install) ([]byte, error) {
 	var doc bytes.Buffer
 	boundary := fmt.Sprintf("freehold-%.16x", sha256.Sum256(own))
 	fmt.Fprintf(&doc, "Content-Type: multipart/mixed; boundary=%q\nMIME-Version: 1.0\n", boundary)
+	// This is the test by which cloud-init recognizes a MIME document.
+	head := own[:min(len(own), 4096)]
+	isMIME := bytes.Contains(bytes.ToLower(head), []byte("mime-version:"))
 	switch {
 	case len(own) == 0:
-	case bytes.Contains(bytes.ToLower(own[:min(len(own), 4096)]), []byte("mime-version:")): // as cloud-init decides
+	case isMIME:
 		fmt.Fprintf(&doc, "\n--%s\n%s", boundary, own)
 	default:
 		// cloud-init infers the type of text/plain from the first line. It corrupts non-ASCII text
 		// that is not encoded.
 		fmt.Fprintf(&doc, "\n--%s\nContent-Type: text/plain; charset=utf-8\nContent-Transfer-Encoding: base64\n\n", boundary)
-		for line := range slices.Chunk(own, 57) {
+		const bytesPerLine = 57 // 76 characters in base64, the limit in MIME
+		for line := range slices.Chunk(own, bytesPerLine) {
 			doc.WriteString(base64.StdEncoding.EncodeToString(line) + "\n")
 		}
 	}
@@ -98,7 +102,8 @@ func ownUserData(spec *atlasv1.VirtualMachineSpec) ([]byte, error) {
 		return []byte(spec.UserData), nil
 	}
 	data, err := base64.StdEncoding.DecodeString(spec.UserDataBase64)
-	if err != nil || !bytes.HasPrefix(data, []byte{0x1f, 0x8b}) {
+	gzipMagic := []byte{0x1f, 0x8b}
+	if err != nil || !bytes.HasPrefix(data, gzipMagic) {
 		return data, err
 	}
 	r, err := gzip.NewReader(bytes.NewReader(data))

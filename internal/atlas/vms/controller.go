@@ -87,14 +87,15 @@ func (c *Controller) Add(m *reconcile.Manager) error {
 	)
 }
 
-// echo is the outcome of a reconcile that wrote its VM, and so caused another one.
+// echo records the revision that a reconcile wrote and the result that it returned. The write queues
+// the VM again, and the next reconcile can reuse the result if the revision is unchanged.
 type echo struct {
 	revision int64
 	result   reconcile.Result
 }
 
-// reconcileUnlessEcho skips a reconcile whose only cause is the previous one, which would otherwise
-// double the calls to hosts.
+// reconcileUnlessEcho reconciles a VM, unless the VM was queued only by the previous reconcile's own
+// write. Such reconciles would double the calls to hosts.
 func (c *Controller) reconcileUnlessEcho(ctx context.Context, name string) (result reconcile.Result, err error) {
 	c.mu.Lock()
 	last := c.echoes[name]
@@ -104,6 +105,7 @@ func (c *Controller) reconcileUnlessEcho(ctx context.Context, name string) (resu
 	defer func() {
 		c.mu.Lock()
 		defer c.mu.Unlock()
+		// If wakeVM has deleted the entry in the meantime, the next reconcile must not be skipped.
 		if _, notWoken := c.echoes[name]; notWoken && written != 0 && err == nil {
 			c.echoes[name] = echo{written, result}
 		} else {
@@ -150,7 +152,7 @@ func (c *Controller) reconcileUnlessEcho(ctx context.Context, name string) (resu
 	return result, err
 }
 
-// wakeVM queues a VM for a cause other than a change to it.
+// wakeVM queues a VM, and ensures that it is reconciled even if it has not changed in the store.
 func (c *Controller) wakeVM(name string) {
 	c.mu.Lock()
 	delete(c.echoes, name)

@@ -37,7 +37,7 @@ const conditionRefused = "Refused"
 type pace int
 
 const (
-	paceIdle pace = iota // only a change or a host's report
+	paceIdle pace = iota // no polling; wait for a change or a host's report
 	paceSlow
 	paceFast // a change is in flight
 )
@@ -59,8 +59,9 @@ func stalled(p pace, reason, format string, args ...any) verdict {
 	return v
 }
 
-// apply sets the conditions of vm. Apply one verdict per write: with two, a transition time could
-// change although the condition does not, and each write would cause the next.
+// apply sets the conditions of vm. Apply only one verdict per write. Two could flip a condition and
+// flip it back, which changes its transition time, so that every reconcile would write the VM and
+// trigger another.
 func (v verdict) apply(vm *atlas.VM) {
 	r := &vm.Status.Readiness
 	r.ObservedGeneration = vm.Generation
@@ -82,14 +83,15 @@ var states = map[metalv1.State]atlasv1.State{
 
 func stateOf(o *metalv1.Observed) atlasv1.State { return cmp.Or(states[o.State], atlasv1.StateUnknown) }
 
-// needsResize ignores a disk that is larger than the spec, as after a restore from a backup.
+// needsResize reports whether the VM's size on its host differs from the spec. It ignores a disk that
+// is larger than the spec, which can happen after a restore from a backup.
 func needsResize(vm *atlas.VM, d *metalv1.Desired) bool {
 	want := vm.Spec.Resources
 	want.DiskMiB = max(want.DiskMiB, d.DiskMiB)
 	return want != atlas.SizeOf(d)
 }
 
-// observe copies what the host reports to the status of vm.
+// observe copies what the host reports to the status of vm, and adjusts the VM's reservation to match.
 func observe(vm *atlas.VM, seen *metalv1.VM) {
 	s, d, o := &vm.Status, &seen.Desired, &seen.Observed
 	s.ID = seen.ID
@@ -198,7 +200,8 @@ func readinessOf(vm *atlas.VM, seen *metalv1.VM) verdict {
 		}
 		return v
 	}
-	// A change that waits for the guest holds the generation back, although the host has finished.
+	// While a change waits for the guest, the observed generation lags behind the desired one,
+	// although the host has done its part.
 	current := o.Generation == d.Generation
 	waitsForGuest := o.RestartRequired || o.SSHKeysPending
 	finished := o.Phase == metalv1.PhaseReady && o.RestartGeneration >= d.RestartGeneration && (current || waitsForGuest)
@@ -212,7 +215,7 @@ func readinessOf(vm *atlas.VM, seen *metalv1.VM) verdict {
 		}
 		return v
 	case !finished || string(o.State) != string(d.Power):
-		// The phase is left out, because each new message is a write.
+		// The message omits the host's phase, because each new message costs a write to the store.
 		return inProgress(vm)
 	}
 	v := verdict{ready: true}

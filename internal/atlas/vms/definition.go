@@ -25,7 +25,8 @@ import (
 
 type change = resource.Change[atlasv1.VirtualMachineSpec, atlasv1.VirtualMachineStatus]
 
-// redacted replaces user data that the caller may not read. In an update, it keeps the stored value.
+// redacted replaces user data that the caller may not read. An update that sends this placeholder back
+// keeps the stored user data.
 const redacted = "[redacted]"
 
 const (
@@ -104,7 +105,7 @@ func redact(s *atlasv1.VirtualMachineSpec) {
 func setDefaults(_ context.Context, c *change) error {
 	s := &c.New.Spec
 	var source images.Source
-	if (s.Image == "") != (s.Snapshot == "") {
+	if (s.Image == "") != (s.Snapshot == "") { // exactly one is set
 		var err error
 		source, err = images.Resolve(c.Tx, s)
 		if err != nil && !errors.Is(err, store.ErrNotFound) {

@@ -21,8 +21,8 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// run is one reconcile of one VM. Each of its writes requires that the VM is still as it was read,
-// so nothing is concluded from a response that is older than a migration.
+// run is one reconcile of one VM. Its writes fail if the VM has changed since it was read, so a host's
+// response from before a migration is never stored after it.
 type run struct {
 	*Controller
 	vm *atlas.VM
@@ -30,7 +30,8 @@ type run struct {
 	// stored is the status in the store.
 	stored atlasv1.VirtualMachineStatus
 	// host is nil if it has been removed.
-	host   *atlas.Host
+	host *atlas.Host
+	// client is nil unless the host exists and is Ready.
 	client *metal.Client
 }
 
@@ -77,7 +78,9 @@ func (r *run) reconcile(ctx context.Context) (reconcile.Result, error) {
 	case failed:
 		return reconcile.Result{}, reconcile.Expected(fmt.Errorf("host %s: %w", r.vm.Status.Host, failure))
 	case v.pace == paceFast:
-		return reconcile.Result{After: min(max(time.Since(r.vm.UpdatedAt)/8, minPoll), maxPoll)}, nil
+		// Poll less often the longer the VM has gone without a change.
+		delay := max(time.Since(r.vm.UpdatedAt)/8, minPoll)
+		return reconcile.Result{After: min(delay, maxPoll)}, nil
 	case v.pace == paceSlow:
 		return reconcile.Result{After: slowPoll}, nil
 	}
@@ -98,7 +101,8 @@ func (r *run) save(ctx context.Context) error {
 	return r.update(ctx, func(store.Tx, *atlas.VM) error { return nil })
 }
 
-// update stores the VM as f changes it. It returns store.ErrConflict if someone else has written it.
+// update applies f to a copy of the VM, stores the copy and replaces r.vm with it. It returns
+// store.ErrConflict if the VM was changed or removed since it was read.
 func (r *run) update(ctx context.Context, f func(tx store.Tx, vm *atlas.VM) error) error {
 	var vm atlas.VM
 	err := r.cfg.Store.Update(context.WithoutCancel(ctx), func(tx store.Tx) error {
@@ -192,14 +196,16 @@ func (r *run) unlock(ctx context.Context, m *metalv1.VMMigration) error {
 	if m.Role == metalv1.RoleDestination {
 		end = r.client.FinishMigration
 	}
-	if _, err := end(ctx, m.ID, true); err != nil {
+	const force = true
+	if _, err := end(ctx, m.ID, force); err != nil {
 		return hostError{err}
 	}
 	return nil
 }
 
-// migrating leaves the hosts to the migration controller. A VM stays Ready while it moves, unless
-// something waits for the migration to end.
+// migrating returns the verdict for a VM that is being migrated. It changes nothing on the hosts,
+// which is up to the migration controller. A Ready VM stays Ready while it moves, unless a spec change
+// or a deletion is waiting for the migration to end.
 func (r *run) migrating(ctx context.Context) (verdict, error) {
 	s := &r.vm.Status
 	if s.State == atlasv1.StateUnknown && r.client != nil {
@@ -223,7 +229,7 @@ func awaitMigration(p pace, name string) verdict {
 // missing handles a VM that its host does not have.
 func (r *run) missing(ctx context.Context) (verdict, error) {
 	s := &r.vm.Status
-	early, err := r.awaitReports(ctx) // before follow, which reads the reports
+	reportsWait, err := r.awaitReports(ctx) // before follow, which reads the reports
 	if err != nil {
 		return verdict{}, err
 	}
@@ -241,14 +247,15 @@ func (r *run) missing(ctx context.Context) (verdict, error) {
 	case s.ID != "":
 		s.State = atlasv1.StateLost
 		return stalled(paceIdle, reasonLost, "host %s no longer has the VM; delete it, and restore a snapshot if there is one", s.Host), nil
-	case early.reason != "":
-		return early, nil
+	case reportsWait.reason != "":
+		return reportsWait, nil
 	}
 	return r.create(ctx)
 }
 
-// follow moves the record of a missing VM to the host that has it, as after the server was restored
-// from a backup that is older than a migration. It returns nil if there is no such host.
+// follow reassigns a missing VM to another host that has it. That is necessary after the server was
+// restored from a backup that predates a migration. It returns errSuperseded if it reassigned the VM,
+// and nil if there is no such host.
 func (r *run) follow(ctx context.Context) error {
 	name := r.reportedElsewhere(r.id, r.vm.Status.Host)
 	if name == "" {
@@ -295,7 +302,8 @@ func (r *run) create(ctx context.Context) (verdict, error) {
 	if err != nil || !source.Ready {
 		return waiting(paceFast, reasonImageNotReady, "%s", source.Message), err
 	}
-	size, _ := atlas.Reserved(vm, vm.Status.Host) // a later change is a resize
+	// Use the reserved size. If the spec has changed since placement, converge resizes the VM.
+	size, _ := atlas.Reserved(vm, vm.Status.Host)
 	spec := metalv1.VMSpec{
 		Compute: computeOf(size), DiskMiB: size.DiskMiB, DiskLimits: metalv1.DiskLimits(vm.Spec.DiskLimits),
 		Image: r.cfg.ImageSpec(source.Content, r.host), Hostname: vm.Spec.Hostname, SSHKeys: vm.Spec.SSHKeys,
@@ -415,7 +423,7 @@ func (r *run) delete(ctx context.Context, seen *metalv1.VM) (verdict, error) {
 	return v, nil
 }
 
-// finalize releases everything that a VM holds. No host may have it.
+// finalize releases everything that a VM holds. Call it only once no host has the VM.
 func finalize(tx store.Tx, vm *atlas.VM) error {
 	if err := addresses.Release(tx, vm); err != nil {
 		return err

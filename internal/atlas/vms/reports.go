@@ -21,7 +21,7 @@ const recompareAfter = time.Minute
 type hostReport struct {
 	latest, compared map[string]metalv1.VMReport
 	comparedAt       time.Time
-	// ready and uid describe the host as it was then.
+	// ready and uid describe the host as it was at the last comparison.
 	ready bool
 	uid   string
 }
@@ -142,6 +142,8 @@ func (r *hostReport) affects(vm *atlas.VM, id string) bool {
 	return newGeneration || differs(vm, &now.Observed)
 }
 
+// wakeAffected queues the VMs on host that report says something new about, or every VM with a
+// reservation there if all is set. It also queues Lost VMs that have turned up in the report.
 func (c *Controller) wakeAffected(r store.Reader, host string, report hostReport, all bool) error {
 	vms, err := atlas.FindVMs(r, atlas.ByHost, host)
 	if err != nil {

@@ -57,12 +57,15 @@ func (r *run) resize(ctx context.Context, seen *metalv1.VM) (_ *metalv1.VM, bloc
 	maps.DeleteFunc(r.refusals, func(_ string, old refusal) bool { return time.Since(old.at) >= resizeCooldown })
 	r.refusals[r.id] = refusal{host, want, time.Now()}
 	r.mu.Unlock()
-	blocked, err = r.reserve(ctx, new(held.Max(atlas.SizeOf(&seen.Desired))))
+	// Go back to the old reservation, but keep any increase that the host has accepted.
+	restore := held.Max(atlas.SizeOf(&seen.Desired))
+	blocked, err = r.reserve(ctx, &restore)
 	return seen, blocked, err
 }
 
-// reserve raises the VM's reservation to its spec and returns nil, or else tries to start a migration.
-// If the host has just refused that size, restore is the reservation to go back to.
+// reserve raises the VM's reservation to the size in its spec, and returns a nil verdict. If that size
+// does not fit, it tries to start a migration and returns a verdict that explains the wait. If the
+// host has just refused the size, restore is the reservation to go back to.
 func (r *run) reserve(ctx context.Context, restore *atlasv1.Resources) (blocked *verdict, err error) {
 	r.mu.Lock()
 	last := r.refusals[r.id]
@@ -106,6 +109,7 @@ func (r *run) moveToResize(tx store.Tx, vm *atlas.VM) (verdict, error) {
 			"the new size does not fit on host %s, and migration %s failed: %s; it is retried after 10 minutes or once it is deleted, unless the spec is reverted",
 			vm.Status.Host, failed.Name, cause), nil
 	}
+	// Check on a copy whether another host has room. The migration makes the real reservation.
 	trial := *vm
 	trial.Status = cloneStatus(vm.Status)
 	err = r.placeElsewhere(tx, &trial)
@@ -144,6 +148,7 @@ func (r *run) relocate(ctx context.Context) error {
 	return err
 }
 
+// relocating reports whether relocate has reserved a second host for the VM.
 func (r *run) relocating() bool {
 	s := &r.vm.Status
 	return s.ID == "" && s.Migration == "" && len(s.Reservations) > 1

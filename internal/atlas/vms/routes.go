@@ -136,7 +136,8 @@ func (s *routes) console(w http.ResponseWriter, r *http.Request) {
 	}
 	user.SetReadLimit(1 << 20)
 
-	// Canceling a read would drop its connection without a close frame, so the pumps end with Close.
+	// Canceling a read would drop its connection without a close frame. So the pumps ignore the
+	// cancellation of the request, and stop when their connections are closed below.
 	ctx, cancel := context.WithCancel(context.WithoutCancel(r.Context()))
 	var wg sync.WaitGroup
 	ended := make(chan error, 3)

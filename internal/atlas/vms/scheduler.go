@@ -18,7 +18,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// batchSize bounds a transaction of the scheduler, for which all other writers wait.
+// batchSize limits the VMs in one transaction of the scheduler, which blocks all other writers.
 const batchSize = 200
 
 // reportPoll is how often the scheduler checks whether all hosts have sent their first report.
@@ -26,7 +26,8 @@ const reportPoll = 250 * time.Millisecond
 
 var unplaced = store.Query{Kind: atlas.VMs.Kind.Name, Index: atlas.ByHost, Value: atlas.Unplaced}
 
-// schedulerSources selects whatever can make a VM placeable. A released reservation changes its host.
+// schedulerSources selects whatever can make a VM placeable. Watching hosts also covers released
+// reservations, because each release updates the host's allocation.
 func schedulerSources() []reconcile.Source {
 	key := []string{"region"}
 	always := func(store.Event) []string { return key }
@@ -97,7 +98,7 @@ func (c *Controller) schedule(ctx context.Context, _ string) (reconcile.Result, 
 type batch struct {
 	tx   store.Tx
 	mesh netip.Prefix
-	// early is the verdict of awaitReports.
+	// early is the verdict of awaitReports. Unless it is zero, it is too early to place any VM.
 	early verdict
 	// region is loaded on first use.
 	region  *placement.Region
@@ -142,12 +143,13 @@ func (b *batch) place(vm *atlas.VM) (v verdict, err error) {
 		return b.early, nil
 	}
 	s := &vm.Spec
-	source, ok := b.sources[[2]string{s.Image, s.Snapshot}]
+	sourceKey := [2]string{s.Image, s.Snapshot}
+	source, ok := b.sources[sourceKey]
 	if !ok {
 		if source, err = resolve(b.tx, s); err != nil {
 			return v, err
 		}
-		b.sources[[2]string{s.Image, s.Snapshot}] = source
+		b.sources[sourceKey] = source
 	}
 	switch {
 	case !source.Ready:
@@ -169,7 +171,8 @@ func (b *batch) place(vm *atlas.VM) (v verdict, err error) {
 	host, err := b.region.Place(vm, size.architecture, "")
 	if noFit, ok := errors.AsType[*placement.NoFitError](err); ok {
 		v = waiting(paceIdle, reasonUnschedulable, "%s", noFit)
-		v.stalled, err = allHostsReady(b.tx) // another host may be about to join or return
+		// Do not stall while a host is not Ready, because it may be about to join or return.
+		v.stalled, err = allHostsReady(b.tx)
 		b.failures[size] = v
 		return v, err
 	}

@@ -35,7 +35,8 @@ var (
 )
 
 func validate(c *change, mesh netip.Prefix) (field.ErrorList, error) {
-	const tenant = cloudv1.LabelTenant // it keeps the user data redacted
+	// Once set, the tenant label cannot change, because it keeps the user data redacted.
+	const tenant = cloudv1.LabelTenant
 	if c.Old != nil && c.Old.Labels[tenant] != "" && c.New.Labels[tenant] != c.Old.Labels[tenant] {
 		return field.ErrorList{field.Forbidden(field.NewPath("metadata", "labels").Key(tenant), "cannot be changed")}, nil
 	}
@@ -164,6 +165,7 @@ func invalid(path *field.Path, value string, messages []string) field.ErrorList 
 
 func validateHostname(name string) field.ErrorList {
 	const maxLength = 253
+	// Reject non-ASCII characters first, because ToLower maps some of them to ASCII letters.
 	valid := len(name) <= maxLength && !strings.ContainsFunc(name, func(r rune) bool { return r > 'z' })
 	for label := range strings.SplitSeq(name, ".") {
 		valid = valid && len(validation.IsDNS1123Label(strings.ToLower(label))) == 0

@@ -40,8 +40,10 @@ func parseCPUs(text string) (int64, error) {
 
 // parseSize converts "2Gi" to MiB. As in QEMU, "2G" means the same.
 func parseSize(text string) (int64, error) {
-	unit := strings.TrimSuffix(strings.TrimSuffix(strings.ToUpper(text), "B"), "I")
-	if n, ok := parseQuantity(unit, map[string]float64{"M": 1, "G": 1 << 10, "T": 1 << 20}); ok {
+	// Reduce "2GiB", "2Gi" and "2GB" to "2G".
+	normalized := strings.TrimSuffix(strings.ToUpper(text), "B")
+	normalized = strings.TrimSuffix(normalized, "I")
+	if n, ok := parseQuantity(normalized, map[string]float64{"M": 1, "G": 1 << 10, "T": 1 << 20}); ok {
 		return n, nil
 	}
 	return 0, errors.New("must be a whole number of MiB with a unit, such as 512Mi, 1.5Gi or 1Ti")
@@ -65,7 +67,7 @@ func (a *app) nameFlag(cmd *cobra.Command, value *string, name, kind, usage stri
 	cmd.Flags().StringVar(value, name, "", usage)
 	complete := a.CompleteNames(kind, nil)
 	_ = cmd.RegisterFlagCompletionFunc(name, func(cmd *cobra.Command, _ []string, typed string) ([]string, cobra.ShellCompDirective) {
-		return complete(cmd, nil, typed) // the arguments name objects of another kind
+		return complete(cmd, nil, typed) // omit the arguments, which name objects of another kind
 	})
 }
 

@@ -178,7 +178,7 @@ func (a *app) transferFile(ctx context.Context, activity, path string, consume f
 		case err := <-done:
 			return err
 		case <-ctx.Done():
-			_ = f.Close() // ends consume
+			_ = f.Close() // makes the next read in consume fail
 			return cmp.Or(context.Cause(ctx), <-done)
 		case <-tick:
 			if activity != "" || display.screen.IsTerminal() {

@@ -191,7 +191,8 @@ The end of piped input does not end the session: send "exit" to a shell, or Ctrl
 	}
 	ssh := cmd.Flags().Bool("ssh", false, "open a root shell instead of the serial console")
 	cmd.RunE = a.WithClient(func(ctx context.Context, c *client.Client, args []string) error {
-		args = cmdutil.TrimKind("virtual-machine", cmdutil.TrimKind("vm", args, 1), 1)
+		args = cmdutil.TrimKind("vm", args, 1)
+		args = cmdutil.TrimKind("virtual-machine", args, 1)
 		if err := cmdutil.ExactArgs("VM")(cmd, args); err != nil {
 			return err
 		}

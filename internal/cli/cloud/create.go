@@ -110,7 +110,10 @@ func (f *tenantFlags) nodeGroups(tenant string) ([]*cloudv1.NodeGroup, error) {
 		name  string
 		role  cloudv1.Role
 		count int
-	}{{tenant + "-control-plane", cloudv1.RoleControlPlane, f.controlPlanes}, {tenant + "-worker", cloudv1.RoleWorker, f.workers}} {
+	}{
+		{tenant + "-control-plane", cloudv1.RoleControlPlane, f.controlPlanes},
+		{tenant + "-worker", cloudv1.RoleWorker, f.workers},
+	} {
 		if part.count == 0 {
 			continue
 		}

@@ -47,7 +47,9 @@ func (p *progress) timeoutReason() string {
 	s := p.tenant.Status
 	_, reason := p.check(p.tenant)
 	health := fmt.Sprintf("%d of %d machines are healthy", s.Machines.Healthy, s.Machines.Total)
-	return strings.Join(append([]string{reason, health}, problems(s.Conditions, true)...), "; ")
+	const includeTransient = true
+	parts := append([]string{reason, health}, problems(s.Conditions, includeTransient)...)
+	return strings.Join(parts, "; ")
 }
 
 // follower provides the sources that update a progress.
@@ -122,7 +124,8 @@ func (f follower) watchApplies(ctx context.Context, send func(ui.Update)) error 
 	return nil
 }
 
-// readApply ignores errors, because the apply is only displayed.
+// readApply sends the tenant's latest apply to the display. It ignores errors, because the outcome of
+// the wait does not depend on the apply.
 func (f follower) readApply(ctx context.Context, send func(ui.Update)) {
 	if latest, err := findApply(ctx, f.client, f.name, ""); err == nil {
 		send(func(time.Time) []ui.Note { return f.observeApply(latest) })

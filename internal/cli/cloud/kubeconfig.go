@@ -194,7 +194,8 @@ func sameCluster(a, b *clientapi.Cluster) bool {
 
 // lockKubeconfig takes the lock file that kubectl uses.
 func lockKubeconfig(path string) (unlock func(), err error) {
-	dir, _ := filepath.Split(path) // filepath.Dir would remove "link/.."
+	// filepath.Dir would remove "link/..", which names another directory if link is a symbolic link.
+	dir, _ := filepath.Split(path)
 	if err := os.MkdirAll(cmp.Or(dir, "."), 0o750); err != nil {
 		return nil, fmt.Errorf("create the kubeconfig directory: %w", err)
 	}

@@ -31,7 +31,8 @@ func sameAddress(a, b *meta.Object) bool {
 	return errX == nil && errY == nil && x == y
 }
 
-// normalizeMachine ignores the spelling of the address and the spec fields that the server owns.
+// normalizeMachine copies the spelling of the address, and the spec fields that the server owns, from
+// live to desired, so that they do not count as differences.
 func normalizeMachine(_ context.Context, _ *client.Client, desired, live *meta.Object) (err error) {
 	if live == nil || !sameAddress(desired, live) {
 		return nil
@@ -154,8 +155,8 @@ func (a *app) restart(ctx context.Context, c *client.Client, targets []resource.
 			case r.ID == id && r.FailedAt != nil:
 				return false, "", errors.New(r.Message)
 			}
-			// A later restart supersedes this one.
-			return r.ID != id || r.FinishedAt != nil, cmp.Or(r.Message, "the machine is restarting"), nil
+			superseded := r.ID != id // by a later restart
+			return superseded || r.FinishedAt != nil, cmp.Or(r.Message, "the machine is restarting"), nil
 		})
 		if err != nil {
 			return fmt.Errorf("restart %s: %w", targets[i], err)

@@ -46,7 +46,7 @@ func (p *progress) observeTenant(t *cloudv1.Tenant, now time.Time) []ui.Note {
 	if t == nil {
 		p.gone = true
 		for name := range p.machines {
-			p.releaseMachine(name, now) // its own event may not have arrived yet
+			p.releaseMachine(name, now) // the machine's own event may not have arrived yet
 		}
 		return []ui.Note{ui.Notef("tenant %s: deleted", p.name)}
 	}
@@ -329,7 +329,8 @@ func (p *progress) applyLines(screen *ui.Screen, frame string, now time.Time) []
 		line += fmt.Sprintf("   %s %d/%d", bar(done, len(a.Resources), 16), done, len(a.Resources))
 	}
 	out := []string{line}
-	for _, r := range running[:min(len(running), 3)] {
+	const maxShown = 3
+	for _, r := range running[:min(len(running), maxShown)] {
 		out = append(out, "      "+r)
 	}
 	return out
@@ -362,7 +363,8 @@ func (p *progress) machineLines(screen *ui.Screen, frame string, now time.Time) 
 		addressWidth = max(addressWidth, len(m.address))
 	}
 	var out []string
-	for _, m := range machines[:min(len(machines), 24)] {
+	const maxShown = 24
+	for _, m := range machines[:min(len(machines), maxShown)] {
 		mark, took := frame, "for "+ui.Elapsed(now.Sub(m.since))
 		switch {
 		case m.released:

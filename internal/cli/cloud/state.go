@@ -64,7 +64,9 @@ func (s stateVersions) List(ctx context.Context, _ resource.Query) ([]meta.Objec
 			Name: strconv.FormatInt(v.Version, 10), Generation: 1, CreatedAt: v.StoredAt,
 			Labels: map[string]string{cloudv1.LabelTenant: s.tenant},
 		}
-		return resource.NewObject(m, struct{}{}, stateVersionStatus{*v, resource.NewStatus(1, true, "Stored", "", v.StoredAt)})
+		const ready = true
+		status := resource.NewStatus(m.Generation, ready, "Stored", "", v.StoredAt)
+		return resource.NewObject(m, struct{}{}, stateVersionStatus{*v, status})
 	}), nil
 }
 

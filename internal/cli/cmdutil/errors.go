@@ -50,7 +50,7 @@ func explainAPIError(err error, e *client.Error) []string {
 		}
 	}
 	if len(lines) > 1 {
-		// The server's message may end with the same causes.
+		// The server's message may end with the same causes. Cut them off, so that they appear once.
 		summary, _, _ := strings.Cut(message, lines[1])
 		lines[0] = strings.TrimRight(summary, ": ")
 	}

@@ -110,7 +110,8 @@ func (o *Output) printTemplate(v any) error {
 	return err
 }
 
-// Row is a list item that is not a resource, in each output format.
+// Row is one item of a list whose items are not resources. Name is printed for -o name, Value for the
+// structured formats, and Cells for a table. -o wide appends Wide to Cells.
 type Row struct {
 	Name        string
 	Value       any

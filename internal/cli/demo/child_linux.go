@@ -10,8 +10,8 @@ import (
 	"freehold.dev/freehold/internal/kernel/fspath"
 )
 
-// childAttributes shields the child from terminal signals, so that it can be stopped in order, and
-// terminates it if this process is killed.
+// childAttributes shields the child from terminal signals, so that the demo decides when it stops. The
+// child still gets SIGTERM if this process is killed.
 func childAttributes() *syscall.SysProcAttr {
 	return &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGTERM}
 }

@@ -42,7 +42,10 @@ func (c components) List(ctx context.Context, _ resource.Query) ([]meta.Object, 
 		return nil, err
 	}
 	return resource.Convert(list, func(c *hubv1.PipelineComponent) *meta.Object {
-		return resource.NewObject(meta.Metadata{Name: c.Type + "." + c.Name, Generation: 1}, c, resource.NewStatus(1, true, "Available", "", time.Time{}))
+		m := meta.Metadata{Name: c.Type + "." + c.Name, Generation: 1}
+		const ready = true
+		status := resource.NewStatus(m.Generation, ready, "Available", "", time.Time{})
+		return resource.NewObject(m, c, status)
 	}), nil
 }
 

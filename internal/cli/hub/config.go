@@ -129,7 +129,7 @@ func lintError(source string, lints []hubv1.Lint) error {
 
 func formatLint(source string, l hubv1.Lint) string {
 	if l.Line > 0 {
-		source += strings.TrimSuffix(fmt.Sprintf(":%d:%d", l.Line, l.Column), ":0")
+		source += strings.TrimSuffix(fmt.Sprintf(":%d:%d", l.Line, l.Column), ":0") // omit an unknown column
 	}
 	return source + ": " + strings.TrimSpace(l.Message)
 }

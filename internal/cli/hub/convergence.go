@@ -19,7 +19,8 @@ type convergence struct {
 	op       *hubv1.Operation
 	// untilHealthy extends the wait until the config version has proved healthy.
 	untilHealthy bool
-	// lastFailure suppresses repeats: the stream, the operation and each retry report the same one.
+	// lastFailure is the failure that was printed last. It is kept to suppress repeats, because the
+	// stream, the operation and each retry all report the same failure.
 	lastFailure string
 }
 
@@ -73,7 +74,8 @@ func (p *convergence) observeOperation(o *hubv1.Operation) []ui.Note {
 	endsWait := o.State == hubv1.IntentConverged && !p.untilHealthy
 	shownInSync := p.stream != nil && p.stream.Convergence == hubv1.ConvergenceInSync
 	if endsWait && !shownInSync {
-		notes = append(notes, ui.Note{Text: string(hubv1.ConvergenceInSync)}) // the stream's own event would arrive after the wait ends
+		// Report in_sync now, because the stream's own event would arrive after the wait ends.
+		notes = append(notes, ui.Note{Text: string(hubv1.ConvergenceInSync)})
 	}
 	if o.Failure != nil && o.State != hubv1.IntentConverged {
 		notes = append(notes, p.failed(failureText(o.Failure))...)

@@ -103,7 +103,7 @@ func describeComponents(d *ui.Description, components []hubv1.ComponentHealth) {
 	d.Table("Components", []string{"PATH", "TYPE", "HEALTH", "MESSAGES", "ERRORS", "LAST ERROR"}, rows)
 }
 
-// streamHistory returns nil if the stream is gone.
+// streamHistory returns a stream's metrics history, or nil if the stream is gone.
 func streamHistory(ctx context.Context, h client.Hub, node, stream string) ([]hubv1.MetricsPoint, error) {
 	history, err := h.MetricsHistory(ctx, node, stream)
 	if client.IsNotFound(err) {
@@ -129,7 +129,8 @@ func describeHistory(d *ui.Description, points []hubv1.MetricsPoint) {
 	graph("Errors", perSecond, func(p hubv1.MetricsPoint) float64 { return p.ErrorsPerSecond })
 	graph("CPU", percent, func(p hubv1.MetricsPoint) float64 { return p.CPUCores })
 	graph("Memory", func(v float64) string { return ui.Bytes(max(1, int64(v))) }, func(p hubv1.MetricsPoint) float64 { return float64(p.MemoryBytes) })
-	d.Section("History (last "+ui.Since(points[0].Time.Add(-ui.Seconds(points[0].Seconds)), d.Now)+")", section.String())
+	start := points[0].Time.Add(-ui.Seconds(points[0].Seconds))
+	d.Section("History (last "+ui.Since(start, d.Now)+")", section.String())
 }
 
 func outputRate(p hubv1.MetricsPoint) float64 { return p.OutputPerSecond }
@@ -147,7 +148,8 @@ func sparkline(points []hubv1.MetricsPoint, value func(hubv1.MetricsPoint) float
 	for i, p := range points {
 		switch v := value(p); {
 		case v > 0:
-			drawn[i] = bars[int(math.Ceil(v/peak*float64(len(bars)-1)))]
+			height := math.Ceil(v / peak * float64(len(bars)-1))
+			drawn[i] = bars[int(height)]
 		case p.Failing:
 			drawn[i] = '!'
 		default:
