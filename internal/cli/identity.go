@@ -32,8 +32,8 @@ func (a *app) registerIdentity() map[string][]*cobra.Command {
 	return map[string][]*cobra.Command{"create": {a.createUserCommand(), a.createTokenCommand()}}
 }
 
-// prepareTokens defaults to the current user's tokens. Users other than administrators reach theirs
-// through the self-service routes.
+// prepareTokens makes token commands default to the current user. For a user who is not an
+// administrator, it switches to the self-service routes and disables the watch verb.
 func prepareTokens(ctx context.Context, c *client.Client, k *resource.Kind) error {
 	me, err := c.Whoami(ctx)
 	if err != nil {
@@ -170,6 +170,7 @@ func (a *app) changePassword(ctx context.Context, c *client.Client, fromStdin bo
 	if err != nil {
 		return err
 	}
+	// With fromStdin, readPassword returned all of standard input, which holds both passwords.
 	current, password, twoLines := strings.Cut(strings.ReplaceAll(current, "\r\n", "\n"), "\n")
 	if !fromStdin {
 		password, err = a.newPassword(false)

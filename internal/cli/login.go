@@ -101,6 +101,8 @@ func (a *app) loginTarget(args []string) (config.Context, error) {
 	return conn, err
 }
 
+// credentials reads and returns the password. If *username is empty, it first prompts for the user
+// name and stores it there.
 func (a *app) credentials(username *string, fromStdin bool) (string, error) {
 	if *username == "" {
 		tty, ok := ui.Terminal(a.In)
@@ -120,7 +122,8 @@ func (a *app) credentials(username *string, fromStdin bool) (string, error) {
 // readPassword reads standard input, or prompts in raw mode so that type-ahead is not echoed.
 func (a *app) readPassword(fromStdin bool, prompt string) (string, error) {
 	if fromStdin {
-		_, data, err := a.ReadFile("-", 1<<16)
+		const maxInputBytes = 64 << 10
+		_, data, err := a.ReadFile("-", maxInputBytes)
 		return strings.TrimRight(string(data), "\r\n"), err
 	}
 	tty, ok := ui.Terminal(a.In)
@@ -132,10 +135,11 @@ func (a *app) readPassword(fromStdin bool, prompt string) (string, error) {
 		return "", fmt.Errorf("read the password: %w", err)
 	}
 	defer func() { _ = term.Restore(int(tty.Fd()), old) }()
-	password, err := term.NewTerminal(struct {
+	console := struct {
 		io.Reader
 		io.Writer
-	}{tty, a.Err}, "").ReadPassword(prompt)
+	}{tty, a.Err}
+	password, err := term.NewTerminal(console, "").ReadPassword(prompt)
 	if errors.Is(err, io.EOF) { // Ctrl-C, Ctrl-D
 		a.Notef("\r\n")
 		return "", errInterrupted

@@ -57,7 +57,8 @@ func (a *app) statusCommand() *cobra.Command {
 	return cmd
 }
 
-// countReady counts the mutable kinds that the user can list without a request for each parent.
+// countReady counts the ready and total objects of each mutable kind. It skips the kinds that the user
+// may not list, and those that would need a request for each parent.
 func (a *app) countReady(ctx context.Context) ([]readyCount, error) {
 	kinds, err := a.Kinds(ctx)
 	if err != nil {

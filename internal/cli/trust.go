@@ -11,8 +11,9 @@ import (
 	"freehold.dev/freehold/internal/cli/ui"
 )
 
-// trust verifies the server before a password is sent to it. If no trusted CA signed its
-// certificate, trust pins its key: automatically on loopback, otherwise after confirmation.
+// trust verifies the server before a password is sent to it. If no trusted CA signed the certificate,
+// trust pins the server's key in conn: automatically on loopback, otherwise after confirmation. It
+// also switches conn to HTTPS if a loopback server offers TLS.
 func (a *app) trust(ctx context.Context, conn *config.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, a.RequestTimeout)
 	defer cancel()

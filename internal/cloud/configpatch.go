@@ -30,7 +30,8 @@ func Layers(spec *cloudv1.TenantSpec, objects []*ConfigPatch, role cloudv1.Role,
 	return append(out, patchTexts(group)...)
 }
 
-// MachinePatches returns the patches that target only m, by name. They apply after its [Layers].
+// MachinePatches returns the patches that target only m, sorted by name. For an Atlas VM, its
+// [CertificatePatch] comes first. The patches apply after m's [Layers].
 func MachinePatches(objects []*ConfigPatch, m *Machine) (out []string) {
 	if m.Labels[cloudv1.LabelProvider] == ClassAtlas {
 		out = append(out, CertificatePatch(cloudv1.Role(m.Labels[cloudv1.LabelRole]), HostOf(m)))

@@ -52,6 +52,7 @@ func KeepTenantContract(t, old *Tenant) {
 func KeepGroupContract(t *Tenant, g, old *NodeGroup) {
 	switch {
 	case old == nil && g.Spec.TalosVersion != "":
+		// OlderContract reads the candidate contract from g's status.
 		g.Status.ConfigContract = tenantContract(t)
 		g.Status.ConfigContract = OlderContract(t, g)
 	case old != nil && g.Spec.TalosVersion != old.Spec.TalosVersion:

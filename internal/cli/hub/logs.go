@@ -47,11 +47,11 @@ func (a *app) logsCommand() *cobra.Command {
 func (a *app) logs(ctx context.Context, h client.Hub, t resource.Target, f logFlags) error {
 	o := client.LogOptions{Limit: f.tail}
 	warn := a.RetryWarner()
-	for started := false; ; started = true {
+	for first := true; ; first = false {
 		var delay time.Duration
 		page, err := h.Logs(ctx, t.Parent, t.Name, o)
 		switch {
-		case started && client.IsTransient(err):
+		case !first && client.IsTransient(err):
 			warn(err)
 			delay = logRetryDelay
 		case err != nil:

@@ -65,6 +65,7 @@ type nodes struct {
 	configs           configCache
 }
 
+// object converts a node to an object. If brief is set, it leaves the spec empty to save a request.
 func (c nodes) object(ctx context.Context, n *hubv1.Node, nodeConfig *hubv1.Stream, brief bool) (_ *meta.Object, err error) {
 	desired := desiredOf(nodeConfig)
 	online := n.State == hubv1.PresenceOnline

@@ -110,6 +110,7 @@ and is resumed if it is paused or canceled. To set the strategy, use a Rollout m
 			if selected {
 				r.Spec.Selector = *selector
 			}
+			// Starting the version that failed is a request to retry it.
 			if r.Spec.ConfigVersion == version && r.Status.Failure != nil {
 				r.Spec.Retries++
 			}
@@ -197,6 +198,7 @@ type rolloutProgress struct {
 	status  hubv1.RolloutStatus
 }
 
+// observe stores the latest status. It returns a note if the message or the node counts changed.
 func (p *rolloutProgress) observe(s *hubv1.RolloutStatus) []ui.Note {
 	old := p.status
 	p.status = *s

@@ -74,8 +74,8 @@ func (a *app) streamKind() *resource.Kind {
 	}
 }
 
-// streams adapts the streams of one node, or of all nodes. The server keeps a record of a removed
-// stream for its generation; the adapter treats such a stream as deleted.
+// streams adapts the streams of one node, or of all nodes. The server keeps the record of a removed
+// stream in order to remember its generation; the adapter treats such a stream as deleted.
 type streams struct {
 	hub     client.Hub
 	env     *cmdutil.Env
@@ -96,7 +96,8 @@ func readiness(s *hubv1.Stream) resource.Status {
 	if failure := failureOf(s.Observed); failure != "" {
 		message += "; " + failure
 	}
-	status := resource.NewStatus(desiredOf(s).Generation, s.Convergence == hubv1.ConvergenceInSync, string(s.Convergence), message, s.ConvergenceSince)
+	inSync := s.Convergence == hubv1.ConvergenceInSync
+	status := resource.NewStatus(desiredOf(s).Generation, inSync, string(s.Convergence), message, s.ConvergenceSince)
 	if s.Convergence == hubv1.ConvergenceBlocked {
 		status.MarkStalled()
 	}

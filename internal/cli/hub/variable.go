@@ -176,7 +176,8 @@ func retryVariableEdits(ctx context.Context, m mutation, edits []variableEdit) (
 		if !retryable || attempt == maxEditAttempts {
 			return accepted, err
 		}
-		if err := cmdutil.Sleep(ctx, rand.N(time.Duration(attempt)*50*time.Millisecond)); err != nil {
+		maxDelay := time.Duration(attempt) * 50 * time.Millisecond
+		if err := cmdutil.Sleep(ctx, rand.N(maxDelay)); err != nil {
 			return nil, err
 		}
 	}
@@ -220,7 +221,7 @@ func editVariables(content string, edits []variableEdit) (string, error) {
 	mapping := root.Content[ensureKey(root, "variables")+1]
 	if len(mapping.Content) == 0 {
 		mapping.Kind = yaml.MappingNode
-		mapping.Style = 0
+		mapping.Style = 0 // block style, even if the source had "variables: {}"
 	}
 	for _, edit := range edits {
 		i := ensureKey(mapping, edit.name)
@@ -241,7 +242,8 @@ func editVariables(content string, edits []variableEdit) (string, error) {
 	return out.String(), err
 }
 
-// ensureKey returns the index of key in mapping.Content, after adding it with an empty node if needed.
+// ensureKey returns the index of key in mapping.Content; the key's value is at the next index. A
+// missing key is first added with an empty value.
 func ensureKey(mapping *yaml.Node, key string) int {
 	for i := 0; i < len(mapping.Content); i += 2 {
 		if mapping.Content[i].Value == key {

@@ -94,7 +94,7 @@ func (c change) outcome(updated string) string {
 type applier struct {
 	dryRun     string
 	createOnly bool
-	created    map[Target]bool
+	created    map[Target]bool // true if an earlier manifest created the object, even in a dry run
 }
 
 func (r *Registry) applyFiles(ctx context.Context, files []string, a applier, report func(Target, change)) error {
@@ -210,8 +210,10 @@ func (t Target) modify(ctx context.Context, dryRun string, mutate func(*meta.Obj
 		if err != nil {
 			return c, err
 		}
+		// If the object is unchanged since the last attempt, no concurrent write caused the conflict,
+		// and retrying would not help.
 		if c.before != nil && reflect.DeepEqual(c.before.Metadata, live.Metadata) {
-			break // the conflict was not caused by a concurrent write
+			break
 		}
 		c.before = live
 		desired := *live

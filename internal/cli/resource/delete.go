@@ -95,8 +95,8 @@ server erases the cluster's secrets, so first run "freehold talosconfig NAME --t
 	return cmd
 }
 
-// confirmTalosconfig warns that a kept cluster's secrets and snapshots are erased. It asks only on
-// a terminal.
+// confirmTalosconfig warns that a kept cluster's secrets and snapshots are erased, and reports whether
+// the user confirms having a talosconfig. Without a terminal, it returns true without asking.
 func (d *deleter) confirmTalosconfig() bool {
 	d.Notef("The cluster keeps running, but its secrets and etcd snapshots are erased from the server. " +
 		"Only an unexpired talosconfig, downloaded beforehand, can manage or import it.\n")
@@ -109,8 +109,9 @@ func (d *deleter) confirmTalosconfig() bool {
 	return slices.Contains([]string{"y", "yes"}, strings.ToLower(strings.TrimSpace(line)))
 }
 
-// targetsOrFiles returns the objects named in args or declared in files. Unnamed manifests are an
-// error unless matchUnnamed is set: a match by address is too weak for destructive operations.
+// targetsOrFiles returns the objects named in args or declared in files. A manifest without a name is
+// an error, unless matchUnnamed is set and [Hooks.Matches] finds its object. Such a match, for example
+// by a machine's address, is too weak for destructive operations.
 func (r *Registry) targetsOrFiles(ctx context.Context, args, files []string, scope Scope, matchUnnamed bool) ([]Target, error) {
 	if len(files) == 0 {
 		return r.namedTargets(ctx, args, scope)
@@ -148,6 +149,7 @@ func (d *deleter) run(ctx context.Context, targets []Target) error {
 			d.Printf("%s will be deleted with %s\n", t, parent)
 			return nil
 		}
+		// Objects of other kinds may use t until they are gone, so wait for their deletion first.
 		if d.wait && t.Kind.DeleteAfterUsers && slices.ContainsFunc(pending, func(p Target) bool { return p.Kind != t.Kind }) {
 			users := pending
 			pending = nil

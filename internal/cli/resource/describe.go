@@ -98,7 +98,7 @@ func (r *Registry) DescribeRelated(ctx context.Context, d *ui.Description, kind,
 		return err
 	}
 	q.Brief = true
-	q.Limit = min(k.DefaultLimit, recentHistory)
+	q.Limit = min(k.DefaultLimit, recentHistory) // 0, or no limit, unless the kind records history
 	items, err := k.List(ctx, parent, q)
 	if client.IsForbidden(err) {
 		return nil
@@ -111,7 +111,8 @@ func (r *Registry) DescribeRelated(ctx context.Context, d *ui.Description, kind,
 	for i := range items {
 		rows = append(rows, k.cells(columns, &items[i], d.Now))
 	}
-	d.Table(strings.ToUpper(k.Plural[:1])+strings.ReplaceAll(k.Plural[1:], "-", " "), headings(columns), rows)
+	title := strings.ToUpper(k.Plural[:1]) + strings.ReplaceAll(k.Plural[1:], "-", " ")
+	d.Table(title, headings(columns), rows)
 	return nil
 }
 

@@ -91,7 +91,8 @@ func (k *Kind) schemaAt(ctx context.Context, field string) (*schema, error) {
 		return s, nil
 	}
 	for name := range strings.SplitSeq(field, ".") {
-		s = cmp.Or(s.Items, s).Properties[name]
+		object := cmp.Or(s.Items, s) // the fields of an array are those of its elements
+		s = object.Properties[name]
 		if s == nil {
 			return nil, fmt.Errorf("%s has no field %q", k.Kind, field)
 		}

@@ -178,7 +178,8 @@ func (o *getOptions) run(cmd *cobra.Command, args []string) error {
 	if err != nil && len(targets) == 1 {
 		return err
 	}
-	printErr := p.flush(len(targets) > 1 || targets[0].Name == "")
+	asList := len(targets) > 1 || targets[0].Name == ""
+	printErr := p.flush(asList)
 	if o.output.Tabular() {
 		o.Notef("%s", hints)
 	}

@@ -81,7 +81,8 @@ func (k *Kind) require(verb meta.Verb) error {
 	return nil
 }
 
-// hasName ignores case and hyphens, so that "NodeGroups" matches "node-groups".
+// hasName reports whether word is one of the kind's names. It ignores case and hyphens, so that
+// "NodeGroups" matches "node-groups".
 func (k *Kind) hasName(word string) bool {
 	return slices.ContainsFunc(append([]string{k.Kind, k.Singular, k.Plural}, k.ShortNames...), func(name string) bool {
 		return strings.EqualFold(strings.ReplaceAll(name, "-", ""), strings.ReplaceAll(word, "-", ""))
@@ -136,7 +137,8 @@ func (r *Registry) Kinds(ctx context.Context) ([]*Kind, error) {
 	return r.kinds, nil
 }
 
-// Lookup returns the kind with the given name, plural or short name.
+// Lookup returns the kind with the given name, plural or short name. The first lookup of a kind runs
+// its Prepare hook.
 func (r *Registry) Lookup(ctx context.Context, word string) (*Kind, error) {
 	kinds, err := r.Kinds(ctx)
 	if err != nil {

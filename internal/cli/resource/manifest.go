@@ -169,7 +169,8 @@ func splitDocuments(content []byte) func() ([]byte, error) {
 	}
 }
 
-// isJSONStream reads all of content, because YAML can also start with a brace.
+// isJSONStream reports whether content is a sequence of JSON values. It parses all of content, because
+// YAML can also start with a brace.
 func isJSONStream(content []byte) bool {
 	decoder := json.NewDecoder(bytes.NewReader(content))
 	for {
@@ -189,7 +190,8 @@ func yamlToJSON(doc []byte) ([]byte, error) {
 	if !errors.Is(decoder.Decode(new(yamlv4.Node)), io.EOF) {
 		return nil, errors.New("unexpected content after the end of the document")
 	}
-	budget := 64*len(doc) + 1<<20
+	const maxExpansion, extraBytes = 64, 1 << 20
+	budget := maxExpansion*len(doc) + extraBytes
 	if !expandsWithin(&root, 0, &budget) {
 		return nil, errors.New("the document is too large after expanding its aliases")
 	}

@@ -38,7 +38,8 @@ func (p *printer) add(t Target, o *meta.Object, event string) {
 	case event == meta.Deleted && !p.events:
 		p.Printf("%s deleted\n", t.member(o))
 	default:
-		columns := t.Kind.columns(p.output.Format == "wide", t.Kind.scoped() && !t.qualified)
+		parentSelected := t.Kind.scoped() && !t.qualified
+		columns := t.Kind.columns(p.output.Format == "wide", parentSelected)
 		cells := t.Kind.cells(columns, o, p.Now())
 		if i := slices.Index(headings(columns), "NAME"); i >= 0 && p.showKind {
 			cells[i] = t.Kind.Singular + "/" + cells[i]
@@ -83,7 +84,7 @@ func (p *printer) table(k *Kind, columns []meta.Column) *ui.Table {
 }
 
 func (p *printer) flush(asList bool) error {
-	documents := append([]any{}, p.documents...)
+	documents := append([]any{}, p.documents...) // not nil, so that an empty list prints as []
 	p.documents = nil
 	if asList && p.output.Structured() {
 		return p.output.Print(map[string]any{"apiVersion": meta.APIVersion, "kind": "List", "items": documents})

@@ -63,6 +63,8 @@ func (g Goal) Check(o *meta.Object) (met bool, reason string) {
 	return hasState(status, name)
 }
 
+// hasState reports whether status is in the state want, which is either the name of a boolean field or
+// the value of a field such as phase. reason describes the fields that it compared.
 func hasState(status map[string]any, want string) (met bool, reason string) {
 	for field, value := range status {
 		if b, ok := value.(bool); ok && strings.EqualFold(field, want) {
@@ -116,7 +118,7 @@ the resource is stalled, as a blocked stream is.`,
 			return err
 		}
 		if len(targets) == 0 && Goal(*goal) != Deleted {
-			return cmdutil.ErrReported
+			return cmdutil.ErrReported // selectTargets has printed that nothing was found
 		}
 		return r.waitAll(cmd.Context(), targets, Goal(*goal), *timeout)
 	}

@@ -64,7 +64,8 @@ func (t Target) poll(ctx context.Context, q Query) iter.Seq2[Event, error] {
 				yield(Event{}, err)
 				return
 			}
-			events := changes(previous, items, q.Limit > 0 && len(items) == q.Limit)
+			truncated := q.Limit > 0 && len(items) == q.Limit
+			events := changes(previous, items, truncated)
 			if first {
 				events = append(events, Event{Type: meta.Bookmark})
 			}
@@ -82,7 +83,8 @@ func (t Target) poll(ctx context.Context, q Query) iter.Seq2[Event, error] {
 	}
 }
 
-// changes compares two lists. Absence from a truncated list does not imply deletion.
+// changes returns the events that turn before into after. It reports new objects as Modified, which
+// [Target.watch] turns into Added. If after is truncated, it reports no deletions.
 func changes(before, after []meta.Object, truncated bool) []Event {
 	old := map[string]meta.Object{}
 	for _, o := range before {

@@ -80,6 +80,8 @@ func (s *Screen) Draw(lines []string) {
 	_, _ = io.WriteString(s.w, b.String())
 }
 
+// erase returns the escape sequence that moves the cursor to the top of the status area and clears the
+// screen from there. It marks the area as empty, so the caller must write the sequence.
 func (s *Screen) erase() string {
 	n := s.drawn
 	if n == 0 {
@@ -132,7 +134,7 @@ func clip(line string, columns int) string {
 	return strings.Map(func(r rune) rune {
 		switch {
 		case escaped || r == '\x1b':
-			escaped = r != 'm'
+			escaped = r != 'm' // 'm' ends a style sequence
 		case columns <= 0:
 			return -1
 		default:

@@ -61,7 +61,8 @@ type credentialGenerator func(ctx context.Context, t tenantSnapshot, ttl time.Du
 // issue generates a credential file and returns it once the audit record is stored.
 func (s *service) issue(ctx context.Context, in *credentialInput, format string, generate credentialGenerator) (*fileOutput, error) {
 	limit := cmp.Or(s.MaxCredentialTTL, MaxTTL)
-	ttl, err := time.ParseDuration(cmp.Or(in.TTL, min(defaultTTL, limit).String()))
+	fallback := min(defaultTTL, limit)
+	ttl, err := time.ParseDuration(cmp.Or(in.TTL, fallback.String()))
 	if err != nil || ttl < MinTTL || ttl > limit {
 		return nil, invalidField("ttl", fmt.Sprintf("must be a duration from %s to this server's limit of %s", MinTTL, limit))
 	}
@@ -121,8 +122,9 @@ func (s *service) talosconfig(ctx context.Context, t tenantSnapshot, ttl time.Du
 	return talos.Talosconfig(secrets, talos.TalosconfigRequest{Tenant: name, Endpoints: endpoints, Nodes: nodes, TTL: ttl})
 }
 
-// talosAddresses returns the sorted addresses of the control-plane machines and of all machines,
-// omitting the default port.
+// talosAddresses returns the addresses of the control-plane machines as endpoints, and the hosts of
+// all machines as nodes, both sorted. An endpoint omits the default port. Machines that are being
+// deleted are skipped.
 func talosAddresses(machines []*cloud.Machine) (endpoints, nodes []string) {
 	for _, m := range machines {
 		a, ok := addressOf(m)

@@ -145,7 +145,8 @@ func frame(v any) (rest.Frames, error) {
 	return rest.Frames{Events: [][]byte{data}}, err
 }
 
-// record adds a probe result. It returns the machine if this scan has not reported it yet.
+// record adds a probe's result to the scan's, and registers the machine if it is new. It returns the
+// machine if this scan has not reported it yet.
 func (d *discoveryRun) record(ctx context.Context, seen discovery.Result) (*cloudv1.Discovered, error) {
 	if seen.Configured {
 		d.result.Configured = append(d.result.Configured, seen.Address.Host)
@@ -203,8 +204,10 @@ func (d *discoveryRun) findOrRegister(tx store.Tx, at cloudv1.MachineAddress, o 
 		}
 	}
 	if occupied {
-		return occupant, false, nil // Its status reports the mismatch.
+		return occupant, false, nil // The occupant's status reports the hardware mismatch.
 	}
+	// Name the machine after its hardware UUID, unless that is invalid or another machine has the
+	// name.
 	name := uuid.NewString()
 	if parsed, err := uuid.Parse(id.UUID); err == nil {
 		switch m, err := cloud.Machines.Get(tx, parsed.String()); {

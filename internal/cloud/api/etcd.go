@@ -107,7 +107,7 @@ func EtcdRestores(hasQuorum func(ctx context.Context, tenant string) bool) resou
 	}
 }
 
-// admitRestore resolves the snapshot of a new restore.
+// admitRestore checks that a new restore can start, and sets its spec.snapshot and initial status.
 func admitRestore(c *restoreChange) error {
 	t, errTenant := cloud.Tenants.Get(c.Tx, c.Parent)
 	active, errActive := cloud.ActiveRestore(c.Tx, c.Parent)

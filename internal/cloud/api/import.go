@@ -54,7 +54,8 @@ func RegisterImport(a *rest.API, im *importer.Importer) {
 	})
 }
 
-// render returns an object without its secrets, and without identifiers that were rolled back.
+// render returns an object without its secrets. After a dry run, it also clears the UID and resource
+// version, because the transaction that assigned them was rolled back.
 func render[S, T any](kind resource.Kind, stored *store.Resource[S, T], dryRun bool) meta.Resource[S, T] {
 	out := kind.(*resource.Definition[S, T]).Render(stored)
 	if dryRun {

@@ -98,7 +98,8 @@ func validateMachine(c *machineChange) (field.ErrorList, error) {
 	return errs, err
 }
 
-// defaultMachine discards the read-only fields of the requested spec.
+// defaultMachine discards the read-only fields of the requested spec. It changes the address of an
+// assigned machine through [cloud.SetAddress], which maintains spec.formerAddresses.
 func defaultMachine(_ context.Context, c *machineChange) error {
 	c.New.Spec = cloudv1.MachineSpec{ManagementAddress: c.New.Spec.ManagementAddress, InstallDisk: c.New.Spec.InstallDisk}
 	if c.Old == nil {

@@ -79,7 +79,7 @@ func defaultNodeGroup(_ context.Context, c *nodeGroupChange) error {
 		return err
 	}
 	cloud.KeepGroupContract(tenant, c.New, c.Old)
-	// Validation reports a config that has no canonical form.
+	// Ignore the error here, because validation rejects a config that has no canonical form.
 	if canonical, err := cloud.CanonicalConfig(c.New.Spec.ProviderConfig); err == nil {
 		c.New.Spec.ProviderConfig = canonical
 	}

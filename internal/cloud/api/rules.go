@@ -30,7 +30,8 @@ type deferredRules struct {
 var keySeed = maphash.MakeSeed()
 
 func (d deferredRules) CheckPatch(patch string) error {
-	return resource.Compute(d.tx, fmt.Sprint("patch:", maphash.String(keySeed, patch)), func() error { return d.TalosRules.CheckPatch(patch) })
+	key := fmt.Sprint("patch:", maphash.String(keySeed, patch))
+	return resource.Compute(d.tx, key, func() error { return d.TalosRules.CheckPatch(patch) })
 }
 
 func (d deferredRules) CheckConfig(check cloud.ConfigCheck) error {

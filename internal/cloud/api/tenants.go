@@ -135,7 +135,8 @@ func (v validator) tenant(c *tenantChange) (field.ErrorList, error) {
 		if err != nil {
 			return nil, err
 		}
-		if err := t.checkPatchBytes(patchBytes(c.New.Spec.ConfigPatches) - patchBytes(c.Old.Spec.ConfigPatches)); err != nil {
+		growth := patchBytes(c.New.Spec.ConfigPatches) - patchBytes(c.Old.Spec.ConfigPatches)
+		if err := t.checkPatchBytes(growth); err != nil {
 			return nil, err
 		}
 		change.Groups = t.groups
@@ -164,7 +165,7 @@ func beforeTenantDelete(_ context.Context, c *tenantChange) error {
 	case err != nil:
 		return err
 	case restore != nil:
-		// Its etcd may have been wiped, and the snapshots are deleted with the tenant.
+		// The restore may have wiped etcd, and the snapshots are deleted with the tenant.
 		return rest.Conflict("cannot keep the cluster of tenant %q: %s", c.Name, restoreInProgress(restore))
 	}
 	t := *c.Old
@@ -185,7 +186,8 @@ func invalidateReady[S, T any](_ context.Context, c *resource.Change[S, T]) erro
 	if !affectsMachines(c) {
 		return nil
 	}
-	return cloud.InvalidateReady(audit.Unrecorded(c.Tx.Tx), cmp.Or(c.Parent, c.Name))
+	tenant := cmp.Or(c.Parent, c.Name) // a change to the tenant itself has no parent
+	return cloud.InvalidateReady(audit.Unrecorded(c.Tx.Tx), tenant)
 }
 
 func affectsMachines[S, T any](c *resource.Change[S, T]) bool {

@@ -67,16 +67,16 @@ type Config struct {
 	// Wake is called with a tenant's name when the tenant needs to be reconciled, for example after
 	// a run.
 	Wake func(tenant string)
-	// Deadline limits a run (default 30m). Grace is the time it then has to save its state (default
-	// 1m).
+	// Deadline limits the duration of a run (default 30m). Grace is the extra time that a run gets
+	// after its deadline to save its state (default 1m).
 	Deadline, Grace time.Duration
 	// MaxParallel limits concurrent runs. Runs mostly wait for machines, so the default is twice
 	// the number of CPUs, and at least 8.
 	MaxParallel int
 	// BackoffMin and BackoffMax bound the retry delay after a failed run (defaults 10s and 5m).
 	BackoffMin, BackoffMax time.Duration
-	// Replica names this server and its Dir among those that share Store. If it is set, call
-	// [Service.Lead] before starting runs.
+	// Replica identifies this server, together with its Dir, among the servers that share Store. If
+	// Replica is set, call [Service.Lead] before starting runs.
 	Replica string
 	// Lease is how long the other replicas wait for a run whose owner is unresponsive (default 30s).
 	Lease time.Duration

@@ -73,7 +73,8 @@ type lockedError struct{ info json.RawMessage }
 
 func (lockedError) Error() string { return "the state is locked" }
 
-// authorize checks the request's credential and returns the tenant's record.
+// authorize checks the request's credential and returns the tenant's record. For a read-only
+// credential that is tied to a state version, the returned record's State refers to that version.
 func (s *Service) authorize(r store.Reader, req *http.Request) (*Record, error) {
 	_, password, _ := req.BasicAuth()
 	if password == "" {
@@ -185,7 +186,8 @@ func checkLock(rec *Record, id string) error {
 }
 
 func readLockInfo(w http.ResponseWriter, r *http.Request) (id string, raw []byte, err error) {
-	if raw, err = io.ReadAll(http.MaxBytesReader(w, r.Body, 64<<10)); err != nil {
+	const maxBytes = 64 << 10
+	if raw, err = io.ReadAll(http.MaxBytesReader(w, r.Body, maxBytes)); err != nil {
 		return "", nil, fmt.Errorf("read the lock info: %w", err)
 	}
 	var info struct{ ID string }
@@ -201,6 +203,8 @@ func (s *Service) lockState(w http.ResponseWriter, r *http.Request) error {
 		return err
 	}
 	return s.updateAuthorized(r, func(tx store.Tx, rec *Record) error {
+		// A run can take a lock that is only reserved for it, and can repeat a request with the same
+		// ID.
 		if l := rec.Lock; l != nil && l.ID != id && (l.Taken || l.Run != rec.Run.ID) {
 			return lockedError{l.Info}
 		}

@@ -29,7 +29,7 @@ type binaryCheck struct {
 	err     error
 }
 
-// newBinaryCheck assumes that the current file works.
+// newBinaryCheck returns a check whose initial cached result is that the file now at path works.
 func newBinaryCheck(path string, run func(context.Context) error) *binaryCheck {
 	file, _ := os.Stat(path)
 	return &binaryCheck{path: path, run: run, file: file}
@@ -128,6 +128,7 @@ func (s *Service) Health() (string, error) {
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	// Report the most recent failure that has not expired.
 	latest := startFailure{expires: s.Now()}
 	for _, f := range s.startFailures {
 		if f.expires.After(latest.expires) {

@@ -41,7 +41,8 @@ func applyResources(resources []tofu.Resource) []cloudv1.ApplyResource {
 	return out
 }
 
-// appendHistory stores the result of a run and prunes the oldest applies.
+// appendHistory stores the result of a run and prunes the oldest applies. It increments
+// rec.FinishedRuns, so the caller must write rec.
 func appendHistory(tx store.Tx, rec *Record, run Run, o tofu.Outcome) error {
 	a := runningApply(run, o.Progress)
 	a.FinishedAt = &o.Finished
@@ -63,8 +64,8 @@ func appendHistory(tx store.Tx, rec *Record, run Run, o tofu.Outcome) error {
 	return pruneApplies(tx, rec, keepHistory)
 }
 
-// ownsName reports whether rec belongs to the tenant that now has its name. A run can outlive a
-// force-deleted tenant, and must not touch the applies of a successor.
+// ownsName reports whether the name rec.Tenant still refers to the tenant that rec belongs to. A run
+// can outlive a force-deleted tenant, and must not touch the applies of a new tenant with that name.
 func ownsName(r store.Reader, rec *Record) (bool, error) {
 	t, err := r.Get(cloud.Tenants.Kind.Name, rec.Tenant)
 	if errors.Is(err, store.ErrNotFound) {
@@ -73,7 +74,8 @@ func ownsName(r store.Reader, rec *Record) (bool, error) {
 	return err == nil && t.UID == rec.UID, err
 }
 
-// putApply creates or updates the object for a.
+// putApply creates or updates the stored object for a. It does nothing if rec's tenant no longer
+// exists.
 func putApply(tx store.Tx, rec *Record, a cloudv1.Apply) error {
 	if ok, err := ownsName(tx, rec); !ok {
 		return err

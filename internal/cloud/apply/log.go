@@ -37,14 +37,16 @@ func (s *Service) appendLog(tx store.Tx, rec *Record) error {
 		return fmt.Errorf("open the log of run %s: %w", rec.Run.ID, err)
 	}
 	defer f.Close() //nolint:errcheck // read-only
-	reader := bufio.NewReader(io.NewSectionReader(f, rec.Run.Logged, math.MaxInt64-rec.Run.Logged))
+	unread := io.NewSectionReader(f, rec.Run.Logged, math.MaxInt64-rec.Run.Logged)
+	reader := bufio.NewReader(unread)
 	var row []byte
 	for {
 		line, err := reader.ReadBytes('\n')
 		if err == nil {
 			rec.Run.Logged += int64(len(line))
 			if text := tofu.LogText(line); text != "" {
-				row = append(append(row, text...), '\n')
+				row = append(row, text...)
+				row = append(row, '\n')
 			}
 		}
 		isLastRow := err != nil && len(row) > 0

@@ -60,7 +60,8 @@ func (s *Service) plan(ctx context.Context, spec Spec, state []byte) (*Plan, err
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	defer context.AfterFunc(s.ctx, cancel)()
+	stop := context.AfterFunc(s.ctx, cancel)
+	defer stop()
 	select {
 	case s.plans <- struct{}{}:
 		defer func() { <-s.plans }()
@@ -73,7 +74,9 @@ func (s *Service) plan(ctx context.Context, spec Spec, state []byte) (*Plan, err
 		Run: rand.Text()[:8], Tenant: spec.Tenant, Tofu: s.Tofu.Path, Template: s.template, PlanOnly: true,
 		// The last stage includes the earlier ones.
 		Stages: spec.Stages[len(spec.Stages)-1:], Guard: spec.Guard,
-		Credential: credential, Passphrase: rand.Text() + rand.Text(), Deadline: s.Now().Add(s.Deadline), Grace: planGrace, State: state,
+		Credential: credential,
+		Passphrase: rand.Text() + rand.Text(), // replaced below if the tenant has a state
+		Deadline:   s.Now().Add(s.Deadline), Grace: planGrace, State: state,
 	}
 	err := s.Store.View(ctx, func(r store.Reader) error {
 		rec, err := ReadRecord(r, spec.UID)
@@ -102,7 +105,8 @@ func (s *Service) plan(ctx context.Context, spec Spec, state []byte) (*Plan, err
 	return &Plan{ID: outcome.Plan, Summary: outcome.Progress.Plan, Changes: outcome.Changes}, nil
 }
 
-// planIn runs a plan in the temporary directory dir and then removes it.
+// planIn runs a plan in the temporary directory dir and then removes dir. tenant is the tenant's
+// working directory, whose providers the plan shares.
 func (s *Service) planIn(ctx context.Context, dir, tenant tofu.Dir, req tofu.Request) (*tofu.Outcome, error) {
 	if !s.track() {
 		return nil, errClosed

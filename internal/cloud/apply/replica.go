@@ -28,9 +28,10 @@ func (s *Service) Lead(ctx context.Context) error {
 	return err
 }
 
-// Disown removes the owners of all runs from a copy of the database, so that the server that is
-// restored from it settles them. It returns the UIDs of the tenants whose latest run was not started
-// by the named replica; the states that this replica has spooled for them are outdated.
+// Disown clears the owners of all runs in a copy of the database, so that a server restored from the
+// copy settles those runs itself. It returns the UIDs of the tenants whose latest run was started by a
+// replica other than the named one. Any states that the named replica has on disk for those tenants
+// are outdated.
 func Disown(tx store.Tx, replica string) (remote []string, err error) {
 	infos, err := tx.Blobs(record.Prefix)
 	if err != nil {
@@ -86,7 +87,9 @@ func (s *Service) checkAbandoned(r store.Reader, rec *Record) error {
 		return err
 	}
 	observer, _ := s.leases.LoadOrStore(rec.UID, new(lease.Observer))
-	switch age := observer.(*lease.Observer).Age(append([]byte(rec.Run.ID), renewal...)); {
+	// Include the run ID, so that the start of a new run counts as a renewal.
+	value := append([]byte(rec.Run.ID), renewal...)
+	switch age := observer.(*lease.Observer).Age(value); {
 	case age >= s.Lease:
 		return nil
 	case age >= s.Lease/3:

@@ -120,7 +120,8 @@ func (s *Service) begin(ctx context.Context, spec Spec) (*Run, error) {
 		rec.Owner = s.Replica
 		rec.Queued = nil
 		rec.Hold = nil
-		run.Touched = slices.DeleteFunc(slices.Clone(spec.Slots), func(s string) bool { return slices.Contains(rec.Touched, s) })
+		alreadyTouched := func(slot string) bool { return slices.Contains(rec.Touched, slot) }
+		run.Touched = slices.DeleteFunc(slices.Clone(spec.Slots), alreadyTouched)
 		rec.touch(spec.Slots)
 		return errors.Join(putApply(tx, rec, runningApply(*run, tofu.Progress{})), rec.write(tx))
 	})
@@ -300,7 +301,7 @@ func (s *Service) killedOutcome(dir tofu.Dir, run Run) tofu.Outcome {
 	}
 }
 
-// finishRun moves rec.Run to rec.Last and schedules any retry.
+// finishRun moves rec.Run to rec.Last, releases the state lock and schedules any retry.
 func (s *Service) finishRun(rec *Record, o tofu.Outcome) {
 	rec.Last = &RunResult{
 		ID: rec.Run.ID, Destroy: rec.Run.Destroy, Digest: rec.Run.Digest,
@@ -364,8 +365,8 @@ func errorMessage(o tofu.Outcome) string {
 	return o.Error.String()
 }
 
-// recoverStates stores the states that runs left on disk, oldest first. Corrupt or conflicting
-// states are quarantined; machines recorded only there are found again through [Record.Touched].
+// recoverStates stores the states that runs left on disk, oldest first. Corrupt or conflicting states
+// are quarantined. Machines that only such a state records are found again through [Record.Touched].
 func (s *Service) recoverStates(ctx context.Context, uid, tenant string) error {
 	left, err := s.dir(uid).Leftovers()
 	if err != nil {

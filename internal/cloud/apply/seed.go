@@ -61,6 +61,6 @@ func (s *Service) SeedState(tx store.Tx, t *cloud.Tenant, secrets *talos.Secrets
 	}
 	slices.Sort(rec.Slots)
 	rec.touch(rec.Slots)
-	rec.Projected = 1
+	rec.Projected = 1 // the version that putState gives to a first state
 	return s.putState(tx, rec, "import", body)
 }

@@ -16,7 +16,8 @@ import (
 // versionTable holds a [StateInfo] for each retained state version, keyed by tenant UID.
 const versionTable = "states"
 
-// putVersion stores a new state version and prunes the oldest.
+// putVersion stores a new state version, makes it rec.State and prunes the oldest version. The caller
+// must write rec.
 func (s *Service) putVersion(tx store.Tx, rec *Record, next *StateInfo, body []byte) error {
 	if err := tx.PutBlob(stateBlob(rec.UID, next.Version), body); err != nil {
 		return fmt.Errorf("store state version %d: %w", next.Version, err)

@@ -10,8 +10,9 @@
 //	manifest   updates kube-proxy and the other bootstrap manifests
 //	provision  renders the OpenTofu configuration and applies it
 //
-// It owns a tenant's controlPlaneEndpoint and observedInputs, and the Applied, Blocked, Drifted,
-// Joining, MachinesMissing, Paused and Updating conditions. Six more controllers run independently:
+// The tenant controller owns a tenant's controlPlaneEndpoint and observedInputs, and the Applied,
+// Blocked, Drifted, Joining, MachinesMissing, Paused and Updating conditions. Six more controllers
+// run independently:
 //
 //	probe      observes machines
 //	status     derives phases, counts and the Ready conditions

@@ -69,7 +69,8 @@ func (r *tenantReconciler) allocateMachines(ctx context.Context, p *pass) (clust
 	if !allocate.Needed(before, r.Modules, policies) {
 		return cluster.Result{}, nil
 	}
-	// Subscribe before reading the pool, so that no machine registered afterward is missed.
+	// Tenants in r.starved are woken when the pool of unassigned machines changes. Add this tenant
+	// before reading the pool, so that no machine registered afterward is missed.
 	r.starved.Store(before.Tenant.Name, nil)
 	err := r.Store.Update(ctx, func(tx store.Tx) (err error) {
 		p.snapshot, err = allocate.Run(tx, before.Tenant.Name, r.Modules, policies)

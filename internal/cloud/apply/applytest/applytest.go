@@ -7,7 +7,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// WriteRecord stores rec, which outside tests only package apply can do.
+// WriteRecord stores rec. Outside tests, only package apply can write a record.
 func WriteRecord(tx store.Tx, rec *apply.Record) error {
 	return record.Kind[apply.Record]("apply").Write(tx, rec.UID, *rec)
 }

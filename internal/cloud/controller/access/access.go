@@ -100,7 +100,8 @@ func (c *Cache) Forget(tenant string) {
 	delete(c.tenants, tenant)
 }
 
-// Credentials returns valid credentials. It returns ErrLoading rather than wait for another caller.
+// Credentials returns valid credentials. It does not wait for another caller that is loading the
+// tenant's secrets: it returns the cached credentials, or ErrLoading if there are none.
 func (c *Cache) Credentials(ctx context.Context, tenant string) (Credentials, error) {
 	e := c.entry(tenant)
 	e.mu.Lock()

@@ -35,7 +35,7 @@ type Desired struct {
 
 	patches []*cloud.ConfigPatch // all of the tenant's patches, including those that target one machine
 
-	// The cache key, along with Install.Schematic.
+	// [Cache.Desired] reuses a cached value while input, secrets and Install.Schematic are unchanged.
 	input   talos.ConfigInput
 	secrets *talos.Secrets
 }
@@ -45,10 +45,10 @@ func (d Desired) NeedsUpgrade(version string) bool {
 	return d.TalosVersion != "" && !talos.SameVersion(d.TalosVersion, version)
 }
 
-// For returns d for machine m, which runs the given Talos version. If that is later than the spec's
-// version, the result keeps it, so that an upgrade made by hand is not undone. The machine is
-// downgraded only if the spec has been lowered below its status.RequestedTalos, or if it has just
-// joined and that field is still empty.
+// For adapts d to machine m, which runs the given Talos version. If that version is later than the
+// spec's, the result keeps it, so that an upgrade made by hand is not undone. The machine is
+// downgraded only if the spec has been lowered below the machine's status.RequestedTalos, or if the
+// machine has just joined and that field is still empty.
 func (d Desired) For(m *cloud.Machine, version string) Desired {
 	d.Adopted = m.Status.Install == nil
 	requested := m.Status.RequestedTalos
@@ -131,13 +131,15 @@ func (d Desired) WithInstall(m *cloud.Machine) Desired {
 	if len(patches) == 0 || d.digests == nil {
 		return d
 	}
-	digest, _ := d.digests.LoadOrStore(strings.Join(patches, "\n"), sync.OnceValue(func() (digest string) {
+	compute := sync.OnceValue(func() (digest string) {
 		if text, err := d.generate(patches); err == nil {
 			digest, _ = machineapi.ConfigDigest(text)
 		}
 		return digest
-	}))
-	d.Digest = digest.(func() string)()
+	})
+	cached, _ := d.digests.LoadOrStore(strings.Join(patches, "\n"), compute)
+	digest := cached.(func() string)
+	d.Digest = digest()
 	return d
 }
 

@@ -31,7 +31,8 @@ type idleClient struct {
 	timer  *time.Timer
 }
 
-// idleClients holds at most one unused client for each machine. While its map is nil, it holds none.
+// idleClients holds at most one unused client for each machine. It keeps none until
+// [Cache.ReuseConnections] creates the map.
 type idleClients struct {
 	mu      sync.Mutex
 	clients map[string]*idleClient // by machine name
@@ -58,7 +59,8 @@ func (p *idleClients) take(ctx context.Context, machine string, want peer) *mach
 	return nil
 }
 
-// put keeps client for a later take, or closes it.
+// put keeps client for a later take. It closes client instead if reuse is disabled or the machine
+// already has an idle client.
 func (p *idleClients) put(machine string, verified peer, client *machineapi.Client) {
 	p.mu.Lock()
 	defer p.mu.Unlock()

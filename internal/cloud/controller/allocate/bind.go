@@ -26,6 +26,7 @@ func (a *allocation) bindGroups() error {
 	})
 	for _, g := range groups {
 		claim, ok := a.claims[cluster.GroupName(g)]
+		// A claim has a fingerprint if the provider creates the machines. adopt binds those.
 		if !ok || claim.Fingerprint != "" || len(a.FreeSlots(g)) == 0 {
 			continue
 		}

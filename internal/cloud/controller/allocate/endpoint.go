@@ -102,7 +102,7 @@ func endpointSuccessor(s *cluster.Snapshot) (best *cloud.Machine) {
 	for _, m := range retained {
 		switch {
 		case endpointAt(m) == s.Endpoint.URL, m.Status.ConfigDigest != "" && cloud.EndpointAt(cloud.HostOf(m)) == s.Endpoint.URL:
-			return nil
+			return nil // m hosts the endpoint, or will once it is configured.
 		case s.Bootstrap.Done && !s.InState(m): // It has not joined yet.
 		case best == nil, cluster.Disconnected(best) && !cluster.Disconnected(m):
 			best = m

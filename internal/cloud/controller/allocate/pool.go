@@ -71,8 +71,8 @@ func sameHardware(a, b *cloudv1.MachineStatus) bool {
 	return len(a.Network.Addresses) > 0 && sets.New(a.Network.Addresses...).Equal(sets.New(b.Network.Addresses...))
 }
 
-// prefer moves the machines that have an entry in g to the front, and those that have one in another
-// of the groups to the back.
+// prefer reorders the pool for g. Machines that match an entry of g's spec.machines move to the front,
+// and those that match only an entry of another group move to the back.
 func (p *pool) prefer(g *cloud.NodeGroup, groups []*cloud.NodeGroup) {
 	rank := map[*cloud.Machine]int{}
 	for _, m := range p.machines {

@@ -67,7 +67,8 @@ func nextRemovals(s *cluster.Snapshot, claims map[string]provider.Claim, now tim
 	for _, c := range candidates {
 		m := c.machine
 		if cluster.IsControlPlane(m) {
-			// An unhealthy machine does not queue behind a waiting removal, because it may be the cause.
+			// An unhealthy machine does not queue behind a waiting removal, because that machine may
+			// be the reason why the removal is waiting.
 			queued := peerWaiting && unhealthiness(m) == 0
 			if controlPlaneBusy || queued {
 				continue
@@ -99,7 +100,8 @@ type candidate struct {
 func surplus(s *cluster.Snapshot, group string, claim provider.Claim) (out []candidate) {
 	g := s.Group(group)
 	members := s.Members(group)
-	listed := slices.Collect(maps.Values(matchAddresses(cluster.Filter(members, s.Retained), claim.Addresses)))
+	byAddress := matchAddresses(cluster.Filter(members, s.Retained), claim.Addresses)
+	listed := slices.Collect(maps.Values(byAddress))
 	var keep []*cloud.Machine
 	for _, m := range members {
 		switch {
@@ -118,6 +120,7 @@ func surplus(s *cluster.Snapshot, group string, claim provider.Claim) (out []can
 	switch {
 	case len(keep) == 0:
 	case len(keep) > g.Spec.Count:
+		// Remove annotated machines first, then the least healthy, then those in the highest slots.
 		slices.SortStableFunc(keep, func(a, b *cloud.Machine) int {
 			return cmp.Or(cmp.Compare(deletePriority(b), deletePriority(a)), cmp.Compare(unhealthiness(b), unhealthiness(a)), cluster.CompareSlots(b, a))
 		})
@@ -125,6 +128,8 @@ func surplus(s *cluster.Snapshot, group string, claim provider.Claim) (out []can
 			out = append(out, candidate{m, cluster.RemovalScaleDown})
 		}
 	case len(keep) == g.Spec.Count && len(keep) == len(members) && !slices.ContainsFunc(keep, unhealthy):
+		// Replace an outdated machine only while the group is complete, healthy and has no other
+		// removal.
 		if m := firstOutdated(s, g, claim); m != nil {
 			out = append(out, candidate{m, cluster.RemovalConfigChanged})
 		}

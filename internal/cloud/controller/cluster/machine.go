@@ -111,12 +111,14 @@ func Summarize(items []string) string {
 	return fmt.Sprintf("%s and %d more", strings.Join(items[:limit], ", "), len(items)-limit)
 }
 
-// InstallProblem returns why m, which has no configuration, cannot be installed, or "".
+// InstallProblem returns why Talos cannot be installed on m. It returns "" if there is no problem, or
+// if m already has a configuration.
 func InstallProblem(m *cloud.Machine) string {
 	if m.Status.ConfigDigest != "" {
 		return ""
 	}
-	return cmp.Or(cloud.SettingsOf(m).Error, cmp.Or(m.Status.Install, &cloudv1.Install{}).Error)
+	install := cmp.Or(m.Status.Install, &cloudv1.Install{})
+	return cmp.Or(cloud.SettingsOf(m).Error, install.Error)
 }
 
 // Installing reports whether m is installing Talos, and has neither failed nor timed out.

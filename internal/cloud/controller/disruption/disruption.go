@@ -47,8 +47,8 @@ func describe(m *cloud.Machine, state string) string {
 }
 
 // Blocker returns why op must not start on m. At most one control-plane machine of a tenant is
-// disrupted at a time; a worker waits only for operations on itself. It acts as a lock, provided
-// that the caller checks it in the transaction that records the start of op.
+// disrupted at a time; a worker waits only for operations on itself. Blocker acts as a lock,
+// provided that it is called in the transaction that records the start of op.
 func Blocker(s *cluster.Snapshot, m *cloud.Machine, op Operation) string {
 	if s.Paused() {
 		return cluster.ErrPaused.Error()
@@ -60,6 +60,8 @@ func Blocker(s *cluster.Snapshot, m *cloud.Machine, op Operation) string {
 		switch current := inProgress(s, other); {
 		case current == "":
 		case other.Name == m.Name:
+			// A removal never waits for another operation on the same machine, and neither does the
+			// update of a worker.
 			if current != op && op != Remove && (cluster.IsControlPlane(m) || op == Restart) {
 				return "the machine " + string(current)
 			}

@@ -133,7 +133,8 @@ func (e Etcd) votersExcept(id uint64) (total, healthy int) {
 // Restarts and updates are also allowed in two other cases:
 //   - The cluster has one or two members, all healthy, and no other machine has yet to join. Such a
 //     cluster always loses quorum during a reboot, so waiting would not help.
-//   - etcd has no quorum, and Talos does not report m as ready. The operation may repair it.
+//   - etcd has no quorum, and ready is false, meaning that Talos does not report m as ready. The
+//     operation may be the repair.
 func (e Etcd) QuorumBlocker(m *cloud.Machine, op Operation, ready bool) string {
 	if len(e.Members) == 0 {
 		if op != Remove && !ready {
@@ -142,7 +143,7 @@ func (e Etcd) QuorumBlocker(m *cloud.Machine, op Operation, ready bool) string {
 		return e.noQuorum(m.Labels[cloudv1.LabelTenant])
 	}
 	var problems []string
-	complete := true
+	complete := true // every other machine has a healthy member or is abandoned
 	for _, r := range e.Reports {
 		if r.Problem != "" && r.Machine.Name != m.Name {
 			problems = append(problems, cluster.Describe(r.Machine)+": "+r.Problem)
@@ -173,8 +174,9 @@ func (e Etcd) QuorumBlocker(m *cloud.Machine, op Operation, ready bool) string {
 	return fmt.Sprintf("%d of %d etcd members are healthy, leaving no quorum without %s; %s", healthy, voters, cluster.Slot(m), remedy)
 }
 
-// noQuorum names every machine that could bring the quorum back. Deleting one would not help, because
-// no member can be removed without a quorum.
+// noQuorum returns the blocker for an etcd without quorum, which names the machines that could bring
+// the quorum back. It does not suggest deleting one, because no member can be removed without a
+// quorum.
 func (e Etcd) noQuorum(tenant string) string {
 	var problems []string
 	for _, r := range e.Reports {

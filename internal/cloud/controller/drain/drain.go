@@ -89,7 +89,8 @@ func (c *Reconciler) step(ctx context.Context, s *cluster.Snapshot, m *cloud.Mac
 		}
 		d.Message = err.Error()
 	case !needed(s, m):
-		// Store the phase before uncordoning, so that no operation takes the Node for drained.
+		// Store this phase now and uncordon on the next pass. Otherwise an operation could assume that
+		// the Node is still drained after it has been uncordoned.
 		d.Phase = cloudv1.DrainUncordoning
 		d.Message = ""
 	case d.In(cloudv1.DrainEvicting):
@@ -135,7 +136,8 @@ func (c *Reconciler) evict(ctx context.Context, s *cluster.Snapshot, m *cloud.Ma
 		// Wait through a brief outage, so that it does not bypass the disruption budgets. Skip the
 		// drain after a long one, because the waiting operation may be what repairs the API.
 		since, _ := c.failing.LoadOrStore(m.Name, time.Now())
-		if code := kubeprobe.Code(err); code/100 != 4 && time.Since(since.(time.Time)) >= c.Timing.UnreachableAfter/2 {
+		rejected := kubeprobe.Code(err)/100 == 4 // a 4xx response is not an outage
+		if !rejected && time.Since(since.(time.Time)) >= c.Timing.UnreachableAfter/2 {
 			return true, "skipped: " + err.Error()
 		}
 		message = "waiting for the Kubernetes API: " + err.Error()

@@ -12,7 +12,8 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// handover is how long an operation may take to start after its drain.
+// handover is how long a finished drain still keeps other control-plane machines from draining. It
+// gives the operation that requested the drain time to start.
 const handover = 15 * time.Second
 
 // ErrDraining means that an operation is waiting for a drain.

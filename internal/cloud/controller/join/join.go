@@ -82,6 +82,7 @@ func (j *Joiner) Step(ctx context.Context, s *cluster.Snapshot) (*cluster.Snapsh
 		waits = append(waits, describeBootstrap(s, a.bootstrap))
 		after = j.Timing.ProbeInterval
 	} else {
+		// Poll quickly at first, and less often as the wait grows.
 		after = min(max(j.Timing.FastProbeInterval/4, waited/4), j.Timing.ProbeInterval)
 	}
 	for _, m := range s.Machines {
@@ -118,7 +119,8 @@ func runsControlPlane(m *cloud.Machine) bool {
 }
 
 // bootstrap reports whether etcd has ever had a member. If not, it asks the chosen machine to become
-// the first. It never asks another while that one is bound, which could create a second cluster.
+// the first member. It never asks another machine while the chosen one is bound, because that could
+// create a second cluster.
 func (j *Joiner) bootstrap(ctx context.Context, s *cluster.Snapshot, try *attempt) (formed bool) {
 	if try.since.IsZero() {
 		try.since = time.Now()

@@ -81,7 +81,9 @@ func (y *Syncer) Sync(ctx context.Context, s *cluster.Snapshot, outdated map[str
 		}
 		versions = append(versions, m.Status.TalosVersion+" "+m.Status.ConfigDigest)
 	}
-	source := digest(slices.Compact(slices.Sorted(slices.Values(versions))))
+	// source identifies the Talos versions and configurations that the manifests are rendered from.
+	slices.Sort(versions)
+	source := digest(slices.Compact(versions))
 	if len(machines) == 0 || s.Restore != nil {
 		return nil
 	}
@@ -127,9 +129,10 @@ func (y *Syncer) read(ctx context.Context, s *cluster.Snapshot) (objects []map[s
 	return objects, err
 }
 
-// compare returns the known digests plus those of new objects, which Talos creates, and the objects
-// that have changed. Jobs are left alone: they are immutable, and applying one could run it again.
-// If several manifests define an object, the first counts, as it does for Talos.
+// compare returns the digests to record and the objects whose manifests have changed. A new object is
+// only added to the known digests, because Talos creates it. Jobs are left alone: they are immutable,
+// and applying one could run it again. If several manifests define an object, the first counts, as it
+// does for Talos.
 func compare(known map[string]string, objects []map[string]any) (digests map[string]string, changed []*unstructured.Unstructured) {
 	digests = map[string]string{}
 	seen := map[string]bool{}
@@ -186,7 +189,7 @@ func (y *Syncer) apply(ctx context.Context, s *cluster.Snapshot, objects []*unst
 	return nil
 }
 
-// explain omits the API server's message, which may quote secret values.
+// explain describes err without the API server's message, which may quote secret values.
 func explain(err error) string {
 	e, ok := errors.AsType[*kubeprobe.StatusError](err)
 	if !ok {

@@ -25,8 +25,9 @@ type inventory struct {
 	Source string `json:"source,omitempty"`
 }
 
-// Rewind makes Sync repeat the updates made since the given time, to which a restore returns the
-// cluster's data. Other objects keep any edits that they had in the cluster.
+// Rewind makes Sync repeat the updates made since the given time. Call it when a restore returns the
+// cluster's data to that time. Objects that were not updated since then keep any edits that they had
+// in the cluster.
 func Rewind(tx store.Tx, uid string, to time.Time) error {
 	return manifestsRecord.Update(tx, uid, func(inv *inventory) {
 		for key, updated := range inv.UpdatedAt {

@@ -107,8 +107,8 @@ func (p *Prober) candidates(ctx context.Context, m *cloud.Machine) (addresses []
 	return addresses
 }
 
-// isVIP reports whether address may be a tenant's VIP. A machine responds there, but only while etcd
-// is healthy and the machine holds it.
+// isVIP reports whether address is a tenant's VIP, or true if the lookup fails. A VIP must not become
+// a management address: a machine responds there only while it holds the VIP and etcd is healthy.
 func (p *Prober) isVIP(ctx context.Context, address string) bool {
 	var owner string
 	err := p.Store.View(ctx, func(r store.Reader) (err error) {

@@ -119,10 +119,12 @@ func interval(t cluster.Timing, m *cloud.Machine, changed, now time.Time, took t
 	if cloud.Assigned(m) {
 		settled = m.Status.Stage == cloudv1.StageReady
 	}
-	wait := t.NextProbe((!settled || !m.Status.Connected) && now.Sub(changed) < fastPeriod, took)
+	fast := (!settled || !m.Status.Connected) && now.Sub(changed) < fastPeriod
+	wait := t.NextProbe(fast, took)
 	if since := m.Status.DisconnectedAt; since != nil && m.Status.Ready {
 		// Probe again when the grace period ends.
-		wait = max(cluster.Immediately, min(wait, since.Add(t.UnreachableAfter).Sub(now)))
+		graceLeft := since.Add(t.UnreachableAfter).Sub(now)
+		wait = max(cluster.Immediately, min(wait, graceLeft))
 	}
 	return wait
 }

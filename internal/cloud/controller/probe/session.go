@@ -57,7 +57,8 @@ func (s *session) disconnect() {
 	}
 }
 
-// resumePanic continues a panic of the watch in the reconcile, where it is reported.
+// resumePanic panics again with any panic that ended the watch goroutine, so that it is reported as a
+// panic of the reconcile.
 func (s *session) resumePanic() {
 	if s.conn == nil {
 		return
@@ -109,7 +110,7 @@ func (p *Prober) probe(ctx context.Context, m *cloud.Machine, s *session) outcom
 		return outcome{err: err}
 	}
 	if o.NodeNotReady && cluster.AwaitsCNI(ctx, p.Store, m) {
-		o = new(*o)
+		o = new(*o) // Copy it, to leave the cached observation unchanged.
 		o.Status = o.WithoutCNI()
 	}
 	switch {

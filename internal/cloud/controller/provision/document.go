@@ -186,7 +186,7 @@ func merge(into, from map[string]map[string]any) error {
 // addMachines adds the resource that configures the machines of all groups.
 func (d *document) addMachines() {
 	timeout := seconds(d.timing.MachineTimeout)
-	d.resources["talos_machine_configuration_apply"] = map[string]any{"machine": map[string]any{
+	machine := map[string]any{
 		"for_each":                    "${local.machines}",
 		"client_configuration":        "${talos_machine_secrets.cluster.client_configuration}",
 		"machine_configuration_input": "${data.talos_machine_configuration.group[each.value.group].machine_configuration}",
@@ -194,10 +194,11 @@ func (d *document) addMachines() {
 		"endpoint":                    "${each.value.endpoint}",
 		"hardware_ids":                "${each.value.hardware_ids}",
 		"timeouts":                    map[string]any{"create": timeout, "update": timeout},
-	}}
-	if d.patched {
-		d.resources["talos_machine_configuration_apply"]["machine"].(map[string]any)["config_patches"] = "${try(each.value.config_patches, null)}"
 	}
+	if d.patched {
+		machine["config_patches"] = "${try(each.value.config_patches, null)}"
+	}
+	d.resources["talos_machine_configuration_apply"] = map[string]any{"machine": machine}
 }
 
 func (d *document) encode() []byte {

@@ -203,7 +203,8 @@ func (p *Provisioner) monitorActive(ctx context.Context, s *cluster.Snapshot) (c
 			}
 			return result, nil
 		}
-		// Machines that disconnected earlier were excluded from the run.
+		// Only machines that disconnected during the run matter. The run excludes those that
+		// disconnected earlier.
 		if !cluster.Disconnected(m) || m.Status.DisconnectedAt.Before(run.Started.Truncate(time.Second)) {
 			continue
 		}

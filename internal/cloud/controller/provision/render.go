@@ -71,8 +71,8 @@ func (r *rendered) applied(rec *apply.Record) bool {
 	return rec.Applied == r.digest || rec.Applied == r.goal()
 }
 
-// render is deterministic: equal snapshots produce equal bytes. The outdated slots belong to a
-// rollout, and are excluded from the apply.
+// render returns the tenant's OpenTofu configuration. It is deterministic: equal snapshots produce
+// equal bytes. The outdated slots are excluded from the apply, because a rollout updates them.
 func (p *Provisioner) render(s *cluster.Snapshot, outdated map[string]bool) (*rendered, error) {
 	cfg, machines := selectMachines(s, outdated)
 	if cfg.blocker != "" {

@@ -91,7 +91,8 @@ func (r *Remover) prepare(ctx context.Context, s *cluster.Snapshot, entry cluste
 	if m == nil {
 		return nil // Its finalizer was removed by hand.
 	}
-	// An instance is configured again at every boot, and then rejoins etcd.
+	// Check a provider's instance again for as long as it exists, even if it is already destroyable:
+	// it reads its configuration at every boot, and then rejoins etcd.
 	if mayRejoin := cluster.Provisioned(m) && s.InState(m); entry.Destroyable && !mayRejoin {
 		return nil
 	}
@@ -173,11 +174,14 @@ func (r *Remover) prepareMember(ctx context.Context, s *cluster.Snapshot, entry 
 	if err != nil {
 		return err
 	}
+	// Remove the member again, in case m rejoined etcd before it was wiped. Only its peers can respond
+	// now.
 	return leave(true)
 }
 
 // removeMember takes m out of etcd if the queried machines show that quorum is kept. It commits the
-// removal first: a machine does not rejoin by itself, so canceling after a crash would strand it.
+// removal first. Otherwise the removal could be canceled after a server crash, and m would stay out of
+// etcd, because a running machine does not rejoin by itself.
 func (r *Remover) removeMember(ctx context.Context, t *cloud.Tenant, m *cloud.Machine, queried []*cloud.Machine) error {
 	etcd := disruption.QueryEtcd(ctx, r.Access, queried)
 	if blocker := etcd.QuorumBlocker(m, disruption.Remove, false); blocker != "" {
@@ -217,7 +221,8 @@ func clusterEnds(s *cluster.Snapshot) bool {
 	})
 }
 
-// update changes the removal of m in a transaction.
+// update changes the removal of m in a transaction. If the changed removal is committed, it also sets
+// the stage of m to removing.
 func (r *Remover) update(ctx context.Context, t *cloud.Tenant, m *cloud.Machine, change func(*cluster.Snapshot, *cluster.Removal) error) error {
 	return cluster.Update(ctx, r.Store, t, func(tx store.Tx, current *cluster.Snapshot) error {
 		entry := current.Removals.Of(cluster.Slot(m))

@@ -19,8 +19,9 @@ var (
 	errWorkersFirst = errors.New("the workers are reset first")
 )
 
-// needsTrustd matches the workers that remain to be reset. A worker gets the certificate for its API
-// from a control-plane machine at every boot, so without one it could never be reset after a reboot.
+// needsTrustd returns a predicate for the workers that remain to be reset. At every boot, a worker
+// gets the certificate for its API from trustd, a service on the control-plane machines. Without a
+// control plane, a worker that reboots could never be reset.
 func needsTrustd(s *cluster.Snapshot) func(*cloud.Machine) bool {
 	return func(m *cloud.Machine) bool {
 		inMaintenance := m.Status.Connected && m.Status.Maintenance
@@ -56,7 +57,8 @@ func awaitReset(ctx context.Context, done func(context.Context) (bool, error)) e
 	}
 }
 
-// wipeAndHalt powers m off after the reset, because a reboot would reconfigure it from user data.
+// wipeAndHalt resets m and powers it off, because a reboot would reconfigure it from user data. It
+// returns nil once m is unreachable.
 func (r *Remover) wipeAndHalt(ctx context.Context, m *cloud.Machine) error {
 	err := r.Access.Call(ctx, m, func(c *machineapi.Client) error { return c.Reset(ctx, machineapi.ResetOptions{Graceful: true}) })
 	if err == nil {
@@ -102,8 +104,8 @@ func (r *Remover) reset(ctx context.Context, m *cloud.Machine, graceful bool) er
 	return fmt.Errorf("reset machine: %w; %s", err, cluster.ForceRemedy(m))
 }
 
-// confirmMaintenance checks twice, because a machine that has just accepted a configuration still
-// reports maintenance mode for a moment.
+// confirmMaintenance returns nil if m is in maintenance mode. It checks twice, because a machine that
+// has just accepted a configuration still reports maintenance mode for a moment.
 func (r *Remover) confirmMaintenance(ctx context.Context, m *cloud.Machine) error {
 	for _, delay := range []time.Duration{0, 2 * time.Second} {
 		select {

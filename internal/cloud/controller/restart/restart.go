@@ -101,7 +101,8 @@ func (c *Reconciler) step(ctx context.Context, m *cloud.Machine) (cloudv1.Restar
 		boot.Status = boot.WithoutCNI()
 	}
 	sentAt, sent := c.sent.Load(m.Name)
-	switch next, message := decide(r, boot, sent && time.Since(sentAt.(time.Time)) < resendAfter); next {
+	sentRecently := sent && time.Since(sentAt.(time.Time)) < resendAfter
+	switch next, message := decide(r, boot, sentRecently); next {
 	case actionWait:
 		r.Message = message
 	case actionFinish:
@@ -158,7 +159,7 @@ func timedOut(m *cloud.Machine, r cloudv1.Restart, now time.Time, machineTimeout
 		}
 	case cluster.Disconnected(m) && min(now.Sub(*m.Status.DisconnectedAt), now.Sub(r.RequestedAt)) >= machineTimeout:
 		return fmt.Sprintf("timed out: machine was unreachable for %s: %s", machineTimeout, r.Message)
-	case m.Status.Drain.In(cloudv1.DrainEvicting): // It has its own timeout.
+	case m.Status.Drain.In(cloudv1.DrainEvicting): // The drain has its own timeout.
 	case now.Sub(r.RequestedAt) >= queueTimeout:
 		return fmt.Sprintf("timed out: restart could not begin within %s: %s", queueTimeout, r.Message)
 	}
@@ -186,7 +187,8 @@ func (c *Reconciler) start(ctx context.Context, m *cloud.Machine, r cloudv1.Rest
 			return errors.New(blocker)
 		}
 	}
-	// Await uses s, which predates the etcd query. If it succeeds, quorum was checked after the drain.
+	// Await uses s, which was read before the etcd query. If s shows that the drain has finished, the
+	// quorum check above therefore came after the drain.
 	if err := drain.Await(ctx, c.Store, s, m); err != nil {
 		return err
 	}
