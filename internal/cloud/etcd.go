@@ -69,6 +69,7 @@ func NewEtcdSnapshot(t *Tenant, name string, trigger cloudv1.SnapshotTrigger, no
 // SnapshotFromKey rebuilds a pending snapshot of t from its blob key. It returns nil if key is not
 // one that [NewEtcdSnapshot] generates for t.
 func SnapshotFromKey(t *Tenant, key string) *EtcdSnapshot {
+	// The file name is "<time>_<trigger>_<name>.age".
 	parts := strings.Split(strings.TrimSuffix(path.Base(key), ".age"), "_")
 	at, err := time.Parse(timestampLayout, parts[0])
 	if err != nil || len(parts) != 3 || len(validation.IsDNS1123Label(parts[2])) > 0 {

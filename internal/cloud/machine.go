@@ -103,5 +103,8 @@ func MoveMachine(tx store.Tx, m *Machine, address string) error {
 	if err != nil {
 		return err
 	}
-	return errors.Join(tx.Release(ClaimMachineAddress, to.String()), move(m, address), move(other, from))
+	errRelease := tx.Release(ClaimMachineAddress, to.String())
+	errMove := move(m, address)
+	errMoveOther := move(other, from)
+	return errors.Join(errRelease, errMove, errMoveOther)
 }

@@ -6,7 +6,8 @@ import (
 	cloudv1 "freehold.dev/freehold/api/cloud"
 )
 
-// NewRestart returns a request to end the machine's last observed boot.
+// NewRestart returns a request to restart m. The request records the machine's last observed boot ID,
+// which identifies the boot that it is meant to end.
 func NewRestart(m *Machine, id string, now time.Time) *cloudv1.Restart {
 	r := &cloudv1.Restart{ID: id, RequestedAt: now.UTC().Truncate(time.Second), BootID: m.Status.BootID}
 	if last := m.Spec.Restart; last != nil && last.FailedAt == nil && last.BootID == r.BootID {

@@ -34,8 +34,8 @@ func HostOf(m *Machine) string {
 	return a.Host
 }
 
-// matchers are the ways in which a machine can match an entry, strongest first. An entry stays with
-// its machine, so that swapped DHCP leases do not swap settings.
+// matchers are the ways in which a machine can match an entry, strongest first. The first one keeps an
+// entry with the machine that already has it, so that swapped DHCP leases do not swap settings.
 var matchers = []func(m *Machine, match string) bool{
 	func(m *Machine, match string) bool { return SettingsOf(m).Entry.Match == match },
 	func(m *Machine, match string) bool {
@@ -52,7 +52,7 @@ func Matches(e cloudv1.MachineSettings, m *Machine) bool {
 }
 
 // matchEntries pairs machines with entries. It returns the index of each machine's entry, by machine
-// name, and the indexes of the other entries.
+// name, and the indexes of the entries that have no machine.
 func matchEntries(entries []cloudv1.MachineSettings, machines []*Machine) (index map[string]int, unmatched []int) {
 	index = map[string]int{}
 	for i := range entries {
@@ -200,6 +200,7 @@ func detectLink(s *cloudv1.ResolvedSettings, m *Machine) (problem string) {
 		}
 		return ""
 	}
+	// reaching returns the index of the first link whose network contains host, or -1.
 	reaching := func(host string) int {
 		return slices.IndexFunc(links, func(l cloudv1.Link) bool {
 			return slices.ContainsFunc(l.Addresses, func(prefix string) bool { return inNetwork(prefix, host) })
@@ -242,7 +243,8 @@ func usesAddress(m *Machine, host string) bool {
 	return host == StaticHost(SettingsOf(m).Entry) || host == HostOf(m) || slices.Contains(m.Status.Network.Addresses, host)
 }
 
-// checkUsable returns the field of s that m cannot change to and the reason, or two empty strings.
+// checkUsable checks that m can be given the settings s. If not, it returns the offending field and
+// the reason. Otherwise it returns two empty strings.
 func checkUsable(s cloudv1.ResolvedSettings, t *Tenant, m *Machine, machines []*Machine) (field, problem string) {
 	old := SettingsOf(m).Entry
 	hostname := s.Entry.Hostname

@@ -29,7 +29,8 @@ func vipIndex(o *store.Object) []string {
 
 // VIPOwner returns the tenant whose control-plane VIP is the host of a machine address, or "".
 func VIPOwner(r store.Reader, address string) (string, error) {
-	a, _ := cloudv1.ParseMachineAddress(address) // No tenant has an empty VIP in the index.
+	// The error can be ignored, because an empty or invalid host matches no VIP in the index.
+	a, _ := cloudv1.ParseMachineAddress(address)
 	list, err := r.List(store.Query{Kind: Tenants.Kind.Name, Index: "vip", Value: a.Host, Limit: 1})
 	if err != nil || len(list.Objects) == 0 {
 		return "", err

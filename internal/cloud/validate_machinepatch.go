@@ -12,7 +12,8 @@ import (
 // machineCheck describes the configuration of m, and reports whether m has patches of its own.
 func (s configSources) machineCheck(m *Machine) (check ConfigCheck, patched bool) {
 	g := roleGroup(cloudv1.Role(m.Labels[cloudv1.LabelRole]))
-	if i := slices.IndexFunc(s.groups, func(g *NodeGroup) bool { return g.Name == SubName(s.tenant.Name, m.Labels[cloudv1.LabelNodeGroup]) }); i >= 0 {
+	groupName := SubName(s.tenant.Name, m.Labels[cloudv1.LabelNodeGroup])
+	if i := slices.IndexFunc(s.groups, func(g *NodeGroup) bool { return g.Name == groupName }); i >= 0 {
 		g = s.groups[i]
 	}
 	check = s.check(g)

@@ -47,7 +47,9 @@ func parseStatic(text string) (netip.Prefix, error) {
 	if err != nil || p.Bits() == 0 {
 		return p, errors.New("must be an IP address with a prefix length, such as 192.168.1.11/24")
 	}
-	if a := p.Addr(); a.Is4() && p.Bits() < 31 && (a == p.Masked().Addr() || !p.Contains(a.Next())) {
+	a := p.Addr()
+	reservesEnds := a.Is4() && p.Bits() < 31 // A /31 or /32 has no network or broadcast address.
+	if reservesEnds && (a == p.Masked().Addr() || !p.Contains(a.Next())) {
 		return p, errors.New("must not be the first or last address of its network")
 	}
 	host, _, _ := strings.Cut(text, "/")
@@ -132,7 +134,8 @@ func (c NodeGroupChange) validateAssignments(at *field.Path) (errs field.ErrorLi
 func (c NodeGroupChange) entryWarnings() (out []string) {
 	if members := activeMembers(c.New, c.Machines); len(members) >= c.New.Spec.Count {
 		_, unmatched := matchEntries(c.New.Spec.Machines, members)
-		for _, i := range unmatched[:min(len(unmatched), 3)] {
+		const maxWarnings = 3
+		for _, i := range unmatched[:min(len(unmatched), maxWarnings)] {
 			out = append(out, fmt.Sprintf("spec.machines[%d] matches none of the node group's machines", i))
 		}
 	}
@@ -268,7 +271,8 @@ func (s configSources) patchedSetting(rules Rules, check ConfigCheck, m *Machine
 		}
 		patched := rules.Talos.Settings(check)
 		address, _ := netip.ParseAddr(StaticHost(own.Entry))
-		switch vip, _ := netip.ParseAddr(own.VIP); {
+		vip, _ := netip.ParseAddr(own.VIP)
+		switch {
 		case own.Entry.Hostname != "" && patched.Hostname != "":
 			return "hostname"
 		case len(own.Entry.Nameservers) > 0 && len(patched.Nameservers) > 0:

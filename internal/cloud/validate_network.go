@@ -27,9 +27,9 @@ type prefixRange struct{ v4min, v4max, v6min, v6max int }
 
 var (
 	// Each node gets a /24 (IPv6: /64), and Kubernetes allows at most 2^16 such subnets.
-	podPrefixes = prefixRange{8, 24, 48, 64}
+	podPrefixes = prefixRange{v4min: 8, v4max: 24, v6min: 48, v6max: 64}
 	// The API server allows at most 20 host bits, and cluster DNS uses the tenth address.
-	servicePrefixes = prefixRange{12, 28, 108, 124}
+	servicePrefixes = prefixRange{v4min: 12, v4max: 28, v6min: 108, v6max: 124}
 )
 
 // network is a parsed pod or service network.

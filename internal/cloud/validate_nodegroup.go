@@ -149,7 +149,8 @@ func DefaultGroupName(tenant string, role cloudv1.Role, taken func(name string) 
 			end += "-" + strconv.Itoa(n)
 		}
 		base := tenant
-		if limit := 63 - len(end); len(base) > limit {
+		const maxNameLength = 63 // of a DNS label
+		if limit := maxNameLength - len(end); len(base) > limit {
 			base = strings.TrimRight(base[:limit], "-")
 		}
 		if !taken(base + end) {
@@ -250,7 +251,8 @@ func (c NodeGroupChange) validateProvider(rules Rules, at *field.Path) field.Err
 	case err == nil:
 		errs = append(errs, rules.Providers.CheckConfig(s.ProviderClass, canonical, s.Count, config)...)
 	}
-	if known && GroupRole(c.New) == cloudv1.RoleControlPlane && c.Tenant.Spec.ControlPlaneEndpoint == "" && rules.Providers.NeedsEndpoint(s.ProviderClass) {
+	lacksEndpoint := known && GroupRole(c.New) == cloudv1.RoleControlPlane && c.Tenant.Spec.ControlPlaneEndpoint == ""
+	if lacksEndpoint && rules.Providers.NeedsEndpoint(s.ProviderClass) {
 		errs = append(errs, field.Invalid(class, s.ProviderClass, "a control plane on this provider requires the tenant's spec.controlPlaneEndpoint; set it first"))
 	}
 	if err != nil {

@@ -44,7 +44,8 @@ func validatePatches(patches []cloudv1.InlinePatch, rules Rules, at *field.Path)
 	return errs
 }
 
-// validatePatch omits the patch from its errors, because it may contain secrets.
+// validatePatch checks the size and syntax of a patch. Its errors omit the patch, which may
+// contain secrets.
 func validatePatch(patch string, rules Rules, at *field.Path) field.ErrorList {
 	text := strings.TrimSpace(patch)
 	switch {
@@ -67,8 +68,8 @@ func redactedValue(at *field.Path) field.ErrorList {
 	return field.ErrorList{field.Invalid(at, cloudv1.Redacted, "is a placeholder for a hidden value; read the object again with the edit role")}
 }
 
-// validateConfig validates the configuration with patches appended to check.Patches. If it is
-// invalid, it bisects for a patch that makes it so.
+// validateConfig validates the configuration with patches appended to check.Patches. If the result is
+// invalid, it uses binary search to find a patch that breaks the configuration, and reports that patch.
 func validateConfig(rules Rules, check ConfigCheck, patches []cloudv1.InlinePatch, at *field.Path) field.ErrorList {
 	if len(patches) == 0 {
 		return nil

@@ -17,6 +17,7 @@ type configSources struct {
 	patches []*ConfigPatch
 }
 
+// check returns the inputs of g's machine configuration, including its patches. It validates nothing.
 func (s configSources) check(g *NodeGroup) ConfigCheck {
 	check := groupConfigCheck(s.tenant, g)
 	check.Patches = Layers(&s.tenant.Spec, s.patches, check.Role, g.Spec.ConfigPatches)
@@ -35,7 +36,8 @@ func roleGroup(role cloudv1.Role) *NodeGroup {
 // which patch does it, or how. Problems that exist before the change are tolerated.
 func checkSettings(rules Rules, before, after configSources, machines []*Machine) error {
 	if len(machines) > 0 {
-		for _, g := range slices.Concat(after.groups, []*NodeGroup{roleGroup(cloudv1.RoleControlPlane), roleGroup(cloudv1.RoleWorker)}) {
+		futureGroups := []*NodeGroup{roleGroup(cloudv1.RoleControlPlane), roleGroup(cloudv1.RoleWorker)}
+		for _, g := range slices.Concat(after.groups, futureGroups) {
 			if name := changedSetting(rules, before, after, g, machines); name != "" {
 				return fmt.Errorf("%s cannot be changed while the tenant has machines", name)
 			}
@@ -59,7 +61,7 @@ func checkSettings(rules Rules, before, after configSources, machines []*Machine
 }
 
 // changedSetting returns the first fixed setting of g that the change alters, or "". A group without
-// machines may also take the value of a group that has some.
+// machines may also change a setting to the value that a group with machines already uses.
 func changedSetting(rules Rules, before, after configSources, g *NodeGroup, machines []*Machine) string {
 	populated := func(g *NodeGroup) bool {
 		_, name := SplitName(g.Name)

@@ -202,7 +202,8 @@ func validatePlugins(p cloudv1.Plugins, at *field.Path) field.ErrorList {
 // which is valid YAML but is rejected by the parser.
 func TrimHelmValues(text string) string { return strings.TrimPrefix(strings.TrimSpace(text), "...") }
 
-// validateValues omits the Helm values from its errors, because they may contain secrets.
+// validateValues checks that Helm values are a YAML mapping. Its errors omit the values, which may
+// contain secrets.
 func validateValues(text string, at *field.Path) field.ErrorList {
 	if text == cloudv1.Redacted {
 		return redactedValue(at)
@@ -251,7 +252,9 @@ func (c TenantChange) validateCNIChange(at *field.Path) field.ErrorList {
 		// An empty type means flannel, which would be installed permanently beside the user's own CNI.
 		return field.ErrorList{field.Required(at, "must be none to keep the cluster's own CNI, or else flannel or cilium")}
 	}
-	if before := cmp.Or(c.Old.Spec.Plugins.CNI.Type, CNIFlannel); before != CNINone && before != cmp.Or(c.New.Spec.Plugins.CNI.Type, CNIFlannel) {
+	before := cmp.Or(c.Old.Spec.Plugins.CNI.Type, CNIFlannel)
+	after := cmp.Or(c.New.Spec.Plugins.CNI.Type, CNIFlannel)
+	if before != CNINone && before != after {
 		return field.ErrorList{field.Forbidden(at, fmt.Sprintf("cannot be changed from %s while the tenant has machines", before))}
 	}
 	return nil

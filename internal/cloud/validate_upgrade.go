@@ -17,6 +17,7 @@ func (c TenantChange) validateUpgrades(rules Rules, at *field.Path) field.ErrorL
 	s, old := &c.New.Spec, &c.Old.Spec
 	var errs field.ErrorList
 	if s.TalosVersion != old.TalosVersion {
+		// Skip the machines whose node group sets its own Talos version.
 		machines := slices.DeleteFunc(slices.Clone(c.Machines), func(m *Machine) bool {
 			return slices.ContainsFunc(c.Groups, func(g *NodeGroup) bool {
 				_, name := SplitName(g.Name)

@@ -27,6 +27,7 @@ const (
 
 // ParseNetwork parses a CIDR prefix and checks that it can be scanned.
 func ParseNetwork(text string) (netip.Prefix, error) {
+	const maxHostBits = 12 // log2(MaxAddresses)
 	p, err := netip.ParsePrefix(text)
 	switch {
 	case err != nil:
@@ -37,8 +38,8 @@ func ParseNetwork(text string) (netip.Prefix, error) {
 		return p, errors.New("is an IPv4 network written as IPv6")
 	case p.Addr().IsMulticast() || p.Addr().IsUnspecified():
 		return p, errors.New("must be a unicast network")
-	case p.Addr().BitLen()-p.Bits() > 12:
-		return p, fmt.Errorf("has more than %d addresses: scan it in parts, each at most a /%d", MaxAddresses, p.Addr().BitLen()-12)
+	case p.Addr().BitLen()-p.Bits() > maxHostBits:
+		return p, fmt.Errorf("has more than %d addresses: scan it in parts, each at most a /%d", MaxAddresses, p.Addr().BitLen()-maxHostBits)
 	}
 	return p, nil
 }
@@ -49,7 +50,7 @@ func addresses(p netip.Prefix) []netip.Addr {
 	for a := p.Addr(); p.Contains(a); a = a.Next() {
 		list = append(list, a)
 	}
-	if p.Addr().Is4() && p.Bits() < 31 {
+	if p.Addr().Is4() && p.Bits() < 31 { // A /31 or /32 has only host addresses.
 		list = list[1 : len(list)-1]
 	}
 	return list

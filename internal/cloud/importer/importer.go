@@ -57,7 +57,8 @@ func (im *Importer) Import(ctx context.Context, name string, req cloudv1.ImportR
 		return nil, err
 	}
 	s := &survey{dialer: im.Dialer, creds: creds}
-	if err := s.run(ctx, req.Nodes, slices.Compact(slices.Sorted(slices.Values(hints)))); err != nil {
+	uniqueHints := slices.Compact(slices.Sorted(slices.Values(hints)))
+	if err := s.run(ctx, req.Nodes, uniqueHints); err != nil {
 		return nil, cmp.Or(ctx.Err(), err)
 	}
 	p, err := newPlan(name, s.nodes)
@@ -103,7 +104,8 @@ func validateNodes(nodes, hints []string) error {
 	return resource.Invalid(errs...)
 }
 
-// pauseForReboots asks each machine whose configuration differs whether it would reboot for that.
+// pauseForReboots asks each machine whose configuration differs whether applying the generated one
+// would reboot it. It pauses the tenant if a machine would reboot, or if a request fails.
 func (p *Plan) pauseForReboots(ctx context.Context, s *survey) {
 	reboots, errs := inParallel(p.Machines, func(m *Machine) (reboots bool, err error) {
 		if m.Status.ConfigUpToDate {
@@ -137,7 +139,7 @@ func checkName(r store.Reader, name string) error {
 		switch list, err := r.List(q); {
 		case err != nil:
 			return err
-		case len(list.Objects) > 0 && i == 0:
+		case len(list.Objects) > 0 && i == 0: // the query for the tenant itself
 			return cloud.Refusedf("tenant %q already exists; choose another name", name)
 		case len(list.Objects) > 0:
 			return cloud.Refusedf("objects of an earlier tenant %q still exist; choose another name", name)
@@ -208,6 +210,7 @@ func (m *Machine) checkAvailable(r store.Reader, registered []*cloud.Machine) er
 // disconnected one with the same hardware. The latter's address is kept as a former address, because
 // it is probably the DHCP lease that the machine returns to after a reset.
 func (m *Machine) bind(tx store.Tx, registered []*cloud.Machine) error {
+	// m may be renamed below, so point its patches at the final name.
 	defer func() {
 		for _, patch := range m.patches {
 			patch.Spec.TargetMachine = m.Name
@@ -222,6 +225,7 @@ func (m *Machine) bind(tx store.Tx, registered []*cloud.Machine) error {
 		owner, err = moved.Name, nil
 	}
 	if errors.Is(err, store.ErrNotFound) {
+		// The machine is new. Name it after its hardware UUID, if that name is free.
 		if id, err := uuid.Parse(m.Status.Hardware.Identity().UUID); err == nil {
 			if _, err := cloud.Machines.Get(tx, id.String()); errors.Is(err, store.ErrNotFound) {
 				m.Name = id.String()

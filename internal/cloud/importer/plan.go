@@ -63,7 +63,8 @@ func newPlan(name string, nodes []*node) (p *Plan, err error) {
 		return nil, err
 	}
 	for _, role := range []cloudv1.Role{cloudv1.RoleControlPlane, cloudv1.RoleWorker} {
-		if err := p.addRole(role, slices.DeleteFunc(slices.Clone(nodes), func(n *node) bool { return n.Role != role })); err != nil {
+		withRole := slices.DeleteFunc(slices.Clone(nodes), func(n *node) bool { return n.Role != role })
+		if err := p.addRole(role, withRole); err != nil {
 			return nil, err
 		}
 	}
@@ -202,8 +203,8 @@ func (p *Plan) addRole(role cloudv1.Role, nodes []*node) error {
 		m := p.addMachine(n, base)
 		wanted = append(wanted, m.wanted)
 	}
-	// The prefix sorts these before the patches that users add.
 	before := p.Patches
+	// The "00-" prefix sorts the role's shared patches before the patches that users add.
 	if _, err := p.addPatches("00-imported-"+string(role), cloudv1.ConfigPatchSpec{TargetRole: role}, base, shared(base, wanted)); err != nil {
 		return err
 	}
@@ -228,7 +229,8 @@ func (p *Plan) addRole(role cloudv1.Role, nodes []*node) error {
 
 // addMachine adds a machine to the node group for its role and installer, creating it if necessary.
 func (p *Plan) addMachine(n *node, base tree) *Machine {
-	m := &Machine{Machine: &cloud.Machine{}, node: n, wanted: n.tree.with("machine.type", string(n.Role))} // not "init"
+	// Setting machine.type from the role replaces the legacy type "init".
+	m := &Machine{Machine: &cloud.Machine{}, node: n, wanted: n.tree.with("machine.type", string(n.Role))}
 	m.Name = uuid.NewString()
 	m.Spec.ManagementAddress = n.address.String()
 	m.Finalizers = []string{cloudv1.FinalizerTeardown}
@@ -256,9 +258,10 @@ func (p *Plan) addMachine(n *node, base tree) *Machine {
 		return cloud.GroupRole(g) == n.Role && slices.Equal(g.Spec.ConfigPatches, patches)
 	})
 	if i < 0 {
-		g := newGroup(p.Tenant, cloud.DefaultGroupName(p.Tenant.Name, n.Role, func(name string) bool {
+		taken := func(name string) bool {
 			return slices.ContainsFunc(p.Groups, func(g *cloud.NodeGroup) bool { return g.Name == cloud.SubName(p.Tenant.Name, name) })
-		}), n.Role)
+		}
+		g := newGroup(p.Tenant, cloud.DefaultGroupName(p.Tenant.Name, n.Role, taken), n.Role)
 		g.Spec.ConfigPatches = patches
 		g.Spec.Schematic = n.Schematic.ID
 		i = len(p.Groups)
@@ -316,7 +319,8 @@ func (m *Machine) chooseInstall(base tree, version string) (custom string) {
 	return ""
 }
 
-// finish adds the patches of m, and compares the result with what it runs.
+// finish adds the patches of m, and generates its configuration. It pauses the tenant if Freehold
+// would upgrade the machine or change the effect of its running configuration.
 func (p *Plan) finish(m *Machine, prefix string) error {
 	n := m.node
 	spec := p.Tenant.Spec

@@ -97,7 +97,8 @@ type member struct {
 	remedy    string // how to take it off that list
 }
 
-// run starts from the explicit addresses, which must respond, and the hints, which need not.
+// run fills s.nodes with the cluster's machines, control plane first. It starts from the explicit
+// addresses, which must respond, and from the talosconfig's addresses in hints, which need not.
 func (s *survey) run(ctx context.Context, explicit, hints []string) error {
 	var unreachable []string
 	addresses := slices.Concat(explicit, hints)
@@ -208,7 +209,7 @@ func (s *survey) kubernetesNodes(ctx context.Context, via *node) (members []memb
 		t.CA, t.Certificate, t.Key, err = bundle.KubernetesCredentials("freehold:import", time.Hour)
 	}
 	if err != nil {
-		return nil // Planning reports unusable secrets.
+		return nil // newPlan reports unusable secrets later.
 	}
 	own := net.JoinHostPort(via.address.Host, fmt.Sprint(via.config.Cluster().LocalAPIServerPort()))
 	for _, endpoint := range []string{via.config.Cluster().Endpoint().String(), "https://" + own} {
@@ -281,7 +282,8 @@ func (s *survey) resolve(ctx context.Context, members []member) error {
 	return cmp.Or(errs...)
 }
 
-// add keeps one address for each machine. Boot IDs tell apart even machines with equal hardware IDs.
+// add adds n to the survey. If the machine is already known, add keeps the better of the two addresses.
+// It compares boot IDs, which differ even between machines with equal hardware IDs.
 func (s *survey) add(n *node) {
 	i := slices.IndexFunc(s.nodes, func(o *node) bool { return o.BootID == n.BootID })
 	if i < 0 {

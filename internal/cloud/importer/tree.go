@@ -121,6 +121,7 @@ func edits(from, to tree) (remove, set tree) {
 
 func deletion() object { return object{"$patch": "delete"} }
 
+// editFields is like edits, but for a single mapping.
 func editFields(from, to object) (remove, set object) {
 	remove, set = object{}, object{}
 	for key := range from {
@@ -147,7 +148,7 @@ func editFields(from, to object) (remove, set object) {
 				set[key] = changed
 			}
 		case key == "certSANs" && len(wantList) > len(haveList) && reflect.DeepEqual(haveList, wantList[:len(haveList)]):
-			set[key] = wantList[len(haveList):]
+			set[key] = wantList[len(haveList):] // Merging appends, so only the new names are needed.
 		case wasMap || wasList || isMap || reflect.ValueOf(want).IsZero():
 			remove[key] = deletion()
 			set[key] = want
@@ -178,6 +179,7 @@ func shared(base tree, configs []tree) tree {
 	return out
 }
 
+// orNil converts a nil map to a nil interface, so that a missing document compares equal to nil.
 func orNil(doc object) any {
 	if doc == nil {
 		return nil
@@ -194,7 +196,8 @@ func sharedValue(path string, base any, values []any) any {
 	isField := strings.HasPrefix(path, ".")
 	divisible := path == "" || (isField && !slices.Contains(indivisible, key))
 	if !isMap || !divisible || len(first) == 0 {
-		if machineSpecific(path, values[0]) || slices.ContainsFunc(values, func(v any) bool { return !reflect.DeepEqual(v, values[0]) }) {
+		differs := func(v any) bool { return !reflect.DeepEqual(v, values[0]) }
+		if machineSpecific(path, values[0]) || slices.ContainsFunc(values, differs) {
 			return base
 		}
 		return values[0]
@@ -221,7 +224,7 @@ func sharedValue(path string, base any, values []any) any {
 }
 
 // machineSpecific reports whether a value names one machine or its hardware. Such a value is never
-// shared, even if all machines agree on it, as they do if the role has only one.
+// shared, even if all machines agree on it, as they do if the role has only one machine.
 func machineSpecific(path string, value any) bool {
 	switch path {
 	case ".machine.network.hostname", ".machine.install.disk", ".machine.install.image":

@@ -14,7 +14,7 @@ import (
 )
 
 const (
-	// fieldManager is the one that Talos and talosctl use for bootstrap manifests.
+	// fieldManager is the manager name that Talos and talosctl use for bootstrap manifests.
 	fieldManager = "talos"
 	// annotationInventory is how talosctl recognizes those objects, since Talos 1.13.
 	annotationInventory = "config.k8s.io/owning-inventory"
@@ -41,7 +41,7 @@ func (c *Client) Apply(ctx context.Context, o *unstructured.Unstructured) error 
 }
 
 // adopt marks the fields that Talos set when it created an object as applied. Otherwise an apply
-// would never remove one that the manifest has dropped.
+// would never remove a field that the manifest has dropped.
 func (c *Client) adopt(ctx context.Context, path string, m metav1.ObjectMeta) error {
 	find := func(operation metav1.ManagedFieldsOperationType) int {
 		return slices.IndexFunc(m.ManagedFields, func(e metav1.ManagedFieldsEntry) bool {
@@ -69,7 +69,7 @@ func (c *Client) objectPath(ctx context.Context, o *unstructured.Unstructured) (
 		return "", err
 	}
 	for _, r := range list.APIResources {
-		if r.Kind != gvk.Kind || strings.Contains(r.Name, "/") {
+		if r.Kind != gvk.Kind || strings.Contains(r.Name, "/") { // A slash marks a subresource.
 			continue
 		}
 		if r.Namespaced {

@@ -50,14 +50,16 @@ func (c *Client) DeleteNode(ctx context.Context, name string) error {
 
 // LacksCNI reports whether no Node is ready, and a kubelet says that it has no network plugin.
 func LacksCNI(nodes []Node) bool {
-	return !slices.ContainsFunc(nodes, func(n Node) bool { return n.Ready().Status == "True" }) &&
-		slices.ContainsFunc(nodes, func(n Node) bool { return strings.Contains(n.Ready().Message, "NetworkPluginNotReady") })
+	ready := func(n Node) bool { return n.Ready().Status == "True" }
+	lacksPlugin := func(n Node) bool { return strings.Contains(n.Ready().Message, "NetworkPluginNotReady") }
+	return !slices.ContainsFunc(nodes, ready) && slices.ContainsFunc(nodes, lacksPlugin)
 }
 
 // annotationCordoned marks a Node that [Client.Cordon] made unschedulable.
 const annotationCordoned = "rezuscloud.io/cordoned"
 
-// Node returns the Node of a host, or nil if there is none. Its name may include a domain.
+// Node returns the Node of a host, or nil if there is none. If no Node has exactly that name, it looks
+// for a single one whose name is hostname followed by a domain.
 func (c *Client) Node(ctx context.Context, hostname string) (*Node, error) {
 	n := new(Node)
 	if err := c.get(ctx, nodePath(hostname), n); Code(err) != http.StatusNotFound {
@@ -87,6 +89,7 @@ func (c *Client) Uncordon(ctx context.Context, n *Node) error {
 	return c.patchCordon(ctx, n, nil, nil)
 }
 
+// patchCordon sets spec.unschedulable and the cordon annotation. A nil value removes the field.
 func (c *Client) patchCordon(ctx context.Context, n *Node, unschedulable, annotation any) error {
 	return c.do(ctx, http.MethodPatch, nodePath(n.Metadata.Name), "application/merge-patch+json", map[string]any{
 		"metadata": map[string]any{"resourceVersion": n.Metadata.ResourceVersion, "annotations": map[string]any{annotationCordoned: annotation}},

@@ -39,7 +39,7 @@ type atlasConfig struct {
 	HostSelector  string `json:"hostSelector,omitempty" doc:"Label selector for the hosts; a change applies to new machines and to migrations"`
 }
 
-// fingerprint excludes the fields that can be updated in place.
+// fingerprint hashes c without the fields that can be updated in place.
 func (c atlasConfig) fingerprint() string {
 	c.HostSelector = ""
 	return fingerprint(c)
@@ -162,6 +162,7 @@ func (a Atlas) Render(g Group) (Fragment, error) {
 			surplus = append(surplus, s.Key)
 		}
 	}
+	// found returns an expression for the surplus slots that have an existing object of the given kind.
 	found := func(kind string) string {
 		keys, _ := json.Marshal(surplus)
 		return fmt.Sprintf("[for k in %s : k if contains(data.atlas_owned.%s.%s, %s)]", keys, id, kind, atlasName(g, "k"))
@@ -169,7 +170,7 @@ func (a Atlas) Render(g Group) (Fragment, error) {
 	vms := found("virtual_machines")
 	addresses := found("reserved_addresses")
 	if slices.ContainsFunc(g.Slots, func(s Slot) bool { return s.Prune }) {
-		addresses = vms
+		addresses = vms // Leaving out the surplus addresses that have no VM destroys them.
 	}
 	vm["for_each"] = forEach(g.Slots, vms)
 	address["for_each"] = forEach(g.Slots, addresses)

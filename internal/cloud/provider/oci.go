@@ -144,6 +144,7 @@ func (o OCI) Render(g Group) (Fragment, error) {
 	if strings.HasSuffix(c.Shape, ".Flex") {
 		instance["shape_config"] = []any{map[string]any{"ocpus": c.OCPUs, "memory_in_gbs": c.MemoryGiB}}
 	}
+	// found is an expression that maps slot keys to the IDs of this tenant's existing instances.
 	found := fmt.Sprintf("{for i in data.oci_core_instances.%s.instances : i.freeform_tags[%q] => i.id if "+
 		"lookup(i.freeform_tags, %q, \"\") == %q && contains(keys(i.freeform_tags), %q) && !contains([\"TERMINATING\", \"TERMINATED\"], i.state)}",
 		name, tagSlot, tagTenant, g.UID, tagSlot)

@@ -64,7 +64,7 @@ func (o OpenStack) Claim(config json.RawMessage) (Claim, error) {
 	return Claim{Fingerprint: c.fingerprint()}, err
 }
 
-// fingerprint excludes the fields that can be updated in place.
+// fingerprint hashes c without the fields that can be updated in place.
 func (c openStackConfig) fingerprint() string {
 	c.SecurityGroups = nil
 	return fingerprint(c)
@@ -127,7 +127,7 @@ func (c openStackConfig) refs(name string) openStackRefs {
 	}
 	if len(named) > 0 {
 		p.data["openstack_networking_secgroup_v2"] = map[string]any{name: map[string]any{"for_each": named, "name": "${each.value}"}}
-		quoted, _ := json.Marshal(append([]string{}, ids...))
+		quoted, _ := json.Marshal(append([]string{}, ids...)) // A nil slice would encode as null.
 		p.securityGroups = fmt.Sprintf("${concat(%s, [for g in data.openstack_networking_secgroup_v2.%s : g.id])}", quoted, name)
 	} else if len(ids) > 0 {
 		p.securityGroups = ids

@@ -57,12 +57,12 @@ func untrackedSlots(slots []Slot) []string {
 }
 
 func setOf(slots []string) string {
-	list, _ := json.Marshal(append([]string{}, slots...))
+	list, _ := json.Marshal(append([]string{}, slots...)) // A nil slice would encode as null.
 	return fmt.Sprintf("${toset(%s)}", list)
 }
 
-// forEach returns a for_each expression for the desired slots, plus any surplus slots that the
-// expression found contains.
+// forEach returns a for_each expression for the desired slots, plus the surplus slots that exist.
+// found is an expression for the keys of the slots that exist.
 func forEach(slots []Slot, found string) string {
 	var wanted, surplus []string
 	for _, s := range slots {

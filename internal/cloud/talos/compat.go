@@ -7,7 +7,8 @@ import (
 	"github.com/siderolabs/talos/pkg/machinery/config"
 )
 
-// The machinery validates as Talos 1.13 does. This file corrects that for earlier versions.
+// The Talos machinery library validates a configuration as Talos 1.13 does. This file adjusts that
+// validation for machines that run earlier versions.
 
 var kindsSince113 = []string{
 	"BlackholeRouteConfig", "EnvironmentConfig", "ExternalVolumeConfig", "ImageVerificationConfig",

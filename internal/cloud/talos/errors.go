@@ -121,14 +121,14 @@ type quoting struct {
 	worstKey     string
 }
 
-// measure charges the names in n, and returns the number of nodes below it.
+// measure adds the cost of the names in n to q, and returns the number of nodes below it.
 func (q *quoting) measure(n *yaml.Node) (nodes int) {
 	var longest int
 	var longestKey string
 	for i, c := range n.Content {
 		below := q.measure(c)
 		nodes += below
-		if n.Kind == yaml.MappingNode && i%2 == 1 {
+		if n.Kind == yaml.MappingNode && i%2 == 1 { // Keys and values alternate, so c is a value.
 			key := n.Content[i-1].Value
 			q.charge(key, len(key), below)
 			if len(c.Value) > longest {

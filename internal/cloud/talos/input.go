@@ -39,9 +39,9 @@ func InputOf(t *cloud.Tenant, objects []*cloud.ConfigPatch, g *cloud.NodeGroup) 
 }
 
 // endpointPatches adds the VIP to the API server's certificate, and keeps service account tokens
-// valid after the endpoint has moved, because Talos derives their issuer and audience from it. It
-// comes last, since a JSON patch may replace all arguments at once, but leaves alone an argument
-// that one of the layers sets.
+// valid after the endpoint has moved, because Talos derives their issuer and audience from the
+// endpoint. The result must be applied after layers, the user's patches, because a JSON patch may
+// replace all arguments at once. It omits any argument that one of the layers mentions.
 func endpointPatches(t *cloud.Tenant, layers []string) []string {
 	apiServer := object{}
 	args := object{}
@@ -64,7 +64,8 @@ func endpointPatches(t *cloud.Tenant, layers []string) []string {
 
 // For returns the input for the configuration of one machine of the node group.
 func (in ConfigInput) For(m *cloud.Machine) ConfigInput {
-	if policy, err := PatchedInstall(in); err == nil { // Using the input reports invalid patches.
+	// An invalid patch is ignored here. Generating a configuration from the result reports it.
+	if policy, err := PatchedInstall(in); err == nil {
 		in.Patches = slices.Concat(in.Patches, policy.Patches(m))
 	}
 	return in

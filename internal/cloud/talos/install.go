@@ -59,6 +59,7 @@ func PatchedInstall(in ConfigInput) (InstallPolicy, error) {
 	}
 	p := InstallPolicy{TalosVersion: in.TalosVersion}
 	p.network = networkPolicy{contract: contract, hostnameDocument: contract.MultidocNetworkConfigSupported()}
+	// Avoid generating a configuration if no patch mentions a field that affects the policy.
 	if !slices.ContainsFunc(in.Patches, func(patch string) bool { return installFields.MatchString(patch) }) {
 		return p, nil
 	}
@@ -115,7 +116,9 @@ func (p InstallPolicy) Choose(m *cloud.Machine) cloudv1.Install {
 	return out
 }
 
-// chooseDisk returns no disk and no problem if a disk selector leaves the choice to Talos.
+// chooseDisk returns the install disk, or the reason why none can be chosen. Both are empty if a disk
+// selector leaves the choice to Talos. override is the disk requested for this machine, if any, and
+// source names the setting that requested it.
 func (p InstallPolicy) chooseDisk(override, source string, disks []cloudv1.BlockDevice) (disk, problem string) {
 	find := func(path string) int {
 		return slices.IndexFunc(disks, func(d cloudv1.BlockDevice) bool { return d.Name == path || slices.Contains(d.Links, path) })
@@ -167,7 +170,7 @@ func (p InstallPolicy) Patches(m *cloud.Machine) (patches []string) {
 	if choice.Disk != "" {
 		install["disk"] = choice.Disk
 		if p.DiskSelector {
-			install["diskSelector"] = map[string]any{"$patch": "delete"} // It would take precedence.
+			install["diskSelector"] = map[string]any{"$patch": "delete"} // A selector overrides the disk.
 		}
 	}
 	if choice.Image != "" && p.Image == "" {

@@ -9,7 +9,8 @@ import (
 	cloudv1 "freehold.dev/freehold/api/cloud"
 )
 
-// networkPolicy is what a node group's configuration implies for the form of a machine's settings.
+// networkPolicy holds the facts about a node group's configuration that determine how a machine's
+// network settings are written as patches.
 type networkPolicy struct {
 	contract *config.VersionContract
 	// Talos rejects a v1alpha1 field if the document that replaces it is present.
@@ -79,7 +80,7 @@ func (n networkPolicy) patches(s *cloudv1.ResolvedSettings) (patches []string) {
 func (n networkPolicy) device(s *cloudv1.ResolvedSettings) object {
 	device := object{"interface": s.Link}
 	if s.MAC != "" {
-		// The name can change with the kernel or its arguments.
+		// Select the link by MAC address, because its name can change with the kernel or its arguments.
 		selector := object{"hardwareAddr": s.MAC}
 		if n.contract.Greater(config.TalosVersion1_6) {
 			selector["physical"] = true // A VLAN has the MAC address of its parent.
@@ -99,7 +100,8 @@ func (n networkPolicy) device(s *cloudv1.ResolvedSettings) object {
 	if vip.IsValid() {
 		device["vip"] = object{"ip": s.VIP}
 	}
-	// Naming a link ends its default DHCP client, which it needs unless it has a static IPv4 address.
+	// Talos stops its default DHCP client on a link that is configured explicitly. Keep DHCP, unless the
+	// entry has a static IPv4 address or the group has a static address in the VIP's network.
 	if !address.Addr().Is4() && !slices.ContainsFunc(n.static, func(p netip.Prefix) bool { return p.Contains(vip) }) {
 		device["dhcp"] = true
 	}

@@ -200,8 +200,8 @@ func (w *jsonWork) parse(doc []byte) (*yaml.Node, error) {
 	return nodes[0], nil
 }
 
-// run applies ops to doc. It pauses before each operation that reads a value, because the earlier
-// ones decide what that value is.
+// run applies ops to doc. Before each operation that reads a value, it applies the earlier ones and
+// checks that the value is not a secret, because those operations determine what the value is.
 func (w *jsonWork) run(ops jsonpatch.Patch, doc []byte) (_ []byte, err error) {
 	done := 0
 	applyUpTo := func(end int) (*yaml.Node, error) {

@@ -35,7 +35,8 @@ func sourceOf(op jsonpatch.Operation) (path []string, reads bool) {
 	return splitPointer(pointer), true
 }
 
-// splitPointer drops empty tokens, which the patch library can resolve to the enclosing value.
+// splitPointer returns the unescaped tokens of a JSON pointer. It drops empty tokens,
+// which the patch library can resolve to the enclosing value.
 func splitPointer(pointer string) []string {
 	path := strings.FieldsFunc(pointer, func(r rune) bool { return r == '/' })
 	for i, token := range path {
@@ -65,7 +66,9 @@ func reachesPatchSecret(doc *yaml.Node, path []string) bool {
 		return all
 	}
 	before := values()
-	configRedactor{placeholder: func(secret string) string { return secret + redacted }}.walk(doc, doc, "", "")
+	// Appending to each secret changes it even if it already equals the usual placeholder.
+	marker := configRedactor{placeholder: func(secret string) string { return secret + redacted }}
+	marker.walk(doc, doc, "", "")
 	return !slices.Equal(before, values())
 }
 

@@ -44,8 +44,8 @@ func pluginManifests(p cloudv1.Plugins, cniRevision int) []manifest {
 }
 
 // cilium returns the manifest of the installer Job. Talos never updates existing objects, so the
-// Job's name includes a hash of the version and values, and the revision, which makes a return to
-// earlier values run again.
+// Job's name includes a hash of the version and values. It also includes the revision, so that the Job
+// runs again when the spec returns to earlier values.
 func cilium(cni cloudv1.CNI, revision int) string {
 	version := cmp.Or(cni.Version, DefaultCiliumVersion)
 	values, err := yaml.Marshal(ciliumValues(cni.Values))
@@ -75,6 +75,7 @@ func ciliumValues(overrides string) map[string]any {
 		}},
 	}
 	if replacesKubeProxy(overrides) {
+		// Without kube-proxy, Cilium reaches the API server through KubePrism, Talos's local proxy.
 		values["k8sServiceHost"] = "localhost"
 		values["k8sServicePort"] = 7445
 	}

@@ -28,12 +28,14 @@ func NewRedactor(config []byte, extra ...string) *Redactor {
 }
 
 func redactorOf(cfg config.Provider, extra ...string) *Redactor {
-	_, secrets, words, err := configRedactor{placeholder: func(string) string { return redacted }}.redactFields(cfg)
+	placeholder := func(string) string { return redacted }
+	_, secrets, words, err := configRedactor{placeholder: placeholder}.redactFields(cfg)
 	if err != nil {
 		return &Redactor{}
 	}
 	const minLength = 4 // an error can quote any field, so even words are removed
-	return &Redactor{replacerOf(encodings(slices.Concat(secrets, words, extra), minLength), func(string) string { return redacted })}
+	values := encodings(slices.Concat(secrets, words, extra), minLength)
+	return &Redactor{replacer: replacerOf(values, placeholder)}
 }
 
 // Redact returns text with each secret replaced.
@@ -53,6 +55,7 @@ func redactError(cfg config.Provider, err error) error {
 // are, quoted, decoded from base64, encoded as base64, and as the lines of a PEM key.
 func encodings(secrets []string, minLength int) (all []string) {
 	const minFragment = 12 // a shorter part of a secret could match by chance
+	// Booleans are never treated as secrets.
 	seen := map[string]bool{"true": true, "false": true}
 	add := func(s string, minLength int) {
 		if len(s) >= minLength && !seen[s] {
@@ -75,7 +78,9 @@ func encodings(secrets []string, minLength int) (all []string) {
 			add(base64.StdEncoding.EncodeToString([]byte(s)), minLength)
 			// Inside longer base64 text, the encoding depends on the offset modulo 3.
 			for skip := range min(3, len(s)) {
-				add(base64.StdEncoding.EncodeToString([]byte(s[skip:len(s)-(len(s)-skip)%3])), minFragment)
+				rest := s[skip:]
+				wholeGroups := rest[:len(rest)-len(rest)%3]
+				add(base64.StdEncoding.EncodeToString([]byte(wholeGroups)), minFragment)
 			}
 			if strings.Contains(s, privateKey) {
 				for line := range strings.FieldsSeq(s) {

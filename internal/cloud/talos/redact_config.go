@@ -22,7 +22,7 @@ import (
 type configRedactor struct {
 	// placeholder returns the replacement for a secret.
 	placeholder func(secret string) string
-	// word, if set, replaces placeholder for the values that may well be ordinary words.
+	// word, if set, is called instead of placeholder for values that may well be ordinary words.
 	word func(value string) string
 }
 
@@ -32,8 +32,8 @@ const (
 	minEmbedded = 8
 	// minGuessed is that length for environment variables and files, which often hold ordinary words.
 	minGuessed = 16
-	// maxEmbedded limits the search for such values. Only a configuration with hundreds of secrets
-	// from patches reaches it, and the cluster's own secrets come first.
+	// maxEmbedded limits how many values are searched for outside their fields. Only a configuration
+	// with hundreds of secrets from patches reaches it, and the cluster's own secrets come first.
 	maxEmbedded = 2000
 )
 
@@ -120,7 +120,7 @@ func (r configRedactor) walk(n, known *yaml.Node, parentKey, key string) {
 		switch {
 		case n.Kind != yaml.MappingNode:
 			r.walk(c, other, parentKey, key)
-		case i%2 == 1:
+		case i%2 == 1: // Keys and values alternate, so c is a value.
 			r.walk(c, other, key, n.Content[i-1].Value)
 		}
 	}
@@ -152,7 +152,8 @@ func (r configRedactor) guess(name, value string) string {
 	return r.placeholder(value)
 }
 
-// Credentials embedded in URLs.
+// These match credentials embedded in URLs. Each has three groups: the text before the credential, the
+// credential itself, and the text after it.
 var (
 	userInfo   = regexp.MustCompile(`(://)([^/@\s"']+)(@)`)
 	queryToken = regexp.MustCompile(`(?i)([?&][\w%.-]*(?:token|secret|password|key|signature|sig|credential)=)([^&\s"']+)()`)
@@ -215,7 +216,9 @@ func isSecret(key string) bool {
 // containsSecret reports whether manifests contain a Secret or a secret field, or cannot be parsed.
 // The parsing budget is proportional to their length, which bounds the total work for many small ones.
 func containsSecret(manifests string) bool {
-	docs, err := yamlbudget.New(min(maxPatchSize, 512+32*len(manifests))).Parse(manifests)
+	const baseBudget, budgetPerByte = 512, 32
+	budget := yamlbudget.New(min(maxPatchSize, baseBudget+budgetPerByte*len(manifests)))
+	docs, err := budget.Parse(manifests)
 	return err != nil || slices.ContainsFunc(docs, func(doc *yaml.Node) bool { return nodeContainsSecret(doc, "") })
 }
 

@@ -15,7 +15,7 @@ import (
 )
 
 // SettingsOf generates a configuration with placeholder secrets and returns its settings. They are
-// comparable only within one process.
+// comparable only within one process, because each process generates its own placeholder secrets.
 func SettingsOf(in ConfigInput) (_ cloud.ConfigSettings, err error) {
 	defer recoverPanic(&err)
 	cfg, err := preview(in, nil)
@@ -60,8 +60,8 @@ func fixedSettings(cfg config.Provider) map[string]string {
 	return fixed
 }
 
-// staticAddresses omits the addresses that machines may share: virtual IPs, link-local addresses,
-// and those of loopback and dummy links.
+// staticAddresses maps each static address in cfg to the field that sets it. It omits the addresses that
+// machines may share: virtual IPs, link-local addresses, and those of loopback and dummy links.
 func staticAddresses(cfg config.Provider) map[netip.Addr]string {
 	found := map[netip.Addr]string{}
 	add := func(field string, addresses ...string) {

@@ -27,8 +27,9 @@ const maxLine = 4 << 20
 // tofu runs a tofu command, logs its redacted output and calls each for every JSON line. If the
 // command fails, the error is a failedError with the first diagnostic.
 func (s *supervisor) tofu(ctx context.Context, each func(line), args ...string) (code int, err error) {
+	const maxUnparsed = 8 << 10
 	var first *Failure
-	var lines bytes.Buffer
+	var unparsed bytes.Buffer // output that is not JSON, reported if there is no diagnostic
 	code, err = s.command(ctx, args, func(stdout io.Reader) error {
 		scan := bufio.NewScanner(stdout)
 		scan.Buffer(make([]byte, 64<<10), maxLine)
@@ -36,8 +37,8 @@ func (s *supervisor) tofu(ctx context.Context, each func(line), args ...string) 
 			_, _ = s.log.Write(append(s.redact.line(scan.Bytes()), '\n'))
 			l, ok := parseLine(scan.Bytes())
 			if !ok {
-				if lines.Len() < 8<<10 {
-					lines.Write(append(scan.Bytes(), '\n'))
+				if unparsed.Len() < maxUnparsed {
+					unparsed.Write(append(scan.Bytes(), '\n'))
 				}
 				continue
 			}
@@ -53,7 +54,7 @@ func (s *supervisor) tofu(ctx context.Context, each func(line), args ...string) 
 	})
 	if err != nil {
 		if first == nil {
-			first = s.failure("", fmt.Sprintf("tofu %s failed", args[0]), plainText(lines.String())+" "+plainText(err.Error()))
+			first = s.failure("", fmt.Sprintf("tofu %s failed", args[0]), plainText(unparsed.String())+" "+plainText(err.Error()))
 			first.NotStarted = errors.Is(err, errNotStarted)
 		}
 		return code, failedError{first}
@@ -144,7 +145,7 @@ func (r *followReader) Read(p []byte) (int, error) {
 		}
 		select {
 		case <-r.done:
-			last = true
+			last = true // Read once more, for data that was written just before done was closed.
 		case <-time.After(pollInterval):
 		}
 	}

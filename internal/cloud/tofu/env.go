@@ -46,8 +46,10 @@ func cloudSecrets() []string {
 	for _, v := range cloudEnv() {
 		name, value, _ := strings.Cut(v, "=")
 		name = strings.ToUpper(name)
-		secret := slices.ContainsFunc([]string{"PASSWORD", "SECRET", "TOKEN", "PRIVATE_KEY"}, func(part string) bool { return strings.Contains(name, part) })
-		if secret && !strings.HasSuffix(name, "_PATH") && len(value) >= 4 {
+		const minLength = 4
+		nameContains := func(part string) bool { return strings.Contains(name, part) }
+		secret := slices.ContainsFunc([]string{"PASSWORD", "SECRET", "TOKEN", "PRIVATE_KEY"}, nameContains)
+		if secret && !strings.HasSuffix(name, "_PATH") && len(value) >= minLength {
 			out = append(out, value)
 		}
 	}
@@ -95,7 +97,8 @@ func (e environment) list() []string {
 		"TF_ENCRYPTION="+string(enc),
 	)
 	if e.Reattach != "" {
-		env = append(append(env, "TF_REATTACH_PROVIDERS="+e.Reattach), cloudEnv()...)
+		env = append(env, "TF_REATTACH_PROVIDERS="+e.Reattach)
+		env = append(env, cloudEnv()...)
 	}
 	// Loopback never goes through a proxy.
 	return append(env, "NO_PROXY="+strings.TrimPrefix(os.Getenv("NO_PROXY")+",127.0.0.1,localhost", ","))

@@ -42,7 +42,8 @@ func (d Dir) Start(ctx context.Context, self []string, req Request) error {
 		return fmt.Errorf("create the supervisor's error log: %w", err)
 	}
 	defer out.Close() //nolint:errcheck // the supervisor has its own descriptor
-	cmd := exec.CommandContext(context.WithoutCancel(ctx), self[0], append(slices.Clone(self[1:]), string(d), req.Run)...)
+	args := append(slices.Clone(self[1:]), string(d), req.Run)
+	cmd := exec.CommandContext(context.WithoutCancel(ctx), self[0], args...)
 	cmd.Dir = string(d)
 	if cmd.Env, err = d.environment(); err != nil {
 		return err
@@ -79,7 +80,9 @@ func (d Dir) explainExit(req Request, exit *os.ProcessState) {
 	}
 	if stderr, err := os.Open(filepath.Join(d.run(req.Run), "stderr")); err == nil {
 		defer stderr.Close() //nolint:errcheck // read-only
-		f.Detail = plainText(redactor{known: append(cloudSecrets(), req.Passphrase, req.Credential)}.text(lastBytes(stderr, 64<<10)))
+		redact := redactor{known: append(cloudSecrets(), req.Passphrase, req.Credential)}
+		tail := lastBytes(stderr, 64<<10)
+		f.Detail = plainText(redact.text(tail))
 	}
 	progress.failUnfinished()
 	// If this fails, the run counts as killed.
@@ -123,11 +126,12 @@ func (d Dir) awaitLock() (*os.File, error) {
 	}
 }
 
-// pollInterval is how often an active run is polled. A blocking flock cannot be canceled.
+// pollInterval is how often an active run is polled. Polling is necessary because a blocking flock
+// cannot be canceled.
 const pollInterval = 50 * time.Millisecond
 
 // Wait blocks until every process of the run has exited. If the run overshoots its deadline and
-// grace period, its supervisor must have died, so Wait interrupts and then kills it.
+// grace period, its supervisor must have died, so Wait interrupts and then kills the remaining processes.
 func (d Dir) Wait(ctx context.Context, deadline time.Time, grace time.Duration) error {
 	tick := time.NewTicker(pollInterval)
 	defer tick.Stop()

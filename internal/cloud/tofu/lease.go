@@ -48,7 +48,7 @@ const (
 	killAt          = 1.0 / 6
 )
 
-// guardLease ends the run if its lease is not renewed, until ctx is done.
+// guardLease watches the lease until ctx is done, and ends the run if the lease is not renewed.
 func (s *supervisor) guardLease(ctx context.Context, signals chan<- os.Signal) {
 	interrupted := false
 	for {
@@ -85,7 +85,7 @@ func (s *supervisor) awaitUpload() error {
 		stopped := s.stopped != ""
 		s.mu.Unlock()
 		if done, err := s.proxy.uploaded(); done || stopped || err != nil {
-			return err // A stopped run starts no more commands.
+			return err // A stopped run need not wait, because it starts no more commands.
 		}
 		<-time.After(pollInterval / 5)
 	}

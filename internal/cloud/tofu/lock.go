@@ -16,7 +16,7 @@ func (d Dir) lock() (*os.File, error) { return d.flock(unix.LOCK_EX) }
 
 // Busy reports whether a run is active in the directory.
 func (d Dir) Busy() (bool, error) {
-	// Use a shared lock, so that concurrent callers do not see each other.
+	// Use a shared lock, so that concurrent callers do not mistake each other for a run.
 	l, err := d.flock(unix.LOCK_SH)
 	switch {
 	case err == nil:

@@ -176,6 +176,7 @@ func (s *supervisor) initialize(ctx context.Context, config []byte) error {
 	if err != nil {
 		return fmt.Errorf("read OpenTofu CLI configuration: %w", err)
 	}
+	// The marker holds a hash of the inputs of the last successful init. Skip init if they are unchanged.
 	sum := sha256.Sum256(slices.Concat(raw, []byte(s.req.Template), installation))
 	want := hex.EncodeToString(sum[:])
 	marker := filepath.Join(s.dir.work(), ".terraform", "freehold-ready")

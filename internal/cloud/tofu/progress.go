@@ -109,6 +109,7 @@ func (p *Progress) failUnfinished() {
 	}
 }
 
+// resource returns the entry for addr, adding one if necessary, and records its action.
 func (p *Progress) resource(addr, action string) *Resource {
 	i := slices.IndexFunc(p.Resources, func(r Resource) bool { return r.Address == addr })
 	if i < 0 {

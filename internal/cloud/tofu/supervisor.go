@@ -95,7 +95,8 @@ func (s *supervisor) main(ctx context.Context, signals chan os.Signal) error {
 	defer s.log.Close() //nolint:errcheck // logging is best effort
 	s.setPhase(PhasePreparing, "")
 
-	// Signals cancel the caller's context, but the watchdog handles them gracefully.
+	// Detach from the caller's context, which a signal cancels. The watchdog handles signals instead,
+	// so that tofu has time to save its state.
 	ctx, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	defer cancel()
 	var err error
@@ -227,7 +228,8 @@ func (s *supervisor) stage(ctx context.Context, stage Stage) (blocked []string, 
 
 	s.setPhase(PhaseChecking, stage.Name)
 	if s.req.PlanOnly || !scan.safe() {
-		if blocked, err := s.check(ctx, stage, plan); err != nil || len(blocked) > 0 || s.req.PlanOnly {
+		blocked, err := s.check(ctx, stage, plan)
+		if err != nil || len(blocked) > 0 || s.req.PlanOnly {
 			return blocked, err
 		}
 	}
@@ -263,12 +265,13 @@ func (s *supervisor) check(ctx context.Context, stage Stage, plan string) (block
 // the guard, which is safe only because the run started without a state.
 func (s *supervisor) applyInitial(ctx context.Context, stage Stage) error {
 	args := []string{"apply", "-json", "-input=false", "-auto-approve", "-lock-timeout=10s", parallelism}
-	_, err := s.tofu(ctx, func(l line) {
+	observe := func(l line) {
 		s.observe(l)
 		if l.Type == "change_summary" && l.Changes != nil && l.Changes.Operation == "plan" {
 			s.setPhase(PhaseApplying, stage.Name)
 		}
-	}, append(args, stage.flags()...)...)
+	}
+	_, err := s.tofu(ctx, observe, append(args, stage.flags()...)...)
 	return err
 }
 
@@ -341,6 +344,7 @@ func (s *supervisor) watchdog(ctx context.Context, signals <-chan os.Signal) {
 	}
 }
 
+// stop interrupts the running tofu command, if any, and prevents further commands from starting.
 func (s *supervisor) stop(reason Result) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -350,6 +354,7 @@ func (s *supervisor) stop(reason Result) {
 	}
 }
 
+// kill kills tofu's whole process group.
 func (s *supervisor) kill() {
 	s.mu.Lock()
 	defer s.mu.Unlock()

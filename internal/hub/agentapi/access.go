@@ -86,7 +86,8 @@ func checkSession(r store.Reader, c *claims) (*hub.Node, error) {
 	return nil, problem.New(http.StatusUnauthorized, agentv1.CodeSessionExpired, "unknown boot; renew the session with POST "+Prefix+"/session", nil)
 }
 
-// admit keeps a session of a deleted node from creating or replacing a presence entry.
+// admit checks the session, unless its node already has a presence entry. This keeps a session of a
+// deleted node from creating or replacing such an entry.
 func (s *service) admit(ctx context.Context) error {
 	c := sessionOf(ctx)
 	if s.Presence.Has(c.Subject, c.NodeUID) {

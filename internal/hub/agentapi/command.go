@@ -56,7 +56,8 @@ func (s *service) waitForWork(ctx context.Context, wait time.Duration) (*agentv1
 	poll := s.Presence.Poll(c.Subject, c.NodeUID)
 	defer poll.Close()
 	// Jitter keeps a fleet's polls from expiring together.
-	timeout := time.After(wait - rand.N(wait/4+1))
+	jitter := rand.N(wait/4 + 1)
+	timeout := time.After(wait - jitter)
 	out, fullRequired, err := s.takeWork(ctx, poll)
 	for err == nil && wait > 0 && isEmpty(out) {
 		var retry <-chan time.Time
@@ -110,6 +111,7 @@ func (s *service) takeWork(ctx context.Context, poll *presence.Poll) (out *agent
 		Requests:     poll.Requests(),
 		FullRequired: s.Presence.RequestFull(c.Subject, c.NodeUID, fullRequired),
 	}
+	// A negative charge adds to the budget.
 	s.budget.Charge(c.Credential, -commandCredit*len(out.Commands))
 	s.metrics.commands.Add(float64(len(out.Commands)))
 	return out, fullRequired, nil

@@ -81,7 +81,7 @@ func (s *service) enroll(ctx context.Context, in *enrollInput) (*enrollOutput, e
 		if n, err = s.Ledger.Enroll(tx, req); err != nil {
 			return err
 		}
-		// A node can repeat its enrollment until the token expires.
+		// A node can repeat its enrollment until the token expires, so its write budget applies here too.
 		if err := s.checkBudget(n.Status.Credential.ID); err != nil {
 			return err
 		}

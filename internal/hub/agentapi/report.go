@@ -60,14 +60,15 @@ func (s *service) report(ctx context.Context, in *reportInput) (*reportOutput, e
 func (s *service) applyReport(ctx context.Context, lock *presence.ReportLock, report *agentv1.Report) (out ledger.Outcome, err error) {
 	cursor := agentv1.Cursor{BootSeq: report.BootSeq, ReportSeq: report.ReportSeq}
 	if !lock.Cursor.Before(cursor) {
-		// Use a view so that a revoked session gets that error instead of the cursor.
+		// The report is stale. s.view checks the session first, so that a revoked session gets an
+		// authentication error instead of the cursor.
 		return out, s.view(ctx, func(_ store.Reader, n *hub.Node) error {
 			return &hub.StaleReportError{Cursor: hub.Cursor{Boot: n.Status.Boot, ReportSeq: lock.Cursor.ReportSeq}}
 		})
 	}
-	// Try a read transaction first, because a heartbeat needs no write.
-	// After a sequence gap, always store the cursor, so
-	// that the missing report is rejected even if it arrives after a server restart.
+	// Try a read transaction first, because a heartbeat needs no write. After a gap in the sequence,
+	// always store the cursor, so that the missing report is rejected even if it arrives after a
+	// server restart.
 	gap := lock.Cursor.BootSeq == report.BootSeq && report.ReportSeq > lock.Cursor.ReportSeq+1
 	if !gap && (len(report.Attempts) == 0 || report.Full) {
 		err = s.view(ctx, func(r store.Reader, n *hub.Node) (err error) {

@@ -29,10 +29,12 @@ type decision struct {
 	recover *member
 }
 
-// decide starts etcd from the snapshot only while every member is observed to have no data. Old
-// members that kept theirs could otherwise form a second cluster.
+// decide returns the next step of a restore, given the last attempt to start etcd from the snapshot.
+// It starts etcd only while every member is observed to have no data. Otherwise, old members that
+// kept their data could form a second cluster.
 func decide(members []*member, last cloudv1.EtcdRecovery, now time.Time, timeout time.Duration) decision {
-	if m := cluster.Find(members, func(m *member) bool { return m.machine.Name == last.Machine }); m != nil && m.problem == "" {
+	ranLastAttempt := func(m *member) bool { return m.machine.Name == last.Machine }
+	if m := cluster.Find(members, ranLastAttempt); m != nil && m.problem == "" {
 		restored := m.Data && !m.Upload
 		underWay := m.bootID == last.BootID && (last.Accepted || m.Data)
 		switch {
@@ -65,7 +67,10 @@ func decide(members []*member, last cloudv1.EtcdRecovery, now time.Time, timeout
 	case len(d.wipe) == 0:
 		// Prefer the machine of the last attempt. It may still act on that request, so choosing
 		// another could create two clusters.
-		d.recover = members[max(0, slices.IndexFunc(members, func(m *member) bool { return m.machine.Name == last.Machine }))]
+		d.recover = members[0]
+		if i := slices.IndexFunc(members, ranLastAttempt); i >= 0 {
+			d.recover = members[i]
+		}
 	}
 	return d
 }

@@ -37,7 +37,7 @@ import (
 )
 
 const (
-	// retryDelay follows a failed request.
+	// retryDelay is how long to wait before retrying a failed step.
 	retryDelay = 5 * time.Second
 	// forceTTL is how long after its creation a restore may wipe a cluster that has quorum. An older
 	// one may come from a server backup, and have completed long ago.
@@ -57,8 +57,8 @@ type Reconciler struct {
 	Logger  *slog.Logger
 	Timing  cluster.Timing
 
-	// retryAt maps tenant names to the time of the next attempt after a failure. Reporting the
-	// failure would otherwise start that attempt at once.
+	// retryAt maps tenant names to the time of the next attempt after a failure. Without it, the status
+	// write that reports the failure would wake the Reconciler and cause an immediate retry.
 	retryAt sync.Map
 }
 
@@ -107,6 +107,7 @@ func (r *Reconciler) Reconcile(ctx context.Context, tenant string) (reconcile.Re
 	return reconcile.Result{After: retryDelay}, err
 }
 
+// deleteAll deletes the EtcdRestore objects of a tenant that is gone or is being deleted.
 func (r *Reconciler) deleteAll(ctx context.Context, tenant string) error {
 	return r.Store.Update(ctx, func(tx store.Tx) error {
 		t, err := cloud.Tenants.Get(tx, tenant)
@@ -145,7 +146,8 @@ func (r *Reconciler) step(ctx context.Context, s *cluster.Snapshot) error {
 	if phase == cloudv1.RestoreVerifying {
 		return r.report(ctx, s, cloudv1.RestorePreparing, "inspecting the control-plane machines")
 	}
-	switch d := decide(r.observe(ctx, s, etcd), s.Restore.Status.Recovery, time.Now(), r.Timing.MachineTimeout); {
+	members := r.observe(ctx, s, etcd)
+	switch d := decide(members, s.Restore.Status.Recovery, time.Now(), r.Timing.MachineTimeout); {
 	case d.done:
 		return r.finish(ctx, s)
 	case d.recover != nil:
@@ -209,11 +211,16 @@ func (r *Reconciler) observe(ctx context.Context, s *cluster.Snapshot, etcd disr
 	return members
 }
 
+// forEach calls f concurrently for each item, and waits for all calls to return.
 func forEach[T any](items []T, f func(T)) {
+	const maxConcurrentCalls = 16
 	var g errgroup.Group
-	g.SetLimit(16)
+	g.SetLimit(maxConcurrentCalls)
 	for _, item := range items {
-		g.Go(panics.Guard(func() error { f(item); return nil }))
+		g.Go(panics.Guard(func() error {
+			f(item)
+			return nil
+		}))
 	}
 	panics.Resume(g.Wait())
 }
@@ -226,7 +233,7 @@ func (r *Reconciler) wipe(ctx context.Context, s *cluster.Snapshot, machines []*
 			return err
 		}
 		if !s.Restore.Spec.Force && len(disruption.QueryEtcd(ctx, r.Access, s.ControlPlane()).Healthy()) > 0 {
-			return nil // The next pass reports it.
+			return nil // The next reconcile sees the quorum and fails the restore.
 		}
 	}
 	var names []string
@@ -265,8 +272,8 @@ func (r *Reconciler) recover(ctx context.Context, s *cluster.Snapshot, m *member
 	})
 }
 
-// finish restarts the workers' kubelets. Their caches are newer than the restored data, and one
-// whose Node is not in the snapshot registers only when it starts.
+// finish restarts the workers' kubelets and marks the restore as done. The kubelets' caches are newer
+// than the restored data, and a kubelet whose Node is not in the snapshot registers it only at startup.
 func (r *Reconciler) finish(ctx context.Context, s *cluster.Snapshot) error {
 	workers := cluster.Filter(s.Machines, func(m *cloud.Machine) bool {
 		return m.Status.Role == cloudv1.RoleWorker && m.Status.Connected && s.Retained(m)
@@ -312,7 +319,8 @@ func (r *Reconciler) report(ctx context.Context, s *cluster.Snapshot, phase clou
 	return r.update(ctx, s, phase, message, func(store.Tx, *cluster.Snapshot) error { return nil })
 }
 
-// proceed records a step before it is sent. It fails if the restore was canceled or paused meanwhile.
+// proceed records a step before its request is sent to a machine, and marks the cluster as
+// bootstrapped. It fails if the restore was canceled or the tenant was paused in the meantime.
 func (r *Reconciler) proceed(ctx context.Context, s *cluster.Snapshot, phase cloudv1.RestorePhase, message string, attempt cloudv1.EtcdRecovery) error {
 	return r.update(ctx, s, phase, message, func(tx store.Tx, current *cluster.Snapshot) error {
 		if current.Paused() {

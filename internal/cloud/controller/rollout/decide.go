@@ -86,10 +86,12 @@ func (r *state) completed(n *node) bool {
 // failure returns why n's step has failed, or "" if it may still succeed.
 func (r *state) failure(n *node) string {
 	elapsed := r.now.Sub(n.step.Since).Truncate(time.Second)
-	switch unchanged := n.needsStep() && n.healthy && !n.step.Sent.IsZero(); {
+	unchanged := n.needsStep() && n.healthy && !n.step.Sent.IsZero()
+	applyTimeout := max(r.settle, n.step.Settle, r.timeout/10)
+	switch {
 	case unchanged && n.rebooted():
 		return "machine rebooted without the change"
-	case unchanged && !n.step.Reboots && r.now.Sub(n.step.Sent) >= max(r.settle, n.step.Settle, r.timeout/10):
+	case unchanged && !n.step.Reboots && r.now.Sub(n.step.Sent) >= applyTimeout:
 		return "machine accepted the change but did not apply it"
 	case elapsed < r.timeout:
 		return ""
@@ -109,7 +111,8 @@ func (r *state) eligible(n *node) bool {
 	case n.step == nil:
 		return true
 	case !n.needsStep():
-		// A different kind of change waits for the step, but a corrected spec supersedes it.
+		// n now needs a different change than its step was started for. The new change waits for the
+		// step, unless the step has failed or the spec was corrected or reverted.
 		reverted := n.step.Kind == changeAPIServer && !n.needs.isUpgrade()
 		return n.step.Error != "" || n.step.Kind == n.needs.kind || reverted
 	case n.step.Error != "":

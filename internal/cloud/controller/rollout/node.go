@@ -27,8 +27,8 @@ type change struct {
 	target     string // the resulting version or configuration digest
 	talos      string // the version that changeTalos installs
 	kubernetes bool   // the Kubernetes version changes
-	kubelet    string // the running version, which changeAPIServer keeps
-	apiServer  string // the desired version
+	kubelet    string // the running kubelet version, which changeAPIServer keeps
+	apiServer  string // the desired API server version
 }
 
 func (c change) isUpgrade() bool { return c.kind == changeTalos || c.kubernetes }
@@ -93,7 +93,7 @@ type node struct {
 
 	needs   change
 	step    *cluster.Step // the change in progress, or nil
-	blocker string        // from disruption.Blocker
+	blocker string        // why it may not be disrupted or drained now, or ""
 	drains  bool          // its next change has to wait for a drain
 	planErr error         // from asking the machine whether that change needs a reboot
 }

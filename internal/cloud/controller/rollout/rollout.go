@@ -77,7 +77,9 @@ func (u *Updater) Step(ctx context.Context, s *cluster.Snapshot) (Progress, erro
 	if d.start, err = u.record(ctx, s, r, d); err != nil {
 		return Progress{}, err
 	}
-	return r.progress(d), u.sendAll(ctx, s.Tenant, cluster.Filter(d.start, func(n *node) bool { return !n.drains }))
+	progress := r.progress(d)
+	readyToSend := cluster.Filter(d.start, func(n *node) bool { return !n.drains })
+	return progress, u.sendAll(ctx, s.Tenant, readyToSend)
 }
 
 // newState builds the rollout's state from the stored machine statuses.
@@ -201,7 +203,8 @@ func (u *Updater) sendAll(ctx context.Context, t *cloud.Tenant, nodes []*node) e
 	}
 	return u.updateSteps(ctx, t, func(steps *stepWriter) {
 		for i, n := range nodes {
-			switch step, resp := steps.Rollout.StepOf(n.machine.Name), responses[i]; {
+			step := steps.Rollout.StepOf(n.machine.Name)
+			switch resp := responses[i]; {
 			case step == nil:
 			case resp.err == nil:
 				step.Sent = time.Now().UTC()
@@ -241,7 +244,8 @@ func (u *Updater) send(ctx context.Context, n *node) (resp response) {
 	return resp
 }
 
-// configure calls f with the configuration of n's next change, and redacts it from f's error.
+// configure calls f with the configuration of n's next change, and redacts that configuration's
+// secrets from the machine's error message.
 func (u *Updater) configure(ctx context.Context, n *node, f func(*machineapi.Client, []byte) error) error {
 	config, err := n.desired.GenerateFor(n.machine)
 	if err == nil && n.needs.kind == changeAPIServer {

@@ -10,8 +10,8 @@ import (
 	"freehold.dev/freehold/internal/cloud/controller/snapshots"
 )
 
-// decide returns the next decision of r. Upgrades start only once there is an etcd snapshot, which
-// it requests when the first one is due.
+// decide returns the next decision of r. It holds back upgrades until there is an etcd snapshot, and
+// requests that snapshot when the first upgrade is about to start.
 func (u *Updater) decide(ctx context.Context, s *cluster.Snapshot, r *state) (decision, error) {
 	d := r.decide()
 	if !slices.ContainsFunc(d.start, (*node).needsSnapshot) {

@@ -41,7 +41,9 @@ func (u *Updater) record(ctx context.Context, s *cluster.Snapshot, r *state, d d
 		}
 		started = nil
 		if steps.Inputs() != s.Inputs() {
-			return // The change may have been reverted, and the machines already reported as Ready.
+			// The inputs have changed since the decision, so start nothing. The change may have been
+			// reverted, and the machines may already have been reported as Ready.
+			return
 		}
 		for _, n := range d.start {
 			if steps.start(n, r.now) {

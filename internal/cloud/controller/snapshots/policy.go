@@ -13,7 +13,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// The functions in this file take a tenant's snapshots, newest first.
+// In this file, the list parameter holds a tenant's snapshots, sorted newest first.
 
 func newest(t *cloud.Tenant, list []*cloud.EtcdSnapshot, trigger cloudv1.SnapshotTrigger) *cloud.EtcdSnapshot {
 	return cluster.Find(list, func(s *cloud.EtcdSnapshot) bool {
@@ -32,7 +32,8 @@ func nextScheduled(t *cloud.Tenant, list []*cloud.EtcdSnapshot, now time.Time) (
 	case last == nil:
 		return 0, true
 	}
-	return max(0, last.Status.TakenAt.Add(interval).Sub(now)), last.Status.Phase != cloudv1.SnapshotPending
+	due := last.Status.TakenAt.Add(interval)
+	return max(0, due.Sub(now)), last.Status.Phase != cloudv1.SnapshotPending
 }
 
 // expired returns the snapshots to delete. An automatic snapshot expires only once enough newer

@@ -61,7 +61,8 @@ type backoff struct {
 	next     time.Time
 }
 
-// Sources returns what wakes the Reconciler. A tenant that has no endpoint has never had etcd.
+// Sources returns what wakes the Reconciler. A tenant without an endpoint has never had etcd, so
+// its events are ignored until it is deleted.
 func Sources() []reconcile.Source {
 	return []reconcile.Source{
 		{Query: store.Query{Kind: cloud.EtcdSnapshots.Kind.Name}, Keys: cluster.ParentKey},
@@ -123,7 +124,8 @@ func (r *Reconciler) Reconcile(ctx context.Context, tenant string) (reconcile.Re
 	return reconcile.Result{After: cluster.Sooner(after, next)}, errors.Join(err, r.report(ctx, t, list))
 }
 
-// prune decides again in its transaction, because a restore may have been requested meanwhile.
+// prune deletes the expired snapshots. It determines them again inside its transaction, because a
+// restore may have been requested since the caller checked.
 func (r *Reconciler) prune(ctx context.Context, t *cloud.Tenant, tenant string) error {
 	return r.Store.Update(ctx, func(tx store.Tx) error {
 		current, errTenant := cloud.Tenants.Get(tx, tenant)
@@ -197,7 +199,9 @@ func (r *Reconciler) adopt(ctx context.Context, t *cloud.Tenant, list []*cloud.E
 				return nil
 			}
 			if _, err := cloud.EtcdSnapshots.Get(tx, s.Name); err == nil {
-				s.Name = cloud.SubName(t.Name, cloud.TimestampedName(tx, cloud.EtcdSnapshots.Kind, t.Name, string(s.Status.Trigger), s.Status.TakenAt))
+				// Another snapshot has taken the name.
+				unused := cloud.TimestampedName(tx, cloud.EtcdSnapshots.Kind, t.Name, string(s.Status.Trigger), s.Status.TakenAt)
+				s.Name = cloud.SubName(t.Name, unused)
 			}
 			return cloud.EtcdSnapshots.Create(tx, s)
 		})
@@ -223,20 +227,22 @@ func (r *Reconciler) attempt(ctx context.Context, s *cloud.EtcdSnapshot, op stri
 		return 0
 	}
 	r.Logger.WarnContext(ctx, "etcd snapshot operation failed", "operation", op, "snapshot", s.Name, "error", cause)
-	final := !s.Deleting() && s.Status.Trigger == cloudv1.TriggerManual && b.failures > 0 && time.Since(s.CreatedAt) >= manualTimeout
+	takingManual := !s.Deleting() && s.Status.Trigger == cloudv1.TriggerManual
+	giveUp := takingManual && b.failures > 0 && time.Since(s.CreatedAt) >= manualTimeout
 	err := r.update(ctx, s, func(s *cloud.EtcdSnapshot) {
-		if message := fmt.Sprintf("cannot %s the snapshot: %v", op, cause); final {
+		message := fmt.Sprintf("cannot %s the snapshot: %v", op, cause)
+		if giveUp {
 			fail(s, message)
 		} else {
 			cloud.SetProgress(&s.Status.Readiness, false, false, reasonRetrying, message)
 		}
 	})
-	if final && err == nil {
+	if giveUp && err == nil {
 		r.retries.Delete(s.UID)
 		return 0
 	}
 	wait := retry.Delay(b.failures+1, firstRetry, maxRetry)
-	r.retries.Store(s.UID, backoff{op, b.failures + 1, time.Now().Add(wait)})
+	r.retries.Store(s.UID, backoff{op: op, failures: b.failures + 1, next: time.Now().Add(wait)})
 	return wait
 }
 

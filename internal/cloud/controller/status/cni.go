@@ -12,7 +12,7 @@ import (
 )
 
 // lacksCNI reports whether the cluster is waiting for its user to install a CNI. Talos does not say
-// why a Node is not ready, so it asks Kubernetes. If that fails, the previous result stands.
+// why a Node is not ready, so lacksCNI asks Kubernetes. If that fails, the previous result stands.
 func (c *Reconciler) lacksCNI(ctx context.Context, v view, target kubeprobe.Target) bool {
 	missing := cluster.CNIMissing(v.Tenant)
 	g := v.Group(cluster.GroupOf(v.activeControlPlane()[0]))

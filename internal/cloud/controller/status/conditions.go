@@ -112,8 +112,8 @@ func (v *view) etcdExpected() bool {
 // controlPlaneLost reports whether every machine that could run a bootstrapped etcd is unreachable.
 func (v *view) controlPlaneLost() bool {
 	machines := v.activeControlPlane()
-	return v.Bootstrap.Done && len(machines) > 0 &&
-		!slices.ContainsFunc(machines, func(m *cloud.Machine) bool { return !v.unreachable(m) || v.expectedDown(m.Name) })
+	notLost := func(m *cloud.Machine) bool { return !v.unreachable(m) || v.expectedDown(m.Name) }
+	return v.Bootstrap.Done && len(machines) > 0 && !slices.ContainsFunc(machines, notLost)
 }
 
 func (v *view) etcdRemedy() string {

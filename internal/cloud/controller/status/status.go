@@ -75,7 +75,10 @@ func (c *Reconciler) Reconcile(ctx context.Context, tenant string) (reconcile.Re
 		return reconcile.Result{}, err
 	}
 	var result reconcile.Result
-	err = panics.Catch(func() (err error) { result, err = c.derive(ctx, s); return err })
+	err = panics.Catch(func() (err error) {
+		result, err = c.derive(ctx, s)
+		return err
+	})
 	if panics.From(err) != nil {
 		err = errors.Join(err, c.reportPanic(ctx, s))
 	}
@@ -169,7 +172,13 @@ func (c *Reconciler) probe(ctx context.Context, v view) (probeResult, time.Durat
 		c.probes.Delete(v.Tenant.Name)
 		return probeResult{}, 0
 	}
-	key := probeKey{v.Tenant.UID, cloud.EndpointOf(v.Tenant), len(machines), v.counts(machines).Healthy, v.Restore != nil}
+	key := probeKey{
+		uid:       v.Tenant.UID,
+		endpoint:  cloud.EndpointOf(v.Tenant),
+		members:   len(machines),
+		healthy:   v.counts(machines).Healthy,
+		restoring: v.Restore != nil,
+	}
 	entry, _ := c.probes.Load(v.Tenant.Name)
 	if cached, ok := entry.(cachedProbe); ok && cached.key == key {
 		if v.now.Before(cached.expires) {
@@ -194,7 +203,10 @@ func (c *Reconciler) query(ctx context.Context, v view) probeResult {
 	result := probeResult{expiringCA: creds.ExpiringCA}
 	target := creds.Kubernetes
 	var g errgroup.Group
-	g.Go(panics.Guard(func() error { result.etcd = c.observeEtcd(ctx, v); return nil }))
+	g.Go(panics.Guard(func() error {
+		result.etcd = c.observeEtcd(ctx, v)
+		return nil
+	}))
 	target.Endpoint = cloud.EndpointOf(v.Tenant)
 	if target.Endpoint != "" {
 		result.api = kubeprobe.Probe(apiCtx, target, c.Timing.APIProbeTimeout)
@@ -205,7 +217,8 @@ func (c *Reconciler) query(ctx context.Context, v view) probeResult {
 }
 
 // observeEtcd queries every control-plane machine. While all of them stay healthy, each probe queries
-// only the next one in turn; a machine also stops being ready when its member fails.
+// only the next one in turn. That is enough, because a machine whose etcd member fails also stops
+// being ready, which causes a full query.
 func (c *Reconciler) observeEtcd(ctx context.Context, v view) disruption.Etcd {
 	query := func(machines ...*cloud.Machine) disruption.Etcd {
 		ctx, cancel := context.WithTimeout(ctx, c.Timing.APIProbeTimeout)
@@ -218,6 +231,7 @@ func (c *Reconciler) observeEtcd(ctx context.Context, v view) disruption.Etcd {
 	if len(last.Reports) == len(machines) && !slices.ContainsFunc(machines, suspect) {
 		next := query(v.Machine(last.Reports[0].Machine.Name))
 		if reflect.DeepEqual(next.Members, last.Members) && next.Reports[0].ID == last.Reports[0].ID {
+			// Move the fresh report to the end, so that the next probe queries the next machine.
 			next.Reports = slices.Concat(last.Reports[1:], next.Reports)
 			return next
 		}

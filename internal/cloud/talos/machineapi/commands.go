@@ -29,7 +29,7 @@ func (c *Client) EtcdMembers(ctx context.Context) ([]EtcdMember, error) {
 	return c.etcdMembers(ctx, false)
 }
 
-// etcdMembers lets any member serve the request, unless local is set.
+// etcdMembers lists the members. Any member may serve the request, unless local is set.
 func (c *Client) etcdMembers(ctx context.Context, local bool) ([]EtcdMember, error) {
 	ctx, cancel := context.WithTimeout(ctx, QueryTimeout)
 	defer cancel()

@@ -120,8 +120,8 @@ type parsedConfig struct {
 // unparsed marks a call whose response bypasses the resource client, and so needs no checkConfigSize.
 type unparsed struct{ grpc.EmptyCallOption }
 
-// readConfig parses the configuration only if it differs from the last one, because parsing costs
-// more than the rest of an observation.
+// readConfig sets the fields of o that come from the machine's configuration. It reuses the last result
+// if the configuration is unchanged, because parsing costs more than the rest of an observation.
 func (c *Client) readConfig(ctx context.Context, o *Observation) error {
 	resp, err := cosiv1alpha1.NewStateClient(c.conn).Get(ctx,
 		&cosiv1alpha1.GetRequest{Namespace: configres.NamespaceName, Type: configres.MachineConfigType, Id: configres.ActiveID}, unparsed{})

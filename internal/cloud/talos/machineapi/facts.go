@@ -149,7 +149,7 @@ func (o *Observation) keepOwnAddresses() {
 		})
 	}
 	n.Links = slices.DeleteFunc(n.Links, func(l cloudv1.Link) bool { return len(l.Addresses) == 0 && l.MAC == "" })
-	// Statuses are compared with stored ones, in which an empty list is nil.
+	// Turn empty lists into nil. Statuses are compared with stored ones, in which an empty list is nil.
 	n.Addresses = append([]string(nil), n.Addresses...)
 	n.Links = append([]cloudv1.Link(nil), n.Links...)
 }

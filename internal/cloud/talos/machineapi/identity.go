@@ -63,7 +63,7 @@ func (c *Client) readIdentity(ctx context.Context, h *cloudv1.Hardware) error {
 		return err
 	}
 	for link := range links.All() {
-		// The current address is unsuitable: bonding changes it, and some drivers randomize it.
+		// Use the permanent MAC address. Bonding changes the current one, and some drivers randomize it.
 		if spec := link.TypedSpec(); spec.Physical() && slices.ContainsFunc(spec.PermanentAddr, func(b byte) bool { return b != 0 }) {
 			h.MACAddresses = append(h.MACAddresses, spec.PermanentAddr.String())
 		}

@@ -59,7 +59,7 @@ type Observation struct {
 	Hardware          cloudv1.Hardware
 	Network           cloudv1.Network
 	Schematic         cloudv1.Schematic
-	vips              []string // in the configuration
+	vips              []string // the virtual IPs in the configuration
 	Platform          string
 	SecureBoot        bool
 }
@@ -139,7 +139,8 @@ func (c *Client) observe(ctx context.Context, readers ...func(context.Context, *
 		readers = append(readers, c.readConfig, c.readBootID)
 	}
 	g, gctx := errgroup.WithContext(ctx)
-	g.SetLimit(4)
+	const maxConcurrentReads = 4
+	g.SetLimit(maxConcurrentReads)
 	for _, read := range readers {
 		// Each reader writes different fields.
 		g.Go(panics.Guard(func() error { return ignoreUnsupported(read(gctx, &o)) }))

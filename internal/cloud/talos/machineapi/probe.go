@@ -59,8 +59,8 @@ func (t *Target) probe(ctx context.Context, address string) (machineMode, error)
 	return 0, fmt.Errorf("TLS handshake: %w", err)
 }
 
-// signedByClusterCA checks only the signature, not names or dates: a machine with a wrong clock
-// still belongs to its cluster.
+// signedByClusterCA reports whether the cluster's CA signed the first certificate of chain. It ignores
+// names and dates, because a machine with a wrong clock still belongs to its cluster.
 func (t *Target) signedByClusterCA(chain []*x509.Certificate) bool {
 	return len(chain) > 0 && slices.ContainsFunc(t.cas, func(ca *x509.Certificate) bool {
 		return chain[0].CheckSignatureFrom(ca) == nil

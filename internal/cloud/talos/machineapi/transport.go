@@ -64,8 +64,10 @@ func (r *recordingTLS) Clone() credentials.TransportCredentials {
 	return &recordingTLS{r.TransportCredentials.Clone(), r.last}
 }
 
-// awaitFirstByte waits for data from the peer without consuming it.
+// awaitFirstByte waits for data from the peer and returns a connection from which all of that data can
+// still be read.
 func awaitFirstByte(ctx context.Context, conn net.Conn) (net.Conn, error) {
+	// A deadline in the past unblocks the read when ctx is done.
 	stop := context.AfterFunc(ctx, func() { _ = conn.SetReadDeadline(time.Unix(1, 0)) })
 	first := make([]byte, 1)
 	_, err := io.ReadFull(conn, first)
@@ -85,6 +87,7 @@ type peekedConn struct {
 
 func (c *peekedConn) Read(b []byte) (int, error) { return c.r.Read(b) }
 
+// isAlert reports whether err is a TLS alert that the peer sent.
 func isAlert(err error) bool {
 	var op *net.OpError
 	return errors.As(err, &op) && op.Op == "remote error"

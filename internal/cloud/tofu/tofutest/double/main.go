@@ -251,7 +251,8 @@ func (p *command) plan() (int, error) {
 	if err != nil {
 		return 0, err
 	}
-	return 2, os.WriteFile(p.planFile, sealed, 0o600)
+	const exitChanges = 2 // as with "tofu plan -detailed-exitcode"
+	return exitChanges, os.WriteFile(p.planFile, sealed, 0o600)
 }
 
 func (p *command) emitPlan(changes []change) {
