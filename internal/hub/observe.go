@@ -55,9 +55,11 @@ func hasOtherTarget(d *hubv1.Desired, o *hubv1.Observed) bool {
 	return o.Target != (hubv1.StreamTarget{}) && o.Target != desired
 }
 
-// sameConfig also compares digests, because a hub restored from a backup reuses version names.
+// sameConfig reports whether d and o have the same config version. It also compares the digests,
+// because a hub restored from a backup reuses version names.
 func sameConfig(d *hubv1.Desired, o *hubv1.Observed) bool {
-	return o.ConfigVersion == d.ConfigVersion && (d.ConfigDigest == "" || o.ConfigDigest == "" || o.ConfigDigest == d.ConfigDigest)
+	digestUnknown := d.ConfigDigest == "" || o.ConfigDigest == ""
+	return o.ConfigVersion == d.ConfigVersion && (digestUnknown || o.ConfigDigest == d.ConfigDigest)
 }
 
 // Observe applies an observation to the stream's current intent and reports whether the intent
@@ -159,6 +161,7 @@ func (i *Intent) observeCurrent(now time.Time, previous, o *hubv1.Observed, repo
 		i.Retry.NextAt = nil
 		changed = true
 	}
+	// The node has this generation, which counts as an acknowledgment of the attempt.
 	switch a := i.Attempt; {
 	case a == nil:
 	case a.State == hubv1.AttemptDispatched:
@@ -182,7 +185,8 @@ func (i *Intent) observeCurrent(now time.Time, previous, o *hubv1.Observed, repo
 	}
 	if resolved && i.State == hubv1.IntentConverging {
 		// The result of the attempt was lost. Send the command again to get one.
-		i.requeue(now, true)
+		const wasAcknowledged = true
+		i.requeue(now, wasAcknowledged)
 	}
 	if changed {
 		i.UpdatedAt = now
@@ -214,8 +218,8 @@ func (i *Intent) blockedBy(code string) bool {
 	return i.State == hubv1.IntentBlocked && failureCode(i.Failure) == code
 }
 
-// blockingFailure returns the failure with which o, an observation of the current generation,
-// blocks the intent, or nil. An observed failure may predate an active attempt, so it counts only
+// blockingFailure returns the failure that should block the intent, or nil. o must be an observation
+// of the current generation. An observed failure may predate an active attempt, so it counts only
 // after the attempt has ended.
 func (i *Intent) blockingFailure(o *hubv1.Observed) *hubv1.Failure {
 	if conflict := i.generationConflict(o); conflict != nil {
@@ -292,7 +296,8 @@ func (i *Intent) observeBehind(now time.Time, report ReportInfo) bool {
 	return true
 }
 
-// requeue schedules another attempt, unless that could run an acknowledged restart twice.
+// requeue schedules another attempt. If that could run an acknowledged restart twice, it blocks the
+// intent instead.
 func (i *Intent) requeue(now time.Time, wasAcknowledged bool) {
 	if wasAcknowledged && i.actionPending() {
 		i.block(now, failureInterrupted)

@@ -30,7 +30,7 @@ type Claim struct {
 	// Passed records that the node stayed healthy for the soak time, or finished rolling back.
 	Passed bool `json:"passed,omitempty"`
 	// Retries is the latest value of spec.retries that was applied to the node. Requeued means that
-	// it asked for another update.
+	// the node was failed or overridden at the time of a retry, and must be updated again.
 	Retries  int  `json:"retries,omitempty"`
 	Requeued bool `json:"requeued,omitempty"`
 	// Previous is what a rollback restores.

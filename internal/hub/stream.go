@@ -73,7 +73,8 @@ func (s *StreamSpec) Generation() int64 {
 func (s *StreamSpec) SetDesired(d *hubv1.Desired, verb hubv1.Verb) {
 	if old := s.Desired; old != nil && old.ConfigVersion != d.ConfigVersion {
 		earlier := slices.DeleteFunc(slices.Clone(s.RecentVersions), func(v string) bool { return v == old.ConfigVersion })
-		s.RecentVersions = append(earlier[max(0, len(earlier)-maxRecentVersions+1):], old.ConfigVersion)
+		excess := max(0, len(earlier)+1-maxRecentVersions)
+		s.RecentVersions = append(earlier[excess:], old.ConfigVersion)
 		if verb == hubv1.VerbConfigRollback {
 			s.RolledBackFrom = old.ConfigVersion
 		}

@@ -104,6 +104,8 @@ func (i *Intent) Fail(now time.Time, f hubv1.Failure, jitter float64) bool {
 	return true
 }
 
+// retryOrBlock schedules a retry, or blocks the intent if f needs operator action or the retry budget
+// is exhausted. Failures of class NodeUnavailable do not count against the budget.
 func (i *Intent) retryOrBlock(now time.Time, f hubv1.Failure, jitter float64) {
 	if f.Class.Blocks() {
 		i.block(now, f)
@@ -131,8 +133,9 @@ func (i *Intent) retryOrBlock(now time.Time, f hubv1.Failure, jitter float64) {
 // RetryDelay returns the delay after the nth failure, between [RetryMin] and [RetryMax]. The base
 // delay doubles with each failure, and jitter, in [0, 1), adds that fraction of it.
 func RetryDelay(n int, jitter float64) time.Duration {
-	half := retry.Delay(n, RetryMin, RetryMax/2)
-	return half + time.Duration(max(0, min(jitter, 1))*float64(half))
+	base := retry.Delay(n, RetryMin, RetryMax/2)
+	fraction := max(0, min(jitter, 1))
+	return base + time.Duration(fraction*float64(base))
 }
 
 // Expire marks the attempt as ambiguous if its lease has expired.

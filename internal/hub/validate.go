@@ -58,8 +58,9 @@ func ParseMatch(ifMatch, ifNoneMatch string) (Match, error) {
 	return m, nil
 }
 
-// parseTag accepts the changes that compressing proxies make to an ETag: nginx marks it as weak,
-// and others append the content coding. A generation does not depend on the representation.
+// parseTag returns the generation in an ETag. It accepts the changes that compressing proxies make:
+// nginx marks the tag as weak, and others append the content coding. Ignoring these is safe, because
+// a generation does not depend on how the response was encoded.
 func parseTag(tag string) (int64, bool) {
 	number, found := strings.CutPrefix(strings.TrimPrefix(tag, "W/"), `"generation-`)
 	number, closed := strings.CutSuffix(number, `"`)

@@ -87,7 +87,8 @@ func (s *Service) watchOnce(ctx context.Context) error {
 			return err
 		}
 		// At generation 1 the spec has never changed, so the event only records a use or a login.
-		if batch.Initial || slices.ContainsFunc(batch.Events, func(e store.Event) bool { return e.Type == store.Deleted || e.Object.Generation > 1 }) {
+		mayChangeAccess := func(e store.Event) bool { return e.Type == store.Deleted || e.Object.Generation > 1 }
+		if batch.Initial || slices.ContainsFunc(batch.Events, mayChangeAccess) {
 			s.invalidate()
 		}
 	}

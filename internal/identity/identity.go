@@ -41,7 +41,7 @@ func (e *WrongPasswordError) Error() string { return "wrong user name or passwor
 // Unwrap returns [ErrUnauthenticated].
 func (e *WrongPasswordError) Unwrap() error { return ErrUnauthenticated }
 
-// LimitedError means that too many logins failed. The next attempt is allowed after After.
+// LimitedError means that too many logins failed. After is the time to wait before trying again.
 type LimitedError struct{ After time.Duration }
 
 func (e *LimitedError) Error() string {

@@ -68,7 +68,8 @@ func (s *Service) auditSession(ctx context.Context, tx store.Tx, action, user, u
 
 // checkPassword always performs one bcrypt comparison, whether or not the user exists.
 func (s *Service) checkPassword(ctx context.Context, name, password string, from netip.Prefix) (*User, error) {
-	// Each address takes one place in the queue for hashing, so that it cannot delay others much.
+	// Check one password at a time for each address, so that no address can fill the queue for hashing
+	// and delay other logins.
 	release, err := s.limiter.checks.Acquire(ctx, from, 1)
 	if err != nil {
 		return nil, err

@@ -48,7 +48,8 @@ type Service struct {
 	hashing *semaphore.Weighted
 	// decoy is the hash checked for unknown users, so that their logins take just as long.
 	decoy []byte
-	// used queues uses of API tokens for Run. lastQueued holds the latest one for each token.
+	// used queues uses of API tokens for Run. lastQueued holds the time of each token's latest
+	// queued use.
 	used       chan usage
 	lastQueued *lru.Cache[string, time.Time]
 }
@@ -155,7 +156,8 @@ func (s *Service) Sweep(ctx context.Context) (removed int, err error) {
 		n := min(page, len(expired))
 		err = s.config.Store.Update(ctx, func(tx store.Tx) error { return deleteAll(tx, Sessions.Kind.Name, expired[:n]) })
 		if err == nil {
-			expired, removed = expired[n:], removed+n
+			expired = expired[n:]
+			removed += n
 		}
 	}
 	return removed, err

@@ -54,7 +54,7 @@ func hashID(id string) string {
 
 func sameHash(a, b string) bool { return subtle.ConstantTimeCompare([]byte(a), []byte(b)) == 1 }
 
-// sign returns the JWT for the session or API token with the stored name record.
+// sign returns the JWT for a session or API token. record is its name in the store.
 func (s *signer) sign(kind CredentialKind, record, id string, spec identityv1.APITokenSpec) (string, error) {
 	user, _, _ := strings.Cut(record, "/")
 	c := claims{UserUID: spec.UserUID, Kind: kind, Record: record, RegisteredClaims: jwt.RegisteredClaims{

@@ -77,7 +77,8 @@ func (s *Service) IssueLoginCode(ctx context.Context, account Account, challenge
 	return name, code, err
 }
 
-// hashLoginCode never returns the hash of a session's ID, because an ID contains no space.
+// hashLoginCode returns the hash under which a login code is stored. It cannot equal the hash of a
+// session's ID, because the hashed text contains a space and an ID does not.
 func hashLoginCode(code, challenge string) string { return hashID(code + " " + challenge) }
 
 // RedeemLoginCode exchanges a code for a session, once. It returns [ErrLoginCode] if it cannot.
@@ -111,8 +112,8 @@ func (s *Service) RedeemLoginCode(ctx context.Context, code, verifier string) (l
 	return login, err
 }
 
-// admit brings the account's user up to date and, unless it has no role, calls grant in the same
-// transaction.
+// admit creates or updates the account's user and calls grant in the same transaction. If the account
+// has no role, admit instead ends the user's sessions and returns a [*RefusedError].
 func (s *Service) admit(ctx context.Context, account Account, grant func(store.Tx, *User) error) error {
 	var name string
 	err := s.config.Store.Update(ctx, func(tx store.Tx) error {
@@ -155,11 +156,12 @@ func (s *Service) admit(ctx context.Context, account Account, grant func(store.T
 
 var notInName = regexp.MustCompile(`[^a-z0-9]+`)
 
-// createSSOUser names user after its account and stores it. A name that is taken gets a suffix: it
-// is no evidence that the existing user is the same person.
+// createSSOUser names user after its account and stores it. If the name is taken, it adds a random
+// suffix, because a matching name does not prove that the existing user is the same person.
 func createSSOUser(tx store.Tx, user *User) error {
 	base := notInName.ReplaceAllString(strings.ToLower(user.Status.SSO.Username), "-")
-	base = cmp.Or(strings.Trim(fmt.Sprintf("%.54s", base), "-"), "user")
+	base = fmt.Sprintf("%.54s", base) // with the suffix, the name has at most 63 characters
+	base = cmp.Or(strings.Trim(base, "-"), "user")
 	user.Name = base
 	if _, err := Users.Get(tx, base); err == nil {
 		user.Name += "-" + strings.ToLower(rand.Text()[:8])

@@ -86,7 +86,7 @@ func (s *Service) validateToken(c *tokenChange) (errs field.ErrorList, _ error) 
 	return errs, err
 }
 
-// expiry treats a record without an expiry as expired.
+// expiry returns spec.ExpiresAt, or the zero time if that is unset, so that the record counts as expired.
 func expiry(spec identityv1.APITokenSpec) time.Time { return *cmp.Or(spec.ExpiresAt, &time.Time{}) }
 
 func (s *Service) expired(spec identityv1.APITokenSpec) bool {

@@ -62,7 +62,8 @@ func (s *Service) defaultUser(ctx context.Context, c *userChange) error {
 	if err := requireAdmin(ctx, c.Tx); err != nil {
 		return err
 	}
-	// Check this before hashing, because a merge patch retries conflicts.
+	// Reject a wrong UID before the slow hashing of the password, because a merge patch is retried
+	// after a conflict.
 	if uid := c.Input.Metadata.UID; c.Old != nil && uid != "" && uid != c.Old.UID {
 		return store.ErrConflict
 	}
@@ -123,8 +124,8 @@ func validateUser(c *userChange) (errs field.ErrorList, _ error) {
 	return errs, nil
 }
 
-// afterUserWrite ensures that a local admin remains, and revokes credentials: all of a deleted
-// user's, and after a password change all sessions except the caller's.
+// afterUserWrite ensures that a local admin remains. After a deletion, it revokes all of the user's
+// credentials. After a password change, it ends the user's sessions, except the caller's.
 func afterUserWrite(ctx context.Context, c *userChange) error {
 	if c.Old == nil {
 		return nil

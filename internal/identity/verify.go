@@ -70,7 +70,8 @@ func (s *Service) resolve(ctx context.Context, token string) (*Principal, error)
 }
 
 func credential(r store.Reader, kind CredentialKind, name string) (spec identityv1.APITokenSpec, err error) {
-	storedKind, ok := map[CredentialKind]string{KindSession: Sessions.Kind.Name, KindToken: Tokens.Kind.Name}[kind]
+	storedKinds := map[CredentialKind]string{KindSession: Sessions.Kind.Name, KindToken: Tokens.Kind.Name}
+	storedKind, ok := storedKinds[kind]
 	if !ok {
 		return spec, ErrUnauthenticated
 	}

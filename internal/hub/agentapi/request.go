@@ -34,6 +34,7 @@ func (s *service) respond(ctx context.Context, in *respondInput) (*struct{}, err
 	if in.Body.Next < 0 {
 		return nil, hub.Invalid("next", "must not be negative")
 	}
+	// The callback is empty because only view's check of the session is needed.
 	if err := s.view(ctx, func(store.Reader, *hub.Node) error { return nil }); err != nil {
 		return nil, err
 	}

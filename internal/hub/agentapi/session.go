@@ -124,7 +124,7 @@ func (s *service) recordBoot(ctx context.Context, c *claims, req *agentv1.Sessio
 		return err
 	}
 	s.budget.Charge(c.Credential, nodeWriteCost)
-	var late bool
+	var late bool // the challenge was issued before the current boot was recorded
 	err = s.Store.Update(ctx, func(tx store.Tx) error {
 		n, err := checkCredential(tx, c)
 		if err != nil {

@@ -31,8 +31,8 @@ const (
 	challengeTTL = 2 * time.Minute
 )
 
-// claims are the JWT claims of a session or, without a boot, of a refresh credential. Subject is
-// the node ID.
+// claims are the JWT claims of a session token or a refresh credential. Subject is the node ID.
+// Only a session token has BootID and BootSeq.
 type claims struct {
 	jwt.RegisteredClaims
 	NodeUID    string `json:"uid"`
@@ -121,7 +121,8 @@ func (t *tokens) verifyRefresh(text string) (*claims, *rest.Problem) {
 	return c, nil
 }
 
-// A challenge is a timestamp, a 16-byte nonce, and a MAC over both, the node UID and the boot ID.
+// A challenge consists of a timestamp (bytes 0 to 7), a nonce (bytes 8 to 23) and a MAC. The MAC covers
+// the timestamp, the nonce, the node UID and the boot ID.
 const challengeSize = 8 + 16 + sha256.Size
 
 func (t *tokens) challenge(uid, bootID string) string {
@@ -135,7 +136,11 @@ func (t *tokens) challenge(uid, bootID string) string {
 // verifyChallenge returns a challenge's issue time and whether it is valid for this node and boot.
 func (t *tokens) verifyChallenge(challenge, uid, bootID string) (issuedAt time.Time, ok bool) {
 	b, err := base64.RawURLEncoding.Strict().DecodeString(challenge)
-	if err != nil || len(b) != challengeSize || !hmac.Equal(b[24:], t.challengeMAC(b[:24], uid, bootID)) {
+	if err != nil || len(b) != challengeSize {
+		return time.Time{}, false
+	}
+	head, mac := b[:24], b[24:]
+	if !hmac.Equal(mac, t.challengeMAC(head, uid, bootID)) {
 		return time.Time{}, false
 	}
 	issuedAt = time.UnixMicro(int64(binary.BigEndian.Uint64(b[:8])))

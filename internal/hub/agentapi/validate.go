@@ -266,6 +266,8 @@ func (f *fieldErrors) attempt(i int, a *agentv1.AttemptReport) {
 	f.failure(field("failure"), a.Failure)
 }
 
+// truncate cuts text that exceeds limit bytes and appends an ellipsis. It also drops invalid UTF-8 and
+// replaces control characters, other than newlines and tabs, with spaces.
 func truncate(text string, limit int) string {
 	if len(text) > limit {
 		text = text[:limit] + " …"

@@ -69,7 +69,9 @@ func (s *service) registerConfigs(a *rest.API) {
 func (s *service) listComponents(_ context.Context, in *componentList) (*page[hubv1.PipelineComponent], error) {
 	all := slices.DeleteFunc(s.Components(), func(c hubv1.PipelineComponent) bool { return in.Type != "" && c.Type != in.Type })
 	offset, limit := in.Bounds()
-	items := nonNil(all[min(offset, len(all)):min(offset+limit, len(all))])
+	start := min(offset, len(all))
+	end := min(offset+limit, len(all))
+	items := nonNil(all[start:end])
 	return &page[hubv1.PipelineComponent]{Body: meta.Page[hubv1.PipelineComponent]{Items: items, Page: in.Page, PageSize: limit, Total: len(all)}}, nil
 }
 
@@ -142,7 +144,8 @@ func (s *service) publishConfig(ctx context.Context, in *configCreate) (*respons
 	})
 }
 
-// requireValid returns an error unless the content can be published.
+// requireValid returns an error unless the content can be published. It also resolves an engine alias
+// in in.Engine.
 func (s *service) requireValid(ctx context.Context, in *hubv1.ConfigContent) (warnings []hubv1.Lint, _ error) {
 	if err := validateContent(in); err != nil {
 		return nil, err
@@ -178,6 +181,6 @@ func (s *service) validateConfig(ctx context.Context, in *configValidate) (*vali
 	if err != nil {
 		return nil, err
 	}
-	found, warnings := hubv1.SplitLints(found)
-	return &validationOutput{hubv1.ConfigValidation{Valid: len(found) == 0, Lints: nonNil(found), Warnings: warnings}}, nil
+	errs, warnings := hubv1.SplitLints(found)
+	return &validationOutput{hubv1.ConfigValidation{Valid: len(errs) == 0, Lints: nonNil(errs), Warnings: warnings}}, nil
 }

@@ -49,6 +49,7 @@ type LogQuery struct {
 
 // Linter statically checks configurations.
 type Linter interface {
-	// Lint returns the errors and warnings in content. An error means that the check itself failed.
+	// Lint returns the errors and warnings in content as lints. Its error result is non-nil only if
+	// the check itself failed.
 	Lint(ctx context.Context, engine hubv1.Engine, content string) ([]hubv1.Lint, error)
 }

@@ -98,8 +98,8 @@ func (s *service) begin(ctx context.Context, body any) (*mutation, error) {
 	return m, nil
 }
 
-// commit runs do and stores its audit entry and idempotency record in one transaction. For a retry
-// it returns the stored response instead. status is the route's default status.
+// commit calls the function do, and stores the audit entry and the idempotency record in the same
+// transaction. For a retry it returns the stored response instead. status is the route's default status.
 func commit[R any](ctx context.Context, m *mutation, status int, do func(store.Tx) (*change[R], error)) (*response[R], error) {
 	var out *response[R]
 	err := m.Store.Update(ctx, func(tx store.Tx) error {

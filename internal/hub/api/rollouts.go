@@ -73,7 +73,8 @@ func Rollouts(l *ledger.Ledger, linter Linter) resource.Kind {
 	}
 }
 
-// publishInline replaces spec.config with its config version.
+// publishInline lints and publishes the content of spec.config, if any. It then sets spec.configVersion
+// to the published version and clears spec.config and spec.engine.
 func publishInline(ctx context.Context, c *rolloutChange, l *ledger.Ledger, linter Linter) error {
 	s := &c.New.Spec
 	path := field.NewPath("spec")
@@ -83,7 +84,8 @@ func publishInline(ctx context.Context, c *rolloutChange, l *ledger.Ledger, lint
 		return resource.Invalid(field.Forbidden(path.Child("engine"), "requires spec.config"))
 	case s.Config == "":
 		return nil
-	case s.ConfigVersion != "" && (c.Old == nil || s.ConfigVersion != c.Old.Spec.ConfigVersion): // a patch repeats the old one
+	case s.ConfigVersion != "" && (c.Old == nil || s.ConfigVersion != c.Old.Spec.ConfigVersion):
+		// An unchanged version is allowed, because a patch that sets spec.config keeps the stored one.
 		return resource.Invalid(field.Forbidden(path.Child("config"), "cannot be combined with spec.configVersion"))
 	case engine != hubv1.EngineBenthos && engine != hubv1.EngineProcess:
 		return resource.Invalid(field.NotSupported(path.Child("engine"), resource.Truncate(string(engine)), []hubv1.Engine{hubv1.EngineBenthos, hubv1.EngineProcess}))
@@ -100,9 +102,9 @@ func publishInline(ctx context.Context, c *rolloutChange, l *ledger.Ledger, lint
 	if result.err != nil {
 		return result.err
 	}
-	found, warnings := hubv1.SplitLints(result.found)
-	if len(found) > 0 {
-		return rest.Invalid(rest.Cause{Field: "spec.config", Message: lintSummary(found)})
+	errs, warnings := hubv1.SplitLints(result.found)
+	if len(errs) > 0 {
+		return rest.Invalid(rest.Cause{Field: "spec.config", Message: lintSummary(errs)})
 	}
 	for _, w := range warnings {
 		c.Warnings = append(c.Warnings, fmt.Sprintf("spec.config, line %d: %s", w.Line, w.Message))
@@ -120,10 +122,11 @@ func publishInline(ctx context.Context, c *rolloutChange, l *ledger.Ledger, lint
 func defaultRollout(c *rolloutChange) {
 	s := &c.New.Spec
 	if c.Old != nil {
-		// Applying a manifest again must not undo what the rollout commands did.
+		// Applying a manifest again must not undo a retry, a pause or a cancellation. However, a new
+		// config version does not inherit a cancellation.
 		old := &c.Old.Spec
 		s.Stream = cmp.Or(s.Stream, old.Stream)
-		if s.Retries >= 0 {
+		if s.Retries >= 0 { // leave a negative value for validation to reject
 			s.Retries = max(s.Retries, old.Retries)
 		}
 		if old.State != hubv1.RolloutStateCanceled || s.ConfigVersion == old.ConfigVersion {
@@ -152,7 +155,8 @@ func validateRollout(c *rolloutChange) (field.ErrorList, error) {
 	} else if _, err := labels.Parse(s.Selector); err != nil {
 		errs = append(errs, field.Invalid(path.Child("selector"), resource.Truncate(s.Selector), err.Error()))
 	}
-	if states := []hubv1.RolloutState{hubv1.RolloutStateRunning, hubv1.RolloutStatePaused, hubv1.RolloutStateCanceled}; !slices.Contains(states, s.State) {
+	states := []hubv1.RolloutState{hubv1.RolloutStateRunning, hubv1.RolloutStatePaused, hubv1.RolloutStateCanceled}
+	if !slices.Contains(states, s.State) {
 		errs = append(errs, field.NotSupported(path.Child("state"), resource.Truncate(string(s.State)), states))
 	}
 	if s.Retries < 0 {

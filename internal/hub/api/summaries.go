@@ -11,7 +11,8 @@ import (
 	"freehold.dev/freehold/internal/kernel/summary"
 )
 
-// Summaries returns the sources of nodes and streams, which are not resource kinds.
+// Summaries returns the summary sources for nodes and streams. They need sources of their own because
+// they are not resource kinds.
 func Summaries() []summary.Source {
 	age := meta.Column{Name: "AGE", JSONPath: "{.created_at}", Format: meta.FormatAge}
 	return []summary.Source{{

@@ -29,8 +29,9 @@ func wireNode(n *hub.Node, streams map[hubv1.ConvergenceState]int) hubv1.Node {
 // nonNil returns a copy of list that encodes as [] rather than null when empty.
 func nonNil[T any](list []T) []T { return append([]T{}, list...) }
 
-// wireOperation converts an intent. stream is nil if it was deleted. The current intent shows the
-// stream's convergence, which can change while the intent does not.
+// wireOperation converts an intent to its wire form. stream is nil if the stream was deleted. For the
+// stream's current intent, the convergence comes from the stream, because it can change without a
+// change to the intent.
 func wireOperation(i *hub.Intent, stream *hub.Stream) hubv1.Operation {
 	convergence := i.Convergence
 	if stream != nil && stream.Spec.IntentID == i.ID {

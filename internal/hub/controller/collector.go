@@ -101,7 +101,9 @@ func (c *collector) Collect(ch chan<- prometheus.Metric) {
 func (c *collector) cachedCounts() (counts, bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if now := c.Now(); c.countedAt.IsZero() || now.Sub(c.countedAt) >= countsTTL || now.Before(c.countedAt) {
+	now := c.Now()
+	clockMovedBack := now.Before(c.countedAt)
+	if c.countedAt.IsZero() || now.Sub(c.countedAt) >= countsTTL || clockMovedBack {
 		ctx, cancel := context.WithTimeout(context.Background(), collectTimeout)
 		defer cancel()
 		var fresh counts

@@ -36,7 +36,8 @@ func (c *Janitor) Reconcile(ctx context.Context, _ string) (reconcile.Result, er
 		idempotency.Trim(ctx, c.Store, now),
 		audit.Trim(ctx, c.Store, now),
 	)
-	return reconcile.Result{After: janitorInterval + rand.N(janitorInterval/10)}, err
+	jitter := rand.N(janitorInterval / 10)
+	return reconcile.Result{After: janitorInterval + jitter}, err
 }
 
 func (c *Janitor) trimOperations(ctx context.Context) error {

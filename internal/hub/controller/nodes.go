@@ -40,7 +40,7 @@ func (c *Nodes) Controller() reconcile.Controller {
 	}
 }
 
-// nodeOfAbsent returns the node of a stream that is desired absent.
+// nodeOfAbsent returns the node of a stream whose desired state is absent, and nil for other streams.
 func nodeOfAbsent(e store.Event) []string {
 	var spec hub.StreamSpec
 	if json.Unmarshal(e.Object.Spec, &spec) != nil || spec.Desired == nil || spec.Desired.State != hubv1.StateAbsent {
@@ -53,7 +53,9 @@ func nodeOfAbsent(e store.Event) []string {
 // Reconcile implements [reconcile.Reconciler].
 func (c *Nodes) Reconcile(ctx context.Context, name string) (reconcile.Result, error) {
 	var n *hub.Node
-	known := c.Presence.UID(name) // read first, so that it cannot belong to a newer node
+	// Read the registry's UID before the store. Otherwise it could belong to a node that was created
+	// after the store was read, and that node would be forgotten below.
+	known := c.Presence.UID(name)
 	err := c.Store.View(ctx, func(r store.Reader) (err error) {
 		n, err = hub.Nodes.Get(r, name)
 		return err

@@ -9,7 +9,7 @@ import (
 	"freehold.dev/freehold/internal/hub/presence"
 )
 
-// maxExportedComponents limits the components of one stream that have series.
+// maxExportedComponents limits how many components of each stream are exported as Prometheus series.
 const maxExportedComponents = 16
 
 // streamCollector exports the latest reports of online nodes. It keeps no state, so a series ends

@@ -45,6 +45,7 @@ func (nt *nodeTxn) next(open []*operation) (all Step) {
 	return all
 }
 
+// merge returns a step that requires everything that s or t requires, with the earlier deadline.
 func (s Step) merge(t Step) Step {
 	after := max(s.After, t.After)
 	if s.After > 0 && t.After > 0 {

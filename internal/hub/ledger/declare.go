@@ -202,6 +202,7 @@ func (nt *nodeTxn) declare(tx store.Tx, s *stream, d hubv1.Desired, m *Mutation)
 	}
 	d.Generation = s.Spec.Generation()
 	if o := s.Status.Observed; o != nil {
+		// The node may be ahead of the hub, and it never goes back to an older generation.
 		d.Generation = max(d.Generation, o.Generation)
 	}
 	d.Generation++

@@ -84,7 +84,8 @@ func (l *Ledger) finalize(tx store.Tx, d Deletion) (gone bool, err error) {
 	return false, nt.save(tx)
 }
 
-// absent reports whether the stream is gone from its node. The node configuration needs no cleanup.
+// absent reports whether the stream is gone from its node. The node configuration always counts as
+// absent, because it needs no cleanup.
 func (s *stream) absent() bool {
 	if s.resource == hubv1.NodeConfig {
 		return true
@@ -125,12 +126,12 @@ func (l *Ledger) removeNode(tx store.Tx, node *hub.Node) error {
 		return err
 	}
 	for _, s := range all {
-		if o, err := nt.currentIntent(s); err != nil {
+		o, err := nt.currentIntent(s)
+		if err != nil {
 			return err
-		} else if o != nil {
-			if o.Status.Abandon(nt.now) {
-				o.changed = true
-			}
+		}
+		if o != nil && o.Status.Abandon(nt.now) {
+			o.changed = true
 		}
 		s.deleted = true
 		s.changed = true

@@ -85,7 +85,9 @@ func (nt *nodeTxn) due(boot hub.Boot) (due []*operation, fullRequired bool, err 
 // dispatchOrder sorts the node configuration first, since streams may depend on it, then oldest
 // first.
 func dispatchOrder(a, b *operation) int {
-	if aFirst, bFirst := a.Status.Resource == hubv1.NodeConfig, b.Status.Resource == hubv1.NodeConfig; aFirst != bFirst {
+	aFirst := a.Status.Resource == hubv1.NodeConfig
+	bFirst := b.Status.Resource == hubv1.NodeConfig
+	if aFirst != bFirst {
 		if aFirst {
 			return -1
 		}

@@ -94,7 +94,8 @@ func (l *Ledger) Enroll(tx store.Tx, req *agentv1.EnrollRequest) (*hub.Node, err
 		return nil, hub.ErrNodeDeleting
 	case e.UsedBy != "":
 		// This is a retry after a lost response, possibly from a later boot.
-		if boot := (hub.Boot{ID: req.BootID, Seq: req.BootSeq}); boot.Seq > node.Status.Boot.Seq {
+		boot := hub.Boot{ID: req.BootID, Seq: req.BootSeq}
+		if boot.Seq > node.Status.Boot.Seq {
 			node.Status.SetBoot(boot, now)
 		}
 		return node, hub.Nodes.Update(tx, node)

@@ -22,8 +22,9 @@ type Outcome struct {
 	Size int
 }
 
-// MaxUndeclared limits the streams that are stored for a node only because it reported them, as it
-// does after the server is restored from a backup. Further ones are ignored.
+// MaxUndeclared limits how many undeclared streams are stored for a node. These are streams that the
+// node reports but that have no desired state, for example after the server is restored from a backup.
+// Streams beyond the limit are ignored.
 const MaxUndeclared = 1000
 
 // Report stores a node's observations, attempt results and report cursor, and marks it online.
@@ -46,8 +47,9 @@ func (l *Ledger) Report(tx store.Tx, id string, rep *agentv1.Report) (Outcome, e
 }
 
 // PreviewReport is the read-only form of [Ledger.Report]. Unless the outcome is Changed, the caller
-// may skip Report and keep the cursor in memory. It must not do so after a gap in the sequence: only
-// a stored cursor rejects the missing report after a server restart.
+// may skip Report and keep the cursor in memory. After a gap in the report sequence, the caller must
+// call Report anyway: if the missing report arrives after a server restart, only a stored cursor can
+// reject it as stale.
 func (l *Ledger) PreviewReport(r store.Reader, id string, rep *agentv1.Report) (Outcome, error) {
 	node, nt, err := l.beginReport(r, id, rep)
 	if err != nil {
@@ -78,7 +80,10 @@ func (nt *nodeTxn) applyReport(node *hub.Node, rep *agentv1.Report) (Outcome, er
 	}
 	boot := bootOf(rep)
 	newBoot := nt.cursor.Boot != boot || node.Status.Boot != boot
-	out := Outcome{Changed: nt.dirty() || newBoot || node.Status.Presence != hubv1.PresenceOnline, Size: nt.changedSize() + nt.readCost()}
+	out := Outcome{
+		Changed: nt.dirty() || newBoot || node.Status.Presence != hubv1.PresenceOnline,
+		Size:    nt.changedSize() + nt.readCost(),
+	}
 	for _, o := range nt.intents {
 		out.FullRequired = out.FullRequired || o.Status.AwaitReport != nil
 		out.Wake = out.Wake || o.Status.Dispatchable(nt.now)
@@ -109,10 +114,14 @@ func (nt *nodeTxn) changedSize() int {
 	return size
 }
 
-// readCost charges a sixteenth of the KiB of the streams that were read, because decoding them also
-// occupies the writer. It is zero for a report about a few streams.
+// readCost returns a sixteenth of the estimated size, in KiB, of the streams that were read. Reads count
+// because decoding also occupies the store's writer. The cost is zero for a report about a few streams.
 func (nt *nodeTxn) readCost() int {
-	const perStream, perAction, discount = 512, 16, 16
+	const (
+		perStream = 512 // bytes
+		perAction = 16  // bytes, in addition to the ID
+		discount  = 16
+	)
 	size := 0
 	for _, s := range nt.streams {
 		size += perStream
@@ -231,6 +240,7 @@ func observed(r *agentv1.StreamReport) *hubv1.Observed {
 }
 
 func (nt *nodeTxn) observe(s *stream, o *hubv1.Observed, info hub.ReportInfo) error {
+	// Delete an undeclared stream once a full report shows that the node has no record of it.
 	s.deleted = s.Spec.Desired == nil && info.Full && o.Generation == 0 && o.State == hubv1.StateAbsent
 	if prev := s.Status.Observed; prev != nil && prev.Same(o) && !s.deleted {
 		return nil
@@ -265,7 +275,7 @@ func (nt *nodeTxn) updateHealthyVersions(s *stream, i *hub.Intent) {
 		s.changed = true
 	}
 	if i.Failure != nil && i.Failure.Code == hubv1.CodeFellBack && s.Spec.PreviousHealthy == i.Desired.ConfigVersion {
-		// It worked once, but no longer does.
+		// The desired version was healthy once but has now failed, so it is no longer a rollback target.
 		s.Spec.PreviousHealthy = ""
 		s.changed = true
 	}

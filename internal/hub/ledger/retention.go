@@ -80,8 +80,8 @@ func (s *sweep) collectExcess(node string) error {
 	})
 }
 
-// fromOldest visits the matches of q, oldest first, until visit returns false. It skips the newest
-// keep matches.
+// fromOldest visits the matches of q, oldest first, until visit returns false. keep is the number of
+// newest matches to skip. q must set NewestFirst, because the pages are read from the end.
 func (s *sweep) fromOldest(q store.Query, keep int, visit func(*hub.Operation) (bool, error)) error {
 	count := q
 	count.Limit = 1

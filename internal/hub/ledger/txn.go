@@ -29,7 +29,8 @@ type stream struct {
 	created, changed bool
 	// deleted makes save delete the stream.
 	deleted bool
-	// claimedBy is the attempt that holds the stream's claim in the store.
+	// claimedBy is the attempt that holds the stream's key in the claimAttempt namespace. It is unrelated
+	// to Spec.Claim, which belongs to a rollout.
 	claimedBy string
 }
 
@@ -81,7 +82,8 @@ func (nt *nodeTxn) stream(resource string) (*stream, error) {
 	return nt.trackStream(got), nil
 }
 
-// trackStream adds a stored stream to the transaction. A copy that is already tracked wins.
+// trackStream adds a stored stream to the transaction. If the stream is already tracked, it returns the
+// tracked copy, which may have unsaved changes.
 func (nt *nodeTxn) trackStream(stored *hub.Stream) *stream {
 	resource := strings.TrimPrefix(stored.Name, nt.node+"/")
 	if nt.streams[resource] == nil {

@@ -18,7 +18,7 @@ const (
 	maxCPUSeconds = 1e9
 )
 
-// period is what a stream did during some time. It is compact, because a fleet has millions.
+// period is a stream's activity during one interval. It is compact, because a fleet has millions of them.
 type period struct {
 	end                        int64 // Unix milliseconds
 	seconds                    float32
@@ -43,7 +43,9 @@ func (h *history) add(p period) {
 		return
 	}
 	if n == maxPeriods {
-		*h = (*h)[:copy(*h, (*h)[1:])]
+		// Drop the oldest period.
+		copy(*h, (*h)[1:])
+		*h = (*h)[:n-1]
 	}
 	*h = append(*h, p)
 }
@@ -57,8 +59,10 @@ func (h *history) points(now time.Time) []hubv1.MetricsPoint {
 		if seconds < 1 || now.Sub(end) > maxAge {
 			continue
 		}
+		const maxMemoryKiB = 1 << 40 // keeps the conversion to bytes from overflowing
+		memoryBytes := int64(min(p.memoryKiB, maxMemoryKiB)) << 10
 		points = append(points, hubv1.MetricsPoint{
-			Time: end, Seconds: seconds, Failing: p.failing, MemoryBytes: int64(min(p.memoryKiB, 1<<40)) << 10, CPUCores: float64(p.cpu) / seconds,
+			Time: end, Seconds: seconds, Failing: p.failing, MemoryBytes: memoryBytes, CPUCores: float64(p.cpu) / seconds,
 			InputPerSecond: float64(p.input) / seconds, OutputPerSecond: float64(p.output) / seconds, ErrorsPerSecond: float64(p.errors) / seconds,
 		})
 	}

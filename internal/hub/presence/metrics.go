@@ -60,6 +60,7 @@ func (n *node) recordMetrics(in *agentv1.Report, now time.Time, interrupted bool
 			c = &samples{}
 			n.streams[s.StreamID] = c
 		}
+		// record may replace the stream's components. Drop them if they take the node over its limit.
 		kept := &c.metrics.Counters.Components
 		components -= len(*kept)
 		c.record(s, now)
@@ -70,7 +71,8 @@ func (n *node) recordMetrics(in *agentv1.Report, now time.Time, interrupted bool
 	}
 	for _, c := range n.streams {
 		if c.ended {
-			c.advance(now, &hubv1.Metrics{}) // heartbeats omit a stream that has no run, but its history continues
+			// Heartbeats omit a stream that is not running, so extend its history here.
+			c.advance(now, &hubv1.Metrics{})
 		}
 	}
 }
@@ -108,7 +110,8 @@ func restarted(before, after *hubv1.Metrics) bool {
 		after.InputMessages < before.InputMessages || after.OutputMessages < before.OutputMessages
 }
 
-// advance adds the time until now to the history, with the increase of the counters over before.
+// advance adds the period from c.since to now to the history, and sets c.since to now. before holds
+// the counters at the start of the period.
 func (c *samples) advance(now time.Time, before *hubv1.Metrics) {
 	m := &c.metrics.Counters
 	p := period{end: now.UnixMilli(), failing: c.failing, memoryKiB: float32(m.MemoryBytes) / 1024}
@@ -176,7 +179,8 @@ func (r *Registry) Samples() []Sample {
 			continue
 		}
 		for id, c := range n.streams {
-			s := Sample{Node: name, Stream: id, State: c.state, Healthy: !c.failing && (c.state == hubv1.StateRunning || c.state == hubv1.StateCompleted)}
+			healthy := !c.failing && (c.state == hubv1.StateRunning || c.state == hubv1.StateCompleted)
+			s := Sample{Node: name, Stream: id, State: c.state, Healthy: healthy}
 			if !c.metrics.ReportedAt.IsZero() {
 				s.Metrics = new(c.metrics.Counters)
 			}

@@ -185,7 +185,8 @@ func (p *ReportLock) Accept(in *agentv1.Report) {
 }
 
 // RequestFull reports whether to request a full report now. One is needed if required is set or the
-// node has sent none since startup. Requests are rate limited per node and globally.
+// node has sent none since startup. Requests are rate limited per node and globally, and a result of
+// true counts against both limits.
 func (r *Registry) RequestFull(name, uid string, required bool) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -33,7 +33,8 @@ const (
 	silentAfter = agentv1.HeartbeatInterval + 5*time.Second
 )
 
-// errStale means that a rollout changed after the plan was made, which also requeues its key.
+// errStale means that a rollout changed after the plan was made. No retry is needed, because the
+// change itself triggers another reconcile.
 var errStale = errors.New("rollout changed")
 
 // Controller runs rollouts. It is keyed by stream name, so that all the rollouts that could claim
@@ -69,7 +70,7 @@ func (c *Controller) Add(m *reconcile.Manager) error {
 func streamOfRollout(e store.Event) []string {
 	r, err := hub.Rollouts.Decode(e.Object)
 	if err != nil {
-		return []string{nodesKey} // its reconcile reports the error
+		return []string{nodesKey} // reconciling this key lists the rollouts, which reports the error
 	}
 	return []string{r.Spec.Stream}
 }
@@ -103,7 +104,7 @@ func (c *Controller) Reconcile(ctx context.Context, stream string) (reconcile.Re
 		return reconcile.Result{}, nil
 	}
 	rollouts = slices.DeleteFunc(rollouts, func(r *hub.Rollout) bool { return r.Spec.Stream != stream })
-	slices.Reverse(rollouts)
+	slices.Reverse(rollouts) // Decide needs the oldest first
 	plan := Decide(rollouts, nodes, Clock{Now: time.Now().UTC(), Started: c.started})
 
 	for i, r := range rollouts {
@@ -130,8 +131,8 @@ func ignoreStale(err error) error {
 	return err
 }
 
-// loadNodes reads from a snapshot that contains every report up to asOf. A later report may be
-// missing from it, so it does not count.
+// loadNodes returns every node with its copy of the stream. r must contain every report up to asOf.
+// A node that reported after asOf is marked Silent, because r may lack that report.
 func (c *Controller) loadNodes(r store.Reader, stream string, asOf time.Time) ([]*Node, error) {
 	stored, _, err := hub.Nodes.List(r, store.Query{})
 	if err != nil {
@@ -188,7 +189,8 @@ func (c *Controller) saveStatus(ctx context.Context, r *hub.Rollout, status hubv
 }
 
 // apply takes the steps in one transaction. It skips those whose node or stream has changed since
-// the plan was made, and takes none if a rollout has.
+// the plan was made, and reports whether it skipped any. If a rollout has changed, it takes no step and
+// returns errStale.
 func (c *Controller) apply(ctx context.Context, stream string, rollouts []*hub.Rollout, steps []Step) (skipped bool, err error) {
 	err = c.Store.Update(ctx, func(tx store.Tx) error {
 		skipped = false

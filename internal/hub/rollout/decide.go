@@ -42,8 +42,8 @@ type Step struct {
 	ConfigVersion string
 }
 
-// Decide returns the next steps of all the rollouts of one stream name, oldest first. It does not
-// modify its arguments.
+// Decide returns the next steps of all the rollouts of one stream name. rollouts must be sorted oldest
+// first. Decide does not modify its arguments.
 func Decide(rollouts []*hub.Rollout, nodes []*Node, clock Clock) Plan {
 	decisions := make([]*decision, len(rollouts))
 	for i, r := range rollouts {
@@ -108,12 +108,12 @@ func assign(n *Node, decisions []*decision) *member {
 type nodeState int
 
 const (
-	pending nodeState = iota
-	updating
-	soaking
-	passed
-	failed
-	overridden
+	pending    nodeState = iota // waiting to be updated or rolled back
+	updating                    // changed by the rollout, but not healthy yet
+	soaking                     // healthy, but not yet confirmed for the whole soak time
+	passed                      // stayed healthy for the soak time, or needs no further rollback
+	failed                      // has a failure or missed the progress deadline
+	overridden                  // the stream was changed outside the rollout
 	offline
 	numStates
 )
@@ -198,6 +198,8 @@ func (d *decision) progress() {
 			return
 		}
 	}
+	// Failed nodes count as done if another node has passed and the rollout is not paused. Otherwise
+	// they count as unavailable.
 	done, unavailable := n[passed]+n[failed], n[updating]
 	if n[passed] == 0 || d.paused() {
 		done, unavailable = n[passed], n[updating]+n[failed]
@@ -208,7 +210,9 @@ func (d *decision) progress() {
 	switch {
 	case wave >= 0:
 		s.Wave, s.Waves = wave+1, len(limits)
-		d.start(s.Current, min(limits[wave]-(total-n[pending]), d.maxUnavailable()-unavailable))
+		started := total - n[pending]
+		leftInWave := limits[wave] - started
+		d.start(s.Current, min(leftInWave, d.maxUnavailable()-unavailable))
 	case n[passed] > 0:
 		s.Phase, s.Stable = hubv1.RolloutCompleted, s.Current
 	}
@@ -226,7 +230,8 @@ func (d *decision) waveLimits(total int) (limits []int) {
 	return limits
 }
 
-// maxUnavailable is relative to the online nodes, because the others are unavailable already.
+// maxUnavailable returns spec.maxUnavailable as a number of nodes. A percentage is relative to the
+// online nodes, because the others are unavailable already.
 func (d *decision) maxUnavailable() int {
 	online := 0
 	for _, m := range d.members {
@@ -256,6 +261,8 @@ func (d *decision) count() (n [numStates]int) {
 	return n
 }
 
+// assessAll sets the state and cause of every member. It also requeues failed and overridden nodes if
+// spec.retries has increased, and claims pending nodes that are already healthy on the target.
 func (d *decision) assessAll(target hubv1.RolloutRevision) {
 	for _, m := range d.members {
 		m.state, m.cause = d.assess(m, target)
@@ -271,7 +278,8 @@ func (d *decision) assessAll(target hubv1.RolloutRevision) {
 	}
 }
 
-// assess compares a node with the target, and records in its claim that it has passed.
+// assess compares a node with the target. If the node has finished its soak, assess also marks its
+// claim as passed.
 func (d *decision) assess(m *member, target hubv1.RolloutRevision) (nodeState, *hubv1.RolloutProblem) {
 	c := m.step.Claim
 	if c == nil || c.Revision < target.Revision || c.Requeued {
@@ -291,7 +299,8 @@ func (d *decision) assess(m *member, target hubv1.RolloutRevision) (nodeState, *
 	case !m.online():
 		return offline, nil
 	case m.healthy(target.ConfigVersion):
-		if !d.reached(latest(m.unchangedSince(), d.Started).Add(d.soak())) {
+		soakStart := latest(m.unchangedSince(), d.Started)
+		if !d.reached(soakStart.Add(d.soak())) {
 			return soaking, nil
 		}
 		if m.Silent {
@@ -304,7 +313,8 @@ func (d *decision) assess(m *member, target hubv1.RolloutRevision) (nodeState, *
 	return d.await(m)
 }
 
-// silentRecheck is how often to look for a silent node's next heartbeat, which is not stored.
+// silentRecheck is how often to look for a silent node's next heartbeat. Heartbeats are not stored, so
+// they do not trigger a reconcile.
 const silentRecheck = 2 * time.Second
 
 func (d *decision) soak() time.Duration {
@@ -413,8 +423,8 @@ func (d *decision) declare(m *member, verb hubv1.Verb, state hubv1.State, versio
 	d.after = sooner(d.after, d.deadline())
 }
 
-// rollBack restores every node that runs an unfinished revision. Only the nodes on which it still
-// works wait for maxUnavailable.
+// rollBack restores every node that runs an unfinished revision. Nodes on which that revision still
+// works are restored within the maxUnavailable limit; the others are restored at once.
 func (d *decision) rollBack() {
 	s := &d.status
 	if s.Current == d.Status.Current {
@@ -451,7 +461,7 @@ func (d *decision) rollBack() {
 	}
 }
 
-// assessRollback is like assess, for the state that the node had before.
+// assessRollback is like assess, but the target is the state that the node had before the update.
 func (d *decision) assessRollback(m *member) (nodeState, *hubv1.RolloutProblem) {
 	c := m.step.Claim
 	bad := d.status.Current
@@ -463,7 +473,7 @@ func (d *decision) assessRollback(m *member) (nodeState, *hubv1.RolloutProblem) 
 		return pending, nil
 	case !m.online():
 		return offline, nil
-	case c == nil || c.ConfigVersion != "":
+	case c == nil || c.ConfigVersion != "": // the node has nothing to roll back
 		return passed, nil
 	}
 	c.Passed = c.Passed || m.inSync()

@@ -11,7 +11,7 @@ import (
 
 const (
 	maxProblems = 10
-	// maxNames limits the nodes that a message names.
+	// maxNames limits the number of node names in a message.
 	maxNames = 3
 )
 

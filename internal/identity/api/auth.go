@@ -58,7 +58,9 @@ func credential(r *http.Request) (token string, cookie bool, err error) {
 // checkSameOrigin requires a mutating request or a WebSocket handshake to prove that it comes from
 // the same origin.
 func (a *API) checkSameOrigin(r *http.Request) error {
-	if strings.Contains(strings.ToLower(strings.Join(r.Header["Upgrade"], ",")), "websocket") {
+	upgrade := strings.ToLower(strings.Join(r.Header["Upgrade"], ","))
+	if strings.Contains(upgrade, "websocket") {
+		// A handshake is a GET, which the checks below always allow, so check it as a POST.
 		r = r.Clone(r.Context())
 		r.Method = http.MethodPost
 	}

@@ -19,11 +19,13 @@ const (
 	ssoPath = "/api/v1/auth/sso"
 	// Anyone can make the server call the provider, so each address has a limit.
 	ssoBurst, ssoInterval = 100, time.Second
-	// maxNext keeps the cookie within the limits of browsers.
+	// maxNext limits the length of the path to open after login. The path is stored in a cookie, whose
+	// size browsers limit.
 	maxNext = 1024
 )
 
-// consolePage matches the paths of the console's pages, none of which a browser reads as a host.
+// consolePage matches the paths of the console's pages. It excludes paths such as "//example.com",
+// which would redirect the browser to another host.
 var consolePage = regexp.MustCompile(`^/(ui/[\w/%.~-]*|docs)?([?#][!-~]*)?$`)
 
 var s256Challenge = regexp.MustCompile(`^[\w-]{43}$`)
@@ -94,7 +96,7 @@ func (s *sso) start(ctx context.Context, in *struct{ Body identityv1.SSOStart })
 	if err != nil {
 		return nil, providerProblem(err)
 	}
-	rest.MarkAudited(ctx) // nothing has happened yet
+	rest.MarkAudited(ctx) // starting a login changes nothing, so it needs no audit entry
 	cookie := s.flowCookie()
 	cookie.Value = ticket
 	cookie.MaxAge = int(oidc.FlowTTL.Seconds())
@@ -119,7 +121,7 @@ func (s *sso) finish(ctx context.Context, in *struct{ Body identityv1.SSOCallbac
 	out := &cookieOutput[identityv1.SSOResult]{[]http.Cookie{cleared}, identityv1.SSOResult{Role: string(account.Role), Next: request.Next}}
 	if request.Challenge != "" {
 		// An attacker may have made the link and chosen the challenge, so the code goes only to the person
-		// at the browser. It names this server, so that a CLI does not send it to a different one.
+		// at the browser. The code names this server, so that a CLI does not send it to another one.
 		user, code, err := s.service.IssueLoginCode(ctx, account, request.Challenge)
 		out.Body.User = user
 		out.Body.Code = code + "@" + s.provider.Origin().Host
@@ -146,8 +148,8 @@ func (s *sso) redeem(ctx context.Context, in *struct{ Body identityv1.SSOCode })
 	return &struct{ Body *identityv1.Session }{login}, err
 }
 
-// flowCookie returns the cookie for a login's ticket. Its prefix keeps other hosts of the domain
-// from planting the ticket of their own login.
+// flowCookie returns the cookie for a login's ticket. Over HTTPS, the __Host- prefix keeps other hosts
+// of the domain from planting the ticket of their own login.
 func (s *sso) flowCookie() http.Cookie {
 	cookie := http.Cookie{Name: "freehold_sso", Path: "/", HttpOnly: true, SameSite: http.SameSiteStrictMode}
 	if s.provider.Origin().Scheme == "https" {

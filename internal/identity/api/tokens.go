@@ -82,7 +82,8 @@ func (a *API) createToken(ctx context.Context, user string, in *TokenInput) (*cr
 
 func (a *API) createOwnToken(ctx context.Context, in *TokenInput) (*createTokenOutput, error) {
 	p := identity.FromContext(ctx)
-	// Otherwise a leaked token could outlive its expiry and its revocation.
+	// Require a session. Otherwise, the holder of a leaked token could create another one and keep
+	// access after the leaked token expires or is revoked.
 	if p.Kind != identity.KindSession {
 		return nil, rest.Forbidden("an API token cannot create tokens; log in with a password first")
 	}

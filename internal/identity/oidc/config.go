@@ -95,7 +95,8 @@ func parseURL(text string) (*url.URL, error) {
 	}
 	addr, _ := netip.ParseAddr(u.Hostname())
 	loopback := addr.IsLoopback() || u.Hostname() == "localhost"
-	if u.Scheme != "https" && (u.Scheme != "http" || !loopback) {
+	localHTTP := u.Scheme == "http" && loopback
+	if u.Scheme != "https" && !localHTTP {
 		return nil, fmt.Errorf("%q must use https, unless it is on loopback", text)
 	}
 	return u, nil

@@ -116,7 +116,8 @@ func (p *Provider) Finish(
 		return account, request, ErrState
 	}
 	if response.Error != "" {
-		return account, request, fmt.Errorf("%w: %.300s", ErrRejected, strings.TrimSuffix(response.Error+": "+response.ErrorDescription, ": "))
+		reason := strings.TrimSuffix(response.Error+": "+response.ErrorDescription, ": ")
+		return account, request, fmt.Errorf("%w: %.300s", ErrRejected, reason)
 	}
 	ctx = gooidc.ClientContext(ctx, p.client)
 	provider, client, err := p.discover(ctx)
@@ -164,7 +165,8 @@ func (p *Provider) scopes(supported []string) []string {
 	default:
 		scopes = slices.DeleteFunc([]string{"profile", "email", "groups"}, func(s string) bool { return !slices.Contains(supported, s) })
 	}
-	return append([]string{gooidc.ScopeOpenID}, slices.DeleteFunc(scopes, func(s string) bool { return s == gooidc.ScopeOpenID })...)
+	others := slices.DeleteFunc(scopes, func(s string) bool { return s == gooidc.ScopeOpenID })
+	return append([]string{gooidc.ScopeOpenID}, others...)
 }
 
 // exchange redeems an authorization code and returns the verified claims of its account.
@@ -189,7 +191,9 @@ func (p *Provider) exchange(ctx context.Context, provider *gooidc.Provider, clie
 	case c.text("sub") == "":
 		return nil, errors.New("the ID token has no subject")
 	}
-	complete := c[p.config.GroupsClaim] != nil && c[cmp.Or(p.config.UsernameClaim, "preferred_username")] != nil
+	// If the ID token lacks the groups or the username, take the missing claims from the user info.
+	usernameClaim := cmp.Or(p.config.UsernameClaim, "preferred_username")
+	complete := c[p.config.GroupsClaim] != nil && c[usernameClaim] != nil
 	if complete || provider.UserInfoEndpoint() == "" {
 		return c, nil
 	}
@@ -232,7 +236,7 @@ func (p *Provider) account(c claims) (identity.Account, error) {
 	return account, nil
 }
 
-// logFailure removes the client secret, which some providers repeat in their errors.
+// logFailure logs err without the client secret, which some providers repeat in their errors.
 func (p *Provider) logFailure(message string, err error) {
 	text := err.Error()
 	if p.secret != "" {

@@ -51,7 +51,8 @@ func NewRecorder(s store.Store, logger *slog.Logger, now func() time.Time) *Reco
 		rejected:  ratelimit.New[string](rejectedBurst, rejectedEvery, now)}
 }
 
-// Record timestamps and queues e. It does not block.
+// Record timestamps and queues e. It does not block: it drops e if the queue is full or a rate limit
+// is exceeded.
 func (r *Recorder) Record(e Entry) {
 	e.Time = r.now().UTC()
 	e.Name = fmt.Sprintf("%.*s", maxName, e.Name)

@@ -130,7 +130,8 @@ func (w *auditTx) Update(o *store.Object) error {
 	if err := w.Tx.Update(o); err != nil {
 		return err
 	}
-	if o.Revision != before.Revision || w.byKey[[2]string{o.Kind, o.Name}] != nil {
+	alreadyTracked := w.byKey[[2]string{o.Kind, o.Name}] != nil
+	if o.Revision != before.Revision || alreadyTracked {
 		w.track(before, o)
 	}
 	return nil

@@ -69,7 +69,8 @@ func (r Requests) subject(path string, req *http.Request) (kind, name string) {
 		if !ok {
 			break
 		}
-		name = strings.TrimPrefix(name+"/"+req.PathValue(strings.TrimSuffix(wildcard, "}")), "/")
+		value := req.PathValue(strings.TrimSuffix(wildcard, "}"))
+		name = strings.TrimPrefix(name+"/"+value, "/")
 	}
 	return kind, name
 }

@@ -56,12 +56,12 @@ func trimByAge(ctx context.Context, s store.Store, cutoff time.Time) error {
 			return err
 		}
 		if below <= rows[len(rows)-1].ID {
-			return nil
+			return nil // the scan reached an entry that is recent enough to keep
 		}
 	}
 }
 
-// trimByCount deletes all but the newest keep rows of key.
+// trimByCount deletes the oldest rows of key until at most keep remain. An empty key means all rows.
 func trimByCount(ctx context.Context, s store.Store, key string, keep int) error {
 	oldest, err := scan(ctx, s, store.Scan{Key: key, Limit: 1})
 	if err != nil || len(oldest) == 0 {
@@ -74,7 +74,8 @@ func trimByCount(ctx context.Context, s store.Store, key string, keep int) error
 	seen := 0
 	last := int64(0)
 	err = walk(ctx, s, key, func(row store.Entry) (bool, error) {
-		seen, last = seen+1, row.ID
+		seen++
+		last = row.ID
 		return seen < keep, nil
 	})
 	if err != nil || seen < keep {

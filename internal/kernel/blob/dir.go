@@ -16,11 +16,12 @@ import (
 // Dir is a [Store] in the named directory, which it creates when needed.
 type Dir string
 
-// paths returns the file of a blob and the one that Put writes first. That name is fixed, so that
-// crashes cannot accumulate files.
+// paths returns the file of a blob and the temporary file that Put writes first. The temporary name is
+// fixed, so that repeated crashes leave at most one such file for each key.
 func (d Dir) paths(key string) (file, partial string, err error) {
 	file = filepath.Join(string(d), filepath.FromSlash(key))
-	return file, filepath.Join(filepath.Dir(file), "."+filepath.Base(file)+".partial"), checkKey(key)
+	partial = filepath.Join(filepath.Dir(file), "."+filepath.Base(file)+".partial")
+	return file, partial, checkKey(key)
 }
 
 // Put implements [Store].
@@ -101,7 +102,11 @@ func (d Dir) Delete(_ context.Context, key string) error {
 	if err != nil {
 		return err
 	}
-	return errors.Join(ignoreMissing(os.Remove(partial)), ignoreMissing(os.Remove(file)), ignoreMissing(atomicfile.SyncDir(filepath.Dir(file))))
+	return errors.Join(
+		ignoreMissing(os.Remove(partial)),
+		ignoreMissing(os.Remove(file)),
+		ignoreMissing(atomicfile.SyncDir(filepath.Dir(file))),
+	)
 }
 
 // List implements [Store].

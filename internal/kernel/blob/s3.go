@@ -64,11 +64,13 @@ func (s *S3) Put(ctx context.Context, key string, r io.Reader) error {
 	if err := s.client.RemoveIncompleteUpload(ctx, s.bucket, name); err != nil {
 		return s.wrap("abort earlier uploads of", key, err)
 	}
-	_, err = s.client.PutObject(ctx, s.bucket, name, strictReader{r}, -1, minio.PutObjectOptions{PartSize: partSize, SendContentMd5: true})
+	const unknownSize = -1
+	_, err = s.client.PutObject(ctx, s.bucket, name, strictReader{r}, unknownSize, minio.PutObjectOptions{PartSize: partSize, SendContentMd5: true})
 	return s.wrap("upload", key, err)
 }
 
-// strictReader replaces io.ErrUnexpectedEOF, which the client would take for the end of the last part.
+// strictReader replaces io.ErrUnexpectedEOF with an error that does not wrap it. Otherwise the S3
+// client would take it for the end of the last part, and store a truncated blob.
 type strictReader struct{ io.Reader }
 
 func (r strictReader) Read(p []byte) (int, error) {

@@ -113,6 +113,8 @@ func checkWritable(dir string) error {
 	return os.Remove(probe)
 }
 
+// enableControllers enables the v2 controllers for the children of r. The kernel refuses with EBUSY
+// while r contains processes. If the caller is the only one, it moves into the child leaf and retries.
 func (r *Root) enableControllers(leaf string) error {
 	err := r.parent.enableControllers()
 	if !errors.Is(err, syscall.EBUSY) || !slices.Equal(r.parent.PIDs(), []int{os.Getpid()}) {
@@ -122,7 +124,7 @@ func (r *Root) enableControllers(leaf string) error {
 	if err := self.Create(Limits{}); err != nil {
 		return err
 	}
-	if err := self.writeV2("cgroup.procs", "0"); err != nil {
+	if err := self.writeV2("cgroup.procs", "0"); err != nil { // PID 0 means the calling process
 		return err
 	}
 	r.self = self

@@ -111,7 +111,8 @@ func (l Limits) resources() *specs.LinuxResources {
 		r.CPU.Quota = new(max(int64(l.CPUMillicores)*cpuPeriodMicros/1000, minQuotaMicros))
 	}
 	if l.CPUWeight > 0 {
-		r.CPU.Shares = new(uint64(l.CPUWeight) * 1024 / 100)
+		const defaultShares, defaultWeight = 1024, 100
+		r.CPU.Shares = new(uint64(l.CPUWeight) * defaultShares / defaultWeight)
 	}
 	if l.MemoryBytes > 0 {
 		r.Memory = &specs.LinuxMemory{Limit: &l.MemoryBytes}

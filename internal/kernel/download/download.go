@@ -37,7 +37,8 @@ func (e *RefusedError) Error() string { return e.reason }
 
 // CheckHost returns a [*RefusedError] if host is an IP address at which a cloud's metadata service
 // could hand out this machine's credentials. Other private addresses are allowed, because mirrors
-// have them. Names are allowed too: the transport checks their addresses, unless a proxy resolves them.
+// may use them. Host names are allowed too: the transport checks the addresses that they resolve to,
+// unless a proxy resolves them.
 func CheckHost(host string) error {
 	// net/http maps Unicode digits and dots to ASCII before it connects.
 	if ascii, err := idna.Lookup.ToASCII(host); err == nil {

@@ -119,12 +119,15 @@ func (g *gateway) serve(ctx context.Context, l net.Listener) {
 			select {
 			case <-ctx.Done():
 				return
-			case <-time.After(100 * time.Millisecond): // out of file descriptors
+			case <-time.After(100 * time.Millisecond): // the process may be out of file descriptors
 				continue
 			}
 		}
 		from, _ := netip.ParseAddrPort(conn.RemoteAddr().String()) // a TCP address always parses
-		handshake := g.handshakes.Claim("", from.Addr(), 1, func() { go func() { _ = conn.Close() }() })
+		evict := func() {
+			go func() { _ = conn.Close() }()
+		}
+		handshake := g.handshakes.Claim("", from.Addr(), 1, evict)
 		wg.Go(func() { g.handle(ctx, conn, handshake) })
 	}
 }
@@ -215,7 +218,8 @@ func (c *subscriber) handshake(ctx context.Context) error {
 	c.token = cmp.Or(connect.Token, connect.Password)
 	c.caller, err = c.checkToken(ctx)
 	if errors.Is(err, store.ErrUnavailable) {
-		return err // Clients stop reconnecting if they are told that their credential is wrong.
+		// Do not report an outage as errUnauthorized, which would make the client stop reconnecting.
+		return err
 	}
 	if err != nil {
 		return errUnauthorized

@@ -131,7 +131,8 @@ func errNotOwner(consumer string) error {
 	return fmt.Errorf("consumer %q belongs to another user", consumer)
 }
 
-// request is not canceled with ctx, because the next request must see the effect of this one.
+// request sends an API request and waits for the response. It ignores the cancellation of ctx, because
+// the next request must see the effect of this one.
 func (a *consumerAPI) request(ctx context.Context, subject string, data []byte) ([]byte, error) {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), ioTimeout)
 	defer cancel()

@@ -27,7 +27,7 @@ const (
 	maxConsumers = 1000
 	// In a cluster, the stream survives the loss of one server.
 	clusterReplicas  = 3
-	codeNotClustered = 10074
+	codeNotClustered = 10074 // JetStream's error code for replicas on a standalone server
 	// serverIDKey is the stream metadata key that holds the publishing server's ID.
 	serverIDKey = "freehold.dev/server-id"
 )
@@ -36,8 +36,8 @@ const (
 type journal struct {
 	js     jetstream.JetStream
 	stream jetstream.Stream
-	// last and lastAck belong to the last message sent. pending counts those sent since the last
-	// flush.
+	// last is the sequence number of the last message sent, and lastAck is its acknowledgment. pending
+	// counts the messages sent since the last flush.
 	last    uint64
 	pending int
 	lastAck jetstream.PubAckFuture
@@ -84,8 +84,9 @@ func openJournal(ctx context.Context, nc *nats.Conn, serverID string) (*journal,
 	return j, nil
 }
 
-// ownedByOther reports whether a stream's metadata marks it as another server's, in any format.
-// A stream that the operator created has no such mark.
+// ownedByOther reports whether a stream's metadata marks it as another server's: it has a key that
+// starts with "freehold.dev/", but not this server's ID. A stream that the operator created has no
+// such key.
 func ownedByOther(metadata map[string]string, serverID string) bool {
 	for key := range metadata {
 		if strings.HasPrefix(key, "freehold.dev/") {
@@ -95,7 +96,8 @@ func ownedByOther(metadata map[string]string, serverID string) bool {
 	return false
 }
 
-// position returns the position of the last message, or zero if the stream is empty.
+// position returns the position of the last message, or zero if the stream is empty. It also sets
+// j.last, so it must be called before append.
 func (j *journal) position(ctx context.Context) (position, error) {
 	info, err := j.stream.Info(ctx)
 	if err != nil {

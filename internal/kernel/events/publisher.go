@@ -61,6 +61,7 @@ func (p *publisher) run(ctx context.Context, nc *nats.Conn, ready func()) error 
 			return fmt.Errorf("watch the change log: %w", err)
 		}
 		last := b.Revision
+		// Publish b and every batch that is already waiting, and then flush once.
 		for more := true; more; b, more = w.Ready() {
 			if err := c.publishBatch(ctx, b); err != nil {
 				return err

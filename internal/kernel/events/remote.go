@@ -65,15 +65,12 @@ func (r *Remote) String() string {
 			text = "nats://" + text // otherwise a user name would parse as the scheme
 		}
 		u, err := url.Parse(text)
-		switch {
-		case err != nil:
+		if err != nil {
 			shown = append(shown, "(not a URL)")
-		case u.User != nil:
-			u.User = nil
-			fallthrough
-		default:
-			shown = append(shown, u.String())
+			continue
 		}
+		u.User = nil
+		shown = append(shown, u.String())
 	}
 	return strings.Join(shown, ",")
 }

@@ -135,7 +135,8 @@ func (e *embedded) start(ctx context.Context) error {
 		return fmt.Errorf("start NATS: %w", err)
 	}
 	log := &natsLog{logger: e.logger, fatal: make(chan error, 1)}
-	s.SetLoggerV2(log, false, false, false)
+	const debug, trace, systemTrace = false, false, false
+	s.SetLoggerV2(log, debug, trace, systemTrace)
 	shutdown := func() {
 		s.Shutdown()
 		s.WaitForShutdown()

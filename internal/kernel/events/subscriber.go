@@ -23,8 +23,8 @@ import (
 var (
 	// inbox matches the only subjects to which a client can have messages sent.
 	inbox = regexp.MustCompile(`^_INBOX(\.[\w-]+)+$`)
-	// subscribable matches events and one inbox. Inbox names are random, so a client that cannot
-	// subscribe to all of them cannot learn, or write to, those of others.
+	// subscribable matches event subjects and the subjects of a single inbox, but no wildcard across
+	// inboxes. Inbox names are random, so a client cannot discover, or write to, those of other clients.
 	subscribable = regexp.MustCompile(`^(` + meta.EventStream + `|_INBOX\.[\w-]+)(\.[!-~]+)?$`)
 	// consumerTraffic matches pull requests, acknowledgments and flow control replies. The groups are
 	// the kind of message and the consumer.
@@ -83,15 +83,19 @@ func (c *subscriber) relayMessages(upstream *bufio.Reader) error {
 			// Drop the line, because the gateway has sent its own INFO. Earlier messages still need a flush.
 			line = nil
 		case bytes.HasPrefix(line, []byte("MSG ")), bytes.HasPrefix(line, []byte("HMSG ")):
-			if size, err = strconv.Atoi(string(bytes.TrimSpace(line[bytes.LastIndexByte(line, ' '):]))); err != nil {
+			lastField := bytes.TrimSpace(line[bytes.LastIndexByte(line, ' '):])
+			if size, err = strconv.Atoi(string(lastField)); err != nil {
 				return fmt.Errorf("parse message size: %w", err)
 			}
 			size += len("\r\n")
 		}
 		if err := c.send(func() error {
 			_, _ = c.out.Write(line) // the error is returned by the next write
-			if _, err := io.CopyN(struct{ io.Writer }{c.out}, upstream, int64(size)); err != nil || upstream.Buffered() > 0 {
+			if _, err := io.CopyN(struct{ io.Writer }{c.out}, upstream, int64(size)); err != nil {
 				return err
+			}
+			if upstream.Buffered() > 0 {
+				return nil // more data is waiting, so flush later
 			}
 			return c.out.Flush()
 		}); err != nil {
@@ -143,7 +147,8 @@ func (c *subscriber) relayRequest(ctx context.Context, upstream io.Writer) error
 	}
 	op := strings.ToUpper(fields[0])
 	args := fields[1:]
-	if len(args) == 0 || !strings.HasPrefix(args[0], "$JS.ACK.") {
+	isAck := len(args) > 0 && strings.HasPrefix(args[0], "$JS.ACK.")
+	if !isAck {
 		if err := c.user.requests.Wait(ctx); err != nil {
 			return err
 		}
@@ -180,6 +185,7 @@ type request struct {
 // It discards the headers, which no permitted request needs.
 func (c *subscriber) readMessage(op string, args []string) (m request, err error) {
 	if op == "PUB" && len(args) > 0 {
+		// Insert a header size of zero, so that the arguments have the same form as those of HPUB.
 		args = append(args[:len(args)-1], "0", args[len(args)-1])
 	}
 	switch len(args) {
@@ -197,7 +203,7 @@ func (c *subscriber) readMessage(op string, args []string) (m request, err error
 	case size > maxPayload:
 		return m, errPayload
 	}
-	data := make([]byte, size+2)
+	data := make([]byte, size+2) // includes the trailing CRLF
 	if _, err := io.ReadFull(c.in, data); err != nil {
 		return m, fmt.Errorf("read payload: %w", err)
 	}
@@ -238,7 +244,7 @@ func (c *subscriber) publish(ctx context.Context, upstream io.Writer, m request)
 		m.data = singleMessage(m.data)
 	case apiRequest.MatchString(m.subject):
 		if m.reply == "" {
-			return nil // as the server does
+			return nil // the NATS server also ignores an API request without a reply subject
 		}
 		if strings.Contains(m.subject, ".CREATE.") && isPush(m.data) {
 			// A push consumer starts with a burst.
@@ -250,7 +256,8 @@ func (c *subscriber) publish(ctx context.Context, upstream io.Writer, m request)
 		if err != nil {
 			return err
 		}
-		// On any other connection, the response could overtake the client's subscription to it.
+		// Publish the response on the client's own upstream connection. On any other connection, it could
+		// reach the server before the client's subscription to the reply subject.
 		m = request{subject: m.reply, data: response}
 	default:
 		return c.deny("Publish to", m.subject)
@@ -264,13 +271,13 @@ func (c *subscriber) publish(ctx context.Context, upstream io.Writer, m request)
 func limitPull(data []byte) (limited []byte, batch int) {
 	var pull server.JSApiConsumerGetNextRequest
 	if json.Unmarshal(data, &pull) != nil {
-		pull.Batch, _ = strconv.Atoi(string(bytes.TrimSpace(data))) // the short form
+		pull.Batch, _ = strconv.Atoi(string(bytes.TrimSpace(data))) // the short form is just the batch size
 	}
 	pull.Batch = min(max(pull.Batch, 1), maxBatch)
 	if pull.Heartbeat > 0 && pull.Heartbeat < minInterval {
 		pull.Heartbeat = minInterval
 		if pull.Expires < 2*minInterval {
-			pull.Heartbeat = 0 // the server requires time for two
+			pull.Heartbeat = 0 // the server rejects a request that expires before two heartbeats
 		}
 	}
 	limited, _ = json.Marshal(pull) // cannot fail

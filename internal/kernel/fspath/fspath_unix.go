@@ -10,18 +10,20 @@ import (
 
 func setUmask(umask int) {
 	if umask == InheritUmask {
-		umask = syscall.Umask(PrivateUmask) & 0o077
-		if umask&0o002 == 0 {
-			umask |= 0o022
+		inherited := syscall.Umask(PrivateUmask) // the call returns the previous umask
+		umask = inherited & 0o077                // the owner gets every permission
+		worldWritable := umask&0o002 == 0
+		if worldWritable {
+			umask |= 0o022 // only the owner may write
 		}
 	}
 	syscall.Umask(umask)
 }
 
 // mayFollow applies the rule of Linux's fs.protected_symlinks to a link in dir. Without it, any
-// user could redirect a write to /tmp.
+// user could plant a link in a directory such as /tmp and redirect another user's write.
 func mayFollow(dir string, link fs.FileInfo) bool {
-	const shared = fs.ModeSticky | 0o002
+	const shared = fs.ModeSticky | 0o002 // sticky and world-writable
 	parent, err := os.Stat(dir)
 	if err != nil {
 		return false

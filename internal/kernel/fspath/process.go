@@ -50,7 +50,8 @@ func editVariable(name string, edit func(string) string) {
 	}
 }
 
-// absIfPossible is like [Abs], but returns path unchanged on error. Whatever uses the path reports it.
+// absIfPossible is like [Abs], but returns path unchanged on error. The code that later uses the path
+// reports the problem.
 func absIfPossible(path string) string {
 	alreadyAbs := filepath.IsAbs(path) && !strings.Contains(path, "..")
 	if path == "" || alreadyAbs {

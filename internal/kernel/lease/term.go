@@ -25,7 +25,8 @@ type termKey struct{}
 
 var errExpired = fmt.Errorf("%w: the lease was not renewed for %s", ErrLost, renewDeadline)
 
-// begin starts the term of rec, whose write began at acquired.
+// begin starts the term of rec and renews it in the background. acquired is a time before rec was
+// written, from which the first renewal deadline is measured.
 func (e *Elector) begin(ctx context.Context, rec record, acquired time.Time) *Term {
 	t := &Term{elector: e, epoch: rec.Epoch, stopped: make(chan struct{})}
 	t.ctx, t.end = context.WithCancelCause(context.WithoutCancel(ctx))

@@ -110,14 +110,16 @@ func (n *Network) Serve(ctx context.Context, l net.Listener, h http.Handler, o r
 	o.TLS = n.tls.Clone()
 	o.TrustedProxies = rest.Proxies{netip.MustParsePrefix("0.0.0.0/0"), netip.MustParsePrefix("::/0")}
 	return rest.Serve(ctx, l, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		// Clear TLS in a copy of r: it describes the replica's connection, not the original client's.
 		r = r.WithContext(r.Context())
 		r.TLS = nil
 		h.ServeHTTP(w, r)
 	}), o)
 }
 
-// RoundTrip sends r to the leader. During a failover, it waits for the next one, unless the previous
-// one may have acted on r. The response ends when its sender is deposed.
+// RoundTrip sends r to the leader. During a failover, it waits for the next leader and sends r again,
+// unless r is not a GET and may have reached the previous leader. The response body is cut off if the
+// replica that sends it stops being the leader.
 func (n *Network) RoundTrip(r *http.Request) (*http.Response, error) {
 	timeout := time.After(leaderTimeout)
 	for {
@@ -151,10 +153,11 @@ func (n *Network) send(deposed context.Context, r *http.Request, address string)
 	ctx, cancel := context.WithCancelCause(r.Context())
 	stop := context.AfterFunc(deposed, func() { cancel(errDeposed) })
 	context.AfterFunc(ctx, func() { stop() })
-	r = r.Clone(httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{GotConn: func(httptrace.GotConnInfo) { sent = true }}))
+	trace := &httptrace.ClientTrace{GotConn: func(httptrace.GotConnInfo) { sent = true }}
+	r = r.Clone(httptrace.WithClientTrace(ctx, trace))
 	r.URL.Scheme, r.URL.Host = "https", address
 	if r.Body != nil {
-		r.Body = io.NopCloser(r.Body) // for the next attempt
+		r.Body = io.NopCloser(r.Body) // keep the body open for the next attempt
 	}
 	res, err = n.transport.RoundTrip(r)
 	if err != nil {
@@ -195,7 +198,8 @@ func (n *Network) Get(ctx context.Context, path string, v any) error {
 }
 
 // Advertise returns the host:port at which other machines reach a listener. configured may omit the
-// port. If it is empty and the listener accepts any address, the machine's first is used.
+// port. If it is empty and the listener accepts any address, the machine's first global unicast address
+// is used.
 func Advertise(configured string, listener net.Addr) (string, error) {
 	bound, err := netip.ParseAddrPort(listener.String())
 	if err != nil {

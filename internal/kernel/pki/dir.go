@@ -71,7 +71,11 @@ func isCurrent(path, name string, hosts []string, a *CA, now time.Time) bool {
 		return false
 	}
 	c, err := ParseCertificate(pair.Certificate)
-	return err == nil && c.CheckSignatureFrom(a.certificate) == nil && coversHosts(c, hosts) && c.NotAfter.Sub(now) > CertificateValidity/3
+	if err != nil {
+		return false
+	}
+	signedByCA := c.CheckSignatureFrom(a.certificate) == nil
+	return signedByCA && coversHosts(c, hosts) && c.NotAfter.Sub(now) > CertificateValidity/3
 }
 
 func readPair(path, name string) (Pair, error) {

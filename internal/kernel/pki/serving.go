@@ -111,8 +111,8 @@ func ServingKey(dir string) ([]byte, error) {
 	return pair.Key, err
 }
 
-// SetServingKey makes [SelfSignedServingCert] use the PEM key in dir. It removes the certificate of
-// any other key.
+// SetServingKey makes [SelfSignedServingCert] use the PEM key in dir. If dir has a different key,
+// SetServingKey replaces it and removes its certificate.
 func SetServingKey(dir string, key []byte) error {
 	path := filepath.Join(dir, "tls.key")
 	if current, _ := os.ReadFile(path); bytes.Equal(current, key) {
@@ -164,7 +164,8 @@ func (s *ServingCert) stamps() (seen [2]stamp, err error) {
 	return seen, nil
 }
 
-// current implements tls.Config.GetCertificate.
+// current implements tls.Config.GetCertificate. It first renews a self-signed certificate that is due,
+// and reloads the files if they have changed. It logs failures and never returns an error.
 func (s *ServingCert) current(*tls.ClientHelloInfo) (*tls.Certificate, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -174,10 +175,10 @@ func (s *ServingCert) current(*tls.ClientHelloInfo) (*tls.Certificate, error) {
 			s.logger.Error("renewing the server certificate failed", slog.String("error", err.Error()))
 		}
 	}
-	if seen, err := s.stamps(); err != nil || seen == s.seen { // being replaced, or unchanged
+	if seen, err := s.stamps(); err != nil || seen == s.seen { // the files are being replaced, or are unchanged
 		return s.pair, nil
 	}
-	if err := s.read(); err != nil { // logged once per change
+	if err := s.read(); err != nil { // read updates s.seen, so this is logged once per change
 		s.logger.Error("reloading the server certificate failed; keeping the previous one", slog.String("error", err.Error()))
 		return s.pair, nil
 	}

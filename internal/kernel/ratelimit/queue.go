@@ -19,7 +19,7 @@ type Queue struct {
 	slots   *semaphore.Weighted
 }
 
-// NewQueue returns a queue in which callers wait for at most wait.
+// NewQueue returns a queue with the given number of slots. wait limits how long a caller waits for one.
 func NewQueue(slots int64, wait time.Duration) *Queue {
 	return &Queue{wait: wait, callers: NewSemaphore[string](1), slots: semaphore.NewWeighted(slots)}
 }

@@ -89,7 +89,8 @@ func (k *Keyed[K]) Reset(key K) {
 	k.buckets.Remove(key)
 }
 
-// delay rounds to microseconds to hide floating-point error in the token count.
+// delay returns the time until bucket has a token. It rounds to microseconds to hide floating-point
+// error in the token count.
 func (k *Keyed[K]) delay(bucket *rate.Limiter, now time.Time) time.Duration {
 	missing := max(1-bucket.TokensAt(now), 0)
 	return time.Duration(missing * float64(k.interval)).Round(time.Microsecond)

@@ -36,7 +36,8 @@ func (d *debouncer) touch(key string) {
 		return
 	}
 	if p, ok := d.pending[key]; ok {
-		p.timer.Reset(max(0, min(d.delay, d.maxDelay-time.Since(p.since))))
+		untilMaxDelay := d.maxDelay - time.Since(p.since)
+		p.timer.Reset(max(0, min(d.delay, untilMaxDelay)))
 		return
 	}
 	p := &pendingKey{since: time.Now()}

@@ -95,7 +95,7 @@ func (f *failures) record(s subject, err error) {
 }
 
 // expected reports whether err says nothing about the health of a controller. A full disk or an
-// unavailable database is reported by the store, which notices sooner when it ends.
+// unavailable database is reported by the store, which notices the recovery sooner.
 func expected(err error) bool {
 	_, marked := errors.AsType[expectedError](err)
 	_, retry := RetryDelay(err)
@@ -116,7 +116,7 @@ func (f *failures) forget(source *sourceWatcher) {
 	}
 }
 
-// summary returns the number of unhealthy subjects, and describes the first by name.
+// summary returns the number of unhealthy subjects, and describes the one whose name sorts first.
 func (f *failures) summary() (count int, example string) {
 	f.mu.Lock()
 	defer f.mu.Unlock()

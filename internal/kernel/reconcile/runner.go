@@ -43,10 +43,12 @@ func newRunner(c Controller, s Store, log *slog.Logger) *runner {
 			source: src, store: s, log: r.log, failures: &r.failures, changed: r.debounce.touch, initial: r.debounce.now,
 		})
 	}
-	r.metrics = newMetrics(c.Name, func() float64 { return float64(r.queue.Len()) }, func() float64 {
+	depth := func() float64 { return float64(r.queue.Len()) }
+	failing := func() float64 {
 		count, _ := r.failures.summary()
 		return float64(count)
-	})
+	}
+	r.metrics = newMetrics(c.Name, depth, failing)
 	return r
 }
 

@@ -55,7 +55,8 @@ func (w *sourceWatcher) keysOf(e store.Event) (keys []string) {
 		w.log.Error("key function panicked", "kind", e.Object.Kind, "name", e.Object.Name, "panic", fmt.Sprint(p.Value), "stack", p.Stack)
 	}
 	if e.Type == store.Deleted {
-		err = nil // No later event could clear it.
+		// Do not record a failure for a deleted object, because no later event would clear it.
+		err = nil
 	}
 	w.failures.record(subject{w, e.Object.Name}, err)
 	return keys

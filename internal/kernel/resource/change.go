@@ -134,7 +134,8 @@ func transact(ctx context.Context, s store.Store, dryRun bool, slow *slowWork, f
 			return nil
 		}
 		if slow.limiter != nil && slow.release == nil {
-			// Drop the inputs, or each waiting write would keep its own copy in memory.
+			// This write is about to wait for a slot. Drop the pending functions, or each waiting write
+			// would keep their inputs in memory. The next round registers them again.
 			clear(tx.pending)
 		}
 		if err := slow.begin(ctx); err != nil {

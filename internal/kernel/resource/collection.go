@@ -81,10 +81,11 @@ func handle[I, O any](c *collection, op rest.Operation, handler func(context.Con
 		return handler(ctx, Ref{Parent: r.PathValue(c.parentParam), Name: r.PathValue(c.pathParam())}, in)
 	})
 	item := c.api.OpenAPI().Paths[op.Path]
-	doc := map[string]*huma.Operation{
+	byMethod := map[string]*huma.Operation{
 		http.MethodGet: item.Get, http.MethodPost: item.Post, http.MethodPut: item.Put,
 		http.MethodPatch: item.Patch, http.MethodDelete: item.Delete,
-	}[op.Method]
+	}
+	doc := byMethod[op.Method]
 	for k := c.Info; k != nil; k = k.Parent {
 		if strings.Contains(op.Path, "{"+k.pathParam()+"}") {
 			doc.Parameters = slices.Insert(doc.Parameters, 0, &huma.Param{
