@@ -45,7 +45,8 @@ type Info struct {
 	ReadRole, WriteRole rest.Access
 	// RevealRole is the role that is exempt from [Definition.Redact]. By default, none is.
 	RevealRole rest.Access
-	// WriteOnLeader sends writes to the leader among replicas, for hooks that need its state.
+	// WriteOnLeader makes other replicas forward writes to the leader. Set it if the kind's hooks need
+	// state that only the leader has.
 	WriteOnLeader bool
 	// NewestFirst orders lists by creation instead of by name.
 	NewestFirst bool
@@ -141,7 +142,7 @@ func (k *Info) query(ref Ref) store.Query {
 	return q
 }
 
-// findParent returns nil if name is empty.
+// findParent returns the parent object with the given name, or nil if name is empty.
 func (k *Info) findParent(r store.Reader, name string) (*store.Object, error) {
 	if name == "" {
 		return nil, nil

@@ -64,7 +64,8 @@ func nonNil(m map[string]string) map[string]string {
 }
 
 // mergeMetadata copies the writable fields of in to m, which holds the stored metadata or, for a
-// new object, the initial metadata. Managed keys and finalizers that in omits are preserved.
+// new object, the initial metadata. Managed keys are preserved, and so are the finalizers if
+// in.Finalizers is nil. Removing one of the server's finalizers is an error unless force is set.
 func (k *Info) mergeMetadata(m *store.Metadata, in *meta.Metadata, force bool) field.ErrorList {
 	path := field.NewPath("metadata")
 	old := *m
@@ -160,6 +161,7 @@ func (k *Info) validateFinalizers(finalizers []string, old *store.Metadata, forc
 		case slices.Contains(finalizers[:i], f):
 			errs = append(errs, field.Duplicate(path, Truncate(f)))
 		case slices.Contains(old.Finalizers, f):
+			// The remaining rules apply only to finalizers that are being added.
 		case old.Deleting():
 			errs = append(errs, field.Forbidden(path, "cannot add a finalizer to an object that is being deleted"))
 		case strings.HasPrefix(f, reservedPrefix):

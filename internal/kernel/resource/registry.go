@@ -57,9 +57,16 @@ func (s *server) reveals(ctx context.Context, k *Info) bool {
 
 // Register adds the routes of all kinds, and the discovery routes, to the API that owns /api/v1.
 func (r Registry) Register(api *rest.API, config Config) {
-	s := &server{Config: config, api: api, kinds: r, watches: watch.NewServer(config.Store), limiter: ratelimit.NewQueue(slowWrites, slowWait)}
+	s := &server{
+		Config:  config,
+		api:     api,
+		kinds:   r,
+		watches: watch.NewServer(config.Store),
+		limiter: ratelimit.NewQueue(slowWrites, slowWait),
+	}
 	for _, kind := range r {
 		info := kind.Describe()
+		// A kind with an optional parent is served twice: at the top level and below the parent.
 		if !info.Nested() {
 			kind.register(&collection{server: s, Info: info, kind: kind})
 		}

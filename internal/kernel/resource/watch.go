@@ -36,7 +36,8 @@ func (d *Definition[S, T]) watchPart(ctx context.Context, s store.Store, q store
 		if d.Join != nil {
 			err = s.View(ctx, func(r store.Reader) error { return d.Join(r, &out) })
 		}
-		if reveal && !reflect.DeepEqual(out.Spec, d.Render(obj).Spec) {
+		showsSecrets := reveal && !reflect.DeepEqual(out.Spec, d.Render(obj).Spec)
+		if showsSecrets {
 			return watch.Restricted{Object: d.convert(out), Access: d.RevealRole}, err
 		}
 		return d.convert(out), err

@@ -123,7 +123,8 @@ func (d *Definition[S, T]) admit(ctx context.Context, c *Change[S, T]) error {
 		c.New.Labels = labels.Merge(c.New.Labels, labels.Set{d.ParentLabel: c.Parent})
 	}
 	// A new object may omit the server's finalizers, because Create adds them.
-	errs = append(errs, d.mergeMetadata(&c.New.Metadata, &c.Input.Metadata, c.Force || c.Old == nil)...)
+	mayOmitFinalizers := c.Force || c.Old == nil
+	errs = append(errs, d.mergeMetadata(&c.New.Metadata, &c.Input.Metadata, mayOmitFinalizers)...)
 	if d.Default != nil {
 		if err := d.Default(ctx, c); err != nil {
 			return err
@@ -170,7 +171,8 @@ const maxPatchAttempts = 100
 // patch applies a JSON merge patch. It merges outside the transaction, so that a large patch cannot
 // stall other writers, and retries on conflict unless the patch sets a resourceVersion.
 func (d *Definition[S, T]) patch(ctx context.Context, s store.Store, req Request, patch []byte) (*Result[S, T], error) {
-	// The merge takes quadratic time in the depth of the patch, which the decoder limits.
+	// The merge takes time quadratic in the depth of the patch. Run the strict decoder first, because it
+	// rejects JSON that is nested too deeply.
 	if err := rest.NewDecoder[json.RawMessage]().Decode(patch, new(json.RawMessage)); err != nil {
 		return nil, err
 	}

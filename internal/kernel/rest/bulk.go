@@ -7,10 +7,12 @@ import (
 	"time"
 )
 
-// Bulk replaces the time limits of a request with one on each read and write, and exempts its body
-// from the caller's memory limit. It is for handlers added with [API.Handle] that have authenticated
-// the caller and stream a large file. They must use the results instead of w and r.Body. The transfer
-// fails once the server shuts down.
+// Bulk lifts the overall time limits of a request; instead, each read and write must finish within
+// stall. It also exempts the request body from the caller's memory limit.
+//
+// Bulk is for handlers added with [API.Handle] that have authenticated the caller and stream a large
+// file. They must use the returned writer and reader instead of w and r.Body. The transfer fails once
+// the server begins to shut down.
 func Bulk(w http.ResponseWriter, r *http.Request, stall time.Duration) (http.ResponseWriter, io.Reader) {
 	if a := admissionFrom(r.Context()); a != nil {
 		a.bulk.Store(true)

@@ -74,7 +74,7 @@ func newBodySchema(t reflect.Type, seen map[reflect.Type]*bodySchema) *bodySchem
 	seen[t] = s
 	switch zero, kind := reflect.Zero(t), t.Kind(); {
 	case t == reflect.TypeFor[json.RawMessage](), kind == reflect.Interface && t.NumMethod() == 0:
-		s.elem = s
+		s.elem = s // any JSON value, whose elements may again be anything
 	case t == reflect.TypeFor[time.Time]():
 		s.kind, s.want = '"', "an RFC 3339 time"
 	case reflect.PointerTo(t).Implements(reflect.TypeFor[json.Unmarshaler]()):
@@ -92,13 +92,15 @@ func newBodySchema(t reflect.Type, seen map[reflect.Type]*bodySchema) *bodySchem
 	case kind == reflect.Slice && t.Elem().Kind() == reflect.Uint8:
 		s.kind, s.want = '"', "a base64 string"
 	case kind == reflect.Slice, kind == reflect.Array:
-		s.kind, s.want, s.elem = '[', "a list", newBodySchema(t.Elem(), seen)
+		s.kind, s.want = '[', "a list"
+		s.elem = newBodySchema(t.Elem(), seen)
 	case kind == reflect.Map && t.Key().Kind() == reflect.String:
 		s.kind = '{'
 		s.want = "an object"
 		s.elem = newBodySchema(t.Elem(), seen)
 	case kind == reflect.Struct:
-		s.kind, s.want, s.fields = '{', "an object", map[string]*bodySchema{}
+		s.kind, s.want = '{', "an object"
+		s.fields = map[string]*bodySchema{}
 		s.addFields(seen)
 	default:
 		panic(fmt.Sprintf("rest: %s cannot be decoded from JSON", t))
@@ -176,7 +178,8 @@ func (v *validator) syntaxProblem(err error) *Problem {
 	}
 	before := v.data[:min(int(offset), len(v.data))]
 	line := 1 + bytes.Count(before, []byte("\n"))
-	column := 1 + utf8.RuneCount(before[bytes.LastIndexByte(before, '\n')+1:])
+	lineStart := bytes.LastIndexByte(before, '\n') + 1
+	column := 1 + utf8.RuneCount(before[lineStart:])
 	return BadRequest("request body is not valid JSON: line %d, column %d: %v", line, column, err)
 }
 
@@ -204,7 +207,7 @@ func (v *validator) value(s *bodySchema, path *field.Path) error {
 	}
 	kind := token.Kind()
 	if kind == 'f' {
-		kind = 't'
+		kind = 't' // a bodySchema uses 't' for both true and false
 	}
 	if s.kind != 0 && kind != s.kind && kind != 'n' {
 		v.errorf(path, "must be %s, not %s", s.want, kindNames[kind])
@@ -220,7 +223,9 @@ func (v *validator) value(s *bodySchema, path *field.Path) error {
 		leaf = true
 	}
 	if err == nil && leaf && s.typ != rawSchema.typ && s.typ != reflect.TypeFor[string]() {
-		v.leaf(s, path, bytes.TrimLeft(v.data[start:v.dec.InputOffset()], ",: \t\r\n"))
+		// start is the end of the previous token, so a separator may precede the value.
+		raw := bytes.TrimLeft(v.data[start:v.dec.InputOffset()], ",: \t\r\n")
+		v.leaf(s, path, raw)
 	}
 	return err
 }
@@ -267,6 +272,7 @@ func (v *validator) object(s *bodySchema, path *field.Path) error {
 		case len(seen) == maxItems:
 			return fmt.Errorf("an object has more than %d fields", maxItems)
 		case len(v.causes) == maxCauses:
+			// No more errors can be reported, so skip the remaining checks.
 		case s.fields != nil && s.fields[name] == nil:
 			v.errorf(child, "unknown field%s", s.suggest(name))
 		case seen[name]:
@@ -301,7 +307,9 @@ func (s *bodySchema) childPath(path *field.Path, name string) *field.Path {
 	if s.typ.Kind() != reflect.Map && plainName.MatchString(name) {
 		return path.Child(name)
 	}
-	if quoted := strconv.Quote(name); name == "" || len(quoted) != len(name)+2 {
+	quoted := strconv.Quote(name)
+	needsEscaping := len(quoted) != len(name)+2 // Quote added more than the two quotation marks
+	if name == "" || needsEscaping {
 		name = quoted
 	}
 	return path.Key(name)
@@ -312,7 +320,8 @@ func (s *bodySchema) suggest(unknown string) (hint string) {
 	if len(unknown) > maxNameLength {
 		return ""
 	}
-	best := 3
+	const maxDistance = 2
+	best := maxDistance + 1
 	for _, name := range slices.Sorted(maps.Keys(s.fields)) {
 		d := levenshtein.ComputeDistance(strings.ToLower(unknown), strings.ToLower(name))
 		if d < best && d <= 1+len(name)/4 {

@@ -25,7 +25,8 @@ type exchange struct {
 	// reauthorize returns an error if the caller has lost access since the request began. An
 	// empty access stands for that of the operation.
 	reauthorize func(Access) error
-	// handled lifts the limits on the handler, whose response is about to start. It is idempotent.
+	// handled is called before the response starts. It stops the handler's timeout and releases what
+	// [acquireHandler] acquired. It is idempotent.
 	handled func()
 }
 

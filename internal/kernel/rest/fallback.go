@@ -8,8 +8,8 @@ import (
 )
 
 // Handler returns a handler for the API's mux. A path containing "//", "/./" or "/../" gets a 404
-// instead of the mux's redirect, in the envelope of the first of others that owns the path, or else
-// of a.
+// instead of the mux's redirect. The 404 uses the error envelope of the first API in others that owns
+// the path, or the receiver's envelope if none does.
 func (a *API) Handler(others ...*API) http.Handler {
 	unknown := map[*API]*route{a: a.fallbackRoute("/")}
 	for _, o := range others {

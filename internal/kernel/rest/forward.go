@@ -13,10 +13,11 @@ import (
 )
 
 const (
-	// bulkBody is the size limit above which a forwarded body is treated as in [Bulk].
+	// If an operation's MaxBody exceeds bulkBody, its request bodies are forwarded through [Bulk].
 	bulkBody  = 16 << 20
 	bulkStall = time.Minute
 
+	// drainedReadGrace is how long a forwarded read request may continue once shutdown has begun.
 	drainedReadGrace = 2 * time.Second
 )
 
@@ -31,7 +32,7 @@ func (a *API) forward(rt *route, w *response, r *http.Request) {
 	ctx, cancel := context.WithCancel(r.Context())
 	defer cancel()
 	if drain, ok := ctx.Value(drainKey).(context.Context); ok && !isMutating(r.Method) {
-		// A read that takes longer is a stream or a long poll.
+		// A read that outlasts the grace period is a stream or a long poll, which would delay shutdown.
 		defer context.AfterFunc(drain, func() { time.AfterFunc(drainedReadGrace, cancel) })()
 	}
 	out := r.WithContext(ctx)

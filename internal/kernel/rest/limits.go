@@ -41,8 +41,9 @@ const (
 	evictionGrace = 200 * time.Millisecond
 )
 
-// An unauthenticated request is charged to one of two callers, so that stalled requests cannot evict
-// those that the server is working on.
+// An unauthenticated request is charged to one of these two placeholder caller names, depending on its
+// state. Each has its own quota, so that stalled requests cannot evict those that the server is
+// working on.
 const (
 	waitingForClient = ""
 	beingHandled     = "(unauthenticated)"
@@ -74,7 +75,8 @@ type connection struct {
 	// uncharged is a semaphore. A [pacedConn] acquires it for a new stream, and the limiter releases it.
 	uncharged chan struct{}
 
-	// mu guards endIdle, which is set between requests.
+	// mu guards endIdle, which is non-nil only while the connection is idle. Calling endIdle stops the
+	// idle timer or returns the extra idleWeight.
 	mu      sync.Mutex
 	endIdle func()
 }
@@ -92,7 +94,9 @@ func (l *limiter) connContext(ctx context.Context, c net.Conn) context.Context {
 		close(conn.closed)
 		_ = socket.Close()
 	})
-	conn.claim = l.connections.Claim(waitingForClient, parseAddr(c.RemoteAddr().String()), 1, func() { go conn.close() })
+	address := parseAddr(c.RemoteAddr().String())
+	evict := func() { go conn.close() }
+	conn.claim = l.connections.Claim(waitingForClient, address, 1, evict)
 	l.open.Store(c, conn)
 	return context.WithValue(ctx, connectionKey, conn)
 }
@@ -156,7 +160,7 @@ func (l *limiter) serve(w http.ResponseWriter, r *http.Request, next http.Handle
 		go a.interrupt(w, multiplexed, stalled)
 	})
 	select {
-	case <-a.conn.uncharged:
+	case <-a.conn.uncharged: // The request is now charged, so the pacedConn may admit another stream.
 	default: // The request was not paced.
 	}
 	r = r.WithContext(context.WithValue(ctx, admissionKey, a))
@@ -193,13 +197,15 @@ func (a *admission) interrupt(w http.ResponseWriter, multiplexed, stalled bool) 
 		return
 	}
 	rc := http.NewResponseController(w)
-	_ = rc.SetReadDeadline(time.Unix(1, 0))
+	longAgo := time.Unix(1, 0) // an expired deadline fails blocked reads and writes at once
+	_ = rc.SetReadDeadline(longAgo)
 	if stalled {
-		_ = rc.SetWriteDeadline(time.Unix(1, 0))
+		_ = rc.SetWriteDeadline(longAgo)
 	} else {
 		_ = rc.SetWriteDeadline(time.Now().Add(evictionGrace))
 	}
-	// HTTP/2 cannot reset a stream while the client is not reading the connection.
+	// HTTP/2 cannot reset a stream while the client is not reading the connection, so close the
+	// connection if the response remains stuck.
 	time.AfterFunc(2*evictionGrace, func() {
 		a.mu.Lock()
 		defer a.mu.Unlock()
@@ -218,6 +224,7 @@ func (a *admission) finish() (evicted bool) {
 	return a.evicted
 }
 
+// headerMemory estimates the bytes that the URI, headers and trailer names of r occupy in memory.
 func headerMemory(r *http.Request) int64 {
 	const perValue = 64
 	size := 2 * len(r.RequestURI)
@@ -250,7 +257,8 @@ func (b meteredBody) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// transfer moves the request to another caller if it is charged to from.
+// transfer moves an unauthenticated request between waitingForClient and beingHandled. It does nothing
+// unless from is the caller that the request is currently charged to.
 func (a *admission) transfer(from, to string) {
 	if a.claim.Caller() == from {
 		a.claim.Move(to, a.address)

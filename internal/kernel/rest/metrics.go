@@ -39,7 +39,7 @@ func NewMetrics(reg prometheus.Registerer) (*Metrics, error) {
 // operationMetrics holds the series of one operation. The zero value records nothing.
 type operationMetrics struct {
 	m        *Metrics
-	classes  [6]prometheus.Counter
+	classes  [6]prometheus.Counter // indexed by status/100; only 2xx through 5xx are counted
 	duration prometheus.Observer
 }
 

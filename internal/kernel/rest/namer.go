@@ -32,7 +32,9 @@ func newSchemaNamer() func(reflect.Type, string) string {
 func schemaName(t reflect.Type, hint string) string {
 	name := huma.DefaultSchemaNamer(t, hint)
 	prefix, parts, ok := strings.Cut(name, "Resource")
-	noun := parts[:max(len(parts)-len("SpecStatus"), 0)/2]
+	// For a resource, parts contains the noun twice, as in "TenantSpecTenantStatus".
+	nounLength := max(len(parts)-len("SpecStatus"), 0) / 2
+	noun := parts[:nounLength]
 	if ok && noun != "" && parts == noun+"Spec"+noun+"Status" {
 		return noun + prefix
 	}

@@ -129,14 +129,16 @@ func isMutating(method string) bool {
 func wildcards(path string) []string {
 	var names []string
 	for segment := range strings.SplitSeq(path, "/") {
-		if strings.HasPrefix(segment, "{") && strings.HasSuffix(segment, "}") && !strings.HasSuffix(segment, "...}") && segment != "{$}" {
+		inBraces := strings.HasPrefix(segment, "{") && strings.HasSuffix(segment, "}")
+		if inBraces && !strings.HasSuffix(segment, "...}") && segment != "{$}" {
 			names = append(names, segment[1:len(segment)-1])
 		}
 	}
 	return names
 }
 
-// serve wraps next with correlation IDs, metrics, logging, panic recovery and access control.
+// serve wraps next with correlation IDs, metrics, logging, panic recovery and access control. If the
+// operation must run on [Config].Leader, serve forwards the request instead of calling next.
 func (a *API) serve(rt *route, w http.ResponseWriter, r *http.Request, next func(*response, *http.Request)) {
 	start := time.Now()
 	req := &request{http: r, id: headerID(r, a.config.CorrelationHeader), operation: rt.op.ID}
@@ -214,7 +216,8 @@ func (rt *route) checkDryRun(r *http.Request) error {
 	if !rt.dryRun {
 		return Invalid(Cause{Field: dryRunParam, Message: "is not supported by this operation"})
 	}
-	// This is how huma reads the parameter. It ignores empty and repeated values.
+	// Read the parameter the way huma does, to be sure that the handler also sees a dry run. huma
+	// ignores empty and repeated values.
 	if enabled, _ := strconv.ParseBool(queryparam.Get(r.URL.RawQuery, dryRunParam)); !enabled {
 		return Invalid(Cause{Field: dryRunParam, Message: "must be either true or false"})
 	}
@@ -223,7 +226,9 @@ func (rt *route) checkDryRun(r *http.Request) error {
 
 // validSegment reports whether a decoded path segment could be the name of an object.
 func validSegment(s string) bool {
-	return len(s) <= 253 && !strings.ContainsFunc(s, func(c rune) bool { return c == '/' || c < ' ' || c == 0x7f })
+	const maxLength = 253 // of a DNS name
+	isSlashOrControl := func(c rune) bool { return c == '/' || c < ' ' || c == 0x7f }
+	return len(s) <= maxLength && !strings.ContainsFunc(s, isSlashOrControl)
 }
 
 // authorize authenticates r and checks its access. It returns the caller's context whenever
@@ -258,7 +263,8 @@ func (a *API) notifyAccepted(rt *route, r *http.Request) {
 	}
 }
 
-// fail writes err in the API's error envelope.
+// fail writes err in the API's error envelope. If the client has disconnected, fail calls
+// [response.abort] instead and does not return.
 func (a *API) fail(w *response, r *http.Request, err error) {
 	p := a.toProblem(r.Context(), err)
 	requestFrom(r.Context()).notifyRejected(p)

@@ -100,7 +100,7 @@ func Unavailable(format string, args ...any) *Problem {
 // TooMany returns a 429 problem with a Retry-After header of at least one second.
 func TooMany(after time.Duration, format string, args ...any) *Problem {
 	p := newProblem(http.StatusTooManyRequests, ReasonTooManyRequests, format, args)
-	seconds := max(1, int64((after+time.Second-1)/time.Second))
+	seconds := max(1, int64((after+time.Second-1)/time.Second)) // rounded up
 	p.Header = http.Header{"Retry-After": {strconv.FormatInt(seconds, 10)}}
 	return p
 }

@@ -33,7 +33,8 @@ func (p Proxies) contains(addr netip.Addr) bool {
 	return slices.ContainsFunc(p, func(prefix netip.Prefix) bool { return prefix.Contains(addr) })
 }
 
-// resolve returns r as its client sent it to the first trusted proxy.
+// resolve applies the X-Forwarded headers of a request from a trusted proxy. It returns a copy of r for
+// which [ClientAddr] and [IsHTTPS] describe the original client. Other requests are returned unchanged.
 func (p Proxies) resolve(r *http.Request) *http.Request {
 	client := ClientAddr(r)
 	if !p.contains(client) {
@@ -41,7 +42,9 @@ func (p Proxies) resolve(r *http.Request) *http.Request {
 	}
 	// Each proxy appends the address of its peer. Everything before the last untrusted address may
 	// have been forged by the client.
-	for _, hop := range slices.Backward(strings.Split(strings.Join(r.Header.Values("X-Forwarded-For"), ","), ",")) {
+	forwardedFor := strings.Join(r.Header.Values("X-Forwarded-For"), ",")
+	hops := strings.Split(forwardedFor, ",")
+	for _, hop := range slices.Backward(hops) {
 		addr := parseAddr(strings.TrimSpace(hop))
 		if !addr.IsValid() {
 			break

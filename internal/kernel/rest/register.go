@@ -252,7 +252,7 @@ func (a *API) document(op Operation) huma.Operation {
 	doc := huma.Operation{
 		OperationID: op.ID, Method: op.Method, Path: op.Path, Summary: op.Summary, Description: op.Description,
 		Tags: op.Tags, DefaultStatus: op.Status, Hidden: op.Hidden,
-		// inputSpec.read has already limited and validated the body.
+		// inputSpec limits and validates the body before huma sees it.
 		MaxBodyBytes: -1, BodyReadTimeout: -1, SkipValidateBody: true,
 		Extensions: map[string]any{"x-access": string(op.Access)},
 		Responses:  map[string]*huma.Response{},

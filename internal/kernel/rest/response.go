@@ -21,7 +21,7 @@ type response struct {
 // statusClientGone is logged when the client disconnects before the response.
 const statusClientGone = 499
 
-// abort ends a request whose client has disconnected.
+// abort ends a request whose client has disconnected, by panicking with [http.ErrAbortHandler].
 func (w *response) abort() {
 	if w.status == 0 {
 		w.status = statusClientGone

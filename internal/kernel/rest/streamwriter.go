@@ -9,8 +9,8 @@ import (
 // streamWriter writes the frames of a watch under a deadline, for as long as the caller has access.
 // After the first error it discards its input.
 //
-// It has no buffer besides that of net/http. One would count toward the caller's memory, and a
-// burst of changes would then evict watches that are merely behind.
+// It has no buffer besides that of net/http. An extra buffer would count toward the caller's memory,
+// and a burst of changes would then evict watches that are merely behind.
 type streamWriter struct {
 	watch        *Watch
 	x            *exchange

@@ -33,8 +33,8 @@ type Frames struct {
 	Revision int64
 	// Events are JSON values without line breaks.
 	Events [][]byte
-	// Access, if set, is needed to see the events, and is more than the operation requires. It is
-	// checked before the first is sent, and the stream ends if the caller has lost it.
+	// Access is set if seeing the events requires a higher access level than the operation does. It is
+	// checked before the first event is sent, and the stream ends if the caller has lost that access.
 	Access Access
 }
 

@@ -30,7 +30,8 @@ var ErrUnbound = errors.New("the database has not been set up by a server")
 
 const (
 	size = 32 // of the secret and derived keys, in bytes
-	// checkBlob can be unsealed only with the right secret. Both values are part of the stored format.
+	// checkBlob names a blob that is sealed for checkPurpose. A secret matches the database if it can
+	// unseal this blob. Both constants are part of the stored format.
 	checkBlob    = "system/root-key-check"
 	checkPurpose = "root"
 )
@@ -43,7 +44,8 @@ type Root struct {
 	source string
 }
 
-// Parse returns the root secret in text, which is in base64 or hexadecimal. Errors name it as source.
+// Parse returns the root secret in text, which is in base64 or hexadecimal. source says where
+// the text came from, and is used in error messages.
 func Parse(source string, text []byte) (*Root, error) {
 	if secret, err := base64.StdEncoding.DecodeString(strings.TrimSpace(string(text))); err == nil && len(secret) == size {
 		text = hex.AppendEncode(nil, secret)
@@ -56,7 +58,8 @@ func Parse(source string, text []byte) (*Root, error) {
 	return root, nil
 }
 
-// Check returns an error unless r is the root secret of the database, or ErrUnbound if that has none.
+// Check returns an error unless r is the root secret of the database. The error is ErrUnbound if the
+// database has no root secret yet.
 func (r *Root) Check(db store.Reader) error {
 	sealed, err := readCheck(db)
 	if err != nil {
@@ -149,7 +152,7 @@ func Check(r store.Reader, path string) error {
 // InstallationID returns eight hexadecimal digits that identify a database and those restored from
 // it. Two databases with the same root secret have different IDs.
 func InstallationID(r store.Reader) (string, error) {
-	sealed, err := r.Blob(checkBlob) // has a random nonce
+	sealed, err := r.Blob(checkBlob) // its random nonce makes it unique to the installation
 	sum := sha256.Sum256(sealed)
 	return hex.EncodeToString(sum[:4]), err
 }
@@ -185,7 +188,8 @@ func load(path string, sealed []byte) (*Root, error) {
 	return root, nil
 }
 
-// create writes a new secret to path, then records it in the database. It returns the record.
+// create writes a new secret to path, then stores a checkBlob sealed with that secret in the
+// database. It returns the contents of the blob.
 func create(ctx context.Context, s store.Store, path string) ([]byte, error) {
 	raw, err := generate(path)
 	if err != nil {

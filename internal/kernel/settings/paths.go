@@ -24,7 +24,8 @@ func PathFlag(f *pflag.FlagSet, name, usage string) {
 }
 
 // DataDirFlag defines a flag that names a data directory. [Load] and [ResolvePaths] also resolve its
-// symbolic links, so that it has one name however it is spelled and cannot change while in use.
+// symbolic links, so that every spelling of the directory yields the same path, and changing a link has
+// no effect while the directory is in use.
 func DataDirFlag(f *pflag.FlagSet, name, value, usage string) {
 	f.String(name, value, usage)
 	_ = cobra.MarkFlagDirname(f, name) // fails only for an undefined flag

@@ -27,7 +27,8 @@ const noNesting = "\x00"
 func Load(cmd *cobra.Command, prefix string, into any) error {
 	k := koanf.New(noNesting)
 	if path, _ := cmd.Flags().GetString("config"); path != "" {
-		abs, err := fspath.Abs(path) // file.Provider would remove "link/.."
+		// file.Provider cleans the path lexically, which is wrong if ".." follows a symbolic link.
+		abs, err := fspath.Abs(path)
 		if err == nil {
 			err = k.Load(file.Provider(abs), yaml.Parser())
 		}
@@ -41,7 +42,9 @@ func Load(cmd *cobra.Command, prefix string, into any) error {
 		}
 	}
 	fromEnv := env.Provider("", env.Opt{Prefix: prefix, TransformFunc: func(key, value string) (string, any) {
-		return strings.ToLower(strings.ReplaceAll(strings.TrimPrefix(key, prefix), "_", "-")), value
+		name := strings.TrimPrefix(key, prefix)
+		flagName := strings.ToLower(strings.ReplaceAll(name, "_", "-"))
+		return flagName, value
 	}})
 	if err := k.Load(fromEnv, nil); err != nil {
 		return fmt.Errorf("read environment: %w", err)

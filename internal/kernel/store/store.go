@@ -127,8 +127,8 @@ type Query struct {
 	// NewestFirst, in reverse order of creation.
 	Offset, Limit int
 	NewestFirst   bool
-	// MaxBytes, if set, ends a page of List once it has two objects and their [Object.Size] adds up
-	// to that much. It also makes Changes omit its oldest batches.
+	// MaxBytes, if set, ends a page of List once it has at least two objects and the sum of their
+	// [Object.Size] reaches MaxBytes. It also makes Changes omit the oldest batches that do not fit.
 	MaxBytes int
 }
 
@@ -276,8 +276,8 @@ type Store interface {
 	// started.
 	Update(ctx context.Context, f func(Tx) error) error
 	// Watch watches the objects that match any of queries. It starts with a snapshot if since is 0,
-	// at the oldest retained change if since is Oldest, and otherwise after revision since, or
-	// returns ErrCompacted.
+	// at the oldest retained change if since is Oldest, and otherwise after revision since. It returns
+	// ErrCompacted if the log no longer holds every change after since.
 	Watch(ctx context.Context, since int64, queries ...Query) (Watcher, error)
 	// Compact deletes log entries older than keep, except for the last min entries.
 	Compact(ctx context.Context, keep time.Duration, min int) error

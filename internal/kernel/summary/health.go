@@ -43,7 +43,8 @@ func Of(m meta.Metadata, status meta.Readiness, rules Rules) meta.Summary {
 	default:
 		set(&s, meta.HealthProgressing, *ready)
 	}
-	if m.DeletionTimestamp != nil && compareHealth(s.Health, meta.HealthProgressing) >= 0 {
+	failingOrWarning := compareHealth(s.Health, meta.HealthProgressing) < 0
+	if m.DeletionTimestamp != nil && !failingOrWarning {
 		s.Health = meta.HealthProgressing
 		s.Reason = "Deleting"
 		s.Since = *m.DeletionTimestamp
@@ -54,7 +55,8 @@ func Of(m meta.Metadata, status meta.Readiness, rules Rules) meta.Summary {
 			Raise(&s, health, c)
 		}
 	}
-	// These come last, so that a cause such as an unreachable machine wins over the failure it explains.
+	// Among equally urgent causes, Raise keeps the first. The "TYPE/REASON" rules come last, so that a
+	// cause such as an unreachable machine wins over the failure it explains.
 	for _, c := range status.Conditions {
 		if health := rules[c.Type+"/"+c.Reason]; health != "" {
 			Raise(&s, health, c)

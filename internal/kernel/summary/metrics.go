@@ -57,7 +57,7 @@ func (s *server) Collect(metrics chan<- prometheus.Metric) {
 }
 
 // count returns the number of objects by kind and health, and those that are failing or have a
-// warning. It omits the kinds that viewers may not read, because they may read the metrics.
+// warning. It omits the kinds that viewers may not read, because viewers can read the metrics.
 func (s *server) count() (counts map[string]map[meta.Health]int, unhealthy []*entry, err error) {
 	ctx, cancel := context.WithTimeout(context.Background(), collectTimeout)
 	defer cancel()

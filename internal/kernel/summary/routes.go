@@ -94,7 +94,12 @@ func (s *server) list(ctx context.Context, in *listInput) (*listOutput, error) {
 			!selector.Matches(labels.Set(e.Labels)):
 			return false
 		}
-		return !slices.ContainsFunc(words, func(word string) bool { return !strings.Contains(e.text, word) })
+		for _, word := range words {
+			if !strings.Contains(e.text, word) {
+				return false
+			}
+		}
+		return true
 	}
 
 	out := meta.SummaryList{Items: []meta.Summary{}, Counts: map[string]map[meta.Health]int{}}
@@ -214,7 +219,8 @@ func cells(value any, columns []meta.Column) ([]string, error) {
 	for i, c := range columns {
 		var text strings.Builder
 		path := jsonpath.New(c.Name).AllowMissingKeys(true)
-		// A path through a null value is an error, and a path to one prints "null".
+		// Leave the cell empty for null values. jsonpath returns an error if the path passes through a
+		// null, and prints "null" if the path ends at one.
 		if path.Parse(c.JSONPath) != nil || path.Execute(&text, data) != nil || text.String() == "null" {
 			continue
 		}
@@ -243,6 +249,7 @@ func (s *server) watch(ctx context.Context, _ *struct{}) (*rest.Stream, error) {
 		if err != nil {
 			return rest.Frames{}, err
 		}
+		// Skip to the newest batch, because only its revision is reported.
 		for next, ok := watcher.Ready(); ok; next, ok = watcher.Ready() {
 			batch = next
 		}

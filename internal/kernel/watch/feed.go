@@ -110,7 +110,8 @@ func (f *feed) nextInitial() (rest.Frames, error) {
 		return frames, nil
 	}
 	f.release()
-	f.initial, frames.Revision = nil, f.revision
+	f.initial = nil
+	frames.Revision = f.revision
 	if f.bookmarks {
 		frame, err := rest.EncodeEvent(bookmark(f.revision))
 		if err != nil {

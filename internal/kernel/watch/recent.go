@@ -9,7 +9,8 @@ import (
 )
 
 const (
-	// The list of recent changes has the newest recentEvents events of the last recentRevisions.
+	// The list of recent changes looks back at most recentRevisions revisions, and holds at most
+	// recentEvents events.
 	recentRevisions = 1000
 	recentEvents    = 500
 )

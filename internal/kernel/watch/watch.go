@@ -77,7 +77,8 @@ type Server struct {
 	frames *lru.Cache[frameKey, frame]
 }
 
-// frameKey identifies an encoded event. Watchers share the object pointers of a commit.
+// frameKey identifies an encoded event. Objects can be compared by pointer, because watchers share the
+// objects of a commit.
 type frameKey struct {
 	event             store.Event
 	kinds, privileged bool

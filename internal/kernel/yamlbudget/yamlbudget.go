@@ -24,11 +24,13 @@ const (
 	indentCost = 2
 	// keyPairsPerByte is the number of key comparisons that cost one byte.
 	keyPairsPerByte = 32
-	// indicatorCost limits the indicators in a text before it is parsed. It is below nodeCost,
-	// because indicators are also counted inside strings and comments.
+	// Before a text is parsed, its indicators (the punctuation that can introduce nodes) are limited to
+	// one for each indicatorCost bytes of the budget. This cost is below nodeCost, because indicators
+	// are also counted inside strings and comments.
 	indicatorCost = 32
-	// A small budget still allows for JSON inside a string: one indicator for each denseIndicatorCost
-	// bytes, up to denseIndicators, which take a few tens of megabytes to parse.
+	// JSON inside a string has many indicators. To allow for it, a small budget permits one indicator
+	// for each denseIndicatorCost bytes, up to a total of denseIndicators. Parsing that many takes a few
+	// tens of megabytes.
 	denseIndicatorCost, denseIndicators = 10, 100_000
 	maxDepth                            = 100
 )
@@ -90,6 +92,8 @@ func indicators(text string) (n int) {
 		case ',', ':', '?', '[', '{':
 			n++
 		case '-':
+			// A dash starts a list item only before white space or the end of the text. A non-ASCII
+			// byte counts too, because it may begin a Unicode line break.
 			if i+1 == len(text) || text[i+1] <= ' ' || text[i+1] >= utf8.RuneSelf {
 				n++
 			}

@@ -93,8 +93,9 @@ func (s *Server) endMigration(ctx context.Context, in *migrationEnd, finish bool
 	return end(ctx, in.ID, in.Force)
 }
 
-// mayBeSource reports whether no migration to this host with the ID is in progress. One that has
-// ended does not count, because a migration from this host may have reused its ID.
+// mayBeSource reports whether this host could be the source of the migration with the given ID. That
+// is the case unless an incoming migration with this ID is in progress. An incoming migration that has
+// ended does not rule it out, because an outgoing one may have reused the ID.
 func (s *Server) mayBeSource(ctx context.Context, id string) bool {
 	m, err := s.Migrations.Get(ctx, id)
 	if err != nil {

@@ -25,6 +25,7 @@ func (s *Server) registerPublic() {
 	document := public("/docs/swagger.json", "openapi", "Get the OpenAPI document")
 	page.Produces = "text/html"
 	document.Produces = "application/json"
+	// The documentation includes these two routes, so register them first and fill in their bodies later.
 	var pageBytes, documentBytes []byte
 	s.api.Handle(page, static("text/html; charset=utf-8", &pageBytes))
 	s.api.Handle(document, static("application/json", &documentBytes))

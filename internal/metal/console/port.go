@@ -43,7 +43,8 @@ type port struct {
 
 	mu        sync.Mutex
 	connected bool
-	// connecting is set between attach and the connection. Input is queued during that time.
+	// connecting is set from the call to attach until dialing succeeds or is given up. Input is queued
+	// during that time.
 	connecting bool
 	scrollback ring
 	viewers    map[*viewer]struct{}
@@ -209,7 +210,11 @@ func (p *port) setConnected(connected bool) {
 	defer p.mu.Unlock()
 	p.connected = connected
 	p.connecting = false
-	for !connected { // discard queued input, so that it does not reach the next process
+	if connected {
+		return
+	}
+	// Discard queued input, so that it does not reach the next QEMU process.
+	for {
 		select {
 		case <-p.input:
 		default:

@@ -26,5 +26,7 @@ func (r *ring) write(p []byte) {
 
 // bytes returns a copy of the contents, oldest first.
 func (r *ring) bytes() []byte {
-	return append(append(make([]byte, 0, len(r.buf)), r.buf[r.start:]...), r.buf[:r.start]...)
+	out := make([]byte, 0, len(r.buf))
+	out = append(out, r.buf[r.start:]...)
+	return append(out, r.buf[:r.start]...)
 }

@@ -55,7 +55,7 @@ func trimLog(path string) error {
 	if err != nil {
 		return err
 	}
-	hole := (info.Size() - LogSize) / blockSize * blockSize
+	hole := (info.Size() - LogSize) / blockSize * blockSize // rounded down to whole blocks
 	if hole <= 0 {
 		return nil
 	}

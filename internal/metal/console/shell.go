@@ -28,8 +28,8 @@ const (
 	sshPort = 22
 	// loginRetryInterval allows for a guest without an agent, which polls for new keys.
 	loginRetryInterval = 250 * time.Millisecond
-	// keyTimeout is how long to wait for a guest to acknowledge a key change. After a timeout,
-	// login retries cover an added key and the sweep covers a removed one.
+	// keyTimeout is how long to wait for a guest to acknowledge a key change. A timeout is not an
+	// error: login retries until an added key works, and the sweep repeats an unconfirmed removal.
 	keyTimeout = 2 * time.Second
 	sweepEvery = time.Minute
 	// revokeTimeout is when to stop trying to revoke a key. The private key is long gone by then.
@@ -51,7 +51,8 @@ func (b *Broker) openShell(ctx context.Context, r *vm.Record, user string) (http
 	}
 	stopTimeout := context.AfterFunc(loginCtx, func() { _ = client.Close() })
 	shell, err := startShell(client)
-	if !stopTimeout() || err != nil {
+	interrupted := !stopTimeout()
+	if interrupted || err != nil {
 		_ = client.Close()
 		return nil, rest.Unavailable("the guest's SSH server failed to start a shell")
 	}
@@ -110,6 +111,7 @@ func (b *Broker) connect(ctx context.Context, slot int, config *ssh.ClientConfig
 	return ssh.NewClient(c, channels, requests), nil
 }
 
+// sessionKey generates a one-time key, and returns its signer and its authorized_keys line.
 func sessionKey() (ssh.Signer, string, error) {
 	_, private, err := ed25519.GenerateKey(rand.Reader)
 	if err != nil {
@@ -119,7 +121,8 @@ func sessionKey() (ssh.Signer, string, error) {
 	if err != nil {
 		return nil, "", fmt.Errorf("create signer for session key: %w", err)
 	}
-	return signer, strings.TrimSpace(string(ssh.MarshalAuthorizedKey(signer.PublicKey()))) + guest.SessionKeySuffix, nil
+	publicKey := string(ssh.MarshalAuthorizedKey(signer.PublicKey()))
+	return signer, strings.TrimSpace(publicKey) + guest.SessionKeySuffix, nil
 }
 
 func startShell(client *ssh.Client) (session, error) {
@@ -135,7 +138,8 @@ func startShell(client *ssh.Client) (session, error) {
 	if err != nil {
 		return session{}, fmt.Errorf("open shell output: %w", err)
 	}
-	if err := sh.RequestPty("xterm-256color", 24, 80, ssh.TerminalModes{}); err != nil {
+	const rows, columns = 24, 80
+	if err := sh.RequestPty("xterm-256color", rows, columns, ssh.TerminalModes{}); err != nil {
 		return session{}, fmt.Errorf("request a terminal: %w", err)
 	}
 	if err := sh.Shell(); err != nil {

@@ -127,7 +127,8 @@ type socket struct {
 func (s *socket) send(ctx context.Context, data []byte) error {
 	writeCtx, cancel := context.WithTimeout(context.WithoutCancel(ctx), s.writeTimeout)
 	defer cancel()
-	// Canceling a write closes the connection, which would lose the close reason.
+	// Canceling a write closes the connection, which would lose the close reason. So once ctx is done,
+	// give the write closeGrace to finish.
 	defer context.AfterFunc(ctx, func() { time.AfterFunc(closeGrace, cancel) })()
 	err := s.conn.Write(writeCtx, websocket.MessageBinary, data)
 	if errors.Is(writeCtx.Err(), context.DeadlineExceeded) {
@@ -252,6 +253,7 @@ func (b *Broker) serve(ctx context.Context, s *socket, sess session) error {
 }
 
 // track registers a goroutine that Close must wait for. It returns false if the broker is closed.
+// Otherwise the goroutine must call b.running.Done when it ends.
 func (b *Broker) track() bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()

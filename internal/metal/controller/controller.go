@@ -87,7 +87,8 @@ func (c *Controller) Controller() reconcile.Controller {
 	}
 }
 
-// Exclusive runs f while holding the VM's lock, which excludes Reconcile and other callers.
+// Exclusive runs f while holding the VM's lock, which excludes Reconcile and other callers. Afterward
+// it queues the VM for reconciliation.
 func (c *Controller) Exclusive(ctx context.Context, id string, f func(context.Context) error) error {
 	for {
 		release, busy := c.tryLock(id)

@@ -57,6 +57,8 @@ func (c *Controller) dropCache(id string) {
 	delete(c.caches, id)
 }
 
+// observe collects the input of [vm.Decide]. If the VM has a process and is not being deleted, observe
+// also connects it to the console broker and the metadata service.
 func (c *Controller) observe(ctx context.Context, r *vm.Record, cached *cache) (obs vm.Observation, err error) {
 	if r.Deleting() {
 		return c.observeDeleted(ctx, r), nil
@@ -103,8 +105,8 @@ func stopRequested(r *vm.Record) bool {
 	return r.Spec.Power == metalv1.PowerStopped || r.Spec.Hold().Stops() || r.Spec.RestartGeneration > lastRestart(r)
 }
 
-// lastRestart returns the restart generation of the current process, which may never have
-// responded.
+// lastRestart returns the restart generation of the current process. It also consults the checkpoint,
+// because the status does not reflect a process that was launched but has never responded.
 func lastRestart(r *vm.Record) int64 {
 	return max(r.Status.RestartGeneration, r.Status.Checkpoint.LaunchedRestart)
 }
@@ -137,7 +139,9 @@ func (c *Controller) observeDeleted(ctx context.Context, r *vm.Record) (obs vm.O
 func networkCheckInterval(id string) time.Duration {
 	h := fnv.New32a()
 	h.Write([]byte(id))
-	return maxNetworkCheckInterval - time.Duration(h.Sum32()%1000)*maxNetworkCheckInterval/4000
+	const maxReduction = maxNetworkCheckInterval / 4
+	thousandths := h.Sum32() % 1000
+	return maxNetworkCheckInterval - maxReduction*time.Duration(thousandths)/1000
 }
 
 // attachServices connects a running VM to the console broker and the metadata service, both of

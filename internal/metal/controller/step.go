@@ -83,7 +83,8 @@ func (c *Controller) perform(ctx context.Context, a vm.Action, r *vm.Record, obs
 	return fmt.Errorf("unknown action %q", a)
 }
 
-// logShutdownError logs a failed graceful shutdown step. The stop deadline is the fallback.
+// logShutdownError logs a failed graceful shutdown step. The failure is otherwise ignored, because the
+// VM is killed at the stop deadline.
 func (c *Controller) logShutdownError(ctx context.Context, id string, a vm.Action, err error) {
 	if err != nil {
 		c.cfg.Logger.WarnContext(ctx, "failed to request guest shutdown", "vm", id, "action", a, "error", err)
@@ -176,7 +177,8 @@ func (c *Controller) launch(ctx context.Context, r *vm.Record, obs vm.Observatio
 	return nil
 }
 
-// pinHardware chooses the hardware for a launch of m and stores it in r.
+// pinHardware chooses the hardware for a launch of m and saves it in the VM's status, both in the store
+// and in r.
 func (c *Controller) pinHardware(ctx context.Context, r *vm.Record, m vm.Machine) (vm.Hardware, error) {
 	status := r.Status
 	if pinned := status.Checkpoint.Hardware; pinned != nil {
@@ -209,7 +211,8 @@ func (c *Controller) installKeys(ctx context.Context, r *vm.Record, cached *cach
 	defer cancel()
 	c.cfg.Guest.InstallKeys(ctx, vm.GuestDataOf(r, c.cfg.UIDBase))
 	cached.keys.count++
-	cached.keys.retryAt = c.cfg.Now().Add(min(time.Duration(cached.keys.count)*vm.ApplyTimeout, vm.MaxRetryDelay))
+	delay := min(time.Duration(cached.keys.count)*vm.ApplyTimeout, vm.MaxRetryDelay)
+	cached.keys.retryAt = c.cfg.Now().Add(delay)
 }
 
 func (c *Controller) removeRuntime(ctx context.Context, id string) error {

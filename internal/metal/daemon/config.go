@@ -55,14 +55,18 @@ func (cfg *Config) validate() error {
 			return fmt.Errorf("--%s: %q is not a host:port address", name, address)
 		}
 	}
+	const (
+		maxVMs = 10000
+		maxUID = 1<<31 - 1
+	)
 	switch {
 	case cfg.BaseDir == "":
 		return errors.New("--base-dir is required")
 	case cfg.MemoryReserveMiB < 0 || cfg.StorageReserveMiB < 0 || cfg.StorageMiB < 0:
 		return errors.New("--memory-reserve-mib, --storage-reserve-mib and --storage-mib cannot be negative")
-	case cfg.MaxVMs < 1 || cfg.MaxVMs > 10000:
+	case cfg.MaxVMs < 1 || cfg.MaxVMs > maxVMs:
 		return errors.New("--max-vms must be between 1 and 10000")
-	case cfg.VMUIDBase < 1000 || cfg.VMUIDBase > 1<<31-1-10001:
+	case cfg.VMUIDBase < 1000 || cfg.VMUIDBase >= maxUID-maxVMs:
 		return errors.New("--vm-uid-base must be at least 1000 and leave 10000 valid UIDs above it")
 	case !namePrefix.MatchString(cfg.NamePrefix):
 		return errors.New("--name-prefix must be at most 8 characters of a-z and 0-9 and end with a letter")

@@ -76,7 +76,7 @@ func (cfg *JoinConfig) hostName() (string, error) {
 	if cfg.Name != "" {
 		return cfg.Name, nil
 	}
-	if m, _ := membership.In(cfg.BaseDir).Load(); m != nil { // joining reports the error
+	if m, _ := membership.In(cfg.BaseDir).Load(); m != nil { // a load error is reported later, when joining
 		return m.Name, nil
 	}
 	name, err := os.Hostname()

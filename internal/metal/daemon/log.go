@@ -16,7 +16,8 @@ type pathRedactor struct {
 	baseDir string
 }
 
-// hostPath matches an absolute path that is not part of a URL.
+// hostPath matches an absolute path that is not part of a URL. Group 1 is the delimiter before the
+// path, if any, and group 2 is the base name.
 var hostPath = regexp.MustCompile(`(^|[\s"'(=>])(?:/[^\s/:"')]+)+/([^\s/:"')]+)`)
 
 func (p pathRedactor) Handle(ctx context.Context, r slog.Record) error {

@@ -87,7 +87,7 @@ func DiskUsage(ctx context.Context, root string) (sum int64, err error) {
 		}
 		if id := (fileID{stat.Dev, stat.Ino}); !seen[id] {
 			seen[id] = true
-			sum += stat.Blocks * 512
+			sum += stat.Blocks * 512 // stat counts 512-byte blocks on every file system
 		}
 		return ctx.Err()
 	})

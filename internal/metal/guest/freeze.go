@@ -7,6 +7,7 @@ import (
 	"io"
 	"os"
 	"os/exec"
+	"slices"
 	"syscall"
 	"time"
 
@@ -14,7 +15,7 @@ import (
 )
 
 const (
-	// maxFrozen is when the watchdog thaws a guest even though the daemon is alive.
+	// maxFrozen is how long the watchdog waits before it thaws a guest whose daemon is still alive.
 	maxFrozen = 45 * time.Second
 	// watchdogTimeout is how long the watchdog then waits for the agent.
 	watchdogTimeout = 5 * time.Minute
@@ -76,7 +77,8 @@ func (g *Guests) replaceWatchdog(m *machine, next func()) {
 // startWatchdog runs [ThawMain] with a pipe that the kernel closes when the daemon exits.
 func startWatchdog(command []string, socket string) (stop func(), err error) {
 	ctx, kill := context.WithCancel(context.Background())
-	cmd := exec.CommandContext(ctx, command[0], append(command[1:len(command):len(command)], socket)...)
+	args := append(slices.Clone(command[1:]), socket)
+	cmd := exec.CommandContext(ctx, command[0], args...)
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true}
 	_, err = cmd.StdinPipe()
 	if err == nil {

@@ -133,11 +133,14 @@ func (g *Guests) finishKeyScript(ctx context.Context, m *machine, a *agent) erro
 		return err
 	}
 	if err == nil && (status.ExitCode == nil || *status.ExitCode != 0) {
-		err = fmt.Errorf("the script failed: %q", status.Stderr[max(0, len(status.Stderr)-500):])
+		const maxTailBytes = 500
+		tail := status.Stderr[max(0, len(status.Stderr)-maxTailBytes):]
+		err = fmt.Errorf("the script failed: %q", tail)
 	}
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	m.keyRun = nil
+	// The script may have overwritten newer keys that the guest had installed by itself.
 	m.reportedKeys = min(m.reportedKeys, run.generation)
 	if err == nil {
 		m.scriptedKeys = run.generation

@@ -170,7 +170,7 @@ func createISO(path, dir string, documents map[string][]byte) error {
 	if err := os.Mkdir(dir, 0o700); err != nil {
 		return fmt.Errorf("create staging directory: %w", err)
 	}
-	size := int64(512 << 10)
+	size := int64(512 << 10) // room for the file system's own structures
 	for name, content := range documents {
 		size += int64(len(content)) + isoSector
 		if err := os.WriteFile(filepath.Join(dir, name), content, 0o400); err != nil {
@@ -207,14 +207,24 @@ func normalizeISO(path string) error {
 	}
 	const (
 		firstDescriptor = 16 * isoSector
-		primary         = 1
-		supplementary   = 2
-		terminator      = 255
+
+		// Types of volume descriptor, stored in the first byte.
+		primary       = 1
+		supplementary = 2
+		terminator    = 255
+
+		// Byte offsets in a volume descriptor.
 		rootRecord      = 156
 		volumeName      = 40
 		volumeNameEnd   = 72
 		descriptorTimes = 813 // four consecutive timestamps
-		timeDigits      = "2000010100000000\x00"
+
+		// Byte offsets in a directory record.
+		extentSector = 2
+		extentBytes  = 10
+
+		rootRecordSize = 34
+		timeDigits     = "2000010100000000\x00" // 2000-01-01 00:00:00.00 UTC
 	)
 	for at := firstDescriptor; at+isoSector <= len(image) && image[at] != terminator; at += isoSector {
 		descriptor := image[at:][:isoSector]
@@ -223,7 +233,7 @@ func normalizeISO(path string) error {
 		}
 		space := []byte(" ")
 		if descriptor[0] == supplementary {
-			space = []byte("\x00 ")
+			space = []byte("\x00 ") // Joliet names are in big-endian UCS-2
 		}
 		name := descriptor[volumeName:volumeNameEnd]
 		for i := len(seedLabel) * len(space); i < len(name); i += len(space) {
@@ -232,9 +242,9 @@ func normalizeISO(path string) error {
 		for i := range 4 {
 			copy(descriptor[descriptorTimes+i*len(timeDigits):], timeDigits)
 		}
-		resetRecordTimes(descriptor[rootRecord:][:34])
-		start := int(binary.LittleEndian.Uint32(descriptor[rootRecord+2:])) * isoSector
-		end := start + int(binary.LittleEndian.Uint32(descriptor[rootRecord+10:]))
+		resetRecordTimes(descriptor[rootRecord:][:rootRecordSize])
+		start := int(binary.LittleEndian.Uint32(descriptor[rootRecord+extentSector:])) * isoSector
+		end := start + int(binary.LittleEndian.Uint32(descriptor[rootRecord+extentBytes:]))
 		if end > len(image) {
 			return errors.New("root directory extends past the end of the image")
 		}
@@ -253,9 +263,19 @@ func normalizeISO(path string) error {
 
 // resetRecordTimes sets the timestamps of a directory record, including its Rock Ridge ones.
 func resetRecordTimes(record []byte) {
-	const date = "\x64\x01\x01\x00\x00\x00\x00"
-	copy(record[18:], date)
-	extensions := record[min(len(record), (33+int(record[32])+1)&^1):]
+	const (
+		date = "\x64\x01\x01\x00\x00\x00\x00" // 2000-01-01 00:00:00 UTC; years count from 1900
+
+		dateOffset       = 18
+		nameLengthOffset = 32
+		nameOffset       = 33
+	)
+	copy(record[dateOffset:], date)
+	nameEnd := nameOffset + int(record[nameLengthOffset])
+	paddedEnd := nameEnd + nameEnd%2
+	extensions := record[min(len(record), paddedEnd):]
+	// Each extension has a 4-byte header: a two-letter signature, its total length and a version.
+	// In a "TF" extension, one byte of flags and then the timestamps follow.
 	for len(extensions) >= 5 && extensions[2] >= 4 && int(extensions[2]) <= len(extensions) {
 		if string(extensions[:2]) == "TF" {
 			for at := 5; at+len(date) <= int(extensions[2]); at += len(date) {

@@ -159,8 +159,9 @@ func (g *Guests) serveAll(w http.ResponseWriter, r *http.Request, id string) {
 }
 
 // serveInstalled accepts the guest's report that it installed a generation of SSH keys. Reading the
-// keys does not imply that: any process in the guest may read them. Only root may report, or the
-// holder of a replaced key could suppress its revocation.
+// keys does not show that they were installed, because any process in the guest may read them. The
+// report must come from a privileged port, which only root can bind. Otherwise the holder of a replaced
+// key could suppress its revocation with a false report.
 func (g *Guests) serveInstalled(w http.ResponseWriter, r *http.Request, id string) {
 	v, m, _, _, ok := g.lookup(id)
 	generation, err := strconv.ParseInt(r.PathValue("generation"), 10, 64)

@@ -191,7 +191,9 @@ func (s *Service) Report(ctx context.Context) (SyncResponse, error) {
 	storageBytes := s.Pool.Used()
 	for _, r := range records {
 		if r.Status.Checkpoint.Admitted {
-			storageBytes += max(r.Spec.DiskMiB<<20-s.Pool.Reserved(storage.DiskKey(r.Name)), 0)
+			diskBytes := r.Spec.DiskMiB << 20
+			alreadyReserved := s.Pool.Reserved(storage.DiskKey(r.Name))
+			storageBytes += max(diskBytes-alreadyReserved, 0)
 		}
 	}
 	versions := map[string]string{"mesh_public_key": s.Mesh.PublicKey()}
@@ -201,7 +203,7 @@ func (s *Service) Report(ctx context.Context) (SyncResponse, error) {
 		Available: metalv1.Capacity{
 			CPUMillicores:       max(total.CPUMillicores-reserved.CPUMillicores, 0),
 			MemoryMiB:           max(total.MemoryMiB-reserved.MemoryMiB, 0),
-			StorageMiB:          max(total.StorageMiB-storageBytes>>20, 0),
+			StorageMiB:          max(total.StorageMiB-(storageBytes>>20), 0),
 			VirtualMachineCount: max(total.VirtualMachineCount-reserved.VirtualMachineCount, 0),
 		},
 		VirtualMachines: records,

@@ -42,7 +42,8 @@ type conn struct {
 	pending      []statement
 	pendingBytes int
 	// savepoint is the index in pending at which the nested transaction starts, or one of the
-	// constants below. SAVEPOINT is needed only if its writes are sent before it ends.
+	// constants below. A SAVEPOINT statement is needed only if writes of the nested transaction are sent
+	// before it ends. Writes that are still pending can be undone by dropping them.
 	savepoint int
 	writes    int64
 	// lastID holds the highest ID of each table, in a write transaction.
@@ -62,7 +63,7 @@ type statement struct {
 	sql    string
 	values [][]byte
 	types  []uint32
-	once   bool
+	once   bool // do not prepare and cache the statement
 }
 
 var binaryFormat = []int16{pgtype.BinaryFormatCode}
@@ -77,7 +78,8 @@ func (r row) Bytes(column int) []byte { return append([]byte{}, r.Values()[colum
 // translate converts a statement from SQLite's dialect: it numbers the parameters, and removes the
 // hints for SQLite's planner.
 func translate(sql string) string {
-	parts := strings.Split(strings.NewReplacer("+?", "?", "CROSS JOIN", "JOIN").Replace(sql), "?")
+	withoutHints := strings.NewReplacer("+?", "?", "CROSS JOIN", "JOIN").Replace(sql)
+	parts := strings.Split(withoutHints, "?")
 	for i := range parts[1:] {
 		parts[i] += "$" + strconv.Itoa(i+1)
 	}
@@ -87,7 +89,7 @@ func translate(sql string) string {
 func (c *conn) appendStatement(sql string, args []any, once bool) {
 	s := statement{sql: sql, once: once, values: make([][]byte, len(args)), types: make([]uint32, len(args))}
 	for i, a := range args {
-		// A nil value would be NULL.
+		// Copy into non-nil slices, because pgconn sends a nil value as NULL.
 		switch a := a.(type) {
 		case string:
 			s.values[i] = append([]byte{}, a...)
@@ -190,16 +192,18 @@ func (c *conn) Release(keep bool) error {
 	return c.err
 }
 
-// flush sends the deferred statements in one round trip, and calls each for the rows of the last.
+// flush sends the deferred statements in one round trip. It passes the rows of the last statement to
+// the callback, which may be nil.
 func (c *conn) flush(each func(sqlstore.Row) error) error {
 	statements, size := c.pending, c.pendingBytes
 	c.pending = nil
 	c.pendingBytes = 0
+	// pending is now empty, so an index into it becomes 0. The negative constants stay as they are.
 	c.savepoint = min(c.savepoint, 0)
 	if c.err != nil {
 		return c.err
 	}
-	// The deadline is on the socket, so that rows can extend it.
+	// The deadline is on the socket instead of a context, so that it can be extended while rows arrive.
 	extended := c.extend(time.Duration(size) * time.Second / minBandwidth)
 	defer c.clearDeadline()
 	var batch pgconn.Batch
@@ -263,7 +267,7 @@ func (c *conn) script(sql string) error {
 	return nil
 }
 
-// extend restarts the timeout of the current call, and returns the time.
+// extend restarts the timeout of the current call, adding extra to it. It returns the current time.
 func (c *conn) extend(extra time.Duration) time.Time {
 	now := time.Now()
 	deadline := now.Add(c.timeout + extra)
@@ -275,7 +279,7 @@ func (c *conn) extend(extra time.Duration) time.Time {
 }
 
 func (c *conn) clearDeadline() {
-	if !c.pg.IsClosed() { // Otherwise pgconn has set one for its cleanup.
+	if !c.pg.IsClosed() { // Otherwise pgconn has set a deadline for its cleanup.
 		_ = c.pg.Conn().SetDeadline(time.Time{})
 	}
 }
@@ -364,11 +368,13 @@ func classify(err error) error {
 	case p.Code == codeDuplicateStatement:
 		return fmt.Errorf("%w; a connection pooler must be in session mode", err)
 	case strings.HasPrefix(p.Code, "XX") && p.Code != "XX000":
+		// Class XX reports corrupt data or indexes, except for XX000, the generic internal error.
 		return fmt.Errorf("%w: %w", store.ErrCorrupt, err)
 	case p.SeverityUnlocalized != "ERROR", p.Code == codeReadOnly, p.Code == codeLockTimeout:
 		// The session ended, or the server cannot take writes at the moment.
 	case !slices.Contains([]string{"08", "40", "53", "57", "58"}, p.Code[:min(2, len(p.Code))]):
-		// The listed classes are connection, rollback, resources, intervention and system errors.
+		// Only the listed classes mean that the database is unavailable: connection exception,
+		// transaction rollback, insufficient resources, operator intervention and system error.
 		return err
 	}
 	if errors.Is(err, context.DeadlineExceeded) { // Callers would mistake it for their own deadline.

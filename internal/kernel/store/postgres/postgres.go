@@ -61,13 +61,13 @@ type database struct {
 	logger *slog.Logger
 	// checkLog limits the log entries of Check.
 	checkLog rate.Sometimes
-	// id identifies the notifications of this handle.
+	// id is the payload of this handle's commit notifications, so that it can ignore its own.
 	id     string
 	writer slot
 	// readers holds the idle slots.
 	readers chan *slot
 	// generation is incremented when a call times out. Older connections are then replaced, because
-	// each of them could take as long to fail.
+	// each of them could otherwise take another full timeout to fail.
 	generation atomic.Int64
 
 	ctx        context.Context // of the background work
@@ -139,7 +139,10 @@ func newDatabase(url string) (*database, error) {
 	config.RuntimeParams["application_name"] = cmp.Or(config.RuntimeParams["application_name"], "freehold")
 	// Of several hosts, use the primary. A standby would serve stale views.
 	config.ValidateConnect = pgconn.ValidateConnectTargetSessionAttrsReadWrite
-	if slices.ContainsFunc(config.Fallbacks, func(f *pgconn.FallbackConfig) bool { return f.Host != config.Host || f.Port != config.Port }) {
+	severalHosts := slices.ContainsFunc(config.Fallbacks, func(f *pgconn.FallbackConfig) bool {
+		return f.Host != config.Host || f.Port != config.Port
+	})
+	if severalHosts {
 		config.ConnectTimeout = cmp.Or(config.ConnectTimeout, 2*time.Second) // for each host
 	}
 	return &database{config: config, id: rand.Text(), logger: slog.New(slog.DiscardHandler), checkLog: rate.Sometimes{Interval: time.Minute}}, nil
@@ -158,7 +161,8 @@ func (db *database) connect(ctx context.Context, settings string, notify pgconn.
 	generation := db.generation.Load()
 	config.OnNotification = notify
 	// After a timeout, pgconn would dial again to cancel the statement. Canceling a commit that waits
-	// for a synchronous standby makes it visible, although a failover can still lose it.
+	// for a synchronous standby makes it visible, although a failover can still lose it. Therefore
+	// refuse to dial once connect has returned.
 	config.DialFunc = func(dialCtx context.Context, network, address string) (net.Conn, error) {
 		if err := ctx.Err(); err != nil { // connect has returned
 			return nil, err
@@ -208,7 +212,8 @@ func (db *database) begin(ctx context.Context, deadline time.Time, s *slot, sett
 	}
 }
 
-// end rolls back the slot's transaction, unless it has been committed.
+// end rolls back the slot's transaction, unless it has been committed. If the transaction timed out,
+// end also advances db.generation, so that the other connections are replaced before their next use.
 func (db *database) end(s *slot) {
 	if isTimeout(s.err) {
 		db.generation.CompareAndSwap(s.generation, s.generation+1)
@@ -264,14 +269,15 @@ func (db *database) Read(ctx context.Context, f func(sqlstore.Conn, int64) error
 		db.readers <- s
 		return cmp.Or(ctx.Err(), fmt.Errorf("begin view: %w", err))
 	}
-	// The caller need not wait for this round trip. Close waits for the slot.
+	// End the transaction in the background, to save the caller a round trip. The goroutine cannot
+	// outlive the store, because Close waits for every slot to be returned.
 	defer func() {
 		go func() {
 			db.end(s)
 			db.readers <- s
 		}()
 	}()
-	// After an error the snapshot is gone, so f cannot have succeeded.
+	// A database error aborts the snapshot, so report it even if f ignored it.
 	return cmp.Or(f(s.conn, revision), s.err)
 }
 

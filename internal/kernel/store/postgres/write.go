@@ -57,20 +57,24 @@ func (db *database) write(ctx context.Context, f func(*conn, *sqlstore.Head) err
 	return c.commit()
 }
 
-// lock begins a transaction and locks freehold_head. It waits until shortly before c.deadline.
+// lock begins a transaction and locks freehold_head. It waits until shortly before c.deadline. While it
+// waits, it terminates the session of a lock holder that has stalled; see evictSQL.
 func (db *database) lock(c *conn) (sqlstore.Head, error) {
 	for {
 		c.queue(beginWrite)
 		v, err := c.head("SELECT version, revision, time, layout, last_object, last_entry FROM freehold_head FOR UPDATE")
 		if err == nil {
-			c.lastID = map[string]int64{"objects": v[4], "entries": v[5]}
-			return sqlstore.Head{Revision: v[1], Time: time.UnixMicro(v[2]).UTC(), Layout: v[3]}, nil
+			revision, micros, layout := v[1], v[2], v[3]
+			lastObject, lastEntry := v[4], v[5]
+			c.lastID = map[string]int64{"objects": lastObject, "entries": lastEntry}
+			return sqlstore.Head{Revision: revision, Time: time.UnixMicro(micros).UTC(), Layout: layout}, nil
 		}
 		if sqlState(err) != codeLockTimeout || time.Until(c.deadline) < time.Second {
 			return sqlstore.Head{}, err
 		}
 		c.rollback()
-		// This fails if the holder has another role. Its session timeouts then apply.
+		// Eviction fails if the holder uses another PostgreSQL role. Only the holder's own session
+		// timeouts can then release the lock.
 		if evicted, _ := c.ints(evictSQL); evicted != nil {
 			db.logger.Warn("ended a database session that stalled while it held the store's lock", "pid", evicted[0])
 		}

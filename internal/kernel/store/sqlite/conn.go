@@ -18,8 +18,8 @@ type conn struct {
 	*sqlite.Conn
 	// damage, if set, records the corruption that statements run into.
 	damage *damage
-	// strict is set while only constant statements run. Those always compile against an intact
-	// schema, so a compile error is reported as corruption.
+	// strict is set while only statements with fixed SQL text run. Those always compile against an
+	// intact schema, so a compile error is reported as corruption.
 	strict bool
 }
 

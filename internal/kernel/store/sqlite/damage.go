@@ -53,7 +53,10 @@ func (d *damage) observe(err error) error {
 	}
 	if !errors.Is(err, store.ErrCorrupt) {
 		code := sqlite.ErrCode(err)
-		if p := code.ToPrimary(); p != sqlite.ResultCorrupt && p != sqlite.ResultNotADB && code != sqlite.ResultIOErrShortRead {
+		primary := code.ToPrimary()
+		malformed := primary == sqlite.ResultCorrupt || primary == sqlite.ResultNotADB
+		truncated := code == sqlite.ResultIOErrShortRead
+		if !malformed && !truncated {
 			return err
 		}
 		err = corruptf("%w", err)
@@ -83,9 +86,10 @@ const (
 	markSuffix = ".revision"
 )
 
-// markPath returns the path of the file that holds a lower bound on the store's revision. It is
-// written after each commit, without fsync. SQLite alone would take a missing file for a new
-// database, and a missing or corrupt write-ahead log for updates that were never committed.
+// markPath returns the path of the file that holds the mark: a lower bound on the store's revision,
+// written after each commit without fsync. The mark reveals data loss that SQLite does not notice.
+// SQLite treats a missing database file as a new database, and the updates in a missing or corrupt
+// write-ahead log as never committed.
 func markPath(path string) string { return path + markSuffix }
 
 // readMark returns the revision in the mark file, or 0 if it is unknown.
@@ -95,8 +99,8 @@ func readMark(path string) int64 {
 	return revision
 }
 
-// markedPath returns whichever of link and its target has the higher mark. The link has one if the
-// database was moved without its other files.
+// markedPath returns whichever of link and its target has the higher mark. There is a mark file
+// beside the link if the database was moved without its other files.
 func markedPath(link, target string) string {
 	if readMark(link) > readMark(target) {
 		return link
@@ -134,7 +138,8 @@ func writeMark(f *os.File, revision int64) {
 	_, _ = f.WriteAt(fmt.Appendf(nil, "%19d\n", revision), 0)
 }
 
-// checkRevision returns an error if the store has fewer updates than mark.
+// checkRevision returns an error if the store's revision is below mark, which means that committed
+// updates were lost.
 func checkRevision(c *conn, path string, mark int64) error {
 	revision, err := lastRevision(c)
 	if err == nil && revision < mark {

@@ -55,8 +55,11 @@ func withReadOnly(ctx context.Context, path, operation string, f func(*conn) err
 	raw.SetInterrupt(ctx.Done())
 	c := &conn{Conn: raw, strict: true}
 	err = explainMove(checkFormat(c, marked, mark), path, target)
+	// On a full disk, the process that has the store open may use exclusive connections, which make the
+	// database look busy from here.
+	busy := sqlite.ErrCode(err).ToPrimary() == sqlite.ResultBusy
 	switch {
-	case isFull(err), sqlite.ErrCode(err).ToPrimary() == sqlite.ResultBusy && new(disk).full(target):
+	case isFull(err), busy && new(disk).full(target):
 		return fmt.Errorf("%w: free space on its disk and try again: %w", store.ErrFull, err)
 	case err != nil:
 		return err

@@ -165,7 +165,8 @@ func (db *database) prepare(path, marked string, o Options) error {
 	if err := atomicfile.SyncDir(filepath.Dir(path)); err != nil {
 		return err
 	}
-	// Sync the parent in case Open created the directory. If the parent is inaccessible, it did not.
+	// Sync the parent in case Open created the directory. Ignore a permission error: Open cannot have
+	// created a directory in an inaccessible parent.
 	if err := atomicfile.SyncDir(filepath.Dir(filepath.Dir(path))); err != nil && !errors.Is(err, os.ErrPermission) {
 		return err
 	}
@@ -266,7 +267,8 @@ func (db *database) disconnect() error {
 }
 
 // leaveExclusive replaces exclusive connections once there is space, so that other processes can
-// read the store again. The writer calls it between transactions. It does not wait for views.
+// read the store again. The writer calls it between transactions. It does nothing while a view is
+// running.
 func (db *database) leaveExclusive() error {
 	if !db.exclusive.Load() || db.disk.full(db.path) || db.checkFiles() != nil {
 		return nil
@@ -275,6 +277,7 @@ func (db *database) leaveExclusive() error {
 		return nil
 	}
 	defer db.reconnecting.Unlock()
+	// Take every reader out of the pool until this function returns.
 	for range cap(db.readers) {
 		select {
 		case r := <-db.readers:
@@ -317,8 +320,8 @@ func (db *database) Read(ctx context.Context, f func(sqlstore.Conn, int64) error
 		return fmt.Errorf("begin view: %w", err)
 	}
 	defer func() {
-		if ended := c.rollback(); err == nil {
-			err = ended
+		if rollbackErr := c.rollback(); err == nil {
+			err = rollbackErr
 		}
 	}()
 	revision, err := lastRevision(c)

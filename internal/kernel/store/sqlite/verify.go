@@ -22,7 +22,9 @@ func Verify(ctx context.Context, path string, intact func(name string, data []by
 func verify(c *conn, intact func(name string, data []byte) bool) error {
 	err := c.QueryOnce(func(r row) error {
 		if text := r.Text(0); text != "ok" {
-			return corruptf("%s", strings.Join(strings.Fields(strings.TrimPrefix(text, "*** in database main ***")), " "))
+			problem := strings.TrimPrefix(text, "*** in database main ***")
+			oneLine := strings.Join(strings.Fields(problem), " ")
+			return corruptf("%s", oneLine)
 		}
 		return nil
 	}, "PRAGMA integrity_check(1)")

@@ -39,7 +39,8 @@ func (t *tx) compact(cutoff time.Time, minEntries int64) (more bool, err error) 
 		if revision > t.revision-minEntries || at >= cutoff.UnixMicro() {
 			return errStopScan
 		}
-		last, scanned = revision, scanned+1
+		last = revision
+		scanned++
 		return nil
 	}, "SELECT revision, time FROM log ORDER BY revision LIMIT ?", compactChunk)
 	if err != nil && !errors.Is(err, errStopScan) {

@@ -221,8 +221,8 @@ func (f *feed) evict() {
 }
 
 // next returns the next commit that may match w, or nil if there is none yet. inMemory is false if
-// that commit has been evicted. The cursor skips commits of other kinds, so that a watcher of a
-// quiet kind does not fall behind compaction.
+// that commit has been evicted. next also advances w.cursor, even past commits of other kinds, so that
+// a watcher of a kind that rarely changes does not fall behind compaction.
 func (f *feed) next(w *watcher) (c *commit, inMemory bool) {
 	f.mu.RLock()
 	defer f.mu.RUnlock()

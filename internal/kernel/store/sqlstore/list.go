@@ -115,7 +115,8 @@ type plan struct {
 	exact bool
 	// empty is set if the query cannot match anything.
 	empty bool
-	// cacheable is set if the SQL text comes from a small set.
+	// cacheable is set if the SQL text is one of few variants, so that caching the prepared statement
+	// cannot grow the connection's cache without bound.
 	cacheable bool
 }
 
@@ -123,7 +124,8 @@ type plan struct {
 const maxCacheable = 2
 
 func cacheable(requirements labels.Requirements) bool {
-	return len(requirements) <= maxCacheable && !slices.ContainsFunc(requirements, func(r labels.Requirement) bool { return len(r.ValuesUnsorted()) > 1 })
+	hasSeveralValues := func(r labels.Requirement) bool { return len(r.ValuesUnsorted()) > 1 }
+	return len(requirements) <= maxCacheable && !slices.ContainsFunc(requirements, hasSeveralValues)
 }
 
 // With ORDER BY or LIMIT, SQLite recompiles a statement whenever the value of a bare parameter
@@ -200,25 +202,31 @@ const (
 // mostSelective returns the index of the requirement that should drive the query: the one with the
 // fewest allowed values, or else an existence test. It returns -1 if there is none.
 func mostSelective(requirements labels.Requirements) int {
-	best, width := -1, maxValues+2
+	// The cost of a requirement is its number of allowed values, or one of these.
+	const (
+		existsCost   = maxValues + 1
+		unusableCost = maxValues + 2
+	)
+	best, bestCost := -1, unusableCost
 	for i, r := range requirements {
-		n := maxValues + 2
+		cost := unusableCost
 		switch r.Operator() {
 		case selection.Equals, selection.DoubleEquals, selection.In:
 			if len(r.ValuesUnsorted()) <= maxValues {
-				n = len(r.ValuesUnsorted())
+				cost = len(r.ValuesUnsorted())
 			}
 		case selection.Exists:
-			n = maxValues + 1
+			cost = existsCost
 		}
-		if n < width {
-			best, width = i, n
+		if cost < bestCost {
+			best, bestCost = i, cost
 		}
 	}
 	return best
 }
 
-// require adds a subquery for one requirement of a label selector.
+// require adds a subquery for one requirement of a label selector. If the requirement must be
+// evaluated in memory, require clears p.exact instead.
 func (p *plan) require(r labels.Requirement) {
 	if len(p.where) > maxProbes || len(r.ValuesUnsorted()) > maxValues {
 		p.exact = false

@@ -95,7 +95,7 @@ type Options struct {
 	ReadAhead int
 }
 
-// Store implements all of [store.Store] but Check.
+// Store implements [store.Store] except for Check and Close, which each backend adds.
 type Store struct {
 	backend Backend
 	options Options
@@ -130,7 +130,8 @@ func New(b Backend, o Options) (*Store, error) {
 // Start starts the writer and the background work, on a database that has reached revision.
 func (db *Store) Start(revision int64) {
 	ctx, stop := context.WithCancel(context.Background())
-	db.stop, db.feed.first = stop, revision+1
+	db.stop = stop
+	db.feed.first = revision + 1
 	go db.writer.run(nil)
 	db.background.Go(func() { db.compactLoop(ctx) })
 	db.background.Go(func() { db.feed.notifyLoop(ctx.Done()) })

@@ -239,6 +239,7 @@ func (t *tx) log(c change) {
 	earlier := &t.changes[i]
 	switch {
 	case earlier.op == created && c.op == deleted:
+		// The object never existed outside this transaction, so watchers get no event.
 		t.changes = slices.Delete(t.changes, i, i+1)
 		delete(t.latest, key)
 		for k, j := range t.latest {
@@ -325,8 +326,8 @@ func (t *tx) Trim(table, key string, below int64) error {
 	return t.exec("DELETE FROM entries WHERE table_name = ? AND key = ? AND id < ?", table, key, below)
 }
 
-// newRecord returns the record of o and its encoding. Decoding it again yields a copy that shares
-// no memory with o, and that equals what a watcher would read from the log table.
+// newRecord returns the record of o and its encoding. The record is decoded from that encoding, so it
+// shares no memory with o and equals what a watcher would read from the log table.
 func (k *kind) newRecord(o *store.Object) (record, []byte) {
 	rec := record{version: k.Version, object: o, indexTerms: k.indexTerms(o)}
 	data := rec.encode(nil)

@@ -33,7 +33,7 @@ type request struct {
 	done chan struct{}
 	// taken is set by whichever comes first: the writer, to run f, or the caller, to stop waiting.
 	taken atomic.Bool
-	// started is set if the writer came first.
+	// started is true if it was the writer that set taken. It lets the writer run f again on a retry.
 	started bool
 }
 
@@ -86,6 +86,7 @@ func (w *writer) submit(ctx context.Context, f func(*tx) error) error {
 // run commits batch and then queued requests, until the store is closed.
 func (w *writer) run(batch []*request) {
 	defer func() {
+		// w.current is still set only if its callback called runtime.Goexit.
 		if exited := w.current; exited != nil {
 			w.restart(exited, batch)
 		} else {
@@ -165,7 +166,9 @@ func (w *writer) commit(batch []*request) error {
 		}
 		if err != nil {
 			w.failure.Store(&err)
-			batch[0].err, n = err, 1
+			// The batch has only one request; larger batches were retried above.
+			batch[0].err = err
+			n = 1
 		}
 		w.feed.publish(commits)
 		for _, r := range batch[:n] {
@@ -232,7 +235,8 @@ func (w *writer) tryCommit(batch []*request) (commits []*commit, n int, err erro
 	return commits, n, nil
 }
 
-// synchronize takes account of what other processes have written, and advances the time.
+// synchronize advances the time and brings the feed up to date with the commits of other processes.
+// It fails if another process has reindexed a kind with a different definition.
 func (w *writer) synchronize(c Conn, head *Head) error {
 	if now := time.Now().UTC().Truncate(time.Microsecond); now.After(head.Time) {
 		head.Time = now
@@ -278,7 +282,7 @@ func (w *writer) runRequest(conn WriteConn, rows rowCache, r *request, revision 
 	defer func() { t.ended = true }()
 	r.err = w.backend.Observe(w.call(r, t))
 	if r.err != nil && t.dbErr == nil {
-		clear(rows)
+		clear(rows) // The cache may hold writes that are about to be undone.
 		return nil, conn.Release(false)
 	}
 	c, err := t.finish()

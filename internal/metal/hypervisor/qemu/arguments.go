@@ -52,8 +52,8 @@ func memoryBytes(m vm.Machine) int64 {
 	return n << 20
 }
 
-// arguments returns the QEMU command line for m. What the guest sees depends only on m; see layout
-// before changing it.
+// arguments returns the QEMU command line for m. What the guest sees depends only on m; a change
+// that the guest can observe requires incrementing the [layout] constant.
 func arguments(binary string, m vm.Machine, f vmFiles) []string {
 	hw := m.Hardware
 	machine := hw.MachineType
@@ -170,7 +170,7 @@ func escape(s string) string { return strings.ReplaceAll(s, ",", ",,") }
 // such sizes does not reset the emulator's TLB; see QEMU commit 03bfc2188f.
 func memoryOption(accelerator vm.Accelerator, mib int) string {
 	if accelerator == vm.TCG {
-		return fmt.Sprintf("%dk", mib<<10+8)
+		return fmt.Sprintf("%dk", (mib<<10)+8)
 	}
 	return strconv.Itoa(mib)
 }

@@ -66,7 +66,7 @@ func parseExpansion(transcript []byte) (vm.CPU, error) {
 		var features []string
 		for name, value := range props {
 			// Named AMD models have topoext, but "max" never does, so no host would seem to support
-			// them. It only describes hardware threads, which VMs do not have.
+			// those models. Omit topoext: it only describes hardware threads, which VMs do not have.
 			if enabled, _ := value.(bool); enabled && name != "topoext" {
 				features = append(features, name)
 			}
