@@ -30,7 +30,8 @@ func DetectFirmware(start []byte) (metalv1.Firmware, error) {
 		return metalv1.FirmwareBIOS, nil
 	}
 	for entry := mbrPartitions; entry < mbrSignature; entry += mbrEntryBytes {
-		kind := start[entry+4]
+		const typeOffset = 4 // of the partition type within an entry
+		kind := start[entry+typeOffset]
 		hasGPTSystemPartition := kind == mbrTypeGPT && bytes.Contains(start, []byte(gptTypeEFI))
 		if kind == mbrTypeEFI || hasGPTSystemPartition {
 			return metalv1.FirmwareUEFI, nil

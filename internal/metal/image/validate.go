@@ -57,7 +57,8 @@ func validateBoot(s metalv1.ImageSpec, at *field.Path) field.ErrorList {
 			errs = append(errs, field.Forbidden(at.Child("firmware"), `must be empty when boot is "kernel"`))
 		}
 	case metalv1.BootDisk:
-		if all := []metalv1.Firmware{metalv1.FirmwareBIOS, metalv1.FirmwareUEFI}; s.Firmware != "" && !slices.Contains(all, s.Firmware) {
+		all := []metalv1.Firmware{metalv1.FirmwareBIOS, metalv1.FirmwareUEFI}
+		if s.Firmware != "" && !slices.Contains(all, s.Firmware) {
 			errs = append(errs, field.NotSupported(at.Child("firmware"), s.Firmware, all))
 		}
 		for _, f := range []struct {

@@ -84,7 +84,8 @@ func (d Dir) Join(ctx context.Context, r Request) (*Membership, error) {
 	return m, d.save(m, issued, r.CAFile)
 }
 
-// refuse returns an error if a change of the host's identity would strand its VMs.
+// refuse is called when joining would change the host's identity. It returns an error if the host has
+// VMs, unless Force is set. whose completes the sentence "this host has VMs that ...".
 func (r Request) refuse(whose string) error {
 	if r.VMs == 0 || r.Force {
 		return nil
@@ -121,7 +122,8 @@ func sourceAddress(ctx context.Context, server *url.URL) (netip.Addr, error) {
 		return netip.Addr{}, err
 	}
 	defer func() { _ = conn.Close() }()
-	return conn.LocalAddr().(*net.UDPAddr).AddrPort().Addr().Unmap(), nil
+	local := conn.LocalAddr().(*net.UDPAddr)
+	return local.AddrPort().Addr().Unmap(), nil
 }
 
 // ensureKey returns the host's key. A new key is stored before the server sees its public key.

@@ -37,7 +37,8 @@ const (
 	serverCAFile = "server-ca.crt"
 )
 
-// Membership records how a host joined. It is written last, so a host that has one has credentials.
+// Membership records how a host joined. It is written after the credentials, so its presence means that
+// they are complete.
 type Membership struct {
 	Name         string               `json:"name"`
 	Registration atlasv1.Registration `json:"registration"`

@@ -34,7 +34,8 @@ type Fault struct {
 
 // Host is a simulated host. Create one with New.
 type Host struct {
-	// MachineType is the machine type that launches pin. HardwareError, if set, fails them.
+	// MachineType is the machine type that PinHardware assigns. HardwareError, if set, makes PinHardware
+	// fail.
 	MachineType   string
 	HardwareError error
 	// Inject, if set, returns the fault for a call such as "Hypervisor.Launch". It must not be

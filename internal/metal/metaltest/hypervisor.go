@@ -82,7 +82,7 @@ func (hv hypervisor) PinHardware(_ context.Context, m vm.Machine, firmware metal
 func (hv hypervisor) Launch(_ context.Context, m vm.Machine) error {
 	h := hv.host
 	h.mu.Lock()
-	h.late[m.ID] = m
+	h.late[m.ID] = m // lets FinishLateLaunch start the process if a fault interrupts this call
 	h.mu.Unlock()
 	return run(h, "Hypervisor.Launch", func() error {
 		if p := h.processes[m.ID]; p != nil {
@@ -128,7 +128,8 @@ func (h *Host) FinishLateLaunch(id string) {
 	if _, attached := h.networks[m.Slot]; !ok || !attached || h.processes[id] != nil || h.disks[id] == nil {
 		return
 	}
-	h.launch(m).late = true
+	p := h.launch(m)
+	p.late = true
 	h.changed(id)
 }
 

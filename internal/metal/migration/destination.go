@@ -30,14 +30,14 @@ type Request struct {
 
 // Progress is the stored state of one attempt.
 type Progress struct {
-	// Step is recorded before it is taken.
+	// Step is the current step. It is recorded before the step starts.
 	Step      Step               `json:"step"`
 	Live      bool               `json:"live,omitempty"`
 	Transfers []metalv1.Transfer `json:"transfers,omitempty"`
 	// Snapshot is the source's latest snapshot. ResumeToken marks how much of it this host has stored.
 	Snapshot    *metalv1.SourceSnapshot `json:"snapshot,omitempty"`
 	ResumeToken string                  `json:"resume_token,omitempty"`
-	// Bytes is the length of the files of all disk snapshots so far.
+	// Bytes is the total size of the files in all disk snapshots so far.
 	Bytes int64 `json:"bytes,omitempty"`
 
 	// Imported is set once the source is locked and the VM has a record here.
@@ -110,8 +110,9 @@ type DestinationConfig struct {
 	// CheckHardware returns vm.ErrConflict if this host cannot run the VM.
 	CheckHardware func(ctx context.Context, hw vm.Hardware, live bool) error
 	UIDBase       int
-	// Headroom is the path of a file that holds space on the store's file system, so that a rollback
-	// can be recorded when it is full. It is empty for a store that is not on disk.
+	// Headroom is the path of a file that reserves space on the store's file system. If the file system
+	// fills up, the file is deleted so that a rollback can still be recorded. Headroom is empty for a
+	// store that is not on disk.
 	Headroom string
 	// Wait is how long a step waits for the VM controller before it records what it is waiting for.
 	Wait   time.Duration
@@ -130,8 +131,8 @@ type Destination struct {
 // NewDestination returns a Destination.
 func NewDestination(c DestinationConfig) *Destination { return &Destination{DestinationConfig: c} }
 
-// Create stores a migration. Repeating the request replaces the grant, and starts a migration that
-// has failed again.
+// Create stores a migration. Repeating the request replaces the grant and, if the migration has failed,
+// restarts it.
 func (d *Destination) Create(ctx context.Context, id string, spec metalv1.MigrationSpec) (*metalv1.Migration, error) {
 	spec = canonical(spec)
 	if errs := validate(id, spec); len(errs) > 0 {
@@ -178,7 +179,8 @@ func validate(id string, spec metalv1.MigrationSpec) field.ErrorList {
 	if u, err := url.Parse(spec.Source); err != nil || u.Hostname() == "" || u.Port() == "" || spec.Source != "https://"+u.Host {
 		errs = append(errs, field.Invalid(field.NewPath("source"), field.OmitValueType{}, "must have the form https://HOST:PORT, where PORT is usually 9001"))
 	}
-	if modes := []metalv1.MigrationMode{metalv1.MigrationCold, metalv1.MigrationLive}; !slices.Contains(modes, spec.Mode) {
+	modes := []metalv1.MigrationMode{metalv1.MigrationCold, metalv1.MigrationLive}
+	if !slices.Contains(modes, spec.Mode) {
 		errs = append(errs, field.NotSupported(field.NewPath("mode"), spec.Mode, modes))
 	}
 	if len(spec.Grant) > maxGrantBytes {
@@ -213,8 +215,9 @@ func (d *Destination) Get(ctx context.Context, id string) (*metalv1.Migration, e
 	return viewOf(load(ctx, d.Store, Records, id))
 }
 
-// Finish requests the destruction of the source's copy. The migration must be ready. With force, it
-// completes even if the source is unreachable, and also overrides an abort that is waiting for it.
+// Finish requests the destruction of the source's copy. The migration must be ready. With force, the
+// migration completes even if the source is unreachable, and an abort that is waiting for the source is
+// overridden.
 func (d *Destination) Finish(ctx context.Context, id string, force bool) (*metalv1.Migration, error) {
 	return d.request(ctx, id, force, func(tx store.Tx, r *Record) error {
 		p := &r.Status
@@ -263,7 +266,8 @@ func (d *Destination) abort(ctx context.Context, id string, force, keepWrites bo
 	})
 }
 
-// request applies f to a record, and interrupts the current step if that made it obsolete.
+// request applies f to a record, and sets its Force flag if force is true. If the step or the flag has
+// changed, it interrupts the step in progress.
 func (d *Destination) request(ctx context.Context, id string, force bool, f func(store.Tx, *Record) error) (*metalv1.Migration, error) {
 	var r *Record
 	var changed bool

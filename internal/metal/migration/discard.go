@@ -8,9 +8,9 @@ import (
 	"freehold.dev/freehold/internal/metal/vm"
 )
 
-// Discard ends this host's side of the migration that has locked a VM, and has the local copy
-// deleted without starting it, even if it is the only one. It needs no response from the other host
-// and does not wait for the teardown. It returns vm.ErrConflict if the VM is not locked.
+// Discard ends this host's side of the migration that has locked a VM. The local copy of the VM is
+// deleted without being started, even if it is the only copy. Discard needs no response from the other
+// host and does not wait for the teardown. It returns vm.ErrConflict if the VM is not locked.
 func Discard(ctx context.Context, s *Source, d *Destination, id string) error {
 	r, err := vm.Load(ctx, s.Store, id)
 	switch {

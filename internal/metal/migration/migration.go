@@ -99,7 +99,8 @@ func poll(ctx context.Context, timeout time.Duration, f func() error) error {
 	}
 }
 
-// awaitHold returns a VM once it has reached its hold, and ErrPending if it has not within timeout.
+// awaitHold waits until the VM controller has applied the VM's hold, and returns the VM's record. After
+// timeout it returns ErrPending, with waitingFor in the message.
 func awaitHold(ctx context.Context, s store.Store, timeout time.Duration, id, waitingFor string) (r *vm.Record, err error) {
 	err = poll(ctx, timeout, func() error {
 		r, err = vm.Load(ctx, s, id)

@@ -101,9 +101,11 @@ func (d *Destination) Controller() reconcile.Controller {
 // errSuperseded means that a request has moved the migration to another step.
 var errSuperseded = errors.New("migration step was superseded")
 
-// Reconcile takes the recorded step and records the next one, which queues it again.
+// Reconcile runs the migration's current step and records the next one. That write queues the migration
+// again.
 func (d *Destination) Reconcile(ctx context.Context, id string) (reconcile.Result, error) {
-	// Register before reading, so that a request is either seen or interrupts the step.
+	// Register the cancel function before reading the record. A concurrent request then either appears
+	// in the record or interrupts the step.
 	stepCtx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	d.interrupts.Store(id, cancel)
@@ -139,7 +141,8 @@ func (d *Destination) Reconcile(ctx context.Context, id string) (reconcile.Resul
 	}
 	delay := minRetryDelay
 	if retry := a.record.Status.Retry; retry != nil {
-		delay = min(max(d.Now().Sub(retry.Since)/4, minRetryDelay), maxRetryDelay)
+		failingFor := d.Now().Sub(retry.Since)
+		delay = min(max(failingFor/4, minRetryDelay), maxRetryDelay)
 	}
 	return reconcile.Result{}, reconcile.RetryAfter(delay, cause)
 }
@@ -152,7 +155,8 @@ type attempt struct {
 	source Peer
 }
 
-// update applies f to the record. It returns errSuperseded unless the record is still at the step.
+// update applies f to the stored record and refreshes a.record. It returns errSuperseded if the stored
+// step differs from the one in a.record.
 func (a *attempt) update(ctx context.Context, f func(tx store.Tx, r *Record) error) error {
 	var r *Record
 	err := a.Store.Update(ctx, func(tx store.Tx) (err error) {
@@ -177,7 +181,8 @@ func (a *attempt) update(ctx context.Context, f func(tx store.Tx, r *Record) err
 	return nil
 }
 
-// advance records progress: f, if not nil, runs in the transaction that records the next step.
+// advance records next as the current step and clears the retry state. If f is not nil, it runs in the
+// same transaction.
 func (a *attempt) advance(ctx context.Context, next Step, f func(tx store.Tx, p *Progress) error) error {
 	return a.update(ctx, func(tx store.Tx, r *Record) error {
 		r.Status.Step = next
@@ -288,7 +293,7 @@ func classify(err error) (fault metalv1.Fault, permanent bool) {
 	} {
 		if errors.Is(err, known.err) {
 			if rejected, ok := errors.AsType[*vm.RejectedError](err); ok {
-				err = rejected // without the errors around it, which may have host paths
+				err = rejected // drop the wrapping errors, which may contain host paths
 			}
 			return metalv1.Fault{Code: known.code, Reason: ReasonOf(err), Message: err.Error()}, known.permanent
 		}

@@ -28,7 +28,8 @@ type Ref struct {
 	VM string `json:"vm"`
 	// Destination is the common name of the caller's certificate.
 	Destination string `json:"destination"`
-	// Attempt counts the restarts of a failed migration. It fences off delayed requests.
+	// Attempt counts the restarts of a failed migration. It lets the source reject delayed requests from
+	// earlier attempts.
 	Attempt int `json:"attempt"`
 }
 
@@ -65,7 +66,7 @@ type SourceStatus struct {
 	Snapshot metalv1.SourceSnapshot `json:"snapshot"`
 	Paths    []string               `json:"paths,omitempty"`
 	Layers   int                    `json:"layers,omitempty"`
-	// Final is set if Snapshot is that of the stopped VM.
+	// Final is set if Snapshot was taken after the VM stopped, so that no other will follow.
 	Final bool `json:"final,omitempty"`
 	// Received lists the layers that the destination has acknowledged.
 	Received []string `json:"received,omitempty"`
@@ -131,7 +132,8 @@ func (s *Source) Controller() reconcile.Controller {
 	}
 }
 
-// get returns the record of the caller's migration.
+// get returns the record of the caller's migration. It also notes the time of this contact, which
+// renews the lease.
 func (s *Source) get(v store.Reader, ref Ref) (*SourceRecord, error) {
 	r, err := get(v, SourceRecords, ref.ID)
 	switch {
@@ -394,7 +396,7 @@ func (s *Source) Stream(ctx context.Context, ref Ref, req metalv1.StreamRequest)
 		begin := func(ctx context.Context) error { return s.beginLive(ctx, ref, st) }
 		commit := func(ctx context.Context) error { return s.commitLive(ctx, ref) }
 		return new(s.Sender.OfferLive(ref, req, begin, commit)), nil
-	case !req.Live && req.Sequence == 0:
+	case !req.Live && req.Sequence == 0: // sequence 0 is the base image
 		machine, err := vm.Load(ctx, s.Store, ref.VM)
 		if err != nil {
 			return nil, err
@@ -422,6 +424,7 @@ func (s *Source) beginLive(ctx context.Context, ref Ref, st SourceStatus) error 
 		return conflictf("the virtual machine stopped or restarted during the migration")
 	}
 	layers, _, err := s.ExportDisk(ctx, ref.VM, false)
+	// Expect the acknowledged layers, the layers of the latest snapshot, and the top layer.
 	if err == nil && len(layers) != len(st.Received)+st.Layers+1 {
 		err = conflictf("the disk has layers that are in no snapshot")
 	}
@@ -456,6 +459,7 @@ func (s *Source) Start(ctx context.Context, ref Ref) error {
 		case Destroyed:
 			return wrongState(st.State)
 		case Sending, Sent:
+			// If a live transfer began after r was loaded, CancelLive was skipped above.
 			if r.Status.State == Locked {
 				return rejectf(ErrPending, "waiting for the live transfer to end")
 			}

@@ -168,7 +168,8 @@ func (a *attempt) stage(ctx context.Context) (dir string, r *vm.Record, err erro
 func maxWriteBytes(files []metalv1.SourceFile) (sum int64) {
 	const tooLarge = 1 << 56 // more than any host has, but small enough that sums do not overflow
 	for _, f := range files {
-		sum = min(sum+min(max(f.LengthBytes, 0), tooLarge), tooLarge)
+		length := min(max(f.LengthBytes, 0), tooLarge)
+		sum = min(sum+length, tooLarge)
 	}
 	return sum
 }
@@ -350,7 +351,8 @@ func (a *attempt) receiveLive(ctx context.Context) error {
 			return
 		}
 		recordedAt = a.Now()
-		_ = a.advance(ctx, StepLive, func(_ store.Tx, p *Progress) error { // only for display
+		// This progress is only displayed, so a failure to record it does not matter.
+		_ = a.advance(ctx, StepLive, func(_ store.Tx, p *Progress) error {
 			p.transfer().TransferredMiB = done >> 20
 			p.transfer().TotalMiB = mib(total)
 			return nil
@@ -421,9 +423,11 @@ func (a *attempt) restore(ctx context.Context) error {
 
 // undo sends a rollback request to the source, and returns an error if it must be repeated.
 //
-// A required request must succeed if the guest may have run here. In all other cases, it is enough
-// that the source has already left the migration. A request that is not required is also skipped
-// if the source rejects it or stays unreachable, because the source's lock expires by itself.
+// If the request is required and the guest may have run on this host, only success will do. Otherwise,
+// a reply that the source has already left the migration is enough. A request that is not required is
+// also skipped if the source rejects it or stays unreachable, because the source's lock expires by
+// itself. After a forced abort, or before the VM has a record here, the request is sent once and its
+// failure is ignored.
 func (a *attempt) undo(ctx context.Context, request func(context.Context) error, required bool) error {
 	p := a.record.Status
 	if p.Force || !p.Imported {

@@ -42,7 +42,8 @@ type Attachment struct {
 	Standby bool
 }
 
-// MaxConnections limits the connections that move with a VM, because its guest is paused meanwhile.
+// MaxConnections limits how many tracked connections a live migration transfers, because the guest
+// stays paused while they are transferred.
 const MaxConnections = 8192
 
 // Connection is a tracked connection of a VM. It is sent to other hosts as JSON.

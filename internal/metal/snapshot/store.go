@@ -42,7 +42,8 @@ type Config struct {
 	Pool   *storage.Pool
 	// Exclusive runs f while holding the VM's lock.
 	Exclusive func(ctx context.Context, id string, f func(context.Context) error) error
-	// WhileFrozen runs f, within Exclusive, and reports whether the guest's file systems were frozen.
+	// WhileFrozen runs f and reports whether the guest's file systems were frozen during the call. It
+	// must be called inside Exclusive.
 	WhileFrozen func(ctx context.Context, id string, f func() error) (bool, error)
 	Logger      *slog.Logger
 

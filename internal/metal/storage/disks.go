@@ -101,8 +101,8 @@ func (d *Disks) recover(id string) error {
 	return c.prune()
 }
 
-// Ensure implements [vm.Storage]. Call it before each launch, under the same lock: it cancels
-// offline flattening, which keeps the disk locked.
+// Ensure implements [vm.Storage]. Call it before each launch, and hold the VM's lock across both. It
+// cancels any offline flatten job, whose lock on the disk file would keep QEMU from starting.
 func (d *Disks) Ensure(ctx context.Context, id string, uid int, base image.Files, bytes int64) (vm.Disk, error) {
 	if !idPattern.MatchString(id) {
 		return vm.Disk{}, fmt.Errorf("invalid VM ID %q", id)

@@ -149,6 +149,7 @@ func (d *Disks) startOffline(ctx context.Context, id string, c chain) {
 	})
 }
 
+// isOffline reports whether an offline flatten job is running on the VM's disk.
 func (d *Disks) isOffline(id string) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()

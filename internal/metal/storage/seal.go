@@ -55,8 +55,8 @@ func (d *Disks) Seal(ctx context.Context, id, dir string) (Sealed, error) {
 	return Sealed{Path: filepath.Join(dir, layerName(c.top().number)), Owner: c.top().owner}, nil
 }
 
-// seal redirects the VM's writes to a new overlay and returns the chain below it. With
-// errTooDeep, it returns the unchanged chain.
+// seal redirects the VM's writes to a new overlay and returns the chain below it. If the chain is too
+// long, it returns the unchanged chain together with errTooDeep.
 func (d *Disks) seal(ctx context.Context, id string) (chain, error) {
 	d.interrupt(id)
 	c, err := readChain(d.dir(id))

@@ -110,7 +110,7 @@ type Observation struct {
 type Step struct {
 	Status Status
 	Action Action
-	// After, if nonzero, is when to decide again. It is set only with DoNothing.
+	// After, if nonzero, is how long to wait before deciding again. It is set only with DoNothing.
 	After time.Duration
 }
 
@@ -198,8 +198,8 @@ func (d *decision) backoff(a Action) (time.Duration, bool) {
 	return d.until(f.RetryAt), true
 }
 
-// inFuture reports whether t is at most limit from now in the future. A later time means that the
-// clock was set back, so it counts as expired.
+// inFuture reports whether t is in the future, but by no more than limit. A time beyond that means that
+// the clock was set back, so it counts as expired.
 func (d *decision) inFuture(t time.Time, limit time.Duration) bool {
 	return d.now.Before(t) && t.Sub(d.now) <= limit
 }

@@ -17,7 +17,7 @@ type Hardware struct {
 	// Firmware never changes.
 	Firmware Firmware `json:"firmware"`
 
-	// A launch replaces any of the remaining fields that its host does not support.
+	// The remaining fields can change: a launch replaces any value that the host does not support.
 
 	// MachineType is a versioned QEMU machine type, such as "pc-q35-7.2".
 	MachineType string      `json:"machine_type"`

@@ -29,8 +29,8 @@ type Process struct {
 	BootAddresses     []netip.Prefix `json:"boot_addresses,omitempty"`
 }
 
-// Hold overrides a locked VM's desired power state. It is how a migration controls the VM: it sets
-// a hold, and waits for the controller to set [Checkpoint.HoldApplied].
+// Hold overrides a locked VM's desired power state. To control the VM, a migration sets a hold and
+// waits for the controller to set [Checkpoint.HoldApplied].
 type Hold string
 
 // Holds.
@@ -111,7 +111,8 @@ func LockSource(tx store.Tx, id, migration string) (*Record, error) {
 	return r, Records.Update(tx, r)
 }
 
-// SetHold changes the hold of a locked VM.
+// SetHold changes the hold of a locked VM and clears [Checkpoint.HoldApplied]. It does nothing if the
+// VM already has that hold.
 func SetHold(tx store.Tx, id string, h Hold) error {
 	r, err := Get(tx, id)
 	if err != nil || r.Spec.Hold() == h {
@@ -136,8 +137,8 @@ func Unlock(tx store.Tx, id string) error {
 	return Records.Update(tx, r)
 }
 
-// PowerState returns the state that r should be in, apart from its hold. It differs from the
-// desired power state if the guest has powered itself off.
+// PowerState returns the state that r should be in, ignoring any hold. It differs from the desired
+// power state if the guest has powered itself off.
 func PowerState(r *Record) metalv1.State {
 	if r.Status.poweredOff(r.Spec) {
 		return metalv1.StateStopped

@@ -125,7 +125,7 @@ func Detect(ctx context.Context, c DetectConfig) (Host, error) {
 	return h, nil
 }
 
-// probeKVM sets the accelerator.
+// probeKVM runs the test guest under KVM and sets Accelerator, KVMGroups and KVMHungAt from the result.
 func (h *Host) probeKVM(ctx context.Context) {
 	groups := kvmGroups()
 	cred := syscall.Credential{Uid: uint32(h.Config.UID), Gid: uint32(h.Config.GID), Groups: toUint32s(groups)}
@@ -142,7 +142,7 @@ func (h *Host) probeKVM(ctx context.Context) {
 	}
 }
 
-// detectCPU sets the CPUs for the current accelerator.
+// detectCPU sets CPU and MaxCPU for the current accelerator.
 func (h *Host) detectCPU(ctx context.Context) (err error) {
 	if h.MaxCPU, err = expandCPU(ctx, h.Binary, h.Accelerator, "max"); err != nil {
 		return fmt.Errorf("%w: %w", ErrNoQEMU, err)
@@ -152,6 +152,7 @@ func (h *Host) detectCPU(ctx context.Context) (err error) {
 		if h.CPU, err = expandCPU(ctx, h.Binary, h.Accelerator, model); err != nil {
 			return fmt.Errorf("--cpu-model: %w", err)
 		}
+		// The feature "lm" (long mode) indicates 64-bit support.
 		if !slices.Contains(strings.Fields(h.CPU.Features), "lm") {
 			return fmt.Errorf("--cpu-model: %s is not a 64-bit CPU", model)
 		}
@@ -165,7 +166,8 @@ func (h Host) Check() error {
 	return err
 }
 
-// hungProbeInterval spaces out the probes of a KVM that hangs. Each takes a CPU for probeTimeout.
+// hungProbeInterval is the minimum delay before KVM is probed again after the test guest hung. A probe
+// that hangs occupies a CPU for all of probeTimeout.
 const hungProbeInterval = 5 * time.Minute
 
 // CurrentHost returns the host's capabilities as last detected.
@@ -206,7 +208,8 @@ func modTime(path string) time.Time {
 	return info.ModTime()
 }
 
-// kvmGroups returns the group of /dev/kvm unless the device is world-accessible.
+// kvmGroups returns the group of /dev/kvm. It returns nil if the device is missing, world-accessible or
+// owned by the root group.
 func kvmGroups() []int {
 	info, err := os.Stat("/dev/kvm")
 	if err != nil || info.Mode().Perm()&0o006 == 0o006 {
@@ -245,6 +248,7 @@ func runsGuest(ctx context.Context, binary, accelerator string, cred syscall.Cre
 	}
 	firmware := os.NewFile(uintptr(fd), "firmware")
 	defer firmware.Close()
+	// The probe goes at the end of the 64 KiB firmware image, where an x86 CPU starts executing.
 	image := make([]byte, 64<<10)
 	copy(image[len(image)-len(probe):], probe)
 	if _, err := firmware.Write(image); err != nil {

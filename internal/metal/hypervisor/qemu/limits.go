@@ -20,7 +20,7 @@ func (h *Hypervisor) LimitDisk(ctx context.Context, id string, limits metalv1.Di
 func (m *machine) limitDisk(ctx context.Context, limits metalv1.DiskLimits) error {
 	m.disks.Lock()
 	defer m.disks.Unlock()
-	m.top = ""
+	m.top = "" // make the next probe query the limits again
 	d, err := m.disk(ctx)
 	if err != nil || d.Limits == limits {
 		return err

@@ -348,7 +348,7 @@ func (m *machine) growDisk(ctx context.Context, bytes int64) error {
 func (m *machine) switchOverlay(ctx context.Context, path string) error {
 	m.disks.Lock()
 	defer m.disks.Unlock()
-	m.top = ""
+	m.top = "" // make the next probe query the active overlay again
 	d, err := m.disk(ctx)
 	if err != nil || d.Path == path {
 		return err

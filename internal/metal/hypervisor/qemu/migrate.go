@@ -57,8 +57,9 @@ func capabilities(names ...string) command {
 	return command{"migrate-set-capabilities", object{"capabilities": list}}
 }
 
-// ReceiveLive loads a live migration into a VM that was launched as incoming. It passes ownership
-// of QEMU's sockets to connect, and returns once the guest is complete and paused.
+// ReceiveLive loads a live migration into a VM that was launched as incoming. It passes ownership of
+// QEMU's sockets to connect, and returns once the whole guest has been received. The guest is left
+// paused.
 func (h *Hypervisor) ReceiveLive(ctx context.Context, id string, connect func(disk, memory net.Conn)) error {
 	m, err := h.runningMachine(ctx, id)
 	if err != nil {

@@ -393,10 +393,10 @@ func (h *Hypervisor) Launch(caller context.Context, m vm.Machine) error {
 	if err := h.retryClaim(ctx, func() error { return h.prepare(m) }); err != nil {
 		return err
 	}
-	name := make([]byte, 4)
-	_, _ = rand.Read(name)
+	suffix := make([]byte, 4) // random, because a service name must never be reused
+	_, _ = rand.Read(suffix)
 	pid, err := h.Supervisor.Start(ctx, supervisor.Service{
-		Name:        fmt.Sprintf("freehold-%s%d-%s", h.NamePrefix, m.Slot, hex.EncodeToString(name)),
+		Name:        fmt.Sprintf("freehold-%s%d-%s", h.NamePrefix, m.Slot, hex.EncodeToString(suffix)),
 		Description: "Freehold virtual machine " + m.ID,
 		Command:     append(append([]string{}, h.LaunchCommand...), h.vmDir(m.ID)),
 		Stop:        append(append([]string{}, h.LaunchCommand...), launcher.StopFlag, h.vmDir(m.ID), filepath.Join(h.socketDir(m.Slot), monitorSocket)),
@@ -453,8 +453,8 @@ func (h *Hypervisor) startGuest(ctx context.Context, m vm.Machine, started *mach
 	return nil
 }
 
-// launchFailed logs err and returns ErrLaunch. QEMU's output contains host paths, so it stays in
-// its own log file.
+// launchFailed logs err, marks KVM to be probed again and returns ErrLaunch. QEMU's output contains
+// host paths, so it stays in its own log file.
 func (h *Hypervisor) launchFailed(id string, err error) error {
 	h.suspectKVM.Store(true)
 	h.Logger.Error("failed to start QEMU; see "+logName+" in the VM directory",

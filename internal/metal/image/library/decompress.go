@@ -37,7 +37,8 @@ var (
 var errCorrupt = fmt.Errorf("%w: compressed data is corrupt or truncated", image.ErrIntegrity)
 
 func compressed(prefix []byte) bool {
-	// A zstd file can start with a skippable frame, as those of pzstd do.
+	// A zstd file can start with a skippable frame, as files written by pzstd do. The magic number of
+	// such a frame ranges from 0x184d2a50 to 0x184d2a5f.
 	skippable := len(prefix) >= 4 && binary.LittleEndian.Uint32(prefix)&^0xf == 0x184d2a50
 	return skippable || bytes.HasPrefix(prefix, gzipMagic) || bytes.HasPrefix(prefix, zstdMagic) || bytes.HasPrefix(prefix, xzMagic)
 }

@@ -257,6 +257,8 @@ func (d *fileDownload) handleHeaders(ctx context.Context, file *os.File, resp *h
 	return fsutil.StripPath(writeJSON(filepath.Dir(d.path), filepath.Base(d.path)+".json", d.info, d.fetch.library.GID))
 }
 
+// startOver discards the data downloaded so far and returns errRangeMismatch, so that the next attempt
+// requests the whole file.
 func (d *fileDownload) startOver(file *os.File) error {
 	if err := d.restart(file); err != nil {
 		return fmt.Errorf("truncate partial download: %w", fsutil.StripPath(err))

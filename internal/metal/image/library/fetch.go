@@ -174,7 +174,8 @@ func (f *fetch) ensureArtifact(ctx context.Context, dir, name string) (fileRecor
 	if stored, ok := readFileRecord(path); ok && stored.hasDigest(src.SHA256) {
 		return stored, nil
 	}
-	// Remove the record and the original of any earlier content before the download overwrites it.
+	// An earlier attempt may have stored different content. Remove its record and its compressed
+	// original before the download overwrites it.
 	if err := errors.Join(fsutil.Remove(path+".json"), fsutil.Remove(path+originalSuffix), fsutil.Sync(dir)); err != nil {
 		return fileRecord{}, fmt.Errorf("remove previous download: %w", err)
 	}
@@ -216,7 +217,8 @@ func readFileRecord(path string) (fileRecord, bool) {
 	return stored, err == nil && info.Size() == stored.Bytes
 }
 
-// verify checks the download at part and stores it at path, decompressing it if needed.
+// verify checks the download at part and stores it at path, decompressing it if needed. served is the
+// digest of the download. Either it or the digest of the decompressed data must equal want.
 func (f *fetch) verify(ctx context.Context, name, path, part, served, want string) (fileRecord, error) {
 	file, err := os.Open(part)
 	if err != nil {
@@ -242,6 +244,7 @@ func (f *fetch) verify(ctx context.Context, name, path, part, served, want strin
 	if served != want && plain != want {
 		return fileRecord{}, mismatch(served, want)
 	}
+	// If only the compressed file has the wanted digest, keep it too; see originalSuffix.
 	if plain != want {
 		err = fsutil.StripPath(os.Rename(part, path+originalSuffix))
 	}
@@ -305,7 +308,7 @@ func (l *Library) probe(ctx context.Context, path string) (image.Format, int64, 
 		if err := checkRaw(prefix); err != nil {
 			return "", 0, err
 		}
-		return image.Raw, (info.Size() + 511) &^ 511, nil
+		return image.Raw, (info.Size() + 511) &^ 511, nil // round up to whole 512-byte sectors
 	}
 	h, err := qcow2.Parse(prefix)
 	if err != nil {

@@ -37,7 +37,8 @@ type Config struct {
 	Pool *storage.Pool
 	// InUse returns the image refs of all VMs. Those images are never pruned.
 	InUse func(ctx context.Context) ([]string, error)
-	// Wake is called from a download's goroutine, for each user of the image, when it ends.
+	// Wake is called for each user of an image when its download ends. It runs on the download's
+	// goroutine.
 	Wake   func(user string)
 	Logger *slog.Logger
 	// Server is the server that the host has joined, if any.
@@ -250,9 +251,9 @@ func (l *Library) Sync(_ context.Context, wanted []metalv1.ImageSpec) error {
 			return err
 		}
 	}
-	before := map[string]bool{}
+	wasWanted := map[string]bool{}
 	for ref, e := range l.entries {
-		before[ref] = e.wanted
+		wasWanted[ref] = e.wanted
 		e.wanted = false
 	}
 	var errs error
@@ -270,7 +271,7 @@ func (l *Library) Sync(_ context.Context, wanted []metalv1.ImageSpec) error {
 	}
 	for ref, e := range l.entries {
 		switch {
-		case e.wanted || !before[ref]:
+		case e.wanted || !wasWanted[ref]:
 		case e.record != nil:
 			l.touch(ref)
 		default:
@@ -346,7 +347,7 @@ func (l *Library) moveToTrash(path string) (trash string, err error) {
 	return trash, nil
 }
 
-// expired reports whether a file was last modified before the retention period.
+// expired reports whether a file has not been modified for at least the retention period.
 func (l *Library) expired(path string) bool {
 	info, err := os.Stat(path)
 	return err == nil && l.Now().Sub(info.ModTime()) >= retention
@@ -420,12 +421,13 @@ func (l *Library) start(e *entry) error {
 	e.fetch = f
 	l.running.Go(func() {
 		defer cancel()
-		f.finish(f.run(ctx))
+		r, err := f.run(ctx)
+		f.finish(r, err)
 	})
 	return image.ErrFetching
 }
 
-// abandon cancels and removes an incomplete image if it has no users.
+// abandon cancels and removes an incomplete image, unless it has users or the last Sync listed it.
 func (l *Library) abandon(ref string, e *entry) {
 	if !e.idle() {
 		return

@@ -25,8 +25,9 @@ const (
 
 	// partSuffix marks a download that has not been verified.
 	partSuffix = ".part"
-	// originalSuffix marks a compressed download that is kept, because the spec's digest describes
-	// it and another host could not verify the decompressed file.
+	// originalSuffix marks a compressed download that is kept next to its decompressed file. It is kept
+	// when the spec has the digest of the compressed file, because another host could not verify the
+	// decompressed one.
 	originalSuffix = ".original"
 )
 

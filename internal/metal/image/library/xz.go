@@ -21,7 +21,8 @@ import (
 const (
 	xzMaxBlockHeader = 1024
 	xzLZMA2          = 0x21
-	// xzMaxDictionary is the encoding of maxWindow. xz -9 uses half of it.
+	// xzMaxDictionary is maxWindow, encoded as an LZMA2 dictionary size. xz -9 uses a dictionary of half
+	// that size.
 	xzMaxDictionary = 30
 )
 
@@ -39,9 +40,9 @@ func newXZReader(ctx context.Context, src *os.File) (io.Reader, error) {
 	return r, nil
 }
 
-// checkXZ covers two gaps of the decoder: it allocates any dictionary that a block declares, up to
-// 4 GiB, and it accepts a file that ends between two blocks. Block headers are aligned and have a
-// checksum, so they can be found without trusting the rest of the file.
+// checkXZ makes two checks that the decoder lacks. The decoder allocates any dictionary that a block
+// declares, up to 4 GiB, and accepts a file that ends between two blocks. Block headers are aligned to
+// four bytes and have a checksum, so they can be found without trusting the rest of the file.
 func checkXZ(r *bufio.Reader) error {
 	for offset, complete := 0, false; ; offset += 4 {
 		b, err := r.Peek(xzMaxBlockHeader)
@@ -54,7 +55,7 @@ func checkXZ(r *bufio.Reader) error {
 			return errCorrupt
 		}
 		if binary.LittleEndian.Uint32(b) != 0 { // not padding
-			complete = bytes.HasPrefix(b[2:], []byte("YZ"))
+			complete = bytes.HasPrefix(b[2:], []byte("YZ")) // the magic bytes that end a stream
 		}
 		filter, dictionary, ok := parseXZBlockHeader(b)
 		if ok && filter == xzLZMA2 && dictionary > xzMaxDictionary {

@@ -117,6 +117,7 @@ func sendFiles(ctx context.Context, conn net.Conn, paths []string, at position, 
 		limiter.SetLimit(rate.Limit(mibps << 20))
 	}
 	buffer := make([]byte, headerBytes+chunkBytes)
+	// send writes one frame. It does not copy data, which must already be in buffer, after the header.
 	send := func(at position, data []byte) error {
 		frame := buffer[:headerBytes+len(data)]
 		omitted := uint16(0)
@@ -129,7 +130,9 @@ func sendFiles(ctx context.Context, conn net.Conn, paths []string, at position, 
 		binary.BigEndian.PutUint64(frame[8:], uint64(at.offset))
 		binary.BigEndian.PutUint32(frame[16:], uint32(len(data)))
 		binary.BigEndian.PutUint32(frame, crc32.Checksum(frame[4:], castagnoli))
-		if err := errors.Join(limiter.WaitN(ctx, len(frame)-headerBytes), conn.SetWriteDeadline(time.Now().Add(2*stallTimeout))); err != nil {
+		waitErr := limiter.WaitN(ctx, len(frame)-headerBytes)
+		deadlineErr := conn.SetWriteDeadline(time.Now().Add(2 * stallTimeout))
+		if err := errors.Join(waitErr, deadlineErr); err != nil {
 			return fmt.Errorf("wait to send frame: %w", err)
 		}
 		if _, err := conn.Write(frame); err != nil {
@@ -253,12 +256,16 @@ func readFrame(conn net.Conn, buffer []byte) (at position, length int64, data []
 	if _, err := io.ReadFull(conn, buffer[:headerBytes]); err != nil {
 		return at, 0, nil, fmt.Errorf("read frame header: %w", err)
 	}
-	at = position{int(binary.BigEndian.Uint16(buffer[4:])), int64(binary.BigEndian.Uint64(buffer[8:]))}
+	at = position{
+		file:   int(binary.BigEndian.Uint16(buffer[4:])),
+		offset: int64(binary.BigEndian.Uint64(buffer[8:])),
+	}
 	length = int64(binary.BigEndian.Uint32(buffer[16:]))
 	if length > chunkBytes {
 		return at, 0, nil, errors.New("a frame is too long")
 	}
-	if binary.BigEndian.Uint16(buffer[6:]) == 0 {
+	omitted := binary.BigEndian.Uint16(buffer[6:]) != 0
+	if !omitted {
 		data = buffer[headerBytes:][:length]
 	}
 	if _, err := io.ReadFull(conn, data); err != nil {
@@ -286,7 +293,9 @@ func (r *receiver) seek(at position) (err error) {
 		if r.file == nil {
 			f := r.files[r.at.file]
 			path := filepath.Join(r.dir, f.Name)
-			if r.at.offset == 0 { // an earlier file of this name may be linked into the image library
+			if r.at.offset == 0 {
+				// Do not overwrite an earlier file of this name in place, because the image library
+				// may have a hard link to it.
 				if err := fsutil.Remove(path); err != nil {
 					return fmt.Errorf("remove previous %s: %w", f.Name, err)
 				}
@@ -294,7 +303,8 @@ func (r *receiver) seek(at position) (err error) {
 			if r.file, err = os.OpenFile(path, os.O_WRONLY|os.O_CREATE, 0o600); err != nil {
 				return fmt.Errorf("create received file: %w", err)
 			}
-			// Discard whatever is beyond the position, because holes are not sent.
+			// Clear everything after the position. Holes are not sent, so they would not overwrite stale
+			// data.
 			if err := errors.Join(r.file.Truncate(r.at.offset), r.file.Truncate(f.LengthBytes)); err != nil {
 				return fmt.Errorf("resize received file: %w", err)
 			}
@@ -311,7 +321,7 @@ func (r *receiver) seek(at position) (err error) {
 	return nil
 }
 
-// sync makes the position durable and reports it.
+// sync makes the data received so far durable, and then reports the position to r.stored.
 func (r *receiver) sync() error {
 	if r.unsynced == 0 {
 		return nil

@@ -106,8 +106,9 @@ func (l *link) relay(disk, memory net.Conn) {
 		{disk, l.conns[diskConn]}, {l.conns[diskConn], disk}, {memory, l.conns[memoryConn]}, {l.conns[memoryConn], memory},
 	} {
 		l.running.Go(func() {
-			_, _ = io.Copy(c[0], c[1]) // QEMU reports a broken stream
-			closeAll(c[0], c[1])
+			dst, src := c[0], c[1]
+			_, _ = io.Copy(dst, src) // QEMU itself reports a broken stream
+			closeAll(dst, src)
 		})
 	}
 }
@@ -179,7 +180,7 @@ func faultOf(err error) *metalv1.Fault {
 	return &metalv1.Fault{Code: metalv1.CodeUnavailable, Message: "the live transfer was interrupted; see both hosts' logs, and repeat the request to try again"}
 }
 
-// errorOf converts a fault that the source has sent back to an error.
+// errorOf converts a fault received from the source to an error.
 func errorOf(fault *metalv1.Fault) error {
 	err := &metalclient.Error{FailureDetail: metalv1.FailureDetail{Code: fault.Code, Message: fault.Message}}
 	if fault.Reason == metalv1.ReasonLiveTimeout {

@@ -132,8 +132,8 @@ func (s *Server) admit(ctx context.Context, raw net.Conn) error {
 	return errors.New("the ticket is unknown, expired, already used or issued to another host")
 }
 
-// abruptConn closes without a TLS alert, which would block for seconds on a dead link. Every stream
-// marks its own end.
+// abruptConn closes without sending the TLS close alert, which would block for seconds on a dead link.
+// The alert is not needed to detect truncation, because every stream marks its own end.
 type abruptConn struct{ *tls.Conn }
 
 func (c abruptConn) Close() error { return c.NetConn().Close() }

@@ -17,8 +17,8 @@ import (
 	"freehold.dev/freehold/internal/metal/network"
 )
 
-// A migrated VM's connections are recreated only in the VM's namespace, never in the host's. The
-// source host therefore cannot use them to open a path that no spec of the VM could allow.
+// A migrated VM's connections are recreated only in the VM's namespace, never in the host's. The source
+// host therefore cannot use them to permit more traffic than a VM's spec could.
 //
 // The recreated entries translate directly to the VM's public or mesh address. The host needs no
 // NAT state for them, and starts to track each one at its next packet in either direction.

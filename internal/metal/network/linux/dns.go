@@ -55,9 +55,10 @@ func (r *dnsServer) serve() error {
 
 // Close stops the server, even if it has not started yet.
 func (r *dnsServer) Close() error {
-	now, cancel := context.WithCancel(context.Background())
+	// A canceled context keeps the shutdown from waiting for queries in progress.
+	canceled, cancel := context.WithCancel(context.Background())
 	cancel()
-	_ = r.server.ShutdownContext(now)
+	_ = r.server.ShutdownContext(canceled)
 	return r.socket.Close()
 }
 

@@ -171,7 +171,7 @@ func (w *chainWalk) acceptsVMs(e []expr.Any) (expr.MetaKey, bool) {
 	if load == nil || match == nil || action == nil {
 		return 0, false
 	}
-	// A wildcard is a name without the terminating NUL.
+	// nftables encodes a wildcard such as "fh*" as the prefix without a terminating NUL.
 	return load.Key, match.Op == expr.CmpOpEq && action.Kind == expr.VerdictAccept && w.names.matchesVMs(string(match.Data))
 }
 
@@ -211,16 +211,17 @@ var (
 // legacyRules converts the rules of a chain that matter to a chainWalk.
 func legacyRules(listing, chain string) (rules []*nftables.Rule) {
 	for _, m := range legacyRule.FindAllStringSubmatch(listing, -1) {
-		if m[1] != chain {
+		ruleChain, direction, interfacePrefix, target := m[1], m[2], m[3], m[4]
+		if ruleChain != chain {
 			continue
 		}
-		// A target such as LOG is like a chain without rules.
-		action := jump(&nftables.Chain{Name: m[4]})
-		if kind, ok := legacyVerdicts[m[4]]; ok {
+		// Treat any target that is not a verdict as a jump. One such as LOG then acts as an empty chain.
+		action := jump(&nftables.Chain{Name: target})
+		if kind, ok := legacyVerdicts[target]; ok {
 			action = verdict(kind)
 		}
-		if key, ok := legacyKeys[m[2]]; ok {
-			action = append(meta(key, []byte(m[3])...), action...)
+		if key, ok := legacyKeys[direction]; ok {
+			action = append(meta(key, []byte(interfacePrefix)...), action...)
 		}
 		rules = append(rules, &nftables.Rule{Exprs: action})
 	}

@@ -16,7 +16,7 @@ import (
 // reload. It consists of kernel state outside nftables, so it also holds while metald is down:
 //
 //   - A tc filter marks each packet from a VM or the mesh as unchecked, and a routing rule discards
-//     packets with that mark. The table clears it.
+//     packets with that mark. The table clears the mark.
 //   - Another tc filter drops each packet that is forwarded to a VM or the mesh, unless the table
 //     has marked it as checked.
 //

@@ -82,13 +82,14 @@ func (v *view) ensureClass(index int, class uint32, mbps int, classes []netlink.
 			return fmt.Errorf("replace HTB class: %w", err)
 		}
 	}
-	queue := (class & 0xffff) << 20
+	queue := (class & 0xffff) << 20 // the queue's handle, derived from the class's minor number
 	for _, q := range qdiscs {
 		if same && q.Attrs().Handle == queue && q.Attrs().Parent == class {
 			return nil
 		}
 	}
-	return v.replaceQueue(index, class, queue, uint32(min(max(rate/10, 128<<10), 16<<20)))
+	queueBytes := min(max(rate/10, 128<<10), 16<<20) // 100ms of traffic, within 128 KiB to 16 MiB
+	return v.replaceQueue(index, class, queue, uint32(queueBytes))
 }
 
 // replaceQueue attaches a bfifo qdisc of size bytes. Package netlink cannot set the size.

@@ -24,5 +24,5 @@ func (n *Network) Guard(context.Context) (mtu int, err error) {
 	return meshMTU(s.info.mtu), err
 }
 
-// meshMTU subtracts the WireGuard overhead, down to the IPv6 minimum.
+// meshMTU returns the uplink's MTU minus the WireGuard overhead, but at least the IPv6 minimum.
 func meshMTU(uplink int) int { return max(uplink-meshOverhead, 1280) }

@@ -83,6 +83,7 @@ func (n names) group(e metalv1.Egress) uint32 {
 	return base + 2
 }
 
+// groupMask clears the two bits of an interface group that hold the egress mode.
 const groupMask = ^uint32(3)
 
 // link4 and link6 return the veth address of a slot. Slot 0 is the host side.

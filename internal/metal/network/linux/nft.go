@@ -185,7 +185,8 @@ func (t *nftQuery) fingerprint(table string, sets []string) (sum [sha256.Size]by
 	dump := func(message uint16, attributes ...nl.Attribute) error {
 		replies, err := t.request(message, nl.Dump, attributes...)
 		for _, m := range replies {
-			// Skip other tables and their chains, and the header, which contains the generation.
+			// A request without attributes returns the objects of all tables, so hash only those that name
+			// this one. Skip the four-byte header, which contains the generation.
 			if len(attributes) > 0 || bytes.Contains(m.Data, append([]byte(table), 0)) {
 				h.Write(m.Data[4:])
 			}
@@ -247,8 +248,9 @@ func familyOf(a netip.Addr) []expr.Any {
 	return family(unix.NFPROTO_IPV6)
 }
 
-// loadAddress loads a packet's source or destination.
+// loadAddress loads a packet's source or destination address into register 1.
 func loadAddress(is4, source bool) expr.Any {
+	// These are the offsets of the destination address. The source address directly precedes it.
 	p := &expr.Payload{DestRegister: 1, Base: expr.PayloadBaseNetworkHeader, Offset: 24, Len: 16}
 	if is4 {
 		p.Offset, p.Len = 16, 4
@@ -280,6 +282,7 @@ func single(a netip.Addr) netip.Prefix      { return netip.PrefixFrom(a, a.BitLe
 func l4(protocol byte) []expr.Any           { return meta(expr.MetaKeyL4PROTO, protocol) }
 func verdict(k expr.VerdictKind) []expr.Any { return []expr.Any{&expr.Verdict{Kind: k}} }
 
+// inSet matches packets whose source address or, if source is false, destination address is in s.
 func inSet(s *nftables.Set, source bool) []expr.Any {
 	is4 := s.KeyType == nftables.TypeIPAddr
 	f := family(unix.NFPROTO_IPV6)
@@ -289,6 +292,7 @@ func inSet(s *nftables.Set, source bool) []expr.Any {
 	return append(f, loadAddress(is4, source), &expr.Lookup{SourceRegister: 1, SetName: s.Name, SetID: s.ID})
 }
 
+// ports matches destination ports from first to last, inclusive.
 func ports(first, last uint16) []expr.Any {
 	load := &expr.Payload{DestRegister: 1, Base: expr.PayloadBaseTransportHeader, Offset: 2, Len: 2}
 	a := binary.BigEndian.AppendUint16(nil, first)

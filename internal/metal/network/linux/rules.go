@@ -56,7 +56,8 @@ type hostRules struct {
 // interface determines whether they are mesh or uplink traffic.
 func (h hostRules) build(r *ruleset) {
 	n := names{h.Prefix}
-	// Match the interface groups of all three egress modes.
+	// vms matches packets from any VM if in is true, and packets to any VM otherwise. The mask covers
+	// the interface groups of all three egress modes.
 	vms := func(in bool) []expr.Any {
 		key := expr.MetaKeyOIFGROUP
 		if in {
@@ -101,8 +102,8 @@ func (h hostRules) build(r *ruleset) {
 		r.rule(input, match, drop())
 	}
 
-	// A packet must pass two copies of the forwarding rules, so that deleting a chain or a rule from
-	// one opens nothing.
+	// A packet must pass two copies of the forwarding rules, so that deleting a chain or a rule from one
+	// copy lets no additional traffic through.
 	for _, suffix := range []string{"", "_backup"} {
 		fromVM, toVM := r.chain("from_vm"+suffix), r.chain("to_vm"+suffix)
 		forward := r.hook("forward"+suffix, nftables.ChainTypeFilter, nftables.ChainHookForward, nftables.ChainPriorityFilter, nftables.ChainPolicyAccept)
@@ -181,10 +182,11 @@ func (g guestRules) buildAntiSpoofing(r *ruleset) {
 	own := r.set(&nftables.Set{Name: "self_assigned", KeyType: nftables.TypeIP6Addr, KeyByteOrder: binaryutil.BigEndian, Dynamic: true, HasTimeout: true,
 		Timeout: guestAddressTTL, Size: maxGuestAddresses}, nil)
 	c := r.hook("prerouting", nftables.ChainTypeFilter, nftables.ChainHookPrerouting, nftables.ChainPriorityRaw, nftables.ChainPolicyAccept)
-	r.rule(c, setMark(0)) // the first half of releasing the interlock
+	r.rule(c, setMark(0)) // clear the interlock's unchecked mark; buildFirewall sets the checked one
 	r.rule(c, []expr.Any{&expr.Meta{Key: expr.MetaKeyIIFNAME, Register: 1}, compare(expr.CmpOpNeq, ifname(tapName)...)}, accept())
 	mac, _ := net.ParseMAC(g.MAC)
-	r.rule(c, []expr.Any{&expr.Payload{DestRegister: 1, Base: expr.PayloadBaseLLHeader, Offset: 6, Len: 6}, compare(expr.CmpOpNeq, mac...)}, drop())
+	loadSourceMAC := &expr.Payload{DestRegister: 1, Base: expr.PayloadBaseLLHeader, Offset: 6, Len: 6}
+	r.rule(c, []expr.Any{loadSourceMAC, compare(expr.CmpOpNeq, mac...)}, drop())
 	for _, kind := range []byte{icmp6RouterSolicit, icmp6NeighborSolicit, icmp6NeighborAdvert} {
 		r.rule(c, icmp6(kind), overRate(20, 40), drop())
 	}
@@ -194,6 +196,7 @@ func (g guestRules) buildAntiSpoofing(r *ruleset) {
 			r.rule(c, fromHost(a), accept())
 		}
 	}
+	// A DHCP client sends from 0.0.0.0 until it has an address.
 	r.rule(c, fromHost(netip.IPv4Unspecified()), l4(unix.IPPROTO_UDP), ports(67, 67), accept())
 	for _, p := range []netip.Prefix{network.PrivateIPv6, linkLocal6} {
 		remember := &expr.Dynset{SrcRegKey: 1, SetName: own.Name, SetID: own.ID, Operation: unix.NFT_DYNSET_OP_UPDATE}
@@ -315,10 +318,10 @@ func (g guestRules) buildClasses(r *ruleset) {
 
 // intervals converts the prefixes of one family to half-open interval set elements.
 func intervals(prefixes []netip.Prefix, is4 bool) []nftables.SetElement {
-	own := slices.SortedFunc(slices.Values(prefixes), netip.Prefix.Compare)
+	sorted := slices.SortedFunc(slices.Values(prefixes), netip.Prefix.Compare)
 	var elements []nftables.SetElement
 	var last netip.Prefix
-	for _, p := range own {
+	for _, p := range sorted {
 		if p.Addr().Is4() != is4 || last.Contains(p.Addr()) {
 			continue
 		}

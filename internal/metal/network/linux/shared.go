@@ -72,7 +72,8 @@ func (s *shared) ensure(slot int, spec metalv1.NetworkSpec) (hostInfo, error) {
 	return info, nil
 }
 
-// refreshAndRepair calls refresh, and repair if the cache had expired.
+// refreshAndRepair calls refresh. It then calls repair, unless it has already repaired the state that
+// is now cached.
 func (s *shared) refreshAndRepair() error {
 	if err := s.refresh(); err != nil || s.repaired {
 		return err

@@ -35,7 +35,8 @@ func (n *namespace) watchTables(ctx context.Context, log *slog.Logger, restore f
 	group, ctx := errgroup.WithContext(ctx)
 	group.Go(func() error {
 		for ctx.Err() == nil {
-			// ENOBUFS means that events were lost. Their content does not matter.
+			// ENOBUFS means that events were lost. That is harmless: it triggers a check, as any event
+			// does.
 			if _, err := events.Receive(); err != nil && !errors.Is(err, unix.ENOBUFS) && ctx.Err() == nil {
 				return fmt.Errorf("watch nftables: %w", err)
 			}

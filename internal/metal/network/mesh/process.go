@@ -37,26 +37,27 @@ func (m *Mesh) startProcess(ctx context.Context) (err error) {
 		return fmt.Errorf("create log of userspace WireGuard: %w", err)
 	}
 	defer func() { err = errors.Join(err, log.Close()) }()
-	out, in, err := os.Pipe()
+	reader, writer, err := os.Pipe()
 	if err != nil {
 		return fmt.Errorf("create readiness pipe: %w", err)
 	}
-	defer func() { _ = out.Close() }()
+	defer func() { _ = reader.Close() }()
 	command := slices.Concat(m.Command, []string{m.Device})
 	cmd := exec.Command(command[0], command[1:]...) //nolint:noctx // must outlive ctx
 	cmd.Dir = "/"
-	cmd.Stdout = in
+	cmd.Stdout = writer
 	cmd.Stderr = log
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true}
 	if err := cmd.Start(); err != nil {
-		_ = in.Close()
+		_ = writer.Close()
 		return fmt.Errorf("start userspace WireGuard: %w", err)
 	}
-	_ = in.Close()
+	_ = writer.Close()
 	go func() { _ = cmd.Wait() }() // reap the child
-	stop := context.AfterFunc(ctx, func() { _ = out.SetReadDeadline(time.Unix(1, 0)) })
+	// A deadline in the past interrupts the read below.
+	stop := context.AfterFunc(ctx, func() { _ = reader.SetReadDeadline(time.Unix(1, 0)) })
 	defer stop()
-	if line, err := bufio.NewReader(out).ReadString('\n'); line != readyLine+"\n" {
+	if line, err := bufio.NewReader(reader).ReadString('\n'); line != readyLine+"\n" {
 		_ = cmd.Process.Kill()
 		return fmt.Errorf("userspace WireGuard failed to start (see mesh.log): %w", err)
 	}

@@ -146,7 +146,8 @@ func (h *Header) parseExtensions(b []byte) error {
 		case extensionDataFile:
 			h.DataFile = true
 		}
-		b = b[min((n+7)&^7, int64(len(b))):]
+		padded := (n + 7) &^ 7 // extensions are padded to a multiple of 8 bytes
+		b = b[min(padded, int64(len(b))):]
 	}
 	return nil
 }
@@ -169,7 +170,8 @@ func (h *Header) parseBacking(b []byte) error {
 // safe to use as a base image. If not, reason is a predicate such as "has a backing file".
 func (h Header) Standalone(length int64) (reason string, ok bool) {
 	cluster := int64(1) << h.ClusterBits
-	// Each L1 entry covers one table of 8-byte entries, each of which covers a cluster; extended entries have 16 bytes.
+	// covered is how many bytes of the disk one L1 entry maps. The entry points to a cluster of L2
+	// entries, each of which maps one cluster. An L2 entry has 8 bytes, or 16 if it is extended.
 	covered := cluster / 8 * cluster
 	if h.incompatible&featureExtendedL2 != 0 {
 		covered /= 2
@@ -240,24 +242,25 @@ func Create(path string, bytes int64, backing string, format image.Format, f fun
 // table, one refcount block, and an all-zero L1 table that is left as a hole.
 func layout(bytes int64, backing, format string) (head []byte, length int64) {
 	const cluster = 1 << overlayClusterBits
-	const covered = cluster / 8 * cluster
+	const covered = cluster / 8 * cluster // bytes of the disk that one L1 entry maps
 	entries := (bytes-1)/covered + 1
-	clusters := 3 + (entries*8-1)/cluster + 1
+	l1Clusters := (entries*8-1)/cluster + 1
+	clusters := 3 + l1Clusters
 
 	head = make([]byte, 3*cluster)
 	u16 := binary.BigEndian.PutUint16
 	u32 := binary.BigEndian.PutUint32
 	u64 := binary.BigEndian.PutUint64
 	copy(head, magic)
-	u32(head[4:], 3)
-	u32(head[20:], overlayClusterBits)
-	u64(head[24:], uint64(bytes))
-	u32(head[36:], uint32(entries))
-	u64(head[40:], 3*cluster)
-	u64(head[48:], cluster)
-	u32(head[56:], 1)
-	u32(head[96:], 4) // refcount_order: 16-bit refcounts
-	u32(head[100:], headerV3)
+	u32(head[4:], 3)                   // version
+	u32(head[20:], overlayClusterBits) // cluster_bits
+	u64(head[24:], uint64(bytes))      // size
+	u32(head[36:], uint32(entries))    // l1_size
+	u64(head[40:], 3*cluster)          // l1_table_offset
+	u64(head[48:], cluster)            // refcount_table_offset
+	u32(head[56:], 1)                  // refcount_table_clusters
+	u32(head[96:], 4)                  // refcount_order: 16-bit refcounts
+	u32(head[100:], headerV3)          // header_length
 	if backing != "" {
 		at := headerV3
 		u32(head[at:], extensionBackingFormat)
@@ -265,9 +268,10 @@ func layout(bytes int64, backing, format string) (head []byte, length int64) {
 		copy(head[at+8:], format)
 		at += 8 + (len(format)+7)&^7 + 8 // includes the end marker
 		copy(head[at:], backing)
-		u64(head[8:], uint64(at))
-		u32(head[16:], uint32(len(backing)))
+		u64(head[8:], uint64(at))            // backing_file_offset
+		u32(head[16:], uint32(len(backing))) // backing_file_size
 	}
+	// Point the refcount table at the refcount block, and mark every cluster of the file as used.
 	u64(head[cluster:], 2*cluster)
 	for i := range clusters {
 		u16(head[2*cluster+2*i:], 1)

@@ -163,6 +163,7 @@ func FindHolder(ctx context.Context, dir string) (*Holder, error) {
 	}
 	defer f.Close()
 	for {
+		// The two-byte range covers both the claim lock and the liveness lock.
 		if held, err := isLocked(f, claimByte, 2); err != nil || !held {
 			return nil, err
 		}
@@ -217,9 +218,10 @@ func StartTime(pid int) (uint64, error) {
 		return 0, fmt.Errorf("read process start time: %w", err)
 	}
 	// The second field is the command name in parentheses, which may contain any character.
-	_, rest, found := strings.Cut(string(stat[strings.LastIndexByte(string(stat), ')')+1:]), " ")
+	nameEnd := strings.LastIndexByte(string(stat), ')')
+	_, rest, found := strings.Cut(string(stat[nameEnd+1:]), " ")
 	fields := strings.Fields(rest)
-	const startTime = 22 - 3 // fields starts at the third field
+	const startTime = 22 - 3 // starttime is field 22 in proc(5), and fields[0] is field 3
 	if !found || len(fields) <= startTime {
 		return 0, errors.New("malformed process status")
 	}

@@ -38,7 +38,7 @@ func stop(dir, socket string) error {
 		return err
 	}
 	holder.Stopping = true
-	// The guest must shut down even if this fails.
+	// Shut the guest down even if the lock file cannot be updated.
 	return errors.Join(writeHolder(dir, *holder), shutDown(ctx, socket, pid))
 }
 
@@ -47,7 +47,8 @@ func writeHolder(dir string, h Holder) error {
 	if err != nil {
 		return fmt.Errorf("record lock holder: %w", err)
 	}
-	return errors.Join((&Claim{f, h}).write(), f.Close())
+	c := &Claim{file: f, Holder: h}
+	return errors.Join(c.write(), f.Close())
 }
 
 func shutDown(ctx context.Context, socket string, pid int) error {
@@ -68,10 +69,13 @@ func shutDown(ctx context.Context, socket string, pid int) error {
 		var run, migration struct {
 			Status string `json:"status"`
 		}
-		if err := errors.Join(client.Execute(ctx, "query-status", nil, &run), client.Execute(ctx, "query-migrate", nil, &migration)); err != nil {
+		runErr := client.Execute(ctx, "query-status", nil, &run)
+		migrationErr := client.Execute(ctx, "query-migrate", nil, &migration)
+		if err := errors.Join(runErr, migrationErr); err != nil {
 			return err
 		}
-		// Never resume a guest that took part in a migration: its other copy may be running.
+		// A paused guest must be resumed before it can shut down. Never resume one that took part in a
+		// migration, because its other copy may be running.
 		if run.Status == "paused" && migration.Status == "" {
 			if err := client.Execute(ctx, "cont", nil, nil); err != nil {
 				return err

@@ -97,6 +97,7 @@ func prepare(ctx context.Context) error {
 	return err
 }
 
+// pad appends zeros to b until its length is a multiple of four, as cpio requires.
 func pad(b []byte) []byte { return append(b, make([]byte, -len(b)&3)...) }
 
 // archive returns a newc cpio archive containing one executable.
@@ -105,8 +106,9 @@ func archive(name string, data []byte) []byte {
 	entry := func(name string, mode int, data []byte) {
 		header := fmt.Appendf(nil, "070701%08x%08x%08x%08x%08x%08x%08x%08x%08x%08x%08x%08x%08x",
 			1, mode, 0, 0, 1, 0, len(data), 0, 0, 0, 0, len(name)+1, 0)
-		out = append(pad(append(out, append(header, name+"\x00"...)...)), data...)
-		out = pad(out)
+		header = append(header, name+"\x00"...)
+		out = pad(append(out, header...))
+		out = pad(append(out, data...))
 	}
 	entry(name, 0o100755, data)
 	entry("TRAILER!!!", 0, nil)
@@ -218,7 +220,7 @@ func (r *Rig) Machine(id string, slot int, diskBytes int64) vm.Machine {
 	return m
 }
 
-// Pin gives m new hardware with the firmware.
+// Pin replaces m.Hardware with newly chosen hardware that uses the given firmware.
 func (r *Rig) Pin(m *vm.Machine, firmware metalv1.Firmware) {
 	r.t.Helper()
 	m.Hardware = vm.Hardware{}
@@ -299,8 +301,9 @@ func (r *Rig) Attach(m vm.Machine) *Guest {
 	r.t.Helper()
 	g := &Guest{t: r.t, log: filepath.Join(r.Config.BaseDir, "vms", m.ID, "serial.log")}
 	g.AwaitBoots(1)
+	socket := filepath.Join(r.Config.BaseDir, "run", fmt.Sprint(m.Slot), "serial.sock")
 	var err error
-	if g.conn, err = (&net.Dialer{}).DialContext(r.t.Context(), "unix", filepath.Join(r.Config.BaseDir, "run", fmt.Sprint(m.Slot), "serial.sock")); err != nil {
+	if g.conn, err = (&net.Dialer{}).DialContext(r.t.Context(), "unix", socket); err != nil {
 		r.t.Fatal(err)
 	}
 	r.t.Cleanup(func() { g.conn.Close() })

@@ -83,7 +83,8 @@ func properties(service Service, caller string) []dbus.Property {
 		execProperty("ExecStart", service.Command),
 		execProperty("ExecStop", service.Stop),
 		set("TimeoutStopUSec", uint64(service.StopTimeout.Microseconds())),
-		// Units stop in the reverse order: after the caller, but while networks and storage work.
+		// systemd stops units in the reverse of their start order. The service therefore stops after the
+		// caller, but before the network and remote file systems do.
 		dbus.PropBefore(caller),
 		dbus.PropAfter("network.target", "remote-fs.target"),
 		dbus.PropSlice(Slice),
