@@ -55,7 +55,8 @@ func Backup(ctx context.Context, st Storage, file, passphrase, version string) (
 		return nil, fmt.Errorf("write backup: %w", err)
 	}
 	defer func() { _ = os.RemoveAll(staging) }()
-	// Read spooled states before the database: a state that is delivered in between is then in both.
+	// Read spooled states before the database: a state that moves from the spool to the database in
+	// between is then copied twice instead of being missed.
 	spooled, err := apply.Leftovers(dir.runs())
 	if err != nil {
 		return nil, fmt.Errorf("read spooled states: %w", err)
@@ -78,7 +79,8 @@ func Backup(ctx context.Context, st Storage, file, passphrase, version string) (
 	if st.DatabaseURL == "" {
 		err = addCertificate(m, dir)
 	} else {
-		replica, _ := os.ReadFile(dir.replica()) // The command may run on any machine.
+		// The file may be missing, because the command can run on a machine that is not a replica.
+		replica, _ := os.ReadFile(dir.replica())
 		err = copied.edit(ctx, func(tx store.Tx) error {
 			outdated, err := apply.Disown(tx, strings.TrimSpace(string(replica)))
 			for _, uid := range outdated {
@@ -182,7 +184,8 @@ func prepareForPostgres(ctx context.Context, dir DataDir) error {
 
 // importDatabase copies the database in dir to the empty PostgreSQL database at url.
 func importDatabase(ctx context.Context, dir DataDir, url string) error {
-	var importErr error // is returned separately, because Export would add the temporary path
+	// Keep the import's error away from Export, which would add the temporary path to its message.
+	var importErr error
 	err := sqlite.Export(ctx, dir.database(), func(s sqlstore.Source) error {
 		importErr = postgres.Import(ctx, url, s)
 		return nil
@@ -277,7 +280,7 @@ func Restore(ctx context.Context, st Storage, file, passphrase string) (*backup.
 		err := importDatabase(ctx, staged.Data, st.DatabaseURL)
 		if err != nil && !errors.Is(err, store.ErrOutcomeUnknown) {
 			for _, e := range entries {
-				_ = os.RemoveAll(dir.Join(e.Name())) // The directory was empty.
+				_ = os.RemoveAll(dir.Join(e.Name())) // Undo the restore: the directory was empty before.
 			}
 		}
 		if err != nil {
@@ -286,7 +289,8 @@ func Restore(ctx context.Context, st Storage, file, passphrase string) (*backup.
 	} else if err := os.Rename(filepath.Join(staging, databaseName), dir.database()); err != nil {
 		return nil, fmt.Errorf("move the database into place: %w", err)
 	}
-	// Sync the parent in case Restore created the directory. If the parent is inaccessible, it did not.
+	// Sync the parent in case Restore created the directory. Ignore a permission error, which
+	// implies that the directory already existed.
 	if err := atomicfile.SyncDir(dir.Join("..")); err != nil && !errors.Is(err, fs.ErrPermission) {
 		return nil, err
 	}

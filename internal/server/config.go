@@ -31,7 +31,7 @@ import (
 type Config struct {
 	Data             DataDir       `koanf:"data"`
 	DatabaseURL      string        `koanf:"database-url"`
-	RootKey          string        `koanf:"root-key"` // has no flag, which other users could read
+	RootKey          string        `koanf:"root-key"` // has no flag: other users can read command lines
 	RootKeyFile      string        `koanf:"root-key-file"`
 	Listen           string        `koanf:"listen"`
 	PeerListen       string        `koanf:"peer-listen"`
@@ -143,7 +143,7 @@ func (c *Config) providers() (*provider.Registry, error) {
 	return r, nil
 }
 
-// blobs returns the configured blob store. It does not contact it, so that the server can start
+// blobs returns the configured blob store. It makes no request, so that the server can start
 // while the store is down.
 func (c *Config) blobs() (blob.Store, error) {
 	if c.S3URL == "" {

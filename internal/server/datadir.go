@@ -22,8 +22,8 @@ import (
 	"freehold.dev/freehold/internal/kernel/store/sqlstore"
 )
 
-// restoreRemedy explains how to recover from a damaged data directory. It is public through
-// /readyz, so it names no path.
+// restoreRemedy explains how to recover from a damaged data directory. It names no path, because
+// /readyz shows it to unauthenticated clients.
 const restoreRemedy = `restore a backup: stop the server, run "freehold restore FILE --data NEW_DIR", and start it with --data NEW_DIR`
 
 // explainDamage adds the remedies to an error that is due to a damaged data directory.

@@ -66,5 +66,9 @@ func (g controlPlaneGuard) canDisrupt(r store.Reader, vm *atlas.VM) (waitFor str
 
 // unobserved reports whether m may have rebooted a guest that has not been probed since.
 func (g controlPlaneGuard) unobserved(m *atlas.Migration) bool {
-	return m.Status.Mode == atlasv1.MigrationCold && min(time.Since(m.UpdatedAt), time.Since(g.startedAt)) < g.settle
+	if m.Status.Mode != atlasv1.MigrationCold {
+		return false
+	}
+	probingFor := min(time.Since(m.UpdatedAt), time.Since(g.startedAt))
+	return probingFor < g.settle
 }

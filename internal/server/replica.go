@@ -44,7 +44,7 @@ const (
 	handoverGrace = 3 * time.Second
 	// electionPause is enough for another replica to take over a released lease.
 	electionPause = 2 * time.Second
-	// peerHealthPath serves the leader's components on the peer address.
+	// peerHealthPath serves the health of the leader's components on the peer address.
 	peerHealthPath    = "/peer/health"
 	peerHealthTimeout = 3 * time.Second
 )
@@ -66,8 +66,9 @@ func (s *Server) joinReplicas(ctx context.Context) error {
 	return nil
 }
 
-// claimReplicaName locks the data directory, and returns the name that is stored in it. The name
-// identifies the directory, because OpenTofu runs belong to their working directories.
+// claimReplicaName locks the data directory, and returns the name that is stored in it, which it
+// generates at the first start. The name identifies the directory rather than the process, because
+// OpenTofu runs belong to their working directories.
 func (s *Server) claimReplicaName(ctx context.Context) (string, error) {
 	if err := replicaFormat.Ensure(string(s.config.Data)); err != nil {
 		return "", fmt.Errorf("--data: %w", err)
@@ -143,11 +144,11 @@ func (s *Server) buildReplica(ctx context.Context) error {
 	return nil
 }
 
-// campaign leads whenever it gets the lease, until ctx is done. A term ends by closing its listener,
-// so that other replicas know that a request has not been received.
+// campaign leads whenever it gets the lease, until ctx is done. It closes the listener after each
+// term: a refused connection tells another replica that its forwarded request was not received.
 func (s *Server) campaign(ctx context.Context, listener net.Listener, self lease.Holder) error {
 	defer func() {
-		// Requests in progress may be waiting for a successor.
+		// Keep following the lease briefly: requests in progress may be waiting for the next leader.
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), electionPause)
 		defer cancel()
 		s.replica.elector.Follow(ctx)

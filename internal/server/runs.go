@@ -38,7 +38,8 @@ func (s *Server) serveRun(w http.ResponseWriter, r *http.Request, tenant, uid st
 		http.Error(w, "the server is starting", http.StatusServiceUnavailable)
 		return
 	}
-	s.Handler.ServeHTTP(w, r.WithContext(context.WithValue(r.Context(), runRequest{}, runTenant{tenant, uid})))
+	ctx := context.WithValue(r.Context(), runRequest{}, runTenant{tenant, uid})
+	s.Handler.ServeHTTP(w, r.WithContext(ctx))
 }
 
 // authenticateRuns lets the requests from [Server.serveRun] edit the VMs and reserved addresses that
@@ -57,7 +58,7 @@ func (s *Server) authenticateRuns(next func(*http.Request) (context.Context, err
 }
 
 // restrictToOwner returns an error unless r concerns only VMs or reserved addresses of the owner.
-// Those of others appear not to exist.
+// The objects of other owners are reported as not found.
 func (s *Server) restrictToOwner(r *http.Request, owner string) error {
 	collection, name, _ := strings.Cut(strings.TrimPrefix(r.URL.Path, "/api/v1/"), "/")
 	kind, ok := runKinds[collection]

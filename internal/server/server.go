@@ -111,7 +111,8 @@ func Run(ctx context.Context, config Config, ready func(context.Context, *Server
 		return fmt.Errorf("%w; choose another address with --listen or FREEHOLD_LISTEN", err)
 	}
 	s.URL = baseURL(listener.Addr(), s.tls != nil)
-	// This comes last because a generated password is printed only once, by a server that starts.
+	// Bootstrap comes last. A generated password is printed only once, in the ready line, so it would
+	// be lost if a later step failed.
 	if s.generatedPassword, err = s.Identity.Bootstrap(ctx, config.AdminPassword); err != nil {
 		return errors.Join(err, listener.Close())
 	}

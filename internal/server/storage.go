@@ -101,7 +101,8 @@ func (st Storage) openStore(ctx context.Context, kinds []store.Kind, logger *slo
 	return s, nil
 }
 
-// openRootKey returns the root key of s. A new database is bound to the given key, or to a new one.
+// openRootKey returns the root key of s. It binds a new database to the key that the operator has
+// supplied or, if there is none, to a new key.
 func (st Storage) openRootKey(ctx context.Context, s store.Store) (*secrets.Root, error) {
 	root, err := st.externalKey()
 	if err != nil {
@@ -142,7 +143,8 @@ func (s *Server) buildTLS(ctx context.Context) error {
 	return nil
 }
 
-// shareTLSKey gives this replica the key that all of them use, so that they have one fingerprint.
+// shareTLSKey gives this replica the TLS key that all replicas use, so that they have one fingerprint.
+// If the database has no such key yet, it stores this replica's.
 func (s *Server) shareTLSKey(ctx context.Context) error {
 	var sealed []byte
 	err := s.Store.Update(ctx, func(tx store.Tx) (err error) {

@@ -23,7 +23,7 @@ type Workers struct {
 	Logger *slog.Logger
 
 	mu sync.Mutex
-	// last is the latest panic, and until is when it stops counting.
+	// last is the latest panic, and until is when Health stops reporting it.
 	last  error
 	until time.Time
 }

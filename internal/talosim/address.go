@@ -28,6 +28,7 @@ func FreeAddresses(n int) ([]netip.Addr, error) {
 	return list, nil
 }
 
+// defaultMAC returns QEMU's prefix 52:54 followed by the four bytes of addr.
 func defaultMAC(addr netip.Addr) string {
 	return net.HardwareAddr(append([]byte{0x52, 0x54}, addr.AsSlice()...)).String()
 }
@@ -39,8 +40,8 @@ func (m *Machine) Lease() netip.Addr {
 	return m.rec.Address
 }
 
-// configureAddress gives the machine the first of the static addresses that it can use, or else its
-// lease.
+// configureAddress gives the machine the first IPv4 loopback address in static or, if there is none,
+// its DHCP lease.
 func (m *Machine) configureAddress(static []netip.Addr) {
 	addr := m.Lease()
 	if i := slices.IndexFunc(static, func(a netip.Addr) bool { return a.Is4() && a.IsLoopback() }); i >= 0 {
@@ -73,7 +74,9 @@ func (m *Machine) setVIP(vip netip.Addr) bool {
 
 // movePorts makes the ports listen on the machine's current addresses. m.addrMu must be held.
 func (m *Machine) movePorts() {
-	if err := errors.Join(m.talosPort.setAddresses(m.Address(), m.vip), m.kubePort.setAddresses(m.Address(), m.vip)); err != nil {
+	talosErr := m.talosPort.setAddresses(m.Address(), m.vip)
+	kubeErr := m.kubePort.setAddresses(m.Address(), m.vip)
+	if err := errors.Join(talosErr, kubeErr); err != nil {
 		m.log.Error("failed to move simulated machine", "error", err)
 	}
 }

@@ -88,7 +88,8 @@ func (s *session) closeAPI() {
 	}
 	s.events.close()
 	s.logs.close()
-	defer time.AfterFunc(50*time.Millisecond, s.cancelStreams).Stop()
+	drainTimer := time.AfterFunc(50*time.Millisecond, s.cancelStreams)
+	defer drainTimer.Stop()
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
@@ -109,6 +110,7 @@ func (s *session) killAPI(server *grpc.Server) {
 	server.Stop()
 }
 
+// takeAPI returns the API server, if any, for the caller to stop. The API cannot be opened afterward.
 func (s *session) takeAPI() *grpc.Server {
 	s.apiMu.Lock()
 	defer s.apiMu.Unlock()
@@ -252,7 +254,7 @@ func (s *session) peerSession(node string) (*session, error) {
 		}
 		m.mu.Unlock()
 		switch {
-		case !named:
+		case !named: // Try the next machine.
 		case up && t.cluster == s.cluster:
 			return t, nil
 		case up || maintenance:

@@ -164,6 +164,7 @@ func rebootReason(current, next config.Provider) string {
 	if a == nil || b == nil {
 		return "current config is not v1alpha1"
 	}
+	// Undo the changes that need no reboot. Any remaining difference needs one.
 	b = b.DeepCopy()
 	b.ConfigDebug = a.ConfigDebug
 	b.ClusterConfig = a.ClusterConfig
@@ -203,9 +204,10 @@ func (s *session) activate(cfg config.Provider) {
 	s.hostname = hostnameOf(cfg, s.m.rec.Hostname, s.nodeID)
 	s.m.mu.Unlock()
 	before := s.m.Address()
-	s.m.configureAddress(talos.StaticAddresses(cfg)) // This may cut off the response.
+	s.m.configureAddress(talos.StaticAddresses(cfg)) // A new address may cut off the API's response.
 	if before != s.m.Address() {
-		s.drop(network.NewAddressStatus(network.NamespaceName, network.AddressID(linkName, netip.PrefixFrom(before, 8))).Metadata())
+		oldID := network.AddressID(linkName, netip.PrefixFrom(before, 8))
+		s.drop(network.NewAddressStatus(network.NamespaceName, oldID).Metadata())
 	}
 	s.putConfig()
 	s.m.changed()

@@ -43,8 +43,9 @@ func (*machineService) Events(in *machineapi.EventsRequest, out grpc.ServerStrea
 	first := next - len(backlog)
 	switch {
 	case in.GetTailId() != "":
-		// An unknown ID replays the whole backlog.
-		from = first + 1 + slices.IndexFunc(backlog, func(e event) bool { return e.id == in.GetTailId() })
+		// An unknown ID has the index -1, which replays the whole backlog.
+		lastSeen := slices.IndexFunc(backlog, func(e event) bool { return e.id == in.GetTailId() })
+		from = first + lastSeen + 1
 	case in.GetTailSeconds() != 0:
 		since := time.Now().Add(-time.Duration(in.GetTailSeconds()) * time.Second)
 		for i := len(backlog) - 1; i >= 0 && backlog[i].at.After(since); i-- {
@@ -96,13 +97,14 @@ func (*machineService) Dmesg(in *machineapi.DmesgRequest, out grpc.ServerStreami
 	at := s.bootTime.UTC().Format(time.RFC3339Nano)
 	boot := fmt.Sprintf("kern:  notice: [%s]: Linux version %s (simulated)\nkern:    info: [%s]: DMI: %s %s\n",
 		at, constants.DefaultKernelVersion, at, manufacturer, productName)
+	const noBacklog, wholeBacklog = 0, -1
 	if in.GetTail() {
-		return s.sendLog(out, "machined", 0, in.GetFollow())
+		return s.sendLog(out, "machined", noBacklog, in.GetFollow())
 	}
 	if err := sendData(out, []byte(boot)); err != nil {
 		return err
 	}
-	return s.sendLog(out, "machined", -1, in.GetFollow())
+	return s.sendLog(out, "machined", wholeBacklog, in.GetFollow())
 }
 
 // Read implements the machine API for the few files that clients rely on, such as the boot ID.

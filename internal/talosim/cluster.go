@@ -35,8 +35,8 @@ type cluster struct {
 
 	mu      sync.Mutex
 	members []member
-	seen    []uint64 // see membership
-	pending map[string]time.Time
+	seen    []uint64             // the IDs of all present and former members; see membership
+	pending map[string]time.Time // when each delayed Node transition is due; see reconcileNodes
 	saveMu  sync.Mutex
 }
 

@@ -121,7 +121,7 @@ func (s *Sim) handleAdd(w http.ResponseWriter, r *http.Request) {
 }
 
 // addMany adds the machine at spec.Address. If count is positive or there is no address, it instead
-// adds count copies, at least one, at free addresses.
+// adds count machines with that spec, but at least one, at free addresses.
 func (s *Sim) addMany(spec MachineSpec, count int) (added []*Machine, err error) {
 	addrs := []netip.Addr{spec.Address}
 	if count > 0 || !spec.Address.IsValid() {

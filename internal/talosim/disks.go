@@ -80,6 +80,7 @@ var schematicID = regexp.MustCompile(`\b[0-9a-f]{64}:v`)
 
 // schematicOf returns the schematic of an Image Factory installer, or "" for any other image.
 func schematicOf(image string) string {
-	id := schematicID.FindString(image)
-	return id[:min(len(id), 64)]
+	const idLength = 64
+	match := schematicID.FindString(image) // the ID followed by ":v", or ""
+	return match[:min(len(match), idLength)]
 }

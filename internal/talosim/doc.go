@@ -24,14 +24,14 @@
 //   - Changing the kubelet or API server image restarts that component. Nodes, pods and /version
 //     report the running version.
 //   - Control planes publish abridged bootstrap manifests and the inline ones, and create their
-//     missing objects. They never update one.
+//     missing objects. They never update an existing object.
 //   - Evictions honor PodDisruptionBudgets. An evicted pod terminates only while its kubelet runs.
 //   - A failed sequence, such as a graceful reset that cannot leave etcd, ends in a reboot.
 //
 // # Networked machines
 //
-// With [Options.Networked], each machine has its own process, as in a VM. It asks the host of the
-// cluster endpoint for its own address, and then exchanges state with the etcd members at theirs.
+// With [Options.Networked], each machine has its own process, as in a VM. A machine learns its own
+// address from the host of the cluster endpoint, and then exchanges state with each etcd member.
 // Every machine stores a copy of the members and the Kubernetes objects. This is not consensus:
 //
 //   - The copy of the objects with the most changes wins, so one of two writes through different API
@@ -49,8 +49,8 @@
 //   - etcd is a member list and one shared store, with no log, elections or client port. A second
 //     bootstrap is rejected, whereas Talos would create a second etcd cluster.
 //   - A machine has one link and one address, in 127.0.0.0/8. A static address or a virtual IP in
-//     that range takes effect whatever link it names. Other network settings but the hostname, and
-//     disk encryption, are accepted and ignored.
+//     that range takes effect whatever link it names. The hostname also takes effect. Other network
+//     settings and disk encryption are accepted and ignored.
 //   - Packet loss is simulated above TCP: connections are accepted but carry no data.
 //   - A machine's cluster identity follows a CA change only at the next boot.
 //   - RPCs for files, packet capture, images and cgroups are unimplemented or return nothing. The

@@ -14,7 +14,7 @@ type member struct {
 	PeerURL   string `json:"peerURL"`
 	ClientURL string `json:"clientURL"`
 	Learner   bool   `json:"learner,omitempty"`
-	// Seq is greater than that of the members that were there when this one joined.
+	// Seq orders members by when they joined: a new member's Seq is above that of all current members.
 	Seq int `json:"seq,omitempty"`
 }
 
@@ -94,7 +94,7 @@ func (c *cluster) member(id uint64) (member, bool) {
 
 func newMember(v view, learner bool) member {
 	return member{
-		ID:        rand.Uint64() | 1<<63,
+		ID:        rand.Uint64() | 1<<63, // never 0, which means "no member"
 		Name:      v.hostname,
 		PeerURL:   fmt.Sprintf("https://%s:2380", v.addr),
 		ClientURL: fmt.Sprintf("https://%s:2379", v.addr),
@@ -186,7 +186,7 @@ func (c *cluster) remove(id uint64) error {
 // discardIfOrphaned deletes the cluster's data if no member's data directory exists anymore.
 func (c *cluster) discardIfOrphaned() {
 	if c.sim.networked {
-		return // The other disks are unknown.
+		return // This process cannot see the disks of the other machines.
 	}
 	held := map[uint64]bool{}
 	for _, m := range c.sim.Machines() {
@@ -258,7 +258,9 @@ func (s *session) bootstrapEtcd() {
 	if s.recoverRequested {
 		create = s.recoverEtcd
 	}
-	s.bootstrapRequested = s.bootstrapRequested && !start
+	if start {
+		s.bootstrapRequested = false
+	}
 	s.m.mu.Unlock()
 	v, ok := s.m.view()
 	if !start || !ok {
@@ -294,6 +296,9 @@ func (s *session) joinEtcd() {
 	s.cluster.notify.broadcast()
 }
 
+// runEtcd starts member m unless it is running. It then promotes a learner, or updates the health of
+// a voter and, with quorum, starts the API server. It returns false if the machine stops while the
+// learner waits for its promotion.
 func (s *session) runEtcd(m member) bool {
 	s.m.mu.Lock()
 	running := s.etcd == m.ID
@@ -326,11 +331,11 @@ func (s *session) runEtcd(m member) bool {
 
 func (s *session) stopEtcd(state, msg string) {
 	s.m.mu.Lock()
-	was := s.etcd
+	wasRunning := s.etcd != 0
 	s.etcd = 0
 	s.m.mu.Unlock()
 	s.setService("etcd", state, msg)
-	if was != 0 {
+	if wasRunning {
 		s.cluster.notify.broadcast()
 	}
 }

@@ -77,7 +77,9 @@ func (m *Machine) etcdUpload() []byte {
 func (s *session) recoverEtcd(v view) (uint64, error) {
 	upload := s.m.etcdUpload()
 	data := upload[:max(0, len(upload)-sha256.Size)]
-	if sum := sha256.Sum256(data); !bytes.Equal(sum[:], upload[len(data):]) {
+	wantSum := upload[len(data):]
+	sum := sha256.Sum256(data)
+	if !bytes.Equal(sum[:], wantSum) {
 		return 0, errors.New("error verifying snapshot: it is missing, or its checksum does not match")
 	}
 	c := s.cluster

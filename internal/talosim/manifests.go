@@ -42,7 +42,8 @@ func manifestsOf(cfg config.Provider) map[string]string {
 	return out
 }
 
-// putManifests publishes the bootstrap manifests of a control plane.
+// putManifests publishes the bootstrap manifests of a control plane, drops those that are no longer
+// configured, and creates the missing Kubernetes objects.
 func (s *session) putManifests(cfg config.Provider) {
 	if !cfg.Machine().Type().IsControlPlane() {
 		return
@@ -50,7 +51,9 @@ func (s *session) putManifests(cfg config.Provider) {
 	texts := manifestsOf(cfg)
 	for id, text := range texts {
 		r := k8s.NewManifest(k8s.ControlPlaneNamespaceName, id)
-		for decoder := yaml.NewYAMLOrJSONDecoder(strings.NewReader(text), 4096); ; {
+		const bufferSize = 4096
+		decoder := yaml.NewYAMLOrJSONDecoder(strings.NewReader(text), bufferSize)
+		for {
 			var object map[string]any
 			if decoder.Decode(&object) != nil {
 				break

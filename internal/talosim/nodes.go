@@ -118,12 +118,12 @@ func (c *cluster) newNode(v view, now time.Time) kubeapi.Object {
 			o.Object["spec"] = map[string]any{"taints": []any{map[string]any{"key": constants.LabelNodeRoleControlPlane, "effect": "NoSchedule"}}}
 		}
 	}
-	for _, cond := range [][3]string{
+	for _, cond := range []struct{ typ, reason, message string }{
 		{"MemoryPressure", "KubeletHasSufficientMemory", "kubelet has sufficient memory available"},
 		{"DiskPressure", "KubeletHasNoDiskPressure", "kubelet has no disk pressure"},
 		{"PIDPressure", "KubeletHasSufficientPID", "kubelet has sufficient PID available"},
 	} {
-		kubeapi.SetCondition(o, cond[0], "False", cond[1], cond[2], now)
+		kubeapi.SetCondition(o, cond.typ, "False", cond.reason, cond.message, now)
 	}
 	setReady(o, "False", "KubeletNotReady", noCNIMessage, now)
 	return o
@@ -145,8 +145,9 @@ func (c *cluster) updateNode(o kubeapi.Object, v view) bool {
 		labels[constants.LabelNodeRoleControlPlane] = ""
 	}
 	maps.Copy(labels, cfg.Machine().NodeLabels())
+	machineID := uuid.NewSHA1(uuid.NameSpaceOID, []byte(v.nodeID))
 	info := map[string]any{
-		"machineID": strings.ReplaceAll(uuid.NewSHA1(uuid.NameSpaceOID, []byte(v.nodeID)).String(), "-", ""), "systemUUID": rec.UUID, "bootID": v.session.bootID,
+		"machineID": strings.ReplaceAll(machineID.String(), "-", ""), "systemUUID": rec.UUID, "bootID": v.session.bootID,
 		"kernelVersion": constants.DefaultKernelVersion, "osImage": fmt.Sprintf("Talos (%s)", v.version),
 		"containerRuntimeVersion": "containerd://" + constants.DefaultContainerdVersion, "kubeletVersion": kubernetesVersion(v.kubeletImage), "kubeProxyVersion": "",
 		"operatingSystem": "linux", "architecture": "amd64",

@@ -170,7 +170,9 @@ func (c *cluster) receive(in message) (err error) {
 	next.last = in
 	next.lastSeen = time.Now()
 	c.peers.mu.Lock()
-	if old := c.peers.byAddr[addr]; old.last.Machine.BootID != in.Machine.BootID || old.last.Seq < in.Seq {
+	old := c.peers.byAddr[addr]
+	rebooted := old.last.Machine.BootID != in.Machine.BootID
+	if rebooted || old.last.Seq < in.Seq {
 		changed = changed || old.configVersion != next.configVersion || !reflect.DeepEqual(old.last.Machine, in.Machine)
 		c.peers.byAddr[addr] = next
 	}
@@ -181,7 +183,8 @@ func (c *cluster) receive(in message) (err error) {
 	return nil
 }
 
-// membership returns the members, and the IDs of all present and former ones.
+// membership returns the members, and the IDs of all present and former ones. As a side effect, it
+// adds the present members to c.seen.
 func (c *cluster) membership() ([]member, []uint64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

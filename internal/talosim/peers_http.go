@@ -37,7 +37,9 @@ func (s *session) exchangeState() {
 	defer wg.Wait()
 	defer server.Close()
 
-	var busy sync.Map // An unreachable machine must not delay the others.
+	// start runs call in the background, so that an unreachable machine does not delay the others. It
+	// does nothing while an earlier call to the same host is running.
+	var busy sync.Map
 	start := func(host string, call func()) {
 		if _, running := busy.LoadOrStore(host, true); !running {
 			wg.Go(func() {
@@ -59,7 +61,7 @@ func (s *session) exchangeState() {
 		if c.hasQuorum(c.views()) {
 			continue
 		}
-		// The endpoint may be behind NAT, so first ask its machine for its own address.
+		// The endpoint may be behind NAT, so first ask the machine there for its real address.
 		cfg, _ := s.config()
 		start("endpoint", func() {
 			var addr netip.Addr

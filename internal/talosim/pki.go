@@ -53,7 +53,8 @@ func serverCertificate(
 	return pair.Certificate, nil
 }
 
-// certificateCache reissues a certificate after a config change or at half of its lifetime.
+// certificateCache reissues a certificate after a change of the config or the address, or at half of
+// its lifetime. If that fails, it keeps serving the old certificate.
 type certificateCache struct {
 	issue func(cfg config.Provider) (*tls.Certificate, error)
 

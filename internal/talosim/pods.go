@@ -38,7 +38,7 @@ func podsOf(v view, cfg config.Provider, proxyImage string) []pod {
 			add(name+"-"+v.hostname, image, map[string]string{"k8s-app": name, "tier": "control-plane", "component": name})
 		}
 	}
-	suffix := stableHostname(v.nodeID)[6:]
+	suffix := stableHostname(v.nodeID)[len("talos-"):]
 	if proxyImage != "" {
 		add("kube-proxy-"+suffix, proxyImage, map[string]string{"k8s-app": "kube-proxy", "tier": "node"})
 	}
@@ -51,17 +51,18 @@ func podsOf(v view, cfg config.Provider, proxyImage string) []pod {
 // reconcilePods maintains the system pods on ready Nodes and deletes pods that have no Node.
 // An evicted pod is deleted once its kubelet is alive and it has no finalizers.
 func (c *cluster) reconcilePods(views []view, alive map[string]bool, now time.Time) {
-	nodes := map[string]bool{}
+	nodeReady := map[string]bool{}
 	cordoned := map[string]bool{}
 	for _, o := range c.kube.List(kubeapi.Nodes, "") {
-		nodes[o.GetName()] = isReady(o)
+		nodeReady[o.GetName()] = isReady(o)
 		cordoned[o.GetName()] = isCordoned(o)
 	}
+	const dnsReplicas = 2
 	dns := 0
 	proxyImage := c.proxyImage()
 	for _, o := range c.kube.List(kubeapi.Pods, "") {
 		node := kubeapi.String(o, "spec", "nodeName")
-		_, hasNode := nodes[node]
+		_, hasNode := nodeReady[node]
 		terminated := o.GetDeletionTimestamp() != nil && alive[node] && len(o.GetFinalizers()) == 0
 		if !hasNode || terminated {
 			c.kube.Delete(kubeapi.Pods, o.GetNamespace(), o.GetName())
@@ -70,17 +71,18 @@ func (c *cluster) reconcilePods(views []view, alive map[string]bool, now time.Ti
 		}
 	}
 	for _, v := range views {
-		if !v.online || !nodes[v.hostname] {
+		if !v.online || !nodeReady[v.hostname] {
 			continue
 		}
 		cfg, _ := v.session.config()
 		for _, p := range podsOf(v, cfg, proxyImage) {
 			c.putPod(p, now)
 		}
-		if dns < 2 && !cordoned[v.hostname] && cfg.Cluster().CoreDNS().Enabled() {
+		if dns < dnsReplicas && !cordoned[v.hostname] && cfg.Cluster().CoreDNS().Enabled() {
 			dns++
+			suffix := stableHostname(v.nodeID)[len("talos-"):]
 			c.putPod(pod{
-				name: fmt.Sprintf("coredns-7bb49dc74c-%s", stableHostname(v.nodeID)[6:]), node: v.hostname, image: cfg.Cluster().CoreDNS().Image(),
+				name: fmt.Sprintf("coredns-7bb49dc74c-%s", suffix), node: v.hostname, image: cfg.Cluster().CoreDNS().Image(),
 				ip: fmt.Sprintf("10.244.%d.2", dns-1), labels: map[string]string{"k8s-app": "kube-dns", "pod-template-hash": "7bb49dc74c"},
 			}, now)
 		}

@@ -96,7 +96,8 @@ func (l *portListener) open() error {
 	return l.openAt(l.port.vip, &l.vip)
 }
 
-// openAt replaces a socket with one that listens at addr, if that is valid.
+// openAt closes *socket and, if addr is valid, replaces it with one that listens at addr. l.port.mu
+// must be held.
 func (l *portListener) openAt(addr netip.Addr, socket *net.Listener) error {
 	if *socket != nil {
 		(*socket).Close()
@@ -226,7 +227,7 @@ func (p *tcpPort) close() {
 // portConn is a connection whose reads and writes block in linkHang.
 type portConn struct {
 	net.Conn
-	addr   netip.Addr // the local one
+	addr   netip.Addr // the local address
 	port   *tcpPort
 	once   sync.Once
 	closed chan struct{}

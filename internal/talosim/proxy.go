@@ -117,7 +117,8 @@ func (s *session) interceptStream(srv any, ss grpc.ServerStream, info *grpc.Stre
 	// A proxied stream ends when either the proxy or the target shuts down.
 	ctx, cancel := context.WithCancel(ss.Context())
 	defer cancel()
-	defer context.AfterFunc(s.streamCtx, cancel)()
+	stopWatchingProxy := context.AfterFunc(s.streamCtx, cancel)
+	defer stopWatchingProxy()
 	invoke := func(target *session, stream *nodeStream) error {
 		ctx, err := target.authorize(ctx, info.FullMethod, roles)
 		if err != nil {
@@ -125,7 +126,8 @@ func (s *session) interceptStream(srv any, ss grpc.ServerStream, info *grpc.Stre
 		}
 		ctx, cancel := context.WithCancel(ctx)
 		defer cancel()
-		defer context.AfterFunc(target.streamCtx, cancel)()
+		stopWatchingTarget := context.AfterFunc(target.streamCtx, cancel)
+		defer stopWatchingTarget()
 		stream.ctx = ctx
 		return handler(srv, stream)
 	}

@@ -192,7 +192,8 @@ func (s *session) putConfig() {
 // or try mode.
 func (s *session) persistentConfig(active config.Provider) config.Provider {
 	data := s.m.Config()
-	if same, err := active.Bytes(); data == nil || (err == nil && bytes.Equal(same, data)) {
+	activeData, err := active.Bytes()
+	if data == nil || (err == nil && bytes.Equal(activeData, data)) {
 		return active
 	}
 	p, err := configloader.NewFromBytes(data)

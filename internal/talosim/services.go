@@ -77,6 +77,7 @@ func (s *session) serviceInfos() []*machineapi.ServiceInfo {
 	return list
 }
 
+// serviceLocked returns a service, registering it if necessary. s.m.mu must be held.
 func (s *session) serviceLocked(id string) *service {
 	for _, svc := range s.services {
 		if svc.id == id {
@@ -174,7 +175,8 @@ func (s *session) runService(id string) {
 	s.setHealth(id, true, "Health check successful")
 }
 
-// stopServices stops all services except machined and apid, which deliver the final events.
+// stopServices stops all services except machined and apid, which deliver the final events. It
+// increments QuorumLosses if etcd loses its quorum as a result.
 func (s *session) stopServices() {
 	losesQuorum := s.cluster != nil && s.cluster.quorumDependsOn(s.m.etcdMemberID())
 	s.m.mu.Lock()

@@ -60,11 +60,11 @@ type session struct {
 	services           []*service
 	trustd             bool
 	apid               bool
-	etcd               uint64
+	etcd               uint64 // the ID of the running member, or 0
 	ended              bool
 	stopping           bool
 	bootstrapRequested bool
-	// recoverRequested makes that bootstrap start from the uploaded snapshot.
+	// recoverRequested makes the requested bootstrap start from the uploaded snapshot.
 	recoverRequested bool
 	etcdLeft         bool
 
@@ -121,6 +121,8 @@ func (s *session) currentStage() runtime.MachineStage {
 
 func (s *session) setStage(stage runtime.MachineStage) { s.setStageBy("", stage) }
 
+// setStageBy enters a stage and publishes it on behalf of actor. If a [PowerLoss] fault is set for
+// that stage, it clears the fault and cancels the session.
 func (s *session) setStageBy(actor string, stage runtime.MachineStage) {
 	s.statusMu.Lock() // Otherwise publishStatus could announce the stage first, without the actor.
 	s.m.mu.Lock()

@@ -124,7 +124,8 @@ func (s *Sim) Add(spec MachineSpec) (*Machine, error) {
 	return s.start(r, true)
 }
 
-// start runs a machine. It saves only a new record, so that machines can be loaded from a full disk.
+// start runs a machine. It saves the record only if it is new, so that existing machines can start
+// even when the disk is full.
 func (s *Sim) start(r *record, isNew bool) (*Machine, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -55,6 +55,7 @@ func (m *Machine) pullInstaller(ref string) (string, error) {
 	if err != nil || !strings.Contains(ref, "installer") {
 		return "", errors.New(`exec: "/bin/installer": stat /bin/installer: no such file or directory`)
 	}
+	// An upgrade from a version to itself fails only if the machinery module does not support it.
 	if err := v.UpgradeableFrom(v); err != nil {
 		return "", fmt.Errorf("failed to pull image %q: failed to resolve reference %[1]q: %[1]s: not found", ref)
 	}

@@ -37,5 +37,6 @@ func Main(address, version string, factory func() provider.Provider) int {
 // canHoldSocket reports whether the plugin's socket can be in dir. Its address is sent to OpenTofu
 // in a line of fields that are separated by "|".
 func canHoldSocket(dir string) bool {
-	return len(dir+"/plugin4294967295") <= fspath.MaxSocket && !strings.ContainsAny(dir, "|\n")
+	longestPath := dir + "/plugin4294967295" // The socket's name ends in a random uint32.
+	return len(longestPath) <= fspath.MaxSocket && !strings.ContainsAny(dir, "|\n")
 }

@@ -99,7 +99,7 @@ func (m *Manager) Create(ctx context.Context, id string, spec metalv1.VMSpec) (*
 	return r, nil
 }
 
-// create stores a new VM. An empty uid generates one.
+// create stores a new VM. If uid is empty, the store generates the record's UID.
 func create(tx store.Tx, id, uid string, spec metalv1.VMSpec) (*Record, error) {
 	slot, err := freeSlot(tx, id)
 	if err != nil {
@@ -134,6 +134,7 @@ func conflictf(format string, args ...any) error {
 	return &RejectedError{ErrConflict, fmt.Sprintf(format, args...)}
 }
 
+// freeSlot claims the lowest free slot for the VM and returns it.
 func freeSlot(tx store.Tx, id string) (int, error) {
 	for slot := 1; slot <= maxSlot; slot++ {
 		switch err := tx.Claim(ClaimSlot, strconv.Itoa(slot), id); {
@@ -282,7 +283,8 @@ func (m *Manager) SetPower(ctx context.Context, id string, p metalv1.PowerState)
 		return nil, err
 	}
 	return m.update(ctx, id, func(_ store.Tx, r *Record) error {
-		if p == r.Spec.Power && (p == metalv1.PowerStopped || !r.Status.poweredOff(r.Spec)) {
+		needsStart := p != metalv1.PowerStopped && r.Status.poweredOff(r.Spec)
+		if p == r.Spec.Power && !needsStart {
 			return nil
 		}
 		r.Spec.Power = p
@@ -388,6 +390,8 @@ func (m *Manager) SetSSHKeys(ctx context.Context, id string, keys []string) (r *
 // limit, the oldest keys are kept, because the guest installed those at its first boot.
 const maxFormerKeyBytes = 256 << 10
 
+// replaceKeys sets the SSH keys of r, and records in FormerSSHKeys the keys that the guest may still
+// have, so that they can be revoked.
 func replaceKeys(r *Record, keys []string) {
 	s := &r.Spec
 	if slices.Equal(s.SSHKeys, keys) {
@@ -396,10 +400,12 @@ func replaceKeys(r *Record, keys []string) {
 	if !r.Status.KeysPending(*s) {
 		s.FormerSSHKeys = s.SSHKeys
 	} else if len(strings.Join(s.FormerSSHKeys, "")) < maxFormerKeyBytes {
-		s.FormerSSHKeys = slices.Compact(slices.Sorted(slices.Values(slices.Concat(s.FormerSSHKeys, s.SSHKeys))))
+		former := slices.Concat(s.FormerSSHKeys, s.SSHKeys)
+		slices.Sort(former)
+		s.FormerSSHKeys = slices.Compact(former)
 	}
 	s.SSHKeys = keys
-	s.SSHKeysGeneration = s.Generation + 1
+	s.SSHKeysGeneration = s.Generation + 1 // the generation that Manager.update is about to assign
 }
 
 // SetMetadata replaces the metadata and reports whether the running guest read it within
@@ -414,6 +420,8 @@ func (m *Manager) SetMetadata(ctx context.Context, id string, metadata map[strin
 	return m.updateGuestData(ctx, id, func(r *Record) { r.Spec.Metadata = metadata }, m.cfg.Guest.Apply)
 }
 
+// updateGuestData stores the change that f makes. If the VM is running and has a network, it then
+// calls deliver, with a limit of ApplyTimeout. It reports whether the data was delivered.
 func (m *Manager) updateGuestData(ctx context.Context, id string, f func(r *Record), deliver func(context.Context, GuestData) bool) (*Record, bool, error) {
 	r, err := m.update(ctx, id, func(_ store.Tx, r *Record) error {
 		f(r)

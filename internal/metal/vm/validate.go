@@ -87,8 +87,9 @@ func validatePower(p metalv1.PowerState, at *field.Path) field.ErrorList {
 // validateHostname accepts an RFC 1123 hostname, with or without a domain.
 func validateHostname(name string) field.ErrorList {
 	at := field.NewPath("hostname")
-	if len(name) > 253 {
-		return field.ErrorList{field.TooLong(at, name, 253)}
+	const maxLength = 253
+	if len(name) > maxLength {
+		return field.ErrorList{field.TooLong(at, name, maxLength)}
 	}
 	for label := range strings.SplitSeq(name, ".") {
 		if !labelPattern.MatchString(label) {
@@ -136,11 +137,12 @@ func validateUserData(s metalv1.VMSpec) field.ErrorList {
 
 func validateMetadata(metadata map[string]string) field.ErrorList {
 	at := field.NewPath("metadata")
+	isSpaceOrControl := func(r rune) bool { return r <= ' ' || r == 0x7f }
 	size := 0
 	var errs field.ErrorList
 	for key, value := range metadata {
 		size += len(key) + len(value)
-		if key == "" || len(key) > 255 || strings.ContainsFunc(key, func(r rune) bool { return r <= ' ' || r == 0x7f }) {
+		if key == "" || len(key) > 255 || strings.ContainsFunc(key, isSpaceOrControl) {
 			errs = append(errs, field.Invalid(at.Key(key), field.OmitValueType{}, "key must be 1 to 255 bytes and contain no spaces or control characters"))
 		}
 	}

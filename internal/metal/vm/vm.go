@@ -78,7 +78,7 @@ type Checkpoint struct {
 	HasDisk bool `json:"has_disk,omitempty"`
 	// Attached is set while network resources may exist.
 	Attached bool `json:"attached,omitempty"`
-	// Process is the allocation of the last observed process, until its exit is recorded.
+	// Process is the CPU and memory of the last observed process, until its exit is recorded.
 	Process *metalv1.Compute `json:"process,omitempty"`
 	// Hardware is stored before each launch, so it describes the current process if there is one.
 	// It is nil until the first launch.
@@ -88,7 +88,8 @@ type Checkpoint struct {
 	LaunchedRestart int64 `json:"launched_restart,omitempty"`
 	// StopDeadline is set during a graceful shutdown. The process is killed when it passes.
 	StopDeadline *time.Time `json:"stop_deadline,omitempty"`
-	// PoweredOff is set when the guest powers itself off. It stays off until the mark changes.
+	// PoweredOff is set when the guest powers itself off. The guest stays off until there is a newer
+	// power or restart request than the ones recorded here.
 	PoweredOff *PowerMark `json:"powered_off,omitempty"`
 	// HoldApplied is set once the VM has reached the state that its current hold requires.
 	HoldApplied bool `json:"hold_applied,omitempty"`

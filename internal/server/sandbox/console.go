@@ -41,7 +41,8 @@ func (s *sandbox) consoleLogin(ctx context.Context, generated string) (string, e
 		return "", fmt.Errorf("read the user %q: %w", devUser, err)
 	}
 	line := fmt.Sprintf("Console: %s  user: %s  password: ", s.URL, devUser)
-	if current := bcrypt.CompareHashAndPassword([]byte(hash), []byte(generated)) == nil; current {
+	isCurrent := bcrypt.CompareHashAndPassword([]byte(hash), []byte(generated)) == nil
+	if isCurrent {
 		return line + generated, atomicfile.Write(s.config.Data.Join(passwordFile), []byte(generated), 0o600)
 	}
 	return line + "unchanged; to reset it, stop the sandbox and run: freehold reset-password --data " + fspath.Quote(string(s.config.Data)), nil

@@ -31,7 +31,7 @@ const (
 	lanPort = 8079
 	// The names of the sandbox's address pool and images.
 	poolName, guestImage, talosImage = "sandbox", "sandbox", "sandbox-talos"
-	// providerDefaults fit the guest that runs talosim.
+	// providerDefaults gives the VMs of tenants the talosim image and a size that suits it.
 	providerDefaults = "atlas: {image: " + talosImage + ", cpuMillicores: 1000, memoryMiB: 256, diskMiB: 1024}\n"
 )
 
@@ -44,7 +44,8 @@ type region struct {
 	images map[string]string
 }
 
-// newRegion checks the prerequisites of c.Hosts, and sets the defaults of the provider class.
+// newRegion checks the prerequisites of c.Hosts. Unless c.Server.ProviderDefaults is set, it writes
+// providerDefaults to a file and points that setting at it.
 func newRegion(c *Config) (*region, error) {
 	if os.Geteuid() != 0 {
 		return nil, errors.New("--hosts requires root, to create network namespaces and run VMs")
@@ -137,8 +138,10 @@ func hostName(host int) string { return fmt.Sprint("h", host) }
 // command returns a metald command that runs in the host's namespace, with its settings.
 func (r *region) command(ctx context.Context, host int, args ...string) *exec.Cmd {
 	cmd := exec.CommandContext(ctx, "nsenter", "--net="+filepath.Join(netnsDir, r.namespace(host)), r.metald)
-	cmd.Args = append(append(cmd.Args, args...), "--base-dir", filepath.Join(r.mountPoint(), hostName(host)),
-		"--name-prefix", r.prefix(host), "--vm-uid-base", fmt.Sprint(200000+1000*host), "--allow-emulation")
+	uidBase := 200000 + 1000*host // The hosts share one machine, so each needs its own range of UIDs.
+	cmd.Args = append(cmd.Args, args...)
+	cmd.Args = append(cmd.Args, "--base-dir", filepath.Join(r.mountPoint(), hostName(host)),
+		"--name-prefix", r.prefix(host), "--vm-uid-base", fmt.Sprint(uidBase), "--allow-emulation")
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGTERM}
 	cmd.Cancel = func() error { return cmd.Process.Signal(syscall.SIGTERM) }
 	cmd.WaitDelay = 5 * time.Second
@@ -165,8 +168,8 @@ func (r *region) join(ctx context.Context, c *client.Client, host int, server st
 	return os.WriteFile(joined, nil, 0o600)
 }
 
-// supervise runs a host's metald until ctx is canceled, and restarts it if it exits. It fails if
-// the first one does not become ready, and otherwise sends on started.
+// supervise runs a host's metald until ctx is canceled, and restarts it if it exits. It sends on
+// started when the first process prints its ready line, and fails if that process exits without one.
 func (r *region) supervise(ctx context.Context, host int, started chan<- struct{}) error {
 	runtime.LockOSThread() // Pdeathsig fires when the parent thread exits
 	defer runtime.UnlockOSThread()

@@ -65,7 +65,8 @@ func (l *lan) mountPoint() string { return "/run/freehold-dev-" + l.id }
 // prefix returns the name prefix of a host's devices and namespaces. Hosts are numbered from 1.
 func (l *lan) prefix(host int) string { return l.id + string(rune('a'+host-1)) }
 
-// namespace returns the name of a host's namespace. Those of its VMs start in the same way.
+// namespace returns the name of a host's namespace. The namespaces of the host's VMs have the same
+// prefix, which lets down find them.
 func (l *lan) namespace(host int) string { return "fh-" + l.prefix(host) + "host" }
 
 // up creates the bridge, the mount and the given number of namespaces, unless they exist.
@@ -85,7 +86,7 @@ func (l *lan) up(ctx context.Context, hosts int) error {
 		if taken, _ := ip(ctx, "-o address show to "+gateway.String()+"/24"); taken != "" {
 			return fmt.Errorf("the network of %s is in use; stop the other sandbox, or choose another --data", gateway)
 		}
-		// Without an address of its own, a bridge changes it whenever a port is added.
+		// Set a fixed MAC address; otherwise the bridge's address can change when a port is added.
 		add("link add %s address 02:00:00:00:00:01 type bridge", l.bridge())
 	}
 	add("address replace %s/24 dev %s", gateway, l.bridge())

@@ -27,7 +27,8 @@ func registerLocalNode(ctx context.Context, h client.Hub) (token string, err err
 	var apiErr *client.Error
 	if errors.As(err, &apiErr) && apiErr.Reason == hubv1.CodeNodeDeleting {
 		// The sandbox stopped while the node was being deleted.
-		if _, err := h.DeleteNode(ctx, localNode, true, client.MutationOptions{}); err != nil && !client.IsNotFound(err) {
+		const force = true
+		if _, err := h.DeleteNode(ctx, localNode, force, client.MutationOptions{}); err != nil && !client.IsNotFound(err) {
 			return "", fmt.Errorf("finish deleting node %s: %w", localNode, err)
 		}
 		got, err = h.RegisterNode(ctx, hubv1.NodeRegistration{NodeID: localNode, Labels: labels}, client.MutationOptions{})

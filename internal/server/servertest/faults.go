@@ -23,7 +23,8 @@ func (f *faults) Intercept(i Interceptor) {
 	f.interceptor = i
 }
 
-// FailNext makes the next requests fail with these status codes. 0 closes the connection.
+// FailNext makes the next requests fail with these status codes, one code for each request.
+// A status of 0 closes the connection instead.
 func (f *faults) FailNext(statuses ...int) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -46,7 +47,8 @@ func (f *faults) middleware(next http.Handler) http.Handler {
 		defer cancel()
 		f.mu.Lock()
 		f.cancels = append(f.cancels, cancel)
-		status, intercept := -1, f.interceptor
+		intercept := f.interceptor
+		status := -1 // no injected failure
 		if len(f.failures) > 0 {
 			status, f.failures = f.failures[0], f.failures[1:]
 		}

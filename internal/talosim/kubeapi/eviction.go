@@ -79,8 +79,10 @@ func (s *Store) checkBudgets(pod Object) error {
 				}
 			}
 		}
-		desired, _ := intstr.GetScaledValueFromIntOrPercent(budget.Spec.MinAvailable, total, true)
-		if spare, err := intstr.GetScaledValueFromIntOrPercent(budget.Spec.MaxUnavailable, total, true); err == nil {
+		// A budget sets MinAvailable or MaxUnavailable. Scaling the unset one returns an error.
+		const roundUp = true
+		desired, _ := intstr.GetScaledValueFromIntOrPercent(budget.Spec.MinAvailable, total, roundUp)
+		if spare, err := intstr.GetScaledValueFromIntOrPercent(budget.Spec.MaxUnavailable, total, roundUp); err == nil {
 			desired = total - spare
 		}
 		if healthy <= desired {

@@ -40,9 +40,12 @@ func notFound(t target) error {
 	return apierrors.NewNotFound(t.resource.groupResource(), t.name)
 }
 
+// parseTarget parses a path of the form [namespaces/NAMESPACE/]PLURAL[/NAME[/SUBRESOURCE]], and reports
+// whether it is served.
 func parseTarget(r *http.Request) (target, bool) {
 	parts := strings.Split(strings.Trim(r.PathValue("rest"), "/"), "/")
 	var t target
+	// "status" and "finalize" are subresources of the namespace itself, not resources in it.
 	if parts[0] == "namespaces" && len(parts) > 2 && parts[2] != "status" && parts[2] != "finalize" {
 		t.namespace = parts[1]
 		parts = parts[2:]
@@ -186,7 +189,9 @@ func (s *Server) create(w http.ResponseWriter, r *http.Request, t target) error 
 	if o.GetName() == "" && o.GetGenerateName() != "" {
 		o.SetName(o.GetGenerateName() + rand.String(5))
 	}
-	if msgs := validation.IsDNS1123Subdomain(o.GetName()); len(msgs) > 0 && t.resource.Group != "rbac.authorization.k8s.io" {
+	// RBAC names, such as "system:nodes", need not be DNS names.
+	msgs := validation.IsDNS1123Subdomain(o.GetName())
+	if len(msgs) > 0 && t.resource.Group != "rbac.authorization.k8s.io" {
 		return statusErrorf(http.StatusUnprocessableEntity, metav1.StatusReasonInvalid, "%s %q is invalid: metadata.name: %s", t.resource.Kind, o.GetName(), msgs[0])
 	}
 	if t.resource.Namespaced {

@@ -100,9 +100,9 @@ func isPublic(r *http.Request) bool {
 	case "healthz", "livez", "readyz", "version", "openapi":
 		return true
 	case "api":
-		return len(parts) <= 2
+		return len(parts) <= 2 // discovery, up to /api/VERSION
 	case "apis":
-		return len(parts) <= 3
+		return len(parts) <= 3 // discovery, up to /apis/GROUP/VERSION
 	}
 	return false
 }

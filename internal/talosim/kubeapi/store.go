@@ -121,7 +121,7 @@ func (s *Store) Restore(data []byte) {
 }
 
 // Replicate is like [Store.Restore], but also takes over the snapshot's position. It does nothing
-// unless that is newer.
+// unless that position is after the store's own.
 func (s *Store) Replicate(data []byte) {
 	from := NewStore(data, nil)
 	s.mu.Lock()

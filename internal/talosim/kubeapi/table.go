@@ -72,7 +72,8 @@ func age(o Object) any {
 }
 
 func nodeStatus(o Object) any {
-	status := map[string]string{"True": "Ready", "False": "NotReady", "Unknown": "NotReady", "": "Unknown"}[Condition(o, "Ready")]
+	byCondition := map[string]string{"True": "Ready", "False": "NotReady", "Unknown": "NotReady", "": "Unknown"}
+	status := byCondition[Condition(o, "Ready")]
 	if Bool(o, "spec", "unschedulable") {
 		status += ",SchedulingDisabled"
 	}

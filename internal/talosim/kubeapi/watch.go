@@ -79,14 +79,14 @@ type eventWriter struct {
 // change sends the event for ch. An object that starts or stops matching the filter is reported as
 // added or deleted.
 func (e *eventWriter) change(ch change, c filter) {
-	was := ch.before != nil && c.matches(ch.before)
-	is := !ch.deleted && c.matches(ch.object)
+	matchedBefore := ch.before != nil && c.matches(ch.before)
+	matchesNow := !ch.deleted && c.matches(ch.object)
 	switch {
-	case was && is:
+	case matchedBefore && matchesNow:
 		e.send("MODIFIED", ch.object)
-	case is:
+	case matchesNow:
 		e.send("ADDED", ch.object)
-	case was:
+	case matchedBefore:
 		e.send("DELETED", ch.object)
 	}
 }

@@ -15,6 +15,7 @@ import (
 func Test(t *testing.T, f func(*testing.T)) {
 	t.Helper()
 	t.Setenv("GOMAXPROCS", "1") // Rejects parallel tests, which would undo each other's limit.
-	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1))
+	previous := runtime.GOMAXPROCS(1)
+	defer runtime.GOMAXPROCS(previous)
 	synctest.Test(t, f) //nolint:forbidigo // This is the wrapper.
 }

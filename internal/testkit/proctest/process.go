@@ -28,11 +28,12 @@ func Start(t testing.TB, cmd *exec.Cmd) *Process {
 	return NewOwner(t, syscall.SIGKILL).Start(t, cmd)
 }
 
-// Owner stops processes at a fixed point in a test's cleanup, whenever they were started. Use it
+// Owner stops processes at a fixed point in a test's cleanup, no matter when they were started. Use it
 // for a process that is restarted, or that needs a signal other than SIGKILL. It is not safe for
 // concurrent use.
 type Owner struct {
-	// Enter, if set, must call start, for example on a thread that is in a network namespace.
+	// Enter, if set, wraps the start of each process. It must call start, and can do so on a thread
+	// that is in a network namespace, for example.
 	Enter func(start func() error) error
 
 	t         testing.TB

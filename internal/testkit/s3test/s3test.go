@@ -90,10 +90,14 @@ func listenPort(pid int) int {
 	}
 	for line := range strings.Lines(string(table)) {
 		f := strings.Fields(line)
-		if len(f) < 10 || f[3] != "0A" || !sockets[f[9]] { // 0A is TCP_LISTEN
+		if len(f) < 10 {
 			continue
 		}
-		_, port, _ := strings.Cut(f[1], ":")
+		localAddress, state, inode := f[1], f[3], f[9]
+		if state != "0A" || !sockets[inode] { // 0A is TCP_LISTEN
+			continue
+		}
+		_, port, _ := strings.Cut(localAddress, ":")
 		n, err := strconv.ParseUint(port, 16, 16)
 		if err == nil {
 			return int(n)
@@ -109,7 +113,8 @@ func (s *Server) Begin(object, base string, partBytes int64, parts int, valid ti
 	var begun struct {
 		UploadID string `xml:"UploadId"`
 	}
-	if err := xml.Unmarshal(s.do(http.MethodPost, "/"+bucket+"/"+object, url.Values{"uploads": {""}}), &begun); err != nil || begun.UploadID == "" {
+	body := s.do(http.MethodPost, "/"+bucket+"/"+object, url.Values{"uploads": {""}})
+	if err := xml.Unmarshal(body, &begun); err != nil || begun.UploadID == "" {
 		s.t.Fatalf("create multipart upload: %v", err)
 	}
 	return s.sign(object, begun.UploadID, base, partBytes, parts, time.Now(), valid)

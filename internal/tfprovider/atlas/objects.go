@@ -27,8 +27,8 @@ type pendingError struct{ error }
 
 func pending(format string, args ...any) error { return pendingError{fmt.Errorf(format, args...)} }
 
-// poll repeats try while it is pending or the server is unavailable. After the timeout, it returns
-// the last error.
+// poll repeats try while it returns a pendingError or the server is unavailable. After the timeout,
+// it returns the last error.
 func poll(ctx context.Context, timeout time.Duration, try func(context.Context) error) error {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
@@ -36,7 +36,7 @@ func poll(ctx context.Context, timeout time.Duration, try func(context.Context) 
 	for {
 		err := try(ctx)
 		if err != nil && ctx.Err() != nil && last != nil {
-			err = last
+			err = last // An attempt that was cut short must not mask the earlier, more useful error.
 		}
 		if !retryable(err) {
 			return err
@@ -70,7 +70,7 @@ type ref struct{ name, owner, uid string }
 // objects is a collection whose methods see only the object that a ref identifies.
 type objects[S, T any] struct{ client.Collection[S, T] }
 
-// find returns nil if the object does not exist, or if another one has its name.
+// find returns nil if the object does not exist, or if the object of that name has another owner or UID.
 func (o objects[S, T]) find(ctx context.Context, r ref) (*meta.Resource[S, T], error) {
 	obj, err := o.Get(ctx, r.name)
 	switch {
@@ -93,7 +93,8 @@ func (o objects[S, T]) read(ctx context.Context, r ref) (obj *meta.Resource[S, T
 	return obj, err
 }
 
-// ensure creates an object, or returns the owner's existing one.
+// ensure creates an object, or returns the owner's existing one. If that one is being deleted, ensure
+// waits up to deleteTimeout for it to disappear, and then creates a new one.
 func (o objects[S, T]) ensure(ctx context.Context, r ref, labels map[string]string, spec S) (obj *meta.Resource[S, T], err error) {
 	in := &meta.Resource[S, T]{Metadata: meta.Metadata{Name: r.name, Labels: labels}, Spec: spec}
 	err = poll(ctx, deleteTimeout, func(ctx context.Context) (err error) {
@@ -147,7 +148,8 @@ func (o objects[S, T]) retryIfChanged(ctx context.Context, r ref, read *meta.Res
 	return err
 }
 
-// remove deletes an object and waits until it is gone. status describes what it is waiting for.
+// remove deletes an object and waits until it is gone. status extracts the conditions that explain a
+// delay, for the error message.
 func (o objects[S, T]) remove(ctx context.Context, r ref, status func(T) meta.Readiness) error {
 	return poll(ctx, deleteTimeout, func(ctx context.Context) error {
 		obj, err := o.find(ctx, r)

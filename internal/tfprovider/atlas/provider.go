@@ -20,7 +20,7 @@ import (
 	"freehold.dev/freehold/client"
 )
 
-// Address is the provider's source address. It is not published there.
+// Address is the provider's source address. The provider is not published in that registry.
 const Address = "registry.opentofu.org/freehold/atlas"
 
 type atlasProvider struct {

@@ -67,10 +67,10 @@ func (m *baseModel) labelPatch(old baseModel) map[string]any {
 }
 
 // refresh updates the ID and the managed labels. It ignores labels that others have added, so that
-// they do not count as drift. An import adopts all labels.
+// they do not count as drift. An import adopts all labels except the owner label.
 func (m *baseModel) refresh(from meta.Metadata) {
 	imported := m.ID.IsNull()
-	if imported && len(from.Labels) > 1 {
+	if imported && len(from.Labels) > 1 { // The owner label is always present, and is not adopted.
 		m.Labels = map[string]string{}
 	}
 	maps.DeleteFunc(m.Labels, func(key, _ string) bool {

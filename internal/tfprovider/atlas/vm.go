@@ -135,7 +135,7 @@ func createVM(ctx context.Context, c *client.Client, r ref, labels map[string]st
 	err = poll(ctx, createTimeout, func(ctx context.Context) error {
 		current, err := vms(c).find(ctx, r)
 		if err != nil {
-			progressed = time.Now()
+			progressed = time.Now() // A server outage does not count as a stall.
 			return err
 		}
 		if current == nil {
@@ -188,7 +188,8 @@ func (r *vmResource) Read(ctx context.Context, req resource.ReadRequest, resp *r
 	m.ReservedAddress = types.StringValue(s.Network.ReservedAddress)
 	m.HostSelector = types.StringValue(s.Placement.HostSelector)
 	m.PlacementGroup = types.StringValue(s.Placement.Group)
-	if m.UserData.IsNull() { // It is immutable, and redacted for some roles.
+	// Keep the user data that the state has: it cannot change, and the server redacts it for some roles.
+	if m.UserData.IsNull() {
 		m.UserData = types.StringValue(s.UserData)
 	}
 	resp.Diagnostics.Append(resp.State.Set(ctx, &m)...)

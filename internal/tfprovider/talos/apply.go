@@ -165,9 +165,9 @@ func (r *applyResource) ModifyPlan(ctx context.Context, req resource.ModifyPlanR
 
 // addConfigError reports err, attributing it to a patch if possible.
 func addConfigError(diags *diag.Diagnostics, err error) {
-	var at *talos.PatchError
-	if errors.As(err, &at) {
-		diags.AddAttributeError(path.Root("config_patches").AtListIndex(at.Index), "Invalid config patch", sentence(at.Err))
+	var patchErr *talos.PatchError
+	if errors.As(err, &patchErr) {
+		diags.AddAttributeError(path.Root("config_patches").AtListIndex(patchErr.Index), "Invalid config patch", sentence(patchErr.Err))
 		return
 	}
 	diags.AddError("Invalid machine configuration", sentence(err))
@@ -218,7 +218,7 @@ func (r *applyResource) Update(ctx context.Context, req resource.UpdateRequest, 
 }
 
 // apply sends the planned configuration and fills in the computed attributes. It reports whether it
-// succeeded.
+// succeeded, and records that in r.failed.
 func (r *applyResource) apply(ctx context.Context, plan *applyModel, timeout time.Duration, diags *diag.Diagnostics) bool {
 	m, ok := plan.machine(diags)
 	if !ok {

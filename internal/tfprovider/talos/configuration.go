@@ -90,7 +90,9 @@ func (d *configurationData) ValidateConfig(ctx context.Context, req datasource.V
 	}
 	talosVersion := cmp.Or(m.TalosVersion.ValueString(), gendata.VersionTag)
 	if strings.Count(talosVersion, ".") < 2 {
-		return // It is only a contract, and the machines may run any later version.
+		// A version such as v1.12 only selects the config's features. The machines may run any later
+		// Talos version, so compatibility cannot be checked.
+		return
 	}
 	if err := talos.CheckSupported(talosVersion, version); err != nil {
 		resp.Diagnostics.AddAttributeError(at, "Incompatible versions", sentence(err))

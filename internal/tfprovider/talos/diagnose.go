@@ -18,7 +18,8 @@ const maxMessageBytes = 2000
 
 // operation holds the wording of diagnostics for one kind of request.
 type operation struct {
-	// activity follows "while", and failure follows the machine's name.
+	// In a diagnostic, activity follows the word "while", failure follows the machine's name, and
+	// remedy is the last paragraph.
 	activity, failure, remedy string
 }
 

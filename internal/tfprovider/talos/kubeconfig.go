@@ -174,7 +174,7 @@ func (r *kubeconfigResource) Update(ctx context.Context, req resource.UpdateRequ
 		if !plan.fetch(ctx, timeout, &resp.Diagnostics) {
 			return
 		}
-		plan.ID = id
+		plan.ID = id // fetch overwrote the ID, but an apply must not change a planned value.
 	}
 	resp.Diagnostics.Append(resp.State.Set(ctx, &plan)...)
 }

@@ -26,7 +26,7 @@ func (m *machine) expect(hardwareIDs types.List) {
 	m.target.Identity = cloudv1.ParseIdentity(ids)
 }
 
-// newMachine validates the credentials. endpoint defaults to node.
+// newMachine returns a machine, or an error if the credentials are invalid. endpoint defaults to node.
 func newMachine(node, endpoint string, creds machineapi.Credentials) (*machine, error) {
 	target, err := machineapi.TCP().Target(node, endpoint, creds)
 	if err != nil {

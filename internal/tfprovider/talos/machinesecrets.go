@@ -150,5 +150,6 @@ func shapedValue(shape, value any) attr.Value {
 	for name, child := range shape.(map[string]any) {
 		attributes[name] = shapedValue(child, value.(map[string]any)[name])
 	}
-	return types.ObjectValueMust(resultAttribute(shape).GetType().(types.ObjectType).AttrTypes, attributes)
+	objectType := resultAttribute(shape).GetType().(types.ObjectType)
+	return types.ObjectValueMust(objectType.AttrTypes, attributes)
 }

@@ -163,7 +163,7 @@ func (m *machine) reset(ctx context.Context, timeout time.Duration, graceful, re
 				return nil
 			}
 		case requested:
-			return err
+			return err // Errors are expected during the reset, so never classify them as permanent.
 		}
 		return classifier.classify(err)
 	})

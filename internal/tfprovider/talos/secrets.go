@@ -201,6 +201,8 @@ func (r *secretsResource) ImportState(ctx context.Context, req resource.ImportSt
 		resp.Diagnostics.AddError(summary, sentence(err))
 		return
 	}
+	// The file names no Talos version, so choose one with the same encryption: 1.3 replaced AES-CBC
+	// with secretbox.
 	model := secretsModel{TalosVersion: types.StringValue("v1.3")}
 	if bundle.Secrets.AESCBCEncryptionSecret != "" {
 		model.TalosVersion = types.StringValue("v1.2")
