@@ -61,7 +61,7 @@ func (f Format) Ensure(dir string) error {
 	if _, err := os.Stat(path); err == nil {
 		return nil
 	}
-	if err := atomicfile.Write(path, fmt.Appendln(nil, f.Version), 0o644); err != nil {
+	if err := atomicfile.Write(path, fmt.Appendln(nil, f.Version), 0o600); err != nil {
 		return fmt.Errorf("write the format version of %s: %w", dir, err)
 	}
 	return nil
