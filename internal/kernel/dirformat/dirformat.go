@@ -29,7 +29,7 @@ type Format struct {
 	// HasState reports whether the program has used dir. Files that an operator may have prepared,
 	// such as empty mount points, must not count.
 	HasState func(dir string) (bool, error)
-	// StartOver tells the operator how to replace a directory that has an older version.
+	// StartOver explains how to replace a directory that has an older version.
 	StartOver string
 }
 

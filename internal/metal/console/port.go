@@ -43,7 +43,7 @@ type port struct {
 
 	mu        sync.Mutex
 	connected bool
-	// connecting is set from the call to attach until dialing succeeds or is given up. Input is queued
+	// connecting is set from the call to attach until dialing succeeds or is abandoned. Input is queued
 	// during that time.
 	connecting bool
 	scrollback ring

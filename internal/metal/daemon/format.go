@@ -2,6 +2,7 @@ package daemon
 
 import (
 	"errors"
+	"freehold.dev/freehold/internal/metal/membership"
 	"io/fs"
 	"os"
 
@@ -9,7 +10,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/fspath"
 )
 
-// baseDirFormat covers the database records, the image records and the runtime files of VMs.
+// baseDirFormat covers the database, the membership, the image records and the runtime files of VMs.
 // Increment its version with any change that another version of metald could misread.
 var baseDirFormat = dirformat.Format{
 	Program:   "metald",
@@ -18,11 +19,12 @@ var baseDirFormat = dirformat.Format{
 	StartOver: "use that metald to delete the VMs and then move the directory away",
 }
 
-// hasState reports whether baseDir has database files, VMs, snapshots or images. Credentials, empty
-// mount points and the files of other programs do not count.
+// hasState reports whether baseDir has database files, a region membership, VMs, snapshots or images.
+// Certificates, keys, empty mount points and the files of other programs do not count.
 func hasState(baseDir string) (bool, error) {
-	for _, suffix := range []string{"", "-wal", ".revision"} {
-		_, err := os.Stat(databasePath(baseDir) + suffix)
+	database := databasePath(baseDir)
+	for _, path := range []string{database, database + "-wal", database + ".revision", membership.In(baseDir).RecordPath()} {
+		_, err := os.Stat(path)
 		if err == nil {
 			return true, nil
 		}

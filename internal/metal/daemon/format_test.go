@@ -53,6 +53,13 @@ func describeFiles(t *testing.T, base string) map[string]string {
 	return files
 }
 
+func configAt(base string) Config {
+	return Config{
+		BaseDir: base, Data: base, Listen: ":9000", CoordinationListen: ":9001", StreamListen: ":9002",
+		MeshPort: 51820, MaxVMs: 1, VMUIDBase: 200000, LogLevel: "info",
+	}
+}
+
 func TestOtherFormatsAreRefused(t *testing.T) {
 	ctx := t.Context()
 	commands := map[string]func(Config) error{
@@ -93,6 +100,7 @@ func TestOtherFormatsAreRefused(t *testing.T) {
 		"older, only VMs":       {tree{"vms/a/lock": ""}, older},
 		"older, only snapshots": {tree{"snapshots/a/rootfs.zst": ""}, older},
 		"older, only images":    {tree{"images/a/image.json": "{}"}, older},
+		"older, only joined":    {tree{"region/membership.json": "{}"}, older},
 		"newer":                 {tree{"format": "3\n", "metald.db": "data", "region/membership.json": "[]"}, newer},
 		"newer, no state":       {tree{"format": "3\n"}, newer},
 		"empty format file":     {tree{"format": "", "metald.db": "data"}, "instead of a version number"},
@@ -100,10 +108,7 @@ func TestOtherFormatsAreRefused(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			base := c.files.create(t)
-			cfg := Config{
-				BaseDir: base, Data: base, Listen: ":9000", CoordinationListen: ":9001", StreamListen: ":9002",
-				MeshPort: 51820, MaxVMs: 1, VMUIDBase: 200000, LogLevel: "info",
-			}
+			cfg := configAt(base)
 			before := describeFiles(t, base)
 			for command, run := range commands {
 				if err := run(cfg); err == nil || !strings.Contains(err.Error(), c.want) {
@@ -121,7 +126,7 @@ func TestDirectoryWithoutStateIsInitialized(t *testing.T) {
 	for name, files := range map[string]tree{
 		"empty":        {},
 		"mount points": {"lost+found/": "", "vms/lost+found/": "", "images/lost+found/": "", "snapshots/": ""},
-		"credentials":  {"region/membership.json": "{}", "mesh.key": "key", "pki/ca.crt": "certificate"},
+		"credentials":  {"mesh.key": "key", "pki/ca.crt": "certificate"},
 		"other files":  {"metald.yaml": "", "images/debian/disk.qcow2": ""},
 
 		"crash while writing the format file": {".format123": ""},
@@ -143,5 +148,13 @@ func TestDirectoryWithoutStateIsInitialized(t *testing.T) {
 				t.Errorf("format = %q, %v; want 2", version, err)
 			}
 		})
+	}
+}
+
+func TestJoinRecordsFormatBeforeContactingServer(t *testing.T) {
+	base := tree{}.create(t)
+	_, joinErr := Join(t.Context(), JoinConfig{Config: configAt(base), Server: "http://127.0.0.1:1", Token: "token"})
+	if version, err := os.ReadFile(filepath.Join(base, "format")); string(version) != "2\n" {
+		t.Errorf("format = %q, %v; want 2 (Join returned %v)", version, err, joinErr)
 	}
 }

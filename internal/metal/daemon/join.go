@@ -52,6 +52,9 @@ func Join(ctx context.Context, cfg JoinConfig) (*membership.Membership, error) {
 	if err := cfg.ensureBaseDir(); err != nil {
 		return nil, err
 	}
+	if err := baseDirFormat.Ensure(cfg.BaseDir); err != nil {
+		return nil, err
+	}
 	wireGuard, err := mesh.New(mesh.Config{BaseDir: cfg.BaseDir})
 	if err != nil {
 		return nil, err

@@ -161,7 +161,7 @@ func (d Dir) save(m *Membership, issued atlasv1.Certificates, caFile string) err
 	if err != nil {
 		return fmt.Errorf("encode membership: %w", err)
 	}
-	if err := atomicfile.Write(d.path(recordFile), append(record, '\n'), 0o600); err != nil {
+	if err := atomicfile.Write(d.RecordPath(), append(record, '\n'), 0o600); err != nil {
 		return fmt.Errorf("save membership: %w", err)
 	}
 	return nil

@@ -32,10 +32,10 @@ func (d Dir) Files() pki.Files {
 	return pki.Files{Certificate: d.path("node.crt"), Key: d.path("node.key"), CA: d.path("ca.crt")}
 }
 
-const (
-	recordFile   = "membership.json"
-	serverCAFile = "server-ca.crt"
-)
+// RecordPath returns the path of the stored [Membership].
+func (d Dir) RecordPath() string { return d.path("membership.json") }
+
+const serverCAFile = "server-ca.crt"
 
 // Membership records how a host joined. It is written after the credentials, so its presence means that
 // they are complete.
@@ -50,7 +50,7 @@ type Membership struct {
 
 // Load returns the membership, or nil if the host has not joined.
 func (d Dir) Load() (m *Membership, err error) {
-	data, err := os.ReadFile(d.path(recordFile))
+	data, err := os.ReadFile(d.RecordPath())
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, nil
 	}
@@ -58,7 +58,7 @@ func (d Dir) Load() (m *Membership, err error) {
 		return nil, fmt.Errorf("load membership: %w", err)
 	}
 	if err := json.Unmarshal(data, &m); err != nil {
-		return nil, fmt.Errorf(`read %s: %w; delete it and run "metald join" again`, d.path(recordFile), err)
+		return nil, fmt.Errorf(`read %s: %w; delete it and run "metald join" again`, d.RecordPath(), err)
 	}
 	return m, nil
 }

@@ -158,7 +158,7 @@ func TestHostWithVMsKeepsItsIdentity(t *testing.T) {
 		"another name":   func(_ *testing.T, _ *server, _ Dir, r *Request) { r.Name = "h2" },
 		"another server": func(t *testing.T, _ *server, _ Dir, r *Request) { r.Registration.ServerURL = newServer(t).URL },
 		"another CA":     func(t *testing.T, s *server, _ Dir, _ *Request) { s.replaceCA(t) },
-		"never joined":   func(t *testing.T, _ *server, d Dir, _ *Request) { check(t, os.Remove(d.path(recordFile))) },
+		"never joined":   func(t *testing.T, _ *server, d Dir, _ *Request) { check(t, os.Remove(d.RecordPath())) },
 	} {
 		t.Run(name, func(t *testing.T) {
 			s, d := newServer(t), In(t.TempDir())

@@ -77,7 +77,7 @@ func (d Dir) renew(ctx context.Context) error {
 		return err
 	}
 	if m == nil {
-		return errors.New(recordFile + " was deleted")
+		return errors.New(d.RecordPath() + " was deleted")
 	}
 	region, err := d.Connect(m)
 	if err != nil {
