@@ -142,7 +142,7 @@ func build(manager *reconcile.Manager, cfg Config) (*Controllers, []reconcile.Co
 	}, {
 		Name: "status", Sources: cluster.Sources(), Workers: 16, BackoffMax: 30 * time.Second,
 		Debounce:   20 * time.Millisecond, // A tenant's machines tend to change together.
-		Reconciler: &status.Reconciler{Store: cfg.Store, Access: clients, Logger: cfg.Logger, Timing: cfg.Timing},
+		Reconciler: &status.Reconciler{Store: cfg.Store, Access: clients, Modules: cfg.Modules, Logger: cfg.Logger, Timing: cfg.Timing},
 	}, {
 		Name: "drain", Sources: []reconcile.Source{{Query: machines}}, Workers: 16, BackoffMax: 30 * time.Second,
 		Reconciler: &drain.Reconciler{Store: cfg.Store, Access: clients, Logger: cfg.Logger, Timing: cfg.Timing},

@@ -115,14 +115,10 @@ func endpointCondition(s *cluster.Snapshot) meta.Condition {
 // nothing if the reconcile ended before it determined the Applied condition. s must be the snapshot
 // that advance started from, because later inputs have not been through every step.
 func (r *tenantReconciler) report(ctx context.Context, s *cluster.Snapshot, conditions []meta.Condition) error {
-	applied := meta.FindCondition(conditions, cloudv1.ConditionApplied)
-	if applied == nil {
+	if meta.FindCondition(conditions, cloudv1.ConditionApplied) == nil {
 		return nil
 	}
 	inputs := s.Inputs()
-	if applied.Status == meta.ConditionTrue && allocate.Replacing(s, r.Modules) {
-		inputs = "" // Between two replacements there is nothing to apply, but the tenant is not done.
-	}
 	updated := func(status cloudv1.TenantStatus) cloudv1.TenantStatus {
 		status.ObservedInputs = inputs
 		status.Conditions = cluster.WithConditions(status.Conditions, time.Now(), conditions...)

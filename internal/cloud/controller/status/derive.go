@@ -1,6 +1,7 @@
 package status
 
 import (
+	"freehold.dev/freehold/internal/cloud/provider"
 	"slices"
 	"time"
 
@@ -17,6 +18,7 @@ import (
 type view struct {
 	settings map[string]cloud.Resolution // by machine name; computed on first use
 	*cluster.Snapshot
+	modules          *provider.Registry
 	probe            probeResult
 	desired          map[string]access.Desired // by node group; nil if unavailable
 	now              time.Time

@@ -2,6 +2,7 @@ package status
 
 import (
 	"fmt"
+	"freehold.dev/freehold/internal/cloud/provider"
 	"strings"
 	"testing"
 	"time"
@@ -28,7 +29,7 @@ func exceptReady(conditions []meta.Condition) []meta.Condition {
 // newView builds a view from groups written as "name count states"; see clustertest.Machine for the
 // states. An uppercase name denotes a control-plane group.
 func newView(groups ...string) *view {
-	v := &view{Snapshot: clustertest.New().Snapshot, now: clustertest.Now, unreachableAfter: time.Minute}
+	v := &view{Snapshot: clustertest.New().Snapshot, modules: provider.Default(), now: clustertest.Now, unreachableAfter: time.Minute}
 	for i, g := range groups {
 		var count int
 		var states, name string

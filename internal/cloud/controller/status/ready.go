@@ -3,6 +3,7 @@ package status
 import (
 	"cmp"
 	"fmt"
+	"freehold.dev/freehold/internal/cloud/controller/allocate"
 	"maps"
 	"reflect"
 	"slices"
@@ -34,9 +35,12 @@ func notReadyIf(problem bool, reason, message string) readiness {
 
 // applied requires that the tenant controller has applied the current inputs.
 func (v *view) applied() readiness {
-	// An Applied condition for other inputs may describe a failure that these inputs fix.
 	c := v.tenantCondition(cloudv1.ConditionApplied)
-	if v.Tenant.Status.ObservedInputs != v.Inputs() || c.Type == "" {
+	// An Applied condition for other inputs may describe a failure that these inputs fix.
+	stale := v.Tenant.Status.ObservedInputs != v.Inputs() || c.Type == ""
+	// Outdated machines are replaced one at a time, with nothing to apply in between.
+	betweenReplacements := c.Status == meta.ConditionTrue && allocate.Replacing(v.Snapshot, v.modules)
+	if stale || betweenReplacements {
 		c = cloud.Reconciling()
 	}
 	return notReadyIf(c.Status != meta.ConditionTrue, c.Reason, c.Message)

@@ -114,6 +114,20 @@ func TestReadyReasons(t *testing.T) {
 	}
 }
 
+func TestNotAppliedBetweenReplacements(t *testing.T) {
+	for replace, want := range map[string]string{"true": "Reconciling", "false": ""} {
+		v := newView()
+		v.Snapshot = clustertest.InCloud(clustertest.New().With("w", cloudv1.RoleWorker, 1, 0)).Snapshot
+		v.Apply.Provisioned[0].Fingerprint = "outdated"
+		v.Groups[0].Annotations = map[string]string{cloudv1.AnnotationReplaceMachines: replace}
+		v.Tenant.Status.ObservedInputs = v.Inputs()
+		v.Tenant.Status.Conditions = []meta.Condition{{Type: cloudv1.ConditionApplied, Status: meta.ConditionTrue}}
+		if got := v.applied().reason; got != want {
+			t.Errorf("with replace-machines=%s, the reason is %q, want %q", replace, got, want)
+		}
+	}
+}
+
 func TestWriteDiscardsStaleView(t *testing.T) {
 	db, v := testkit.Store(t, cloud.Kinds()...), newView()
 	err := db.Update(t.Context(), func(tx store.Tx) error {

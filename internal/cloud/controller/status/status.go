@@ -11,6 +11,7 @@ package status
 import (
 	"context"
 	"errors"
+	"freehold.dev/freehold/internal/cloud/provider"
 	"log/slog"
 	"reflect"
 	"slices"
@@ -33,10 +34,11 @@ import (
 
 // Reconciler is keyed by tenant name. All exported fields are required.
 type Reconciler struct {
-	Store  store.Store
-	Access *access.Cache
-	Logger *slog.Logger
-	Timing cluster.Timing
+	Store   store.Store
+	Access  *access.Cache
+	Modules *provider.Registry
+	Logger  *slog.Logger
+	Timing  cluster.Timing
 
 	probes sync.Map // tenant name to cachedProbe
 }
@@ -100,7 +102,7 @@ func (c *Reconciler) reportPanic(ctx context.Context, s *cluster.Snapshot) error
 
 func (c *Reconciler) derive(ctx context.Context, s *cluster.Snapshot) (_ reconcile.Result, err error) {
 	tenant := s.Tenant.Name
-	v := view{Snapshot: s, now: time.Now(), unreachableAfter: c.Timing.UnreachableAfter}
+	v := view{Snapshot: s, modules: c.Modules, now: time.Now(), unreachableAfter: c.Timing.UnreachableAfter}
 	var after time.Duration
 	v.probe, after = c.probe(ctx, v)
 	if slices.ContainsFunc(s.Machines, func(m *cloud.Machine) bool { return m.Status.ConfigDigest != "" }) {
