@@ -17,6 +17,7 @@ type state struct {
 	etcd            disruption.Etcd // observed only while the control plane is outdated
 	maxUnavailable  map[string]int  // by worker group; 0 means 1
 	settle, timeout time.Duration   // the minimum and maximum duration of a step
+	snapshotBlocker string          // why upgrades must wait for an etcd snapshot, or ""
 }
 
 // decision is what a rollout does next.
@@ -25,6 +26,19 @@ type decision struct {
 	failed  map[*node]string // nodes whose step has just failed, with the cause
 	start   []*node          // nodes to send their next change to
 	blocker string           // why no other node can start
+	// requestSnapshot is set once an upgrade lacks nothing but its etcd snapshot. A snapshot taken
+	// any earlier could be stale by the time the upgrade starts.
+	requestSnapshot bool
+}
+
+// admit starts the next change of n, unless it has to wait for an etcd snapshot.
+func (d *decision) admit(n *node, snapshotBlocker string) {
+	if n.needsSnapshot() && snapshotBlocker != "" {
+		d.requestSnapshot = true
+		d.blocker = snapshotBlocker
+		return
+	}
+	d.start = append(d.start, n)
 }
 
 // decide changes one control-plane machine at a time, and only if etcd keeps quorum without it.
@@ -139,7 +153,9 @@ func (r *state) decideControlPlane() (d decision, pending bool) {
 		case n.blocker != "":
 			blocker = n.slot + " is waiting: " + n.blocker
 		case blocker == "":
-			return decision{start: []*node{n}}, true
+			var chosen decision
+			chosen.admit(n, r.snapshotBlocker)
+			return chosen, true
 		}
 		d.blocker = cmp.Or(d.blocker, blocker)
 	}
@@ -170,12 +186,12 @@ func (r *state) decideWorkers() (d decision) {
 			d.blocker = cmp.Or(d.blocker, "workers are waiting for the control plane's Kubernetes upgrade")
 		case halted && n.step == nil: // Only steps that have begun may continue.
 		case n.unavailable():
-			d.start = append(d.start, n)
+			d.admit(n, r.snapshotBlocker)
 		case unavailable[n.group] >= max(1, r.maxUnavailable[n.group]):
 			d.blocker = cmp.Or(d.blocker, fmt.Sprintf("node group %q has reached its limit of unavailable machines", n.group))
 		default:
 			unavailable[n.group]++
-			d.start = append(d.start, n)
+			d.admit(n, r.snapshotBlocker)
 		}
 	}
 	return d

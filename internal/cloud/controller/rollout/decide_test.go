@@ -113,6 +113,38 @@ func TestDecide(t *testing.T) {
 	}
 }
 
+func TestUpgradeWaitsForSnapshot(t *testing.T) {
+	unhealthy := newTestState("cp-0 w-0", "")
+	unhealthy.at("w-0").healthy = false
+	for name, c := range map[string]struct {
+		state   *state
+		upgrade string // the slot that needs a Talos upgrade
+		start   []string
+		request bool
+	}{
+		"control plane":               {state: newTestState("cp-0 w-0", "w-0"), upgrade: "cp-0", request: true},
+		"worker":                      {state: newTestState("cp-0 w-0 w-1", "w-1"), upgrade: "w-0", request: true},
+		"another group is configured": {state: newTestState("cp-0 a-0 b-0", "b-0"), upgrade: "a-0", start: []string{"b-0"}, request: true},
+		"not its turn":                {state: newTestState("cp-0 w-0", "cp-0"), upgrade: "w-0", start: []string{"cp-0"}},
+		"no quorum":                   {state: newTestState("cp-0 cp-1 cp-2", "").down("cp-2"), upgrade: "cp-0"},
+		"unhealthy machine":           {state: unhealthy, upgrade: "w-0", start: []string{"w-0"}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			c.state.snapshotBlocker = "no snapshot"
+			c.state.at(c.upgrade).needs = change{kind: changeTalos, target: "new"}
+			d := c.state.decide()
+			var start []string
+			for _, n := range d.start {
+				start = append(start, n.slot)
+			}
+			waits := d.blocker == "no snapshot"
+			if !slices.Equal(start, c.start) || d.requestSnapshot != c.request || waits != c.request {
+				t.Errorf("start = %q, requestSnapshot = %v, blocker = %q", start, d.requestSnapshot, d.blocker)
+			}
+		})
+	}
+}
+
 func TestStepCompletion(t *testing.T) {
 	now := time.Unix(1000, 0)
 	for name, c := range map[string]struct {

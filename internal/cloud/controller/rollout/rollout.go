@@ -10,6 +10,8 @@ package rollout
 import (
 	"context"
 	"errors"
+	"fmt"
+	"freehold.dev/freehold/internal/cloud/controller/snapshots"
 	"log/slog"
 	"slices"
 	"strings"
@@ -69,9 +71,15 @@ func (u *Updater) Step(ctx context.Context, s *cluster.Snapshot) (Progress, erro
 	if ctx.Err() != nil {
 		return Progress{}, ctx.Err()
 	}
-	d, err := u.decide(ctx, s, r)
+	r.snapshotBlocker, err = u.snapshotBlocker(ctx, s, r)
 	if err != nil {
 		return Progress{}, err
+	}
+	d := r.decide()
+	if d.requestSnapshot {
+		if err := snapshots.RequestForUpgrade(ctx, u.Store, s.Tenant, describeUpgrade(s, r)); err != nil {
+			return Progress{}, fmt.Errorf("request an etcd snapshot: %w", err)
+		}
 	}
 	u.planDrains(ctx, s, d.start)
 	if d.start, err = u.record(ctx, s, r, d); err != nil {

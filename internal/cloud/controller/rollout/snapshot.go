@@ -10,18 +10,12 @@ import (
 	"freehold.dev/freehold/internal/cloud/controller/snapshots"
 )
 
-// decide returns the next decision of r. It holds back upgrades until there is an etcd snapshot, and
-// requests that snapshot when the first upgrade is about to start.
-func (u *Updater) decide(ctx context.Context, s *cluster.Snapshot, r *state) (decision, error) {
-	d := r.decide()
-	if !slices.ContainsFunc(d.start, (*node).needsSnapshot) {
-		return d, nil
+// snapshotBlocker returns why upgrades must wait for an etcd snapshot, or "".
+func (u *Updater) snapshotBlocker(ctx context.Context, s *cluster.Snapshot, r *state) (string, error) {
+	if !slices.ContainsFunc(r.nodes, (*node).needsSnapshot) {
+		return "", nil
 	}
-	blocker, err := snapshots.BeforeUpgrade(ctx, u.Store, s, describeUpgrade(s, r))
-	if err != nil || blocker == "" {
-		return d, err
-	}
-	return decision{start: slices.DeleteFunc(d.start, (*node).needsSnapshot), blocker: blocker}, nil
+	return snapshots.UpgradeBlocker(ctx, u.Store, s, describeUpgrade(s, r))
 }
 
 // needsSnapshot reports whether n's next change must wait for an etcd snapshot. A machine that is

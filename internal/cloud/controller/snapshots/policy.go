@@ -86,31 +86,46 @@ func request(tx store.Tx, t *cloud.Tenant, trigger cloudv1.SnapshotTrigger, upgr
 	return s, cloud.EtcdSnapshots.Create(tx, s)
 }
 
-// BeforeUpgrade requests a snapshot for the upgrade to the described versions, unless the newest
-// upgrade snapshot is already for those versions. It returns why the upgrade must wait, or "".
-func BeforeUpgrade(ctx context.Context, db store.Store, s *cluster.Snapshot, versions string) (string, error) {
-	if !s.Bootstrap.Done || s.Tenant.Spec.EtcdSnapshots.SkipBeforeUpgrade {
-		return "", nil
-	}
-	var last *cloud.EtcdSnapshot
-	err := db.Update(ctx, func(tx store.Tx) error {
-		list, err := cloud.ListEtcdSnapshots(tx, s.Tenant.Name)
+// RequestForUpgrade requests a snapshot for the upgrade to the described versions, unless the newest
+// upgrade snapshot is already for those versions.
+func RequestForUpgrade(ctx context.Context, db store.Store, t *cloud.Tenant, versions string) error {
+	return db.Update(ctx, func(tx store.Tx) error {
+		list, err := cloud.ListEtcdSnapshots(tx, t.Name)
 		if err != nil {
 			return err
 		}
-		last = newest(s.Tenant, list, cloudv1.TriggerUpgrade)
-		switch {
-		case last != nil && last.Status.Upgrade == versions: // Already requested.
+		switch last := newest(t, list, cloudv1.TriggerUpgrade); {
+		case last != nil && last.Status.Upgrade == versions:
+			return nil
 		case last != nil && last.Status.Phase == cloudv1.SnapshotPending:
 			last.Status.Upgrade = versions
-			err = cloud.EtcdSnapshots.Update(tx, last)
-		default:
-			last, err = request(tx, s.Tenant, cloudv1.TriggerUpgrade, versions)
+			return cloud.EtcdSnapshots.Update(tx, last)
 		}
+		_, err = request(tx, t, cloudv1.TriggerUpgrade, versions)
 		return err
 	})
-	if err != nil || last.Status.Phase == cloudv1.SnapshotReady {
-		return "", err
+}
+
+// UpgradeBlocker returns why the upgrade to the described versions must wait for a snapshot, or "" if
+// it need not wait. [RequestForUpgrade] requests that snapshot.
+func UpgradeBlocker(ctx context.Context, db store.Store, s *cluster.Snapshot, versions string) (string, error) {
+	if !s.Bootstrap.Done || s.Tenant.Spec.EtcdSnapshots.SkipBeforeUpgrade {
+		return "", nil
+	}
+	var list []*cloud.EtcdSnapshot
+	err := db.View(ctx, func(r store.Reader) (err error) {
+		list, err = cloud.ListEtcdSnapshots(r, s.Tenant.Name)
+		return err
+	})
+	if err != nil {
+		return "", fmt.Errorf("list etcd snapshots: %w", err)
+	}
+	last := newest(s.Tenant, list, cloudv1.TriggerUpgrade)
+	switch {
+	case last == nil || last.Status.Upgrade != versions:
+		return "waiting for etcd snapshot before the upgrade", nil
+	case last.Status.Phase == cloudv1.SnapshotReady:
+		return "", nil
 	}
 	message := "waiting for etcd snapshot " + last.Name
 	if c := readyCondition(last); c.Reason == reasonRetrying || last.Status.Phase == cloudv1.SnapshotFailed {
