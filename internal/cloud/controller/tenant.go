@@ -64,7 +64,7 @@ func (r *tenantReconciler) Reconcile(ctx context.Context, name string) (reconcil
 	}
 	result := advanced.Merge(joined)
 	result.Conditions = append(result.Conditions, pausedCondition(s), endpointCondition(s))
-	after := cluster.Sooner(result.After, r.resyncDelay(s))
+	after := reconcile.Sooner(result.After, r.resyncDelay(s))
 	return reconcile.Result{After: after}, errors.Join(err, r.report(ctx, s, result.Conditions))
 }
 

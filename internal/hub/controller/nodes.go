@@ -85,7 +85,7 @@ func (c *Nodes) Reconcile(ctx context.Context, name string) (reconcile.Result, e
 	if err != nil {
 		return reconcile.Result{}, err
 	}
-	return reconcile.Result{After: sooner(offlineIn, conflictExpiresIn)}, nil
+	return reconcile.Result{After: reconcile.Sooner(offlineIn, conflictExpiresIn)}, nil
 }
 
 func (c *Nodes) finalize(ctx context.Context, n *hub.Node) (gone bool, err error) {
@@ -142,12 +142,4 @@ func (c *Nodes) expireConflict(ctx context.Context, n *hub.Node) (time.Duration,
 		})
 	}
 	return 0, nil
-}
-
-// sooner returns the shorter of two delays, where 0 means never.
-func sooner(a, b time.Duration) time.Duration {
-	if a == 0 || b == 0 {
-		return max(a, b)
-	}
-	return min(a, b)
 }

@@ -118,7 +118,7 @@ func (c *Controller) Reconcile(ctx context.Context, stream string) (reconcile.Re
 			return reconcile.Result{}, ignoreStale(err)
 		}
 		if skipped { // the change may have been to a stream that is not watched
-			plan.After = sooner(plan.After, debounce)
+			plan.After = reconcile.Sooner(plan.After, debounce)
 		}
 	}
 	return reconcile.Result{After: plan.After}, nil

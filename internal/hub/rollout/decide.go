@@ -12,6 +12,7 @@ import (
 
 	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/hub"
+	"freehold.dev/freehold/internal/kernel/reconcile"
 )
 
 // Clock is the time of a decision.
@@ -57,7 +58,7 @@ func Decide(rollouts []*hub.Rollout, nodes []*Node, clock Clock) Plan {
 	for _, d := range decisions {
 		d.decide()
 		plan.Statuses = append(plan.Statuses, d.status)
-		plan.After = sooner(plan.After, d.after)
+		plan.After = reconcile.Sooner(plan.After, d.after)
 	}
 	for _, m := range members {
 		if m.step.Verb != "" || !sameClaim(m.Stream.Spec.Claim, m.step.Claim) {
@@ -304,7 +305,7 @@ func (d *decision) assess(m *member, target hubv1.RolloutRevision) (nodeState, *
 			return soaking, nil
 		}
 		if m.Silent {
-			d.after = sooner(d.after, silentRecheck)
+			d.after = reconcile.Sooner(d.after, silentRecheck)
 			return soaking, nil
 		}
 		c.Passed = true
@@ -344,17 +345,9 @@ func (d *decision) await(m *member) (nodeState, *hubv1.RolloutProblem) {
 func (d *decision) reached(t time.Time) bool {
 	remaining := t.Sub(d.Now)
 	if remaining > 0 {
-		d.after = sooner(d.after, remaining)
+		d.after = reconcile.Sooner(d.after, remaining)
 	}
 	return remaining <= 0
-}
-
-// sooner returns the shorter of two delays, where 0 means never.
-func sooner(a, b time.Duration) time.Duration {
-	if a == 0 || b == 0 {
-		return max(a, b)
-	}
-	return min(a, b)
 }
 
 // start updates up to limit pending nodes. It takes them in this order:
@@ -420,7 +413,7 @@ func (d *decision) declare(m *member, verb hubv1.Verb, state hubv1.State, versio
 	if !m.online() {
 		m.state = offline
 	}
-	d.after = sooner(d.after, d.deadline())
+	d.after = reconcile.Sooner(d.after, d.deadline())
 }
 
 // rollBack restores every node that runs an unfinished revision. Nodes on which that revision still

@@ -49,6 +49,17 @@ type Result struct {
 	After time.Duration
 }
 
+// Sooner returns the shorter of two requeue delays, where zero means never.
+func Sooner(a, b time.Duration) time.Duration {
+	if a == 0 {
+		return b
+	}
+	if b == 0 {
+		return a
+	}
+	return min(a, b)
+}
+
 // Source maps changes in the store to keys.
 type Source struct {
 	// Query selects the objects to watch.

@@ -2,12 +2,12 @@ package daemon
 
 import (
 	"errors"
-	"freehold.dev/freehold/internal/metal/membership"
 	"io/fs"
 	"os"
 
 	"freehold.dev/freehold/internal/kernel/dirformat"
 	"freehold.dev/freehold/internal/kernel/fspath"
+	"freehold.dev/freehold/internal/metal/membership"
 )
 
 // baseDirFormat covers the database, the membership, the image records and the runtime files of VMs.

@@ -8,6 +8,7 @@ import (
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/kernel/reconcile"
 )
 
 // ReasonPaused is the reason of the Applied and Paused conditions of a paused tenant.
@@ -30,11 +31,8 @@ type Result struct {
 
 // Merge returns the conditions of both results and the earlier requeue.
 func (r Result) Merge(other Result) Result {
-	return Result{slices.Concat(r.Conditions, other.Conditions), Sooner(r.After, other.After)}
+	return Result{slices.Concat(r.Conditions, other.Conditions), reconcile.Sooner(r.After, other.After)}
 }
-
-// Sooner returns the shorter of two requeue delays, where zero means never.
-func Sooner(a, b time.Duration) time.Duration { return cmp.Or(min(a, b), a, b) }
 
 // NotApplied returns a result that sets the Applied condition to False.
 func NotApplied(reason, message string, after time.Duration) Result {

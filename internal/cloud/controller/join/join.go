@@ -26,6 +26,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/controller/disruption"
 	"freehold.dev/freehold/internal/cloud/talos"
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
+	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/retry"
 	"freehold.dev/freehold/internal/kernel/store"
 )
@@ -98,7 +99,7 @@ func (j *Joiner) Step(ctx context.Context, s *cluster.Snapshot) (*cluster.Snapsh
 			if wait := j.reconfigure(ctx, s, m, try); wait != "" {
 				waits = append(waits, cluster.Describe(m)+" "+wait)
 			}
-			after = cluster.Sooner(after, max(cluster.Immediately, time.Until(try.next)))
+			after = reconcile.Sooner(after, max(cluster.Immediately, time.Until(try.next)))
 		}
 	}
 	return s, joining(strings.Join(waits, "; "), after), ctx.Err()

@@ -78,7 +78,7 @@ func (p *Provisioner) Converge(ctx context.Context, s *cluster.Snapshot, c Const
 	}
 	return cluster.Result{
 		Conditions: append(d.conditions(), found.condition()),
-		After:      cluster.Sooner(d.after, found.after),
+		After:      reconcile.Sooner(d.after, found.after),
 	}, err
 }
 

@@ -107,9 +107,9 @@ func (r *Reconciler) Reconcile(ctx context.Context, tenant string) (reconcile.Re
 	var after time.Duration
 	for _, s := range list {
 		if s.Deleting() && slices.Contains(s.Finalizers, cloudv1.FinalizerSnapshotData) {
-			after = cluster.Sooner(after, r.attempt(ctx, s, "delete", r.finalize))
+			after = reconcile.Sooner(after, r.attempt(ctx, s, "delete", r.finalize))
 		} else if !s.Deleting() && s.Status.Phase == cloudv1.SnapshotPending {
-			after = cluster.Sooner(after, r.attempt(ctx, s, "take", r.take))
+			after = reconcile.Sooner(after, r.attempt(ctx, s, "take", r.take))
 		}
 	}
 	if t == nil || t.Deleting() {
@@ -118,10 +118,10 @@ func (r *Reconciler) Reconcile(ctx context.Context, tenant string) (reconcile.Re
 	}
 	if err := r.adopt(ctx, t, list); err != nil {
 		r.Logger.WarnContext(ctx, "cannot list etcd snapshots in the blob store", "tenant", tenant, "error", err)
-		after = cluster.Sooner(after, unreadableStoreRecheck)
+		after = reconcile.Sooner(after, unreadableStoreRecheck)
 	}
 	next, err := r.schedule(ctx, t, list, restore)
-	return reconcile.Result{After: cluster.Sooner(after, next)}, errors.Join(err, r.report(ctx, t, list))
+	return reconcile.Result{After: reconcile.Sooner(after, next)}, errors.Join(err, r.report(ctx, t, list))
 }
 
 // prune deletes the expired snapshots. It determines them again inside its transaction, because a

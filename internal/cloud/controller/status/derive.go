@@ -1,7 +1,6 @@
 package status
 
 import (
-	"freehold.dev/freehold/internal/cloud/provider"
 	"slices"
 	"time"
 
@@ -11,7 +10,9 @@ import (
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/access"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/provider"
 	"freehold.dev/freehold/internal/cloud/talos"
+	"freehold.dev/freehold/internal/kernel/reconcile"
 )
 
 // view holds everything that statuses are derived from. Its methods are pure.
@@ -37,7 +38,7 @@ func (v *view) unreachable(m *cloud.Machine) bool {
 func (v *view) nextDeadline() (next time.Duration) {
 	for _, m := range v.Machines {
 		if cluster.Disconnected(m) && !cluster.Installing(m) && !v.unreachable(m) {
-			next = cluster.Sooner(next, v.unreachableAfter-v.now.Sub(*m.Status.DisconnectedAt))
+			next = reconcile.Sooner(next, v.unreachableAfter-v.now.Sub(*m.Status.DisconnectedAt))
 		}
 	}
 	return next

@@ -2,7 +2,6 @@ package status
 
 import (
 	"fmt"
-	"freehold.dev/freehold/internal/cloud/provider"
 	"strings"
 	"testing"
 	"time"
@@ -17,6 +16,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/controller/cluster/clustertest"
 	"freehold.dev/freehold/internal/cloud/controller/disruption"
 	"freehold.dev/freehold/internal/cloud/kubeprobe"
+	"freehold.dev/freehold/internal/cloud/provider"
 	"freehold.dev/freehold/internal/cloud/talos"
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 	"freehold.dev/freehold/internal/testkit/property"

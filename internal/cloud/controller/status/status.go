@@ -11,7 +11,6 @@ package status
 import (
 	"context"
 	"errors"
-	"freehold.dev/freehold/internal/cloud/provider"
 	"log/slog"
 	"reflect"
 	"slices"
@@ -26,6 +25,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/controller/disruption"
 	"freehold.dev/freehold/internal/cloud/kubeprobe"
+	"freehold.dev/freehold/internal/cloud/provider"
 	"freehold.dev/freehold/internal/cloud/talos"
 	"freehold.dev/freehold/internal/kernel/panics"
 	"freehold.dev/freehold/internal/kernel/reconcile"
@@ -110,14 +110,14 @@ func (c *Reconciler) derive(ctx context.Context, s *cluster.Snapshot) (_ reconci
 		defer cancel()
 		if v.desired, err = c.Access.DesiredByGroup(loadCtx, s); err != nil {
 			c.Logger.Debug("cannot determine desired machine configurations", "tenant", tenant, "error", err)
-			after = cluster.Sooner(after, c.Timing.NextProbe(true, 0))
+			after = reconcile.Sooner(after, c.Timing.NextProbe(true, 0))
 		}
 	}
 	if ctx.Err() != nil {
 		return reconcile.Result{}, ctx.Err()
 	}
 	v.now = time.Now()
-	return reconcile.Result{After: cluster.Sooner(after, v.nextDeadline())}, c.write(ctx, v)
+	return reconcile.Result{After: reconcile.Sooner(after, v.nextDeadline())}, c.write(ctx, v)
 }
 
 // write derives the statuses again inside the transaction, so that a Ready condition is never
