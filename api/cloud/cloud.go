@@ -59,6 +59,12 @@ const (
 
 // Reasons of the Applied condition.
 const (
+	ReasonApplied           = "Applied"           // the condition is True
+	ReasonApplying          = "Applying"          // OpenTofu is running
+	ReasonQueued            = "Queued"            // the apply is waiting for other tenants' runs to finish
+	ReasonWaiting           = "Waiting"           // the apply cannot start or finish yet; the message says why
+	ReasonUpdating          = "Updating"          // the apply is waiting for a rolling update
+	ReasonPlanBlocked       = "Blocked"           // the plan needs approval
 	ReasonApplyFailed       = "Failed"            // the last apply failed and will be retried
 	ReasonApplyCanceled     = "Canceled"          // a user canceled the apply
 	ReasonRenderFailed      = "RenderFailed"      // the OpenTofu configuration cannot be generated

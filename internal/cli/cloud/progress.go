@@ -107,8 +107,8 @@ func problems(conditions []meta.Condition, all bool) []string {
 		bad := false
 		switch c.Type {
 		case cloudv1.ConditionApplied:
-			inProgress := c.Reason == "Applying" || c.Reason == "Updating" || c.Reason == "Resetting"
-			pending := c.Reason == "Waiting" || c.Reason == "Queued"
+			inProgress := c.Reason == cloudv1.ReasonApplying || c.Reason == cloudv1.ReasonUpdating || c.Reason == cloudv1.ReasonResetting
+			pending := c.Reason == cloudv1.ReasonWaiting || c.Reason == cloudv1.ReasonQueued
 			routine := inProgress || (pending && !all)
 			bad = c.Status == meta.ConditionFalse && c.Message != "" && !routine
 		case cloudv1.ConditionUpdating:

@@ -14,14 +14,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/tofu"
 )
 
-// Reasons of the Applied condition.
-const (
-	reasonApplied  = "Applied"
-	reasonApplying = "Applying"
-	reasonWaiting  = "Waiting"
-)
-
-// decision is the next state of the Applied condition. reasonApplying means that a run must start.
+// decision is the next state of the Applied condition. ReasonApplying means that a run must start.
 type decision struct {
 	reason, message string
 	after           time.Duration
@@ -30,7 +23,7 @@ type decision struct {
 
 func (d decision) conditions() []meta.Condition {
 	applied := meta.Condition{Type: cloudv1.ConditionApplied, Status: meta.ConditionFalse, Reason: d.reason, Message: d.message}
-	if d.reason == reasonApplied {
+	if d.reason == cloudv1.ReasonApplied {
 		applied.Status = meta.ConditionTrue
 	}
 	return []meta.Condition{applied, cluster.Abnormal(cloudv1.ConditionBlocked, "WouldDestroy", d.blocked, "NotBlocked")}
@@ -46,17 +39,17 @@ func decide(s *cluster.Snapshot, cfg *rendered, c Constraints, now time.Time) de
 	etcdBusy := c.Rollout.ControlPlaneBusy && s.Bootstrap.Done && s.Restore == nil
 	switch {
 	case cfg.blocker != "":
-		return decision{reason: reasonWaiting, message: cfg.blocker}
+		return decision{reason: cloudv1.ReasonWaiting, message: cfg.blocker}
 	case cfg.applied(rec):
 		return decideApplied(s, cfg, c)
 	case rec.Holds(cfg.digest):
 		message := fmt.Sprintf("the apply was canceled by %s; change the spec or run \"freehold retry %s\"", rec.Hold.By, s.Tenant.Name)
 		return decision{reason: cloudv1.ReasonApplyCanceled, message: message}
 	case len(c.Rollout.Outdated) > 0 && (etcdBusy || !structural):
-		return decision{reason: "Updating", message: c.Rollout.Message}
+		return decision{reason: cloudv1.ReasonUpdating, message: c.Rollout.Message}
 	}
 	if err := checkScaleUp(s, cfg); err != nil {
-		return decision{reason: reasonWaiting, message: err.Error(), after: blockedRetry}
+		return decision{reason: cloudv1.ReasonWaiting, message: err.Error(), after: blockedRetry}
 	}
 	last := rec.Last
 	alreadyTried := last != nil && last.Digest == cfg.goal() && !last.Destroy
@@ -64,13 +57,13 @@ func decide(s *cluster.Snapshot, cfg *rendered, c Constraints, now time.Time) de
 		if last.Result == string(tofu.Blocked) {
 			blocked := fmt.Sprintf("the plan would destroy or replace resources that are not scheduled for removal: %s; to proceed, approve plan %s",
 				cluster.Summarize(last.Blocked), last.Plan)
-			return decision{reason: "Blocked", message: last.Message, blocked: blocked}
+			return decision{reason: cloudv1.ReasonPlanBlocked, message: last.Message, blocked: blocked}
 		}
 		if wait := rec.RetryAt.Sub(now); wait > 0 {
 			return decision{reason: cloudv1.ReasonApplyFailed, message: last.Message, after: wait}
 		}
 	}
-	return decision{reason: reasonApplying, message: trigger(s, cfg)}
+	return decision{reason: cloudv1.ReasonApplying, message: trigger(s, cfg)}
 }
 
 // decideApplied reports what remains once everything that can be applied has been.
@@ -83,12 +76,12 @@ func decideApplied(s *cluster.Snapshot, cfg *rendered, c Constraints) decision {
 		deferred.update = nil // These machines got the configuration before they disconnected.
 	}
 	if message := deferred.String(); message != "" {
-		return decision{reason: reasonWaiting, message: message}
+		return decision{reason: cloudv1.ReasonWaiting, message: message}
 	}
 	if c.ManifestErr != nil {
 		return decision{reason: cloudv1.ReasonManifestsFailed, message: c.ManifestErr.Error()}
 	}
-	return decision{reason: reasonApplied}
+	return decision{reason: cloudv1.ReasonApplied}
 }
 
 // removalReason returns the reason of the Applied condition while only removals remain.

@@ -53,7 +53,7 @@ func TestDecide(t *testing.T) {
 			s := clustertest.New()
 			s.Apply = c.record
 			v := decide(s.Snapshot, c.plan, Constraints{RemovalBlockers: c.blockers}, now)
-			if (v.reason == reasonApplying) != c.apply || v.reason != c.reason {
+			if (v.reason == cloudv1.ReasonApplying) != c.apply || v.reason != c.reason {
 				t.Errorf("decision = %+v", v)
 			}
 		})

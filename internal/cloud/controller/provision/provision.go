@@ -67,11 +67,11 @@ func (p *Provisioner) Converge(ctx context.Context, s *cluster.Snapshot, c Const
 	}
 	d := decide(s, cfg, c, time.Now())
 	var found drift
-	if d.reason != reasonApplying && cfg.blocker == "" {
+	if d.reason != cloudv1.ReasonApplying && cfg.blocker == "" {
 		found = p.checkDrift(s, cfg)
 	}
 	switch {
-	case d.reason == reasonApplying:
+	case d.reason == cloudv1.ReasonApplying:
 		d, err = p.begin(ctx, specOf(s, cfg, d.message))
 	case found.repair:
 		d, err = p.begin(ctx, specOf(s, cfg, "repair "+cluster.Summarize(found.changes)))
@@ -84,15 +84,15 @@ func (p *Provisioner) Converge(ctx context.Context, s *cluster.Snapshot, c Const
 
 // begin starts a run and returns the state to report.
 func (p *Provisioner) begin(ctx context.Context, spec apply.Spec) (decision, error) {
-	d := decision{reason: reasonApplying, message: spec.Trigger}
+	d := decision{reason: cloudv1.ReasonApplying, message: spec.Trigger}
 	switch err := p.Applier.Begin(ctx, spec); {
 	case errors.Is(err, apply.ErrSaturated):
-		d.reason = "Queued"
+		d.reason = cloudv1.ReasonQueued
 		d.after = p.Timing.Resync / 10 // The applier wakes the tenant sooner if it can.
 	case errors.Is(err, apply.ErrRunning):
 		d.after = time.Second
 	case errors.Is(err, errScaleUpBlocked), errors.Is(err, cluster.ErrPaused):
-		d = decision{reason: reasonWaiting, message: err.Error(), after: time.Second}
+		d = decision{reason: cloudv1.ReasonWaiting, message: err.Error(), after: time.Second}
 	case errors.Is(err, apply.ErrHeld):
 		d.reason = cloudv1.ReasonApplyCanceled
 		d.after = cluster.Immediately
@@ -172,7 +172,7 @@ func (p *Provisioner) Monitor(ctx context.Context, s *cluster.Snapshot) (cluster
 	}
 	err := p.Applier.Settle(ctx, s.Tenant.UID, s.Tenant.Name)
 	if _, unresponsive := errors.AsType[*apply.OwnerError](err); unresponsive {
-		return cluster.NotApplied(reasonApplying, err.Error(), time.Second), nil
+		return cluster.NotApplied(cloudv1.ReasonApplying, err.Error(), time.Second), nil
 	}
 	switch {
 	case errors.Is(err, apply.ErrRunning): // No wake-up follows a run on another replica.
@@ -191,7 +191,7 @@ func (p *Provisioner) monitorActive(ctx context.Context, s *cluster.Snapshot) (c
 	if s.Tenant.Deleting() && !run.Destroy {
 		return cluster.Result{After: 10 * time.Second}, p.Applier.Interrupt(ctx, uid)
 	}
-	result := cluster.NotApplied(reasonApplying, run.Trigger, 0)
+	result := cluster.NotApplied(cloudv1.ReasonApplying, run.Trigger, 0)
 	for _, m := range s.Machines {
 		if address, ok := run.Addresses[m.Name]; ok && address != m.Spec.ManagementAddress {
 			// The machine has moved, and the run may be stuck on its old address. Interrupt the run

@@ -113,15 +113,15 @@ func TestUnreachableRemovalCausesNoApply(t *testing.T) {
 	// Other changes are applied with the machine excluded.
 	s.Tenant.Spec.KubernetesVersion = "1.35.1"
 	p := mustRender(t, s)
-	if v := decide(s.Snapshot, p, Constraints{}, at); v.reason != reasonApplying || v.message != "spec changed" || len(p.exclude) != 1 {
+	if v := decide(s.Snapshot, p, Constraints{}, at); v.reason != cloudv1.ReasonApplying || v.message != "spec changed" || len(p.exclude) != 1 {
 		t.Errorf("decision after a spec change = %+v, excluding %v", v, p.exclude)
 	}
 	s.Apply.Applied = p.goal()
-	if v := decide(s.Snapshot, p, waiting, at); v.reason == reasonApplying || !strings.Contains(v.message, "m-cp-2") {
+	if v := decide(s.Snapshot, p, waiting, at); v.reason == cloudv1.ReasonApplying || !strings.Contains(v.message, "m-cp-2") {
 		t.Errorf("decision after the apply = %+v", v)
 	}
 	s.Removals.Entries[0].Destroyable = true
-	if v := decide(s.Snapshot, mustRender(t, s), Constraints{}, at); v.reason != reasonApplying || v.message != "remove cp-2 ()" {
+	if v := decide(s.Snapshot, mustRender(t, s), Constraints{}, at); v.reason != cloudv1.ReasonApplying || v.message != "remove cp-2 ()" {
 		t.Errorf("decision once the removal is ready = %+v", v)
 	}
 }
@@ -165,12 +165,12 @@ func TestRenderExcludesUnreachableMachines(t *testing.T) {
 		"nothing is applied yet":        {"", "Applying", true},
 	} {
 		s.Apply.Applied = c.applied
-		if v := decide(s.Snapshot, p, Constraints{}, at); v.reason != c.reason || (v.reason == reasonApplying) != c.apply {
+		if v := decide(s.Snapshot, p, Constraints{}, at); v.reason != c.reason || (v.reason == cloudv1.ReasonApplying) != c.apply {
 			t.Errorf("%s: %+v", name, v)
 		}
 	}
 	s.Apply.Applied = p.goal()
-	if v := decide(s.Snapshot, whole, Constraints{}, at); v.reason != reasonApplying {
+	if v := decide(s.Snapshot, whole, Constraints{}, at); v.reason != cloudv1.ReasonApplying {
 		t.Errorf("decision after reconnecting = %+v", v)
 	}
 }

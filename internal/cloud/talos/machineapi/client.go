@@ -143,9 +143,6 @@ func newClient(address string, secured bool, t *tls.Config, connect Dialer) (*Cl
 	return c, nil
 }
 
-// Address returns the canonical "host:port".
-func (c *Client) Address() string { return c.address }
-
 // Secured reports whether the client is for a configured machine, not one in maintenance mode.
 func (c *Client) Secured() bool { return c.secured }
 
