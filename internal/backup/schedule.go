@@ -79,7 +79,7 @@ func (s *Schedule) Run(ctx context.Context) error {
 			delay = MinInterval
 			s.lastSuccess.WithLabelValues() // Export 0 if the blob store has never been listed.
 			s.report("", err)
-			s.config.Logger.Error("scheduled backup failed; will retry", "error", err, "after", delay)
+			s.config.Logger.Error("scheduled backup failed; will retry", "error", err, "retry_in", delay)
 		} else {
 			s.report("newest is "+s.key(newest), nil)
 		}

@@ -42,7 +42,7 @@ func (w *Workers) Run(ctx context.Context, worker func(context.Context) error) e
 			backoff.Reset()
 		}
 		delay := backoff.NextBackOff()
-		w.Logger.Error("background worker panicked; will restart", "error", err, "stack", p.Stack, "after", delay)
+		w.Logger.Error("background worker panicked; will restart", "error", err, "stack", p.Stack, "retry_in", delay)
 		w.mu.Lock()
 		w.last = err
 		w.until = time.Now().Add(delay + stableAfter)

@@ -122,7 +122,7 @@ func (c *Nodes) checkHeartbeat(ctx context.Context, n *hub.Node) (time.Duration,
 	})
 	if err == nil && changed {
 		c.Presence.Wake(n.Name) // make an open poll request a full report
-		c.Logger.WarnContext(ctx, "node heartbeat timed out", slog.String("node", n.Name), slog.Duration("after", hub.OfflineAfter))
+		c.Logger.WarnContext(ctx, "node heartbeat timed out", slog.String("node", n.Name), slog.Duration("timeout", hub.OfflineAfter))
 	}
 	return max(remaining, 0), err
 }

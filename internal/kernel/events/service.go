@@ -160,7 +160,7 @@ func (s *Service) setError(err error) {
 	defer s.mu.Unlock()
 	switch {
 	case err == nil && s.err != nil:
-		s.logger.Info("publishing changes to NATS", "address", s.Address(), "after", time.Since(s.since).Round(time.Millisecond))
+		s.logger.Info("publishing changes to NATS", "address", s.Address(), "waited", time.Since(s.since).Round(time.Millisecond))
 	case err != nil && (s.err == nil || errors.Is(s.err, errStarting)):
 		s.since = time.Now()
 		s.logger.Warn("publishing to NATS failed; will retry", "error", err)

@@ -39,7 +39,7 @@ func Follow(ctx context.Context, s Store, q store.Query, log *slog.Logger, handl
 			continue
 		}
 		delay := backoff.NextBackOff()
-		log.Warn("watch failed; will retry", "kind", q.Kind, "revision", revision, "error", err, "after", delay)
+		log.Warn("watch failed; will retry", "kind", q.Kind, "revision", revision, "error", err, "retry_in", delay)
 		select {
 		case <-ctx.Done():
 			return nil

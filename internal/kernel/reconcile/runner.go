@@ -117,7 +117,7 @@ func (r *runner) process(ctx context.Context, key string) {
 		r.metrics.retries.Inc()
 		r.queue.Forget(key)
 		r.queue.AddAfter(key, delay)
-		log.Debug("reconcile deferred", "reason", err, "after", delay)
+		log.Debug("reconcile deferred", "reason", err, "retry_in", delay)
 	default:
 		outcome := outcomeError
 		if p := panics.From(err); p != nil {

@@ -68,7 +68,7 @@ func (db *Store) compactLoop(ctx context.Context) {
 		case <-ticker.C:
 			err := db.Compact(ctx, o.Keep, o.KeepEntries)
 			if err != nil && ctx.Err() == nil && !errors.Is(err, store.ErrClosed) {
-				o.Logger.Warn("change log compaction failed; will retry", "error", err, "after", o.CompactEvery)
+				o.Logger.Warn("change log compaction failed; will retry", "error", err, "retry_in", o.CompactEvery)
 			}
 		case <-ctx.Done():
 			return
