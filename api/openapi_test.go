@@ -111,10 +111,17 @@ func describesEveryOperation(t *testing.T, render func(*testing.T) []byte) {
 			if failure := string(op.Responses["default"].Content["application/json"].Schema); !strings.Contains(failure, envelope) {
 				t.Errorf("%s: its errors are described as %s", where, failure)
 			}
+			hasSuccess := false
 			for status, r := range op.Responses {
+				if strings.HasPrefix(status, "2") || status == "101" { // a WebSocket succeeds with 101
+					hasSuccess = true
+				}
 				if strings.HasPrefix(status, "2") && status != "204" && len(r.Content) == 0 {
 					t.Errorf("%s: response %s has no schema", where, status)
 				}
+			}
+			if !hasSuccess {
+				t.Errorf("%s has no success response", where)
 			}
 		}
 	}

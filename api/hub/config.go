@@ -56,7 +56,7 @@ type ConfigContent struct {
 type ConfigPublished struct {
 	ConfigVersion string `json:"config_version" doc:"Server-assigned name, such as cfg-17."`
 	Digest        string `json:"digest" doc:"Digest of the content, as sha256:HEX."`
-	Engine        Engine `json:"engine" doc:"The runtime that the content is written for."`
+	Engine        Engine `json:"engine" enum:"benthos,process,node" doc:"The runtime that the content is written for."`
 	Warnings      []Lint `json:"warnings,omitempty" doc:"Settings that are ignored or risky, in source order."`
 }
 

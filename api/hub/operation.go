@@ -9,13 +9,13 @@ type Operation struct {
 	NodeID            string            `json:"node_id" doc:"Name of the node."`
 	ResourceID        string            `json:"resource_id" doc:"Name of the stream, or __configuration__ for the node configuration."`
 	StreamID          string            `json:"stream_id,omitempty" doc:"Name of the stream. Unset for the node configuration."`
-	Operation         Verb              `json:"operation" doc:"One of set_state, restart, config_apply or config_rollback."`
-	State             IntentState       `json:"state" doc:"One of accepted, converging, converged, retrying, blocked, superseded or canceled."`
+	Operation         Verb              `json:"operation" enum:"set_state,restart,config_apply,config_rollback" doc:"The kind of change."`
+	State             IntentState       `json:"state" enum:"accepted,converging,converged,retrying,blocked,superseded,canceled" doc:"The operation's progress."`
 	Generation        int64             `json:"generation" doc:"The stream generation that this operation created."`
-	DesiredState      State             `json:"desired_state" doc:"Target state."`
+	DesiredState      State             `json:"desired_state" enum:"running,stopped,absent" doc:"Target state."`
 	ConfigVersion     string            `json:"config_version,omitempty" doc:"Target config version."`
 	ActionID          string            `json:"action_id,omitempty" doc:"The requested restart, if any."`
-	Convergence       ConvergenceState  `json:"convergence" doc:"Convergence of the stream. No longer updated once there is a newer operation."`
+	Convergence       ConvergenceState  `json:"convergence" enum:"unknown,pending,applying,in_sync,degraded,blocked" doc:"Convergence of the stream. No longer updated once there is a newer operation."`
 	ConvergenceReason string            `json:"convergence_reason,omitempty" doc:"Machine-readable reason, such as node_offline or a failure code."`
 	AttemptID         string            `json:"attempt_id,omitempty" doc:"ID of the latest attempt."`
 	Attempt           *OperationAttempt `json:"attempt" doc:"The latest attempt. Null before the first dispatch."`

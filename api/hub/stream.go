@@ -77,7 +77,7 @@ func (s State) ValidObserved() bool {
 
 // Desired is the target state of a stream.
 type Desired struct {
-	State         State  `json:"state" doc:"One of running, stopped or absent."`
+	State         State  `json:"state" enum:"running,stopped,absent" doc:"Target state."`
 	Generation    int64  `json:"generation" doc:"Starts at 1 and increases with every accepted mutation."`
 	ConfigVersion string `json:"config_version,omitempty" doc:"The config version to run, such as cfg-17."`
 	ConfigDigest  string `json:"config_digest,omitempty" doc:"Digest of the config version's content."`
@@ -176,10 +176,10 @@ type StreamAccepted struct {
 	NodeID        string           `json:"node_id" doc:"Name of the node."`
 	StreamID      string           `json:"stream_id" doc:"Name of the stream."`
 	Generation    int64            `json:"generation" doc:"The new desired generation."`
-	DesiredState  State            `json:"desired_state" doc:"Target state."`
+	DesiredState  State            `json:"desired_state" enum:"running,stopped,absent" doc:"Target state."`
 	ConfigVersion string           `json:"config_version,omitempty" doc:"Target config version."`
 	ActionID      string           `json:"action_id,omitempty" doc:"The requested restart, if any."`
-	Convergence   ConvergenceState `json:"convergence" doc:"Convergence of the stream when the mutation was accepted."`
+	Convergence   ConvergenceState `json:"convergence" enum:"unknown,pending,applying,in_sync,degraded,blocked" doc:"Convergence of the stream when the mutation was accepted."`
 }
 
 // StreamLogs is a range of a stream's log, fetched from its node.

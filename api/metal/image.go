@@ -42,7 +42,7 @@ type ImageSource struct {
 type Image struct {
 	Ref          string   `json:"ref" doc:"The name under which the host stores the image's content."`
 	Architecture string   `json:"architecture" doc:"The CPU architecture that the image is built for."`
-	Boot         Boot     `json:"boot" doc:"kernel boots the kernel and initrd directly; disk uses the boot loader on the disk."`
+	Boot         Boot     `json:"boot" enum:"kernel,disk" doc:"kernel boots the kernel and initrd directly; disk uses the boot loader on the disk."`
 	Cmdline      string   `json:"cmdline" doc:"The kernel command line, if boot is kernel."`
 	Firmware     Firmware `json:"firmware,omitzero" required:"false" enum:"bios,uefi" doc:"The firmware that the image requests. If omitted, it is detected from the disk."`
 	CacheImage   bool     `json:"cache_image" doc:"Whether the host keeps the image when no VM uses it."`

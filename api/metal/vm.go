@@ -92,7 +92,7 @@ type Desired struct {
 	SSHKeys           []string          `json:"ssh_keys" doc:"Lines of an authorized_keys file, for cloud-init's default user or else for root."`
 	Metadata          map[string]string `json:"metadata" doc:"Key-value pairs exposed to the guest."`
 	Network           NetworkSpec       `json:"network" doc:"Addresses, rate limits and firewall."`
-	Power             PowerState        `json:"power" doc:"The desired power state: running, stopped or paused."`
+	Power             PowerState        `json:"power" enum:"running,stopped,paused" doc:"The desired power state."`
 	Generation        int64             `json:"generation" doc:"Incremented whenever the desired state changes."`
 	RestartGeneration int64             `json:"restart_generation" doc:"Incremented by every accepted restart."`
 }

@@ -26,20 +26,10 @@ function describeResponses(schemas) {
   }
 }
 
-/** These fields may be null, which the document says only in prose: huma cannot make a reference nullable. */
-function allowNull({ Stream, Operation }) {
-  const fields = [Stream.properties.desired, Stream.properties.observed, Operation.properties.failure];
-  for (const field of fields) {
-    field.oneOf = [{ $ref: field.$ref }, { type: "null" }];
-    delete field.$ref;
-  }
-}
-
 /** Returns a declaration file with a type API.NAME for each schema of the document. */
 async function apiTypes() {
   const document = JSON.parse(fs.readFileSync(documentPath, "utf8"));
   describeResponses(document.components.schemas);
-  allowNull(document.components.schemas);
   const declarations = await openapiTS(document, {
     defaultNonNullable: false,
     rootTypes: true,

@@ -10,6 +10,8 @@ import (
 	"os"
 	"time"
 
+	"github.com/danielgtaylor/huma/v2"
+
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/kernel/blob"
@@ -37,9 +39,10 @@ func (s *Service) Register(api *rest.API) {
 		Description: "Stores the rootfs, kernel or initrd of an image, and returns 204. A failed upload stores nothing and can be repeated.",
 		MaxBody:     maxBytes(atlasv1.FileRootFS) + 1,
 	}, s.uploadFile)
-	params := api.OpenAPI().Paths[filePath].Put.Parameters
-	params[0].Description = "The name of the image."
-	params[1].Description = "The file to store: rootfs, kernel or initrd."
+	doc := api.OpenAPI().Paths[filePath].Put
+	doc.Parameters[0].Description = "The name of the image."
+	doc.Parameters[1].Description = "The file to store: rootfs, kernel or initrd."
+	doc.Responses["204"] = &huma.Response{Description: "The file was stored."}
 
 	signed := func(method, path, id string, maxBody int64, h handler) {
 		op := rest.Operation{Method: method, Path: path, ID: id, Access: rest.Public, Hidden: true, Quiet: true, MaxBody: maxBody}

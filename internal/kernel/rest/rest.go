@@ -188,7 +188,7 @@ func newDocument(config Config) *huma.OpenAPI {
 		OpenAPI: "3.1.0",
 		Info:    &huma.Info{Title: config.Title, Version: config.Version, Description: config.Description},
 		Components: &huma.Components{
-			Schemas:         huma.NewMapRegistry("#/components/schemas/", newSchemaNamer()),
+			Schemas:         nullableRegistry{huma.NewMapRegistry(schemaPrefix, newSchemaNamer())},
 			SecuritySchemes: config.SecuritySchemes,
 		},
 	}

@@ -6,6 +6,7 @@ export interface Schema {
   type?: string | string[];
   description?: string;
   enum?: string[];
+  oneOf?: Schema[];
   items?: Schema;
   properties?: Schemas;
   required?: string[];

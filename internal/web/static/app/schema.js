@@ -17,6 +17,8 @@ export function Schema({ schema = {}, components = {} }) {
    * @returns {OpenAPI.Schema}
    */
   function resolve({ $ref, ...own }) {
+    const isNullableRef = own.oneOf?.[1]?.type === "null";
+    if (isNullableRef) $ref = own.oneOf?.[0].$ref;
     if (!$ref) return own;
     return { ...components[$ref.slice($ref.lastIndexOf("/") + 1)], ...own };
   }
