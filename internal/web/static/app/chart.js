@@ -8,6 +8,8 @@ import { Card, useElement } from "./ui.js";
 const colors = { blue: "#4c7cf0", green: "#2a9d74", red: "#e5534b", axis: "#808895", grid: "#80889526" };
 
 const minSpanSeconds = 120;
+const headroom = 1.15; // the y axis ends 15% above the highest value
+const fillAlpha = "14"; // 8% opacity, as the last two digits of a hex color
 
 /**
  * Returns the range of the time axis, which covers at least `minSpanSeconds`.
@@ -57,13 +59,14 @@ export function Chart({ title, times, series, format, binary }) {
     /** @param {number} seconds */
     const clock = (seconds) => new Date(seconds * 1000).toLocaleTimeString(undefined, { hourCycle: "h23" });
     const incrs = binary ? Array.from({ length: 50 }, (_, i) => 2 ** i) : undefined;
+    const minSpanY = binary ? 1024 : 1;
     /** @type {uPlot.Options} */
     const options = {
       ...size(),
       cursor: { y: false, drag: { x: false } },
       scales: {
         x: { range: timeRange },
-        y: { range: (_, min, max) => [0, Math.max(max * 1.15, binary ? 1024 : 1)] },
+        y: { range: (_, min, max) => [0, Math.max(max * headroom, minSpanY)] },
       },
       axes: [
         { ...axis, space: 80, size: 28, values: (_, ticks) => ticks.map(clock) },
@@ -74,14 +77,16 @@ export function Chart({ title, times, series, format, binary }) {
         ...series.map(([label, color]) => ({
           label,
           stroke: colors[color],
-          fill: `${colors[color]}14`,
+          fill: `${colors[color]}${fillAlpha}`,
           width: 1.5,
           points: { size: 4 },
           value: legend(format),
         })),
       ],
     };
-    const chart = new uPlot(options, [[], ...series.map(() => [])], parent.current);
+    /** @type {uPlot.AlignedData} */
+    const noData = [[], ...series.map(() => [])];
+    const chart = new uPlot(options, noData, parent.current);
     const observer = new ResizeObserver(() => {
       if (parent.current) chart.setSize(size());
     });

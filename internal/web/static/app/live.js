@@ -5,7 +5,8 @@ import { createStore } from "./store.js";
 
 /** @typedef {{ online: boolean, changed?: boolean }} Update */
 
-const minRefreshMs = 400;
+const minCooldownMs = 400;
+const maxCooldownMs = 3000;
 const reconnectMs = 2000;
 const silenceMs = 15000; // three heartbeats
 
@@ -13,6 +14,7 @@ const silenceMs = 15000; // three heartbeats
 export const connected = createStore(true);
 /** The number of queries that have been waiting for the server for a long time. */
 export const overdue = createStore(0);
+/** Holds no value. Setting it only notifies the queries that subscribe to it. */
 const changes = createStore(undefined);
 
 /** Runs all queries again. */
@@ -82,6 +84,7 @@ async function follow(signal, report) {
       report({ online: true, changed: true });
       for await (const lines of readLines(response)) {
         watchdog.reset();
+        // Empty lines are heartbeats.
         report({ online: true, changed: lines.some(Boolean) });
       }
     } catch {
@@ -168,16 +171,14 @@ export function useLoader(key, load, { poll, keep } = {}) {
   const [state, setState] = useState({});
   useStream(
     async (signal) => {
-      /** @type {AbortController | undefined} */
+      /** @type {AbortController | undefined} Aborted on a change, to end the wait for the next load. */
       let wake;
-      signal.addEventListener(
-        "abort",
-        changes.subscribe(() => wake?.abort()),
-      );
+      const unsubscribe = changes.subscribe(() => wake?.abort());
+      signal.addEventListener("abort", unsubscribe);
       while (key && !signal.aborted) {
         wake = new AbortController();
         const started = performance.now();
-        let next = poll ?? 60000; // Reload even without an event, to keep relative times current.
+        let reloadMs = poll ?? 60000; // Reload even without an event, to keep relative times current.
         let late = false;
         const watchdog = createWatchdog(() => {
           late = true;
@@ -188,16 +189,21 @@ export function useLoader(key, load, { poll, keep } = {}) {
           if (!signal.aborted) setState({ key, data });
         } catch (error) {
           const transient = !error.status || error.status >= 500 || [401, 429].includes(error.status);
-          if (transient) next = Math.min(next, 5000);
+          if (transient) reloadMs = Math.min(reloadMs, 5000);
           if (!signal.aborted) {
-            setState((old) => ({ key, error, data: transient && old.key === key ? old.data : undefined }));
+            setState((old) => {
+              const keepData = transient && old.key === key;
+              return { key, error, data: keepData ? old.data : undefined };
+            });
           }
         }
         watchdog.stop();
         if (late) overdue.set(overdue.get() - 1);
         // A slow query is repeated less often.
-        await delay(Math.max(minRefreshMs, 2 * Math.min(performance.now() - started, 1500)), signal);
-        if (!wake.signal.aborted && !signal.aborted) await delay(next, AbortSignal.any([signal, wake.signal]));
+        const elapsedMs = performance.now() - started;
+        const cooldownMs = Math.min(2 * elapsedMs, maxCooldownMs);
+        await delay(Math.max(minCooldownMs, cooldownMs), signal);
+        if (!wake.signal.aborted && !signal.aborted) await delay(reloadMs, AbortSignal.any([signal, wake.signal]));
       }
     },
     [key, poll],
