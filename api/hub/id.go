@@ -29,7 +29,7 @@ func ValidateID(id string) error {
 
 func idByte(b byte) bool {
 	switch {
-	case 'a' <= b && b <= 'z', 'A' <= b && b <= 'Z', '0' <= b && b <= '9':
+	case ('a' <= b && b <= 'z') || ('A' <= b && b <= 'Z') || ('0' <= b && b <= '9'):
 		return true
 	}
 	return b == '.' || b == '_' || b == '-'

@@ -182,7 +182,7 @@ func Run(ctx context.Context, root *cobra.Command) int {
 		return 0
 	case errors.Is(err, cmdutil.ErrDiffers):
 		return 2
-	case ctx.Err() != nil && errors.Is(err, context.Canceled), errors.Is(err, errInterrupted):
+	case (ctx.Err() != nil && errors.Is(err, context.Canceled)) || errors.Is(err, errInterrupted):
 		return 130
 	case !errors.Is(err, cmdutil.ErrReported):
 		cmdutil.PrintError(root.ErrOrStderr(), err)

@@ -66,7 +66,7 @@ func (c ConfigPatchChange) checkSettings(rules Rules) error {
 		if slices.Equal(MachinePatches(before.patches, m), MachinePatches(after.patches, m)) {
 			continue
 		}
-		if err := checkMachineSettings(rules, before, after, m, c.Machines); err != nil {
+		if err := checkMachinePatchChange(rules, before, after, m, c.Machines); err != nil {
 			return err
 		}
 	}

@@ -9,8 +9,10 @@ import (
 	cloudv1 "freehold.dev/freehold/api/cloud"
 )
 
-// machineCheck describes the configuration of m, and reports whether m has patches of its own.
+// machineCheck returns the inputs of m's machine configuration: those of its node group, plus the
+// patches that target m. patched reports whether there are any such patches.
 func (s configSources) machineCheck(m *Machine) (check ConfigCheck, patched bool) {
+	// Fall back to an empty group of m's role if its node group does not exist.
 	g := roleGroup(cloudv1.Role(m.Labels[cloudv1.LabelRole]))
 	groupName := SubName(s.tenant.Name, m.Labels[cloudv1.LabelNodeGroup])
 	if i := slices.IndexFunc(s.groups, func(g *NodeGroup) bool { return g.Name == groupName }); i >= 0 {
@@ -28,20 +30,22 @@ func (s configSources) checkMachineConfigs(rules Rules, machines []*Machine) err
 		return nil
 	}
 	for _, m := range machines {
-		if check, patched := s.machineCheck(m); patched && !m.Deleting() {
-			if err := rules.Talos.CheckConfig(check); err != nil {
-				return fmt.Errorf("invalid configuration for machine %s, which has patches of its own: %s", m.Name, truncateError(err))
-			}
-			if name := s.patchedSetting(rules, check, m, machines); name != "" {
-				return fmt.Errorf("machine %s gets its %s from both a patch of its own and the node group's spec.machines or the tenant's VIP", m.Name, name)
-			}
+		check, patched := s.machineCheck(m)
+		if !patched || m.Deleting() {
+			continue
+		}
+		if err := rules.Talos.CheckConfig(check); err != nil {
+			return fmt.Errorf("invalid configuration for machine %s, which has patches of its own: %s", m.Name, truncateError(err))
+		}
+		if name := s.patchedSetting(rules, check, m, machines); name != "" {
+			return fmt.Errorf("machine %s gets its %s from both a patch of its own and the node group's spec.machines or the tenant's VIP", m.Name, name)
 		}
 	}
 	return nil
 }
 
-// checkMachineSettings is like checkSettings for a change to the patches that target m.
-func checkMachineSettings(rules Rules, before, after configSources, m *Machine, machines []*Machine) error {
+// checkMachinePatchChange is like checkSettings for a change to the patches that target m.
+func checkMachinePatchChange(rules Rules, before, after configSources, m *Machine, machines []*Machine) error {
 	settings := func(s configSources, m *Machine) ConfigSettings {
 		check, _ := s.machineCheck(m)
 		return rules.Talos.Settings(check)
@@ -53,8 +57,11 @@ func checkMachineSettings(rules Rules, before, after configSources, m *Machine, 
 		}
 	}
 	for _, a := range slices.SortedFunc(maps.Keys(next.Addresses), netip.Addr.Compare) {
+		if old.Addresses[a] != "" {
+			continue // m had this address before the change
+		}
 		for _, other := range machines {
-			if old.Addresses[a] == "" && other.Name != m.Name && settings(after, other).Addresses[a] != "" {
+			if other.Name != m.Name && settings(after, other).Addresses[a] != "" {
 				return fmt.Errorf("%s gives the address %s to more than one machine", next.Addresses[a], a)
 			}
 		}

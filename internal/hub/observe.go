@@ -259,7 +259,7 @@ func (i *Intent) observeBehind(now time.Time, report ReportInfo) bool {
 		// The node lost its state. Start over with a fresh retry budget.
 		i.Retry.Count = 0
 		i.reopen(now)
-	case i.blockedBy(CodeNodeAhead), i.blockedBy(hubv1.CodeGenerationConflict) && report.Full:
+	case i.blockedBy(CodeNodeAhead) || (i.blockedBy(hubv1.CodeGenerationConflict) && report.Full):
 		// The node lost its state, so the generation is free again. After a conflict, only a full
 		// report proves that: the stored observation may be older than the rejected command.
 		i.reopen(now)

@@ -222,7 +222,7 @@ func (s *session) route(ctx context.Context, method string) (nodes []string, fan
 	}
 	worker := !s.machineType().IsControlPlane()
 	switch {
-	case len(nodes) == 0, worker && len(nodes) == 1 && nodes[0] == s.m.Address().String():
+	case len(nodes) == 0 || (worker && len(nodes) == 1 && nodes[0] == s.m.Address().String()):
 		return nil, false, nil
 	case fanOut && strings.HasPrefix(method, "/cosi."):
 		return nil, false, status.Error(codes.InvalidArgument, "one-2-many proxying is not supported for COSI methods")

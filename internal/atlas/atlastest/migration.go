@@ -86,7 +86,7 @@ func (m *migration) advance() (ended bool) {
 		}
 	case m.Phase == metalv1.MigrationCopying && reachable:
 		m.transfer()
-	case m.Phase == metalv1.MigrationPreparing && waited >= lockTimeout, m.Phase == metalv1.MigrationCopying && waited >= stepTimeout:
+	case (m.Phase == metalv1.MigrationPreparing && waited >= lockTimeout) || (m.Phase == metalv1.MigrationCopying && waited >= stepTimeout):
 		m.rollBack(m.Error)
 	case m.Phase == metalv1.MigrationFinishing && (reachable || m.force):
 		if reachable && m.copyOn(m.source) != nil {

@@ -32,7 +32,7 @@ func pendingFiles(img *atlas.Image, lost []string) (download string, uploads []s
 		source := sourceOf(&img.Spec, name)
 		_, stored := img.Status.Content.Files[name]
 		switch {
-		case source == nil, stored && !slices.Contains(lost, name):
+		case source == nil || (stored && !slices.Contains(lost, name)):
 		case source.URL == "":
 			uploads = append(uploads, name)
 		case download == "":

@@ -141,7 +141,7 @@ func (s *Service) uploadFile(w http.ResponseWriter, r *http.Request) error {
 		return rest.BadRequest("upload %s: read the request body: %s", file, received.err)
 	case errors.Is(err, store.ErrNotFound):
 		return rest.NotFound("image %q was deleted during the upload", name)
-	case errors.Is(err, store.ErrConflict), exists && isPermanent(err):
+	case errors.Is(err, store.ErrConflict) || (exists && isPermanent(err)):
 		return rest.Conflict("image %q already has a different %s, which cannot be changed; create another image", name, file)
 	case isPermanent(err):
 		return rest.BadRequest("upload %s: %s", file, err)

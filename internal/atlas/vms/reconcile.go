@@ -107,7 +107,7 @@ func (r *run) update(ctx context.Context, f func(tx store.Tx, vm *atlas.VM) erro
 	var vm atlas.VM
 	err := r.cfg.Store.Update(context.WithoutCancel(ctx), func(tx store.Tx) error {
 		switch current, err := tx.Get(atlas.VMs.Kind.Name, r.vm.Name); {
-		case errors.Is(err, store.ErrNotFound), err == nil && current.Revision != r.vm.Revision:
+		case errors.Is(err, store.ErrNotFound) || (err == nil && current.Revision != r.vm.Revision):
 			return store.ErrConflict
 		case err != nil:
 			return err

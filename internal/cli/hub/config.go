@@ -42,10 +42,19 @@ func (t *configText) UnmarshalJSON(data []byte) error {
 	return err
 }
 
+// decodeSpec decodes the spec of o, rejecting unknown fields.
+func decodeSpec[S any](o *meta.Object) (spec S, err error) {
+	if err := resource.DecodeStrict(o.Spec, &spec); err != nil {
+		return spec, fmt.Errorf("spec: %w", err)
+	}
+	return spec, nil
+}
+
 // decodeSpecs decodes the specs of desired and, unless it is nil, of live.
 func decodeSpecs[S any](desired, live *meta.Object) (spec, current S, err error) {
-	if err := resource.DecodeStrict(desired.Spec, &spec); err != nil {
-		return spec, current, fmt.Errorf("spec: %w", err)
+	spec, err = decodeSpec[S](desired)
+	if err != nil {
+		return spec, current, err
 	}
 	if live != nil {
 		err = json.Unmarshal(live.Spec, &current)

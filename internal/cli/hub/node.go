@@ -155,7 +155,7 @@ func normalizeNode(ctx context.Context, c *client.Client, desired, live *meta.Ob
 
 func (c nodes) Write(ctx context.Context, desired, live *meta.Object, dryRun bool) (*meta.Object, error) {
 	m := desired.Metadata
-	spec, _, err := decodeSpecs[configSpec](desired, nil)
+	spec, err := decodeSpec[configSpec](desired)
 	switch {
 	case err != nil:
 		return nil, err

@@ -221,7 +221,7 @@ func (c streams) Write(ctx context.Context, desired, live *meta.Object, dryRun b
 	if len(m.Annotations) > 0 || hasCustomLabels {
 		return nil, errors.New("streams do not support custom labels or annotations")
 	}
-	spec, _, err := decodeSpecs[streamSpec](desired, nil)
+	spec, err := decodeSpec[streamSpec](desired)
 	if err != nil {
 		return nil, err
 	}

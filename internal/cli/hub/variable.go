@@ -69,9 +69,12 @@ func (c variables) List(ctx context.Context, _ resource.Query) (items []meta.Obj
 		return nil, err
 	}
 	for _, n := range owners {
-		spec, _, err := decodeSpecs[configSpec](&n, nil)
+		spec, err := decodeSpec[configSpec](&n)
+		if err != nil {
+			return nil, fmt.Errorf("read the configuration of node %s: %w", n.Metadata.Name, err)
+		}
 		var config struct{ Variables map[string]string }
-		if err := cmp.Or(err, yaml.Unmarshal([]byte(spec.Config), &config)); err != nil {
+		if err := yaml.Unmarshal([]byte(spec.Config), &config); err != nil {
 			return nil, fmt.Errorf("read the configuration of node %s: %w", n.Metadata.Name, err)
 		}
 		var status resource.Status
@@ -138,7 +141,7 @@ type variableEdit struct {
 
 // variableCommand sets up a command whose arguments are a node and the edits to its variables.
 func (a *app) variableCommand(cmd *cobra.Command, parse func(arg string) (variableEdit, error)) *cobra.Command {
-	var edits []variableEdit
+	var edits []variableEdit // filled in by RunE before it calls run
 	run := a.mutate(cmd, func(ctx context.Context, m mutation) (*hubv1.StreamAccepted, error) {
 		return retryVariableEdits(ctx, m, edits)
 	})
@@ -172,6 +175,7 @@ const maxEditAttempts = 20
 func retryVariableEdits(ctx context.Context, m mutation, edits []variableEdit) (*hubv1.StreamAccepted, error) {
 	for attempt := 1; ; attempt++ {
 		accepted, err := applyVariableEdits(ctx, m, edits)
+		// If the user required a specific generation, a retry would conflict again.
 		retryable := client.IsGenerationConflict(err) && m.options.IfGeneration == nil
 		if !retryable || attempt == maxEditAttempts {
 			return accepted, err
@@ -183,13 +187,14 @@ func retryVariableEdits(ctx context.Context, m mutation, edits []variableEdit) (
 	}
 }
 
-// applyVariableEdits changes the node's configuration, and fails if it changes concurrently.
+// applyVariableEdits edits the node's configuration. It returns a generation conflict if someone
+// else changes the configuration in the meantime.
 func applyVariableEdits(ctx context.Context, m mutation, edits []variableEdit) (*hubv1.StreamAccepted, error) {
 	n, err := nodes{hub: m.hub, configs: configCache{}}.Get(ctx, m.node)
 	if err != nil {
 		return nil, err
 	}
-	spec, _, err := decodeSpecs[configSpec](n, nil)
+	spec, err := decodeSpec[configSpec](n)
 	if err != nil {
 		return nil, err
 	}
@@ -218,7 +223,8 @@ func editVariables(content string, edits []variableEdit) (string, error) {
 		doc = yaml.Node{Kind: yaml.DocumentNode, Content: []*yaml.Node{{Kind: yaml.MappingNode}}}
 	}
 	root := doc.Content[0]
-	mapping := root.Content[ensureKey(root, "variables")+1]
+	keyIndex := ensureKey(root, "variables")
+	mapping := root.Content[keyIndex+1]
 	if len(mapping.Content) == 0 {
 		mapping.Kind = yaml.MappingNode
 		mapping.Style = 0 // block style, even if the source had "variables: {}"

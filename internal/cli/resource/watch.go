@@ -56,7 +56,7 @@ func (t Target) poll(ctx context.Context, q Query) iter.Seq2[Event, error] {
 		for first := true; ; first = false {
 			items, err := t.read(ctx, q)
 			switch {
-			case err == nil, !first && client.IsNotFound(err):
+			case err == nil || (!first && client.IsNotFound(err)):
 			case !first && client.IsTransient(err):
 				q.OnRetry(err)
 				items = previous

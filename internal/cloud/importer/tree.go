@@ -137,7 +137,7 @@ func editFields(from, to object) (remove, set object) {
 		wantList, _ := want.([]any)
 		switch {
 		case want == nil || reflect.DeepEqual(have, want):
-		case have == nil, wasList && len(haveList) == 0:
+		case have == nil || (wasList && len(haveList) == 0):
 			set[key] = want
 		case wasMap && isMap && !slices.Contains(indivisible, key):
 			removed, changed := editFields(haveMap, wantMap)

@@ -24,8 +24,8 @@ type Module interface {
 	Schema() json.RawMessage
 	// Mappings returns the OpenTofu resource types that are projected to API resources.
 	Mappings() []cloudv1.Mapping
-	// Validate returns all errors in the providerConfig, possibly empty, of a group of count
-	// machines. Field paths are relative to at.
+	// Validate returns all errors in the providerConfig of a group of count machines. config may be
+	// empty. Field paths are relative to the path at.
 	Validate(config json.RawMessage, count int, at *field.Path) field.ErrorList
 	// Claim returns how a node group obtains machines. config must be valid.
 	Claim(config json.RawMessage) (Claim, error)
@@ -72,7 +72,8 @@ type Claim struct {
 	// Fingerprint is set only by a [Provisioner]. It changes when a config change requires new
 	// machines.
 	Fingerprint string
-	// Incomplete, if set, says which settings to provide before machines can be created.
+	// Incomplete is a message for the user that names the settings still needed to create machines.
+	// It is empty if none are missing.
 	Incomplete string
 }
 
@@ -84,9 +85,10 @@ type Group struct {
 	// Tenant and UID name and tag the created resources, so that they can be imported later.
 	Tenant, UID string
 	Role        cloudv1.Role
-	// UserData is an expression for the group's machine configuration, and Inputs one for the object
-	// from which it is generated.
-	UserData, Inputs string
+	// UserData is an OpenTofu expression for the group's machine configuration.
+	UserData string
+	// Inputs is an OpenTofu expression for the object from which that configuration is generated.
+	Inputs string
 }
 
 // Slot is a stable position in a node group.
@@ -101,8 +103,9 @@ type Slot struct {
 	Untracked bool
 	// Surplus is true if the machine is no longer wanted. It may be imported, but is never created.
 	Surplus bool
-	// Prune destroys the other resources of a surplus slot, such as its address, if the slot has no
-	// machine. An earlier stage without Prune must have imported them.
+	// Prune destroys what is left of a surplus slot that has no machine, such as a reserved address.
+	// OpenTofu destroys only what is in its state, so an earlier stage without Prune must have
+	// imported those resources.
 	Prune bool
 }
 
@@ -175,9 +178,10 @@ func (r *Registry) Provisioner(class string) (m Provisioner, ok bool) {
 // Machine decodes a machine from a resource in the state. ok is false if no provisioner uses tfType
 // for machines.
 func (r *Registry) Machine(tfType string, attributes json.RawMessage) (found Machine, ok bool, err error) {
+	matchesType := func(mapping cloudv1.Mapping) bool { return mapping.TFType == tfType }
 	for _, class := range r.Classes() {
-		m, provisions := r.Provisioner(class)
-		if !provisions || !slices.ContainsFunc(m.Mappings(), func(m cloudv1.Mapping) bool { return m.TFType == tfType }) {
+		m, isProvisioner := r.Provisioner(class)
+		if !isProvisioner || !slices.ContainsFunc(m.Mappings(), matchesType) {
 			continue
 		}
 		found, err = m.Machine(tfType, attributes)
@@ -190,7 +194,7 @@ func (r *Registry) Machine(tfType string, attributes json.RawMessage) (found Mac
 // the case if machine addresses are unknown when their user data is generated.
 func (r *Registry) NeedsEndpoint(class string) bool {
 	m, ok := r.Provisioner(class)
-	return ok && m.Address("group", "group-0") == ""
+	return ok && m.Address("group", "group-0") == "" // any group and slot give the same answer
 }
 
 // Warnings returns warnings for a node group of the class. changed indicates that the providerConfig

@@ -45,7 +45,7 @@ func (s *service) authenticate(r *http.Request) (context.Context, error) {
 func checkCredential(r store.Reader, c *claims) (*hub.Node, error) {
 	n, err := hub.Nodes.Get(r, c.Subject)
 	switch {
-	case errors.Is(err, store.ErrNotFound), err == nil && n.UID != c.NodeUID:
+	case errors.Is(err, store.ErrNotFound) || (err == nil && n.UID != c.NodeUID):
 		return nil, missingNode(r, c)
 	case err != nil:
 		return nil, err

@@ -54,7 +54,7 @@ func (l *Ledger) beginDispatch(r store.Reader, id string, boot hub.Boot) (nt *no
 	switch {
 	case err != nil:
 		return nil, false, err
-	case boot.Seq < node.Status.Boot.Seq, boot.Seq == node.Status.Boot.Seq && boot != node.Status.Boot:
+	case boot.Seq < node.Status.Boot.Seq || (boot.Seq == node.Status.Boot.Seq && boot != node.Status.Boot):
 		return nil, false, hub.ErrSessionSuperseded
 	}
 	if nt, err = l.begin(r, node); err != nil {

@@ -118,7 +118,7 @@ func parsePosition(data []byte) (position, error) {
 func (p position) resume() (since int64, skip int) {
 	partlyPublished := p.part < p.parts
 	switch {
-	case p.revision == 0, partlyPublished && p.revision == 1:
+	case p.revision == 0 || (partlyPublished && p.revision == 1):
 		// A watch from revision 0 would start with a snapshot instead of the log.
 		return store.Oldest, p.part
 	case partlyPublished:

@@ -121,7 +121,7 @@ func (c *collection) watchParent(ctx context.Context, ref Ref, in *parentWatchIn
 	switch in.Scope {
 	case "", c.Singular:
 	case "all":
-		scope.Kinds = true
+		scope.IncludeKind = true
 		for _, child := range c.children() {
 			scope.Parts = append(scope.Parts, c.part(ctx, child, Ref{Parent: ref.Name}))
 		}

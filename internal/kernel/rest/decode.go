@@ -73,7 +73,7 @@ func newBodySchema(t reflect.Type, seen map[reflect.Type]*bodySchema) *bodySchem
 	s := &bodySchema{typ: t}
 	seen[t] = s
 	switch zero, kind := reflect.Zero(t), t.Kind(); {
-	case t == reflect.TypeFor[json.RawMessage](), kind == reflect.Interface && t.NumMethod() == 0:
+	case t == reflect.TypeFor[json.RawMessage]() || (kind == reflect.Interface && t.NumMethod() == 0):
 		s.elem = s // any JSON value, whose elements may again be anything
 	case t == reflect.TypeFor[time.Time]():
 		s.kind, s.want = '"', "an RFC 3339 time"

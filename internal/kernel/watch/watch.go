@@ -29,8 +29,8 @@ const Description = "Lists up to 500 recent changes (at most 2 MiB) from the las
 // Scope is the set of objects that a watch covers.
 type Scope struct {
 	Parts []Part
-	// Kinds adds the object's kind to each event.
-	Kinds bool
+	// IncludeKind adds the object's kind to each event.
+	IncludeKind bool
 	// Check, if set, can reject the request before the watch starts.
 	Check func(store.Reader) error
 }
@@ -42,7 +42,8 @@ type Part struct {
 	Render func(*store.Object) (any, error)
 	// Keep, if set, filters the results of Query. It must depend only on immutable fields.
 	Keep func(*store.Object) bool
-	// Privileged is set if Render reveals secrets, which it must return as [Restricted].
+	// Privileged is set if Render reveals secrets. Render must wrap each object that contains one in
+	// [Restricted].
 	Privileged bool
 }
 
@@ -52,15 +53,15 @@ type Restricted struct {
 	Access rest.Access
 }
 
-// PartOf returns a Part that decodes objects as t and renders them with wire.
-func PartOf[S, T, R any](t store.Type[S, T], kind string, q store.Query, wire func(*store.Resource[S, T]) R) Part {
+// PartOf returns a Part that decodes objects as t and renders them with toAPI.
+func PartOf[S, T, R any](t store.Type[S, T], kind string, q store.Query, toAPI func(*store.Resource[S, T]) R) Part {
 	q.Kind = t.Kind.Name
 	return Part{Query: q, Kind: kind, Render: func(o *store.Object) (any, error) {
 		r, err := t.Decode(o)
 		if err != nil {
 			return nil, err
 		}
-		return wire(r), nil
+		return toAPI(r), nil
 	}}
 }
 
@@ -70,8 +71,8 @@ const (
 	maxCachedFrame = 16 << 10
 )
 
-// Server serves watches on a store. It encodes each event once for all watchers, so all of its
-// scopes must render a given kind in the same way, for each value of Part.Privileged.
+// Server serves watches on a store. It encodes each event once and shares the result among watchers.
+// Parts with the same kind and the same value of Privileged must therefore render objects identically.
 type Server struct {
 	store  store.Store
 	frames *lru.Cache[frameKey, frame]
@@ -80,8 +81,8 @@ type Server struct {
 // frameKey identifies an encoded event. Objects can be compared by pointer, because watchers share the
 // objects of a commit.
 type frameKey struct {
-	event             store.Event
-	kinds, privileged bool
+	event                   store.Event
+	includeKind, privileged bool
 }
 
 // frame is an encoded event and the access that it requires, if any.
@@ -90,6 +91,8 @@ type frame struct {
 	access rest.Access
 }
 
+// appendTo adds f to frames and makes them require its access level, unless they already require
+// the highest one.
 func (f frame) appendTo(frames *rest.Frames) {
 	frames.Events = append(frames.Events, f.data)
 	if f.access != "" && frames.Access != rest.Admin {
@@ -104,7 +107,7 @@ func NewServer(s store.Store) *Server {
 }
 
 func (s *Server) encodeCached(sc Scope, e store.Event) (frame, error) {
-	key := frameKey{e, sc.Kinds, sc.part(e.Object).Privileged}
+	key := frameKey{e, sc.IncludeKind, sc.part(e.Object).Privileged}
 	if f, ok := s.frames.Peek(key); ok {
 		return f, nil
 	}
@@ -132,7 +135,8 @@ func (s *Server) Events(ctx context.Context, in *Options, sc Scope) (*rest.Strea
 		current = r.Revision()
 		// Skip the check on resume: the client must still learn that the watched object was
 		// deleted.
-		if sc.Check != nil && (since == 0 || !in.Watch) {
+		resuming := in.Watch && since != 0
+		if sc.Check != nil && !resuming {
 			if err := sc.Check(r); err != nil {
 				return err
 			}
@@ -197,7 +201,7 @@ func (sc Scope) encode(e store.Event) (frame, error) {
 func (sc Scope) event(e store.Event) (out meta.Event[any], access rest.Access, err error) {
 	p := sc.part(e.Object)
 	out.Type = string(e.Type)
-	if sc.Kinds {
+	if sc.IncludeKind {
 		out.Kind = p.Kind
 	}
 	out.Object, err = p.Render(e.Object)

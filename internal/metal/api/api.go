@@ -111,7 +111,8 @@ func caller(ctx context.Context) string {
 	return name
 }
 
-// route describes an operation. Every method except GET counts as a mutation.
+// route describes an operation. Every method except GET counts as a mutation. status is the status
+// code of a successful response, or 0 for the default.
 func route(tag, method, path, id string, status int, summary, description string) rest.Operation {
 	op := rest.Operation{
 		Method: method, Path: path, ID: id, Access: rest.Edit, Status: status, Summary: summary, Description: description,

@@ -51,8 +51,8 @@ func (s *Server) sync(ctx context.Context, in *syncInput) (*syncOutput, error) {
 	return &syncOutput{reportOf(report)}, nil
 }
 
-// notFoundAsUnavailable maps 404 to 503. Sync addresses no resource, and a 404 would tell the
-// caller to stop retrying.
+// notFoundAsUnavailable maps 404 to 503. The host routes name no resource that could be missing,
+// and a 404 would tell the caller to stop retrying.
 func notFoundAsUnavailable(err error) error {
 	if p := cmp.Or(problemOf(err), rest.StoreProblem(err)); p != nil && p.Status == http.StatusNotFound {
 		return rest.Unavailable("the host is not ready; try again")

@@ -48,8 +48,8 @@ func (g *Guests) writeSeed(path string, d vm.GuestData) error {
 	if err := createISO(image, filepath.Join(work, "files"), documents); err != nil {
 		return err
 	}
-	// The seed holds secrets and all VMs share the group, so only the owner may read it. It needs no
-	// fsync because it is rewritten before every start.
+	// The seed holds secrets and all VMs run with the same group ID, so only the owner may read it.
+	// It needs no fsync because it is rewritten before every start.
 	if err := errors.Join(os.Chown(image, d.UID, g.cfg.UIDBase), os.Chmod(image, 0o400)); err != nil {
 		return fmt.Errorf("restrict access: %w", err)
 	}
@@ -92,8 +92,8 @@ func vendorData(d vm.GuestData) ([]byte, error) {
 	return append([]byte("#cloud-config-archive\n"), parts...), err
 }
 
-// quoted is a string that is always written in double quotes. cloud-init reads YAML 1.1, where many
-// more plain scalars than the encoder expects are dates, numbers or syntax errors.
+// quoted is a string that is always written in double quotes. The encoder would leave some strings
+// unquoted that cloud-init, which reads YAML 1.1, takes for dates, numbers or syntax errors.
 type quoted string
 
 // MarshalYAML implements [yaml.Marshaler].
@@ -149,11 +149,11 @@ func networkConfigOf(g network.GuestConfig) networkConfig {
 		e.Routes = append(e.Routes, route{To: netip.PrefixFrom(gateway, 0).Masked().String(), Via: gateway.String()})
 	}
 	for _, r := range g.Routes {
-		to := route{To: r.To.String(), Via: r.Via.String()}
+		entry := route{To: r.To.String(), Via: r.Via.String()}
 		if r.Source.IsValid() {
-			to.From = r.Source.String()
+			entry.From = r.Source.String()
 		}
-		e.Routes = append(e.Routes, to)
+		e.Routes = append(e.Routes, entry)
 	}
 	return networkConfig{Version: 2, Ethernets: map[string]ethernet{linkName: e}}
 }
@@ -161,7 +161,7 @@ func networkConfigOf(g network.GuestConfig) networkConfig {
 const (
 	isoSector = 2048
 	// seedBytes is the size of every seed, so that the guest's disk keeps its size when a migration
-	// replaces the file. The largest seed fits, and the unused part is a hole.
+	// replaces the file. It is enough for the largest seed. The file is sparse, so padding takes no space.
 	seedBytes = 16 << 20
 )
 
@@ -276,12 +276,21 @@ func resetRecordTimes(record []byte) {
 	extensions := record[min(len(record), paddedEnd):]
 	// Each extension has a 4-byte header: a two-letter signature, its total length and a version.
 	// In a "TF" extension, one byte of flags and then the timestamps follow.
-	for len(extensions) >= 5 && extensions[2] >= 4 && int(extensions[2]) <= len(extensions) {
+	const (
+		lengthOffset     = 2
+		headerSize       = 4
+		timestampsOffset = headerSize + 1
+	)
+	for len(extensions) > headerSize {
+		length := int(extensions[lengthOffset])
+		if length < headerSize || length > len(extensions) {
+			return
+		}
 		if string(extensions[:2]) == "TF" {
-			for at := 5; at+len(date) <= int(extensions[2]); at += len(date) {
+			for at := timestampsOffset; at+len(date) <= length; at += len(date) {
 				copy(extensions[at:], date)
 			}
 		}
-		extensions = extensions[extensions[2]:]
+		extensions = extensions[length:]
 	}
 }

@@ -26,7 +26,7 @@ func (s *Store) Reconcile(ctx context.Context, id string) (reconcile.Result, err
 		return reconcile.Result{}, s.remove(ctx, id)
 	case r.Status.Phase == Sealing:
 		return s.reconcileSealing(ctx, id)
-	case r.Status.Status == metalv1.SnapshotUploading, r.Status.Phase == Staging && r.Status.Status == metalv1.SnapshotStaged:
+	case r.Status.Status == metalv1.SnapshotUploading || (r.Status.Phase == Staging && r.Status.Status == metalv1.SnapshotStaged):
 		return reconcile.Result{}, s.stageAndUpload(ctx, r)
 	}
 	left := r.Status.UsedAt.Add(retention).Sub(s.Now())

@@ -78,7 +78,7 @@ func (o objects[S, T]) find(ctx context.Context, r ref) (*meta.Resource[S, T], e
 		return nil, nil
 	case err != nil:
 		return nil, err
-	case obj.Metadata.Labels[atlasv1.LabelOwner] != r.owner, r.uid != "" && obj.Metadata.UID != r.uid:
+	case obj.Metadata.Labels[atlasv1.LabelOwner] != r.owner || (r.uid != "" && obj.Metadata.UID != r.uid):
 		return nil, nil
 	}
 	return obj, nil

@@ -68,7 +68,7 @@ func (v *value) checkScalar(n *yaml.Node, defined labels) error {
 	c := v.owner
 	s := n.Value
 	switch kind := v.resourceKind(s); {
-	case n.Tag == "!!null", f.Interpolated && strings.Contains(s, "${!"):
+	case n.Tag == "!!null" || (f.Interpolated && strings.Contains(s, "${!")):
 		return nil
 	case f.Type == "int" || f.Type == "float":
 		return require(n.Tag == "!!int" || n.Tag == "!!float", "%.100q is not a number", s)
@@ -120,7 +120,7 @@ func (v *value) resourceKind(s string) string {
 	switch c, name := v.owner, v.field.Name; {
 	case c.name == "resource":
 		return c.kind
-	case c.name == "multilevel", c.name == "cache" && (name == "resource" || name == "target"):
+	case c.name == "multilevel" || (c.name == "cache" && (name == "resource" || name == "target")):
 		return "cache"
 	case c.name == "rate_limit" && name == "resource":
 		return "rate_limit"

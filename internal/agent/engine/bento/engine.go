@@ -173,7 +173,7 @@ func (r *run) Err() *hubv1.Failure {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	switch {
-	case exit.Stopped, r.status.Finished && exit.Code == 0:
+	case exit.Stopped || (r.status.Finished && exit.Code == 0):
 		return nil
 	case exit.OutOfMemory:
 		return &hubv1.Failure{Class: hubv1.ClassCapacity, Code: "out_of_memory", Message: "stream was killed: memory limit exceeded"}

@@ -260,7 +260,7 @@ func (c *component) diagnose(now time.Time) fault {
 		return fault{code: failing, cause: fmt.Sprintf("no write has completed for %s", c.stallAfter), handled: h.dropBlocked}
 	case !c.connectingSince.IsZero() && now.Sub(c.connectingSince) > stallAfter:
 		return fault{code: disconnected, cause: fmt.Sprintf("still connecting after %s", stallAfter), handled: h.dropBlocked}
-	case !failed, c.kind == kindInput && c.failedAt.Sub(c.failingSince) < settleAfter:
+	case !failed || (c.kind == kindInput && c.failedAt.Sub(c.failingSince) < settleAfter):
 		return fault{}
 	}
 	fallbackHandles := h.fallback && c.failures < fallbackFailures

@@ -29,13 +29,14 @@ type Rules struct {
 func Lint(content string) []hubv1.Lint { return Rules{}.Lint(content) }
 
 // Lint returns the errors and warnings in a config, sorted by position. It executes nothing and does
-// no I/O, but its cost is unbounded and it can overflow the stack: use package lint.
+// no I/O, but its cost is unbounded and it can overflow the stack. For untrusted configs, use
+// package lint, which runs it in a child process.
 func (r Rules) Lint(content string) []hubv1.Lint {
 	root, lints := parse(content)
 	if len(lints) > 0 {
 		return lints
 	}
-	l := &linter{lines: strings.Split(content, "\n"), partial: map[*yaml.Node]bool{}}
+	l := &linter{lines: strings.Split(content, "\n"), syntaxCheckable: map[*yaml.Node]bool{}}
 	p := load(root, l.substitute)
 	defined := p.resourceLabels()
 	for _, v := range p.values {
@@ -72,35 +73,36 @@ func hasSubjectOrBind(config *yaml.Node) bool {
 
 type linter struct {
 	lines []string
-	// partial holds the values with stand-ins that leave their Bloblang syntax intact.
-	partial map[*yaml.Node]bool
+	// syntaxCheckable marks the values whose placeholders are all outside Bloblang code, for example
+	// in string literals. A syntax error in such a value is not caused by a placeholder.
+	syntaxCheckable map[*yaml.Node]bool
 	// tooDeep means that the config is unsafe to pass to Bento's linter.
 	tooDeep bool
 }
 
-// standIn replaces variables and secrets, whose values only the agent knows. It is valid in most
+// placeholder replaces variables and secrets, whose values only the agent knows. It is valid in most
 // places, including Bloblang.
-const standIn = "1"
+const placeholder = "1"
 
 var importStatement = regexp.MustCompile(`(?m)^\s*(import|from)\s+"`)
 
-// substitute replaces each reference in v with its default, or with standIn if it has none. It also
-// reports misused secrets, imports and brackets that are nested too deeply.
+// substitute replaces each reference in v with its default, or with placeholder if it has none. It also
+// reports misused secrets and excessive bracket nesting, and warns about imports.
 func (l *linter) substitute(p *pipeline, v *value) {
 	n := v.node
-	isCode := false
+	placeholderInCode := false
 	if err := secrets.CheckReferences(n.Value); err != nil {
 		p.errorf(n, "%v", err)
 	}
 	expanded, lexed := expand(v, func(u use) (string, bool) {
-		if u.name == "" {
+		if u.isSecret() {
 			checkSecret(p, v, u)
 		}
 		if !u.hasDefault {
 			v.unknown = true
-			isCode = isCode || u.at == inCode
+			placeholderInCode = placeholderInCode || u.at == inCode
 		}
-		return standIn, !u.hasDefault
+		return placeholder, !u.hasDefault
 	})
 	if lexed.at != inPlainText && nesting(expanded) > maxNesting {
 		l.tooDeep = true
@@ -119,7 +121,7 @@ func (l *linter) substitute(p *pipeline, v *value) {
 	}
 	if v.unknown {
 		p.unchecked[n] = true
-		l.partial[n] = !isCode
+		l.syntaxCheckable[n] = !placeholderInCode
 		if v.field.Kind == "map" || v.field.Kind == "array" {
 			expanded = ""
 		} else if v.field.Type == "bool" {
@@ -148,11 +150,13 @@ func checkSecret(p *pipeline, v *value, u use) {
 	name, encoded := strings.CutSuffix(body, "|url")
 	before := u.before[max(0, len(u.before)-contextBytes):]
 	after := u.after[:min(len(u.after), contextBytes)]
+	inUserinfo := beforeUserinfo.MatchString(before) && afterUserinfo.MatchString(after)
 	switch {
 	case u.at == inCode || u.at == inString || u.at == inRawString:
 		p.errorf(v.node, `%s: %s is not allowed in Bloblang, where its value could become code: use secret(%q)`, v.name(), u.text, name)
 	case encoded, u.at == inComment:
-	case beforeUserinfo.MatchString(before) && afterUserinfo.MatchString(after), beforeQuery.MatchString(before):
+		// Safe: the value is URL-encoded or never parsed.
+	case inUserinfo, beforeQuery.MatchString(before):
 		p.warnf(v.node, "%s: characters such as / # @ & in %s would break the URL: use ${secret:%s|url}", v.name(), u.text, name)
 	case v.field.Name == "dsn" && dsnPassword.MatchString(before):
 		p.warnf(v.node, "dsn: spaces and quotes in %s would break the DSN: use postgres://USER:${secret:%s|url}@HOST/DATABASE", u.text, name)
@@ -164,11 +168,12 @@ var lineNumber = regexp.MustCompile(`\bline \d+$`)
 // runBento adds the errors of Bento's linter, at their positions in the original text.
 func (l *linter) runBento(p *pipeline) {
 	env, err := lintEnvironment()
-	var found []service.Lint
-	e := encode(p.root)
-	if err == nil {
-		found, err = env.FullConfigSchema("", "").NewStreamConfigLinter().LintYAML([]byte(e.out.String()))
+	if err != nil {
+		p.errorf(p.root, "%v", err)
+		return
 	}
+	e := encode(p.root)
+	found, err := env.FullConfigSchema("", "").NewStreamConfigLinter().LintYAML([]byte(e.out.String()))
 	if err != nil {
 		p.errorf(p.root, "%v", err)
 	}
@@ -176,11 +181,12 @@ func (l *linter) runBento(p *pipeline) {
 		n, index := e.source(f.Line)
 		lint := hubv1.Lint{Line: max(1, n.Line), Column: max(1, n.Column), Message: cmp.Or(f.What, "invalid value")}
 		switch {
-		case f.Type == service.LintBadBloblang && (l.partial[n] || !p.unchecked[n]):
+		case f.Type == service.LintBadBloblang && (l.syntaxCheckable[n] || !p.unchecked[n]):
 			l.locate(&lint, n, index, f.Column-1)
-		case p.unchecked[n], f.Type == service.LintCustom && p.containsUnchecked(n):
-			continue
+		case p.unchecked[n] || (f.Type == service.LintCustom && p.containsUnchecked(n)):
+			continue // already reported, or possibly caused by a placeholder
 		case f.Type == service.LintDuplicateLabel:
+			// The message ends with the line of the label's first use, which needs converting too.
 			lint.Message = lineNumber.ReplaceAllStringFunc(f.What, func(m string) string {
 				line, _ := strconv.Atoi(strings.TrimPrefix(m, "line "))
 				first, _ := e.source(line)
@@ -192,7 +198,7 @@ func (l *linter) runBento(p *pipeline) {
 }
 
 // containsUnchecked reports whether n or a descendant is unchecked. Bento's rules for n may then
-// have seen a stand-in.
+// have seen a placeholder.
 func (p *pipeline) containsUnchecked(n *yaml.Node) bool {
 	return p.unchecked[n] || slices.ContainsFunc(n.Content, p.containsUnchecked)
 }

@@ -42,7 +42,7 @@ type value struct {
 	owner *instance
 	// variables and secrets name the references that were substituted.
 	variables, secrets []string
-	// unknown means that node holds a stand-in for a value that only the agent knows.
+	// unknown means that node holds a placeholder for a value that only the agent knows.
 	unknown bool
 }
 

@@ -27,6 +27,8 @@ type use struct {
 	at         position
 }
 
+func (u use) isSecret() bool { return u.name == "" }
+
 // expand returns v's text with its references replaced by get, which returns false to select the
 // default. Text from get is never searched for references.
 func expand(v *value, get func(use) (string, bool)) (string, *lexer) {

@@ -128,7 +128,7 @@ func (r *resolver) get(v *value, u use) (string, bool) {
 	if u.at == inComment {
 		return "", true
 	}
-	if u.name == "" {
+	if u.isSecret() {
 		s, err := secrets.Expand(u.text, r.secret)
 		v.secrets = append(v.secrets, u.text)
 		r.err = cmp.Or(r.err, err)
@@ -158,10 +158,13 @@ func escape(s string, u use) (string, error) {
 	case u.at == inString:
 		quoted := strconv.Quote(s)
 		return quoted[1 : len(quoted)-1], nil
-	case u.at == inRawString && strings.Contains(`"`+s+`"`, `"""`) && s != "",
-		u.at == inRawString && strings.HasSuffix(s, `"`),
-		u.at == inCode && u.name == "" && !inert.MatchString(s):
+	case (u.at == inRawString && endsRawString(s)) || (u.at == inCode && u.isSecret() && !inert.MatchString(s)):
 		return "", errors.New(`the value would become Bloblang code: use secret("NAME") or env("NAME")`)
 	}
 	return s, nil
+}
+
+// endsRawString reports whether s, together with a quote next to it, could close a triple-quoted string.
+func endsRawString(s string) bool {
+	return strings.Contains(`"`+s+`"`, `"""`) || strings.HasSuffix(s, `"`)
 }

@@ -78,7 +78,10 @@ var rootField = sync.OnceValue(func() *field {
 // mustDecode decodes a schema that is compiled in. Tests decode all of them.
 func mustDecode[T any](data []byte, err error) *T {
 	v := new(T)
-	if err := cmp.Or(err, json.Unmarshal(data, v)); err != nil {
+	if err == nil {
+		err = json.Unmarshal(data, v)
+	}
+	if err != nil {
 		panic("decode Bento's schema: " + err.Error())
 	}
 	return v

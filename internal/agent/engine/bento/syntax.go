@@ -63,7 +63,7 @@ func (l *lexer) step(s string) int {
 	case l.at == inRawString && strings.HasPrefix(s, `"""`):
 		l.at = inCode
 		return 3
-	case l.at == inString && s[0] == '"', l.at == inComment && s[0] == '\n':
+	case (l.at == inString && s[0] == '"') || (l.at == inComment && s[0] == '\n'):
 		l.at = inCode
 	}
 	return 1

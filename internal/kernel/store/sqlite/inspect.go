@@ -59,7 +59,7 @@ func withReadOnly(ctx context.Context, path, operation string, f func(*conn) err
 	// database look busy from here.
 	busy := sqlite.ErrCode(err).ToPrimary() == sqlite.ResultBusy
 	switch {
-	case isFull(err), busy && new(disk).full(target):
+	case isFull(err) || (busy && new(disk).full(target)):
 		return fmt.Errorf("%w: free space on its disk and try again: %w", store.ErrFull, err)
 	case err != nil:
 		return err

@@ -38,8 +38,10 @@ CREATE TABLE log (
 	time     INTEGER NOT NULL,
 	changes  BLOB NOT NULL
 );
+-- An empty store is at revision 1, so the first transaction gets revision 2.
 INSERT INTO sqlite_sequence (name, seq) VALUES ('log', 1);
 
+-- Unique keys, each bound to one owner.
 CREATE TABLE claims (
 	field TEXT NOT NULL,
 	value TEXT NOT NULL,
@@ -91,14 +93,15 @@ func ensureSchema(c *conn, mustExist bool) error {
 	if err != nil {
 		return err
 	}
+	isFreehold := h.applicationID == applicationID
 	switch {
 	case h.version == 0 && tables == 0 && !mustExist:
 		return createSchema(c)
 	case tables == 0:
 		return corruptf("it has no tables")
-	case mustExist && h.applicationID != applicationID, h.applicationID == applicationID && h.version < 1:
+	case (mustExist && !isFreehold) || (isFreehold && h.version < 1):
 		return corruptf("its header is not that of a Freehold database")
-	case h.applicationID != applicationID:
+	case !isFreehold:
 		return errors.New("not a Freehold database; move the file or use another path")
 	}
 	return sqlstore.CheckVersion(h.version)

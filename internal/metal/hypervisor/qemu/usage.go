@@ -35,7 +35,7 @@ func (h *Hypervisor) Usage(ctx context.Context, id string) (*metalv1.Usage, erro
 		stat, err = proc.Stat() // last, because it confirms that the PID was not reused
 	}
 	switch {
-	case errors.Is(err, os.ErrNotExist), errors.Is(err, syscall.ESRCH), err == nil && stat.Starttime != m.process.start:
+	case errors.Is(err, os.ErrNotExist) || errors.Is(err, syscall.ESRCH) || (err == nil && stat.Starttime != m.process.start):
 		return nil, nil
 	case err != nil:
 		return nil, fmt.Errorf("read process statistics: %w", err)

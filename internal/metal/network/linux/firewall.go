@@ -2,7 +2,6 @@ package linux
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"fmt"
 	"os"
@@ -192,7 +191,10 @@ func checkLegacyFirewall(ctx context.Context, host *namespace, n names, family s
 		})
 		command += tableFlag(table)
 		w := newChainWalk(n, func(chain string) ([]*nftables.Rule, error) { return legacyRules(string(listing), chain), nil })
-		if err := cmp.Or(err, w.walk("FORWARD")); err != nil {
+		if err == nil {
+			err = w.walk("FORWARD")
+		}
+		if err != nil {
 			return append(all, Finding{firewallCheck, Warn, fmt.Sprintf("not checked: %s: %v", command, err)})
 		}
 		if w.blocksVMs(bytes.Contains(listing, []byte("-P FORWARD DROP\n"))) {
