@@ -101,10 +101,10 @@ func endpointSuccessor(s *cluster.Snapshot) (best *cloud.Machine) {
 	retained := cluster.Filter(s.ControlPlane(), s.Retained)
 	for _, m := range retained {
 		switch {
-		case endpointAt(m) == s.Endpoint.URL, m.Status.ConfigDigest != "" && cloud.EndpointAt(cloud.HostOf(m)) == s.Endpoint.URL:
+		case endpointAt(m) == s.Endpoint.URL || (m.Status.ConfigDigest != "" && cloud.EndpointAt(cloud.HostOf(m)) == s.Endpoint.URL):
 			return nil // m hosts the endpoint, or will once it is configured.
 		case s.Bootstrap.Done && !s.InState(m): // It has not joined yet.
-		case best == nil, cluster.Disconnected(best) && !cluster.Disconnected(m):
+		case best == nil || (cluster.Disconnected(best) && !cluster.Disconnected(m)):
 			best = m
 		}
 	}

@@ -79,7 +79,7 @@ func Sources() []reconcile.Source {
 func (r *Reconciler) Reconcile(ctx context.Context, tenant string) (reconcile.Result, error) {
 	s, err := cluster.Load(ctx, r.Store, tenant)
 	switch {
-	case errors.Is(err, store.ErrNotFound), err == nil && s.Tenant.Deleting():
+	case errors.Is(err, store.ErrNotFound) || (err == nil && s.Tenant.Deleting()):
 		return reconcile.Result{}, r.deleteAll(ctx, tenant)
 	case err != nil || s.Restore == nil:
 		return reconcile.Result{}, err
@@ -181,7 +181,7 @@ func (r *Reconciler) observe(ctx context.Context, s *cluster.Snapshot, etcd disr
 	wiping := s.Restore.Status.Phase == cloudv1.RestoreWiping
 	forEach(members, func(o *member) {
 		switch m := o.machine; {
-		case cluster.Installing(m), m.Status.Connected && m.Status.Maintenance:
+		case cluster.Installing(m) || (m.Status.Connected && m.Status.Maintenance):
 			o.problem = "is being installed"
 		case cluster.Disconnected(m) && wiping && time.Since(*m.Status.DisconnectedAt) < r.Timing.MachineTimeout:
 			o.problem = "is rebooting"

@@ -51,7 +51,7 @@ func (r *state) progress(d decision) Progress {
 			reason = "Upgrading"
 		}
 		switch name := cluster.Describe(n.machine); {
-		case d.failed[n] != "", inStep && n.failed() && !starts:
+		case d.failed[n] != "" || (inStep && n.failed() && !starts):
 			failed = append(failed, name+": "+cmp.Or(d.failed[n], n.step.Error))
 		case starts, inStep:
 			name += n.needs.describeTarget()
