@@ -207,13 +207,13 @@ func (d *driver) newRun(ctx context.Context, e Effect) (engine.Spec, *liveRun) {
 		d.relay(ctx, e, run, func() { run.health = h })
 	}
 	spec.Stopping = func() { d.relay(ctx, e, run, func() { run.stopping = true }) }
-	spec.Memo = func() []byte {
-		memo, _ := json.Marshal(refs) // cannot fail
-		return memo
+	spec.Metadata = func() []byte {
+		metadata, _ := json.Marshal(refs) // cannot fail
+		return metadata
 	}
-	spec.Recall = func(memo []byte) {
+	spec.RestoreMetadata = func(metadata []byte) {
 		*refs = references{}
-		if err := json.Unmarshal(memo, refs); err != nil {
+		if err := json.Unmarshal(metadata, refs); err != nil {
 			d.logger.ErrorContext(ctx, "failed to read which secrets an adopted stream uses; its log may show them", "stream", e.Stream, "error", err)
 		}
 		refs.redactWith(&d.redactor)

@@ -37,7 +37,7 @@ var (
 
 // format is the version of the archive and of the files in it, including the database.
 // CONTRIBUTING.md says when to increment it.
-const format = 2
+const format = 3
 
 const manifestName = "manifest.json"
 

@@ -22,8 +22,8 @@ func auditText(detail json.RawMessage) string {
 			Path     string
 			From, To any
 		}
-		More       int
-		Finalizers []string `json:"removedFinalizers"`
+		OmittedFields int
+		Finalizers    []string `json:"removedFinalizers"`
 	}
 	if json.Unmarshal(detail, &d) != nil || d.Change == "" {
 		return string(detail)
@@ -38,8 +38,8 @@ func auditText(detail json.RawMessage) string {
 		}
 		parts = append(parts, f.Path)
 	}
-	if d.More > 0 {
-		parts = append(parts, fmt.Sprintf("and %d more", d.More))
+	if d.OmittedFields > 0 {
+		parts = append(parts, fmt.Sprintf("and %d more", d.OmittedFields))
 	}
 	for _, f := range d.Finalizers {
 		parts = append(parts, "removed finalizer "+f)

@@ -55,7 +55,7 @@ func compare(o *hubv1.Observed, intent *Intent, p hubv1.Presence) (hubv1.Converg
 func compareInProgress(o *hubv1.Observed, intent *Intent, p hubv1.Presence) (hubv1.ConvergenceState, string) {
 	offline := p != hubv1.PresenceOnline
 	switch {
-	case intent.AwaitReport != nil && intent.Attempt.ambiguous():
+	case intent.AwaitingReportSince != nil && intent.Attempt.ambiguous():
 		return hubv1.ConvergenceDegraded, hubv1.ReasonAmbiguous
 	case intent.Attempt.Active() && offline:
 		return hubv1.ConvergenceApplying, hubv1.ReasonNodeOffline

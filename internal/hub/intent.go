@@ -58,8 +58,8 @@ type Intent struct {
 	CreatedAt     time.Time         `json:"created_at"`
 	UpdatedAt     time.Time         `json:"updated_at"`
 	FinishedAt    *time.Time        `json:"finished_at,omitempty"`
-	// AwaitReport is when the intent began to wait for a full report. It suspends dispatch.
-	AwaitReport *time.Time `json:"await_report,omitempty"`
+	// AwaitingReportSince is when the intent began to wait for a full report. It suspends dispatch.
+	AwaitingReportSince *time.Time `json:"awaiting_report_since,omitempty"`
 	// ActionDone records that the restart completed, so that it is not repeated if the node loses
 	// its state.
 	ActionDone bool `json:"action_done,omitempty"`

@@ -34,9 +34,9 @@ type NodeStatus struct {
 	// AgentLabels are sent by the agent at enrollment. The node's own labels override them.
 	AgentLabels map[string]string `json:"agent_labels,omitempty"`
 
-	// Boot is the latest boot that opened a session. BootSince is when it was first seen.
-	Boot      Boot      `json:"boot"`
-	BootSince time.Time `json:"boot_since,omitzero"`
+	// Boot is the latest boot that opened a session. BootFirstSeenAt is when it was first seen.
+	Boot            Boot      `json:"boot"`
+	BootFirstSeenAt time.Time `json:"boot_first_seen_at,omitzero"`
 
 	Enrollment *Enrollment `json:"enrollment,omitempty"`
 	// Credential is nil until the node enrolls.
@@ -47,7 +47,7 @@ type NodeStatus struct {
 // SetBoot records boot as the node's latest.
 func (n *NodeStatus) SetBoot(boot Boot, at time.Time) {
 	if n.Boot != boot {
-		n.Boot, n.BootSince = boot, at
+		n.Boot, n.BootFirstSeenAt = boot, at
 	}
 }
 

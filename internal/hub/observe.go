@@ -108,7 +108,7 @@ func (i *Intent) converge(now time.Time) bool {
 		i.State, i.FinishedAt = hubv1.IntentConverged, &now
 	}
 	i.Failure = nil
-	i.AwaitReport = nil
+	i.AwaitingReportSince = nil
 	i.Retry.NextAt = nil
 	i.UpdatedAt = now
 	return true
@@ -172,9 +172,9 @@ func (i *Intent) observeCurrent(now time.Time, previous, o *hubv1.Observed, repo
 		changed = true
 	}
 	// A full report of a settled stream resolves an ambiguous attempt.
-	resolved := i.AwaitReport != nil && i.Attempt.ambiguous() && report.Full && o.Settled()
-	if i.AwaitReport != nil && (resolved || !i.Attempt.ambiguous()) {
-		i.AwaitReport = nil
+	resolved := i.AwaitingReportSince != nil && i.Attempt.ambiguous() && report.Full && o.Settled()
+	if i.AwaitingReportSince != nil && (resolved || !i.Attempt.ambiguous()) {
+		i.AwaitingReportSince = nil
 		i.Failure = nil
 		changed = true
 	}
@@ -279,7 +279,7 @@ func (i *Intent) observeBehind(now time.Time, report ReportInfo) bool {
 	case !report.Full:
 		return false
 	case a != nil && a.State == hubv1.AttemptSucceeded:
-		i.AwaitReport = nil
+		i.AwaitingReportSince = nil
 		if i.actionPending() {
 			i.block(now, failureInterrupted)
 			break
@@ -309,7 +309,7 @@ func (i *Intent) requeue(now time.Time, wasAcknowledged bool) {
 func (i *Intent) reopen(now time.Time) {
 	i.State, i.UpdatedAt = hubv1.IntentAccepted, now
 	i.Failure = nil
-	i.AwaitReport = nil
+	i.AwaitingReportSince = nil
 	i.FinishedAt = nil
 	i.Retry.NextAt = nil
 }

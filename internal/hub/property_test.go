@@ -64,10 +64,10 @@ func TestIntentInvariants(t *testing.T) {
 			if was.Attempt != nil && i.Attempt != nil && i.Attempt.ID != was.Attempt.ID && was.Attempt.Active() {
 				t.Fatal("an active attempt was replaced")
 			}
-			if was.AwaitReport != nil && i.Attempts > was.Attempts {
+			if was.AwaitingReportSince != nil && i.Attempts > was.Attempts {
 				t.Fatal("dispatched while awaiting a full report")
 			}
-			if i.AwaitReport != nil && i.State != hubv1.IntentConverging {
+			if i.AwaitingReportSince != nil && i.State != hubv1.IntentConverging {
 				t.Fatalf("a report is awaited by an intent that is %s", i.State)
 			}
 			if i.Retry.Count > i.Retry.Budget {

@@ -13,7 +13,7 @@ import (
 
 // Dispatchable reports whether a new attempt is due.
 func (i *Intent) Dispatchable(now time.Time) bool {
-	if i.AwaitReport != nil || i.Attempt.Active() {
+	if i.AwaitingReportSince != nil || i.Attempt.Active() {
 		return false
 	}
 	switch i.State {
@@ -78,10 +78,10 @@ func (i *Intent) Succeed(now time.Time) bool {
 	if i.InProgress() {
 		i.State = hubv1.IntentConverging
 		i.Failure = nil
-		i.AwaitReport = nil
+		i.AwaitingReportSince = nil
 		i.Retry.NextAt = nil
 		if i.Observed == nil || i.Observed.Generation < i.Generation {
-			i.AwaitReport = &now
+			i.AwaitingReportSince = &now
 		}
 	}
 	return true
@@ -98,7 +98,7 @@ func (i *Intent) Fail(now time.Time, f hubv1.Failure, jitter float64) bool {
 	i.Attempt.finish(hubv1.AttemptFailed, now, &f)
 	i.UpdatedAt = now
 	if i.InProgress() {
-		i.AwaitReport = nil
+		i.AwaitingReportSince = nil
 		i.retryOrBlock(now, f, jitter)
 	}
 	return true
@@ -159,7 +159,7 @@ func (i *Intent) markAmbiguous(now time.Time, f hubv1.Failure) bool {
 	if i.InProgress() {
 		i.State = hubv1.IntentConverging
 		i.Failure = &f
-		i.AwaitReport = &now
+		i.AwaitingReportSince = &now
 	}
 	return true
 }
@@ -187,7 +187,7 @@ func (i *Intent) end(s hubv1.IntentState, now time.Time) {
 	i.State = s
 	i.FinishedAt = &now
 	i.UpdatedAt = now
-	i.AwaitReport = nil
+	i.AwaitingReportSince = nil
 	i.Retry.NextAt = nil
 }
 
@@ -233,7 +233,7 @@ func (i *Intent) block(now time.Time, f hubv1.Failure) {
 	i.State = hubv1.IntentBlocked
 	i.Failure = &f
 	i.UpdatedAt = now
-	i.AwaitReport = nil
+	i.AwaitingReportSince = nil
 	i.Retry.NextAt = nil
 	i.FinishedAt = nil
 }

@@ -169,8 +169,8 @@ func TestIntentTransitions(t *testing.T) {
 			if i.State != c.state || attempt != c.attempt || failureCode(i.Failure) != c.failure {
 				t.Errorf("got intent %s, attempt %q, failure %q", i.State, attempt, failureCode(i.Failure))
 			}
-			if (i.AwaitReport != nil) != c.awaits || i.Dispatchable(noon) != c.due {
-				t.Errorf("awaits a report: %v, due: %v", i.AwaitReport != nil, i.Dispatchable(noon))
+			if (i.AwaitingReportSince != nil) != c.awaits || i.Dispatchable(noon) != c.due {
+				t.Errorf("awaits a report: %v, due: %v", i.AwaitingReportSince != nil, i.Dispatchable(noon))
 			}
 			if i.Ended() != (i.FinishedAt != nil) {
 				t.Errorf("state %s, finished at %v", i.State, i.FinishedAt)

@@ -25,6 +25,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/apply"
 	"freehold.dev/freehold/internal/cloud/apply/applytest"
 	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/kernel/store/sqlstore"
 	"freehold.dev/freehold/internal/server"
 	"freehold.dev/freehold/internal/server/servertest"
 	"freehold.dev/freehold/internal/testkit/services"
@@ -257,7 +258,7 @@ func TestPostgresBackupAndRestore(t *testing.T) {
 func TestPostgresBackupKeepsOwnSpooledStates(t *testing.T) {
 	ctx, file := t.Context(), filepath.Join(t.TempDir(), "backup")
 	st := server.Storage{Data: server.DataDir(t.TempDir()), DatabaseURL: services.Postgres(t).DSN, RootKey: newRootKey()}
-	noError(t, os.WriteFile(st.Data.Join("format"), []byte("2\n"), 0o600))
+	noError(t, os.WriteFile(st.Data.Join("format"), fmt.Appendln(nil, sqlstore.SchemaVersion), 0o600))
 	noError(t, os.WriteFile(st.Data.Join("replica"), []byte("a\n"), 0o600))
 	s := servertest.Start(t, configOn(t, st))
 	for _, owner := range []string{"a", "b"} {

@@ -49,10 +49,10 @@ type Spec struct {
 	// earlier agent or a signal asked for it. A run that is done without a call to Stopping has ended
 	// by itself.
 	Stopping func()
-	// Memo, if set, is called by Start after its last lookup. The result is kept with the run, in
-	// memory only, and Adopt passes it to Recall before it uses any other callback.
-	Memo   func() []byte
-	Recall func(memo []byte)
+	// Metadata, if set, is called by Start after its last lookup. The result is kept with the run, in
+	// memory only, and Adopt passes it to RestoreMetadata before it uses any other callback.
+	Metadata        func() []byte
+	RestoreMetadata func(metadata []byte)
 }
 
 // Health is the current health of a run. The agent decides how long a problem must last to matter.

@@ -32,9 +32,9 @@ func healthConditions(s *hubv1.Stream) []meta.Condition {
 		switch {
 		case provedHealthy(s):
 			c.Status = meta.ConditionTrue
-			c.Reason, c.Message = "proved", d.ConfigVersion+" has proved healthy"
+			c.Reason, c.Message = "verified", d.ConfigVersion+" has proved healthy"
 		case s.Convergence == hubv1.ConvergenceInSync:
-			c.Reason = "unproved"
+			c.Reason = "unverified"
 			c.Message = d.ConfigVersion + " has not proved healthy yet"
 		default:
 			c.Reason = string(s.Convergence)

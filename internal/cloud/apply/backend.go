@@ -205,10 +205,10 @@ func (s *Service) lockState(w http.ResponseWriter, r *http.Request) error {
 	return s.updateAuthorized(r, func(tx store.Tx, rec *Record) error {
 		// A run can take a lock that is only reserved for it, and can repeat a request with the same
 		// ID.
-		if l := rec.Lock; l != nil && l.ID != id && (l.Taken || l.Run != rec.Run.ID) {
+		if l := rec.Lock; l != nil && l.ID != id && (l.Acquired || l.Run != rec.Run.ID) {
 			return lockedError{l.Info}
 		}
-		rec.Lock = &Lock{Run: rec.Run.ID, ID: id, Info: info, Taken: true}
+		rec.Lock = &Lock{Run: rec.Run.ID, ID: id, Info: info, Acquired: true}
 		return rec.write(tx)
 	})
 }
@@ -219,7 +219,7 @@ func (s *Service) unlockState(w http.ResponseWriter, r *http.Request) error {
 		return err
 	}
 	return s.updateAuthorized(r, func(tx store.Tx, rec *Record) error {
-		if rec.Lock == nil || !rec.Lock.Taken {
+		if rec.Lock == nil || !rec.Lock.Acquired {
 			return nil
 		}
 		if err := checkLock(rec, id); err != nil {

@@ -46,7 +46,7 @@ func TestBackendWithOpenTofu(t *testing.T) {
 		}
 	}
 	rec := d.record()
-	if rec.State == nil || rec.State.Version != 1 || rec.Lock.Taken {
+	if rec.State == nil || rec.State.Version != 1 || rec.Lock.Acquired {
 		t.Errorf("record %+v, lock %+v", rec.State, rec.Lock)
 	}
 	write(`{"terraform":{"backend":{"http":{}}},"resource":{"terraform_data":{"a":{"input":"y"}}}}`)

@@ -134,9 +134,9 @@ func (s *Service) publish(ctx context.Context, uid string, run Run) {
 				return nil
 			}
 			stop = rec.Run.Interrupt || rec.isCanceled(run.ID)
-			logged := rec.Run.Logged
+			logged := rec.Run.LogOffset
 			err := errors.Join(renewLease(tx, uid, lease), s.appendLog(tx, rec))
-			if rec.Run.Logged != logged {
+			if rec.Run.LogOffset != logged {
 				err = errors.Join(err, rec.write(tx))
 			}
 			if progressErr == nil {

@@ -37,13 +37,13 @@ func (s *Service) appendLog(tx store.Tx, rec *Record) error {
 		return fmt.Errorf("open the log of run %s: %w", rec.Run.ID, err)
 	}
 	defer f.Close() //nolint:errcheck // read-only
-	unread := io.NewSectionReader(f, rec.Run.Logged, math.MaxInt64-rec.Run.Logged)
+	unread := io.NewSectionReader(f, rec.Run.LogOffset, math.MaxInt64-rec.Run.LogOffset)
 	reader := bufio.NewReader(unread)
 	var row []byte
 	for {
 		line, err := reader.ReadBytes('\n')
 		if err == nil {
-			rec.Run.Logged += int64(len(line))
+			rec.Run.LogOffset += int64(len(line))
 			if text := tofu.LogText(line); text != "" {
 				row = append(row, text...)
 				row = append(row, '\n')

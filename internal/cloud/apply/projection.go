@@ -108,7 +108,7 @@ func (p *projection) readTalos(kind string, instance instanceJSON) error {
 func (rec *Record) setProjection(p *projection) {
 	rec.Slots = slices.Sorted(maps.Keys(p.slots))
 	rec.Provisioned = p.provisioned
-	rec.Projected = p.version
+	rec.ProjectedVersion = p.version
 }
 
 // pull decrypts and parses the state version that grant selects. It returns nil if the tenant has

@@ -27,11 +27,11 @@ type Record struct {
 	Slots []string `json:"slots,omitempty"`
 	// Provisioned lists the provider-created machines in the state, sorted by slot.
 	Provisioned []ProvisionedMachine `json:"provisioned,omitempty"`
-	// Projected is the state version that Slots and Provisioned were read from.
-	Projected int64 `json:"projected,omitempty"`
-	// Touched lists, sorted, the slots that a run may have modified, even if the state does not
+	// ProjectedVersion is the state version that Slots and Provisioned were read from.
+	ProjectedVersion int64 `json:"projectedVersion,omitempty"`
+	// DirtySlots lists, sorted, the slots that a run may have modified, even if the state does not
 	// show it.
-	Touched []string `json:"touched,omitempty"`
+	DirtySlots []string `json:"dirtySlots,omitempty"`
 
 	// Queued is the run that is waiting for capacity.
 	Queued *QueuedRun `json:"queued,omitempty"`
@@ -78,18 +78,18 @@ type Run struct {
 	Destroy   bool              `json:"destroy,omitempty"`
 	Partial   bool              `json:"partial,omitempty"`
 	Addresses map[string]string `json:"addresses,omitempty"`
-	// Projected is true if the record reflected the current state when the run started.
-	Projected   bool     `json:"projected,omitempty"`
-	ImportSlots []string `json:"importSlots,omitempty"`
-	// Touched lists the slots that the run added to [Record.Touched].
-	Touched    []string      `json:"touched,omitempty"`
+	// ProjectionCurrent is true if the record reflected the current state when the run started.
+	ProjectionCurrent bool     `json:"projectionCurrent,omitempty"`
+	ImportSlots       []string `json:"importSlots,omitempty"`
+	// DirtySlots lists the slots that the run added to [Record.DirtySlots].
+	DirtySlots []string      `json:"dirtySlots,omitempty"`
 	Digest     string        `json:"digest"`
 	Credential []byte        `json:"credential"` // SHA-256
 	Started    time.Time     `json:"started"`
 	Deadline   time.Time     `json:"deadline"`
 	Grace      time.Duration `json:"grace"`
-	// Logged is the number of bytes of the log file that have been stored.
-	Logged int64 `json:"logged,omitempty"`
+	// LogOffset is the number of bytes of the log file that have been stored.
+	LogOffset int64 `json:"logOffset,omitempty"`
 	// Interrupt asks the owner to interrupt the run.
 	Interrupt bool `json:"interrupt,omitempty"`
 	// Approval is the approval in effect when the run started.
@@ -107,20 +107,20 @@ type RunResult struct {
 	// Plan is the ID of the blocked plan, if any.
 	Plan string    `json:"plan,omitempty"`
 	At   time.Time `json:"at,omitzero"`
-	// Repaired lists the drift that was known when the run started.
-	Repaired []string `json:"repaired,omitempty"`
+	// KnownDrift lists the drift that was known when the run started.
+	KnownDrift []string `json:"knownDrift,omitempty"`
 }
 
 // StateInfo describes a stored state version.
 type StateInfo struct {
 	// Version starts at 1 and increases with every write.
-	Version int64     `json:"version"`
-	Serial  int64     `json:"serial"`
-	Lineage string    `json:"lineage"`
-	MD5     string    `json:"md5"`
-	Run     string    `json:"run"`
-	Stored  time.Time `json:"stored"`
-	Size    int64     `json:"size,omitempty"`
+	Version  int64     `json:"version"`
+	Serial   int64     `json:"serial"`
+	Lineage  string    `json:"lineage"`
+	MD5      string    `json:"md5"`
+	Run      string    `json:"run"`
+	StoredAt time.Time `json:"storedAt"`
+	Size     int64     `json:"size,omitempty"`
 	// RestoredFrom is the version that this one is a restored copy of.
 	RestoredFrom int64 `json:"restoredFrom,omitempty"`
 	// Deleted is true if the state was deleted through the backend. Its versions are retained.
@@ -135,9 +135,9 @@ type Lock struct {
 	ID string `json:"id"`
 	// Info is returned to clients that conflict with the lock.
 	Info json.RawMessage `json:"info"`
-	// Taken is true after an explicit LOCK request. Otherwise the lock is only reserved for the
+	// Acquired is true after an explicit LOCK request. Otherwise the lock is only reserved for the
 	// run.
-	Taken bool `json:"taken,omitempty"`
+	Acquired bool `json:"acquired,omitempty"`
 }
 
 // ReadRecord returns a tenant's record, or an empty record if none is stored.
@@ -193,16 +193,16 @@ func (rec *Record) HasSlot(slot string) bool {
 	return slices.Contains(rec.Slots, slot) || slices.ContainsFunc(rec.Provisioned, func(m ProvisionedMachine) bool { return m.Slot == slot })
 }
 
-// touch adds slots to [Record.Touched].
-func (rec *Record) touch(slots []string) {
-	rec.Touched = append(rec.Touched, slots...)
-	slices.Sort(rec.Touched)
-	rec.Touched = slices.Compact(rec.Touched)
+// markDirty adds slots to [Record.DirtySlots].
+func (rec *Record) markDirty(slots []string) {
+	rec.DirtySlots = append(rec.DirtySlots, slots...)
+	slices.Sort(rec.DirtySlots)
+	rec.DirtySlots = slices.Compact(rec.DirtySlots)
 }
 
-// untouch removes from [Record.Touched] those of the given slots that are not in the state.
-func (rec *Record) untouch(slots []string) {
-	rec.Touched = slices.DeleteFunc(rec.Touched, func(slot string) bool {
+// clearDirty removes from [Record.DirtySlots] those of the given slots that are not in the state.
+func (rec *Record) clearDirty(slots []string) {
+	rec.DirtySlots = slices.DeleteFunc(rec.DirtySlots, func(slot string) bool {
 		return slices.Contains(slots, slot) && !rec.HasSlot(slot)
 	})
 }
@@ -212,7 +212,7 @@ func ForgetSlot(tx store.Tx, uid, slot string) error {
 	isSlot := func(s string) bool { return s == slot }
 	return applyRecord.Update(tx, uid, func(rec *Record) {
 		rec.Slots = slices.DeleteFunc(rec.Slots, isSlot)
-		rec.Touched = slices.DeleteFunc(rec.Touched, isSlot)
+		rec.DirtySlots = slices.DeleteFunc(rec.DirtySlots, isSlot)
 	})
 }
 
@@ -220,11 +220,11 @@ func ForgetSlot(tx store.Tx, uid, slot string) error {
 func ForgetAllSlots(tx store.Tx, t *cloud.Tenant) error {
 	return applyRecord.Update(tx, t.UID, func(rec *Record) {
 		rec.Tenant = t.Name
-		rec.Slots, rec.Touched = nil, nil
+		rec.Slots, rec.DirtySlots = nil, nil
 	})
 }
 
-// MarkTouched adds a slot to [Record.Touched], so that the next run looks for its leftover resources.
-func MarkTouched(tx store.Tx, uid, slot string) error {
-	return applyRecord.Update(tx, uid, func(rec *Record) { rec.touch([]string{slot}) })
+// MarkDirty adds a slot to [Record.DirtySlots], so that the next run looks for its leftover resources.
+func MarkDirty(tx store.Tx, uid, slot string) error {
+	return applyRecord.Update(tx, uid, func(rec *Record) { rec.markDirty([]string{slot}) })
 }

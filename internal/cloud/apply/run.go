@@ -105,7 +105,7 @@ func (s *Service) begin(ctx context.Context, spec Spec) (*Run, error) {
 		if req.State, err = readState(tx, rec); err != nil {
 			return err
 		}
-		run.Projected = rec.State != nil && rec.State.Version == rec.Projected
+		run.ProjectionCurrent = rec.State != nil && rec.State.Version == rec.ProjectedVersion
 		run.Approval = rec.Approval
 		if run.Approval != nil {
 			req.Guard.Approved = run.Approval.Plan
@@ -120,9 +120,9 @@ func (s *Service) begin(ctx context.Context, spec Spec) (*Run, error) {
 		rec.Owner = s.Replica
 		rec.Queued = nil
 		rec.Hold = nil
-		alreadyTouched := func(slot string) bool { return slices.Contains(rec.Touched, slot) }
-		run.Touched = slices.DeleteFunc(slices.Clone(spec.Slots), alreadyTouched)
-		rec.touch(spec.Slots)
+		alreadyTouched := func(slot string) bool { return slices.Contains(rec.DirtySlots, slot) }
+		run.DirtySlots = slices.DeleteFunc(slices.Clone(spec.Slots), alreadyTouched)
+		rec.markDirty(spec.Slots)
 		return errors.Join(putApply(tx, rec, runningApply(*run, tofu.Progress{})), rec.write(tx))
 	})
 	if err != nil {
@@ -232,14 +232,14 @@ func (s *Service) settle(ctx context.Context, uid string, known *tofu.Outcome) e
 	s.observe(uid, rec.Tenant, &outcome)
 	// In-place updates cannot change the projection, so the pull can be skipped. Imports can, and
 	// they do not appear in the progress.
-	projectionUnchanged := run.Projected && len(run.ImportSlots) == 0 && outcome.Result == tofu.Succeeded && outcome.Progress.OnlyUpdates()
+	projectionUnchanged := run.ProjectionCurrent && len(run.ImportSlots) == 0 && outcome.Result == tofu.Succeeded && outcome.Progress.OnlyUpdates()
 	var projected *projection
 	var pullErr error
 	after, err := s.Record(ctx, uid)
 	if err != nil {
 		return err
 	}
-	if !projectionUnchanged && after.State != nil && after.State.Version != after.Projected {
+	if !projectionUnchanged && after.State != nil && after.State.Version != after.ProjectedVersion {
 		projected, pullErr = s.project(ctx, uid)
 	}
 	switch {
@@ -268,7 +268,7 @@ func (s *Service) settle(ctx context.Context, uid string, known *tofu.Outcome) e
 		case projected != nil:
 			rec.setProjection(projected)
 		case projectionUnchanged:
-			rec.Projected = rec.State.Version
+			rec.ProjectedVersion = rec.State.Version
 		}
 		stopped := outcome.Result == tofu.Interrupted || outcome.Result == tofu.Killed
 		if stopped && rec.isCanceled(run.ID) {
@@ -311,7 +311,7 @@ func (s *Service) finishRun(rec *Record, o tofu.Outcome) {
 		rec.Last.Plan = o.Plan
 	}
 	if c := rec.Drift; c != nil && c.Digest == rec.Run.Digest {
-		rec.Last.Repaired = c.Changes
+		rec.Last.KnownDrift = c.Changes
 	}
 	if o.Result == tofu.Succeeded || o.Result == tofu.Blocked {
 		rec.Approval = nil // It has been used, or the plan has changed.
@@ -323,12 +323,12 @@ func (s *Service) finishRun(rec *Record, o tofu.Outcome) {
 		rec.RetryAt = time.Time{}
 		rec.Drift = nil
 		rec.Hold = nil
-		rec.untouch(rec.Run.ImportSlots) // The run has imported the machines that exist.
+		rec.clearDirty(rec.Run.ImportSlots) // The run has imported the machines that exist.
 		if rec.Run.Destroy {
 			rec.Applied = ""
 		}
 		if rec.Run.Destroy && !rec.Run.Partial {
-			rec.Touched = nil
+			rec.DirtySlots = nil
 		}
 	case tofu.Interrupted, Canceled:
 		rec.RetryAt = time.Time{} // Not a configuration error, so no backoff.
@@ -338,7 +338,7 @@ func (s *Service) finishRun(rec *Record, o tofu.Outcome) {
 		if o.Error != nil && (o.Error.Phase == tofu.PhasePreparing || o.Error.Phase == tofu.PhasePlanning) {
 			// The run created nothing. Forget its slots, so that their node group can be deleted even
 			// if its provider never works.
-			rec.untouch(rec.Run.Touched)
+			rec.clearDirty(rec.Run.DirtySlots)
 		}
 		if o.Error != nil && o.Error.NotStarted {
 			// Use a shorter backoff: an attempt is cheap, and should come soon after the server is repaired.
@@ -366,7 +366,7 @@ func errorMessage(o tofu.Outcome) string {
 }
 
 // recoverStates stores the states that runs left on disk, oldest first. Corrupt or conflicting states
-// are quarantined. Machines that only such a state records are found again through [Record.Touched].
+// are quarantined. Machines that only such a state records are found again through [Record.DirtySlots].
 func (s *Service) recoverStates(ctx context.Context, uid, tenant string) error {
 	left, err := s.dir(uid).Leftovers()
 	if err != nil {

@@ -60,7 +60,7 @@ func (s *Service) SeedState(tx store.Tx, t *cloud.Tenant, secrets *talos.Secrets
 		return fmt.Errorf("create the initial state: %w", err)
 	}
 	slices.Sort(rec.Slots)
-	rec.touch(rec.Slots)
-	rec.Projected = 1 // the version that putState gives to a first state
+	rec.markDirty(rec.Slots)
+	rec.ProjectedVersion = 1 // the version that putState gives to a first state
 	return s.putState(tx, rec, "import", body)
 }

@@ -31,7 +31,7 @@ func (s *Service) putState(tx store.Tx, rec *Record, run string, body []byte) er
 		return err
 	}
 	sum := tofu.ContentMD5(body)
-	next := &StateInfo{Size: int64(len(body)), Version: 1, Serial: env.Serial, Lineage: env.Lineage, MD5: sum, Run: run, Stored: s.Now()}
+	next := &StateInfo{Size: int64(len(body)), Version: 1, Serial: env.Serial, Lineage: env.Lineage, MD5: sum, Run: run, StoredAt: s.Now()}
 	if have := rec.State; have != nil {
 		if have.MD5 == sum && !have.Deleted {
 			return nil

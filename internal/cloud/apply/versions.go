@@ -128,7 +128,7 @@ func (s *Service) RestoreState(ctx context.Context, spec Spec, version int64, by
 		}
 		next = &StateInfo{
 			Version: rec.State.Version + 1, Serial: env.Serial, Lineage: env.Lineage, MD5: tofu.ContentMD5(body),
-			Stored: s.Now().UTC(), Size: int64(len(body)), RestoredFrom: version,
+			StoredAt: s.Now().UTC(), Size: int64(len(body)), RestoredFrom: version,
 		}
 		if err := s.putVersion(tx, rec, next, body); err != nil {
 			return err

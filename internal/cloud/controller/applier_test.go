@@ -82,7 +82,7 @@ func (a *fakeApplier) Begin(_ context.Context, spec apply.Spec) error {
 		rec.Tenant = spec.Tenant
 		rec.Run = &apply.Run{Trigger: spec.Trigger, Destroy: spec.Destroy, Partial: spec.Partial, Digest: spec.Digest, Started: time.Now()}
 		rec.Run.Addresses = spec.Addresses
-		rec.Touched = slices.Compact(slices.Sorted(slices.Values(append(rec.Touched, spec.Slots...))))
+		rec.DirtySlots = slices.Compact(slices.Sorted(slices.Values(append(rec.DirtySlots, spec.Slots...))))
 		if spec.Precondition != nil {
 			return spec.Precondition(tx)
 		}
@@ -238,7 +238,7 @@ func (a *fakeApplier) finish(spec apply.Spec, state *fakeState, succeeded bool) 
 		case !spec.Destroy:
 			rec.Applied = spec.Digest
 		case !spec.Partial:
-			rec.Touched = nil
+			rec.DirtySlots = nil
 		}
 		return nil
 	})

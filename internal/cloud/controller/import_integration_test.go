@@ -30,7 +30,7 @@ func (a *fakeApplier) SeedState(tx store.Tx, t *cloud.Tenant, secrets *talos.Sec
 		state.machines[m.Slot] = fakeMachine{cluster.SlotGroup(m.Slot), m.Node.Endpoint, string(m.Config)}
 		rec.Slots = append(rec.Slots, m.Slot)
 	}
-	rec.State, rec.Touched = &apply.StateInfo{}, rec.Slots
+	rec.State, rec.DirtySlots = &apply.StateInfo{}, rec.Slots
 	a.fixture.secrets.publish(rec.Tenant, secrets)
 	a.mu.Lock()
 	defer a.mu.Unlock()

@@ -130,7 +130,7 @@ func (s *service) recordBoot(ctx context.Context, c *claims, req *agentv1.Sessio
 		if err != nil {
 			return err
 		}
-		late = issuedAt.Before(n.Status.BootSince)
+		late = issuedAt.Before(n.Status.BootFirstSeenAt)
 		_, err = s.Ledger.NewBoot(tx, c.Subject, c.Credential, ledger.BootInfo{
 			Boot: boot, AgentVersion: req.AgentVersion, ProtocolVersion: req.ProtocolVersion, Capabilities: req.Capabilities,
 		})

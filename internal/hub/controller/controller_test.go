@@ -189,7 +189,7 @@ func TestExpiredLeaseIsAmbiguous(t *testing.T) {
 			t.Fatal("lease did not expire")
 		}
 	}
-	if got := p.intent(i.ID); got.Attempt.State != hubv1.AttemptAmbiguous || got.AwaitReport == nil {
+	if got := p.intent(i.ID); got.Attempt.State != hubv1.AttemptAmbiguous || got.AwaitingReportSince == nil {
 		t.Errorf("%+v", got.Attempt)
 	}
 	if !woken(poll) {

@@ -60,7 +60,7 @@ func (s Step) merge(t Step) Step {
 func (nt *nodeTxn) step(o *operation) Step {
 	i := &o.Status
 	now := nt.now
-	s := Step{FullRequired: i.AwaitReport != nil}
+	s := Step{FullRequired: i.AwaitingReportSince != nil}
 	switch a := i.Attempt; {
 	case a.Active():
 		remaining := a.LeaseExpiresAt.Sub(now)

@@ -110,7 +110,7 @@ func TestSupersededAttemptExpires(t *testing.T) {
 	}
 	fx.now = fx.now.Add(hub.DispatchLease)
 	fx.advanceAll()
-	if got := fx.intent(i.ID); got.State != hubv1.IntentSuperseded || got.Attempt.State != hubv1.AttemptAmbiguous || got.AwaitReport != nil {
+	if got := fx.intent(i.ID); got.State != hubv1.IntentSuperseded || got.Attempt.State != hubv1.AttemptAmbiguous || got.AwaitingReportSince != nil {
 		t.Fatalf("intent = %+v, attempt = %+v", got, got.Attempt)
 	}
 	if s := fx.next("n"); s != (Step{WakeNode: true}) {

@@ -74,7 +74,7 @@ func (nt *nodeTxn) due(boot hub.Boot) (due []*operation, fullRequired bool, err 
 	}
 	for _, o := range open {
 		i := &o.Status
-		fullRequired = fullRequired || i.AwaitReport != nil
+		fullRequired = fullRequired || i.AwaitingReportSince != nil
 		if i.Dispatchable(nt.now) || i.Redeliverable(nt.now, boot.ID) {
 			due = append(due, o)
 		}

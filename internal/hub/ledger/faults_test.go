@@ -177,7 +177,7 @@ func (s *faultRun) checkCommands(commands []agentv1.Command) {
 		}
 		s.sent[c.StreamID] = c.Generation
 		i := s.fx.intent(c.IntentID)
-		if !i.InProgress() || i.AwaitReport != nil || i.Attempt.ID != c.AttemptID || !i.Attempt.Active() {
+		if !i.InProgress() || i.AwaitingReportSince != nil || i.Attempt.ID != c.AttemptID || !i.Attempt.Active() {
 			s.Fatalf("sent %+v of %+v", c, i)
 		}
 		if s.stream(c.StreamID).Spec.IntentID != c.IntentID {

@@ -85,7 +85,7 @@ func (nt *nodeTxn) applyReport(node *hub.Node, rep *agentv1.Report) (Outcome, er
 		Size:    nt.changedSize() + nt.readCost(),
 	}
 	for _, o := range nt.intents {
-		out.FullRequired = out.FullRequired || o.Status.AwaitReport != nil
+		out.FullRequired = out.FullRequired || o.Status.AwaitingReportSince != nil
 		out.Wake = out.Wake || o.Status.Dispatchable(nt.now)
 	}
 	nt.cursor = hub.Cursor{Boot: boot, ReportSeq: rep.ReportSeq}

@@ -27,8 +27,8 @@ type Detail struct {
 	Change     string  `json:"change"`
 	Generation int64   `json:"generation,omitempty"`
 	Fields     []Field `json:"fields,omitempty"`
-	// More counts the changed fields omitted from Fields.
-	More int `json:"more,omitempty"`
+	// OmittedFields counts the changed fields omitted from Fields.
+	OmittedFields int `json:"omittedFields,omitempty"`
 	// RemovedFinalizers lists the finalizers that the request removed. Their cleanup may not have run.
 	RemovedFinalizers []string `json:"removedFinalizers,omitempty"`
 }
@@ -164,7 +164,7 @@ func (c *change) detail() Detail {
 		d.add(Field{Path: "status"})
 	}
 	removed := slices.DeleteFunc(slices.Clone(c.before.Finalizers), func(f string) bool { return slices.Contains(c.after.Finalizers, f) })
-	return Detail{Change: "updated", Generation: c.after.Generation, Fields: d.fields, More: d.more, RemovedFinalizers: removed}
+	return Detail{Change: "updated", Generation: c.after.Generation, Fields: d.fields, OmittedFields: d.more, RemovedFinalizers: removed}
 }
 
 // Unrecorded returns a view of tx whose writes are not audited. Use it for bookkeeping that the

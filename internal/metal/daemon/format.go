@@ -14,7 +14,7 @@ import (
 // Increment its version with any change that another version of metald could misread.
 var baseDirFormat = dirformat.Format{
 	Program:   "metald",
-	Version:   2,
+	Version:   3,
 	HasState:  hasState,
 	StartOver: "use that metald to delete the VMs and then move the directory away",
 }

@@ -89,8 +89,8 @@ func TestOtherFormatsAreRefused(t *testing.T) {
 		}
 	}
 
-	const older = "has format version 1, but this metald supports only version 2 and has changed nothing; keep using"
-	const newer = "has format version 3, but this metald supports only version 2 and has changed nothing; upgrade"
+	const older = "has format version 1, but this metald supports only version 3 and has changed nothing; keep using"
+	const newer = "has format version 4, but this metald supports only version 3 and has changed nothing; upgrade"
 	for name, c := range map[string]struct {
 		files tree
 		want  string
@@ -101,8 +101,8 @@ func TestOtherFormatsAreRefused(t *testing.T) {
 		"older, only snapshots": {tree{"snapshots/a/rootfs.zst": ""}, older},
 		"older, only images":    {tree{"images/a/image.json": "{}"}, older},
 		"older, only joined":    {tree{"region/membership.json": "{}"}, older},
-		"newer":                 {tree{"format": "3\n", "metald.db": "data", "region/membership.json": "[]"}, newer},
-		"newer, no state":       {tree{"format": "3\n"}, newer},
+		"newer":                 {tree{"format": "4\n", "metald.db": "data", "region/membership.json": "[]"}, newer},
+		"newer, no state":       {tree{"format": "4\n"}, newer},
 		"empty format file":     {tree{"format": "", "metald.db": "data"}, "instead of a version number"},
 		"version zero":          {tree{"format": "0\n", "metald.db": "data"}, "instead of a version number"},
 	} {
@@ -130,8 +130,8 @@ func TestDirectoryWithoutStateIsInitialized(t *testing.T) {
 		"other files":  {"metald.yaml": "", "images/debian/disk.qcow2": ""},
 
 		"crash while writing the format file": {".format123": ""},
-		"crash before creating the database":  {"format": "2\n"},
-		"crash while creating the database":   {"format": "2\n", "metald.db": ""},
+		"crash before creating the database":  {"format": "3\n"},
+		"crash while creating the database":   {"format": "3\n", "metald.db": ""},
 	} {
 		t.Run(name, func(t *testing.T) {
 			base := files.create(t)
@@ -144,8 +144,8 @@ func TestDirectoryWithoutStateIsInitialized(t *testing.T) {
 					t.Fatal(err)
 				}
 			}
-			if version, err := os.ReadFile(filepath.Join(base, "format")); string(version) != "2\n" {
-				t.Errorf("format = %q, %v; want 2", version, err)
+			if version, err := os.ReadFile(filepath.Join(base, "format")); string(version) != "3\n" {
+				t.Errorf("format = %q, %v; want 3", version, err)
 			}
 		})
 	}
@@ -154,7 +154,7 @@ func TestDirectoryWithoutStateIsInitialized(t *testing.T) {
 func TestJoinRecordsFormatBeforeContactingServer(t *testing.T) {
 	base := tree{}.create(t)
 	_, joinErr := Join(t.Context(), JoinConfig{Config: configAt(base), Server: "http://127.0.0.1:1", Token: "token"})
-	if version, err := os.ReadFile(filepath.Join(base, "format")); string(version) != "2\n" {
-		t.Errorf("format = %q, %v; want 2 (Join returned %v)", version, err, joinErr)
+	if version, err := os.ReadFile(filepath.Join(base, "format")); string(version) != "3\n" {
+		t.Errorf("format = %q, %v; want 3 (Join returned %v)", version, err, joinErr)
 	}
 }

@@ -39,7 +39,7 @@ func (e *Engine) checkCommands(content string) error {
 }
 
 func (r *run) observer() supervise.Observer {
-	return supervise.Observer{Output: r.output, Status: r.handleEvent, Stopping: r.spec.Stopping, Recall: r.spec.Recall}
+	return supervise.Observer{Output: r.output, Status: r.handleEvent, Stopping: r.spec.Stopping, RestoreMetadata: r.spec.RestoreMetadata}
 }
 
 func (r *run) Detach() { r.process.Detach() }

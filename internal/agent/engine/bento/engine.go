@@ -61,7 +61,7 @@ func (e *Engine) prepare(ctx context.Context, s engine.Spec) (job, error) {
 	j, err := resolve(s.Content, s.Secret, func(name string) (string, bool) { return e.variable(s, name) })
 	j.MemoryMiB = s.Limits.MemoryMiB
 	if e.config.NoCommands {
-		j.Without = commandComponents
+		j.DisabledComponents = commandComponents
 	}
 	return j, err
 }
@@ -107,7 +107,7 @@ func (e *Engine) Start(ctx context.Context, s engine.Spec) (engine.Run, error) {
 	r.process, err = e.config.Supervisor.Start(ctx, supervise.Program{
 		Token: s.Token, Argv: e.config.Command, Env: append(slices.Clone(e.config.Env), "FREEHOLD_STREAM="+s.Stream),
 		Input: input, StopSignal: syscall.SIGTERM, StopTimeout: j.Grace + forceAfter,
-		Limits: s.Limits, LogPrefix: `{"log":`, Memo: s.Memo, Observer: r.observer(),
+		Limits: s.Limits, LogPrefix: `{"log":`, Metadata: s.Metadata, Observer: r.observer(),
 	})
 	if err != nil {
 		return nil, engine.Errorf(hubv1.ClassTransient, "start_failed", "%v", err)

@@ -20,7 +20,7 @@ var errCommandsDisabled = errors.New("the command and subprocess components are 
 func (c *instance) runsCommands() bool { return slices.Contains(commandComponents, c.name) }
 
 // environment returns the components for j, and provides its secrets and variables to all Bloblang
-// in this process. Bento cannot remove a component, so those in j.Without are replaced with ones
+// in this process. Bento cannot remove a component, so those in j.DisabledComponents are replaced with ones
 // that fail.
 func (j *job) environment() (*service.Environment, error) {
 	env := service.NewEnvironment()
@@ -30,7 +30,7 @@ func (j *job) environment() (*service.Environment, error) {
 	for name, value := range j.Variables {
 		errs = append(errs, os.Setenv(name, value))
 	}
-	for _, name := range j.Without {
+	for _, name := range j.DisabledComponents {
 		disabled := fmt.Errorf("%s is %s", name, engine.CommandsDisabled)
 		spec := service.NewConfigSpec().Field(service.NewAnyField(""))
 		errs = append(errs,

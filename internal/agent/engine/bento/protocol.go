@@ -16,8 +16,8 @@ type job struct {
 	Config    string        `json:"config"`
 	Grace     time.Duration `json:"grace"`
 	MemoryMiB int           `json:"memory_mib,omitempty"`
-	// Without names components that the pipeline cannot use.
-	Without []string `json:"without,omitempty"`
+	// DisabledComponents names components that the pipeline cannot use.
+	DisabledComponents []string `json:"disabled_components,omitempty"`
 	// Secrets are the values that the host removes from errors and logs.
 	Secrets []string `json:"secrets,omitempty"`
 	// NamedSecrets and Variables hold the values of the config's calls to secret() and env().

@@ -91,7 +91,7 @@ func (e *Engine) Adopt(ctx context.Context, s engine.Spec) (engine.Run, error) {
 }
 
 func observer(s engine.Spec) supervise.Observer {
-	return supervise.Observer{Output: s.Log, Stopping: s.Stopping, Recall: s.Recall}
+	return supervise.Observer{Output: s.Log, Stopping: s.Stopping, RestoreMetadata: s.RestoreMetadata}
 }
 
 // program resolves a spec against this node's secrets, PATH and limits.
@@ -114,8 +114,8 @@ func (e *Engine) program(s engine.Spec) (c Content, p supervise.Program, err err
 	return c, supervise.Program{
 		Token: s.Token, Argv: append([]string{command}, c.Args...), Env: env, Dir: c.Workdir,
 		StopSignal: syscall.Signal(c.StopSignal), StopTimeout: time.Duration(c.StopTimeout), StopGroup: true,
-		Limits: c.Limits.Engine().Min(s.Limits),
-		Memo:   s.Memo, Observer: observer(s),
+		Limits:   c.Limits.Engine().Min(s.Limits),
+		Metadata: s.Metadata, Observer: observer(s),
 	}, nil
 }
 

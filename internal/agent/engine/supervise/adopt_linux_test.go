@@ -33,7 +33,7 @@ func abandon(t *testing.T, setup, script string) *orphan {
 	o := &orphan{t: t, dir: filepath.Join(t.TempDir(), strings.Repeat("long", 30)), gate: filepath.Join(t.TempDir(), "gate")}
 	program := shell(token(t), setup+"\necho up\nuntil [ -e \"$0\" ]; do sleep 0.02; done\n"+script, out.add)
 	program.Argv, program.StopTimeout = append(program.Argv, o.gate), time.Hour
-	program.Status, program.LogPrefix, program.Memo = func([]byte) {}, "log ", func() []byte { return []byte("hunter2") }
+	program.Status, program.LogPrefix, program.Metadata = func([]byte) {}, "log ", func() []byte { return []byte("hunter2") }
 	_, p := startIn(t, o.dir, program)
 	out.untilLine(t, "stdout up")
 	o.pid, o.shim = p.Pid(), parent(t, p.Pid())
@@ -66,7 +66,7 @@ func (o *orphan) adopt() (*supervise.Process, *lines) {
 	out := &lines{}
 	p, err := newSupervisor(o.t, o.dir).Adopt(o.t.Context(), token(o.t), supervise.Observer{
 		Output: out.add, Status: func(line []byte) { out.add("status", string(line)) },
-		Stopping: func() { out.add("stopping", "now") }, Recall: func(memo []byte) { out.add("memo", string(memo)) },
+		Stopping: func() { out.add("stopping", "now") }, RestoreMetadata: func(metadata []byte) { out.add("metadata", string(metadata)) },
 	})
 	if err != nil {
 		o.t.Fatal(err)
@@ -87,7 +87,7 @@ func TestAdoptRunningProgram(t *testing.T) {
 	if exit := done(t, p); exit != (supervise.Exit{Code: 4}) {
 		t.Errorf("exit = %+v", exit)
 	}
-	if got, want := out.get(), []string{"memo hunter2", "status snapshot", "stdout later"}; !slices.Equal(got, want) {
+	if got, want := out.get(), []string{"metadata hunter2", "status snapshot", "stdout later"}; !slices.Equal(got, want) {
 		t.Errorf("events = %q, want %q", got, want)
 	}
 }
@@ -96,7 +96,7 @@ func TestResultIsKeptUntilRelease(t *testing.T) {
 	t.Parallel()
 	o := abandon(t, "", "echo first >&3; echo last >&3; echo log entry >&3; exit 4")
 	o.finish()
-	for _, want := range [][]string{{"memo hunter2", "status log entry", "status last"}, {"memo hunter2", "status last"}} {
+	for _, want := range [][]string{{"metadata hunter2", "status log entry", "status last"}, {"metadata hunter2", "status last"}} {
 		p, out := o.adopt()
 		if got := out.get(); p.Exit().Code != 4 || !slices.Equal(got, want) {
 			t.Errorf("exit = %+v, events = %q, want %q", p.Exit(), got, want)

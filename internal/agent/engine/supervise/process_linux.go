@@ -90,10 +90,10 @@ func (p *Process) launch(ctx context.Context, program Program) (event, error) {
 		Socket: filepath.Join(s.dir(p.token), socketName),
 		Argv:   program.Argv, Env: append(slices.Clone(program.Env), TokenVariable+"="+p.token), Dir: program.Dir, Input: program.Input,
 		StopSignal: int(program.StopSignal), StopGroup: program.StopGroup,
-		Status: program.Status != nil, LogPrefix: program.LogPrefix, Leave: s.cgroups.Self().ProcsFiles(),
+		Status: program.Status != nil, LogPrefix: program.LogPrefix, ShimProcsFiles: s.cgroups.Self().ProcsFiles(),
 	}
-	if program.Memo != nil {
-		start.Run.Memo = program.Memo()
+	if program.Metadata != nil {
+		start.Run.Metadata = program.Metadata()
 	}
 	if err := start.Run.Group.Create(start.Run.limits()); err != nil {
 		return event{}, fmt.Errorf("set up cgroup: %w", err)
@@ -168,8 +168,8 @@ func (s *Supervisor) Adopt(ctx context.Context, token string, o Observer) (*Proc
 			return nil, err
 		}
 	}
-	if hello.Run != nil && o.Recall != nil {
-		o.Recall(hello.Run.Memo)
+	if hello.Run != nil && o.RestoreMetadata != nil {
+		o.RestoreMetadata(hello.Run.Metadata)
 	}
 	p.follow(hello)
 	if hello.State.Exit == nil {
@@ -196,7 +196,7 @@ func (p *Process) completion() *state {
 func (p *Process) follow(hello event) {
 	if hello.Run != nil {
 		p.run = *hello.Run
-		p.run.Memo = nil
+		p.run.Metadata = nil
 	}
 	p.handle(hello)
 	if p.conn != nil {

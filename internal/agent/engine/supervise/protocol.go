@@ -61,9 +61,9 @@ type startCommand struct {
 	// Status gives the program a pipe as descriptor 3.
 	Status    bool   `json:"status"`
 	LogPrefix string `json:"log_prefix,omitempty"`
-	// Leave lists cgroup.procs files. The shim enters the run's cgroup to fork the program, and then
+	// ShimProcsFiles lists cgroup.procs files. The shim enters the run's cgroup to fork the program, and then
 	// leaves it again by adding itself to these files.
-	Leave []string `json:"leave,omitempty"`
+	ShimProcsFiles []string `json:"shim_procs_files,omitempty"`
 }
 
 // runInfo is the part of a run's description that every attached agent needs.
@@ -75,7 +75,7 @@ type runInfo struct {
 	Group         cgroup.Group `json:"group"`
 	CPUMillicores int          `json:"cpu_millicores,omitempty"`
 	MemoryMiB     int          `json:"memory_mib,omitempty"`
-	Memo          []byte       `json:"memo,omitempty"`
+	Metadata      []byte       `json:"metadata,omitempty"`
 }
 
 func (r *runInfo) limits() cgroup.Limits {
@@ -173,8 +173,8 @@ type Program struct {
 	Limits      engine.Limits
 	// LogPrefix marks the status lines that are log entries; see [Observer.Status].
 	LogPrefix string
-	// Memo, if set, returns data that the shim keeps in memory for [Observer.Recall].
-	Memo func() []byte
+	// Metadata, if set, returns data that the shim keeps in memory for [Observer.RestoreMetadata].
+	Metadata func() []byte
 	Observer
 }
 
@@ -190,8 +190,8 @@ type Observer struct {
 	// Stopping is called once the program has been asked to stop, by any agent or by a signal to
 	// the shim.
 	Stopping func()
-	// Recall receives the Memo of an adopted run before any other event.
-	Recall func(memo []byte)
+	// RestoreMetadata receives the Metadata of an adopted run before any other event.
+	RestoreMetadata func(metadata []byte)
 }
 
 // Usage is the resource usage of a run.

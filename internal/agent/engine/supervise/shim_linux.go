@@ -121,7 +121,7 @@ func (s *shim) start() error {
 		Dir: s.config.Dir, Env: s.config.Env, Files: fds,
 		Sys: &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGKILL},
 	})
-	for _, file := range s.config.Leave {
+	for _, file := range s.config.ShimProcsFiles {
 		// On failure, the shim's memory is merely charged to the run.
 		_ = os.WriteFile(file, []byte("0"), 0)
 	}

@@ -85,6 +85,6 @@ func (s *service) restore(ctx context.Context, in *VersionPath) (*versionOutput,
 
 func wireVersion(v *apply.StateInfo) cloudv1.StateVersion {
 	return cloudv1.StateVersion{
-		Version: v.Version, Serial: v.Serial, StoredAt: v.Stored, Size: v.Size, Apply: v.Run, RestoredFrom: v.RestoredFrom,
+		Version: v.Version, Serial: v.Serial, StoredAt: v.StoredAt, Size: v.Size, Apply: v.Run, RestoredFrom: v.RestoredFrom,
 	}
 }

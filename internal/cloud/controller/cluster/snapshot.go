@@ -244,14 +244,14 @@ func (s *Snapshot) FreeSlots(g *cloud.NodeGroup) (free []string) {
 // UntrackedSlots returns the slots of a group for which a run may have created a machine without
 // recording it in the state.
 func (s *Snapshot) UntrackedSlots(group string) []string {
-	return Filter(s.Apply.Touched, func(slot string) bool {
+	return Filter(s.Apply.DirtySlots, func(slot string) bool {
 		return SlotGroup(slot) == group && !s.Apply.HasSlot(slot) && s.At(slot) == nil
 	})
 }
 
 // MayHaveResources reports whether any run may have created something for a group.
 func (s *Snapshot) MayHaveResources(group string) bool {
-	slots := slices.Concat(s.Apply.Slots, s.Apply.Touched)
+	slots := slices.Concat(s.Apply.Slots, s.Apply.DirtySlots)
 	for _, m := range s.Apply.Provisioned {
 		slots = append(slots, m.Slot)
 	}

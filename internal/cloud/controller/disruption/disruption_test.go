@@ -120,7 +120,7 @@ func TestScaleUpBlocker(t *testing.T) {
 
 func TestScaleUpBlocksRestart(t *testing.T) {
 	s := clustertest.New().With("cp", cloudv1.RoleControlPlane, 4, 0, 1, 2)
-	s.Apply.Slots, s.Apply.Touched = []string{"cp-0", "cp-1", "cp-2"}, []string{"cp-0", "cp-1", "cp-2", "cp-3"}
+	s.Apply.Slots, s.Apply.DirtySlots = []string{"cp-0", "cp-1", "cp-2"}, []string{"cp-0", "cp-1", "cp-2", "cp-3"}
 	for _, m := range s.Machines {
 		m.Status.Ready = true
 	}

@@ -34,5 +34,5 @@ func (p *Prober) installing(ctx context.Context, m *cloud.Machine, cause error) 
 		}
 		return err
 	})
-	return err == nil && (slices.Contains(rec.Touched, cluster.Slot(m)) || rec.HasSlot(cluster.Slot(m)))
+	return err == nil && (slices.Contains(rec.DirtySlots, cluster.Slot(m)) || rec.HasSlot(cluster.Slot(m)))
 }

@@ -85,7 +85,7 @@ func TestDecideDrift(t *testing.T) {
 	}
 	repaired := func(ended time.Duration) *apply.Record {
 		r := record(tofu.Succeeded, ended, seen(time.Second, "vm"))
-		r.Last.Repaired = []string{"vm"}
+		r.Last.KnownDrift = []string{"vm"}
 		return r
 	}
 	for name, c := range map[string]struct {

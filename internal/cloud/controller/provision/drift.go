@@ -65,7 +65,7 @@ func decideDrift(rec *apply.Record, goal string, applied bool, interval time.Dur
 	if c := rec.Drift; c != nil && c.Digest == goal && c.At.After(last.At) {
 		checked = c.At
 		d.changes = c.Changes
-		recurring := slices.Equal(c.Changes, last.Repaired) && now.Sub(last.At) < repairBackoff*interval
+		recurring := slices.Equal(c.Changes, last.KnownDrift) && now.Sub(last.At) < repairBackoff*interval
 		d.repair = applied && len(c.Changes) > 0 && !recurring
 	}
 	if !d.repair {

@@ -223,7 +223,7 @@ func (p *Provisioner) monitorActive(ctx context.Context, s *cluster.Snapshot) (c
 // Destroyed reports whether no machine of the tenant remains to be reset or destroyed.
 func Destroyed(s *cluster.Snapshot) bool {
 	rec := s.Apply
-	return rec.State == nil || rec.State.Deleted || len(rec.Slots)+len(rec.Provisioned)+len(rec.Touched) == 0
+	return rec.State == nil || rec.State.Deleted || len(rec.Slots)+len(rec.Provisioned)+len(rec.DirtySlots) == 0
 }
 
 // Destroy starts a run that destroys a deleted tenant's resources. blockers describes the machines

@@ -217,7 +217,7 @@ func TestRenderWaitsForBootingInstances(t *testing.T) {
 
 func TestRenderImportsUntrackedInstances(t *testing.T) {
 	s := clustertest.InCloud(clustertest.New().With("cp", cloudv1.RoleControlPlane, 1, 0).With("w", cloudv1.RoleWorker, 1))
-	s.Endpoint.URL, s.Endpoint.Slot, s.Apply.Touched = "https://10.0.1.0:6443", "cp-0", []string{"cp-0", "w-0", "w-1"}
+	s.Endpoint.URL, s.Endpoint.Slot, s.Apply.DirtySlots = "https://10.0.1.0:6443", "cp-0", []string{"cp-0", "w-0", "w-1"}
 	want := []provider.Slot{{Key: "w-0", Untracked: true}, {Key: "w-1", Untracked: true, Surplus: true}}
 	if d := cmp.Diff(want, instanceSlots(s.Snapshot, s.Groups[1])); d != "" {
 		t.Errorf("slots (-want +got):\n%s", d)

@@ -76,7 +76,7 @@ func releaseSlot(tx store.Tx, s *cluster.Snapshot, entry cluster.Removal) error 
 	lastRunFailed := s.Apply.Last != nil && s.Apply.Last.Result != string(tofu.Succeeded)
 	if isAtlasVM && lastRunFailed {
 		// The run that destroyed the VM may not have released its address.
-		return apply.MarkTouched(tx, uid, entry.Slot)
+		return apply.MarkDirty(tx, uid, entry.Slot)
 	}
 	return apply.ForgetSlot(tx, uid, entry.Slot)
 }

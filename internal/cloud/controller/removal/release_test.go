@@ -17,7 +17,7 @@ func TestUntrackedInstanceKeepsGroup(t *testing.T) {
 		t.Error("an empty group is not drained")
 	}
 	s.Apply.State = &apply.StateInfo{Version: 1}
-	s.Apply.Touched = []string{"w-0"}
+	s.Apply.DirtySlots = []string{"w-0"}
 	if len(r.drainedGroups(s.Snapshot)) != 0 {
 		t.Error("a group that may have an untracked instance is drained")
 	}

@@ -78,7 +78,7 @@ func (r *Remover) wipeAndHalt(ctx context.Context, m *cloud.Machine) error {
 // needsReset reports whether m may hold the tenant's configuration and may be contacted. A killed
 // run can configure a machine without recording it in the state.
 func needsReset(s *cluster.Snapshot, m *cloud.Machine) bool {
-	return !cluster.Forced(m) && (s.InState(m) || slices.Contains(s.Apply.Touched, cluster.Slot(m)))
+	return !cluster.Forced(m) && (s.InState(m) || slices.Contains(s.Apply.DirtySlots, cluster.Slot(m)))
 }
 
 // reset returns m to maintenance mode. It returns nil only once m has been seen there, so call it

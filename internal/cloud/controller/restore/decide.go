@@ -78,7 +78,7 @@ func decide(members []*member, last cloudv1.EtcdRecovery, now time.Time, timeout
 // mayHoldData reports whether m may have been configured, and its removal is not complete.
 func mayHoldData(s *cluster.Snapshot, m *cloud.Machine) bool {
 	slot := cluster.Slot(m)
-	mayBeConfigured := s.InState(m) || slices.Contains(s.Apply.Touched, slot)
+	mayBeConfigured := s.InState(m) || slices.Contains(s.Apply.DirtySlots, slot)
 	removed := cluster.Forced(m) || s.Departed(m) || s.Removals.Destroyable(slot)
 	return mayBeConfigured && !removed
 }

@@ -8,7 +8,7 @@ import (
 
 // SchemaVersion identifies the format of a database in either backend: its tables and the values in
 // them. CONTRIBUTING.md says when to increment it.
-const SchemaVersion = 2
+const SchemaVersion = 3
 
 // CheckVersion returns [store.ErrVersion] unless version is SchemaVersion.
 func CheckVersion(version int64) error {
