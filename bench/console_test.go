@@ -1,6 +1,7 @@
 package bench
 
 import (
+	"context"
 	"fmt"
 	"io"
 	"net/http"
@@ -11,13 +12,8 @@ import (
 
 // get returns how long a GET request takes.
 func (s *server) get(path string) time.Duration {
-	req, err := http.NewRequest(http.MethodGet, s.url+path, nil)
-	if err != nil {
-		s.tb.Fatal(err)
-	}
-	req.Header.Set("Authorization", "Bearer "+s.token)
 	start := time.Now()
-	res, err := s.client.Do(req)
+	res, err := s.api().TryOpen(context.Background(), http.MethodGet, path, nil)
 	if err != nil {
 		s.tb.Fatal(err)
 	}

@@ -20,7 +20,7 @@ func BenchmarkFailover(b *testing.B) {
 		args := []string{"--peer-listen", "127.0.0.1:0", "--database-url", "postgres://freehold@" + services.DurablePostgres(b).Address + "/postgres"}
 		leader, follower := startServer(b, args...), startServer(b, args...)
 		succeeds := func(s *server, method, path, body string) bool {
-			res, err := s.do(b.Context(), method, "/api/v1/nodes"+path, "application/json", []byte(body), s.client)
+			res, err := s.api().TryOpen(b.Context(), method, "/api/v1/nodes"+path, body)
 			return err == nil && res.Body.Close() == nil && res.StatusCode/100 == 2
 		}
 		time.AfterFunc(span, leader.Kill)

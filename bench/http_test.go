@@ -2,6 +2,7 @@ package bench
 
 import (
 	"bytes"
+	"context"
 	"crypto/ecdsa"
 	"crypto/elliptic"
 	"crypto/rand"
@@ -57,22 +58,13 @@ func startServer(tb testing.TB, args ...string) *server {
 	return s
 }
 
-// api returns a client for the requests that are not measured.
+// api returns the administrator's client. Measured requests use TryOpen, which starts no timer.
 func (s *server) api() apitest.Client {
 	return apitest.Client{T: s.tb, URL: s.url, Token: s.token, HTTP: s.client}
 }
 
 func (s *server) post(path string, body []byte, want int, out any) {
-	req, err := http.NewRequest(http.MethodPost, s.url+path, bytes.NewReader(body))
-	if err != nil {
-		s.tb.Error(err)
-		return
-	}
-	req.Header.Set("Content-Type", "application/json")
-	if s.token != "" {
-		req.Header.Set("Authorization", "Bearer "+s.token)
-	}
-	res, err := s.client.Do(req)
+	res, err := s.api().TryOpen(context.Background(), http.MethodPost, path, body)
 	if err != nil {
 		s.tb.Error(err)
 		return

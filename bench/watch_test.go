@@ -11,6 +11,8 @@ import (
 	"sync/atomic"
 	"testing"
 	"time"
+
+	"freehold.dev/freehold/internal/testkit/apitest"
 )
 
 // BenchmarkHTTPFanOut measures 1,000 HTTPS watchers of one kind: delivery rate, idle memory and the
@@ -99,7 +101,7 @@ func (s *server) touch(id string, n int64) {
 		s.tb.Error(err)
 		return
 	}
-	res, err := s.do(context.Background(), http.MethodPatch, "/api/v1/machines/"+id, "application/merge-patch+json", body, s.client)
+	res, err := s.api().TryOpen(context.Background(), http.MethodPatch, "/api/v1/machines/"+id, body, "Content-Type", apitest.MergePatch)
 	if err != nil {
 		s.tb.Error(err)
 		return
@@ -115,7 +117,9 @@ func (s *server) watch(ctx context.Context, path string, events *atomic.Int64) {
 	transport := s.client.Transport.(*http.Transport).Clone()
 	transport.ReadBufferSize = 16 << 10
 	defer transport.CloseIdleConnections()
-	res, err := s.do(ctx, http.MethodGet, path, "", nil, &http.Client{Transport: transport})
+	api := s.api()
+	api.HTTP = &http.Client{Transport: transport}
+	res, err := api.TryOpen(ctx, http.MethodGet, path, nil)
 	if err != nil {
 		s.tb.Error(err)
 		return
@@ -133,16 +137,4 @@ func (s *server) watch(ctx context.Context, path string, events *atomic.Int64) {
 			return
 		}
 	}
-}
-
-func (s *server) do(ctx context.Context, method, path, contentType string, body []byte, c *http.Client) (*http.Response, error) {
-	req, err := http.NewRequestWithContext(ctx, method, s.url+path, bytes.NewReader(body))
-	if err != nil {
-		return nil, err
-	}
-	if contentType != "" {
-		req.Header.Set("Content-Type", contentType)
-	}
-	req.Header.Set("Authorization", "Bearer "+s.token)
-	return c.Do(req)
 }

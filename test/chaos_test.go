@@ -3,10 +3,8 @@
 package test
 
 import (
-	"context"
 	"encoding/json"
 	"fmt"
-	"io"
 	"math/rand/v2"
 	"net/http"
 	"net/url"
@@ -17,6 +15,7 @@ import (
 	"testing"
 	"time"
 
+	"freehold.dev/freehold/internal/testkit/apitest"
 	"freehold.dev/freehold/internal/testkit/proctest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
@@ -306,26 +305,14 @@ func (u *user) put(path string, f func(spec map[string]any)) {
 func (u *user) do(method, path, body string, since int) (status int, response []byte) {
 	tries := 0
 	wait.Until(u.t, method+" "+path, func() (string, bool) {
-		ctx, cancel := context.WithTimeout(context.Background(), wait.Timeout)
-		defer cancel()
 		tries++
-		req, err := http.NewRequestWithContext(ctx, method, u.address.Load().(string)+path, strings.NewReader(body))
+		res, err := apitest.Client{T: u.t, URL: u.address.Load().(string), Token: u.token, HTTP: u.client}.Try(method, path, body)
 		if err != nil {
 			return err.Error(), false
 		}
-		req.Header.Set("Content-Type", "application/json")
-		req.Header.Set("Authorization", "Bearer "+u.token)
-		res, err := u.client.Do(req)
-		if err != nil {
-			return err.Error(), false
-		}
-		defer res.Body.Close()
-		status = res.StatusCode
-		if response, err = io.ReadAll(res.Body); err != nil {
-			return err.Error(), false
-		}
+		status, response = res.Status, res.Body
 		if status >= 500 {
-			return res.Status + " " + string(response), false
+			return fmt.Sprintf("%d %s", status, response), false
 		}
 		var o object
 		if method != "GET" && status < 300 && tries == 1 && json.Unmarshal(response, &o) == nil && o.num("metadata.resourceVersion") > since {

@@ -250,9 +250,8 @@ func repeat(n int, format string) string {
 // requires one of the given status codes. An anonymous attack also ends when it is shed.
 func (p *server) expect(method, path, body string, statuses ...int) func() error {
 	try := func() (struct{}, error) {
-		req, _ := http.NewRequest(method, p.url+path, strings.NewReader(body))
-		req.Header.Set("Authorization", "Bearer "+p.token)
-		res, err := p.client.Do(req)
+		// With an empty Content-Type, each route assumes the one that it accepts.
+		res, err := p.api().TryOpen(context.Background(), method, path, body, "Content-Type", "", "Authorization", "Bearer "+p.token)
 		if err != nil {
 			return struct{}{}, err
 		}

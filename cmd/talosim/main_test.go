@@ -7,6 +7,7 @@ import (
 	"os/exec"
 	"testing"
 
+	"freehold.dev/freehold/internal/testkit/apitest"
 	"freehold.dev/freehold/internal/testkit/proctest"
 )
 
@@ -45,20 +46,15 @@ func TestRestartKeepsMachines(t *testing.T) {
 	if len(first.Machines) != 2 {
 		t.Fatalf("ready: %+v", first)
 	}
-	resp, err := http.Get(first.Control + "/machines")
-	if err != nil {
-		t.Fatal(err)
-	}
 	var list struct {
 		Machines []struct {
 			Address string `json:"address"`
 			Stage   string `json:"stage"`
 		} `json:"machines"`
 	}
-	err = json.NewDecoder(resp.Body).Decode(&list)
-	resp.Body.Close()
-	if err != nil || len(list.Machines) != 2 {
-		t.Errorf("list: %+v, %v", list, err)
+	apitest.Client{T: t, URL: first.Control}.Do(http.MethodGet, "/machines", nil).Decode(&list)
+	if len(list.Machines) != 2 {
+		t.Errorf("list: %+v", list)
 	}
 	stop(t, p)
 	p, second := start(t, "--machines", "3", "--timing", "fast", "--dir", dir)

@@ -223,11 +223,7 @@ func TestRestoresFixtures(t *testing.T) {
 			if err != nil {
 				t.Errorf("update tenant: %v", err)
 			}
-			if res, err := http.Get(s.URL + "/readyz"); err != nil || res.StatusCode != http.StatusOK {
-				t.Errorf("not ready: %v %v", res, err)
-			} else {
-				_ = res.Body.Close()
-			}
+			s.RawClient(t, "").Do(http.MethodGet, "/readyz", nil).Want(http.StatusOK)
 		})
 	}
 }

@@ -8,7 +8,6 @@ import (
 	"encoding/base64"
 	"errors"
 	"fmt"
-	"io"
 	"net/http"
 	"os"
 	"path/filepath"
@@ -28,6 +27,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/store/sqlstore"
 	"freehold.dev/freehold/internal/server"
 	"freehold.dev/freehold/internal/server/servertest"
+	"freehold.dev/freehold/internal/testkit/apitest"
 	"freehold.dev/freehold/internal/testkit/services"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
@@ -147,35 +147,29 @@ func TestPostgresOutage(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	get := func(path string) *http.Response {
-		req, _ := http.NewRequest(http.MethodGet, s.URL+path, nil)
-		req.Header.Set("Authorization", "Bearer "+session.Token)
-		resp, err := s.HTTPClient.Do(req)
-		if err != nil {
-			t.Fatal(err)
-		}
-		defer resp.Body.Close()
-		if body, _ := io.ReadAll(resp.Body); path == "/readyz" && regexp.MustCompile(`user=|127\.0\.0\.1`).Match(body) {
-			t.Errorf("the public %s describes the database: %s", path, body)
+	get := func(path string) *apitest.Response {
+		resp := s.RawClient(t, session.Token).Do(http.MethodGet, path, nil)
+		if path == "/readyz" && regexp.MustCompile(`user=|127\.0\.0\.1`).Match(resp.Body) {
+			t.Errorf("the public %s describes the database: %s", path, resp.Body)
 		}
 		return resp
 	}
 	paths := []string{"/api/v1/tenants", "/api/v1/nodes", "/readyz"}
 	db.Stop()
 	for _, path := range paths {
-		wait.Until(t, path+" is unavailable", func() (string, bool) {
+		wait.Until(t, path+" is unavailable", func() (int, bool) {
 			resp := get(path)
-			if resp.StatusCode == http.StatusUnauthorized {
-				t.Fatalf("%s: %s", path, resp.Status)
+			if resp.Status == http.StatusUnauthorized {
+				t.Fatalf("%s: status %d", path, resp.Status)
 			}
-			return resp.Status, resp.StatusCode == http.StatusServiceUnavailable && (path == "/readyz" || resp.Header.Get("Retry-After") != "")
+			return resp.Status, resp.Status == http.StatusServiceUnavailable && (path == "/readyz" || resp.Header.Get("Retry-After") != "")
 		})
 	}
 	db.Start()
 	for _, path := range paths {
-		wait.Until(t, path+" recovers", func() (string, bool) {
+		wait.Until(t, path+" recovers", func() (int, bool) {
 			resp := get(path)
-			return resp.Status, resp.StatusCode == http.StatusOK
+			return resp.Status, resp.Status == http.StatusOK
 		})
 	}
 }

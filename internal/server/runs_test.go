@@ -1,7 +1,7 @@
 package server_test
 
 import (
-	"net/http/httptest"
+	"net/http"
 	"strings"
 	"testing"
 
@@ -9,12 +9,16 @@ import (
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/server"
 	"freehold.dev/freehold/internal/server/servertest"
+	"freehold.dev/freehold/internal/testkit/apitest"
 )
 
 func TestRunsReachOnlyTheirOwnObjects(t *testing.T) {
 	s := servertest.New(t)
 	servertest.Put(t, s, atlas.AddressPools, "lan", func(p *atlas.AddressPool) { p.Spec.Ranges = []string{"192.0.2.0/28"} })
 	servertest.Put(t, s, atlas.VMs, "theirs", func(vm *atlas.VM) { vm.Labels = map[string]string{atlasv1.LabelOwner: "other"} })
+	run := apitest.Client{T: t, Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		server.ServeRun(s.Server, w, r, "prod", "uid")
+	})}
 	const own = `{"metadata":{"name":"ours","labels":{"freehold.dev/owner":"uid"}},"spec":{}}`
 	for _, c := range []struct {
 		method, path, body string
@@ -33,10 +37,6 @@ func TestRunsReachOnlyTheirOwnObjects(t *testing.T) {
 		{"GET", "tenants", "", 403},
 		{"DELETE", "address-pools/lan", "", 403},
 	} {
-		w, r := httptest.NewRecorder(), httptest.NewRequest(c.method, "/api/v1/"+c.path, strings.NewReader(c.body))
-		r.Header.Set("Content-Type", "application/json")
-		if server.ServeRun(s.Server, w, r, "prod", "uid"); w.Code != c.want {
-			t.Errorf("%s %s: got %d %s, want %d", c.method, c.path, w.Code, w.Body, c.want)
-		}
+		run.Do(c.method, "/api/v1/"+c.path, c.body).Want(c.want)
 	}
 }

@@ -27,17 +27,15 @@ import (
 func serve(t *testing.T, c Config, as, path string) (int, string) {
 	t.Helper()
 	mux := http.NewServeMux()
-	a := rest.New(mux, rest.Config{
-		Prefixes: []string{"/"}, Logger: slog.New(slog.DiscardHandler),
-		Authenticate: func(r *http.Request) (context.Context, error) {
-			if r.Header.Get("Authorization") == "" {
-				return nil, rest.Unauthorized("log in first")
-			}
-			return r.Context(), nil
-		},
-		Authorize: func(context.Context, rest.Access) error { return nil },
-	})
-	Register(a, c)
+	config := apitest.AllowAll()
+	config.Prefixes = []string{"/"}
+	config.Authenticate = func(r *http.Request) (context.Context, error) {
+		if r.Header.Get("Authorization") == "" {
+			return nil, rest.Unauthorized("log in first")
+		}
+		return r.Context(), nil
+	}
+	Register(rest.New(mux, config), c)
 	resp := apitest.Client{T: t, Handler: mux, Token: as}.Do(http.MethodGet, path, nil)
 	return resp.Status, string(resp.Body)
 }

@@ -20,6 +20,7 @@ import (
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	"freehold.dev/freehold/client"
 	"freehold.dev/freehold/internal/cli/config"
+	"freehold.dev/freehold/internal/testkit/apitest"
 	"freehold.dev/freehold/internal/testkit/proctest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
@@ -151,13 +152,11 @@ func (s sandbox) vm(name string) atlasv1.VirtualMachineStatus {
 func (s sandbox) request(vm, path string) (body string, ok bool) {
 	s.Helper()
 	c := &http.Client{Timeout: 10 * time.Second, Transport: &http.Transport{DisableKeepAlives: true}}
-	resp, err := c.Get("http://" + s.vm(vm).PublicIPv4.String() + path)
+	resp, err := apitest.Client{T: s.T, URL: "http://" + s.vm(vm).PublicIPv4.String(), HTTP: c}.Try(http.MethodGet, path, nil)
 	if err != nil {
 		return err.Error(), false
 	}
-	defer resp.Body.Close()
-	data, err := io.ReadAll(resp.Body)
-	return strings.TrimSpace(string(data)), err == nil && resp.StatusCode == http.StatusOK
+	return strings.TrimSpace(string(resp.Body)), resp.Status == http.StatusOK
 }
 
 // get repeats a request until it succeeds.

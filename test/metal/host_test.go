@@ -11,7 +11,6 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"io"
 	"net/http"
 	"net/netip"
 	"os"
@@ -331,18 +330,21 @@ func optionalAddr(s string) netip.Addr {
 	return netip.MustParseAddr(s)
 }
 
-// guestPage fetches a page from the guest's HTTP server over the external network.
+// guestAPI returns a client that reaches the guest's HTTP server over the external network.
+func (r *region) guestAPI(address string) apitest.Client {
+	return apitest.Client{T: r.t, URL: "http://" + address, HTTP: r.outside.client()}
+}
+
+// guestPage fetches a page from the guest's HTTP server.
 func (r *region) guestPage(address, path string) (string, error) {
-	response, err := r.outside.client().Get("http://" + address + path)
+	response, err := r.guestAPI(address).Try(http.MethodGet, path, nil)
 	if err != nil {
 		return "", err
 	}
-	defer response.Body.Close()
-	data, err := io.ReadAll(response.Body)
-	if err == nil && response.StatusCode != http.StatusOK {
-		err = fmt.Errorf("%s%s: %s: %s", address, path, response.Status, data)
+	if response.Status != http.StatusOK {
+		err = fmt.Errorf("%s%s: status %d: %s", address, path, response.Status, response.Body)
 	}
-	return strings.TrimSpace(string(data)), err
+	return strings.TrimSpace(string(response.Body)), err
 }
 
 // page is like guestPage, but retries until it succeeds.

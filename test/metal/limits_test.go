@@ -129,15 +129,11 @@ func TestFullFileSystemPausesGuest(t *testing.T) {
 	post := func(path string) {
 		t.Helper()
 		wait.NoError(t, "POST "+path, func() error {
-			response, err := r.outside.client().Post("http://"+public(1)+path, "text/plain", nil)
-			if err != nil {
-				return err
+			response, err := r.guestAPI(public(1)).Try(http.MethodPost, path, nil)
+			if err == nil && response.Status/100 != 2 {
+				return fmt.Errorf("status %d", response.Status)
 			}
-			defer response.Body.Close()
-			if response.StatusCode/100 != 2 {
-				return fmt.Errorf("%s", response.Status)
-			}
-			return nil
+			return err
 		})
 	}
 	post("/log?interval=1ms")

@@ -7,7 +7,6 @@ import (
 	"crypto/x509"
 	"encoding/json"
 	"fmt"
-	"io"
 	"net/http"
 	"os"
 	"path/filepath"
@@ -17,8 +16,8 @@ import (
 	"time"
 
 	"freehold.dev/freehold/internal/kernel/pki"
+	"freehold.dev/freehold/internal/testkit/apitest"
 	"freehold.dev/freehold/internal/testkit/proctest"
-	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 // getWithTLS sends a GET from the host's namespace and returns the status and body.
@@ -27,14 +26,12 @@ func (h *host) getWithTLS(url string, config *tls.Config) (string, error) {
 		// Send the certificate even if the server does not list its CA.
 		config.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &config.Certificates[0], nil }
 	}
-	client := &http.Client{Timeout: wait.Timeout, Transport: &http.Transport{DialContext: h.dial, TLSClientConfig: config, DisableKeepAlives: true}}
-	response, err := client.Get(url)
+	client := &http.Client{Transport: &http.Transport{DialContext: h.dial, TLSClientConfig: config, DisableKeepAlives: true}}
+	response, err := apitest.Client{T: h.t, HTTP: client}.Try(http.MethodGet, url, nil)
 	if err != nil {
 		return "", err
 	}
-	defer response.Body.Close()
-	data, err := io.ReadAll(response.Body)
-	return fmt.Sprint(response.StatusCode, " ", string(data)), err
+	return fmt.Sprintf("%d %s", response.Status, response.Body), nil
 }
 
 func TestListeners(t *testing.T) {

@@ -236,23 +236,16 @@ func (c *chaos) move(g guarantees, migrate func() (owner *host)) {
 func (c *chaos) slowJournal() {
 	c.t.Helper()
 	for _, method := range []string{http.MethodDelete, http.MethodPost} {
-		request, _ := http.NewRequestWithContext(c.t.Context(), method, "http://"+c.address+"/log?interval=100ms", nil)
-		response, err := c.outside.client().Do(request)
-		if err != nil {
-			c.t.Fatal(err)
-		}
-		_ = response.Body.Close()
+		c.guestAPI(c.address).Do(method, "/log?interval=100ms", nil)
 	}
 }
 
 // sampleJournal keeps reading the latest synced line of the journal until ctx is done.
 func (c *chaos) sampleJournal(ctx context.Context) (synced []string) {
-	client := c.outside.client()
-	client.Timeout = time.Second
+	guest := c.guestAPI(c.address)
+	guest.HTTP.Timeout = time.Second
 	for tick := time.Tick(300 * time.Millisecond); ctx.Err() == nil; <-tick {
-		request, _ := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+c.address+"/log/lines", nil)
-		request.Header.Set("Range", "bytes=-300")
-		response, err := client.Do(request)
+		response, err := guest.TryOpen(ctx, http.MethodGet, "/log/lines", nil, "Range", "bytes=-300")
 		if err != nil {
 			continue
 		}

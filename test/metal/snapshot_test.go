@@ -163,11 +163,7 @@ func TestSnapshotAndRestore(t *testing.T) {
 	h.create("source", h.spec(address))
 	h.waitConverged("source")
 	boot := r.bootID(address)
-	response, err := r.outside.client().Post("http://"+address+"/log?interval=20ms", "", nil)
-	if err != nil {
-		t.Fatal(err)
-	}
-	response.Body.Close()
+	r.guestAPI(address).Do(http.MethodPost, "/log?interval=20ms", nil)
 	synced := r.logged(address, 20)
 
 	if a := h.call(http.StatusNotImplemented, http.MethodPost, vmPath("source")+"/snapshots", map[string]any{"memory": true}); a.Text("error.code") != "not_implemented" {

@@ -72,11 +72,10 @@ func TestDiskLimitsAndUsage(t *testing.T) {
 	// The counters survived those daemon restarts and follow the guest's activity.
 	const sent = 1 << 20
 	r.page(address, fmt.Sprint("/bytes?n=", sent))
-	response, err := r.outside.client().Post("http://"+address+"/log?interval=10ms", "text/plain", nil)
-	if err != nil || response.StatusCode >= http.StatusMultipleChoices {
-		t.Fatalf("start the guest's log: %v, %v", response, err)
+	response := r.guestAPI(address).Do(http.MethodPost, "/log?interval=10ms", nil)
+	if response.Status >= http.StatusMultipleChoices {
+		t.Fatalf("start the guest's log: status %d: %s", response.Status, response.Body)
 	}
-	response.Body.Close()
 	after := wait.Until(t, "the guest has written", func() (metalv1.Usage, bool) {
 		u := usage()
 		return u, u.Disk.WriteOperations >= before.Disk.WriteOperations+20

@@ -1,12 +1,10 @@
 package model
 
 import (
-	"bytes"
 	"context"
 	"encoding/json"
 	"log/slog"
 	"net/http"
-	"net/http/httptest"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -24,6 +22,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/secrets"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/kernel/store/storetest"
+	"freehold.dev/freehold/internal/testkit/apitest"
 )
 
 var discard = slog.New(slog.DiscardHandler)
@@ -172,21 +171,20 @@ func (s *result) String() string {
 // serve handles a request, and restarts the hub if it crashed.
 func (h *hubProcess) serve(in *request) *result {
 	h.sim.t.Helper()
-	r := httptest.NewRequest(in.method, in.path, bytes.NewReader(in.body))
-	for k, v := range in.header {
-		r.Header.Set(k, v)
-	}
-	if len(in.body) > 0 {
-		r.Header.Set("Content-Type", "application/json")
+	var header []string
+	for name, value := range in.header {
+		header = append(header, name, value)
 	}
 	handler := h.operators
 	if strings.HasPrefix(in.path, agentapi.Prefix) {
 		handler = h.agent
 	}
 	before := h.store.Commits
-	rec := httptest.NewRecorder()
-	handler.ServeHTTP(rec, r)
-	out := &result{status: rec.Code, header: rec.Header(), body: rec.Body.Bytes(), died: h.store.Dead, committed: h.store.Commits > before}
+	resp, err := apitest.Client{Handler: handler}.Try(in.method, in.path, in.body, header...)
+	if err != nil {
+		h.sim.t.Fatalf("%s %s: %v", in.method, in.path, err)
+	}
+	out := &result{status: resp.Status, header: resp.Header, body: resp.Body, died: h.store.Dead, committed: h.store.Commits > before}
 	if out.status >= 500 && out.status != http.StatusServiceUnavailable && !out.died {
 		h.sim.t.Fatalf("%s %s returned %d: %s", in.method, in.path, out.status, out.body)
 	}

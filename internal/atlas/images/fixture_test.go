@@ -5,7 +5,6 @@ import (
 	"context"
 	"crypto/sha256"
 	"fmt"
-	"io"
 	"io/fs"
 	"net"
 	"net/http"
@@ -185,17 +184,10 @@ func (f *fixture) expectRest() {
 
 func (f *fixture) host() *atlas.Host { return atlastest.Get(f.Region, atlas.Hosts, "h1") }
 
-// send returns the status and body of a response, or 0 if there is none.
-func (f *fixture) send(method, url string, header http.Header, body []byte) (int, string) {
-	req := must(http.NewRequestWithContext(f.t.Context(), method, url, bytes.NewReader(body)))
-	if header != nil {
-		req.Header = header
-	}
-	resp, err := f.http.Do(req)
-	if err != nil {
-		return 0, err.Error()
-	}
-	defer resp.Body.Close()
-	data, _ := io.ReadAll(resp.Body)
-	return resp.StatusCode, string(data)
+// raw returns a client for signed URLs.
+func (f *fixture) raw() apitest.Client { return apitest.Client{T: f.t, HTTP: f.http} }
+
+// putPart uploads a part of a snapshot.
+func (f *fixture) putPart(url string, part any) (*apitest.Response, error) {
+	return f.raw().Try(http.MethodPut, url, part, "Content-Type", "application/octet-stream")
 }

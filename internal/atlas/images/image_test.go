@@ -226,12 +226,11 @@ func TestSignedURLs(t *testing.T) {
 		url := f.ImageSpec(await(f, atlas.Images, "a", reasonStored, "").Status.Content, f.host()).RootFS.URL
 		expect := func(url string, want int) {
 			t.Helper()
-			if got, body := f.send(http.MethodGet, url, nil, nil); got != want {
-				t.Errorf("GET %s = %d %s, want %d", url, got, body, want)
-			}
+			f.raw().Do(http.MethodGet, url, nil).Want(want)
 		}
-		if code, body := f.send(http.MethodGet, url, http.Header{"Range": {"bytes=2-"}}, nil); code != http.StatusPartialContent || body != "kernel" {
-			t.Errorf("the range is %d %q", code, body)
+		partial := f.raw().Do(http.MethodGet, url, nil, "Range", "bytes=2-").Want(http.StatusPartialContent)
+		if string(partial.Body) != "kernel" {
+			t.Errorf("the range is %q", partial.Body)
 		}
 		f.AddHost("h2", atlastest.Capacity(1024))
 		expect(strings.Replace(url, "host=h1", "host=h2", 1), http.StatusForbidden)

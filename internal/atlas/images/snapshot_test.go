@@ -1,9 +1,11 @@
 package images
 
 import (
+	"bytes"
 	"encoding/json"
 	"errors"
 	"fmt"
+	"io"
 	"net/http"
 	"os"
 	"path/filepath"
@@ -121,9 +123,16 @@ func (c *copies) step(s *metalv1.Snapshot) {
 		return
 	}
 	part := slices.Collect(slices.Chunk(stored, int(u.PartSizeBytes)))[len(a.Parts)]
-	if code, body := c.f.send(http.MethodPut, u.Parts[len(a.Parts)].URL, nil, part); code != http.StatusOK {
-		s.Status, s.Error = metalv1.SnapshotFailed, &metalv1.Fault{Message: body}
-	} else if a.Parts = append(a.Parts, metalv1.ArtifactPart{SizeBytes: int64(len(part))}); len(a.Parts) == len(u.Parts) {
+	resp, err := c.f.putPart(u.Parts[len(a.Parts)].URL, part)
+	if err == nil && resp.Status != http.StatusOK {
+		err = errors.New(string(resp.Body))
+	}
+	if err != nil {
+		s.Status, s.Error = metalv1.SnapshotFailed, &metalv1.Fault{Message: err.Error()}
+		return
+	}
+	a.Parts = append(a.Parts, metalv1.ArtifactPart{SizeBytes: int64(len(part))})
+	if len(a.Parts) == len(u.Parts) {
 		s.Status = metalv1.SnapshotCompleted
 	}
 }
@@ -218,14 +227,9 @@ func TestPartsCannotExceedTheDeclaredSize(t *testing.T) {
 		c.with(func() { parts = c.uploads["1"].Parts })
 		for i, part := range slices.Collect(slices.Chunk(savedStored, int(f.partSize))) {
 			long := make([]byte, len(part)+1)
-			if code, body := f.send(http.MethodPut, parts[i].URL, nil, long); code != http.StatusBadRequest {
-				t.Errorf("part %d with an extra byte: %d %s", i+1, code, body)
-			}
-			chunked := must(http.NewRequestWithContext(t.Context(), http.MethodPut, parts[i].URL, strings.NewReader(string(long))))
-			chunked.ContentLength = -1
-			resp, err := f.http.Do(chunked)
-			f.ok(err)
-			if f.ok(resp.Body.Close()); resp.StatusCode == http.StatusOK {
+			must(f.putPart(parts[i].URL, long)).Want(http.StatusBadRequest)
+			chunked := io.MultiReader(bytes.NewReader(long)) // hides the length
+			if must(f.putPart(parts[i].URL, chunked)).Status == http.StatusOK {
 				t.Errorf("part %d was accepted with an extra byte and no Content-Length", i+1)
 			}
 		}

@@ -4,7 +4,6 @@ import (
 	"context"
 	"crypto/ed25519"
 	"errors"
-	"log/slog"
 	"net/http"
 	"strings"
 	"sync/atomic"
@@ -21,6 +20,7 @@ import (
 	"freehold.dev/freehold/internal/atlas/atlastest"
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/testkit/apitest"
 	"freehold.dev/freehold/internal/testkit/memnet"
 )
 
@@ -61,18 +61,16 @@ func serve(t *testing.T, f *fixture) *frontend {
 	listen("192.0.2.1:9000", f.Host("h1"))
 
 	front, mux := &frontend{}, http.NewServeMux()
-	api := rest.New(mux, rest.Config{
-		Logger:       slog.New(slog.DiscardHandler),
-		Prefixes:     []string{"/"},
-		Authenticate: func(r *http.Request) (context.Context, error) { return r.Context(), nil },
-		Authorize: func(context.Context, rest.Access) error {
-			if front.revoked.Load() {
-				return rest.Forbidden("revoked")
-			}
-			return nil
-		},
-		Caller: func(context.Context) string { return "ada" },
-	})
+	config := apitest.AllowAll()
+	config.Prefixes = []string{"/"}
+	config.Caller = func(context.Context) string { return "ada" }
+	config.Authorize = func(context.Context, rest.Access) error {
+		if front.revoked.Load() {
+			return rest.Forbidden("revoked")
+		}
+		return nil
+	}
+	api := rest.New(mux, config)
 	Register(api, Routes{
 		Store: f.Store, Signer: metal.Signer{KeyID: "test", Key: ed25519.NewKeyFromSeed(make([]byte, ed25519.SeedSize))},
 		Connect: func(*atlas.Host) *metal.Client {

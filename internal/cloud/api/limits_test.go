@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"net/http"
-	"net/http/httptest"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -14,6 +13,7 @@ import (
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/api"
 	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/testkit/apitest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -73,14 +73,12 @@ func TestValidationIsSharedBetweenUsers(t *testing.T) {
 
 	ctx, leave := context.WithCancel(t.Context())
 	var wg sync.WaitGroup
+	editor := apitest.Client{T: t, Handler: p.handler, Token: p.Tokens["edit"]}
 	for i := range 10 {
-		r := httptest.NewRequestWithContext(ctx, http.MethodPost, fmt.Sprint(patchesOfProd, "?dryRun=", i%2 == 0),
-			strings.NewReader(`{"metadata":{"name":"a"},"spec":{"patch":"machine: {}"}}`))
-		r.Header.Set("Authorization", "Bearer "+p.Tokens["edit"])
-		r.Header.Set("Content-Type", "application/json")
 		wg.Go(func() {
 			defer func() { _ = recover() }() // the handler aborts once its client has left
-			p.handler.ServeHTTP(httptest.NewRecorder(), r)
+			_, _ = editor.TryOpen(ctx, http.MethodPost, fmt.Sprint(patchesOfProd, "?dryRun=", i%2 == 0),
+				`{"metadata":{"name":"a"},"spec":{"patch":"machine: {}"}}`)
 		})
 	}
 	wait.Receive(t, "the first check", blocked)

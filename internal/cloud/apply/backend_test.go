@@ -2,11 +2,10 @@ package apply
 
 import (
 	"context"
+	"encoding/base64"
 	"encoding/json"
 	"errors"
-	"io"
 	"net/http"
-	"net/http/httptest"
 	"os"
 	"path/filepath"
 	"strings"
@@ -21,6 +20,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/secrets"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/kernel/store/sqlite"
+	"freehold.dev/freehold/internal/testkit/apitest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -136,17 +136,20 @@ type call struct {
 
 func (d *fixture) call(c call) (int, string) {
 	d.Helper()
-	req := httptest.NewRequestWithContext(d.Context(), c.method, "/api/v1/tenants/prod/state"+c.path, strings.NewReader(c.body))
+	var header []string
 	if c.password != "" {
-		req.SetBasicAuth("run", c.password)
+		header = append(header, "Authorization", basicAuth(c.password))
 	}
 	if c.md5 != "" {
-		req.Header.Set("Content-MD5", c.md5)
+		header = append(header, "Content-MD5", c.md5)
 	}
-	w := httptest.NewRecorder()
-	d.StateHandler().ServeHTTP(w, req)
-	body, _ := io.ReadAll(w.Result().Body)
-	return w.Code, string(body)
+	resp := apitest.Client{T: d.T, Handler: d.StateHandler()}.Do(c.method, "/api/v1/tenants/prod/state"+c.path, c.body, header...)
+	return resp.Status, string(resp.Body)
+}
+
+// basicAuth returns the Authorization header of a run.
+func basicAuth(credential string) string {
+	return "Basic " + base64.StdEncoding.EncodeToString([]byte("run:"+credential))
 }
 
 func TestBackendAuthorization(t *testing.T) {

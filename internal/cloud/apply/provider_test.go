@@ -3,10 +3,10 @@ package apply
 import (
 	"fmt"
 	"net/http"
-	"net/http/httptest"
 	"testing"
 
 	"freehold.dev/freehold/internal/cloud/tofu"
+	"freehold.dev/freehold/internal/testkit/apitest"
 )
 
 func TestProviderAPINeedsAnActiveRun(t *testing.T) {
@@ -28,11 +28,10 @@ func TestProviderAPINeedsAnActiveRun(t *testing.T) {
 		"plan reads":     {"GET", "prod", plan, 200},
 		"plan writes":    {"DELETE", "prod", plan, 403},
 	} {
-		w, r := httptest.NewRecorder(), httptest.NewRequest(c.method, tofu.ProviderPath(c.tenant)+"/api/v1/things", nil)
-		r.SetBasicAuth("run", c.credential)
-		d.runHandler().ServeHTTP(w, r)
-		if w.Code != c.want || w.Code == 200 && w.Body.String() != "prod "+d.tenant.UID+" /api/v1/things" {
-			t.Errorf("%s: got %d %s, want %d", name, w.Code, w.Body, c.want)
+		api := apitest.Client{T: t, Handler: d.runHandler(), URL: tofu.ProviderPath(c.tenant)}
+		resp := api.Do(c.method, "/api/v1/things", nil, "Authorization", basicAuth(c.credential))
+		if resp.Status != c.want || (resp.Status == 200 && string(resp.Body) != "prod "+d.tenant.UID+" /api/v1/things") {
+			t.Errorf("%s: got %d %s, want %d", name, resp.Status, resp.Body, c.want)
 		}
 	}
 }

@@ -53,10 +53,7 @@ func TestMain(m *testing.M) {
 
 // supervisor prefers the built server binary, which is faster than a race-enabled test binary.
 func supervisor() (string, error) {
-	if bin := os.Getenv("FREEHOLD_BIN"); bin != "" {
-		return filepath.Join(bin, "freehold"), nil
-	}
-	return os.Executable()
+	return proctest.BinaryOrSelf("freehold")
 }
 
 // server runs the controllers and the real applier, without the HTTP API.

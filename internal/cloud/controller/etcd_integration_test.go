@@ -23,32 +23,35 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/talosim"
 	"freehold.dev/freehold/internal/talosim/kubeapi"
+	"freehold.dev/freehold/internal/testkit/apitest"
 )
 
-// namespaceRequest sends a request about a namespace to prod's Kubernetes API and returns the status.
-func (r *env) namespaceRequest(method, name string) int {
+// kubeAPI returns a client for prod's Kubernetes API.
+func (r *env) kubeAPI() apitest.Client {
 	r.Helper()
 	creds, err := r.access.Credentials(r.Context(), "prod")
 	if err != nil {
 		r.Fatal(err)
 	}
-	pair, _ := tls.X509KeyPair(creds.Kubernetes.Certificate, creds.Kubernetes.Key)
-	transport := &http.Transport{DialContext: creds.Kubernetes.Dial, TLSClientConfig: &tls.Config{InsecureSkipVerify: true, Certificates: []tls.Certificate{pair}}}
-	defer transport.CloseIdleConnections()
-	url, body := cloud.EndpointOf(r.snapshot("prod").Tenant)+"/api/v1/namespaces", ""
-	if method == http.MethodGet {
-		url += "/" + name
-	} else {
-		body = fmt.Sprintf(`{"apiVersion":"v1","kind":"Namespace","metadata":{"name":%q}}`, name)
-	}
-	req, _ := http.NewRequestWithContext(r.Context(), method, url, strings.NewReader(body))
-	req.Header.Set("Content-Type", "application/json")
-	resp, err := transport.RoundTrip(req)
+	pair, err := tls.X509KeyPair(creds.Kubernetes.Certificate, creds.Kubernetes.Key)
 	if err != nil {
 		r.Fatal(err)
 	}
-	defer resp.Body.Close()
-	return resp.StatusCode
+	transport := &http.Transport{
+		DialContext: creds.Kubernetes.Dial, DisableKeepAlives: true,
+		TLSClientConfig: &tls.Config{InsecureSkipVerify: true, Certificates: []tls.Certificate{pair}},
+	}
+	return apitest.Client{T: r.T, URL: cloud.EndpointOf(r.snapshot("prod").Tenant), HTTP: &http.Client{Transport: transport}}
+}
+
+// namespaceRequest sends a request about a namespace to prod's Kubernetes API and returns the status.
+func (r *env) namespaceRequest(method, name string) int {
+	r.Helper()
+	if method == http.MethodGet {
+		return r.kubeAPI().Do(method, "/api/v1/namespaces/"+name, nil).Status
+	}
+	body := fmt.Sprintf(`{"apiVersion":"v1","kind":"Namespace","metadata":{"name":%q}}`, name)
+	return r.kubeAPI().Do(method, "/api/v1/namespaces", body).Status
 }
 
 func (r *env) etcdSnapshots() (list []*cloud.EtcdSnapshot) {

@@ -4,7 +4,6 @@ package controller
 
 import (
 	"context"
-	"crypto/tls"
 	"errors"
 	"log/slog"
 	"net/http"
@@ -81,26 +80,7 @@ func (r *env) setPaused(paused bool) {
 
 func (r *env) nodeExists(m *cloud.Machine) bool {
 	r.Helper()
-	creds, err := r.access.Credentials(r.Context(), "prod")
-	if err != nil {
-		r.Fatal(err)
-	}
-	pair, err := tls.X509KeyPair(creds.Kubernetes.Certificate, creds.Kubernetes.Key)
-	if err != nil {
-		r.Fatal(err)
-	}
-	transport := &http.Transport{DialContext: creds.Kubernetes.Dial, TLSClientConfig: &tls.Config{InsecureSkipVerify: true, Certificates: []tls.Certificate{pair}}}
-	defer transport.CloseIdleConnections()
-	req, err := http.NewRequestWithContext(r.Context(), http.MethodGet, cloud.EndpointOf(r.snapshot("prod").Tenant)+"/api/v1/nodes/"+cluster.NodeName(m), nil)
-	if err != nil {
-		r.Fatal(err)
-	}
-	resp, err := transport.RoundTrip(req)
-	if err != nil {
-		r.Fatal(err)
-	}
-	defer resp.Body.Close()
-	return resp.StatusCode != http.StatusNotFound
+	return r.kubeAPI().Do(http.MethodGet, "/api/v1/nodes/"+cluster.NodeName(m), nil).Status != http.StatusNotFound
 }
 
 func TestForceDoesNotContactMachine(t *testing.T) {

@@ -2,10 +2,11 @@ package tofu
 
 import (
 	"fmt"
-	"io"
 	"net/http"
 	"net/http/httptest"
 	"testing"
+
+	"freehold.dev/freehold/internal/testkit/apitest"
 )
 
 func TestProvidersFollowARestartedServer(t *testing.T) {
@@ -20,11 +21,7 @@ func TestProvidersFollowARestartedServer(t *testing.T) {
 		if err := PublishBackend(root, server.URL); err != nil {
 			t.Fatal(err)
 		}
-		resp, err := client.Get("http://localhost/api/v1/things?a=b")
-		if err != nil {
-			t.Fatal(err)
-		}
-		got, _ := io.ReadAll(resp.Body)
+		got := apitest.Client{T: t, HTTP: &client}.Do(http.MethodGet, "http://localhost/api/v1/things?a=b", nil).Body
 		if want := name + " secret /api/v1/tenants/prod/provider/api/v1/things?a=b"; string(got) != want {
 			t.Errorf("got %q, want %q", got, want)
 		}

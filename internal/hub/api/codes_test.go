@@ -2,7 +2,6 @@ package api_test
 
 import (
 	"errors"
-	"net/http"
 	"strings"
 	"testing"
 	"time"
@@ -148,18 +147,5 @@ func TestMutationRateLimit(t *testing.T) {
 
 func TestContentTypeIsChecked(t *testing.T) {
 	fx := newFixture(t)
-	req, err := http.NewRequestWithContext(t.Context(), "POST", fx.URL+"/api/v1/nodes", strings.NewReader(`{"node_id":"a"}`))
-	if err != nil {
-		t.Fatal(err)
-	}
-	req.Header.Set("Authorization", "Bearer "+fx.Tokens["edit"])
-	req.Header.Set("Content-Type", "text/plain")
-	resp, err := http.DefaultClient.Do(req)
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer resp.Body.Close()
-	if resp.StatusCode != 400 {
-		t.Errorf("status %d", resp.StatusCode)
-	}
+	fx.As("edit").Do("POST", "/api/v1/nodes", `{"node_id":"a"}`, "Content-Type", "text/plain").Want(400)
 }

@@ -16,6 +16,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/lease"
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/testkit/apitest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -83,13 +84,18 @@ func echo(w http.ResponseWriter, r *http.Request) {
 func send(t *testing.T, e Election, method, url, body string) <-chan string {
 	api := rest.New(http.NewServeMux(), rest.Config{Logger: slog.New(slog.DiscardHandler), Leader: network(t, 1, e)})
 	api.Handle(rest.Operation{Method: method, Path: "/x", ID: "x", Access: rest.Public}, http.NotFoundHandler())
-	r, result := httptest.NewRequestWithContext(t.Context(), method, url, strings.NewReader(body)), make(chan string, 1)
-	r.Header.Set("X-Forwarded-For", "203.0.113.9") // forged
-	r.Header.Set("X-Forwarded-Proto", "https")
+	follower := apitest.Client{T: t, Handler: api.Handler()}
+	forged := []string{"X-Forwarded-For", "203.0.113.9", "X-Forwarded-Proto", "https"}
+	result := make(chan string, 1)
 	go func() {
-		w := httptest.NewRecorder()
-		api.Handler().ServeHTTP(w, r)
-		result <- fmt.Sprint(w.Code, " ", w.Body)
+		// Do would set a deadline, and hide a follower that waits forever.
+		resp, err := follower.TryOpen(t.Context(), method, url, body, forged...)
+		if err != nil {
+			result <- err.Error()
+			return
+		}
+		text, _ := io.ReadAll(resp.Body)
+		result <- fmt.Sprintf("%d %s", resp.StatusCode, text)
 	}()
 	return result
 }

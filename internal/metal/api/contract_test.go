@@ -6,7 +6,6 @@ import (
 	"encoding/json"
 	"fmt"
 	"net/http"
-	"net/http/httptest"
 	"regexp"
 	"strings"
 	"testing"
@@ -173,11 +172,11 @@ func TestRouterVerifiesCertificate(t *testing.T) {
 	router := api.New(api.Config{AtlasName: "atlas", Logger: discard()}, api.Dependencies{VMs: r.vms}).Handler()
 	coordination := api.NewCoordination(api.Config{Logger: discard()}, api.Dependencies{}).Handler()
 	request := func(h http.Handler, method, path string, state *tls.ConnectionState) *apitest.Response {
-		req := httptest.NewRequest(method, path, strings.NewReader("{"))
-		req.TLS = state
-		w := httptest.NewRecorder()
-		h.ServeHTTP(w, req)
-		return &apitest.Response{T: t, Request: method + " " + path, Status: w.Code, Header: w.Result().Header, Body: w.Body.Bytes()}
+		withTLS := http.HandlerFunc(func(w http.ResponseWriter, req *http.Request) {
+			req.TLS = state
+			h.ServeHTTP(w, req)
+		})
+		return apitest.Client{T: t, Handler: withTLS}.Do(method, path, "{")
 	}
 	chain := func(name string) *tls.ConnectionState {
 		return &tls.ConnectionState{VerifiedChains: [][]*certificate{{r.certificate(name)}}}

@@ -209,7 +209,7 @@ func TestSlowKeyScript(t *testing.T) {
 		t.Fatal("installed before the script exited")
 	}
 	guests.Update(newKeys(8))
-	serve(t, guests, "web-1").do(http.MethodPut, "/v1/ssh_keys_installed/8", nil)
+	serve(t, guests, "web-1").Do(http.MethodPut, "/v1/ssh_keys_installed/8", nil)
 	if got := guests.InstalledKeys("web-1"); got != 0 {
 		t.Errorf("generation %d counts as installed while the script for 7 runs", got)
 	}
@@ -233,17 +233,13 @@ func TestReadingKeysDoesNotInstallThem(t *testing.T) {
 	agent.await("guest-exec-status")
 	s.get("/v1")
 	s.get("/v1/ssh_keys")
-	if response, _ := s.do(http.MethodPut, "/v1/ssh_keys_installed/8", nil); response.StatusCode != http.StatusBadRequest {
-		t.Errorf("a future generation: %s", response.Status)
-	}
+	s.Do(http.MethodPut, "/v1/ssh_keys_installed/8", nil).Want(http.StatusBadRequest)
 	unprivileged := serveFrom(t, guests, "web-1", 1024)
-	if response, _ := unprivileged.do(http.MethodPut, "/v1/ssh_keys_installed/7", nil); response.StatusCode != http.StatusForbidden {
-		t.Errorf("an unprivileged report: %s", response.Status)
-	}
+	unprivileged.Do(http.MethodPut, "/v1/ssh_keys_installed/7", nil).Want(http.StatusForbidden)
 	if got := guests.InstalledKeys("web-1"); got != 0 {
 		t.Errorf("generation %d counts as installed", got)
 	}
-	s.do(http.MethodPut, "/v1/ssh_keys_installed/7", nil)
+	s.Do(http.MethodPut, "/v1/ssh_keys_installed/7", nil)
 	if !<-installed {
 		t.Error("the guest's report was ignored")
 	}
@@ -277,8 +273,8 @@ func TestApplyThroughMetadataService(t *testing.T) {
 		"the keys":     func(s metadataClient) { s.get("/v1/ssh_keys") },
 		"the EC2 keys": func(s metadataClient) { s.get("/latest/meta-data/public-keys/1/openssh-key") },
 		"a tag": func(s metadataClient) {
-			response, _ := s.do(http.MethodGet, "/v1", map[string]string{"If-None-Match": `"former"`})
-			s.do(http.MethodGet, "/v1", map[string]string{"If-None-Match": response.Header.Get("ETag")})
+			response := s.Do(http.MethodGet, "/v1", nil, "If-None-Match", `"former"`)
+			s.Do(http.MethodGet, "/v1", nil, "If-None-Match", response.Header.Get("ETag"))
 		},
 	} {
 		t.Run(name, func(t *testing.T) {

@@ -139,7 +139,7 @@ func TestRealGuest(t *testing.T) {
 	}
 	m := machine.Start(t, machine.Options{
 		Kind: machine.Q35, Seed: seed,
-		Metadata: strings.Join([]string{executable, bridgeCommand, strings.TrimPrefix(service.base, "http://")}, " "),
+		Metadata: strings.Join([]string{executable, bridgeCommand, strings.TrimPrefix(service.URL, "http://")}, " "),
 	})
 
 	var described struct {

@@ -1,10 +1,8 @@
 package guest_test
 
 import (
-	"context"
 	"encoding/json"
 	"errors"
-	"io"
 	"net"
 	"net/http"
 	"strings"
@@ -13,14 +11,11 @@ import (
 	"github.com/google/go-cmp/cmp"
 
 	"freehold.dev/freehold/internal/metal/guest"
-	"freehold.dev/freehold/internal/testkit/wait"
+	"freehold.dev/freehold/internal/testkit/apitest"
 )
 
 // metadataClient calls the metadata service of one VM.
-type metadataClient struct {
-	t    *testing.T
-	base string
-}
+type metadataClient struct{ apitest.Client }
 
 // portListener makes every connection appear to come from one port.
 type portListener struct {
@@ -60,36 +55,13 @@ func serveFrom(t *testing.T, guests *guest.Guests, id string, port int) metadata
 			t.Errorf("Serve ended with %v", err)
 		}
 	})
-	return metadataClient{t, "http://" + l.Addr().String()}
-}
-
-func (s metadataClient) do(method, path string, header map[string]string) (*http.Response, string) {
-	s.t.Helper()
-	ctx, cancel := context.WithTimeout(s.t.Context(), wait.Timeout)
-	defer cancel()
-	request, err := http.NewRequestWithContext(ctx, method, s.base+path, nil)
-	if err != nil {
-		s.t.Fatal(err)
-	}
-	for name, value := range header {
-		request.Header.Set(name, value)
-	}
-	response, err := http.DefaultClient.Do(request)
-	if err != nil {
-		s.t.Fatal(err)
-	}
-	defer response.Body.Close()
-	body, err := io.ReadAll(response.Body)
-	if err != nil {
-		s.t.Fatal(err)
-	}
-	return response, string(body)
+	return metadataClient{apitest.Client{T: t, URL: "http://" + l.Addr().String()}}
 }
 
 func (s metadataClient) get(path string) (status int, body string) {
-	s.t.Helper()
-	response, body := s.do(http.MethodGet, path, nil)
-	return response.StatusCode, body
+	s.T.Helper()
+	response := s.Do(http.MethodGet, path, nil)
+	return response.Status, string(response.Body)
 }
 
 func TestMetadataPaths(t *testing.T) {
@@ -169,18 +141,12 @@ func TestIMDSv2Token(t *testing.T) {
 	guests, _ := newGuests(t)
 	guests.Update(fullData())
 	s := serve(t, guests, "web-1")
-	response, token := s.do(http.MethodPut, "/latest/api/token", map[string]string{"X-aws-ec2-metadata-token-ttl-seconds": "60"})
-	if response.StatusCode != http.StatusOK || token == "" {
-		t.Fatalf("token: %s %q", response.Status, token)
+	token := string(s.Do(http.MethodPut, "/latest/api/token", nil, "X-aws-ec2-metadata-token-ttl-seconds", "60").Want(http.StatusOK).Body)
+	if token == "" {
+		t.Fatal("the token is empty")
 	}
-	response, _ = s.do(http.MethodGet, "/latest/meta-data/hostname", map[string]string{"X-aws-ec2-metadata-token": token})
-	if response.StatusCode != http.StatusOK {
-		t.Errorf("with the token: %s", response.Status)
-	}
-	response, _ = s.do(http.MethodGet, "/latest/meta-data/hostname", map[string]string{"X-Forwarded-For": "10.0.0.9"})
-	if response.StatusCode != http.StatusForbidden {
-		t.Errorf("proxied request: %s", response.Status)
-	}
+	s.Do(http.MethodGet, "/latest/meta-data/hostname", nil, "X-aws-ec2-metadata-token", token).Want(http.StatusOK)
+	s.Do(http.MethodGet, "/latest/meta-data/hostname", nil, "X-Forwarded-For", "10.0.0.9").Want(http.StatusForbidden)
 }
 
 func TestMetadataIsolation(t *testing.T) {
@@ -189,8 +155,9 @@ func TestMetadataIsolation(t *testing.T) {
 	other.ID, other.Hostname, other.UserData = "other", "other", "secret of the other"
 	guests.Update(one)
 	s, unknown := serve(t, guests, one.ID), serve(t, guests, other.ID)
-	if response, _ := unknown.do(http.MethodGet, "/v1", nil); response.StatusCode != http.StatusServiceUnavailable || response.Header.Get("Retry-After") == "" {
-		t.Errorf("a VM that is not known yet: %s", response.Status)
+	response := unknown.Do(http.MethodGet, "/v1", nil).Want(http.StatusServiceUnavailable)
+	if response.Header.Get("Retry-After") == "" {
+		t.Error("no Retry-After for a VM that is not known yet")
 	}
 	guests.Update(other)
 	if _, body := s.get("/v1/hostname"); body != "\"web\"\n" {
@@ -230,17 +197,15 @@ func TestLongPoll(t *testing.T) {
 	data := fullData()
 	guests.Update(data)
 	s := serve(t, guests, data.ID)
-	first, _ := s.do(http.MethodGet, "/v1", nil)
+	first := s.Do(http.MethodGet, "/v1", nil)
 	etag := first.Header.Get("ETag")
-	if same, _ := s.do(http.MethodGet, "/v1", map[string]string{"If-None-Match": etag}); same.StatusCode != http.StatusNotModified {
-		t.Errorf("unchanged ETag without wait: %s", same.Status)
-	}
+	s.Do(http.MethodGet, "/v1", nil, "If-None-Match", etag).Want(http.StatusNotModified)
 
 	type reply struct{ etag, body string }
 	replies := make(chan reply)
 	go func() {
-		response, body := s.do(http.MethodGet, "/v1", map[string]string{"If-None-Match": etag, "Prefer": "wait=60"})
-		replies <- reply{response.Header.Get("ETag"), body}
+		response := s.Do(http.MethodGet, "/v1", nil, "If-None-Match", etag, "Prefer", "wait=60")
+		replies <- reply{response.Header.Get("ETag"), string(response.Body)}
 	}()
 	data.Version, data.Metadata = 8, map[string]string{"role": "backend"}
 	guests.Update(data)

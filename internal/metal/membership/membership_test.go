@@ -22,6 +22,7 @@ import (
 	"freehold.dev/freehold/client/metal"
 	"freehold.dev/freehold/internal/kernel/pki"
 	"freehold.dev/freehold/internal/metal/outbound"
+	"freehold.dev/freehold/internal/testkit/apitest"
 	"freehold.dev/freehold/internal/testkit/bubble"
 )
 
@@ -141,12 +142,7 @@ func TestPinAppliesOnlyToTheServersOrigin(t *testing.T) {
 	client := &http.Client{Transport: outbound.Origin{URL: region.URL, TLS: region.TLS}.Wrap(outbound.UploadTransport(time.Minute))}
 	defer client.CloseIdleConnections()
 	for url, trusted := range map[string]bool{r.Registration.ServerURL: true, s.URL: false, strings.Replace(other.URL, "127.0.0.1", "localhost", 1): false} {
-		req, err := http.NewRequestWithContext(t.Context(), http.MethodGet, url+"/file", nil)
-		check(t, err)
-		resp, err := client.Do(req)
-		if err == nil {
-			check(t, resp.Body.Close())
-		}
+		_, err := apitest.Client{T: t, URL: url, HTTP: client}.Try(http.MethodGet, "/file", nil)
 		if (err == nil) != trusted {
 			t.Errorf("GET %s: error = %v, want trusted = %t", url, err, trusted)
 		}

@@ -3,9 +3,7 @@
 package snapshot_test
 
 import (
-	"bytes"
 	"errors"
-	"fmt"
 	"io"
 	"math/rand/v2"
 	"net/http"
@@ -17,7 +15,7 @@ import (
 	"testing"
 
 	metalv1 "freehold.dev/freehold/api/metal"
-	"freehold.dev/freehold/internal/testkit/wait"
+	"freehold.dev/freehold/internal/testkit/proctest"
 )
 
 func TestUploadResumesAfterKill(t *testing.T) {
@@ -31,8 +29,6 @@ func TestUploadResumesAfterKill(t *testing.T) {
 		request, afterResponse := 1+rand.IntN(3), rand.IntN(2) == 0
 		cmd := exec.CommandContext(t.Context(), os.Args[0])
 		cmd.Env = append(os.Environ(), childBase+"="+fx.base)
-		var out bytes.Buffer
-		cmd.Stderr = &out
 		killed := make(chan struct{})
 		var once sync.Once
 		seen := 0
@@ -64,18 +60,13 @@ func TestUploadResumesAfterKill(t *testing.T) {
 			}
 		})
 		completed := fx.completed(kill)
-		fx.proxy.set(func() {
-			if err := cmd.Start(); err != nil {
-				t.Fatal(err)
-			}
-		})
-		ended := make(chan error, 1)
-		go func() { ended <- cmd.Wait() }()
-		err := wait.Receive(t, fmt.Sprintf("round %d: the daemon uploads and is killed", i), ended)
+		var daemon *proctest.Process
+		fx.proxy.set(func() { daemon = proctest.Start(t, cmd) })
+		err := daemon.Wait()
 		select {
 		case <-killed:
 		default:
-			t.Fatalf("daemon exited before it was killed: %v %s", err, &out)
+			t.Fatalf("round %d: daemon exited before it was killed: %v", i, err)
 		}
 		select {
 		case <-completed:

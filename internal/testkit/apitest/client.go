@@ -20,6 +20,7 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"slices"
+	"strings"
 	"testing"
 
 	"freehold.dev/freehold/internal/testkit/wait"
@@ -30,8 +31,9 @@ const MergePatch = "application/merge-patch+json"
 
 // Client sends requests on behalf of a test.
 //
-// In its methods, body is nil, a string or []byte to send as is, or a value to encode as JSON.
-// header lists names and values in turn, and overrides the default Content-Type and Authorization.
+// In its methods, body is nil, a string, []byte or [io.Reader] to send as is, or a value to encode as
+// JSON. header lists names and values in turn, and overrides the default Content-Type and
+// Authorization.
 type Client struct {
 	T testing.TB
 	// URL is prepended to each path.
@@ -87,18 +89,18 @@ func (c Client) Open(ctx context.Context, method, path string, body any, header 
 // TryOpen is like [Client.Open], but returns an error if there is no response. The caller must
 // close the body.
 func (c Client) TryOpen(ctx context.Context, method, path string, body any, header ...string) (*http.Response, error) {
-	data, err := encode(body)
+	content, err := encode(body)
 	if err != nil {
 		return nil, fmt.Errorf("encode the body of %s %s: %w", method, path, err)
 	}
 	if c.Handler != nil {
-		req := httptest.NewRequestWithContext(ctx, method, c.URL+path, bytes.NewReader(data))
+		req := httptest.NewRequestWithContext(ctx, method, c.URL+path, content)
 		c.setHeader(req, header)
 		recorder := httptest.NewRecorder()
 		c.Handler.ServeHTTP(recorder, req)
 		return recorder.Result(), nil
 	}
-	req, err := http.NewRequestWithContext(ctx, method, c.URL+path, bytes.NewReader(data))
+	req, err := http.NewRequestWithContext(ctx, method, c.URL+path, content)
 	if err != nil {
 		return nil, err
 	}
@@ -136,15 +138,18 @@ func (c Client) setHeader(req *http.Request, pairs []string) {
 	maps.Copy(req.Header, overrides)
 }
 
-func encode(body any) ([]byte, error) {
+func encode(body any) (io.Reader, error) {
 	switch body := body.(type) {
 	case nil:
-		return nil, nil
+		return bytes.NewReader(nil), nil
 	case string:
-		return []byte(body), nil
+		return strings.NewReader(body), nil
 	case []byte:
+		return bytes.NewReader(body), nil
+	case io.Reader:
 		return body, nil
 	default:
-		return json.Marshal(body)
+		data, err := json.Marshal(body)
+		return bytes.NewReader(data), err
 	}
 }

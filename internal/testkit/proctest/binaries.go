@@ -41,6 +41,16 @@ func Binary(t testing.TB, name string) string {
 	return filepath.Join(BinDir(t), name)
 }
 
+// BinaryOrSelf is like [Binary], but returns the test binary if the tests run without make. Its
+// TestMain must then act as the named binary.
+func BinaryOrSelf(name string) (string, error) {
+	dir := os.Getenv(binVariable)
+	if dir == "" {
+		return os.Executable()
+	}
+	return filepath.Join(dir, name), nil
+}
+
 // Command returns a command for a binary under test. Its Env is a copy of the test's environment,
 // to which the caller can append.
 func Command(t testing.TB, name string, args ...string) *exec.Cmd {

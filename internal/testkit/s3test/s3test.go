@@ -2,14 +2,12 @@
 package s3test
 
 import (
-	"bytes"
 	"context"
 	"crypto/hmac"
 	"crypto/sha256"
 	"encoding/hex"
 	"encoding/xml"
 	"fmt"
-	"io"
 	"net/http"
 	"net/url"
 	"os"
@@ -21,6 +19,7 @@ import (
 	"time"
 
 	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/testkit/apitest"
 	"freehold.dev/freehold/internal/testkit/proctest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
@@ -157,25 +156,11 @@ func (s *Server) Abort(object, uploadID string) {
 
 func (s *Server) do(method, path string, query url.Values) []byte {
 	s.t.Helper()
-	ctx, cancel := context.WithTimeout(context.Background(), wait.Timeout)
-	defer cancel()
-	req, err := http.NewRequestWithContext(ctx, method, s.presign(method, "", path, query, time.Now(), time.Hour), http.NoBody)
-	if err != nil {
-		s.t.Fatal(err)
+	resp := apitest.Client{T: s.t}.Do(method, s.presign(method, "", path, query, time.Now(), time.Hour), nil)
+	if resp.Status >= http.StatusMultipleChoices {
+		s.t.Fatalf("%s %s: status %d: %s", method, path, resp.Status, resp.Body)
 	}
-	resp, err := http.DefaultClient.Do(req)
-	if err != nil {
-		s.t.Fatal(err)
-	}
-	defer resp.Body.Close()
-	var body bytes.Buffer
-	if _, err := io.Copy(&body, resp.Body); err != nil {
-		s.t.Fatal(err)
-	}
-	if resp.StatusCode >= 300 {
-		s.t.Fatalf("%s %s: %s: %s", method, path, resp.Status, &body)
-	}
-	return body.Bytes()
+	return resp.Body
 }
 
 // presign returns a URL signed with AWS Signature Version 4. The signed host is the server's, even

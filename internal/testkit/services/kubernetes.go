@@ -8,6 +8,7 @@ import (
 	"path/filepath"
 	"testing"
 
+	"freehold.dev/freehold/internal/testkit/apitest"
 	"freehold.dev/freehold/internal/testkit/proctest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
@@ -44,18 +45,13 @@ contexts: [{name: test, context: {cluster: test, user: test}}]`, c.URL, Kubernet
 		"--advertise-address=192.0.2.1", "--endpoint-reconciler-type=none", "--service-cluster-ip-range=10.0.0.0/24", "--token-auth-file=tokens",
 		"--service-account-issuer=test", "--service-account-key-file=key", "--service-account-signing-key-file=key")
 	transport := &http.Transport{TLSClientConfig: &tls.Config{InsecureSkipVerify: true}, DisableKeepAlives: true}
+	api := apitest.Client{T: t, URL: c.URL, Token: KubernetesToken, HTTP: &http.Client{Transport: transport}}
 	wait.NoError(t, "kube-apiserver is ready", func() error {
-		req, _ := http.NewRequestWithContext(t.Context(), http.MethodGet, c.URL+"/readyz", nil)
-		req.Header.Set("Authorization", "Bearer "+KubernetesToken)
-		res, err := transport.RoundTrip(req)
-		if err != nil {
-			return err
+		res, err := api.Try(http.MethodGet, "/readyz", nil)
+		if err == nil && res.Status != http.StatusOK {
+			return fmt.Errorf("/readyz returned status %d", res.Status)
 		}
-		defer res.Body.Close()
-		if res.StatusCode != http.StatusOK {
-			return fmt.Errorf("/readyz returned %s", res.Status)
-		}
-		return nil
+		return err
 	})
 	return c
 }

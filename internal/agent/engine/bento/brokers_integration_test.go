@@ -18,6 +18,7 @@ import (
 	"github.com/nats-io/nats.go/jetstream"
 
 	hubv1 "freehold.dev/freehold/api/hub"
+	"freehold.dev/freehold/internal/testkit/apitest"
 	"freehold.dev/freehold/internal/testkit/s3test"
 	"freehold.dev/freehold/internal/testkit/services"
 	"freehold.dev/freehold/internal/testkit/wait"
@@ -247,7 +248,7 @@ func (s *source) send(t *testing.T) (stop func() int64) {
 			defer pace.Stop()
 			for ctx.Err() == nil {
 				for id := s.last.Add(1); t.Context().Err() == nil; {
-					if <-pace.C; s.post(t.Context(), id) {
+					if <-pace.C; s.post(t, id) {
 						s.acknowledged.Add(1)
 						break
 					}
@@ -262,9 +263,8 @@ func (s *source) send(t *testing.T) (stop func() int64) {
 	}
 }
 
-func (s *source) post(ctx context.Context, id int64) bool {
-	request, _ := http.NewRequestWithContext(ctx, http.MethodPost, "http://"+s.address, strings.NewReader(fmt.Sprintf(`{"id":%d}`, id)))
-	response, err := http.DefaultClient.Do(request)
+func (s *source) post(t *testing.T, id int64) bool {
+	response, err := apitest.Client{T: t, URL: "http://" + s.address}.TryOpen(t.Context(), http.MethodPost, "/", apitest.Object{"id": id})
 	if err != nil {
 		return false
 	}

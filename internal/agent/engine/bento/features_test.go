@@ -3,7 +3,6 @@ package bento_test
 import (
 	"encoding/json"
 	"errors"
-	"io"
 	"net"
 	"net/http"
 	"net/http/httptest"
@@ -12,6 +11,7 @@ import (
 	"strings"
 	"testing"
 
+	"freehold.dev/freehold/internal/testkit/apitest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -102,12 +102,7 @@ output: {sync_response: {}}
 `
 	n.ready(n.start(content))
 	for path, want := range map[string]string{"/post/7": "7", "/debug/config/yaml": "404 page not found\n"} {
-		response, err := http.Post("http://"+address+path, "text/plain", strings.NewReader("x"))
-		if err != nil {
-			t.Fatal(err)
-		}
-		body, _ := io.ReadAll(response.Body)
-		response.Body.Close()
+		body := apitest.Client{T: t, URL: "http://" + address}.Do(http.MethodPost, path, "x", "Content-Type", "text/plain").Body
 		if string(body) != want {
 			t.Errorf("%s: got %q, want %q", path, body, want)
 		}

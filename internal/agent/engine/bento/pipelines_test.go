@@ -16,6 +16,7 @@ import (
 
 	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/agent/engine"
+	"freehold.dev/freehold/internal/testkit/apitest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -102,16 +103,16 @@ func TestHTTPRespondsAfterDelivery(t *testing.T) {
 	address := freeAddress(t)
 	r := n.start(httpPipeline(address, target.URL))
 	n.ready(r)
+	input := apitest.Client{T: t, URL: "http://" + address}
 	delivered := 0
 	wait.NoError(t, "50 messages are delivered", func() error {
 		for delivered < 50 {
-			response, err := http.Post("http://"+address+"/post", "text/plain", strings.NewReader("message "+strconv.Itoa(delivered)))
+			response, err := input.Try(http.MethodPost, "/post", "message "+strconv.Itoa(delivered), "Content-Type", "text/plain")
 			if err != nil {
 				return err
 			}
-			response.Body.Close()
-			if response.StatusCode != http.StatusOK {
-				return fmt.Errorf("message %d: %s", delivered, response.Status)
+			if response.Status != http.StatusOK {
+				return fmt.Errorf("message %d: status %d", delivered, response.Status)
 			}
 			delivered++
 			if got.distinct() != delivered {

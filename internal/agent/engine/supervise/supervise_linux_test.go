@@ -16,6 +16,7 @@ import (
 
 	"freehold.dev/freehold/internal/agent/engine/supervise"
 	"freehold.dev/freehold/internal/testkit"
+	"freehold.dev/freehold/internal/testkit/proctest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -344,29 +345,24 @@ func TestShimCrashKillsProcesses(t *testing.T) {
 
 func TestClean(t *testing.T) {
 	mine, other := token(t), token(t)+"-other"
-	survivor := func(token string) *exec.Cmd {
+	survivor := func(token string) *proctest.Process {
 		c := exec.Command("sleep", "600")
 		c.Env = []string{supervise.TokenVariable + "=" + token}
-		if err := c.Start(); err != nil {
-			t.Fatal(err)
-		}
+		p := proctest.Start(t, c)
 		// Start can return before the kernel has set up the environment of the new process.
-		untilProcContains(t, strconv.Itoa(c.Process.Pid)+"/environ", token)
-		return c
+		untilProcContains(t, strconv.Itoa(p.PID())+"/environ", token)
+		return p
 	}
 	killed, spared := survivor(mine), survivor(other)
-	defer func() {
-		_ = spared.Process.Kill()
-		_ = spared.Wait()
-	}()
 	s := newSupervisor(t, t.TempDir())
 	if err := s.Clean(t.Context(), []string{mine}); err != nil {
 		t.Fatal(err)
 	}
-	if err := killed.Wait(); err == nil || killed.ProcessState.Sys().(syscall.WaitStatus).Signal() != syscall.SIGKILL {
+	var exit *exec.ExitError
+	if err := killed.Wait(); !errors.As(err, &exit) || exit.Sys().(syscall.WaitStatus).Signal() != syscall.SIGKILL {
 		t.Errorf("the survivor ended with %v", err)
 	}
-	if !alive(t, strconv.Itoa(spared.Process.Pid)) {
+	if !alive(t, strconv.Itoa(spared.PID())) {
 		t.Error("another run's process was killed")
 	}
 }

@@ -8,6 +8,8 @@ import (
 	"os/signal"
 	"path/filepath"
 	"testing"
+
+	"freehold.dev/freehold/internal/testkit/proctest"
 )
 
 // Version is the OpenTofu version that the test double reports.
@@ -40,12 +42,9 @@ func Run(m *testing.M) int {
 	return m.Run()
 }
 
-// Supervisor returns the supervisor command. It prefers the server binary in $FREEHOLD_BIN, which
+// Supervisor returns the supervisor command. It prefers the server binary that make built, which
 // starts faster than a test binary built with the race detector.
 func Supervisor() ([]string, error) {
-	if bin := os.Getenv("FREEHOLD_BIN"); bin != "" {
-		return []string{filepath.Join(bin, "freehold"), "tofu-run"}, nil
-	}
-	self, err := os.Executable()
-	return []string{self, "tofu-run"}, err
+	program, err := proctest.BinaryOrSelf("freehold")
+	return []string{program, "tofu-run"}, err
 }

@@ -6,7 +6,6 @@ import (
 	"context"
 	"encoding/binary"
 	"fmt"
-	"io"
 	"net"
 	"net/http"
 	"os"
@@ -23,6 +22,7 @@ import (
 
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/metal/network"
+	"freehold.dev/freehold/internal/testkit/apitest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -287,12 +287,7 @@ func TestMetadataIsServedInEachNamespace(t *testing.T) {
 			c := http.Client{Timeout: wait.Timeout, Transport: &http.Transport{DisableKeepAlives: true, DialContext: func(ctx context.Context, kind, address string) (net.Conn, error) {
 				return g.dial(ctx, kind, address)
 			}}}
-			r, err := c.Get("http://169.254.169.254/")
-			if err != nil {
-				t.Fatal(err)
-			}
-			b, _ := io.ReadAll(r.Body)
-			r.Body.Close()
+			b := apitest.Client{T: t, HTTP: &c}.Do(http.MethodGet, "http://169.254.169.254/", nil).Body
 			if want := fmt.Sprintf("you are vm-%d", slot); string(b) != want {
 				t.Errorf("body = %q, want %q", b, want)
 			}
