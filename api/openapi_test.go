@@ -13,6 +13,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/tofu/tofutest"
 	metalapi "freehold.dev/freehold/internal/metal/api"
 	"freehold.dev/freehold/internal/server/servertest"
+	"freehold.dev/freehold/internal/testkit"
 )
 
 var update = flag.Bool("update", false, "regenerate the documents")
@@ -41,16 +42,7 @@ func metalDocument(t *testing.T) []byte {
 
 func TestDocumentsAreCurrent(t *testing.T) {
 	for file, got := range map[string][]byte{"openapi.json": document(t), "metal.json": metalDocument(t)} {
-		if *update {
-			if err := os.WriteFile(file, got, 0o644); err != nil {
-				t.Fatal(err)
-			}
-		}
-		want, err := os.ReadFile(file)
-		if err != nil {
-			t.Fatal(err)
-		}
-		if !bytes.Equal(got, want) {
+		if testkit.GoldenDiff(t, file, string(got), *update) != "" {
 			t.Errorf("api/%s is out of date; run make generate", file)
 		}
 	}

@@ -21,13 +21,13 @@ import (
 	"freehold.dev/freehold/client/metal"
 	"freehold.dev/freehold/internal/kernel/pki"
 	"freehold.dev/freehold/internal/kernel/store"
-	"freehold.dev/freehold/internal/kernel/store/sqlite"
 	"freehold.dev/freehold/internal/metal/api"
 	"freehold.dev/freehold/internal/metal/host"
 	"freehold.dev/freehold/internal/metal/network"
 	"freehold.dev/freehold/internal/metal/snapshot"
 	"freehold.dev/freehold/internal/metal/token"
 	"freehold.dev/freehold/internal/metal/vm"
+	"freehold.dev/freehold/internal/testkit"
 )
 
 // fakeHost stands in for the subsystems that need root.
@@ -114,9 +114,7 @@ func setup(t *testing.T) (*metal.Client, store.Store) {
 		check(t, err)
 		return c
 	}
-	db, err := sqlite.Open(t.Context(), filepath.Join(dir, "db"), sqlite.Options{Kinds: []store.Kind{vm.Records.Kind}})
-	check(t, err)
-	t.Cleanup(func() { _ = db.Close() })
+	db := testkit.StoreIn(t, dir, vm.Records.Kind)
 
 	fake := fakeHost{store: db}
 	server := httptest.NewUnstartedServer(api.New(api.Config{AtlasName: "atlas", Logger: slog.New(slog.DiscardHandler)}, api.Dependencies{
@@ -130,7 +128,7 @@ func setup(t *testing.T) (*metal.Client, store.Store) {
 	transport := &http.Transport{TLSClientConfig: credentials("atlas").Client("127.0.0.1"), ForceAttemptHTTP2: true}
 	t.Cleanup(transport.CloseIdleConnections)
 	c := metal.New("https://"+server.Listener.Addr().String()+"/", &http.Client{Transport: transport})
-	_, err = c.CreateVM(t.Context(), "web", metalv1.VMSpec{
+	_, err := c.CreateVM(t.Context(), "web", metalv1.VMSpec{
 		Compute: metalv1.Compute{CPUMillicores: 1000, MemoryMiB: 128}, DiskMiB: 256,
 		Image: metalv1.ImageSpec{
 			Ref: "debian", Architecture: "amd64", Boot: metalv1.BootDisk,

@@ -17,7 +17,6 @@ import (
 	"testing"
 	"testing/synctest"
 
-	udiff "github.com/aymanbagabas/go-udiff"
 	"github.com/spf13/cobra"
 
 	"freehold.dev/freehold/internal/cloud/tofu/tofutest"
@@ -242,12 +241,8 @@ func golden(t *testing.T, name, got string) {
 	t.Helper()
 	got = variable.ReplaceAllString(got, "${1}X")
 	file := filepath.Join(testdata, name+".golden")
-	if *update {
-		must(t, os.WriteFile(file, []byte(got), 0o644))
-	}
-	expected, err := os.ReadFile(file)
-	must(t, err)
-	if diff := udiff.Unified(file, "got", string(expected), got); diff != "" {
+	diff := testkit.GoldenDiff(t, file, got, *update)
+	if diff != "" {
 		t.Errorf("output changed; if that is intended, run go test -update\n%s", diff)
 	}
 }

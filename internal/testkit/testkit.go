@@ -1,8 +1,9 @@
 // Package testkit provides fixtures shared by tests: a manual clock, a temporary store, an output
-// buffer and network namespaces.
+// buffer, golden files, metrics and network namespaces.
 package testkit
 
 import (
+	"context"
 	"log/slog"
 	"path/filepath"
 	"sync"
@@ -51,4 +52,20 @@ func StoreIn(t testing.TB, dir string, kinds ...store.Kind) store.Store {
 	}
 	t.Cleanup(func() { _ = s.Close() })
 	return s
+}
+
+// Run calls run in the background until the test ends or stop is called. stop waits for it to return.
+// An error from run fails the test.
+func Run(t testing.TB, run func(context.Context) error) (stop func()) {
+	ctx, cancel := context.WithCancel(t.Context())
+	done := make(chan error, 1)
+	go func() { done <- run(ctx) }()
+	stop = sync.OnceFunc(func() {
+		cancel()
+		if err := <-done; err != nil {
+			t.Errorf("run in the background: %v", err)
+		}
+	})
+	t.Cleanup(stop)
+	return stop
 }

@@ -242,20 +242,5 @@ func (r *Region) Run(add ...func(*reconcile.Manager) error) (stop func()) {
 			r.t.Fatal(err)
 		}
 	}
-	return Run(r.t, m)
-}
-
-// Run runs m until the test ends or stop is called. stop waits for it.
-func Run(t testing.TB, m *reconcile.Manager) (stop func()) {
-	ctx, cancel := context.WithCancel(t.Context())
-	done := make(chan error, 1)
-	go func() { done <- m.Run(ctx) }()
-	stop = sync.OnceFunc(func() {
-		cancel()
-		if err := <-done; err != nil {
-			t.Errorf("run controllers: %v", err)
-		}
-	})
-	t.Cleanup(stop)
-	return stop
+	return testkit.Run(r.t, m.Run)
 }

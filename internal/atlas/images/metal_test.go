@@ -55,7 +55,7 @@ func TestRoundTripWithMetal(t *testing.T) {
 	stage(f, db, dir, files)
 	m := reconcile.New(db, nil, nil)
 	f.ok(m.Add(snapshots.Controller()))
-	atlastest.Run(t, m)
+	testkit.Run(t, m.Run)
 	serveSnapshots(f.Host("h1"), snapshots)
 
 	must(f.createSnapshot("s", "web"))

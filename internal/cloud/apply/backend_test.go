@@ -19,7 +19,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/tofu/tofutest/fakeprovider"
 	"freehold.dev/freehold/internal/kernel/secrets"
 	"freehold.dev/freehold/internal/kernel/store"
-	"freehold.dev/freehold/internal/kernel/store/sqlite"
+	"freehold.dev/freehold/internal/testkit"
 	"freehold.dev/freehold/internal/testkit/apitest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
@@ -44,11 +44,7 @@ type fixture struct {
 func newFixture(t *testing.T) *fixture {
 	t.Helper()
 	d := &fixture{T: t, dir: t.TempDir(), resourceDir: t.TempDir(), woken: make(chan string, 100)}
-	s, err := sqlite.Open(t.Context(), filepath.Join(d.dir, "freehold.db"), sqlite.Options{Kinds: cloud.Kinds()})
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() { _ = s.Close() })
+	s := testkit.StoreIn(t, d.dir, cloud.Kinds()...)
 	d.tenant = &cloud.Tenant{}
 	d.tenant.Name = "prod"
 	if err := s.Update(t.Context(), func(tx store.Tx) error { return cloud.Tenants.Create(tx, d.tenant) }); err != nil {

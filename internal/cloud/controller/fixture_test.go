@@ -114,17 +114,7 @@ func runControllers(t *testing.T, m *reconcile.Manager, controllers ...reconcile
 			t.Fatal(err)
 		}
 	}
-	ctx, cancel := context.WithCancel(t.Context())
-	done := make(chan error, 1)
-	go func() { done <- m.Run(ctx) }()
-	stop = sync.OnceFunc(func() {
-		cancel()
-		if err := <-done; err != nil {
-			t.Errorf("run controllers: %v", err)
-		}
-	})
-	t.Cleanup(stop)
-	return stop
+	return testkit.Run(t, m.Run)
 }
 
 func (r *fixture) config(applier Applier) Config {

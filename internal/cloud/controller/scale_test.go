@@ -51,16 +51,7 @@ func rebootDuringRemoval(r *env) {
 			}
 		}
 	}()
-	most := 0
-	r.until("one control-plane machine is left", func() bool {
-		if w := r.snapshot("prod"); w != nil {
-			most = max(most, startedRemovals(w))
-		}
-		return r.settled("prod", 1)()
-	})
-	if most != 1 {
-		r.Errorf("%d concurrent control-plane removals, want 1", most)
-	}
+	r.untilOneControlPlaneIsLeft()
 	members := disruption.QueryEtcd(r.Context(), r.access, r.snapshot("prod").Machines).Members
 	if len(members) != 1 {
 		r.Errorf("etcd members = %v, want one", members)
@@ -231,5 +222,20 @@ func tenTenantsConverge(r *env) {
 	})
 	if overlap < 2 {
 		r.Error("applies of different tenants did not overlap")
+	}
+}
+
+// untilOneControlPlaneIsLeft waits for prod to shrink, and checks that it removes one machine at a time.
+func (r *env) untilOneControlPlaneIsLeft() {
+	r.Helper()
+	most := 0
+	r.until("one control-plane machine is left", func() bool {
+		if w := r.snapshot("prod"); w != nil {
+			most = max(most, startedRemovals(w))
+		}
+		return r.settled("prod", 1)()
+	})
+	if most != 1 {
+		r.Errorf("%d concurrent control-plane removals, want 1", most)
 	}
 }

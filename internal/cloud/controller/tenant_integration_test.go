@@ -132,16 +132,7 @@ func TestControlPlaneShrinksOneMemberAtATime(t *testing.T) {
 	}
 
 	r.scale("prod", "cp", 1)
-	most := 0
-	r.until("one control-plane machine is left", func() bool {
-		if w := r.snapshot("prod"); w != nil {
-			most = max(most, startedRemovals(w))
-		}
-		return r.settled("prod", 1)()
-	})
-	if most != 1 {
-		t.Errorf("%d concurrent control-plane removals, want 1", most)
-	}
+	r.untilOneControlPlaneIsLeft()
 	w := r.snapshot("prod")
 	if cluster.Slot(w.Machines[0]) != "cp-0" || w.Machines[0].Spec.ManagementAddress != bootstrap {
 		t.Errorf("remaining machine = %s at %s, want cp-0 at %s", cluster.Slot(w.Machines[0]), w.Machines[0].Spec.ManagementAddress, bootstrap)

@@ -7,10 +7,11 @@ import (
 	"flag"
 	"fmt"
 	"maps"
-	"os"
 	"slices"
 	"strings"
 	"testing"
+
+	"freehold.dev/freehold/internal/testkit"
 )
 
 var update = flag.Bool("update", false, "regenerate docs/reference/providers.md")
@@ -65,16 +66,7 @@ func reference(t *testing.T) string {
 func TestReferenceIsCurrent(t *testing.T) {
 	const path = "../../../docs/reference/providers.md"
 	got := reference(t)
-	if *update {
-		if err := os.WriteFile(path, []byte(got), 0o644); err != nil {
-			t.Fatal(err)
-		}
-	}
-	want, err := os.ReadFile(path)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if string(want) != got {
+	if testkit.GoldenDiff(t, path, got, *update) != "" {
 		t.Error("docs/reference/providers.md is out of date: run go generate ./internal/cloud/provider")
 	}
 }

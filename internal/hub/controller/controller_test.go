@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"strings"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -482,24 +481,7 @@ func TestMetrics(t *testing.T) {
 // metrics returns the Hub's metrics by name and label value. Histograms yield their count.
 func (p *fixture) metrics() map[string]float64 {
 	p.t.Helper()
-	families, err := p.registry.Gather()
-	if err != nil {
-		p.t.Fatal(err)
-	}
-	out := map[string]float64{}
-	for _, f := range families {
-		name, ok := strings.CutPrefix(f.GetName(), "freehold_hub_")
-		for _, m := range f.GetMetric() {
-			key := name
-			for _, l := range m.GetLabel() {
-				key += " " + l.GetValue()
-			}
-			if ok {
-				out[key] = m.GetGauge().GetValue() + m.GetCounter().GetValue() + float64(m.GetHistogram().GetSampleCount())
-			}
-		}
-	}
-	return out
+	return testkit.Metrics(p.t, p.registry, "freehold_hub_")
 }
 
 func TestJanitorDeletesExpiredOperations(t *testing.T) {

@@ -2,7 +2,6 @@ package controller_test
 
 import (
 	"fmt"
-	"strings"
 	"testing"
 
 	"github.com/google/go-cmp/cmp"
@@ -12,30 +11,13 @@ import (
 	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/internal/hub/ledger"
 	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/testkit"
 )
 
 // streamSeries returns the values of the stream metrics by name and label values.
 func (p *fixture) streamSeries() map[string]float64 {
 	p.t.Helper()
-	families, err := p.registry.Gather()
-	if err != nil {
-		p.t.Fatal(err)
-	}
-	out := map[string]float64{}
-	for _, f := range families {
-		name, ok := strings.CutPrefix(f.GetName(), "freehold_stream_")
-		if !ok {
-			continue
-		}
-		for _, m := range f.GetMetric() {
-			key := name
-			for _, l := range m.GetLabel() {
-				key += " " + l.GetValue()
-			}
-			out[key] = m.GetGauge().GetValue() + m.GetCounter().GetValue()
-		}
-	}
-	return out
+	return testkit.Metrics(p.t, p.registry, "freehold_stream_")
 }
 
 func orders(m *hubv1.Metrics) agentv1.Report {

@@ -16,6 +16,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/testkit"
 	"freehold.dev/freehold/internal/testkit/bubble"
 )
 
@@ -418,7 +419,7 @@ func TestMetrics(t *testing.T) {
 			t.Fatal(err)
 		}
 		m.Wake("c", "a")
-		if got := gather(t, reg)["freehold_reconcile_queue_depth"]; got != 1 {
+		if got := testkit.Metrics(t, reg, "")["freehold_reconcile_queue_depth c"]; got != 1 {
 			t.Errorf("depth %v, want 1", got)
 		}
 		ctx, cancel := context.WithCancel(t.Context())
@@ -426,42 +427,20 @@ func TestMetrics(t *testing.T) {
 		go func() { done <- m.Run(ctx) }()
 		<-ran
 		synctest.Wait()
-		got := gather(t, reg)
-		if got["freehold_reconcile_runs_total ok"] != 1 || got["freehold_reconcile_runs_total error"] != 1 ||
-			got["freehold_reconcile_retries_total"] != 1 || got["freehold_reconcile_duration_seconds"] != 2 {
+		got := testkit.Metrics(t, reg, "")
+		if got["freehold_reconcile_runs_total c ok"] != 1 || got["freehold_reconcile_runs_total c error"] != 1 ||
+			got["freehold_reconcile_retries_total c"] != 1 || got["freehold_reconcile_duration_seconds c"] != 2 {
 			t.Errorf("got %v, want one success, one error, one retry, two durations", got)
 		}
-		if got["freehold_reconcile_last_success_timestamp_seconds"] == 0 {
+		if got["freehold_reconcile_last_success_timestamp_seconds c"] == 0 {
 			t.Error("no last success")
 		}
 		cancel()
 		if err := <-done; err != nil {
 			t.Fatal(err)
 		}
-		if left := gather(t, reg); len(left) != 0 {
+		if left := testkit.Metrics(t, reg, ""); len(left) != 0 {
 			t.Errorf("metrics still registered after Run: %v", left)
 		}
 	})
-}
-
-// gather returns the registry's values, keyed by metric name and outcome.
-func gather(t *testing.T, reg *prometheus.Registry) map[string]float64 {
-	t.Helper()
-	families, err := reg.Gather()
-	if err != nil {
-		t.Fatal(err)
-	}
-	out := map[string]float64{}
-	for _, f := range families {
-		for _, m := range f.GetMetric() {
-			name := f.GetName()
-			for _, l := range m.GetLabel() {
-				if l.GetName() == "outcome" {
-					name += " " + l.GetValue()
-				}
-			}
-			out[name] = m.GetCounter().GetValue() + m.GetGauge().GetValue() + float64(m.GetHistogram().GetSampleCount())
-		}
-	}
-	return out
 }

@@ -5,27 +5,9 @@ import (
 	"testing"
 
 	"github.com/prometheus/client_golang/prometheus"
-)
 
-// gather returns the values in a registry, keyed by metric name and label values.
-func gather(t *testing.T, reg *prometheus.Registry) map[string]float64 {
-	t.Helper()
-	families, err := reg.Gather()
-	if err != nil {
-		t.Fatal(err)
-	}
-	out := map[string]float64{}
-	for _, f := range families {
-		for _, m := range f.GetMetric() {
-			key := f.GetName()
-			for _, l := range m.GetLabel() {
-				key += " " + l.GetValue()
-			}
-			out[key] = m.GetCounter().GetValue() + m.GetGauge().GetValue() + float64(m.GetHistogram().GetSampleCount())
-		}
-	}
-	return out
-}
+	"freehold.dev/freehold/internal/testkit"
+)
 
 func TestMetricsHaveBoundedLabels(t *testing.T) {
 	reg := prometheus.NewRegistry()
@@ -34,14 +16,14 @@ func TestMetricsHaveBoundedLabels(t *testing.T) {
 		t.Fatal(err)
 	}
 	_, mux := newFixture(t, nil, m)
-	before := len(gather(t, reg))
+	before := len(testkit.Metrics(t, reg, ""))
 	for _, name := range []string{"a", "b", "none", "panic"} {
 		do(t, mux, call{method: "GET", path: "/api/v1/widgets/" + name, as: "view"})
 	}
 	for _, path := range []string{"/api/v1/x", "/api/v1/y"} {
 		do(t, mux, call{method: "BREW", path: path})
 	}
-	got := gather(t, reg)
+	got := testkit.Metrics(t, reg, "")
 	if len(got) != before {
 		t.Errorf("requests created %d new series", len(got)-before)
 	}

@@ -10,18 +10,14 @@ import (
 	"testing"
 
 	"freehold.dev/freehold/internal/kernel/store"
-	"freehold.dev/freehold/internal/kernel/store/sqlite"
 	"freehold.dev/freehold/internal/kernel/store/storetest"
+	"freehold.dev/freehold/internal/testkit"
 )
 
 func open(t *testing.T) (store.Store, string) {
 	t.Helper()
 	dir := t.TempDir()
-	s, err := sqlite.Open(t.Context(), filepath.Join(dir, "store.db"), sqlite.Options{})
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() { _ = s.Close() })
+	s := testkit.StoreIn(t, dir)
 	return s, filepath.Join(dir, "root.key")
 }
 

@@ -3,13 +3,12 @@ package store_test
 import (
 	"context"
 	"errors"
-	"path/filepath"
 	"testing"
 
 	"github.com/google/go-cmp/cmp"
 
 	"freehold.dev/freehold/internal/kernel/store"
-	"freehold.dev/freehold/internal/kernel/store/sqlite"
+	"freehold.dev/freehold/internal/testkit"
 )
 
 type (
@@ -22,12 +21,7 @@ var disks = store.Type[diskSpec, diskStatus]{Kind: store.Kind{Name: "disk", Vers
 
 func openDisks(t *testing.T) store.Store {
 	t.Helper()
-	s, err := sqlite.Open(context.Background(), filepath.Join(t.TempDir(), "store.db"), sqlite.Options{Kinds: []store.Kind{disks.Kind}})
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() { _ = s.Close() })
-	return s
+	return testkit.Store(t, disks.Kind)
 }
 
 func TestResourceRoundTrip(t *testing.T) {

@@ -23,7 +23,6 @@ import (
 	"freehold.dev/freehold/internal/kernel/pki"
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/store"
-	"freehold.dev/freehold/internal/kernel/store/sqlite"
 	"freehold.dev/freehold/internal/metal/api"
 	"freehold.dev/freehold/internal/metal/migration"
 	"freehold.dev/freehold/internal/metal/token"
@@ -60,13 +59,7 @@ func newFixture(t *testing.T) *fixture {
 	r := &fixture{t: t, pki: filepath.Join(t.TempDir(), "pki"), logs: &testkit.Buffer{}, guest: &fakeGuest{}, clientsByName: map[string]*http.Client{}}
 	logger := slog.New(slog.NewJSONHandler(r.logs, &slog.HandlerOptions{Level: slog.LevelDebug}))
 	certificates(t, r.pki)
-	st, err := sqlite.Open(t.Context(), filepath.Join(t.TempDir(), "metald.db"), sqlite.Options{
-		Kinds: []store.Kind{vm.Records.Kind, migration.Records.Kind, migration.SourceRecords.Kind}, Logger: discard(),
-	})
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() { _ = st.Close() })
+	st := testkit.Store(t, vm.Records.Kind, migration.Records.Kind, migration.SourceRecords.Kind)
 	r.store = st
 	tokens := &token.Store{Store: st}
 	r.host = &fakeHost{tokens: tokens, total: metalv1.Capacity{CPUMillicores: 4000, MemoryMiB: 4096, StorageMiB: 65536, VirtualMachineCount: 100}}

@@ -1,7 +1,6 @@
 package controller_test
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"sync"
@@ -15,6 +14,7 @@ import (
 	"freehold.dev/freehold/internal/metal/controller"
 	"freehold.dev/freehold/internal/metal/metaltest"
 	"freehold.dev/freehold/internal/metal/vm"
+	"freehold.dev/freehold/internal/testkit"
 	"freehold.dev/freehold/internal/testkit/bubble"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
@@ -38,16 +38,8 @@ func startDaemon(t *testing.T) *daemon {
 	if err := manager.Add(d.c.Controller()); err != nil {
 		t.Fatal(err)
 	}
-	ctx, cancel := context.WithCancel(t.Context())
-	done := make(chan error, 1)
-	go func() { done <- manager.Run(ctx) }()
-	t.Cleanup(func() {
-		cancel()
-		if err := <-done; err != nil {
-			t.Errorf("Manager.Run: %v", err)
-		}
-		s.Close()
-	})
+	t.Cleanup(func() { s.Close() })
+	testkit.Run(t, manager.Run)
 	return d
 }
 

@@ -6,16 +6,15 @@ import (
 	"errors"
 	"log/slog"
 	"net/netip"
-	"path/filepath"
 	"sync"
 	"testing"
 
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/kernel/store"
-	"freehold.dev/freehold/internal/kernel/store/sqlite"
 	"freehold.dev/freehold/internal/metal/network"
 	"freehold.dev/freehold/internal/metal/token"
 	"freehold.dev/freehold/internal/metal/vm"
+	"freehold.dev/freehold/internal/testkit"
 	"freehold.dev/freehold/internal/testkit/bubble"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
@@ -83,25 +82,7 @@ func newService(t *testing.T, s store.Store, w *fakeHost, machines vms) *Service
 
 func openStore(t *testing.T) store.Store {
 	t.Helper()
-	s, err := sqlite.Open(t.Context(), filepath.Join(t.TempDir(), "a.db"), sqlite.Options{Kinds: []store.Kind{vm.Records.Kind}})
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() { _ = s.Close() })
-	return s
-}
-
-func run(t *testing.T, s *Service) {
-	t.Helper()
-	ctx, stop := context.WithCancel(t.Context())
-	done := make(chan error, 1)
-	go func() { done <- s.Run(ctx) }()
-	t.Cleanup(func() {
-		stop()
-		if err := <-done; err != nil {
-			t.Error(err)
-		}
-	})
+	return testkit.Store(t, vm.Records.Kind)
 }
 
 func request(t *testing.T) SyncRequest {
@@ -124,7 +105,7 @@ func TestSyncSurvivesFailuresAndRestarts(t *testing.T) {
 		s := openStore(t)
 		w := &fakeHost{calls: make(chan struct{}, 1000), fail: errors.New("no such device")}
 		service := newService(t, s, w, nil)
-		run(t, service)
+		testkit.Run(t, service.Run)
 		if _, err := service.Sync(t.Context(), request(t)); err != nil {
 			t.Fatal(err)
 		}
@@ -139,7 +120,7 @@ func TestSyncSurvivesFailuresAndRestarts(t *testing.T) {
 			return names, len(names) > 0
 		})
 		again := &fakeHost{calls: make(chan struct{}, 1000)}
-		run(t, newService(t, s, again, nil))
+		testkit.Run(t, newService(t, s, again, nil).Run)
 		wait.Receive(t, "the service configures the mesh", again.calls)
 		if got := again.names(); len(got) != 1 || got[0] != "host-2" {
 			t.Errorf("after a restart the peers are %v", got)
@@ -176,7 +157,7 @@ func TestRejectedSyncChangesNothing(t *testing.T) {
 			}
 		})
 	}
-	run(t, service)
+	testkit.Run(t, service.Run)
 	wait.Receive(t, "the service configures the mesh", w.calls)
 	if got := w.names(); len(got) != 1 {
 		t.Errorf("the peers are %v", got)

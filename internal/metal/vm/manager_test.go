@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"net/netip"
-	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
@@ -15,9 +14,9 @@ import (
 
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/kernel/store"
-	"freehold.dev/freehold/internal/kernel/store/sqlite"
 	"freehold.dev/freehold/internal/metal/network"
 	"freehold.dev/freehold/internal/metal/vm"
+	"freehold.dev/freehold/internal/testkit"
 )
 
 type fixedHost metalv1.Capacity
@@ -50,11 +49,7 @@ type fixture struct {
 
 func newFixture(t *testing.T) *fixture {
 	t.Helper()
-	s, err := sqlite.Open(t.Context(), filepath.Join(t.TempDir(), "db"), sqlite.Options{Kinds: []store.Kind{vm.Records.Kind}})
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() { s.Close() })
+	s := testkit.Store(t, vm.Records.Kind)
 	d := &fixture{store: s, guest: &fakeGuest{}, host: &fixedHost{MemoryMiB: 4096, StorageMiB: 100_000, VirtualMachineCount: 10}}
 	d.Manager = vm.NewManager(vm.ManagerConfig{
 		Store: s, Host: d.host, Guest: d.guest, UIDBase: 1000, Architecture: "amd64", Wake: func(id string) { d.woken = append(d.woken, id) },

@@ -7,7 +7,6 @@ import (
 	"os"
 	"strconv"
 	"strings"
-	"sync"
 	"syscall"
 	"testing"
 
@@ -38,29 +37,11 @@ func lintInProcess(_ context.Context, content string) ([]hubv1.Lint, error) {
 	return bento.Lint(content), nil
 }
 
-// runLog collects stream output.
-type runLog struct {
-	mu    sync.Mutex
-	lines []string
-}
-
-func (l *runLog) add(source, line string) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	l.lines = append(l.lines, source+" "+line)
-}
-
-func (l *runLog) String() string {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return strings.Join(l.lines, "\n")
-}
-
 // node drives the engine as an agent would.
 type node struct {
 	t         *testing.T
 	engine    *bento.Engine
-	log       runLog
+	log       testkit.RunLog
 	secrets   map[string]string
 	variables map[string]string
 	runs      int
@@ -91,7 +72,7 @@ func (n *node) spec(content string) engine.Spec {
 	n.runs++
 	return engine.Spec{
 		Stream: "orders", Token: strings.ReplaceAll(n.t.Name(), "/", ".") + "-" + strconv.Itoa(os.Getpid()) + "-" + strconv.Itoa(n.runs),
-		Content: content, Log: n.log.add,
+		Content: content, Log: n.log.Add,
 		Variable: func(name string) (string, bool) { value, ok := n.variables[name]; return value, ok },
 		Secret: func(name string) (string, error) {
 			if value, ok := n.secrets[name]; ok {
@@ -118,7 +99,7 @@ func (n *node) start(content string) engine.Run {
 
 func (n *node) ready(r engine.Run) {
 	n.t.Helper()
-	wait.Until(n.t, "the stream is ready", func() (*runLog, bool) {
+	wait.Until(n.t, "the stream is ready", func() (*testkit.RunLog, bool) {
 		select {
 		case <-r.Ready():
 			return &n.log, true

@@ -16,6 +16,7 @@ import (
 
 	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/agent/engine"
+	"freehold.dev/freehold/internal/testkit"
 	"freehold.dev/freehold/internal/testkit/apitest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
@@ -135,7 +136,7 @@ input:
 output:
   drop: {}
 `)
-	wait.Until(t, "a failed connection", func() (*runLog, bool) { return &n.log, strings.Contains(n.log.String(), "Failed to connect") })
+	wait.Until(t, "a failed connection", func() (*testkit.RunLog, bool) { return &n.log, strings.Contains(n.log.String(), "Failed to connect") })
 	select {
 	case <-r.Ready():
 		t.Error("ready without a server")

@@ -4,11 +4,12 @@ import (
 	"slices"
 	"testing"
 
+	"freehold.dev/freehold/internal/testkit"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 func TestNodeVariablesInEnvironment(t *testing.T) {
-	var out log
+	var out testkit.RunLog
 	s := spec(t, `
 command: sh
 args: ["-c", 'own=shell; echo "${SITE}|${own}|$TZ|$PORT|${AGENT_ONLY:-unset}"']
@@ -29,8 +30,8 @@ restart: never
 		t.Fatal(err)
 	}
 	wait.Receive(t, "the end", r.Done())
-	if !out.has(`stdout "; $(exit 1)|shell|Asia/Tokyo|80|unset`) {
-		t.Errorf("output: %v", out.get())
+	if !out.Has(`stdout "; $(exit 1)|shell|Asia/Tokyo|80|unset`) {
+		t.Errorf("output: %v", out.Lines())
 	}
 	if want := []string{"SITE", "TZ", "own", "AGENT_ONLY"}; !slices.Equal(used, want) {
 		t.Errorf("looked up %v, want %v", used, want)

@@ -5,10 +5,8 @@ import (
 	"errors"
 	"os"
 	"path/filepath"
-	"slices"
 	"strconv"
 	"strings"
-	"sync"
 	"testing"
 	"time"
 
@@ -27,25 +25,6 @@ func TestMain(m *testing.M) {
 	os.Exit(m.Run())
 }
 
-type log struct {
-	mu    sync.Mutex
-	lines []string
-}
-
-func (l *log) add(source, line string) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	l.lines = append(l.lines, source+" "+line)
-}
-
-func (l *log) get() []string {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return slices.Clone(l.lines)
-}
-
-func (l *log) has(line string) bool { return slices.Contains(l.get(), line) }
-
 func newEngine(t *testing.T) *process.Engine {
 	t.Helper()
 	s, err := supervise.New(supervise.Config{Command: testkit.ReexecCommand("supervise"), Dir: t.TempDir()})
@@ -56,9 +35,9 @@ func newEngine(t *testing.T) *process.Engine {
 	return process.New(process.Config{Supervisor: s, Env: process.BaseEnv(os.Environ())})
 }
 
-func spec(t *testing.T, content string, out *log) engine.Spec {
+func spec(t *testing.T, content string, out *testkit.RunLog) engine.Spec {
 	return engine.Spec{
-		Stream: "s", Token: strings.ReplaceAll(t.Name(), "/", ".") + strconv.Itoa(os.Getpid()), Content: content, Log: out.add,
+		Stream: "s", Token: strings.ReplaceAll(t.Name(), "/", ".") + strconv.Itoa(os.Getpid()), Content: content, Log: out.Add,
 		Secret: func(name string) (string, error) {
 			if name == "password" {
 				return "hunter2 \"$x\"\nline", nil
@@ -68,7 +47,7 @@ func spec(t *testing.T, content string, out *log) engine.Spec {
 	}
 }
 
-func start(t *testing.T, content string, out *log) engine.Run {
+func start(t *testing.T, content string, out *testkit.RunLog) engine.Run {
 	t.Helper()
 	r, err := newEngine(t).Start(t.Context(), spec(t, content, out))
 	if err != nil {
@@ -84,10 +63,10 @@ func start(t *testing.T, content string, out *log) engine.Run {
 }
 
 func TestProgramRunsUntilItIsStopped(t *testing.T) {
-	var out log
+	var out testkit.RunLog
 	r := start(t, `{"command": "sh", "args": ["-c", "trap 'echo drained; exit 0' INT; echo up; while :; do sleep 0.05; done"], "stop_signal": "INT", "ready_after": "100ms"}`, &out)
 	wait.Receive(t, "ready", r.Ready())
-	wait.Until(t, "the signal handler is installed", func() ([]string, bool) { return out.get(), out.has("stdout up") })
+	wait.Until(t, "the signal handler is installed", func() ([]string, bool) { return out.Lines(), out.Has("stdout up") })
 	if m := r.Metrics(); m.UptimeSeconds <= 0 || m.LagMessages != -1 || m.MemoryBytes <= 0 {
 		t.Errorf("metrics = %+v", m)
 	}
@@ -98,13 +77,13 @@ func TestProgramRunsUntilItIsStopped(t *testing.T) {
 	if f := r.Err(); f != nil {
 		t.Errorf("a stopped run failed: %+v", f)
 	}
-	if !out.has("stdout drained") {
-		t.Errorf("output: %v", out.lines)
+	if !out.Has("stdout drained") {
+		t.Errorf("output: %v", out.Lines())
 	}
 }
 
 func TestSecretsInEnvironment(t *testing.T) {
-	var out log
+	var out testkit.RunLog
 	dir := t.TempDir()
 	r := start(t, `
 command: /bin/sh
@@ -117,8 +96,8 @@ restart: never
 	if got, err := os.ReadFile(filepath.Join(dir, "password")); err != nil || string(got) != "hunter2 \"$x\"\nline" {
 		t.Errorf("the secret arrived as %q, %v", got, err)
 	}
-	if !out.has("stdout no secrets") || !out.has("stdout in "+dir+" 8080") {
-		t.Errorf("output: %v", out.lines)
+	if !out.Has("stdout no secrets") || !out.Has("stdout in "+dir+" 8080") {
+		t.Errorf("output: %v", out.Lines())
 	}
 	if f := r.Err(); f != nil {
 		t.Errorf("failure = %+v", f)
@@ -141,7 +120,7 @@ func TestRestartPolicy(t *testing.T) {
 		{"on-failure", "kill -9 $$", hubv1.ClassTransient, "signal"},
 	} {
 		t.Run(tt.restart+" "+tt.script, func(t *testing.T) {
-			var out log
+			var out testkit.RunLog
 			engine := newEngine(t)
 			s := spec(t, "{command: sh, args: [-c, '"+tt.script+"'], restart: "+tt.restart+"}", &out)
 			s.Token = "judged-" + strconv.Itoa(os.Getpid())
@@ -174,7 +153,7 @@ func TestStartFailures(t *testing.T) {
 		{"command: /bin/true\nenv: {A: '${secret:absent}'}", hubv1.ClassTransient, "secret_missing", "absent"},
 		{"comand: /bin/true", hubv1.ClassConfigRejected, "invalid_config", "line 1, column 1"},
 	} {
-		var out log
+		var out testkit.RunLog
 		e, s := newEngine(t), spec(t, tt.content, &out)
 		_, startErr := e.Start(t.Context(), s)
 		// Check must fail too, or the agent would stop a working run for this one.
@@ -188,7 +167,7 @@ func TestStartFailures(t *testing.T) {
 }
 
 func TestCheckStartsNothing(t *testing.T) {
-	var out log
+	var out testkit.RunLog
 	marker := filepath.Join(t.TempDir(), "marker")
 	e := newEngine(t)
 	if err := e.Check(t.Context(), spec(t, "command: touch\nargs: ["+marker+"]", &out)); err != nil {

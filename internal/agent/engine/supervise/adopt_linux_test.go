@@ -15,6 +15,7 @@ import (
 
 	"freehold.dev/freehold/internal/agent/engine/supervise"
 	"freehold.dev/freehold/internal/kernel/fspath"
+	"freehold.dev/freehold/internal/testkit"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -28,14 +29,14 @@ type orphan struct {
 // abandon starts a program that runs setup, waits for the gate to open, and then runs script.
 func abandon(t *testing.T, setup, script string) *orphan {
 	t.Helper()
-	var out lines
+	var out testkit.RunLog
 	// The directory is longer than a socket address can be.
 	o := &orphan{t: t, dir: filepath.Join(t.TempDir(), strings.Repeat("long", 30)), gate: filepath.Join(t.TempDir(), "gate")}
-	program := shell(token(t), setup+"\necho up\nuntil [ -e \"$0\" ]; do sleep 0.02; done\n"+script, out.add)
+	program := shell(token(t), setup+"\necho up\nuntil [ -e \"$0\" ]; do sleep 0.02; done\n"+script, out.Add)
 	program.Argv, program.StopTimeout = append(program.Argv, o.gate), time.Hour
 	program.Status, program.LogPrefix, program.Metadata = func([]byte) {}, "log ", func() []byte { return []byte("hunter2") }
 	_, p := startIn(t, o.dir, program)
-	out.untilLine(t, "stdout up")
+	out.UntilLine(t, "stdout up")
 	o.pid, o.shim = p.Pid(), parent(t, p.Pid())
 	p.Detach()
 	return o
@@ -61,12 +62,12 @@ func (o *orphan) untilGone(pid int) {
 }
 
 // adopt returns the run and all its events.
-func (o *orphan) adopt() (*supervise.Process, *lines) {
+func (o *orphan) adopt() (*supervise.Process, *testkit.RunLog) {
 	o.t.Helper()
-	out := &lines{}
+	out := &testkit.RunLog{}
 	p, err := newSupervisor(o.t, o.dir).Adopt(o.t.Context(), token(o.t), supervise.Observer{
-		Output: out.add, Status: func(line []byte) { out.add("status", string(line)) },
-		Stopping: func() { out.add("stopping", "now") }, RestoreMetadata: func(metadata []byte) { out.add("metadata", string(metadata)) },
+		Output: out.Add, Status: func(line []byte) { out.Add("status", string(line)) },
+		Stopping: func() { out.Add("stopping", "now") }, RestoreMetadata: func(metadata []byte) { out.Add("metadata", string(metadata)) },
 	})
 	if err != nil {
 		o.t.Fatal(err)
@@ -82,12 +83,12 @@ func TestAdoptRunningProgram(t *testing.T) {
 	if p.Pid() != o.pid || p.Uptime() <= 0 || p.Usage().MemoryBytes <= 0 {
 		t.Errorf("PID %d, want %d; uptime %v; usage %+v", p.Pid(), o.pid, p.Uptime(), p.Usage())
 	}
-	out.untilLine(t, "status snapshot")
+	out.UntilLine(t, "status snapshot")
 	o.finish()
 	if exit := done(t, p); exit != (supervise.Exit{Code: 4}) {
 		t.Errorf("exit = %+v", exit)
 	}
-	if got, want := out.get(), []string{"metadata hunter2", "status snapshot", "stdout later"}; !slices.Equal(got, want) {
+	if got, want := out.Lines(), []string{"metadata hunter2", "status snapshot", "stdout later"}; !slices.Equal(got, want) {
 		t.Errorf("events = %q, want %q", got, want)
 	}
 }
@@ -98,7 +99,7 @@ func TestResultIsKeptUntilRelease(t *testing.T) {
 	o.finish()
 	for _, want := range [][]string{{"metadata hunter2", "status log entry", "status last"}, {"metadata hunter2", "status last"}} {
 		p, out := o.adopt()
-		if got := out.get(); p.Exit().Code != 4 || !slices.Equal(got, want) {
+		if got := out.Lines(); p.Exit().Code != 4 || !slices.Equal(got, want) {
 			t.Errorf("exit = %+v, events = %q, want %q", p.Exit(), got, want)
 		}
 		p.Detach()
@@ -117,7 +118,7 @@ func TestOutputDoesNotBlockWithoutAgent(t *testing.T) {
 	o := abandon(t, "", fmt.Sprint("seq ", total))
 	o.finish()
 	_, out := o.adopt()
-	got := out.get()
+	got := out.Lines()
 	kept := got[1 : len(got)-1]
 	if want := fmt.Sprintf("agent dropped %d earlier lines", total-len(kept)); !strings.HasPrefix(got[len(got)-1], want) {
 		t.Errorf("last event %q, want %q", got[len(got)-1], want)
@@ -141,7 +142,7 @@ func TestOutputDoesNotBlockOnHungAgent(t *testing.T) {
 		t.Fatal(err)
 	}
 	o.finish()
-	if _, out := o.adopt(); !slices.Contains(out.get(), "stdout 200000") {
+	if _, out := o.adopt(); !slices.Contains(out.Lines(), "stdout 200000") {
 		t.Error("the last line is missing")
 	}
 }
@@ -155,7 +156,7 @@ func TestCompletionSurvivesReboot(t *testing.T) {
 	}
 	o.untilGone(o.shim)
 	p, out := o.adopt()
-	if got, want := out.get(), []string{`status {"n":9007199254740993,"ok":true}`}; done(t, p) != (supervise.Exit{}) || !slices.Equal(got, want) {
+	if got, want := out.Lines(), []string{`status {"n":9007199254740993,"ok":true}`}; done(t, p) != (supervise.Exit{}) || !slices.Equal(got, want) {
 		t.Errorf("exit = %+v, events = %q, want %q", p.Exit(), got, want)
 	}
 }
@@ -178,15 +179,15 @@ func TestStopContinuesWithoutAgent(t *testing.T) {
 	p, out := o.adopt()
 	stopped := make(chan error)
 	go func() { stopped <- p.Stop(deadlineOnly{t.Context(), time.Now().Add(time.Second)}) }()
-	out.untilLine(t, "stopping")
+	out.UntilLine(t, "stopping")
 	p.Detach()
 	if err := wait.Receive(t, "Stop returns", stopped); err != nil {
 		t.Fatal(err)
 	}
 	o.untilEnded()
 	p, out = o.adopt()
-	if exit := p.Exit(); !exit.Stopped || exit.Signal != int(syscall.SIGKILL) || !slices.Contains(out.get(), "stopping now") {
-		t.Errorf("exit = %+v, events = %q", exit, out.get())
+	if exit := p.Exit(); !exit.Stopped || exit.Signal != int(syscall.SIGKILL) || !slices.Contains(out.Lines(), "stopping now") {
+		t.Errorf("exit = %+v, events = %q", exit, out.Lines())
 	}
 }
 

@@ -13,21 +13,22 @@ import (
 	"time"
 
 	"freehold.dev/freehold/internal/agent/engine/supervise"
+	"freehold.dev/freehold/internal/testkit"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 func TestSuspendedShimIsNotAdopted(t *testing.T) {
 	t.Parallel()
-	var out lines
+	var out testkit.RunLog
 	dir := t.TempDir()
-	s, p := startIn(t, dir, shell(token(t), "exec sleep 600", out.add))
+	s, p := startIn(t, dir, shell(token(t), "exec sleep 600", out.Add))
 	shim := strconv.Itoa(parent(t, p.Pid()))
 	p.Detach()
 	if err := syscall.Kill(parent(t, p.Pid()), syscall.SIGSTOP); err != nil {
 		t.Fatal(err)
 	}
 	untilProcContains(t, shim+"/stat", ") T ")
-	if _, err := s.Adopt(t.Context(), token(t), supervise.Observer{Output: out.add}); !errors.Is(err, os.ErrDeadlineExceeded) {
+	if _, err := s.Adopt(t.Context(), token(t), supervise.Observer{Output: out.Add}); !errors.Is(err, os.ErrDeadlineExceeded) {
 		t.Fatalf("Adopt = %v", err)
 	}
 	if err := s.Clean(t.Context(), []string{token(t)}); err != nil || alive(t, shim) || alive(t, strconv.Itoa(p.Pid())) {
@@ -37,18 +38,18 @@ func TestSuspendedShimIsNotAdopted(t *testing.T) {
 
 func TestStopWithSuspendedShim(t *testing.T) {
 	t.Parallel()
-	var out lines
+	var out testkit.RunLog
 	started := filepath.Join(t.TempDir(), "started")
 	program := shell(token(t), `trap '' TERM; echo $PPID >&2; echo $$
 		until [ -e `+started+` ]; do sleep 0.05; done
-		while :; do kill -STOP $PPID; done`, out.add)
+		while :; do kill -STOP $PPID; done`, out.Add)
 	program.StopTimeout = 10 * time.Millisecond
 	_, p := start(t, program)
-	pid := out.untilLine(t, "stdout ")
+	pid := out.UntilLine(t, "stdout ")
 	if err := os.WriteFile(started, nil, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	shim := out.untilLine(t, "stderr ")
+	shim := out.UntilLine(t, "stderr ")
 	untilProcContains(t, shim+"/stat", ") T ")
 	ctx, cancel := context.WithTimeout(t.Context(), wait.Timeout)
 	defer cancel()
@@ -61,7 +62,7 @@ func TestStopWithSuspendedShim(t *testing.T) {
 }
 
 func TestMemoryLimit(t *testing.T) {
-	var out lines
+	var out testkit.RunLog
 	s := newSupervisor(t, t.TempDir())
 	if err := s.LimitsError(); err != nil {
 		if os.Geteuid() != 0 {
@@ -69,10 +70,10 @@ func TestMemoryLimit(t *testing.T) {
 		}
 		t.Skip("no limits on this machine: ", err)
 	}
-	program := shell(token(t), `x=$(head -c 300000000 /dev/zero | tr '\0' x); echo survived`, out.add)
+	program := shell(token(t), `x=$(head -c 300000000 /dev/zero | tr '\0' x); echo survived`, out.Add)
 	program.Limits.MemoryMiB = 32
 	_, p := start(t, program)
 	if exit := done(t, p); !exit.OutOfMemory {
-		t.Errorf("exit = %+v, output %v", exit, out.get())
+		t.Errorf("exit = %+v, output %v", exit, out.Lines())
 	}
 }

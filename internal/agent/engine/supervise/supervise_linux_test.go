@@ -6,10 +6,8 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"slices"
 	"strconv"
 	"strings"
-	"sync"
 	"syscall"
 	"testing"
 	"time"
@@ -51,36 +49,6 @@ func shell(token, script string, output func(source, line string)) supervise.Pro
 		Token: token, Argv: []string{"/bin/sh", "-c", script}, Env: []string{"PATH=" + os.Getenv("PATH")},
 		StopSignal: syscall.SIGTERM, StopTimeout: wait.Timeout, StopGroup: true, Observer: supervise.Observer{Output: output},
 	}
-}
-
-// lines collects a run's output.
-type lines struct {
-	mu  sync.Mutex
-	all []string
-}
-
-func (l *lines) add(source, line string) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	l.all = append(l.all, source+" "+line)
-}
-
-func (l *lines) get() []string {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return append([]string(nil), l.all...)
-}
-
-// untilLine waits for a line with the prefix and returns the rest of it.
-func (l *lines) untilLine(t *testing.T, prefix string) string {
-	t.Helper()
-	var i int
-	all := wait.Until(t, "output "+prefix, func() ([]string, bool) {
-		all := l.get()
-		i = slices.IndexFunc(all, func(line string) bool { return strings.HasPrefix(line, prefix) })
-		return all, i >= 0
-	})
-	return strings.TrimSpace(all[i][len(prefix):])
 }
 
 func start(t *testing.T, program supervise.Program) (*supervise.Supervisor, *supervise.Process) {
@@ -142,23 +110,23 @@ func untilProcContains(t *testing.T, file, text string) {
 }
 
 func TestOutputAndExitStatus(t *testing.T) {
-	var out lines
-	_, p := start(t, shell(token(t), "echo to out; echo to err >&2; exit 7", out.add))
+	var out testkit.RunLog
+	_, p := start(t, shell(token(t), "echo to out; echo to err >&2; exit 7", out.Add))
 	if exit := done(t, p); exit.Code != 7 || exit.Signal != 0 || exit.Stopped || exit.Lost {
 		t.Errorf("exit = %+v", exit)
 	}
-	out.untilLine(t, "stdout to out")
-	out.untilLine(t, "stderr to err")
+	out.UntilLine(t, "stdout to out")
+	out.UntilLine(t, "stderr to err")
 }
 
 // A shim outlives its program until an agent cleans up, and must not keep scanning /proc meanwhile.
 func TestShimIsIdleAfterProgramExits(t *testing.T) {
-	var out lines
-	program := shell(token(t), "echo shim $PPID; exit 1", out.add)
+	var out testkit.RunLog
+	program := shell(token(t), "echo shim $PPID; exit 1", out.Add)
 	program.StopTimeout = time.Nanosecond
 	_, p := start(t, program)
 	done(t, p)
-	file := "/proc/" + out.untilLine(t, "stdout shim") + "/io"
+	file := "/proc/" + out.UntilLine(t, "stdout shim") + "/io"
 
 	var previous string
 	var changed time.Time
@@ -175,22 +143,22 @@ func TestShimIsIdleAfterProgramExits(t *testing.T) {
 }
 
 func TestInputAndStatusPipe(t *testing.T) {
-	var out, status lines
-	program := shell(token(t), "cat; echo told >&3", out.add)
+	var out, status testkit.RunLog
+	program := shell(token(t), "cat; echo told >&3", out.Add)
 	program.Input = []byte("a secret\nanother")
-	program.Status = func(line []byte) { status.add("status", string(line)) }
+	program.Status = func(line []byte) { status.Add("status", string(line)) }
 	_, p := start(t, program)
 	done(t, p)
-	out.untilLine(t, "stdout a secret")
-	out.untilLine(t, "stdout another")
-	status.untilLine(t, "status told")
+	out.UntilLine(t, "stdout a secret")
+	out.UntilLine(t, "stdout another")
+	status.UntilLine(t, "status told")
 }
 
 func TestLongLinesAreSplit(t *testing.T) {
-	var out lines
-	_, p := start(t, shell(token(t), "head -c 20000 /dev/zero | tr '\\0' x; echo; printf 'bad \\377 byte\\n'", out.add))
+	var out testkit.RunLog
+	_, p := start(t, shell(token(t), "head -c 20000 /dev/zero | tr '\\0' x; echo; printf 'bad \\377 byte\\n'", out.Add))
 	done(t, p)
-	got := out.get()
+	got := out.Lines()
 	if len(got) != 4 {
 		t.Fatalf("%d lines, want 4", len(got))
 	}
@@ -238,24 +206,24 @@ func TestShimStartError(t *testing.T) {
 }
 
 func TestGracefulStop(t *testing.T) {
-	var out lines
-	_, p := start(t, shell(token(t), `trap 'echo drained; exit 0' TERM; echo up; while :; do sleep 0.05; done`, out.add))
-	out.untilLine(t, "stdout up")
+	var out testkit.RunLog
+	_, p := start(t, shell(token(t), `trap 'echo drained; exit 0' TERM; echo up; while :; do sleep 0.05; done`, out.Add))
+	out.UntilLine(t, "stdout up")
 	if err := p.Stop(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	out.untilLine(t, "stdout drained")
+	out.UntilLine(t, "stdout drained")
 	if exit := p.Exit(); exit.Code != 0 || !exit.Stopped {
 		t.Errorf("exit = %+v", exit)
 	}
 }
 
 func TestStopKillsAfterTheTimeout(t *testing.T) {
-	var out lines
-	program := shell(token(t), `trap '' TERM; echo up; while :; do sleep 0.05; done`, out.add)
+	var out testkit.RunLog
+	program := shell(token(t), `trap '' TERM; echo up; while :; do sleep 0.05; done`, out.Add)
 	program.StopTimeout = 100 * time.Millisecond
 	_, p := start(t, program)
-	out.untilLine(t, "stdout up")
+	out.UntilLine(t, "stdout up")
 	if err := p.Stop(t.Context()); err != nil {
 		t.Fatal(err)
 	}
@@ -265,9 +233,9 @@ func TestStopKillsAfterTheTimeout(t *testing.T) {
 }
 
 func TestStopKillsOnCancel(t *testing.T) {
-	var out lines
-	_, p := start(t, shell(token(t), `trap '' TERM; echo up; while :; do sleep 0.05; done`, out.add))
-	out.untilLine(t, "stdout up")
+	var out testkit.RunLog
+	_, p := start(t, shell(token(t), `trap '' TERM; echo up; while :; do sleep 0.05; done`, out.Add))
+	out.UntilLine(t, "stdout up")
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 	if err := p.Stop(ctx); err != nil {
@@ -282,11 +250,11 @@ func TestStopKillsOnCancel(t *testing.T) {
 var detach = `('` + strings.Join(testkit.ReexecCommand("setsid"), "' '") + `' /bin/sh -c 'trap "" TERM; echo detached $$; while :; do sleep 0.05; done' &)`
 
 func TestStopKillsDaemons(t *testing.T) {
-	var out lines
-	program := shell(token(t), detach+"; while :; do sleep 0.05; done", out.add)
+	var out testkit.RunLog
+	program := shell(token(t), detach+"; while :; do sleep 0.05; done", out.Add)
 	program.StopTimeout = 100 * time.Millisecond
 	_, p := start(t, program)
-	pid := out.untilLine(t, "stdout detached")
+	pid := out.UntilLine(t, "stdout detached")
 	if err := p.Stop(t.Context()); err != nil {
 		t.Fatal(err)
 	}
@@ -296,13 +264,13 @@ func TestStopKillsDaemons(t *testing.T) {
 }
 
 func TestExitKillsDaemons(t *testing.T) {
-	var out lines
+	var out testkit.RunLog
 	proceed := filepath.Join(t.TempDir(), "go on")
-	program := shell(token(t), detach+`; while [ ! -e "$0" ]; do sleep 0.05; done; exit 3`, out.add)
+	program := shell(token(t), detach+`; while [ ! -e "$0" ]; do sleep 0.05; done; exit 3`, out.Add)
 	program.Argv = append(program.Argv, proceed)
 	program.StopTimeout = 500 * time.Millisecond
 	_, p := start(t, program)
-	pid := out.untilLine(t, "stdout detached")
+	pid := out.UntilLine(t, "stdout detached")
 	if err := os.WriteFile(proceed, nil, 0o600); err != nil {
 		t.Fatal(err)
 	}
@@ -329,9 +297,9 @@ func parent(t *testing.T, pid int) int {
 }
 
 func TestShimCrashKillsProcesses(t *testing.T) {
-	var out lines
-	_, p := start(t, shell(token(t), detach+"; while :; do sleep 0.05; done", out.add))
-	pid := out.untilLine(t, "stdout detached")
+	var out testkit.RunLog
+	_, p := start(t, shell(token(t), detach+"; while :; do sleep 0.05; done", out.Add))
+	pid := out.UntilLine(t, "stdout detached")
 	if err := syscall.Kill(parent(t, p.Pid()), syscall.SIGKILL); err != nil {
 		t.Fatal(err)
 	}
@@ -368,9 +336,9 @@ func TestClean(t *testing.T) {
 }
 
 func TestUsageIsMeasured(t *testing.T) {
-	var out lines
-	_, p := start(t, shell(token(t), "i=0; while [ $i -lt 200000 ]; do i=$((i+1)); done; echo worked; while :; do sleep 0.05; done", out.add))
-	out.untilLine(t, "stdout worked")
+	var out testkit.RunLog
+	_, p := start(t, shell(token(t), "i=0; while [ $i -lt 200000 ]; do i=$((i+1)); done; echo worked; while :; do sleep 0.05; done", out.Add))
+	out.UntilLine(t, "stdout worked")
 	if u := p.Usage(); u.CPUSeconds <= 0 || u.MemoryBytes <= 0 {
 		t.Errorf("usage = %+v", u)
 	}

@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"encoding/json"
 	"flag"
-	"os"
 	"path/filepath"
 	"strings"
 	"testing"
@@ -18,6 +17,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/controller/cluster/clustertest"
 	"freehold.dev/freehold/internal/cloud/controller/removal"
 	"freehold.dev/freehold/internal/cloud/provider"
+	"freehold.dev/freehold/internal/testkit"
 )
 
 var updateGolden = flag.Bool("update-tenant", false, "rewrite the golden configuration")
@@ -34,17 +34,9 @@ func mustRender(t *testing.T, s clustertest.Builder) *rendered {
 func TestRenderGolden(t *testing.T) {
 	p := mustRender(t, clustertest.Full())
 	golden := filepath.Join("testdata", "tenant.tf.json")
-	if *updateGolden {
-		if err := os.WriteFile(golden, p.config, 0o644); err != nil {
-			t.Fatal(err)
-		}
-	}
-	want, err := os.ReadFile(golden)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if d := cmp.Diff(string(want), string(p.config)); d != "" {
-		t.Errorf("configuration (-want +got):\n%s", d)
+	diff := testkit.GoldenDiff(t, golden, string(p.config), *updateGolden)
+	if diff != "" {
+		t.Errorf("configuration (-want +got):\n%s", diff)
 	}
 	for range 20 {
 		if !bytes.Equal(mustRender(t, clustertest.Full()).config, p.config) {

@@ -3,17 +3,15 @@ package qemu
 import (
 	"encoding/json"
 	"flag"
-	"os"
 	"path/filepath"
 	"strings"
 	"testing"
-
-	"github.com/google/go-cmp/cmp"
 
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/metal/image"
 	"freehold.dev/freehold/internal/metal/network"
 	"freehold.dev/freehold/internal/metal/vm"
+	"freehold.dev/freehold/internal/testkit"
 )
 
 var update = flag.Bool("update", false, "update golden files")
@@ -54,16 +52,8 @@ func TestCommandLines(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			path := filepath.Join("testdata", name+".args")
 			got := strings.Join(args, "\n") + "\n"
-			if *update {
-				if err := os.WriteFile(path, []byte(got), 0o644); err != nil {
-					t.Fatal(err)
-				}
-			}
-			want, err := os.ReadFile(path)
-			if err != nil {
-				t.Fatal(err)
-			}
-			if diff := cmp.Diff(string(want), got); diff != "" {
+			diff := testkit.GoldenDiff(t, path, got, *update)
+			if diff != "" {
 				t.Errorf("command line differs (run with -update to accept):\n%s", diff)
 			}
 			for i, a := range args {

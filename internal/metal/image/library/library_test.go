@@ -107,14 +107,7 @@ func TestDownloadResumesAfterDisconnect(t *testing.T) {
 
 func TestDownloadResumesAfterRestart(t *testing.T) {
 	fx := newFixture(t)
-	disk := random(2 * mib)
-	fx.server.files["/disk"] = disk
-	fx.server.hold = make(chan struct{})
-	spec := fx.image("debian", "/disk", disk)
-	if _, err := fx.lib.Ensure(t.Context(), spec, "vm"); !errors.Is(err, image.ErrFetching) {
-		t.Fatal(err)
-	}
-	fx.untilDownloaded(mib)
+	spec, disk := fx.downloadHalf(t)
 	fx.open()
 	if fx.lib.Fetching("debian") {
 		t.Error("download resumed before the image was requested")
@@ -147,14 +140,7 @@ func (fx *fixture) untilDownloaded(n int64) {
 // After a power loss, a partial download can have the right length but the wrong contents.
 func TestCorruptPartialDownload(t *testing.T) {
 	fx := newFixture(t)
-	disk := random(2 * mib)
-	fx.server.files["/disk"] = disk
-	fx.server.hold = make(chan struct{})
-	spec := fx.image("debian", "/disk", disk)
-	if _, err := fx.lib.Ensure(t.Context(), spec, "vm"); !errors.Is(err, image.ErrFetching) {
-		t.Fatal(err)
-	}
-	fx.untilDownloaded(mib)
+	spec, disk := fx.downloadHalf(t)
 	fx.lib.Close()
 	parts, err := filepath.Glob(filepath.Join(fx.dir, ".fetch-*", "rootfs.part"))
 	if err != nil || len(parts) != 1 {
@@ -493,4 +479,18 @@ func TestRedirectOmitsReferer(t *testing.T) {
 	if r := fx.server.received()[0]; r.Header.Get("Referer") != "" {
 		t.Errorf("redirect leaked Referer %s", r.Header.Get("Referer"))
 	}
+}
+
+// downloadHalf starts a download, which stalls halfway until fx.server.hold is closed.
+func (fx *fixture) downloadHalf(t *testing.T) (metalv1.ImageSpec, []byte) {
+	t.Helper()
+	disk := random(2 * mib)
+	fx.server.files["/disk"] = disk
+	fx.server.hold = make(chan struct{})
+	spec := fx.image("debian", "/disk", disk)
+	if _, err := fx.lib.Ensure(t.Context(), spec, "vm"); !errors.Is(err, image.ErrFetching) {
+		t.Fatal(err)
+	}
+	fx.untilDownloaded(mib)
+	return spec, disk
 }
