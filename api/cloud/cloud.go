@@ -64,6 +64,8 @@ const (
 	ReasonQueued            = "Queued"            // the apply is waiting for other tenants' runs to finish
 	ReasonWaiting           = "Waiting"           // the apply cannot start or finish yet; the message says why
 	ReasonUpdating          = "Updating"          // the apply is waiting for a rolling update
+	ReasonPaused            = "Paused"            // spec.paused is set; also the reason of the Paused condition
+	ReasonUncordoning       = "Uncordoning"       // a deleted tenant that keeps its cluster still has cordoned Nodes
 	ReasonPlanBlocked       = "Blocked"           // the plan needs approval
 	ReasonApplyFailed       = "Failed"            // the last apply failed and will be retried
 	ReasonApplyCanceled     = "Canceled"          // a user canceled the apply

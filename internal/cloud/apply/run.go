@@ -120,8 +120,8 @@ func (s *Service) begin(ctx context.Context, spec Spec) (*Run, error) {
 		rec.Owner = s.Replica
 		rec.Queued = nil
 		rec.Hold = nil
-		alreadyTouched := func(slot string) bool { return slices.Contains(rec.DirtySlots, slot) }
-		run.DirtySlots = slices.DeleteFunc(slices.Clone(spec.Slots), alreadyTouched)
+		alreadyDirty := func(slot string) bool { return slices.Contains(rec.DirtySlots, slot) }
+		run.DirtySlots = slices.DeleteFunc(slices.Clone(spec.Slots), alreadyDirty)
 		rec.markDirty(spec.Slots)
 		return errors.Join(putApply(tx, rec, runningApply(*run, tofu.Progress{})), rec.write(tx))
 	})

@@ -11,8 +11,8 @@
 //	provision  renders the OpenTofu configuration and applies it
 //
 // The tenant controller owns a tenant's controlPlaneEndpoint and observedInputs, and the Applied,
-// Blocked, Drifted, Joining, MachinesMissing, Paused and Updating conditions. Six more controllers
-// run independently:
+// Blocked, Drifted, EndpointNotRedundant, Joining, MachinesMissing, Paused and Updating conditions.
+// Six more controllers run independently:
 //
 //	probe      observes machines
 //	status     derives phases, counts and the Ready conditions

@@ -18,7 +18,7 @@ func (r *tenantReconciler) tearDown(ctx context.Context, s *cluster.Snapshot) (c
 	if slices.Contains(s.Tenant.Finalizers, cloudv1.FinalizerMachines) {
 		keepsCluster := cloud.KeepsCluster(s.Tenant)
 		if keepsCluster && r.awaitsUncordon(s) {
-			return cluster.NotApplied("Uncordoning", "waiting for Nodes to be uncordoned", 2*time.Second), nil
+			return cluster.NotApplied(cloudv1.ReasonUncordoning, "waiting for Nodes to be uncordoned", 2*time.Second), nil
 		}
 		if !keepsCluster && !provision.Destroyed(s) {
 			return r.destroyCluster(ctx, s.Tenant)

@@ -85,7 +85,7 @@ func (r *tenantReconciler) advance(ctx context.Context, s *cluster.Snapshot) (cl
 	case s.Tenant.Deleting():
 		return r.tearDown(ctx, s)
 	case s.Paused():
-		return cluster.NotApplied(cluster.ReasonPaused, cluster.ErrPaused.Error(), 0), nil
+		return cluster.NotApplied(cloudv1.ReasonPaused, cluster.ErrPaused.Error(), 0), nil
 	}
 	return r.converge(ctx, s)
 }
@@ -103,7 +103,7 @@ func pausedCondition(s *cluster.Snapshot) meta.Condition {
 	if s.Paused() {
 		message = cluster.ErrPaused.Error()
 	}
-	return cluster.Abnormal(cloudv1.ConditionPaused, cluster.ReasonPaused, message, "Resumed")
+	return cluster.Abnormal(cloudv1.ConditionPaused, cloudv1.ReasonPaused, message, "Resumed")
 }
 
 func endpointCondition(s *cluster.Snapshot) meta.Condition {

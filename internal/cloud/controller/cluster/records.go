@@ -31,6 +31,10 @@ type Bootstrap struct {
 	// Done is true once an etcd member has been observed, or a restore has begun to replace the data.
 	// It is cleared only when the user removes the entire control plane.
 	Done bool `json:"done,omitempty"`
+	// RestoreUID identifies the latest restore that replaced etcd's data. It is part of
+	// [Snapshot.Inputs], so the tenant is not Ready until its controller has run after that restore,
+	// even if the controller never saw the restore in progress.
+	RestoreUID string `json:"restoreUID,omitempty"`
 }
 
 // Removals tracks the machines that are leaving a tenant.

@@ -11,9 +11,6 @@ import (
 	"freehold.dev/freehold/internal/kernel/reconcile"
 )
 
-// ReasonPaused is the reason of the Applied and Paused conditions of a paused tenant.
-const ReasonPaused = "Paused"
-
 // PanicMessage is the message of a condition whose controller panicked. It omits the panic's
 // value, which may be secret.
 const PanicMessage = "a controller panicked and is being retried; see the server's log, and revert the last change if this persists"

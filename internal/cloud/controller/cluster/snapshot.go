@@ -130,9 +130,9 @@ func ParentKey(e store.Event) []string {
 }
 
 // Inputs returns a digest that changes when the tenant's spec, node groups or config patches do,
-// and when a restore begins or ends.
+// and when a restore begins, replaces etcd's data or ends.
 func (s *Snapshot) Inputs() string {
-	text := fmt.Appendln(nil, s.Tenant.UID, s.Tenant.Generation)
+	text := fmt.Appendln(nil, s.Tenant.UID, s.Tenant.Generation, s.Bootstrap.RestoreUID)
 	for _, g := range s.Groups {
 		text = fmt.Appendln(text, g.UID, g.Generation, g.Deleting(), g.Annotations[cloudv1.AnnotationReplaceMachines])
 	}

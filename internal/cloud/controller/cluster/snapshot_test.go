@@ -47,6 +47,9 @@ func TestInputs(t *testing.T) {
 		func() { s.Patches[0].Generation++ },
 		func() { s.Patches[0].UID = "recreated" },
 		func() { s.Patches[0].DeletionTimestamp = &clustertest.Now },
+		func() { s.Restore = &cloud.EtcdRestore{} },
+		func() { s.Bootstrap.RestoreUID = "restore" },
+		func() { s.Restore = nil },
 	} {
 		if change(); seen[s.Inputs()] {
 			t.Errorf("change %d did not change the digest", i)

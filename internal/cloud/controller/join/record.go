@@ -17,6 +17,11 @@ func MarkBootstrapped(tx store.Tx, uid string) error {
 	return cluster.BootstrapRecord.Update(tx, uid, func(b *cluster.Bootstrap) { b.Done = true })
 }
 
+// MarkRestored records that the restore with the given UID is replacing the tenant's etcd data.
+func MarkRestored(tx store.Tx, uid, restoreUID string) error {
+	return cluster.BootstrapRecord.Update(tx, uid, func(b *cluster.Bootstrap) { b.RestoreUID = restoreUID })
+}
+
 // Import records that an imported cluster is already bootstrapped, and has a member in slot.
 func Import(tx store.Tx, uid, slot string) error {
 	return cluster.BootstrapRecord.Write(tx, uid, cluster.Bootstrap{Slot: slot, Done: true})
@@ -35,5 +40,8 @@ func ForgetSlot(tx store.Tx, uid, slot string) error {
 // ForgetCluster lets the next control plane bootstrap an empty cluster. Call it only after the user
 // has removed the entire control plane.
 func ForgetCluster(tx store.Tx, uid string) error {
-	return cluster.BootstrapRecord.Write(tx, uid, cluster.Bootstrap{})
+	return cluster.BootstrapRecord.Update(tx, uid, func(b *cluster.Bootstrap) {
+		b.Slot = ""
+		b.Done = false
+	})
 }

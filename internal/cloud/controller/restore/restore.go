@@ -4,7 +4,7 @@
 //
 // Inputs: the tenant's active EtcdRestore, the blob store, and live observations of the machines.
 //
-// Outputs: requests to machines; the status of the EtcdRestore; a call to [join.MarkBootstrapped];
+// Outputs: requests to machines; the status of the EtcdRestore; updates of the bootstrap record;
 // requests to repeat the manifest updates and uncordons that the snapshot predates.
 // Other controllers make way for a restore; see [cloud.DiscardsEtcd].
 package restore
@@ -353,10 +353,7 @@ func rewind(tx store.Tx, s *cluster.Snapshot) error {
 			}
 		}
 	}
-	// Keep the tenant from being Ready until its controller has run again. The controller might
-	// otherwise never notice a short restore.
-	s.Tenant.Status.ObservedInputs = ""
-	return cloud.Tenants.Update(tx, s.Tenant)
+	return join.MarkRestored(tx, s.Tenant.UID, s.Restore.UID)
 }
 
 // update calls f and then stores the phase and message, in one transaction. It returns errCanceled if

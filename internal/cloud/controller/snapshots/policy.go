@@ -123,7 +123,7 @@ func UpgradeBlocker(ctx context.Context, db store.Store, s *cluster.Snapshot, ve
 	last := newest(s.Tenant, list, cloudv1.TriggerUpgrade)
 	switch {
 	case last == nil || last.Status.Upgrade != versions:
-		return "waiting for etcd snapshot before the upgrade", nil
+		return "waiting for an etcd snapshot", nil
 	case last.Status.Phase == cloudv1.SnapshotReady:
 		return "", nil
 	}
