@@ -37,20 +37,7 @@ type Error struct {
 
 // Error returns the server's message, followed by any causes that it does not already include.
 func (e *Error) Error() string {
-	text := e.Message
-	sep := ": "
-	for _, c := range e.Causes {
-		if strings.Contains(e.Message, c.Message) {
-			continue
-		}
-		text += sep
-		if c.Field != "" {
-			text += c.Field + ": "
-		}
-		text += c.Message
-		sep = "; "
-	}
-	return text
+	return httpapi.MessageWithCauses(e.Message, e.Causes)
 }
 
 // ConnectError means that no complete response arrived. The server may still have processed the

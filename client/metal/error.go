@@ -40,7 +40,10 @@ type ConnectError = httpapi.ConnectError
 func decodeError(resp *httpapi.ErrorResponse) error {
 	var fromServer meta.Failure
 	if err := json.Unmarshal(resp.Body, &fromServer); err == nil && fromServer.Reason != "" {
-		detail := metalv1.FailureDetail{Code: fromServer.Reason, Message: messageWithCauses(fromServer)}
+		detail := metalv1.FailureDetail{Code: fromServer.Reason, Message: fromServer.Message}
+		if fromServer.Details != nil {
+			detail.Message = httpapi.MessageWithCauses(fromServer.Message, fromServer.Details.Causes)
+		}
 		return &Error{StatusCode: resp.StatusCode, FailureDetail: detail}
 	}
 	var fromHost metalv1.Failure
@@ -48,18 +51,4 @@ func decodeError(resp *httpapi.ErrorResponse) error {
 		fromHost.Error.Message = cmp.Or(strings.TrimSpace(string(resp.Body)), http.StatusText(resp.StatusCode))
 	}
 	return &Error{StatusCode: resp.StatusCode, FailureDetail: fromHost.Error}
-}
-
-// messageWithCauses returns f's message, followed by any causes that it does not already include.
-func messageWithCauses(f meta.Failure) string {
-	if f.Details == nil {
-		return f.Message
-	}
-	parts := []string{f.Message}
-	for _, cause := range f.Details.Causes {
-		if !strings.Contains(f.Message, cause.Message) {
-			parts = append(parts, cause.Field+": "+cause.Message)
-		}
-	}
-	return strings.Join(parts, "; ")
 }

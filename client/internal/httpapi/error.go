@@ -10,9 +10,11 @@ import (
 	"net/http"
 	"net/url"
 	"strconv"
+	"strings"
 	"syscall"
 	"time"
 
+	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/client/internal/dial"
 )
 
@@ -95,4 +97,22 @@ func (e *ConnectError) Certificate() *x509.Certificate {
 		return unverified.UnverifiedCertificates[0]
 	}
 	return nil
+}
+
+// MessageWithCauses returns message, followed by any causes that it does not already include.
+func MessageWithCauses(message string, causes []meta.Cause) string {
+	text := message
+	separator := ": "
+	for _, c := range causes {
+		if strings.Contains(message, c.Message) {
+			continue
+		}
+		text += separator
+		if c.Field != "" {
+			text += c.Field + ": "
+		}
+		text += c.Message
+		separator = "; "
+	}
+	return text
 }
