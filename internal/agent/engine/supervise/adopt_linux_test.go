@@ -224,10 +224,10 @@ func TestUnknownProtocolIsNotAdopted(t *testing.T) {
 		if conn, err := l.Accept(); err == nil {
 			defer conn.Close()
 			conn.Read(make([]byte, 100))
-			conn.Write([]byte(`{"version":2,"state":{}}`))
+			conn.Write([]byte(`{"version":1,"state":{}}`))
 		}
 	}()
-	if _, err := newSupervisor(t, dir).Adopt(t.Context(), "run", supervise.Observer{}); err == nil || !strings.Contains(err.Error(), "version 2") {
+	if _, err := newSupervisor(t, dir).Adopt(t.Context(), "run", supervise.Observer{}); err == nil || !strings.Contains(err.Error(), "version 1") {
 		t.Errorf("Adopt = %v", err)
 	}
 }

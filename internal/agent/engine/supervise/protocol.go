@@ -28,7 +28,7 @@ const leftoverGrace = 5 * time.Second
 // protocolVersion is the version of the messages below. A shim outlives upgrades of the agent, so
 // fields may be added but must keep their meaning. An agent does not adopt a run whose shim has a
 // version that it does not know.
-const protocolVersion = 1
+const protocolVersion = 2
 
 // Files in the directory of a run.
 const (
