@@ -31,6 +31,9 @@ type HostStatus struct {
 // otherwise reports what the drain is waiting for.
 const ConditionDrained = "Drained"
 
+// ReasonDrainWaiting is the reason of the Drained condition while VMs remain and none is moving.
+const ReasonDrainWaiting = "Waiting"
+
 // Registration describes how a host and the server reach each other.
 type Registration struct {
 	Address          netip.Addr `json:"address" doc:"The IP address at which the server and other hosts reach the host."`

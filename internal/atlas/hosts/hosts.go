@@ -88,7 +88,7 @@ func summarize(h *atlasv1.Host, s *meta.Summary) {
 	switch drained := meta.FindCondition(h.Status.Conditions, atlasv1.ConditionDrained); {
 	case drained != nil && drained.Status != meta.ConditionTrue:
 		health := meta.HealthProgressing
-		if drained.Reason == "Waiting" {
+		if drained.Reason == atlasv1.ReasonDrainWaiting {
 			health = meta.HealthWarning
 		}
 		summary.Raise(s, health, meta.Condition{Reason: "Draining", Message: drained.Message, LastTransitionTime: drained.LastTransitionTime})

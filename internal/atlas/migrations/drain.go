@@ -74,7 +74,7 @@ func (r *drainReport) describe() (reason, message string) {
 	}
 	reason = "Migrating"
 	if r.moving == 0 {
-		reason = "Waiting"
+		reason = atlasv1.ReasonDrainWaiting
 	}
 	counts := fmt.Sprintf("VMs remaining: %d, moving: %d", r.remaining, r.moving)
 	shown := r.details[:min(len(r.details), maxDetails)]
