@@ -29,8 +29,8 @@ type Field struct {
 // differ collects the differences between two documents.
 type differ struct {
 	fields []Field
-	// more counts the fields omitted beyond maxFields.
-	more int
+	// omitted counts the fields beyond maxFields.
+	omitted int
 }
 
 func (d *differ) diffJSON(path string, from, to json.RawMessage) {
@@ -92,7 +92,7 @@ func (d *differ) diffStrings(path string, from, to map[string]string) {
 
 func (d *differ) add(f Field) {
 	if len(d.fields) == maxFields {
-		d.more++
+		d.omitted++
 		return
 	}
 	f.Path = truncate(f.Path, maxPath)

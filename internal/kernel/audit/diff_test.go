@@ -41,7 +41,7 @@ func TestDiffIsBounded(t *testing.T) {
 	}
 	d := &differ{}
 	d.diffStrings("metadata.labels", from, to)
-	if len(d.fields) != maxFields || d.more != 2000-maxFields || len(d.fields[0].Path) > maxPath+len("…") {
-		t.Errorf("%d fields, %d more, the first is %q", len(d.fields), d.more, d.fields[0].Path)
+	if len(d.fields) != maxFields || d.omitted != 2000-maxFields || len(d.fields[0].Path) > maxPath+len("…") {
+		t.Errorf("%d fields, %d more, the first is %q", len(d.fields), d.omitted, d.fields[0].Path)
 	}
 }

@@ -164,7 +164,7 @@ func (c *change) detail() Detail {
 		d.add(Field{Path: "status"})
 	}
 	removed := slices.DeleteFunc(slices.Clone(c.before.Finalizers), func(f string) bool { return slices.Contains(c.after.Finalizers, f) })
-	return Detail{Change: "updated", Generation: c.after.Generation, Fields: d.fields, OmittedFields: d.more, RemovedFinalizers: removed}
+	return Detail{Change: "updated", Generation: c.after.Generation, Fields: d.fields, OmittedFields: d.omitted, RemovedFinalizers: removed}
 }
 
 // Unrecorded returns a view of tx whose writes are not audited. Use it for bookkeeping that the
