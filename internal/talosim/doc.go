@@ -21,8 +21,8 @@
 //     machines.
 //   - An upgrade is rejected if the image is unknown or etcd cannot tolerate the outage. An
 //     accepted upgrade can still fail, and the machine then boots the old version.
-//   - Changing the kubelet or API server image restarts that component. Nodes, pods and /version
-//     report the running version.
+//   - Changing the kubelet's settings or the API server's image restarts that component. Nodes, pods
+//     and /version report the running version.
 //   - Control planes publish abridged bootstrap manifests and the inline ones, and create their
 //     missing objects. They never update an existing object.
 //   - Evictions honor PodDisruptionBudgets. An evicted pod terminates only while its kubelet runs.

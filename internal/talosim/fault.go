@@ -37,6 +37,9 @@ const (
 	// HangAPIServer prevents a starting API server from listening. Talos has no probe for that pod,
 	// so the machine still reports that it is ready.
 	HangAPIServer FaultKind = "hang-apiserver"
+	// HangKubelet prevents a starting kubelet from reporting to the Kubernetes API. Its Node keeps its
+	// old status for Timing.NodeLost, and until then the machine reports that it is ready.
+	HangKubelet FaultKind = "hang-kubelet"
 	// PowerLoss power-cycles the machine the next time that it enters Fault.Stage, and then clears itself.
 	PowerLoss FaultKind = "power-loss"
 )
@@ -44,7 +47,7 @@ const (
 // FaultKinds lists every kind of fault.
 var FaultKinds = []FaultKind{
 	SlowBoot, RefuseConfig, NetworkRefuse, NetworkHang, CrashLoop, CorruptEtcd,
-	WrongClock, UnknownImage, FailUpgrade, HangAPIServer, PowerLoss,
+	WrongClock, UnknownImage, FailUpgrade, HangAPIServer, HangKubelet, PowerLoss,
 }
 
 // Fault is an injected failure. It lasts until it is cleared or the simulator restarts.

@@ -4,21 +4,28 @@ import (
 	"context"
 	"errors"
 	"net/http"
+	"reflect"
 
 	"github.com/siderolabs/talos/pkg/machinery/config"
 )
 
-// kubeletService runs the kubelet and restarts it when its configured image changes.
+// kubeletService runs the kubelet and restarts it when its configuration changes.
 func (s *session) kubeletService() {
 	image := func(cfg config.Provider) string { return cfg.Machine().Kubelet().Image() }
 	for {
 		s.setService("kubelet", statePreparing, "Running pre state")
-		wanted, ok := s.awaitImage(image)
+		started, ok := s.awaitPullableConfig(image)
 		if !ok || !s.startService("kubelet") {
 			return
 		}
-		s.setRunningImage(&s.kubeletImage, wanted)
-		if !s.awaitImageChange(wanted, image) {
+		s.m.mu.Lock()
+		_, s.kubeletHangs = s.m.faults[HangKubelet]
+		s.m.mu.Unlock()
+		s.setRunningImage(&s.kubeletImage, image(started))
+		changed := func(cfg config.Provider) bool {
+			return !reflect.DeepEqual(cfg.Machine().Kubelet(), started.Machine().Kubelet())
+		}
+		if !s.awaitConfig(changed) {
 			return
 		}
 		s.setRunningImage(&s.kubeletImage, "")
@@ -44,10 +51,11 @@ func (s *session) startAPIServer() { s.kubeUp.Do(func() { s.wg.Go(s.apiServerPod
 func (s *session) apiServerPod() {
 	image := func(cfg config.Provider) string { return cfg.Cluster().APIServer().Image() }
 	for {
-		wanted, ok := s.awaitImage(image)
+		started, ok := s.awaitPullableConfig(image)
 		if !ok || !sleep(s.ctx, s.m.sim.timing.APIServer) {
 			return
 		}
+		wanted := image(started)
 		if _, hangs := s.m.fault(HangAPIServer); hangs {
 			s.setRunningImage(&s.apiserverImage, wanted)
 			for range s.cluster.notify.changes(s.ctx) {
@@ -65,7 +73,7 @@ func (s *session) apiServerPod() {
 		s.setRunningImage(&s.apiserverImage, wanted)
 		s.createManifests()
 		s.logf("kubelet", "static pod kube-apiserver-%s is running", s.nodename())
-		restart := s.awaitImageChange(wanted, image)
+		restart := s.awaitConfig(func(cfg config.Provider) bool { return image(cfg) != wanted })
 		s.setRunningImage(&s.apiserverImage, "")
 		stop()
 		if !restart {
@@ -97,32 +105,31 @@ func (s *session) serveKube(image string) (stop func(), err error) {
 	}, nil
 }
 
-// awaitImage returns the configured image once it can be pulled, or false if the session ends.
-func (s *session) awaitImage(image func(config.Provider) string) (string, bool) {
+// awaitPullableConfig returns the configuration once its image can be pulled, or false if the session ends.
+func (s *session) awaitPullableConfig(image func(config.Provider) string) (config.Provider, bool) {
 	logged := ""
 	for range s.cluster.notify.changes(s.ctx) {
 		cfg, _ := s.config()
 		wanted := image(cfg)
 		err := s.m.pullImage(wanted)
 		if err == nil {
-			return wanted, true
+			return cfg, true
 		}
 		if logged != wanted {
 			logged = wanted
 			s.logf("kubelet", "%s", err)
 		}
 	}
-	return "", false
+	return nil, false
 }
 
-// awaitImageChange waits until the configured image differs from current. It returns false if the
-// machine shuts down first.
-func (s *session) awaitImageChange(current string, image func(config.Provider) string) bool {
+// awaitConfig waits until the configuration matches. It returns false if the machine shuts down first.
+func (s *session) awaitConfig(matches func(config.Provider) bool) bool {
 	for range s.cluster.notify.changes(s.ctx) {
 		if s.isStopping() {
 			return false
 		}
-		if cfg, _ := s.config(); image(cfg) != current {
+		if cfg, _ := s.config(); matches(cfg) {
 			return true
 		}
 	}

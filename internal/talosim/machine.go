@@ -271,6 +271,9 @@ func (m *Machine) view() (view, bool) {
 		token: s.cfg.Machine().Security().Token(), etcd: s.etcd, stage: s.stage, session: s,
 		kubeletImage: s.kubeletImage, apiserverImage: s.apiserverImage,
 	}
+	if _, active := m.faults[HangKubelet]; active && s.kubeletHangs {
+		v.kubeletImage = "" // To the cluster, a kubelet that does not report is a stopped one.
+	}
 	if s.trustd {
 		v.trustd = s.cfg.Machine().Security().IssuingCA()
 	}

@@ -70,6 +70,8 @@ type session struct {
 
 	// Images of the running components, or "" if they are stopped. They can lag the config.
 	kubeletImage, apiserverImage string
+	// kubeletHangs is true if the HangKubelet fault was active when the kubelet started.
+	kubeletHangs bool
 }
 
 func newSession(m *Machine) *session {
