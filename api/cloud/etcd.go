@@ -18,7 +18,7 @@ const DefaultSnapshotRetention = 7
 // EtcdSnapshotPolicy configures the automatic etcd snapshots of a tenant.
 type EtcdSnapshotPolicy struct {
 	Interval          string `json:"interval,omitempty" doc:"The time between scheduled snapshots, such as 6h. At least 1m. By default there is no schedule."`
-	Retain            int    `json:"retain,omitempty" doc:"How many scheduled snapshots to keep, and how many taken before upgrades. At most 1000. Defaults to 7."`
+	Retain            int    `json:"retain,omitempty" doc:"How many snapshots to keep for each automatic trigger. At most 1000. Defaults to 7."`
 	SkipBeforeUpgrade bool   `json:"skipBeforeUpgrade,omitempty" doc:"Upgrade Talos and Kubernetes without taking a snapshot first."`
 }
 
@@ -38,6 +38,8 @@ const (
 	TriggerManual    SnapshotTrigger = "manual"
 	TriggerScheduled SnapshotTrigger = "scheduled"
 	TriggerUpgrade   SnapshotTrigger = "upgrade"
+	// TriggerMidUpgrade marks a snapshot that was taken while an upgrade was in progress.
+	TriggerMidUpgrade SnapshotTrigger = "mid-upgrade"
 )
 
 // SnapshotPhase is the progress of an etcd snapshot.
@@ -54,7 +56,7 @@ const (
 type EtcdSnapshotStatus struct {
 	meta.Readiness
 	Phase             SnapshotPhase   `json:"phase,omitempty" doc:"One of pending, ready or failed."`
-	Trigger           SnapshotTrigger `json:"trigger,omitempty" doc:"One of manual, scheduled or upgrade."`
+	Trigger           SnapshotTrigger `json:"trigger,omitempty" doc:"One of manual, scheduled, upgrade or mid-upgrade. The last means that an upgrade was in progress."`
 	Upgrade           string          `json:"upgrade,omitempty" doc:"The versions that the tenant was about to be upgraded to."`
 	Final             bool            `json:"final,omitempty" doc:"Whether it is the last snapshot of a cluster whose control plane was deleted. It then does not expire."`
 	TakenAt           time.Time       `json:"takenAt,omitzero" doc:"When the snapshot was taken or, until then, requested."`

@@ -93,7 +93,7 @@ func (s *Server) buildCloud(context.Context) error {
 		Store: s.Store, Applier: s.applies, Modules: s.providers, Dialer: machineapi.TCP(), Archive: c.snapshots, Logger: s.Logger,
 		Timing: cluster.Timing{
 			Debounce: s.config.ApplyDebounce, UnreachableAfter: s.config.UnreachableAfter, MachineTimeout: s.config.MachineTimeout,
-			Settle: s.config.ChangeSettle, SettleControlPlane: s.config.ChangeSettle,
+			Settle: s.config.ChangeSettle, SettleControlPlane: s.config.ChangeSettle, SettleKubelet: s.config.ChangeSettle,
 		},
 	})
 	if err != nil {

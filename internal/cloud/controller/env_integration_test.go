@@ -117,8 +117,8 @@ func startServer(dir string, log *slog.Logger, with settings) (*server, error) {
 	p.tenants, err = New(m, Config{Store: s, Applier: p.applier, Modules: modules, Dialer: machineapi.TCP(), Archive: newArchive(filepath.Join(dir, "blobs")), Logger: log, Timing: cluster.Timing{
 		ProbeInterval: 500 * time.Millisecond, FastProbeInterval: 200 * time.Millisecond, UnreachableAfter: 3 * time.Second,
 		MachineProbeTimeout: with.probe, APIProbeTimeout: with.probe, Resync: with.resync,
-		Settle: 100 * time.Millisecond, SettleControlPlane: 100 * time.Millisecond, ChangeRetry: 500 * time.Millisecond,
-		Debounce: 200 * time.Millisecond, YieldAfter: 2 * time.Second, MachineTimeout: 30 * time.Second,
+		Settle: 100 * time.Millisecond, SettleControlPlane: 100 * time.Millisecond, SettleKubelet: 100 * time.Millisecond,
+		ChangeRetry: 500 * time.Millisecond, Debounce: 200 * time.Millisecond, YieldAfter: 2 * time.Second, MachineTimeout: 30 * time.Second,
 	}})
 	if err != nil {
 		cancel()

@@ -329,10 +329,7 @@ func TestSnapshotLifecycle(t *testing.T) {
 func TestUpgradeWaitsForSnapshot(t *testing.T) {
 	inVirtualTime(t, 0, func(r *env) {
 		r.activeProd(1, 0, 0)
-		upgrade := func(version string) {
-			r.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.KubernetesVersion = version })
-		}
-		upgrade("1.35.1")
+		r.setKubernetesVersion("1.35.1")
 		r.until("the upgrade is done", r.runs("prod", "1.12.6", "1.35.1", 1))
 		if list := r.etcdSnapshots(); len(list) != 1 || list[0].Status.KubernetesVersion != "1.35.0" || list[0].Status.Phase != cloudv1.SnapshotReady {
 			r.Fatalf("want one snapshot from before the upgrade, got %+v", list)
@@ -342,11 +339,63 @@ func TestUpgradeWaitsForSnapshot(t *testing.T) {
 		if err := errors.Join(os.RemoveAll(dir), os.WriteFile(dir, nil, 0o600)); err != nil {
 			r.Fatal(err)
 		}
-		upgrade("1.35.2")
+		r.setKubernetesVersion("1.35.2")
 		r.untilReported("prod", cloudv1.ConditionUpdating, "skipBeforeUpgrade")
 		r.untilReported("prod", cloudv1.ConditionSnapshotsFailing, "not a directory")
 		r.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.EtcdSnapshots.SkipBeforeUpgrade = true })
 		r.until("the upgrade is done", r.runs("prod", "1.12.6", "1.35.2", 1))
+	})
+}
+
+// readySnapshots returns the trigger and Kubernetes version of each ready snapshot, newest first.
+func (r *env) readySnapshots() string {
+	var list []string
+	for _, s := range r.etcdSnapshots() {
+		if s.Status.Phase == cloudv1.SnapshotReady && !s.Deleting() {
+			list = append(list, fmt.Sprint(s.Status.Trigger, " at ", s.Status.KubernetesVersion))
+		}
+	}
+	return strings.Join(list, ", ")
+}
+
+func TestRetriedUpgradeTakesNewSnapshot(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		m := r.activeProd(1, 0, 0).Machines[0]
+		r.simulated(m).Inject(talosim.Fault{Kind: talosim.RefuseConfig, Reason: "no room"})
+		r.setKubernetesVersion("1.35.1")
+		r.untilReported("prod", cloudv1.ConditionUpdating, "no room")
+		r.setKubernetesVersion("1.35.0")
+		r.until("the upgrade is reverted", r.runs("prod", "1.12.6", "1.35.0", 1))
+
+		r.clear(m)
+		r.setKubernetesVersion("1.35.1")
+		r.until("the upgrade is done", r.runs("prod", "1.12.6", "1.35.1", 1))
+		if got, want := r.readySnapshots(), "upgrade at 1.35.0, upgrade at 1.35.0"; got != want {
+			r.Errorf("snapshots = %q, want %q", got, want)
+		}
+	})
+}
+
+func TestChangedUpgradeKeepsFirstSnapshot(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		worker := r.activeProd(1, 1, 0).Members("w")[0]
+		r.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.EtcdSnapshots.Retain = 1 })
+		r.simulated(worker).Inject(talosim.Fault{Kind: talosim.RefuseConfig, Reason: "no room"})
+		r.setKubernetesVersion("1.35.1")
+		r.untilReported("prod", cloudv1.ConditionUpdating, "no room")
+
+		r.whileStopped(func() { r.setKubernetesVersion("1.35.2") })
+		r.clear(worker)
+		r.until("the upgrade is done", r.runs("prod", "1.12.6", "1.35.2", 2))
+		if got, want := r.readySnapshots(), "mid-upgrade at 1.35.1, upgrade at 1.35.0"; got != want {
+			r.Errorf("snapshots = %q, want %q", got, want)
+		}
+
+		r.setKubernetesVersion("1.35.3")
+		r.until("the next upgrade is done", r.runs("prod", "1.12.6", "1.35.3", 2))
+		if got, want := r.readySnapshots(), "upgrade at 1.35.2, mid-upgrade at 1.35.1"; got != want {
+			r.Errorf("after the next upgrade, snapshots = %q, want %q", got, want)
+		}
 	})
 }
 

@@ -12,6 +12,7 @@ import (
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/talosim"
 )
 
@@ -89,5 +90,40 @@ func TestRestoreWithWaitingRemoval(t *testing.T) {
 			r.forceDelete(r.snapshot("prod").At("cp-0"))
 			r.untilRestored(3)
 		})
+	})
+}
+
+// Reverting an API server changes no kubelet version, but the upgrade is still in progress.
+func TestRevertedAPIServersKeepFirstSnapshot(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		machines := r.activeProd(3, 0, 0).Machines
+		r.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.EtcdSnapshots.Retain = 1 })
+		r.setKubernetesVersion("1.35.1")
+		r.untilSent(machines[2])
+		r.setKubernetesVersion("1.35.0")
+		r.untilSent(machines[0])
+		r.setKubernetesVersion("1.35.2")
+		r.until("the upgrade is done", r.runs("prod", "1.12.6", "1.35.2", 3))
+		if got, want := r.readySnapshots(), "mid-upgrade at 1.35.0, upgrade at 1.35.0"; got != want {
+			r.Errorf("snapshots = %q, want %q", got, want)
+		}
+	})
+}
+
+// Upgrading a second node group leaves the tenant's set of versions unchanged.
+func TestEachGroupUpgradeTakesSnapshot(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		r.activeProd(1, 1, 1)
+		r.update(func(tx store.Tx) error { return createGroup(tx, "prod", "x", cloudv1.RoleWorker, 1, nil) })
+		r.until("prod has both groups", r.settled("prod", 3))
+		for _, slot := range []string{"w-0", "x-0"} {
+			m := r.snapshot("prod").At(slot)
+			r.editGroupOf(m, func(s *cloudv1.NodeGroupSpec) { s.TalosVersion = "1.12.7" })
+			r.untilSent(m)
+			r.until("the group is upgraded", r.runs("prod", "1.12.6", "1.35.0", 3))
+		}
+		if got, want := r.readySnapshots(), "upgrade at 1.35.0, upgrade at 1.35.0"; got != want {
+			r.Errorf("snapshots = %q, want %q", got, want)
+		}
 	})
 }

@@ -120,7 +120,8 @@ func runControllers(t *testing.T, m *reconcile.Manager, controllers ...reconcile
 func (r *fixture) config(applier Applier) Config {
 	return Config{
 		Store: r.store, Applier: applier, Modules: provider.Default(), Dialer: r.dialer, Archive: r.archive, Logger: slog.New(slog.DiscardHandler),
-		Timing: cluster.Timing{SettleControlPlane: 5 * time.Second}, // Virtual time is free, but the polling in it is not.
+		// Virtual time is free, but the polling in it is not.
+		Timing: cluster.Timing{SettleControlPlane: 5 * time.Second, SettleKubelet: talosim.Demo.NodeLost + 5*time.Second},
 	}
 }
 

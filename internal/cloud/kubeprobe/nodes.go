@@ -17,7 +17,7 @@ type Node struct {
 	Status   struct {
 		Conditions []NodeCondition
 		Addresses  []struct{ Type, Address string }
-		NodeInfo   struct{ OSImage string }
+		NodeInfo   struct{ OSImage, KubeletVersion, BootID string }
 	}
 }
 

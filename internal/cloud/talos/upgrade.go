@@ -86,6 +86,14 @@ func SameVersion(a, b string) bool {
 	return a == b
 }
 
+// DifferentReleases reports whether two versions differ in their numbers. It ignores suffixes, as in
+// the image tag v1.35.0-fat, and is false if either is not a version.
+func DifferentReleases(a, b string) bool {
+	x, errX := version.ParseGeneric(a)
+	y, errY := version.ParseGeneric(b)
+	return errX == nil && errY == nil && !x.EqualTo(y)
+}
+
 // Older reports whether a is an earlier version than b. It is false if either is not a version.
 func Older(a, b string) bool {
 	x, errX := version.ParseSemantic(a)

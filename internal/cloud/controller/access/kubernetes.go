@@ -42,6 +42,22 @@ func (c *Cache) Kubernetes(ctx context.Context, s *cluster.Snapshot, timeout tim
 	return nil, errors.New(problem)
 }
 
+// WithNode calls f with the Node of the named host, if there is one. timeout is as for [Cache.Kubernetes].
+func (c *Cache) WithNode(
+	ctx context.Context, s *cluster.Snapshot, hostname string, timeout time.Duration, f func(*kubeprobe.Client, *kubeprobe.Node) error,
+) error {
+	client, err := c.Kubernetes(ctx, s, timeout)
+	if err != nil {
+		return err
+	}
+	defer client.Close()
+	node, err := client.Node(ctx, hostname)
+	if err != nil || node == nil {
+		return err
+	}
+	return f(client, node)
+}
+
 // ProbeAPIServer reports whether the API server on the control-plane machine m is ready.
 func (c *Cache) ProbeAPIServer(ctx context.Context, m *cloud.Machine, timeout time.Duration) kubeprobe.Result {
 	creds, err := c.Credentials(ctx, m.Labels[cloudv1.LabelTenant])

@@ -104,6 +104,20 @@ func (r Removal) InProgress() bool { return r.HoldsLock || r.Committed || r.Dest
 type Rollout struct {
 	// Steps has at most one entry for each machine.
 	Steps []Step `json:"steps,omitempty"`
+	// Upgrade is the latest upgrade of Talos or Kubernetes.
+	Upgrade Upgrade `json:"upgrade,omitzero"`
+}
+
+// Upgrade tracks an upgrade and the etcd snapshot that it waits for.
+type Upgrade struct {
+	// InProgress is true from just before the first request to a machine until all machines are up to
+	// date, even if the versions change meanwhile.
+	InProgress bool `json:"inProgress,omitempty"`
+	// Versions describes the tenant's desired Talos and Kubernetes versions.
+	Versions string `json:"versions,omitempty"`
+	// SnapshotUID identifies the snapshot for Versions. It is cleared when they change and when the
+	// upgrade ends, so that no later upgrade relies on it.
+	SnapshotUID string `json:"snapshotUID,omitempty"`
 }
 
 // StepOf returns the named machine's step, or nil.
@@ -135,6 +149,9 @@ type Step struct {
 	// Serving is true if the machine's API server was ready before the change. The step then
 	// completes only when it is ready again.
 	Serving bool `json:"serving,omitempty"`
+	// AwaitsNode is true if this step is an upgrade, or replaced an upgrade or a step that rebooted the
+	// machine. The step then completes only when the machine's Node shows the result.
+	AwaitsNode bool `json:"awaitsNode,omitempty"`
 	// Settle is how long the machine must stay healthy. Zero selects the default.
 	Settle time.Duration `json:"settle,omitempty"`
 	// Error is the last failure. The step is retried at RetryAt.

@@ -21,6 +21,9 @@ type Timing struct {
 	Settle time.Duration
 	// SettleControlPlane is the same for changes to static pods, which kubelets poll every 20s.
 	SettleControlPlane time.Duration
+	// SettleKubelet is the same for changes to a kubelet's settings. It should exceed the 50s for
+	// which Kubernetes keeps a Node ready after its kubelet has stopped reporting.
+	SettleKubelet time.Duration
 	// ChangeRetry is the initial backoff after a change to a machine fails.
 	ChangeRetry time.Duration
 	// ProbeInterval applies to stable machines and tenants, FastProbeInterval to changing ones.
@@ -40,6 +43,7 @@ func (t Timing) WithDefaults() Timing {
 		YieldAfter:          cmp.Or(t.YieldAfter, 30*time.Second),
 		Settle:              cmp.Or(t.Settle, 5*time.Second),
 		SettleControlPlane:  cmp.Or(t.SettleControlPlane, 30*time.Second),
+		SettleKubelet:       cmp.Or(t.SettleKubelet, time.Minute),
 		ChangeRetry:         cmp.Or(t.ChangeRetry, 30*time.Second),
 		ProbeInterval:       cmp.Or(t.ProbeInterval, 10*time.Second),
 		FastProbeInterval:   cmp.Or(t.FastProbeInterval, time.Second),

@@ -83,7 +83,9 @@ func (c *Reconciler) step(ctx context.Context, s *cluster.Snapshot, m *cloud.Mac
 	d := *m.Status.Drain
 	switch {
 	case d.In(cloudv1.DrainUncordoning):
-		err := c.withNode(ctx, s, d.Node, func(k *kubeprobe.Client, n *kubeprobe.Node) error { return k.Uncordon(ctx, n) })
+		err := c.Access.WithNode(ctx, s, d.Node, c.Timing.APIProbeTimeout, func(k *kubeprobe.Client, n *kubeprobe.Node) error {
+			return k.Uncordon(ctx, n)
+		})
 		if err == nil {
 			return nil
 		}
@@ -116,7 +118,7 @@ func (c *Reconciler) evict(ctx context.Context, s *cluster.Snapshot, m *cloud.Ma
 	timeout := s.Tenant.Spec.Drain.Timeout()
 	var remaining []string
 	var dead bool
-	err := c.withNode(ctx, s, d.Node, func(k *kubeprobe.Client, n *kubeprobe.Node) (err error) {
+	err := c.Access.WithNode(ctx, s, d.Node, c.Timing.APIProbeTimeout, func(k *kubeprobe.Client, n *kubeprobe.Node) (err error) {
 		// Without a kubelet, evicted pods never finish terminating.
 		dead = n.Ready().Status == "Unknown"
 		if !dead {
@@ -151,20 +153,6 @@ func (c *Reconciler) evict(ctx context.Context, s *cluster.Snapshot, m *cloud.Ma
 		return false, fmt.Sprintf("%s; proceeding regardless at %s (spec.drain.timeoutSeconds)", message, deadline.Format(time.RFC3339))
 	}
 	return true, fmt.Sprintf("timed out after %s %s", timeout, message)
-}
-
-// withNode calls f if the Node exists.
-func (c *Reconciler) withNode(ctx context.Context, s *cluster.Snapshot, name string, f func(*kubeprobe.Client, *kubeprobe.Node) error) error {
-	client, err := c.Access.Kubernetes(ctx, s, c.Timing.APIProbeTimeout)
-	if err != nil {
-		return err
-	}
-	defer client.Close()
-	node, err := client.Node(ctx, name)
-	if err != nil || node == nil {
-		return err
-	}
-	return f(client, node)
 }
 
 // evictPods cordons n and requests the eviction of its pods. It describes those that are still

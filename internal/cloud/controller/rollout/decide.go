@@ -17,6 +17,7 @@ type state struct {
 	etcd            disruption.Etcd // observed only while the control plane is outdated
 	maxUnavailable  map[string]int  // by worker group; 0 means 1
 	settle, timeout time.Duration   // the minimum and maximum duration of a step
+	longestSettle   time.Duration   // the minimum duration of a step whose response was lost
 	snapshotBlocker string          // why upgrades must wait for an etcd snapshot, or ""
 }
 
@@ -91,10 +92,14 @@ func (r *state) completed(n *node) bool {
 		return false
 	}
 	sent := n.step.Sent
+	settle := max(r.settle, n.step.Settle)
 	if sent.IsZero() {
 		sent = n.step.Since
+		if n.step.Error == "" {
+			settle = max(settle, r.longestSettle)
+		}
 	}
-	return r.now.Sub(sent) >= max(r.settle, n.step.Settle)
+	return r.now.Sub(sent) >= settle
 }
 
 // failure returns why n's step has failed, or "" if it may still succeed.

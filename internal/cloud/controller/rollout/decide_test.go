@@ -152,12 +152,14 @@ func TestStepCompletion(t *testing.T) {
 		over   bool
 		failed bool
 	}{
-		"changed and ready": {func(*node) {}, true, false},
-		"not ready":         {func(s *node) { s.healthy = false }, false, false},
-		"timed out":         {func(s *node) { s.healthy, s.step.Since = false, now.Add(-time.Hour) }, false, true},
-		"not settled":       {func(s *node) { s.step.Sent = now }, false, false},
-		"reboot pending":    {func(s *node) { s.step.Reboots = true }, false, false},
-		"rebooted":          {func(s *node) { s.step.Reboots, s.bootID = true, "b" }, true, false},
+		"changed and ready":      {func(*node) {}, true, false},
+		"not ready":              {func(s *node) { s.healthy = false }, false, false},
+		"timed out":              {func(s *node) { s.healthy, s.step.Since = false, now.Add(-time.Hour) }, false, true},
+		"not settled":            {func(s *node) { s.step.Sent = now }, false, false},
+		"response lost":          {func(s *node) { s.step.Sent = time.Time{} }, false, false},
+		"response lost, settled": {func(s *node) { s.step.Sent, s.step.Since = time.Time{}, now.Add(-30*time.Second) }, true, false},
+		"reboot pending":         {func(s *node) { s.step.Reboots = true }, false, false},
+		"rebooted":               {func(s *node) { s.step.Reboots, s.bootID = true, "b" }, true, false},
 		"rebooted unchanged": {func(s *node) {
 			s.step.Reboots, s.bootID, s.needs = true, "b", change{kind: changeConfig, target: "new"}
 		}, false, true},
@@ -165,6 +167,7 @@ func TestStepCompletion(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			r := newTestState("cp-0", "").step("cp-0", cluster.Step{Sent: now.Add(-5 * time.Second), BootID: "a"})
+			r.longestSettle = 30 * time.Second
 			c.change(r.nodes[0])
 			if d := r.decide(); (len(d.done) == 1) != c.over || (len(d.failed) == 1) != c.failed {
 				t.Errorf("done %v, failed %v", d.done, d.failed)
@@ -187,6 +190,17 @@ func TestFailedUpgradeHoldsKubelet(t *testing.T) {
 		if d := r.observeEtcd().decide(); len(d.start) != 1 || d.start[0].needs.kind != changeAPIServer {
 			t.Errorf("after a failed %s step: started %d nodes with %+v, want the API server", kind, len(d.start), n.needs)
 		}
+	}
+}
+
+func TestDowngradeDoesNotHoldKubelet(t *testing.T) {
+	r := newTestState("cp-0 cp-1 cp-2", "").step("cp-0", cluster.Step{Kind: changeConfig, Target: "upgraded"})
+	n := r.at("cp-0")
+	n.healthy = false
+	n.desired = access.Desired{Digest: "reverted", Images: talos.Images{Kubelet: "kubelet:v1.35.0", APIServer: "kube-apiserver:v1.35.0"}}
+	n.needs = n.nextChange(machineapi.Observation{ConfigDigest: "upgraded", TalosVersion: "1.12.6", KubernetesVersion: "1.35.1", APIServerVersion: "1.35.1"})
+	if d := r.observeEtcd().decide(); len(d.start) != 1 || n.needs.kind != changeConfig {
+		t.Errorf("started %d nodes with %+v, want the entire configuration", len(d.start), n.needs)
 	}
 }
 

@@ -45,6 +45,9 @@ func (c change) matches(step *cluster.Step) bool {
 // API servers precede kubelets, because no kubelet may be newer than any API server. While an
 // upgrade has left n unhealthy, the API server remains its next change. Otherwise the retry would
 // upgrade its kubelet ahead of the other API servers.
+//
+// A Kubernetes downgrade changes both at once, because the newer kubelet may be what made n unhealthy.
+// It stays within a minor version, where the order does not matter.
 func (n *node) nextChange(has machineapi.Observation) change {
 	if has.ConfigDigest == "" || has.TalosVersion == "" {
 		return change{} // not observed yet
@@ -56,6 +59,8 @@ func (n *node) nextChange(has machineapi.Observation) change {
 		kind: changeConfig, target: want.Digest, kubernetes: has.KubernetesVersion != talos.VersionOf(want.Images.Kubelet),
 		kubelet: has.KubernetesVersion, apiServer: talos.VersionOf(want.Images.APIServer),
 	}
+	downgrade := talos.Older(talos.VersionOf(want.Images.Kubelet), has.KubernetesVersion)
+	apiServerFirst := n.controlPlane && next.kubernetes && !downgrade
 	switch {
 	case want.NeedsUpgrade(has.TalosVersion) && (configured || !talos.OlderMinor(want.TalosVersion, has.TalosVersion)):
 		return upgradeTo(want.TalosVersion, schematic)
@@ -63,7 +68,7 @@ func (n *node) nextChange(has machineapi.Observation) change {
 		return upgradeTo(has.TalosVersion, schematic)
 	case configured:
 		return change{}
-	case n.controlPlane && next.kubernetes && (has.APIServerVersion != next.apiServer || n.unhealthyInUpgrade()):
+	case apiServerFirst && (has.APIServerVersion != next.apiServer || n.unhealthyInUpgrade()):
 		next.kind = changeAPIServer
 	}
 	return next
@@ -121,6 +126,15 @@ func (n *node) failed() bool {
 }
 
 func (n *node) rebooted() bool { return n.bootID != "" && n.bootID != n.step.BootID }
+
+// awaitsNode reports whether n has a step that completes only when its Node shows the result.
+func (n *node) awaitsNode() bool { return n.step != nil && (n.step.AwaitsNode || n.rebooted()) }
+
+// changesNodeVersion reports whether n's next change will give its Node another kubelet version. After
+// an unfinished upgrade it may not, because a revert returns to the version that the Node still shows.
+func (n *node) changesNodeVersion() bool {
+	return n.needs.kind == changeConfig && n.needs.kubernetes && !n.awaitsNode()
+}
 
 // unavailable reports whether a worker counts against maxUnavailable. One that is unreachable for
 // unrelated reasons does not, because it could block the rollout forever.

@@ -1,7 +1,8 @@
 // Package rollout upgrades and reconfigures running machines a few at a time. It uses the Talos API
 // directly, because an apply would change all of them at once; a later apply records the result.
 //
-// Inputs: a snapshot, each group's desired configuration, and live observations of the machines.
+// Inputs: a snapshot, each group's desired configuration, and live observations of the machines
+// and their Nodes.
 //
 // Outputs: changes sent to machines, each recorded first as a step in the rollout record; the updating
 // stage of machines; and the [Progress] of the rollout, with the Updating condition.
@@ -24,7 +25,6 @@ import (
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/controller/disruption"
 	"freehold.dev/freehold/internal/cloud/controller/drain"
-	"freehold.dev/freehold/internal/cloud/controller/snapshots"
 	"freehold.dev/freehold/internal/cloud/talos"
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 	"freehold.dev/freehold/internal/kernel/panics"
@@ -33,6 +33,7 @@ import (
 
 const (
 	inspectTimeout     = 5 * time.Second
+	nodeTimeout        = 30 * time.Second // allows for trying each API server
 	pollInterval       = time.Second
 	maxConcurrentCalls = 16
 	maxRetryDelay      = 30 * time.Minute
@@ -64,20 +65,27 @@ func (u *Updater) Step(ctx context.Context, s *cluster.Snapshot) (Progress, erro
 		return Progress{}, err
 	}
 	r := u.newState(s, machines, desired)
-	if !slices.ContainsFunc(r.nodes, (*node).pending) {
-		return upToDate(0), nil
+	pending := slices.ContainsFunc(r.nodes, (*node).pending)
+	if pending {
+		u.inspect(ctx, s, r)
 	}
-	u.inspect(ctx, s, r)
 	if ctx.Err() != nil {
 		return Progress{}, ctx.Err()
 	}
-	r.snapshotBlocker, err = u.snapshotBlocker(ctx, s, r)
+	upgrade, err := u.trackUpgrade(ctx, s, r)
+	if err != nil {
+		return Progress{}, fmt.Errorf("record the upgrade: %w", err)
+	}
+	if !pending {
+		return upToDate(0), nil
+	}
+	r.snapshotBlocker, err = u.snapshotBlocker(ctx, s, r, upgrade.SnapshotUID)
 	if err != nil {
 		return Progress{}, err
 	}
 	d := r.decide()
 	if d.requestSnapshot {
-		if err := snapshots.RequestForUpgrade(ctx, u.Store, s.Tenant, describeUpgrade(s, r)); err != nil {
+		if err := u.requestSnapshot(ctx, s.Tenant); err != nil {
 			return Progress{}, fmt.Errorf("request an etcd snapshot: %w", err)
 		}
 	}
@@ -92,7 +100,10 @@ func (u *Updater) Step(ctx context.Context, s *cluster.Snapshot) (Progress, erro
 
 // newState builds the rollout's state from the stored machine statuses.
 func (u *Updater) newState(s *cluster.Snapshot, machines []*cloud.Machine, desired map[string]access.Desired) *state {
-	r := &state{now: time.Now(), maxUnavailable: map[string]int{}, settle: u.Timing.Settle, timeout: u.Timing.MachineTimeout}
+	r := &state{
+		now: time.Now(), maxUnavailable: map[string]int{},
+		settle: u.Timing.Settle, longestSettle: max(u.Timing.SettleControlPlane, u.Timing.SettleKubelet), timeout: u.Timing.MachineTimeout,
+	}
 	for _, g := range s.Groups {
 		r.maxUnavailable[cluster.GroupName(g)] = g.Spec.MaxUnavailable
 	}
@@ -165,15 +176,23 @@ func (u *Updater) observe(ctx context.Context, s *cluster.Snapshot, n *node) {
 	n.bootID = o.BootID
 	n.healthy = o.Ready && o.Stage == cloudv1.StageReady
 	n.problem = strings.Join(o.Unmet, "; ")
+	changeApplied := n.step != nil && !n.nextChange(o).matches(n.step)
 	if n.controlPlane && n.healthy {
 		// Talos reports a machine as ready as soon as the API server's container runs. Without this
 		// probe, a rollout could take down one API server after another.
 		api := u.Access.ProbeAPIServer(ctx, n.machine, u.Timing.APIProbeTimeout)
 		n.serving = api.Ready
-		changeApplied := n.step != nil && !n.nextChange(o).matches(n.step)
 		if changeApplied && n.step.Serving && !api.Ready {
 			n.healthy = false
 			n.problem = "API server: " + api.Message
+		}
+	}
+	// Without a CNI, only the Node shows whether the kubelet reports at all.
+	needsNodeCheck := n.awaitsNode() || cluster.CNIMissing(s.Tenant)
+	if changeApplied && n.healthy && needsNodeCheck {
+		if err := u.checkNode(ctx, s, n.machine, o); err != nil {
+			n.healthy = false
+			n.problem = "Kubernetes: " + err.Error()
 		}
 	}
 	n.needs = n.nextChange(o)
@@ -217,7 +236,7 @@ func (u *Updater) sendAll(ctx context.Context, t *cloud.Tenant, nodes []*node) e
 			case resp.err == nil:
 				step.Sent = time.Now().UTC()
 				step.Reboots = resp.reboots
-				step.Settle = resp.settle
+				step.Settle = max(step.Settle, resp.settle)
 			case errors.Is(resp.err, machineapi.ErrUnreachable):
 				// The request may or may not have arrived. The next observation will show.
 			default:
@@ -246,6 +265,11 @@ func (u *Updater) send(ctx context.Context, n *node) (resp response) {
 		resp.reboots = out.Reboots
 		if out.Cluster && n.controlPlane {
 			resp.settle = u.Timing.SettleControlPlane
+		}
+		// Unless the Node will show the change, wait until Kubernetes would have noticed a kubelet that
+		// has stopped reporting.
+		if out.Kubelet && !out.Reboots && !n.changesNodeVersion() {
+			resp.settle = max(resp.settle, u.Timing.SettleKubelet)
 		}
 		return err
 	})

@@ -6,16 +6,57 @@ import (
 	"slices"
 	"strings"
 
+	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/controller/snapshots"
+	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// snapshotBlocker returns why upgrades must wait for an etcd snapshot, or "".
-func (u *Updater) snapshotBlocker(ctx context.Context, s *cluster.Snapshot, r *state) (string, error) {
+// trackUpgrade records the tenant's versions and the end of an upgrade, and returns the result.
+func (u *Updater) trackUpgrade(ctx context.Context, s *cluster.Snapshot, r *state) (cluster.Upgrade, error) {
+	upgrade := s.Rollout.Upgrade
+	if versions := describeUpgrade(s, r); versions != upgrade.Versions {
+		upgrade.Versions = versions
+		upgrade.SnapshotUID = ""
+	}
+	if upgrade.InProgress && !slices.ContainsFunc(r.nodes, r.unfinished) {
+		upgrade.InProgress = false
+		upgrade.SnapshotUID = ""
+	}
+	if upgrade == s.Rollout.Upgrade {
+		return upgrade, nil
+	}
+	return upgrade, u.updateSteps(ctx, s.Tenant, func(steps *stepWriter) { steps.Rollout.Upgrade = upgrade })
+}
+
+// unfinished reports whether n needs a change or has yet to complete one. Every kind counts, because
+// reverting an API server is an ordinary change of configuration.
+func (r *state) unfinished(n *node) bool {
+	return n.needs.kind != "" || (n.step != nil && !r.completed(n))
+}
+
+// requestSnapshot requests the etcd snapshot for the recorded upgrade, unless it exists.
+func (u *Updater) requestSnapshot(ctx context.Context, t *cloud.Tenant) error {
+	return cluster.Update(ctx, u.Store, t, func(tx store.Tx, current *cluster.Snapshot) error {
+		upgrade := &current.Rollout.Upgrade
+		uid, err := snapshots.RequestForUpgrade(tx, t, *upgrade)
+		if err != nil {
+			return err
+		}
+		if uid == upgrade.SnapshotUID {
+			return nil
+		}
+		upgrade.SnapshotUID = uid
+		return cluster.RolloutRecord.Write(tx, t.UID, current.Rollout)
+	})
+}
+
+// snapshotBlocker returns why upgrades must wait for the etcd snapshot with the given UID, or "".
+func (u *Updater) snapshotBlocker(ctx context.Context, s *cluster.Snapshot, r *state, uid string) (string, error) {
 	if !slices.ContainsFunc(r.nodes, (*node).needsSnapshot) {
 		return "", nil
 	}
-	return snapshots.UpgradeBlocker(ctx, u.Store, s, describeUpgrade(s, r))
+	return snapshots.UpgradeBlocker(ctx, u.Store, s, uid)
 }
 
 // needsSnapshot reports whether n's next change must wait for an etcd snapshot. A machine that is

@@ -91,6 +91,7 @@ func (w *stepWriter) start(n *node, now time.Time) bool {
 		return false
 	}
 	step := cluster.Step{Slot: n.slot, Machine: m.Name, Kind: n.needs.kind, Target: n.needs.target, Since: now.UTC(), BootID: n.bootID, Serving: n.serving}
+	step.AwaitsNode = n.needs.isUpgrade() || n.awaitsNode()
 	step.Draining = n.drains
 	if step.Draining {
 		drain.Begin(m, now)
@@ -111,9 +112,11 @@ func (w *stepWriter) start(n *node, now time.Time) bool {
 		if old.Serving && !corrected {
 			step.Serving = true
 		}
+		step.Settle = old.Settle // The replaced change may not have shown its effect yet.
 		*old = step
 	}
 	if n.needs.isUpgrade() && !n.drains {
+		w.Rollout.Upgrade.InProgress = true
 		s := w.status(n)
 		s.Stage = cloudv1.StageUpdating
 		s.Ready = false

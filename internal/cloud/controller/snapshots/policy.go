@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"slices"
 	"time"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
@@ -15,10 +16,20 @@ import (
 
 // In this file, the list parameter holds a tenant's snapshots, sorted newest first.
 
-func newest(t *cloud.Tenant, list []*cloud.EtcdSnapshot, trigger cloudv1.SnapshotTrigger) *cloud.EtcdSnapshot {
+func newest(t *cloud.Tenant, list []*cloud.EtcdSnapshot, triggers ...cloudv1.SnapshotTrigger) *cloud.EtcdSnapshot {
 	return cluster.Find(list, func(s *cloud.EtcdSnapshot) bool {
-		return s.Status.Trigger == trigger && !s.Deleting() && cloud.OwnsSnapshot(t, s)
+		return slices.Contains(triggers, s.Status.Trigger) && !s.Deleting() && cloud.OwnsSnapshot(t, s)
 	})
+}
+
+// newestForUpgrade returns the snapshot that an upgrade requested last, or nil.
+func newestForUpgrade(t *cloud.Tenant, list []*cloud.EtcdSnapshot) *cloud.EtcdSnapshot {
+	return newest(t, list, cloudv1.TriggerUpgrade, cloudv1.TriggerMidUpgrade)
+}
+
+// withUID returns the snapshot with the given UID, or nil if it has been deleted.
+func withUID(list []*cloud.EtcdSnapshot, uid string) *cloud.EtcdSnapshot {
+	return cluster.Find(list, func(s *cloud.EtcdSnapshot) bool { return s.UID == uid && !s.Deleting() })
 }
 
 // nextScheduled returns the time until the next scheduled snapshot, and false if there is no
@@ -59,7 +70,8 @@ func expired(t *cloud.Tenant, list []*cloud.EtcdSnapshot, restore *cloud.EtcdRes
 		// An attempt that has failed is abandoned if the policy no longer asks for it.
 		policy := t.Spec.EtcdSnapshots
 		scheduleDisabled := trigger == cloudv1.TriggerScheduled && policy.Interval == ""
-		upgradeSkips := trigger == cloudv1.TriggerUpgrade && policy.SkipBeforeUpgrade
+		forUpgrade := trigger == cloudv1.TriggerUpgrade || trigger == cloudv1.TriggerMidUpgrade
+		upgradeSkips := forUpgrade && policy.SkipBeforeUpgrade
 		return readyCondition(s).Reason == reasonRetrying && (scheduleDisabled || upgradeSkips)
 	})
 }
@@ -71,8 +83,8 @@ func readyCondition(s *cloud.EtcdSnapshot) meta.Condition {
 // failing returns the tenant's SnapshotsFailing condition.
 func failing(t *cloud.Tenant, list []*cloud.EtcdSnapshot) meta.Condition {
 	var message string
-	for _, trigger := range []cloudv1.SnapshotTrigger{cloudv1.TriggerScheduled, cloudv1.TriggerUpgrade} {
-		if s := newest(t, list, trigger); s != nil && (readyCondition(s).Reason == reasonRetrying || s.Status.Phase == cloudv1.SnapshotFailed) {
+	for _, s := range []*cloud.EtcdSnapshot{newest(t, list, cloudv1.TriggerScheduled), newestForUpgrade(t, list)} {
+		if s != nil && (readyCondition(s).Reason == reasonRetrying || s.Status.Phase == cloudv1.SnapshotFailed) {
 			message = fmt.Sprintf("etcd snapshot %s: %s", s.Name, readyCondition(s).Message)
 		}
 	}
@@ -86,29 +98,32 @@ func request(tx store.Tx, t *cloud.Tenant, trigger cloudv1.SnapshotTrigger, upgr
 	return s, cloud.EtcdSnapshots.Create(tx, s)
 }
 
-// RequestForUpgrade requests a snapshot for the upgrade to the described versions, unless the newest
-// upgrade snapshot is already for those versions.
-func RequestForUpgrade(ctx context.Context, db store.Store, t *cloud.Tenant, versions string) error {
-	return db.Update(ctx, func(tx store.Tx) error {
-		list, err := cloud.ListEtcdSnapshots(tx, t.Name)
-		if err != nil {
-			return err
-		}
-		switch last := newest(t, list, cloudv1.TriggerUpgrade); {
-		case last != nil && last.Status.Upgrade == versions:
-			return nil
-		case last != nil && last.Status.Phase == cloudv1.SnapshotPending:
-			last.Status.Upgrade = versions
-			return cloud.EtcdSnapshots.Update(tx, last)
-		}
-		_, err = request(tx, t, cloudv1.TriggerUpgrade, versions)
-		return err
-	})
+// RequestForUpgrade returns the UID of the snapshot for an upgrade, and requests one if the upgrade
+// has none. Once the upgrade is in progress, the snapshot gets its own trigger, so that it never
+// displaces the one from before the upgrade.
+func RequestForUpgrade(tx store.Tx, t *cloud.Tenant, upgrade cluster.Upgrade) (uid string, err error) {
+	list, err := cloud.ListEtcdSnapshots(tx, t.Name)
+	if err != nil {
+		return "", err
+	}
+	if withUID(list, upgrade.SnapshotUID) != nil {
+		return upgrade.SnapshotUID, nil
+	}
+	trigger := cloudv1.TriggerUpgrade
+	if upgrade.InProgress {
+		trigger = cloudv1.TriggerMidUpgrade
+	}
+	if last := newest(t, list, trigger); last != nil && last.Status.Phase == cloudv1.SnapshotPending {
+		last.Status.Upgrade = upgrade.Versions
+		return last.UID, cloud.EtcdSnapshots.Update(tx, last)
+	}
+	s, err := request(tx, t, trigger, upgrade.Versions)
+	return s.UID, err
 }
 
-// UpgradeBlocker returns why the upgrade to the described versions must wait for a snapshot, or "" if
-// it need not wait. [RequestForUpgrade] requests that snapshot.
-func UpgradeBlocker(ctx context.Context, db store.Store, s *cluster.Snapshot, versions string) (string, error) {
+// UpgradeBlocker returns why an upgrade must wait for its snapshot, or "" if it need not wait. uid
+// comes from [RequestForUpgrade], and is empty until that has been called.
+func UpgradeBlocker(ctx context.Context, db store.Store, s *cluster.Snapshot, uid string) (string, error) {
 	if !s.Bootstrap.Done || s.Tenant.Spec.EtcdSnapshots.SkipBeforeUpgrade {
 		return "", nil
 	}
@@ -120,15 +135,15 @@ func UpgradeBlocker(ctx context.Context, db store.Store, s *cluster.Snapshot, ve
 	if err != nil {
 		return "", fmt.Errorf("list etcd snapshots: %w", err)
 	}
-	last := newest(s.Tenant, list, cloudv1.TriggerUpgrade)
+	requested := withUID(list, uid)
 	switch {
-	case last == nil || last.Status.Upgrade != versions:
+	case requested == nil:
 		return "waiting for an etcd snapshot", nil
-	case last.Status.Phase == cloudv1.SnapshotReady:
+	case requested.Status.Phase == cloudv1.SnapshotReady:
 		return "", nil
 	}
-	message := "waiting for etcd snapshot " + last.Name
-	if c := readyCondition(last); c.Reason == reasonRetrying || last.Status.Phase == cloudv1.SnapshotFailed {
+	message := "waiting for etcd snapshot " + requested.Name
+	if c := readyCondition(requested); c.Reason == reasonRetrying || requested.Status.Phase == cloudv1.SnapshotFailed {
 		message += ": " + c.Message + "; delete it to try again now, or set spec.etcdSnapshots.skipBeforeUpgrade to upgrade without it"
 	}
 	return message, nil

@@ -42,3 +42,17 @@ func TestExpired(t *testing.T) {
 		}
 	}
 }
+
+func TestNextUpgradeClearsFailure(t *testing.T) {
+	tenant := &cloud.Tenant{}
+	tenant.UID = "uid"
+	failed := cloud.NewEtcdSnapshot(tenant, "failed", cloudv1.TriggerMidUpgrade, time.Now())
+	fail(failed, "corrupt")
+	if c := failing(tenant, []*cloud.EtcdSnapshot{failed}); !strings.Contains(c.Message, "corrupt") {
+		t.Errorf("condition = %+v, want the failure", c)
+	}
+	next := cloud.NewEtcdSnapshot(tenant, "next", cloudv1.TriggerUpgrade, time.Now())
+	if c := failing(tenant, []*cloud.EtcdSnapshot{next, failed}); c.Message != "" {
+		t.Errorf("after the next upgrade, condition = %+v, want no failure", c)
+	}
+}

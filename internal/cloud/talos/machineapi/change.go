@@ -70,6 +70,8 @@ type ConfigureResult struct {
 	Reboots bool
 	// Cluster is true if the cluster section changed, which may restart control plane components.
 	Cluster bool
+	// Kubelet is true if the kubelet's settings or the control-plane endpoint changed.
+	Kubelet bool
 }
 
 // Configure applies a new configuration to a configured machine, rebooting it only if necessary. It
@@ -96,6 +98,7 @@ func (c *Client) configure(ctx context.Context, text []byte, dryRun bool) (out C
 		return out, c.classify(ctx, "configure", err)
 	}
 	out.Cluster = clusterDiffers(current.Provider(), next)
+	out.Kubelet = kubeletDiffers(current.Provider(), next)
 	req := &machinepb.ApplyConfigurationRequest{Data: text, Mode: ApplyAuto, DryRun: dryRun}
 	if talos.MovesMachine(current.Provider(), next, hostOf(c.address)) {
 		// Talos would change the address live, but etcd, the API server and the CNI would go on
@@ -119,6 +122,16 @@ func (c *Client) Install(ctx context.Context, text []byte) error {
 func clusterDiffers(a, b config.Provider) bool {
 	x, y := a.RawV1Alpha1(), b.RawV1Alpha1()
 	return x == nil || y == nil || !reflect.DeepEqual(x.ClusterConfig, y.ClusterConfig)
+}
+
+// kubeletDiffers reports whether the kubelet's settings or the endpoint that it connects to differ.
+func kubeletDiffers(a, b config.Provider) bool {
+	x, y := a.RawV1Alpha1(), b.RawV1Alpha1()
+	if x == nil || y == nil || x.ClusterConfig == nil || y.ClusterConfig == nil {
+		return true
+	}
+	return !reflect.DeepEqual(x.Machine().Kubelet(), y.Machine().Kubelet()) ||
+		!reflect.DeepEqual(x.ClusterConfig.ControlPlane, y.ClusterConfig.ControlPlane)
 }
 
 // Upgrade installs and boots a Talos installer image, preserving the machine's data. It returns
