@@ -32,11 +32,11 @@ type decision struct {
 	requestSnapshot bool
 }
 
-// admit starts the next change of n, unless it has to wait for an etcd snapshot.
-func (d *decision) admit(n *node, snapshotBlocker string) {
-	if n.needsSnapshot() && snapshotBlocker != "" {
+// admit adds the next change of n to d, unless it has to wait for an etcd snapshot.
+func (r *state) admit(d *decision, n *node) {
+	if r.needsSnapshot(n) && r.snapshotBlocker != "" {
 		d.requestSnapshot = true
-		d.blocker = snapshotBlocker
+		d.blocker = r.snapshotBlocker
 		return
 	}
 	d.start = append(d.start, n)
@@ -159,7 +159,7 @@ func (r *state) decideControlPlane() (d decision, pending bool) {
 			blocker = n.slot + " is waiting: " + n.blocker
 		case blocker == "":
 			var chosen decision
-			chosen.admit(n, r.snapshotBlocker)
+			r.admit(&chosen, n)
 			return chosen, true
 		}
 		d.blocker = cmp.Or(d.blocker, blocker)
@@ -191,12 +191,12 @@ func (r *state) decideWorkers() (d decision) {
 			d.blocker = cmp.Or(d.blocker, "workers are waiting for the control plane's Kubernetes upgrade")
 		case halted && n.step == nil: // Only steps that have begun may continue.
 		case n.unavailable():
-			d.admit(n, r.snapshotBlocker)
+			r.admit(&d, n)
 		case unavailable[n.group] >= max(1, r.maxUnavailable[n.group]):
 			d.blocker = cmp.Or(d.blocker, fmt.Sprintf("node group %q has reached its limit of unavailable machines", n.group))
 		default:
 			unavailable[n.group]++
-			d.admit(n, r.snapshotBlocker)
+			r.admit(&d, n)
 		}
 	}
 	return d

@@ -114,8 +114,11 @@ func TestDecide(t *testing.T) {
 }
 
 func TestUpgradeWaitsForSnapshot(t *testing.T) {
-	unhealthy := newTestState("cp-0 w-0", "")
-	unhealthy.at("w-0").healthy = false
+	unhealthy := func(slot string) *state {
+		r := newTestState("cp-0 w-0", "")
+		r.at(slot).healthy = false
+		return r
+	}
 	for name, c := range map[string]struct {
 		state   *state
 		upgrade string // the slot that needs a Talos upgrade
@@ -127,7 +130,9 @@ func TestUpgradeWaitsForSnapshot(t *testing.T) {
 		"another group is configured": {state: newTestState("cp-0 a-0 b-0", "b-0"), upgrade: "a-0", start: []string{"b-0"}, request: true},
 		"not its turn":                {state: newTestState("cp-0 w-0", "cp-0"), upgrade: "w-0", start: []string{"cp-0"}},
 		"no quorum":                   {state: newTestState("cp-0 cp-1 cp-2", "").down("cp-2"), upgrade: "cp-0"},
-		"unhealthy machine":           {state: unhealthy, upgrade: "w-0", start: []string{"w-0"}},
+		"unhealthy worker":            {state: unhealthy("w-0"), upgrade: "w-0", request: true},
+		"unhealthy, but etcd works":   {state: unhealthy("cp-0"), upgrade: "cp-0", request: true},
+		"may repair etcd":             {state: unhealthy("cp-0").observeEtcd(), upgrade: "cp-0", start: []string{"cp-0"}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			c.state.snapshotBlocker = "no snapshot"

@@ -53,15 +53,18 @@ func (u *Updater) requestSnapshot(ctx context.Context, t *cloud.Tenant) error {
 
 // snapshotBlocker returns why upgrades must wait for the etcd snapshot with the given UID, or "".
 func (u *Updater) snapshotBlocker(ctx context.Context, s *cluster.Snapshot, r *state, uid string) (string, error) {
-	if !slices.ContainsFunc(r.nodes, (*node).needsSnapshot) {
+	if !slices.ContainsFunc(r.nodes, r.needsSnapshot) {
 		return "", nil
 	}
 	return snapshots.UpgradeBlocker(ctx, u.Store, s, uid)
 }
 
-// needsSnapshot reports whether n's next change must wait for an etcd snapshot. A machine that is
-// unhealthy, or whose change has begun, does not wait: the upgrade may be what repairs etcd.
-func (n *node) needsSnapshot() bool { return n.needs.isUpgrade() && n.healthy && n.step == nil }
+// needsSnapshot reports whether n's next change must wait for an etcd snapshot. A change that has
+// begun does not wait. Neither does one that may repair an etcd from which no snapshot can be taken.
+func (r *state) needsSnapshot(n *node) bool {
+	mayRepairEtcd := n.controlPlane && !n.healthy && len(r.etcd.Healthy()) == 0
+	return n.needs.isUpgrade() && n.step == nil && !mayRepairEtcd
+}
 
 // describeUpgrade names the versions that the tenant is being upgraded to.
 func describeUpgrade(s *cluster.Snapshot, r *state) string {
