@@ -3,6 +3,7 @@ package meta
 
 import (
 	"encoding/json"
+	"path"
 	"time"
 )
 
@@ -32,7 +33,40 @@ type Resource[S, T any] struct {
 
 // DryRun describes the effects that a request would have had without ?dryRun=true.
 type DryRun struct {
-	Machines []MachineDifference `json:"machines" doc:"The machines whose configuration would change."`
+	Machines     []MachineDifference `json:"machines" doc:"The machines whose configuration would change."`
+	Consequences []Consequence       `json:"consequences,omitempty" doc:"What the request would destroy or interrupt."`
+}
+
+// Effect is what a request does to an object.
+type Effect string
+
+// The effects.
+const (
+	EffectDelete     Effect = "delete"      // the object is removed
+	EffectDeleteDisk Effect = "delete-disk" // a VM is removed together with its disk
+	EffectWipe       Effect = "wipe"        // a machine is reset, which erases its data
+	EffectReboot     Effect = "reboot"      // a machine or VM restarts, and keeps its data
+)
+
+// Destructive reports whether the object or its data is lost.
+func (e Effect) Destructive() bool { return e != EffectReboot }
+
+// Consequence is the loss or interruption that a request causes to one object.
+type Consequence struct {
+	Effect  Effect `json:"effect" enum:"delete,delete-disk,wipe,reboot" doc:"What happens to the object."`
+	Kind    string `json:"kind" doc:"The object's kind, such as Machine."`
+	Parent  string `json:"parent,omitempty" doc:"The name of the object's parent, if it has one."`
+	Name    string `json:"name" doc:"The object's name."`
+	Message string `json:"message,omitempty" doc:"What is lost or interrupted, and why."`
+}
+
+// String returns a line such as "wipe Machine prod/7f9c: its node group is deleted".
+func (c Consequence) String() string {
+	text := string(c.Effect) + " " + c.Kind + " " + path.Join(c.Parent, c.Name)
+	if c.Message != "" {
+		text += ": " + c.Message
+	}
+	return text
 }
 
 // MachineDifference is the change to the configuration of one machine.

@@ -34,14 +34,17 @@ func TestDiff(t *testing.T) {
 		_ = json.Unmarshal(recorder.Body.Bytes(), &o)
 		o.DryRun = &meta.DryRun{Machines: []meta.MachineDifference{
 			{Name: "m1", NodeGroup: "workers", Diff: "-a\n+b\n"}, {Name: "m2", NodeGroup: "workers", Diff: "-a\n+b\n"},
-		}}
+		}, Consequences: []meta.Consequence{{Effect: meta.EffectReboot, Kind: "Machine", Parent: "prod", Name: "m1", Message: "upgrade"}}}
 		_ = json.NewEncoder(w).Encode(o)
 	})
 	path = s.file("prod.yaml", strings.Replace(prodYAML, "kubernetesVersion: 1.35.0", "kubernetesVersion: 1.35.1", 1))
 	out = s.ok("diff", "-f", path)
 	if !strings.Contains(out, "-  kubernetesVersion: 1.35.0\n+  kubernetesVersion: 1.35.1\n") ||
-		!strings.HasSuffix(out, "# machine configuration in node group workers: m1, m2\n-a\n+b\n") {
+		!strings.HasSuffix(out, "# machine configuration in node group workers: m1, m2\n-a\n+b\n# would reboot Machine prod/m1: upgrade\n") {
 		t.Errorf("diff of a version change:\n%s", out)
+	}
+	if out := s.ok("apply", "-f", path, "--dry-run"); !strings.Contains(out, "(dry run)\n  would reboot Machine prod/m1: upgrade\n") {
+		t.Errorf("dry run of a version change:\n%s", out)
 	}
 	if got := s.ok("get", "tenant", "prod", "-o", "jsonpath={.spec.kubernetesVersion}"); got != "1.35.0\n" {
 		t.Errorf("diff changed the version to %s", got)

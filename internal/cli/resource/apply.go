@@ -52,6 +52,7 @@ that user's sessions. Use spec.passwordHash to avoid that.`,
 				outcome += " (dry run)"
 			}
 			r.Printf("%s %s\n", t, outcome)
+			r.printConsequences("  ", c.after)
 		})
 	}
 	return cmd

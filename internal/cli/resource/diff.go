@@ -15,7 +15,8 @@ func (r *Registry) diffCommand() *cobra.Command {
 		Use:   "diff -f FILE|DIRECTORY|-",
 		Short: "Show the changes that apply would make",
 		Long: `Show the changes that apply would make, as a unified diff. It includes the resulting changes to
-machine configurations, with secrets redacted. The server validates the manifests but stores nothing.`,
+machine configurations, with secrets redacted, and each machine or disk that would be wiped, rebooted
+or deleted. The server validates the manifests but stores nothing.`,
 		Example: "  freehold diff -f prod.yaml",
 		Args:    cmdutil.MaxArgs(0),
 	}
@@ -33,6 +34,7 @@ machine configurations, with secrets redacted. The server validates the manifest
 			if c.after.DryRun != nil {
 				r.printMachineDiffs(c.after.DryRun)
 			}
+			r.printConsequences("# ", c.after)
 		})
 		if err == nil && changed && *exitCode {
 			return cmdutil.ErrDiffers
@@ -40,6 +42,16 @@ machine configurations, with secrets redacted. The server validates the manifest
 		return err
 	}
 	return cmd
+}
+
+// printConsequences prints a line for each consequence of the dry run that returned o.
+func (r *Registry) printConsequences(prefix string, o *meta.Object) {
+	if o.DryRun == nil {
+		return
+	}
+	for _, c := range o.DryRun.Consequences {
+		r.Printf("%swould %s\n", prefix, c)
+	}
 }
 
 // printMachineDiffs prints each distinct diff once per node group.

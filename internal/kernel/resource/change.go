@@ -48,6 +48,9 @@ type Change[S, T any] struct {
 	Warnings []string
 }
 
+// IsDelete reports whether the write is a deletion.
+func (c *Change[S, T]) IsDelete() bool { return c.Input == nil }
+
 // Result is the outcome of a write.
 type Result[S, T any] struct {
 	// Stored is the object as written, including its secrets.
@@ -167,6 +170,7 @@ func (d *Definition[S, T]) write(
 		result        Result[S, T]
 		old           *store.Resource[S, T]
 		before, after Snapshot
+		consequences  []meta.Consequence
 	)
 	slow := &slowWork{limiter: req.limiter}
 	defer slow.end()
@@ -186,6 +190,9 @@ func (d *Definition[S, T]) write(
 		if err := d.afterWrite(ctx, c); err != nil {
 			return err
 		}
+		if consequences, err = d.consequences(c); err != nil {
+			return err
+		}
 		if after, err = d.snapshot(c); err != nil {
 			return err
 		}
@@ -202,7 +209,11 @@ func (d *Definition[S, T]) write(
 		rest.MarkAudited(ctx) // nothing changed, so there is nothing to record
 		ctx, cancel := context.WithDeadline(ctx, slow.deadline)
 		defer cancel()
-		return &result, result.markDryRun(ctx, old, before, after)
+		if err := result.markDryRun(ctx, old, before, after); err != nil {
+			return nil, err
+		}
+		result.Object.DryRun.Consequences = consequences
+		return &result, nil
 	}
 	if d.AfterCommit != nil {
 		d.AfterCommit()

@@ -36,6 +36,10 @@ type Definition[S, T any] struct {
 	BeforeDelete func(ctx context.Context, c *Change[S, T]) error
 	// AfterWrite updates related records after any write.
 	AfterWrite func(ctx context.Context, c *Change[S, T]) error
+	// Consequences lists what the write destroys or interrupts, other than a deleted object itself.
+	// It sees the store after the write, and must not change it. It runs for every write, so it
+	// should skip slow work that only a preview needs unless c.DryRun is set.
+	Consequences func(c *Change[S, T]) ([]meta.Consequence, error)
 	// AfterCommit runs once a write has committed, before the response is sent.
 	AfterCommit func()
 

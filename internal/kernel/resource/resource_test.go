@@ -159,6 +159,21 @@ func TestDryRunStoresNothing(t *testing.T) {
 	f.do(200, "GET", widgets, "", before)
 }
 
+func TestDryRunReportsConsequences(t *testing.T) {
+	f := newFixture(t)
+	f.def.Consequences = func(c *change) ([]meta.Consequence, error) {
+		if c.Old == nil || c.New.Spec.Size >= c.Old.Spec.Size {
+			return nil, nil
+		}
+		return []meta.Consequence{{Effect: meta.EffectReboot, Kind: "Box", Name: c.Parent, Message: "a widget shrinks"}}, nil
+	}
+	f.do(201, "POST", widgets, `{"metadata":{"name":"w"},"spec":{"size":2}}`)
+	f.do(200, "PATCH", widgets+"/w?dryRun=true", `{"spec":{"size":3}}`, `"dryRun":{"machines":[]}`)
+	f.do(200, "PATCH", widgets+"/w?dryRun=true", `{"spec":{"size":1}}`,
+		`"consequences":[{"effect":"reboot","kind":"Box","name":"a","message":"a widget shrinks"}]`)
+	f.do(200, "DELETE", widgets+"/w?dryRun=true", "", `"consequences":[{"effect":"delete","kind":"Widget","parent":"a","name":"w"}]`)
+}
+
 func TestComputeRunsOutsideTransaction(t *testing.T) {
 	f := newFixture(t)
 	calls := 0
