@@ -72,8 +72,9 @@ type EtcdRestore = meta.Resource[EtcdRestoreSpec, EtcdRestoreStatus]
 
 // EtcdRestoreSpec is the desired state of a restore. It cannot be changed.
 type EtcdRestoreSpec struct {
-	Snapshot string `json:"snapshot,omitempty" doc:"The name of the etcd snapshot. Defaults to the newest ready one."`
-	Force    bool   `json:"force,omitempty" doc:"Restore even if etcd has quorum, discarding its data."`
+	Snapshot         string `json:"snapshot,omitempty" doc:"The name of the etcd snapshot. Defaults to the newest ready one."`
+	Force            bool   `json:"force,omitempty" doc:"Restore even if etcd has quorum, discarding its data."`
+	AcceptVolumeLoss bool   `json:"acceptVolumeLoss,omitempty" doc:"Restore even if that erases volumes on the EPHEMERAL partitions of the control-plane machines."`
 }
 
 // RestorePhase is the progress of a restore.

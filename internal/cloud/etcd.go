@@ -126,6 +126,12 @@ func RestoreRemedy(tenant string) string {
 	return fmt.Sprintf(`restore a snapshot with "freehold restore tenant %s"`, tenant)
 }
 
+// VolumeLossRefusal explains why a restore that would erase the given volumes is refused.
+func VolumeLossRefusal(volumes []string) string {
+	return fmt.Sprintf("the restore would erase these volumes, which share the EPHEMERAL partition with etcd: %s; "+
+		"save their data with talosctl copy, and then restore with spec.acceptVolumeLoss (--accept-volume-loss)", strings.Join(volumes, "; "))
+}
+
 func validateSnapshotPolicy(p cloudv1.EtcdSnapshotPolicy, at *field.Path) (errs field.ErrorList) {
 	if d, err := time.ParseDuration(p.Interval); p.Interval != "" && (err != nil || d < minSnapshotInterval) {
 		errs = append(errs, field.Invalid(at.Child("interval"), field.OmitValueType{}, "must be a duration of at least 1m, in minutes or hours, such as 24h"))

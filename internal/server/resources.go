@@ -1,7 +1,6 @@
 package server
 
 import (
-	"context"
 	"slices"
 
 	"freehold.dev/freehold/internal/cloud"
@@ -26,7 +25,7 @@ func (s *Server) resources() resource.Registry {
 		cloudapi.NodeGroups(rules),
 		cloudapi.ConfigPatches(rules),
 		cloudapi.EtcdSnapshots(),
-		cloudapi.EtcdRestores(func(ctx context.Context, tenant string) bool { return s.cloud.controllers.EtcdHasQuorum(ctx, tenant) }),
+		cloudapi.EtcdRestores(func() cloudapi.ControlPlanes { return s.cloud.controllers }),
 		cloudapi.Machines(rules),
 		cloudapi.Providers(),
 		applyapi.Applies(),

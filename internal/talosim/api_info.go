@@ -2,6 +2,7 @@ package talosim
 
 import (
 	"context"
+	"fmt"
 	"time"
 
 	clusterapi "github.com/siderolabs/talos/pkg/machinery/api/cluster"
@@ -120,10 +121,14 @@ func (*machineService) CPUInfo(ctx context.Context, _ *emptypb.Empty) (*machinea
 func (*machineService) Mounts(ctx context.Context, _ *emptypb.Empty) (*machineapi.MountsResponse, error) {
 	s := sessionFrom(ctx)
 	size := uint64(s.m.rec.DiskGiB) << 30
-	return &machineapi.MountsResponse{Messages: []*machineapi.Mounts{{Stats: []*machineapi.MountStat{
+	stats := []*machineapi.MountStat{
 		{Filesystem: "/dev/sda5", Size: 100 << 20, Available: 90 << 20, MountedOn: "/system/state"},
 		{Filesystem: "/dev/sda6", Size: size - 3<<30, Available: size / 4 * 3, MountedOn: "/var"},
-	}}}}, nil
+	}
+	for i, mount := range s.userMounts() {
+		stats = append(stats, &machineapi.MountStat{Filesystem: fmt.Sprintf("/dev/sda%d", 7+i), Size: 1 << 30, Available: 1 << 29, MountedOn: mount})
+	}
+	return &machineapi.MountsResponse{Messages: []*machineapi.Mounts{{Stats: stats}}}, nil
 }
 
 // Processes implements the machine API.

@@ -3,6 +3,7 @@ package talosim
 import (
 	"errors"
 	"net/netip"
+	"slices"
 	"time"
 
 	machineapi "github.com/siderolabs/talos/pkg/machinery/api/machine"
@@ -189,6 +190,7 @@ func (s *session) reset(cmd command) {
 func (s *session) wipe(cmd command) {
 	s.etcdMu.Lock()
 	defer s.etcdMu.Unlock()
+	mounts := s.userMounts()
 	s.m.update(func(rec *record) {
 		rec.Resets++
 		switch {
@@ -201,6 +203,7 @@ func (s *session) wipe(cmd command) {
 		case cmd.wipeEphemeral:
 			rec.Disk.EtcdMember = 0
 			rec.Disk.EtcdUpload = nil
+			rec.Disk.Volumes = slices.DeleteFunc(slices.Clone(rec.Disk.Volumes), func(dir string) bool { return outside(mounts, dir) })
 		}
 		rec.Off = !cmd.reboot
 	})

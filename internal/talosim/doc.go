@@ -26,6 +26,8 @@
 //   - Control planes publish abridged bootstrap manifests and the inline ones, and create their
 //     missing objects. They never update an existing object.
 //   - Evictions honor PodDisruptionBudgets. An evicted pod terminates only while its kubelet runs.
+//   - A hostPath or local PersistentVolume leaves data on its machines. Wiping EPHEMERAL erases that
+//     data, unless it is in a user volume.
 //   - A failed sequence, such as a graceful reset that cannot leave etcd, ends in a reboot.
 //
 // # Networked machines
@@ -53,6 +55,6 @@
 //     settings and disk encryption are accepted and ignored.
 //   - Packet loss is simulated above TCP: connections are accepted but carry no data.
 //   - A machine's cluster identity follows a CA change only at the next boot.
-//   - RPCs for files, packet capture, images and cgroups are unimplemented or return nothing. The
+//   - Most RPCs for files, packet capture, images and cgroups are unimplemented or return nothing. The
 //     META partition is not stored.
 package talosim

@@ -4,13 +4,10 @@ import (
 	"bytes"
 	"crypto/sha256"
 	"errors"
-	"fmt"
 	"io"
-	"path"
 
 	"github.com/siderolabs/talos/pkg/machinery/api/common"
 	machineapi "github.com/siderolabs/talos/pkg/machinery/api/machine"
-	"github.com/siderolabs/talos/pkg/machinery/constants"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -90,29 +87,4 @@ func (s *session) recoverEtcd(v view) (uint64, error) {
 	c.mu.Unlock()
 	s.m.setEtcdUpload(nil)
 	return m.ID, nil
-}
-
-// List implements the machine API, but only for the directories that hold etcd's files.
-func (*machineService) List(in *machineapi.ListRequest, out grpc.ServerStreamingServer[machineapi.FileInfo]) error {
-	s := sessionFrom(out.Context())
-	root := path.Clean(in.GetRoot())
-	names := []string{"."}
-	switch mounted := s.hasService("etcd"); {
-	case mounted && root == path.Dir(constants.EtcdDataPath):
-		names = append(names, path.Base(constants.EtcdDataPath))
-		if s.m.etcdUpload() != nil {
-			names = append(names, path.Base(constants.EtcdRecoverySnapshotPath))
-		}
-	case !mounted || root != constants.EtcdDataPath:
-		return fmt.Errorf("lstat %s: no such file or directory", root)
-	case s.m.etcdMemberID() != 0:
-		names = append(names, "member")
-	}
-	for _, name := range names {
-		file := path.Join(root, name)
-		if err := out.Send(&machineapi.FileInfo{Name: file, RelativeName: name, IsDir: file != constants.EtcdRecoverySnapshotPath}); err != nil {
-			return err
-		}
-	}
-	return nil
 }

@@ -78,6 +78,8 @@ type disk struct {
 	EtcdMember uint64 `json:"etcdMember,omitempty"`
 	// EtcdUpload is the snapshot that a recovery starts from.
 	EtcdUpload []byte `json:"etcdUpload,omitempty"`
+	// Volumes are the directories that workloads have written to.
+	Volumes []string `json:"volumes,omitempty"`
 }
 
 func newRecord(spec MachineSpec) (*record, error) {

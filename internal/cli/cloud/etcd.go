@@ -107,7 +107,8 @@ func (a *app) restoreCommand() *cobra.Command {
 		Short:   "Restore a tenant's etcd from a snapshot",
 		Long: `Restore a tenant that has lost its control plane, or etcd's quorum, from an etcd snapshot. Changes
 made in Kubernetes after the snapshot are lost. Control-plane machines that still have etcd data have
-their EPHEMERAL partition wiped. This requires the admin role.
+their EPHEMERAL partition wiped. If it holds volumes, the restore is refused and lists them, unless
+you pass --accept-volume-loss. This requires the admin role.
 
 The restore waits until every control-plane machine is reachable or has been deleted with --force. It
 continues on the server; to cancel it, delete the etcd-restore.`,
@@ -120,6 +121,7 @@ continues on the server; to cancel it, delete the etcd-restore.`,
 	)
 	cmd.Flags().StringVar(&in.Spec.Snapshot, "snapshot", "", "etcd snapshot to restore (default: the newest)")
 	cmd.Flags().BoolVar(&in.Spec.Force, "force", false, "restore even if etcd has quorum")
+	cmd.Flags().BoolVar(&in.Spec.AcceptVolumeLoss, "accept-volume-loss", false, "restore even if that erases volumes on the control-plane machines")
 	cmd.Flags().BoolVar(&replace, "replace-unreachable", false, "force-delete the unreachable control-plane machines, so that others replace them")
 	cmdutil.WaitFlags(cmd, &wait, &timeout, false, "wait until the tenant is ready again")
 	return a.Action(cmd, "", func(ctx context.Context, c *client.Client, tenant resource.Target) error {

@@ -71,8 +71,15 @@ func EtcdSnapshots() *resource.Definition[cloudv1.EtcdSnapshotSpec, cloudv1.Etcd
 	}
 }
 
-// EtcdRestores defines the EtcdRestore kind. hasQuorum observes the named tenant's etcd.
-func EtcdRestores(hasQuorum func(ctx context.Context, tenant string) bool) resource.Kind {
+// ControlPlanes observes the control plane of the named tenant.
+type ControlPlanes interface {
+	EtcdHasQuorum(ctx context.Context, tenant string) bool
+	// VolumesAtRisk describes the volumes that a restore is known to erase.
+	VolumesAtRisk(ctx context.Context, tenant string) []string
+}
+
+// EtcdRestores defines the EtcdRestore kind. It calls observer only while admitting a restore.
+func EtcdRestores(observer func() ControlPlanes) resource.Kind {
 	return &resource.Definition[cloudv1.EtcdRestoreSpec, cloudv1.EtcdRestoreStatus]{
 		Info: &resource.Info{
 			Kind: "EtcdRestore", Singular: "etcd-restore", Plural: "etcd-restores",
@@ -92,10 +99,7 @@ func EtcdRestores(hasQuorum func(ctx context.Context, tenant string) bool) resou
 			if err := admitRestore(c); err != nil {
 				return err
 			}
-			if !c.New.Spec.Force && resource.Compute(c.Tx, "quorum", func() bool { return hasQuorum(ctx, c.Parent) }) {
-				return rest.Conflict("etcd of tenant %q has quorum, and a restore would discard its data; to restore anyway, set spec.force (--force)", c.Parent)
-			}
-			return nil
+			return checkRestoreLosses(ctx, c, observer())
 		},
 		AfterWrite: func(_ context.Context, c *restoreChange) error {
 			if c.Removed {
@@ -105,6 +109,22 @@ func EtcdRestores(hasQuorum func(ctx context.Context, tenant string) bool) resou
 		},
 		Derive: func(r *cloudv1.EtcdRestore) { r.Status.ObservedGeneration = r.Metadata.Generation },
 	}
+}
+
+// checkRestoreLosses refuses a restore that would destroy data whose loss its spec does not accept.
+func checkRestoreLosses(ctx context.Context, c *restoreChange, observer ControlPlanes) error {
+	spec := c.New.Spec
+	if !spec.Force && resource.Compute(c.Tx, "quorum", func() bool { return observer.EtcdHasQuorum(ctx, c.Parent) }) {
+		return rest.Conflict("etcd of tenant %q has quorum, and a restore would discard its data; to restore anyway, set spec.force (--force)", c.Parent)
+	}
+	if spec.AcceptVolumeLoss {
+		return nil
+	}
+	atRisk := resource.Compute(c.Tx, "volumes", func() []string { return observer.VolumesAtRisk(ctx, c.Parent) })
+	if len(atRisk) > 0 {
+		return rest.Conflict("%s", cloud.VolumeLossRefusal(atRisk))
+	}
+	return nil
 }
 
 // admitRestore checks that a new restore can start, and sets its spec.snapshot and initial status.

@@ -179,6 +179,20 @@ func (c *Controllers) EtcdHasQuorum(ctx context.Context, tenant string) bool {
 	return err == nil && len(disruption.QueryEtcd(ctx, c.Access, s.ControlPlane()).Healthy()) > 0
 }
 
+// VolumesAtRisk describes the volumes that a restore of the tenant would erase. It omits machines
+// that cannot be inspected now; the restore inspects each machine again before wiping it.
+func (c *Controllers) VolumesAtRisk(ctx context.Context, tenant string) []string {
+	s, err := cluster.Load(ctx, c.tenant.Store, tenant)
+	if err != nil {
+		return nil
+	}
+	running := cluster.Filter(s.ControlPlane(), func(m *cloud.Machine) bool {
+		return m.Status.Connected && !m.Status.Maintenance && !cluster.Forced(m)
+	})
+	atRisk, _ := restore.VolumesAtRisk(ctx, c.Access, running)
+	return atRisk
+}
+
 // Plan returns what the tenant's next apply would do, including pending allocations and removals.
 // It returns store.ErrNotFound for an unknown tenant, and cloud.ErrRefused if nothing can be planned.
 func (c *Controllers) Plan(ctx context.Context, tenant string) (*apply.Plan, error) {

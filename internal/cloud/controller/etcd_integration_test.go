@@ -94,7 +94,12 @@ func (r *env) snapshottedProd(controlPlanes, spare int) (machines []*talosim.Mac
 
 func (r *env) requestRestore(force bool) {
 	r.Helper()
-	restore := &cloud.EtcdRestore{Spec: cloudv1.EtcdRestoreSpec{Snapshot: "good", Force: force}}
+	r.createRestore(cloudv1.EtcdRestoreSpec{Snapshot: "good", Force: force})
+}
+
+func (r *env) createRestore(spec cloudv1.EtcdRestoreSpec) {
+	r.Helper()
+	restore := &cloud.EtcdRestore{Spec: spec}
 	restore.Name, restore.Status.Phase = "prod/r", cloudv1.RestoreVerifying
 	r.update(func(tx store.Tx) error {
 		return errors.Join(cloud.EtcdRestores.Create(tx, restore), cloud.InvalidateReady(tx, "prod"))
@@ -139,6 +144,52 @@ func TestRestoreWipesSurvivors(t *testing.T) {
 		}
 		r.forceDelete(r.snapshot("prod").At("cp-1"))
 		r.untilRestored(3)
+	})
+}
+
+func TestRestoreSparesVolumes(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		const dir = "/var/local-path-provisioner/pvc-1_shop_db"
+		machines := r.snapshottedProd(3, 0)
+		// The volume is newer than the snapshot, and the Kubernetes API is down during the restore.
+		volume := fmt.Sprintf(`{"apiVersion":"v1","kind":"PersistentVolume","metadata":{"name":"pvc-1"},"spec":{"hostPath":{"path":%q},
+			"nodeAffinity":{"required":{"nodeSelectorTerms":[{"matchExpressions":[{"key":"kubernetes.io/hostname","operator":"In","values":[%q]}]}]}}}}`,
+			dir, cluster.NodeName(r.snapshot("prod").At("cp-2")))
+		r.kubeAPI().Do(http.MethodPost, "/api/v1/persistentvolumes", volume).Want(http.StatusCreated)
+		r.until("the volume has data", func() bool { return len(machines[2].Volumes()) > 0 })
+		machines[0].BlankDisk()
+		machines[1].Inject(talosim.Fault{Kind: talosim.CorruptEtcd})
+
+		r.requestRestore(false)
+		r.untilRestore(cloudv1.RestoreFailed, dir+" on cp-2")
+		if machines[1].State().Resets+machines[2].State().Resets != 0 {
+			r.Fatal("a machine was wiped")
+		}
+
+		r.delete(cloud.EtcdRestores.Kind.Name, "prod/r")
+		machines[1].Clear("")
+		r.createRestore(cloudv1.EtcdRestoreSpec{Snapshot: "good", Force: true, AcceptVolumeLoss: true})
+		r.untilRestored(3)
+		if volumes := machines[2].Volumes(); len(volumes) > 0 {
+			r.Errorf("the wipe left %v, so the refusal was unnecessary", volumes)
+		}
+	})
+}
+
+func TestRestoreKeepsUserVolumes(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		machine := r.snapshottedProd(1, 0)[0]
+		r.updateSpec("prod", func(s *cloudv1.TenantSpec) {
+			s.ConfigPatches = []cloudv1.InlinePatch{{Name: "data", Patch: "{apiVersion: v1alpha1, kind: UserVolumeConfig, name: data, " +
+				"provisioning: {diskSelector: {match: system_disk}, minSize: 1GiB}}"}}
+		})
+		r.untilCurrent("prod", 2)
+		machine.WriteVolume("/var/mnt/data/db")
+		r.requestRestore(true)
+		r.untilRestored(1)
+		if len(machine.Volumes()) != 1 {
+			r.Error("the volume was erased")
+		}
 	})
 }
 

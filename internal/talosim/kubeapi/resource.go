@@ -51,6 +51,9 @@ var PodDisruptionBudgets = &Resource{
 	Short: []string{"pdb"}, Type: policyv1.PodDisruptionBudget{},
 }
 
+// PersistentVolumes put data on the machines' disks if they are hostPath or local volumes.
+var PersistentVolumes = &Resource{Version: "v1", Plural: "persistentvolumes", Kind: "PersistentVolume", Short: []string{"pv"}, Type: corev1.PersistentVolume{}}
+
 var resources = []*Resource{
 	Nodes, Namespaces, Pods, PodDisruptionBudgets,
 	{Version: "v1", Plural: "services", Kind: "Service", Namespaced: true, Short: []string{"svc"}, Type: corev1.Service{}},
@@ -58,7 +61,7 @@ var resources = []*Resource{
 	{Version: "v1", Plural: "secrets", Kind: "Secret", Namespaced: true, Type: corev1.Secret{}},
 	{Version: "v1", Plural: "serviceaccounts", Kind: "ServiceAccount", Namespaced: true, Short: []string{"sa"}, Type: corev1.ServiceAccount{}},
 	{Version: "v1", Plural: "events", Kind: "Event", Namespaced: true, Short: []string{"ev"}, Type: corev1.Event{}},
-	{Version: "v1", Plural: "persistentvolumes", Kind: "PersistentVolume", Short: []string{"pv"}, Type: corev1.PersistentVolume{}},
+	PersistentVolumes,
 	{
 		Version: "v1", Plural: "persistentvolumeclaims", Kind: "PersistentVolumeClaim", Namespaced: true,
 		Short: []string{"pvc"}, Type: corev1.PersistentVolumeClaim{},

@@ -1,6 +1,7 @@
 // Package restore replaces a tenant's etcd data with a snapshot. It verifies the snapshot, wipes
 // the etcd data of every control-plane machine, and starts a new cluster from the snapshot on one of
-// them. The others then join by themselves.
+// them. The others then join by themselves. It wipes no machine that holds volumes, unless the
+// restore accepts their loss.
 //
 // Inputs: the tenant's active EtcdRestore, the blob store, and live observations of the machines.
 //
@@ -227,14 +228,24 @@ func forEach[T any](items []T, f func(T)) {
 
 func (r *Reconciler) wipe(ctx context.Context, s *cluster.Snapshot, machines []*cloud.Machine) error {
 	if s.Restore.Status.Phase == cloudv1.RestorePreparing {
-		// The wait for the machines may have been long, so verify the snapshot again. That is slow
-		// too, so check afterward that etcd has not regained quorum.
+		// The wait for the machines may have been long, so verify the snapshot again.
 		if err := r.verify(ctx, s); err != nil {
 			return err
 		}
-		if !s.Restore.Spec.Force && len(disruption.QueryEtcd(ctx, r.Access, s.ControlPlane()).Healthy()) > 0 {
-			return nil // The next reconcile sees the quorum and fails the restore.
+	}
+	if !s.Restore.Spec.AcceptVolumeLoss {
+		atRisk, err := VolumesAtRisk(ctx, r.Access, machines)
+		if len(atRisk) > 0 {
+			return r.report(ctx, s, cloudv1.RestoreFailed, cloud.VolumeLossRefusal(atRisk))
 		}
+		if err != nil {
+			return fmt.Errorf("%w; to wipe regardless, delete this restore and request another with --accept-volume-loss", err)
+		}
+	}
+	// The checks above are slow, so etcd may have regained quorum during them.
+	needsLostQuorum := s.Restore.Status.Phase == cloudv1.RestorePreparing && !s.Restore.Spec.Force
+	if needsLostQuorum && len(disruption.QueryEtcd(ctx, r.Access, s.ControlPlane()).Healthy()) > 0 {
+		return nil // The next reconcile sees the quorum and fails the restore.
 	}
 	var names []string
 	for _, m := range machines {

@@ -16,6 +16,8 @@ import (
 // uploadChunk is the size of the messages of an upload.
 const uploadChunk = 256 << 10
 
+var errNotMounted = errors.New("the EPHEMERAL partition is not mounted")
+
 // EtcdSnapshot streams a snapshot of the machine's etcd member until ctx is done or the client is
 // closed. The stream can end early without an error, so the caller must verify its checksum.
 func (c *Client) EtcdSnapshot(ctx context.Context) (io.Reader, error) {
@@ -113,12 +115,21 @@ func (c *Client) EtcdFiles(ctx context.Context) (files EtcdFiles, err error) {
 	} else if err == nil && !slices.Contains(names, "containerd") {
 		// A mounted EPHEMERAL partition always has containerd's directory. Without it, the absence of
 		// etcd's directory does not mean that there is no data.
-		return files, errors.New("the EPHEMERAL partition is not mounted")
+		return files, errNotMounted
 	}
 	return files, c.classify(ctx, "list etcd files", err)
 }
 
 func (c *Client) listDir(ctx context.Context, dir string) (names []string, err error) {
+	files, err := c.listFiles(ctx, dir)
+	for _, file := range files {
+		names = append(names, path.Base(file.GetName()))
+	}
+	return names, err
+}
+
+// listFiles returns the entries of a directory. Their names are absolute paths.
+func (c *Client) listFiles(ctx context.Context, dir string) (files []*machinepb.FileInfo, err error) {
 	stream, err := c.machine.List(ctx, &machinepb.ListRequest{Root: dir})
 	if err != nil {
 		return nil, err
@@ -126,19 +137,22 @@ func (c *Client) listDir(ctx context.Context, dir string) (names []string, err e
 	for {
 		switch info, err := stream.Recv(); {
 		case errors.Is(err, io.EOF):
-			return names, nil
+			return files, nil
 		case err != nil:
 			return nil, err
 		case info.GetError() != "":
 			return nil, errors.New(info.GetError())
 		case info.GetName() != dir:
-			names = append(names, path.Base(info.GetName()))
+			files = append(files, info)
 		}
 	}
 }
 
 // WipeEphemeral erases the EPHEMERAL partition, which holds the etcd data, and reboots. The machine
 // keeps its configuration, and does not leave etcd first. It returns once the reset has started.
+//
+// It also erases the [Client.EphemeralVolumes]. Talos deletes only the etcd data when a member
+// leaves, but that needs a quorum, and the last member cannot leave.
 func (c *Client) WipeEphemeral(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, CommandTimeout)
 	defer cancel()

@@ -616,15 +616,32 @@ export const tenantViews = {
                   label: "Force: restore even if etcd has quorum",
                   path: "spec.force",
                 },
+                {
+                  name: "acceptVolumeLoss",
+                  type: "checkbox",
+                  label: "Accept volume loss: restore even if those partitions hold volumes",
+                  path: "spec.acceptVolumeLoss",
+                },
               ],
               submit: (values) =>
                 create(
                   "EtcdRestore",
-                  { metadata: {}, spec: { snapshot: target.name, force: Boolean(values.force) } },
+                  {
+                    metadata: {},
+                    spec: {
+                      snapshot: target.name,
+                      force: Boolean(values.force),
+                      acceptVolumeLoss: Boolean(values.acceptVolumeLoss),
+                    },
+                  },
                   target.parent,
                 ),
               equivalent: (values) =>
-                cli("restore", "tenant", target.parent, { snapshot: target.name, force: values.force }),
+                cli("restore", "tenant", target.parent, {
+                  snapshot: target.name,
+                  force: values.force,
+                  "accept-volume-loss": values.acceptVolumeLoss,
+                }),
             },
           ]
         : [],
