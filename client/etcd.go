@@ -24,3 +24,10 @@ func (c *Client) DownloadEtcdSnapshot(ctx context.Context, tenant, name string) 
 	path := EtcdSnapshots(c, tenant).objectPath(name) + "/data"
 	return c.http.Open(ctx, request{Method: http.MethodGet, Path: path, Header: http.Header{"Accept": {"application/octet-stream"}}})
 }
+
+// UploadEtcdSnapshot creates an etcd snapshot from a snapshot file or a member's database file, which
+// requires the admin role. size is the length of r, or -1 if it is unknown. It has no timeout and
+// does not retry; a failed upload stores nothing and can be repeated.
+func (c *Client) UploadEtcdSnapshot(ctx context.Context, tenant, name string, r io.Reader, size int64) error {
+	return c.upload(ctx, EtcdSnapshots(c, tenant).objectPath(name)+"/data", r, size)
+}

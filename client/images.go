@@ -11,8 +11,12 @@ import (
 // of r, or -1 if it is unknown. It returns once the server has stored the file. It has no timeout and
 // does not retry; a failed upload stores nothing and can be repeated.
 func (c *Client) UploadImageFile(ctx context.Context, image, file string, r io.Reader, size int64) error {
+	return c.upload(ctx, "/api/v1/images/"+url.PathEscape(image)+"/files/"+url.PathEscape(file), r, size)
+}
+
+func (c *Client) upload(ctx context.Context, path string, r io.Reader, size int64) error {
 	body, err := c.http.Open(ctx, request{
-		Method: http.MethodPut, Path: "/api/v1/images/" + url.PathEscape(image) + "/files/" + url.PathEscape(file),
+		Method: http.MethodPut, Path: path,
 		// Expect lets the server reject the request before the file is sent.
 		Header: http.Header{"Content-Type": {"application/octet-stream"}, "Expect": {"100-continue"}},
 		Stream: r, Size: size,

@@ -15,9 +15,16 @@ const ConditionSnapshotsFailing = "SnapshotsFailing"
 // DefaultSnapshotRetention is the default of [EtcdSnapshotPolicy.Retain].
 const DefaultSnapshotRetention = 7
 
+// Values of [EtcdSnapshotPolicy.Interval].
+const (
+	DefaultSnapshotInterval = "6h"
+	// SnapshotIntervalNever turns scheduled snapshots off.
+	SnapshotIntervalNever = "never"
+)
+
 // EtcdSnapshotPolicy configures the automatic etcd snapshots of a tenant.
 type EtcdSnapshotPolicy struct {
-	Interval          string `json:"interval,omitempty" doc:"The time between scheduled snapshots, such as 6h. At least 1m. By default there is no schedule."`
+	Interval          string `json:"interval,omitempty" doc:"The time between scheduled snapshots, at least 1m, or never to turn them off. Defaults to 6h."`
 	Retain            int    `json:"retain,omitempty" doc:"How many snapshots to keep for each automatic trigger. At most 1000. Defaults to 7."`
 	SkipBeforeUpgrade bool   `json:"skipBeforeUpgrade,omitempty" doc:"Upgrade Talos and Kubernetes without taking a snapshot first."`
 }
@@ -33,13 +40,15 @@ type EtcdSnapshotSpec struct {
 // SnapshotTrigger is the reason that an etcd snapshot was taken.
 type SnapshotTrigger string
 
-// Snapshot triggers. Manual snapshots are never pruned.
+// Snapshot triggers. Manual and uploaded snapshots are never pruned.
 const (
 	TriggerManual    SnapshotTrigger = "manual"
 	TriggerScheduled SnapshotTrigger = "scheduled"
 	TriggerUpgrade   SnapshotTrigger = "upgrade"
 	// TriggerMidUpgrade marks a snapshot that was taken while an upgrade was in progress.
 	TriggerMidUpgrade SnapshotTrigger = "mid-upgrade"
+	// TriggerUpload marks a snapshot that was uploaded. When it was taken is unknown.
+	TriggerUpload SnapshotTrigger = "upload"
 )
 
 // SnapshotPhase is the progress of an etcd snapshot.
@@ -56,11 +65,12 @@ const (
 type EtcdSnapshotStatus struct {
 	meta.Readiness
 	Phase             SnapshotPhase   `json:"phase,omitempty" doc:"One of pending, ready or failed."`
-	Trigger           SnapshotTrigger `json:"trigger,omitempty" doc:"One of manual, scheduled, upgrade or mid-upgrade. The last means that an upgrade was in progress."`
+	Trigger           SnapshotTrigger `json:"trigger,omitempty" doc:"One of manual, upload, scheduled, upgrade or mid-upgrade. The last means that an upgrade was in progress."`
 	Upgrade           string          `json:"upgrade,omitempty" doc:"The versions that the tenant was about to be upgraded to."`
 	Final             bool            `json:"final,omitempty" doc:"Whether it is the last snapshot of a cluster whose control plane was deleted. It then does not expire."`
-	TakenAt           time.Time       `json:"takenAt,omitzero" doc:"When the snapshot was taken or, until then, requested."`
+	TakenAt           time.Time       `json:"takenAt,omitzero" doc:"When the snapshot was taken or uploaded or, until then, requested."`
 	Machine           string          `json:"machine,omitempty" doc:"The machine that it was taken from."`
+	WithoutQuorum     bool            `json:"withoutQuorum,omitempty" doc:"Whether it is a copy of that machine's database, made while etcd had no quorum. It may lack the last changes."`
 	KubernetesVersion string          `json:"kubernetesVersion,omitempty" doc:"The Kubernetes version of that machine."`
 	Size              int64           `json:"size,omitempty" doc:"The size of the decrypted snapshot in bytes."`
 	SHA256            string          `json:"sha256,omitempty" doc:"The digest of the decrypted snapshot."`

@@ -8,6 +8,7 @@ import (
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/server/servertest"
+	"freehold.dev/freehold/internal/talosim"
 )
 
 func TestRestoreReplacesUnreachable(t *testing.T) {
@@ -49,4 +50,14 @@ func TestRestoreReplacesUnreachable(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestUploadSnapshot(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T, s *shell) {
+		s.populate()
+		upload := []string{"create", "etcd-snapshot", "saved", "-t", "prod", "--from-file"}
+		has(t, s.fails(append(upload, s.file("notes.txt", "text"))...), "notes.txt", "not an etcd database")
+		s.ok(append(upload, s.file("db", string(talosim.EtcdDatabase([]byte("{}"), 1))))...)
+		has(t, s.ok("get", "etcd-snapshots", "-t", "prod"), "saved", "upload")
+	})
 }

@@ -1,6 +1,7 @@
 package cloud
 
 import (
+	"cmp"
 	"fmt"
 	"path"
 	"slices"
@@ -126,15 +127,34 @@ func RestoreRemedy(tenant string) string {
 	return fmt.Sprintf(`restore a snapshot with "freehold restore tenant %s"`, tenant)
 }
 
+// LostQuorumRemedy returns the hint for a tenant whose etcd has lost its quorum permanently. If a
+// member survives, its data is newer than any snapshot, so the hint is to save that first.
+func LostQuorumRemedy(tenant string, controlPlane []*Machine) string {
+	maySurvive := func(m *Machine) bool {
+		return m.Status.Connected && !m.Status.Maintenance && m.Status.EtcdMemberID != ""
+	}
+	if !slices.ContainsFunc(controlPlane, maySurvive) {
+		return RestoreRemedy(tenant)
+	}
+	return fmt.Sprintf(`save the data of any surviving member with "freehold create etcd-snapshot -t %s --wait", and then %s`,
+		tenant, RestoreRemedy(tenant))
+}
+
 // VolumeLossRefusal explains why a restore that would erase the given volumes is refused.
 func VolumeLossRefusal(volumes []string) string {
 	return fmt.Sprintf("the restore would erase these volumes, which share the EPHEMERAL partition with etcd: %s; "+
 		"save their data with talosctl copy, and then restore with spec.acceptVolumeLoss (--accept-volume-loss)", strings.Join(volumes, "; "))
 }
 
+// SnapshotInterval returns the time between scheduled snapshots, and false if there is no schedule.
+func SnapshotInterval(p cloudv1.EtcdSnapshotPolicy) (time.Duration, bool) {
+	interval, err := time.ParseDuration(cmp.Or(p.Interval, cloudv1.DefaultSnapshotInterval))
+	return interval, err == nil
+}
+
 func validateSnapshotPolicy(p cloudv1.EtcdSnapshotPolicy, at *field.Path) (errs field.ErrorList) {
-	if d, err := time.ParseDuration(p.Interval); p.Interval != "" && (err != nil || d < minSnapshotInterval) {
-		errs = append(errs, field.Invalid(at.Child("interval"), field.OmitValueType{}, "must be a duration of at least 1m, in minutes or hours, such as 24h"))
+	if d, _ := SnapshotInterval(p); p.Interval != cloudv1.SnapshotIntervalNever && d < minSnapshotInterval {
+		errs = append(errs, field.Invalid(at.Child("interval"), field.OmitValueType{}, "must be a duration of at least 1m, in minutes or hours, such as 24h, or never"))
 	}
 	if p.Retain < 0 || p.Retain > maxSnapshotRetention {
 		errs = append(errs, field.Invalid(at.Child("retain"), p.Retain, fmt.Sprintf("must be from 1 to %d", maxSnapshotRetention)))

@@ -47,7 +47,7 @@ func (s *Server) buildAPI(context.Context) error {
 		Store: audited(s.Store), States: s.applies, Dialer: s.cloud.controllers.Access.Dialer,
 		Rules: cloud.Rules{Talos: cloudapi.TalosRules{}, Providers: s.providers},
 	})
-	cloudapi.RegisterSnapshotDownload(api, audited(s.Store), s.cloud.snapshots, identityapi.Caller)
+	cloudapi.RegisterSnapshotData(api, audited(s.Store), s.cloud.snapshots, identityapi.Caller)
 	applyapi.Register(api, applyapi.Config{Store: s.Store, Applies: s.applies, Planner: s.cloud.controllers, Caller: identityapi.Caller})
 	s.serveAtlas(api)
 	auditapi.Register(api, s.Store)

@@ -123,6 +123,11 @@ func (*machineService) Read(in *machineapi.ReadRequest, out grpc.ServerStreaming
 		content = fmt.Sprintf("NAME=\"Talos\"\nID=talos\nVERSION_ID=%s\nPRETTY_NAME=\"Talos (%[1]s)\"\n", s.m.version())
 	case "/system/state/config.yaml":
 		content = string(s.m.Config())
+	case etcdDatabasePath:
+		if s.m.etcdMemberID() == 0 {
+			return status.Errorf(codes.NotFound, "stat %s: no such file or directory", in.GetPath())
+		}
+		content = string(s.cluster.database())
 	default:
 		return status.Errorf(codes.Unknown, "stat %s: no such file or directory", in.GetPath())
 	}

@@ -13,8 +13,8 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// EtcdSnapshot implements the machine API. The snapshot is JSON rather than a bbolt database, but
-// like etcd's it ends with the SHA-256 of the preceding bytes. It needs no quorum.
+// EtcdSnapshot implements the machine API. The snapshot is an [EtcdDatabase] followed by its
+// SHA-256. It needs no quorum.
 func (*machineService) EtcdSnapshot(_ *machineapi.EtcdSnapshotRequest, out grpc.ServerStreamingServer[common.Data]) error {
 	s, err := controlPlaneSession(out.Context(), "etcd snapshot")
 	if err != nil {
@@ -23,7 +23,7 @@ func (*machineService) EtcdSnapshot(_ *machineapi.EtcdSnapshotRequest, out grpc.
 	if id := s.m.etcdMemberID(); id == 0 || !memberUp(s.cluster.views(), id) {
 		return errors.New("failed reading etcd snapshot: dial tcp 127.0.0.1:2379: connect: connection refused")
 	}
-	data := s.cluster.kube.Snapshot()
+	data := s.cluster.database()
 	sum := sha256.Sum256(data)
 	return sendData(out, append(data, sum[:]...))
 }
@@ -81,7 +81,7 @@ func (s *session) recoverEtcd(v view) (uint64, error) {
 	}
 	c := s.cluster
 	m := newMember(v, false)
-	c.kube.Restore(data)
+	c.kube.Restore(databaseContents(data))
 	c.mu.Lock()
 	c.members = []member{m}
 	c.mu.Unlock()

@@ -113,7 +113,7 @@ func (s *session) files() map[string]*machineapi.FileInfo {
 		addFile(constants.EtcdRecoverySnapshotPath, len(upload))
 	}
 	if s.m.etcdMemberID() != 0 {
-		addFile(etcdDatabasePath, len(s.cluster.kube.Snapshot()))
+		addFile(etcdDatabasePath, len(s.cluster.database()))
 	}
 	return files
 }

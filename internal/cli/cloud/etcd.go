@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"io"
 	"maps"
+	"os"
 	"slices"
 	"time"
 
@@ -22,37 +23,62 @@ import (
 
 func (a *app) createSnapshotCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use:     "etcd-snapshot [NAME] -t TENANT",
-		Short:   "Take a snapshot of a tenant's etcd",
-		Long:    "Take a snapshot of a tenant's etcd. It is kept until you delete it or the tenant.",
-		Example: "  freehold create etcd-snapshot -t prod --wait",
+		Use:   "etcd-snapshot [NAME] -t TENANT",
+		Short: "Take or upload a snapshot of a tenant's etcd",
+		Long: `Take a snapshot of a tenant's etcd. It is kept until you delete it or the tenant. If etcd has lost
+its quorum, the snapshot is a copy of a surviving member's database.
+
+With --from-file, upload a snapshot or a member's database file instead. It must come from the
+same cluster. This requires a name and the admin role.`,
+		Example: "  freehold create etcd-snapshot -t prod --wait\n  freehold create etcd-snapshot saved -t prod --from-file prod.snapshot --wait",
 		Args:    cmdutil.MaxArgs(1),
 	}
 	var (
 		in      cloudv1.EtcdSnapshot
+		file    string
 		wait    bool
 		timeout time.Duration
 	)
 	cmd.Flags().StringVar(&in.Spec.Description, "description", "", "a note for operators")
+	cmd.Flags().StringVar(&file, "from-file", "", "file to upload instead of taking a snapshot")
 	cmdutil.WaitFlags(cmd, &wait, &timeout, false, "wait until the snapshot is stored and verified")
 	return a.Action(cmd, "Tenant", func(ctx context.Context, c *client.Client, t resource.Target) error {
 		if t.Parent == "" {
 			return cmdutil.Usagef("--tenant is required")
 		}
+		if file != "" && (t.Name == "" || in.Spec.Description != "") {
+			return cmdutil.Usagef("--from-file requires a NAME, and cannot be combined with --description")
+		}
 		ctx, cancel := cmdutil.WithTimeout(ctx, timeout)
 		defer cancel()
-		in.Metadata.Name = t.Name
-		created, err := client.EtcdSnapshots(c, t.Parent).Create(ctx, &in)
-		if err != nil {
-			return err
+		if file != "" {
+			if err := uploadSnapshot(ctx, c, t, file); err != nil {
+				return fmt.Errorf("upload %s: %w", file, err)
+			}
+		} else {
+			in.Metadata.Name = t.Name
+			created, err := client.EtcdSnapshots(c, t.Parent).Create(ctx, &in)
+			if err != nil {
+				return err
+			}
+			t.Name = created.Metadata.Name
 		}
-		t.Name = created.Metadata.Name
 		a.Printf("%s created\n", t)
 		if !wait {
 			return nil
 		}
 		return a.followProgress(ctx, t, nil)
 	})
+}
+
+func uploadSnapshot(ctx context.Context, c *client.Client, t resource.Target, path string) error {
+	file, err := os.Open(path)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = file.Close() }()
+	const unknownSize = -1 // The file may be a pipe.
+	return c.UploadEtcdSnapshot(ctx, t.Parent, t.Name, file, unknownSize)
 }
 
 // followProgress prints the messages of an object's Ready condition until it is True or the object

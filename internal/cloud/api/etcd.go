@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"net/http"
 	"slices"
 	"time"
@@ -14,6 +13,7 @@ import (
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/etcdarchive"
 	"freehold.dev/freehold/internal/kernel/audit"
 	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/rest"
@@ -25,7 +25,10 @@ type (
 	restoreChange  = resource.Change[cloudv1.EtcdRestoreSpec, cloudv1.EtcdRestoreStatus]
 )
 
-const downloadTimeout = time.Hour
+const (
+	snapshotDataPath = tenantPath + "/etcd-snapshots/{id}/data"
+	downloadTimeout  = time.Hour
+)
 
 var messageColumn = meta.Column{Name: "MESSAGE", JSONPath: "{.status.conditions[0].message}"}
 
@@ -136,14 +139,18 @@ func admitRestore(c *restoreChange) error {
 		return err
 	}
 	spec := &c.New.Spec
+	snapshots = slices.DeleteFunc(snapshots, func(s *cloud.EtcdSnapshot) bool { return !cloud.Restorable(t, s) })
 	i := slices.IndexFunc(snapshots, func(s *cloud.EtcdSnapshot) bool {
-		return cloud.Restorable(t, s) && (spec.Snapshot == "" || s.Name == cloud.SubName(c.Parent, spec.Snapshot))
+		return spec.Snapshot == "" || s.Name == cloud.SubName(c.Parent, spec.Snapshot)
 	})
 	switch {
 	case active != nil:
 		return rest.Conflict("%s", restoreInProgress(active))
 	case i < 0 && spec.Snapshot == "":
-		return rest.Conflict("tenant %q has no ready etcd snapshot", c.Parent)
+		return rest.Conflict("tenant %q has no ready etcd snapshot; "+
+			`if a member survives, take one with "freehold create etcd-snapshot -t %[1]s --wait", or else upload one with --from-file`, c.Parent)
+	case spec.Snapshot == "" && len(snapshots) > 1 && snapshots[i].Status.Trigger == cloudv1.TriggerUpload:
+		return rest.Conflict("the latest etcd snapshot of tenant %q was uploaded, so its age is unknown; choose one with spec.snapshot (--snapshot)", c.Parent)
 	case i < 0:
 		return resource.Invalid(field.Invalid(field.NewPath("spec", "snapshot"), resource.Truncate(spec.Snapshot), "must name a ready etcd snapshot of this tenant"))
 	}
@@ -153,14 +160,10 @@ func admitRestore(c *restoreChange) error {
 	return nil
 }
 
-// SnapshotArchive opens decrypted etcd snapshots by their blob key.
-type SnapshotArchive interface {
-	Open(ctx context.Context, key string) (io.ReadCloser, error)
-}
-
-type downloads struct {
+// snapshotData serves the contents of etcd snapshots.
+type snapshotData struct {
 	Store     store.Store
-	Snapshots SnapshotArchive
+	Snapshots *etcdarchive.Archive
 	Caller    func(context.Context) string
 }
 
@@ -169,17 +172,18 @@ type snapshotPath struct {
 	ID string `path:"id" doc:"The snapshot's name."`
 }
 
-// RegisterSnapshotDownload adds the route that serves the data of etcd snapshots.
-func RegisterSnapshotDownload(a *rest.API, db store.Store, archive SnapshotArchive, caller func(context.Context) string) {
-	s := &downloads{Store: db, Snapshots: archive, Caller: caller}
+// RegisterSnapshotData adds the routes that download and upload the data of etcd snapshots.
+func RegisterSnapshotData(a *rest.API, db store.Store, archive *etcdarchive.Archive, caller func(context.Context) string) {
+	s := &snapshotData{Store: db, Snapshots: archive, Caller: caller}
+	s.registerUpload(a)
 	rest.Register(a, rest.Operation{
-		Method: http.MethodGet, Path: tenantPath + "/etcd-snapshots/{id}/data", ID: "download-etcd-snapshot", Access: rest.Admin,
+		Method: http.MethodGet, Path: snapshotDataPath, ID: "download-etcd-snapshot", Access: rest.Admin,
 		Summary: "Download an etcd snapshot", Tags: []string{"Tenants"}, Produces: "application/octet-stream", MaxDuration: downloadTimeout,
 		Description: "Returns the decrypted snapshot, for talosctl bootstrap --recover-from. Every request is audited.",
 	}, s.downloadSnapshot)
 }
 
-func (s *downloads) downloadSnapshot(ctx context.Context, in *snapshotPath) (*rest.Stream, error) {
+func (s *snapshotData) downloadSnapshot(ctx context.Context, in *snapshotPath) (*rest.Stream, error) {
 	var snapshot *cloud.EtcdSnapshot
 	err := s.Store.Update(ctx, func(tx store.Tx) (err error) {
 		if snapshot, err = EtcdSnapshots().Get(tx, resource.Ref{Parent: in.Name, Name: in.ID}); err != nil {

@@ -65,6 +65,7 @@ type fixtureConfig struct {
 	api.Config
 	Rules      cloud.Rules
 	ServeUsers bool
+	MoreKinds  resource.Registry
 }
 
 func newFixture(t testing.TB, options ...func(*fixtureConfig)) *fixture {
@@ -85,6 +86,7 @@ func newFixture(t testing.TB, options ...func(*fixtureConfig)) *fixture {
 	}
 	rules := config.Rules
 	kinds := resource.Registry{api.Tenants(rules), api.NodeGroups(rules), api.ConfigPatches(rules), api.Machines(rules), api.Providers()}
+	kinds = append(kinds, config.MoreKinds...)
 	if config.ServeUsers {
 		kinds = append(kinds, identity.UserDefinition(server.Users))
 	}

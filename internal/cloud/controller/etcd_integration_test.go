@@ -54,6 +54,11 @@ func (r *env) namespaceRequest(method, name string) int {
 	return r.kubeAPI().Do(method, "/api/v1/namespaces", body).Status
 }
 
+// requestedSnapshots returns the snapshots that are not scheduled, newest first.
+func (r *env) requestedSnapshots() []*cloud.EtcdSnapshot {
+	return cluster.Filter(r.etcdSnapshots(), func(s *cloud.EtcdSnapshot) bool { return s.Status.Trigger != cloudv1.TriggerScheduled })
+}
+
 func (r *env) etcdSnapshots() (list []*cloud.EtcdSnapshot) {
 	r.store.View(r.Context(), func(rd store.Reader) (err error) {
 		list, err = cloud.ListEtcdSnapshots(rd, "prod")
@@ -193,6 +198,28 @@ func TestRestoreKeepsUserVolumes(t *testing.T) {
 	})
 }
 
+func TestRecoverFromSurvivor(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		s := r.activeProd(2, 1, 0)
+		r.until("the first snapshot is scheduled by default", func() bool { return len(r.etcdSnapshots()) == 1 })
+		r.untilSnapshotReady(r.etcdSnapshots()[0].Name)
+		r.namespaceRequest(http.MethodPost, "before")
+		r.simulated(s.At("cp-0")).BlankDisk()
+		// A member that restarts without a quorum serves no requests.
+		survivor := r.simulated(s.At("cp-1"))
+		survivor.Inject(talosim.Fault{Kind: talosim.CorruptEtcd})
+		r.untilReported("prod", cloudv1.ConditionEtcdUnhealthy, "freehold create etcd-snapshot -t prod")
+
+		r.takeSnapshot("good")
+		if status := r.etcdSnapshots()[0].Status; !status.WithoutQuorum || status.Machine != s.At("cp-1").Name {
+			r.Errorf("the snapshot is not from the survivor's database: %+v", status)
+		}
+		survivor.Clear("")
+		r.requestRestore(false)
+		r.untilRestored(2)
+	})
+}
+
 func TestRestoreIntoNewGroup(t *testing.T) {
 	inVirtualTime(t, 0, func(r *env) {
 		r.snapshottedProd(1, 0)
@@ -283,7 +310,7 @@ func TestRestoreLeavesDataAlone(t *testing.T) {
 		cancel()
 		r.setPaused(false)
 
-		r.blobs.Put(r.Context(), r.etcdSnapshots()[0].Status.Key, strings.NewReader("damaged"))
+		r.blobs.Put(r.Context(), r.requestedSnapshots()[0].Status.Key, strings.NewReader("damaged"))
 		r.requestRestore(true)
 		r.untilRestore(cloudv1.RestoreFailed, "corrupt")
 
@@ -300,7 +327,7 @@ func TestRestoreChecksSnapshotBeforeWiping(t *testing.T) {
 		machines[0].PowerOff()
 		r.requestRestore(true)
 		r.untilRestore(cloudv1.RestorePreparing, "is unreachable")
-		r.blobs.Delete(r.Context(), r.etcdSnapshots()[0].Status.Key)
+		r.blobs.Delete(r.Context(), r.requestedSnapshots()[0].Status.Key)
 		machines[0].PowerOn()
 		r.untilRestore(cloudv1.RestoreFailed, "nothing was wiped")
 		if machines[1].State().Resets != 0 {
@@ -358,8 +385,10 @@ func TestSnapshotLifecycle(t *testing.T) {
 		manual := r.takeSnapshot("manual")
 		r.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.EtcdSnapshots = cloudv1.EtcdSnapshotPolicy{Interval: "1m", Retain: 2} })
 		r.until("two are scheduled", stored(3))
-		oldest := r.etcdSnapshots()[1].Name
-		r.until("the oldest is pruned", func() bool { return stored(3)() && r.etcdSnapshots()[1].Name != oldest })
+		second := r.etcdSnapshots()[0].Name
+		r.until("both are pruned", func() bool {
+			return stored(3)() && !slices.ContainsFunc(r.etcdSnapshots(), func(s *cloud.EtcdSnapshot) bool { return s.Name == second })
+		})
 
 		// A database that was restored from a backup lacks the later snapshots.
 		r.update(func(tx store.Tx) error {
@@ -382,7 +411,7 @@ func TestUpgradeWaitsForSnapshot(t *testing.T) {
 		r.activeProd(1, 0, 0)
 		r.setKubernetesVersion("1.35.1")
 		r.until("the upgrade is done", r.runs("prod", "1.12.6", "1.35.1", 1))
-		if list := r.etcdSnapshots(); len(list) != 1 || list[0].Status.KubernetesVersion != "1.35.0" || list[0].Status.Phase != cloudv1.SnapshotReady {
+		if list := r.requestedSnapshots(); len(list) != 1 || list[0].Status.KubernetesVersion != "1.35.0" || list[0].Status.Phase != cloudv1.SnapshotReady {
 			r.Fatalf("want one snapshot from before the upgrade, got %+v", list)
 		}
 
@@ -398,10 +427,11 @@ func TestUpgradeWaitsForSnapshot(t *testing.T) {
 	})
 }
 
-// readySnapshots returns the trigger and Kubernetes version of each ready snapshot, newest first.
+// readySnapshots returns the trigger and Kubernetes version of each ready snapshot that is not
+// scheduled, newest first.
 func (r *env) readySnapshots() string {
 	var list []string
-	for _, s := range r.etcdSnapshots() {
+	for _, s := range r.requestedSnapshots() {
 		if s.Status.Phase == cloudv1.SnapshotReady && !s.Deleting() {
 			list = append(list, fmt.Sprint(s.Status.Trigger, " at ", s.Status.KubernetesVersion))
 		}

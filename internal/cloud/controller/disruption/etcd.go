@@ -178,14 +178,18 @@ func (e Etcd) QuorumBlocker(m *cloud.Machine, op Operation, ready bool) string {
 // the quorum back. It does not suggest deleting one, because no member can be removed without a
 // quorum.
 func (e Etcd) noQuorum(tenant string) string {
-	var problems []string
+	var (
+		problems []string
+		machines []*cloud.Machine
+	)
 	for _, r := range e.Reports {
+		machines = append(machines, r.Machine)
 		if r.Problem != "" {
 			problems = append(problems, cluster.Describe(r.Machine)+": "+r.Problem)
 		}
 	}
 	return fmt.Sprintf("etcd has no quorum or is not responding; recover %s; if they are permanently lost, %s",
-		cmp.Or(cluster.Summarize(problems), "its members"), cloud.RestoreRemedy(tenant))
+		cmp.Or(cluster.Summarize(problems), "its members"), cloud.LostQuorumRemedy(tenant, machines))
 }
 
 // MemberID returns the ID that m reported in this observation, or else the last one that it ever

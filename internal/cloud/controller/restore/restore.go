@@ -354,7 +354,11 @@ func rewind(tx store.Tx, s *cluster.Snapshot) error {
 	if err != nil {
 		return err
 	}
-	if err := manifest.Rewind(tx, s.Tenant.UID, snapshot.Status.TakenAt); err != nil {
+	takenAt := snapshot.Status.TakenAt
+	if snapshot.Status.Trigger == cloudv1.TriggerUpload {
+		takenAt = time.Time{} // It may be of any age.
+	}
+	if err := manifest.Rewind(tx, s.Tenant.UID, takenAt); err != nil {
 		return err
 	}
 	for _, m := range cluster.Filter(s.Machines, s.Retained) {

@@ -33,15 +33,15 @@ func withUID(list []*cloud.EtcdSnapshot, uid string) *cloud.EtcdSnapshot {
 }
 
 // nextScheduled returns the time until the next scheduled snapshot, and false if there is no
-// schedule or the last one is still being attempted.
+// schedule, the last one is still being attempted, or the first one has to wait for etcd to form.
 func nextScheduled(t *cloud.Tenant, list []*cloud.EtcdSnapshot, now time.Time) (time.Duration, bool) {
-	interval, err := time.ParseDuration(t.Spec.EtcdSnapshots.Interval)
+	interval, scheduled := cloud.SnapshotInterval(t.Spec.EtcdSnapshots)
 	last := newest(t, list, cloudv1.TriggerScheduled)
 	switch {
-	case err != nil:
+	case !scheduled:
 		return 0, false
 	case last == nil:
-		return 0, true
+		return 0, t.Status.ControlPlaneReady
 	}
 	due := last.Status.TakenAt.Add(interval)
 	return max(0, due.Sub(now)), last.Status.Phase != cloudv1.SnapshotPending
@@ -59,7 +59,7 @@ func expired(t *cloud.Tenant, list []*cloud.EtcdSnapshot, restore *cloud.EtcdRes
 			return false
 		case t == nil || t.Deleting() || !cloud.OwnsSnapshot(t, s):
 			return true
-		case trigger == cloudv1.TriggerManual || s.Status.Final || restore != nil:
+		case trigger == cloudv1.TriggerManual || trigger == cloudv1.TriggerUpload || s.Status.Final || restore != nil:
 			return false
 		case s.Status.Phase == cloudv1.SnapshotReady:
 			ready[trigger]++
@@ -69,7 +69,7 @@ func expired(t *cloud.Tenant, list []*cloud.EtcdSnapshot, restore *cloud.EtcdRes
 		}
 		// An attempt that has failed is abandoned if the policy no longer asks for it.
 		policy := t.Spec.EtcdSnapshots
-		scheduleDisabled := trigger == cloudv1.TriggerScheduled && policy.Interval == ""
+		scheduleDisabled := trigger == cloudv1.TriggerScheduled && policy.Interval == cloudv1.SnapshotIntervalNever
 		forUpgrade := trigger == cloudv1.TriggerUpgrade || trigger == cloudv1.TriggerMidUpgrade
 		upgradeSkips := forUpgrade && policy.SkipBeforeUpgrade
 		return readyCondition(s).Reason == reasonRetrying && (scheduleDisabled || upgradeSkips)

@@ -56,3 +56,46 @@ func TestNextUpgradeClearsFailure(t *testing.T) {
 		t.Errorf("after the next upgrade, condition = %+v, want no failure", c)
 	}
 }
+
+func TestNextScheduled(t *testing.T) {
+	now := time.Now()
+	for name, c := range map[string]struct {
+		interval      string
+		formed, taken bool
+		want          time.Duration
+		scheduled     bool
+	}{
+		"forming":    {},
+		"first":      {formed: true, scheduled: true},
+		"default":    {formed: true, taken: true, want: 6 * time.Hour, scheduled: true},
+		"configured": {interval: "1h", taken: true, want: time.Hour, scheduled: true},
+		"turned off": {interval: "never", formed: true},
+	} {
+		tenant := &cloud.Tenant{}
+		tenant.UID = "uid"
+		tenant.Spec.EtcdSnapshots.Interval = c.interval
+		tenant.Status.ControlPlaneReady = c.formed
+		var list []*cloud.EtcdSnapshot
+		if c.taken {
+			list = append(list, cloud.NewEtcdSnapshot(tenant, "last", cloudv1.TriggerScheduled, now))
+			list[0].Status.Phase = cloudv1.SnapshotReady
+		}
+		if got, scheduled := nextScheduled(tenant, list, now); got != c.want || scheduled != c.scheduled {
+			t.Errorf("%s: got %v, %t; want %v, %t", name, got, scheduled, c.want, c.scheduled)
+		}
+	}
+}
+
+func TestMostRecentSurvivor(t *testing.T) {
+	early, late := time.Unix(1, 0), time.Unix(2, 0)
+	want, other := &cloud.Machine{}, &cloud.Machine{}
+	for name, survivors := range map[string][]survivor{
+		"further in the log":        {{other, 5, late}, {want, 6, early}},
+		"stopped, but written last": {{other, 5, early}, {want, 0, late}},
+		"stopped long ago":          {{other, 0, early}, {want, 5, late}},
+	} {
+		if mostRecent(survivors) != want {
+			t.Errorf("%s: chose the wrong survivor", name)
+		}
+	}
+}

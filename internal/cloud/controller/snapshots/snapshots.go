@@ -23,7 +23,6 @@ import (
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/access"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
-	"freehold.dev/freehold/internal/cloud/controller/disruption"
 	"freehold.dev/freehold/internal/cloud/etcdarchive"
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 	"freehold.dev/freehold/internal/kernel/blob"
@@ -287,6 +286,11 @@ func (r *Reconciler) take(ctx context.Context, s *cloud.EtcdSnapshot) error {
 		return err
 	}
 	err := r.transfer(ctx, s, "verified", verify)
+	if errors.Is(err, blob.ErrNotFound) && s.Status.Trigger == cloudv1.TriggerUpload {
+		return r.update(ctx, s, func(s *cloud.EtcdSnapshot) {
+			fail(s, "the uploaded data is missing; delete the snapshot and upload it again")
+		})
+	}
 	if errors.Is(err, blob.ErrNotFound) {
 		if err := r.capture(ctx, s); err != nil {
 			return err
@@ -318,7 +322,7 @@ func (r *Reconciler) transfer(ctx context.Context, s *cloud.EtcdSnapshot, verb s
 	}, f)
 }
 
-// capture streams a snapshot from a healthy member to the archive.
+// capture streams a snapshot from a machine to the archive.
 func (r *Reconciler) capture(ctx context.Context, s *cloud.EtcdSnapshot) error {
 	tenant, _ := cloud.SplitName(s.Name)
 	c, err := cluster.Load(ctx, r.Store, tenant)
@@ -330,18 +334,15 @@ func (r *Reconciler) capture(ctx context.Context, s *cloud.EtcdSnapshot) error {
 	case !c.Bootstrap.Done:
 		return errors.New("etcd has not been bootstrapped")
 	}
-	healthy := disruption.QueryEtcd(ctx, r.Access, c.ControlPlane()).Healthy()
-	if len(healthy) == 0 {
-		return errors.New("etcd has no healthy member")
+	from, err := r.chooseSource(ctx, c, s)
+	if err != nil {
+		return err
 	}
-	// Each retry uses the next member, because one can be healthy and still fail to send a snapshot.
-	entry, _ := r.retries.Load(s.UID)
-	b, _ := entry.(backoff)
-	m := healthy[b.failures%len(healthy)]
+	m := from.machine
 	started := time.Now().UTC()
 	err = r.transfer(ctx, s, "stored", func(ctx context.Context, progress io.Writer) error {
 		return r.Access.Call(ctx, m, func(c *machineapi.Client) error {
-			data, err := c.EtcdSnapshot(ctx)
+			data, err := from.open(ctx, c)
 			if err != nil {
 				return err
 			}
@@ -354,6 +355,7 @@ func (r *Reconciler) capture(ctx context.Context, s *cloud.EtcdSnapshot) error {
 	return r.update(ctx, s, func(s *cloud.EtcdSnapshot) {
 		s.Status.TakenAt = started
 		s.Status.Machine = m.Name
+		s.Status.WithoutQuorum = from.withoutQuorum
 		s.Status.KubernetesVersion = m.Status.KubernetesVersion
 	})
 }

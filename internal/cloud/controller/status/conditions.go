@@ -125,9 +125,9 @@ func (v *view) etcdRemedy() string {
 	}
 	if len(disconnected) > 0 {
 		return "bring these machines back online: " + cluster.Summarize(disconnected) +
-			"; if they are permanently lost, " + cloud.RestoreRemedy(v.Tenant.Name)
+			"; if they are permanently lost, " + cloud.LostQuorumRemedy(v.Tenant.Name, v.ControlPlane())
 	}
-	return "check talosctl service etcd; if its members are permanently lost, " + cloud.RestoreRemedy(v.Tenant.Name)
+	return "check talosctl service etcd; if its members are permanently lost, " + cloud.LostQuorumRemedy(v.Tenant.Name, v.ControlPlane())
 }
 
 // versionCondition reports the machines that keep a later Talos version than their spec has.

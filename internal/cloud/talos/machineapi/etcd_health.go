@@ -13,6 +13,8 @@ import (
 type EtcdHealth struct {
 	// ID is zero if the member did not respond.
 	ID uint64
+	// AppliedIndex is the position of the last log entry that the member has applied.
+	AppliedIndex uint64
 	// Problem says why the member does not count toward quorum. It is empty if it does.
 	Problem string
 	// Members is the membership as this member sees it. It is set only if Problem is empty.
@@ -32,6 +34,7 @@ func (c *Client) EtcdHealth(ctx context.Context) (EtcdHealth, error) {
 	for _, m := range resp.GetMessages() {
 		s := m.GetMemberStatus()
 		h.ID = s.GetMemberId()
+		h.AppliedIndex = s.GetRaftAppliedIndex()
 		h.Problem = etcdProblem(s.GetMemberId(), s.GetLeader(), s.GetIsLearner(), s.GetErrors())
 	}
 	if h.Problem == "" {

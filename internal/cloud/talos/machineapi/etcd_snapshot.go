@@ -26,6 +26,11 @@ func (c *Client) EtcdSnapshot(ctx context.Context) (io.Reader, error) {
 	if err != nil {
 		return nil, c.classify(ctx, op, err)
 	}
+	return c.dataReader(ctx, op, stream), nil
+}
+
+// dataReader returns the bytes of a stream.
+func (c *Client) dataReader(ctx context.Context, op string, stream interface{ Recv() (*common.Data, error) }) io.Reader {
 	return &chunkReader{next: func() ([]byte, error) {
 		data, err := stream.Recv()
 		if errors.Is(err, io.EOF) {
@@ -35,7 +40,7 @@ func (c *Client) EtcdSnapshot(ctx context.Context) (io.Reader, error) {
 			err = errors.New(message)
 		}
 		return data.GetBytes(), c.classify(ctx, op, err)
-	}}, nil
+	}}
 }
 
 type chunkReader struct {

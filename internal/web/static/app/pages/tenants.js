@@ -1,6 +1,6 @@
 import { html } from "../../lib/core.js";
 import { create, labelsField, metadataOf, nameField, optionalName, patchSpec } from "../actions.js";
-import { api, download, fieldError, listAll, path, saveLink, withQuery } from "../api.js";
+import { api, download, fieldError, listAll, path, saveLink, upload, withQuery } from "../api.js";
 import { SourceEditor } from "../editor.js";
 import { ActionButton, PageForm } from "../form.js";
 import { bytes, cli, count, label, toYAML } from "../format.js";
@@ -479,13 +479,34 @@ function Etcd({ target: { name: parent } }) {
     equivalent: (values) =>
       cli("create", "etcd-snapshot", values.name || undefined, { tenant: parent, description: values.description }),
   };
+  /** @type {UI.DialogAction} */
+  const uploadFile = {
+    label: "Upload snapshot",
+    role: "admin",
+    fields: [
+      nameField,
+      { name: "file", label: "Snapshot or database file of this cluster", type: "file", required: true },
+    ],
+    /**
+     * @param {UI.Values<{ file: File }>} values
+     * @param {UI.SubmitContext} context
+     */
+    submit: (values, { signal, onProgress }) =>
+      upload(path("/tenants/{name}/etcd-snapshots/{id}/data", parent, values.name), values.file, {
+        signal,
+        onProgress: (value, max) => onProgress({ name: "Uploaded", value, max, format: bytes }),
+      }),
+    /** @param {UI.Values<{ file: File }>} values */
+    equivalent: (values) =>
+      cli("create", "etcd-snapshot", values.name, { tenant: parent, "from-file": values.file?.name }),
+  };
   return html`
     <${ObjectCard}
       title="Snapshots"
       kind="EtcdSnapshot"
       filter=${{ parent }}
       more=${withQuery("/ui/etcd-snapshots", { parent })}
-      actions=${html`<${ActionButton} small action=${take} />`}
+      actions=${html`<${ActionButton} small action=${take} /><${ActionButton} small action=${uploadFile} />`}
     />
     <${ObjectCard}
       title="Restores"
@@ -503,6 +524,7 @@ function SnapshotOverview({ object: { spec, status } }) {
     Taken: time(status.takenAt),
     Trigger: [label(status.trigger), status.upgrade].filter(Boolean).join(" to "),
     Machine: link("Machine", status.machine),
+    Source: status.withoutQuorum ? "The machine's database file, while etcd had no quorum" : undefined,
     Kubernetes: status.kubernetesVersion,
     Size: status.size && bytes(status.size),
     "SHA-256": status.sha256 && html`<code>${status.sha256}</code>`,

@@ -1,0 +1,95 @@
+package api_test
+
+import (
+	"context"
+	"net/http"
+	"slices"
+	"testing"
+	"time"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/api"
+	"freehold.dev/freehold/internal/cloud/etcdarchive"
+	identityapi "freehold.dev/freehold/internal/identity/api"
+	"freehold.dev/freehold/internal/kernel/blob"
+	"freehold.dev/freehold/internal/kernel/resource"
+	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/talosim"
+	"freehold.dev/freehold/internal/testkit/apitest"
+)
+
+// lostControlPlane has no quorum, and the given volumes.
+type lostControlPlane []string
+
+func (lostControlPlane) EtcdHasQuorum(context.Context, string) bool { return false }
+
+func (volumes lostControlPlane) VolumesAtRisk(context.Context, string) []string { return volumes }
+
+// newEtcdFixture serves the snapshots and restores of the tenant "prod".
+func newEtcdFixture(t *testing.T, controlPlane lostControlPlane) (*fixture, blob.Store) {
+	p := newFixture(t, func(c *fixtureConfig) {
+		c.MoreKinds = resource.Registry{api.EtcdSnapshots(), api.EtcdRestores(func() api.ControlPlanes { return controlPlane })}
+	})
+	archive := &etcdarchive.Archive{Blobs: blob.Dir(t.TempDir()), DeriveKey: func(use string) []byte { return []byte(use) }}
+	api.RegisterSnapshotData(p.rest, p.store, archive, identityapi.Caller)
+	p.post("/api/v1/tenants", tenantBody("prod")).Want(201)
+	return p, archive.Blobs
+}
+
+func (p *fixture) putReadySnapshot(name string, trigger cloudv1.SnapshotTrigger, age time.Duration) {
+	p.update(func(tx store.Tx) error {
+		t, err := cloud.Tenants.Get(tx, "prod")
+		if err != nil {
+			return err
+		}
+		s := cloud.NewEtcdSnapshot(t, name, trigger, time.Now().Add(-age))
+		s.Status.Phase = cloudv1.SnapshotReady
+		return cloud.EtcdSnapshots.Create(tx, s)
+	})
+}
+
+func (p *fixture) restore(spec object) *apitest.Response {
+	p.t.Helper()
+	return p.As("admin").Do(http.MethodPost, "/api/v1/tenants/prod/etcd-restores", object{"metadata": object{}, "spec": spec})
+}
+
+func TestRestoreNeedsConsentToEraseVolumes(t *testing.T) {
+	p, _ := newEtcdFixture(t, lostControlPlane{"/var/data/db on cp-0"})
+	p.putReadySnapshot("good", cloudv1.TriggerManual, 0)
+	p.restore(object{"force": true}).Want(409).WantBody("/var/data/db on cp-0", "--accept-volume-loss")
+	p.restore(object{"acceptVolumeLoss": true}).Want(201)
+}
+
+func TestRestoreDoesNotGuessTheAgeOfAnUpload(t *testing.T) {
+	p, _ := newEtcdFixture(t, nil)
+	p.putReadySnapshot("own", cloudv1.TriggerScheduled, time.Hour)
+	p.putReadySnapshot("uploaded", cloudv1.TriggerUpload, 0)
+	p.restore(object{}).Want(409).WantBody("--snapshot")
+	p.restore(object{"snapshot": "uploaded"}).Want(201)
+}
+
+func TestUploadEtcdSnapshot(t *testing.T) {
+	p, blobs := newEtcdFixture(t, nil)
+	db := string(talosim.EtcdDatabase([]byte("{}"), 1))
+	upload := func(tenant, name, file string) *apitest.Response {
+		path := "/api/v1/tenants/" + tenant + "/etcd-snapshots/" + name + "/data"
+		return p.As("admin").Do(http.MethodPut, path, file, "Content-Type", "application/octet-stream")
+	}
+	p.put("/api/v1/tenants/prod/etcd-snapshots/a/data", db).Want(403)
+	upload("other", "a", db).Want(404)
+	upload("prod", "A_b", db).WantFailure(400, "BadRequest", "id")
+	upload("prod", "a", "text").Want(400).WantBody("not an etcd database")
+	upload("prod", "a", db[:8192]).Want(400).WantBody("truncated")
+	upload("prod", "a", db).Want(204)
+	upload("prod", "a", db).Want(409)
+
+	snapshot := p.get("/api/v1/tenants/prod/etcd-snapshots/a").Want(200)
+	if trigger := snapshot.Text("status.trigger"); trigger != "upload" {
+		t.Errorf("trigger = %q, want upload", trigger)
+	}
+	tenant := p.get("/api/v1/tenants/prod").Text("metadata.uid")
+	if keys, err := blobs.List(t.Context(), "etcd/"+tenant); !slices.Equal(keys, []string{snapshot.Text("status.key")}) {
+		t.Errorf("blobs = %q, %v; want only that of the snapshot", keys, err)
+	}
+}
