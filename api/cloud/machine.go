@@ -54,6 +54,7 @@ type MachineStatus struct {
 	SecureBoot         bool              `json:"secureBoot,omitempty" doc:"Whether the machine booted with Secure Boot."`
 	Install            *Install          `json:"install,omitempty" doc:"How the machine's installation differs from its node group's configuration."`
 	Settings           *ResolvedSettings `json:"settings,omitempty" doc:"The machine's own settings, from its node group's spec.machines and the tenant's VIP."`
+	ListedAddress      string            `json:"listedAddress,omitempty" doc:"The address by which the machine's node group lists it. It does not change when the machine gets another address."`
 	HadDataDisks       bool              `json:"hadDataDisks,omitempty" doc:"Whether the machine has run in its tenant with other internal disks than the system disk. If so, reinstalling it requires spec.installDisk."`
 	Drain              *Drain            `json:"drain,omitempty" doc:"The drain for a reboot or removal, until the Node is uncordoned."`
 	LastError          string            `json:"lastError" doc:"The most recent error, if any."`

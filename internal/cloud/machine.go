@@ -37,13 +37,6 @@ func SameAddress(x, y string) bool {
 	return errA == nil && errB == nil && a == b
 }
 
-// IsListedAs reports whether an address in a provider config refers to m. Former addresses count
-// too; otherwise a new DHCP lease would remove m from its node group and wipe it.
-func IsListedAs(m *Machine, address string) bool {
-	matches := func(a string) bool { return SameAddress(a, address) }
-	return matches(m.Spec.ManagementAddress) || slices.ContainsFunc(m.Spec.FormerAddresses, matches)
-}
-
 // SetAddress changes the address in spec, and adds the previous one to its former addresses.
 func SetAddress(spec *cloudv1.MachineSpec, address string) {
 	former := append(slices.Clone(spec.FormerAddresses), spec.ManagementAddress)

@@ -35,14 +35,16 @@ func HostOf(m *Machine) string {
 }
 
 // matchers are the ways in which a machine can match an entry, strongest first. The first one keeps an
-// entry with the machine that already has it, so that swapped DHCP leases do not swap settings.
+// entry with the machine that already has it, so that swapped DHCP leases do not swap settings. The
+// last three are those of [MatchAddresses].
 var matchers = []func(m *Machine, match string) bool{
 	func(m *Machine, match string) bool { return SettingsOf(m).Entry.Match == match },
 	func(m *Machine, match string) bool {
 		equal := func(id string) bool { return strings.EqualFold(id, match) }
 		return equal(m.Name) || equal(m.Status.Hardware.UUID) || slices.ContainsFunc(m.Status.Hardware.MACAddresses, equal)
 	},
-	func(m *Machine, match string) bool { return SameAddress(m.Spec.ManagementAddress, match) },
+	wasListedAs,
+	HasAddress,
 	IsListedAs,
 }
 

@@ -91,6 +91,9 @@ func (c NodeGroupChange) Validate(rules Rules) field.ErrorList {
 	if errs := c.validateAssignments(at.Child("machines")); len(errs) > 0 {
 		return errs
 	}
+	if errs := c.validateUnlisting(at.Child("providerConfig", "addresses")); len(errs) > 0 {
+		return errs
+	}
 	if err := checkSettings(rules, before, after, c.TenantMachines); err != nil {
 		return field.ErrorList{field.Forbidden(at.Child("configPatches"), err.Error())}
 	}

@@ -148,19 +148,37 @@ func (r *env) listAddresses(tenant, group string, addresses ...netip.Addr) {
 	})
 }
 
-func TestUnlistingAnAddressRemovesTheMachineThatHasIt(t *testing.T) {
+func TestUnlistingAnAddressRemovesTheMachineThatWasListedAsIt(t *testing.T) {
 	inVirtualTime(t, 0, func(r *env) {
 		machines := r.addHardware(3, "")
 		r.createListedTenant("a", machines[:1], machines[1:])
 		r.until("the tenant is ready", r.settled("a", 3))
-		kept := machines[1].Address()
-		r.rotateLeases(machines[1:]...)
-		r.untilFollowed("a", "w-1", kept)
+		keep, drop := machines[1], machines[2]
+		listed := keep.Address()
+		r.rotateLeases(keep, drop)
+		r.untilFollowed("a", "w-1", listed)
 
-		r.listAddresses("a", "w", kept)
+		r.listAddresses("a", "w", listed)
 		r.until("a worker is removed", r.settled("a", 2))
-		if machines[1].State().Resets != 1 || machines[2].State().Resets != 0 {
-			r.Error("the machine at the remaining address was reset")
+		if keep.State().Resets != 0 || drop.State().Resets != 1 {
+			r.Error("the machine whose address is still listed was reset")
+		}
+	})
+}
+
+func TestDeletedMachineRejoinsAfterAddressSwap(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		machines := r.addHardware(3, "")
+		r.createListedTenant("a", machines[:1], machines[1:])
+		r.until("the tenant is ready", r.settled("a", 3))
+		r.rotateLeases(machines[1:]...)
+		r.untilFollowed("a", "w-1", machines[2].Address())
+
+		r.delete(cloud.Machines.Kind.Name, r.snapshot("a").At("w-1").Name)
+		r.until("the machine was reset", func() bool { return machines[2].State().Resets == 1 })
+		r.until("it has joined again", r.settled("a", 3))
+		if machines[1].State().Resets != 0 {
+			r.Error("the other worker was reset")
 		}
 	})
 }

@@ -37,9 +37,10 @@ func Needed(s *cluster.Snapshot, modules *provider.Registry, policies Policies) 
 	return removalsChange || machinesChange(s, policies) || endpointChanges(s, provisioners) || Starved(s)
 }
 
-// machinesChange reports whether Run would adopt a machine, or change its settings or installation.
+// machinesChange reports whether Run would adopt a machine, or change its listing, settings or installation.
 func machinesChange(s *cluster.Snapshot, policies Policies) bool {
 	return len(unadopted(s)) > 0 ||
+		len(changedListings(s)) > 0 ||
 		len(policies.changedSettings(s)) > 0 ||
 		slices.ContainsFunc(s.Machines, func(m *cloud.Machine) bool { return policies.nextInstall(s, m) != nil })
 }
@@ -75,7 +76,7 @@ func Run(tx store.Tx, tenant string, modules *provider.Registry, policies Polici
 		return s, err
 	}
 	a := &allocation{Snapshot: s, tx: tx, claims: claimsOf(s, modules), policies: policies}
-	for _, step := range []func() error{a.adopt, a.scheduleRemovals, a.bindGroups, a.resolveSettings, a.chooseInstalls} {
+	for _, step := range []func() error{a.adopt, a.scheduleRemovals, a.bindGroups, a.recordListings, a.resolveSettings, a.chooseInstalls} {
 		if err := step(); err != nil {
 			return nil, err
 		}

@@ -223,3 +223,24 @@ func TestEndpointSlot(t *testing.T) {
 		t.Errorf("endpointSlot = %q, want cp-0", got)
 	}
 }
+
+func TestScaleDownFollowsMachineSettings(t *testing.T) {
+	for name, c := range map[string]struct {
+		had, has []string // the slots that have an entry in spec.machines before and after the edit
+		want     string
+	}{
+		"an entry is removed":    {[]string{"w-0", "w-1", "w-2"}, []string{"w-1", "w-2"}, "w-0"},
+		"a machine has no entry": {[]string{"w-0", "w-2"}, []string{"w-0", "w-2"}, "w-1"},
+	} {
+		s := clustertest.New().With("w", cloudv1.RoleWorker, 2, 0, 1, 2).Snapshot
+		for _, slot := range c.had {
+			s.At(slot).Status.Settings = &cloudv1.ResolvedSettings{Entry: cloudv1.MachineSettings{Match: slot}}
+		}
+		for _, slot := range c.has {
+			s.Groups[0].Spec.Machines = append(s.Groups[0].Spec.Machines, cloudv1.MachineSettings{Match: slot})
+		}
+		if got := nextRemovals(s, nil, time.Unix(0, 0)); len(got) != 1 || got[0].Slot != c.want {
+			t.Errorf("%s: removals = %+v, want %s", name, got, c.want)
+		}
+	}
+}

@@ -87,45 +87,36 @@ func (a *allocation) bindByAddress(g *cloud.NodeGroup, claim provider.Claim) err
 
 // unboundAddresses returns the addresses in claim that no retained machine of the group has.
 func unboundAddresses(s *cluster.Snapshot, group string, claim provider.Claim) []string {
-	listed := matchAddresses(cluster.Filter(s.Members(group), s.Retained), claim.Addresses)
+	listed := cloud.MatchCurrentAddresses(cluster.Filter(s.Members(group), s.Retained), claim.Addresses)
 	return cluster.Filter(claim.Addresses, func(address string) bool { return listed[address] == nil })
 }
 
-// matchAddresses returns the machine that each listed address refers to. It matches as many machines
-// as possible, each to one address, and prefers current addresses to former ones.
-func matchAddresses(machines []*cloud.Machine, addresses []string) map[string]*cloud.Machine {
-	listed := map[string]*cloud.Machine{}
-	// match gives m a free address, or one whose machine can move to another (bipartite matching).
-	var match func(m *cloud.Machine, tried map[string]bool) bool
-	match = func(m *cloud.Machine, tried map[string]bool) bool {
-		for _, a := range addresses {
-			if tried[a] || !cloud.IsListedAs(m, a) {
-				continue
-			}
-			tried[a] = true
-			if listed[a] == nil || match(listed[a], tried) {
-				listed[a] = m
-				return true
+// changedListings returns, by machine name, the listed addresses that differ from the stored ones.
+func changedListings(s *cluster.Snapshot) map[string]string {
+	changed := map[string]string{}
+	for _, g := range s.Groups {
+		members := cluster.Filter(s.Members(cluster.GroupName(g)), s.Retained)
+		for address, m := range cloud.MatchAddresses(members, cloud.ListedAddresses(g)) {
+			// An object that was never observed may turn out to be the new address of another machine.
+			observed := m.Status.TalosVersion != ""
+			if observed && m.Status.ListedAddress != address {
+				changed[m.Name] = address
 			}
 		}
-		return false
 	}
-	var moved []*cloud.Machine
-	for _, m := range machines {
-		if i := slices.IndexFunc(addresses, func(a string) bool { return hasAddress(m, a) }); i >= 0 {
-			listed[addresses[i]] = m
-		} else {
-			moved = append(moved, m)
-		}
-	}
-	for _, m := range moved {
-		match(m, map[string]bool{})
-	}
-	return listed
+	return changed
 }
 
-func hasAddress(m *cloud.Machine, address string) bool {
-	return cloud.SameAddress(m.Spec.ManagementAddress, address)
+// recordListings stores the address by which each machine is listed, so that it keeps referring to it.
+func (a *allocation) recordListings() error {
+	for name, address := range changedListings(a.Snapshot) {
+		m := a.Machine(name)
+		m.Status.ListedAddress = address
+		if err := cloud.Machines.Update(a.tx, m); err != nil {
+			return fmt.Errorf("record the listed address of machine %s: %w", name, err)
+		}
+	}
+	return nil
 }
 
 // derivedName returns a stable name for a machine object that the controller creates.
@@ -191,7 +182,7 @@ func unadopted(s *cluster.Snapshot) []apply.ProvisionedMachine {
 		if m == nil && s.Removals.Has(instance.Slot) {
 			return false
 		}
-		return !instance.Tainted && instance.Address != "" && (m == nil || !hasAddress(m, instance.Address))
+		return !instance.Tainted && instance.Address != "" && (m == nil || !cloud.HasAddress(m, instance.Address))
 	})
 }
 

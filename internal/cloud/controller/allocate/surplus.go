@@ -100,7 +100,7 @@ type candidate struct {
 func surplus(s *cluster.Snapshot, group string, claim provider.Claim) (out []candidate) {
 	g := s.Group(group)
 	members := s.Members(group)
-	byAddress := matchAddresses(cluster.Filter(members, s.Retained), claim.Addresses)
+	byAddress := cloud.MatchAddresses(cluster.Filter(members, s.Retained), claim.Addresses)
 	listed := slices.Collect(maps.Values(byAddress))
 	var keep []*cloud.Machine
 	for _, m := range members {
@@ -120,9 +120,8 @@ func surplus(s *cluster.Snapshot, group string, claim provider.Claim) (out []can
 	switch {
 	case len(keep) == 0:
 	case len(keep) > g.Spec.Count:
-		// Remove annotated machines first, then the least healthy, then those in the highest slots.
 		slices.SortStableFunc(keep, func(a, b *cloud.Machine) int {
-			return cmp.Or(cmp.Compare(deletePriority(b), deletePriority(a)), cmp.Compare(unhealthiness(b), unhealthiness(a)), cluster.CompareSlots(b, a))
+			return cmp.Or(cmp.Compare(deletePriority(g, b), deletePriority(g, a)), cluster.CompareSlots(b, a))
 		})
 		for _, m := range keep[:len(keep)-g.Spec.Count] {
 			out = append(out, candidate{m, cluster.RemovalScaleDown})
@@ -137,11 +136,23 @@ func surplus(s *cluster.Snapshot, group string, claim provider.Claim) (out []can
 	return out
 }
 
-func deletePriority(m *cloud.Machine) int {
-	if v, ok := m.Annotations[cloudv1.AnnotationDeleteMachine]; ok && v != "false" {
-		return 1
+// deletePriority ranks the machines of g for a scale-down. The highest priority leaves first.
+func deletePriority(g *cloud.NodeGroup, m *cloud.Machine) int {
+	criteria := []bool{
+		cloud.MarkedForRemoval(m),
+		cloud.LostEntry(g, m),
+		cluster.Disconnected(m),
+		unhealthiness(m) > 0,
+		cloud.SettingsOf(m).Entry.Match == "",
 	}
-	return 0
+	priority := 0
+	for _, met := range criteria {
+		priority *= 2
+		if met {
+			priority++
+		}
+	}
+	return priority
 }
 
 // firstOutdated returns the first machine of g that was created from a different provider config,

@@ -151,6 +151,7 @@ func unbind(tx store.Tx, m *cloud.Machine) error {
 	m.Spec.Restart = nil
 	m.Status.Install = nil
 	m.Status.Settings = nil
+	m.Status.ListedAddress = ""
 	m.Status.Drain = nil
 	deleted := m.Deleting() && len(m.Finalizers) == 0
 	if !deleted {
