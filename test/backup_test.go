@@ -7,9 +7,11 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
+	"strings"
 	"testing"
 
 	"freehold.dev/freehold/internal/testkit/proctest"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 // run runs freehold and returns its output.
@@ -58,6 +60,11 @@ func TestRestoredServerDestroysNothing(t *testing.T) {
 	if status, data := p.call("GET", fmt.Sprintf("/api/v1/tenants/prod/events?watch=true&resourceVersion=%d", revision), ""); status != http.StatusGone {
 		t.Errorf("watch from a revision of the lost server: %d %s", status, data)
 	}
+	wait.Until(t, "the server pauses the tenant that changed after the backup", func() (string, bool) {
+		o := p.want(http.StatusOK, "GET", "/api/v1/tenants/prod", "")
+		return o.json(), o.bool("spec.paused") && strings.Contains(o.json(), "RolledBack")
+	})
+	p.change(t, "/api/v1/tenants/prod", func(spec map[string]any) { spec["paused"] = false })
 	p.untilActive(t, "prod", 2)
 	// Scaling up must allocate a free machine, not the worker that the backup predates.
 	p.change(t, "/api/v1/tenants/prod/node-groups/prod-worker", func(spec map[string]any) { spec["count"] = 2 })

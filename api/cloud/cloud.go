@@ -65,6 +65,7 @@ const (
 	ReasonWaiting           = "Waiting"           // the apply cannot start or finish yet; the message says why
 	ReasonUpdating          = "Updating"          // the apply is waiting for a rolling update
 	ReasonPaused            = "Paused"            // spec.paused is set; also the reason of the Paused condition
+	ReasonRolledBack        = "RolledBack"        // the reason of the Paused condition if the cluster is newer than the database
 	ReasonUncordoning       = "Uncordoning"       // a deleted tenant that keeps its cluster still has cordoned Nodes
 	ReasonPlanBlocked       = "Blocked"           // the plan needs approval
 	ReasonApplyFailed       = "Failed"            // the last apply failed and will be retried

@@ -1,6 +1,7 @@
 package cloud
 
 import (
+	"cmp"
 	"fmt"
 	"maps"
 	"net/netip"
@@ -46,6 +47,9 @@ func checkSettings(rules Rules, before, after configSources, machines []*Machine
 	if err := after.checkMachineSettings(rules); err != nil {
 		return err
 	}
+	if err := checkHostnames(rules, before, after, machines); err != nil {
+		return err
+	}
 	shared := after.sharedAddresses(rules)
 	if len(shared) == 0 {
 		return nil
@@ -55,6 +59,37 @@ func checkSettings(rules Rules, before, after configSources, machines []*Machine
 		if known[a] == "" {
 			return fmt.Errorf("%s gives the address %s to more than one machine; "+
 				"set it in a node group's spec.machines, or in the configPatches of one with a count of 1", shared[a], a)
+		}
+	}
+	return nil
+}
+
+// checkHostnames returns an error if a change of patches would rename a configured machine. A paused
+// tenant is exempt, so that a hostname can move between objects; the rollout checks the result.
+func checkHostnames(rules Rules, before, after configSources, machines []*Machine) error {
+	if after.tenant.Spec.Paused {
+		return nil
+	}
+	for _, g := range after.groups {
+		resolved := ResolveSettings(after.tenant, g, machines)
+		for _, m := range activeMembers(g, machines) {
+			from, _ := before.machineCheck(m)
+			to, _ := after.machineCheck(m)
+			if !configured(m) || slices.Equal(from.Patches, to.Patches) {
+				continue
+			}
+			oldName, _, _ := strings.Cut(rules.Talos.Settings(from).Hostname, ".")
+			newName, _, _ := strings.Cut(rules.Talos.Settings(to).Hostname, ".")
+			if own := resolved[m.Name].Settings; own != nil {
+				newName = cmp.Or(newName, own.Entry.Hostname)
+			}
+			running := m.Status.Network.Hostname
+			dropsName := newName == "" && strings.EqualFold(oldName, running)
+			setsOtherName := newName != "" && newName != oldName && !strings.EqualFold(newName, running)
+			if running != "" && (dropsName || setsOtherName) {
+				return fmt.Errorf("the hostname of machine %s cannot be changed from %s, because its Node and local volumes would be orphaned; "+
+					"remove the machine first, or pause the tenant to move the hostname to another object", m.Name, running)
+			}
 		}
 	}
 	return nil

@@ -6,6 +6,7 @@ import (
 	"os"
 	"time"
 
+	"freehold.dev/freehold/internal/cloud"
 	cloudapi "freehold.dev/freehold/internal/cloud/api"
 	"freehold.dev/freehold/internal/cloud/apply"
 	"freehold.dev/freehold/internal/cloud/controller"
@@ -19,6 +20,14 @@ import (
 type cloudPlane struct {
 	snapshots   *etcdarchive.Archive
 	controllers *controller.Controllers
+}
+
+// Surplus implements [cloudapi.Planner] with the controllers, which are built after the resource kinds.
+func (c *cloudPlane) Surplus(s *cluster.Snapshot) []*cloud.Machine { return c.controllers.Surplus(s) }
+
+// Reboots implements [cloudapi.Planner].
+func (c *cloudPlane) Reboots(ctx context.Context, s *cluster.Snapshot) map[string]string {
+	return c.controllers.Reboots(ctx, s)
 }
 
 // applyShutdownGrace is how long a stopping server waits for OpenTofu runs to save their state. A

@@ -21,9 +21,9 @@ import (
 func (s *Server) resources() resource.Registry {
 	rules := cloud.Rules{Talos: cloudapi.TalosRules{}, Providers: s.providers}
 	return slices.Concat(resource.Registry{
-		cloudapi.Tenants(rules),
-		cloudapi.NodeGroups(rules),
-		cloudapi.ConfigPatches(rules),
+		cloudapi.Tenants(rules, &s.cloud),
+		cloudapi.NodeGroups(rules, &s.cloud),
+		cloudapi.ConfigPatches(rules, &s.cloud),
 		cloudapi.EtcdSnapshots(),
 		cloudapi.EtcdRestores(func() cloudapi.ControlPlanes { return s.cloud.controllers }),
 		cloudapi.Machines(rules),

@@ -56,5 +56,5 @@
 //   - Packet loss is simulated above TCP: connections are accepted but carry no data.
 //   - A machine's cluster identity follows a CA change only at the next boot.
 //   - Most RPCs for files, packet capture, images and cgroups are unimplemented or return nothing. The
-//     META partition is not stored.
+//     META partition can be written, but its values have no effect and cannot be deleted.
 package talosim

@@ -76,6 +76,8 @@ type disk struct {
 	NodeID string `json:"nodeId"`
 	// EtcdMember is the ID of the member that owns the etcd data directory, or 0 if it is empty.
 	EtcdMember uint64 `json:"etcdMember,omitempty"`
+	// Meta holds the values in the META partition, by key.
+	Meta map[uint8]string `json:"meta,omitempty"`
 	// EtcdUpload is the snapshot that a recovery starts from.
 	EtcdUpload []byte `json:"etcdUpload,omitempty"`
 	// Volumes are the directories that workloads have written to.

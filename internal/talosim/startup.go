@@ -23,6 +23,7 @@ func (s *session) bootConfigured(cfg config.Provider) {
 	s.hostname = hostnameOf(cfg, s.m.rec.Hostname, s.nodeID)
 	s.m.mu.Unlock()
 	s.putHardware()
+	s.putMeta()
 	s.putConfig()
 	s.setStage(runtime.MachineStageBooting)
 	s.wg.Go(s.startServices)

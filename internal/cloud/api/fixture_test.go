@@ -9,6 +9,7 @@ import (
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/api"
+	"freehold.dev/freehold/internal/cloud/controller"
 	"freehold.dev/freehold/internal/cloud/provider"
 	"freehold.dev/freehold/internal/cloud/talos"
 	"freehold.dev/freehold/internal/identity"
@@ -85,7 +86,14 @@ func newFixture(t testing.TB, options ...func(*fixtureConfig)) *fixture {
 		o(&config)
 	}
 	rules := config.Rules
-	kinds := resource.Registry{api.Tenants(rules), api.NodeGroups(rules), api.ConfigPatches(rules), api.Machines(rules), api.Providers()}
+	planner, err := controller.New(nil, controller.Config{Store: st, Modules: modules})
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(planner.Close)
+	kinds := resource.Registry{
+		api.Tenants(rules, planner), api.NodeGroups(rules, planner), api.ConfigPatches(rules, planner), api.Machines(rules), api.Providers(),
+	}
 	kinds = append(kinds, config.MoreKinds...)
 	if config.ServeUsers {
 		kinds = append(kinds, identity.UserDefinition(server.Users))

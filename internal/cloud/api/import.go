@@ -40,12 +40,12 @@ func RegisterImport(a *rest.API, im *importer.Importer) {
 			rest.MarkAudited(ctx) // nothing changed, so there is nothing to record
 		}
 		out := cloudv1.Import{PauseReasons: p.PauseReasons, Warnings: p.Warnings}
-		out.Tenant = render(Tenants(cloud.Rules{}), p.Tenant, in.DryRun)
+		out.Tenant = render(Tenants(cloud.Rules{}, nil), p.Tenant, in.DryRun)
 		for _, g := range p.Groups {
-			out.NodeGroups = append(out.NodeGroups, render(NodeGroups(cloud.Rules{}), g, in.DryRun))
+			out.NodeGroups = append(out.NodeGroups, render(NodeGroups(cloud.Rules{}, nil), g, in.DryRun))
 		}
 		for _, patch := range p.Patches {
-			out.ConfigPatches = append(out.ConfigPatches, render(ConfigPatches(cloud.Rules{}), patch, in.DryRun))
+			out.ConfigPatches = append(out.ConfigPatches, render(ConfigPatches(cloud.Rules{}, nil), patch, in.DryRun))
 		}
 		for _, m := range p.Machines {
 			out.Machines = append(out.Machines, cloudv1.ImportedMachine{Machine: render(Machines(cloud.Rules{}), m.Machine, in.DryRun), Diff: m.Diff})

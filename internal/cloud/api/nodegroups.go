@@ -22,7 +22,7 @@ const maxNodeGroups = 100
 type nodeGroupChange = resource.Change[cloudv1.NodeGroupSpec, cloudv1.NodeGroupStatus]
 
 // NodeGroups defines the NodeGroup kind.
-func NodeGroups(rules cloud.Rules) resource.Kind {
+func NodeGroups(rules cloud.Rules, planner Planner) resource.Kind {
 	return &resource.Definition[cloudv1.NodeGroupSpec, cloudv1.NodeGroupStatus]{
 		Info: &resource.Info{
 			Kind: "NodeGroup", Singular: "node-group", Plural: "node-groups", ShortNames: []string{"ng", "nodegroup", "nodegroups"},
@@ -49,6 +49,7 @@ func NodeGroups(rules cloud.Rules) resource.Kind {
 		BeforeDelete: beforeNodeGroupDelete,
 		AfterWrite:   invalidateReady[cloudv1.NodeGroupSpec, cloudv1.NodeGroupStatus],
 		Snapshot:     snapshotTenant,
+		Consequences: previewer{planner}.nodeGroup,
 		Redact:       func(s *cloudv1.NodeGroupSpec) { s.ConfigPatches = redactPatches(s.ConfigPatches) },
 		KeepStatus:   func(s *cloudv1.NodeGroupStatus, old cloudv1.NodeGroupStatus) { s.ConfigContract = old.ConfigContract },
 		Derive: func(g *cloudv1.NodeGroup) {

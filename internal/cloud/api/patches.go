@@ -21,7 +21,7 @@ const maxConfigPatches = 64
 type patchChange = resource.Change[cloudv1.ConfigPatchSpec, cloudv1.ConfigPatchStatus]
 
 // ConfigPatches defines the ConfigPatch kind.
-func ConfigPatches(rules cloud.Rules) resource.Kind {
+func ConfigPatches(rules cloud.Rules, planner Planner) resource.Kind {
 	return &resource.Definition[cloudv1.ConfigPatchSpec, cloudv1.ConfigPatchStatus]{
 		Info: &resource.Info{
 			Kind: "ConfigPatch", Singular: "patch", Plural: "patches",
@@ -45,6 +45,7 @@ func ConfigPatches(rules cloud.Rules) resource.Kind {
 		BeforeDelete: validator{rules}.beforePatchDelete,
 		AfterWrite:   invalidateReady[cloudv1.ConfigPatchSpec, cloudv1.ConfigPatchStatus],
 		Snapshot:     snapshotTenant,
+		Consequences: previewer{planner}.patch,
 		Redact:       func(s *cloudv1.ConfigPatchSpec) { s.Patch = cloudv1.Redacted },
 	}
 }

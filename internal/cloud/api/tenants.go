@@ -75,14 +75,15 @@ var TenantInfo = &resource.Info{
 }
 
 // Tenants defines the Tenant kind.
-func Tenants(rules cloud.Rules) resource.Kind {
+func Tenants(rules cloud.Rules, planner Planner) resource.Kind {
 	return &resource.Definition[cloudv1.TenantSpec, cloudv1.TenantStatus]{
-		Info:       TenantInfo,
-		Default:    defaultTenant,
-		Validate:   validator{rules}.tenant,
-		AfterWrite: afterTenantWrite,
-		Snapshot:   snapshotTenant,
-		Redact:     redactTenant,
+		Info:         TenantInfo,
+		Default:      defaultTenant,
+		Validate:     validator{rules}.tenant,
+		AfterWrite:   afterTenantWrite,
+		Snapshot:     snapshotTenant,
+		Consequences: previewer{planner}.tenant,
+		Redact:       redactTenant,
 		KeepStatus: func(s *cloudv1.TenantStatus, old cloudv1.TenantStatus) {
 			s.ConfigContract = old.ConfigContract
 			s.CNIRevision = old.CNIRevision

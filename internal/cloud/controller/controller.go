@@ -1,8 +1,9 @@
 // Package controller assembles the controllers that reconcile tenants and machines.
 //
-// The tenant controller is built from six packages; converge lists the order of their steps. Each
+// The tenant controller is built from seven packages; converge lists the order of their steps. Each
 // takes a read-only [cluster.Snapshot] and documents its outputs in its package comment:
 //
+//	rollback   pauses a tenant whose cluster is newer than the database
 //	join       bootstraps etcd, and reconfigures machines that have lost their configuration
 //	allocate   binds machines to slots and selects the ones to remove
 //	removal    takes machines out of etcd, resets them and releases them
@@ -35,6 +36,7 @@ import (
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/apply"
 	"freehold.dev/freehold/internal/cloud/controller/access"
+	"freehold.dev/freehold/internal/cloud/controller/allocate"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/controller/disruption"
 	"freehold.dev/freehold/internal/cloud/controller/drain"
@@ -45,6 +47,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/controller/removal"
 	"freehold.dev/freehold/internal/cloud/controller/restart"
 	"freehold.dev/freehold/internal/cloud/controller/restore"
+	"freehold.dev/freehold/internal/cloud/controller/rollback"
 	"freehold.dev/freehold/internal/cloud/controller/rollout"
 	"freehold.dev/freehold/internal/cloud/controller/snapshots"
 	"freehold.dev/freehold/internal/cloud/controller/status"
@@ -111,6 +114,7 @@ func build(manager *reconcile.Manager, cfg Config) (*Controllers, []reconcile.Co
 	tenant := &tenantReconciler{
 		Config:      cfg,
 		started:     time.Now(),
+		rollback:    rollback.Detector{Store: cfg.Store, Access: clients, Logger: cfg.Logger},
 		remover:     removal.Remover{Store: cfg.Store, Access: clients, Modules: cfg.Modules, Logger: cfg.Logger, Timing: cfg.Timing},
 		joiner:      join.Joiner{Store: cfg.Store, Access: clients, Logger: cfg.Logger, Timing: cfg.Timing},
 		updater:     rollout.Updater{Store: cfg.Store, Access: clients, Logger: cfg.Logger, Timing: cfg.Timing},
@@ -145,17 +149,20 @@ func build(manager *reconcile.Manager, cfg Config) (*Controllers, []reconcile.Co
 		Reconciler: &status.Reconciler{Store: cfg.Store, Access: clients, Modules: cfg.Modules, Logger: cfg.Logger, Timing: cfg.Timing},
 	}, {
 		Name: "drain", Sources: []reconcile.Source{{Query: machines}}, Workers: 16, BackoffMax: 30 * time.Second,
-		Reconciler: &drain.Reconciler{Store: cfg.Store, Access: clients, Logger: cfg.Logger, Timing: cfg.Timing},
+		Reconciler: tenant.unlessRolledBack(tenant.disruptedTenant,
+			&drain.Reconciler{Store: cfg.Store, Access: clients, Logger: cfg.Logger, Timing: cfg.Timing}),
 	}, {
 		Name: "snapshots", Sources: snapshots.Sources(), Workers: 4, BackoffMax: time.Minute,
 		Reconciler: &snapshots.Reconciler{Store: cfg.Store, Access: clients, Archive: cfg.Archive, Logger: cfg.Logger},
 	}, {
 		Name: "restore", Sources: restore.Sources(), Workers: 4, BackoffMax: 30 * time.Second,
-		Debounce:   cfg.Timing.FastProbeInterval / 4, // Its own status updates wake it.
-		Reconciler: &restore.Reconciler{Store: cfg.Store, Access: clients, Archive: cfg.Archive, Logger: cfg.Logger, Timing: cfg.Timing},
+		Debounce: cfg.Timing.FastProbeInterval / 4, // Its own status updates wake it.
+		Reconciler: tenant.unlessRolledBack(tenant.restoringTenant,
+			&restore.Reconciler{Store: cfg.Store, Access: clients, Archive: cfg.Archive, Logger: cfg.Logger, Timing: cfg.Timing}),
 	}, {
 		Name: "restart", Sources: []reconcile.Source{{Query: machines}}, Workers: 16, BackoffMax: 30 * time.Second,
-		Reconciler: &restart.Reconciler{Store: cfg.Store, Access: clients, Logger: cfg.Logger, Timeout: cfg.Timing.MachineTimeout},
+		Reconciler: tenant.unlessRolledBack(tenant.disruptedTenant,
+			&restart.Reconciler{Store: cfg.Store, Access: clients, Logger: cfg.Logger, Timeout: cfg.Timing.MachineTimeout}),
 	}}
 }
 
@@ -191,6 +198,16 @@ func (c *Controllers) VolumesAtRisk(ctx context.Context, tenant string) []string
 	})
 	atRisk, _ := restore.VolumesAtRisk(ctx, c.Access, running)
 	return atRisk
+}
+
+// Surplus returns the machines that the controllers would remove from s, which need not be stored.
+func (c *Controllers) Surplus(s *cluster.Snapshot) []*cloud.Machine {
+	return allocate.Surplus(s, c.tenant.Modules)
+}
+
+// Reboots returns the reason for each reboot that rolling out s would cause, by machine name.
+func (c *Controllers) Reboots(ctx context.Context, s *cluster.Snapshot) map[string]string {
+	return c.tenant.updater.Reboots(ctx, allocate.WithSettings(s))
 }
 
 // Plan returns what the tenant's next apply would do, including pending allocations and removals.

@@ -18,6 +18,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/controller/manifest"
 	"freehold.dev/freehold/internal/cloud/controller/provision"
 	"freehold.dev/freehold/internal/cloud/controller/removal"
+	"freehold.dev/freehold/internal/cloud/controller/rollback"
 	"freehold.dev/freehold/internal/cloud/controller/rollout"
 	"freehold.dev/freehold/internal/kernel/panics"
 	"freehold.dev/freehold/internal/kernel/reconcile"
@@ -28,6 +29,7 @@ import (
 type tenantReconciler struct {
 	Config
 	started     time.Time
+	rollback    rollback.Detector
 	remover     removal.Remover
 	joiner      join.Joiner
 	updater     rollout.Updater
@@ -44,6 +46,7 @@ func (r *tenantReconciler) Reconcile(ctx context.Context, name string) (reconcil
 	if errors.Is(err, store.ErrNotFound) {
 		r.starved.Delete(name)
 		r.joiner.Forget(name)
+		r.rollback.Forget(name)
 		return reconcile.Result{}, nil
 	}
 	if err != nil {
@@ -51,7 +54,15 @@ func (r *tenantReconciler) Reconcile(ctx context.Context, name string) (reconcil
 	}
 	var joined, advanced cluster.Result
 	err = panics.Catch(func() error {
-		next, result, err := r.join(ctx, s)
+		checked, err := r.rollback.Check(ctx, s)
+		if errors.Is(err, rollback.ErrUnverified) {
+			advanced = cluster.NotApplied(cloudv1.ReasonWaiting, err.Error(), r.Timing.FastProbeInterval)
+			return nil
+		}
+		if err != nil {
+			return err
+		}
+		next, result, err := r.join(ctx, checked)
 		if err != nil {
 			return err
 		}
@@ -63,7 +74,7 @@ func (r *tenantReconciler) Reconcile(ctx context.Context, name string) (reconcil
 		advanced = cluster.NotApplied(cloudv1.ReasonInternalError, cluster.PanicMessage, 0)
 	}
 	result := advanced.Merge(joined)
-	result.Conditions = append(result.Conditions, pausedCondition(s), endpointCondition(s))
+	result.Conditions = append(result.Conditions, r.pausedCondition(s), endpointCondition(s))
 	after := reconcile.Sooner(result.After, r.resyncDelay(s))
 	return reconcile.Result{After: after}, errors.Join(err, r.report(ctx, s, result.Conditions))
 }
@@ -85,7 +96,7 @@ func (r *tenantReconciler) advance(ctx context.Context, s *cluster.Snapshot) (cl
 	case s.Tenant.Deleting():
 		return r.tearDown(ctx, s)
 	case s.Paused():
-		return cluster.NotApplied(cloudv1.ReasonPaused, cluster.ErrPaused.Error(), 0), nil
+		return cluster.NotApplied(cloudv1.ReasonPaused, r.pausedCondition(s).Message, 0), nil
 	}
 	return r.converge(ctx, s)
 }
@@ -98,7 +109,10 @@ func (r *tenantReconciler) resyncDelay(s *cluster.Snapshot) time.Duration {
 	return r.Timing.Resync
 }
 
-func pausedCondition(s *cluster.Snapshot) meta.Condition {
+func (r *tenantReconciler) pausedCondition(s *cluster.Snapshot) meta.Condition {
+	if s.Paused() && s.Sequence.RolledBack {
+		return cluster.Abnormal(cloudv1.ConditionPaused, cloudv1.ReasonRolledBack, r.describeRollback(s), "Resumed")
+	}
 	var message string
 	if s.Paused() {
 		message = cluster.ErrPaused.Error()

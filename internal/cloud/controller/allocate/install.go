@@ -82,6 +82,20 @@ func (p Policies) changedSettings(s *cluster.Snapshot) map[string]*cloudv1.Resol
 	return changed
 }
 
+// WithSettings returns a copy of s whose machines have the settings that Run would give them.
+func WithSettings(s *cluster.Snapshot) *cluster.Snapshot {
+	changed := Policies{}.changedSettings(s)
+	next := *s
+	next.Machines = slices.Clone(s.Machines)
+	for i, m := range s.Machines {
+		if settings, ok := changed[m.Name]; ok {
+			next.Machines[i] = new(*m)
+			next.Machines[i].Status.Settings = settings
+		}
+	}
+	return &next
+}
+
 func (a *allocation) resolveSettings() error {
 	changed := a.policies.changedSettings(a.Snapshot)
 	for _, m := range a.Machines {

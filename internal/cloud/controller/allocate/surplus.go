@@ -17,10 +17,8 @@ import (
 // chosen again each time. They are therefore canceled when they are no longer needed, or when
 // another machine has become a better choice.
 func plannedRemovals(s *cluster.Snapshot, claims map[string]provider.Claim, now time.Time) []cluster.Removal {
-	// Choose as if the cancelable removals had never been scheduled.
-	base := *s
-	base.Removals.Entries = cluster.Filter(s.Removals.Entries, func(r cluster.Removal) bool { return !cancelable(s, r) })
-	chosen := cluster.Removals{Entries: nextRemovals(&base, claims, now)}
+	base := withoutCancelable(s)
+	chosen := cluster.Removals{Entries: nextRemovals(base, claims, now)}
 	// Keep the entries that are chosen again, and their order.
 	out := cluster.Filter(s.Removals.Entries, func(r cluster.Removal) bool {
 		return base.Removals.Has(r.Slot) || chosen.Has(r.Slot)
@@ -34,6 +32,13 @@ func plannedRemovals(s *cluster.Snapshot, claims map[string]provider.Claim, now 
 		}
 	}
 	return out
+}
+
+// withoutCancelable returns s as if its cancelable removals had never been scheduled.
+func withoutCancelable(s *cluster.Snapshot) *cluster.Snapshot {
+	base := *s
+	base.Removals.Entries = cluster.Filter(s.Removals.Entries, func(r cluster.Removal) bool { return !cancelable(s, r) })
+	return &base
 }
 
 // cancelable reports whether r may be dropped from the removal list. The removal of an outdated
@@ -55,14 +60,7 @@ func nextRemovals(s *cluster.Snapshot, claims map[string]provider.Claim, now tim
 			peerWaiting = true
 		}
 	}
-	var candidates []candidate
-	seen := map[string]bool{} // A machine can outlive its group, so s.Groups is not enough.
-	for _, m := range s.Machines {
-		if group := cluster.GroupOf(m); !seen[group] {
-			seen[group] = true
-			candidates = append(candidates, surplus(s, group, claims[group])...)
-		}
-	}
+	candidates := allSurplus(s, claims)
 	slices.SortStableFunc(candidates, func(a, b candidate) int { return cmp.Compare(unhealthiness(b.machine), unhealthiness(a.machine)) })
 	for _, c := range candidates {
 		m := c.machine
@@ -94,6 +92,18 @@ func unhealthiness(m *cloud.Machine) int {
 type candidate struct {
 	machine *cloud.Machine
 	reason  cluster.RemovalReason
+}
+
+// allSurplus returns the unwanted machines of all groups that are not yet scheduled.
+func allSurplus(s *cluster.Snapshot, claims map[string]provider.Claim) (candidates []candidate) {
+	seen := map[string]bool{} // A machine can outlive its group, so s.Groups is not enough.
+	for _, m := range s.Machines {
+		if group := cluster.GroupOf(m); !seen[group] {
+			seen[group] = true
+			candidates = append(candidates, surplus(s, group, claims[group])...)
+		}
+	}
+	return candidates
 }
 
 // surplus returns, in removal order, the unwanted machines of a group that are not yet scheduled.
@@ -155,16 +165,34 @@ func deletePriority(g *cloud.NodeGroup, m *cloud.Machine) int {
 	return priority
 }
 
-// firstOutdated returns the first machine of g that was created from a different provider config,
-// provided that g opts in to replacing such machines.
 func firstOutdated(s *cluster.Snapshot, g *cloud.NodeGroup, claim provider.Claim) *cloud.Machine {
+	return cluster.Find(s.Members(cluster.GroupName(g)), func(m *cloud.Machine) bool { return isOutdated(s, g, claim, m) })
+}
+
+// isOutdated reports whether m was created from another provider config than that of its group g,
+// provided that g opts in to replacing such machines.
+func isOutdated(s *cluster.Snapshot, g *cloud.NodeGroup, claim provider.Claim, m *cloud.Machine) bool {
 	if claim.Fingerprint == "" || g.Annotations[cloudv1.AnnotationReplaceMachines] != "true" {
-		return nil
+		return false
 	}
-	return cluster.Find(s.Members(cluster.GroupName(g)), func(m *cloud.Machine) bool {
-		return slices.ContainsFunc(s.Apply.Provisioned, func(instance apply.ProvisionedMachine) bool {
-			return instance.Slot == cluster.Slot(m) && instance.Fingerprint != "" && instance.Fingerprint != claim.Fingerprint
-		})
+	return slices.ContainsFunc(s.Apply.Provisioned, func(instance apply.ProvisionedMachine) bool {
+		return instance.Slot == cluster.Slot(m) && instance.Fingerprint != "" && instance.Fingerprint != claim.Fingerprint
+	})
+}
+
+// Surplus returns the machines that the controller will remove if nothing else changes, including
+// those that it has yet to schedule because they leave one at a time.
+func Surplus(s *cluster.Snapshot, modules *provider.Registry) []*cloud.Machine {
+	claims := claimsOf(s, modules)
+	base := withoutCancelable(s)
+	unwanted := map[string]bool{}
+	for _, c := range allSurplus(base, claims) {
+		unwanted[c.machine.Name] = true
+	}
+	return cluster.Filter(s.Machines, func(m *cloud.Machine) bool {
+		g := s.Group(cluster.GroupOf(m))
+		replaced := g != nil && isOutdated(s, g, claims[cluster.GroupOf(m)], m)
+		return unwanted[m.Name] || base.Removals.Has(cluster.Slot(m)) || replaced
 	})
 }
 

@@ -13,7 +13,17 @@ const (
 	BootstrapRecord record.Kind[Bootstrap] = "bootstrap" // owned by join
 	RemovalsRecord  record.Kind[Removals]  = "removals"  // owned by removal
 	RolloutRecord   record.Kind[Rollout]   = "rollout"   // owned by rollout
+	SequenceRecord  record.Kind[Sequence]  = "sequence"  // owned by rollback
 )
+
+// Sequence numbers the desired states of a tenant.
+type Sequence struct {
+	// Number and Digest identify the latest desired state that may have been recorded on a machine.
+	Number int64  `json:"number,omitempty"`
+	Digest string `json:"digest,omitempty"`
+	// RolledBack is true from when a machine shows a later, different state until the tenant is resumed.
+	RolledBack bool `json:"rolledBack,omitempty"`
+}
 
 // Endpoint is the control-plane endpoint of a tenant whose spec has none.
 type Endpoint struct {

@@ -18,6 +18,7 @@ func TestRecordOwners(t *testing.T) {
 		"cluster.BootstrapRecord": {"controller/join"},
 		"cluster.RemovalsRecord":  {"controller/removal"},
 		"cluster.RolloutRecord":   {"controller/rollout"},
+		"cluster.SequenceRecord":  {"controller/rollback"},
 	}
 	reference := regexp.MustCompile(`\bcluster\.\w+Record\b`)
 	sources := os.DirFS("../..")

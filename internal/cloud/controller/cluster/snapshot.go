@@ -33,6 +33,7 @@ type Snapshot struct {
 	Bootstrap Bootstrap     // by join
 	Removals  Removals      // by removal
 	Rollout   Rollout       // by rollout
+	Sequence  Sequence      // by rollback
 }
 
 // Read returns a snapshot of the named tenant, or store.ErrNotFound.
@@ -74,6 +75,9 @@ func (s *Snapshot) readRecords(r store.Reader) (err error) {
 		return err
 	}
 	if s.Removals, err = RemovalsRecord.Read(r, uid); err != nil {
+		return err
+	}
+	if s.Sequence, err = SequenceRecord.Read(r, uid); err != nil {
 		return err
 	}
 	s.Rollout, err = RolloutRecord.Read(r, uid)

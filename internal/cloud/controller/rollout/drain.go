@@ -13,7 +13,7 @@ import (
 func (u *Updater) planDrains(ctx context.Context, s *cluster.Snapshot, nodes []*node) {
 	forEach(nodes, func(_ int, n *node) {
 		switch {
-		case !drain.Applies(s, n.machine):
+		case n.planErr != nil || !drain.Applies(s, n.machine):
 		case n.step.Active() && !drain.Pending(s, n.machine):
 			// The drain has finished, and the active step keeps the Node from being uncordoned.
 		case n.draining() || n.needs.kind == changeTalos:

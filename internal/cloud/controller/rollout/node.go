@@ -100,7 +100,17 @@ type node struct {
 	step    *cluster.Step // the change in progress, or nil
 	blocker string        // why it may not be disrupted or drained now, or ""
 	drains  bool          // its next change has to wait for a drain
+	refusal string        // why its next change is unsafe, or ""
 	planErr error         // from asking the machine whether that change needs a reboot
+}
+
+// nextConfig returns the configuration of n's next change. It contains secrets.
+func (n *node) nextConfig() ([]byte, error) {
+	config, err := n.desired.GenerateFor(n.machine)
+	if err != nil || n.needs.kind != changeAPIServer {
+		return config, err
+	}
+	return talos.WithClientsAt(config, n.needs.kubelet)
 }
 
 // pending reports whether the rollout has anything to do or to wait for on n.

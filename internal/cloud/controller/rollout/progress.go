@@ -76,7 +76,10 @@ func (r *state) progress(d decision) Progress {
 	if len(unreachable) > 0 {
 		p.Message += "; waiting to update unreachable machines: " + cluster.Summarize(unreachable)
 	}
-	if len(failed) > 0 {
+	if refusals := r.refusals(); len(refusals) > 0 {
+		reason = cloudv1.ReasonStopped
+		p.Message = fmt.Sprintf("stopped before changing %s; %s", cluster.Summarize(refusals), p.Message)
+	} else if len(failed) > 0 {
 		reason = cloudv1.ReasonStopped
 		p.Message = fmt.Sprintf("stopped at %s; retrying with backoff, or as soon as the spec changes; %s", cluster.Summarize(failed), p.Message)
 	} else if len(active) == 0 && d.blocker != "" {

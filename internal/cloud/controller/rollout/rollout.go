@@ -89,6 +89,7 @@ func (u *Updater) Step(ctx context.Context, s *cluster.Snapshot) (Progress, erro
 			return Progress{}, fmt.Errorf("request an etcd snapshot: %w", err)
 		}
 	}
+	d.start = u.confirm(ctx, d.start)
 	u.planDrains(ctx, s, d.start)
 	if d.start, err = u.record(ctx, s, r, d); err != nil {
 		return Progress{}, err
@@ -279,10 +280,7 @@ func (u *Updater) send(ctx context.Context, n *node) (resp response) {
 // configure calls f with the configuration of n's next change, and redacts that configuration's
 // secrets from the machine's error message.
 func (u *Updater) configure(ctx context.Context, n *node, f func(*machineapi.Client, []byte) error) error {
-	config, err := n.desired.GenerateFor(n.machine)
-	if err == nil && n.needs.kind == changeAPIServer {
-		config, err = talos.WithClientsAt(config, n.needs.kubelet)
-	}
+	config, err := n.nextConfig()
 	if err != nil {
 		return err
 	}

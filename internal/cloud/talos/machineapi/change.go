@@ -11,6 +11,7 @@ import (
 	"github.com/siderolabs/talos/pkg/machinery/config"
 	"github.com/siderolabs/talos/pkg/machinery/config/configloader"
 	configres "github.com/siderolabs/talos/pkg/machinery/resources/config"
+	"github.com/siderolabs/talos/pkg/machinery/resources/network"
 
 	"freehold.dev/freehold/internal/cloud/talos"
 )
@@ -84,6 +85,21 @@ func (c *Client) Configure(ctx context.Context, text []byte) (ConfigureResult, e
 func (c *Client) NeedsReboot(ctx context.Context, text []byte) (bool, error) {
 	out, err := c.configure(ctx, text, true)
 	return out.Reboots, err
+}
+
+// Running returns the active configuration and hostname of a configured machine.
+func (c *Client) Running(ctx context.Context) (talos.Running, error) {
+	ctx, cancel := context.WithTimeout(ctx, QueryTimeout)
+	defer cancel()
+	active, err := safe.StateGetByID[*configres.MachineConfig](ctx, c.cosi, configres.ActiveID)
+	if err != nil {
+		return talos.Running{}, c.classify(ctx, "get configuration", err)
+	}
+	name, err := safe.StateGetByID[*network.HostnameStatus](ctx, c.cosi, network.HostnameID)
+	if err != nil {
+		return talos.Running{}, c.classify(ctx, "get hostname", err)
+	}
+	return talos.Running{Config: active.Provider(), Hostname: name.TypedSpec().Hostname, Domain: name.TypedSpec().Domainname}, nil
 }
 
 func (c *Client) configure(ctx context.Context, text []byte, dryRun bool) (out ConfigureResult, err error) {

@@ -1,0 +1,97 @@
+package api
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/kernel/resource"
+)
+
+// previewTimeout limits how long a dry run waits for machines to say whether they would reboot.
+const previewTimeout = 10 * time.Second
+
+// Planner tells what the controllers would do with a tenant. The snapshot need not be stored.
+type Planner interface {
+	// Surplus returns the machines that would be removed and wiped. It does no I/O.
+	Surplus(*cluster.Snapshot) []*cloud.Machine
+	// Reboots returns the reason for each reboot, by machine name.
+	Reboots(context.Context, *cluster.Snapshot) map[string]string
+}
+
+// previewer holds the hooks that name the consequences of editing a tenant.
+type previewer struct{ Planner }
+
+func (p previewer) tenant(c *tenantChange) ([]meta.Consequence, error) {
+	if c.Old == nil || c.IsDelete() || resource.EqualJSON(c.Old.Spec, c.New.Spec) {
+		return nil, nil
+	}
+	return p.consequences(c.Tx, c.Name, c.DryRun, func(after *cluster.Snapshot) []*cloud.Machine {
+		if c.Old.Spec.Paused && !c.New.Spec.Paused {
+			return nil // Resuming starts the removals that were waiting.
+		}
+		return p.Surplus(after)
+	})
+}
+
+func (p previewer) nodeGroup(c *nodeGroupChange) ([]meta.Consequence, error) {
+	if c.Old == nil || c.IsDelete() {
+		return nil, nil
+	}
+	askMachines := c.DryRun && !resource.EqualJSON(c.Old.Spec, c.New.Spec)
+	return p.consequences(c.Tx, c.Parent, askMachines, func(after *cluster.Snapshot) []*cloud.Machine {
+		before := *after
+		before.Groups = append(without(after.Groups, c.Old), c.Old)
+		return p.Surplus(&before)
+	})
+}
+
+func (p previewer) patch(c *patchChange) ([]meta.Consequence, error) {
+	unchanged := c.Old != nil && !c.IsDelete() && c.Old.Spec == c.New.Spec
+	if !c.DryRun || unchanged {
+		return nil, nil
+	}
+	return p.consequences(c.Tx, c.Parent, true, p.Surplus)
+}
+
+// consequences lists the wipes that a write adds to those that alreadyLeaving returns and, if
+// askMachines is set, the reboots that follow it.
+func (p previewer) consequences(
+	tx *resource.Tx, tenant string, askMachines bool, alreadyLeaving func(after *cluster.Snapshot) []*cloud.Machine,
+) ([]meta.Consequence, error) {
+	s, err := cluster.Read(tx, tenant)
+	if err != nil {
+		return nil, fmt.Errorf("read tenant %s: %w", tenant, err)
+	}
+	if len(s.Machines) == 0 || s.Tenant.Deleting() {
+		return nil, nil
+	}
+	var reboots map[string]string
+	if askMachines {
+		reboots = resource.Compute(tx, "reboots", func() map[string]string {
+			ctx, cancel := context.WithTimeout(context.Background(), previewTimeout)
+			defer cancel()
+			return p.Reboots(ctx, s)
+		})
+	}
+	leaving, known := p.Surplus(s), alreadyLeaving(s)
+	var list []meta.Consequence
+	add := func(m *cloud.Machine, effect meta.Effect, why string) {
+		message := fmt.Sprintf("%s (%s at %s) %s", cluster.Slot(m), cluster.NodeName(m), m.Spec.ManagementAddress, why)
+		list = append(list, meta.Consequence{Effect: effect, Kind: "Machine", Parent: tenant, Name: m.Name, Message: message})
+	}
+	for _, m := range s.Machines {
+		switch {
+		case slices.Contains(known, m):
+		case slices.Contains(leaving, m):
+			add(m, meta.EffectWipe, "leaves the tenant, and its data is erased")
+		case reboots[m.Name] != "":
+			add(m, meta.EffectReboot, reboots[m.Name])
+		}
+	}
+	return list, nil
+}

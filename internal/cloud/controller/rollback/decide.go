@@ -1,0 +1,73 @@
+package rollback
+
+import (
+	"crypto/sha256"
+	"encoding/hex"
+	"encoding/json"
+
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
+)
+
+// marker is what a machine stores about the latest desired state of its tenant.
+type marker struct {
+	// Tenant is the tenant's UID. A machine keeps its marker when it moves to another tenant.
+	Tenant string `json:"tenant"`
+	Number int64  `json:"number"`
+	Digest string `json:"digest"`
+}
+
+func (m marker) String() string {
+	text, _ := json.Marshal(m) // Cannot fail: it holds only plain values.
+	return string(text)
+}
+
+// parseMarker returns the zero value if text is not a marker.
+func parseMarker(text string) marker {
+	var m marker
+	if json.Unmarshal([]byte(text), &m) != nil {
+		return marker{}
+	}
+	return m
+}
+
+// nextSequence returns the sequence record that s should have, given the markers of its machines.
+func nextSequence(s *cluster.Snapshot, markers map[string]marker) cluster.Sequence {
+	var latest marker
+	for _, m := range markers {
+		if m.Tenant == s.Tenant.UID && m.Number > latest.Number {
+			latest = m
+		}
+	}
+	stored := s.Sequence
+	digest := desiredDigest(s)
+	switch {
+	case latest.Number > stored.Number:
+		// The lost changes do not matter if they led back to the same state.
+		return cluster.Sequence{Number: latest.Number, Digest: latest.Digest, RolledBack: latest.Digest != digest}
+	case stored.RolledBack && s.Tenant.Spec.Paused:
+		return stored
+	case stored.RolledBack || stored.Digest != digest:
+		return cluster.Sequence{Number: stored.Number + 1, Digest: digest}
+	}
+	return stored
+}
+
+// desiredDigest hashes everything in s that can make the controllers change a machine.
+func desiredDigest(s *cluster.Snapshot) string {
+	state := []any{s.Tenant.Spec}
+	for _, g := range s.Groups {
+		state = append(state, g.Name, g.Spec, g.Deleting())
+	}
+	for _, p := range s.Patches {
+		state = append(state, p.Name, p.Spec, p.Deleting())
+	}
+	for _, m := range s.Machines {
+		state = append(state, m.Name, cluster.Slot(m), m.Deleting(), m.Spec.Restart.Pending())
+	}
+	if s.Restore != nil {
+		state = append(state, s.Restore.UID)
+	}
+	text, _ := json.Marshal(state) // Cannot fail: the specs were decoded from JSON.
+	sum := sha256.Sum256(text)
+	return hex.EncodeToString(sum[:16])
+}

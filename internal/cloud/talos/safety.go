@@ -1,0 +1,111 @@
+package talos
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/siderolabs/talos/pkg/machinery/config"
+	"github.com/siderolabs/talos/pkg/machinery/nethelpers"
+)
+
+// The errors of [Running.CheckChange].
+var (
+	// ErrUnsafeChange means that a configuration would orphan a machine's data or cut it off from its cluster.
+	ErrUnsafeChange = errors.New("unsafe change")
+	// ErrDowngrade means that a configuration has an earlier minor version of Kubernetes.
+	ErrDowngrade = errors.New("unsafe downgrade")
+)
+
+// Running is what was observed of a configured machine.
+type Running struct {
+	Config config.Provider
+	// Hostname and Domain are those in effect, whether they come from Config, the platform or DHCP.
+	Hostname, Domain string
+}
+
+// CheckChange returns an error if the machine must not be given the YAML configuration in text. It
+// returns ErrDowngrade only if there is no other objection.
+func (r Running) CheckChange(text []byte) error {
+	next, err := load(text)
+	if err != nil {
+		return err
+	}
+	if r.Config.Machine() == nil || next.Machine() == nil {
+		return nil
+	}
+	if r.renamedBy(next) {
+		return fmt.Errorf("%w: the machine would lose the name %s, which would orphan its Node and local volumes; "+
+			"set that hostname again, or delete the machine so that it is reinstalled", ErrUnsafeChange, r.Hostname)
+	}
+	if setting := changedMembership(r.Config, next); setting != "" {
+		return fmt.Errorf("%w: the machine's %s would change; change it back, or delete the machine so that it is reinstalled", ErrUnsafeChange, setting)
+	}
+	versions := func(cfg config.Provider) []string {
+		list := []string{VersionOf(cfg.Machine().Kubelet().Image())}
+		if cfg.Machine().Type().IsControlPlane() {
+			list = append(list, VersionOf(cfg.Cluster().APIServer().Image()))
+		}
+		return list
+	}
+	wanted := versions(next)
+	for i, running := range versions(r.Config) {
+		if OlderMinor(wanted[i], running) {
+			return fmt.Errorf("%w: the machine runs Kubernetes %s, whose data %s may be unable to read; set kubernetesVersion to %[2]s",
+				ErrDowngrade, running, wanted[i])
+		}
+	}
+	return nil
+}
+
+// renamedBy reports whether next would register the machine under another Node name.
+func (r Running) renamedBy(next config.Provider) bool {
+	oldKubelet, newKubelet := r.Config.Machine().Kubelet(), next.Machine().Kubelet()
+	if !slices.Equal(oldKubelet.ExtraArgs()["hostname-override"], newKubelet.ExtraArgs()["hostname-override"]) {
+		return true
+	}
+	oldName, oldMode := hostnameOf(r.Config)
+	newName, newMode := hostnameOf(next)
+	if newName == "" {
+		// The name comes from DHCP or the platform, or else Talos generates it.
+		generated := strings.HasPrefix(r.Hostname, "talos-")
+		qualifierChanges := r.Domain != "" && oldKubelet.RegisterWithFQDN() != newKubelet.RegisterWithFQDN()
+		return oldName != "" || (generated && oldMode != newMode) || qualifierChanges
+	}
+	nodeName := func(host, domain string, qualified bool) string {
+		if qualified && domain != "" {
+			return host + "." + domain
+		}
+		return host
+	}
+	host, domain, _ := strings.Cut(newName, ".")
+	return !strings.EqualFold(nodeName(r.Hostname, r.Domain, oldKubelet.RegisterWithFQDN()), nodeName(host, domain, newKubelet.RegisterWithFQDN()))
+}
+
+func hostnameOf(cfg config.Provider) (static string, mode nethelpers.AutoHostnameKind) {
+	if h := cfg.NetworkHostnameConfig(); h != nil {
+		return h.Hostname(), h.AutoHostname()
+	}
+	return "", nethelpers.AutoHostnameKindAddr
+}
+
+// changedMembership names a setting that ties a machine to its cluster and differs in next, or
+// returns "".
+func changedMembership(current, next config.Provider) string {
+	oldNetwork, newNetwork := current.Cluster().Network(), next.Cluster().Network()
+	oldCA, newCA := current.Cluster().IssuingCA(), next.Cluster().IssuingCA()
+	switch {
+	case current.Machine().Type().IsControlPlane() != next.Machine().Type().IsControlPlane():
+		return "role"
+	case oldCA != nil && newCA != nil && !slices.Equal(oldCA.Crt, newCA.Crt):
+		return "Kubernetes CA"
+	case !slices.Equal(oldNetwork.PodCIDRs(), newNetwork.PodCIDRs()):
+		return "pod network"
+	case !slices.Equal(oldNetwork.ServiceCIDRs(), newNetwork.ServiceCIDRs()):
+		return "service network"
+	case oldNetwork.DNSDomain() != newNetwork.DNSDomain():
+		return "cluster DNS domain"
+	}
+	return ""
+}
