@@ -157,7 +157,7 @@ qemu() {
 # inputs except Debian packages, whose versions change on the mirror.
 guest() {
 	key=$(cd "$root" && {
-		find tools/guest/build tools/guest/init internal/kernel/atomicfile -type f -name '*.go' ! -name '*_test.go' | LC_ALL=C sort | xargs sha256sum
+		find tools/guest/build tools/guest/init internal/kernel/atomicfile internal/testkit/workload/records -type f -name '*.go' ! -name '*_test.go' | LC_ALL=C sort | xargs sha256sum
 		go env GOVERSION
 		grep -E 'backoff/v5|go-diskfs|renameio|netlink |yaml/v4|x/sys' go.mod
 	} | sha256sum | cut -c 1-16)

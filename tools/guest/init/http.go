@@ -11,9 +11,12 @@ import (
 	"net/http"
 	"os"
 	"os/exec"
+	"path/filepath"
 	"strconv"
 	"strings"
 	"time"
+
+	"freehold.dev/freehold/internal/testkit/workload/records"
 )
 
 // HTTP is served on two ports, so that firewall tests can allow one and block the other. Echo is
@@ -95,6 +98,7 @@ func (g *guest) handler() http.Handler {
 		writeJSON(w, g.journalStatus())
 	})
 	mux.HandleFunc("GET /log/lines", func(w http.ResponseWriter, r *http.Request) { http.ServeFile(w, r, journalPath()) })
+	records.Register(mux, filepath.Join(stateDir, "records"))
 	return mux
 }
 
