@@ -31,9 +31,24 @@ import (
 // dumpState returns the network state of the host and a slot, without volatile fields.
 func (m *testHost) dumpState(slot int) string {
 	m.t.Helper()
+	state, err := m.tryDumpState(slot)
+	if err != nil {
+		m.t.Fatal(err)
+	}
+	return state
+}
+
+// tryDumpState can fail while the state is changing.
+func (m *testHost) tryDumpState(slot int) (string, error) {
 	ns, err := openNamespace(m.net.path(slot))
 	if err != nil {
-		return err.Error()
+		return "", err
+	}
+	var errs []error
+	run := func(n *namespace, command string) string {
+		out, err := n.try(command)
+		errs = append(errs, err)
+		return out
 	}
 	defer ns.close()
 	const look = `ip -o addr | grep -v 'fhm\|hsem' | sed 's/^[0-9]*: //; s/@if[0-9]*//'; ip route; ip -6 route; ip neigh show nud permanent; ip neigh show proxy
@@ -42,23 +57,43 @@ func (m *testHost) dumpState(slot int) string {
 	var all string
 	for _, n := range []*namespace{ns, m.host} {
 		// An unopened tap device eventually loses its carrier.
-		lines := strings.Split(strings.ReplaceAll(n.run(m.t, look), " linkdown", ""), "\n")
+		lines := strings.Split(strings.ReplaceAll(run(n, look), " linkdown", ""), "\n")
 		slices.Sort(lines)
-		all += strings.Join(lines, "\n") + "\n" + n.run(m.t, "nft list ruleset | sed '/elements = .*expires/d'")
+		all += strings.Join(lines, "\n") + "\n" + run(n, "nft list ruleset | sed '/elements = .*expires/d'")
 	}
-	return all + m.host.run(m.t, `{ ip rule; ip -6 rule; } | grep -v local
+	all += run(m.host, `{ ip rule; ip -6 rule; } | grep -v local
 		for link in $(ip -br link | sed 's/[@ ].*//' | sort); do tc filter show dev $link ingress; tc filter show dev $link egress; done | sed 's/ id [0-9]*//'`)
+	return all, errors.Join(errs...)
 }
 
 func TestEnsureRepairs(t *testing.T) {
 	m := newTestHost(t)
+	spec, want := m.testRepairs(func(spec metalv1.NetworkSpec, damage, want string) {
+		m.ensure(1, spec)
+		if got := m.dumpState(1); got != want {
+			t.Errorf("after %q:\n%s", damage, diff(want, got))
+		}
+	})
+	// A restart changes nothing.
+	m.net.Close()
+	m.start()
+	m.ensure(1, spec)
+	if got := m.dumpState(1); got != want {
+		t.Errorf("after a restart:\n%s", diff(want, got))
+	}
+}
+
+// testRepairs damages the network of a VM in every way, and calls repair after each with the state to
+// restore.
+func (m *testHost) testRepairs(repair func(spec metalv1.NetworkSpec, damage, want string)) (spec metalv1.NetworkSpec, want string) {
+	t := m.t
 	m.host.run(t, "ip link add "+m.net.mesh()+" mtu 1400 type veth peer name hsem; ip link set "+m.net.mesh()+" up; ip link set hsem up")
-	spec := meshed(metalv1.EgressUplink, 1)
+	spec = meshed(metalv1.EgressUplink, 1)
 	spec.PublicIPv4 = addr("192.0.2.77")
 	spec.PrivateMbps, spec.PublicMbps = 100, 50
 	spec.Firewall.Enabled = true
 	link := m.ensure(1, spec)
-	want := m.dumpState(1)
+	want = m.dumpState(1)
 	if again := m.ensure(1, spec); fmt.Sprint(again) != fmt.Sprint(link) {
 		t.Errorf("second Ensure = %+v, want %+v", again, link)
 	}
@@ -78,6 +113,7 @@ func TestEnsureRepairs(t *testing.T) {
 		inside + "ip neigh del 198.18.0.2 dev tap0",
 		inside + "ip neigh replace 198.18.0.2 lladdr 52:54:00:11:11:11 nud permanent dev tap0",
 		inside + "sysctl -qw net.ipv4.ip_forward=0",
+		inside + "sysctl -qw net.ipv4.conf.tap0.forwarding=0",
 		inside + "nft flush ruleset",
 		inside + "nft flush chain inet freehold forward",
 		inside + "nft add rule inet freehold egress accept",
@@ -87,6 +123,7 @@ func TestEnsureRepairs(t *testing.T) {
 		"ip link del " + veth,
 		"ip link set " + veth + " down",
 		"ip link set " + veth + " group 0",
+		"ip link set " + veth + " address 02:00:00:00:00:99",
 		"ip route del 10.77.0.1",
 		"ip -6 route del fd77::1",
 		"ip route del 192.0.2.77",
@@ -106,18 +143,9 @@ func TestEnsureRepairs(t *testing.T) {
 		"umount -l " + m.net.path(1) + "; : > " + m.net.path(1),
 	} {
 		m.host.run(t, damage)
-		m.ensure(1, spec)
-		if got := m.dumpState(1); got != want {
-			t.Errorf("after %q:\n%s", damage, diff(want, got))
-		}
+		repair(spec, damage, want)
 	}
-	// A restart changes nothing.
-	m.net.Close()
-	m.start()
-	m.ensure(1, spec)
-	if got := m.dumpState(1); got != want {
-		t.Errorf("after a restart:\n%s", diff(want, got))
-	}
+	return spec, want
 }
 
 func diff(a, b string) string { return cmp.Diff(strings.Split(a, "\n"), strings.Split(b, "\n")) }

@@ -143,15 +143,7 @@ func TestIsolationFailsClosedWithoutDaemon(t *testing.T) {
 
 func TestTableIsRestored(t *testing.T) {
 	m := newIsolationTest(t)
-	ctx, cancel := context.WithCancel(t.Context())
-	var running sync.WaitGroup
-	defer running.Wait()
-	defer cancel()
-	running.Go(func() {
-		if err := m.net.Run(ctx); err != nil {
-			t.Error(err)
-		}
-	})
+	defer m.run()()
 	m.ensure(3, publicSpec(3))
 	list := "nft list table inet " + m.net.table()
 	want := m.host.run(t, list)

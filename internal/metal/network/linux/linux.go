@@ -17,6 +17,7 @@ import (
 	"slices"
 	"strconv"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/vishvananda/netlink"
@@ -61,6 +62,11 @@ type Network struct {
 	attachments map[int]*attachment
 
 	shared shared
+
+	// changed wakes Run. hostChanged is set if the host's namespace may have drifted.
+	changed     chan struct{}
+	hostChanged atomic.Bool
+	hostHealth  health
 }
 
 // attachment is the in-memory state of one VM. It is rebuilt after a restart.
@@ -69,6 +75,16 @@ type attachment struct {
 	ns       *namespace
 	table    *guestTable
 	services *services
+	// stopWatch stops watching ns.
+	stopWatch func()
+	// want is the state that Run maintains, or nil.
+	want *network.Attachment
+
+	// The remaining fields are not guarded by mu. changed is set if the VM may have drifted.
+	changed atomic.Bool
+	health  health
+	// unpluggedAt is when the tap device was first seen without a process, or nil.
+	unpluggedAt atomic.Pointer[time.Time]
 }
 
 // New returns a Network, which the caller must close.
@@ -83,7 +99,8 @@ func New(c Config) (*Network, error) {
 	if err != nil {
 		return nil, fmt.Errorf("find the host's network namespace: %w", err)
 	}
-	n := &Network{Config: c, names: names{c.Prefix}, host: host, attachments: map[int]*attachment{}}
+	n := &Network{Config: c, names: names{c.Prefix}, host: host, attachments: map[int]*attachment{}, changed: make(chan struct{}, 1)}
+	n.shared.announced = map[entry]string{}
 	n.shared.network = n
 	return n, nil
 }
@@ -94,6 +111,7 @@ func (n *Network) Close() error {
 	defer n.mu.Unlock()
 	for _, a := range n.attachments {
 		a.mu.Lock()
+		a.forgetWanted()
 		a.reset()
 		a.mu.Unlock()
 	}
@@ -108,6 +126,7 @@ func (a *attachment) reset() {
 		a.services.close()
 	}
 	if a.ns != nil {
+		a.stopWatch()
 		a.table.close()
 		a.ns.close()
 	}
@@ -142,6 +161,7 @@ func (n *Network) Ensure(_ context.Context, want network.Attachment) (network.Li
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	link, err := n.ensure(a, want)
+	a.keepWanted(want, err)
 	if err != nil {
 		return network.Link{}, fmt.Errorf("configure network of slot %d: %w", want.Slot, err)
 	}
@@ -201,7 +221,7 @@ func (n *Network) ensure(a *attachment, want network.Attachment) (network.Link, 
 func (n *Network) openNamespace(a *attachment, slot int) error {
 	ns, err := openNamespace(n.path(slot))
 	if errors.Is(err, os.ErrNotExist) {
-		ns, err = createNamespace(n.path(slot))
+		ns, err = a.restoreNamespace(n.path(slot))
 	}
 	if err != nil {
 		return err
@@ -210,10 +230,26 @@ func (n *Network) openNamespace(a *attachment, slot int) error {
 		ns.close()
 		return nil
 	}
+	stopWatch, err := n.watchInside(a, ns)
+	if err != nil {
+		ns.close()
+		return err
+	}
 	a.reset()
 	a.ns = ns
-	a.table = watchGuestTable(ns, n.Log.With("slot", slot))
+	a.stopWatch = stopWatch
+	a.changed.Store(true) // an adopted tap device may be unplugged
+	a.table = watchGuestTable(ns, n.Log.With("slot", slot), func() { n.suspect(&a.changed) })
 	return nil
+}
+
+// restoreNamespace mounts a namespace at path. It prefers the one that was there, in which the VM's
+// process still runs.
+func (a *attachment) restoreNamespace(path string) (*namespace, error) {
+	if a.ns == nil {
+		return createNamespace(path)
+	}
+	return mountNamespace(path, func() error { return unix.Setns(a.ns.fd, unix.CLONE_NEWNET) })
 }
 
 func digest(v any) [sha256.Size]byte {
@@ -253,6 +289,12 @@ func (n *Network) ensureInside(ns *namespace, v *view, want network.Attachment, 
 				return err
 			}
 		}
+	}
+	err = ns.do(func() error {
+		return ensureSysctls(sysctl{"ipv4/conf/" + innerName + "/forwarding", "1"}, sysctl{"ipv4/conf/" + tapName + "/forwarding", "1"})
+	})
+	if err != nil {
+		return err
 	}
 	up, tap := v.index(innerName), v.index(tapName)
 	if err := errors.Join(v.ensureUp("lo", 0), v.ensureUp(innerName, upMTU), v.ensureUp(tapName, mtu)); err != nil {
@@ -297,7 +339,7 @@ func (n *Network) ensureVeth(ns *namespace, v *view, want network.Attachment, mt
 	inner, innerExists := v.links[innerName]
 	outer, outerExists := host.links[name]
 	paired := innerExists && outerExists && arePeers(inner, outer)
-	if paired && inner.Attrs().HardwareAddr.String() == n.mac(want.Slot, true).String() {
+	if paired && slices.Equal(inner.Attrs().HardwareAddr, n.mac(want.Slot, true)) && slices.Equal(outer.Attrs().HardwareAddr, n.mac(want.Slot, false)) {
 		return nil
 	}
 	if err := v.deleteLink(innerName); err != nil {
@@ -413,6 +455,7 @@ func (n *Network) Remove(_ context.Context, slot int) error {
 	a := n.attachment(slot)
 	a.mu.Lock()
 	defer a.mu.Unlock()
+	a.forgetWanted()
 	ns, err := openNamespace(n.path(slot))
 	if err == nil {
 		// Delete the devices explicitly, because the kernel destroys namespaces asynchronously.

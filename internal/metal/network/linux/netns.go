@@ -47,8 +47,18 @@ func (n *namespace) close() {
 	n.fd = -1
 }
 
+func (n *namespace) isMountedAt(path string) bool {
+	var st unix.Stat_t
+	return unix.Stat(path, &st) == nil && st.Ino == n.inode
+}
+
 // createNamespace creates a persistent namespace at path.
 func createNamespace(path string) (*namespace, error) {
+	return mountNamespace(path, func() error { return unix.Unshare(unix.CLONE_NEWNET) })
+}
+
+// mountNamespace mounts at path the namespace into which enter moves the calling thread.
+func mountNamespace(path string, enter func() error) (*namespace, error) {
 	if err := makeSharedMount(filepath.Dir(path)); err != nil {
 		return nil, fmt.Errorf("prepare %s for network namespaces: %w", filepath.Dir(path), err)
 	}
@@ -58,8 +68,8 @@ func createNamespace(path string) (*namespace, error) {
 	}
 	_ = f.Close()
 	err = onThread(func() error {
-		if err := unix.Unshare(unix.CLONE_NEWNET); err != nil {
-			return fmt.Errorf("unshare network: %w", err)
+		if err := enter(); err != nil {
+			return fmt.Errorf("enter the namespace: %w", err)
 		}
 		return unix.Mount("/proc/thread-self/ns/net", path, "", unix.MS_BIND, "")
 	})

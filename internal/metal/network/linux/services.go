@@ -126,7 +126,7 @@ func (n *Network) openServices(ns *namespace, s *services) error {
 		s.wg.Go(func() {
 			err := r.run()
 			if !errors.Is(err, net.ErrClosed) && !s.stopped.Swap(true) {
-				n.Log.Warn("guest service failed; it will restart at the next reconcile",
+				n.Log.Warn("guest service failed; restarting it",
 					slog.String("vm", s.id), slog.String("service", r.name), slog.Any("error", err))
 			}
 		})

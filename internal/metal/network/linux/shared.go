@@ -3,12 +3,14 @@ package linux
 import (
 	"errors"
 	"fmt"
+	"maps"
 	"net"
 	"net/netip"
 	"os"
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/google/nftables"
@@ -41,6 +43,12 @@ type shared struct {
 	// public maps veth names to public addresses. It is loaded from nftables on first use.
 	public map[string]netip.Addr
 	info   hostInfo
+	// announced has the MAC address with which each proxy ARP entry was announced, unless its link has
+	// been down since.
+	announced map[entry]string
+
+	// downUplink is the name of an uplink that was down at the last refresh, or nil. It is not guarded by mu.
+	downUplink atomic.Pointer[string]
 }
 
 // hostInfo holds the host properties that affect a VM's network.
@@ -140,6 +148,7 @@ func (s *shared) setPublic(slot int, public netip.Addr) error {
 		if err := s.view.ensure(nil, func(e entry) bool { return e.kind == proxied && e.addr == prev }); err != nil {
 			return err
 		}
+		maps.DeleteFunc(s.announced, func(e entry, _ string) bool { return e.addr == prev })
 	}
 	s.recordPublic(name, public)
 	if err := s.ensureTable(); err != nil {
@@ -190,8 +199,18 @@ func (s *shared) refresh() error {
 		return err
 	}
 	s.info = s.inspect()
+	s.downUplink.Store(s.findDownUplink())
 	s.refreshedAt = time.Now()
 	s.repaired = false
+	return nil
+}
+
+func (s *shared) findDownUplink() *string {
+	for _, name := range s.info.uplinks {
+		if link, ok := s.view.links[name]; !ok || !hasCarrier(link) {
+			return &name
+		}
+	}
 	return nil
 }
 
@@ -212,6 +231,10 @@ func (s *shared) inspect() hostInfo {
 				info.uplinks = append(info.uplinks, name)
 			}
 		}
+	}
+	if len(info.uplinks) == 0 {
+		// The default route disappears while its link is down, but the link is still the uplink.
+		info.uplinks = slices.Clone(s.info.uplinks)
 	}
 	slices.Sort(info.uplinks)
 	info.ipv6 = up6 != 0
@@ -298,6 +321,8 @@ func (s *shared) attach(want network.Attachment) error {
 		{kind: route, link: index, addr: link4, bits: 32},
 		{kind: route, link: index, addr: link6, bits: 128},
 	}
+	// contested has the addresses to which another program has added a route.
+	var contested []netip.Addr
 	for _, a := range []netip.Addr{want.Spec.MeshIPv4, want.Spec.MeshIPv6, want.Spec.PublicIPv4} {
 		if !a.IsValid() {
 			continue
@@ -313,6 +338,9 @@ func (s *shared) attach(want network.Attachment) error {
 			if _, vm := n.vethSlot(v.name(e.link)); vm {
 				return fmt.Errorf("address %s: %w", a, network.ErrAddressInUse)
 			}
+			if e.foreign && e.bits == a.BitLen() {
+				contested = append(contested, a)
+			}
 		}
 		entries = append(entries, entry{kind: route, link: index, addr: a, bits: a.BitLen(), via: via})
 	}
@@ -320,13 +348,19 @@ func (s *shared) attach(want network.Attachment) error {
 		s.invalidate()
 		return err
 	}
+	for _, a := range contested {
+		if routes, err := v.RouteGet(a.AsSlice()); err != nil || len(routes) == 0 || routes[0].LinkIndex != index {
+			return fmt.Errorf("another route to %s takes precedence; delete it", a)
+		}
+	}
 	if want.Spec.PublicIPv4.IsValid() {
 		return s.ensureProxyARP(want.Spec.PublicIPv4)
 	}
 	return nil
 }
 
-// ensureProxyARP adds a proxy ARP entry for a on each uplink and announces new entries.
+// ensureProxyARP adds a proxy ARP entry for a on each uplink. It announces the entry if it is new, or
+// if the link has come back or has changed its MAC address.
 func (s *shared) ensureProxyARP(a netip.Addr) error {
 	for _, uplink := range s.info.uplinks {
 		link, ok := s.view.links[uplink]
@@ -334,19 +368,29 @@ func (s *shared) ensureProxyARP(a netip.Addr) error {
 			continue
 		}
 		e := entry{kind: proxied, link: link.Attrs().Index, addr: a}
-		known := s.view.state[e]
+		// A link can have a carrier a moment before it is running, and drops packets until then.
+		running := link.Attrs().RawFlags&unix.IFF_RUNNING != 0 && hasCarrier(link)
+		if !running || !s.view.state[e] {
+			delete(s.announced, e)
+		}
+		mac := link.Attrs().HardwareAddr.String()
 		err := s.network.host.do(func() error {
-			// By default, the kernel delays proxy ARP replies by up to 0.8s.
-			if err := ensureSysctls(sysctl{"ipv4/neigh/" + uplink + "/proxy_delay", "0"}); err != nil {
+			if err := ensureSysctls(noProxyDelay(uplink)); err != nil {
 				return err
 			}
-			if err := s.view.ensure([]entry{e}, func(entry) bool { return false }); err != nil || known {
+			if err := s.view.ensure([]entry{e}, func(entry) bool { return false }); err != nil {
 				return err
+			}
+			if s.announced[e] == mac || !hasCarrier(link) {
+				return nil
 			}
 			return announce(link, a)
 		})
 		if err != nil {
 			return fmt.Errorf("set up proxy ARP for %s: %w", a, err)
+		}
+		if running {
+			s.announced[e] = mac
 		}
 	}
 	return nil

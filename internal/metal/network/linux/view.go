@@ -132,13 +132,18 @@ func (v *view) readOnce() error {
 			v.state[entry{kind: neighbor, link: n.LinkIndex, addr: a.Unmap(), mac: n.HardwareAddr.String()}] = true
 		}
 	}
+	return v.readProxies(v.state)
+}
+
+// readProxies adds the kernel's proxy ARP entries to state.
+func (v *view) readProxies(state map[entry]bool) error {
 	proxies, err := v.NeighProxyList(0, 0)
 	if err != nil {
 		return fmt.Errorf("list proxy ARP entries: %w", err)
 	}
 	for _, n := range proxies {
 		if a, ok := netip.AddrFromSlice(n.IP); ok {
-			v.state[entry{kind: proxied, link: n.LinkIndex, addr: a.Unmap()}] = true
+			state[entry{kind: proxied, link: n.LinkIndex, addr: a.Unmap()}] = true
 		}
 	}
 	return nil

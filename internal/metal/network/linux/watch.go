@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"log/slog"
 	"math/rand/v2"
+	"slices"
 	"sync"
 	"time"
 
@@ -20,48 +21,64 @@ const (
 	restoreRetry = 2 * time.Second
 )
 
-// Run restores the host's table whenever another process changes it, until ctx is done.
-func (n *Network) Run(ctx context.Context) error {
-	return n.host.watchTables(ctx, n.Log, n.shared.restoreTable)
+// subscribe opens a netlink socket that receives the namespace's events of the given groups.
+func (n *namespace) subscribe(family int, groups uint32) (*nl.Conn, error) {
+	return nl.Dial(family, &nl.Config{NetNS: n.fd, Groups: groups})
+}
+
+// receive calls notify after each relevant event until ctx is done, and then closes events.
+func receive(ctx context.Context, events *nl.Conn, relevant func(nl.Message) bool, notify func()) error {
+	defer func() { _ = events.Close() }()
+	stop := context.AfterFunc(ctx, func() { _ = events.SetReadDeadline(time.Now()) })
+	defer stop()
+	for ctx.Err() == nil {
+		messages, err := events.Receive()
+		lostEvents := errors.Is(err, unix.ENOBUFS)
+		if err != nil && !lostEvents && ctx.Err() == nil {
+			return fmt.Errorf("receive netlink events: %w", err)
+		}
+		if lostEvents || slices.ContainsFunc(messages, relevant) {
+			notify()
+		}
+	}
+	return nil
+}
+
+func anyEvent(nl.Message) bool { return true }
+
+// signal wakes the receiver of c, which has a buffer of one, without blocking.
+func signal(c chan<- struct{}) {
+	select {
+	case c <- struct{}{}:
+	default:
+	}
 }
 
 // watchTables calls restore once at the start and again after any table changes, until ctx is done.
-func (n *namespace) watchTables(ctx context.Context, log *slog.Logger, restore func() error) error {
-	events, err := nl.Dial(unix.NETLINK_NETFILTER, &nl.Config{NetNS: n.fd, Groups: 1 << (unix.NFNLGRP_NFTABLES - 1)})
+// It calls failed after each error of restore.
+func (n *namespace) watchTables(ctx context.Context, log *slog.Logger, restore func() error, failed func()) error {
+	events, err := n.subscribe(unix.NETLINK_NETFILTER, 1<<(unix.NFNLGRP_NFTABLES-1))
 	if err != nil {
 		return fmt.Errorf("watch nftables: %w", err)
 	}
 	changed := make(chan struct{}, 1)
 	group, ctx := errgroup.WithContext(ctx)
+	group.Go(func() error { return receive(ctx, events, anyEvent, func() { signal(changed) }) })
 	group.Go(func() error {
-		for ctx.Err() == nil {
-			// ENOBUFS means that events were lost. That is harmless: it triggers a check, as any event
-			// does.
-			if _, err := events.Receive(); err != nil && !errors.Is(err, unix.ENOBUFS) && ctx.Err() == nil {
-				return fmt.Errorf("watch nftables: %w", err)
-			}
-			select {
-			case changed <- struct{}{}:
-			default:
-			}
-		}
-		return nil
-	})
-	group.Go(func() error {
-		defer func() { _ = events.Close() }()
 		for ctx.Err() == nil {
 			var retry <-chan time.Time
 			if err := restore(); err != nil {
+				failed()
 				log.Error("failed to restore an nftables table; VM traffic may be blocked", "error", err)
 				retry = time.After(restoreRetry)
 			}
 			// Without jitter, daemons that share a host could keep writing at the same moment, and each
 			// concurrent write causes another rewrite.
-			pause := time.After(restorePause + rand.N(restorePause))
+			rested := time.After(restorePause + rand.N(restorePause))
 			select {
 			case <-changed:
 				select {
-				case <-pause:
+				case <-rested:
 				case <-ctx.Done():
 				}
 			case <-retry:
@@ -94,7 +111,7 @@ type guestTable struct {
 	applied *appliedTable
 }
 
-func watchGuestTable(ns *namespace, log *slog.Logger) *guestTable {
+func watchGuestTable(ns *namespace, log *slog.Logger, failed func()) *guestTable {
 	ctx, cancel := context.WithCancel(context.Background())
 	var watcher sync.WaitGroup
 	t := &guestTable{ns: ns, close: func() {
@@ -102,7 +119,7 @@ func watchGuestTable(ns *namespace, log *slog.Logger) *guestTable {
 		watcher.Wait()
 	}}
 	watcher.Go(func() {
-		if err := ns.watchTables(ctx, log, func() error { return t.ensure(nil) }); err != nil {
+		if err := ns.watchTables(ctx, log, func() error { return t.ensure(nil) }, failed); err != nil {
 			log.Error("failed to watch a VM's nftables table; only the periodic check will restore it", "error", err)
 		}
 	})

@@ -214,7 +214,7 @@ func (m *Mesh) plan(device *wgtypes.Device, peers []metalv1.Peer, now time.Time)
 	if device.PrivateKey != m.key {
 		removals.PrivateKey = &m.key
 	}
-	if device.ListenPort != m.Port {
+	if m.Port != 0 && device.ListenPort != m.Port { // 0 stands for any port
 		removals.ListenPort = &m.Port
 	}
 	existing := map[wgtypes.Key]wgtypes.Peer{}
@@ -233,6 +233,10 @@ func (m *Mesh) plan(device *wgtypes.Device, peers []metalv1.Peer, now time.Time)
 		}
 		want.AllowedIPs = added
 		changed := !known || len(added) > 0
+		if current.PresharedKey != (wgtypes.Key{}) {
+			want.PresharedKey = &wgtypes.Key{}
+			changed = true
+		}
 		if e, err := netip.ParseAddrPort(p.Endpoint); err == nil {
 			// Keep the endpoint of an active peer that has roamed, unless its configured endpoint
 			// changed.
