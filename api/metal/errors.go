@@ -35,7 +35,7 @@ type FailureDetail struct {
 	OperationID string `json:"operation_id" doc:"The response's X-Operation-ID header, which groups related requests."`
 }
 
-// Fault describes an asynchronous failure of a VM, snapshot or migration.
+// Fault describes an asynchronous failure of a host, VM, snapshot or migration.
 type Fault struct {
 	Code    string      `json:"code" doc:"Machine-readable error code, as in error responses."`
 	Message string      `json:"message" doc:"Human-readable description."`

@@ -35,6 +35,7 @@ type HostReport struct {
 	Capacity        HostCapacity `json:"capacity" doc:"What the host can allocate to VMs."`
 	VirtualMachines []VMReport   `json:"virtual_machines" doc:"A summary of each VM on the host."`
 	Host            HostInfo     `json:"host" doc:"The host's software versions and uptime."`
+	Faults          []Fault      `json:"faults,omitempty" doc:"What keeps the host from running VMs properly, such as a full disk or an uplink that is down. Absent if there is nothing."`
 }
 
 // HostCapacity is a host's allocatable capacity and the part of it that is not reserved.

@@ -228,6 +228,15 @@ func ReadyCondition(r meta.Readiness) meta.Condition {
 // HostReady reports whether the Ready condition of host is True.
 func HostReady(host *Host) bool { return IsTrue(host.Status.Readiness, meta.ConditionReady) }
 
+// ReasonHostDegraded is the reason why a host is not Ready if it responds but reports a fault.
+const ReasonHostDegraded = "Degraded"
+
+// HostResponds reports whether requests can be sent to host. A degraded host gets no new VMs, but those
+// that it has can be observed, deleted and moved away.
+func HostResponds(host *Host) bool {
+	return HostReady(host) || ReadyCondition(host.Status.Readiness).Reason == ReasonHostDegraded
+}
+
 // SetCondition sets a condition to True or False.
 func SetCondition(r *meta.Readiness, conditionType string, holds bool, reason, message string) {
 	status := meta.ConditionFalse

@@ -56,8 +56,11 @@ type shared struct {
 }
 
 // startSandbox starts a sandbox. When the test ends, it stops it and checks that nothing remains.
-func startSandbox(t *testing.T) sandbox {
-	s := sandbox{t, &shared{dir: t.TempDir(), owner: proctest.NewOwner(t, syscall.SIGKILL)}}
+func startSandbox(t *testing.T) sandbox { return startSandboxIn(t, t.TempDir()) }
+
+// startSandboxIn is like startSandbox, but keeps the sandbox's files in dir.
+func startSandboxIn(t *testing.T, dir string) sandbox {
+	s := sandbox{t, &shared{dir: dir, owner: proctest.NewOwner(t, syscall.SIGKILL)}}
 	t.Cleanup(func() {
 		if s.server == nil {
 			return

@@ -12,6 +12,7 @@ import (
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	"freehold.dev/freehold/client"
+	"freehold.dev/freehold/internal/testkit/workload"
 )
 
 const small = "--image sandbox --memory 128Mi --disk 512Mi"
@@ -47,6 +48,14 @@ func TestVirtualMachines(t *testing.T) {
 		s.shell("marker=kept", "echo marker=$(cat /marker)", "copy")
 		s.freehold("delete vm copy")
 		s.freehold("delete vm-snapshot first")
+	})
+
+	s.run("a workload survives a link flap", func(s sandbox) {
+		w := s.startWorkload("a")
+		plug := s.unplug(s.vm("a").Host)
+		plug()
+		w.Finish(workload.Limits{})
+		s.freehold("wait host/h1 host/h2 vm/a vm/b --for=ready")
 	})
 
 	s.run("addresses follow a live migration", func(s sandbox) {

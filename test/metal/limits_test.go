@@ -104,13 +104,14 @@ func memoryMiB(t *testing.T) int64 {
 	return int64(info.Totalram) * int64(info.Unit) >> 20
 }
 
-// Another process fills the host's file system.
-func TestFullFileSystemPausesGuest(t *testing.T) {
+// newSmallHost starts a host on a tmpfs with the given mount options. The test must not be parallel.
+func newSmallHost(t *testing.T, options string) *host {
+	t.Helper()
 	small, err := os.MkdirTemp("", "small")
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := unix.Mount("tmpfs", small, "tmpfs", 0, "size=640m,mode=711"); err != nil {
+	if err := unix.Mount("tmpfs", small, "tmpfs", 0, "mode=711,"+options); err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() {
@@ -118,9 +119,29 @@ func TestFullFileSystemPausesGuest(t *testing.T) {
 			t.Error(err)
 		}
 	})
-	t.Setenv("TMPDIR", small)
 	r := newRegion(t)
-	h := r.newHost("--storage-reserve-mib=0")
+	t.TempDir() // The first call decides where the output of processes goes, which must not fill up.
+	t.Setenv("TMPDIR", small)
+	return r.newHost("--storage-reserve-mib=0")
+}
+
+// waitFault waits until the host reports a fault that contains text.
+func (h *host) waitFault(text string) {
+	h.t.Helper()
+	wait.Until(h.t, "the host reports "+text, func() (string, bool) {
+		report, err := h.atlas().Report(h.t.Context())
+		if err != nil {
+			return err.Error(), false
+		}
+		faults := toJSON(report.Faults)
+		return faults, strings.Contains(faults, text)
+	})
+}
+
+// Another process fills the host's file system.
+func TestFullFileSystemPausesGuest(t *testing.T) {
+	h := newSmallHost(t, "size=640m")
+	r := h.region
 	spec := h.spec(public(1))
 	spec.UserData = "#!/bin/sh\ni=0; while [ $i -lt 20 ]; do i=$((i+1)); sleep 3; dd if=/dev/zero of=/blob$i bs=1M count=8; sync; done\n"
 	h.create("web", spec)
@@ -140,20 +161,28 @@ func TestFullFileSystemPausesGuest(t *testing.T) {
 
 	filler := filepath.Join(h.base, "filler")
 	fill(t, filler)
-	// The guest is paused, but metald has no space to record that.
-	wait.NoError(t, "the guest is paused", func() error {
-		if _, err := r.guestPage(public(1), "/boot-id"); err == nil {
-			return errors.New("the guest still responds")
-		}
-		return nil
-	})
+	const full = "the host's disk is full"
+	waitReported := func() {
+		t.Helper()
+		h.waitFault(full)
+		h.until("web", "paused by the full disk", func(v *metalv1.VM) bool {
+			return v.Observed.State == metalv1.StateFailed && v.Observed.Error != nil && strings.Contains(v.Observed.Error.Message, full)
+		})
+	}
+	waitReported()
 	a := h.call(http.StatusServiceUnavailable, http.MethodPut, vmPath("web")+"/metadata", map[string]any{"metadata": map[string]string{"k": "v"}})
-	h.kill()
-	fill(t, filler)
+	if !strings.Contains(a.Text("error.message"), full) {
+		t.Errorf("the error blames something else: %s", a.Body)
+	}
+	for _, stop := range []func(){h.kill, h.stop} {
+		stop()
+		fill(t, filler)
+		h.start()
+		waitReported()
+	}
 	if err := os.Remove(filler); err != nil {
 		t.Fatal(err)
 	}
-	h.start()
 	h.waitConverged("web")
 	if got := r.bootID(public(1)); got != boot {
 		t.Errorf("the guest rebooted: %s, was %s", got, boot)

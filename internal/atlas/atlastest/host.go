@@ -36,6 +36,7 @@ type Host struct {
 	lose                int
 	intercept           func(*http.Request) Fault
 	migrationFault      *metalv1.Fault
+	faults              []metalv1.Fault
 }
 
 // Fault is what happens to a request.
@@ -259,12 +260,22 @@ func (h *Host) sync(w http.ResponseWriter, req *http.Request) {
 	h.report(w, req)
 }
 
+// SetFaults sets the messages of the faults that the host reports about itself.
+func (h *Host) SetFaults(messages ...string) {
+	defer h.lock()()
+	h.faults = nil
+	for _, message := range messages {
+		h.faults = append(h.faults, metalv1.Fault{Code: metalv1.CodeUnavailable, Message: message})
+	}
+}
+
 func (h *Host) report(w http.ResponseWriter, _ *http.Request) {
 	unlock := h.lock()
 	report := metalv1.HostReport{
 		Capacity:        metalv1.HostCapacity{Total: h.total(), Available: h.available(nil)},
 		VirtualMachines: []metalv1.VMReport{},
 		Host:            metalv1.HostInfo{Versions: map[string]string{"metald": "test"}, Uptime: time.Since(h.startedAt).Truncate(time.Second).String()},
+		Faults:          h.faults,
 	}
 	for _, id := range slices.Sorted(maps.Keys(h.vms)) {
 		m := h.vms[id]

@@ -28,6 +28,7 @@ var hostInfo = &resource.Info{
 	Health: summary.Rules{
 		reasonUnreachable: meta.HealthFailing, reasonUntrusted: meta.HealthFailing,
 		reasonSyncFailed: meta.HealthFailing, reasonMeshKeyChanged: meta.HealthFailing,
+		atlas.ReasonHostDegraded: meta.HealthFailing,
 	},
 	Columns: []meta.Column{
 		{Name: "READY", JSONPath: "{" + readyCondition + ".status}"},

@@ -8,6 +8,7 @@ import (
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/client/metal"
 	"freehold.dev/freehold/internal/atlas"
 )
 
@@ -139,6 +140,9 @@ func (x *session) call(ctx context.Context, send bool) (report *metalv1.HostRepo
 			x.cost += peerCost + len(p.AllowedPrefixes)
 		}
 		report, err = client.Sync(ctx, metalv1.Sync{WireGuardPeers: peers, TrustedKeys: []metalv1.TrustedKey{x.config.TrustedKey}})
+		if metal.ErrorCode(err) == metalv1.CodeUnavailable {
+			report, err = x.reportDespite(ctx, client, err)
+		}
 	}
 	if err != nil {
 		return nil, nil, err
@@ -153,6 +157,18 @@ func (x *session) call(ctx context.Context, send bool) (report *metalv1.HostRepo
 	}
 	vms, err := client.ListVMs(ctx)
 	return report, describe(vms, ids), err
+}
+
+// reportDespite returns the report of a host that has refused its configuration with syncErr, provided
+// that the report has a fault to explain that. The host must not count as unreachable then: its VMs
+// could not be deleted to free space on a full disk. Otherwise reportDespite returns syncErr.
+func (x *session) reportDespite(ctx context.Context, client *metal.Client, syncErr error) (*metalv1.HostReport, error) {
+	report, err := client.Report(ctx)
+	if err != nil || len(report.Faults) == 0 {
+		return nil, syncErr
+	}
+	x.resendAt = time.Now().Add(pollInterval / 2) // after the next poll
+	return report, nil
 }
 
 // clearConfig tries once to remove the peers and keys of a removed host. If that fails, the host still

@@ -9,6 +9,7 @@ import (
 	"net"
 	"net/netip"
 	"slices"
+	"strings"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	"freehold.dev/freehold/api/meta"
@@ -44,6 +45,14 @@ func reported(report *metalv1.HostReport) func(*atlasv1.HostStatus) {
 		if key := report.Host.Versions[meshKeyVersion]; key != "" && key != s.Registration.MeshPublicKey {
 			atlas.SetCondition(&s.Readiness, meta.ConditionReady, false, reasonMeshKeyChanged,
 				`the host's mesh key is not the one that it joined with; run "metald join" with a new token`)
+			return
+		}
+		if len(report.Faults) > 0 {
+			var messages []string
+			for _, fault := range report.Faults {
+				messages = append(messages, fault.Message)
+			}
+			atlas.SetCondition(&s.Readiness, meta.ConditionReady, false, atlas.ReasonHostDegraded, fmt.Sprintf("%.1000s", strings.Join(messages, "; ")))
 			return
 		}
 		atlas.SetCondition(&s.Readiness, meta.ConditionReady, true, "", "")

@@ -249,6 +249,27 @@ func TestHostThatOnlyFailsSyncsIsNotReady(t *testing.T) {
 	})
 }
 
+func TestHostWithFaultIsDegraded(t *testing.T) {
+	run(t, func(t *testing.T, f *fixture) {
+		f.addHosts("h1")
+		h := f.Host("h1")
+		h.SetFaults("the disk is full")
+		h.Handle("POST h1/v1/sync", func(w http.ResponseWriter, _ *http.Request) {
+			atlastest.WriteError(w, metalv1.CodeUnavailable, "the disk is full")
+		})
+		syncs := f.countSyncs("h1")
+		f.start()
+		pass(time.Minute)
+		f.wantReady("h1", atlas.ReasonHostDegraded)
+		if host := f.host("h1"); !atlas.HostResponds(host) || atlas.ReadyCondition(host.Status.Readiness).Message != "the disk is full" {
+			t.Errorf("status = %+v", host.Status)
+		}
+		if n := syncs.Load(); n < 10 || n > 15 {
+			t.Errorf("the refused configuration was sent %d times in a minute, want once per poll", n)
+		}
+	})
+}
+
 func TestRemovedHost(t *testing.T) {
 	run(t, func(t *testing.T, f *fixture) {
 		f.addHosts("h1")

@@ -80,14 +80,14 @@ func (s *Service) reconcileSnapshot(ctx context.Context, snapshot *atlas.Snapsho
 	return 0, reconcile.Expected(failure)
 }
 
-// reachable returns the named host if it is ready. The error is permanent if the host was removed.
+// reachable returns the named host if it responds. The error is permanent if the host was removed.
 func (s *Service) reachable(ctx context.Context, name string) (*atlas.Host, error) {
 	switch host, err := atlas.Load(ctx, s.cfg.Store, atlas.Hosts, name); {
 	case err != nil:
 		return nil, err
 	case host == nil:
 		return nil, permanentf("host %q was removed", name)
-	case !atlas.HostReady(host):
+	case !atlas.HostResponds(host):
 		return nil, fmt.Errorf("host %q is not ready", name)
 	default:
 		return host, nil

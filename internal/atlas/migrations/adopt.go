@@ -43,7 +43,7 @@ func (c *Controller) adopt(ctx context.Context, name string) (result reconcile.R
 	})
 	for _, s := range candidates {
 		result.After = adoptPoll
-		if s.source != nil && s.vm.Status.Migration == "" && atlas.HostReady(s.source) && atlas.HostReady(s.destination) {
+		if s.source != nil && s.vm.Status.Migration == "" && atlas.HostResponds(s.source) && atlas.HostResponds(s.destination) {
 			err = cmp.Or(c.adoptOne(ctx, s), err)
 		}
 	}

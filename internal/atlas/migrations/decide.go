@@ -126,7 +126,7 @@ func decide(s state, r response, now time.Time) plan {
 		p.poll = switchPoll
 	default:
 		report(status, status.Phase, hostError(s.destination, r.err))
-		if atlas.HostReady(s.destination) { // the guest may switch hosts at any moment
+		if atlas.HostResponds(s.destination) { // the guest may switch hosts at any moment
 			p.poll = fastPoll
 		}
 	}
@@ -227,7 +227,7 @@ func (p *plan) follow(s state, m *metalv1.Migration, now time.Time) {
 	switch {
 	case m.Phase == metalv1.MigrationStarting && m.Error != nil:
 		message += fmt.Sprintf("; fix the cause, or %s to return the VM to host %s", forceRemoveHint(status.Destination), status.Source)
-	case !sourceLost && !atlas.HostReady(s.source):
+	case !sourceLost && !atlas.HostResponds(s.source):
 		message += "; " + unreachable(status.Source)
 	}
 	report(status, phase, message)
@@ -313,7 +313,7 @@ func hostError(h *atlas.Host, err error) string {
 	switch {
 	case metal.ErrorCode(err) != "":
 		return fmt.Sprintf("host %s: %v", h.Name, err)
-	case atlas.HostReady(h):
+	case atlas.HostResponds(h):
 		return fmt.Sprintf("waiting for host %s to respond", h.Name)
 	}
 	return unreachable(h.Name)

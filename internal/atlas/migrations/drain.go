@@ -102,7 +102,7 @@ func (s *starter) evacuate(host *atlas.Host) (*drainReport, error) {
 		return nil, err
 	}
 	r := &drainReport{remaining: len(vms) + len(host.Status.UnknownVMs)}
-	if r.remaining > 0 && !atlas.HostReady(host) {
+	if r.remaining > 0 && !atlas.HostResponds(host) {
 		r.details = append(r.details, unreachable(host.Name))
 	}
 	free := drainConcurrency - countMoving(vms)
@@ -118,7 +118,7 @@ func (s *starter) evacuate(host *atlas.Host) (*drainReport, error) {
 		case vm.Status.Host != host.Name:
 			r.add(vm.Name, "it is still being created")
 			continue
-		case free <= 0 || !atlas.HostReady(host):
+		case free <= 0 || !atlas.HostResponds(host):
 			continue
 		default:
 			m = newMigration(vm, atlasv1.ReasonDrain)

@@ -29,7 +29,7 @@ type starter struct {
 // returns what the migration has to wait for. It stores vm; the caller must store m.
 func (s *starter) start(m *atlas.Migration, vm *atlas.VM, source *atlas.Host) (waitFor string, err error) {
 	switch {
-	case !atlas.HostReady(source):
+	case !atlas.HostResponds(source):
 		return unreachable(source.Name), nil
 	case vm.Status.ID == "" || vm.Status.State == atlasv1.StateCreating:
 		return "the VM is still being created", nil

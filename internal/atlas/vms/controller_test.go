@@ -335,6 +335,26 @@ func TestUnreachableHostDoesNotDelayCreation(t *testing.T) {
 	})
 }
 
+func TestDegradedHostStillDeletesVMs(t *testing.T) {
+	inRegion(t, oneHost, func(t *testing.T, f *fixture) {
+		f.create("web")
+		f.create("ballast")
+		f.ready("web")
+		f.ready("ballast")
+		atlastest.Edit(f.Region, atlas.Hosts, "h1", func(h *atlas.Host) {
+			atlas.SetCondition(&h.Status.Readiness, meta.ConditionReady, false, atlas.ReasonHostDegraded, "the disk is full")
+		})
+		f.create("new")
+		f.reason("new", reasonUnschedulable, "not ready")
+		f.delete("ballast")
+		f.gone("ballast")
+		f.ready("web")
+
+		f.setReady("h1", false)
+		f.reason("web", reasonHostUnreachable, "unreachable")
+	})
+}
+
 func TestHungHostBlocksNoOthers(t *testing.T) {
 	inRegion(t, oneHost, func(t *testing.T, f *fixture) {
 		capacity := atlastest.Capacity(1 << 20)

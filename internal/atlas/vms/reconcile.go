@@ -31,7 +31,7 @@ type run struct {
 	stored atlasv1.VirtualMachineStatus
 	// host is nil if it has been removed.
 	host *atlas.Host
-	// client is nil unless the host exists and is Ready.
+	// client is nil unless the host exists and responds.
 	client *metal.Client
 }
 
@@ -53,7 +53,7 @@ func fromHost(seen *metalv1.VM, err error) (*metalv1.VM, error) {
 func (r *run) reconcile(ctx context.Context) (reconcile.Result, error) {
 	r.id = atlas.MetalID(&r.vm.Metadata)
 	r.stored = cloneStatus(r.vm.Status)
-	if r.host != nil && atlas.HostReady(r.host) {
+	if r.host != nil && atlas.HostResponds(r.host) {
 		if !r.enter(r.host.Name, r.vm.Name) {
 			return reconcile.Result{After: maxPoll}, nil
 		}
@@ -204,8 +204,8 @@ func (r *run) unlock(ctx context.Context, m *metalv1.VMMigration) error {
 }
 
 // migrating returns the verdict for a VM that is being migrated. It changes nothing on the hosts,
-// which is up to the migration controller. A Ready VM stays Ready while it moves, unless a spec change
-// or a deletion is waiting for the migration to end.
+// which is up to the migration controller. A Ready VM stays Ready while it moves, unless its host is
+// degraded, or a spec change or a deletion is waiting for the migration to end.
 func (r *run) migrating(ctx context.Context) (verdict, error) {
 	s := &r.vm.Status
 	if s.State == atlasv1.StateUnknown && r.client != nil {
@@ -215,6 +215,9 @@ func (r *run) migrating(ctx context.Context) (verdict, error) {
 		case metal.ErrorCode(err) != metalv1.CodeNotFound:
 			return verdict{}, err
 		}
+	}
+	if r.host != nil && !atlas.HostReady(r.host) {
+		return waiting(paceIdle, reasonHostError, "host %s: %s", s.Host, atlas.ReadyCondition(r.host.Status.Readiness).Message), nil
 	}
 	if v := r.lastVerdict(); v.ready && s.ObservedGeneration == r.vm.Generation && !r.vm.Deleting() {
 		return v, nil
@@ -262,7 +265,7 @@ func (r *run) follow(ctx context.Context) error {
 		return nil
 	}
 	host, err := atlas.Load(ctx, r.cfg.Store, atlas.Hosts, name)
-	if err != nil || host == nil || !atlas.HostReady(host) {
+	if err != nil || host == nil || !atlas.HostResponds(host) {
 		return err
 	}
 	seen, err := r.cfg.Connect(host).GetVM(ctx, r.id)

@@ -21,9 +21,9 @@ const recompareAfter = time.Minute
 type hostReport struct {
 	latest, compared map[string]metalv1.VMReport
 	comparedAt       time.Time
-	// ready and uid describe the host as it was at the last comparison.
-	ready bool
-	uid   string
+	// ready, responds and uid describe the host as it was at the last comparison.
+	ready, responds bool
+	uid             string
 }
 
 // Observe records a host's report of its VMs, and queues those whose status differs from it.
@@ -61,7 +61,7 @@ func (c *Controller) awaitReports(ctx context.Context) (v verdict, err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, host := range hosts {
-		if r := c.reports[host.Name]; atlas.HostReady(host) && (r == nil || r.latest == nil) {
+		if r := c.reports[host.Name]; atlas.HostResponds(host) && (r == nil || r.latest == nil) {
 			return waiting(paceFast, meta.ReasonReconciling, "the server has just started; waiting for each host to report or time out"), nil
 		}
 	}
@@ -103,14 +103,14 @@ func (c *Controller) compareReport(ctx context.Context, name string) (reconcile.
 		if err != nil {
 			return err
 		}
-		ready, uid := false, ""
+		ready, responds, uid := false, false, ""
 		if host != nil {
-			ready, uid = atlas.HostReady(host), host.UID
+			ready, responds, uid = atlas.HostReady(host), atlas.HostResponds(host), host.UID
 		}
 		c.mu.Lock()
 		last := *c.reportOf(name)
 		c.mu.Unlock()
-		all := host == nil || uid != last.uid || ready != last.ready
+		all := host == nil || uid != last.uid || ready != last.ready || responds != last.responds
 		if !all && !last.due() {
 			return nil
 		}
@@ -123,6 +123,7 @@ func (c *Controller) compareReport(ctx context.Context, name string) (reconcile.
 		report.compared = last.latest
 		report.comparedAt = time.Now()
 		report.ready = ready
+		report.responds = responds
 		report.uid = uid
 		if host == nil {
 			delete(c.reports, name)

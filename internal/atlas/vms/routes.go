@@ -79,7 +79,7 @@ func locate(r store.Reader, name string) (*atlas.VM, *atlas.Host, error) {
 		return nil, nil, err
 	case host == nil:
 		return nil, nil, rest.Conflict("virtual machine %q is lost: host %s was removed", name, vm.Status.Host)
-	case !atlas.HostReady(host):
+	case !atlas.HostResponds(host):
 		return nil, nil, rest.Unavailable("host %s is unreachable", host.Name)
 	default:
 		return vm, host, nil

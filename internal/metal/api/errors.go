@@ -6,11 +6,13 @@ import (
 	"net/http"
 	"slices"
 	"strings"
+	"syscall"
 
 	"k8s.io/apimachinery/pkg/util/validation/field"
 
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/kernel/rest"
+	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/metal/image"
 	"freehold.dev/freehold/internal/metal/migration"
 	"freehold.dev/freehold/internal/metal/network"
@@ -63,6 +65,8 @@ func errorCode(p *rest.Problem) string {
 	return metalv1.CodeInvalidRequest
 }
 
+const diskFullMessage = "the host's disk is full; free space or inodes on the host, or delete one of its virtual machines, and try again"
+
 // domainErrors maps domain errors to responses. An empty message means that the error's own text is
 // safe to return.
 var domainErrors = []struct {
@@ -90,6 +94,12 @@ var domainErrors = []struct {
 	{token.ErrForbidden, http.StatusForbidden, metalv1.CodeForbidden, "the console token was issued for a different virtual machine or mode"},
 	{token.ErrInvalidKeys, http.StatusBadRequest, metalv1.CodeInvalidRequest, ""},
 	{token.ErrKeyConflict, http.StatusConflict, metalv1.CodeConflict, "a key ID is already in use for a different key; use a new ID"},
+	// Package rest would describe these as faults of the server.
+	{store.ErrFull, http.StatusServiceUnavailable, metalv1.CodeUnavailable, diskFullMessage},
+	{syscall.ENOSPC, http.StatusServiceUnavailable, metalv1.CodeUnavailable, diskFullMessage},
+	{syscall.EDQUOT, http.StatusServiceUnavailable, metalv1.CodeUnavailable, diskFullMessage},
+	{syscall.EROFS, http.StatusServiceUnavailable, metalv1.CodeUnavailable, "the host's disk is read-only; check the host's kernel log"},
+	{store.ErrClosed, http.StatusServiceUnavailable, metalv1.CodeUnavailable, "the host daemon is shutting down; try again"},
 }
 
 // problemOf maps a domain error to a response. It returns nil for other errors, which package rest

@@ -65,6 +65,7 @@ func reportOf(r host.SyncResponse) metalv1.HostReport {
 		Capacity:        metalv1.HostCapacity{Total: r.Total, Available: r.Available},
 		VirtualMachines: make([]metalv1.VMReport, len(r.VirtualMachines)),
 		Host:            metalv1.HostInfo{Versions: r.Versions, Uptime: r.Uptime.Truncate(time.Second).String()},
+		Faults:          r.Faults,
 	}
 	for i, rec := range r.VirtualMachines {
 		out.VirtualMachines[i] = metalv1.VMReport{ID: rec.Name, Generation: rec.Spec.Generation, Observed: observedOf(rec.Status)}

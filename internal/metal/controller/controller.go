@@ -17,6 +17,7 @@ import (
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/metal/headroom"
 	"freehold.dev/freehold/internal/metal/image"
 	"freehold.dev/freehold/internal/metal/vm"
 )
@@ -52,16 +53,20 @@ type Config struct {
 	Logger *slog.Logger
 	// UIDBase plus a VM's slot is the VM's UID.
 	UIDBase int
-	Now     func() time.Time
+	// DiskFault returns why guests cannot write to the host's disk, or nil. Its text must be safe to
+	// show to clients.
+	DiskFault func() error
+	Now       func() time.Time
 }
 
 // Controller reconciles VMs.
 type Controller struct {
 	cfg Config
 
-	mu     sync.Mutex
-	caches map[string]*cache
-	busy   map[string]chan struct{} // locked VMs; the channel is closed on unlock
+	mu       sync.Mutex
+	caches   map[string]*cache
+	busy     map[string]chan struct{} // locked VMs; the channel is closed on unlock
+	unstored map[string]unstored
 }
 
 // New returns a Controller that is subscribed to hypervisor events.
@@ -70,7 +75,10 @@ func New(cfg Config) *Controller {
 	if cfg.Now == nil {
 		cfg.Now = time.Now
 	}
-	c := &Controller{cfg: cfg, caches: map[string]*cache{}, busy: map[string]chan struct{}{}}
+	if cfg.DiskFault == nil {
+		cfg.DiskFault = func() error { return nil }
+	}
+	c := &Controller{cfg: cfg, caches: map[string]*cache{}, busy: map[string]chan struct{}{}, unstored: map[string]unstored{}}
 	cfg.Hypervisor.OnChange(cfg.Wake)
 	return c
 }
@@ -152,8 +160,9 @@ func (c *Controller) Reconcile(ctx context.Context, id string) (reconcile.Result
 		switch err := c.updateStatus(ctx, r, step.Status); {
 		case errors.Is(err, store.ErrConflict):
 			continue // the spec changed concurrently
-		case err != nil:
-			return reconcile.Result{}, fmt.Errorf("store VM status: %w", err)
+		case err != nil && !needsNoCheckpoint(step.Action, r):
+			c.rememberStatus(id, explainBlocked(step, err), err)
+			return reconcile.Result{}, reconcile.RetryAfter(storeRetryInterval, fmt.Errorf("store VM status: %w", err))
 		}
 		if step.Action == vm.DoNothing {
 			return reconcile.Result{After: step.After}, nil
@@ -172,7 +181,7 @@ func (c *Controller) handleFailure(ctx context.Context, r *vm.Record, obs vm.Obs
 	next := vm.StatusAfterFailure(r, obs, action, cause, now)
 	after := retryDelay(action, cause, next, now)
 	if err := c.recordFailure(ctx, r, next); err != nil {
-		return reconcile.Result{}, errors.Join(err, cause)
+		return reconcile.Result{}, reconcile.RetryAfter(max(after, storeRetryInterval), errors.Join(err, cause))
 	}
 	if !errors.Is(cause, image.ErrFetching) {
 		c.cfg.Logger.WarnContext(ctx, "VM reconciliation step failed", "vm", r.Name, "step", action.String(), "error", cause, "retry_in", after)
@@ -207,9 +216,14 @@ func (c *Controller) recordFailure(ctx context.Context, r *vm.Record, s vm.Statu
 }
 
 // updateStatus stores s if it differs, and updates r. It returns store.ErrConflict if r is stale.
+// After any other error, [Controller.Overlay] reports s.
 func (c *Controller) updateStatus(ctx context.Context, r *vm.Record, s vm.Status) error {
 	if r.Status.Equal(s) {
+		c.rememberStatus(r.Name, s, nil)
 		return nil
+	}
+	if r.Deleting() {
+		ctx = headroom.Allow(ctx)
 	}
 	oldState := r.Status.State
 	changed := *r
@@ -222,6 +236,9 @@ func (c *Controller) updateStatus(ctx context.Context, r *vm.Record, s vm.Status
 		*r = updated
 		return nil
 	})
+	if !errors.Is(err, store.ErrConflict) {
+		c.rememberStatus(r.Name, s, err)
+	}
 	if err == nil && s.State != oldState {
 		c.cfg.Logger.InfoContext(ctx, "VM state changed", "vm", r.Name, "from", oldState, "to", s.State)
 	}

@@ -47,6 +47,8 @@ type fixture struct {
 	revision int64
 	runs     int
 	crashes  int
+	// full makes the controller's store and the guests' disks refuse writes.
+	full bool
 }
 
 func openStore(t tb, dir string) store.Store {
@@ -85,6 +87,7 @@ func newFixtureWithStore(t tb, s store.Store) *fixture {
 	r.start()
 	r.Manager = vm.NewManager(vm.ManagerConfig{
 		Store: s, Host: plainHost{r}, Guest: plainGuest{fixture: r}, UIDBase: uidBase, Architecture: "amd64", Wake: r.wake,
+		Overlay: func(rec *vm.Record) { r.c.Overlay(rec) },
 	})
 	return r
 }
@@ -120,7 +123,8 @@ func (r *fixture) suspendFaults() func() {
 func (r *fixture) start() {
 	r.host.Restart()
 	r.c = controller.New(controller.Config{
-		Store: r.host.Store(r.store), Ports: r.host.Ports(r.wake), Wake: r.wake, UIDBase: uidBase, Now: r.host.Now,
+		Store: fillableStore{r.host.Store(r.store), r}, Ports: r.host.Ports(r.wake), Wake: r.wake, UIDBase: uidBase, Now: r.host.Now,
+		DiskFault: r.diskFault,
 	})
 	r.mu.Lock()
 	r.woken, r.timers, r.failures = map[string]bool{}, map[string]time.Time{}, map[string]int{}

@@ -55,6 +55,7 @@ func (c *Controller) dropCache(id string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	delete(c.caches, id)
+	delete(c.unstored, id)
 }
 
 // observe collects the input of [vm.Decide]. If the VM has a process and is not being deleted, observe
@@ -78,6 +79,9 @@ func (c *Controller) observe(ctx context.Context, r *vm.Record, cached *cache) (
 		obs.Disk = &disk
 	case !errors.Is(err, vm.ErrNotFound):
 		return obs, fmt.Errorf("look up the disk: %w", err)
+	}
+	if obs.Instance.State == vm.Stuck {
+		obs.DiskFault = c.cfg.DiskFault()
 	}
 	now := c.cfg.Now()
 	obs.Image = cached.image

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/metal/headroom"
 	"freehold.dev/freehold/internal/metal/image"
 	"freehold.dev/freehold/internal/metal/network"
 	"freehold.dev/freehold/internal/metal/vm"
@@ -237,7 +238,7 @@ func (c *Controller) removeDisk(ctx context.Context, id string) error {
 
 // removeRecord finalizes a VM and wakes the VMs that are waiting for capacity.
 func (c *Controller) removeRecord(ctx context.Context, r *vm.Record) error {
-	err := c.cfg.Store.Update(ctx, func(tx store.Tx) error {
+	err := c.cfg.Store.Update(headroom.Allow(ctx), func(tx store.Tx) error {
 		fresh, err := vm.Records.Get(tx, r.Name)
 		if err != nil {
 			return err

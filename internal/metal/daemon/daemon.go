@@ -28,6 +28,7 @@ import (
 	"freehold.dev/freehold/internal/metal/console"
 	"freehold.dev/freehold/internal/metal/controller"
 	"freehold.dev/freehold/internal/metal/guest"
+	"freehold.dev/freehold/internal/metal/headroom"
 	"freehold.dev/freehold/internal/metal/host"
 	"freehold.dev/freehold/internal/metal/hypervisor/qemu"
 	"freehold.dev/freehold/internal/metal/hypervisor/qemu/launcher"
@@ -110,10 +111,18 @@ func Run(ctx context.Context, cfg Config, ready func(atlas, coordination net.Add
 	if err := cfg.ensureBaseDir(); err != nil {
 		return err
 	}
+	spare := headroom.In(cfg.BaseDir)
 	d.store, err = openStore(ctx, cfg.BaseDir, d.logger)
+	if errors.Is(err, store.ErrFull) {
+		if releaseErr := spare.ReleaseInodes(); releaseErr != nil {
+			return errors.Join(err, fmt.Errorf("release spare inodes: %w", releaseErr))
+		}
+		d.store, err = openStore(ctx, cfg.BaseDir, d.logger)
+	}
 	if err != nil {
 		return err
 	}
+	d.store = spare.Wrap(d.store)
 	defer func() { err = errors.Join(err, d.store.Close()) }()
 	stream, err := listen(ctx, "stream-listen", cfg.StreamListen)
 	if err != nil {
@@ -151,6 +160,7 @@ func Run(ctx context.Context, cfg Config, ready func(atlas, coordination net.Add
 	} {
 		group.Go(func() error { return run(ctx) })
 	}
+	group.Go(func() error { return spare.Run(ctx, d.logger) })
 	if d.server.URL != nil {
 		group.Go(func() error { return membership.In(cfg.BaseDir).Run(ctx, d.logger) })
 	}
@@ -258,7 +268,7 @@ func (d *daemon) build(ctx context.Context, stream net.Listener) error {
 		},
 	})
 	d.controller = controller.New(controller.Config{
-		Store: d.store, Wake: wake, Logger: d.logger, UIDBase: cfg.VMUIDBase,
+		Store: d.store, Wake: wake, Logger: d.logger, UIDBase: cfg.VMUIDBase, DiskFault: d.guestDiskFault,
 		Ports: controller.Ports{
 			Hypervisor: d.hypervisor, Storage: d.disks, Images: d.images, Network: d.network, Guest: d.guests, Console: d.consoles, Host: pool,
 		},
@@ -267,7 +277,7 @@ func (d *daemon) build(ctx context.Context, stream net.Listener) error {
 		return err
 	}
 	d.vms = vm.NewManager(vm.ManagerConfig{
-		Store: d.store, Host: pool, Guest: d.guests, UIDBase: cfg.VMUIDBase, Wake: wake, CheckImage: d.images.Check,
+		Store: d.store, Host: pool, Guest: d.guests, UIDBase: cfg.VMUIDBase, Wake: wake, CheckImage: d.images.Check, Overlay: d.overlay,
 	})
 	d.snapshots, err = snapshot.New(ctx, snapshot.Config{
 		Store: d.store, Dir: filepath.Join(cfg.BaseDir, "snapshots"), GID: cfg.VMUIDBase, Disks: d.disks, Images: d.images, Pool: pool,
@@ -281,7 +291,7 @@ func (d *daemon) build(ctx context.Context, stream net.Listener) error {
 	}
 	tokens := &token.Store{Store: d.store}
 	d.host = host.New(host.Config{
-		Store: d.store, Meter: meter, VMs: d.vms, Images: d.images, Mesh: d.mesh, Pool: pool,
+		Store: d.store, Meter: meter, VMs: d.vms, Images: d.images, Mesh: d.mesh, Pool: pool, Faults: d.hostFaults,
 		Logger: d.logger, Versions: func() map[string]string { return versions(cfg.Version, d.hypervisor.CurrentHost()) },
 	})
 	migrations, source, err = d.buildMigrations(stream, pool, tokens)

@@ -43,11 +43,15 @@ func (p pathRedactor) WithGroup(name string) slog.Handler {
 
 func (p pathRedactor) redact(a slog.Attr) slog.Attr {
 	if err, ok := a.Value.Any().(error); ok && err != nil {
-		text := err.Error()
-		if p.baseDir != "" {
-			text = strings.ReplaceAll(text, p.baseDir+"/", "/base/")
-		}
-		return slog.String(a.Key, hostPath.ReplaceAllString(text, "$1$2"))
+		return slog.String(a.Key, redactPaths(err.Error(), p.baseDir))
 	}
 	return a
+}
+
+// redactPaths shortens the file paths in text to their base names.
+func redactPaths(text, baseDir string) string {
+	if baseDir != "" {
+		text = strings.ReplaceAll(text, baseDir+"/", "/base/")
+	}
+	return hostPath.ReplaceAllString(text, "$1$2")
 }

@@ -7,6 +7,8 @@ import (
 	"fmt"
 	"log/slog"
 	"maps"
+	"sync"
+	"sync/atomic"
 	"time"
 
 	"k8s.io/apimachinery/pkg/util/validation/field"
@@ -25,6 +27,10 @@ const (
 	regionBlob     = "metal/region"
 	resyncInterval = time.Minute
 	retryInterval  = 5 * time.Second
+	// WireGuard sends no events, so the mesh is compared with the peers every meshInterval. A large mesh
+	// is compared less often, so that this takes at most 1/meshRestFactor of the time.
+	meshInterval, maxMeshInterval = 3 * time.Second, 30 * time.Second
+	meshRestFactor                = 100
 )
 
 // Images prefetches images.
@@ -61,13 +67,18 @@ type Config struct {
 	Logger *slog.Logger
 	// Versions returns the software versions to report, keyed by component.
 	Versions func() map[string]string
+	// Faults returns the host's faults to report.
+	Faults func() []metalv1.Fault
 }
 
 // Service handles sync requests from Atlas, the regional controller.
 type Service struct {
 	Config
-	started time.Time
-	changed chan struct{}
+	started                     time.Time
+	peersChanged, imagesChanged chan struct{}
+	// unstored is the last sync if the store had no room for it.
+	unstored  atomic.Pointer[region]
+	meshFault atomic.Pointer[error]
 }
 
 // region is the content of regionBlob.
@@ -78,12 +89,13 @@ type region struct {
 
 // New returns a Service. Peers and images are applied only while Run is running.
 func New(c Config) *Service {
-	return &Service{Config: c, started: time.Now(), changed: make(chan struct{}, 1)}
+	return &Service{Config: c, started: time.Now(), peersChanged: make(chan struct{}, 1), imagesChanged: make(chan struct{}, 1)}
 }
 
 // Sync atomically stores the peers, images and keys in r, and returns the host's status. It rejects
 // a request with [network.ErrInvalidPeers], [token.ErrInvalidKeys], [token.ErrKeyConflict],
-// [image.ErrConflict] or, for an invalid image, a *[vm.InvalidError].
+// [image.ErrConflict] or, for an invalid image, a *[vm.InvalidError]. If it returns [store.ErrFull], the
+// peers and images apply until the daemon restarts, so that running VMs keep their mesh.
 func (s *Service) Sync(ctx context.Context, r SyncRequest) (SyncResponse, error) {
 	if err := network.ValidatePeers(r.WireGuardPeers, field.NewPath("wireguard_peers")); err != nil {
 		return SyncResponse{}, err
@@ -96,7 +108,8 @@ func (s *Service) Sync(ctx context.Context, r SyncRequest) (SyncResponse, error)
 			return SyncResponse{}, err
 		}
 	}
-	data, err := json.Marshal(region{Peers: r.WireGuardPeers, Images: r.Images})
+	wanted := region{Peers: r.WireGuardPeers, Images: r.Images}
+	data, err := json.Marshal(wanted)
 	if err != nil {
 		return SyncResponse{}, fmt.Errorf("encode regional configuration: %w", err)
 	}
@@ -106,12 +119,22 @@ func (s *Service) Sync(ctx context.Context, r SyncRequest) (SyncResponse, error)
 		}
 		return putIfChanged(tx, data)
 	})
-	if err != nil {
+	switch {
+	case err == nil:
+		s.unstored.Store(nil)
+	case errors.Is(err, store.ErrFull):
+		s.unstored.Store(&wanted)
+	default:
 		return SyncResponse{}, err
 	}
-	select {
-	case s.changed <- struct{}{}:
-	default:
+	for _, changed := range []chan struct{}{s.peersChanged, s.imagesChanged} {
+		select {
+		case changed <- struct{}{}:
+		default:
+		}
+	}
+	if err != nil {
+		return SyncResponse{}, fmt.Errorf("store regional configuration: %w", err)
 	}
 	return s.Report(ctx)
 }
@@ -143,22 +166,78 @@ func validateImages(images []metalv1.ImageSpec) (errs field.ErrorList) {
 
 // Run reconciles the mesh and the images with the last sync until ctx is done.
 func (s *Service) Run(ctx context.Context) error {
-	for {
-		next := resyncInterval
-		if err := s.apply(ctx); err != nil && ctx.Err() == nil {
-			next = retryInterval
-			s.Logger.WarnContext(ctx, "failed to apply mesh peers or images", "error", err, "retry_in", next.String())
+	var running sync.WaitGroup
+	running.Go(func() { s.runMesh(ctx) })
+	running.Go(func() { s.runImages(ctx) })
+	running.Wait()
+	return nil
+}
+
+func (s *Service) runMesh(ctx context.Context) {
+	for failures := 0; ctx.Err() == nil; {
+		start := time.Now()
+		wanted, err := s.load(ctx)
+		if err == nil {
+			err = s.Mesh.Ensure(ctx, wanted.Peers)
 		}
-		select {
-		case <-ctx.Done():
-			return nil
-		case <-s.changed:
-		case <-time.After(next):
+		if err == nil || ctx.Err() != nil {
+			failures = 0
+			s.meshFault.Store(nil)
+		} else {
+			failures++
+			s.recordMeshFailure(ctx, failures, err)
 		}
+		awaitChange(ctx, s.peersChanged, min(max(meshInterval, meshRestFactor*time.Since(start)), maxMeshInterval))
 	}
 }
 
-func (s *Service) apply(ctx context.Context) error {
+// recordMeshFailure handles the last of count consecutive failures. The first is not yet a fault,
+// because it can be due to a concurrent change of the host's network.
+func (s *Service) recordMeshFailure(ctx context.Context, count int, err error) {
+	if count <= 2 {
+		s.Logger.WarnContext(ctx, "failed to apply mesh peers; retrying", "error", err)
+	}
+	if count >= 2 {
+		s.meshFault.Store(&err)
+	}
+}
+
+// MeshFault returns why the mesh cannot be configured, or nil.
+func (s *Service) MeshFault() error {
+	if err := s.meshFault.Load(); err != nil {
+		return fmt.Errorf("cannot connect the host to its peers: %w", *err)
+	}
+	return nil
+}
+
+func (s *Service) runImages(ctx context.Context) {
+	for ctx.Err() == nil {
+		wanted, err := s.load(ctx)
+		if err == nil {
+			err = s.Images.Sync(ctx, wanted.Images)
+		}
+		next := resyncInterval
+		if err != nil && ctx.Err() == nil {
+			next = retryInterval
+			s.Logger.WarnContext(ctx, "failed to prefetch images", "error", err, "retry_in", next.String())
+		}
+		awaitChange(ctx, s.imagesChanged, next)
+	}
+}
+
+func awaitChange(ctx context.Context, changed <-chan struct{}, timeout time.Duration) {
+	select {
+	case <-ctx.Done():
+	case <-changed:
+	case <-time.After(timeout):
+	}
+}
+
+// load returns the peers and images of the last sync.
+func (s *Service) load(ctx context.Context) (region, error) {
+	if unstored := s.unstored.Load(); unstored != nil {
+		return *unstored, nil
+	}
 	var wanted region
 	err := s.Store.View(ctx, func(r store.Reader) error {
 		data, err := r.Blob(regionBlob)
@@ -171,9 +250,9 @@ func (s *Service) apply(ctx context.Context) error {
 		return json.Unmarshal(data, &wanted)
 	})
 	if err != nil {
-		return fmt.Errorf("load regional configuration: %w", err)
+		return region{}, fmt.Errorf("load regional configuration: %w", err)
 	}
-	return errors.Join(s.Mesh.Ensure(ctx, wanted.Peers), s.Images.Sync(ctx, wanted.Images))
+	return wanted, nil
 }
 
 // Report returns the host's status.
@@ -209,5 +288,6 @@ func (s *Service) Report(ctx context.Context) (SyncResponse, error) {
 		VirtualMachines: records,
 		Versions:        versions,
 		Uptime:          time.Since(s.started),
+		Faults:          s.Faults(),
 	}, nil
 }

@@ -8,6 +8,7 @@ import (
 	"net/netip"
 	"sync"
 	"testing"
+	"time"
 
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/kernel/store"
@@ -77,6 +78,7 @@ func newService(t *testing.T, s store.Store, w *fakeHost, machines vms) *Service
 		Store: s, Meter: w, VMs: machines, Images: w, Mesh: w, Pool: w,
 		Logger:   slog.New(slog.DiscardHandler),
 		Versions: func() map[string]string { return map[string]string{"metald": "test"} },
+		Faults:   func() []metalv1.Fault { return nil },
 	})
 }
 
@@ -182,4 +184,48 @@ func TestAvailableCapacity(t *testing.T) {
 	if report.Versions["mesh_public_key"] != "the host's key" || report.Versions["metald"] != "test" || len(report.VirtualMachines) != 2 {
 		t.Errorf("%+v", report)
 	}
+}
+
+func TestMeshIsRepairedWithinSeconds(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		w := &fakeHost{calls: make(chan struct{}, 1000)}
+		service := newService(t, openStore(t), w, nil)
+		if _, err := service.Sync(t.Context(), request(t)); err != nil {
+			t.Fatal(err)
+		}
+		testkit.Run(t, service.Run)
+		<-time.After(time.Second)
+		drift := func(fail error) {
+			w.mu.Lock()
+			w.peers, w.fail = nil, fail
+			w.mu.Unlock()
+			<-time.After(7 * time.Second)
+		}
+		cause := errors.New("the port is in use")
+		drift(cause)
+		if err := service.MeshFault(); !errors.Is(err, cause) {
+			t.Errorf("while repairs fail, the fault is %v", err)
+		}
+		drift(nil)
+		if err := service.MeshFault(); err != nil || len(w.names()) != 1 {
+			t.Errorf("after a repair, the peers are %v and the fault is %v", w.names(), err)
+		}
+	})
+}
+
+type fullStore struct{ store.Store }
+
+func (fullStore) Update(context.Context, func(store.Tx) error) error { return store.ErrFull }
+
+func TestPeersApplyOnFullDisk(t *testing.T) {
+	w := &fakeHost{calls: make(chan struct{}, 1000)}
+	service := newService(t, fullStore{openStore(t)}, w, nil)
+	testkit.Run(t, service.Run)
+	if _, err := service.Sync(t.Context(), request(t)); !errors.Is(err, store.ErrFull) {
+		t.Errorf("Sync error = %v", err)
+	}
+	wait.Until(t, "the peers are applied", func() ([]string, bool) {
+		names := w.names()
+		return names, len(names) > 0
+	})
 }

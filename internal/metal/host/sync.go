@@ -21,4 +21,5 @@ type SyncResponse struct {
 	VirtualMachines  []*vm.Record
 	Versions         map[string]string
 	Uptime           time.Duration
+	Faults           []metalv1.Fault
 }

@@ -17,6 +17,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/metal/fsutil"
+	"freehold.dev/freehold/internal/metal/headroom"
 	"freehold.dev/freehold/internal/metal/image"
 	"freehold.dev/freehold/internal/metal/snapshot/s3"
 	"freehold.dev/freehold/internal/metal/storage"
@@ -297,7 +298,7 @@ func (s *Store) Upload(ctx context.Context, id string, u metalv1.SnapshotUpload)
 
 // Delete removes a snapshot. It returns ErrNotFound, or ErrInUse during an upload.
 func (s *Store) Delete(ctx context.Context, id string) error {
-	err := s.Store.Update(ctx, func(tx store.Tx) error {
+	err := s.Store.Update(headroom.Allow(ctx), func(tx store.Tx) error {
 		r, err := getVisible(tx, id)
 		if err != nil {
 			return err
@@ -357,7 +358,7 @@ func (s *Store) remove(ctx context.Context, id string) error {
 	s.mu.Lock()
 	delete(s.stageFailures, id)
 	s.mu.Unlock()
-	return s.Store.Update(ctx, func(tx store.Tx) error {
+	return s.Store.Update(headroom.Allow(ctx), func(tx store.Tx) error {
 		r, err := Records.Get(tx, id)
 		if errors.Is(err, store.ErrNotFound) {
 			return nil

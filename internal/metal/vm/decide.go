@@ -78,6 +78,8 @@ const (
 	shutdownGrace = 30 * time.Second
 	// The power button is pressed repeatedly, because a booting guest ignores it.
 	powerButtonInterval = 5 * time.Second
+	// diskPollInterval is how often the host's disk is checked while a guest waits for it.
+	diskPollInterval = 2 * time.Second
 )
 
 // Observation is the state of a VM on the host. The fields after Disk come from the controller's
@@ -94,6 +96,9 @@ type Observation struct {
 	Link *network.Link
 	// LinkStale is set when the network is due for its periodic check.
 	LinkStale bool
+	// DiskFault is why the host's disk cannot take the writes of a Stuck guest, if that is known. Its text
+	// is safe to show to clients.
+	DiskFault error
 	// SeedDigest is the digest of the guest data last written to the seed.
 	SeedDigest string
 	// InstalledKeys is the latest generation of SSH keys that the guest has confirmed, or zero.
@@ -457,8 +462,13 @@ func (d *decision) stop() Step {
 	return d.do(DoPowerButton)
 }
 
-// resumeAfterIOError resumes, with backoff, a guest that QEMU paused on a disk write error.
+// resumeAfterIOError resumes a guest that QEMU paused on a disk write error: as soon as the fault of
+// the host's disk has ended or, if the cause is unknown, with backoff.
 func (d *decision) resumeAfterIOError() Step {
+	if d.obs.DiskFault != nil {
+		d.status.Error = &metalv1.Fault{Code: metalv1.CodeUnavailable, Message: "the guest is paused until it can write again: " + d.obs.DiskFault.Error()}
+		return d.wait(diskPollInterval)
+	}
 	if d.record.Status.State != metalv1.StateFailed || d.obs.LastAction == DoResume {
 		d.fail(DoResume, metalv1.Fault{Code: metalv1.CodeInternal, Message: "the guest is paused on a disk write error and will resume when the disk is writable"}, 0)
 	}

@@ -8,6 +8,8 @@ import (
 
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/kernel/retry"
+	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/metal/fsutil"
 	"freehold.dev/freehold/internal/metal/image"
 	"freehold.dev/freehold/internal/metal/network"
 )
@@ -94,6 +96,8 @@ func faultOf(action Action, err error) metalv1.Fault {
 		return metalv1.Fault{Code: metalv1.CodeConflict, Message: "an address is already in use by another virtual machine on this host"}
 	case errors.Is(err, image.ErrUnavailable):
 		return metalv1.Fault{Code: metalv1.CodeUnavailable, Message: err.Error()}
+	case fsutil.IsFull(err) || errors.Is(err, store.ErrFull):
+		return metalv1.Fault{Code: metalv1.CodeUnavailable, Message: "failed to " + action.String() + ": the host's disk is full"}
 	}
 	return metalv1.Fault{Code: metalv1.CodeInternal, Message: "failed to " + action.String() + "; retrying"}
 }

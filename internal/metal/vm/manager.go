@@ -16,6 +16,7 @@ import (
 
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/metal/headroom"
 	"freehold.dev/freehold/internal/metal/network"
 )
 
@@ -43,6 +44,8 @@ type ManagerConfig struct {
 	Wake func(id string)
 	// CheckImage returns image.ErrConflict if the host has the ref with different content.
 	CheckImage func(metalv1.ImageSpec) error
+	// Overlay adds to the result of Get or List what is known about the VM but not stored.
+	Overlay func(*Record)
 	// Architecture is the supported guest architecture. It defaults to the host's.
 	Architecture string
 }
@@ -62,6 +65,9 @@ func NewManager(cfg ManagerConfig) *Manager {
 	}
 	if cfg.CheckImage == nil {
 		cfg.CheckImage = func(metalv1.ImageSpec) error { return nil }
+	}
+	if cfg.Overlay == nil {
+		cfg.Overlay = func(*Record) {}
 	}
 	cfg.Architecture = cmp.Or(cfg.Architecture, runtime.GOARCH)
 	return &Manager{cfg}
@@ -218,15 +224,26 @@ func Get(v store.Reader, id string) (*Record, error) {
 
 // Get returns a VM.
 func (m *Manager) Get(ctx context.Context, id string) (*Record, error) {
-	return Load(ctx, m.cfg.Store, id)
+	r, err := Load(ctx, m.cfg.Store, id)
+	if err != nil {
+		return nil, err
+	}
+	m.cfg.Overlay(r)
+	return r, nil
 }
 
 // List returns all VMs, sorted by ID.
-func (m *Manager) List(ctx context.Context) ([]*Record, error) { return LoadAll(ctx, m.cfg.Store) }
+func (m *Manager) List(ctx context.Context) ([]*Record, error) {
+	records, err := LoadAll(ctx, m.cfg.Store)
+	for _, r := range records {
+		m.cfg.Overlay(r)
+	}
+	return records, err
+}
 
 // ImagesInUse returns the image refs of all VMs, including those being deleted.
 func (m *Manager) ImagesInUse(ctx context.Context) (refs []string, err error) {
-	records, err := m.List(ctx)
+	records, err := LoadAll(ctx, m.cfg.Store)
 	for _, r := range records {
 		refs = append(refs, r.Spec.Image.Ref)
 	}
@@ -236,7 +253,7 @@ func (m *Manager) ImagesInUse(ctx context.Context) (refs []string, err error) {
 
 // Delete marks a VM for teardown. It has no effect on a VM that is already being deleted.
 func (m *Manager) Delete(ctx context.Context, id string) error {
-	return m.cfg.Store.Update(ctx, func(tx store.Tx) error {
+	return m.cfg.Store.Update(headroom.Allow(ctx), func(tx store.Tx) error {
 		r, err := Get(tx, id)
 		if err != nil || r.Deleting() {
 			return err

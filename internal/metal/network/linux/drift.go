@@ -121,7 +121,9 @@ func (n *Network) watchInside(a *attachment, ns *namespace) (stop func(), err er
 func (n *Network) repairDrift() {
 	hostChanged := n.hostChanged.Swap(false) || n.hostHealth.failing()
 	if hostChanged {
-		if err := n.shared.recheck(); n.hostHealth.record(err) {
+		err := n.shared.recheck()
+		newFault := n.hostHealth.record(err)
+		if newFault {
 			n.Log.Error("failed to repair the host's network; retrying", "error", err)
 		}
 	}
@@ -156,7 +158,9 @@ func (n *Network) repairVM(a *attachment, unserved map[netip.Addr]bool) {
 	if !suspect && a.ns.isMountedAt(n.path(want.Slot)) {
 		return
 	}
-	if _, err := n.ensure(a, want); a.health.record(err) {
+	_, err := n.ensure(a, want)
+	newFault := a.health.record(err)
+	if newFault {
 		n.Log.Error("failed to repair a VM's network; retrying", "vm", want.ID, "error", err)
 	}
 	if !n.isUnplugged(want.Slot) {

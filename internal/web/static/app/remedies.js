@@ -33,6 +33,7 @@ const remedies = {
   },
   Host: {
     Unreachable: ["Check that metald is running and reachable.", "Open the host"],
+    Degraded: ["Fix the fault on the host. Its VMs can still be deleted.", "Open the host"],
     Draining: ["Free capacity on other hosts, or fix the cause that each VM reports.", "Open the host"],
   },
   VirtualMachine: {

@@ -1,0 +1,66 @@
+package daemon
+
+import (
+	"cmp"
+	"errors"
+	"path/filepath"
+
+	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/metal/host"
+	"freehold.dev/freehold/internal/metal/vm"
+)
+
+// The functions in this file derive faults from memory and from the kernel, never from the store, so
+// that they work when the disk does not.
+
+// hostFaults returns what keeps the host from running VMs properly.
+func (d *daemon) hostFaults() (faults []metalv1.Fault) {
+	var disk error
+	for _, dir := range []string{".", "vms", "images", "snapshots"} { // each may be a mount point
+		disk = cmp.Or(disk, host.CheckDisk(filepath.Join(d.cfg.BaseDir, dir)))
+	}
+	for _, err := range []error{cmp.Or(disk, d.controller.StoreFault()), d.network.HostFault(), d.host.MeshFault()} {
+		if err != nil {
+			faults = append(faults, d.faultOf(err))
+		}
+	}
+	return faults
+}
+
+// guestDiskFault returns why guests cannot write to their disks, or nil.
+func (d *daemon) guestDiskFault() error {
+	err := host.CheckDisk(filepath.Join(d.cfg.BaseDir, "vms"))
+	if errors.Is(err, host.ErrNoInodes) {
+		return nil // their files already exist
+	}
+	return err
+}
+
+// overlay adds to a stored VM the faults that its status lacks.
+func (d *daemon) overlay(r *vm.Record) {
+	d.controller.Overlay(r)
+	if r.Deleting() || r.Status.State != metalv1.StateRunning || r.Status.Error != nil {
+		return
+	}
+	if err := d.networkFault(r); err != nil {
+		r.Status.Error = new(d.faultOf(err))
+	}
+}
+
+// networkFault returns why the running VM r lacks a part of its network, or nil.
+func (d *daemon) networkFault(r *vm.Record) error {
+	spec := &r.Spec.Network
+	usesMesh := spec.MeshIPv4.IsValid() || spec.MeshIPv6.IsValid()
+	leavesHost := usesMesh || spec.Egress == metalv1.EgressUplink || spec.PublicIPv4.IsValid()
+	if err := d.network.HostFault(); err != nil && leavesHost {
+		return err
+	}
+	if err := d.host.MeshFault(); err != nil && usesMesh {
+		return err
+	}
+	return d.network.Fault(r.Spec.Slot)
+}
+
+func (d *daemon) faultOf(err error) metalv1.Fault {
+	return metalv1.Fault{Code: metalv1.CodeUnavailable, Message: redactPaths(err.Error(), d.cfg.BaseDir)}
+}

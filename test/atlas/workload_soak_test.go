@@ -1,0 +1,143 @@
+//go:build integration && soak
+
+//soak:part host-faults
+
+package atlas
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/client"
+	"freehold.dev/freehold/internal/testkit/wait"
+	"freehold.dev/freehold/internal/testkit/workload"
+)
+
+// waitNotReady waits until the object whose readiness get returns is not Ready, and says why.
+func (s sandbox) waitNotReady(what, why string, get func() meta.Readiness) {
+	s.Helper()
+	c := wait.Until(s, fmt.Sprintf("%s is not Ready because of %q", what, why), func() (meta.Condition, bool) {
+		c := readyCondition(get())
+		return c, c.Status != meta.ConditionTrue && strings.Contains(c.Message, why)
+	})
+	s.Logf("%s: %s: %s", what, c.Reason, c.Message)
+}
+
+func (s sandbox) waitVMNotReady(name, why string) {
+	s.Helper()
+	s.waitNotReady("VM "+name, why, func() meta.Readiness { return s.vm(name).Readiness })
+}
+
+func (s sandbox) waitHostNotReady(name, why string) {
+	s.Helper()
+	s.waitNotReady("host "+name, why, func() meta.Readiness {
+		host, err := client.Hosts(s.client).Get(s.Context(), name)
+		s.must(err)
+		return host.Status.Readiness
+	})
+}
+
+func TestWorkloadUnderHostFaults(t *testing.T) {
+	// The hosts share a file system of their own, apart from the server's.
+	dir := t.TempDir()
+	disk := filepath.Join(dir, "data/hosts")
+	if err := errors.Join(os.MkdirAll(disk, 0o700), unix.Mount("tmpfs", disk, "tmpfs", 0, "size=64g,mode=711")); err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = unix.Unmount(disk, unix.MNT_DETACH) })
+	s := startSandboxIn(t, dir)
+	s.freehold("wait host/h1 host/h2 --for=ready")
+	onH1 := fmt.Sprintf("%s --host-selector %s=h1", small, atlasv1.LabelHost)
+	s.freehold("cordon host h2")
+	s.freehold("create vm a %s --wait", small)
+	s.freehold("uncordon host h2")
+	s.freehold("create vm peer %s --host-selector %s=h2 --wait", small, atlasv1.LabelHost)
+	recovered := func(s sandbox) { s.freehold("wait host/h1 host/h2 vm/a --for=ready") }
+
+	s.run("the switch port is down until that is reported", func(s sandbox) {
+		w := s.startWorkload("a")
+		plug := s.unplug("h1")
+		s.waitVMNotReady("a", "unreachable")
+		plug()
+		w.Finish(workload.Limits{})
+		recovered(s)
+	})
+
+	s.run("the host's network is torn down", func(s sandbox) {
+		w := s.startWorkload("a")
+		for _, damage := range []string{"neighbor flush proxy", "route flush proto 199", "link delete fh%s1", "link delete fhm%s"} {
+			s.ip("-n %s %s", s.namespace("h1"), strings.ReplaceAll(damage, "%s", s.prefix("h1")))
+			s.ip("neighbor flush dev fhdev%s", s.id())
+			w.AwaitWrite()
+			s.get("peer", s.meshRequest("a"))
+		}
+		w.Finish(workload.Limits{Interruption: 30 * time.Second})
+		recovered(s)
+	})
+
+	s.run("a repair fails", func(s sandbox) {
+		w := s.startWorkload("a")
+		address := s.vm("a").PublicIPv4
+		s.ip("-n %s route add blackhole %s", s.namespace("h1"), address)
+		s.waitVMNotReady("a", "another route")
+		s.ip("-n %s route delete blackhole %s", s.namespace("h1"), address)
+		w.Finish(workload.Limits{})
+		recovered(s)
+	})
+
+	s.run("the disk is full", func(s sandbox) {
+		s.freehold("create vm ballast %s --wait", onH1)
+		// Only the deletion of this VM frees space.
+		s.must(os.WriteFile(filepath.Join(s.baseDir("h1"), "vms", s.vm("ballast").ID, "ballast"), make([]byte, 128<<20), 0o600))
+		boot := s.get("a", "/boot-id")
+		w := s.startWorkload("a")
+		// The records alone would take long to need more of the host's disk.
+		const grow = "for i in $(seq 30); do sleep 1; dd if=/dev/urandom of=/blob$i bs=256k count=1; sync; done"
+		s.shell("writing", "mkdir /once && "+grow+" & echo writ''ing", "a")
+		resize := func(bytes uint64) error {
+			return unix.Mount("", disk, "", unix.MS_REMOUNT, fmt.Sprint("size=", bytes))
+		}
+		wait.NoError(s, "the file system shrinks to its content", func() error {
+			var fs unix.Statfs_t
+			s.must(unix.Statfs(disk, &fs))
+			return resize((fs.Blocks - fs.Bfree) * uint64(fs.Bsize))
+		})
+		s.waitVMNotReady("a", "the host's disk is full")
+		s.waitHostNotReady("h1", "the host's disk is full")
+
+		s.freehold("create vm-snapshot full --vm a")
+		s.waitNotReady("the snapshot", "the host's disk is full", func() meta.Readiness {
+			snapshot, err := client.VMSnapshots(s.client).Get(s.Context(), "full")
+			s.must(err)
+			return snapshot.Status.Readiness
+		})
+		s.freehold("delete vm-snapshot full")
+
+		s.killHosts()
+		s.freehold("delete vm ballast")
+		w.Finish(workload.Limits{})
+		recovered(s)
+		if s.get("a", "/boot-id") != boot {
+			s.Error("the guest rebooted")
+		}
+		s.must(resize(64 << 30))
+	})
+
+	s.run("the host is drained", func(s sandbox) {
+		w := s.startWorkload("a")
+		s.freehold("drain host h1 --wait")
+		w.Finish(workload.Limits{Interruption: 30 * time.Second})
+		if host := s.vm("a").Host; host != "h2" {
+			s.Errorf("the VM is on %s", host)
+		}
+	})
+}
