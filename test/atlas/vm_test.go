@@ -42,7 +42,8 @@ func TestVirtualMachines(t *testing.T) {
 	})
 
 	s.run("a snapshot is restored on another host", func(s sandbox) {
-		s.shell("saved=0", "echo kept > /marker && sync; echo saved=$?", "a", "--ssh")
+		// The command is repeated, and may be cut short, so it must not truncate the file.
+		s.shell("saved=0", "echo kept >> /marker && sync; echo saved=$?", "a", "--ssh")
 		s.freehold("create vm-snapshot first --vm a --wait")
 		s.freehold("create vm copy --snapshot first --host-selector %s=%s --wait", atlasv1.LabelHost, s.vm("b").Host)
 		s.shell("marker=kept", "echo marker=$(cat /marker)", "copy")
