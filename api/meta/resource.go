@@ -21,6 +21,13 @@ type Metadata struct {
 	Annotations       map[string]string `json:"annotations" required:"false" doc:"Arbitrary key-value pairs that selectors ignore."`
 }
 
+// AnnotationProtected, if "true", makes the server refuse every request that would delete or wipe
+// the object, directly or not. It also exempts the object from retention.
+const AnnotationProtected = "freehold.dev/protected"
+
+// Protected reports whether annotations protect their object. See [AnnotationProtected].
+func Protected(annotations map[string]string) bool { return annotations[AnnotationProtected] == "true" }
+
 // Resource is an object with a spec of type S and a status of type T.
 type Resource[S, T any] struct {
 	APIVersion string   `json:"apiVersion,omitempty" doc:"Always freehold.dev/v1. Optional in requests."`
@@ -45,6 +52,7 @@ const (
 	EffectDelete     Effect = "delete"      // the object is removed
 	EffectDeleteDisk Effect = "delete-disk" // a VM is removed together with its disk
 	EffectWipe       Effect = "wipe"        // a machine is reset, which erases its data
+	EffectAbandon    Effect = "abandon"     // the server gives up a machine or VM without stopping it
 	EffectReboot     Effect = "reboot"      // a machine or VM restarts, and keeps its data
 )
 
@@ -53,16 +61,19 @@ func (e Effect) Destructive() bool { return e != EffectReboot }
 
 // Consequence is the loss or interruption that a request causes to one object.
 type Consequence struct {
-	Effect  Effect `json:"effect" enum:"delete,delete-disk,wipe,reboot" doc:"What happens to the object."`
+	Effect  Effect `json:"effect" enum:"delete,delete-disk,wipe,abandon,reboot" doc:"What happens to the object."`
 	Kind    string `json:"kind" doc:"The object's kind, such as Machine."`
 	Parent  string `json:"parent,omitempty" doc:"The name of the object's parent, if it has one."`
 	Name    string `json:"name" doc:"The object's name."`
 	Message string `json:"message,omitempty" doc:"What is lost or interrupted, and why."`
 }
 
+// Object returns the kind and name, such as "Machine prod/7f9c".
+func (c Consequence) Object() string { return c.Kind + " " + path.Join(c.Parent, c.Name) }
+
 // String returns a line such as "wipe Machine prod/7f9c: its node group is deleted".
 func (c Consequence) String() string {
-	text := string(c.Effect) + " " + c.Kind + " " + path.Join(c.Parent, c.Name)
+	text := string(c.Effect) + " " + c.Object()
 	if c.Message != "" {
 		text += ": " + c.Message
 	}

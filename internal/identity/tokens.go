@@ -32,6 +32,7 @@ func TokenDefinition(s *Service) *resource.Definition[identityv1.APITokenSpec, i
 		Info: &resource.Info{
 			Kind: "APIToken", Singular: "token", Plural: "tokens", ShortNames: []string{"apitoken", "apitokens"},
 			Description:     "An API token is a long-lived credential with the permissions of its user.",
+			Loss:            "its clients lose access",
 			Storage:         Tokens.Kind,
 			Parent:          userInfo,
 			ParentLabel:     LabelUser,

@@ -28,6 +28,7 @@ type userChange = resource.Change[identityv1.UserSpec, identityv1.UserStatus]
 var userInfo = &resource.Info{
 	Kind: "User", Singular: "user", Plural: "users", ShortNames: []string{"u"},
 	Description:     "A user is a person or service account with one role.",
+	Loss:            "the user's sessions and API tokens are revoked",
 	Storage:         Users.Kind,
 	ReadRole:        rest.Admin,
 	WriteRole:       rest.Admin,

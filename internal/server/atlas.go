@@ -37,8 +37,8 @@ func (s *Server) atlasResources() resource.Registry {
 		images.ImageDefinition(),
 		images.SnapshotDefinition(),
 		addresses.Pools(s.atlas.mesh),
-		addresses.Reserved(),
-		admitStreamNodes(s, vms.Definition(s.atlas.mesh)),
+		ownedAddresses(addresses.Reserved()),
+		admitStreamNodes(s, ownedVMs(vms.Definition(s.atlas.mesh))),
 		migrations.Definition(),
 	}
 }

@@ -43,7 +43,7 @@ func (s *Server) serveHub(mux *http.ServeMux, config rest.Config) ([]*rest.API, 
 	operators := rest.New(mux, hubapi.Configure(config, s.audit.Record))
 	hubapi.Register(operators, hubapi.Config{
 		Store: s.Store, Ledger: s.hub.ledger, Linter: s.linter, Live: s.hub.presence, Sealer: s.rootKey,
-		Components: bento.Components,
+		Components: bento.Components, CheckNodeOwner: s.checkNodeOwner,
 		Caller: func(ctx context.Context) hubapi.Caller {
 			c := identity.FromContext(ctx)
 			return hubapi.Caller{User: c.User, Admin: c.Role.Allows(identity.RoleAdmin)}

@@ -9,10 +9,13 @@ import (
 	"k8s.io/apimachinery/pkg/util/validation/field"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/streamnodes"
 	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/internal/hub/ledger"
 	"freehold.dev/freehold/internal/kernel/resource"
+	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
@@ -37,7 +40,8 @@ func (s *Server) buildStreamNodes() error {
 	return nodes.Add(s.controllers)
 }
 
-// admitStreamNodes makes d also validate spec.streamNode when a VM is created.
+// admitStreamNodes makes d also validate spec.streamNode when a VM is created, and list the node
+// among the consequences of deleting its VM.
 // As a method, it would slow down the build; see [resource.Definition].
 func admitStreamNodes(s *Server, d *resource.Definition[atlasv1.VirtualMachineSpec, atlasv1.VirtualMachineStatus]) resource.Kind {
 	validate := d.Validate
@@ -47,7 +51,33 @@ func admitStreamNodes(s *Server, d *resource.Definition[atlasv1.VirtualMachineSp
 		}
 		return s.atlas.streamNodes.Admit(c.Tx, c.New)
 	}
+	cascade := d.Cascade
+	d.Cascade = func(r store.Reader, lost resource.Losses) ([]meta.Consequence, error) {
+		list, err := cascade(r, lost)
+		if err != nil {
+			return nil, err
+		}
+		for _, c := range lost.Of(d.Kind) {
+			vm, err := atlas.Lookup(r, atlas.VMs, c.Name)
+			if err != nil {
+				return nil, err
+			}
+			if vm != nil && vm.Spec.StreamNode {
+				list = append(list, meta.Consequence{Effect: meta.EffectDelete, Kind: "Node", Name: vm.Name, Message: "its streams end without draining"})
+			}
+		}
+		return list, nil
+	}
 	return d
+}
+
+// checkNodeOwner returns a conflict if the named node belongs to a VM.
+func (s *Server) checkNodeOwner(r store.Reader, node string) error {
+	vm, err := s.atlas.streamNodes.OwningVM(r, node)
+	if vm == nil {
+		return err
+	}
+	return rest.Conflict("node %q belongs to virtual machine %q; delete the VM instead, or use force to revoke the guest's access", node, vm.Name)
 }
 
 // hubNodes implements [streamnodes.Nodes].

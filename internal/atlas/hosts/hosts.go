@@ -19,6 +19,7 @@ const readyCondition = `.status.conditions[?(@.type=="Ready")]`
 var hostInfo = &resource.Info{
 	Kind: "Host", Singular: "host", Plural: "hosts",
 	Description:   "A host runs metald and the VMs that the server places on it. It is created by `metald join`.",
+	Loss:          "it has to join again before it can run VMs",
 	Storage:       atlas.Hosts.Kind,
 	Verbs:         []meta.Verb{meta.VerbList, meta.VerbGet, meta.VerbWatch, meta.VerbUpdate, meta.VerbPatch, meta.VerbDelete},
 	WriteRole:     rest.Admin,

@@ -182,6 +182,7 @@ func SnapshotDefinition() *resource.Definition[atlasv1.VMSnapshotSpec, atlasv1.V
 		Info: &resource.Info{
 			Kind: "VMSnapshot", Singular: "vm-snapshot", Plural: "vm-snapshots", ShortNames: []string{"vmsnap"},
 			Description: "A VM snapshot is a copy of a VM's disk that can be restored on any host.",
+			Loss:        "no VM can be restored from it any more",
 			Storage:     atlas.Snapshots.Kind,
 			Verbs:       verbs, NewestFirst: true,
 			Finalizers: []string{atlasv1.Finalizer}, ManagedLabels: []string{atlasv1.LabelReason},

@@ -12,6 +12,7 @@ import (
 	"k8s.io/apimachinery/pkg/util/validation/field"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
+	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/resource"
@@ -82,6 +83,7 @@ func planSchedule(vm *atlas.VM, snapshots []*atlas.Snapshot) (p plan) {
 	wait := vm.Status.ID == ""
 	for i, s := range snapshots {
 		switch {
+		case meta.Protected(s.Annotations) && (isStored(s) || i > 0): // kept, and not counted
 		case isStored(s):
 			keep--
 			if keep < 0 {

@@ -359,5 +359,13 @@ func TestSchedule(t *testing.T) {
 		f.AddVM("web", "h1", func(vm *atlas.VM) { vm.Spec.Snapshots = &atlasv1.SnapshotSchedule{Interval: "2h", Keep: 1} })
 		pass(4*time.Hour + 5*time.Minute)
 		expect("00:Stored 08:Stored 13:Stored 17:Stored")
+
+		// A protected snapshot is kept, and does not count.
+		last := atlastest.List(f.Region, atlas.Snapshots)[3]
+		atlastest.Edit(f.Region, atlas.Snapshots, last.Name, func(s *atlas.Snapshot) {
+			s.Annotations = map[string]string{meta.AnnotationProtected: "true"}
+		})
+		pass(4 * time.Hour)
+		expect("00:Stored 08:Stored 13:Stored 17:Stored 21:Stored")
 	})
 }

@@ -275,6 +275,9 @@ func (c *Controller) save(ctx context.Context, s state, p plan) error {
 
 // collect removes a migration that has ended, once it is deleted or has expired.
 func (c *Controller) collect(ctx context.Context, m *atlas.Migration) (reconcile.Result, error) {
+	if meta.Protected(m.Annotations) && !m.Deleting() {
+		return reconcile.Result{}, nil
+	}
 	if left := retention - time.Since(m.UpdatedAt); left > 0 && !m.Deleting() {
 		return reconcile.Result{After: left}, nil
 	}

@@ -172,3 +172,16 @@ func liveVM(r store.Reader, name string) (*atlas.VM, error) {
 	}
 	return vm, nil
 }
+
+// OwningVM returns the VM that the named node belongs to, or nil if there is none or it is being deleted.
+func (s *Service) OwningVM(r store.Reader, name string) (*atlas.VM, error) {
+	vm, err := liveVM(r, name)
+	if vm == nil {
+		return nil, err
+	}
+	node, err := s.Nodes.Get(r, name)
+	if node == nil || node.Annotations[annotationOwner] != vm.UID {
+		return nil, err
+	}
+	return vm, nil
+}

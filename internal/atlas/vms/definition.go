@@ -82,7 +82,9 @@ func Definition(mesh netip.Prefix) *resource.Definition[atlasv1.VirtualMachineSp
 			}
 			return releaseRemoved(c.Tx, c.Old)
 		},
-		Redact: redact,
+		Consequences: consequences,
+		Cascade:      cascade,
+		Redact:       redact,
 		Derive: func(vm *atlasv1.VirtualMachine) {
 			// A machine's configuration contains its tenant's secrets, which no role may read.
 			if vm.Metadata.Labels[cloudv1.LabelTenant] != "" {

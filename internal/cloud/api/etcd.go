@@ -38,6 +38,7 @@ func EtcdSnapshots() *resource.Definition[cloudv1.EtcdSnapshotSpec, cloudv1.Etcd
 		Info: &resource.Info{
 			Kind: "EtcdSnapshot", Singular: "etcd-snapshot", Plural: "etcd-snapshots",
 			Description: "An etcd snapshot is an encrypted copy of a tenant's Kubernetes objects.",
+			Loss:        "the cluster can no longer be restored from it",
 			Storage:     cloud.EtcdSnapshots.Kind,
 			Parent:      TenantInfo,
 			ParentLabel: cloudv1.LabelTenant,
@@ -87,6 +88,7 @@ func EtcdRestores(observer func() ControlPlanes) resource.Kind {
 		Info: &resource.Info{
 			Kind: "EtcdRestore", Singular: "etcd-restore", Plural: "etcd-restores",
 			Description: "An etcd restore replaces a tenant's etcd data with a snapshot. Deleting it cancels it.",
+			Loss:        "it is canceled if it has not finished",
 			Storage:     cloud.EtcdRestores.Kind,
 			Parent:      TenantInfo,
 			ParentLabel: cloudv1.LabelTenant,

@@ -71,6 +71,8 @@ func Machines(rules cloud.Rules) *resource.Definition[cloudv1.MachineSpec, cloud
 		Validate:     validateMachine,
 		BeforeDelete: validator{rules}.beforeMachineDelete,
 		AfterWrite:   afterMachineWrite,
+		Consequences: machineConsequences,
+		Cascade:      cascadeToMachines,
 		// A reset returns a machine to DHCP. The user may have to enter its new address before the
 		// reset can be confirmed.
 		EditableWhileDeleting: true,
@@ -86,6 +88,11 @@ func Machines(rules cloud.Rules) *resource.Definition[cloudv1.MachineSpec, cloud
 
 func validateMachine(c *machineChange) (field.ErrorList, error) {
 	errs := append(cloud.MachineChange{New: c.New, Old: c.Old}.Validate(), cloud.ValidateInstallDisk(c.New)...)
+	newlyProtected := c.Old != nil && meta.Protected(c.New.Annotations) && !meta.Protected(c.Old.Annotations)
+	if newlyProtected && c.Old.Status.Stage == cloudv1.StageRemoving && !c.Old.Deleting() {
+		path := field.NewPath("metadata", "annotations").Key(meta.AnnotationProtected)
+		errs = append(errs, field.Forbidden(path, "the machine is already being removed from its tenant"))
+	}
 	address := c.New.Spec.ManagementAddress
 	unchanged := c.Old != nil && address == c.Old.Spec.ManagementAddress
 	if len(errs) > 0 || unchanged {

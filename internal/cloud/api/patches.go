@@ -40,6 +40,7 @@ func ConfigPatches(rules cloud.Rules, planner Planner) resource.Kind {
 			},
 			OperationIDs: strings.NewReplacer("-patch", "-config-patch"),
 		},
+		Cascade:      cascadeToPatches,
 		Default:      defaultPatch,
 		Validate:     validator{rules}.patch,
 		BeforeDelete: validator{rules}.beforePatchDelete,

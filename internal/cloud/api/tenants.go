@@ -27,6 +27,7 @@ const applied = cloudv1.ConditionApplied + "/"
 var TenantInfo = &resource.Info{
 	Kind: "Tenant", Singular: "tenant", Plural: "tenants", ShortNames: []string{"tn"},
 	Description: "A tenant is a Kubernetes cluster that runs on Talos.",
+	Loss:        "the server erases the secrets of its cluster",
 	Storage:     cloud.Tenants.Kind,
 	Finalizers:  cloud.TenantFinalizers,
 	RevealRole:  rest.Edit,

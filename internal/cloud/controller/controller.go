@@ -33,6 +33,7 @@ import (
 	"time"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/apply"
 	"freehold.dev/freehold/internal/cloud/controller/access"
@@ -72,7 +73,7 @@ type Applier interface {
 	RestoreState(ctx context.Context, spec apply.Spec, version int64, by string) (*apply.StateInfo, error)
 }
 
-// Config holds the controllers' dependencies. All fields except Timing are required.
+// Config holds the controllers' dependencies. All fields except Timing and CheckProtection are required.
 type Config struct {
 	Store   store.Store
 	Applier Applier
@@ -81,6 +82,8 @@ type Config struct {
 	Archive *etcdarchive.Archive
 	Logger  *slog.Logger
 	Timing  cluster.Timing
+	// CheckProtection returns an error if a consequence would destroy a protected object.
+	CheckProtection func(store.Reader, meta.Consequence) error
 }
 
 // Controllers is a handle to the registered controllers.
@@ -121,6 +124,7 @@ func build(manager *reconcile.Manager, cfg Config) (*Controllers, []reconcile.Co
 		manifests:   manifest.Syncer{Store: cfg.Store, Access: clients, Logger: cfg.Logger, Timing: cfg.Timing},
 		provisioner: provision.Provisioner{Applier: cfg.Applier, Modules: cfg.Modules, Timing: cfg.Timing},
 	}
+	tenant.remover.CheckProtection = cfg.CheckProtection
 	prober := &probe.Prober{
 		Store: cfg.Store, Access: clients, Logger: cfg.Logger, Timing: cfg.Timing,
 		Wake: func(machine string) { manager.Wake(proberName, machine) },

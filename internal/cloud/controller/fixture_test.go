@@ -20,6 +20,7 @@ import (
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
+	cloudapi "freehold.dev/freehold/internal/cloud/api"
 	"freehold.dev/freehold/internal/cloud/apply"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/etcdarchive"
@@ -28,6 +29,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 	"freehold.dev/freehold/internal/kernel/blob"
 	"freehold.dev/freehold/internal/kernel/reconcile"
+	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/talosim"
 	"freehold.dev/freehold/internal/testkit"
@@ -120,6 +122,7 @@ func runControllers(t *testing.T, m *reconcile.Manager, controllers ...reconcile
 func (r *fixture) config(applier Applier) Config {
 	return Config{
 		Store: r.store, Applier: applier, Modules: provider.Default(), Dialer: r.dialer, Archive: r.archive, Logger: slog.New(slog.DiscardHandler),
+		CheckProtection: resource.Registry{cloudapi.Machines(cloud.Rules{})}.CheckProtection,
 		// Virtual time is free, but the polling in it is not.
 		Timing: cluster.Timing{SettleControlPlane: 5 * time.Second, SettleKubelet: talosim.Demo.NodeLost + 5*time.Second},
 	}

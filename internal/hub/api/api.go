@@ -51,6 +51,9 @@ type Config struct {
 	Sealer idempotency.Sealer
 	// Caller returns the caller of an authenticated request.
 	Caller func(context.Context) Caller
+	// CheckNodeOwner, if set, returns an error if the named node belongs to another object. Such a
+	// node can be deleted only by force.
+	CheckNodeOwner func(r store.Reader, node string) error
 	// Now is the clock (default time.Now).
 	Now func() time.Time
 	// Limit is the mutation rate limit per user.

@@ -215,6 +215,11 @@ func (s *service) deleteNode(ctx context.Context, in *nodeDelete) (*response[hub
 		if err != nil {
 			return nil, err
 		}
+		if s.CheckNodeOwner != nil && !in.Force && !n.Deleting() {
+			if err := s.CheckNodeOwner(tx, in.Node); err != nil {
+				return nil, err
+			}
+		}
 		gone, err := s.Ledger.DeleteNode(tx, ledger.Deletion{
 			Node: in.Node, Force: in.Force, Principal: m.caller.User, CorrelationID: rest.RequestID(ctx),
 		})

@@ -38,6 +38,7 @@ func Rollouts(l *ledger.Ledger, linter Linter) resource.Kind {
 			Kind: "Rollout", Singular: "rollout", Plural: "rollouts", ShortNames: []string{"ro"},
 			Description: "A rollout runs one config version as a stream on every node that matches a selector. " +
 				"It updates the nodes in waves, and rolls back if one fails.",
+			Loss:         "its streams keep running, but are no longer managed",
 			Storage:      hub.Rollouts.Kind,
 			Verbs:        []meta.Verb{meta.VerbList, meta.VerbGet, meta.VerbWatch, meta.VerbCreate, meta.VerbUpdate, meta.VerbPatch, meta.VerbDelete},
 			NoFinalizers: true,

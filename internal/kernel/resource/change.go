@@ -26,7 +26,7 @@ type Request struct {
 	// Flags holds the values of [Info.DeleteFlags].
 	Flags map[string]bool
 
-	// The routes set the remaining fields. Create needs kinds to find orphans.
+	// The routes set the remaining fields. Writes need kinds to find orphans and cascades.
 	kinds   Registry
 	limiter *ratelimit.Queue
 	// reveal exempts the caller from Redact.

@@ -37,9 +37,14 @@ type Definition[S, T any] struct {
 	// AfterWrite updates related records after any write.
 	AfterWrite func(ctx context.Context, c *Change[S, T]) error
 	// Consequences lists what the write destroys or interrupts, other than a deleted object itself.
-	// It sees the store after the write, and must not change it. It runs for every write, so it
-	// should skip slow work that only a preview needs unless c.DryRun is set.
+	// It sees the store after the write, and must not change it. It runs for every write, because
+	// one that would destroy a protected object is refused. It should skip slow work that only a
+	// preview needs unless c.DryRun is set.
 	Consequences func(c *Change[S, T]) ([]meta.Consequence, error)
+	// Cascade lists the objects, normally of this kind, that are lost together with others of any
+	// kind. It is called again for what it and other kinds add. Objects that are stored below a
+	// deleted parent are added without it.
+	Cascade func(r store.Reader, lost Losses) ([]meta.Consequence, error)
 	// AfterCommit runs once a write has committed, before the response is sent.
 	AfterCommit func()
 

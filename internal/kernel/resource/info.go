@@ -50,6 +50,8 @@ type Info struct {
 	WriteOnLeader bool
 	// NewestFirst orders lists by creation instead of by name.
 	NewestFirst bool
+	// Loss tells the user what is lost with a deleted object, if that is not obvious.
+	Loss string
 	// DeleteFlags maps extra boolean query parameters of DELETE to their descriptions.
 	DeleteFlags map[string]string
 	// AdminDeleteFlags lists the DeleteFlags that require the admin role, besides [FlagForce].

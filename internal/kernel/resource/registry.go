@@ -19,6 +19,7 @@ type Kind interface {
 	register(*collection)
 	watchPart(context.Context, store.Store, store.Query, bool) watch.Part
 	summarize(store.Reader, *store.Object) (*meta.Summary, any, error)
+	cascade(store.Reader, Losses) ([]meta.Consequence, error)
 	wireType() reflect.Type
 }
 

@@ -269,3 +269,47 @@ func TestWatchEndsIfObjectIsDeletedBeforeSnapshot(t *testing.T) {
 		}
 	})
 }
+
+func TestProtection(t *testing.T) {
+	const (
+		protect   = `{"metadata":{"annotations":{"freehold.dev/protected":"true"}}}`
+		unprotect = `{"metadata":{"annotations":{"freehold.dev/protected":"false"}}}`
+		field     = `"field":"metadata.annotations[freehold.dev/protected]"`
+		refusal   = "Widget a/w is protected"
+		secret    = "/api/v1/boxes/a/secrets/s"
+	)
+	f := newFixture(t)
+	f.do(201, "POST", widgets, `{"metadata":{"name":"w"}}`)
+	f.do(201, "POST", "/api/v1/boxes/a/secrets", `{"metadata":{"name":"s"}}`)
+	f.do(400, "PATCH", widgets+"/w", strings.Replace(protect, "true", "yes", 1), field)
+	f.do(200, "PATCH", widgets+"/w", protect)
+	for _, path := range []string{widgets + "/w", widgets + "/w?dryRun=true", "/api/v1/boxes/a", "/api/v1/boxes/a?dryRun=true"} {
+		f.do(409, "DELETE", path, "", refusal)
+	}
+	f.do(200, "GET", "/api/v1/boxes/a", "", `"deletionTimestamp":null`)
+
+	f.def.Cascade = func(_ store.Reader, lost resource.Losses) (list []meta.Consequence, _ error) {
+		for range lost.Of("Secret") {
+			list = append(list, meta.Consequence{Effect: meta.EffectWipe, Kind: "Widget", Parent: "a", Name: "w"})
+		}
+		return list, nil
+	}
+	f.do(409, "DELETE", secret, "", refusal)
+	f.def.Cascade = nil
+	f.do(200, "PATCH", secret, protect)
+	f.do(409, "DELETE", secret, "", "Secret a/s is protected") // it has no finalizer
+	f.do(200, "PATCH", secret, unprotect)
+
+	for effect, want := range map[meta.Effect]int{meta.EffectReboot: 200, meta.EffectWipe: 409} {
+		f.def.Consequences = func(*change) ([]meta.Consequence, error) {
+			return []meta.Consequence{{Effect: effect, Kind: "Widget", Parent: "a", Name: "w"}}, nil
+		}
+		f.do(want, "PATCH", widgets+"/w", `{"spec":{"size":2}}`)
+	}
+	f.def.Consequences = nil
+
+	f.do(200, "PATCH", widgets+"/w", unprotect)
+	f.do(200, "DELETE", "/api/v1/boxes/a", "")
+	f.do(400, "PATCH", "/api/v1/boxes/a", protect, field, "already being deleted")
+	f.do(400, "PATCH", widgets+"/w", protect, field, "already being deleted")
+}

@@ -89,6 +89,9 @@ func (d *Definition[S, T]) Delete(ctx context.Context, s store.Store, req Reques
 		if c.ResourceVersion != 0 && c.ResourceVersion != c.Old.Revision {
 			return store.ErrConflict
 		}
+		if meta.Protected(c.Old.Annotations) && !c.Old.Deleting() {
+			return protectedError([]string{d.deletionOf(c.Old.Name, c.Old.Labels).Object()})
+		}
 		if d.BeforeDelete != nil {
 			if err := d.BeforeDelete(ctx, c); err != nil {
 				return err
@@ -125,6 +128,11 @@ func (d *Definition[S, T]) admit(ctx context.Context, c *Change[S, T]) error {
 	// A new object may omit the server's finalizers, because Create adds them.
 	mayOmitFinalizers := c.Force || c.Old == nil
 	errs = append(errs, d.mergeMetadata(&c.New.Metadata, &c.Input.Metadata, mayOmitFinalizers)...)
+	protectionErrs, err := d.validateProtection(c)
+	if err != nil {
+		return err
+	}
+	errs = append(errs, protectionErrs...)
 	if d.Default != nil {
 		if err := d.Default(ctx, c); err != nil {
 			return err

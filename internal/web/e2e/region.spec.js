@@ -204,6 +204,7 @@ test("a plan that destroys resources is approved", async ({ page, ui, sandbox })
   await ui.logIn("/ui/tenants/lab");
   await ui.act("Pause");
   await ui.expectStatus("Paused");
+  await sandbox.cli("label vm lab-worker-0 freehold.dev/owner-");
   await sandbox.cli("delete vm lab-worker-0");
   const vm = {
     kind: "VirtualMachine",

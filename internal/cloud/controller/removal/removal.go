@@ -19,6 +19,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/access"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
@@ -28,13 +29,15 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// Remover removes machines from tenants. All fields are required.
+// Remover removes machines from tenants. All fields except CheckProtection are required.
 type Remover struct {
 	Store   store.Store
 	Access  *access.Cache
 	Modules *provider.Registry
 	Logger  *slog.Logger
 	Timing  cluster.Timing
+	// CheckProtection returns an error if a consequence would destroy a protected object.
+	CheckProtection func(store.Reader, meta.Consequence) error
 }
 
 // maxConcurrent limits how many removals of a tenant are prepared at once.
@@ -95,6 +98,9 @@ func (r *Remover) prepare(ctx context.Context, s *cluster.Snapshot, entry cluste
 	// it reads its configuration at every boot, and then rejoins etcd.
 	if mayRejoin := cluster.Provisioned(m) && s.InState(m); entry.Destroyable && !mayRejoin {
 		return nil
+	}
+	if err := r.awaitUnprotected(ctx, entry, m); err != nil {
+		return err
 	}
 	peers, err := etcdPeers(s, m)
 	if err == nil {

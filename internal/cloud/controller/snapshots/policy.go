@@ -55,7 +55,7 @@ func expired(t *cloud.Tenant, list []*cloud.EtcdSnapshot, restore *cloud.EtcdRes
 	return cluster.Filter(list, func(s *cloud.EtcdSnapshot) bool {
 		trigger := s.Status.Trigger
 		switch {
-		case s.Deleting():
+		case s.Deleting() || meta.Protected(s.Annotations):
 			return false
 		case t == nil || t.Deleting() || !cloud.OwnsSnapshot(t, s):
 			return true

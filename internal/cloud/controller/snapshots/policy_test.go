@@ -6,6 +6,7 @@ import (
 	"time"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/cloud"
 )
 
@@ -97,5 +98,22 @@ func TestMostRecentSurvivor(t *testing.T) {
 		if mostRecent(survivors) != want {
 			t.Errorf("%s: chose the wrong survivor", name)
 		}
+	}
+}
+
+func TestProtectedSnapshotsAreKeptAndNotCounted(t *testing.T) {
+	tenant := &cloud.Tenant{Spec: cloudv1.TenantSpec{EtcdSnapshots: cloudv1.EtcdSnapshotPolicy{Interval: "1h", Retain: 1}}}
+	tenant.Name, tenant.UID = "a", "uid"
+	var list []*cloud.EtcdSnapshot
+	for _, name := range []string{"protected-new", "kept", "protected-old", "old"} {
+		s := cloud.NewEtcdSnapshot(tenant, name, cloudv1.TriggerScheduled, time.Now())
+		s.Status.Phase = cloudv1.SnapshotReady
+		if strings.HasPrefix(name, "protected") {
+			s.Annotations = map[string]string{meta.AnnotationProtected: "true"}
+		}
+		list = append(list, s)
+	}
+	if got := expired(tenant, list, nil); len(got) != 1 || got[0] != list[3] {
+		t.Errorf("expired = %v, want only the oldest", got)
 	}
 }

@@ -1,0 +1,45 @@
+package vms
+
+import (
+	"fmt"
+
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/kernel/resource"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+const kind = "VirtualMachine"
+
+// DeletionOf describes the deletion of vm.
+func DeletionOf(vm *atlas.VM) meta.Consequence {
+	return meta.Consequence{
+		Effect: meta.EffectDeleteDisk, Kind: kind, Name: vm.Name, Message: fmt.Sprintf("the VM is deleted with its disk of %d MiB", vm.Spec.DiskMiB),
+	}
+}
+
+func consequences(c *change) ([]meta.Consequence, error) {
+	if !c.IsDelete() {
+		return nil, nil
+	}
+	return []meta.Consequence{DeletionOf(c.Old)}, nil
+}
+
+// cascade lists the VMs on hosts that are removed by force.
+func cascade(r store.Reader, lost resource.Losses) (list []meta.Consequence, _ error) {
+	for _, host := range lost.Of("Host") {
+		vms, err := atlas.FindVMs(r, atlas.ByHost, host.Name)
+		if err != nil {
+			return nil, err
+		}
+		for _, vm := range vms {
+			// A VM that was only migrating to the host stays where it is.
+			if vm.Status.Host == host.Name {
+				list = append(list, meta.Consequence{
+					Effect: meta.EffectAbandon, Kind: kind, Name: vm.Name, Message: "it becomes Lost, with its disk, unless the host joins again",
+				})
+			}
+		}
+	}
+	return list, nil
+}

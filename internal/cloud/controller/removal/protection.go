@@ -1,0 +1,22 @@
+package removal
+
+import (
+	"context"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+// awaitUnprotected returns an error while removing m would destroy a protected object. The API checks
+// the same when it accepts a change, but the controller may choose another machine later, for example
+// because that one has become unhealthy. A removal that can no longer be canceled is not held up.
+func (r *Remover) awaitUnprotected(ctx context.Context, entry cluster.Removal, m *cloud.Machine) error {
+	if r.CheckProtection == nil || entry.Committed || entry.Destroyable {
+		return nil
+	}
+	wipe := meta.Consequence{Effect: meta.EffectWipe, Kind: "Machine", Parent: m.Labels[cloudv1.LabelTenant], Name: m.Name}
+	return r.Store.View(ctx, func(reader store.Reader) error { return r.CheckProtection(reader, wipe) })
+}

@@ -1,0 +1,158 @@
+package server
+
+import (
+	"context"
+	"fmt"
+	"net/netip"
+	"slices"
+
+	"k8s.io/apimachinery/pkg/labels"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/atlas/vms"
+	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/kernel/resource"
+	"freehold.dev/freehold/internal/kernel/rest"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+type (
+	vmDefinition      = resource.Definition[atlasv1.VirtualMachineSpec, atlasv1.VirtualMachineStatus]
+	addressDefinition = resource.Definition[atlasv1.ReservedAddressSpec, atlasv1.ReservedAddressStatus]
+)
+
+// ownedVMs ties the VMs that a tenant has created to its machines.
+func ownedVMs(d *vmDefinition) *vmDefinition {
+	owned[atlasv1.VirtualMachineSpec, atlasv1.VirtualMachineStatus]{
+		kind:     atlas.VMs,
+		address:  func(vm *atlas.VM) netip.Addr { return vm.Status.PublicIPv4 },
+		deletion: vms.DeletionOf,
+	}.extend(d)
+	return d
+}
+
+// ownedAddresses ties the addresses that a tenant has reserved to its machines.
+func ownedAddresses(d *addressDefinition) *addressDefinition {
+	owned[atlasv1.ReservedAddressSpec, atlasv1.ReservedAddressStatus]{
+		kind:    atlas.ReservedAddresses,
+		address: func(a *atlas.ReservedAddress) netip.Addr { return a.Spec.Address },
+		deletion: func(a *atlas.ReservedAddress) meta.Consequence {
+			return meta.Consequence{Effect: meta.EffectDelete, Kind: d.Kind, Name: a.Name}
+		},
+	}.extend(d)
+	return d
+}
+
+// owned is a kind of Atlas whose objects a tenant's OpenTofu runs create for its machines. An object
+// belongs to the tenant whose UID is in its label [atlasv1.LabelOwner].
+type owned[S, T any] struct {
+	kind store.Type[S, T]
+	// address returns the management address of the object's machine.
+	address  func(*store.Resource[S, T]) netip.Addr
+	deletion func(*store.Resource[S, T]) meta.Consequence
+}
+
+// extend makes d refuse to delete a tenant's objects, and list them among the consequences of
+// removing their machines.
+func (o owned[S, T]) extend(d *resource.Definition[S, T]) {
+	beforeDelete, cascade := d.BeforeDelete, d.Cascade
+	d.BeforeDelete = func(ctx context.Context, c *resource.Change[S, T]) error {
+		if err := o.checkOwner(ctx, c.Tx, d.Kind, c.Old); err != nil {
+			return err
+		}
+		return beforeDelete(ctx, c)
+	}
+	d.Cascade = func(r store.Reader, lost resource.Losses) ([]meta.Consequence, error) {
+		list, err := o.cascade(r, lost)
+		if err != nil || cascade == nil {
+			return list, err
+		}
+		others, err := cascade(r, lost)
+		return append(list, others...), err
+	}
+}
+
+// checkOwner returns a conflict if obj belongs to a tenant, unless that tenant's run is the caller.
+func (o owned[S, T]) checkOwner(ctx context.Context, r store.Reader, kind string, obj *store.Resource[S, T]) error {
+	owner := obj.Labels[atlasv1.LabelOwner]
+	run, _ := ctx.Value(runRequest{}).(runTenant)
+	if owner == "" || owner == run.uid || obj.Deleting() {
+		return nil
+	}
+	tenants, _, err := cloud.Tenants.List(r, store.Query{})
+	if err != nil {
+		return fmt.Errorf("list tenants: %w", err)
+	}
+	i := slices.IndexFunc(tenants, func(t *cloud.Tenant) bool { return t.UID == owner && !cloud.KeepsCluster(t) })
+	if i < 0 {
+		return nil
+	}
+	tenant := tenants[i]
+	machines, err := o.machines(r, tenant.Name)
+	if err != nil {
+		return err
+	}
+	remedy := fmt.Sprintf("scale its node group down or delete the tenant; if it is a leftover, first remove its label %s", atlasv1.LabelOwner)
+	if machine := machines[o.address(obj)]; machine != "" && !tenant.Deleting() {
+		remedy = fmt.Sprintf(`delete its machine instead, with "freehold delete machine %s"`, machine)
+	}
+	return rest.Conflict("%s %s belongs to tenant %q; %s", kind, obj.Name, tenant.Name, remedy)
+}
+
+// machines maps the addresses of a tenant's machines to their names.
+func (owned[S, T]) machines(r store.Reader, tenant string) (map[netip.Addr]string, error) {
+	list, _, err := cloud.Machines.List(r, store.Query{Index: "tenant", Value: tenant})
+	if err != nil {
+		return nil, fmt.Errorf("list the machines of tenant %q: %w", tenant, err)
+	}
+	names := map[netip.Addr]string{}
+	for _, m := range list {
+		address, _ := cloudv1.ParseMachineAddress(m.Spec.ManagementAddress)
+		if ip, err := netip.ParseAddr(address.Host); err == nil {
+			names[ip] = m.Name
+		}
+	}
+	return names, nil
+}
+
+// cascade lists the objects that are destroyed with a tenant, a node group or a machine. Objects
+// that have no machine yet are destroyed with the first two.
+func (o owned[S, T]) cascade(r store.Reader, lost resource.Losses) (list []meta.Consequence, _ error) {
+	var name string // of the one tenant that a write affects
+	var wholeTenant bool
+	groups, machines := map[string]bool{}, map[string]bool{}
+	for _, c := range lost {
+		switch c.Kind {
+		case "Tenant":
+			name, wholeTenant = c.Name, true
+		case "NodeGroup":
+			name, groups[c.Name] = c.Parent, true
+		case "Machine":
+			name, machines[c.Name] = c.Parent, true
+		}
+	}
+	if name == "" {
+		return nil, nil
+	}
+	tenant, err := atlas.Lookup(r, cloud.Tenants, name)
+	if tenant == nil || cloud.KeepsCluster(tenant) {
+		return nil, err
+	}
+	objects, _, err := o.kind.List(r, store.Query{Selector: labels.Set{atlasv1.LabelOwner: tenant.UID}.AsSelector()})
+	if err != nil || len(objects) == 0 {
+		return nil, err
+	}
+	machineAt, err := o.machines(r, name)
+	if err != nil {
+		return nil, err
+	}
+	for _, obj := range objects {
+		if wholeTenant || groups[obj.Labels[cloudv1.LabelNodeGroup]] || machines[machineAt[o.address(obj)]] {
+			list = append(list, o.deletion(obj))
+		}
+	}
+	return list, nil
+}
