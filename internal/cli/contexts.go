@@ -8,6 +8,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/cli/cmdutil"
 	"freehold.dev/freehold/internal/cli/config"
 	"freehold.dev/freehold/internal/cli/ui"
@@ -20,6 +21,11 @@ func (a *app) contextCommand() *cobra.Command {
 
 // contextCommands returns the four subcommands that manage contexts, under the given names.
 func (a *app) contextCommands(list, current, use, remove string) []*cobra.Command {
+	removal := a.editContextCommand(remove, "Delete a context and its token", "Deleted", func(c *config.Config, name string) { c.Delete(name) })
+	a.YesFlag(removal)
+	removal.PreRunE = func(_ *cobra.Command, args []string) error {
+		return a.Confirm([]meta.Consequence{{Effect: meta.EffectDelete, Kind: "context", Name: args[0], Message: "its saved token is erased"}})
+	}
 	return []*cobra.Command{
 		{
 			Use: list, Short: "List the contexts", Args: cmdutil.MaxArgs(0),
@@ -30,7 +36,7 @@ func (a *app) contextCommands(list, current, use, remove string) []*cobra.Comman
 			RunE: func(*cobra.Command, []string) error { return a.currentContext() },
 		},
 		a.editContextCommand(use, "Set the current context", "Switched to", func(c *config.Config, name string) { c.CurrentContext = name }),
-		a.editContextCommand(remove, "Delete a context and its token", "Deleted", func(c *config.Config, name string) { c.Delete(name) }),
+		removal,
 	}
 }
 

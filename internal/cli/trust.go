@@ -1,10 +1,8 @@
 package cli
 
 import (
-	"bufio"
 	"context"
 	"fmt"
-	"strings"
 
 	"freehold.dev/freehold/client"
 	"freehold.dev/freehold/internal/cli/config"
@@ -53,13 +51,9 @@ func (a *app) trust(ctx context.Context, conn *config.Context) error {
 
 // confirmKey asks the user to verify the fingerprint. Without a terminal it returns false.
 func (a *app) confirmKey(server string, cert *client.ServerCertificate) bool {
-	tty, ok := ui.Terminal(a.In)
-	if !ok {
+	if _, ok := ui.Terminal(a.In); !ok {
 		return false
 	}
-	a.Notef("The certificate of %s is not signed by a trusted CA. Its key fingerprint is\n  %s\n"+
-		"Does it match the one that the server prints at startup? [y/N] ", server, cert.Fingerprint)
-	line, _ := bufio.NewReader(tty).ReadString('\n')
-	answer := strings.ToLower(strings.TrimSpace(line))
-	return answer == "y" || answer == "yes"
+	a.Notef("The certificate of %s is not signed by a trusted CA. Its key fingerprint is\n  %s\n", server, cert.Fingerprint)
+	return a.Ask("Does it match the one that the server prints at startup?")
 }

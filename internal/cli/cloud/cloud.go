@@ -5,6 +5,7 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
+	"fmt"
 
 	"github.com/spf13/cobra"
 	"k8s.io/apimachinery/pkg/labels"
@@ -100,12 +101,20 @@ func (a *app) scaleCommand() *cobra.Command {
 	}
 	count := cmd.Flags().Int("count", 0, "number of machines")
 	_ = cmd.MarkFlagRequired("count")
+	a.YesFlag(cmd)
 	return a.Action(cmd, "Tenant", func(ctx context.Context, c *client.Client, t resource.Target) error {
 		var before int
-		_, err := client.NodeGroups(c, t.Parent).Modify(ctx, t.Name, func(g *cloudv1.NodeGroup) error {
+		groups := client.NodeGroups(c, t.Parent)
+		_, err := groups.Modify(ctx, t.Name, func(g *cloudv1.NodeGroup) error {
 			before = g.Spec.Count
 			g.Spec.Count = *count
-			return nil
+			return a.ConfirmDryRun(func() (*meta.DryRun, error) {
+				preview, err := groups.DryRun().Patch(ctx, t.Name, fmt.Appendf(nil, `{"spec":{"count":%d}}`, *count))
+				if err != nil {
+					return nil, err
+				}
+				return preview.DryRun, nil
+			})
 		})
 		switch {
 		case err != nil:

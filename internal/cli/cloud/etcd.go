@@ -150,6 +150,7 @@ continues on the server; to cancel it, delete the etcd-restore.`,
 	cmd.Flags().BoolVar(&in.Spec.AcceptVolumeLoss, "accept-volume-loss", false, "restore even if that erases volumes on the control-plane machines")
 	cmd.Flags().BoolVar(&replace, "replace-unreachable", false, "force-delete the unreachable control-plane machines, so that others replace them")
 	cmdutil.WaitFlags(cmd, &wait, &timeout, false, "wait until the tenant is ready again")
+	a.YesFlag(cmd)
 	return a.Action(cmd, "", func(ctx context.Context, c *client.Client, tenant resource.Target) error {
 		ctx, cancel := cmdutil.WithTimeout(ctx, timeout)
 		defer cancel()
@@ -158,6 +159,11 @@ continues on the server; to cancel it, delete the etcd-restore.`,
 		lost, err := unreachableControlPlane(ctx, c, tenant.Name)
 		if err != nil {
 			return err
+		}
+		if replace {
+			if err := a.Confirm(forcedDeletions(tenant.Name, lost)); err != nil {
+				return err
+			}
 		}
 		created, err := client.EtcdRestores(c, tenant.Name).Create(ctx, &in)
 		if err != nil {
@@ -198,6 +204,18 @@ func unreachableControlPlane(ctx context.Context, c *client.Client, tenant strin
 		}
 	}
 	return since, nil
+}
+
+// forcedDeletions describes what deleteLostMachines does. The server cannot preview it, because it allows
+// the deletions only during the restore.
+func forcedDeletions(tenant string, lost map[string]time.Time) (list []meta.Consequence) {
+	for _, name := range slices.Sorted(maps.Keys(lost)) {
+		list = append(list, meta.Consequence{
+			Effect: meta.EffectDelete, Kind: "Machine", Parent: tenant, Name: name,
+			Message: "it is unreachable; if it is a VM, its disk is deleted too",
+		})
+	}
+	return list
 }
 
 // deleteLostMachines waits until the restore has verified its snapshot, and then force-deletes the

@@ -16,6 +16,7 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
+	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/client"
 	"freehold.dev/freehold/internal/cli/config"
 )
@@ -41,6 +42,9 @@ type Env struct {
 	RequestTimeout time.Duration
 
 	client *client.Client
+	yes    bool // the --yes flag
+	// accepted holds the consequences that the user has confirmed.
+	accepted map[meta.Consequence]bool
 }
 
 // NewEnv applies the defaults to o.
@@ -54,7 +58,7 @@ func NewEnv(o Options) *Env {
 	if o.Now == nil {
 		o.Now = time.Now
 	}
-	return &Env{Options: o}
+	return &Env{Options: o, accepted: map[meta.Consequence]bool{}}
 }
 
 // AddFlags defines the global flags.

@@ -213,6 +213,23 @@ func (c nodes) writeLabels(ctx context.Context, desired, live *meta.Object, dryR
 	return desired, err
 }
 
+func (c nodes) PreviewDelete(ctx context.Context, name string, _ resource.DeleteOptions) ([]meta.Consequence, error) {
+	if _, err := c.hub.Node(ctx, name); err != nil {
+		return nil, err
+	}
+	all, err := listStreams(ctx, c.hub, name)
+	if err != nil {
+		return nil, err
+	}
+	list := []meta.Consequence{{Effect: meta.EffectDelete, Kind: "Node", Name: name, Message: "its agent loses access"}}
+	for _, s := range all {
+		if !removed(&s) {
+			list = append(list, streamDeletion(name, s.StreamID))
+		}
+	}
+	return list, nil
+}
+
 func (c nodes) Delete(ctx context.Context, name string, o resource.DeleteOptions) (bool, error) {
 	result, err := c.hub.DeleteNode(ctx, name, o.Force, o.MutationOptions)
 	if err != nil {

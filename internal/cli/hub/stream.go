@@ -249,6 +249,17 @@ func (c streams) Delete(ctx context.Context, name string, o resource.DeleteOptio
 	return false, err
 }
 
+func (c streams) PreviewDelete(ctx context.Context, name string, _ resource.DeleteOptions) ([]meta.Consequence, error) {
+	if _, err := c.Get(ctx, name); err != nil {
+		return nil, err
+	}
+	return []meta.Consequence{streamDeletion(c.node, name)}, nil
+}
+
+func streamDeletion(node, name string) meta.Consequence {
+	return meta.Consequence{Effect: meta.EffectDelete, Kind: "Stream", Parent: node, Name: name, Message: "it is stopped and removed from its node"}
+}
+
 // streamMetrics returns nil if the node has not reported metrics.
 func streamMetrics(ctx context.Context, h client.Hub, node, stream string) (*hubv1.StreamMetrics, error) {
 	m, err := h.Metrics(ctx, node, stream)

@@ -42,6 +42,7 @@ that user's sessions. Use spec.passwordHash to avoid that.`,
 	files := r.filenameFlag(cmd)
 	dryRun := cmd.Flags().String("dry-run", dryRunNone, "change nothing: 'server' validates the changes, 'client' only compares")
 	cmd.Flags().Lookup("dry-run").NoOptDefVal = dryRunServer
+	r.YesFlag(cmd)
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		if !slices.Contains([]string{dryRunNone, dryRunClient, dryRunServer}, *dryRun) {
 			return cmdutil.Usagef("--dry-run must be none, server or client, not %q", *dryRun)
@@ -198,7 +199,28 @@ func (t Target) write(ctx context.Context, desired, live *meta.Object, dryRun st
 	if err := t.Kind.require(verb); err != nil || dryRun == dryRunClient {
 		return desired, err
 	}
+	if live != nil && dryRun == dryRunNone {
+		if err := t.confirm(func(c restCollection) (*meta.Object, error) { return c.Update(ctx, desired) }); err != nil {
+			return nil, err
+		}
+	}
 	return t.collection().Write(ctx, desired, live, dryRun == dryRunServer)
+}
+
+// confirm asks the user before an update that would destroy something, such as a scale-down. It
+// finds that out by calling update with a collection that makes only dry runs.
+func (t Target) confirm(update func(restCollection) (*meta.Object, error)) error {
+	objects, ok := t.collection().(restCollection)
+	if !ok {
+		return nil
+	}
+	return t.Kind.env.ConfirmDryRun(func() (*meta.DryRun, error) {
+		o, err := update(restCollection{objects.DryRun()})
+		if err != nil {
+			return nil, err
+		}
+		return o.DryRun, nil
+	})
 }
 
 // modify reads, mutates and writes the object, and retries after a concurrent write. mutate

@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"iter"
 	"slices"
 
@@ -27,6 +28,8 @@ type Collection interface {
 	Write(ctx context.Context, desired, live *meta.Object, dryRun bool) (*meta.Object, error)
 	// Delete requests deletion and reports whether the object is already gone.
 	Delete(ctx context.Context, name string, o DeleteOptions) (gone bool, err error)
+	// PreviewDelete returns what Delete would destroy, or the error with which it would fail.
+	PreviewDelete(ctx context.Context, name string, o DeleteOptions) ([]meta.Consequence, error)
 }
 
 // Event is a change to an object.
@@ -106,6 +109,11 @@ func (ReadOnly) Delete(context.Context, string, DeleteOptions) (bool, error) {
 	return false, errors.ErrUnsupported
 }
 
+// PreviewDelete returns [errors.ErrUnsupported].
+func (ReadOnly) PreviewDelete(context.Context, string, DeleteOptions) ([]meta.Consequence, error) {
+	return nil, errors.ErrUnsupported
+}
+
 // OpenPath returns the collection of a discovered kind at an API path.
 func OpenPath(c *client.Client, path string) Collection {
 	return restCollection{client.Objects(c, path)}
@@ -138,8 +146,19 @@ func (c restCollection) Write(ctx context.Context, desired, live *meta.Object, d
 }
 
 func (c restCollection) Delete(ctx context.Context, name string, o DeleteOptions) (bool, error) {
-	deleted, err := c.Collection.Delete(ctx, name, client.DeleteOptions{ScaleDown: o.ScaleDown, Force: o.Force, KeepCluster: o.KeepCluster})
+	deleted, err := c.Collection.Delete(ctx, name, o.forServer())
 	return err == nil && len(deleted.Metadata.Finalizers) == 0, err
+}
+
+func (c restCollection) PreviewDelete(ctx context.Context, name string, o DeleteOptions) ([]meta.Consequence, error) {
+	deleted, err := c.DryRun().Delete(ctx, name, o.forServer())
+	if err != nil {
+		return nil, err
+	}
+	if deleted.DryRun == nil {
+		return nil, fmt.Errorf("the server did not preview the deletion of %q", name)
+	}
+	return deleted.DryRun.Consequences, nil
 }
 
 // List returns the objects of parent that match q. An empty parent means all parents.

@@ -1,12 +1,11 @@
 package resource
 
 import (
-	"bufio"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -14,7 +13,6 @@ import (
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/client"
 	"freehold.dev/freehold/internal/cli/cmdutil"
-	"freehold.dev/freehold/internal/cli/ui"
 )
 
 // DeleteOptions holds the kind-specific flags of delete. See [Hooks.DeleteFlags].
@@ -25,19 +23,29 @@ type DeleteOptions struct {
 	client.MutationOptions
 }
 
+func (o DeleteOptions) forServer() client.DeleteOptions {
+	return client.DeleteOptions{ScaleDown: o.ScaleDown, Force: o.Force, KeepCluster: o.KeepCluster}
+}
+
 type deleter struct {
 	*Registry
 	options              DeleteOptions
 	wait, ignoreNotFound bool
 	timeout              time.Duration
+	// confirmed holds the targets whose consequences the user has accepted.
+	confirmed map[Target]bool
 }
 
 func (r *Registry) deleteCommand() *cobra.Command {
-	d := &deleter{Registry: r}
+	d := &deleter{Registry: r, confirmed: map[Target]bool{}}
 	cmd := &cobra.Command{
 		Use:   "delete KIND NAME... | KIND/NAME... | -f FILE",
 		Short: "Delete resources and wait until they are gone",
 		Long: `Delete resources and wait until they are gone.
+
+On a terminal, the command lists what will be lost and asks for confirmation, unless you pass --yes.
+The server refuses to delete an object with the annotation freehold.dev/protected=true, also
+indirectly, and an object that belongs to another, such as the VM of a tenant.
 
 Deleting a tenant releases its machines and deletes its etcd snapshots, even with --keep-cluster.
 Deleting a tenant's machine resets and unregisters it; its node group replaces it unless you pass
@@ -60,9 +68,15 @@ server erases the cluster's secrets, so first run "freehold talosconfig NAME --t
 	cmd.Flags().BoolVar(&d.options.KeepCluster, "keep-cluster", false,
 		"for tenants: leave the cluster running; download a talosconfig first (requires the admin role)")
 	cmd.Flags().BoolVar(&d.ignoreNotFound, "ignore-not-found", false, "succeed if a resource does not exist")
+	dryRun := cmd.Flags().String("dry-run", dryRunNone, "with 'server', only list what would be lost")
+	cmd.Flags().Lookup("dry-run").NoOptDefVal = dryRunServer
+	r.YesFlag(cmd)
 	cmdutil.MutationFlags(cmd, &d.options.MutationOptions)
 	cmdutil.WaitFlags(cmd, &d.wait, &d.timeout, true, "wait until the resources are gone")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		if *dryRun != dryRunNone && *dryRun != dryRunServer {
+			return cmdutil.Usagef("--dry-run must be none or server, not %q", *dryRun)
+		}
 		targets, err := r.selectTargets(cmd.Context(), args, *files, scope, selected, true)
 		if err != nil {
 			return err
@@ -74,9 +88,7 @@ server erases the cluster's secrets, so first run "freehold talosconfig NAME --t
 		}
 		if d.options.KeepCluster {
 			// A manifest also lists the tenant's node groups, and deleting those would reset machines.
-			targets = slices.DeleteFunc(slices.Clone(targets), func(t Target) bool {
-				return slices.Contains(targets, Target{Kind: t.Kind.parent, Name: t.Parent})
-			})
+			targets = withoutChildren(targets)
 		}
 		for _, name := range []string{"scale-down", "force", "keep-cluster", "if-generation", "idempotency-key"} {
 			i := slices.IndexFunc(targets, func(t Target) bool { return !slices.Contains(t.Kind.DeleteFlags, name) })
@@ -84,11 +96,17 @@ server erases the cluster's secrets, so first run "freehold talosconfig NAME --t
 				return cmdutil.Usagef("--%s does not apply to %s", name, targets[i].Kind.Plural)
 			}
 		}
-		if d.options.KeepCluster && !d.confirmTalosconfig() {
-			return errors.New(`nothing was deleted; first run "freehold talosconfig NAME --ttl 8760h --file FILE"`)
-		}
 		if len(*files) > 0 {
 			slices.Reverse(targets) // dependents first
+		}
+		if *dryRun == dryRunServer {
+			return d.printPreviews(cmd.Context(), targets)
+		}
+		if err := d.confirmAll(cmd.Context(), targets); err != nil {
+			return fmt.Errorf("nothing was deleted: %w", err)
+		}
+		if d.options.KeepCluster && !d.confirmTalosconfig() {
+			return errors.New(`nothing was deleted; first run "freehold talosconfig NAME --ttl 8760h --file FILE"`)
 		}
 		return d.run(cmd.Context(), targets)
 	}
@@ -96,17 +114,11 @@ server erases the cluster's secrets, so first run "freehold talosconfig NAME --t
 }
 
 // confirmTalosconfig warns that a kept cluster's secrets and snapshots are erased, and reports whether
-// the user confirms having a talosconfig. Without a terminal, it returns true without asking.
+// the user confirms having a talosconfig. Without a terminal or with --yes, it returns true without asking.
 func (d *deleter) confirmTalosconfig() bool {
 	d.Notef("The cluster keeps running, but its secrets and etcd snapshots are erased from the server. " +
 		"Only an unexpired talosconfig, downloaded beforehand, can manage or import it.\n")
-	tty, ok := ui.Terminal(d.In)
-	if !ok {
-		return true
-	}
-	d.Notef("Do you have one? [y/N] ")
-	line, _ := bufio.NewReader(tty).ReadString('\n')
-	return slices.Contains([]string{"y", "yes"}, strings.ToLower(strings.TrimSpace(line)))
+	return !d.Asks() || d.Ask("Do you have one?")
 }
 
 // targetsOrFiles returns the objects named in args or declared in files. A manifest without a name is
@@ -145,7 +157,7 @@ func (d *deleter) run(ctx context.Context, targets []Target) error {
 	var pending []Target
 	result := forEach(ctx, d.Registry, targets, func(t Target) error {
 		// The server deletes the children of a deleted parent in a safe order.
-		if parent := (Target{Kind: t.Kind.parent, Name: t.Parent}); slices.Contains(targets, parent) {
+		if parent := t.parent(); slices.Contains(targets, parent) {
 			d.Printf("%s will be deleted with %s\n", t, parent)
 			return nil
 		}
@@ -180,15 +192,83 @@ func (d *deleter) run(ctx context.Context, targets []Target) error {
 	return result
 }
 
-// request deletes t. If the kind's parent is optional, it sets t.Parent first, because an object
-// that has a parent must be deleted through it.
+// request deletes t, and sets t.Parent like [Target.locate]. If the user has not seen the consequences
+// yet, because t could not be deleted before the other targets, it asks first.
 func (d *deleter) request(ctx context.Context, t *Target) (gone bool, err error) {
-	if t.Kind.Parent != "" && t.Parent == "" {
-		o, err := t.Get(ctx)
+	if d.Asks() && !d.confirmed[*t] {
+		consequences, err := d.preview(ctx, *t)
 		if err != nil {
 			return false, err
 		}
-		t.Parent = o.Metadata.Labels[t.Kind.ParentLabel]
+		if err := d.Confirm(consequences); err != nil {
+			return false, fmt.Errorf("%s was not deleted: %w", t, err)
+		}
+	}
+	if err := t.locate(ctx); err != nil {
+		return false, err
 	}
 	return t.collection().Delete(ctx, t.Name, d.options)
+}
+
+func (d *deleter) preview(ctx context.Context, t Target) ([]meta.Consequence, error) {
+	if err := t.locate(ctx); err != nil {
+		return nil, err
+	}
+	return t.collection().PreviewDelete(ctx, t.Name, d.options)
+}
+
+// confirmAll asks once about all targets that can be deleted now. It leaves the others to
+// [deleter.request], which reports their errors.
+func (d *deleter) confirmAll(ctx context.Context, targets []Target) error {
+	if !d.Asks() {
+		return nil
+	}
+	var all []meta.Consequence
+	for _, t := range withoutChildren(targets) {
+		consequences, err := d.preview(ctx, t)
+		if ctx.Err() != nil || client.IsConnect(err) {
+			return cmp.Or(err, ctx.Err())
+		}
+		d.confirmed[t] = err == nil
+		all = append(all, consequences...)
+	}
+	return d.Confirm(all)
+}
+
+func (d *deleter) printPreviews(ctx context.Context, targets []Target) error {
+	return forEach(ctx, d.Registry, withoutChildren(targets), func(t Target) error {
+		consequences, err := d.preview(ctx, t)
+		if client.IsNotFound(err) && d.ignoreNotFound {
+			return nil
+		}
+		if err != nil {
+			return err
+		}
+		d.Printf("%s deleted (dry run)\n", t)
+		for _, c := range consequences {
+			d.Printf("  would %s\n", c)
+		}
+		return nil
+	})
+}
+
+// withoutChildren returns the targets that are not deleted together with a parent among them.
+func withoutChildren(targets []Target) []Target {
+	return slices.DeleteFunc(slices.Clone(targets), func(t Target) bool { return slices.Contains(targets, t.parent()) })
+}
+
+func (t Target) parent() Target { return Target{Kind: t.Kind.parent, Name: t.Parent} }
+
+// locate sets t.Parent if the kind's parent is optional, because an object that has a parent must be
+// deleted through it.
+func (t *Target) locate(ctx context.Context) error {
+	if t.Kind.Parent == "" || t.Parent != "" {
+		return nil
+	}
+	o, err := t.Get(ctx)
+	if err != nil {
+		return err
+	}
+	t.Parent = o.Metadata.Labels[t.Kind.ParentLabel]
+	return nil
 }

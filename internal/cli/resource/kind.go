@@ -35,6 +35,7 @@ type Kind struct {
 
 	client *client.Client
 	parent *Kind
+	env    *cmdutil.Env
 }
 
 // Hooks customize the generic verbs for one kind. All fields are optional.
@@ -131,6 +132,7 @@ func (r *Registry) Kinds(ctx context.Context) ([]*Kind, error) {
 	byKind := map[string]*Kind{}
 	for _, k := range r.kinds {
 		k.client = c
+		k.env = r.Env
 		k.parent = byKind[k.Parent]
 		byKind[k.Kind] = k
 	}

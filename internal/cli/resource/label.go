@@ -32,6 +32,7 @@ func (r *Registry) annotateCommand() *cobra.Command {
 // metadataCommand sets up a command that updates the map that field returns.
 func (r *Registry) metadataCommand(cmd *cobra.Command, noun, updated string, field func(*meta.Metadata) *map[string]string) *cobra.Command {
 	scope := r.targetFlags(cmd)
+	r.YesFlag(cmd)
 	overwrite := cmd.Flags().Bool("overwrite", false, "allow changing the value of an existing "+noun)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		first := slices.IndexFunc(args, func(s string) bool { return strings.Contains(s, "=") || strings.HasSuffix(s, "-") })

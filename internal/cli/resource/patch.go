@@ -48,6 +48,7 @@ func (r *Registry) patchCommand() *cobra.Command {
   freehold patch stream local/orders -p 'spec: {state: stopped}'`,
 	}
 	scope := r.targetFlags(cmd)
+	r.YesFlag(cmd)
 	text := cmd.Flags().StringP("patch", "p", "", "merge patch, in JSON or YAML")
 	patchType := cmd.Flags().String("type", "merge", "patch type; only merge is supported")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
@@ -73,6 +74,9 @@ func (t Target) patch(ctx context.Context, patch json.RawMessage) (change, error
 	if objects, ok := t.collection().(restCollection); ok && t.Kind.Supports(meta.VerbPatch) {
 		before, err := t.Get(ctx)
 		if err != nil {
+			return change{}, err
+		}
+		if err := t.confirm(func(c restCollection) (*meta.Object, error) { return c.Patch(ctx, t.Name, patch) }); err != nil {
 			return change{}, err
 		}
 		after, err := objects.Patch(ctx, t.Name, patch)
@@ -113,6 +117,7 @@ in the meantime. After a failure, the edited file is kept.`,
 		Example: "  freehold edit tenant prod\n  freehold edit stream local/orders",
 	}
 	scope := r.targetFlags(cmd)
+	r.YesFlag(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		return r.changeEach(cmd.Context(), args, scope, "edited", func(t Target) (change, error) {
 			return r.edit(cmd.Context(), t)

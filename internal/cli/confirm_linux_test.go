@@ -1,0 +1,129 @@
+package cli
+
+import (
+	"encoding/json"
+	"fmt"
+	"net/http"
+	"os"
+	"strings"
+	"testing"
+
+	"golang.org/x/sys/unix"
+
+	"freehold.dev/freehold/api/meta"
+)
+
+// onTerminal runs a command whose standard input is a terminal, on which the user types answers.
+func (s *shell) onTerminal(answers, command string) result {
+	s.t.Helper()
+	keyboard, err := os.OpenFile("/dev/ptmx", os.O_RDWR|unix.O_NOCTTY, 0)
+	must(s.t, err)
+	defer keyboard.Close()
+	must(s.t, unix.IoctlSetPointerInt(int(keyboard.Fd()), unix.TIOCSPTLCK, 0))
+	n, err := unix.IoctlGetUint32(int(keyboard.Fd()), unix.TIOCGPTN)
+	must(s.t, err)
+	tty, err := os.OpenFile(fmt.Sprintf("/dev/pts/%d", n), os.O_RDWR|unix.O_NOCTTY, 0)
+	must(s.t, err)
+	defer tty.Close()
+	// Decline further questions, so that an unexpected one fails the test instead of blocking it.
+	_, err = keyboard.WriteString(answers + strings.Repeat("n\n", 10))
+	must(s.t, err)
+	s.input = tty
+	defer func() { s.input = nil }()
+	return s.run(strings.Fields(command)...)
+}
+
+func (s *shell) deleting(kind, name string) bool {
+	return strings.TrimSpace(s.ok("get", kind, name, "-o", "jsonpath={.metadata.deletionTimestamp}")) != ""
+}
+
+func TestDeleteAsksOnATerminal(t *testing.T) {
+	s := newShell(t)
+	s.populate()
+	wipe := "wipe Machine prod/" + worker + ": prod-worker-0 at 10.0.0.6:50000 is reset"
+	if out := s.ok("delete", "tenant", "prod", "--dry-run"); !strings.Contains(out, "tenant/prod deleted (dry run)\n") || !strings.Contains(out, wipe) {
+		t.Errorf("dry run:\n%s", out)
+	}
+	for _, answer := range []string{"n\n", "\n", "\x04"} {
+		r := s.onTerminal(answer, "delete tenants --all --wait=false")
+		if r.code != 1 || !strings.Contains(r.err, wipe) || !strings.Contains(r.err, "delete Tenant lab") || strings.Count(r.err, "[y/N]") != 1 {
+			t.Errorf("answer %q: %+v", answer, r)
+		}
+	}
+	if s.deleting("tenant", "prod") || s.deleting("tenant", "lab") {
+		t.Fatal("a tenant was deleted without confirmation")
+	}
+
+	s.ok("annotate", "machine", worker, meta.AnnotationProtected+"=true")
+	r := s.onTerminal("y\n", "delete tenants --all --wait=false")
+	if r.code != 1 || !strings.Contains(r.err, worker+" is protected") || s.deleting("tenant", "prod") || !s.deleting("tenant", "lab") {
+		t.Errorf("want only lab to be deleted: %+v", r)
+	}
+	s.ok("annotate", "machine", worker, meta.AnnotationProtected+"-")
+	if r := s.onTerminal("", "delete tenant prod --wait=false --yes"); r.code != 0 || r.err != "" || !s.deleting("tenant", "prod") {
+		t.Errorf("with --yes: %+v", r)
+	}
+}
+
+func TestDeleteAsksAgainAboutWhatItCouldNotPreview(t *testing.T) {
+	s := newShell(t)
+	s.ok("create", "tenant", "a")
+	s.ok("create", "tenant", "b")
+	refused := false
+	s.intercept("DELETE /api/v1/tenants/b", func(w http.ResponseWriter, r *http.Request, next http.Handler) {
+		if !refused {
+			refused = true
+			w.WriteHeader(http.StatusConflict)
+			return
+		}
+		next.ServeHTTP(w, r)
+	})
+	r := s.onTerminal("y\nn\n", "delete tenants a b --wait=false")
+	if r.code != 1 || !strings.Contains(r.err, "delete Tenant b") || !s.deleting("tenant", "a") || s.deleting("tenant", "b") {
+		t.Errorf("want only a to be deleted: %+v", r)
+	}
+}
+
+func TestDeleteNodeListsItsStreams(t *testing.T) {
+	s := newShell(t)
+	s.ok("create", "node", "edge")
+	s.ok("run", "stream", "edge/orders", "-f", s.file("orders.yaml", benthosConfig))
+	for _, command := range []string{"delete node edge", "delete stream edge/orders"} {
+		if r := s.onTerminal("n\n", command); r.code != 1 || !strings.Contains(r.err, "delete Stream edge/orders") {
+			t.Errorf("%s: %+v", command, r)
+		}
+	}
+	s.ok("get", "stream", "edge/orders")
+}
+
+func TestDestructiveUpdatesAskOnATerminal(t *testing.T) {
+	s := newShell(t)
+	s.populate()
+	for _, method := range []string{"PUT", "PATCH"} {
+		s.intercept(method+" /api/v1/tenants/prod/node-groups/prod-worker", func(w http.ResponseWriter, r *http.Request, next http.Handler) {
+			if !r.URL.Query().Has("dryRun") {
+				next.ServeHTTP(w, r)
+				return
+			}
+			wipe := meta.Consequence{Effect: meta.EffectWipe, Kind: "Machine", Name: "m1"}
+			_ = json.NewEncoder(w).Encode(meta.Object{DryRun: &meta.DryRun{Consequences: []meta.Consequence{wipe}}})
+		})
+	}
+	const (
+		scale = "scale node-group prod-worker -t prod --count 0"
+		get   = "get node-group prod-worker -t prod -o "
+	)
+	s.file("group.yaml", strings.Replace(s.ok(strings.Fields(get+"yaml")...), "count: 1", "count: 0", 1))
+	count := func() string { return strings.TrimSpace(s.ok(strings.Fields(get + "jsonpath={.spec.count}")...)) }
+	for _, command := range []string{scale, "apply -f group.yaml", `patch node-group prod-worker -t prod -p {"spec":{"count":0}}`} {
+		if r := s.onTerminal("n\n", command); r.code != 1 || !strings.Contains(r.err, "wipe Machine m1") || count() != "1" {
+			t.Errorf("%s: %+v", command, r)
+		}
+	}
+	if r := s.onTerminal("yes\n", scale); r.code != 0 || count() != "0" {
+		t.Errorf("confirmed: %+v", r)
+	}
+	if r := s.onTerminal("", "label tenant prod a=b"); r.code != 0 || r.err != "" {
+		t.Errorf("a harmless update: %+v", r)
+	}
+}
