@@ -73,8 +73,8 @@ class Sandbox {
 
 /** Helpers for the page of a test. */
 class Console {
-  /** Matches the browser errors that a test provokes. Any other one fails it. */
-  expectedErrors = [];
+  /** Matches the browser errors that a test provokes. Any other one fails it, except for a refused dry run. */
+  expectedErrors = [/status of 40[049].*dryRun=true/];
 
   constructor(page, sandbox) {
     Object.assign(this, { page, sandbox, main: page.getByRole("main"), dialog: page.getByRole("dialog") });

@@ -330,6 +330,9 @@ test("the overview explains failures in every layer", async ({ page, ui, sandbox
   await page.goto("/ui/virtual-machines/huge");
   await ui.act("Delete", { "Type huge to confirm": "hug" });
   await expect(ui.dialog).toContainText(/disk will be lost.*Does not match/s);
+  await expect(ui.dialog.getByRole("list", { name: "Consequences" })).toContainText(
+    /huge: the VM is deleted with its disk/,
+  );
   await ui.review("delete");
   await ui.fill({ "Type huge to confirm": "huge" });
   await ui.click("Delete");

@@ -144,6 +144,8 @@ export interface Form {
   /** May return content to show in place of the form, such as a secret. */
   submit(values: Values, context: SubmitContext): Promise<unknown>;
   submitLabel?: string;
+  /** Performs a dry run of `submit`, whose consequences the form shows. */
+  dryRun?(values: Values): Promise<Pick<HTTP.Resource, "dryRun">>;
   /** Returns the command or YAML that has the same effect. */
   equivalent?(values: Values): string;
 }
@@ -199,6 +201,8 @@ export interface Editor {
   saveLabel?: string;
   /** Performs a dry run, and returns its result. */
   preview?(text: string, values: Values): Promise<Content>;
+  /** Returns the consequences of saving. The user must confirm destructive ones. */
+  consequences?(text: string): Promise<API.Consequence[] | undefined>;
   lint?(text: string, values: Values): Promise<Problem[]>;
   /** Returns the line of a field that an error names. */
   locate?(text: string, field: string): number;

@@ -13,6 +13,7 @@ import { Code, Notice } from "./ui.js";
  * @property {UI.Role} [role]
  * @property {UI.Field[]} fields
  * @property {(values?: UI.Values) => Promise<unknown>} submit
+ * @property {UI.Form["dryRun"]} dryRun
  * @property {(values: UI.Values) => string} equivalent
  */
 
@@ -102,6 +103,7 @@ export function patchSpec(target, object, change, fieldsOf = () => []) {
       base = markChanged(base, values);
       return save(values);
     },
+    dryRun: (values) => api.patch(withQuery(objectPath(target), { dryRun: true }), { spec: patchOf(values, object) }),
     equivalent: (values) => cli("patch", ...cliArgs(target), "-p", JSON.stringify({ spec: patchOf(values, object) })),
   };
 }
@@ -118,15 +120,16 @@ export function deleteAction(target, options) {
   const checked = (values) => Object.keys(values).filter((name) => values[name] === true);
   /** @param {string} name */
   const toFlag = (name) => `--${name.replace(/[A-Z]/g, (letter) => `-${letter.toLowerCase()}`)}`;
+  /** @param {Record<string, UI.FieldValue>} values */
+  const request = (values) =>
+    api.delete(withQuery(objectPath(target), Object.fromEntries(checked(values).map((name) => [name, true]))));
   return {
     label: "Delete",
     title: `Delete ${kind.noun} ${target.title ?? target.name}`,
     role: kind.writeRole,
     danger: `The ${kind.noun} will be deleted. This cannot be undone.`,
-    submit(values) {
-      const params = Object.fromEntries(checked(values).map((name) => [name, true]));
-      return api.delete(withQuery(objectPath(target), params));
-    },
+    submit: request,
+    dryRun: (values) => request({ ...values, dryRun: true }),
     equivalent: (values) => cli("delete", ...cliArgs(target), ...checked(values).map(toFlag)),
     done: `Deleting ${target.title ?? target.name}.`,
     then() {

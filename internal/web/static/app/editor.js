@@ -1,4 +1,5 @@
 import { html, useEffect, useRef, useState } from "../lib/core.js";
+import { Consequences, isDestructive } from "./consequences.js";
 import { creationURLs, discardDrafts, useDraft } from "./drafts.js";
 import { concerns, Fields, initialValues, useSubmit } from "./form.js";
 import { capitalize, same } from "./format.js";
@@ -112,6 +113,7 @@ export function SourceEditor({
   save,
   saveLabel = "Save",
   preview,
+  consequences,
   lint,
   locate,
   equivalent,
@@ -123,6 +125,8 @@ export function SourceEditor({
   const [lints, setLints] = useState(/** @type {UI.Problem[]} */ ([]));
   /** @type {UI.State<{ text: string, values: UI.Values, content: UI.Content } | undefined>} */
   const [effects, setEffects] = useState();
+  /** @type {UI.State<{ text: string, list: API.Consequence[] } | undefined>} */
+  const [warning, setWarning] = useState();
   const { busy, error, run, clear } = useSubmit(form);
 
   // After a save, `loaded` is out of date until the next refresh. Show the saved text in the meantime.
@@ -169,6 +173,10 @@ export function SourceEditor({
     if (conflict) return;
     run(async () => {
       const urls = creationURLs();
+      const list = (await consequences?.(text)) ?? [];
+      const confirmed = same(warning, { text, list });
+      if (list.some(isDestructive) && !confirmed) return setWarning({ text, list });
+      setWarning(undefined);
       const stored = (await save(text, values, base)) ?? text;
       if (creating) return discardDrafts(urls);
       setSaved({ source: stored, replaces: loaded });
@@ -201,6 +209,7 @@ export function SourceEditor({
     causes.length > 0 ? causes.map((cause) => ({ line: locate?.(text, cause.field ?? ""), ...cause })) : lints;
   const showError = error && !error.causes?.length && !conflict;
   const effectsAreCurrent = effects?.text === text && same(effects.values, values);
+  const warned = warning?.text === text;
   const hasInput = dirty || creating;
   return html`
     <form class="form" ref=${form} onSubmit=${onSubmit}>
@@ -227,7 +236,7 @@ export function SourceEditor({
       </div>
       ${showError && html`<${Notice}>${capitalize(error.message)}<//>`}
       ${dirty && !creating && html`<${Card} title="Your changes"><${Diff} before=${source} after=${text} /><//>`}
-      ${effectsAreCurrent && effects.content}
+      ${warned ? html`<${Consequences} of=${warning.list} />` : effectsAreCurrent && effects.content}
       ${
         !readOnly &&
         html`
@@ -235,7 +244,9 @@ export function SourceEditor({
           <div class="buttons">
             ${draft && html`<button type="button" onClick=${discard}>Discard changes</button>`}
             ${preview && html`<button type="button" onClick=${() => run(dryRun)}>Dry run</button>`}
-            <button class="primary" aria-busy=${busy} disabled=${conflict || !hasInput}>${saveLabel}</button>
+            <button class=${warned ? "danger" : "primary"} aria-busy=${busy} disabled=${conflict || !hasInput}>
+              ${warned ? `${saveLabel} anyway` : saveLabel}
+            </button>
           </div>
         `
       }

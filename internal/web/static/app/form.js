@@ -1,6 +1,7 @@
 // Declarative forms, and the dialogs and buttons that open them.
 import { html, useEffect, useId, useLayoutEffect, useMemo, useRef, useState } from "../lib/core.js";
 import { fieldError, listAll } from "./api.js";
+import { Preview } from "./consequences.js";
 import { creationURLs, discardDrafts, useDraft } from "./drafts.js";
 import { capitalize, same, words } from "./format.js";
 import { refresh, useLoader } from "./live.js";
@@ -187,6 +188,7 @@ export function Form({
   state,
   submit,
   submitLabel,
+  dryRun,
   equivalent,
   onDone,
   onCancel,
@@ -234,6 +236,7 @@ export function Form({
     <form class="form" ref=${form} onSubmit=${onSubmit}>
       ${intro && html`<div>${intro}</div>`} ${danger && html`<${Notice} health="warning">${danger}<//>`}
       ${fields.length > 0 && html`<${Fields} fields=${fields} values=${values} setValues=${setValues} error=${error} />`}
+      ${dryRun && html`<${Preview} dryRun=${dryRun} values=${values} reported=${error?.message} />`}
       ${equivalent && html`<${Equivalent} text=${equivalent(values)} />`}
       ${error && !shownAtFields && html`<${Notice}>${capitalize(error.message)}${theirChange}<//>`}
       ${busy && progress && html`<${Bar} ...${progress} />`}

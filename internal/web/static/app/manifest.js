@@ -2,6 +2,7 @@
 import { html, isMap, isNode, isScalar, isSeq, parseAllDocuments, parseDocument, visit } from "../lib/core.js";
 import { api, ApiError, listAll, withQuery } from "./api.js";
 import { ConflictError, withLatest } from "./conflicts.js";
+import { Consequences } from "./consequences.js";
 import { SourceEditor } from "./editor.js";
 import { cli, toYAML } from "./format.js";
 import { cliArgs, collectionPath, kinds, objectPath, pageOf } from "./kinds.js";
@@ -122,6 +123,7 @@ export async function dryRunResult({ dryRun }) {
       >The change is valid, and was not
       saved.${dryRun && machines.length === 0 && " No machine's configuration would change."}<//
     >
+    <${Consequences} of=${dryRun?.consequences} />
     ${machines.map(
       (m, i) =>
         html`<${Card}
@@ -209,6 +211,7 @@ export function ManifestEditor({ target, object }) {
             lint=${lintManifest}
             locate=${locate}
             preview=${async (text) => dryRunResult(await put(text, { dryRun: true }))}
+            consequences=${async (text) => (await put(text, { dryRun: true })).dryRun?.consequences}
             save=${async (text, _, base) => {
               const saved = await put(text, { base });
               toast(`Saved ${target.name}.`);

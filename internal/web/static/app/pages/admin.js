@@ -269,6 +269,7 @@ export const adminViews = {
         ),
         label: "Set password",
         visible: true,
+        dryRun: undefined, // it would send each partly typed password
         equivalent: () => cli("set", "password", target.name),
         done: "The password was set.",
       },

@@ -257,6 +257,8 @@ export const machineViews = {
               },
             ],
             submit: ({ scaleDown, force }) => api.delete(withQuery(machinePath(machine), { scaleDown, force })),
+            dryRun: ({ scaleDown, force }) =>
+              api.delete(withQuery(machinePath(machine), { scaleDown, force, dryRun: true })),
           }
         : { danger: "The machine's registration and labels will be deleted. The machine itself is not changed." },
   },

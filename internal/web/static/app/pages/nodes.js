@@ -134,6 +134,7 @@ export const nodeViews = {
     deletion: (target) => ({
       danger: "The node's streams will be stopped and removed with their local state, and its agent loses access.",
       confirm: target.name,
+      dryRun: undefined, // the Hub's routes have none
       fields: [
         {
           name: "force",

@@ -504,6 +504,7 @@ export const streamViews = {
       !isNodeConfig(target) && {
         danger:
           "The stream will be stopped, and its logs and local state on the node will be lost. Its config versions are kept.",
+        dryRun: undefined, // the Hub's routes have none
         submit: unlessRedeployed(target, stream, (latest) =>
           setDesired(target, { state: "absent" }, ifUnchanged(latest)),
         ),

@@ -270,14 +270,11 @@ export const vmViews = {
     Overview,
     actions,
     tabs: () => ({ ...(can("edit") && { terminal: ["Terminal", Console] }), snapshots: ["Snapshots", Snapshots] }),
-    deletion: (target, { metadata, spec }) => ({
+    deletion: (target, { spec }) => ({
       danger: [
         `The VM will be powered off, and its ${mebibytes(spec.diskMiB)} disk will be lost. Its snapshots are kept.`,
         spec.network?.reservedAddress ? "" : " Its addresses are released.",
         spec.streamNode ? " Its node and streams are deleted without being drained." : "",
-        metadata.labels?.[labels.tenant]
-          ? " Its tenant will create it again with an empty disk; delete its machine instead."
-          : "",
       ],
       confirm: target.name,
     }),
