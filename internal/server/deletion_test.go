@@ -145,6 +145,19 @@ func TestDeletionPreviewsAndProtection(t *testing.T) {
 	e.do(200, "DELETE", "tenants/prod/node-groups/w", "")
 }
 
+func TestScaleDownRespectsProtection(t *testing.T) {
+	t.Parallel()
+	e := newEstate(t)
+	const group, scaleDown = "tenants/prod/node-groups/w", `{"spec":{"count":0}}`
+	e.do(200, "PATCH", group+"?dryRun=true", scaleDown, `"effect":"delete-disk","kind":"VirtualMachine","name":"w-0"`)
+	for _, kind := range []store.Kind{cloud.Machines.Kind, atlas.VMs.Kind} {
+		e.protect(kind, "w-0", true)
+		e.do(409, "PATCH", group, scaleDown, "w-0 is protected")
+		e.protect(kind, "w-0", false)
+	}
+	e.do(200, "PATCH", group, scaleDown)
+}
+
 func TestForcedHostRemovalRespectsProtection(t *testing.T) {
 	t.Parallel()
 	e := &estate{T: t, server: servertest.New(t)}
