@@ -13,9 +13,10 @@ type MachineSettings struct {
 
 // ResolvedSettings are the settings that a machine's configuration is generated with.
 type ResolvedSettings struct {
-	Entry MachineSettings `json:"entry,omitzero" doc:"The machine's entry in its node group's spec.machines, with defaults. It is kept if the entry is removed."`
-	VIP   string          `json:"vip,omitempty" doc:"The control-plane VIP."`
-	Link  string          `json:"link,omitempty" doc:"The link that has the static address and the VIP."`
-	MAC   string          `json:"mac,omitempty" doc:"The MAC address by which the link is selected, unless it is selected by name."`
-	Error string          `json:"error,omitempty" doc:"Why the requested settings cannot be used. The other fields then keep their previous values."`
+	Entry    MachineSettings `json:"entry,omitzero" doc:"The machine's entry in its node group's spec.machines, with defaults. It is kept if the entry is removed."`
+	Detached bool            `json:"detached,omitempty" doc:"Whether the entry was removed while the machine stayed in its node group."`
+	VIP      string          `json:"vip,omitempty" doc:"The control-plane VIP."`
+	Link     string          `json:"link,omitempty" doc:"The link that has the static address and the VIP."`
+	MAC      string          `json:"mac,omitempty" doc:"The MAC address by which the link is selected, unless it is selected by name."`
+	Error    string          `json:"error,omitempty" doc:"Why the requested settings cannot be used. The other fields then keep their previous values."`
 }

@@ -87,10 +87,32 @@ func ListedAddresses(g *NodeGroup) []string {
 	return addresses
 }
 
-// LostEntry reports whether m has the settings of an entry that is no longer in the spec.machines of g.
-func LostEntry(g *NodeGroup, m *Machine) bool {
-	match := SettingsOf(m).Entry.Match
-	return match != "" && !slices.ContainsFunc(g.Spec.Machines, func(e cloudv1.MachineSettings) bool { return e.Match == match })
+// EntryState tells how a machine relates to the spec.machines of its node group.
+type EntryState int
+
+// The entry states.
+const (
+	HasEntry  EntryState = iota
+	NoEntry              // it never had one, or it stayed in the group when its entry was removed
+	LostEntry            // its entry has been removed, and the machine may be meant to leave with it
+)
+
+// EntryStates returns the state of each of the members of g, by machine name.
+func EntryStates(g *NodeGroup, members []*Machine) map[string]EntryState {
+	index, _ := matchEntries(g.Spec.Machines, members)
+	states := map[string]EntryState{}
+	for _, m := range members {
+		_, matched := index[m.Name]
+		switch stored := SettingsOf(m); {
+		case matched:
+			states[m.Name] = HasEntry
+		case stored.Entry.Match == "" || stored.Detached:
+			states[m.Name] = NoEntry
+		default:
+			states[m.Name] = LostEntry
+		}
+	}
+	return states
 }
 
 // MarkedForRemoval reports whether the user has chosen m as the first to leave in a scale-down.
@@ -109,7 +131,8 @@ func (c NodeGroupChange) validateUnlisting(at *field.Path) field.ErrorList {
 	members := activeMembers(c.New, c.Machines)
 	kept := slices.Collect(maps.Values(MatchAddresses(members, addresses)))
 	keptByLease := slices.Collect(maps.Values(MatchCurrentAddresses(members, addresses)))
-	losesEntry := func(m *Machine) bool { return LostEntry(c.New, m) && !LostEntry(c.Old, m) }
+	before, after := EntryStates(c.Old, members), EntryStates(c.New, members)
+	losesEntry := func(m *Machine) bool { return before[m.Name] == HasEntry && after[m.Name] != HasEntry }
 	for _, m := range members {
 		if slices.Contains(kept, m) || losesEntry(m) || MarkedForRemoval(m) {
 			continue

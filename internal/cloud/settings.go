@@ -121,6 +121,8 @@ func ResolveSettings(t *Tenant, g *NodeGroup, machines []*Machine) map[string]Re
 			r.entry = i
 		} else if configured(m) {
 			next.Entry = old.Entry // A scale-down may remove the entry before the machine.
+			staysInGroup := len(members) <= g.Spec.Count
+			next.Detached = old.Entry.Match != "" && (old.Detached || staysInGroup)
 		}
 		problem := fillDefaults(&next, m)
 		if problem != "" {

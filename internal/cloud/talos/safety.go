@@ -22,6 +22,7 @@ var (
 type Running struct {
 	Config config.Provider
 	// Hostname and Domain are those in effect, whether they come from Config, the platform or DHCP.
+	// A machine to which none of them gives a name has no Node.
 	Hostname, Domain string
 }
 
@@ -35,7 +36,7 @@ func (r Running) CheckChange(text []byte) error {
 	if r.Config.Machine() == nil || next.Machine() == nil {
 		return nil
 	}
-	if r.renamedBy(next) {
+	if r.Hostname != "" && r.renamedBy(next) {
 		return fmt.Errorf("%w: the machine would lose the name %s, which would orphan its Node and local volumes; "+
 			"set that hostname again, or delete the machine so that it is reinstalled", ErrUnsafeChange, r.Hostname)
 	}

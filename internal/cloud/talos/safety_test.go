@@ -35,21 +35,22 @@ func TestCheckChange(t *testing.T) {
 		worker           bool // the new configuration is a worker's
 		want             error
 	}{
-		"unrelated change":        {hostname: "one", after: `{machine: {sysctls: {vm.swappiness: "1"}}}`},
-		"pins the running name":   {hostname: "one", after: named},
-		"removes the hostname":    {hostname: "one", before: named, want: ErrUnsafeChange},
-		"changes the hostname":    {hostname: "one", before: named, after: renamed, want: ErrUnsafeChange},
-		"replaces a DHCP name":    {hostname: "one", after: renamed, want: ErrUnsafeChange},
-		"generates another name":  {hostname: "talos-abc-def", after: byAddress, want: ErrUnsafeChange},
-		"keeps a DHCP name":       {hostname: "one", after: byAddress},
-		"adds the domain":         {hostname: "one", domain: "lan", after: qualified, want: ErrUnsafeChange},
-		"has no domain to add":    {hostname: "one", after: qualified},
-		"overrides the Node name": {hostname: "one", after: `{machine: {kubelet: {extraArgs: {hostname-override: two}}}}`, want: ErrUnsafeChange},
-		"changes the role":        {hostname: "one", worker: true, want: ErrUnsafeChange},
-		"changes the DNS domain":  {hostname: "one", after: `{cluster: {network: {dnsDomain: other.local}}}`, want: ErrUnsafeChange},
-		"earlier patch version":   {hostname: "one", after: `{cluster: {apiServer: {image: "r.lan/kube-apiserver:v1.35.0"}}}`},
-		"earlier API server":      {hostname: "one", after: `{cluster: {apiServer: {image: "r.lan/kube-apiserver:v1.34.0"}}}`, want: ErrDowngrade},
-		"earlier kubelet":         {hostname: "one", after: `{machine: {kubelet: {image: "r.lan/kubelet:v1.34.0"}}}`, want: ErrDowngrade},
+		"unrelated change":         {hostname: "one", after: `{machine: {sysctls: {vm.swappiness: "1"}}}`},
+		"pins the running name":    {hostname: "one", after: named},
+		"names a nameless machine": {before: byAddress, after: named},
+		"removes the hostname":     {hostname: "one", before: named, want: ErrUnsafeChange},
+		"changes the hostname":     {hostname: "one", before: named, after: renamed, want: ErrUnsafeChange},
+		"replaces a DHCP name":     {hostname: "one", after: renamed, want: ErrUnsafeChange},
+		"generates another name":   {hostname: "talos-abc-def", after: byAddress, want: ErrUnsafeChange},
+		"keeps a DHCP name":        {hostname: "one", after: byAddress},
+		"adds the domain":          {hostname: "one", domain: "lan", after: qualified, want: ErrUnsafeChange},
+		"has no domain to add":     {hostname: "one", after: qualified},
+		"overrides the Node name":  {hostname: "one", after: `{machine: {kubelet: {extraArgs: {hostname-override: two}}}}`, want: ErrUnsafeChange},
+		"changes the role":         {hostname: "one", worker: true, want: ErrUnsafeChange},
+		"changes the DNS domain":   {hostname: "one", after: `{cluster: {network: {dnsDomain: other.local}}}`, want: ErrUnsafeChange},
+		"earlier patch version":    {hostname: "one", after: `{cluster: {apiServer: {image: "r.lan/kube-apiserver:v1.35.0"}}}`},
+		"earlier API server":       {hostname: "one", after: `{cluster: {apiServer: {image: "r.lan/kube-apiserver:v1.34.0"}}}`, want: ErrDowngrade},
+		"earlier kubelet":          {hostname: "one", after: `{machine: {kubelet: {image: "r.lan/kubelet:v1.34.0"}}}`, want: ErrDowngrade},
 	} {
 		current, err := load(generate(cloudv1.RoleControlPlane, c.before))
 		if err != nil {

@@ -224,6 +224,19 @@ func TestEndpointSlot(t *testing.T) {
 	}
 }
 
+func TestEntryRemovedEarlierDoesNotDecideAScaleDown(t *testing.T) {
+	s := clustertest.New().With("w", cloudv1.RoleWorker, 2, 0, 1).Snapshot
+	s.At("w-0").Status.TalosVersion = "1.12.6"
+	s.At("w-0").Status.ConfigDigest = "digest"
+	s.At("w-0").Status.Settings = &cloudv1.ResolvedSettings{Entry: cloudv1.MachineSettings{Match: "removed"}}
+	s = WithSettings(s)
+	s.Groups[0].Spec.Count = 1
+	s.At("w-1").Status.Ready = false
+	if got := nextRemovals(s, nil, time.Unix(0, 0)); len(got) != 1 || got[0].Slot != "w-1" {
+		t.Errorf("removals = %+v, want the unhealthy w-1", got)
+	}
+}
+
 func TestScaleDownFollowsMachineSettings(t *testing.T) {
 	for name, c := range map[string]struct {
 		had, has []string // the slots that have an entry in spec.machines before and after the edit

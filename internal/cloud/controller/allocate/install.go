@@ -84,7 +84,7 @@ func (p Policies) changedSettings(s *cluster.Snapshot) map[string]*cloudv1.Resol
 
 // WithSettings returns a copy of s whose machines have the settings that Run would give them.
 func WithSettings(s *cluster.Snapshot) *cluster.Snapshot {
-	changed := Policies{}.changedSettings(s)
+	changed := Policies{}.changedSettings(s) // Policies concern only machines that are not installed yet.
 	next := *s
 	next.Machines = slices.Clone(s.Machines)
 	for i, m := range s.Machines {

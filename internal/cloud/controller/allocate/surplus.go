@@ -130,9 +130,7 @@ func surplus(s *cluster.Snapshot, group string, claim provider.Claim) (out []can
 	switch {
 	case len(keep) == 0:
 	case len(keep) > g.Spec.Count:
-		slices.SortStableFunc(keep, func(a, b *cloud.Machine) int {
-			return cmp.Or(cmp.Compare(deletePriority(g, b), deletePriority(g, a)), cluster.CompareSlots(b, a))
-		})
+		sortForScaleDown(g, keep)
 		for _, m := range keep[:len(keep)-g.Spec.Count] {
 			out = append(out, candidate{m, cluster.RemovalScaleDown})
 		}
@@ -146,23 +144,28 @@ func surplus(s *cluster.Snapshot, group string, claim provider.Claim) (out []can
 	return out
 }
 
-// deletePriority ranks the machines of g for a scale-down. The highest priority leaves first.
-func deletePriority(g *cloud.NodeGroup, m *cloud.Machine) int {
-	criteria := []bool{
-		cloud.MarkedForRemoval(m),
-		cloud.LostEntry(g, m),
-		cluster.Disconnected(m),
-		unhealthiness(m) > 0,
-		cloud.SettingsOf(m).Entry.Match == "",
+// sortForScaleDown orders the machines of g so that those to remove come first.
+func sortForScaleDown(g *cloud.NodeGroup, machines []*cloud.Machine) {
+	entries := cloud.EntryStates(g, machines)
+	slices.SortStableFunc(machines, func(a, b *cloud.Machine) int {
+		return cmp.Or(
+			trueFirst(cloud.MarkedForRemoval(a), cloud.MarkedForRemoval(b)),
+			trueFirst(entries[a.Name] == cloud.LostEntry, entries[b.Name] == cloud.LostEntry),
+			cmp.Compare(unhealthiness(b), unhealthiness(a)),
+			trueFirst(entries[a.Name] == cloud.NoEntry, entries[b.Name] == cloud.NoEntry),
+			cluster.CompareSlots(b, a),
+		)
+	})
+}
+
+func trueFirst(a, b bool) int {
+	switch {
+	case a == b:
+		return 0
+	case a:
+		return -1
 	}
-	priority := 0
-	for _, met := range criteria {
-		priority *= 2
-		if met {
-			priority++
-		}
-	}
-	return priority
+	return 1
 }
 
 func firstOutdated(s *cluster.Snapshot, g *cloud.NodeGroup, claim provider.Claim) *cloud.Machine {

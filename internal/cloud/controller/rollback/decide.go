@@ -5,6 +5,8 @@ import (
 	"encoding/hex"
 	"encoding/json"
 
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 )
 
@@ -32,13 +34,18 @@ func parseMarker(text string) marker {
 
 // nextSequence returns the sequence record that s should have, given the markers of its machines.
 func nextSequence(s *cluster.Snapshot, markers map[string]marker) cluster.Sequence {
+	stored := s.Sequence
 	var latest marker
+	reused := false // The number was given to a lost state before it was given to the stored one.
 	for _, m := range markers {
-		if m.Tenant == s.Tenant.UID && m.Number > latest.Number {
+		if m.Tenant != s.Tenant.UID {
+			continue
+		}
+		if m.Number > latest.Number {
 			latest = m
 		}
+		reused = reused || (m.Number == stored.Number && m.Digest != stored.Digest)
 	}
-	stored := s.Sequence
 	digest := desiredDigest(s)
 	switch {
 	case latest.Number > stored.Number:
@@ -46,6 +53,8 @@ func nextSequence(s *cluster.Snapshot, markers map[string]marker) cluster.Sequen
 		return cluster.Sequence{Number: latest.Number, Digest: latest.Digest, RolledBack: latest.Digest != digest}
 	case stored.RolledBack && s.Tenant.Spec.Paused:
 		return stored
+	case reused && !stored.RolledBack:
+		return cluster.Sequence{Number: stored.Number, Digest: stored.Digest, RolledBack: true}
 	case stored.RolledBack || stored.Digest != digest:
 		return cluster.Sequence{Number: stored.Number + 1, Digest: digest}
 	}
@@ -56,13 +65,13 @@ func nextSequence(s *cluster.Snapshot, markers map[string]marker) cluster.Sequen
 func desiredDigest(s *cluster.Snapshot) string {
 	state := []any{s.Tenant.Spec}
 	for _, g := range s.Groups {
-		state = append(state, g.Name, g.Spec, g.Deleting())
+		state = append(state, g.Name, g.Spec, g.Deleting(), g.Annotations[cloudv1.AnnotationReplaceMachines])
 	}
 	for _, p := range s.Patches {
 		state = append(state, p.Name, p.Spec, p.Deleting())
 	}
 	for _, m := range s.Machines {
-		state = append(state, m.Name, cluster.Slot(m), m.Deleting(), m.Spec.Restart.Pending())
+		state = append(state, m.Name, cluster.Slot(m), m.Deleting(), cloud.MarkedForRemoval(m), m.Spec.Restart.Pending())
 	}
 	if s.Restore != nil {
 		state = append(state, s.Restore.UID)

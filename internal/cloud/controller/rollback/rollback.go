@@ -48,6 +48,8 @@ type Detector struct {
 type observations struct {
 	sync.Mutex
 	markers map[string]marker // by machine UID
+	// askedDisconnected is true once the machines were asked although all were stored as disconnected.
+	askedDisconnected bool
 }
 
 // Forget drops what is cached about a tenant.
@@ -59,7 +61,7 @@ func (d *Detector) Forget(tenant string) { d.tenants.Delete(tenant) }
 func (d *Detector) Check(ctx context.Context, s *cluster.Snapshot) (*cluster.Snapshot, error) {
 	// An imported tenant that starts paused is only read until it is resumed.
 	neverManaged := s.Sequence.Number == 0 && s.Paused()
-	if s.Tenant.Deleting() || neverManaged || !slices.ContainsFunc(s.Machines, isReadable) {
+	if s.Tenant.Deleting() || neverManaged || !slices.ContainsFunc(s.Machines, isConfigured) {
 		return s, nil
 	}
 	cached, _ := d.tenants.LoadOrStore(s.Tenant.Name, &observations{markers: map[string]marker{}})
@@ -104,10 +106,12 @@ func (d *Detector) advance(ctx context.Context, s *cluster.Snapshot, seen *obser
 	return result, err
 }
 
-// isReadable reports whether m is known to accept the tenant's credentials, and may be contacted.
-func isReadable(m *cloud.Machine) bool {
-	return m.Status.Connected && !m.Status.Maintenance && m.Status.Role != "" && !cluster.Forced(m)
+// isConfigured reports whether m is known to accept the tenant's credentials, and may be contacted.
+func isConfigured(m *cloud.Machine) bool {
+	return !m.Status.Maintenance && m.Status.Role != "" && !cluster.Forced(m)
 }
+
+func isReadable(m *cloud.Machine) bool { return isConfigured(m) && m.Status.Connected }
 
 // readMarkers reads the markers that are not cached. It returns ErrUnverified if there is none to go by.
 func (d *Detector) readMarkers(ctx context.Context, s *cluster.Snapshot, seen *observations) error {
@@ -120,6 +124,11 @@ func (d *Detector) readMarkers(ctx context.Context, s *cluster.Snapshot, seen *o
 		_, cached := seen.markers[m.UID]
 		return !cached && isReadable(m)
 	})
+	if len(unread) == 0 && len(seen.markers) == 0 && !seen.askedDisconnected {
+		// The stored statuses may be as old as the database, and a provider can destroy a machine without them.
+		seen.askedDisconnected = true
+		unread = cluster.Filter(s.Machines, isConfigured)
+	}
 	texts := make([]string, len(unread))
 	errs := d.callEach(ctx, unread, func(i int, c *machineapi.Client) (err error) {
 		texts[i], err = c.Marker(ctx)
@@ -131,8 +140,8 @@ func (d *Detector) readMarkers(ctx context.Context, s *cluster.Snapshot, seen *o
 		case err == nil:
 			seen.markers[m.UID] = parseMarker(texts[i])
 		case errors.Is(err, machineapi.ErrUnauthorized), errors.Is(err, store.ErrNotFound):
-			// Without valid credentials, no other step can change the machine either.
-		default:
+			// The machine has left the tenant, or the tenant has no secrets.
+		case m.Status.Connected:
 			failure = fmt.Errorf("%w: %s: %s", ErrUnverified, cluster.Describe(m), access.Cause(err))
 		}
 	}

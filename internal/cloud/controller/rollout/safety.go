@@ -19,8 +19,9 @@ func (u *Updater) confirm(ctx context.Context, nodes []*node) []*node {
 	forEach(nodes, func(i int, n *node) { errs[i] = u.checkChange(ctx, n) })
 	var confirmed []*node
 	for i, n := range nodes {
+		brokenByConfig := n.step != nil && n.step.Kind != changeTalos && !n.healthy
 		switch err := errs[i]; {
-		case errors.Is(err, talos.ErrDowngrade) && n.step != nil && !n.healthy:
+		case errors.Is(err, talos.ErrDowngrade) && brokenByConfig:
 			// This reverts a change that has never worked, such as a mistyped image tag.
 			confirmed = append(confirmed, n)
 		case errors.Is(err, talos.ErrDowngrade), errors.Is(err, talos.ErrUnsafeChange):

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/cosi-project/runtime/pkg/safe"
+	"github.com/cosi-project/runtime/pkg/state"
 	machinepb "github.com/siderolabs/talos/pkg/machinery/api/machine"
 	"github.com/siderolabs/talos/pkg/machinery/client"
 	"github.com/siderolabs/talos/pkg/machinery/config"
@@ -96,6 +97,9 @@ func (c *Client) Running(ctx context.Context) (talos.Running, error) {
 		return talos.Running{}, c.classify(ctx, "get configuration", err)
 	}
 	name, err := safe.StateGetByID[*network.HostnameStatus](ctx, c.cosi, network.HostnameID)
+	if state.IsNotFoundError(err) {
+		return talos.Running{Config: active.Provider()}, nil
+	}
 	if err != nil {
 		return talos.Running{}, c.classify(ctx, "get hostname", err)
 	}
