@@ -66,6 +66,10 @@ func TestStartOnFullDisk(t *testing.T) {
 			p.create(t, "prod", 1, 0)
 			p.untilActive(t, "prod", 1)
 			stop(p)
+			// The database has used up its reserve.
+			if err := os.Remove(filepath.Join(p.dir, "freehold.db.reserve")); err != nil {
+				t.Fatal(err)
+			}
 			ballast := fillDisk(t, disk)
 
 			p.Process = start(t, nil, "freehold", append([]string{"server", "--data", p.dir, "--listen", "127.0.0.1:0", "--apply-debounce", "100ms"}, p.args...)...)

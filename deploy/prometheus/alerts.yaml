@@ -99,6 +99,13 @@ groups:
         annotations:
           summary: The component {{ $labels.component }} of {{ $labels.instance }} is failing.
           description: Run "freehold status" before you restart the server.
+      - alert: FreeholdDiskFull
+        expr: freehold_disk_available_bytes < freehold_disk_reserved_bytes
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: The disk of {{ $labels.instance }} has only the space left that is reserved for the database.
+          description: Uploads, snapshots and backups are refused. Delete images, snapshots or other files, or enlarge the disk.
       - alert: FreeholdComponentFailing
         expr: freehold_component_healthy{component!~"store|root-key"} == 0
         for: 10m

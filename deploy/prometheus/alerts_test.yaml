@@ -32,6 +32,24 @@ tests:
           - {value: 1, labels: '{alertname="FreeholdReplicaDown", severity="warning", instance="b"}'}
           - {value: 1, labels: '{alertname="FreeholdComponentFailing", severity="warning", instance="a", component="certificate"}'}
 
+  - name: the disk fills up
+    interval: 1m
+    input_series:
+      - {series: 'up{job="freehold", instance="a"}', values: 1x30}
+      - {series: 'freehold_component_healthy{job="freehold", instance="a", component="disk"}', values: 0x30}
+      - {series: 'freehold_disk_available_bytes{job="freehold", instance="a"}', values: 500x15 100x15}
+      - {series: 'freehold_disk_reserved_bytes{job="freehold", instance="a"}', values: 256x30}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 12m
+        exp_samples:
+          - {value: 1, labels: '{alertname="FreeholdComponentFailing", severity="warning", instance="a", component="disk"}'}
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - {value: 1, labels: '{alertname="FreeholdComponentFailing", severity="warning", instance="a", component="disk"}'}
+          - {value: 1, labels: '{alertname="FreeholdDiskFull", severity="critical", instance="a"}'}
+
   - name: server errors rise from 1% to 10%
     interval: 1m
     input_series:

@@ -50,6 +50,9 @@ func Backup(ctx context.Context, st Storage, file, passphrase, version string) (
 	if len(parent) > settings.MaxDataDir { // too long for SQLite
 		parent = string(dir)
 	}
+	if err := dir.checkBackupSpace(parent, filepath.Dir(file)); err != nil {
+		return nil, fmt.Errorf("write backup: %w", err)
+	}
 	staging, err := os.MkdirTemp(parent, ".freehold-backup-*")
 	if err != nil {
 		return nil, fmt.Errorf("write backup: %w", err)

@@ -57,6 +57,7 @@ func (s *Server) buildApplies(ctx context.Context) error {
 		Store: s.Store, Dir: s.config.Data.runs(), Root: s.rootKey, Logger: s.Logger, Listen: s.config.Hooks.Listen,
 		Tofu: binary, Mirror: s.config.ProviderMirror, Machines: s.providers, Supervisor: []string{self, "tofu-run"},
 		Deadline: s.config.ApplyDeadline, MaxParallel: s.config.ApplyParallel, ProviderAPI: s.serveRun, Wake: s.wakeTenant,
+		CheckSpace: s.config.Data.checkRunSpace,
 	}
 	if s.replica != nil {
 		config.Replica = s.replica.name

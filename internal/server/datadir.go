@@ -83,7 +83,7 @@ func (d DataDir) openStore(ctx context.Context, kinds []store.Kind, logger *slog
 		return nil, err
 	}
 	return sqlite.Open(ctx, d.database(), sqlite.Options{
-		Kinds: kinds, Logger: logger, MustExist: d.used(), Intact: intact, Remedy: restoreRemedy,
+		Kinds: kinds, Logger: logger, MustExist: d.used(), Reserve: true, Intact: intact, Remedy: restoreRemedy,
 	})
 }
 

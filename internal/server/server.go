@@ -211,6 +211,7 @@ func (s *Server) buildKernel(ctx context.Context) (err error) {
 	if s.requests, err = rest.NewMetrics(s.metrics); err != nil {
 		return err
 	}
+	s.watchDisk()
 	s.status = system.Config{Version: s.config.Version, Metrics: s.metrics, Health: s.health}
 	if s.config.TLSCert == "" {
 		s.status.Fingerprint = s.fingerprint

@@ -74,6 +74,9 @@ func (s *Service) download(ctx context.Context, img *atlas.Image, file string) (
 	case resp.ContentLength > maxBytes(file):
 		return errTooLarge(maxBytes(file))
 	}
+	if err := s.cfg.Blobs.CheckSpace(max(resp.ContentLength, 0)); err != nil {
+		return err
+	}
 	body.source = resp.Body
 	body.total.Store(max(resp.ContentLength, 0))
 	return s.addFile(ctx, img, file, body)

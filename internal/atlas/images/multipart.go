@@ -135,6 +135,9 @@ func (s *Service) completeUpload(w http.ResponseWriter, r *http.Request) error {
 
 // assemble joins the parts of a snapshot's disk, verifies it and makes the snapshot ready.
 func (s *Service) assemble(ctx context.Context, snapshot *atlas.Snapshot, disk metalv1.Artifact) error {
+	if err := s.cfg.Blobs.CheckSpace(disk.StoredSizeBytes); err != nil {
+		return fmt.Errorf("store the disk: %w", err)
+	}
 	_, count := s.parts(disk)
 	r, w := io.Pipe()
 	done := make(chan struct{})

@@ -112,6 +112,9 @@ func (s *Service) recheck(ctx context.Context, digest string) error {
 	})
 }
 
+// shortUploadBytes is the size up to which receiving a file only to refuse it takes a few seconds.
+const shortUploadBytes = 256 << 20
+
 func (s *Service) uploadFile(w http.ResponseWriter, r *http.Request) error {
 	ctx := r.Context()
 	name := r.PathValue("name")
@@ -128,6 +131,15 @@ func (s *Service) uploadFile(w http.ResponseWriter, r *http.Request) error {
 		return rest.NotFound("the spec of image %q has no file %q", name, resource.Truncate(file))
 	case r.ContentLength > maxBytes(file):
 		return rest.BadRequest("upload %s: %s", file, errTooLarge(maxBytes(file)))
+	}
+	if err := s.cfg.Blobs.CheckSpace(max(r.ContentLength, 0)); err != nil {
+		// A client that is already sending would lose the response if the connection were closed. Even one
+		// that sets Expect may not wait, so rely on that only if it saves a long transfer.
+		if r.Header.Get("Expect") == "" || r.ContentLength <= shortUploadBytes {
+			_, body := rest.Bulk(w, r, stallTimeout)
+			_, _ = io.Copy(io.Discard, body)
+		}
+		return rest.Unavailable("store %s of image %q: %s", file, name, err)
 	}
 	w, body := rest.Bulk(w, r, stallTimeout)
 	received := &failureReader{Reader: body}

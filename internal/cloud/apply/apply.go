@@ -49,6 +49,8 @@ type Config struct {
 	// Dir holds the tenants' working directories. The service owns it and creates it with mode
 	// 0700.
 	Dir string
+	// CheckSpace, if set, returns an error if Dir has too little free space to start a run.
+	CheckSpace func() error
 	// Root encrypts the tenants' state passphrases.
 	Root *secrets.Root
 	Tofu tofu.Binary

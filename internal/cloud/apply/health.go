@@ -73,6 +73,11 @@ func (s *Service) checkBinaries() error {
 // start starts a run in dir. It checks the binaries first, because a run would mistake any binary
 // that exits with status 0 for OpenTofu.
 func (s *Service) start(ctx context.Context, dir tofu.Dir, req tofu.Request) error {
+	if s.CheckSpace != nil {
+		if err := s.CheckSpace(); err != nil {
+			return err
+		}
+	}
 	if err := s.checkBinaries(); err != nil {
 		return err
 	}

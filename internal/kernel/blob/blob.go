@@ -19,6 +19,9 @@ type Store interface {
 	// Put stores the contents of r, durably and atomically: if r returns an error or the process
 	// dies, the key keeps its previous blob, if any.
 	Put(ctx context.Context, key string, r io.Reader) error
+	// CheckSpace returns an error if a blob of size bytes is known not to fit. It reserves nothing, so
+	// Put may still run out of space.
+	CheckSpace(size int64) error
 	// Get opens a blob, or returns ErrNotFound. The caller must close it.
 	Get(ctx context.Context, key string) (io.ReadCloser, error)
 	// Move gives an existing blob another key, and replaces that key's blob atomically. If it fails,

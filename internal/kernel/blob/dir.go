@@ -11,9 +11,11 @@ import (
 	"strings"
 
 	"freehold.dev/freehold/internal/kernel/atomicfile"
+	"freehold.dev/freehold/internal/kernel/diskspace"
 )
 
-// Dir is a [Store] in the named directory, which it creates when needed.
+// Dir is a [Store] in the named directory, which it creates when needed. It refuses data that
+// would leave less free space than [diskspace.Usage.Floor].
 type Dir string
 
 // paths returns the file of a blob and the temporary file that Put writes first. The temporary name is
@@ -38,7 +40,7 @@ func (d Dir) Put(ctx context.Context, key string, r io.Reader) error {
 		return fmt.Errorf("create blob %s: %w", key, err)
 	}
 	defer func() { _ = os.Remove(partial) }()
-	if _, err = io.Copy(f, r); err == nil {
+	if _, err = io.Copy(f, diskspace.Guard(partial, r)); err == nil {
 		err = f.Sync()
 	}
 	if err := errors.Join(err, f.Close(), ctx.Err()); err != nil {
@@ -49,6 +51,9 @@ func (d Dir) Put(ctx context.Context, key string, r io.Reader) error {
 	}
 	return atomicfile.SyncDir(filepath.Dir(file))
 }
+
+// CheckSpace implements [Store].
+func (d Dir) CheckSpace(size int64) error { return diskspace.Check(string(d), size) }
 
 // createDir is like [os.MkdirAll], but durable.
 func createDir(dir string) error {

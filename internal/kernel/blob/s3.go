@@ -69,6 +69,9 @@ func (s *S3) Put(ctx context.Context, key string, r io.Reader) error {
 	return s.wrap("upload", key, err)
 }
 
+// CheckSpace implements [Store]. A bucket does not report its free space.
+func (s *S3) CheckSpace(int64) error { return nil }
+
 // strictReader replaces io.ErrUnexpectedEOF with an error that does not wrap it. Otherwise the S3
 // client would take it for the end of the last part, and store a truncated blob.
 type strictReader struct{ io.Reader }

@@ -58,7 +58,7 @@ func (db *database) Check(ctx context.Context) error {
 	if err := db.checkFiles(); err != nil {
 		return err
 	}
-	if db.disk.full(db.path) {
+	if db.reserve.size.Load() < minFree && db.disk.full(db.path) {
 		return fmt.Errorf("%w: the disk is full; free space in the data directory", store.ErrFull)
 	}
 	if err := unix.Access(db.path, unix.W_OK); errors.Is(err, unix.EROFS) {

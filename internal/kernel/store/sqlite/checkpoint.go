@@ -30,8 +30,14 @@ func (l *wal) truncateIfLarge(c *conn) error {
 	if info, err := os.Stat(l.path); err != nil || info.Size() < l.limit {
 		return err
 	}
+	return checkpoint(c, "TRUNCATE")
+}
+
+// checkpoint copies the write-ahead log to the database, so that the next transaction starts the log
+// over. It must be called between transactions of c.
+func checkpoint(c *conn, mode string) error {
 	// Views that start after the checkpoint read the database file and do not block truncation.
 	c.SetBusyTimeout(walBusyTimeout)
 	defer c.SetBlockOnBusy()
-	return c.Exec("PRAGMA wal_checkpoint(TRUNCATE)")
+	return c.Exec("PRAGMA wal_checkpoint(" + mode + ")")
 }

@@ -38,6 +38,8 @@ type Options struct {
 	// MustExist makes Open fail instead of creating a store. Set it if other files show that there
 	// has been one.
 	MustExist bool
+	// Reserve sets space aside in a file beside the store, and uses it for updates once the disk is full.
+	Reserve bool
 	// Verify makes Open read the whole store and fail if it is corrupt.
 	Verify bool
 	// Intact, if set, reports whether data is a well-formed value of the named blob, or row of the
@@ -79,6 +81,7 @@ type database struct {
 	damage  *damage
 	checker checker
 	disk    disk
+	reserve reserve
 	// exclusive is set while the connections are exclusive; see openConn.
 	exclusive atomic.Bool
 	// reconnecting is locked while the connections and files are replaced.
@@ -120,6 +123,9 @@ func Open(ctx context.Context, path string, options Options) (store.Store, error
 	if db.lock, err = lockFile(ctx, path); err != nil {
 		return nil, err
 	}
+	if options.Reserve {
+		db.reserve.open(path)
+	}
 	err = db.prepare(path, markedPath(link, path), options)
 	if err == nil && options.Verify {
 		_, err = db.verify(ctx)
@@ -132,6 +138,7 @@ func Open(ctx context.Context, path string, options Options) (store.Store, error
 		return nil, errors.Join(fmt.Errorf("open store %s: %w", path, err), db.release())
 	}
 	db.damage.logger = options.Logger // Corruption found after Open is logged.
+	db.refillIfDue()
 	db.ctx, db.stop = context.WithCancel(context.Background())
 	db.Start(db.head.Revision)
 	return db, nil
@@ -186,7 +193,7 @@ func (db *database) prepare(path, marked string, o Options) error {
 	if err := checkRevision(c, marked, mark); err != nil {
 		return err
 	}
-	err = c.transact(func() error {
+	err = db.transactWithReserve(func() error {
 		_, err := db.Reindex(c)
 		return err
 	})
@@ -336,7 +343,10 @@ func (db *database) Write(f func(sqlstore.WriteConn, *sqlstore.Head) error) erro
 	c, head := db.conns[0], db.head
 	err := db.checkFiles()
 	if err == nil {
-		err = c.transact(func() error { return f(c, &head) })
+		err = db.transactWithReserve(func() error {
+			head = db.head
+			return f(c, &head)
+		})
 	}
 	switch {
 	case isFull(err):
@@ -358,6 +368,7 @@ func (db *database) Maintain() error {
 	if err := db.leaveExclusive(); err != nil {
 		return err
 	}
+	db.refillIfDue()
 	if err := db.wal.truncateIfLarge(db.conns[0]); err != nil {
 		db.logger.Warn("write-ahead log truncation failed; will retry", "error", err)
 	}
@@ -375,7 +386,10 @@ func (db *database) Close() error {
 		for range cap(db.readers) {
 			<-db.readers
 		}
-		db.closeErr = db.release()
+		// Closing deletes the write-ahead log. Keep its space for the next start, if the reserve lacks any.
+		err := db.disconnect()
+		_ = db.reserve.refill(0)
+		db.closeErr = errors.Join(err, db.release())
 	})
 	return db.closeErr
 }

@@ -66,8 +66,9 @@ type Head struct {
 type Backend interface {
 	// Read calls f with a connection that sees a snapshot at revision.
 	Read(ctx context.Context, f func(c Conn, revision int64) error) error
-	// Write calls f once, in a transaction that excludes all other writers. If f returns nil, Write
-	// commits the transaction and the changes to head. It is not called concurrently. After
+	// Write calls f in a transaction that excludes all other writers. If f returns nil, Write
+	// commits the transaction and the changes to head. It may roll back and call f again if the
+	// transaction fails for lack of space. It is not called concurrently. After
 	// an error, nothing was committed, unless the error is [store.ErrOutcomeUnknown].
 	Write(f func(c WriteConn, head *Head) error) error
 	// Observe inspects the result of an update's callback, and returns it with any added detail.

@@ -204,6 +204,7 @@ func fail(batch []*request, err error) {
 func (w *writer) tryCommit(batch []*request) (commits []*commit, n int, err error) {
 	recovered := false
 	err = w.backend.Write(func(c WriteConn, head *Head) error {
+		commits, n = nil, 0 // the backend may repeat the transaction
 		if err := w.synchronize(c, head); err != nil {
 			return err
 		}
