@@ -13,7 +13,7 @@ type Migration = meta.Resource[MigrationSpec, MigrationStatus]
 // MigrationSpec is the desired state of a migration. It cannot be changed.
 type MigrationSpec struct {
 	VirtualMachine  string `json:"virtualMachine" doc:"The VM to move."`
-	Host            string `json:"host,omitempty" doc:"The destination. By default, the best host that the VM fits on."`
+	Host            string `json:"host,omitempty" doc:"The destination. By default, the best host that the VM fits on, and the next best if that one fails."`
 	Mode            string `json:"mode,omitempty" enum:"auto,live,cold" doc:"live keeps the guest running, and cold reboots it. auto, the default, is live where possible."`
 	ThroughputMiBps int    `json:"throughputMiBps,omitempty" doc:"Limit on the transfer rate."`
 }
@@ -47,6 +47,15 @@ type MigrationStatus struct {
 	StartedAt        time.Time      `json:"startedAt,omitzero" doc:"When the destination was reserved."`
 	ID               string         `json:"id,omitempty" doc:"The migration's ID on hosts."`
 	VirtualMachineID string         `json:"virtualMachineID,omitempty" doc:"The VM's ID on hosts. A later VM of the same name is not moved."`
+
+	FailedAttempts []FailedAttempt `json:"failedAttempts,omitempty" doc:"The destinations that failed to take the VM, in the order in which they were tried."`
+}
+
+// FailedAttempt records that a host failed to take a VM.
+type FailedAttempt struct {
+	Host     string `json:"host" doc:"The host's name."`
+	Message  string `json:"message" doc:"The reason that the host gave."`
+	LiveOnly bool   `json:"liveOnly,omitempty" doc:"Whether the host may still take the VM in a cold migration."`
 }
 
 // ConditionLive is present, and False, if a migration in mode auto had to fall back to cold.

@@ -119,6 +119,8 @@ type VirtualMachineStatus struct {
 	Migration       string        `json:"migration,omitempty" doc:"The migration that is moving the VM."`
 	LastMigrationID string        `json:"lastMigrationID,omitempty" doc:"The hosts' ID of the last migration that ended. A host that missed its end is updated when it returns."`
 	Reservations    []Reservation `json:"reservations,omitempty" doc:"The capacity that the VM holds: on its host and, while it migrates, on the destination."`
+
+	FailedAttempts []FailedAttempt `json:"failedAttempts,omitempty" doc:"The hosts that failed to create the VM, and from which it was taken before it had ever run."`
 }
 
 // ReasonImageNotReady is the reason of the Ready condition while a VM waits for its image or snapshot.

@@ -37,6 +37,7 @@ type Host struct {
 	intercept           func(*http.Request) Fault
 	migrationFault      *metalv1.Fault
 	faults              []metalv1.Fault
+	launchFault         *metalv1.Fault
 }
 
 // Fault is what happens to a request.

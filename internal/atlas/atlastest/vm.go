@@ -53,6 +53,9 @@ func (h *Host) apply(m *machine) {
 		return
 	}
 	o.Error = m.fault
+	if m.process == (metalv1.Compute{}) {
+		o.Error = cmp.Or(o.Error, h.launchFault)
+	}
 	if o.Error == nil && !m.admitted {
 		o.Error = h.fits(m, m.memoryMiB(), m.spec.DiskMiB)
 		m.admitted = o.Error == nil
@@ -158,6 +161,12 @@ func (h *Host) PowerOff(id string) {
 func (h *Host) FailVM(id string, fault *metalv1.Fault) {
 	defer h.lock()()
 	h.vms[id].fault = fault
+}
+
+// FailLaunches makes every VM that is not running yet fail with fault, until it is called with nil.
+func (h *Host) FailLaunches(fault *metalv1.Fault) {
+	defer h.lock()()
+	h.launchFault = fault
 }
 
 // metalSpec approximates the request that created vm.

@@ -121,7 +121,7 @@ func decide(s state, r response, now time.Time) plan {
 		// is still in flight could start it unnoticed.
 		p.send = create
 	case r.to == create && slices.Contains([]string{metalv1.CodeInvalidRequest, metalv1.CodeConflict, metalv1.CodeInsufficientCapacity}, code):
-		fail(status, reasonFailed, fmt.Sprintf("host %s refused the VM: %v", status.Destination, r.err))
+		attemptFailed(s.migration.Spec, status, &metalv1.Fault{Code: code, Message: fmt.Sprintf("refused the VM: %v", r.err)})
 	case code == metalv1.CodeConflict: // the migration has moved on since it was read
 		p.poll = switchPoll
 	default:
@@ -244,11 +244,12 @@ func (p *plan) rolledBack(s state, m *metalv1.Migration, now time.Time) {
 	case canceled != "":
 		fail(status, reasonCanceled, canceled)
 	case shouldRetryCold(s.migration, fault):
-		message := fmt.Sprintf("the guest is rebooted, because host %s cannot take it live: %s", status.Destination, fault.Message)
-		atlas.SetCondition(&status.Readiness, atlasv1.ConditionLive, false, "Incompatible", message)
+		markCold(status, status.Destination, fault.Message)
 		restart(status)
 	case fault.Code == metalv1.CodeForbidden && now.Sub(status.StartedAt) >= metalv1.MaxTokenTTL: // the grant has expired
 		restart(status)
+	case m.Status == metalv1.MigrationFailed:
+		attemptFailed(s.migration.Spec, status, fault)
 	default:
 		fail(status, reasonFailed, fmt.Sprintf("host %s: %s; the VM is still on host %s", status.Destination, fault.Message, status.Source))
 	}
@@ -264,12 +265,10 @@ func restart(s *atlasv1.MigrationStatus) {
 }
 
 // shouldRetryCold reports whether m is allowed to fall back to a cold migration, and fault is one that
-// a cold migration could avoid.
+// only a cold migration could avoid. If the hardware is the cause, other hosts are tried live first.
 func shouldRetryCold(m *atlas.Migration, fault *metalv1.Fault) bool {
-	if m.Spec.Mode != atlasv1.MigrationAuto || requestedMode(m) != metalv1.MigrationLive {
-		return false
-	}
-	return fault.Reason == metalv1.ReasonUnsupportedHardware || fault.Reason == metalv1.ReasonLiveTimeout
+	onlyHostUnsuitable := fault.Reason == metalv1.ReasonUnsupportedHardware && m.Spec.Host != ""
+	return mayFallBack(m) && (onlyHostUnsuitable || fault.Reason == metalv1.ReasonLiveTimeout)
 }
 
 // requestedMode returns the mode to request. The destination always moves a stopped VM cold.

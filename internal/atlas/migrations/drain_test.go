@@ -125,7 +125,7 @@ func TestDrainBacksOff(t *testing.T) {
 	run(t, func(t *testing.T, f *fixture) {
 		f.h2.FailMigrations(&metalv1.Fault{Code: metalv1.CodeInternal, Message: "disk error"})
 		f.drain("h1", true)
-		f.awaitDrain("h1", "retried after 40s (to avoid host h2, cordon it): host h2: disk error")
+		f.awaitDrain("h1", "retried after 40s: host h2: disk error")
 		if n := len(f.migrations()); n != 3 {
 			t.Errorf("got %d migrations, want 3", n)
 		}

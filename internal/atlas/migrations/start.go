@@ -26,7 +26,8 @@ type starter struct {
 }
 
 // start reserves a destination for a Pending migration and sets the VM's status.migration, or else
-// returns what the migration has to wait for. It stores vm; the caller must store m.
+// returns what the migration has to wait for. It fails a migration that has no destination left to
+// try. It stores vm; the caller must store m.
 func (s *starter) start(m *atlas.Migration, vm *atlas.VM, source *atlas.Host) (waitFor string, err error) {
 	switch {
 	case !atlas.HostResponds(source):
@@ -40,17 +41,18 @@ func (s *starter) start(m *atlas.Migration, vm *atlas.VM, source *atlas.Host) (w
 			return waitFor, err
 		}
 	}
-	if s.region == nil {
-		if s.region, err = placement.Load(s.tx); err != nil {
-			return "", err
-		}
+	destination, waitFor, err := s.place(m, vm, source)
+	if err == nil && destination == "" && fallBackToCold(m) {
+		destination, waitFor, err = s.place(m, vm, source)
 	}
-	destination, err := s.region.Place(vm, source.Status.Registration.Architecture, m.Spec.Host)
-	if noFit, ok := errors.AsType[*placement.NoFitError](err); ok {
-		return noFit.Error(), nil
-	}
-	if err != nil {
+	switch {
+	case err != nil:
 		return "", err
+	case destination == "" && len(ruledOut(m)) > 0:
+		giveUp(&m.Status)
+		return "", nil
+	case destination == "":
+		return waitFor, nil
 	}
 	vm.Status.Migration = m.Name
 
@@ -62,6 +64,29 @@ func (s *starter) start(m *atlas.Migration, vm *atlas.VM, source *atlas.Host) (w
 	status.ID = attemptID(m.Name, status.StartedAt, vm.Revision)
 	report(status, atlasv1.MigrationCopying, "copying the VM to host "+destination)
 	return "", atlas.SaveVM(s.tx, vm)
+}
+
+// place reserves the next destination of m. If there is none, it returns the reason instead.
+func (s *starter) place(m *atlas.Migration, vm *atlas.VM, source *atlas.Host) (destination, obstacle string, err error) {
+	avoid := placement.Avoid{RuledOut: ruledOut(m)}
+	if len(avoid.RuledOut) >= maxAttempts {
+		return "", "too many hosts have failed to take the VM", nil
+	}
+	history, err := History(s.tx, vm)
+	if err != nil {
+		return "", "", err
+	}
+	avoid.Failures = failuresByHost(history)
+	if s.region == nil {
+		if s.region, err = placement.Load(s.tx); err != nil {
+			return "", "", err
+		}
+	}
+	destination, err = s.region.PlaceAvoiding(vm, source.Status.Registration.Architecture, m.Spec.Host, avoid)
+	if noFit, ok := errors.AsType[*placement.NoFitError](err); ok {
+		return "", noFit.Error(), nil
+	}
+	return destination, "", err
 }
 
 // attemptID returns an ID that no other attempt has, even after the store is restored from a backup.
@@ -100,8 +125,7 @@ func backoff(history []*atlas.Migration, since, now time.Time) string {
 	if last == nil || now.Sub(last.UpdatedAt) >= delay {
 		return ""
 	}
-	return fmt.Sprintf("migration %s failed and is retried after %v (to avoid host %s, cordon it): %s",
-		last.Name, delay, last.Status.Destination, message(last))
+	return fmt.Sprintf("migration %s failed and is retried after %v: %s", last.Name, delay, message(last))
 }
 
 // message returns what a migration is doing, or why it failed.

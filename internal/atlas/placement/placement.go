@@ -35,10 +35,19 @@ type Request struct {
 	Selector     labels.Selector
 	// Exclude lists the hosts that already have the VM.
 	Exclude []string
+	Avoid
 	// Group holds the other members of the VM's group, keyed by host.
 	Group map[string]Members
 	// Exclusive forbids sharing a host with a member of the group.
 	Exclusive bool
+}
+
+// Avoid describes the hosts that have failed to take a VM.
+type Avoid struct {
+	// RuledOut lists the hosts that must not be chosen.
+	RuledOut []string
+	// Failures counts earlier failures by host.
+	Failures map[string]int
 }
 
 // Members describes the VMs of one group on one host.
@@ -54,9 +63,9 @@ type NoFitError struct{ message string }
 
 func (e *NoFitError) Error() string { return e.message }
 
-// Choose returns the best host for vm, or a [*NoFitError]. It prefers the fewest members of the
-// group, then the lowest share of CPU allocated once vm is added, then the most free memory. The
-// result does not depend on the order of hosts.
+// Choose returns the best host for vm, or a [*NoFitError]. It prefers the fewest failures, then the
+// fewest members of the group, then the lowest share of CPU allocated once vm is added, then the most
+// free memory. The result does not depend on the order of hosts.
 func Choose(vm Request, hosts []Host) (string, error) {
 	var best *Host
 	for i := range hosts {
@@ -75,6 +84,8 @@ func (vm *Request) obstacle(h *Host) string {
 	switch members := vm.Group[h.Name]; {
 	case slices.Contains(vm.Exclude, h.Name):
 		return "already has the VM"
+	case slices.Contains(vm.RuledOut, h.Name):
+		return "has failed to take the VM"
 	case vm.Selector != nil && !vm.Selector.Matches(h.Labels):
 		return "does not match spec.placement.hostSelector"
 	case vm.Architecture != "" && vm.Architecture != h.Architecture:
@@ -98,6 +109,7 @@ func (h *Host) freeMemoryMiB() int64 { return h.Capacity.MemoryMiB - h.Allocated
 // prefers reports whether a ranks before b.
 func (vm *Request) prefers(a, b *Host) bool {
 	order := cmp.Or(
+		cmp.Compare(vm.Failures[a.Name], vm.Failures[b.Name]),
 		cmp.Compare(vm.Group[a.Name].Count, vm.Group[b.Name].Count),
 		cmp.Compare(vm.load(a), vm.load(b)),
 		cmp.Compare(b.freeMemoryMiB(), a.freeMemoryMiB()),

@@ -57,8 +57,13 @@ func unavailable(h *atlas.Host) string {
 // It reserves the size in the spec, but no less memory or disk than vm holds now: a guest that moves
 // live keeps the memory that it was started with, and a disk cannot shrink.
 func (r *Region) Place(vm *atlas.VM, architecture, only string) (host string, err error) {
+	return r.PlaceAvoiding(vm, architecture, only, Avoid{})
+}
+
+// PlaceAvoiding is like [Region.Place] for a VM that some hosts have failed to take.
+func (r *Region) PlaceAvoiding(vm *atlas.VM, architecture, only string, avoid Avoid) (host string, err error) {
 	p := vm.Spec.Placement
-	req := Request{Resources: vm.Spec.Resources, Architecture: architecture, Exclusive: isExclusive(vm)}
+	req := Request{Resources: vm.Spec.Resources, Architecture: architecture, Exclusive: isExclusive(vm), Avoid: avoid}
 	for _, held := range vm.Status.Reservations {
 		req.Exclude = append(req.Exclude, held.Host)
 		req.MemoryMiB = max(req.MemoryMiB, held.MemoryMiB)

@@ -266,6 +266,48 @@ func TestRefusedVMIsPlacedAgain(t *testing.T) {
 	})
 }
 
+func TestVMThatAHostFailsToCreateIsPlacedAgain(t *testing.T) {
+	fault := &metalv1.Fault{Code: metalv1.CodeInternal, Message: "no such device"}
+	for name, breakHost := range map[string]func(*atlastest.Host){
+		"launch": func(h *atlastest.Host) { h.FailLaunches(fault) },
+		"request": func(h *atlastest.Host) {
+			h.Handle("PUT "+h.Name+"/v1/vms/{id}", func(w http.ResponseWriter, _ *http.Request) {
+				atlastest.WriteError(w, metalv1.CodeUnavailable, fault.Message)
+			})
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			inRegion(t, oneHost, func(t *testing.T, f *fixture) {
+				breakHost(f.Host("h1"))
+				f.create("web")
+				f.reason("web", reasonHostError, "host h1: no such device")
+				breakHost(f.AddHost("h2", atlastest.Capacity(4096)))
+				f.reason("web", reasonHostError, "host h2: no such device")
+				<-time.After(4 * relocateAfter)
+				f.AddHost("h3", atlastest.Capacity(2048))
+				s := f.ready("web").Status
+				equal(t, "host", s.Host, "h3")
+				equal(t, "failed attempts", len(s.FailedAttempts), 2)
+				f.consistent()
+			})
+		})
+	}
+}
+
+func TestVMThatHasRunIsNeverPlacedAgain(t *testing.T) {
+	inRegion(t, oneHost, func(t *testing.T, f *fixture) {
+		f.create("web")
+		id := f.ready("web").Status.ID
+		f.AddHost("h2", atlastest.Capacity(4096))
+		f.Host("h1").FailVM(id, &metalv1.Fault{Code: metalv1.CodeInternal, Message: "no such device"})
+		f.reason("web", reasonHostError, "no such device")
+		// A database from before the first start does not know that the disk has data.
+		atlastest.Edit(f.Region, atlas.VMs, "web", func(vm *atlas.VM) { vm.Status.StartedAt = time.Time{} })
+		<-time.After(4 * relocateAfter)
+		equal(t, "host", f.vm("web").Status.Host, "h1")
+	})
+}
+
 func TestDeletedVMIsNotFollowedToALockedCopy(t *testing.T) {
 	inRegion(t, twoHosts, func(t *testing.T, f *fixture) {
 		f.create("web", on("h1"))

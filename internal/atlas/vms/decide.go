@@ -30,7 +30,8 @@ const (
 	reasonDeleting        = "Deleting"
 )
 
-// conditionRefused is present while the host lacks the capacity to admit a VM that never ran.
+// conditionRefused is present while the host lacks the capacity for a VM that never ran, or fails to
+// create it.
 const conditionRefused = "Refused"
 
 // pace is how soon a VM must be reconciled again.
@@ -47,6 +48,8 @@ type verdict struct {
 	ready, stalled  bool
 	reason, message string
 	pace            pace
+	// createFailed is set if the VM has never run, and another host might succeed in creating it.
+	createFailed bool
 }
 
 func waiting(p pace, reason, format string, args ...any) verdict {
@@ -59,6 +62,8 @@ func stalled(p pace, reason, format string, args ...any) verdict {
 	return v
 }
 
+func (v verdict) refused() bool { return v.reason == reasonRefused || v.createFailed }
+
 // apply sets the conditions of vm. Apply only one verdict per write. Two could flip a condition and
 // flip it back, which changes its transition time, so that every reconcile would write the VM and
 // trigger another.
@@ -66,7 +71,7 @@ func (v verdict) apply(vm *atlas.VM) {
 	r := &vm.Status.Readiness
 	r.ObservedGeneration = vm.Generation
 	atlas.SetCondition(r, meta.ConditionReady, v.ready, v.reason, v.message)
-	for conditionType, holds := range map[string]bool{meta.ConditionStalled: v.stalled, conditionRefused: v.reason == reasonRefused} {
+	for conditionType, holds := range map[string]bool{meta.ConditionStalled: v.stalled, conditionRefused: v.refused()} {
 		if holds {
 			atlas.SetCondition(r, conditionType, true, v.reason, v.message)
 		} else {
@@ -182,6 +187,18 @@ func neverAdmitted(vm *atlas.VM, o *metalv1.Observed) bool {
 	return refused && nothingCreated && vm.Status.StartedAt.IsZero()
 }
 
+// isHostFault reports whether an error code blames the host, rather than the VM's spec or addresses.
+func isHostFault(code string) bool {
+	return code != metalv1.CodeInvalidRequest && code != metalv1.CodeConflict
+}
+
+// neverRan reports whether both the server and the host agree that the guest has not run, so that its
+// disk has nothing but the image.
+func neverRan(vm *atlas.VM, o *metalv1.Observed) bool {
+	neverApplied := o.State == metalv1.StateFailed && o.Generation == 0 && o.StartedAt == nil
+	return neverApplied && vm.Status.StartedAt.IsZero() && vm.Status.LastMigrationID == ""
+}
+
 // readinessOf returns the readiness of a VM whose host has accepted the whole spec.
 func readinessOf(vm *atlas.VM, seen *metalv1.VM) verdict {
 	host, d, o := vm.Status.Host, &seen.Desired, &seen.Observed
@@ -195,6 +212,7 @@ func readinessOf(vm *atlas.VM, seen *metalv1.VM) verdict {
 		badImage := o.Error.Code == metalv1.CodeImageContentConflict || o.Error.Code == metalv1.CodeImageIntegrityFailed
 		badFirstSpec := o.Error.Code == metalv1.CodeInvalidRequest && d.Generation == 1
 		v.stalled = badImage || badFirstSpec
+		v.createFailed = !v.stalled && isHostFault(o.Error.Code) && neverRan(vm, o)
 		if v.stalled {
 			v.pace = paceSlow
 		}

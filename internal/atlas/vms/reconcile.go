@@ -1,6 +1,7 @@
 package vms
 
 import (
+	"cmp"
 	"context"
 	"encoding/base64"
 	"errors"
@@ -33,6 +34,8 @@ type run struct {
 	host *atlas.Host
 	// client is nil unless the host exists and responds.
 	client *metal.Client
+	// creating is set if the host does not have the VM and has not accepted it.
+	creating bool
 }
 
 // errSuperseded ends a run early after it has written the VM. The write queues the next run.
@@ -90,6 +93,7 @@ func (r *run) reconcile(ctx context.Context) (reconcile.Result, error) {
 func cloneStatus(s atlasv1.VirtualMachineStatus) atlasv1.VirtualMachineStatus {
 	s.Conditions = slices.Clone(s.Conditions)
 	s.Reservations = slices.Clone(s.Reservations)
+	s.FailedAttempts = slices.Clone(s.FailedAttempts)
 	return s
 }
 
@@ -147,6 +151,7 @@ func (r *run) failed(err error) verdict {
 		v.message = fmt.Sprintf("host %s returned HTTP %d; see its log", r.vm.Status.Host, rejection.StatusCode)
 	}
 	v.stalled = rejection.Code == metalv1.CodeInvalidRequest || rejection.Code == metalv1.CodeImageContentConflict
+	v.createFailed = !v.stalled && isHostFault(rejection.Code) && r.creating
 	return v
 }
 
@@ -326,6 +331,10 @@ func (r *run) create(ctx context.Context) (verdict, error) {
 	}
 	seen, err := fromHost(r.client.CreateVM(ctx, r.id, spec))
 	if err != nil {
+		r.creating = true
+		if v := r.failed(err); v.refused() {
+			return verdict{}, cmp.Or(r.relocate(ctx, v), err)
+		}
 		return verdict{}, err
 	}
 	vm.Status.Restarts = vm.Spec.Restarts
@@ -385,8 +394,8 @@ func (r *run) converge(ctx context.Context, seen *metalv1.VM) (v verdict, err er
 		return *blocked, nil
 	case len(sent) > 0 && seen.Observed.Generation != seen.Desired.Generation:
 		return inProgress(vm), nil // the response shows what the host observed before the request
-	case v.reason == reasonRefused:
-		return v, r.relocate(ctx)
+	case v.refused():
+		return v, r.relocate(ctx, v)
 	}
 	return v, nil
 }

@@ -23,6 +23,8 @@ const (
 	resizeCooldown = 10 * time.Minute
 	// relocateAfter is how long a host may refuse a new VM before another host gets it.
 	relocateAfter = 15 * time.Second
+	// maxRelocations limits how many failing hosts a VM leaves, because the cause may be the VM itself.
+	maxRelocations = 4
 )
 
 // refusal records that a host had no room for a size, although its recorded capacity was sufficient.
@@ -122,25 +124,32 @@ func (r *run) moveToResize(tx store.Tx, vm *atlas.VM) (verdict, error) {
 	return waiting(paceFast, reasonMigrating, "moving to a host that has room for the new size"), migrations.Start(tx, vm, atlasv1.ReasonResize)
 }
 
-// placeElsewhere adds a reservation on another host to vm.
-func (r *run) placeElsewhere(tx store.Reader, vm *atlas.VM) error {
+// placeElsewhere adds a reservation on another host to vm, but on none of ruledOut.
+func (r *run) placeElsewhere(tx store.Reader, vm *atlas.VM, ruledOut ...string) error {
 	region, err := placement.Load(tx)
 	if err == nil {
-		_, err = region.Place(vm, r.host.Status.Registration.Architecture, "")
+		_, err = region.PlaceAvoiding(vm, r.host.Status.Registration.Architecture, "", placement.Avoid{RuledOut: ruledOut})
 	}
 	return err
 }
 
-// relocate reserves another host for a VM that its host keeps refusing to admit. The next runs delete
-// it from the first host, and only then create it on the second.
-func (r *run) relocate(ctx context.Context) error {
+// relocate reserves another host for a VM that its host keeps refusing or failing to create, as v
+// describes. The next runs delete it from the first host, and only then create it on the second.
+func (r *run) relocate(ctx context.Context, v verdict) error {
 	refused := meta.FindCondition(r.stored.Conditions, conditionRefused)
-	if refused == nil || time.Since(refused.LastTransitionTime) < relocateAfter {
+	if refused == nil || time.Since(refused.LastTransitionTime) < relocateAfter || len(r.stored.FailedAttempts) >= maxRelocations {
 		return nil
 	}
 	err := r.updateAndRequeue(ctx, func(tx store.Tx, vm *atlas.VM) error {
 		vm.Status.ID = ""
-		return r.placeElsewhere(tx, vm)
+		if v.createFailed {
+			vm.Status.FailedAttempts = append(vm.Status.FailedAttempts, atlasv1.FailedAttempt{Host: vm.Status.Host, Message: v.message})
+		}
+		var failed []string
+		for _, a := range vm.Status.FailedAttempts {
+			failed = append(failed, a.Host)
+		}
+		return r.placeElsewhere(tx, vm, failed...)
 	})
 	if _, ok := errors.AsType[*placement.NoFitError](err); ok {
 		return nil // the host keeps trying

@@ -84,6 +84,8 @@ func faultOf(action Action, err error) metalv1.Fault {
 		return metalv1.Fault{Code: metalv1.CodeInsufficientCapacity, Message: "failed to " + action.String() + ": insufficient host capacity"}
 	case errors.As(err, &rejected) && errors.Is(err, ErrUnsupportedHardware):
 		return metalv1.Fault{Code: metalv1.CodeUnavailable, Message: "cannot start the virtual machine: " + rejected.Message}
+	case errors.As(err, &rejected) && action == DoLaunch:
+		return metalv1.Fault{Code: metalv1.CodeInternal, Message: "failed to " + action.String() + ": " + rejected.Message}
 	case errors.Is(err, image.ErrConflict):
 		return metalv1.Fault{Code: metalv1.CodeImageContentConflict, Message: "the image ref already exists on this host with different content; use a new ref"}
 	case errors.Is(err, image.ErrIntegrity):

@@ -196,15 +196,19 @@ func TestLaunchFailureIsLogged(t *testing.T) {
 			if !errors.Is(err, qemu.ErrLaunch) || strings.Contains(err.Error(), r.Config.BaseDir) {
 				t.Fatalf("launch: %v", err)
 			}
+			cause := strings.ToLower(strings.TrimPrefix(name, "Failed to "))
+			if !strings.Contains(strings.ToLower(err.Error()), cause) {
+				t.Fatalf("the error lacks the cause: %v", err)
+			}
 			if i := r.MustProbe("a"); i.State != vm.Absent {
 				t.Fatalf("instance = %+v", i)
 			}
 			reason, err := os.ReadFile(filepath.Join(r.Config.BaseDir, "vms", "a", "qemu.log"))
-			if err != nil || !strings.Contains(strings.ToLower(string(reason)), strings.ToLower(strings.TrimPrefix(name, "Failed to "))) {
+			if err != nil || !strings.Contains(strings.ToLower(string(reason)), cause) {
 				t.Fatalf("qemu.log lacks the cause: %s %v", reason, err)
 			}
-			if !strings.Contains(log.String(), "qemu.log") || strings.Contains(log.String(), r.Config.BaseDir) {
-				t.Fatalf("daemon log must mention qemu.log and no host paths: %s", log.String())
+			if !strings.Contains(strings.ToLower(log.String()), cause) || strings.Contains(log.String(), r.Config.BaseDir) {
+				t.Fatalf("daemon log must have the cause and no host paths: %s", log.String())
 			}
 		})
 	}

@@ -59,7 +59,7 @@ func capabilities(names ...string) command {
 
 // ReceiveLive loads a live migration into a VM that was launched as incoming. It passes ownership of
 // QEMU's sockets to connect, and returns once the whole guest has been received. The guest is left
-// paused.
+// paused. If QEMU explains why it failed to load the guest, the error is a [*vm.RejectedError].
 func (h *Hypervisor) ReceiveLive(ctx context.Context, id string, connect func(disk, memory net.Conn)) error {
 	m, err := h.runningMachine(ctx, id)
 	if err != nil {
@@ -76,13 +76,14 @@ func (h *Hypervisor) ReceiveLive(ctx context.Context, id string, connect func(di
 	if err := m.executeAll(ctx, capabilities("events"), command{"migrate-incoming", object{"uri": "fd:" + memoryFile}}); err != nil {
 		return errors.Join(err, disk.Close(), memory.Close())
 	}
+	logged := h.logSize(id)
 	connect(disk, memory)
 	err = m.await(ctx, func() (bool, error) {
 		info, err := m.migration(ctx)
 		return info.Status == "completed", err
 	})
 	if err != nil {
-		return err
+		return h.withOutput(id, logged, err)
 	}
 	return m.execute(ctx, "nbd-server-stop", nil, nil)
 }

@@ -28,8 +28,8 @@ import (
 	"freehold.dev/freehold/internal/metal/vm"
 )
 
-// ErrLaunch means that QEMU failed to start or exited immediately. Its output is in qemu.log in the
-// VM directory.
+// ErrLaunch means that QEMU failed to start or exited immediately. If there was any output, it is
+// wrapped in a [*vm.RejectedError] whose message is that output.
 var ErrLaunch = errors.New("failed to start the virtual machine process")
 
 // Supervisor starts processes that outlive the daemon. The process exists when Start returns.
@@ -453,13 +453,12 @@ func (h *Hypervisor) startGuest(ctx context.Context, m vm.Machine, started *mach
 	return nil
 }
 
-// launchFailed logs err, marks KVM to be probed again and returns ErrLaunch. QEMU's output contains
-// host paths, so it stays in its own log file.
+// launchFailed logs err, marks KVM to be probed again and returns ErrLaunch with QEMU's output.
 func (h *Hypervisor) launchFailed(id string, err error) error {
 	h.suspectKVM.Store(true)
-	h.Logger.Error("failed to start QEMU; see "+logName+" in the VM directory",
-		slog.String("vm", id), slog.Any("error", err))
-	return ErrLaunch
+	failure := h.withOutput(id, 0, ErrLaunch)
+	h.Logger.Error("failed to start QEMU", slog.String("vm", id), slog.Any("error", err), slog.String("cause", failure.Error()))
+	return failure
 }
 
 // prepare writes everything that the launcher needs.

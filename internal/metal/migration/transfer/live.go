@@ -211,7 +211,12 @@ func (p *peer) ReceiveLive(ctx context.Context, req metalv1.StreamRequest, progr
 		last, err := l.awaitSource(progress)
 		if err != nil {
 			l.cancel(nil)
-			return errors.Join(err, <-loaded)
+			loadErr := <-loaded
+			// If this host's QEMU gave up, the source knows only that the stream broke.
+			if metalclient.ErrorCode(err) == metalv1.CodeUnavailable && errors.As(loadErr, new(*vm.RejectedError)) {
+				return loadFailed(loadErr)
+			}
+			return errors.Join(err, loadErr)
 		}
 		doneAt := time.Now()
 		p.RestoreConnections(ctx, p.vm, last.Connections)
@@ -221,12 +226,21 @@ func (p *peer) ReceiveLive(ctx context.Context, req metalv1.StreamRequest, progr
 			err = context.DeadlineExceeded
 		}
 		if err != nil {
-			return errors.Join(failed("load the guest", errors.New("see qemu.log on the destination")), err)
+			return loadFailed(err)
 		}
 		paused = last.Paused + time.Since(doneAt)
 		return nil
 	})
 	return paused, err
+}
+
+// loadFailed returns an error that tells clients why this host's QEMU did not load the guest.
+func loadFailed(err error) error {
+	cause := errors.New("the destination's QEMU exited or stopped responding without giving a reason")
+	if output, ok := errors.AsType[*vm.RejectedError](err); ok {
+		cause = fmt.Errorf("the destination's QEMU reported: %w", output)
+	}
+	return errors.Join(failed("the live transfer was interrupted", cause), err)
 }
 
 // awaitSource returns the message that confirms the handover.

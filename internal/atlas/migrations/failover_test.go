@@ -1,0 +1,73 @@
+package migrations
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/atlas/atlastest"
+)
+
+var (
+	lacksFeature = &metalv1.Fault{Code: metalv1.CodeUnavailable, Message: "QEMU reported: Features 0x1 unsupported"}
+	lacksCPU     = &metalv1.Fault{Code: metalv1.CodeConflict, Reason: metalv1.ReasonUnsupportedHardware, Message: "this host lacks avx2"}
+)
+
+func TestAnotherDestinationIsTried(t *testing.T) {
+	for want, breakHost := range map[string]func(*atlastest.Host){
+		lacksFeature.Message:  func(h *atlastest.Host) { h.FailMigrations(lacksFeature) },
+		lacksCPU.Message:      func(h *atlastest.Host) { h.FailMigrations(lacksCPU) },
+		"insufficient memory": func(h *atlastest.Host) { h.SetCapacity(atlastest.Capacity(512)) },
+	} {
+		for _, drain := range []bool{false, true} {
+			run(t, func(t *testing.T, f *fixture) {
+				f.addHost("h3", 4096) // h2 ranks first
+				breakHost(f.h2)
+				if drain {
+					f.drain("h1", true)
+					f.awaitDrain("h1", empty)
+				} else {
+					f.migrate("web", "")
+				}
+				s := f.await(f.migrations()[0].Name, atlasv1.MigrationCompleted, "").Status
+				failed := s.FailedAttempts
+				if s.Mode != "live" || len(failed) != 1 || failed[0].Host != "h2" || !strings.Contains(failed[0].Message, want) {
+					t.Errorf("%s: status is %+v", want, s)
+				}
+				f.wantSettled("web", "h3")
+			})
+		}
+	}
+}
+
+func TestNamedDestinationIsNotReplaced(t *testing.T) {
+	run(t, func(t *testing.T, f *fixture) {
+		f.addHost("h3", 8192)
+		f.h2.FailMigrations(lacksFeature)
+		name, err := f.create(atlasv1.MigrationSpec{VirtualMachine: "web", Host: "h2"})
+		if err != nil {
+			t.Fatal(err)
+		}
+		f.await(name, atlasv1.MigrationFailed, lacksFeature.Message)
+		f.wantSettled("web", "h1")
+	})
+}
+
+func TestAttemptsAreLimitedButADrainReachesEveryHost(t *testing.T) {
+	run(t, func(t *testing.T, f *fixture) {
+		f.h2.FailMigrations(lacksFeature)
+		for i := range maxAttempts {
+			f.addHost(fmt.Sprint("bad", i), 8192).FailMigrations(lacksFeature)
+		}
+		f.addHost("good", 4096)
+		m := f.await(f.migrate("web", ""), atlasv1.MigrationFailed, "host bad0: "+lacksFeature.Message+"; host bad1: ")
+		if n := len(m.Status.FailedAttempts); n != maxAttempts {
+			t.Errorf("got %d attempts", n)
+		}
+		f.drain("h1", true)
+		f.awaitDrain("h1", empty)
+		f.wantSettled("web", "good")
+	})
+}
