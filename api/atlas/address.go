@@ -2,6 +2,7 @@ package atlas
 
 import (
 	"net/netip"
+	"time"
 
 	"freehold.dev/freehold/api/meta"
 )
@@ -11,8 +12,9 @@ type AddressPool = meta.Resource[AddressPoolSpec, AddressPoolStatus]
 
 // AddressPoolSpec is the desired state of an address pool.
 type AddressPoolSpec struct {
-	Ranges  []string `json:"ranges" doc:"Addresses, ranges and prefixes, such as 192.0.2.9, 192.0.2.100-192.0.2.199 and 192.0.2.64/28."`
-	Default bool     `json:"default,omitempty" doc:"Use this pool for VMs that name none. A region's only pool is always the default."`
+	Ranges   []string `json:"ranges" doc:"Addresses, ranges and prefixes, such as 192.0.2.9, 192.0.2.100-192.0.2.199 and 192.0.2.64/28."`
+	Default  bool     `json:"default,omitempty" doc:"Use this pool for VMs that name none. A region's only pool is always the default."`
+	Rechecks int64    `json:"rechecks,omitempty" doc:"Increase this to clear status.conflicts, so that those addresses are tried again."`
 }
 
 // AddressPoolStatus is the observed state of an address pool.
@@ -20,6 +22,16 @@ type AddressPoolStatus struct {
 	meta.Readiness
 	Total     int64 `json:"total" required:"false" doc:"The number of addresses."`
 	Allocated int64 `json:"allocated" required:"false" doc:"The number of addresses in use."`
+
+	Conflicts []AddressConflict `json:"conflicts,omitempty" doc:"The addresses that are skipped because something else on the LAN has them."`
+}
+
+// AddressConflict records that an address of a pool belongs to something else.
+type AddressConflict struct {
+	Address    netip.Addr `json:"address" doc:"The address."`
+	Host       string     `json:"host" doc:"The host that found it in use."`
+	Message    string     `json:"message" doc:"What has the address."`
+	DetectedAt time.Time  `json:"detectedAt" doc:"When it was found in use."`
 }
 
 // ReservedAddress is a public address that exists before its VM and outlives it.

@@ -1,5 +1,7 @@
 package metal
 
+import "net/netip"
+
 // Correlation headers. A caller may set them, and every response carries them.
 const (
 	RequestIDHeader   = "X-Request-ID"
@@ -39,7 +41,8 @@ type FailureDetail struct {
 type Fault struct {
 	Code    string      `json:"code" doc:"Machine-readable error code, as in error responses."`
 	Message string      `json:"message" doc:"Human-readable description."`
-	Reason  FaultReason `json:"reason,omitempty" enum:"unsupported_hardware,live_timeout" doc:"Refines the code conflict of a migration: the destination cannot provide the VM's virtual hardware, or the live transfer exceeded timeout_seconds."`
+	Reason  FaultReason `json:"reason,omitempty" enum:"unsupported_hardware,live_timeout,address_in_use" doc:"Refines the code conflict: the destination of a migration cannot provide the VM's virtual hardware, the live transfer exceeded timeout_seconds, or something else on the LAN has the VM's public address."`
+	Address netip.Addr  `json:"address,omitzero" doc:"With the reason address_in_use, the address. It may be that of an earlier spec."`
 }
 
 // FaultReason distinguishes faults that have the same code but different remedies.
@@ -51,3 +54,6 @@ const (
 	ReasonUnsupportedHardware FaultReason = "unsupported_hardware"
 	ReasonLiveTimeout         FaultReason = "live_timeout"
 )
+
+// ReasonAddressInUse refines [CodeConflict] for a VM whose public address belongs to something else.
+const ReasonAddressInUse FaultReason = "address_in_use"

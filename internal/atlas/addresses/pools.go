@@ -37,6 +37,7 @@ func Pools(mesh netip.Prefix) *resource.Definition[atlasv1.AddressPoolSpec, atla
 				{Name: "RANGES", JSONPath: "{.spec.ranges[*]}"},
 				{Name: "ALLOCATED", JSONPath: "{.status.allocated}/{.status.total}"},
 				{Name: "DEFAULT", JSONPath: "{.spec.default}", Format: meta.FormatBool},
+				{Name: "CONFLICTS", JSONPath: "{.status.conflicts[*].address}", Wide: true},
 			},
 		},
 		Validate: func(c *poolChange) (field.ErrorList, error) { return validatePool(c, mesh) },
@@ -78,6 +79,17 @@ func addressesOf(pool *atlas.AddressPool) *netipx.IPSet {
 	return set
 }
 
+// usable returns the addresses of a pool that have no conflict.
+func usable(pool *atlas.AddressPool) []netipx.IPRange {
+	var b netipx.IPSetBuilder
+	b.AddSet(addressesOf(pool))
+	for _, c := range pool.Status.Conflicts {
+		b.Remove(c.Address)
+	}
+	set, _ := b.IPSet()
+	return set.Ranges()
+}
+
 func size(set *netipx.IPSet) (n int64) {
 	for _, r := range set.Ranges() {
 		first := binary.BigEndian.Uint32(r.From().AsSlice())
@@ -87,12 +99,14 @@ func size(set *netipx.IPSet) (n int64) {
 	return n
 }
 
-// validatePool validates a new or changed pool, and sets its status.total.
+// validatePool validates a new or changed pool, and updates its status to match.
 func validatePool(c *poolChange, mesh netip.Prefix) (errs field.ErrorList, _ error) {
 	pool, path := c.New, field.NewPath("spec", "ranges")
 	switch n := len(pool.Spec.Ranges); {
 	case pool.Name == atlasv1.NoAddressPool:
 		return field.ErrorList{field.Invalid(field.NewPath("metadata", "name"), pool.Name, "is reserved for VMs without a public address")}, nil
+	case pool.Spec.Rechecks < 0:
+		return field.ErrorList{field.Invalid(field.NewPath("spec", "rechecks"), pool.Spec.Rechecks, "must not be negative")}, nil
 	case n == 0:
 		return field.ErrorList{field.Required(path, "specify at least one address, range or prefix")}, nil
 	case n > maxRanges:
@@ -124,6 +138,9 @@ func validatePool(c *poolChange, mesh netip.Prefix) (errs field.ErrorList, _ err
 	pool.Status.Total = size(set)
 	if pool.Status.Total > maxAddresses {
 		return field.ErrorList{field.Invalid(path, pool.Status.Total, fmt.Sprintf("must have at most %d addresses", maxAddresses))}, nil
+	}
+	if c.Old != nil {
+		pool.Status.Conflicts = keptConflicts(c.Old, pool)
 	}
 	if c.Old == nil || set.Equal(addressesOf(c.Old)) {
 		return nil, nil
@@ -199,11 +216,15 @@ func allocate(tx store.Tx, name, owner string) (address netip.Addr, _ error) {
 		return address, fmt.Errorf("get address pool %q: %w", name, err)
 	}
 	last, err := load[netip.Addr](tx, poolBlobs+name)
-	if set := addressesOf(pool); err == nil && pool.Status.Allocated < size(set) {
-		address, err = nextFree(tx, set.Ranges(), last)
+	if err == nil && pool.Status.Allocated < size(addressesOf(pool)) {
+		address, err = nextFree(tx, usable(pool), last)
 	}
 	if err != nil {
 		return netip.Addr{}, err
+	}
+	if n := len(pool.Status.Conflicts); n > 0 && !address.IsValid() {
+		return address, fmt.Errorf("%w in address pool %q, where other machines have %d of the addresses; add a range to it or, %s",
+			ErrExhausted, name, n, recheckHint(pool))
 	}
 	if !address.IsValid() {
 		return address, fmt.Errorf("%w in address pool %q; add a range to it, or delete a VM or reserved address that uses it", ErrExhausted, name)

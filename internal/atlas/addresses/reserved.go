@@ -119,6 +119,9 @@ func reserve(tx store.Tx, a *atlas.ReservedAddress) (err error) {
 	if err != nil {
 		return err
 	}
+	if c := conflictOf(pool, spec.Address); c != nil {
+		return rest.Conflict("host %s found that %s; such addresses are skipped: %s", c.Host, c.Message, recheckHint(pool))
+	}
 	return claim(tx, pool, spec.Address, reservedOwner(a.Name))
 }
 

@@ -9,6 +9,7 @@ import (
 	"maps"
 	"net/http"
 	"net/http/httptest"
+	"net/netip"
 	"slices"
 	"time"
 
@@ -35,6 +36,7 @@ type Host struct {
 	down                bool
 	lose                int
 	intercept           func(*http.Request) Fault
+	occupied            []netip.Addr
 	migrationFault      *metalv1.Fault
 	faults              []metalv1.Fault
 	launchFault         *metalv1.Fault

@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"maps"
 	"net/http"
+	"net/netip"
 	"slices"
 	"strings"
 	"time"
@@ -54,7 +55,7 @@ func (h *Host) apply(m *machine) {
 	}
 	o.Error = m.fault
 	if m.process == (metalv1.Compute{}) {
-		o.Error = cmp.Or(o.Error, h.launchFault)
+		o.Error = cmp.Or(o.Error, h.probe(m), h.launchFault)
 	}
 	if o.Error == nil && !m.admitted {
 		o.Error = h.fits(m, m.memoryMiB(), m.spec.DiskMiB)
@@ -161,6 +162,23 @@ func (h *Host) PowerOff(id string) {
 func (h *Host) FailVM(id string, fault *metalv1.Fault) {
 	defer h.lock()()
 	h.vms[id].fault = fault
+}
+
+// SetOccupied sets the addresses for which other machines answer on this host's LAN.
+func (h *Host) SetOccupied(addresses ...netip.Addr) {
+	defer h.lock()()
+	h.occupied = addresses
+}
+
+// probe returns a fault if m is about to start with an address that is occupied.
+func (h *Host) probe(m *machine) *metalv1.Fault {
+	a := m.spec.Network.PublicIPv4
+	if m.spec.Power == metalv1.PowerStopped || m.lock != nil || !slices.Contains(h.occupied, a) {
+		return nil
+	}
+	fault := faultf(metalv1.CodeConflict, "the public address %s is in use by another machine", a)
+	fault.Reason, fault.Address = metalv1.ReasonAddressInUse, a
+	return fault
 }
 
 // FailLaunches makes every VM that is not running yet fail with fault, until it is called with nil.

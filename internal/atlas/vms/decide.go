@@ -18,6 +18,7 @@ const (
 	reasonImageNotReady   = atlasv1.ReasonImageNotReady
 	reasonUnschedulable   = "Unschedulable"
 	reasonNoAddress       = "NoAddress"
+	reasonAddressInUse    = "AddressInUse"
 	reasonHostUnreachable = "HostUnreachable"
 	reasonHostError       = "HostError"
 	reasonRefused         = "Refused"

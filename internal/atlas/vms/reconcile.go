@@ -385,8 +385,13 @@ func (r *run) converge(ctx context.Context, seen *metalv1.VM) (v verdict, err er
 			sent = append(sent, next)
 		}
 	}
+	if err := r.confirmAddress(ctx, &seen.Observed); err != nil {
+		return v, err
+	}
 	v = readinessOf(vm, seen)
 	switch {
+	case addressTaken(&seen.Observed):
+		return r.resolveConflict(ctx, seen.Observed.Error)
 	case blocked != nil:
 		if v.pace == paceFast {
 			blocked.pace = paceFast

@@ -124,7 +124,7 @@ func (c *Controller) fetch(ctx context.Context, r *vm.Record, cached *cache) err
 func (c *Controller) attach(ctx context.Context, r *vm.Record, cached *cache) error {
 	link, err := c.cfg.Network.Ensure(ctx, network.Attachment{
 		ID: r.Name, Slot: r.Spec.Slot, MAC: r.Spec.MAC, UID: r.Spec.UID(c.cfg.UIDBase), Spec: r.Spec.Network,
-		Standby: r.Spec.Hold().Standby(),
+		Standby: r.Spec.Hold().Standby(), Probe: vm.MustProbe(r),
 	})
 	if err != nil {
 		return err

@@ -15,6 +15,17 @@ var (
 	ErrAddressInUse = errors.New("address already in use by another virtual machine on this host")
 )
 
+// ConflictError means that a public address belongs to something other than a VM on this host.
+type ConflictError struct {
+	Address netip.Addr
+	// Owner describes what has the address.
+	Owner string
+}
+
+func (e *ConflictError) Error() string {
+	return "the public address " + e.Address.String() + " is in use by " + e.Owner
+}
+
 // Reserved ranges, which cannot be used for mesh or public addresses.
 var (
 	// PrivateIPv4 and PrivateIPv6 are identical in every VM. The gateway has the first host address
@@ -40,6 +51,9 @@ type Attachment struct {
 	// Standby prepares the namespace, but the host neither routes nor announces the VM's addresses,
 	// because the VM may be running on another host.
 	Standby bool
+	// Probe makes the host check that nothing else on the LAN has the public address, unless the slot
+	// has it already. If something does, the error is a [*ConflictError] and nothing is changed.
+	Probe bool
 }
 
 // MaxConnections limits how many tracked connections a live migration transfers, because the guest

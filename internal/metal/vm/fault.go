@@ -77,7 +77,10 @@ func (d *decision) fail(a Action, fault metalv1.Fault, delay time.Duration) {
 // faultOf converts err to a fault that is safe to show to clients.
 func faultOf(action Action, err error) metalv1.Fault {
 	var rejected *RejectedError
+	var taken *network.ConflictError
 	switch {
+	case errors.As(err, &taken):
+		return metalv1.Fault{Code: metalv1.CodeConflict, Reason: metalv1.ReasonAddressInUse, Address: taken.Address, Message: taken.Error()}
 	case errors.As(err, &rejected) && errors.Is(err, ErrInsufficientCapacity):
 		return metalv1.Fault{Code: metalv1.CodeInsufficientCapacity, Message: rejected.Message}
 	case errors.Is(err, ErrInsufficientCapacity):

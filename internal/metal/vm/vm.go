@@ -159,6 +159,16 @@ func (d Desired) NetworkDigest() string {
 // of a locked VM cannot change.
 const standbyDigest = "standby"
 
+// MustProbe reports whether the host has to check that the VM's public address is unused before it
+// claims it. A guest that is running with the address keeps it, and a migration takes it over from a
+// host that may still answer for it.
+func MustProbe(r *Record) bool {
+	cp := r.Status.Checkpoint
+	hasAddress := cp.NetworkDigest == standbyDigest || cp.NetworkDigest == r.Spec.NetworkDigest()
+	runsWithAddress := cp.Process != nil && hasAddress
+	return r.Spec.Lock == nil && !runsWithAddress
+}
+
 // UID returns the user that runs the VM's process and owns its disk.
 func (d Desired) UID(base int) int { return base + d.Slot }
 

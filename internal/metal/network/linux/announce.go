@@ -23,13 +23,7 @@ func announce(link netlink.Link, a netip.Addr) error {
 	defer func() { _ = unix.Close(fd) }()
 	to := &unix.SockaddrLinklayer{Protocol: bigEndian(unix.ETH_P_ARP), Ifindex: link.Attrs().Index, Halen: 6}
 	copy(to.Addr[:], net.HardwareAddr{0xff, 0xff, 0xff, 0xff, 0xff, 0xff})
-	// The ARP header: hardware type Ethernet, protocol IPv4, their address lengths, operation request.
-	packet := []byte{0, 1, 8, 0, 6, 4, 0, 1}
-	packet = append(packet, mac...)             // sender MAC
-	packet = append(packet, a.AsSlice()...)     // sender IP
-	packet = append(packet, make([]byte, 6)...) // target MAC
-	packet = append(packet, a.AsSlice()...)     // target IP
-	if err := unix.Sendto(fd, packet, 0, to); err != nil {
+	if err := unix.Sendto(fd, arpRequest(mac, a, a), 0, to); err != nil {
 		return fmt.Errorf("announce %s: %w", a, err)
 	}
 	return nil

@@ -148,7 +148,7 @@ func (n *Network) attachment(slot int) *attachment {
 
 // Ensure creates or repairs the VM's network and starts its guest services. It returns
 // network.ErrAddressInUse if another VM has one of the addresses.
-func (n *Network) Ensure(_ context.Context, want network.Attachment) (network.Link, error) {
+func (n *Network) Ensure(ctx context.Context, want network.Attachment) (network.Link, error) {
 	if want.Slot < 1 || want.Slot > maxSlot {
 		return network.Link{}, fmt.Errorf("slot %d is out of range 1-%d", want.Slot, maxSlot)
 	}
@@ -160,6 +160,9 @@ func (n *Network) Ensure(_ context.Context, want network.Attachment) (network.Li
 	a := n.attachment(want.Slot)
 	a.mu.Lock()
 	defer a.mu.Unlock()
+	if err := n.checkUnclaimed(ctx, want); err != nil {
+		return network.Link{}, err
+	}
 	link, err := n.ensure(a, want)
 	a.keepWanted(want, err)
 	if err != nil {

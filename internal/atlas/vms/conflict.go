@@ -1,0 +1,42 @@
+package vms
+
+import (
+	"context"
+
+	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/atlas/addresses"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+// addressTaken reports whether the host has found that something else has the VM's public address. A
+// host keeps reporting an error until it has applied the spec, so it may be about an earlier address.
+func addressTaken(o *metalv1.Observed) bool {
+	return o.Error != nil && o.Error.Reason == metalv1.ReasonAddressInUse
+}
+
+// resolveConflict replaces the public address that fault is about, or explains why the VM keeps it.
+func (r *run) resolveConflict(ctx context.Context, fault *metalv1.Fault) (verdict, error) {
+	if fault.Address != r.vm.Status.PublicIPv4 {
+		return inProgress(r.vm), nil
+	}
+	var v verdict
+	err := r.update(ctx, func(tx store.Tx, vm *atlas.VM) error {
+		whyNot, err := addresses.Replace(tx, vm, fault.Message)
+		v = inProgress(vm)
+		if whyNot != "" {
+			v = stalled(paceSlow, reasonAddressInUse, "host %s: %s; %s", vm.Status.Host, fault.Message, whyNot)
+		}
+		return err
+	})
+	return v, err
+}
+
+// confirmAddress clears the conflict of an address with which the VM has started after all.
+func (r *run) confirmAddress(ctx context.Context, o *metalv1.Observed) error {
+	running := o.State == metalv1.StateRunning && o.Error == nil
+	if !running || r.lastVerdict().reason != reasonAddressInUse {
+		return nil
+	}
+	return r.update(ctx, addresses.Confirm)
+}
