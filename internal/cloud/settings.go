@@ -34,6 +34,9 @@ func HostOf(m *Machine) string {
 	return a.Host
 }
 
+// ConfiguredHost returns the host at which m is reached once it is configured, or "" if it is invalid.
+func ConfiguredHost(m *Machine) string { return cmp.Or(StaticHost(SettingsOf(m).Entry), HostOf(m)) }
+
 // matchers are the ways in which a machine can match an entry, strongest first. The first one keeps an
 // entry with the machine that already has it, so that swapped DHCP leases do not swap settings. The
 // last three are those of [MatchAddresses].

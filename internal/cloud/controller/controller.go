@@ -30,6 +30,7 @@ package controller
 import (
 	"context"
 	"log/slog"
+	"net"
 	"time"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
@@ -84,6 +85,8 @@ type Config struct {
 	Timing  cluster.Timing
 	// CheckProtection returns an error if a consequence would destroy a protected object.
 	CheckProtection func(store.Reader, meta.Consequence) error
+	// Resolver looks up endpoints. The default is the system's resolver.
+	Resolver allocate.Resolver
 }
 
 // Controllers is a handle to the registered controllers.
@@ -112,6 +115,9 @@ func New(manager *reconcile.Manager, cfg Config) (*Controllers, error) {
 
 func build(manager *reconcile.Manager, cfg Config) (*Controllers, []reconcile.Controller) {
 	cfg.Timing = cfg.Timing.WithDefaults()
+	if cfg.Resolver == nil {
+		cfg.Resolver = net.DefaultResolver
+	}
 	clients := access.NewCache(cfg.Applier, cfg.Dialer)
 	clients.ReuseConnections()
 	tenant := &tenantReconciler{

@@ -34,6 +34,7 @@ type step func(context.Context, *pass) (cluster.Result, error)
 func (r *tenantReconciler) converge(ctx context.Context, s *cluster.Snapshot) (cluster.Result, error) {
 	steps := []step{
 		r.releaseMachines,
+		r.resolveEndpoint,
 		r.allocateMachines,
 		r.deleteStaleNodes,
 		r.prepareRemovals,
@@ -60,6 +61,12 @@ func (r *tenantReconciler) converge(ctx context.Context, s *cluster.Snapshot) (c
 func (r *tenantReconciler) releaseMachines(ctx context.Context, p *pass) (cluster.Result, error) {
 	var err error
 	p.snapshot, err = r.remover.Release(ctx, p.snapshot)
+	return cluster.Result{}, err
+}
+
+func (r *tenantReconciler) resolveEndpoint(ctx context.Context, p *pass) (cluster.Result, error) {
+	var err error
+	p.snapshot, err = allocate.ResolveEndpoint(ctx, r.Store, r.Resolver, p.snapshot)
 	return cluster.Result{}, err
 }
 

@@ -8,6 +8,7 @@ import (
 	"net"
 	"net/netip"
 	"slices"
+	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -119,10 +120,21 @@ func runControllers(t *testing.T, m *reconcile.Manager, controllers ...reconcile
 	return testkit.Run(t, m.Run)
 }
 
+// testResolver resolves "ADDRESS.test" to ADDRESS, and no other name.
+type testResolver struct{}
+
+func (testResolver) LookupHost(_ context.Context, name string) ([]string, error) {
+	if address, ok := strings.CutSuffix(name, ".test"); ok {
+		return []string{address}, nil
+	}
+	return nil, fmt.Errorf("lookup %s: no such host", name)
+}
+
 func (r *fixture) config(applier Applier) Config {
 	return Config{
 		Store: r.store, Applier: applier, Modules: provider.Default(), Dialer: r.dialer, Archive: r.archive, Logger: slog.New(slog.DiscardHandler),
 		CheckProtection: resource.Registry{cloudapi.Machines(cloud.Rules{})}.CheckProtection,
+		Resolver:        testResolver{},
 		// Virtual time is free, but the polling in it is not.
 		Timing: cluster.Timing{SettleControlPlane: 5 * time.Second, SettleKubelet: talosim.Demo.NodeLost + 5*time.Second},
 	}

@@ -118,7 +118,7 @@ func (r *tofuEnv) boots() map[string]string {
 func TestControlPlaneShrinksOneMemberAtATime(t *testing.T) {
 	r := newTofuEnv(t, settings{})
 	r.register(3)
-	// The first connected machine hosts the endpoint. Unless that is cp-0, the scale-down also moves it.
+	// The first connected machine hosts the endpoint, and so survives the scale-down. Make that cp-0.
 	r.until("all machines are connected", func() bool {
 		return !slices.ContainsFunc(r.unassigned(), func(m *cloud.Machine) bool { return !m.Status.Connected })
 	})

@@ -201,14 +201,21 @@ func TestEtcdIsBootstrappedAtEndpoint(t *testing.T) {
 		"its machine was removed":     {slots: []int{0, 1}, derived: third, wantBootstrap: "cp-1", wantEndpoint: second},
 		"specified as a machine":      {slots: []int{0, 1, 2}, specified: third, wantBootstrap: "cp-2"},
 		"specified as a balancer":     {slots: []int{0, 1, 2}, specified: "https://lb:6443", wantBootstrap: "cp-1"},
+		"named as a slow machine":     {slots: []int{0, 1, 2}, specified: "https://10.0.1.0.test"},
+		"named as a machine":          {slots: []int{0, 1, 2}, specified: "https://10.0.1.2.test:6443", wantBootstrap: "cp-2"},
+		"specified, but not bound":    {slots: []int{0, 1}, specified: third},
+		"maybe a slow machine's":      {slots: []int{0, 1, 2}, specified: "https://10.0.9.9:6443"},
 		"not chosen yet":              {slots: []int{0, 1, 2}, wantBootstrap: "cp-1", wantEndpoint: second},
 	} {
 		s := clustertest.New().With("cp", cloudv1.RoleControlPlane, 3, c.slots...)
 		if slow := s.At("cp-0"); slow != nil {
-			slow.Status.Connected = false
+			slow.Status = cloudv1.MachineStatus{}
 		}
 		s.Endpoint.Slot, s.Endpoint.URL = c.endpointSlot, c.derived
 		s.Tenant.Spec.ControlPlaneEndpoint = c.specified
+		if address, ok := strings.CutSuffix(s.EndpointHost(), ".test"); ok {
+			s.Endpoint.Resolved = cluster.ResolvedName{Name: s.EndpointHost(), Addresses: []string{address}}
+		}
 		(&allocation{Snapshot: s.Snapshot}).chooseEndpoint(nil)
 		if s.Bootstrap.Slot != c.wantBootstrap || s.Endpoint.URL != c.wantEndpoint {
 			t.Errorf("%s: got bootstrap %q and derived endpoint %q, want %q and %q",

@@ -50,7 +50,7 @@ func (a *allocation) bindFromPool(g *cloud.NodeGroup, claim provider.Claim) erro
 		}
 		a.pool = newPool(all)
 	}
-	a.pool.prefer(g, a.Groups)
+	a.pool.prefer(g, a.Snapshot)
 	for _, slot := range a.FreeSlots(g) {
 		m := a.pool.take(claim)
 		if m == nil {

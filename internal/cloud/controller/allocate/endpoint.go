@@ -2,6 +2,7 @@ package allocate
 
 import (
 	"cmp"
+	"slices"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
@@ -25,7 +26,7 @@ func (a *allocation) updateEndpoint(provisioners map[string]provider.Provisioner
 			return err
 		}
 	}
-	if a.Endpoint == before.Endpoint {
+	if a.Endpoint.URL == before.Endpoint.URL && a.Endpoint.Slot == before.Endpoint.Slot {
 		return nil
 	}
 	return cluster.EndpointRecord.Write(a.tx, a.Tenant.UID, a.Endpoint)
@@ -60,15 +61,26 @@ func bootstrapCandidate(s *cluster.Snapshot) *cloud.Machine {
 		return nil
 	}
 	candidates := cluster.Filter(s.ControlPlane(), s.Retained)
-	endpoint := cmp.Or(cloud.SpecifiedEndpoint(s.Tenant), s.Endpoint.URL)
-	hosts := cluster.Filter(candidates, func(m *cloud.Machine) bool { return endpointAt(m) == endpoint })
-	switch {
-	case endpoint != "" && len(hosts) > 0:
+	switch hosts := cluster.Filter(candidates, s.AtEndpoint); {
+	case len(hosts) > 0:
 		candidates = hosts
-	case endpoint == "" && s.Endpoint.Slot != "":
+	case endpointMayBeUnseen(s, candidates):
+		return nil
+	case s.EndpointHost() == "" && s.Endpoint.Slot != "":
 		candidates = cluster.Filter(candidates, func(m *cloud.Machine) bool { return cluster.Slot(m) == s.Endpoint.Slot })
 	}
 	return cluster.Find(candidates, canBootstrap)
+}
+
+// endpointMayBeUnseen reports whether the endpoint in the spec could belong to a control-plane machine
+// that is not bound yet, or whose addresses are not known yet. Otherwise an endpoint that leads to none
+// of the machines is a load balancer.
+func endpointMayBeUnseen(s *cluster.Snapshot, machines []*cloud.Machine) bool {
+	if cloud.SpecifiedEndpoint(s.Tenant) == "" || len(s.EndpointAddresses()) == 0 {
+		return false
+	}
+	unseen := func(m *cloud.Machine) bool { return m.Status.TalosVersion == "" || cloud.SettingsOf(m).Error != "" }
+	return len(machines) < s.Desired(cloudv1.RoleControlPlane) || slices.ContainsFunc(machines, unseen)
 }
 
 func canBootstrap(m *cloud.Machine) bool {
@@ -78,7 +90,7 @@ func canBootstrap(m *cloud.Machine) bool {
 // endpointAt returns the Kubernetes API URL that m has once it is configured, or "" if its address
 // is invalid.
 func endpointAt(m *cloud.Machine) string {
-	host := cmp.Or(cloud.StaticHost(cloud.SettingsOf(m).Entry), cloud.HostOf(m))
+	host := cloud.ConfiguredHost(m)
 	if host == "" {
 		return ""
 	}
@@ -136,4 +148,16 @@ func endpointSlot(s *cluster.Snapshot, provisioners map[string]provider.Provisio
 		}
 	}
 	return slot
+}
+
+// compareForRemoval orders machines that are otherwise equal for a scale-down: the highest slot
+// first, and the machine at the endpoint last, because kubeconfigs and other machines depend on it.
+func compareForRemoval(s *cluster.Snapshot, a, b *cloud.Machine) int {
+	switch keepA, keepB := s.AtEndpoint(a), s.AtEndpoint(b); {
+	case keepA == keepB:
+		return cluster.CompareSlots(b, a)
+	case keepA:
+		return 1
+	}
+	return -1
 }

@@ -72,16 +72,22 @@ func sameHardware(a, b *cloudv1.MachineStatus) bool {
 }
 
 // prefer reorders the pool for g. Machines that match an entry of g's spec.machines move to the front,
-// and those that match only an entry of another group move to the back.
-func (p *pool) prefer(g *cloud.NodeGroup, groups []*cloud.NodeGroup) {
+// and those that match only an entry of another group move to the back. The machine at the endpoint
+// is kept for the control plane in the same way.
+func (p *pool) prefer(g *cloud.NodeGroup, s *cluster.Snapshot) {
 	rank := map[*cloud.Machine]int{}
 	for _, m := range p.machines {
 		lists := func(g *cloud.NodeGroup) bool {
 			return slices.ContainsFunc(g.Spec.Machines, func(e cloudv1.MachineSettings) bool { return cloud.Matches(e, m) })
 		}
-		if lists(g) {
+		switch {
+		case lists(g):
+			rank[m] = -2
+		case slices.ContainsFunc(s.Groups, lists):
+			rank[m] = 1
+		case s.AtEndpoint(m) && cloud.GroupRole(g) == cloudv1.RoleControlPlane:
 			rank[m] = -1
-		} else if slices.ContainsFunc(groups, lists) {
+		case s.AtEndpoint(m):
 			rank[m] = 1
 		}
 	}

@@ -130,7 +130,7 @@ func surplus(s *cluster.Snapshot, group string, claim provider.Claim) (out []can
 	switch {
 	case len(keep) == 0:
 	case len(keep) > g.Spec.Count:
-		sortForScaleDown(g, keep)
+		sortForScaleDown(s, g, keep)
 		for _, m := range keep[:len(keep)-g.Spec.Count] {
 			out = append(out, candidate{m, cluster.RemovalScaleDown})
 		}
@@ -145,7 +145,7 @@ func surplus(s *cluster.Snapshot, group string, claim provider.Claim) (out []can
 }
 
 // sortForScaleDown orders the machines of g so that those to remove come first.
-func sortForScaleDown(g *cloud.NodeGroup, machines []*cloud.Machine) {
+func sortForScaleDown(s *cluster.Snapshot, g *cloud.NodeGroup, machines []*cloud.Machine) {
 	entries := cloud.EntryStates(g, machines)
 	slices.SortStableFunc(machines, func(a, b *cloud.Machine) int {
 		return cmp.Or(
@@ -153,7 +153,7 @@ func sortForScaleDown(g *cloud.NodeGroup, machines []*cloud.Machine) {
 			trueFirst(entries[a.Name] == cloud.LostEntry, entries[b.Name] == cloud.LostEntry),
 			cmp.Compare(unhealthiness(b), unhealthiness(a)),
 			trueFirst(entries[a.Name] == cloud.NoEntry, entries[b.Name] == cloud.NoEntry),
-			cluster.CompareSlots(b, a),
+			compareForRemoval(s, a, b),
 		)
 	})
 }

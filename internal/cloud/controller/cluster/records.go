@@ -25,12 +25,21 @@ type Sequence struct {
 	RolledBack bool `json:"rolledBack,omitempty"`
 }
 
-// Endpoint is the control-plane endpoint of a tenant whose spec has none.
+// Endpoint is what the controller has determined about a tenant's control-plane endpoint. URL and Slot
+// apply if the spec has no endpoint.
 type Endpoint struct {
 	// URL is the Kubernetes API URL of one control-plane machine. It is empty until one is chosen.
 	URL string `json:"url,omitempty"`
 	// Slot is the slot that will supply URL once a provider has created its machine.
 	Slot string `json:"slot,omitempty"`
+	// Resolved is the last successful lookup of an endpoint that is a DNS name.
+	Resolved ResolvedName `json:"resolved,omitzero"`
+}
+
+// ResolvedName is a DNS name and its IP addresses.
+type ResolvedName struct {
+	Name      string   `json:"name"`
+	Addresses []string `json:"addresses"`
 }
 
 // Bootstrap tracks the creation of a tenant's etcd cluster.

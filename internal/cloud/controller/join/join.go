@@ -160,7 +160,7 @@ func describeBootstrap(s *cluster.Snapshot, try attempt) string {
 	m := s.At(s.Bootstrap.Slot)
 	switch {
 	case m == nil:
-		return "waiting to bootstrap etcd on a machine behind the endpoint " + cloud.EndpointOf(s.Tenant)
+		return s.DescribeEndpointWait()
 	case !runsControlPlane(m) || !m.Status.Connected:
 		return fmt.Sprintf("waiting to bootstrap etcd on %s; recover the machine, or delete it to use another", cluster.Describe(m))
 	case try.err != nil:

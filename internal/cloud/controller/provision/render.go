@@ -101,6 +101,9 @@ func (p *Provisioner) render(s *cluster.Snapshot, outdated map[string]bool) (*re
 	controlPlane := slices.ContainsFunc(machines, cluster.IsControlPlane)
 	if len(rec.Slots) == 0 && (s.Bootstrap.Slot == "" || !controlPlane) && !changesInstances(s, instances) {
 		cfg.blocker = cmp.Or(cfg.deferred.String(), "there is no control-plane machine yet")
+		if controlPlane && s.EndpointHost() != "" {
+			cfg.blocker = strings.TrimPrefix(cfg.deferred.String()+"; "+s.DescribeEndpointWait(), "; ")
+		}
 		return cfg, nil
 	}
 	slots := withAddresses(instances, machines)

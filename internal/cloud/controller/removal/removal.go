@@ -103,6 +103,9 @@ func (r *Remover) prepare(ctx context.Context, s *cluster.Snapshot, entry cluste
 		return err
 	}
 	peers, err := etcdPeers(s, m)
+	if err == nil && !entry.Committed {
+		err = checkEndpointSurvives(s, m, peers)
+	}
 	if err == nil {
 		err = r.drain(ctx, s, entry, m, peers)
 	}

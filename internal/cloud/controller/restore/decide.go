@@ -1,6 +1,7 @@
 package restore
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 	"time"
@@ -14,7 +15,9 @@ import (
 // member is an observation of a control-plane machine that may hold etcd data.
 type member struct {
 	machine *cloud.Machine
-	// problem says why the machine could not be observed. The other fields are then unset.
+	// atEndpoint is true if the other machines look for etcd on this one.
+	atEndpoint bool
+	// problem says why the machine could not be observed. The following fields are then unset.
 	problem string
 	bootID  string
 	healthy bool // its etcd member has quorum
@@ -67,10 +70,8 @@ func decide(members []*member, last cloudv1.EtcdRecovery, now time.Time, timeout
 	case len(d.wipe) == 0:
 		// Prefer the machine of the last attempt. It may still act on that request, so choosing
 		// another could create two clusters.
-		d.recover = members[0]
-		if i := slices.IndexFunc(members, ranLastAttempt); i >= 0 {
-			d.recover = members[i]
-		}
+		atEndpoint := func(m *member) bool { return m.atEndpoint }
+		d.recover = cmp.Or(cluster.Find(members, ranLastAttempt), cluster.Find(members, atEndpoint), members[0])
 	}
 	return d
 }

@@ -23,6 +23,7 @@ func TestDecide(t *testing.T) {
 		want string
 	}{
 		"empty":                      {member{}, member{}, none, "recover a"},
+		"endpoint":                   {member{}, member{atEndpoint: true}, none, "recover b"},
 		"survivor":                   {member{}, member{EtcdFiles: data}, none, "wipe b"},
 		"healthy but not restored":   {member{}, member{EtcdFiles: data, healthy: true}, none, "wipe b"},
 		"unobserved peer":            {member{problem: "down"}, member{EtcdFiles: data}, none, "wait"},

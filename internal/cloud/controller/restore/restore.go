@@ -176,7 +176,7 @@ func (r *Reconciler) verify(ctx context.Context, s *cluster.Snapshot) error {
 func (r *Reconciler) observe(ctx context.Context, s *cluster.Snapshot, etcd disruption.Etcd) (members []*member) {
 	for _, m := range s.ControlPlane() {
 		if mayHoldData(s, m) {
-			members = append(members, &member{machine: m, healthy: etcd.Voting(m)})
+			members = append(members, &member{machine: m, atEndpoint: s.AtEndpoint(m), healthy: etcd.Voting(m)})
 		}
 	}
 	wiping := s.Restore.Status.Phase == cloudv1.RestoreWiping

@@ -67,6 +67,7 @@ func (v *view) etcdCondition() meta.Condition {
 			unhealthy = append(unhealthy, cluster.Describe(r.Machine)+": "+r.Problem)
 		}
 	}
+	outside := v.outsideEtcd()
 	var message string
 	switch {
 	case v.Tenant.Deleting() || v.Restore != nil:
@@ -77,11 +78,33 @@ func (v *view) etcdCondition() meta.Condition {
 			len(unknown), len(voters), strings.Join(unknown, ", "))
 	case len(unhealthy) > 0:
 		message = fmt.Sprintf("%d of etcd's %d voting members are unhealthy; recover or delete %s", len(unhealthy), len(voters), cluster.Summarize(unhealthy))
+	case len(outside) > 0:
+		message = fmt.Sprintf("these control-plane machines have not joined etcd: %s; check talosctl service etcd, "+
+			"and that the endpoint %s leads to a machine that has joined", cluster.Summarize(outside), cloud.EndpointOf(v.Tenant))
 	}
 	if message == "" && len(etcd.Members) == 0 {
 		return meta.Condition{Type: cloudv1.ConditionEtcdUnhealthy, Status: meta.ConditionUnknown, Reason: "NotObserved"}
 	}
 	return cluster.Abnormal(cloudv1.ConditionEtcdUnhealthy, "MembersUnhealthy", message, "HasQuorum")
+}
+
+// outsideEtcd describes the running control-plane machines that should be voting members of a working
+// etcd by now, but are not.
+func (v *view) outsideEtcd() (outside []string) {
+	etcd := v.probe.etcd
+	if len(etcd.Members) == 0 || !v.settled() {
+		return nil
+	}
+	for _, r := range etcd.Reports {
+		m := r.Machine
+		id, err := etcd.MemberOf(m)
+		votes := slices.ContainsFunc(etcd.Members, func(e machineapi.EtcdMember) bool { return e.ID == id && !e.Learner })
+		running := m.Status.Connected && m.Status.Role == cloudv1.RoleControlPlane
+		if err == nil && !votes && running && !v.expectedDown(m.Name) {
+			outside = append(outside, cluster.Describe(m))
+		}
+	}
+	return outside
 }
 
 // expectedDown reports whether the named machine is being restarted, updated or removed, or has only
@@ -101,12 +124,17 @@ func (v *view) expectedDown(name string) bool {
 // reason that they are unhealthy.
 func (v *view) etcdExpected() bool {
 	machines := v.activeControlPlane()
+	return slices.ContainsFunc(machines, mayRunEtcd) && (v.settled() || v.counts(machines).Healthy == len(machines))
+}
+
+// settled reports whether the control plane has had a grace period since it was last changed.
+func (v *view) settled() bool {
+	machines := v.activeControlPlane()
 	applied := v.tenantCondition(cloudv1.ConditionApplied)
 	// A change that has failed or is waiting for etcd keeps Applied False. etcd is still expected then.
 	stalled := v.Bootstrap.Done && v.Apply.Run == nil && !slices.ContainsFunc(machines, func(m *cloud.Machine) bool { return v.expectedDown(m.Name) })
 	idle := applied.Status == meta.ConditionTrue || applied.Reason == cloudv1.ReasonRemovalBlocked || v.Paused() || stalled
-	settled := idle && v.now.Sub(applied.LastTransitionTime) >= v.unreachableAfter
-	return slices.ContainsFunc(machines, mayRunEtcd) && (settled || v.counts(machines).Healthy == len(machines))
+	return idle && v.now.Sub(applied.LastTransitionTime) >= v.unreachableAfter
 }
 
 // controlPlaneLost reports whether every machine that could run a bootstrapped etcd is unreachable.

@@ -357,6 +357,22 @@ func TestControlPlaneConditions(t *testing.T) {
 	}
 }
 
+func TestControlPlaneOutsideEtcd(t *testing.T) {
+	for _, appliedAgo := range []time.Duration{time.Second, time.Hour} {
+		v := serving(newView("CP 3 rrc"))
+		v.probe.etcd.Members = v.probe.etcd.Members[:2]
+		v.probe.etcd.Reports[2].EtcdHealth = machineapi.EtcdHealth{Problem: "etcd is not responding"}
+		v.Tenant.Status.Conditions = []meta.Condition{
+			{Type: cloudv1.ConditionApplied, Status: meta.ConditionTrue, LastTransitionTime: clustertest.Now.Add(-appliedAgo)},
+		}
+		message := v.etcdCondition().Message
+		reported := strings.Contains(message, "have not joined etcd") && strings.Contains(message, "m12")
+		if reported != (appliedAgo == time.Hour) {
+			t.Errorf("%v after the apply, the message is %q", appliedAgo, message)
+		}
+	}
+}
+
 func TestEtcdNotResponding(t *testing.T) {
 	applied := func(status meta.ConditionStatus, reason string, ago time.Duration) meta.Condition {
 		return meta.Condition{Type: cloudv1.ConditionApplied, Status: status, Reason: reason, LastTransitionTime: clustertest.Now.Add(-ago)}

@@ -1,0 +1,58 @@
+package allocate
+
+import (
+	"context"
+	"net/netip"
+	"slices"
+	"time"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+const lookupTimeout = 3 * time.Second
+
+// Resolver looks up host names. It is implemented by [net.Resolver].
+type Resolver interface {
+	LookupHost(ctx context.Context, host string) ([]string, error)
+}
+
+// ResolveEndpoint records the addresses of an endpoint that is a DNS name, if a decision is about to
+// depend on them, and returns the resulting snapshot. A failed lookup changes nothing, because the
+// name may be known only to the tenant's machines.
+func ResolveEndpoint(ctx context.Context, db store.Store, resolver Resolver, s *cluster.Snapshot) (*cluster.Snapshot, error) {
+	name := s.EndpointHost()
+	if _, err := netip.ParseAddr(name); err == nil || name == "" || !needsEndpointAddresses(s) {
+		return s, nil
+	}
+	addresses := lookup(ctx, resolver, name)
+	if len(addresses) == 0 || slices.Equal(addresses, s.EndpointAddresses()) {
+		return s, nil
+	}
+	err := cluster.Update(ctx, db, s.Tenant, func(tx store.Tx, current *cluster.Snapshot) error {
+		current.Endpoint.Resolved = cluster.ResolvedName{Name: name, Addresses: addresses}
+		return cluster.EndpointRecord.Write(tx, s.Tenant.UID, current.Endpoint)
+	})
+	resolved := *s
+	resolved.Endpoint.Resolved = cluster.ResolvedName{Name: name, Addresses: addresses}
+	return &resolved, err
+}
+
+// lookup returns the sorted addresses of a name, or none if they cannot be determined.
+func lookup(ctx context.Context, resolver Resolver, name string) []string {
+	ctx, cancel := context.WithTimeout(ctx, lookupTimeout)
+	defer cancel()
+	addresses, _ := resolver.LookupHost(ctx, name)
+	return slices.Sorted(slices.Values(addresses))
+}
+
+// needsEndpointAddresses reports whether a machine must be chosen to start etcd, or to leave it.
+func needsEndpointAddresses(s *cluster.Snapshot) bool {
+	machines := s.ControlPlane()
+	desired := s.Desired(cloudv1.RoleControlPlane)
+	starting := (s.Bootstrap.Slot == "" && !s.Bootstrap.Done) || s.Restore != nil
+	shrinking := len(machines) > desired || slices.ContainsFunc(machines, func(m *cloud.Machine) bool { return !s.Retained(m) })
+	return desired > 0 && (starting || shrinking)
+}

@@ -1,0 +1,57 @@
+package cluster
+
+import (
+	"cmp"
+	"net/netip"
+	"net/url"
+	"slices"
+
+	"freehold.dev/freehold/internal/cloud"
+)
+
+// EndpointHost returns the host name or IP address in the tenant's endpoint, or "" if it has none yet.
+func (s *Snapshot) EndpointHost() string {
+	u, err := url.Parse(cmp.Or(cloud.SpecifiedEndpoint(s.Tenant), s.Endpoint.URL))
+	if err != nil {
+		return ""
+	}
+	return u.Hostname()
+}
+
+// EndpointAddresses returns the IP addresses of the endpoint, as far as they are known. It returns
+// none for the VIP, which belongs to whichever machine has joined etcd.
+func (s *Snapshot) EndpointAddresses() []string {
+	host := s.EndpointHost()
+	address, err := netip.ParseAddr(host)
+	switch {
+	case host == s.Tenant.Spec.ControlPlaneVIP:
+		return nil
+	case err == nil:
+		return []string{address.String()}
+	case host == s.Endpoint.Resolved.Name:
+		return s.Endpoint.Resolved.Addresses
+	}
+	return nil
+}
+
+// AtEndpoint reports whether the endpoint leads directly to m once m is configured. Machines find
+// etcd through the endpoint, so a new etcd cluster must start on such a machine if there is one.
+func (s *Snapshot) AtEndpoint(m *cloud.Machine) bool {
+	own := []string{cloud.ConfiguredHost(m)}
+	if cloud.SettingsOf(m).Entry.Address == "" {
+		own = append(own, m.Status.Network.Addresses...)
+	}
+	endpoint := s.EndpointAddresses()
+	return slices.ContainsFunc(own, func(host string) bool {
+		return host != "" && (host == s.EndpointHost() || slices.Contains(endpoint, host))
+	})
+}
+
+// DescribeEndpointWait explains why no machine has been chosen to bootstrap etcd yet.
+func (s *Snapshot) DescribeEndpointWait() string {
+	message := "waiting to bootstrap etcd on the machine at the endpoint " + s.EndpointHost()
+	if m := Find(s.ControlPlane(), s.AtEndpoint); m != nil {
+		return message + ", which is " + Describe(m) + "; recover that machine, or change the endpoint"
+	}
+	return message + "; it may be a control-plane machine that is missing or has never been reachable, so add or recover that machine, or lower the count"
+}
