@@ -28,7 +28,7 @@ func (v validator) beforeMachineDelete(_ context.Context, c *machineChange) erro
 	if c.Flags[resource.FlagForce] {
 		m.Annotations = labels.Merge(m.Annotations, labels.Set{cloudv1.AnnotationForceDelete: "true"})
 	}
-	if m.Deleting() {
+	if m.Deleting() && !c.Flags[flagScaleDown] {
 		return cloud.Machines.Update(c.Tx, &m)
 	}
 	t, err := loadTenant(c.Tx, tenant)
@@ -48,20 +48,24 @@ func (v validator) beforeMachineDelete(_ context.Context, c *machineChange) erro
 			return ConflictIfRefused(err)
 		}
 	}
-	if c.Flags[flagScaleDown] {
-		if err := v.scaleDown(c.Tx, t, m.Labels[cloudv1.LabelNodeGroup]); err != nil {
+	// A repeated request must not lower the count twice. Only a list of addresses shows whether the
+	// count still includes a deleted machine.
+	listsAddresses := group != nil && len(cloud.ListedAddresses(group)) > 0
+	if c.Flags[flagScaleDown] && (!m.Deleting() || listsAddresses) {
+		if err := v.scaleDown(c.Tx, t, &m); err != nil {
 			return err
 		}
 		m.Annotations = labels.Merge(m.Annotations, labels.Set{cloudv1.AnnotationDeleteMachine: "true"})
 	}
-	if !slices.Contains(m.Finalizers, cloudv1.FinalizerTeardown) {
+	if !m.Deleting() && !slices.Contains(m.Finalizers, cloudv1.FinalizerTeardown) {
 		m.Finalizers = append(m.Finalizers, cloudv1.FinalizerTeardown)
 	}
 	return cloud.Machines.Update(c.Tx, &m)
 }
 
-// scaleDown decrements the count of the named node group.
-func (v validator) scaleDown(tx *resource.Tx, t tenantSnapshot, name string) error {
+// scaleDown takes m out of the spec of its node group.
+func (v validator) scaleDown(tx *resource.Tx, t tenantSnapshot, m *cloud.Machine) error {
+	name := m.Labels[cloudv1.LabelNodeGroup]
 	old := t.group(name)
 	if old == nil {
 		return rest.Conflict("node group %q does not exist; delete the machine without scaleDown", name)
@@ -69,8 +73,16 @@ func (v validator) scaleDown(tx *resource.Tx, t tenantSnapshot, name string) err
 	if old.Deleting() || t.tenant.Deleting() {
 		return nil
 	}
+	spec, changed, err := cloud.WithoutMachine(old, m, t.machines)
+	if err != nil || !changed {
+		return err
+	}
 	group := *old
-	group.Spec.Count--
+	group.Spec = spec
+	// The validation must see that m is the machine that leaves.
+	leaving := *m
+	leaving.Annotations = labels.Merge(m.Annotations, labels.Set{cloudv1.AnnotationDeleteMachine: "true"})
+	t.machines = append(slices.DeleteFunc(slices.Clone(t.machines), func(other *cloud.Machine) bool { return other.Name == m.Name }), &leaving)
 	change, err := t.groupChange(tx, old, &group)
 	if err != nil {
 		return err

@@ -197,14 +197,56 @@ func TestDeleteAddsTeardownFinalizer(t *testing.T) {
 func TestInvalidScaleDownRollsBack(t *testing.T) {
 	p := newFixture(t)
 	p.post("/api/v1/tenants", tenantBody("prod")).Want(201)
-	group := with(groupBody("worker", 2), "spec/providerConfig", object{"addresses": []string{"10.0.0.2", "10.0.0.3"}})
-	p.post("/api/v1/tenants/prod/node-groups", group).Want(201)
+	p.post("/api/v1/tenants/prod/node-groups", groupBody("controlplane", 1)).Want(201)
 	id := p.machine("10.0.0.2")
-	p.bind(id, "prod", "prod-worker", "worker")
+	p.bind(id, "prod", "prod-control-plane", "controlplane")
+	p.bind(p.machine("10.0.0.3"), "prod", "prod-control-plane", "controlplane")
 	before := p.revision()
 	p.delete("/api/v1/tenants/prod/machines/"+id+"?scaleDown=true").WantFailure(409, "Conflict")
 	if p.revision() != before {
 		t.Error("the store was modified")
+	}
+}
+
+func TestScaleDownRemovesEntries(t *testing.T) {
+	const path = "/api/v1/tenants/prod/node-groups/prod-worker"
+	for name, c := range map[string]struct {
+		swapLeases bool
+		queries    []string
+	}{
+		"forced":                   {queries: []string{"?force=true&scaleDown=true"}},
+		"repeated":                 {queries: []string{"?scaleDown=true", "?force=true&scaleDown=true"}},
+		"deleted before":           {queries: []string{"", "?force=true&scaleDown=true"}},
+		"after the leases swapped": {swapLeases: true, queries: []string{"?scaleDown=true"}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			p := newFixture(t)
+			p.post("/api/v1/tenants", tenantBody("prod")).Want(201)
+			listed := []string{"10.0.0.2", "10.0.0.3"}
+			group := with(groupBody("worker", 2), "spec/providerConfig", object{"addresses": listed})
+			group = with(group, "spec/machines", []object{{"match": listed[0], "hostname": "drop"}, {"match": listed[1], "hostname": "keep"}})
+			p.post("/api/v1/tenants/prod/node-groups", group).Want(201)
+			drop, keep := p.machine(listed[0]), p.machine(listed[1])
+			if c.swapLeases {
+				drop, keep = keep, drop
+			}
+			for i, id := range []string{drop, keep} {
+				p.bind(id, "prod", "prod-worker", "worker")
+				p.setStatus(id, func(s *cloudv1.MachineStatus) { s.ListedAddress = listed[i] })
+			}
+			for _, query := range c.queries {
+				p.As("admin").Do("DELETE", "/api/v1/tenants/prod/machines/"+drop+query, nil).Want(200)
+			}
+			got := p.get(path).Want(200)
+			if spec := fmt.Sprint(got.Field("spec.count"), got.Field("spec.providerConfig.addresses"), got.Field("spec.machines")); spec != "1 [10.0.0.3] [map[hostname:keep match:10.0.0.3]]" {
+				t.Errorf("count, addresses and entries: %s", spec)
+			}
+
+			p.delete("/api/v1/tenants/prod/machines/" + keep + "?scaleDown=true").Want(200)
+			if count := p.get(path).Number("spec.count"); count != 0 {
+				t.Errorf("after the last machine, count = %d", count)
+			}
+		})
 	}
 }
 
