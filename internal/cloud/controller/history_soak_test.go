@@ -124,8 +124,7 @@ func (h *history) run() {
 	h.count = map[cloudv1.Role]int{cloudv1.RoleControlPlane: pick(dice, 1, 2, 3, 3, 3, 5), cloudv1.RoleWorker: dice.IntN(3)}
 	h.addHosts(h.size() + 1)
 	h.pair = h.count[cloudv1.RoleControlPlane] == 2
-	h.createTenant("prod", h.count[cloudv1.RoleControlPlane], h.count[cloudv1.RoleWorker])
-	h.logf("create %v", h.count)
+	h.create(h.dice(-1))
 	if dice.IntN(2) == 0 {
 		h.disturb(dice, pick(dice, "maintenance", "installing", "booting", "bootstrapped"))
 	}
@@ -145,6 +144,26 @@ func (h *history) run() {
 		}
 	}
 	h.recover(h.dice(rounds + 1))
+}
+
+// create creates the tenant. In half of the histories, some machines boot only afterward, in any order.
+func (h *history) create(dice *rand.Rand) {
+	var late []*host
+	if dice.IntN(2) == 0 {
+		for _, i := range dice.Perm(len(h.hosts))[:1+dice.IntN(len(h.hosts))] {
+			late = append(late, h.hosts[i])
+			h.hosts[i].off = true
+			h.hosts[i].PowerOff()
+		}
+	}
+	h.createTenant("prod", h.count[cloudv1.RoleControlPlane], h.count[cloudv1.RoleWorker])
+	h.logf("create %v", h.count)
+	for _, m := range late {
+		h.pass(time.Duration(dice.IntN(10000)) * time.Millisecond)
+		h.logf("boot %s", m.name)
+		m.off = false
+		m.PowerOn()
+	}
 }
 
 func (h *history) size() int { return h.count[cloudv1.RoleControlPlane] + h.count[cloudv1.RoleWorker] }
