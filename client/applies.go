@@ -63,7 +63,8 @@ func (c *Client) CancelApply(ctx context.Context, tenant, id string) (*cloudv1.A
 	return &obj.Status.Apply, nil
 }
 
-// RequestApply approves a blocked plan, or retries a failed, canceled or blocked apply now.
+// RequestApply approves a blocked plan or overrides a halt. An empty request retries a failed, canceled
+// or blocked apply, and failed updates of machines.
 func (c *Client) RequestApply(ctx context.Context, tenant string, in cloudv1.ApplyRequest) (*cloudv1.ApplyRequested, error) {
 	return call[cloudv1.ApplyRequested](ctx, c, request{Method: http.MethodPost, Path: appliesPath(tenant), Body: in})
 }

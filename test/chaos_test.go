@@ -158,6 +158,9 @@ func (p *server) untilRolledOut(t *testing.T, tenant string) {
 	for range limit {
 		wait.Until(t, "the next step of "+tenant, func() (string, bool) {
 			o := p.want(http.StatusOK, "GET", "/api/v1/tenants/"+tenant, "")
+			if strings.Contains(fmt.Sprint(o.at("status.halts")), "freehold retry") {
+				p.want(http.StatusAccepted, "POST", "/api/v1/tenants/"+tenant+"/applies", "{}") // A fault interrupted an update.
+			}
 			now := fmt.Sprint(o.at("status.conditions"))
 			if active = o.str("status.phase") == "active"; active || now != last {
 				last = now

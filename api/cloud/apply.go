@@ -93,7 +93,8 @@ type PlanAttribute struct {
 // ApplyRequest approves a blocked plan or, if empty, requests an immediate apply, skipping the
 // backoff after a failure and resuming after a cancellation.
 type ApplyRequest struct {
-	Approve string `json:"approve,omitempty" doc:"The ID of the blocked plan to approve."`
+	Approve  string `json:"approve,omitempty" doc:"The ID of the blocked plan to approve."`
+	Override string `json:"override,omitempty" doc:"The ID of the halt to override, from the tenant's status.halts."`
 }
 
 // Approval records who approved a plan.
@@ -106,8 +107,9 @@ type Approval struct {
 // ApplyRequested acknowledges an [ApplyRequest]. The apply starts as soon as the concurrency limit
 // allows.
 type ApplyRequested struct {
-	Approval *Approval `json:"approval,omitempty" doc:"The approval that the request recorded, if any."`
-	Retried  bool      `json:"retried,omitempty" doc:"Whether a failed, canceled or blocked apply is retried."`
+	Approval   *Approval `json:"approval,omitempty" doc:"The approval that the request recorded, if any."`
+	Retried    bool      `json:"retried,omitempty" doc:"Whether a failed update, or a failed, canceled or blocked apply, is retried."`
+	Overridden *Halt     `json:"overridden,omitempty" doc:"The halt that the request overrode, if any."`
 }
 
 // StateVersion is a version of a tenant's OpenTofu state.

@@ -83,7 +83,7 @@ const (
 	ReasonInternalError     = "InternalError"     // a controller panicked; also a reason of Ready
 )
 
-// ReasonStopped is the reason of the Updating condition after a machine failed to update.
+// ReasonStopped is the reason of the Updating condition while a rolling update is halted.
 const ReasonStopped = "Stopped"
 
 // Condition types of tenants and node groups.
@@ -91,8 +91,10 @@ const (
 	// ConditionApplied is True if the last apply succeeded. Otherwise it carries the first error.
 	ConditionApplied = "Applied"
 	// ConditionUpdating is True during a rolling update and reports its progress. With the reason
-	// Stopped, it names the machine that failed.
+	// Stopped, it names the cause.
 	ConditionUpdating = "Updating"
+	// ConditionHalted is True if one of status.halts awaits a user, and gives its cause and remedies.
+	ConditionHalted = "Halted"
 	// ConditionPaused is True while spec.paused keeps changes from starting.
 	ConditionPaused = "Paused"
 	// ConditionMachinesUnreachable is True if machines are unreachable, and names them.

@@ -22,6 +22,7 @@ type TenantSpec struct {
 	DiskEncryption       string             `json:"diskEncryption,omitempty" enum:"luks2,none" doc:"Whether machines that join from now on encrypt their system volumes, so that a reset makes them unreadable. Defaults to luks2 on creation; preserved if omitted from an update."`
 	ConfigPatches        []InlinePatch      `json:"configPatches,omitempty" doc:"Talos config patches for all machines, applied in order before ConfigPatch objects."`
 	Drain                DrainPolicy        `json:"drain,omitzero" doc:"How machines are drained before a reboot or removal."`
+	HealthChecks         []HealthCheck      `json:"healthChecks,omitempty" doc:"Requirements on Kubernetes objects that must hold before a rolling update changes each healthy machine. A missing object or an error fails a check."`
 	Paused               bool               `json:"paused,omitempty" doc:"If true, no apply, update, removal or restart starts. Machines are still observed. Deleting the tenant overrides it."`
 	EtcdSnapshots        EtcdSnapshotPolicy `json:"etcdSnapshots,omitzero" doc:"Automatic etcd snapshots. By default, one is taken every 6 hours and before each upgrade."`
 }
@@ -70,6 +71,7 @@ type TenantStatus struct {
 	ServiceAccountIssuer string           `json:"serviceAccountIssuer,omitempty" doc:"The cluster's first endpoint, which remains the issuer and audience of service account tokens. Unset until the endpoint changes. Read-only."`
 	ConfigContract       string           `json:"configContract,omitempty" doc:"The minor Talos version whose defaults machine configurations keep after upgrades. If unset, it is that of spec.talosVersion. Read-only."`
 	CNIRevision          int              `json:"cniRevision,omitempty" doc:"The number of times that spec.plugins.cni has changed. Read-only."`
+	Halts                []Halt           `json:"halts,omitempty" doc:"The updates, restarts and removals that have stopped to protect workloads."`
 	Conditions           []meta.Condition `json:"conditions,omitempty" doc:"Observations of the tenant's state, including Ready."`
 	ObservedGeneration   int64            `json:"observedGeneration,omitempty" doc:"The metadata.generation that the Ready condition was computed from."`
 	ObservedInputs       string           `json:"observedInputs,omitempty" doc:"An opaque digest of the spec, node groups and config patches that the Applied condition refers to."`

@@ -42,5 +42,11 @@ func testApplyHistoryCommands(t *testing.T, s *shell) {
 	s.stub("POST "+prod+"/plan", 200, cloudv1.Plan{})
 	want(t, s.ok("plan", "prod"), "No changes: tenant prod is up to date.")
 	s.stub("POST "+prod+"/applies", 202, cloudv1.ApplyRequested{})
-	want(t, s.ok("retry", "prod"), "Tenant prod has no failed or canceled apply to retry.")
+	want(t, s.ok("retry", "prod"), "Tenant prod has nothing to retry.")
+
+	want(t, s.ok("override", "prod"), "Tenant prod is not halted.")
+	want(t, s.ok("override", "prod", "9c41"), "halt 9c41 overridden")
+	halt := cloudv1.Halt{ID: "9c41", Reason: cloudv1.HaltDrainBlocked, Message: "cannot drain w-0", Override: "stop its pods"}
+	s.stub("GET "+prod, 200, cloudv1.Tenant{Status: cloudv1.TenantStatus{Halts: []cloudv1.Halt{halt}}})
+	want(t, s.ok("override", "prod"), "DrainBlocked: cannot drain w-0", "To stop its pods:  freehold override prod 9c41")
 }

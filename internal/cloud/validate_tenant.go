@@ -74,6 +74,7 @@ func (c TenantChange) Validate(rules Rules) (errs field.ErrorList) {
 	if n := s.Drain.TimeoutSeconds; n < 0 || n > cloudv1.MaxDrainTimeoutSeconds {
 		errs = append(errs, field.Invalid(at.Child("drain", "timeoutSeconds"), n, fmt.Sprintf("must be between 1 and %d", cloudv1.MaxDrainTimeoutSeconds)))
 	}
+	errs = append(errs, validateHealthChecks(s.HealthChecks, at.Child("healthChecks"))...)
 	errs = append(errs, validateSchematic(s.Schematic, at.Child("schematic"))...)
 	errs = append(errs, validateDiskEncryption(s.DiskEncryption, at.Child("diskEncryption"))...)
 	if len(errs) == 0 {

@@ -164,6 +164,14 @@ func TestValidateTenant(t *testing.T) {
 		"services without pods of the family": {func(t *Tenant) {
 			t.Spec.PodNetwork, t.Spec.ServiceNetwork = []string{"fd00:10::/56"}, nil
 		}, []string{"spec.serviceNetwork"}},
+		"health checks": {func(t *Tenant) {
+			t.Spec.HealthChecks = []cloudv1.HealthCheck{
+				{APIVersion: "apps/v1", Kind: "Deployment", Name: "web", Condition: "Available"},
+				{APIVersion: "ceph.rook.io/v1", Kind: "CephCluster", Name: "ceph", JSONPath: "{.status.ceph.health}", Equals: "HEALTH_OK"},
+				{APIVersion: "v1", Kind: "Pod", Name: "a", JSONPath: "{.status[", Equals: "x"},
+				{APIVersion: "v1", Kind: "Secret", Name: "..", JSONPath: "{.data}"},
+			}
+		}, []string{"spec.healthChecks[2].jsonPath", "spec.healthChecks[3].kind", "spec.healthChecks[3].name", "spec.healthChecks[3].equals"}},
 		"drain timeout":         {func(t *Tenant) { t.Spec.Drain.TimeoutSeconds = -1 }, []string{"spec.drain.timeoutSeconds"}},
 		"unknown CNI":           {func(t *Tenant) { t.Spec.Plugins.CNI.Type = "calico" }, []string{"spec.plugins.cni.type"}},
 		"cilium":                {func(t *Tenant) { t.Spec.Plugins.CNI = cloudv1.CNI{Type: "cilium", Version: "1.17.0", Values: "..."} }, nil},

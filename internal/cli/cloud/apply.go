@@ -135,7 +135,7 @@ func (a *app) approveCommand() *cobra.Command {
 func (a *app) retryCommand() *cobra.Command {
 	return a.tenantVerb(&cobra.Command{
 		Use:     "retry TENANT",
-		Short:   "Retry a tenant's failed or canceled apply now",
+		Short:   "Retry a tenant's failed update, or its failed or canceled apply",
 		Example: "  freehold retry prod && freehold wait tenant/prod",
 	}, 1, func(ctx context.Context, c *client.Client, args []string) error {
 		result, err := c.RequestApply(ctx, args[0], cloudv1.ApplyRequest{})
@@ -143,12 +143,55 @@ func (a *app) retryCommand() *cobra.Command {
 		case err != nil:
 			return err
 		case result.Retried:
-			a.Printf("tenant/%s apply requested\n", args[0])
+			a.Printf("tenant/%s retry requested\n", args[0])
 		default:
-			a.Printf("Tenant %s has no failed or canceled apply to retry.\n", args[0])
+			a.Printf("Tenant %s has nothing to retry.\n", args[0])
 		}
 		return nil
 	})
+}
+
+func (a *app) overrideCommand() *cobra.Command {
+	return a.tenantVerb(&cobra.Command{
+		Use:   "override TENANT [HALT]",
+		Short: "Continue a halted update, restart or removal despite the risk",
+		Long: `Continue an update, restart or removal that has halted to protect workloads. The override covers only
+that halt. Without HALT, show the halts and what overriding each would do.`,
+		Example: "  freehold override prod\n  freehold override prod 9c41e07b52aa",
+	}, 2, func(ctx context.Context, c *client.Client, args []string) error {
+		tenant := args[0]
+		if len(args) == 1 {
+			t, err := client.Tenants(c).Get(ctx, tenant)
+			if err != nil {
+				return err
+			}
+			a.Printf("%s", haltsText(tenant, t.Status.Halts))
+			return nil
+		}
+		if args[1] == "" {
+			return cmdutil.Usagef("HALT must not be empty") // An empty request would be a retry.
+		}
+		if _, err := c.RequestApply(ctx, tenant, cloudv1.ApplyRequest{Override: args[1]}); err != nil {
+			return err
+		}
+		a.Printf("halt %s overridden\n", args[1])
+		return nil
+	})
+}
+
+func haltsText(tenant string, halts []cloudv1.Halt) string {
+	if len(halts) == 0 {
+		return fmt.Sprintf("Tenant %s is not halted.\n", tenant)
+	}
+	var paragraphs []string
+	for _, h := range halts {
+		next := fmt.Sprintf("To %s:  freehold override %s %s", h.Override, tenant, h.ID)
+		if h.Answer == cloudv1.AnswerOverride {
+			next = "Overridden by " + h.AnsweredBy + "."
+		}
+		paragraphs = append(paragraphs, fmt.Sprintf("%s: %s\n%s\n", h.Reason, h.Message, next))
+	}
+	return strings.Join(paragraphs, "\n")
 }
 
 func (a *app) applyLogsCommand() *cobra.Command {

@@ -36,7 +36,7 @@ func Register(r *resource.Registry) (commands []*cobra.Command, actions map[stri
 	r.Register(stateVersionKind())
 
 	commands = []*cobra.Command{
-		a.planCommand(), a.approveCommand(), a.retryCommand(), a.kubeconfigCommand(), a.talosconfigCommand(), a.discoverCommand(),
+		a.planCommand(), a.approveCommand(), a.retryCommand(), a.overrideCommand(), a.kubeconfigCommand(), a.talosconfigCommand(), a.discoverCommand(),
 	}
 	return commands, map[string][]*cobra.Command{
 		"create":   {a.createTenantCommand(), a.createNodeGroupCommand(), a.createMachineCommand(), a.createSnapshotCommand()},

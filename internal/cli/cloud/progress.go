@@ -114,7 +114,7 @@ func problems(conditions []meta.Condition, all bool) []string {
 		case cloudv1.ConditionUpdating:
 			bad = c.Reason == cloudv1.ReasonStopped
 		case cloudv1.ConditionSnapshotsFailing, cloudv1.ConditionMachinesMissing, cloudv1.ConditionMachinesUnreachable,
-			cloudv1.ConditionBlocked, cloudv1.ConditionDrifted:
+			cloudv1.ConditionBlocked, cloudv1.ConditionHalted, cloudv1.ConditionDrifted:
 			bad = c.Status == meta.ConditionTrue
 		}
 		if bad {

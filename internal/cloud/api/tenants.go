@@ -40,6 +40,7 @@ var TenantInfo = &resource.Info{
 	Health: summary.Rules{
 		cloudv1.ConditionBlocked:             meta.HealthFailing,
 		cloudv1.ConditionEtcdUnhealthy:       meta.HealthFailing,
+		cloudv1.ConditionHalted:              meta.HealthFailing,
 		cloudv1.ConditionMachinesUnreachable: meta.HealthFailing,
 		cloudv1.ConditionAPINotReady:         meta.HealthWarning,
 		cloudv1.ConditionCAExpiring:          meta.HealthWarning,

@@ -63,17 +63,45 @@ func (s *Service) Approve(ctx context.Context, tenant, plan, by string) (*cloudv
 }
 
 // Retry clears the tenant's backoff and hold on behalf of user by, so that the next apply starts
-// immediately. A blocked tenant is planned again. It reports whether there was anything to retry.
+// immediately. A blocked tenant is planned again, and failed updates of machines are repeated. It
+// reports whether there was anything to retry.
 func (s *Service) Retry(ctx context.Context, tenant, by string) (retried bool, err error) {
-	err = s.updateAudited(ctx, tenant, by, "retry-apply", nil, func(_ store.Tx, rec *Record) error {
+	err = s.updateAudited(ctx, tenant, by, "retry-apply", nil, func(tx store.Tx, rec *Record) error {
 		retried = rec.Hold != nil || rec.Failures > 0
 		rec.Hold = nil
 		rec.Failures = 0
 		rec.RetryAt = time.Time{}
 		rec.Drift = nil
-		return nil
+		t, err := cloud.Tenants.Get(tx, tenant)
+		if err != nil || !cloud.RetryHalts(t, by) {
+			return err
+		}
+		retried = true
+		return cloud.Tenants.Update(audit.Unrecorded(tx), t)
 	})
 	return retried, err
+}
+
+// Override lets the operation that one halt has stopped proceed, on behalf of user by. It returns
+// cloud.ErrRefused if the tenant has no halt with that ID.
+func (s *Service) Override(ctx context.Context, tenant, id, by string) (*cloudv1.Halt, error) {
+	var halt cloudv1.Halt
+	// The audit entry is encoded after the function below has filled in halt.
+	err := s.updateAudited(ctx, tenant, by, "override-halt", &halt, func(tx store.Tx, _ *Record) error {
+		t, err := cloud.Tenants.Get(tx, tenant)
+		if err != nil {
+			return err
+		}
+		halt, err = cloud.OverrideHalt(t, id, by)
+		if err != nil {
+			return err
+		}
+		return cloud.Tenants.Update(audit.Unrecorded(tx), t)
+	})
+	if err != nil {
+		return nil, err
+	}
+	return &halt, nil
 }
 
 // Cancel stops a queued or running apply on behalf of user by, and puts its configuration on [Hold].

@@ -186,6 +186,7 @@ func poolKey(e store.Event) []string {
 
 // Close closes the connections to machines.
 func (c *Controllers) Close() {
+	c.tenant.updater.Close()
 	c.prober.Close()
 	c.Access.Close()
 }

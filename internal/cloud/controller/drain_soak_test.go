@@ -7,6 +7,7 @@ package controller
 import (
 	"strings"
 	"testing"
+	"time"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
@@ -18,13 +19,16 @@ import (
 // Each way out takes effect well before the default timeout, which is longer than a test's wait.
 func TestBlockedDrainIsNoDeadEnd(t *testing.T) {
 	for name, escape := range map[string]func(*guarded){
-		"timeout":  func(g *guarded) { g.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.Drain.TimeoutSeconds = 20 }) },
-		"disabled": func(g *guarded) { g.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.Drain.Disabled = true }) },
-		"force":    func(g *guarded) { g.forceDelete(g.machine) },
-		"deletion": func(g *guarded) { g.delete(cloud.Tenants.Kind.Name, "prod") },
+		"no budget": func(g *guarded) { g.deleteBudget("guard") },
+		"disabled":  func(g *guarded) { g.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.Drain.Disabled = true }) },
+		"force":     func(g *guarded) { g.forceDelete(g.machine) },
+		"deletion":  func(g *guarded) { g.delete(cloud.Tenants.Kind.Name, "prod") },
 		"API down": func(g *guarded) {
 			cp := g.snapshot("prod").At("cp-0")
 			g.unplug(cp)
+			halt := g.untilHalted(cloudv1.HaltAPIUnreachable, g.machine.Name)
+			g.checkNoBoot(30*time.Second, g.machine)
+			g.override(halt)
 			g.until("the machine is reset", g.disrupted)
 			g.until("the Node is remembered", func() bool { return len(g.snapshot("prod").Removals.StaleNodes) == 1 })
 			g.clear(cp)

@@ -29,8 +29,10 @@ import (
 //     replaced by an empty cluster.
 //   - No reboot, upgrade or reset costs etcd its quorum. The exceptions are the documented ones: a control
 //     plane of two, and a member that fails after the operation has been requested.
+//   - No reboot, upgrade or reset violates a disruption budget without an override.
 func (h *history) check() {
 	h.Helper()
+	h.checkBudget()
 	hadData, wiped := h.holdsData(), ""
 	for _, m := range h.hosts {
 		before, now := m.last, m.State()
@@ -196,7 +198,7 @@ func (h *history) applyRemedy(dice *rand.Rand) bool {
 			return true
 		}
 	}
-	return false
+	return h.answerHalt(dice, s)
 }
 
 // removeStrayMember removes an etcd member whose ID is in message, and reports whether it could.

@@ -58,6 +58,7 @@ type history struct {
 	patchValue        string
 	deleted           bool
 	restores          int
+	budget            *budget // the pod that must not be disrupted, or nil
 
 	// What the oracles have concluded from that, and from the simulator.
 	surplus  map[cloudv1.Role]int // machines that scale-downs are to remove, and that are not wiped yet
@@ -134,6 +135,7 @@ func (h *history) run() {
 		if dice.IntN(4) > 0 {
 			h.await(30*time.Second, func() bool { return h.mismatch() == "" })
 		}
+		h.obstruct(h.dice(100 + round))
 		if dice.IntN(3) == 0 {
 			h.disturb(dice, "")
 			h.pass(time.Duration(dice.IntN(5000)) * time.Millisecond)

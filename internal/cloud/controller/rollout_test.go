@@ -12,6 +12,7 @@ import (
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/talosim"
 )
@@ -37,6 +38,37 @@ func (r *env) updating(tenant string) meta.Condition {
 		}
 	}
 	return meta.Condition{}
+}
+
+// untilHalted waits until prod reports an unanswered halt that mentions text.
+func (r *env) untilHalted(reason cloudv1.HaltReason, text string) (halt cloudv1.Halt) {
+	r.Helper()
+	r.until(fmt.Sprintf("prod halts with %s: %s", reason, text), func() bool {
+		status := r.snapshot("prod").Tenant.Status
+		condition := cluster.Condition(status.Conditions, cloudv1.ConditionHalted)
+		for _, halt = range status.Halts {
+			if halt.Reason == reason && halt.Answer == "" && strings.Contains(halt.Message, text) {
+				return strings.Contains(condition.Message, "freehold override prod "+halt.ID)
+			}
+		}
+		return false
+	})
+	return halt
+}
+
+// override does what "freehold override prod HALT" does.
+func (r *env) override(halt cloudv1.Halt) {
+	r.Helper()
+	r.update(func(tx store.Tx) error {
+		t, err := cloud.Tenants.Get(tx, "prod")
+		if err != nil {
+			return err
+		}
+		if _, err := cloud.OverrideHalt(t, halt.ID, "test"); err != nil {
+			return err
+		}
+		return cloud.Tenants.Update(tx, t)
+	})
 }
 
 // mostDown samples the machines. The returned function stops it, and returns the largest number that

@@ -20,6 +20,7 @@ type Runner interface {
 	Cancel(ctx context.Context, tenant, id, by string) (*cloudv1.Apply, error)
 	Approve(ctx context.Context, tenant, plan, by string) (*cloudv1.Approval, error)
 	Retry(ctx context.Context, tenant, by string) (bool, error)
+	Override(ctx context.Context, tenant, halt, by string) (*cloudv1.Halt, error)
 	StateVersions(ctx context.Context, tenant string) ([]apply.StateInfo, error)
 	StateVersion(ctx context.Context, tenant string, version int64) ([]byte, error)
 }

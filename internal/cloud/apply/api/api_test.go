@@ -130,6 +130,46 @@ func TestApprovePlan(t *testing.T) {
 	}
 }
 
+func TestAnswerHalts(t *testing.T) {
+	d := newFixture(t)
+	// halts returns the stored halts, after adding some.
+	halts := func(add ...cloudv1.Halt) (list []cloudv1.Halt) {
+		err := d.store.Update(t.Context(), func(tx store.Tx) error {
+			tenant, err := cloud.Tenants.Get(tx, "prod")
+			if err != nil {
+				return err
+			}
+			tenant.Status.Halts = append(tenant.Status.Halts, add...)
+			list = tenant.Status.Halts
+			return cloud.Tenants.Update(tx, tenant)
+		})
+		if err != nil {
+			t.Fatal(err)
+		}
+		return list
+	}
+	request := func(in cloudv1.ApplyRequest) (*cloudv1.ApplyRequested, error) {
+		return d.clients["edit"].RequestApply(t.Context(), "prod", in)
+	}
+	halts(cloudv1.Halt{ID: "a", Reason: cloudv1.HaltDrainBlocked}, cloudv1.Halt{ID: "b", Reason: cloudv1.HaltDrainBlocked},
+		cloudv1.Halt{ID: "c", Reason: cloudv1.HaltUpdateFailed})
+
+	_, err := request(cloudv1.ApplyRequest{Override: "gone"})
+	wantError(t, err, "Conflict", "no halt")
+	if got, err := request(cloudv1.ApplyRequest{Override: "a"}); err != nil || got.Overridden.AnsweredBy != "edit-user" {
+		t.Errorf("override: got %+v, %v", got, err)
+	}
+	if got, err := request(cloudv1.ApplyRequest{}); err != nil || !got.Retried {
+		t.Errorf("retry: got %+v, %v", got, err)
+	}
+	if got := halts(); got[0].Answer != cloudv1.AnswerOverride || got[1].Answer != "" || got[2].Answer != cloudv1.AnswerRetry {
+		t.Errorf("halts = %+v, want one override and one retry", got)
+	}
+	if got := d.audit(); !slices.Equal(got, []string{"override-halt by edit-user", "retry-apply by edit-user"}) {
+		t.Errorf("audit %v", got)
+	}
+}
+
 func TestCancelApply(t *testing.T) {
 	d := newFixture(t)
 	c := d.clients["edit"]

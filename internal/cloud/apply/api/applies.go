@@ -6,6 +6,8 @@ import (
 	"net/http"
 	"time"
 
+	"k8s.io/apimachinery/pkg/util/validation/field"
+
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/cloud"
@@ -102,9 +104,10 @@ func (s *service) registerApplies(a *rest.API) {
 	}, s.log)
 	rest.Register(a, rest.Operation{
 		Method: http.MethodPost, Path: all, ID: "request-apply", Access: rest.Edit, Tags: tags, Status: http.StatusAccepted,
-		Summary: "Approve a blocked plan, or retry an apply",
+		Summary: "Approve a blocked plan, override a halt, or retry",
 		Description: "With approve, approves exactly the plan with that ID; a different plan needs its own approval. " +
-			"With an empty object, retries a failed, canceled or blocked apply immediately, if there is one.",
+			"With override, lets the operation proceed that the halt with that ID has stopped; a later halt needs its own override. " +
+			"With an empty object, immediately retries a failed, canceled or blocked apply, and failed updates of machines.",
 	}, s.request)
 	rest.Register(a, rest.Operation{
 		Method: http.MethodDelete, Path: one, ID: "cancel-apply", Access: rest.Edit, Tags: tags, Status: http.StatusAccepted,
@@ -138,7 +141,13 @@ func (s *service) log(ctx context.Context, in *applyPath) (*rest.Stream, error) 
 
 func (s *service) request(ctx context.Context, in *requestInput) (*requestOutput, error) {
 	by := s.Caller(ctx)
-	if in.Body.Approve == "" {
+	switch {
+	case in.Body.Approve != "" && in.Body.Override != "":
+		return nil, resource.Invalid(field.Forbidden(field.NewPath("override"), "cannot be combined with approve"))
+	case in.Body.Override != "":
+		halt, err := s.Applies.Override(ctx, in.Name, in.Body.Override, by)
+		return &requestOutput{cloudv1.ApplyRequested{Overridden: halt}}, problem(err)
+	case in.Body.Approve == "":
 		retried, err := s.Applies.Retry(ctx, in.Name, by)
 		return &requestOutput{cloudv1.ApplyRequested{Retried: retried}}, problem(err)
 	}

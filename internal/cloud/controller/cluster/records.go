@@ -1,8 +1,10 @@
 package cluster
 
 import (
+	"slices"
 	"time"
 
+	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud/record"
 )
 
@@ -125,6 +127,27 @@ type Rollout struct {
 	Steps []Step `json:"steps,omitempty"`
 	// Upgrade is the latest upgrade of Talos or Kubernetes.
 	Upgrade Upgrade `json:"upgrade,omitzero"`
+	// Hold is why the next machine cannot start, or nil.
+	Hold *Hold `json:"hold,omitempty"`
+	// Excused names the machines that an override exempts from maxUnavailable, until they recover or
+	// the rollout ends.
+	Excused []string `json:"excused,omitempty"`
+}
+
+// Hold is a wait between two machines of a rollout that may never end by itself.
+type Hold struct {
+	Reason cloudv1.HaltReason `json:"reason"`
+	// Subjects identifies the unavailable machines or the failing health checks.
+	Subjects []string  `json:"subjects"`
+	Message  string    `json:"message"`
+	Since    time.Time `json:"since"`
+	// Halted is true once the wait has lasted long enough to be reported as a halt.
+	Halted bool `json:"halted,omitempty"`
+}
+
+// Same reports whether other, which may be nil, waits for the same things as h.
+func (h *Hold) Same(other *Hold) bool {
+	return other != nil && h.Reason == other.Reason && slices.Equal(h.Subjects, other.Subjects)
 }
 
 // Upgrade tracks an upgrade and the etcd snapshot that it waits for.
@@ -173,7 +196,13 @@ type Step struct {
 	AwaitsNode bool `json:"awaitsNode,omitempty"`
 	// Settle is how long the machine must stay healthy. Zero selects the default.
 	Settle time.Duration `json:"settle,omitempty"`
-	// Error is the last failure. The step is retried at RetryAt.
+	// Repair is true if the step replaced one that had failed. The rollout stays on its machine.
+	Repair bool `json:"repair,omitempty"`
+	// Log holds the last errors that the machine logged during a Talos upgrade.
+	Log string `json:"log,omitempty"`
+	// Applied is true if the machine had the change when the step failed, so a retry would do nothing.
+	Applied bool `json:"applied,omitempty"`
+	// Error is the last failure. The step is retried at RetryAt or, if that is zero, only on request.
 	Error    string    `json:"error,omitempty"`
 	Failures int       `json:"failures,omitempty"`
 	RetryAt  time.Time `json:"retryAt,omitzero"`

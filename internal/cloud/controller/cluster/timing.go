@@ -24,7 +24,7 @@ type Timing struct {
 	// SettleKubelet is the same for changes to a kubelet's settings. It should exceed the 50s for
 	// which Kubernetes keeps a Node ready after its kubelet has stopped reporting.
 	SettleKubelet time.Duration
-	// ChangeRetry is the initial backoff after a change to a machine fails.
+	// ChangeRetry is the initial backoff after a machine has refused a change.
 	ChangeRetry time.Duration
 	// ProbeInterval applies to stable machines and tenants, FastProbeInterval to changing ones.
 	ProbeInterval, FastProbeInterval time.Duration

@@ -41,7 +41,7 @@ type Reconciler struct {
 	Timing cluster.Timing
 
 	// failing maps machine names to the time since which their drain has been unable to use the
-	// Kubernetes API. It need not be durable, because the drain's timeout is.
+	// Kubernetes API. It need not be durable, because it only delays the report of a halt.
 	failing sync.Map
 }
 
@@ -94,65 +94,82 @@ func (c *Reconciler) step(ctx context.Context, s *cluster.Snapshot, m *cloud.Mac
 		// Store this phase now and uncordon on the next pass. Otherwise an operation could assume that
 		// the Node is still drained after it has been uncordoned.
 		d.Phase = cloudv1.DrainUncordoning
+		d.Blocked = ""
 		d.Message = ""
 	case d.In(cloudv1.DrainEvicting):
-		finished, message := c.evict(ctx, s, m)
-		d.Message = message
-		if finished {
+		out := c.evict(ctx, s, m)
+		// An override covers the cause that the user saw. The API may be back, and a budget in the way.
+		if halt := s.DrainHalt(m); halt.Answer == cloudv1.AnswerOverride && halt.Reason == out.blocked {
+			out = outcome{finished: true, message: fmt.Sprintf("overridden by %s while %s", halt.AnsweredBy, out.message)}
+		}
+		d.Message = out.message
+		d.Blocked = out.blocked
+		if out.finished {
 			d.Phase = cloudv1.DrainFinished
 			d.FinishedAt = new(time.Now().UTC().Truncate(time.Second))
 		}
-		if finished && d.Message != "" {
+		if out.finished && d.Message != "" {
 			c.Logger.WarnContext(ctx, "proceeding without a complete drain", "tenant", s.Tenant.Name, "machine", m.Name, "cause", d.Message)
 		}
 	}
 	return &d
 }
 
-// evict reports whether the drain is over. The message says what remains, or why it gave up.
-func (c *Reconciler) evict(ctx context.Context, s *cluster.Snapshot, m *cloud.Machine) (finished bool, message string) {
+// outcome is the result of one attempt to empty a Node.
+type outcome struct {
+	finished bool
+	blocked  cloudv1.HaltReason // set if the wait has lasted long enough to be reported as a halt
+	message  string             // what remains, or why the drain was skipped
+}
+
+// evict tries to empty the Node of m. No timeout finishes a drain: it only makes the drain a halt.
+func (c *Reconciler) evict(ctx context.Context, s *cluster.Snapshot, m *cloud.Machine) outcome {
 	if why := exemption(s, m); why != "" {
-		return true, "skipped: " + why
+		return outcome{finished: true, message: "skipped: " + why}
 	}
 	d := m.Status.Drain
-	timeout := s.Tenant.Spec.Drain.Timeout()
 	var remaining []string
 	var dead bool
 	err := c.Access.WithNode(ctx, s, d.Node, c.Timing.APIProbeTimeout, func(k *kubeprobe.Client, n *kubeprobe.Node) (err error) {
-		// Without a kubelet, evicted pods never finish terminating.
+		// Without a kubelet, evicted pods never finish terminating. No budget counts them as healthy.
 		dead = n.Ready().Status == "Unknown"
 		if !dead {
 			remaining, err = evictPods(ctx, k, n, d.StartedAt)
 		}
 		return err
 	})
+	if err != nil && !errors.Is(err, access.ErrNoCredentials) {
+		return c.apiFailed(s, m, err)
+	}
+	c.failing.Delete(m.Name)
 	switch {
-	case err == nil:
-		c.failing.Delete(m.Name)
-		message = "waiting for pods " + cluster.Summarize(remaining)
-	case errors.Is(err, access.ErrNoCredentials):
+	case err != nil:
 		// Secrets that are unreadable, or still loading after a restart, are not an outage of the Kubernetes API.
-		c.failing.Delete(m.Name)
-		message = "waiting for the server: " + err.Error()
-	default:
-		// Wait through a brief outage, so that it does not bypass the disruption budgets. Skip the
-		// drain after a long one, because the waiting operation may be what repairs the API.
-		since, _ := c.failing.LoadOrStore(m.Name, time.Now())
-		rejected := kubeprobe.Code(err)/100 == 4 // a 4xx response is not an outage
-		if !rejected && time.Since(since.(time.Time)) >= c.Timing.UnreachableAfter/2 {
-			return true, "skipped: " + err.Error()
-		}
-		message = "waiting for the Kubernetes API: " + err.Error()
-	}
-	switch deadline := d.StartedAt.Add(timeout); {
+		return outcome{message: "waiting for the server: " + err.Error()}
 	case dead:
-		return true, "skipped: the kubelet is not reporting"
-	case err == nil && len(remaining) == 0:
-		return true, ""
-	case time.Now().Before(deadline):
-		return false, fmt.Sprintf("%s; proceeding regardless at %s (spec.drain.timeoutSeconds)", message, deadline.Format(time.RFC3339))
+		return outcome{finished: true, message: "skipped: the kubelet is not reporting"}
+	case len(remaining) == 0:
+		return outcome{finished: true}
 	}
-	return true, fmt.Sprintf("timed out after %s %s", timeout, message)
+	out := outcome{message: "waiting for pods " + cluster.Summarize(remaining)}
+	if time.Since(d.StartedAt) >= s.Tenant.Spec.Drain.Timeout() {
+		out.blocked = cloudv1.HaltDrainBlocked
+	}
+	return out
+}
+
+// apiFailed returns the outcome of a drain that cannot use the Kubernetes API. Pods keep running
+// without the API, so it waits. It soon becomes a halt, because the operation may be the API's repair.
+func (c *Reconciler) apiFailed(s *cluster.Snapshot, m *cloud.Machine, err error) outcome {
+	if cluster.IsControlPlane(m) && cloud.DiscardsEtcd(s.Restore) {
+		return outcome{finished: true, message: "skipped: etcd is being restored"}
+	}
+	out := outcome{message: "waiting for the Kubernetes API: " + err.Error()}
+	since, _ := c.failing.LoadOrStore(m.Name, time.Now())
+	if m.Status.Drain.Blocked == cloudv1.HaltAPIUnreachable || time.Since(since.(time.Time)) >= c.Timing.UnreachableAfter/2 {
+		out.blocked = cloudv1.HaltAPIUnreachable
+	}
+	return out
 }
 
 // evictPods cordons n and requests the eviction of its pods. It describes those that are still

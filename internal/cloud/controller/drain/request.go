@@ -128,6 +128,12 @@ func needed(s *cluster.Snapshot, m *cloud.Machine) bool {
 	if m.Spec.Restart.InProgress() || removalStarted || updateStarted {
 		return true
 	}
+	// Keep a finished drain while a failed update has left the API down. The Node cannot be uncordoned
+	// anyway, and the change that repairs the machine could not drain it again.
+	updateFailed := step != nil && !step.Active() && s.InRollout(m)
+	if updateFailed && m.Status.Drain.In(cloudv1.DrainFinished) && !s.Tenant.Status.APIReady {
+		return true
+	}
 	restartRequested := m.Spec.Restart.Pending() && !m.Deleting()
 	return !s.Paused() && (restartRequested || removal != nil || updating)
 }

@@ -20,8 +20,9 @@ const nodeRetry = 30 * time.Second
 // what the removal is waiting for. The removal can be canceled until drain returns nil.
 func (r *Remover) drain(ctx context.Context, s *cluster.Snapshot, entry cluster.Removal, m *cloud.Machine, peers []*cloud.Machine) error {
 	// Do not start to drain a disconnected machine. Continue a drain that has begun, because the
-	// disconnection may be brief.
-	dead := cluster.Disconnected(m) && m.Status.Drain == nil
+	// disconnection may be brief. A provider's instance is destroyed without being contacted, so only
+	// its Node can show that it runs no pods.
+	dead := cluster.Disconnected(m) && m.Status.Drain == nil && !cluster.Provisioned(m)
 	if entry.InProgress() || dead || clusterEnds(s) || !drain.Pending(s, m) {
 		return nil
 	}

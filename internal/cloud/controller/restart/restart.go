@@ -32,7 +32,7 @@ const (
 	pollInterval = 2 * time.Second
 	// resendAfter is how long a machine may keep running before the reboot request is repeated.
 	resendAfter = 2 * time.Minute
-	// queueTimeout bounds the wait for the disruption lock.
+	// queueTimeout bounds the wait for the disruption lock, or for a blocked drain.
 	queueTimeout = time.Hour
 )
 
@@ -159,7 +159,7 @@ func timedOut(m *cloud.Machine, r cloudv1.Restart, now time.Time, machineTimeout
 		}
 	case cluster.Disconnected(m) && min(now.Sub(*m.Status.DisconnectedAt), now.Sub(r.RequestedAt)) >= machineTimeout:
 		return fmt.Sprintf("timed out: machine was unreachable for %s: %s", machineTimeout, r.Message)
-	case m.Status.Drain.In(cloudv1.DrainEvicting): // The drain has its own timeout.
+	case m.Status.Drain.In(cloudv1.DrainEvicting) && m.Status.Drain.Blocked == "": // The drain has its own timeout.
 	case now.Sub(r.RequestedAt) >= queueTimeout:
 		return fmt.Sprintf("timed out: restart could not begin within %s: %s", queueTimeout, r.Message)
 	}

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/controller/disruption"
 )
@@ -16,6 +17,10 @@ type state struct {
 	nodes           []*node         // in slot order
 	etcd            disruption.Etcd // observed only while the control plane is outdated
 	maxUnavailable  map[string]int  // by worker group; 0 means 1
+	otherOutages    []outage        // of the machines that are not among nodes
+	excused         []string        // the machines that do not count against maxUnavailable
+	failingChecks   *cluster.Hold   // set if health checks were evaluated and fail
+	patience        time.Duration   // how long a hold lasts before it is a halt
 	settle, timeout time.Duration   // the minimum and maximum duration of a step
 	longestSettle   time.Duration   // the minimum duration of a step whose response was lost
 	snapshotBlocker string          // why upgrades must wait for an etcd snapshot, or ""
@@ -27,13 +32,19 @@ type decision struct {
 	failed  map[*node]string // nodes whose step has just failed, with the cause
 	start   []*node          // nodes to send their next change to
 	blocker string           // why no other node can start
+	hold    *cluster.Hold    // set if that blocker may never end by itself
 	// requestSnapshot is set once an upgrade lacks nothing but its etcd snapshot. A snapshot taken
 	// any earlier could be stale by the time the upgrade starts.
 	requestSnapshot bool
 }
 
-// admit adds the next change of n to d, unless it has to wait for an etcd snapshot.
+// admit adds the next change of n to d, unless it has to wait for health checks or an etcd snapshot.
 func (r *state) admit(d *decision, n *node) {
+	if n.inService() && r.failingChecks != nil {
+		d.hold = r.failingChecks
+		d.blocker = r.failingChecks.Message
+		return
+	}
 	if r.needsSnapshot(n) && r.snapshotBlocker != "" {
 		d.requestSnapshot = true
 		d.blocker = r.snapshotBlocker
@@ -43,8 +54,8 @@ func (r *state) admit(d *decision, n *node) {
 }
 
 // decide changes one control-plane machine at a time, and only if etcd keeps quorum without it.
-// Workers follow, up to maxUnavailable per group. A failure halts the rollout. A machine that is
-// already out of service may be changed regardless of these budgets, since that may repair it.
+// Workers follow, while the tenant is within maxUnavailable. A failure halts the rollout. A machine that
+// is already out of service may be changed regardless of these budgets, since that may repair it.
 func (r *state) decide() decision {
 	d := decision{failed: map[*node]string{}}
 	for _, n := range r.nodes {
@@ -56,10 +67,12 @@ func (r *state) decide() decision {
 			case n.step.Serving && !n.serving:
 				// The step may have replaced a failed one, so dropping it would resume the rollout.
 				d.failed[n] = "drain was interrupted, and the API server is not ready"
+			case n.step.Repair && !n.healthy:
+				d.failed[n] = "drain was interrupted, and the machine is not ready"
 			default:
 				d.done = append(d.done, n) // Nothing was sent. Dropping the step uncordons the Node.
 			}
-		case r.completed(n):
+		case r.completed(n), n.overridden() && !n.failed():
 			d.done = append(d.done, n)
 		case n.step.Error == "":
 			if cause := r.failure(n); cause != "" {
@@ -70,10 +83,26 @@ func (r *state) decide() decision {
 	if len(d.done) > 0 || len(d.failed) > 0 {
 		return d // Record these before starting anything else.
 	}
-	if d, pending := r.decideControlPlane(); pending {
-		return d
+	d, pending := r.decideControlPlane()
+	if !pending {
+		return r.decideWorkers(true)
 	}
-	return r.decideWorkers()
+	if len(d.start) == 0 && r.awaitedWorker() != nil {
+		// The control plane may be waiting for this worker, so its step has to continue.
+		if workers := r.decideWorkers(false); len(workers.start) > 0 {
+			return workers
+		}
+	}
+	return d
+}
+
+// awaitedWorker returns a worker that has to be back in service before a working control-plane
+// machine is changed, or nil.
+func (r *state) awaitedWorker() *node {
+	return cluster.Find(r.nodes, func(n *node) bool {
+		changing := n.step.Active() && !n.draining()
+		return !n.controlPlane && (changing || n.broken() || n.machine.Spec.Restart.InProgress())
+	})
 }
 
 // obstructed reports whether n may no longer be disrupted: etcd cannot spare it, or the failure of
@@ -82,7 +111,7 @@ func (r *state) obstructed(n *node) bool {
 	if n.controlPlane {
 		return r.etcd.QuorumBlocker(n.machine, disruption.Update, n.healthy) != ""
 	}
-	return n.step.Failures == 0 && slices.ContainsFunc(r.nodes, func(o *node) bool { return !o.controlPlane && o.failed() })
+	return !n.step.Repair && slices.ContainsFunc(r.nodes, func(o *node) bool { return !o.controlPlane && o.stopsRollout() })
 }
 
 // completed reports whether n has its step's change, is healthy, and has had time to settle.
@@ -105,7 +134,7 @@ func (r *state) completed(n *node) bool {
 // failure returns why n's step has failed, or "" if it may still succeed.
 func (r *state) failure(n *node) string {
 	elapsed := r.now.Sub(n.step.Since).Truncate(time.Second)
-	unchanged := n.needsStep() && n.healthy && !n.step.Sent.IsZero()
+	unchanged := n.needsStep() && n.healthy && n.delivered()
 	applyTimeout := max(r.settle, n.step.Settle, r.timeout/10)
 	switch {
 	case unchanged && n.rebooted():
@@ -125,7 +154,7 @@ func (r *state) failure(n *node) string {
 // eligible reports whether n could receive its next change, disregarding the other nodes.
 func (r *state) eligible(n *node) bool {
 	switch {
-	case !n.reachable || n.needs.kind == "":
+	case !n.reachable || n.needs.kind == "" || n.overridden():
 		return false
 	case n.step == nil:
 		return true
@@ -135,21 +164,23 @@ func (r *state) eligible(n *node) bool {
 		reverted := n.step.Kind == changeAPIServer && !n.needs.isUpgrade()
 		return n.step.Error != "" || n.step.Kind == n.needs.kind || reverted
 	case n.step.Error != "":
-		return !r.now.Before(n.step.RetryAt)
+		due := !n.step.RetryAt.IsZero() && !r.now.Before(n.step.RetryAt)
+		return due || n.answer == cloudv1.AnswerRetry
 	}
-	return n.step.Sent.IsZero() // Delivery is unconfirmed, so send it again.
+	return !n.delivered() // Delivery is unconfirmed, so send it again.
 }
 
 // decideControlPlane picks at most one node. pending reports whether the workers have to wait.
 func (r *state) decideControlPlane() (d decision, pending bool) {
 	nodes := cluster.Filter(r.nodes, func(n *node) bool { return n.controlPlane })
-	if active := cluster.Find(nodes, func(n *node) bool { return n.step != nil }); active != nil {
+	if active := cluster.Find(nodes, (*node).occupied); active != nil {
 		nodes = []*node{active}
 		pending = true
 	}
 	oldAPIServers := slices.ContainsFunc(nodes, func(n *node) bool { return n.needs.kubernetes && n.needs.kind != changeConfig })
 	candidates := cluster.Filter(nodes, r.eligible)
 	slices.SortStableFunc(candidates, func(a, b *node) int { return cmp.Compare(priority(a), priority(b)) })
+	worker := r.awaitedWorker()
 	for _, n := range candidates {
 		blocker := r.etcd.QuorumBlocker(n.machine, disruption.Update, n.healthy)
 		switch {
@@ -157,6 +188,8 @@ func (r *state) decideControlPlane() (d decision, pending bool) {
 			blocker = "kubelets are waiting for every API server to be upgraded"
 		case n.blocker != "":
 			blocker = n.slot + " is waiting: " + n.blocker
+		case worker != nil && n.inService():
+			blocker = "the control plane is waiting for " + cluster.Describe(worker.machine)
 		case blocker == "":
 			var chosen decision
 			r.admit(&chosen, n)
@@ -176,26 +209,23 @@ func priority(n *node) int {
 	return p
 }
 
-// decideWorkers starts as many workers as their groups allow.
-func (r *state) decideWorkers() (d decision) {
+// decideWorkers starts as many workers as maxUnavailable allows. Unless mayBegin is set, it only
+// continues the steps that exist.
+func (r *state) decideWorkers(mayBegin bool) (d decision) {
 	oldControlPlane := slices.ContainsFunc(r.nodes, func(n *node) bool { return n.controlPlane && n.needs.kubernetes })
 	workers := cluster.Filter(r.nodes, func(n *node) bool { return !n.controlPlane })
-	halted := slices.ContainsFunc(workers, (*node).failed)
-	unavailable := map[string]int{}
-	for _, n := range cluster.Filter(workers, (*node).unavailable) {
-		unavailable[n.group]++
-	}
+	halted := slices.ContainsFunc(workers, func(n *node) bool { return n.stopsRollout() || n.drainBlocked() })
+	outages := r.outages()
 	for _, n := range cluster.Filter(workers, r.eligible) {
+		reverts := n.step != nil && n.needs.downgrade // An older kubelet need not wait for the API servers.
 		switch {
-		case oldControlPlane && n.needs.kubernetes:
+		case oldControlPlane && n.needs.kubernetes && !reverts:
 			d.blocker = cmp.Or(d.blocker, "workers are waiting for the control plane's Kubernetes upgrade")
-		case halted && n.step == nil: // Only steps that have begun may continue.
-		case n.unavailable():
+		case n.step == nil && (halted || !mayBegin):
+		case !n.inService():
 			r.admit(&d, n)
-		case unavailable[n.group] >= max(1, r.maxUnavailable[n.group]):
-			d.blocker = cmp.Or(d.blocker, fmt.Sprintf("node group %q has reached its limit of unavailable machines", n.group))
-		default:
-			unavailable[n.group]++
+		case r.withinLimit(&d, n, outages):
+			outages = append(outages, outage{n.machine, "being updated", true})
 			r.admit(&d, n)
 		}
 	}

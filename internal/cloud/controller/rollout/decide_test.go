@@ -1,6 +1,7 @@
 package rollout
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 	"strings"
@@ -9,6 +10,7 @@ import (
 
 	"pgregory.net/rapid"
 
+	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/access"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
@@ -25,6 +27,7 @@ func newTestState(slots, outdated string) *state {
 	for _, slot := range strings.Fields(slots) {
 		s := &node{slot: slot, group: slot[:len(slot)-2], controlPlane: strings.HasPrefix(slot, "cp"), reachable: true, healthy: true, bootID: "a", machine: &cloud.Machine{}}
 		s.machine.Name = slot
+		s.machine.Labels = map[string]string{cloudv1.LabelNodeGroup: s.group}
 		if slices.Contains(strings.Fields(outdated), slot) {
 			s.needs = change{kind: changeConfig, target: "new"}
 		}
@@ -85,7 +88,7 @@ func TestDecide(t *testing.T) {
 	}{
 		"up to date":                            {newTestState("cp-0 cp-1 cp-2 w-0", ""), "", ""},
 		"the control plane first, one machine":  {newTestState("cp-0 cp-1 cp-2 w-0", "cp-0 cp-1 w-0"), "cp-0", ""},
-		"then workers, one of each group":       {newTestState("cp-0 a-0 a-1 b-0 b-1", "a-0 a-1 b-0 b-1"), "a-0 b-0", ""},
+		"then workers, one in the tenant":       {newTestState("cp-0 a-0 a-1 b-0 b-1", "a-0 a-1 b-0 b-1"), "a-0", ""},
 		"a single control plane":                {newTestState("cp-0", "cp-0"), "cp-0", ""},
 		"no quorum without it":                  {newTestState("cp-0 cp-1 cp-2", "cp-0 cp-1 cp-2").down("cp-2"), "", "no quorum"},
 		"quorum of five without two":            {newTestState("cp-0 cp-1 cp-2 cp-3 cp-4", "cp-0").down("cp-4"), "cp-0", ""},
@@ -98,7 +101,7 @@ func TestDecide(t *testing.T) {
 		"API server upgrade reverted":           {newTestState("cp-0 cp-1 cp-2", "cp-0").step("cp-0", cluster.Step{Kind: changeAPIServer, Sent: sent, Settle: time.Hour}), "cp-0", ""},
 		"a worker that failed stops the others": {newTestState("cp-0 w-0 w-1 v-0", "w-0 w-1 v-0").step("w-0", cluster.Step{Error: "no", RetryAt: time.Unix(2000, 0)}), "", ""},
 		"an unavailable worker counts":          {func() *state { r := newTestState("cp-0 w-0 w-1", "w-0"); r.at("w-1").healthy = false; return r }(), "", "unavailable"},
-		"an unreachable worker does not count":  {newTestState("cp-0 w-0 w-1", "w-0").down("w-1"), "w-0", ""},
+		"an unreachable worker counts":          {newTestState("cp-0 w-0 w-1", "w-0").down("w-1"), "", "unreachable"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			d := c.state.decide()
@@ -108,6 +111,70 @@ func TestDecide(t *testing.T) {
 			}
 			if got := strings.Join(start, " "); got != c.start || !strings.Contains(d.blocker, c.blocker) || c.blocker == "" && d.blocker != "" && c.start == "" && len(d.failed) == 0 {
 				t.Errorf("start = %q, blocker = %q, failed = %v", got, d.blocker, d.failed)
+			}
+		})
+	}
+}
+
+func TestRolloutProtectsWorkloads(t *testing.T) {
+	sent := time.Unix(995, 0)
+	failed := cluster.Step{Sent: sent, Error: "no", BootID: "a"}
+	superseded := cluster.Step{Kind: changeConfig, Target: "old", Sent: sent, Error: "no", BootID: "a"}
+	limits := func(a, b int) func(*state) {
+		return func(r *state) { r.maxUnavailable = map[string]int{"a": a, "b": b} }
+	}
+	answered := func(answer cloudv1.HaltAnswer) func(*state) {
+		return func(r *state) { r.step("a-0", failed).at("a-0").answer = answer }
+	}
+	failingChecks := func(r *state) { r.failingChecks = &cluster.Hold{Reason: cloudv1.HaltHealthCheckFailed} }
+	for name, c := range map[string]struct {
+		outdated string
+		arrange  func(*state)
+		start    string
+		hold     cloudv1.HaltReason
+	}{
+		"a higher limit spans groups": {"a-0 b-0 b-1", limits(2, 2), "a-0 b-0", ""},
+		"the lowest limit applies":    {"a-0 b-0 b-1", limits(1, 3), "a-0", ""},
+		"a dead worker":               {"a-0", func(r *state) { r.down("b-0") }, "", cloudv1.HaltMachinesUnavailable},
+		"a dead control plane":        {"a-0", func(r *state) { r.down("cp-2") }, "", cloudv1.HaltMachinesUnavailable},
+		"an excused worker":           {"a-0 a-1", func(r *state) { r.down("b-0").excused = []string{"b-0"} }, "a-0", ""},
+		"a restart":                   {"a-0", func(r *state) { r.at("b-0").machine.Spec.Restart = &cloudv1.Restart{StartedAt: &sent} }, "", ""},
+		"a removal":                   {"a-0", func(r *state) { r.otherOutages = []outage{{&cloud.Machine{}, "being removed", true}} }, "", ""},
+		"the control plane waits for a worker's step": {"cp-0 a-0 a-1", func(r *state) { r.step("a-0", cluster.Step{Sent: sent, BootID: "a"}) }, "", ""},
+		"a blocked drain stops the others": {"a-0 a-1", func(r *state) {
+			limits(2, 2)(r)
+			r.step("a-0", cluster.Step{Draining: true}).at("a-0").machine.Status.Drain = &cloudv1.Drain{Phase: cloudv1.DrainEvicting, Blocked: cloudv1.HaltDrainBlocked}
+		}, "a-0", ""},
+		"a failure waits":     {"a-0 a-1", answered(""), "", ""},
+		"a retry":             {"a-0 a-1", answered(cloudv1.AnswerRetry), "a-0", ""},
+		"an override":         {"a-0 a-1", answered(cloudv1.AnswerOverride), "a-1", ""},
+		"a retry has a limit": {"a-0", func(r *state) { answered(cloudv1.AnswerRetry)(r.down("b-0")) }, "", cloudv1.HaltMachinesUnavailable},
+		"an edit goes only to the broken worker": {"cp-0 a-0 a-1", func(r *state) {
+			limits(3, 3)(r)
+			r.step("a-0", superseded).at("a-0").healthy = false
+		}, "a-0", ""},
+		"an edit waits for an unreachable broken worker": {"a-0 a-1", func(r *state) {
+			limits(3, 3)(r)
+			r.step("a-0", superseded).down("a-0")
+		}, "", ""},
+		"checks gate the control plane": {"cp-0", failingChecks, "", cloudv1.HaltHealthCheckFailed},
+		"checks gate workers":           {"a-0", failingChecks, "", cloudv1.HaltHealthCheckFailed},
+		"checks do not gate a repair": {"a-0", func(r *state) {
+			failingChecks(r)
+			r.at("a-0").healthy = false
+		}, "a-0", ""},
+	} {
+		t.Run(name, func(t *testing.T) {
+			r := newTestState("cp-0 cp-1 cp-2 a-0 a-1 b-0 b-1", c.outdated)
+			c.arrange(r)
+			d := r.decide()
+			var start []string
+			for _, n := range d.start {
+				start = append(start, n.slot)
+			}
+			hold := cmp.Or(d.hold, &cluster.Hold{}).Reason
+			if got := strings.Join(start, " "); got != c.start || hold != c.hold || len(d.done)+len(d.failed) > 0 {
+				t.Errorf("start = %q, hold = %q, decision = %+v; want %q and %q", got, hold, d, c.start, c.hold)
 			}
 		})
 	}
@@ -135,6 +202,7 @@ func TestUpgradeWaitsForSnapshot(t *testing.T) {
 		"may repair etcd":             {state: unhealthy("cp-0").observeEtcd(), upgrade: "cp-0", start: []string{"cp-0"}},
 	} {
 		t.Run(name, func(t *testing.T) {
+			c.state.maxUnavailable = map[string]int{"a": 2, "b": 2}
 			c.state.snapshotBlocker = "no snapshot"
 			c.state.at(c.upgrade).needs = change{kind: changeTalos, target: "new"}
 			d := c.state.decide()
@@ -167,6 +235,10 @@ func TestStepCompletion(t *testing.T) {
 		"rebooted":               {func(s *node) { s.step.Reboots, s.bootID = true, "b" }, true, false},
 		"rebooted unchanged": {func(s *node) {
 			s.step.Reboots, s.bootID, s.needs = true, "b", change{kind: changeConfig, target: "new"}
+		}, false, true},
+		"response lost, rebooted unchanged": {func(s *node) {
+			s.step.Kind = changeTalos
+			s.step.Sent, s.bootID, s.needs = time.Time{}, "b", change{kind: changeTalos, target: "new"}
 		}, false, true},
 		"failed, then recovered": {func(s *node) { s.step.Error = "no" }, true, false},
 	} {

@@ -27,6 +27,7 @@ type change struct {
 	target     string // the resulting version or configuration digest
 	talos      string // the version that changeTalos installs
 	kubernetes bool   // the Kubernetes version changes
+	downgrade  bool   // that version is lowered
 	kubelet    string // the running kubelet version, which changeAPIServer keeps
 	apiServer  string // the desired API server version
 }
@@ -59,8 +60,8 @@ func (n *node) nextChange(has machineapi.Observation) change {
 		kind: changeConfig, target: want.Digest, kubernetes: has.KubernetesVersion != talos.VersionOf(want.Images.Kubelet),
 		kubelet: has.KubernetesVersion, apiServer: talos.VersionOf(want.Images.APIServer),
 	}
-	downgrade := talos.Older(talos.VersionOf(want.Images.Kubelet), has.KubernetesVersion)
-	apiServerFirst := n.controlPlane && next.kubernetes && !downgrade
+	next.downgrade = talos.Older(talos.VersionOf(want.Images.Kubelet), has.KubernetesVersion)
+	apiServerFirst := n.controlPlane && next.kubernetes && !next.downgrade
 	switch {
 	case want.NeedsUpgrade(has.TalosVersion) && (configured || !talos.OlderMinor(want.TalosVersion, has.TalosVersion)):
 		return upgradeTo(want.TalosVersion, schematic)
@@ -97,11 +98,12 @@ type node struct {
 	bootID             string
 
 	needs   change
-	step    *cluster.Step // the change in progress, or nil
-	blocker string        // why it may not be disrupted or drained now, or ""
-	drains  bool          // its next change has to wait for a drain
-	refusal string        // why its next change is unsafe, or ""
-	planErr error         // from asking the machine whether that change needs a reboot
+	step    *cluster.Step      // the change in progress, or nil
+	answer  cloudv1.HaltAnswer // the user's response to the failure of that step
+	blocker string             // why it may not be disrupted or drained now, or ""
+	drains  bool               // its next change has to wait for a drain
+	refusal string             // why its next change is unsafe, or ""
+	planErr error              // from asking the machine whether that change needs a reboot
 }
 
 // nextConfig returns the configuration of n's next change. It contains secrets.
@@ -146,11 +148,30 @@ func (n *node) changesNodeVersion() bool {
 	return n.needs.kind == changeConfig && n.needs.kubernetes && !n.awaitsNode()
 }
 
-// unavailable reports whether a worker counts against maxUnavailable. One that is unreachable for
-// unrelated reasons does not, because it could block the rollout forever.
-func (n *node) unavailable() bool {
-	if n.step != nil {
-		return true
-	}
-	return n.reachable && !n.healthy
+// overridden reports whether the user has let the rollout go on despite the failure of n's step.
+func (n *node) overridden() bool { return n.answer == cloudv1.AnswerOverride }
+
+// occupied reports whether n has a step that the rollout waits for.
+func (n *node) occupied() bool { return n.step != nil && !n.overridden() }
+
+// stopsRollout reports whether a change of n has failed and n has not completed one since. No edit of
+// the spec alters that, because an edit need not be a repair.
+func (n *node) stopsRollout() bool { return n.occupied() && (n.step.Error != "" || n.step.Repair) }
+
+// broken reports whether n stops the rollout and is out of service.
+func (n *node) broken() bool { return n.stopsRollout() && !n.healthy }
+
+// inService reports whether changing n would take a working machine out of service.
+func (n *node) inService() bool { return n.healthy && !n.step.Active() }
+
+// drainBlocked reports whether n's step waits for a drain that has halted.
+func (n *node) drainBlocked() bool {
+	d := n.machine.Status.Drain
+	return n.draining() && d.In(cloudv1.DrainEvicting) && d.Blocked != ""
+}
+
+// delivered reports whether the change of n's step is known or likely to have reached the machine.
+// If the response to an upgrade was lost, a reboot shows that it was attempted.
+func (n *node) delivered() bool {
+	return !n.step.Sent.IsZero() || (n.step.Kind == changeTalos && n.rebooted())
 }

@@ -34,7 +34,7 @@ func upToDate(after time.Duration) Progress { return Progress{Result: updating("
 func (r *state) progress(d decision) Progress {
 	p := Progress{Outdated: map[string]bool{}}
 	reason := "Configuring"
-	var active, failed, unreachable []string
+	var active, failed, skipped, unreachable []string
 	for _, n := range r.nodes {
 		inStep := n.step != nil && !slices.Contains(d.done, n)
 		starts := slices.Contains(d.start, n)
@@ -51,7 +51,12 @@ func (r *state) progress(d decision) Progress {
 			reason = "Upgrading"
 		}
 		switch name := cluster.Describe(n.machine); {
-		case d.failed[n] != "" || (inStep && n.failed() && !starts):
+		case inStep && n.overridden():
+			skipped = append(skipped, name)
+		case inStep && n.drainBlocked():
+			failed = append(failed, name+": "+drain.Describe(n.machine))
+			p.ControlPlaneBusy = p.ControlPlaneBusy || n.controlPlane
+		case d.failed[n] != "" || (inStep && !n.step.Active() && !starts):
 			failed = append(failed, name+": "+cmp.Or(d.failed[n], n.step.Error))
 		case starts, inStep:
 			name += n.needs.describeTarget()
@@ -76,14 +81,24 @@ func (r *state) progress(d decision) Progress {
 	if len(unreachable) > 0 {
 		p.Message += "; waiting to update unreachable machines: " + cluster.Summarize(unreachable)
 	}
-	if refusals := r.refusals(); len(refusals) > 0 {
+	if len(skipped) > 0 {
+		p.Message += "; skipped by an override until they recover or are retried: " + cluster.Summarize(skipped)
+	}
+	if len(active) == 0 && d.blocker != "" {
+		p.Message += "; " + d.blocker
+	}
+	switch refusals := r.refusals(); {
+	case len(refusals) > 0:
 		reason = cloudv1.ReasonStopped
 		p.Message = fmt.Sprintf("stopped before changing %s; %s", cluster.Summarize(refusals), p.Message)
-	} else if len(failed) > 0 {
+	case len(failed) > 0:
 		reason = cloudv1.ReasonStopped
-		p.Message = fmt.Sprintf("stopped at %s; retrying with backoff, or as soon as the spec changes; %s", cluster.Summarize(failed), p.Message)
-	} else if len(active) == 0 && d.blocker != "" {
-		p.Message += "; " + d.blocker
+		p.Message = fmt.Sprintf("stopped at %s; see the Halted condition; %s", cluster.Summarize(failed), p.Message)
+	case d.hold != nil && d.hold.Halted:
+		reason = cloudv1.ReasonStopped
+		p.Message = "stopped; see the Halted condition; " + p.Message
+	case len(skipped) == len(p.Outdated):
+		reason = cloudv1.ReasonStopped
 	}
 	p.Result = updating(reason, p.Message, r.nextPoll(d))
 	if len(d.done) > 0 {

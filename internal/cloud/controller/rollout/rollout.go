@@ -39,19 +39,21 @@ const (
 	maxRetryDelay      = 30 * time.Minute
 )
 
-// Updater performs rollouts. All fields are required.
+// Updater performs rollouts. All exported fields are required. It must be closed.
 type Updater struct {
 	Store  store.Store
 	Access *access.Cache
 	Logger *slog.Logger
 	Timing cluster.Timing
+
+	watchers watchers
 }
 
 // Step advances the tenant's rollout, if there is one, without waiting for any machine.
 func (u *Updater) Step(ctx context.Context, s *cluster.Snapshot) (Progress, error) {
 	machines := cluster.Filter(s.Machines, s.InRollout)
 	if len(machines) == 0 {
-		return upToDate(0), nil
+		return upToDate(0), u.recordHold(ctx, s, nil, nil)
 	}
 	desired, err := u.Access.DesiredByGroup(ctx, s)
 	if errors.Is(err, access.ErrLoading) {
@@ -77,13 +79,17 @@ func (u *Updater) Step(ctx context.Context, s *cluster.Snapshot) (Progress, erro
 		return Progress{}, fmt.Errorf("record the upgrade: %w", err)
 	}
 	if !pending {
-		return upToDate(0), nil
+		return upToDate(0), u.recordHold(ctx, s, nil, nil)
 	}
 	r.snapshotBlocker, err = u.snapshotBlocker(ctx, s, r, upgrade.SnapshotUID)
 	if err != nil {
 		return Progress{}, err
 	}
 	d := r.decide()
+	if d.requestSnapshot || slices.ContainsFunc(d.start, (*node).inService) {
+		r.failingChecks = u.checkHealth(ctx, s)
+		d = r.decide()
+	}
 	if d.requestSnapshot {
 		if err := u.requestSnapshot(ctx, s.Tenant); err != nil {
 			return Progress{}, fmt.Errorf("request an etcd snapshot: %w", err)
@@ -92,6 +98,10 @@ func (u *Updater) Step(ctx context.Context, s *cluster.Snapshot) (Progress, erro
 	d.start = u.confirm(ctx, d.start)
 	u.planDrains(ctx, s, d.start)
 	if d.start, err = u.record(ctx, s, r, d); err != nil {
+		return Progress{}, err
+	}
+	d.hold = r.nextHold(s, d)
+	if err := u.recordHold(ctx, s, d.hold, r.stillExcused()); err != nil {
 		return Progress{}, err
 	}
 	progress := r.progress(d)
@@ -103,10 +113,13 @@ func (u *Updater) Step(ctx context.Context, s *cluster.Snapshot) (Progress, erro
 func (u *Updater) newState(s *cluster.Snapshot, machines []*cloud.Machine, desired map[string]access.Desired) *state {
 	r := &state{
 		now: time.Now(), maxUnavailable: map[string]int{},
+		otherOutages: outagesOutsideRollout(s), excused: excusedMachines(s), patience: u.Timing.UnreachableAfter,
 		settle: u.Timing.Settle, longestSettle: max(u.Timing.SettleControlPlane, u.Timing.SettleKubelet), timeout: u.Timing.MachineTimeout,
 	}
 	for _, g := range s.Groups {
-		r.maxUnavailable[cluster.GroupName(g)] = g.Spec.MaxUnavailable
+		if cloud.GroupRole(g) == cloudv1.RoleWorker {
+			r.maxUnavailable[cluster.GroupName(g)] = g.Spec.MaxUnavailable
+		}
 	}
 	for _, m := range machines {
 		status := m.Status
@@ -115,7 +128,7 @@ func (u *Updater) newState(s *cluster.Snapshot, machines []*cloud.Machine, desir
 			machine: m, slot: cluster.Slot(m), group: group, controlPlane: cluster.IsControlPlane(m), desired: desired[group].WithInstall(m),
 			reachable: status.Connected, healthy: status.Connected && status.Ready && status.Stage == cloudv1.StageReady,
 			bootID: status.BootID, problem: status.LastError,
-			step: s.Rollout.StepOf(m.Name), blocker: disruption.Blocker(s, m, disruption.Update),
+			step: s.Rollout.StepOf(m.Name), answer: s.StepHalt(m).Answer, blocker: disruption.Blocker(s, m, disruption.Update),
 		}
 		if n.blocker == "" && n.step == nil {
 			n.blocker = drain.Blocker(s, m, r.now)
@@ -135,7 +148,7 @@ func (u *Updater) inspect(ctx context.Context, s *cluster.Snapshot, r *state) {
 	controlPlanePending := slices.ContainsFunc(r.nodes, func(n *node) bool {
 		return n.controlPlane && (n.step != nil || n.needs.kind != "")
 	})
-	active := cluster.Find(r.nodes, func(n *node) bool { return n.controlPlane && n.step != nil })
+	active := cluster.Find(r.nodes, func(n *node) bool { return n.controlPlane && n.occupied() })
 	choosingNext := controlPlanePending && active == nil
 	forEach(r.nodes, func(_ int, n *node) {
 		isCandidate := choosingNext && n.controlPlane
@@ -177,7 +190,8 @@ func (u *Updater) observe(ctx context.Context, s *cluster.Snapshot, n *node) {
 	n.bootID = o.BootID
 	n.healthy = o.Ready && o.Stage == cloudv1.StageReady
 	n.problem = strings.Join(o.Unmet, "; ")
-	changeApplied := n.step != nil && !n.nextChange(o).matches(n.step)
+	// An override waives the checks in Kubernetes. The user may have moved or firewalled its API.
+	changeApplied := n.occupied() && !n.nextChange(o).matches(n.step)
 	if n.controlPlane && n.healthy {
 		// Talos reports a machine as ready as soon as the API server's container runs. Without this
 		// probe, a rollout could take down one API server after another.
@@ -224,7 +238,7 @@ func (u *Updater) sendAll(ctx context.Context, t *cloud.Tenant, nodes []*node) e
 	responses := make([]response, len(nodes))
 	forEach(nodes, func(i int, n *node) {
 		u.Logger.InfoContext(ctx, "updating machine", "tenant", t.Name, "machine", n.machine.Name, "slot", n.slot, "change", n.needs.kind)
-		responses[i] = u.send(ctx, n)
+		responses[i] = u.send(ctx, t, n)
 	})
 	if len(nodes) == 0 || ctx.Err() != nil {
 		return ctx.Err()
@@ -241,24 +255,29 @@ func (u *Updater) sendAll(ctx context.Context, t *cloud.Tenant, nodes []*node) e
 			case errors.Is(resp.err, machineapi.ErrUnreachable):
 				// The request may or may not have arrived. The next observation will show.
 			default:
-				steps.fail(n, access.Cause(resp.err))
+				drained := n.machine.Status.Drain.In(cloudv1.DrainFinished)
+				steps.fail(n, access.Cause(resp.err), !drained)
 			}
 		}
 	})
 }
 
-func (u *Updater) send(ctx context.Context, n *node) (resp response) {
+func (u *Updater) send(ctx context.Context, t *cloud.Tenant, n *node) (resp response) {
 	if n.planErr != nil {
 		return response{err: n.planErr}
 	}
 	if n.needs.kind == changeTalos {
 		image := n.desired.Install.Installer(n.machine.Status, n.needs.talos)
+		stopWatching := u.watchInstaller(t, n)
 		err := u.Access.Call(ctx, n.machine, func(c *machineapi.Client) error {
 			if n.force {
 				return c.ForceUpgrade(ctx, image)
 			}
 			return c.Upgrade(ctx, image)
 		})
+		if err != nil {
+			stopWatching()
+		}
 		return response{reboots: true, err: err}
 	}
 	resp.err = u.configure(ctx, n, func(c *machineapi.Client, config []byte) error {

@@ -37,7 +37,7 @@ func (u *Updater) record(ctx context.Context, s *cluster.Snapshot, r *state, d d
 			steps.finish(n)
 		}
 		for n, cause := range d.failed {
-			steps.fail(n, cause)
+			steps.fail(n, cause, n.draining())
 		}
 		started = nil
 		if steps.Inputs() != s.Inputs() {
@@ -106,12 +106,8 @@ func (w *stepWriter) start(n *node, now time.Time) bool {
 		if old.Kind == step.Kind && old.Target == step.Target {
 			step.Failures = old.Failures
 		}
-		// Keep waiting for the API server, unless the user has edited a patch that failed. That patch
-		// may have moved the API server to another port on purpose.
-		corrected := old.Error != "" && old.Kind == changeConfig && step.Kind == changeConfig && old.Target != step.Target
-		if old.Serving && !corrected {
-			step.Serving = true
-		}
+		step.Serving = step.Serving || old.Serving // The new change need not be a repair.
+		step.Repair = old.Repair || old.Error != ""
 		step.Settle = old.Settle // The replaced change may not have shown its effect yet.
 		*old = step
 	}
@@ -141,14 +137,22 @@ func (w *stepWriter) finish(n *node) {
 	}
 }
 
-func (w *stepWriter) fail(n *node, cause string) {
+// fail records the failure of n's step. It schedules another attempt only if this one was harmless,
+// which means that it neither changed the machine nor completed a drain.
+func (w *stepWriter) fail(n *node, cause string, harmless bool) {
 	step := w.Rollout.StepOf(n.machine.Name)
 	if step == nil {
 		return
 	}
+	step.Applied = !n.needs.matches(step)
+	if step.Log != "" && !step.Applied {
+		cause += "; it logged: " + step.Log
+	}
 	step.Error = cause
 	step.Failures++
-	step.RetryAt = time.Now().UTC().Add(retry.Delay(step.Failures, w.retry, maxRetryDelay))
+	if harmless {
+		step.RetryAt = time.Now().UTC().Add(retry.Delay(step.Failures, w.retry, maxRetryDelay))
+	}
 	if s := w.status(n); s.Stage == cloudv1.StageUpdating {
 		s.LastError = cause
 	}

@@ -32,6 +32,19 @@ func (v *view) unreachableCondition(machines []*cloud.Machine) meta.Condition {
 	return cluster.Abnormal(cloudv1.ConditionMachinesUnreachable, "Unreachable", message, "AllReachable")
 }
 
+// haltedCondition reports the halts that have not been overridden.
+func (v *view) haltedCondition(halts []cloudv1.Halt) meta.Condition {
+	var reason cloudv1.HaltReason
+	var items []string
+	for _, h := range halts {
+		if h.Answer != cloudv1.AnswerOverride {
+			reason = cmp.Or(reason, h.Reason)
+			items = append(items, fmt.Sprintf(`%s; to %s, run "freehold override %s %s"`, h.Message, h.Override, v.Tenant.Name, h.ID))
+		}
+	}
+	return cluster.Abnormal(cloudv1.ConditionHalted, string(reason), cluster.Summarize(items), "NotHalted")
+}
+
 // rebooting reports whether m was told to reboot and has not timed out yet. Firmware can take minutes.
 func (v *view) rebooting(m *cloud.Machine) bool {
 	step := v.Rollout.StepOf(m.Name)

@@ -120,6 +120,8 @@ func (v *view) tenantStatus() cloudv1.TenantStatus {
 	s.ObservedGeneration = v.Tenant.Generation
 	s.Machines = v.counts(v.Machines)
 	s.Phase = v.tenantPhase()
+	s.Halts = v.Halts()
+	s.Conditions = cluster.WithConditions(s.Conditions, v.now, v.haltedCondition(s.Halts))
 	if !v.probe.unknown {
 		s.Available, s.APIReady = v.probe.api.Available, v.probe.api.Ready
 		s.Conditions = cluster.WithConditions(s.Conditions, v.now, v.apiCondition(), v.etcdCondition(), v.caCondition(), v.cniCondition())

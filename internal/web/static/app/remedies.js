@@ -1,5 +1,8 @@
 import { pageOf } from "./kinds.js";
 
+/** @type {[advice: string, linkText: string]} */
+const halted = ["Remove the cause, revert the change, or override the halt.", "Open the tenant"];
+
 /**
  * The next step for each kind and reason. "*" matches other reasons.
  * @type {Record<string, Record<string, [advice: string, linkText: string, tab?: string]>>}
@@ -21,7 +24,13 @@ const remedies = {
     SnapshotsFailing: ["Check why the last snapshot failed.", "Open the snapshots", "etcd"],
     RemovalBlocked: ["Recover the machine, or force its deletion if it is lost.", "Open the machines", "machines"],
     TeardownBlocked: ["Recover the machine, or force its deletion if it is lost.", "Open the machines", "machines"],
-    Stopped: ["Fix the machine that failed to update, or revert the change.", "Open the machines", "machines"],
+    Stopped: halted,
+    Halted: halted,
+    DrainBlocked: halted,
+    APIUnreachable: halted,
+    UpdateFailed: halted,
+    MachinesUnavailable: halted,
+    HealthCheckFailed: halted,
     NoControlPlane: ["Add a node group with the control plane role.", "Open the tenant"],
     Paused: ["Resume the tenant to apply changes.", "Open the tenant"],
   },

@@ -22,6 +22,7 @@ import { navigate } from "../router.js";
 import { can, toast } from "../store.js";
 import { Badge, Bar, Card, Facts, link, Loaded, ObjectLink, Steps, Table, time } from "../ui.js";
 import { Applies, applyView } from "./applies.js";
+import { Halts } from "./halts.js";
 import { machinePicker, machineTitle, picked, Stage } from "./machines.js";
 
 /** @typedef {UI.Values<{ machines: UI.Picks }>} GroupValues */
@@ -336,6 +337,7 @@ function Overview({ target: { name }, object: { spec, status } }) {
     ["", (group) => html`<${ActionButton} small action=${scale(target(group), group)} />`],
   ];
   return html`
+    <${Halts} tenant=${name} halts=${status.halts ?? []} />
     <div class="grid">
       <${Card} title="Cluster"><${Facts} of=${facts} /><//>
       <${Card} title="Machines in the desired state">

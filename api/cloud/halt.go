@@ -1,0 +1,45 @@
+package cloud
+
+// HaltReason classifies a [Halt]. It is also the reason of the Halted condition.
+type HaltReason string
+
+// The reasons for a halt.
+const (
+	HaltDrainBlocked        HaltReason = "DrainBlocked"        // pods remain after the drain's timeout
+	HaltAPIUnreachable      HaltReason = "APIUnreachable"      // a drain cannot use the Kubernetes API
+	HaltUpdateFailed        HaltReason = "UpdateFailed"        // a machine refused a change, or is unhealthy after it
+	HaltMachinesUnavailable HaltReason = "MachinesUnavailable" // machines that are down use up maxUnavailable
+	HaltHealthCheckFailed   HaltReason = "HealthCheckFailed"   // one of spec.healthChecks fails
+)
+
+// HaltAnswer is a user's response to a [Halt].
+type HaltAnswer string
+
+// The answers to a halt.
+const (
+	AnswerRetry    HaltAnswer = "retry"
+	AnswerOverride HaltAnswer = "override"
+)
+
+// Halt is an update, restart or removal that has stopped to protect the tenant's workloads. It ends
+// when its cause does. An answer applies only to the halt with that ID.
+type Halt struct {
+	ID         string     `json:"id" doc:"Identifies this occurrence. A later halt has another ID, even if its cause is the same."`
+	Reason     HaltReason `json:"reason" doc:"One of DrainBlocked, APIUnreachable, UpdateFailed, MachinesUnavailable or HealthCheckFailed."`
+	Message    string     `json:"message" doc:"The cause and its remedy."`
+	Override   string     `json:"override" doc:"What an override does."`
+	Answer     HaltAnswer `json:"answer,omitempty" doc:"Either retry or override, once a user has requested it."`
+	AnsweredBy string     `json:"answeredBy,omitempty" doc:"The user who gave the answer."`
+}
+
+// HealthCheck is a requirement on one Kubernetes object. It has either a Condition, or a JSONPath
+// and the value that it Equals.
+type HealthCheck struct {
+	APIVersion string `json:"apiVersion" doc:"The object's API version, such as apps/v1."`
+	Kind       string `json:"kind" doc:"The object's kind, such as Deployment."`
+	Namespace  string `json:"namespace,omitempty" doc:"The object's namespace, if its kind has one. Defaults to default."`
+	Name       string `json:"name" doc:"The object's name."`
+	Condition  string `json:"condition,omitempty" doc:"The type of a condition that must be True, such as Available."`
+	JSONPath   string `json:"jsonPath,omitempty" doc:"A kubectl JSONPath template, such as {.status.ceph.health}. An alternative to condition."`
+	Equals     string `json:"equals,omitempty" doc:"The text that jsonPath must produce."`
+}

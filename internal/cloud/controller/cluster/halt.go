@@ -1,0 +1,94 @@
+package cluster
+
+import (
+	"crypto/sha256"
+	"encoding/hex"
+	"fmt"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/cloud"
+)
+
+// Halts returns the operations that have stopped, with the answers that users have given.
+func (s *Snapshot) Halts() (halts []cloudv1.Halt) {
+	if s.Tenant.Deleting() {
+		return nil
+	}
+	add := func(h cloudv1.Halt) {
+		if h.ID != "" {
+			halts = append(halts, h)
+		}
+	}
+	for _, m := range s.Machines {
+		add(s.StepHalt(m))
+		add(s.DrainHalt(m))
+	}
+	add(s.HoldHalt())
+	return halts
+}
+
+// DrainHalt returns the halt of the drain of m, or the zero value.
+func (s *Snapshot) DrainHalt(m *cloud.Machine) cloudv1.Halt {
+	d := m.Status.Drain
+	if !d.In(cloudv1.DrainEvicting) || d.Blocked == "" {
+		return cloudv1.Halt{}
+	}
+	h := s.newHalt(d.Blocked, m.Name, d.StartedAt.UnixNano())
+	remedy := "make the pods evictable"
+	if d.Blocked == cloudv1.HaltAPIUnreachable {
+		remedy = "restore the server's access to the Kubernetes API"
+	}
+	h.Message = fmt.Sprintf("cannot drain %s: %s; %s, and the drain continues", Describe(m), d.Message, remedy)
+	h.Override = "stop the machine's pods regardless of their disruption budgets"
+	return h
+}
+
+// StepHalt returns the halt of the failed update of m, or the zero value.
+func (s *Snapshot) StepHalt(m *cloud.Machine) cloudv1.Halt {
+	step := s.Rollout.StepOf(m.Name)
+	if step == nil || step.Error == "" || !s.InRollout(m) {
+		return cloudv1.Halt{}
+	}
+	h := s.newHalt(cloudv1.HaltUpdateFailed, m.Name, step.Since.UnixNano(), step.Failures)
+	remedy := fmt.Sprintf(`fix the cause and run "freehold retry %s", or revert the change`, s.Tenant.Name)
+	switch {
+	case step.Applied:
+		remedy = "repair the machine, or correct or revert the change"
+	case !step.RetryAt.IsZero():
+		remedy = "it is retried with backoff; " + remedy
+	}
+	h.Message = fmt.Sprintf("failed to update %s: %s; %s", Describe(m), step.Error, remedy)
+	h.Override = "leave this machine as it is and update the others"
+	return h
+}
+
+// HoldHalt returns the halt of a rollout that has long been unable to start its next machine, or
+// the zero value.
+func (s *Snapshot) HoldHalt() cloudv1.Halt {
+	hold := s.Rollout.Hold
+	if hold == nil || !hold.Halted {
+		return cloudv1.Halt{}
+	}
+	h := s.newHalt(hold.Reason, hold.Subjects, hold.Since.UnixNano())
+	if hold.Reason == cloudv1.HaltHealthCheckFailed {
+		h.Message = hold.Message + "; the rollout continues once spec.healthChecks pass"
+		h.Override = "update the next machine regardless"
+		return h
+	}
+	h.Message = hold.Message + `; recover them, or if one is permanently lost, run "freehold delete machine ID --force"`
+	h.Override = "finish this rollout without counting these machines"
+	return h
+}
+
+// newHalt returns the halt that reason and occurrence identify, with its answer if it has one.
+func (s *Snapshot) newHalt(reason cloudv1.HaltReason, occurrence ...any) cloudv1.Halt {
+	sum := sha256.Sum256(fmt.Appendln(nil, s.Tenant.UID, reason, occurrence))
+	h := cloudv1.Halt{ID: hex.EncodeToString(sum[:6]), Reason: reason}
+	for _, reported := range s.Tenant.Status.Halts {
+		if reported.ID == h.ID {
+			h.Answer = reported.Answer
+			h.AnsweredBy = reported.AnsweredBy
+		}
+	}
+	return h
+}

@@ -1,0 +1,108 @@
+package rollout
+
+import (
+	"context"
+	"fmt"
+	"regexp"
+	"slices"
+	"strings"
+	"sync"
+
+	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/talos/machineapi"
+	"freehold.dev/freehold/internal/kernel/panics"
+)
+
+const (
+	// logOverlap is how many earlier lines are read, in case the upgrade starts before the log opens.
+	logOverlap      = 5
+	maxErrorLines   = 3
+	maxErrorLineLen = 300
+)
+
+var (
+	logPrefix = regexp.MustCompile(`^\d{4}/\d\d/\d\d [\d:.]+ (\[talos\] )?`)
+	errorLine = regexp.MustCompile(`(?i)\b(error|failed)\b`)
+	// sequencerLine matches what Talos logs after any failed task. It has only an exit code.
+	sequencerLine = regexp.MustCompile(`^(phase \S+ \(\d+/\d+\): failed|\S+ sequence: failed)`)
+)
+
+// watchers owns the goroutines that read the logs of upgrading machines. Its zero value is usable.
+type watchers struct {
+	once   sync.Once
+	ctx    context.Context
+	cancel context.CancelFunc
+	group  sync.WaitGroup
+}
+
+func (w *watchers) context() context.Context {
+	w.once.Do(w.init)
+	return w.ctx
+}
+
+func (w *watchers) init() { w.ctx, w.cancel = context.WithCancel(context.Background()) }
+
+// Close stops reading the logs of machines. No call of Step may be in progress.
+func (u *Updater) Close() {
+	u.watchers.once.Do(u.watchers.init)
+	u.watchers.cancel()
+	u.watchers.group.Wait()
+}
+
+// watchInstaller copies the errors in the log of n into its step, until the machine reboots or stop
+// is called. Talos reports a failed installation nowhere else, and its reboot erases the log. The
+// upgrade does not depend on this, so a failure is only logged.
+func (u *Updater) watchInstaller(t *cloud.Tenant, n *node) (stop func()) {
+	ctx, cancel := context.WithTimeout(u.watchers.context(), machineapi.UpgradeTimeout+u.Timing.MachineTimeout)
+	u.watchers.group.Go(func() {
+		defer cancel()
+		err := panics.Catch(func() error { return u.copyInstallerErrors(ctx, t, n) })
+		u.Logger.DebugContext(ctx, "stopped reading the log of an upgrade", "tenant", t.Name, "machine", n.machine.Name, "error", err)
+	})
+	return cancel
+}
+
+func (u *Updater) copyInstallerErrors(ctx context.Context, t *cloud.Tenant, n *node) error {
+	client, err := u.Access.Client(ctx, n.machine)
+	if err != nil {
+		return err
+	}
+	defer client.Close()
+	log, err := client.Log(ctx, "machined", logOverlap, true)
+	if err != nil {
+		return err
+	}
+	defer log.Close()
+	var kept []string
+	for {
+		lines, err := log.Next(ctx)
+		if err != nil {
+			return err
+		}
+		next := appendErrors(kept, lines)
+		if slices.Equal(next, kept) {
+			continue
+		}
+		kept = next
+		err = u.updateSteps(ctx, t, func(steps *stepWriter) {
+			if step := steps.Rollout.StepOf(n.machine.Name); n.needs.matches(step) && step.BootID == n.bootID {
+				step.Log = strings.Join(kept, "; ")
+			}
+		})
+		if err != nil {
+			return fmt.Errorf("record the installer's errors: %w", err)
+		}
+	}
+}
+
+// appendErrors returns the last few distinct errors of kept and lines. It does not modify kept.
+func appendErrors(kept []string, lines [][]byte) []string {
+	kept = slices.Clone(kept)
+	for _, raw := range lines {
+		line := fmt.Sprintf("%.*s", maxErrorLineLen, strings.TrimSpace(logPrefix.ReplaceAllString(string(raw), "")))
+		if errorLine.MatchString(line) && !sequencerLine.MatchString(line) && !slices.Contains(kept, line) {
+			kept = append(kept, line)
+		}
+	}
+	return kept[max(0, len(kept)-maxErrorLines):]
+}
