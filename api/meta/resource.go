@@ -21,7 +21,7 @@ type Metadata struct {
 	Annotations       map[string]string `json:"annotations" required:"false" doc:"Arbitrary key-value pairs that selectors ignore."`
 }
 
-// AnnotationProtected, if "true", makes the server refuse every request that would delete or wipe
+// AnnotationProtected set to "true" makes the server refuse every request that would delete or wipe
 // the object, directly or not. It also exempts the object from retention.
 const AnnotationProtected = "freehold.dev/protected"
 
