@@ -339,6 +339,25 @@ func TestNetworkFailureKeepsGuestRunning(t *testing.T) {
 	r.want(r.get("a"), metalv1.StateRunning)
 }
 
+func TestRevertedNetworkIsAttachedAgain(t *testing.T) {
+	r := newFixture(t)
+	r.running("a")
+	original := r.get("a").Spec.Network
+	r.host.Inject = func(call string) metaltest.Fault { return metaltest.Fault{FailBefore: call == "Network.Ensure"} }
+	ok[*vm.Record](r)(r.SetNetwork(t.Context(), "a", metalv1.NetworkSpec{Egress: metalv1.EgressNone}))
+	r.settle()
+	attached := false
+	r.host.Inject = func(call string) metaltest.Fault {
+		attached = attached || call == "Network.Ensure"
+		return metaltest.Fault{}
+	}
+	ok[*vm.Record](r)(r.SetNetwork(t.Context(), "a", original))
+	r.settle()
+	if !attached {
+		t.Error("the original network was not restored")
+	}
+}
+
 func TestImageErrors(t *testing.T) {
 	for _, c := range []struct {
 		err  error

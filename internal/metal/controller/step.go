@@ -127,6 +127,7 @@ func (c *Controller) attach(ctx context.Context, r *vm.Record, cached *cache) er
 		Standby: r.Spec.Hold().Standby(), Probe: vm.MustProbe(r),
 	})
 	if err != nil {
+		cached.link = nil // the old network may be partly replaced, so attach again even if the spec is reverted
 		return err
 	}
 	cached.link = &link

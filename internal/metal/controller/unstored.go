@@ -17,18 +17,23 @@ const storeRetryInterval = 3 * time.Second
 type unstored struct {
 	state metalv1.State
 	fault *metalv1.Fault
+	// startedAt tells the server that the guest has run, so that it does not discard the disk.
+	startedAt *time.Time
 	// cause is the store's error.
 	cause error
 }
 
-// Overlay corrects r, which was read from the store, with any state and error that the controller has
-// observed but could not store. The result must not be stored.
+// Overlay corrects r, which was read from the store, with any state, error and start time that the
+// controller has observed but could not store. The result must not be stored.
 func (c *Controller) Overlay(r *vm.Record) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if u, ok := c.unstored[r.Name]; ok {
 		r.Status.State = u.state
 		r.Status.Error = u.fault
+		if u.startedAt != nil {
+			r.Status.StartedAt = u.startedAt
+		}
 	}
 }
 
@@ -62,7 +67,7 @@ func (c *Controller) rememberStatus(id string, s vm.Status, cause error) {
 		delete(c.unstored, id)
 		return
 	}
-	c.unstored[id] = unstored{state: s.State, fault: s.Error, cause: cause}
+	c.unstored[id] = unstored{state: s.State, fault: s.Error, startedAt: s.StartedAt, cause: cause}
 }
 
 // explainBlocked returns the status of a step that cannot be taken because the store failed with cause.

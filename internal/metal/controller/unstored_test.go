@@ -89,3 +89,18 @@ func TestNetworkIsAdoptedWithoutTheStore(t *testing.T) {
 	}
 	r.want(r.get("a"), metalv1.StateRunning)
 }
+
+func TestFirstStartIsReportedWithoutTheStore(t *testing.T) {
+	r := newFixture(t)
+	r.host.Inject = func(call string) metaltest.Fault {
+		r.full = r.full || call == "Hypervisor.Launch"
+		return metaltest.Fault{}
+	}
+	r.create("a", testSpec())
+	r.settle()
+	r.host.FinishDownloads()
+	r.settle()
+	if s := r.get("a").Status; !r.full || s.StartedAt == nil {
+		t.Fatalf("launched: %v; want a start time in %s", r.full, describe(s))
+	}
+}

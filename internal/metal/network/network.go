@@ -13,6 +13,8 @@ var (
 	ErrInvalidPeers = errors.New("invalid peers")
 	// ErrAddressInUse means that another VM on this host has the address.
 	ErrAddressInUse = errors.New("address already in use by another virtual machine on this host")
+	// ErrUplinkDown means that the host cannot ask the LAN whether a public address is unused.
+	ErrUplinkDown = errors.New("cannot check that the public address is unused while the host's uplink is down")
 )
 
 // ConflictError means that a public address belongs to something other than a VM on this host.

@@ -89,11 +89,14 @@ func (s *shared) planProbe(a netip.Addr) (plan probePlan, err error) {
 			senders[e.link] = e.addr
 		}
 	}
+	if plan.owner == "" && s.findDownUplink() != nil {
+		return plan, network.ErrUplinkDown // nothing could answer, so silence would prove nothing
+	}
 	for name, link := range s.view.links {
 		attrs := link.Attrs()
 		plan.ownMACs = append(plan.ownMACs, attrs.HardwareAddr.String())
 		usesARP := attrs.EncapType == "ether" && len(attrs.HardwareAddr) == 6
-		if usesARP && attrs.Flags&net.FlagUp != 0 && slices.Contains(s.info.uplinks, name) {
+		if usesARP && slices.Contains(s.info.uplinks, name) {
 			plan.uplinks = append(plan.uplinks, probeLink{link, senders[attrs.Index]})
 		}
 	}

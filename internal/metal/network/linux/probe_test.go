@@ -65,3 +65,13 @@ func TestAddressOfAnotherMachineIsNotClaimed(t *testing.T) {
 		}
 	}
 }
+
+func TestAddressIsNotClaimedWithoutCarrier(t *testing.T) {
+	m := newTestHost(t)
+	m.outside.run(t, "ip link set eth0 down")
+	a := attachmentOf(1, metalv1.NetworkSpec{Egress: metalv1.EgressUplink, PublicIPv4: netip.MustParseAddr("192.0.2.50")})
+	a.Probe = true
+	if _, err := m.net.Ensure(t.Context(), a); !errors.Is(err, network.ErrUplinkDown) {
+		t.Errorf("got %v, want %v", err, network.ErrUplinkDown)
+	}
+}
