@@ -126,6 +126,9 @@ type VirtualMachineStatus struct {
 // ReasonImageNotReady is the reason of the Ready condition while a VM waits for its image or snapshot.
 const ReasonImageNotReady = "ImageNotReady"
 
+// ReasonAddressInUse is the reason of the Ready condition while another machine has a VM's public address.
+const ReasonAddressInUse = "AddressInUse"
+
 // Reservation is capacity that a VM holds on a host.
 type Reservation struct {
 	Host string `json:"host" doc:"The host's name."`

@@ -42,6 +42,7 @@ type Migration struct {
 	Transfers        []Transfer      `json:"transfers" doc:"The progress of each transfer from the source so far."`
 	Error            *Fault          `json:"error" doc:"Why the migration failed or, while it is running, what it is retrying."`
 	DowntimeMS       *int64          `json:"downtime_ms" doc:"Milliseconds from stopping the guest on the source to starting it here. It excludes the boot after a cold migration, and is null until the VM has started."`
+	GuestShutDown    bool            `json:"guest_shut_down,omitempty" doc:"Whether a cold migration has reached the step that shuts the guest down. If so, a rollback boots a guest that was running again."`
 }
 
 // MigrationStatus is the outcome of a migration so far.

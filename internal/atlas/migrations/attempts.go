@@ -20,14 +20,14 @@ func mayBeDestination(fault *metalv1.Fault) bool {
 	return !sourceRefused && fault.Reason != metalv1.ReasonLiveTimeout
 }
 
-// attemptFailed records why the destination did not take the VM. Unless the user chose that host, the
-// migration becomes Pending again, to try another.
-func attemptFailed(spec atlasv1.MigrationSpec, s *atlasv1.MigrationStatus, fault *metalv1.Fault) {
+// attemptFailed records why the destination did not take the VM. Unless the user chose that host or the
+// attempt has rebooted the guest, the migration becomes Pending again, to try another.
+func attemptFailed(spec atlasv1.MigrationSpec, s *atlasv1.MigrationStatus, fault *metalv1.Fault, rebooted bool) {
 	s.FailedAttempts = append(slices.Clip(s.FailedAttempts), atlasv1.FailedAttempt{
 		Host: s.Destination, Message: fault.Message,
 		LiveOnly: s.Mode == atlasv1.MigrationLive && fault.Reason == metalv1.ReasonUnsupportedHardware,
 	})
-	if spec.Host == "" && mayBeDestination(fault) {
+	if spec.Host == "" && !rebooted && mayBeDestination(fault) {
 		restart(s)
 		return
 	}

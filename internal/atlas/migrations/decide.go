@@ -121,7 +121,7 @@ func decide(s state, r response, now time.Time) plan {
 		// is still in flight could start it unnoticed.
 		p.send = create
 	case r.to == create && slices.Contains([]string{metalv1.CodeInvalidRequest, metalv1.CodeConflict, metalv1.CodeInsufficientCapacity}, code):
-		attemptFailed(s.migration.Spec, status, &metalv1.Fault{Code: code, Message: fmt.Sprintf("refused the VM: %v", r.err)})
+		attemptFailed(s.migration.Spec, status, &metalv1.Fault{Code: code, Message: fmt.Sprintf("refused the VM: %v", r.err)}, false)
 	case code == metalv1.CodeConflict: // the migration has moved on since it was read
 		p.poll = switchPoll
 	default:
@@ -248,8 +248,9 @@ func (p *plan) rolledBack(s state, m *metalv1.Migration, now time.Time) {
 		restart(status)
 	case fault.Code == metalv1.CodeForbidden && now.Sub(status.StartedAt) >= metalv1.MaxTokenTTL: // the grant has expired
 		restart(status)
-	case m.Status == metalv1.MigrationFailed:
-		attemptFailed(s.migration.Spec, status, fault)
+	case m.Status == metalv1.MigrationFailed && fault.Reason != metalv1.ReasonSourceRefused:
+		rebooted := m.GuestShutDown && s.vm.Spec.Power != atlasv1.PowerStopped
+		attemptFailed(s.migration.Spec, status, fault, rebooted)
 	default:
 		fail(status, reasonFailed, fmt.Sprintf("host %s: %s; the VM is still on host %s", status.Destination, fault.Message, status.Source))
 	}

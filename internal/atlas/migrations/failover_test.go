@@ -4,9 +4,12 @@ import (
 	"fmt"
 	"strings"
 	"testing"
+	"time"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
+	"freehold.dev/freehold/api/meta"
 	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/atlastest"
 )
 
@@ -69,5 +72,45 @@ func TestAttemptsAreLimitedButADrainReachesEveryHost(t *testing.T) {
 		f.drain("h1", true)
 		f.awaitDrain("h1", empty)
 		f.wantSettled("web", "good")
+	})
+}
+
+func TestWhenAFailedAttemptEndsTheMigration(t *testing.T) {
+	sourceFull := &metalv1.Fault{Code: metalv1.CodeInsufficientCapacity, Reason: metalv1.ReasonSourceRefused}
+	for name, c := range map[string]struct {
+		fault    *metalv1.Fault
+		shutDown bool
+		power    atlasv1.PowerState
+		phase    atlasv1.MigrationPhase
+		blamed   int
+	}{
+		"before the shutdown": {lacksFeature, false, atlasv1.PowerRunning, atlasv1.MigrationPending, 1},
+		"after the shutdown":  {lacksFeature, true, atlasv1.PowerRunning, atlasv1.MigrationFailed, 1},
+		"stopped VM":          {lacksFeature, true, atlasv1.PowerStopped, atlasv1.MigrationPending, 1},
+		"source at fault":     {sourceFull, false, atlasv1.PowerRunning, atlasv1.MigrationFailed, 0},
+	} {
+		s := state{migration: &atlas.Migration{}, vm: &atlas.VM{}, source: &atlas.Host{}, destination: &atlas.Host{}}
+		s.vm.Spec.Power = c.power
+		failed := &metalv1.Migration{Mode: metalv1.MigrationCold, Status: metalv1.MigrationFailed, Error: c.fault, GuestShutDown: c.shutDown}
+		got := decide(s, response{to: get, migration: failed}, time.Now()).status
+		if got.Phase != c.phase || len(got.FailedAttempts) != c.blamed {
+			t.Errorf("%s: status is %+v", name, got)
+		}
+	}
+}
+
+func TestDrainWaitsForAnAddressConflict(t *testing.T) {
+	run(t, func(_ *testing.T, f *fixture) {
+		setReason := func(reason string) {
+			f.editVM("web", func(vm *atlas.VM) {
+				atlas.SetCondition(&vm.Status.Readiness, meta.ConditionReady, reason == "", reason, "")
+			})
+		}
+		setReason(atlasv1.ReasonAddressInUse)
+		f.drain("h1", true)
+		f.awaitDrain("h1", "another machine has the VM's address")
+		f.wantSettled("web", "h1")
+		setReason("")
+		f.awaitDrain("h1", empty)
 	})
 }

@@ -294,6 +294,21 @@ func TestVMThatAHostFailsToCreateIsPlacedAgain(t *testing.T) {
 	}
 }
 
+func TestHostThatFailedIsEventuallyTriedAgain(t *testing.T) {
+	fault := &metalv1.Fault{Code: metalv1.CodeInternal, Message: "no such device"}
+	inRegion(t, oneHost, func(t *testing.T, f *fixture) {
+		f.Host("h1").FailLaunches(fault)
+		f.create("web")
+		f.reason("web", reasonHostError, "host h1")
+		f.AddHost("h2", atlastest.Capacity(4096)).FailLaunches(fault)
+		f.reason("web", reasonHostError, "host h2")
+		f.Host("h1").FailLaunches(nil)
+		<-time.After(forgetFailuresAfter)
+		equal(t, "host", f.ready("web").Status.Host, "h1")
+		f.consistent()
+	})
+}
+
 func TestVMThatHasRunIsNeverPlacedAgain(t *testing.T) {
 	inRegion(t, oneHost, func(t *testing.T, f *fixture) {
 		f.create("web")
@@ -322,10 +337,18 @@ func TestDeletedVMIsNotFollowedToALockedCopy(t *testing.T) {
 }
 
 func TestRelocationSparesAVMThatHasStarted(t *testing.T) {
+	t.Run("running", func(t *testing.T) { testRelocationIsCanceled(t, false) })
+	t.Run("powered off", func(t *testing.T) { testRelocationIsCanceled(t, true) })
+}
+
+func testRelocationIsCanceled(t *testing.T, poweredOff bool) {
 	inRegion(t, twoHosts, func(t *testing.T, f *fixture) {
 		f.create("web", on("h1"))
-		f.ready("web")
+		id := f.ready("web").Status.ID
 		f.stop()
+		if poweredOff {
+			f.Host("h1").PowerOff(id)
+		}
 		f.Host("h1").Mutations()
 		atlastest.Edit(f.Region, atlas.VMs, "web", func(vm *atlas.VM) {
 			vm.Status.ID = ""

@@ -18,7 +18,7 @@ const (
 	reasonImageNotReady   = atlasv1.ReasonImageNotReady
 	reasonUnschedulable   = "Unschedulable"
 	reasonNoAddress       = "NoAddress"
-	reasonAddressInUse    = "AddressInUse"
+	reasonAddressInUse    = atlasv1.ReasonAddressInUse
 	reasonHostUnreachable = "HostUnreachable"
 	reasonHostError       = "HostError"
 	reasonRefused         = "Refused"
@@ -193,10 +193,21 @@ func isHostFault(code string) bool {
 	return code != metalv1.CodeInvalidRequest && code != metalv1.CodeConflict
 }
 
+// mayHaveRun reports whether the host has started the guest or applied a spec. The start time alone
+// does not show that, because it is cleared when the guest stops.
+func mayHaveRun(o *metalv1.Observed) bool {
+	return o.StartedAt != nil || o.Generation > 0 || o.Phase == metalv1.PhaseReady
+}
+
+// tearingDown reports whether the host has begun to delete the VM, which cannot be undone.
+func tearingDown(o *metalv1.Observed) bool {
+	return o.Phase == metalv1.PhaseTeardownRuntime || o.Phase == metalv1.PhaseTeardownNetwork || o.Phase == metalv1.PhaseTeardownDisk
+}
+
 // neverRan reports whether both the server and the host agree that the guest has not run, so that its
 // disk has nothing but the image.
 func neverRan(vm *atlas.VM, o *metalv1.Observed) bool {
-	neverApplied := o.State == metalv1.StateFailed && o.Generation == 0 && o.StartedAt == nil
+	neverApplied := o.State == metalv1.StateFailed && !mayHaveRun(o)
 	return neverApplied && vm.Status.StartedAt.IsZero() && vm.Status.LastMigrationID == ""
 }
 

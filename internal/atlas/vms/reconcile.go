@@ -186,7 +186,7 @@ func (r *run) step(ctx context.Context) (verdict, error) {
 		return waiting(paceFast, reasonMigrating,
 			"host %s has locked the VM for migration %s, which the server is not running; finish or abort it through the destination's API",
 			s.Host, seen.Migration.ID), nil
-	case r.relocating() && !r.vm.Deleting() && seen.Observed.Phase == metalv1.PhaseReady && seen.Observed.StartedAt != nil:
+	case r.relocating() && !r.vm.Deleting() && mayHaveRun(&seen.Observed) && !tearingDown(&seen.Observed):
 		return verdict{}, r.updateAndRequeue(ctx, cancelRelocation)
 	case r.vm.Deleting() || r.relocating():
 		return r.delete(ctx, seen)

@@ -25,6 +25,9 @@ const (
 	relocateAfter = 15 * time.Second
 	// maxRelocations limits how many failing hosts a VM leaves, because the cause may be the VM itself.
 	maxRelocations = 4
+	// forgetFailuresAfter is how long a VM waits on a host that refuses it before the hosts that failed
+	// earlier are tried again.
+	forgetFailuresAfter = 10 * time.Minute
 )
 
 // refusal records that a host had no room for a size, although its recorded capacity was sufficient.
@@ -137,11 +140,18 @@ func (r *run) placeElsewhere(tx store.Reader, vm *atlas.VM, ruledOut ...string) 
 // describes. The next runs delete it from the first host, and only then create it on the second.
 func (r *run) relocate(ctx context.Context, v verdict) error {
 	refused := meta.FindCondition(r.stored.Conditions, conditionRefused)
-	if refused == nil || time.Since(refused.LastTransitionTime) < relocateAfter || len(r.stored.FailedAttempts) >= maxRelocations {
+	if refused == nil || time.Since(refused.LastTransitionTime) < relocateAfter {
+		return nil
+	}
+	forget := time.Since(refused.LastTransitionTime) >= forgetFailuresAfter
+	if !forget && len(r.stored.FailedAttempts) >= maxRelocations {
 		return nil
 	}
 	err := r.updateAndRequeue(ctx, func(tx store.Tx, vm *atlas.VM) error {
 		vm.Status.ID = ""
+		if forget {
+			vm.Status.FailedAttempts = nil
+		}
 		if v.createFailed {
 			vm.Status.FailedAttempts = append(vm.Status.FailedAttempts, atlasv1.FailedAttempt{Host: vm.Status.Host, Message: v.message})
 		}

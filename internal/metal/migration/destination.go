@@ -317,6 +317,7 @@ func view(r *Record) *metalv1.Migration {
 	m := &metalv1.Migration{
 		ID: r.Name, VirtualMachineID: r.Spec.VirtualMachineID, Mode: metalv1.MigrationCold, Status: metalv1.MigrationRunning, Phase: p.phase(),
 		Transfers: append([]metalv1.Transfer{}, p.Transfers...), Error: p.Failure, DowntimeMS: p.DowntimeMS,
+		GuestShutDown: !p.Live && p.StoppedAt != nil,
 	}
 	if p.Live {
 		m.Mode = metalv1.MigrationLive

@@ -203,6 +203,9 @@ func (a *attempt) fail(ctx context.Context, cause error) error {
 		if p.Retry == nil {
 			p.Retry = &Retry{Since: a.Now().UTC()}
 		}
+		if sourceRefused(p.Step, cause) {
+			fault.Reason = metalv1.ReasonSourceRefused
+		}
 		p.Retry.Fault = fault
 		canRollBack := !p.Committed && !p.Step.rollingBack()
 		canRetry := !permanent && p.Step != StepLive && !p.timedOut(a.Now())
@@ -212,6 +215,13 @@ func (a *attempt) fail(ctx context.Context, cause error) error {
 		p.Failure = &fault
 		return rollBack(tx, r)
 	})
+}
+
+// sourceRefused reports whether err is the source's own failure. In other steps, and with a rejected
+// grant, an error from the source may be caused by the destination.
+func sourceRefused(step Step, err error) bool {
+	code := metalclient.ErrorCode(err)
+	return (step == StepLock || step == StepSnapshot) && code != "" && code != metalv1.CodeForbidden
 }
 
 // timedOut reports whether the step has been failing for too long.
