@@ -99,12 +99,12 @@ func (*machineService) Dmesg(in *machineapi.DmesgRequest, out grpc.ServerStreami
 		at, constants.DefaultKernelVersion, at, manufacturer, productName)
 	const noBacklog, wholeBacklog = 0, -1
 	if in.GetTail() {
-		return s.sendLog(out, "machined", noBacklog, in.GetFollow())
+		return s.sendLog(out, "kernel", noBacklog, in.GetFollow())
 	}
 	if err := sendData(out, []byte(boot)); err != nil {
 		return err
 	}
-	return s.sendLog(out, "machined", wholeBacklog, in.GetFollow())
+	return s.sendLog(out, "kernel", wholeBacklog, in.GetFollow())
 }
 
 // Read implements the machine API for the few files that clients rely on, such as the boot ID.

@@ -50,6 +50,15 @@ func (s *session) emit(actor string, payload proto.Message) {
 func (s *session) logf(service, format string, args ...any) {
 	timestamp := s.m.now().UTC().Format("2006/01/02 15:04:05.000000")
 	s.logs.open(service).add(timestamp + " " + fmt.Sprintf(format, args...) + "\n")
+	if service == "machined" {
+		s.kmsgf("[talos] "+format, args...)
+	}
+}
+
+// kmsgf adds a line to the kernel log, as a process does by writing to /dev/kmsg.
+func (s *session) kmsgf(format string, args ...any) {
+	timestamp := s.m.now().UTC().Format(time.RFC3339Nano)
+	s.logs.open("kernel").add("user: warning: [" + timestamp + "]: " + fmt.Sprintf(format, args...) + "\n")
 }
 
 // ring retains the last limit entries of a sequence that is numbered from 0.

@@ -140,11 +140,11 @@ func (s *session) runInstaller(tag, schematic string) error {
 		return fmt.Errorf("parse installer version %q: %w", tag, err)
 	}
 	if err := next.UpgradeableFrom(host); err != nil {
-		s.logf("machined", "pre-flight checks failed: %s", err)
+		s.kmsgf("pre-flight checks failed: %s", err)
 		return errors.New("task failed: exit code 1")
 	}
 	if f, broken := s.m.fault(FailUpgrade); broken {
-		s.logf("machined", "installation failed: %s", f.Reason)
+		s.kmsgf("installation failed: %s", f.Reason)
 		return errors.New("task failed: exit code 1")
 	}
 	s.m.updateDisk(func(d *disk) { d.TalosVersion, d.Schematic = tag, schematic })

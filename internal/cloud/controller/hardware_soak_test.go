@@ -23,6 +23,10 @@ func TestPowerLossAtEachStage(t *testing.T) {
 				r.createTenant("prod", 1, 0)
 				r.until("prod is active", r.settled("prod", 1))
 				r.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.TalosVersion = "1.12.7" })
+				if stage == "upgrading" {
+					r.untilHalted(cloudv1.HaltUpdateFailed, "rebooted without the change")
+					r.retryUpdates()
+				}
 				r.until("it is upgraded", r.runs("prod", "1.12.7", "1.35.0", 1))
 				r.delete(cloud.Tenants.Kind.Name, "prod")
 				r.until("prod is gone", func() bool { return r.snapshot("prod") == nil && r.idle() })

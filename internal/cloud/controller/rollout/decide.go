@@ -20,6 +20,7 @@ type state struct {
 	otherOutages    []outage        // of the machines that are not among nodes
 	excused         []string        // the machines that do not count against maxUnavailable
 	failingChecks   *cluster.Hold   // set if health checks were evaluated and fail
+	checksWaived    bool            // an override lets one machine start despite failingChecks
 	patience        time.Duration   // how long a hold lasts before it is a halt
 	settle, timeout time.Duration   // the minimum and maximum duration of a step
 	longestSettle   time.Duration   // the minimum duration of a step whose response was lost
@@ -40,7 +41,8 @@ type decision struct {
 
 // admit adds the next change of n to d, unless it has to wait for health checks or an etcd snapshot.
 func (r *state) admit(d *decision, n *node) {
-	if n.inService() && r.failingChecks != nil {
+	waived := r.checksWaived && !slices.ContainsFunc(d.start, (*node).inService)
+	if n.inService() && r.failingChecks != nil && !waived {
 		d.hold = r.failingChecks
 		d.blocker = r.failingChecks.Message
 		return
@@ -72,8 +74,13 @@ func (r *state) decide() decision {
 			default:
 				d.done = append(d.done, n) // Nothing was sent. Dropping the step uncordons the Node.
 			}
-		case r.completed(n), n.overridden() && !n.failed():
+		case r.completed(n):
 			d.done = append(d.done, n)
+		case n.overridden() && !n.failed():
+			// If the API server is still down, the next step replaces this one and so waits for it too.
+			if n.serving || !n.step.Serving {
+				d.done = append(d.done, n)
+			}
 		case n.step.Error == "":
 			if cause := r.failure(n); cause != "" {
 				d.failed[n] = cause
@@ -154,7 +161,7 @@ func (r *state) failure(n *node) string {
 // eligible reports whether n could receive its next change, disregarding the other nodes.
 func (r *state) eligible(n *node) bool {
 	switch {
-	case !n.reachable || n.needs.kind == "" || n.overridden():
+	case !n.reachable || n.needs.kind == "" || (n.overridden() && n.failed()):
 		return false
 	case n.step == nil:
 		return true
@@ -170,10 +177,20 @@ func (r *state) eligible(n *node) bool {
 	return !n.delivered() // Delivery is unconfirmed, so send it again.
 }
 
+// currentControlPlane returns the control-plane node whose step the rollout waits for, or nil. A step
+// in progress precedes a failed one, because it holds the disruption lock that a retry needs.
+func (r *state) currentControlPlane() *node {
+	occupied := cluster.Filter(r.nodes, func(n *node) bool { return n.controlPlane && n.occupied() })
+	if len(occupied) == 0 {
+		return nil
+	}
+	return cmp.Or(cluster.Find(occupied, func(n *node) bool { return n.step.Active() }), occupied[0])
+}
+
 // decideControlPlane picks at most one node. pending reports whether the workers have to wait.
 func (r *state) decideControlPlane() (d decision, pending bool) {
 	nodes := cluster.Filter(r.nodes, func(n *node) bool { return n.controlPlane })
-	if active := cluster.Find(nodes, (*node).occupied); active != nil {
+	if active := r.currentControlPlane(); active != nil {
 		nodes = []*node{active}
 		pending = true
 	}
@@ -216,12 +233,19 @@ func (r *state) decideWorkers(mayBegin bool) (d decision) {
 	workers := cluster.Filter(r.nodes, func(n *node) bool { return !n.controlPlane })
 	halted := slices.ContainsFunc(workers, func(n *node) bool { return n.stopsRollout() || n.drainBlocked() })
 	outages := r.outages()
+	faults := cluster.Filter(outages, func(o outage) bool { return !o.transient })
 	for _, n := range cluster.Filter(workers, r.eligible) {
 		reverts := n.step != nil && n.needs.downgrade // An older kubelet need not wait for the API servers.
 		switch {
 		case oldControlPlane && n.needs.kubernetes && !reverts:
 			d.blocker = cmp.Or(d.blocker, "workers are waiting for the control plane's Kubernetes upgrade")
 		case n.step == nil && (halted || !mayBegin):
+		case n.healthy && n.draining():
+			// Machines may have failed during the drain. Other operations do not count, because they
+			// may be waiting for this one.
+			if r.withinLimit(&d, n, faults) {
+				r.admit(&d, n)
+			}
 		case !n.inService():
 			r.admit(&d, n)
 		case r.withinLimit(&d, n, outages):

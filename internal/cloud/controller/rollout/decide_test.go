@@ -120,6 +120,7 @@ func TestRolloutProtectsWorkloads(t *testing.T) {
 	sent := time.Unix(995, 0)
 	failed := cluster.Step{Sent: sent, Error: "no", BootID: "a"}
 	superseded := cluster.Step{Kind: changeConfig, Target: "old", Sent: sent, Error: "no", BootID: "a"}
+	draining := cluster.Step{Draining: true}
 	limits := func(a, b int) func(*state) {
 		return func(r *state) { r.maxUnavailable = map[string]int{"a": a, "b": b} }
 	}
@@ -157,6 +158,25 @@ func TestRolloutProtectsWorkloads(t *testing.T) {
 			limits(3, 3)(r)
 			r.step("a-0", superseded).down("a-0")
 		}, "", ""},
+		"a worker dies during a drain":                  {"a-0", func(r *state) { r.step("a-0", draining).down("b-0") }, "", cloudv1.HaltMachinesUnavailable},
+		"an excused worker during a drain":              {"a-0", func(r *state) { r.step("a-0", draining).down("b-0").excused = []string{"b-0"} }, "a-0", ""},
+		"drains wait for neither each other nor checks": {"a-0 a-1", func(r *state) { failingChecks(r.step("a-0", draining).step("a-1", draining)) }, "a-0 a-1", ""},
+		"a retry lets the step in progress finish": {"cp-0 cp-1", func(r *state) {
+			n := r.step("cp-0", failed).step("cp-1", draining).at("cp-0")
+			n.answer = cloudv1.AnswerRetry
+			n.blocker = "cp-1 is being updated"
+		}, "cp-1", ""},
+		"an edit after an override keeps the step of a dead API server": {"cp-0 cp-1", func(r *state) {
+			n := r.step("cp-0", superseded).at("cp-0")
+			n.answer = cloudv1.AnswerOverride
+			n.step.Serving = true
+			n.healthy = false
+		}, "cp-0", ""},
+		"an override of checks admits one worker": {"a-0 a-1", func(r *state) {
+			limits(2, 2)(r)
+			failingChecks(r)
+			r.checksWaived = true
+		}, "a-0", cloudv1.HaltHealthCheckFailed},
 		"checks gate the control plane": {"cp-0", failingChecks, "", cloudv1.HaltHealthCheckFailed},
 		"checks gate workers":           {"a-0", failingChecks, "", cloudv1.HaltHealthCheckFailed},
 		"checks do not gate a repair": {"a-0", func(r *state) {

@@ -98,8 +98,7 @@ func excusedMachines(s *cluster.Snapshot) []string {
 	return s.Rollout.Excused
 }
 
-// checkHealth evaluates the tenant's health checks. It returns nil if they pass, or if the failure
-// of exactly these checks has been overridden.
+// checkHealth evaluates the tenant's health checks. It returns nil if they pass.
 func (u *Updater) checkHealth(ctx context.Context, s *cluster.Snapshot) *cluster.Hold {
 	checks := s.Tenant.Spec.HealthChecks
 	if len(checks) == 0 {
@@ -124,12 +123,16 @@ func (u *Updater) checkHealth(ctx context.Context, s *cluster.Snapshot) *cluster
 			failures = append(failures, fmt.Sprintf("%s %s (%v)", check.Kind, name, err))
 		}
 	}
-	overridden := hold.Same(s.Rollout.Hold) && s.HoldHalt().Answer == cloudv1.AnswerOverride
-	if len(failures) == 0 || overridden {
+	if len(failures) == 0 {
 		return nil
 	}
 	hold.Message = "health checks fail: " + cluster.Summarize(failures)
 	return hold
+}
+
+// overridesChecks reports whether the failure of exactly these health checks has been overridden.
+func overridesChecks(s *cluster.Snapshot, failing *cluster.Hold) bool {
+	return failing != nil && failing.Same(s.Rollout.Hold) && s.HoldHalt().Answer == cloudv1.AnswerOverride
 }
 
 // nextHold returns the hold to store after d. A hold becomes a halt once it has lasted for r.patience.

@@ -9,22 +9,20 @@ import (
 	"sync"
 
 	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/talos"
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 	"freehold.dev/freehold/internal/kernel/panics"
 )
 
 const (
-	// logOverlap is how many earlier lines are read, in case the upgrade starts before the log opens.
-	logOverlap      = 5
 	maxErrorLines   = 3
 	maxErrorLineLen = 300
 )
 
 var (
-	logPrefix = regexp.MustCompile(`^\d{4}/\d\d/\d\d [\d:.]+ (\[talos\] )?`)
-	errorLine = regexp.MustCompile(`(?i)\b(error|failed)\b`)
-	// sequencerLine matches what Talos logs after any failed task. It has only an exit code.
-	sequencerLine = regexp.MustCompile(`^(phase \S+ \(\d+/\d+\): failed|\S+ sequence: failed)`)
+	// userMessage matches what a process, as opposed to the kernel, wrote to the kernel log.
+	userMessage = regexp.MustCompile(`^user: +\w+: \[[^\]]*\]: (?:\d{4}/\d\d/\d\d [\d:.]+ )?(.*)`)
+	errorLine   = regexp.MustCompile(`(?i)\b(error|failed)\b`)
 )
 
 // watchers owns the goroutines that read the logs of upgrading machines. Its zero value is usable.
@@ -49,8 +47,8 @@ func (u *Updater) Close() {
 	u.watchers.group.Wait()
 }
 
-// watchInstaller copies the errors in the log of n into its step, until the machine reboots or stop
-// is called. Talos reports a failed installation nowhere else, and its reboot erases the log. The
+// watchInstaller copies the errors in the kernel log of n into its step, until the machine reboots or
+// stop is called. The installer's output goes nowhere else, and the reboot erases the log. The
 // upgrade does not depend on this, so a failure is only logged.
 func (u *Updater) watchInstaller(t *cloud.Tenant, n *node) (stop func()) {
 	ctx, cancel := context.WithTimeout(u.watchers.context(), machineapi.UpgradeTimeout+u.Timing.MachineTimeout)
@@ -68,18 +66,23 @@ func (u *Updater) copyInstallerErrors(ctx context.Context, t *cloud.Tenant, n *n
 		return err
 	}
 	defer client.Close()
-	log, err := client.Log(ctx, "machined", logOverlap, true)
+	log, err := client.FollowKernelLog(ctx)
 	if err != nil {
 		return err
 	}
 	defer log.Close()
+	config, err := n.desired.GenerateFor(n.machine)
+	if err != nil {
+		return fmt.Errorf("generate the configuration to redact: %w", err)
+	}
+	redactor := talos.NewRedactor(config)
 	var kept []string
 	for {
 		lines, err := log.Next(ctx)
 		if err != nil {
 			return err
 		}
-		next := appendErrors(kept, lines)
+		next := appendErrors(kept, lines, redactor.Redact)
 		if slices.Equal(next, kept) {
 			continue
 		}
@@ -96,11 +99,20 @@ func (u *Updater) copyInstallerErrors(ctx context.Context, t *cloud.Tenant, n *n
 }
 
 // appendErrors returns the last few distinct errors of kept and lines. It does not modify kept.
-func appendErrors(kept []string, lines [][]byte) []string {
+func appendErrors(kept []string, lines [][]byte, redact func(string) string) []string {
 	kept = slices.Clone(kept)
 	for _, raw := range lines {
-		line := fmt.Sprintf("%.*s", maxErrorLineLen, strings.TrimSpace(logPrefix.ReplaceAllString(string(raw), "")))
-		if errorLine.MatchString(line) && !sequencerLine.MatchString(line) && !slices.Contains(kept, line) {
+		match := userMessage.FindSubmatch(raw)
+		if match == nil {
+			continue
+		}
+		// Of the messages of Talos itself, only those of tasks can say why an upgrade failed.
+		message, fromTalos := strings.CutPrefix(strings.TrimSpace(string(match[1])), "[talos] ")
+		if !errorLine.MatchString(message) || (fromTalos && !strings.HasPrefix(message, "task ")) {
+			continue
+		}
+		line := fmt.Sprintf("%.*s", maxErrorLineLen, redact(message))
+		if !slices.Contains(kept, line) {
 			kept = append(kept, line)
 		}
 	}

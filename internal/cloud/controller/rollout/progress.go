@@ -84,7 +84,7 @@ func (r *state) progress(d decision) Progress {
 	if len(skipped) > 0 {
 		p.Message += "; skipped by an override until they recover or are retried: " + cluster.Summarize(skipped)
 	}
-	if len(active) == 0 && d.blocker != "" {
+	if (len(active) == 0 || d.hold != nil) && d.blocker != "" {
 		p.Message += "; " + d.blocker
 	}
 	switch refusals := r.refusals(); {

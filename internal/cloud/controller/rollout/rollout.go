@@ -88,6 +88,7 @@ func (u *Updater) Step(ctx context.Context, s *cluster.Snapshot) (Progress, erro
 	d := r.decide()
 	if d.requestSnapshot || slices.ContainsFunc(d.start, (*node).inService) {
 		r.failingChecks = u.checkHealth(ctx, s)
+		r.checksWaived = overridesChecks(s, r.failingChecks)
 		d = r.decide()
 	}
 	if d.requestSnapshot {
@@ -148,7 +149,7 @@ func (u *Updater) inspect(ctx context.Context, s *cluster.Snapshot, r *state) {
 	controlPlanePending := slices.ContainsFunc(r.nodes, func(n *node) bool {
 		return n.controlPlane && (n.step != nil || n.needs.kind != "")
 	})
-	active := cluster.Find(r.nodes, func(n *node) bool { return n.controlPlane && n.occupied() })
+	active := r.currentControlPlane()
 	choosingNext := controlPlanePending && active == nil
 	forEach(r.nodes, func(_ int, n *node) {
 		isCandidate := choosingNext && n.controlPlane

@@ -60,6 +60,20 @@ func (c *Client) Log(ctx context.Context, service string, tail int, follow bool)
 	return l, nil
 }
 
+// FollowKernelLog streams the lines that are added to the kernel log from now on. The caller must
+// close it.
+func (c *Client) FollowKernelLog(ctx context.Context) (*Log, error) {
+	l := &Log{client: c, lines: make(chan [][]byte)}
+	l.ctx, l.cancel = context.WithCancel(ctx)
+	stream, err := c.machine.Dmesg(l.ctx, &machinepb.DmesgRequest{Follow: true, Tail: true})
+	if err != nil {
+		l.cancel()
+		return nil, c.classify(ctx, "read kernel log", err)
+	}
+	go l.read(stream)
+	return l, nil
+}
+
 func (l *Log) read(stream grpc.ServerStreamingClient[common.Data]) {
 	defer close(l.lines)
 	var rest []byte
