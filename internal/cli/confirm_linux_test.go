@@ -1,8 +1,11 @@
 package cli
 
 import (
+	"bufio"
+	"context"
 	"encoding/json"
 	"fmt"
+	"io"
 	"net/http"
 	"os"
 	"strings"
@@ -13,20 +16,27 @@ import (
 	"freehold.dev/freehold/api/meta"
 )
 
-// onTerminal runs a command whose standard input is a terminal, on which the user types answers.
-func (s *shell) onTerminal(answers, command string) result {
+// terminal returns both ends of a new pseudo-terminal.
+func (s *shell) terminal() (keyboard, tty *os.File) {
 	s.t.Helper()
 	keyboard, err := os.OpenFile("/dev/ptmx", os.O_RDWR|unix.O_NOCTTY, 0)
 	must(s.t, err)
-	defer keyboard.Close()
+	s.t.Cleanup(func() { keyboard.Close() })
 	must(s.t, unix.IoctlSetPointerInt(int(keyboard.Fd()), unix.TIOCSPTLCK, 0))
 	n, err := unix.IoctlGetUint32(int(keyboard.Fd()), unix.TIOCGPTN)
 	must(s.t, err)
-	tty, err := os.OpenFile(fmt.Sprintf("/dev/pts/%d", n), os.O_RDWR|unix.O_NOCTTY, 0)
+	tty, err = os.OpenFile(fmt.Sprintf("/dev/pts/%d", n), os.O_RDWR|unix.O_NOCTTY, 0)
 	must(s.t, err)
-	defer tty.Close()
+	s.t.Cleanup(func() { tty.Close() })
+	return keyboard, tty
+}
+
+// onTerminal runs a command whose standard input is a terminal, on which the user types answers.
+func (s *shell) onTerminal(answers, command string) result {
+	s.t.Helper()
+	keyboard, tty := s.terminal()
 	// Decline further questions, so that an unexpected one fails the test instead of blocking it.
-	_, err = keyboard.WriteString(answers + strings.Repeat("n\n", 10))
+	_, err := keyboard.WriteString(answers + strings.Repeat("n\n", 10))
 	must(s.t, err)
 	s.input = tty
 	defer func() { s.input = nil }()
@@ -125,5 +135,52 @@ func TestDestructiveUpdatesAskOnATerminal(t *testing.T) {
 	}
 	if r := s.onTerminal("", "label tenant prod a=b"); r.code != 0 || r.err != "" {
 		t.Errorf("a harmless update: %+v", r)
+	}
+}
+
+func TestDecliningStopsTheCommand(t *testing.T) {
+	s := newShell(t)
+	s.ok("create", "tenant", "a")
+	s.ok("create", "tenant", "b")
+	s.intercept("PATCH /api/v1/tenants/a", func(w http.ResponseWriter, _ *http.Request, _ http.Handler) {
+		wipe := meta.Consequence{Effect: meta.EffectWipe, Kind: "Machine", Name: "m1"}
+		_ = json.NewEncoder(w).Encode(meta.Object{DryRun: &meta.DryRun{Consequences: []meta.Consequence{wipe}}})
+	})
+	r := s.onTerminal("n\n", `patch tenants a b -p {"metadata":{"labels":{"x":"y"}}}`)
+	if r.code != 1 || !strings.Contains(r.err, "[y/N]") || r.out != "" {
+		t.Errorf("want b to be left alone: %+v", r)
+	}
+}
+
+func TestRedirectedPromptIsVisibleAndInterruptible(t *testing.T) {
+	s := newShell(t)
+	s.ok("create", "tenant", "a")
+	keyboard, tty := s.terminal()
+	s.input = tty
+	stderr, err := os.OpenFile(os.DevNull, os.O_WRONLY, 0)
+	must(t, err)
+	defer stderr.Close()
+	ctx, interrupt := context.WithCancel(t.Context())
+	go func() {
+		defer interrupt()
+		_, _ = bufio.NewReader(keyboard).ReadString(']') // the end of "[y/N]"
+	}()
+	if code := s.execute(ctx, io.Discard, stderr, []string{"delete", "tenant", "a"}); code != 130 {
+		t.Errorf("exit status %d, want 130", code)
+	}
+}
+
+func TestDeleteAsksAboutPipedManifests(t *testing.T) {
+	s := newShell(t)
+	s.ok("create", "tenant", "a")
+	s.stdin = s.ok("get", "tenant", "a", "-o", "yaml")
+	keyboard, tty := s.terminal()
+	for _, answer := range []string{"n", "y"} {
+		_, err := fmt.Fprintln(keyboard, answer)
+		must(t, err)
+		s.execute(t.Context(), io.Discard, tty, []string{"delete", "-f", "-", "--wait=false"})
+		if got := s.deleting("tenant", "a"); got != (answer == "y") {
+			t.Fatalf("answer %q: deleting = %t", answer, got)
+		}
 	}
 }

@@ -23,8 +23,9 @@ func (a *app) contextCommand() *cobra.Command {
 func (a *app) contextCommands(list, current, use, remove string) []*cobra.Command {
 	removal := a.editContextCommand(remove, "Delete a context and its token", "Deleted", func(c *config.Config, name string) { c.Delete(name) })
 	a.YesFlag(removal)
-	removal.PreRunE = func(_ *cobra.Command, args []string) error {
-		return a.Confirm([]meta.Consequence{{Effect: meta.EffectDelete, Kind: "context", Name: args[0], Message: "its saved token is erased"}})
+	removal.PreRunE = func(cmd *cobra.Command, args []string) error {
+		loss := meta.Consequence{Effect: meta.EffectDelete, Kind: "context", Name: args[0], Message: "its saved token is erased"}
+		return a.Confirm(cmd.Context(), []meta.Consequence{loss})
 	}
 	return []*cobra.Command{
 		{

@@ -39,7 +39,7 @@ func (a *app) trust(ctx context.Context, conn *config.Context) error {
 	if err != nil || cert.Untrusted == nil {
 		return err
 	}
-	if !local && !a.confirmKey(conn.Server, cert) {
+	if !local && !a.confirmKey(ctx, conn.Server, cert) {
 		return fmt.Errorf("%s is not trusted: %w\n"+
 			"  pass its CA with --certificate-authority FILE or, if the server prints this fingerprint at startup, add --fingerprint %s",
 			conn.Server, cert.Untrusted, cert.Fingerprint)
@@ -50,10 +50,11 @@ func (a *app) trust(ctx context.Context, conn *config.Context) error {
 }
 
 // confirmKey asks the user to verify the fingerprint. Without a terminal it returns false.
-func (a *app) confirmKey(server string, cert *client.ServerCertificate) bool {
+func (a *app) confirmKey(ctx context.Context, server string, cert *client.ServerCertificate) bool {
 	if _, ok := ui.Terminal(a.In); !ok {
 		return false
 	}
-	a.Notef("The certificate of %s is not signed by a trusted CA. Its key fingerprint is\n  %s\n", server, cert.Fingerprint)
-	return a.Ask("Does it match the one that the server prints at startup?")
+	question := fmt.Sprintf("The certificate of %s is not signed by a trusted CA. Its key fingerprint is\n  %s\n"+
+		"Does it match the one that the server prints at startup?", server, cert.Fingerprint)
+	return a.Ask(ctx, question) == nil
 }

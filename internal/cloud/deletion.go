@@ -1,9 +1,13 @@
 package cloud
 
-import cloudv1 "freehold.dev/freehold/api/cloud"
+import (
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/api/meta"
+)
 
-// CheckNodeGroupDeletion returns [ErrRefused] if deleting g would leave workers without a control
-// plane. others are the tenant's other node groups, and workers is its number of worker machines.
+// CheckNodeGroupDeletion returns [ErrRefused] if deleting g would leave workers or a protected tenant
+// without a control plane. others are the tenant's other node groups, and workers is its number of
+// worker machines.
 func CheckNodeGroupDeletion(g *NodeGroup, tenant *Tenant, others []*NodeGroup, workers int) error {
 	if tenant.Deleting() || g.Deleting() || GroupRole(g) != cloudv1.RoleControlPlane {
 		return nil
@@ -19,6 +23,9 @@ func CheckNodeGroupDeletion(g *NodeGroup, tenant *Tenant, others []*NodeGroup, w
 	}
 	_, name := SplitName(g.Name)
 	switch {
+	case meta.Protected(tenant.Annotations):
+		return Refusedf("%q is the last control-plane node group of tenant %q, which is protected; to proceed, remove the tenant's annotation %s",
+			name, tenant.Name, meta.AnnotationProtected)
 	case workerGroup != "":
 		return Refusedf("%q is the last control-plane node group of tenant %q, and worker node group %q depends on it; "+
 			"delete the workers first, or delete the tenant",

@@ -223,3 +223,27 @@ func TestNodeOfAVMIsDeletedOnlyByForce(t *testing.T) {
 	e.do(409, "DELETE", "nodes/edge", "", "belongs to virtual machine")
 	e.do(202, "DELETE", "nodes/edge?force=true", "")
 }
+
+func TestProtectedMachineKeepsItsVM(t *testing.T) {
+	t.Parallel()
+	e := newEstate(t)
+	servertest.Put(t, e.server, atlas.Hosts, "h1", func(*atlas.Host) {})
+	servertest.Put(t, e.server, atlas.VMs, "w-0", func(vm *atlas.VM) {
+		delete(vm.Labels, atlasv1.LabelOwner)
+		vm.Status.Host = "h1"
+		vm.Status.Reservations = []atlasv1.Reservation{{Host: "h1"}}
+	})
+	e.protect(cloud.Machines.Kind, "w-0", true)
+	e.do(409, "DELETE", "hosts/h1?force=true", "", "Machine prod/w-0 is protected")
+	e.do(409, "DELETE", "virtual-machines/w-0", "", "machine w-0, which is protected")
+	e.protect(cloud.Machines.Kind, "w-0", false)
+	e.do(200, "DELETE", "virtual-machines/w-0", "")
+}
+
+func TestProtectedTenantKeepsItsControlPlane(t *testing.T) {
+	t.Parallel()
+	e := newEstate(t)
+	e.protect(cloud.Tenants.Kind, "prod", true)
+	e.do(200, "DELETE", "tenants/prod/node-groups/w", "")
+	e.do(409, "DELETE", "tenants/prod/node-groups/cp", "", "which is protected")
+}

@@ -2,6 +2,7 @@ package server
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"net/netip"
 	"slices"
@@ -31,7 +32,72 @@ func ownedVMs(d *vmDefinition) *vmDefinition {
 		address:  func(vm *atlas.VM) netip.Addr { return vm.Status.PublicIPv4 },
 		deletion: vms.DeletionOf,
 	}.extend(d)
+	beforeDelete, cascade := d.BeforeDelete, d.Cascade
+	d.BeforeDelete = func(ctx context.Context, c *resource.Change[atlasv1.VirtualMachineSpec, atlasv1.VirtualMachineStatus]) error {
+		if err := beforeDelete(ctx, c); err != nil {
+			return err
+		}
+		return checkMachineProtection(ctx, c.Tx, c.Old)
+	}
+	d.Cascade = func(r store.Reader, lost resource.Losses) ([]meta.Consequence, error) {
+		list, errVMs := cascade(r, lost)
+		machines, errMachines := abandonedMachines(r, lost)
+		return append(list, machines...), errors.Join(errVMs, errMachines)
+	}
 	return d
+}
+
+// checkMachineProtection returns a conflict if vm runs a protected machine. The runs of its tenant are
+// exempt, because removals and approvals are checked before a run starts.
+func checkMachineProtection(ctx context.Context, r store.Reader, vm *atlas.VM) error {
+	run, _ := ctx.Value(runRequest{}).(runTenant)
+	ownRun := run.uid != "" && run.uid == vm.Labels[atlasv1.LabelOwner]
+	if ownRun || vm.Deleting() {
+		return nil
+	}
+	machines, err := machinesIn(r, []*atlas.VM{vm})
+	for _, m := range machines {
+		if meta.Protected(m.Annotations) && !m.Deleting() {
+			return rest.Conflict("VirtualMachine %s runs machine %s, which is protected; to proceed, remove the machine's annotation %s",
+				vm.Name, m.Name, meta.AnnotationProtected)
+		}
+	}
+	return err
+}
+
+// abandonedMachines lists the machines whose VMs are on hosts that are removed by force.
+func abandonedMachines(r store.Reader, lost resource.Losses) (list []meta.Consequence, _ error) {
+	for _, host := range lost.Of("Host") {
+		guests, err := atlas.FindVMs(r, atlas.ByHost, host.Name)
+		if err != nil {
+			return nil, err
+		}
+		// A VM that was only migrating to the host stays where it is.
+		machines, err := machinesIn(r, slices.DeleteFunc(guests, func(vm *atlas.VM) bool { return vm.Status.Host != host.Name }))
+		if err != nil {
+			return nil, err
+		}
+		for _, m := range machines {
+			list = append(list, meta.Consequence{
+				Effect: meta.EffectAbandon, Kind: "Machine", Parent: m.Labels[cloudv1.LabelTenant], Name: m.Name, Message: "its VM becomes Lost",
+			})
+		}
+	}
+	return list, nil
+}
+
+// machinesIn returns the machines that run in the given VMs. It matches them by address, because
+// users can remove labels.
+func machinesIn(r store.Reader, guests []*atlas.VM) ([]*cloud.Machine, error) {
+	machines, _, err := cloud.Machines.List(r, store.Query{})
+	if err != nil {
+		return nil, fmt.Errorf("list machines: %w", err)
+	}
+	return slices.DeleteFunc(machines, func(m *cloud.Machine) bool {
+		address, _ := cloudv1.ParseMachineAddress(m.Spec.ManagementAddress)
+		ip, err := netip.ParseAddr(address.Host)
+		return err != nil || !slices.ContainsFunc(guests, func(vm *atlas.VM) bool { return vm.Status.PublicIPv4 == ip })
+	}), nil
 }
 
 // ownedAddresses ties the addresses that a tenant has reserved to its machines.

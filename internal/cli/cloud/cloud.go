@@ -108,7 +108,7 @@ func (a *app) scaleCommand() *cobra.Command {
 		_, err := groups.Modify(ctx, t.Name, func(g *cloudv1.NodeGroup) error {
 			before = g.Spec.Count
 			g.Spec.Count = *count
-			return a.ConfirmDryRun(func() (*meta.DryRun, error) {
+			return a.ConfirmDryRun(ctx, func() (*meta.DryRun, error) {
 				preview, err := groups.DryRun().Patch(ctx, t.Name, fmt.Appendf(nil, `{"spec":{"count":%d}}`, *count))
 				if err != nil {
 					return nil, err

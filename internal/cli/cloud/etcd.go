@@ -152,19 +152,27 @@ continues on the server; to cancel it, delete the etcd-restore.`,
 	cmdutil.WaitFlags(cmd, &wait, &timeout, false, "wait until the tenant is ready again")
 	a.YesFlag(cmd)
 	return a.Action(cmd, "", func(ctx context.Context, c *client.Client, tenant resource.Target) error {
-		ctx, cancel := cmdutil.WithTimeout(ctx, timeout)
-		defer cancel()
 		// Find the unreachable machines now. The restore reboots the healthy ones, which would then
 		// look unreachable too.
 		lost, err := unreachableControlPlane(ctx, c, tenant.Name)
 		if err != nil {
 			return err
 		}
-		if replace {
-			if err := a.Confirm(forcedDeletions(tenant.Name, lost)); err != nil {
-				return err
+		err = a.ConfirmDryRun(ctx, func() (*meta.DryRun, error) {
+			preview, err := client.EtcdRestores(c, tenant.Name).DryRun().Create(ctx, &in)
+			if err != nil {
+				return nil, err
 			}
+			if replace && preview.DryRun != nil {
+				preview.DryRun.Consequences = append(preview.DryRun.Consequences, forcedDeletions(tenant.Name, lost)...)
+			}
+			return preview.DryRun, nil
+		})
+		if err != nil {
+			return err
 		}
+		ctx, cancel := cmdutil.WithTimeout(ctx, timeout)
+		defer cancel()
 		created, err := client.EtcdRestores(c, tenant.Name).Create(ctx, &in)
 		if err != nil {
 			return err

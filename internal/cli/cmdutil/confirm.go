@@ -2,7 +2,10 @@ package cmdutil
 
 import (
 	"bufio"
+	"context"
 	"errors"
+	"io"
+	"os"
 	"slices"
 	"strings"
 
@@ -22,30 +25,68 @@ func (e *Env) YesFlag(cmd *cobra.Command) {
 
 // Asks reports whether destructive steps need confirmation: on a terminal, without --yes.
 func (e *Env) Asks() bool {
-	_, ok := ui.Terminal(e.In)
+	_, ok := ui.Terminal(e.keyboard())
 	return ok && !e.yes
 }
 
-// Ask prints a question and reports whether the user answers yes.
-func (e *Env) Ask(question string) bool {
-	e.Notef("%s [y/N] ", question)
-	line, _ := bufio.NewReader(e.In).ReadString('\n') // the end of the input means no
-	return slices.Contains([]string{"y", "yes"}, strings.ToLower(strings.TrimSpace(line)))
+// keyboard returns the source of answers. That is standard input or, if it has supplied a file, the
+// terminal of standard error.
+func (e *Env) keyboard() io.Reader {
+	_, interactive := ui.Terminal(e.In)
+	if tty, ok := ui.Terminal(e.Err); ok && e.inputConsumed && !interactive {
+		return tty
+	}
+	return e.In
+}
+
+// prompt writes text to standard error or, if that is redirected, to the terminal that answers.
+func (e *Env) prompt(text string) {
+	_, isFile := e.Err.(*os.File)
+	_, visible := ui.Terminal(e.Err)
+	if tty, ok := ui.Terminal(e.In); ok && isFile && !visible {
+		if _, err := tty.WriteString(text); err == nil {
+			return
+		}
+	}
+	e.Notef("%s", text)
+}
+
+// Ask prints a question and returns [ErrDeclined] unless the user answers yes. If ctx ends first, it
+// returns the context's error.
+func (e *Env) Ask(ctx context.Context, question string) error {
+	e.prompt(question + " [y/N] ")
+	keyboard := bufio.NewReader(e.keyboard())
+	answer := make(chan string, 1)
+	// The read cannot be interrupted, but the process exits soon after ctx ends.
+	go func() {
+		line, _ := keyboard.ReadString('\n') // the end of the input means no
+		answer <- strings.ToLower(strings.TrimSpace(line))
+	}()
+	select {
+	case <-ctx.Done():
+		e.prompt("\n")
+		return ctx.Err()
+	case word := <-answer:
+		if word != "y" && word != "yes" {
+			return ErrDeclined
+		}
+		return nil
+	}
 }
 
 // Confirm lists consequences and returns [ErrDeclined] unless the user accepts them. It asks only if
 // [Env.Asks] is true and one of them is destructive and new, so a retried write does not ask again.
-func (e *Env) Confirm(consequences []meta.Consequence) error {
+func (e *Env) Confirm(ctx context.Context, consequences []meta.Consequence) error {
 	needsConsent := func(c meta.Consequence) bool { return c.Effect.Destructive() && !e.accepted[c] }
 	if !e.Asks() || !slices.ContainsFunc(consequences, needsConsent) {
 		return nil
 	}
-	e.Notef("This will:\n")
+	e.prompt("This will:\n")
 	for _, c := range consequences {
-		e.Notef("  %s\n", c)
+		e.prompt("  " + c.String() + "\n")
 	}
-	if !e.Ask("Continue?") {
-		return ErrDeclined
+	if err := e.Ask(ctx, "Continue?"); err != nil {
+		return err
 	}
 	for _, c := range consequences {
 		e.accepted[c] = true
@@ -55,7 +96,7 @@ func (e *Env) Confirm(consequences []meta.Consequence) error {
 
 // ConfirmDryRun is like [Env.Confirm] for the consequences that dryRun returns. It calls dryRun only if
 // [Env.Asks] is true.
-func (e *Env) ConfirmDryRun(dryRun func() (*meta.DryRun, error)) error {
+func (e *Env) ConfirmDryRun(ctx context.Context, dryRun func() (*meta.DryRun, error)) error {
 	if !e.Asks() {
 		return nil
 	}
@@ -63,5 +104,5 @@ func (e *Env) ConfirmDryRun(dryRun func() (*meta.DryRun, error)) error {
 	if err != nil || result == nil {
 		return err
 	}
-	return e.Confirm(result.Consequences)
+	return e.Confirm(ctx, result.Consequences)
 }

@@ -43,6 +43,8 @@ type Env struct {
 
 	client *client.Client
 	yes    bool // the --yes flag
+	// inputConsumed means that standard input was read as a file.
+	inputConsumed bool
 	// accepted holds the consequences that the user has confirmed.
 	accepted map[meta.Consequence]bool
 }
@@ -216,7 +218,9 @@ func (e *Env) RetryWarner() func(error) {
 // It fails if the input exceeds limit bytes.
 func (e *Env) ReadFile(file string, limit int64) (name string, data []byte, err error) {
 	in, name := e.In, "standard input"
-	if file != "-" {
+	if file == "-" {
+		e.inputConsumed = true
+	} else {
 		f, err := os.Open(file)
 		if err != nil {
 			return "", nil, err

@@ -200,7 +200,7 @@ func (t Target) write(ctx context.Context, desired, live *meta.Object, dryRun st
 		return desired, err
 	}
 	if live != nil && dryRun == dryRunNone {
-		if err := t.confirm(func(c restCollection) (*meta.Object, error) { return c.Update(ctx, desired) }); err != nil {
+		if err := t.confirm(ctx, func(c restCollection) (*meta.Object, error) { return c.Update(ctx, desired) }); err != nil {
 			return nil, err
 		}
 	}
@@ -209,12 +209,12 @@ func (t Target) write(ctx context.Context, desired, live *meta.Object, dryRun st
 
 // confirm asks the user before an update that would destroy something, such as a scale-down. It
 // finds that out by calling update with a collection that makes only dry runs.
-func (t Target) confirm(update func(restCollection) (*meta.Object, error)) error {
+func (t Target) confirm(ctx context.Context, update func(restCollection) (*meta.Object, error)) error {
 	objects, ok := t.collection().(restCollection)
 	if !ok {
 		return nil
 	}
-	return t.Kind.env.ConfirmDryRun(func() (*meta.DryRun, error) {
+	return t.Kind.env.ConfirmDryRun(ctx, func() (*meta.DryRun, error) {
 		o, err := update(restCollection{objects.DryRun()})
 		if err != nil {
 			return nil, err

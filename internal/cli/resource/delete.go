@@ -105,20 +105,29 @@ server erases the cluster's secrets, so first run "freehold talosconfig NAME --t
 		if err := d.confirmAll(cmd.Context(), targets); err != nil {
 			return fmt.Errorf("nothing was deleted: %w", err)
 		}
-		if d.options.KeepCluster && !d.confirmTalosconfig() {
-			return errors.New(`nothing was deleted; first run "freehold talosconfig NAME --ttl 8760h --file FILE"`)
+		if d.options.KeepCluster {
+			if err := d.confirmTalosconfig(cmd.Context()); err != nil {
+				return err
+			}
 		}
 		return d.run(cmd.Context(), targets)
 	}
 	return cmd
 }
 
-// confirmTalosconfig warns that a kept cluster's secrets and snapshots are erased, and reports whether
-// the user confirms having a talosconfig. Without a terminal or with --yes, it returns true without asking.
-func (d *deleter) confirmTalosconfig() bool {
+// confirmTalosconfig warns that a kept cluster's secrets and snapshots are erased, and returns an error
+// unless the user confirms having a talosconfig. Without a terminal or with --yes, it does not ask.
+func (d *deleter) confirmTalosconfig(ctx context.Context) error {
 	d.Notef("The cluster keeps running, but its secrets and etcd snapshots are erased from the server. " +
 		"Only an unexpired talosconfig, downloaded beforehand, can manage or import it.\n")
-	return !d.Asks() || d.Ask("Do you have one?")
+	if !d.Asks() {
+		return nil
+	}
+	err := d.Ask(ctx, "Do you have a talosconfig?")
+	if errors.Is(err, cmdutil.ErrDeclined) {
+		return errors.New(`nothing was deleted; first run "freehold talosconfig NAME --ttl 8760h --file FILE"`)
+	}
+	return err
 }
 
 // targetsOrFiles returns the objects named in args or declared in files. A manifest without a name is
@@ -200,7 +209,7 @@ func (d *deleter) request(ctx context.Context, t *Target) (gone bool, err error)
 		if err != nil {
 			return false, err
 		}
-		if err := d.Confirm(consequences); err != nil {
+		if err := d.Confirm(ctx, consequences); err != nil {
 			return false, fmt.Errorf("%s was not deleted: %w", t, err)
 		}
 	}
@@ -232,7 +241,7 @@ func (d *deleter) confirmAll(ctx context.Context, targets []Target) error {
 		d.confirmed[t] = err == nil
 		all = append(all, consequences...)
 	}
-	return d.Confirm(all)
+	return d.Confirm(ctx, all)
 }
 
 func (d *deleter) printPreviews(ctx context.Context, targets []Target) error {

@@ -76,7 +76,7 @@ func (t Target) patch(ctx context.Context, patch json.RawMessage) (change, error
 		if err != nil {
 			return change{}, err
 		}
-		if err := t.confirm(func(c restCollection) (*meta.Object, error) { return c.Patch(ctx, t.Name, patch) }); err != nil {
+		if err := t.confirm(ctx, func(c restCollection) (*meta.Object, error) { return c.Patch(ctx, t.Name, patch) }); err != nil {
 			return change{}, err
 		}
 		after, err := objects.Patch(ctx, t.Name, patch)

@@ -3,6 +3,7 @@ package resource
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -251,7 +252,7 @@ func (r *Registry) Action(cmd *cobra.Command, parent string, run func(context.Co
 
 // forEach calls fn for every item. It prints each error, continues, and finally returns
 // [cmdutil.ErrReported]. An error that the remaining items would also get, such as a lost
-// connection, is returned at once.
+// connection, is returned at once, and so is [cmdutil.ErrDeclined].
 func forEach[T any](ctx context.Context, r *Registry, items []T, fn func(T) error) error {
 	var result error
 	for _, item := range items {
@@ -259,7 +260,7 @@ func forEach[T any](ctx context.Context, r *Registry, items []T, fn func(T) erro
 		if err == nil {
 			continue
 		}
-		if ctx.Err() != nil || client.IsConnect(err) || client.IsUnauthorized(err) {
+		if ctx.Err() != nil || client.IsConnect(err) || client.IsUnauthorized(err) || errors.Is(err, cmdutil.ErrDeclined) {
 			return err
 		}
 		cmdutil.PrintError(r.Err, err)

@@ -112,8 +112,29 @@ func EtcdRestores(observer func() ControlPlanes) resource.Kind {
 			}
 			return cloud.InvalidateReady(audit.Unrecorded(c.Tx.Tx), c.Parent)
 		},
-		Derive: func(r *cloudv1.EtcdRestore) { r.Status.ObservedGeneration = r.Metadata.Generation },
+		Consequences: restoreConsequences,
+		SkipCascade:  true, // The wiped machines keep their VMs and config patches.
+		Derive:       func(r *cloudv1.EtcdRestore) { r.Status.ObservedGeneration = r.Metadata.Generation },
 	}
+}
+
+// restoreConsequences lists the control-plane machines that a new restore wipes.
+func restoreConsequences(c *restoreChange) (list []meta.Consequence, _ error) {
+	if c.Old != nil {
+		return nil, nil
+	}
+	machines, _, err := cloud.Machines.List(c.Tx, store.Query{Index: "tenant", Value: c.Parent})
+	if err != nil {
+		return nil, fmt.Errorf("list the machines of tenant %q: %w", c.Parent, err)
+	}
+	for _, m := range machines {
+		if cloudv1.Role(m.Labels[cloudv1.LabelRole]) == cloudv1.RoleControlPlane {
+			list = append(list, meta.Consequence{
+				Effect: meta.EffectWipe, Kind: "Machine", Parent: c.Parent, Name: m.Name, Message: "its EPHEMERAL partition is erased",
+			})
+		}
+	}
+	return list, nil
 }
 
 // checkRestoreLosses refuses a restore that would destroy data whose loss its spec does not accept.

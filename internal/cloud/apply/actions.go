@@ -2,10 +2,13 @@ package apply
 
 import (
 	"context"
+	"fmt"
+	"slices"
 	"strings"
 	"time"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/kernel/audit"
 	"freehold.dev/freehold/internal/kernel/store"
@@ -38,10 +41,10 @@ func configDigest(digest string) string {
 
 // Approve approves the tenant's blocked plan on behalf of user by, and wakes the tenant. It returns
 // store.ErrNotFound if the tenant does not exist, and cloud.ErrRefused if plan is not the currently
-// blocked plan.
+// blocked plan or would destroy a protected machine.
 func (s *Service) Approve(ctx context.Context, tenant, plan, by string) (*cloudv1.Approval, error) {
 	var out *cloudv1.Approval
-	err := s.updateAudited(ctx, tenant, by, "approve-plan", map[string]any{"plan": plan}, func(_ store.Tx, rec *Record) error {
+	err := s.updateAudited(ctx, tenant, by, "approve-plan", map[string]any{"plan": plan}, func(tx store.Tx, rec *Record) error {
 		last := rec.Last
 		switch {
 		case rec.Run != nil:
@@ -50,6 +53,13 @@ func (s *Service) Approve(ctx context.Context, tenant, plan, by string) (*cloudv
 			return cloud.Refusedf("tenant %q has no plan awaiting approval", tenant)
 		case last.Plan != plan:
 			return cloud.Refusedf("plan %q is not awaiting approval: the blocked plan is %s, which would destroy %s", plan, last.Plan, strings.Join(last.Blocked, ", "))
+		}
+		machines, _, err := cloud.Machines.List(tx, store.Query{Index: "tenant", Value: tenant})
+		if err != nil {
+			return fmt.Errorf("list the machines of tenant %q: %w", tenant, err)
+		}
+		if err := checkProtection(machines, last.Blocked); err != nil {
+			return err
 		}
 		if !rec.Approves(plan) {
 			rec.Approval = &cloudv1.Approval{Plan: plan, By: by, At: s.Now().UTC()}
@@ -60,6 +70,20 @@ func (s *Service) Approve(ctx context.Context, tenant, plan, by string) (*cloudv
 		return nil
 	})
 	return out, err
+}
+
+// checkProtection returns cloud.ErrRefused if one of the blocked changes destroys a resource of a
+// protected machine. The address of such a resource has the machine's slot as its key.
+func checkProtection(machines []*cloud.Machine, blocked []string) error {
+	for _, m := range machines {
+		key := fmt.Sprintf(`["%s-%s"]`, m.Labels[cloudv1.LabelNodeGroup], m.Annotations[cloudv1.AnnotationSlot])
+		i := slices.IndexFunc(blocked, func(change string) bool { return strings.Contains(change, key) })
+		if i >= 0 && meta.Protected(m.Annotations) && !m.Deleting() {
+			return cloud.Refusedf("machine %s is protected, and the plan would destroy %s; to proceed, remove its annotation %s",
+				m.Name, blocked[i], meta.AnnotationProtected)
+		}
+	}
+	return nil
 }
 
 // Retry clears the tenant's backoff and hold on behalf of user by, so that the next apply starts

@@ -31,8 +31,10 @@ func (d *Definition[S, T]) consequences(c *Change[S, T]) (list []meta.Consequenc
 			list = slices.Insert(list, 0, self)
 		}
 	}
-	if list, err = c.kinds.expand(c.Tx, list); err != nil {
-		return nil, err
+	if !d.SkipCascade {
+		if list, err = c.kinds.expand(c.Tx, list); err != nil {
+			return nil, err
+		}
 	}
 	return list, c.kinds.refuseProtected(c.Tx, list)
 }

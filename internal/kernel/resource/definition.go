@@ -41,6 +41,8 @@ type Definition[S, T any] struct {
 	// one that would destroy a protected object is refused. It should skip slow work that only a
 	// preview needs unless c.DryRun is set.
 	Consequences func(c *Change[S, T]) ([]meta.Consequence, error)
+	// SkipCascade means that the objects in Consequences stay in place, so no others are lost with them.
+	SkipCascade bool
 	// Cascade lists the objects, normally of this kind, that are lost together with others of any
 	// kind. It is called again for what it and other kinds add. Objects that are stored below a
 	// deleted parent are added without it.

@@ -8,6 +8,7 @@ import (
 	"k8s.io/apimachinery/pkg/labels"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/apply"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
@@ -104,10 +105,10 @@ func markFinalSnapshot(tx store.Tx, t *cloud.Tenant) error {
 	return cloud.EtcdSnapshots.Update(tx, last)
 }
 
-// deletePatchesOf deletes the config patches that target a machine that has left the tenant.
+// deletePatchesOf deletes the unprotected config patches that target a machine that has left the tenant.
 func deletePatchesOf(tx store.Tx, s *cluster.Snapshot, machine string) error {
 	for _, p := range s.Patches {
-		if machine != "" && p.Spec.TargetMachine == machine {
+		if machine != "" && p.Spec.TargetMachine == machine && !meta.Protected(p.Annotations) {
 			if _, err := tx.Delete(cloud.ConfigPatches.Kind.Name, p.Name, 0); err != nil {
 				return err
 			}
