@@ -96,12 +96,8 @@ func TestProbeUnavailable(t *testing.T) {
 
 func TestProbeTimeout(t *testing.T) {
 	release := make(chan struct{})
-	s := server(t, func(_ http.ResponseWriter, r *http.Request) {
-		select {
-		case <-r.Context().Done():
-		case <-release:
-		}
-	})
+	// Returning when the request is canceled would send a 200, which the client could still receive.
+	s := server(t, func(http.ResponseWriter, *http.Request) { <-release })
 	defer close(release)
 	if got := Probe(t.Context(), target(t, s), 200*time.Millisecond); got.Available || !strings.Contains(got.Message, "timed out") {
 		t.Errorf("got %+v", got)
