@@ -8,6 +8,7 @@ import (
 	"time"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/api"
 	"freehold.dev/freehold/internal/cloud/etcdarchive"
@@ -59,6 +60,27 @@ func TestRestoreNeedsConsentToEraseVolumes(t *testing.T) {
 	p.putReadySnapshot("good", cloudv1.TriggerManual, 0)
 	p.restore(object{"force": true}).Want(409).WantBody("/var/data/db on cp-0", "--accept-volume-loss")
 	p.restore(object{"acceptVolumeLoss": true}).Want(201)
+}
+
+func TestRestoreDoesNotWipeAProtectedMachine(t *testing.T) {
+	p, _ := newEtcdFixture(t, nil)
+	p.putReadySnapshot("good", cloudv1.TriggerManual, 0)
+	id := p.machine("10.0.0.9")
+	p.bind(id, "prod", "prod-control-plane", "controlplane")
+	protect := func(value string) {
+		p.update(func(tx store.Tx) error {
+			m, err := cloud.Machines.Get(tx, id)
+			if err != nil {
+				return err
+			}
+			m.Annotations = map[string]string{meta.AnnotationProtected: value}
+			return cloud.Machines.Update(tx, m)
+		})
+	}
+	protect("true")
+	p.restore(object{"acceptVolumeLoss": true}).Want(409).WantBody(id, "is protected")
+	protect("false")
+	p.restore(object{}).Want(201)
 }
 
 func TestRestoreDoesNotGuessTheAgeOfAnUpload(t *testing.T) {
