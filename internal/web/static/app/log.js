@@ -54,6 +54,7 @@ export function Log({ url, read = textLog, endless }) {
     if (atEnd.current) box.current.scrollTop = box.current.scrollHeight;
   }, [lines]);
   function onScroll() {
+    if (!box.current) return; // The browser can deliver the event after the log has been closed.
     const { scrollHeight, scrollTop, clientHeight } = box.current;
     atEnd.current = scrollHeight - scrollTop - clientHeight < 24;
   }
