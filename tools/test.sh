@@ -160,7 +160,7 @@ run_part() {
 		find_tests Test $(with_line '//go:build integration') || return 0
 		# Each package runs one test per CPU. Tests also wait, and three packages keep the CPUs busy.
 		run_tagged "${RACE:-1}" "$(format testname) --rerun-fails=1 --rerun-fails-run-root-test --rerun-fails-abort-on-data-race" \
-			-tags integration -p 3 -timeout 30m
+			-tags integration -p 3 -timeout 45m
 		;;
 	random)
 		find_tests 'Test|Fuzz|Example' $(untagged | grep -v '^\./test/[^/]*$') || return 0
