@@ -9,6 +9,7 @@ import (
 	"freehold.dev/freehold/internal/hub"
 	hubapi "freehold.dev/freehold/internal/hub/api"
 	"freehold.dev/freehold/internal/identity"
+	"freehold.dev/freehold/internal/kernel/differences"
 	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/store"
 )
@@ -32,6 +33,7 @@ func (s *Server) resources() resource.Registry {
 		hubapi.Rollouts(s.hub.ledger, s.linter),
 		identity.UserDefinition(s.Identity),
 		identity.TokenDefinition(s.Identity),
+		differences.Definition(),
 	}, s.atlasResources(), s.config.Hooks.Resources)
 }
 
