@@ -63,4 +63,6 @@ type VMReport struct {
 	ID         string   `json:"id" doc:"The VM's ID, which the caller chose when creating it."`
 	Generation int64    `json:"generation" doc:"The desired generation."`
 	Observed   Observed `json:"observed" doc:"The state that the host last observed."`
+
+	ManifestSequence int64 `json:"manifest_sequence,omitempty" doc:"The sequence number of the VM's manifest, if it has one."`
 }

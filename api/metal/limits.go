@@ -19,8 +19,9 @@ const (
 	MaxSSHKey   = 16 << 10
 	MaxUserData = 64 << 10
 	MaxMetadata = 64 << 10 // all keys and values combined
-	MaxImageURL = 8192     // signed URLs are long
-	MaxCmdline  = 2047     // Linux truncates its command line at 2048 bytes
+	MaxManifest = 768 << 10
+	MaxImageURL = 8192 // signed URLs are long
+	MaxCmdline  = 2047 // Linux truncates its command line at 2048 bytes
 )
 
 // MaxMigrationMiBps is the highest configurable transfer rate of a migration.

@@ -64,6 +64,13 @@ type Metadata struct {
 	Metadata map[string]string `json:"metadata" required:"true" doc:"At most 64 KiB in total."`
 }
 
+// Manifest is what a VM's controller stores with it, in order to recognize the VM after it has lost
+// its own data. The host does not interpret it, and the guest cannot read it.
+type Manifest struct {
+	Sequence int64  `json:"sequence" required:"true" doc:"Orders the manifests of a VM. It must be positive, and cannot decrease. 0 in a response means that the VM has no manifest."`
+	Data     string `json:"data" required:"true" doc:"Opaque text of at most 768 KiB."`
+}
+
 // VM is a virtual machine as the API returns it. It omits URLs, user data, host paths, PIDs and UIDs.
 type VM struct {
 	ID       string      `json:"id" doc:"The VM's ID, which the caller chose when creating it."`
@@ -74,6 +81,8 @@ type VM struct {
 	Usage    *Usage      `json:"usage,omitzero" required:"false" doc:"Only if it was requested and the VM has a process."`
 	// Migration is nil unless the VM is locked.
 	Migration *VMMigration `json:"migration,omitempty" doc:"Set while a migration has locked the VM."`
+
+	ManifestSequence int64 `json:"manifest_sequence,omitempty" doc:"The sequence number of the VM's manifest, if it has one."`
 }
 
 // VMList holds all VMs on a host, sorted by ID.

@@ -118,6 +118,17 @@ func (c *Client) SetMetadata(ctx context.Context, id string, metadata map[string
 	return vm, status == http.StatusOK, err
 }
 
+// GetManifest returns a VM's manifest, whose sequence number is 0 if it has none.
+func (c *Client) GetManifest(ctx context.Context, id string) (*metalv1.Manifest, error) {
+	return call[metalv1.Manifest](ctx, c, http.MethodGet, vmPath(id)+"/manifest", nil)
+}
+
+// SetManifest replaces a VM's manifest, which does not affect the guest. It fails with
+// [metalv1.CodeConflict] if the stored manifest has a higher sequence number.
+func (c *Client) SetManifest(ctx context.Context, id string, m metalv1.Manifest) (*metalv1.VM, error) {
+	return call[metalv1.VM](ctx, c, http.MethodPut, vmPath(id)+"/manifest", m)
+}
+
 // OpenConsole opens a console with a single-use token. Binary messages carry terminal data, and a
 // text message such as {"resize":{"cols":80,"rows":24}} sets the size. The caller must close the
 // connection; ctx covers only the handshake.

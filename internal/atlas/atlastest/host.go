@@ -282,7 +282,9 @@ func (h *Host) report(w http.ResponseWriter, _ *http.Request) {
 	}
 	for _, id := range slices.Sorted(maps.Keys(h.vms)) {
 		m := h.vms[id]
-		report.VirtualMachines = append(report.VirtualMachines, metalv1.VMReport{ID: id, Generation: m.generation, Observed: m.observed})
+		report.VirtualMachines = append(report.VirtualMachines, metalv1.VMReport{
+			ID: id, Generation: m.generation, Observed: m.observed, ManifestSequence: m.manifest.Sequence,
+		})
 	}
 	unlock()
 	WriteJSON(w, http.StatusOK, report)

@@ -19,6 +19,7 @@ type machine struct {
 	id                   string
 	spec                 metalv1.VMSpec
 	fingerprint          string
+	manifest             metalv1.Manifest
 	generation, restarts int64
 	observed             metalv1.Observed
 	changedAt            time.Time
@@ -91,7 +92,7 @@ func (h *Host) apply(m *machine) {
 func (m *machine) view() metalv1.VM {
 	s, i := m.spec, m.spec.Image
 	return metalv1.VM{
-		ID: m.id, Observed: m.observed, Migration: m.lock,
+		ID: m.id, Observed: m.observed, Migration: m.lock, ManifestSequence: m.manifest.Sequence,
 		Desired: metalv1.Desired{
 			CPUMillicores: s.CPUMillicores, MemoryMiB: s.MemoryMiB, DiskMiB: s.DiskMiB, DiskLimits: s.DiskLimits,
 			Image:    metalv1.Image{Ref: i.Ref, Architecture: i.Architecture, Boot: i.Boot, Cmdline: i.Cmdline, Firmware: i.Firmware, CacheImage: i.CacheImage},
@@ -297,6 +298,20 @@ func (h *Host) createVM(req *http.Request, spec metalv1.VMSpec) (any, *metalv1.F
 	return m.view(), nil
 }
 
+func (h *Host) setManifest(req *http.Request, manifest metalv1.Manifest) (any, *metalv1.Fault) {
+	m := h.vms[req.PathValue("id")]
+	switch fault := m.checkMutable(); {
+	case fault != nil:
+		return nil, fault
+	case manifest.Sequence < 1 || len(manifest.Data) > metalv1.MaxManifest:
+		return nil, faultf(metalv1.CodeInvalidRequest, "invalid request: sequence or data is out of range")
+	case manifest.Sequence < m.manifest.Sequence:
+		return nil, faultf(metalv1.CodeConflict, "the virtual machine has a newer manifest")
+	}
+	m.manifest = manifest
+	return m.view(), nil
+}
+
 // subresource adds a route that changes a VM. f edits a copy of the spec.
 func subresource[In any](h *Host, method, name string, f func(m *machine, spec *metalv1.VMSpec, in In) *metalv1.Fault) {
 	handle(h, method+" /v1/vms/{id}/"+name, http.StatusAccepted, func(req *http.Request, in In) (any, *metalv1.Fault) {
@@ -346,6 +361,14 @@ func (h *Host) routeVMs() {
 		}
 		return m.view(), nil
 	})
+	handle(h, "GET /v1/vms/{id}/manifest", http.StatusOK, func(req *http.Request, _ none) (any, *metalv1.Fault) {
+		m := h.vms[req.PathValue("id")]
+		if m == nil {
+			return nil, m.checkMutable()
+		}
+		return m.manifest, nil
+	})
+	handle(h, "PUT /v1/vms/{id}/manifest", http.StatusOK, h.setManifest)
 	subresource(h, http.MethodPut, "power", func(m *machine, spec *metalv1.VMSpec, in metalv1.Power) *metalv1.Fault {
 		if m.poweredOff && in.State == spec.Power {
 			m.generation++

@@ -37,6 +37,7 @@ type VMs interface {
 	SetNetwork(ctx context.Context, id string, spec metalv1.NetworkSpec) (*vm.Record, error)
 	SetSSHKeys(ctx context.Context, id string, keys []string) (r *vm.Record, applied bool, err error)
 	SetMetadata(ctx context.Context, id string, metadata map[string]string) (r *vm.Record, applied bool, err error)
+	SetManifest(ctx context.Context, id string, manifest metalv1.Manifest) (*vm.Record, error)
 	Delete(ctx context.Context, id string) error
 }
 

@@ -68,7 +68,9 @@ func reportOf(r host.SyncResponse) metalv1.HostReport {
 		Faults:          r.Faults,
 	}
 	for i, rec := range r.VirtualMachines {
-		out.VirtualMachines[i] = metalv1.VMReport{ID: rec.Name, Generation: rec.Spec.Generation, Observed: observedOf(rec.Status)}
+		out.VirtualMachines[i] = metalv1.VMReport{
+			ID: rec.Name, Generation: rec.Spec.Generation, Observed: observedOf(rec.Status), ManifestSequence: rec.Spec.Manifest.Sequence,
+		}
 	}
 	return out
 }

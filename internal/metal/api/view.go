@@ -26,6 +26,7 @@ func View(r *vm.Record) metalv1.VM {
 		v.Image.Digests[name] = source.SHA256
 	}
 	v.Network.MAC = s.MAC
+	v.ManifestSequence = s.Manifest.Sequence
 	v.Observed.SSHKeysPending = r.Status.KeysPending(s)
 	if s.Lock != nil {
 		v.Migration = &s.Lock.VMMigration

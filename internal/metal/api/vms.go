@@ -34,7 +34,8 @@ type (
 		Status int
 		Body   metalv1.VM
 	}
-	vmList struct{ Body metalv1.VMList }
+	vmList         struct{ Body metalv1.VMList }
+	manifestOutput struct{ Body metalv1.Manifest }
 )
 
 func (s *Server) registerVMs() {
@@ -64,6 +65,9 @@ func (s *Server) registerVMs() {
 		responses := s.api.OpenAPI().Paths[vmPath+part].Put.Responses
 		responses["200"] = &huma.Response{Description: "OK", Content: responses["202"].Content}
 	}
+	rest.Register(s.api, route(tag, http.MethodGet, vmPath+"/manifest", "get-manifest", 0, "Get the manifest", ""), s.getManifest)
+	rest.Register(s.api, route(tag, http.MethodPut, vmPath+"/manifest", "set-manifest", 0, "Replace the manifest",
+		"The manifest moves with the VM, and does not affect the guest. A sequence number below the stored one returns 409."), s.setManifest)
 	rest.Register(s.api, accept(http.MethodDelete, vmPath, "delete-vm", "Delete a virtual machine",
 		"Returns 202 during teardown and 404 afterward."), s.deleteVM)
 }
@@ -121,6 +125,22 @@ func (s *Server) setSSHKeys(ctx context.Context, in *vmInput[metalv1.SSHKeys]) (
 
 func (s *Server) setMetadata(ctx context.Context, in *vmInput[metalv1.Metadata]) (*vmOutput, error) {
 	return s.appliedOrAccepted(s.VMs.SetMetadata(ctx, in.ID, in.Body.Metadata))
+}
+
+func (s *Server) getManifest(ctx context.Context, in *VMPath) (*manifestOutput, error) {
+	r, err := s.VMs.Get(ctx, in.ID)
+	if err != nil {
+		return nil, err
+	}
+	return &manifestOutput{r.Spec.Manifest}, nil
+}
+
+func (s *Server) setManifest(ctx context.Context, in *vmInput[metalv1.Manifest]) (*vmOutput, error) {
+	r, err := s.VMs.SetManifest(ctx, in.ID, in.Body)
+	if err != nil {
+		return nil, err
+	}
+	return &vmOutput{Status: http.StatusOK, Body: View(r)}, nil
 }
 
 func (s *Server) deleteVM(ctx context.Context, in *VMPath) (*vmOutput, error) {

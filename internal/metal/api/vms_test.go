@@ -325,6 +325,7 @@ func TestResponsesOmitSecrets(t *testing.T) {
 	})
 	responses := map[string]string{}
 	keep := func(a *apitest.Response) { responses[a.Request] = string(a.Body) }
+	keep(r.put("/v1/vms/web-1/manifest", object{"sequence": 1, "data": "SECRET-manifest"}).Want(200))
 	keep(r.get("/v1/vms").Want(200))
 	keep(r.get("/v1/vms/web-1").Want(200))
 	keep(r.put("/v1/vms/web-1/power", object{"state": "stopped"}).Want(202))
@@ -362,7 +363,26 @@ func TestResponsesOmitSecrets(t *testing.T) {
 	}
 }
 
-const shape = "desired desired.cpu_millicores desired.disk_limits desired.disk_limits.iops desired.disk_limits.throughput_mibps desired.disk_mib desired.generation desired.hostname desired.image desired.image.architecture desired.image.boot desired.image.cache_image desired.image.cmdline desired.image.ref desired.memory_mib desired.metadata desired.network desired.network.egress desired.network.firewall desired.network.firewall.egress desired.network.firewall.egress.ports desired.network.firewall.egress.prefixes desired.network.firewall.egress.protocol desired.network.firewall.enabled desired.network.firewall.ingress desired.network.firewall.ingress.ports desired.network.firewall.ingress.prefixes desired.network.firewall.ingress.protocol desired.network.mesh_ipv4 desired.network.mesh_ipv6 desired.network.private_mbps desired.network.public_ipv4 desired.network.public_mbps desired.power desired.restart_generation desired.ssh_keys id image image.digests image.digests.kernel image.digests.rootfs image.ref network network.mac observed observed.addresses observed.disk_used_mib observed.error observed.generation observed.phase observed.restart_generation observed.restart_required observed.ssh_keys_pending observed.started_at observed.state"
+func TestManifest(t *testing.T) {
+	r := newFixture(t)
+	const path = "/v1/vms/web-1/manifest"
+	r.put(path, object{"sequence": 1, "data": ""}).WantMetalError(404, "not_found", false)
+	r.put("/v1/vms/web-1", fullSpec()).Want(202)
+	r.put(path, object{"sequence": 5, "data": "new"}).Want(200)
+	r.put(path, object{"sequence": 5, "data": "new"}).Want(200)
+	r.put(path, object{"sequence": 4, "data": "old"}).WantMetalError(409, "conflict", false)
+	r.put(path, object{"sequence": 0, "data": ""}).WantMetalError(400, "invalid_request", false)
+	r.put(path, object{"sequence": 6, "data": strings.Repeat("x", metalv1.MaxManifest+1)}).WantMetalError(400, "invalid_request", false)
+	r.put("/v1/vms/web-1", fullSpec()).Want(202)
+	if got := r.get(path).Want(200).Object()["data"]; got != "new" {
+		t.Errorf("data = %v, want new", got)
+	}
+	if report := string(r.get("/v1/host").Want(200).Body); !strings.Contains(report, `"manifest_sequence":5`) {
+		t.Errorf("the report lacks the sequence number: %s", report)
+	}
+}
+
+const shape = "desired desired.cpu_millicores desired.disk_limits desired.disk_limits.iops desired.disk_limits.throughput_mibps desired.disk_mib desired.generation desired.hostname desired.image desired.image.architecture desired.image.boot desired.image.cache_image desired.image.cmdline desired.image.ref desired.memory_mib desired.metadata desired.network desired.network.egress desired.network.firewall desired.network.firewall.egress desired.network.firewall.egress.ports desired.network.firewall.egress.prefixes desired.network.firewall.egress.protocol desired.network.firewall.enabled desired.network.firewall.ingress desired.network.firewall.ingress.ports desired.network.firewall.ingress.prefixes desired.network.firewall.ingress.protocol desired.network.mesh_ipv4 desired.network.mesh_ipv6 desired.network.private_mbps desired.network.public_ipv4 desired.network.public_mbps desired.power desired.restart_generation desired.ssh_keys id image image.digests image.digests.kernel image.digests.rootfs image.ref manifest_sequence network network.mac observed observed.addresses observed.disk_used_mib observed.error observed.generation observed.phase observed.restart_generation observed.restart_required observed.ssh_keys_pending observed.started_at observed.state"
 
 func walk(v any, at string, names *[]string) {
 	switch v := v.(type) {

@@ -437,6 +437,21 @@ func (m *Manager) SetMetadata(ctx context.Context, id string, metadata map[strin
 	return m.updateGuestData(ctx, id, func(r *Record) { r.Spec.Metadata = metadata }, m.cfg.Guest.Apply)
 }
 
+// SetManifest replaces the manifest. It returns ErrConflict if the stored one has a higher sequence
+// number, so that a delayed request cannot undo a later one.
+func (m *Manager) SetManifest(ctx context.Context, id string, manifest metalv1.Manifest) (*Record, error) {
+	if err := invalid(validateManifest(manifest)); err != nil {
+		return nil, err
+	}
+	return m.update(ctx, id, func(_ store.Tx, r *Record) error {
+		if stored := r.Spec.Manifest.Sequence; manifest.Sequence < stored {
+			return conflictf("the virtual machine has a newer manifest, with sequence number %d", stored)
+		}
+		r.Spec.Manifest = manifest
+		return nil
+	})
+}
+
 // updateGuestData stores the change that f makes. If the VM is running and has a network, it then
 // calls deliver, with a limit of ApplyTimeout. It reports whether the data was delivered.
 func (m *Manager) updateGuestData(ctx context.Context, id string, f func(r *Record), deliver func(context.Context, GuestData) bool) (*Record, bool, error) {

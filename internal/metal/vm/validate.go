@@ -135,6 +135,16 @@ func validateUserData(s metalv1.VMSpec) field.ErrorList {
 	return nil
 }
 
+func validateManifest(m metalv1.Manifest) (errs field.ErrorList) {
+	if m.Sequence < 1 {
+		errs = append(errs, field.Invalid(field.NewPath("sequence"), m.Sequence, "must be positive"))
+	}
+	if len(m.Data) > metalv1.MaxManifest {
+		errs = append(errs, field.TooLong(field.NewPath("data"), "", metalv1.MaxManifest))
+	}
+	return errs
+}
+
 func validateMetadata(metadata map[string]string) field.ErrorList {
 	at := field.NewPath("metadata")
 	isSpaceOrControl := func(r rune) bool { return r <= ' ' || r == 0x7f }

@@ -52,6 +52,8 @@ type Desired struct {
 	MAC  string `json:"mac"`
 	// Lock is set while the VM is being migrated.
 	Lock *Lock `json:"lock,omitempty"`
+	// Manifest is not part of the spec, so a change to it does not start a new generation.
+	Manifest metalv1.Manifest `json:"manifest,omitzero"`
 }
 
 // Status is the stored observed state of a VM. Only the controller writes it. See
