@@ -107,6 +107,11 @@ func Migrations(c *Client) Collection[atlasv1.MigrationSpec, atlasv1.MigrationSt
 	return Collection[atlasv1.MigrationSpec, atlasv1.MigrationStatus]{c: c, path: api + "/migrations"}
 }
 
+// Differences returns the collection of differences between the server's database and what it manages.
+func Differences(c *Client) Collection[meta.DifferenceSpec, meta.DifferenceStatus] {
+	return Collection[meta.DifferenceSpec, meta.DifferenceStatus]{c: c, path: api + "/differences"}
+}
+
 // Users returns the collection of users.
 func Users(c *Client) Collection[identityv1.UserSpec, identityv1.UserStatus] {
 	return Collection[identityv1.UserSpec, identityv1.UserStatus]{c: c, path: api + "/users"}

@@ -146,10 +146,10 @@ type Command struct {
 }
 
 // Request asks the node for data that the hub does not store. The node may respond by posting a
-// [LogResponse] to /agent/v1/requests/{request_id}.
+// [Response] to /agent/v1/requests/{request_id}.
 type Request struct {
 	RequestID string `json:"request_id"`
-	// Kind is "logs".
+	// Kind is [RequestLogs] or [RequestConfig]. The fields after StreamID apply only to logs.
 	Kind     string `json:"kind"`
 	StreamID string `json:"stream_id"`
 	// After is the cursor to resume from. Zero selects the last Limit lines.
@@ -159,12 +159,20 @@ type Request struct {
 	WaitMS int64 `json:"wait_ms"`
 }
 
-// LogResponse is a range of a stream's log.
-type LogResponse struct {
+// Kinds of a [Request].
+const (
+	RequestLogs   = "logs"   // a range of the stream's log
+	RequestConfig = "config" // the config that the node has accepted for the stream, which the hub has lost
+)
+
+// Response is a node's response to a [Request].
+type Response struct {
 	Lines []hubv1.LogLine `json:"lines"`
 	// Next is the cursor after the last line. Cursors are never reused, even across agent restarts.
 	Next int64 `json:"next"`
-	// Error is set if the log is unavailable, for example because the stream does not exist.
+	// Config is set for [RequestConfig].
+	Config *ConfigContent `json:"config,omitempty"`
+	// Error is set if the data is unavailable, for example because the stream does not exist.
 	Error string `json:"error,omitempty"`
 }
 

@@ -25,6 +25,7 @@ const (
 type DifferenceStatus struct {
 	Readiness
 	Finding
+	Failure string `json:"failure,omitempty" doc:"Why the last resolution could not be carried out. The server then clears spec.resolution."`
 }
 
 // Finding describes a difference and the ways to resolve it. It contains no secrets.

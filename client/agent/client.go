@@ -158,8 +158,8 @@ func (c *Client) Config(ctx context.Context, id string) (*agentv1.ConfigContent,
 	return call[agentv1.ConfigContent](ctx, c.authenticated(), r)
 }
 
-// SendLogs responds to an [agentv1.Request]. It fails with 404 if the request is no longer pending.
-func (c *Client) SendLogs(ctx context.Context, requestID string, in agentv1.LogResponse) error {
+// Respond responds to an [agentv1.Request]. It fails with 404 if the request is no longer pending.
+func (c *Client) Respond(ctx context.Context, requestID string, in agentv1.Response) error {
 	_, err := c.authenticated().Do(ctx, post("/agent/v1/requests/"+url.PathEscape(requestID), in), nil)
 	return err
 }

@@ -135,7 +135,7 @@ func TestSessionTokenHeader(t *testing.T) {
 	if _, err := c.Enroll(t.Context(), agentv1.EnrollRequest{}); err != nil {
 		t.Fatal(err)
 	}
-	if err := c.SendLogs(t.Context(), "a/b", agentv1.LogResponse{}); err != nil {
+	if err := c.Respond(t.Context(), "a/b", agentv1.Response{}); err != nil {
 		t.Fatal(err)
 	}
 	if seen["/agent/v1/enroll"] != "" || seen["/agent/v1/requests/a/b"] != "Bearer new" {

@@ -50,7 +50,7 @@ func FuzzResponses(f *testing.F) {
 		_, polled := c.Commands(t.Context(), 0)
 		_, fetched := c.Config(t.Context(), "cfg-1")
 		_, renewed := c.Session(t.Context(), agentv1.SessionRequest{}, make([]byte, 64))
-		for _, err := range []error{reported, polled, fetched, renewed, c.SendLogs(t.Context(), "r", agentv1.LogResponse{})} {
+		for _, err := range []error{reported, polled, fetched, renewed, c.Respond(t.Context(), "r", agentv1.Response{})} {
 			var apiErr *agentapi.Error
 			switch {
 			case errors.As(err, &apiErr):

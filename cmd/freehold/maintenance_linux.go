@@ -52,9 +52,9 @@ func restoreCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "restore FILE",
 		Short: "Restore a server's data directory from a backup, or a tenant from an etcd snapshot",
-		Long: `Restore a backup into a new or empty data directory. A server started on it resumes from the
-desired state at the time of the backup. It leaves machines that were added later untouched, and
-destroys nothing without an operator's request or approval.
+		Long: `Restore a backup into a new or empty data directory. A server started on it compares the backup with
+what is running. It leaves each object that differs alone, until you run "freehold accept" or
+"freehold enforce". The others resume by themselves.
 
 With --database-url, the data goes into that PostgreSQL database, which must be empty. A backup of
 either SQLite or PostgreSQL can be restored into either.
@@ -71,7 +71,8 @@ Stop the original server first: otherwise both would manage the same machines.`,
 			if err != nil {
 				return err
 			}
-			_, err = fmt.Fprintf(cmd.OutOrStdout(), "Restored %s as of %s. Keep the server's other settings as they were.\n%s\n",
+			_, err = fmt.Fprintf(cmd.OutOrStdout(), "Restored %s as of %s. Keep the server's other settings as they were.\n%s\n"+
+				"Then run \"freehold get differences\" to see what has changed since the backup.\n",
 				describe(storage), manifest.CreatedAt.Local().Format(time.DateTime), startHint(storage))
 			return err
 		},

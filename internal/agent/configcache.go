@@ -68,6 +68,22 @@ func readContent(r store.Reader, key contentKey) (*agentv1.ConfigContent, error)
 	return content, nil
 }
 
+// AcceptedConfig returns the config of the latest generation that the node has accepted for a stream.
+// It fails if that was never downloaded.
+func (c *Core) AcceptedConfig(ctx context.Context, stream string) (content *agentv1.ConfigContent, err error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	s := c.streams[stream]
+	if s == nil {
+		return nil, fmt.Errorf("stream %s not found on this node", stream)
+	}
+	err = c.config.Store.View(ctx, func(r store.Reader) error {
+		content, err = readContent(r, s.saved.Target.content())
+		return err
+	})
+	return content, err
+}
+
 // Fetched records the result of an [EffectFetch]. Content that does not match digest is rejected.
 func (c *Core) Fetched(ctx context.Context, version, digest string, content *agentv1.ConfigContent, cause *hubv1.Failure) {
 	c.mu.Lock()

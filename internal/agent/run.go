@@ -117,9 +117,9 @@ type agent struct {
 	driver   *driver
 	// report wakes reportLoop, and recheck wakes conditionLoop.
 	report, recheck chan struct{}
-	// logSlots limits concurrent log requests.
-	logSlots  chan struct{}
-	startedAt time.Time
+	// requestSlots limits concurrent log requests.
+	requestSlots chan struct{}
+	startedAt    time.Time
 
 	mu sync.Mutex
 	// sentSeq and ackedSeq are report sequence numbers. reported is closed and replaced on each
@@ -144,7 +144,7 @@ func newAgent(c *Config, core *Core, id *Identity, engines map[hubv1.Engine]engi
 	}
 	a := &agent{
 		config: c, core: core, identity: id, link: newLink(client, id, core.Boot(), c), logs: logs,
-		report: make(chan struct{}, 1), logSlots: make(chan struct{}, maxLogRequests), startedAt: time.Now().UTC(), reported: make(chan struct{}),
+		report: make(chan struct{}, 1), requestSlots: make(chan struct{}, maxLogRequests), startedAt: time.Now().UTC(), reported: make(chan struct{}),
 	}
 	a.link.deleted = a.removeStreams
 	a.recheck = make(chan struct{}, 1)
@@ -317,7 +317,7 @@ func (a *agent) pollLoop(ctx context.Context) {
 
 func (a *agent) handlePoll(ctx context.Context, got *agentv1.Commands, receivedAt time.Time) {
 	for _, r := range got.Requests {
-		a.serveLogRequest(ctx, r)
+		a.serveRequest(ctx, r)
 	}
 	if got.FullRequired {
 		a.core.RequireFull()
@@ -333,40 +333,51 @@ func (a *agent) handlePoll(ctx context.Context, got *agentv1.Commands, receivedA
 	}
 }
 
-// serveLogRequest handles a log request in the background. Requests over the limit are dropped and
+// serveRequest handles a request in the background. Requests over the limit are dropped and
 // time out at the hub.
-func (a *agent) serveLogRequest(ctx context.Context, r agentv1.Request) {
+func (a *agent) serveRequest(ctx context.Context, r agentv1.Request) {
 	select {
-	case a.logSlots <- struct{}{}:
+	case a.requestSlots <- struct{}{}:
 	default:
 		return
 	}
 	a.driver.wg.Go(func() {
-		defer func() { <-a.logSlots }()
-		out := a.readLog(ctx, r)
+		defer func() { <-a.requestSlots }()
+		out := a.respond(ctx, r)
 		timeoutCtx, cancel := context.WithTimeout(ctx, a.config.Network.Request)
 		defer cancel()
-		if err := a.link.client.SendLogs(timeoutCtx, r.RequestID, out); err != nil && ctx.Err() == nil {
-			a.config.Logger.DebugContext(ctx, "failed to send log response", "request", r.RequestID, "error", err)
+		if err := a.link.client.Respond(timeoutCtx, r.RequestID, out); err != nil && ctx.Err() == nil {
+			a.config.Logger.DebugContext(ctx, "failed to respond to a request", "request", r.RequestID, "error", err)
 		}
 	})
 }
 
+func (a *agent) respond(ctx context.Context, r agentv1.Request) agentv1.Response {
+	switch r.Kind {
+	case agentv1.RequestLogs:
+		return a.readLog(ctx, r)
+	case agentv1.RequestConfig:
+		content, err := a.core.AcceptedConfig(ctx, r.StreamID)
+		if err != nil {
+			return agentv1.Response{Lines: []hubv1.LogLine{}, Error: err.Error()}
+		}
+		return agentv1.Response{Lines: []hubv1.LogLine{}, Config: content}
+	}
+	return agentv1.Response{Lines: []hubv1.LogLine{}, Error: fmt.Sprintf("unsupported request kind %q", r.Kind)}
+}
+
 const maxLogWait = 30 * time.Second
 
-func (a *agent) readLog(ctx context.Context, r agentv1.Request) agentv1.LogResponse {
-	if r.Kind != "logs" {
-		return agentv1.LogResponse{Lines: []hubv1.LogLine{}, Error: fmt.Sprintf("unsupported request kind %q", r.Kind)}
-	}
+func (a *agent) readLog(ctx context.Context, r agentv1.Request) agentv1.Response {
 	requestedWait := max(time.Duration(r.WaitMS)*time.Millisecond, 0)
 	timeoutCtx, cancel := context.WithTimeout(ctx, min(requestedWait, maxLogWait))
 	defer cancel()
 	out, err := a.logs.Read(timeoutCtx, r.StreamID, r.After, r.Limit)
 	if err != nil {
 		if a.core.Known(r.StreamID) {
-			return agentv1.LogResponse{Lines: []hubv1.LogLine{}, Next: max(r.After, 0)} // no output yet
+			return agentv1.Response{Lines: []hubv1.LogLine{}, Next: max(r.After, 0)} // no output yet
 		}
-		return agentv1.LogResponse{Lines: []hubv1.LogLine{}, Error: fmt.Sprintf("stream %s not found on this node", r.StreamID)}
+		return agentv1.Response{Lines: []hubv1.LogLine{}, Error: fmt.Sprintf("stream %s not found on this node", r.StreamID)}
 	}
 	return out
 }

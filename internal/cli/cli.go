@@ -32,6 +32,7 @@ const (
 	groupTenants   = "tenants"
 	groupVMs       = "vms"
 	groupAccess    = "access"
+	groupRecovery  = "recovery"
 )
 
 // errInterrupted means that the user aborted a prompt.
@@ -89,6 +90,7 @@ func Attach(root *cobra.Command, o Options) {
 		verb("resize", "Change the CPUs, memory or disk of a VM"),
 		verb("uncordon", "Let a host take VMs again"))...)
 	group(groupAccess, "Access:", a.loginCommand(), a.logoutCommand(), a.whoamiCommand(), a.contextCommand(), a.auditCommand())
+	group(groupRecovery, "After a restore:", a.registerDifferences()...)
 	group(GroupServer, "Server:", demo.Command(a.Env, Attach))
 	group(GroupOther, "Other:")
 	addCompletion(root)

@@ -14,6 +14,8 @@ import (
 	"golang.org/x/sys/unix"
 
 	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/kernel/differences"
+	"freehold.dev/freehold/internal/server/servertest"
 )
 
 // terminal returns both ends of a new pseudo-terminal.
@@ -182,5 +184,30 @@ func TestDeleteAsksAboutPipedManifests(t *testing.T) {
 		if got := s.deleting("tenant", "a"); got != (answer == "y") {
 			t.Fatalf("answer %q: deleting = %t", answer, got)
 		}
+	}
+}
+
+func TestEnforceAsksAndRespectsProtection(t *testing.T) {
+	s := newShell(t)
+	s.populate()
+	wipe := meta.Consequence{Effect: meta.EffectWipe, Kind: "Machine", Parent: "prod", Name: worker}
+	servertest.Put(t, s.server, differences.Type, "tenant-prod", func(d *differences.Difference) {
+		d.Status.Finding = meta.Finding{
+			Object: meta.ObjectReference{Kind: "Tenant", Name: "prod"}, Type: meta.DifferenceChanged,
+			Accept: meta.Outcome{Refusal: "the cluster is gone"}, Enforce: meta.Outcome{Consequences: []meta.Consequence{wipe}},
+		}
+	})
+	resolution := func() string {
+		return strings.TrimSpace(s.ok("get", "difference", "tenant-prod", "-o", "jsonpath={.spec.resolution}"))
+	}
+	has(t, s.fails("patch", "difference", "tenant-prod", "-p", `{"spec":{"resolution":"Accept"}}`), "spec.resolution", "the cluster is gone")
+	if r := s.onTerminal("n\n", "enforce --all"); r.code != 1 || !strings.Contains(r.out, wipe.String()) || resolution() != "" {
+		t.Errorf("declined: %+v", r)
+	}
+	s.ok("annotate", "machine", worker, meta.AnnotationProtected+"=true")
+	has(t, s.fails("enforce", "--all"), worker+" is protected")
+	s.ok("annotate", "machine", worker, meta.AnnotationProtected+"-")
+	if r := s.onTerminal("y\n", "enforce --all --wait=false"); r.code != 0 || resolution() != "Enforce" {
+		t.Errorf("confirmed: %+v", r)
 	}
 }

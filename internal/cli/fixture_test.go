@@ -182,5 +182,5 @@ func (a *testAgent) serveLog(log []hubv1.LogLine) {
 	}
 	r := fetched.Requests[0]
 	lines := log[max(int(r.After), len(log)-r.Limit):]
-	must(a.t, a.SendLogs(a.t.Context(), r.RequestID, agentv1.LogResponse{Lines: lines, Next: int64(len(log))}))
+	must(a.t, a.Respond(a.t.Context(), r.RequestID, agentv1.Response{Lines: lines, Next: int64(len(log))}))
 }

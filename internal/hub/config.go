@@ -27,6 +27,11 @@ var Configs = store.Type[ConfigSpec, struct{}]{Kind: store.Kind{Name: "configver
 // ConfigBlob returns the name of the blob that holds the content with the given digest.
 func ConfigBlob(digest string) string { return "hub/config/" + digest }
 
+// Engines returns the engines that a config version can have.
+func Engines() []hubv1.Engine {
+	return []hubv1.Engine{hubv1.EngineBenthos, hubv1.EngineProcess, hubv1.EngineNode}
+}
+
 // Kinds returns the store kinds that the Hub uses.
 func Kinds() []store.Kind {
 	return []store.Kind{Nodes.Kind, Streams.Kind, Operations.Kind, Configs.Kind}

@@ -121,7 +121,8 @@ func (i *Intent) observeAhead(now time.Time, o *hubv1.Observed) bool {
 		return false
 	}
 	i.block(now, hubv1.Failure{Class: hubv1.ClassIncompatible, Code: CodeNodeAhead, Message: fmt.Sprintf(
-		"node is at generation %d, ahead of the hub's generation %d; set the desired state again", o.Generation, i.Generation)})
+		"node is at generation %d, ahead of the hub's generation %d; set the desired state again, or see \"freehold get differences\"",
+		o.Generation, i.Generation)})
 	return true
 }
 

@@ -44,6 +44,8 @@ const (
 	LabelConvergence = "convergence"
 	// LabelRemoved is "true" on tombstones; see [hubv1.Removed].
 	LabelRemoved = "removed"
+	// LabelDiverged is "true" while [Diverged] holds.
+	LabelDiverged = "diverged"
 )
 
 // StreamLabels returns the labels to store with a stream.
@@ -55,7 +57,23 @@ func StreamLabels(spec *StreamSpec, status *StreamStatus) map[string]string {
 	if spec.Claim != nil {
 		l[LabelRollout] = spec.Claim.Rollout
 	}
+	if Diverged(spec, status) {
+		l[LabelDiverged] = "true"
+	}
 	return l
+}
+
+// Diverged reports whether the node has accepted a command for the stream that the database has no
+// record of, typically because it was restored from a backup.
+func Diverged(spec *StreamSpec, status *StreamStatus) bool {
+	d, o := spec.Desired, status.Observed
+	switch {
+	case o == nil || !o.Target.State.ValidDesired():
+		return false
+	case d == nil:
+		return o.Target.State != hubv1.StateAbsent
+	}
+	return o.Generation > d.Generation || (o.Generation == d.Generation && hasOtherTarget(d, o))
 }
 
 // Stream is a stored stream.

@@ -2,6 +2,7 @@ package server
 
 import (
 	"context"
+	"errors"
 	"net/http"
 	"time"
 
@@ -11,6 +12,7 @@ import (
 	hubcontroller "freehold.dev/freehold/internal/hub/controller"
 	"freehold.dev/freehold/internal/hub/ledger"
 	"freehold.dev/freehold/internal/hub/presence"
+	"freehold.dev/freehold/internal/hub/recovery"
 	"freehold.dev/freehold/internal/hub/rollout"
 	"freehold.dev/freehold/internal/identity"
 	"freehold.dev/freehold/internal/kernel/rest"
@@ -24,8 +26,12 @@ type hubPlane struct {
 
 func (s *Server) buildHub(context.Context) error {
 	s.hub = hubPlane{ledger: ledger.New(ledger.Config{}), presence: presence.New(time.Now)}
-	rollouts := &rollout.Controller{Store: s.Store, Ledger: s.hub.ledger, Logger: s.Logger, LastReport: s.hub.presence.LastReport}
-	if err := rollouts.Add(s.controllers); err != nil {
+	rollouts := &rollout.Controller{
+		Store: s.Store, Ledger: s.hub.ledger, Logger: s.Logger,
+		LastReport: s.hub.presence.LastReport, FirstFullReport: s.hub.presence.FirstFullReport,
+	}
+	diverged := &recovery.Controller{Store: s.Store, Ledger: s.hub.ledger, FetchConfig: s.hub.presence.Config}
+	if err := errors.Join(rollouts.Add(s.controllers), diverged.Add(s.controllers)); err != nil {
 		return err
 	}
 	controllers, err := hubcontroller.New(hubcontroller.Config{

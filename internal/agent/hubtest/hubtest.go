@@ -40,7 +40,7 @@ type Hub struct {
 	// unacknowledged.
 	newest    map[string]agentv1.Command
 	requests  []agentv1.Request
-	responses map[string]chan agentv1.LogResponse
+	responses map[string]chan agentv1.Response
 	injected  *agentapi.Error
 	reports   int
 	sessions  int
@@ -52,7 +52,7 @@ func New(t testing.TB) *Hub {
 	t.Helper()
 	h := &Hub{
 		t: t, changed: make(chan struct{}), streams: map[string]agentv1.StreamReport{}, attempts: map[string]agentv1.AttemptReport{},
-		configs: map[string]agentv1.ConfigContent{}, responses: map[string]chan agentv1.LogResponse{},
+		configs: map[string]agentv1.ConfigContent{}, responses: map[string]chan agentv1.Response{},
 		newest: map[string]agentv1.Command{},
 	}
 	mux := http.NewServeMux()
@@ -202,7 +202,7 @@ func (h *Hub) config(w http.ResponseWriter, r *http.Request) {
 }
 
 func (h *Hub) logResponse(w http.ResponseWriter, r *http.Request) {
-	var in agentv1.LogResponse
+	var in agentv1.Response
 	if json.NewDecoder(r.Body).Decode(&in) != nil {
 		fail(w, http.StatusBadRequest, hubv1.CodeBadRequest, nil)
 		return
@@ -316,12 +316,12 @@ func (h *Hub) AwaitReports(more int) {
 }
 
 // Logs follows a stream's log until it contains text, and returns the lines read.
-func (h *Hub) Logs(stream, text string) agentv1.LogResponse {
+func (h *Hub) Logs(stream, text string) agentv1.Response {
 	h.t.Helper()
-	var all agentv1.LogResponse
+	var all agentv1.Response
 	var output strings.Builder
 	i := 0
-	return wait.Until(h.t, fmt.Sprintf("the log of %s contains %q", stream, text), func() (agentv1.LogResponse, bool) {
+	return wait.Until(h.t, fmt.Sprintf("the log of %s contains %q", stream, text), func() (agentv1.Response, bool) {
 		i++
 		r := agentv1.Request{RequestID: fmt.Sprintf("request-%s-%d", stream, i), Kind: "logs", StreamID: stream, After: all.Next, Limit: 100}
 		if text != "" {
@@ -339,10 +339,10 @@ func (h *Hub) Logs(stream, text string) agentv1.LogResponse {
 }
 
 // request sends a log request and waits for the response.
-func (h *Hub) request(r agentv1.Request) agentv1.LogResponse {
+func (h *Hub) request(r agentv1.Request) agentv1.Response {
 	h.t.Helper()
 	h.mu.Lock()
-	response := make(chan agentv1.LogResponse, 1)
+	response := make(chan agentv1.Response, 1)
 	h.responses[r.RequestID] = response
 	h.requests = append(h.requests, r)
 	h.notify()

@@ -193,12 +193,12 @@ func (l *log) load() {
 // Read returns up to limit lines after a cursor, or the latest lines if after is 0. The limit
 // defaults to and is capped at [MaxRead]. If there are no lines, Read waits; when ctx is done it
 // returns an empty result, not an error.
-func (s *Store) Read(ctx context.Context, stream string, after int64, limit int) (agentv1.LogResponse, error) {
+func (s *Store) Read(ctx context.Context, stream string, after int64, limit int) (agentv1.Response, error) {
 	s.mu.Lock()
 	l := s.logs[stream]
 	s.mu.Unlock()
 	if l == nil {
-		return agentv1.LogResponse{}, ErrUnknown
+		return agentv1.Response{}, ErrUnknown
 	}
 	if limit <= 0 || limit > MaxRead {
 		limit = MaxRead
@@ -216,7 +216,7 @@ func (s *Store) Read(ctx context.Context, stream string, after int64, limit int)
 	}
 }
 
-func (l *log) read(after int64, limit int) (agentv1.LogResponse, <-chan struct{}) {
+func (l *log) read(after int64, limit int) (agentv1.Response, <-chan struct{}) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	from := len(l.lines)
@@ -227,7 +227,7 @@ func (l *log) read(after int64, limit int) (agentv1.LogResponse, <-chan struct{}
 	if after <= 0 {
 		from, to = max(0, len(l.lines)-limit), len(l.lines)
 	}
-	out := agentv1.LogResponse{Lines: []hubv1.LogLine{}, Next: max(after, 0)}
+	out := agentv1.Response{Lines: []hubv1.LogLine{}, Next: max(after, 0)}
 	for _, e := range l.lines[from:to] {
 		out.Lines = append(out.Lines, e.LogLine)
 		out.Next = e.Cursor

@@ -25,7 +25,7 @@ func open(t *testing.T, dir string, boot int64) *streamlog.Store {
 }
 
 // readNow reads without waiting.
-func readNow(t *testing.T, b *streamlog.Store, stream string, after int64, limit int) agentv1.LogResponse {
+func readNow(t *testing.T, b *streamlog.Store, stream string, after int64, limit int) agentv1.Response {
 	t.Helper()
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
@@ -36,7 +36,7 @@ func readNow(t *testing.T, b *streamlog.Store, stream string, after int64, limit
 	return out
 }
 
-func texts(a agentv1.LogResponse) string {
+func texts(a agentv1.Response) string {
 	var out []string
 	for _, l := range a.Lines {
 		out = append(out, l.Text)
@@ -69,7 +69,7 @@ func TestReadWaitsForLine(t *testing.T) {
 	b := open(t, t.TempDir(), 1)
 	b.Append("a", "stdout", "old")
 	last := readNow(t, b, "a", 0, 10)
-	got := make(chan agentv1.LogResponse, 1)
+	got := make(chan agentv1.Response, 1)
 	ctx, cancel := context.WithTimeout(t.Context(), wait.Timeout)
 	defer cancel()
 	go func() {

@@ -256,7 +256,7 @@ func TestLogRequest(t *testing.T) {
 	a, b := fx.online("node-a"), fx.online("node-b")
 	var live api.Live = fx.presence
 	poll := a.startPoll(t.Context(), time.Hour)
-	logs := async(func() (agentv1.LogResponse, error) {
+	logs := async(func() (agentv1.Response, error) {
 		return live.Logs(t.Context(), "node-a", "orders", api.LogQuery{After: 7, Limit: 10, Wait: time.Minute})
 	})
 	got := wait.Receive(t, "the request", poll)
@@ -267,16 +267,16 @@ func TestLogRequest(t *testing.T) {
 	if want := (agentv1.Request{RequestID: q.RequestID, Kind: "logs", StreamID: "orders", After: 7, Limit: 10, WaitMS: 60_000}); q != want {
 		t.Errorf("%+v", q)
 	}
-	resp := agentv1.LogResponse{Lines: []hubv1.LogLine{{Time: fx.clock.Now(), Source: "stdout", Text: "hello"}}, Next: 8}
-	wantCode(t, b.client.SendLogs(t.Context(), q.RequestID, resp), http.StatusNotFound, hubv1.CodeNotFound)
-	wantCode(t, a.client.SendLogs(t.Context(), q.RequestID, agentv1.LogResponse{Next: -1}), http.StatusUnprocessableEntity, hubv1.CodeValidationFailed)
-	if err := a.client.SendLogs(t.Context(), q.RequestID, resp); err != nil {
+	resp := agentv1.Response{Lines: []hubv1.LogLine{{Time: fx.clock.Now(), Source: "stdout", Text: "hello"}}, Next: 8}
+	wantCode(t, b.client.Respond(t.Context(), q.RequestID, resp), http.StatusNotFound, hubv1.CodeNotFound)
+	wantCode(t, a.client.Respond(t.Context(), q.RequestID, agentv1.Response{Next: -1}), http.StatusUnprocessableEntity, hubv1.CodeValidationFailed)
+	if err := a.client.Respond(t.Context(), q.RequestID, resp); err != nil {
 		t.Fatal(err)
 	}
 	if l := wait.Receive(t, "the log", logs); l.err != nil || len(l.v.Lines) != 1 || l.v.Lines[0].Text != "hello" || l.v.Next != 8 {
 		t.Errorf("%+v, %v", l.v, l.err)
 	}
-	wantCode(t, a.client.SendLogs(t.Context(), q.RequestID, resp), http.StatusNotFound, hubv1.CodeNotFound)
+	wantCode(t, a.client.Respond(t.Context(), q.RequestID, resp), http.StatusNotFound, hubv1.CodeNotFound)
 }
 
 func TestLogRequestErrors(t *testing.T) {
@@ -286,11 +286,11 @@ func TestLogRequestErrors(t *testing.T) {
 		t.Errorf("an unknown node: %v", err)
 	}
 	poll := a.startPoll(t.Context(), time.Hour)
-	logs := async(func() (agentv1.LogResponse, error) {
+	logs := async(func() (agentv1.Response, error) {
 		return fx.presence.Logs(t.Context(), "node-a", "no", api.LogQuery{Wait: time.Minute})
 	})
 	id := wait.Receive(t, "the request", poll).v.Requests[0].RequestID
-	if err := a.client.SendLogs(t.Context(), id, agentv1.LogResponse{Error: "there is no such stream"}); err != nil {
+	if err := a.client.Respond(t.Context(), id, agentv1.Response{Error: "there is no such stream"}); err != nil {
 		t.Fatal(err)
 	}
 	if l := wait.Receive(t, "the error", logs); !errors.Is(l.err, api.ErrNoLog) {
@@ -298,7 +298,7 @@ func TestLogRequestErrors(t *testing.T) {
 	}
 
 	ctx, cancel := context.WithCancel(t.Context())
-	logs = async(func() (agentv1.LogResponse, error) {
+	logs = async(func() (agentv1.Response, error) {
 		return fx.presence.Logs(ctx, "node-a", "orders", api.LogQuery{Wait: time.Minute})
 	})
 	wait.Until(t, "the request", func() (*agentv1.Commands, bool) {

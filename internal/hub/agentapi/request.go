@@ -12,7 +12,7 @@ import (
 
 type respondInput struct {
 	ID   string `path:"request_id" doc:"Request ID from the poll response."`
-	Body agentv1.LogResponse
+	Body agentv1.Response
 }
 
 const (
@@ -23,7 +23,7 @@ const (
 func (s *service) registerRequests() {
 	rest.Register(s.api, rest.Operation{
 		Method: http.MethodPost, Path: Prefix + "/requests/{request_id}", ID: "respond-to-request", Access: rest.Edit, MaxBody: maxResponseBody,
-		Summary: "Respond to a log request", Tags: []string{"Commands"}, Quiet: true,
+		Summary: "Respond to a request for a log or a config", Tags: []string{"Commands"}, Quiet: true,
 	}, s.respond)
 }
 

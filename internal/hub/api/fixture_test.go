@@ -31,7 +31,7 @@ type live struct {
 	reported map[string]time.Time
 	metrics  map[string]api.StreamMetrics
 	history  map[string][]hubv1.MetricsPoint
-	logs     func(context.Context, string, string, api.LogQuery) (agentv1.LogResponse, error)
+	logs     func(context.Context, string, string, api.LogQuery) (agentv1.Response, error)
 }
 
 func (l *live) LastReport(node string) (time.Time, bool) { at, ok := l.reported[node]; return at, ok }
@@ -43,9 +43,9 @@ func (l *live) Metrics(node, stream string) (api.StreamMetrics, bool) {
 
 func (l *live) History(node, stream string) []hubv1.MetricsPoint { return l.history[node+"/"+stream] }
 
-func (l *live) Logs(ctx context.Context, node, stream string, q api.LogQuery) (agentv1.LogResponse, error) {
+func (l *live) Logs(ctx context.Context, node, stream string, q api.LogQuery) (agentv1.Response, error) {
 	if l.logs == nil {
-		return agentv1.LogResponse{}, api.ErrNodeUnavailable
+		return agentv1.Response{}, api.ErrNodeUnavailable
 	}
 	return l.logs(ctx, node, stream, q)
 }

@@ -19,7 +19,7 @@ type Live interface {
 	History(node, stream string) []hubv1.MetricsPoint
 	// Logs fetches log lines from the node. It returns [ErrNodeUnavailable] if the node is offline
 	// or times out, and [ErrNoLog] if it has no log for the stream.
-	Logs(ctx context.Context, node, stream string, q LogQuery) (agentv1.LogResponse, error)
+	Logs(ctx context.Context, node, stream string, q LogQuery) (agentv1.Response, error)
 }
 
 // Errors returned by [Live.Logs].

@@ -23,17 +23,17 @@ func TestGetStreamLogs(t *testing.T) {
 	}
 	var queries []api.LogQuery
 	at := time.Date(2026, 5, 1, 12, 0, 0, 0, time.UTC)
-	fx.live.logs = func(_ context.Context, node, stream string, q api.LogQuery) (agentv1.LogResponse, error) {
+	fx.live.logs = func(_ context.Context, node, stream string, q api.LogQuery) (agentv1.Response, error) {
 		queries = append(queries, q)
 		switch {
 		case node != "node-a" || stream != "orders":
 			t.Errorf("asked for %s/%s", node, stream)
 		case q.After == 9:
-			return agentv1.LogResponse{Next: 9}, nil
+			return agentv1.Response{Next: 9}, nil
 		case q.After == 10:
-			return agentv1.LogResponse{}, api.ErrNoLog
+			return agentv1.Response{}, api.ErrNoLog
 		}
-		return agentv1.LogResponse{Lines: []hubv1.LogLine{{Time: at, Source: "stdout", Text: "<hello>"}}, Next: 9}, nil
+		return agentv1.Response{Lines: []hubv1.LogLine{{Time: at, Source: "stdout", Text: "<hello>"}}, Next: 9}, nil
 	}
 	want := `{"items":[{"time":"2026-05-01T12:00:00Z","source":"stdout","text":"<hello>"}],"next":9}` + "\n"
 	if diff := cmp.Diff(want, string(fx.get(orders+"/logs").Want(200).Body)); diff != "" {

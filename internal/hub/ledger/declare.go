@@ -28,6 +28,9 @@ type Mutation struct {
 	Principal, CorrelationID string
 	// Claim, if set, replaces the stream's claim.
 	Claim *hub.Claim
+	// Adopt reuses the node's generation if that is ahead and has the same target, so that the node
+	// needs no command.
+	Adopt bool
 }
 
 // Declare creates a new generation and intent, superseding the previous intent. It does not wait
@@ -200,12 +203,15 @@ func (nt *nodeTxn) declare(tx store.Tx, s *stream, d hubv1.Desired, m *Mutation)
 	if err := nt.supersede(s); err != nil {
 		return nil, err
 	}
+	adopted := m.Adopt && s.isAheadWith(&d)
 	d.Generation = s.Spec.Generation()
 	if o := s.Status.Observed; o != nil {
 		// The node may be ahead of the hub, and it never goes back to an older generation.
 		d.Generation = max(d.Generation, o.Generation)
 	}
-	d.Generation++
+	if !adopted {
+		d.Generation++
+	}
 	sequence, err := nextSequence(tx, sequenceIntent)
 	if err != nil {
 		return nil, err
@@ -226,7 +232,17 @@ func (nt *nodeTxn) declare(tx store.Tx, s *stream, d hubv1.Desired, m *Mutation)
 		s.Spec.Claim = m.Claim
 	}
 	nt.updateStatus(s, o)
+	if adopted {
+		nt.observeIntent(s, o, hub.ReportInfo{Jitter: nt.l.cfg.Jitter()})
+	}
 	return o, nil
+}
+
+// isAheadWith reports whether the node has a newer generation than the hub, and d is its target.
+func (s *stream) isAheadWith(d *hubv1.Desired) bool {
+	o := s.Status.Observed
+	target := hubv1.StreamTarget{State: d.State, ConfigVersion: d.ConfigVersion, ConfigDigest: d.ConfigDigest}
+	return o != nil && o.Generation > s.Spec.Generation() && o.Target == target
 }
 
 func (nt *nodeTxn) supersede(s *stream) error {

@@ -48,14 +48,14 @@ func (p *Poll) Replaced() bool {
 func (p *Poll) Requests() []agentv1.Request {
 	p.registry.mu.Lock()
 	defer p.registry.mu.Unlock()
-	if len(p.node.logRequests) == 0 || p.node.poll != p {
+	if len(p.node.requests) == 0 || p.node.poll != p {
 		return nil
 	}
-	out := make([]agentv1.Request, len(p.node.logRequests))
-	for i, q := range p.node.logRequests {
+	out := make([]agentv1.Request, len(p.node.requests))
+	for i, q := range p.node.requests {
 		out[i] = q.request
 	}
-	p.node.logRequests = nil
+	p.node.requests = nil
 	return out
 }
 

@@ -1,9 +1,10 @@
 // Package presence holds a server's in-memory state about nodes: heartbeats, report cursors, stream
-// metrics, open polls and pending log requests. After a restart it is rebuilt from incoming
+// metrics, open polls and pending requests. After a restart it is rebuilt from incoming
 // reports.
 package presence
 
 import (
+	"cmp"
 	"context"
 	"maps"
 	"sync"
@@ -20,8 +21,8 @@ type Registry struct {
 
 	mu    sync.Mutex
 	nodes map[string]*node
-	// logRequests holds the outstanding requests by ID.
-	logRequests map[string]*logRequest
+	// requests holds the outstanding requests by ID.
+	requests map[string]*pendingRequest
 	// nextFull is the earliest time at which to request another full report.
 	nextFull time.Time
 }
@@ -32,16 +33,16 @@ type node struct {
 	// reporting serializes the node's reports. Registry.mu guards the other fields.
 	reporting chan struct{}
 
-	cursor      agentv1.Cursor
-	lastReport  time.Time
-	streams     map[string]*samples
-	poll        *Poll
-	polled      time.Time
-	logRequests []*logRequest
+	cursor     agentv1.Cursor
+	lastReport time.Time
+	streams    map[string]*samples
+	poll       *Poll
+	polled     time.Time
+	requests   []*pendingRequest
 	// delivered maps recently sent attempts to their send time.
 	delivered map[string]time.Time
-	// fullSeen is set once this process has received a full report.
-	fullSeen      bool
+	// firstFull is when this process first received a full report, or zero.
+	firstFull     time.Time
 	fullRequested time.Time
 }
 
@@ -55,7 +56,7 @@ const (
 
 // New returns an empty Registry.
 func New(now func() time.Time) *Registry {
-	return &Registry{now: now, started: now(), nodes: map[string]*node{}, logRequests: map[string]*logRequest{}}
+	return &Registry{now: now, started: now(), nodes: map[string]*node{}, requests: map[string]*pendingRequest{}}
 }
 
 // entry returns the node's entry, creating it if the UID is new. The caller must hold r.mu.
@@ -75,7 +76,7 @@ func (r *Registry) drop(n *node) {
 	if n.poll != nil {
 		n.poll.signal()
 	}
-	maps.DeleteFunc(r.logRequests, func(_ string, q *logRequest) bool { return q.node == n })
+	maps.DeleteFunc(r.requests, func(_ string, q *pendingRequest) bool { return q.node == n })
 }
 
 // Forget removes the node's entry if its UID matches.
@@ -107,6 +108,17 @@ func (r *Registry) LastReport(name string) (time.Time, bool) {
 		return time.Time{}, false
 	}
 	return n.lastReport, true
+}
+
+// FirstFullReport returns the time of the node's first full report since the server started, if any.
+func (r *Registry) FirstFullReport(name string) (time.Time, bool) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	n := r.nodes[name]
+	if n == nil {
+		return time.Time{}, false
+	}
+	return n.firstFull, !n.firstFull.IsZero()
 }
 
 // OfflineIn returns the time until the node's heartbeat times out, which is not positive if it
@@ -179,7 +191,8 @@ func (p *ReportLock) Accept(in *agentv1.Report) {
 	interrupted := n.cursor.BootSeq != in.BootSeq || !n.online(now)
 	n.cursor, n.lastReport = cursor, now
 	if in.Full {
-		n.fullSeen, n.fullRequested = true, time.Time{}
+		n.firstFull = cmp.Or(n.firstFull, now)
+		n.fullRequested = time.Time{}
 	}
 	n.recordMetrics(in, now, interrupted)
 }
@@ -194,7 +207,7 @@ func (r *Registry) RequestFull(name, uid string, required bool) bool {
 	if n == nil || n.uid != uid {
 		return false
 	}
-	if n.fullSeen && !required {
+	if !n.firstFull.IsZero() && !required {
 		return false
 	}
 	now := r.now()

@@ -45,6 +45,8 @@ type Controller struct {
 	Logger *slog.Logger
 	// LastReport returns the time of a node's latest report since the server started, if any.
 	LastReport func(node string) (time.Time, bool)
+	// FirstFullReport is like LastReport for the first report that listed all streams.
+	FirstFullReport func(node string) (time.Time, bool)
 
 	manager *reconcile.Manager
 	started time.Time
@@ -62,6 +64,7 @@ func (c *Controller) Add(m *reconcile.Manager) error {
 		Sources: []reconcile.Source{
 			{Query: store.Query{Kind: hub.Rollouts.Kind.Name}, Keys: streamOfRollout},
 			{Query: store.Query{Kind: hub.Streams.Kind.Name, Selector: labels.NewSelector().Add(*claimed)}, Keys: streamID},
+			{Query: store.Query{Kind: hub.Streams.Kind.Name, Selector: labels.SelectorFromSet(labels.Set{hub.LabelDiverged: "true"})}, Keys: streamID},
 			{Query: store.Query{Kind: hub.Nodes.Kind.Name}, Keys: func(store.Event) []string { return []string{nodesKey} }},
 		},
 	})
@@ -142,6 +145,8 @@ func (c *Controller) loadNodes(r store.Reader, stream string, asOf time.Time) ([
 	for i, n := range stored {
 		at, reported := c.LastReport(n.Name)
 		nodes[i] = &Node{Node: n, Silent: !reported || at.After(asOf) || asOf.Sub(at) > silentAfter}
+		fullAt, reportedFully := c.FirstFullReport(n.Name)
+		nodes[i].Unverified = !reportedFully || fullAt.After(asOf)
 		s, err := hub.Streams.Get(r, hubv1.StreamName(n.Name, stream))
 		if errors.Is(err, store.ErrNotFound) {
 			continue

@@ -140,6 +140,9 @@ type decision struct {
 	// the members that another rollout selects.
 	lost      []hubv1.RolloutProblem
 	contested string
+	// diverged and unverified name a member that is, or may be, ahead of the database. The rollout
+	// itself may then be out of date, so it changes no node.
+	diverged, unverified string
 
 	status hubv1.RolloutStatus
 	after  time.Duration
@@ -167,6 +170,15 @@ func newDecision(r *hub.Rollout, clock Clock) *decision {
 func (d *decision) decide() {
 	s := &d.status
 	s.Wave, s.Waves = 0, 0
+	for _, m := range d.members {
+		if hub.Diverged(&m.Stream.Spec, &m.Stream.Status) {
+			d.diverged = cmp.Or(d.diverged, m.Name)
+		}
+		if m.Unverified && m.online() {
+			d.unverified = cmp.Or(d.unverified, m.Name)
+			d.after = reconcile.Sooner(d.after, silentRecheck)
+		}
+	}
 	switch {
 	case d.Spec.State == hubv1.RolloutStateCanceled:
 		s.Phase = hubv1.RolloutCanceled
@@ -182,6 +194,9 @@ func (d *decision) decide() {
 }
 
 func (d *decision) paused() bool { return d.Spec.State == hubv1.RolloutStatePaused }
+
+// frozen reports whether the rollout must not change any node.
+func (d *decision) frozen() bool { return d.paused() || d.diverged != "" || d.unverified != "" }
 
 // progress works on the first wave whose nodes have not all passed, or begins the rollback.
 func (d *decision) progress() {
@@ -356,7 +371,7 @@ func (d *decision) reached(t time.Time) bool {
 //  3. Nodes that the rollout has not changed since the stable revision.
 //  4. Nodes that were unhealthy before the rollout, which make poor canaries.
 func (d *decision) start(target hubv1.RolloutRevision, limit int) {
-	if d.paused() || limit <= 0 {
+	if d.frozen() || limit <= 0 {
 		return
 	}
 	var unavailable, first, next, last []*member
@@ -427,7 +442,7 @@ func (d *decision) rollBack() {
 	for _, m := range d.members {
 		m.state, m.cause = d.assessRollback(m)
 		switch {
-		case m.state != pending || d.paused():
+		case m.state != pending || d.frozen():
 		case m.inSync():
 			working = append(working, m)
 		default:

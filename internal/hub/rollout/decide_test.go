@@ -189,3 +189,31 @@ func TestStatusSizeIsBounded(t *testing.T) {
 		t.Errorf("status has %d bytes for %+v", len(data), s.Nodes)
 	}
 }
+
+// A node that is ahead of the database shows that the rollout itself may be out of date.
+func TestOutdatedRolloutChangesNoNode(t *testing.T) {
+	for name, edit := range map[string]func(*Node){
+		"a node has not reported yet": func(n *Node) { n.Unverified = true },
+		"a node has an undeclared stream": func(n *Node) {
+			n.Stream.Status.Observed = &hubv1.Observed{Generation: 1, Target: hubv1.StreamTarget{State: hubv1.StateRunning}}
+		},
+		"a node has a newer generation": func(n *Node) {
+			n.Stream.Spec.Desired = &hubv1.Desired{Generation: 1, State: hubv1.StateStopped}
+			n.Stream.Status.Observed = &hubv1.Observed{Generation: 2, Target: hubv1.StreamTarget{State: hubv1.StateRunning}}
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			m := newModel(2, hubv1.RolloutSpec{ConfigVersion: v1, Canary: "0", MaxUnavailable: "2", State: hubv1.RolloutStateRunning})
+			before := *m.nodes[1]
+			edit(m.nodes[1])
+			m.reconcile(2, func(step Step) { t.Errorf("changed %s", step.Node.Name) })
+
+			*m.nodes[1] = before
+			changed := 0
+			m.reconcile(2, func(Step) { changed++ })
+			if changed != 2 {
+				t.Errorf("changed %d nodes afterwards, want 2", changed)
+			}
+		})
+	}
+}

@@ -93,7 +93,7 @@ func (fx *fixture) startLimited(limit int64) {
 	log := slog.New(slog.DiscardHandler)
 	fx.controlled = &mortalStore{Store: fx.store, limit: limit}
 	m := reconcile.New(fx.store, log, prometheus.NewRegistry())
-	if err := (&Controller{Store: fx.controlled, Ledger: fx.ledger, Logger: log, LastReport: fx.lastReport}).Add(m); err != nil {
+	if err := (&Controller{Store: fx.controlled, Ledger: fx.ledger, Logger: log, LastReport: fx.lastReport, FirstFullReport: reportedLongAgo}).Add(m); err != nil {
 		fx.t.Fatal(err)
 	}
 	ctx, cancel := context.WithCancel(context.Background())
@@ -400,3 +400,5 @@ func (a *agent) setOnline(online bool) {
 		return err
 	})
 }
+
+func reportedLongAgo(string) (time.Time, bool) { return time.Time{}, true }

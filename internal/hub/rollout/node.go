@@ -19,6 +19,8 @@ type Node struct {
 	// Silent is set if the node has missed a heartbeat or has not reported since the server started.
 	// It may still count as online, but what is stored about its stream may be out of date.
 	Silent bool
+	// Unverified is set until the node has sent a full report since the server started.
+	Unverified bool
 }
 
 func (n *Node) online() bool { return n.Status.Presence == hubv1.PresenceOnline }

@@ -77,6 +77,10 @@ func (d *decision) summarize(n [numStates]int) (reason, message string, stalled 
 		return "Paused", "paused; " + describe(d.causes(failed)), false
 	case d.paused():
 		return "Paused", "paused; no node is changed until the rollout is resumed", false
+	case d.diverged != "":
+		return "Diverged", fmt.Sprintf(`the stream on node %s is newer than the server's database; see "freehold get differences"`, d.diverged), true
+	case d.unverified != "" && n[pending] > 0:
+		return meta.ReasonReconciling, fmt.Sprintf("the server has just started; waiting for node %s to report", d.unverified), false
 	case s.Phase == hubv1.RolloutRollingBack:
 		return "RollingBack", fmt.Sprintf("rolling back %s, which failed on %s", version, describe([]hubv1.RolloutProblem{*s.Failure})), false
 	case s.Phase == hubv1.RolloutRolledBack:

@@ -9,7 +9,6 @@ package differences
 import (
 	"errors"
 	"fmt"
-	"path"
 	"strings"
 
 	"k8s.io/apimachinery/pkg/util/validation/field"
@@ -27,9 +26,14 @@ type Difference = store.Resource[meta.DifferenceSpec, meta.DifferenceStatus]
 // Type is the stored kind.
 var Type = store.Type[meta.DifferenceSpec, meta.DifferenceStatus]{Kind: store.Kind{Name: "difference"}}
 
-// Name returns the name of the difference of an object, such as "virtualmachine-web".
+// Name returns the name of the difference of an object, such as "virtualmachine-web" or, with a parent,
+// "stream-edge:orders".
 func Name(object meta.ObjectReference) string {
-	return strings.ReplaceAll(path.Join(strings.ToLower(object.Kind), object.Parent, object.Name), "/", "-")
+	name := object.Name
+	if object.Parent != "" {
+		name = object.Parent + ":" + name
+	}
+	return strings.ToLower(object.Kind) + "-" + name
 }
 
 func ofKind(kind string) store.Query {
@@ -67,13 +71,25 @@ func Record(tx store.Tx, finding meta.Finding) (meta.Resolution, error) {
 		return d.Spec.Resolution, nil
 	default:
 		d.Spec.Resolution = ""
-		d.Status.Finding = finding
+		d.Status = meta.DifferenceStatus{Finding: finding}
 		err = Type.Update(tx, d)
 	}
 	if err != nil {
 		return "", fmt.Errorf("record the difference of %s: %w", finding.Object, err)
 	}
 	return "", nil
+}
+
+// Fail records why the resolution of an object's difference cannot be carried out, and discards it, so
+// that the operator can choose again.
+func Fail(tx store.Tx, object meta.ObjectReference, cause error) error {
+	d, err := Lookup(tx, object)
+	if d == nil {
+		return err
+	}
+	d.Spec.Resolution = ""
+	d.Status.Failure = cause.Error()
+	return Type.Update(tx, d)
 }
 
 // Clear deletes the difference of an object, if it has one.
@@ -115,8 +131,6 @@ func Definition() *resource.Definition[meta.DifferenceSpec, meta.DifferenceStatu
 			WriteRole:    rest.Admin,
 			NoFinalizers: true,
 			Columns: []meta.Column{
-				{Name: "KIND", JSONPath: "{.status.object.kind}"},
-				{Name: "OBJECT", JSONPath: "{.status.object.name}"},
 				{Name: "TYPE", JSONPath: "{.status.type}"},
 				{Name: "MESSAGE", JSONPath: "{.status.message}"},
 				{Name: "RESOLUTION", JSONPath: "{.spec.resolution}", Wide: true},

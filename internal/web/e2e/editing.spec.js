@@ -184,3 +184,38 @@ test("more windows than connections stay live, and follow a change of role", asy
   await sandbox.cli("apply -f -", pool("everywhere", "203.0.113.9"));
   for (const other of others) await expect(other.getByRole("link", { name: "everywhere" })).toBeVisible();
 });
+
+test("a restored server shows what differs, and accepts or enforces it", async ({ page, ui, sandbox }) => {
+  const run = (stream, n) => sandbox.cli(`run stream local/${stream} -f - --wait`, pipeline(n));
+  const backup = `${sandbox.dir}/backup`;
+  await run("kept", 70);
+  await sandbox.cli(`backup ${backup} --data ${sandbox.dir}/data`);
+  await run("kept", 71);
+  await run("adopted", 72);
+  await run("unwanted", 73);
+  await sandbox.stop("SIGTERM");
+  await sandbox.cli(`restore ${backup} --data ${sandbox.dir}/restored`);
+  await sandbox.shell(`cd ${sandbox.dir} && rm -f data/freehold.db* && mv restored/freehold.db data`);
+  await sandbox.start();
+
+  ui.expectedErrors.push(/status of 404.*\/differences\//);
+  await ui.logIn("/");
+  await expect(ui.main).toContainText("leaves 3 objects alone");
+  await ui.main.getByRole("link", { name: "Review", exact: true }).click();
+  await ui.review("differences");
+  await ui.main.getByRole("link", { name: "stream-local:unwanted" }).click();
+  await expect(ui.card("Enforce the database")).toContainText("Deletes stream unwanted");
+  await ui.review("difference");
+  await ui.act("Enforce", { "Type enforce to confirm": "enforce" });
+  await expect(page).toHaveURL(/differences$/);
+  await expect(ui.main).not.toContainText("unwanted");
+  await ui.open("Accept all");
+  await ui.review("differences-accept");
+  await ui.click("Accept");
+  await expect(ui.main).toContainText("There are no differences");
+
+  await sandbox.cli("wait stream/local/kept stream/local/adopted");
+  await sandbox.cli("wait stream/local/unwanted --for=delete");
+  const version = await sandbox.cli("get stream local/kept -o jsonpath={.spec.configVersion}");
+  expect(await sandbox.cli(`export config-version ${version}`)).toContain("root = 71");
+});

@@ -87,6 +87,7 @@ interface Collections {
   APIToken: "/users/{name}/tokens";
   Apply: "/tenants/{name}/applies";
   ConfigPatch: "/tenants/{name}/patches";
+  Difference: "/differences";
   EtcdRestore: "/tenants/{name}/etcd-restores";
   EtcdSnapshot: "/tenants/{name}/etcd-snapshots";
   Host: "/hosts";

@@ -89,6 +89,7 @@ const navigation = {
   Administration: [
     ["users", "User"],
     ["scroll-text", "Audit log", "/ui/audit", "admin"],
+    ["git-branch", "Difference"],
     ["activity", "Server status", "/ui/status"],
     ["list", "All resources", "/ui/resources"],
     ["book-open", "API reference", "/docs"],

@@ -7,6 +7,7 @@ import { kindAndParent } from "../list.js";
 import { useLoader, useQuery } from "../live.js";
 import { remedy } from "../remedies.js";
 import { Badge, Bar, Card, Empty, healthValues, Icon, Loaded, Notice, ObjectLink, Page, Status, time } from "../ui.js";
+import { DifferencesNotice } from "./differences.js";
 import { addHost, Capacity } from "./hosts.js";
 import { registerMachine } from "./machines.js";
 import { addNode } from "./nodes.js";
@@ -163,6 +164,7 @@ export function OverviewPage() {
       ${failing.map(serverProblem)}
       <${Loaded} query=${query}>
         ${({ counts }) => html`
+          <${DifferencesNotice} total=${total(counts.Difference)} />
           ${["Tenant", "VirtualMachine", "Stream"].every((kind) => !total(counts[kind])) && html`<${FirstSteps} counts=${counts} />`}
           <div class="tiles">
             ${["Tenant", "Machine", "Host", "VirtualMachine", "Stream", "Node"].map((kind) => html`<${Tile} kind=${kind} counts=${counts[kind]} />`)}

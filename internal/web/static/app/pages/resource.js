@@ -29,6 +29,7 @@ import {
   time,
 } from "../ui.js";
 import { adminViews, AuditTable } from "./admin.js";
+import { differenceViews } from "./differences.js";
 import { hostViews } from "./hosts.js";
 import { imageViews } from "./images.js";
 import { machineViews } from "./machines.js";
@@ -42,6 +43,7 @@ import { vmViews } from "./vms.js";
 // The pages below know an object's kind only at run time. They pass each view objects of its own kind.
 const views = /** @type {Record<string, UI.View | undefined>} */ ({
   ...adminViews,
+  ...differenceViews,
   ...migrationViews,
   ...hostViews,
   ...imageViews,

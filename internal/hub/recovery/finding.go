@@ -1,0 +1,104 @@
+package recovery
+
+import (
+	"fmt"
+	"strings"
+
+	hubv1 "freehold.dev/freehold/api/hub"
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/hub"
+)
+
+// divergence is a stream whose node has accepted a command that the database lacks.
+type divergence struct {
+	object meta.ObjectReference
+	online bool
+	// stored is the desired state in the database. It is the zero value for an undeclared stream.
+	stored, observed hubv1.StreamTarget
+	// contentMissing is set if only the node has the content of the observed config.
+	contentMissing bool
+	// renamed is set if the database cannot give that content the version name that it has on the node.
+	renamed bool
+	// rollouts lists the rollouts that manage the stream and have another config than the observed one.
+	rollouts []*hub.Rollout
+}
+
+// harmless reports whether the node does what the database says, although it got there another way.
+func (d *divergence) harmless() bool {
+	bothAbsent := d.stored.State == hubv1.StateAbsent && d.observed.State == hubv1.StateAbsent
+	return bothAbsent || d.stored == d.observed
+}
+
+func (d *divergence) finding() meta.Finding {
+	f := meta.Finding{
+		Object: d.object, Type: meta.DifferenceChanged, Accept: d.accept(), Enforce: d.enforce(),
+		Message: fmt.Sprintf("node %s has settings for the stream that the database lacks", d.object.Parent),
+	}
+	switch {
+	case d.observed.State == hubv1.StateAbsent:
+		f.Type, f.Message = meta.DifferenceMissing, "the stream was removed from node "+d.object.Parent
+		return f
+	case !exists(d.stored):
+		f.Type, f.Message = meta.DifferenceUnknown, fmt.Sprintf("node %s has a stream that the database lacks", d.object.Parent)
+	}
+	add := func(field, stored, observed string) {
+		if !exists(d.stored) {
+			stored = ""
+		}
+		if stored != observed {
+			f.Fields = append(f.Fields, meta.FieldDifference{Field: field, Stored: stored, Observed: observed})
+		}
+	}
+	add("state", string(d.stored.State), string(d.observed.State))
+	add("config", describeConfig(d.stored), describeConfig(d.observed))
+	return f
+}
+
+func exists(t hubv1.StreamTarget) bool { return t.State != "" && t.State != hubv1.StateAbsent }
+
+// describeConfig includes the start of the digest, because a restored database reuses version names.
+func describeConfig(t hubv1.StreamTarget) string {
+	if t.ConfigVersion == "" {
+		return ""
+	}
+	return fmt.Sprintf("%s (%.19s)", t.ConfigVersion, t.ConfigDigest)
+}
+
+func (d *divergence) accept() meta.Outcome {
+	if d.contentMissing && !d.online {
+		return meta.Outcome{Refusal: fmt.Sprintf("only node %s has config %s, and it is offline; wait until it is back", d.object.Parent, d.observed.ConfigVersion)}
+	}
+	o := meta.Outcome{Description: "store the state and config that the node has"}
+	if d.observed.State == hubv1.StateAbsent {
+		o.Description = "record the stream as removed"
+	}
+	if len(d.rollouts) > 0 {
+		var names []string
+		for _, r := range d.rollouts {
+			names = append(names, r.Name)
+		}
+		o.Description += fmt.Sprintf(", and pause rollout %s, which has another config", strings.Join(names, " and "))
+	}
+	if d.renamed && d.observed.State == hubv1.StateRunning {
+		o.Consequences = d.consequence(meta.EffectReboot, "its config gets another version name, so it restarts, and a finished job runs again")
+	}
+	return o
+}
+
+func (d *divergence) enforce() meta.Outcome {
+	if !exists(d.stored) {
+		return meta.Outcome{Description: "remove the stream from the node", Consequences: d.consequence(meta.EffectDelete, "")}
+	}
+	o := meta.Outcome{Description: "stop the stream"}
+	if d.stored.State == hubv1.StateRunning {
+		o.Description = "run the stream with config " + d.stored.ConfigVersion
+	}
+	if d.observed.State == hubv1.StateRunning {
+		o.Consequences = d.consequence(meta.EffectReboot, "the running version is stopped")
+	}
+	return o
+}
+
+func (d *divergence) consequence(effect meta.Effect, message string) []meta.Consequence {
+	return []meta.Consequence{{Effect: effect, Kind: d.object.Kind, Parent: d.object.Parent, Name: d.object.Name, Message: message}}
+}
