@@ -20,6 +20,7 @@ type HostSpec struct {
 type HostStatus struct {
 	meta.Readiness
 	Registration Registration      `json:"registration,omitzero" doc:"What the host reported when it joined."`
+	RegisteredAt time.Time         `json:"registeredAt,omitzero" doc:"When the host last joined, or its last difference was resolved."`
 	Certificate  HostCertificate   `json:"certificate,omitzero" doc:"The host's current certificate."`
 	Versions     map[string]string `json:"versions,omitempty" doc:"Software versions, keyed by component."`
 	Capacity     Allocation        `json:"capacity,omitzero" doc:"What the host offers to VMs."`
@@ -94,7 +95,9 @@ type JoinRequest struct {
 
 // RenewRequest requests a new certificate for the key that a host joined with.
 type RenewRequest struct {
-	CSR string `json:"csr" doc:"A PEM certificate request whose common name is the host's name."`
+	CSR         string `json:"csr" doc:"A PEM certificate request whose common name is the host's name."`
+	Certificate string `json:"certificate,omitempty" doc:"The host's current PEM certificate. It lets a server that was restored from an older backup recognize the host."`
+	APIPort     int    `json:"apiPort,omitempty" doc:"The TCP port of the Metal API, at which such a server examines the host."`
 }
 
 // Certificates is the response to a [JoinRequest] or [RenewRequest].

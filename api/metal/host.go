@@ -12,6 +12,13 @@ type Sync struct {
 	WireGuardPeers []Peer       `json:"wireguard_peers" required:"true" doc:"The other hosts in the mesh."`
 	Images         []ImageSpec  `json:"images" required:"true" doc:"Images to prefetch and keep, in addition to those that VMs use."`
 	TrustedKeys    []TrustedKey `json:"trusted_keys" required:"true" doc:"Public keys that verify console tokens and migration grants."`
+	Record         string       `json:"record,omitempty" required:"false" doc:"Text that the host stores for the caller without interpreting it."`
+}
+
+// Region is the part of the last [Sync] that a caller cannot know if its own records are out of date.
+type Region struct {
+	WireGuardPeers []Peer `json:"wireguard_peers" doc:"The other hosts in the mesh."`
+	Record         string `json:"record,omitempty" doc:"The record of the last sync."`
 }
 
 // Peer is another host in the WireGuard mesh.

@@ -58,6 +58,11 @@ func (c *Client) Report(ctx context.Context) (*metalv1.HostReport, error) {
 	return call[metalv1.HostReport](ctx, c, http.MethodGet, "/v1/host", nil)
 }
 
+// Region returns the mesh peers and the record of the last sync.
+func (c *Client) Region(ctx context.Context) (*metalv1.Region, error) {
+	return call[metalv1.Region](ctx, c, http.MethodGet, "/v1/region", nil)
+}
+
 // Sync replaces the host's mesh peers, prefetched images and trusted keys, and returns its status.
 // A nil or empty list removes all entries.
 func (c *Client) Sync(ctx context.Context, s metalv1.Sync) (*metalv1.HostReport, error) {

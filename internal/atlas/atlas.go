@@ -108,7 +108,12 @@ func addressesOf(o *store.Object) []string {
 	if server, err := url.Parse(status.Registration.ServerURL); err == nil && server.Hostname() != "" {
 		values = append(values, server.Hostname())
 	}
-	for _, vm := range status.UnknownVMs {
+	return append(values, vmAddresses(status.UnknownVMs)...)
+}
+
+// vmAddresses returns the addresses of vms, and the prefixes of their networks.
+func vmAddresses(vms []atlasv1.UnknownVM) (values []string) {
+	for _, vm := range vms {
 		for _, a := range vm.Addresses {
 			values = append(values, a.String(), NetworkOf(a).String())
 		}

@@ -2,6 +2,7 @@ package server
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"net/netip"
 
@@ -47,14 +48,8 @@ func (s *Server) buildAtlas(ctx context.Context) error {
 	if err := s.setMesh(ctx); err != nil {
 		return fmt.Errorf("--mesh-prefix: %w", err)
 	}
-	s.connectHosts()
+	s.connectHosts(ctx)
 	if err := s.storeImages(); err != nil {
-		return err
-	}
-	mover := migrations.New(migrations.Config{
-		Store: s.Store, Connect: s.atlas.connect, Signer: s.atlas.signer, CanDisrupt: newControlPlaneGuard().canDisrupt,
-	})
-	if err := mover.Add(s.controllers); err != nil {
 		return err
 	}
 	if err := s.buildStreamNodes(); err != nil {
@@ -66,12 +61,20 @@ func (s *Server) buildAtlas(ctx context.Context) error {
 	if err := machines.Add(s.controllers); err != nil {
 		return err
 	}
-	return s.syncHosts(machines.Observe)
+	syncer := s.newSyncer(machines.Observe)
+	s.workers = append(s.workers, syncer.Run)
+	mover := migrations.New(migrations.Config{
+		Store: s.Store, Connect: s.atlas.connect, Signer: s.atlas.signer, CanDisrupt: newControlPlaneGuard().canDisrupt, Informed: syncer.Informed,
+	})
+	return errors.Join(mover.Add(s.controllers), syncer.Add(s.controllers), hosts.TokenCollector{Store: s.Store}.Add(s.controllers))
 }
 
 // connectHosts sets up the server's credentials for hosts.
-func (s *Server) connectHosts() {
+func (s *Server) connectHosts(ctx context.Context) {
 	s.atlas.ca = hosts.NewCA(s.Store, s.rootKey)
+	if err := s.atlas.ca.Ensure(ctx); err != nil { // the server must start even if its disk is full
+		s.Logger.WarnContext(ctx, "cannot prepare the regional CA; will retry when a host joins", "error", err)
+	}
 	s.atlas.signer = hosts.NewSigner(s.rootKey)
 	s.atlas.connect = s.config.Hooks.Connect
 	if s.atlas.connect == nil {
@@ -93,13 +96,12 @@ func (s *Server) storeImages() error {
 	return s.atlas.images.Add(s.controllers)
 }
 
-// syncHosts adds the controllers of hosts and their tokens. See [hosts.Config] for observe.
-func (s *Server) syncHosts(observe func(host string, vms []metalv1.VMReport)) error {
-	syncer := hosts.NewSyncer(hosts.Config{
-		Store: s.Store, Connect: s.atlas.connect, Logger: s.Logger, Mesh: s.atlas.mesh, TrustedKey: s.atlas.signer.TrustedKey(), Observe: observe,
+// newSyncer returns the syncer of hosts. See [hosts.Config] for observe.
+func (s *Server) newSyncer(observe func(host string, vms []metalv1.VMReport)) *hosts.Syncer {
+	return hosts.NewSyncer(hosts.Config{
+		Store: s.Store, Connect: s.atlas.connect, Logger: s.Logger, Mesh: s.atlas.mesh, Observe: observe,
+		TrustedKey: s.atlas.signer.TrustedKey(), RosterKey: s.rootKey.Key("freehold atlas roster key"),
 	})
-	s.workers = append(s.workers, syncer.Run)
-	return hosts.TokenCollector{Store: s.Store}.Add(s.controllers)
 }
 
 func (s *Server) setMesh(ctx context.Context) (err error) {

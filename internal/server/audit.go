@@ -4,6 +4,7 @@ import (
 	"time"
 
 	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/identity"
 	identityapi "freehold.dev/freehold/internal/identity/api"
 	"freehold.dev/freehold/internal/kernel/audit"
@@ -13,7 +14,8 @@ import (
 
 // audited returns a store that writes an audit record for each change. The Hub API writes its own.
 func audited(s store.Store) store.Store {
-	return audit.Recording{Caller: identityapi.Caller, Ignored: []string{identity.Sessions.Kind.Name}, Now: time.Now}.Store(s)
+	ignored := []string{identity.Sessions.Kind.Name, atlas.HostEvidence.Kind.Name}
+	return audit.Recording{Caller: identityapi.Caller, Ignored: ignored, Now: time.Now}.Store(s)
 }
 
 // auditedRequests records the requests that change no object, such as rejected ones.

@@ -3,6 +3,7 @@ package server
 import (
 	"slices"
 
+	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/cloud"
 	cloudapi "freehold.dev/freehold/internal/cloud/api"
 	applyapi "freehold.dev/freehold/internal/cloud/apply/api"
@@ -39,7 +40,7 @@ func (s *Server) resources() resource.Registry {
 
 // storeKinds returns every kind in the server's store.
 func (s *Server) storeKinds() []store.Kind {
-	return slices.Concat(s.resources().StoreKinds(), hub.Kinds(), []store.Kind{identity.Sessions.Kind})
+	return slices.Concat(s.resources().StoreKinds(), hub.Kinds(), []store.Kind{identity.Sessions.Kind, atlas.HostEvidence.Kind})
 }
 
 // kinds returns the stored kinds for maintenance commands, which run without a server.

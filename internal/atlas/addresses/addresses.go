@@ -40,16 +40,29 @@ func userOf(r store.Reader, value fmt.Stringer) (string, error) {
 }
 
 func hostUsing(r store.Reader, value fmt.Stringer) (string, error) {
-	hosts, err := r.List(store.Query{Kind: atlas.Hosts.Kind.Name, Index: atlas.ByAddress, Value: value.String(), Limit: 1})
-	if err != nil || len(hosts.Objects) == 0 {
-		return "", err
+	for _, kind := range []store.Kind{atlas.Hosts.Kind, atlas.HostEvidence.Kind} {
+		hosts, err := r.List(store.Query{Kind: kind.Name, Index: atlas.ByAddress, Value: value.String(), Limit: 1})
+		if err != nil {
+			return "", err
+		}
+		if len(hosts.Objects) > 0 {
+			return fmt.Sprintf("host %q, its server or an unknown VM on it", hosts.Objects[0].Name), nil
+		}
 	}
-	return fmt.Sprintf("host %q, its server or an unknown VM on it", hosts.Objects[0].Name), nil
+	return "", nil
 }
 
 // nextFree returns the first free address after last, starting over at the end of the sorted
-// ranges. It returns the zero address if there is none.
+// ranges. It returns the zero address if there is none, and [ErrExhausted] while a host has VMs whose
+// addresses are not known.
 func nextFree(r store.Reader, ranges []netipx.IPRange, last netip.Addr) (netip.Addr, error) {
+	unaccounted, err := atlas.Unaccounted(r, "")
+	if err != nil {
+		return netip.Addr{}, err
+	}
+	if unaccounted != "" {
+		return netip.Addr{}, fmt.Errorf("%w can be found while %s", ErrExhausted, unaccounted)
+	}
 	// The first pass covers the addresses after last, and the second those up to and including last.
 	for _, wrapped := range []bool{false, true} {
 		for _, rng := range ranges {

@@ -239,6 +239,10 @@ func (h *Host) route() {
 	})
 	h.Handle("POST /v1/sync", h.sync)
 	h.Handle("GET /v1/host", h.report)
+	handle(h, "GET /v1/region", http.StatusOK, func(*http.Request, none) (any, *metalv1.Fault) {
+		last := h.synced()
+		return metalv1.Region{WireGuardPeers: last.WireGuardPeers, Record: last.Record}, nil
+	})
 	h.routeVMs()
 	h.routeMigrations()
 }

@@ -24,6 +24,7 @@ import (
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/client/metal"
 	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/kernel/differences"
 	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/testkit"
@@ -49,14 +50,18 @@ type Region struct {
 	active []*migration
 }
 
-// NewRegion returns a region without hosts. Its store has the kinds of package atlas, and extra.
+// Kinds returns the stored kinds that the controllers of a region share.
+func Kinds() []store.Kind {
+	return []store.Kind{
+		atlas.Hosts.Kind, atlas.VMs.Kind, atlas.Images.Kind, atlas.Snapshots.Kind,
+		atlas.AddressPools.Kind, atlas.ReservedAddresses.Kind, atlas.Migrations.Kind, atlas.HostEvidence.Kind, differences.Type.Kind,
+	}
+}
+
+// NewRegion returns a region without hosts. Its store has [Kinds], and extra.
 func NewRegion(t testing.TB, extra ...store.Kind) *Region {
 	t.Helper()
-	kinds := []store.Kind{
-		atlas.Hosts.Kind, atlas.VMs.Kind, atlas.Images.Kind, atlas.Snapshots.Kind,
-		atlas.AddressPools.Kind, atlas.ReservedAddresses.Kind, atlas.Migrations.Kind,
-	}
-	return NewRegionIn(t, testkit.Store(t, append(kinds, extra...)...))
+	return NewRegionIn(t, testkit.Store(t, append(Kinds(), extra...)...))
 }
 
 // NewRegionIn is like [NewRegion], but uses an existing store, such as a server's.

@@ -20,7 +20,7 @@ import (
 // serves as the purpose argument of Seal and Unseal.
 const caBlob = "atlas/ca"
 
-// CA is the regional CA. It is created on first use, so a server starts without writing it.
+// CA is the regional CA. It is created on first use.
 type CA struct {
 	store  store.Store
 	root   *secrets.Root
@@ -29,6 +29,12 @@ type CA struct {
 
 // NewCA returns the CA that s holds, sealed with root.
 func NewCA(s store.Store, root *secrets.Root) *CA { return &CA{store: s, root: root} }
+
+// Ensure creates the CA if there is none. A backup that lacks it could never reach the hosts that join later.
+func (c *CA) Ensure(ctx context.Context) error {
+	_, err := c.load(ctx)
+	return err
+}
 
 func (c *CA) load(ctx context.Context) (*pki.CA, error) {
 	if ca := c.loaded.Load(); ca != nil {

@@ -11,6 +11,7 @@ import (
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/rest"
+	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/kernel/summary"
 )
 
@@ -78,7 +79,15 @@ func beforeDelete(_ context.Context, c *resource.Change[atlasv1.HostSpec, atlasv
 				c.Name, atlas.Abbreviate(names, 10))
 		}
 	}
-	return release(c.Tx, c.Old.Status.Registration)
+	return deregister(c.Tx, c.Old)
+}
+
+// deregister releases what a host has claimed, and records its removal.
+func deregister(tx store.Tx, host *atlas.Host) error {
+	if err := release(tx, host.Status.Registration); err != nil {
+		return err
+	}
+	return recordRemoval(tx, host.Name, nowAfter(host.Status.RegisteredAt))
 }
 
 func summarize(h *atlasv1.Host, s *meta.Summary) {

@@ -2,18 +2,21 @@ package hosts
 
 import (
 	"context"
+	"crypto/x509"
 	"fmt"
 	"net/http"
 	"net/netip"
 	"time"
 
 	"k8s.io/apimachinery/pkg/labels"
+	"k8s.io/apimachinery/pkg/util/validation"
 	"k8s.io/apimachinery/pkg/util/validation/field"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/kernel/audit"
+	"freehold.dev/freehold/internal/kernel/differences"
 	"freehold.dev/freehold/internal/kernel/pki"
 	"freehold.dev/freehold/internal/kernel/ratelimit"
 	"freehold.dev/freehold/internal/kernel/resource"
@@ -64,7 +67,12 @@ func Register(api *rest.API, s store.Store, ca *CA, mesh netip.Prefix) {
 		Summary: "Renew a host's certificate", Tags: []string{"Hosts"},
 		Description: "The request must be signed by the key that the host joined with. The old certificate may have expired.",
 	}, func(ctx context.Context, in *renewInput) (*issued, error) {
-		return r.issue(ctx, in.Body.CSR, func(csr *pki.CSR) (*atlas.Host, bool, error) { return r.renew(ctx, csr) })
+		return r.issue(ctx, in.Body.CSR, func(csr *pki.CSR) (*atlas.Host, bool, error) {
+			if err := r.recognize(ctx, csr, &in.Body); err != nil {
+				return nil, false, err
+			}
+			return r.renew(ctx, csr)
+		})
 	})
 }
 
@@ -108,8 +116,10 @@ func (r *routes) issue(ctx context.Context, request string, admit func(*pki.CSR)
 	return &issued{Body: atlasv1.Certificates{Certificate: string(certificate), CA: string(ca.Certificate())}}, nil
 }
 
-func newExpiry() time.Time {
-	return time.Now().Add(pki.CertificateValidity).UTC().Truncate(time.Second)
+func newExpiry() time.Time { return expiryOf(time.Now()) }
+
+func expiryOf(issuedAt time.Time) time.Time {
+	return issuedAt.Add(pki.CertificateValidity).UTC().Truncate(time.Second)
 }
 
 func (r *routes) join(ctx context.Context, csr *pki.CSR, req *atlasv1.JoinRequest) (host *atlas.Host, changed bool, _ error) {
@@ -162,29 +172,44 @@ func checkJoin(t *token, host *atlas.Host, csr *pki.CSR, registration atlasv1.Re
 	return nil
 }
 
-// register stores the registration in host, creating the host if it is nil, and marks t as used.
-func register(tx store.Tx, host *atlas.Host, t *token, csr *pki.CSR, registration atlasv1.Registration) (*atlas.Host, error) {
-	exists := host != nil
-	if !exists {
-		host = &atlas.Host{Metadata: store.Metadata{Name: csr.Name}}
-	} else if err := release(tx, host.Status.Registration); err != nil {
+// setRegistration changes the registration of host, and returns it for the caller to store. If host is
+// nil, it creates one.
+func setRegistration(tx store.Tx, host *atlas.Host, name string, registration atlasv1.Registration) (*atlas.Host, error) {
+	var err error
+	if host == nil {
+		host = &atlas.Host{Metadata: store.Metadata{Name: name, Labels: map[string]string{atlasv1.LabelHost: name}}}
+		host.Status.Registration = registration
+		err = atlas.Hosts.Create(tx, host)
+	} else {
+		err = release(tx, host.Status.Registration)
+	}
+	if err != nil {
 		return nil, err
 	}
-	if err := claim(tx, registration, host.Name); err != nil {
+	host.Status.Registration = registration
+	return host, claim(tx, registration, name)
+}
+
+func markJoining(host *atlas.Host) {
+	atlas.SetCondition(&host.Status.Readiness, meta.ConditionReady, false, reasonJoining,
+		fmt.Sprintf(`waiting for metald at %s; run "metald serve" on the host`, apiAddress(host.Status.Registration)))
+}
+
+// register stores the registration in host, creating the host if it is nil, and marks t as used.
+func register(tx store.Tx, host *atlas.Host, t *token, csr *pki.CSR, registration atlasv1.Registration) (*atlas.Host, error) {
+	removed, err := loadRemovals(tx)
+	if err != nil {
+		return nil, err
+	}
+	if host, err = setRegistration(tx, host, csr.Name, registration); err != nil {
 		return nil, err
 	}
 	host.Labels = labels.Merge(host.Labels, t.Labels)
 	host.Labels[atlasv1.LabelHost] = host.Name
-	host.Status.Registration = registration
+	host.Status.RegisteredAt = nowAfter(host.Status.RegisteredAt, removed[host.Name])
 	host.Status.Certificate = atlasv1.HostCertificate{Fingerprint: csr.Fingerprint, ExpiresAt: newExpiry()}
 	if !atlas.HostReady(host) {
-		atlas.SetCondition(&host.Status.Readiness, meta.ConditionReady, false, reasonJoining,
-			fmt.Sprintf(`waiting for metald at %s; run "metald serve" on the host`, apiAddress(registration)))
-	}
-	if !exists {
-		if err := atlas.Hosts.Create(tx, host); err != nil {
-			return nil, err
-		}
+		markJoining(host)
 	}
 	// VMs that were lost with an earlier host of this name still hold their reservations.
 	if err := atlas.SaveHost(tx, host); err != nil {
@@ -192,6 +217,61 @@ func register(tx store.Tx, host *atlas.Host, t *token, csr *pki.CSR, registratio
 	}
 	t.Status.Host = host.Name
 	return host, tokens.Update(tx, t)
+}
+
+// recognize stores evidence and returns a conflict if the certificate in req is from a join that the
+// database lacks. Such a host must not be told that it was removed, nor get a certificate for its former
+// address.
+func (r *routes) recognize(ctx context.Context, csr *pki.CSR, req *atlasv1.RenewRequest) error {
+	ca, err := r.ca.load(ctx)
+	if err != nil {
+		return err
+	}
+	entry := announcement(ca, csr, req)
+	if entry == nil {
+		return nil
+	}
+	var (
+		d       *dossier
+		unknown bool
+	)
+	load := func(v store.Reader) (err error) {
+		d, err = loadDossier(v, csr.Name)
+		unknown = err == nil && d.addAnnouncement(entry)
+		return err
+	}
+	err = r.store.View(ctx, load)
+	if unknown && d.changed() {
+		err = r.store.Update(ctx, func(tx store.Tx) error {
+			if err := load(tx); err != nil {
+				return err
+			}
+			return d.save(tx)
+		})
+	}
+	if err != nil || !unknown {
+		return err
+	}
+	return rest.Conflict("host %q joined after the server's database was backed up, so its certificate is not renewed; %s",
+		csr.Name, differences.Hint(atlas.HostReference(csr.Name)))
+}
+
+// announcement returns what the certificate in req says about the sender of csr. It returns nil unless
+// ca has issued the certificate to that host and key. The certificate may have expired.
+func announcement(ca *pki.CA, csr *pki.CSR, req *atlasv1.RenewRequest) *atlas.HostEntry {
+	c, err := pki.ParseCertificate([]byte(req.Certificate))
+	if err != nil || len(c.IPAddresses) != 1 || len(validation.IsValidPortNum(req.APIPort)) > 0 {
+		return nil
+	}
+	issuedAt := c.NotAfter.Add(-pki.CertificateValidity)
+	if _, err := c.Verify(x509.VerifyOptions{Roots: ca.Pool(), CurrentTime: issuedAt}); err != nil {
+		return nil
+	}
+	if err := (identity{name: csr.Name, fingerprint: csr.Fingerprint}).verify(c); err != nil {
+		return nil
+	}
+	address, _ := netip.AddrFromSlice(c.IPAddresses[0])
+	return &atlas.HostEntry{RegisteredAt: issuedAt, API: netip.AddrPortFrom(address.Unmap(), uint16(req.APIPort)), Fingerprint: csr.Fingerprint}
 }
 
 // renew extends a host's certificate. Anyone who has seen a request can replay it, so renew writes at

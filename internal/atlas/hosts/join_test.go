@@ -21,6 +21,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/secrets"
 	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/testkit"
 	"freehold.dev/freehold/internal/testkit/apitest"
 	"freehold.dev/freehold/internal/testkit/bubble"
 )
@@ -31,6 +32,7 @@ var testMesh = netip.MustParsePrefix("10.64.0.0/11")
 type fixture struct {
 	*atlastest.Region
 	t       *testing.T
+	dir     string
 	root    *secrets.Root
 	ca      *CA
 	handler http.Handler
@@ -41,17 +43,26 @@ type fixture struct {
 func run(t *testing.T, test func(*testing.T, *fixture)) {
 	t.Helper()
 	bubble.Test(t, func(t *testing.T) {
-		f := &fixture{Region: atlastest.NewRegion(t, tokens.Kind), t: t}
-		f.root = must(secrets.Open(t.Context(), f.Store, filepath.Join(t.TempDir(), "root.key")))
-		f.ca = NewCA(f.Store, f.root)
-		config := apitest.AllowAll()
-		config.OnAccepted = func(rest.Mutation) { f.unaudited++ }
-		api := rest.New(http.NewServeMux(), config)
-		resource.Registry{Definition(), TokenDefinition()}.Register(api, resource.Config{Store: f.Store, Authorize: config.Authorize})
-		Register(api, f.Store, f.ca, testMesh)
-		f.handler = api.Handler()
+		f := &fixture{Region: atlastest.NewRegionIn(t, nil), t: t}
+		f.open(t.TempDir())
 		test(t, f)
 	})
+}
+
+// open serves the database in dir. It creates a root key unless the fixture has one.
+func (f *fixture) open(dir string) {
+	f.dir = dir
+	f.Store = testkit.StoreIn(f.t, dir, append(atlastest.Kinds(), tokens.Kind)...)
+	if f.root == nil {
+		f.root = must(secrets.Open(f.t.Context(), f.Store, filepath.Join(dir, "root.key")))
+	}
+	f.ca = NewCA(f.Store, f.root)
+	config := apitest.AllowAll()
+	config.OnAccepted = func(rest.Mutation) { f.unaudited++ }
+	api := rest.New(http.NewServeMux(), config)
+	resource.Registry{Definition(), TokenDefinition()}.Register(api, resource.Config{Store: f.Store, Authorize: config.Authorize})
+	Register(api, f.Store, f.ca, testMesh)
+	f.handler = api.Handler()
 }
 
 func must[V any](v V, err error) V {

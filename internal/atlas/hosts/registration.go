@@ -72,8 +72,10 @@ const claimIndex = "host"
 // as claims, so their wording must not change.
 func claimsOf(r atlasv1.Registration) []string {
 	at := func(port int) string { return netip.AddrPortFrom(r.Address, uint16(port)).String() }
-	return []string{"mesh key " + r.MeshPublicKey, "TCP address " + at(r.APIPort), "TCP address " + at(r.CoordinationPort), "UDP address " + at(r.MeshPort)}
+	return []string{meshKeyClaim(r.MeshPublicKey), "TCP address " + at(r.APIPort), "TCP address " + at(r.CoordinationPort), "UDP address " + at(r.MeshPort)}
 }
+
+func meshKeyClaim(key string) string { return "mesh key " + key }
 
 func claim(tx store.Tx, r atlasv1.Registration, host string) error {
 	for _, value := range claimsOf(r) {

@@ -2,6 +2,7 @@ package hosts
 
 import (
 	"context"
+	"fmt"
 	"math/rand/v2"
 	"slices"
 	"time"
@@ -10,6 +11,7 @@ import (
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/client/metal"
 	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/kernel/differences"
 )
 
 const (
@@ -37,6 +39,10 @@ type session struct {
 	resendAt     time.Time
 	// cost is the size of the last sync. See syncRate.
 	cost int
+	// heard is set once the host's configuration has been read, which must precede replacing it.
+	heard bool
+	// removed is set while the host is known to have been removed after the database was backed up.
+	removed bool
 	// recordFailed keeps a lasting store error from being logged every time.
 	recordFailed bool
 }
@@ -68,6 +74,7 @@ func (s *Syncer) serve(ctx context.Context, name string, delay time.Duration) {
 		x.host = host
 		if joined {
 			x.failingSince = time.Time{}
+			x.heard = false
 		}
 		// A failing host is tried only when it is polled.
 		healthy := x.failingSince.IsZero()
@@ -103,7 +110,15 @@ func (x *session) exchange(ctx context.Context, send bool) time.Duration {
 	case ctx.Err() != nil:
 	case err == nil:
 		x.failingSince = time.Time{}
+		if x.removed {
+			message := "the host was removed after the database was backed up; " + differences.Hint(atlas.HostReference(x.name))
+			report.Faults = append(report.Faults, metalv1.Fault{Message: message})
+		}
 		x.record(ctx, unknown, reported(report))
+		x.table.observe(x.name, report.VirtualMachines)
+		if !x.Informed() && x.table.heardFromAll() {
+			x.informed.Store(true)
+		}
 		if x.config.Observe != nil {
 			x.config.Observe(x.name, report.VirtualMachines)
 		}
@@ -111,6 +126,7 @@ func (x *session) exchange(ctx context.Context, send bool) time.Duration {
 			x.table.peek(x.name, outdated) // called only to raise the urgency
 		}
 	default:
+		x.heard = false
 		if x.failingSince.IsZero() {
 			x.failingSince = started
 		}
@@ -129,20 +145,14 @@ func (x *session) call(ctx context.Context, send bool) (report *metalv1.HostRepo
 	defer cancel()
 	client := x.config.Connect(x.host)
 	// The configuration can be large, so check that a failing host responds before building it.
-	if !send || !x.failingSince.IsZero() {
+	if !send || !x.heard {
 		report, err = client.Report(ctx)
 	}
+	if !x.heard && err == nil {
+		err = x.learn(ctx, client, report)
+	}
 	if send && err == nil {
-		peers := x.table.peers(x.name, x.config.Mesh)
-		x.cost = 0
-		x.resendAt = time.Now().Add(resendInterval + rand.N(resendInterval))
-		for _, p := range peers {
-			x.cost += peerCost + len(p.AllowedPrefixes)
-		}
-		report, err = client.Sync(ctx, metalv1.Sync{WireGuardPeers: peers, TrustedKeys: []metalv1.TrustedKey{x.config.TrustedKey}})
-		if metal.ErrorCode(err) == metalv1.CodeUnavailable {
-			report, err = x.reportDespite(ctx, client, err)
-		}
+		report, err = x.send(ctx, client)
 	}
 	if err != nil {
 		return nil, nil, err
@@ -157,6 +167,58 @@ func (x *session) call(ctx context.Context, send bool) (report *metalv1.HostRepo
 	}
 	vms, err := client.ListVMs(ctx)
 	return report, describe(vms, ids), err
+}
+
+// hear reads the configuration of the named host.
+func (s *Syncer) hear(ctx context.Context, name string, client *metal.Client) (*testimony, error) {
+	region, err := client.Region(ctx)
+	if err != nil {
+		return nil, err
+	}
+	// No server has configured a peer whose name is not valid for a host.
+	peers := slices.DeleteFunc(region.WireGuardPeers, func(p metalv1.Peer) bool { return len(hostInfo.CheckName(p.Node)) > 0 })
+	return &testimony{host: name, roster: decodeRoster(s.config.RosterKey, region.Record), peers: peers}, nil
+}
+
+// learn preserves the parts of the host's configuration that the database lacks.
+func (x *session) learn(ctx context.Context, client *metal.Client, report *metalv1.HostReport) error {
+	t, err := x.hear(ctx, x.name, client)
+	if err != nil {
+		return err
+	}
+	if err := t.note(ctx, x.config.Store); err != nil {
+		return fmt.Errorf("record the host's peers in the server's database: %w", err)
+	}
+	x.table.inherit(t, len(x.table.unreserved(x.name, report.VirtualMachines)) > 0)
+	x.heard = true
+	return nil
+}
+
+// send replaces the host's configuration, and returns its report.
+func (x *session) send(ctx context.Context, client *metal.Client) (*metalv1.HostReport, error) {
+	x.table.settle(x.name)
+	h, err := loadHistory(ctx, x.config.Store)
+	if err != nil {
+		return nil, fmt.Errorf("read the server's database: %w", err)
+	}
+	sync := metalv1.Sync{WireGuardPeers: x.table.peers(x.name, x.config.Mesh, h)}
+	if sync.Record, err = x.table.rosterFor(x.name, h).encode(x.config.RosterKey); err != nil {
+		return nil, err
+	}
+	x.removed = h.wasRemoved(x.name)
+	if !x.removed {
+		sync.TrustedKeys = []metalv1.TrustedKey{x.config.TrustedKey}
+	}
+	x.cost = 0
+	x.resendAt = time.Now().Add(resendInterval + rand.N(resendInterval))
+	for _, p := range sync.WireGuardPeers {
+		x.cost += peerCost + len(p.AllowedPrefixes)
+	}
+	report, err := client.Sync(ctx, sync)
+	if metal.ErrorCode(err) == metalv1.CodeUnavailable {
+		return x.reportDespite(ctx, client, err)
+	}
+	return report, err
 }
 
 // reportDespite returns the report of a host that has refused its configuration with syncErr, provided
@@ -179,7 +241,16 @@ func (x *session) clearConfig(ctx context.Context) {
 	}
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
-	if _, err := x.config.Connect(x.host).Sync(ctx, metalv1.Sync{}); err != nil {
+	// The host keeps the proof of its removal, for a server that is restored from an earlier backup.
+	var sync metalv1.Sync
+	h, err := loadHistory(ctx, x.config.Store)
+	if err == nil {
+		sync.Record, err = (&roster{Removed: removals{x.name: h.removed[x.name]}}).encode(x.config.RosterKey)
+	}
+	if err == nil {
+		_, err = x.config.Connect(x.host).Sync(ctx, sync)
+	}
+	if err != nil {
 		x.config.Logger.Info("cannot clear the peers and keys of a removed host", "host", x.name, "error", err)
 	}
 	x.host = nil

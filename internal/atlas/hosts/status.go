@@ -80,12 +80,9 @@ func failed(err error) func(*atlasv1.HostStatus) {
 	}
 	reason := reasonUnreachable
 	remedy := "check that metald is running, or delete the host with force if it is dead"
-	_, unverified := errors.AsType[*tls.CertificateVerificationError](err)
-	op, _ := errors.AsType[*net.OpError](err)
-	tlsAlert := op != nil && op.Op == "remote error"
 	if _, responded := errors.AsType[*metal.Error](err); responded {
 		reason, remedy = reasonSyncFailed, "see metald's log"
-	} else if unverified || tlsAlert {
+	} else if isUntrusted(err) {
 		reason = reasonUntrusted
 		remedy = `check the clocks of the host and the server, or run "metald join" with a new token`
 	}
@@ -95,6 +92,17 @@ func failed(err error) func(*atlasv1.HostStatus) {
 				fmt.Sprintf("sync with %s: %.500v; %s", apiAddress(s.Registration), err, remedy))
 		}
 	}
+}
+
+// isUntrusted reports whether err means that one side rejected the other's certificate.
+func isUntrusted(err error) bool {
+	if connect, ok := errors.AsType[*metal.ConnectError](err); ok {
+		err = connect.Err
+	}
+	_, unverified := errors.AsType[*tls.CertificateVerificationError](err)
+	op, _ := errors.AsType[*net.OpError](err)
+	tlsAlert := op != nil && op.Op == "remote error"
+	return unverified || tlsAlert
 }
 
 // describe returns those of vms whose ID is in ids, which is sorted.

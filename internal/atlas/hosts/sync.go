@@ -5,6 +5,7 @@ import (
 	"log/slog"
 	"net/netip"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -34,6 +35,8 @@ type Config struct {
 	Mesh netip.Prefix
 	// TrustedKey verifies console tokens and migration grants.
 	TrustedKey metalv1.TrustedKey
+	// RosterKey signs the list of hosts that each host keeps. It must be the same after a restore.
+	RosterKey []byte
 	// Observe receives the VMs of a host whenever it reports them, about every 5 seconds. It is
 	// called concurrently for different hosts, and must not block.
 	Observe func(host string, vms []metalv1.VMReport)
@@ -44,15 +47,20 @@ type Config struct {
 // Each host has a goroutine instead of a key in a work queue, so that no number of unresponsive hosts
 // can delay the others.
 type Syncer struct {
-	config  Config
-	table   *table
-	limiter *rate.Limiter
+	config   Config
+	table    *table
+	limiter  *rate.Limiter
+	informed atomic.Bool
 }
 
 // NewSyncer returns a Syncer. Call Run to start it.
 func NewSyncer(config Config) *Syncer {
 	return &Syncer{config: config, table: newTable(), limiter: rate.NewLimiter(syncRate, syncRate)}
 }
+
+// Informed reports whether every host that responds has reported once. From then on, the store has
+// [atlas.Evidence] of all that those hosts know about a later database.
+func (s *Syncer) Informed() bool { return s.informed.Load() }
 
 // Run syncs the hosts until ctx is done. It returns an error if the store is closed first.
 func (s *Syncer) Run(ctx context.Context) error {
@@ -80,6 +88,13 @@ func (s *Syncer) Run(ctx context.Context) error {
 		return follow(atlas.VMs.Kind, func(b store.Batch) {
 			s.applyVMs(b)
 			followHosts()
+		})
+	})
+	start(func() error {
+		return follow(atlas.HostEvidence.Kind, func(b store.Batch) {
+			if len(b.Events) > 0 {
+				s.table.markAll()
+			}
 		})
 	})
 	return group.Wait()

@@ -21,9 +21,16 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
+func (f *fixture) config() Config {
+	return Config{
+		Store: f.Store, Connect: f.Connect, Logger: slog.New(slog.DiscardHandler), Mesh: testMesh,
+		TrustedKey: NewSigner(f.root).TrustedKey(), RosterKey: f.root.Key("roster"),
+	}
+}
+
 // start runs a Syncer until the test ends or stop is called.
 func (f *fixture) start(edits ...func(*Config)) (stop func()) {
-	config := Config{Store: f.Store, Connect: f.Connect, Logger: slog.New(slog.DiscardHandler), Mesh: testMesh, TrustedKey: NewSigner(f.root).TrustedKey()}
+	config := f.config()
 	for _, edit := range edits {
 		edit(&config)
 	}
@@ -293,7 +300,7 @@ func TestRemovedHost(t *testing.T) {
 		f.call("DELETE /api/v1/hosts/h2?force=true", nil, 200, "")
 		pass(time.Millisecond)
 		f.admit(m)
-		pass(3 * time.Second)
+		pass(5 * time.Second)
 		m.Intercept(nil)
 		f.wantPeers("h2", "h1[10.64.0.2]")
 		f.wantReady("h2", "")

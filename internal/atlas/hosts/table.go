@@ -90,6 +90,11 @@ type member struct {
 	// networks and global describe the routes that the host was last given.
 	networks map[handle]bool
 	global   bool
+	// needsAll makes the next sync global.
+	needsAll  bool
+	inherited inheritance
+	// running has the ID of each VM in the host's last report. It is nil before the first one.
+	running map[string]bool
 }
 
 func (m *member) mark(u urgency) {
@@ -171,9 +176,17 @@ func (t *table) setHost(name string, host *atlas.Host) (added bool) {
 	}
 	old := m.host
 	m.host = host
-	if !sameJoin(old, host) {
+	switch {
+	case !sameJoin(old, host):
+		m.running = nil
 		m.mark(urgent)
-	} else if slices.EqualFunc(old.Status.UnknownVMs, host.Status.UnknownVMs, sameAddresses) {
+	case entryOf(old).Compare(entryOf(host)) != 0:
+		m.mark(urgent) // the roster has changed
+	case !slices.EqualFunc(old.Status.UnknownVMs, host.Status.UnknownVMs, sameAddresses):
+	case !maps.Equal(old.Labels, host.Labels):
+		m.mark(outdated)
+		return added
+	default:
 		return added
 	}
 	for _, m := range t.members {
@@ -222,48 +235,74 @@ func (t *table) unreserved(host string, vms []metalv1.VMReport) (ids []string) {
 	return ids
 }
 
-// peers returns the peers of a member, sorted, and marks it as up to date.
-func (t *table) peers(name string, mesh netip.Prefix) []metalv1.Peer {
+// settle marks a member as up to date. Call it before reading anything that its sync depends on.
+func (t *table) settle(name string) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	m := t.members[name]
+	if m.host != nil { // a removal remains urgent
+		m.urgency = upToDate
+	}
+}
+
+// peers returns the peers of a member, sorted.
+func (t *table) peers(name string, mesh netip.Prefix, h *history) []metalv1.Peer {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	m := t.members[name]
 	m.networks, m.global = map[handle]bool{}, false
-	if m.host != nil { // a removal remains urgent
-		m.urgency = upToDate
-		m.global = len(m.host.Status.UnknownVMs) > 0
+	if m.host != nil {
+		m.global = m.needsAll || len(m.host.Status.UnknownVMs) > 0
+	}
+	m.needsAll = false
+	if h.wasRemoved(name) {
+		return nil
 	}
 	for _, e := range t.byHost[name] {
 		m.networks[e.network] = true
 		m.global = m.global || e.global
 	}
-	peers := make([]metalv1.Peer, 0, len(t.members))
-	unknown := map[netip.Addr]bool{}
+	t.prunePeers(&m.inherited, h)
+	t.pruneRoutes(&m.inherited, h)
+	byName := make(map[string]*metalv1.Peer, len(t.members))
+	// metald rejects the whole list if an address has two owners.
+	taken := map[netip.Addr]bool{}
+	for address := range m.inherited.routes {
+		taken[address] = true
+	}
 	for _, other := range slices.Sorted(maps.Keys(t.members)) {
-		host := t.members[other].host
-		if host == nil {
-			continue
-		}
-		prefixes := make([]netip.Prefix, 0, len(t.byHost[other]))
-		owner := unique.Make(other)
-		for _, e := range t.byHost[other] {
-			if e.host == owner && m.needs(e) {
-				prefixes = append(prefixes, netip.PrefixFrom(e.address, 32))
-			}
-		}
-		// metald rejects the whole list if an address has two owners. Known VMs have unique addresses,
-		// and take precedence.
-		for _, vm := range host.Status.UnknownVMs {
-			for _, a := range vm.Addresses {
-				if mesh.Contains(a) && t.routed[a] == 0 && !unknown[a] {
-					unknown[a] = true
-					prefixes = append(prefixes, netip.PrefixFrom(a, 32))
-				}
-			}
-		}
-		if r := &host.Status.Registration; other != name {
+		if host := t.active(other, h); host != nil {
+			r := &host.Status.Registration
 			endpoint := netip.AddrPortFrom(r.Address, uint16(r.MeshPort)).String()
-			peers = append(peers, metalv1.Peer{Node: other, PublicKey: r.MeshPublicKey, Endpoint: endpoint, AllowedPrefixes: prefixes})
+			byName[other] = &metalv1.Peer{Node: other, PublicKey: r.MeshPublicKey, Endpoint: endpoint, AllowedPrefixes: t.routesTo(host, m, mesh, taken)}
 		}
 	}
+	m.inherited.addTo(byName)
+	delete(byName, name)
+	peers := make([]metalv1.Peer, 0, len(byName))
+	for _, other := range slices.Sorted(maps.Keys(byName)) {
+		peers = append(peers, *byName[other])
+	}
 	return peers
+}
+
+// routesTo returns the routes that m needs to the VMs of host, other than those in taken. It adds the
+// addresses of unknown VMs to taken; those of known VMs are unique, and take precedence.
+func (t *table) routesTo(host *atlas.Host, m *member, mesh netip.Prefix, taken map[netip.Addr]bool) []netip.Prefix {
+	prefixes := make([]netip.Prefix, 0, len(t.byHost[host.Name]))
+	owner := unique.Make(host.Name)
+	for _, e := range t.byHost[host.Name] {
+		if e.host == owner && m.needs(e) && !taken[e.address] {
+			prefixes = append(prefixes, netip.PrefixFrom(e.address, 32))
+		}
+	}
+	for _, vm := range host.Status.UnknownVMs {
+		for _, a := range vm.Addresses {
+			if mesh.Contains(a) && t.routed[a] == 0 && !taken[a] {
+				taken[a] = true
+				prefixes = append(prefixes, netip.PrefixFrom(a, 32))
+			}
+		}
+	}
+	return prefixes
 }

@@ -39,6 +39,9 @@ type Config struct {
 	// CanDisrupt, if set, returns what a running VM has to wait for before the server may move it on
 	// its own behalf, or "". It is called inside transactions.
 	CanDisrupt func(r store.Reader, vm *atlas.VM) (waitFor string, err error)
+	// Informed, if set, reports whether the server has heard from its hosts since it started. Until then,
+	// a stored drain may be one that was stopped after the database was backed up.
+	Informed func() bool
 }
 
 // Controller runs migrations and drains.
@@ -61,6 +64,8 @@ func (c *Controller) Add(m *reconcile.Manager) error {
 		add("host-drain", atlas.Hosts.Kind, 1, c.drain),
 	)
 }
+
+func (c *Controller) tooEarly() bool { return c.Informed != nil && !c.Informed() }
 
 // load returns the state of the named migration. Its migration is nil if there is none.
 func load(r store.Reader, name string) (s state, err error) {
@@ -98,6 +103,12 @@ func (c *Controller) reconcile(ctx context.Context, name string) (reconcile.Resu
 		// The copy can take hours, so keep checking that a reboot is safe until the guest is shut down.
 		m := s.migration
 		rebootAhead := active(m) && m.Status.Mode == atlasv1.MigrationCold && m.Status.Phase != atlasv1.MigrationSwitching
+		if active(m) && m.Labels[atlasv1.LabelReason] == atlasv1.ReasonDrain {
+			s.tooEarly = c.tooEarly()
+			if s.disputed, err = atlas.Disputed(r, m.Status.Source); err != nil {
+				return err
+			}
+		}
 		if automatic(m) && rebootAhead && s.vm.Status.State == atlasv1.StateRunning {
 			s.rebootBlocker, err = c.disruptionWait(r, s.vm)
 		}

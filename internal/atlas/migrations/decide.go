@@ -51,6 +51,9 @@ type state struct {
 	source, destination *atlas.Host
 	// rebootBlocker, if set, is why an automatic cold migration must not shut the guest down.
 	rebootBlocker string
+	// tooEarly and disputed are set if the migration is part of a drain that is not confirmed yet, or that
+	// may have been stopped after the database was backed up.
+	tooEarly, disputed bool
 }
 
 // response is the outcome of a request.
@@ -116,6 +119,9 @@ func decide(s state, r response, now time.Time) plan {
 		fail(status, reasonHostLost, fmt.Sprintf("host %s was removed", status.Source))
 	case missing && s.switched(): // the destination has lost its data, or its record has expired
 		p.send = reclaim
+	case missing && s.disputed:
+		fail(status, reasonCanceled, fmt.Sprintf("host %s was changed after the database was backed up", status.Source))
+	case missing && s.tooEarly:
 	case missing:
 		// Create even a canceled migration, and cancel it afterward. Otherwise an earlier request that
 		// is still in flight could start it unnoticed.

@@ -12,6 +12,7 @@ import (
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/placement"
+	"freehold.dev/freehold/internal/kernel/differences"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
@@ -37,6 +38,12 @@ func (s *starter) start(m *atlas.Migration, vm *atlas.VM, source *atlas.Host) (w
 	case atlas.ReadyCondition(vm.Status.Readiness).Reason == atlasv1.ReasonAddressInUse:
 		// The destination would claim the address without probing.
 		return fmt.Sprintf("another machine has the VM's address %s; free the address, or stop the VM", vm.Status.PublicIPv4), nil
+	}
+	if m.Labels[atlasv1.LabelReason] == atlasv1.ReasonDrain {
+		waitFor, err = s.drainWait(source)
+		if waitFor != "" || err != nil {
+			return waitFor, err
+		}
 	}
 	if automatic(m) {
 		waitFor, err = s.automaticWait(vm, source)
@@ -95,6 +102,18 @@ func (s *starter) place(m *atlas.Migration, vm *atlas.VM, source *atlas.Host) (d
 // attemptID returns an ID that no other attempt has, even after the store is restored from a backup.
 func attemptID(name string, now time.Time, revision int64) string {
 	return name[:min(len(name), 40)] + "-" + strconv.FormatInt(now.Unix(), 36) + "-" + strconv.FormatInt(revision, 36)
+}
+
+// drainWait returns why the stored request to drain source may be out of date.
+func (s *starter) drainWait(source *atlas.Host) (string, error) {
+	if s.tooEarly() {
+		return "the server has just started; waiting for each host to report or time out", nil
+	}
+	disputed, err := atlas.Disputed(s.tx, source.Name)
+	if err != nil || !disputed {
+		return "", err
+	}
+	return "the host was changed after the database was backed up; " + differences.Hint(atlas.HostReference(source.Name)), nil
 }
 
 // automaticWait returns why the server must not move vm yet, although a user may.

@@ -33,6 +33,15 @@ func Load(r store.Reader) (*Region, error) {
 			Capacity: h.Status.Capacity, Allocated: h.Status.Allocated,
 		}
 	}
+	evidence, _, err := atlas.HostEvidence.List(r, store.Query{})
+	if err != nil {
+		return nil, err
+	}
+	for _, e := range evidence {
+		if i, found := region.find(e.Name); found && e.Status.Open() {
+			region.hosts[i].Unavailable = "awaiting the resolution of a difference"
+		}
+	}
 	return region, nil
 }
 

@@ -244,6 +244,12 @@ func (r *run) missing(ctx context.Context) (verdict, error) {
 	if err := r.follow(ctx); err != nil {
 		return verdict{}, err
 	}
+	if reportsWait.reason != "" {
+		return reportsWait, nil
+	}
+	if v, err := r.awaitUnknownHosts(ctx); err != nil || v.reason != "" {
+		return v, err
+	}
 	switch {
 	case r.vm.Deleting():
 		return verdict{}, r.updateAndRequeue(ctx, finalize)
@@ -255,10 +261,26 @@ func (r *run) missing(ctx context.Context) (verdict, error) {
 	case s.ID != "":
 		s.State = atlasv1.StateLost
 		return stalled(paceIdle, reasonLost, "host %s no longer has the VM; delete it, and restore a snapshot if there is one", s.Host), nil
-	case reportsWait.reason != "":
-		return reportsWait, nil
 	}
 	return r.create(ctx)
+}
+
+// awaitUnknownHosts returns a reason to wait if a missing VM may be on a host that the server does not
+// manage, and the zero verdict otherwise.
+func (r *run) awaitUnknownHosts(ctx context.Context) (verdict, error) {
+	if r.vm.Status.Host == "" {
+		return verdict{}, nil
+	}
+	var unaccounted string
+	err := r.cfg.Store.View(ctx, func(v store.Reader) (err error) {
+		unaccounted, err = atlas.Unaccounted(v, r.id)
+		return err
+	})
+	if err != nil || unaccounted == "" {
+		return verdict{}, err
+	}
+	r.vm.Status.State = atlasv1.StateUnknown
+	return waiting(paceFast, reasonHostUnreachable, "host %s does not have the VM, and %s", r.vm.Status.Host, unaccounted), nil
 }
 
 // follow reassigns a missing VM to another host that has it. That is necessary after the server was

@@ -40,7 +40,9 @@ func schedulerSources() []reconcile.Source {
 			return nil
 		}},
 	}
-	for _, kind := range []store.Kind{atlas.Hosts.Kind, atlas.Images.Kind, atlas.Snapshots.Kind, atlas.AddressPools.Kind, atlas.ReservedAddresses.Kind} {
+	for _, kind := range []store.Kind{
+		atlas.Hosts.Kind, atlas.HostEvidence.Kind, atlas.Images.Kind, atlas.Snapshots.Kind, atlas.AddressPools.Kind, atlas.ReservedAddresses.Kind,
+	} {
 		sources = append(sources, reconcile.Source{Query: store.Query{Kind: kind.Name}, Keys: always})
 	}
 	return sources

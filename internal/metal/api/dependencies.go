@@ -74,6 +74,7 @@ type Source interface {
 type Host interface {
 	Sync(ctx context.Context, r host.SyncRequest) (host.SyncResponse, error)
 	Report(ctx context.Context) (host.SyncResponse, error)
+	Region(ctx context.Context) (metalv1.Region, error)
 }
 
 // Consoles opens VM consoles.

@@ -69,6 +69,10 @@ func (h *fakeHost) Sync(ctx context.Context, r host.SyncRequest) (host.SyncRespo
 	return h.Report(ctx)
 }
 
+func (h *fakeHost) Region(context.Context) (metalv1.Region, error) {
+	return metalv1.Region{WireGuardPeers: append([]metalv1.Peer{}, h.last.WireGuardPeers...), Record: h.last.Record}, h.fail
+}
+
 func (h *fakeHost) Report(ctx context.Context) (host.SyncResponse, error) {
 	records, err := h.vms.List(ctx)
 	return host.SyncResponse{

@@ -13,8 +13,9 @@ import (
 )
 
 type (
-	syncInput  struct{ Body metalv1.Sync }
-	syncOutput struct{ Body metalv1.HostReport }
+	syncInput    struct{ Body metalv1.Sync }
+	syncOutput   struct{ Body metalv1.HostReport }
+	regionOutput struct{ Body metalv1.Region }
 )
 
 func (s *Server) registerSync() {
@@ -22,6 +23,16 @@ func (s *Server) registerSync() {
 		"Each list replaces the previous one. An empty list removes all entries."), s.sync)
 	rest.Register(s.api, route("Host", http.MethodGet, "/v1/host", "get-host", 0, "Get the host status",
 		"The response is that of a sync, but the configuration is left unchanged."), s.report)
+	rest.Register(s.api, route("Host", http.MethodGet, "/v1/region", "get-region", 0, "Get the mesh peers and the record of the last sync",
+		"A controller whose database may be out of date reads them before it replaces them."), s.region)
+}
+
+func (s *Server) region(ctx context.Context, _ *struct{}) (*regionOutput, error) {
+	region, err := s.Host.Region(ctx)
+	if err != nil {
+		return nil, notFoundAsUnavailable(err)
+	}
+	return &regionOutput{region}, nil
 }
 
 func (s *Server) report(ctx context.Context, _ *struct{}) (*syncOutput, error) {
@@ -36,6 +47,7 @@ func (s *Server) sync(ctx context.Context, in *syncInput) (*syncOutput, error) {
 	r := host.SyncRequest{
 		WireGuardPeers: in.Body.WireGuardPeers,
 		Images:         in.Body.Images,
+		Record:         in.Body.Record,
 		TrustedKeys:    make([]token.Key, len(in.Body.TrustedKeys)),
 	}
 	for i, k := range in.Body.TrustedKeys {

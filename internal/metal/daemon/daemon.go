@@ -162,7 +162,7 @@ func Run(ctx context.Context, cfg Config, ready func(atlas, coordination net.Add
 	}
 	group.Go(func() error { return spare.Run(ctx, d.logger) })
 	if d.server.URL != nil {
-		group.Go(func() error { return membership.In(cfg.BaseDir).Run(ctx, d.logger) })
+		group.Go(func() error { return membership.In(cfg.BaseDir).Run(ctx, d.logger, d.host.Unattended) })
 	}
 	d.logger.InfoContext(ctx, "serving", "atlas", atlas.Addr().String(), "coordination", coordination.Addr().String(), "startup_time", time.Since(start).String())
 	group.Go(func() error { return ready(atlas.Addr(), coordination.Addr()) })

@@ -1,6 +1,7 @@
 package host
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -79,12 +80,15 @@ type Service struct {
 	// unstored is the last sync if the store had no room for it.
 	unstored  atomic.Pointer[region]
 	meshFault atomic.Pointer[error]
+	// reportedAt is when the status was last requested, or nil.
+	reportedAt atomic.Pointer[time.Time]
 }
 
 // region is the content of regionBlob.
 type region struct {
 	Peers  []metalv1.Peer      `json:"peers"`
 	Images []metalv1.ImageSpec `json:"images"`
+	Record string              `json:"record,omitempty"`
 }
 
 // New returns a Service. Peers and images are applied only while Run is running.
@@ -108,7 +112,7 @@ func (s *Service) Sync(ctx context.Context, r SyncRequest) (SyncResponse, error)
 			return SyncResponse{}, err
 		}
 	}
-	wanted := region{Peers: r.WireGuardPeers, Images: r.Images}
+	wanted := region{Peers: r.WireGuardPeers, Images: r.Images, Record: r.Record}
 	data, err := json.Marshal(wanted)
 	if err != nil {
 		return SyncResponse{}, fmt.Errorf("encode regional configuration: %w", err)
@@ -255,8 +259,20 @@ func (s *Service) load(ctx context.Context) (region, error) {
 	return wanted, nil
 }
 
+// Region returns the peers and the record of the last sync.
+func (s *Service) Region(ctx context.Context) (metalv1.Region, error) {
+	last, err := s.load(ctx)
+	return metalv1.Region{WireGuardPeers: append([]metalv1.Peer{}, last.Peers...), Record: last.Record}, err
+}
+
+// Unattended returns how long ago the host's status was last requested, or the daemon was started.
+func (s *Service) Unattended() time.Duration {
+	return time.Since(*cmp.Or(s.reportedAt.Load(), &s.started))
+}
+
 // Report returns the host's status.
 func (s *Service) Report(ctx context.Context) (SyncResponse, error) {
+	s.reportedAt.Store(new(time.Now()))
 	total, err := s.Meter.Total(ctx)
 	if err != nil {
 		return SyncResponse{}, fmt.Errorf("get host capacity: %w", err)

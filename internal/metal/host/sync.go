@@ -13,6 +13,7 @@ type SyncRequest struct {
 	WireGuardPeers []metalv1.Peer
 	Images         []metalv1.ImageSpec
 	TrustedKeys    []token.Key
+	Record         string
 }
 
 // SyncResponse is the status of the host.

@@ -91,7 +91,7 @@ func (r Request) refuse(whose string) error {
 		return nil
 	}
 	return fmt.Errorf(`this host has %d VM(s) that %s (see "metald vm list"); delete or migrate them first, or repeat the command `+
-		"with --force: they keep running, but a server that has no record of them cannot manage them", r.VMs, whose)
+		"with --force: they keep running, and a server that has no record of them can adopt them", r.VMs, whose)
 }
 
 // trustHint returns the remedy if err is a failure to verify the server.

@@ -231,3 +231,28 @@ func TestRenewalSchedule(t *testing.T) {
 		}
 	})
 }
+
+func TestUnattendedHostAnnouncesItself(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		var (
+			start = time.Now()
+			times []time.Duration
+			logs  bytes.Buffer
+		)
+		unknown := &metal.Error{StatusCode: http.StatusConflict}
+		unknown.Code = "Conflict"
+		ctx, cancel := context.WithTimeout(t.Context(), 110*time.Second)
+		defer cancel()
+		sinceLastPoll := func() time.Duration { return max(time.Since(start)-time.Minute, 0) }
+		announce(ctx, slog.New(slog.NewTextHandler(&logs, nil)), sinceLastPoll, func(context.Context) error {
+			times = append(times, time.Since(start))
+			return unknown
+		})
+		if want := []time.Duration{80 * time.Second, 100 * time.Second}; !slices.Equal(times, want) {
+			t.Errorf("attempts at %v, want %v", times, want)
+		}
+		if strings.Count(logs.String(), "does not manage this host") != 1 {
+			t.Errorf("log:\n%s", &logs)
+		}
+	})
+}

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"log/slog"
 	"os"
+	"sync"
 	"time"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
@@ -19,13 +20,50 @@ const (
 	// checkInterval bounds every wait, because timers do not follow changes of the clock.
 	checkInterval = time.Hour
 	firstRetry    = 5 * time.Second
+	// announceInterval is how long the server may ignore a host before the host calls it.
+	announceInterval = 20 * time.Second
 )
 
 // Run renews the host's certificate until ctx is done: whenever a third of its validity is left, and
 // at startup, to detect that the host was removed while it was down.
-func (d Dir) Run(ctx context.Context, logger *slog.Logger) error {
-	d.run(ctx, logger, d.renew)
+//
+// It also renews while unattended, the time since the server's last poll, is long. That is how a server
+// whose database is older than the host's join learns of the host if no other one mentions it.
+func (d Dir) Run(ctx context.Context, logger *slog.Logger, unattended func() time.Duration) error {
+	var running sync.WaitGroup
+	running.Go(func() { d.run(ctx, logger, d.renew) })
+	running.Go(func() { announce(ctx, logger, unattended, d.renew) })
+	running.Wait()
 	return nil
+}
+
+// announce calls renew regularly while the host is unattended. It logs a lasting failure once an hour.
+func announce(ctx context.Context, logger *slog.Logger, unattended func() time.Duration, renew func(context.Context) error) {
+	var (
+		loggedCode string
+		loggedAt   time.Time
+	)
+	for wait := announceInterval; ; {
+		select {
+		case <-ctx.Done():
+			return
+		case <-time.After(wait):
+		}
+		wait = announceInterval
+		if unattended() < announceInterval {
+			continue
+		}
+		err := renew(ctx)
+		code := metal.ErrorCode(err)
+		if code == "Forbidden" {
+			wait = checkInterval
+		}
+		isNew := code != loggedCode || time.Since(loggedAt) >= checkInterval
+		if err != nil && isNew && ctx.Err() == nil {
+			logger.WarnContext(ctx, "the server does not manage this host; its VMs keep running", "error", err)
+			loggedCode, loggedAt = code, time.Now()
+		}
+	}
 }
 
 func (d Dir) run(ctx context.Context, logger *slog.Logger, renew func(context.Context) error) {
@@ -91,7 +129,8 @@ func (d Dir) renew(ctx context.Context) error {
 	if err != nil {
 		return fmt.Errorf("create certificate request: %w", err)
 	}
-	issued, err := region.Renew(ctx, atlasv1.RenewRequest{CSR: string(csr)})
+	current, _ := os.ReadFile(d.Files().Certificate) // a server that knows the host does not need it
+	issued, err := region.Renew(ctx, atlasv1.RenewRequest{CSR: string(csr), Certificate: string(current), APIPort: m.Registration.APIPort})
 	if err != nil {
 		return fmt.Errorf("request a certificate: %w", err)
 	}

@@ -1,0 +1,124 @@
+package hosts
+
+import (
+	"crypto/hmac"
+	"crypto/sha256"
+	"encoding/hex"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+// roster lists the hosts of a region. The server signs it and leaves it with every host, so that a
+// server with an older database can learn what has changed. A host can withhold its roster or present
+// an old one, but cannot forge an entry.
+type roster struct {
+	Hosts   map[string]*atlas.HostEntry `json:"hosts,omitempty"`
+	Removed removals                    `json:"removed,omitempty"`
+}
+
+// maxRosterRemovals is how many of the latest removals a roster lists.
+const maxRosterRemovals = 256
+
+func sign(key []byte, text string) string {
+	mac := hmac.New(sha256.New, key)
+	mac.Write([]byte(text))
+	return hex.EncodeToString(mac.Sum(nil))
+}
+
+// encode returns the roster with its signature.
+func (r *roster) encode(key []byte) (string, error) {
+	data, err := json.Marshal(r)
+	if err != nil {
+		return "", fmt.Errorf("encode the roster: %w", err)
+	}
+	text := string(data)
+	return sign(key, text) + " " + text, nil
+}
+
+// decodeRoster returns the roster in record. It is empty unless it was signed with key.
+func decodeRoster(key []byte, record string) *roster {
+	signature, text, _ := strings.Cut(record, " ")
+	r := &roster{}
+	if !hmac.Equal([]byte(signature), []byte(sign(key, text))) || json.Unmarshal([]byte(text), r) != nil {
+		return &roster{}
+	}
+	return r
+}
+
+// entryOf returns the complete entry of a stored host.
+func entryOf(host *atlas.Host) *atlas.HostEntry {
+	s := &host.Status
+	return &atlas.HostEntry{
+		RegisteredAt: s.RegisteredAt, Generation: host.Generation, Spec: host.Spec, API: apiAddress(s.Registration),
+		Fingerprint: s.Certificate.Fingerprint, Registration: s.Registration, Labels: host.Labels,
+	}
+}
+
+// sameMachine reports whether both entries lead to the same metald.
+func sameMachine(a, b *atlas.HostEntry) bool { return a.API == b.API && a.Fingerprint == b.Fingerprint }
+
+// removals has the time of the last removal of each name. It outlasts a later join under that name,
+// because the removed machine still has a valid certificate.
+type removals map[string]time.Time
+
+const removalsBlob = "atlas/removed-hosts"
+
+func loadRemovals(r store.Reader) (removals, error) {
+	removed := removals{}
+	data, err := r.Blob(removalsBlob)
+	if errors.Is(err, store.ErrNotFound) {
+		return removed, nil
+	}
+	if err != nil {
+		return nil, fmt.Errorf("read the removed hosts: %w", err)
+	}
+	if err := json.Unmarshal(data, &removed); err != nil {
+		return nil, fmt.Errorf("decode the removed hosts: %w", store.DecodeError(err))
+	}
+	return removed, nil
+}
+
+// recordRemoval records that every join under name until the given time is void.
+func recordRemoval(tx store.Tx, name string, at time.Time) error {
+	removed, err := loadRemovals(tx)
+	if err != nil {
+		return err
+	}
+	removed[name] = latest(removed[name], at)
+	data, err := json.Marshal(removed)
+	if err != nil {
+		return fmt.Errorf("encode the removed hosts: %w", err)
+	}
+	return tx.PutBlob(removalsBlob, data)
+}
+
+// covers reports whether a join under name at the given time is void.
+func (r removals) covers(name string, registeredAt time.Time) bool {
+	at, ok := r[name]
+	return ok && !at.Before(registeredAt)
+}
+
+// recent returns the removals that fit in a roster.
+func (r removals) recent() removals {
+	names := slices.SortedFunc(maps.Keys(r), func(a, b string) int { return r[b].Compare(r[a]) })
+	recent := removals{}
+	for _, name := range names[:min(len(names), maxRosterRemovals)] {
+		recent[name] = r[name]
+	}
+	return recent
+}
+
+func latest(times ...time.Time) time.Time { return slices.MaxFunc(times, time.Time.Compare) }
+
+// nowAfter returns the current time, or a time just after the given ones if the clock is behind them.
+func nowAfter(times ...time.Time) time.Time {
+	return latest(time.Now(), latest(times...).Add(time.Nanosecond)).UTC()
+}
