@@ -202,7 +202,6 @@ test("a restored server shows what differs, and accepts or enforces it", async (
   await ui.logIn("/");
   await expect(ui.main).toContainText("leaves 3 objects alone");
   await ui.main.getByRole("link", { name: "Review", exact: true }).click();
-  await ui.review("differences");
   await ui.main.getByRole("link", { name: "stream-local:unwanted" }).click();
   await expect(ui.card("Enforce the database")).toContainText("Deletes stream unwanted");
   await ui.review("difference");
@@ -210,12 +209,11 @@ test("a restored server shows what differs, and accepts or enforces it", async (
   await expect(page).toHaveURL(/differences$/);
   await expect(ui.main).not.toContainText("unwanted");
   await ui.open("Accept all");
-  await ui.review("differences-accept");
   await ui.click("Accept");
   await expect(ui.main).toContainText("There are no differences");
 
   await sandbox.cli("wait stream/local/kept stream/local/adopted");
   await sandbox.cli("wait stream/local/unwanted --for=delete");
-  const version = await sandbox.cli("get stream local/kept -o jsonpath={.spec.configVersion}");
+  const version = await sandbox.cli("get stream local/kept -o jsonpath={.status.desiredConfigVersion}");
   expect(await sandbox.cli(`export config-version ${version}`)).toContain("root = 71");
 });
