@@ -10,26 +10,28 @@ const (
 	HaltUpdateFailed        HaltReason = "UpdateFailed"        // a machine refused a change, or is unhealthy after it
 	HaltMachinesUnavailable HaltReason = "MachinesUnavailable" // machines that are down use up maxUnavailable
 	HaltHealthCheckFailed   HaltReason = "HealthCheckFailed"   // one of spec.healthChecks fails
+	HaltVersionAhead        HaltReason = "VersionAhead"        // a machine runs a later Kubernetes patch release than was requested
+	HaltUnsafeChange        HaltReason = "UnsafeChange"        // a change would orphan a machine's data or cut it off
 )
 
-// HaltAnswer is a user's response to a [Halt].
-type HaltAnswer string
+// HaltResponse is a user's response to a [Halt].
+type HaltResponse string
 
-// The answers to a halt.
+// The responses to a halt.
 const (
-	AnswerRetry    HaltAnswer = "retry"
-	AnswerOverride HaltAnswer = "override"
+	ResponseRetry    HaltResponse = "retry"
+	ResponseOverride HaltResponse = "override"
 )
 
 // Halt is an update, restart or removal that has stopped to protect the tenant's workloads. It ends
-// when its cause does. An answer applies only to the halt with that ID.
+// when its cause does. A response applies only to the halt with that ID.
 type Halt struct {
-	ID         string     `json:"id" doc:"Identifies this occurrence. A later halt has another ID, even if its cause is the same."`
-	Reason     HaltReason `json:"reason" doc:"One of DrainBlocked, APIUnreachable, UpdateFailed, MachinesUnavailable or HealthCheckFailed."`
-	Message    string     `json:"message" doc:"The cause and its remedy."`
-	Override   string     `json:"override" doc:"What an override does."`
-	Answer     HaltAnswer `json:"answer,omitempty" doc:"Either retry or override, once a user has requested it."`
-	AnsweredBy string     `json:"answeredBy,omitempty" doc:"The user who gave the answer."`
+	ID          string       `json:"id" doc:"Identifies this occurrence. A later halt has another ID, even if its cause is the same."`
+	Reason      HaltReason   `json:"reason" doc:"One of DrainBlocked, APIUnreachable, UpdateFailed, MachinesUnavailable, HealthCheckFailed, VersionAhead or UnsafeChange."`
+	Message     string       `json:"message" doc:"The cause and its remedy."`
+	Override    string       `json:"override" doc:"What an override does. Empty if the halt cannot be overridden."`
+	Response    HaltResponse `json:"response,omitempty" doc:"Either retry or override, once a user has requested it."`
+	RespondedBy string       `json:"respondedBy,omitempty" doc:"The user who requested it."`
 }
 
 // HealthCheck is a requirement on one Kubernetes object. It has either a Condition, or a JSONPath

@@ -16,7 +16,7 @@ type NodeGroupSpec struct {
 	ProviderConfig json.RawMessage   `json:"providerConfig,omitempty" doc:"Provider-specific settings. The provider's status.configSchema describes them."`
 	TalosVersion   string            `json:"talosVersion,omitempty" doc:"Overrides the tenant's Talos version."`
 	Schematic      string            `json:"schematic,omitempty" doc:"Overrides the tenant's Image Factory schematic."`
-	MaxUnavailable int               `json:"maxUnavailable,omitempty" minimum:"0" doc:"How many machines of the whole tenant may be out of service, for any reason, when a rolling update changes a worker of this group. The lowest value among the groups of those workers applies. Defaults to 1. Control-plane machines are always updated one at a time."`
+	MaxUnavailable int               `json:"maxUnavailable,omitempty" minimum:"0" doc:"How many machines of the whole tenant may be out of service, for any reason, when a worker of this group is updated, restarted or removed. The lowest value among the groups of those workers applies. Defaults to 1. Control-plane machines are always updated one at a time."`
 	Machines       []MachineSettings `json:"machines,omitempty" doc:"The hostnames, static addresses and install disks of single machines. Only for the metal provider."`
 	ConfigPatches  []InlinePatch     `json:"configPatches,omitempty" doc:"Talos config patches for this group, applied after all others."`
 }
@@ -27,6 +27,7 @@ type NodeGroupStatus struct {
 	Ready              bool             `json:"ready" doc:"Whether all expected machines are healthy."`
 	Machines           MachineCounts    `json:"machines" doc:"Machine counts."`
 	ConfigContract     string           `json:"configContract,omitempty" doc:"Like the tenant's configContract, for a group that has or had its own talosVersion. Read-only."`
+	Leaving            []string         `json:"leaving,omitempty" doc:"The machines that a scale-down removes. They are chosen when the count is lowered. Read-only."`
 	Conditions         []meta.Condition `json:"conditions,omitempty" doc:"Observations of the node group's state, including Ready."`
 	ObservedGeneration int64            `json:"observedGeneration,omitempty" doc:"The metadata.generation that the Ready condition was computed from."`
 }

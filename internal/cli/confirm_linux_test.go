@@ -9,6 +9,7 @@ import (
 	"net/http"
 	"os"
 	"strings"
+	"sync/atomic"
 	"testing"
 
 	"golang.org/x/sys/unix"
@@ -137,6 +138,20 @@ func TestDestructiveUpdatesAskOnATerminal(t *testing.T) {
 	}
 	if r := s.onTerminal("", "label tenant prod a=b"); r.code != 0 || r.err != "" {
 		t.Errorf("a harmless update: %+v", r)
+	}
+}
+
+func TestScaleDownAsksAgainIfItsChoiceChanges(t *testing.T) {
+	s := newShell(t)
+	s.populate()
+	var previews atomic.Int32
+	s.intercept("PATCH /api/v1/tenants/prod/node-groups/prod-worker", func(w http.ResponseWriter, _ *http.Request, _ http.Handler) {
+		wipe := meta.Consequence{Effect: meta.EffectWipe, Kind: "Machine", Name: fmt.Sprint("m", previews.Add(1))}
+		_ = json.NewEncoder(w).Encode(meta.Object{DryRun: &meta.DryRun{Consequences: []meta.Consequence{wipe}}})
+	})
+	r := s.onTerminal("y\nn\n", `patch node-group prod-worker -t prod -p {"spec":{"count":0}}`)
+	if r.code != 1 || !strings.Contains(r.err, "wipe Machine m2") {
+		t.Errorf("want a second question: %+v", r)
 	}
 }
 

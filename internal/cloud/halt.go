@@ -7,15 +7,18 @@ import (
 )
 
 // OverrideHalt records in t that a user has overridden the halt with the given ID, and returns that
-// halt. It returns [ErrRefused] if t has no such halt.
+// halt. It returns [ErrRefused] if t has no such halt, or if it cannot be overridden.
 func OverrideHalt(t *Tenant, id, by string) (cloudv1.Halt, error) {
 	i := slices.IndexFunc(t.Status.Halts, func(h cloudv1.Halt) bool { return h.ID == id })
 	if i < 0 {
 		return cloudv1.Halt{}, Refusedf(`tenant %q has no halt %q; it may have ended; to list the current ones, run "freehold override %s"`, t.Name, id, t.Name)
 	}
 	halt := &t.Status.Halts[i]
-	halt.Answer = cloudv1.AnswerOverride
-	halt.AnsweredBy = by
+	if halt.Reason == cloudv1.HaltUnsafeChange {
+		return cloudv1.Halt{}, Refusedf("halt %s cannot be overridden: %s", id, halt.Message)
+	}
+	halt.Response = cloudv1.ResponseOverride
+	halt.RespondedBy = by
 	return *halt, nil
 }
 
@@ -24,8 +27,8 @@ func OverrideHalt(t *Tenant, id, by string) (cloudv1.Halt, error) {
 func RetryHalts(t *Tenant, by string) (retried bool) {
 	for i := range t.Status.Halts {
 		if halt := &t.Status.Halts[i]; halt.Reason == cloudv1.HaltUpdateFailed {
-			halt.Answer = cloudv1.AnswerRetry
-			halt.AnsweredBy = by
+			halt.Response = cloudv1.ResponseRetry
+			halt.RespondedBy = by
 			retried = true
 		}
 	}

@@ -14,6 +14,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/etcdarchive"
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 	"freehold.dev/freehold/internal/cloud/tofu"
+	"freehold.dev/freehold/internal/kernel/store"
 )
 
 // cloudPlane holds the components that manage tenants.
@@ -24,6 +25,11 @@ type cloudPlane struct {
 
 // Surplus implements [cloudapi.Planner] with the controllers, which are built after the resource kinds.
 func (c *cloudPlane) Surplus(s *cluster.Snapshot) []*cloud.Machine { return c.controllers.Surplus(s) }
+
+// RecordScaleDowns implements [cloudapi.Planner].
+func (c *cloudPlane) RecordScaleDowns(tx store.Tx, s *cluster.Snapshot) error {
+	return c.controllers.RecordScaleDowns(tx, s)
+}
 
 // Reboots implements [cloudapi.Planner].
 func (c *cloudPlane) Reboots(ctx context.Context, s *cluster.Snapshot) map[string]string {

@@ -185,9 +185,14 @@ func haltsText(tenant string, halts []cloudv1.Halt) string {
 	}
 	var paragraphs []string
 	for _, h := range halts {
-		next := fmt.Sprintf("To %s:  freehold override %s %s", h.Override, tenant, h.ID)
-		if h.Answer == cloudv1.AnswerOverride {
-			next = "Overridden by " + h.AnsweredBy + "."
+		var next string
+		switch {
+		case h.Override == "":
+			next = "This halt cannot be overridden."
+		case h.Response == cloudv1.ResponseOverride:
+			next = "Overridden by " + h.RespondedBy + "."
+		default:
+			next = fmt.Sprintf("To %s:  freehold override %s %s", h.Override, tenant, h.ID)
 		}
 		paragraphs = append(paragraphs, fmt.Sprintf("%s: %s\n%s\n", h.Reason, h.Message, next))
 	}

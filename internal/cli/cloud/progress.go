@@ -68,13 +68,19 @@ func (p *progress) observeTenant(t *cloudv1.Tenant, now time.Time) []ui.Note {
 		{"available", old.Status.Available, t.Status.Available},
 		{"api ready", old.Status.APIReady, t.Status.APIReady},
 		{"control plane ready", old.Status.ControlPlaneReady, t.Status.ControlPlaneReady},
-		{"ready", old.Status.Ready, t.Status.Ready},
+		{"ready", isReady(old), isReady(t)},
 	} {
 		if b.current && !b.previous {
 			notes = append(notes, ui.Notef("tenant %s: %s", p.name, b.name))
 		}
 	}
 	return append(notes, p.newProblems(t)...)
+}
+
+// isReady reports whether t is healthy and has no change pending. status.ready shows only its health.
+func isReady(t *cloudv1.Tenant) bool {
+	c := meta.FindCondition(t.Status.Conditions, meta.ConditionReady)
+	return c != nil && c.Status == meta.ConditionTrue
 }
 
 // rolloutText describes a healthy rollout, or returns "".
@@ -278,13 +284,13 @@ func (p *progress) tenantLines(screen *ui.Screen, frame string, now time.Time) [
 	switch {
 	case p.gone:
 		mark, phase = screen.Paint(ui.Green, "✓"), "deleted"
-	case s.Phase == cloudv1.PhaseActive && s.Ready:
+	case s.Phase == cloudv1.PhaseActive && isReady(p.tenant):
 		mark = screen.Paint(ui.Green, "✓")
 	}
 	line := fmt.Sprintf("%s tenant %s  %s  %s", mark, screen.Paint(ui.Bold, p.name), phase, screen.Paint(ui.Dim, ui.Elapsed(now.Sub(p.started))))
 	if !p.gone && s.Phase != cloudv1.PhaseRemoving {
 		line += fmt.Sprintf("   machines %d/%d   %s api   %s control plane   %s ready",
-			s.Machines.Healthy, s.Machines.Total, checkMark(screen, s.APIReady), checkMark(screen, s.ControlPlaneReady), checkMark(screen, s.Ready))
+			s.Machines.Healthy, s.Machines.Total, checkMark(screen, s.APIReady), checkMark(screen, s.ControlPlaneReady), checkMark(screen, isReady(p.tenant)))
 	}
 	if text := rolloutText(p.tenant); text != "" && !p.deleting() {
 		return []string{line, "  " + frame + " " + text}

@@ -1,6 +1,7 @@
 package cloud
 
 import (
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -16,6 +17,9 @@ import (
 func progressTenant(phase cloudv1.Phase, ready bool) *cloudv1.Tenant {
 	t := &cloudv1.Tenant{Metadata: meta.Metadata{Name: "demo"}}
 	t.Status = cloudv1.TenantStatus{Phase: phase, Ready: ready, APIReady: ready, ControlPlaneReady: ready, Machines: cloudv1.MachineCounts{Total: 2}}
+	if ready {
+		t.Status.Conditions = []meta.Condition{{Type: meta.ConditionReady, Status: meta.ConditionTrue}}
+	}
 	return t
 }
 
@@ -127,3 +131,18 @@ func TestRolloutWarnsOnlyWhenStopped(t *testing.T) {
 }
 
 var epoch = time.Date(2026, 5, 28, 9, 0, 0, 0, time.UTC)
+
+func TestHealthyTenantIsNotReadyDuringRollout(t *testing.T) {
+	p := newProgress("demo", resource.Ready, epoch)
+	saysReady := func(tenant *cloudv1.Tenant) bool {
+		return slices.ContainsFunc(p.observeTenant(tenant, epoch), func(n ui.Note) bool { return n.Text == "tenant demo: ready" })
+	}
+	updating := progressTenant(cloudv1.PhaseActive, true)
+	updating.Status.Conditions[0].Status = meta.ConditionFalse
+	if saysReady(updating) || strings.Contains(p.at(0), "✓ ready") {
+		t.Error("the tenant was reported as ready during its rollout")
+	}
+	if !saysReady(progressTenant(cloudv1.PhaseActive, true)) {
+		t.Error("the tenant was not reported as ready after its rollout")
+	}
+}

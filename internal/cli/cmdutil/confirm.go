@@ -77,8 +77,7 @@ func (e *Env) Ask(ctx context.Context, question string) error {
 // Confirm lists consequences and returns [ErrDeclined] unless the user accepts them. It asks only if
 // [Env.Asks] is true and one of them is destructive and new, so a retried write does not ask again.
 func (e *Env) Confirm(ctx context.Context, consequences []meta.Consequence) error {
-	needsConsent := func(c meta.Consequence) bool { return c.Effect.Destructive() && !e.accepted[c] }
-	if !e.Asks() || !slices.ContainsFunc(consequences, needsConsent) {
+	if !e.Asks() || !slices.ContainsFunc(consequences, e.needsConsent) {
 		return nil
 	}
 	e.prompt("This will:\n")
@@ -95,14 +94,18 @@ func (e *Env) Confirm(ctx context.Context, consequences []meta.Consequence) erro
 }
 
 // ConfirmDryRun is like [Env.Confirm] for the consequences that dryRun returns. It calls dryRun only if
-// [Env.Asks] is true.
+// [Env.Asks] is true, and again after each question, because they may have changed while it waited.
 func (e *Env) ConfirmDryRun(ctx context.Context, dryRun func() (*meta.DryRun, error)) error {
-	if !e.Asks() {
-		return nil
+	for e.Asks() {
+		result, err := dryRun()
+		if err != nil || result == nil || !slices.ContainsFunc(result.Consequences, e.needsConsent) {
+			return err
+		}
+		if err := e.Confirm(ctx, result.Consequences); err != nil {
+			return err
+		}
 	}
-	result, err := dryRun()
-	if err != nil || result == nil {
-		return err
-	}
-	return e.Confirm(ctx, result.Consequences)
+	return nil
 }
+
+func (e *Env) needsConsent(c meta.Consequence) bool { return c.Effect.Destructive() && !e.accepted[c] }

@@ -47,11 +47,14 @@ func NodeGroups(rules cloud.Rules, planner Planner) resource.Kind {
 		Default:      defaultNodeGroup,
 		Validate:     validator{rules}.nodeGroup,
 		BeforeDelete: beforeNodeGroupDelete,
-		AfterWrite:   invalidateReady[cloudv1.NodeGroupSpec, cloudv1.NodeGroupStatus],
+		AfterWrite:   previewer{planner}.afterNodeGroupWrite,
 		Snapshot:     snapshotTenant,
 		Consequences: previewer{planner}.nodeGroup,
 		Redact:       func(s *cloudv1.NodeGroupSpec) { s.ConfigPatches = redactPatches(s.ConfigPatches) },
-		KeepStatus:   func(s *cloudv1.NodeGroupStatus, old cloudv1.NodeGroupStatus) { s.ConfigContract = old.ConfigContract },
+		KeepStatus: func(s *cloudv1.NodeGroupStatus, old cloudv1.NodeGroupStatus) {
+			s.ConfigContract = old.ConfigContract
+			s.Leaving = old.Leaving
+		},
 		Derive: func(g *cloudv1.NodeGroup) {
 			if g.Metadata.DeletionTimestamp != nil {
 				g.Status.Phase = cloudv1.PhaseRemoving

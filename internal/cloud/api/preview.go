@@ -9,16 +9,20 @@ import (
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/kernel/audit"
 	"freehold.dev/freehold/internal/kernel/resource"
+	"freehold.dev/freehold/internal/kernel/store"
 )
 
 // previewTimeout limits how long a dry run waits for machines to say whether they would reboot.
 const previewTimeout = 10 * time.Second
 
-// Planner tells what the controllers would do with a tenant. The snapshot need not be stored.
+// Planner predicts what the controllers would do with a tenant. The snapshot need not be stored.
 type Planner interface {
 	// Surplus returns the machines that would be removed and wiped. It does no I/O.
 	Surplus(*cluster.Snapshot) []*cloud.Machine
+	// RecordScaleDowns makes that choice binding. The snapshot must have been read in the transaction.
+	RecordScaleDowns(store.Tx, *cluster.Snapshot) error
 	// Reboots returns the reason for each reboot, by machine name.
 	Reboots(context.Context, *cluster.Snapshot) map[string]string
 }
@@ -48,6 +52,18 @@ func (p previewer) nodeGroup(c *nodeGroupChange) ([]meta.Consequence, error) {
 		before.Groups = append(without(after.Groups, c.Old), c.Old)
 		return p.Surplus(&before)
 	})
+}
+
+// afterNodeGroupWrite stores the machines that a scale-down removes in the transaction that names them.
+func (p previewer) afterNodeGroupWrite(ctx context.Context, c *nodeGroupChange) error {
+	if err := invalidateReady(ctx, c); err != nil || c.Old == nil || c.IsDelete() || c.Removed {
+		return err
+	}
+	s, err := cluster.Read(c.Tx, c.Parent)
+	if err != nil {
+		return fmt.Errorf("read tenant %s: %w", c.Parent, err)
+	}
+	return p.RecordScaleDowns(audit.Unrecorded(c.Tx.Tx), s)
 }
 
 func (p previewer) patch(c *patchChange) ([]meta.Consequence, error) {

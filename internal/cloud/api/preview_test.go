@@ -5,6 +5,7 @@ import (
 	"strings"
 	"testing"
 
+	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/testkit/apitest"
@@ -36,6 +37,38 @@ func TestDryRunNamesWipedMachines(t *testing.T) {
 	p.patch(workersOfProd, count(0)).Want(200)
 	expect(p.patch(workersOfProd+"?dryRun=true", object{"metadata": object{"labels": object{"a": "b"}}}))
 	expect(p.patch("/api/v1/tenants/prod?dryRun=true", paused(false)), "wipe "+id)
+}
+
+func TestScaleDownWipesTheMachineThatItNamed(t *testing.T) {
+	p, first := newWorkerFixture(t)
+	p.patch(workersOfProd, object{"spec": object{"count": 2}}).Want(200)
+	second := p.machine("10.0.0.77")
+	p.bind(second, "prod", "prod-worker", "worker")
+	setHealthy := func(healthy string) {
+		p.update(func(tx store.Tx) error {
+			for slot, name := range []string{first, second} {
+				m, err := cloud.Machines.Get(tx, name)
+				if err != nil {
+					return err
+				}
+				m.Annotations[cloudv1.AnnotationSlot] = fmt.Sprint(slot)
+				m.Status.Connected = true
+				m.Status.Ready = name == healthy
+				if err := cloud.Machines.Update(tx, m); err != nil {
+					return err
+				}
+			}
+			return nil
+		})
+	}
+	setHealthy(first)
+	p.patch("/api/v1/tenants/prod", object{"spec": object{"paused": true}}).Want(200)
+	p.patch(workersOfProd, object{"spec": object{"count": 1}}).Want(200)
+	setHealthy(second)
+	resume := p.patch("/api/v1/tenants/prod?dryRun=true", object{"spec": object{"paused": false}}).Want(200)
+	if list, _ := resume.Field("dryRun.consequences").([]any); len(list) != 1 || list[0].(object)["name"] != second {
+		t.Errorf("consequences = %v, want only the wipe of %s", list, second)
+	}
 }
 
 func TestPatchesCannotRenameAMachine(t *testing.T) {

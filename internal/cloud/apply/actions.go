@@ -2,6 +2,7 @@ package apply
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -54,11 +55,7 @@ func (s *Service) Approve(ctx context.Context, tenant, plan, by string) (*cloudv
 		case last.Plan != plan:
 			return cloud.Refusedf("plan %q is not awaiting approval: the blocked plan is %s, which would destroy %s", plan, last.Plan, strings.Join(last.Blocked, ", "))
 		}
-		machines, _, err := cloud.Machines.List(tx, store.Query{Index: "tenant", Value: tenant})
-		if err != nil {
-			return fmt.Errorf("list the machines of tenant %q: %w", tenant, err)
-		}
-		if err := checkProtection(machines, last.Blocked); err != nil {
+		if err := checkBlockedPlan(tx, tenant, last); err != nil {
 			return err
 		}
 		if !rec.Approves(plan) {
@@ -70,6 +67,28 @@ func (s *Service) Approve(ctx context.Context, tenant, plan, by string) (*cloudv
 		return nil
 	})
 	return out, err
+}
+
+// checkBlockedPlan returns cloud.ErrRefused if the plan that blocked a run destroys a protected machine.
+func checkBlockedPlan(r store.Reader, tenant string, run *RunResult) error {
+	machines, _, err := cloud.Machines.List(r, store.Query{Index: "tenant", Value: tenant})
+	if err != nil {
+		return fmt.Errorf("list the machines of tenant %q: %w", tenant, err)
+	}
+	return checkProtection(machines, run.Blocked)
+}
+
+// revokeApproval drops the approval in rec if one of the plan's machines has been protected since.
+func revokeApproval(r store.Reader, tenant string, rec *Record) error {
+	if rec.Approval == nil || rec.Last == nil {
+		return nil
+	}
+	err := checkBlockedPlan(r, tenant, rec.Last)
+	if errors.Is(err, cloud.ErrRefused) {
+		rec.Approval = nil
+		return nil
+	}
+	return err
 }
 
 // checkProtection returns cloud.ErrRefused if one of the blocked changes destroys a resource of a

@@ -106,6 +106,9 @@ func (s *Service) begin(ctx context.Context, spec Spec) (*Run, error) {
 			return err
 		}
 		run.ProjectionCurrent = rec.State != nil && rec.State.Version == rec.ProjectedVersion
+		if err := revokeApproval(tx, spec.Tenant, rec); err != nil {
+			return err
+		}
 		run.Approval = rec.Approval
 		if run.Approval != nil {
 			req.Guard.Approved = run.Approval.Plan

@@ -172,7 +172,7 @@ func build(manager *reconcile.Manager, cfg Config) (*Controllers, []reconcile.Co
 	}, {
 		Name: "restart", Sources: []reconcile.Source{{Query: machines}}, Workers: 16, BackoffMax: 30 * time.Second,
 		Reconciler: tenant.unlessRolledBack(tenant.disruptedTenant,
-			&restart.Reconciler{Store: cfg.Store, Access: clients, Logger: cfg.Logger, Timeout: cfg.Timing.MachineTimeout}),
+			&restart.Reconciler{Store: cfg.Store, Access: clients, Logger: cfg.Logger, Timing: cfg.Timing}),
 	}}
 }
 
@@ -224,6 +224,11 @@ func (c *Controllers) VolumesAtRisk(ctx context.Context, tenant string) []string
 // Surplus returns the machines that the controllers would remove from s, which need not be stored.
 func (c *Controllers) Surplus(s *cluster.Snapshot) []*cloud.Machine {
 	return allocate.Surplus(s, c.tenant.Modules)
+}
+
+// RecordScaleDowns makes the choice of [Controllers.Surplus] binding. s must have been read in tx.
+func (c *Controllers) RecordScaleDowns(tx store.Tx, s *cluster.Snapshot) error {
+	return allocate.RecordScaleDowns(tx, s, c.tenant.Modules)
 }
 
 // Reboots returns the reason for each reboot that rolling out s would cause, by machine name.

@@ -67,7 +67,11 @@ func (r *tenantReconciler) releaseMachines(ctx context.Context, p *pass) (cluste
 func (r *tenantReconciler) resolveEndpoint(ctx context.Context, p *pass) (cluster.Result, error) {
 	var err error
 	p.snapshot, err = allocate.ResolveEndpoint(ctx, r.Store, r.Resolver, p.snapshot)
-	return cluster.Result{}, err
+	if err != nil || !allocate.AwaitsEndpoint(p.snapshot) {
+		return cluster.Result{}, err
+	}
+	p.snapshot, err = allocate.DetectBalancer(ctx, r.Store, r.Dialer, p.snapshot)
+	return cluster.Result{After: r.Timing.ProbeInterval}, err
 }
 
 func (r *tenantReconciler) allocateMachines(ctx context.Context, p *pass) (cluster.Result, error) {

@@ -29,6 +29,7 @@ func TestBlockedDrainIsNoDeadEnd(t *testing.T) {
 			halt := g.untilHalted(cloudv1.HaltAPIUnreachable, g.machine.Name)
 			g.checkNoBoot(30*time.Second, g.machine)
 			g.override(halt)
+			g.override(g.untilHalted(cloudv1.HaltMachinesUnavailable, cp.Name))
 			g.until("the machine is reset", g.disrupted)
 			g.until("the Node is remembered", func() bool { return len(g.snapshot("prod").Removals.StaleNodes) == 1 })
 			g.clear(cp)

@@ -86,14 +86,14 @@ func (h *history) dropBudget() {
 	h.budget = nil
 }
 
-// answerHalt applies a remedy that one of the tenant's halts names, and reports whether there was any.
-func (h *history) answerHalt(dice *rand.Rand, s *cluster.Snapshot) bool {
+// respondToHalt applies a remedy that one of the tenant's halts names, and reports whether there was any.
+func (h *history) respondToHalt(dice *rand.Rand, s *cluster.Snapshot) bool {
 	for _, halt := range s.Tenant.Status.Halts {
 		protects := h.budget != nil && slices.ContainsFunc(s.Machines, func(m *cloud.Machine) bool {
 			return h.hardwareOf(m) == h.budget.host && strings.Contains(halt.Message, cluster.Describe(m))
 		})
 		switch {
-		case halt.Answer != "":
+		case halt.Response != "":
 			continue
 		case halt.Reason == cloudv1.HaltUpdateFailed && !strings.Contains(halt.Message, "freehold retry"):
 			continue // The machine has the change, and needs a repair.

@@ -198,7 +198,7 @@ func (h *history) applyRemedy(dice *rand.Rand) bool {
 			return true
 		}
 	}
-	return h.answerHalt(dice, s)
+	return h.respondToHalt(dice, s)
 }
 
 // removeStrayMember removes an etcd member whose ID is in message, and reports whether it could.

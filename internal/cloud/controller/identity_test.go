@@ -255,3 +255,20 @@ func TestMachineIsFollowedToItsStaticAddress(t *testing.T) {
 		})
 	}
 }
+
+func TestUnassignedMachineKeepsItsHardware(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		registered := r.sim.Machine(r.register(1)[0])
+		stranger := r.addHardware(1, "")[0]
+		r.until("the machine is observed", func() bool { return r.unassigned()[0].Status.Connected })
+		r.rotateLeases(registered, stranger)
+		r.until("the other hardware is noticed", func() bool {
+			return strings.Contains(r.unassigned()[0].Status.LastError, cloudv1.AnnotationAcceptHardware)
+		})
+		r.createTenant("prod", 1, 0)
+		r.untilCondition(cloudv1.ConditionMachinesMissing, "cannot be used")
+		if stranger.Config() != nil {
+			r.Error("Talos was installed on hardware that nobody registered")
+		}
+	})
+}

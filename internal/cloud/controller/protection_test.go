@@ -14,7 +14,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// The API refuses such a scale-down, but the controller may choose another machine than it foresaw.
+// The API refuses such a scale-down, but the protection may be added after it.
 func TestProtectedMachineIsNotRemoved(t *testing.T) {
 	inVirtualTime(t, 0, func(r *env) {
 		r.register(2)

@@ -31,7 +31,7 @@ func TestDisruptionWithSickMember(t *testing.T) {
 		},
 		"restart": func(r *env, m *cloud.Machine) func() string {
 			r.editStored(m, func(m *cloud.Machine) { m.Spec.Restart = &cloudv1.Restart{ID: "once", RequestedAt: time.Now()} })
-			restarts := &restart.Reconciler{Store: r.store, Access: r.access, Logger: slog.New(slog.DiscardHandler), Timeout: time.Hour}
+			restarts := &restart.Reconciler{Store: r.store, Access: r.access, Logger: slog.New(slog.DiscardHandler), Timing: cluster.Timing{MachineTimeout: time.Hour}.WithDefaults()}
 			return func() string {
 				if _, err := restarts.Reconcile(r.Context(), m.Name); err != nil {
 					r.Fatal(err)

@@ -40,14 +40,14 @@ func (r *env) updating(tenant string) meta.Condition {
 	return meta.Condition{}
 }
 
-// untilHalted waits until prod reports an unanswered halt that mentions text.
+// untilHalted waits until prod reports a halt that mentions text and has no response.
 func (r *env) untilHalted(reason cloudv1.HaltReason, text string) (halt cloudv1.Halt) {
 	r.Helper()
 	r.until(fmt.Sprintf("prod halts with %s: %s", reason, text), func() bool {
 		status := r.snapshot("prod").Tenant.Status
 		condition := cluster.Condition(status.Conditions, cloudv1.ConditionHalted)
 		for _, halt = range status.Halts {
-			if halt.Reason == reason && halt.Answer == "" && strings.Contains(halt.Message, text) {
+			if halt.Reason == reason && halt.Response == "" && strings.Contains(halt.Message, text) {
 				return strings.Contains(condition.Message, "freehold override prod "+halt.ID)
 			}
 		}

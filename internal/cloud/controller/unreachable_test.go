@@ -28,7 +28,7 @@ func (r *env) patch(tenant, value string) {
 
 // simulated returns the simulator for m.
 func (r *env) simulated(m *cloud.Machine) *talosim.Machine {
-	return r.sim.Machine(netip.MustParseAddr(m.Spec.ManagementAddress))
+	return r.sim.Machine(netip.MustParseAddr(cloud.HostOf(m)))
 }
 
 func (r *env) has(m *cloud.Machine, value string) bool {

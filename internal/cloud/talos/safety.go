@@ -43,21 +43,39 @@ func (r Running) CheckChange(text []byte) error {
 	if setting := changedMembership(r.Config, next); setting != "" {
 		return fmt.Errorf("%w: the machine's %s would change; change it back, or delete the machine so that it is reinstalled", ErrUnsafeChange, setting)
 	}
-	versions := func(cfg config.Provider) []string {
-		list := []string{VersionOf(cfg.Machine().Kubelet().Image())}
-		if cfg.Machine().Type().IsControlPlane() {
-			list = append(list, VersionOf(cfg.Cluster().APIServer().Image()))
-		}
-		return list
-	}
-	wanted := versions(next)
-	for i, running := range versions(r.Config) {
+	wanted := kubernetesVersions(next)
+	for i, running := range kubernetesVersions(r.Config) {
 		if OlderMinor(wanted[i], running) {
 			return fmt.Errorf("%w: the machine runs Kubernetes %s, whose data %s may be unable to read; set kubernetesVersion to %[2]s",
 				ErrDowngrade, running, wanted[i])
 		}
 	}
 	return nil
+}
+
+// Lowered returns the latest Kubernetes version on the machine that the YAML configuration in text
+// replaces with an earlier one, or "" if there is none.
+func (r Running) Lowered(text []byte) (lowered string, _ error) {
+	next, err := load(text)
+	if err != nil || r.Config.Machine() == nil || next.Machine() == nil {
+		return "", err
+	}
+	wanted := kubernetesVersions(next)
+	for i, running := range kubernetesVersions(r.Config) {
+		if i < len(wanted) && Older(wanted[i], running) && !Older(running, lowered) {
+			lowered = running
+		}
+	}
+	return lowered, nil
+}
+
+// kubernetesVersions returns the version of the kubelet and, on a control plane, of the API server.
+func kubernetesVersions(cfg config.Provider) []string {
+	list := []string{VersionOf(cfg.Machine().Kubelet().Image())}
+	if cfg.Machine().Type().IsControlPlane() {
+		list = append(list, VersionOf(cfg.Cluster().APIServer().Image()))
+	}
+	return list
 }
 
 // renamedBy reports whether next would register the machine under another Node name.

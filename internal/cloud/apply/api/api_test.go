@@ -130,7 +130,7 @@ func TestApprovePlan(t *testing.T) {
 	}
 }
 
-func TestAnswerHalts(t *testing.T) {
+func TestRespondToHalts(t *testing.T) {
 	d := newFixture(t)
 	// halts returns the stored halts, after adding some.
 	halts := func(add ...cloudv1.Halt) (list []cloudv1.Halt) {
@@ -156,13 +156,13 @@ func TestAnswerHalts(t *testing.T) {
 
 	_, err := request(cloudv1.ApplyRequest{Override: "gone"})
 	wantError(t, err, "Conflict", "no halt")
-	if got, err := request(cloudv1.ApplyRequest{Override: "a"}); err != nil || got.Overridden.AnsweredBy != "edit-user" {
+	if got, err := request(cloudv1.ApplyRequest{Override: "a"}); err != nil || got.Overridden.RespondedBy != "edit-user" {
 		t.Errorf("override: got %+v, %v", got, err)
 	}
 	if got, err := request(cloudv1.ApplyRequest{}); err != nil || !got.Retried {
 		t.Errorf("retry: got %+v, %v", got, err)
 	}
-	if got := halts(); got[0].Answer != cloudv1.AnswerOverride || got[1].Answer != "" || got[2].Answer != cloudv1.AnswerRetry {
+	if got := halts(); got[0].Response != cloudv1.ResponseOverride || got[1].Response != "" || got[2].Response != cloudv1.ResponseRetry {
 		t.Errorf("halts = %+v, want one override and one retry", got)
 	}
 	if got := d.audit(); !slices.Equal(got, []string{"override-halt by edit-user", "retry-apply by edit-user"}) {

@@ -3,9 +3,9 @@
 // Inputs: a snapshot, the unassigned machines and the provider modules.
 //
 // Outputs, all written in the caller's transaction: machines bound to slots, with their settings,
-// install disk and image; the endpoint record; and the MachinesMissing condition. It passes the
-// surplus machines to [removal.Schedule], and the bootstrap machine to [join.SetBootstrapSlot].
-// The package does no network I/O.
+// install disk and image; each node group's status.leaving; the endpoint record; and the
+// MachinesMissing condition. It passes the surplus machines to [removal.Schedule], and the bootstrap
+// machine to [join.SetBootstrapSlot]. [Run] does no network I/O.
 package allocate
 
 import (
@@ -33,7 +33,8 @@ func Needed(s *cluster.Snapshot, modules *provider.Registry, policies Policies) 
 			return true
 		}
 	}
-	removalsChange := !slices.Equal(plannedRemovals(s, claimsOf(s, modules), time.Time{}), s.Removals.Entries)
+	claims := claimsOf(s, modules)
+	removalsChange := !slices.Equal(plannedRemovals(s, claims, time.Time{}), s.Removals.Entries) || len(changedChoices(s, claims)) > 0
 	return removalsChange || machinesChange(s, policies) || endpointChanges(s, provisioners) || Starved(s)
 }
 
@@ -115,6 +116,9 @@ func claimsOf(s *cluster.Snapshot, modules *provider.Registry) map[string]provid
 }
 
 func (a *allocation) scheduleRemovals() error {
+	if err := recordChoices(a.tx, a.Snapshot, a.claims); err != nil {
+		return err
+	}
 	return removal.Schedule(a.tx, a.Snapshot, plannedRemovals(a.Snapshot, a.claims, time.Now()))
 }
 

@@ -1,7 +1,10 @@
 package allocate
 
 import (
+	"context"
+	"net"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
@@ -263,4 +266,46 @@ func TestScaleDownFollowsMachineSettings(t *testing.T) {
 			t.Errorf("%s: removals = %+v, want %s", name, got, c.want)
 		}
 	}
+}
+
+func TestBalancerNeedsNoOtherControlPlane(t *testing.T) {
+	s := clustertest.New().With("cp", cloudv1.RoleControlPlane, 3, 1)
+	s.Tenant.Spec.ControlPlaneEndpoint = "https://10.0.9.9:6443"
+	if !AwaitsEndpoint(s.Snapshot) || bootstrapCandidate(s.Snapshot) != nil {
+		t.Fatal("the bootstrap does not wait for an endpoint that may be a missing machine")
+	}
+	listening := func(_ context.Context, _, address string) (net.Conn, error) {
+		if address != "10.0.9.9:6443" {
+			return nil, syscall.ECONNREFUSED
+		}
+		conn, _ := net.Pipe()
+		return conn, nil
+	}
+	if !accepts(t.Context(), listening, "https://10.0.9.9:6443") || accepts(t.Context(), listening, "https://10.0.9.9") {
+		t.Error("want only the port that listens to accept")
+	}
+	s.Endpoint.Balancer = s.Tenant.Spec.ControlPlaneEndpoint
+	if AwaitsEndpoint(s.Snapshot) || bootstrapCandidate(s.Snapshot) != s.At("cp-1") {
+		t.Error("the bootstrap waits although the endpoint is a load balancer")
+	}
+}
+
+func TestScaleDownKeepsItsChoice(t *testing.T) {
+	s := clustertest.New().With("w", cloudv1.RoleWorker, 1, 0, 1, 2)
+	choose := func(count int, want ...string) {
+		t.Helper()
+		s.Groups[0].Spec.Count = count
+		if leaving, changed := changedChoices(s.Snapshot, nil)["w"]; changed {
+			s.Groups[0].Status.Leaving = leaving
+		}
+		if d := cmp.Diff(want, s.Groups[0].Status.Leaving); d != "" {
+			t.Errorf("count %d: leaving (-want +got):\n%s", count, d)
+		}
+	}
+	choose(1, "m-w-1", "m-w-2")
+	s.At("w-0").Status.Ready = false
+	choose(1, "m-w-1", "m-w-2")
+	choose(2, "m-w-2")
+	choose(3)
+	choose(2, "m-w-0")
 }

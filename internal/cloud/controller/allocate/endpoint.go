@@ -76,7 +76,8 @@ func bootstrapCandidate(s *cluster.Snapshot) *cloud.Machine {
 // that is not bound yet, or whose addresses are not known yet. Otherwise an endpoint that leads to none
 // of the machines is a load balancer.
 func endpointMayBeUnseen(s *cluster.Snapshot, machines []*cloud.Machine) bool {
-	if cloud.SpecifiedEndpoint(s.Tenant) == "" || len(s.EndpointAddresses()) == 0 {
+	endpoint := cloud.SpecifiedEndpoint(s.Tenant)
+	if endpoint == "" || endpoint == s.Endpoint.Balancer || len(s.EndpointAddresses()) == 0 {
 		return false
 	}
 	unseen := func(m *cloud.Machine) bool { return m.Status.TalosVersion == "" || cloud.SettingsOf(m).Error != "" }

@@ -1,14 +1,18 @@
 package allocate
 
 import (
+	"cmp"
 	"context"
+	"net"
 	"net/netip"
+	"net/url"
 	"slices"
 	"time"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
@@ -38,6 +42,45 @@ func ResolveEndpoint(ctx context.Context, db store.Store, resolver Resolver, s *
 	resolved := *s
 	resolved.Endpoint.Resolved = cluster.ResolvedName{Name: name, Addresses: addresses}
 	return &resolved, err
+}
+
+// AwaitsEndpoint reports whether the bootstrap waits only because a machine that has not been seen yet
+// may have the endpoint's address.
+func AwaitsEndpoint(s *cluster.Snapshot) bool {
+	machines := cluster.Filter(s.ControlPlane(), s.Retained)
+	undecided := s.Bootstrap.Slot == "" && !s.Bootstrap.Done && !slices.ContainsFunc(machines, s.AtEndpoint)
+	return undecided && endpointMayBeUnseen(s, machines) && slices.ContainsFunc(machines, canBootstrap)
+}
+
+// DetectBalancer records that the endpoint is a load balancer if it accepts a connection, and returns
+// the resulting snapshot. Call it only if [AwaitsEndpoint] holds: no machine has an API server then.
+func DetectBalancer(ctx context.Context, db store.Store, dial machineapi.Dialer, s *cluster.Snapshot) (*cluster.Snapshot, error) {
+	endpoint := cloud.SpecifiedEndpoint(s.Tenant)
+	if !accepts(ctx, dial, endpoint) {
+		return s, nil
+	}
+	err := cluster.Update(ctx, db, s.Tenant, func(tx store.Tx, current *cluster.Snapshot) error {
+		current.Endpoint.Balancer = endpoint
+		return cluster.EndpointRecord.Write(tx, s.Tenant.UID, current.Endpoint)
+	})
+	detected := *s
+	detected.Endpoint.Balancer = endpoint
+	return &detected, err
+}
+
+func accepts(ctx context.Context, dial machineapi.Dialer, endpoint string) bool {
+	u, err := url.Parse(endpoint)
+	if err != nil {
+		return false
+	}
+	ctx, cancel := context.WithTimeout(ctx, lookupTimeout)
+	defer cancel()
+	conn, err := dial(ctx, "tcp", net.JoinHostPort(u.Hostname(), cmp.Or(u.Port(), "443")))
+	if err != nil {
+		return false
+	}
+	_ = conn.Close() // Nothing was sent.
+	return true
 }
 
 // lookup returns the sorted addresses of a name, or none if they cannot be determined.

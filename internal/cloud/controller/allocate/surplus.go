@@ -2,6 +2,7 @@ package allocate
 
 import (
 	"cmp"
+	"fmt"
 	"maps"
 	"slices"
 	"time"
@@ -11,11 +12,11 @@ import (
 	"freehold.dev/freehold/internal/cloud/apply"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/provider"
+	"freehold.dev/freehold/internal/kernel/store"
 )
 
 // plannedRemovals returns the removal list that s should have. Removals that have not begun are
-// chosen again each time. They are therefore canceled when they are no longer needed, or when
-// another machine has become a better choice.
+// derived again each time, and so are canceled when they are no longer needed.
 func plannedRemovals(s *cluster.Snapshot, claims map[string]provider.Claim, now time.Time) []cluster.Removal {
 	base := withoutCancelable(s)
 	chosen := cluster.Removals{Entries: nextRemovals(base, claims, now)}
@@ -144,11 +145,13 @@ func surplus(s *cluster.Snapshot, group string, claim provider.Claim) (out []can
 	return out
 }
 
-// sortForScaleDown orders the machines of g so that those to remove come first.
+// sortForScaleDown orders the machines of g so that those to remove come first. An earlier choice
+// stands, because it is the one that the user was shown.
 func sortForScaleDown(s *cluster.Snapshot, g *cloud.NodeGroup, machines []*cloud.Machine) {
 	entries := cloud.EntryStates(g, machines)
 	slices.SortStableFunc(machines, func(a, b *cloud.Machine) int {
 		return cmp.Or(
+			trueFirst(slices.Contains(g.Status.Leaving, a.Name), slices.Contains(g.Status.Leaving, b.Name)),
 			trueFirst(cloud.MarkedForRemoval(a), cloud.MarkedForRemoval(b)),
 			trueFirst(entries[a.Name] == cloud.LostEntry, entries[b.Name] == cloud.LostEntry),
 			cmp.Compare(unhealthiness(b), unhealthiness(a)),
@@ -156,6 +159,49 @@ func sortForScaleDown(s *cluster.Snapshot, g *cloud.NodeGroup, machines []*cloud
 			compareForRemoval(s, a, b),
 		)
 	})
+}
+
+// changedChoices returns, by group name, each status.leaving that differs from the stored one.
+func changedChoices(s *cluster.Snapshot, claims map[string]provider.Claim) map[string][]string {
+	base := withoutCancelable(s)
+	changed := map[string][]string{}
+	for _, g := range s.Groups {
+		group := cluster.GroupName(g)
+		var leaving []string
+		for _, c := range surplus(base, group, claims[group]) {
+			if c.reason == cluster.RemovalScaleDown {
+				leaving = append(leaving, c.machine.Name)
+			}
+		}
+		// A removal that holds the disruption lock can become cancelable again.
+		for _, m := range s.Members(group) {
+			if r := base.Removals.Of(cluster.Slot(m)); r != nil && r.Reason == cluster.RemovalScaleDown && !r.Committed {
+				leaving = append(leaving, m.Name)
+			}
+		}
+		slices.Sort(leaving)
+		if !slices.Equal(leaving, g.Status.Leaving) {
+			changed[group] = leaving
+		}
+	}
+	return changed
+}
+
+// RecordScaleDowns stores which machines the scale-downs of s remove, so that a later change in their
+// health cannot alter the choice. s must have been read in tx, and is updated to match.
+func RecordScaleDowns(tx store.Tx, s *cluster.Snapshot, modules *provider.Registry) error {
+	return recordChoices(tx, s, claimsOf(s, modules))
+}
+
+func recordChoices(tx store.Tx, s *cluster.Snapshot, claims map[string]provider.Claim) error {
+	for group, leaving := range changedChoices(s, claims) {
+		g := s.Group(group)
+		g.Status.Leaving = leaving
+		if err := cloud.NodeGroups.Update(tx, g); err != nil {
+			return fmt.Errorf("record the machines that leave node group %s: %w", group, err)
+		}
+	}
+	return nil
 }
 
 func trueFirst(a, b bool) int {

@@ -9,7 +9,9 @@ import (
 	"freehold.dev/freehold/internal/cloud"
 )
 
-// Halts returns the operations that have stopped, with the answers that users have given.
+const unavailableRemedy = `recover them, or if one is permanently lost, run "freehold delete machine ID --force"`
+
+// Halts returns the operations that have stopped, with the responses that users have given.
 func (s *Snapshot) Halts() (halts []cloudv1.Halt) {
 	if s.Tenant.Deleting() {
 		return nil
@@ -22,6 +24,7 @@ func (s *Snapshot) Halts() (halts []cloudv1.Halt) {
 	for _, m := range s.Machines {
 		add(s.StepHalt(m))
 		add(s.DrainHalt(m))
+		add(s.LimitHalt(m))
 	}
 	add(s.HoldHalt())
 	return halts
@@ -62,7 +65,7 @@ func (s *Snapshot) StepHalt(m *cloud.Machine) cloudv1.Halt {
 	return h
 }
 
-// HoldHalt returns the halt of a rollout that has long been unable to start its next machine, or
+// HoldHalt returns the halt of a rollout that is unable to start its next machine, or
 // the zero value.
 func (s *Snapshot) HoldHalt() cloudv1.Halt {
 	hold := s.Rollout.Hold
@@ -70,24 +73,28 @@ func (s *Snapshot) HoldHalt() cloudv1.Halt {
 		return cloudv1.Halt{}
 	}
 	h := s.newHalt(hold.Reason, hold.Subjects, hold.Since.UnixNano())
-	if hold.Reason == cloudv1.HaltHealthCheckFailed {
-		h.Message = hold.Message + "; the rollout continues once spec.healthChecks pass"
+	h.Message = hold.Message
+	switch hold.Reason {
+	case cloudv1.HaltHealthCheckFailed:
+		h.Message += "; the rollout continues once spec.healthChecks pass"
 		h.Override = "update the next machine regardless"
-		return h
+	case cloudv1.HaltMachinesUnavailable:
+		h.Message += "; " + unavailableRemedy
+		h.Override = "finish this rollout without counting these machines"
+	case cloudv1.HaltVersionAhead:
+		h.Override = "downgrade the machines to the version in the spec"
 	}
-	h.Message = hold.Message + `; recover them, or if one is permanently lost, run "freehold delete machine ID --force"`
-	h.Override = "finish this rollout without counting these machines"
 	return h
 }
 
-// newHalt returns the halt that reason and occurrence identify, with its answer if it has one.
+// newHalt returns the halt that reason and occurrence identify, with its response if it has one.
 func (s *Snapshot) newHalt(reason cloudv1.HaltReason, occurrence ...any) cloudv1.Halt {
 	sum := sha256.Sum256(fmt.Appendln(nil, s.Tenant.UID, reason, occurrence))
 	h := cloudv1.Halt{ID: hex.EncodeToString(sum[:6]), Reason: reason}
 	for _, reported := range s.Tenant.Status.Halts {
 		if reported.ID == h.ID {
-			h.Answer = reported.Answer
-			h.AnsweredBy = reported.AnsweredBy
+			h.Response = reported.Response
+			h.RespondedBy = reported.RespondedBy
 		}
 	}
 	return h

@@ -36,6 +36,8 @@ type Endpoint struct {
 	Slot string `json:"slot,omitempty"`
 	// Resolved is the last successful lookup of an endpoint that is a DNS name.
 	Resolved ResolvedName `json:"resolved,omitzero"`
+	// Balancer is the endpoint in the spec if it accepted a connection before etcd was bootstrapped.
+	Balancer string `json:"balancer,omitempty"`
 }
 
 // ResolvedName is a DNS name and its IP addresses.
@@ -137,7 +139,8 @@ type Rollout struct {
 // Hold is a wait between two machines of a rollout that may never end by itself.
 type Hold struct {
 	Reason cloudv1.HaltReason `json:"reason"`
-	// Subjects identifies the unavailable machines or the failing health checks.
+	// Subjects identifies the unavailable or endangered machines, the failing health checks, or the
+	// version that is ahead.
 	Subjects []string  `json:"subjects"`
 	Message  string    `json:"message"`
 	Since    time.Time `json:"since"`
@@ -160,6 +163,9 @@ type Upgrade struct {
 	// SnapshotUID identifies the snapshot for Versions. It is cleared when they change and when the
 	// upgrade ends, so that no later upgrade relies on it.
 	SnapshotUID string `json:"snapshotUID,omitempty"`
+	// Requested is the latest Kubernetes version that was desired since all machines were last up to
+	// date. A machine that runs a later one was upgraded by someone else.
+	Requested string `json:"requested,omitempty"`
 }
 
 // StepOf returns the named machine's step, or nil.

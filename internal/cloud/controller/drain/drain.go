@@ -99,8 +99,8 @@ func (c *Reconciler) step(ctx context.Context, s *cluster.Snapshot, m *cloud.Mac
 	case d.In(cloudv1.DrainEvicting):
 		out := c.evict(ctx, s, m)
 		// An override covers the cause that the user saw. The API may be back, and a budget in the way.
-		if halt := s.DrainHalt(m); halt.Answer == cloudv1.AnswerOverride && halt.Reason == out.blocked {
-			out = outcome{finished: true, message: fmt.Sprintf("overridden by %s while %s", halt.AnsweredBy, out.message)}
+		if halt := s.DrainHalt(m); halt.Response == cloudv1.ResponseOverride && halt.Reason == out.blocked {
+			out = outcome{finished: true, message: fmt.Sprintf("overridden by %s while %s", halt.RespondedBy, out.message)}
 		}
 		d.Message = out.message
 		d.Blocked = out.blocked
@@ -128,14 +128,11 @@ func (c *Reconciler) evict(ctx context.Context, s *cluster.Snapshot, m *cloud.Ma
 		return outcome{finished: true, message: "skipped: " + why}
 	}
 	d := m.Status.Drain
-	var remaining []string
-	var dead bool
+	var refused, terminating []string
+	var silent bool
 	err := c.Access.WithNode(ctx, s, d.Node, c.Timing.APIProbeTimeout, func(k *kubeprobe.Client, n *kubeprobe.Node) (err error) {
-		// Without a kubelet, evicted pods never finish terminating. No budget counts them as healthy.
-		dead = n.Ready().Status == "Unknown"
-		if !dead {
-			remaining, err = evictPods(ctx, k, n, d.StartedAt)
-		}
+		silent = n.Ready().Status == "Unknown"
+		refused, terminating, err = evictPods(ctx, k, n, d.StartedAt)
 		return err
 	})
 	if err != nil && !errors.Is(err, access.ErrNoCredentials) {
@@ -146,12 +143,16 @@ func (c *Reconciler) evict(ctx context.Context, s *cluster.Snapshot, m *cloud.Ma
 	case err != nil:
 		// Secrets that are unreadable, or still loading after a restart, are not an outage of the Kubernetes API.
 		return outcome{message: "waiting for the server: " + err.Error()}
-	case dead:
-		return outcome{finished: true, message: "skipped: the kubelet is not reporting"}
-	case len(remaining) == 0:
+	case len(refused)+len(terminating) == 0:
 		return outcome{finished: true}
+	case silent && len(refused) == 0:
+		// The budgets have allowed every eviction, and only the kubelet could complete them.
+		return outcome{finished: true, message: "the kubelet is not reporting, so its evicted pods may still run"}
+	case silent:
+		// Pods can outlive their kubelet. Report the halt at once, because the operation may be the repair.
+		return outcome{blocked: cloudv1.HaltDrainBlocked, message: "the kubelet is not reporting; waiting for pods " + cluster.Summarize(refused)}
 	}
-	out := outcome{message: "waiting for pods " + cluster.Summarize(remaining)}
+	out := outcome{message: "waiting for pods " + cluster.Summarize(append(refused, terminating...))}
 	if time.Since(d.StartedAt) >= s.Tenant.Spec.Drain.Timeout() {
 		out.blocked = cloudv1.HaltDrainBlocked
 	}
@@ -173,16 +174,15 @@ func (c *Reconciler) apiFailed(s *cluster.Snapshot, m *cloud.Machine, err error)
 }
 
 // evictPods cordons n and requests the eviction of its pods. It describes those that are still
-// there, the refused ones first.
-func evictPods(ctx context.Context, client *kubeprobe.Client, n *kubeprobe.Node, since time.Time) ([]string, error) {
+// there.
+func evictPods(ctx context.Context, client *kubeprobe.Client, n *kubeprobe.Node, since time.Time) (refused, terminating []string, _ error) {
 	if err := client.Cordon(ctx, n); err != nil {
-		return nil, fmt.Errorf("cordon Node %s: %w", n.Metadata.Name, err)
+		return nil, nil, fmt.Errorf("cordon Node %s: %w", n.Metadata.Name, err)
 	}
 	pods, err := client.Pods(ctx, n.Metadata.Name)
 	if err != nil {
-		return nil, fmt.Errorf("list pods: %w", err)
+		return nil, nil, fmt.Errorf("list pods: %w", err)
 	}
-	var refused, terminating []string
 	for _, p := range pods {
 		if !p.Evictable(since) {
 			continue
@@ -197,7 +197,7 @@ func evictPods(ctx context.Context, client *kubeprobe.Client, n *kubeprobe.Node,
 			terminating = append(terminating, name+" (terminating)")
 		}
 	}
-	return append(refused, terminating...), nil
+	return refused, terminating, nil
 }
 
 // refusal explains a failed eviction. For status 429 it returns the first cause, because only that

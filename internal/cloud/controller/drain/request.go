@@ -85,6 +85,9 @@ func Await(ctx context.Context, db store.Store, s *cluster.Snapshot, m *cloud.Ma
 			if blocker := Blocker(current, fresh, time.Now()); blocker != "" {
 				return fmt.Errorf("%w: %s", ErrDraining, blocker)
 			}
+			if err := current.CheckLimit(fresh); err != nil {
+				return err
+			}
 			Begin(fresh, time.Now())
 			return cloud.Machines.Update(tx, fresh)
 		})

@@ -23,8 +23,9 @@ const searchInterval = 5 * time.Second
 func (p *Prober) checkHardware(ctx context.Context, m *cloud.Machine, observed cloudv1.Identity) error {
 	want := m.Status.Hardware.Identity()
 	wrong := &machineapi.WrongMachineError{Want: want, Got: observed}
-	// An unassigned machine has no data to lose, and a provider may recreate its instance.
-	replaceable := !cloud.Assigned(m) || cluster.Provisioned(m) || m.Annotations[cloudv1.AnnotationAcceptHardware] == "true"
+	// A provider may recreate its instance. An unassigned machine keeps its hardware too, because
+	// registering it allowed Talos to be installed on that hardware and no other.
+	replaceable := cluster.Provisioned(m) || m.Annotations[cloudv1.AnnotationAcceptHardware] == "true"
 	first := want.IsZero() && !observed.IsZero()
 	switch {
 	case first:

@@ -15,7 +15,7 @@ type BlockerReason int
 
 // The reasons, in order of how likely they are to need the operator's attention.
 const (
-	// Resetting means that the machine is being reset, or is waiting for the workers to be reset.
+	// Resetting means that the machine is being reset, or is waiting for its turn.
 	Resetting BlockerReason = iota
 	// Draining means that the machine's pods are being evicted.
 	Draining
@@ -32,7 +32,10 @@ type Blocker struct {
 
 func newBlocker(m *cloud.Machine, cause error) Blocker {
 	reason := Blocked
+	limit, limited := errors.AsType[*cluster.LimitError](cause)
 	switch {
+	case limited && limit.Transient():
+		reason = Resetting
 	case errors.Is(cause, errResetting), errors.Is(cause, errWorkersFirst):
 		reason = Resetting
 	case errors.Is(cause, drain.ErrDraining):

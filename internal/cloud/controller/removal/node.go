@@ -17,16 +17,17 @@ import (
 const nodeRetry = 30 * time.Second
 
 // drain returns nil once m has been drained, or if it needs no drain. Otherwise its error says
-// what the removal is waiting for. The removal can be canceled until drain returns nil.
+// what the removal is waiting for.
 func (r *Remover) drain(ctx context.Context, s *cluster.Snapshot, entry cluster.Removal, m *cloud.Machine, peers []*cloud.Machine) error {
 	// Do not start to drain a disconnected machine. Continue a drain that has begun, because the
 	// disconnection may be brief. A provider's instance is destroyed without being contacted, so only
-	// its Node can show that it runs no pods.
+	// its Node can show that it runs no pods. A machine that returns after it was taken out of etcd
+	// runs pods again, so it is drained although its removal is in progress.
 	dead := cluster.Disconnected(m) && m.Status.Drain == nil && !cluster.Provisioned(m)
-	if entry.InProgress() || dead || clusterEnds(s) || !drain.Pending(s, m) {
+	if entry.Destroyable || dead || clusterEnds(s) || !drain.Pending(s, m) {
 		return nil
 	}
-	if len(peers) > 0 && m.Status.Drain == nil {
+	if len(peers) > 0 && m.Status.Drain == nil && !entry.InProgress() {
 		// Do not evict pods if the disruption rules or etcd quorum would block the removal anyway.
 		// Both are checked again after the drain.
 		blocker := disruption.Blocker(s, m, disruption.Remove)

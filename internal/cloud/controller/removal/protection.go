@@ -11,12 +11,18 @@ import (
 )
 
 // awaitUnprotected returns an error while removing m would destroy a protected object. The API checks
-// the same when it accepts a change, but the controller may choose another machine later, for example
-// because that one has become unhealthy. A removal that can no longer be canceled is not held up.
+// the same when it accepts a change, but protection can be added later. A removal that can no longer be
+// canceled is not held up.
 func (r *Remover) awaitUnprotected(ctx context.Context, entry cluster.Removal, m *cloud.Machine) error {
-	if r.CheckProtection == nil || entry.Committed || entry.Destroyable {
+	if entry.Committed {
 		return nil
 	}
-	wipe := meta.Consequence{Effect: meta.EffectWipe, Kind: "Machine", Parent: m.Labels[cloudv1.LabelTenant], Name: m.Name}
-	return r.Store.View(ctx, func(reader store.Reader) error { return r.CheckProtection(reader, wipe) })
+	return r.Store.View(ctx, func(reader store.Reader) error { return r.checkProtection(reader, m) })
+}
+
+func (r *Remover) checkProtection(reader store.Reader, m *cloud.Machine) error {
+	if r.CheckProtection == nil {
+		return nil
+	}
+	return r.CheckProtection(reader, meta.Consequence{Effect: meta.EffectWipe, Kind: "Machine", Parent: m.Labels[cloudv1.LabelTenant], Name: m.Name})
 }

@@ -109,6 +109,9 @@ func (r *Remover) prepare(ctx context.Context, s *cluster.Snapshot, entry cluste
 	if err == nil {
 		err = r.drain(ctx, s, entry, m, peers)
 	}
+	if err == nil {
+		err = checkLimit(s, entry)
+	}
 	switch {
 	case err != nil:
 		return err
@@ -148,7 +151,7 @@ func (r *Remover) prepareMember(ctx context.Context, s *cluster.Snapshot, entry 
 		if err := r.removeMember(ctx, s.Tenant, m, queried); err != nil && !clusterEnds(s) {
 			return err
 		}
-		return nil
+		return r.update(ctx, s.Tenant, m, commit)
 	}
 	if err := r.update(ctx, s.Tenant, m, lock); err != nil {
 		return err
@@ -164,7 +167,6 @@ func (r *Remover) prepareMember(ctx context.Context, s *cluster.Snapshot, entry 
 	dead := wipe && offline && (!entry.Committed || time.Since(*m.Status.DisconnectedAt) >= r.Timing.UnreachableAfter)
 	err := r.update(ctx, s.Tenant, m, func(_ *cluster.Snapshot, e *cluster.Removal) error {
 		e.HoldsLock = !dead
-		e.Committed = true
 		e.LeftEtcd = true
 		return nil
 	})
@@ -196,11 +198,7 @@ func (r *Remover) removeMember(ctx context.Context, t *cloud.Tenant, m *cloud.Ma
 	if blocker := etcd.QuorumBlocker(m, disruption.Remove, false); blocker != "" {
 		return errors.New(blocker)
 	}
-	err := r.update(ctx, t, m, func(_ *cluster.Snapshot, e *cluster.Removal) error {
-		e.Committed = true
-		return nil
-	})
-	if err != nil {
+	if err := r.update(ctx, t, m, commit); err != nil {
 		return fmt.Errorf("commit the removal: %w", err)
 	}
 	return etcd.RemoveMember(ctx, r.Access, m)
@@ -243,6 +241,11 @@ func (r *Remover) update(ctx context.Context, t *cloud.Tenant, m *cloud.Machine,
 		if err := change(current, entry); err != nil || *entry == before {
 			return err
 		}
+		if entry.Committed && !before.Committed {
+			if err := r.checkProtection(tx, fresh); err != nil {
+				return err
+			}
+		}
 		if entry.Committed {
 			if err := markRemoving(tx, fresh); err != nil {
 				return err
@@ -257,17 +260,31 @@ func lock(s *cluster.Snapshot, entry *cluster.Removal) error {
 	if blocker := disruption.Blocker(s, s.Machine(entry.Machine), disruption.Remove); blocker != "" && !entry.HoldsLock {
 		return errors.New(blocker)
 	}
+	if err := checkLimit(s, *entry); err != nil {
+		return err
+	}
 	entry.HoldsLock = true
 	return nil
 }
 
 // commit records that the removal can no longer be canceled.
 func commit(s *cluster.Snapshot, entry *cluster.Removal) error {
-	if s.Paused() {
+	if s.Paused() && !entry.Committed {
 		return cluster.ErrPaused
+	}
+	if err := checkLimit(s, *entry); err != nil {
+		return err
 	}
 	entry.Committed = true
 	return nil
+}
+
+// checkLimit returns an error if maxUnavailable keeps a removal from beginning.
+func checkLimit(s *cluster.Snapshot, entry cluster.Removal) error {
+	if entry.InProgress() || clusterEnds(s) {
+		return nil
+	}
+	return s.CheckLimit(s.Machine(entry.Machine))
 }
 
 // etcdPeers returns the machines that keep the etcd data once m is removed. There are none for a

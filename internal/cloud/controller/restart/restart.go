@@ -23,6 +23,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/controller/disruption"
 	"freehold.dev/freehold/internal/cloud/controller/drain"
+	"freehold.dev/freehold/internal/cloud/kubeprobe"
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/store"
@@ -30,9 +31,10 @@ import (
 
 const (
 	pollInterval = 2 * time.Second
+	nodeTimeout  = 30 * time.Second // allows for trying each API server
 	// resendAfter is how long a machine may keep running before the reboot request is repeated.
 	resendAfter = 2 * time.Minute
-	// queueTimeout bounds the wait for the disruption lock, or for a blocked drain.
+	// queueTimeout bounds the wait for the disruption lock, for maxUnavailable, or for a blocked drain.
 	queueTimeout = time.Hour
 )
 
@@ -41,8 +43,7 @@ type Reconciler struct {
 	Store  store.Store
 	Access *access.Cache
 	Logger *slog.Logger
-	// Timeout bounds the wait for a machine to be reachable, and then to be ready again.
-	Timeout time.Duration
+	Timing cluster.Timing
 
 	// sent maps machine names to the time of the last reboot request. It need not be durable,
 	// because repeating the request within one boot is harmless.
@@ -66,7 +67,7 @@ func (c *Reconciler) Reconcile(ctx context.Context, name string) (reconcile.Resu
 	if err != nil {
 		next.Message = access.Cause(err)
 	}
-	if cause := timedOut(m, next, time.Now(), c.Timeout); cause != "" {
+	if cause := timedOut(m, next, time.Now(), c.Timing.MachineTimeout); cause != "" {
 		next.FailedAt = timestamp()
 		next.Message = cause
 		c.sent.Delete(name)
@@ -106,6 +107,9 @@ func (c *Reconciler) step(ctx context.Context, m *cloud.Machine) (cloudv1.Restar
 	case actionWait:
 		r.Message = message
 	case actionFinish:
+		if err := c.checkNode(ctx, m, boot.ID); err != nil {
+			return r, fmt.Errorf("machine has rebooted; waiting for Kubernetes: %w", err)
+		}
 		r.FinishedAt = timestamp()
 	case actionReboot:
 		if r.StartedAt == nil {
@@ -124,6 +128,23 @@ func (c *Reconciler) step(ctx context.Context, m *cloud.Machine) (cloudv1.Restar
 		c.sent.Store(m.Name, time.Now())
 	}
 	return r, nil
+}
+
+// checkNode returns an error unless the Node of m, if it has one, shows the given boot. Until then
+// Talos reports the readiness that the Node had before the reboot.
+func (c *Reconciler) checkNode(ctx context.Context, m *cloud.Machine, bootID string) error {
+	s, err := cluster.Load(ctx, c.Store, m.Labels[cloudv1.LabelTenant])
+	if err != nil || cluster.NodeName(m) == "" {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(ctx, nodeTimeout)
+	defer cancel()
+	return c.Access.WithNode(ctx, s, cluster.NodeName(m), c.Timing.APIProbeTimeout, func(_ *kubeprobe.Client, n *kubeprobe.Node) error {
+		if n.Status.NodeInfo.BootID != bootID {
+			return fmt.Errorf("the kubelet has not updated Node %s since the reboot", n.Metadata.Name)
+		}
+		return nil
+	})
 }
 
 type action int
@@ -199,6 +220,9 @@ func (c *Reconciler) start(ctx context.Context, m *cloud.Machine, r cloudv1.Rest
 		}
 		if blocker := disruption.RestartBlocker(current, fresh); blocker != "" {
 			return errors.New(blocker)
+		}
+		if err := current.CheckLimit(fresh); err != nil && ready {
+			return err
 		}
 		fresh.Spec.Restart = &r
 		return cloud.Machines.Update(tx, fresh)

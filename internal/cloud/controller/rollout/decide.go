@@ -7,6 +7,7 @@ import (
 	"time"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/controller/disruption"
 )
@@ -16,15 +17,16 @@ type state struct {
 	now             time.Time
 	nodes           []*node         // in slot order
 	etcd            disruption.Etcd // observed only while the control plane is outdated
-	maxUnavailable  map[string]int  // by worker group; 0 means 1
-	otherOutages    []outage        // of the machines that are not among nodes
-	excused         []string        // the machines that do not count against maxUnavailable
-	failingChecks   *cluster.Hold   // set if health checks were evaluated and fail
-	checksWaived    bool            // an override lets one machine start despite failingChecks
-	patience        time.Duration   // how long a hold lasts before it is a halt
-	settle, timeout time.Duration   // the minimum and maximum duration of a step
-	longestSettle   time.Duration   // the minimum duration of a step whose response was lost
-	snapshotBlocker string          // why upgrades must wait for an etcd snapshot, or ""
+	maxUnavailable  cluster.Limits
+	otherOutages    []cluster.Outage // of the machines that are not among nodes
+	excused         []string         // the machines that do not count against maxUnavailable
+	failingChecks   *cluster.Hold    // set if health checks were evaluated and fail
+	checksWaived    bool             // an override lets one machine start despite failingChecks
+	patience        time.Duration    // how long a hold lasts before it is a halt
+	settle, timeout time.Duration    // the minimum and maximum duration of a step
+	longestSettle   time.Duration    // the minimum duration of a step whose response was lost
+	etcdWasReady    bool             // the tenant's last probe found a quorum
+	snapshotBlocker string           // why upgrades must wait for an etcd snapshot, or ""
 }
 
 // decision is what a rollout does next.
@@ -112,6 +114,16 @@ func (r *state) awaitedWorker() *node {
 	})
 }
 
+// removedWorker returns a worker that is being reset, or nil.
+func (r *state) removedWorker() *cloud.Machine {
+	for _, o := range r.otherOutages {
+		if o.Cause == cluster.OutageOperation && !cluster.IsControlPlane(o.Machine) {
+			return o.Machine
+		}
+	}
+	return nil
+}
+
 // obstructed reports whether n may no longer be disrupted: etcd cannot spare it, or the failure of
 // another worker has halted the rollout. A retry is exempt, because it may be what ends the halt.
 func (r *state) obstructed(n *node) bool {
@@ -172,7 +184,7 @@ func (r *state) eligible(n *node) bool {
 		return n.step.Error != "" || n.step.Kind == n.needs.kind || reverted
 	case n.step.Error != "":
 		due := !n.step.RetryAt.IsZero() && !r.now.Before(n.step.RetryAt)
-		return due || n.answer == cloudv1.AnswerRetry
+		return due || n.response == cloudv1.ResponseRetry
 	}
 	return !n.delivered() // Delivery is unconfirmed, so send it again.
 }
@@ -198,6 +210,7 @@ func (r *state) decideControlPlane() (d decision, pending bool) {
 	candidates := cluster.Filter(nodes, r.eligible)
 	slices.SortStableFunc(candidates, func(a, b *node) int { return cmp.Compare(priority(a), priority(b)) })
 	worker := r.awaitedWorker()
+	removing := r.removedWorker()
 	for _, n := range candidates {
 		blocker := r.etcd.QuorumBlocker(n.machine, disruption.Update, n.healthy)
 		switch {
@@ -207,6 +220,8 @@ func (r *state) decideControlPlane() (d decision, pending bool) {
 			blocker = n.slot + " is waiting: " + n.blocker
 		case worker != nil && n.inService():
 			blocker = "the control plane is waiting for " + cluster.Describe(worker.machine)
+		case removing != nil && n.inService():
+			blocker = "the control plane is waiting for the removal of " + cluster.Describe(removing)
 		case blocker == "":
 			var chosen decision
 			r.admit(&chosen, n)
@@ -233,23 +248,18 @@ func (r *state) decideWorkers(mayBegin bool) (d decision) {
 	workers := cluster.Filter(r.nodes, func(n *node) bool { return !n.controlPlane })
 	halted := slices.ContainsFunc(workers, func(n *node) bool { return n.stopsRollout() || n.drainBlocked() })
 	outages := r.outages()
-	faults := cluster.Filter(outages, func(o outage) bool { return !o.transient })
 	for _, n := range cluster.Filter(workers, r.eligible) {
 		reverts := n.step != nil && n.needs.downgrade // An older kubelet need not wait for the API servers.
 		switch {
 		case oldControlPlane && n.needs.kubernetes && !reverts:
 			d.blocker = cmp.Or(d.blocker, "workers are waiting for the control plane's Kubernetes upgrade")
 		case n.step == nil && (halted || !mayBegin):
-		case n.healthy && n.draining():
-			// Machines may have failed during the drain. Other operations do not count, because they
-			// may be waiting for this one.
-			if r.withinLimit(&d, n, faults) {
-				r.admit(&d, n)
-			}
-		case !n.inService():
+		case !n.healthy || (n.step.Active() && !n.draining()):
 			r.admit(&d, n)
 		case r.withinLimit(&d, n, outages):
-			outages = append(outages, outage{n.machine, "being updated", true})
+			// The limit is checked again after a drain, because machines may have failed meanwhile.
+			outages = cluster.Filter(outages, func(o cluster.Outage) bool { return o.Machine != n.machine })
+			outages = append(outages, cluster.Outage{Machine: n.machine, State: "being updated", Cause: cluster.OutageOperation})
 			r.admit(&d, n)
 		}
 	}

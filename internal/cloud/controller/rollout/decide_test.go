@@ -28,6 +28,9 @@ func newTestState(slots, outdated string) *state {
 		s := &node{slot: slot, group: slot[:len(slot)-2], controlPlane: strings.HasPrefix(slot, "cp"), reachable: true, healthy: true, bootID: "a", machine: &cloud.Machine{}}
 		s.machine.Name = slot
 		s.machine.Labels = map[string]string{cloudv1.LabelNodeGroup: s.group}
+		if s.controlPlane {
+			s.machine.Labels[cloudv1.LabelRole] = string(cloudv1.RoleControlPlane)
+		}
 		if slices.Contains(strings.Fields(outdated), slot) {
 			s.needs = change{kind: changeConfig, target: "new"}
 		}
@@ -124,8 +127,8 @@ func TestRolloutProtectsWorkloads(t *testing.T) {
 	limits := func(a, b int) func(*state) {
 		return func(r *state) { r.maxUnavailable = map[string]int{"a": a, "b": b} }
 	}
-	answered := func(answer cloudv1.HaltAnswer) func(*state) {
-		return func(r *state) { r.step("a-0", failed).at("a-0").answer = answer }
+	responded := func(response cloudv1.HaltResponse) func(*state) {
+		return func(r *state) { r.step("a-0", failed).at("a-0").response = response }
 	}
 	failingChecks := func(r *state) { r.failingChecks = &cluster.Hold{Reason: cloudv1.HaltHealthCheckFailed} }
 	for name, c := range map[string]struct {
@@ -140,16 +143,18 @@ func TestRolloutProtectsWorkloads(t *testing.T) {
 		"a dead control plane":        {"a-0", func(r *state) { r.down("cp-2") }, "", cloudv1.HaltMachinesUnavailable},
 		"an excused worker":           {"a-0 a-1", func(r *state) { r.down("b-0").excused = []string{"b-0"} }, "a-0", ""},
 		"a restart":                   {"a-0", func(r *state) { r.at("b-0").machine.Spec.Restart = &cloudv1.Restart{StartedAt: &sent} }, "", ""},
-		"a removal":                   {"a-0", func(r *state) { r.otherOutages = []outage{{&cloud.Machine{}, "being removed", true}} }, "", ""},
+		"a removal": {"a-0", func(r *state) {
+			r.otherOutages = []cluster.Outage{{Machine: &cloud.Machine{}, Cause: cluster.OutageOperation}}
+		}, "", ""},
 		"the control plane waits for a worker's step": {"cp-0 a-0 a-1", func(r *state) { r.step("a-0", cluster.Step{Sent: sent, BootID: "a"}) }, "", ""},
 		"a blocked drain stops the others": {"a-0 a-1", func(r *state) {
 			limits(2, 2)(r)
 			r.step("a-0", cluster.Step{Draining: true}).at("a-0").machine.Status.Drain = &cloudv1.Drain{Phase: cloudv1.DrainEvicting, Blocked: cloudv1.HaltDrainBlocked}
 		}, "a-0", ""},
-		"a failure waits":     {"a-0 a-1", answered(""), "", ""},
-		"a retry":             {"a-0 a-1", answered(cloudv1.AnswerRetry), "a-0", ""},
-		"an override":         {"a-0 a-1", answered(cloudv1.AnswerOverride), "a-1", ""},
-		"a retry has a limit": {"a-0", func(r *state) { answered(cloudv1.AnswerRetry)(r.down("b-0")) }, "", cloudv1.HaltMachinesUnavailable},
+		"a failure waits":     {"a-0 a-1", responded(""), "", ""},
+		"a retry":             {"a-0 a-1", responded(cloudv1.ResponseRetry), "a-0", ""},
+		"an override":         {"a-0 a-1", responded(cloudv1.ResponseOverride), "a-1", ""},
+		"a retry has a limit": {"a-0", func(r *state) { responded(cloudv1.ResponseRetry)(r.down("b-0")) }, "", cloudv1.HaltMachinesUnavailable},
 		"an edit goes only to the broken worker": {"cp-0 a-0 a-1", func(r *state) {
 			limits(3, 3)(r)
 			r.step("a-0", superseded).at("a-0").healthy = false
@@ -158,17 +163,24 @@ func TestRolloutProtectsWorkloads(t *testing.T) {
 			limits(3, 3)(r)
 			r.step("a-0", superseded).down("a-0")
 		}, "", ""},
-		"a worker dies during a drain":                  {"a-0", func(r *state) { r.step("a-0", draining).down("b-0") }, "", cloudv1.HaltMachinesUnavailable},
-		"an excused worker during a drain":              {"a-0", func(r *state) { r.step("a-0", draining).down("b-0").excused = []string{"b-0"} }, "a-0", ""},
-		"drains wait for neither each other nor checks": {"a-0 a-1", func(r *state) { failingChecks(r.step("a-0", draining).step("a-1", draining)) }, "a-0 a-1", ""},
+		"a worker dies during a drain":     {"a-0", func(r *state) { r.step("a-0", draining).down("b-0") }, "", cloudv1.HaltMachinesUnavailable},
+		"an excused worker during a drain": {"a-0", func(r *state) { r.step("a-0", draining).down("b-0").excused = []string{"b-0"} }, "a-0", ""},
+		"drains wait for neither each other nor checks": {"a-0 a-1", func(r *state) {
+			limits(2, 2)(r)
+			failingChecks(r.step("a-0", draining).step("a-1", draining))
+		}, "a-0 a-1", ""},
+		"a worker dies during two drains": {"a-0 a-1", func(r *state) {
+			limits(2, 2)(r)
+			r.step("a-0", draining).step("a-1", draining).down("b-0")
+		}, "a-0", ""},
 		"a retry lets the step in progress finish": {"cp-0 cp-1", func(r *state) {
 			n := r.step("cp-0", failed).step("cp-1", draining).at("cp-0")
-			n.answer = cloudv1.AnswerRetry
+			n.response = cloudv1.ResponseRetry
 			n.blocker = "cp-1 is being updated"
 		}, "cp-1", ""},
 		"an edit after an override keeps the step of a dead API server": {"cp-0 cp-1", func(r *state) {
 			n := r.step("cp-0", superseded).at("cp-0")
-			n.answer = cloudv1.AnswerOverride
+			n.response = cloudv1.ResponseOverride
 			n.step.Serving = true
 			n.healthy = false
 		}, "cp-0", ""},
@@ -206,6 +218,8 @@ func TestUpgradeWaitsForSnapshot(t *testing.T) {
 		r.at(slot).healthy = false
 		return r
 	}
+	timedOut := unhealthy("cp-0").observeEtcd()
+	timedOut.etcdWasReady = true
 	for name, c := range map[string]struct {
 		state   *state
 		upgrade string // the slot that needs a Talos upgrade
@@ -219,6 +233,7 @@ func TestUpgradeWaitsForSnapshot(t *testing.T) {
 		"no quorum":                   {state: newTestState("cp-0 cp-1 cp-2", "").down("cp-2"), upgrade: "cp-0"},
 		"unhealthy worker":            {state: unhealthy("w-0"), upgrade: "w-0", request: true},
 		"unhealthy, but etcd works":   {state: unhealthy("cp-0"), upgrade: "cp-0", request: true},
+		"a query of etcd has failed":  {state: timedOut, upgrade: "cp-0", request: true},
 		"may repair etcd":             {state: unhealthy("cp-0").observeEtcd(), upgrade: "cp-0", start: []string{"cp-0"}},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -328,6 +343,7 @@ func TestRolloutModel(t *testing.T) {
 			}
 			p.slot = fmt.Sprintf("%s-%d", p.group, i)
 			p.machine.Name = p.slot
+			p.machine.Labels = map[string]string{cloudv1.LabelNodeGroup: p.group}
 			machines = append(machines, p)
 		}
 		allowed := rapid.IntRange(0, 3).Draw(t, "maxUnavailable")

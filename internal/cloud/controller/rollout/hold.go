@@ -8,36 +8,21 @@ import (
 	"strings"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
-	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 )
 
-// outage is a machine that counts against maxUnavailable.
-type outage struct {
-	machine *cloud.Machine
-	state   string // completes "the machine is ..."
-	// transient is true during an operation that either ends or reports a halt of its own.
-	transient bool
-}
-
 // outages returns the machines of the whole tenant that are out of service.
-func (r *state) outages() []outage {
+func (r *state) outages() []cluster.Outage {
 	list := slices.Clone(r.otherOutages)
 	for _, n := range r.nodes {
-		switch {
+		switch operation := cluster.OperationOutage(n.machine, n.step); {
 		case n.overridden():
-		case n.step.Active():
-			list = append(list, outage{n.machine, "being updated", true})
-		case n.machine.Spec.Restart.InProgress():
-			list = append(list, outage{n.machine, "restarting", true})
-		case n.machine.Status.Drain.In(cloudv1.DrainEvicting):
-			list = append(list, outage{n.machine, "being drained", true})
-		case n.machine.Spec.Restart.Pending() && n.machine.Status.Drain.In(cloudv1.DrainFinished):
-			list = append(list, outage{n.machine, "about to restart", true})
+		case operation != nil:
+			list = append(list, *operation)
 		case !n.reachable:
-			list = append(list, outage{n.machine, "unreachable", false})
+			list = append(list, cluster.Outage{Machine: n.machine, State: "unreachable", Cause: cluster.OutageFault})
 		case !n.healthy:
-			list = append(list, outage{n.machine, "not ready", false})
+			list = append(list, cluster.Outage{Machine: n.machine, State: "not ready", Cause: cluster.OutageFault})
 		}
 	}
 	return list
@@ -45,54 +30,35 @@ func (r *state) outages() []outage {
 
 // outagesOutsideRollout returns the machines that have been in service, but are being removed or
 // have lost their configuration.
-func outagesOutsideRollout(s *cluster.Snapshot) (list []outage) {
+func outagesOutsideRollout(s *cluster.Snapshot) (list []cluster.Outage) {
 	for _, m := range s.Machines {
-		switch {
-		case s.InRollout(m) || !s.Configured(m):
-		case s.Removals.Has(cluster.Slot(m)):
-			list = append(list, outage{m, "being removed", m.Status.Drain.In(cloudv1.DrainEvicting)})
-		case m.Status.Maintenance:
-			list = append(list, outage{m, "in maintenance mode", false})
-		case !m.Status.Connected || !m.Status.Ready:
-			list = append(list, outage{m, "not ready", false})
+		if o := s.OutageOf(m); o != nil && !s.InRollout(m) {
+			list = append(list, *o)
 		}
 	}
 	return list
 }
 
 // withinLimit reports whether the worker n may be taken out of service in addition to outages, and
-// otherwise says why in d. The lowest maxUnavailable among the groups of these workers applies.
-func (r *state) withinLimit(d *decision, n *node, outages []outage) bool {
-	limit := max(1, r.maxUnavailable[n.group])
-	var names, descriptions []string
-	transient := false
-	for _, o := range outages {
-		if o.machine.Name == n.machine.Name || slices.Contains(r.excused, o.machine.Name) {
-			continue
-		}
-		if groupLimit, isWorker := r.maxUnavailable[cluster.GroupOf(o.machine)]; isWorker {
-			limit = min(limit, max(1, groupLimit))
-		}
-		names = append(names, o.machine.Name)
-		descriptions = append(descriptions, cluster.Describe(o.machine)+" is "+o.state)
-		transient = transient || o.transient
-	}
-	if len(names) < limit {
-		return true
-	}
-	if d.blocker == "" {
-		d.blocker = fmt.Sprintf("the tenant has reached its limit of unavailable machines (%d): %s", limit, cluster.Summarize(descriptions))
-		if !transient {
-			d.hold = &cluster.Hold{Reason: cloudv1.HaltMachinesUnavailable, Subjects: names, Message: d.blocker}
+// otherwise says why in d.
+func (r *state) withinLimit(d *decision, n *node, outages []cluster.Outage) bool {
+	counted := cluster.Filter(outages, func(o cluster.Outage) bool {
+		return o.Cause != cluster.OutageFault || !slices.Contains(r.excused, o.Machine.Name)
+	})
+	err := r.maxUnavailable.Exceeded(n.machine, n.draining(), counted)
+	if err != nil && d.blocker == "" {
+		d.blocker = err.Error()
+		if !err.Transient() {
+			d.hold = &cluster.Hold{Reason: cloudv1.HaltMachinesUnavailable, Subjects: err.Machines(), Message: d.blocker}
 		}
 	}
-	return false
+	return err == nil
 }
 
 // excusedMachines returns the machines that overrides exempt from maxUnavailable.
 func excusedMachines(s *cluster.Snapshot) []string {
 	halt := s.HoldHalt()
-	if halt.Reason == cloudv1.HaltMachinesUnavailable && halt.Answer == cloudv1.AnswerOverride {
+	if halt.Reason == cloudv1.HaltMachinesUnavailable && halt.Response == cloudv1.ResponseOverride {
 		return slices.Concat(s.Rollout.Excused, s.Rollout.Hold.Subjects)
 	}
 	return s.Rollout.Excused
@@ -132,7 +98,7 @@ func (u *Updater) checkHealth(ctx context.Context, s *cluster.Snapshot) *cluster
 
 // overridesChecks reports whether the failure of exactly these health checks has been overridden.
 func overridesChecks(s *cluster.Snapshot, failing *cluster.Hold) bool {
-	return failing != nil && failing.Same(s.Rollout.Hold) && s.HoldHalt().Answer == cloudv1.AnswerOverride
+	return failing != nil && failing.Same(s.Rollout.Hold) && s.HoldHalt().Response == cloudv1.ResponseOverride
 }
 
 // nextHold returns the hold to store after d. A hold becomes a halt once it has lasted for r.patience.
@@ -143,7 +109,7 @@ func (r *state) nextHold(s *cluster.Snapshot, d decision) *cluster.Hold {
 	}
 	if d.hold == nil {
 		// An override of health checks lasts until a machine starts, which may wait for a snapshot.
-		if halt := s.HoldHalt(); halt.Reason == cloudv1.HaltHealthCheckFailed && halt.Answer == cloudv1.AnswerOverride {
+		if halt := s.HoldHalt(); halt.Reason == cloudv1.HaltHealthCheckFailed && halt.Response == cloudv1.ResponseOverride {
 			return stored
 		}
 		return nil
@@ -153,15 +119,15 @@ func (r *state) nextHold(s *cluster.Snapshot, d decision) *cluster.Hold {
 	if hold.Same(stored) {
 		hold.Since = stored.Since
 	}
-	hold.Halted = r.now.Sub(hold.Since) >= r.patience
+	hold.Halted = hold.Halted || r.now.Sub(hold.Since) >= r.patience
 	return &hold
 }
 
 // stillExcused returns the excused machines that have not recovered.
 func (r *state) stillExcused() (names []string) {
 	for _, o := range r.outages() {
-		if slices.Contains(r.excused, o.machine.Name) {
-			names = append(names, o.machine.Name)
+		if slices.Contains(r.excused, o.Machine.Name) {
+			names = append(names, o.Machine.Name)
 		}
 	}
 	return names

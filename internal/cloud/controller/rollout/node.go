@@ -97,13 +97,12 @@ type node struct {
 	force              bool   // an upgrade must skip Talos's own check of etcd
 	bootID             string
 
-	needs   change
-	step    *cluster.Step      // the change in progress, or nil
-	answer  cloudv1.HaltAnswer // the user's response to the failure of that step
-	blocker string             // why it may not be disrupted or drained now, or ""
-	drains  bool               // its next change has to wait for a drain
-	refusal string             // why its next change is unsafe, or ""
-	planErr error              // from asking the machine whether that change needs a reboot
+	needs    change
+	step     *cluster.Step        // the change in progress, or nil
+	response cloudv1.HaltResponse // the user's response to the failure of that step
+	blocker  string               // why it may not be disrupted or drained now, or ""
+	drains   bool                 // its next change has to wait for a drain
+	planErr  error                // from asking the machine whether that change needs a reboot
 }
 
 // nextConfig returns the configuration of n's next change. It contains secrets.
@@ -149,7 +148,7 @@ func (n *node) changesNodeVersion() bool {
 }
 
 // overridden reports whether the user has let the rollout go on despite the failure of n's step.
-func (n *node) overridden() bool { return n.answer == cloudv1.AnswerOverride }
+func (n *node) overridden() bool { return n.response == cloudv1.ResponseOverride }
 
 // occupied reports whether n has a step that the rollout waits for.
 func (n *node) occupied() bool { return n.step != nil && !n.overridden() }

@@ -87,10 +87,7 @@ func (r *state) progress(d decision) Progress {
 	if (len(active) == 0 || d.hold != nil) && d.blocker != "" {
 		p.Message += "; " + d.blocker
 	}
-	switch refusals := r.refusals(); {
-	case len(refusals) > 0:
-		reason = cloudv1.ReasonStopped
-		p.Message = fmt.Sprintf("stopped before changing %s; %s", cluster.Summarize(refusals), p.Message)
+	switch {
 	case len(failed) > 0:
 		reason = cloudv1.ReasonStopped
 		p.Message = fmt.Sprintf("stopped at %s; see the Halted condition; %s", cluster.Summarize(failed), p.Message)

@@ -96,7 +96,7 @@ func (u *Updater) Step(ctx context.Context, s *cluster.Snapshot) (Progress, erro
 			return Progress{}, fmt.Errorf("request an etcd snapshot: %w", err)
 		}
 	}
-	d.start = u.confirm(ctx, d.start)
+	u.confirm(ctx, &d, upgrade.Requested)
 	u.planDrains(ctx, s, d.start)
 	if d.start, err = u.record(ctx, s, r, d); err != nil {
 		return Progress{}, err
@@ -113,14 +113,9 @@ func (u *Updater) Step(ctx context.Context, s *cluster.Snapshot) (Progress, erro
 // newState builds the rollout's state from the stored machine statuses.
 func (u *Updater) newState(s *cluster.Snapshot, machines []*cloud.Machine, desired map[string]access.Desired) *state {
 	r := &state{
-		now: time.Now(), maxUnavailable: map[string]int{},
+		now: time.Now(), maxUnavailable: s.Limits(), etcdWasReady: s.Tenant.Status.ControlPlaneReady,
 		otherOutages: outagesOutsideRollout(s), excused: excusedMachines(s), patience: u.Timing.UnreachableAfter,
 		settle: u.Timing.Settle, longestSettle: max(u.Timing.SettleControlPlane, u.Timing.SettleKubelet), timeout: u.Timing.MachineTimeout,
-	}
-	for _, g := range s.Groups {
-		if cloud.GroupRole(g) == cloudv1.RoleWorker {
-			r.maxUnavailable[cluster.GroupName(g)] = g.Spec.MaxUnavailable
-		}
 	}
 	for _, m := range machines {
 		status := m.Status
@@ -129,7 +124,7 @@ func (u *Updater) newState(s *cluster.Snapshot, machines []*cloud.Machine, desir
 			machine: m, slot: cluster.Slot(m), group: group, controlPlane: cluster.IsControlPlane(m), desired: desired[group].WithInstall(m),
 			reachable: status.Connected, healthy: status.Connected && status.Ready && status.Stage == cloudv1.StageReady,
 			bootID: status.BootID, problem: status.LastError,
-			step: s.Rollout.StepOf(m.Name), answer: s.StepHalt(m).Answer, blocker: disruption.Blocker(s, m, disruption.Update),
+			step: s.Rollout.StepOf(m.Name), response: s.StepHalt(m).Response, blocker: disruption.Blocker(s, m, disruption.Update),
 		}
 		if n.blocker == "" && n.step == nil {
 			n.blocker = drain.Blocker(s, m, r.now)

@@ -3,7 +3,10 @@ package rollout
 import (
 	"context"
 	"errors"
+	"fmt"
+	"slices"
 
+	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/talos"
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
@@ -12,31 +15,66 @@ import (
 // errStale means that a machine needs another change than its stored status suggests.
 var errStale = errors.New("the machine has changed since it was last probed")
 
-// confirm returns the nodes whose next change is safe, judging by what each machine runs at this
-// moment. It sets the refusal of those whose change is unsafe.
-func (u *Updater) confirm(ctx context.Context, nodes []*node) []*node {
+// confirm keeps in d.start the nodes whose next change is safe, judging by what each machine runs at
+// this moment. An unsafe change halts the rollout. So does one that lowers a Kubernetes version later
+// than requested.
+func (u *Updater) confirm(ctx context.Context, d *decision, requested string) {
+	nodes := d.start
+	lowered := make([]string, len(nodes))
 	errs := make([]error, len(nodes))
-	forEach(nodes, func(i int, n *node) { errs[i] = u.checkChange(ctx, n) })
-	var confirmed []*node
+	forEach(nodes, func(i int, n *node) { lowered[i], errs[i] = u.checkChange(ctx, n) })
+	d.start = nil
+	halt := func(n *node, reason cloudv1.HaltReason, subject, cause string) {
+		message := fmt.Sprintf("stopped before changing %s: %s", cluster.Describe(n.machine), cause)
+		d.hold = &cluster.Hold{Reason: reason, Subjects: []string{subject}, Message: message, Halted: true}
+		d.blocker = message
+	}
 	for i, n := range nodes {
 		brokenByConfig := n.step != nil && n.step.Kind != changeTalos && !n.healthy
 		switch err := errs[i]; {
 		case errors.Is(err, talos.ErrDowngrade) && brokenByConfig:
 			// This reverts a change that has never worked, such as a mistyped image tag.
-			confirmed = append(confirmed, n)
+			d.start = append(d.start, n)
 		case errors.Is(err, talos.ErrDowngrade), errors.Is(err, talos.ErrUnsafeChange):
-			n.refusal = err.Error()
+			halt(n, cloudv1.HaltUnsafeChange, n.machine.Name, err.Error())
 		case errors.Is(err, errStale), errors.Is(err, machineapi.ErrUnreachable):
 			// Decide again once the machine has been probed.
+		case talos.Older(requested, lowered[i]):
+			halt(n, cloudv1.HaltVersionAhead, lowered[i],
+				fmt.Sprintf("the machine runs Kubernetes %s, which is later than the spec's; set kubernetesVersion to %[1]s", lowered[i]))
 		default:
 			n.planErr = err // The step fails with this error, without changing the machine.
-			confirmed = append(confirmed, n)
+			d.start = append(d.start, n)
 		}
 	}
-	return confirmed
 }
 
-func (u *Updater) checkChange(ctx context.Context, n *node) error {
+// requestedKubernetes returns the next value of [cluster.Upgrade.Requested].
+func (r *state) requestedKubernetes(s *cluster.Snapshot) (requested string) {
+	if slices.ContainsFunc(r.nodes, func(n *node) bool { return r.unfinished(n) || n.machine.Status.ConfigDigest == "" }) {
+		requested = s.Rollout.Upgrade.Requested
+	}
+	if halt := s.HoldHalt(); halt.Reason == cloudv1.HaltVersionAhead && halt.Response == cloudv1.ResponseOverride {
+		requested = later(requested, s.Rollout.Hold.Subjects[0])
+	}
+	for _, n := range r.nodes {
+		requested = later(requested, talos.VersionOf(n.desired.Images.Kubelet))
+		requested = later(requested, talos.VersionOf(n.desired.Images.APIServer))
+	}
+	return requested
+}
+
+// later returns the later of two versions. Either may be empty.
+func later(a, b string) string {
+	if a == "" || talos.Older(a, b) {
+		return b
+	}
+	return a
+}
+
+// checkChange returns an error if the next change of n is unsafe. Otherwise it returns the latest
+// Kubernetes version on the machine that the change lowers, or "".
+func (u *Updater) checkChange(ctx context.Context, n *node) (lowered string, _ error) {
 	ctx, cancel := context.WithTimeout(ctx, inspectTimeout)
 	defer cancel()
 	var running talos.Running
@@ -52,21 +90,14 @@ func (u *Updater) checkChange(ctx context.Context, n *node) error {
 		return err
 	})
 	if err != nil || n.needs.kind == changeTalos {
-		return err
+		return "", err
 	}
 	config, err := n.nextConfig()
 	if err != nil {
-		return err
+		return "", err
 	}
-	return running.CheckChange(config)
-}
-
-// refusals describes the nodes whose change was found to be unsafe.
-func (r *state) refusals() (refusals []string) {
-	for _, n := range r.nodes {
-		if n.refusal != "" {
-			refusals = append(refusals, cluster.Describe(n.machine)+": "+n.refusal)
-		}
+	if err := running.CheckChange(config); err != nil {
+		return "", err
 	}
-	return refusals
+	return running.Lowered(config)
 }

@@ -23,6 +23,7 @@ func (u *Updater) trackUpgrade(ctx context.Context, s *cluster.Snapshot, r *stat
 		upgrade.InProgress = false
 		upgrade.SnapshotUID = ""
 	}
+	upgrade.Requested = r.requestedKubernetes(s)
 	if upgrade == s.Rollout.Upgrade {
 		return upgrade, nil
 	}
@@ -61,8 +62,10 @@ func (u *Updater) snapshotBlocker(ctx context.Context, s *cluster.Snapshot, r *s
 
 // needsSnapshot reports whether n's next change must wait for an etcd snapshot. A change that has
 // begun does not wait. Neither does one that may repair an etcd from which no snapshot can be taken.
+// A failed query of etcd does not show that: the tenant's status and Talos must agree.
 func (r *state) needsSnapshot(n *node) bool {
-	mayRepairEtcd := n.controlPlane && !n.healthy && len(r.etcd.Healthy()) == 0
+	anyHealthy := slices.ContainsFunc(r.nodes, func(o *node) bool { return o.controlPlane && o.healthy })
+	mayRepairEtcd := n.controlPlane && !anyHealthy && !r.etcdWasReady && len(r.etcd.Healthy()) == 0
 	return n.needs.isUpgrade() && n.step == nil && !mayRepairEtcd
 }
 

@@ -90,6 +90,10 @@ func (w *stepWriter) start(n *node, now time.Time) bool {
 	if m == nil || !w.InRollout(m) || disruption.Blocker(w.Snapshot, m, disruption.Update) != "" {
 		return false
 	}
+	// A restart may have begun since the decision. The decision has allowed for the faults.
+	if n.healthy && w.CheckOperations(m) != nil {
+		return false
+	}
 	step := cluster.Step{Slot: n.slot, Machine: m.Name, Kind: n.needs.kind, Target: n.needs.target, Since: now.UTC(), BootID: n.bootID, Serving: n.serving}
 	step.AwaitsNode = n.needs.isUpgrade() || n.awaitsNode()
 	step.Draining = n.drains

@@ -37,10 +37,15 @@ func (v *view) haltedCondition(halts []cloudv1.Halt) meta.Condition {
 	var reason cloudv1.HaltReason
 	var items []string
 	for _, h := range halts {
-		if h.Answer != cloudv1.AnswerOverride {
-			reason = cmp.Or(reason, h.Reason)
-			items = append(items, fmt.Sprintf(`%s; to %s, run "freehold override %s %s"`, h.Message, h.Override, v.Tenant.Name, h.ID))
+		if h.Response == cloudv1.ResponseOverride {
+			continue
 		}
+		reason = cmp.Or(reason, h.Reason)
+		message := h.Message
+		if h.Override != "" {
+			message += fmt.Sprintf(`; to %s, run "freehold override %s %s"`, h.Override, v.Tenant.Name, h.ID)
+		}
+		items = append(items, message)
 	}
 	return cluster.Abnormal(cloudv1.ConditionHalted, string(reason), cluster.Summarize(items), "NotHalted")
 }

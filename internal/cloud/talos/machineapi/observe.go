@@ -1,6 +1,7 @@
 package machineapi
 
 import (
+	"cmp"
 	"context"
 	"io"
 	"strings"
@@ -201,6 +202,10 @@ func (c *Client) readBootID(ctx context.Context, o *Observation) error {
 		return err
 	}
 	o.BootID = strings.TrimSpace(string(text))
+	if o.BootID == "" {
+		// ReadStream reports a canceled call or a timeout as the end of the file.
+		return cmp.Or(ctx.Err(), context.DeadlineExceeded)
+	}
 	return nil
 }
 

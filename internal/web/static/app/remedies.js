@@ -30,6 +30,8 @@ const remedies = {
     APIUnreachable: halted,
     UpdateFailed: halted,
     MachinesUnavailable: halted,
+    VersionAhead: halted,
+    UnsafeChange: halted,
     HealthCheckFailed: halted,
     NoControlPlane: ["Add a node group with the control plane role.", "Open the tenant"],
     Paused: ["Resume the tenant to apply changes.", "Open the tenant"],

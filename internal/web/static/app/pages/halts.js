@@ -26,14 +26,14 @@ const retry = (tenant) => ({
 
 /** @param {{ tenant: string, halt: API.Halt }} props */
 function Halt({ tenant, halt }) {
-  const overridden = halt.answer === "override";
+  const overridden = halt.response === "override";
   return html`
     <div class="padded">
       <p>${halt.message}</p>
-      ${overridden && html`<p>Overridden by ${halt.answeredBy}.</p>`}
+      ${overridden && html`<p>Overridden by ${halt.respondedBy}.</p>`}
       <div class="row">
         ${halt.reason === "UpdateFailed" && html`<${ActionButton} small action=${retry(tenant)} />`}
-        ${!overridden && html`<${ActionButton} small action=${override(tenant, halt)} />`}
+        ${!overridden && halt.override !== "" && html`<${ActionButton} small action=${override(tenant, halt)} />`}
       </div>
     </div>
   `;
