@@ -1,3 +1,6 @@
+// These tests make thousands of TLS handshakes, and ML-KEM is a third of the cost of each.
+//go:debug tlsmlkem=0
+
 package controller
 
 import (

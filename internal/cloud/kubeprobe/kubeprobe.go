@@ -58,16 +58,21 @@ func (t Target) client() (*http.Client, error) {
 
 // Probe requests /readyz, waiting at most timeout.
 func Probe(ctx context.Context, t Target, timeout time.Duration) Result {
-	ctx, cancel := context.WithTimeout(ctx, timeout)
-	defer cancel()
-	client, err := t.client()
+	c, err := NewClient(t)
 	if err != nil {
 		return Result{Message: err.Error()}
 	}
-	defer client.CloseIdleConnections()
-	status, body, err := send(ctx, client, http.MethodGet, strings.TrimSuffix(t.Endpoint, "/")+"/readyz")
+	defer c.Close()
+	return c.Probe(ctx, timeout)
+}
+
+// Probe is like the function [Probe], but keeps the connection for later requests.
+func (c *Client) Probe(ctx context.Context, timeout time.Duration) Result {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	status, body, err := send(ctx, c.http, http.MethodGet, c.endpoint+"/readyz")
 	if err != nil {
-		return Result{Message: fmt.Sprintf("cannot reach %s: %s", t.Endpoint, explain(err))}
+		return Result{Message: fmt.Sprintf("cannot reach %s: %s", c.endpoint, explain(err))}
 	}
 	if status != http.StatusOK {
 		return Result{Available: true, Message: notReady(status, body)}

@@ -33,10 +33,15 @@ func (c *Cache) Kubernetes(ctx context.Context, s *cluster.Snapshot, timeout tim
 	var problem string
 	for _, endpoint := range slices.Compact(endpoints) {
 		creds.Kubernetes.Endpoint = endpoint
-		result := kubeprobe.Probe(ctx, creds.Kubernetes, timeout)
-		if result.Ready {
-			return kubeprobe.NewClient(creds.Kubernetes)
+		client, err := kubeprobe.NewClient(creds.Kubernetes)
+		if err != nil {
+			return nil, err
 		}
+		result := client.Probe(ctx, timeout)
+		if result.Ready {
+			return client, nil
+		}
+		client.Close()
 		problem = cmp.Or(problem, result.Message)
 	}
 	return nil, errors.New(problem)
