@@ -119,7 +119,8 @@ func (s *Service) pull(ctx context.Context, grant readGrant) (*projection, error
 	var passphrase string
 	err := s.Store.View(ctx, func(r store.Reader) (err error) {
 		rec, err = ReadRecord(r, uid)
-		if err != nil || rec.State == nil || rec.State.Deleted {
+		// A deleted state has no current version, but keeps its earlier ones.
+		if err != nil || rec.State == nil || (rec.State.Deleted && grant.version == 0) {
 			return err
 		}
 		passphrase, err = readPassphrase(r, s.Root, uid)

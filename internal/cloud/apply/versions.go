@@ -113,6 +113,9 @@ func (s *Service) RestoreState(ctx context.Context, spec Spec, version int64, by
 	if err != nil {
 		return nil, err
 	}
+	if projected == nil {
+		return nil, cloud.Refusedf("the state of tenant %q was erased during the restore", spec.Tenant)
+	}
 	if err := s.acquire(spec.UID, spec.Tenant, true); err != nil {
 		return nil, cloud.Refusedf("an apply is running for tenant %q: wait for it to finish", spec.Tenant)
 	}

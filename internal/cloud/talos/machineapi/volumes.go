@@ -48,18 +48,29 @@ func (c *Client) EphemeralVolumes(ctx context.Context) ([]string, error) {
 			devices[mount.GetMountedOn()] = mount.GetFilesystem()
 		}
 	}
-	volumes, err := findVolumes(devices, func(dir string) ([]*machinepb.FileInfo, error) { return c.listFiles(ctx, dir) })
+	cfg, err := c.Config(ctx)
+	if err != nil {
+		return nil, err
+	}
+	var configured []string
+	if raw := cfg.RawV1Alpha1(); raw != nil && raw.MachineConfig != nil {
+		for _, file := range raw.MachineConfig.MachineFiles {
+			configured = append(configured, path.Clean(file.FilePath))
+		}
+	}
+	volumes, err := findVolumes(devices, configured, func(dir string) ([]*machinepb.FileInfo, error) { return c.listFiles(ctx, dir) })
 	return volumes, c.classify(ctx, op, err)
 }
 
 // findVolumes returns the sorted paths of the workload data on EPHEMERAL. devices maps each mount
-// point to its device, and list returns the entries of a directory.
-func findVolumes(devices map[string]string, list func(dir string) ([]*machinepb.FileInfo, error)) ([]string, error) {
+// point to its device, configured are the paths in machine.files, which Talos writes at every boot,
+// and list returns the entries of a directory.
+func findVolumes(devices map[string]string, configured []string, list func(dir string) ([]*machinepb.FileInfo, error)) ([]string, error) {
 	ephemeral, mounted := devices[constants.EphemeralMountPoint]
 	if !mounted {
 		return nil, errNotMounted
 	}
-	search := volumeSearch{list: list, ignored: slices.Clone(systemPaths)}
+	search := volumeSearch{list: list, ignored: slices.Concat(systemPaths, configured)}
 	for mountPoint, device := range devices {
 		if device != ephemeral {
 			search.ignored = append(search.ignored, mountPoint)

@@ -21,6 +21,7 @@ func TestFindVolumes(t *testing.T) {
 		"provisioned volumes":   {"var/lpp/pvc-1_db_data/x var/lpp/pvc-2_db_log/", "/var/lpp/pvc-1_db_data /var/lpp/pvc-2_db_log"},
 		"hostPath":              {"var/lib/postgres/PG_VERSION var/lib/postgres/base/1", "/var/lib/postgres"},
 		"single file":           {"var/app.db", "/var/app.db"},
+		"machine.files":         {"var/etc/audit/policy.yaml var/etc/audit/other", "/var/etc/audit/other"},
 		"in the overlay":        {"opt/data/x", "/opt/data"},
 		"in the kubelet's path": {"var/lib/kubelet/data/x", "/var/lib/kubelet/data"},
 		"user volumes":          {"var/mnt/disk/x var/mnt/bind/x var/mnt/unmounted/x", "/var/mnt/bind /var/mnt/unmounted"},
@@ -33,7 +34,7 @@ func TestFindVolumes(t *testing.T) {
 				disk[file] = &fstest.MapFile{}
 			}
 		}
-		got, err := findVolumes(devices, func(dir string) (files []*machinepb.FileInfo, err error) {
+		got, err := findVolumes(devices, []string{"/var/etc/audit/policy.yaml"}, func(dir string) (files []*machinepb.FileInfo, err error) {
 			entries, err := disk.ReadDir(dir[1:])
 			for _, e := range entries {
 				files = append(files, &machinepb.FileInfo{Name: dir + "/" + e.Name(), IsDir: e.IsDir(), Mode: uint32(e.Type())})
@@ -46,10 +47,10 @@ func TestFindVolumes(t *testing.T) {
 	}
 
 	unreadable := func(string) ([]*machinepb.FileInfo, error) { return nil, fs.ErrPermission }
-	if _, err := findVolumes(devices, unreadable); !errors.Is(err, fs.ErrPermission) {
+	if _, err := findVolumes(devices, nil, unreadable); !errors.Is(err, fs.ErrPermission) {
 		t.Errorf("unreadable disk: %v", err)
 	}
-	if _, err := findVolumes(nil, unreadable); !errors.Is(err, errNotMounted) {
+	if _, err := findVolumes(nil, nil, unreadable); !errors.Is(err, errNotMounted) {
 		t.Errorf("before EPHEMERAL is mounted: %v", err)
 	}
 }
