@@ -20,7 +20,8 @@ func run(t *testing.T, args ...string) string {
 	return proctest.Run(t, proctest.Command(t, "freehold", args...))
 }
 
-// A restored server does not know about machines added after the backup. It must not touch them.
+// A restored server does not know about machines added after the backup. It must not touch them, and
+// adopts them on request.
 func TestRestoredServerDestroysNothing(t *testing.T) {
 	t.Parallel()
 	sim := startSim(t, 4)
@@ -60,18 +61,25 @@ func TestRestoredServerDestroysNothing(t *testing.T) {
 	if status, data := p.call("GET", fmt.Sprintf("/api/v1/tenants/prod/events?watch=true&resourceVersion=%d", revision), ""); status != http.StatusGone {
 		t.Errorf("watch from a revision of the lost server: %d %s", status, data)
 	}
-	wait.Until(t, "the server pauses the tenant that changed after the backup", func() (string, bool) {
-		o := p.want(http.StatusOK, "GET", "/api/v1/tenants/prod", "")
-		return o.json(), o.bool("spec.paused") && strings.Contains(o.json(), "RolledBack")
+	const difference = "/api/v1/differences/tenant-prod"
+	wait.Until(t, "the server finds the tenant that changed after the backup", func() (string, bool) {
+		status, data := p.call("GET", difference, "")
+		return string(data), status == http.StatusOK && strings.Contains(string(data), "worker members")
 	})
-	p.change(t, "/api/v1/tenants/prod", func(spec map[string]any) { spec["paused"] = false })
-	p.untilActive(t, "prod", 2)
-	// Scaling up must allocate a free machine, not the worker that the backup predates.
-	p.change(t, "/api/v1/tenants/prod/node-groups/prod-worker", func(spec map[string]any) { spec["count"] = 2 })
-	p.untilActive(t, "prod", 3)
+	if o := p.want(http.StatusOK, "GET", "/api/v1/tenants/prod", ""); !o.bool("spec.paused") {
+		t.Errorf("the tenant is not paused: %s", o.json())
+	}
+	p.change(t, difference, func(spec map[string]any) { spec["resolution"] = "Accept" })
+	wait.Until(t, "the tenant adopts the worker and resumes", func() (string, bool) {
+		o := p.want(http.StatusOK, "GET", "/api/v1/tenants/prod", "")
+		return o.json(), !o.bool("spec.paused") && o.num("status.machines.total") == 3
+	})
+	p.untilReady(t, "prod")
 	for _, m := range sim.machines(t) {
 		if old, ok := before[m.Address]; ok && (m.BootID != old.BootID || m.Resets != old.Resets) {
 			t.Errorf("machine %s was %+v, and is %+v", m.Address, old, m)
+		} else if !ok && m.Endpoint != "" {
+			t.Errorf("the free machine %s was installed", m.Address)
 		}
 	}
 }

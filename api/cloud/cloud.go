@@ -66,6 +66,7 @@ const (
 	ReasonUpdating          = "Updating"          // the apply is waiting for a rolling update
 	ReasonPaused            = "Paused"            // spec.paused is set; also the reason of the Paused condition
 	ReasonRolledBack        = "RolledBack"        // the reason of the Paused condition if the cluster is newer than the database
+	ReasonUnverified        = "Unverified"        // no machine has confirmed that the database is current
 	ReasonUncordoning       = "Uncordoning"       // a deleted tenant that keeps its cluster still has cordoned Nodes
 	ReasonPlanBlocked       = "Blocked"           // the plan needs approval
 	ReasonApplyFailed       = "Failed"            // the last apply failed and will be retried

@@ -33,6 +33,41 @@ func WithoutMachine(g *NodeGroup, m *Machine, machines []*Machine) (spec cloudv1
 	return spec, true, nil
 }
 
+// EntriesOf returns the entries in the spec.machines of g that refer to one of the given machines.
+func EntriesOf(g *NodeGroup, machines []*Machine) (entries []cloudv1.MachineSettings) {
+	_, unmatched := matchEntries(g.Spec.Machines, machines)
+	for i, entry := range g.Spec.Machines {
+		if !slices.Contains(unmatched, i) {
+			entries = append(entries, entry)
+		}
+	}
+	return entries
+}
+
+// ListsAddresses reports whether the provider config of g has a list of addresses, even an empty one.
+func ListsAddresses(g *NodeGroup) bool {
+	var config struct{ Addresses []string }
+	hasList := json.Unmarshal(g.Spec.ProviderConfig, &config) == nil && config.Addresses != nil
+	return hasList || len(ListedAddresses(g)) > 0
+}
+
+// SetListedAddresses makes g, whose provider config lists addresses, list and count the given ones.
+func SetListedAddresses(g *NodeGroup, addresses []string) error {
+	g.Spec.Count = len(addresses)
+	if slices.Equal(addresses, ListedAddresses(g)) {
+		return nil
+	}
+	var fields map[string]any
+	if err := json.Unmarshal(g.Spec.ProviderConfig, &fields); err != nil {
+		return fmt.Errorf("decode spec.providerConfig: %w", err)
+	}
+	delete(fields, "address")
+	fields["addresses"] = append([]string{}, addresses...)
+	config, err := json.Marshal(fields)
+	g.Spec.ProviderConfig = config
+	return err
+}
+
 // withoutAddress removes an address that a provider config lists. It keeps the spelling of the others.
 func withoutAddress(config json.RawMessage, address string) (json.RawMessage, error) {
 	var fields map[string]any

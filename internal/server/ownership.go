@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"net/netip"
 	"slices"
+	"strings"
 
 	"k8s.io/apimachinery/pkg/labels"
 
@@ -45,6 +46,27 @@ func ownedVMs(d *vmDefinition) *vmDefinition {
 		return append(list, machines...), errors.Join(errVMs, errMachines)
 	}
 	return d
+}
+
+// ownedInstances returns the slots of a tenant's VMs by public address. It omits a VM whose reserved
+// address the tenant does not own, because an apply could not take that VM over as it is.
+func ownedInstances(r store.Reader, tenant *cloud.Tenant) (map[string]string, error) {
+	list, _, err := atlas.VMs.List(r, store.Query{Selector: labels.Set{atlasv1.LabelOwner: tenant.UID}.AsSelector()})
+	if err != nil {
+		return nil, fmt.Errorf("list the VMs of tenant %s: %w", tenant.Name, err)
+	}
+	slots := map[string]string{}
+	for _, vm := range list {
+		address, err := atlas.Lookup(r, atlas.ReservedAddresses, vm.Name)
+		if err != nil {
+			return nil, fmt.Errorf("read the address of VM %s: %w", vm.Name, err)
+		}
+		if address != nil && address.Labels[atlasv1.LabelOwner] == tenant.UID && !vm.Deleting() {
+			index := vm.Name[strings.LastIndexByte(vm.Name, '-')+1:]
+			slots[vm.Status.PublicIPv4.String()] = vm.Labels[cloudv1.LabelNodeGroup] + "-" + index
+		}
+	}
+	return slots, nil
 }
 
 // checkMachineProtection returns a conflict if vm runs a protected machine. The runs of its tenant are

@@ -94,20 +94,7 @@ func (p previewer) consequences(
 			return p.Reboots(ctx, s)
 		})
 	}
-	leaving, known := p.Surplus(s), alreadyLeaving(s)
-	var list []meta.Consequence
-	add := func(m *cloud.Machine, effect meta.Effect, why string) {
-		message := fmt.Sprintf("%s (%s at %s) %s", cluster.Slot(m), cluster.NodeName(m), m.Spec.ManagementAddress, why)
-		list = append(list, meta.Consequence{Effect: effect, Kind: "Machine", Parent: tenant, Name: m.Name, Message: message})
-	}
-	for _, m := range s.Machines {
-		switch {
-		case slices.Contains(known, m):
-		case slices.Contains(leaving, m):
-			add(m, meta.EffectWipe, "leaves the tenant, and its data is erased")
-		case reboots[m.Name] != "":
-			add(m, meta.EffectReboot, reboots[m.Name])
-		}
-	}
-	return list, nil
+	known := alreadyLeaving(s)
+	affected := cluster.Filter(s.Machines, func(m *cloud.Machine) bool { return !slices.Contains(known, m) })
+	return cluster.Consequences(affected, p.Surplus(s), reboots), nil
 }

@@ -60,6 +60,7 @@ var TenantInfo = &resource.Info{
 		applied + cloudv1.ReasonApplyCanceled:                   meta.HealthWarning,
 		applied + cloudv1.ReasonRemovalBlocked:                  meta.HealthWarning,
 		applied + cloudv1.ReasonTeardownBlocked:                 meta.HealthWarning,
+		applied + cloudv1.ReasonUnverified:                      meta.HealthWarning,
 		applied + cloudv1.ReasonRolloutError:                    meta.HealthWarning,
 		applied + cloudv1.ReasonResultNotRecorded:               meta.HealthWarning,
 	},

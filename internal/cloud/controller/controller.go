@@ -13,7 +13,7 @@
 //
 // The tenant controller owns a tenant's controlPlaneEndpoint and observedInputs, and the Applied,
 // Blocked, Drifted, EndpointNotRedundant, Joining, MachinesMissing, Paused and Updating conditions.
-// Six more controllers run independently:
+// It also owns the tenant's difference. Seven more controllers run independently:
 //
 //	probe      observes machines
 //	status     derives phases, counts and the Ready conditions
@@ -21,6 +21,7 @@
 //	drain      evicts pods before a reboot or removal, and uncordons the Node afterward
 //	snapshots  takes, schedules and prunes etcd snapshots
 //	restore    replaces etcd's data with a snapshot on request
+//	members    finds cluster members that the database lacks, and adopts them on request
 //
 // Each internal record has one owner; see "State ownership" in docs/explanation/cloud.md.
 // Where several controllers write one object, each rereads it in its transaction and changes only
@@ -56,6 +57,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/etcdarchive"
 	"freehold.dev/freehold/internal/cloud/provider"
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
+	"freehold.dev/freehold/internal/kernel/differences"
 	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/store"
 )
@@ -74,7 +76,7 @@ type Applier interface {
 	RestoreState(ctx context.Context, spec apply.Spec, version int64, by string) (*apply.StateInfo, error)
 }
 
-// Config holds the controllers' dependencies. All fields except Timing and CheckProtection are required.
+// Config holds the controllers' dependencies. All fields up to Logger are required.
 type Config struct {
 	Store   store.Store
 	Applier Applier
@@ -85,6 +87,9 @@ type Config struct {
 	Timing  cluster.Timing
 	// CheckProtection returns an error if a consequence would destroy a protected object.
 	CheckProtection func(store.Reader, meta.Consequence) error
+	// Instances returns, by IP address, the slots of a tenant's instances that an apply would take over
+	// instead of creating them.
+	Instances func(store.Reader, *cloud.Tenant) (map[string]string, error)
 	// Resolver looks up endpoints. The default is the system's resolver.
 	Resolver allocate.Resolver
 }
@@ -123,7 +128,7 @@ func build(manager *reconcile.Manager, cfg Config) (*Controllers, []reconcile.Co
 	tenant := &tenantReconciler{
 		Config:      cfg,
 		started:     time.Now(),
-		rollback:    rollback.Detector{Store: cfg.Store, Access: clients, Logger: cfg.Logger},
+		rollback:    rollback.Detector{Store: cfg.Store, Access: clients, Logger: cfg.Logger, Started: time.Now().Truncate(time.Second)},
 		remover:     removal.Remover{Store: cfg.Store, Access: clients, Modules: cfg.Modules, Logger: cfg.Logger, Timing: cfg.Timing},
 		joiner:      join.Joiner{Store: cfg.Store, Access: clients, Logger: cfg.Logger, Timing: cfg.Timing},
 		updater:     rollout.Updater{Store: cfg.Store, Access: clients, Logger: cfg.Logger, Timing: cfg.Timing},
@@ -141,9 +146,10 @@ func build(manager *reconcile.Manager, cfg Config) (*Controllers, []reconcile.Co
 		}
 		return reconcile.Result{}, nil
 	}
+	tenantDifferences := differences.Source("Tenant", func(t meta.ObjectReference) string { return t.Name })
 	machines := store.Query{Kind: cloud.Machines.Kind.Name}
 	return &Controllers{Access: clients, tenant: tenant, prober: prober}, []reconcile.Controller{{
-		Name: TenantName, Sources: cluster.Sources(), Workers: 16, BackoffMax: time.Minute,
+		Name: TenantName, Sources: append(cluster.Sources(), tenantDifferences), Workers: 16, BackoffMax: time.Minute,
 		Debounce: cfg.Timing.Debounce, MaxDebounce: max(10*time.Second, cfg.Timing.Debounce),
 		Reconciler: tenant,
 	}, {
@@ -161,6 +167,10 @@ func build(manager *reconcile.Manager, cfg Config) (*Controllers, []reconcile.Co
 		Name: "drain", Sources: []reconcile.Source{{Query: machines}}, Workers: 16, BackoffMax: 30 * time.Second,
 		Reconciler: tenant.unlessRolledBack(tenant.disruptedTenant,
 			&drain.Reconciler{Store: cfg.Store, Access: clients, Logger: cfg.Logger, Timing: cfg.Timing}),
+	}, {
+		Name: membersName, Sources: memberSources(), Workers: 4, BackoffMax: time.Minute,
+		Debounce: cfg.Timing.Debounce, MaxDebounce: max(10*time.Second, cfg.Timing.Debounce),
+		Reconciler: reconcile.Func(tenant.reconcileMembers),
 	}, {
 		Name: "snapshots", Sources: snapshots.Sources(), Workers: 4, BackoffMax: time.Minute,
 		Reconciler: &snapshots.Reconciler{Store: cfg.Store, Access: clients, Archive: cfg.Archive, Logger: cfg.Logger},

@@ -32,6 +32,13 @@ type step func(context.Context, *pass) (cluster.Result, error)
 
 // converge moves a tenant toward its spec. It stops at the first step that fails.
 func (r *tenantReconciler) converge(ctx context.Context, s *cluster.Snapshot) (cluster.Result, error) {
+	switch m, err := r.misreportedMachine(ctx, s); {
+	case err != nil:
+		return cluster.Result{}, err
+	case m != nil:
+		message := "waiting for a probe of the unassigned machine " + m.Name + ", which already runs a cluster"
+		return cluster.NotApplied(cloudv1.ReasonWaiting, message, r.Timing.FastProbeInterval), nil
+	}
 	steps := []step{
 		r.releaseMachines,
 		r.resolveEndpoint,

@@ -24,6 +24,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/tofu"
 	"freehold.dev/freehold/internal/cloud/tofu/tofutest"
 	"freehold.dev/freehold/internal/cloud/tofu/tofutest/fakeprovider"
+	"freehold.dev/freehold/internal/kernel/differences"
 	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/secrets"
 	"freehold.dev/freehold/internal/kernel/store"
@@ -78,7 +79,7 @@ func startServer(dir string, log *slog.Logger, with settings) (*server, error) {
 		with.probe = 30 * time.Second
 	}
 	ctx, cancel := context.WithCancel(context.Background())
-	s, err := sqlite.Open(ctx, filepath.Join(dir, "freehold.db"), sqlite.Options{Kinds: cloud.Kinds()})
+	s, err := sqlite.Open(ctx, filepath.Join(dir, "freehold.db"), sqlite.Options{Kinds: append(cloud.Kinds(), differences.Type.Kind)})
 	if err != nil {
 		cancel()
 		return nil, err

@@ -59,8 +59,8 @@ func (b *hookedBlobs) Get(ctx context.Context, key string) (io.ReadCloser, error
 }
 
 // inVirtualTime runs a scenario in a synctest bubble, with a fake applier.
-// maxApplies limits concurrent applies; 0 means no limit.
-func inVirtualTime(t *testing.T, maxApplies int, scenario func(*env)) {
+// maxApplies limits concurrent applies; 0 means no limit. more names further controllers to run.
+func inVirtualTime(t *testing.T, maxApplies int, scenario func(*env), more ...string) {
 	bubble.Test(t, func(t *testing.T) {
 		fixture := newFixture(t)
 		blobs := &hookedBlobs{Store: fixture.archive.Blobs}
@@ -71,7 +71,7 @@ func inVirtualTime(t *testing.T, maxApplies int, scenario func(*env)) {
 			applier.mu.Lock()
 			defer applier.mu.Unlock()
 			applier.manager = reconcile.New(fixture.store, nil, nil)
-			return fixture.run(applier.manager, applier, TenantName, "pool", "drain")
+			return fixture.run(applier.manager, applier, append([]string{TenantName, "pool", "drain"}, more...)...)
 		}
 		stop := start()
 		scenario(&env{

@@ -310,6 +310,11 @@ func TestRestoreLeavesDataAlone(t *testing.T) {
 		cancel()
 		r.setPaused(false)
 
+		r.editStored(r.snapshot("prod").At("cp-0"), func(m *cloud.Machine) { m.Annotations[meta.AnnotationProtected] = "true" })
+		r.requestRestore(true)
+		r.untilRestore(cloudv1.RestorePreparing, "is protected")
+		cancel()
+
 		r.blobs.Put(r.Context(), r.requestedSnapshots()[0].Status.Key, strings.NewReader("damaged"))
 		r.requestRestore(true)
 		r.untilRestore(cloudv1.RestoreFailed, "corrupt")

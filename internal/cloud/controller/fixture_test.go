@@ -32,6 +32,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/talos"
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 	"freehold.dev/freehold/internal/kernel/blob"
+	"freehold.dev/freehold/internal/kernel/differences"
 	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/store"
@@ -91,7 +92,7 @@ func newFixture(t *testing.T) *fixture {
 	t.Helper()
 	network := new(memnet.Network)
 	return &fixture{
-		t: t, store: testkit.Store(t, cloud.Kinds()...), dialer: network.Dial,
+		t: t, store: testkit.Store(t, append(cloud.Kinds(), differences.Type.Kind)...), dialer: network.Dial,
 		sim:     newSim(t, talosim.Options{Timing: talosim.Demo, Listen: network.Listen}),
 		archive: newArchive(t.TempDir()),
 		secrets: &fakeSecrets{tenants: map[string]*talos.Secrets{}},

@@ -145,7 +145,7 @@ func TestProbeForeignMachine(t *testing.T) {
 		})
 		r.start()
 		r.untilMachine(machines[0], "reported as unmanaged", func(s cloudv1.MachineStatus) bool {
-			return !s.Connected && strings.Contains(s.LastError, "belongs to a cluster that is not managed here")
+			return !s.Connected && strings.Contains(s.LastError, "already runs a cluster")
 		})
 		ours := r.createCluster("ours", machines, 2)
 		r.secrets.publish("ours", ours.secrets)

@@ -3,15 +3,11 @@ package controller
 import (
 	"context"
 	"errors"
-	"fmt"
-	"strings"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
-	"freehold.dev/freehold/internal/cloud/controller/allocate"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/controller/rollback"
-	"freehold.dev/freehold/internal/cloud/talos"
 	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/store"
 )
@@ -36,7 +32,7 @@ func (r *tenantReconciler) unlessRolledBack(tenantOf busyTenant, next reconcile.
 	}
 	return reconcile.Func(func(ctx context.Context, key string) (reconcile.Result, error) {
 		switch err := check(ctx, key); {
-		case errors.Is(err, rollback.ErrUnverified):
+		case errors.As(err, new(*rollback.UnverifiedError)):
 			return reconcile.Result{After: r.Timing.FastProbeInterval}, nil
 		case err != nil && !errors.Is(err, store.ErrNotFound):
 			return reconcile.Result{}, err
@@ -64,37 +60,4 @@ func (r *tenantReconciler) restoringTenant(ctx context.Context, tenant string) (
 		return err
 	})
 	return busy, err
-}
-
-// describeRollback explains why a tenant that was rolled back is paused, and how it differs from its cluster.
-func (r *tenantReconciler) describeRollback(s *cluster.Snapshot) string {
-	var wiped, outdated, restarted []string
-	for _, m := range allocate.Surplus(s, r.Modules) {
-		wiped = append(wiped, cluster.Describe(m))
-	}
-	for _, m := range s.Machines {
-		status := m.Status
-		switch {
-		case status.Maintenance:
-			outdated = append(outdated, cluster.Describe(m)+", which has been reset")
-		case !status.ConfigUpToDate || talos.Older(status.TalosVersion, status.RequestedTalos):
-			outdated = append(outdated, fmt.Sprintf("%s, which runs Talos %s and Kubernetes %s", cluster.Describe(m), status.TalosVersion, status.KubernetesVersion))
-		}
-		if m.Spec.Restart.Pending() {
-			restarted = append(restarted, cluster.Describe(m))
-		}
-	}
-	parts := []string{"the server paused the tenant, because the cluster was changed after the server's database was backed up or copied"}
-	add := func(verb string, machines []string) {
-		if len(machines) > 0 {
-			parts = append(parts, "resuming would "+verb+" "+cluster.Summarize(machines))
-		}
-	}
-	add("wipe", wiped)
-	add("reconfigure", outdated)
-	add("restart", restarted)
-	if s.Restore != nil {
-		parts = append(parts, "resuming would restore the etcd snapshot "+s.Restore.Spec.Snapshot)
-	}
-	return strings.Join(append(parts, "repeat the lost changes that you want to keep, then set spec.paused to false"), "; ")
 }

@@ -88,7 +88,7 @@ func TestRolledBackUpgradeIsNotUndone(t *testing.T) {
 
 		r.expectUndisturbed(func() {
 			r.rollBack(backup)
-			r.untilCondition(cloudv1.ConditionPaused, "Kubernetes 1.35.0")
+			r.untilFinding(prodReference, meta.DifferenceChanged, "1.35.0")
 
 			r.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.Paused = false })
 			r.untilCondition(cloudv1.ConditionUpdating, "set kubernetesVersion to 1.35.0")
@@ -117,14 +117,14 @@ func TestRolledBackScaleDownWipesNothingUntilResumed(t *testing.T) {
 
 		r.expectUndisturbed(func() {
 			r.rollBack(backup)
-			r.untilCondition(cloudv1.ConditionPaused, "resuming would wipe w-0")
+			r.untilFinding(prodReference, meta.DifferenceChanged, "removal of w-0")
 		})
 		// Detecting the rollback must not erase its evidence.
 		r.expectUndisturbed(func() {
 			r.rollBack(backup)
-			r.untilCondition(cloudv1.ConditionPaused, "resuming would wipe w-0")
+			r.untilFinding(prodReference, meta.DifferenceChanged, "removal of w-0")
 		})
-		r.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.Paused = false })
+		r.decide(prodReference, meta.ResolutionEnforce)
 		r.until("the worker is removed", r.settled("prod", 1))
 	})
 }

@@ -20,6 +20,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/controller/removal"
 	"freehold.dev/freehold/internal/cloud/controller/rollback"
 	"freehold.dev/freehold/internal/cloud/controller/rollout"
+	"freehold.dev/freehold/internal/kernel/differences"
 	"freehold.dev/freehold/internal/kernel/panics"
 	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/store"
@@ -38,6 +39,8 @@ type tenantReconciler struct {
 
 	// starved is the set of names of the tenants to wake when a machine becomes available.
 	starved sync.Map
+	// askedIfFree is the set of UIDs of the machines that misreportedMachine has cleared.
+	askedIfFree sync.Map
 }
 
 // Reconcile advances one tenant.
@@ -47,7 +50,7 @@ func (r *tenantReconciler) Reconcile(ctx context.Context, name string) (reconcil
 		r.starved.Delete(name)
 		r.joiner.Forget(name)
 		r.rollback.Forget(name)
-		return reconcile.Result{}, nil
+		return reconcile.Result{}, r.clearDifference(ctx, tenantReference(name))
 	}
 	if err != nil {
 		return reconcile.Result{}, err
@@ -55,9 +58,12 @@ func (r *tenantReconciler) Reconcile(ctx context.Context, name string) (reconcil
 	var joined, advanced cluster.Result
 	err = panics.Catch(func() error {
 		checked, err := r.rollback.Check(ctx, s)
-		if errors.Is(err, rollback.ErrUnverified) {
-			advanced = cluster.NotApplied(cloudv1.ReasonWaiting, err.Error(), r.Timing.FastProbeInterval)
-			return nil
+		if doubt, ok := errors.AsType[*rollback.UnverifiedError](err); ok {
+			advanced, err = r.resolveDoubt(ctx, s, doubt)
+			return err
+		}
+		if err == nil && !rolledBack(checked) {
+			err = r.clearDifference(ctx, tenantReference(name))
 		}
 		if err != nil {
 			return err
@@ -74,7 +80,7 @@ func (r *tenantReconciler) Reconcile(ctx context.Context, name string) (reconcil
 		advanced = cluster.NotApplied(cloudv1.ReasonInternalError, cluster.PanicMessage, 0)
 	}
 	result := advanced.Merge(joined)
-	result.Conditions = append(result.Conditions, r.pausedCondition(s), endpointCondition(s))
+	result.Conditions = append(result.Conditions, pausedCondition(s), endpointCondition(s))
 	after := reconcile.Sooner(result.After, r.resyncDelay(s))
 	return reconcile.Result{After: after}, errors.Join(err, r.report(ctx, s, result.Conditions))
 }
@@ -95,8 +101,10 @@ func (r *tenantReconciler) advance(ctx context.Context, s *cluster.Snapshot) (cl
 		return r.provisioner.Monitor(ctx, s)
 	case s.Tenant.Deleting():
 		return r.tearDown(ctx, s)
+	case rolledBack(s):
+		return r.resolveRollback(ctx, s)
 	case s.Paused():
-		return cluster.NotApplied(cloudv1.ReasonPaused, r.pausedCondition(s).Message, 0), nil
+		return cluster.NotApplied(cloudv1.ReasonPaused, pausedCondition(s).Message, 0), nil
 	}
 	return r.converge(ctx, s)
 }
@@ -109,9 +117,15 @@ func (r *tenantReconciler) resyncDelay(s *cluster.Snapshot) time.Duration {
 	return r.Timing.Resync
 }
 
-func (r *tenantReconciler) pausedCondition(s *cluster.Snapshot) meta.Condition {
-	if s.Paused() && s.Sequence.RolledBack {
-		return cluster.Abnormal(cloudv1.ConditionPaused, cloudv1.ReasonRolledBack, r.describeRollback(s), "Resumed")
+// rolledBack reports whether s is paused until its difference from a newer cluster is resolved.
+func rolledBack(s *cluster.Snapshot) bool {
+	return s.Sequence.RolledBack && s.Tenant.Spec.Paused && !s.Tenant.Deleting()
+}
+
+func pausedCondition(s *cluster.Snapshot) meta.Condition {
+	if rolledBack(s) {
+		message := "the server paused the tenant, because " + rolledBackMessage + "; " + differences.Hint(tenantReference(s.Tenant.Name))
+		return cluster.Abnormal(cloudv1.ConditionPaused, cloudv1.ReasonRolledBack, message, "Resumed")
 	}
 	var message string
 	if s.Paused() {

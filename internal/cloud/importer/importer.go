@@ -1,6 +1,7 @@
 // Package importer makes a running Talos cluster a tenant. It reads the machines, derives objects
 // from which Freehold generates the configurations that they already run, and stores them in one
-// transaction. It never changes a machine.
+// transaction. In the same way, it revises an existing tenant to match its cluster; see [Observer].
+// It never changes a machine.
 package importer
 
 import (
@@ -199,9 +200,11 @@ func (m *Machine) checkAvailable(r store.Reader, registered []*cloud.Machine) er
 		}
 	}
 	groups, _, err := cloud.NodeGroups.List(r, store.Query{Index: "address", Value: m.node.address.String()})
-	if err == nil && len(groups) > 0 {
-		tenant, group := cloud.SplitName(groups[0].Name)
-		return cloud.Refusedf("%s is listed in node group %q of tenant %q; remove it there first", m.node, group, tenant)
+	for _, g := range groups {
+		if g.Name != m.group.Name {
+			tenant, group := cloud.SplitName(g.Name)
+			return cloud.Refusedf("%s is listed in node group %q of tenant %q; remove it there first", m.node, group, tenant)
+		}
 	}
 	return err
 }

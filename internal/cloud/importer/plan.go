@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"cmp"
 	"fmt"
-	"maps"
 	"math"
 	"slices"
 	"strconv"
@@ -122,7 +121,7 @@ func tenantOf(name string, nodes []*node) (*cloud.Tenant, error) {
 		return nil, cloud.Refusedf("%v", err)
 	}
 	c := nodes[0].config.Cluster()
-	endpoint := strings.TrimSuffix(c.Endpoint().String(), "/")
+	endpoint := nodes[0].endpoint()
 	t.Status.ControlPlaneEndpoint = endpoint
 	// If the endpoint is a machine's own address, leave it out of the spec. The controller can then
 	// move the endpoint when that machine is removed.
@@ -163,6 +162,11 @@ func (p *Plan) generate(g *cloud.NodeGroup, patches []string) (text []byte, t tr
 	return text, t, err
 }
 
+// generateFor returns the configuration of a machine of g, whose install policy is given.
+func (p *Plan) generateFor(g *cloud.NodeGroup, policy talos.InstallPolicy, m *cloud.Machine) ([]byte, tree, error) {
+	return p.generate(g, slices.Concat(policy.Patches(m), cloud.MachinePatches(p.Patches, m)))
+}
+
 // chooseContract selects the Talos version whose defaults need the smallest patches. A configuration
 // does not record which version generated it.
 func (p *Plan) chooseContract(n *node) error {
@@ -179,8 +183,7 @@ func (p *Plan) chooseContract(n *node) error {
 		if err != nil {
 			continue // If every contract fails, addRole reports the error.
 		}
-		remove, set := edits(base, n.tree)
-		if size := len(fmt.Sprint(remove, set)); size < bestSize {
+		if size := editSize(base, n.tree); size < bestSize {
 			best, bestSize = p.Tenant.Status.ConfigContract, size
 		}
 	}
@@ -227,18 +230,30 @@ func (p *Plan) addRole(role cloudv1.Role, nodes []*node) error {
 	return nil
 }
 
-// addMachine adds a machine to the node group for its role and installer, creating it if necessary.
-func (p *Plan) addMachine(n *node, base tree) *Machine {
+// newMachine returns an unbound machine for n.
+func newMachine(n *node) *Machine {
 	// Setting machine.type from the role replaces the legacy type "init".
 	m := &Machine{Machine: &cloud.Machine{}, node: n, wanted: n.tree.with("machine.type", string(n.Role))}
 	m.Name = uuid.NewString()
 	m.Spec.ManagementAddress = n.address.String()
 	m.Finalizers = []string{cloudv1.FinalizerTeardown}
-	m.Status = cloudv1.MachineStatus{
-		Connected: true, Stage: n.Stage, Ready: n.Ready, Role: n.Role, TalosVersion: n.TalosVersion, KubernetesVersion: n.KubernetesVersion,
-		ConfigDigest: n.ConfigDigest, Hardware: n.Hardware, Network: n.Network, Schematic: n.Schematic, Platform: n.Platform,
-		SecureBoot: n.SecureBoot, BootID: n.BootID, HadDataDisks: len(talos.SuitableDisks(n.Hardware.BlockDevices)) > 1,
+	n.updateStatus(&m.Status)
+	return m
+}
+
+// place labels m as the machine with the given index in its group.
+func (m *Machine) place(index string) {
+	tenant, group := cloud.SplitName(m.group.Name)
+	m.Labels = map[string]string{
+		cloudv1.LabelTenant: tenant, cloudv1.LabelNodeGroup: group,
+		cloudv1.LabelRole: string(cloud.GroupRole(m.group)), cloudv1.LabelProvider: m.group.Spec.ProviderClass,
 	}
+	m.Annotations = map[string]string{cloudv1.AnnotationSlot: index}
+}
+
+// followVersion makes m want the Kubernetes images of base, so that no patch pins their version.
+func (p *Plan) followVersion(m *Machine, base tree) {
+	n := m.node
 	for _, path := range kubernetesImages {
 		image, _ := talos.AtVersion(n.tree.text(path), p.Tenant.Spec.KubernetesVersion)
 		unusedProxy := path == "cluster.proxy.image" && image == "" && n.tree.get("cluster.proxy.disabled") == true
@@ -250,6 +265,12 @@ func (p *Plan) addMachine(n *node, base tree) *Machine {
 			p.warn("a patch pins %s, so change it there when you change spec.kubernetesVersion", path)
 		}
 	}
+}
+
+// addMachine adds a machine to the node group for its role and installer, creating it if necessary.
+func (p *Plan) addMachine(n *node, base tree) *Machine {
+	m := newMachine(n)
+	p.followVersion(m, base)
 	var patches []cloudv1.InlinePatch
 	if custom := m.chooseInstall(base, p.Tenant.Spec.TalosVersion); custom != "" {
 		patches = []cloudv1.InlinePatch{{Name: "imported-installer", Patch: fmt.Sprintf("machine:\n  install:\n    image: %q\n", custom)}}
@@ -271,11 +292,7 @@ func (p *Plan) addMachine(n *node, base tree) *Machine {
 	if m.group.Spec.Schematic != n.Schematic.ID || patches != nil {
 		m.group.Spec.Schematic = "" // Each machine keeps its own.
 	}
-	_, group := cloud.SplitName(m.group.Name)
-	m.Labels = maps.Clone(m.group.Labels)
-	m.Labels[cloudv1.LabelNodeGroup] = group
-	m.Labels[cloudv1.LabelProvider] = m.group.Spec.ProviderClass
-	m.Annotations = map[string]string{cloudv1.AnnotationSlot: strconv.Itoa(m.group.Spec.Count)}
+	m.place(strconv.Itoa(m.group.Spec.Count))
 	m.group.Spec.Count++
 	p.Machines = append(p.Machines, m)
 	return m
@@ -328,15 +345,14 @@ func (p *Plan) finish(m *Machine, prefix string) error {
 	if err != nil {
 		return cloud.Refusedf("cannot reproduce the configuration of %s: %v", n, err)
 	}
-	_, have, err := p.generate(m.group, policy.Patches(m.Machine))
+	_, have, err := p.generateFor(m.group, policy, m.Machine)
 	if err != nil {
 		return err
 	}
 	if m.patches, err = p.addPatches(prefix, cloudv1.ConfigPatchSpec{TargetMachine: m.Name}, have, m.wanted); err != nil {
 		return err
 	}
-	own := slices.Concat(policy.Patches(m.Machine), cloud.MachinePatches(p.Patches, m.Machine))
-	if m.generated, have, err = p.generate(m.group, own); err != nil {
+	if m.generated, have, err = p.generateFor(m.group, policy, m.Machine); err != nil {
 		return err
 	}
 	m.Status.ConfigUpToDate = bytes.Equal(m.generated, n.text)
@@ -345,9 +361,9 @@ func (p *Plan) finish(m *Machine, prefix string) error {
 			return err
 		}
 	}
-	switch schematic := policy.NextSchematic(n.Schematic, false); {
-	case !talos.SameVersion(n.TalosVersion, spec.TalosVersion):
-		p.pause(n, "runs Talos %s, and would be upgraded to %s", n.TalosVersion, spec.TalosVersion)
+	switch schematic := policy.NextSchematic(n.Schematic, m.Status.Install == nil); {
+	case !talos.SameVersion(n.TalosVersion, policy.TalosVersion):
+		p.pause(n, "runs Talos %s, and would be upgraded to %s", n.TalosVersion, policy.TalosVersion)
 	case schematic != "":
 		p.pause(n, "would be upgraded to the schematic %s of its machine.install.image", schematic)
 	case !sameEffect(n.tree, have) && n.KubernetesVersion != spec.KubernetesVersion:
@@ -359,8 +375,13 @@ func (p *Plan) finish(m *Machine, prefix string) error {
 }
 
 // addPatches adds and returns the config patches that turn from into to.
-func (p *Plan) addPatches(prefix string, spec cloudv1.ConfigPatchSpec, from, to tree) (added []*cloud.ConfigPatch, err error) {
+func (p *Plan) addPatches(prefix string, spec cloudv1.ConfigPatchSpec, from, to tree) ([]*cloud.ConfigPatch, error) {
 	remove, set := edits(from, to)
+	return p.addEdits(prefix, spec, remove, set)
+}
+
+// addEdits adds and returns the config patches for the result of edits.
+func (p *Plan) addEdits(prefix string, spec cloudv1.ConfigPatchSpec, remove, set tree) (added []*cloud.ConfigPatch, err error) {
 	// Patches apply in the order of their names, so the removals come first.
 	for _, part := range []struct {
 		suffix string

@@ -15,20 +15,16 @@ import (
 	"github.com/siderolabs/talos/pkg/machinery/config"
 	"github.com/siderolabs/talos/pkg/machinery/config/encoder"
 	"github.com/siderolabs/talos/pkg/machinery/config/generate/secrets"
-	"golang.org/x/sync/errgroup"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/kubeprobe"
 	"freehold.dev/freehold/internal/cloud/talos"
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
-	"freehold.dev/freehold/internal/kernel/panics"
 )
 
-const (
-	maxConcurrentCalls = 32
-	kubernetesTimeout  = 10 * time.Second
-)
+const kubernetesTimeout = 10 * time.Second
 
 // node is a running machine.
 type node struct {
@@ -43,6 +39,25 @@ type node struct {
 func (n *node) String() string { return fmt.Sprintf("%s (%s)", n.Network.Hostname, n.address) }
 
 func (n *node) isControlPlane() bool { return n.Role == cloudv1.RoleControlPlane }
+
+func (n *node) endpoint() string {
+	return strings.TrimSuffix(n.config.Cluster().Endpoint().String(), "/")
+}
+
+// compareNodes sorts the control plane first.
+func compareNodes(a, b *node) int {
+	return cmp.Or(cmp.Compare(a.Role, b.Role), cmp.Compare(a.Network.Hostname, b.Network.Hostname), cmp.Compare(a.address.String(), b.address.String()))
+}
+
+// updateStatus sets the fields of a machine's status that were observed.
+func (n *node) updateStatus(s *cloudv1.MachineStatus) {
+	s.Connected, s.DisconnectedAt, s.Maintenance = true, nil, false
+	s.Stage, s.Ready, s.Role, s.BootID = n.Stage, n.Ready, n.Role, n.BootID
+	s.TalosVersion, s.KubernetesVersion, s.ConfigDigest = n.TalosVersion, n.KubernetesVersion, n.ConfigDigest
+	s.Hardware, s.Network, s.Schematic = n.Hardware, n.Network, n.Schematic
+	s.Platform, s.SecureBoot = n.Platform, n.SecureBoot
+	s.HadDataDisks = s.HadDataDisks || len(talos.SuitableDisks(n.Hardware.BlockDevices)) > 1
+}
 
 func hasMachineAndEndpoint(cfg config.Provider) bool {
 	raw := cfg.RawV1Alpha1()
@@ -129,9 +144,7 @@ func (s *survey) run(ctx context.Context, explicit, hints []string) error {
 	for _, problem := range unreachable {
 		s.warnings = append(s.warnings, "ignored an address in the talosconfig: "+problem)
 	}
-	slices.SortFunc(s.nodes, func(a, b *node) int {
-		return cmp.Or(cmp.Compare(a.Role, b.Role), cmp.Compare(a.Network.Hostname, b.Network.Hostname), cmp.Compare(a.address.String(), b.address.String()))
-	})
+	slices.SortFunc(s.nodes, compareNodes)
 	for _, n := range s.nodes {
 		if n.atVirtualIP() {
 			return cloud.Refusedf("%s was reached only at a virtual IP; add its own address to the nodes", n)
@@ -202,17 +215,23 @@ func (s *survey) etcdMembers(ctx context.Context) (members []member, via *node, 
 }
 
 // kubernetesNodes returns the cluster's Talos Nodes, or nil if the Kubernetes API is unavailable.
-func (s *survey) kubernetesNodes(ctx context.Context, via *node) (members []member) {
-	t := kubeprobe.Target{Dial: s.dialer}
+func (s *survey) kubernetesNodes(ctx context.Context, via *node) []member {
 	bundle, err := via.secrets()
-	if err == nil {
-		t.CA, t.Certificate, t.Key, err = bundle.KubernetesCredentials("freehold:import", time.Hour)
-	}
 	if err != nil {
 		return nil // newPlan reports unusable secrets later.
 	}
 	own := net.JoinHostPort(via.address.Host, fmt.Sprint(via.config.Cluster().LocalAPIServerPort()))
-	for _, endpoint := range []string{via.config.Cluster().Endpoint().String(), "https://" + own} {
+	return s.nodesAt(ctx, bundle, via.endpoint(), "https://"+own)
+}
+
+// nodesAt is like kubernetesNodes, and asks the first of the endpoints that responds.
+func (s *survey) nodesAt(ctx context.Context, bundle *talos.Secrets, endpoints ...string) (members []member) {
+	t := kubeprobe.Target{Dial: s.dialer}
+	var err error
+	if t.CA, t.Certificate, t.Key, err = bundle.KubernetesCredentials("freehold:import", time.Hour); err != nil {
+		return nil
+	}
+	for _, endpoint := range endpoints {
 		t.Endpoint = endpoint
 		members, err = talosNodes(ctx, t)
 		if err == nil {
@@ -223,8 +242,7 @@ func (s *survey) kubernetesNodes(ctx context.Context, via *node) (members []memb
 	return nil
 }
 
-// talosNodes lists the Nodes, except those that report an operating system other than Talos.
-func talosNodes(ctx context.Context, t kubeprobe.Target) (members []member, err error) {
+func talosNodes(ctx context.Context, t kubeprobe.Target) ([]member, error) {
 	ctx, cancel := context.WithTimeout(ctx, kubernetesTimeout)
 	defer cancel()
 	client, err := kubeprobe.NewClient(t)
@@ -233,6 +251,11 @@ func talosNodes(ctx context.Context, t kubeprobe.Target) (members []member, err 
 	}
 	defer client.Close()
 	nodes, err := client.Nodes(ctx)
+	return membersOf(nodes), err
+}
+
+// membersOf converts Nodes, except those that report an operating system other than Talos.
+func membersOf(nodes []kubeprobe.Node) (members []member) {
 	for _, n := range nodes {
 		m := member{name: n.Metadata.Name, remedy: fmt.Sprintf(`run "kubectl delete node %s"`, n.Metadata.Name)}
 		for _, a := range n.Status.Addresses {
@@ -244,7 +267,7 @@ func talosNodes(ctx context.Context, t kubeprobe.Target) (members []member, err 
 			members = append(members, m)
 		}
 	}
-	return members, err
+	return members
 }
 
 // resolve reads the members that have not been reached at one of their own addresses yet. If that
@@ -341,14 +364,6 @@ func (s *survey) call(ctx context.Context, n *node, f func(*machineapi.Client) e
 func inParallel[In, Out any](items []In, f func(In) (Out, error)) ([]Out, []error) {
 	results := make([]Out, len(items))
 	errs := make([]error, len(items))
-	var g errgroup.Group
-	g.SetLimit(maxConcurrentCalls)
-	for i, item := range items {
-		g.Go(panics.Guard(func() error {
-			results[i], errs[i] = f(item)
-			return nil
-		}))
-	}
-	panics.Resume(g.Wait())
+	cluster.ForEach(items, func(i int, item In) { results[i], errs[i] = f(item) })
 	return results, errs
 }

@@ -119,6 +119,12 @@ func edits(from, to tree) (remove, set tree) {
 	return remove, set
 }
 
+// editSize measures how much from and to differ.
+func editSize(from, to tree) int {
+	remove, set := edits(from, to)
+	return len(fmt.Sprint(remove, set))
+}
+
 func deletion() object { return object{"$patch": "delete"} }
 
 // editFields is like edits, but for a single mapping.

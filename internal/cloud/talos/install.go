@@ -229,11 +229,14 @@ func (p InstallPolicy) NextSchematic(running cloudv1.Schematic, adopted bool) st
 			return ""
 		}
 	}
-	if want == cmp.Or(running.ID, emptySchematic) {
+	if want == SchematicID(running) {
 		return ""
 	}
 	return want
 }
+
+// SchematicID returns the ID of the schematic that a machine runs, even if that is the plain Talos image.
+func SchematicID(running cloudv1.Schematic) string { return cmp.Or(running.ID, emptySchematic) }
 
 // schematicOf returns the schematic of an installer image, or "" if it is unknown.
 func schematicOf(image string) string {

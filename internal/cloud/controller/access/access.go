@@ -193,11 +193,7 @@ func (c *Cache) CallMaintenance(ctx context.Context, m *cloud.Machine, f func(*m
 // not use the client after it returns.
 func (c *Cache) Call(ctx context.Context, m *cloud.Machine, f func(*machineapi.Client) error) error {
 	tenant := m.Labels[cloudv1.LabelTenant]
-	s, err := c.source.TenantSecrets(ctx, tenant)
-	if err != nil {
-		return err
-	}
-	creds, err := c.talosCredentials(tenant, s)
+	_, creds, err := c.TalosCredentials(ctx, tenant)
 	if err != nil {
 		return err
 	}
@@ -212,8 +208,12 @@ func (c *Cache) Call(ctx context.Context, m *cloud.Machine, f func(*machineapi.C
 	return f(client)
 }
 
-// talosCredentials returns the cached client certificate if s issued it, or else a new one.
-func (c *Cache) talosCredentials(tenant string, s *talos.Secrets) (creds machineapi.Credentials, err error) {
+// TalosCredentials returns a tenant's secrets and a client certificate that they issued. Unlike
+// [Cache.Credentials], it waits for the secrets to be loaded.
+func (c *Cache) TalosCredentials(ctx context.Context, tenant string) (s *talos.Secrets, creds machineapi.Credentials, err error) {
+	if s, err = c.source.TenantSecrets(ctx, tenant); err != nil {
+		return nil, creds, err
+	}
 	e := c.entry(tenant)
 	e.mu.Lock()
 	creds = e.Talos
@@ -222,7 +222,7 @@ func (c *Cache) talosCredentials(tenant string, s *talos.Secrets) (creds machine
 	if !valid {
 		creds.CA, creds.Certificate, creds.Key, err = s.ClientCredentials(CertificateTTL)
 	}
-	return creds, err
+	return s, creds, err
 }
 
 // Cause returns the text of a Talos API error without the operation and the machine's address.

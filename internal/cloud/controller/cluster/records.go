@@ -25,6 +25,8 @@ type Sequence struct {
 	Digest string `json:"digest,omitempty"`
 	// RolledBack is true from when a machine shows a later, different state until the tenant is resumed.
 	RolledBack bool `json:"rolledBack,omitempty"`
+	// PausedTenant is true if the server set spec.paused because of the rollback.
+	PausedTenant bool `json:"pausedTenant,omitempty"`
 }
 
 // Endpoint is what the controller has determined about a tenant's control-plane endpoint. URL and Slot
@@ -58,6 +60,9 @@ type Bootstrap struct {
 	// [Snapshot.Inputs], so the tenant is not Ready until its controller has run after that restore,
 	// even if the controller never saw the restore in progress.
 	RestoreUID string `json:"restoreUID,omitempty"`
+	// Adopted lists the slots whose machines were already members when they were bound. They count as
+	// configured, although the OpenTofu state may not have them yet.
+	Adopted []string `json:"adopted,omitempty"`
 }
 
 // Removals tracks the machines that are leaving a tenant.

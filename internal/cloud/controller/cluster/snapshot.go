@@ -183,11 +183,13 @@ func (s *Snapshot) Desired(role cloudv1.Role) (n int) {
 	return n
 }
 
-// InState reports whether the OpenTofu state holds any resource of m.
-func (s *Snapshot) InState(m *cloud.Machine) bool { return s.Apply.HasSlot(Slot(m)) }
+// InState reports whether the OpenTofu state holds any resource of m, or m was adopted.
+func (s *Snapshot) InState(m *cloud.Machine) bool { return s.Apply.HasSlot(Slot(m)) || s.Configured(m) }
 
-// Configured reports whether the OpenTofu state holds the Talos configuration of m.
-func (s *Snapshot) Configured(m *cloud.Machine) bool { return slices.Contains(s.Apply.Slots, Slot(m)) }
+// Configured reports whether the OpenTofu state holds the Talos configuration of m, or m was adopted.
+func (s *Snapshot) Configured(m *cloud.Machine) bool {
+	return slices.Contains(s.Apply.Slots, Slot(m)) || slices.Contains(s.Bootstrap.Adopted, Slot(m))
+}
 
 // Retained reports whether m is neither deleted nor scheduled for removal.
 func (s *Snapshot) Retained(m *cloud.Machine) bool {

@@ -1,6 +1,8 @@
 package join
 
 import (
+	"slices"
+
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/kernel/store"
 )
@@ -27,10 +29,18 @@ func Import(tx store.Tx, uid, slot string) error {
 	return cluster.BootstrapRecord.Write(tx, uid, cluster.Bootstrap{Slot: slot, Done: true})
 }
 
+// Adopt records that the machine in slot is already a member of the cluster.
+func Adopt(tx store.Tx, uid, slot string) error {
+	return cluster.BootstrapRecord.Update(tx, uid, func(b *cluster.Bootstrap) {
+		b.Adopted = append(b.Adopted, slot)
+	})
+}
+
 // ForgetSlot handles the release of a slot's machine. If that machine was chosen to bootstrap etcd
 // and has not done so, another can be chosen.
 func ForgetSlot(tx store.Tx, uid, slot string) error {
 	return cluster.BootstrapRecord.Update(tx, uid, func(b *cluster.Bootstrap) {
+		b.Adopted = slices.DeleteFunc(b.Adopted, func(adopted string) bool { return adopted == slot })
 		if b.Slot == slot && !b.Done {
 			b.Slot = ""
 		}

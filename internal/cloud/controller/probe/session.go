@@ -180,7 +180,8 @@ func (p *Prober) desired(ctx context.Context, m *cloud.Machine) (access.Desired,
 // errNoCredentials means that the machine requires a client certificate that cannot be issued yet.
 var errNoCredentials = errors.New("the tenant's secrets are not available yet")
 
-var errForeign = errors.New("machine belongs to a cluster that is not managed here; to use it, run talosctl reset")
+var errForeign = errors.New("machine already runs a cluster, and is left alone; " +
+	`if that is a tenant's, adopt it from "freehold get differences", and otherwise run "freehold import"`)
 
 // connect returns a working client, either authenticated or for maintenance mode. The client never
 // reconnects, so all its observations are of the same machine.

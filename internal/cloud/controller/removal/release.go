@@ -3,6 +3,7 @@ package removal
 import (
 	"context"
 	"errors"
+	"fmt"
 	"slices"
 
 	"k8s.io/apimachinery/pkg/labels"
@@ -80,6 +81,21 @@ func releaseSlot(tx store.Tx, s *cluster.Snapshot, entry cluster.Removal) error 
 		return apply.MarkDirty(tx, uid, entry.Slot)
 	}
 	return apply.ForgetSlot(tx, uid, entry.Slot)
+}
+
+// Forget unbinds a machine that has already left the tenant, without contacting it. If the OpenTofu
+// state has its slot, the next apply drops that.
+func Forget(tx store.Tx, s *cluster.Snapshot, m *cloud.Machine) error {
+	uid, slot := s.Tenant.UID, cluster.Slot(m)
+	if err := unbind(tx, m); err != nil {
+		return fmt.Errorf("release machine %s: %w", m.Name, err)
+	}
+	if !s.Apply.HasSlot(slot) {
+		if err := apply.ForgetSlot(tx, uid, slot); err != nil {
+			return err
+		}
+	}
+	return errors.Join(deletePatchesOf(tx, s, m.Name), join.ForgetSlot(tx, uid, slot), rollout.ForgetSlot(tx, uid, slot))
 }
 
 // endCluster records that the user has removed the entire control plane. A later control plane then

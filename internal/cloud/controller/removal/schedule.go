@@ -2,6 +2,7 @@ package removal
 
 import (
 	"context"
+	"fmt"
 	"slices"
 	"time"
 
@@ -92,4 +93,18 @@ func markRemoving(tx store.Tx, m *cloud.Machine) error {
 	m.Status.Ready = false
 	m.Status.LastError = ""
 	return cloud.Machines.Update(tx, m)
+}
+
+// Replace cancels every removal, even those in progress, and the deletion of stale Nodes. It then
+// schedules the given removals. It is for a list that no longer describes the cluster.
+func Replace(tx store.Tx, tenant string, entries []cluster.Removal) error {
+	s, err := cluster.Read(tx, tenant)
+	if err != nil {
+		return fmt.Errorf("read tenant %s: %w", tenant, err)
+	}
+	s.Removals.StaleNodes = nil
+	if err := Schedule(tx, s, entries); err != nil {
+		return err
+	}
+	return save(tx, s)
 }

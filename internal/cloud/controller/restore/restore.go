@@ -19,9 +19,8 @@ import (
 	"sync"
 	"time"
 
-	"golang.org/x/sync/errgroup"
-
 	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/access"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
@@ -32,7 +31,6 @@ import (
 	"freehold.dev/freehold/internal/cloud/etcdarchive"
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 	"freehold.dev/freehold/internal/kernel/blob"
-	"freehold.dev/freehold/internal/kernel/panics"
 	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/store"
 )
@@ -180,7 +178,7 @@ func (r *Reconciler) observe(ctx context.Context, s *cluster.Snapshot, etcd disr
 		}
 	}
 	wiping := s.Restore.Status.Phase == cloudv1.RestoreWiping
-	forEach(members, func(o *member) {
+	cluster.ForEach(members, func(_ int, o *member) {
 		switch m := o.machine; {
 		case cluster.Installing(m) || (m.Status.Connected && m.Status.Maintenance):
 			o.problem = "is being installed"
@@ -212,26 +210,15 @@ func (r *Reconciler) observe(ctx context.Context, s *cluster.Snapshot, etcd disr
 	return members
 }
 
-// forEach calls f concurrently for each item, and waits for all calls to return.
-func forEach[T any](items []T, f func(T)) {
-	const maxConcurrentCalls = 16
-	var g errgroup.Group
-	g.SetLimit(maxConcurrentCalls)
-	for _, item := range items {
-		g.Go(panics.Guard(func() error {
-			f(item)
-			return nil
-		}))
-	}
-	panics.Resume(g.Wait())
-}
-
 func (r *Reconciler) wipe(ctx context.Context, s *cluster.Snapshot, machines []*cloud.Machine) error {
 	if s.Restore.Status.Phase == cloudv1.RestorePreparing {
 		// The wait for the machines may have been long, so verify the snapshot again.
 		if err := r.verify(ctx, s); err != nil {
 			return err
 		}
+	}
+	if m := cluster.Find(machines, func(m *cloud.Machine) bool { return meta.Protected(m.Annotations) }); m != nil {
+		return fmt.Errorf("%s is protected; remove its annotation %s, or cancel the restore", cluster.Describe(m), meta.AnnotationProtected)
 	}
 	if !s.Restore.Spec.AcceptVolumeLoss {
 		atRisk, err := VolumesAtRisk(ctx, r.Access, machines)
@@ -289,7 +276,7 @@ func (r *Reconciler) finish(ctx context.Context, s *cluster.Snapshot) error {
 	workers := cluster.Filter(s.Machines, func(m *cloud.Machine) bool {
 		return m.Status.Role == cloudv1.RoleWorker && m.Status.Connected && s.Retained(m)
 	})
-	forEach(workers, func(m *cloud.Machine) {
+	cluster.ForEach(workers, func(_ int, m *cloud.Machine) {
 		if err := r.Access.Call(ctx, m, func(c *machineapi.Client) error { return c.RestartKubelet(ctx) }); err != nil {
 			r.Logger.WarnContext(ctx, "cannot restart the kubelet after a restore", "tenant", s.Tenant.Name, "machine", m.Name, "error", err)
 		}

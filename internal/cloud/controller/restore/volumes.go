@@ -28,7 +28,7 @@ func VolumesAtRisk(ctx context.Context, clients *access.Cache, machines []*cloud
 	for _, m := range machines {
 		inspections = append(inspections, &inspection{machine: m})
 	}
-	forEach(inspections, func(i *inspection) {
+	cluster.ForEach(inspections, func(_ int, i *inspection) {
 		i.err = clients.Call(ctx, i.machine, func(c *machineapi.Client) error {
 			files, err := c.EtcdFiles(ctx)
 			if err != nil || !files.Data {

@@ -4,6 +4,8 @@ import (
 	"crypto/sha256"
 	"encoding/hex"
 	"encoding/json"
+	"slices"
+	"time"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
@@ -30,6 +32,44 @@ func parseMarker(text string) marker {
 		return marker{}
 	}
 	return m
+}
+
+// witnesses returns the machines that the database expects to run the tenant's configuration.
+func witnesses(s *cluster.Snapshot) []*cloud.Machine {
+	return cluster.Filter(s.Machines, func(m *cloud.Machine) bool {
+		return (s.Configured(m) || m.Status.Role != "") && !cluster.Forced(m)
+	})
+}
+
+// doubt returns why the markers that were read do not suffice to act on s, or nil if they do.
+func (o *observations) doubt(s *cluster.Snapshot, started time.Time) *UnverifiedError {
+	if s.Sequence.Number == 0 || !s.Bootstrap.Done {
+		return nil // The machines are not known to have markers, or data.
+	}
+	var doubt UnverifiedError
+	takenOver := false
+	for _, m := range witnesses(s) {
+		has, read := o.markers[m.UID]
+		switch {
+		case read && (has.Tenant == s.Tenant.UID || has.Tenant == ""):
+			return nil
+		case read:
+			// It accepts the tenant's credentials, so the cluster may have been imported as another tenant.
+			takenOver = true
+			doubt.Left = append(doubt.Left, m)
+		case o.rejected[m.UID] || (m.Status.Connected && m.Status.Maintenance):
+			doubt.Left = append(doubt.Left, m)
+		default:
+			doubt.Silent = append(doubt.Silent, m)
+		}
+	}
+	// A deletion cannot be canceled, and itself leaves no machine to ask.
+	teardownBegan := slices.ContainsFunc(s.Removals.Entries, func(r cluster.Removal) bool { return r.Reason == cluster.RemovalTenantDeleted })
+	deletionStands := s.Tenant.Deleting() && (teardownBegan || !s.Tenant.DeletionTimestamp.Before(started)) && !takenOver
+	if deletionStands || len(doubt.Left)+len(doubt.Silent) == 0 {
+		return nil
+	}
+	return &doubt
 }
 
 // nextSequence returns the sequence record that s should have, given the markers of its machines.
@@ -59,6 +99,11 @@ func nextSequence(s *cluster.Snapshot, markers map[string]marker) cluster.Sequen
 		return cluster.Sequence{Number: stored.Number + 1, Digest: digest}
 	}
 	return stored
+}
+
+// SameState reports whether two snapshots of a tenant have the same desired state and sequence record.
+func SameState(a, b *cluster.Snapshot) bool {
+	return a.Sequence == b.Sequence && a.Tenant.Deleting() == b.Tenant.Deleting() && desiredDigest(a) == desiredDigest(b)
 }
 
 // desiredDigest hashes everything in s that can make the controllers change a machine.

@@ -2,6 +2,7 @@ package rollback
 
 import (
 	"testing"
+	"time"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
@@ -38,5 +39,51 @@ func TestDigestCoversTheChoiceOfMachine(t *testing.T) {
 	annotated := clustertest.New().With("w", cloudv1.RoleWorker, 1, 0, 1).Annotated("w-0")
 	if desiredDigest(plain.Snapshot) == desiredDigest(annotated.Snapshot) {
 		t.Error("marking a machine for removal does not change the digest")
+	}
+}
+
+func TestDoubt(t *testing.T) {
+	const ours, theirs, silent, reset = "ours", "theirs", "silent", "reset"
+	for name, c := range map[string]struct {
+		machine                            string
+		deleted, sinceStart, teardownBegan bool
+		wantLeft, wantSilent               int
+	}{
+		"confirmed":                       {machine: ours},
+		"unreachable":                     {machine: silent, wantSilent: 1},
+		"reset":                           {machine: reset, wantLeft: 1},
+		"imported as another tenant":      {machine: theirs, wantLeft: 1},
+		"deleted in the backup":           {machine: silent, deleted: true, wantSilent: 1},
+		"deleted on this server":          {machine: silent, deleted: true, sinceStart: true},
+		"interrupted teardown":            {machine: reset, deleted: true, teardownBegan: true},
+		"imported after a teardown began": {machine: theirs, deleted: true, teardownBegan: true, wantLeft: 1},
+	} {
+		s := clustertest.New().With("cp", cloudv1.RoleControlPlane, 1, 0).Snapshot
+		s.Tenant.UID = "uid"
+		s.Sequence.Number = 1
+		s.Bootstrap.Done = true
+		m := s.Machines[0]
+		m.Status.Role = cloudv1.RoleControlPlane
+		if c.deleted {
+			s.Tenant.DeletionTimestamp = new(time.Now())
+		}
+		if c.teardownBegan {
+			s.Removals.Entries = []cluster.Removal{{Slot: "cp-0", Reason: cluster.RemovalTenantDeleted}}
+		}
+		seen := &observations{markers: map[string]marker{}, rejected: map[string]bool{m.UID: c.machine == reset}}
+		started := time.Now().Add(time.Hour)
+		if c.sinceStart {
+			started = time.Time{}
+		}
+		if tenant, read := map[string]string{ours: "uid", theirs: "other"}[c.machine]; read {
+			seen.markers[m.UID] = marker{Tenant: tenant, Number: 1}
+		}
+		var got UnverifiedError
+		if doubt := seen.doubt(s, started); doubt != nil {
+			got = *doubt
+		}
+		if len(got.Left) != c.wantLeft || len(got.Silent) != c.wantSilent {
+			t.Errorf("%s: %d machines have left and %d are silent, want %d and %d", name, len(got.Left), len(got.Silent), c.wantLeft, c.wantSilent)
+		}
 	}
 }

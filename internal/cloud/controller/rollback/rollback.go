@@ -17,22 +17,30 @@ import (
 	"maps"
 	"slices"
 	"sync"
-
-	"golang.org/x/sync/errgroup"
+	"time"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/access"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
-	"freehold.dev/freehold/internal/kernel/panics"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-const maxConcurrentCalls = 16
+// recheckInterval is how often an unverified tenant's disconnected machines are asked for their markers.
+const recheckInterval = 30 * time.Second
 
-// ErrUnverified means that none of a tenant's machines could be asked for its marker yet.
-var ErrUnverified = errors.New("waiting for a machine to confirm that the server's database is current")
+// UnverifiedError means that no machine has confirmed that the database is current.
+type UnverifiedError struct {
+	// Left lists the machines that have been reset, or belong to another cluster or tenant.
+	Left []*cloud.Machine
+	// Silent lists the machines that could not be asked.
+	Silent []*cloud.Machine
+}
+
+func (*UnverifiedError) Error() string {
+	return "waiting for a machine to confirm that the server's database is current"
+}
 
 // Detector compares tenants with their machines. All exported fields are required. It is safe for
 // concurrent use.
@@ -40,6 +48,8 @@ type Detector struct {
 	Store  store.Store
 	Access *access.Cache
 	Logger *slog.Logger
+	// Started is when the controllers started. Earlier requests may come from a backup.
+	Started time.Time
 
 	tenants sync.Map // of *observations, by tenant name
 }
@@ -47,29 +57,65 @@ type Detector struct {
 // observations caches the markers of a tenant's machines, so that a tenant at rest costs no requests.
 type observations struct {
 	sync.Mutex
-	markers map[string]marker // by machine UID
-	// askedDisconnected is true once the machines were asked although all were stored as disconnected.
-	askedDisconnected bool
+	tenantUID string
+	markers   map[string]marker // by machine UID
+	rejected  map[string]bool   // the UIDs of the machines that refused the tenant's credentials
+	askedAll  time.Time         // when the disconnected machines were last asked
+	// verified is true once a machine or the operator has vouched for the database. It is never
+	// stored, because a copy of the database would then vouch for itself.
+	verified bool
+}
+
+// lock returns the observations of a tenant. The caller must unlock them.
+func (d *Detector) lock(t *cloud.Tenant) *observations {
+	cached, _ := d.tenants.LoadOrStore(t.Name, &observations{})
+	seen := cached.(*observations)
+	seen.Lock()
+	if seen.tenantUID != t.UID {
+		seen.tenantUID = t.UID
+		seen.markers = map[string]marker{}
+		seen.rejected = map[string]bool{}
+		seen.verified = false
+	}
+	return seen
 }
 
 // Forget drops what is cached about a tenant.
 func (d *Detector) Forget(tenant string) { d.tenants.Delete(tenant) }
 
+// Trust lets an unverified tenant proceed until the server restarts. A machine that later shows a
+// newer state still pauses it.
+func (d *Detector) Trust(t *cloud.Tenant) {
+	seen := d.lock(t)
+	defer seen.Unlock()
+	seen.verified = true
+}
+
 // Check pauses the tenant if its desired state was rolled back, and otherwise records that state on
-// its machines. It returns the resulting snapshot. Call it before any step that changes a machine, and
-// take no such step if it fails.
+// its machines. It returns the resulting snapshot, and an [*UnverifiedError] if it cannot tell. Call it
+// before any step that changes a machine, and take no such step if it fails.
 func (d *Detector) Check(ctx context.Context, s *cluster.Snapshot) (*cluster.Snapshot, error) {
 	// An imported tenant that starts paused is only read until it is resumed.
 	neverManaged := s.Sequence.Number == 0 && s.Paused()
-	if s.Tenant.Deleting() || neverManaged || !slices.ContainsFunc(s.Machines, isConfigured) {
+	if neverManaged || cloud.KeepsCluster(s.Tenant) {
 		return s, nil
 	}
-	cached, _ := d.tenants.LoadOrStore(s.Tenant.Name, &observations{markers: map[string]marker{}})
-	seen := cached.(*observations)
-	seen.Lock()
+	seen := d.lock(s.Tenant)
 	defer seen.Unlock()
-	if err := d.readMarkers(ctx, s, seen); err != nil || len(seen.markers) == 0 {
+	if seen.verified && s.Tenant.Deleting() {
+		return s, nil
+	}
+	if err := d.readMarkers(ctx, s, seen); err != nil {
 		return s, err
+	}
+	if !seen.verified {
+		if doubt := seen.doubt(s, d.Started); doubt != nil {
+			return s, doubt
+		}
+		seen.verified = true
+	}
+	if len(seen.markers) == 0 || s.Tenant.Deleting() {
+		return s, nil
 	}
 	if nextSequence(s, seen.markers) != s.Sequence {
 		var err error
@@ -88,13 +134,11 @@ func (d *Detector) advance(ctx context.Context, s *cluster.Snapshot, seen *obser
 	result := s
 	err := cluster.Update(ctx, d.Store, s.Tenant, func(tx store.Tx, current *cluster.Snapshot) error {
 		result = current
+		pausedEarlier := current.Sequence.PausedTenant
 		current.Sequence = nextSequence(current, seen.markers)
-		if current.Sequence.RolledBack && !current.Tenant.Spec.Paused {
-			current.Tenant.Spec.Paused = true
-			if err := cloud.Tenants.Update(tx, current.Tenant); err != nil {
-				return err
-			}
-			if err := cloud.InvalidateReady(tx, current.Tenant.Name); err != nil {
+		if current.Sequence.RolledBack {
+			current.Sequence.PausedTenant = pausedEarlier || !current.Tenant.Spec.Paused
+			if err := setPaused(tx, current.Tenant, true); err != nil {
 				return err
 			}
 		}
@@ -106,49 +150,65 @@ func (d *Detector) advance(ctx context.Context, s *cluster.Snapshot, seen *obser
 	return result, err
 }
 
-// isConfigured reports whether m is known to accept the tenant's credentials, and may be contacted.
-func isConfigured(m *cloud.Machine) bool {
-	return !m.Status.Maintenance && m.Status.Role != "" && !cluster.Forced(m)
+// Resolve makes the stored state of a tenant that was rolled back its latest one. It resumes the
+// tenant, unless keepPaused is set or a user had paused it.
+func Resolve(tx store.Tx, tenant string, keepPaused bool) error {
+	s, err := cluster.Read(tx, tenant)
+	if err != nil {
+		return fmt.Errorf("read tenant %s: %w", tenant, err)
+	}
+	if err := setPaused(tx, s.Tenant, keepPaused || !s.Sequence.PausedTenant); err != nil {
+		return err
+	}
+	return cluster.SequenceRecord.Write(tx, s.Tenant.UID, cluster.Sequence{Number: s.Sequence.Number + 1, Digest: desiredDigest(s)})
 }
 
-func isReadable(m *cloud.Machine) bool { return isConfigured(m) && m.Status.Connected }
-
-// readMarkers reads the markers that are not cached. It returns ErrUnverified if there is none to go by.
-func (d *Detector) readMarkers(ctx context.Context, s *cluster.Snapshot, seen *observations) error {
-	bound := map[string]bool{}
-	for _, m := range s.Machines {
-		bound[m.UID] = true
-	}
-	maps.DeleteFunc(seen.markers, func(uid string, _ marker) bool { return !bound[uid] })
-	unread := cluster.Filter(s.Machines, func(m *cloud.Machine) bool {
-		_, cached := seen.markers[m.UID]
-		return !cached && isReadable(m)
-	})
-	if len(unread) == 0 && len(seen.markers) == 0 && !seen.askedDisconnected {
-		// The stored statuses may be as old as the database, and a provider can destroy a machine without them.
-		seen.askedDisconnected = true
-		unread = cluster.Filter(s.Machines, isConfigured)
-	}
-	texts := make([]string, len(unread))
-	errs := d.callEach(ctx, unread, func(i int, c *machineapi.Client) (err error) {
-		texts[i], err = c.Marker(ctx)
-		return err
-	})
-	var failure error
-	for i, m := range unread {
-		switch err := errs[i]; {
-		case err == nil:
-			seen.markers[m.UID] = parseMarker(texts[i])
-		case errors.Is(err, machineapi.ErrUnauthorized), errors.Is(err, store.ErrNotFound):
-			// The machine has left the tenant, or the tenant has no secrets.
-		case m.Status.Connected:
-			failure = fmt.Errorf("%w: %s: %s", ErrUnverified, cluster.Describe(m), access.Cause(err))
-		}
-	}
-	if len(seen.markers) > 0 {
+func setPaused(tx store.Tx, t *cloud.Tenant, paused bool) error {
+	if t.Spec.Paused == paused {
 		return nil
 	}
-	return failure
+	t.Spec.Paused = paused
+	if err := cloud.Tenants.Update(tx, t); err != nil {
+		return fmt.Errorf("set spec.paused of tenant %s: %w", t.Name, err)
+	}
+	return cloud.InvalidateReady(tx, t.Name)
+}
+
+// isReadable reports whether m is known to accept the tenant's credentials, and may be contacted.
+func isReadable(m *cloud.Machine) bool {
+	return m.Status.Connected && !m.Status.Maintenance && m.Status.Role != "" && !cluster.Forced(m)
+}
+
+// readMarkers reads the markers that are not cached.
+func (d *Detector) readMarkers(ctx context.Context, s *cluster.Snapshot, seen *observations) error {
+	maps.DeleteFunc(seen.markers, func(uid string, _ marker) bool {
+		return !slices.ContainsFunc(s.Machines, func(m *cloud.Machine) bool { return m.UID == uid })
+	})
+	candidates := cluster.Filter(s.Machines, isReadable)
+	if !seen.verified && time.Since(seen.askedAll) >= recheckInterval {
+		// The stored statuses may be as old as the database.
+		candidates = cluster.Filter(s.Machines, func(m *cloud.Machine) bool { return !cluster.Forced(m) })
+		defer func() { seen.askedAll = time.Now() }()
+	}
+	unread := cluster.Filter(candidates, func(m *cloud.Machine) bool {
+		_, cached := seen.markers[m.UID]
+		return !cached
+	})
+	texts := make([]string, len(unread))
+	errs := make([]error, len(unread))
+	cluster.ForEach(unread, func(i int, m *cloud.Machine) {
+		errs[i] = d.Access.Call(ctx, m, func(c *machineapi.Client) (err error) {
+			texts[i], err = c.Marker(ctx)
+			return err
+		})
+	})
+	for i, m := range unread {
+		seen.rejected[m.UID] = errors.Is(errs[i], machineapi.ErrUnauthorized)
+		if errs[i] == nil {
+			seen.markers[m.UID] = parseMarker(texts[i])
+		}
+	}
+	return ctx.Err()
 }
 
 // writeMarkers updates the markers that are behind. One that cannot be written is left to the next check.
@@ -161,7 +221,10 @@ func (d *Detector) writeMarkers(ctx context.Context, s *cluster.Snapshot, seen *
 		newer := has.Tenant == want.Tenant && has.Number > want.Number
 		return read && has != want && !newer && idle && isReadable(m)
 	})
-	errs := d.callEach(ctx, behind, func(_ int, c *machineapi.Client) error { return c.SetMarker(ctx, want.String()) })
+	errs := make([]error, len(behind))
+	cluster.ForEach(behind, func(i int, m *cloud.Machine) {
+		errs[i] = d.Access.Call(ctx, m, func(c *machineapi.Client) error { return c.SetMarker(ctx, want.String()) })
+	})
 	for i, m := range behind {
 		if errs[i] == nil {
 			seen.markers[m.UID] = want
@@ -169,19 +232,4 @@ func (d *Detector) writeMarkers(ctx context.Context, s *cluster.Snapshot, seen *
 			d.Logger.WarnContext(ctx, "failed to store the sequence number on a machine", "tenant", s.Tenant.Name, "machine", m.Name, "error", errs[i])
 		}
 	}
-}
-
-// callEach calls f concurrently with a client of each machine, and returns each one's error.
-func (d *Detector) callEach(ctx context.Context, machines []*cloud.Machine, f func(int, *machineapi.Client) error) []error {
-	errs := make([]error, len(machines))
-	var g errgroup.Group
-	g.SetLimit(maxConcurrentCalls)
-	for i, m := range machines {
-		g.Go(panics.Guard(func() error {
-			errs[i] = d.Access.Call(ctx, m, func(c *machineapi.Client) error { return f(i, c) })
-			return nil
-		}))
-	}
-	panics.Resume(g.Wait())
-	return errs
 }

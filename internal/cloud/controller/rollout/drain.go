@@ -11,7 +11,7 @@ import (
 // planDrains determines which of the nodes that are about to start must be drained first. It reads
 // the drains from s, which predates the etcd query, so quorum is always checked again after a drain.
 func (u *Updater) planDrains(ctx context.Context, s *cluster.Snapshot, nodes []*node) {
-	forEach(nodes, func(_ int, n *node) {
+	cluster.ForEach(nodes, func(_ int, n *node) {
 		switch {
 		case n.planErr != nil || !drain.Applies(s, n.machine):
 		case n.step.Active() && !drain.Pending(s, n.machine):

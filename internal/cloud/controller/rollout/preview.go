@@ -25,7 +25,7 @@ func (u *Updater) Reboots(ctx context.Context, s *cluster.Snapshot) map[string]s
 	}
 	nodes := u.newState(s, machines, desired).nodes
 	reasons := make([]string, len(nodes))
-	forEach(nodes, func(i int, n *node) { reasons[i] = u.rebootReason(ctx, n) })
+	cluster.ForEach(nodes, func(i int, n *node) { reasons[i] = u.rebootReason(ctx, n) })
 	for i, n := range nodes {
 		if reasons[i] != "" {
 			reboots[n.machine.Name] = reasons[i]

@@ -17,8 +17,6 @@ import (
 	"strings"
 	"time"
 
-	"golang.org/x/sync/errgroup"
-
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/access"
@@ -27,7 +25,6 @@ import (
 	"freehold.dev/freehold/internal/cloud/controller/drain"
 	"freehold.dev/freehold/internal/cloud/talos"
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
-	"freehold.dev/freehold/internal/kernel/panics"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
@@ -35,7 +32,6 @@ const (
 	inspectTimeout     = 5 * time.Second
 	nodeTimeout        = 30 * time.Second // allows for trying each API server
 	pollInterval       = time.Second
-	maxConcurrentCalls = 16
 	maxRetryDelay      = 30 * time.Minute
 )
 
@@ -146,7 +142,7 @@ func (u *Updater) inspect(ctx context.Context, s *cluster.Snapshot, r *state) {
 	})
 	active := r.currentControlPlane()
 	choosingNext := controlPlanePending && active == nil
-	forEach(r.nodes, func(_ int, n *node) {
+	cluster.ForEach(r.nodes, func(_ int, n *node) {
 		isCandidate := choosingNext && n.controlPlane
 		if n.reachable && (n.step != nil || isCandidate) {
 			u.observe(ctx, s, n)
@@ -209,19 +205,6 @@ func (u *Updater) observe(ctx context.Context, s *cluster.Snapshot, n *node) {
 	n.needs = n.nextChange(o)
 }
 
-// forEach calls f concurrently for each node, and waits.
-func forEach(nodes []*node, f func(int, *node)) {
-	var g errgroup.Group
-	g.SetLimit(maxConcurrentCalls)
-	for i, n := range nodes {
-		g.Go(panics.Guard(func() error {
-			f(i, n)
-			return nil
-		}))
-	}
-	panics.Resume(g.Wait())
-}
-
 // response is a machine's reply to a change.
 type response struct {
 	reboots bool
@@ -232,7 +215,7 @@ type response struct {
 // sendAll sends each node its next change, and records the responses.
 func (u *Updater) sendAll(ctx context.Context, t *cloud.Tenant, nodes []*node) error {
 	responses := make([]response, len(nodes))
-	forEach(nodes, func(i int, n *node) {
+	cluster.ForEach(nodes, func(i int, n *node) {
 		u.Logger.InfoContext(ctx, "updating machine", "tenant", t.Name, "machine", n.machine.Name, "slot", n.slot, "change", n.needs.kind)
 		responses[i] = u.send(ctx, t, n)
 	})

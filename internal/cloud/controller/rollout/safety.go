@@ -22,7 +22,7 @@ func (u *Updater) confirm(ctx context.Context, d *decision, requested string) {
 	nodes := d.start
 	lowered := make([]string, len(nodes))
 	errs := make([]error, len(nodes))
-	forEach(nodes, func(i int, n *node) { lowered[i], errs[i] = u.checkChange(ctx, n) })
+	cluster.ForEach(nodes, func(i int, n *node) { lowered[i], errs[i] = u.checkChange(ctx, n) })
 	d.start = nil
 	halt := func(n *node, reason cloudv1.HaltReason, subject, cause string) {
 		message := fmt.Sprintf("stopped before changing %s: %s", cluster.Describe(n.machine), cause)

@@ -1,0 +1,255 @@
+package controller
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"k8s.io/apimachinery/pkg/labels"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/controller/allocate"
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/controller/removal"
+	"freehold.dev/freehold/internal/cloud/controller/rollback"
+	"freehold.dev/freehold/internal/cloud/importer"
+	"freehold.dev/freehold/internal/kernel/differences"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+const rolledBackMessage = "the cluster was changed after the server's database was backed up or copied"
+
+func tenantReference(name string) meta.ObjectReference {
+	return meta.ObjectReference{Kind: "Tenant", Name: name}
+}
+
+// clearDifference deletes the difference of an object, without a write transaction if it has none.
+func (r *tenantReconciler) clearDifference(ctx context.Context, object meta.ObjectReference) error {
+	var d *differences.Difference
+	err := r.Store.View(ctx, func(reader store.Reader) (err error) {
+		d, err = differences.Lookup(reader, object)
+		return err
+	})
+	if err != nil || d == nil {
+		return err
+	}
+	return r.Store.Update(ctx, func(tx store.Tx) error { return differences.Clear(tx, object) })
+}
+
+// resolve records a finding about s. If the operator has resolved exactly that finding, resolve calls
+// carryOut and deletes the difference, in one transaction. It returns the resolution.
+func (r *tenantReconciler) resolve(
+	ctx context.Context, s *cluster.Snapshot, finding meta.Finding, carryOut func(store.Tx, *cluster.Snapshot, meta.Resolution) error,
+) (resolution meta.Resolution, err error) {
+	err = cluster.Update(ctx, r.Store, s.Tenant, func(tx store.Tx, current *cluster.Snapshot) (err error) {
+		resolution = ""
+		if !rollback.SameState(s, current) {
+			return nil // The finding is stale, and the change has queued another reconcile.
+		}
+		chosen, err := differences.Record(tx, finding)
+		if err != nil || chosen == "" || finding.Outcome(chosen).Refusal != "" {
+			return err
+		}
+		resolution = chosen
+		if err := carryOut(tx, current, chosen); err != nil {
+			return err
+		}
+		return differences.Clear(tx, finding.Object)
+	})
+	if err != nil {
+		return "", fmt.Errorf("resolve the difference of %s: %w", finding.Object, err)
+	}
+	if resolution != "" {
+		r.Logger.InfoContext(ctx, "resolved a difference", "object", finding.Object.String(), "resolution", resolution)
+	}
+	return resolution, nil
+}
+
+// observer returns what compares s with its cluster.
+func (r *tenantReconciler) observer(ctx context.Context, s *cluster.Snapshot) (importer.Observer, error) {
+	secrets, creds, err := r.rollback.Access.TalosCredentials(ctx, s.Tenant.Name)
+	if err != nil {
+		return importer.Observer{}, fmt.Errorf("load the secrets of tenant %s: %w", s.Tenant.Name, err)
+	}
+	o := importer.Observer{Stored: s, Secrets: secrets, Credentials: creds, Dialer: r.Dialer, Modules: r.Modules}
+	if r.Instances == nil || len(s.Provisioners(r.Modules)) == 0 {
+		return o, nil
+	}
+	err = r.Store.View(ctx, func(reader store.Reader) (err error) {
+		o.Instances, err = r.Instances(reader, s.Tenant)
+		return err
+	})
+	return o, err
+}
+
+// previewRevision returns the outcome of storing the revision that revise returns. It stores nothing.
+func (r *tenantReconciler) previewRevision(ctx context.Context, revise func() (*importer.Revision, error)) (meta.Outcome, error) {
+	revision, err := revise()
+	var outcome meta.Outcome
+	if err == nil {
+		outcome.Description = revision.Description()
+		for _, m := range revision.Destroyed {
+			outcome.Consequences = append(outcome.Consequences,
+				cluster.Consequence(m, meta.EffectDeleteDisk, "has left the cluster, and its instance is destroyed if it still exists"))
+		}
+		err = r.Store.Update(ctx, func(tx store.Tx) error { return cmp.Or(revision.Store(tx), errRollback) })
+	}
+	switch {
+	case errors.Is(err, errRollback):
+		return outcome, nil
+	case errors.Is(err, cloud.ErrRefused):
+		return meta.Outcome{Refusal: err.Error()}, nil
+	}
+	return meta.Outcome{}, err
+}
+
+// resolveRollback compares a tenant that was rolled back with its cluster. It resumes the tenant if
+// they do not differ, and otherwise as the operator decides.
+func (r *tenantReconciler) resolveRollback(ctx context.Context, s *cluster.Snapshot) (cluster.Result, error) {
+	waiting := cluster.NotApplied(cloudv1.ReasonPaused, pausedCondition(s).Message, 3*r.Timing.ProbeInterval)
+	observer, err := r.observer(ctx, s)
+	if err != nil {
+		return waiting, err
+	}
+	observed := observer.Observe(ctx)
+	finding := meta.Finding{Object: tenantReference(s.Tenant.Name), Type: meta.DifferenceChanged, Message: rolledBackMessage, Fields: observed.Differences()}
+	if ctx.Err() != nil {
+		return waiting, ctx.Err()
+	}
+	if len(finding.Fields) == 0 {
+		return cluster.Result{After: cluster.Immediately}, r.resumeUnchanged(ctx, s)
+	}
+	finding.Enforce = meta.Outcome{
+		Description:  "resume the tenant, and change its cluster to match the database; unsafe changes, such as a Kubernetes downgrade, stay refused",
+		Consequences: r.consequencesOfResuming(ctx, observed.Snapshot()),
+	}
+	if finding.Accept, err = r.previewRevision(ctx, observed.Accept); err != nil {
+		return waiting, err
+	}
+	resolution, err := r.resolve(ctx, s, finding, func(tx store.Tx, _ *cluster.Snapshot, resolution meta.Resolution) error {
+		if resolution == meta.ResolutionEnforce {
+			return rollback.Resolve(tx, s.Tenant.Name, false)
+		}
+		revision, err := observed.Accept()
+		if err != nil {
+			return err
+		}
+		if err := revision.Store(tx); err != nil {
+			return err
+		}
+		return rollback.Resolve(tx, s.Tenant.Name, len(revision.PauseReasons) > 0)
+	})
+	if resolution != "" {
+		return cluster.Result{After: cluster.Immediately}, nil
+	}
+	return waiting, err
+}
+
+// resumeUnchanged resumes a tenant whose lost changes made no difference to its cluster.
+func (r *tenantReconciler) resumeUnchanged(ctx context.Context, s *cluster.Snapshot) error {
+	return cluster.Update(ctx, r.Store, s.Tenant, func(tx store.Tx, current *cluster.Snapshot) error {
+		if !rollback.SameState(s, current) {
+			return nil // The change has queued another reconcile.
+		}
+		return errors.Join(rollback.Resolve(tx, s.Tenant.Name, false), differences.Clear(tx, tenantReference(s.Tenant.Name)))
+	})
+}
+
+// consequencesOfResuming lists what the controllers would do to the machines of s.
+func (r *tenantReconciler) consequencesOfResuming(ctx context.Context, s *cluster.Snapshot) []meta.Consequence {
+	if s.Tenant.Deleting() {
+		return cluster.Consequences(s.Machines, s.Machines, nil)
+	}
+	leaving := allocate.Surplus(s, r.Modules)
+	reboots := r.updater.Reboots(ctx, allocate.WithSettings(s))
+	for _, m := range s.Machines {
+		if m.Spec.Restart.Pending() {
+			reboots[m.Name] = "has a pending restart"
+		}
+	}
+	list := cluster.Consequences(s.Machines, leaving, reboots)
+	if s.Restore != nil {
+		for _, m := range cluster.Filter(s.ControlPlane(), func(m *cloud.Machine) bool { return !slices.Contains(leaving, m) }) {
+			list = append(list, cluster.Consequence(m, meta.EffectWipe, "has its etcd data replaced by the snapshot "+s.Restore.Spec.Snapshot))
+		}
+	}
+	return list
+}
+
+// resolveDoubt asks the operator about a tenant whose machines do not confirm that the database is current.
+func (r *tenantReconciler) resolveDoubt(ctx context.Context, s *cluster.Snapshot, doubt *rollback.UnverifiedError) (cluster.Result, error) {
+	finding := doubtFinding(s, doubt)
+	if finding.Type == meta.DifferenceMissing && r.CheckProtection != nil {
+		deletion := meta.Consequence{Effect: meta.EffectDelete, Kind: "Tenant", Name: s.Tenant.Name}
+		if err := r.Store.View(ctx, func(reader store.Reader) error { return r.CheckProtection(reader, deletion) }); err != nil {
+			finding.Accept = meta.Outcome{Refusal: err.Error()}
+		}
+	}
+	finding.Enforce.Consequences = r.consequencesOfResuming(ctx, s)
+	resolution, err := r.resolve(ctx, s, finding, func(tx store.Tx, current *cluster.Snapshot, resolution meta.Resolution) error {
+		if resolution == meta.ResolutionAccept {
+			return forgetTenant(tx, current)
+		}
+		return nil
+	})
+	if resolution == meta.ResolutionEnforce {
+		r.rollback.Trust(s.Tenant)
+	}
+	if resolution != "" {
+		return cluster.Result{After: cluster.Immediately}, nil
+	}
+	return cluster.NotApplied(cloudv1.ReasonUnverified, finding.Message+"; "+differences.Hint(finding.Object), r.Timing.ProbeInterval), err
+}
+
+// doubtFinding describes an unverified tenant, except for the consequences of enforcing it.
+func doubtFinding(s *cluster.Snapshot, doubt *rollback.UnverifiedError) meta.Finding {
+	f := meta.Finding{Object: tenantReference(s.Tenant.Name)}
+	for _, m := range doubt.Left {
+		f.Fields = append(f.Fields, meta.FieldDifference{Field: "machine " + cluster.Slot(m), Stored: "member", Observed: "reset, or in another cluster or tenant"})
+	}
+	for _, m := range doubt.Silent {
+		f.Fields = append(f.Fields, meta.FieldDifference{Field: "machine " + cluster.Slot(m), Stored: "member", Observed: "unreachable"})
+	}
+	f.Enforce.Description = "trust the database: install the machines that were reset, and carry out the pending changes, removals and restores"
+	if s.Tenant.Deleting() {
+		f.Enforce.Description = "trust the database, and finish deleting the tenant"
+	}
+	if len(doubt.Left) == 0 || slices.ContainsFunc(doubt.Silent, cluster.IsControlPlane) {
+		f.Type = meta.DifferenceUnverified
+		f.Message = "no machine has confirmed that the server's database is current, so the tenant is left alone until one does"
+		f.Accept.Refusal = "the cluster cannot be read; start one of its machines, enforce the database if they are lost, " +
+			"or delete the tenant if it was deleted after the backup"
+		return f
+	}
+	f.Type = meta.DifferenceMissing
+	f.Message = "the tenant's machines no longer run its cluster; it may have been deleted after the server's database was backed up or copied"
+	f.Accept.Description = "delete the tenant without changing any machine"
+	f.Accept.Consequences = []meta.Consequence{{
+		Effect: meta.EffectAbandon, Kind: "Tenant", Name: s.Tenant.Name, Message: "it is deleted, and its secrets and etcd snapshots are erased",
+	}}
+	return f
+}
+
+// forgetTenant deletes a tenant without contacting its machines. Those in maintenance mode return to the pool.
+func forgetTenant(tx store.Tx, s *cluster.Snapshot) error {
+	for _, m := range s.Machines {
+		if m.Status.Connected && m.Status.Maintenance && !cluster.Provisioned(m) {
+			if err := removal.Forget(tx, s, m); err != nil {
+				return err
+			}
+		}
+	}
+	t := s.Tenant
+	t.Annotations = labels.Merge(t.Annotations, labels.Set{cloudv1.AnnotationKeepCluster: "true"})
+	if err := cloud.Tenants.Update(tx, t); err != nil {
+		return fmt.Errorf("mark tenant %s to keep its machines: %w", t.Name, err)
+	}
+	if _, err := tx.Delete(cloud.Tenants.Kind.Name, t.Name, 0); err != nil {
+		return fmt.Errorf("delete tenant %s: %w", t.Name, err)
+	}
+	return nil
+}

@@ -1,0 +1,156 @@
+//go:build integration && soak
+
+//soak:part tenant-faults
+
+package controller
+
+import (
+	"strings"
+	"testing"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/cloud/talos"
+	"freehold.dev/freehold/internal/talosim"
+)
+
+func TestAcceptKeepsUpgradeAndConfiguration(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		r.startProd(1, 1, 1)
+		restore := r.backUpProd()
+		r.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.KubernetesVersion = "1.35.0" })
+		r.patch("prod", "7")
+		r.until("prod is upgraded", func() bool { return r.current(2)() && r.has(r.snapshot("prod").At("w-0"), "7") })
+
+		r.expectUnchanged(func() {
+			restore()
+			r.untilFinding(prodReference, meta.DifferenceChanged, "{spec.kubernetesVersion 1.34.0 1.35.0}", "configuration of w-0")
+			r.decide(prodReference, meta.ResolutionAccept)
+			r.until("prod is ready again", r.current(2))
+		})
+		r.scale("prod", "w", 2)
+		r.until("a worker is added", r.current(3))
+		if added := r.snapshot("prod").At("w-1"); !r.has(added, "7") || added.Status.KubernetesVersion != "1.35.0" {
+			r.Errorf("a new worker lacks the accepted version or configuration: %s", r)
+		}
+	})
+}
+
+func TestAcceptAdoptsAndReleasesMembers(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		r.startProd(1, 1, 2)
+		restore := r.backUpProd()
+		r.scale("prod", "cp", 3)
+		r.until("prod has grown", r.current(4))
+		r.scale("prod", "w", 0)
+		r.until("the worker is removed", r.current(3))
+
+		r.expectUnchanged(func() {
+			restore()
+			r.untilFinding(prodReference, meta.DifferenceChanged, "{controlplane members 1 3}", "{worker members 1 0}")
+			r.decide(prodReference, meta.ResolutionAccept)
+			r.until("prod is ready again", r.current(3))
+		})
+		if s := r.snapshot("prod"); s.Group("cp").Spec.Count != 3 || len(s.Patches) > 0 || len(r.unassigned()) != 1 {
+			r.Errorf("want three control planes, no patches and the worker in the pool: %s", r)
+		}
+	})
+}
+
+func TestUnverifiedTenantWaitsForAMachine(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		r.startProd(1, 0, 1)
+		machine := r.simulated(r.snapshot("prod").At("cp-0"))
+		r.whileStopped(func() {
+			machine.PowerOff()
+			r.scale("prod", "w", 1)
+		})
+		r.expectUndisturbed(func() { r.untilFinding(prodReference, meta.DifferenceUnverified, "cp-0") })
+		machine.PowerOn()
+		r.until("prod goes on by itself", func() bool { return r.current(2)() && r.findingOf(prodReference).Type == "" })
+	})
+}
+
+// joinByHand adds a worker to prod that the database does not know, with a patch of its own.
+func (r *env) joinByHand(patch string) *talosim.Machine {
+	r.Helper()
+	config, err := talos.Patch(r.simulated(r.snapshot("prod").At("w-0")).Config(), []string{patch})
+	if err != nil {
+		r.Fatal(err)
+	}
+	m := r.addHardware(1, "")[0]
+	r.until("the worker accepts its configuration", func() bool { return m.Configure(config) == nil })
+	return m
+}
+
+func TestMemberThatJoinedByHandIsAdopted(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		r.startProd(1, 1, 0)
+		worker := r.joinByHand(`{apiVersion: v1alpha1, kind: HostnameConfig, auto: "off", hostname: extra}`)
+		member := meta.ObjectReference{Kind: "Machine", Parent: "prod", Name: "extra"}
+		r.untilFinding(member, meta.DifferenceUnknown)
+		r.expectUnchanged(func() {
+			r.decide(member, meta.ResolutionAccept)
+			r.until("the worker is adopted", r.current(3))
+		})
+
+		r.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.KubernetesVersion = "1.35.0" })
+		r.until("the worker is upgraded", func() bool {
+			return r.current(3)() && r.snapshot("prod").At("w-1").Status.KubernetesVersion == "1.35.0"
+		})
+		r.scale("prod", "w", 1)
+		r.until("the worker is removed", func() bool { return r.current(2)() && worker.Config() == nil })
+	}, membersName)
+}
+
+func TestAcceptKeepsTalosUpgrade(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		r.register(2)
+		r.createTenantAt("prod", "1.11.5", "1.34.0", 1, 1)
+		r.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.DiskEncryption = cloudv1.DiskEncryptionLUKS2 })
+		r.scale("prod", "w", 0)
+		r.until("prod is active", r.current(1))
+		restore := r.backUpProd()
+		r.scale("prod", "w", 1)
+		r.until("a worker is added", r.current(2))
+		r.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.TalosVersion = "1.11.6" })
+		r.until("prod is upgraded", func() bool { return r.current(2)() && r.snapshot("prod").Tenant.Status.TalosVersion == "1.11.6" })
+
+		r.expectUnchanged(func() {
+			restore()
+			r.untilFinding(prodReference, meta.DifferenceChanged, "{Talos version of cp 1.11.5 1.11.6}")
+			r.decide(prodReference, meta.ResolutionAccept)
+			r.until("prod is ready again", r.current(2))
+		})
+		if s := r.snapshot("prod"); s.Tenant.Spec.TalosVersion != "1.11.6" || len(s.Patches) > 0 || len(s.Groups) != 2 {
+			r.Errorf("want Talos 1.11.6 without further patches or groups; got %d patches: %s", len(s.Patches), r)
+		}
+	})
+}
+
+func TestAcceptDoesNotFinishAnUpgrade(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		r.startProd(1, 1, 0)
+		restore := r.backUpProd()
+		worker := r.simulated(r.snapshot("prod").At("w-0"))
+		worker.PowerOff()
+		r.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.KubernetesVersion = "1.35.0" })
+		r.until("the control plane is upgraded", func() bool {
+			s := r.snapshot("prod")
+			return s.At("cp-0").Status.KubernetesVersion == "1.35.0" && len(s.Rollout.Steps) == 0
+		})
+		restore()
+		r.untilFinding(prodReference, meta.DifferenceChanged)
+		worker.PowerOn()
+		r.until("the worker can be accepted", func() bool { return r.findingOf(prodReference).Accept.Refusal == "" })
+
+		r.expectUnchanged(func() {
+			if f := r.untilFinding(prodReference, meta.DifferenceChanged); !strings.Contains(f.Accept.Description, "paused") {
+				r.Errorf("accepting: %+v", f.Accept)
+			}
+			r.decide(prodReference, meta.ResolutionAccept)
+		})
+		r.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.Paused = false })
+		r.until("the upgrade is finished", func() bool { return r.current(2)() && r.snapshot("prod").Tenant.Status.KubernetesVersion == "1.35.0" })
+	})
+}

@@ -1,0 +1,241 @@
+package controller
+
+import (
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/apply/applytest"
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/kernel/differences"
+	"freehold.dev/freehold/internal/kernel/reconcile"
+	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/testkit/bubble"
+)
+
+var prodReference = tenantReference("prod")
+
+// backUpProd returns a function that restores the tenant prod, its OpenTofu state and the pool of
+// machines. No object may be created or deleted in between.
+func (r *env) backUpProd() (restore func()) {
+	r.Helper()
+	r.until("the state is on the machines", func() bool {
+		s := r.snapshot("prod")
+		return s.Sequence.Number > 0 && s.Apply.Run == nil
+	})
+	old, pool := r.snapshot("prod"), r.unassigned()
+	state := r.applier.(*fakeApplier).states[old.Tenant.UID]
+	configured := maps.Clone(state.machines)
+	return func() {
+		r.Helper()
+		r.until("no apply runs", func() bool { return r.snapshot("prod").Apply.Run == nil })
+		r.whileStopped(func() {
+			state.machines = maps.Clone(configured)
+			r.update(func(tx store.Tx) error {
+				uid := old.Tenant.UID
+				errs := []error{
+					overwrite(tx, cloud.Tenants, old.Tenant),
+					overwrite(tx, cloud.NodeGroups, old.Groups...),
+					applytest.WriteRecord(tx, old.Apply),
+					cluster.BootstrapRecord.Write(tx, uid, old.Bootstrap),
+					cluster.EndpointRecord.Write(tx, uid, old.Endpoint),
+					cluster.RemovalsRecord.Write(tx, uid, old.Removals),
+					cluster.RolloutRecord.Write(tx, uid, old.Rollout),
+					cluster.SequenceRecord.Write(tx, uid, old.Sequence),
+				}
+				for _, was := range slices.Concat(old.Machines, pool) {
+					m, err := cloud.Machines.Get(tx, was.Name)
+					if err != nil {
+						return err
+					}
+					m.Labels, m.Annotations, m.Finalizers = was.Labels, was.Annotations, was.Finalizers
+					m.Spec, m.Status = was.Spec, was.Status
+					errs = append(errs, cloud.Machines.Update(tx, m))
+				}
+				return errors.Join(errs...)
+			})
+		})
+	}
+}
+
+func (r *env) findingOf(object meta.ObjectReference) (finding meta.Finding) {
+	r.Helper()
+	err := r.store.View(r.Context(), func(reader store.Reader) error {
+		d, err := differences.Lookup(reader, object)
+		if d != nil {
+			finding = d.Status.Finding
+		}
+		return err
+	})
+	if err != nil {
+		r.Fatal(err)
+	}
+	return finding
+}
+
+// untilFinding waits for a finding of the given type whose fields, printed, contain the given texts.
+func (r *env) untilFinding(object meta.ObjectReference, kind meta.DifferenceType, fields ...string) meta.Finding {
+	r.Helper()
+	r.until(fmt.Sprint(object, " is ", kind, " with ", fields), func() bool {
+		f := r.findingOf(object)
+		return f.Type == kind && !slices.ContainsFunc(fields, func(text string) bool { return !strings.Contains(fmt.Sprint(f.Fields), text) })
+	})
+	<-time.After(15 * time.Second) // A finding follows the first probes, and a change discards its resolution.
+	return r.findingOf(object)
+}
+
+// decide resolves the difference of an object, and waits until that is carried out.
+func (r *env) decide(object meta.ObjectReference, resolution meta.Resolution) {
+	r.Helper()
+	r.update(func(tx store.Tx) error {
+		d, err := differences.Type.Get(tx, differences.Name(object))
+		if err != nil {
+			return err
+		}
+		if refusal := d.Status.Outcome(resolution).Refusal; refusal != "" {
+			return errors.New(refusal)
+		}
+		d.Spec.Resolution = resolution
+		return differences.Type.Update(tx, d)
+	})
+	r.until("the difference is resolved", func() bool { return r.findingOf(object).Type == "" })
+}
+
+// expectUnchanged fails if any machine reboots, is reset or gets another configuration during f or the
+// next minute. Unlike expectUndisturbed, it lets an apply record a configuration by sending it again.
+func (r *env) expectUnchanged(f func()) {
+	r.Helper()
+	states := func() map[string]string {
+		out := map[string]string{}
+		for _, m := range r.sim.Machines() {
+			out[m.Address().String()] = fmt.Sprint(m.State().Boots, m.State().Resets, string(m.Config()))
+		}
+		return out
+	}
+	before := states()
+	f()
+	<-time.After(time.Minute)
+	for address, after := range states() {
+		if after != before[address] {
+			r.Fatalf("machine %s was changed: %s", address, r)
+		}
+	}
+}
+
+func (r *env) current(machines int) func() bool {
+	return func() bool { return r.settled("prod", machines)() && r.upToDate("prod") }
+}
+
+func (r *env) startProd(controlPlanes, workers, spare int) {
+	r.Helper()
+	r.register(controlPlanes + workers + spare)
+	r.createTenantAt("prod", "1.12.6", "1.34.0", controlPlanes, workers)
+	r.until("prod is active", r.current(controlPlanes+workers))
+}
+
+func TestAcceptKeepsMachineOfCanceledScaleDown(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		r.startProd(1, 1, 0)
+		worker := r.simulated(r.snapshot("prod").At("w-0"))
+		worker.PowerOff()
+		r.until("the worker is unreachable", func() bool { return cluster.Disconnected(r.snapshot("prod").At("w-0")) })
+		r.scale("prod", "w", 0)
+		r.until("the removal waits", func() bool { return r.snapshot("prod").Removals.Has("w-0") })
+		restore := r.backUpProd()
+		r.scale("prod", "w", 1)
+		r.until("the removal is canceled", func() bool { return !r.snapshot("prod").Removals.Has("w-0") })
+
+		restore()
+		if f := r.untilFinding(prodReference, meta.DifferenceChanged, "unreachable"); !strings.Contains(f.Accept.Refusal, "w-0") {
+			r.Errorf("accepting a machine that cannot be read: %+v", f.Accept)
+		}
+		worker.PowerOn()
+		r.until("the worker can be accepted", func() bool { return r.findingOf(prodReference).Accept.Refusal == "" })
+		r.expectUnchanged(func() {
+			f := r.untilFinding(prodReference, meta.DifferenceChanged, "{worker members 0 1}", "removal of w-0")
+			if c := f.Enforce.Consequences; len(c) != 1 || c[0].Effect != meta.EffectWipe || !strings.Contains(c[0].Message, "w-0") {
+				r.Errorf("the consequences of enforcing are %v, want the wipe of w-0", c)
+			}
+			r.decide(prodReference, meta.ResolutionAccept)
+			r.until("prod is ready again", r.current(2))
+		})
+	})
+}
+
+func TestRollbackWithoutEffectResumesByItself(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		r.startProd(1, 0, 0)
+		restore := r.backUpProd()
+		r.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.EtcdSnapshots.Retain = 3 })
+		<-time.After(10 * time.Second)
+		lost := r.snapshot("prod").Sequence.Number
+
+		r.expectUndisturbed(restore)
+		if s := r.snapshot("prod"); s.Sequence.Number <= lost || !r.current(1)() || r.findingOf(prodReference).Type != "" {
+			r.Errorf("prod has not resumed: %s", r)
+		}
+	})
+}
+
+func TestEnforcingAnUnverifiedTenantEndsTheWait(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		r.startProd(1, 0, 1)
+		r.whileStopped(func() {
+			r.simulated(r.snapshot("prod").At("cp-0")).PowerOff()
+			r.scale("prod", "w", 1)
+		})
+		r.untilFinding(prodReference, meta.DifferenceUnverified)
+		r.decide(prodReference, meta.ResolutionEnforce)
+		r.until("the worker is bound", func() bool { return r.snapshot("prod").At("w-0") != nil })
+	})
+}
+
+func TestDeletedTenantIsNotInstalledAgain(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		r.startProd(1, 1, 0)
+		r.whileStopped(func() {
+			for _, m := range r.sim.Machines() {
+				m.BlankDisk()
+				m.PowerCycle()
+			}
+			r.until("the machines are reset", r.idle)
+		})
+		r.expectUndisturbed(func() {
+			r.untilFinding(prodReference, meta.DifferenceMissing)
+			<-time.After(time.Minute)
+			r.decide(prodReference, meta.ResolutionAccept)
+			r.until("the machines are in the pool", func() bool { return r.snapshot("prod") == nil && len(r.unassigned()) == 2 })
+		})
+	})
+}
+
+// The prober does not run, so the machine keeps the status that it had in a backup.
+func TestMachineOfAnUnknownTenantIsNotAllocated(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		f := newFixture(t)
+		machines := f.machines(1)
+		f.configure(f.createCluster("later", machines, 1))
+		r := &env{T: t, store: f.store, sim: f.sim, timeout: virtualTimeout}
+		m := f.machine(machines[0])
+		m.Labels = nil
+		m.Status = cloudv1.MachineStatus{Connected: true, Maintenance: true}
+		r.update(func(tx store.Tx) error { return cloud.Machines.Update(tx, m) })
+		r.delete(cloud.Tenants.Kind.Name, "later")
+		r.createTenant("prod", 1, 0)
+
+		applier := newFakeApplier(f, 0)
+		applier.manager = reconcile.New(f.store, nil, nil)
+		f.run(applier.manager, applier, TenantName)
+		r.until("prod waits", r.notApplied("prod", cloudv1.ReasonWaiting, "already runs a cluster"))
+		if len(r.unassigned()) != 1 {
+			t.Error("the machine was allocated")
+		}
+	})
+}

@@ -1,0 +1,267 @@
+package importer
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"strconv"
+	"strings"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/controller/allocate"
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/kubeprobe"
+	"freehold.dev/freehold/internal/cloud/provider"
+	"freehold.dev/freehold/internal/cloud/talos"
+	"freehold.dev/freehold/internal/cloud/talos/machineapi"
+)
+
+// Observer compares an existing tenant with its cluster. It changes nothing on the machines. All fields
+// except Instances are required.
+type Observer struct {
+	Stored      *cluster.Snapshot
+	Secrets     *talos.Secrets
+	Credentials machineapi.Credentials
+	Dialer      machineapi.Dialer
+	Modules     *provider.Registry
+	// Instances holds, by IP address, the slots of the tenant's instances that an apply would take over
+	// instead of creating them.
+	Instances map[string]string
+}
+
+// Member is a machine that accepts a tenant's credentials and is in its cluster, but that the database lacks.
+type Member struct{ node *node }
+
+// Name returns the member's hostname, in lowercase.
+func (m Member) Name() string { return strings.ToLower(m.node.Network.Hostname) }
+
+// String identifies the member and its hardware.
+func (m Member) String() string {
+	return fmt.Sprintf("%s %s with the hardware %s", m.node.Role, m.node, m.node.Hardware.Identity())
+}
+
+// Cluster is a tenant's cluster as it was observed.
+type Cluster struct {
+	Observer
+	running map[string]*node // the bound machines that are in the cluster, by name
+	left    []*cloud.Machine // the bound machines that are not in it
+	silent  []*cloud.Machine // the bound machines that may be in it, but cannot be read
+	unknown []*node
+	hasEtcd bool
+}
+
+// Observe reads the tenant's machines, and the other members that etcd and Kubernetes list.
+func (o Observer) Observe(ctx context.Context) *Cluster {
+	s := &survey{dialer: o.Dialer, creds: o.Credentials}
+	machines := o.Stored.Machines
+	nodes, errs := inParallel(machines, func(m *cloud.Machine) (*node, error) { return s.read(ctx, m.Spec.ManagementAddress) })
+	for i, n := range nodes {
+		if errs[i] == nil && isMachine(n, machines[i]) {
+			n.explicit = true
+			s.add(n)
+		}
+	}
+	var kubernetes []member
+	etcd, via, err := s.etcdMembers(ctx)
+	if err == nil {
+		kubernetes = s.kubernetesNodes(ctx, via)
+	} else if len(s.nodes) > 0 {
+		kubernetes = s.nodesAt(ctx, o.Secrets, cloud.EndpointOf(o.Stored.Tenant))
+	}
+	// A listed member that cannot be read is either a bound machine, or is reported once it responds.
+	_ = s.resolve(ctx, etcd)
+	_ = s.resolve(ctx, kubernetes)
+
+	c := &Cluster{Observer: o, running: map[string]*node{}, hasEtcd: len(etcd) > 0, unknown: o.ofCluster(s.nodes)}
+	for i, m := range machines {
+		n := cluster.Find(c.unknown, func(n *node) bool { return isMachine(n, m) })
+		listed := slices.ContainsFunc(slices.Concat(etcd, kubernetes), func(e member) bool { return e.names(m) })
+		unlisted := len(kubernetes) > 0 && !listed
+		switch {
+		case n != nil:
+			c.running[m.Name] = n
+			c.unknown = cluster.Filter(c.unknown, func(other *node) bool { return other != n })
+		case cluster.Forced(m) || unlisted || (errors.Is(errs[i], machineapi.ErrUnauthorized) && o.wasReset(ctx, m)):
+			c.left = append(c.left, m)
+		default:
+			c.silent = append(c.silent, m)
+		}
+	}
+	return c
+}
+
+// Members returns the members among the given Kubernetes Nodes that the database lacks. It contacts
+// only the machines of Nodes whose names it does not know.
+func (o Observer) Members(ctx context.Context, nodes []kubeprobe.Node) (members []Member) {
+	s := &survey{dialer: o.Dialer, creds: o.Credentials}
+	candidates := cluster.Filter(membersOf(nodes), func(e member) bool { return !slices.ContainsFunc(o.Stored.Machines, e.names) })
+	_ = s.resolve(ctx, candidates) // A Node whose machine cannot be read is not known to be a member.
+	for _, n := range o.ofCluster(s.nodes) {
+		bound := slices.ContainsFunc(o.Stored.Machines, func(m *cloud.Machine) bool { return isMachine(n, m) })
+		if !bound && o.slotInState(n) == "" {
+			members = append(members, Member{n})
+		}
+	}
+	return members
+}
+
+// ofCluster returns the nodes that are configured for the tenant's cluster, in a stable order.
+func (o Observer) ofCluster(nodes []*node) []*node {
+	nodes = cluster.Filter(nodes, func(n *node) bool { return n.config.Cluster().ID() == o.Secrets.Bundle().Cluster.ID })
+	slices.SortFunc(nodes, compareNodes)
+	return nodes
+}
+
+// slotInState returns the slot of the instance in the OpenTofu state that has the address of n, or "".
+func (o Observer) slotInState(n *node) string {
+	for _, instance := range o.Stored.Apply.Provisioned {
+		if cloud.SameAddress(instance.Address, n.address.String()) {
+			return instance.Slot
+		}
+	}
+	return ""
+}
+
+// isMachine reports whether n is the hardware of m. Only hardware without identifiers is known by its address.
+func isMachine(n *node, m *cloud.Machine) bool {
+	if m.Status.Hardware.Identity().IsZero() {
+		return cloud.HasAddress(m, n.address.String())
+	}
+	return cloud.HasHardware(m, n.Hardware.Identity())
+}
+
+// names reports whether e has the hostname of m.
+func (e member) names(m *cloud.Machine) bool {
+	short, _, _ := strings.Cut(e.name, ".")
+	return strings.EqualFold(short, m.Status.Network.Hostname)
+}
+
+// wasReset reports whether the hardware of m is in maintenance mode.
+func (o Observer) wasReset(ctx context.Context, m *cloud.Machine) bool {
+	c, err := o.Dialer.Once().DialMaintenance(m.Spec.ManagementAddress)
+	if err != nil {
+		return false
+	}
+	defer c.Close()
+	if err := c.Verify(ctx, m.Status.Hardware.Identity()); err != nil {
+		return false
+	}
+	status, err := c.Status(ctx)
+	return err == nil && status.Maintenance
+}
+
+// Snapshot returns the stored tenant with the observed statuses of its machines.
+func (c *Cluster) Snapshot() *cluster.Snapshot {
+	s := *c.Stored
+	s.Machines = nil
+	for _, stored := range c.Stored.Machines {
+		m := new(*stored)
+		if n := c.running[m.Name]; n != nil {
+			n.updateStatus(&m.Status)
+		}
+		s.Machines = append(s.Machines, m)
+	}
+	return allocate.WithSettings(&s)
+}
+
+// Differences lists how the cluster differs from the stored tenant, and the stored requests that would
+// change it. It is empty only if resuming the tenant would change no machine.
+func (c *Cluster) Differences() (fields []meta.FieldDifference) {
+	add := func(field, stored, observed string) {
+		if stored != observed {
+			fields = append(fields, meta.FieldDifference{Field: field, Stored: stored, Observed: observed})
+		}
+	}
+	s := c.Snapshot()
+	nodes := slices.Concat(slices.Collect(maps.Values(c.running)), c.unknown)
+	if len(nodes) > 0 {
+		add("spec.kubernetesVersion", s.Tenant.Spec.KubernetesVersion, distinct(nodes, func(n *node) string { return n.KubernetesVersion }))
+	}
+	for _, g := range s.Groups {
+		if members := c.nodesOf(g); len(members) > 0 {
+			observed := distinct(members, func(n *node) string { return n.TalosVersion })
+			add("Talos version of "+cluster.GroupName(g), talosVersionOf(s.Tenant, g), observed)
+		}
+	}
+	for _, role := range []cloudv1.Role{cloudv1.RoleControlPlane, cloudv1.RoleWorker} {
+		running := cluster.Filter(nodes, func(n *node) bool { return n.Role == role })
+		silent := cluster.Filter(c.silent, func(m *cloud.Machine) bool { return m.Labels[cloudv1.LabelRole] == string(role) })
+		add(string(role)+" members", strconv.Itoa(s.Desired(role)), strconv.Itoa(len(running)+len(silent)))
+	}
+	for _, m := range c.left {
+		add("machine "+cluster.Slot(m), "member", "not a member")
+	}
+	for _, m := range c.silent {
+		add("machine "+cluster.Slot(m), "member", "unreachable")
+	}
+	for _, n := range c.unknown {
+		add("machine "+n.String(), "", "member")
+	}
+	plan := &Plan{Tenant: s.Tenant, Patches: s.Patches, secrets: c.Secrets}
+	leaving := allocate.Surplus(s, c.Modules)
+	for _, m := range s.Machines {
+		slot := cluster.Slot(m)
+		if n, g := c.running[m.Name], s.Group(cluster.GroupOf(m)); n != nil && g != nil {
+			digest, schematic := plan.desired(g, m)
+			add("configuration of "+slot, fmt.Sprintf("%.12s", digest), fmt.Sprintf("%.12s", n.ConfigDigest))
+			add("schematic of "+slot, cmp.Or(schematic, n.Schematic.ID), n.Schematic.ID)
+		}
+		if slices.Contains(leaving, m) {
+			add("removal of "+slot, "pending", "")
+		}
+		if m.Spec.Restart.Pending() {
+			add("restart of "+slot, "pending", "")
+		}
+	}
+	if s.Restore != nil {
+		add("restore of etcd snapshot "+s.Restore.Spec.Snapshot, "pending", "")
+	}
+	return fields
+}
+
+// desired returns the digest of the configuration that m should run, and the schematic that it should
+// change to, if any.
+func (p *Plan) desired(g *cloud.NodeGroup, m *cloud.Machine) (digest, schematic string) {
+	const invalid = "invalid"
+	policy, err := talos.InstallPolicyOf(p.Tenant, p.Patches, g)
+	if err != nil {
+		return invalid, ""
+	}
+	text, _, err := p.generateFor(g, policy, m)
+	if err == nil {
+		digest, err = machineapi.ConfigDigest(text)
+	}
+	if err != nil {
+		return invalid, ""
+	}
+	return digest, policy.NextSchematic(m.Status.Schematic, m.Status.Install == nil)
+}
+
+// nodesOf returns the running machines that are bound to g.
+func (c *Cluster) nodesOf(g *cloud.NodeGroup) (nodes []*node) {
+	for _, m := range c.Stored.Members(cluster.GroupName(g)) {
+		if n := c.running[m.Name]; n != nil {
+			nodes = append(nodes, n)
+		}
+	}
+	return nodes
+}
+
+func talosVersionOf(t *cloud.Tenant, g *cloud.NodeGroup) string {
+	return cmp.Or(g.Spec.TalosVersion, t.Spec.TalosVersion)
+}
+
+// distinct joins the different values that the nodes have.
+func distinct(nodes []*node, value func(*node) string) string {
+	var values []string
+	for _, n := range nodes {
+		values = append(values, value(n))
+	}
+	slices.Sort(values)
+	return strings.Join(slices.Compact(values), ", ")
+}
