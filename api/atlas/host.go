@@ -25,7 +25,7 @@ type HostStatus struct {
 	Versions     map[string]string `json:"versions,omitempty" doc:"Software versions, keyed by component."`
 	Capacity     Allocation        `json:"capacity,omitzero" doc:"What the host offers to VMs."`
 	Allocated    Allocation        `json:"allocated,omitzero" doc:"What is reserved for VMs, including incoming and unknown ones."`
-	UnknownVMs   []UnknownVM       `json:"unknownVMs,omitempty" doc:"VMs on the host that the server has no record of. They are never deleted."`
+	UnknownVMs   []UnknownVM       `json:"unknownVMs,omitempty" doc:"VMs on the host that the server has no record of. Each has a difference, through which it can be adopted or deleted."`
 }
 
 // ConditionDrained is present while spec.drain is set. It is True once the host has no VMs, and

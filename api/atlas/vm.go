@@ -121,7 +121,19 @@ type VirtualMachineStatus struct {
 	Reservations    []Reservation `json:"reservations,omitempty" doc:"The capacity that the VM holds: on its host and, while it migrates, on the destination."`
 
 	FailedAttempts []FailedAttempt `json:"failedAttempts,omitempty" doc:"The hosts that failed to create the VM, and from which it was taken before it had ever run."`
+
+	Manifest  ManifestStatus `json:"manifest,omitzero" doc:"The copy of the VM that the server keeps on its host. A newer one there shows that the database is out of date."`
+	AdoptedAt time.Time      `json:"adoptedAt,omitzero" doc:"When the server adopted the VM, if it did not create it."`
 }
+
+// ManifestStatus identifies the last manifest that the server has begun to send to a VM's host.
+type ManifestStatus struct {
+	Sequence int64  `json:"sequence" doc:"A number that increases with each manifest."`
+	Digest   string `json:"digest,omitempty" doc:"Identifies the manifest's content."`
+}
+
+// AnnotationID holds the ID of an adopted VM on its host, if that does not derive from its name and UID.
+const AnnotationID = "freehold.dev/vm-id"
 
 // ReasonImageNotReady is the reason of the Ready condition while a VM waits for its image or snapshot.
 const ReasonImageNotReady = "ImageNotReady"

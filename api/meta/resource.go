@@ -54,14 +54,15 @@ const (
 	EffectWipe       Effect = "wipe"        // a machine is reset, which erases its data
 	EffectAbandon    Effect = "abandon"     // the server gives up a machine or VM without stopping it
 	EffectReboot     Effect = "reboot"      // a machine or VM restarts, and keeps its data
+	EffectStop       Effect = "stop"        // a VM is shut down or paused, and keeps its data
 )
 
 // Destructive reports whether the object or its data is lost.
-func (e Effect) Destructive() bool { return e != EffectReboot }
+func (e Effect) Destructive() bool { return e != EffectReboot && e != EffectStop }
 
 // Consequence is the loss or interruption that a request causes to one object.
 type Consequence struct {
-	Effect  Effect `json:"effect" enum:"delete,delete-disk,wipe,abandon,reboot" doc:"What happens to the object."`
+	Effect  Effect `json:"effect" enum:"delete,delete-disk,wipe,abandon,reboot,stop" doc:"What happens to the object."`
 	Kind    string `json:"kind" doc:"The object's kind, such as Machine."`
 	Parent  string `json:"parent,omitempty" doc:"The name of the object's parent, if it has one."`
 	Name    string `json:"name" doc:"The object's name."`

@@ -46,6 +46,8 @@ const (
 	ByHost = "host"
 	// BySpec indexes a VM under the [Reference] of each object that its spec names.
 	BySpec = "spec"
+	// byID indexes a VM under its [atlasv1.AnnotationID].
+	byID = "id"
 )
 
 // ByVM indexes [Snapshots] and [Migrations] by the name of their VM.
@@ -54,6 +56,9 @@ const ByVM = "vm"
 // ByAddress indexes [Hosts] by the addresses that must not be given to a VM: the host's own, its
 // server's, those of its unknown VMs, and the prefixes of the networks that those VMs are in.
 const ByAddress = "address"
+
+// byUnknownName indexes [Hosts] by the names from which the IDs of their unknown VMs derive.
+const byUnknownName = "unknown-name"
 
 // NetworkBits is the prefix length of each network within the mesh.
 const NetworkBits = 20
@@ -76,7 +81,9 @@ func Reference(field, name string) string { return field + "/" + name }
 
 // The stored kinds.
 var (
-	Hosts             = store.Type[atlasv1.HostSpec, atlasv1.HostStatus]{Kind: store.Kind{Name: "host", Indexes: indexes{ByAddress: addressesOf}}}
+	Hosts = store.Type[atlasv1.HostSpec, atlasv1.HostStatus]{
+		Kind: store.Kind{Name: "host", Indexes: indexes{ByAddress: addressesOf, byUnknownName: unknownNamesOf}},
+	}
 	Images            = store.Type[atlasv1.ImageSpec, atlasv1.ImageStatus]{Kind: store.Kind{Name: "image", Indexes: indexes{ByBlob: blobsOf}}}
 	AddressPools      = store.Type[atlasv1.AddressPoolSpec, atlasv1.AddressPoolStatus]{Kind: store.Kind{Name: "addresspool"}}
 	ReservedAddresses = store.Type[atlasv1.ReservedAddressSpec, atlasv1.ReservedAddressStatus]{Kind: store.Kind{Name: "reservedaddress"}}
@@ -86,7 +93,7 @@ var (
 	Migrations = store.Type[atlasv1.MigrationSpec, atlasv1.MigrationStatus]{Kind: store.Kind{Name: "migration", Indexes: indexes{ByVM: vmOf}}}
 	// VMs must be written with [SaveVM] if their reservations may have changed.
 	VMs = store.Type[atlasv1.VirtualMachineSpec, atlasv1.VirtualMachineStatus]{
-		Kind: store.Kind{Name: "virtualmachine", Indexes: indexes{ByHost: hostsOf, BySpec: referencesOf}},
+		Kind: store.Kind{Name: "virtualmachine", Indexes: indexes{ByHost: hostsOf, BySpec: referencesOf, byID: idOf}},
 	}
 )
 
@@ -190,29 +197,6 @@ func FindVMs(r store.Reader, index, value string) ([]*VM, error) {
 
 // Connect returns a client for a host's Metal API. It verifies the host's identity.
 type Connect func(*Host) *metal.Client
-
-// MetalID returns the ID of a VM or migration on hosts. Objects that had the same name at different
-// times have different IDs.
-func MetalID(m *store.Metadata) string {
-	const nameLength, uidLength = 51, 12 // an ID has at most 64 characters
-	uid := strings.ReplaceAll(m.UID, "-", "")
-	namePrefix := m.Name[:min(len(m.Name), nameLength)]
-	uidSuffix := uid[max(0, len(uid)-uidLength):]
-	return namePrefix + "-" + uidSuffix
-}
-
-// LookupByMetalID returns the VM with the given [MetalID], or nil if there is none.
-func LookupByMetalID(r store.Reader, id string) (*VM, error) {
-	end := strings.LastIndex(id, "-")
-	if end <= 0 {
-		return nil, nil
-	}
-	vms, _, err := VMs.List(r, store.Query{Prefix: id[:end]}) // the name may be truncated
-	if i := slices.IndexFunc(vms, func(vm *VM) bool { return MetalID(&vm.Metadata) == id }); i >= 0 {
-		return vms[i], err
-	}
-	return nil, err
-}
 
 // SizeOf returns the size of a VM on its host.
 func SizeOf(d *metalv1.Desired) atlasv1.Resources {

@@ -72,6 +72,9 @@ var (
 	hostNames     = []string{"h1", "h2", "h3"}
 )
 
+// ownedBy is the annotation that says why a VM must not be deleted directly.
+const ownedBy = "owned-by"
+
 type chaos struct {
 	*atlastest.Region
 	t    *testing.T
@@ -82,8 +85,10 @@ type chaos struct {
 
 func pick[V any](c *chaos, values ...V) V { return values[c.rand.IntN(len(values))] }
 
-func newChaos(t *testing.T, seed uint64) *chaos {
-	c := &chaos{Region: atlastest.NewRegion(t), t: t, rand: rand.New(rand.NewPCG(seed, 0))}
+func newChaos(t *testing.T, seed uint64) *chaos { return newChaosIn(t, seed, atlastest.NewRegion(t)) }
+
+func newChaosIn(t *testing.T, seed uint64, region *atlastest.Region) *chaos {
+	c := &chaos{Region: region, t: t, rand: rand.New(rand.NewPCG(seed, 0))}
 	c.Delay, c.MigrationTime, c.RequireGrants = pick(c, 0, 400*time.Millisecond), time.Second, true
 	c.AddImage("debian")
 	for _, name := range hostNames {
@@ -121,8 +126,11 @@ func (c *chaos) start() {
 	signer := metal.Signer{KeyID: "test", Key: ed25519.NewKeyFromSeed(make([]byte, ed25519.SeedSize))}
 	machines := vms.New(vms.Config{
 		Store: c.Store, Connect: c.connect, Mesh: addresses.DefaultMesh, ImageSpec: images.New(images.Config{}).ImageSpec,
+		Ownership: func(_ context.Context, _ store.Reader, vm *atlas.VM) (string, error) {
+			return vm.Annotations[ownedBy], nil
+		},
 	})
-	stopManager := c.Run(machines.Add, migrations.New(migrations.Config{Store: c.Store, Connect: c.connect, Signer: signer}).Add)
+	stopManager := c.Run(machines.Add, migrations.New(migrations.Config{Store: c.Store, Connect: c.connect, Signer: signer, Hold: machines.Hold}).Add)
 	syncer := hosts.NewSyncer(hosts.Config{
 		Store: c.Store, Connect: c.connect, Logger: slog.New(slog.DiscardHandler),
 		Mesh: addresses.DefaultMesh, TrustedKey: signer.TrustedKey(), Observe: machines.Observe,

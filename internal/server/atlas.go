@@ -26,6 +26,7 @@ type atlasPlane struct {
 	connect atlas.Connect
 	signer  metal.Signer
 	images  *images.Service
+	vms     *vms.Controller
 
 	streamNodes *streamnodes.Service
 }
@@ -57,7 +58,9 @@ func (s *Server) buildAtlas(ctx context.Context) error {
 	}
 	machines := vms.New(vms.Config{
 		Store: s.Store, Connect: s.atlas.connect, Mesh: s.atlas.mesh, ImageSpec: s.atlas.images.ImageSpec, UserData: s.atlas.streamNodes.UserData,
+		Ownership: vmOwnership,
 	})
+	s.atlas.vms = machines
 	if err := machines.Add(s.controllers); err != nil {
 		return err
 	}
@@ -65,6 +68,7 @@ func (s *Server) buildAtlas(ctx context.Context) error {
 	s.workers = append(s.workers, syncer.Run)
 	mover := migrations.New(migrations.Config{
 		Store: s.Store, Connect: s.atlas.connect, Signer: s.atlas.signer, CanDisrupt: newControlPlaneGuard().canDisrupt, Informed: syncer.Informed,
+		Hold: machines.Hold,
 	})
 	return errors.Join(mover.Add(s.controllers), syncer.Add(s.controllers), hosts.TokenCollector{Store: s.Store}.Add(s.controllers))
 }
@@ -92,6 +96,7 @@ func (s *Server) storeImages() error {
 	}
 	s.atlas.images = images.New(images.Config{
 		Store: audited(s.Store), Blobs: blobs, SigningKey: s.rootKey.Key("freehold atlas url signing key"), Connect: s.atlas.connect,
+		Hold: func(vm *atlas.VM) string { return s.atlas.vms.Hold(vm) }, // the VM controller is built later
 	})
 	return s.atlas.images.Add(s.controllers)
 }

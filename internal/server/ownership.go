@@ -26,13 +26,26 @@ type (
 	addressDefinition = resource.Definition[atlasv1.ReservedAddressSpec, atlasv1.ReservedAddressStatus]
 )
 
-// ownedVMs ties the VMs that a tenant has created to its machines.
-func ownedVMs(d *vmDefinition) *vmDefinition {
-	owned[atlasv1.VirtualMachineSpec, atlasv1.VirtualMachineStatus]{
+func tenantVMs() owned[atlasv1.VirtualMachineSpec, atlasv1.VirtualMachineStatus] {
+	return owned[atlasv1.VirtualMachineSpec, atlasv1.VirtualMachineStatus]{
 		kind:     atlas.VMs,
 		address:  func(vm *atlas.VM) netip.Addr { return vm.Status.PublicIPv4 },
 		deletion: vms.DeletionOf,
-	}.extend(d)
+	}
+}
+
+// vmOwnership implements [vms.Config.Ownership].
+func vmOwnership(ctx context.Context, r store.Reader, vm *atlas.VM) (string, error) {
+	err := tenantVMs().checkOwner(ctx, r, "VirtualMachine", vm)
+	if conflict, ok := errors.AsType[*rest.Problem](err); ok {
+		return conflict.Message, nil
+	}
+	return "", err
+}
+
+// ownedVMs ties the VMs that a tenant has created to its machines.
+func ownedVMs(d *vmDefinition) *vmDefinition {
+	tenantVMs().extend(d)
 	beforeDelete, cascade := d.BeforeDelete, d.Cascade
 	d.BeforeDelete = func(ctx context.Context, c *resource.Change[atlasv1.VirtualMachineSpec, atlasv1.VirtualMachineStatus]) error {
 		if err := beforeDelete(ctx, c); err != nil {

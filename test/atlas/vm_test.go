@@ -88,6 +88,10 @@ func TestVirtualMachines(t *testing.T) {
 		if reply, ok := s.request("a", "/dial?proto=tcp&timeout=1s&addr="+url.QueryEscape(s.vm("b").MeshIPv4.String()+":7")); ok {
 			s.Errorf("the stopped guest replied: %s", reply)
 		}
+	})
+
+	s.run("a restored server leaves guests running, and adopts them", func(s sandbox) {
+		s.restoreAndAdopt()
 		s.freehold("delete vm b")
 		s.converged("a")
 	})

@@ -91,6 +91,12 @@ func (h *Host) apply(m *machine) {
 
 func (m *machine) view() metalv1.VM {
 	s, i := m.spec, m.spec.Image
+	digests := map[string]string{}
+	for name, source := range map[string]*metalv1.ImageSource{"rootfs": i.RootFS, "kernel": i.Kernel, "initrd": i.Initrd} {
+		if source != nil {
+			digests[name] = source.SHA256
+		}
+	}
 	return metalv1.VM{
 		ID: m.id, Observed: m.observed, Migration: m.lock, ManifestSequence: m.manifest.Sequence,
 		Desired: metalv1.Desired{
@@ -99,7 +105,7 @@ func (m *machine) view() metalv1.VM {
 			Hostname: s.Hostname, SSHKeys: s.SSHKeys, Metadata: s.Metadata, Network: s.Network, Power: s.Power,
 			Generation: m.generation, RestartGeneration: m.restarts,
 		},
-		Image:   metalv1.ImageDigest{Ref: i.Ref, Digests: map[string]string{"rootfs": i.RootFS.SHA256}},
+		Image:   metalv1.ImageDigest{Ref: i.Ref, Digests: digests},
 		Network: metalv1.Interface{MAC: "52:54:00:00:00:01"},
 	}
 }

@@ -259,7 +259,7 @@ func TestUnreachableUnknownHostIsExpelled(t *testing.T) {
 		r.choose("h3", meta.ResolutionEnforce)
 		pass(pollInterval)
 		r.wantPeers("h1", "h2[]")
-		wantWaiting(t, r.vm("moves"), atlasv1.StateLost, "")
+		wantWaiting(t, r.vm("moves"), atlasv1.StateUnknown, "a host that has not reported: h2")
 		wantWaiting(t, r.vm("new"), atlasv1.StateRunning, "")
 
 		// Neither the host nor one that missed its removal can bring it back.
@@ -268,6 +268,8 @@ func TestUnreachableUnknownHostIsExpelled(t *testing.T) {
 		pass(pollInterval)
 		r.wantPeers("h2", "h1[]")
 		r.wantFinding("h3", "")
+		pass(pollInterval)
+		wantWaiting(t, r.vm("moves"), atlasv1.StateLost, "")
 	})
 }
 

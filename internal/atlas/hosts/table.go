@@ -55,7 +55,8 @@ func endpointOf(vm *atlas.VM, mesh netip.Prefix) *endpoint {
 	for _, r := range vm.Status.Reservations {
 		e.reserved = append(e.reserved, r.Host)
 	}
-	if slices.Contains(e.reserved, vm.Status.Host) && vm.Status.MeshIPv4.Is4() {
+	// The address of a Lost VM may have been given to one that the database lacks.
+	if slices.Contains(e.reserved, vm.Status.Host) && vm.Status.MeshIPv4.Is4() && vm.Status.State != atlasv1.StateLost {
 		e.route = route{vm.Status.MeshIPv4, unique.Make(vm.Status.Host), namesMesh(vm.Spec.Network.Firewall, mesh)}
 	}
 	return e

@@ -18,13 +18,15 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// Config configures a [Service]. All fields are required.
+// Config configures a [Service]. All fields but Hold are required.
 type Config struct {
 	Store store.Store
 	Blobs blob.Store
 	// SigningKey signs the URLs that hosts use. Hosts store them, so it must survive restarts.
 	SigningKey []byte
 	Connect    atlas.Connect
+	// Hold returns why the stored spec of a VM may be out of date, or "". Its schedule then prunes nothing.
+	Hold func(vm *atlas.VM) string
 }
 
 // Service runs the controllers and routes of images and snapshots. Only one may use a store at a time.

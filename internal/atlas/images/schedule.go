@@ -61,6 +61,8 @@ type plan struct {
 	// due is when to take the next snapshot. It is zero while the VM is not on a host or a snapshot is in progress.
 	due   time.Time
 	prune []*atlas.Snapshot
+	// held is set if there would be snapshots to prune, but the schedule may be out of date.
+	held bool
 }
 
 // planSchedule decides when to take the next snapshot of vm, which must have a schedule, and which
@@ -104,7 +106,7 @@ func planSchedule(vm *atlas.VM, snapshots []*atlas.Snapshot) (p plan) {
 }
 
 // loadPlan returns the named VM and its plan. The plan does not prune snapshots that are in use.
-func loadPlan(r store.Reader, name string) (*atlas.VM, plan, error) {
+func (s *Service) loadPlan(r store.Reader, name string) (*atlas.VM, plan, error) {
 	vm, err := atlas.Lookup(r, atlas.VMs, name)
 	if vm == nil || vm.Spec.Snapshots == nil {
 		return nil, plan{}, err
@@ -114,6 +116,10 @@ func loadPlan(r store.Reader, name string) (*atlas.VM, plan, error) {
 		return nil, plan{}, err
 	}
 	p := planSchedule(vm, snapshots)
+	if len(p.prune) > 0 && s.cfg.Hold != nil && s.cfg.Hold(vm) != "" {
+		p.prune = nil
+		p.held = true
+	}
 	p.prune = slices.DeleteFunc(p.prune, func(s *atlas.Snapshot) bool {
 		users, failure := usersOf(r, "snapshot", s.Name)
 		err = cmp.Or(err, failure)
@@ -128,17 +134,20 @@ func (s *Service) reconcileSchedule(ctx context.Context, name string) (reconcile
 	now := time.Now()
 	var p plan
 	err := s.cfg.Store.View(ctx, func(r store.Reader) (err error) {
-		_, p, err = loadPlan(r, name)
+		_, p, err = s.loadPlan(r, name)
 		return err
 	})
 	if err != nil {
 		return reconcile.Result{}, err
 	}
+	if !p.isDue(now) && p.held {
+		return reconcile.Result{After: recheckInterval}, nil
+	}
 	if !p.isDue(now) && len(p.prune) == 0 {
 		return reconcile.Result{After: max(0, p.due.Sub(now))}, nil
 	}
 	return reconcile.Result{After: pollInterval}, s.cfg.Store.Update(ctx, func(tx store.Tx) error {
-		vm, p, err := loadPlan(tx, name)
+		vm, p, err := s.loadPlan(tx, name)
 		if err != nil {
 			return err
 		}

@@ -128,6 +128,10 @@ func (s *Service) take(ctx context.Context, snapshot *atlas.Snapshot) error {
 	}
 	call, cancel := context.WithTimeout(ctx, createTimeout)
 	defer cancel()
+	adopted, err := s.adoptedSource(call, host, vm)
+	if err != nil {
+		return err
+	}
 	taken, err := s.cfg.Connect(host).CreateSnapshot(call, vm.Status.ID, metalv1.SnapshotRequest{})
 	if err != nil {
 		return fmt.Errorf("take the snapshot on host %q: %w", host.Name, err)
@@ -149,6 +153,9 @@ func (s *Service) take(ctx context.Context, snapshot *atlas.Snapshot) error {
 		// boot: it compresses them, and passes a compressed initrd to the kernel as it is.
 		_, errVM := current(tx, atlas.VMs, vm)
 		source, err := Resolve(tx, &vm.Spec)
+		if adopted != nil {
+			source, err = sourceOnHost(tx, adopted)
+		}
 		switch err = errors.Join(err, errVM); {
 		case errors.Is(err, store.ErrNotFound):
 			setState(&status.Readiness, reasonFailed, fmt.Sprintf("virtual machine %q was deleted; delete this snapshot", vm.Name))
@@ -161,6 +168,65 @@ func (s *Service) take(ctx context.Context, snapshot *atlas.Snapshot) error {
 		}
 		return atlas.Snapshots.Update(tx, latest)
 	})
+}
+
+// adoptedSource returns what the host knows about an adopted VM, whose image the database may lack or
+// have with other content. It returns nil for any other VM.
+func (s *Service) adoptedSource(ctx context.Context, host *atlas.Host, vm *atlas.VM) (*metalv1.VM, error) {
+	if vm.Status.AdoptedAt.IsZero() {
+		return nil, nil
+	}
+	seen, err := s.cfg.Connect(host).GetVM(ctx, vm.Status.ID)
+	if err != nil {
+		return nil, fmt.Errorf("read the VM on host %q: %w", host.Name, err)
+	}
+	// Fail now rather than after the host has copied the disk.
+	return seen, s.cfg.Store.View(ctx, func(r store.Reader) error {
+		_, err := sourceOnHost(r, seen)
+		return err
+	})
+}
+
+// sourceOnHost returns the boot settings of a VM, with its kernel and initrd from any image or snapshot
+// that has the same files.
+func sourceOnHost(r store.Reader, seen *metalv1.VM) (Source, error) {
+	image := &seen.Desired.Image
+	content := atlasv1.Content{
+		Boot:  atlasv1.Boot{Architecture: image.Architecture, Cmdline: image.Cmdline, Firmware: string(image.Firmware)},
+		Files: map[string]atlasv1.File{},
+	}
+	for _, name := range []string{atlasv1.FileKernel, atlasv1.FileInitrd} {
+		digest := seen.Image.Digests[name]
+		if digest == "" {
+			continue
+		}
+		file, err := findFile(r, name, digest)
+		if err != nil {
+			return Source{}, err
+		}
+		content.Files[name] = file
+	}
+	return Source{Content: content}, nil
+}
+
+func findFile(r store.Reader, name, digest string) (atlasv1.File, error) {
+	q := store.Query{Index: atlas.ByBlob, Value: digest}
+	images, _, errImages := atlas.Images.List(r, q)
+	snapshots, _, errSnapshots := atlas.Snapshots.List(r, q)
+	if err := errors.Join(errImages, errSnapshots); err != nil {
+		return atlasv1.File{}, fmt.Errorf("find the %s %s: %w", name, digest, err)
+	}
+	var files []atlasv1.File
+	for _, image := range images {
+		files = append(files, image.Status.Content.Files[name])
+	}
+	for _, snapshot := range snapshots {
+		files = append(files, snapshot.Status.Content.Files[name])
+	}
+	if i := slices.IndexFunc(files, func(f atlasv1.File) bool { return f.SHA256 == digest }); i >= 0 {
+		return files[i], nil
+	}
+	return atlasv1.File{}, permanentf("no image has the %s that the VM boots, with the SHA-256 digest %s; create the VM's image again", name, digest)
 }
 
 // fetch does the next step in moving the host's copy to the blob store.

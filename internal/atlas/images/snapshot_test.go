@@ -12,6 +12,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -367,5 +368,44 @@ func TestSchedule(t *testing.T) {
 		})
 		pass(4 * time.Hour)
 		expect("00:Stored 08:Stored 13:Stored 17:Stored 21:Stored")
+	})
+}
+
+func TestOutdatedScheduleDoesNotPrune(t *testing.T) {
+	withVM(t, func(t *testing.T, f *fixture, _ *copies) {
+		f.stop()
+		var held atomic.Bool
+		held.Store(true)
+		f.cfg.Hold = func(*atlas.VM) string { return map[bool]string{true: "the VM differs"}[held.Load()] }
+		f.start()
+		atlastest.Edit(f.Region, atlas.VMs, "web", func(vm *atlas.VM) { vm.Spec.Snapshots = &atlasv1.SnapshotSchedule{Interval: "10m", Keep: 1} })
+		pass(33 * time.Minute)
+		if n := len(atlastest.List(f.Region, atlas.Snapshots)); n != 3 {
+			t.Errorf("%d snapshots while the VM is held, want 3", n)
+		}
+		held.Store(false)
+		pass(2 * recheckInterval)
+		if n := len(atlastest.List(f.Region, atlas.Snapshots)); n != 1 {
+			t.Errorf("%d snapshots afterward, want 1", n)
+		}
+	})
+}
+
+func TestSnapshotOfAnAdoptedVMWithoutItsImage(t *testing.T) {
+	withVM(t, func(t *testing.T, f *fixture, _ *copies) {
+		boot := func(name string, kernel []byte) {
+			vm := f.AddVM(name, "h1", func(vm *atlas.VM) { vm.Spec.Image, vm.Status.AdoptedAt = "gone", time.Now() })
+			spec := f.Host("h1").Spec(vm.Status.ID)
+			spec.Image.Kernel, spec.Image.Cmdline = &metalv1.ImageSource{SHA256: digest(kernel)}, "own"
+			f.Host("h1").Seed(vm.Status.ID, spec)
+			must(f.createSnapshot(name, name))
+		}
+		boot("known", kernel)
+		content := await(f, atlas.Snapshots, "known", reasonStored, "").Status.Content
+		if content.Cmdline != "own" || content.Files[atlasv1.FileKernel].SHA256 != digest(kernel) {
+			t.Errorf("the snapshot has %+v", content)
+		}
+		boot("other", []byte("another kernel"))
+		await(f, atlas.Snapshots, "other", reasonFailed, "create the VM's image again")
 	})
 }

@@ -27,6 +27,7 @@ func (c *Controller) adopt(ctx context.Context, name string) (result reconcile.R
 			return err
 		}
 		for _, unknown := range host.Status.UnknownVMs {
+			result.After = adoptPoll // also for a VM that is yet to be adopted
 			vm, err := atlas.LookupByMetalID(r, unknown.ID)
 			if err != nil {
 				return err
@@ -42,7 +43,6 @@ func (c *Controller) adopt(ctx context.Context, name string) (result reconcile.R
 		return nil
 	})
 	for _, s := range candidates {
-		result.After = adoptPoll
 		if s.source != nil && s.vm.Status.Migration == "" && atlas.HostResponds(s.source) && atlas.HostResponds(s.destination) {
 			err = cmp.Or(c.adoptOne(ctx, s), err)
 		}

@@ -42,6 +42,8 @@ type Config struct {
 	// Informed, if set, reports whether the server has heard from its hosts since it started. Until then,
 	// a stored drain may be one that was stopped after the database was backed up.
 	Informed func() bool
+	// Hold, if set, returns why the stored spec of a VM may be out of date, or "". Such a VM is not moved.
+	Hold func(vm *atlas.VM) string
 }
 
 // Controller runs migrations and drains.
@@ -215,6 +217,9 @@ func (c *Controller) send(ctx context.Context, s state, req request) response {
 }
 
 func (c *Controller) create(ctx context.Context, s state) (*metalv1.Migration, error) {
+	if err := c.checkCurrent(ctx, s); err != nil {
+		return nil, err
+	}
 	status, source := &s.migration.Status, s.source.Status.Registration
 	grant, err := c.Signer.MigrationGrant(status.ID, status.VirtualMachineID, status.Destination)
 	if err != nil {

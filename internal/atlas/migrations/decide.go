@@ -2,6 +2,7 @@ package migrations
 
 import (
 	"cmp"
+	"errors"
 	"fmt"
 	"slices"
 	"time"
@@ -126,6 +127,10 @@ func decide(s state, r response, now time.Time) plan {
 		// Create even a canceled migration, and cancel it afterward. Otherwise an earlier request that
 		// is still in flight could start it unnoticed.
 		p.send = create
+	case errors.Is(r.err, errOutdated):
+		fail(status, reasonCanceled, errOutdated.Error())
+	case errors.Is(r.err, errSourceUnread):
+		report(status, status.Phase, hostError(s.source, r.err))
 	case r.to == create && slices.Contains([]string{metalv1.CodeInvalidRequest, metalv1.CodeConflict, metalv1.CodeInsufficientCapacity}, code):
 		attemptFailed(s.migration.Spec, status, &metalv1.Fault{Code: code, Message: fmt.Sprintf("refused the VM: %v", r.err)}, false)
 	case code == metalv1.CodeConflict: // the migration has moved on since it was read

@@ -8,6 +8,7 @@ import (
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/kernel/differences"
 	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/store"
 )
@@ -141,7 +142,7 @@ func (s *starter) evacuate(host *atlas.Host) (*drainReport, error) {
 		r.add(vm.Name, fmt.Sprintf("migration %s: %s", m.Name, message(m)))
 	}
 	for _, vm := range host.Status.UnknownVMs {
-		r.add(vm.ID, `the server does not know this VM and cannot move it; delete it on the host with "metald vm delete", or remove the host with force`)
+		r.add(vm.ID, "the server does not know this VM and cannot move it; "+differences.Hint(atlas.UnknownReference(host.Name, vm.ID)))
 	}
 	return r, nil
 }

@@ -136,7 +136,7 @@ func immovable(vm *atlas.VM) string {
 	case vm.Deleting():
 		return "is being deleted"
 	case vm.Status.State == atlasv1.StateLost:
-		return "is lost; delete it, or restore it from a snapshot"
+		return fmt.Sprintf(`is lost; see "freehold describe vm %s"`, vm.Name)
 	case vm.Status.Host == "":
 		return "has not been placed on a host yet"
 	}

@@ -35,6 +35,8 @@ func (s *starter) start(m *atlas.Migration, vm *atlas.VM, source *atlas.Host) (w
 		return unreachable(source.Name), nil
 	case vm.Status.ID == "" || vm.Status.State == atlasv1.StateCreating:
 		return "the VM is still being created", nil
+	case s.hold(vm) != "":
+		return s.hold(vm), nil
 	case atlas.ReadyCondition(vm.Status.Readiness).Reason == atlasv1.ReasonAddressInUse:
 		// The destination would claim the address without probing.
 		return fmt.Sprintf("another machine has the VM's address %s; free the address, or stop the VM", vm.Status.PublicIPv4), nil

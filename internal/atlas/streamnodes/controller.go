@@ -109,7 +109,7 @@ func setEnrolled(vm *atlas.VM, node *Node) bool {
 		return false
 	case node == nil:
 		reason = "NodeDeleted"
-		message = `the VM's node was deleted; run "freehold create node ` + vm.Name + `" and enroll the guest by hand, or replace the VM`
+		message = `the VM's node was deleted, or lost with the database; run "freehold create node ` + vm.Name + `" and enroll the guest by hand, or replace the VM`
 	case node.Enrolled:
 		reason = "Enrolled"
 	default:

@@ -12,9 +12,11 @@ import (
 const kind = "VirtualMachine"
 
 // DeletionOf describes the deletion of vm.
-func DeletionOf(vm *atlas.VM) meta.Consequence {
+func DeletionOf(vm *atlas.VM) meta.Consequence { return deletionOf(vm.Name, vm.Spec.DiskMiB) }
+
+func deletionOf(name string, diskMiB int64) meta.Consequence {
 	return meta.Consequence{
-		Effect: meta.EffectDeleteDisk, Kind: kind, Name: vm.Name, Message: fmt.Sprintf("the VM is deleted with its disk of %d MiB", vm.Spec.DiskMiB),
+		Effect: meta.EffectDeleteDisk, Kind: kind, Name: name, Message: fmt.Sprintf("the VM is deleted with its disk of %d MiB", diskMiB),
 	}
 }
 

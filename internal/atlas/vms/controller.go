@@ -9,8 +9,10 @@ import (
 	"time"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
+	"freehold.dev/freehold/api/meta"
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/kernel/differences"
 	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/store"
 )
@@ -26,12 +28,16 @@ type Config struct {
 	// UserData returns the complete user data of a VM that has spec.streamNode. It is called before
 	// each attempt to create the VM on its host.
 	UserData func(ctx context.Context, vm *atlas.VM, host *atlas.Host) ([]byte, error)
+	// Ownership, if set, returns why only the object that a VM belongs to may delete it, or "". It is
+	// called inside transactions, also for VMs that are not stored.
+	Ownership func(ctx context.Context, r store.Reader, vm *atlas.VM) (string, error)
 }
 
 const (
 	schedulerName = "vm-scheduler"
 	vmName        = "virtual-machine"
 	reportsName   = "vm-reports"
+	unknownName   = "vm-adoption"
 
 	// One host can occupy only workersPerHost of the workers, for at most hostTimeout each.
 	workers, workersPerHost = 128, 2
@@ -43,8 +49,9 @@ const (
 
 // Controller places VMs and applies their specs to hosts.
 type Controller struct {
-	cfg  Config
-	wake func(controller, key string)
+	cfg     Config
+	wake    func(controller, key string)
+	started time.Time
 
 	// allReported is set once every Ready host has reported. See awaitReports.
 	allReported atomic.Bool
@@ -58,12 +65,14 @@ type Controller struct {
 	refusals map[string]refusal
 	// echoes has the VMs that are being reconciled, or whose last reconcile has written them.
 	echoes map[string]echo
+	// verified maps the names of the VMs whose host has no newer manifest to their UIDs.
+	verified map[string]string
 }
 
 // New returns a controller. It does nothing until it is added to a running manager.
 func New(cfg Config) *Controller {
 	return &Controller{
-		cfg: cfg, wake: func(string, string) {},
+		cfg: cfg, wake: func(string, string) {}, started: time.Now(), verified: map[string]string{},
 		reports: map[string]*hostReport{}, gates: map[string]*gate{}, refusals: map[string]refusal{}, echoes: map[string]echo{},
 	}
 }
@@ -71,18 +80,25 @@ func New(cfg Config) *Controller {
 // Add registers the scheduler and the VM controller with m.
 func (c *Controller) Add(m *reconcile.Manager) error {
 	c.wake = m.Wake
+	// The difference of a stored VM has the VM's name, and that of an unknown one has its host as the parent.
+	stored := differences.Source(kind, func(o meta.ObjectReference) string { return o.Name })
+	unknown := differences.Source(kind, func(o meta.ObjectReference) string { return o.Parent })
 	return errors.Join(
 		m.Add(reconcile.Controller{
 			Name: schedulerName, Sources: schedulerSources(), Reconciler: reconcile.Func(c.schedule),
 			Debounce: 20 * time.Millisecond, MaxDebounce: 250 * time.Millisecond, Resync: time.Minute, BackoffMax: slowPoll,
 		}),
 		m.Add(reconcile.Controller{
-			Name: vmName, Sources: []reconcile.Source{{Query: store.Query{Kind: atlas.VMs.Kind.Name}}},
+			Name: vmName, Sources: []reconcile.Source{{Query: store.Query{Kind: atlas.VMs.Kind.Name}}, stored},
 			Reconciler: reconcile.Func(c.reconcileUnlessEcho), Workers: workers, BackoffMax: slowPoll,
 		}),
 		m.Add(reconcile.Controller{
 			Name: reportsName, Sources: []reconcile.Source{{Query: store.Query{Kind: atlas.Hosts.Kind.Name}}},
 			Reconciler: reconcile.Func(c.compareReport), Debounce: 100 * time.Millisecond, MaxDebounce: time.Second, BackoffMax: slowPoll,
+		}),
+		m.Add(reconcile.Controller{
+			Name: unknownName, Sources: []reconcile.Source{{Query: store.Query{Kind: atlas.Hosts.Kind.Name}}, unknown},
+			Reconciler: reconcile.Func(c.reconcileUnknown), Workers: 4, Debounce: 100 * time.Millisecond, BackoffMax: unknownPoll,
 		}),
 	)
 }
@@ -117,12 +133,16 @@ func (c *Controller) reconcileUnlessEcho(ctx context.Context, name string) (resu
 	err = c.cfg.Store.View(ctx, func(v store.Reader) error {
 		o, err := v.Get(atlas.VMs.Kind.Name, name)
 		if errors.Is(err, store.ErrNotFound) {
+			c.setVerified(name, "")
 			return nil
 		}
 		if err != nil {
 			return err
 		}
-		if o.Revision == last.revision {
+		if r.difference, err = differences.Lookup(v, referenceTo(name)); err != nil {
+			return err
+		}
+		if o.Revision == last.revision && r.difference == nil {
 			result = last.result
 			return nil
 		}
@@ -138,7 +158,7 @@ func (c *Controller) reconcileUnlessEcho(ctx context.Context, name string) (resu
 	if err != nil || r.vm == nil {
 		return result, err
 	}
-	if r.vm.Status.Host == "" && !r.vm.Deleting() {
+	if r.vm.Status.Host == "" && !r.vm.Deleting() && !c.isReported(r.vm) {
 		return result, nil // the scheduler has yet to place it
 	}
 	read := r.vm.Revision

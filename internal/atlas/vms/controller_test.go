@@ -30,7 +30,7 @@ func TestLifecycle(t *testing.T) {
 		id := f.ready("web").Status.ID
 		equal(t, "writes to create a VM", f.Revision()-before, 4)
 		equal(t, "user data", h.Spec(id).UserData, "user+agent")
-		equal(t, "mutations", len(h.Mutations()), 1)
+		equal(t, "mutations", len(h.Mutations()), 2)
 		f.atRest()
 
 		f.update("web", func(s *spec) {
@@ -39,7 +39,7 @@ func TestLifecycle(t *testing.T) {
 		})
 		vm := f.ready("web")
 		equal(t, "requests", strings.ReplaceAll(strings.Join(h.Mutations(), ", "), "/v1/vms/"+id+"/", ""),
-			"PUT network, PUT ssh-keys, PUT metadata, PUT disk, PUT compute, PUT disk, POST restart")
+			"PUT manifest, PUT network, PUT ssh-keys, PUT metadata, PUT disk, PUT compute, PUT disk, POST restart")
 		equal(t, "restart required", vm.Status.RestartRequired, false)
 		f.consistent()
 

@@ -23,6 +23,7 @@ const (
 	reasonHostError       = "HostError"
 	reasonRefused         = "Refused"
 	reasonLost            = "Lost"
+	reasonDiffers         = "Differs"
 	reasonMigrating       = "Migrating"
 	reasonResizeBlocked   = "ResizeBlocked"
 	reasonPoweredOff      = "PoweredOff"

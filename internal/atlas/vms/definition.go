@@ -17,6 +17,7 @@ import (
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/addresses"
 	"freehold.dev/freehold/internal/atlas/images"
+	"freehold.dev/freehold/internal/kernel/differences"
 	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/store"
@@ -40,11 +41,12 @@ func Definition(mesh netip.Prefix) *resource.Definition[atlasv1.VirtualMachineSp
 	return &resource.Definition[atlasv1.VirtualMachineSpec, atlasv1.VirtualMachineStatus]{
 		Info: &resource.Info{
 			Kind: "VirtualMachine", Singular: "virtual-machine", Plural: "virtual-machines", ShortNames: []string{"vm", "vms"},
-			Description: "A virtual machine runs on a host that the server chooses.",
-			Storage:     atlas.VMs.Kind,
-			Verbs:       []meta.Verb{meta.VerbList, meta.VerbGet, meta.VerbWatch, meta.VerbCreate, meta.VerbUpdate, meta.VerbPatch, meta.VerbDelete},
-			RevealRole:  rest.Edit,
-			Finalizers:  []string{atlasv1.Finalizer},
+			Description:        "A virtual machine runs on a host that the server chooses.",
+			Storage:            atlas.VMs.Kind,
+			Verbs:              []meta.Verb{meta.VerbList, meta.VerbGet, meta.VerbWatch, meta.VerbCreate, meta.VerbUpdate, meta.VerbPatch, meta.VerbDelete},
+			RevealRole:         rest.Edit,
+			Finalizers:         []string{atlasv1.Finalizer},
+			ManagedAnnotations: []string{atlasv1.AnnotationID},
 			Health: summary.Rules{
 				reasonHostUnreachable: meta.HealthFailing, reasonHostError: meta.HealthFailing, reasonUnschedulable: meta.HealthFailing,
 				reasonRestartRequired: meta.HealthWarning,
@@ -161,7 +163,7 @@ func releaseRemoved(tx store.Tx, vm *atlas.VM) error {
 			return err
 		}
 	}
-	return nil
+	return differences.Clear(tx, referenceTo(vm.Name))
 }
 
 func summarize(vm *atlasv1.VirtualMachine, s *meta.Summary) {

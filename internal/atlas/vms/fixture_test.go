@@ -71,7 +71,7 @@ func (f *fixture) start() {
 		for _, h := range f.Hosts() {
 			var reports []metalv1.VMReport
 			for _, vm := range h.VMs() {
-				reports = append(reports, metalv1.VMReport{ID: vm.ID, Generation: vm.Desired.Generation, Observed: vm.Observed})
+				reports = append(reports, metalv1.VMReport{ID: vm.ID, Generation: vm.Desired.Generation, Observed: vm.Observed, ManifestSequence: vm.ManifestSequence})
 			}
 			c.Observe(h.Name, reports)
 		}

@@ -17,6 +17,7 @@ import (
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/addresses"
 	"freehold.dev/freehold/internal/atlas/images"
+	"freehold.dev/freehold/internal/kernel/differences"
 	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/store"
@@ -34,6 +35,8 @@ type run struct {
 	host *atlas.Host
 	// client is nil unless the host exists and responds.
 	client *metal.Client
+	// difference is nil unless the VM had one when it was read.
+	difference *differences.Difference
 	// creating is set if the host does not have the VM and has not accepted it.
 	creating bool
 }
@@ -186,6 +189,12 @@ func (r *run) step(ctx context.Context) (verdict, error) {
 		return waiting(paceFast, reasonMigrating,
 			"host %s has locked the VM for migration %s, which the server is not running; finish or abort it through the destination's API",
 			s.Host, seen.Migration.ID), nil
+	}
+	switch held, err := r.verify(ctx, seen); {
+	case err != nil:
+		return verdict{}, err
+	case held != nil:
+		return *held, nil
 	case r.relocating() && !r.vm.Deleting() && mayHaveRun(&seen.Observed) && !tearingDown(&seen.Observed):
 		return verdict{}, r.updateAndRequeue(ctx, cancelRelocation)
 	case r.vm.Deleting() || r.relocating():
@@ -237,30 +246,46 @@ func awaitMigration(p pace, name string) verdict {
 // missing handles a VM that its host does not have.
 func (r *run) missing(ctx context.Context) (verdict, error) {
 	s := &r.vm.Status
-	reportsWait, err := r.awaitReports(ctx) // before follow, which reads the reports
+	wasOnHost := r.isVerified(r.vm) || r.lastVerdict().reason == reasonDeleting
+	if r.vm.Deleting() && wasOnHost {
+		return verdict{}, r.updateAndRequeue(ctx, finalize)
+	}
+	r.setVerified(r.vm.Name, "")
+	reportsWait, err := r.awaitReports(ctx) // before findCopies, which reads the reports
 	if err != nil {
 		return verdict{}, err
 	}
-	if err := r.follow(ctx); err != nil {
-		return verdict{}, err
-	}
 	if reportsWait.reason != "" {
+		if s.ID != "" {
+			s.State = atlasv1.StateUnknown
+		}
 		return reportsWait, nil
 	}
+	found, err := r.findCopies(ctx, r.id, s.Host)
+	if err != nil {
+		return verdict{}, err
+	}
+	if err := r.follow(ctx, found); err != nil {
+		return verdict{}, err
+	}
 	if v, err := r.awaitUnknownHosts(ctx); err != nil || v.reason != "" {
+		return v, err
+	}
+	if v, err := r.awaitOtherHosts(ctx, found); err != nil || v.reason != "" {
 		return v, err
 	}
 	switch {
 	case r.vm.Deleting():
 		return verdict{}, r.updateAndRequeue(ctx, finalize)
+	case s.Host == "":
+		return waiting(paceIdle, meta.ReasonReconciling, "waiting to be placed"), nil // the report of it was out of date
 	case r.host == nil:
 		s.State = atlasv1.StateLost
-		return stalled(paceIdle, reasonLost, "host %s was removed; join it again to recover the VM, or delete the VM", s.Host), nil
+		return stalled(paceIdle, reasonLost, "host %s was removed; join it again to recover the VM, or delete the VM", s.Host), r.clearDifference(ctx)
 	case r.relocating():
 		return verdict{}, r.updateAndRequeue(ctx, finishRelocation)
 	case s.ID != "":
-		s.State = atlasv1.StateLost
-		return stalled(paceIdle, reasonLost, "host %s no longer has the VM; delete it, and restore a snapshot if there is one", s.Host), nil
+		return r.lost(ctx)
 	}
 	return r.create(ctx)
 }
@@ -280,30 +305,20 @@ func (r *run) awaitUnknownHosts(ctx context.Context) (verdict, error) {
 		return verdict{}, err
 	}
 	r.vm.Status.State = atlasv1.StateUnknown
-	return waiting(paceFast, reasonHostUnreachable, "host %s does not have the VM, and %s", r.vm.Status.Host, unaccounted), nil
+	return waiting(paceFast, reasonHostUnreachable, "host %s does not have the VM, and %s", r.vm.Status.Host, unaccounted), r.clearDifference(ctx)
 }
 
 // follow reassigns a missing VM to another host that has it. That is necessary after the server was
 // restored from a backup that predates a migration. It returns errSuperseded if it reassigned the VM,
 // and nil if there is no such host.
-func (r *run) follow(ctx context.Context) error {
-	name := r.reportedElsewhere(r.id, r.vm.Status.Host)
-	if name == "" {
-		return nil
+func (r *run) follow(ctx context.Context, found copies) error {
+	name := found.live()
+	// A locked copy is better than none, except for a deletion, which its host would refuse.
+	if name == "" && len(found) == 1 && !r.vm.Deleting() {
+		name = found.hosts()[0]
 	}
-	host, err := atlas.Load(ctx, r.cfg.Store, atlas.Hosts, name)
-	if err != nil || host == nil || !atlas.HostResponds(host) {
-		return err
-	}
-	seen, err := r.cfg.Connect(host).GetVM(ctx, r.id)
-	if metal.ErrorCode(err) == metalv1.CodeNotFound {
-		return nil
-	}
-	if err != nil {
-		return reconcile.Expected(fmt.Errorf("find the VM on host %s: %w", name, err))
-	}
-	// A host force-removed during a migration rejoins with a locked copy, which it refuses to delete.
-	if seen.Migration != nil && r.vm.Deleting() {
+	seen := found[name]
+	if seen == nil {
 		return nil
 	}
 	return r.updateAndRequeue(ctx, func(tx store.Tx, vm *atlas.VM) error {
@@ -312,6 +327,9 @@ func (r *run) follow(ctx context.Context) error {
 			return err
 		}
 		host.Status.UnknownVMs = slices.DeleteFunc(host.Status.UnknownVMs, func(u atlasv1.UnknownVM) bool { return u.ID == r.id })
+		if vm.Status.Host == "" {
+			vm.Status.Restarts = vm.Spec.Restarts // as at its placement
+		}
 		vm.Status.Host = name
 		vm.Status.ID = r.id
 		vm.Status.Reservations = nil
@@ -375,6 +393,10 @@ func (r *run) converge(ctx context.Context, seen *metalv1.VM) (v verdict, err er
 		sent    []action
 		blocked *verdict
 	)
+	observe(vm, seen)
+	if err := r.publish(ctx, seen); err != nil {
+		return v, err
+	}
 	for {
 		observe(vm, seen)
 		next := decide(vm, &seen.Desired, network, blocked != nil)
@@ -470,5 +492,5 @@ func finalize(tx store.Tx, vm *atlas.VM) error {
 	vm.Status = atlasv1.VirtualMachineStatus{Readiness: vm.Status.Readiness, State: atlasv1.StateStopped}
 	atlas.RemoveFinalizer(&vm.Metadata)
 	waiting(paceIdle, reasonDeleting, "the VM is deleted; waiting for its other finalizers").apply(vm)
-	return nil
+	return differences.Clear(tx, referenceTo(vm.Name))
 }

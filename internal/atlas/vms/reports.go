@@ -86,7 +86,8 @@ func equalReports(a, b metalv1.VMReport) bool {
 	sameGenerations := a.Generation == b.Generation && x.Generation == y.Generation && x.RestartGeneration == y.RestartGeneration
 	sameState := x.State == y.State && x.Phase == y.Phase && (x.Error == nil) == (y.Error == nil)
 	samePending := x.RestartRequired == y.RestartRequired && x.SSHKeysPending == y.SSHKeysPending
-	return sameGenerations && sameState && samePending && equalTimes(x.StartedAt, y.StartedAt)
+	sameManifest := a.ManifestSequence == b.ManifestSequence
+	return sameGenerations && sameState && samePending && sameManifest && equalTimes(x.StartedAt, y.StartedAt)
 }
 
 func equalTimes(a, b *time.Time) bool {
@@ -140,11 +141,12 @@ func (r *hostReport) affects(vm *atlas.VM, id string) bool {
 	}
 	before, known := r.compared[id]
 	newGeneration := known && now.Generation != before.Generation
-	return newGeneration || differs(vm, &now.Observed)
+	outdated := now.ManifestSequence > vm.Status.Manifest.Sequence
+	return newGeneration || outdated || differs(vm, &now.Observed)
 }
 
 // wakeAffected queues the VMs on host that report says something new about, or every VM with a
-// reservation there if all is set. It also queues Lost VMs that have turned up in the report.
+// reservation there if all is set. It also queues Lost and unplaced VMs that have turned up in the report.
 func (c *Controller) wakeAffected(r store.Reader, host string, report hostReport, all bool) error {
 	vms, err := atlas.FindVMs(r, atlas.ByHost, host)
 	if err != nil {
@@ -163,25 +165,27 @@ func (c *Controller) wakeAffected(r store.Reader, host string, report hostReport
 		if err != nil {
 			return err
 		}
-		if vm != nil && vm.Status.State == atlasv1.StateLost {
+		if vm != nil && (vm.Status.State == atlasv1.StateLost || vm.Status.Host == "") {
 			c.wakeVM(vm.Name)
 		}
 	}
 	return nil
 }
 
-// reportedElsewhere returns the host that reports the VM with the given ID, if there is exactly one
-// other than except.
-func (c *Controller) reportedElsewhere(id, except string) (host string) {
+// reportersOf returns the hosts that report the VM with the given ID, other than except.
+func (c *Controller) reportersOf(id, except string) (hosts []string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for name, report := range c.reports {
 		if _, found := report.latest[id]; found && name != except {
-			if host != "" {
-				return ""
-			}
-			host = name
+			hosts = append(hosts, name)
 		}
 	}
-	return host
+	return hosts
+}
+
+// isReported reports whether any host has vm. That is so for an unplaced VM if the database was
+// restored from a backup that predates the placement.
+func (c *Controller) isReported(vm *atlas.VM) bool {
+	return len(c.reportersOf(atlas.MetalID(&vm.Metadata), "")) > 0
 }

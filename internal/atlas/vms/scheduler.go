@@ -73,7 +73,10 @@ func (c *Controller) schedule(ctx context.Context, _ string) (reconcile.Result, 
 		var took time.Duration
 		err := c.cfg.Store.Update(ctx, func(tx store.Tx) error {
 			defer func(start time.Time) { took = time.Since(start) }(time.Now())
-			b := &batch{tx: tx, mesh: c.cfg.Mesh, early: early, sources: map[[2]string]images.Source{}, failures: map[any]verdict{}}
+			b := &batch{
+				tx: tx, mesh: c.cfg.Mesh, early: early, exists: c.isReported,
+				sources: map[[2]string]images.Source{}, failures: map[any]verdict{},
+			}
 			for _, name := range names {
 				if err := b.schedule(name); err != nil {
 					return err
@@ -102,6 +105,8 @@ type batch struct {
 	mesh netip.Prefix
 	// early is the verdict of awaitReports. Unless it is zero, it is too early to place any VM.
 	early verdict
+	// exists reports whether a host already has a VM. The VM controller then assigns it to that host.
+	exists func(*atlas.VM) bool
 	// region is loaded on first use.
 	region  *placement.Region
 	sources map[[2]string]images.Source
@@ -120,7 +125,7 @@ type addressRequest struct{ network, pool, reserved string }
 
 func (b *batch) schedule(name string) error {
 	vm, err := atlas.Lookup(b.tx, atlas.VMs, name)
-	if err != nil || vm == nil || vm.Deleting() || vm.Status.Host != "" {
+	if err != nil || vm == nil || vm.Deleting() || vm.Status.Host != "" || b.exists(vm) {
 		return err
 	}
 	before := cloneStatus(vm.Status)

@@ -20,7 +20,9 @@ import (
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/addresses"
 	"freehold.dev/freehold/internal/atlas/images"
+	"freehold.dev/freehold/internal/kernel/differences"
 	"freehold.dev/freehold/internal/kernel/resource"
+	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
@@ -48,7 +50,7 @@ func validate(c *change, mesh netip.Prefix) (field.ErrorList, error) {
 	if c.Old != nil {
 		return append(errs, validateUpdate(s, c.Old)...), nil
 	}
-	for _, check := range []func(store.Reader, *atlas.VM) (field.ErrorList, error){validateSource, addresses.Admit} {
+	for _, check := range []func(store.Reader, *atlas.VM) (field.ErrorList, error){checkNotUnknown, validateSource, addresses.Admit} {
 		more, err := check(c.Tx, c.New)
 		if err != nil {
 			return nil, err
@@ -56,6 +58,16 @@ func validate(c *change, mesh netip.Prefix) (field.ErrorList, error) {
 		errs = append(errs, more...)
 	}
 	return errs, nil
+}
+
+// checkNotUnknown returns a conflict if a host has an unknown VM with the name of a new one. Applying
+// a manifest or a tenant again after a restore would otherwise duplicate its VMs.
+func checkNotUnknown(r store.Reader, vm *atlas.VM) (field.ErrorList, error) {
+	unknown, err := atlas.FindUnknown(r, vm.Name)
+	if unknown == nil {
+		return nil, err
+	}
+	return nil, rest.Conflict("host %s already has a VM named %q, which the database lacks; %s", unknown.Parent, vm.Name, differences.Hint(*unknown))
 }
 
 // validateSource checks the image or snapshot of a new VM.

@@ -5,10 +5,10 @@ import { kinds } from "./kinds.js";
 import { delay, useTask } from "./live.js";
 import { Notice } from "./ui.js";
 
-const verbs = { delete: "Deletes", "delete-disk": "Deletes", wipe: "Wipes", abandon: "Abandons", reboot: "Reboots" };
+const verbs = { delete: "Deletes", "delete-disk": "Deletes", wipe: "Wipes", abandon: "Abandons", reboot: "Reboots", stop: "Stops" };
 
 /** @param {API.Consequence} consequence */
-export const isDestructive = ({ effect }) => effect !== "reboot";
+export const isDestructive = ({ effect }) => effect !== "reboot" && effect !== "stop";
 
 /** @param {{ of?: API.Consequence[] }} props */
 export function Consequences({ of = [] }) {

@@ -53,6 +53,7 @@ const remedies = {
     NoAddress: ["Add addresses to the pool, or delete unused VMs.", "Open the VM"],
     RestartRequired: ["Restart it to apply the new size.", "Open the VM"],
     PoweredOff: ["Restart it, or stop it to accept this state.", "Open the VM"],
+    Differs: ["Accept the changes that its host has, or enforce the database.", "Open the VM"],
     Lost: ["Join its host again, or restore a snapshot as a new VM.", "Open the snapshots", "snapshots"],
   },
   Difference: { "*": ["Accept what exists, or enforce the database.", "Review the difference"] },

@@ -1,0 +1,143 @@
+package vms
+
+import (
+	"bytes"
+	"compress/gzip"
+	"context"
+	"crypto/sha256"
+	"encoding/base64"
+	"encoding/hex"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net/netip"
+	"strings"
+	"time"
+
+	"k8s.io/apimachinery/pkg/labels"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+const (
+	// manifestVersion must be incremented with any change that another server could misread.
+	manifestVersion = 1
+	// maxManifestJSON is several times what the largest valid VM needs.
+	maxManifestJSON = 16 << 20
+)
+
+// manifest is the copy of a VM that the server keeps on the VM's host. It is written before the spec
+// is applied, so a host never has a change that its manifest lacks.
+type manifest struct {
+	Version     int                        `json:"version"`
+	Name        string                     `json:"name"`
+	UID         string                     `json:"uid"`
+	Labels      map[string]string          `json:"labels,omitempty"`
+	Annotations map[string]string          `json:"annotations,omitempty"`
+	Spec        atlasv1.VirtualMachineSpec `json:"spec"`
+	Mesh        netip.Prefix               `json:"mesh"`
+	MeshIPv4    netip.Addr                 `json:"meshIPv4"`
+	PublicIPv4  netip.Addr                 `json:"publicIPv4"`
+	// LastMigrationID makes each migration leave a trace, so that an older database does not repeat it.
+	LastMigrationID       string            `json:"lastMigrationID,omitempty"`
+	ReservedAddressLabels map[string]string `json:"reservedAddressLabels,omitempty"`
+}
+
+func manifestOf(vm *atlas.VM, mesh netip.Prefix) *manifest {
+	return &manifest{
+		Version: manifestVersion, Name: vm.Name, UID: vm.UID, Labels: vm.Labels, Annotations: vm.Annotations, Spec: vm.Spec,
+		Mesh: mesh, MeshIPv4: vm.Status.MeshIPv4, PublicIPv4: vm.Status.PublicIPv4, LastMigrationID: vm.Status.LastMigrationID,
+	}
+}
+
+// digest identifies the parts of m that can change. It omits the user data, because the view role can
+// read the digest and could test guesses against it.
+func (m *manifest) digest() string {
+	public := *m
+	public.Spec.UserData, public.Spec.UserDataBase64 = "", ""
+	data, _ := json.Marshal(public) // plain data, always encodable
+	sum := sha256.Sum256(data)
+	return hex.EncodeToString(sum[:16])
+}
+
+// encode compresses m, so that the largest valid VM fits in [metalv1.MaxManifest].
+func (m *manifest) encode() (string, error) {
+	var compressed bytes.Buffer
+	w := gzip.NewWriter(&compressed)
+	if err := errors.Join(json.NewEncoder(w).Encode(m), w.Close()); err != nil {
+		return "", fmt.Errorf("encode the manifest of VM %s: %w", m.Name, err)
+	}
+	return base64.StdEncoding.EncodeToString(compressed.Bytes()), nil
+}
+
+// decodeManifest returns nil unless data is a valid manifest of this version.
+func decodeManifest(data string) *manifest {
+	r, err := gzip.NewReader(base64.NewDecoder(base64.StdEncoding, strings.NewReader(data)))
+	if err != nil {
+		return nil
+	}
+	var m manifest
+	err = json.NewDecoder(io.LimitReader(r, maxManifestJSON)).Decode(&m)
+	if err != nil || m.Version != manifestVersion || len(validateSpec(&m.Spec)) > 0 {
+		return nil
+	}
+	return &m
+}
+
+// publish sends the host the VM's manifest, unless it has it already. The caller has verified that
+// the host's own is not newer.
+func (r *run) publish(ctx context.Context, seen *metalv1.VM) error {
+	m, status := manifestOf(r.vm, r.cfg.Mesh), &r.vm.Status.Manifest
+	if digest := m.digest(); digest != status.Digest {
+		// Following the clock keeps two databases with a common past from using the same number.
+		*status = atlasv1.ManifestStatus{Sequence: max(status.Sequence+1, time.Now().UnixMilli()), Digest: digest}
+	}
+	if seen.ManifestSequence == status.Sequence {
+		return nil
+	}
+	// The number must be durable first. Only then does a higher one on the host prove a lost write.
+	if err := r.save(ctx); err != nil {
+		return err
+	}
+	if name := m.Spec.Network.ReservedAddress; name != "" {
+		reserved, err := atlas.Load(ctx, r.cfg.Store, atlas.ReservedAddresses, name)
+		if err != nil {
+			return fmt.Errorf("get reserved address %q: %w", name, err)
+		}
+		if reserved != nil {
+			m.ReservedAddressLabels = reserved.Labels
+		}
+	}
+	data, err := m.encode()
+	if err != nil {
+		return err
+	}
+	_, err = fromHost(r.client.SetManifest(ctx, r.id, metalv1.Manifest{Sequence: status.Sequence, Data: data}))
+	return err
+}
+
+// keepIdentity overwrites the parts of m that tie vm to its host and its addresses. They cannot change,
+// but another server may have chosen others when it adopted the VM.
+func (m *manifest) keepIdentity(vm *atlas.VM) {
+	n, stored := &m.Spec.Network, &vm.Spec.Network
+	n.Name = stored.Name
+	n.AddressPool = stored.AddressPool
+	n.ReservedAddress = stored.ReservedAddress
+	delete(m.Annotations, atlasv1.AnnotationID)
+	if id := vm.Annotations[atlasv1.AnnotationID]; id != "" {
+		m.Annotations = labels.Merge(m.Annotations, labels.Set{atlasv1.AnnotationID: id})
+	}
+}
+
+// toVM returns the VM that m describes, with nothing but its addresses in the status.
+func (m *manifest) toVM() *atlas.VM {
+	return &atlas.VM{
+		Metadata: store.Metadata{Name: m.Name, UID: m.UID, Labels: m.Labels, Annotations: m.Annotations, Finalizers: []string{atlasv1.Finalizer}},
+		Spec:     m.Spec,
+		Status:   atlasv1.VirtualMachineStatus{MeshIPv4: m.MeshIPv4, PublicIPv4: m.PublicIPv4},
+	}
+}

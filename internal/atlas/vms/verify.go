@@ -1,0 +1,171 @@
+package vms
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/netip"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	"freehold.dev/freehold/api/meta"
+	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/atlas/addresses"
+	"freehold.dev/freehold/internal/atlas/migrations"
+	"freehold.dev/freehold/internal/kernel/differences"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+// Hold returns why the stored spec of vm may be out of date, or "" if its host has confirmed that it is
+// not. Other controllers must not move the VM or delete its data until then. Hold does not block.
+func (c *Controller) Hold(vm *atlas.VM) string {
+	if ready := atlas.ReadyCondition(vm.Status.Readiness); ready.Reason == reasonDiffers {
+		return ready.Message
+	}
+	if !c.isVerified(vm) {
+		return "waiting to compare the VM with its host"
+	}
+	return ""
+}
+
+// isVerified reports whether the last look at vm found it on its host without a newer manifest, and no
+// report has contradicted that.
+func (c *Controller) isVerified(vm *atlas.VM) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	report := c.reports[vm.Status.Host]
+	outdated := report != nil && report.latest[vm.Status.ID].ManifestSequence > vm.Status.Manifest.Sequence
+	return !outdated && c.verified[vm.Name] == vm.UID
+}
+
+// setVerified records that the named VM with the given UID is not behind its host. An empty UID
+// withdraws that.
+func (c *Controller) setVerified(name, uid string) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.verified[name] = uid
+	if uid == "" {
+		delete(c.verified, name)
+	}
+}
+
+// verify checks that the database is not behind the VM's host. If it is, verify either catches up and
+// returns errSuperseded, or returns the verdict of a VM that must be left alone.
+func (r *run) verify(ctx context.Context, seen *metalv1.VM) (held *verdict, _ error) {
+	if seen.ManifestSequence > r.vm.Status.Manifest.Sequence {
+		r.setVerified(r.vm.Name, "")
+		return r.catchUp(ctx, seen)
+	}
+	if n := &seen.Desired.Network; n.MeshIPv4.IsValid() && !r.vm.Status.MeshIPv4.IsValid() {
+		// The database is older than the VM's placement, and the server died before it sent a manifest.
+		if held, err := r.keepAddresses(ctx, seen, n.MeshIPv4, n.PublicIPv4); held != nil || err != nil {
+			return held, err
+		}
+	}
+	r.setVerified(r.vm.Name, r.vm.UID)
+	return nil, r.clearDifference(ctx)
+}
+
+// catchUp handles a VM whose host has a newer manifest than the database.
+func (r *run) catchUp(ctx context.Context, seen *metalv1.VM) (held *verdict, _ error) {
+	stored, err := r.client.GetManifest(ctx, r.id)
+	if err != nil {
+		return nil, hostError{err}
+	}
+	m := decodeManifest(stored.Data)
+	meshIPv4, publicIPv4 := r.vm.Status.MeshIPv4, r.vm.Status.PublicIPv4
+	if m != nil {
+		m.keepIdentity(r.vm)
+		meshIPv4, publicIPv4 = m.MeshIPv4, m.PublicIPv4
+	}
+	if held, err := r.keepAddresses(ctx, seen, meshIPv4, publicIPv4); held != nil || err != nil {
+		return held, err
+	}
+	finding := changedFinding(r.vm, m, &seen.Desired)
+	resolution := meta.ResolutionEnforce // if nothing differs, that changes nothing
+	err = r.update(ctx, func(tx store.Tx, vm *atlas.VM) (err error) {
+		if finding != nil {
+			if resolution, err = differences.Record(tx, *finding); err != nil {
+				return err
+			}
+		}
+		switch resolution {
+		case meta.ResolutionAccept:
+			return takeOver(tx, vm, m)
+		case meta.ResolutionEnforce:
+			return r.resume(tx, vm, m, seen)
+		}
+		return nil
+	})
+	switch {
+	case err != nil:
+		return nil, err
+	case resolution != "":
+		return nil, errSuperseded
+	}
+	return new(stalled(paceIdle, reasonDiffers, "%s; the server does not change, move or delete the VM; %s", finding.Message, differences.Hint(finding.Object))), nil
+}
+
+// keepAddresses stores what the host reports, and the addresses that the VM has there. The server chose
+// those itself, so there is nothing for the operator to decide, unless they have been given out again.
+func (r *run) keepAddresses(ctx context.Context, seen *metalv1.VM, meshIPv4, publicIPv4 netip.Addr) (held *verdict, _ error) {
+	observe(r.vm, seen)
+	if r.vm.Deleting() {
+		return nil, r.save(ctx)
+	}
+	err := r.update(ctx, func(tx store.Tx, vm *atlas.VM) error {
+		return addresses.Reassign(tx, vm, r.cfg.Mesh, meshIPv4, publicIPv4)
+	})
+	if unavailable, ok := errors.AsType[*addresses.UnavailableError](err); ok {
+		return new(stalled(paceFast, reasonDiffers, "the VM has other addresses than in the database, and is left alone: %s", unavailable)), nil
+	}
+	return nil, err
+}
+
+// takeOver replaces the stored VM with its manifest. The next reconcile then finds no difference.
+func takeOver(tx store.Tx, vm *atlas.VM, m *manifest) error {
+	if vm.Deleting() {
+		// A deletion cannot be canceled, so replace the object with one that has the same UID.
+		removed := *vm
+		removed.Finalizers = nil
+		if err := atlas.VMs.Update(tx, &removed); err != nil {
+			return err
+		}
+		vm.DeletionTimestamp = nil
+		vm.Status.ObservedGeneration = 0
+		if err := atlas.VMs.Create(tx, vm); err != nil {
+			return err
+		}
+	}
+	vm.Labels = m.Labels
+	vm.Annotations = m.Annotations
+	vm.Spec = m.Spec
+	return differences.Clear(tx, referenceTo(vm.Name))
+}
+
+// resume makes the database the authority on a VM again. m is nil if the manifest cannot be read.
+func (r *run) resume(tx store.Tx, vm *atlas.VM, m *manifest, seen *metalv1.VM) error {
+	vm.Status.Manifest = atlasv1.ManifestStatus{Sequence: seen.ManifestSequence}
+	vm.Status.Restarts = vm.Spec.Restarts
+	if m != nil {
+		vm.Spec.Restarts = max(vm.Spec.Restarts, m.Spec.Restarts)
+		vm.Status.Restarts = m.Spec.Restarts
+	}
+	if err := migrations.CancelOutdated(tx, vm, r.started); err != nil {
+		return err
+	}
+	return differences.Clear(tx, referenceTo(vm.Name))
+}
+
+// clearDifference deletes the VM's difference, if it had one when it was read.
+func (r *run) clearDifference(ctx context.Context) error {
+	if r.difference == nil {
+		return nil
+	}
+	err := r.cfg.Store.Update(ctx, func(tx store.Tx) error { return differences.Clear(tx, referenceTo(r.vm.Name)) })
+	if err != nil {
+		return fmt.Errorf("clear the difference of VM %s: %w", r.vm.Name, err)
+	}
+	r.difference = nil
+	return nil
+}
