@@ -3,6 +3,7 @@
 package controller
 
 import (
+	"bytes"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -16,6 +17,7 @@ import (
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/controller/disruption"
+	"freehold.dev/freehold/internal/cloud/talos"
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 	"freehold.dev/freehold/internal/kernel/store"
 )
@@ -23,13 +25,15 @@ import (
 // check compares what the simulator has recorded with what the user has asked for. It does not consult
 // the controllers' records.
 //
-//   - A machine is wiped only if it or its tenant was deleted, or for a scale-down of its role. A
-//     restore may wipe the etcd data of the control plane.
+//   - A machine is wiped only if a dry run or the resolution of a difference named it. A restore of
+//     etcd may wipe the etcd data of the control plane.
+//   - No machine is downgraded, unless the user overrides a halt that says so.
 //   - No wipe destroys the last copy of the data of a cluster that the user has seen working, and lost data is never
 //     replaced by an empty cluster.
 //   - No reboot, upgrade or reset costs etcd its quorum. The exceptions are the documented ones: a control
 //     plane of two, and a member that fails after the operation has been requested.
-//   - No reboot, upgrade or reset violates a disruption budget without an override.
+//   - No reboot, upgrade or reset violates a disruption budget without an override, or stops a
+//     healthy machine while another one that was stopped has yet to recover.
 func (h *history) check() {
 	h.Helper()
 	h.checkBudget()
@@ -39,6 +43,8 @@ func (h *history) check() {
 		if m.last = now; now.Role != "" {
 			m.role = cloudv1.Role(now.Role)
 		}
+		h.checkVersions(m)
+		h.checkLimit(m, before)
 		voters := m.voters
 		if n := len(m.EtcdVoters()); n > 0 {
 			m.voters = n
@@ -47,14 +53,18 @@ func (h *history) check() {
 			h.logf("the etcd data of %s is wiped", m.name)
 			h.cure(m)
 		} else if now.Resets > before.Resets {
+			h.note("wipe")
 			h.logf("%s is wiped", m.name)
 			h.cure(m)
-			if wiped = m.name; !h.deleted && !m.deleted {
-				h.surplus[m.role]--
+			wiped = m.name
+			m.wiped = true
+			if !m.named && !h.namedBeforeSeen(m) {
+				h.failf("%s was wiped, but no preview named it", m.name)
 			}
-			if h.surplus[m.role] < 0 {
-				h.failf("%s was wiped, but was not to be removed", m.name)
-			}
+		}
+		if m.wiped && now.Stage == "installing" {
+			m.named = false
+			m.wiped = false
 		}
 		excused := h.deleted || min(voters, m.voters) == 2 && (h.pair || h.lacksHardware()) ||
 			m.excusedBoot == before.Boots || time.Since(m.otherFailedAt) <= 100*time.Millisecond
@@ -70,7 +80,9 @@ func (h *history) check() {
 		h.failf("etcd was bootstrapped again")
 	case h.formed && !hasData:
 		h.dataLost = true
-	case !h.formed && hasData && slices.ContainsFunc(h.hosts, func(m *host) bool { return m.last.Ready && m.last.EtcdMember != "" }):
+	case h.formed || time.Since(h.formedCheckedAt) < time.Second:
+	case slices.ContainsFunc(h.hosts, func(m *host) bool { return m.last.Ready && m.last.EtcdMember != "" }):
+		h.formedCheckedAt = time.Now()
 		t := h.snapshot("prod").Tenant
 		if h.formed = t.Status.ControlPlaneReady; h.formed {
 			h.update(func(tx store.Tx) error {
@@ -78,6 +90,49 @@ func (h *history) check() {
 			})
 		}
 	}
+}
+
+// namedBeforeSeen reports whether a preview named the object of m before it knew its hardware.
+func (h *history) namedBeforeSeen(m *host) bool {
+	s := h.snapshot("prod")
+	return s != nil && slices.ContainsFunc(s.Machines, func(object *cloud.Machine) bool { return h.namedUnseen[object.Name] && h.hardwareOf(object) == m })
+}
+
+// checkVersions fails if m has been downgraded from a version that the user asked for.
+func (h *history) checkVersions(m *host) {
+	h.Helper()
+	_, rest, configured := bytes.Cut(m.Config(), []byte("/kubelet:v"))
+	if !configured {
+		m.talosFloor = ""
+		m.kubernetesFloor = ""
+		return
+	}
+	kubelet, _, _ := bytes.Cut(rest, []byte("\n"))
+	check := func(floor *string, running, wanted string) {
+		if running == *floor {
+			return
+		}
+		if talos.Older(running, *floor) {
+			h.failf("%s was downgraded from %s to %s", m.name, *floor, running)
+		}
+		if !talos.Older(wanted, running) {
+			*floor = running
+		}
+	}
+	check(&m.talosFloor, strings.TrimPrefix(m.last.TalosVersion, "v"), h.talos)
+	check(&m.kubernetesFloor, string(kubelet), h.kubernetes)
+}
+
+// isSettled reports whether the tenant is as specified and says so. Earlier previews expire then.
+func (h *history) isSettled() bool {
+	if h.deleted || h.mismatch() != "" || !h.settled("prod", h.size())() {
+		return false
+	}
+	clear(h.namedUnseen)
+	for _, m := range h.hosts {
+		m.named = false
+	}
+	return true
 }
 
 // lacksHardware reports whether too few machines work for the control plane to have a third member.
@@ -97,16 +152,17 @@ func (h *history) mismatch() string {
 	found := map[cloudv1.Role]int{}
 	for _, m := range h.hosts {
 		switch s := m.last; {
-		case m.forced || s.Role == "" && !s.Installed:
+		case m.forced || h.abandoned || (s.Role == "" && !s.Installed):
+		case h.databaseRestored && (m.dead || !s.Ready || h.deleted) && !h.isBound(m): // The database has lost it.
 		case h.deleted || m.deleted:
 			return m.name + " has not been wiped"
 		case !s.Ready || m.off:
 			return m.name + " is not ready"
-		case s.TalosVersion != "v"+h.talos:
+		case s.TalosVersion != "v"+h.talos && !h.mayRunOtherTalos(m):
 			return m.name + " runs Talos " + s.TalosVersion
 		case m.role == cloudv1.RoleControlPlane && (m.voters != h.count[m.role] || !slices.Contains(m.EtcdVoters(), s.EtcdMember)):
 			return fmt.Sprintf("%s is not one of %d etcd voters", m.name, h.count[m.role])
-		case !m.configHas("kubelet:v"+h.kubernetes) || !m.configHas(h.patchValue):
+		case !m.configHas("kubelet:v"+h.kubernetes) || (!m.configHas(h.patchValue) && !h.accepted):
 			return m.name + " has an outdated configuration"
 		default:
 			found[m.role]++
@@ -120,17 +176,33 @@ func (h *history) mismatch() string {
 	return ""
 }
 
-func (m *host) configHas(text string) bool { return strings.Contains(string(m.Config()), text) }
+// mayRunOtherTalos reports whether m is ahead of a restored database, or has the version of its group.
+func (h *history) mayRunOtherTalos(m *host) bool {
+	if !h.databaseRestored && !h.accepted {
+		return false
+	}
+	pinned := func(g *cloud.NodeGroup) bool { return "v"+g.Spec.TalosVersion == m.last.TalosVersion }
+	return talos.Older(h.talos, m.last.TalosVersion) || slices.ContainsFunc(h.snapshot("prod").Groups, pinned)
+}
+
+func (h *history) isBound(m *host) bool {
+	s := h.snapshot("prod")
+	return s != nil && slices.ContainsFunc(s.Machines, func(object *cloud.Machine) bool { return h.hardwareOf(object) == m })
+}
+
+func (m *host) configHas(text string) bool { return bytes.Contains(m.Config(), []byte(text)) }
 
 // recover waits until the tenant is as specified and says so. Whenever nothing has happened for a
 // while, the user applies a remedy that the conditions suggest.
 func (h *history) recover(dice *rand.Rand) {
 	const patience, limit = 20 * time.Second, 6 * time.Minute
+	var checkedAt time.Time
 	done := func() bool {
-		if h.mismatch() != "" {
+		if time.Since(checkedAt) < time.Second {
 			return false
 		}
-		return h.deleted && h.snapshot("prod") == nil || !h.deleted && h.settled("prod", h.size())()
+		checkedAt = time.Now()
+		return h.isSettled() || (h.deleted && h.mismatch() == "" && h.snapshot("prod") == nil)
 	}
 	for remedies, lastRemedy := 0, time.Now(); !h.await(patience, done); {
 		if h.applyRemedy(dice) {
@@ -149,6 +221,13 @@ func (h *history) applyRemedy(dice *rand.Rand) bool {
 	s := h.snapshot("prod")
 	if s == nil {
 		return false
+	}
+	if h.resolveDifference(dice) {
+		return true
+	}
+	if s.Tenant.Spec.Paused && !s.Sequence.RolledBack && !h.deleted {
+		h.resume()
+		return true
 	}
 	for _, c := range s.Tenant.Status.Conditions {
 		if normal := c.Type == cloudv1.ConditionApplied || c.Type == meta.ConditionReady; normal == (c.Status == meta.ConditionTrue) {
@@ -169,13 +248,13 @@ func (h *history) applyRemedy(dice *rand.Rand) bool {
 				h.logf("%s: edit the address of %s", c.Type, host.name)
 				h.update(func(tx store.Tx) error { return cloud.MoveMachine(tx, m, at(host.Lease())) })
 				return true
-			case host.dead && suggests("--force") && h.deleteMachine(s, m, true):
+			case host.dead && suggests("--force") && h.deleteMachine(m, true):
 				h.pair = true // Its replacement may be a long time coming.
 				return true
 			case h.deleted && host.role == cloudv1.RoleWorker && !h.hasRole(cloudv1.RoleControlPlane) && !m.Status.Connected && suggests("--force"):
-				return h.deleteMachine(s, m, true) // Its API cannot start without a control plane.
+				return h.deleteMachine(m, true) // Its API cannot start without a control plane.
 			case host.sick && !host.off && suggests("recover "):
-				if dice.IntN(2) == 0 || !h.deleteMachine(s, m, false) {
+				if dice.IntN(2) == 0 || !h.deleteMachine(m, false) {
 					h.logf("%s: repair etcd on %s", c.Type, host.name)
 					h.cure(host)
 				}
@@ -222,6 +301,7 @@ func (h *history) restore(t *cloud.Tenant) {
 		return
 	}
 	h.logf("restore %s", snapshot.Name)
+	h.note("restore of etcd")
 	h.restores++
 	restore := &cloud.EtcdRestore{Status: cloudv1.EtcdRestoreStatus{Phase: cloudv1.RestoreVerifying}}
 	restore.Name = cloud.SubName(t.Name, fmt.Sprint("restore-", h.restores))
@@ -255,7 +335,23 @@ func (h *history) quorumLostForGood() bool {
 	return 2*len(left) <= len(voters)
 }
 
-// failf ends the test, whose log has the history so far.
+// violation is the value with which failf panics.
+type violation string
+
+// violationOf calls f, and returns the message of the check that ended it, or "".
+func (h *history) violationOf(f func()) (v violation) {
+	defer func() {
+		var ok bool
+		p := recover()
+		if v, ok = p.(violation); !ok && p != nil {
+			panic(p)
+		}
+	}()
+	f()
+	return ""
+}
+
+// failf ends the history. The test's log has its events so far.
 func (h *history) failf(format string, args ...any) {
 	h.Helper()
 	var out strings.Builder
@@ -274,5 +370,5 @@ func (h *history) failf(format string, args ...any) {
 		work, _ := json.Marshal([]any{s.Apply.Run, s.Rollout.Steps, s.Removals.Entries})
 		fmt.Fprintf(&out, "\nbootstrap %s %t, slots %v, in progress %s", s.Bootstrap.Slot, s.Bootstrap.Done, s.Apply.Slots, work)
 	}
-	h.Fatalf("seed %d: %s%s", h.seed, fmt.Sprintf(format, args...), &out)
+	panic(violation(fmt.Sprintf("seed %d: %s%s", h.seed, fmt.Sprintf(format, args...), &out)))
 }

@@ -5,14 +5,22 @@
 package controller
 
 import (
+	"encoding/json"
 	"flag"
 	"fmt"
+	"maps"
 	"math/rand/v2"
 	"net/netip"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"runtime"
 	"runtime/debug"
 	"slices"
 	"strconv"
 	"strings"
+	"sync"
+	"syscall"
 	"testing"
 	"time"
 
@@ -20,94 +28,154 @@ import (
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/access"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
-	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/talosim"
 	"freehold.dev/freehold/internal/testkit/bubble"
 )
 
 var (
-	histories    = flag.Int("histories", 50, "number of random histories to run")
-	firstHistory = flag.Int("first-history", 0, "seed of the first random history")
+	histories      = flag.Int("histories", 50, "number of random histories to run")
+	firstHistory   = flag.Int("first-history", 0, "seed of the first random history")
+	historyWorkers = flag.Int("history-workers", runtime.NumCPU(), "number of processes that share the random histories")
+	historyEvents  = flag.String("history-events", "", "file to which a worker process writes its event counts")
 )
 
-// TestRandomHistories mixes a user's requests with hardware faults and server restarts, and then has
-// the user follow the tenant's conditions until it is as specified. See [history.check] for what must
-// hold throughout.
+// TestRandomHistories mixes a user's requests with hardware faults, server restarts and restores of an
+// older database, and then has the user follow the tenant's conditions until it is as specified. See
+// [history.check] for what must hold throughout. With -v, it lists how often each kind of event occurred.
 //
 // A subtest's name is its seed, which determines the requests and faults. The controllers' jitter and
 // scheduling vary, so repeat a failure with -first-history SEED -histories 1 -test.count 10.
 func TestRandomHistories(t *testing.T) {
+	events := map[string]int{}
+	if workers := min(*historyWorkers, *histories); workers > 1 {
+		runHistoryWorkers(t, workers, events)
+	} else {
+		runHistories(t, events)
+	}
+	if *historyEvents != "" {
+		text, _ := json.Marshal(events)
+		if err := os.WriteFile(*historyEvents, text, 0o600); err != nil {
+			t.Error(err)
+		}
+		return
+	}
+	var table strings.Builder
+	for _, event := range slices.Sorted(maps.Keys(events)) {
+		fmt.Fprintf(&table, "\n%6d %s", events[event], event)
+	}
+	t.Logf("events:%s", &table)
+}
+
+func runHistories(t *testing.T, events map[string]int) {
 	defer debug.SetGCPercent(debug.SetGCPercent(800)) // The heap is small, and most of it is short-lived.
 	for seed := *firstHistory; seed < *firstHistory+*histories; seed++ {
 		t.Run(strconv.Itoa(seed), func(t *testing.T) {
-			bubble.Test(t, func(t *testing.T) { newHistory(t, uint64(seed)).run() })
+			bubble.Test(t, func(t *testing.T) {
+				h := newHistory(t, uint64(seed), events)
+				if v := h.violationOf(h.run); v != "" {
+					t.Fatal(v)
+				}
+				h.note("history passed")
+			})
 		})
+	}
+}
+
+// runHistoryWorkers divides the seeds among copies of this process, because bubbles cannot run in parallel.
+func runHistoryWorkers(t *testing.T, workers int, events map[string]int) {
+	files := make([]string, workers)
+	var running sync.WaitGroup
+	for i := range workers {
+		first, end := *firstHistory+*histories*i/workers, *firstHistory+*histories*(i+1)/workers
+		files[i] = filepath.Join(t.TempDir(), "events")
+		cmd := exec.CommandContext(t.Context(), os.Args[0], "-test.run=^TestRandomHistories$", "-history-workers=1",
+			fmt.Sprint("-first-history=", first), fmt.Sprint("-histories=", end-first), "-history-events="+files[i])
+		cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
+		running.Go(func() {
+			if out, err := cmd.CombinedOutput(); err != nil {
+				t.Errorf("seeds %d to %d: %v\n%s", first, end-1, err, out)
+			}
+		})
+	}
+	running.Wait()
+	for _, file := range files {
+		var counts map[string]int
+		text, err := os.ReadFile(file)
+		if err == nil {
+			err = json.Unmarshal(text, &counts)
+		}
+		if err != nil {
+			t.Error(err)
+		}
+		for event, n := range counts {
+			events[event] += n
+		}
 	}
 }
 
 // history is one tenant, "prod", with its user and its hardware.
 type history struct {
 	*env
-	seed  uint64
-	hosts []*host
+	server *historyServer
+	seed   uint64
+	hosts  []*host
+	events map[string]int
 
 	// What the user has asked for.
 	count             map[cloudv1.Role]int
 	talos, kubernetes string
 	patchValue        string
 	deleted           bool
-	restores          int
-	budget            *budget // the pod that must not be disrupted, or nil
+	restores          int // of etcd
+	databaseRestored  bool
+	accepted          bool            // a difference, which may have added groups, versions and patches that override the tenant's
+	abandoned         bool            // the tenant was deleted without resetting its machines
+	namedUnseen       map[string]bool // machine objects that a preview named before their hardware was known
+	budget            *budget         // the pod that must not be disrupted, or nil
 
 	// What the oracles have concluded from that, and from the simulator.
-	surplus  map[cloudv1.Role]int // machines that scale-downs are to remove, and that are not wiped yet
-	pair     bool                 // the control plane has had to make do with two members
-	formed   bool                 // the user has seen a working control plane
-	dataLost bool                 // no disk holds its data any longer
+	disturbedAt     time.Time // of the last fault or restore of the database
+	formedCheckedAt time.Time
+	pair            bool // the control plane has had to make do with two members
+	formed          bool // the user has seen a working control plane
+	dataLost        bool // no disk holds its data any longer
 }
 
 // host is a simulated machine and what has happened to it.
 type host struct {
 	*talosim.Machine
-	name          string
-	last          talosim.State
-	role          cloudv1.Role // in its most recent configuration
-	voters        int          // in its etcd cluster when it last had one
-	off, dead     bool         // dead is off for good
-	sick          bool
-	deleted       bool      // by the user
-	forced        bool      // deleted with force
-	excusedBoot   int       // another member failed while this boot was already ending
-	otherFailedAt time.Time // when another machine last failed
+	name                        string
+	last                        talosim.State
+	role                        cloudv1.Role // in its most recent configuration
+	voters                      int          // in its etcd cluster when it last had one
+	off, dead                   bool         // dead is off for good
+	sick                        bool
+	deleted                     bool      // by the user
+	forced                      bool      // deleted with force
+	named                       bool      // a preview has said that it will be wiped
+	wiped                       bool      // since it was last named or configured
+	talosFloor, kubernetesFloor string    // the latest requested versions that this installation has run
+	readySince, stoppedAt       time.Time // stoppedAt is set while it recovers from a reboot or reset that was requested
+	excusedBoot                 int       // another member failed while this boot was already ending
+	otherFailedAt               time.Time // when another machine last failed
 }
 
 var historyGroups = map[cloudv1.Role]string{cloudv1.RoleControlPlane: "cp", cloudv1.RoleWorker: "w"}
 
-func newHistory(t *testing.T, seed uint64) *history {
-	fixture := newFixture(t)
-	applier := newFakeApplier(fixture, 0)
-	applier.mayTimeOut = true
-	config := fixture.config(applier)
-	config.Timing.MachineTimeout, config.Timing.UnreachableAfter = 2*time.Minute, 15*time.Second
-	start := func() (stop func()) {
-		applier.mu.Lock()
-		defer applier.mu.Unlock()
-		applier.manager = reconcile.New(fixture.store, nil, nil)
-		c, all := build(applier.manager, config)
-		t.Cleanup(c.Close)
-		stopControllers := runControllers(t, applier.manager, all...)
-		return func() { stopControllers(); c.Close() }
-	}
-	stop := start()
+func newHistory(t *testing.T, seed uint64, events map[string]int) *history {
+	server := newHistoryServer(t)
 	return &history{
 		env: &env{
-			T: t, store: fixture.store, sim: fixture.sim, access: access.NewCache(applier, fixture.dialer),
-			crash: func() { stop(); stop = start() }, timeout: virtualTimeout,
+			T: t, store: server.store, sim: server.sim, access: access.NewCache(server.applier, server.dialer),
+			crash: server.restart, timeout: virtualTimeout,
 		},
-		seed: seed, talos: "1.12.6", kubernetes: "1.35.0", surplus: map[cloudv1.Role]int{},
+		server: server, seed: seed, events: events, talos: "1.12.6", kubernetes: "1.35.0", namedUnseen: map[string]bool{},
 	}
 }
+
+// note counts an event.
+func (h *history) note(event ...any) { h.events[fmt.Sprint(event...)]++ }
 
 // dice returns the random numbers for one part of the history, so that what happens in one part does
 // not shift the choices in the next.
@@ -130,19 +198,39 @@ func (h *history) run() {
 		h.disturb(dice, pick(dice, "maintenance", "installing", "booting", "bootstrapped"))
 	}
 	const rounds = 3
+	// Half of the histories copy the database, and restore it after the same or a later request.
+	backups := h.dice(-2)
+	backupRound := 1 + backups.IntN(2*rounds)
+	restoreRound := min(rounds, backupRound+backups.IntN(2))
+	var backup *historyBackup
 	for round := 1; round <= rounds; round++ {
 		dice := h.dice(round)
-		if dice.IntN(4) > 0 {
-			h.await(30*time.Second, func() bool { return h.mismatch() == "" })
+		if dice.IntN(4) > 0 || round == backupRound {
+			h.await(45*time.Second, h.isSettled)
+		}
+		backupFirst := backups.IntN(3) > 0
+		if round == backupRound && backupFirst {
+			backup = h.backUp()
 		}
 		h.obstruct(h.dice(100 + round))
 		if dice.IntN(3) == 0 {
 			h.disturb(dice, "")
 			h.pass(time.Duration(dice.IntN(5000)) * time.Millisecond)
 		}
+		if h.deleted {
+			break
+		}
 		stage := h.request(dice, round == rounds)
+		if round == backupRound && !backupFirst {
+			h.pass(time.Duration(backups.IntN(8000)) * time.Millisecond)
+			backup = h.backUp()
+		}
 		for range dice.IntN(3) {
 			h.disturb(dice, pick(dice, stage, stage, ""))
+		}
+		if round == restoreRound && backup != nil && !h.deleted {
+			h.await(time.Duration(3+backups.IntN(40))*time.Second, h.isSettled)
+			h.restoreDatabase(backups, backup)
 		}
 	}
 	h.recover(h.dice(rounds + 1))
@@ -161,6 +249,7 @@ func (h *history) create(dice *rand.Rand) {
 	h.createTenant("prod", h.count[cloudv1.RoleControlPlane], h.count[cloudv1.RoleWorker])
 	h.logf("create %v", h.count)
 	for _, m := range late {
+		h.note("fault: late boot")
 		h.pass(time.Duration(dice.IntN(10000)) * time.Millisecond)
 		h.logf("boot %s", m.name)
 		m.off = false
@@ -221,12 +310,16 @@ func (h *history) request(dice *rand.Rand, last bool) (stage string) {
 	if action >= 7 && len(s.Machines) == 0 {
 		action = 0
 	}
+	if len(s.Tenant.Status.Halts) > 0 {
+		h.note("request during a halt")
+	}
 	switch {
 	case last && dice.IntN(5) == 0:
 		h.logf("delete the tenant")
 		h.deleteTenant()
 		return "resetting"
 	case action <= 1:
+		h.note("request: patch")
 		h.patchValue = fmt.Sprint("v", target)
 		patch := pick(dice, "machine: {env: {HISTORY: %s}}", "machine: {nodeLabels: {history: %s}}") // The first needs a reboot.
 		h.logf("patch "+patch, h.patchValue)
@@ -235,11 +328,10 @@ func (h *history) request(dice *rand.Rand, last bool) (stage string) {
 		})
 		return "rebooting"
 	case action == 2:
-		h.talos = nextPatchRelease(h.talos)
-		h.logf("upgrade to Talos %s", h.talos)
-		h.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.TalosVersion = h.talos })
+		h.upgradeTalos()
 		return "upgrading"
 	case action == 3:
+		h.note("request: upgrade Kubernetes")
 		h.kubernetes = nextPatchRelease(h.kubernetes)
 		h.logf("upgrade to Kubernetes %s", h.kubernetes)
 		h.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.KubernetesVersion = h.kubernetes })
@@ -249,7 +341,7 @@ func (h *history) request(dice *rand.Rand, last bool) (stage string) {
 	case action == 6:
 		return h.resize(cloudv1.RoleWorker, dice.IntN(3))
 	case action == 7:
-		h.deleteMachine(s, s.Machines[target%uint32(len(s.Machines))], false)
+		h.deleteMachine(s.Machines[target%uint32(len(s.Machines))], false)
 		return "resetting"
 	}
 	h.update(func(tx store.Tx) error {
@@ -257,11 +349,19 @@ func (h *history) request(dice *rand.Rand, last bool) (stage string) {
 		if err != nil || cloud.CheckRestart(m) != nil || m.Spec.Restart.EndsBoot(m.Status.BootID) {
 			return nil //nolint:nilerr // The API would reject or ignore the request.
 		}
+		h.note("request: restart")
 		h.logf("restart %s", m.Name)
 		m.Spec.Restart = cloud.NewRestart(m, fmt.Sprint(target), time.Now())
 		return cloud.Machines.Update(tx, m)
 	})
 	return "rebooting"
+}
+
+func (h *history) upgradeTalos() {
+	h.note("request: upgrade Talos")
+	h.talos = nextPatchRelease(h.talos)
+	h.logf("upgrade to Talos %s", h.talos)
+	h.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.TalosVersion = h.talos })
 }
 
 func nextPatchRelease(version string) string {
@@ -273,37 +373,14 @@ func nextPatchRelease(version string) string {
 func (h *history) resize(role cloudv1.Role, count int) (stage string) {
 	h.logf("scale %s from %d to %d", role, h.count[role], count)
 	fewer := h.count[role] - count
-	h.count[role], h.surplus[role] = count, h.surplus[role]+max(0, fewer)
+	h.note("request: scale ", role)
+	h.count[role] = count
 	h.pair = h.pair || h.count[cloudv1.RoleControlPlane] == 2
-	h.scale("prod", historyGroups[role], count)
+	h.scaleAfterPreview(historyGroups[role], count)
 	if fewer > 0 {
 		return "resetting"
 	}
 	return "installing"
-}
-
-func (h *history) deleteTenant() {
-	h.deleted = true
-	h.delete(cloud.Tenants.Kind.Name, "prod")
-}
-
-// deleteMachine deletes m, unless the API would refuse.
-func (h *history) deleteMachine(s *cluster.Snapshot, m *cloud.Machine, force bool) bool {
-	if force {
-		m.Annotations[cloudv1.AnnotationForceDelete] = "true"
-	}
-	if m.Status.Hardware.UUID == "" && !force || !cloud.DiscardsEtcd(s.Restore) && cloud.CheckMachineDeletion(m, s.Tenant, s.Machines) != nil || m.Deleting() && !force {
-		return false
-	}
-	host := h.hardwareOf(m)
-	h.logf("delete %s (force: %t)", host.name, force)
-	host.deleted, host.forced = true, force
-	if force {
-		h.forceDelete(m)
-	} else {
-		h.editAndDelete(m, func(*cloud.Machine) {})
-	}
-	return true
 }
 
 // disturb causes a random fault once a machine is in the given stage, or at a random time if that is
@@ -327,6 +404,8 @@ func (h *history) disturb(dice *rand.Rand, stage string) {
 	}
 	fault := pick(dice, "power-cycle", "power-cycle", "outage", "power off", "kill", "kill", "blank", "corrupt", "corrupt", "swap", "swap", "crash")
 	h.logf("%s: %s, which is %s", fault, victim.name, victim.last.Stage)
+	h.note("fault: ", fault)
+	h.disturbedAt = time.Now()
 	if fault == "crash" {
 		h.crash()
 		return
