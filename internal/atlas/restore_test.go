@@ -618,3 +618,20 @@ func TestResolutionsDoNotDeleteOwnedVMs(t *testing.T) {
 		h.sameVM(h.ready("member"), member)
 	})
 }
+
+func TestAdoptedVMKeepsAnAddressThatIsInUse(t *testing.T) {
+	inHistory(t, func(t *testing.T, h *history) {
+		backup := h.backUp()
+		h.create("web")
+		web := h.change("web", func(vm *atlas.VM) { vm.Spec.Power = atlasv1.PowerStopped })
+		h.restore(backup)
+		h.resolve(unknown(web), meta.ResolutionAccept)
+		h.ready("web")
+
+		h.Host(web.Status.Host).SetOccupied(web.Status.PublicIPv4)
+		h.edit("web", func(vm *atlas.VM) { vm.Spec.Power = atlasv1.PowerRunning })
+		if got := h.says("web", "it gets no other").Status.PublicIPv4; got != web.Status.PublicIPv4 {
+			t.Errorf("the address is %s, want %s", got, web.Status.PublicIPv4)
+		}
+	})
+}

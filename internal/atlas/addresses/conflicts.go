@@ -70,7 +70,7 @@ func Replace(tx store.Tx, vm *atlas.VM, message string) (whyNot string, err erro
 	switch reserved := vm.Spec.Network.ReservedAddress; {
 	case reserved != "":
 		return fmt.Sprintf("it is %s, so the VM gets no other; free the address, or create the VM with another one", reservedOwner(reserved)), nil
-	case !vm.Status.StartedAt.IsZero():
+	case !vm.Status.StartedAt.IsZero() || !vm.Status.AdoptedAt.IsZero():
 		return "the VM has run with this address, so it gets no other; free the address, or create a new VM from a snapshot of this one", nil
 	}
 	address, err := allocate(tx, pool.Name, ownerOf(vm))
