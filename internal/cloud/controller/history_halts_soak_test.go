@@ -54,7 +54,6 @@ func (h *history) addBudget(m *cloud.Machine) {
 	host := h.hardwareOf(m)
 	h.note("obstacle: disruption budget")
 	h.logf("protect a pod on %s with a budget", host.name)
-	h.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.Drain.TimeoutSeconds = 10 })
 	h.budget = &budget{host, cluster.NodeName(m), host.Kubernetes()}
 	g := &guarded{env: h.env, machine: m, kube: h.budget.kube}
 	g.addPod("db", func(kubeapi.Object) {})

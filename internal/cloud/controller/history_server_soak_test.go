@@ -235,7 +235,7 @@ func (h *history) differences() (list []*differences.Difference) {
 }
 
 // resolveDifference chooses one of the possible resolutions of a difference, and reports whether there
-// was any. The user first starts the machines of a tenant that cannot be verified.
+// was any. If Accept is refused, the user first starts the machines that are off.
 func (h *history) resolveDifference(dice *rand.Rand) bool {
 	synctest.Wait()
 	for _, d := range h.differences() {
@@ -243,14 +243,17 @@ func (h *history) resolveDifference(dice *rand.Rand) bool {
 		possible := slices.DeleteFunc([]meta.Resolution{meta.ResolutionAccept, meta.ResolutionEnforce}, func(r meta.Resolution) bool {
 			return finding.Outcome(r).Refusal != ""
 		})
-		if finding.Type == meta.DifferenceUnverified && h.powerOnAny() {
-			return true
+		if refusal := finding.Accept.Refusal; refusal != "" {
+			h.logf("%s cannot be accepted: %s", finding.Object, refusal)
+			if h.powerOnAny() {
+				return true
+			}
 		}
 		if len(possible) == 0 || d.Spec.Resolution != "" {
 			h.logf("%s cannot be resolved: %+v", finding.Object, finding)
 			continue
 		}
-		resolution := pick(dice, possible...)
+		resolution := pick(dice, possible[0], pick(dice, possible...)) // Favor Accept, which is often refused.
 		h.note("difference: ", finding.Object.Kind, " ", finding.Type, ", ", resolution)
 		h.logf("%s %s: %+v %+v", resolution, finding.Object, finding.Fields, finding.Outcome(resolution))
 		h.name(finding.Outcome(resolution).Consequences)

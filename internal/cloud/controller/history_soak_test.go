@@ -247,6 +247,7 @@ func (h *history) create(dice *rand.Rand) {
 		}
 	}
 	h.createTenant("prod", h.count[cloudv1.RoleControlPlane], h.count[cloudv1.RoleWorker])
+	h.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.Drain.TimeoutSeconds = 10 })
 	h.logf("create %v", h.count)
 	for _, m := range late {
 		h.note("fault: late boot")
