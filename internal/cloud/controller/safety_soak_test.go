@@ -85,6 +85,9 @@ func TestRestartsAndRemovalsShareTheLimit(t *testing.T) {
 		for _, m := range s.Machines[:3] {
 			g.editStored(m, func(m *cloud.Machine) { m.Spec.Restart = cloud.NewRestart(m, "once", time.Now()) })
 		}
+		for _, m := range s.Machines[3:] { // Otherwise the scale-down could choose a machine that is restarting.
+			g.editStored(m, func(m *cloud.Machine) { m.Annotations[cloudv1.AnnotationDeleteMachine] = "true" })
+		}
 		g.scale("prod", "w", 2)
 		g.until("prod has shrunk", func() bool {
 			current := g.snapshot("prod")
