@@ -10,6 +10,7 @@ import (
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/talos"
 	"freehold.dev/freehold/internal/talosim"
 )
@@ -152,5 +153,26 @@ func TestAcceptDoesNotFinishAnUpgrade(t *testing.T) {
 		})
 		r.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.Paused = false })
 		r.until("the upgrade is finished", func() bool { return r.current(2)() && r.snapshot("prod").Tenant.Status.KubernetesVersion == "1.35.0" })
+	})
+}
+
+func TestAcceptFinishesTheRemovalOfALostMachine(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		r.startProd(3, 0, 1)
+		restore := r.backUpProd()
+		r.patch("prod", "7")
+		r.until("prod is patched", func() bool { return r.current(3)() && r.has(r.snapshot("prod").At("cp-2"), "7") })
+		lost := r.snapshot("prod").At("cp-2")
+		r.simulated(lost).PowerOff()
+		restore()
+		r.untilFinding(prodReference, meta.DifferenceChanged, "{machine cp-2 member unreachable}")
+
+		r.editAndDelete(lost, func(m *cloud.Machine) { m.Annotations[cloudv1.AnnotationForceDelete] = "true" })
+		r.untilFinding(prodReference, meta.DifferenceChanged, "{machine cp-2 member not a member}")
+		r.decide(prodReference, meta.ResolutionAccept)
+		r.until("prod is ready again", r.current(2))
+		if voters := r.simulated(r.snapshot("prod").At("cp-0")).EtcdVoters(); len(voters) != 2 {
+			r.Errorf("etcd has the members %v, want two", voters)
+		}
 	})
 }

@@ -51,6 +51,7 @@ type Cluster struct {
 	running map[string]*node // the bound machines that are in the cluster, by name
 	left    []*cloud.Machine // the bound machines that are not in it
 	silent  []*cloud.Machine // the bound machines that may be in it, but cannot be read
+	lost    []*cloud.Machine // those of left that were deleted with force, and that the cluster still lists
 	unknown []*node
 	hasEtcd bool
 }
@@ -86,6 +87,9 @@ func (o Observer) Observe(ctx context.Context) *Cluster {
 		case n != nil:
 			c.running[m.Name] = n
 			c.unknown = cluster.Filter(c.unknown, func(other *node) bool { return other != n })
+		case cluster.Forced(m) && listed:
+			c.left = append(c.left, m)
+			c.lost = append(c.lost, m)
 		case cluster.Forced(m) || unlisted || (errors.Is(errs[i], machineapi.ErrUnauthorized) && o.wasReset(ctx, m)):
 			c.left = append(c.left, m)
 		default:

@@ -136,6 +136,8 @@ func (r *Revision) sortMachines() (unknown []*node, err error) {
 		case cluster.Provisioned(m) && n != nil:
 			return nil, cloud.Refusedf("%s is running, but the database has an irrevocable request to destroy it; "+
 				"move its data elsewhere, and then enforce the database", cluster.Describe(m))
+		case slices.Contains(c.lost, m):
+			// Its removal goes on, and deletes its etcd member and its Node.
 		case cluster.Provisioned(m):
 			r.Destroyed = append(r.Destroyed, m)
 		case n != nil:

@@ -49,7 +49,8 @@ func (r *Revision) Store(tx store.Tx) error {
 
 // dropRequests releases the machines that have left, and cancels the work that the database had begun.
 func (r *Revision) dropRequests(tx store.Tx, current *cluster.Snapshot) error {
-	for _, m := range r.forgotten {
+	// An instance that stayed bound until its removal is prepared could be created again by an earlier apply.
+	for _, m := range slices.Concat(r.forgotten, r.Destroyed) {
 		if err := removal.Forget(tx, current, current.Machine(m.Name)); err != nil {
 			return err
 		}
