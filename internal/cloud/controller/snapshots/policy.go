@@ -61,6 +61,8 @@ func expired(t *cloud.Tenant, list []*cloud.EtcdSnapshot, restore *cloud.EtcdRes
 			return true
 		case trigger == cloudv1.TriggerManual || trigger == cloudv1.TriggerUpload || s.Status.Final || restore != nil:
 			return false
+		case s.Annotations[cloudv1.AnnotationRecovered] == "true":
+			return false
 		case s.Status.Phase == cloudv1.SnapshotReady:
 			ready[trigger]++
 			return ready[trigger] > cmp.Or(t.Spec.EtcdSnapshots.Retain, cloudv1.DefaultSnapshotRetention)

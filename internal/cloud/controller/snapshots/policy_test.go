@@ -44,6 +44,20 @@ func TestExpired(t *testing.T) {
 	}
 }
 
+func TestSnapshotsThatPostdateTheDatabaseAreKept(t *testing.T) {
+	tenant := &cloud.Tenant{Spec: cloudv1.TenantSpec{EtcdSnapshots: cloudv1.EtcdSnapshotPolicy{Retain: 1}}}
+	tenant.Name, tenant.UID = "a", "uid"
+	var list []*cloud.EtcdSnapshot
+	for _, name := range []string{"later", "earlier"} {
+		s := cloud.SnapshotFromKey(tenant, cloud.NewEtcdSnapshot(tenant, name, cloudv1.TriggerScheduled, time.Now()).Status.Key)
+		s.Status.Phase = cloudv1.SnapshotReady
+		list = append(list, s)
+	}
+	if got := expired(tenant, list, nil); len(got) > 0 {
+		t.Errorf("%s has expired", got[0].Name)
+	}
+}
+
 func TestNextUpgradeClearsFailure(t *testing.T) {
 	tenant := &cloud.Tenant{}
 	tenant.UID = "uid"
