@@ -56,6 +56,7 @@ var TenantInfo = &resource.Info{
 		applied + cloudv1.ReasonInternalError:                   meta.HealthFailing,
 		applied + cloudv1.ReasonManifestsFailed:                 meta.HealthFailing,
 		applied + cloudv1.ReasonRenderFailed:                    meta.HealthFailing,
+		applied + cloudv1.ReasonStartFailed:                     meta.HealthFailing,
 		applied + cloudv1.ReasonTeardownFailed:                  meta.HealthFailing,
 		applied + cloudv1.ReasonApplyCanceled:                   meta.HealthWarning,
 		applied + cloudv1.ReasonRemovalBlocked:                  meta.HealthWarning,
