@@ -117,6 +117,7 @@ type Observed struct {
 	Addresses         []string   `json:"addresses" doc:"The VM's public address, if any, followed by the addresses assigned to the guest."`
 	DiskUsedMiB       int64      `json:"disk_used_mib" doc:"The space that the disk occupies on the host, in MiB."`
 	RestartRequired   bool       `json:"restart_required" doc:"Whether a change to CPU, memory or a mesh address is waiting for the next start."`
+	HasRun            bool       `json:"has_run,omitempty" doc:"Whether the guest may ever have run on this host, so that its disk may have data. Absent if it has not."`
 	SSHKeysPending    bool       `json:"ssh_keys_pending" doc:"Whether the guest has yet to confirm the last change to the SSH keys. Until then, replaced keys may still log in."`
 }
 

@@ -76,6 +76,7 @@ func (h *Host) apply(m *machine) {
 	} else {
 		if m.process == (metalv1.Compute{}) {
 			m.process, o.StartedAt = m.spec.Compute, new(time.Now().UTC())
+			o.HasRun = true
 		}
 		o.State = metalv1.State(m.spec.Power)
 		o.RestartRequired = m.process != m.spec.Compute

@@ -194,10 +194,9 @@ func isHostFault(code string) bool {
 	return code != metalv1.CodeInvalidRequest && code != metalv1.CodeConflict
 }
 
-// mayHaveRun reports whether the host has started the guest or applied a spec. The start time alone
-// does not show that, because it is cleared when the guest stops.
+// mayHaveRun reports whether the host has started the guest or applied a spec.
 func mayHaveRun(o *metalv1.Observed) bool {
-	return o.StartedAt != nil || o.Generation > 0 || o.Phase == metalv1.PhaseReady
+	return o.HasRun || o.StartedAt != nil || o.Generation > 0 || o.Phase == metalv1.PhaseReady
 }
 
 // tearingDown reports whether the host has begun to delete the VM, which cannot be undone.

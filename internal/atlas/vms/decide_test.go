@@ -30,6 +30,16 @@ func TestJudge(t *testing.T) {
 		},
 		"crashed":   {func(o *observed) { o.Error = fault(metalv1.CodeInternal) }, verdict{reason: reasonHostError, pace: paceFast}},
 		"bad image": {func(o *observed) { o.Error = fault(metalv1.CodeImageIntegrityFailed) }, verdict{stalled: true, reason: reasonHostError, pace: paceSlow}},
+		"cannot be launched": {
+			func(o *observed) { *o = observed{State: metalv1.StateFailed, Error: fault(metalv1.CodeInternal)} },
+			verdict{reason: reasonHostError, pace: paceFast, createFailed: true},
+		},
+		"crashed before it was ever ready": {
+			func(o *observed) {
+				*o = observed{State: metalv1.StateFailed, Error: fault(metalv1.CodeInternal), HasRun: true}
+			},
+			verdict{reason: reasonHostError, pace: paceFast},
+		},
 		"refused": {
 			func(o *observed) { *o = observed{Error: fault(metalv1.CodeInsufficientCapacity)} }, verdict{reason: reasonRefused, pace: paceFast},
 		},

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/metal/metaltest"
 	"freehold.dev/freehold/internal/metal/vm"
 )
 
@@ -50,4 +51,34 @@ func TestUnsupportedHardwareIsReported(t *testing.T) {
 	r.host.HardwareError = nil
 	r.advance(2 * time.Second)
 	r.want(r.get("a"), metalv1.StateRunning)
+}
+
+func TestOnlyAFailedLaunchCountsAsNotHavingRun(t *testing.T) {
+	r := newFixture(t)
+	failLaunches := func(call string) metaltest.Fault { return metaltest.Fault{FailBefore: call == "Hypervisor.Launch"} }
+	r.host.Inject = failLaunches
+	r.create("a", testSpec())
+	r.settle()
+	r.host.FinishDownloads()
+	r.settle()
+	if s := r.get("a").Status; s.State != metalv1.StateFailed || s.Checkpoint.HasRun {
+		t.Fatalf("after a failed launch: %s", describe(s))
+	}
+
+	// The process crashes, and cannot be launched again.
+	r.host.Inject = nil
+	r.host.OnLaunch = func(string, vm.Machine) {
+		if !r.get("a").Status.Checkpoint.HasRun {
+			t.Error("the launch was not recorded in advance")
+		}
+	}
+	r.advance(time.Minute)
+	r.host.Inject = failLaunches
+	r.host.CrashProcess("a")
+	r.settle()
+	r.start()
+	r.advance(time.Minute)
+	if s := r.get("a").Status; s.State != metalv1.StateFailed || !s.Checkpoint.HasRun {
+		t.Fatalf("after a crash: %s", describe(s))
+	}
 }

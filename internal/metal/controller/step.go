@@ -159,7 +159,8 @@ func (c *Controller) launch(ctx context.Context, r *vm.Record, obs vm.Observatio
 		Boot: r.Spec.Image.Boot, Kernel: obs.Image.Kernel, Initrd: obs.Image.Initrd, Cmdline: r.Spec.Image.Cmdline,
 		Disk: disk, DiskLimits: r.Spec.DiskLimits, Seed: seed, MAC: r.Spec.MAC, Link: *obs.Link,
 	}
-	m.Hardware, err = c.pinHardware(ctx, r, m)
+	hadRun := r.Status.Checkpoint.HasRun
+	m.Hardware, err = c.recordLaunch(ctx, r, m)
 	if errors.Is(err, store.ErrConflict) {
 		return nil // the spec changed concurrently, so decide again
 	}
@@ -171,6 +172,7 @@ func (c *Controller) launch(ctx context.Context, r *vm.Record, obs vm.Observatio
 		// A stale image or link may have caused the failure, so resolve both again.
 		cached.image = nil
 		cached.link = nil
+		r.Status.Checkpoint.HasRun = hadRun // stored together with the failure
 	}
 	if err != nil {
 		return err
@@ -179,9 +181,9 @@ func (c *Controller) launch(ctx context.Context, r *vm.Record, obs vm.Observatio
 	return nil
 }
 
-// pinHardware chooses the hardware for a launch of m and saves it in the VM's status, both in the store
-// and in r.
-func (c *Controller) pinHardware(ctx context.Context, r *vm.Record, m vm.Machine) (vm.Hardware, error) {
+// recordLaunch chooses the hardware for a launch of m. It saves that, and that the guest may have run,
+// in the VM's status, both in the store and in r.
+func (c *Controller) recordLaunch(ctx context.Context, r *vm.Record, m vm.Machine) (vm.Hardware, error) {
 	status := r.Status
 	if pinned := status.Checkpoint.Hardware; pinned != nil {
 		m.Hardware = *pinned
@@ -191,6 +193,7 @@ func (c *Controller) pinHardware(ctx context.Context, r *vm.Record, m vm.Machine
 		return hw, err
 	}
 	status.Checkpoint.Hardware = &hw
+	status.Checkpoint.HasRun = true
 	return hw, c.updateStatus(ctx, r, status)
 }
 

@@ -247,6 +247,7 @@ func (d *decision) observe() {
 	compute := instance.Compute
 	cp.Process = &compute
 	cp.Admitted = true
+	cp.HasRun = true
 	d.status.RestartGeneration = instance.RestartGeneration
 	addressesChanged := cp.Network != nil && !slices.Equal(cp.Network.Addresses, cp.BootAddresses)
 	d.status.RestartRequired = instance.Compute != d.spec.Compute || addressesChanged

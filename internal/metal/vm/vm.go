@@ -78,6 +78,8 @@ type Checkpoint struct {
 	Admitted bool `json:"admitted,omitempty"`
 	// HasDisk is set once the disk exists, so that a lost disk is never replaced by an empty one.
 	HasDisk bool `json:"has_disk,omitempty"`
+	// HasRun is stored before the first launch, and cleared only if that launch fails.
+	HasRun bool `json:"has_run,omitempty"`
 	// Attached is set while network resources may exist.
 	Attached bool `json:"attached,omitempty"`
 	// Process is the CPU and memory of the last observed process, until its exit is recorded.
