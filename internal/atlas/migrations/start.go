@@ -38,7 +38,7 @@ func (s *starter) start(m *atlas.Migration, vm *atlas.VM, source *atlas.Host) (w
 	case s.hold(vm) != "":
 		return s.hold(vm), nil
 	case atlas.ReadyCondition(vm.Status.Readiness).Reason == atlasv1.ReasonAddressInUse:
-		// The destination would claim the address without probing.
+		// The destination would find the same conflict.
 		return fmt.Sprintf("another machine has the VM's address %s; free the address, or stop the VM", vm.Status.PublicIPv4), nil
 	}
 	if m.Labels[atlasv1.LabelReason] == atlasv1.ReasonDrain {

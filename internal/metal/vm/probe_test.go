@@ -22,6 +22,8 @@ func TestMustProbe(t *testing.T) {
 		{"change of the network", nil, vm.Checkpoint{Process: process, NetworkDigest: "earlier"}, true},
 		{"repair", nil, vm.Checkpoint{Process: process, NetworkDigest: current}, false},
 		{"migration", &vm.Lock{}, vm.Checkpoint{}, false},
+		{"arrival by a live migration", &vm.Lock{Hold: vm.HoldIncoming}, vm.Checkpoint{}, false},
+		{"arrival by a cold migration", &vm.Lock{Hold: vm.HoldPaused}, vm.Checkpoint{}, true},
 		{"unlocked while on standby", nil, vm.Checkpoint{Process: process, NetworkDigest: standby}, false},
 	} {
 		r := &vm.Record{Spec: vm.Desired{Lock: c.lock}, Status: vm.Status{Checkpoint: c.checkpoint}}

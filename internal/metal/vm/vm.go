@@ -164,10 +164,14 @@ func (d Desired) NetworkDigest() string {
 const standbyDigest = "standby"
 
 // MustProbe reports whether the host has to check that the VM's public address is unused before it
-// claims it. A guest that is running with the address keeps it, and a migration takes it over from a
-// host that may still answer for it.
+// claims it. A guest that is running with the address keeps it, and a live migration takes it over from
+// a host that still answers for it. The source of a cold one has released it, so the destination probes
+// before its launch, while it can still roll back.
 func MustProbe(r *Record) bool {
 	cp := r.Status.Checkpoint
+	if r.Spec.Hold() == HoldPaused {
+		return cp.Process == nil
+	}
 	hasAddress := cp.NetworkDigest == standbyDigest || cp.NetworkDigest == r.Spec.NetworkDigest()
 	runsWithAddress := cp.Process != nil && hasAddress
 	return r.Spec.Lock == nil && !runsWithAddress

@@ -43,7 +43,7 @@ type probeLink struct {
 // address. It does nothing if the slot already has the address.
 func (n *Network) checkUnclaimed(ctx context.Context, want network.Attachment) error {
 	a := want.Spec.PublicIPv4
-	if !want.Probe || want.Standby || !a.IsValid() {
+	if !want.Probe || !a.IsValid() {
 		return nil
 	}
 	plan, err := n.shared.planProbe(a)

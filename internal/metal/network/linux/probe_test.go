@@ -40,7 +40,13 @@ func TestAddressOfAnotherMachineIsNotClaimed(t *testing.T) {
 	wantConflict(hostUplink4, "the host itself")
 	wantConflict(outside4, "gateway")
 
-	// A migration takes over an address for which its source may still answer.
+	standby := probing(1, machine)
+	standby.Standby = true
+	if _, err := m.net.Ensure(t.Context(), standby); err == nil {
+		t.Error("the destination of a cold migration did not find the conflict")
+	}
+
+	// A live migration takes over an address for which its source may still answer.
 	moved := probing(2, foreignVM)
 	moved.Probe = false
 	m.attach(moved)
