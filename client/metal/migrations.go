@@ -40,6 +40,12 @@ func (c *Client) CancelMigration(ctx context.Context, id string) (*metalv1.Migra
 	return call[metalv1.Migration](ctx, c, http.MethodPost, migrationPath(id)+"/abort?keep_writes=true", nil)
 }
 
+// WithdrawMigration makes a source end a migration without its destination. It returns a conflict once
+// the source has stopped the guest, so it is safe even if the destination is running.
+func (c *Client) WithdrawMigration(ctx context.Context, id string) (*metalv1.Migration, error) {
+	return call[metalv1.Migration](ctx, c, http.MethodPost, migrationPath(id)+"/abort?force=true&keep_writes=true", nil)
+}
+
 // Source calls the coordination API of a migration's source host, as its destination does. All of
 // its methods are idempotent.
 type Source struct {

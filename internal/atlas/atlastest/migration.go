@@ -262,6 +262,9 @@ func (h *Host) endMigration(req *http.Request, finish bool) (any, *metalv1.Fault
 	force := req.URL.Query().Get("force") == "true"
 	m := h.migrations[id]
 	if from := h.sources[id]; force && from != nil && (m == nil || m.ended()) {
+		if from.committed && req.URL.Query().Get("keep_writes") == "true" {
+			return nil, faultf(metalv1.CodeConflict, "the guest may have run on the destination")
+		}
 		return from.forceSource(finish)
 	}
 	if m == nil {

@@ -212,6 +212,8 @@ func (c *Controller) send(ctx context.Context, s state, req request) response {
 		r.migration, r.err = c.Connect(s.destination).FinishMigration(ctx, id, req == forceFinish)
 	case reclaim:
 		r.migration, r.err = c.Connect(s.source).AbortMigration(ctx, id, true)
+	case withdraw:
+		r.migration, r.err = c.Connect(s.source).WithdrawMigration(ctx, id)
 	}
 	return r
 }

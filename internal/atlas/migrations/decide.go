@@ -26,12 +26,14 @@ const (
 	errorPoll     = time.Second
 	// progressInterval is the least time between two writes that change only the progress.
 	progressInterval = 2 * time.Second
+	// destinationPatience is how long an automatic migration waits for a destination that is not Ready.
+	destinationPatience = time.Minute
 )
 
 // request is a call to a host.
 type request int
 
-// All requests but reclaim go to the destination.
+// All requests but reclaim and withdraw go to the destination.
 const (
 	none request = iota
 	get
@@ -41,7 +43,8 @@ const (
 	finish
 	forceAbort
 	forceFinish
-	reclaim // a forced abort on the source
+	reclaim  // a forced abort on the source
+	withdraw // an abort on the source that is refused once it has stopped the guest
 )
 
 // state is what the store knows about a migration.
@@ -114,6 +117,8 @@ func decide(s state, r response, now time.Time) plan {
 		fail(status, reasonHostLost, fmt.Sprintf("hosts %s and %s were both removed", status.Source, status.Destination))
 	case r.to == reclaim:
 		p.reclaimed(s, r.err)
+	case r.to == withdraw:
+		p.withdrawn(s, r.err)
 	case r.err == nil:
 		p.follow(s, r.migration, now)
 	case missing && s.source == nil:
@@ -139,9 +144,32 @@ func decide(s state, r response, now time.Time) plan {
 		report(status, status.Phase, hostError(s.destination, r.err))
 		if atlas.HostResponds(s.destination) { // the guest may switch hosts at any moment
 			p.poll = fastPoll
+		} else if s.mayWithdraw(now) {
+			p.send = withdraw
 		}
 	}
 	return p
+}
+
+// mayWithdraw reports whether to give up on a destination that does not respond.
+func (s state) mayWithdraw(now time.Time) bool {
+	downFor := now.Sub(atlas.ReadyCondition(s.destination.Status.Readiness).LastTransitionTime)
+	copying := s.migration.Status.Phase == atlasv1.MigrationCopying && !s.switched()
+	return automatic(s.migration) && copying && downFor >= destinationPatience && s.source != nil && atlas.HostResponds(s.source)
+}
+
+// withdrawn handles the source's response to a withdrawal. NotFound means that it was never locked. A
+// destination that returns finds the migration ended or the VM gone, and removes its partial copy.
+func (p *plan) withdrawn(s state, err error) {
+	status := &p.status
+	switch canceled := s.cancellation(); {
+	case err != nil && metal.ErrorCode(err) != metalv1.CodeNotFound:
+		report(status, status.Phase, unreachable(status.Destination))
+	case canceled != "":
+		fail(status, reasonCanceled, canceled)
+	default:
+		attemptFailed(s.migration.Spec, status, &metalv1.Fault{Code: metalv1.CodeUnavailable, Message: "it stopped responding"}, false)
+	}
 }
 
 // reclaimed handles the source's response to a forced abort.

@@ -2,6 +2,7 @@ package migrations
 
 import (
 	"fmt"
+	"net/http"
 	"strings"
 	"testing"
 	"time"
@@ -11,6 +12,7 @@ import (
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/atlastest"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 var (
@@ -43,6 +45,45 @@ func TestAnotherDestinationIsTried(t *testing.T) {
 			})
 		}
 	}
+}
+
+func TestDrainReplacesUnreachableDestination(t *testing.T) {
+	run(t, func(t *testing.T, f *fixture) {
+		f.addHost("h3", 4096) // h2 ranks first
+		f.MigrationTime = 10 * time.Second
+		f.drain("h1", true)
+		f.awaitDrain("h1", "moving: 1")
+		name := f.awaitCopy(f.migrations()[0].Name).Name
+		f.setDown(f.h2, true)
+		if s := f.await(name, atlasv1.MigrationCompleted, "").Status; len(s.FailedAttempts) != 1 || s.FailedAttempts[0].Host != "h2" {
+			t.Errorf("status is %+v", s)
+		}
+		f.setDown(f.h2, false)
+		wait.Until(t, "h2 has removed its partial copy", func() (*metalv1.VM, bool) {
+			vm := f.h2.VM(f.id)
+			return vm, vm == nil
+		})
+		f.wantSettled("web", "h3")
+	})
+}
+
+func TestDrainWaitsForDestinationThatMayRunTheGuest(t *testing.T) {
+	run(t, func(t *testing.T, f *fixture) {
+		f.addHost("h3", 4096)
+		f.MigrationTime = 10 * time.Second
+		f.drain("h1", true)
+		f.awaitDrain("h1", "moving: 1")
+		m := f.awaitCopy(f.migrations()[0].Name)
+		// Only the server is cut off from the destination, which takes the guest over.
+		f.h2.Intercept(func(*http.Request) atlastest.Fault { return atlastest.LoseRequest })
+		f.editHost("h2", func(h *atlas.Host) { atlas.SetCondition(&h.Status.Readiness, meta.ConditionReady, false, "", "") })
+		<-time.After(2 * destinationPatience)
+		f.await(m.Name, atlasv1.MigrationCopying, "host h2 is not responding")
+		f.h2.Intercept(nil)
+		f.setDown(f.h2, false)
+		f.await(m.Name, atlasv1.MigrationCompleted, "")
+		f.wantSettled("web", "h2")
+	})
 }
 
 func TestNamedDestinationIsNotReplaced(t *testing.T) {

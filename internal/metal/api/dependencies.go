@@ -68,6 +68,7 @@ type Source interface {
 	Destroy(ctx context.Context, ref migration.Ref) error
 	Unlock(ctx context.Context, ref migration.Ref) error
 	Force(ctx context.Context, id string, finish bool) (*metalv1.Migration, error)
+	Withdraw(ctx context.Context, id string) (*metalv1.Migration, error)
 }
 
 // Host applies the regional configuration. See [host.Service] for the contract.

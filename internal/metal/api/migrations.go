@@ -68,7 +68,7 @@ func (s *Server) registerMigrations() {
 		"Restores the VM on its source. If the guest has run here, its writes are discarded. Returns 409 after a finish request."),
 		func(ctx context.Context, in *migrationAbort) (*output[metalv1.Migration], error) {
 			if in.KeepWrites {
-				return respond(s.Migrations.Cancel(ctx, in.ID, in.Force))
+				return respond(s.cancelMigration(ctx, in.ID, in.Force))
 			}
 			return respond(s.endMigration(ctx, &migrationEnd{in.MigrationPath, in.Force}, false))
 		})
@@ -77,6 +77,17 @@ func (s *Server) registerMigrations() {
 		func(ctx context.Context, in *migrationEnd) (*output[metalv1.Migration], error) {
 			return respond(s.endMigration(ctx, in, true))
 		})
+}
+
+// cancelMigration aborts a migration unless that could lose writes. A forced request may be meant for
+// the source.
+func (s *Server) cancelMigration(ctx context.Context, id string, force bool) (*metalv1.Migration, error) {
+	if force && s.mayBeSource(ctx, id) {
+		if m, err := s.Source.Withdraw(ctx, id); !errors.Is(err, migration.ErrNotFound) {
+			return m, err
+		}
+	}
+	return s.Migrations.Cancel(ctx, id, force)
 }
 
 // endMigration finishes or aborts a migration. A forced request may be meant for the source.

@@ -169,6 +169,26 @@ func TestSourceLock(t *testing.T) {
 	r.delete("/v1/vms/web-1").Want(202)
 }
 
+func TestSourceWithdrawsOnlyAGuestThatItHasNotStopped(t *testing.T) {
+	const query, withdraw = "virtual_machine_id=web-1", "/v1/migrations/m/abort?force=true&keep_writes=true"
+	for _, stopped := range []bool{false, true} {
+		r := newFixture(t)
+		r.createWithDisk("web-1")
+		r.post(withdraw, nil).WantMetalError(404, "not_found", false)
+		r.source("node", "PUT /source", query, nil).Want(200)
+		if stopped {
+			r.source("node", "POST /stop", query, nil).WantMetalError(503, "unavailable", true)
+			r.post(withdraw, nil).WantMetalError(409, "conflict", false)
+			r.delete("/v1/vms/web-1").WantMetalError(409, "conflict", false)
+			continue
+		}
+		r.post(withdraw, nil).Want(202)
+		r.post(withdraw, nil).Want(202)
+		r.source("node", "POST /stop", query, nil).WantMetalError(409, "conflict", false, "released")
+		r.delete("/v1/vms/web-1").Want(202)
+	}
+}
+
 func TestMigrationGrants(t *testing.T) {
 	r := newFixture(t)
 	r.requireGrant = true

@@ -527,6 +527,31 @@ func (s *Source) Force(ctx context.Context, id string, finish bool) (*metalv1.Mi
 	return out, s.Unlock(ctx, ref)
 }
 
+// Withdraw ends a migration without its destination if that is safe even while the destination runs.
+// It returns vm.ErrConflict once the guest has been stopped or is being handed over.
+func (s *Source) Withdraw(ctx context.Context, id string) (*metalv1.Migration, error) {
+	out := &metalv1.Migration{ID: id, Status: metalv1.MigrationAborted, Transfers: []metalv1.Transfer{}}
+	err := s.Store.Update(ctx, func(tx store.Tx) error {
+		r, err := get(tx, SourceRecords, id)
+		if err != nil {
+			return err
+		}
+		if !r.Status.State.abandonable() {
+			return conflictf("the source is %s, so the guest may have run on the destination", r.Status.State)
+		}
+		out.VirtualMachineID = r.Spec.VM
+		if err := release(tx, r); err != nil {
+			return err
+		}
+		return SourceRecords.Update(tx, r)
+	})
+	if err != nil {
+		return nil, err
+	}
+	s.Sender.Cancel(id)
+	return out, nil
+}
+
 // Reconcile restores a guest whose live transfer has failed, and ends abandoned migrations.
 func (s *Source) Reconcile(ctx context.Context, id string) (reconcile.Result, error) {
 	r, err := load(ctx, s.Store, SourceRecords, id)
