@@ -95,7 +95,8 @@ func (s *Server) storeImages() error {
 		return err
 	}
 	s.atlas.images = images.New(images.Config{
-		Store: audited(s.Store), Blobs: blobs, SigningKey: s.rootKey.Key("freehold atlas url signing key"), Connect: s.atlas.connect,
+		Store: audited(s.Store), Blobs: imageBlobs{blobs, s.backupRoom},
+		SigningKey: s.rootKey.Key("freehold atlas url signing key"), Connect: s.atlas.connect,
 		Hold: func(vm *atlas.VM) string { return s.atlas.vms.Hold(vm) }, // the VM controller is built later
 	})
 	return s.atlas.images.Add(s.controllers)

@@ -69,12 +69,7 @@ func (d DataDir) checkRunSpace() error {
 // checkBackupSpace returns an error if a backup would take space that the database needs. Each of
 // dirs is going to hold one copy of the database.
 func (d DataDir) checkBackupSpace(dirs ...string) error {
-	var size, copies int64
-	for _, suffix := range []string{"", "-wal"} {
-		if info, err := os.Stat(d.database() + suffix); err == nil {
-			size += info.Size()
-		}
-	}
+	var copies int64
 	for _, dir := range dirs {
 		if sameFileSystem(dir, string(d)) {
 			copies++
@@ -83,5 +78,15 @@ func (d DataDir) checkBackupSpace(dirs ...string) error {
 	if copies == 0 {
 		return nil
 	}
-	return diskspace.Check(string(d), copies*size)
+	return diskspace.Check(string(d), copies*d.databaseSize())
+}
+
+// databaseSize returns the size of the SQLite database with its log, or 0 if there is none.
+func (d DataDir) databaseSize() (size int64) {
+	for _, suffix := range []string{"", "-wal"} {
+		if info, err := os.Stat(d.database() + suffix); err == nil {
+			size += info.Size()
+		}
+	}
+	return size
 }

@@ -40,7 +40,8 @@ func (d Dir) Put(ctx context.Context, key string, r io.Reader) error {
 		return fmt.Errorf("create blob %s: %w", key, err)
 	}
 	defer func() { _ = os.Remove(partial) }()
-	if _, err = io.Copy(f, diskspace.Guard(partial, r)); err == nil {
+	check := func(size int64) error { return diskspace.Check(partial, size) }
+	if _, err = io.Copy(f, diskspace.Guard(r, check)); err == nil {
 		err = f.Sync()
 	}
 	if err := errors.Join(err, f.Close(), ctx.Err()); err != nil {

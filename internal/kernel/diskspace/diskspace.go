@@ -67,14 +67,14 @@ func Check(path string, size int64) error {
 	return u.Admit(size)
 }
 
-// Guard returns a reader for data that the caller writes to path as it reads it. Read returns a
-// [*FullError] instead of data that does not fit. Each call consults the file system, so concurrent
-// writers together go below the floor by at most one buffer each.
-func Guard(path string, r io.Reader) io.Reader { return guard{path, r} }
+// Guard returns a reader for data that the caller writes to disk as it reads it. Read returns the error
+// of check instead of data that does not fit. If check consults the file system, concurrent writers
+// together exceed its limit by at most one buffer each.
+func Guard(r io.Reader, check func(size int64) error) io.Reader { return guard{r, check} }
 
 type guard struct {
-	path   string
 	source io.Reader
+	check  func(size int64) error
 }
 
 func (g guard) Read(p []byte) (int, error) {
@@ -82,7 +82,7 @@ func (g guard) Read(p []byte) (int, error) {
 	if n == 0 {
 		return 0, err
 	}
-	if err := Check(g.path, int64(n)); err != nil {
+	if err := g.check(int64(n)); err != nil {
 		return 0, err
 	}
 	return n, err
