@@ -60,6 +60,13 @@ func startSandbox(t *testing.T) sandbox { return startSandboxIn(t, t.TempDir()) 
 
 // startSandboxIn is like startSandbox, but keeps the sandbox's files in dir.
 func startSandboxIn(t *testing.T, dir string) sandbox {
+	s := newSandbox(t, dir)
+	s.start()
+	return s
+}
+
+// newSandbox returns a sandbox that has not started.
+func newSandbox(t *testing.T, dir string) sandbox {
 	s := sandbox{t, &shared{dir: dir, owner: proctest.NewOwner(t, syscall.SIGKILL)}}
 	t.Cleanup(func() {
 		if s.server == nil {
@@ -80,7 +87,6 @@ func startSandboxIn(t *testing.T, dir string) sandbox {
 			}
 		}
 	})
-	s.start()
 	return s
 }
 
@@ -110,7 +116,13 @@ func (s sandbox) command(binary string, args ...string) *exec.Cmd {
 
 func (s sandbox) start() {
 	s.Helper()
-	cmd := s.command("freehold", "dev", "--data", filepath.Join(s.dir, "data"), "--machines", "0", "--hosts", fmt.Sprint(len(hosts)))
+	s.startHosts(len(hosts))
+}
+
+// startHosts starts the server and the first n hosts. It joins those that the server does not have.
+func (s sandbox) startHosts(n int) {
+	s.Helper()
+	cmd := s.command("freehold", "dev", "--data", filepath.Join(s.dir, "data"), "--machines", "0", "--hosts", fmt.Sprint(n))
 	s.server = s.owner.Start(s, cmd)
 	s.server.ReadyLine()
 	path, err := config.Path(s.getenv)
