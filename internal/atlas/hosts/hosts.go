@@ -78,6 +78,14 @@ func beforeDelete(_ context.Context, c *resource.Change[atlasv1.HostSpec, atlasv
 			return rest.Conflict("host %q has virtual machines: %s; drain it or delete them first, or use force if it is dead",
 				c.Name, atlas.Abbreviate(names, 10))
 		}
+		names, err = atlas.UnstoredSnapshots(c.Tx, store.Query{}, func(s *atlas.Snapshot) bool { return s.Status.Host == c.Name })
+		if err != nil {
+			return err
+		}
+		if len(names) > 0 {
+			return rest.Conflict("host %q has the only copy of snapshots: %s; wait until they are stored, or use force if it is dead",
+				c.Name, atlas.Abbreviate(names, 10))
+		}
 	}
 	return deregister(c.Tx, c.Old)
 }

@@ -3,9 +3,11 @@ package vms
 import (
 	"fmt"
 
+	atlasv1 "freehold.dev/freehold/api/atlas"
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/kernel/resource"
+	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
@@ -25,6 +27,23 @@ func consequences(c *change) ([]meta.Consequence, error) {
 		return nil, nil
 	}
 	return []meta.Consequence{DeletionOf(c.Old)}, nil
+}
+
+// checkSnapshotsStored returns a conflict if deleting vm would also lose a snapshot that was requested
+// to preserve it.
+func checkSnapshotsStored(r store.Reader, vm *atlas.VM) error {
+	hasDisk := vm.Status.ID != "" && vm.Status.State != atlasv1.StateLost
+	if vm.Deleting() || !hasDisk {
+		return nil
+	}
+	names, err := atlas.UnstoredSnapshots(r, store.Query{Index: atlas.ByVM, Value: vm.Name}, func(s *atlas.Snapshot) bool {
+		return s.Status.VirtualMachineUID == vm.UID
+	})
+	if len(names) > 0 {
+		return rest.Conflict("virtual machine %q has snapshots that are not stored yet: %s; wait for them, or delete them first",
+			vm.Name, atlas.Abbreviate(names, 10))
+	}
+	return err
 }
 
 // cascade lists the VMs on hosts that are removed by force.

@@ -71,6 +71,9 @@ func Definition(mesh netip.Prefix) *resource.Definition[atlasv1.VirtualMachineSp
 		Default:   setDefaults,
 		Validate:  func(c *change) (field.ErrorList, error) { return validate(c, mesh) },
 		BeforeDelete: func(_ context.Context, c *change) error {
+			if err := checkSnapshotsStored(c.Tx, c.Old); err != nil {
+				return err
+			}
 			// Clear Stalled now. Deletion does not change the generation, so a client that waits for it
 			// could not tell that the condition is out of date.
 			vm := *c.Old

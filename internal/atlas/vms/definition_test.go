@@ -153,3 +153,21 @@ func TestForcedRemovalLeaksNothing(t *testing.T) {
 		equal(t, "public address", f.ready("next").Status.PublicIPv4, old.Status.PublicIPv4)
 	})
 }
+
+func TestDeletionWaitsForRequestedSnapshot(t *testing.T) {
+	inRegion(t, oneHost, func(t *testing.T, f *fixture) {
+		f.create("web")
+		snapshot := &atlas.Snapshot{Metadata: store.Metadata{Name: "last"}, Spec: atlasv1.VMSnapshotSpec{VirtualMachine: "web"}}
+		snapshot.Status.VirtualMachineUID = f.ready("web").UID
+		f.Update(func(tx store.Tx) error { return atlas.Snapshots.Create(tx, snapshot) })
+		_, err := definition.Delete(t.Context(), f.Store, resource.Request{Ref: resource.Ref{Name: "web"}})
+		if err == nil || !strings.Contains(err.Error(), "not stored yet: last") {
+			t.Fatalf("got %v, want a refusal", err)
+		}
+		atlastest.Edit(f.Region, atlas.Snapshots, "last", func(s *atlas.Snapshot) {
+			s.Status.Content.Files = map[string]atlasv1.File{atlasv1.FileRootFS: {}}
+		})
+		f.delete("web")
+		f.gone("web")
+	})
+}
