@@ -195,6 +195,7 @@ func (h *history) restoreDatabase(dice *rand.Rand, b *historyBackup) {
 	h.patchValue = ""
 	for _, m := range h.hosts {
 		m.deleted = b.deleted[m]
+		m.wiped = false // The database may lack that wipe, and reinstall the machine before it removes it again.
 	}
 	h.adoptSpec()
 	if dice.IntN(4) > 0 && h.await(10*time.Second, func() bool { return len(h.differences()) > 0 }) {
