@@ -31,6 +31,11 @@ func (h Hub) LabelNode(ctx context.Context, node string, labels map[string]*stri
 	return mutate[hubv1.Node](ctx, h, http.MethodPatch, nodePath(node), hubv1.NodePatch{Labels: labels}, o)
 }
 
+// AnnotateNode sets annotations of a node and removes those whose value is nil.
+func (h Hub) AnnotateNode(ctx context.Context, node string, annotations map[string]*string, o MutationOptions) (*hubv1.Node, error) {
+	return mutate[hubv1.Node](ctx, h, http.MethodPatch, nodePath(node), hubv1.NodePatch{Annotations: annotations}, o)
+}
+
 // RenewEnrollment issues a new enrollment token for an existing node. Using it revokes the previous
 // agent's credentials. A ttl of 0 selects the server's default.
 func (h Hub) RenewEnrollment(ctx context.Context, node string, ttl time.Duration, o MutationOptions) (*hubv1.NodeEnrollment, error) {

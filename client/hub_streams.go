@@ -33,6 +33,11 @@ func (h Hub) SetDesiredState(ctx context.Context, node, stream string, want hubv
 	return mutate[hubv1.StreamAccepted](ctx, h, http.MethodPut, streamPath(node, stream)+"/desired-state", want, o)
 }
 
+// AnnotateStream sets annotations of a stream and removes those whose value is nil.
+func (h Hub) AnnotateStream(ctx context.Context, node, stream string, annotations map[string]*string, o MutationOptions) (*hubv1.Stream, error) {
+	return mutate[hubv1.Stream](ctx, h, http.MethodPatch, streamPath(node, stream), hubv1.StreamPatch{Annotations: annotations}, o)
+}
+
 // RestartStream restarts a stream at most once. If actionID is empty, the server generates one.
 func (h Hub) RestartStream(ctx context.Context, node, stream, actionID string, o MutationOptions) (*hubv1.StreamAccepted, error) {
 	body := hubv1.RestartAction{ActionID: actionID}

@@ -8,6 +8,7 @@ type Node struct {
 	State           Presence                 `json:"state" enum:"pending,online,offline" doc:"Whether the agent is reporting. A node is pending until it enrolls."`
 	Since           time.Time                `json:"since" doc:"When the node entered this state."`
 	Labels          map[string]string        `json:"labels" doc:"Labels from the agent, overridden by those that operators set."`
+	Annotations     map[string]string        `json:"annotations,omitempty" doc:"Notes from operators. With freehold.dev/protected set to true, the server refuses to delete the node."`
 	AgentVersion    string                   `json:"agent_version,omitempty" doc:"Version of freehold-agent on the node."`
 	ProtocolVersion int                      `json:"protocol_version,omitempty" doc:"Agent protocol version in use."`
 	Capabilities    []string                 `json:"capabilities" doc:"Features that the agent supports: benthos, process, cgroup."`
@@ -46,9 +47,10 @@ type NodeRegistration struct {
 	EnrollmentTTLSeconds int               `json:"enrollment_ttl_seconds,omitempty" doc:"Lifetime of the enrollment token. Default 900, at most 604800."`
 }
 
-// NodePatch is a request to change the labels of a node.
+// NodePatch is a request to change the labels or annotations of a node.
 type NodePatch struct {
-	Labels map[string]*string `json:"labels" doc:"The labels to set. A null value removes the label. Other labels are kept."`
+	Labels      map[string]*string `json:"labels,omitempty" doc:"The labels to set. A null value removes the label. Other labels are kept."`
+	Annotations map[string]*string `json:"annotations,omitempty" doc:"The annotations to set. A null value removes the annotation. Others are kept."`
 }
 
 // EnrollmentRequest is a request for a new enrollment token for an existing node.

@@ -17,20 +17,21 @@ func ETag(generation int64) string { return `"generation-` + strconv.FormatInt(g
 
 // Stream is a workload on a node, with its desired and observed state.
 type Stream struct {
-	NodeID               string           `json:"node_id" doc:"The node that runs the stream."`
-	StreamID             string           `json:"stream_id" doc:"Name of the stream, unique on its node."`
-	Desired              *Desired         `json:"desired" doc:"Target state. Null if the node reported a stream that was never declared."`
-	Observed             *Observed        `json:"observed" doc:"State last reported by the node. Null before the first report."`
-	Convergence          ConvergenceState `json:"convergence" enum:"unknown,pending,applying,in_sync,degraded,blocked" doc:"How the observed state compares with the desired state."`
-	ConvergenceReason    string           `json:"convergence_reason,omitempty" doc:"Machine-readable reason, such as node_offline or a failure code."`
-	ConvergenceSince     time.Time        `json:"convergence_since" doc:"When the stream entered this convergence state."`
-	HealthyConfigVersion string           `json:"healthy_config_version,omitempty" doc:"The last config version that proved healthy."`
-	IntentID             string           `json:"intent_id,omitempty" doc:"The operation that created the desired generation."`
-	OperationID          string           `json:"operation_id,omitempty" doc:"Same as intent_id."`
-	AttemptID            string           `json:"attempt_id,omitempty" doc:"The attempt in progress, if any."`
-	Rollout              string           `json:"rollout,omitempty" doc:"The rollout that manages the stream, if any."`
-	CreatedAt            time.Time        `json:"created_at" doc:"When the stream was created."`
-	UpdatedAt            time.Time        `json:"updated_at" doc:"When the stream last changed."`
+	NodeID               string            `json:"node_id" doc:"The node that runs the stream."`
+	StreamID             string            `json:"stream_id" doc:"Name of the stream, unique on its node."`
+	Desired              *Desired          `json:"desired" doc:"Target state. Null if the node reported a stream that was never declared."`
+	Observed             *Observed         `json:"observed" doc:"State last reported by the node. Null before the first report."`
+	Convergence          ConvergenceState  `json:"convergence" enum:"unknown,pending,applying,in_sync,degraded,blocked" doc:"How the observed state compares with the desired state."`
+	ConvergenceReason    string            `json:"convergence_reason,omitempty" doc:"Machine-readable reason, such as node_offline or a failure code."`
+	ConvergenceSince     time.Time         `json:"convergence_since" doc:"When the stream entered this convergence state."`
+	HealthyConfigVersion string            `json:"healthy_config_version,omitempty" doc:"The last config version that proved healthy."`
+	IntentID             string            `json:"intent_id,omitempty" doc:"The operation that created the desired generation."`
+	OperationID          string            `json:"operation_id,omitempty" doc:"Same as intent_id."`
+	AttemptID            string            `json:"attempt_id,omitempty" doc:"The attempt in progress, if any."`
+	Rollout              string            `json:"rollout,omitempty" doc:"The rollout that manages the stream, if any."`
+	Annotations          map[string]string `json:"annotations,omitempty" doc:"Notes from operators. With freehold.dev/protected set to true, the server refuses to delete the stream."`
+	CreatedAt            time.Time         `json:"created_at" doc:"When the stream was created."`
+	UpdatedAt            time.Time         `json:"updated_at" doc:"When the stream last changed."`
 }
 
 // Labels that the CLI and summaries show.
@@ -156,6 +157,11 @@ func Removed(d *Desired, c ConvergenceState, reason string) bool {
 		return false
 	}
 	return c == ConvergenceInSync || c == ConvergenceUnknown || reason == ReasonNeverObserved
+}
+
+// StreamPatch is a request to change the annotations of a stream.
+type StreamPatch struct {
+	Annotations map[string]*string `json:"annotations,omitempty" doc:"The annotations to set. A null value removes the annotation. Others are kept."`
 }
 
 // DesiredState is a request to create or update a stream.

@@ -42,7 +42,6 @@ func TestPatchAndEdit(t *testing.T) {
 	}
 	has(t, s.fails("edit", "provider/metal"), "providers do not support update")
 	has(t, s.fails("label", "stream/edge/orders", "a=b"), "do not support custom labels")
-	has(t, s.fails("annotate", "node/edge", "a=b"), "do not support annotations")
 	s.fails("patch", "tenant/prod")
 }
 

@@ -292,3 +292,25 @@ func TestDeleteNodeWaits(t *testing.T) {
 		watch.out.await(t, "DELETED local\n")
 	})
 }
+
+func TestProtectNodesAndStreams(t *testing.T) {
+	withNodes(t, func(t *testing.T, s *shell, local *testAgent) {
+		const protect, unprotect = "freehold.dev/protected=true", "freehold.dev/protected-"
+		s.ok("run", "stream/local/orders", "-f", "ticker.yaml")
+		s.ok("annotate", "stream/local/orders", protect, "owner=ada")
+		has(t, s.fails("annotate", "stream/local/orders", "freehold.dev/protected=yes", "--overwrite"), `"true", "false"`)
+		has(t, s.fails("annotate", "node/local", "freehold.dev/vm-uid=1"), "reserved")
+		local.converge("orders")
+		want(t, s.ok("get", "stream/local/orders", "-o", "jsonpath={.metadata.generation},{.metadata.annotations.owner}"), "1,ada")
+		has(t, s.fails("delete", "stream/local/orders"), "Stream local/orders is protected")
+		has(t, s.fails("delete", "node/local", "--force"), "Stream local/orders is protected")
+
+		s.ok("annotate", "stream/local/orders", unprotect)
+		s.ok("annotate", "node/local", protect)
+		has(t, s.fails("delete", "node/local"), "Node local is protected")
+		s.ok("delete", "stream/local/orders", "--wait=false")
+		s.ok("annotate", "node/local", unprotect)
+		s.ok("delete", "node/local", "--wait=false")
+		has(t, s.fails("annotate", "node/local", protect), "being deleted")
+	})
+}

@@ -221,6 +221,12 @@ func TestNodeOfAVMIsDeletedOnlyByForce(t *testing.T) {
 		n.Annotations = map[string]string{"freehold.dev/vm-uid": vm.Metadata.UID}
 	})
 	e.do(409, "DELETE", "nodes/edge", "", "belongs to virtual machine")
+	protect := func(value string) {
+		servertest.Put(t, e.server, hub.Nodes, "edge", func(n *hub.Node) { n.Annotations[meta.AnnotationProtected] = value })
+	}
+	protect("true")
+	e.do(409, "DELETE", "virtual-machines/edge", "", "Node edge is protected")
+	protect("false")
 	e.do(202, "DELETE", "nodes/edge?force=true", "")
 }
 

@@ -62,13 +62,30 @@ func admitStreamNodes(s *Server, d *resource.Definition[atlasv1.VirtualMachineSp
 			if err != nil {
 				return nil, err
 			}
-			if vm != nil && vm.Spec.StreamNode {
-				list = append(list, meta.Consequence{Effect: meta.EffectDelete, Kind: "Node", Name: vm.Name, Message: "its streams end without draining"})
+			if vm == nil || !vm.Spec.StreamNode {
+				continue
 			}
+			if err := checkNodeProtection(r, vm.Name); err != nil {
+				return nil, err
+			}
+			list = append(list, meta.Consequence{Effect: meta.EffectDelete, Kind: "Node", Name: vm.Name, Message: "its streams end without draining"})
 		}
 		return list, nil
 	}
 	return d
+}
+
+// checkNodeProtection returns a conflict if the named node exists, and it or one of its streams is protected.
+func checkNodeProtection(r store.Reader, name string) error {
+	node, err := atlas.Lookup(r, hub.Nodes, name)
+	if node == nil {
+		return err
+	}
+	err = hub.CheckProtection(r, node)
+	if protected, ok := errors.AsType[*hub.ProtectedError](err); ok {
+		return rest.Conflict("%s", protected)
+	}
+	return err
 }
 
 // checkNodeOwner returns a conflict if the named node belongs to a VM.

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"encoding/json"
-	"errors"
 	"maps"
 	"reflect"
 	"strings"
@@ -69,7 +68,7 @@ type nodes struct {
 func (c nodes) object(ctx context.Context, n *hubv1.Node, nodeConfig *hubv1.Stream, brief bool) (_ *meta.Object, err error) {
 	desired := desiredOf(nodeConfig)
 	online := n.State == hubv1.PresenceOnline
-	m := meta.Metadata{Name: n.NodeID, Generation: desired.Generation, CreatedAt: n.CreatedAt, Labels: n.Labels}
+	m := meta.Metadata{Name: n.NodeID, Generation: desired.Generation, CreatedAt: n.CreatedAt, Labels: n.Labels, Annotations: n.Annotations}
 	status := nodeStatus{
 		Status: resource.NewStatus(desired.Generation, online && !n.Deleting, string(n.State), "", n.Since),
 		State:  n.State, Summary: string(n.State), AgentVersion: n.AgentVersion, ProtocolVersion: n.ProtocolVersion,
@@ -155,62 +154,68 @@ func normalizeNode(ctx context.Context, c *client.Client, desired, live *meta.Ob
 
 func (c nodes) Write(ctx context.Context, desired, live *meta.Object, dryRun bool) (*meta.Object, error) {
 	m := desired.Metadata
-	spec, err := decodeSpec[configSpec](desired)
-	switch {
-	case err != nil:
+	spec, current, err := decodeSpecs[configSpec](desired, live)
+	if err != nil {
 		return nil, err
-	case len(m.Annotations) > 0:
-		return nil, errors.New("nodes do not support annotations")
-	case live != nil && !maps.Equal(m.Labels, live.Metadata.Labels):
-		return c.writeLabels(ctx, desired, live, dryRun)
 	}
+	// Write the configuration first. New labels may make a rollout start streams on this node, and
+	// those streams may need variables from the configuration.
+	if live == nil || spec != current {
+		if err := c.writeSpec(ctx, &m, spec, live == nil, dryRun); err != nil {
+			return nil, err
+		}
+	}
+	if dryRun {
+		return desired, nil
+	}
+	if live != nil && !maps.Equal(m.Labels, live.Metadata.Labels) {
+		if _, err := c.hub.LabelNode(ctx, m.Name, changesOf(live.Metadata.Labels, m.Labels), client.MutationOptions{}); err != nil {
+			return nil, err
+		}
+	}
+	if changes := annotationChanges(desired, live); len(changes) > 0 {
+		_, err = c.hub.AnnotateNode(ctx, m.Name, changes, client.MutationOptions{})
+	}
+	return desired, err
+}
+
+// writeSpec sets the configuration of a node, after registering the node if create is set.
+func (c nodes) writeSpec(ctx context.Context, m *meta.Metadata, spec configSpec, create, dryRun bool) error {
 	version, err := spec.publish(ctx, c.env, c.hub, "spec.config", "", dryRun)
 	if err != nil || dryRun {
-		return desired, err
+		return err
 	}
-	if live == nil {
+	if create {
 		if _, err := c.hub.RegisterNode(ctx, hubv1.NodeRegistration{NodeID: m.Name, Labels: m.Labels}, client.MutationOptions{}); err != nil {
-			return nil, err
+			return err
 		}
 		c.env.Notef("To connect the new node's agent:  freehold enroll node %s\n", m.Name)
 	}
 	if version != "" {
 		_, err = c.hub.ApplyNodeConfig(ctx, m.Name, version, client.MutationOptions{IfGeneration: &m.Generation})
 	}
-	return desired, err
+	return err
 }
 
-// writeLabels changes the labels of a node, and its configuration only if that differs too.
-func (c nodes) writeLabels(ctx context.Context, desired, live *meta.Object, dryRun bool) (*meta.Object, error) {
-	old := live.Metadata.Labels
+// annotationChanges returns the patch from the annotations of live, which may be nil, to those of desired.
+func annotationChanges(desired, live *meta.Object) map[string]*string {
+	return changesOf(cmp.Or(live, &meta.Object{}).Metadata.Annotations, desired.Metadata.Annotations)
+}
+
+// changesOf returns the patch from old to desired, in which nil removes a key.
+func changesOf(old, desired map[string]string) map[string]*string {
 	changes := map[string]*string{}
 	for key := range old {
-		if _, kept := desired.Metadata.Labels[key]; !kept {
+		if _, kept := desired[key]; !kept {
 			changes[key] = nil
 		}
 	}
-	for key, value := range desired.Metadata.Labels {
+	for key, value := range desired {
 		if was, ok := old[key]; !ok || was != value {
 			changes[key] = &value
 		}
 	}
-	// Write the configuration first. The new labels may make a rollout start streams on this node,
-	// and those streams may need variables from the configuration.
-	spec, current, err := decodeSpecs[configSpec](desired, live)
-	if err != nil {
-		return nil, err
-	}
-	if spec != current {
-		withOldLabels := *desired
-		withOldLabels.Metadata.Labels = old
-		if _, err := c.Write(ctx, &withOldLabels, live, dryRun); err != nil {
-			return nil, err
-		}
-	}
-	if !dryRun {
-		_, err = c.hub.LabelNode(ctx, desired.Metadata.Name, changes, client.MutationOptions{})
-	}
-	return desired, err
+	return changes
 }
 
 func (c nodes) PreviewDelete(ctx context.Context, name string, _ resource.DeleteOptions) ([]meta.Consequence, error) {

@@ -110,7 +110,7 @@ func (c streams) object(ctx context.Context, s *hubv1.Stream, brief bool) (_ *me
 	observed := cmp.Or(s.Observed, &hubv1.Observed{})
 	m := meta.Metadata{
 		Name: s.StreamID, Generation: desired.Generation, CreatedAt: s.CreatedAt, UpdatedAt: s.UpdatedAt,
-		Labels: s.Labels(),
+		Labels: s.Labels(), Annotations: s.Annotations,
 	}
 	if desired.State == hubv1.StateAbsent {
 		m.DeletionTimestamp = &s.ConvergenceSince // the Hub does not report the exact time
@@ -218,18 +218,30 @@ func (c streams) Write(ctx context.Context, desired, live *meta.Object, dryRun b
 	labels := maps.Clone(m.Labels)
 	delete(labels, hubv1.LabelRollout)
 	hasCustomLabels := len(labels) > 0 && !maps.Equal(labels, map[string]string{hubv1.LabelNode: c.node})
-	if len(m.Annotations) > 0 || hasCustomLabels {
-		return nil, errors.New("streams do not support custom labels or annotations")
+	if hasCustomLabels {
+		return nil, errors.New("streams do not support custom labels")
 	}
-	spec, err := decodeSpec[streamSpec](desired)
+	spec, current, err := decodeSpecs[streamSpec](desired, live)
 	if err != nil {
 		return nil, err
 	}
+	changes := annotationChanges(desired, live)
+	onlyAnnotations := live != nil && spec == current && len(changes) > 0
+	if !onlyAnnotations {
+		err = c.writeSpec(ctx, m, spec, live == nil, dryRun)
+	}
+	if err == nil && !dryRun && len(changes) > 0 {
+		_, err = c.hub.AnnotateStream(ctx, c.node, m.Name, changes, client.MutationOptions{})
+	}
+	return desired, err
+}
+
+func (c streams) writeSpec(ctx context.Context, m meta.Metadata, spec streamSpec, create, dryRun bool) error {
 	version, err := spec.publish(ctx, c.env, c.hub, "spec.config", "", dryRun)
 	if err != nil || dryRun {
-		return desired, err
+		return err
 	}
-	if live == nil {
+	if create {
 		// A re-created stream continues from the generation at which it was removed.
 		if old, err := c.hub.Stream(ctx, c.node, m.Name); err == nil && removed(old) {
 			m.Generation = old.Desired.Generation
@@ -237,7 +249,7 @@ func (c streams) Write(ctx context.Context, desired, live *meta.Object, dryRun b
 	}
 	state := hubv1.DesiredState{State: spec.State, ConfigVersion: version}
 	_, err = c.hub.SetDesiredState(ctx, c.node, m.Name, state, client.MutationOptions{IfGeneration: &m.Generation})
-	return desired, err
+	return err
 }
 
 func (c streams) Delete(ctx context.Context, name string, o resource.DeleteOptions) (bool, error) {

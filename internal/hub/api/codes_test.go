@@ -31,7 +31,7 @@ func TestRouteRoles(t *testing.T) {
 	fx := newFixture(t)
 	rank := map[string]int{"view": 1, "edit": 2, "admin": 3}
 	all := fx.operations()
-	if len(all) != 32 {
+	if len(all) != 33 {
 		t.Errorf("%d operations", len(all))
 	}
 	for _, op := range all {

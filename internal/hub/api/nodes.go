@@ -12,6 +12,7 @@ import (
 	"k8s.io/apimachinery/pkg/util/validation"
 
 	hubv1 "freehold.dev/freehold/api/hub"
+	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/internal/hub/ledger"
 	"freehold.dev/freehold/internal/hub/problem"
@@ -51,7 +52,7 @@ func (s *service) registerNodes(a *rest.API) {
 	rest.Register(a, tag.write(http.MethodPost, nodesPath, "register-node", http.StatusCreated, "Register a node",
 		"The response contains the agent's enrollment token, which cannot be retrieved later."), s.registerNode)
 	rest.Register(a, tag.get(nodePath, "get-node", "Get a node"), s.getNode)
-	rest.Register(a, tag.write(http.MethodPatch, nodePath, "label-node", http.StatusOK, "Change a node's labels",
+	rest.Register(a, tag.write(http.MethodPatch, nodePath, "label-node", http.StatusOK, "Change a node's labels or annotations",
 		"Rollouts select nodes by their labels."), s.labelNode)
 	rest.Register(a, tag.write(http.MethodDelete, nodePath, "delete-node", http.StatusAccepted, "Delete a node",
 		"Stops the node's streams and deletes the node once its agent reports them absent. "+
@@ -170,11 +171,18 @@ func (s *service) labelNode(ctx context.Context, in *nodePatch) (*response[hubv1
 		if err := problem.Invalid(validateLabels(n.Labels)...); err != nil {
 			return nil, err
 		}
+		if err := annotate(&n.Metadata, in.Body.Annotations, n.Deleting()); err != nil {
+			return nil, err
+		}
 		if err := hub.Nodes.Update(tx, n); err != nil {
 			return nil, err
 		}
 		w, err := s.renderNode(tx, n)
-		return &change[hubv1.Node]{body: w, kind: kindNode, name: n.Name, uid: n.UID, detail: map[string]any{"labels": w.Labels}}, err
+		detail := map[string]any{"labels": w.Labels}
+		if len(in.Body.Annotations) > 0 {
+			detail["protected"] = meta.Protected(n.Annotations)
+		}
+		return &change[hubv1.Node]{body: w, kind: kindNode, name: n.Name, uid: n.UID, detail: detail}, err
 	})
 }
 
@@ -213,6 +221,9 @@ func (s *service) deleteNode(ctx context.Context, in *nodeDelete) (*response[hub
 	return commit(ctx, m, http.StatusAccepted, func(tx store.Tx) (*change[hubv1.NodeDeletion], error) {
 		n, err := s.Ledger.Node(tx, in.Node)
 		if err != nil {
+			return nil, err
+		}
+		if err := hub.CheckProtection(tx, n); err != nil {
 			return nil, err
 		}
 		if s.CheckNodeOwner != nil && !in.Force && !n.Deleting() {

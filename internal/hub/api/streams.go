@@ -50,6 +50,8 @@ func (s *service) registerStreams(a *rest.API) {
 	rest.Register(a, tag.get(streamsPath, "list-streams", "List a node's streams, sorted by name"), s.listStreams)
 	rest.Register(a, tag.get(allStreamsPath, "list-all-streams", "List all streams, sorted by node and name"), s.listAllStreams)
 	rest.Register(a, tag.get(streamPath, "get-stream", "Get a stream"), s.getStream)
+	rest.Register(a, tag.write(http.MethodPatch, streamPath, "annotate-stream", http.StatusOK, "Change a stream's annotations",
+		"Creates no generation. The annotations are dropped when the stream is removed."), s.annotateStream)
 	rest.Register(a, tag.write(http.MethodPut, streamPath+"/desired-state", "set-desired-state", http.StatusAccepted, "Set a stream's desired state",
 		"Creates the stream if it does not exist. 202 means that the desired state is stored, even if the node is offline. "+
 			"Follow the operation or the stream's convergence for the outcome."), s.setDesiredState)

@@ -394,3 +394,24 @@ func mustField(t *testing.T, a *apitest.Response, name string) json.RawMessage {
 	}
 	return o[name]
 }
+
+func TestAnnotateStream(t *testing.T) {
+	fx := newFixture(t)
+	fx.node("node-a")
+	annotate := func(annotations object) *apitest.Response {
+		return fx.send("edit", "PATCH", orders, object{"annotations": annotations})
+	}
+	annotate(object{"owner": "ada"}).Want(404)
+	fx.run("node-a", "orders", fx.config("command: one"))
+	annotate(object{"owner": "ada", "freehold.dev/protected": "true"}).Want(200)
+	fx.put(orders+"/desired-state", object{"state": "stopped"}).Want(202)
+	fx.put(orders+"/desired-state", object{"state": "absent"}).Want(409)
+	fx.delete("/nodes/node-a").Want(409)
+
+	annotate(object{"freehold.dev/protected": nil}).Want(200)
+	fx.put(orders+"/desired-state", object{"state": "absent"}).Want(202)
+	annotate(object{"freehold.dev/protected": "true"}).Want(422)
+	if body := fx.get(orders).Want(200).Body; strings.Contains(string(body), "ada") {
+		t.Errorf("the removed stream kept its annotations: %s", body)
+	}
+}

@@ -13,7 +13,7 @@ func wireStream(s *hub.Stream) hubv1.Stream {
 		Convergence: s.Status.Convergence.State, ConvergenceReason: s.Status.Convergence.Reason, ConvergenceSince: s.Status.Convergence.Since,
 		IntentID: s.Spec.IntentID, OperationID: s.Spec.IntentID, AttemptID: s.Status.AttemptID,
 		HealthyConfigVersion: s.Spec.LastHealthy, Rollout: s.Labels[hub.LabelRollout],
-		CreatedAt: s.CreatedAt, UpdatedAt: s.UpdatedAt,
+		Annotations: wireAnnotations(&s.Metadata), CreatedAt: s.CreatedAt, UpdatedAt: s.UpdatedAt,
 	}
 }
 
@@ -22,7 +22,7 @@ func wireNode(n *hub.Node, streams map[hubv1.ConvergenceState]int) hubv1.Node {
 		NodeID: n.Name, State: n.Status.Presence, Since: n.Status.Since, Labels: hub.NodeLabels(n),
 		AgentVersion: n.Status.AgentVersion, ProtocolVersion: n.Status.ProtocolVersion,
 		Capabilities: nonNil(n.Status.Capabilities), Conditions: nonNil(n.Status.Conditions),
-		Streams: streams, Deleting: n.Deleting(), CreatedAt: n.CreatedAt,
+		Annotations: wireAnnotations(&n.Metadata), Streams: streams, Deleting: n.Deleting(), CreatedAt: n.CreatedAt,
 	}
 }
 

@@ -6,6 +6,7 @@ import (
 	"strconv"
 
 	hubv1 "freehold.dev/freehold/api/hub"
+	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/internal/kernel/store"
 )
@@ -37,7 +38,7 @@ type Mutation struct {
 // for an attempt in flight, because nodes never go back to an older generation.
 //
 // Errors: [hub.NotFoundError], [hub.GenerationConflictError], [hub.ValidationError],
-// [hub.ErrNotRunning], [hub.ErrNodeDeleting], [hub.ErrNoRollback].
+// [hub.ErrNotRunning], [hub.ErrNodeDeleting], [hub.ErrNoRollback], [hub.ProtectedError].
 func (l *Ledger) Declare(tx store.Tx, m Mutation) (*hub.Intent, error) {
 	node, err := l.Node(tx, m.Node)
 	if err != nil {
@@ -64,6 +65,9 @@ func (l *Ledger) Declare(tx store.Tx, m Mutation) (*hub.Intent, error) {
 	target, err := l.resolveTarget(tx, s, &m)
 	if err != nil {
 		return nil, err
+	}
+	if target.State == hubv1.StateAbsent && s != nil && meta.Protected(s.Annotations) {
+		return nil, &hub.ProtectedError{Object: meta.ObjectReference{Kind: "Stream", Parent: m.Node, Name: m.Resource}}
 	}
 	o, err := nt.declare(tx, s, target, &m)
 	if err != nil {
@@ -227,6 +231,9 @@ func (nt *nodeTxn) declare(tx store.Tx, s *stream, d hubv1.Desired, m *Mutation)
 	nt.intents[o.Name] = o
 	s.Spec.SetDesired(&d, m.Verb)
 	s.Spec.IntentID = o.Name
+	if d.State == hubv1.StateAbsent {
+		s.Annotations = nil // a later stream of the same name must not inherit them
+	}
 	s.changed = true
 	if m.Claim != nil {
 		s.Spec.Claim = m.Claim

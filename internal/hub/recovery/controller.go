@@ -136,7 +136,10 @@ func (c *Controller) load(r store.Reader, object meta.ObjectReference) (*diverge
 	case node.Deleting() || !hub.Diverged(&s.Spec, &s.Status):
 		return nil, nil
 	}
-	d := &divergence{object: object, online: node.Status.Presence == hubv1.PresenceOnline, observed: s.Status.Observed.Target}
+	d := &divergence{
+		object: object, observed: s.Status.Observed.Target,
+		online: node.Status.Presence == hubv1.PresenceOnline, protected: meta.Protected(s.Annotations),
+	}
 	if desired := s.Spec.Desired; desired != nil {
 		d.stored = hubv1.StreamTarget{State: desired.State, ConfigVersion: desired.ConfigVersion, ConfigDigest: desired.ConfigDigest}
 	}

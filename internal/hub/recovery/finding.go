@@ -11,8 +11,8 @@ import (
 
 // divergence is a stream whose node has accepted a command that the database lacks.
 type divergence struct {
-	object meta.ObjectReference
-	online bool
+	object            meta.ObjectReference
+	online, protected bool
 	// stored is the desired state in the database. It is the zero value for an undeclared stream.
 	stored, observed hubv1.StreamTarget
 	// contentMissing is set if only the node has the content of the observed config.
@@ -69,6 +69,9 @@ func (d *divergence) accept() meta.Outcome {
 		return meta.Outcome{Refusal: fmt.Sprintf("only node %s has config %s, and it is offline; wait until it is back", d.object.Parent, d.observed.ConfigVersion)}
 	}
 	o := meta.Outcome{Description: "store the state and config that the node has"}
+	if d.observed.State == hubv1.StateAbsent && d.protected {
+		return refuseProtected(d.object)
+	}
 	if d.observed.State == hubv1.StateAbsent {
 		o.Description = "record the stream as removed"
 	}
@@ -86,6 +89,9 @@ func (d *divergence) accept() meta.Outcome {
 }
 
 func (d *divergence) enforce() meta.Outcome {
+	if !exists(d.stored) && d.protected {
+		return refuseProtected(d.object)
+	}
 	if !exists(d.stored) {
 		return meta.Outcome{Description: "remove the stream from the node", Consequences: d.consequence(meta.EffectDelete, "")}
 	}
@@ -97,6 +103,10 @@ func (d *divergence) enforce() meta.Outcome {
 		o.Consequences = d.consequence(meta.EffectReboot, "the running version is stopped")
 	}
 	return o
+}
+
+func refuseProtected(object meta.ObjectReference) meta.Outcome {
+	return meta.Outcome{Refusal: (&hub.ProtectedError{Object: object}).Error()}
 }
 
 func (d *divergence) consequence(effect meta.Effect, message string) []meta.Consequence {

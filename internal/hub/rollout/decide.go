@@ -11,6 +11,7 @@ import (
 	"k8s.io/apimachinery/pkg/labels"
 
 	hubv1 "freehold.dev/freehold/api/hub"
+	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/internal/kernel/reconcile"
 )
@@ -501,6 +502,9 @@ func (d *decision) restore(m *member) {
 		m.step.Claim.Passed = true
 		m.state = passed
 		return
+	}
+	if previous.State == hubv1.StateAbsent && meta.Protected(m.Stream.Annotations) {
+		previous.State = hubv1.StateStopped
 	}
 	d.declare(m, hubv1.VerbConfigRollback, previous.State, cmp.Or(previous.ConfigVersion, m.Stream.Spec.Desired.ConfigVersion))
 }

@@ -80,7 +80,7 @@ func (k *Info) mergeMetadata(m *store.Metadata, in *meta.Metadata, force bool) f
 	}
 	return slices.Concat(
 		validateLabels(in.Labels, path.Child("labels")),
-		validateAnnotations(in.Annotations, path.Child("annotations")),
+		ValidateAnnotations(in.Annotations, path.Child("annotations")),
 		preserveManaged(m.Labels, old.Labels, managed, path.Child("labels")),
 		preserveManaged(m.Annotations, old.Annotations, k.ManagedAnnotations, path.Child("annotations")),
 		k.validateFinalizers(m.Finalizers, &old, force, path.Child("finalizers")),
@@ -124,11 +124,16 @@ func validateLabels(labels map[string]string, path *field.Path) (errs field.Erro
 	return errs
 }
 
-func validateAnnotations(annotations map[string]string, path *field.Path) (errs field.ErrorList) {
+// ValidateAnnotations checks the keys and the total size of annotations, and the value of
+// [meta.AnnotationProtected].
+func ValidateAnnotations(annotations map[string]string, path *field.Path) (errs field.ErrorList) {
 	size := 0
 	for _, key := range slices.Sorted(maps.Keys(annotations)) {
 		size += len(key) + len(annotations[key])
 		errs = append(errs, invalidValue(path, key, validation.IsQualifiedName(strings.ToLower(key)))...)
+	}
+	if value, present := annotations[meta.AnnotationProtected]; present && value != "true" && value != "false" {
+		errs = append(errs, field.NotSupported(path.Key(meta.AnnotationProtected), Truncate(value), []string{"true", "false"}))
 	}
 	if size > maxAnnotationBytes {
 		errs = append(errs, field.TooLong(path, "", maxAnnotationBytes))

@@ -59,18 +59,12 @@ func protectedError(objects []string) error {
 	return rest.Conflict("%s are protected and would be lost; to proceed, remove their annotation %s", names, meta.AnnotationProtected)
 }
 
-// validateProtection rejects a value that looks like protection but is none, and protection that
-// comes too late or could never be lifted.
+// validateProtection rejects protection that comes too late or could never be lifted.
 func (d *Definition[S, T]) validateProtection(c *Change[S, T]) (field.ErrorList, error) {
 	path := field.NewPath("metadata", "annotations").Key(meta.AnnotationProtected)
-	value, present := c.New.Annotations[meta.AnnotationProtected]
 	alreadyProtected := c.Old != nil && meta.Protected(c.Old.Annotations)
 	switch {
-	case !present || value == "false":
-		return nil, nil
-	case value != "true":
-		return field.ErrorList{field.NotSupported(path, Truncate(value), []string{"true", "false"})}, nil
-	case alreadyProtected:
+	case !meta.Protected(c.New.Annotations) || alreadyProtected:
 		return nil, nil
 	case !d.Serves(meta.VerbUpdate):
 		return field.ErrorList{field.Forbidden(path, words(d.Plural)+" cannot be updated, so the protection could never be removed")}, nil
