@@ -117,7 +117,7 @@ type agent struct {
 	driver   *driver
 	// report wakes reportLoop, and recheck wakes conditionLoop.
 	report, recheck chan struct{}
-	// requestSlots limits concurrent log requests.
+	// requestSlots limits concurrent requests.
 	requestSlots chan struct{}
 	startedAt    time.Time
 
@@ -128,7 +128,7 @@ type agent struct {
 	reported          chan struct{}
 }
 
-const maxLogRequests = 16
+const maxRequests = 16
 
 // reportAfterAdoption is how long an unresponsive supervisor can delay the first report.
 const reportAfterAdoption = 3 * time.Second
@@ -144,7 +144,7 @@ func newAgent(c *Config, core *Core, id *Identity, engines map[hubv1.Engine]engi
 	}
 	a := &agent{
 		config: c, core: core, identity: id, link: newLink(client, id, core.Boot(), c), logs: logs,
-		report: make(chan struct{}, 1), requestSlots: make(chan struct{}, maxLogRequests), startedAt: time.Now().UTC(), reported: make(chan struct{}),
+		report: make(chan struct{}, 1), requestSlots: make(chan struct{}, maxRequests), startedAt: time.Now().UTC(), reported: make(chan struct{}),
 	}
 	a.link.deleted = a.removeStreams
 	a.recheck = make(chan struct{}, 1)

@@ -71,6 +71,8 @@ func TestAcceptRecoversLostConfig(t *testing.T) {
 		<-time.After(time.Second)
 		has(t, s.ok("get", "rollout", "orders", "-o", "jsonpath={.status.message}"), "newer than the server's database")
 
+		has(t, s.fails("restart", "stream/local/orders"), "the node has a newer config")
+
 		j := s.background("accept", "--all")
 		local.serveConfig("command: /bin/other\n")
 		j.exits(t, 1, "node local sent another config")

@@ -13,6 +13,8 @@ var (
 	ErrNodeDeleting = errors.New("node is being deleted")
 	ErrNodeExists   = errors.New("node already exists")
 	ErrNoRollback   = errors.New("cannot roll back: no other config version is known to be healthy")
+	// ErrDiverged rejects a write that would replace the node's config without naming one.
+	ErrDiverged = errors.New(`the node has a newer config for the stream than the server's database; name a config version, or see "freehold get differences"`)
 )
 
 // Errors of agent requests.

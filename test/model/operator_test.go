@@ -226,6 +226,9 @@ func (o *operator) expectedErrors(p *write) []int {
 	if !declared && (p.restart || p.existing || p.rollback) {
 		return append(out, http.StatusNotFound)
 	}
+	if declared && p.version == "" && p.state != hubv1.StateAbsent && o.nodeHasLostConfig(p) {
+		return append(out, http.StatusConflict)
+	}
 	current := o.current(p)
 	if p.restart && (current.State != hubv1.StateRunning || current.ConfigVersion == "") {
 		out = append(out, http.StatusConflict)
@@ -242,6 +245,22 @@ func (o *operator) expectedErrors(p *write) []int {
 		}
 	}
 	return out
+}
+
+// nodeHasLostConfig reports whether the node of p's stream has reported a config that a restore has
+// made the hub forget.
+func (o *operator) nodeHasLostConfig(p *write) (lost bool) {
+	o.sim.hub.view(func(r store.Reader) error {
+		s, err := hub.Streams.Get(r, hubv1.StreamName(p.node, p.stream))
+		if err != nil || s.Status.Observed == nil {
+			return err
+		}
+		desired, seen := s.Spec.Desired, s.Status.Observed
+		otherConfig := desired.ConfigDigest != "" && seen.Target.ConfigDigest != "" && seen.Target.ConfigDigest != desired.ConfigDigest
+		lost = otherConfig && seen.Generation >= desired.Generation && seen.Target.State != hubv1.StateAbsent
+		return nil
+	})
+	return lost
 }
 
 // current returns the state and version that p's omitted fields default to: the desired ones or,

@@ -4,10 +4,14 @@ import (
 	"cmp"
 	"context"
 	"encoding/json"
+	"fmt"
 	"maps"
 	"reflect"
+	"slices"
 	"strings"
 	"time"
+
+	"k8s.io/apimachinery/pkg/util/validation"
 
 	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/api/meta"
@@ -141,7 +145,7 @@ func normalizeNode(ctx context.Context, c *client.Client, desired, live *meta.Ob
 	if err != nil {
 		return err
 	}
-	if err := validateNewName(desired, live); err != nil {
+	if err := cmp.Or(validateNewName(desired, live), validateAnnotations(desired)); err != nil {
 		return err
 	}
 	spec.Engine = cmp.Or(spec.Engine, hubv1.EngineNode)
@@ -195,6 +199,24 @@ func (c nodes) writeSpec(ctx context.Context, m *meta.Metadata, spec configSpec,
 		_, err = c.hub.ApplyNodeConfig(ctx, m.Name, version, client.MutationOptions{IfGeneration: &m.Generation})
 	}
 	return err
+}
+
+// validateAnnotations finds the mistakes that the server would report only after the spec has been written.
+func validateAnnotations(o *meta.Object) error {
+	for _, key := range slices.Sorted(maps.Keys(o.Metadata.Annotations)) {
+		problems := validation.IsQualifiedName(strings.ToLower(key))
+		value := o.Metadata.Annotations[key]
+		switch {
+		case key == meta.AnnotationProtected && value != "true" && value != "false":
+			problems = append(problems, `supported values: "true", "false"`)
+		case key != meta.AnnotationProtected && strings.HasPrefix(key, "freehold.dev/"):
+			problems = append(problems, "is reserved for the server")
+		}
+		if len(problems) > 0 {
+			return fmt.Errorf("metadata.annotations[%s]: %s", key, strings.Join(problems, "; "))
+		}
+	}
+	return nil
 }
 
 // annotationChanges returns the patch from the annotations of live, which may be nil, to those of desired.

@@ -191,7 +191,7 @@ func normalizeStream(ctx context.Context, c *client.Client, desired, live *meta.
 	if err != nil {
 		return err
 	}
-	if err := validateNewName(desired, live); err != nil {
+	if err := cmp.Or(validateNewName(desired, live), validateAnnotations(desired)); err != nil {
 		return err
 	}
 	// A stream that its node reports, but that nobody declared, has an empty spec. Applying that spec

@@ -76,7 +76,7 @@ func (s *service) annotateStream(ctx context.Context, in *streamPatch) (*respons
 		if err != nil {
 			return nil, err
 		}
-		removed := st.Spec.Desired != nil && st.Spec.Desired.State == hubv1.StateAbsent
+		removed := st.Spec.Desired != nil && st.Spec.Desired.State == hubv1.StateAbsent && st.Status.IntentState != hubv1.IntentCanceled
 		if err := annotate(&st.Metadata, in.Body.Annotations, removed); err != nil {
 			return nil, err
 		}

@@ -105,7 +105,7 @@ func (l *Ledger) FindConfig(r store.Reader, version, digest string) (name string
 }
 
 // RecoverConfig stores a config that the database has lost, under its former name if that is free. The
-// content needs no linting, because it passed when it was first published.
+// content comes from a node and is not linted, so call it only with an administrator's approval.
 func (l *Ledger) RecoverConfig(tx store.Tx, version string, engine hubv1.Engine, content, principal string) error {
 	const description = "recovered from a node"
 	switch free, err := isFreeVersion(tx, version); {

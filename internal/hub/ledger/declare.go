@@ -38,7 +38,7 @@ type Mutation struct {
 // for an attempt in flight, because nodes never go back to an older generation.
 //
 // Errors: [hub.NotFoundError], [hub.GenerationConflictError], [hub.ValidationError],
-// [hub.ErrNotRunning], [hub.ErrNodeDeleting], [hub.ErrNoRollback], [hub.ProtectedError].
+// [hub.ErrNotRunning], [hub.ErrNodeDeleting], [hub.ErrNoRollback], [hub.ErrDiverged], [hub.ProtectedError].
 func (l *Ledger) Declare(tx store.Tx, m Mutation) (*hub.Intent, error) {
 	node, err := l.Node(tx, m.Node)
 	if err != nil {
@@ -86,6 +86,9 @@ func (l *Ledger) resolveTarget(tx store.Tx, s *stream, m *Mutation) (hubv1.Desir
 	if !declared && (m.Verb == hubv1.VerbRestart || m.Verb == hubv1.VerbConfigRollback) {
 		return prev, &hub.NotFoundError{Kind: "stream", ID: m.Node + "/" + m.Resource}
 	}
+	if declared && m.ConfigVersion == "" && m.State != hubv1.StateAbsent && s.hasLostConfig() {
+		return prev, hub.ErrDiverged
+	}
 	d := hubv1.Desired{State: m.State, ConfigVersion: m.ConfigVersion}
 	if m.Verb == hubv1.VerbConfigRollback && d.ConfigVersion == "" {
 		d.ConfigVersion = s.Spec.RollbackTarget(s.Status.Observed)
@@ -112,6 +115,16 @@ func (l *Ledger) resolveTarget(tx store.Tx, s *stream, m *Mutation) (hubv1.Desir
 		}
 	}
 	return d, validateTarget(tx, m.Resource, &d, &prev)
+}
+
+// hasLostConfig reports whether the node of a declared stream has another config than the desired one,
+// from a command that the database lacks.
+func (s *stream) hasLostConfig() bool {
+	if s.Spec.Desired.ConfigVersion == "" || !hub.Diverged(&s.Spec, &s.Status) {
+		return false
+	}
+	target := s.Status.Observed.Target
+	return target.State != hubv1.StateAbsent && target.ConfigDigest != "" && target.ConfigDigest != s.Spec.Desired.ConfigDigest
 }
 
 // current returns the state and config version that a mutation of a declared stream starts from.

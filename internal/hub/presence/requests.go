@@ -83,7 +83,7 @@ func (r *Registry) enqueue(name string, request agentv1.Request) (*pendingReques
 		}
 	}
 	if waiting >= maxRequests {
-		return nil, rest.TooMany(time.Second, "%d log requests are already pending for node %q; try again later", waiting, name)
+		return nil, rest.TooMany(time.Second, "%d requests are already pending for node %q; try again later", waiting, name)
 	}
 	q := &pendingRequest{node: n, request: request, response: make(chan agentv1.Response, 1)}
 	r.requests[request.RequestID] = q

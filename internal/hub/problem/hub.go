@@ -62,6 +62,7 @@ func fromSentinel(err error) *rest.Problem {
 		{hub.ErrNotRunning, http.StatusConflict, hubv1.CodeStreamNotRunning},
 		{hub.ErrNodeDeleting, http.StatusConflict, hubv1.CodeNodeDeleting},
 		{hub.ErrNodeExists, http.StatusConflict, hubv1.CodeConflict},
+		{hub.ErrDiverged, http.StatusConflict, hubv1.CodeConflict},
 		{hub.ErrNoRollback, http.StatusConflict, hubv1.CodeConflict},
 		{hub.ErrBadMatch, http.StatusBadRequest, hubv1.CodeBadRequest},
 		{idempotency.ErrReused, http.StatusConflict, hubv1.CodeIdempotencyKeyReused},

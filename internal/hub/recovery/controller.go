@@ -60,16 +60,21 @@ func (c *Controller) Reconcile(ctx context.Context, name string) (reconcile.Resu
 	if err == nil && next == needsContent {
 		content, fetchErr := c.FetchConfig(ctx, node, stream)
 		if fetchErr != nil {
-			return reconcile.Result{}, c.Store.Update(ctx, func(tx store.Tx) error {
-				return differences.Fail(tx, object, fmt.Errorf("copy the config from node %s: %w", node, fetchErr))
-			})
+			return reconcile.Result{}, c.fail(ctx, object, fmt.Errorf("copy the config from node %s: %w", node, fetchErr))
 		}
 		next, err = c.step(ctx, object, content)
+	}
+	if invalid, ok := errors.AsType[*hub.ValidationError](err); ok {
+		return reconcile.Result{}, c.fail(ctx, object, fmt.Errorf("node %s reported an invalid stream: %w", node, invalid))
 	}
 	if err != nil || next == resolved {
 		return reconcile.Result{}, err
 	}
 	return reconcile.Result{After: recheckInterval}, nil
+}
+
+func (c *Controller) fail(ctx context.Context, object meta.ObjectReference, cause error) error {
+	return c.Store.Update(ctx, func(tx store.Tx) error { return differences.Fail(tx, object, cause) })
 }
 
 type progress int

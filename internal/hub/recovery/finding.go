@@ -89,6 +89,9 @@ func (d *divergence) accept() meta.Outcome {
 }
 
 func (d *divergence) enforce() meta.Outcome {
+	if !exists(d.stored) && d.object.Name == hubv1.NodeConfig {
+		return meta.Outcome{Refusal: `the node's streams may need its configuration; accept it, or replace it with "freehold configure node"`}
+	}
 	if !exists(d.stored) && d.protected {
 		return refuseProtected(d.object)
 	}

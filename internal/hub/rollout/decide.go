@@ -142,7 +142,7 @@ type decision struct {
 	lost      []hubv1.RolloutProblem
 	contested string
 	// diverged and unverified name a member that is, or may be, ahead of the database. The rollout
-	// itself may then be out of date, so it changes no node.
+	// itself may then be out of date, so it updates no node.
 	diverged, unverified string
 
 	status hubv1.RolloutStatus
@@ -175,7 +175,7 @@ func (d *decision) decide() {
 		if hub.Diverged(&m.Stream.Spec, &m.Stream.Status) {
 			d.diverged = cmp.Or(d.diverged, m.Name)
 		}
-		if m.Unverified && m.online() {
+		if d.awaitsReport(m) {
 			d.unverified = cmp.Or(d.unverified, m.Name)
 			d.after = reconcile.Sooner(d.after, silentRecheck)
 		}
@@ -196,7 +196,12 @@ func (d *decision) decide() {
 
 func (d *decision) paused() bool { return d.Spec.State == hubv1.RolloutStatePaused }
 
-// frozen reports whether the rollout must not change any node.
+// awaitsReport reports whether m may still show that it is ahead of the database.
+func (d *decision) awaitsReport(m *member) bool {
+	return m.Unverified && m.online() && d.Now.Before(d.Started.Add(hub.OfflineAfter))
+}
+
+// frozen reports whether the rollout must not update any node.
 func (d *decision) frozen() bool { return d.paused() || d.diverged != "" || d.unverified != "" }
 
 // progress works on the first wave whose nodes have not all passed, or begins the rollback.
@@ -443,7 +448,8 @@ func (d *decision) rollBack() {
 	for _, m := range d.members {
 		m.state, m.cause = d.assessRollback(m)
 		switch {
-		case m.state != pending || d.frozen():
+		case m.state != pending || d.paused():
+		case d.awaitsReport(m) || hub.Diverged(&m.Stream.Spec, &m.Stream.Status): // it may have left the failed version
 		case m.inSync():
 			working = append(working, m)
 		default:

@@ -44,8 +44,10 @@ type model struct {
 	now      time.Time
 }
 
+var modelStart = time.Unix(1e9, 0)
+
 func newModel(nodes int, specs ...hubv1.RolloutSpec) *model {
-	m := &model{now: time.Unix(1e9, 0)}
+	m := &model{now: modelStart}
 	for i := range nodes {
 		n := &Node{Node: &hub.Node{Status: hub.NodeStatus{Presence: hubv1.PresenceOnline}}}
 		n.Name = fmt.Sprint("node-", i)
@@ -61,7 +63,7 @@ func newModel(nodes int, specs ...hubv1.RolloutSpec) *model {
 
 // reconcile stores the statuses and takes up to limit steps. It reports whether anything changed.
 func (m *model) reconcile(limit int, check func(Step)) bool {
-	plan := Decide(m.rollouts, m.nodes, Clock{Now: m.now})
+	plan := Decide(m.rollouts, m.nodes, Clock{Now: m.now, Started: modelStart})
 	changed := len(plan.Steps) > 0
 	for i, r := range m.rollouts {
 		changed = changed || !resource.EqualJSON(r.Status, plan.Statuses[i])
