@@ -240,19 +240,37 @@ func (r *Revision) acceptSchematics() error {
 // acceptEndpoint follows a control-plane endpoint that has changed.
 func (r *Revision) acceptEndpoint(controlPlanes []*node) {
 	t := r.Tenant
-	moved := cluster.Find(controlPlanes, func(n *node) bool { return n.endpoint() != strings.TrimSuffix(cloud.EndpointOf(t), "/") })
+	atMachine := func(endpoint string) bool {
+		return slices.ContainsFunc(controlPlanes, func(n *node) bool { return cloud.EndpointAt(n.address.Host) == endpoint })
+	}
+	moved := cluster.Find(controlPlanes, func(n *node) bool {
+		// A machine that a rollout has not reached still has the address that the endpoint has left.
+		outdated := cloud.SpecifiedEndpoint(t) == "" && !atMachine(n.endpoint()) && r.wasMachineEndpoint(n.endpoint())
+		return !outdated && n.endpoint() != strings.TrimSuffix(cloud.EndpointOf(t), "/")
+	})
 	if moved == nil {
 		return
 	}
 	endpoint := moved.endpoint()
 	t.Status.ServiceAccountIssuer = cloud.IssuerOf(t)
 	t.Status.ControlPlaneEndpoint = endpoint
-	atMachine := slices.ContainsFunc(controlPlanes, func(n *node) bool { return cloud.EndpointAt(n.address.Host) == endpoint })
-	if atMachine && cloud.SpecifiedEndpoint(t) == "" {
+	if atMachine(endpoint) && cloud.SpecifiedEndpoint(t) == "" {
 		r.derivedEndpoint = endpoint
 	} else {
 		t.Spec.ControlPlaneEndpoint = endpoint
 	}
+}
+
+// wasMachineEndpoint reports whether endpoint is at a current or former address of a stored machine.
+func (r *Revision) wasMachineEndpoint(endpoint string) bool {
+	for _, m := range r.observer.Stored.Machines {
+		for _, text := range slices.Concat(m.Spec.FormerAddresses, []string{m.Spec.ManagementAddress}) {
+			if address, err := cloudv1.ParseMachineAddress(text); err == nil && cloud.EndpointAt(address.Host) == endpoint {
+				return true
+			}
+		}
+	}
+	return false
 }
 
 // acceptCounts makes each group count and list exactly the machines that it has.
