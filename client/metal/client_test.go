@@ -47,6 +47,8 @@ func (h fakeHost) Sync(ctx context.Context, r host.SyncRequest) (host.SyncRespon
 	return host.SyncResponse{Uptime: time.Minute}, err
 }
 
+func (fakeHost) Region(context.Context) (metalv1.Region, error) { return metalv1.Region{}, nil }
+
 func (fakeHost) Report(context.Context) (host.SyncResponse, error) {
 	return host.SyncResponse{Uptime: time.Minute}, nil
 }

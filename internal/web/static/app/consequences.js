@@ -5,7 +5,14 @@ import { kinds } from "./kinds.js";
 import { delay, useTask } from "./live.js";
 import { Notice } from "./ui.js";
 
-const verbs = { delete: "Deletes", "delete-disk": "Deletes", wipe: "Wipes", abandon: "Abandons", reboot: "Reboots", stop: "Stops" };
+const verbs = {
+  delete: "Deletes",
+  "delete-disk": "Deletes",
+  wipe: "Wipes",
+  abandon: "Abandons",
+  reboot: "Reboots",
+  stop: "Stops",
+};
 
 /** @param {API.Consequence} consequence */
 export const isDestructive = ({ effect }) => effect !== "reboot" && effect !== "stop";

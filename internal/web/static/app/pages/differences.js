@@ -56,7 +56,9 @@ function resolveAction(differences, resolution, label) {
       const results = await Promise.all(differences.map((d) => resolve(d, resolution, { dryRun: true })));
       return { dryRun: { machines: [], consequences: results.flatMap((r) => r.dryRun?.consequences ?? []) } };
     },
-    submit: async () => void (await Promise.all(differences.map((d) => resolve(d, resolution)))),
+    async submit() {
+      await Promise.all(differences.map((d) => resolve(d, resolution)));
+    },
     submitLabel: resolution,
     equivalent: () => cli(resolution.toLowerCase(), ...differences.map((d) => d.metadata.name)),
     done: `Resolving ${count(differences.length, "difference")}.`,
