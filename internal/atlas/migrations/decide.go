@@ -158,8 +158,9 @@ func (s state) mayWithdraw(now time.Time) bool {
 	return automatic(s.migration) && copying && downFor >= destinationPatience && s.source != nil && atlas.HostResponds(s.source)
 }
 
-// withdrawn handles the source's response to a withdrawal. NotFound means that it was never locked. A
-// destination that returns finds the migration ended or the VM gone, and removes its partial copy.
+// withdrawn handles the source's response to a withdrawal. NotFound means that it was never locked, and
+// now refuses to be. A destination that returns finds the migration ended or the VM gone, and removes
+// its partial copy.
 func (p *plan) withdrawn(s state, err error) {
 	status := &p.status
 	switch canceled := s.cancellation(); {

@@ -174,7 +174,6 @@ func TestSourceWithdrawsOnlyAGuestThatItHasNotStopped(t *testing.T) {
 	for _, stopped := range []bool{false, true} {
 		r := newFixture(t)
 		r.createWithDisk("web-1")
-		r.post(withdraw, nil).WantMetalError(404, "not_found", false)
 		r.source("node", "PUT /source", query, nil).Want(200)
 		if stopped {
 			r.source("node", "POST /stop", query, nil).WantMetalError(503, "unavailable", true)
@@ -187,6 +186,17 @@ func TestSourceWithdrawsOnlyAGuestThatItHasNotStopped(t *testing.T) {
 		r.source("node", "POST /stop", query, nil).WantMetalError(409, "conflict", false, "released")
 		r.delete("/v1/vms/web-1").Want(202)
 	}
+}
+
+func TestWithdrawnMigrationCannotLockTheSourceLater(t *testing.T) {
+	const query, withdraw = "virtual_machine_id=web-1", "/v1/migrations/m/abort?force=true&keep_writes=true"
+	r := newFixture(t)
+	r.createWithDisk("web-1")
+	r.post(withdraw, nil).WantMetalError(404, "not_found", false)
+	r.post(withdraw, nil).WantMetalError(404, "not_found", false)
+	r.source("node", "PUT /source", query, nil).WantMetalError(409, "conflict", false, "withdrawn")
+	r.source("node", "POST /stop", query, nil).WantMetalError(404, "not_found", false)
+	r.delete("/v1/vms/web-1").Want(202)
 }
 
 func TestMigrationGrants(t *testing.T) {

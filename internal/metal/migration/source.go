@@ -75,6 +75,9 @@ type SourceStatus struct {
 // SourceRecord is a stored migration from this host.
 type SourceRecord = store.Resource[Ref, SourceStatus]
 
+// neverLocked reports whether r records only that the migration was withdrawn before it began here.
+func neverLocked(r *SourceRecord) bool { return r.Spec.VM == "" }
+
 // SourceRecords is the store type of migrations from this host. A record's name is the migration ID.
 var SourceRecords = store.Type[Ref, SourceStatus]{Kind: store.Kind{Name: "migration-source", Version: 1}}
 
@@ -139,6 +142,8 @@ func (s *Source) get(v store.Reader, ref Ref) (*SourceRecord, error) {
 	switch {
 	case err != nil:
 		return nil, err
+	case neverLocked(r):
+		return nil, ErrNotFound
 	case r.Spec.Destination != ref.Destination:
 		return nil, ErrForbidden
 	case r.Spec.VM != ref.VM:
@@ -226,6 +231,8 @@ func (s *Source) lock(tx store.Tx, ref Ref, grant string) (*vm.Record, error) {
 		r = &SourceRecord{Metadata: store.Metadata{Name: ref.ID}}
 	case err != nil:
 		return nil, err
+	case neverLocked(r):
+		return nil, conflictf("migration %s was withdrawn; use a new ID", ref.ID)
 	case r.Spec.Destination != ref.Destination && r.Status.State.ended():
 		// Another host is reusing the ID.
 	case ref.restarts(r.Spec) && r.Status.State.abandonable():
@@ -528,18 +535,24 @@ func (s *Source) Force(ctx context.Context, id string, finish bool) (*metalv1.Mi
 }
 
 // Withdraw ends a migration without its destination if that is safe even while the destination runs.
-// It returns vm.ErrConflict once the guest has been stopped or is being handed over.
+// It returns vm.ErrConflict once the guest has been stopped or is being handed over. It returns
+// ErrNotFound if the destination has not locked the VM, and then ensures that it no longer can.
 func (s *Source) Withdraw(ctx context.Context, id string) (*metalv1.Migration, error) {
-	out := &metalv1.Migration{ID: id, Status: metalv1.MigrationAborted, Transfers: []metalv1.Transfer{}}
-	err := s.Store.Update(ctx, func(tx store.Tx) error {
-		r, err := get(tx, SourceRecords, id)
-		if err != nil {
+	if len(vm.ValidateID(id, field.NewPath("id"))) > 0 {
+		return nil, ErrNotFound
+	}
+	var r *SourceRecord
+	err := s.Store.Update(ctx, func(tx store.Tx) (err error) {
+		r, err = get(tx, SourceRecords, id)
+		switch {
+		case errors.Is(err, ErrNotFound):
+			r = &SourceRecord{Metadata: store.Metadata{Name: id}, Status: SourceStatus{State: Released}}
+			return SourceRecords.Create(tx, r)
+		case err != nil:
 			return err
-		}
-		if !r.Status.State.abandonable() {
+		case !r.Status.State.abandonable():
 			return conflictf("the source is %s, so the guest may have run on the destination", r.Status.State)
 		}
-		out.VirtualMachineID = r.Spec.VM
 		if err := release(tx, r); err != nil {
 			return err
 		}
@@ -548,8 +561,11 @@ func (s *Source) Withdraw(ctx context.Context, id string) (*metalv1.Migration, e
 	if err != nil {
 		return nil, err
 	}
+	if neverLocked(r) {
+		return nil, ErrNotFound
+	}
 	s.Sender.Cancel(id)
-	return out, nil
+	return &metalv1.Migration{ID: id, VirtualMachineID: r.Spec.VM, Status: metalv1.MigrationAborted, Transfers: []metalv1.Transfer{}}, nil
 }
 
 // Reconcile restores a guest whose live transfer has failed, and ends abandoned migrations.
