@@ -114,8 +114,15 @@ func merge(a, b *atlas.HostEntry) *atlas.HostEntry {
 
 // addAnnouncement adds a join that a certificate proves, and reports whether the database lacks it.
 func (d *dossier) addAnnouncement(entry *atlas.HostEntry) bool {
-	if !d.isNews(entry) || (d.host != nil && sameMachine(entry, entryOf(d.host))) {
+	if !d.isNews(entry) {
 		return false
+	}
+	if d.host != nil {
+		// The certificate does not cover the port, so anyone could replay the request with another.
+		stored := entryOf(d.host)
+		if entry.Fingerprint == stored.Fingerprint && entry.API.Addr() == stored.API.Addr() {
+			return false
+		}
 	}
 	e := &d.evidence
 	if e.Announced == nil || entry.Compare(e.Announced) > 0 {
@@ -160,6 +167,27 @@ type testimony struct {
 	peers  []metalv1.Peer
 }
 
+// foreignPeers returns the peers that the roster does not explain, by name. Together with those that
+// the host has reported before, they number at most maxForeignPeers.
+func (t *testimony) foreignPeers(r store.Reader) (map[string]*atlas.ForeignPeer, error) {
+	all, _, err := atlas.HostEvidence.List(r, store.Query{})
+	if err != nil {
+		return nil, fmt.Errorf("list the evidence of unknown hosts: %w", err)
+	}
+	foreign := map[string]*atlas.ForeignPeer{}
+	for _, e := range all {
+		if peer := e.Status.Foreign; peer != nil && peer.Reporter == t.host {
+			foreign[e.Name] = peer
+		}
+	}
+	for _, p := range t.peers {
+		if t.roster.Hosts[p.Node] == nil && len(foreign) < maxForeignPeers {
+			foreign[p.Node] = &atlas.ForeignPeer{Reporter: t.host, MeshPublicKey: p.PublicKey}
+		}
+	}
+	return foreign, nil
+}
+
 // news returns the dossiers whose evidence t changes, and the removals to record.
 func (t *testimony) news(r store.Reader) (changed []*dossier, record removals, _ error) {
 	removed, err := loadRemovals(r)
@@ -173,12 +201,12 @@ func (t *testimony) news(r store.Reader) (changed []*dossier, record removals, _
 	for name := range t.roster.Removed {
 		names[name] = true
 	}
-	foreign := map[string]*atlas.ForeignPeer{}
-	for _, p := range t.peers {
-		if t.roster.Hosts[p.Node] == nil && len(foreign) < maxForeignPeers {
-			names[p.Node] = true
-			foreign[p.Node] = &atlas.ForeignPeer{Reporter: t.host, MeshPublicKey: p.PublicKey}
-		}
+	foreign, err := t.foreignPeers(r)
+	if err != nil {
+		return nil, nil, err
+	}
+	for name := range foreign {
+		names[name] = true
 	}
 	record = removals{}
 	for name := range names {

@@ -66,8 +66,13 @@ func (d *dossier) finding(probeErr error) (f meta.Finding, differs bool) {
 		if d.host.Spec.Drain && !d.laterSpec().Drain {
 			f.Enforce.Description += " The drain starts again, and moves the host's VMs."
 		}
+		if !d.host.Spec.Drain && d.laterSpec().Drain {
+			f.Accept.Description += " Its drain continues, and moves its VMs."
+		}
 		if e.Detached || d.rejoined() {
+			const message = "its VMs keep running, but lose the mesh until it joins again"
 			f.Enforce.Description += " The host and its VMs are cut off from the mesh until it joins again."
+			f.Enforce.Consequences = []meta.Consequence{{Effect: meta.EffectAbandon, Kind: hostInfo.Kind, Name: d.name, Message: message}}
 		}
 	}
 	if e.Detached {

@@ -231,29 +231,29 @@ func (r *routes) recognize(ctx context.Context, csr *pki.CSR, req *atlasv1.Renew
 	if entry == nil {
 		return nil
 	}
-	var (
-		d       *dossier
-		unknown bool
-	)
-	load := func(v store.Reader) (err error) {
+	var d *dossier
+	err = r.store.View(ctx, func(v store.Reader) (err error) {
 		d, err = loadDossier(v, csr.Name)
-		unknown = err == nil && d.addAnnouncement(entry)
+		return err
+	})
+	if err != nil || !d.addAnnouncement(entry) {
 		return err
 	}
-	err = r.store.View(ctx, load)
-	if unknown && d.changed() {
-		err = r.store.Update(ctx, func(tx store.Tx) error {
-			if err := load(tx); err != nil {
-				return err
-			}
-			return d.save(tx)
-		})
-	}
-	if err != nil || !unknown {
-		return err
+	if d.changed() {
+		if err := r.store.Update(ctx, func(tx store.Tx) error { return saveAnnouncement(tx, csr.Name, entry) }); err != nil {
+			return err
+		}
 	}
 	return rest.Conflict("host %q joined after the server's database was backed up, so its certificate is not renewed; %s",
 		csr.Name, differences.Hint(atlas.HostReference(csr.Name)))
+}
+
+func saveAnnouncement(tx store.Tx, name string, entry *atlas.HostEntry) error {
+	d, err := loadDossier(tx, name)
+	if err != nil || !d.addAnnouncement(entry) {
+		return err
+	}
+	return d.save(tx)
 }
 
 // announcement returns what the certificate in req says about the sender of csr. It returns nil unless

@@ -273,6 +273,37 @@ func TestUnreachableUnknownHostIsExpelled(t *testing.T) {
 	})
 }
 
+func TestRenewalWithAnotherPortIsNoEvidence(t *testing.T) {
+	runRegion(t, []string{"h1"}, func(t *testing.T, r *region) {
+		m := r.machines["h1"]
+		subject := pki.Subject{Name: "h1", Role: pki.Node, Hosts: []string{m.Registration.Address.String()}}
+		renewed := must(must(r.ca.load(t.Context())).Sign(must(pki.ParseCSR([]byte(m.csr()))).PublicKey, subject, time.Now()))
+		r.certificates["h1"] = string(renewed)
+		m.Registration.APIPort++
+		r.machines["h1"] = m
+		r.announce("h1", 200, "")
+		r.wantFinding("h1", "")
+		wantWaiting(t, r.create("new", ""), atlasv1.StateRunning, "")
+	})
+}
+
+func TestForeignPeersOfOneHostAreLimited(t *testing.T) {
+	run(t, func(t *testing.T, f *fixture) {
+		for round := range 2 {
+			said := &testimony{host: "h1", roster: &roster{}}
+			for i := range maxForeignPeers/2 + 1 {
+				said.peers = append(said.peers, metalv1.Peer{Node: fmt.Sprintf("peer-%d-%d", round, i)})
+			}
+			if err := said.note(t.Context(), f.Store); err != nil {
+				t.Fatal(err)
+			}
+		}
+		if got := len(atlastest.List(f.Region, atlas.HostEvidence)); got != maxForeignPeers {
+			t.Errorf("there is evidence of %d hosts, want %d", got, maxForeignPeers)
+		}
+	})
+}
+
 func TestOnlyHostAnnouncesItself(t *testing.T) {
 	runRegion(t, nil, func(t *testing.T, r *region) {
 		restore := r.backUp()
@@ -353,8 +384,8 @@ func TestHostThatRejoinedAfterBackup(t *testing.T) {
 				r.enroll(m)
 				r.holdPeers("h1")
 				restore()
-				if f := r.wantFinding("h2", meta.DifferenceChanged); len(f.Fields) != 1 {
-					t.Errorf("fields = %+v", f.Fields)
+				if f := r.wantFinding("h2", meta.DifferenceChanged); len(f.Fields) != 1 || len(f.Enforce.Consequences) != 1 {
+					t.Errorf("finding = %+v", f)
 				}
 				r.choose("h2", meta.ResolutionAccept)
 				r.wantFinding("h2", "")
