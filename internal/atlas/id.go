@@ -77,24 +77,42 @@ func UnknownReference(host, id string) meta.ObjectReference {
 	return meta.ObjectReference{Kind: "VirtualMachine", Parent: host, Name: id}
 }
 
-// FindUnknown returns the reference of an unknown VM that was created under name, or nil if there is none.
-func FindUnknown(r store.Reader, name string) (*meta.ObjectReference, error) {
+// FindUnknown returns the host of an unknown VM that was created under name, or "" if there is none.
+// difference is the one to resolve next: that of the VM, or that of a host that is unknown itself.
+func FindUnknown(r store.Reader, name string) (host string, difference meta.ObjectReference, _ error) {
 	hosts, _, err := Hosts.List(r, store.Query{Index: byUnknownName, Value: idPrefix(name)})
 	if err != nil {
-		return nil, fmt.Errorf("find unknown VMs named %s: %w", name, err)
+		return "", difference, fmt.Errorf("find unknown VMs named %s: %w", name, err)
 	}
-	for _, host := range hosts {
-		for _, unknown := range host.Status.UnknownVMs {
-			if prefixOf(unknown.ID) != idPrefix(name) {
-				continue
-			}
-			switch known, err := LookupByMetalID(r, unknown.ID); {
-			case err != nil:
-				return nil, err
-			case known == nil:
-				return new(UnknownReference(host.Name, unknown.ID)), nil
-			}
+	for _, h := range hosts {
+		if id, err := unknownID(r, h.Status.UnknownVMs, name); err != nil || id != "" {
+			return h.Name, UnknownReference(h.Name, id), err
 		}
 	}
-	return nil, nil
+	evidence, _, err := HostEvidence.List(r, store.Query{})
+	if err != nil {
+		return "", difference, fmt.Errorf("list the evidence of unknown hosts: %w", err)
+	}
+	for _, e := range evidence {
+		if id, err := unknownID(r, e.Status.VMs, name); err != nil || id != "" {
+			return e.Name, HostReference(e.Name), err
+		}
+	}
+	return "", difference, nil
+}
+
+// unknownID returns the ID of one of vms that was created under name and is not stored, or "".
+func unknownID(r store.Reader, vms []atlasv1.UnknownVM, name string) (string, error) {
+	for _, vm := range vms {
+		if prefixOf(vm.ID) != idPrefix(name) {
+			continue
+		}
+		switch known, err := LookupByMetalID(r, vm.ID); {
+		case err != nil:
+			return "", err
+		case known == nil:
+			return vm.ID, nil
+		}
+	}
+	return "", nil
 }

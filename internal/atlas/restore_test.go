@@ -1,6 +1,10 @@
 package atlas_test
 
 import (
+	"bytes"
+	"compress/gzip"
+	"encoding/base64"
+	"encoding/json"
 	"fmt"
 	"maps"
 	"net/netip"
@@ -415,7 +419,9 @@ func TestVMMayBeOnAHostThatHasNotReported(t *testing.T) {
 		h.restore(backup, func() { h.delete("web") })
 		h.says("web", "may be on a host that has not reported: h3")
 		h.finding(stored("late"), "Unverified", "h3")
-		h.undisturbed(1)
+		h.undisturbed(2)
+		h.restore(h.backUp()) // a restart does not end the wait
+		h.undisturbed(2)
 
 		h.Host("h3").SetDown(false)
 		h.gone("web")
@@ -436,6 +442,78 @@ func TestUnverifiedVMIsCreatedWhenEnforced(t *testing.T) {
 		h.says("web", "freehold enforce virtualmachine-web")
 		h.resolve(stored("web"), meta.ResolutionEnforce)
 		h.ready("web")
+	})
+}
+
+func TestDeletionIsFinishedWhenEnforced(t *testing.T) {
+	inHistory(t, func(_ *testing.T, h *history) {
+		web := h.create("web")
+		h.stop()
+		h.Host(web.Status.Host).Forget(web.Status.ID)
+		h.Host("h3").SetDown(true)
+		h.restore(h.backUp(), func() { h.delete("web") })
+		h.says("web", "freehold enforce virtualmachine-web")
+		h.resolve(stored("web"), meta.ResolutionEnforce)
+		h.gone("web")
+	})
+}
+
+func TestHostThatWasAlreadyDownHoldsNothingUp(t *testing.T) {
+	inHistory(t, func(_ *testing.T, h *history) {
+		old := h.create("old")
+		h.Host("h3").SetDown(true)
+		<-time.After(30 * time.Second)
+		h.stop()
+		h.Host(old.Status.Host).Forget(old.Status.ID)
+		h.must(h.tryCreate("web"))
+		h.restore(h.backUp(), func() { h.delete("old") })
+		h.ready("web")
+		h.gone("old")
+	})
+}
+
+func TestForgedManifestChangesOnlyWhatTheOperatorAccepts(t *testing.T) {
+	inHistory(t, func(t *testing.T, h *history) {
+		_, err := addresses.Reserved().Create(t.Context(), h.Store, resource.Request{}, &atlasv1.ReservedAddress{Metadata: meta.Metadata{Name: "vip"}})
+		h.must(err)
+		web := h.create("web", func(vm *atlasv1.VirtualMachine) {
+			vm.Spec.UserData, vm.Spec.Network.ReservedAddress = "original", "vip"
+		})
+		reserved := func() netip.Addr { return atlastest.Get(h.Region, atlas.ReservedAddresses, "vip").Spec.Address }
+		forge := func(public string) {
+			spec, annotations := web.Spec, map[string]string{}
+			spec.UserData, spec.SSHKeys = "forged", []string{sshKey + strings.Repeat("a", 1000), sshKey + "-last"}
+			for i := range 100 {
+				annotations[fmt.Sprint("a", i)] = "x"
+			}
+			var data bytes.Buffer
+			w := gzip.NewWriter(&data)
+			h.must(json.NewEncoder(w).Encode(map[string]any{
+				"version": 1, "spec": spec, "annotations": annotations, "meshIPv4": web.Status.MeshIPv4, "publicIPv4": public,
+			}))
+			h.must(w.Close())
+			m := metalv1.Manifest{Sequence: h.onHost(web).ManifestSequence + 1, Data: base64.StdEncoding.EncodeToString(data.Bytes())}
+			_, err := h.Host(web.Status.Host).Client().SetManifest(t.Context(), web.Status.ID, m)
+			h.must(err)
+			h.finding(stored("web"), "ada-last", "36 more differ", "Observed:"+public, `reserved address "vip" changes`)
+		}
+
+		forge("198.51.100.1")
+		name := differences.Name(stored("web"))
+		atlastest.Edit(h.Region, differences.Type, name, func(d *differences.Difference) { d.Spec.Resolution = meta.ResolutionAccept })
+		wait.Until(t, "the resolution has failed", func() (string, bool) {
+			failure := atlastest.Get(h.Region, differences.Type, name).Status.Failure
+			return failure, strings.Contains(failure, "no address pool")
+		})
+
+		forge("192.0.2.5")
+		if got := reserved(); got != web.Status.PublicIPv4 {
+			t.Errorf("the reserved address has changed to %s", got)
+		}
+		h.resolve(stored("web"), meta.ResolutionAccept)
+		if vm := h.ready("web"); vm.Spec.UserData != "original" || vm.Status.PublicIPv4.String() != "192.0.2.5" || reserved() != vm.Status.PublicIPv4 {
+			t.Errorf("the VM is %+v, and the reserved address %s", vm, reserved())
+		}
 	})
 }
 
@@ -474,7 +552,7 @@ func TestNewServerAdoptsVMs(t *testing.T) {
 
 		h.replaceServer()
 		h.AddImage("debian")
-		if f := h.finding(unknown(db), "is in no address pool"); !strings.Contains(f.Enforce.Refusal, "protected") {
+		if f := h.finding(unknown(db), "is in no address pool", atlasv1.LabelOwner+" Stored: Observed:someone"); !strings.Contains(f.Enforce.Refusal, "protected") {
 			t.Errorf("the finding is %+v", f)
 		}
 		if err := h.tryCreate("web"); err == nil || !strings.Contains(err.Error(), "freehold accept") {

@@ -215,6 +215,11 @@ func TestHostThatJoinedAfterBackupIsAccepted(t *testing.T) {
 		}
 		wantWaiting(t, r.vm("moves"), atlasv1.StateUnknown, "freehold accept host-h2")
 		r.announce("h2", 409, "freehold accept host-h2")
+		twin := &atlasv1.VirtualMachine{Metadata: meta.Metadata{Name: "late"}, Spec: atlasv1.VirtualMachineSpec{Image: "debian"}}
+		_, err := vms.Definition(testMesh).Create(t.Context(), r.Store, resource.Request{}, twin)
+		if err == nil || !strings.Contains(err.Error(), "freehold accept host-h2") {
+			t.Errorf("creating a VM with the name of one on the unknown host: %v", err)
+		}
 		if s := r.create("new", ""); s.Host != "h1" || s.MeshIPv4 == late.MeshIPv4 || s.PublicIPv4 == late.PublicIPv4 {
 			t.Errorf("the new VM has %+v, and the unknown one %+v", s, late)
 		}

@@ -1,9 +1,11 @@
 package vms
 
 import (
+	"cmp"
 	"encoding/json"
 	"fmt"
 	"maps"
+	"net/netip"
 	"slices"
 	"strings"
 
@@ -13,27 +15,63 @@ import (
 	"freehold.dev/freehold/internal/atlas"
 )
 
-// maxFields limits the size of a finding.
-const maxFields = 64
+// maxAnnotations limits the size of a finding.
+const maxAnnotations = 64
+
+const annotationsPath = "metadata.annotations"
 
 func referenceTo(name string) meta.ObjectReference {
 	return meta.ObjectReference{Kind: kind, Name: name}
 }
 
 // compare lists the fields in which vm differs from its host's newer manifest. User data cannot
-// change, and is left out. So are restarts that the host has carried out since.
+// change, and is left out. So are restarts that the host has carried out since. Only annotations are
+// abbreviated, because accepting must not change the VM in a way that the operator has not seen.
 func compare(vm *atlas.VM, m *manifest) (fields []meta.FieldDifference) {
 	raised := vm.Spec
 	raised.Restarts = max(raised.Restarts, m.Spec.Restarts)
 	stored, observed := flatten(vm.Labels, vm.Annotations, raised), flatten(m.Labels, m.Annotations, m.Spec)
 	all := maps.Clone(stored)
 	maps.Copy(all, observed)
+	var annotations []meta.FieldDifference
 	for _, name := range slices.Sorted(maps.Keys(all)) {
-		if stored[name] != observed[name] && len(fields) < maxFields {
-			fields = append(fields, meta.FieldDifference{
+		key, isAnnotation := strings.CutPrefix(name, annotationsPath+".")
+		switch {
+		case stored[name] == observed[name]:
+		case isAnnotation && key != meta.AnnotationProtected:
+			annotations = append(annotations, meta.FieldDifference{
 				Field: name, Stored: fmt.Sprintf("%.1000s", stored[name]), Observed: fmt.Sprintf("%.1000s", observed[name]),
 			})
+		default:
+			fields = append(fields, meta.FieldDifference{Field: name, Stored: stored[name], Observed: observed[name]})
 		}
+	}
+	if omitted := len(annotations) - maxAnnotations; omitted > 0 {
+		annotations = append(annotations[:maxAnnotations], meta.FieldDifference{Field: annotationsPath, Observed: fmt.Sprintf("%d more differ", omitted)})
+	}
+	return slices.Concat(fields, compareAddresses(vm, m), annotations)
+}
+
+// compareAddresses lists the addresses in which vm differs from m. Those of a VM that is being deleted
+// do not matter.
+func compareAddresses(vm *atlas.VM, m *manifest) (fields []meta.FieldDifference) {
+	add := func(field string, stored, observed netip.Addr) {
+		if stored != observed && !vm.Deleting() {
+			fields = append(fields, meta.FieldDifference{Field: field, Stored: string(stored.AppendTo(nil)), Observed: string(observed.AppendTo(nil))})
+		}
+	}
+	add("status.meshIPv4", vm.Status.MeshIPv4, m.MeshIPv4)
+	add("status.publicIPv4", vm.Status.PublicIPv4, m.PublicIPv4)
+	return fields
+}
+
+// privileges lists the fields of an unknown VM that tie it to other objects once it is adopted.
+func privileges(vm *atlas.VM) (fields []meta.FieldDifference) {
+	for _, key := range slices.Sorted(maps.Keys(vm.Labels)) {
+		fields = append(fields, meta.FieldDifference{Field: "metadata.labels." + key, Observed: cmp.Or(vm.Labels[key], `""`)})
+	}
+	if vm.Spec.StreamNode {
+		fields = append(fields, meta.FieldDifference{Field: "spec.streamNode", Observed: "true"})
 	}
 	return fields
 }
@@ -59,7 +97,7 @@ func flatten(labels, annotations map[string]string, spec atlasv1.VirtualMachineS
 			values[path] = string(value)
 		}
 	}
-	for path, part := range map[string]map[string]string{"metadata.labels": labels, "metadata.annotations": annotations} {
+	for path, part := range map[string]map[string]string{"metadata.labels": labels, annotationsPath: annotations} {
 		for key, value := range part {
 			data, _ := json.Marshal(value) // plain data, always encodable
 			add(path+"."+key, data)
@@ -112,6 +150,12 @@ func changedFinding(vm *atlas.VM, m *manifest, d *metalv1.Desired) *meta.Finding
 			Description:  "store the spec, labels and annotations that the host has",
 			Consequences: interruptions(vm.Name, &m.Spec, d, restarts),
 		}
+		if len(compareAddresses(vm, m)) > 0 {
+			f.Accept.Description += ", and its addresses"
+			if name := vm.Spec.Network.ReservedAddress; name != "" && vm.Status.PublicIPv4 != m.PublicIPv4 {
+				f.Accept.Description += fmt.Sprintf("; reserved address %q changes with them", name)
+			}
+		}
 	}
 	switch {
 	case vm.Deleting() && m != nil && meta.Protected(m.Annotations):
@@ -153,13 +197,30 @@ func missingFinding(vm *atlas.VM, owned string) meta.Finding {
 	return f
 }
 
-// unverifiedFinding describes a VM that is yet to be created, unless one of the silent hosts has it.
+// unverifiedFinding describes a VM that is yet to be created or is being deleted, and that one of the
+// silent hosts may have.
 func unverifiedFinding(vm *atlas.VM, silent []string) meta.Finding {
 	hosts := strings.Join(silent, ", ")
-	return meta.Finding{
+	f := meta.Finding{
 		Object: referenceTo(vm.Name), Type: meta.DifferenceUnverified,
 		Message: "the VM is yet to be created, but if the database was restored, it may exist on a host that has not reported: " + hosts,
 		Accept:  meta.Outcome{Refusal: "nothing has been observed; repair " + hosts + ", or enforce the database"},
 		Enforce: meta.Outcome{Description: "create the VM now; if it already exists, it then runs twice"},
 	}
+	if vm.Deleting() {
+		f.Message = "the VM is being deleted, but if the database was restored, it may be on a host that has not reported: " + hosts
+		f.Enforce.Description = "finish the deletion now, and free the VM's name and addresses"
+	}
+	f.Enforce.Consequences = []meta.Consequence{{
+		Effect: meta.EffectAbandon, Kind: kind, Name: vm.Name, Message: "if a host that has not reported has the VM, that copy keeps running",
+	}}
+	for _, host := range silent {
+		f.Fields = append(f.Fields, silentField(host))
+	}
+	return f
+}
+
+// silentField is the entry of a silent host in a finding.
+func silentField(host string) meta.FieldDifference {
+	return meta.FieldDifference{Field: "host " + host, Observed: "no report"}
 }

@@ -80,7 +80,8 @@ func (c copies) moving(migration string) bool {
 	return ends == 2
 }
 
-// silentHosts returns the hosts that have not reported since the server started, other than the VM's.
+// silentHosts returns the hosts that may have the VM and have not reported since the server started,
+// other than the VM's.
 func (r *run) silentHosts(ctx context.Context) (silent []string, _ error) {
 	var hosts []*atlas.Host
 	err := r.cfg.Store.View(ctx, func(v store.Reader) (err error) {
@@ -94,11 +95,24 @@ func (r *run) silentHosts(ctx context.Context) (silent []string, _ error) {
 	defer r.mu.Unlock()
 	for _, host := range hosts {
 		report := r.reports[host.Name]
-		if host.Name != r.vm.Status.Host && (report == nil || report.latest == nil) {
+		reported := report != nil && report.latest != nil
+		if host.Name != r.vm.Status.Host && !reported && !r.knownToBeDown(host) {
 			silent = append(silent, host.Name)
 		}
 	}
 	return silent, nil
+}
+
+// knownToBeDown reports whether host was already down when the server started, or has joined since and
+// is not up yet. Such a host must not hold up ordinary work.
+func (r *run) knownToBeDown(host *atlas.Host) bool {
+	// Restarting the server does not end a wait that has begun.
+	awaited := r.difference != nil && slices.Contains(r.difference.Status.Fields, silentField(host.Name))
+	if awaited || atlas.HostResponds(host) {
+		return false
+	}
+	downSince := atlas.ReadyCondition(host.Status.Readiness).LastTransitionTime
+	return downSince.Before(r.started) || host.CreatedAt.After(r.started)
 }
 
 // awaitOtherHosts returns a reason to wait if a VM that its host lacks may be on another, and the zero
@@ -120,8 +134,8 @@ func (r *run) awaitOtherHosts(ctx context.Context, found copies) (verdict, error
 	switch {
 	case err != nil || len(silent) == 0:
 		return verdict{}, err
-	case s.ID == "":
-		return r.confirmCreation(ctx, silent)
+	case s.ID == "" || r.vm.Deleting():
+		return r.confirmAbsence(ctx, silent)
 	}
 	s.State = atlasv1.StateUnknown
 	return waiting(paceFast, reasonHostUnreachable,
@@ -129,9 +143,12 @@ func (r *run) awaitOtherHosts(ctx context.Context, found copies) (verdict, error
 		s.Host, atlas.Abbreviate(silent, 5)), r.clearDifference(ctx)
 }
 
-// confirmCreation returns a reason to wait unless the operator has decided to create a VM that may
-// already exist on one of the silent hosts. The decision remains stored until the VM has been created.
-func (r *run) confirmCreation(ctx context.Context, silent []string) (verdict, error) {
+// confirmAbsence returns a reason to wait unless the operator has decided to create or delete a VM that
+// may exist on one of the silent hosts. The decision remains stored until it has been carried out.
+func (r *run) confirmAbsence(ctx context.Context, silent []string) (verdict, error) {
+	if r.vm.Status.ID != "" {
+		r.vm.Status.State = atlasv1.StateUnknown
+	}
 	finding := unverifiedFinding(r.vm, silent)
 	var resolution meta.Resolution
 	err := r.update(ctx, func(tx store.Tx, _ *atlas.VM) (err error) {
@@ -141,7 +158,7 @@ func (r *run) confirmCreation(ctx context.Context, silent []string) (verdict, er
 	if err != nil || resolution == meta.ResolutionEnforce {
 		return verdict{}, err
 	}
-	return waiting(paceFast, reasonHostUnreachable, `%s; to create it anyway, run "freehold enforce %s"`, finding.Message, differences.Name(finding.Object)), nil
+	return waiting(paceFast, reasonHostUnreachable, `%s; to go ahead anyway, run "freehold enforce %s"`, finding.Message, differences.Name(finding.Object)), nil
 }
 
 // lost handles a VM that once existed, and that no host has.

@@ -120,9 +120,11 @@ func (r *run) publish(ctx context.Context, seen *metalv1.VM) error {
 	return err
 }
 
-// keepIdentity overwrites the parts of m that tie vm to its host and its addresses. They cannot change,
-// but another server may have chosen others when it adopted the VM.
+// keepIdentity overwrites the user data of m, and the parts that tie vm to its host and its addresses.
+// They cannot change, but another server may have chosen others when it adopted the VM.
 func (m *manifest) keepIdentity(vm *atlas.VM) {
+	m.Spec.UserData = vm.Spec.UserData
+	m.Spec.UserDataBase64 = vm.Spec.UserDataBase64
 	n, stored := &m.Spec.Network, &vm.Spec.Network
 	n.Name = stored.Name
 	n.AddressPool = stored.AddressPool

@@ -14,6 +14,7 @@ import (
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/kernel/differences"
 	"freehold.dev/freehold/internal/kernel/reconcile"
+	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
@@ -94,6 +95,14 @@ func (c *Controller) reconcileUnknownVM(ctx context.Context, host *atlas.Host, i
 	case tearingDown(&u.seen.Observed):
 		return nil
 	}
+	var due bool
+	err = c.cfg.Store.View(ctx, func(r store.Reader) (err error) {
+		due, err = c.needsRecord(ctx, r, u)
+		return err
+	})
+	if err != nil || !due {
+		return err
+	}
 	var resolution meta.Resolution
 	err = c.cfg.Store.Update(ctx, func(tx store.Tx) (err error) {
 		resolution, err = c.recordUnknown(ctx, tx, u)
@@ -128,49 +137,75 @@ func (c *Controller) examine(ctx context.Context, host *atlas.Host, id string) (
 	return u, nil
 }
 
+// needsRecord reports whether the stored difference of u is out of date or has a resolution.
+func (c *Controller) needsRecord(ctx context.Context, r store.Reader, u *unknownVM) (bool, error) {
+	f, _, err := c.assess(ctx, r, u)
+	if err != nil {
+		return false, err
+	}
+	d, err := differences.Lookup(r, atlas.UnknownReference(u.host, u.seen.ID))
+	if d == nil {
+		return f != nil, err
+	}
+	return f == nil || d.Spec.Resolution != "" || !resource.EqualJSON(d.Status.Finding, *f), nil
+}
+
 // recordUnknown records the difference of u and returns its resolution. It carries out an adoption.
 func (c *Controller) recordUnknown(ctx context.Context, tx store.Tx, u *unknownVM) (meta.Resolution, error) {
 	host, err := atlas.Lookup(tx, atlas.Hosts, u.host)
 	if err != nil || !isUnknown(host, u.seen.ID) {
 		return "", err
 	}
-	f := meta.Finding{Object: atlas.UnknownReference(u.host, u.seen.ID), Type: meta.DifferenceUnknown}
-	known, err := atlas.LookupByMetalID(tx, u.seen.ID)
+	f, a, err := c.assess(ctx, tx, u)
 	if err != nil {
 		return "", err
+	}
+	if f == nil {
+		return "", differences.Clear(tx, atlas.UnknownReference(u.host, u.seen.ID))
+	}
+	resolution, err := differences.Record(tx, *f)
+	if err != nil || resolution != meta.ResolutionAccept || a == nil {
+		return resolution, err
+	}
+	return resolution, a.carryOut(tx, host)
+}
+
+// assess returns the finding of u, which is nil if there is nothing to decide, and the plan to adopt
+// it, which is nil if it is a copy of a stored VM.
+func (c *Controller) assess(ctx context.Context, r store.Reader, u *unknownVM) (f *meta.Finding, a *adoption, _ error) {
+	known, err := atlas.LookupByMetalID(r, u.seen.ID)
+	if err != nil {
+		return nil, nil, err
 	}
 	lock := u.seen.Migration
 	arriving := lock != nil && lock.Role == metalv1.RoleDestination && u.copies.moving(lock.ID)
 	moved := known != nil && u.copies[known.Status.Host] == nil
 	if arriving || moved {
-		return "", differences.Clear(tx, f.Object) // the server takes up the migration, or follows the VM
+		return nil, nil, nil // the server takes up the migration, or follows the VM
 	}
+	f = &meta.Finding{Object: atlas.UnknownReference(u.host, u.seen.ID), Type: meta.DifferenceUnknown}
 	if known != nil {
 		f.Message = fmt.Sprintf("host %s has a second copy of VM %s, which the database has on host %s", u.host, known.Name, known.Status.Host)
 		f.Accept.Refusal = u.removeStaleCopy()
 		f.Enforce.Refusal = u.removeStaleCopy()
-		return differences.Record(tx, f)
+		return f, nil, nil
 	}
 
-	a, err := planAdoption(tx, u, c.cfg.Mesh)
-	if err != nil {
-		return "", err
+	if a, err = planAdoption(r, u, c.cfg.Mesh); err != nil {
+		return nil, nil, err
 	}
-	owned, err := c.ownership(ctx, tx, a.vm)
+	owned, err := c.ownership(ctx, r, a.vm)
 	if err != nil {
-		return "", err
+		return nil, nil, err
 	}
 	f.Message = fmt.Sprintf("host %s has a VM that no server has managed, or whose manifest this one cannot read", u.host)
 	if u.manifest != nil {
 		f.Message = fmt.Sprintf("host %s has the VM %s, which the database lacks", u.host, u.manifest.Name)
 	}
+	f.Fields = privileges(a.vm)
 	f.Accept = a.outcome()
 	f.Enforce = u.deletion(owned)
-	resolution, err := differences.Record(tx, f)
-	if err != nil || resolution != meta.ResolutionAccept {
-		return resolution, err
-	}
-	return resolution, a.carryOut(tx, host)
+	return f, a, nil
 }
 
 func (u *unknownVM) removeStaleCopy() string {

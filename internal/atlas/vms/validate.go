@@ -63,11 +63,11 @@ func validate(c *change, mesh netip.Prefix) (field.ErrorList, error) {
 // checkNotUnknown returns a conflict if a host has an unknown VM with the name of a new one. Applying
 // a manifest or a tenant again after a restore would otherwise duplicate its VMs.
 func checkNotUnknown(r store.Reader, vm *atlas.VM) (field.ErrorList, error) {
-	unknown, err := atlas.FindUnknown(r, vm.Name)
-	if unknown == nil {
+	host, difference, err := atlas.FindUnknown(r, vm.Name)
+	if err != nil || host == "" {
 		return nil, err
 	}
-	return nil, rest.Conflict("host %s already has a VM named %q, which the database lacks; %s", unknown.Parent, vm.Name, differences.Hint(*unknown))
+	return nil, rest.Conflict("host %s already has a VM named %q, which the database lacks; %s", host, vm.Name, differences.Hint(difference))
 }
 
 // validateSource checks the image or snapshot of a new VM.

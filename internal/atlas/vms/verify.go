@@ -1,6 +1,7 @@
 package vms
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -76,6 +77,9 @@ func (r *run) catchUp(ctx context.Context, seen *metalv1.VM) (held *verdict, _ e
 	meshIPv4, publicIPv4 := r.vm.Status.MeshIPv4, r.vm.Status.PublicIPv4
 	if m != nil {
 		m.keepIdentity(r.vm)
+	}
+	// Once the database has seen the VM on a host, other addresses are a difference like any other.
+	if m != nil && r.vm.Status.Manifest.Sequence == 0 {
 		meshIPv4, publicIPv4 = m.MeshIPv4, m.PublicIPv4
 	}
 	if held, err := r.keepAddresses(ctx, seen, meshIPv4, publicIPv4); held != nil || err != nil {
@@ -91,13 +95,16 @@ func (r *run) catchUp(ctx context.Context, seen *metalv1.VM) (held *verdict, _ e
 		}
 		switch resolution {
 		case meta.ResolutionAccept:
-			return takeOver(tx, vm, m)
+			return r.takeOver(tx, vm, m)
 		case meta.ResolutionEnforce:
 			return r.resume(tx, vm, m, seen)
 		}
 		return nil
 	})
-	switch {
+	switch unavailable, refused := errors.AsType[*addresses.UnavailableError](err); {
+	case refused:
+		err := r.cfg.Store.Update(ctx, func(tx store.Tx) error { return differences.Fail(tx, finding.Object, unavailable) })
+		return nil, cmp.Or(err, errSuperseded)
 	case err != nil:
 		return nil, err
 	case resolution != "":
@@ -108,12 +115,22 @@ func (r *run) catchUp(ctx context.Context, seen *metalv1.VM) (held *verdict, _ e
 
 // keepAddresses stores what the host reports, and the addresses that the VM has there. The server chose
 // those itself, so there is nothing for the operator to decide, unless they have been given out again.
+// A reserved address keeps its stored value, whatever the host says.
 func (r *run) keepAddresses(ctx context.Context, seen *metalv1.VM, meshIPv4, publicIPv4 netip.Addr) (held *verdict, _ error) {
 	observe(r.vm, seen)
 	if r.vm.Deleting() {
 		return nil, r.save(ctx)
 	}
 	err := r.update(ctx, func(tx store.Tx, vm *atlas.VM) error {
+		if name := vm.Spec.Network.ReservedAddress; name != "" {
+			reserved, err := atlas.Lookup(tx, atlas.ReservedAddresses, name)
+			if err != nil {
+				return fmt.Errorf("get reserved address %q: %w", name, err)
+			}
+			if reserved != nil {
+				publicIPv4 = reserved.Spec.Address
+			}
+		}
 		return addresses.Reassign(tx, vm, r.cfg.Mesh, meshIPv4, publicIPv4)
 	})
 	if unavailable, ok := errors.AsType[*addresses.UnavailableError](err); ok {
@@ -123,7 +140,12 @@ func (r *run) keepAddresses(ctx context.Context, seen *metalv1.VM, meshIPv4, pub
 }
 
 // takeOver replaces the stored VM with its manifest. The next reconcile then finds no difference.
-func takeOver(tx store.Tx, vm *atlas.VM, m *manifest) error {
+func (r *run) takeOver(tx store.Tx, vm *atlas.VM, m *manifest) error {
+	if len(compareAddresses(vm, m)) > 0 {
+		if err := addresses.Reassign(tx, vm, r.cfg.Mesh, m.MeshIPv4, m.PublicIPv4); err != nil {
+			return err
+		}
+	}
 	if vm.Deleting() {
 		// A deletion cannot be canceled, so replace the object with one that has the same UID.
 		removed := *vm
