@@ -130,7 +130,8 @@ func (c *chaos) start() {
 			return vm.Annotations[ownedBy], nil
 		},
 	})
-	stopManager := c.Run(machines.Add, migrations.New(migrations.Config{Store: c.Store, Connect: c.connect, Signer: signer, Hold: machines.Hold}).Add)
+	mover := migrations.New(migrations.Config{Store: c.Store, Connect: c.connect, Signer: signer, Informed: func() bool { return true }, Hold: machines.Hold})
+	stopManager := c.Run(machines.Add, mover.Add)
 	syncer := hosts.NewSyncer(hosts.Config{
 		Store: c.Store, Connect: c.connect, Logger: slog.New(slog.DiscardHandler),
 		Mesh: addresses.DefaultMesh, TrustedKey: signer.TrustedKey(), Observe: machines.Observe,

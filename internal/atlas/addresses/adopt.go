@@ -83,13 +83,13 @@ func networkFor(r store.Reader, wanted string, prefix netip.Prefix) (string, err
 	if err != nil {
 		return "", err
 	}
+	if owner == networkOwner(wanted) {
+		return wanted, nil
+	}
 	if owner != "" {
-		var name string
-		if _, err := fmt.Sscanf(owner, networkOwner, &name); err != nil {
-			return "", fmt.Errorf("parse the owner of %s: %w", prefix, err)
-		}
-		if name == wanted {
-			return name, nil
+		name, err := networkWith(r, prefix)
+		if err != nil {
+			return "", err
 		}
 		return name, checkInUse(r, name)
 	}
@@ -106,6 +106,20 @@ func networkFor(r store.Reader, wanted string, prefix netip.Prefix) (string, err
 		}
 	}
 	return "", unavailable("no network can be given its prefix %s", prefix)
+}
+
+// networkWith returns the name of the network whose VMs have addresses in prefix.
+func networkWith(r store.Reader, prefix netip.Prefix) (string, error) {
+	vms, _, err := atlas.VMs.List(r, store.Query{})
+	if err != nil {
+		return "", fmt.Errorf("list VMs: %w", err)
+	}
+	for _, vm := range vms {
+		if prefix.Contains(vm.Status.MeshIPv4) {
+			return networkName(vm), nil
+		}
+	}
+	return "", unavailable("its prefix %s belongs to a network that has no VMs", prefix)
 }
 
 // checkInUse returns an error if a network is kept only by VMs that are gone. Their removal frees its

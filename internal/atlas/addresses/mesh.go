@@ -90,8 +90,8 @@ type network struct {
 	Addresses int        `json:"addresses"`
 }
 
-// networkOwner is the format of the owner of a network's prefix.
-const networkOwner = "network %q"
+// networkOwner returns the owner of the prefix of the named network.
+func networkOwner(name string) string { return fmt.Sprintf("network %q", name) }
 
 // networkSize is the number of VMs that a network has room for.
 const networkSize = 1<<(32-atlas.NetworkBits) - 2
@@ -140,7 +140,7 @@ func nextNetwork(r store.Reader, mesh netip.Prefix) (netip.Prefix, error) {
 func (n *network) claim(tx store.Tx, name, owner string) error {
 	n.Addresses++
 	if n.Addresses == 1 {
-		claimErr := tx.Claim(claimIndex, n.Prefix.String(), fmt.Sprintf(networkOwner, name))
+		claimErr := tx.Claim(claimIndex, n.Prefix.String(), networkOwner(name))
 		if err := errors.Join(claimErr, save(tx, lastNetworkBlob, n.Prefix)); err != nil {
 			return err
 		}

@@ -92,7 +92,7 @@ func (r *region) boot() {
 	config := r.config()
 	config.Connect, config.Observe = r.connect, machines.Observe
 	syncer := NewSyncer(config)
-	mover := migrations.New(migrations.Config{Store: r.Store, Connect: r.connect, Signer: signer, Informed: syncer.Informed})
+	mover := migrations.New(migrations.Config{Store: r.Store, Connect: r.connect, Signer: signer, Informed: syncer.Informed, Hold: machines.Hold})
 	stopControllers, stopSyncer := r.Run(machines.Add, mover.Add, syncer.Add), testkit.Run(r.t, syncer.Run)
 	r.stop = func() {
 		stopControllers()

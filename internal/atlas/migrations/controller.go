@@ -39,10 +39,10 @@ type Config struct {
 	// CanDisrupt, if set, returns what a running VM has to wait for before the server may move it on
 	// its own behalf, or "". It is called inside transactions.
 	CanDisrupt func(r store.Reader, vm *atlas.VM) (waitFor string, err error)
-	// Informed, if set, reports whether the server has heard from its hosts since it started. Until then,
+	// Informed reports whether the server has heard from its hosts since it started. Until then,
 	// a stored drain may be one that was stopped after the database was backed up.
 	Informed func() bool
-	// Hold, if set, returns why the stored spec of a VM may be out of date, or "". Such a VM is not moved.
+	// Hold returns why the stored spec of a VM may be out of date, or "". Such a VM is not moved.
 	Hold func(vm *atlas.VM) string
 }
 
@@ -66,8 +66,6 @@ func (c *Controller) Add(m *reconcile.Manager) error {
 		add("host-drain", atlas.Hosts.Kind, 1, c.drain),
 	)
 }
-
-func (c *Controller) tooEarly() bool { return c.Informed != nil && !c.Informed() }
 
 // load returns the state of the named migration. Its migration is nil if there is none.
 func load(r store.Reader, name string) (s state, err error) {
@@ -106,7 +104,7 @@ func (c *Controller) reconcile(ctx context.Context, name string) (reconcile.Resu
 		m := s.migration
 		rebootAhead := active(m) && m.Status.Mode == atlasv1.MigrationCold && m.Status.Phase != atlasv1.MigrationSwitching
 		if active(m) && m.Labels[atlasv1.LabelReason] == atlasv1.ReasonDrain {
-			s.tooEarly = c.tooEarly()
+			s.tooEarly = !c.Informed()
 			if s.disputed, err = atlas.Disputed(r, m.Status.Source); err != nil {
 				return err
 			}

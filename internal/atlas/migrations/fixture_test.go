@@ -34,7 +34,9 @@ func run(t *testing.T, test func(*testing.T, *fixture)) {
 		f := &fixture{Region: atlastest.NewRegion(t), t: t}
 		f.RequireGrants, f.MigrationTime = true, time.Second
 		signer := metal.Signer{KeyID: "key", Key: ed25519.NewKeyFromSeed(make([]byte, ed25519.SeedSize))}
-		f.controller = New(Config{Store: f.Store, Connect: f.Connect, Signer: signer})
+		f.controller = New(Config{
+			Store: f.Store, Connect: f.Connect, Signer: signer, Informed: func() bool { return true }, Hold: func(*atlas.VM) string { return "" },
+		})
 		f.h1, f.h2 = f.addHost("h1", 8192), f.addHost("h2", 8192)
 		f.id = f.AddVM("web", "h1").Status.ID
 		f.stop = f.Run(f.controller.Add)

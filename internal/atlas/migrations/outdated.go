@@ -18,17 +18,10 @@ var (
 	errSourceUnread = errors.New("read the VM from the source")
 )
 
-func (c *Controller) hold(vm *atlas.VM) string {
-	if c.Hold == nil {
-		return ""
-	}
-	return c.Hold(vm)
-}
-
 // checkCurrent returns errOutdated if an active migration that its destination does not know comes from
 // a backup, and has in truth ended long ago. The VM controller does not examine a migrating VM.
 func (c *Controller) checkCurrent(ctx context.Context, s state) error {
-	if s.vm == nil || c.hold(s.vm) == "" {
+	if s.vm == nil || c.Hold(s.vm) == "" {
 		return nil
 	}
 	switch seen, err := c.Connect(s.source).GetVM(ctx, s.migration.Status.VirtualMachineID); {

@@ -35,8 +35,8 @@ func (s *starter) start(m *atlas.Migration, vm *atlas.VM, source *atlas.Host) (w
 		return unreachable(source.Name), nil
 	case vm.Status.ID == "" || vm.Status.State == atlasv1.StateCreating:
 		return "the VM is still being created", nil
-	case s.hold(vm) != "":
-		return s.hold(vm), nil
+	case s.Hold(vm) != "":
+		return s.Hold(vm), nil
 	case atlas.ReadyCondition(vm.Status.Readiness).Reason == atlasv1.ReasonAddressInUse:
 		// The destination would find the same conflict.
 		return fmt.Sprintf("another machine has the VM's address %s; free the address, or stop the VM", vm.Status.PublicIPv4), nil
@@ -108,7 +108,7 @@ func attemptID(name string, now time.Time, revision int64) string {
 
 // drainWait returns why the stored request to drain source may be out of date.
 func (s *starter) drainWait(source *atlas.Host) (string, error) {
-	if s.tooEarly() {
+	if !s.Informed() {
 		return "the server has just started; waiting for each host to report or time out", nil
 	}
 	disputed, err := atlas.Disputed(s.tx, source.Name)
