@@ -21,6 +21,7 @@ type HostStatus struct {
 	meta.Readiness
 	Registration Registration      `json:"registration,omitzero" doc:"What the host reported when it joined."`
 	RegisteredAt time.Time         `json:"registeredAt,omitzero" doc:"When the host last joined, or its last difference was resolved."`
+	LastPlacedAt time.Time         `json:"lastPlacedAt,omitzero" doc:"When a VM was last placed or found on the host."`
 	Certificate  HostCertificate   `json:"certificate,omitzero" doc:"The host's current certificate."`
 	Versions     map[string]string `json:"versions,omitempty" doc:"Software versions, keyed by component."`
 	Capacity     Allocation        `json:"capacity,omitzero" doc:"What the host offers to VMs."`

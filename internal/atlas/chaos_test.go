@@ -131,11 +131,11 @@ func (c *chaos) start() {
 		},
 	})
 	mover := migrations.New(migrations.Config{Store: c.Store, Connect: c.connect, Signer: signer, Informed: func() bool { return true }, Hold: machines.Hold})
-	stopManager := c.Run(machines.Add, mover.Add)
 	syncer := hosts.NewSyncer(hosts.Config{
 		Store: c.Store, Connect: c.connect, Logger: slog.New(slog.DiscardHandler),
 		Mesh: addresses.DefaultMesh, TrustedKey: signer.TrustedKey(), Observe: machines.Observe,
 	})
+	stopManager := c.Run(machines.Add, mover.Add, syncer.Add)
 	ctx, cancel := context.WithCancel(c.t.Context())
 	var done sync.WaitGroup
 	done.Go(func() {

@@ -17,8 +17,10 @@ import (
 // HostEntry is what a server knew about a host at one time.
 type HostEntry struct {
 	// RegisteredAt and Generation order the entries of one name.
-	RegisteredAt time.Time        `json:"registeredAt,omitzero"`
-	Generation   int64            `json:"generation,omitempty"`
+	RegisteredAt time.Time `json:"registeredAt,omitzero"`
+	Generation   int64     `json:"generation,omitempty"`
+	// LastPlacedAt reveals VMs that the database lacks, even while their host is down.
+	LastPlacedAt time.Time        `json:"lastPlacedAt,omitzero"`
 	Spec         atlasv1.HostSpec `json:"spec,omitzero"`
 	API          netip.AddrPort   `json:"api"`
 	Fingerprint  string           `json:"fingerprint"`
@@ -49,6 +51,8 @@ type EvidenceStatus struct {
 	// Generation is that of the stored host when the evidence was found.
 	Generation int64 `json:"generation,omitempty"`
 
+	// Outdated is set if the database has lost the placement of a VM on the host, which has not reported since.
+	Outdated bool `json:"outdated,omitempty"`
 	// Detached is set while the server does not get the host's regular reports. VMs is then the list
 	// that it last read from the host, if Listed is set.
 	Detached bool                `json:"detached,omitempty"`
@@ -95,7 +99,7 @@ func Disputed(r store.Reader, name string) (bool, error) {
 	return e != nil && e.Status.Open(), err
 }
 
-// Unaccounted describes a host that the server does not manage and that may have the VM with the given
+// Unaccounted describes a host that does not report to the server and that may have the VM with the given
 // [MetalID], together with the remedy. If id is empty, it describes one whose VMs are not known at all.
 // It returns "" if there is no such host.
 func Unaccounted(r store.Reader, id string) (string, error) {
@@ -106,10 +110,12 @@ func Unaccounted(r store.Reader, id string) (string, error) {
 	for _, e := range all {
 		hasVM := slices.ContainsFunc(e.Status.VMs, func(vm atlasv1.UnknownVM) bool { return vm.ID == id })
 		remedy := differences.Hint(HostReference(e.Name))
-		if !e.Status.Open() {
-			remedy = fmt.Sprintf(`see "freehold describe host %s"`, e.Name)
+		if !e.Status.Open() || !e.Status.Detached {
+			remedy = fmt.Sprintf(`waiting for it to report; if it is permanently lost, power it off and run "freehold delete host %s --force"`, e.Name)
 		}
 		switch {
+		case e.Status.Outdated && !e.Status.Detached && e.Status.RemovedAt.IsZero():
+			return fmt.Sprintf("host %s may have got VMs after the database was backed up; %s", e.Name, remedy), nil
 		case !e.Status.Detached:
 		case hasVM:
 			return fmt.Sprintf("the VM is on host %s, which the server does not manage yet; %s", e.Name, remedy), nil

@@ -4,6 +4,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"slices"
+	"time"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	"freehold.dev/freehold/internal/kernel/store"
@@ -84,7 +85,13 @@ func SaveHost(tx store.Tx, host *Host) error {
 	for _, vm := range host.Status.UnknownVMs {
 		sum = sum.Add(vm.Resources)
 	}
-	host.Status.Allocated = atlasv1.Allocation{Resources: sum, VirtualMachines: int64(vms.Total + len(host.Status.UnknownVMs))}
+	count := int64(vms.Total + len(host.Status.UnknownVMs))
+	if count > host.Status.Allocated.VirtualMachines {
+		// The time must advance even if the clock has been set back.
+		candidates := []time.Time{time.Now().UTC(), host.Status.LastPlacedAt.Add(time.Nanosecond)}
+		host.Status.LastPlacedAt = slices.MaxFunc(candidates, time.Time.Compare)
+	}
+	host.Status.Allocated = atlasv1.Allocation{Resources: sum, VirtualMachines: count}
 	if host.Status.Allocated.VirtualMachines > 0 && IsTrue(host.Status.Readiness, atlasv1.ConditionDrained) {
 		RemoveCondition(&host.Status.Readiness, atlasv1.ConditionDrained) // so that no reader sees a stale True
 	}

@@ -416,7 +416,13 @@ func TestVMMayBeOnAHostThatHasNotReported(t *testing.T) {
 		web, late := h.migrate("web", "h3"), h.migrate("late", "h3")
 
 		h.Host("h3").SetDown(true)
-		h.restore(backup, func() { h.delete("web") })
+		h.restore(backup, func() {
+			h.delete("web")
+			for _, name := range []string{"h1", "h2"} { // so that no roster reveals that h3 has received VMs
+				_, err := h.Host(name).Client().Sync(t.Context(), metalv1.Sync{})
+				h.must(err)
+			}
+		})
 		h.says("web", "may be on a host that has not reported: h3")
 		h.finding(stored("late"), "Unverified", "h3")
 		h.undisturbed(2)

@@ -56,7 +56,7 @@ func (d *dossier) changed() bool {
 
 // save stores the evidence, or deletes it if nothing is left of it.
 func (d *dossier) save(tx store.Tx) (err error) {
-	switch needed := d.evidence.Open() || d.evidence.Detached; {
+	switch needed := d.evidence.Open() || d.evidence.Detached || d.evidence.Outdated; {
 	case !needed && d.stored != nil:
 		_, err = tx.Delete(atlas.HostEvidence.Kind.Name, d.name, 0)
 	case !needed || !d.changed():
@@ -83,6 +83,9 @@ func (d *dossier) isNews(entry *atlas.HostEntry) bool {
 // addEntry adds a signed entry to the evidence, unless it says nothing new.
 func (d *dossier) addEntry(entry *atlas.HostEntry) {
 	e := &d.evidence
+	if d.host != nil && entry.LastPlacedAt.After(latest(d.host.Status.LastPlacedAt, d.host.CreatedAt)) {
+		e.Outdated = true
+	}
 	if !d.isNews(entry) {
 		return
 	}

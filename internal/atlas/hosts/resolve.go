@@ -18,13 +18,16 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
+const resolverName = "host-differences"
+
 // probeInterval is how often a host with open evidence is examined.
 const probeInterval = 10 * time.Second
 
 // Add registers the controller that turns evidence into differences and carries out their resolutions.
 func (s *Syncer) Add(m *reconcile.Manager) error {
+	s.wake = func(name string) { m.Wake(resolverName, name) }
 	return m.Add(reconcile.Controller{
-		Name: "host-differences", Reconciler: reconcile.Func(s.resolve), Workers: 16, BackoffMax: probeInterval,
+		Name: resolverName, Reconciler: reconcile.Func(s.resolve), Workers: 16, BackoffMax: probeInterval,
 		Sources: []reconcile.Source{
 			{Query: store.Query{Kind: atlas.HostEvidence.Kind.Name}},
 			{Query: store.Query{Kind: atlas.Hosts.Kind.Name}},
@@ -62,6 +65,9 @@ func (s *Syncer) resolve(ctx context.Context, name string) (result reconcile.Res
 		d, err := loadDossier(tx, name)
 		if err != nil {
 			return err
+		}
+		if _, reported := s.reporting.Load(name); reported || d.host == nil {
+			d.evidence.Outdated = false
 		}
 		if err := d.advance(tx, p); err != nil {
 			return err
@@ -169,7 +175,7 @@ func (d *dossier) dropObsolete(tx store.Tx) error {
 	}
 	awaitsReport := d.host != nil && !atlas.HostResponds(d.host)
 	if !e.Open() && !awaitsReport {
-		*e = atlas.EvidenceStatus{}
+		*e = atlas.EvidenceStatus{Outdated: e.Outdated}
 	}
 	return nil
 }
@@ -211,7 +217,7 @@ func (d *dossier) enforce(tx store.Tx) error {
 	e := d.evidence
 	none := &atlas.HostEntry{}
 	at := nowAfter(e.RemovedAt, cmp.Or(e.Entry, none).RegisteredAt, cmp.Or(e.Announced, none).RegisteredAt)
-	d.evidence = atlas.EvidenceStatus{}
+	d.evidence = atlas.EvidenceStatus{Outdated: e.Outdated}
 	if d.host == nil {
 		return recordRemoval(tx, d.name, at)
 	}
@@ -248,6 +254,6 @@ func (d *dossier) accept(tx store.Tx) error {
 	if err := d.enforce(tx); err != nil {
 		return err
 	}
-	d.evidence = atlas.EvidenceStatus{Detached: e.Detached, Listed: e.Listed, VMs: e.VMs}
+	d.evidence = atlas.EvidenceStatus{Outdated: e.Outdated, Detached: e.Detached, Listed: e.Listed, VMs: e.VMs}
 	return nil
 }

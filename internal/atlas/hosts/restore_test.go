@@ -278,6 +278,44 @@ func TestUnreachableUnknownHostIsExpelled(t *testing.T) {
 	})
 }
 
+func TestUnreachableHostThatGotVMsAfterBackup(t *testing.T) {
+	runRegion(t, []string{"h1", "h2", "h3"}, func(t *testing.T, r *region) {
+		r.create("stays", "h1")
+		restore := r.backUp()
+		late := r.create("late", "h2")
+		r.Host("h2").SetDown(true)
+		r.Host("h3").SetDown(true)
+		restore()
+		pass(gracePeriod + pollInterval)
+		r.wantPeers("h1", "h2[10.64.0.2] h3[]")
+		wantWaiting(t, r.create("new", ""), atlasv1.StatePending, "host h2 may have got VMs")
+		r.Host("h2").SetDown(false)
+		pass(pollInterval + time.Second) // h3 has not changed, so nothing waits for it
+		if s := r.vm("new"); s.Host == "" || s.MeshIPv4 == late.MeshIPv4 || s.PublicIPv4 == late.PublicIPv4 {
+			t.Errorf("the new VM has %+v, and the unknown one %+v", s, late)
+		}
+	})
+}
+
+func TestRestoredServerStartsBeforeItsHosts(t *testing.T) {
+	runRegion(t, []string{"h1", "h2"}, func(t *testing.T, r *region) {
+		r.create("stays", "h1")
+		restore := r.backUp()
+		r.create("late", "h2")
+		r.Host("h1").SetDown(true)
+		r.Host("h2").SetDown(true)
+		restore()
+		pass(gracePeriod + pollInterval)
+		r.setSpec("h2", atlasv1.HostSpec{Unschedulable: true}) // no write may hide what the database has lost
+		for i := range 30 {
+			atlastest.Edit(r.Region, atlas.Hosts, "h2", func(h *atlas.Host) { h.Labels["edit"] = fmt.Sprint(i) })
+		}
+		r.Host("h1").SetDown(false)
+		pass(pollInterval + time.Second)
+		wantWaiting(t, r.create("new", ""), atlasv1.StatePending, "host h2 may have got VMs")
+	})
+}
+
 func TestRenewalWithAnotherPortIsNoEvidence(t *testing.T) {
 	runRegion(t, []string{"h1"}, func(t *testing.T, r *region) {
 		m := r.machines["h1"]

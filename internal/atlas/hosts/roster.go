@@ -57,7 +57,7 @@ func decodeRoster(key []byte, record string) *roster {
 func entryOf(host *atlas.Host) *atlas.HostEntry {
 	s := &host.Status
 	return &atlas.HostEntry{
-		RegisteredAt: s.RegisteredAt, Generation: host.Generation, Spec: host.Spec, API: apiAddress(s.Registration),
+		RegisteredAt: s.RegisteredAt, Generation: host.Generation, LastPlacedAt: s.LastPlacedAt, Spec: host.Spec, API: apiAddress(s.Registration),
 		Fingerprint: s.Certificate.Fingerprint, Registration: s.Registration, Labels: host.Labels,
 	}
 }

@@ -116,6 +116,9 @@ func (x *session) exchange(ctx context.Context, send bool) time.Duration {
 		}
 		x.record(ctx, unknown, reported(report))
 		x.table.observe(x.name, report.VirtualMachines)
+		if _, before := x.reporting.Swap(x.name, true); !before {
+			x.wake(x.name)
+		}
 		if !x.Informed() && x.table.heardFromAll() {
 			x.informed.Store(true)
 		}

@@ -51,11 +51,15 @@ type Syncer struct {
 	table    *table
 	limiter  *rate.Limiter
 	informed atomic.Bool
+	// reporting has the names of the hosts that have reported since the server started.
+	reporting sync.Map
+	// wake queues a host for the controller of differences.
+	wake func(name string)
 }
 
 // NewSyncer returns a Syncer. Call Run to start it.
 func NewSyncer(config Config) *Syncer {
-	return &Syncer{config: config, table: newTable(), limiter: rate.NewLimiter(syncRate, syncRate)}
+	return &Syncer{config: config, table: newTable(), limiter: rate.NewLimiter(syncRate, syncRate), wake: func(string) {}}
 }
 
 // Informed reports whether every host that responds has reported once. From then on, the store has

@@ -104,7 +104,8 @@ func (r *run) silentHosts(ctx context.Context) (silent []string, _ error) {
 }
 
 // knownToBeDown reports whether host was already down when the server started, or has joined since and
-// is not up yet. Such a host must not hold up ordinary work.
+// is not up yet. Such a host must not hold up ordinary work. If it did get VMs that the database lacks,
+// the other hosts reveal that; see [atlas.Unaccounted].
 func (r *run) knownToBeDown(host *atlas.Host) bool {
 	// Restarting the server does not end a wait that has begun.
 	awaited := r.difference != nil && slices.Contains(r.difference.Status.Fields, silentField(host.Name))
