@@ -1,14 +1,17 @@
 package importer
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"maps"
+	"net/netip"
 	"slices"
 	"strconv"
 	"strings"
+	"time"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/api/meta"
@@ -19,6 +22,12 @@ import (
 	"freehold.dev/freehold/internal/cloud/provider"
 	"freehold.dev/freehold/internal/cloud/talos"
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
+)
+
+// A tenant's workloads can influence the members that its cluster lists. These limits bound the work.
+const (
+	resolveTimeout     = time.Minute
+	maxMemberAddresses = 8
 )
 
 // Observer compares an existing tenant with its cluster. It changes nothing on the machines. All fields
@@ -67,6 +76,7 @@ func (o Observer) Observe(ctx context.Context) *Cluster {
 			s.add(n)
 		}
 	}
+	s.nodes = o.ofCluster(s.nodes)
 	var kubernetes []member
 	etcd, via, err := s.etcdMembers(ctx)
 	if err == nil {
@@ -75,14 +85,16 @@ func (o Observer) Observe(ctx context.Context) *Cluster {
 		kubernetes = s.nodesAt(ctx, o.Secrets, cloud.EndpointOf(o.Stored.Tenant))
 	}
 	// A listed member that cannot be read is either a bound machine, or is reported once it responds.
-	_ = s.resolve(ctx, etcd)
-	_ = s.resolve(ctx, kubernetes)
+	o.resolve(ctx, s, etcd)
+	o.resolve(ctx, s, kubernetes)
 
 	c := &Cluster{Observer: o, running: map[string]*node{}, hasEtcd: len(etcd) > 0, unknown: o.ofCluster(s.nodes)}
 	for i, m := range machines {
 		n := cluster.Find(c.unknown, func(n *node) bool { return isMachine(n, m) })
 		listed := slices.ContainsFunc(slices.Concat(etcd, kubernetes), func(e member) bool { return e.names(m) })
-		unlisted := len(kubernetes) > 0 && !listed
+		// A stopped instance may have no Node either, and accepting its absence would destroy its disk.
+		removed := len(kubernetes) > 0 && !listed && !o.mayHaveInstance(m)
+		refusesCredentials := errors.Is(errs[i], machineapi.ErrUnauthorized)
 		switch {
 		case n != nil:
 			c.running[m.Name] = n
@@ -90,7 +102,7 @@ func (o Observer) Observe(ctx context.Context) *Cluster {
 		case cluster.Forced(m) && listed:
 			c.left = append(c.left, m)
 			c.lost = append(c.lost, m)
-		case cluster.Forced(m) || unlisted || (errors.Is(errs[i], machineapi.ErrUnauthorized) && o.wasReset(ctx, m)):
+		case cluster.Forced(m), removed, refusesCredentials && o.wasReset(ctx, m):
 			c.left = append(c.left, m)
 		default:
 			c.silent = append(c.silent, m)
@@ -104,7 +116,7 @@ func (o Observer) Observe(ctx context.Context) *Cluster {
 func (o Observer) Members(ctx context.Context, nodes []kubeprobe.Node) (members []Member) {
 	s := &survey{dialer: o.Dialer, creds: o.Credentials}
 	candidates := cluster.Filter(membersOf(nodes), func(e member) bool { return !slices.ContainsFunc(o.Stored.Machines, e.names) })
-	_ = s.resolve(ctx, candidates) // A Node whose machine cannot be read is not known to be a member.
+	o.resolve(ctx, s, candidates) // A Node whose machine cannot be read is not known to be a member.
 	for _, n := range o.ofCluster(s.nodes) {
 		bound := slices.ContainsFunc(o.Stored.Machines, func(m *cloud.Machine) bool { return isMachine(n, m) })
 		if !bound && o.slotInState(n) == "" {
@@ -114,9 +126,63 @@ func (o Observer) Members(ctx context.Context, nodes []kubeprobe.Node) (members 
 	return members
 }
 
-// ofCluster returns the nodes that are configured for the tenant's cluster, in a stable order.
+// resolve adds to s those of the listed members that can be read in time.
+func (o Observer) resolve(ctx context.Context, s *survey, listed []member) {
+	ctx, cancel := context.WithTimeout(ctx, resolveTimeout)
+	defer cancel()
+	members := slices.Clone(listed)
+	for i, e := range members {
+		members[i].addresses = o.dialable(e.addresses)
+	}
+	_ = s.resolve(ctx, members)
+}
+
+// dialable returns the addresses of a listed member that the server may contact. It omits host names,
+// link-local addresses and, unless the tenant's machines are there too, the server's own loopback.
+func (o Observer) dialable(addresses []string) []string {
+	onLoopback := slices.ContainsFunc(o.Stored.Machines, func(m *cloud.Machine) bool {
+		ip, err := netip.ParseAddr(cloud.HostOf(m))
+		return err == nil && ip.IsLoopback()
+	})
+	addresses = cluster.Filter(addresses, func(address string) bool {
+		ip, err := netip.ParseAddr(address)
+		return err == nil && (ip.IsGlobalUnicast() || (ip.IsLoopback() && onLoopback))
+	})
+	return addresses[:min(len(addresses), maxMemberAddresses)]
+}
+
+// mayHaveInstance reports whether a provider may still hold an instance of m that the user has not
+// given up. Only Atlas can tell that an instance is gone.
+func (o Observer) mayHaveInstance(m *cloud.Machine) bool {
+	slot := cluster.Slot(m)
+	removal := o.Stored.Removals.Of(slot)
+	givenUp := m.Deleting() || (removal != nil && removal.Committed)
+	if !cluster.Provisioned(m) || givenUp {
+		return false
+	}
+	if o.Instances == nil || m.Labels[cloudv1.LabelProvider] != cloud.ClassAtlas {
+		return true
+	}
+	return slices.Contains(slices.Collect(maps.Values(o.Instances)), slot)
+}
+
+// belongs reports whether n is configured for the tenant's cluster. Every worker knows the cluster's ID,
+// so a control-plane machine must also have the key of the Talos CA.
+func (o Observer) belongs(n *node) bool {
+	bundle := o.Secrets.Bundle()
+	if n.config.Cluster().ID() != bundle.Cluster.ID {
+		return false
+	}
+	if !n.isControlPlane() && !n.config.Machine().Type().IsControlPlane() {
+		return true
+	}
+	ca := n.config.Machine().Security().IssuingCA()
+	return ca != nil && bytes.Equal(ca.Key, bundle.Certs.OS.Key)
+}
+
+// ofCluster returns the nodes that belong to the tenant's cluster, in a stable order.
 func (o Observer) ofCluster(nodes []*node) []*node {
-	nodes = cluster.Filter(nodes, func(n *node) bool { return n.config.Cluster().ID() == o.Secrets.Bundle().Cluster.ID })
+	nodes = cluster.Filter(nodes, o.belongs)
 	slices.SortFunc(nodes, compareNodes)
 	return nodes
 }

@@ -1,7 +1,6 @@
 package importer
 
 import (
-	"errors"
 	"fmt"
 	"slices"
 	"time"
@@ -27,7 +26,9 @@ func (r *Revision) Store(tx store.Tx) error {
 		return fmt.Errorf("read tenant %s: %w", stored.Tenant.Name, err)
 	}
 	same := func(a, b *cloud.Machine) bool { return a.UID == b.UID && a.Deleting() == b.Deleting() }
-	if current.Inputs() != stored.Inputs() || current.Tenant.Deleting() || !slices.EqualFunc(current.Machines, stored.Machines, same) {
+	specsChanged := current.Inputs() != stored.Inputs() || current.Tenant.Deleting()
+	machinesChanged := !slices.EqualFunc(current.Machines, stored.Machines, same)
+	if specsChanged || machinesChanged {
 		return store.ErrConflict
 	}
 	if r.cluster != nil {
@@ -91,8 +92,11 @@ func (r *Revision) storeMachines(tx store.Tx) error {
 		kept.node.updateStatus(&m.Status)
 		m.Status.RequestedTalos = kept.Status.RequestedTalos
 		m.Status.Settings = kept.Status.Settings
-		if err := errors.Join(cloud.Machines.Update(tx, m), cloud.MoveMachine(tx, m, kept.Spec.ManagementAddress)); err != nil {
-			return err
+		if err := cloud.Machines.Update(tx, m); err != nil {
+			return fmt.Errorf("update machine %s: %w", m.Name, err)
+		}
+		if err := cloud.MoveMachine(tx, m, kept.Spec.ManagementAddress); err != nil {
+			return fmt.Errorf("change the address of machine %s: %w", m.Name, err)
 		}
 		if !stored.Configured(m) {
 			if err := markAdopted(tx, uid, m); err != nil {
@@ -104,7 +108,10 @@ func (r *Revision) storeMachines(tx store.Tx) error {
 		return nil
 	}
 	first := cluster.Find(r.machines(), cluster.IsControlPlane)
-	return errors.Join(join.SetBootstrapSlot(tx, uid, cluster.Slot(first)), join.MarkBootstrapped(tx, uid))
+	if err := join.SetBootstrapSlot(tx, uid, cluster.Slot(first)); err != nil {
+		return fmt.Errorf("record the bootstrap machine: %w", err)
+	}
+	return join.MarkBootstrapped(tx, uid)
 }
 
 func (r *Revision) bindAdopted(tx store.Tx) error {
@@ -139,7 +146,10 @@ func (m *Machine) checkAdoptable(r store.Reader, registered []*cloud.Machine) er
 }
 
 func markAdopted(tx store.Tx, uid string, m *cloud.Machine) error {
-	return errors.Join(join.Adopt(tx, uid, cluster.Slot(m)), apply.MarkDirty(tx, uid, cluster.Slot(m)))
+	if err := join.Adopt(tx, uid, cluster.Slot(m)); err != nil {
+		return fmt.Errorf("update the bootstrap record: %w", err)
+	}
+	return apply.MarkDirty(tx, uid, cluster.Slot(m))
 }
 
 func (r *Revision) storeSpecs(tx store.Tx, current *cluster.Snapshot) error {
@@ -150,14 +160,20 @@ func (r *Revision) storeSpecs(tx store.Tx, current *cluster.Snapshot) error {
 		t.Status.ControlPlaneEndpoint = r.Tenant.Status.ControlPlaneEndpoint
 		t.Status.ServiceAccountIssuer = r.Tenant.Status.ServiceAccountIssuer
 	}
-	errs := []error{cloud.Tenants.Update(tx, t)}
+	if err := cloud.Tenants.Update(tx, t); err != nil {
+		return fmt.Errorf("update tenant %s: %w", t.Name, err)
+	}
 	if r.derivedEndpoint != "" {
-		errs = append(errs, allocate.ImportEndpoint(tx, t.UID, r.derivedEndpoint))
+		if err := allocate.ImportEndpoint(tx, t.UID, r.derivedEndpoint); err != nil {
+			return fmt.Errorf("record the endpoint: %w", err)
+		}
 	}
 	for _, revised := range r.Groups {
 		g := current.Group(cluster.GroupName(revised))
 		if g == nil {
-			errs = append(errs, cloud.NodeGroups.Create(tx, revised))
+			if err := cloud.NodeGroups.Create(tx, revised); err != nil {
+				return fmt.Errorf("create node group %s: %w", revised.Name, err)
+			}
 			continue
 		}
 		g.Spec = revised.Spec
@@ -165,10 +181,14 @@ func (r *Revision) storeSpecs(tx store.Tx, current *cluster.Snapshot) error {
 		if revised.Annotations[cloudv1.AnnotationReplaceMachines] == "" {
 			delete(g.Annotations, cloudv1.AnnotationReplaceMachines)
 		}
-		errs = append(errs, cloud.NodeGroups.Update(tx, g))
+		if err := cloud.NodeGroups.Update(tx, g); err != nil {
+			return fmt.Errorf("update node group %s: %w", g.Name, err)
+		}
 	}
 	for _, p := range r.Patches[len(r.observer.Stored.Patches):] {
-		errs = append(errs, cloud.ConfigPatches.Create(tx, p))
+		if err := cloud.ConfigPatches.Create(tx, p); err != nil {
+			return fmt.Errorf("create config patch %s: %w", p.Name, err)
+		}
 	}
-	return errors.Join(errs...)
+	return nil
 }

@@ -1,0 +1,147 @@
+package importer
+
+import (
+	"cmp"
+	"maps"
+	"slices"
+	"strings"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/controller/allocate"
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/talos"
+)
+
+// newest returns the latest of the versions that the nodes have, or "".
+func newest(nodes []*node, version func(*node) string) (latest string) {
+	for _, n := range nodes {
+		if latest == "" || talos.Older(latest, version(n)) {
+			latest = version(n)
+		}
+	}
+	return latest
+}
+
+func (r *Revision) acceptKubernetesVersion(controlPlanes []*node) {
+	version := newest(controlPlanes, func(n *node) string { return n.APIServerVersion })
+	if talos.CheckKubernetesVersion(version) == nil {
+		r.Tenant.Spec.KubernetesVersion = version
+	}
+}
+
+// acceptTalosVersions gives each group the latest version that one of its machines runs. The tenant
+// follows its control plane.
+func (r *Revision) acceptTalosVersions() {
+	stored := r.observer.Stored
+	talosVersion := func(n *node) string { return n.TalosVersion }
+	var followers []*node
+	for _, g := range r.Groups {
+		if g.Spec.TalosVersion == "" {
+			followers = append(followers, r.nodes(g)...)
+		}
+	}
+	spec := &r.Tenant.Spec
+	spec.TalosVersion = cmp.Or(newest(cluster.Filter(followers, (*node).isControlPlane), talosVersion), newest(followers, talosVersion), spec.TalosVersion)
+	cloud.KeepTenantContract(r.Tenant, stored.Tenant)
+	for _, g := range r.Groups {
+		version := newest(r.nodes(g), talosVersion)
+		if version != "" && (g.Spec.TalosVersion != "" || talos.Older(spec.TalosVersion, version)) {
+			g.Spec.TalosVersion = version
+			cloud.KeepGroupContract(stored.Tenant, g, stored.Group(cluster.GroupName(g)))
+		}
+	}
+}
+
+// acceptSchematics gives each group the schematic that its machines share, if it asks for another.
+func (r *Revision) acceptSchematics() error {
+	for _, g := range r.Groups {
+		nodes := r.nodes(g)
+		if len(nodes) == 0 {
+			continue
+		}
+		policy, err := talos.InstallPolicyOf(r.Tenant, r.Patches, g)
+		if err != nil {
+			return cloud.Refusedf("cannot reproduce the configuration of node group %q: %v", cluster.GroupName(g), err)
+		}
+		running := nodes[0].Schematic
+		uniform := distinct(nodes, func(n *node) string { return n.Schematic.ID }) == running.ID
+		if uniform && policy.Image == "" && policy.NextSchematic(running, false) != "" {
+			g.Spec.Schematic = talos.SchematicID(running)
+		}
+	}
+	return nil
+}
+
+// acceptEndpoint follows a control-plane endpoint that has changed.
+func (r *Revision) acceptEndpoint(controlPlanes []*node) {
+	t := r.Tenant
+	atMachine := func(endpoint string) bool {
+		return slices.ContainsFunc(controlPlanes, func(n *node) bool { return cloud.EndpointAt(n.address.Host) == endpoint })
+	}
+	moved := cluster.Find(controlPlanes, func(n *node) bool {
+		// A machine that a rollout has not reached still has the address that the endpoint has left.
+		outdated := cloud.SpecifiedEndpoint(t) == "" && !atMachine(n.endpoint()) && r.wasMachineEndpoint(n.endpoint())
+		return !outdated && n.endpoint() != strings.TrimSuffix(cloud.EndpointOf(t), "/")
+	})
+	if moved == nil {
+		return
+	}
+	endpoint := moved.endpoint()
+	t.Status.ServiceAccountIssuer = cloud.IssuerOf(t)
+	t.Status.ControlPlaneEndpoint = endpoint
+	if atMachine(endpoint) && cloud.SpecifiedEndpoint(t) == "" {
+		r.derivedEndpoint = endpoint
+	} else {
+		t.Spec.ControlPlaneEndpoint = endpoint
+	}
+}
+
+// wasMachineEndpoint reports whether endpoint is at a current or former address of a stored machine.
+func (r *Revision) wasMachineEndpoint(endpoint string) bool {
+	for _, m := range r.observer.Stored.Machines {
+		for _, text := range slices.Concat(m.Spec.FormerAddresses, []string{m.Spec.ManagementAddress}) {
+			if address, err := cloudv1.ParseMachineAddress(text); err == nil && cloud.EndpointAt(address.Host) == endpoint {
+				return true
+			}
+		}
+	}
+	return false
+}
+
+// acceptCounts makes each group count and list exactly the machines that it has.
+func (r *Revision) acceptCounts() error {
+	stored := r.observer.Stored
+	for _, g := range cluster.Filter(r.Groups, func(g *cloud.NodeGroup) bool { return !g.Deleting() }) {
+		name := cluster.GroupName(g)
+		members := r.snapshot(r.machines()).Members(name)
+		g.Spec.Machines = cloud.EntriesOf(g, members)
+		g.Spec.Count = len(members)
+		listed := cloud.MatchAddresses(members, cloud.ListedAddresses(g))
+		addresses := cluster.Filter(cloud.ListedAddresses(g), func(address string) bool { return listed[address] != nil })
+		for _, m := range members {
+			if !slices.Contains(slices.Collect(maps.Values(listed)), m) {
+				addresses = append(addresses, m.Spec.ManagementAddress)
+			}
+		}
+		if cloud.ListsAddresses(g) {
+			if err := cloud.SetListedAddresses(g, addresses); err != nil {
+				return err
+			}
+		}
+	}
+	for _, instance := range stored.Apply.Provisioned {
+		if stored.At(instance.Slot) == nil && r.snapshot(r.machines()).At(instance.Slot) == nil {
+			return cloud.Refusedf("the instance of %s was being created or destroyed, and is not a member; start it, or enforce the database", instance.Slot)
+		}
+	}
+	revised := r.snapshot(r.machines())
+	revised.Removals = cluster.Removals{}
+	for _, m := range allocate.Surplus(revised, r.observer.Modules) {
+		delete(r.group(cluster.GroupOf(m)).Annotations, cloudv1.AnnotationReplaceMachines)
+	}
+	if surplus := allocate.Surplus(revised, r.observer.Modules); len(surplus) > 0 {
+		return cloud.Refusedf("%s would still be removed; correct the addresses of its node group", cluster.Describe(surplus[0]))
+	}
+	return nil
+}
