@@ -142,6 +142,15 @@ func TestRestartWaitsForNode(t *testing.T) {
 	})
 }
 
+func TestUndrainedRestartNeedsNoKubernetesAPI(t *testing.T) {
+	withGuardedPod(t, 1, 0, "cp-0", func(g *guarded) {
+		g.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.Drain.Disabled = true })
+		g.simulated(g.machine).Inject(talosim.Fault{Kind: talosim.HangAPIServer})
+		g.restart()
+		g.until("the restart succeeds", func() bool { return g.stored().Spec.Restart.FinishedAt != nil })
+	})
+}
+
 func TestKubernetesUpgradeByHandIsNotReverted(t *testing.T) {
 	for name, resolve := range map[string]func(*env, cloudv1.Halt) (version string){
 		"catch up": func(r *env, _ cloudv1.Halt) string {

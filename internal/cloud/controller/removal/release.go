@@ -66,13 +66,10 @@ func releaseSlot(tx store.Tx, s *cluster.Snapshot, entry cluster.Removal) error 
 	}
 	uid := s.Tenant.UID
 	s.Removals.Entries = withoutSlot(s.Removals.Entries, entry.Slot)
-	err := errors.Join(
-		save(tx, s),
-		deletePatchesOf(tx, s, entry.Machine),
-		join.ForgetSlot(tx, uid, entry.Slot),
-		rollout.ForgetSlot(tx, uid, entry.Slot),
-	)
-	if err != nil {
+	if err := save(tx, s); err != nil {
+		return fmt.Errorf("store the removal list: %w", err)
+	}
+	if err := dropReferences(tx, s, entry.Machine, entry.Slot); err != nil {
 		return err
 	}
 	lastRunFailed := s.Apply.Last != nil && s.Apply.Last.Result != string(tofu.Succeeded)
@@ -95,7 +92,22 @@ func Forget(tx store.Tx, s *cluster.Snapshot, m *cloud.Machine) error {
 			return err
 		}
 	}
-	return errors.Join(deletePatchesOf(tx, s, m.Name), join.ForgetSlot(tx, uid, slot), rollout.ForgetSlot(tx, uid, slot))
+	return dropReferences(tx, s, m.Name, slot)
+}
+
+// dropReferences deletes the patches of a released machine, and drops its slot from the bootstrap and
+// rollout records.
+func dropReferences(tx store.Tx, s *cluster.Snapshot, machine, slot string) error {
+	if err := deletePatchesOf(tx, s, machine); err != nil {
+		return fmt.Errorf("delete the patches of machine %s: %w", machine, err)
+	}
+	if err := join.ForgetSlot(tx, s.Tenant.UID, slot); err != nil {
+		return fmt.Errorf("drop %s from the bootstrap record: %w", slot, err)
+	}
+	if err := rollout.ForgetSlot(tx, s.Tenant.UID, slot); err != nil {
+		return fmt.Errorf("drop %s from the rollout record: %w", slot, err)
+	}
+	return nil
 }
 
 // endCluster records that the user has removed the entire control plane. A later control plane then
@@ -236,7 +248,13 @@ func (r *Remover) ReleaseAll(ctx context.Context, t *cloud.Tenant) error {
 		}
 		current.Removals.Entries = nil
 		current.Tenant.Finalizers = without(current.Tenant.Finalizers, cloudv1.FinalizerMachines)
-		return errors.Join(save(tx, current), apply.ForgetAllSlots(tx, t), cloud.Tenants.Update(tx, current.Tenant))
+		if err := save(tx, current); err != nil {
+			return fmt.Errorf("store the removal list: %w", err)
+		}
+		if err := apply.ForgetAllSlots(tx, t); err != nil {
+			return fmt.Errorf("drop the slots from the apply record: %w", err)
+		}
+		return cloud.Tenants.Update(tx, current.Tenant)
 	})
 }
 

@@ -117,6 +117,9 @@ func (r *Remover) prepare(ctx context.Context, s *cluster.Snapshot, entry cluste
 		return err
 	case len(peers) > 0:
 		return r.prepareMember(ctx, s, entry, m, peers)
+	case cluster.Provisioned(m) && !entry.Committed:
+		// The other removals were checked against the same snapshot, so only this enforces the limit.
+		return r.update(ctx, s.Tenant, m, commit)
 	case cluster.Provisioned(m) || !needsReset(s, m):
 		return nil
 	case cluster.Disconnected(m):

@@ -139,12 +139,18 @@ func (c *Reconciler) checkNode(ctx context.Context, m *cloud.Machine, bootID str
 	}
 	ctx, cancel := context.WithTimeout(ctx, nodeTimeout)
 	defer cancel()
-	return c.Access.WithNode(ctx, s, cluster.NodeName(m), c.Timing.APIProbeTimeout, func(_ *kubeprobe.Client, n *kubeprobe.Node) error {
-		if n.Status.NodeInfo.BootID != bootID {
+	stale := false
+	err = c.Access.WithNode(ctx, s, cluster.NodeName(m), c.Timing.APIProbeTimeout, func(_ *kubeprobe.Client, n *kubeprobe.Node) error {
+		stale = n.Status.NodeInfo.BootID != bootID
+		if stale {
 			return fmt.Errorf("the kubelet has not updated Node %s since the reboot", n.Metadata.Name)
 		}
 		return nil
 	})
+	if s.Tenant.Spec.Drain.Disabled && !stale {
+		return nil // Such a tenant does not depend on the server reaching its Kubernetes API.
+	}
+	return err
 }
 
 type action int

@@ -29,10 +29,10 @@ import (
 )
 
 const (
-	inspectTimeout     = 5 * time.Second
-	nodeTimeout        = 30 * time.Second // allows for trying each API server
-	pollInterval       = time.Second
-	maxRetryDelay      = 30 * time.Minute
+	inspectTimeout = 5 * time.Second
+	nodeTimeout    = 30 * time.Second // allows for trying each API server
+	pollInterval   = time.Second
+	maxRetryDelay  = 30 * time.Minute
 )
 
 // Updater performs rollouts. All exported fields are required. It must be closed.
