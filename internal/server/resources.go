@@ -28,7 +28,7 @@ func (s *Server) resources() resource.Registry {
 		cloudapi.ConfigPatches(rules, &s.cloud),
 		cloudapi.EtcdSnapshots(),
 		cloudapi.EtcdRestores(func() cloudapi.ControlPlanes { return s.cloud.controllers }),
-		cloudapi.Machines(rules),
+		cloudapi.Machines(rules, &s.cloud),
 		cloudapi.Providers(),
 		applyapi.Applies(),
 		hubapi.Rollouts(s.hub.ledger, s.linter),

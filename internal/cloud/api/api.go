@@ -70,7 +70,7 @@ func (p *TenantMachinePath) ref() resource.Ref { return resource.Ref{Parent: p.N
 // Register adds the subresource routes to the API that owns /api/v1.
 func Register(a *rest.API, config Config) {
 	s := &service{
-		Config: config, machines: Machines(cloud.Rules{}), scanner: discovery.NewScanner(),
+		Config: config, machines: Machines(cloud.Rules{}, nil), scanner: discovery.NewScanner(),
 		rendering: ratelimit.NewQueue(1, 20*time.Second),
 	}
 	s.registerCredentials(a)

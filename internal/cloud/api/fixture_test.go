@@ -92,7 +92,7 @@ func newFixture(t testing.TB, options ...func(*fixtureConfig)) *fixture {
 	}
 	t.Cleanup(planner.Close)
 	kinds := resource.Registry{
-		api.Tenants(rules, planner), api.NodeGroups(rules, planner), api.ConfigPatches(rules, planner), api.Machines(rules), api.Providers(),
+		api.Tenants(rules, planner), api.NodeGroups(rules, planner), api.ConfigPatches(rules, planner), api.Machines(rules, planner), api.Providers(),
 	}
 	kinds = append(kinds, config.MoreKinds...)
 	if config.ServeUsers {

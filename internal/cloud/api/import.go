@@ -48,7 +48,7 @@ func RegisterImport(a *rest.API, im *importer.Importer) {
 			out.ConfigPatches = append(out.ConfigPatches, render(ConfigPatches(cloud.Rules{}, nil), patch, in.DryRun))
 		}
 		for _, m := range p.Machines {
-			out.Machines = append(out.Machines, cloudv1.ImportedMachine{Machine: render(Machines(cloud.Rules{}), m.Machine, in.DryRun), Diff: m.Diff})
+			out.Machines = append(out.Machines, cloudv1.ImportedMachine{Machine: render(Machines(cloud.Rules{}, nil), m.Machine, in.DryRun), Diff: m.Diff})
 		}
 		return &importOutput{out}, nil
 	})

@@ -20,8 +20,8 @@ import (
 
 type machineChange = resource.Change[cloudv1.MachineSpec, cloudv1.MachineStatus]
 
-// Machines defines the Machine kind.
-func Machines(rules cloud.Rules) *resource.Definition[cloudv1.MachineSpec, cloudv1.MachineStatus] {
+// Machines defines the Machine kind. planner may be nil if the definition updates no machine.
+func Machines(rules cloud.Rules, planner Planner) *resource.Definition[cloudv1.MachineSpec, cloudv1.MachineStatus] {
 	return &resource.Definition[cloudv1.MachineSpec, cloudv1.MachineStatus]{
 		Info: &resource.Info{
 			Kind: "Machine", Singular: "machine", Plural: "machines", ShortNames: []string{"m"},
@@ -71,7 +71,7 @@ func Machines(rules cloud.Rules) *resource.Definition[cloudv1.MachineSpec, cloud
 		Validate:     validateMachine,
 		BeforeDelete: validator{rules}.beforeMachineDelete,
 		AfterWrite:   afterMachineWrite,
-		Consequences: machineConsequences,
+		Consequences: previewer{planner}.machine,
 		Cascade:      cascadeToMachines,
 		// A reset returns a machine to DHCP. The user may have to enter its new address before the
 		// reset can be confirmed.

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
@@ -64,6 +65,30 @@ func (p previewer) afterNodeGroupWrite(ctx context.Context, c *nodeGroupChange) 
 		return fmt.Errorf("read tenant %s: %w", c.Parent, err)
 	}
 	return p.RecordScaleDowns(audit.Unrecorded(c.Tx.Tx), s)
+}
+
+// machine names the wipe of a deleted machine, or of one to which a changed mark redirects a scale-down.
+func (p previewer) machine(c *machineChange) ([]meta.Consequence, error) {
+	if c.Old == nil || c.IsDelete() {
+		return machineConsequences(c)
+	}
+	if !cloud.Assigned(c.Old) || cloud.MarkedForRemoval(c.Old) == cloud.MarkedForRemoval(c.New) {
+		return nil, nil
+	}
+	return p.consequences(c.Tx, c.Old.Labels[cloudv1.LabelTenant], false, func(after *cluster.Snapshot) []*cloud.Machine {
+		before := *after
+		before.Machines = slices.Clone(after.Machines)
+		for i, m := range before.Machines {
+			if m.Name == c.Old.Name {
+				before.Machines[i] = c.Old
+			}
+		}
+		var leaving []*cloud.Machine
+		for _, m := range p.Surplus(&before) {
+			leaving = append(leaving, after.Machine(m.Name))
+		}
+		return leaving
+	})
 }
 
 func (p previewer) patch(c *patchChange) ([]meta.Consequence, error) {

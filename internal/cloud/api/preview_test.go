@@ -7,6 +7,7 @@ import (
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/testkit/apitest"
 )
@@ -68,6 +69,28 @@ func TestScaleDownWipesTheMachineThatItNamed(t *testing.T) {
 	resume := p.patch("/api/v1/tenants/prod?dryRun=true", object{"spec": object{"paused": false}}).Want(200)
 	if list, _ := resume.Field("dryRun.consequences").([]any); len(list) != 1 || list[0].(object)["name"] != second {
 		t.Errorf("consequences = %v, want only the wipe of %s", list, second)
+	}
+
+	mark := object{"metadata": object{"annotations": object{cloudv1.AnnotationDeleteMachine: "true"}}}
+	marked := p.patch("/api/v1/machines/"+first+"?dryRun=true", mark).Want(200)
+	if list, _ := marked.Field("dryRun.consequences").([]any); len(list) != 1 || list[0].(object)["name"] != first {
+		t.Errorf("consequences of marking = %v, want only the wipe of %s", list, first)
+	}
+}
+
+func TestRolledBackTenantCannotBeResumedByAnEdit(t *testing.T) {
+	p, _ := newWorkerFixture(t)
+	p.patch("/api/v1/tenants/prod", object{"spec": object{"paused": true}}).Want(200)
+	p.update(func(tx store.Tx) error {
+		tenant, err := cloud.Tenants.Get(tx, "prod")
+		if err != nil {
+			return err
+		}
+		return cluster.SequenceRecord.Write(tx, tenant.UID, cluster.Sequence{Number: 2, RolledBack: true})
+	})
+	refused := p.patch("/api/v1/tenants/prod", object{"spec": object{"paused": false}}).Want(409)
+	if !strings.Contains(string(refused.Body), "tenant-prod") {
+		t.Errorf("the response does not name the difference: %s", refused.Body)
 	}
 }
 

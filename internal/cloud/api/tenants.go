@@ -3,6 +3,7 @@ package api
 import (
 	"cmp"
 	"context"
+	"fmt"
 
 	"k8s.io/apimachinery/pkg/labels"
 	"k8s.io/apimachinery/pkg/util/validation/field"
@@ -10,7 +11,9 @@ import (
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/kernel/audit"
+	"freehold.dev/freehold/internal/kernel/differences"
 	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/summary"
@@ -133,9 +136,29 @@ func defaultTenant(_ context.Context, c *tenantChange) error {
 	return nil
 }
 
+// checkResume refuses to resume a tenant whose cluster is newer than the database. Otherwise, applying
+// a manifest that omits spec.paused would enforce a backup that nobody has reviewed.
+func checkResume(c *tenantChange) error {
+	if !c.Old.Spec.Paused || c.New.Spec.Paused {
+		return nil
+	}
+	s, err := cluster.Read(c.Tx, c.Name)
+	if err != nil {
+		return fmt.Errorf("read tenant %s: %w", c.Name, err)
+	}
+	if !s.Sequence.RolledBack {
+		return nil
+	}
+	return rest.Conflict("spec.paused must stay true, because the cluster of tenant %s is newer than the server's database; %s",
+		c.Name, differences.Hint(meta.ObjectReference{Kind: "Tenant", Name: c.Name}))
+}
+
 func (v validator) tenant(c *tenantChange) (field.ErrorList, error) {
 	change := cloud.TenantChange{New: c.New, Old: c.Old}
 	if c.Old != nil {
+		if err := checkResume(c); err != nil {
+			return nil, err
+		}
 		t, err := loadTenant(c.Tx, c.Name)
 		if err != nil {
 			return nil, err

@@ -32,13 +32,6 @@ type step func(context.Context, *pass) (cluster.Result, error)
 
 // converge moves a tenant toward its spec. It stops at the first step that fails.
 func (r *tenantReconciler) converge(ctx context.Context, s *cluster.Snapshot) (cluster.Result, error) {
-	switch m, err := r.misreportedMachine(ctx, s); {
-	case err != nil:
-		return cluster.Result{}, err
-	case m != nil:
-		message := "waiting for a probe of the unassigned machine " + m.Name + ", which already runs a cluster"
-		return cluster.NotApplied(cloudv1.ReasonWaiting, message, r.Timing.FastProbeInterval), nil
-	}
 	steps := []step{
 		r.releaseMachines,
 		r.resolveEndpoint,
@@ -87,11 +80,15 @@ func (r *tenantReconciler) allocateMachines(ctx context.Context, p *pass) (clust
 	if !allocate.Needed(before, r.Modules, policies) {
 		return cluster.Result{}, nil
 	}
+	occupied, err := r.misreportedMachines(ctx, before)
+	if err != nil {
+		return cluster.Result{}, err
+	}
 	// Tenants in r.starved are woken when the pool of unassigned machines changes. Add this tenant
 	// before reading the pool, so that no machine registered afterward is missed.
 	r.starved.Store(before.Tenant.Name, nil)
-	err := r.Store.Update(ctx, func(tx store.Tx) (err error) {
-		p.snapshot, err = allocate.Run(tx, before.Tenant.Name, r.Modules, policies)
+	err = r.Store.Update(ctx, func(tx store.Tx) (err error) {
+		p.snapshot, err = allocate.Run(tx, before.Tenant.Name, r.Modules, policies, occupied...)
 		if err == nil && p.snapshot.Inputs() != before.Inputs() {
 			return store.ErrConflict // The policies are stale.
 		}

@@ -155,7 +155,10 @@ func (r *tenantReconciler) resumeUnchanged(ctx context.Context, s *cluster.Snaps
 		if !rollback.SameState(s, current) {
 			return nil // The change has queued another reconcile.
 		}
-		return errors.Join(rollback.Resolve(tx, s.Tenant.Name, false), differences.Clear(tx, tenantReference(s.Tenant.Name)))
+		if err := rollback.Resolve(tx, s.Tenant.Name, false); err != nil {
+			return err
+		}
+		return differences.Clear(tx, tenantReference(s.Tenant.Name))
 	})
 }
 
@@ -218,10 +221,11 @@ func doubtFinding(s *cluster.Snapshot, doubt *rollback.UnverifiedError) meta.Fin
 	if s.Tenant.Deleting() {
 		f.Enforce.Description = "trust the database, and finish deleting the tenant"
 	}
-	if len(doubt.Left) == 0 || slices.ContainsFunc(doubt.Silent, cluster.IsControlPlane) {
+	controlPlaneMayRun := slices.ContainsFunc(slices.Concat(doubt.Silent, doubt.Leaving), cluster.IsControlPlane)
+	if len(doubt.Left) == 0 || controlPlaneMayRun {
 		f.Type = meta.DifferenceUnverified
-		f.Message = "no machine has confirmed that the server's database is current, so the tenant is left alone until one does"
-		f.Accept.Refusal = "the cluster cannot be read; start one of its machines, enforce the database if they are lost, " +
+		f.Message = "the cluster has not confirmed that the server's database is current, so the tenant is left alone until it does"
+		f.Accept.Refusal = "the cluster cannot be read; start its control plane, enforce the database if that is lost, " +
 			"or delete the tenant if it was deleted after the backup"
 		return f
 	}

@@ -17,6 +17,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/differences"
 	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/talosim"
 	"freehold.dev/freehold/internal/testkit/bubble"
 )
 
@@ -216,6 +217,19 @@ func TestDeletedTenantIsNotInstalledAgain(t *testing.T) {
 	})
 }
 
+func TestClusterWithWrongClockIsNotMissing(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		r.startProd(1, 0, 0)
+		r.whileStopped(func() {
+			machine := r.simulated(r.snapshot("prod").At("cp-0"))
+			if err := machine.Inject(talosim.Fault{Kind: talosim.WrongClock, Delay: 72 * time.Hour}); err != nil {
+				r.Fatal(err)
+			}
+		})
+		r.untilFinding(prodReference, meta.DifferenceUnverified)
+	})
+}
+
 // The prober does not run, so the machine keeps the status that it had in a backup.
 func TestMachineOfAnUnknownTenantIsNotAllocated(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
@@ -233,8 +247,11 @@ func TestMachineOfAnUnknownTenantIsNotAllocated(t *testing.T) {
 		applier := newFakeApplier(f, 0)
 		applier.manager = reconcile.New(f.store, nil, nil)
 		f.run(applier.manager, applier, TenantName)
-		r.until("prod waits", r.notApplied("prod", cloudv1.ReasonWaiting, "already runs a cluster"))
-		if len(r.unassigned()) != 1 {
+		r.untilCondition(cloudv1.ConditionMachinesMissing, "already runs a cluster")
+		r.register(1)
+		r.scale("prod", "w", 1)
+		r.until("another machine is allocated", func() bool { return r.snapshot("prod").At("cp-0") != nil })
+		if r.snapshot("prod").Machine(m.Name) != nil {
 			t.Error("the machine was allocated")
 		}
 	})

@@ -137,7 +137,7 @@ func (testResolver) LookupHost(_ context.Context, name string) ([]string, error)
 func (r *fixture) config(applier Applier) Config {
 	return Config{
 		Store: r.store, Applier: applier, Modules: provider.Default(), Dialer: r.dialer, Archive: r.archive, Logger: slog.New(slog.DiscardHandler),
-		CheckProtection: resource.Registry{cloudapi.Machines(cloud.Rules{})}.CheckProtection,
+		CheckProtection: resource.Registry{cloudapi.Machines(cloud.Rules{}, nil)}.CheckProtection,
 		Resolver:        testResolver{},
 		// Virtual time is free, but the polling in it is not.
 		Timing: cluster.Timing{SettleControlPlane: 5 * time.Second, SettleKubelet: talosim.Demo.NodeLost + 5*time.Second},

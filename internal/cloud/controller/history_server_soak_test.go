@@ -117,7 +117,7 @@ func (h *history) deleteTenant() {
 	synctest.Wait()
 	var consequences []meta.Consequence
 	h.must(h.store.View(h.Context(), func(r store.Reader) (err error) {
-		consequences, err = cloudapi.Machines(cloud.Rules{}).Cascade(r, resource.Losses{{Kind: "Tenant", Name: "prod"}})
+		consequences, err = cloudapi.Machines(cloud.Rules{}, nil).Cascade(r, resource.Losses{{Kind: "Tenant", Name: "prod"}})
 		return err
 	}))
 	h.name(consequences)
@@ -134,7 +134,7 @@ func (h *history) deleteMachine(m *cloud.Machine, force bool) bool {
 	synctest.Wait()
 	for _, dryRun := range []bool{true, false} {
 		request := resource.Request{Ref: resource.Ref{Parent: "prod", Name: m.Name}, DryRun: dryRun, Flags: map[string]bool{resource.FlagForce: force}}
-		result, err := cloudapi.Machines(cloud.Rules{}).Delete(h.Context(), h.store, request)
+		result, err := cloudapi.Machines(cloud.Rules{}, nil).Delete(h.Context(), h.store, request)
 		if errors.As(err, new(*rest.Problem)) || errors.Is(err, store.ErrNotFound) {
 			return false
 		}

@@ -12,10 +12,10 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// misreportedMachine returns an unassigned machine that s could allocate because its stored status
-// says that it is free, although it runs a cluster. That status may be as old as a backup. Each
+// misreportedMachines names the unassigned machines that s could allocate because their stored status
+// says that they are free, although they run a cluster. That status may be as old as a backup. A free
 // machine is asked once in the life of the process; after that, the prober has kept its status current.
-func (r *tenantReconciler) misreportedMachine(ctx context.Context, s *cluster.Snapshot) (*cloud.Machine, error) {
+func (r *tenantReconciler) misreportedMachines(ctx context.Context, s *cluster.Snapshot) ([]string, error) {
 	provisioners := s.Provisioners(r.Modules)
 	allocates := slices.ContainsFunc(s.Groups, func(g *cloud.NodeGroup) bool {
 		return provisioners[cluster.GroupName(g)] == nil && len(s.FreeSlots(g)) > 0
@@ -46,8 +46,11 @@ func (r *tenantReconciler) misreportedMachine(ctx context.Context, s *cluster.Sn
 			r.askedIfFree.Store(m.UID, nil)
 		}
 	})
-	if i := slices.Index(configured, true); i >= 0 {
-		return pool[i], nil
+	var names []string
+	for i, m := range pool {
+		if configured[i] {
+			names = append(names, m.Name)
+		}
 	}
-	return nil, ctx.Err()
+	return names, ctx.Err()
 }

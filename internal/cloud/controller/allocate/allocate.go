@@ -65,18 +65,19 @@ type allocation struct {
 	tx        store.Tx
 	claims    map[string]provider.Claim
 	policies  Policies
+	occupied  []string
 	pool      *pool // loaded on first use
 	shortages []string
 }
 
 // Run allocates the named tenant's slots and returns the resulting snapshot. It leaves a deleted
-// tenant unchanged.
-func Run(tx store.Tx, tenant string, modules *provider.Registry, policies Policies) (*cluster.Snapshot, error) {
+// tenant unchanged. occupied names the machines that run a cluster, whatever their status says.
+func Run(tx store.Tx, tenant string, modules *provider.Registry, policies Policies, occupied ...string) (*cluster.Snapshot, error) {
 	s, err := cluster.Read(tx, tenant)
 	if err != nil || s.Tenant.Deleting() {
 		return s, err
 	}
-	a := &allocation{Snapshot: s, tx: tx, claims: claimsOf(s, modules), policies: policies}
+	a := &allocation{Snapshot: s, tx: tx, claims: claimsOf(s, modules), policies: policies, occupied: occupied}
 	for _, step := range []func() error{a.adopt, a.scheduleRemovals, a.bindGroups, a.recordListings, a.resolveSettings, a.chooseInstalls} {
 		if err := step(); err != nil {
 			return nil, err

@@ -308,4 +308,9 @@ func TestScaleDownKeepsItsChoice(t *testing.T) {
 	choose(2, "m-w-2")
 	choose(3)
 	choose(2, "m-w-0")
+	s.Annotated("w-1")
+	choose(2, "m-w-1")
+	s.Removals.Entries = []cluster.Removal{{Slot: "w-1", Machine: "m-w-1", Reason: cluster.RemovalScaleDown, Committed: true}}
+	s.Annotated("w-0")
+	choose(2)
 }

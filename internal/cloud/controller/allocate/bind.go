@@ -49,6 +49,7 @@ func (a *allocation) bindFromPool(g *cloud.NodeGroup, claim provider.Claim) erro
 			return err
 		}
 		a.pool = newPool(all)
+		a.pool.skipOccupied(a.occupied)
 	}
 	a.pool.prefer(g, a.Snapshot)
 	for _, slot := range a.FreeSlots(g) {
@@ -72,6 +73,9 @@ func (a *allocation) bindByAddress(g *cloud.NodeGroup, claim provider.Claim) err
 		m, problem, err := a.machineAt(addresses[i], a.derivedName(slot, addresses[i]), cluster.OriginConfig)
 		if err != nil {
 			return err
+		}
+		if problem == "" && slices.Contains(a.occupied, m.Name) {
+			problem = occupiedProblem(m)
 		}
 		if problem != "" {
 			problems = append(problems, problem)

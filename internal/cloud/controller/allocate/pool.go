@@ -40,6 +40,23 @@ func newPool(all []*cloud.Machine) *pool {
 	return p
 }
 
+// skipOccupied takes the named machines out of the pool.
+func (p *pool) skipOccupied(names []string) {
+	var free []*cloud.Machine
+	for _, m := range p.machines {
+		if slices.Contains(names, m.Name) {
+			p.skipped = append(p.skipped, occupiedProblem(m))
+		} else {
+			free = append(free, m)
+		}
+	}
+	p.machines = free
+}
+
+func occupiedProblem(m *cloud.Machine) string {
+	return fmt.Sprintf("%s (%s) already runs a cluster", m.Name, m.Spec.ManagementAddress)
+}
+
 // unavailable returns why all[i] cannot be bound, or "".
 func unavailable(all []*cloud.Machine, i int) string {
 	switch s := all[i].Status; {

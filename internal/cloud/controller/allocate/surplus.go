@@ -146,13 +146,13 @@ func surplus(s *cluster.Snapshot, group string, claim provider.Claim) (out []can
 }
 
 // sortForScaleDown orders the machines of g so that those to remove come first. An earlier choice
-// stands, because it is the one that the user was shown.
+// stands, because it is the one that the user was shown, unless the user marks another machine.
 func sortForScaleDown(s *cluster.Snapshot, g *cloud.NodeGroup, machines []*cloud.Machine) {
 	entries := cloud.EntryStates(g, machines)
 	slices.SortStableFunc(machines, func(a, b *cloud.Machine) int {
 		return cmp.Or(
-			trueFirst(slices.Contains(g.Status.Leaving, a.Name), slices.Contains(g.Status.Leaving, b.Name)),
 			trueFirst(cloud.MarkedForRemoval(a), cloud.MarkedForRemoval(b)),
+			trueFirst(slices.Contains(g.Status.Leaving, a.Name), slices.Contains(g.Status.Leaving, b.Name)),
 			trueFirst(entries[a.Name] == cloud.LostEntry, entries[b.Name] == cloud.LostEntry),
 			cmp.Compare(unhealthiness(b), unhealthiness(a)),
 			trueFirst(entries[a.Name] == cloud.NoEntry, entries[b.Name] == cloud.NoEntry),

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 )
@@ -42,26 +43,37 @@ func witnesses(s *cluster.Snapshot) []*cloud.Machine {
 }
 
 // doubt returns why the markers that were read do not suffice to act on s, or nil if they do.
+//
+// A machine that was off while the state changed has an old marker. That is likely for one that is
+// being removed, so it confirms nothing. A worker confirms only if no control-plane machine is silent.
 func (o *observations) doubt(s *cluster.Snapshot, started time.Time) *UnverifiedError {
 	if s.Sequence.Number == 0 || !s.Bootstrap.Done {
 		return nil // The machines are not known to have markers, or data.
 	}
 	var doubt UnverifiedError
-	takenOver := false
+	var takenOver, workerConfirms bool
 	for _, m := range witnesses(s) {
 		has, read := o.markers[m.UID]
+		ours := read && (has.Tenant == s.Tenant.UID || has.Tenant == "")
 		switch {
-		case read && (has.Tenant == s.Tenant.UID || has.Tenant == ""):
+		case ours && s.Removals.Has(cluster.Slot(m)):
+			doubt.Leaving = append(doubt.Leaving, m)
+		case ours && cluster.IsControlPlane(m):
 			return nil
+		case ours:
+			workerConfirms = true
 		case read:
 			// It accepts the tenant's credentials, so the cluster may have been imported as another tenant.
 			takenOver = true
 			doubt.Left = append(doubt.Left, m)
-		case o.rejected[m.UID] || (m.Status.Connected && m.Status.Maintenance):
+		case o.foreign[m.UID] || (m.Status.Connected && m.Status.Maintenance):
 			doubt.Left = append(doubt.Left, m)
 		default:
 			doubt.Silent = append(doubt.Silent, m)
 		}
+	}
+	if workerConfirms && !slices.ContainsFunc(doubt.Silent, cluster.IsControlPlane) {
+		return nil
 	}
 	// A deletion cannot be canceled, and itself leaves no machine to ask.
 	teardownBegan := slices.ContainsFunc(s.Removals.Entries, func(r cluster.Removal) bool { return r.Reason == cluster.RemovalTenantDeleted })
@@ -106,17 +118,17 @@ func SameState(a, b *cluster.Snapshot) bool {
 	return a.Sequence == b.Sequence && a.Tenant.Deleting() == b.Tenant.Deleting() && desiredDigest(a) == desiredDigest(b)
 }
 
-// desiredDigest hashes everything in s that can make the controllers change a machine.
+// desiredDigest hashes everything in s that can make the controllers change a machine, or keep them from it.
 func desiredDigest(s *cluster.Snapshot) string {
-	state := []any{s.Tenant.Spec}
+	state := []any{s.Tenant.Spec, meta.Protected(s.Tenant.Annotations)}
 	for _, g := range s.Groups {
-		state = append(state, g.Name, g.Spec, g.Deleting(), g.Annotations[cloudv1.AnnotationReplaceMachines])
+		state = append(state, g.Name, g.Spec, g.Deleting(), g.Annotations[cloudv1.AnnotationReplaceMachines], meta.Protected(g.Annotations))
 	}
 	for _, p := range s.Patches {
 		state = append(state, p.Name, p.Spec, p.Deleting())
 	}
 	for _, m := range s.Machines {
-		state = append(state, m.Name, cluster.Slot(m), m.Deleting(), cloud.MarkedForRemoval(m), m.Spec.Restart.Pending())
+		state = append(state, m.Name, cluster.Slot(m), m.Deleting(), cloud.MarkedForRemoval(m), m.Spec.Restart.Pending(), meta.Protected(m.Annotations))
 	}
 	if s.Restore != nil {
 		state = append(state, s.Restore.UID)

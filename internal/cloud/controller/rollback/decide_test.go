@@ -5,6 +5,7 @@ import (
 	"time"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/controller/cluster/clustertest"
 )
@@ -70,7 +71,7 @@ func TestDoubt(t *testing.T) {
 		if c.teardownBegan {
 			s.Removals.Entries = []cluster.Removal{{Slot: "cp-0", Reason: cluster.RemovalTenantDeleted}}
 		}
-		seen := &observations{markers: map[string]marker{}, rejected: map[string]bool{m.UID: c.machine == reset}}
+		seen := &observations{markers: map[string]marker{}, foreign: map[string]bool{m.UID: c.machine == reset}}
 		started := time.Now().Add(time.Hour)
 		if c.sinceStart {
 			started = time.Time{}
@@ -84,6 +85,44 @@ func TestDoubt(t *testing.T) {
 		}
 		if len(got.Left) != c.wantLeft || len(got.Silent) != c.wantSilent {
 			t.Errorf("%s: %d machines have left and %d are silent, want %d and %d", name, len(got.Left), len(got.Silent), c.wantLeft, c.wantSilent)
+		}
+	}
+}
+
+func TestDigestCoversProtection(t *testing.T) {
+	s := clustertest.New().With("w", cloudv1.RoleWorker, 1, 0).Snapshot
+	for kind, annotations := range map[string]*map[string]string{
+		"tenant": &s.Tenant.Annotations, "node group": &s.Groups[0].Annotations, "machine": &s.Machines[0].Annotations,
+	} {
+		before := desiredDigest(s)
+		*annotations = map[string]string{meta.AnnotationProtected: "true", cloudv1.AnnotationSlot: "0"}
+		if desiredDigest(s) == before {
+			t.Errorf("protecting the %s does not change the digest", kind)
+		}
+	}
+}
+
+func TestWhichMachinesConfirm(t *testing.T) {
+	for name, c := range map[string]struct {
+		read, reset, removing string
+		want                  bool
+	}{
+		"the control plane":                      {read: "cp-0", want: true},
+		"a worker, before the control plane":     {read: "w-0"},
+		"a worker, without a control plane":      {read: "w-0", reset: "cp-0", want: true},
+		"a leaving worker":                       {read: "w-0", reset: "cp-0", removing: "w-0"},
+		"a leaving control plane, before others": {read: "cp-0", removing: "cp-0"},
+	} {
+		s := clustertest.New().With("cp", cloudv1.RoleControlPlane, 1, 0).With("w", cloudv1.RoleWorker, 1, 0).Removing(c.removing).Snapshot
+		s.Sequence.Number = 1
+		s.Bootstrap.Done = true
+		s.Bootstrap.Adopted = []string{"cp-0", "w-0"}
+		for _, m := range s.Machines {
+			m.UID = cluster.Slot(m)
+		}
+		seen := &observations{markers: map[string]marker{c.read: {Tenant: s.Tenant.UID, Number: 1}}, foreign: map[string]bool{c.reset: true}}
+		if got := seen.doubt(s, time.Now()) == nil; got != c.want {
+			t.Errorf("%s: confirms = %t, want %t", name, got, c.want)
 		}
 	}
 }

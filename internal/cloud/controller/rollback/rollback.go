@@ -36,6 +36,8 @@ type UnverifiedError struct {
 	Left []*cloud.Machine
 	// Silent lists the machines that could not be asked.
 	Silent []*cloud.Machine
+	// Leaving lists the machines that still run the cluster, but are on the removal list.
+	Leaving []*cloud.Machine
 }
 
 func (*UnverifiedError) Error() string {
@@ -59,7 +61,7 @@ type observations struct {
 	sync.Mutex
 	tenantUID string
 	markers   map[string]marker // by machine UID
-	rejected  map[string]bool   // the UIDs of the machines that refused the tenant's credentials
+	foreign   map[string]bool   // the UIDs of the machines whose certificates are from another CA
 	askedAll  time.Time         // when the disconnected machines were last asked
 	// verified is true once a machine or the operator has vouched for the database. It is never
 	// stored, because a copy of the database would then vouch for itself.
@@ -74,7 +76,7 @@ func (d *Detector) lock(t *cloud.Tenant) *observations {
 	if seen.tenantUID != t.UID {
 		seen.tenantUID = t.UID
 		seen.markers = map[string]marker{}
-		seen.rejected = map[string]bool{}
+		seen.foreign = map[string]bool{}
 		seen.verified = false
 	}
 	return seen
@@ -203,7 +205,8 @@ func (d *Detector) readMarkers(ctx context.Context, s *cluster.Snapshot, seen *o
 		})
 	})
 	for i, m := range unread {
-		seen.rejected[m.UID] = errors.Is(errs[i], machineapi.ErrUnauthorized)
+		// Other authentication failures, such as those of a wrong clock, also happen to a live cluster.
+		seen.foreign[m.UID] = errors.Is(errs[i], machineapi.ErrUnknownCA)
 		if errs[i] == nil {
 			seen.markers[m.UID] = parseMarker(texts[i])
 		}

@@ -19,6 +19,9 @@ var (
 	// ErrUnauthorized means that authentication failed: the machine belongs to another cluster, or
 	// the client is of the wrong kind for its mode.
 	ErrUnauthorized = errors.New("not authorized")
+	// ErrUnknownCA is the case of ErrUnauthorized in which the cluster's CA did not sign the machine's
+	// certificate: the machine is in maintenance mode, or belongs to another cluster.
+	ErrUnknownCA = fmt.Errorf("%w: unknown CA", ErrUnauthorized)
 	// ErrRefused means that the machine received the request and rejected it.
 	ErrRefused = errors.New("refused")
 )
@@ -29,7 +32,7 @@ type Error struct {
 	Address string
 	// Op is the operation that failed.
 	Op string
-	// Reason is ErrUnreachable, ErrUnauthorized or ErrRefused.
+	// Reason is ErrUnreachable, ErrUnauthorized, ErrUnknownCA or ErrRefused.
 	Reason error
 	// Message explains the cause to an operator.
 	Message string
@@ -92,7 +95,7 @@ func (c *Client) explainTransport(transportErr error, code codes.Code, err error
 	)
 	switch {
 	case errors.As(transportErr, &unknown):
-		return "certificate is not signed by this cluster's CA: the machine is in maintenance mode or belongs to another cluster", ErrUnauthorized
+		return "certificate is not signed by this cluster's CA: the machine is in maintenance mode or belongs to another cluster", ErrUnknownCA
 	case errors.As(transportErr, &hostname):
 		return fmt.Sprintf("certificate is not valid for this address (%v): add the address to machine.certSANs in a config patch", hostname), ErrUnauthorized
 	case errors.As(transportErr, &invalid):

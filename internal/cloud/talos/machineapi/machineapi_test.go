@@ -156,7 +156,7 @@ func TestErrorClassification(t *testing.T) {
 	}{
 		{"closed port", secured, closed.Addr().String(), ErrUnreachable, "connection refused"},
 		{"no handshake", secured, unresponsive.Addr().String(), ErrUnreachable, "timed out"},
-		{"foreign server certificate", secured, serve(t, theirs, theirs, "127.0.0.1", later, two), ErrUnauthorized, "belongs to another cluster"},
+		{"foreign server certificate", secured, serve(t, theirs, theirs, "127.0.0.1", later, two), ErrUnknownCA, "belongs to another cluster"},
 		{"foreign client CA", secured, serve(t, ours, theirs, "127.0.0.1", later, two), ErrUnauthorized, "client certificate rejected"},
 		{"wrong address", secured, serve(t, ours, ours, "127.0.0.9", later, two), ErrUnauthorized, "certSANs"},
 		{"expired certificate", secured, serve(t, ours, ours, "127.0.0.1", time.Now().Add(-time.Hour), two), ErrUnauthorized, "clocks"},
