@@ -253,6 +253,8 @@ func (h *history) applyRemedy(dice *rand.Rand) bool {
 				return true
 			case h.deleted && host.role == cloudv1.RoleWorker && !h.hasRole(cloudv1.RoleControlPlane) && !m.Status.Connected && suggests("--force"):
 				return h.deleteMachine(m, true) // Its API cannot start without a control plane.
+			case !host.off && suggests("cannot rejoin") && h.wasRemovedFromEtcd(host) && h.deleteMachine(m, false):
+				return true
 			case host.sick && !host.off && suggests("recover "):
 				if dice.IntN(2) == 0 || !h.deleteMachine(m, false) {
 					h.logf("%s: repair etcd on %s", c.Type, host.name)
@@ -278,6 +280,14 @@ func (h *history) applyRemedy(dice *rand.Rand) bool {
 		}
 	}
 	return h.respondToHalt(dice, s)
+}
+
+// wasRemovedFromEtcd reports whether m has the data of a member that its cluster no longer lists.
+func (h *history) wasRemovedFromEtcd(m *host) bool {
+	return m.last.EtcdMember != "" && slices.ContainsFunc(h.hosts, func(peer *host) bool {
+		voters := peer.EtcdVoters()
+		return len(voters) > 0 && !slices.Contains(voters, m.last.EtcdMember)
+	})
 }
 
 // removeStrayMember removes an etcd member whose ID is in message, and reports whether it could.

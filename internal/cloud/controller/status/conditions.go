@@ -98,7 +98,9 @@ func (v *view) etcdCondition() meta.Condition {
 		message = fmt.Sprintf("%d of etcd's %d voting members are unhealthy; recover or delete %s", len(unhealthy), len(voters), cluster.Summarize(unhealthy))
 	case len(outside) > 0:
 		message = fmt.Sprintf("these control-plane machines have not joined etcd: %s; check talosctl service etcd, "+
-			"and that the endpoint %s leads to a machine that has joined", cluster.Summarize(outside), cloud.EndpointOf(v.Tenant))
+			"and that the endpoint %s leads to a machine that has joined; "+
+			`a member that was removed cannot rejoin, so wipe and replace its machine with "freehold delete machine ID"`,
+			cluster.Summarize(outside), cloud.EndpointOf(v.Tenant))
 	}
 	if message == "" && len(etcd.Members) == 0 {
 		return meta.Condition{Type: cloudv1.ConditionEtcdUnhealthy, Status: meta.ConditionUnknown, Reason: "NotObserved"}

@@ -366,7 +366,8 @@ func TestControlPlaneOutsideEtcd(t *testing.T) {
 			{Type: cloudv1.ConditionApplied, Status: meta.ConditionTrue, LastTransitionTime: clustertest.Now.Add(-appliedAgo)},
 		}
 		message := v.etcdCondition().Message
-		reported := strings.Contains(message, "have not joined etcd") && strings.Contains(message, "m12")
+		reported := strings.Contains(message, "have not joined etcd") && strings.Contains(message, "m12") &&
+			strings.Contains(message, "freehold delete machine")
 		if reported != (appliedAgo == time.Hour) {
 			t.Errorf("%v after the apply, the message is %q", appliedAgo, message)
 		}
