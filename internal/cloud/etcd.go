@@ -130,7 +130,7 @@ func RestoreRemedy(tenant string) string {
 }
 
 // LostQuorumRemedy returns the hint for a tenant whose etcd has lost its quorum permanently. If a
-// member survives, its data is newer than any snapshot, so the hint is to save that first.
+// member survives, its data is usually newer than any snapshot, so the hint is to save that first.
 func LostQuorumRemedy(tenant string, controlPlane []*Machine) string {
 	maySurvive := func(m *Machine) bool {
 		return m.Status.Connected && !m.Status.Maintenance && m.Status.EtcdMemberID != ""

@@ -174,6 +174,8 @@ func admitRestore(c *restoreChange) error {
 			`if a member survives, take one with "freehold create etcd-snapshot -t %[1]s --wait", or else upload one with --from-file`, c.Parent)
 	case spec.Snapshot == "" && len(snapshots) > 1 && snapshots[i].Status.Trigger == cloudv1.TriggerUpload:
 		return rest.Conflict("the latest etcd snapshot of tenant %q was uploaded, so its age is unknown; choose one with spec.snapshot (--snapshot)", c.Parent)
+	case spec.Snapshot == "" && len(snapshots) > 1 && snapshots[i].Status.WithoutQuorum:
+		return ambiguousSurvivor(snapshots[0], snapshots[1])
 	case i < 0:
 		return resource.Invalid(field.Invalid(field.NewPath("spec", "snapshot"), resource.Truncate(spec.Snapshot), "must name a ready etcd snapshot of this tenant"))
 	}
@@ -181,6 +183,15 @@ func admitRestore(c *restoreChange) error {
 	c.New.Status.Phase = cloudv1.RestoreVerifying
 	cloud.SetProgress(&c.New.Status.Readiness, false, false, "Restoring", "verifying the snapshot")
 	return nil
+}
+
+// ambiguousSurvivor refuses to choose between the copy of a survivor's database and the snapshot before it.
+func ambiguousSurvivor(survivor, previous *cloud.EtcdSnapshot) error {
+	_, survivorName := cloud.SplitName(survivor.Name)
+	_, previousName := cloud.SplitName(previous.Name)
+	return rest.Conflict("the latest etcd snapshot, %q, was copied from machine %s without a quorum; "+
+		"it has the newest data only if that machine was still a working member at %s, when %q was taken; choose one with spec.snapshot (--snapshot)",
+		survivorName, survivor.Status.Machine, previous.Status.TakenAt.Format(time.RFC3339), previousName)
 }
 
 // snapshotData serves the contents of etcd snapshots.

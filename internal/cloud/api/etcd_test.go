@@ -91,6 +91,22 @@ func TestRestoreDoesNotGuessTheAgeOfAnUpload(t *testing.T) {
 	p.restore(object{"snapshot": "uploaded"}).Want(201)
 }
 
+func TestRestoreDoesNotAssumeThatASurvivorIsCurrent(t *testing.T) {
+	p, _ := newEtcdFixture(t, nil)
+	p.putReadySnapshot("scheduled", cloudv1.TriggerScheduled, time.Hour)
+	p.putReadySnapshot("survivor", cloudv1.TriggerManual, 0)
+	p.update(func(tx store.Tx) error {
+		s, err := cloud.EtcdSnapshots.Get(tx, "prod/survivor")
+		if err != nil {
+			return err
+		}
+		s.Status.WithoutQuorum = true
+		return cloud.EtcdSnapshots.Update(tx, s)
+	})
+	p.restore(object{}).Want(409).WantBody("survivor", "scheduled", "--snapshot")
+	p.restore(object{"snapshot": "survivor"}).Want(201)
+}
+
 func TestUploadEtcdSnapshot(t *testing.T) {
 	p, blobs := newEtcdFixture(t, nil)
 	db := string(talosim.EtcdDatabase([]byte("{}"), 1))
