@@ -22,7 +22,7 @@ type TenantSpec struct {
 	DiskEncryption       string             `json:"diskEncryption,omitempty" enum:"luks2,none" doc:"Whether machines that join from now on encrypt their system volumes, so that a reset makes them unreadable. Defaults to luks2 on creation; preserved if omitted from an update."`
 	ConfigPatches        []InlinePatch      `json:"configPatches,omitempty" doc:"Talos config patches for all machines, applied in order before ConfigPatch objects."`
 	Drain                DrainPolicy        `json:"drain,omitzero" doc:"How machines are drained before a reboot or removal."`
-	HealthChecks         []HealthCheck      `json:"healthChecks,omitempty" doc:"Requirements on Kubernetes objects that must hold before a rolling update changes each healthy machine. A missing object or an error fails a check."`
+	HealthChecks         []HealthCheck      `json:"healthChecks,omitempty" doc:"Requirements on Kubernetes objects that must hold before each healthy machine is updated, restarted or removed. A missing object or an error fails a check."`
 	Paused               bool               `json:"paused,omitempty" doc:"If true, no apply, update, removal or restart starts. Machines are still observed. Deleting the tenant overrides it."`
 	EtcdSnapshots        EtcdSnapshotPolicy `json:"etcdSnapshots,omitzero" doc:"Automatic etcd snapshots. By default, one is taken every 6 hours and before each upgrade."`
 }

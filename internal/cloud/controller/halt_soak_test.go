@@ -192,18 +192,7 @@ func TestOverrideSkipsFailedMachine(t *testing.T) {
 func TestHealthChecksGateEachMachine(t *testing.T) {
 	inVirtualTime(t, 0, func(r *env) {
 		s := r.activeProd(1, 2, 0)
-		kube := r.simulated(s.Machines[0]).Kubernetes()
-		r.updateSpec("prod", func(s *cloudv1.TenantSpec) {
-			s.HealthChecks = []cloudv1.HealthCheck{
-				{APIVersion: "v1", Kind: "Pod", Namespace: "default", Name: "storage", JSONPath: "{.status.message}", Equals: "HEALTH_OK"},
-			}
-		})
-		setHealth := func(health string) {
-			pod := kubeapi.NewObject(kubeapi.Pods, "default", "storage")
-			kubeapi.Set(pod, cluster.NodeName(s.Machines[0]), "spec", "nodeName")
-			kubeapi.Set(pod, health, "status", "message")
-			kube.Put(kubeapi.Pods, pod)
-		}
+		setHealth := r.addStorageCheck(s.Machines[0])
 		checkPatched := func(want int) {
 			r.Helper()
 			if got := r.patched(); got != want {
@@ -224,4 +213,59 @@ func TestHealthChecksGateEachMachine(t *testing.T) {
 		r.until("the rollout ends", r.settled("prod", 3))
 		checkPatched(3)
 	})
+}
+
+// addStorageCheck adds a health check for a pod on m, which does not exist until setHealth is called.
+func (r *env) addStorageCheck(m *cloud.Machine) (setHealth func(string)) {
+	r.updateSpec("prod", func(s *cloudv1.TenantSpec) {
+		s.HealthChecks = []cloudv1.HealthCheck{
+			{APIVersion: "v1", Kind: "Pod", Namespace: "default", Name: "storage", JSONPath: "{.status.message}", Equals: "HEALTH_OK"},
+		}
+	})
+	kube := r.simulated(m).Kubernetes()
+	return func(health string) {
+		pod := kubeapi.NewObject(kubeapi.Pods, "default", "storage")
+		kubeapi.Set(pod, cluster.NodeName(m), "spec", "nodeName")
+		kubeapi.Set(pod, health, "status", "message")
+		kube.Put(kubeapi.Pods, pod)
+	}
+}
+
+func TestHealthChecksGateRestartsAndRemovals(t *testing.T) {
+	for name, start := range map[string]func(*env, []*cloud.Machine){
+		"restart": func(r *env, workers []*cloud.Machine) {
+			for _, w := range workers {
+				r.editStored(w, func(m *cloud.Machine) { m.Spec.Restart = cloud.NewRestart(m, "once", time.Now()) })
+			}
+		},
+		"remove": func(r *env, _ []*cloud.Machine) { r.scale("prod", "w", 0) },
+	} {
+		for _, drains := range []bool{true, false} {
+			t.Run(fmt.Sprint(name, ", drains: ", drains), func(t *testing.T) {
+				inVirtualTime(t, 0, func(r *env) {
+					s := r.activeProd(1, 2, 0)
+					workers := s.Members("w")
+					boots := r.boots(workers...)
+					r.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.Drain.Disabled = !drains })
+					setHealth := r.addStorageCheck(s.At("cp-0"))
+					setHealth("HEALTH_WARN")
+					start(r, workers)
+					halt := r.untilHalted(cloudv1.HaltHealthCheckFailed, "cannot "+name+" w-0")
+					if r.boots(workers...) != boots {
+						r.Fatal("a worker was stopped while the check failed")
+					}
+
+					r.crash()
+					r.override(halt)
+					r.until("the first worker has rebooted", func() bool { return r.boots(workers...) == boots+1 })
+					r.checkNoBoot(90*time.Second, workers[1])
+					r.untilHalted(cloudv1.HaltHealthCheckFailed, "cannot "+name+" w-1")
+
+					setHealth("HEALTH_OK")
+					r.until("the second worker has rebooted", func() bool { return r.boots(workers...) == boots+2 })
+					r.until("no halt remains", func() bool { return len(r.snapshot("prod").Tenant.Status.Halts) == 0 })
+				}, "restart")
+			})
+		}
+	}
 }

@@ -25,6 +25,7 @@ func (s *Snapshot) Halts() (halts []cloudv1.Halt) {
 		add(s.StepHalt(m))
 		add(s.DrainHalt(m))
 		add(s.LimitHalt(m))
+		add(s.HealthHalt(m))
 	}
 	add(s.HoldHalt())
 	return halts
@@ -62,6 +63,42 @@ func (s *Snapshot) StepHalt(m *cloud.Machine) cloudv1.Halt {
 	}
 	h.Message = fmt.Sprintf("failed to update %s: %s; %s", Describe(m), step.Error, remedy)
 	h.Override = "leave this machine as it is and update the others"
+	return h
+}
+
+// waitingRequest returns the verb of the restart or removal of m that has yet to begin, and a text that
+// distinguishes it from earlier ones. Both are empty if there is none.
+func (s *Snapshot) waitingRequest(m *cloud.Machine) (verb, occurrence string) {
+	switch removal := s.Removals.Of(Slot(m)); {
+	case removal != nil && !removal.InProgress():
+		return "remove", fmt.Sprint(removal.Since.UnixNano())
+	case removal == nil && m.Spec.Restart.Pending():
+		return "restart", m.Spec.Restart.ID
+	}
+	return "", ""
+}
+
+// GatedRequest identifies the restart or removal of m that needs the health checks to pass, or returns "".
+// Once the drain has begun, the checks no longer apply, because the drain itself may make them fail.
+func (s *Snapshot) GatedRequest(m *cloud.Machine) string {
+	verb, occurrence := s.waitingRequest(m)
+	if verb == "" || len(s.Tenant.Spec.HealthChecks) == 0 || s.OutageOf(m) != nil || s.freeToStop(m) {
+		return ""
+	}
+	return m.Name + "/" + occurrence
+}
+
+// HealthHalt returns the halt of a restart or removal of m whose health checks fail, or the zero value.
+func (s *Snapshot) HealthHalt(m *cloud.Machine) cloudv1.Halt {
+	request := s.GatedRequest(m)
+	hold := s.HealthHolds[request]
+	if hold == nil || !hold.Halted {
+		return cloudv1.Halt{}
+	}
+	verb, _ := s.waitingRequest(m)
+	h := s.newHalt(hold.Reason, request, hold.Subjects, hold.Since.UnixNano())
+	h.Message = fmt.Sprintf("cannot %s %s: %s; it continues once spec.healthChecks pass", verb, Describe(m), hold.Message)
+	h.Override = verb + " this machine regardless"
 	return h
 }
 

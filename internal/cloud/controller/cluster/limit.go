@@ -57,8 +57,15 @@ func (s *Snapshot) OutageOf(m *cloud.Machine) *Outage {
 	if s.InRollout(m) {
 		step = s.Rollout.StepOf(m.Name)
 	}
+	destroyable := s.Removals.Destroyable(Slot(m))
 	switch {
-	case !s.Configured(m) || s.Removals.Destroyable(Slot(m)):
+	case !s.Configured(m):
+		return nil
+	case destroyable && Provisioned(m) && m.Status.Connected && !Forced(m):
+		// An instance is not reset, so it has its data until an apply destroys it. The control plane
+		// must not wait for that, as it would for OutageOperation, because the apply waits for its update.
+		return &Outage{m, "about to be destroyed", OutageDrain}
+	case destroyable:
 		return nil
 	case s.Departed(m):
 		return &Outage{m, "unreachable", OutageFault}
@@ -173,15 +180,20 @@ func (s *Snapshot) CheckOperations(m *cloud.Machine) error {
 	return nil
 }
 
-// exceeded applies the limit to the outages that count. Stopping a machine that is already out of
-// service, or whose cluster is not running, costs nothing and may be a repair.
-func (s *Snapshot) exceeded(m *cloud.Machine, counts func(Outage) bool) *LimitError {
+// freeToStop reports whether stopping m costs nothing and may be a repair, because it is already out
+// of service or its cluster is not running.
+func (s *Snapshot) freeToStop(m *cloud.Machine) bool {
 	own := s.OutageOf(m)
 	alreadyDown := own != nil && own.Cause != OutageDrain
 	unhealthy := !m.Status.Connected || (!m.Status.Ready && m.Status.Stage != cloudv1.StageRemoving)
 	inCluster := s.Bootstrap.Done && s.Configured(m) && !s.Tenant.Deleting() && !Forced(m)
 	mayRepairAPI := IsControlPlane(m) && !s.Tenant.Status.APIReady
-	if alreadyDown || unhealthy || !inCluster || mayRepairAPI {
+	return alreadyDown || unhealthy || !inCluster || mayRepairAPI
+}
+
+// exceeded applies the limit to the outages that count.
+func (s *Snapshot) exceeded(m *cloud.Machine, counts func(Outage) bool) *LimitError {
+	if s.freeToStop(m) {
 		return nil
 	}
 	var outages []Outage
@@ -190,7 +202,7 @@ func (s *Snapshot) exceeded(m *cloud.Machine, counts func(Outage) bool) *LimitEr
 			outages = append(outages, *o)
 		}
 	}
-	return s.Limits().Exceeded(m, own != nil, outages)
+	return s.Limits().Exceeded(m, s.OutageOf(m) != nil, outages)
 }
 
 // lasting reports whether o is a fault that has outlasted the prober's grace periods.
@@ -203,15 +215,8 @@ func lasting(o Outage) bool {
 // LimitHalt returns the halt of a restart or removal of m for which lasting faults leave no room, or
 // the zero value.
 func (s *Snapshot) LimitHalt(m *cloud.Machine) cloudv1.Halt {
-	var verb, occurrence string
-	switch removal := s.Removals.Of(Slot(m)); {
-	case removal != nil && !removal.InProgress():
-		verb = "remove"
-		occurrence = fmt.Sprint(removal.Since.UnixNano())
-	case removal == nil && m.Spec.Restart.Pending():
-		verb = "restart"
-		occurrence = m.Spec.Restart.ID
-	default:
+	verb, occurrence := s.waitingRequest(m)
+	if verb == "" {
 		return cloudv1.Halt{}
 	}
 	err := s.exceeded(m, lasting)

@@ -27,6 +27,8 @@ func TestCheckLimit(t *testing.T) {
 		r.Slot = "w-1"
 		return func(s clustertest.Builder) { s.Removals.Entries = []cluster.Removal{r} }
 	}
+	inCloud := func(s clustertest.Builder) { clustertest.InCloud(s) }
+	destroyable := removing(cluster.Removal{Committed: true, Destroyable: true})
 	limit2 := func(s clustertest.Builder) { s.Group("w").Spec.MaxUnavailable = 2 }
 	override := func(s clustertest.Builder) {
 		s.Tenant.Status.Halts = s.Halts()
@@ -44,7 +46,9 @@ func TestCheckLimit(t *testing.T) {
 		"two drains":                       {"w-0", []change{draining("w-0"), draining("w-1")}, false, false},
 		"a queued removal":                 {"w-0", []change{removing(cluster.Removal{})}, false, false},
 		"a reset":                          {"w-0", []change{removing(cluster.Removal{Committed: true})}, true, false},
-		"a finished reset":                 {"w-0", []change{removing(cluster.Removal{Committed: true, Destroyable: true})}, false, false},
+		"a finished reset":                 {"w-0", []change{destroyable}, false, false},
+		"an instance yet to be destroyed":  {"w-0", []change{inCloud, destroyable}, true, false},
+		"a dead instance to be destroyed":  {"w-0", []change{inCloud, destroyable, dead("w-1")}, false, false},
 		"a reset that is never confirmed":  {"w-0", []change{removing(cluster.Removal{Committed: true}), dead("w-1")}, false, false},
 		"a brief fault":                    {"w-0", []change{booting}, true, false},
 		"a lasting fault":                  {"w-0", []change{dead("w-1")}, true, true},

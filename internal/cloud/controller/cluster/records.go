@@ -16,6 +16,8 @@ const (
 	RemovalsRecord  record.Kind[Removals]  = "removals"  // owned by removal
 	RolloutRecord   record.Kind[Rollout]   = "rollout"   // owned by rollout
 	SequenceRecord  record.Kind[Sequence]  = "sequence"  // owned by rollback
+
+	HealthHoldsRecord record.Kind[HealthHolds] = "health-holds" // owned by healthcheck
 )
 
 // Sequence numbers the desired states of a tenant.
@@ -141,7 +143,10 @@ type Rollout struct {
 	Excused []string `json:"excused,omitempty"`
 }
 
-// Hold is a wait between two machines of a rollout that may never end by itself.
+// HealthHolds holds the failing health checks of restarts and removals, by [Snapshot.GatedRequest].
+type HealthHolds map[string]*Hold
+
+// Hold is a wait before an operation on a machine that may never end by itself.
 type Hold struct {
 	Reason cloudv1.HaltReason `json:"reason"`
 	// Subjects identifies the unavailable or endangered machines, the failing health checks, or the
@@ -156,6 +161,18 @@ type Hold struct {
 // Same reports whether other, which may be nil, waits for the same things as h.
 func (h *Hold) Same(other *Hold) bool {
 	return other != nil && h.Reason == other.Reason && slices.Equal(h.Subjects, other.Subjects)
+}
+
+// Continue returns h as it is to be stored at the given time, in place of stored, which may be nil. A
+// hold becomes a halt once it has waited for the same things for as long as patience.
+func (h *Hold) Continue(stored *Hold, now time.Time, patience time.Duration) *Hold {
+	next := *h
+	next.Since = now.UTC()
+	if next.Same(stored) {
+		next.Since = stored.Since
+	}
+	next.Halted = next.Halted || now.Sub(next.Since) >= patience
+	return &next
 }
 
 // Upgrade tracks an upgrade and the etcd snapshot that it waits for.

@@ -19,6 +19,8 @@ func TestRecordOwners(t *testing.T) {
 		"cluster.RemovalsRecord":  {"controller/removal"},
 		"cluster.RolloutRecord":   {"controller/rollout"},
 		"cluster.SequenceRecord":  {"controller/rollback"},
+
+		"cluster.HealthHoldsRecord": {"controller/healthcheck"},
 	}
 	reference := regexp.MustCompile(`\bcluster\.\w+Record\b`)
 	sources := os.DirFS("../..")

@@ -34,6 +34,8 @@ type Snapshot struct {
 	Removals  Removals      // by removal
 	Rollout   Rollout       // by rollout
 	Sequence  Sequence      // by rollback
+
+	HealthHolds HealthHolds // by healthcheck
 }
 
 // Read returns a snapshot of the named tenant, or store.ErrNotFound.
@@ -78,6 +80,9 @@ func (s *Snapshot) readRecords(r store.Reader) (err error) {
 		return err
 	}
 	if s.Sequence, err = SequenceRecord.Read(r, uid); err != nil {
+		return err
+	}
+	if s.HealthHolds, err = HealthHoldsRecord.Read(r, uid); err != nil {
 		return err
 	}
 	s.Rollout, err = RolloutRecord.Read(r, uid)

@@ -24,6 +24,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/controller/access"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/controller/disruption"
+	"freehold.dev/freehold/internal/cloud/controller/healthcheck"
 	"freehold.dev/freehold/internal/cloud/provider"
 	"freehold.dev/freehold/internal/kernel/panics"
 	"freehold.dev/freehold/internal/kernel/store"
@@ -105,6 +106,9 @@ func (r *Remover) prepare(ctx context.Context, s *cluster.Snapshot, entry cluste
 	peers, err := etcdPeers(s, m)
 	if err == nil && !entry.Committed {
 		err = checkEndpointSurvives(s, m, peers)
+	}
+	if err == nil && !clusterEnds(s) {
+		err = healthcheck.Checker{Store: r.Store, Access: r.Access, Timing: r.Timing}.Await(ctx, s, m)
 	}
 	if err == nil {
 		err = r.drain(ctx, s, entry, m, peers)

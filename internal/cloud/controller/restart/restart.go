@@ -23,6 +23,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/controller/disruption"
 	"freehold.dev/freehold/internal/cloud/controller/drain"
+	"freehold.dev/freehold/internal/cloud/controller/healthcheck"
 	"freehold.dev/freehold/internal/cloud/kubeprobe"
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 	"freehold.dev/freehold/internal/kernel/reconcile"
@@ -34,7 +35,7 @@ const (
 	nodeTimeout  = 30 * time.Second // allows for trying each API server
 	// resendAfter is how long a machine may keep running before the reboot request is repeated.
 	resendAfter = 2 * time.Minute
-	// queueTimeout bounds the wait for the disruption lock, for maxUnavailable, or for a blocked drain.
+	// queueTimeout bounds the wait for the disruption lock, for maxUnavailable, for health checks, or for a blocked drain.
 	queueTimeout = time.Hour
 )
 
@@ -207,6 +208,12 @@ func (c *Reconciler) start(ctx context.Context, m *cloud.Machine, r cloudv1.Rest
 	}
 	if blocker := disruption.RestartBlocker(s, m); blocker != "" {
 		return errors.New(blocker)
+	}
+	if ready {
+		checker := healthcheck.Checker{Store: c.Store, Access: c.Access, Timing: c.Timing}
+		if err := checker.Await(ctx, s, m); err != nil {
+			return err
+		}
 	}
 	if cluster.IsControlPlane(m) {
 		// Query etcd directly, because the stored statuses may be stale.

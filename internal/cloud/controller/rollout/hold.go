@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"reflect"
 	"slices"
-	"strings"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
@@ -64,44 +63,12 @@ func excusedMachines(s *cluster.Snapshot) []string {
 	return s.Rollout.Excused
 }
 
-// checkHealth evaluates the tenant's health checks. It returns nil if they pass.
-func (u *Updater) checkHealth(ctx context.Context, s *cluster.Snapshot) *cluster.Hold {
-	checks := s.Tenant.Spec.HealthChecks
-	if len(checks) == 0 {
-		return nil
-	}
-	ctx, cancel := context.WithTimeout(ctx, nodeTimeout)
-	defer cancel()
-	client, connectErr := u.Access.Kubernetes(ctx, s, u.Timing.APIProbeTimeout)
-	if connectErr == nil {
-		defer client.Close()
-	}
-	hold := &cluster.Hold{Reason: cloudv1.HaltHealthCheckFailed}
-	var failures []string
-	for _, check := range checks {
-		err := connectErr
-		if err == nil {
-			err = client.Check(ctx, check)
-		}
-		if err != nil {
-			name := strings.TrimPrefix(check.Namespace+"/"+check.Name, "/")
-			hold.Subjects = append(hold.Subjects, fmt.Sprint(check))
-			failures = append(failures, fmt.Sprintf("%s %s (%v)", check.Kind, name, err))
-		}
-	}
-	if len(failures) == 0 {
-		return nil
-	}
-	hold.Message = "health checks fail: " + cluster.Summarize(failures)
-	return hold
-}
-
 // overridesChecks reports whether the failure of exactly these health checks has been overridden.
 func overridesChecks(s *cluster.Snapshot, failing *cluster.Hold) bool {
 	return failing != nil && failing.Same(s.Rollout.Hold) && s.HoldHalt().Response == cloudv1.ResponseOverride
 }
 
-// nextHold returns the hold to store after d. A hold becomes a halt once it has lasted for r.patience.
+// nextHold returns the hold to store after d.
 func (r *state) nextHold(s *cluster.Snapshot, d decision) *cluster.Hold {
 	stored := s.Rollout.Hold
 	if len(d.start) > 0 {
@@ -114,13 +81,7 @@ func (r *state) nextHold(s *cluster.Snapshot, d decision) *cluster.Hold {
 		}
 		return nil
 	}
-	hold := *d.hold
-	hold.Since = r.now.UTC()
-	if hold.Same(stored) {
-		hold.Since = stored.Since
-	}
-	hold.Halted = hold.Halted || r.now.Sub(hold.Since) >= r.patience
-	return &hold
+	return d.hold.Continue(stored, r.now, r.patience)
 }
 
 // stillExcused returns the excused machines that have not recovered.

@@ -23,6 +23,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/controller/disruption"
 	"freehold.dev/freehold/internal/cloud/controller/drain"
+	"freehold.dev/freehold/internal/cloud/controller/healthcheck"
 	"freehold.dev/freehold/internal/cloud/talos"
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 	"freehold.dev/freehold/internal/kernel/store"
@@ -83,7 +84,7 @@ func (u *Updater) Step(ctx context.Context, s *cluster.Snapshot) (Progress, erro
 	}
 	d := r.decide()
 	if d.requestSnapshot || slices.ContainsFunc(d.start, (*node).inService) {
-		r.failingChecks = u.checkHealth(ctx, s)
+		r.failingChecks = healthcheck.Checker{Store: u.Store, Access: u.Access, Timing: u.Timing}.Failing(ctx, s)
 		r.checksWaived = overridesChecks(s, r.failingChecks)
 		d = r.decide()
 	}
