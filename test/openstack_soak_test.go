@@ -5,8 +5,11 @@
 package test
 
 import (
+	"encoding/json"
 	"fmt"
 	"net/http"
+	"path/filepath"
+	"regexp"
 	"strings"
 	"testing"
 
@@ -115,4 +118,52 @@ func TestExternallyDeletedInstanceIsRecreated(t *testing.T) {
 	})
 	s.untilActive(t, "prod", 4)
 	s.wantServers(t, "prod-c-0", "prod-c-1", "prod-c-2", "prod-w-0")
+}
+
+// The OpenTofu state in a backup still has an instance that was destroyed later.
+func TestRestoredServerDoesNotRecreateAnInstance(t *testing.T) {
+	t.Parallel()
+	s := startStack(t)
+	s.create(t, "prod", 1, 2)
+	s.untilActive(t, "prod", 3)
+	s.untilReady(t, "prod")
+	file := filepath.Join(t.TempDir(), "freehold.backup")
+	run(t, "backup", file, "--data", s.dir)
+	s.scale(t, "prod", "w", 1)
+	s.untilActive(t, "prod", 2)
+	s.untilReady(t, "prod")
+	s.wantServers(t, "prod-c-0", "prod-w-0")
+	s.Kill()
+	s.killRuns(t)
+
+	s.dir = filepath.Join(t.TempDir(), "data")
+	run(t, "restore", file, "--data", s.dir)
+	s.boot(t)
+	const difference = "/api/v1/differences/tenant-prod"
+	// The instance may only be stopped, so the operator has to confirm that it is gone.
+	forceRemedy := regexp.MustCompile(`w-1 \(machine [^"]*"freehold delete machine (\S+) --force`)
+	machine := wait.Until(t, "accepting is refused", func() (string, bool) {
+		_, data := s.call("GET", difference, "")
+		if match := forceRemedy.FindSubmatch(data); match != nil {
+			return string(match[1]), true
+		}
+		return string(data), false
+	})
+	s.want(http.StatusOK, "DELETE", "/api/v1/tenants/prod/machines/"+machine+"?force=true", "")
+	// A finding that changes discards its resolution, so accept until the difference is gone.
+	wait.Until(t, "the difference is accepted", func() (string, bool) {
+		status, data := s.call("GET", difference, "")
+		var d object
+		if status == http.StatusOK && json.Unmarshal(data, &d) == nil && d.str("spec.resolution") == "" {
+			d["spec"] = map[string]any{"resolution": "Accept"}
+			s.call("PUT", difference, d.json())
+		}
+		return string(data), status == http.StatusNotFound
+	})
+	s.untilActive(t, "prod", 2)
+	s.untilReady(t, "prod")
+	s.wantServers(t, "prod-c-0", "prod-w-0")
+	if n := s.cloud.Booted(); n != 3 {
+		t.Errorf("%d instances were created, want 3", n)
+	}
 }

@@ -6,23 +6,27 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"net/netip"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud/apply"
 	"freehold.dev/freehold/internal/cloud/apply/applytest"
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/controller/provision"
 	"freehold.dev/freehold/internal/cloud/talos"
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 	"freehold.dev/freehold/internal/cloud/tofu"
 	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/talosim"
 )
 
 // fakeApplier applies rendered configurations to simulated machines in process, so that the tenant
-// controller can run in virtual time. It supports the metal provider only, and does not plan.
+// controller can run in virtual time. It supports the metal provider and OpenStack workers, and does not plan.
 // TestScenariosWithOpenTofu runs the same scenarios against the real applier.
 type fakeApplier struct {
 	Applier     // nil: Plan and RestoreState are not implemented
@@ -42,6 +46,8 @@ type fakeApplier struct {
 type fakeState struct {
 	secrets  *talos.Secrets
 	machines map[string]fakeMachine // by slot
+	// instances holds the OpenStack servers by slot. Each is a simulated machine.
+	instances map[string]apply.ProvisionedMachine
 }
 
 type fakeMachine struct{ Group, Endpoint, config string }
@@ -64,6 +70,11 @@ type fakeConfig struct {
 			Patches           []string     `json:"config_patches"`
 			Docs, Examples    bool
 		}
+	}
+	Resource struct {
+		Servers map[string]struct {
+			ForEach string `json:"for_each"`
+		} `json:"openstack_compute_instance_v2"`
 	}
 }
 
@@ -123,7 +134,7 @@ func (a *fakeApplier) acquire(spec apply.Spec) (context.Context, *fakeState, err
 			return nil, nil, err
 		}
 		a.fixture.secrets.publish(spec.Tenant, secrets)
-		a.states[spec.UID] = &fakeState{secrets: secrets, machines: map[string]fakeMachine{}}
+		a.states[spec.UID] = &fakeState{secrets: secrets, machines: map[string]fakeMachine{}, instances: map[string]apply.ProvisionedMachine{}}
 	}
 	// A run that times out fails the test: the controller must exclude unreachable machines.
 	ctx, cancel := context.WithTimeout(a.fixture.t.Context(), virtualTimeout/2)
@@ -159,6 +170,9 @@ func (a *fakeApplier) run(ctx context.Context, spec apply.Spec, stage tofu.Stage
 	if err := json.Unmarshal(stage.Config, &want); err != nil {
 		return err
 	}
+	if err := a.applyInstances(spec, want, state); err != nil {
+		return err
+	}
 	for slot := range state.machines {
 		if _, keep := want.Locals.Machines[slot]; keep || slices.Contains(stage.Exclude, provision.MachineAddress(slot)) {
 			continue
@@ -191,6 +205,51 @@ func (a *fakeApplier) run(ctx context.Context, spec apply.Spec, stage tofu.Stage
 			return err
 		}
 		state.machines[slot] = m
+	}
+	return nil
+}
+
+// applyInstances destroys the instances that want lacks, and creates those that do not exist.
+func (a *fakeApplier) applyInstances(spec apply.Spec, want fakeConfig, state *fakeState) error {
+	var wanted []string
+	for _, servers := range want.Resource.Servers {
+		// The first list in the expression holds the wanted slots.
+		var slots []string
+		list := servers.ForEach[strings.Index(servers.ForEach, "["):]
+		if err := json.NewDecoder(strings.NewReader(list)).Decode(&slots); err != nil {
+			return err
+		}
+		wanted = append(wanted, slots...)
+	}
+	sim := a.fixture.sim
+	for slot, instance := range state.instances {
+		address := netip.MustParseAddr(instance.Address)
+		switch {
+		case sim.Machine(address) == nil:
+			delete(state.instances, slot)
+		case slices.Contains(wanted, slot):
+		case !spec.Guard.All && !slices.Contains(spec.Guard.Slots, slot):
+			return fmt.Errorf("the plan guard does not allow destroying the instance of %s", slot)
+		default:
+			delete(state.instances, slot)
+			if err := sim.Remove(address); err != nil {
+				return err
+			}
+		}
+	}
+	for _, slot := range wanted {
+		if _, exists := state.instances[slot]; exists {
+			continue
+		}
+		userData, errConfig := talos.Generate(talos.ConfigInput(want.Locals.Groups[cluster.SlotGroup(slot)]), state.secrets)
+		addresses, errAddress := talosim.FreeAddresses(1)
+		if err := errors.Join(errConfig, errAddress); err != nil {
+			return err
+		}
+		if _, err := sim.Add(talosim.MachineSpec{Address: addresses[0], Hostname: spec.Tenant + "-" + slot, UserData: string(userData)}); err != nil {
+			return err
+		}
+		state.instances[slot] = apply.ProvisionedMachine{Slot: slot, ID: addresses[0].String(), Address: addresses[0].String()}
 	}
 	return nil
 }
@@ -231,6 +290,10 @@ func (a *fakeApplier) finish(spec apply.Spec, state *fakeState, succeeded bool) 
 	return a.updateRecord(spec.UID, func(_ store.Tx, rec *apply.Record) error {
 		rec.Run, rec.Applied, rec.State = nil, "", &apply.StateInfo{}
 		rec.Slots = slices.Sorted(maps.Keys(state.machines))
+		rec.Provisioned = nil
+		for _, slot := range slices.Sorted(maps.Keys(state.instances)) {
+			rec.Provisioned = append(rec.Provisioned, state.instances[slot])
+		}
 		rec.Last = &apply.RunResult{Destroy: spec.Destroy, Digest: spec.Digest, Result: string(tofu.Succeeded), At: time.Now()}
 		switch {
 		case !succeeded:

@@ -14,6 +14,7 @@ import (
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/allocate"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/controller/provision"
 	"freehold.dev/freehold/internal/cloud/controller/removal"
 	"freehold.dev/freehold/internal/cloud/controller/rollback"
 	"freehold.dev/freehold/internal/cloud/importer"
@@ -76,7 +77,7 @@ func (r *tenantReconciler) observer(ctx context.Context, s *cluster.Snapshot) (i
 		return importer.Observer{}, fmt.Errorf("load the secrets of tenant %s: %w", s.Tenant.Name, err)
 	}
 	o := importer.Observer{Stored: s, Secrets: secrets, Credentials: creds, Dialer: r.Dialer, Modules: r.Modules}
-	if r.Instances == nil || len(s.Provisioners(r.Modules)) == 0 {
+	if r.Instances == nil {
 		return o, nil
 	}
 	err = r.Store.View(ctx, func(reader store.Reader) (err error) {
@@ -91,11 +92,7 @@ func (r *tenantReconciler) previewRevision(ctx context.Context, revise func() (*
 	revision, err := revise()
 	var outcome meta.Outcome
 	if err == nil {
-		outcome.Description = revision.Description()
-		for _, m := range revision.Destroyed {
-			outcome.Consequences = append(outcome.Consequences,
-				cluster.Consequence(m, meta.EffectDeleteDisk, "has left the cluster, and its instance is destroyed if it still exists"))
-		}
+		outcome = meta.Outcome{Description: revision.Description(), Consequences: revision.Consequences()}
 		err = r.Store.Update(ctx, func(tx store.Tx) error { return cmp.Or(revision.Store(tx), errRollback) })
 	}
 	switch {
@@ -125,7 +122,10 @@ func (r *tenantReconciler) resolveRollback(ctx context.Context, s *cluster.Snaps
 	}
 	finding.Enforce = meta.Outcome{
 		Description:  "resume the tenant, and change its cluster to match the database; unsafe changes, such as a Kubernetes downgrade, stay refused",
-		Consequences: r.consequencesOfResuming(ctx, observed.Snapshot()),
+		Consequences: append(r.consequencesOfResuming(ctx, observed.Snapshot()), observed.Abandoned()...),
+	}
+	if err := observed.CheckEnforce(); err != nil {
+		finding.Enforce = meta.Outcome{Refusal: err.Error()}
 	}
 	if finding.Accept, err = r.previewRevision(ctx, observed.Accept); err != nil {
 		return waiting, err
@@ -162,10 +162,13 @@ func (r *tenantReconciler) resumeUnchanged(ctx context.Context, s *cluster.Snaps
 	})
 }
 
-// consequencesOfResuming lists what the controllers would do to the machines of s.
-func (r *tenantReconciler) consequencesOfResuming(ctx context.Context, s *cluster.Snapshot) []meta.Consequence {
+// consequencesOfResuming lists what the controllers would do to the machines and instances of s.
+func (r *tenantReconciler) consequencesOfResuming(ctx context.Context, s *cluster.Snapshot) (list []meta.Consequence) {
+	for _, slot := range provision.Discarded(s, r.Modules) {
+		list = append(list, provision.DiscardConsequence(s.Tenant, slot))
+	}
 	if s.Tenant.Deleting() {
-		return cluster.Consequences(s.Machines, s.Machines, nil)
+		return append(list, cluster.Consequences(s.Machines, s.Machines, nil)...)
 	}
 	leaving := allocate.Surplus(s, r.Modules)
 	reboots := r.updater.Reboots(ctx, allocate.WithSettings(s))
@@ -174,7 +177,7 @@ func (r *tenantReconciler) consequencesOfResuming(ctx context.Context, s *cluste
 			reboots[m.Name] = "has a pending restart"
 		}
 	}
-	list := cluster.Consequences(s.Machines, leaving, reboots)
+	list = append(list, cluster.Consequences(s.Machines, leaving, reboots)...)
 	if s.Restore != nil {
 		for _, m := range cluster.Filter(s.ControlPlane(), func(m *cloud.Machine) bool { return !slices.Contains(leaving, m) }) {
 			list = append(list, cluster.Consequence(m, meta.EffectWipe, "has its etcd data replaced by the snapshot "+s.Restore.Spec.Snapshot))
@@ -235,6 +238,9 @@ func doubtFinding(s *cluster.Snapshot, doubt *rollback.UnverifiedError) meta.Fin
 	f.Accept.Consequences = []meta.Consequence{{
 		Effect: meta.EffectAbandon, Kind: "Tenant", Name: s.Tenant.Name, Message: "it is deleted, and its secrets and etcd snapshots are erased",
 	}}
+	for _, m := range cluster.Filter(s.Machines, cluster.Provisioned) {
+		f.Accept.Consequences = append(f.Accept.Consequences, cluster.Consequence(m, meta.EffectAbandon, "is forgotten, and its instance is not destroyed"))
+	}
 	return f
 }
 

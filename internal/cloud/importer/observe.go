@@ -18,6 +18,7 @@ import (
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/allocate"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/controller/provision"
 	"freehold.dev/freehold/internal/cloud/kubeprobe"
 	"freehold.dev/freehold/internal/cloud/provider"
 	"freehold.dev/freehold/internal/cloud/talos"
@@ -62,6 +63,7 @@ type Cluster struct {
 	silent  []*cloud.Machine // the bound machines that may be in it, but cannot be read
 	lost    []*cloud.Machine // those of left that were deleted with force, and that the cluster still lists
 	unknown []*node
+	unread  []string // the names of possible instances that the database lacks, and that cannot be read
 	hasEtcd bool
 }
 
@@ -108,6 +110,7 @@ func (o Observer) Observe(ctx context.Context) *Cluster {
 			c.silent = append(c.silent, m)
 		}
 	}
+	c.unread = c.unreadInstances(slices.Concat(etcd, kubernetes))
 	return c
 }
 
@@ -271,6 +274,12 @@ func (c *Cluster) Differences() (fields []meta.FieldDifference) {
 	}
 	for _, n := range c.unknown {
 		add("machine "+n.String(), "", "member")
+	}
+	for _, name := range c.unread {
+		add("machine "+name, "", "unreachable")
+	}
+	for _, slot := range provision.Discarded(s, c.Modules) {
+		add("destruction of instance "+slot, "pending", "")
 	}
 	plan := &Plan{Tenant: s.Tenant, Patches: s.Patches, secrets: c.Secrets}
 	leaving := allocate.Surplus(s, c.Modules)

@@ -19,14 +19,16 @@ const observedPatchPrefix = "zz-observed-"
 type Revision struct {
 	// Plan has the tenant's revised objects. Its machines are those whose configurations it reproduces.
 	Plan
-	// Destroyed lists the machines that have left the cluster, and whose instances an apply will destroy
-	// if they still exist.
-	Destroyed []*cloud.Machine
 
 	observer  Observer
 	cluster   *Cluster // nil if the revision only adopts a member
 	adopted   []*Machine
 	forgotten []*cloud.Machine
+	// destroyed lists the machines that have left the cluster, and whose instances an apply will destroy
+	// if they still exist.
+	destroyed []*cloud.Machine
+	// discarded lists the slots without a machine whose instances an apply will destroy if they exist.
+	discarded []string
 	// derivedEndpoint is set if the endpoint has moved to another machine.
 	derivedEndpoint string
 }
@@ -83,7 +85,11 @@ func includeMachine(g *cloud.NodeGroup, m *cloud.Machine, members []*cloud.Machi
 func (c *Cluster) Accept() (*Revision, error) {
 	if len(c.silent) > 0 {
 		m := c.silent[0]
-		return nil, cloud.Refusedf("%s cannot be read, so what it runs is unknown; start it or, %s", cluster.Describe(m), cluster.ForceRemedy(m))
+		unknown := "what it runs"
+		if cluster.Provisioned(m) {
+			unknown = "whether its instance is stopped or destroyed"
+		}
+		return nil, cloud.Refusedf("%s cannot be read, so %s is unknown; start it or, %s", cluster.Describe(m), unknown, cluster.ForceRemedy(m))
 	}
 	r := c.newRevision()
 	r.cluster = c
@@ -107,6 +113,9 @@ func (c *Cluster) Accept() (*Revision, error) {
 		}
 	}
 	if err := r.acceptCounts(); err != nil {
+		return nil, err
+	}
+	if err := r.findDiscarded(); err != nil {
 		return nil, err
 	}
 	if err := r.reproduce(r.machines()); err != nil {
@@ -135,7 +144,7 @@ func (r *Revision) sortMachines() (unknown []*node, err error) {
 		case slices.Contains(c.lost, m):
 			// Its removal goes on, and deletes its etcd member and its Node.
 		case cluster.Provisioned(m):
-			r.Destroyed = append(r.Destroyed, m)
+			r.destroyed = append(r.destroyed, m)
 		case n != nil:
 			unknown = append(unknown, n)
 			fallthrough
@@ -188,7 +197,7 @@ func (r *Revision) Description() string {
 	for _, m := range r.adopted {
 		adopted = append(adopted, fmt.Sprintf("%s as %s", m.node, cluster.Slot(m.Machine)))
 	}
-	for _, m := range slices.Concat(r.forgotten, r.Destroyed) {
+	for _, m := range slices.Concat(r.forgotten, r.destroyed) {
 		released = append(released, cluster.Slot(m))
 	}
 	add("adopt", adopted)

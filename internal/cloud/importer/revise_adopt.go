@@ -16,7 +16,7 @@ import (
 // adopt adds the machine of n to a node group, whose spec the caller must update.
 func (r *Revision) adopt(n *node) error {
 	m := newMachine(n)
-	slot := cmp.Or(r.observer.slotInState(n), r.observer.Instances[n.address.Host])
+	slot := r.observer.slotOf(n)
 	if slot != "" {
 		m.group = r.group(cluster.SlotGroup(slot))
 		if m.group == nil || m.group.Deleting() || cloud.GroupRole(m.group) != n.Role {
@@ -46,24 +46,14 @@ func (r *Revision) adopt(n *node) error {
 // fittingGroup returns the group of existing machines that has the role and Talos version of n, and
 // the closest configuration. It adds one if there is none.
 func (r *Revision) fittingGroup(n *node) (*cloud.NodeGroup, error) {
-	var provided, candidates []*cloud.NodeGroup
-	for _, g := range r.Groups {
-		_, creates := r.observer.Modules.Provisioner(g.Spec.ProviderClass)
-		switch {
-		case g.Deleting() || cloud.GroupRole(g) != n.Role:
-		case creates:
-			provided = append(provided, g)
-		default:
-			candidates = append(candidates, g)
-		}
-	}
-	fitsMetalGroup := len(candidates) > 0 && cmp.Or(n.Platform, "metal") == "metal"
-	if len(provided) > 0 && !fitsMetalGroup {
+	if g := r.observer.likelyProvider(r.Groups, n); g != nil {
 		// As a metal machine it would be reset instead of destroyed, and its provider would create it again.
-		return nil, cloud.Refusedf("%s may be an instance of node group %q that the server cannot take over; if it is an Atlas VM, "+
-			"accept the difference of that VM first; if it is a physical machine, create a metal node group with its role", n, cluster.GroupName(provided[0]))
+		return nil, cloud.Refusedf("%s may be an instance of node group %q that the database lacks; %s", n, cluster.GroupName(g), unknownInstanceRemedy)
 	}
-	candidates = cluster.Filter(candidates, func(g *cloud.NodeGroup) bool { return talos.SameVersion(talosVersionOf(r.Tenant, g), n.TalosVersion) })
+	candidates := cluster.Filter(r.Groups, func(g *cloud.NodeGroup) bool {
+		_, creates := r.observer.Modules.Provisioner(g.Spec.ProviderClass)
+		return !creates && !g.Deleting() && cloud.GroupRole(g) == n.Role && talos.SameVersion(talosVersionOf(r.Tenant, g), n.TalosVersion)
+	})
 	if len(candidates) == 0 {
 		return r.addGroup(n)
 	}

@@ -51,13 +51,13 @@ func (r *Revision) Store(tx store.Tx) error {
 // dropRequests releases the machines that have left, and cancels the work that the database had begun.
 func (r *Revision) dropRequests(tx store.Tx, current *cluster.Snapshot) error {
 	// An instance that stayed bound until its removal is prepared could be created again by an earlier apply.
-	for _, m := range slices.Concat(r.forgotten, r.Destroyed) {
+	for _, m := range slices.Concat(r.forgotten, r.destroyed) {
 		if err := removal.Forget(tx, current, current.Machine(m.Name)); err != nil {
 			return err
 		}
 	}
 	var entries []cluster.Removal
-	for _, m := range r.Destroyed {
+	for _, m := range r.destroyed {
 		entries = append(entries, cluster.Removal{Slot: cluster.Slot(m), Machine: m.Name, Reason: cluster.RemovalScaleDown, Since: time.Now(), Committed: true})
 	}
 	if err := removal.Replace(tx, current.Tenant.Name, entries); err != nil {

@@ -17,6 +17,12 @@ func Consequence(m *cloud.Machine, effect meta.Effect, why string) meta.Conseque
 	}
 }
 
+// InstanceConsequence describes an effect on a provider's instance that is not a bound machine. name is
+// its slot or hostname.
+func InstanceConsequence(t *cloud.Tenant, name string, effect meta.Effect, message string) meta.Consequence {
+	return meta.Consequence{Effect: effect, Kind: "Instance", Parent: t.Name, Name: name, Message: message}
+}
+
 // Consequences lists what happens to machines: those in leaving are wiped, and the others reboot if
 // reboots has a reason under their name.
 func Consequences(machines, leaving []*cloud.Machine, reboots map[string]string) (list []meta.Consequence) {

@@ -1,0 +1,172 @@
+package importer
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/apply"
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/provider"
+)
+
+// observedCluster returns the tenant "home", whose database matches a control plane and two workers.
+func observedCluster(t *testing.T) *Cluster {
+	t.Helper()
+	nodes := running(t, "1.12", nil, nil)
+	for i, n := range nodes {
+		n.Network.Hostname = fmt.Sprint("node", i)
+	}
+	p := must(newPlan("home", nodes))
+	s := &cluster.Snapshot{Tenant: p.Tenant, Groups: p.Groups, Patches: p.Patches, Apply: &apply.Record{}}
+	c := &Cluster{Observer: Observer{Stored: s, Secrets: p.secrets, Modules: provider.Default()}, running: map[string]*node{}}
+	for _, m := range p.Machines {
+		s.Machines = append(s.Machines, m.Machine)
+		c.running[m.Name] = m.node
+	}
+	return c
+}
+
+// moveWorkersToOpenStack turns the workers of c into instances.
+func moveWorkersToOpenStack(c *Cluster) {
+	s := c.Stored
+	s.Groups[1].Spec.ProviderClass = "openstack"
+	s.Groups[1].Spec.ProviderConfig = []byte(`{"image":"i","flavor":"f","network":"n"}`)
+	for _, m := range s.Machines[1:] {
+		m.Annotations[cluster.AnnotationOrigin] = cluster.OriginProvider
+		s.Apply.Provisioned = append(s.Apply.Provisioned, apply.ProvisionedMachine{Slot: cluster.Slot(m), Address: m.Spec.ManagementAddress})
+	}
+}
+
+// forgetLastWorker takes the last worker out of the database of c, and returns its node.
+func forgetLastWorker(c *Cluster) *node {
+	s := c.Stored
+	m := s.Machines[2]
+	n := c.running[m.Name]
+	delete(c.running, m.Name)
+	c.unknown = append(c.unknown, n)
+	s.Machines = s.Machines[:2]
+	s.Groups[1].Spec.Count = 1
+	s.Apply.Provisioned = s.Apply.Provisioned[:1]
+	return n
+}
+
+// summarize returns the refusal, or else the effects and slots or hostnames of the consequences.
+func summarize(list []meta.Consequence, refusal error) string {
+	if refusal != nil {
+		return "refused: " + refusal.Error()
+	}
+	var parts []string
+	for _, c := range list {
+		name := c.Name
+		if c.Kind == "Machine" {
+			name, _, _ = strings.Cut(c.Message, " ")
+		}
+		parts = append(parts, fmt.Sprint(c.Effect, " ", name))
+	}
+	return "[" + strings.Join(parts, ", ") + "]"
+}
+
+func previewAccept(c *Cluster) string {
+	r, err := c.Accept()
+	if err != nil {
+		return summarize(nil, err)
+	}
+	return summarize(r.Consequences(), nil)
+}
+
+func TestPreviewsNameInstances(t *testing.T) {
+	const last = "home-worker-1"
+	for name, tc := range map[string]struct {
+		change          func(*Cluster)
+		listed          []member
+		accept, enforce string
+	}{
+		"created after the backup": {
+			change: func(c *Cluster) { forgetLastWorker(c) },
+			listed: []member{{name: "node2"}},
+			accept: "delete it at the provider", enforce: "[abandon node2]",
+		},
+		"created after the backup, in a slot that is to be filled": {
+			change: func(c *Cluster) {
+				forgetLastWorker(c).Network.Hostname = "home-" + last
+				c.Stored.Groups[1].Spec.Count = 2
+			},
+			accept: "delete it at the provider", enforce: "created again under the same name",
+		},
+		"replaced after the backup": {
+			change: func(c *Cluster) {
+				m := c.Stored.Machines[2]
+				successor := c.running[m.Name]
+				successor.address.Host = "10.0.0.9"
+				delete(c.running, m.Name)
+				c.silent = []*cloud.Machine{m}
+				c.unknown = []*node{successor}
+			},
+			accept: "stopped or destroyed", enforce: "created again under the same name",
+		},
+		"created after the backup, and stopped": {
+			change: func(*Cluster) {},
+			listed: []member{{name: "node1"}, {name: "late"}, {name: "late.example.com"}},
+			accept: "[abandon late]", enforce: "[abandon late]",
+		},
+		"an Atlas VM that can be taken over": {
+			change: func(c *Cluster) { c.Instances = map[string]string{forgetLastWorker(c).address.Host: last} },
+			accept: "[]", enforce: "[]",
+		},
+		"an Atlas VM that never joined": {
+			change: func(c *Cluster) { c.Instances = map[string]string{"10.0.0.9": "home-worker-2"} },
+			accept: "[abandon home-worker-2]", enforce: "[abandon home-worker-2]",
+		},
+		"a stopped Atlas VM of a metal tenant": {
+			change: func(c *Cluster) {
+				c.Instances = map[string]string{"10.0.0.9": "later-0"}
+				c.Stored.Groups[1].Spec.ProviderClass = "metal"
+				c.Stored.Groups[1].Spec.ProviderConfig = nil
+			},
+			listed: []member{{name: "late"}},
+			accept: "[abandon later-0]", enforce: "[abandon later-0]",
+		},
+		"in a node group that the database lacks": {
+			change: func(c *Cluster) {
+				forgetLastWorker(c).Platform = "openstack"
+				c.Stored.Groups[1].Spec.ProviderClass = "metal"
+				c.Stored.Groups[1].Spec.ProviderConfig = nil
+			},
+			accept: "[abandon node2]", enforce: "[abandon node2]",
+		},
+		"being created during the backup": {
+			change: func(c *Cluster) {
+				c.Stored.Groups[1].Spec.Count = 3
+				c.Stored.Apply.DirtySlots = []string{"home-worker-2"}
+			},
+			accept: "[delete-disk home-worker-2]", enforce: "[]",
+		},
+		"tainted in the backup": {
+			change: func(c *Cluster) { c.Stored.Apply.Provisioned[1].Tainted = true },
+			accept: "its creation failed", enforce: "[]",
+		},
+		"deleted with force": {
+			change: func(c *Cluster) {
+				m := c.Stored.Machines[2]
+				delete(c.running, m.Name)
+				c.left = []*cloud.Machine{m}
+				c.lost = c.left
+			},
+			accept: "[delete-disk " + last + "]", enforce: "[]",
+		},
+	} {
+		c := observedCluster(t)
+		moveWorkersToOpenStack(c)
+		tc.change(c)
+		c.unread = c.unreadInstances(tc.listed)
+		if got := previewAccept(c); !strings.Contains(got, tc.accept) {
+			t.Errorf("%s: accepting: %s, want %s", name, got, tc.accept)
+		}
+		if got := summarize(c.Abandoned(), c.CheckEnforce()); !strings.Contains(got, tc.enforce) {
+			t.Errorf("%s: enforcing: %s, want %s", name, got, tc.enforce)
+		}
+	}
+}
