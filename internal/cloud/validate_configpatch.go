@@ -27,6 +27,20 @@ func (c ConfigPatchChange) Validate(rules Rules) (errs field.ErrorList) {
 	if c.Old != nil && c.New.Spec == c.Old.Spec {
 		return nil
 	}
+	if errs := c.validateFields(rules); len(errs) > 0 {
+		return errs
+	}
+	at := field.NewPath("spec", "patch")
+	if err := c.checkConfigs(rules); err != nil {
+		errs = append(errs, field.Invalid(at, field.OmitValueType{}, err.Error()))
+	} else if err := c.checkSettings(rules); err != nil {
+		errs = append(errs, field.Forbidden(at, err.Error()))
+	}
+	return errs
+}
+
+// validateFields checks the target and the syntax of the patch.
+func (c ConfigPatchChange) validateFields(rules Rules) (errs field.ErrorList) {
 	at := field.NewPath("spec")
 	s := &c.New.Spec
 	switch s.TargetRole {
@@ -42,16 +56,27 @@ func (c ConfigPatchChange) Validate(rules Rules) (errs field.ErrorList) {
 	case !slices.ContainsFunc(c.Machines, func(m *Machine) bool { return m.Name == s.TargetMachine }):
 		errs = append(errs, field.Invalid(target, resource.Truncate(s.TargetMachine), "must be the name of one of the tenant's machines"))
 	}
-	errs = append(errs, validatePatch(s.Patch, rules, at.Child("patch"))...)
-	if len(errs) > 0 {
-		return errs
+	return append(errs, validatePatch(s.Patch, rules, at.Child("patch"))...)
+}
+
+// ValidateObserved validates the addition of patches that reproduce what the machines already run, so
+// it omits the checks of what a running machine can change to. It ignores c.New and c.Old.
+func (c ConfigPatchChange) ValidateObserved(rules Rules, added []*ConfigPatch) error {
+	if len(added) == 0 {
+		return nil
 	}
-	if err := c.checkConfigs(rules); err != nil {
-		errs = append(errs, field.Invalid(at.Child("patch"), field.OmitValueType{}, err.Error()))
-	} else if err := c.checkSettings(rules); err != nil {
-		errs = append(errs, field.Forbidden(at.Child("patch"), err.Error()))
+	for _, p := range added {
+		c.New = p
+		if errs := c.validateFields(rules); len(errs) > 0 {
+			_, name := SplitName(p.Name)
+			return fmt.Errorf("config patch %q: %w", name, errs.ToAggregate())
+		}
 	}
-	return errs
+	objects := slices.Concat(c.Others, added)
+	if err := c.checkRoles(rules, objects, func(cloudv1.Role) bool { return true }); err != nil {
+		return fmt.Errorf("config patches: %w", field.Invalid(field.NewPath("spec", "patch"), field.OmitValueType{}, err.Error()))
+	}
+	return nil
 }
 
 func (c ConfigPatchChange) checkSettings(rules Rules) error {
@@ -97,8 +122,14 @@ func (c ConfigPatchChange) checkConfigs(rules Rules) error {
 	if c.New != nil {
 		objects = append(objects, c.New)
 	}
+	return c.checkRoles(rules, objects, c.affects)
+}
+
+// checkRoles validates the configurations that the given patches result in for the affected roles, their
+// node groups, and all machines.
+func (c ConfigPatchChange) checkRoles(rules Rules, objects []*ConfigPatch, affected func(cloudv1.Role) bool) error {
 	for _, role := range []cloudv1.Role{cloudv1.RoleControlPlane, cloudv1.RoleWorker} {
-		if !c.affects(role) {
+		if !affected(role) {
 			continue
 		}
 		if err := checkRoleConfig(rules, c.Tenant, objects, role); err != nil {

@@ -5,7 +5,6 @@ import (
 	"net/http"
 	"time"
 
-	"freehold.dev/freehold/internal/cloud"
 	cloudapi "freehold.dev/freehold/internal/cloud/api"
 	applyapi "freehold.dev/freehold/internal/cloud/apply/api"
 	"freehold.dev/freehold/internal/cloud/importer"
@@ -45,7 +44,7 @@ func (s *Server) buildAPI(context.Context) error {
 	})
 	cloudapi.RegisterImport(api, &importer.Importer{
 		Store: audited(s.Store), States: s.applies, Dialer: s.cloud.controllers.Access.Dialer,
-		Rules: cloud.Rules{Talos: cloudapi.TalosRules{}, Providers: s.providers},
+		Rules: s.cloudRules(),
 	})
 	cloudapi.RegisterSnapshotData(api, audited(s.Store), s.cloud.snapshots, identityapi.Caller)
 	applyapi.Register(api, applyapi.Config{Store: s.Store, Applies: s.applies, Planner: s.cloud.controllers, Caller: identityapi.Caller})

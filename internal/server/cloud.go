@@ -94,6 +94,10 @@ func (s *Server) wakeTenant(tenant string) {
 	}
 }
 
+func (s *Server) cloudRules() cloud.Rules {
+	return cloud.Rules{Talos: cloudapi.TalosRules{}, Providers: s.providers}
+}
+
 func (s *Server) buildCloud(context.Context) error {
 	blobs, err := s.config.blobs()
 	if err != nil {
@@ -107,7 +111,7 @@ func (s *Server) buildCloud(context.Context) error {
 	}
 	c.controllers, err = controller.New(manager, controller.Config{
 		Store: s.Store, Applier: s.applies, Modules: s.providers, Dialer: machineapi.TCP(), Archive: c.snapshots, Logger: s.Logger,
-		CheckProtection: s.resources().CheckProtection, Instances: ownedInstances,
+		CheckProtection: s.resources().CheckProtection, Instances: ownedInstances, Rules: s.cloudRules(),
 		Timing: cluster.Timing{
 			Debounce: s.config.ApplyDebounce, UnreachableAfter: s.config.UnreachableAfter, MachineTimeout: s.config.MachineTimeout,
 			Settle: s.config.ChangeSettle, SettleControlPlane: s.config.ChangeSettle, SettleKubelet: s.config.ChangeSettle,

@@ -4,7 +4,6 @@ import (
 	"slices"
 
 	"freehold.dev/freehold/internal/atlas"
-	"freehold.dev/freehold/internal/cloud"
 	cloudapi "freehold.dev/freehold/internal/cloud/api"
 	applyapi "freehold.dev/freehold/internal/cloud/apply/api"
 	"freehold.dev/freehold/internal/hub"
@@ -21,7 +20,7 @@ import (
 // It is first called before the server's components exist, so definitions may use their
 // dependencies only in hooks.
 func (s *Server) resources() resource.Registry {
-	rules := cloud.Rules{Talos: cloudapi.TalosRules{}, Providers: s.providers}
+	rules := s.cloudRules()
 	return slices.Concat(resource.Registry{
 		cloudapi.Tenants(rules, &s.cloud),
 		cloudapi.NodeGroups(rules, &s.cloud),

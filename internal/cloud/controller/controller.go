@@ -81,6 +81,7 @@ type Config struct {
 	Store   store.Store
 	Applier Applier
 	Modules *provider.Registry
+	Rules   cloud.Rules
 	Dialer  machineapi.Dialer
 	Archive *etcdarchive.Archive
 	Logger  *slog.Logger

@@ -76,7 +76,7 @@ func (r *tenantReconciler) observer(ctx context.Context, s *cluster.Snapshot) (i
 	if err != nil {
 		return importer.Observer{}, fmt.Errorf("load the secrets of tenant %s: %w", s.Tenant.Name, err)
 	}
-	o := importer.Observer{Stored: s, Secrets: secrets, Credentials: creds, Dialer: r.Dialer, Modules: r.Modules}
+	o := importer.Observer{Stored: s, Secrets: secrets, Credentials: creds, Dialer: r.Dialer, Modules: r.Modules, Rules: r.Rules}
 	if r.Instances == nil {
 		return o, nil
 	}

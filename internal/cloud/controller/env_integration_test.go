@@ -17,6 +17,7 @@ import (
 	"time"
 
 	"freehold.dev/freehold/internal/cloud"
+	cloudapi "freehold.dev/freehold/internal/cloud/api"
 	"freehold.dev/freehold/internal/cloud/apply"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/provider"
@@ -115,7 +116,8 @@ func startServer(dir string, log *slog.Logger, with settings) (*server, error) {
 		cancel()
 		return nil, errors.Join(err, s.Close())
 	}
-	p.tenants, err = New(m, Config{Store: s, Applier: p.applier, Modules: modules, Dialer: machineapi.TCP(), Archive: newArchive(filepath.Join(dir, "blobs")), Logger: log, Timing: cluster.Timing{
+	rules := cloud.Rules{Talos: cloudapi.TalosRules{}, Providers: modules}
+	p.tenants, err = New(m, Config{Store: s, Applier: p.applier, Modules: modules, Rules: rules, Dialer: machineapi.TCP(), Archive: newArchive(filepath.Join(dir, "blobs")), Logger: log, Timing: cluster.Timing{
 		ProbeInterval: 500 * time.Millisecond, FastProbeInterval: 200 * time.Millisecond, UnreachableAfter: 3 * time.Second,
 		MachineProbeTimeout: with.probe, APIProbeTimeout: with.probe, Resync: with.resync,
 		Settle: 100 * time.Millisecond, SettleControlPlane: 100 * time.Millisecond, SettleKubelet: 100 * time.Millisecond,

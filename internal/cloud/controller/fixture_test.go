@@ -139,6 +139,7 @@ func (r *fixture) config(applier Applier) Config {
 		Store: r.store, Applier: applier, Modules: provider.Default(), Dialer: r.dialer, Archive: r.archive, Logger: slog.New(slog.DiscardHandler),
 		CheckProtection: resource.Registry{cloudapi.Machines(cloud.Rules{}, nil)}.CheckProtection,
 		Resolver:        testResolver{},
+		Rules:           cloud.Rules{Talos: cloudapi.TalosRules{}, Providers: provider.Default()},
 		// Virtual time is free, but the polling in it is not.
 		Timing: cluster.Timing{SettleControlPlane: 5 * time.Second, SettleKubelet: talosim.Demo.NodeLost + 5*time.Second},
 	}

@@ -39,6 +39,7 @@ type Observer struct {
 	Credentials machineapi.Credentials
 	Dialer      machineapi.Dialer
 	Modules     *provider.Registry
+	Rules       cloud.Rules
 	// Instances holds, by IP address, the slots of the tenant's instances that an apply would take over
 	// instead of creating them.
 	Instances map[string]string

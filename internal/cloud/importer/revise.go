@@ -55,11 +55,15 @@ func (o Observer) Adopt(member Member) (*Revision, error) {
 	if err := includeMachine(m.group, m.Machine, members); err != nil {
 		return nil, err
 	}
-	if err := r.reproduce(slices.Concat(o.Stored.Machines, r.machines())); err != nil {
+	all := slices.Concat(o.Stored.Machines, r.machines())
+	if err := r.reproduce(all); err != nil {
+		return nil, err
+	}
+	if err := r.validate(all); err != nil {
 		return nil, err
 	}
 	leaving := allocate.Surplus(o.Stored, o.Modules)
-	after := allocate.Surplus(r.snapshot(slices.Concat(o.Stored.Machines, r.machines())), o.Modules)
+	after := allocate.Surplus(r.snapshot(all), o.Modules)
 	if !slices.Equal(leaving, after) {
 		return nil, cloud.Refusedf("node group %q is being scaled down; wait until that has finished", cluster.GroupName(m.group))
 	}
@@ -119,6 +123,9 @@ func (c *Cluster) Accept() (*Revision, error) {
 		return nil, err
 	}
 	if err := r.reproduce(r.machines()); err != nil {
+		return nil, err
+	}
+	if err := r.validate(r.machines()); err != nil {
 		return nil, err
 	}
 	return r, nil

@@ -7,6 +7,8 @@ import (
 	"strconv"
 	"strings"
 
+	"github.com/google/uuid"
+
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
@@ -16,6 +18,8 @@ import (
 // adopt adds the machine of n to a node group, whose spec the caller must update.
 func (r *Revision) adopt(n *node) error {
 	m := newMachine(n)
+	// A refusal may name the machine, and must be the same each time.
+	m.Name = uuid.NewSHA1(uuid.NameSpaceOID, []byte(r.Tenant.UID+"/"+n.address.String()+"/"+n.BootID)).String()
 	slot := r.observer.slotOf(n)
 	if slot != "" {
 		m.group = r.group(cluster.SlotGroup(slot))

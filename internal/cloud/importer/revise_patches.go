@@ -80,7 +80,8 @@ func (r *Revision) addSharedPatches(prefix string, role cloudv1.Role) error {
 	if _, err := r.addEdits(prefix, cloudv1.ConfigPatchSpec{TargetRole: role}, shared(nil, removes), shared(nil, sets)); err != nil {
 		return err
 	}
-	breaksGroup := slices.ContainsFunc(r.Groups, func(g *cloud.NodeGroup) bool {
+	futureGroup := newGroup(r.Tenant, "", role)
+	breaksGroup := slices.ContainsFunc(append(slices.Clone(r.Groups), futureGroup), func(g *cloud.NodeGroup) bool {
 		_, _, err := r.generate(g, nil)
 		return err != nil
 	})

@@ -1,16 +1,41 @@
 package importer
 
 import (
+	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"testing"
 
+	"github.com/siderolabs/talos/pkg/machinery/config/configloader"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/apply"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/provider"
+	"freehold.dev/freehold/internal/cloud/talos"
 )
+
+// testRules stands in for the rules of package api, which imports this one. It rejects configurations
+// that mention "rejected".
+type testRules struct{ cloud.TalosRules }
+
+func (testRules) CheckTalosVersion(version string) error          { return talos.CheckTalosVersion(version) }
+func (testRules) CheckPatch(patch string) error                   { return talos.CheckPatch(patch) }
+func (testRules) Settings(cloud.ConfigCheck) cloud.ConfigSettings { return cloud.ConfigSettings{} }
+
+func (testRules) CheckVersions(talosVersion, kubernetesVersion string) error {
+	return talos.CheckVersions(talosVersion, kubernetesVersion)
+}
+
+func (testRules) CheckConfig(c cloud.ConfigCheck) error {
+	if strings.Contains(strings.Join(c.Patches, ""), "rejected") {
+		return errors.New("a setting is rejected")
+	}
+	return nil
+}
 
 // observedCluster returns the tenant "home", whose database matches a control plane and two workers.
 func observedCluster(t *testing.T) *Cluster {
@@ -22,6 +47,7 @@ func observedCluster(t *testing.T) *Cluster {
 	p := must(newPlan("home", nodes))
 	s := &cluster.Snapshot{Tenant: p.Tenant, Groups: p.Groups, Patches: p.Patches, Apply: &apply.Record{}}
 	c := &Cluster{Observer: Observer{Stored: s, Secrets: p.secrets, Modules: provider.Default()}, running: map[string]*node{}}
+	c.Rules = cloud.Rules{Talos: testRules{}, Providers: c.Modules}
 	for _, m := range p.Machines {
 		s.Machines = append(s.Machines, m.Machine)
 		c.running[m.Name] = m.node
@@ -49,7 +75,7 @@ func forgetLastWorker(c *Cluster) *node {
 	c.unknown = append(c.unknown, n)
 	s.Machines = s.Machines[:2]
 	s.Groups[1].Spec.Count = 1
-	s.Apply.Provisioned = s.Apply.Provisioned[:1]
+	s.Apply.Provisioned = slices.DeleteFunc(s.Apply.Provisioned, func(p apply.ProvisionedMachine) bool { return p.Slot == cluster.Slot(m) })
 	return n
 }
 
@@ -168,5 +194,57 @@ func TestPreviewsNameInstances(t *testing.T) {
 		if got := summarize(c.Abandoned(), c.CheckEnforce()); !strings.Contains(got, tc.enforce) {
 			t.Errorf("%s: enforcing: %s, want %s", name, got, tc.enforce)
 		}
+	}
+}
+
+func reconfigure(t *testing.T, n *node, patch string) {
+	t.Helper()
+	if err := n.setConfig(must(configloader.NewFromBytes(must(talos.Patch(n.text, []string{patch}))))); err != nil {
+		t.Fatal(err)
+	}
+}
+
+func TestAcceptValidates(t *testing.T) {
+	for name, tc := range map[string]struct {
+		machine     int
+		patch, want string
+	}{
+		"valid": {patch: `machine: {nodeLabels: {a: b}}`, want: "[]"},
+		"an endpoint in the pod network": {
+			patch: `cluster: {controlPlane: {endpoint: "https://10.244.0.1:6443"}}`,
+			want:  `tenant "home": spec.controlPlaneEndpoint`,
+		},
+		"a large patch": {
+			machine: 2, patch: `machine: {files: [{op: create, path: /var/a, content: ` + strings.Repeat("a", 257<<10) + `}]}`,
+			want: `config patch "zz-observed-001-machine-2-settings": spec.patch`,
+		},
+		"an invalid configuration": {machine: 2, patch: `machine: {nodeLabels: {a: rejected}}`, want: "a setting is rejected"},
+	} {
+		c := observedCluster(t)
+		reconfigure(t, c.running[c.Stored.Machines[tc.machine].Name], tc.patch)
+		if got := previewAccept(c); !strings.Contains(got, tc.want) {
+			t.Errorf("%s: %.500s, want %s", name, got, tc.want)
+		}
+	}
+}
+
+func TestAcceptValidatesNodeGroups(t *testing.T) {
+	c := observedCluster(t)
+	empty := newGroup(c.Stored.Tenant, "former", cloudv1.RoleControlPlane)
+	empty.Spec.Count = 1
+	c.Stored.Groups = append(c.Stored.Groups, empty)
+	if got := previewAccept(c); !strings.Contains(got, `node group "former": spec.count`) {
+		t.Errorf("accepting a control-plane group without machines: %s", got)
+	}
+}
+
+func TestAdoptValidates(t *testing.T) {
+	c := observedCluster(t)
+	n := forgetLastWorker(c)
+	reconfigure(t, n, `machine: {nodeLabels: {a: rejected}}`)
+	_, first := c.Adopt(Member{n})
+	_, second := c.Adopt(Member{n})
+	if !errors.Is(first, cloud.ErrRefused) || fmt.Sprint(first) != fmt.Sprint(second) {
+		t.Errorf("Adopt returned %v and then %v, want the same refusal twice", first, second)
 	}
 }
