@@ -17,6 +17,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/controller/provision"
 	"freehold.dev/freehold/internal/cloud/controller/removal"
 	"freehold.dev/freehold/internal/cloud/controller/rollback"
+	"freehold.dev/freehold/internal/cloud/controller/snapshots"
 	"freehold.dev/freehold/internal/cloud/importer"
 	"freehold.dev/freehold/internal/kernel/differences"
 	"freehold.dev/freehold/internal/kernel/store"
@@ -189,9 +190,8 @@ func (r *tenantReconciler) consequencesOfResuming(ctx context.Context, s *cluste
 // resolveDoubt asks the operator about a tenant whose machines do not confirm that the database is current.
 func (r *tenantReconciler) resolveDoubt(ctx context.Context, s *cluster.Snapshot, doubt *rollback.UnverifiedError) (cluster.Result, error) {
 	finding := doubtFinding(s, doubt)
-	if finding.Type == meta.DifferenceMissing && r.CheckProtection != nil {
-		deletion := meta.Consequence{Effect: meta.EffectDelete, Kind: "Tenant", Name: s.Tenant.Name}
-		if err := r.Store.View(ctx, func(reader store.Reader) error { return r.CheckProtection(reader, deletion) }); err != nil {
+	if finding.Type == meta.DifferenceMissing {
+		if err := r.checkForgettable(ctx, s.Tenant); err != nil {
 			finding.Accept = meta.Outcome{Refusal: err.Error()}
 		}
 	}
@@ -211,21 +211,58 @@ func (r *tenantReconciler) resolveDoubt(ctx context.Context, s *cluster.Snapshot
 	return cluster.NotApplied(cloudv1.ReasonUnverified, finding.Message+"; "+differences.Hint(finding.Object), r.Timing.ProbeInterval), err
 }
 
+// checkForgettable returns why a tenant whose machines have left it must not be deleted as a mere
+// correction of the database.
+func (r *tenantReconciler) checkForgettable(ctx context.Context, t *cloud.Tenant) error {
+	if r.CheckProtection != nil {
+		deletion := meta.Consequence{Effect: meta.EffectDelete, Kind: "Tenant", Name: t.Name}
+		if err := r.Store.View(ctx, func(reader store.Reader) error { return r.CheckProtection(reader, deletion) }); err != nil {
+			return err
+		}
+	}
+	if t.Deleting() {
+		return nil
+	}
+	// A deletion after the backup would have erased the snapshots. The cluster may instead have moved to
+	// other machines, or need its snapshots to be restored.
+	remedy := fmt.Sprintf(`to give it up, run "freehold delete tenant %s --keep-cluster"`, t.Name)
+	keys, err := snapshots.StoredKeys(ctx, r.Archive, t)
+	if err != nil {
+		r.Logger.WarnContext(ctx, "cannot list etcd snapshots in the blob store", "tenant", t.Name, "error", err)
+		return cloud.Refusedf("the tenant may still have etcd snapshots, but the blob store cannot be read; repair that or, %s", remedy)
+	}
+	if len(keys) > 0 {
+		return cloud.Refusedf("the blob store still has the tenant's etcd snapshots, so it may not have been deleted; "+
+			"if its machines have lost their disks, enforce the database, and then %s; %s", cloud.RestoreRemedy(t.Name), remedy)
+	}
+	return nil
+}
+
 // doubtFinding describes an unverified tenant, except for the consequences of enforcing it.
 func doubtFinding(s *cluster.Snapshot, doubt *rollback.UnverifiedError) meta.Finding {
 	f := meta.Finding{Object: tenantReference(s.Tenant.Name)}
-	for _, m := range doubt.Left {
-		f.Fields = append(f.Fields, meta.FieldDifference{Field: "machine " + cluster.Slot(m), Stored: "member", Observed: "reset, or in another cluster or tenant"})
+	addFields := func(machines []*cloud.Machine, observed string) {
+		for _, m := range machines {
+			f.Fields = append(f.Fields, meta.FieldDifference{Field: "machine " + cluster.Slot(m), Stored: "member", Observed: observed})
+		}
 	}
-	for _, m := range doubt.Silent {
-		f.Fields = append(f.Fields, meta.FieldDifference{Field: "machine " + cluster.Slot(m), Stored: "member", Observed: "unreachable"})
-	}
+	addFields(doubt.Left, "reset, or in another tenant")
+	addFields(doubt.Foreign, "running with another CA")
+	addFields(doubt.Silent, "unreachable")
 	f.Enforce.Description = "trust the database: install the machines that were reset, and carry out the pending changes, removals and restores"
 	if s.Tenant.Deleting() {
 		f.Enforce.Description = "trust the database, and finish deleting the tenant"
 	}
+	if !s.Tenant.Deleting() && slices.ContainsFunc(doubt.Foreign, cluster.IsControlPlane) {
+		f.Type = meta.DifferenceUnverified
+		f.Message = "the control plane has certificates of another CA; the tenant's Talos CA may have been rotated, or its machines reused"
+		f.Accept.Refusal = fmt.Sprintf(`the cluster may still be running; export the etcd snapshots that you need, and run `+
+			`"freehold delete tenant %[1]s --keep-cluster"; if the CA was rotated, then run "freehold import tenant %[1]s --talosconfig FILE" `+
+			`with a talosconfig of the new CA`, s.Tenant.Name)
+		return f
+	}
 	controlPlaneMayRun := slices.ContainsFunc(slices.Concat(doubt.Silent, doubt.Leaving), cluster.IsControlPlane)
-	if len(doubt.Left) == 0 || controlPlaneMayRun {
+	if len(doubt.Left)+len(doubt.Foreign) == 0 || controlPlaneMayRun {
 		f.Type = meta.DifferenceUnverified
 		f.Message = "the cluster has not confirmed that the server's database is current, so the tenant is left alone until it does"
 		f.Accept.Refusal = "the cluster cannot be read; start its control plane, enforce the database if that is lost, " +

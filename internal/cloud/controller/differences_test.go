@@ -1,6 +1,7 @@
 package controller
 
 import (
+	"encoding/base64"
 	"errors"
 	"fmt"
 	"maps"
@@ -14,6 +15,8 @@ import (
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/apply/applytest"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/talos"
+	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 	"freehold.dev/freehold/internal/kernel/differences"
 	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/store"
@@ -198,9 +201,20 @@ func TestEnforcingAnUnverifiedTenantEndsTheWait(t *testing.T) {
 	})
 }
 
+// snapshotKeys returns the keys of the etcd snapshots of prod in the blob store.
+func (r *env) snapshotKeys() []string {
+	r.Helper()
+	keys, err := r.blobs.List(r.Context(), cloud.SnapshotDir(r.snapshot("prod").Tenant))
+	if err != nil {
+		r.Fatal(err)
+	}
+	return keys
+}
+
 func TestDeletedTenantIsNotInstalledAgain(t *testing.T) {
 	inVirtualTime(t, 0, func(r *env) {
 		r.startProd(1, 1, 0)
+		r.until("a snapshot is stored", func() bool { return len(r.snapshotKeys()) > 0 })
 		r.whileStopped(func() {
 			for _, m := range r.sim.Machines() {
 				m.BlankDisk()
@@ -209,10 +223,61 @@ func TestDeletedTenantIsNotInstalledAgain(t *testing.T) {
 			r.until("the machines are reset", r.idle)
 		})
 		r.expectUndisturbed(func() {
-			r.untilFinding(prodReference, meta.DifferenceMissing)
+			if f := r.untilFinding(prodReference, meta.DifferenceMissing); !strings.Contains(f.Accept.Refusal, "etcd snapshots") {
+				r.Errorf("accepting the loss of a tenant that has snapshots: %+v", f.Accept)
+			}
+			for _, key := range r.snapshotKeys() { // A deletion erases them.
+				if err := r.blobs.Delete(r.Context(), key); err != nil {
+					r.Fatal(err)
+				}
+			}
 			<-time.After(time.Minute)
 			r.decide(prodReference, meta.ResolutionAccept)
 			r.until("the machines are in the pool", func() bool { return r.snapshot("prod") == nil && len(r.unassigned()) == 2 })
+		})
+	})
+}
+
+// rotateCA gives a control-plane machine a new Talos CA.
+func (r *env) rotateCA(m *cloud.Machine) {
+	r.Helper()
+	current, errCurrent := r.applier.TenantSecrets(r.Context(), "prod")
+	next, errNext := talos.NewSecrets(secretsVersion)
+	if err := errors.Join(errCurrent, errNext); err != nil {
+		r.Fatal(err)
+	}
+	from, to := current.Bundle().Certs.OS, next.Bundle().Certs.OS
+	encode := base64.StdEncoding.EncodeToString
+	rotation := strings.NewReplacer(encode(from.Crt), encode(to.Crt), encode(from.Key), encode(to.Key))
+	config := []byte(rotation.Replace(string(r.simulated(m).Config())))
+	err := r.access.Call(r.Context(), m, func(c *machineapi.Client) error {
+		_, err := c.Apply(r.Context(), config, machineapi.ApplyAuto)
+		return err
+	})
+	if err != nil {
+		r.Fatal(err)
+	}
+}
+
+func TestClusterWithRotatedCAIsNotMissing(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		r.startProd(1, 0, 0)
+		r.whileStopped(func() { r.rotateCA(r.snapshot("prod").At("cp-0")) })
+		r.expectUndisturbed(func() {
+			f := r.untilFinding(prodReference, meta.DifferenceUnverified, "another CA")
+			if !strings.Contains(f.Message, "rotated") || !strings.Contains(f.Accept.Refusal, "--keep-cluster") {
+				r.Errorf("finding = %+v, want the rotation and its remedy", f)
+			}
+			r.update(func(tx store.Tx) error {
+				tenant, err := cloud.Tenants.Get(tx, "prod")
+				if err != nil {
+					return err
+				}
+				tenant.Annotations = map[string]string{cloudv1.AnnotationKeepCluster: "true"}
+				return cloud.Tenants.Update(tx, tenant)
+			})
+			r.delete(cloud.Tenants.Kind.Name, "prod")
+			r.until("the cluster is released for an import", func() bool { return r.snapshot("prod") == nil && len(r.unassigned()) == 0 })
 		})
 	})
 }

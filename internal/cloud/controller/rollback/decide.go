@@ -66,7 +66,9 @@ func (o *observations) doubt(s *cluster.Snapshot, started time.Time) *Unverified
 			// It accepts the tenant's credentials, so the cluster may have been imported as another tenant.
 			takenOver = true
 			doubt.Left = append(doubt.Left, m)
-		case o.foreign[m.UID] || (m.Status.Connected && m.Status.Maintenance):
+		case o.foreign[m.UID]:
+			doubt.Foreign = append(doubt.Foreign, m)
+		case o.reset[m.UID] || (m.Status.Connected && m.Status.Maintenance):
 			doubt.Left = append(doubt.Left, m)
 		default:
 			doubt.Silent = append(doubt.Silent, m)
@@ -78,7 +80,7 @@ func (o *observations) doubt(s *cluster.Snapshot, started time.Time) *Unverified
 	// A deletion cannot be canceled, and itself leaves no machine to ask.
 	teardownBegan := slices.ContainsFunc(s.Removals.Entries, func(r cluster.Removal) bool { return r.Reason == cluster.RemovalTenantDeleted })
 	deletionStands := s.Tenant.Deleting() && (teardownBegan || !s.Tenant.DeletionTimestamp.Before(started)) && !takenOver
-	if deletionStands || len(doubt.Left)+len(doubt.Silent) == 0 {
+	if deletionStands || len(doubt.Left)+len(doubt.Foreign)+len(doubt.Silent) == 0 {
 		return nil
 	}
 	return &doubt

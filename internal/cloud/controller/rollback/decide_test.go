@@ -44,15 +44,16 @@ func TestDigestCoversTheChoiceOfMachine(t *testing.T) {
 }
 
 func TestDoubt(t *testing.T) {
-	const ours, theirs, silent, reset = "ours", "theirs", "silent", "reset"
+	const ours, theirs, silent, reset, foreign = "ours", "theirs", "silent", "reset", "foreign"
 	for name, c := range map[string]struct {
 		machine                            string
 		deleted, sinceStart, teardownBegan bool
-		wantLeft, wantSilent               int
+		wantLeft, wantForeign, wantSilent  int
 	}{
 		"confirmed":                       {machine: ours},
 		"unreachable":                     {machine: silent, wantSilent: 1},
 		"reset":                           {machine: reset, wantLeft: 1},
+		"another CA":                      {machine: foreign, wantForeign: 1},
 		"imported as another tenant":      {machine: theirs, wantLeft: 1},
 		"deleted in the backup":           {machine: silent, deleted: true, wantSilent: 1},
 		"deleted on this server":          {machine: silent, deleted: true, sinceStart: true},
@@ -71,7 +72,11 @@ func TestDoubt(t *testing.T) {
 		if c.teardownBegan {
 			s.Removals.Entries = []cluster.Removal{{Slot: "cp-0", Reason: cluster.RemovalTenantDeleted}}
 		}
-		seen := &observations{markers: map[string]marker{}, foreign: map[string]bool{m.UID: c.machine == reset}}
+		seen := &observations{
+			markers: map[string]marker{},
+			reset:   map[string]bool{m.UID: c.machine == reset},
+			foreign: map[string]bool{m.UID: c.machine == foreign},
+		}
 		started := time.Now().Add(time.Hour)
 		if c.sinceStart {
 			started = time.Time{}
@@ -83,8 +88,9 @@ func TestDoubt(t *testing.T) {
 		if doubt := seen.doubt(s, started); doubt != nil {
 			got = *doubt
 		}
-		if len(got.Left) != c.wantLeft || len(got.Silent) != c.wantSilent {
-			t.Errorf("%s: %d machines have left and %d are silent, want %d and %d", name, len(got.Left), len(got.Silent), c.wantLeft, c.wantSilent)
+		if len(got.Left) != c.wantLeft || len(got.Foreign) != c.wantForeign || len(got.Silent) != c.wantSilent {
+			t.Errorf("%s: %d machines have left, %d are foreign and %d are silent; want %d, %d and %d",
+				name, len(got.Left), len(got.Foreign), len(got.Silent), c.wantLeft, c.wantForeign, c.wantSilent)
 		}
 	}
 }
@@ -120,7 +126,7 @@ func TestWhichMachinesConfirm(t *testing.T) {
 		for _, m := range s.Machines {
 			m.UID = cluster.Slot(m)
 		}
-		seen := &observations{markers: map[string]marker{c.read: {Tenant: s.Tenant.UID, Number: 1}}, foreign: map[string]bool{c.reset: true}}
+		seen := &observations{markers: map[string]marker{c.read: {Tenant: s.Tenant.UID, Number: 1}}, reset: map[string]bool{c.reset: true}}
 		if got := seen.doubt(s, time.Now()) == nil; got != c.want {
 			t.Errorf("%s: confirms = %t, want %t", name, got, c.want)
 		}

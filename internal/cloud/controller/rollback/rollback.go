@@ -32,8 +32,11 @@ const recheckInterval = 30 * time.Second
 
 // UnverifiedError means that no machine has confirmed that the database is current.
 type UnverifiedError struct {
-	// Left lists the machines that have been reset, or belong to another cluster or tenant.
+	// Left lists the machines that have been reset, or belong to another tenant.
 	Left []*cloud.Machine
+	// Foreign lists the configured machines whose certificates are from another CA. Either they belong to
+	// another cluster, or the tenant's CA was rotated.
+	Foreign []*cloud.Machine
 	// Silent lists the machines that could not be asked.
 	Silent []*cloud.Machine
 	// Leaving lists the machines that still run the cluster, but are on the removal list.
@@ -61,7 +64,8 @@ type observations struct {
 	sync.Mutex
 	tenantUID string
 	markers   map[string]marker // by machine UID
-	foreign   map[string]bool   // the UIDs of the machines whose certificates are from another CA
+	reset     map[string]bool   // the UIDs of the machines that are in maintenance mode
+	foreign   map[string]bool   // the UIDs of the configured machines whose certificates are from another CA
 	askedAll  time.Time         // when the disconnected machines were last asked
 	// verified is true once a machine or the operator has vouched for the database. It is never
 	// stored, because a copy of the database would then vouch for itself.
@@ -76,6 +80,7 @@ func (d *Detector) lock(t *cloud.Tenant) *observations {
 	if seen.tenantUID != t.UID {
 		seen.tenantUID = t.UID
 		seen.markers = map[string]marker{}
+		seen.reset = map[string]bool{}
 		seen.foreign = map[string]bool{}
 		seen.verified = false
 	}
@@ -198,20 +203,37 @@ func (d *Detector) readMarkers(ctx context.Context, s *cluster.Snapshot, seen *o
 	})
 	texts := make([]string, len(unread))
 	errs := make([]error, len(unread))
+	reset := make([]bool, len(unread))
+	foreign := make([]bool, len(unread))
 	cluster.ForEach(unread, func(i int, m *cloud.Machine) {
 		errs[i] = d.Access.Call(ctx, m, func(c *machineapi.Client) (err error) {
 			texts[i], err = c.Marker(ctx)
 			return err
 		})
+		// Other authentication failures, such as those of a wrong clock, say nothing about membership.
+		if errors.Is(errs[i], machineapi.ErrUnknownCA) {
+			reset[i], foreign[i] = d.probeMaintenance(ctx, m)
+		}
 	})
 	for i, m := range unread {
-		// Other authentication failures, such as those of a wrong clock, also happen to a live cluster.
-		seen.foreign[m.UID] = errors.Is(errs[i], machineapi.ErrUnknownCA)
+		seen.reset[m.UID] = reset[i]
+		seen.foreign[m.UID] = foreign[i]
 		if errs[i] == nil {
 			seen.markers[m.UID] = parseMarker(texts[i])
 		}
 	}
 	return ctx.Err()
+}
+
+// probeMaintenance contacts m without credentials, and reports whether it is in maintenance mode or
+// demands a client certificate. Both are false if it does not respond, or is other hardware.
+func (d *Detector) probeMaintenance(ctx context.Context, m *cloud.Machine) (inMaintenance, configured bool) {
+	err := d.Access.CallMaintenance(ctx, m, func(c *machineapi.Client) error {
+		status, err := c.Status(ctx)
+		inMaintenance = err == nil && status.Maintenance
+		return err
+	})
+	return inMaintenance, errors.Is(err, machineapi.ErrUnauthorized)
 }
 
 // writeMarkers updates the markers that are behind. One that cannot be written is left to the next check.

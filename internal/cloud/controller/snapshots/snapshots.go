@@ -176,15 +176,20 @@ func (r *Reconciler) report(ctx context.Context, t *cloud.Tenant, list []*cloud.
 	})
 }
 
+// StoredKeys returns the keys of the snapshots of t that are in the blob store, whatever the database says.
+func StoredKeys(ctx context.Context, archive *etcdarchive.Archive, t *cloud.Tenant) ([]string, error) {
+	ctx, cancel := context.WithTimeout(ctx, blobOperationTimeout)
+	defer cancel()
+	return archive.Blobs.List(ctx, cloud.SnapshotDir(t))
+}
+
 // adopt creates objects for the blobs that have none, once per process. There are such blobs if the
 // database was restored from a backup that predates them.
 func (r *Reconciler) adopt(ctx context.Context, t *cloud.Tenant, list []*cloud.EtcdSnapshot) error {
 	if uid, _ := r.listed.Load(t.Name); uid == t.UID {
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(ctx, blobOperationTimeout)
-	defer cancel()
-	keys, err := r.Archive.Blobs.List(ctx, cloud.SnapshotDir(t))
+	keys, err := StoredKeys(ctx, r.Archive, t)
 	if err != nil {
 		return err
 	}
