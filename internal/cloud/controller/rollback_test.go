@@ -90,7 +90,7 @@ func TestRolledBackUpgradeIsNotUndone(t *testing.T) {
 			r.rollBack(backup)
 			r.untilFinding(prodReference, meta.DifferenceChanged, "1.35.0")
 
-			r.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.Paused = false })
+			r.decide(prodReference, meta.ResolutionEnforce)
 			r.untilCondition(cloudv1.ConditionUpdating, "set kubernetesVersion to 1.35.0")
 
 			r.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.KubernetesVersion = "1.35.0" })

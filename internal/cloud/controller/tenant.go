@@ -119,7 +119,7 @@ func (r *tenantReconciler) resyncDelay(s *cluster.Snapshot) time.Duration {
 
 // rolledBack reports whether s is paused until its difference from a newer cluster is resolved.
 func rolledBack(s *cluster.Snapshot) bool {
-	return s.Sequence.RolledBack && s.Tenant.Spec.Paused && !s.Tenant.Deleting()
+	return s.Sequence.RolledBack && !s.Tenant.Deleting()
 }
 
 func pausedCondition(s *cluster.Snapshot) meta.Condition {

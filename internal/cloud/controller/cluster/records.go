@@ -25,7 +25,7 @@ type Sequence struct {
 	// Number and Digest identify the latest desired state that may have been recorded on a machine.
 	Number int64  `json:"number,omitempty"`
 	Digest string `json:"digest,omitempty"`
-	// RolledBack is true from when a machine shows a later, different state until the tenant is resumed.
+	// RolledBack is true from when a machine shows a later, different state until that is resolved.
 	RolledBack bool `json:"rolledBack,omitempty"`
 	// PausedTenant is true if the server set spec.paused because of the rollback.
 	PausedTenant bool `json:"pausedTenant,omitempty"`

@@ -105,11 +105,11 @@ func nextSequence(s *cluster.Snapshot, markers map[string]marker) cluster.Sequen
 	case latest.Number > stored.Number:
 		// The lost changes do not matter if they led back to the same state.
 		return cluster.Sequence{Number: latest.Number, Digest: latest.Digest, RolledBack: latest.Digest != digest}
-	case stored.RolledBack && s.Tenant.Spec.Paused:
-		return stored
-	case reused && !stored.RolledBack:
+	case stored.RolledBack:
+		return stored // Only Resolve ends a rollback.
+	case reused:
 		return cluster.Sequence{Number: stored.Number, Digest: stored.Digest, RolledBack: true}
-	case stored.RolledBack || stored.Digest != digest:
+	case stored.Digest != digest:
 		return cluster.Sequence{Number: stored.Number + 1, Digest: digest}
 	}
 	return stored

@@ -14,6 +14,7 @@ func TestNextSequence(t *testing.T) {
 	s := clustertest.New().With("w", cloudv1.RoleWorker, 1, 0).Snapshot
 	uid, digest := s.Tenant.UID, desiredDigest(s)
 	current := cluster.Sequence{Number: 5, Digest: digest}
+	unresolved := cluster.Sequence{Number: 4, Digest: "new", RolledBack: true}
 	for name, c := range map[string]struct {
 		stored cluster.Sequence
 		marker marker
@@ -26,7 +27,7 @@ func TestNextSequence(t *testing.T) {
 		"a lost state":                {current, marker{uid, 7, "new"}, cluster.Sequence{Number: 7, Digest: "new", RolledBack: true}},
 		"a lost, equal state":         {current, marker{uid, 7, digest}, cluster.Sequence{Number: 7, Digest: digest}},
 		"a lost state of that number": {current, marker{uid, 5, "new"}, cluster.Sequence{Number: 5, Digest: digest, RolledBack: true}},
-		"resumed":                     {cluster.Sequence{Number: 4, Digest: "new", RolledBack: true}, marker{uid, 4, "new"}, current},
+		"unresolved, but not paused":  {unresolved, marker{uid, 4, "new"}, unresolved},
 	} {
 		s.Sequence = c.stored
 		if got := nextSequence(s, map[string]marker{"machine": c.marker}); got != c.want {

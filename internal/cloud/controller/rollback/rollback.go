@@ -99,8 +99,8 @@ func (d *Detector) Trust(t *cloud.Tenant) {
 }
 
 // Check pauses the tenant if its desired state was rolled back, and otherwise records that state on
-// its machines. It returns the resulting snapshot, and an [*UnverifiedError] if it cannot tell. Call it
-// before any step that changes a machine, and take no such step if it fails.
+// its machines. It returns the resulting snapshot, and an [*UnverifiedError] if no machine confirms the
+// database. Call it before any step that changes a machine, and take no such step if it fails.
 func (d *Detector) Check(ctx context.Context, s *cluster.Snapshot) (*cluster.Snapshot, error) {
 	// An imported tenant that starts paused is only read until it is resumed.
 	neverManaged := s.Sequence.Number == 0 && s.Paused()
