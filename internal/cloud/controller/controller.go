@@ -174,7 +174,9 @@ func build(manager *reconcile.Manager, cfg Config) (*Controllers, []reconcile.Co
 		Reconciler: reconcile.Func(tenant.reconcileMembers),
 	}, {
 		Name: "snapshots", Sources: snapshots.Sources(), Workers: 4, BackoffMax: time.Minute,
-		Reconciler: &snapshots.Reconciler{Store: cfg.Store, Access: clients, Archive: cfg.Archive, Logger: cfg.Logger},
+		Reconciler: &snapshots.Reconciler{
+			Store: cfg.Store, Access: clients, Archive: cfg.Archive, Logger: cfg.Logger, PolicyIsCurrent: tenant.databaseIsCurrent,
+		},
 	}, {
 		Name: "restore", Sources: restore.Sources(), Workers: 4, BackoffMax: 30 * time.Second,
 		Debounce: cfg.Timing.FastProbeInterval / 4, // Its own status updates wake it.

@@ -109,6 +109,9 @@ func (r *tenantReconciler) previewRevision(ctx context.Context, revise func() (*
 // they do not differ, and otherwise as the operator decides.
 func (r *tenantReconciler) resolveRollback(ctx context.Context, s *cluster.Snapshot) (cluster.Result, error) {
 	waiting := cluster.NotApplied(cloudv1.ReasonPaused, pausedCondition(s).Message, 3*r.Timing.ProbeInterval)
+	if err := snapshots.Keep(ctx, r.Store, r.Archive, s.Tenant, r.started); err != nil {
+		return waiting, err
+	}
 	observer, err := r.observer(ctx, s)
 	if err != nil {
 		return waiting, err
@@ -203,6 +206,9 @@ func (r *tenantReconciler) resolveDoubt(ctx context.Context, s *cluster.Snapshot
 		return nil
 	})
 	if resolution == meta.ResolutionEnforce {
+		if err := snapshots.Keep(ctx, r.Store, r.Archive, s.Tenant, r.started); err != nil {
+			return cluster.Result{}, err
+		}
 		r.rollback.Trust(s.Tenant)
 	}
 	if resolution != "" {

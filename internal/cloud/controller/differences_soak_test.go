@@ -5,8 +5,10 @@
 package controller
 
 import (
+	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/api/meta"
@@ -173,6 +175,25 @@ func TestAcceptFinishesTheRemovalOfALostMachine(t *testing.T) {
 		r.until("prod is ready again", r.current(2))
 		if voters := r.simulated(r.snapshot("prod").At("cp-0")).EtcdVoters(); len(voters) != 2 {
 			r.Errorf("etcd has the members %v, want two", voters)
+		}
+	})
+}
+
+func TestOlderRetentionPrunesNoEarlierSnapshot(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		r.startProd(1, 0, 0)
+		r.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.EtcdSnapshots = cloudv1.EtcdSnapshotPolicy{Interval: "1m", Retain: 1} })
+		<-time.After(10 * time.Second)
+		restore := r.backUpProd()
+		r.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.EtcdSnapshots.Retain = 48 })
+		r.until("three snapshots are stored", func() bool { return len(r.snapshotKeys()) == 3 })
+		<-time.After(10 * time.Second)
+		earlier := r.snapshotKeys()
+
+		restore()
+		<-time.After(3*time.Minute + 20*time.Second)
+		if keys := r.snapshotKeys(); len(keys) != 4 || !slices.Equal(keys[:3], earlier) {
+			r.Errorf("the blob store has %v, want %v and the newest later snapshot", keys, earlier)
 		}
 	})
 }

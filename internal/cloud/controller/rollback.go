@@ -41,6 +41,16 @@ func (r *tenantReconciler) unlessRolledBack(tenantOf busyTenant, next reconcile.
 	})
 }
 
+// databaseIsCurrent reports whether a tenant is neither unverified nor rolled back. It is false if the
+// check fails, which the tenant controller reports.
+func (r *tenantReconciler) databaseIsCurrent(ctx context.Context, tenant string) bool {
+	s, err := cluster.Load(ctx, r.Store, tenant)
+	if err == nil {
+		s, err = r.rollback.Check(ctx, s)
+	}
+	return err == nil && !s.Sequence.RolledBack
+}
+
 // disruptedTenant is the busyTenant of the controllers that drain and restart machines.
 func (r *tenantReconciler) disruptedTenant(ctx context.Context, machine string) (string, error) {
 	m, err := cluster.LoadMachine(ctx, r.Store, machine)

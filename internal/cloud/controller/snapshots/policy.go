@@ -59,9 +59,7 @@ func expired(t *cloud.Tenant, list []*cloud.EtcdSnapshot, restore *cloud.EtcdRes
 			return false
 		case t == nil || t.Deleting() || !cloud.OwnsSnapshot(t, s):
 			return true
-		case trigger == cloudv1.TriggerManual || trigger == cloudv1.TriggerUpload || s.Status.Final || restore != nil:
-			return false
-		case s.Annotations[cloudv1.AnnotationRecovered] == "true":
+		case exemptFromRetention(s) || restore != nil:
 			return false
 		case s.Status.Phase == cloudv1.SnapshotReady:
 			ready[trigger]++
@@ -76,6 +74,11 @@ func expired(t *cloud.Tenant, list []*cloud.EtcdSnapshot, restore *cloud.EtcdRes
 		upgradeSkips := forUpgrade && policy.SkipBeforeUpgrade
 		return readyCondition(s).Reason == reasonRetrying && (scheduleDisabled || upgradeSkips)
 	})
+}
+
+func exemptFromRetention(s *cloud.EtcdSnapshot) bool {
+	requested := s.Status.Trigger == cloudv1.TriggerManual || s.Status.Trigger == cloudv1.TriggerUpload
+	return requested || s.Status.Final || s.Annotations[cloudv1.AnnotationRecovered] == "true"
 }
 
 func readyCondition(s *cloud.EtcdSnapshot) meta.Condition {

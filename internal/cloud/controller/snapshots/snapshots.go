@@ -39,6 +39,7 @@ const (
 	reasonRetrying         = "Retrying"
 	blobOperationTimeout   = 30 * time.Second
 	unreadableStoreRecheck = time.Minute
+	heldPruneRecheck       = time.Minute
 )
 
 var errDeleted = errors.New("the snapshot was deleted")
@@ -49,6 +50,8 @@ type Reconciler struct {
 	Access  *access.Cache
 	Archive *etcdarchive.Archive
 	Logger  *slog.Logger
+	// PolicyIsCurrent reports whether the database is known to have the tenant's latest snapshot policy.
+	PolicyIsCurrent func(ctx context.Context, tenant string) bool
 
 	listed  sync.Map // tenant name to the UID whose blobs this process has listed
 	retries sync.Map // snapshot UID to backoff
@@ -100,10 +103,13 @@ func (r *Reconciler) Reconcile(ctx context.Context, tenant string) (reconcile.Re
 	if err != nil {
 		return reconcile.Result{}, err
 	}
-	if len(expired(t, list, restore)) > 0 {
-		return reconcile.Result{After: cluster.Immediately}, r.prune(ctx, t, tenant)
-	}
 	var after time.Duration
+	if len(expired(t, list, restore)) > 0 {
+		if t == nil || t.Deleting() || r.PolicyIsCurrent(ctx, tenant) {
+			return reconcile.Result{After: cluster.Immediately}, r.prune(ctx, t, tenant)
+		}
+		after = heldPruneRecheck
+	}
 	for _, s := range list {
 		if s.Deleting() && slices.Contains(s.Finalizers, cloudv1.FinalizerSnapshotData) {
 			after = reconcile.Sooner(after, r.attempt(ctx, s, "delete", r.finalize))
