@@ -34,6 +34,8 @@ type EnrollRequest struct {
 	Capabilities    []string          `json:"capabilities,omitempty" doc:"Features that the agent supports: benthos, process, cgroup."`
 	BootID          string            `json:"boot_id"`
 	BootSeq         int64             `json:"boot_seq"`
+
+	PreviousKey string `json:"previous_key,omitempty" doc:"The public key of the agent's previous enrollment, if it keeps the streams of that enrollment."`
 }
 
 // EnrollResponse carries the credentials of a newly enrolled node.

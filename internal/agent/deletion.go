@@ -23,11 +23,7 @@ const deletionCheckTimeout = 5 * time.Second
 
 // wasDeleted reports whether the hub that the node last enrolled with says that the node was deleted.
 // It has to ask, because an agent that was stopped at the time never learned of the deletion.
-func (c *Config) wasDeleted(ctx context.Context, s store.Store, boot Boot) bool {
-	id, err := loadIdentity(ctx, s)
-	if err != nil {
-		return false
-	}
+func (c *Config) wasDeleted(ctx context.Context, id *Identity, boot Boot) bool {
 	client, err := id.client(c)
 	if err != nil {
 		return false

@@ -5,7 +5,6 @@ import (
 	"crypto/ed25519"
 	"crypto/rand"
 	"crypto/sha256"
-	"encoding/base64"
 	"encoding/hex"
 	"errors"
 	"fmt"
@@ -85,15 +84,14 @@ func enroll(ctx context.Context, s store.Store, c Config, e Enrollment) (*Identi
 	if err != nil {
 		return nil, err
 	}
-	if c.wasDeleted(ctx, s, boot) {
-		if err := s.Update(ctx, forgetStreams); err != nil {
-			return nil, fmt.Errorf("remove the streams of deleted node %s: %w", e.NodeID, err)
-		}
+	previousKey, err := c.carryOverStreams(ctx, s, boot)
+	if err != nil {
+		return nil, err
 	}
 	resp, err := client.Enroll(ctx, agentv1.EnrollRequest{
 		NodeID: e.NodeID, EnrollmentToken: e.Token, ProtocolVersion: agentv1.ProtocolVersion, AgentVersion: c.Version,
-		PublicKey: base64.StdEncoding.EncodeToString(pending.Key().Public().(ed25519.PublicKey)),
-		Labels:    e.Labels, Capabilities: c.capabilities, BootID: boot.ID, BootSeq: boot.Seq,
+		PublicKey: pending.publicKey(), PreviousKey: previousKey,
+		Labels: e.Labels, Capabilities: c.capabilities, BootID: boot.ID, BootSeq: boot.Seq,
 	})
 	if err != nil {
 		return nil, fmt.Errorf("enroll node %s at %s: %w", e.NodeID, e.Server, err)
@@ -104,6 +102,24 @@ func enroll(ctx context.Context, s store.Store, c Config, e Enrollment) (*Identi
 		return nil, fmt.Errorf("save node identity: %w", err)
 	}
 	return pending, nil
+}
+
+// carryOverStreams returns the public key of the enrollment whose streams the node keeps. It returns ""
+// if the node has never enrolled, or was deleted, in which case it also forgets the streams.
+func (c *Config) carryOverStreams(ctx context.Context, s store.Store, boot Boot) (string, error) {
+	previous, err := loadIdentity(ctx, s)
+	switch {
+	case errors.Is(err, ErrNotEnrolled):
+		return "", nil
+	case err != nil:
+		return "", fmt.Errorf("load node identity: %w", err)
+	case !c.wasDeleted(ctx, previous, boot):
+		return previous.publicKey(), nil
+	}
+	if err := s.Update(ctx, forgetStreams); err != nil {
+		return "", fmt.Errorf("remove the streams of deleted node %s: %w", previous.NodeID, err)
+	}
+	return "", nil
 }
 
 func userAgent(version string) string { return "freehold-agent/" + version }

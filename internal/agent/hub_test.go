@@ -205,6 +205,31 @@ func TestConvergesWithRealHub(t *testing.T) {
 	}
 }
 
+// The second hub stands for the time between a backup of the first and its restore.
+func TestUnknownEnrollmentKeepsItsStreams(t *testing.T) {
+	restored, original := newRealHub(t), newNode(t)
+	original.runOn(restored, restored.register("node-a"))
+	restored.declare(hubv1.VerbSetState, hubv1.StateRunning, restored.publish("one"))
+	restored.declare(hubv1.VerbSetState, hubv1.StateStopped, "")
+	restored.untilConvergence(hubv1.ConvergenceInSync, "")
+	original.mustStop()
+
+	lost, recreated := newRealHub(t), newNode(t)
+	recreated.runOn(lost, lost.register("node-a"))
+	lost.declare(hubv1.VerbSetState, hubv1.StateRunning, lost.publish("two"))
+	lost.untilConvergence(hubv1.ConvergenceInSync, "")
+	recreated.mustStop()
+
+	token, e := restored.ledger.NewEnrollment(0)
+	restored.update(func(tx store.Tx) error {
+		_, err := restored.ledger.RenewEnrollment(tx, "node-a", e)
+		return err
+	})
+	recreated.runOn(restored, token)
+	restored.untilConvergence(hubv1.ConvergenceBlocked, hub.CodeNodeAhead)
+	recreated.untilRunning("orders")
+}
+
 func TestClonedNodeIsDetected(t *testing.T) {
 	p, n := newRealHub(t), newNode(t)
 	token := p.register("node-a")

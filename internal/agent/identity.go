@@ -3,6 +3,7 @@ package agent
 import (
 	"context"
 	"crypto/ed25519"
+	"encoding/base64"
 	"errors"
 	"time"
 
@@ -30,6 +31,11 @@ type Identity struct {
 
 // Key returns the node's private key.
 func (i *Identity) Key() ed25519.PrivateKey { return ed25519.NewKeyFromSeed(i.Seed) }
+
+// publicKey returns the node's public key in its wire format.
+func (i *Identity) publicKey() string {
+	return base64.StdEncoding.EncodeToString(i.Key().Public().(ed25519.PublicKey))
+}
 
 func (i *Identity) client(c *Config) (*agentapi.Client, error) {
 	return agentapi.New(agentapi.Options{

@@ -14,6 +14,8 @@ type ReportInfo struct {
 	Boot string
 	// Full is set if the report lists every stream on the node.
 	Full bool
+	// Foreign is the stream's [StreamSpec.Foreign].
+	Foreign bool
 	// Jitter, in [0, 1), randomizes any resulting retry delay.
 	Jitter float64
 }
@@ -72,7 +74,7 @@ func (i *Intent) Observe(now time.Time, o *hubv1.Observed, report ReportInfo) bo
 		return changed
 	case Satisfies(&i.Desired, o, i.ActionDone):
 		return i.converge(now) || changed
-	case o.Generation > i.Generation:
+	case o.Generation > i.Generation || report.Foreign:
 		return i.observeAhead(now, o) || changed
 	case o.Generation == i.Generation:
 		return i.observeCurrent(now, previous, o, report) || changed
@@ -120,13 +122,18 @@ func (i *Intent) observeAhead(now time.Time, o *hubv1.Observed) bool {
 	if i.blockedBy(CodeNodeAhead) {
 		return false
 	}
-	i.block(now, hubv1.Failure{Class: hubv1.ClassIncompatible, Code: CodeNodeAhead, Message: fmt.Sprintf(
-		"node is at generation %d, ahead of the hub's generation %d; set the desired state again, or see \"freehold get differences\"",
-		o.Generation, i.Generation)})
+	cause := "node has the streams of an enrollment that the hub has no record of"
+	if o.Generation > i.Generation {
+		cause = fmt.Sprintf("node is at generation %d, ahead of the hub's generation %d", o.Generation, i.Generation)
+	}
+	i.block(now, hubv1.Failure{
+		Class: hubv1.ClassIncompatible, Code: CodeNodeAhead,
+		Message: cause + `; set the desired state again, or see "freehold get differences"`,
+	})
 	return true
 }
 
-// CodeNodeAhead is the failure code for a node that has a newer generation than the hub.
+// CodeNodeAhead is the failure code for a node that has a newer generation or enrollment than the hub.
 const CodeNodeAhead = "node_ahead"
 
 // NeedsNewGeneration reports whether a failure code means that the node has already used the intent's

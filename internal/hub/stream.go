@@ -22,6 +22,10 @@ type StreamSpec struct {
 	RolledBackFrom string `json:"rolled_back_from,omitempty"`
 	// Claim is set while a rollout manages the stream.
 	Claim *Claim `json:"claim,omitempty"`
+	// Foreign is set if the node got its streams under an enrollment that the database lacks. It may have
+	// been created again and counted generations from the start, so a lower one does not mean that it is
+	// behind. A report that is not behind clears the field, as does a write after the node has reported.
+	Foreign bool `json:"foreign,omitempty"`
 }
 
 const maxRecentVersions = 16
@@ -63,12 +67,16 @@ func StreamLabels(spec *StreamSpec, status *StreamStatus) map[string]string {
 	return l
 }
 
-// Diverged reports whether the node has accepted a command for the stream that the database has no
+// Diverged reports whether the stream was changed on its node in a way that the database has no
 // record of, typically because it was restored from a backup.
 func Diverged(spec *StreamSpec, status *StreamStatus) bool {
 	d, o := spec.Desired, status.Observed
 	switch {
-	case o == nil || !o.Target.State.ValidDesired():
+	case o == nil:
+		return false
+	case d != nil && spec.Foreign:
+		return true
+	case !o.Target.State.ValidDesired():
 		return false
 	case d == nil:
 		return o.Target.State != hubv1.StateAbsent

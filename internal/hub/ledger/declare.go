@@ -102,7 +102,9 @@ func (l *Ledger) resolveTarget(tx store.Tx, s *stream, m *Mutation) (hubv1.Desir
 			d.State = hubv1.StateRunning
 		}
 	}
-	if d.ConfigVersion == "" {
+	// Clients show the desired version of a node's configuration whatever its state, so an absent one has none.
+	removesNodeConfig := m.Resource == hubv1.NodeConfig && d.State == hubv1.StateAbsent
+	if d.ConfigVersion == "" && !removesNodeConfig {
 		d.ConfigVersion = prev.ConfigVersion
 	}
 	if m.Verb == hubv1.VerbRestart {
@@ -225,6 +227,7 @@ func (nt *nodeTxn) declare(tx store.Tx, s *stream, d hubv1.Desired, m *Mutation)
 	if o := s.Status.Observed; o != nil {
 		// The node may be ahead of the hub, and it never goes back to an older generation.
 		d.Generation = max(d.Generation, o.Generation)
+		s.Spec.Foreign = false
 	}
 	if !adopted {
 		d.Generation++

@@ -120,6 +120,12 @@ func (l *Ledger) enroll(tx store.Tx, node *hub.Node, req *agentv1.EnrollRequest)
 	nt.cursor = hub.Cursor{}
 	nt.cursorChanged = true
 	st := &node.Status
+	knownKey := st.Credential != nil && st.Credential.PublicKey == req.PreviousKey
+	if req.PreviousKey != "" && !knownKey {
+		if err := nt.markForeign(); err != nil {
+			return err
+		}
+	}
 	st.Enrollment.UsedBy = req.PublicKey
 	if st.Enrollment.NonExpiring {
 		st.Enrollment.NonExpiring = false
@@ -138,6 +144,20 @@ func (l *Ledger) enroll(tx store.Tx, node *hub.Node, req *agentv1.EnrollRequest)
 		return err
 	}
 	return nt.save(tx)
+}
+
+// markForeign sets [hub.StreamSpec.Foreign] on all streams, and drops what the previous agent reported.
+func (nt *nodeTxn) markForeign() error {
+	all, err := nt.allStreams()
+	if err != nil {
+		return err
+	}
+	for _, s := range all {
+		s.Spec.Foreign = true
+		s.Status.Observed = nil
+		s.changed = true
+	}
+	return nil
 }
 
 // BootInfo describes an agent that requests a session.

@@ -262,6 +262,11 @@ func (nt *nodeTxn) observe(s *stream, o *hubv1.Observed, info hub.ReportInfo) er
 
 // observeIntent applies the stream's latest observation to its current intent.
 func (nt *nodeTxn) observeIntent(s *stream, current *operation, info hub.ReportInfo) {
+	if s.Spec.Foreign && s.Status.Observed.Generation >= s.Spec.Generation() {
+		s.Spec.Foreign = false
+		s.changed = true
+	}
+	info.Foreign = s.Spec.Foreign
 	if current.Status.Observe(nt.now, s.Status.Observed, info) {
 		current.changed = true
 	}

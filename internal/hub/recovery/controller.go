@@ -145,6 +145,7 @@ func (c *Controller) load(r store.Reader, object meta.ObjectReference) (*diverge
 		object: object, observed: s.Status.Observed.Target,
 		online: node.Status.Presence == hubv1.PresenceOnline, protected: meta.Protected(s.Annotations),
 	}
+	d.observed.State = cmp.Or(d.observed.State, hubv1.StateAbsent) // the node has no record of the stream
 	if desired := s.Spec.Desired; desired != nil {
 		d.stored = hubv1.StreamTarget{State: desired.State, ConfigVersion: desired.ConfigVersion, ConfigDigest: desired.ConfigDigest}
 	}

@@ -9,7 +9,7 @@ import (
 	"freehold.dev/freehold/internal/hub"
 )
 
-// divergence is a stream whose node has accepted a command that the database lacks.
+// divergence is a stream that was changed on its node in a way that the database lacks.
 type divergence struct {
 	object            meta.ObjectReference
 	online, protected bool
