@@ -78,6 +78,10 @@ func TestAcceptRecoversLostConfig(t *testing.T) {
 		j.exits(t, 1, "node local sent another config")
 
 		j = s.background("accept", "--all")
+		local.serveConfig("commander: /bin/lost\n")
+		j.exits(t, 1, "invalid configuration")
+
+		j = s.background("accept", "--all")
 		local.serveConfig(lostConfig)
 		j.exits(t, 0)
 		has(t, j.out.String(), "pause rollout orders")

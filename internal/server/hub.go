@@ -30,7 +30,7 @@ func (s *Server) buildHub(context.Context) error {
 		Store: s.Store, Ledger: s.hub.ledger, Logger: s.Logger,
 		LastReport: s.hub.presence.LastReport, FirstFullReport: s.hub.presence.FirstFullReport,
 	}
-	diverged := &recovery.Controller{Store: s.Store, Ledger: s.hub.ledger, FetchConfig: s.hub.presence.Config}
+	diverged := &recovery.Controller{Store: s.Store, Ledger: s.hub.ledger, Linter: s.linter, FetchConfig: s.hub.presence.Config}
 	if err := errors.Join(rollouts.Add(s.controllers), diverged.Add(s.controllers)); err != nil {
 		return err
 	}

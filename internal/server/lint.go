@@ -29,11 +29,15 @@ func (s *Server) buildLinter(context.Context) error {
 	return nil
 }
 
-// userLinter lints on behalf of a request's user and converts failures to API errors.
+// userLinter lints on behalf of a request's user, if any, and converts failures to API errors.
 type userLinter struct{ linter *lint.Linter }
 
 func (u userLinter) Lint(ctx context.Context, engine hubv1.Engine, content string) ([]hubv1.Lint, error) {
-	lints, err := u.linter.Lint(ctx, identity.FromContext(ctx).User, engine, content)
+	caller := "" // a controller
+	if p := identity.FromContext(ctx); p != nil {
+		caller = p.User
+	}
+	lints, err := u.linter.Lint(ctx, caller, engine, content)
 	if err == nil || ctx.Err() != nil || errors.Is(err, ratelimit.ErrBusy) {
 		return lints, err
 	}

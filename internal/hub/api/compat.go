@@ -125,7 +125,7 @@ func (s *service) applyNodeConfiguration(ctx context.Context, in *legacyNodeConf
 	if b.Content == "" {
 		return m.commitIntent(ctx, d)
 	}
-	if _, err := s.requireValid(ctx, &hubv1.ConfigContent{Engine: hubv1.EngineNode, Content: b.Content}); err != nil {
+	if _, err := ValidateConfig(ctx, s.Linter, &hubv1.ConfigContent{Engine: hubv1.EngineNode, Content: b.Content}); err != nil {
 		return nil, err
 	}
 	return m.commitIntent(ctx, d, func(tx store.Tx, d *ledger.Mutation) error {

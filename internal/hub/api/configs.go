@@ -123,7 +123,7 @@ func (s *service) publishConfig(ctx context.Context, in *configCreate) (*respons
 	if err != nil {
 		return nil, err
 	}
-	warnings, err := s.requireValid(ctx, &in.Body)
+	warnings, err := ValidateConfig(ctx, s.Linter, &in.Body)
 	if err != nil {
 		return nil, err
 	}
@@ -144,13 +144,13 @@ func (s *service) publishConfig(ctx context.Context, in *configCreate) (*respons
 	})
 }
 
-// requireValid returns an error unless the content can be published. It also resolves an engine alias
-// in in.Engine.
-func (s *service) requireValid(ctx context.Context, in *hubv1.ConfigContent) (warnings []hubv1.Lint, _ error) {
+// ValidateConfig returns an error unless the content can be published: a 422 problem if it is invalid,
+// or else the error of the linter. It also resolves an engine alias in in.Engine.
+func ValidateConfig(ctx context.Context, linter Linter, in *hubv1.ConfigContent) (warnings []hubv1.Lint, _ error) {
 	if err := validateContent(in); err != nil {
 		return nil, err
 	}
-	found, err := s.Linter.Lint(ctx, in.Engine, in.Content)
+	found, err := linter.Lint(ctx, in.Engine, in.Content)
 	if err != nil {
 		return nil, err
 	}

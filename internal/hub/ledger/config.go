@@ -105,17 +105,16 @@ func (l *Ledger) FindConfig(r store.Reader, version, digest string) (name string
 }
 
 // RecoverConfig stores a config that the database has lost, under its former name if that is free. The
-// content comes from a node and is not linted, so call it only with an administrator's approval.
-func (l *Ledger) RecoverConfig(tx store.Tx, version string, engine hubv1.Engine, content, principal string) error {
-	const description = "recovered from a node"
+// content comes from a node, so the caller must validate it and have an administrator's approval.
+func (l *Ledger) RecoverConfig(tx store.Tx, version string, c *hubv1.ConfigContent, principal string) error {
 	switch free, err := isFreeVersion(tx, version); {
 	case err != nil:
 		return err
 	case free:
-		_, err := createConfig(tx, version, content, hub.ConfigSpec{Engine: engine, Description: description, Principal: principal})
+		_, err := createConfig(tx, version, c.Content, hub.ConfigSpec{Engine: c.Engine, Description: c.Description, Principal: principal})
 		return err
 	}
-	_, _, err := l.PublishConfig(tx, engine, content, description, principal)
+	_, _, err := l.PublishConfig(tx, c.Engine, c.Content, c.Description, principal)
 	return err
 }
 

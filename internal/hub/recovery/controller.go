@@ -8,7 +8,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
+	"net/http"
 	"strings"
 	"time"
 
@@ -18,9 +18,11 @@ import (
 	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/hub"
+	"freehold.dev/freehold/internal/hub/api"
 	"freehold.dev/freehold/internal/hub/ledger"
 	"freehold.dev/freehold/internal/kernel/differences"
 	"freehold.dev/freehold/internal/kernel/reconcile"
+	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
@@ -36,6 +38,7 @@ const (
 type Controller struct {
 	Store  store.Store
 	Ledger *ledger.Ledger
+	Linter api.Linter
 	// FetchConfig asks a node for the config that it has accepted for a stream.
 	FetchConfig func(ctx context.Context, node, stream string) (*agentv1.ConfigContent, error)
 }
@@ -58,9 +61,9 @@ func (c *Controller) Reconcile(ctx context.Context, name string) (reconcile.Resu
 	object := meta.ObjectReference{Kind: streamKind, Parent: node, Name: stream}
 	next, err := c.step(ctx, object, nil)
 	if err == nil && next == needsContent {
-		content, fetchErr := c.FetchConfig(ctx, node, stream)
-		if fetchErr != nil {
-			return reconcile.Result{}, c.fail(ctx, object, fmt.Errorf("copy the config from node %s: %w", node, fetchErr))
+		content, copyErr := c.copyConfig(ctx, object)
+		if copyErr != nil {
+			return reconcile.Result{}, c.fail(ctx, object, copyErr)
 		}
 		next, err = c.step(ctx, object, content)
 	}
@@ -71,6 +74,34 @@ func (c *Controller) Reconcile(ctx context.Context, name string) (reconcile.Resu
 		return reconcile.Result{}, err
 	}
 	return reconcile.Result{After: recheckInterval}, nil
+}
+
+// copyConfig fetches the config of a stream from its node, and validates it like one that a user publishes.
+func (c *Controller) copyConfig(ctx context.Context, object meta.ObjectReference) (*hubv1.ConfigContent, error) {
+	node := object.Parent
+	fetched, err := c.FetchConfig(ctx, node, object.Name)
+	if err != nil {
+		return nil, fmt.Errorf("copy the config from node %s: %w; accept again, or %s", node, err, replaceHint(object))
+	}
+	content := &hubv1.ConfigContent{Engine: fetched.Engine, Content: fetched.Content, Description: "recovered from node " + node}
+	_, err = api.ValidateConfig(ctx, c.Linter, content)
+	if p, ok := errors.AsType[*rest.Problem](err); ok && p.Status == http.StatusUnprocessableEntity {
+		// The message can repeat parts of the content, and is shown on terminals.
+		return nil, fmt.Errorf("the config of node %s cannot be stored: %.500q; %s", node, p.Message, replaceHint(object))
+	}
+	if err != nil {
+		return nil, fmt.Errorf("validate the config of node %s: %w; accept again", node, err)
+	}
+	return content, nil
+}
+
+// replaceHint returns the remedy for a stream that cannot be accepted.
+func replaceHint(object meta.ObjectReference) string {
+	if object.Name == hubv1.NodeConfig {
+		return fmt.Sprintf(`replace the configuration with "freehold configure node %s -f FILE"`, object.Parent)
+	}
+	return fmt.Sprintf(`replace the stream with "freehold run stream %s -f FILE" or "freehold enforce %s"`,
+		hubv1.StreamName(object.Parent, object.Name), differences.Name(object))
 }
 
 func (c *Controller) fail(ctx context.Context, object meta.ObjectReference, cause error) error {
@@ -86,7 +117,7 @@ const (
 )
 
 // step does all that is possible in one transaction. content is nil until it has been fetched.
-func (c *Controller) step(ctx context.Context, object meta.ObjectReference, content *agentv1.ConfigContent) (next progress, err error) {
+func (c *Controller) step(ctx context.Context, object meta.ObjectReference, content *hubv1.ConfigContent) (next progress, err error) {
 	err = c.Store.Update(ctx, func(tx store.Tx) error {
 		next = resolved
 		d, err := c.load(tx, object)
@@ -111,7 +142,7 @@ func (c *Controller) step(ctx context.Context, object meta.ObjectReference, cont
 		case d.contentMissing && content == nil:
 			next = needsContent
 			return nil
-		case d.contentMissing && !isValid(content, d.observed.ConfigDigest):
+		case d.contentMissing && hubv1.Digest(content.Content) != d.observed.ConfigDigest:
 			return differences.Fail(tx, object, fmt.Errorf("node %s sent another config than the one that it reported", object.Parent))
 		default:
 			err = c.accept(tx, d, content)
@@ -122,11 +153,6 @@ func (c *Controller) step(ctx context.Context, object meta.ObjectReference, cont
 		return differences.Clear(tx, object)
 	})
 	return next, err
-}
-
-func isValid(content *agentv1.ConfigContent, digest string) bool {
-	knownEngine := slices.Contains(hub.Engines(), content.Engine)
-	return knownEngine && len(content.Content) <= hubv1.MaxConfigSize && hubv1.Digest(content.Content) == digest
 }
 
 // load returns the divergence of a stream, or nil if there is none.
@@ -182,12 +208,12 @@ func outdatedRollouts(r store.Reader, node *hub.Node, d *divergence) (outdated [
 	return outdated, nil
 }
 
-func (c *Controller) accept(tx store.Tx, d *divergence, content *agentv1.ConfigContent) error {
+func (c *Controller) accept(tx store.Tx, d *divergence, content *hubv1.ConfigContent) error {
 	m := mutation(d.object, d.observed.State)
 	m.Adopt = true
 	if exists(d.observed) && d.observed.ConfigVersion != "" {
 		if d.contentMissing {
-			if err := c.Ledger.RecoverConfig(tx, d.observed.ConfigVersion, content.Engine, content.Content, principal); err != nil {
+			if err := c.Ledger.RecoverConfig(tx, d.observed.ConfigVersion, content, principal); err != nil {
 				return err
 			}
 		}

@@ -1,6 +1,8 @@
 package recovery
 
 import (
+	"errors"
+	"strings"
 	"testing"
 
 	hubv1 "freehold.dev/freehold/api/hub"
@@ -86,4 +88,39 @@ func TestOrdinaryReenrollmentNeedsNoDecision(t *testing.T) {
 		fx.report()
 		fx.expectCommands(hubv1.NodeConfig+" running cfg-2", "orders running cfg-1")
 	})
+}
+
+func TestInvalidConfigIsNotRecovered(t *testing.T) {
+	for name, test := range map[string]struct {
+		engine        hubv1.Engine
+		content, want string
+	}{
+		"lint error":     {hubv1.EngineProcess, "invalid\x1b[2J", `line 1, column 1: invalid\x1b[2J`},
+		"empty":          {hubv1.EngineProcess, "", "content: is required"},
+		"too large":      {hubv1.EngineProcess, strings.Repeat("x", hubv1.MaxConfigSize+1), "must not be longer"},
+		"unknown engine": {"shell", "true", "engine"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			fx := newFixture(t)
+			fx.has(orders, 3, hubv1.StateRunning, config{"cfg-3", test.engine, test.content})
+			fx.report()
+			fx.expectFailure(orders, test.want, "freehold enforce stream-edge:orders")
+
+			fx.resolve(fx.expectDifference(orders, meta.DifferenceChanged), meta.ResolutionEnforce)
+			fx.expectCommands("orders running cfg-1")
+		})
+	}
+}
+
+func TestAcceptFailsWithoutLinter(t *testing.T) {
+	fx := newFixture(t)
+	fx.has(orders, 3, hubv1.StateRunning, lostStream)
+	fx.report()
+	fx.lintErr = errors.New("the linter is busy")
+	fx.expectFailure(orders, "the linter is busy", "accept again")
+
+	fx.lintErr = nil
+	fx.resolve(fx.expectDifference(orders, meta.DifferenceChanged), meta.ResolutionAccept)
+	fx.expectDifference(orders, "")
+	fx.expectCommands()
 }

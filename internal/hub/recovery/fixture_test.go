@@ -49,13 +49,14 @@ type fixture struct {
 	streams map[string]agentv1.StreamReport
 	// configs holds what the node sends when it is asked for the config of a stream.
 	configs map[string]config
+	lintErr error
 }
 
 func newFixture(t *testing.T) *fixture {
 	fx := &fixture{t: t, streams: map[string]agentv1.StreamReport{}, configs: map[string]config{}}
 	fx.Controller = &Controller{
 		Store:  testkit.Store(t, append(hub.Kinds(), hub.Rollouts.Kind, differences.Type.Kind)...),
-		Ledger: ledger.New(ledger.Config{}), FetchConfig: fx.fetchConfig,
+		Ledger: ledger.New(ledger.Config{}), Linter: fx, FetchConfig: fx.fetchConfig,
 	}
 	fx.update(func(tx store.Tx) error {
 		_, err := fx.Ledger.RegisterNode(tx, edge, nil, hub.Enrollment{})
@@ -129,6 +130,11 @@ func (fx *fixture) fetchConfig(_ context.Context, _, stream string) (*agentv1.Co
 	return &agentv1.ConfigContent{Engine: c.engine, Content: c.content}, nil
 }
 
+// Lint finds an error in content that contains "invalid", and has a warning for any other.
+func (fx *fixture) Lint(_ context.Context, _ hubv1.Engine, content string) ([]hubv1.Lint, error) {
+	return []hubv1.Lint{{Line: 1, Column: 1, Message: content, Warning: !strings.Contains(content, "invalid")}}, fx.lintErr
+}
+
 // report sends a full report, and lets the controller react.
 func (fx *fixture) report() {
 	fx.t.Helper()
@@ -195,4 +201,32 @@ func (fx *fixture) resolve(d *differences.Difference, resolution meta.Resolution
 	d.Spec.Resolution = resolution
 	fx.update(func(tx store.Tx) error { return differences.Type.Update(tx, d) })
 	fx.reconcile()
+}
+
+// expectFailure checks that accepting a stream's difference fails, says why, and stores no config.
+func (fx *fixture) expectFailure(stream string, parts ...string) {
+	fx.t.Helper()
+	fx.resolve(fx.expectDifference(stream, meta.DifferenceChanged), meta.ResolutionAccept)
+	d := fx.expectDifference(stream, meta.DifferenceChanged)
+	if d.Spec.Resolution != "" {
+		fx.t.Errorf("the resolution is still %s", d.Spec.Resolution)
+	}
+	fx.expectText(d.Status.Failure, parts...)
+	fx.update(func(tx store.Tx) error {
+		_, total, err := hub.Configs.List(tx, store.Query{})
+		if total != 2 {
+			fx.t.Errorf("the database has %d config versions, want 2", total)
+		}
+		return err
+	})
+	fx.expectCommands()
+}
+
+func (fx *fixture) expectText(text string, parts ...string) {
+	fx.t.Helper()
+	for _, part := range parts {
+		if !strings.Contains(text, part) {
+			fx.t.Errorf("%q does not contain %q", text, part)
+		}
+	}
 }
