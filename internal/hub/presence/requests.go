@@ -41,7 +41,7 @@ func (r *Registry) Logs(ctx context.Context, name, stream string, q api.LogQuery
 func (r *Registry) Config(ctx context.Context, name, stream string) (*agentv1.ConfigContent, error) {
 	response, err := r.call(ctx, name, agentv1.Request{Kind: agentv1.RequestConfig, StreamID: stream})
 	if err == nil && response.Config == nil {
-		err = fmt.Errorf("the node cannot provide it: %.500s", response.Error)
+		err = fmt.Errorf("the node cannot provide it: %.500q", response.Error)
 	}
 	return response.Config, err
 }

@@ -68,7 +68,7 @@ func (c *Controller) Reconcile(ctx context.Context, name string) (reconcile.Resu
 		next, err = c.step(ctx, object, content)
 	}
 	if invalid, ok := errors.AsType[*hub.ValidationError](err); ok {
-		return reconcile.Result{}, c.fail(ctx, object, fmt.Errorf("node %s reported an invalid stream: %w", node, invalid))
+		return reconcile.Result{}, c.fail(ctx, object, fmt.Errorf("node %s reported an invalid stream: %w; %s", node, invalid, replaceHint(object)))
 	}
 	if err != nil || next == resolved {
 		return reconcile.Result{}, err
@@ -143,7 +143,8 @@ func (c *Controller) step(ctx context.Context, object meta.ObjectReference, cont
 			next = needsContent
 			return nil
 		case d.contentMissing && hubv1.Digest(content.Content) != d.observed.ConfigDigest:
-			return differences.Fail(tx, object, fmt.Errorf("node %s sent another config than the one that it reported", object.Parent))
+			return differences.Fail(tx, object, fmt.Errorf(
+				"node %s sent another config than the one that it reported; accept again, or %s", object.Parent, replaceHint(object)))
 		default:
 			err = c.accept(tx, d, content)
 		}
@@ -187,12 +188,13 @@ func (c *Controller) load(r store.Reader, object meta.ObjectReference) (*diverge
 		d.renamed = version != d.observed.ConfigVersion
 	}
 	var err error
-	d.rollouts, err = outdatedRollouts(r, node, d)
+	d.rollouts, err = outdatedRollouts(r, node, s.Spec.Claim, d)
 	return d, err
 }
 
-// outdatedRollouts returns the rollouts that would give other nodes an older config than d shows.
-func outdatedRollouts(r store.Reader, node *hub.Node, d *divergence) (outdated []*hub.Rollout, err error) {
+// outdatedRollouts returns the rollouts that would undo what d shows, or give other nodes an older
+// config. claim is that of the stream, and may be nil.
+func outdatedRollouts(r store.Reader, node *hub.Node, claim *hub.Claim, d *divergence) (outdated []*hub.Rollout, err error) {
 	rollouts, _, err := hub.Rollouts.List(r, store.Query{})
 	if err != nil {
 		return nil, fmt.Errorf("list rollouts: %w", err)
@@ -201,7 +203,12 @@ func outdatedRollouts(r store.Reader, node *hub.Node, d *divergence) (outdated [
 		selector, err := labels.Parse(rollout.Spec.Selector)
 		selected := err == nil && rollout.Spec.Stream == d.object.Name && selector.Matches(labels.Set(hub.NodeLabels(node)))
 		sameConfig := exists(d.observed) && !d.renamed && rollout.Spec.ConfigVersion == d.observed.ConfigVersion
-		if selected && !sameConfig && rollout.Spec.State != hubv1.RolloutStateCanceled {
+		// A rollout leaves a stopped stream alone only if it knows that it has updated the node.
+		updated := claim != nil && claim.UID == rollout.UID && claim.ConfigVersion == rollout.Spec.ConfigVersion
+		wouldStart := d.observed.State == hubv1.StateStopped && !updated
+		wouldRollBack := rollout.Status.Failure != nil
+		agrees := sameConfig && !wouldStart && !wouldRollBack
+		if selected && !agrees && rollout.Spec.State != hubv1.RolloutStateCanceled {
 			outdated = append(outdated, rollout)
 		}
 	}
@@ -211,6 +218,10 @@ func outdatedRollouts(r store.Reader, node *hub.Node, d *divergence) (outdated [
 func (c *Controller) accept(tx store.Tx, d *divergence, content *hubv1.ConfigContent) error {
 	m := mutation(d.object, d.observed.State)
 	m.Adopt = true
+	hasConfig := d.observed.State == hubv1.StateRunning || (exists(d.observed) && d.observed.ConfigDigest != "")
+	if hasConfig && d.observed.ConfigVersion == "" {
+		return hub.Invalid("config_version", "is missing") // Declare would default to the stored version
+	}
 	if exists(d.observed) && d.observed.ConfigVersion != "" {
 		if d.contentMissing {
 			if err := c.Ledger.RecoverConfig(tx, d.observed.ConfigVersion, content, principal); err != nil {

@@ -19,27 +19,40 @@ type divergence struct {
 	contentMissing bool
 	// renamed is set if the database cannot give that content the version name that it has on the node.
 	renamed bool
-	// rollouts lists the rollouts that manage the stream and have another config than the observed one.
+	// rollouts lists the rollouts that manage the stream and disagree with what is observed.
 	rollouts []*hub.Rollout
 }
 
 // harmless reports whether the node does what the database says, although it got there another way.
 func (d *divergence) harmless() bool {
 	bothAbsent := d.stored.State == hubv1.StateAbsent && d.observed.State == hubv1.StateAbsent
-	return bothAbsent || d.stored == d.observed
+	if bothAbsent {
+		return !d.protected // it was protected after its removal was canceled
+	}
+	return d.stored == d.observed
+}
+
+// isNodeConfig reports whether d is about the node's configuration. Replacing that restarts no stream.
+func (d *divergence) isNodeConfig() bool { return d.object.Name == hubv1.NodeConfig }
+
+func (d *divergence) noun() string {
+	if d.isNodeConfig() {
+		return "configuration"
+	}
+	return "stream"
 }
 
 func (d *divergence) finding() meta.Finding {
 	f := meta.Finding{
 		Object: d.object, Type: meta.DifferenceChanged, Accept: d.accept(), Enforce: d.enforce(),
-		Message: fmt.Sprintf("node %s has settings for the stream that the database lacks", d.object.Parent),
+		Message: fmt.Sprintf("node %s has settings for the %s that the database lacks", d.object.Parent, d.noun()),
 	}
 	switch {
 	case d.observed.State == hubv1.StateAbsent:
-		f.Type, f.Message = meta.DifferenceMissing, "the stream was removed from node "+d.object.Parent
+		f.Type, f.Message = meta.DifferenceMissing, fmt.Sprintf("the %s was removed from node %s", d.noun(), d.object.Parent)
 		return f
 	case !exists(d.stored):
-		f.Type, f.Message = meta.DifferenceUnknown, fmt.Sprintf("node %s has a stream that the database lacks", d.object.Parent)
+		f.Type, f.Message = meta.DifferenceUnknown, fmt.Sprintf("node %s has a %s that the database lacks", d.object.Parent, d.noun())
 	}
 	add := func(field, stored, observed string) {
 		if !exists(d.stored) {
@@ -73,24 +86,27 @@ func (d *divergence) accept() meta.Outcome {
 		return refuseProtected(d.object)
 	}
 	if d.observed.State == hubv1.StateAbsent {
-		o.Description = "record the stream as removed"
+		o.Description = "record the " + d.noun() + " as removed"
 	}
 	if len(d.rollouts) > 0 {
 		var names []string
 		for _, r := range d.rollouts {
 			names = append(names, r.Name)
 		}
-		o.Description += fmt.Sprintf(", and pause rollout %s, which has another config", strings.Join(names, " and "))
+		o.Description += fmt.Sprintf(", and pause rollout %s, which may be out of date", strings.Join(names, " and "))
 	}
-	if d.renamed && d.observed.State == hubv1.StateRunning {
+	if d.renamed && d.observed.State == hubv1.StateRunning && !d.isNodeConfig() {
 		o.Consequences = d.consequence(meta.EffectReboot, "its config gets another version name, so it restarts, and a finished job runs again")
 	}
 	return o
 }
 
 func (d *divergence) enforce() meta.Outcome {
-	if !exists(d.stored) && d.object.Name == hubv1.NodeConfig {
-		return meta.Outcome{Refusal: `the node's streams may need its configuration; accept it, or replace it with "freehold configure node"`}
+	if !exists(d.stored) && d.isNodeConfig() {
+		return meta.Outcome{Refusal: "the node's streams may need its configuration; accept it, or " + replaceHint(d.object)}
+	}
+	if d.isNodeConfig() {
+		return meta.Outcome{Description: "configure the node with " + d.stored.ConfigVersion}
 	}
 	if !exists(d.stored) && d.protected {
 		return refuseProtected(d.object)

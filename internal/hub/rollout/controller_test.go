@@ -8,6 +8,7 @@ import (
 
 	agentv1 "freehold.dev/freehold/api/agent"
 	hubv1 "freehold.dev/freehold/api/hub"
+	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/internal/hub/ledger"
 	"freehold.dev/freehold/internal/kernel/store"
@@ -136,6 +137,46 @@ func TestRollbackRespectsMaxUnavailable(t *testing.T) {
 			fx.expect("r", hubv1.RolloutRollingBack)
 			fx.work()
 		}
+		fx.expect("r", hubv1.RolloutRolledBack)
+	})
+}
+
+func TestRollbackStopsProtectedStream(t *testing.T) {
+	withFleet(t, "ab", func(fx *fixture) {
+		fx.create("r", v1, func(s *hubv1.RolloutSpec) { s.Canary = "0" })
+		s := fx.stream("a")
+		s.Annotations = map[string]string{meta.AnnotationProtected: "true"}
+		fx.change(func(tx store.Tx) error { return hub.Streams.Update(tx, s) })
+		fx.agent("b").run(refused)
+		fx.work()
+		fx.desired("sx")
+		fx.expect("r", hubv1.RolloutRolledBack)
+		if !meta.Protected(fx.stream("a").Annotations) {
+			t.Error("the stream is no longer protected")
+		}
+		fx.edit("r", version(v2))
+		fx.complete()
+		fx.desired("22")
+	})
+}
+
+func TestRollbackWaitsWhileNodeIsAhead(t *testing.T) {
+	withStable(t, "abcd", func(fx *fixture) {
+		fx.edit("r", func(s *hubv1.RolloutSpec) { s.ConfigVersion, s.Canary = v2, "0" })
+		fx.work()
+		fx.agent("d").setOnline(false)
+		fx.agent("a").report(agentv1.Report{Streams: []agentv1.StreamReport{{
+			StreamID: stream, State: hubv1.StateRunning, Generation: 9, ConfigVersion: v3,
+			Target: hubv1.StreamTarget{State: hubv1.StateRunning, ConfigVersion: v3},
+		}}})
+		fx.agent("b").run(refused)
+		fx.work()
+		fx.desired("2122")
+		fx.expect("r", hubv1.RolloutRollingBack, "node a is newer than the server's database")
+
+		fx.declare("a", hubv1.StateRunning, v3)
+		fx.work()
+		fx.desired("3111")
 		fx.expect("r", hubv1.RolloutRolledBack)
 	})
 }

@@ -438,7 +438,8 @@ func (d *decision) declare(m *member, verb hubv1.Verb, state hubv1.State, versio
 }
 
 // rollBack restores every node that runs an unfinished revision. Nodes on which that revision still
-// works are restored within the maxUnavailable limit; the others are restored at once.
+// works are restored within the maxUnavailable limit; the others are restored at once. While the rollout
+// may be out of date, only nodes that have a failure are restored.
 func (d *decision) rollBack() {
 	s := &d.status
 	if s.Current == d.Status.Current {
@@ -450,6 +451,7 @@ func (d *decision) rollBack() {
 		switch {
 		case m.state != pending || d.paused():
 		case d.awaitsReport(m) || hub.Diverged(&m.Stream.Spec, &m.Stream.Status): // it may have left the failed version
+		case d.frozen() && m.failure() == nil: // the rollback may have been called off after the backup
 		case m.inSync():
 			working = append(working, m)
 		default:
