@@ -81,11 +81,7 @@ func checkNodeProtection(r store.Reader, name string) error {
 	if node == nil {
 		return err
 	}
-	err = hub.CheckProtection(r, node)
-	if protected, ok := errors.AsType[*hub.ProtectedError](err); ok {
-		return rest.Conflict("%s", protected)
-	}
-	return err
+	return ledger.CheckProtection(r, node)
 }
 
 // checkNodeOwner returns a conflict if the named node belongs to a VM.

@@ -4,14 +4,12 @@ import (
 	"cmp"
 	"context"
 	"encoding/json"
-	"fmt"
 	"maps"
 	"reflect"
-	"slices"
 	"strings"
 	"time"
 
-	"k8s.io/apimachinery/pkg/util/validation"
+	"k8s.io/apimachinery/pkg/util/validation/field"
 
 	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/api/meta"
@@ -203,20 +201,8 @@ func (c nodes) writeSpec(ctx context.Context, m *meta.Metadata, spec configSpec,
 
 // validateAnnotations finds the mistakes that the server would report only after the spec has been written.
 func validateAnnotations(o *meta.Object) error {
-	for _, key := range slices.Sorted(maps.Keys(o.Metadata.Annotations)) {
-		problems := validation.IsQualifiedName(strings.ToLower(key))
-		value := o.Metadata.Annotations[key]
-		switch {
-		case key == meta.AnnotationProtected && value != "true" && value != "false":
-			problems = append(problems, `supported values: "true", "false"`)
-		case key != meta.AnnotationProtected && strings.HasPrefix(key, "freehold.dev/"):
-			problems = append(problems, "is reserved for the server")
-		}
-		if len(problems) > 0 {
-			return fmt.Errorf("metadata.annotations[%s]: %s", key, strings.Join(problems, "; "))
-		}
-	}
-	return nil
+	_, errs := hubv1.PatchAnnotations(nil, annotationChanges(o, nil), field.NewPath("metadata", "annotations"))
+	return errs.ToAggregate()
 }
 
 // annotationChanges returns the patch from the annotations of live, which may be nil, to those of desired.

@@ -4,8 +4,6 @@ import (
 	"context"
 	"maps"
 	"net/http"
-	"slices"
-	"strings"
 
 	"k8s.io/apimachinery/pkg/util/validation/field"
 
@@ -13,7 +11,6 @@ import (
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/internal/hub/problem"
-	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/store"
 )
@@ -24,14 +21,9 @@ type streamPatch struct {
 	Body hubv1.StreamPatch
 }
 
-// isInternal reports whether an annotation belongs to the server. Clients neither see nor set those.
-func isInternal(key string) bool {
-	return strings.HasPrefix(key, "freehold.dev/") && key != meta.AnnotationProtected
-}
-
 func wireAnnotations(m *store.Metadata) map[string]string {
 	visible := maps.Clone(m.Annotations)
-	maps.DeleteFunc(visible, func(key, _ string) bool { return isInternal(key) })
+	maps.DeleteFunc(visible, func(key, _ string) bool { return hubv1.ReservedAnnotation(key) })
 	return visible
 }
 
@@ -39,25 +31,13 @@ func wireAnnotations(m *store.Metadata) map[string]string {
 // protect the object.
 func annotate(m *store.Metadata, changes map[string]*string, deleting bool) error {
 	path := field.NewPath("annotations")
-	var errs field.ErrorList
-	if m.Annotations == nil {
-		m.Annotations = map[string]string{}
-	}
-	for _, key := range slices.Sorted(maps.Keys(changes)) {
-		switch value := changes[key]; {
-		case isInternal(key):
-			errs = append(errs, field.Forbidden(path.Key(resource.Truncate(key)), "is reserved for the server"))
-		case value == nil:
-			delete(m.Annotations, key)
-		default:
-			m.Annotations[key] = *value
-		}
-	}
+	patched, errs := hubv1.PatchAnnotations(m.Annotations, changes, path)
+	m.Annotations = patched
 	if deleting && meta.Protected(m.Annotations) {
 		errs = append(errs, field.Forbidden(path.Key(meta.AnnotationProtected), "the object is already being deleted"))
 	}
 	var causes []rest.Cause
-	for _, err := range append(errs, resource.ValidateAnnotations(m.Annotations, path)...) {
+	for _, err := range errs {
 		causes = append(causes, rest.Cause{Field: err.Field, Message: err.ErrorBody()})
 	}
 	return problem.Invalid(causes...)

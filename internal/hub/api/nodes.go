@@ -223,7 +223,7 @@ func (s *service) deleteNode(ctx context.Context, in *nodeDelete) (*response[hub
 		if err != nil {
 			return nil, err
 		}
-		if err := hub.CheckProtection(tx, n); err != nil {
+		if err := ledger.CheckProtection(tx, n); err != nil {
 			return nil, err
 		}
 		if s.CheckNodeOwner != nil && !in.Force && !n.Deleting() {

@@ -6,7 +6,6 @@ import (
 	"strconv"
 
 	hubv1 "freehold.dev/freehold/api/hub"
-	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/internal/kernel/store"
 )
@@ -38,7 +37,8 @@ type Mutation struct {
 // for an attempt in flight, because nodes never go back to an older generation.
 //
 // Errors: [hub.NotFoundError], [hub.GenerationConflictError], [hub.ValidationError],
-// [hub.ErrNotRunning], [hub.ErrNodeDeleting], [hub.ErrNoRollback], [hub.ErrDiverged], [hub.ProtectedError].
+// [hub.ErrNotRunning], [hub.ErrNodeDeleting], [hub.ErrNoRollback], [hub.ErrDiverged], and a conflict
+// for the removal of a protected stream.
 func (l *Ledger) Declare(tx store.Tx, m Mutation) (*hub.Intent, error) {
 	node, err := l.Node(tx, m.Node)
 	if err != nil {
@@ -66,8 +66,10 @@ func (l *Ledger) Declare(tx store.Tx, m Mutation) (*hub.Intent, error) {
 	if err != nil {
 		return nil, err
 	}
-	if target.State == hubv1.StateAbsent && s != nil && meta.Protected(s.Annotations) {
-		return nil, &hub.ProtectedError{Object: meta.ObjectReference{Kind: "Stream", Parent: m.Node, Name: m.Resource}}
+	if target.State == hubv1.StateAbsent && s != nil {
+		if err := checkStreamProtection(s.Name, s.Annotations); err != nil {
+			return nil, err
+		}
 	}
 	o, err := nt.declare(tx, s, target, &m)
 	if err != nil {

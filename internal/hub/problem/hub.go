@@ -32,7 +32,6 @@ func FromError(err error) *rest.Problem {
 		terminal    *hub.TerminalError
 		staleReport *hub.StaleReportError
 		invalid     *hub.ValidationError
-		protected   *hub.ProtectedError
 	)
 	switch {
 	case errors.As(err, &notFound):
@@ -45,8 +44,6 @@ func FromError(err error) *rest.Problem {
 	case errors.As(err, &staleReport):
 		return New(http.StatusConflict, agentv1.CodeStaleReport, staleReport.Error(),
 			agentv1.Cursor{BootSeq: staleReport.Cursor.Boot.Seq, ReportSeq: staleReport.Cursor.ReportSeq})
-	case errors.As(err, &protected):
-		return New(http.StatusConflict, hubv1.CodeConflict, protected.Error(), nil)
 	case errors.As(err, &invalid):
 		return validationFailed([]rest.Cause{{Field: invalid.Field, Message: invalid.Message}})
 	}

@@ -7,6 +7,7 @@ import (
 	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/hub"
+	"freehold.dev/freehold/internal/kernel/resource"
 )
 
 // divergence is a stream that was changed on its node in a way that the database lacks.
@@ -125,7 +126,7 @@ func (d *divergence) enforce() meta.Outcome {
 }
 
 func refuseProtected(object meta.ObjectReference) meta.Outcome {
-	return meta.Outcome{Refusal: (&hub.ProtectedError{Object: object}).Error()}
+	return meta.Outcome{Refusal: resource.ProtectedError(object.String()).Error()}
 }
 
 func (d *divergence) consequence(effect meta.Effect, message string) []meta.Consequence {

@@ -15,9 +15,8 @@ import (
 )
 
 const (
-	maxLabels          = 64
-	maxAnnotationBytes = 256 << 10
-	maxFinalizers      = 32
+	maxLabels     = 64
+	maxFinalizers = 32
 
 	// reservedPrefix marks the finalizers that belong to the server's controllers.
 	reservedPrefix = "rezuscloud.io/"
@@ -80,7 +79,7 @@ func (k *Info) mergeMetadata(m *store.Metadata, in *meta.Metadata, force bool) f
 	}
 	return slices.Concat(
 		validateLabels(in.Labels, path.Child("labels")),
-		ValidateAnnotations(in.Annotations, path.Child("annotations")),
+		meta.ValidateAnnotations(in.Annotations, path.Child("annotations")),
 		preserveManaged(m.Labels, old.Labels, managed, path.Child("labels")),
 		preserveManaged(m.Annotations, old.Annotations, k.ManagedAnnotations, path.Child("annotations")),
 		k.validateFinalizers(m.Finalizers, &old, force, path.Child("finalizers")),
@@ -120,23 +119,6 @@ func validateLabels(labels map[string]string, path *field.Path) (errs field.Erro
 	for _, key := range slices.Sorted(maps.Keys(labels)) {
 		errs = append(errs, invalidValue(path, key, validation.IsQualifiedName(key))...)
 		errs = append(errs, invalidValue(path.Key(Truncate(key)), labels[key], validation.IsValidLabelValue(labels[key]))...)
-	}
-	return errs
-}
-
-// ValidateAnnotations checks the keys and the total size of annotations, and the value of
-// [meta.AnnotationProtected].
-func ValidateAnnotations(annotations map[string]string, path *field.Path) (errs field.ErrorList) {
-	size := 0
-	for _, key := range slices.Sorted(maps.Keys(annotations)) {
-		size += len(key) + len(annotations[key])
-		errs = append(errs, invalidValue(path, key, validation.IsQualifiedName(strings.ToLower(key)))...)
-	}
-	if value, present := annotations[meta.AnnotationProtected]; present && value != "true" && value != "false" {
-		errs = append(errs, field.NotSupported(path.Key(meta.AnnotationProtected), Truncate(value), []string{"true", "false"}))
-	}
-	if size > maxAnnotationBytes {
-		errs = append(errs, field.TooLong(path, "", maxAnnotationBytes))
 	}
 	return errs
 }

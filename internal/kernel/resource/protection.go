@@ -44,10 +44,12 @@ func (r Registry) refuseProtected(reader store.Reader, list []meta.Consequence) 
 	if len(protected) == 0 {
 		return nil
 	}
-	return protectedError(protected)
+	return ProtectedError(protected...)
 }
 
-func protectedError(objects []string) error {
+// ProtectedError returns the conflict for a request that would destroy protected objects, each of which
+// is named like "Node edge".
+func ProtectedError(objects ...string) error {
 	const limit = 10
 	names := strings.Join(objects[:min(len(objects), limit)], ", ")
 	if len(objects) > limit {

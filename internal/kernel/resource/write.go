@@ -90,7 +90,7 @@ func (d *Definition[S, T]) Delete(ctx context.Context, s store.Store, req Reques
 			return store.ErrConflict
 		}
 		if meta.Protected(c.Old.Annotations) && !c.Old.Deleting() {
-			return protectedError([]string{d.deletionOf(c.Old.Name, c.Old.Labels).Object()})
+			return ProtectedError(d.deletionOf(c.Old.Name, c.Old.Labels).Object())
 		}
 		if d.BeforeDelete != nil {
 			if err := d.BeforeDelete(ctx, c); err != nil {
