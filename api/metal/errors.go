@@ -15,6 +15,7 @@ const (
 	CodeForbidden            = "forbidden"
 	CodeNotFound             = "not_found"
 	CodeConflict             = "conflict"
+	CodeStaleFence           = "stale_fence"
 	CodeInsufficientCapacity = "insufficient_capacity"
 	CodeImageContentConflict = "image_content_conflict"
 	CodeImageIntegrityFailed = "image_integrity_failed"
@@ -30,7 +31,7 @@ type Failure struct {
 
 // FailureDetail describes why a request failed.
 type FailureDetail struct {
-	Code        string `json:"code" doc:"Machine-readable error code." enum:"invalid_request,unauthorized,forbidden,not_found,conflict,insufficient_capacity,image_content_conflict,image_integrity_failed,internal,not_implemented,unavailable"`
+	Code        string `json:"code" doc:"Machine-readable error code." enum:"invalid_request,unauthorized,forbidden,not_found,conflict,stale_fence,insufficient_capacity,image_content_conflict,image_integrity_failed,internal,not_implemented,unavailable"`
 	Message     string `json:"message" doc:"Human-readable description."`
 	Retryable   bool   `json:"retryable" doc:"Whether the same request may succeed later."`
 	RequestID   string `json:"request_id" doc:"The response's X-Request-ID header, which identifies the request in the host's log."`

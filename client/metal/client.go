@@ -6,6 +6,7 @@ package metal
 
 import (
 	"context"
+	"crypto/rand"
 	"net/http"
 	"strings"
 
@@ -18,7 +19,10 @@ import (
 // Methods return an [*Error] if the host rejects a request and a [*ConnectError] if it does not
 // respond. They do not retry, and have no timeout other than their context. All except RestartVM,
 // CreateSnapshot and OpenConsole are idempotent.
-type Client struct{ http httpapi.Client }
+type Client struct {
+	http  httpapi.Client
+	fence string
+}
 
 const maxErrorBytes = 1 << 20
 
@@ -34,9 +38,21 @@ func New(server string, httpClient *http.Client) *Client {
 	}}
 }
 
+// NewFence returns a value for [Client.WithFence].
+func NewFence() string { return rand.Text() }
+
+// WithFence returns a copy of c that sends fence with its requests. The copy can change a VM only after
+// its own GetVM, and can Sync only after its own Report, until a client with another fence makes that
+// call. After a request has failed, continue with a new fence. See [metalv1.FenceHeader].
+func (c *Client) WithFence(fence string) *Client { return &Client{http: c.http, fence: fence} }
+
 // do sends in as JSON and decodes the response into out. Either may be nil.
 func (c *Client) do(ctx context.Context, method, path string, in, out any) (status int, err error) {
-	return c.http.Do(ctx, httpapi.Request{Method: method, Path: path, Body: in}, out)
+	req := httpapi.Request{Method: method, Path: path, Body: in}
+	if c.fence != "" {
+		req.Header = http.Header{metalv1.FenceHeader: {c.fence}}
+	}
+	return c.http.Do(ctx, req, out)
 }
 
 func call[T any](ctx context.Context, c *Client, method, path string, in any) (out *T, err error) {

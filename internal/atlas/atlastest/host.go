@@ -2,6 +2,7 @@ package atlastest
 
 import (
 	"bytes"
+	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -11,6 +12,8 @@ import (
 	"net/http/httptest"
 	"net/netip"
 	"slices"
+	"strings"
+	"sync/atomic"
 	"time"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
@@ -31,6 +34,7 @@ type Host struct {
 	capacity            atlasv1.Allocation
 	vms                 map[string]*machine
 	migrations, sources map[string]*migration // to and from this host
+	fences              map[string]fence      // by the path of the read that sets them
 	lastSync            []byte
 	mutations           []string
 	down                bool
@@ -173,7 +177,61 @@ func (h *Host) ServeHTTP(w http.ResponseWriter, req *http.Request) {
 		h.mutations = append(h.mutations, req.Method+" "+req.URL.Path)
 		h.region.mu.Unlock()
 	}
+	if !h.checkFence(req) {
+		WriteError(w, metalv1.CodeStaleFence, "the request is out of date")
+		return
+	}
 	h.mux.ServeHTTP(w, req)
+}
+
+type fence struct {
+	value  string
+	usedAt time.Time
+}
+
+// checkFence applies the rules of [metalv1.FenceHeader] to req, and reports whether it may proceed.
+func (h *Host) checkFence(req *http.Request) bool {
+	value, subject := req.Header.Get(metalv1.FenceHeader), "/v1/host"
+	if rest, ok := strings.CutPrefix(req.URL.Path, "/v1/vms/"); ok {
+		id, _, _ := strings.Cut(rest, "/")
+		subject = "/v1/vms/" + id
+	} else if req.URL.Path != subject && req.URL.Path != "/v1/sync" {
+		return true
+	}
+	isRead := req.Method == http.MethodGet
+	if value == "" || (isRead && req.URL.Path != subject) {
+		return true
+	}
+	h.region.mu.Lock()
+	defer h.region.mu.Unlock()
+	current := h.fences[subject]
+	if !isRead && (current.value != value || time.Since(current.usedAt) >= metalv1.FenceLifetime) {
+		return false
+	}
+	h.fences[subject] = fence{value, time.Now()}
+	return true
+}
+
+// Delay makes the next request that matches fail without reaching the host. deliver hands it to the
+// host after all, and returns the status of the response, or 0 if none has matched. It uses Intercept.
+func (h *Host) Delay(method, pathSuffix string) (deliver func() int) {
+	var delayed atomic.Pointer[http.Request]
+	h.Intercept(func(req *http.Request) Fault {
+		matches := req.Method == method && strings.HasSuffix(req.URL.Path, pathSuffix)
+		if matches && delayed.CompareAndSwap(nil, req.Clone(context.WithoutCancel(req.Context()))) {
+			return LoseRequest
+		}
+		return NoFault
+	})
+	return func() int {
+		req := delayed.Load()
+		if req == nil {
+			return 0
+		}
+		w := httptest.NewRecorder()
+		h.ServeHTTP(w, req)
+		return w.Code
+	}
 }
 
 func faultf(code, format string, args ...any) *metalv1.Fault {
@@ -197,7 +255,7 @@ func WriteError(w http.ResponseWriter, code, message string) {
 		status = http.StatusForbidden
 	case metalv1.CodeNotFound:
 		status = http.StatusNotFound
-	case metalv1.CodeConflict, metalv1.CodeInsufficientCapacity, metalv1.CodeImageContentConflict:
+	case metalv1.CodeConflict, metalv1.CodeStaleFence, metalv1.CodeInsufficientCapacity, metalv1.CodeImageContentConflict:
 		status = http.StatusConflict
 	case metalv1.CodeUnavailable:
 		status = http.StatusServiceUnavailable

@@ -86,7 +86,7 @@ func (r *Region) NewHost(name string, capacity atlasv1.Allocation) *Host {
 			MeshPublicKey: base64.StdEncoding.EncodeToString(key[:]), Architecture: "amd64", ServerURL: "https://server.test",
 		},
 		region: r, capacity: capacity, startedAt: time.Now(), mux: http.NewServeMux(),
-		vms: map[string]*machine{}, migrations: map[string]*migration{}, sources: map[string]*migration{},
+		vms: map[string]*machine{}, migrations: map[string]*migration{}, sources: map[string]*migration{}, fences: map[string]fence{},
 	}
 	h.route()
 	r.hosts[name] = h

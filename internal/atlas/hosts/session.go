@@ -41,6 +41,8 @@ type session struct {
 	cost int
 	// heard is set once the host's configuration has been read, which must precede replacing it.
 	heard bool
+	// fence is replaced whenever heard is not set, so that a sync that failed cannot undo a later one.
+	fence string
 	// removed is set while the host is known to have been removed after the database was backed up.
 	removed bool
 	// recordFailed keeps a lasting store error from being logged every time.
@@ -146,7 +148,10 @@ func (x *session) exchange(ctx context.Context, send bool) time.Duration {
 func (x *session) call(ctx context.Context, send bool) (report *metalv1.HostReport, unknown []atlasv1.UnknownVM, err error) {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
-	client := x.config.Connect(x.host)
+	if !x.heard {
+		x.fence = metal.NewFence()
+	}
+	client := x.config.Connect(x.host).WithFence(x.fence)
 	// The configuration can be large, so check that a failing host responds before building it.
 	if !send || !x.heard {
 		report, err = client.Report(ctx)

@@ -182,6 +182,23 @@ func TestRoutes(t *testing.T) {
 	})
 }
 
+func TestLateSyncIsRefused(t *testing.T) {
+	run(t, func(t *testing.T, f *fixture) {
+		f.addHosts("h1", "h2")
+		f.addVM("a1", "h1", "a", "10.64.0.2")
+		f.start()
+		deliver := f.Host("h1").Delay(http.MethodPost, "/v1/sync")
+		f.addVM("a2", "h2", "a", "10.64.0.3")
+		pass(time.Second)
+		f.addVM("a3", "h2", "a", "10.64.0.4")
+		pass(time.Second)
+		if status := deliver(); status != http.StatusConflict {
+			t.Errorf("the late sync returned %d", status)
+		}
+		f.wantPeers("h1", "h2[10.64.0.3 10.64.0.4]")
+	})
+}
+
 // slowVMs delays the watch of VMs.
 type slowVMs struct{ store.Store }
 

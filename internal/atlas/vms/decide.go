@@ -191,7 +191,7 @@ func neverAdmitted(vm *atlas.VM, o *metalv1.Observed) bool {
 
 // isHostFault reports whether an error code blames the host, rather than the VM's spec or addresses.
 func isHostFault(code string) bool {
-	return code != metalv1.CodeInvalidRequest && code != metalv1.CodeConflict
+	return code != metalv1.CodeInvalidRequest && code != metalv1.CodeConflict && code != metalv1.CodeStaleFence
 }
 
 // mayHaveRun reports whether the host has started the guest or applied a spec.

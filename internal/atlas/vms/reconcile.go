@@ -33,7 +33,8 @@ type run struct {
 	stored atlasv1.VirtualMachineStatus
 	// host is nil if it has been removed.
 	host *atlas.Host
-	// client is nil unless the host exists and responds.
+	// client is nil unless the host exists and responds. Its fence is new, so once it has read the VM,
+	// no request of an earlier run can take effect.
 	client *metal.Client
 	// difference is nil unless the VM had one when it was read.
 	difference *differences.Difference
@@ -64,12 +65,16 @@ func (r *run) reconcile(ctx context.Context) (reconcile.Result, error) {
 			return reconcile.Result{After: maxPoll}, nil
 		}
 		defer r.leave(r.host.Name)
-		r.client = r.cfg.Connect(r.host)
+		r.client = r.cfg.Connect(r.host).WithFence(metal.NewFence())
 	}
 
 	limited, cancel := context.WithTimeout(ctx, hostTimeout)
 	defer cancel()
 	v, err := r.step(limited)
+	if metal.ErrorCode(err) == metalv1.CodeStaleFence {
+		// A late read or a restart of metald causes this. Neither the VM nor its host has failed, so only retry.
+		return reconcile.Result{}, reconcile.Expected(fmt.Errorf("host %s: %w", r.vm.Status.Host, err))
+	}
 	failure, failed := errors.AsType[hostError](err)
 	if failed && ctx.Err() == nil {
 		v, err = r.failed(failure), nil
@@ -113,10 +118,7 @@ func (r *run) save(ctx context.Context) error {
 func (r *run) update(ctx context.Context, f func(tx store.Tx, vm *atlas.VM) error) error {
 	var vm atlas.VM
 	err := r.cfg.Store.Update(context.WithoutCancel(ctx), func(tx store.Tx) error {
-		switch current, err := tx.Get(atlas.VMs.Kind.Name, r.vm.Name); {
-		case errors.Is(err, store.ErrNotFound) || (err == nil && current.Revision != r.vm.Revision):
-			return store.ErrConflict
-		case err != nil:
+		if err := r.checkUnchanged(tx); err != nil {
 			return err
 		}
 		vm = *r.vm
@@ -128,6 +130,15 @@ func (r *run) update(ctx context.Context, f func(tx store.Tx, vm *atlas.VM) erro
 	})
 	if err == nil {
 		*r.vm, r.stored = vm, cloneStatus(vm.Status)
+	}
+	return err
+}
+
+// checkUnchanged returns store.ErrConflict if the VM was changed or removed since it was read.
+func (r *run) checkUnchanged(v store.Reader) error {
+	current, err := v.Get(atlas.VMs.Kind.Name, r.vm.Name)
+	if errors.Is(err, store.ErrNotFound) || (err == nil && current.Revision != r.vm.Revision) {
+		return store.ErrConflict
 	}
 	return err
 }
@@ -344,6 +355,10 @@ func (r *run) create(ctx context.Context) (verdict, error) {
 	vm.Status.State = atlasv1.StateCreating
 	var source images.Source
 	err := r.cfg.Store.View(ctx, func(v store.Reader) (err error) {
+		// Another leader may have deleted the VM before this run set its fence. A later deletion replaces the fence.
+		if err := r.checkUnchanged(v); err != nil {
+			return err
+		}
 		source, err = resolve(v, &vm.Spec)
 		return err
 	})

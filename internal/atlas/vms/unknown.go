@@ -112,7 +112,11 @@ func (c *Controller) reconcileUnknownVM(ctx context.Context, host *atlas.Host, i
 		return err
 	}
 	// The difference keeps its resolution until the host no longer reports the VM.
-	if _, err := c.cfg.Connect(host).DeleteVM(call, id); err != nil && metal.ErrorCode(err) != metalv1.CodeNotFound {
+	client := c.cfg.Connect(host).WithFence(metal.NewFence())
+	if _, err = client.GetVM(call, id); err == nil {
+		_, err = client.DeleteVM(call, id)
+	}
+	if err != nil && metal.ErrorCode(err) != metalv1.CodeNotFound {
 		return reconcile.Expected(fmt.Errorf("delete VM %s on host %s: %w", id, host.Name, err))
 	}
 	return nil

@@ -1,8 +1,8 @@
 // Package api serves a VM host's HTTP APIs: one for Atlas, the regional controller ([New]), and one
 // for other hosts, which coordinate migrations ([NewCoordination]).
 //
-// The package holds no state. A mutation validates its request, stores the desired state, wakes the
-// reconciler and returns; callers poll for the outcome. Both APIs require a mutual TLS listener.
+// The package holds no durable state. A mutation validates its request, stores the desired state, wakes
+// the reconciler and returns; callers poll for the outcome. Both APIs require a mutual TLS listener.
 package api
 
 import (
@@ -34,6 +34,7 @@ type Server struct {
 	Dependencies
 	logger       *slog.Logger
 	api          *rest.API
+	fences       *fences
 	verifyClient func(*x509.Certificate) error
 }
 
@@ -61,7 +62,7 @@ func NewCoordination(c Config, d Dependencies) *Server {
 }
 
 func newServer(c Config, d Dependencies, verifyClient func(*x509.Certificate) error, rc rest.Config) *Server {
-	s := &Server{Dependencies: d, logger: c.Logger, verifyClient: verifyClient}
+	s := &Server{Dependencies: d, logger: c.Logger, fences: newFences(), verifyClient: verifyClient}
 	rc.Version = c.Version
 	rc.Logger = c.Logger
 	rc.Metrics = c.Metrics

@@ -13,16 +13,19 @@ import (
 )
 
 type (
-	syncInput    struct{ Body metalv1.Sync }
+	syncInput struct {
+		FenceParam
+		Body metalv1.Sync
+	}
 	syncOutput   struct{ Body metalv1.HostReport }
 	regionOutput struct{ Body metalv1.Region }
 )
 
 func (s *Server) registerSync() {
 	rest.Register(s.api, route("Host", http.MethodPost, "/v1/sync", "sync", 0, "Replace the regional configuration and get the host status",
-		"Each list replaces the previous one. An empty list removes all entries."), s.sync)
+		"Each list replaces the previous one. An empty list removes all entries."), fencedChange(s.fences, s.sync))
 	rest.Register(s.api, route("Host", http.MethodGet, "/v1/host", "get-host", 0, "Get the host status",
-		"The response is that of a sync, but the configuration is left unchanged."), s.report)
+		"The response is that of a sync, but the configuration is left unchanged."), fencedRead(s.fences, s.report))
 	rest.Register(s.api, route("Host", http.MethodGet, "/v1/region", "get-region", 0, "Get the mesh peers and the record of the last sync",
 		"A controller whose database may be out of date reads them before it replaces them."), s.region)
 }
@@ -35,7 +38,7 @@ func (s *Server) region(ctx context.Context, _ *struct{}) (*regionOutput, error)
 	return &regionOutput{region}, nil
 }
 
-func (s *Server) report(ctx context.Context, _ *struct{}) (*syncOutput, error) {
+func (s *Server) report(ctx context.Context, _ *FenceParam) (*syncOutput, error) {
 	report, err := s.Host.Report(ctx)
 	if err != nil {
 		return nil, notFoundAsUnavailable(err)

@@ -23,11 +23,11 @@ type VMPath struct {
 
 type (
 	vmInput[B any] struct {
-		VMPath
+		FencedVM
 		Body B
 	}
 	vmQuery struct {
-		VMPath
+		FencedVM
 		UsageQuery
 	}
 	vmOutput struct {
@@ -44,32 +44,35 @@ func (s *Server) registerVMs() {
 		return route(tag, method, path, id, http.StatusAccepted, summary, description)
 	}
 	rest.Register(s.api, route(tag, http.MethodGet, vmsPath, "list-vms", 0, "List virtual machines, sorted by ID", ""), s.listVMs)
-	rest.Register(s.api, route(tag, http.MethodGet, vmPath, "get-vm", 0, "Get a virtual machine", ""), s.getVM)
+	rest.Register(s.api, route(tag, http.MethodGet, vmPath, "get-vm", 0, "Get a virtual machine", ""), fencedRead(s.fences, s.getVM))
 	rest.Register(s.api, accept(http.MethodPut, vmPath, "create-vm", "Create a virtual machine",
-		"Repeating the request returns the current VM, even if URL query strings differ. A different request for the same ID returns 409."), s.createVM)
+		"Repeating the request returns the current VM, even if URL query strings differ. A different request for the same ID returns 409."),
+		fencedChange(s.fences, s.createVM))
 	rest.Register(s.api, accept(http.MethodPut, vmPath+"/power", "set-power", "Set the power state",
-		"Setting running also starts a VM whose guest powered itself off."), s.setPower)
+		"Setting running also starts a VM whose guest powered itself off."), fencedChange(s.fences, s.setPower))
 	rest.Register(s.api, accept(http.MethodPost, vmPath+"/restart", "restart-vm", "Restart a virtual machine",
-		"Each accepted request causes one restart. The desired power state must be running."), s.restartVM)
+		"Each accepted request causes one restart. The desired power state must be running."), fencedChange(s.fences, s.restartVM))
 	rest.Register(s.api, accept(http.MethodPut, vmPath+"/compute", "set-compute", "Replace CPU and memory",
 		"A running VM applies the change at its next start and sets observed.restart_required until then. "+
-			"A memory increase that does not fit on the host is rejected with insufficient_capacity."), s.setCompute)
+			"A memory increase that does not fit on the host is rejected with insufficient_capacity."), fencedChange(s.fences, s.setCompute))
 	rest.Register(s.api, accept(http.MethodPut, vmPath+"/disk", "set-disk", "Grow the disk and set its limits",
-		"An increase that does not fit on the host is rejected with insufficient_capacity."), s.setDisk)
+		"An increase that does not fit on the host is rejected with insufficient_capacity."), fencedChange(s.fences, s.setDisk))
 	rest.Register(s.api, accept(http.MethodPut, vmPath+"/network", "set-network", "Replace the network configuration and firewall",
-		"A running guest configures a changed mesh address at its next start; observed.restart_required is set until then."), s.setNetwork)
+		"A running guest configures a changed mesh address at its next start; observed.restart_required is set until then."),
+		fencedChange(s.fences, s.setNetwork))
 	const live = "Returns 200 if the running guest received the change, or 202 if it will be delivered later."
-	rest.Register(s.api, accept(http.MethodPut, vmPath+"/ssh-keys", "set-ssh-keys", "Replace the SSH keys", live), s.setSSHKeys)
-	rest.Register(s.api, accept(http.MethodPut, vmPath+"/metadata", "set-metadata", "Replace the metadata", live), s.setMetadata)
+	rest.Register(s.api, accept(http.MethodPut, vmPath+"/ssh-keys", "set-ssh-keys", "Replace the SSH keys", live), fencedChange(s.fences, s.setSSHKeys))
+	rest.Register(s.api, accept(http.MethodPut, vmPath+"/metadata", "set-metadata", "Replace the metadata", live), fencedChange(s.fences, s.setMetadata))
 	for _, part := range []string{"/ssh-keys", "/metadata"} {
 		responses := s.api.OpenAPI().Paths[vmPath+part].Put.Responses
 		responses["200"] = &huma.Response{Description: "OK", Content: responses["202"].Content}
 	}
 	rest.Register(s.api, route(tag, http.MethodGet, vmPath+"/manifest", "get-manifest", 0, "Get the manifest", ""), s.getManifest)
 	rest.Register(s.api, route(tag, http.MethodPut, vmPath+"/manifest", "set-manifest", 0, "Replace the manifest",
-		"The manifest moves with the VM, and does not affect the guest. A sequence number below the stored one returns 409."), s.setManifest)
+		"The manifest moves with the VM, and does not affect the guest. A sequence number below the stored one returns 409."),
+		fencedChange(s.fences, s.setManifest))
 	rest.Register(s.api, accept(http.MethodDelete, vmPath, "delete-vm", "Delete a virtual machine",
-		"Returns 202 during teardown and 404 afterward."), s.deleteVM)
+		"Returns 202 during teardown and 404 afterward."), fencedChange(s.fences, s.deleteVM))
 }
 
 func (s *Server) listVMs(ctx context.Context, in *UsageQuery) (*vmList, error) {
@@ -103,7 +106,7 @@ func (s *Server) setPower(ctx context.Context, in *vmInput[metalv1.Power]) (*vmO
 	return s.accepted(s.VMs.SetPower(ctx, in.ID, in.Body.State))
 }
 
-func (s *Server) restartVM(ctx context.Context, in *VMPath) (*vmOutput, error) {
+func (s *Server) restartVM(ctx context.Context, in *FencedVM) (*vmOutput, error) {
 	return s.accepted(s.VMs.Restart(ctx, in.ID))
 }
 
@@ -143,7 +146,7 @@ func (s *Server) setManifest(ctx context.Context, in *vmInput[metalv1.Manifest])
 	return &vmOutput{Status: http.StatusOK, Body: View(r)}, nil
 }
 
-func (s *Server) deleteVM(ctx context.Context, in *VMPath) (*vmOutput, error) {
+func (s *Server) deleteVM(ctx context.Context, in *FencedVM) (*vmOutput, error) {
 	r, err := s.VMs.Get(ctx, in.ID)
 	if err == nil {
 		err = s.VMs.Delete(ctx, in.ID)

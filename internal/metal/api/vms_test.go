@@ -398,3 +398,44 @@ func walk(v any, at string, names *[]string) {
 		}
 	}
 }
+
+func TestFences(t *testing.T) {
+	r := newFixture(t)
+	const fence, web = metalv1.FenceHeader, "/v1/vms/web-1"
+	r.put(web, fullSpec(), fence, "a").Want(409) // as after a restart of metald
+	r.get(web, fence, "a").Want(404)
+	r.get(web, fence, "b").Want(404)
+	r.put(web, fullSpec(), fence, "a").Want(409)
+	r.get(web).Want(404)
+	r.get("/v1/vms/other", fence, "c").Want(404)
+	r.get("/v1/host", fence, "d").Want(200)
+	r.put(web, fullSpec(), fence, "b").Want(202)
+
+	for _, c := range []struct {
+		method, path string
+		body         any
+	}{
+		{"POST", "/v1/sync", object{"wireguard_peers": []any{}, "images": []any{}, "trusted_keys": []any{}}},
+		{"POST", web + "/restart", nil},
+		{"PUT", web + "/power", object{"state": "stopped"}},
+		{"PUT", web + "/compute", object{"cpu_millicores": 1000, "memory_mib": 512}},
+		{"PUT", web + "/disk", object{"disk_mib": 8192}},
+		{"PUT", web + "/network", networkObject()},
+		{"PUT", web + "/ssh-keys", object{"ssh_keys": []any{}}},
+		{"PUT", web + "/metadata", object{"metadata": object{}}},
+		{"PUT", web + "/manifest", object{"sequence": 1, "data": "x"}},
+		{"DELETE", web, nil},
+	} {
+		current, other := "b", "d"
+		if c.path == "/v1/sync" {
+			current, other = other, current
+		}
+		client := r.as("atlas", r.atlas)
+		if code := client.Do(c.method, c.path, c.body, fence, other).Want(409).Text("error.code"); code != metalv1.CodeStaleFence {
+			t.Errorf("%s %s has the code %q", c.method, c.path, code)
+		}
+		if a := client.Do(c.method, c.path, c.body, fence, current); a.Status >= 300 {
+			t.Errorf("%s %s with the current fence: %s", c.method, c.path, a.Body)
+		}
+	}
+}
