@@ -478,6 +478,38 @@ func TestHostThatWasAlreadyDownHoldsNothingUp(t *testing.T) {
 	})
 }
 
+// pendingWhileDown returns a backup in which h3 is down and the VM web waits for it. On return, web has
+// been created on h3, which is down again.
+func (h *history) pendingWhileDown() (backup string, web *atlas.VM) {
+	atlastest.Edit(h.Region, atlas.Hosts, "h3", func(host *atlas.Host) { host.Labels["tier"] = "web" })
+	h.Host("h3").SetDown(true)
+	<-time.After(30 * time.Second)
+	h.must(h.tryCreate("web", func(vm *atlasv1.VirtualMachine) { vm.Spec.Placement.HostSelector = "tier=web" }))
+	h.until("web", "is pending", func(vm *atlas.VM) bool { return vm.Status.State == atlasv1.StatePending })
+	backup = h.backUp()
+	h.Host("h3").SetDown(false)
+	web = h.ready("web")
+	<-time.After(3 * time.Second)
+	h.Host("h3").SetDown(true)
+	return backup, web
+}
+
+// makeRoom lets the VM of pendingWhileDown run on h1.
+func (h *history) makeRoom() {
+	atlastest.Edit(h.Region, atlas.Hosts, "h1", func(host *atlas.Host) { host.Labels["tier"] = "web" })
+}
+
+func TestPendingVMMayBeOnAHostThatWasDownInTheBackup(t *testing.T) {
+	inHistory(t, func(_ *testing.T, h *history) {
+		backup, web := h.pendingWhileDown()
+		h.restore(backup, h.makeRoom)
+		h.says("web", "host h3 may have got VMs")
+		h.undisturbed(0)
+		h.Host("h3").SetDown(false)
+		h.sameVM(h.ready("web"), web)
+	})
+}
+
 func TestForgedManifestChangesOnlyWhatTheOperatorAccepts(t *testing.T) {
 	inHistory(t, func(t *testing.T, h *history) {
 		_, err := addresses.Reserved().Create(t.Context(), h.Store, resource.Request{}, &atlasv1.ReservedAddress{Metadata: meta.Metadata{Name: "vip"}})

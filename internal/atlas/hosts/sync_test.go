@@ -140,6 +140,7 @@ func TestRoutes(t *testing.T) {
 		f.addHosts("h1", "h2", "h3")
 		f.addVM("a1", "h1", "a", "10.64.0.2")
 		f.addVM("b1", "h3", "b", "10.64.16.2")
+		atlastest.Edit(f.Region, atlas.Hosts, "h2", func(h *atlas.Host) { h.Status.LastPlacedAt = time.Now() }) // a2 is not its first
 		f.start()
 		unrelated := f.countSyncs("h3")
 		f.addVM("a2", "h2", "a", "10.64.0.3")

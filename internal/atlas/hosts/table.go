@@ -184,6 +184,7 @@ func (t *table) setHost(name string, host *atlas.Host) (added bool) {
 	case entryOf(old).Compare(entryOf(host)) != 0:
 		m.mark(urgent) // the roster has changed
 	case !slices.EqualFunc(old.Status.UnknownVMs, host.Status.UnknownVMs, sameAddresses):
+	case firstPlacement(old, host):
 	case !maps.Equal(old.Labels, host.Labels):
 		m.mark(outdated)
 		return added
@@ -199,6 +200,14 @@ func (t *table) setHost(name string, host *atlas.Host) (added bool) {
 // sameJoin reports whether a and b are versions of one host that has not joined again in between.
 func sameJoin(a, b *atlas.Host) bool {
 	return a != nil && b != nil && a.UID == b.UID && a.Status.Registration == b.Status.Registration
+}
+
+// firstPlacement reports whether host has received its first VM since it became Ready. A backup from
+// before then may say that the host is down, so only the rosters of the others would make a restored
+// server wait for it. Later placements can wait for the next sync.
+func firstPlacement(old, host *atlas.Host) bool {
+	readySince := atlas.ReadyCondition(host.Status.Readiness).LastTransitionTime
+	return old.Status.LastPlacedAt.Before(readySince) && host.Status.LastPlacedAt.After(old.Status.LastPlacedAt)
 }
 
 func sameAddresses(a, b atlasv1.UnknownVM) bool { return slices.Equal(a.Addresses, b.Addresses) }
