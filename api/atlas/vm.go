@@ -130,6 +130,7 @@ type VirtualMachineStatus struct {
 type ManifestStatus struct {
 	Sequence int64  `json:"sequence" doc:"A number that increases with each manifest."`
 	Digest   string `json:"digest,omitempty" doc:"Identifies the manifest's content."`
+	Restored bool   `json:"restored,omitempty" doc:"Set if the VM had a request pending in a backup that has been restored, until it is compared with its host."`
 }
 
 // AnnotationID holds the ID of an adopted VM on its host, if that does not derive from its name and UID.

@@ -20,6 +20,7 @@ import (
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/addresses"
 	"freehold.dev/freehold/internal/atlas/atlastest"
+	"freehold.dev/freehold/internal/atlas/vms"
 	"freehold.dev/freehold/internal/kernel/differences"
 	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/store"
@@ -75,6 +76,9 @@ func (h *history) restore(dir string, edits ...func()) {
 	}
 	h.start()
 }
+
+// markRestored is the edit of the restore command. Without it, the database has been rolled back.
+func (h *history) markRestored() { h.Update(vms.MarkRestored) }
 
 // replaceServer starts a server that knows nothing but the hosts.
 func (h *history) replaceServer() {
@@ -508,6 +512,61 @@ func TestPendingVMMayBeOnAHostThatWasDownInTheBackup(t *testing.T) {
 		h.Host("h3").SetDown(false)
 		h.sameVM(h.ready("web"), web)
 	})
+}
+
+func TestRestoredPendingVMWaitsForAHostThatWasDown(t *testing.T) {
+	inHistory(t, func(t *testing.T, h *history) {
+		backup, web := h.pendingWhileDown()
+		h.restore(backup, h.markRestored, h.makeRoom, func() {
+			for _, name := range []string{"h1", "h2"} { // so that no roster reveals that h3 has received VMs
+				_, err := h.Host(name).Client().Sync(t.Context(), metalv1.Sync{})
+				h.must(err)
+			}
+		})
+		h.finding(stored("web"), "Unverified", "h3")
+		h.undisturbed(1)
+		h.Host("h3").SetDown(false)
+		h.sameVM(h.ready("web"), web)
+	})
+}
+
+func TestWithdrawnRequestsAreNotCarriedOut(t *testing.T) {
+	for name, hostReturns := range map[string]bool{"rolled back after the host returned": true, "restored before the host returned": false} {
+		t.Run(name, func(t *testing.T) {
+			inHistory(t, func(t *testing.T, h *history) {
+				onH1 := func(vm *atlasv1.VirtualMachine) { vm.Spec.Placement.HostSelector = atlasv1.LabelHost + " in (h1,h2)" }
+				h.Host("h2").SetDown(true)
+				<-time.After(30 * time.Second)
+				web, db := h.create("web", onH1), h.create("db", onH1)
+				h.create("idle", onH1)
+				h.Host("h2").SetDown(false)
+				h.Host("h1").SetDown(true)
+				<-time.After(30 * time.Second)
+				h.edit("web", func(vm *atlas.VM) { vm.Spec.Power = atlasv1.PowerStopped })
+				migration := h.startMigration("db", "h2")
+				backup := h.backUp()
+				h.edit("web", func(vm *atlas.VM) { vm.Spec.Power = atlasv1.PowerRunning })
+				_, err := migrationKind.Delete(t.Context(), h.Store, named(migration))
+				h.must(err)
+
+				if hostReturns {
+					h.Host("h1").SetDown(false)
+					<-time.After(15 * time.Second)
+					h.restore(backup)
+				} else {
+					h.restore(backup, h.markRestored)
+					h.edit("idle", func(vm *atlas.VM) { vm.Labels = map[string]string{"edited": "after-the-restore"} })
+					h.Host("h1").SetDown(false)
+				}
+				h.finding(stored("web"), "spec.power Stored:stopped Observed:running", "the guest is shut down")
+				h.undisturbed(1)
+				h.resolve(stored("web"), meta.ResolutionAccept)
+				h.sameVM(h.ready("web"), web)
+				h.sameVM(h.ready("db"), db)
+				h.undisturbed(0)
+			})
+		})
+	}
 }
 
 func TestForgedManifestChangesOnlyWhatTheOperatorAccepts(t *testing.T) {

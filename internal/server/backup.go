@@ -11,6 +11,7 @@ import (
 	"strings"
 	"time"
 
+	"freehold.dev/freehold/internal/atlas/vms"
 	"freehold.dev/freehold/internal/backup"
 	"freehold.dev/freehold/internal/cloud/apply"
 	"freehold.dev/freehold/internal/cloud/tofu"
@@ -196,9 +197,9 @@ func importDatabase(ctx context.Context, dir DataDir, url string) error {
 	return errors.Join(importErr, err)
 }
 
-// edit runs one update on the database in a staging directory.
-func (d DataDir) edit(ctx context.Context, f func(store.Tx) error) error {
-	s, err := sqlite.Open(ctx, d.database(), sqlite.Options{MustExist: true})
+// edit runs one update on the database in a staging directory. To use objects, f needs all kinds.
+func (d DataDir) edit(ctx context.Context, f func(store.Tx) error, kinds ...store.Kind) error {
+	s, err := sqlite.Open(ctx, d.database(), sqlite.Options{MustExist: true, Kinds: kinds})
 	if err != nil {
 		return err
 	}
@@ -260,6 +261,9 @@ func Restore(ctx context.Context, st Storage, file, passphrase string) (*backup.
 	}
 	if entries, err = os.ReadDir(staging); err != nil {
 		return nil, fmt.Errorf("list restored files: %w", err)
+	}
+	if err := staged.Data.edit(ctx, vms.MarkRestored, kinds()...); err != nil {
+		return nil, fmt.Errorf("restore %s: %w", file, err)
 	}
 	if st.DatabaseURL != "" {
 		if err := prepareForPostgres(ctx, staged.Data); err != nil {

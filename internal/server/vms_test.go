@@ -1,6 +1,7 @@
 package server_test
 
 import (
+	"path/filepath"
 	"strings"
 	"testing"
 
@@ -8,6 +9,7 @@ import (
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/client"
 	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/server"
 	"freehold.dev/freehold/internal/server/servertest"
 )
 
@@ -26,5 +28,22 @@ func TestNoRoleReadsTheUserDataOfATenantsVM(t *testing.T) {
 	_, err := vms.Patch(t.Context(), "vmprod", []byte(`{"metadata": {"labels": {"`+cloudv1.LabelTenant+`": null}}}`))
 	if !client.IsInvalid(err) || !strings.Contains(err.Error(), "metadata.labels") {
 		t.Errorf("remove the tenant's label: %v, want an error about it", err)
+	}
+}
+
+func TestRestoreMarksPendingVMs(t *testing.T) {
+	t.Parallel()
+	dir, file := server.DataDir(t.TempDir()), filepath.Join(t.TempDir(), "backup")
+	s := startOn(t, dir)
+	servertest.Put(t, s, atlas.VMs, "web", func(*atlas.VM) {})
+	if _, err := server.Backup(t.Context(), server.Storage{Data: dir}, file, "", "test"); err != nil {
+		t.Fatal(err)
+	}
+	restored := server.DataDir(t.TempDir())
+	if _, err := server.Restore(t.Context(), server.Storage{Data: restored}, file, ""); err != nil {
+		t.Fatal(err)
+	}
+	if vm, err := client.VirtualMachines(startOn(t, restored).Admin).Get(t.Context(), "web"); err != nil || !vm.Status.Manifest.Restored {
+		t.Errorf("got %+v, %v; want a VM that is marked as restored", vm, err)
 	}
 }

@@ -46,18 +46,23 @@ func ParseMesh(s string) (netip.Prefix, error) {
 	return mesh, nil
 }
 
+// StoredMesh returns the prefix that [SetMesh] has recorded.
+func StoredMesh(r store.Reader) (netip.Prefix, error) {
+	mesh, err := load[netip.Prefix](r, meshBlob)
+	return cmp.Or(mesh, DefaultMesh), err
+}
+
 // SetMesh records the region's mesh prefix. It refuses a change while VMs exist, because their
 // addresses and their isolation depend on it.
 func SetMesh(ctx context.Context, s store.Store, mesh netip.Prefix) error {
 	var old netip.Prefix
 	err := s.View(ctx, func(r store.Reader) (err error) {
-		old, err = load[netip.Prefix](r, meshBlob)
+		old, err = StoredMesh(r)
 		return err
 	})
 	if err != nil {
 		return err
 	}
-	old = cmp.Or(old, DefaultMesh)
 	if old == mesh {
 		return nil
 	}

@@ -146,7 +146,7 @@ func (c *Controller) pending(tx store.Tx, name string) error {
 	}
 	if reason, message := s.obsolete(); reason != "" {
 		fail(&m.Status, reason, message)
-		return atlas.Migrations.Update(tx, m)
+		return errors.Join(atlas.Migrations.Update(tx, m), renewManifest(tx, s.vm))
 	}
 	var waitFor string
 	if m.Labels[atlasv1.LabelReason] == atlasv1.ReasonDrain {

@@ -45,3 +45,13 @@ func CancelOutdated(tx store.Tx, vm *atlas.VM, started time.Time) error {
 	fail(&m.Status, reasonCanceled, errOutdated.Error())
 	return atlas.Migrations.Update(tx, m)
 }
+
+// renewManifest makes the VM controller send a new manifest for vm, which may be nil. A migration that
+// ends before it has started thereby leaves a trace, so that an older database does not carry it out.
+func renewManifest(tx store.Tx, vm *atlas.VM) error {
+	if vm == nil || vm.Status.Manifest.Digest == "" {
+		return nil
+	}
+	vm.Status.Manifest.Digest = ""
+	return atlas.VMs.Update(tx, vm)
+}

@@ -127,9 +127,10 @@ func interruptions(name string, spec *atlasv1.VirtualMachineSpec, d *metalv1.Des
 	return nil
 }
 
-// changedFinding describes a VM whose host has a newer manifest, which is nil if it cannot be read. It
-// returns nil if the VM does not differ.
-func changedFinding(vm *atlas.VM, m *manifest, d *metalv1.Desired) *meta.Finding {
+// changedFinding describes a VM whose host may have a newer manifest, which is nil if it cannot be read.
+// It returns nil if the VM does not differ.
+func changedFinding(vm *atlas.VM, m *manifest, seen *metalv1.VM) *meta.Finding {
+	d := &seen.Desired
 	f := &meta.Finding{Object: referenceTo(vm.Name), Type: meta.DifferenceChanged}
 	restarts := vm.Spec.Restarts
 	if m == nil {
@@ -146,6 +147,9 @@ func changedFinding(vm *atlas.VM, m *manifest, d *metalv1.Desired) *meta.Finding
 		}
 		restarts = m.Spec.Restarts
 		f.Message = "the VM's host has newer values than the database: " + atlas.Abbreviate(names, 4)
+		if seen.ManifestSequence <= vm.Status.Manifest.Sequence {
+			f.Message = "the backup has a change that never reached the VM's host, and may have been withdrawn: " + atlas.Abbreviate(names, 4)
+		}
 		f.Accept = meta.Outcome{
 			Description:  "store the spec, labels and annotations that the host has",
 			Consequences: interruptions(vm.Name, &m.Spec, d, restarts),

@@ -105,7 +105,8 @@ func (r *run) silentHosts(ctx context.Context) (silent []string, _ error) {
 
 // knownToBeDown reports whether host was already down when the server started, or has joined since and
 // is not up yet. Such a host must not hold up ordinary work. If it did get VMs that the database lacks,
-// the other hosts reveal that; see [atlas.Unaccounted].
+// the other hosts reveal that; see [atlas.Unaccounted]. A database that is known to be restored cannot
+// tell whether a host has been down all along.
 func (r *run) knownToBeDown(host *atlas.Host) bool {
 	// Restarting the server does not end a wait that has begun.
 	awaited := r.difference != nil && slices.Contains(r.difference.Status.Fields, silentField(host.Name))
@@ -113,7 +114,8 @@ func (r *run) knownToBeDown(host *atlas.Host) bool {
 		return false
 	}
 	downSince := atlas.ReadyCondition(host.Status.Readiness).LastTransitionTime
-	return downSince.Before(r.started) || host.CreatedAt.After(r.started)
+	downAtStart := downSince.Before(r.started) && !r.vm.Status.Manifest.Restored
+	return downAtStart || host.CreatedAt.After(r.started)
 }
 
 // awaitOtherHosts returns a reason to wait if a VM that its host lacks may be on another, and the zero

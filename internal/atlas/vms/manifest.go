@@ -42,6 +42,8 @@ type manifest struct {
 	Mesh        netip.Prefix               `json:"mesh"`
 	MeshIPv4    netip.Addr                 `json:"meshIPv4"`
 	PublicIPv4  netip.Addr                 `json:"publicIPv4"`
+	// Generation makes a change leave a trace even if it is reverted before the host receives it.
+	Generation int64 `json:"generation,omitempty"`
 	// LastMigrationID makes each migration leave a trace, so that an older database does not repeat it.
 	LastMigrationID       string            `json:"lastMigrationID,omitempty"`
 	ReservedAddressLabels map[string]string `json:"reservedAddressLabels,omitempty"`
@@ -50,7 +52,7 @@ type manifest struct {
 func manifestOf(vm *atlas.VM, mesh netip.Prefix) *manifest {
 	return &manifest{
 		Version: manifestVersion, Name: vm.Name, UID: vm.UID, Labels: vm.Labels, Annotations: vm.Annotations, Spec: vm.Spec,
-		Mesh: mesh, MeshIPv4: vm.Status.MeshIPv4, PublicIPv4: vm.Status.PublicIPv4, LastMigrationID: vm.Status.LastMigrationID,
+		Mesh: mesh, MeshIPv4: vm.Status.MeshIPv4, PublicIPv4: vm.Status.PublicIPv4, Generation: vm.Generation, LastMigrationID: vm.Status.LastMigrationID,
 	}
 }
 
@@ -92,6 +94,7 @@ func decodeManifest(data string) *manifest {
 // the host's own is not newer.
 func (r *run) publish(ctx context.Context, seen *metalv1.VM) error {
 	m, status := manifestOf(r.vm, r.cfg.Mesh), &r.vm.Status.Manifest
+	status.Restored = false
 	if digest := m.digest(); digest != status.Digest {
 		// Following the clock keeps two databases with a common past from using the same number.
 		*status = atlasv1.ManifestStatus{Sequence: max(status.Sequence+1, time.Now().UnixMilli()), Digest: digest}

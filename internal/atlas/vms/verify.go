@@ -53,7 +53,8 @@ func (c *Controller) setVerified(name, uid string) {
 // verify checks that the database is not behind the VM's host. If it is, verify either catches up and
 // returns errSuperseded, or returns the verdict of a VM that must be left alone.
 func (r *run) verify(ctx context.Context, seen *metalv1.VM) (held *verdict, _ error) {
-	if seen.ManifestSequence > r.vm.Status.Manifest.Sequence {
+	mayBeWithdrawn := r.vm.Status.Manifest.Restored && seen.ManifestSequence > 0
+	if seen.ManifestSequence > r.vm.Status.Manifest.Sequence || mayBeWithdrawn {
 		r.setVerified(r.vm.Name, "")
 		return r.catchUp(ctx, seen)
 	}
@@ -67,7 +68,7 @@ func (r *run) verify(ctx context.Context, seen *metalv1.VM) (held *verdict, _ er
 	return nil, r.clearDifference(ctx)
 }
 
-// catchUp handles a VM whose host has a newer manifest than the database.
+// catchUp handles a VM whose host has a newer manifest than the database, or that [MarkRestored] has marked.
 func (r *run) catchUp(ctx context.Context, seen *metalv1.VM) (held *verdict, _ error) {
 	stored, err := r.client.GetManifest(ctx, r.id)
 	if err != nil {
@@ -85,7 +86,7 @@ func (r *run) catchUp(ctx context.Context, seen *metalv1.VM) (held *verdict, _ e
 	if held, err := r.keepAddresses(ctx, seen, meshIPv4, publicIPv4); held != nil || err != nil {
 		return held, err
 	}
-	finding := changedFinding(r.vm, m, &seen.Desired)
+	finding := changedFinding(r.vm, m, seen)
 	resolution := meta.ResolutionEnforce // if nothing differs, that changes nothing
 	err = r.update(ctx, func(tx store.Tx, vm *atlas.VM) (err error) {
 		if finding != nil {
