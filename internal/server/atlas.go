@@ -66,11 +66,12 @@ func (s *Server) buildAtlas(ctx context.Context) error {
 	}
 	syncer := s.newSyncer(machines.Observe)
 	s.workers = append(s.workers, syncer.Run)
+	guard := newControlPlaneGuard(s.Store)
 	mover := migrations.New(migrations.Config{
-		Store: s.Store, Connect: s.atlas.connect, Signer: s.atlas.signer, CanDisrupt: newControlPlaneGuard().canDisrupt, Informed: syncer.Informed,
-		Hold: machines.Hold,
+		Store: s.Store, Connect: s.atlas.connect, Signer: s.atlas.signer, CanDisrupt: guard.canDisrupt, Started: guard.started,
+		Informed: syncer.Informed, Hold: machines.Hold,
 	})
-	return errors.Join(mover.Add(s.controllers), syncer.Add(s.controllers), hosts.TokenCollector{Store: s.Store}.Add(s.controllers))
+	return errors.Join(mover.Add(s.controllers), guard.add(s.controllers), syncer.Add(s.controllers), hosts.TokenCollector{Store: s.Store}.Add(s.controllers))
 }
 
 // connectHosts sets up the server's credentials for hosts.

@@ -1,39 +1,49 @@
 package server
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"slices"
 	"time"
 
+	"k8s.io/apimachinery/pkg/labels"
+
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/migrations"
+	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/controller/disruption"
+	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// controlPlaneGuard keeps Atlas from moving a control-plane VM that its tenant cannot spare.
+// movePoll is how often recorded moves are checked for their end.
+const movePoll = 2 * time.Second
+
+// controlPlaneGuard keeps Atlas from moving a control-plane VM that its tenant cannot spare, and
+// keeps the tenant from disrupting its control plane during a move.
 type controlPlaneGuard struct {
+	store store.Store
 	// startedAt is when the server began to probe machines.
 	startedAt time.Time
 	// settle is the time within which every machine is probed again.
 	settle time.Duration
 }
 
-func newControlPlaneGuard() controlPlaneGuard {
+func newControlPlaneGuard(s store.Store) controlPlaneGuard {
 	t := cluster.Timing{}.WithDefaults()
-	return controlPlaneGuard{startedAt: time.Now(), settle: 2*t.ProbeInterval + t.MachineProbeTimeout}
+	return controlPlaneGuard{store: s, startedAt: time.Now(), settle: 2*t.ProbeInterval + t.MachineProbeTimeout}
 }
 
 // canDisrupt implements [migrations.Config.CanDisrupt].
 func (g controlPlaneGuard) canDisrupt(r store.Reader, vm *atlas.VM) (waitFor string, err error) {
-	if cloudv1.Role(vm.Labels[cloudv1.LabelRole]) != cloudv1.RoleControlPlane {
+	name := controlPlaneOf(vm.Labels)
+	if name == "" {
 		return "", nil
 	}
-	name := vm.Labels[cloudv1.LabelTenant]
 	tenant, err := cluster.Read(r, name)
 	if errors.Is(err, store.ErrNotFound) {
 		return "", nil
@@ -71,4 +81,82 @@ func (g controlPlaneGuard) unobserved(m *atlas.Migration) bool {
 	}
 	probingFor := min(time.Since(m.UpdatedAt), time.Since(g.startedAt))
 	return probingFor < g.settle
+}
+
+// controlPlaneOf returns the tenant whose control plane a VM with these labels belongs to, or "".
+func controlPlaneOf(vmLabels map[string]string) string {
+	if cloudv1.Role(vmLabels[cloudv1.LabelRole]) != cloudv1.RoleControlPlane {
+		return ""
+	}
+	return vmLabels[cloudv1.LabelTenant]
+}
+
+// started implements [migrations.Config.Started].
+func (g controlPlaneGuard) started(tx store.Tx, vm *atlas.VM) error {
+	if tenant := controlPlaneOf(vm.Labels); tenant != "" {
+		return g.recordMoves(tx, tenant)
+	}
+	return nil
+}
+
+// recordMoves tells the named tenant which of its control-plane VMs are moving, or were rebooted by a
+// move and have not been probed since.
+func (g controlPlaneGuard) recordMoves(tx store.Tx, name string) error {
+	tenant, err := atlas.Lookup(tx, cloud.Tenants, name)
+	if tenant == nil {
+		return err
+	}
+	selector := labels.Set{cloudv1.LabelTenant: name, cloudv1.LabelRole: string(cloudv1.RoleControlPlane)}.AsSelector()
+	members, _, err := atlas.VMs.List(tx, store.Query{Selector: selector})
+	if err != nil {
+		return fmt.Errorf("list the control-plane VMs of tenant %s: %w", name, err)
+	}
+	var moves []cluster.Move
+	for _, vm := range members {
+		history, err := migrations.History(tx, vm)
+		if err != nil {
+			return fmt.Errorf("list the migrations of VM %s: %w", vm.Name, err)
+		}
+		migration := vm.Status.Migration
+		if i := slices.IndexFunc(history, g.unobserved); i >= 0 && migration == "" {
+			migration = history[i].Name
+		}
+		if migration != "" {
+			moves = append(moves, cluster.Move{VM: vm.Name, Migration: migration, Address: vm.Status.PublicIPv4.String()})
+		}
+	}
+	return disruption.SetMoves(tx, tenant, moves)
+}
+
+// add registers the controller that removes moves from their tenant's record once they have ended.
+func (g controlPlaneGuard) add(m *reconcile.Manager) error {
+	tenantOf := func(e store.Event) []string {
+		if tenant := controlPlaneOf(e.Object.Labels); tenant != "" {
+			return []string{tenant}
+		}
+		return nil
+	}
+	return m.Add(reconcile.Controller{
+		Name: "control-plane-moves", Reconciler: reconcile.Func(g.followMoves), BackoffMax: movePoll, Debounce: movePoll,
+		Sources: []reconcile.Source{
+			{Query: store.Query{Kind: atlas.VMs.Kind.Name}, Keys: tenantOf},
+			{Query: store.Query{Kind: cloud.Tenants.Kind.Name}}, // its VMs may be gone when the server starts
+		},
+	})
+}
+
+func (g controlPlaneGuard) followMoves(ctx context.Context, name string) (reconcile.Result, error) {
+	var moves []cluster.Move
+	err := g.store.View(ctx, func(r store.Reader) error {
+		tenant, err := atlas.Lookup(r, cloud.Tenants, name)
+		if tenant == nil {
+			return err
+		}
+		moves, err = disruption.Moves(r, tenant)
+		return err
+	})
+	if err != nil || len(moves) == 0 {
+		return reconcile.Result{}, err
+	}
+	return reconcile.Result{After: movePoll}, g.store.Update(ctx, func(tx store.Tx) error { return g.recordMoves(tx, name) })
 }

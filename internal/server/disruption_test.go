@@ -1,6 +1,7 @@
 package server
 
 import (
+	"crypto/ed25519"
 	"net/netip"
 	"strings"
 	"testing"
@@ -8,17 +9,24 @@ import (
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/client/metal"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/atlastest"
+	"freehold.dev/freehold/internal/atlas/migrations"
 	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/controller/cluster/clustertest"
+	"freehold.dev/freehold/internal/cloud/controller/disruption"
+	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/testkit/bubble"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 func TestControlPlaneGuard(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
-		r, guard := atlastest.NewRegion(t, cloud.Kinds()...), newControlPlaneGuard()
+		r := atlastest.NewRegion(t, cloud.Kinds()...)
+		guard := newControlPlaneGuard(r.Store)
 		tenant := clustertest.New().With("cp", cloudv1.RoleControlPlane, 2, 0, 1)
 		r.Update(func(tx store.Tx) error { return cloud.Tenants.Create(tx, tenant.Tenant) })
 		var vms []*atlas.VM
@@ -53,5 +61,55 @@ func TestControlPlaneGuard(t *testing.T) {
 		check(vms[0], "is not healthy")
 		check(vms[1], "")
 		check(r.AddVM("other", ""), "")
+	})
+}
+
+func TestUpdateWaitsForAMove(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		r := atlastest.NewRegion(t, cloud.Kinds()...)
+		r.AddHost("h1", atlastest.Capacity(4096))
+		r.AddHost("h2", atlastest.Capacity(4096))
+		tenant := clustertest.New().With("cp", cloudv1.RoleControlPlane, 3, 0, 1, 2)
+		r.Update(func(tx store.Tx) error { return cloud.Tenants.Create(tx, tenant.Tenant) })
+		for _, m := range tenant.Machines {
+			r.Update(func(tx store.Tx) error { return cloud.Machines.Create(tx, m) })
+		}
+		r.AddVM("first", "h1", func(vm *atlas.VM) { vm.Labels = tenant.Machines[0].Labels })
+		guard := newControlPlaneGuard(r.Store)
+		mover := migrations.New(migrations.Config{
+			Store: r.Store, Connect: r.Connect, Signer: metal.Signer{KeyID: "key", Key: ed25519.NewKeyFromSeed(make([]byte, ed25519.SeedSize))},
+			Started: guard.started, Informed: func() bool { return true }, Hold: func(*atlas.VM) string { return "" },
+		})
+		r.Run(mover.Add, guard.add)
+		check := func(when string, want bool) {
+			t.Helper()
+			s, err := cluster.Load(t.Context(), r.Store, tenant.Tenant.Name)
+			if err != nil {
+				t.Fatal(err)
+			}
+			if blocker := disruption.Blocker(s, s.Machines[1], disruption.Update); strings.Contains(blocker, "VM first is moving") != want {
+				t.Errorf("%s, the update waits for %q", when, blocker)
+			}
+		}
+		awaitHost := func(host string, moving bool) {
+			t.Helper()
+			wait.Until(t, "the VM is on "+host, func() (atlasv1.VirtualMachineStatus, bool) {
+				s := atlastest.Get(r, atlas.VMs, "first").Status
+				return s, s.Host == host && (s.Migration != "") == moving
+			})
+		}
+
+		check("before the move", false)
+		m := &atlasv1.Migration{Spec: atlasv1.MigrationSpec{VirtualMachine: "first", Mode: atlasv1.MigrationCold}}
+		if _, err := migrations.Definition().Create(t.Context(), r.Store, resource.Request{}, m); err != nil {
+			t.Fatal(err)
+		}
+		awaitHost("h1", true)
+		check("during the move", true)
+		awaitHost("h2", false)
+		<-time.After(guard.settle / 2)
+		check("before the next probe", true)
+		<-time.After(guard.settle)
+		check("afterward", false)
 	})
 }

@@ -98,6 +98,6 @@ func (c *Controller) adoptOne(ctx context.Context, s state) error {
 		}
 		atlas.Reserve(vm, host.Name, atlas.SizeOf(&to.Desired))
 		vm.Status.Migration = m.Name
-		return atlas.SaveVM(tx, vm)
+		return c.saveStarted(tx, vm)
 	})
 }

@@ -39,6 +39,8 @@ type Config struct {
 	// CanDisrupt, if set, returns what a running VM has to wait for before the server may move it on
 	// its own behalf, or "". It is called inside transactions.
 	CanDisrupt func(r store.Reader, vm *atlas.VM) (waitFor string, err error)
+	// Started, if set, is called in the transaction that starts a migration, after vm has been stored.
+	Started func(tx store.Tx, vm *atlas.VM) error
 	// Informed reports whether the server has heard from its hosts since it started. Until then,
 	// a stored drain may be one that was stopped after the database was backed up.
 	Informed func() bool
@@ -51,6 +53,14 @@ type Controller struct{ Config }
 
 // New returns a Controller.
 func New(c Config) *Controller { return &Controller{c} }
+
+// saveStarted stores a VM whose migration starts in tx.
+func (c *Controller) saveStarted(tx store.Tx, vm *atlas.VM) error {
+	if err := atlas.SaveVM(tx, vm); err != nil || c.Started == nil {
+		return err
+	}
+	return c.Started(tx, vm)
+}
 
 // Add registers the controllers.
 func (c *Controller) Add(m *reconcile.Manager) error {

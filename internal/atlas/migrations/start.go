@@ -75,7 +75,7 @@ func (s *starter) start(m *atlas.Migration, vm *atlas.VM, source *atlas.Host) (w
 	status.StartedAt = time.Now().UTC()
 	status.ID = attemptID(m.Name, status.StartedAt, vm.Revision)
 	report(status, atlasv1.MigrationCopying, "copying the VM to host "+destination)
-	return "", atlas.SaveVM(s.tx, vm)
+	return "", s.saveStarted(s.tx, vm)
 }
 
 // place reserves the next destination of m. If there is none, it returns the reason instead.

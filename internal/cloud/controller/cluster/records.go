@@ -11,14 +11,22 @@ import (
 // The records in a [Snapshot]. They are declared here because their owners import this package.
 // TestRecordOwners checks that no other package uses them.
 const (
-	EndpointRecord  record.Kind[Endpoint]  = "endpoint"  // owned by allocate
-	BootstrapRecord record.Kind[Bootstrap] = "bootstrap" // owned by join
-	RemovalsRecord  record.Kind[Removals]  = "removals"  // owned by removal
-	RolloutRecord   record.Kind[Rollout]   = "rollout"   // owned by rollout
-	SequenceRecord  record.Kind[Sequence]  = "sequence"  // owned by rollback
-
+	EndpointRecord    record.Kind[Endpoint]    = "endpoint"     // owned by allocate
+	BootstrapRecord   record.Kind[Bootstrap]   = "bootstrap"    // owned by join
+	RemovalsRecord    record.Kind[Removals]    = "removals"     // owned by removal
+	RolloutRecord     record.Kind[Rollout]     = "rollout"      // owned by rollout
+	SequenceRecord    record.Kind[Sequence]    = "sequence"     // owned by rollback
+	MovesRecord       record.Kind[[]Move]      = "moves"        // owned by disruption
 	HealthHoldsRecord record.Kind[HealthHolds] = "health-holds" // owned by healthcheck
 )
+
+// Move is the migration of a control-plane machine's VM to another host, or the reboot that follows it.
+type Move struct {
+	VM        string `json:"vm"`
+	Migration string `json:"migration"`
+	// Address is the machine's IP address.
+	Address string `json:"address"`
+}
 
 // Sequence numbers the desired states of a tenant.
 type Sequence struct {

@@ -14,12 +14,12 @@ import (
 // TestRecordOwners checks that each shared record can be written by only one package.
 func TestRecordOwners(t *testing.T) {
 	want := map[string][]string{
-		"cluster.EndpointRecord":  {"controller/allocate"},
-		"cluster.BootstrapRecord": {"controller/join"},
-		"cluster.RemovalsRecord":  {"controller/removal"},
-		"cluster.RolloutRecord":   {"controller/rollout"},
-		"cluster.SequenceRecord":  {"controller/rollback"},
-
+		"cluster.EndpointRecord":    {"controller/allocate"},
+		"cluster.BootstrapRecord":   {"controller/join"},
+		"cluster.RemovalsRecord":    {"controller/removal"},
+		"cluster.RolloutRecord":     {"controller/rollout"},
+		"cluster.SequenceRecord":    {"controller/rollback"},
+		"cluster.MovesRecord":       {"controller/disruption"},
 		"cluster.HealthHoldsRecord": {"controller/healthcheck"},
 	}
 	reference := regexp.MustCompile(`\bcluster\.\w+Record\b`)

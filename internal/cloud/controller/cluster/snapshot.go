@@ -28,14 +28,14 @@ type Snapshot struct {
 	Restore  *cloud.EtcdRestore // the one in progress, or nil
 
 	// Each record is written by only one package.
-	Apply     *apply.Record // by apply
-	Endpoint  Endpoint      // by allocate
-	Bootstrap Bootstrap     // by join
-	Removals  Removals      // by removal
-	Rollout   Rollout       // by rollout
-	Sequence  Sequence      // by rollback
-
-	HealthHolds HealthHolds // by healthcheck
+	Apply       *apply.Record // by apply
+	Endpoint    Endpoint      // by allocate
+	Bootstrap   Bootstrap     // by join
+	Removals    Removals      // by removal
+	Rollout     Rollout       // by rollout
+	Sequence    Sequence      // by rollback
+	Moves       []Move        // by disruption
+	HealthHolds HealthHolds   // by healthcheck
 }
 
 // Read returns a snapshot of the named tenant, or store.ErrNotFound.
@@ -80,6 +80,9 @@ func (s *Snapshot) readRecords(r store.Reader) (err error) {
 		return err
 	}
 	if s.Sequence, err = SequenceRecord.Read(r, uid); err != nil {
+		return err
+	}
+	if s.Moves, err = MovesRecord.Read(r, uid); err != nil {
 		return err
 	}
 	if s.HealthHolds, err = HealthHoldsRecord.Read(r, uid); err != nil {

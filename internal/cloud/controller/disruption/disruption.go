@@ -3,7 +3,7 @@
 // Inputs: a snapshot, or the health that each etcd member reports about itself.
 //
 // Output: a blocker, which is a message that explains why an operation must wait, or "" if it may
-// start. The package changes nothing.
+// start. The package writes only the record of moves; see [SetMoves].
 package disruption
 
 import (
@@ -69,6 +69,9 @@ func Blocker(s *cluster.Snapshot, m *cloud.Machine, op Operation) string {
 			return describe(other, string(current))
 		}
 	}
+	if blocker := awaitedMove(s, m, op); blocker != "" {
+		return blocker
+	}
 	// With two control-plane machines, a new update waits for a scale-down to one. It does not wait
 	// for a scale-up, because the third machine may never arrive. An update in progress continues,
 	// because it holds the lock that the scale-down needs.
@@ -102,6 +105,9 @@ func ScaleUpBlocker(s *cluster.Snapshot, slots []string) string {
 		if op := inProgress(s, m); op == Restart || op == Update {
 			return describe(m, string(op))
 		}
+	}
+	if moves := memberMoves(s); len(moves) > 0 {
+		return describeMove(moves[0])
 	}
 	return ""
 }

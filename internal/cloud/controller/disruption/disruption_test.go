@@ -34,6 +34,12 @@ func TestBlocker(t *testing.T) {
 		return func(s clustertest.Builder) { s.Removing(slot).Removals.Of(slot).HoldsLock = begun }
 	}
 	unhealthy := func(slot string) change { return func(s clustertest.Builder) { s.At(slot).Status.Ready = false } }
+	moving := func(slot string) change {
+		return func(s clustertest.Builder) {
+			a, _ := cloudv1.ParseMachineAddress(s.At(slot).Spec.ManagementAddress)
+			s.Moves = []cluster.Move{{VM: slot, Address: a.Host}}
+		}
+	}
 	count := func(n int) change { return func(s clustertest.Builder) { s.Groups[0].Spec.Count = n } }
 	gone := func(s clustertest.Builder) { s.Machines = append(s.Machines[:2:2], s.Machines[3:]...) }
 
@@ -56,6 +62,8 @@ func TestBlocker(t *testing.T) {
 		"peer restarting, removal queued":     {all(restart("cp-1", cloudv1.Restart{StartedAt: &at}), remove("cp-1", false), unhealthy("cp-0")), "worker-restart worker-change"},
 		"peer unhealthy":                      {unhealthy("cp-1"), "restart change remove worker-restart worker-change"},
 		"peer and self unhealthy":             {all(unhealthy("cp-0"), unhealthy("cp-1")), "restart change remove worker-restart worker-change"},
+		"peer moving":                         {moving("cp-1"), "worker-restart worker-change"},
+		"self moving":                         {moving("cp-0"), "remove worker-restart worker-change"},
 		"self restarting":                     {restart("cp-0", cloudv1.Restart{StartedAt: &at}), "restart remove worker-restart worker-change"},
 		"self updating":                       {step("cp-0", cluster.Step{Kind: "talos"}), "change remove worker-restart worker-change"},
 		"worker updating":                     {step("w-0", cluster.Step{Kind: "talos"}), "restart change remove worker-change"},
@@ -96,8 +104,13 @@ func TestScaleUpBlocker(t *testing.T) {
 	}{
 		"idle":                {func(clustertest.Builder) {}, ""},
 		"restart in progress": {func(s clustertest.Builder) { s.At("cp-1").Spec.Restart = &cloudv1.Restart{StartedAt: &at} }, "is restarting"},
+		"move in progress":    {func(s clustertest.Builder) { s.Moves = []cluster.Move{{VM: "cp-1"}} }, "is moving"},
 		"restart queued":      {func(s clustertest.Builder) { s.At("cp-1").Spec.Restart = &cloudv1.Restart{} }, ""},
 		"update in progress":  {func(s clustertest.Builder) { s.Rollout.Steps = []cluster.Step{{Slot: "cp-1", Machine: "m-cp-1"}} }, "is being updated"},
+		"move of a removed machine": {func(s clustertest.Builder) {
+			s.Moves = []cluster.Move{{VM: "cp-1", Address: s.At("cp-1").Spec.ManagementAddress}}
+			s.Removing("cp-1").Removals.Of("cp-1").Destroyable = true
+		}, ""},
 		"update failed": {func(s clustertest.Builder) {
 			s.Rollout.Steps = []cluster.Step{{Slot: "cp-1", Machine: "m-cp-1", Error: "no"}}
 		}, ""},
