@@ -309,6 +309,27 @@ func icmp6(kind byte) []expr.Any {
 		&expr.Payload{DestRegister: 1, Base: expr.PayloadBaseTransportHeader, Offset: 0, Len: 1}, compare(expr.CmpOpEq, kind))
 }
 
+// portRefusals returns a match for each of the kernel's replies to a packet for a closed port.
+func portRefusals() [][]expr.Any {
+	header := func(offset uint32, want ...byte) []expr.Any {
+		load := &expr.Payload{DestRegister: 1, Base: expr.PayloadBaseTransportHeader, Offset: offset, Len: uint32(len(want))}
+		return []expr.Any{load, compare(expr.CmpOpEq, want...)}
+	}
+	const (
+		unreachable4, portUnreachable4 = 3, 3
+		unreachable6, portUnreachable6 = 1, 4
+
+		tcpSequenceOffset, tcpFlagsOffset = 4, 13
+		tcpReset, tcpAck                  = 0x04, 0x10
+	)
+	return [][]expr.Any{
+		slices.Concat(l4(unix.IPPROTO_ICMP), header(0, unreachable4, portUnreachable4)),
+		slices.Concat(l4(unix.IPPROTO_ICMPV6), header(0, unreachable6, portUnreachable6)),
+		// The sequence number 0 tells the reply to a SYN from the end of a connection (RFC 9293, 3.10.7.1).
+		slices.Concat(l4(unix.IPPROTO_TCP), header(tcpFlagsOffset, tcpReset|tcpAck), header(tcpSequenceOffset, 0, 0, 0, 0)),
+	}
+}
+
 func established() []expr.Any { return ctState(expr.CtStateBitESTABLISHED | expr.CtStateBitRELATED) }
 
 // invalid matches packets that conntrack rejects. They would otherwise bypass NAT.

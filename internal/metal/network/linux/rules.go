@@ -226,6 +226,11 @@ func (g guestRules) buildServices(r *ruleset) {
 		r.rule(in, guest, icmp6(kind), accept())
 	}
 	out := r.hook("output", nftables.ChainTypeFilter, nftables.ChainHookOutput, nftables.ChainPriorityFilter, nftables.ChainPolicyDrop)
+	// The input chain admits only the services' ports, so these mean that metald is down. A refusal would
+	// fail a lookup or a request at once, whereas a client that gets no reply retries until metald is back.
+	for _, refusal := range portRefusals() {
+		r.rule(out, refusal, drop())
+	}
 	r.rule(out, oif(tapName), accept())
 	r.rule(out, established(), accept())
 }

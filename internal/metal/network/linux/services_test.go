@@ -5,6 +5,7 @@ package linux
 import (
 	"context"
 	"encoding/binary"
+	"errors"
 	"fmt"
 	"net"
 	"net/http"
@@ -12,6 +13,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync"
 	"syscall"
 	"testing"
 	"time"
@@ -257,6 +259,42 @@ func TestDNSForwarding(t *testing.T) {
 	}
 	if a, err := g.queryDNS("udp", server, "freehold.example.", dns.TypeA, dropTimeout); err == nil {
 		t.Errorf("mesh-only VM got a DNS reply: %v", a)
+	}
+}
+
+func TestGuestIsNotRefusedWhileServicesAreDown(t *testing.T) {
+	m := newTestHost(t)
+	spec := metalv1.NetworkSpec{Egress: metalv1.EgressUplink}
+	link := m.ensure(1, spec)
+	g := m.guest(1, link).static(link.Guest)
+	for _, server := range link.Guest.DNS {
+		wait.NoError(t, "the gateway responds", func() error { return g.ping(server.String(), time.Second) })
+	}
+	m.net.Close()
+	connected := make(chan error, 1)
+	go func() {
+		c, err := g.dial(t.Context(), "tcp", net.JoinHostPort(gateway4.String(), "53"))
+		if err == nil {
+			c.Close()
+		}
+		connected <- err
+	}()
+	var queries sync.WaitGroup
+	for _, server := range link.Guest.DNS {
+		for _, kind := range []string{"udp", "tcp"} {
+			queries.Go(func() {
+				_, err := g.queryDNS(kind, server.String(), "freehold.example.", dns.TypeA, dropTimeout)
+				if failure, ok := errors.AsType[net.Error](err); !ok || !failure.Timeout() {
+					t.Errorf("%s by %s: %v, want a timeout", server, kind, err)
+				}
+			})
+		}
+	}
+	queries.Wait()
+	m.start()
+	m.ensure(1, spec)
+	if err := <-connected; err != nil {
+		t.Errorf("a connection that began during the outage: %v", err)
 	}
 }
 
