@@ -4,6 +4,8 @@ import (
 	"net/http"
 	"strings"
 	"testing"
+
+	"freehold.dev/freehold/internal/server/servertest"
 )
 
 const prodYAML = `# the group comes first on purpose
@@ -92,6 +94,7 @@ func TestApplyRejectsDeletingObject(t *testing.T) {
 }
 
 func TestApplyRejectsInvalidManifests(t *testing.T) {
+	server := servertest.New(t)
 	for name, c := range map[string]struct{ content, want string }{
 		"no kind":            {"metadata: {name: a}", "document 1: kind is required"},
 		"other kind":         {"kind: Pod\nmetadata: {name: a}", `unknown resource type "Pod"`},
@@ -118,7 +121,7 @@ func TestApplyRejectsInvalidManifests(t *testing.T) {
 		"empty":              {"# nothing\n", "no resources found"},
 	} {
 		t.Run(name, func(t *testing.T) {
-			s := newShell(t)
+			s := newShellOn(t, server)
 			e := s.fails("apply", "-f", s.file("x.yaml", c.content))
 			has(t, e, c.want)
 			s.assertNoWrites()

@@ -73,6 +73,10 @@ func TestErrorMessages(t *testing.T) {
 
 // Every name that get prints must work with every generic verb.
 func TestGenericVerbsCoverAllKinds(t *testing.T) {
+	formats := []string{"yaml", "json"}
+	if testing.Short() {
+		formats = formats[:1]
+	}
 	withNodes(t, func(t *testing.T, s *shell, local *testAgent) {
 		s.populate()
 		s.ok("apply", "-f", s.file("patch.yaml", patchYAML))
@@ -91,7 +95,7 @@ func TestGenericVerbsCoverAllKinds(t *testing.T) {
 				continue // the fixture need not cover kinds that are added later
 			}
 			s.ok(append([]string{"describe"}, names...)...)
-			for _, format := range []string{"yaml", "json"} {
+			for _, format := range formats {
 				for _, what := range []string{kind, names[0]} {
 					s.stdin = s.ok("get", what, "-o", format)
 					if out := s.ok("apply", "-f", "-"); out == "" || strings.Count(out, " unchanged\n") != strings.Count(out, "\n") {

@@ -82,11 +82,14 @@ func (r *env) untilFollowed(tenant, slot string, address netip.Addr) {
 }
 
 func TestRemovalAfterAddressSwapResetsTheRightMachine(t *testing.T) {
-	for name, uuid := range map[string]string{
-		"distinct UUIDs":   "",
-		"duplicate UUIDs":  "8d7c2a52-6d0b-4a0e-9f3b-0c6f6a1e2b11",
-		"placeholder UUID": "03000200-0400-0500-0006-000700080009",
-	} {
+	uuids := map[string]string{
+		"distinct UUIDs":  "",
+		"duplicate UUIDs": "8d7c2a52-6d0b-4a0e-9f3b-0c6f6a1e2b11",
+	}
+	if !testing.Short() {
+		uuids["placeholder UUID"] = "03000200-0400-0500-0006-000700080009"
+	}
+	for name, uuid := range uuids {
 		t.Run(name, func(t *testing.T) {
 			inVirtualTime(t, 0, func(r *env) {
 				machines := r.addHardware(2, uuid)
