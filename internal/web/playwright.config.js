@@ -3,6 +3,7 @@ import { defineConfig } from "@playwright/test";
 export default defineConfig({
   testDir: "e2e",
   outputDir: "../../build/console/results",
+  grepInvert: process.env.SOAK === "1" ? undefined : /@soak/,
   reporter: "list",
   workers: 1,
   timeout: 300_000,

@@ -46,7 +46,7 @@ test("a dialog keeps a concurrent change, and shows one that conflicts", async (
   expect(await spec("paused")).toBe("true");
 });
 
-test("a form's input survives navigation, and carries over to YAML", async ({ page, ui }) => {
+test("a form's input survives navigation, and carries over to YAML @soak", async ({ page, ui }) => {
   await ui.logIn("/ui/new/tenants");
   await ui.fill({ Name: "drafted" });
   const navigation = page.getByRole("navigation", { name: "Main" });
@@ -68,7 +68,7 @@ test("a form's input survives navigation, and carries over to YAML", async ({ pa
   await expect(page.getByRole("heading", { name: "Log in" })).toBeVisible();
 });
 
-test("an editor's text survives a slow save and the deletion of its object", async ({ page, ui, sandbox }) => {
+test("an editor's text survives a slow save and the deletion of its object @soak", async ({ page, ui, sandbox }) => {
   ui.expectedErrors.push(/status of 404.*address-pools\/slow/);
   await sandbox.cli("apply -f -", pool("slow", "192.0.2.0/28"));
   await ui.logIn("/ui/address-pools/slow?tab=yaml");
@@ -99,7 +99,7 @@ test("an editor's text survives a slow save and the deletion of its object", asy
   await expect(page.getByText("Unsaved changes")).toBeHidden();
 });
 
-test("a stream's dialogs follow its changes", async ({ page, ui, sandbox }) => {
+test("a stream's dialogs follow its changes @soak", async ({ page, ui, sandbox }) => {
   await sandbox.cli("run stream local/busy -f -", pipeline(1));
   await sandbox.cli("run stream local/busy -f -", pipeline(2));
   await ui.logIn("/ui/streams/local/busy?tab=versions&from=&to=");
@@ -166,7 +166,7 @@ test("a paused rollout stays paused, and a failed one returns to its last versio
   await ui.expectStatus("Completed");
 });
 
-test("more windows than connections stay live, and follow a change of role", async ({ page, ui, sandbox }) => {
+test("more windows than connections stay live, and follow a change of role @soak", async ({ page, ui, sandbox }) => {
   await sandbox.cli("create user grace --role edit --password-stdin", "a long password");
   await ui.logIn("/ui/account", "grace", "a long password");
   await expect(ui.card("Profile")).toContainText("edit");

@@ -166,22 +166,27 @@ class Console {
     ]) {
       await page.emulateMedia({ colorScheme });
       await page.setViewportSize(viewport);
-      const { violations } = await page.evaluate(() => window.axe.run({ resultTypes: ["violations"], preload: false }));
-      const serious = violations.filter((v) => ["serious", "critical"].includes(v.impact));
-      expect
-        .soft(
-          serious.flatMap((v) => v.nodes.map((node) => `${v.id}: ${node.html}`)),
-          `${name}, ${variant}`,
-        )
-        .toEqual([]);
-      const overflow = await page.evaluate(() => document.documentElement.scrollWidth - innerWidth);
-      expect.soft(overflow, `horizontal overflow of ${name}, ${variant}`).toBeLessThanOrEqual(0);
+      // axe is slow, so only the soak tier runs it on the second variant.
+      if (variant === "light" || process.env.SOAK === "1") {
+        expect.soft(await this.seriousViolations(), `${name}, ${variant}`).toEqual([]);
+      }
+      // A terminal adapts to a new size only after the browser has reported it.
+      const overflow = () => page.evaluate(() => document.documentElement.scrollWidth - innerWidth);
+      await expect.poll(overflow, `horizontal overflow of ${name}, ${variant}`).toBeLessThanOrEqual(0);
       if (process.env.SCREENSHOTS === "1") {
         await page.screenshot({ path: `../../build/console/${name}.${variant}.png`, fullPage: true, caret: "initial" });
       }
     }
     await page.emulateMedia({ colorScheme: "light" });
     await page.setViewportSize(desktop);
+  }
+
+  /** Returns the serious findings of axe, which must be loaded. */
+  async seriousViolations() {
+    const options = { resultTypes: ["violations"], preload: false };
+    const { violations } = await this.page.evaluate((options) => window.axe.run(options), options);
+    const serious = violations.filter((v) => ["serious", "critical"].includes(v.impact));
+    return serious.flatMap((v) => v.nodes.map((node) => `${v.id}: ${node.html}`));
   }
 
   /** Reviews the pages at these URLs. */

@@ -34,7 +34,7 @@ test("a tenant is created, and its kubeconfig works", async ({ page, ui }) => {
   expect(String(nodes).trim().split("\n")).toHaveLength(2);
 });
 
-test("the tenant is scaled, patched, upgraded and backed up", async ({ page, ui, sandbox }) => {
+test("the tenant is scaled, patched, upgraded and backed up @soak", async ({ page, ui, sandbox }) => {
   await ui.logIn("/ui/tenants/prod");
   await page.getByRole("row", { name: "prod-worker" }).getByRole("button", { name: "Scale" }).click();
   await ui.dialog.getByRole("combobox").first().waitFor();
@@ -128,7 +128,7 @@ test("another origin can neither write nor open a terminal", async ({ page, ui, 
   await expect(ui.main).toContainText("No requests match");
 });
 
-test("the VM is resized, copied and moved", async ({ page, ui, sandbox }) => {
+test("the VM is resized, copied and moved @soak", async ({ page, ui, sandbox }) => {
   // A usage sample can be requested just as the VM stops.
   ui.expectedErrors.push(/status of 409.*usage/);
   await ui.logIn("/ui/virtual-machines/web");
@@ -170,7 +170,7 @@ test("the VM is resized, copied and moved", async ({ page, ui, sandbox }) => {
   await ui.review("image");
 });
 
-test("a tenant runs on VMs, and the topology shows what a host's loss affects", async ({ page, ui, sandbox }) => {
+test("a tenant runs on VMs, and the topology shows what a host's loss affects @soak", async ({ page, ui, sandbox }) => {
   await sandbox.cli(
     "rollout start telemetry --selector= -f -",
     "input:\n  generate: {interval: 50ms, mapping: root = 1}\noutput:\n  drop: {}\n",
@@ -198,7 +198,7 @@ test("a tenant runs on VMs, and the topology shows what a host's loss affects", 
   ]);
 });
 
-test("a plan that destroys resources is approved", async ({ page, ui, sandbox }) => {
+test("a plan that destroys resources is approved @soak", async ({ page, ui, sandbox }) => {
   // Replace the worker's VM with one in another network, which OpenTofu cannot change in place.
   const { metadata, spec } = JSON.parse(await sandbox.cli("get vm lab-worker-0 -o json"));
   await ui.logIn("/ui/tenants/lab");
@@ -244,7 +244,7 @@ test("a plan that destroys resources is approved", async ({ page, ui, sandbox })
   expect(await sandbox.cli("get vm lab-worker-0 -o jsonpath={.spec.network.name}")).toBe(spec.network.name);
 });
 
-test("the view role can change nothing", async ({ page, ui, sandbox }) => {
+test("the view role can change nothing @soak", async ({ page, ui, sandbox }) => {
   await sandbox.cli("create user viewer --role view --password-stdin", "only looking");
   await ui.logIn("/", "viewer", "only looking");
   const { items } = await (await page.request.get("/api/v1/summaries?limit=500")).json();
@@ -294,7 +294,7 @@ test("the view role can change nothing", async ({ page, ui, sandbox }) => {
   expect(allowed).toEqual(["/api/v1/config-versions/validate"]);
 });
 
-test("the overview explains failures in every layer", async ({ page, ui, sandbox }) => {
+test("the overview explains failures in every layer @soak", async ({ ui, sandbox }) => {
   ui.expectedErrors.push(/status of 503.*usage/);
   await sandbox.cli("create vm huge --image sandbox --memory 4000Gi");
   await sandbox.cli("create tenant big --control-planes 3 --workers 9");
@@ -326,16 +326,20 @@ test("the overview explains failures in every layer", async ({ page, ui, sandbox
   } finally {
     process.kill(daemon, "SIGCONT");
   }
+});
 
-  await page.goto("/ui/virtual-machines/huge");
-  await ui.act("Delete", { "Type huge to confirm": "hug" });
+test("the deletion of a VM lists its consequences, and needs its name", async ({ page, ui, sandbox }) => {
+  ui.expectedErrors.push(/status of 503.*usage/);
+  await sandbox.cli("create vm doomed --image sandbox --memory 4000Gi");
+  await ui.logIn("/ui/virtual-machines/doomed");
+  await ui.act("Delete", { "Type doomed to confirm": "doom" });
   await expect(ui.dialog).toContainText(/disk will be lost.*Does not match/s);
   await expect(ui.dialog.getByRole("list", { name: "Consequences" })).toContainText(
-    /huge: the VM is deleted with its disk/,
+    /doomed: the VM is deleted with its disk/,
   );
   await ui.review("delete");
-  await ui.fill({ "Type huge to confirm": "huge" });
+  await ui.fill({ "Type doomed to confirm": "doomed" });
   await ui.click("Delete");
   await expect(page.getByRole("link", { name: "web" })).toBeVisible();
-  await expect(page.getByRole("link", { name: "huge" })).toBeHidden();
+  await expect(page.getByRole("link", { name: "doomed" })).toBeHidden();
 });

@@ -112,7 +112,7 @@ test("refusals are explained and audited", async ({ page, ui, sandbox }) => {
   await expect.poll(() => sandbox.cli("audit --outcome rejected")).toContain("user/sso:eve");
 });
 
-test("an ended session is renewed in another tab, which keeps the input", async ({ page, context, ui }) => {
+test("an ended session is renewed in another tab, which keeps the input @soak", async ({ page, context, ui }) => {
   ui.expectedErrors.push(/status of 401/);
   await page.goto("/ui/sso?next=/ui/new/users");
   await signIn(page, "ada");

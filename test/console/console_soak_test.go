@@ -1,0 +1,15 @@
+//go:build integration && soak
+
+//soak:part console
+
+package console
+
+import "testing"
+
+// TestWholeConsole runs every browser test, including those that are tagged @soak.
+func TestWholeConsole(t *testing.T) {
+	t.Setenv("SOAK", "1")
+	for _, file := range []string{"general.spec.js", "editing.spec.js", "sso.spec.js", "region.spec.js"} {
+		t.Run(file, func(t *testing.T) { runBrowser(t, file) })
+	}
+}
