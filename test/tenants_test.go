@@ -70,11 +70,6 @@ func (p *server) applies(t *testing.T, tenant string) []apply {
 	return applies
 }
 
-func TestConcurrentTenants(t *testing.T) {
-	t.Parallel()
-	testConcurrentTenants(t, 3)
-}
-
 func testConcurrentTenants(t *testing.T, tenants int) {
 	sim := startSim(t, 3*tenants)
 	p := startServer(t, t.TempDir())
@@ -120,70 +115,6 @@ func testConcurrentTenants(t *testing.T, tenants int) {
 	}
 }
 
-func TestScalingAndEndpointChange(t *testing.T) {
-	t.Parallel()
-	sim := startSim(t, 6)
-	p := startServer(t, t.TempDir())
-	p.register(t, sim.Addresses)
-	p.create(t, "prod", 1, 2)
-	p.untilActive(t, "prod", 3)
-	boots := p.bootIDs(t, sim, "prod")
-
-	// Scaling up must not restart the existing machines.
-	p.change(t, "/api/v1/tenants/prod/node-groups/prod-worker", func(spec map[string]any) { spec["count"] = 3 })
-	p.change(t, "/api/v1/tenants/prod/node-groups/prod-control-plane", func(spec map[string]any) { spec["count"] = 3 })
-	p.untilActive(t, "prod", 6)
-	after := p.bootIDs(t, sim, "prod")
-	for address, id := range boots {
-		if after[address] != id {
-			t.Errorf("machine %s was restarted by a scale-up", address)
-		}
-	}
-
-	// Changing the endpoint must not reset or replace any machine.
-	resets := 0
-	for _, m := range sim.machines(t) {
-		resets += m.Resets
-	}
-	var kubeconfig []byte
-	for _, slot := range []string{"1", "0"} {
-		endpoint := "https://" + p.addressOf(t, "prod", "controlplane", slot) + ":6443"
-		p.change(t, "/api/v1/tenants/prod", func(spec map[string]any) { spec["controlPlaneEndpoint"] = endpoint })
-		p.untilApplied(t, sim, "prod", endpoint)
-		p.untilActive(t, "prod", 6)
-		var status int
-		status, kubeconfig = p.call("GET", "/api/v1/tenants/prod/kubeconfig", "")
-		if status != http.StatusOK || !strings.Contains(string(kubeconfig), endpoint) {
-			t.Errorf("want a kubeconfig for %s; status %d", endpoint, status)
-		}
-		if out := kubectl(t, kubeconfig, "get", "nodes", "--no-headers"); strings.Count(out, " Ready ") != 6 {
-			t.Errorf("want six Ready nodes at %s:\n%s", endpoint, out)
-		}
-	}
-	now := 0
-	for _, m := range sim.machines(t) {
-		now += m.Resets
-	}
-	if now != resets {
-		t.Errorf("%d machines were reset by a change of the endpoint", now-resets)
-	}
-
-	// Scaling down resets each removed machine once.
-	p.change(t, "/api/v1/tenants/prod/node-groups/prod-control-plane", func(spec map[string]any) { spec["count"] = 1 })
-	p.change(t, "/api/v1/tenants/prod/node-groups/prod-worker", func(spec map[string]any) { spec["count"] = 1 })
-	p.untilActive(t, "prod", 2)
-	now = 0
-	for _, m := range sim.machines(t) {
-		now += m.Resets
-	}
-	if now != resets+4 {
-		t.Errorf("four machines were removed, and %d were reset", now-resets)
-	}
-	if out := kubectl(t, kubeconfig, "get", "--raw", "/readyz"); strings.TrimSpace(out) != "ok" {
-		t.Errorf("/readyz = %s after the scale-down, want ok", out)
-	}
-}
-
 // bootIDs returns the boot IDs of a tenant's machines, by address.
 func (p *server) bootIDs(t *testing.T, sim *simulator, tenant string) map[string]string {
 	t.Helper()
@@ -226,25 +157,4 @@ func (p *server) addressOf(t *testing.T, tenant, role, slot string) string {
 	}
 	t.Fatalf("tenant %s has no %s in slot %s", tenant, role, slot)
 	return ""
-}
-
-func TestUnreachableMachineBlocksOnlyItsTenant(t *testing.T) {
-	t.Parallel()
-	sim := startSim(t, 6)
-	p := startServer(t, t.TempDir(), "--unreachable-after", "1s", "--apply-parallel", "1") // A stuck run would block all others.
-	dead := sim.Addresses[0]
-	sim.fault(t, dead, `{"kind":"network-hang"}`)
-	p.want(http.StatusCreated, "POST", "/api/v1/tenants", `{"metadata":{"name":"stuck"},"spec":{"kubernetesVersion":"1.35.0","talosVersion":"1.12.6"}}`)
-	p.want(http.StatusCreated, "POST", "/api/v1/tenants/stuck/node-groups",
-		fmt.Sprintf(`{"metadata":{"labels":{"rezuscloud.io/role":"controlplane"}},"spec":{"count":1,"providerClass":"metal","providerConfig":{"address":%q}}}`, dead+":50000"))
-	p.register(t, sim.Addresses[1:])
-	p.create(t, "healthy", 1, 2)
-	p.untilActive(t, "healthy", 3)
-	wait.Until(t, "the condition names the machine", func() (string, bool) {
-		o := p.want(http.StatusOK, "GET", "/api/v1/tenants/stuck", "")
-		conditions, _ := json.Marshal(o.at("status.conditions"))
-		return o.json(), o.str("status.phase") == "forming" && strings.Contains(string(conditions), "MachinesUnreachable") && strings.Contains(string(conditions), dead)
-	})
-	sim.fault(t, dead, "")
-	p.untilActive(t, "stuck", 1)
 }

@@ -16,12 +16,12 @@ jobs:
     container:
       image: buildpack-deps:bookworm
       options: --privileged --init --shm-size=2g
-    timeout-minutes: 150 # A release also runs soak parts.
+    timeout-minutes: 180 # A release also runs soak parts.
     steps:
       - uses: actions/checkout@v6
       - uses: ./.github/actions/setup
       - run: .ci/run
-      - run: make test-soak PART='packaging server-faults tenant-faults'
+      - run: make test-soak PART='packaging server-faults tenant-faults tenant-scenarios'
         if: github.ref_type == 'tag'
       - uses: actions/upload-artifact@v6
         if: ${{ !cancelled() }}

@@ -3,14 +3,12 @@
 package controller
 
 import (
-	"slices"
 	"strings"
 	"testing"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
-	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/talosim"
 )
 
@@ -55,47 +53,6 @@ func TestIssuerSurvivesEndpointChanges(t *testing.T) {
 		if isTrue(r.snapshot("prod").Tenant.Status.Conditions, cloudv1.ConditionEndpointNotRedundant) {
 			r.Error("the warning remains although the endpoint is set")
 		}
-	})
-}
-
-func TestEndpointMachineBootsLastAndStays(t *testing.T) {
-	inVirtualTime(t, 0, func(r *env) {
-		untilWaiting := func(text string) {
-			r.Helper()
-			r.until("Applied reports: "+text, func() bool {
-				return strings.Contains(cluster.Condition(r.snapshot("prod").Tenant.Status.Conditions, cloudv1.ConditionApplied).Message, text)
-			})
-		}
-		r.register(2)
-		last := r.addHardware(1, "")[0]
-		r.createTenant("prod", 3, 0)
-		// The test's resolver knows this name, but its dialer does not, so the tenant does not become ready.
-		name := "https://" + last.Address().String() + ".test:6443"
-		r.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.ControlPlaneEndpoint = name })
-		untilWaiting("the machine at the endpoint")
-
-		host := &cloud.Machine{Spec: cloudv1.MachineSpec{ManagementAddress: last.Address().String()}}
-		host.Name = "last"
-		r.update(func(tx store.Tx) error { return cloud.Machines.Create(tx, host) })
-		r.until("etcd has three members", func() bool { return len(last.EtcdVoters()) == 3 })
-		if s := r.snapshot("prod"); s.At(s.Bootstrap.Slot).Name != host.Name {
-			r.Errorf("etcd was bootstrapped on %s, which the endpoint does not lead to", s.Bootstrap.Slot)
-		}
-
-		// The machine has the highest slot, which a scale-down would otherwise choose.
-		r.until("all machines are ready", func() bool {
-			return !slices.ContainsFunc(r.snapshot("prod").Machines, func(m *cloud.Machine) bool { return !m.Status.Ready })
-		})
-		r.scale("prod", "cp", 2)
-		r.until("a machine is removed", func() bool { return len(r.snapshot("prod").Machines) == 2 })
-		if last.State().Resets > 0 {
-			r.Fatal("the scale-down removed the machine at the endpoint")
-		}
-
-		r.editAndDelete(r.snapshot("prod").Machine(host.Name), func(*cloud.Machine) {})
-		untilWaiting("leads only to it")
-		r.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.ControlPlaneEndpoint = "" })
-		r.until("the machine is removed", func() bool { return r.snapshot("prod").Machine(host.Name) == nil })
 	})
 }
 

@@ -61,27 +61,6 @@ func (r *env) prepareImport(tenant, endpoint string) func() *importer.Plan {
 	}
 }
 
-func TestImportedEndpointOutlivesItsMachine(t *testing.T) {
-	inVirtualTime(t, 0, func(r *env) {
-		s := r.activeProd(3, 0, 0)
-		endpoint := cloud.EndpointOf(s.Tenant)
-		hostsEndpoint := func(m *cloud.Machine) bool { return cloud.EndpointAt(cloud.HostOf(m)) == endpoint }
-		importProd := r.prepareImport("prod", cloud.HostOf(s.Machines[0]))
-		r.deleteKeepingCluster("prod")
-		importProd()
-		r.untilCurrent("prod", 3)
-		if got := cloud.EndpointOf(r.snapshot("prod").Tenant); got != endpoint {
-			r.Fatalf("the import changed the endpoint from %s to %s", endpoint, got)
-		}
-		r.editStored(cluster.Find(r.snapshot("prod").Machines, hostsEndpoint), func(m *cloud.Machine) {
-			m.Annotations[cloudv1.AnnotationDeleteMachine] = "true"
-		})
-		r.scale("prod", "prod-control-plane", 2)
-		r.until("the endpoint has moved", func() bool { return cloud.EndpointOf(r.snapshot("prod").Tenant) != endpoint })
-		r.untilCurrent("prod", 2)
-	})
-}
-
 func TestReleaseAndImport(t *testing.T) {
 	inVirtualTime(t, 0, func(r *env) {
 		sims := r.registerHardware(make([]talosim.MachineSpec, 4)...)

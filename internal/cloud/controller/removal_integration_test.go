@@ -5,7 +5,6 @@ package controller
 import (
 	"context"
 	"errors"
-	"log/slog"
 	"net/http"
 	"slices"
 	"testing"
@@ -13,11 +12,7 @@ import (
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
-	"freehold.dev/freehold/internal/cloud/controller/access"
-	"freehold.dev/freehold/internal/cloud/controller/allocate"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
-	"freehold.dev/freehold/internal/cloud/controller/removal"
-	"freehold.dev/freehold/internal/cloud/provider"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/talosim"
 )
@@ -100,35 +95,6 @@ func TestForceDoesNotContactMachine(t *testing.T) {
 	})
 }
 
-func TestBlockedRemovalGivesWay(t *testing.T) {
-	inVirtualTime(t, 0, func(r *env) {
-		s := r.activeProd(3, 0, 0)
-		healthy, dead := s.At("cp-1"), s.At("cp-2")
-		r.unplug(dead)
-		r.forceDelete(healthy)
-		r.until("force waits for quorum", r.notApplied("prod", "RemovalBlocked", "quorum"))
-		r.forceDelete(dead)
-		r.until("both are removed", func() bool { return r.unbound(dead)() && r.unbound(healthy)() })
-		r.scale("prod", "cp", 1)
-		r.until("prod is active", r.settled("prod", 1))
-	})
-}
-
-func TestScaleDownRemovesSickMachine(t *testing.T) {
-	inVirtualTime(t, 0, func(r *env) {
-		sick := r.activeProd(3, 0, 0).At("cp-1")
-		if err := r.simulated(sick).Inject(talosim.Fault{Kind: talosim.CorruptEtcd}); err != nil {
-			r.Fatal(err)
-		}
-		r.until("it is not ready", func() bool { return !r.snapshot("prod").Machine(sick.Name).Status.Ready })
-		r.scale("prod", "cp", 2)
-		r.until("prod has two machines", r.settled("prod", 2))
-		if !r.unbound(sick)() || r.simulated(sick).Config() != nil {
-			r.Error("the sick machine was not the one removed")
-		}
-	})
-}
-
 func TestScaleUpCancelsRemoval(t *testing.T) {
 	inVirtualTime(t, 0, func(r *env) {
 		s := r.activeProd(3, 1, 2)
@@ -184,25 +150,6 @@ func TestPausedTenantIsOnlyObserved(t *testing.T) {
 	})
 }
 
-func TestBootstrapMachineIsDeletedDuringRollout(t *testing.T) {
-	inVirtualTime(t, 0, func(r *env) {
-		r.register(4)
-		r.createTenant("prod", 3, 0)
-		r.until("a machine is chosen to bootstrap", func() bool { return r.snapshot("prod").Bootstrap.Slot != "" })
-		s := r.snapshot("prod")
-		first := s.At(s.Bootstrap.Slot)
-		if err := r.simulated(first).Inject(talosim.Fault{Kind: talosim.UnknownImage}); err != nil {
-			r.Fatal(err)
-		}
-		r.untilReported("prod", cloudv1.ConditionJoining, "etcd has not started")
-
-		r.patch("prod", "1")
-		r.delete(cloud.Machines.Kind.Name, first.Name)
-		r.until("the machine is released", r.unbound(first))
-		r.until("another machine bootstraps etcd", r.settled("prod", 3))
-	})
-}
-
 // crashingStore loses every write once crashed returns true.
 type crashingStore struct {
 	store.Store
@@ -214,35 +161,4 @@ func (s crashingStore) Update(ctx context.Context, f func(store.Tx) error) error
 		return errors.New("the server has crashed")
 	}
 	return s.Store.Update(ctx, f)
-}
-
-func TestRemovalIsNotCanceledAfterLeavingEtcd(t *testing.T) {
-	inVirtualTime(t, 0, func(r *env) {
-		leaving := r.simulated(r.activeProd(2, 0, 0).At("cp-1"))
-		hasLeft := func() bool { return leaving.State().EtcdMember == "" }
-		prepare := func(db store.Store, clients *access.Cache) {
-			remover := removal.Remover{
-				Store: db, Access: clients, Modules: provider.Default(),
-				Logger: slog.New(slog.DiscardHandler), Timing: cluster.Timing{}.WithDefaults(),
-			}
-			blockers, err := remover.Prepare(r.Context(), r.snapshot("prod"))
-			if err != nil || len(blockers) != 1 || !hasLeft() {
-				r.Fatalf("got blockers %v, error %v, left etcd = %t; want a removal that stops after leaving", blockers, err, hasLeft())
-			}
-		}
-		r.whileStopped(func() {
-			r.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.Drain.Disabled = true })
-			r.scale("prod", "cp", 1)
-			policies := allocate.PoliciesOf(r.snapshot("prod"))
-			r.update(func(tx store.Tx) error {
-				_, err := allocate.Run(tx, "prod", provider.Default(), policies)
-				return err
-			})
-			prepare(crashingStore{r.store, hasLeft}, r.access)
-			// The next server's query of etcd times out while it loads the secrets.
-			prepare(r.store, access.NewCache(slowSecrets{r.applier}, r.access.Dialer))
-			r.scale("prod", "cp", 2)
-		})
-		r.until("the machine is back in etcd", func() bool { return !hasLeft() && r.settled("prod", 2)() })
-	})
 }

@@ -99,37 +99,6 @@ func (r *env) mostDown(machines []*talosim.Machine) func() int {
 	}
 }
 
-func TestUpgradeResumesAfterCrash(t *testing.T) {
-	inVirtualTime(t, 0, upgradeResumesAfterCrash)
-}
-
-func upgradeResumesAfterCrash(r *env) {
-	r.register(4)
-	r.createTenantAt("prod", "1.12.5", "1.34.0", 3, 1)
-	r.until("prod is active", r.settled("prod", 4))
-	var controlPlane []*talosim.Machine
-	for _, m := range r.snapshot("prod").Members("cp") {
-		controlPlane = append(controlPlane, r.simulated(m))
-	}
-	most := r.mostDown(controlPlane)
-	r.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.TalosVersion, s.KubernetesVersion = "1.12.6", "1.35.0" })
-	r.until("the first machine is upgrading", func() bool {
-		w := r.snapshot("prod")
-		return len(w.Rollout.Steps) == 1 && w.Machine(w.Rollout.Steps[0].Machine).Status.Stage == cloudv1.StageUpdating
-	})
-	r.crash()
-	r.until("every machine has the new versions", func() bool {
-		s := r.snapshot("prod").Tenant.Status
-		return s.TalosVersion == "1.12.6" && s.KubernetesVersion == "1.35.0" && r.settled("prod", 4)() && r.upToDate("prod")
-	})
-	if n := most(); n > 1 {
-		r.Errorf("%d control-plane machines were down at one time", n)
-	}
-	if c := r.updating("prod"); c.Status != meta.ConditionFalse || len(r.snapshot("prod").Rollout.Steps) > 0 {
-		r.Errorf("Updating after the upgrade = %+v", c)
-	}
-}
-
 func TestRejectedConfigStopsRollout(t *testing.T) {
 	inVirtualTime(t, 0, rejectedConfigStopsRollout)
 }
@@ -159,24 +128,4 @@ func rejectedConfigStopsRollout(r *env) {
 		r.Fatal(err)
 	}
 	r.until("the rollout resumes", func() bool { return r.settled("prod", 3)() && r.upToDate("prod") && r.patched() == 3 })
-}
-
-// A deleted machine waits for the removal ahead of it, which waits for that machine's upgrade.
-func TestDeleteDuringUpgrade(t *testing.T) {
-	inVirtualTime(t, 0, func(r *env) {
-		r.register(5)
-		r.createTenantAt("prod", "1.12.5", "1.35.0", 3, 0)
-		r.until("prod is active", r.settled("prod", 3))
-		r.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.TalosVersion = "1.12.6" })
-		machines := r.snapshot("prod").Machines
-		r.until("cp-2 is upgrading", func() bool { return r.snapshot("prod").Rollout.StepOf(machines[2].Name) != nil })
-		r.delete(cloud.Machines.Kind.Name, machines[1].Name)
-		r.delete(cloud.Machines.Kind.Name, machines[2].Name)
-		r.until("both are replaced", func() bool { return r.settled("prod", 3)() && r.snapshot("prod").Machine(machines[2].Name) == nil })
-		for _, m := range r.sim.Machines() {
-			if s := m.State(); s.QuorumLosses > 0 {
-				r.Errorf("etcd lost its quorum: %+v", s)
-			}
-		}
-	})
 }

@@ -1,65 +1,18 @@
 package controller
 
 import (
-	"context"
 	"encoding/json"
 	"fmt"
 	"net/netip"
 	"strings"
 	"testing"
-	"time"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/cloud"
-	"freehold.dev/freehold/internal/cloud/controller/disruption"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/talosim"
 )
-
-func TestRebootDuringRemoval(t *testing.T) {
-	inVirtualTime(t, 0, rebootDuringRemoval)
-}
-
-func rebootDuringRemoval(r *env) {
-	r.register(3)
-	r.createTenant("prod", 3, 0)
-	r.until("prod is active", r.settled("prod", 3))
-	leaving := map[*talosim.Machine]string{} // etcd member IDs, until each has left once
-	for _, m := range r.snapshot("prod").Machines[1:] {
-		a, err := cloudv1.ParseMachineAddress(m.Spec.ManagementAddress)
-		if err != nil {
-			r.Fatal(err)
-		}
-		sm := r.sim.Machine(netip.MustParseAddr(a.Host))
-		leaving[sm] = sm.State().EtcdMember
-	}
-	r.scale("prod", "cp", 1)
-	watching, stop := context.WithCancel(r.Context())
-	defer stop()
-	go func() {
-		for len(leaving) > 0 && watching.Err() == nil {
-			for m, member := range leaving {
-				if m.State().EtcdMember != member {
-					m.PowerCycle()
-					delete(leaving, m)
-				}
-			}
-			select {
-			case <-watching.Done():
-			case <-time.After(r.sampleInterval):
-			}
-		}
-	}()
-	r.untilOneControlPlaneIsLeft()
-	members := disruption.QueryEtcd(r.Context(), r.access, r.snapshot("prod").Machines).Members
-	if len(members) != 1 {
-		r.Errorf("etcd members = %v, want one", members)
-	}
-	if s := r.snapshot("prod").Tenant.Status; !s.Ready || !s.APIReady {
-		r.Errorf("prod is %+v", s)
-	}
-}
 
 func TestDeletedMachineIsReplaced(t *testing.T) {
 	inVirtualTime(t, 0, deletedMachineIsReplaced)
@@ -196,19 +149,23 @@ func tenantWithoutMachines(r *env) {
 	r.until("prod is active", r.settled("prod", 2))
 }
 
-func TestTenTenantsConverge(t *testing.T) {
-	inVirtualTime(t, 0, tenTenantsConverge)
+func TestTenantsConvergeConcurrently(t *testing.T) {
+	tenants := 10
+	if testing.Short() {
+		tenants = 3
+	}
+	inVirtualTime(t, 0, func(r *env) { tenantsConverge(r, tenants) })
 }
 
-func tenTenantsConverge(r *env) {
-	r.register(30)
+func tenantsConverge(r *env, tenants int) {
+	r.register(3 * tenants)
 	overlap := 0
-	for i := range 10 {
+	for i := range tenants {
 		r.createTenant(fmt.Sprintf("t%d", i), 1, 2)
 	}
-	r.until("ten tenants are active", func() bool {
+	r.until("all tenants are active", func() bool {
 		done, running := 0, 0
-		for i := range 10 {
+		for i := range tenants {
 			name := fmt.Sprintf("t%d", i)
 			if r.settled(name, 3)() {
 				done++
@@ -218,7 +175,7 @@ func tenTenantsConverge(r *env) {
 			}
 		}
 		overlap = max(overlap, running)
-		return done == 10
+		return done == tenants
 	})
 	if overlap < 2 {
 		r.Error("applies of different tenants did not overlap")

@@ -51,5 +51,5 @@ func TestResumesAfterRandomKills(t *testing.T) {
 func TestTenTenantsConvergeWithOpenTofu(t *testing.T) {
 	r := newTofuEnv(t, settings{})
 	r.timeout = 4 * time.Minute
-	tenTenantsConverge(r.env)
+	tenantsConverge(r.env, 10)
 }

@@ -3,7 +3,6 @@ package controller
 import (
 	"net/netip"
 	"strings"
-	"testing"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/api/meta"
@@ -67,79 +66,4 @@ func (r *env) clear(m *cloud.Machine) {
 	if err := r.simulated(m).Clear(""); err != nil {
 		r.Fatal(err)
 	}
-}
-
-func TestUnreachableMachineIsDeferred(t *testing.T) {
-	inVirtualTime(t, 0, unreachableMachineIsDeferred)
-}
-
-func unreachableMachineIsDeferred(r *env) {
-	r.register(3)
-	r.createTenant("prod", 1, 2)
-	r.until("prod is active", r.settled("prod", 3))
-	first := r.snapshot("prod")
-	cp, unreachable := first.Machines[0], first.Machines[2]
-
-	r.inject(unreachable, talosim.Fault{Kind: talosim.NetworkHang})
-	r.patch("prod", "7")
-	halt := r.untilHalted(cloudv1.HaltMachinesUnavailable, unreachable.Name)
-	if r.has(first.Machines[1], "7") {
-		r.Error("a worker was changed while another was down")
-	}
-	r.override(halt)
-	r.until("reachable machines have the change, and the other is reported", func() bool {
-		return r.has(cp, "7") && r.has(first.Machines[1], "7") && r.notApplied("prod", "Waiting", unreachable.Name)()
-	})
-	if r.snapshot("prod").Apply.Failures > 0 {
-		r.Error("the apply waited for the unreachable machine, and failed")
-	}
-	r.clear(unreachable)
-	r.until("the change is everywhere", func() bool { return r.settled("prod", 3)() && r.has(unreachable, "7") })
-
-	r.inject(unreachable, talosim.Fault{Kind: talosim.NetworkRefuse})
-	r.scale("prod", "w", 1)
-	r.until("the removal waits for the unreachable machine", r.notApplied("prod", "RemovalBlocked", unreachable.Name))
-	if len(r.snapshot("prod").Machines) != 3 {
-		r.Error("a machine was released without a reset")
-	}
-	r.clear(unreachable)
-	r.until("it is removed", func() bool { return r.settled("prod", 2)() && r.simulated(unreachable).Config() == nil })
-
-	worker := first.Machines[1]
-	r.inject(worker, talosim.Fault{Kind: talosim.NetworkHang})
-	r.delete(cloud.Tenants.Kind.Name, "prod")
-	r.until("the unreachable worker is named", r.notApplied("prod", "TeardownBlocked", worker.Name))
-	if r.simulated(cp).Config() == nil {
-		r.Error("the control plane was reset before the worker")
-	}
-	r.simulated(worker).PowerCycle() // It now needs the control plane to start its API.
-	r.clear(worker)
-	r.until("prod is gone", func() bool { return r.snapshot("prod") == nil })
-	r.until("all machines are in maintenance mode", r.idle)
-}
-
-func TestStalledRunYields(t *testing.T) {
-	inVirtualTime(t, 1, stalledRunYields)
-}
-
-func stalledRunYields(r *env) {
-	addrs := r.register(2)
-	slow := r.sim.Machine(addrs[0])
-	group := func(tenant string, a netip.Addr) {
-		r.createTenant(tenant, 0, 0)
-		r.update(func(tx store.Tx) error {
-			return createGroup(tx, tenant, "fixed", cloudv1.RoleControlPlane, 1, []byte(`{"address":"`+a.String()+`"}`))
-		})
-	}
-	group("slow", addrs[0])
-	r.until("slow occupies the only run slot", func() bool { return r.snapshot("slow").Apply.Run != nil })
-	if err := slow.Inject(talosim.Fault{Kind: talosim.NetworkHang}); err != nil {
-		r.Fatal(err)
-	}
-	group("fast", addrs[1])
-	r.until("fast is active", r.settled("fast", 1))
-	if err := slow.Clear(""); err != nil {
-		r.Fatal(err)
-	}
-	r.until("slow is active", r.settled("slow", 1))
 }

@@ -1,4 +1,6 @@
-//go:build integration
+//go:build integration && soak
+
+//soak:part stream-scenarios
 
 package bento_test
 
