@@ -11,9 +11,12 @@ import (
 	"github.com/google/go-cmp/cmp"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/controller/cluster/clustertest"
 	"freehold.dev/freehold/internal/cloud/provider"
+	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/testkit"
 )
 
 func TestNextRemovals(t *testing.T) {
@@ -287,6 +290,24 @@ func TestBalancerNeedsNoOtherControlPlane(t *testing.T) {
 	s.Endpoint.Balancer = s.Tenant.Spec.ControlPlaneEndpoint
 	if AwaitsEndpoint(s.Snapshot) || bootstrapCandidate(s.Snapshot) != s.At("cp-1") {
 		t.Error("the bootstrap waits although the endpoint is a load balancer")
+	}
+}
+
+func TestCanceledScaleUpRemovesTheNewInstance(t *testing.T) {
+	s := clustertest.InCloud(clustertest.New().With("w", cloudv1.RoleWorker, 1, 0, 1))
+	s.Machines = s.Machines[:1] // The instance in w-1 has just been created.
+	s.At("w-0").Status = cloudv1.MachineStatus{DisconnectedAt: &clustertest.Now}
+	err := testkit.Store(t, cloud.Kinds()...).Update(t.Context(), func(tx store.Tx) error {
+		if err := cloud.NodeGroups.Create(tx, s.Group("w")); err != nil {
+			return err
+		}
+		return (&allocation{Snapshot: s.Snapshot, tx: tx}).adopt()
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	if removals := plannedRemovals(s.Snapshot, nil, clustertest.Now); len(removals) != 1 || removals[0].Slot != "w-1" {
+		t.Errorf("removals = %+v, want only w-1", removals)
 	}
 }
 

@@ -227,5 +227,13 @@ func (a *allocation) adoptInstance(g *cloud.NodeGroup, instance apply.Provisione
 		return nil
 	}
 	m.Annotations = labels.Merge(m.Annotations, labels.Set{cluster.AnnotationOrigin: cluster.OriginProvider})
+	if len(a.FreeSlots(g)) == 0 {
+		// The count was lowered while the instance was being created, so no preview has named another
+		// machine in its place.
+		g.Status.Leaving = append(g.Status.Leaving, m.Name)
+		if err := cloud.NodeGroups.Update(a.tx, g); err != nil {
+			return fmt.Errorf("record that %s leaves its node group: %w", instance.Slot, err)
+		}
+	}
 	return a.bind(g, m, instance.Slot)
 }
