@@ -255,8 +255,13 @@ func (x *session) clearConfig(ctx context.Context) {
 	if err == nil {
 		sync.Record, err = (&roster{Removed: removals{x.name: h.removed[x.name]}}).encode(x.config.RosterKey)
 	}
+	// The fence keeps a late request from clearing a host that has joined again.
+	client := x.config.Connect(x.host).WithFence(metal.NewFence())
 	if err == nil {
-		_, err = x.config.Connect(x.host).Sync(ctx, sync)
+		_, err = client.Report(ctx)
+	}
+	if err == nil {
+		_, err = client.Sync(ctx, sync)
 	}
 	if err != nil {
 		x.config.Logger.Info("cannot clear the peers and keys of a removed host", "host", x.name, "error", err)
