@@ -82,6 +82,17 @@ func (r *state) step(slot string, s cluster.Step) *state {
 	return r
 }
 
+func TestRebootDuringDrainIsNotTakenForTheUpgrade(t *testing.T) {
+	for _, slot := range []string{"cp-0", "w-0"} {
+		r := newTestState("cp-0 w-0", "")
+		r.step(slot, cluster.Step{Kind: changeTalos, Target: "1.12.7", Draining: true, BootID: "earlier"})
+		r.at(slot).needs = upgradeTo("1.12.7", "")
+		if d := r.decide(); len(d.start) != 1 {
+			t.Errorf("the upgrade of %s does not continue: %+v", slot, d)
+		}
+	}
+}
+
 func TestDecide(t *testing.T) {
 	sent := time.Unix(995, 0)
 	for name, c := range map[string]struct {

@@ -170,7 +170,8 @@ func (n *node) drainBlocked() bool {
 }
 
 // delivered reports whether the change of n's step is known or likely to have reached the machine.
-// If the response to an upgrade was lost, a reboot shows that it was attempted.
+// If the response to an upgrade was lost, a reboot shows that it was attempted. A reboot during the
+// drain does not, because nothing has been sent yet.
 func (n *node) delivered() bool {
-	return !n.step.Sent.IsZero() || (n.step.Kind == changeTalos && n.rebooted())
+	return !n.step.Sent.IsZero() || (n.step.Kind == changeTalos && !n.step.Draining && n.rebooted())
 }

@@ -134,7 +134,8 @@ func (v *view) expectedDown(name string) bool {
 	if m == nil || !active(m) {
 		return true
 	}
-	updating := v.Rollout.StepOf(name).Active() && !m.Status.Maintenance
+	step := v.Rollout.StepOf(name)
+	updating := step.Active() && !step.Draining && !m.Status.Maintenance
 	justDisconnected := cluster.Disconnected(m) && !v.unreachable(m)
 	return m.Spec.Restart.InProgress() || updating || justDisconnected
 }
