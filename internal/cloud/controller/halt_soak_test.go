@@ -269,3 +269,17 @@ func TestHealthChecksGateRestartsAndRemovals(t *testing.T) {
 		}
 	}
 }
+
+func TestRebootsWaitForThirdControlPlane(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		machines := r.activeProd(2, 0, 0).Machines
+		r.scale("prod", "cp", 3)
+		r.addInlinePatch("sysctl", sysctlPatch)
+		r.until("a change that needs no reboot is made", func() bool { return r.patched() == 2 })
+		r.setTalosVersion("1.12.7")
+		r.untilReported("prod", cloudv1.ConditionUpdating, "etcd would lose quorum")
+		r.checkNoBoot(time.Minute, machines...)
+		r.register(1)
+		r.until("the upgrade is done", r.runs("prod", "1.12.7", "1.35.0", 3))
+	})
+}

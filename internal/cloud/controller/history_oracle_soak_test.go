@@ -66,7 +66,7 @@ func (h *history) check() {
 			m.named = false
 			m.wiped = false
 		}
-		excused := h.deleted || min(voters, m.voters) == 2 && (h.pair || h.lacksHardware()) ||
+		excused := h.deleted || (min(voters, m.voters) == 2 && h.pair) ||
 			m.excusedBoot == before.Boots || time.Since(m.otherFailedAt) <= 100*time.Millisecond
 		if now.QuorumLosses > before.QuorumLosses && !excused {
 			h.failf("stopping %s cost etcd, with %d voters, its quorum", m.name, voters)
@@ -133,14 +133,6 @@ func (h *history) isSettled() bool {
 		m.named = false
 	}
 	return true
-}
-
-// lacksHardware reports whether too few machines work for the control plane to have a third member.
-func (h *history) lacksHardware() bool {
-	usable := cluster.Filter(h.hosts, func(m *host) bool {
-		return !m.off && !m.deleted && (!m.last.Installed || m.role == cloudv1.RoleControlPlane)
-	})
-	return h.count[cloudv1.RoleControlPlane] > 2 && len(usable) <= 2
 }
 
 func (h *history) holdsData() bool {

@@ -72,23 +72,24 @@ func Blocker(s *cluster.Snapshot, m *cloud.Machine, op Operation) string {
 	if blocker := awaitedMove(s, m, op); blocker != "" {
 		return blocker
 	}
-	// With two control-plane machines, a new update waits for a scale-down to one. It does not wait
-	// for a scale-up, because the third machine may never arrive. An update in progress continues,
-	// because it holds the lock that the scale-down needs.
+	// With two control-plane machines, a new update waits for a scale-down to one. Only one that
+	// reboots waits for a scale-up, which the rollout checks, because the third machine may never arrive.
+	// An update in progress continues, because it holds the lock that the scale-down needs.
 	if op == Update && inProgress(s, m) == "" && s.Desired(cloudv1.RoleControlPlane) < 2 {
-		return scalingPair(s, m)
+		return ScalingPair(s, m)
 	}
 	return ""
 }
 
-// scalingPair returns a blocker if m is a ready control-plane machine, and the control plane has two
+// ScalingPair returns a blocker if m is a ready control-plane machine, and the control plane has two
 // machines but is scaling to another size.
-func scalingPair(s *cluster.Snapshot, m *cloud.Machine) string {
+func ScalingPair(s *cluster.Snapshot, m *cloud.Machine) string {
 	desired := s.Desired(cloudv1.RoleControlPlane)
 	if !cluster.IsControlPlane(m) || !m.Status.Ready || desired == 2 || len(slices.DeleteFunc(s.ControlPlane(), s.Departed)) != 2 {
 		return ""
 	}
-	return fmt.Sprintf("the control plane is scaling from 2 machines to %d, and etcd would lose quorum", desired)
+	return fmt.Sprintf("the control plane is scaling from 2 machines to %d, and etcd would lose quorum; "+
+		"to accept that outage instead of waiting, scale the control plane to 2", desired)
 }
 
 // ScaleUpBlocker returns why an apply of these slots must not start. etcd must not gain a member
@@ -123,7 +124,7 @@ func RestartBlocker(s *cluster.Snapshot, m *cloud.Machine) string {
 			return "a control-plane machine is being created and must not join etcd while a member is down"
 		}
 	}
-	return scalingPair(s, m)
+	return ScalingPair(s, m)
 }
 
 // MoveBlocker returns why the control-plane machine with the given management address must not be

@@ -16,15 +16,24 @@ func (u *Updater) planDrains(ctx context.Context, s *cluster.Snapshot, nodes []*
 		case n.planErr != nil || !drain.Applies(s, n.machine):
 		case n.step.Active() && !drain.Pending(s, n.machine):
 			// The drain has finished, and the active step keeps the Node from being uncordoned.
-		case n.draining() || n.needs.kind == changeTalos:
+		case n.draining():
 			n.drains = true
 		default:
-			n.planErr = u.configure(ctx, n, func(c *machineapi.Client, config []byte) (err error) {
-				n.drains, err = c.NeedsReboot(ctx, config)
-				return err
-			})
+			n.drains, n.planErr = u.needsReboot(ctx, n)
 		}
 	})
+}
+
+// needsReboot reports whether the next change of n reboots it.
+func (u *Updater) needsReboot(ctx context.Context, n *node) (reboots bool, err error) {
+	if n.needs.kind == changeTalos {
+		return true, nil
+	}
+	err = u.configure(ctx, n, func(c *machineapi.Client, config []byte) (err error) {
+		reboots, err = c.NeedsReboot(ctx, config)
+		return err
+	})
+	return reboots, err
 }
 
 // draining reports whether n's step is waiting for a drain, and so has not changed the machine.

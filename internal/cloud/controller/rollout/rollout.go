@@ -94,6 +94,7 @@ func (u *Updater) Step(ctx context.Context, s *cluster.Snapshot) (Progress, erro
 		}
 	}
 	u.confirm(ctx, &d, upgrade.Requested)
+	u.awaitThirdMember(ctx, s, &d)
 	u.planDrains(ctx, s, d.start)
 	if d.start, err = u.record(ctx, s, r, d); err != nil {
 		return Progress{}, err

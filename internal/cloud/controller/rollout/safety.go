@@ -8,6 +8,7 @@ import (
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/controller/disruption"
 	"freehold.dev/freehold/internal/cloud/talos"
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 )
@@ -47,6 +48,23 @@ func (u *Updater) confirm(ctx context.Context, d *decision, requested string) {
 			d.start = append(d.start, n)
 		}
 	}
+}
+
+// awaitThirdMember keeps d from rebooting one of two control-plane machines while a third is wanted.
+// Other changes proceed, such as that of the endpoint after the loss of its machine.
+func (u *Updater) awaitThirdMember(ctx context.Context, s *cluster.Snapshot, d *decision) {
+	d.start = slices.DeleteFunc(d.start, func(n *node) bool {
+		blocker := disruption.ScalingPair(s, n.machine)
+		if blocker == "" || !n.inService() || n.planErr != nil {
+			return false
+		}
+		reboots, err := u.needsReboot(ctx, n)
+		n.planErr = err
+		if reboots {
+			d.blocker = blocker
+		}
+		return reboots
+	})
 }
 
 // requestedKubernetes returns the next value of [cluster.Upgrade.Requested].
