@@ -185,7 +185,9 @@ func (s *Snapshot) CheckOperations(m *cloud.Machine) error {
 func (s *Snapshot) freeToStop(m *cloud.Machine) bool {
 	own := s.OutageOf(m)
 	alreadyDown := own != nil && own.Cause != OutageDrain
-	unhealthy := !m.Status.Connected || (!m.Status.Ready && m.Status.Stage != cloudv1.StageRemoving)
+	// These stages hide the machine's health. After a failed upgrade, it may be working.
+	healthHidden := m.Status.Stage == cloudv1.StageRemoving || m.Status.Stage == cloudv1.StageUpdating
+	unhealthy := !m.Status.Connected || (!m.Status.Ready && !healthHidden)
 	inCluster := s.Bootstrap.Done && s.Configured(m) && !s.Tenant.Deleting() && !Forced(m)
 	mayRepairAPI := IsControlPlane(m) && !s.Tenant.Status.APIReady
 	return alreadyDown || unhealthy || !inCluster || mayRepairAPI

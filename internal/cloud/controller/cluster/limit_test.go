@@ -29,6 +29,10 @@ func TestCheckLimit(t *testing.T) {
 	}
 	inCloud := func(s clustertest.Builder) { clustertest.InCloud(s) }
 	destroyable := removing(cluster.Removal{Committed: true, Destroyable: true})
+	upgradeFailed := func(s clustertest.Builder) {
+		s.At("w-0").Status.Stage = cloudv1.StageUpdating
+		s.At("w-0").Status.Ready = false
+	}
 	limit2 := func(s clustertest.Builder) { s.Group("w").Spec.MaxUnavailable = 2 }
 	override := func(s clustertest.Builder) {
 		s.Tenant.Status.Halts = s.Halts()
@@ -56,6 +60,7 @@ func TestCheckLimit(t *testing.T) {
 		"a fault after an override":        {"w-0", []change{dead("w-1"), override, dead("w-2")}, true, true},
 		"a restart after an override":      {"w-0", []change{dead("w-1"), override, restarting("w-2")}, true, true},
 		"a repair":                         {"w-1", []change{booting, dead("w-2")}, false, false},
+		"a drain after a failed upgrade":   {"w-0", []change{upgradeFailed, draining("w-0"), restarting("w-1")}, true, false},
 		"room for two":                     {"w-0", []change{limit2, dead("w-1")}, false, false},
 		"no room for three":                {"w-0", []change{limit2, draining("w-0"), dead("w-1"), restarting("w-2")}, true, false},
 		"control plane, restarting worker": {"cp-0", []change{restarting("w-1")}, true, false},
