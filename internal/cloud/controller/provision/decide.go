@@ -46,7 +46,11 @@ func decide(s *cluster.Snapshot, cfg *rendered, c Constraints, now time.Time) de
 		message := fmt.Sprintf("the apply was canceled by %s; change the spec or run \"freehold retry %s\"", rec.Hold.By, s.Tenant.Name)
 		return decision{reason: cloudv1.ReasonApplyCanceled, message: message}
 	case len(c.Rollout.Outdated) > 0 && (etcdBusy || !structural):
-		return decision{reason: cloudv1.ReasonUpdating, message: c.Rollout.Message}
+		message := c.Rollout.Message
+		if c.RemovalBlockers.Reason() == removal.Blocked {
+			message += "; " + c.RemovalBlockers.Message() // The rollout may be unable to end without the removal.
+		}
+		return decision{reason: cloudv1.ReasonUpdating, message: message}
 	}
 	if err := checkScaleUp(s, cfg); err != nil {
 		return decision{reason: cloudv1.ReasonWaiting, message: err.Error(), after: blockedRetry}

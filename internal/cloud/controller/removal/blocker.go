@@ -47,7 +47,7 @@ func newBlocker(m *cloud.Machine, cause error) Blocker {
 // Blockers has an entry for each removal that has to wait.
 type Blockers []Blocker
 
-// Reason returns the most serious reason in a list that is not empty.
+// Reason returns the most serious reason in the list, or Resetting if it is empty.
 func (list Blockers) Reason() BlockerReason {
 	var worst BlockerReason
 	for _, b := range list {
