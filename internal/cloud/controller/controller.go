@@ -207,7 +207,15 @@ func (c *Controllers) Close() {
 // EtcdHasQuorum reports whether any etcd member of the tenant responds and has quorum.
 func (c *Controllers) EtcdHasQuorum(ctx context.Context, tenant string) bool {
 	s, err := cluster.Load(ctx, c.tenant.Store, tenant)
-	return err == nil && len(disruption.QueryEtcd(ctx, c.Access, s.ControlPlane()).Healthy()) > 0
+	if err != nil {
+		return false
+	}
+	if len(disruption.QueryEtcd(ctx, c.Access, s.ControlPlane()).Healthy()) > 0 {
+		return true
+	}
+	// It may run on machines that the database lacks, and a restore would then start a second cluster.
+	observer, err := c.tenant.observer(ctx, s)
+	return err == nil && len(observer.Members(ctx, nil)) > 0
 }
 
 // VolumesAtRisk describes the volumes that a restore of the tenant would erase. If it finds none,

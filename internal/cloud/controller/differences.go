@@ -78,11 +78,15 @@ func (r *tenantReconciler) observer(ctx context.Context, s *cluster.Snapshot) (i
 		return importer.Observer{}, fmt.Errorf("load the secrets of tenant %s: %w", s.Tenant.Name, err)
 	}
 	o := importer.Observer{Stored: s, Secrets: secrets, Credentials: creds, Dialer: r.Dialer, Modules: r.Modules, Rules: r.Rules}
-	if r.Instances == nil {
-		return o, nil
-	}
-	err = r.Store.View(ctx, func(reader store.Reader) (err error) {
-		o.Instances, err = r.Instances(reader, s.Tenant)
+	err = r.Store.View(ctx, func(reader store.Reader) error {
+		pool, _, err := cloud.Machines.List(reader, store.Query{Index: "tenant", Value: ""})
+		if err != nil {
+			return fmt.Errorf("list the unassigned machines: %w", err)
+		}
+		o.Unassigned = cluster.Filter(pool, func(m *cloud.Machine) bool { return !m.Status.Connected || !m.Status.Maintenance })
+		if r.Instances != nil {
+			o.Instances, err = r.Instances(reader, s.Tenant)
+		}
 		return err
 	})
 	return o, err

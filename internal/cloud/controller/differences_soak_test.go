@@ -13,7 +13,9 @@ import (
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/apply/applytest"
 	"freehold.dev/freehold/internal/cloud/talos"
+	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/talosim"
 )
 
@@ -104,6 +106,49 @@ func TestMemberThatJoinedByHandIsAdopted(t *testing.T) {
 		r.scale("prod", "w", 1)
 		r.until("the worker is removed", func() bool { return r.current(2)() && worker.Config() == nil })
 	}, membersName)
+}
+
+func TestMemberThatTheStateLacksIsNotDowngraded(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		r.startProd(1, 1, 0)
+		s := r.snapshot("prod")
+		worker := s.At("w-0")
+		r.whileStopped(func() {
+			r.editByHand(worker, "kubelet:v1.34.0", "kubelet:v1.34.1")
+			r.until("the upgrade is observed", func() bool { return r.snapshot("prod").At("w-0").Status.KubernetesVersion == "1.34.1" })
+			delete(r.applier.(*fakeApplier).states[s.Tenant.UID].machines, "w-0")
+			s.Apply.Slots = []string{"cp-0"}
+			s.Apply.Applied = ""
+			r.update(func(tx store.Tx) error { return applytest.WriteRecord(tx, s.Apply) })
+		})
+		r.untilHalted(cloudv1.HaltVersionAhead, "1.34.1")
+	})
+}
+
+// After the backup, the only control-plane machine is replaced and switched off.
+func TestReplacedControlPlaneIsFound(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		r.startProd(1, 1, 1)
+		old := r.snapshot("prod").At("cp-0")
+		hardware := r.simulated(old)
+		restore := r.backUpProd()
+		r.scale("prod", "cp", 2)
+		r.until("a second control plane has joined", r.current(3))
+		r.editStored(old, func(m *cloud.Machine) { m.Annotations[cloudv1.AnnotationDeleteMachine] = "true" })
+		r.scale("prod", "cp", 1)
+		r.until("the first has left", r.current(2))
+		hardware.PowerOff()
+
+		restore()
+		r.untilFinding(prodReference, meta.DifferenceUnverified)
+		r.choose(prodReference, meta.ResolutionEnforce)
+		r.untilFinding(prodReference, meta.DifferenceChanged, "{machine cp-0 member not a member}")
+		r.decide(prodReference, meta.ResolutionAccept)
+		r.until("the replacement is the control plane", func() bool {
+			s := r.snapshot("prod")
+			return s.Tenant.Status.ControlPlaneReady && s.Machine(old.Name) == nil
+		})
+	})
 }
 
 func TestAcceptKeepsTalosUpgrade(t *testing.T) {

@@ -98,6 +98,13 @@ func (r *env) untilFinding(object meta.ObjectReference, kind meta.DifferenceType
 // decide resolves the difference of an object, and waits until that is carried out.
 func (r *env) decide(object meta.ObjectReference, resolution meta.Resolution) {
 	r.Helper()
+	r.choose(object, resolution)
+	r.until("the difference is resolved", func() bool { return r.findingOf(object).Type == "" })
+}
+
+// choose is like decide, but does not wait.
+func (r *env) choose(object meta.ObjectReference, resolution meta.Resolution) {
+	r.Helper()
 	r.update(func(tx store.Tx) error {
 		d, err := differences.Type.Get(tx, differences.Name(object))
 		if err != nil {
@@ -109,7 +116,6 @@ func (r *env) decide(object meta.ObjectReference, resolution meta.Resolution) {
 		d.Spec.Resolution = resolution
 		return differences.Type.Update(tx, d)
 	})
-	r.until("the difference is resolved", func() bool { return r.findingOf(object).Type == "" })
 }
 
 // expectUnchanged fails if any machine reboots, is reset or gets another configuration during f or the

@@ -47,16 +47,16 @@ func (r *tenantReconciler) reconcileMembers(ctx context.Context, tenant string) 
 	if !s.Bootstrap.Done || s.Apply.Run != nil || s.Restore != nil {
 		return next, nil // Machines may join before they are bound.
 	}
-	nodes, err := r.listNodes(ctx, s)
-	if err != nil {
-		r.Logger.DebugContext(ctx, "cannot look for unknown members", "tenant", tenant, "error", err)
-		return next, nil
-	}
+	nodes, listErr := r.listNodes(ctx, s)
 	observer, err := r.observer(ctx, s)
 	if err != nil {
 		return next, err
 	}
 	members := observer.Members(ctx, nodes)
+	if listErr != nil && len(members) == 0 {
+		r.Logger.DebugContext(ctx, "cannot look for unknown members", "tenant", tenant, "error", listErr)
+		return next, nil
+	}
 	if err := r.clearMembers(ctx, tenant, members); err != nil {
 		return next, err
 	}

@@ -31,8 +31,11 @@ const (
 	maxMemberAddresses = 8
 )
 
+// searchTimeout bounds the search for a control plane among the unassigned machines, which may be off.
+const searchTimeout = 5 * time.Second
+
 // Observer compares an existing tenant with its cluster. It changes nothing on the machines. All fields
-// except Instances are required.
+// except Instances and Unassigned are required.
 type Observer struct {
 	Stored      *cluster.Snapshot
 	Secrets     *talos.Secrets
@@ -43,6 +46,8 @@ type Observer struct {
 	// Instances holds, by IP address, the slots of the tenant's instances that an apply would take over
 	// instead of creating them.
 	Instances map[string]string
+	// Unassigned lists the machines that belong to no tenant, and are not known to be in maintenance mode.
+	Unassigned []*cloud.Machine
 }
 
 // Member is a machine that accepts a tenant's credentials and is in its cluster, but that the database lacks.
@@ -82,6 +87,9 @@ func (o Observer) Observe(ctx context.Context) *Cluster {
 	s.nodes = o.ofCluster(s.nodes)
 	var kubernetes []member
 	etcd, via, err := s.etcdMembers(ctx)
+	if err != nil && o.addReplacements(ctx, s) {
+		etcd, via, err = s.etcdMembers(ctx)
+	}
 	if err == nil {
 		kubernetes = s.kubernetesNodes(ctx, via)
 	} else if len(s.nodes) > 0 {
@@ -116,9 +124,13 @@ func (o Observer) Observe(ctx context.Context) *Cluster {
 }
 
 // Members returns the members among the given Kubernetes Nodes that the database lacks. It contacts
-// only the machines of Nodes whose names it does not know.
+// only the machines of Nodes whose names it does not know. Without Nodes, it returns the unassigned
+// machines that have replaced the control plane.
 func (o Observer) Members(ctx context.Context, nodes []kubeprobe.Node) (members []Member) {
 	s := &survey{dialer: o.Dialer, creds: o.Credentials}
+	if len(nodes) == 0 {
+		o.addReplacements(ctx, s)
+	}
 	candidates := cluster.Filter(membersOf(nodes), func(e member) bool { return !slices.ContainsFunc(o.Stored.Machines, e.names) })
 	o.resolve(ctx, s, candidates) // A Node whose machine cannot be read is not known to be a member.
 	for _, n := range o.ofCluster(s.nodes) {
@@ -128,6 +140,28 @@ func (o Observer) Members(ctx context.Context, nodes []kubeprobe.Node) (members 
 		}
 	}
 	return members
+}
+
+// addReplacements adds to s the unassigned machines that run the cluster's control plane, provided that
+// their etcd works, and reports whether there are any. If they have replaced all the control-plane
+// machines that the database knows, none of those can list them.
+func (o Observer) addReplacements(ctx context.Context, s *survey) bool {
+	readCtx, cancel := context.WithTimeout(ctx, searchTimeout)
+	defer cancel()
+	found := &survey{dialer: o.Dialer, creds: o.Credentials}
+	nodes, errs := inParallel(o.Unassigned, func(m *cloud.Machine) (*node, error) { return found.read(readCtx, m.Spec.ManagementAddress) })
+	for i, n := range nodes {
+		if errs[i] == nil && n.isControlPlane() && o.belongs(n) {
+			found.add(n)
+		}
+	}
+	if _, _, err := found.etcdMembers(ctx); err != nil {
+		return false
+	}
+	for _, n := range found.nodes {
+		s.add(n)
+	}
+	return true
 }
 
 // resolve adds to s those of the listed members that can be read in time.

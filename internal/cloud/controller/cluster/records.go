@@ -70,7 +70,7 @@ type Bootstrap struct {
 	// [Snapshot.Inputs], so the tenant is not Ready until its controller has run after that restore,
 	// even if the controller never saw the restore in progress.
 	RestoreUID string `json:"restoreUID,omitempty"`
-	// Adopted lists the slots whose machines were already members when they were bound. They count as
+	// Adopted lists the slots whose machines were found to be members already. They count as
 	// configured, although the OpenTofu state may not have them yet.
 	Adopted []string `json:"adopted,omitempty"`
 }

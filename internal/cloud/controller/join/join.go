@@ -70,12 +70,15 @@ func (j *Joiner) Step(ctx context.Context, s *cluster.Snapshot) (*cluster.Snapsh
 		j.Forget(s.Tenant.Name)
 		return s, joining("", 0), nil
 	}
+	s, err := j.adoptUnrecorded(ctx, s)
+	if err != nil {
+		return nil, cluster.Result{}, err
+	}
 	entry, _ := j.tenants.LoadOrStore(s.Tenant.Name, &attempts{configure: map[string]*attempt{}})
 	a := entry.(*attempts)
 	if s.Bootstrap.Done || s.Restore != nil || !slices.ContainsFunc(s.Machines, runsControlPlane) {
 		a.bootstrap = attempt{}
 	} else if j.bootstrap(ctx, s, &a.bootstrap) {
-		var err error
 		if s, err = j.recordBootstrap(ctx, s); err != nil {
 			return nil, cluster.Result{}, err
 		}
@@ -162,7 +165,8 @@ func describeBootstrap(s *cluster.Snapshot, try attempt) string {
 	case m == nil:
 		return s.DescribeEndpointWait()
 	case !runsControlPlane(m) || !m.Status.Connected:
-		return fmt.Sprintf("waiting to bootstrap etcd on %s; recover the machine, or delete it to use another", cluster.Describe(m))
+		return fmt.Sprintf("waiting to bootstrap etcd on %s; recover the machine, or delete it to use another; %s",
+			cluster.Describe(m), cluster.ForceRemedy(m))
 	case try.err != nil:
 		return fmt.Sprintf("cannot bootstrap etcd on %s: %s", cluster.Describe(m), access.Cause(try.err))
 	}
@@ -178,6 +182,40 @@ func (j *Joiner) recordBootstrap(ctx context.Context, s *cluster.Snapshot) (*clu
 		return nil, err
 	}
 	return cluster.Load(ctx, j.Store, s.Tenant.Name)
+}
+
+// adoptUnrecorded adopts the members that the OpenTofu state lacks, because a run was killed or the
+// database was restored. Otherwise the next apply would treat them as new, and change them without the
+// drains, limits and checks of a rollout. It returns the resulting snapshot.
+func (j *Joiner) adoptUnrecorded(ctx context.Context, s *cluster.Snapshot) (*cluster.Snapshot, error) {
+	if len(unrecorded(s)) == 0 {
+		return s, nil
+	}
+	err := cluster.Update(ctx, j.Store, s.Tenant, func(tx store.Tx, current *cluster.Snapshot) error {
+		for _, m := range unrecorded(current) {
+			if err := Adopt(tx, current.Tenant.UID, cluster.Slot(m)); err != nil {
+				return err
+			}
+		}
+		return nil
+	})
+	if err != nil {
+		return nil, fmt.Errorf("adopt the members that the state lacks: %w", err)
+	}
+	return cluster.Load(ctx, j.Store, s.Tenant.Name)
+}
+
+// unrecorded returns the machines that run the cluster's configuration, although no apply has recorded that.
+func unrecorded(s *cluster.Snapshot) []*cloud.Machine {
+	if !s.Bootstrap.Done || s.Apply.Run != nil {
+		return nil
+	}
+	return cluster.Filter(s.Machines, func(m *cloud.Machine) bool {
+		// A new instance starts from its user data, and is left to the apply that follows.
+		starting := m.Status.Stage == cloudv1.StageConfiguring && !cluster.Provisioned(m)
+		running := m.Status.Connected && m.Status.ConfigDigest != "" && (m.Status.Ready || starting)
+		return running && !s.Configured(m) && s.Retained(m)
+	})
 }
 
 // reconfigure sends m its configuration if that is due. It returns a problem to report, or "".
