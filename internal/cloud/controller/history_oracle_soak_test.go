@@ -264,6 +264,10 @@ func (h *history) applyRemedy(dice *rand.Rand) bool {
 			h.logf("%s: repair etcd on %s", c.Type, sick.name)
 			h.cure(sick)
 			return true
+		case suggests("check that spec.controlPlaneEndpoint") && !slices.ContainsFunc(cluster.Filter(s.ControlPlane(), s.Retained), s.AtEndpoint):
+			h.logf("%s: remove the endpoint from the spec", c.Type) // Accepting a difference has put it there.
+			h.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.ControlPlaneEndpoint = "" })
+			return true
 		case suggests("talosctl etcd remove-member") && h.removeStrayMember(s, c.Message):
 			return true
 		case suggests("freehold restore") && s.Restore == nil && h.quorumLostForGood() && !h.deleted:

@@ -207,6 +207,9 @@ func (r *Revision) Description() string {
 	for _, m := range slices.Concat(r.forgotten, r.destroyed) {
 		released = append(released, cluster.Slot(m))
 	}
+	if endpoint := r.Tenant.Spec.ControlPlaneEndpoint; endpoint != r.observer.Stored.Tenant.Spec.ControlPlaneEndpoint {
+		parts = append(parts, "set spec.controlPlaneEndpoint to "+endpoint)
+	}
 	add("adopt", adopted)
 	add("release", released)
 	if added := len(r.Patches) - len(r.observer.Stored.Patches); added > 0 {

@@ -98,7 +98,11 @@ func (r *Revision) acceptEndpoint(controlPlanes []*node) {
 }
 
 // wasMachineEndpoint reports whether endpoint is at a current or former address of a stored machine.
+// That includes the tenant's first endpoint, whose machine may have been released since.
 func (r *Revision) wasMachineEndpoint(endpoint string) bool {
+	if endpoint == r.observer.Stored.Tenant.Status.ServiceAccountIssuer {
+		return true
+	}
 	for _, m := range r.observer.Stored.Machines {
 		for _, text := range slices.Concat(m.Spec.FormerAddresses, []string{m.Spec.ManagementAddress}) {
 			if address, err := cloudv1.ParseMachineAddress(text); err == nil && cloud.EndpointAt(address.Host) == endpoint {

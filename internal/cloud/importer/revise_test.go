@@ -228,6 +228,23 @@ func TestAcceptValidates(t *testing.T) {
 	}
 }
 
+func TestAcceptDoesNotPinTheEndpointOfAReleasedMachine(t *testing.T) {
+	const endpoint = "https://192.0.2.99:6443"
+	for issuer, want := range map[string]string{"": endpoint, endpoint: ""} {
+		c := observedCluster(t)
+		tenant := c.Stored.Tenant
+		tenant.Spec.ControlPlaneEndpoint = ""
+		tenant.Status.ServiceAccountIssuer = issuer
+		n := c.running[c.Stored.Machines[0].Name]
+		reconfigure(t, n, `cluster: {controlPlane: {endpoint: "`+endpoint+`"}}`)
+		r := &Revision{Plan: Plan{Tenant: new(*tenant)}, observer: c.Observer}
+		r.acceptEndpoint([]*node{n})
+		if got := r.Tenant.Spec.ControlPlaneEndpoint; got != want || !strings.Contains(r.Description(), want) {
+			t.Errorf("issuer %q: the endpoint is %q, want %q; description: %s", issuer, got, want, r.Description())
+		}
+	}
+}
+
 func TestAcceptValidatesNodeGroups(t *testing.T) {
 	c := observedCluster(t)
 	empty := newGroup(c.Stored.Tenant, "former", cloudv1.RoleControlPlane)
