@@ -75,17 +75,17 @@ func Blocker(s *cluster.Snapshot, m *cloud.Machine, op Operation) string {
 	// With two control-plane machines, a new update waits for a scale-down to one. Only one that
 	// reboots waits for a scale-up, which the rollout checks, because the third machine may never arrive.
 	// An update in progress continues, because it holds the lock that the scale-down needs.
-	if op == Update && inProgress(s, m) == "" && s.Desired(cloudv1.RoleControlPlane) < 2 {
+	if op == Update && m.Status.Ready && inProgress(s, m) == "" && s.Desired(cloudv1.RoleControlPlane) < 2 {
 		return ScalingPair(s, m)
 	}
 	return ""
 }
 
-// ScalingPair returns a blocker if m is a ready control-plane machine, and the control plane has two
+// ScalingPair returns a blocker if m is a control-plane machine, and the control plane has two
 // machines but is scaling to another size.
 func ScalingPair(s *cluster.Snapshot, m *cloud.Machine) string {
 	desired := s.Desired(cloudv1.RoleControlPlane)
-	if !cluster.IsControlPlane(m) || !m.Status.Ready || desired == 2 || len(slices.DeleteFunc(s.ControlPlane(), s.Departed)) != 2 {
+	if !cluster.IsControlPlane(m) || desired == 2 || len(slices.DeleteFunc(s.ControlPlane(), s.Departed)) != 2 {
 		return ""
 	}
 	return fmt.Sprintf("the control plane is scaling from 2 machines to %d, and etcd would lose quorum; "+

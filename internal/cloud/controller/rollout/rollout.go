@@ -131,6 +131,9 @@ func (u *Updater) newState(s *cluster.Snapshot, machines []*cloud.Machine, desir
 			TalosVersion: status.TalosVersion, KubernetesVersion: status.KubernetesVersion, ConfigDigest: status.ConfigDigest,
 			Schematic: status.Schematic,
 		})
+		if n.blocker == "" && n.needs.kind == changeTalos && n.inService() {
+			n.blocker = disruption.ScalingPair(s, m) // Wait before the upgrade takes its snapshot.
+		}
 		r.nodes = append(r.nodes, n)
 	}
 	return r

@@ -59,6 +59,9 @@ func (u *Updater) awaitThirdMember(ctx context.Context, s *cluster.Snapshot, d *
 			return false
 		}
 		reboots, err := u.needsReboot(ctx, n)
+		if errors.Is(err, machineapi.ErrUnreachable) {
+			return true // Decide again once the machine has been probed.
+		}
 		n.planErr = err
 		if reboots {
 			d.blocker = blocker
