@@ -53,11 +53,9 @@ func (r *tenantReconciler) reconcileMembers(ctx context.Context, tenant string) 
 		return next, err
 	}
 	members := observer.Members(ctx, nodes)
-	if listErr != nil && len(members) == 0 {
-		r.Logger.DebugContext(ctx, "cannot look for unknown members", "tenant", tenant, "error", listErr)
-		return next, nil
-	}
-	if err := r.clearMembers(ctx, tenant, members); err != nil {
+	if listErr != nil {
+		r.Logger.DebugContext(ctx, "cannot list the Nodes to look for unknown members", "tenant", tenant, "error", listErr)
+	} else if err := r.clearMembers(ctx, tenant, members); err != nil {
 		return next, err
 	}
 	for _, member := range members {

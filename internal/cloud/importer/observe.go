@@ -31,7 +31,7 @@ const (
 	maxMemberAddresses = 8
 )
 
-// searchTimeout bounds the search for a control plane among the unassigned machines, which may be off.
+// searchTimeout bounds the reading of an unassigned machine, which may be off.
 const searchTimeout = 5 * time.Second
 
 // Observer compares an existing tenant with its cluster. It changes nothing on the machines. All fields
@@ -142,14 +142,25 @@ func (o Observer) Members(ctx context.Context, nodes []kubeprobe.Node) (members 
 	return members
 }
 
-// addReplacements adds to s the unassigned machines that run the cluster's control plane, provided that
-// their etcd works, and reports whether there are any. If they have replaced all the control-plane
-// machines that the database knows, none of those can list them.
+// addReplacements adds to s the unassigned machines and instances that run the cluster's control plane,
+// provided that their etcd works, and reports whether there are any. If they have replaced all the
+// control-plane machines that the database knows, none of those can list them.
 func (o Observer) addReplacements(ctx context.Context, s *survey) bool {
-	readCtx, cancel := context.WithTimeout(ctx, searchTimeout)
-	defer cancel()
+	var addresses []string
+	for _, m := range o.Unassigned {
+		addresses = append(addresses, m.Spec.ManagementAddress)
+	}
+	for _, address := range slices.Sorted(maps.Keys(o.Instances)) {
+		if !slices.ContainsFunc(o.Stored.Machines, func(m *cloud.Machine) bool { return cloud.HasAddress(m, address) }) {
+			addresses = append(addresses, address)
+		}
+	}
 	found := &survey{dialer: o.Dialer, creds: o.Credentials}
-	nodes, errs := inParallel(o.Unassigned, func(m *cloud.Machine) (*node, error) { return found.read(readCtx, m.Spec.ManagementAddress) })
+	nodes, errs := inParallel(addresses, func(address string) (*node, error) {
+		ctx, cancel := context.WithTimeout(ctx, searchTimeout)
+		defer cancel()
+		return found.read(ctx, address)
+	})
 	for i, n := range nodes {
 		if errs[i] == nil && n.isControlPlane() && o.belongs(n) {
 			found.add(n)
