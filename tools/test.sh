@@ -14,7 +14,8 @@ export FREEHOLD_BIN="$PWD/bin" FREEHOLD_NATS_LISTEN=127.0.0.1:0 PATH="$PATH:/usr
 export GORACE=atexit_sleep_ms=50
 
 # These packages start first, so that a run does not end with one of them alone on the machine.
-slow_packages="./test ./test/console ./internal/cloud/controller ./test/metal ./test/atlas ./internal/tfprovider/atlas ./internal/cli ./internal/server ./test/model"
+# ./test/metal and ./test/atlas are far apart, because together their guests starve the other tests.
+slow_packages="./test/metal ./test ./test/console ./internal/cloud/controller ./internal/tfprovider/atlas ./internal/cli ./internal/server ./test/atlas ./test/model"
 
 die() {
 	echo "tools/test.sh: $*" >&2
