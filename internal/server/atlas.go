@@ -66,7 +66,7 @@ func (s *Server) buildAtlas(ctx context.Context) error {
 	}
 	syncer := s.newSyncer(machines.Observe)
 	s.workers = append(s.workers, syncer.Run)
-	guard := newControlPlaneGuard(s.Store)
+	guard := newMoveGuard(s.Store)
 	mover := migrations.New(migrations.Config{
 		Store: s.Store, Connect: s.atlas.connect, Signer: s.atlas.signer, CanDisrupt: guard.canDisrupt, Started: guard.started,
 		Informed: syncer.Informed, Hold: machines.Hold,

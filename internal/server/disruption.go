@@ -23,9 +23,9 @@ import (
 // movePoll is how often recorded moves are checked for their end.
 const movePoll = 2 * time.Second
 
-// controlPlaneGuard keeps Atlas from moving a control-plane VM that its tenant cannot spare, and
-// keeps the tenant from disrupting its control plane during a move.
-type controlPlaneGuard struct {
+// moveGuard keeps Atlas from moving or rebooting a VM that its tenant cannot spare, and keeps the
+// tenant from disrupting its control plane during a move.
+type moveGuard struct {
 	store store.Store
 	// startedAt is when the server began to probe machines.
 	startedAt time.Time
@@ -33,14 +33,14 @@ type controlPlaneGuard struct {
 	settle time.Duration
 }
 
-func newControlPlaneGuard(s store.Store) controlPlaneGuard {
+func newMoveGuard(s store.Store) moveGuard {
 	t := cluster.Timing{}.WithDefaults()
-	return controlPlaneGuard{store: s, startedAt: time.Now(), settle: 2*t.ProbeInterval + t.MachineProbeTimeout}
+	return moveGuard{store: s, startedAt: time.Now(), settle: 2*t.ProbeInterval + t.MachineProbeTimeout}
 }
 
 // canDisrupt implements [migrations.Config.CanDisrupt].
-func (g controlPlaneGuard) canDisrupt(r store.Reader, vm *atlas.VM) (waitFor string, err error) {
-	name := controlPlaneOf(vm.Labels)
+func (g moveGuard) canDisrupt(r store.Reader, vm *atlas.VM, reboots bool) (waitFor string, err error) {
+	name := vm.Labels[cloudv1.LabelTenant]
 	if name == "" {
 		return "", nil
 	}
@@ -49,8 +49,22 @@ func (g controlPlaneGuard) canDisrupt(r store.Reader, vm *atlas.VM) (waitFor str
 		return "", nil
 	}
 	if err != nil {
-		return "", err
+		return "", fmt.Errorf("read tenant %s: %w", name, err)
 	}
+	if controlPlaneOf(vm.Labels) != "" {
+		waitFor, err = g.controlPlaneWait(r, tenant, vm)
+	}
+	if waitFor != "" || err != nil || !reboots {
+		return waitFor, err
+	}
+	// Atlas cannot evict pods, so its reboot would bypass disruption budgets, maxUnavailable and health checks.
+	return fmt.Sprintf(`it could not move live, and the server does not reboot a machine of tenant %s by itself; `+
+		`before you move it by hand, evict its pods with "kubectl drain"`, name), nil
+}
+
+// controlPlaneWait returns why etcd cannot spare the control-plane machine in vm, or "".
+func (g moveGuard) controlPlaneWait(r store.Reader, tenant *cluster.Snapshot, vm *atlas.VM) (string, error) {
+	name := tenant.Tenant.Name
 	if blocker := disruption.MoveBlocker(tenant, vm.Status.PublicIPv4.String()); blocker != "" {
 		return fmt.Sprintf("tenant %s: %s", name, blocker), nil
 	}
@@ -75,7 +89,7 @@ func (g controlPlaneGuard) canDisrupt(r store.Reader, vm *atlas.VM) (waitFor str
 }
 
 // unobserved reports whether m may have rebooted a guest that has not been probed since.
-func (g controlPlaneGuard) unobserved(m *atlas.Migration) bool {
+func (g moveGuard) unobserved(m *atlas.Migration) bool {
 	if m.Status.Mode != atlasv1.MigrationCold {
 		return false
 	}
@@ -92,16 +106,16 @@ func controlPlaneOf(vmLabels map[string]string) string {
 }
 
 // started implements [migrations.Config.Started].
-func (g controlPlaneGuard) started(tx store.Tx, vm *atlas.VM) error {
+func (g moveGuard) started(tx store.Tx, vm *atlas.VM) error {
 	if tenant := controlPlaneOf(vm.Labels); tenant != "" {
 		return g.recordMoves(tx, tenant)
 	}
 	return nil
 }
 
-// recordMoves tells the named tenant which of its control-plane VMs are moving, or were rebooted by a
+// recordMoves records which control-plane VMs of the named tenant are moving, or were rebooted by a
 // move and have not been probed since.
-func (g controlPlaneGuard) recordMoves(tx store.Tx, name string) error {
+func (g moveGuard) recordMoves(tx store.Tx, name string) error {
 	tenant, err := atlas.Lookup(tx, cloud.Tenants, name)
 	if tenant == nil {
 		return err
@@ -129,7 +143,7 @@ func (g controlPlaneGuard) recordMoves(tx store.Tx, name string) error {
 }
 
 // add registers the controller that removes moves from their tenant's record once they have ended.
-func (g controlPlaneGuard) add(m *reconcile.Manager) error {
+func (g moveGuard) add(m *reconcile.Manager) error {
 	tenantOf := func(e store.Event) []string {
 		if tenant := controlPlaneOf(e.Object.Labels); tenant != "" {
 			return []string{tenant}
@@ -145,7 +159,7 @@ func (g controlPlaneGuard) add(m *reconcile.Manager) error {
 	})
 }
 
-func (g controlPlaneGuard) followMoves(ctx context.Context, name string) (reconcile.Result, error) {
+func (g moveGuard) followMoves(ctx context.Context, name string) (reconcile.Result, error) {
 	var moves []cluster.Move
 	err := g.store.View(ctx, func(r store.Reader) error {
 		tenant, err := atlas.Lookup(r, cloud.Tenants, name)

@@ -23,10 +23,10 @@ import (
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-func TestControlPlaneGuard(t *testing.T) {
+func TestMoveGuard(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		r := atlastest.NewRegion(t, cloud.Kinds()...)
-		guard := newControlPlaneGuard(r.Store)
+		guard := newMoveGuard(r.Store)
 		tenant := clustertest.New().With("cp", cloudv1.RoleControlPlane, 2, 0, 1)
 		r.Update(func(tx store.Tx) error { return cloud.Tenants.Create(tx, tenant.Tenant) })
 		var vms []*atlas.VM
@@ -36,10 +36,11 @@ func TestControlPlaneGuard(t *testing.T) {
 				vm.Labels, vm.Spec.Placement.Group, vm.Status.PublicIPv4 = m.Labels, "prod", netip.MustParseAddr(m.Spec.ManagementAddress)
 			}))
 		}
+		reboots := false
 		check := func(vm *atlas.VM, want string) {
 			t.Helper()
 			r.View(func(v store.Reader) error {
-				got, err := guard.canDisrupt(v, vm)
+				got, err := guard.canDisrupt(v, vm, reboots)
 				if (got == "") != (want == "") || !strings.Contains(got, want) {
 					t.Errorf("%s waits for %q, want %q", vm.Name, got, want)
 				}
@@ -60,6 +61,13 @@ func TestControlPlaneGuard(t *testing.T) {
 		atlastest.Edit(r, cloud.Machines, vms[1].Name, func(m *cloud.Machine) { m.Status.Ready = false })
 		check(vms[0], "is not healthy")
 		check(vms[1], "")
+		worker := r.AddVM("worker", "", func(vm *atlas.VM) { vm.Labels = map[string]string{cloudv1.LabelTenant: "prod"} })
+		check(worker, "")
+
+		reboots = true
+		check(vms[0], "is not healthy")
+		check(vms[1], "kubectl drain")
+		check(worker, "kubectl drain")
 		check(r.AddVM("other", ""), "")
 	})
 }
@@ -75,7 +83,7 @@ func TestUpdateWaitsForAMove(t *testing.T) {
 			r.Update(func(tx store.Tx) error { return cloud.Machines.Create(tx, m) })
 		}
 		r.AddVM("first", "h1", func(vm *atlas.VM) { vm.Labels = tenant.Machines[0].Labels })
-		guard := newControlPlaneGuard(r.Store)
+		guard := newMoveGuard(r.Store)
 		mover := migrations.New(migrations.Config{
 			Store: r.Store, Connect: r.Connect, Signer: metal.Signer{KeyID: "key", Key: ed25519.NewKeyFromSeed(make([]byte, ed25519.SeedSize))},
 			Started: guard.started, Informed: func() bool { return true }, Hold: func(*atlas.VM) string { return "" },

@@ -37,8 +37,8 @@ type Config struct {
 	// Signer issues migration grants.
 	Signer metal.Signer
 	// CanDisrupt, if set, returns what a running VM has to wait for before the server may move it on
-	// its own behalf, or "". It is called inside transactions.
-	CanDisrupt func(r store.Reader, vm *atlas.VM) (waitFor string, err error)
+	// its own behalf, or "". reboots is true for a cold move. It is called inside transactions.
+	CanDisrupt func(r store.Reader, vm *atlas.VM, reboots bool) (waitFor string, err error)
 	// Started, if set, is called in the transaction that starts a migration, after vm has been stored.
 	Started func(tx store.Tx, vm *atlas.VM) error
 	// Informed reports whether the server has heard from its hosts since it started. Until then,
@@ -120,7 +120,7 @@ func (c *Controller) reconcile(ctx context.Context, name string) (reconcile.Resu
 			}
 		}
 		if automatic(m) && rebootAhead && s.vm.Status.State == atlasv1.StateRunning {
-			s.rebootBlocker, err = c.disruptionWait(r, s.vm)
+			s.rebootBlocker, err = c.disruptionWait(r, s.vm, rebootAhead)
 		}
 		return err
 	})

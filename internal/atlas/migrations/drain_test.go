@@ -156,7 +156,7 @@ func TestManualMigrationOverridesTheWait(t *testing.T) {
 	for _, resize := range []bool{false, true} {
 		run(t, func(_ *testing.T, f *fixture) {
 			f.stop()
-			f.controller.CanDisrupt = func(store.Reader, *atlas.VM) (string, error) { return "etcd is unhealthy", nil }
+			f.controller.CanDisrupt = func(store.Reader, *atlas.VM, bool) (string, error) { return "etcd is unhealthy", nil }
 			f.restart()
 			if resize {
 				f.editVM("web", func(vm *atlas.VM) { vm.Spec.MemoryMiB *= 2 })
@@ -189,4 +189,32 @@ func TestColdMoveIsCanceledIfAMemberFailsDuringTheCopy(t *testing.T) {
 		f.editVM("peer", func(vm *atlas.VM) { vm.Status.State = atlasv1.StateRunning })
 		f.awaitDrain("h1", empty)
 	})
+}
+
+func TestDrainAsksBeforeItFallsBackToAReboot(t *testing.T) {
+	for _, fault := range []*metalv1.Fault{
+		{Code: metalv1.CodeConflict, Reason: metalv1.ReasonUnsupportedHardware},
+		{Code: metalv1.CodeConflict, Reason: metalv1.ReasonLiveTimeout},
+	} {
+		run(t, func(_ *testing.T, f *fixture) {
+			f.stop()
+			f.controller.CanDisrupt = func(_ store.Reader, _ *atlas.VM, reboots bool) (string, error) {
+				if reboots {
+					return "it has pods", nil
+				}
+				return "", nil
+			}
+			f.restart()
+			f.h2.FailMigrations(fault)
+			f.drain("h1", true)
+			f.awaitDrain("h1", "it has pods")
+			f.await(f.migrations()[0].Name, atlasv1.MigrationPending, "it has pods")
+			f.h2.FailMigrations(nil)
+			f.wantQuiet()
+			f.wantSettled("web", "h1")
+
+			f.migrate("web", "cold")
+			f.awaitDrain("h1", empty)
+		})
+	}
 }

@@ -10,6 +10,7 @@ import (
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	"freehold.dev/freehold/api/meta"
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/placement"
 	"freehold.dev/freehold/internal/kernel/differences"
@@ -48,14 +49,14 @@ func (s *starter) start(m *atlas.Migration, vm *atlas.VM, source *atlas.Host) (w
 		}
 	}
 	if automatic(m) {
-		waitFor, err = s.automaticWait(vm, source)
+		waitFor, err = s.automaticWait(m, vm, source)
 		if waitFor != "" || err != nil {
 			return waitFor, err
 		}
 	}
 	destination, waitFor, err := s.place(m, vm, source)
 	if err == nil && destination == "" && fallBackToCold(m) {
-		destination, waitFor, err = s.place(m, vm, source)
+		return s.start(m, vm, source) // A reboot has further reasons to wait.
 	}
 	switch {
 	case err != nil:
@@ -119,7 +120,7 @@ func (s *starter) drainWait(source *atlas.Host) (string, error) {
 }
 
 // automaticWait returns why the server must not move vm yet, although a user may.
-func (s *starter) automaticWait(vm *atlas.VM, source *atlas.Host) (string, error) {
+func (s *starter) automaticWait(m *atlas.Migration, vm *atlas.VM, source *atlas.Host) (string, error) {
 	history, err := History(s.tx, vm)
 	if err != nil {
 		return "", err
@@ -129,7 +130,7 @@ func (s *starter) automaticWait(vm *atlas.VM, source *atlas.Host) (string, error
 	if waitFor := backoff(history, drain.LastTransitionTime, time.Now()); waitFor != "" {
 		return waitFor, nil
 	}
-	return s.disruptionWait(s.tx, vm)
+	return s.disruptionWait(s.tx, vm, requestedMode(m) == metalv1.MigrationCold)
 }
 
 // backoff returns a description of the latest failed automatic migration if it is too soon to retry,
@@ -158,7 +159,7 @@ func message(m *atlas.Migration) string {
 }
 
 // disruptionWait returns why moving vm now could take down more than its service can spare.
-func (c *Controller) disruptionWait(r store.Reader, vm *atlas.VM) (waitFor string, err error) {
+func (c *Controller) disruptionWait(r store.Reader, vm *atlas.VM, reboots bool) (waitFor string, err error) {
 	if group := vm.Spec.Placement.Group; group != "" {
 		members, err := atlas.FindVMs(r, atlas.BySpec, atlas.Reference("group", group))
 		if err != nil {
@@ -167,7 +168,7 @@ func (c *Controller) disruptionWait(r store.Reader, vm *atlas.VM) (waitFor strin
 		waitFor = groupWait(vm, members)
 	}
 	if waitFor == "" && vm.Status.State == atlasv1.StateRunning && c.CanDisrupt != nil {
-		waitFor, err = c.CanDisrupt(r, vm)
+		waitFor, err = c.CanDisrupt(r, vm, reboots)
 	}
 	if waitFor != "" {
 		waitFor += fmt.Sprintf(`; to move it anyway, run "freehold migrate vm %s"`, vm.Name)
