@@ -84,7 +84,7 @@ type EtcdRestore = meta.Resource[EtcdRestoreSpec, EtcdRestoreStatus]
 type EtcdRestoreSpec struct {
 	Snapshot         string `json:"snapshot,omitempty" doc:"The name of the etcd snapshot. Defaults to the newest ready one."`
 	Force            bool   `json:"force,omitempty" doc:"Restore even if etcd has quorum, discarding its data."`
-	AcceptVolumeLoss bool   `json:"acceptVolumeLoss,omitempty" doc:"Restore even if that erases volumes on the EPHEMERAL partitions of the control-plane machines."`
+	AcceptVolumeLoss bool   `json:"acceptVolumeLoss,omitempty" doc:"Restore even if that erases the volumes that are now on the EPHEMERAL partitions of the reachable control-plane machines. A dry run lists them."`
 }
 
 // RestorePhase is the progress of a restore.
@@ -106,8 +106,17 @@ func (p RestorePhase) Ended() bool { return p == RestoreDone || p == RestoreFail
 // EtcdRestoreStatus is the observed state of a restore.
 type EtcdRestoreStatus struct {
 	meta.Readiness
-	Phase    RestorePhase `json:"phase,omitempty" doc:"One of verifying, preparing, wiping, recovering, restored or failed."`
-	Recovery EtcdRecovery `json:"recovery,omitzero" doc:"The latest attempt to start etcd from the snapshot."`
+	Phase        RestorePhase     `json:"phase,omitempty" doc:"One of verifying, preparing, wiping, recovering, restored or failed."`
+	Recovery     EtcdRecovery     `json:"recovery,omitzero" doc:"The latest attempt to start etcd from the snapshot."`
+	AcceptedLoss []MachineVolumes `json:"acceptedLoss,omitempty" doc:"The volumes that spec.acceptVolumeLoss covers. The restore fails rather than erase any other."`
+}
+
+// MachineVolumes is the workload data on the EPHEMERAL partition of one machine.
+type MachineVolumes struct {
+	Machine string   `json:"machine" doc:"The name of the machine."`
+	Address string   `json:"address" doc:"Its management address."`
+	Paths   []string `json:"paths,omitempty" doc:"The directories and files that hold the data."`
+	Error   string   `json:"error,omitempty" doc:"Why the machine could not list them. For as long as it cannot, the entry stands for any data on the partition."`
 }
 
 // EtcdRecovery is an attempt to start etcd from a snapshot.

@@ -32,6 +32,7 @@ const (
 	timestampLayout      = "20060102-150405"
 	minSnapshotInterval  = time.Minute
 	maxSnapshotRetention = 1000
+	maxListedVolumes     = 50 // of one machine in a message
 )
 
 // TimestampedName returns an unused name of the form "<prefix>-<time>" for a child of a tenant.
@@ -143,9 +144,24 @@ func LostQuorumRemedy(tenant string, controlPlane []*Machine) string {
 }
 
 // VolumeLossRefusal explains why a restore that would erase the given volumes is refused.
-func VolumeLossRefusal(volumes []string) string {
+func VolumeLossRefusal(atRisk []cloudv1.MachineVolumes) string {
+	var volumes []string
+	for _, v := range atRisk {
+		volumes = append(volumes, fmt.Sprintf("%s on machine %s at %s", DescribeVolumes(v), v.Machine, v.Address))
+	}
 	return fmt.Sprintf("the restore would erase these volumes, which share the EPHEMERAL partition with etcd: %s; "+
-		"save their data with talosctl copy, and then restore with spec.acceptVolumeLoss (--accept-volume-loss)", strings.Join(volumes, "; "))
+		"save their data with talosctl copy, and then request a new restore with spec.acceptVolumeLoss (--accept-volume-loss)", strings.Join(volumes, "; "))
+}
+
+// DescribeVolumes lists the volumes of one machine for a message.
+func DescribeVolumes(v cloudv1.MachineVolumes) string {
+	switch {
+	case v.Error != "":
+		return fmt.Sprintf("any volumes (they cannot be listed: %s)", v.Error)
+	case len(v.Paths) > maxListedVolumes:
+		return fmt.Sprintf("%s and %d more", strings.Join(v.Paths[:maxListedVolumes], ", "), len(v.Paths)-maxListedVolumes)
+	}
+	return strings.Join(v.Paths, ", ")
 }
 
 // SnapshotInterval returns the time between scheduled snapshots, and false if there is no schedule.

@@ -78,8 +78,8 @@ func EtcdSnapshots() *resource.Definition[cloudv1.EtcdSnapshotSpec, cloudv1.Etcd
 // ControlPlanes observes the control plane of the named tenant.
 type ControlPlanes interface {
 	EtcdHasQuorum(ctx context.Context, tenant string) bool
-	// VolumesAtRisk describes the volumes that a restore is known to erase.
-	VolumesAtRisk(ctx context.Context, tenant string) []string
+	// VolumesAtRisk returns the volumes that a restore would erase on the reachable machines.
+	VolumesAtRisk(ctx context.Context, tenant string) []cloudv1.MachineVolumes
 }
 
 // EtcdRestores defines the EtcdRestore kind. It calls observer only while admitting a restore.
@@ -128,26 +128,34 @@ func restoreConsequences(c *restoreChange) (list []meta.Consequence, _ error) {
 		return nil, fmt.Errorf("list the machines of tenant %q: %w", c.Parent, err)
 	}
 	for _, m := range machines {
-		if cloudv1.Role(m.Labels[cloudv1.LabelRole]) == cloudv1.RoleControlPlane {
-			list = append(list, meta.Consequence{
-				Effect: meta.EffectWipe, Kind: "Machine", Parent: c.Parent, Name: m.Name, Message: "its EPHEMERAL partition is erased",
-			})
+		if cloudv1.Role(m.Labels[cloudv1.LabelRole]) != cloudv1.RoleControlPlane {
+			continue
 		}
+		message := "its EPHEMERAL partition is erased"
+		for _, volumes := range c.New.Status.AcceptedLoss {
+			if volumes.Machine == m.Name {
+				message += ", including " + cloud.DescribeVolumes(volumes)
+			}
+		}
+		list = append(list, meta.Consequence{Effect: meta.EffectWipe, Kind: "Machine", Parent: c.Parent, Name: m.Name, Message: message})
 	}
 	return list, nil
 }
 
 // checkRestoreLosses refuses a restore that would destroy data whose loss its spec does not accept.
+// It records the volumes that the acceptance covers.
 func checkRestoreLosses(ctx context.Context, c *restoreChange, observer ControlPlanes) error {
 	spec := c.New.Spec
 	if !spec.Force && resource.Compute(c.Tx, "quorum", func() bool { return observer.EtcdHasQuorum(ctx, c.Parent) }) {
 		return rest.Conflict("etcd of tenant %q has quorum, and a restore would discard its data; to restore anyway, set spec.force (--force)", c.Parent)
 	}
+	atRisk := resource.Compute(c.Tx, "volumes", func() []cloudv1.MachineVolumes { return observer.VolumesAtRisk(ctx, c.Parent) })
 	if spec.AcceptVolumeLoss {
+		c.New.Status.AcceptedLoss = atRisk
 		return nil
 	}
-	atRisk := resource.Compute(c.Tx, "volumes", func() []string { return observer.VolumesAtRisk(ctx, c.Parent) })
-	if len(atRisk) > 0 {
+	// A machine that cannot list its volumes may only be booting, so the restore waits for it.
+	if slices.ContainsFunc(atRisk, func(v cloudv1.MachineVolumes) bool { return len(v.Paths) > 0 }) {
 		return rest.Conflict("%s", cloud.VolumeLossRefusal(atRisk))
 	}
 	return nil

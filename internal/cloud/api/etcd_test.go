@@ -21,11 +21,13 @@ import (
 )
 
 // lostControlPlane has no quorum, and the given volumes.
-type lostControlPlane []string
+type lostControlPlane []cloudv1.MachineVolumes
 
 func (lostControlPlane) EtcdHasQuorum(context.Context, string) bool { return false }
 
-func (volumes lostControlPlane) VolumesAtRisk(context.Context, string) []string { return volumes }
+func (volumes lostControlPlane) VolumesAtRisk(context.Context, string) []cloudv1.MachineVolumes {
+	return volumes
+}
 
 // newEtcdFixture serves the snapshots and restores of the tenant "prod".
 func newEtcdFixture(t *testing.T, controlPlane lostControlPlane) (*fixture, blob.Store) {
@@ -56,10 +58,18 @@ func (p *fixture) restore(spec object) *apitest.Response {
 }
 
 func TestRestoreNeedsConsentToEraseVolumes(t *testing.T) {
-	p, _ := newEtcdFixture(t, lostControlPlane{"/var/data/db on cp-0"})
+	volumes := lostControlPlane{{Paths: []string{"/var/data/db"}}}
+	p, _ := newEtcdFixture(t, volumes)
+	id := p.machine("10.0.0.9")
+	p.bind(id, "prod", "prod-control-plane", "controlplane")
+	volumes[0].Machine = id
 	p.putReadySnapshot("good", cloudv1.TriggerManual, 0)
-	p.restore(object{"force": true}).Want(409).WantBody("/var/data/db on cp-0", "--accept-volume-loss")
-	p.restore(object{"acceptVolumeLoss": true}).Want(201)
+	p.restore(object{"force": true}).Want(409).WantBody("/var/data/db on machine "+id, "--accept-volume-loss")
+
+	spec := object{"acceptVolumeLoss": true}
+	p.As("admin").Do(http.MethodPost, "/api/v1/tenants/prod/etcd-restores?dryRun=true", object{"metadata": object{}, "spec": spec}).
+		WantBody("is erased, including /var/data/db")
+	p.restore(spec).Want(201).WantBody("acceptedLoss", "/var/data/db")
 }
 
 func TestRestoreDoesNotWipeAProtectedMachine(t *testing.T) {

@@ -218,27 +218,16 @@ func (c *Controllers) EtcdHasQuorum(ctx context.Context, tenant string) bool {
 	return err == nil && len(observer.Members(ctx, nil)) > 0
 }
 
-// VolumesAtRisk describes the volumes that a restore of the tenant would erase. If it finds none,
-// it omits the machines that cannot be inspected now; the restore inspects each again before wiping it.
-func (c *Controllers) VolumesAtRisk(ctx context.Context, tenant string) []string {
+// VolumesAtRisk returns the volumes that a restore of the tenant would erase on its reachable machines.
+func (c *Controllers) VolumesAtRisk(ctx context.Context, tenant string) []cloudv1.MachineVolumes {
 	s, err := cluster.Load(ctx, c.tenant.Store, tenant)
 	if err != nil {
 		return nil
 	}
-	installed := cluster.Filter(s.ControlPlane(), func(m *cloud.Machine) bool { return !m.Status.Maintenance && !cluster.Forced(m) })
-	atRisk, err := restore.VolumesAtRisk(ctx, c.Access, cluster.Filter(installed, func(m *cloud.Machine) bool { return m.Status.Connected }))
-	if len(atRisk) == 0 {
-		return nil
-	}
-	// Accepting the loss skips all later inspections, so the list must not look complete if it is not.
-	if err != nil {
-		atRisk = append(atRisk, "possibly others ("+err.Error()+")")
-	}
-	for _, m := range installed {
-		if !m.Status.Connected {
-			atRisk = append(atRisk, "any on "+cluster.Describe(m)+", which is unreachable")
-		}
-	}
+	machines := cluster.Filter(s.ControlPlane(), func(m *cloud.Machine) bool {
+		return m.Status.Connected && !m.Status.Maintenance && !cluster.Forced(m)
+	})
+	atRisk, _ := restore.VolumesAtRisk(ctx, c.Access, machines) // The restore inspects each machine again before wiping it.
 	return atRisk
 }
 

@@ -101,9 +101,9 @@ func (r *env) requestRestore(force bool) {
 	r.createRestore(cloudv1.EtcdRestoreSpec{Snapshot: "good", Force: force})
 }
 
-func (r *env) createRestore(spec cloudv1.EtcdRestoreSpec) {
+func (r *env) createRestore(spec cloudv1.EtcdRestoreSpec, accepted ...cloudv1.MachineVolumes) {
 	r.Helper()
-	restore := &cloud.EtcdRestore{Spec: spec}
+	restore := &cloud.EtcdRestore{Spec: spec, Status: cloudv1.EtcdRestoreStatus{AcceptedLoss: accepted}}
 	restore.Name, restore.Status.Phase = "prod/r", cloudv1.RestoreVerifying
 	r.update(func(tx store.Tx) error {
 		return errors.Join(cloud.EtcdRestores.Create(tx, restore), cloud.InvalidateReady(tx, "prod"))
@@ -149,15 +149,17 @@ func TestRestoreSparesVolumes(t *testing.T) {
 		machines[0].BlankDisk()
 		machines[1].Inject(talosim.Fault{Kind: talosim.CorruptEtcd})
 
-		r.requestRestore(false)
-		r.untilRestore(cloudv1.RestoreFailed, dir+" on cp-2")
+		holder := r.snapshot("prod").At("cp-2").Name
+		spec := cloudv1.EtcdRestoreSpec{Snapshot: "good", Force: true, AcceptVolumeLoss: true}
+		r.createRestore(spec, cloudv1.MachineVolumes{Machine: holder, Paths: []string{"/var/other"}})
+		r.untilRestore(cloudv1.RestoreFailed, dir+" on machine "+holder)
 		if machines[1].State().Resets+machines[2].State().Resets != 0 {
 			r.Fatal("a machine was wiped")
 		}
 
 		r.delete(cloud.EtcdRestores.Kind.Name, "prod/r")
 		machines[1].Clear("")
-		r.createRestore(cloudv1.EtcdRestoreSpec{Snapshot: "good", Force: true, AcceptVolumeLoss: true})
+		r.createRestore(spec, cloudv1.MachineVolumes{Machine: holder, Paths: []string{dir}})
 		r.untilRestored(3)
 		if volumes := machines[2].Volumes(); len(volumes) > 0 {
 			r.Errorf("the wipe left %v, so the refusal was unnecessary", volumes)

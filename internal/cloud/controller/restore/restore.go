@@ -220,14 +220,13 @@ func (r *Reconciler) wipe(ctx context.Context, s *cluster.Snapshot, machines []*
 	if m := cluster.Find(machines, func(m *cloud.Machine) bool { return meta.Protected(m.Annotations) }); m != nil {
 		return fmt.Errorf("%s is protected; remove its annotation %s, or cancel the restore", cluster.Describe(m), meta.AnnotationProtected)
 	}
-	if !s.Restore.Spec.AcceptVolumeLoss {
-		atRisk, err := VolumesAtRisk(ctx, r.Access, machines)
-		if len(atRisk) > 0 {
-			return r.report(ctx, s, cloudv1.RestoreFailed, cloud.VolumeLossRefusal(atRisk))
-		}
-		if err != nil {
-			return fmt.Errorf("%w; to wipe regardless, delete this restore and request another with --accept-volume-loss", err)
-		}
+	atRisk, errUnreachable := VolumesAtRisk(ctx, r.Access, machines)
+	atRisk, errUnlisted := unaccepted(atRisk, s.Restore.Status.AcceptedLoss)
+	if len(atRisk) > 0 {
+		return r.report(ctx, s, cloudv1.RestoreFailed, cloud.VolumeLossRefusal(atRisk))
+	}
+	if err := errors.Join(errUnreachable, errUnlisted); err != nil {
+		return err
 	}
 	// The checks above are slow, so etcd may have regained quorum during them.
 	needsLostQuorum := s.Restore.Status.Phase == cloudv1.RestorePreparing && !s.Restore.Spec.Force

@@ -32,6 +32,14 @@ import { machinePicker, machineTitle, picked, Stage } from "./machines.js";
 const onMachines = (values) => values.provider === "metal";
 /** @param {UI.Values} values */
 const onVMs = (values) => values.provider === "atlas";
+/**
+ * @param {string} snapshot
+ * @param {UI.Values} values
+ */
+const restoreOf = (snapshot, values) => ({
+  metadata: {},
+  spec: { snapshot, force: Boolean(values.force), acceptVolumeLoss: Boolean(values.acceptVolumeLoss) },
+});
 const countField = { type: "number", required: true, attributes: { min: 0, max: 1000 } };
 
 /** @type {UI.Field} */
@@ -647,19 +655,12 @@ export const tenantViews = {
                   path: "spec.acceptVolumeLoss",
                 },
               ],
-              submit: (values) =>
-                create(
-                  "EtcdRestore",
-                  {
-                    metadata: {},
-                    spec: {
-                      snapshot: target.name,
-                      force: Boolean(values.force),
-                      acceptVolumeLoss: Boolean(values.acceptVolumeLoss),
-                    },
-                  },
-                  target.parent,
+              dryRun: (values) =>
+                api.post(
+                  withQuery(collectionPath("EtcdRestore", target.parent), { dryRun: true }),
+                  restoreOf(target.name, values),
                 ),
+              submit: (values) => create("EtcdRestore", restoreOf(target.name, values), target.parent),
               equivalent: (values) =>
                 cli("restore", "tenant", target.parent, {
                   snapshot: target.name,
