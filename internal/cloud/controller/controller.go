@@ -41,7 +41,6 @@ import (
 	"freehold.dev/freehold/internal/cloud/controller/access"
 	"freehold.dev/freehold/internal/cloud/controller/allocate"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
-	"freehold.dev/freehold/internal/cloud/controller/disruption"
 	"freehold.dev/freehold/internal/cloud/controller/drain"
 	"freehold.dev/freehold/internal/cloud/controller/join"
 	"freehold.dev/freehold/internal/cloud/controller/manifest"
@@ -180,8 +179,9 @@ func build(manager *reconcile.Manager, cfg Config) (*Controllers, []reconcile.Co
 	}, {
 		Name: "restore", Sources: restore.Sources(), Workers: 4, BackoffMax: 30 * time.Second,
 		Debounce: cfg.Timing.FastProbeInterval / 4, // Its own status updates wake it.
-		Reconciler: tenant.unlessRolledBack(tenant.restoringTenant,
-			&restore.Reconciler{Store: cfg.Store, Access: clients, Archive: cfg.Archive, Logger: cfg.Logger, Timing: cfg.Timing}),
+		Reconciler: tenant.unlessRolledBack(tenant.restoringTenant, &restore.Reconciler{
+			Store: cfg.Store, Access: clients, Archive: cfg.Archive, Logger: cfg.Logger, Timing: cfg.Timing, HasQuorum: tenant.etcdHasQuorum,
+		}),
 	}, {
 		Name: "restart", Sources: []reconcile.Source{{Query: machines}}, Workers: 16, BackoffMax: 30 * time.Second,
 		Reconciler: tenant.unlessRolledBack(tenant.disruptedTenant,
@@ -210,12 +210,10 @@ func (c *Controllers) EtcdHasQuorum(ctx context.Context, tenant string) bool {
 	if err != nil {
 		return false
 	}
-	if len(disruption.QueryEtcd(ctx, c.Access, s.ControlPlane()).Healthy()) > 0 {
-		return true
-	}
-	// It may run on machines that the database lacks, and a restore would then start a second cluster.
-	observer, err := c.tenant.observer(ctx, s)
-	return err == nil && len(observer.Members(ctx, nil)) > 0
+	ctx, cancel := context.WithTimeout(ctx, quorumRequestTimeout)
+	defer cancel()
+	hasQuorum, _ := c.tenant.etcdHasQuorum(ctx, s) // A restore checks again before it changes anything.
+	return hasQuorum
 }
 
 // VolumesAtRisk returns the volumes that a restore of the tenant would erase on its reachable machines.

@@ -125,29 +125,63 @@ func TestMemberThatTheStateLacksIsNotDowngraded(t *testing.T) {
 	})
 }
 
-// After the backup, the only control-plane machine is replaced and switched off.
-func TestReplacedControlPlaneIsFound(t *testing.T) {
-	inVirtualTime(t, 0, func(r *env) {
-		r.startProd(1, 1, 1)
-		old := r.snapshot("prod").At("cp-0")
-		hardware := r.simulated(old)
-		restore := r.backUpProd()
-		r.scale("prod", "cp", 2)
-		r.until("a second control plane has joined", r.current(3))
-		r.editStored(old, func(m *cloud.Machine) { m.Annotations[cloudv1.AnnotationDeleteMachine] = "true" })
-		r.scale("prod", "cp", 1)
-		r.until("the first has left", r.current(2))
-		hardware.PowerOff()
+// replaceControlPlane backs up prod, and then replaces its only control-plane machine and switches it
+// off. The function that it returns restores the backup.
+func (r *env) replaceControlPlane() (restore func()) {
+	r.Helper()
+	old := r.snapshot("prod").At("cp-0")
+	hardware := r.simulated(old)
+	size := len(r.snapshot("prod").Machines)
+	restore = r.backUpProd()
+	r.scale("prod", "cp", 2)
+	r.until("a second control plane has joined", r.current(size+1))
+	r.editStored(old, func(m *cloud.Machine) { m.Annotations[cloudv1.AnnotationDeleteMachine] = "true" })
+	r.scale("prod", "cp", 1)
+	r.until("the first has left", r.current(size))
+	hardware.PowerOff()
+	return restore
+}
 
-		restore()
-		r.untilFinding(prodReference, meta.DifferenceUnverified)
-		r.choose(prodReference, meta.ResolutionEnforce)
-		r.untilFinding(prodReference, meta.DifferenceChanged, "{machine cp-0 member not a member}")
-		r.decide(prodReference, meta.ResolutionAccept)
-		r.until("the replacement is the control plane", func() bool {
-			s := r.snapshot("prod")
-			return s.Tenant.Status.ControlPlaneReady && s.Machine(old.Name) == nil
+func TestReplacedControlPlaneIsFound(t *testing.T) {
+	for _, registered := range []bool{true, false} {
+		inVirtualTime(t, 0, func(r *env) {
+			r.startProd(1, 1, 1)
+			old := r.snapshot("prod").At("cp-0")
+			restore := r.replaceControlPlane()
+			restore()
+			if !registered {
+				m := r.unassigned()[0]
+				r.update(func(tx store.Tx) error { return tx.Release(cloud.ClaimMachineAddress, at(r.simulated(m).Address())) })
+				r.delete(cloud.Machines.Kind.Name, m.Name)
+			}
+			r.untilFinding(prodReference, meta.DifferenceUnverified)
+			r.choose(prodReference, meta.ResolutionEnforce)
+			f := r.untilFinding(prodReference, meta.DifferenceChanged, "{machine cp-0 member not a member}")
+			if f.Enforce.Refusal == "" {
+				r.Error("enforcing would cut the worker off from the control plane, but is not refused")
+			}
+			r.decide(prodReference, meta.ResolutionAccept)
+			r.until("the replacement is the control plane", func() bool {
+				s := r.snapshot("prod")
+				return s.Tenant.Status.ControlPlaneReady && s.Machine(old.Name) == nil
+			})
 		})
+	}
+}
+
+func TestRestoreStartsNoSecondCluster(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		r.startProd(1, 0, 1)
+		r.takeSnapshot("good")
+		old := r.simulated(r.snapshot("prod").At("cp-0"))
+		restore := r.replaceControlPlane()
+		restore()
+		old.PowerOn()
+		r.untilFinding(prodReference, meta.DifferenceMissing)
+		r.decide(prodReference, meta.ResolutionEnforce)
+
+		r.requestRestore(false)
+		r.untilRestore(cloudv1.RestoreFailed, "has quorum")
 	})
 }
 

@@ -5,10 +5,12 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"time"
 
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/controller/disruption"
 	"freehold.dev/freehold/internal/cloud/importer"
 	"freehold.dev/freehold/internal/cloud/kubeprobe"
 	"freehold.dev/freehold/internal/kernel/differences"
@@ -20,6 +22,8 @@ const (
 	membersName = "members"
 	// probesPerMemberCheck is the interval between two listings of a tenant's Nodes, in probe intervals.
 	probesPerMemberCheck = 6
+	// quorumRequestTimeout bounds the search for a working etcd during an API request.
+	quorumRequestTimeout = 10 * time.Second
 )
 
 func memberSources() []reconcile.Source {
@@ -65,6 +69,20 @@ func (r *tenantReconciler) reconcileMembers(ctx context.Context, tenant string) 
 		}
 	}
 	return next, nil
+}
+
+// etcdHasQuorum implements [restore.Reconciler.HasQuorum].
+func (r *tenantReconciler) etcdHasQuorum(ctx context.Context, s *cluster.Snapshot) (bool, error) {
+	knownHaveQuorum := func() bool { return len(disruption.QueryEtcd(ctx, r.rollback.Access, s.ControlPlane()).Healthy()) > 0 }
+	if knownHaveQuorum() {
+		return true, nil
+	}
+	observer, err := r.observer(ctx, s)
+	if err != nil {
+		return false, err
+	}
+	// The search is slow, so the known machines may regain quorum during it.
+	return len(observer.Members(ctx, nil)) > 0 || knownHaveQuorum(), ctx.Err()
 }
 
 func (r *tenantReconciler) listNodes(ctx context.Context, s *cluster.Snapshot) ([]kubeprobe.Node, error) {

@@ -158,7 +158,7 @@ func TestRestoreSparesQuorumRegainedDuringVerification(t *testing.T) {
 			}
 		}))
 		r.requestRestore(false)
-		r.untilRestore(cloudv1.RestoreFailed, "has quorum again")
+		r.untilRestore(cloudv1.RestoreFailed, "has quorum")
 		if machine.State().Resets != 0 {
 			r.Error("the control plane was wiped")
 		}

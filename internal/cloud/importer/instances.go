@@ -90,10 +90,16 @@ func (c *Cluster) unreadConsequences() (list []meta.Consequence) {
 	return list
 }
 
-// CheckEnforce returns [cloud.ErrRefused] if resuming the tenant would create an instance with the name
-// of a running member. The two would share a Node.
+// CheckEnforce returns [cloud.ErrRefused] if resuming the tenant would cut its machines off from the
+// control plane, or create an instance with the name of a running member. The two would share a Node.
 func (c *Cluster) CheckEnforce() error {
 	s := c.Stored
+	mayBeMember := func(m *cloud.Machine) bool { return !slices.Contains(c.left, m) }
+	replacement := cluster.Find(c.unknown, (*node).isControlPlane)
+	if replacement != nil && c.hasEtcd && !slices.ContainsFunc(s.ControlPlane(), mayBeMember) {
+		return cloud.Refusedf("the control plane runs only on machines that the database lacks, such as %s, "+
+			"so the cluster would lose its Kubernetes API; accept the difference instead", replacement)
+	}
 	slots := map[string]string{} // of the instances that an apply may create, by hostname
 	for group := range s.Provisioners(c.Modules) {
 		for _, slot := range s.FreeSlots(s.Group(group)) {

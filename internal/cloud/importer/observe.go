@@ -29,6 +29,7 @@ import (
 const (
 	resolveTimeout     = time.Minute
 	maxMemberAddresses = 8
+	maxEndpoints       = 4
 )
 
 // searchTimeout bounds the reading of an unassigned machine, which may be off.
@@ -75,16 +76,8 @@ type Cluster struct {
 
 // Observe reads the tenant's machines, and the other members that etcd and Kubernetes list.
 func (o Observer) Observe(ctx context.Context) *Cluster {
-	s := &survey{dialer: o.Dialer, creds: o.Credentials}
 	machines := o.Stored.Machines
-	nodes, errs := inParallel(machines, func(m *cloud.Machine) (*node, error) { return s.read(ctx, m.Spec.ManagementAddress) })
-	for i, n := range nodes {
-		if errs[i] == nil && isMachine(n, machines[i]) {
-			n.explicit = true
-			s.add(n)
-		}
-	}
-	s.nodes = o.ofCluster(s.nodes)
+	s, errs := o.readMachines(ctx, machines)
 	var kubernetes []member
 	etcd, via, err := s.etcdMembers(ctx)
 	if err != nil && o.addReplacements(ctx, s) {
@@ -123,16 +116,41 @@ func (o Observer) Observe(ctx context.Context) *Cluster {
 	return c
 }
 
+// readMachines returns a survey of those machines that are in the cluster, and the error of reading each.
+func (o Observer) readMachines(ctx context.Context, machines []*cloud.Machine) (*survey, []error) {
+	s := &survey{dialer: o.Dialer, creds: o.Credentials}
+	nodes, errs := inParallel(machines, func(m *cloud.Machine) (*node, error) { return s.read(ctx, m.Spec.ManagementAddress) })
+	for i, n := range nodes {
+		if errs[i] == nil && isMachine(n, machines[i]) {
+			n.explicit = true
+			s.add(n)
+		}
+	}
+	s.nodes = o.ofCluster(s.nodes)
+	return s, errs
+}
+
+// endpoints returns the stored control-plane endpoint and those that the nodes use, without duplicates.
+func (o Observer) endpoints(nodes []*node) []string {
+	endpoints := []string{cloud.EndpointOf(o.Stored.Tenant)}
+	for _, n := range nodes {
+		if !slices.Contains(endpoints, n.endpoint()) {
+			endpoints = append(endpoints, n.endpoint())
+		}
+	}
+	return endpoints[:min(len(endpoints), maxEndpoints)]
+}
+
 // Members returns the members among the given Kubernetes Nodes that the database lacks. It contacts
-// only the machines of Nodes whose names it does not know. Without Nodes, it returns the unassigned
+// only the machines of Nodes whose names it does not know. Without Nodes, it returns the
 // machines that have replaced the control plane.
 func (o Observer) Members(ctx context.Context, nodes []kubeprobe.Node) (members []Member) {
 	s := &survey{dialer: o.Dialer, creds: o.Credentials}
 	if len(nodes) == 0 {
+		s, _ = o.readMachines(ctx, cluster.Filter(o.Stored.Machines, func(m *cloud.Machine) bool { return m.Status.Connected }))
 		o.addReplacements(ctx, s)
 	}
-	candidates := cluster.Filter(membersOf(nodes), func(e member) bool { return !slices.ContainsFunc(o.Stored.Machines, e.names) })
-	o.resolve(ctx, s, candidates) // A Node whose machine cannot be read is not known to be a member.
+	o.resolve(ctx, s, o.unbound(membersOf(nodes))) // A Node whose machine cannot be read is not known to be a member.
 	for _, n := range o.ofCluster(s.nodes) {
 		bound := slices.ContainsFunc(o.Stored.Machines, func(m *cloud.Machine) bool { return isMachine(n, m) })
 		if !bound && o.slotInState(n) == "" {
@@ -142,9 +160,17 @@ func (o Observer) Members(ctx context.Context, nodes []kubeprobe.Node) (members 
 	return members
 }
 
-// addReplacements adds to s the unassigned machines and instances that run the cluster's control plane,
-// provided that their etcd works, and reports whether there are any. If they have replaced all the
-// control-plane machines that the database knows, none of those can list them.
+// unbound returns the listed members that may not be bound machines. That includes one with the name
+// of an unreachable instance, because its replacement has the same name.
+func (o Observer) unbound(listed []member) []member {
+	known := cluster.Filter(o.Stored.Machines, func(m *cloud.Machine) bool { return m.Status.Connected || !cluster.Provisioned(m) })
+	return cluster.Filter(listed, func(e member) bool { return !slices.ContainsFunc(known, e.names) })
+}
+
+// addReplacements adds to s the control-plane machines that the tenant lacks, provided that their etcd
+// works, and reports whether there are any. If they have replaced all those that the database knows, none
+// of those can list them. It searches the unassigned machines, the instances, and the Nodes at the
+// endpoints that the machines in s use.
 func (o Observer) addReplacements(ctx context.Context, s *survey) bool {
 	var addresses []string
 	for _, m := range o.Unassigned {
@@ -162,10 +188,12 @@ func (o Observer) addReplacements(ctx context.Context, s *survey) bool {
 		return found.read(ctx, address)
 	})
 	for i, n := range nodes {
-		if errs[i] == nil && n.isControlPlane() && o.belongs(n) {
+		if errs[i] == nil {
 			found.add(n)
 		}
 	}
+	o.resolve(ctx, found, o.unbound(s.nodesAt(ctx, o.Secrets, o.endpoints(s.nodes)...)))
+	found.nodes = cluster.Filter(o.ofCluster(found.nodes), (*node).isControlPlane)
 	if _, _, err := found.etcdMembers(ctx); err != nil {
 		return false
 	}

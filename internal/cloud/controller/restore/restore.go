@@ -44,8 +44,9 @@ const (
 )
 
 var (
-	errCanceled = errors.New("the restore was canceled")
-	errUnusable = errors.New("the snapshot cannot be used")
+	errCanceled  = errors.New("the restore was canceled")
+	errUnusable  = errors.New("the snapshot cannot be used")
+	errHasQuorum = errors.New("etcd has quorum, so nothing was wiped; to restore anyway, use --force")
 )
 
 // Reconciler is keyed by tenant name. All exported fields are required.
@@ -55,6 +56,8 @@ type Reconciler struct {
 	Archive *etcdarchive.Archive
 	Logger  *slog.Logger
 	Timing  cluster.Timing
+	// HasQuorum reports whether the tenant's etcd works, even if only on machines that the database lacks.
+	HasQuorum func(context.Context, *cluster.Snapshot) (bool, error)
 
 	// retryAt maps tenant names to the time of the next attempt after a failure. Without it, the status
 	// write that reports the failure would wake the Reconciler and cause an immediate retry.
@@ -90,6 +93,8 @@ func (r *Reconciler) Reconcile(ctx context.Context, tenant string) (reconcile.Re
 	err = r.step(ctx, s)
 	if errors.Is(err, errUnusable) {
 		err = r.report(ctx, s, cloudv1.RestoreFailed, fmt.Sprintf("%v; restore another snapshot", err))
+	} else if errors.Is(err, errHasQuorum) {
+		err = r.report(ctx, s, cloudv1.RestoreFailed, err.Error())
 	}
 	switch {
 	case err == nil || errors.Is(err, errCanceled):
@@ -136,11 +141,12 @@ func (r *Reconciler) step(ctx context.Context, s *cluster.Snapshot) error {
 			return err
 		}
 	}
-	// Machines that were thought lost may have returned since the request.
+	// Machines that were thought lost may have returned since the request. Fail at once then, instead of
+	// waiting for the others.
 	etcd := disruption.QueryEtcd(ctx, r.Access, s.ControlPlane())
 	untouched := phase == cloudv1.RestoreVerifying || phase == cloudv1.RestorePreparing
 	if untouched && !s.Restore.Spec.Force && len(etcd.Healthy()) > 0 {
-		return r.report(ctx, s, cloudv1.RestoreFailed, "etcd has quorum again, so nothing was wiped; to restore anyway, use --force")
+		return errHasQuorum
 	}
 	if phase == cloudv1.RestoreVerifying {
 		return r.report(ctx, s, cloudv1.RestorePreparing, "inspecting the control-plane machines")
@@ -229,9 +235,8 @@ func (r *Reconciler) wipe(ctx context.Context, s *cluster.Snapshot, machines []*
 		return err
 	}
 	// The checks above are slow, so etcd may have regained quorum during them.
-	needsLostQuorum := s.Restore.Status.Phase == cloudv1.RestorePreparing && !s.Restore.Spec.Force
-	if needsLostQuorum && len(disruption.QueryEtcd(ctx, r.Access, s.ControlPlane()).Healthy()) > 0 {
-		return nil // The next reconcile sees the quorum and fails the restore.
+	if err := r.checkQuorumLost(ctx, s); err != nil {
+		return err
 	}
 	var names []string
 	for _, m := range machines {
@@ -248,8 +253,24 @@ func (r *Reconciler) wipe(ctx context.Context, s *cluster.Snapshot, machines []*
 	return err
 }
 
+// checkQuorumLost returns errHasQuorum if the first change of a restore without force would destroy a
+// working cluster, or start a second one beside it.
+func (r *Reconciler) checkQuorumLost(ctx context.Context, s *cluster.Snapshot) error {
+	if s.Restore.Status.Phase != cloudv1.RestorePreparing || s.Restore.Spec.Force {
+		return nil
+	}
+	hasQuorum, err := r.HasQuorum(ctx, s)
+	if hasQuorum {
+		return errHasQuorum
+	}
+	return err
+}
+
 // recover uploads the snapshot and starts etcd from it over one connection, and so within one boot.
 func (r *Reconciler) recover(ctx context.Context, s *cluster.Snapshot, m *member) error {
+	if err := r.checkQuorumLost(ctx, s); err != nil {
+		return err
+	}
 	name := cluster.Describe(m.machine)
 	return r.Access.Call(ctx, m.machine, func(c *machineapi.Client) error {
 		if err := r.read(ctx, s, "uploaded", c.EtcdUpload); err != nil {
