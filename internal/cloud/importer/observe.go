@@ -72,6 +72,8 @@ type Cluster struct {
 	unknown []*node
 	unread  []string // the names of possible instances that the database lacks, and that cannot be read
 	hasEtcd bool
+	// deadEndpoints lists the endpoints that members use instead of the stored one, and that do not respond.
+	deadEndpoints []string
 }
 
 // Observe reads the tenant's machines, and the other members that etcd and Kubernetes list.
@@ -113,6 +115,9 @@ func (o Observer) Observe(ctx context.Context) *Cluster {
 		}
 	}
 	c.unread = c.unreadInstances(slices.Concat(etcd, kubernetes))
+	c.deadEndpoints = cluster.Filter(o.endpoints(s.nodes), func(endpoint string) bool {
+		return endpoint != cloud.EndpointOf(o.Stored.Tenant) && !s.responds(ctx, o.Secrets, endpoint)
+	})
 	return c
 }
 

@@ -31,6 +31,8 @@ type Revision struct {
 	discarded []string
 	// derivedEndpoint is set if the endpoint has moved to another machine.
 	derivedEndpoint string
+	// droppedEndpoint is set if machines use an endpoint that is not accepted, because it does not respond.
+	droppedEndpoint string
 }
 
 func (o Observer) newRevision() *Revision {
@@ -209,6 +211,9 @@ func (r *Revision) Description() string {
 	}
 	if endpoint := r.Tenant.Spec.ControlPlaneEndpoint; endpoint != r.observer.Stored.Tenant.Spec.ControlPlaneEndpoint {
 		parts = append(parts, "set spec.controlPlaneEndpoint to "+endpoint)
+	}
+	if r.droppedEndpoint != "" {
+		parts = append(parts, "ignore the endpoint "+r.droppedEndpoint+", which does not respond (to keep it, set spec.controlPlaneEndpoint first)")
 	}
 	add("adopt", adopted)
 	add("release", released)

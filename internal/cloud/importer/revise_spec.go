@@ -3,6 +3,7 @@ package importer
 import (
 	"cmp"
 	"maps"
+	"net/netip"
 	"slices"
 	"strings"
 
@@ -79,15 +80,20 @@ func (r *Revision) acceptEndpoint(controlPlanes []*node) {
 	atMachine := func(endpoint string) bool {
 		return slices.ContainsFunc(controlPlanes, func(n *node) bool { return cloud.EndpointAt(n.address.Host) == endpoint })
 	}
-	moved := cluster.Find(controlPlanes, func(n *node) bool {
-		// A machine that a rollout has not reached still has the address that the endpoint has left.
-		outdated := cloud.SpecifiedEndpoint(t) == "" && !atMachine(n.endpoint()) && r.wasMachineEndpoint(n.endpoint())
-		return !outdated && n.endpoint() != strings.TrimSuffix(cloud.EndpointOf(t), "/")
-	})
-	if moved == nil {
+	var endpoint string
+	for _, n := range controlPlanes {
+		switch used := n.endpoint(); {
+		case used == strings.TrimSuffix(cloud.EndpointOf(t), "/"):
+		case cloud.SpecifiedEndpoint(t) == "" && !atMachine(used) && r.usesLostMachine(n):
+			// A machine that a rollout has not reached still has the address that the endpoint has left.
+			r.droppedEndpoint = used
+		default:
+			endpoint = cmp.Or(endpoint, used)
+		}
+	}
+	if endpoint == "" {
 		return
 	}
-	endpoint := moved.endpoint()
 	t.Status.ServiceAccountIssuer = cloud.IssuerOf(t)
 	t.Status.ControlPlaneEndpoint = endpoint
 	if atMachine(endpoint) && cloud.SpecifiedEndpoint(t) == "" {
@@ -97,20 +103,12 @@ func (r *Revision) acceptEndpoint(controlPlanes []*node) {
 	}
 }
 
-// wasMachineEndpoint reports whether endpoint is at a current or former address of a stored machine.
-// That includes the tenant's first endpoint, whose machine may have been released since.
-func (r *Revision) wasMachineEndpoint(endpoint string) bool {
-	if endpoint == r.observer.Stored.Tenant.Status.ServiceAccountIssuer {
-		return true
-	}
-	for _, m := range r.observer.Stored.Machines {
-		for _, text := range slices.Concat(m.Spec.FormerAddresses, []string{m.Spec.ManagementAddress}) {
-			if address, err := cloudv1.ParseMachineAddress(text); err == nil && cloud.EndpointAt(address.Host) == endpoint {
-				return true
-			}
-		}
-	}
-	return false
+// usesLostMachine reports whether the endpoint of n has the form that the server derives from the
+// address of a machine, and no longer responds.
+func (r *Revision) usesLostMachine(n *node) bool {
+	ip, err := netip.ParseAddr(n.config.Cluster().Endpoint().Hostname())
+	derived := err == nil && cloud.EndpointAt(ip.String()) == n.endpoint() && !slices.Contains(talos.VirtualIPs(n.config), ip)
+	return derived && slices.Contains(r.cluster.deadEndpoints, n.endpoint())
 }
 
 // acceptCounts makes each group count and list exactly the machines that it has.

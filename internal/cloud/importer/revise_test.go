@@ -228,19 +228,29 @@ func TestAcceptValidates(t *testing.T) {
 	}
 }
 
-func TestAcceptDoesNotPinTheEndpointOfAReleasedMachine(t *testing.T) {
-	const endpoint = "https://192.0.2.99:6443"
-	for issuer, want := range map[string]string{"": endpoint, endpoint: ""} {
+func TestAcceptDoesNotPinTheEndpointOfALostMachine(t *testing.T) {
+	for _, tc := range []struct {
+		endpoint     string
+		dead, pinned bool
+	}{
+		{endpoint: "https://192.0.2.99:6443", pinned: true},
+		{endpoint: "https://192.0.2.99:6443", dead: true},
+		{endpoint: "https://192.0.2.99:443", dead: true, pinned: true},
+		{endpoint: "https://balancer.example.com:6443", dead: true, pinned: true},
+	} {
 		c := observedCluster(t)
-		tenant := c.Stored.Tenant
-		tenant.Spec.ControlPlaneEndpoint = ""
-		tenant.Status.ServiceAccountIssuer = issuer
+		c.Stored.Tenant.Spec.ControlPlaneEndpoint = ""
+		if tc.dead {
+			c.deadEndpoints = []string{tc.endpoint}
+		}
 		n := c.running[c.Stored.Machines[0].Name]
-		reconfigure(t, n, `cluster: {controlPlane: {endpoint: "`+endpoint+`"}}`)
-		r := &Revision{Plan: Plan{Tenant: new(*tenant)}, observer: c.Observer}
+		reconfigure(t, n, `cluster: {controlPlane: {endpoint: "`+tc.endpoint+`"}}`)
+		r := c.newRevision()
+		r.cluster = c
 		r.acceptEndpoint([]*node{n})
-		if got := r.Tenant.Spec.ControlPlaneEndpoint; got != want || !strings.Contains(r.Description(), want) {
-			t.Errorf("issuer %q: the endpoint is %q, want %q; description: %s", issuer, got, want, r.Description())
+		got := r.Tenant.Spec.ControlPlaneEndpoint
+		if (got == tc.endpoint) != tc.pinned || !strings.Contains(r.Description(), tc.endpoint) {
+			t.Errorf("%+v: the endpoint is %q; description: %s", tc, got, r.Description())
 		}
 	}
 }

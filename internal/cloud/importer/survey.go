@@ -226,9 +226,8 @@ func (s *survey) kubernetesNodes(ctx context.Context, via *node) []member {
 
 // nodesAt is like kubernetesNodes, and asks the first of the endpoints that responds.
 func (s *survey) nodesAt(ctx context.Context, bundle *talos.Secrets, endpoints ...string) (members []member) {
-	t := kubeprobe.Target{Dial: s.dialer}
-	var err error
-	if t.CA, t.Certificate, t.Key, err = bundle.KubernetesCredentials("freehold:import", time.Hour); err != nil {
+	t, err := s.kubernetesTarget(bundle)
+	if err != nil {
 		return nil
 	}
 	for _, endpoint := range endpoints {
@@ -240,6 +239,20 @@ func (s *survey) nodesAt(ctx context.Context, bundle *talos.Secrets, endpoints .
 	}
 	s.warnings = append(s.warnings, fmt.Sprintf("cannot list the Kubernetes Nodes: %v", err))
 	return nil
+}
+
+// responds reports whether one of the cluster's API servers is at endpoint, whether or not it is ready.
+func (s *survey) responds(ctx context.Context, bundle *talos.Secrets, endpoint string) bool {
+	t, err := s.kubernetesTarget(bundle)
+	t.Endpoint = endpoint
+	return err == nil && kubeprobe.Probe(ctx, t, kubernetesTimeout).Available
+}
+
+// kubernetesTarget returns a target that lacks only its endpoint.
+func (s *survey) kubernetesTarget(bundle *talos.Secrets) (t kubeprobe.Target, err error) {
+	t.Dial = s.dialer
+	t.CA, t.Certificate, t.Key, err = bundle.KubernetesCredentials("freehold:import", time.Hour)
+	return t, err
 }
 
 func talosNodes(ctx context.Context, t kubeprobe.Target) ([]member, error) {
