@@ -37,6 +37,8 @@ type Joiner struct {
 	Access *access.Cache
 	Logger *slog.Logger
 	Timing cluster.Timing
+	// Started is when the controllers started. Earlier machine objects may come from a backup.
+	Started time.Time
 
 	// tenants maps tenant names to their *attempts. It need not be durable, because it only spaces
 	// out requests that are safe to repeat.
@@ -188,11 +190,11 @@ func (j *Joiner) recordBootstrap(ctx context.Context, s *cluster.Snapshot) (*clu
 // database was restored. Otherwise the next apply would treat them as new, and change them without the
 // drains, limits and checks of a rollout. It returns the resulting snapshot.
 func (j *Joiner) adoptUnrecorded(ctx context.Context, s *cluster.Snapshot) (*cluster.Snapshot, error) {
-	if len(unrecorded(s)) == 0 {
+	if len(unrecorded(s, j.Started)) == 0 {
 		return s, nil
 	}
 	err := cluster.Update(ctx, j.Store, s.Tenant, func(tx store.Tx, current *cluster.Snapshot) error {
-		for _, m := range unrecorded(current) {
+		for _, m := range unrecorded(current, j.Started) {
 			if err := Adopt(tx, current.Tenant.UID, cluster.Slot(m)); err != nil {
 				return err
 			}
@@ -206,13 +208,15 @@ func (j *Joiner) adoptUnrecorded(ctx context.Context, s *cluster.Snapshot) (*clu
 }
 
 // unrecorded returns the machines that run the cluster's configuration, although no apply has recorded that.
-func unrecorded(s *cluster.Snapshot) []*cloud.Machine {
+func unrecorded(s *cluster.Snapshot, started time.Time) []*cloud.Machine {
 	if !s.Bootstrap.Done || s.Apply.Run != nil {
 		return nil
 	}
 	return cluster.Filter(s.Machines, func(m *cloud.Machine) bool {
-		// A new instance starts from its user data, and is left to the apply that follows.
-		starting := m.Status.Stage == cloudv1.StageConfiguring && !cluster.Provisioned(m)
+		// A new instance starts from its user data, and is left to the apply that follows. One that
+		// predates this process may have been in use for long.
+		newInstance := cluster.Provisioned(m) && !m.CreatedAt.Before(started)
+		starting := m.Status.Stage == cloudv1.StageConfiguring && !newInstance
 		running := m.Status.Connected && m.Status.ConfigDigest != "" && (m.Status.Ready || starting)
 		return running && !s.Configured(m) && s.Retained(m)
 	})
