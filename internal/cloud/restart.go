@@ -6,6 +6,10 @@ import (
 	cloudv1 "freehold.dev/freehold/api/cloud"
 )
 
+// RestartQueueTimeout bounds the wait of a restart for the disruption lock, for maxUnavailable, for
+// health checks, or for a blocked drain.
+const RestartQueueTimeout = time.Hour
+
 // NewRestart returns a request to restart m. The request records the machine's last observed boot ID,
 // which identifies the boot that it is meant to end.
 func NewRestart(m *Machine, id string, now time.Time) *cloudv1.Restart {

@@ -4,6 +4,7 @@ import (
 	"crypto/sha256"
 	"encoding/hex"
 	"fmt"
+	"time"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
@@ -42,9 +43,17 @@ func (s *Snapshot) DrainHalt(m *cloud.Machine) cloudv1.Halt {
 	if d.Blocked == cloudv1.HaltAPIUnreachable {
 		remedy = "restore the server's access to the Kubernetes API"
 	}
-	h.Message = fmt.Sprintf("cannot drain %s: %s; %s, and the drain continues", Describe(m), d.Message, remedy)
+	h.Message = fmt.Sprintf("cannot drain %s: %s; %s, and the drain continues", Describe(m), d.Message, remedy) + restartExpiry(m)
 	h.Override = "stop the machine's pods regardless of their disruption budgets"
 	return h
+}
+
+// restartExpiry returns the end of the message of a halt that may hold up a restart of m, or "".
+func restartExpiry(m *cloud.Machine) string {
+	if !m.Spec.Restart.Pending() {
+		return ""
+	}
+	return "; the restart expires at " + m.Spec.Restart.RequestedAt.Add(cloud.RestartQueueTimeout).Format(time.RFC3339)
 }
 
 // StepHalt returns the halt of the failed update of m, or the zero value.
@@ -97,7 +106,7 @@ func (s *Snapshot) HealthHalt(m *cloud.Machine) cloudv1.Halt {
 	}
 	verb, _ := s.waitingRequest(m)
 	h := s.newHalt(hold.Reason, request, hold.Subjects, hold.Since.UnixNano())
-	h.Message = fmt.Sprintf("cannot %s %s: %s; it continues once spec.healthChecks pass", verb, Describe(m), hold.Message)
+	h.Message = fmt.Sprintf("cannot %s %s: %s; it continues once spec.healthChecks pass", verb, Describe(m), hold.Message) + restartExpiry(m)
 	h.Override = verb + " this machine regardless"
 	return h
 }

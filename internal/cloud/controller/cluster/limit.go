@@ -62,6 +62,10 @@ func (s *Snapshot) OutageOf(m *cloud.Machine) *Outage {
 	case !s.Configured(m):
 		return nil
 	case destroyable && Provisioned(m) && m.Status.Connected && !Forced(m):
+		if s.Apply.Failures > 0 {
+			state := fmt.Sprintf(`drained, but the apply that destroys it has failed (fix the cause and run "freehold retry %s")`, s.Tenant.Name)
+			return &Outage{m, state, OutageFault}
+		}
 		// An instance is not reset, so it has its data until an apply destroys it. The control plane
 		// must not wait for that, as it would for OutageOperation, because the apply waits for its update.
 		return &Outage{m, "about to be destroyed", OutageDrain}
@@ -210,7 +214,7 @@ func (s *Snapshot) exceeded(m *cloud.Machine, counts func(Outage) bool) *LimitEr
 // lasting reports whether o is a fault that has outlasted the prober's grace periods.
 func lasting(o Outage) bool {
 	status := o.Machine.Status
-	explained := status.LastError != "" || status.Maintenance || Disconnected(o.Machine)
+	explained := status.LastError != "" || status.Maintenance || Disconnected(o.Machine) || status.Stage == cloudv1.StageRemoving
 	return o.Cause == OutageFault && !status.Ready && explained
 }
 
@@ -226,7 +230,7 @@ func (s *Snapshot) LimitHalt(m *cloud.Machine) cloudv1.Halt {
 		return cloudv1.Halt{}
 	}
 	h := s.newHalt(cloudv1.HaltMachinesUnavailable, m.Name, occurrence, err.Machines())
-	h.Message = fmt.Sprintf("cannot %s %s: %v; %s", verb, Describe(m), err, unavailableRemedy)
+	h.Message = fmt.Sprintf("cannot %s %s: %v; %s", verb, Describe(m), err, unavailableRemedy) + restartExpiry(m)
 	h.Override = verb + " this machine without counting the others"
 	return h
 }

@@ -29,6 +29,11 @@ func TestCheckLimit(t *testing.T) {
 	}
 	inCloud := func(s clustertest.Builder) { clustertest.InCloud(s) }
 	destroyable := removing(cluster.Removal{Committed: true, Destroyable: true})
+	destroyFailed := func(s clustertest.Builder) {
+		s.At("w-1").Status.Stage = cloudv1.StageRemoving
+		s.At("w-1").Status.Ready = false
+		s.Apply.Failures = 1
+	}
 	upgradeFailed := func(s clustertest.Builder) {
 		s.At("w-0").Status.Stage = cloudv1.StageUpdating
 		s.At("w-0").Status.Ready = false
@@ -52,6 +57,8 @@ func TestCheckLimit(t *testing.T) {
 		"a reset":                          {"w-0", []change{removing(cluster.Removal{Committed: true})}, true, false},
 		"a finished reset":                 {"w-0", []change{destroyable}, false, false},
 		"an instance yet to be destroyed":  {"w-0", []change{inCloud, destroyable}, true, false},
+		"a failure to destroy it":          {"w-0", []change{inCloud, destroyable, destroyFailed}, true, true},
+		"an override of that failure":      {"w-0", []change{inCloud, destroyable, destroyFailed, override}, false, true},
 		"a dead instance to be destroyed":  {"w-0", []change{inCloud, destroyable, dead("w-1")}, false, false},
 		"a reset that is never confirmed":  {"w-0", []change{removing(cluster.Removal{Committed: true}), dead("w-1")}, false, false},
 		"a brief fault":                    {"w-0", []change{booting}, true, false},

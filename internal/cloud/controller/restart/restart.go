@@ -35,8 +35,6 @@ const (
 	nodeTimeout  = 30 * time.Second // allows for trying each API server
 	// resendAfter is how long a machine may keep running before the reboot request is repeated.
 	resendAfter = 2 * time.Minute
-	// queueTimeout bounds the wait for the disruption lock, for maxUnavailable, for health checks, or for a blocked drain.
-	queueTimeout = time.Hour
 )
 
 // Reconciler is keyed by machine name. All exported fields are required.
@@ -188,8 +186,8 @@ func timedOut(m *cloud.Machine, r cloudv1.Restart, now time.Time, machineTimeout
 	case cluster.Disconnected(m) && min(now.Sub(*m.Status.DisconnectedAt), now.Sub(r.RequestedAt)) >= machineTimeout:
 		return fmt.Sprintf("timed out: machine was unreachable for %s: %s", machineTimeout, r.Message)
 	case m.Status.Drain.In(cloudv1.DrainEvicting) && m.Status.Drain.Blocked == "": // The drain has its own timeout.
-	case now.Sub(r.RequestedAt) >= queueTimeout:
-		return fmt.Sprintf("timed out: restart could not begin within %s: %s", queueTimeout, r.Message)
+	case now.Sub(r.RequestedAt) >= cloud.RestartQueueTimeout:
+		return fmt.Sprintf("timed out: restart could not begin within %s: %s", cloud.RestartQueueTimeout, r.Message)
 	}
 	return ""
 }
