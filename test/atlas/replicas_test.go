@@ -222,8 +222,10 @@ func (in *installation) awaitApply(tenant string) {
 func (in *installation) beginRollout(version string) (release func()) {
 	config, _ := json.Marshal(fmt.Sprintf(`{command: sh, args: [-c, "echo %s >>%s; exec sleep 100000"], ready_after: 10ms}`, version, in.path("starts")))
 	body := fmt.Sprintf(`{"metadata":{"name":"job"},"spec":{"selector":"agent=yes","engine":"process","config":%s,"configVersion":"","soakSeconds":3600}}`, config)
-	if in.call(in.url, "POST", "/api/v1/rollouts", body, nil) != nil {
-		in.must(in.call(in.url, "PATCH", "/api/v1/rollouts/job", body, nil))
+	if createErr := in.call(in.url, "POST", "/api/v1/rollouts", body, nil); createErr != nil {
+		if err := in.call(in.url, "PATCH", "/api/v1/rollouts/job", body, nil); err != nil {
+			in.Fatalf("create the rollout: %v; update it instead: %v", createErr, err)
+		}
 	}
 	wait.Until(in, "the canary has started", func() (string, bool) {
 		starts, _ := os.ReadFile(in.path("starts"))
