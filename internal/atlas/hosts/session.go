@@ -205,6 +205,7 @@ func (x *session) learn(ctx context.Context, client *metal.Client, report *metal
 // send replaces the host's configuration, and returns its report.
 func (x *session) send(ctx context.Context, client *metal.Client) (*metalv1.HostReport, error) {
 	x.table.settle(x.name)
+	// This read fails on a former leader. If the takeover comes after it, the new leader replaces the fence.
 	h, err := loadHistory(ctx, x.config.Store)
 	if err != nil {
 		return nil, fmt.Errorf("read the server's database: %w", err)
@@ -249,22 +250,29 @@ func (x *session) clearConfig(ctx context.Context) {
 	}
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
-	// The host keeps the proof of its removal, for a server that is restored from an earlier backup.
-	var sync metalv1.Sync
-	h, err := loadHistory(ctx, x.config.Store)
-	if err == nil {
-		sync.Record, err = (&roster{Removed: removals{x.name: h.removed[x.name]}}).encode(x.config.RosterKey)
-	}
-	// The fence keeps a late request from clearing a host that has joined again.
-	client := x.config.Connect(x.host).WithFence(metal.NewFence())
-	if err == nil {
-		_, err = client.Report(ctx)
-	}
-	if err == nil {
-		_, err = client.Sync(ctx, sync)
-	}
-	if err != nil {
+	if err := x.sendRemoval(ctx); err != nil {
 		x.config.Logger.Info("cannot clear the peers and keys of a removed host", "host", x.name, "error", err)
 	}
 	x.host = nil
+}
+
+// sendRemoval replaces the host's configuration with the proof of its removal, which it keeps for a
+// server that is restored from an earlier backup.
+func (x *session) sendRemoval(ctx context.Context) error {
+	// The fence keeps a late request from clearing a host that has joined again. As in send, it must be
+	// set before the database is read.
+	client := x.config.Connect(x.host).WithFence(metal.NewFence())
+	if _, err := client.Report(ctx); err != nil {
+		return fmt.Errorf("set a fence: %w", err)
+	}
+	h, err := loadHistory(ctx, x.config.Store)
+	if err != nil {
+		return fmt.Errorf("read the server's database: %w", err)
+	}
+	record, err := (&roster{Removed: removals{x.name: h.removed[x.name]}}).encode(x.config.RosterKey)
+	if err != nil {
+		return err
+	}
+	_, err = client.Sync(ctx, metalv1.Sync{Record: record})
+	return err
 }

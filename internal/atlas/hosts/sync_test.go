@@ -200,6 +200,47 @@ func TestLateSyncIsRefused(t *testing.T) {
 	})
 }
 
+// leaderStore refuses views once it is deposed, like the store of a replica.
+type leaderStore struct {
+	store.Store
+	deposed atomic.Bool
+}
+
+func (s *leaderStore) View(ctx context.Context, f func(store.Reader) error) error {
+	if s.deposed.Load() {
+		return store.ErrUnavailable
+	}
+	return s.Store.View(ctx, f)
+}
+
+func TestFormerLeaderDoesNotSync(t *testing.T) {
+	for name, act := range map[string]func(context.Context, *session){
+		"routes":  func(ctx context.Context, x *session) { x.exchange(ctx, true) },
+		"removal": func(ctx context.Context, x *session) { x.clearConfig(ctx) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			run(t, func(t *testing.T, f *fixture) {
+				f.addHosts("h1", "h2")
+				stop := f.start()
+				stop()
+				config, s := f.config(), &leaderStore{Store: f.Store}
+				config.Store = s
+				former := &session{Syncer: NewSyncer(config), name: "h1", host: f.host("h1")}
+				former.table.setHost("h1", former.host)
+				f.Host("h1").Intercept(func(r *http.Request) atlastest.Fault {
+					s.deposed.Store(true) // just before it sets its fence
+					if r.Method == http.MethodPost {
+						t.Error("the former leader sent a sync")
+					}
+					return atlastest.NoFault
+				})
+				act(t.Context(), former)
+				f.wantPeers("h1", "h2[]")
+			})
+		})
+	}
+}
+
 // slowVMs delays the watch of VMs.
 type slowVMs struct{ store.Store }
 

@@ -128,6 +128,9 @@ func TestFenceChecksEpoch(t *testing.T) {
 		if err := Fence(s).Update(ctx, write); !errors.Is(err, ErrLost) {
 			t.Errorf("Update() = %v, want ErrLost", err)
 		}
+		if err := Fence(s).View(ctx, func(store.Reader) error { return nil }); !errors.Is(err, ErrLost) {
+			t.Errorf("View() = %v, want ErrLost", err)
+		}
 		term.Release(t.Context())
 		err := s.View(t.Context(), func(r store.Reader) error {
 			rec, _, err := read(r)

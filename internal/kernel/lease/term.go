@@ -116,19 +116,27 @@ func (t *Term) Release(ctx context.Context) {
 }
 
 // Fence returns a store that fails with ErrLost if the context of a view or update is bound to a
-// term that has ended. An update checks the epoch in its transaction, so it cannot commit after a
-// takeover. Other contexts are unaffected.
+// term that has ended. Both check the epoch in their transaction, because the clock of a paused VM
+// may stand still. An update therefore cannot commit after a takeover, and a successful view proves
+// that none preceded it. Other contexts are unaffected.
 func Fence(s store.Store) store.Store { return fenced{s} }
 
 type fenced struct{ store.Store }
 
 func (s fenced) View(ctx context.Context, f func(store.Reader) error) error {
-	if t, ok := ctx.Value(termKey{}).(*Term); ok {
-		if err := t.check(); err != nil {
+	t, ok := ctx.Value(termKey{}).(*Term)
+	if !ok {
+		return s.Store.View(ctx, f)
+	}
+	if err := t.check(); err != nil {
+		return err
+	}
+	return s.Store.View(ctx, func(r store.Reader) error {
+		if _, err := t.read(r); err != nil {
 			return err
 		}
-	}
-	return s.Store.View(ctx, f)
+		return f(r)
+	})
 }
 
 func (s fenced) Update(ctx context.Context, f func(store.Tx) error) error {
