@@ -7,6 +7,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"maps"
+	"net/http"
 	"net/netip"
 	"path/filepath"
 	"slices"
@@ -567,6 +568,43 @@ func TestWithdrawnRequestsAreNotCarriedOut(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestChangeWhoseManifestWasLostMayBeWithdrawn(t *testing.T) {
+	inHistory(t, func(_ *testing.T, h *history) {
+		host := h.Host(h.create("web").Status.Host)
+		host.Intercept(func(r *http.Request) atlastest.Fault {
+			if strings.HasSuffix(r.URL.Path, "/manifest") {
+				return atlastest.LoseRequest
+			}
+			return atlastest.NoFault
+		})
+		h.edit("web", func(vm *atlas.VM) { vm.Spec.Power = atlasv1.PowerStopped })
+		h.says("web", "did not respond")
+
+		h.restore(h.backUp(), h.markRestored, func() { host.Intercept(nil) })
+		h.finding(stored("web"), "may have been withdrawn", "spec.power")
+		h.undisturbed(1)
+	})
+}
+
+func TestUndecodableRecordsDoNotPreventARestore(t *testing.T) {
+	inHistory(t, func(t *testing.T, h *history) {
+		h.create("idle")
+		h.create("web")
+		h.stop()
+		for _, kind := range []store.Kind{atlas.VMs.Kind, atlas.Migrations.Kind} {
+			h.Update(func(tx store.Tx) error {
+				return tx.Create(&store.Object{Kind: kind.Name, Name: "broken", Spec: []byte(`{"virtualMachine":"web"}`), Status: []byte(`{"conditions":1}`)})
+			})
+		}
+		h.markRestored()
+		for name, want := range map[string]bool{"idle": false, "web": true} {
+			if got := h.vm(name).Status.Manifest.Restored; got != want {
+				t.Errorf("%s is marked: %t, want %t", name, got, want)
+			}
+		}
+	})
 }
 
 func TestForgedManifestChangesOnlyWhatTheOperatorAccepts(t *testing.T) {

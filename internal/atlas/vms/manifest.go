@@ -100,8 +100,11 @@ func (r *run) publish(ctx context.Context, seen *metalv1.VM) error {
 		*status = atlasv1.ManifestStatus{Sequence: max(status.Sequence+1, time.Now().UnixMilli()), Digest: digest}
 	}
 	if seen.ManifestSequence == status.Sequence {
+		status.Pending = false
 		return nil
 	}
+	// A first manifest has no predecessor to compare with, so tracking it would only cost a write.
+	status.Pending = seen.ManifestSequence > 0
 	// The number must be durable first. Only then does a higher one on the host prove a lost write.
 	if err := r.save(ctx); err != nil {
 		return err
@@ -119,8 +122,11 @@ func (r *run) publish(ctx context.Context, seen *metalv1.VM) error {
 	if err != nil {
 		return err
 	}
-	_, err = fromHost(r.client.SetManifest(ctx, r.id, metalv1.Manifest{Sequence: status.Sequence, Data: data}))
-	return err
+	if _, err := fromHost(r.client.SetManifest(ctx, r.id, metalv1.Manifest{Sequence: status.Sequence, Data: data})); err != nil {
+		return err
+	}
+	status.Pending = false
+	return nil
 }
 
 // keepIdentity overwrites the user data of m, and the parts that tie vm to its host and its addresses.

@@ -12,23 +12,25 @@ import (
 
 // MarkRestored marks the VMs of a restored database whose creation, change or migration had not reached
 // their host. Such a request may have been withdrawn or carried out since, without a trace on any host
-// that responds. Call it before a server uses the database.
+// that responds. Call it before a server uses the database. It skips VMs that cannot be decoded.
 func MarkRestored(tx store.Tx) error {
 	mesh, err := addresses.StoredMesh(tx)
 	if err != nil {
 		return fmt.Errorf("read the mesh prefix: %w", err)
 	}
-	all, _, err := atlas.VMs.List(tx, store.Query{})
+	all, err := tx.List(store.Query{Kind: atlas.VMs.Kind.Name})
 	if err != nil {
 		return fmt.Errorf("list VMs: %w", err)
 	}
-	for _, vm := range all {
-		m, err := migrations.Unfinished(tx, vm)
+	for _, object := range all.Objects {
+		vm, err := atlas.VMs.Decode(object)
 		if err != nil {
-			return fmt.Errorf("list the migrations of VM %s: %w", vm.Name, err)
+			continue // the server cannot act on it either, and reports it
 		}
-		awaitsMove := m != nil && m.Status.Phase == atlasv1.MigrationPending
-		unsent := manifestOf(vm, mesh).digest() != vm.Status.Manifest.Digest
+		// A migration that cannot be read may be pending. The mark is harmless if it is not.
+		m, err := migrations.Unfinished(tx, vm)
+		awaitsMove := err != nil || (m != nil && m.Status.Phase == atlasv1.MigrationPending)
+		unsent := vm.Status.Manifest.Pending || manifestOf(vm, mesh).digest() != vm.Status.Manifest.Digest
 		if vm.Deleting() || (!awaitsMove && !unsent) { // a deletion cannot be withdrawn
 			continue
 		}
