@@ -119,6 +119,9 @@ func Unaccounted(r store.Reader, id string) (string, error) {
 		case !e.Status.Detached:
 		case hasVM:
 			return fmt.Sprintf("the VM is on host %s, which the server does not manage yet; %s", e.Name, remedy), nil
+		case e.Status.Foreign != nil && e.Status.Entry == nil && e.Status.Announced == nil:
+			return fmt.Sprintf("the VMs of host %[1]s, which host %[2]s reports as a mesh peer, are not known; %[3]s; "+
+				"if host %[2]s keeps reporting peers that do not exist, drain and delete it first", e.Name, e.Status.Foreign.Reporter, remedy), nil
 		case !e.Status.Listed:
 			return fmt.Sprintf("the VMs of host %s are not known; %s", e.Name, remedy), nil
 		}

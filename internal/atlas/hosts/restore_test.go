@@ -347,6 +347,28 @@ func TestForeignPeersOfOneHostAreLimited(t *testing.T) {
 	})
 }
 
+func TestInventedPeersCanBeDismissed(t *testing.T) {
+	runRegion(t, []string{"h1", "h2"}, func(t *testing.T, r *region) {
+		invent := func(name string) {
+			r.stop()
+			peer := metalv1.Peer{Node: name, PublicKey: name, Endpoint: "172.16.0.99:51820"}
+			must(r.Host("h2").Client().Sync(t.Context(), metalv1.Sync{WireGuardPeers: []metalv1.Peer{peer}}))
+			r.boot()
+		}
+		invent("first")
+		wantWaiting(t, r.create("a", "h1"), atlasv1.StatePending, "which host h2 reports")
+		r.choose("first", meta.ResolutionEnforce)
+		invent("first")
+		wantWaiting(t, r.create("b", "h1"), atlasv1.StateRunning, "")
+
+		invent("second")
+		r.call("DELETE /api/v1/hosts/h2", nil, 200, "")
+		r.choose("second", meta.ResolutionEnforce)
+		invent("third")
+		wantWaiting(t, r.create("c", "h1"), atlasv1.StateRunning, "")
+	})
+}
+
 func TestOnlyHostAnnouncesItself(t *testing.T) {
 	runRegion(t, nil, func(t *testing.T, r *region) {
 		restore := r.backUp()
