@@ -212,3 +212,32 @@ func TestAdoptedVMKeepsAnAddressThatIsInUse(t *testing.T) {
 		}
 	})
 }
+
+func TestAdoptionDistrustsTheManifest(t *testing.T) {
+	inHistory(t, func(t *testing.T, h *history) {
+		_, err := addresses.Reserved().Create(t.Context(), h.Store, resource.Request{}, &atlasv1.ReservedAddress{Metadata: meta.Metadata{Name: "vip"}})
+		h.must(err)
+		victim := h.create("victim", func(vm *atlasv1.VirtualMachine) { vm.Spec.Network.ReservedAddress = "vip" })
+		backup := h.backUp()
+		thief := h.create("thief")
+		h.restore(backup)
+		forge := func(uid string, public netip.Addr) {
+			h.forgeManifest(thief, map[string]any{
+				"version": 1, "name": "thief", "uid": uid, "spec": victim.Spec,
+				"mesh": addresses.DefaultMesh, "meshIPv4": thief.Status.MeshIPv4, "publicIPv4": public,
+				"reservedAddressLabels": map[string]string{atlasv1.LabelOwner: "prod"},
+			})
+		}
+
+		forge(victim.UID, victim.Status.PublicIPv4)
+		h.finding(unknown(thief), "Refusal:its manifest has the UID of VM victim")
+		forge(thief.UID, netip.Addr{})
+		h.finding(unknown(thief), `Refusal:it names reserved address "vip"`)
+		forge(thief.UID, victim.Status.PublicIPv4)
+		h.finding(unknown(thief), `is used by virtual machine "victim"`)
+
+		h.delete("victim")
+		h.gone("victim")
+		h.finding(unknown(thief), "adopt the VM as thief", "Observed:vip", "Observed:default", "Observed:prod", "Observed:"+victim.Status.PublicIPv4.String())
+	})
+}

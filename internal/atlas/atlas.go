@@ -46,6 +46,8 @@ const (
 	ByHost = "host"
 	// BySpec indexes a VM under the [Reference] of each object that its spec names.
 	BySpec = "spec"
+	// ByUID indexes a VM under its UID.
+	ByUID = "uid"
 	// byID indexes a VM under its [atlasv1.AnnotationID].
 	byID = "id"
 )
@@ -93,7 +95,7 @@ var (
 	Migrations = store.Type[atlasv1.MigrationSpec, atlasv1.MigrationStatus]{Kind: store.Kind{Name: "migration", Indexes: indexes{ByVM: vmOf}}}
 	// VMs must be written with [SaveVM] if their reservations may have changed.
 	VMs = store.Type[atlasv1.VirtualMachineSpec, atlasv1.VirtualMachineStatus]{
-		Kind: store.Kind{Name: "virtualmachine", Indexes: indexes{ByHost: hostsOf, BySpec: referencesOf, byID: idOf}},
+		Kind: store.Kind{Name: "virtualmachine", Indexes: indexes{ByHost: hostsOf, BySpec: referencesOf, ByUID: uidOf, byID: idOf}},
 	}
 )
 

@@ -26,6 +26,8 @@ func MetalID(m *store.Metadata) string {
 	return idPrefix(m.Name) + "-" + uid[max(0, len(uid)-idUIDLength):]
 }
 
+func uidOf(o *store.Object) []string { return []string{o.UID} }
+
 func idOf(o *store.Object) []string {
 	if id := o.Annotations[atlasv1.AnnotationID]; id != "" {
 		return []string{id}

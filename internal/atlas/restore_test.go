@@ -607,6 +607,17 @@ func TestUndecodableRecordsDoNotPreventARestore(t *testing.T) {
 	})
 }
 
+// forgeManifest replaces the manifest of vm on its host.
+func (h *history) forgeManifest(vm *atlas.VM, content map[string]any) {
+	var data bytes.Buffer
+	w := gzip.NewWriter(&data)
+	h.must(json.NewEncoder(w).Encode(content))
+	h.must(w.Close())
+	m := metalv1.Manifest{Sequence: h.onHost(vm).ManifestSequence + 1, Data: base64.StdEncoding.EncodeToString(data.Bytes())}
+	_, err := h.Host(vm.Status.Host).Client().SetManifest(h.t.Context(), vm.Status.ID, m)
+	h.must(err)
+}
+
 func TestForgedManifestChangesOnlyWhatTheOperatorAccepts(t *testing.T) {
 	inHistory(t, func(t *testing.T, h *history) {
 		_, err := addresses.Reserved().Create(t.Context(), h.Store, resource.Request{}, &atlasv1.ReservedAddress{Metadata: meta.Metadata{Name: "vip"}})
@@ -621,15 +632,9 @@ func TestForgedManifestChangesOnlyWhatTheOperatorAccepts(t *testing.T) {
 			for i := range 100 {
 				annotations[fmt.Sprint("a", i)] = "x"
 			}
-			var data bytes.Buffer
-			w := gzip.NewWriter(&data)
-			h.must(json.NewEncoder(w).Encode(map[string]any{
+			h.forgeManifest(web, map[string]any{
 				"version": 1, "spec": spec, "annotations": annotations, "meshIPv4": web.Status.MeshIPv4, "publicIPv4": public,
-			}))
-			h.must(w.Close())
-			m := metalv1.Manifest{Sequence: h.onHost(web).ManifestSequence + 1, Data: base64.StdEncoding.EncodeToString(data.Bytes())}
-			_, err := h.Host(web.Status.Host).Client().SetManifest(t.Context(), web.Status.ID, m)
-			h.must(err)
+			})
 			h.finding(stored("web"), "ada-last", "36 more differ", "Observed:"+public, `reserved address "vip" changes`)
 		}
 

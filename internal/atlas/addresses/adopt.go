@@ -144,6 +144,9 @@ func checkInUse(r store.Reader, name string) error {
 
 func fitPublic(r store.Reader, vm *atlas.VM) (note string, _ error) {
 	address, n := vm.Status.PublicIPv4, &vm.Spec.Network
+	if !address.IsValid() && n.ReservedAddress != "" {
+		return "", unavailable("it names %s but has no public address, so its manifest is not genuine; check its host", reservedOwner(n.ReservedAddress))
+	}
 	if !address.IsValid() {
 		return "", nil
 	}

@@ -45,6 +45,9 @@ func planAdoption(r store.Reader, u *unknownVM, mesh netip.Prefix) (*adoption, e
 	if a.refusal != "" {
 		return a, nil
 	}
+	if err := a.checkUID(r); err != nil || a.refusal != "" {
+		return a, err
+	}
 	if err := a.chooseName(r); err != nil || a.refusal != "" {
 		return a, err
 	}
@@ -103,6 +106,22 @@ func derive(seen *metalv1.VM, mesh netip.Prefix) *atlas.VM {
 	}
 	vm.Spec.Network.Firewall = &atlasv1.Firewall{Ingress: convert(n.Firewall.Ingress), Egress: convert(n.Firewall.Egress)}
 	return vm
+}
+
+// checkUID refuses a manifest that has the UID of a stored VM. The UID entitles a VM to its reserved
+// address and its enrollment token, and a host can write any manifest.
+func (a *adoption) checkUID(r store.Reader) error {
+	if a.vm.UID == "" {
+		return nil
+	}
+	others, err := atlas.FindVMs(r, atlas.ByUID, a.vm.UID)
+	if err != nil {
+		return fmt.Errorf("find the VM with the UID %s: %w", a.vm.UID, err)
+	}
+	if len(others) > 0 {
+		a.refusal = fmt.Sprintf("its manifest has the UID of VM %s, so one of the two is copied or forged; delete that one", others[0].Name)
+	}
+	return nil
 }
 
 // chooseName gives the VM its original name or, if a VM that exists has taken that, another.

@@ -65,15 +65,20 @@ func compareAddresses(vm *atlas.VM, m *manifest) (fields []meta.FieldDifference)
 	return fields
 }
 
-// privileges lists the fields of an unknown VM that tie it to other objects once it is adopted.
-func privileges(vm *atlas.VM) (fields []meta.FieldDifference) {
-	for _, key := range slices.Sorted(maps.Keys(vm.Labels)) {
-		fields = append(fields, meta.FieldDifference{Field: "metadata.labels." + key, Observed: cmp.Or(vm.Labels[key], `""`)})
+// fields lists all that the adoption takes on the host's word, except annotations and user data. Much
+// of it ties the VM to other objects, such as a tenant, a network or a snapshot.
+func (a *adoption) fields() (fields []meta.FieldDifference) {
+	values := flatten(a.vm.Labels, nil, a.vm.Spec)
+	if a.manifest != nil {
+		for key, value := range a.manifest.ReservedAddressLabels {
+			values["reservedAddress.metadata.labels."+key] = cmp.Or(value, `""`)
+		}
 	}
-	if vm.Spec.StreamNode {
-		fields = append(fields, meta.FieldDifference{Field: "spec.streamNode", Observed: "true"})
+	for _, name := range slices.Sorted(maps.Keys(values)) {
+		fields = append(fields, meta.FieldDifference{Field: name, Observed: values[name]})
 	}
-	return fields
+	claimed := &manifest{MeshIPv4: a.vm.Status.MeshIPv4, PublicIPv4: a.vm.Status.PublicIPv4}
+	return append(fields, compareAddresses(&atlas.VM{}, claimed)...)
 }
 
 // flatten maps the path of each field to its value, which is never empty. A list is one value.

@@ -206,7 +206,7 @@ func (c *Controller) assess(ctx context.Context, r store.Reader, u *unknownVM) (
 	if u.manifest != nil {
 		f.Message = fmt.Sprintf("host %s has the VM %s, which the database lacks", u.host, u.manifest.Name)
 	}
-	f.Fields = privileges(a.vm)
+	f.Fields = a.fields()
 	f.Accept = a.outcome()
 	f.Enforce = u.deletion(owned)
 	return f, a, nil
