@@ -46,7 +46,7 @@ func (c *Config) openStore(ctx context.Context, enrolling bool) (store.Store, er
 		Verify: true,
 		Remedy: `enroll the node again: stop the agent, and run the command that "freehold enroll node NAME" prints`,
 	}
-	s, err := sqlite.Open(ctx, c.database(), options)
+	s, err := openChecked(ctx, c.database(), options)
 	if !enrolling || !errors.Is(err, store.ErrCorrupt) {
 		return s, err
 	}
@@ -55,6 +55,19 @@ func (c *Config) openStore(ctx context.Context, enrolling bool) (store.Store, er
 		return nil, err
 	}
 	return sqlite.Open(ctx, c.database(), options)
+}
+
+// openChecked is like [sqlite.Open], but also treats a database with an unusable identity as corrupt.
+func openChecked(ctx context.Context, path string, options sqlite.Options) (store.Store, error) {
+	s, err := sqlite.Open(ctx, path, options)
+	if err != nil {
+		return nil, err
+	}
+	// A shutdown during this brief read must not look like a failure.
+	if err := s.View(context.WithoutCancel(ctx), checkIdentities); err != nil {
+		return nil, errors.Join(fmt.Errorf("read the node's identity from %s: %w; %s", path, err, options.Remedy), s.Close())
+	}
+	return s, nil
 }
 
 // Enroll enrolls the node and saves its identity in the data directory. If the response is lost, it

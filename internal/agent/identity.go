@@ -5,6 +5,7 @@ import (
 	"crypto/ed25519"
 	"encoding/base64"
 	"errors"
+	"fmt"
 	"time"
 
 	agentv1 "freehold.dev/freehold/api/agent"
@@ -72,4 +73,18 @@ func loadIdentity(ctx context.Context, s store.Store) (*Identity, error) {
 		return nil, ErrNotEnrolled
 	}
 	return out, err
+}
+
+// checkIdentities returns [store.ErrCorrupt] if a stored identity cannot be used.
+func checkIdentities(r store.Reader) error {
+	all, err := r.List(store.Query{Kind: identities.Kind.Name})
+	if err != nil {
+		return err
+	}
+	for _, object := range all.Objects {
+		if id, err := identities.Decode(object); err != nil || len(id.Spec.Seed) != ed25519.SeedSize {
+			return fmt.Errorf("%w: the record %q is malformed", store.ErrCorrupt, object.Name)
+		}
+	}
+	return nil
 }
