@@ -2,8 +2,10 @@ package atlas_test
 
 import (
 	"maps"
+	"net/http"
 	"net/netip"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -13,6 +15,7 @@ import (
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/addresses"
 	"freehold.dev/freehold/internal/atlas/atlastest"
+	"freehold.dev/freehold/internal/kernel/differences"
 	"freehold.dev/freehold/internal/kernel/resource"
 )
 
@@ -239,5 +242,31 @@ func TestAdoptionDistrustsTheManifest(t *testing.T) {
 		h.delete("victim")
 		h.gone("victim")
 		h.finding(unknown(thief), "adopt the VM as thief", "Observed:vip", "Observed:default", "Observed:prod", "Observed:"+victim.Status.PublicIPv4.String())
+	})
+}
+
+func TestWithdrawnEnforcementDeletesNoVM(t *testing.T) {
+	inHistory(t, func(t *testing.T, h *history) {
+		backup := h.backUp()
+		web := h.create("web")
+		h.restore(backup)
+		h.finding(unknown(web), "deleted with its disk")
+		choose := func(resolution meta.Resolution) {
+			atlastest.Edit(h.Region, differences.Type, differences.Name(unknown(web)), func(d *differences.Difference) { d.Spec.Resolution = resolution })
+		}
+		// The operator reconsiders while the server is suspended, just before it sets its fence.
+		reconsider := sync.OnceFunc(func() { choose(meta.ResolutionAccept) })
+		h.Host(web.Status.Host).Intercept(func(r *http.Request) atlastest.Fault {
+			if r.Header.Get(metalv1.FenceHeader) != "" && strings.HasSuffix(r.URL.Path, web.Status.ID) {
+				reconsider()
+			}
+			return atlastest.NoFault
+		})
+		choose(meta.ResolutionEnforce)
+		<-time.After(time.Minute)
+		if h.onHost(web) == nil {
+			t.Fatal("the VM was deleted")
+		}
+		h.sameVM(h.ready("web"), web)
 	})
 }

@@ -103,6 +103,11 @@ func (c *Controller) reconcileUnknownVM(ctx context.Context, host *atlas.Host, i
 	if err != nil || !due {
 		return err
 	}
+	// Set the fence before reading the resolution, so that a later adoption invalidates a late deletion.
+	client := c.cfg.Connect(host).WithFence(metal.NewFence())
+	if _, err := client.GetVM(call, id); err != nil {
+		return reconcile.Expected(fmt.Errorf("fence VM %s on host %s: %w", id, host.Name, err))
+	}
 	var resolution meta.Resolution
 	err = c.cfg.Store.Update(ctx, func(tx store.Tx) (err error) {
 		resolution, err = c.recordUnknown(ctx, tx, u)
@@ -112,10 +117,7 @@ func (c *Controller) reconcileUnknownVM(ctx context.Context, host *atlas.Host, i
 		return err
 	}
 	// The difference keeps its resolution until the host no longer reports the VM.
-	client := c.cfg.Connect(host).WithFence(metal.NewFence())
-	if _, err = client.GetVM(call, id); err == nil {
-		_, err = client.DeleteVM(call, id)
-	}
+	_, err = client.DeleteVM(call, id)
 	if err != nil && metal.ErrorCode(err) != metalv1.CodeNotFound {
 		return reconcile.Expected(fmt.Errorf("delete VM %s on host %s: %w", id, host.Name, err))
 	}
