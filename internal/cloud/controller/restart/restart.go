@@ -215,7 +215,12 @@ func (c *Reconciler) start(ctx context.Context, m *cloud.Machine, r cloudv1.Rest
 	}
 	if cluster.IsControlPlane(m) {
 		// Query etcd directly, because the stored statuses may be stale.
-		if blocker := disruption.QueryEtcd(ctx, c.Access, s.ControlPlane()).QuorumBlocker(m, disruption.Restart, ready); blocker != "" {
+		etcd := disruption.QueryEtcd(ctx, c.Access, s.ControlPlane())
+		blocker := etcd.QuorumBlocker(m, disruption.Restart, ready)
+		if blocker == "" && etcd.Voting(m) {
+			blocker = disruption.ScalingPair(s, m)
+		}
+		if blocker != "" {
 			return errors.New(blocker)
 		}
 	}

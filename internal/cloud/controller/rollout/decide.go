@@ -128,7 +128,7 @@ func (r *state) removedWorker() *cloud.Machine {
 // another worker has halted the rollout. A retry is exempt, because it may be what ends the halt.
 func (r *state) obstructed(n *node) bool {
 	if n.controlPlane {
-		return r.etcd.QuorumBlocker(n.machine, disruption.Update, n.healthy) != ""
+		return r.holdsQuorumOfPair(n) || r.etcd.QuorumBlocker(n.machine, disruption.Update, n.healthy) != ""
 	}
 	return !n.step.Repair && slices.ContainsFunc(r.nodes, func(o *node) bool { return !o.controlPlane && o.stopsRollout() })
 }

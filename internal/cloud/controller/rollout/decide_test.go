@@ -93,6 +93,20 @@ func TestRebootDuringDrainIsNotTakenForTheUpgrade(t *testing.T) {
 	}
 }
 
+func TestRepairOfAPairEndsWhenItsQuorumReturns(t *testing.T) {
+	for _, hasQuorum := range []bool{false, true} {
+		r := newTestState("cp-0 cp-1", "cp-0").step("cp-0", cluster.Step{Draining: true})
+		if !hasQuorum {
+			r.etcd = disruption.Etcd{}
+		}
+		r.at("cp-0").healthy = false
+		r.at("cp-0").pairWait = "a third is wanted"
+		if d := r.decide(); (len(d.start) == 0) != hasQuorum || (len(d.done) == 1) != hasQuorum {
+			t.Errorf("quorum: %t, decision: %+v", hasQuorum, d)
+		}
+	}
+}
+
 func TestDecide(t *testing.T) {
 	sent := time.Unix(995, 0)
 	for name, c := range map[string]struct {

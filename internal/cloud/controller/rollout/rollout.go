@@ -94,7 +94,7 @@ func (u *Updater) Step(ctx context.Context, s *cluster.Snapshot) (Progress, erro
 		}
 	}
 	u.confirm(ctx, &d, upgrade.Requested)
-	u.awaitThirdMember(ctx, s, &d)
+	u.awaitThirdMember(ctx, r, &d)
 	u.planDrains(ctx, s, d.start)
 	if d.start, err = u.record(ctx, s, r, d); err != nil {
 		return Progress{}, err
@@ -123,6 +123,7 @@ func (u *Updater) newState(s *cluster.Snapshot, machines []*cloud.Machine, desir
 			reachable: status.Connected, healthy: status.Connected && status.Ready && status.Stage == cloudv1.StageReady,
 			bootID: status.BootID, problem: status.LastError,
 			step: s.Rollout.StepOf(m.Name), response: s.StepHalt(m).Response, blocker: disruption.Blocker(s, m, disruption.Update),
+			pairWait: disruption.ScalingPair(s, m),
 		}
 		if n.blocker == "" && n.step == nil {
 			n.blocker = drain.Blocker(s, m, r.now)
@@ -132,7 +133,7 @@ func (u *Updater) newState(s *cluster.Snapshot, machines []*cloud.Machine, desir
 			Schematic: status.Schematic,
 		})
 		if n.blocker == "" && n.needs.kind == changeTalos && n.inService() {
-			n.blocker = disruption.ScalingPair(s, m) // Wait before the upgrade takes its snapshot.
+			n.blocker = n.pairWait // Wait before the upgrade takes its snapshot.
 		}
 		r.nodes = append(r.nodes, n)
 	}

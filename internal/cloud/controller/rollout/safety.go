@@ -8,7 +8,6 @@ import (
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
-	"freehold.dev/freehold/internal/cloud/controller/disruption"
 	"freehold.dev/freehold/internal/cloud/talos"
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 )
@@ -52,10 +51,9 @@ func (u *Updater) confirm(ctx context.Context, d *decision, requested string) {
 
 // awaitThirdMember keeps d from rebooting one of two control-plane machines while a third is wanted.
 // Other changes proceed, such as that of the endpoint after the loss of its machine.
-func (u *Updater) awaitThirdMember(ctx context.Context, s *cluster.Snapshot, d *decision) {
+func (u *Updater) awaitThirdMember(ctx context.Context, r *state, d *decision) {
 	d.start = slices.DeleteFunc(d.start, func(n *node) bool {
-		blocker := disruption.ScalingPair(s, n.machine)
-		if blocker == "" || !n.inService() || n.planErr != nil {
+		if !r.holdsQuorumOfPair(n) || n.step.Active() || n.planErr != nil {
 			return false
 		}
 		reboots, err := u.needsReboot(ctx, n)
@@ -64,10 +62,16 @@ func (u *Updater) awaitThirdMember(ctx context.Context, s *cluster.Snapshot, d *
 		}
 		n.planErr = err
 		if reboots {
-			d.blocker = blocker
+			d.blocker = n.pairWait
 		}
 		return reboots
 	})
+}
+
+// holdsQuorumOfPair reports whether a reboot of n would stop a working etcd that is scaling from two
+// members. A member can work while Talos does not report its machine as ready.
+func (r *state) holdsQuorumOfPair(n *node) bool {
+	return n.pairWait != "" && (n.healthy || r.etcd.Voting(n.machine))
 }
 
 // requestedKubernetes returns the next value of [cluster.Upgrade.Requested].
