@@ -40,6 +40,9 @@ const (
 	// HangKubelet prevents a starting kubelet from reporting to the Kubernetes API. Its Node keeps its
 	// old status for Timing.NodeLost, and until then the machine reports that it is ready.
 	HangKubelet FaultKind = "hang-kubelet"
+	// LoseKubernetesAPI cuts a machine off from the Kubernetes API. Its kubelet stops reporting, and the
+	// machine goes on judging its readiness by the Node as it last saw it.
+	LoseKubernetesAPI FaultKind = "lose-kubernetes-api"
 	// PowerLoss power-cycles the machine the next time that it enters Fault.Stage, and then clears itself.
 	PowerLoss FaultKind = "power-loss"
 )
@@ -47,7 +50,7 @@ const (
 // FaultKinds lists every kind of fault.
 var FaultKinds = []FaultKind{
 	SlowBoot, RefuseConfig, NetworkRefuse, NetworkHang, CrashLoop, CorruptEtcd,
-	WrongClock, UnknownImage, FailUpgrade, HangAPIServer, HangKubelet, PowerLoss,
+	WrongClock, UnknownImage, FailUpgrade, HangAPIServer, HangKubelet, LoseKubernetesAPI, PowerLoss,
 }
 
 // Fault is an injected failure. It lasts until it is cleared or the simulator restarts.

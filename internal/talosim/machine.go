@@ -271,7 +271,9 @@ func (m *Machine) view() (view, bool) {
 		token: s.cfg.Machine().Security().Token(), etcd: s.etcd, stage: s.stage, session: s,
 		kubeletImage: s.kubeletImage, apiserverImage: s.apiserverImage,
 	}
-	if _, active := m.faults[HangKubelet]; active && s.kubeletHangs {
+	_, hangs := m.faults[HangKubelet]
+	_, cutOff := m.faults[LoseKubernetesAPI]
+	if cutOff || (hangs && s.kubeletHangs) {
 		v.kubeletImage = "" // To the cluster, a kubelet that does not report is a stopped one.
 	}
 	if s.trustd {

@@ -72,6 +72,8 @@ type session struct {
 	kubeletImage, apiserverImage string
 	// kubeletHangs is true if the HangKubelet fault was active when the kubelet started.
 	kubeletHangs bool
+	// nodeSeen and nodeReady describe the Node as the machine last read it.
+	nodeSeen, nodeReady bool
 }
 
 func newSession(m *Machine) *session {

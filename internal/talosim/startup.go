@@ -157,10 +157,14 @@ func (s *session) unmetConditions() []runtime.UnmetCondition {
 	if controlPlane && s.etcd != 0 && s.apiserverImage == "" {
 		unmet = append(unmet, runtime.UnmetCondition{Name: "staticPods", Reason: fmt.Sprintf("kube-system/kube-apiserver-%s not ready", s.hostname)})
 	}
+	if _, cutOff := s.m.faults[LoseKubernetesAPI]; !cutOff {
+		s.nodeSeen = nodeKnown
+		s.nodeReady = nodeKnown && isReady(node)
+	}
 	switch {
-	case !nodeKnown:
+	case !s.nodeSeen:
 		unmet = append(unmet, runtime.UnmetCondition{Name: "nodeReady", Reason: fmt.Sprintf("node %q status is not available yet", s.hostname)})
-	case !isReady(node):
+	case !s.nodeReady:
 		unmet = append(unmet, runtime.UnmetCondition{Name: "nodeReady", Reason: fmt.Sprintf("node %q is not ready", s.hostname)})
 	}
 	return unmet

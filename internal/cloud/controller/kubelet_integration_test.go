@@ -53,3 +53,29 @@ func TestUpgradeWaitsForEachKubelet(t *testing.T) {
 		r.checkHaltsAtSilentKubelet(workers, func() { r.setKubernetesVersion("1.35.1") })
 	})
 }
+
+func TestMachineWithoutTheKubernetesAPIIsNotReady(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		worker := r.activeProd(1, 2, 0).At("w-1")
+		r.simulated(worker).Inject(talosim.Fault{Kind: talosim.LoseKubernetesAPI})
+		r.until("prod is not ready", func() bool {
+			status := r.snapshot("prod").Tenant.Status
+			return !status.Ready && !isTrue(status.Conditions, meta.ConditionReady)
+		})
+		if !r.simulated(worker).State().Ready {
+			r.Fatal("Talos has noticed the fault, so the test proves nothing")
+		}
+		if s := r.snapshot("prod"); s.CheckLimit(s.At("w-0")) == nil {
+			r.Error("the other worker may be stopped too")
+		}
+		controlPlane := r.simulated(r.snapshot("prod").At("cp-0"))
+		controlPlane.PowerOff()
+		<-time.After(time.Minute)
+		if r.snapshot("prod").At("w-1").Status.Ready {
+			r.Error("an outage of the Kubernetes API has made the worker ready")
+		}
+		controlPlane.PowerOn()
+		r.clear(worker)
+		r.until("prod is ready again", r.settled("prod", 3))
+	})
+}

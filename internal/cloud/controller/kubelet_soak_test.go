@@ -10,6 +10,7 @@ import (
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/talosim"
 )
 
@@ -97,4 +98,24 @@ func TestRevertReplacesSilentKubelet(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestRolloutStopsAtMachineThatLosesTheKubernetesAPI(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		workers := r.activeProd(1, 2, 0).Members("w")
+		r.checkHaltsAtSilentKubelet(workers, func() {
+			r.addInlinePatch("kubelet", kubeletPatch)
+			r.untilSent(workers[0])
+			r.simulated(workers[0]).Inject(talosim.Fault{Kind: talosim.LoseKubernetesAPI})
+		})
+	})
+}
+
+func TestNodesAreObservedWhileTheEndpointIsDown(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		s := r.activeProd(3, 1, 0)
+		r.simulated(cluster.Find(s.Machines, s.AtEndpoint)).PowerOff()
+		r.simulated(s.At("w-0")).Inject(talosim.Fault{Kind: talosim.LoseKubernetesAPI})
+		r.until("the worker is not ready", func() bool { return !r.snapshot("prod").At("w-0").Status.Ready })
+	})
 }

@@ -24,7 +24,7 @@ type Node struct {
 // NodeCondition is one condition of a Node.
 type NodeCondition struct{ Type, Status, Message string }
 
-// Ready returns the Ready condition. Its status is Unknown if the kubelet has stopped reporting.
+// Ready returns the Ready condition.
 func (n Node) Ready() NodeCondition {
 	for _, c := range n.Status.Conditions {
 		if c.Type == "Ready" {
@@ -33,6 +33,9 @@ func (n Node) Ready() NodeCondition {
 	}
 	return NodeCondition{}
 }
+
+// Unreachable reports whether Kubernetes has noticed that the kubelet has stopped reporting.
+func (n Node) Unreachable() bool { return n.Ready().Status == "Unknown" }
 
 func nodePath(name string) string { return "/api/v1/nodes/" + url.PathEscape(name) }
 
@@ -58,19 +61,35 @@ func LacksCNI(nodes []Node) bool {
 // annotationCordoned marks a Node that [Client.Cordon] made unschedulable.
 const annotationCordoned = "rezuscloud.io/cordoned"
 
-// Node returns the Node of a host, or nil if there is none. If no Node has exactly that name, it looks
+// FindNode returns the Node of a host, or nil if there is none. If no Node has exactly that name, it looks
 // for a single one whose name is hostname followed by a domain.
+func FindNode(nodes []Node, hostname string) *Node {
+	var qualified []*Node
+	for i := range nodes {
+		switch name := nodes[i].Metadata.Name; {
+		case name == hostname:
+			return &nodes[i]
+		case strings.HasPrefix(name, hostname+"."):
+			qualified = append(qualified, &nodes[i])
+		}
+	}
+	if len(qualified) != 1 {
+		return nil
+	}
+	return qualified[0]
+}
+
+// Node reads the Node that [FindNode] would return.
 func (c *Client) Node(ctx context.Context, hostname string) (*Node, error) {
 	n := new(Node)
 	if err := c.get(ctx, nodePath(hostname), n); Code(err) != http.StatusNotFound {
 		return n, err
 	}
 	nodes, err := c.Nodes(ctx)
-	nodes = slices.DeleteFunc(nodes, func(n Node) bool { return !strings.HasPrefix(n.Metadata.Name, hostname+".") })
-	if err != nil || len(nodes) != 1 {
+	if err != nil {
 		return nil, err
 	}
-	return &nodes[0], nil
+	return FindNode(nodes, hostname), nil
 }
 
 // Cordon makes n unschedulable, unless it already is. It fails if n has changed since it was read.

@@ -197,14 +197,24 @@ func (s *Snapshot) freeToStop(m *cloud.Machine) bool {
 	return alreadyDown || unhealthy || !inCluster || mayRepairAPI
 }
 
+// mayServeCutOff reports whether m is a running worker that Kubernetes does not hear from. Its pods may
+// still serve, so it waits for other operations. It does not wait for faults, which it may share.
+func (s *Snapshot) mayServeCutOff(m *cloud.Machine) bool {
+	own := s.OutageOf(m)
+	running := m.Status.Connected && !m.Status.Maintenance && (own == nil || own.Cause != OutageOperation)
+	return m.Status.NodeUnreachable && running && !IsControlPlane(m) && !s.Tenant.Deleting() && !Forced(m)
+}
+
 // exceeded applies the limit to the outages that count.
 func (s *Snapshot) exceeded(m *cloud.Machine, counts func(Outage) bool) *LimitError {
-	if s.freeToStop(m) {
+	cutOff := s.mayServeCutOff(m)
+	if s.freeToStop(m) && !cutOff {
 		return nil
 	}
 	var outages []Outage
 	for _, other := range s.Machines {
-		if o := s.OutageOf(other); o != nil && counts(*o) {
+		o := s.OutageOf(other)
+		if o != nil && counts(*o) && (!cutOff || o.Cause != OutageFault) {
 			outages = append(outages, *o)
 		}
 	}

@@ -34,6 +34,12 @@ func TestCheckLimit(t *testing.T) {
 		s.At("w-1").Status.Ready = false
 		s.Apply.Failures = 1
 	}
+	cutOff := func(s clustertest.Builder) {
+		for _, m := range s.Members("w") {
+			m.Status.Ready = false
+			m.Status.NodeUnreachable = true
+		}
+	}
 	upgradeFailed := func(s clustertest.Builder) {
 		s.At("w-0").Status.Stage = cloudv1.StageUpdating
 		s.At("w-0").Status.Ready = false
@@ -68,6 +74,8 @@ func TestCheckLimit(t *testing.T) {
 		"a restart after an override":      {"w-0", []change{dead("w-1"), override, restarting("w-2")}, true, true},
 		"a repair":                         {"w-1", []change{booting, dead("w-2")}, false, false},
 		"a drain after a failed upgrade":   {"w-0", []change{upgradeFailed, draining("w-0"), restarting("w-1")}, true, false},
+		"all cut off":                      {"w-0", []change{cutOff}, false, false},
+		"all cut off, another restart":     {"w-0", []change{cutOff, restarting("w-1")}, true, false},
 		"room for two":                     {"w-0", []change{limit2, dead("w-1")}, false, false},
 		"no room for three":                {"w-0", []change{limit2, draining("w-0"), dead("w-1"), restarting("w-2")}, true, false},
 		"control plane, restarting worker": {"cp-0", []change{restarting("w-1")}, true, false},

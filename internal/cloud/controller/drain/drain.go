@@ -131,7 +131,7 @@ func (c *Reconciler) evict(ctx context.Context, s *cluster.Snapshot, m *cloud.Ma
 	var refused, terminating []string
 	var silent bool
 	err := c.Access.WithNode(ctx, s, d.Node, c.Timing.APIProbeTimeout, func(k *kubeprobe.Client, n *kubeprobe.Node) (err error) {
-		silent = n.Ready().Status == "Unknown"
+		silent = n.Unreachable()
 		refused, terminating, err = evictPods(ctx, k, n, d.StartedAt)
 		return err
 	})

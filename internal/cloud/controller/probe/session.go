@@ -109,9 +109,12 @@ func (p *Prober) probe(ctx context.Context, m *cloud.Machine, s *session) outcom
 		s.disconnect()
 		return outcome{err: err}
 	}
+	o = new(*o) // Copy it, to leave the cached observation unchanged.
 	if o.NodeNotReady && cluster.AwaitsCNI(ctx, p.Store, m) {
-		o = new(*o) // Copy it, to leave the cached observation unchanged.
 		o.Status = o.WithoutCNI()
+	}
+	if m.Status.NodeUnreachable {
+		o.Status = o.WithUnreachableNode()
 	}
 	switch {
 	case o.Ready || o.Maintenance:

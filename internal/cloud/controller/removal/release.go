@@ -196,6 +196,7 @@ func unbind(tx store.Tx, m *cloud.Machine) error {
 		s.ConfigDigest = ""
 		s.ConfigUpToDate = false
 		s.EtcdMemberID = ""
+		s.NodeUnreachable = false
 		s.RequestedTalos = ""
 		s.HadDataDisks = false
 	}

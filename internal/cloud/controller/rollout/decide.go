@@ -254,7 +254,7 @@ func (r *state) decideWorkers(mayBegin bool) (d decision) {
 		case oldControlPlane && n.needs.kubernetes && !reverts:
 			d.blocker = cmp.Or(d.blocker, "workers are waiting for the control plane's Kubernetes upgrade")
 		case n.step == nil && (halted || !mayBegin):
-		case !n.healthy || (n.step.Active() && !n.draining()):
+		case (!n.healthy && !n.cutOff()) || (n.step.Active() && !n.draining()):
 			r.admit(&d, n)
 		case r.withinLimit(&d, n, outages):
 			// The limit is checked again after a drain, because machines may have failed meanwhile.

@@ -107,6 +107,17 @@ func TestRepairOfAPairEndsWhenItsQuorumReturns(t *testing.T) {
 	}
 }
 
+func TestWorkersThatAreCutOffAreChangedOneAtATime(t *testing.T) {
+	r := newTestState("cp-0 w-0 w-1 w-2", "w-0 w-1 w-2")
+	for _, n := range r.nodes[1:] {
+		n.healthy = false
+		n.machine.Status.NodeUnreachable = true
+	}
+	if d := r.decide(); len(d.start) != 1 {
+		t.Errorf("%d workers start, want 1", len(d.start))
+	}
+}
+
 func TestDecide(t *testing.T) {
 	sent := time.Unix(995, 0)
 	for name, c := range map[string]struct {

@@ -2,6 +2,7 @@ package rollout
 
 import (
 	"context"
+	"errors"
 	"fmt"
 
 	"freehold.dev/freehold/internal/cloud"
@@ -10,6 +11,8 @@ import (
 	"freehold.dev/freehold/internal/cloud/talos"
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 )
+
+var errKubeletSilent = errors.New("the kubelet has stopped updating its Node")
 
 // checkNode returns an error unless the Node of m shows the boot and kubelet version that Talos
 // reports. Talos's own readiness is not enough: it follows the Node, which keeps the status from the
@@ -33,8 +36,8 @@ func compareNode(node *kubeprobe.Node, observed machineapi.Observation, cniMissi
 		return fmt.Errorf("the kubelet has not updated Node %s since the reboot", name)
 	case talos.DifferentReleases(info.KubeletVersion, observed.KubernetesVersion):
 		return fmt.Errorf("kubelet v%s has not updated Node %s, which still shows %s", observed.KubernetesVersion, name, info.KubeletVersion)
-	case ready.Status == "Unknown":
-		return fmt.Errorf("the kubelet has stopped updating Node %s", name)
+	case node.Unreachable():
+		return errKubeletSilent
 	case ready.Status != "True" && !cniMissing:
 		return fmt.Errorf("the Node %s is not ready: %s", name, ready.Message)
 	}

@@ -161,6 +161,9 @@ func (n *node) stopsRollout() bool { return n.occupied() && (n.step.Error != "" 
 // broken reports whether n stops the rollout and is out of service.
 func (n *node) broken() bool { return n.stopsRollout() && !n.healthy }
 
+// cutOff reports whether Kubernetes does not hear from n. It is unhealthy then, but its pods may still serve.
+func (n *node) cutOff() bool { return n.machine.Status.NodeUnreachable }
+
 // inService reports whether changing n would take a working machine out of service.
 func (n *node) inService() bool { return n.healthy && !n.step.Active() }
 

@@ -200,10 +200,17 @@ func (u *Updater) observe(ctx context.Context, s *cluster.Snapshot, n *node) {
 			n.problem = "API server: " + api.Message
 		}
 	}
+	if n.healthy && n.cutOff() {
+		n.healthy = false
+		n.problem = "Kubernetes: " + errKubeletSilent.Error()
+	}
 	// Without a CNI, only the Node shows whether the kubelet reports at all.
 	needsNodeCheck := n.awaitsNode() || cluster.CNIMissing(s.Tenant)
-	if changeApplied && n.healthy && needsNodeCheck {
-		if err := u.checkNode(ctx, s, n.machine, o); err != nil {
+	if changeApplied && n.healthy && (needsNodeCheck || n.step.Settle > 0) {
+		// The stored status lags, so read the Node during a long settle time too. Such a step
+		// does not wait for the read to succeed.
+		err := u.checkNode(ctx, s, n.machine, o)
+		if errors.Is(err, errKubeletSilent) || (err != nil && needsNodeCheck) {
 			n.healthy = false
 			n.problem = "Kubernetes: " + err.Error()
 		}

@@ -91,7 +91,7 @@ func (w *stepWriter) start(n *node, now time.Time) bool {
 		return false
 	}
 	// A restart may have begun since the decision. The decision has allowed for the faults.
-	if n.healthy && w.CheckOperations(m) != nil {
+	if (n.healthy || n.cutOff()) && w.CheckOperations(m) != nil {
 		return false
 	}
 	step := cluster.Step{Slot: n.slot, Machine: m.Name, Kind: n.needs.kind, Target: n.needs.target, Since: now.UTC(), BootID: n.bootID, Serving: n.serving}

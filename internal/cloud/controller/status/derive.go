@@ -69,6 +69,9 @@ func (v *view) machineStatus(m *cloud.Machine) cloudv1.MachineStatus {
 			s.RequestedTalos = desired.TalosVersion
 		}
 	}
+	if unreachable, seen := v.probe.unreachableNodes[m.UID]; seen {
+		s.NodeUnreachable = unreachable
+	}
 	if mayRunEtcd(m) {
 		s.EtcdMemberID = v.probe.etcd.MemberID(m)
 	}

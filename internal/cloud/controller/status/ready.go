@@ -75,6 +75,8 @@ func (v *view) machineReadiness(m *cloud.Machine) readiness {
 		return readiness{"InvalidSettings", s.Settings.Error}
 	case cluster.InstallProblem(m) != "":
 		return readiness{"NoInstallDisk", cluster.InstallProblem(m)}
+	case s.Connected && s.LastError == "" && v.probe.unreachableNodes[m.UID]:
+		return readiness{"NotHealthy", "the kubelet has stopped updating its Node"}
 	case !v.healthy(m):
 		return readiness{"NotHealthy", cmp.Or(s.LastError, "machine is in stage "+string(cmp.Or(s.Stage, cloudv1.StageInitializing)))}
 	case s.Drain != nil:

@@ -3,9 +3,9 @@
 // Inputs: a snapshot, each group's desired configuration, and probes of the tenant's Kubernetes API
 // and etcd.
 //
-// Outputs: the status of node groups and config patches; the Ready condition, observedGeneration
-// and etcd member ID of bound machines; and the status of the tenant, except for the fields and
-// conditions that the tenant controller owns. The package changes nothing outside the store.
+// Outputs: the status of node groups and config patches; the Ready condition, observedGeneration,
+// nodeUnreachable and etcd member ID of bound machines; and the status of the tenant, except for the
+// fields and conditions that the tenant controller owns. The package changes nothing outside the store.
 package status
 
 import (
@@ -50,6 +50,8 @@ type probeResult struct {
 	etcd       disruption.Etcd
 	expiringCA talos.CA
 	lacksCNI   bool
+	// unreachableNodes is keyed by machine UID. A machine without an entry keeps its previous status.
+	unreachableNodes map[string]bool
 }
 
 // cachedProbe is valid until it expires or its key changes.
@@ -211,8 +213,14 @@ func (c *Reconciler) query(ctx context.Context, v view) probeResult {
 	}))
 	target.Endpoint = cloud.EndpointOf(v.Tenant)
 	if target.Endpoint != "" {
-		result.api = kubeprobe.Probe(apiCtx, target, c.Timing.APIProbeTimeout)
-		result.lacksCNI = c.lacksCNI(apiCtx, v, target)
+		var nodes []kubeprobe.Node
+		result.api, nodes = c.observeKubernetes(apiCtx, target)
+		result.lacksCNI = c.lacksCNI(apiCtx, v, nodes)
+		target.Endpoint = v.otherEndpoint()
+		if nodes == nil && target.Endpoint != "" {
+			_, nodes = c.observeKubernetes(ctx, target)
+		}
+		result.unreachableNodes = unreachableNodes(v.Machines, nodes)
 	}
 	panics.Resume(g.Wait())
 	return result

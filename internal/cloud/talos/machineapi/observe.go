@@ -45,6 +45,17 @@ func (s Status) WithoutCNI() Status {
 	return s
 }
 
+// WithUnreachableNode returns s for a machine whose kubelet no longer reports to Kubernetes. Talos stays
+// ready if it cannot reach the Kubernetes API either, because it never learns the Node's new status.
+func (s Status) WithUnreachableNode() Status {
+	if s.Stage == cloudv1.StageReady {
+		s.Stage = cloudv1.StageConfiguring
+		s.Ready = false
+		s.Unmet = []string{"the kubelet has stopped updating its Node; check the machine's clock and its route to the Kubernetes API"}
+	}
+	return s
+}
+
 // Observation is everything that a machine reports about itself. Unavailable or forbidden fields
 // are empty.
 type Observation struct {

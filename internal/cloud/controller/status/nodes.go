@@ -1,0 +1,86 @@
+package status
+
+import (
+	"context"
+	"slices"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/kubeprobe"
+)
+
+// observeKubernetes probes one API server and lists the Nodes there. They are nil if that fails.
+func (c *Reconciler) observeKubernetes(ctx context.Context, target kubeprobe.Target) (kubeprobe.Result, []kubeprobe.Node) {
+	ctx, cancel := context.WithTimeout(ctx, c.Timing.APIProbeTimeout)
+	defer cancel()
+	client, err := kubeprobe.NewClient(target)
+	if err != nil {
+		return kubeprobe.Result{Message: err.Error()}, nil
+	}
+	defer client.Close()
+	api := client.Probe(ctx, c.Timing.APIProbeTimeout)
+	if !api.Available {
+		return api, nil
+	}
+	nodes, err := client.Nodes(ctx)
+	if err != nil {
+		c.Logger.Debug("cannot list the Nodes", "endpoint", target.Endpoint, "error", err)
+		return api, nil
+	}
+	return api, nodes
+}
+
+// otherEndpoint returns the URL of an API server to ask while the tenant's endpoint is down, or "".
+func (v *view) otherEndpoint() string {
+	for _, m := range v.ControlPlane() {
+		if m.Status.Connected && (m.Status.Ready || m.Status.NodeUnreachable) && !v.AtEndpoint(m) {
+			return cloud.EndpointAt(cloud.HostOf(m))
+		}
+	}
+	return ""
+}
+
+// unreachableNodes reports, by machine UID, whether the machine's Node is unreachable. It omits the
+// machines whose Nodes are not among nodes.
+func unreachableNodes(machines []*cloud.Machine, nodes []kubeprobe.Node) map[string]bool {
+	unreachable := map[string]bool{}
+	for _, m := range machines {
+		if node := kubeprobe.FindNode(nodes, cluster.NodeName(m)); node != nil {
+			unreachable[m.UID] = node.Unreachable()
+		}
+	}
+	return unreachable
+}
+
+// lacksCNI reports whether the cluster is waiting for its user to install a CNI. Talos does not say
+// why a Node is not ready, so lacksCNI looks at the Nodes. If they are nil, the previous result stands.
+func (c *Reconciler) lacksCNI(ctx context.Context, v view, nodes []kubeprobe.Node) bool {
+	missing := cluster.CNIMissing(v.Tenant)
+	g := v.Group(cluster.GroupOf(v.activeControlPlane()[0]))
+	unready := slices.ContainsFunc(v.Machines, func(m *cloud.Machine) bool { return m.Status.Connected && !m.Status.Ready })
+	suspected := missing || unready
+	if g == nil || !suspected || v.Tenant.Spec.Plugins.CNI.Type == cloud.CNICilium {
+		return false
+	}
+	desired, err := c.Access.Desired(ctx, v.Tenant, v.Patches, g)
+	if err != nil {
+		return missing
+	}
+	if desired.CNI != cloud.CNINone {
+		return false
+	}
+	if nodes == nil {
+		return missing
+	}
+	return kubeprobe.LacksCNI(nodes)
+}
+
+func (v *view) cniCondition() meta.Condition {
+	var message string
+	if v.probe.lacksCNI {
+		message = "Nodes are NotReady because no CNI is installed; install one, or set spec.plugins.cni.type to flannel or cilium"
+	}
+	return cluster.Abnormal(cloudv1.ConditionCNIMissing, "NotInstalled", message, "AsExpected")
+}
