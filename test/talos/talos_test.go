@@ -39,6 +39,16 @@ func TestTenantLifecycle(t *testing.T) {
 		l.run("kubectl apply -f cni.yaml -f workload.yaml")
 		l.untilPodRuns()
 	})
+	l.step("cut off the worker", func(*testing.T) {
+		// Isolated ports reach the server, but not each other.
+		const isolate = "bridge link set dev worker isolated %[1]s && bridge link set dev control-plane isolated %[1]s"
+		l.run(isolate, "on")
+		l.until("freehold describe tenant lab | grep 'stopped updating its Node'")
+		l.expect("NotReady", "kubectl get node worker")
+		l.run(isolate, "off")
+		l.untilReady()
+		l.untilPodRuns()
+	})
 	l.step("patch with reboot", func(t *testing.T) {
 		bootID, pod := l.bootID(workerAddress), l.run("kubectl get pods -o name")
 		l.run("freehold apply -f patch.yaml")
