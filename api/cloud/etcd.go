@@ -59,12 +59,17 @@ const (
 	SnapshotPending SnapshotPhase = "pending"
 	SnapshotReady   SnapshotPhase = "ready"
 	SnapshotFailed  SnapshotPhase = "failed"
+	// SnapshotMissing means that the blob store lacks the data. The snapshot is ready again if it returns.
+	SnapshotMissing SnapshotPhase = "missing"
 )
+
+// ReasonBlobMissing is the reason of the Ready condition in the phase [SnapshotMissing].
+const ReasonBlobMissing = "BlobMissing"
 
 // EtcdSnapshotStatus is the observed state of an etcd snapshot.
 type EtcdSnapshotStatus struct {
 	meta.Readiness
-	Phase             SnapshotPhase   `json:"phase,omitempty" doc:"One of pending, ready or failed."`
+	Phase             SnapshotPhase   `json:"phase,omitempty" doc:"One of pending, ready, failed or missing. The last means that the blob store lacks the data."`
 	Trigger           SnapshotTrigger `json:"trigger,omitempty" doc:"One of manual, upload, scheduled, upgrade or mid-upgrade. The last means that an upgrade was in progress."`
 	Upgrade           string          `json:"upgrade,omitempty" doc:"The versions that the tenant was about to be upgraded to."`
 	Final             bool            `json:"final,omitempty" doc:"Whether it is the last snapshot of a cluster whose control plane was deleted. It then does not expire."`

@@ -18,6 +18,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/kernel/summary"
 )
 
 type (
@@ -45,6 +46,7 @@ func EtcdSnapshots() *resource.Definition[cloudv1.EtcdSnapshotSpec, cloudv1.Etcd
 			Verbs:       []meta.Verb{meta.VerbList, meta.VerbGet, meta.VerbWatch, meta.VerbCreate, meta.VerbUpdate, meta.VerbPatch, meta.VerbDelete},
 			NewestFirst: true,
 			Finalizers:  []string{cloudv1.FinalizerSnapshotData},
+			Health:      summary.Rules{cloudv1.ReasonBlobMissing: meta.HealthFailing},
 			Columns: []meta.Column{
 				{Name: "PHASE", JSONPath: "{.status.phase}"},
 				{Name: "TRIGGER", JSONPath: "{.status.trigger}"},

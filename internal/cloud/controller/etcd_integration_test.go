@@ -266,6 +266,28 @@ func TestSnapshotLifecycle(t *testing.T) {
 	})
 }
 
+func TestSnapshotWithoutItsBlobIsNotReady(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		r.activeProd(1, 0, 0)
+		manual := r.takeSnapshot("manual")
+		<-time.After(time.Minute)
+		dir := string(r.blobs.Store.(blob.Dir))
+		former := filepath.Join(r.TempDir(), "former")
+		r.whileStopped(func() {
+			if err := os.Rename(filepath.Join(dir, "etcd"), former); err != nil {
+				r.Fatal(err)
+			}
+		})
+		r.until("the snapshot is missing", func() bool { return r.requestedSnapshots()[0].Status.Phase == cloudv1.SnapshotMissing })
+		r.until("the scheduled snapshot is replaced", func() bool { return len(r.snapshotKeys()) == 1 })
+
+		if err := os.CopyFS(filepath.Join(dir, "etcd"), os.DirFS(former)); err != nil {
+			r.Fatal(err)
+		}
+		r.untilSnapshotReady(manual.Name)
+	})
+}
+
 func TestUpgradeWaitsForSnapshot(t *testing.T) {
 	inVirtualTime(t, 0, func(r *env) {
 		r.activeProd(1, 0, 0)

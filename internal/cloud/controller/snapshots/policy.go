@@ -40,7 +40,7 @@ func nextScheduled(t *cloud.Tenant, list []*cloud.EtcdSnapshot, now time.Time) (
 	switch {
 	case !scheduled:
 		return 0, false
-	case last == nil:
+	case last == nil || isMissing(last):
 		return 0, t.Status.ControlPlaneReady
 	}
 	due := last.Status.TakenAt.Add(interval)
@@ -64,6 +64,8 @@ func expired(t *cloud.Tenant, list []*cloud.EtcdSnapshot, restore *cloud.EtcdRes
 		case s.Status.Phase == cloudv1.SnapshotReady:
 			ready[trigger]++
 			return ready[trigger] > cmp.Or(t.Spec.EtcdSnapshots.Retain, cloudv1.DefaultSnapshotRetention)
+		case isMissing(s):
+			return ready[trigger] >= cmp.Or(t.Spec.EtcdSnapshots.Retain, cloudv1.DefaultSnapshotRetention)
 		case s.Status.Phase == cloudv1.SnapshotFailed:
 			return s != newest(t, list, trigger)
 		}
@@ -148,7 +150,7 @@ func UpgradeBlocker(ctx context.Context, db store.Store, s *cluster.Snapshot, ui
 		return "", nil
 	}
 	message := "waiting for etcd snapshot " + requested.Name
-	if c := readyCondition(requested); c.Reason == reasonRetrying || requested.Status.Phase == cloudv1.SnapshotFailed {
+	if c := readyCondition(requested); c.Reason == reasonRetrying || requested.Status.Phase != cloudv1.SnapshotPending {
 		message += ": " + c.Message + "; delete it to try again now, or set spec.etcdSnapshots.skipBeforeUpgrade to upgrade without it"
 	}
 	return message, nil

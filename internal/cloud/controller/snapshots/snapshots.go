@@ -33,13 +33,13 @@ import (
 
 const (
 	// manualTimeout is how long a manual snapshot is retried. Automatic ones are retried indefinitely.
-	manualTimeout          = time.Minute
-	firstRetry             = 2 * time.Second
-	maxRetry               = time.Minute
-	reasonRetrying         = "Retrying"
-	blobOperationTimeout   = 30 * time.Second
-	unreadableStoreRecheck = time.Minute
-	heldPruneRecheck       = time.Minute
+	manualTimeout        = time.Minute
+	firstRetry           = 2 * time.Second
+	maxRetry             = time.Minute
+	reasonRetrying       = "Retrying"
+	blobOperationTimeout = 30 * time.Second
+	blobRecheck          = time.Minute
+	heldPruneRecheck     = time.Minute
 )
 
 var errDeleted = errors.New("the snapshot was deleted")
@@ -121,9 +121,11 @@ func (r *Reconciler) Reconcile(ctx context.Context, tenant string) (reconcile.Re
 		r.listed.Delete(tenant)
 		return reconcile.Result{After: after}, nil
 	}
-	if err := r.adopt(ctx, t, list); err != nil {
-		r.Logger.WarnContext(ctx, "cannot list etcd snapshots in the blob store", "tenant", tenant, "error", err)
-		after = reconcile.Sooner(after, unreadableStoreRecheck)
+	if err := r.compareWithBlobs(ctx, t, list); err != nil {
+		r.Logger.WarnContext(ctx, "cannot compare the etcd snapshots with the blob store", "tenant", tenant, "error", err)
+		after = reconcile.Sooner(after, blobRecheck)
+	} else if slices.ContainsFunc(list, isMissing) {
+		after = reconcile.Sooner(after, blobRecheck)
 	}
 	next, err := r.schedule(ctx, t, list, restore)
 	return reconcile.Result{After: reconcile.Sooner(after, next)}, errors.Join(err, r.report(ctx, t, list))
@@ -189,16 +191,55 @@ func StoredKeys(ctx context.Context, archive *etcdarchive.Archive, t *cloud.Tena
 	return archive.Blobs.List(ctx, cloud.SnapshotDir(t))
 }
 
-// adopt creates objects for the blobs that have none, once per process. There are such blobs if the
-// database was restored from a backup that predates them.
-func (r *Reconciler) adopt(ctx context.Context, t *cloud.Tenant, list []*cloud.EtcdSnapshot) error {
-	if uid, _ := r.listed.Load(t.Name); uid == t.UID {
+// compareWithBlobs makes the snapshots of t match the blob store, which a restored database may not. It
+// does so once per process, and again for as long as a snapshot is missing.
+func (r *Reconciler) compareWithBlobs(ctx context.Context, t *cloud.Tenant, list []*cloud.EtcdSnapshot) error {
+	uid, _ := r.listed.Load(t.Name)
+	mayLackObjects := uid != t.UID
+	if !mayLackObjects && !slices.ContainsFunc(list, isMissing) {
 		return nil
 	}
 	keys, err := StoredKeys(ctx, r.Archive, t)
 	if err != nil {
-		return err
+		return fmt.Errorf("list the blobs: %w", err)
 	}
+	for _, s := range list {
+		switch stored := slices.Contains(keys, s.Status.Key); {
+		case stored && isMissing(s):
+			mayLackObjects = true // Later snapshots may have been copied back together with it.
+			err = r.update(ctx, s, markReady)
+		case !stored && cloud.Restorable(t, s):
+			err = r.update(ctx, s, markMissing)
+		}
+		if err != nil {
+			return fmt.Errorf("update etcd snapshot %s: %w", s.Name, err)
+		}
+	}
+	if !mayLackObjects {
+		return nil
+	}
+	if err := r.adopt(ctx, t, list, keys); err != nil {
+		return fmt.Errorf("add the snapshots that the database lacks: %w", err)
+	}
+	r.listed.Store(t.Name, t.UID)
+	return nil
+}
+
+func isMissing(s *cloud.EtcdSnapshot) bool { return s.Status.Phase == cloudv1.SnapshotMissing }
+
+func markMissing(s *cloud.EtcdSnapshot) {
+	s.Status.Phase = cloudv1.SnapshotMissing
+	message := "the blob store lacks " + s.Status.Key + "; copy it from the former blob store, or delete the snapshot"
+	cloud.SetProgress(&s.Status.Readiness, false, false, cloudv1.ReasonBlobMissing, message)
+}
+
+func markReady(s *cloud.EtcdSnapshot) {
+	s.Status.Phase = cloudv1.SnapshotReady
+	cloud.SetProgress(&s.Status.Readiness, true, false, "Ready", "")
+}
+
+// adopt creates objects for the keys that have none.
+func (r *Reconciler) adopt(ctx context.Context, t *cloud.Tenant, list []*cloud.EtcdSnapshot, keys []string) error {
 	for _, key := range keys {
 		if slices.ContainsFunc(list, func(s *cloud.EtcdSnapshot) bool { return s.Status.Key == key }) {
 			continue
@@ -219,7 +260,6 @@ func (r *Reconciler) adopt(ctx context.Context, t *cloud.Tenant, list []*cloud.E
 			return err
 		}
 	}
-	r.listed.Store(t.Name, t.UID)
 	return nil
 }
 
@@ -316,10 +356,9 @@ func (r *Reconciler) take(ctx context.Context, s *cloud.EtcdSnapshot) error {
 			fail(s, err.Error())
 			return
 		}
-		s.Status.Phase = cloudv1.SnapshotReady
 		s.Status.Size = size
 		s.Status.SHA256 = hex.EncodeToString(digest.Sum(nil))
-		cloud.SetProgress(&s.Status.Readiness, true, false, "Ready", "")
+		markReady(s)
 	})
 }
 
