@@ -276,3 +276,20 @@ func TestOlderRetentionPrunesNoEarlierSnapshot(t *testing.T) {
 		}
 	})
 }
+
+func TestMachineThatWasJoiningInTheBackupIsNotDowngraded(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		r.startProd(1, 0, 1)
+		r.scale("prod", "w", 1)
+		r.until("the worker has been sent its configuration", func() bool { return r.snapshot("prod").Apply.HasSlot("w-0") })
+		restore := r.backUpProd()
+		r.until("the worker has joined", r.current(2))
+		r.setTalosVersion("1.12.7")
+		r.until("prod is upgraded", r.runs("prod", "1.12.7", "1.34.0", 2))
+
+		restore()
+		r.untilFinding(prodReference, meta.DifferenceChanged)
+		r.decide(prodReference, meta.ResolutionEnforce)
+		r.checkNoBoot(2*time.Minute, r.snapshot("prod").Machines...)
+	})
+}

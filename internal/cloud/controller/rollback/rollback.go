@@ -6,10 +6,12 @@
 //
 // Inputs: a snapshot, and the markers on its machines.
 //
-// Outputs: the sequence record; the markers; spec.paused of a tenant that was rolled back.
+// Outputs: the sequence record; the markers; spec.paused of a tenant that was rolled back, and the
+// requested Talos version of its new machines.
 package rollback
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -145,6 +147,9 @@ func (d *Detector) advance(ctx context.Context, s *cluster.Snapshot, seen *obser
 		current.Sequence = nextSequence(current, seen.markers)
 		if current.Sequence.RolledBack {
 			current.Sequence.PausedTenant = pausedEarlier || !current.Tenant.Spec.Paused
+			if err := keepTalosUpgrades(tx, current); err != nil {
+				return err
+			}
 			if err := setPaused(tx, current.Tenant, true); err != nil {
 				return err
 			}
@@ -155,6 +160,22 @@ func (d *Detector) advance(ctx context.Context, s *cluster.Snapshot, seen *obser
 		d.Logger.WarnContext(ctx, "paused a tenant whose cluster is newer than the database", "tenant", s.Tenant.Name)
 	}
 	return result, err
+}
+
+// keepTalosUpgrades gives a requested Talos version to the machines that were still joining in the stored
+// state. They may have been upgraded since, and [access.Desired.For] would downgrade them like new ones.
+func keepTalosUpgrades(tx store.Tx, s *cluster.Snapshot) error {
+	for _, m := range s.Machines {
+		g := s.Group(cluster.GroupOf(m))
+		if g == nil || m.Status.RequestedTalos != "" {
+			continue
+		}
+		m.Status.RequestedTalos = cmp.Or(g.Spec.TalosVersion, s.Tenant.Spec.TalosVersion)
+		if err := cloud.Machines.Update(tx, m); err != nil {
+			return fmt.Errorf("record the requested Talos version of machine %s: %w", m.Name, err)
+		}
+	}
+	return nil
 }
 
 // Resolve makes the stored state of a tenant that was rolled back its latest one. It resumes the
