@@ -5,6 +5,7 @@
 package controller
 
 import (
+	"fmt"
 	"testing"
 	"time"
 
@@ -60,4 +61,33 @@ func TestUpgradeWaitsForEachAPIServer(t *testing.T) {
 		g.timeout *= 2 // Two more machines reboot.
 		g.until("the upgrade is done", g.runs("prod", "1.12.6", "1.35.1", 3))
 	})
+}
+
+func TestOperationsWaitForTheOtherAPIServers(t *testing.T) {
+	for name, request := range map[string]func(*env, *cloud.Machine){
+		"restart": func(r *env, m *cloud.Machine) {
+			r.editStored(m, func(m *cloud.Machine) { m.Spec.Restart = cloud.NewRestart(m, "a", time.Now()) })
+		},
+		"removal": func(r *env, m *cloud.Machine) { r.delete(cloud.Machines.Kind.Name, m.Name) },
+		"upgrade": func(r *env, _ *cloud.Machine) { r.setTalosVersion("1.12.7") },
+	} {
+		for _, atEndpoint := range []bool{false, true} {
+			t.Run(fmt.Sprint(name, ", broken endpoint: ", atEndpoint), func(t *testing.T) {
+				inVirtualTime(t, 0, func(r *env) {
+					s := r.activeProd(3, 0, 1)
+					broken := cluster.Find(s.Machines, func(m *cloud.Machine) bool { return s.AtEndpoint(m) == atEndpoint })
+					serving := cluster.Filter(s.Machines, func(m *cloud.Machine) bool { return m != broken })
+					r.simulated(broken).Inject(talosim.Fault{Kind: talosim.HangAPIServer})
+					r.simulated(broken).PowerCycle()
+					<-time.After(time.Minute)
+
+					request(r, serving[0])
+					r.checkNoBoot(2*time.Minute, serving...)
+					r.untilHalted(cloudv1.HaltHealthCheckFailed, "the API server of "+cluster.Slot(broken))
+					r.clear(broken)
+					r.until("the operation is done", r.current(3))
+				}, "restart")
+			})
+		}
+	}
 }

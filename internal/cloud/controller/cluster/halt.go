@@ -91,10 +91,29 @@ func (s *Snapshot) waitingRequest(m *cloud.Machine) (verb, occurrence string) {
 // Once the drain has begun, the checks no longer apply, because the drain itself may make them fail.
 func (s *Snapshot) GatedRequest(m *cloud.Machine) string {
 	verb, occurrence := s.waitingRequest(m)
-	if verb == "" || len(s.Tenant.Spec.HealthChecks) == 0 || s.OutageOf(m) != nil || s.freeToStop(m) {
+	hasChecks := len(s.HealthChecksFor(m)) > 0 || len(s.APIServerPeers(m)) > 0
+	if verb == "" || !hasChecks || s.OutageOf(m) != nil {
 		return ""
 	}
 	return m.Name + "/" + occurrence
+}
+
+// HealthChecksFor returns those of spec.healthChecks that apply to a restart or removal of m.
+func (s *Snapshot) HealthChecksFor(m *cloud.Machine) []cloudv1.HealthCheck {
+	if s.freeToStop(m) {
+		return nil
+	}
+	return s.Tenant.Spec.HealthChecks
+}
+
+// APIServerPeers returns the machines whose API servers are expected to serve while m is stopped.
+func (s *Snapshot) APIServerPeers(m *cloud.Machine) []*cloud.Machine {
+	if !IsControlPlane(m) || !s.inCluster(m) {
+		return nil
+	}
+	return Filter(s.ControlPlane(), func(peer *cloud.Machine) bool {
+		return peer.Name != m.Name && s.Retained(peer) && peer.Status.Connected && peer.Status.Ready
+	})
 }
 
 // HealthHalt returns the halt of a restart or removal of m whose health checks fail, or the zero value.
@@ -106,7 +125,7 @@ func (s *Snapshot) HealthHalt(m *cloud.Machine) cloudv1.Halt {
 	}
 	verb, _ := s.waitingRequest(m)
 	h := s.newHalt(hold.Reason, request, hold.Subjects, hold.Since.UnixNano())
-	h.Message = fmt.Sprintf("cannot %s %s: %s; it continues once spec.healthChecks pass", verb, Describe(m), hold.Message) + restartExpiry(m)
+	h.Message = fmt.Sprintf("cannot %s %s: %s; it continues once they pass", verb, Describe(m), hold.Message) + restartExpiry(m)
 	h.Override = verb + " this machine regardless"
 	return h
 }
@@ -122,7 +141,7 @@ func (s *Snapshot) HoldHalt() cloudv1.Halt {
 	h.Message = hold.Message
 	switch hold.Reason {
 	case cloudv1.HaltHealthCheckFailed:
-		h.Message += "; the rollout continues once spec.healthChecks pass"
+		h.Message += "; the rollout continues once they pass"
 		h.Override = "update the next machine regardless"
 	case cloudv1.HaltMachinesUnavailable:
 		h.Message += "; " + unavailableRemedy

@@ -184,6 +184,11 @@ func (s *Snapshot) CheckOperations(m *cloud.Machine) error {
 	return nil
 }
 
+// inCluster reports whether m has joined a cluster that is to keep running, and was not declared lost.
+func (s *Snapshot) inCluster(m *cloud.Machine) bool {
+	return s.Bootstrap.Done && s.Configured(m) && !s.Tenant.Deleting() && !Forced(m)
+}
+
 // freeToStop reports whether stopping m costs nothing and may be a repair, because it is already out
 // of service or its cluster is not running.
 func (s *Snapshot) freeToStop(m *cloud.Machine) bool {
@@ -192,9 +197,8 @@ func (s *Snapshot) freeToStop(m *cloud.Machine) bool {
 	// These stages hide the machine's health. After a failed upgrade, it may be working.
 	healthHidden := m.Status.Stage == cloudv1.StageRemoving || m.Status.Stage == cloudv1.StageUpdating
 	unhealthy := !m.Status.Connected || (!m.Status.Ready && !healthHidden)
-	inCluster := s.Bootstrap.Done && s.Configured(m) && !s.Tenant.Deleting() && !Forced(m)
 	mayRepairAPI := IsControlPlane(m) && !s.Tenant.Status.APIReady
-	return alreadyDown || unhealthy || !inCluster || mayRepairAPI
+	return alreadyDown || unhealthy || !s.inCluster(m) || mayRepairAPI
 }
 
 // mayServeCutOff reports whether m is a running worker that Kubernetes does not hear from. Its pods may
@@ -202,7 +206,7 @@ func (s *Snapshot) freeToStop(m *cloud.Machine) bool {
 func (s *Snapshot) mayServeCutOff(m *cloud.Machine) bool {
 	own := s.OutageOf(m)
 	running := m.Status.Connected && !m.Status.Maintenance && (own == nil || own.Cause != OutageOperation)
-	return m.Status.NodeUnreachable && running && !IsControlPlane(m) && !s.Tenant.Deleting() && !Forced(m)
+	return m.Status.NodeUnreachable && running && !IsControlPlane(m) && s.inCluster(m)
 }
 
 // exceeded applies the limit to the outages that count.

@@ -1,6 +1,7 @@
-// Package healthcheck makes operations on machines wait for a tenant's spec.healthChecks.
+// Package healthcheck makes operations on machines wait for a tenant's spec.healthChecks, and those on
+// a control-plane machine also for the API servers of the others.
 //
-// Inputs: a snapshot, and the Kubernetes objects that the checks name.
+// Inputs: a snapshot, the API servers, and the Kubernetes objects that the checks name.
 //
 // Output: the health holds record, from which the halts of restarts and removals are derived.
 package healthcheck
@@ -30,20 +31,55 @@ type Checker struct {
 	Timing cluster.Timing
 }
 
-// Failing returns a hold that lists the checks that fail at this moment, or nil if all pass.
-func (c Checker) Failing(ctx context.Context, s *cluster.Snapshot) *cluster.Hold {
-	checks := s.Tenant.Spec.HealthChecks
+// failure is a check that does not pass.
+type failure struct{ subject, message string }
+
+// Failing returns a hold that lists the checks that fail at this moment, or nil if all pass. machines are
+// those that are about to be stopped.
+func (c Checker) Failing(ctx context.Context, s *cluster.Snapshot, checks []cloudv1.HealthCheck, machines ...*cloud.Machine) *cluster.Hold {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	var failures []failure
+	for _, m := range machines {
+		failures = append(failures, c.checkAPIServers(ctx, s, m)...)
+	}
+	failures = append(failures, c.checkObjects(ctx, s, checks)...)
+	if len(failures) == 0 {
+		return nil
+	}
+	hold := &cluster.Hold{Reason: cloudv1.HaltHealthCheckFailed}
+	var messages []string
+	for _, f := range failures {
+		hold.Subjects = append(hold.Subjects, f.subject)
+		messages = append(messages, f.message)
+	}
+	hold.Message = "health checks fail: " + cluster.Summarize(messages)
+	return hold
+}
+
+// checkAPIServers returns the peers of m whose API servers are down although Talos reports them as ready.
+// It returns none if that of m is not ready either, because stopping m then costs no API server.
+func (c Checker) checkAPIServers(ctx context.Context, s *cluster.Snapshot, m *cloud.Machine) (failures []failure) {
+	peers := s.APIServerPeers(m)
+	if len(peers) == 0 || !c.Access.ProbeAPIServer(ctx, m, c.Timing.APIProbeTimeout).Ready {
+		return nil
+	}
+	for _, peer := range peers {
+		if api := c.Access.ProbeAPIServer(ctx, peer, c.Timing.APIProbeTimeout); !api.Ready {
+			failures = append(failures, failure{peer.Name, fmt.Sprintf("the API server of %s (%s)", cluster.Describe(peer), api.Message)})
+		}
+	}
+	return failures
+}
+
+func (c Checker) checkObjects(ctx context.Context, s *cluster.Snapshot, checks []cloudv1.HealthCheck) (failures []failure) {
 	if len(checks) == 0 {
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(ctx, timeout)
-	defer cancel()
 	client, connectErr := c.Access.Kubernetes(ctx, s, c.Timing.APIProbeTimeout)
 	if connectErr == nil {
 		defer client.Close()
 	}
-	hold := &cluster.Hold{Reason: cloudv1.HaltHealthCheckFailed}
-	var failures []string
 	for _, check := range checks {
 		err := connectErr
 		if err == nil {
@@ -51,15 +87,10 @@ func (c Checker) Failing(ctx context.Context, s *cluster.Snapshot) *cluster.Hold
 		}
 		if err != nil {
 			name := strings.TrimPrefix(check.Namespace+"/"+check.Name, "/")
-			hold.Subjects = append(hold.Subjects, fmt.Sprint(check))
-			failures = append(failures, fmt.Sprintf("%s %s (%v)", check.Kind, name, err))
+			failures = append(failures, failure{fmt.Sprint(check), fmt.Sprintf("%s %s (%v)", check.Kind, name, err)})
 		}
 	}
-	if len(failures) == 0 {
-		return nil
-	}
-	hold.Message = "health checks fail: " + cluster.Summarize(failures)
-	return hold
+	return failures
 }
 
 // Await returns nil if the pending restart or removal of m may begin: the checks pass, their failure
@@ -73,7 +104,7 @@ func (c Checker) Await(ctx context.Context, s *cluster.Snapshot, m *cloud.Machin
 	if err := s.CheckOperations(m); err != nil {
 		return err
 	}
-	failing := c.Failing(ctx, s)
+	failing := c.Failing(ctx, s, s.HealthChecksFor(m), m)
 	if failing == nil {
 		return c.record(ctx, s, request, nil)
 	}

@@ -34,6 +34,7 @@ type decision struct {
 	done    []*node          // nodes whose step has completed
 	failed  map[*node]string // nodes whose step has just failed, with the cause
 	start   []*node          // nodes to send their next change to
+	next    []*cloud.Machine // those of start, and those that wait only for health checks or a snapshot
 	blocker string           // why no other node can start
 	hold    *cluster.Hold    // set if that blocker may never end by itself
 	// requestSnapshot is set once an upgrade lacks nothing but its etcd snapshot. A snapshot taken
@@ -43,6 +44,7 @@ type decision struct {
 
 // admit adds the next change of n to d, unless it has to wait for health checks or an etcd snapshot.
 func (r *state) admit(d *decision, n *node) {
+	d.next = append(d.next, n.machine)
 	waived := r.checksWaived && !slices.ContainsFunc(d.start, (*node).inService)
 	if n.inService() && r.failingChecks != nil && !waived {
 		d.hold = r.failingChecks
@@ -232,10 +234,13 @@ func (r *state) decideControlPlane() (d decision, pending bool) {
 	return d, pending || len(candidates) > 0
 }
 
-// priority sorts unhealthy nodes first, then by kind of change.
+// priority sorts unhealthy nodes first, then those whose API server is down, then by kind of change.
 func priority(n *node) int {
 	p := slices.Index(changeOrder, n.needs.kind)
 	if n.healthy {
+		p += len(changeOrder)
+	}
+	if n.healthy && n.serving {
 		p += len(changeOrder)
 	}
 	return p

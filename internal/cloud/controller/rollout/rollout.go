@@ -84,7 +84,8 @@ func (u *Updater) Step(ctx context.Context, s *cluster.Snapshot) (Progress, erro
 	}
 	d := r.decide()
 	if d.requestSnapshot || slices.ContainsFunc(d.start, (*node).inService) {
-		r.failingChecks = healthcheck.Checker{Store: u.Store, Access: u.Access, Timing: u.Timing}.Failing(ctx, s)
+		checker := healthcheck.Checker{Store: u.Store, Access: u.Access, Timing: u.Timing}
+		r.failingChecks = checker.Failing(ctx, s, s.Tenant.Spec.HealthChecks, d.next...)
 		r.checksWaived = overridesChecks(s, r.failingChecks)
 		d = r.decide()
 	}
