@@ -34,6 +34,14 @@ type Outage struct {
 	Cause   OutageCause
 }
 
+// FollowsOperation reports whether an operation causes o, or has failed and left it behind. step is that
+// of its machine, or nil.
+func (o Outage) FollowsOperation(step *Step) bool {
+	restart := o.Machine.Spec.Restart
+	restartFailed := restart != nil && restart.StartedAt != nil && restart.FailedAt != nil
+	return o.Cause != OutageFault || step != nil || restartFailed
+}
+
 // OperationOutage returns the outage that a restart or a step of a rollout, which may be nil, causes
 // on m. It returns nil if there is none.
 func OperationOutage(m *cloud.Machine, step *Step) *Outage {
@@ -202,7 +210,7 @@ func (s *Snapshot) freeToStop(m *cloud.Machine) bool {
 }
 
 // mayServeCutOff reports whether m is a running worker that Kubernetes does not hear from. Its pods may
-// still serve, so it waits for other operations. It does not wait for faults, which it may share.
+// still serve, so it waits for the outages that operations have caused. It may share any other fault.
 func (s *Snapshot) mayServeCutOff(m *cloud.Machine) bool {
 	own := s.OutageOf(m)
 	running := m.Status.Connected && !m.Status.Maintenance && (own == nil || own.Cause != OutageOperation)
@@ -218,7 +226,10 @@ func (s *Snapshot) exceeded(m *cloud.Machine, counts func(Outage) bool) *LimitEr
 	var outages []Outage
 	for _, other := range s.Machines {
 		o := s.OutageOf(other)
-		if o != nil && counts(*o) && (!cutOff || o.Cause != OutageFault) {
+		if o == nil || !counts(*o) {
+			continue
+		}
+		if !cutOff || o.FollowsOperation(s.Rollout.StepOf(other.Name)) {
 			outages = append(outages, *o)
 		}
 	}

@@ -40,6 +40,10 @@ func TestCheckLimit(t *testing.T) {
 			m.Status.NodeUnreachable = true
 		}
 	}
+	restartFailed := func(s clustertest.Builder) {
+		s.At("w-1").Spec.Restart = &cloudv1.Restart{StartedAt: &clustertest.Now, FailedAt: &clustertest.Now}
+		s.At("w-1").Status.LastError = "not ready"
+	}
 	upgradeFailed := func(s clustertest.Builder) {
 		s.At("w-0").Status.Stage = cloudv1.StageUpdating
 		s.At("w-0").Status.Ready = false
@@ -76,6 +80,7 @@ func TestCheckLimit(t *testing.T) {
 		"a drain after a failed upgrade":   {"w-0", []change{upgradeFailed, draining("w-0"), restarting("w-1")}, true, false},
 		"all cut off":                      {"w-0", []change{cutOff}, false, false},
 		"all cut off, another restart":     {"w-0", []change{cutOff, restarting("w-1")}, true, false},
+		"all cut off, a failed restart":    {"w-0", []change{cutOff, restartFailed}, true, true},
 		"room for two":                     {"w-0", []change{limit2, dead("w-1")}, false, false},
 		"no room for three":                {"w-0", []change{limit2, draining("w-0"), dead("w-1"), restarting("w-2")}, true, false},
 		"control plane, restarting worker": {"cp-0", []change{restarting("w-1")}, true, false},

@@ -42,8 +42,9 @@ func outagesOutsideRollout(s *cluster.Snapshot) (list []cluster.Outage) {
 // otherwise says why in d.
 func (r *state) withinLimit(d *decision, n *node, outages []cluster.Outage) bool {
 	counted := cluster.Filter(outages, func(o cluster.Outage) bool {
-		// Other machines may be cut off for the same reason as n, and must not prevent its repair.
-		excused := n.cutOff() || slices.Contains(r.excused, o.Machine.Name)
+		// Other machines may be cut off for the same reason as n, and must not prevent its repair. A failed
+		// step need not count, because it stops the rollout anyway.
+		excused := (n.cutOff() && !o.FollowsOperation(nil)) || slices.Contains(r.excused, o.Machine.Name)
 		return o.Cause != cluster.OutageFault || !excused
 	})
 	err := r.maxUnavailable.Exceeded(n.machine, n.draining(), counted)
