@@ -12,6 +12,7 @@ import (
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/talosim"
+	"freehold.dev/freehold/internal/talosim/kubeapi"
 )
 
 const (
@@ -117,5 +118,18 @@ func TestNodesAreObservedWhileTheEndpointIsDown(t *testing.T) {
 		r.simulated(cluster.Find(s.Machines, s.AtEndpoint)).PowerOff()
 		r.simulated(s.At("w-0")).Inject(talosim.Fault{Kind: talosim.LoseKubernetesAPI})
 		r.until("the worker is not ready", func() bool { return !r.snapshot("prod").At("w-0").Status.Ready })
+	})
+}
+
+func TestCutOffMachineWithoutANodeIsNotReady(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		worker := r.activeProd(1, 1, 0).At("w-0")
+		<-time.After(time.Minute)
+		r.simulated(worker).Inject(talosim.Fault{Kind: talosim.LoseKubernetesAPI})
+		r.simulated(worker).Kubernetes().Delete(kubeapi.Nodes, "", cluster.NodeName(worker))
+		<-time.After(time.Minute)
+		if r.snapshot("prod").Tenant.Status.Ready {
+			r.Error("the tenant is ready")
+		}
 	})
 }

@@ -42,13 +42,16 @@ func (v *view) otherEndpoint() string {
 	return ""
 }
 
-// unreachableNodes reports, by machine UID, whether the machine's Node is unreachable. It omits the
-// machines whose Nodes are not among nodes.
-func unreachableNodes(machines []*cloud.Machine, nodes []kubeprobe.Node) map[string]bool {
+// unreachableNodes reports, by machine UID, whether the machine's Node is unreachable, or has disappeared
+// since the previous result. It omits other machines without a Node, because a kubelet need not register one.
+func unreachableNodes(machines []*cloud.Machine, nodes []kubeprobe.Node, previous map[string]bool) map[string]bool {
 	unreachable := map[string]bool{}
 	for _, m := range machines {
+		wasUnreachable, wasSeen := previous[m.UID]
 		if node := kubeprobe.FindNode(nodes, cluster.NodeName(m)); node != nil {
 			unreachable[m.UID] = node.Unreachable()
+		} else if wasSeen && !wasUnreachable {
+			unreachable[m.UID] = nodes != nil // They are nil if they could not be listed.
 		}
 	}
 	return unreachable

@@ -184,7 +184,9 @@ func (c *Reconciler) probe(ctx context.Context, v view) (probeResult, time.Durat
 		restoring: v.Restore != nil,
 	}
 	entry, _ := c.probes.Load(v.Tenant.Name)
-	if cached, ok := entry.(cachedProbe); ok && cached.key == key {
+	cached, ok := entry.(cachedProbe)
+	v.probe.unreachableNodes = cached.result.unreachableNodes
+	if ok && cached.key == key {
 		if v.now.Before(cached.expires) {
 			return cached.result, cached.expires.Sub(v.now)
 		}
@@ -220,7 +222,7 @@ func (c *Reconciler) query(ctx context.Context, v view) probeResult {
 		if nodes == nil && target.Endpoint != "" {
 			_, nodes = c.observeKubernetes(ctx, target)
 		}
-		result.unreachableNodes = unreachableNodes(v.Machines, nodes)
+		result.unreachableNodes = unreachableNodes(v.Machines, nodes, v.probe.unreachableNodes)
 	}
 	panics.Resume(g.Wait())
 	return result
