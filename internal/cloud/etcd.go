@@ -147,14 +147,25 @@ func LostQuorumRemedy(tenant string, controlPlane []*Machine) string {
 func VolumeLossRefusal(atRisk []cloudv1.MachineVolumes) string {
 	var volumes []string
 	for _, v := range atRisk {
-		volumes = append(volumes, fmt.Sprintf("%s on machine %s at %s", DescribeVolumes(v), v.Machine, v.Address))
+		volumes = append(volumes, fmt.Sprintf("%s on machine %s at %s", describeVolumes(v), v.Machine, v.Address))
 	}
 	return fmt.Sprintf("the restore would erase these volumes, which share the EPHEMERAL partition with etcd: %s; "+
 		"save their data with talosctl copy, and then request a new restore with spec.acceptVolumeLoss (--accept-volume-loss)", strings.Join(volumes, "; "))
 }
 
-// DescribeVolumes lists the volumes of one machine for a message.
-func DescribeVolumes(v cloudv1.MachineVolumes) string {
+// RestoreLoss says what r erases on the control-plane machine m. It completes a sentence about m.
+func RestoreLoss(r *EtcdRestore, m *Machine) string {
+	loss := "loses all changes in Kubernetes since the snapshot " + r.Spec.Snapshot + ", and its EPHEMERAL partition is erased"
+	for _, volumes := range r.Status.AcceptedLoss {
+		if volumes.Machine == m.Name {
+			loss += ", including " + describeVolumes(volumes)
+		}
+	}
+	return loss
+}
+
+// describeVolumes lists the volumes of one machine for a message.
+func describeVolumes(v cloudv1.MachineVolumes) string {
 	switch {
 	case v.Error != "":
 		return fmt.Sprintf("any volumes (they cannot be listed: %s)", v.Error)

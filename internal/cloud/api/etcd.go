@@ -133,12 +133,7 @@ func restoreConsequences(c *restoreChange) (list []meta.Consequence, _ error) {
 		if cloudv1.Role(m.Labels[cloudv1.LabelRole]) != cloudv1.RoleControlPlane {
 			continue
 		}
-		message := "all changes in Kubernetes since the snapshot " + c.New.Spec.Snapshot + " are lost, and its EPHEMERAL partition is erased"
-		for _, volumes := range c.New.Status.AcceptedLoss {
-			if volumes.Machine == m.Name {
-				message += ", including " + cloud.DescribeVolumes(volumes)
-			}
-		}
+		message := "it " + cloud.RestoreLoss(c.New, m)
 		list = append(list, meta.Consequence{Effect: meta.EffectWipe, Kind: "Machine", Parent: c.Parent, Name: m.Name, Message: message})
 	}
 	return list, nil

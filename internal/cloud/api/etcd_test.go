@@ -70,6 +70,13 @@ func TestRestoreNeedsConsentToEraseVolumes(t *testing.T) {
 	p.As("admin").Do(http.MethodPost, "/api/v1/tenants/prod/etcd-restores?dryRun=true", object{"metadata": object{}, "spec": spec}).
 		WantBody("is erased, including /var/data/db")
 	p.restore(spec).Want(201).WantBody("acceptedLoss", "/var/data/db")
+
+	setPaused := func(query string, paused bool) *apitest.Response {
+		patch := object{"spec": object{"paused": paused}}
+		return p.As("admin").Do(http.MethodPatch, "/api/v1/tenants/prod"+query, patch, "Content-Type", "application/merge-patch+json")
+	}
+	setPaused("", true).Want(200)
+	setPaused("?dryRun=true", false).WantBody("is erased, including /var/data/db")
 }
 
 func TestRestoreDoesNotWipeAProtectedMachine(t *testing.T) {

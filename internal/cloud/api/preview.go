@@ -35,12 +35,32 @@ func (p previewer) tenant(c *tenantChange) ([]meta.Consequence, error) {
 	if c.Old == nil || c.IsDelete() || resource.EqualJSON(c.Old.Spec, c.New.Spec) {
 		return nil, nil
 	}
-	return p.consequences(c.Tx, c.Name, c.DryRun, func(after *cluster.Snapshot) []*cloud.Machine {
+	var waiting []meta.Consequence
+	list, err := p.consequences(c.Tx, c.Name, c.DryRun, func(after *cluster.Snapshot) []*cloud.Machine {
 		if c.Old.Spec.Paused && !c.New.Spec.Paused {
-			return nil // Resuming starts the removals that were waiting.
+			waiting = waitingRequests(after)
+			return nil // Resuming also starts the removals that were waiting.
 		}
 		return p.Surplus(after)
 	})
+	return append(list, waiting...), err
+}
+
+// waitingRequests lists the effects of the restarts and the restore that a pause has held up.
+func waitingRequests(s *cluster.Snapshot) (list []meta.Consequence) {
+	for _, m := range s.Machines {
+		if m.Spec.Restart.Pending() {
+			list = append(list, cluster.Consequence(m, meta.EffectReboot, "has a pending restart"))
+		}
+		if s.Restore != nil && cluster.IsControlPlane(m) {
+			// The wipe of a Machine would imply the loss of its VM and config patches, which a restore keeps.
+			wipe := cluster.Consequence(m, meta.EffectWipe, cloud.RestoreLoss(s.Restore, m))
+			wipe.Kind = "EtcdRestore"
+			_, wipe.Name = cloud.SplitName(s.Restore.Name)
+			list = append(list, wipe)
+		}
+	}
+	return list
 }
 
 func (p previewer) nodeGroup(c *nodeGroupChange) ([]meta.Consequence, error) {

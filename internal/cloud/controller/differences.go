@@ -188,7 +188,7 @@ func (r *tenantReconciler) consequencesOfResuming(ctx context.Context, s *cluste
 	list = append(list, cluster.Consequences(s.Machines, leaving, reboots)...)
 	if s.Restore != nil {
 		for _, m := range cluster.Filter(s.ControlPlane(), func(m *cloud.Machine) bool { return !slices.Contains(leaving, m) }) {
-			list = append(list, cluster.Consequence(m, meta.EffectWipe, "has its etcd data replaced by the snapshot "+s.Restore.Spec.Snapshot))
+			list = append(list, cluster.Consequence(m, meta.EffectWipe, cloud.RestoreLoss(s.Restore, m)))
 		}
 	}
 	return list
