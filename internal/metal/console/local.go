@@ -8,6 +8,8 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
+	"syscall"
+	"time"
 
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/kernel/fspath"
@@ -17,6 +19,9 @@ import (
 	"freehold.dev/freehold/internal/metal/vm"
 )
 
+// listenRetry is how often the creation of the socket is retried on a full file system.
+const listenRetry = 5 * time.Second
+
 // SocketPath returns the path of the local console socket, which only root can open.
 func SocketPath(baseDir string) string { return filepath.Join(baseDir, "console.sock") }
 
@@ -24,6 +29,16 @@ func SocketPath(baseDir string) string { return filepath.Join(baseDir, "console.
 // because anyone who can open the socket can also read and erase the disks.
 func (b *Broker) serveLocal(ctx context.Context) error {
 	l, err := listenLocal(SocketPath(b.cfg.BaseDir))
+	// An error would stop the daemon, and with it the API that can free space by deleting a VM.
+	for errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT) {
+		b.cfg.Logger.WarnContext(ctx, "waiting for free space to create the console socket", "error", err)
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-time.After(listenRetry):
+		}
+		l, err = listenLocal(SocketPath(b.cfg.BaseDir))
+	}
 	if err != nil {
 		return fmt.Errorf("listen on console socket: %w", err)
 	}
