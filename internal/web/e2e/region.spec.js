@@ -76,6 +76,12 @@ test("the tenant is scaled, patched, upgraded and backed up @soak", async ({ pag
   await page.getByRole("link", { name: "manual", exact: true }).click();
   await expect(ui.card("Snapshot")).toContainText("SHA-256");
   await ui.review("etcd-snapshot");
+  ui.expectedErrors.push(/status of 409.*etcd-restores/);
+  await ui.open("Restore");
+  await expect(ui.dialog).toContainText("a restore would discard its data");
+  await ui.dialog.getByLabel(/^Force/).check();
+  await expect(ui.dialog.getByRole("list", { name: "Consequences" })).toContainText("since the snapshot manual");
+  await ui.click("Cancel");
   await page.goto("/ui/tenants/prod?tab=applies");
   await expect(page.getByRole("log")).toContainText("Apply complete");
   await ui.review("tenant-applies");
