@@ -21,7 +21,7 @@ type Timing struct {
 	Settle time.Duration
 	// SettleControlPlane is the same for changes to static pods, which kubelets poll every 20s.
 	SettleControlPlane time.Duration
-	// SettleKubelet is the same for changes to a kubelet's settings. It should exceed the 50s for
+	// SettleKubelet is the same for changes to the kubelet or network. It should exceed the 50s for
 	// which Kubernetes keeps a Node ready after its kubelet has stopped reporting.
 	SettleKubelet time.Duration
 	// ChangeRetry is the initial backoff after a machine has refused a change.

@@ -11,6 +11,7 @@ import (
 	"github.com/siderolabs/talos/pkg/machinery/client"
 	"github.com/siderolabs/talos/pkg/machinery/config"
 	"github.com/siderolabs/talos/pkg/machinery/config/configloader"
+	networkconfig "github.com/siderolabs/talos/pkg/machinery/config/types/network"
 	configres "github.com/siderolabs/talos/pkg/machinery/resources/config"
 	"github.com/siderolabs/talos/pkg/machinery/resources/network"
 
@@ -72,7 +73,7 @@ type ConfigureResult struct {
 	Reboots bool
 	// Cluster is true if the cluster section changed, which may restart control plane components.
 	Cluster bool
-	// Kubelet is true if the kubelet's settings or the control-plane endpoint changed.
+	// Kubelet is true if the kubelet's settings, the control-plane endpoint or the network changed.
 	Kubelet bool
 }
 
@@ -144,14 +145,28 @@ func clusterDiffers(a, b config.Provider) bool {
 	return x == nil || y == nil || !reflect.DeepEqual(x.ClusterConfig, y.ClusterConfig)
 }
 
-// kubeletDiffers reports whether the kubelet's settings or the endpoint that it connects to differ.
+// kubeletDiffers reports whether the kubelet's settings differ, or the endpoint or network that it depends on.
 func kubeletDiffers(a, b config.Provider) bool {
 	x, y := a.RawV1Alpha1(), b.RawV1Alpha1()
 	if x == nil || y == nil || x.ClusterConfig == nil || y.ClusterConfig == nil {
 		return true
 	}
 	return !reflect.DeepEqual(x.Machine().Kubelet(), y.Machine().Kubelet()) ||
-		!reflect.DeepEqual(x.ClusterConfig.ControlPlane, y.ClusterConfig.ControlPlane)
+		!reflect.DeepEqual(x.ClusterConfig.ControlPlane, y.ClusterConfig.ControlPlane) ||
+		!reflect.DeepEqual(networkSettings(a), networkSettings(b))
+}
+
+// networkSettings returns machine.network and the documents that configure the network. It recognizes
+// those by their package, so that the kinds of later Talos releases are covered too.
+func networkSettings(cfg config.Provider) []any {
+	settings := []any{cfg.Machine().Network()}
+	networkPackage := reflect.TypeFor[networkconfig.RuleConfigV1Alpha1]().PkgPath()
+	for _, document := range cfg.Documents() {
+		if reflect.Indirect(reflect.ValueOf(document)).Type().PkgPath() == networkPackage {
+			settings = append(settings, document)
+		}
+	}
+	return settings
 }
 
 // Upgrade installs and boots a Talos installer image, preserving the machine's data. It returns
