@@ -335,6 +335,9 @@ func (h *history) quorumLostForGood() bool {
 			break
 		}
 	}
+	if voters == nil && slices.ContainsFunc(h.hosts, func(m *host) bool { return m.last.Role != "" }) {
+		return true // A booted machine shows that no member is left. Any remaining data is that of a removed one.
+	}
 	left := cluster.Filter(h.hosts, func(m *host) bool {
 		return !m.dead && m.last.EtcdMember != "" && (voters == nil || slices.Contains(voters, m.last.EtcdMember))
 	})
