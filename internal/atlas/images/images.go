@@ -71,6 +71,8 @@ const (
 	pollInterval = time.Second
 	// recheckInterval is the interval between checks for a missing blob.
 	recheckInterval = time.Minute
+	// resyncInterval is the interval between checks that a stored blob still exists.
+	resyncInterval = 10 * time.Minute
 )
 
 // Add registers the controllers.
@@ -82,11 +84,11 @@ func (s *Service) Add(m *reconcile.Manager) error {
 	err := errors.Join(
 		m.Add(reconcile.Controller{
 			Name: imageController, Sources: []reconcile.Source{{Query: images}}, Workers: transfers, Timeout: transferTimeout,
-			Reconciler: withBackoff(s.cfg.Store, atlas.Images, 5*time.Minute, s.reconcileImage),
+			Reconciler: withBackoff(s.cfg.Store, atlas.Images, 5*time.Minute, s.reconcileImage), Resync: resyncInterval,
 		}),
 		m.Add(reconcile.Controller{
 			Name: snapshotController, Sources: []reconcile.Source{{Query: snapshots}}, Workers: transfers, Timeout: transferTimeout,
-			Reconciler: withBackoff(s.cfg.Store, atlas.Snapshots, time.Minute, s.reconcileSnapshot),
+			Reconciler: withBackoff(s.cfg.Store, atlas.Snapshots, time.Minute, s.reconcileSnapshot), Resync: resyncInterval,
 		}),
 		m.Add(reconcile.Controller{Name: scheduleController, Sources: scheduleSources(), Reconciler: reconcile.Func(s.reconcileSchedule)}),
 		m.Add(reconcile.Controller{

@@ -219,6 +219,17 @@ func TestSnapshotSurvivesLostResponsesAndRestarts(t *testing.T) {
 	})
 }
 
+func TestLostBlobIsNoticedWithoutARestart(t *testing.T) {
+	withVM(t, func(_ *testing.T, f *fixture, _ *copies) {
+		must(f.createSnapshot("s", "web"))
+		await(f, atlas.Snapshots, "s", reasonStored, "")
+		pass(time.Minute)
+		f.loseBlob(savedStored)
+		pass(2 * resyncInterval)
+		await(f, atlas.Snapshots, "s", reasonBlobMissing, digest(savedStored))
+	})
+}
+
 func TestPartsCannotExceedTheDeclaredSize(t *testing.T) {
 	withVM(t, func(t *testing.T, f *fixture, c *copies) {
 		c.with(func() { c.hold = true })
