@@ -130,7 +130,7 @@ type VirtualMachineStatus struct {
 type ManifestStatus struct {
 	Sequence int64  `json:"sequence" doc:"A number that increases with each manifest."`
 	Digest   string `json:"digest,omitempty" doc:"Identifies the manifest's content."`
-	Pending  bool   `json:"pending,omitempty" doc:"Set while the host may still have an earlier manifest."`
+	Pending  bool   `json:"pending,omitempty" doc:"Set while the host may lack the manifest, or a part of the spec in it."`
 	Restored bool   `json:"restored,omitempty" doc:"Set if the VM had a request pending in a backup that has been restored, until it is compared with its host."`
 }
 

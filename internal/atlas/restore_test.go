@@ -7,7 +7,6 @@ import (
 	"encoding/json"
 	"fmt"
 	"maps"
-	"net/http"
 	"net/netip"
 	"path/filepath"
 	"slices"
@@ -568,24 +567,6 @@ func TestWithdrawnRequestsAreNotCarriedOut(t *testing.T) {
 			})
 		})
 	}
-}
-
-func TestChangeWhoseManifestWasLostMayBeWithdrawn(t *testing.T) {
-	inHistory(t, func(_ *testing.T, h *history) {
-		host := h.Host(h.create("web").Status.Host)
-		host.Intercept(func(r *http.Request) atlastest.Fault {
-			if strings.HasSuffix(r.URL.Path, "/manifest") {
-				return atlastest.LoseRequest
-			}
-			return atlastest.NoFault
-		})
-		h.edit("web", func(vm *atlas.VM) { vm.Spec.Power = atlasv1.PowerStopped })
-		h.says("web", "did not respond")
-
-		h.restore(h.backUp(), h.markRestored, func() { host.Intercept(nil) })
-		h.finding(stored("web"), "may have been withdrawn", "spec.power")
-		h.undisturbed(1)
-	})
 }
 
 func TestUndecodableRecordsDoNotPreventARestore(t *testing.T) {

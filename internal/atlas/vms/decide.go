@@ -171,15 +171,16 @@ func decide(vm *atlas.VM, d *metalv1.Desired, network metalv1.NetworkSpec, resiz
 }
 
 func equalNetworks(a, b metalv1.NetworkSpec) bool {
+	sameAddresses := a.PublicIPv4 == b.PublicIPv4 && a.MeshIPv4 == b.MeshIPv4 && a.MeshIPv6 == b.MeshIPv6
+	sameRates := a.PrivateMbps == b.PrivateMbps && a.PublicMbps == b.PublicMbps
+	return a.Egress == b.Egress && sameAddresses && sameRates && equalFirewalls(a.Firewall, b.Firewall)
+}
+
+func equalFirewalls(a, b metalv1.Firewall) bool {
 	equalRules := func(a, b metalv1.FirewallRule) bool {
 		return a.Protocol == b.Protocol && a.Ports == b.Ports && slices.Equal(a.Prefixes, b.Prefixes)
 	}
-	sameAddresses := a.PublicIPv4 == b.PublicIPv4 && a.MeshIPv4 == b.MeshIPv4 && a.MeshIPv6 == b.MeshIPv6
-	sameRates := a.PrivateMbps == b.PrivateMbps && a.PublicMbps == b.PublicMbps
-	sameFirewall := a.Firewall.Enabled == b.Firewall.Enabled &&
-		slices.EqualFunc(a.Firewall.Ingress, b.Firewall.Ingress, equalRules) &&
-		slices.EqualFunc(a.Firewall.Egress, b.Firewall.Egress, equalRules)
-	return a.Egress == b.Egress && sameAddresses && sameRates && sameFirewall
+	return a.Enabled == b.Enabled && slices.EqualFunc(a.Ingress, b.Ingress, equalRules) && slices.EqualFunc(a.Egress, b.Egress, equalRules)
 }
 
 // neverAdmitted reports whether the host has refused vm before it created a disk for it.

@@ -152,8 +152,8 @@ func changedFinding(vm *atlas.VM, m *manifest, seen *metalv1.VM) *meta.Finding {
 		}
 		restarts = m.Spec.Restarts
 		f.Message = "the VM's host has newer values than the database: " + atlas.Abbreviate(names, 4)
-		if seen.ManifestSequence <= vm.Status.Manifest.Sequence {
-			f.Message = "the backup has a change that never reached the VM's host, and may have been withdrawn: " + atlas.Abbreviate(names, 4)
+		if vm.Status.Manifest.Restored {
+			f.Message = "the VM differs from the backup, which has a pending request that may have been withdrawn: " + atlas.Abbreviate(names, 4)
 		}
 		f.Accept = meta.Outcome{
 			Description:  "store the spec, labels and annotations that the host has",

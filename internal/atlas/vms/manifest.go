@@ -91,8 +91,8 @@ func decodeManifest(data string) *manifest {
 }
 
 // publish sends the host the VM's manifest, unless it has it already. The caller has verified that
-// the host's own is not newer.
-func (r *run) publish(ctx context.Context, seen *metalv1.VM) error {
+// the host's own is not newer, and clears Pending once the host has accepted the spec too.
+func (r *run) publish(ctx context.Context, seen *metalv1.VM, hostLacksSpec bool) error {
 	m, status := manifestOf(r.vm, r.cfg.Mesh), &r.vm.Status.Manifest
 	status.Restored = false
 	if digest := m.digest(); digest != status.Digest {
@@ -100,11 +100,10 @@ func (r *run) publish(ctx context.Context, seen *metalv1.VM) error {
 		*status = atlasv1.ManifestStatus{Sequence: max(status.Sequence+1, time.Now().UnixMilli()), Digest: digest}
 	}
 	if seen.ManifestSequence == status.Sequence {
-		status.Pending = false
 		return nil
 	}
-	// A first manifest has no predecessor to compare with, so tracking it would only cost a write.
-	status.Pending = seen.ManifestSequence > 0
+	// A first manifest that describes the VM as it is holds no change, so tracking it would only cost a write.
+	status.Pending = seen.ManifestSequence > 0 || hostLacksSpec
 	// The number must be durable first. Only then does a higher one on the host prove a lost write.
 	if err := r.save(ctx); err != nil {
 		return err
@@ -122,11 +121,8 @@ func (r *run) publish(ctx context.Context, seen *metalv1.VM) error {
 	if err != nil {
 		return err
 	}
-	if _, err := fromHost(r.client.SetManifest(ctx, r.id, metalv1.Manifest{Sequence: status.Sequence, Data: data})); err != nil {
-		return err
-	}
-	status.Pending = false
-	return nil
+	_, err = fromHost(r.client.SetManifest(ctx, r.id, metalv1.Manifest{Sequence: status.Sequence, Data: data}))
+	return err
 }
 
 // keepIdentity overwrites the user data of m, and the parts that tie vm to its host and its addresses.

@@ -409,7 +409,8 @@ func (r *run) converge(ctx context.Context, seen *metalv1.VM) (v verdict, err er
 		blocked *verdict
 	)
 	observe(vm, seen)
-	if err := r.publish(ctx, seen); err != nil {
+	hostLacksSpec := decide(vm, &seen.Desired, network, false) != doNothing
+	if err := r.publish(ctx, seen, hostLacksSpec); err != nil {
 		return v, err
 	}
 	for {
@@ -444,6 +445,7 @@ func (r *run) converge(ctx context.Context, seen *metalv1.VM) (v verdict, err er
 			sent = append(sent, next)
 		}
 	}
+	vm.Status.Manifest.Pending = blocked != nil
 	if err := r.confirmAddress(ctx, &seen.Observed); err != nil {
 		return v, err
 	}

@@ -2,8 +2,10 @@ package vms
 
 import (
 	"fmt"
+	"net/netip"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/addresses"
 	"freehold.dev/freehold/internal/atlas/migrations"
@@ -40,4 +42,34 @@ func MarkRestored(tx store.Tx) error {
 		}
 	}
 	return nil
+}
+
+// withoutUnapplied returns m with the settings that the host has accepted, or nil if those are not a valid
+// spec. A manifest precedes its change, which may have been withdrawn before it followed. The status of vm
+// must reflect seen.
+func (m *manifest) withoutUnapplied(vm *atlas.VM, seen *metalv1.VM, mesh netip.Prefix) *manifest {
+	applied := *m
+	spec, actual := &applied.Spec, derive(seen, mesh).Spec
+	spec.Power = actual.Power
+	spec.Resources = actual.Resources
+	spec.DiskLimits = actual.DiskLimits
+	spec.SSHKeys = actual.SSHKeys
+	spec.Metadata = actual.Metadata
+	spec.Network.PrivateMbps = actual.Network.PrivateMbps
+	spec.Network.PublicMbps = actual.Network.PublicMbps
+	// The host has these two in a normalized form. Keep the operator's if it is equivalent.
+	requested := addresses.NetworkSpec(m.toVM(), mesh)
+	if requested.Egress != seen.Desired.Network.Egress {
+		spec.Network.Egress = actual.Network.Egress
+	}
+	if !equalFirewalls(requested.Firewall, seen.Desired.Network.Firewall) {
+		spec.Network.Firewall = actual.Network.Firewall
+	}
+	if vm.Status.Restarts < vm.Spec.Restarts {
+		spec.Restarts = vm.Status.Restarts
+	}
+	if len(validateSpec(spec)) > 0 {
+		return nil
+	}
+	return &applied
 }

@@ -53,16 +53,18 @@ func (c *Controller) setVerified(name, uid string) {
 // verify checks that the database is not behind the VM's host. If it is, verify either catches up and
 // returns errSuperseded, or returns the verdict of a VM that must be left alone.
 func (r *run) verify(ctx context.Context, seen *metalv1.VM) (held *verdict, _ error) {
-	mayBeWithdrawn := r.vm.Status.Manifest.Restored && seen.ManifestSequence > 0
-	if seen.ManifestSequence > r.vm.Status.Manifest.Sequence || mayBeWithdrawn {
-		r.setVerified(r.vm.Name, "")
-		return r.catchUp(ctx, seen)
-	}
-	if n := &seen.Desired.Network; n.MeshIPv4.IsValid() && !r.vm.Status.MeshIPv4.IsValid() {
+	hostIsAhead := seen.ManifestSequence > r.vm.Status.Manifest.Sequence
+	n := &seen.Desired.Network
+	lacksAddresses := n.MeshIPv4.IsValid() && !r.vm.Status.MeshIPv4.IsValid()
+	if lacksAddresses && !hostIsAhead {
 		// The database is older than the VM's placement, and the server died before it sent a manifest.
 		if held, err := r.keepAddresses(ctx, seen, n.MeshIPv4, n.PublicIPv4); held != nil || err != nil {
 			return held, err
 		}
+	}
+	if hostIsAhead || r.vm.Status.Manifest.Restored {
+		r.setVerified(r.vm.Name, "")
+		return r.catchUp(ctx, seen)
 	}
 	r.setVerified(r.vm.Name, r.vm.UID)
 	return nil, r.clearDifference(ctx)
@@ -70,21 +72,25 @@ func (r *run) verify(ctx context.Context, seen *metalv1.VM) (held *verdict, _ er
 
 // catchUp handles a VM whose host has a newer manifest than the database, or that [MarkRestored] has marked.
 func (r *run) catchUp(ctx context.Context, seen *metalv1.VM) (held *verdict, _ error) {
-	stored, err := r.client.GetManifest(ctx, r.id)
+	m, err := r.readManifest(ctx, seen)
 	if err != nil {
-		return nil, hostError{err}
+		return nil, err
 	}
-	m := decodeManifest(stored.Data)
+	if m != nil && seen.Desired.RestartGeneration > r.vm.Status.HostRestarts {
+		// One restart serves all the requests that were pending together.
+		r.vm.Status.Restarts = min(m.Spec.Restarts, r.vm.Spec.Restarts)
+		r.vm.Status.HostRestarts = seen.Desired.RestartGeneration
+	}
 	meshIPv4, publicIPv4 := r.vm.Status.MeshIPv4, r.vm.Status.PublicIPv4
-	if m != nil {
-		m.keepIdentity(r.vm)
-	}
 	// Once the database has seen the VM on a host, other addresses are a difference like any other.
 	if m != nil && r.vm.Status.Manifest.Sequence == 0 {
 		meshIPv4, publicIPv4 = m.MeshIPv4, m.PublicIPv4
 	}
 	if held, err := r.keepAddresses(ctx, seen, meshIPv4, publicIPv4); held != nil || err != nil {
 		return held, err
+	}
+	if m != nil && r.vm.Status.Manifest.Restored {
+		m = m.withoutUnapplied(r.vm, seen, r.cfg.Mesh)
 	}
 	finding := changedFinding(r.vm, m, seen)
 	resolution := meta.ResolutionEnforce // if nothing differs, that changes nothing
@@ -112,6 +118,23 @@ func (r *run) catchUp(ctx context.Context, seen *metalv1.VM) (held *verdict, _ e
 		return nil, errSuperseded
 	}
 	return new(stalled(paceIdle, reasonDiffers, "%s; the server does not change, move or delete the VM; %s", finding.Message, differences.Hint(finding.Object))), nil
+}
+
+// readManifest returns the VM's manifest on its host, or nil if that cannot be decoded. If the host has
+// none, the database's takes its place.
+func (r *run) readManifest(ctx context.Context, seen *metalv1.VM) (*manifest, error) {
+	if seen.ManifestSequence == 0 {
+		return manifestOf(r.vm, r.cfg.Mesh), nil
+	}
+	stored, err := r.client.GetManifest(ctx, r.id)
+	if err != nil {
+		return nil, hostError{err}
+	}
+	m := decodeManifest(stored.Data)
+	if m != nil {
+		m.keepIdentity(r.vm)
+	}
+	return m, nil
 }
 
 // keepAddresses stores what the host reports, and the addresses that the VM has there. The server chose
