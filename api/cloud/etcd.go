@@ -63,17 +63,21 @@ const (
 	SnapshotMissing SnapshotPhase = "missing"
 )
 
-// ReasonBlobMissing is the reason of the Ready condition in the phase [SnapshotMissing].
-const ReasonBlobMissing = "BlobMissing"
+// Reasons of the Ready condition in the phase [SnapshotMissing].
+const (
+	ReasonBlobMissing = "BlobMissing"
+	ReasonBlobDamaged = "BlobDamaged"
+)
 
 // EtcdSnapshotStatus is the observed state of an etcd snapshot.
 type EtcdSnapshotStatus struct {
 	meta.Readiness
-	Phase             SnapshotPhase   `json:"phase,omitempty" doc:"One of pending, ready, failed or missing. The last means that the blob store lacks the data."`
+	Phase             SnapshotPhase   `json:"phase,omitempty" doc:"One of pending, ready, failed or missing. The last means that the blob store lacks the data, or has damaged it."`
 	Trigger           SnapshotTrigger `json:"trigger,omitempty" doc:"One of manual, upload, scheduled, upgrade or mid-upgrade. The last means that an upgrade was in progress."`
 	Upgrade           string          `json:"upgrade,omitempty" doc:"The versions that the tenant was about to be upgraded to."`
 	Final             bool            `json:"final,omitempty" doc:"Whether it is the last snapshot of a cluster whose control plane was deleted. It then does not expire."`
 	TakenAt           time.Time       `json:"takenAt,omitzero" doc:"When the snapshot was taken or uploaded or, until then, requested."`
+	CheckedAt         time.Time       `json:"checkedAt,omitzero" doc:"When the data was last read back or found missing."`
 	Machine           string          `json:"machine,omitempty" doc:"The machine that it was taken from."`
 	WithoutQuorum     bool            `json:"withoutQuorum,omitempty" doc:"Whether it is a copy of that machine's database, made while etcd had no quorum. It may lack the last changes."`
 	KubernetesVersion string          `json:"kubernetesVersion,omitempty" doc:"The Kubernetes version of that machine."`

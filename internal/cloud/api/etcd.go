@@ -46,7 +46,7 @@ func EtcdSnapshots() *resource.Definition[cloudv1.EtcdSnapshotSpec, cloudv1.Etcd
 			Verbs:       []meta.Verb{meta.VerbList, meta.VerbGet, meta.VerbWatch, meta.VerbCreate, meta.VerbUpdate, meta.VerbPatch, meta.VerbDelete},
 			NewestFirst: true,
 			Finalizers:  []string{cloudv1.FinalizerSnapshotData},
-			Health:      summary.Rules{cloudv1.ReasonBlobMissing: meta.HealthFailing},
+			Health:      summary.Rules{cloudv1.ReasonBlobMissing: meta.HealthFailing, cloudv1.ReasonBlobDamaged: meta.HealthFailing},
 			Columns: []meta.Column{
 				{Name: "PHASE", JSONPath: "{.status.phase}"},
 				{Name: "TRIGGER", JSONPath: "{.status.trigger}"},

@@ -288,6 +288,41 @@ func TestSnapshotWithoutItsBlobIsNotReady(t *testing.T) {
 	})
 }
 
+func TestLossOfABlobIsNoticedWithoutARestart(t *testing.T) {
+	for reason, lose := range map[string]func(path string) error{
+		cloudv1.ReasonBlobMissing: os.Remove,
+		cloudv1.ReasonBlobDamaged: func(path string) error { return os.Truncate(path, 300) },
+	} {
+		t.Run(reason, func(t *testing.T) {
+			inVirtualTime(t, 0, func(r *env) {
+				r.activeProd(1, 0, 0)
+				r.takeSnapshot("manual")
+				manual := r.requestedSnapshots()[0]
+				path := filepath.Join(string(r.blobs.Store.(blob.Dir)), manual.Status.Key)
+				data, err := os.ReadFile(path)
+				if err := errors.Join(err, lose(path)); err != nil {
+					r.Fatal(err)
+				}
+				if reason == cloudv1.ReasonBlobDamaged {
+					manual.Status.CheckedAt = manual.Status.CheckedAt.Add(-24 * time.Hour)
+					r.update(func(tx store.Tx) error { return cloud.EtcdSnapshots.Update(tx, manual) })
+				}
+				<-time.After(6 * time.Minute)
+				status := r.requestedSnapshots()[0].Status
+				if status.Phase != cloudv1.SnapshotMissing || cluster.Condition(status.Conditions, meta.ConditionReady).Reason != reason {
+					r.Fatalf("the snapshot has the status %+v", status)
+				}
+
+				if err := os.WriteFile(path, data, 0o600); err != nil {
+					r.Fatal(err)
+				}
+				<-time.After(6 * time.Minute)
+				r.untilSnapshotReady(manual.Name)
+			})
+		})
+	}
+}
+
 func TestUpgradeWaitsForSnapshot(t *testing.T) {
 	inVirtualTime(t, 0, func(r *env) {
 		r.activeProd(1, 0, 0)

@@ -38,7 +38,6 @@ const (
 	maxRetry             = time.Minute
 	reasonRetrying       = "Retrying"
 	blobOperationTimeout = 30 * time.Second
-	blobRecheck          = time.Minute
 	heldPruneRecheck     = time.Minute
 )
 
@@ -53,7 +52,7 @@ type Reconciler struct {
 	// PolicyIsCurrent reports whether the database is known to have the tenant's latest snapshot policy.
 	PolicyIsCurrent func(ctx context.Context, tenant string) bool
 
-	listed  sync.Map // tenant name to the UID whose blobs this process has listed
+	listed  sync.Map // tenant name to listing
 	retries sync.Map // snapshot UID to backoff
 }
 
@@ -121,12 +120,11 @@ func (r *Reconciler) Reconcile(ctx context.Context, tenant string) (reconcile.Re
 		r.listed.Delete(tenant)
 		return reconcile.Result{After: after}, nil
 	}
-	if err := r.compareWithBlobs(ctx, t, list); err != nil {
+	nextComparison, err := r.compareWithBlobs(ctx, t, list)
+	if err != nil {
 		r.Logger.WarnContext(ctx, "cannot compare the etcd snapshots with the blob store", "tenant", tenant, "error", err)
-		after = reconcile.Sooner(after, blobRecheck)
-	} else if slices.ContainsFunc(list, isMissing) {
-		after = reconcile.Sooner(after, blobRecheck)
 	}
+	after = reconcile.Sooner(after, nextComparison)
 	next, err := r.schedule(ctx, t, list, restore)
 	return reconcile.Result{After: reconcile.Sooner(after, next)}, errors.Join(err, r.report(ctx, t, list))
 }
@@ -182,85 +180,6 @@ func (r *Reconciler) report(ctx context.Context, t *cloud.Tenant, list []*cloud.
 		status.Conditions = cluster.WithConditions(status.Conditions, time.Now(), c)
 		return cloud.Tenants.Update(tx, current.Tenant)
 	})
-}
-
-// StoredKeys returns the keys of the snapshots of t that are in the blob store, whatever the database says.
-func StoredKeys(ctx context.Context, archive *etcdarchive.Archive, t *cloud.Tenant) ([]string, error) {
-	ctx, cancel := context.WithTimeout(ctx, blobOperationTimeout)
-	defer cancel()
-	return archive.Blobs.List(ctx, cloud.SnapshotDir(t))
-}
-
-// compareWithBlobs makes the snapshots of t match the blob store, which a restored database may not. It
-// does so once per process, and again for as long as a snapshot is missing.
-func (r *Reconciler) compareWithBlobs(ctx context.Context, t *cloud.Tenant, list []*cloud.EtcdSnapshot) error {
-	uid, _ := r.listed.Load(t.Name)
-	mayLackObjects := uid != t.UID
-	if !mayLackObjects && !slices.ContainsFunc(list, isMissing) {
-		return nil
-	}
-	keys, err := StoredKeys(ctx, r.Archive, t)
-	if err != nil {
-		return fmt.Errorf("list the blobs: %w", err)
-	}
-	for _, s := range list {
-		switch stored := slices.Contains(keys, s.Status.Key); {
-		case stored && isMissing(s):
-			mayLackObjects = true // Later snapshots may have been copied back together with it.
-			err = r.update(ctx, s, markReady)
-		case !stored && cloud.Restorable(t, s):
-			err = r.update(ctx, s, markMissing)
-		}
-		if err != nil {
-			return fmt.Errorf("update etcd snapshot %s: %w", s.Name, err)
-		}
-	}
-	if !mayLackObjects {
-		return nil
-	}
-	if err := r.adopt(ctx, t, list, keys); err != nil {
-		return fmt.Errorf("add the snapshots that the database lacks: %w", err)
-	}
-	r.listed.Store(t.Name, t.UID)
-	return nil
-}
-
-func isMissing(s *cloud.EtcdSnapshot) bool { return s.Status.Phase == cloudv1.SnapshotMissing }
-
-func markMissing(s *cloud.EtcdSnapshot) {
-	s.Status.Phase = cloudv1.SnapshotMissing
-	message := "the blob store lacks " + s.Status.Key + "; copy it from the former blob store, or delete the snapshot"
-	cloud.SetProgress(&s.Status.Readiness, false, false, cloudv1.ReasonBlobMissing, message)
-}
-
-func markReady(s *cloud.EtcdSnapshot) {
-	s.Status.Phase = cloudv1.SnapshotReady
-	cloud.SetProgress(&s.Status.Readiness, true, false, "Ready", "")
-}
-
-// adopt creates objects for the keys that have none.
-func (r *Reconciler) adopt(ctx context.Context, t *cloud.Tenant, list []*cloud.EtcdSnapshot, keys []string) error {
-	for _, key := range keys {
-		if slices.ContainsFunc(list, func(s *cloud.EtcdSnapshot) bool { return s.Status.Key == key }) {
-			continue
-		}
-		err := r.Store.Update(ctx, func(tx store.Tx) error {
-			s := cloud.SnapshotFromKey(t, key)
-			if s == nil {
-				return nil
-			}
-			if _, err := cloud.EtcdSnapshots.Get(tx, s.Name); err == nil {
-				// Another snapshot has taken the name.
-				unused := cloud.TimestampedName(tx, cloud.EtcdSnapshots.Kind, t.Name, string(s.Status.Trigger), s.Status.TakenAt)
-				s.Name = cloud.SubName(t.Name, unused)
-			}
-			return cloud.EtcdSnapshots.Create(tx, s)
-		})
-		if err != nil {
-			return err
-		}
-	}
-	return nil
 }
 
 // attempt runs an operation on s unless it failed too recently, and reports a failure in the status
