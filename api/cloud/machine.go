@@ -60,11 +60,19 @@ type MachineStatus struct {
 	LastError          string            `json:"lastError" doc:"The most recent error, if any."`
 	DisconnectedAt     *time.Time        `json:"disconnectedAt,omitempty" doc:"When the machine became unreachable."`
 	BootID             string            `json:"bootId,omitempty" doc:"The kernel's boot ID, which changes with every reboot."`
+	APIServerError     string            `json:"apiServerError,omitempty" doc:"Why the Kubernetes API server on this control-plane machine does not serve. The machine is then not ready, whatever Talos reports."`
+	NodeRegistered     bool              `json:"nodeRegistered,omitempty" doc:"Whether the machine has had a Node since it booted. If so, a missing Node counts as unreachable."`
 	NodeUnreachable    bool              `json:"nodeUnreachable,omitempty" doc:"Whether Kubernetes has stopped hearing from the machine's kubelet. The machine is then not ready, whatever Talos reports."`
 	EtcdMemberID       string            `json:"etcdMemberId,omitempty" doc:"The hexadecimal ID that the machine's etcd member last reported. It is kept until the machine is released."`
 	ObservedGeneration int64             `json:"observedGeneration,omitempty" doc:"The metadata.generation that the Ready condition was computed from."`
 	Conditions         []meta.Condition  `json:"conditions,omitempty" doc:"The machine's conditions, including Ready."`
 }
+
+// Reasons of a machine's Ready condition on which clients depend.
+const (
+	ReasonRestarting = "Restarting"
+	ReasonNotHealthy = "NotHealthy"
+)
 
 // Install holds the install settings that were chosen for one machine.
 type Install struct {

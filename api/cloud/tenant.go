@@ -63,7 +63,7 @@ type TenantStatus struct {
 	Available            bool             `json:"available" doc:"Whether the Kubernetes API is reachable at the endpoint."`
 	Ready                bool             `json:"ready" doc:"Whether the API and control plane are ready and all expected machines are healthy."`
 	APIReady             bool             `json:"apiReady" doc:"Whether the Kubernetes API's /readyz check passes."`
-	ControlPlaneReady    bool             `json:"controlPlaneReady" doc:"Whether all control-plane machines are ready and etcd has quorum."`
+	ControlPlaneReady    bool             `json:"controlPlaneReady" doc:"Whether all control-plane machines are ready, apart from their API servers, and etcd has quorum."`
 	Machines             MachineCounts    `json:"machines" doc:"Machine counts."`
 	KubernetesVersion    string           `json:"kubernetesVersion,omitempty" doc:"The running Kubernetes version."`
 	TalosVersion         string           `json:"talosVersion,omitempty" doc:"The running Talos version."`

@@ -33,7 +33,16 @@ func TestRestartMachine(t *testing.T) {
 			t.Fatalf("exited early: %s", &j.err)
 		}
 		now := time.Now()
-		servertest.Put(t, s.server, cloud.Machines, controlPlane, func(m *cloud.Machine) { m.Spec.Restart.FinishedAt = &now })
+		servertest.Put(t, s.server, cloud.Machines, controlPlane, func(m *cloud.Machine) {
+			m.Spec.Restart.FinishedAt = &now
+			m.Status.APIServerError = "connection refused"
+		})
+		<-time.After(time.Minute)
+		if out := j.out.String(); out != "" {
+			t.Errorf("printed %q while the API server is down", out)
+		}
+		has(t, s.ok("get", "machines", "-o", "wide"), "API server: connection refused")
+		servertest.Put(t, s.server, cloud.Machines, controlPlane, func(m *cloud.Machine) { m.Status.APIServerError = "" })
 		servertest.Put(t, s.server, cloud.Machines, worker, func(m *cloud.Machine) {
 			m.Spec.Restart.FailedAt, m.Spec.Restart.Message = &now, "boot failed"
 		})

@@ -147,21 +147,33 @@ func (a *app) restart(ctx context.Context, c *client.Client, targets []resource.
 		}
 	}
 	for i, id := range ids {
-		err := a.WaitUntil(ctx, targets[i], func(o *meta.Object) (bool, string, error) {
-			r := machineSpec(o).Restart
-			switch {
-			case r == nil:
-				return false, "", errors.New("the restart was canceled")
-			case r.ID == id && r.FailedAt != nil:
-				return false, "", errors.New(r.Message)
-			}
-			superseded := r.ID != id // by a later restart
-			return superseded || r.FinishedAt != nil, cmp.Or(r.Message, "the machine is restarting"), nil
-		})
+		err := a.WaitUntil(ctx, targets[i], func(o *meta.Object) (bool, string, error) { return restarted(o, id) })
 		if err != nil {
 			return fmt.Errorf("restart %s: %w", targets[i], err)
 		}
 		a.Printf("%s restarted\n", targets[i])
 	}
 	return nil
+}
+
+// restarted reports whether the machine has finished the restart with the given ID and is healthy again.
+func restarted(machine *meta.Object, id string) (done bool, reason string, err error) {
+	switch r := machineSpec(machine).Restart; {
+	case r == nil:
+		return false, "", errors.New("the restart was canceled")
+	case r.ID != id:
+		return true, "", nil // A later restart has superseded it.
+	case r.FailedAt != nil:
+		return false, "", errors.New(r.Message)
+	case r.FinishedAt == nil:
+		return false, cmp.Or(r.Message, "the machine is restarting"), nil
+	}
+	var status cloudv1.MachineStatus
+	if err := json.Unmarshal(machine.Status, &status); err != nil {
+		return false, "", fmt.Errorf("decode the machine's status: %w", err)
+	}
+	// Until the condition has caught up, the server may not have probed the machine's API server.
+	ready := meta.FindCondition(status.Conditions, meta.ConditionReady)
+	lagging := ready != nil && (ready.Reason == cloudv1.ReasonRestarting || ready.Reason == cloudv1.ReasonNotHealthy)
+	return status.Connected && status.Ready && !lagging, cmp.Or(status.LastError, "the machine is not ready yet"), nil
 }

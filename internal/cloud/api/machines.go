@@ -45,7 +45,7 @@ func Machines(rules cloud.Rules, planner Planner) *resource.Definition[cloudv1.M
 			Health: summary.Rules{
 				"Unreachable": meta.HealthFailing, "UpdateFailed": meta.HealthFailing,
 				"InvalidSettings": meta.HealthFailing, "NoInstallDisk": meta.HealthFailing,
-				"Unassigned": meta.HealthIdle,
+				cloudv1.ConditionAPINotReady: meta.HealthWarning, "Unassigned": meta.HealthIdle,
 			},
 			Columns: []meta.Column{
 				resource.LabelColumn("TENANT", cloudv1.LabelTenant),
@@ -82,7 +82,17 @@ func Machines(rules cloud.Rules, planner Planner) *resource.Definition[cloudv1.M
 			s.Install = old.Install
 			s.Settings = old.Settings
 		},
-		Derive: func(m *cloudv1.Machine) { m.Spec.Connected = m.Status.Connected },
+		Derive: deriveMachine,
+	}
+}
+
+// deriveMachine computes the fields that clients see. The stored status.ready disregards the API server:
+// a machine without one still runs pods and etcd, so the controllers must not consider it safe to stop.
+func deriveMachine(m *cloudv1.Machine) {
+	m.Spec.Connected = m.Status.Connected
+	if m.Status.Ready && m.Status.APIServerError != "" {
+		m.Status.Ready = false
+		m.Status.LastError = cmp.Or(m.Status.LastError, "API server: "+m.Status.APIServerError)
 	}
 }
 
@@ -169,7 +179,7 @@ func addressOf(m *cloud.Machine) (cloudv1.MachineAddress, bool) {
 func summarizeMachine(m *cloudv1.Machine, s *meta.Summary) {
 	s.Address = m.Spec.ManagementAddress
 	s.Title = cmp.Or(m.Status.Network.Hostname, s.Address)
-	if s.Reason == "NotHealthy" && m.Status.Connected && m.Status.LastError != "" {
+	if s.Reason == cloudv1.ReasonNotHealthy && m.Status.Connected && m.Status.LastError != "" {
 		s.Health = meta.HealthWarning
 	}
 	if since := m.Status.DisconnectedAt; since != nil && s.Health == meta.HealthIdle {

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/talosim"
@@ -90,4 +91,46 @@ func TestOperationsWaitForTheOtherAPIServers(t *testing.T) {
 			})
 		}
 	}
+}
+
+// Talos reports a machine as ready whether or not its API server listens.
+func TestMachineWithoutItsAPIServerIsNotReady(t *testing.T) {
+	for _, size := range []int{1, 3} {
+		t.Run(fmt.Sprint(size, " machines"), func(t *testing.T) {
+			inVirtualTime(t, 0, func(r *env) {
+				s := r.activeProd(size, 0, 0)
+				broken := cluster.Find(s.Machines, func(m *cloud.Machine) bool { return size == 1 || !s.AtEndpoint(m) })
+				r.simulated(broken).Inject(talosim.Fault{Kind: talosim.HangAPIServer})
+				r.simulated(broken).PowerCycle()
+				<-time.After(time.Minute)
+
+				s = r.snapshot("prod")
+				for _, m := range s.Machines {
+					if isTrue(m.Status.Conditions, meta.ConditionReady) == (m.Name == broken.Name) {
+						r.Errorf("%s is broken, and %s has the conditions %v", broken.Name, m.Name, m.Status.Conditions)
+					}
+				}
+				if s.Tenant.Status.Ready || s.Group("cp").Status.Ready {
+					r.Error("the tenant or its control plane is ready")
+				}
+				r.clear(broken)
+				r.until("the tenant has recovered", r.settled("prod", size))
+			})
+		})
+	}
+}
+
+func TestOverrideWaivesTheOtherAPIServers(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		machines := r.activeProd(3, 0, 0).Machines
+		r.simulated(machines[2]).Inject(talosim.Fault{Kind: talosim.HangAPIServer})
+		r.simulated(machines[2]).PowerCycle()
+		<-time.After(time.Minute)
+
+		boots := r.boots(machines[1])
+		r.editStored(machines[1], func(m *cloud.Machine) { m.Spec.Restart = cloud.NewRestart(m, "a", time.Now()) })
+		<-time.After(2 * time.Minute)
+		r.override(r.untilHalted(cloudv1.HaltHealthCheckFailed, "the API server of"))
+		r.until("the machine has rebooted", func() bool { return r.boots(machines[1]) > boots })
+	}, "restart")
 }

@@ -166,7 +166,9 @@ func TestOverrideWaivesAPIServer(t *testing.T) {
 		r.untilSent(last)
 		r.expireStep(last)
 		r.override(r.untilHalted(cloudv1.HaltUpdateFailed, "API server"))
-		r.until("the rollout ends", r.settled("prod", 3))
+		r.until("the rollout ends", func() bool { return len(r.snapshot("prod").Rollout.Steps) == 0 })
+		r.clear(last)
+		r.until("the tenant is ready", r.settled("prod", 3))
 	})
 }
 

@@ -13,6 +13,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/talosim"
 	"freehold.dev/freehold/internal/talosim/kubeapi"
+	"freehold.dev/freehold/internal/testkit/bubble"
 )
 
 const (
@@ -127,6 +128,23 @@ func TestCutOffMachineWithoutANodeIsNotReady(t *testing.T) {
 		<-time.After(time.Minute)
 		r.simulated(worker).Inject(talosim.Fault{Kind: talosim.LoseKubernetesAPI})
 		r.simulated(worker).Kubernetes().Delete(kubeapi.Nodes, "", cluster.NodeName(worker))
+		<-time.After(time.Minute)
+		if r.snapshot("prod").Tenant.Status.Ready {
+			r.Error("the tenant is ready")
+		}
+	})
+}
+
+func TestNodeThatDisappearsWhileTheServerIsDownIsNoticed(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		server := newHistoryServer(t)
+		r := &env{T: t, store: server.store, sim: server.sim, applier: server.applier, timeout: virtualTimeout}
+		worker := r.activeProd(1, 1, 0).At("w-0")
+		<-time.After(time.Minute)
+		server.stop()
+		r.simulated(worker).Inject(talosim.Fault{Kind: talosim.LoseKubernetesAPI})
+		r.simulated(worker).Kubernetes().Delete(kubeapi.Nodes, "", cluster.NodeName(worker))
+		server.start()
 		<-time.After(time.Minute)
 		if r.snapshot("prod").Tenant.Status.Ready {
 			r.Error("the tenant is ready")

@@ -20,6 +20,8 @@ import (
 type Target struct {
 	// Endpoint is an https URL without a path.
 	Endpoint string
+	// ServerName is the name that the server's certificate must have. It defaults to the endpoint's host.
+	ServerName string
 	// CA, Certificate and Key are PEM.
 	CA, Certificate, Key []byte
 	// Dial opens the connection. If nil, the host's network is used.
@@ -51,7 +53,7 @@ func (t Target) client() (*http.Client, error) {
 	transport := &http.Transport{
 		Proxy:           http.ProxyFromEnvironment,
 		DialContext:     t.Dial,
-		TLSClientConfig: &tls.Config{RootCAs: roots, Certificates: []tls.Certificate{pair}, MinVersion: tls.VersionTLS12},
+		TLSClientConfig: &tls.Config{ServerName: t.ServerName, RootCAs: roots, Certificates: []tls.Certificate{pair}, MinVersion: tls.VersionTLS12},
 	}
 	return &http.Client{Transport: transport, CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }}, nil
 }
@@ -98,6 +100,7 @@ func explain(err error) string {
 	var (
 		unknown  x509.UnknownAuthorityError
 		hostname x509.HostnameError
+		network  *net.OpError
 	)
 	switch {
 	case errors.As(err, &unknown):
@@ -106,6 +109,8 @@ func explain(err error) string {
 		return fmt.Sprintf("the server certificate is not valid for this host: %v", hostname)
 	case errors.Is(err, context.DeadlineExceeded):
 		return "request timed out"
+	case errors.As(err, &network):
+		return network.Err.Error() // The full text has the local port, and so would change with each probe.
 	}
 	return err.Error()
 }

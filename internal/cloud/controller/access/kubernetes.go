@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"time"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
@@ -24,16 +23,17 @@ func (c *Cache) Kubernetes(ctx context.Context, s *cluster.Snapshot, timeout tim
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w", ErrNoCredentials, err)
 	}
-	endpoints := []string{cloud.EndpointOf(s.Tenant)}
+	creds.Kubernetes.Endpoint = cloud.EndpointOf(s.Tenant)
+	targets := []kubeprobe.Target{creds.Kubernetes}
 	for _, m := range s.ControlPlane() {
-		if m.Status.Connected {
-			endpoints = append(endpoints, cloud.EndpointAt(cloud.HostOf(m)))
+		target := creds.APIServerOn(m)
+		if m.Status.Connected && target.Endpoint != creds.Kubernetes.Endpoint {
+			targets = append(targets, target)
 		}
 	}
 	var problem string
-	for _, endpoint := range slices.Compact(endpoints) {
-		creds.Kubernetes.Endpoint = endpoint
-		client, err := kubeprobe.NewClient(creds.Kubernetes)
+	for _, target := range targets {
+		client, err := kubeprobe.NewClient(target)
 		if err != nil {
 			return nil, err
 		}
@@ -69,6 +69,14 @@ func (c *Cache) ProbeAPIServer(ctx context.Context, m *cloud.Machine, timeout ti
 	if err != nil {
 		return kubeprobe.Result{Message: err.Error()}
 	}
-	creds.Kubernetes.Endpoint = cloud.EndpointAt(cloud.HostOf(m))
-	return kubeprobe.Probe(ctx, creds.Kubernetes, timeout)
+	return kubeprobe.Probe(ctx, creds.APIServerOn(m), timeout)
+}
+
+// APIServerOn returns the API server on the control-plane machine m. The machine's address may be a DNS
+// name or a translated address that its certificate lacks, so the target expects the in-cluster name.
+func (c Credentials) APIServerOn(m *cloud.Machine) kubeprobe.Target {
+	target := c.Kubernetes
+	target.Endpoint = cloud.EndpointAt(cloud.HostOf(m))
+	target.ServerName = "kubernetes.default.svc"
+	return target
 }

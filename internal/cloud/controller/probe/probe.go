@@ -5,7 +5,8 @@
 // Outputs: the address of a machine whose hardware is found elsewhere, and the machine's status,
 // with two exceptions. The tenant controller owns the stage, ready and lastError fields while it
 // removes or upgrades the machine, and package status owns the Ready condition and
-// observedGeneration of a bound machine. It also sets nodeUnreachable, which a reboot clears.
+// observedGeneration of a bound machine. It also sets apiServerError, nodeRegistered and
+// nodeUnreachable. A reboot clears the last two.
 package probe
 
 import (

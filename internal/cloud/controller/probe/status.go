@@ -68,7 +68,10 @@ func nextStatus(m *cloud.Machine, out outcome, now time.Time, unreachableAfter t
 		s.Hardware = o.Hardware
 		s.Network = o.Network
 		s.Schematic = o.Schematic
-		s.NodeUnreachable = old.NodeUnreachable && o.BootID == old.BootID // After a reboot, Talos reads its Node again.
+		if o.BootID != old.BootID { // After a reboot, Talos reads its Node again.
+			s.NodeRegistered = false
+			s.NodeUnreachable = false
+		}
 		s.BootID = o.BootID
 		s.Platform = o.Platform
 		s.SecureBoot = o.SecureBoot

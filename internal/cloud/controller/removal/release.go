@@ -196,6 +196,8 @@ func unbind(tx store.Tx, m *cloud.Machine) error {
 		s.ConfigDigest = ""
 		s.ConfigUpToDate = false
 		s.EtcdMemberID = ""
+		s.APIServerError = ""
+		s.NodeRegistered = false
 		s.NodeUnreachable = false
 		s.RequestedTalos = ""
 		s.HadDataDisks = false

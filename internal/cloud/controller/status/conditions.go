@@ -145,7 +145,7 @@ func (v *view) expectedDown(name string) bool {
 // reason that they are unhealthy.
 func (v *view) etcdExpected() bool {
 	machines := v.activeControlPlane()
-	return slices.ContainsFunc(machines, mayRunEtcd) && (v.settled() || v.counts(machines).Healthy == len(machines))
+	return slices.ContainsFunc(machines, runsControlPlane) && (v.settled() || v.countHealthy(machines) == len(machines))
 }
 
 // settled reports whether the control plane has had a grace period since it was last changed.

@@ -48,12 +48,20 @@ func (v *view) healthy(m *cloud.Machine) bool {
 	return m.Status.Ready && m.Status.Stage == cloudv1.StageReady && active(m) && !v.unreachable(m)
 }
 
+func (v *view) countHealthy(machines []*cloud.Machine) int {
+	return len(cluster.Filter(machines, v.healthy))
+}
+
+// serving reports whether m is healthy, and its API server too if it has one.
+func (v *view) serving(m *cloud.Machine) bool { return v.healthy(m) && v.apiServerError(m) == "" }
+
 func (v *view) activeControlPlane() []*cloud.Machine { return cluster.Filter(v.ControlPlane(), active) }
 
+// counts returns the figures that clients see, in which only a serving machine is healthy.
 func (v *view) counts(machines []*cloud.Machine) cloudv1.MachineCounts {
 	return cloudv1.MachineCounts{
 		Total:     len(machines),
-		Healthy:   len(cluster.Filter(machines, v.healthy)),
+		Healthy:   len(cluster.Filter(machines, v.serving)),
 		Connected: len(cluster.Filter(machines, func(m *cloud.Machine) bool { return m.Status.Connected })),
 	}
 }
@@ -69,10 +77,12 @@ func (v *view) machineStatus(m *cloud.Machine) cloudv1.MachineStatus {
 			s.RequestedTalos = desired.TalosVersion
 		}
 	}
-	if unreachable, seen := v.probe.unreachableNodes[m.UID]; seen {
+	s.APIServerError = v.apiServerError(m)
+	if unreachable, seen := v.probe.unreachableNodes[bootOf(m)]; seen {
+		s.NodeRegistered = true
 		s.NodeUnreachable = unreachable
 	}
-	if mayRunEtcd(m) {
+	if runsControlPlane(m) {
 		s.EtcdMemberID = v.probe.etcd.MemberID(m)
 	}
 	s.Conditions = cluster.WithConditions(s.Conditions, v.now, v.machineReadiness(m).condition())
@@ -106,15 +116,15 @@ func (v *view) groupPhase(g *cloud.NodeGroup) cloudv1.Phase {
 		return cloudv1.PhaseForming
 	case len(machines) > g.Spec.Count:
 		return cloudv1.PhaseShrinking
-	case v.degraded(g):
+	case v.countHealthy(machines) < g.Spec.Count:
 		return cloudv1.PhaseForming
 	}
 	return cloudv1.PhaseActive
 }
 
-// degraded reports whether g has fewer healthy machines than it should.
+// degraded reports whether g has fewer serving machines than it should.
 func (v *view) degraded(g *cloud.NodeGroup) bool {
-	return !g.Deleting() && v.counts(v.Members(cluster.GroupName(g))).Healthy < g.Spec.Count
+	return !g.Deleting() && len(cluster.Filter(v.Members(cluster.GroupName(g)), v.serving)) < g.Spec.Count
 }
 
 // tenantStatus preserves the fields and conditions that the tenant controller owns.
@@ -168,7 +178,7 @@ func (v *view) tenantPhase() cloudv1.Phase {
 // controlPlaneReady reports whether the control plane is complete and healthy, and etcd has quorum.
 func (v *view) controlPlaneReady() bool {
 	machines := v.activeControlPlane()
-	if v.counts(machines).Healthy < max(1, len(machines), v.Desired(cloudv1.RoleControlPlane)) {
+	if v.countHealthy(machines) < max(1, len(machines), v.Desired(cloudv1.RoleControlPlane)) {
 		return false
 	}
 	if v.probe.unknown {

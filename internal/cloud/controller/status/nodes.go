@@ -32,26 +32,28 @@ func (c *Reconciler) observeKubernetes(ctx context.Context, target kubeprobe.Tar
 	return api, nodes
 }
 
-// otherEndpoint returns the URL of an API server to ask while the tenant's endpoint is down, or "".
-func (v *view) otherEndpoint() string {
-	for _, m := range v.ControlPlane() {
-		if m.Status.Connected && (m.Status.Ready || m.Status.NodeUnreachable) && !v.AtEndpoint(m) {
-			return cloud.EndpointAt(cloud.HostOf(m))
-		}
-	}
-	return ""
+// otherAPIServer returns a machine whose API server to ask while the tenant's endpoint is down, or nil.
+func (v *view) otherAPIServer() *cloud.Machine {
+	return cluster.Find(v.ControlPlane(), func(m *cloud.Machine) bool {
+		running := m.Status.Connected && (m.Status.Ready || m.Status.NodeUnreachable)
+		return running && m.Status.APIServerError == "" && !v.AtEndpoint(m)
+	})
 }
 
-// unreachableNodes reports, by machine UID, whether the machine's Node is unreachable, or has disappeared
-// since the previous result. It omits other machines without a Node, because a kubelet need not register one.
-func unreachableNodes(machines []*cloud.Machine, nodes []kubeprobe.Node, previous map[string]bool) map[string]bool {
-	unreachable := map[string]bool{}
+// boot identifies one boot of one machine.
+type boot struct{ machineUID, bootID string }
+
+func bootOf(m *cloud.Machine) boot { return boot{m.UID, m.Status.BootID} }
+
+// unreachableNodes reports whether the Node of each machine is unreachable or has disappeared. It omits
+// machines that have not had a Node, because a kubelet need not register one.
+func unreachableNodes(machines []*cloud.Machine, nodes []kubeprobe.Node) map[boot]bool {
+	unreachable := map[boot]bool{}
 	for _, m := range machines {
-		wasUnreachable, wasSeen := previous[m.UID]
 		if node := kubeprobe.FindNode(nodes, cluster.NodeName(m)); node != nil {
-			unreachable[m.UID] = node.Unreachable()
-		} else if wasSeen && !wasUnreachable {
-			unreachable[m.UID] = nodes != nil // They are nil if they could not be listed.
+			unreachable[bootOf(m)] = node.Unreachable()
+		} else if m.Status.NodeRegistered {
+			unreachable[bootOf(m)] = true
 		}
 	}
 	return unreachable

@@ -66,7 +66,7 @@ func (v *view) machineReadiness(m *cloud.Machine) readiness {
 	case step != nil:
 		return readiness{"Updating", "machine is being updated"}
 	case m.Spec.Restart.Pending():
-		return readiness{"Restarting", cmp.Or(m.Spec.Restart.Message, "a restart was requested")}
+		return readiness{cloudv1.ReasonRestarting, cmp.Or(m.Spec.Restart.Message, "a restart was requested")}
 	case v.unreachable(m):
 		return readiness{"Unreachable", cmp.Or(s.LastError, "machine is unreachable")}
 	case v.settingsPending(m):
@@ -75,10 +75,12 @@ func (v *view) machineReadiness(m *cloud.Machine) readiness {
 		return readiness{"InvalidSettings", s.Settings.Error}
 	case cluster.InstallProblem(m) != "":
 		return readiness{"NoInstallDisk", cluster.InstallProblem(m)}
-	case s.Connected && s.LastError == "" && v.probe.unreachableNodes[m.UID]:
-		return readiness{"NotHealthy", "the kubelet has stopped updating its Node"}
+	case s.Connected && s.LastError == "" && v.probe.unreachableNodes[bootOf(m)]:
+		return readiness{cloudv1.ReasonNotHealthy, "the kubelet has stopped updating its Node"}
 	case !v.healthy(m):
-		return readiness{"NotHealthy", cmp.Or(s.LastError, "machine is in stage "+string(cmp.Or(s.Stage, cloudv1.StageInitializing)))}
+		return readiness{cloudv1.ReasonNotHealthy, cmp.Or(s.LastError, "machine is in stage "+string(cmp.Or(s.Stage, cloudv1.StageInitializing)))}
+	case v.apiServerError(m) != "":
+		return readiness{cloudv1.ConditionAPINotReady, "API server: " + v.apiServerError(m)}
 	case s.Drain != nil:
 		return readiness{"Uncordoning", cmp.Or(s.Drain.Message, "the Node is being uncordoned")}
 	case !known && !wasReady:

@@ -4,8 +4,9 @@
 // and etcd.
 //
 // Outputs: the status of node groups and config patches; the Ready condition, observedGeneration,
-// nodeUnreachable and etcd member ID of bound machines; and the status of the tenant, except for the
-// fields and conditions that the tenant controller owns. The package changes nothing outside the store.
+// apiServerError, nodeRegistered, nodeUnreachable and etcd member ID of bound machines; and the status of
+// the tenant, except for the fields and conditions that the tenant controller owns. The package changes
+// nothing outside the store.
 package status
 
 import (
@@ -50,8 +51,9 @@ type probeResult struct {
 	etcd       disruption.Etcd
 	expiringCA talos.CA
 	lacksCNI   bool
-	// unreachableNodes is keyed by machine UID. A machine without an entry keeps its previous status.
-	unreachableNodes map[string]bool
+	// A machine without an entry in one of these two keeps its previous status.
+	apiServers       []apiServerReport
+	unreachableNodes map[boot]bool
 }
 
 // cachedProbe is valid until it expires or its key changes.
@@ -63,7 +65,8 @@ type cachedProbe struct {
 
 type probeKey struct {
 	uid, endpoint    string
-	members, healthy int // control-plane machines
+	members, healthy int    // control-plane machines
+	bootIDs          string // of those machines
 	restoring        bool
 }
 
@@ -180,12 +183,14 @@ func (c *Reconciler) probe(ctx context.Context, v view) (probeResult, time.Durat
 		uid:       v.Tenant.UID,
 		endpoint:  cloud.EndpointOf(v.Tenant),
 		members:   len(machines),
-		healthy:   v.counts(machines).Healthy,
+		healthy:   v.countHealthy(machines),
 		restoring: v.Restore != nil,
+	}
+	for _, m := range machines {
+		key.bootIDs += m.Status.BootID
 	}
 	entry, _ := c.probes.Load(v.Tenant.Name)
 	cached, ok := entry.(cachedProbe)
-	v.probe.unreachableNodes = cached.result.unreachableNodes
 	if ok && cached.key == key {
 		if v.now.Before(cached.expires) {
 			return cached.result, cached.expires.Sub(v.now)
@@ -215,14 +220,20 @@ func (c *Reconciler) query(ctx context.Context, v view) probeResult {
 	}))
 	target.Endpoint = cloud.EndpointOf(v.Tenant)
 	if target.Endpoint != "" {
+		g.Go(panics.Guard(func() error {
+			result.apiServers = c.observeAPIServers(ctx, v)
+			return nil
+		}))
 		var nodes []kubeprobe.Node
 		result.api, nodes = c.observeKubernetes(apiCtx, target)
 		result.lacksCNI = c.lacksCNI(apiCtx, v, nodes)
-		target.Endpoint = v.otherEndpoint()
-		if nodes == nil && target.Endpoint != "" {
-			_, nodes = c.observeKubernetes(ctx, target)
+		other := v.otherAPIServer()
+		if nodes == nil && other != nil {
+			_, nodes = c.observeKubernetes(ctx, creds.APIServerOn(other))
 		}
-		result.unreachableNodes = unreachableNodes(v.Machines, nodes, v.probe.unreachableNodes)
+		if nodes != nil {
+			result.unreachableNodes = unreachableNodes(v.Machines, nodes)
+		}
 	}
 	panics.Resume(g.Wait())
 	return result
@@ -251,6 +262,6 @@ func (c *Reconciler) observeEtcd(ctx context.Context, v view) disruption.Etcd {
 	return query(machines...)
 }
 
-func mayRunEtcd(m *cloud.Machine) bool {
+func runsControlPlane(m *cloud.Machine) bool {
 	return m.Status.Connected && m.Status.Role == cloudv1.RoleControlPlane
 }
