@@ -7,6 +7,7 @@ import (
 	"time"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/cloud"
 )
 
@@ -39,7 +40,9 @@ type Outage struct {
 func (o Outage) FollowsOperation(step *Step) bool {
 	restart := o.Machine.Spec.Restart
 	restartFailed := restart != nil && restart.StartedAt != nil && restart.FailedAt != nil
-	return o.Cause != OutageFault || step != nil || restartFailed
+	unreadySince := Condition(o.Machine.Status.Conditions, meta.ConditionReady).LastTransitionTime
+	neverRecovered := restartFailed && !unreadySince.After(*restart.FailedAt)
+	return o.Cause != OutageFault || step != nil || neverRecovered
 }
 
 // OperationOutage returns the outage that a restart or a step of a rollout, which may be nil, causes

@@ -5,6 +5,7 @@ import (
 	"time"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/controller/cluster/clustertest"
 )
@@ -44,6 +45,9 @@ func TestCheckLimit(t *testing.T) {
 		s.At("w-1").Spec.Restart = &cloudv1.Restart{StartedAt: &clustertest.Now, FailedAt: &clustertest.Now}
 		s.At("w-1").Status.LastError = "not ready"
 	}
+	recoveredSince := func(s clustertest.Builder) {
+		s.At("w-1").Status.Conditions = []meta.Condition{{Type: meta.ConditionReady, LastTransitionTime: clustertest.Now.AddDate(0, 1, 0)}}
+	}
 	upgradeFailed := func(s clustertest.Builder) {
 		s.At("w-0").Status.Stage = cloudv1.StageUpdating
 		s.At("w-0").Status.Ready = false
@@ -81,6 +85,7 @@ func TestCheckLimit(t *testing.T) {
 		"all cut off":                      {"w-0", []change{cutOff}, false, false},
 		"all cut off, another restart":     {"w-0", []change{cutOff, restarting("w-1")}, true, false},
 		"all cut off, a failed restart":    {"w-0", []change{cutOff, restartFailed}, true, true},
+		"all cut off, an old failure":      {"w-0", []change{cutOff, restartFailed, recoveredSince}, false, false},
 		"room for two":                     {"w-0", []change{limit2, dead("w-1")}, false, false},
 		"no room for three":                {"w-0", []change{limit2, draining("w-0"), dead("w-1"), restarting("w-2")}, true, false},
 		"control plane, restarting worker": {"cp-0", []change{restarting("w-1")}, true, false},
