@@ -134,3 +134,34 @@ func TestOverrideWaivesTheOtherAPIServers(t *testing.T) {
 		r.until("the machine has rebooted", func() bool { return r.boots(machines[1]) > boots })
 	}, "restart")
 }
+
+func TestLastAPIServerIsNotStoppedWhileItsPeersAreUnready(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		s := r.activeProd(3, 0, 0)
+		last := cluster.Find(s.Machines, s.AtEndpoint)
+		for _, m := range cluster.Filter(s.Machines, func(m *cloud.Machine) bool { return m != last }) {
+			r.simulated(m).Inject(talosim.Fault{Kind: talosim.HangAPIServer})
+			r.simulated(m).PowerCycle()
+			<-time.After(time.Minute)
+			r.simulated(m).Inject(talosim.Fault{Kind: talosim.LoseKubernetesAPI})
+		}
+		<-time.After(2 * time.Minute)
+
+		r.editStored(last, func(m *cloud.Machine) { m.Spec.Restart = cloud.NewRestart(m, "a", time.Now()) })
+		r.checkNoBoot(2*time.Minute, last)
+		r.untilHalted(cloudv1.HaltHealthCheckFailed, "the API server of")
+	}, "restart")
+}
+
+func TestScaleDownKeepsAWorkingAPIServer(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		broken := r.activeProd(3, 0, 0).At("cp-0")
+		r.simulated(broken).Inject(talosim.Fault{Kind: talosim.HangAPIServer})
+		r.simulated(broken).PowerCycle()
+		<-time.After(time.Minute)
+
+		r.scale("prod", "cp", 1)
+		r.timeout *= 3
+		r.until("one working machine is left", r.settled("prod", 1))
+	})
+}

@@ -83,8 +83,10 @@ func nextRemovals(s *cluster.Snapshot, claims map[string]provider.Claim, now tim
 func unhealthiness(m *cloud.Machine) int {
 	switch {
 	case cluster.Disconnected(m):
-		return 2
+		return 3
 	case !m.Status.Ready || !m.Status.Connected:
+		return 2
+	case m.Status.APIServerError != "":
 		return 1
 	}
 	return 0

@@ -106,14 +106,18 @@ func (s *Snapshot) HealthChecksFor(m *cloud.Machine) []cloudv1.HealthCheck {
 	return s.Tenant.Spec.HealthChecks
 }
 
-// APIServerPeers returns the machines whose API servers are expected to serve while m is stopped.
+// APIServerPeers returns the machines whose API servers are expected to serve while m is stopped: the
+// other ready control-plane machines or, if none is ready, all the others.
 func (s *Snapshot) APIServerPeers(m *cloud.Machine) []*cloud.Machine {
 	if !IsControlPlane(m) || !s.inCluster(m) {
 		return nil
 	}
-	return Filter(s.ControlPlane(), func(peer *cloud.Machine) bool {
-		return peer.Name != m.Name && s.Retained(peer) && peer.Status.Connected && peer.Status.Ready
-	})
+	peers := Filter(s.ControlPlane(), func(peer *cloud.Machine) bool { return peer.Name != m.Name && s.Retained(peer) && s.Configured(peer) })
+	ready := Filter(peers, func(peer *cloud.Machine) bool { return peer.Status.Connected && peer.Status.Ready })
+	if len(ready) == 0 {
+		return peers
+	}
+	return ready
 }
 
 // HealthHalt returns the halt of a restart or removal of m whose health checks fail, or the zero value.

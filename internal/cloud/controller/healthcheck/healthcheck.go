@@ -57,7 +57,7 @@ func (c Checker) Failing(ctx context.Context, s *cluster.Snapshot, checks []clou
 	return hold
 }
 
-// checkAPIServers returns the peers of m whose API servers are down although Talos reports them as ready.
+// checkAPIServers returns the peers of m whose API servers are down.
 // It returns none if that of m is not ready either, because stopping m then costs no API server.
 func (c Checker) checkAPIServers(ctx context.Context, s *cluster.Snapshot, m *cloud.Machine) (failures []failure) {
 	peers := s.APIServerPeers(m)
