@@ -15,9 +15,9 @@ import (
 
 // hostFaults returns what keeps the host from running VMs properly.
 func (d *daemon) hostFaults() (faults []metalv1.Fault) {
-	var disk error
-	for _, dir := range []string{".", "vms", "images", "snapshots"} { // each may be a mount point
-		disk = cmp.Or(disk, host.CheckDisk(filepath.Join(d.cfg.BaseDir, dir)))
+	disk := host.CheckDisk(d.cfg.BaseDir)
+	for _, dir := range host.DataDirs(d.cfg.BaseDir) {
+		disk = cmp.Or(disk, host.CheckDisk(dir))
 	}
 	for _, err := range []error{cmp.Or(disk, d.controller.StoreFault()), d.network.HostFault(), d.host.MeshFault()} {
 		if err != nil {

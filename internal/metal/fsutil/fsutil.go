@@ -72,12 +72,12 @@ func EnsureDir(path string, perm os.FileMode, gid int) error {
 	return errors.Join(StripPath(dir.Chmod(perm)), Chown(dir, -1, gid), Sync(filepath.Dir(path)))
 }
 
-// DiskUsage returns the bytes allocated to a file, or to all files under a directory. It counts
+// DiskUsage returns the bytes allocated to the given files, and to all files under the given directories. It counts
 // hard links once and ignores files that do not exist.
-func DiskUsage(ctx context.Context, root string) (sum int64, err error) {
+func DiskUsage(ctx context.Context, roots ...string) (sum int64, err error) {
 	type fileID struct{ device, inode uint64 }
 	seen := map[fileID]bool{}
-	err = filepath.WalkDir(root, func(path string, d fs.DirEntry, err error) error {
+	visit := func(path string, d fs.DirEntry, err error) error {
 		if err != nil || !d.Type().IsRegular() {
 			return ignoreNotExist(err)
 		}
@@ -90,7 +90,10 @@ func DiskUsage(ctx context.Context, root string) (sum int64, err error) {
 			sum += stat.Blocks * 512 // stat counts 512-byte blocks on every file system
 		}
 		return ctx.Err()
-	})
+	}
+	for _, root := range roots {
+		err = errors.Join(err, filepath.WalkDir(root, visit))
+	}
 	return sum, err
 }
 

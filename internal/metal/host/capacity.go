@@ -35,11 +35,17 @@ type Meter struct {
 	Now func() time.Time
 
 	mu         sync.Mutex
-	usedBytes  int64 // disk usage of BaseDir
+	usedBytes  int64 // disk usage of the data directories
 	measuredAt time.Time
 }
 
-// usageTTL is how long the disk usage of BaseDir is cached.
+// DataDirs returns the directories under baseDir that hold disks, images and snapshots. Each may be a
+// mount point or a symbolic link, which the trailing slash resolves.
+func DataDirs(baseDir string) []string {
+	return []string{baseDir + "/vms/", baseDir + "/images/", baseDir + "/snapshots/"}
+}
+
+// usageTTL is how long the disk usage is cached.
 const usageTTL = time.Minute
 
 // Total implements [vm.Host].
@@ -63,7 +69,8 @@ func (m *Meter) Total(ctx context.Context) (metalv1.Capacity, error) {
 	}, nil
 }
 
-// storageMiB returns the free space plus the usage of BaseDir, minus the reserve.
+// storageMiB returns the free space for disks plus the usage of the data directories, minus the reserve.
+// Other files in BaseDir have no reservation, so their space must not count.
 func (m *Meter) storageMiB(ctx context.Context) (int64, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -72,17 +79,16 @@ func (m *Meter) storageMiB(ctx context.Context) (int64, error) {
 		now = m.Now
 	}
 	if at := now(); m.measuredAt.IsZero() || at.Sub(m.measuredAt) >= usageTTL {
-		// The trailing slash resolves a BaseDir that is a symbolic link.
-		usedBytes, err := fsutil.DiskUsage(ctx, m.BaseDir+"/")
+		usedBytes, err := fsutil.DiskUsage(ctx, DataDirs(m.BaseDir)...)
 		if err != nil {
-			return 0, fmt.Errorf("measure base directory usage: %w", err)
+			return 0, fmt.Errorf("measure disk usage: %w", err)
 		}
 		m.usedBytes = usedBytes
 		m.measuredAt = at
 	}
 	var fsInfo unix.Statfs_t
-	if err := unix.Statfs(nearestExisting(m.BaseDir), &fsInfo); err != nil {
-		return 0, fmt.Errorf("statfs base directory: %w", err)
+	if err := unix.Statfs(nearestExisting(filepath.Join(m.BaseDir, "vms")), &fsInfo); err != nil {
+		return 0, fmt.Errorf("measure free space: %w", err)
 	}
 	free := float64(fsInfo.Bavail) * float64(fsInfo.Bsize)
 	bytes := int64(math.Min(free, math.MaxInt64/2)) + m.usedBytes

@@ -1,6 +1,7 @@
 package host
 
 import (
+	"errors"
 	"os"
 	"path/filepath"
 	"testing"
@@ -9,8 +10,12 @@ import (
 
 func TestDiskUsage(t *testing.T) {
 	now := time.Now()
-	dir := t.TempDir()
-	size := &Meter{BaseDir: dir, Limits: Limits{VirtualMachines: 7}, Now: func() time.Time { return now }}
+	base := t.TempDir()
+	dir := filepath.Join(base, "vms")
+	if err := errors.Join(os.Mkdir(dir, 0o700), os.WriteFile(filepath.Join(base, "unrelated.iso"), make([]byte, 8<<20), 0o600)); err != nil {
+		t.Fatal(err)
+	}
+	size := &Meter{BaseDir: base, Limits: Limits{VirtualMachines: 7}, Now: func() time.Time { return now }}
 	before, err := size.Total(t.Context())
 	if err != nil {
 		t.Fatal(err)
@@ -34,7 +39,7 @@ func TestDiskUsage(t *testing.T) {
 		t.Fatal(err)
 	}
 	// Hard links count once.
-	if err := os.Link(f.Name(), filepath.Join(dir, "other name")); err != nil {
+	if err := errors.Join(os.Mkdir(filepath.Join(base, "snapshots"), 0o700), os.Link(f.Name(), filepath.Join(base, "snapshots", "disk"))); err != nil {
 		t.Fatal(err)
 	}
 	now = now.Add(usageTTL)
@@ -61,15 +66,15 @@ func TestLimits(t *testing.T) {
 	}
 }
 
-func TestDiskUsageOfSymlinkedBaseDir(t *testing.T) {
-	link := filepath.Join(t.TempDir(), "base")
+func TestDiskUsageOfSymlinkedDirectory(t *testing.T) {
+	link := filepath.Join(t.TempDir(), "vms")
 	if err := os.Symlink(t.TempDir(), link); err != nil {
 		t.Fatal(err)
 	}
 	if err := os.WriteFile(filepath.Join(link, "disk"), make([]byte, 1<<20), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	meter := &Meter{BaseDir: link}
+	meter := &Meter{BaseDir: filepath.Dir(link)}
 	if _, err := meter.Total(t.Context()); err != nil || meter.usedBytes == 0 {
 		t.Errorf("usage = %d bytes, %v; want about 1 MiB", meter.usedBytes, err)
 	}
