@@ -20,7 +20,7 @@ import (
 // registerDifferences extends the generic verbs for differences, and returns the commands that resolve them.
 func (a *app) registerDifferences() []*cobra.Command {
 	a.Extend("Difference", resource.Hooks{Hint: func([]meta.Object) string {
-		return `To see the details, run "freehold accept --all --dry-run" or "freehold enforce --all --dry-run".`
+		return `To see the details, run "freehold accept --all --dry-run" or "freehold enforce --all --dry-run".` + "\n"
 	}})
 	return []*cobra.Command{
 		a.resolveCommand(meta.ResolutionAccept, "Change the server's database to match what exists",
