@@ -154,11 +154,15 @@ func Start(tx store.Tx, vm *atlas.VM, reason string) error {
 }
 
 func newMigration(vm *atlas.VM, reason string) *atlas.Migration {
+	mode := atlasv1.MigrationAuto
+	if reason == atlasv1.ReasonResize {
+		mode = atlasv1.MigrationLive // Changing the size of a VM does not approve a reboot.
+	}
 	return &atlas.Migration{
 		Metadata: store.Metadata{
 			Name: generateName(vm.Name), Finalizers: []string{atlasv1.Finalizer}, Labels: map[string]string{atlasv1.LabelReason: reason},
 		},
-		Spec:   atlasv1.MigrationSpec{VirtualMachine: vm.Name, Mode: atlasv1.MigrationAuto},
+		Spec:   atlasv1.MigrationSpec{VirtualMachine: vm.Name, Mode: mode},
 		Status: pendingStatus(vm),
 	}
 }

@@ -504,6 +504,7 @@ func TestResizeStartsOneMigrationAtATime(t *testing.T) {
 		f.atRest()
 		all := atlastest.List(f.Region, atlas.Migrations)
 		equal(t, "migrations", len(all), 1)
+		equal(t, "mode", all[0].Spec.Mode, atlasv1.MigrationLive)
 		atlastest.Edit(f.Region, atlas.Migrations, all[0].Name, func(m *atlas.Migration) {
 			m.Status.Phase = atlasv1.MigrationFailed
 			atlas.SetCondition(&m.Status.Readiness, meta.ConditionReady, false, "Failed", "out of luck")
