@@ -26,9 +26,6 @@ const (
 	// machine's address is that machine, for example after a mainboard was replaced. The server then
 	// removes the annotation.
 	AnnotationAcceptHardware = "rezuscloud.io/accept-hardware"
-	// AnnotationRecovered is set by the server on an etcd snapshot whose protection or retention a restored
-	// database may have lost. While it is "true", retention does not apply to the snapshot.
-	AnnotationRecovered = "freehold.dev/recovered"
 	// AnnotationSlot is the index of the slot that a machine occupies in its node group, from "0".
 	AnnotationSlot = "rezuscloud.io/slot"
 )

@@ -25,6 +25,10 @@ type Metadata struct {
 // the object, directly or not. It also exempts the object from retention.
 const AnnotationProtected = "freehold.dev/protected"
 
+// AnnotationRecovered is set by the server on a snapshot whose protection or retention a restored
+// database may have lost. While it is "true", retention does not apply to the snapshot.
+const AnnotationRecovered = "freehold.dev/recovered"
+
 // Protected reports whether annotations protect their object. See [AnnotationProtected].
 func Protected(annotations map[string]string) bool { return annotations[AnnotationProtected] == "true" }
 

@@ -79,7 +79,7 @@ func SnapshotFromKey(t *Tenant, key string) *EtcdSnapshot {
 	}
 	if s := NewEtcdSnapshot(t, parts[2], cloudv1.SnapshotTrigger(parts[1]), at); s.Status.Key == key {
 		// The database has lost the snapshot's protection, if it had any, and perhaps a longer retention.
-		s.Annotations = map[string]string{cloudv1.AnnotationRecovered: "true"}
+		s.Annotations = map[string]string{meta.AnnotationRecovered: "true"}
 		return s
 	}
 	return nil

@@ -14,6 +14,7 @@ import (
 	"freehold.dev/freehold/internal/atlas/vms"
 	"freehold.dev/freehold/internal/backup"
 	"freehold.dev/freehold/internal/cloud/apply"
+	"freehold.dev/freehold/internal/cloud/controller/snapshots"
 	"freehold.dev/freehold/internal/cloud/tofu"
 	"freehold.dev/freehold/internal/kernel/atomicfile"
 	"freehold.dev/freehold/internal/kernel/fspath"
@@ -262,7 +263,8 @@ func Restore(ctx context.Context, st Storage, file, passphrase string) (*backup.
 	if entries, err = os.ReadDir(staging); err != nil {
 		return nil, fmt.Errorf("list restored files: %w", err)
 	}
-	if err := staged.Data.edit(ctx, vms.MarkRestored, kinds()...); err != nil {
+	markRestored := func(tx store.Tx) error { return errors.Join(vms.MarkRestored(tx), snapshots.MarkRestored(tx)) }
+	if err := staged.Data.edit(ctx, markRestored, kinds()...); err != nil {
 		return nil, fmt.Errorf("restore %s: %w", file, err)
 	}
 	if st.DatabaseURL != "" {

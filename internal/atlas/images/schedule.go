@@ -85,7 +85,7 @@ func planSchedule(vm *atlas.VM, snapshots []*atlas.Snapshot) (p plan) {
 	wait := vm.Status.ID == ""
 	for i, s := range snapshots {
 		switch {
-		case meta.Protected(s.Annotations) && (isStored(s) || i > 0): // kept, and not counted
+		case exemptFromRetention(s) && (isStored(s) || i > 0): // kept, and not counted
 		case isStored(s):
 			keep--
 			if keep < 0 {
@@ -103,6 +103,34 @@ func planSchedule(vm *atlas.VM, snapshots []*atlas.Snapshot) (p plan) {
 		p.due = time.Time{}
 	}
 	return p
+}
+
+func exemptFromRetention(s *atlas.Snapshot) bool {
+	return meta.Protected(s.Annotations) || s.Annotations[meta.AnnotationRecovered] == "true"
+}
+
+func scheduledOf(vm *atlas.VM) store.Query {
+	return store.Query{Kind: atlas.Snapshots.Kind.Name, Index: atlas.ByVM, Value: vm.Name, Selector: scheduled.AsSelector()}
+}
+
+// KeepScheduled exempts the stored snapshots of the schedule of vm from retention. It is for a database
+// that may have lost their protection, a VM that uses them, or a longer retention.
+func KeepScheduled(tx store.Tx, vm *atlas.VM) error {
+	list, err := tx.List(scheduledOf(vm))
+	if err != nil {
+		return fmt.Errorf("list the snapshots of VM %s: %w", vm.Name, err)
+	}
+	for _, object := range list.Objects {
+		s, err := atlas.Snapshots.Decode(object)
+		if err != nil || !isStored(s) || exemptFromRetention(s) { // What cannot be decoded is not pruned either.
+			continue
+		}
+		s.Annotations = labels.Merge(s.Annotations, labels.Set{meta.AnnotationRecovered: "true"})
+		if err := atlas.Snapshots.Update(tx, s); err != nil {
+			return fmt.Errorf("keep snapshot %s: %w", s.Name, err)
+		}
+	}
+	return nil
 }
 
 // loadPlan returns the named VM and its plan. The plan does not prune snapshots that are in use.

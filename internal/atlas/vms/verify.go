@@ -12,6 +12,7 @@ import (
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/addresses"
+	"freehold.dev/freehold/internal/atlas/images"
 	"freehold.dev/freehold/internal/atlas/migrations"
 	"freehold.dev/freehold/internal/kernel/differences"
 	"freehold.dev/freehold/internal/kernel/store"
@@ -196,6 +197,9 @@ func (r *run) resume(tx store.Tx, vm *atlas.VM, m *manifest, seen *metalv1.VM) e
 	if m != nil {
 		vm.Spec.Restarts = max(vm.Spec.Restarts, m.Spec.Restarts)
 		vm.Status.Restarts = m.Spec.Restarts
+	}
+	if err := images.KeepScheduled(tx, vm); err != nil {
+		return err
 	}
 	if err := migrations.CancelOutdated(tx, vm, r.started); err != nil {
 		return err

@@ -80,7 +80,9 @@ func expired(t *cloud.Tenant, list []*cloud.EtcdSnapshot, restore *cloud.EtcdRes
 
 func exemptFromRetention(s *cloud.EtcdSnapshot) bool {
 	requested := s.Status.Trigger == cloudv1.TriggerManual || s.Status.Trigger == cloudv1.TriggerUpload
-	return requested || s.Status.Final || s.Annotations[cloudv1.AnnotationRecovered] == "true"
+	// A snapshot that was pruned after the backup has nothing left to keep.
+	recovered := s.Annotations[meta.AnnotationRecovered] == "true" && !lacksBlob(s)
+	return requested || s.Status.Final || recovered
 }
 
 func readyCondition(s *cloud.EtcdSnapshot) meta.Condition {
