@@ -56,9 +56,28 @@ func Definition() resource.Kind {
 		Info:         hostInfo,
 		Summarize:    summarize,
 		BeforeDelete: beforeDelete,
+		Consequences: drainConsequences,
 		// Placement reads the spec, so a change is in effect once it is stored.
 		Derive: func(h *atlasv1.Host) { h.Status.ObservedGeneration = h.Metadata.Generation },
 	}
+}
+
+// drainConsequences lists the VMs that starting a drain may reboot. Only an attempt shows whether a VM
+// can move live. Those that have an owner wait instead.
+func drainConsequences(c *resource.Change[atlasv1.HostSpec, atlasv1.HostStatus]) (list []meta.Consequence, _ error) {
+	if c.IsDelete() || c.Old.Spec.Drain || !c.New.Spec.Drain {
+		return nil, nil
+	}
+	vms, err := atlas.FindVMs(c.Tx, atlas.ByHost, c.Name)
+	if err != nil {
+		return nil, fmt.Errorf("list the VMs of host %s: %w", c.Name, err)
+	}
+	for _, vm := range vms {
+		if vm.Spec.Power != atlasv1.PowerStopped && vm.Labels[atlasv1.LabelOwner] == "" {
+			list = append(list, meta.Consequence{Effect: meta.EffectReboot, Kind: "VirtualMachine", Name: vm.Name, Message: "only if it cannot move live"})
+		}
+	}
+	return list, nil
 }
 
 func beforeDelete(_ context.Context, c *resource.Change[atlasv1.HostSpec, atlasv1.HostStatus]) error {

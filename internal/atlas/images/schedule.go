@@ -133,26 +133,46 @@ func KeepScheduled(tx store.Tx, vm *atlas.VM) error {
 	return nil
 }
 
-// loadPlan returns the named VM and its plan. The plan does not prune snapshots that are in use.
-func (s *Service) loadPlan(r store.Reader, name string) (*atlas.VM, plan, error) {
-	vm, err := atlas.Lookup(r, atlas.VMs, name)
-	if vm == nil || vm.Spec.Snapshots == nil {
-		return nil, plan{}, err
+// planFor returns the plan of vm, which does not prune snapshots that are in use.
+func planFor(r store.Reader, vm *atlas.VM) (plan, error) {
+	if vm.Spec.Snapshots == nil {
+		return plan{}, nil
 	}
-	snapshots, _, err := atlas.Snapshots.List(r, store.Query{Index: atlas.ByVM, Value: name, Selector: scheduled.AsSelector()})
+	snapshots, _, err := atlas.Snapshots.List(r, scheduledOf(vm))
 	if err != nil {
-		return nil, plan{}, err
+		return plan{}, fmt.Errorf("list the snapshots of VM %s: %w", vm.Name, err)
 	}
 	p := planSchedule(vm, snapshots)
-	if len(p.prune) > 0 && s.cfg.Hold != nil && s.cfg.Hold(vm) != "" {
-		p.prune = nil
-		p.held = true
-	}
 	p.prune = slices.DeleteFunc(p.prune, func(s *atlas.Snapshot) bool {
 		users, failure := usersOf(r, "snapshot", s.Name)
 		err = cmp.Or(err, failure)
 		return len(users) > 0
 	})
+	return p, err
+}
+
+// Pruned lists the stored snapshots that the schedule of vm would delete now. vm need not be stored.
+func Pruned(r store.Reader, vm *atlas.VM) (list []meta.Consequence, _ error) {
+	p, err := planFor(r, vm)
+	for _, s := range p.prune {
+		if isStored(s) {
+			list = append(list, meta.Consequence{Effect: meta.EffectDelete, Kind: "VMSnapshot", Name: s.Name, Message: "it exceeds spec.snapshots.keep"})
+		}
+	}
+	return list, err
+}
+
+// loadPlan returns the named VM and its plan, which prunes nothing while the VM may be out of date.
+func (s *Service) loadPlan(r store.Reader, name string) (*atlas.VM, plan, error) {
+	vm, err := atlas.Lookup(r, atlas.VMs, name)
+	if vm == nil {
+		return nil, plan{}, err
+	}
+	p, err := planFor(r, vm)
+	if len(p.prune) > 0 && s.cfg.Hold != nil && s.cfg.Hold(vm) != "" {
+		p.prune = nil
+		p.held = true
+	}
 	return vm, p, err
 }
 

@@ -160,7 +160,7 @@ func (a *adoption) outcome() meta.Outcome {
 	summary := fmt.Sprintf("adopt the VM as %s, without a restart", a.vm.Name)
 	return meta.Outcome{
 		Description:  strings.Join(append([]string{summary}, a.notes...), "; "),
-		Consequences: interruptions(a.vm.Name, &a.vm.Spec, &a.seen.Desired, a.vm.Spec.Restarts),
+		Consequences: interruptions(a.vm.Name, &a.vm.Spec, a.seen.Desired.Power, a.vm.Spec.Restarts),
 	}
 }
 

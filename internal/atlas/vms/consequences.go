@@ -5,7 +5,9 @@ import (
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	"freehold.dev/freehold/api/meta"
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/atlas/images"
 	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/store"
@@ -23,10 +25,18 @@ func deletionOf(name string, diskMiB int64) meta.Consequence {
 }
 
 func consequences(c *change) ([]meta.Consequence, error) {
-	if !c.IsDelete() {
+	switch {
+	case c.IsDelete():
+		return []meta.Consequence{DeletionOf(c.Old)}, nil
+	case c.Old == nil || c.Old.Status.ID == "":
 		return nil, nil
 	}
-	return []meta.Consequence{DeletionOf(c.Old)}, nil
+	list := interruptions(c.Name, &c.New.Spec, metalv1.PowerState(c.Old.Spec.Power), c.Old.Spec.Restarts)
+	if resource.EqualJSON(c.Old.Spec.Snapshots, c.New.Spec.Snapshots) {
+		return list, nil
+	}
+	pruned, err := images.Pruned(c.Tx, c.New)
+	return append(list, pruned...), err
 }
 
 // checkSnapshotsStored returns a conflict if deleting vm would also lose a snapshot that was requested
@@ -57,7 +67,7 @@ func cascade(r store.Reader, lost resource.Losses) (list []meta.Consequence, _ e
 			// A VM that was only migrating to the host stays where it is.
 			if vm.Status.Host == host.Name {
 				list = append(list, meta.Consequence{
-					Effect: meta.EffectAbandon, Kind: kind, Name: vm.Name, Message: "it becomes Lost, with its disk, unless the host joins again",
+					Effect: meta.EffectAbandon, Kind: kind, Name: vm.Name, Message: "it becomes Lost, with its disk, unless the host joins again or another host has it",
 				})
 			}
 		}

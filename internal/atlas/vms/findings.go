@@ -113,18 +113,18 @@ func flatten(labels, annotations map[string]string, spec atlasv1.VirtualMachineS
 	return values
 }
 
-// interruptions returns what applying spec does to a guest whose host has the desired state d and has
+// interruptions returns what applying spec does to a guest whose host has the given power state and has
 // carried out the given number of the spec's restarts.
-func interruptions(name string, spec *atlasv1.VirtualMachineSpec, d *metalv1.Desired, restarts int64) []meta.Consequence {
+func interruptions(name string, spec *atlasv1.VirtualMachineSpec, power metalv1.PowerState, restarts int64) []meta.Consequence {
 	one := func(effect meta.Effect, message string) []meta.Consequence {
 		return []meta.Consequence{{Effect: effect, Kind: kind, Name: name, Message: message}}
 	}
 	switch {
-	case d.Power == metalv1.PowerStopped:
+	case power == metalv1.PowerStopped:
 		return nil
 	case spec.Power == atlasv1.PowerStopped:
 		return one(meta.EffectStop, "the guest is shut down")
-	case spec.Power == atlasv1.PowerPaused && d.Power == metalv1.PowerRunning:
+	case spec.Power == atlasv1.PowerPaused && power == metalv1.PowerRunning:
 		return one(meta.EffectStop, "the guest is paused")
 	case spec.Power == atlasv1.PowerRunning && spec.Restarts > restarts:
 		return one(meta.EffectReboot, "spec.restarts requests a restart")
@@ -157,7 +157,7 @@ func changedFinding(vm *atlas.VM, m *manifest, seen *metalv1.VM) *meta.Finding {
 		}
 		f.Accept = meta.Outcome{
 			Description:  "store the spec, labels and annotations that the host has",
-			Consequences: interruptions(vm.Name, &m.Spec, d, restarts),
+			Consequences: interruptions(vm.Name, &m.Spec, d.Power, restarts),
 		}
 		if len(compareAddresses(vm, m)) > 0 {
 			f.Accept.Description += ", and its addresses"
@@ -174,7 +174,7 @@ func changedFinding(vm *atlas.VM, m *manifest, seen *metalv1.VM) *meta.Finding {
 	case vm.Spec.DiskMiB < d.DiskMiB:
 		f.Enforce.Refusal = fmt.Sprintf("the disk has grown and cannot shrink; first set spec.diskMiB to %d", d.DiskMiB)
 	default:
-		f.Enforce = meta.Outcome{Description: "apply the spec in the database to the VM", Consequences: interruptions(vm.Name, &vm.Spec, d, restarts)}
+		f.Enforce = meta.Outcome{Description: "apply the spec in the database to the VM", Consequences: interruptions(vm.Name, &vm.Spec, d.Power, restarts)}
 		if computeOf(vm.Spec.Resources) != computeOf(atlas.SizeOf(d)) {
 			f.Enforce.Description += "; CPU and memory change at its next start"
 		}

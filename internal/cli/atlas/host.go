@@ -76,8 +76,8 @@ func (a *app) drainCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "host NAME",
 		Short: "Move all VMs off a host",
-		Long: "Move all VMs to other hosts, live where possible, and place no further VMs on this one. The drain\n" +
-			"lasts until 'freehold uncordon host NAME'.",
+		Long: "Move all VMs to other hosts, and place no further VMs on this one. A VM that cannot move live is\n" +
+			"rebooted, unless it belongs to a tenant. The drain lasts until 'freehold uncordon host NAME'.",
 		Example: "  freehold drain host h2 --wait",
 	}
 	wait := a.waitFlags(cmd, "wait until the host has no VMs")

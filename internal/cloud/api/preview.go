@@ -10,6 +10,7 @@ import (
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/controller/snapshots"
 	"freehold.dev/freehold/internal/kernel/audit"
 	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/store"
@@ -43,7 +44,12 @@ func (p previewer) tenant(c *tenantChange) ([]meta.Consequence, error) {
 		}
 		return p.Surplus(after)
 	})
-	return append(list, waiting...), err
+	list = append(list, waiting...)
+	if err != nil || c.Old.Spec.EtcdSnapshots.Retain == c.New.Spec.EtcdSnapshots.Retain {
+		return list, err
+	}
+	pruned, err := snapshots.Pruned(c.Tx, c.New)
+	return append(list, pruned...), err
 }
 
 // waitingRequests lists the effects of the restarts and the restore that a pause has held up.

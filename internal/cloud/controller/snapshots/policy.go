@@ -78,6 +78,23 @@ func expired(t *cloud.Tenant, list []*cloud.EtcdSnapshot, restore *cloud.EtcdRes
 	})
 }
 
+// Pruned lists the usable snapshots that the policy of t would delete. t need not be stored.
+func Pruned(r store.Reader, t *cloud.Tenant) (pruned []meta.Consequence, _ error) {
+	list, err := cloud.ListEtcdSnapshots(r, t.Name)
+	if err != nil {
+		return nil, fmt.Errorf("list the etcd snapshots of tenant %s: %w", t.Name, err)
+	}
+	for _, s := range expired(t, list, nil) {
+		if cloud.Restorable(t, s) {
+			_, name := cloud.SplitName(s.Name)
+			pruned = append(pruned, meta.Consequence{
+				Effect: meta.EffectDelete, Kind: "EtcdSnapshot", Parent: t.Name, Name: name, Message: "it exceeds spec.etcdSnapshots.retain",
+			})
+		}
+	}
+	return pruned, nil
+}
+
 func exemptFromRetention(s *cloud.EtcdSnapshot) bool {
 	requested := s.Status.Trigger == cloudv1.TriggerManual || s.Status.Trigger == cloudv1.TriggerUpload
 	// A snapshot that was pruned after the backup has nothing left to keep.
