@@ -107,6 +107,17 @@ func TestMigrationOfMeshAddresses(t *testing.T) {
 	}
 }
 
+// A running guest depends on the CPU features that it booted with, whatever the destination gives new ones.
+func TestLiveMigrationToLowerCPUModel(t *testing.T) {
+	t.Parallel()
+	c := newChaos(t)
+	c.b.stop()
+	c.b.flags = append(c.b.flags, "--cpu-model", "qemu64")
+	c.b.start()
+	c.succeed(live)
+	c.succeed(live)
+}
+
 // The source's record is changed, because all hosts of a test have the same QEMU and CPU.
 func TestMigrationToIncompatibleHost(t *testing.T) {
 	t.Parallel()

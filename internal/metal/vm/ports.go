@@ -20,7 +20,8 @@ type Hypervisor interface {
 	// the host supports, and always its UUID and firmware. If m.Hardware is zero, it chooses new
 	// hardware with the image's firmware, which it detects from the disk if firmware is empty. It
 	// returns ErrUnsupportedHardware if the host cannot run the VM. It cancels an interrupted
-	// launch, and returns ErrConflict if the VM has a process.
+	// launch, and returns ErrConflict if the VM has a process. If m.Incoming is set, it changes nothing
+	// in m.Hardware.
 	PinHardware(ctx context.Context, m Machine, firmware metalv1.Firmware) (Hardware, error)
 	// Launch starts the process and returns once its monitor responds. It cleans up after an
 	// interrupted launch. It returns ErrConflict if the VM already has a process.

@@ -31,6 +31,9 @@ func (h *Hypervisor) PinHardware(ctx context.Context, m vm.Machine, firmware met
 		return vm.Hardware{}, err
 	}
 	hw := m.Hardware
+	if m.Incoming {
+		return hw, host.check(hw) // The guest is running, and would crash if its hardware changed.
+	}
 	if hw == (vm.Hardware{}) {
 		hw.UUID = uuid.NewString()
 		if hw.Firmware, err = h.firstFirmware(ctx, host, m, firmware); err != nil {

@@ -92,6 +92,11 @@ func TestPinnedHardwareOnAnotherHost(t *testing.T) {
 			h := fakeHost(t, c.host)
 			wantUnsupported(t, h.CheckHardware(t.Context(), pinned, true), c.live)
 			wantUnsupported(t, h.CheckHardware(t.Context(), pinned, false), c.cold)
+			incoming, err := h.PinHardware(t.Context(), vm.Machine{ID: "a", Hardware: pinned, Incoming: true}, "")
+			wantUnsupported(t, err, c.live)
+			if err == nil && incoming != pinned {
+				t.Errorf("a running guest gets %+v, want %+v", incoming, pinned)
+			}
 			got, err := h.PinHardware(t.Context(), vm.Machine{ID: "a", Boot: metalv1.BootDisk, Hardware: pinned}, metalv1.FirmwareBIOS)
 			wantUnsupported(t, err, c.cold)
 			want := pinned
