@@ -225,7 +225,7 @@ func (d *daemon) build(ctx context.Context, stream net.Listener) error {
 	d.guests = guest.New(guest.Config{
 		BaseDir: cfg.BaseDir, UIDBase: cfg.VMUIDBase, Logger: d.logger, Wake: wake, ThawCommand: []string{"/proc/self/exe", GuestThawCommand},
 	})
-	d.network, err = linux.New(linux.Config{Prefix: cfg.NamePrefix, Uplink: cfg.Uplink, Metadata: d.guests, Log: d.logger})
+	d.network, err = linux.New(linux.Config{Prefix: cfg.NamePrefix, Uplink: cfg.Uplink, BaseDir: cfg.BaseDir, Metadata: d.guests, Log: d.logger})
 	if err != nil {
 		return fmt.Errorf("open the host network: %w", err)
 	}

@@ -51,8 +51,7 @@ func (d *daemon) overlay(r *vm.Record) {
 func (d *daemon) networkFault(r *vm.Record) error {
 	spec := &r.Spec.Network
 	usesMesh := spec.MeshIPv4.IsValid() || spec.MeshIPv6.IsValid()
-	leavesHost := usesMesh || spec.Egress == metalv1.EgressUplink || spec.PublicIPv4.IsValid()
-	if err := d.network.HostFault(); err != nil && leavesHost {
+	if err := d.network.PathFault(*spec); err != nil {
 		return err
 	}
 	if err := d.host.MeshFault(); err != nil && usesMesh {

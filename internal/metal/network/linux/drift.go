@@ -1,6 +1,7 @@
 package linux
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -17,6 +18,7 @@ import (
 	"golang.org/x/sync/errgroup"
 	"golang.org/x/sys/unix"
 
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/metal/network"
 )
 
@@ -190,7 +192,7 @@ func (n *Network) isUnplugged(slot int) bool {
 func hasCarrier(l netlink.Link) bool { return l.Attrs().RawFlags&unix.IFF_LOWER_UP != 0 }
 
 // Fault returns why the network of the running VM in slot does not work, or nil. It leaves out the
-// faults that HostFault returns.
+// faults that PathFault returns.
 func (n *Network) Fault(slot int) error {
 	a := n.attachment(slot)
 	if err := a.health.fault(); err != nil {
@@ -203,10 +205,31 @@ func (n *Network) Fault(slot int) error {
 	return nil
 }
 
-// HostFault returns why no VM's traffic can enter or leave the host, or nil.
+// HostFault returns why the host is unfit for a typical VM, or nil.
 func (n *Network) HostFault() error {
-	if name := n.shared.downUplink.Load(); name != nil {
-		return fmt.Errorf("the host's uplink %s is down; check the interface, its cable and its switch port", *name)
+	return cmp.Or(n.sharedFault(), n.shared.uplink.Load().lostRoute)
+}
+
+// PathFault returns why the host cannot carry the traffic of a VM with the given network, or nil.
+func (n *Network) PathFault(spec metalv1.NetworkSpec) error {
+	uplink := n.shared.uplink.Load()
+	var fault error
+	if spec.Egress == metalv1.EgressUplink {
+		fault = cmp.Or(n.sharedFault(), uplink.lostRoute)
+	}
+	if spec.PublicIPv4.IsValid() && uplink.absent {
+		fault = cmp.Or(fault, errNoUplink)
+	}
+	if spec.MeshIPv4.IsValid() || spec.MeshIPv6.IsValid() {
+		fault = cmp.Or(fault, n.sharedFault())
+	}
+	return fault
+}
+
+// sharedFault returns why no VM's traffic can enter or leave the host, or nil.
+func (n *Network) sharedFault() error {
+	if err := n.shared.uplink.Load().down; err != nil {
+		return err
 	}
 	if err := n.hostHealth.fault(); err != nil {
 		return fmt.Errorf("cannot repair the host's network: %w", err)

@@ -65,6 +65,7 @@ func TestUplinkFlap(t *testing.T) {
 		m.outside.run(t, "ip neigh flush all")
 		end.run(t, "ip link set eth0 up")
 		waitAnnounced()
+		m.host.run(t, "ip route replace default via "+outside4)
 		waitFault(t, m.net.HostFault, "")
 	}
 	m.host.run(t, "ip link set eth0 address 02:00:00:00:00:99")

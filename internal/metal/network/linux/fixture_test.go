@@ -36,6 +36,7 @@ type testHost struct {
 	host, outside *namespace
 	hostPath      string
 	prefix        string
+	baseDir       string
 	resolvers     string
 	metadata      metadata
 	guests        map[int]*guest
@@ -101,7 +102,7 @@ func newTestHost(t testing.TB) *testHost {
 		// Hosts are isolated from each other.
 		t.Parallel()
 	}
-	m := &testHost{t: t, prefix: "t" + letters(4), guests: map[int]*guest{}}
+	m := &testHost{t: t, prefix: "t" + letters(4), baseDir: t.TempDir(), guests: map[int]*guest{}}
 	m.host, m.hostPath = testNamespace(t, "fht"+m.prefix+"h")
 	m.outside, _ = testNamespace(t, "fht"+m.prefix+"o")
 	m.host.run(t, fmt.Sprintf(`ip link set lo up
@@ -144,7 +145,7 @@ func (m *testHost) start() {
 }
 
 func (m *testHost) config() Config {
-	c := Config{Prefix: m.prefix, Host: m.hostPath, Resolvers: m.resolvers, HostCacheTTL: 1, Log: slog.New(slog.DiscardHandler)}
+	c := Config{Prefix: m.prefix, Host: m.hostPath, BaseDir: m.baseDir, Resolvers: m.resolvers, HostCacheTTL: 1, Log: slog.New(slog.DiscardHandler)}
 	if m.metadata.served != nil {
 		c.Metadata = m.metadata
 	}

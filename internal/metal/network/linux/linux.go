@@ -36,6 +36,8 @@ type Config struct {
 	Host string
 	// Uplink is the external interface. It defaults to the interface of the default route.
 	Uplink string
+	// BaseDir, if set, is where the interface of the default route is remembered across restarts.
+	BaseDir string
 	// Resolvers is the path of resolv.conf. It defaults to /etc/resolv.conf.
 	Resolvers string
 	// Metadata is the optional metadata service.
@@ -102,6 +104,8 @@ func New(c Config) (*Network, error) {
 	n := &Network{Config: c, names: names{c.Prefix}, host: host, attachments: map[int]*attachment{}, changed: make(chan struct{}, 1)}
 	n.shared.announced = map[entry]string{}
 	n.shared.network = n
+	n.shared.uplink.Store(&uplinkState{})
+	n.shared.loadDefaultRoute()
 	return n, nil
 }
 
@@ -163,12 +167,30 @@ func (n *Network) Ensure(ctx context.Context, want network.Attachment) (network.
 	if err := n.checkUnclaimed(ctx, want); err != nil {
 		return network.Link{}, err
 	}
+	if err := n.checkArrival(want); err != nil {
+		return network.Link{}, err
+	}
 	link, err := n.ensure(a, want)
 	a.keepWanted(want, err)
 	if err != nil {
 		return network.Link{}, fmt.Errorf("configure network of slot %d: %w", want.Slot, err)
 	}
 	return link, nil
+}
+
+// checkArrival refuses a VM that is migrating to this host if it would be cut off here. A VM that is
+// leaving is also on standby, but is already attached.
+func (n *Network) checkArrival(want network.Attachment) error {
+	if !want.Standby {
+		return nil
+	}
+	if attached, err := n.shared.isAttached(want.Slot); err != nil || attached {
+		return err
+	}
+	if err := n.PathFault(want.Spec); err != nil {
+		return fmt.Errorf("%w: %w", network.ErrCutOff, err)
+	}
+	return nil
 }
 
 func (n *Network) ensure(a *attachment, want network.Attachment) (network.Link, error) {

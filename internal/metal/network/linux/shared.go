@@ -46,9 +46,11 @@ type shared struct {
 	// announced has the MAC address with which each proxy ARP entry was announced, unless its link has
 	// been down since.
 	announced map[entry]string
+	// lastRoute differs from storedRoute only if it could not be stored.
+	lastRoute, storedRoute defaultRoute
 
-	// downUplink is the name of an uplink that was down at the last refresh, or nil. It is not guarded by mu.
-	downUplink atomic.Pointer[string]
+	// uplink is never nil. It is not guarded by mu.
+	uplink atomic.Pointer[uplinkState]
 }
 
 // hostInfo holds the host properties that affect a VM's network.
@@ -78,6 +80,16 @@ func (s *shared) ensure(slot int, spec metalv1.NetworkSpec) (hostInfo, error) {
 		info.mesh = s.meshPrefixes()
 	}
 	return info, nil
+}
+
+// isAttached reports whether the slot has a veth.
+func (s *shared) isAttached(slot int) (bool, error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if err := s.refresh(); err != nil {
+		return false, err
+	}
+	return s.view.index(s.network.veth(slot)) != 0, nil
 }
 
 // refreshAndRepair calls refresh. It then calls repair, unless it has already repaired the state that
@@ -198,8 +210,9 @@ func (s *shared) refresh() error {
 	} else if err := s.view.read(); err != nil {
 		return err
 	}
+	s.rememberDefaultRoute()
 	s.info = s.inspect()
-	s.downUplink.Store(s.findDownUplink())
+	s.uplink.Store(s.inspectUplinks())
 	s.refreshedAt = time.Now()
 	s.repaired = false
 	return nil
@@ -226,15 +239,12 @@ func (s *shared) inspect() hostInfo {
 		}
 		info.uplinks = []string{n.Uplink}
 	} else {
-		for _, i := range []int{up4, up6} {
-			if name := v.name(i); name != "" && !slices.Contains(info.uplinks, name) {
+		// A link is still the uplink after it has lost its default route, as it does when it goes down.
+		for _, name := range []string{v.name(up4), v.name(up6), s.lastRoute.Interface} {
+			if name != "" && !slices.Contains(info.uplinks, name) {
 				info.uplinks = append(info.uplinks, name)
 			}
 		}
-	}
-	if len(info.uplinks) == 0 {
-		// The default route disappears while its link is down, but the link is still the uplink.
-		info.uplinks = slices.Clone(s.info.uplinks)
 	}
 	slices.Sort(info.uplinks)
 	info.ipv6 = up6 != 0
