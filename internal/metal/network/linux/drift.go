@@ -58,6 +58,10 @@ func (n *Network) Run(ctx context.Context) error {
 	group.Go(func() error { return n.host.watchTables(ctx, n.Log, n.shared.restoreTable, suspectHost) })
 	group.Go(func() error { return receive(ctx, events, n.concernsVMs, suspectHost) })
 	group.Go(func() error {
+		n.watchFirewall(ctx)
+		return nil
+	})
+	group.Go(func() error {
 		for ctx.Err() == nil {
 			start := time.Now()
 			n.repairDrift()
@@ -207,7 +211,7 @@ func (n *Network) Fault(slot int) error {
 
 // HostFault returns why the host is unfit for a typical VM, or nil.
 func (n *Network) HostFault() error {
-	return cmp.Or(n.sharedFault(), n.shared.uplink.Load().lostRoute)
+	return cmp.Or(n.sharedFault(), n.shared.uplink.Load().lostRoute, n.firewall.egress.fault(), n.firewall.mesh4.fault())
 }
 
 // PathFault returns why the host cannot carry the traffic of a VM with the given network, or nil.
@@ -215,13 +219,19 @@ func (n *Network) PathFault(spec metalv1.NetworkSpec) error {
 	uplink := n.shared.uplink.Load()
 	var fault error
 	if spec.Egress == metalv1.EgressUplink {
-		fault = cmp.Or(n.sharedFault(), uplink.lostRoute)
+		fault = cmp.Or(n.sharedFault(), uplink.lostRoute, n.firewall.egress.fault())
 	}
 	if spec.PublicIPv4.IsValid() && uplink.absent {
 		fault = cmp.Or(fault, errNoUplink)
 	}
-	if spec.MeshIPv4.IsValid() || spec.MeshIPv6.IsValid() {
-		fault = cmp.Or(fault, n.sharedFault())
+	if spec.PublicIPv4.IsValid() {
+		fault = cmp.Or(fault, n.firewall.public.fault())
+	}
+	if spec.MeshIPv4.IsValid() {
+		fault = cmp.Or(fault, n.sharedFault(), n.firewall.mesh4.fault())
+	}
+	if spec.MeshIPv6.IsValid() {
+		fault = cmp.Or(fault, n.sharedFault(), n.firewall.mesh6.fault())
 	}
 	return fault
 }
@@ -237,7 +247,7 @@ func (n *Network) sharedFault() error {
 	return nil
 }
 
-// health tracks consecutive failures of a repair. It is safe for concurrent use.
+// health tracks consecutive failures of a repair or a check. It is safe for concurrent use.
 type health struct {
 	mu       sync.Mutex
 	failures int

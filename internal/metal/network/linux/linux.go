@@ -69,6 +69,7 @@ type Network struct {
 	changed     chan struct{}
 	hostChanged atomic.Bool
 	hostHealth  health
+	firewall    firewallHealth
 }
 
 // attachment is the in-memory state of one VM. It is rebuilt after a restart.
