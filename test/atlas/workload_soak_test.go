@@ -94,6 +94,35 @@ func TestWorkloadUnderHostFaults(t *testing.T) {
 		recovered(s)
 	})
 
+	s.run("the default route is lost", func(s sandbox) {
+		w := s.startWorkload("a")
+		route := s.ip("-n %s route show default", s.namespace("h1"))
+		s.ip("-n %s route delete default", s.namespace("h1"))
+		s.killHosts()
+		s.waitHostNotReady("h1", "lost its default route")
+		s.waitVMNotReady("a", "lost its default route")
+		w.AwaitWrite()
+		s.ip("-n %s route replace %s", s.namespace("h1"), route)
+		w.Finish(workload.Limits{})
+		recovered(s)
+	})
+
+	s.run("a firewall blocks VMs", func(s sandbox) {
+		for why, chain := range map[string]string{
+			"chain inet other c": "hook forward priority 0; policy drop;",
+			"UDP port 51820, which the mesh needs to reach h2": "hook input priority 0; udp dport 51820 drop;",
+		} {
+			w := s.startWorkload("a")
+			s.ip("netns exec %s nft table inet other { chain c { type filter %s }; }", s.namespace("h1"), chain)
+			s.waitHostNotReady("h1", why)
+			s.waitVMNotReady("a", why)
+			s.freehold("wait host/h2 vm/peer --for=ready")
+			s.ip("netns exec %s nft delete table inet other", s.namespace("h1"))
+			w.Finish(workload.Limits{})
+			recovered(s)
+		}
+	})
+
 	s.run("the disk is full", func(s sandbox) {
 		s.freehold("create vm ballast %s --wait", onH1)
 		// Only the deletion of this VM frees space.

@@ -235,7 +235,7 @@ func (d *daemon) build(ctx context.Context, stream net.Listener) error {
 	}
 	d.mesh, err = mesh.New(mesh.Config{
 		BaseDir: cfg.BaseDir, Device: linux.MeshLink(cfg.NamePrefix), Port: cfg.MeshPort, Command: []string{self, MeshRunCommand},
-		Guard: d.network.Guard, Logger: d.logger,
+		Guard: d.network.Guard, CheckPort: d.network.CheckMeshPort, Logger: d.logger,
 	})
 	if err != nil {
 		return err

@@ -88,6 +88,11 @@ func (p packets) match(rule []expr.Any) (coverage, *expr.Verdict) {
 			loaded = applyMask(value, e)
 		case *expr.Cmp:
 			covered = min(covered, matchValue(value, e))
+			if e.Op == expr.CmpOpGte {
+				loaded = value // for the upper bound of a range
+			}
+		case *expr.Range:
+			covered = min(covered, matchRange(value, e))
 		case *expr.Match:
 			covered = min(covered, p.matchExtension(e))
 		case *expr.Verdict:
@@ -124,6 +129,14 @@ func matchValue(value []byte, e *expr.Cmp) coverage {
 		expr.CmpOpLt: order < 0, expr.CmpOpLte: order <= 0,
 		expr.CmpOpGt: order > 0, expr.CmpOpGte: order >= 0,
 	}[e.Op])
+}
+
+func matchRange(value []byte, e *expr.Range) coverage {
+	if len(value) != len(e.FromData) {
+		return somePackets
+	}
+	inside := bytes.Compare(e.FromData, value) <= 0 && bytes.Compare(value, e.ToData) <= 0
+	return allIf(inside == (e.Op == expr.CmpOpEq))
 }
 
 // matchExtension evaluates a match of iptables.

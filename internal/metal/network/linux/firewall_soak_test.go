@@ -5,6 +5,7 @@
 package linux
 
 import (
+	"errors"
 	"strings"
 	"testing"
 
@@ -80,6 +81,53 @@ func TestFirewallFaultsAgreeWithTheKernel(t *testing.T) {
 			if err := m.net.PathFault(metalv1.NetworkSpec{Egress: metalv1.EgressUplink}); (err != nil) != c.noEgress {
 				t.Errorf("a VM without a public address: fault = %v", err)
 			}
+		})
+	}
+}
+
+func TestMeshFaultsAgreeWithTheKernel(t *testing.T) {
+	const port = "UDP port 51820, which the mesh needs to reach b, down"
+	for name, c := range map[string]struct{ setup, fault string }{
+		"no firewall":     {"true", ""},
+		"input":           {nftChain("input", "accept", "udp dport 51820 drop"), port},
+		"output":          {nftChain("output", "accept", "udp dport 51000-52000 drop"), port},
+		"policy":          {nftChain("input", "drop", "iif lo accept; tcp dport { 22, 9000 } accept"), port},
+		"one interface":   {"iptables -A INPUT -i eth0 -p udp --dport 51820 -j DROP", port},
+		"other interface": {"iptables -A INPUT -i eth1 -p udp --dport 51820 -j DROP", ""},
+		"other port":      {"iptables -A INPUT -p udp --dport 51821 -j DROP", ""},
+		"negated range":   {nftChain("input", "accept", "udp dport != 51000-52000 drop"), ""},
+		"allowlist":       {"iptables -P INPUT DROP; iptables -A INPUT -s 198.51.100.10 -p udp --dport 51820 -j ACCEPT", ""},
+		"stateful":        {nftChain("input", "drop", "ct state established accept"), ""},
+		"forward":         {nftChain("forward", "accept", `iifname "fhm*" drop`), "drops mesh traffic"},
+		"blackhole":       {"ip route add blackhole 10.77.0.2", "route to 10.77.0.2/32 discards the traffic for b"},
+		"fallback routes": {"ip route add blackhole 10.77.0.0/16; ip route add unreachable 10.77.0.2 metric 999", ""},
+	} {
+		runWithBackends(t, name, c.setup, func(t *testing.T, setup string) {
+			a := newTestHost(t)
+			b := a.neighbor()
+			ma, mb := a.mesh(), b.mesh()
+			peers := []metalv1.Peer{
+				{Node: "a", PublicKey: ma.PublicKey(), Endpoint: hostUplink4 + ":51820", AllowedPrefixes: prefixes("10.77.0.1/32")},
+				{Node: "b", PublicKey: mb.PublicKey(), Endpoint: "198.51.100.10:51820", AllowedPrefixes: prefixes("10.77.0.2/32")},
+				{Node: "down", PublicKey: "aGVsbG8gd29ybGQgaGVsbG8gd29ybGQgaGVsbG8gMDA=", Endpoint: "198.51.100.11:51820"},
+			}
+			la, lb := a.ensure(1, meshed(metalv1.EgressMesh, 1)), b.ensure(1, meshed(metalv1.EgressMesh, 2))
+			g := a.guest(1, la).static(la.Guest)
+			b.guest(1, lb).static(lb.Guest).serve(t, 80)
+			a.peers(ma, peers...)
+			b.peers(mb, peers...)
+			g.mustReach(t, "10.77.0.2", 80, "")
+
+			a.host.run(t, setup)
+			for range maxFailures {
+				a.net.inspectFirewall(t.Context())
+			}
+			fault := errors.Join(a.net.HostFault(), a.host.do(func() error { return ma.Ensure(t.Context(), peers) }))
+			g.mustAgree(t, "10.77.0.2", c.fault != "", fault)
+			if fault != nil && !strings.Contains(fault.Error(), c.fault) {
+				t.Errorf("fault = %v, want %q", fault, c.fault)
+			}
+			b.peers(mb, peers...) // the other host is not at fault
 		})
 	}
 }

@@ -37,6 +37,7 @@ func (m *testHost) mesh() *mesh.Mesh {
 	m.t.Helper()
 	own, err := mesh.New(mesh.Config{
 		BaseDir: m.t.TempDir(), Device: MeshLink(m.prefix), Port: meshPort, Command: []string{os.Args[0], "mesh-run"}, Guard: m.net.Guard,
+		CheckPort: m.net.CheckMeshPort,
 	})
 	if err != nil {
 		m.t.Fatal(err)

@@ -3,6 +3,7 @@
 package mesh
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -55,8 +56,10 @@ type Config struct {
 	Command []string
 	// Guard, if set, updates the host firewall after the interface is created or deleted, and
 	// returns the interface MTU.
-	Guard  func(context.Context) (mtu int, err error)
-	Logger *slog.Logger
+	Guard func(context.Context) (mtu int, err error)
+	// CheckPort, if set, returns an error if the host firewall blocks UDP between port and all peers.
+	CheckPort func(ctx context.Context, port uint16, peers []netip.AddrPort) error
+	Logger    *slog.Logger
 }
 
 // Mesh manages the WireGuard interface in the calling thread's network namespace.
@@ -104,7 +107,7 @@ func hostKey(path string) (wgtypes.Key, error) {
 
 // Ensure replaces the set of peers without disrupting unchanged ones. It ignores this host's own
 // entry and deletes the interface if no peers remain. It returns network.ErrInvalidPeers if
-// validation fails.
+// validation fails. It also fails, after applying the peers, if the host's firewall or routes block them.
 func (m *Mesh) Ensure(ctx context.Context, peers []metalv1.Peer) error {
 	if err := network.ValidatePeers(peers, field.NewPath("peers")); err != nil {
 		return err
@@ -156,7 +159,10 @@ func (m *Mesh) ensure(ctx context.Context, peers []metalv1.Peer) error {
 		m.configured[key] = p.Endpoint
 		prefixes = append(prefixes, p.AllowedPrefixes...)
 	}
-	return m.ensureRoutes(link, mtu, prefixes)
+	if err := m.ensureRoutes(link, mtu, prefixes); err != nil {
+		return err
+	}
+	return cmp.Or(m.checkFirewall(ctx, peers), checkRoutes(peers))
 }
 
 // ensureRoutes brings the link up and routes exactly the given prefixes to it.
