@@ -167,6 +167,7 @@ func admitRestore(c *restoreChange) error {
 		return err
 	}
 	spec := &c.New.Spec
+	doubt := doubtAboutDefault(t, snapshots)
 	snapshots = slices.DeleteFunc(snapshots, func(s *cloud.EtcdSnapshot) bool { return !cloud.Restorable(t, s) })
 	i := slices.IndexFunc(snapshots, func(s *cloud.EtcdSnapshot) bool {
 		return spec.Snapshot == "" || s.Name == cloud.SubName(c.Parent, spec.Snapshot)
@@ -181,6 +182,8 @@ func admitRestore(c *restoreChange) error {
 		return rest.Conflict("the latest etcd snapshot of tenant %q was uploaded, so its age is unknown; choose one with spec.snapshot (--snapshot)", c.Parent)
 	case spec.Snapshot == "" && len(snapshots) > 1 && snapshots[i].Status.WithoutQuorum:
 		return ambiguousSurvivor(snapshots[0], snapshots[1])
+	case spec.Snapshot == "" && doubt != "":
+		return rest.Conflict("%s; choose one with spec.snapshot (--snapshot)", doubt)
 	case i < 0:
 		return resource.Invalid(field.Invalid(field.NewPath("spec", "snapshot"), resource.Truncate(spec.Snapshot), "must name a ready etcd snapshot of this tenant"))
 	}
@@ -188,6 +191,25 @@ func admitRestore(c *restoreChange) error {
 	c.New.Status.Phase = cloudv1.RestoreVerifying
 	cloud.SetProgress(&c.New.Status.Readiness, false, false, "Restoring", "verifying the snapshot")
 	return nil
+}
+
+// doubtAboutDefault returns why the newest ready snapshot in list, which is sorted newest first, may lack
+// data that another has, or "".
+func doubtAboutDefault(t *cloud.Tenant, list []*cloud.EtcdSnapshot) string {
+	newest := slices.IndexFunc(list, func(s *cloud.EtcdSnapshot) bool { return cloud.Restorable(t, s) })
+	if newest < 0 {
+		return ""
+	}
+	for i, s := range list {
+		switch _, name := cloud.SplitName(s.Name); {
+		case s.Deleting() || !cloud.OwnsSnapshot(t, s):
+		case i < newest && s.Status.Phase == cloudv1.SnapshotMissing:
+			return fmt.Sprintf("etcd snapshot %q is missing, and the ready ones are older", name)
+		case i > newest && s.Status.Final && !list[newest].Status.Final:
+			return fmt.Sprintf("etcd snapshot %q is the last of a deleted control plane, and the newer ones may be of an empty cluster", name)
+		}
+	}
+	return ""
 }
 
 // ambiguousSurvivor refuses to choose between the copy of a survivor's database and the snapshot before it.

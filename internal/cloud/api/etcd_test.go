@@ -148,3 +148,24 @@ func TestUploadEtcdSnapshot(t *testing.T) {
 		t.Errorf("blobs = %q, %v; want only that of the snapshot", keys, err)
 	}
 }
+
+func TestRestoreDoesNotPassOverABetterSnapshot(t *testing.T) {
+	for name, edit := range map[string]func(*cloud.EtcdSnapshot){
+		"newer": func(s *cloud.EtcdSnapshot) { s.Status.Phase = cloudv1.SnapshotMissing },
+		"older": func(s *cloud.EtcdSnapshot) { s.Status.Final = true },
+	} {
+		p, _ := newEtcdFixture(t, nil)
+		p.putReadySnapshot("older", cloudv1.TriggerScheduled, time.Hour)
+		p.putReadySnapshot("newer", cloudv1.TriggerScheduled, 0)
+		p.update(func(tx store.Tx) error {
+			s, err := cloud.EtcdSnapshots.Get(tx, "prod/"+name)
+			if err != nil {
+				return err
+			}
+			edit(s)
+			return cloud.EtcdSnapshots.Update(tx, s)
+		})
+		p.restore(object{}).Want(409).WantBody(name, "--snapshot")
+		p.restore(object{"snapshot": "older"}).Want(201)
+	}
+}

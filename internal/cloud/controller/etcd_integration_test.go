@@ -193,6 +193,9 @@ func TestRestoreLeavesDataAlone(t *testing.T) {
 		r.blobs.Put(r.Context(), r.requestedSnapshots()[0].Status.Key, strings.NewReader("damaged"))
 		r.requestRestore(true)
 		r.untilRestore(cloudv1.RestoreFailed, "corrupt")
+		if phase := r.requestedSnapshots()[0].Status.Phase; phase != cloudv1.SnapshotMissing {
+			r.Errorf("the damaged snapshot is %s", phase)
+		}
 
 		r.until("the tenant is ready", r.settled("prod", 2))
 		if machines[0].State().Resets != 0 || r.namespaceRequest(http.MethodGet, "after") != http.StatusOK {

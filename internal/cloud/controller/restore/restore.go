@@ -28,6 +28,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/controller/drain"
 	"freehold.dev/freehold/internal/cloud/controller/join"
 	"freehold.dev/freehold/internal/cloud/controller/manifest"
+	"freehold.dev/freehold/internal/cloud/controller/snapshots"
 	"freehold.dev/freehold/internal/cloud/etcdarchive"
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 	"freehold.dev/freehold/internal/kernel/blob"
@@ -308,7 +309,11 @@ func (r *Reconciler) finish(ctx context.Context, s *cluster.Snapshot) error {
 // snapshot is missing or corrupt.
 func (r *Reconciler) read(ctx context.Context, s *cluster.Snapshot, verb string, f func(context.Context, io.Reader) error) (err error) {
 	defer func() {
-		if errors.Is(err, etcdarchive.ErrCorrupt) || errors.Is(err, blob.ErrNotFound) || errors.Is(err, store.ErrNotFound) {
+		badBlob := errors.Is(err, etcdarchive.ErrCorrupt) || errors.Is(err, blob.ErrNotFound)
+		if badBlob {
+			err = errors.Join(err, r.markMissing(ctx, s, err))
+		}
+		if badBlob || errors.Is(err, store.ErrNotFound) {
 			err = fmt.Errorf("%w: %w", errUnusable, err)
 		}
 	}()
@@ -329,6 +334,17 @@ func (r *Reconciler) read(ctx context.Context, s *cluster.Snapshot, verb string,
 		}
 		defer func() { _ = data.Close() }()
 		return f(ctx, io.TeeReader(data, progress))
+	})
+}
+
+func (r *Reconciler) markMissing(ctx context.Context, s *cluster.Snapshot, cause error) error {
+	return r.Store.Update(ctx, func(tx store.Tx) error {
+		snapshot, err := cloud.EtcdSnapshots.Get(tx, cloud.SubName(s.Tenant.Name, s.Restore.Spec.Snapshot))
+		if err != nil {
+			return fmt.Errorf("mark the snapshot as missing: %w", err)
+		}
+		snapshots.MarkMissing(snapshot, cause)
+		return cloud.EtcdSnapshots.Update(tx, snapshot)
 	})
 }
 

@@ -2,8 +2,11 @@ package snapshots
 
 import (
 	"context"
+	"crypto/sha256"
+	"encoding/hex"
 	"errors"
 	"fmt"
+	"hash"
 	"io"
 	"slices"
 	"time"
@@ -12,6 +15,7 @@ import (
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/etcdarchive"
+	"freehold.dev/freehold/internal/kernel/blob"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
@@ -47,25 +51,16 @@ func (r *Reconciler) compareWithBlobs(ctx context.Context, t *cloud.Tenant, list
 	}
 	entry, _ := r.listed.Load(t.Name)
 	last, _ := entry.(listing)
-	// A restored database may lack objects. At other times, a blob without one is an upload in progress.
-	mayLackObjects := last.tenantUID != t.UID
 	wait := max(0, interval-time.Since(last.at))
-	if !mayLackObjects && (wait > 0 || len(list) == 0) {
+	if last.tenantUID == t.UID && (wait > 0 || len(list) == 0) {
 		return wait, nil
 	}
 	keys, err := StoredKeys(ctx, r.Archive, t)
 	if err != nil {
 		return listIntervalMissing, fmt.Errorf("list the blobs: %w", err)
 	}
-	for _, s := range list {
-		if lacksBlob(s) && slices.Contains(keys, s.Status.Key) {
-			mayLackObjects = true // Later snapshots may have been copied back together with it.
-		}
-	}
-	if mayLackObjects {
-		if err := r.adopt(ctx, t, list, keys); err != nil {
-			return listIntervalMissing, fmt.Errorf("add the snapshots that the database lacks: %w", err)
-		}
+	if err := r.adopt(ctx, t, list, keys); err != nil {
+		return listIntervalMissing, fmt.Errorf("add the snapshots that the database lacks: %w", err)
 	}
 	r.listed.Store(t.Name, listing{t.UID, time.Now()})
 	return interval, r.checkBlobs(ctx, t, list, keys)
@@ -83,9 +78,7 @@ func (r *Reconciler) checkBlobs(ctx context.Context, t *cloud.Tenant, list []*cl
 		switch {
 		case !cloud.Restorable(t, s) && !isMissing(s):
 		case !exists && !lacksBlob(s):
-			errs = append(errs, r.update(ctx, s, func(s *cloud.EtcdSnapshot) {
-				markMissing(s, cloudv1.ReasonBlobMissing, "the blob store lacks "+s.Status.Key)
-			}))
+			errs = append(errs, r.update(ctx, s, func(s *cloud.EtcdSnapshot) { MarkMissing(s, blob.ErrNotFound) }))
 		case exists && lacksBlob(s):
 			errs = append(errs, r.readBack(ctx, s))
 		case exists && readBackDue(s):
@@ -109,9 +102,11 @@ func readBackDue(s *cloud.EtcdSnapshot) bool {
 // readBack verifies the blob of s and stores the result. A failed download does not change the phase,
 // because a restore would then pass over a snapshot that is probably intact.
 func (r *Reconciler) readBack(ctx context.Context, s *cloud.EtcdSnapshot) error {
+	var size int64
+	digest := sha256.New()
 	ignoreProgress := func(int64) error { return nil }
-	err := etcdarchive.Transfer(ctx, ignoreProgress, func(ctx context.Context, progress io.Writer) error {
-		_, err := r.Archive.Copy(ctx, progress, s.Status.Key)
+	err := etcdarchive.Transfer(ctx, ignoreProgress, func(ctx context.Context, progress io.Writer) (err error) {
+		size, err = r.Archive.Copy(ctx, io.MultiWriter(digest, progress), s.Status.Key)
 		return err
 	})
 	if ctx.Err() != nil {
@@ -120,9 +115,9 @@ func (r *Reconciler) readBack(ctx context.Context, s *cloud.EtcdSnapshot) error 
 	return r.update(ctx, s, func(s *cloud.EtcdSnapshot) {
 		switch {
 		case err == nil:
-			markReady(s)
+			markReady(s, size, digest)
 		case errors.Is(err, etcdarchive.ErrCorrupt):
-			markMissing(s, cloudv1.ReasonBlobDamaged, fmt.Sprintf("%s: %v", s.Status.Key, err))
+			MarkMissing(s, err)
 		default:
 			s.Status.CheckedAt = time.Now().UTC()
 			cloud.SetProgress(&s.Status.Readiness, false, false, reasonRetrying, fmt.Sprintf("cannot read the snapshot back: %v", err))
@@ -137,13 +132,21 @@ func lacksBlob(s *cloud.EtcdSnapshot) bool {
 	return readyCondition(s).Reason == cloudv1.ReasonBlobMissing
 }
 
-func markMissing(s *cloud.EtcdSnapshot, reason, problem string) {
+// MarkMissing records in s that reading its blob failed with [blob.ErrNotFound] or [etcdarchive.ErrCorrupt].
+func MarkMissing(s *cloud.EtcdSnapshot, cause error) {
+	reason := cloudv1.ReasonBlobDamaged
+	if errors.Is(cause, blob.ErrNotFound) {
+		reason = cloudv1.ReasonBlobMissing
+	}
 	s.Status.Phase = cloudv1.SnapshotMissing
 	s.Status.CheckedAt = time.Now().UTC()
-	cloud.SetProgress(&s.Status.Readiness, false, false, reason, problem+"; put back a copy of the blob, or delete the snapshot")
+	message := fmt.Sprintf("%s: %v; put back a copy of the blob and wait a few minutes, or delete the snapshot", s.Status.Key, cause)
+	cloud.SetProgress(&s.Status.Readiness, false, false, reason, message)
 }
 
-func markReady(s *cloud.EtcdSnapshot) {
+func markReady(s *cloud.EtcdSnapshot, size int64, digest hash.Hash) {
+	s.Status.Size = size
+	s.Status.SHA256 = hex.EncodeToString(digest.Sum(nil))
 	s.Status.Phase = cloudv1.SnapshotReady
 	s.Status.CheckedAt = time.Now().UTC()
 	cloud.SetProgress(&s.Status.Readiness, true, false, "Ready", "")
@@ -160,7 +163,10 @@ func (r *Reconciler) adopt(ctx context.Context, t *cloud.Tenant, list []*cloud.E
 			if s == nil {
 				return nil
 			}
-			if _, err := cloud.EtcdSnapshots.Get(tx, s.Name); err == nil {
+			if existing, err := cloud.EtcdSnapshots.Get(tx, s.Name); err == nil {
+				if existing.Status.Key == key {
+					return nil // It was uploaded after list was read.
+				}
 				// Another snapshot has taken the name.
 				unused := cloud.TimestampedName(tx, cloud.EtcdSnapshots.Kind, t.Name, string(s.Status.Trigger), s.Status.TakenAt)
 				s.Name = cloud.SubName(t.Name, unused)

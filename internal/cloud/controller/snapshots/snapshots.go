@@ -3,13 +3,12 @@
 // Inputs: a tenant, its EtcdSnapshot objects, the health of its etcd members and the blob store.
 //
 // Outputs: blobs; automatic EtcdSnapshot objects; the status and finalizer of every EtcdSnapshot;
-// the SnapshotsFailing condition.
+// the SnapshotsFailing condition. A restore also marks a snapshot that it cannot read as missing.
 package snapshots
 
 import (
 	"context"
 	"crypto/sha256"
-	"encoding/hex"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -20,6 +19,7 @@ import (
 	"time"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/access"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
@@ -271,13 +271,14 @@ func (r *Reconciler) take(ctx context.Context, s *cloud.EtcdSnapshot) error {
 		return err
 	}
 	return r.update(ctx, s, func(s *cloud.EtcdSnapshot) {
-		if err != nil {
+		switch {
+		case err == nil:
+			markReady(s, size, digest)
+		case s.Annotations[meta.AnnotationRecovered] == "true":
+			MarkMissing(s, err) // The blob may be in the middle of a copy.
+		default:
 			fail(s, err.Error())
-			return
 		}
-		s.Status.Size = size
-		s.Status.SHA256 = hex.EncodeToString(digest.Sum(nil))
-		markReady(s)
 	})
 }
 
