@@ -5,6 +5,7 @@
 package controller
 
 import (
+	"bytes"
 	"fmt"
 	"testing"
 	"time"
@@ -163,5 +164,23 @@ func TestScaleDownKeepsAWorkingAPIServer(t *testing.T) {
 		r.scale("prod", "cp", 1)
 		r.timeout *= 3
 		r.until("one working machine is left", r.settled("prod", 1))
+	})
+}
+
+func TestNewWorkerWaitsForTheAPIServerUpgrade(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		r.activeProd(1, 1, 1)
+		r.whileStopped(func() {
+			r.setTalosVersion("1.12.7")
+			r.setKubernetesVersion("1.35.1")
+			r.scale("prod", "w", 2)
+		})
+		r.until("the new worker is configured", func() bool {
+			m := r.snapshot("prod").At("w-1")
+			return m != nil && r.simulated(m).Config() != nil
+		})
+		if config := r.simulated(r.snapshot("prod").At("cp-0")).Config(); !bytes.Contains(config, []byte("kube-apiserver:v1.35.1")) {
+			r.Error("the worker joined before the API server was upgraded")
+		}
 	})
 }

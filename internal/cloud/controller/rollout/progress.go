@@ -42,9 +42,10 @@ func (r *state) progress(d decision) Progress {
 			continue
 		}
 		p.Outdated[n.slot] = true
-		// Stay busy between the steps of a Kubernetes upgrade. A machine that joined now would have a
+		// Stay busy before and between the steps of an upgrade. A machine that joined now could have a
 		// newer kubelet than the remaining API servers.
-		if len(d.done) > 0 && n.controlPlane && n.needs.kubernetes {
+		aboutToStart := len(d.done) > 0 || d.requestSnapshot
+		if aboutToStart && n.controlPlane && n.needs.isUpgrade() {
 			p.ControlPlaneBusy = true
 		}
 		if n.needs.isUpgrade() {
