@@ -184,3 +184,18 @@ func TestNewWorkerWaitsForTheAPIServerUpgrade(t *testing.T) {
 		}
 	})
 }
+
+func TestRestartedMachineIsNeverReadyWithoutItsAPIServer(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		m := r.activeProd(3, 0, 0).At("cp-2")
+		r.simulated(m).Inject(talosim.Fault{Kind: talosim.HangAPIServer})
+		r.editStored(m, func(m *cloud.Machine) { m.Spec.Restart = cloud.NewRestart(m, "a", time.Now()) })
+		r.until("the restart has finished", func() bool { return !r.snapshot("prod").At("cp-2").Spec.Restart.Pending() })
+		for range 300 {
+			if isTrue(r.snapshot("prod").At("cp-2").Status.Conditions, meta.ConditionReady) {
+				r.Fatal("the machine is ready")
+			}
+			<-time.After(100 * time.Millisecond)
+		}
+	}, "restart")
+}

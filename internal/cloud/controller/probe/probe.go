@@ -6,7 +6,7 @@
 // with two exceptions. The tenant controller owns the stage, ready and lastError fields while it
 // removes or upgrades the machine, and package status owns the Ready condition and
 // observedGeneration of a bound machine. It also sets apiServerError, nodeRegistered and
-// nodeUnreachable. A reboot clears the last two.
+// nodeUnreachable. A reboot resets them.
 package probe
 
 import (

@@ -72,6 +72,9 @@ func nextStatus(m *cloud.Machine, out outcome, now time.Time, unreachableAfter t
 			s.NodeRegistered = false
 			s.NodeUnreachable = false
 		}
+		if o.BootID != old.BootID && o.Role == cloudv1.RoleControlPlane && cloud.Assigned(m) {
+			s.APIServerError = "it has not been probed since the machine booted"
+		}
 		s.BootID = o.BootID
 		s.Platform = o.Platform
 		s.SecureBoot = o.SecureBoot

@@ -11,7 +11,7 @@ import (
 
 // apiServerReport is the result of probing the API server on one machine.
 type apiServerReport struct {
-	machine string
+	machine, bootID string
 	kubeprobe.Result
 }
 
@@ -19,14 +19,17 @@ type apiServerReport struct {
 // its container runs. While all of them stay ready, it probes only the next one in turn.
 func (c *Reconciler) observeAPIServers(ctx context.Context, v view) []apiServerReport {
 	probe := func(m *cloud.Machine) apiServerReport {
-		return apiServerReport{m.Name, c.Access.ProbeAPIServer(ctx, m, c.Timing.APIProbeTimeout)}
+		return apiServerReport{m.Name, m.Status.BootID, c.Access.ProbeAPIServer(ctx, m, c.Timing.APIProbeTimeout)}
 	}
 	machines := cluster.Filter(v.ControlPlane(), runsControlPlane)
 	if len(machines) == 0 {
 		return nil
 	}
 	last := v.probe.apiServers
-	suspect := func(r apiServerReport) bool { return !r.Ready || v.Machine(r.machine) == nil }
+	suspect := func(r apiServerReport) bool {
+		m := v.Machine(r.machine)
+		return !r.Ready || m == nil || m.Status.BootID != r.bootID
+	}
 	if len(last) == len(machines) && !slices.ContainsFunc(last, suspect) {
 		if next := probe(v.Machine(last[0].machine)); next.Ready {
 			return append(slices.Clone(last[1:]), next)
@@ -40,7 +43,7 @@ func (c *Reconciler) observeAPIServers(ctx context.Context, v view) []apiServerR
 // apiServerError returns why the API server on m does not serve, or "".
 func (v *view) apiServerError(m *cloud.Machine) string {
 	reports := v.probe.apiServers
-	i := slices.IndexFunc(reports, func(r apiServerReport) bool { return r.machine == m.Name })
+	i := slices.IndexFunc(reports, func(r apiServerReport) bool { return r.machine == m.Name && r.bootID == m.Status.BootID })
 	if i < 0 {
 		return m.Status.APIServerError
 	}

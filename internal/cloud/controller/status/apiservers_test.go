@@ -20,13 +20,14 @@ func TestAPIServerError(t *testing.T) {
 		noDrains bool
 		want     string
 	}{
-		"recovered":           {endpoint: silent, reports: []apiServerReport{{"a", ready}, {"b", silent}}},
+		"recovered":           {endpoint: silent, reports: []apiServerReport{{"a", "", ready}, {"b", "", silent}}},
 		"not probed":          {endpoint: ready, want: "stored"},
-		"a peer responds":     {endpoint: ready, reports: []apiServerReport{{"a", silent}, {"b", ready}}, want: "silent"},
-		"fails its own check": {endpoint: ready, reports: []apiServerReport{{"a", unready}}, want: "unready"},
-		"all are down":        {endpoint: silent, reports: []apiServerReport{{"a", silent}}, want: "silent"},
-		"port firewalled":     {endpoint: ready, reports: []apiServerReport{{"a", silent}, {"b", silent}}},
-		"API hidden":          {endpoint: silent, reports: []apiServerReport{{"a", silent}}, noDrains: true},
+		"rebooted since":      {endpoint: ready, reports: []apiServerReport{{"a", "earlier", ready}}, want: "stored"},
+		"a peer responds":     {endpoint: ready, reports: []apiServerReport{{"a", "", silent}, {"b", "", ready}}, want: "silent"},
+		"fails its own check": {endpoint: ready, reports: []apiServerReport{{"a", "", unready}}, want: "unready"},
+		"all are down":        {endpoint: silent, reports: []apiServerReport{{"a", "", silent}}, want: "silent"},
+		"port firewalled":     {endpoint: ready, reports: []apiServerReport{{"a", "", silent}, {"b", "", silent}}},
+		"API hidden":          {endpoint: silent, reports: []apiServerReport{{"a", "", silent}}, noDrains: true},
 	} {
 		var m cloud.Machine
 		m.Name = "a"

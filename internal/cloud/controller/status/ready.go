@@ -69,6 +69,8 @@ func (v *view) machineReadiness(m *cloud.Machine) readiness {
 		return readiness{cloudv1.ReasonRestarting, cmp.Or(m.Spec.Restart.Message, "a restart was requested")}
 	case v.unreachable(m):
 		return readiness{"Unreachable", cmp.Or(s.LastError, "machine is unreachable")}
+	case rebootUnobserved(m):
+		return readiness{cloudv1.ReasonRestarting, "the machine has not been probed since its restart"}
 	case v.settingsPending(m):
 		return readiness{"Reconciling", "the machine's settings have changed"}
 	case cloud.SettingsOf(m).Error != "":
@@ -91,6 +93,12 @@ func (v *view) machineReadiness(m *cloud.Machine) readiness {
 		return v.applied() // Only an apply shows whether the instance matches the provider config.
 	}
 	return readiness{}
+}
+
+// rebootUnobserved reports whether the status of m still describes the boot that a restart has ended.
+func rebootUnobserved(m *cloud.Machine) bool {
+	r := m.Spec.Restart
+	return r != nil && r.FinishedAt != nil && r.BootID != "" && r.BootID == m.Status.BootID
 }
 
 // outdated reports whether m lacks its desired configuration, Talos version or schematic.
