@@ -22,6 +22,12 @@ func (c *Client) RestartMachine(ctx context.Context, tenant, id string) (*cloudv
 	return call[cloudv1.Machine](ctx, c, request{Method: http.MethodPost, Path: tenantMachinePath(tenant, id) + "/restart"})
 }
 
+// CancelRestart withdraws a restart of a tenant's machine. It returns a conflict if there is none, or if
+// the reboot has begun.
+func (c *Client) CancelRestart(ctx context.Context, tenant, id string) (*cloudv1.Machine, error) {
+	return call[cloudv1.Machine](ctx, c, request{Method: http.MethodPost, Path: tenantMachinePath(tenant, id) + "/cancel-restart"})
+}
+
 // MachineLogOptions selects part of a machine's logs.
 type MachineLogOptions struct {
 	// Service is the Talos service. It defaults to machined.

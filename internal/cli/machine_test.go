@@ -50,3 +50,16 @@ func TestRestartMachine(t *testing.T) {
 		want(t, j.out.String(), "machine/"+controlPlane+" restarted")
 	})
 }
+
+func TestCancelRestart(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T, s *shell) {
+		s.populate()
+		has(t, s.fails("restart", "machine", controlPlane, "--wait", "--timeout", "1s"), "--cancel")
+		has(t, s.ok("restart", "machine", controlPlane, "--cancel"), "restart canceled")
+		has(t, s.fails("restart", "machine", controlPlane, "--cancel"), "no pending restart")
+
+		s.ok("restart", "machine", controlPlane)
+		servertest.Put(t, s.server, cloud.Machines, controlPlane, func(m *cloud.Machine) { m.Spec.Restart.StartedAt = new(time.Now()) })
+		has(t, s.fails("restart", "machine", controlPlane, "--cancel"), "told to reboot")
+	})
+}

@@ -110,9 +110,11 @@ func (a *app) restartCommand() *cobra.Command {
 		Example: "  freehold restart machine prod-worker-0 --wait",
 		Args:    cobra.MinimumNArgs(1),
 	}
-	var wait bool
+	var wait, withdraw bool
 	var timeout time.Duration
 	cmdutil.WaitFlags(cmd, &wait, &timeout, false, "wait until the machines are ready again")
+	cmd.Flags().BoolVar(&withdraw, "cancel", false, "withdraw restarts that have not rebooted their machines yet")
+	cmd.MarkFlagsMutuallyExclusive("cancel", "wait")
 	scope := a.ScopeFlags(cmd, "Tenant")
 	cmd.ValidArgsFunction = a.CompleteNames("machine", scope)
 	cmd.RunE = a.WithClient(func(ctx context.Context, c *client.Client, args []string) error {
@@ -128,9 +130,25 @@ func (a *app) restartCommand() *cobra.Command {
 				return err
 			}
 		}
+		if withdraw {
+			return a.cancelRestarts(ctx, c, targets)
+		}
 		return a.restart(ctx, c, targets, wait)
 	})
 	return cmd
+}
+
+// cancelRestarts tries all targets, because one of several has usually begun to reboot.
+func (a *app) cancelRestarts(ctx context.Context, c *client.Client, targets []resource.Target) error {
+	var errs []error
+	for _, t := range targets {
+		if _, err := c.CancelRestart(ctx, t.Parent, t.Name); err != nil {
+			errs = append(errs, fmt.Errorf("cancel the restart of %s: %w", t, err))
+			continue
+		}
+		a.Printf("%s restart canceled\n", t)
+	}
+	return errors.Join(errs...)
 }
 
 func (a *app) restart(ctx context.Context, c *client.Client, targets []resource.Target, wait bool) error {
@@ -148,6 +166,9 @@ func (a *app) restart(ctx context.Context, c *client.Client, targets []resource.
 	}
 	for i, id := range ids {
 		err := a.WaitUntil(ctx, targets[i], func(o *meta.Object) (bool, string, error) { return restarted(o, id) })
+		if errors.Is(err, cmdutil.ErrTimeout) {
+			return fmt.Errorf("restart %s: %w; a restart that has not begun stays queued, unless you withdraw it with --cancel", targets[i], err)
+		}
 		if err != nil {
 			return fmt.Errorf("restart %s: %w", targets[i], err)
 		}

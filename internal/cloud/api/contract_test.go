@@ -65,7 +65,7 @@ func TestOperationContracts(t *testing.T) {
 		{id: "get-machine"}, {id: "update-machine"}, {id: "patch-machine"}, {id: "get-machine-config"}, {id: "watch-machine"},
 		{id: "list-tenant-machines"}, {id: "watch-tenant-machines"}, {id: "get-tenant-machine"}, {id: "update-tenant-machine"},
 		{id: "patch-tenant-machine"}, {id: "update-tenant-machine-status"}, {id: "get-tenant-machine-config"}, {id: "watch-tenant-machine"},
-		{id: "get-machine-log"}, {id: "restart-machine"},
+		{id: "get-machine-log"}, {id: "restart-machine"}, {id: "cancel-machine-restart"},
 		{id: "update-machine-status"},
 		{id: "list-providers", invalid: limit},
 		{id: "watch-providers", invalid: follow},

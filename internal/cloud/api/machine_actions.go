@@ -43,6 +43,11 @@ func (s *service) registerMachineActions(a *rest.API) {
 			"Repeating the request before the machine has rebooted has no further effect.",
 	}, s.restartMachine)
 	rest.Register(a, rest.Operation{
+		Method: http.MethodPost, Path: tenantMachinePath + "/cancel-restart", ID: "cancel-machine-restart", Access: rest.Edit,
+		Summary: "Cancel the restart of a machine", Tags: []string{"Machines"}, Status: http.StatusOK,
+		Description: "Withdraws a restart that is waiting or draining the machine. Returns 409 if there is none, or the reboot has begun.",
+	}, s.cancelRestart)
+	rest.Register(a, rest.Operation{
 		Method: http.MethodGet, Path: tenantMachinePath + "/logs", ID: "get-machine-log", Access: rest.View,
 		Summary: "Get the log of a machine's service", Tags: []string{"Machines"}, Produces: "text/plain",
 		Description: "Reads the machine's log buffer, which covers the current boot. With follow, the stream ends when the machine shuts down.",
@@ -70,6 +75,27 @@ func (s *service) restartMachine(ctx context.Context, in *TenantMachinePath) (*r
 		}
 		m, err = cloud.Machines.Get(tx, m.Name)
 		return err
+	})
+	if err != nil {
+		return nil, err
+	}
+	return &resource.Response[cloudv1.Machine]{Body: s.machines.Render(m)}, nil
+}
+
+func (s *service) cancelRestart(ctx context.Context, in *TenantMachinePath) (*resource.Response[cloudv1.Machine], error) {
+	var m *cloud.Machine
+	err := s.Store.Update(ctx, func(tx store.Tx) (err error) {
+		if m, err = s.machines.Get(tx, in.ref()); err != nil {
+			return err
+		}
+		switch {
+		case !m.Spec.Restart.Pending():
+			return rest.Conflict("machine %s has no pending restart", m.Name)
+		case m.Spec.Restart.InProgress():
+			return rest.Conflict("machine %s has already been told to reboot", m.Name)
+		}
+		m.Spec.Restart = nil
+		return cloud.Machines.Update(tx, m)
 	})
 	if err != nil {
 		return nil, err

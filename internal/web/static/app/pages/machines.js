@@ -227,6 +227,9 @@ function Logs({ object: machine }) {
   `;
 }
 
+/** @param {{ startedAt?: string, finishedAt?: string, failedAt?: string }} [restart] */
+const restartWaits = (restart) => restart && !restart.startedAt && !restart.finishedAt && !restart.failedAt;
+
 /** @type {UI.Views} */
 export const machineViews = {
   Machine: {
@@ -240,6 +243,14 @@ export const machineViews = {
         intro: "The machine is drained and then reboots. Its pods are evicted.",
         submit: () => api.post(path("/tenants/{name}/machines/{id}/restart", tenantOf(machine), machine.metadata.name)),
         equivalent: () => cli("restart", "machine", machine.metadata.name),
+      },
+      restartWaits(machine.spec.restart) && {
+        label: "Cancel restart",
+        title: `Cancel the restart of ${machineTitle(machine)}`,
+        intro: "The machine does not reboot, and its drain ends.",
+        submit: () =>
+          api.post(path("/tenants/{name}/machines/{id}/cancel-restart", tenantOf(machine), machine.metadata.name)),
+        equivalent: () => cli("restart", "machine", machine.metadata.name, "--cancel"),
       },
     ],
     deletion: (target, machine) =>
