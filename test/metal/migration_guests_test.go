@@ -7,6 +7,7 @@ package metal
 import (
 	"fmt"
 	"net/http"
+	"os/exec"
 	"path/filepath"
 	"strings"
 	"testing"
@@ -116,6 +117,21 @@ func TestLiveMigrationToLowerCPUModel(t *testing.T) {
 	c.b.start()
 	c.succeed(live)
 	c.succeed(live)
+}
+
+func TestMigrationToHostWithoutItsDefaultRoute(t *testing.T) {
+	t.Parallel()
+	c := newChaos(t)
+	c.b.stop()
+	pathtest.Must(t, c.b.in(exec.Command("ip", "route", "del", "default").Run))
+	c.b.start()
+	c.move(guarantees{keepsRunning: true}, func() *host {
+		m := c.b.migrate(c.id, from(c.a, cold), metalv1.MigrationFailed)
+		if len(m.Transfers) > 0 || !strings.Contains(m.Error.Message, "default route") {
+			t.Errorf("want a rejection before any transfer: %s", toJSON(m))
+		}
+		return c.a
+	})
 }
 
 // The source's record is changed, because all hosts of a test have the same QEMU and CPU.

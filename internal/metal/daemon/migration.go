@@ -45,7 +45,7 @@ func (d *daemon) buildMigrations(l net.Listener, capacity vm.Host, tokens *token
 	client := &transfer.Client{TLS: d.peerTLS, Hypervisor: d.hypervisor, RestoreConnections: d.restoreConnections}
 	destination := migration.NewDestination(migration.DestinationConfig{
 		Store: d.store, Host: capacity, Disks: arrivingDisks{d}, Images: d.images, Peer: client.Peer, CheckHardware: d.hypervisor.CheckHardware,
-		UIDBase: d.cfg.VMUIDBase, Headroom: filepath.Join(d.cfg.BaseDir, "migration.headroom"),
+		CheckNetwork: d.network.PathFault, UIDBase: d.cfg.VMUIDBase, Headroom: filepath.Join(d.cfg.BaseDir, "migration.headroom"),
 		Wait: 10 * time.Second, Now: time.Now, Logger: d.logger,
 	})
 	return destination, source, errors.Join(d.controllers.Add(source.Controller()), d.controllers.Add(destination.Controller()))

@@ -109,7 +109,9 @@ type DestinationConfig struct {
 	Peer func(id string, req Request) Peer
 	// CheckHardware returns vm.ErrConflict if this host cannot run the VM.
 	CheckHardware func(ctx context.Context, hw vm.Hardware, live bool) error
-	UIDBase       int
+	// CheckNetwork returns why this host cannot carry the traffic of the VM, or nil.
+	CheckNetwork func(metalv1.NetworkSpec) error
+	UIDBase      int
 	// Headroom is the path of a file that reserves space on the store's file system. If the file system
 	// fills up, the file is deleted so that a rollback can still be recorded. Headroom is empty for a
 	// store that is not on disk.

@@ -162,6 +162,7 @@ func newSimulator(t *testing.T) *simulator {
 		Store: s.store, Host: s, Disks: s, Images: s, Now: now, Logger: logger,
 		Peer:          func(_ string, r Request) Peer { return modelPeer{s, r.Attempt} },
 		CheckHardware: func(context.Context, vm.Hardware, bool) error { return nil },
+		CheckNetwork:  func(metalv1.NetworkSpec) error { return nil },
 	})
 	return s
 }

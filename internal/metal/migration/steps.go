@@ -126,6 +126,9 @@ func (a *attempt) lock(ctx context.Context) error {
 			return err
 		}
 	}
+	if err := a.CheckNetwork(export.Spec.Network); err != nil {
+		return conflictf("the virtual machine would be cut off on this host: %v", err)
+	}
 	if err := a.Images.Check(export.Spec.Image); err != nil {
 		return err
 	}

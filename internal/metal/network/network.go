@@ -15,8 +15,6 @@ var (
 	ErrAddressInUse = errors.New("address already in use by another virtual machine on this host")
 	// ErrUplinkDown means that the host cannot ask the LAN whether a public address is unused.
 	ErrUplinkDown = errors.New("cannot check that the public address is unused while the host's uplink is down")
-	// ErrCutOff means that the destination of a migration cannot carry the VM's traffic.
-	ErrCutOff = errors.New("the virtual machine would lose its network")
 )
 
 // ConflictError means that a public address belongs to something other than a VM on this host.

@@ -99,8 +99,6 @@ func faultOf(action Action, err error) metalv1.Fault {
 		return metalv1.Fault{Code: metalv1.CodeInvalidRequest, Message: image.ErrNotBootable.Error()}
 	case errors.Is(err, network.ErrAddressInUse):
 		return metalv1.Fault{Code: metalv1.CodeConflict, Message: "an address is already in use by another virtual machine on this host"}
-	case errors.Is(err, network.ErrCutOff):
-		return metalv1.Fault{Code: metalv1.CodeUnavailable, Message: err.Error()}
 	case errors.Is(err, network.ErrUplinkDown):
 		return metalv1.Fault{Code: metalv1.CodeUnavailable, Message: network.ErrUplinkDown.Error()}
 	case errors.Is(err, image.ErrUnavailable):

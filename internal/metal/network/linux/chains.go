@@ -19,7 +19,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// legacyTimeout limits the wait for the lock of iptables-legacy.
+// legacyTimeout limits the time to list the rules of iptables-legacy.
 const legacyTimeout = 5 * time.Second
 
 var (
@@ -152,13 +152,13 @@ func (f *firewall) ruleReader(conn *nftables.Conn, t *nftables.Table) func(strin
 func (f *firewall) readLegacyTables(ctx context.Context, family nftables.TableFamily) error {
 	ctx, cancel := context.WithTimeout(ctx, legacyTimeout)
 	defer cancel()
-	command := familyNames[family] + "tables-legacy"
+	command := familyNames[family] + "tables-legacy-save" // Unlike --list-rules, it does not lock out other programs.
 	inUse, _ := os.ReadFile("/proc/thread-self/net/" + familyNames[family] + "_tables_names")
 	for _, table := range filterTables {
 		if !bytes.Contains(inUse, []byte(table)) {
 			continue // listing the table would load it
 		}
-		listing, err := exec.CommandContext(ctx, command, "--wait", "--table", table, "--list-rules").Output()
+		listing, err := exec.CommandContext(ctx, command, "--table", table).Output()
 		if err != nil {
 			return fmt.Errorf("list table %s of %s: %w", table, command, err)
 		}
@@ -171,7 +171,7 @@ func (f *firewall) readLegacyTables(ctx context.Context, family nftables.TableFa
 		for name, hook := range filterHooks {
 			f.chains = append(f.chains, baseChain{
 				family: family, table: table, name: name, hook: hook, legacy: true,
-				policyDrops: bytes.Contains(listing, []byte("-P "+name+" DROP\n")),
+				policyDrops: bytes.Contains(listing, []byte("\n:"+name+" DROP ")),
 				rules:       func(chain string) [][]expr.Any { return rules[chain] },
 			})
 		}

@@ -75,7 +75,7 @@ func (n *Network) watchFirewall(ctx context.Context) {
 
 // inspectFirewall updates n.firewall.
 func (n *Network) inspectFirewall(ctx context.Context) {
-	uplinks, mesh := n.shared.externalLinks()
+	uplinks, mesh, egressFamily := n.shared.externalLinks()
 	vms := [][]byte{n.anyVeth()}
 	f := readFirewall(ctx, n.host, n.names)
 	record := func(path *health, traffic string, blocker *baseChain) {
@@ -88,7 +88,7 @@ func (n *Network) inspectFirewall(ctx context.Context) {
 		}
 	}
 	const v4, v6 = nftables.TableFamilyIPv4, nftables.TableFamilyIPv6
-	record(&n.firewall.egress, "the uplink traffic of VMs", f.pathBlocker(v4, vms, uplinks))
+	record(&n.firewall.egress, "the uplink traffic of VMs", f.pathBlocker(egressFamily, vms, uplinks))
 	record(&n.firewall.public, "connections to public addresses", f.pathBlocker(v4, uplinks, vms))
 	record(&n.firewall.mesh4, "mesh traffic", cmp.Or(f.pathBlocker(v4, vms, mesh), f.pathBlocker(v4, mesh, vms)))
 	record(&n.firewall.mesh6, "IPv6 mesh traffic", cmp.Or(f.pathBlocker(v6, vms, mesh), f.pathBlocker(v6, mesh, vms)))
@@ -97,8 +97,9 @@ func (n *Network) inspectFirewall(ctx context.Context) {
 	}
 }
 
-// externalLinks returns the names of the uplinks, and of the mesh interface if it exists.
-func (s *shared) externalLinks() (uplinks, mesh [][]byte) {
+// externalLinks returns the names of the uplinks, and of the mesh interface if it exists. family is
+// IPv4, unless the host has only had an IPv6 default route.
+func (s *shared) externalLinks() (uplinks, mesh [][]byte, family nftables.TableFamily) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, name := range s.info.uplinks {
@@ -107,7 +108,10 @@ func (s *shared) externalLinks() (uplinks, mesh [][]byte) {
 	if name := s.network.mesh(); s.view != nil && s.view.index(name) != 0 {
 		mesh = append(mesh, ifname(name))
 	}
-	return uplinks, mesh
+	if s.lastRoute.IPv6 {
+		return uplinks, mesh, nftables.TableFamilyIPv6
+	}
+	return uplinks, mesh, nftables.TableFamilyIPv4
 }
 
 // pathBlocker returns a chain that allows no TCP or UDP connection from any of the interfaces in

@@ -168,30 +168,12 @@ func (n *Network) Ensure(ctx context.Context, want network.Attachment) (network.
 	if err := n.checkUnclaimed(ctx, want); err != nil {
 		return network.Link{}, err
 	}
-	if err := n.checkArrival(want); err != nil {
-		return network.Link{}, err
-	}
 	link, err := n.ensure(a, want)
 	a.keepWanted(want, err)
 	if err != nil {
 		return network.Link{}, fmt.Errorf("configure network of slot %d: %w", want.Slot, err)
 	}
 	return link, nil
-}
-
-// checkArrival refuses a VM that is migrating to this host if it would be cut off here. A VM that is
-// leaving is also on standby, but is already attached.
-func (n *Network) checkArrival(want network.Attachment) error {
-	if !want.Standby {
-		return nil
-	}
-	if attached, err := n.shared.isAttached(want.Slot); err != nil || attached {
-		return err
-	}
-	if err := n.PathFault(want.Spec); err != nil {
-		return fmt.Errorf("%w: %w", network.ErrCutOff, err)
-	}
-	return nil
 }
 
 func (n *Network) ensure(a *attachment, want network.Attachment) (network.Link, error) {

@@ -82,16 +82,6 @@ func (s *shared) ensure(slot int, spec metalv1.NetworkSpec) (hostInfo, error) {
 	return info, nil
 }
 
-// isAttached reports whether the slot has a veth.
-func (s *shared) isAttached(slot int) (bool, error) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if err := s.refresh(); err != nil {
-		return false, err
-	}
-	return s.view.index(s.network.veth(slot)) != 0, nil
-}
-
 // refreshAndRepair calls refresh. It then calls repair, unless it has already repaired the state that
 // is now cached.
 func (s *shared) refreshAndRepair() error {
@@ -241,7 +231,7 @@ func (s *shared) inspect() hostInfo {
 	} else {
 		// A link is still the uplink after it has lost its default route, as it does when it goes down.
 		for _, name := range []string{v.name(up4), v.name(up6), s.lastRoute.Interface} {
-			if name != "" && !slices.Contains(info.uplinks, name) {
+			if v.index(name) != 0 && !slices.Contains(info.uplinks, name) {
 				info.uplinks = append(info.uplinks, name)
 			}
 		}

@@ -25,7 +25,7 @@ type defaultRoute struct {
 
 // uplinkState is what the last refresh found out about the uplinks.
 type uplinkState struct {
-	// absent reports that no uplink is configured, and that the host has never had a default route.
+	// absent reports that no uplink is configured, and that none of the host's interfaces has had a default route.
 	absent          bool
 	down, lostRoute error
 }
@@ -78,6 +78,9 @@ func (s *shared) inspectUplinks() *uplinkState {
 	if s.lostDefaultRoute() {
 		state.lostRoute = fmt.Errorf("the host has lost its default route through %s; restore it or, if the host needs none, "+
 			"delete %s in metald's base directory and restart metald", s.lastRoute.Interface, uplinkFile)
+	}
+	if state.down != nil && state.lostRoute != nil {
+		state.down = fmt.Errorf("%w; %w", state.down, state.lostRoute) // The interface may have been retired.
 	}
 	return state
 }

@@ -43,16 +43,9 @@ func TestHostThatNeverHadAnUplink(t *testing.T) {
 	waitFault(t, func() error { return m.net.PathFault(meshed(metalv1.EgressUplink, 2)) }, "")
 	waitFault(t, func() error { return m.net.PathFault(publicSpec(1)) }, "no uplink")
 
-	leaving, arriving := attachmentOf(1, publicSpec(1)), attachmentOf(2, publicSpec(2))
-	leaving.Standby, arriving.Standby = true, true
-	m.attach(leaving)
-	if _, err := m.net.Ensure(t.Context(), arriving); err == nil {
-		t.Error("the host accepted a migration that would cut the VM off")
-	}
-
 	m.net.Close()
 	m.start()
 	m.net.Uplink = "eth0"
-	m.attach(arriving)
-	waitFault(t, m.net.HostFault, "")
+	m.ensure(2, publicSpec(2))
+	waitFault(t, func() error { return m.net.PathFault(publicSpec(2)) }, "")
 }
