@@ -33,6 +33,10 @@ type HostStatus struct {
 // otherwise reports what the drain is waiting for.
 const ConditionDrained = "Drained"
 
+// ConditionMeshConnected is present, and False, while the mesh does not connect the host to a peer
+// although both respond to the server.
+const ConditionMeshConnected = "MeshConnected"
+
 // ReasonDrainWaiting is the reason of the Drained condition while VMs remain and none is moving.
 const ReasonDrainWaiting = "Waiting"
 

@@ -219,7 +219,8 @@ func ReadyCondition(r meta.Readiness) meta.Condition {
 // HostReady reports whether the Ready condition of host is True.
 func HostReady(host *Host) bool { return IsTrue(host.Status.Readiness, meta.ConditionReady) }
 
-// ReasonHostDegraded is the reason why a host is not Ready if it responds but reports a fault.
+// ReasonHostDegraded is the reason why a host is not Ready if it responds, but reports a fault or
+// is cut off from the mesh.
 const ReasonHostDegraded = "Degraded"
 
 // HostResponds reports whether requests can be sent to host. A degraded host gets no new VMs, but those

@@ -123,6 +123,40 @@ func TestWorkloadUnderHostFaults(t *testing.T) {
 		}
 	})
 
+	s.run("a filter that metald cannot see blocks the mesh", func(s sandbox) {
+		meshCondition := func(name string) *meta.Condition {
+			host, err := client.Hosts(s.client).Get(s.Context(), name)
+			s.must(err)
+			return meta.FindCondition(host.Status.Conditions, atlasv1.ConditionMeshConnected)
+		}
+		peers := map[string]string{"h1": "h2", "h2": "h1"}
+		for host := range peers {
+			if c := meshCondition(host); c != nil {
+				s.Fatalf("false alarm on host %s: %s", host, c.Message)
+			}
+			const chain = "type filter hook prerouting priority 0; ip saddr != 127.0.0.1 udp dport 51820 drop;"
+			s.ip("netns exec %s nft table inet other { chain c { %s }; }", s.namespace(host), chain)
+		}
+		for host, peer := range peers {
+			c := wait.Within(s, 5*time.Minute, host+" reports its link to "+peer, func() (*meta.Condition, bool) {
+				c := meshCondition(host)
+				return c, c != nil && strings.Contains(c.Message, "(UDP port 51820) to "+peer)
+			})
+			s.Logf("host %s: %s: %s", host, c.Reason, c.Message)
+		}
+		s.freehold("wait host/h1 host/h2 --for=ready")
+		for host := range peers {
+			s.ip("netns exec %s nft delete table inet other", s.namespace(host))
+		}
+		s.get("peer", s.meshRequest("a"))
+		for host := range peers {
+			wait.Until(s, host+" reports no broken link", func() (*meta.Condition, bool) {
+				c := meshCondition(host)
+				return c, c == nil
+			})
+		}
+	})
+
 	s.run("the disk is full", func(s sandbox) {
 		s.freehold("create vm ballast %s --wait", onH1)
 		// Only the deletion of this VM frees space.

@@ -43,6 +43,7 @@ type Host struct {
 	occupied            []netip.Addr
 	migrationFault      *metalv1.Fault
 	faults              []metalv1.Fault
+	silentPeers         []string
 	launchFault         *metalv1.Fault
 }
 
@@ -334,6 +335,12 @@ func (h *Host) SetFaults(messages ...string) {
 	}
 }
 
+// SetSilentPeers sets the peers that the host reports as silent.
+func (h *Host) SetSilentPeers(names ...string) {
+	defer h.lock()()
+	h.silentPeers = names
+}
+
 func (h *Host) report(w http.ResponseWriter, _ *http.Request) {
 	unlock := h.lock()
 	report := metalv1.HostReport{
@@ -341,6 +348,7 @@ func (h *Host) report(w http.ResponseWriter, _ *http.Request) {
 		VirtualMachines: []metalv1.VMReport{},
 		Host:            metalv1.HostInfo{Versions: map[string]string{"metald": "test"}, Uptime: time.Since(h.startedAt).Truncate(time.Second).String()},
 		Faults:          h.faults,
+		SilentPeers:     h.silentPeers,
 	}
 	for _, id := range slices.Sorted(maps.Keys(h.vms)) {
 		m := h.vms[id]

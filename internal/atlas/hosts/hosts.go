@@ -119,6 +119,9 @@ func deregister(tx store.Tx, host *atlas.Host) error {
 
 func summarize(h *atlasv1.Host, s *meta.Summary) {
 	s.Address = h.Status.Registration.Address.String()
+	if mesh := meta.FindCondition(h.Status.Conditions, atlasv1.ConditionMeshConnected); mesh != nil {
+		summary.Raise(s, meta.HealthWarning, *mesh)
+	}
 	if n := len(h.Status.UnknownVMs); n > 0 {
 		message := fmt.Sprintf("the server has no record of %d of the host's VMs", n)
 		summary.Raise(s, meta.HealthWarning, meta.Condition{Reason: "UnknownVMs", Message: message, LastTransitionTime: s.Since})

@@ -31,7 +31,8 @@ const (
 // session is the state of the exchange with one host. It belongs to one goroutine.
 type session struct {
 	*Syncer
-	name string
+	name      string
+	startedAt time.Time
 	// host is the latest version that the session has seen.
 	host *atlas.Host
 	// failingSince is zero if the last exchange succeeded.
@@ -60,7 +61,7 @@ func (s *Syncer) serve(ctx context.Context, name string, delay time.Duration) {
 	case <-ctx.Done():
 	case <-poll.C:
 	}
-	x := &session{Syncer: s, name: name}
+	x := &session{Syncer: s, name: name, startedAt: time.Now()}
 	// admission fires when the rate limit admits a sync.
 	var admission <-chan time.Time
 	for polled, admitted := false, false; ctx.Err() == nil; {
@@ -116,7 +117,8 @@ func (x *session) exchange(ctx context.Context, send bool) time.Duration {
 			message := "the host was removed after the database was backed up; " + differences.Hint(atlas.HostReference(x.name))
 			report.Faults = append(report.Faults, metalv1.Fault{Message: message})
 		}
-		x.record(ctx, unknown, reported(report))
+		x.table.observeLinks(x.host, report, time.Now())
+		x.record(ctx, unknown, reported(report, x.meshCondition(report)))
 		x.table.observe(x.name, report.VirtualMachines)
 		if _, before := x.reporting.Swap(x.name, true); !before {
 			x.wake(x.name)

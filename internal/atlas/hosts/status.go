@@ -10,6 +10,7 @@ import (
 	"net/netip"
 	"slices"
 	"strings"
+	"time"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	"freehold.dev/freehold/api/meta"
@@ -32,8 +33,15 @@ const (
 // meshKeyVersion is the entry of a host's versions that holds its mesh key.
 const meshKeyVersion = "mesh_public_key"
 
-// reported returns the change to a host's status after it has sent report.
-func reported(report *metalv1.HostReport) func(*atlasv1.HostStatus) {
+// meshKeyChanged reports whether report has a mesh key other than the one that the host joined with.
+func meshKeyChanged(s *atlasv1.HostStatus, report *metalv1.HostReport) bool {
+	key := report.Host.Versions[meshKeyVersion]
+	return key != "" && key != s.Registration.MeshPublicKey
+}
+
+// reported returns the change to a host's status after it has sent report. mesh is its MeshConnected
+// condition, or nil.
+func reported(report *metalv1.HostReport, mesh *meta.Condition) func(*atlasv1.HostStatus) {
 	return func(s *atlasv1.HostStatus) {
 		total := report.Capacity.Total
 		s.Capacity.CPUMillicores = total.CPUMillicores
@@ -42,7 +50,12 @@ func reported(report *metalv1.HostReport) func(*atlasv1.HostStatus) {
 		s.Capacity.DiskMiB = steadyDisk(s.Capacity.DiskMiB, total.StorageMiB)
 		s.Versions = maps.Clone(report.Host.Versions)
 		delete(s.Versions, meshKeyVersion)
-		if key := report.Host.Versions[meshKeyVersion]; key != "" && key != s.Registration.MeshPublicKey {
+		if mesh == nil {
+			atlas.RemoveCondition(&s.Readiness, atlasv1.ConditionMeshConnected)
+		} else {
+			meta.SetCondition(&s.Conditions, *mesh, time.Now().UTC())
+		}
+		if meshKeyChanged(s, report) {
 			atlas.SetCondition(&s.Readiness, meta.ConditionReady, false, reasonMeshKeyChanged,
 				`the host's mesh key is not the one that it joined with; run "metald join" with a new token`)
 			return
@@ -53,6 +66,10 @@ func reported(report *metalv1.HostReport) func(*atlasv1.HostStatus) {
 				messages = append(messages, fault.Message)
 			}
 			atlas.SetCondition(&s.Readiness, meta.ConditionReady, false, atlas.ReasonHostDegraded, fmt.Sprintf("%.1000s", strings.Join(messages, "; ")))
+			return
+		}
+		if mesh != nil && mesh.Reason == reasonIsolated {
+			atlas.SetCondition(&s.Readiness, meta.ConditionReady, false, atlas.ReasonHostDegraded, mesh.Message)
 			return
 		}
 		atlas.SetCondition(&s.Readiness, meta.ConditionReady, true, "", "")
@@ -87,6 +104,7 @@ func failed(err error) func(*atlasv1.HostStatus) {
 		remedy = `check the clocks of the host and the server, or run "metald join" with a new token`
 	}
 	return func(s *atlasv1.HostStatus) {
+		atlas.RemoveCondition(&s.Readiness, atlasv1.ConditionMeshConnected)
 		if atlas.ReadyCondition(s.Readiness).Reason != reason {
 			atlas.SetCondition(&s.Readiness, meta.ConditionReady, false, reason,
 				fmt.Sprintf("sync with %s: %.500v; %s", apiAddress(s.Registration), err, remedy))

@@ -424,7 +424,7 @@ func TestNewAndDeletedVMsAreNotUnknown(t *testing.T) {
 func TestChangedMeshKey(t *testing.T) {
 	status := atlasv1.HostStatus{Registration: atlasv1.Registration{MeshPublicKey: "joined"}}
 	for key, want := range map[string]string{"joined": "", "other": reasonMeshKeyChanged} {
-		reported(&metalv1.HostReport{Host: metalv1.HostInfo{Versions: map[string]string{meshKeyVersion: key}}})(&status)
+		reported(&metalv1.HostReport{Host: metalv1.HostInfo{Versions: map[string]string{meshKeyVersion: key}}}, nil)(&status)
 		if status.Conditions[0].Reason != want || len(status.Versions) > 0 {
 			t.Errorf("with key %q: %+v", key, status)
 		}

@@ -96,6 +96,7 @@ type member struct {
 	inherited inheritance
 	// running has the ID of each VM in the host's last report. It is nil before the first one.
 	running map[string]bool
+	links   linkReport
 }
 
 func (m *member) mark(u urgency) {
@@ -180,6 +181,7 @@ func (t *table) setHost(name string, host *atlas.Host) (added bool) {
 	switch {
 	case !sameJoin(old, host):
 		m.running = nil
+		m.links = linkReport{}
 		m.mark(urgent)
 	case entryOf(old).Compare(entryOf(host)) != 0:
 		m.mark(urgent) // the roster has changed

@@ -81,6 +81,7 @@ func reportOf(r host.SyncResponse) metalv1.HostReport {
 		VirtualMachines: make([]metalv1.VMReport, len(r.VirtualMachines)),
 		Host:            metalv1.HostInfo{Versions: r.Versions, Uptime: r.Uptime.Truncate(time.Second).String()},
 		Faults:          r.Faults,
+		SilentPeers:     r.SilentPeers,
 	}
 	for i, rec := range r.VirtualMachines {
 		out.VirtualMachines[i] = metalv1.VMReport{

@@ -47,6 +47,8 @@ type Mesh interface {
 	Ensure(ctx context.Context, peers []metalv1.Peer) error
 	// PublicKey returns this host's key in base64.
 	PublicKey() string
+	// SilentPeers returns the names of the peers that have not been heard from recently.
+	SilentPeers() []string
 }
 
 // Pool reports storage reservations in bytes.
@@ -305,5 +307,6 @@ func (s *Service) Report(ctx context.Context) (SyncResponse, error) {
 		Versions:        versions,
 		Uptime:          time.Since(s.started),
 		Faults:          s.Faults(),
+		SilentPeers:     s.Mesh.SilentPeers(),
 	}, nil
 }

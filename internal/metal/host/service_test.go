@@ -44,6 +44,8 @@ func (w *fakeHost) Ensure(_ context.Context, peers []metalv1.Peer) error {
 
 func (w *fakeHost) PublicKey() string { return "the host's key" }
 
+func (w *fakeHost) SilentPeers() []string { return nil }
+
 func (w *fakeHost) Sync(_ context.Context, images []metalv1.ImageSpec) error {
 	w.mu.Lock()
 	defer w.mu.Unlock()

@@ -23,4 +23,5 @@ type SyncResponse struct {
 	Versions         map[string]string
 	Uptime           time.Duration
 	Faults           []metalv1.Fault
+	SilentPeers      []string
 }

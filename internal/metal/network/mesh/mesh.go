@@ -14,6 +14,7 @@ import (
 	"path/filepath"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/vishvananda/netlink"
@@ -31,7 +32,7 @@ import (
 const (
 	// keepalive is shorter than the typical 30s NAT timeout.
 	keepalive = 25 * time.Second
-	// sessionTimeout is how long a roamed endpoint is trusted after the last handshake.
+	// sessionTimeout is how long a session lasts, and a roamed endpoint is trusted, after a handshake.
 	sessionTimeout = 3 * time.Minute
 )
 
@@ -70,6 +71,11 @@ type Mesh struct {
 	mu sync.Mutex
 	// configured holds the last configured endpoint of each peer, which may have roamed since.
 	configured map[wgtypes.Key]string
+	// contacts is keyed by public key.
+	contacts map[string]contact
+
+	// silent is read without the mutex, so that a slow Ensure does not delay a report.
+	silent atomic.Pointer[[]string]
 }
 
 // New returns a Mesh. It generates the host's private key on first use.
@@ -125,6 +131,7 @@ func (m *Mesh) ensure(ctx context.Context, peers []metalv1.Peer) error {
 	peers = slices.DeleteFunc(slices.Clone(peers), func(p metalv1.Peer) bool { return p.PublicKey == own })
 	if len(peers) == 0 {
 		clear(m.configured)
+		m.observe(nil, nil, time.Now())
 		return m.remove(ctx)
 	}
 	link, err := m.ensureDevice(ctx)
@@ -144,6 +151,7 @@ func (m *Mesh) ensure(ctx context.Context, peers []metalv1.Peer) error {
 	if err != nil {
 		return fmt.Errorf("read WireGuard device %s: %w", m.Device, err)
 	}
+	m.observe(device.Peers, peers, time.Now())
 	for _, step := range m.plan(device, peers, time.Now()) {
 		if err := client.ConfigureDevice(m.Device, step); err != nil {
 			return fmt.Errorf("configure %s: %w", m.Device, err)
