@@ -82,8 +82,11 @@ func TestFaultsOfOneVM(t *testing.T) {
 	defer m.run()()
 	fault := func() error { return m.net.Fault(1) }
 
-	// The guest keeps its network if its namespace loses its name.
-	m.host.run(t, "ip netns delete "+m.net.namespace(1))
+	// The guest keeps its network if its namespace loses its name. The command unmounts the name and then
+	// unlinks it, which fails if the repair comes in between.
+	if _, err := m.host.try("ip netns delete " + m.net.namespace(1)); err != nil && !strings.Contains(err.Error(), "busy") {
+		t.Fatal(err)
+	}
 	wait.NoError(t, "the namespace is back", func() error {
 		_, err := m.host.try("ip -n " + m.net.namespace(1) + " link show tap0")
 		return err
