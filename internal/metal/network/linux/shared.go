@@ -202,6 +202,11 @@ func (s *shared) refresh() error {
 	}
 	s.rememberDefaultRoute()
 	s.info = s.inspect()
+	// Note a lost carrier now, because it may return before the VMs are repaired.
+	maps.DeleteFunc(s.announced, func(e entry, _ string) bool {
+		link, ok := s.view.links[s.view.name(e.link)]
+		return !ok || !hasCarrier(link)
+	})
 	s.uplink.Store(s.inspectUplinks())
 	s.refreshedAt = time.Now()
 	s.repaired = false
