@@ -14,6 +14,7 @@ type Host = meta.Resource[HostSpec, HostStatus]
 type HostSpec struct {
 	Unschedulable bool `json:"unschedulable,omitempty" doc:"Place no further VMs on the host."`
 	Drain         bool `json:"drain,omitempty" doc:"Migrate all VMs to other hosts. Implies unschedulable."`
+	AllowReboot   bool `json:"allowReboot,omitempty" doc:"Let the drain reboot VMs that cannot move live, except those of tenants. It is cleared unless drain is set."`
 }
 
 // HostStatus is the observed state of a host. Ready is True while the host responds.

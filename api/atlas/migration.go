@@ -14,7 +14,7 @@ type Migration = meta.Resource[MigrationSpec, MigrationStatus]
 type MigrationSpec struct {
 	VirtualMachine  string `json:"virtualMachine" doc:"The VM to move."`
 	Host            string `json:"host,omitempty" doc:"The destination. By default, the best host that the VM fits on, and the next best if that one fails."`
-	Mode            string `json:"mode,omitempty" enum:"auto,live,cold" doc:"live keeps the guest running, and cold reboots it. auto, the default, is live where possible."`
+	Mode            string `json:"mode,omitempty" enum:"auto,live,cold" doc:"live, the default, keeps the guest running, and cold reboots it. auto reboots it only if it cannot move live."`
 	ThroughputMiBps int    `json:"throughputMiBps,omitempty" doc:"Limit on the transfer rate."`
 }
 

@@ -181,6 +181,19 @@ func TestMigrateAndDrain(t *testing.T) {
 	})
 }
 
+func TestAllowRebootEndsWithTheDrain(t *testing.T) {
+	withHosts(t, func(t *testing.T, s *shell, r *atlastest.Region) {
+		s.ok("create", "vm", "web", "--image", "debian", "--wait")
+		r.Host("h2").FailMigrations(&metalv1.Fault{Code: metalv1.CodeConflict, Reason: metalv1.ReasonUnsupportedHardware, Message: "no avx2"})
+		has(t, s.fails("drain", "host", "h1", "--wait", "--timeout", "30s"), "no avx2", "--allow-reboot")
+		r.Host("h2").FailMigrations(nil)
+		s.ok("drain", "host", "h1", "--allow-reboot", "--wait")
+		want(t, s.ok("get", "migrations", "-o", "jsonpath={.items[*].status.mode}"), "cold")
+		s.ok("uncordon", "host", "h1")
+		want(t, s.ok("get", "host/h1", "-o", "jsonpath={.spec}"), "{}")
+	})
+}
+
 func TestDeleteDeadHost(t *testing.T) {
 	withHosts(t, func(t *testing.T, s *shell, r *atlastest.Region) {
 		s.ok("create", "vm", "web", "--image", "debian", "--wait")

@@ -69,7 +69,8 @@ func TestPreviewsNameRebootsAndPrunedSnapshots(t *testing.T) {
 	e.previews("virtual-machines/web", `{"snapshots":{"keep":1}}`, "delete VMSnapshot old")
 	e.previews("tenants/prod", `{"etcdSnapshots":{"retain":1}}`, "delete EtcdSnapshot prod/old")
 	e.previews("hosts/h1", `{"unschedulable":true}`)
-	e.previews("hosts/h1", `{"drain":true}`, "reboot VirtualMachine web")
+	e.previews("hosts/h1", `{"drain":true}`)
+	e.previews("hosts/h1", `{"drain":true,"allowReboot":true}`, "reboot VirtualMachine web")
 }
 
 func TestRestoreExemptsSnapshotsFromRetention(t *testing.T) {

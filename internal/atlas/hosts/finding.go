@@ -69,6 +69,9 @@ func (d *dossier) finding(probeErr error) (f meta.Finding, differs bool) {
 		if !d.host.Spec.Drain && d.laterSpec().Drain {
 			f.Accept.Description += " Its drain continues, and moves its VMs."
 		}
+		if d.host.Spec.AllowReboot && !d.laterSpec().AllowReboot {
+			f.Enforce.Description += " VMs that cannot move live are rebooted."
+		}
 		if e.Detached || d.rejoined() {
 			const message = "its VMs keep running, but lose the mesh until it joins again"
 			f.Enforce.Description += " The host and its VMs are cut off from the mesh until it joins again."
@@ -125,6 +128,7 @@ func (d *dossier) changedFields(entry *atlas.HostEntry) []meta.FieldDifference {
 	fields := []meta.FieldDifference{
 		{Field: "spec.unschedulable", Stored: strconv.FormatBool(stored.Spec.Unschedulable), Observed: strconv.FormatBool(spec.Unschedulable)},
 		{Field: "spec.drain", Stored: strconv.FormatBool(stored.Spec.Drain), Observed: strconv.FormatBool(spec.Drain)},
+		{Field: "spec.allowReboot", Stored: strconv.FormatBool(stored.Spec.AllowReboot), Observed: strconv.FormatBool(spec.AllowReboot)},
 		{Field: "address", Stored: stored.API.String(), Observed: entry.API.String()},
 		{Field: "status.certificate.fingerprint", Stored: stored.Fingerprint, Observed: entry.Fingerprint},
 	}

@@ -54,6 +54,7 @@ var hostInfo = &resource.Info{
 func Definition() resource.Kind {
 	return &resource.Definition[atlasv1.HostSpec, atlasv1.HostStatus]{
 		Info:         hostInfo,
+		Default:      expireApproval,
 		Summarize:    summarize,
 		BeforeDelete: beforeDelete,
 		Consequences: drainConsequences,
@@ -62,10 +63,18 @@ func Definition() resource.Kind {
 	}
 }
 
-// drainConsequences lists the VMs that starting a drain may reboot. Only an attempt shows whether a VM
+// expireApproval keeps the permission to reboot VMs from carrying over to a later drain.
+func expireApproval(_ context.Context, c *resource.Change[atlasv1.HostSpec, atlasv1.HostStatus]) error {
+	if !c.New.Spec.Drain {
+		c.New.Spec.AllowReboot = false
+	}
+	return nil
+}
+
+// drainConsequences lists the VMs that a change lets a drain reboot. Only an attempt shows whether a VM
 // can move live. Those that have an owner wait instead.
 func drainConsequences(c *resource.Change[atlasv1.HostSpec, atlasv1.HostStatus]) (list []meta.Consequence, _ error) {
-	if c.IsDelete() || c.Old.Spec.Drain || !c.New.Spec.Drain {
+	if c.IsDelete() || c.Old.Spec.AllowReboot || !c.New.Spec.AllowReboot {
 		return nil, nil
 	}
 	vms, err := atlas.FindVMs(c.Tx, atlas.ByHost, c.Name)

@@ -23,25 +23,36 @@ func mayBeDestination(fault *metalv1.Fault) bool {
 // attemptFailed records why the destination did not take the VM. Unless the user chose that host or the
 // attempt has rebooted the guest, the migration becomes Pending again, to try another.
 func attemptFailed(spec atlasv1.MigrationSpec, s *atlasv1.MigrationStatus, fault *metalv1.Fault, rebooted bool) {
+	coldMayWork := fault.Reason == metalv1.ReasonUnsupportedHardware || fault.Reason == metalv1.ReasonLiveTimeout
 	s.FailedAttempts = append(slices.Clip(s.FailedAttempts), atlasv1.FailedAttempt{
 		Host: s.Destination, Message: fault.Message,
-		LiveOnly: s.Mode == atlasv1.MigrationLive && fault.Reason == metalv1.ReasonUnsupportedHardware,
+		LiveOnly: s.Mode == atlasv1.MigrationLive && coldMayWork,
 	})
 	if spec.Host == "" && !rebooted && mayBeDestination(fault) {
 		restart(s)
 		return
 	}
-	giveUp(s)
+	giveUp(spec, s)
 }
 
 // giveUp fails a migration with the reason of each of its attempts.
-func giveUp(s *atlasv1.MigrationStatus) {
+func giveUp(spec atlasv1.MigrationSpec, s *atlasv1.MigrationStatus) {
 	var parts []string
 	for _, a := range s.FailedAttempts {
 		parts = append(parts, fmt.Sprintf("host %s: %s", a.Host, a.Message))
 		s.Destination = a.Host
 	}
-	fail(s, reasonFailed, fmt.Sprintf("%s; the VM is still on host %s", strings.Join(parts, "; "), s.Source))
+	parts = append(parts, "the VM is still on host "+s.Source)
+	if spec.Mode == atlasv1.MigrationLive && slices.ContainsFunc(s.FailedAttempts, liveOnly) {
+		parts = append(parts, rebootHint(spec.VirtualMachine))
+	}
+	fail(s, reasonFailed, strings.Join(parts, "; "))
+}
+
+func liveOnly(a atlasv1.FailedAttempt) bool { return a.LiveOnly }
+
+func rebootHint(vm string) string {
+	return fmt.Sprintf(`to move it with a reboot, run "freehold migrate vm %s --mode cold"`, vm)
 }
 
 // ruledOut returns the hosts that m must not try again in its current mode.
@@ -57,7 +68,7 @@ func ruledOut(m *atlas.Migration) (hosts []string) {
 // fallBackToCold switches m to a cold migration if it may, and if a host has failed only because the
 // migration was live. It reports whether it did.
 func fallBackToCold(m *atlas.Migration) bool {
-	i := slices.IndexFunc(m.Status.FailedAttempts, func(a atlasv1.FailedAttempt) bool { return a.LiveOnly })
+	i := slices.IndexFunc(m.Status.FailedAttempts, liveOnly)
 	if i < 0 || !mayFallBack(m) {
 		return false
 	}
@@ -70,7 +81,7 @@ func mayFallBack(m *atlas.Migration) bool {
 }
 
 func markCold(s *atlasv1.MigrationStatus, host, cause string) {
-	message := fmt.Sprintf("the guest is rebooted, because host %s cannot take it live: %s", host, cause)
+	message := fmt.Sprintf("the move needs a reboot, because host %s cannot take it live: %s", host, cause)
 	atlas.SetCondition(&s.Readiness, atlasv1.ConditionLive, false, "Incompatible", message)
 }
 

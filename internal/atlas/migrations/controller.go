@@ -119,7 +119,11 @@ func (c *Controller) reconcile(ctx context.Context, name string) (reconcile.Resu
 				return err
 			}
 		}
-		if automatic(m) && rebootAhead && s.vm.Status.State == atlasv1.StateRunning {
+		if !automatic(m) || !rebootAhead || s.source == nil {
+			return nil
+		}
+		s.rebootBlocker = approvalWait(m, s.vm, s.source)
+		if s.rebootBlocker == "" && s.vm.Status.State == atlasv1.StateRunning {
 			s.rebootBlocker, err = c.disruptionWait(r, s.vm, rebootAhead)
 		}
 		return err

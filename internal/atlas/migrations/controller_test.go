@@ -190,6 +190,7 @@ func TestOnlyIncompatibilityFallsBackToCold(t *testing.T) {
 	}{
 		{"auto", lacks, 2},
 		{"live", lacks, 1},
+		{"", lacks, 1},
 		{"auto", metalv1.Fault{Code: metalv1.CodeConflict, Reason: metalv1.ReasonLiveTimeout, Message: "too slow"}, 2},
 		{"auto", metalv1.Fault{Code: metalv1.CodeConflict, Message: lacks.Message}, 1},
 		{"auto", metalv1.Fault{Code: metalv1.CodeUnavailable, Message: "transfer failed"}, 1},
@@ -206,7 +207,8 @@ func TestOnlyIncompatibilityFallsBackToCold(t *testing.T) {
 	}
 	run(t, func(t *testing.T, f *fixture) {
 		f.h2.FailMigrations(&lacks)
-		name := f.migrate("web", "")
+		f.await(f.migrate("web", ""), atlasv1.MigrationFailed, "freehold migrate vm web --mode cold")
+		name := f.migrate("web", "auto")
 		wait.Within(t, waitTimeout, "the cold attempt", func() (*atlas.Migration, bool) { m := f.awaitCopy(name); return m, m.Status.Mode == "cold" })
 		f.h2.FailMigrations(nil)
 		m := f.await(name, atlasv1.MigrationCompleted, "")

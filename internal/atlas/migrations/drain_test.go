@@ -23,6 +23,10 @@ func (f *fixture) drain(host string, on bool) {
 	f.editHost(host, func(h *atlas.Host) { h.Spec.Drain = on })
 }
 
+func (f *fixture) allowReboot(host string, on bool) {
+	f.editHost(host, func(h *atlas.Host) { h.Spec.AllowReboot = on })
+}
+
 func (f *fixture) drained(host string) *meta.Condition {
 	return meta.FindCondition(atlastest.Get(f.Region, atlas.Hosts, host).Status.Conditions, atlasv1.ConditionDrained)
 }
@@ -178,6 +182,7 @@ func TestColdMoveIsCanceledIfAMemberFailsDuringTheCopy(t *testing.T) {
 		f.AddVM("peer", "h2", inGroup)
 		f.h2.FailMigrations(&metalv1.Fault{Code: metalv1.CodeConflict, Reason: metalv1.ReasonUnsupportedHardware, Message: "this host lacks machine type x"})
 		f.drain("h1", true)
+		f.allowReboot("h1", true)
 		f.awaitDrain("h1", "moving: 1")
 		name := f.migrations()[0].Name
 		wait.Within(t, waitTimeout, "the cold attempt", func() (*atlas.Migration, bool) { m := f.awaitCopy(name); return m, m.Status.Mode == "cold" })
@@ -191,7 +196,7 @@ func TestColdMoveIsCanceledIfAMemberFailsDuringTheCopy(t *testing.T) {
 	})
 }
 
-func TestDrainAsksBeforeItFallsBackToAReboot(t *testing.T) {
+func TestDrainAsksTheOwnerBeforeItFallsBackToAReboot(t *testing.T) {
 	for _, fault := range []*metalv1.Fault{
 		{Code: metalv1.CodeConflict, Reason: metalv1.ReasonUnsupportedHardware},
 		{Code: metalv1.CodeConflict, Reason: metalv1.ReasonLiveTimeout},
@@ -207,6 +212,7 @@ func TestDrainAsksBeforeItFallsBackToAReboot(t *testing.T) {
 			f.restart()
 			f.h2.FailMigrations(fault)
 			f.drain("h1", true)
+			f.allowReboot("h1", true)
 			f.awaitDrain("h1", "it has pods")
 			f.await(f.migrations()[0].Name, atlasv1.MigrationPending, "it has pods")
 			f.h2.FailMigrations(nil)
@@ -216,5 +222,33 @@ func TestDrainAsksBeforeItFallsBackToAReboot(t *testing.T) {
 			f.migrate("web", "cold")
 			f.awaitDrain("h1", empty)
 		})
+	}
+}
+
+func TestDrainRebootsOnlyWhileAllowed(t *testing.T) {
+	for _, state := range []atlasv1.State{atlasv1.StateRunning, atlasv1.StatePaused} {
+		for _, fault := range []*metalv1.Fault{
+			{Code: metalv1.CodeConflict, Reason: metalv1.ReasonUnsupportedHardware, Message: "no avx2"},
+			{Code: metalv1.CodeConflict, Reason: metalv1.ReasonLiveTimeout, Message: "too slow"},
+		} {
+			run(t, func(_ *testing.T, f *fixture) {
+				f.MigrationTime = 5 * time.Second
+				f.editVM("web", func(vm *atlas.VM) { vm.Status.State = state })
+				f.h2.FailMigrations(fault)
+				f.drain("h1", true)
+				f.awaitDrain("h1", "freehold drain host h1 --allow-reboot")
+				name := f.migrations()[0].Name
+				f.await(name, atlasv1.MigrationPending, fault.Message)
+				f.h2.FailMigrations(nil)
+				f.wantQuiet()
+				f.wantSettled("web", "h1")
+
+				f.allowReboot("h1", true)
+				f.awaitCopy(name)
+				f.allowReboot("h1", false)
+				f.await(name, atlasv1.MigrationFailed, "the guest cannot be rebooted now")
+				f.wantSettled("web", "h1")
+			})
+		}
 	}
 }

@@ -54,7 +54,7 @@ func Definition() *resource.Definition[atlasv1.MigrationSpec, atlasv1.MigrationS
 		GenerateName: func(c *change) (string, error) { return generateName(c.Input.Spec.VirtualMachine), nil },
 		Summarize:    func(m *atlasv1.Migration, s *meta.Summary) { atlas.SummarizeProgress(m.Status.Progress, s) },
 		Default: func(_ context.Context, c *change) error {
-			c.New.Spec.Mode = cmp.Or(c.New.Spec.Mode, atlasv1.MigrationAuto)
+			c.New.Spec.Mode = cmp.Or(c.New.Spec.Mode, atlasv1.MigrationLive)
 			return nil
 		},
 		Validate: validate,

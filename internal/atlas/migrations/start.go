@@ -62,7 +62,7 @@ func (s *starter) start(m *atlas.Migration, vm *atlas.VM, source *atlas.Host) (w
 	case err != nil:
 		return "", err
 	case destination == "" && len(ruledOut(m)) > 0:
-		giveUp(&m.Status)
+		giveUp(m.Spec, &m.Status)
 		return "", nil
 	case destination == "":
 		return waitFor, nil
@@ -130,7 +130,18 @@ func (s *starter) automaticWait(m *atlas.Migration, vm *atlas.VM, source *atlas.
 	if waitFor := backoff(history, drain.LastTransitionTime, time.Now()); waitFor != "" {
 		return waitFor, nil
 	}
-	return s.disruptionWait(s.tx, vm, requestedMode(m) == metalv1.MigrationCold)
+	waitFor, err := s.disruptionWait(s.tx, vm, requestedMode(m) == metalv1.MigrationCold)
+	return cmp.Or(waitFor, approvalWait(m, vm, source)), err
+}
+
+// approvalWait returns how to approve the reboot that an automatic migration has fallen back to, or ""
+// if it needs no approval.
+func approvalWait(m *atlas.Migration, vm *atlas.VM, source *atlas.Host) string {
+	fallback := meta.FindCondition(m.Status.Conditions, atlasv1.ConditionLive)
+	if fallback == nil || vm.Status.State == atlasv1.StateStopped || source.Spec.AllowReboot {
+		return ""
+	}
+	return fmt.Sprintf(`%s; %s, or "freehold drain host %s --allow-reboot" for all such VMs`, fallback.Message, rebootHint(vm.Name), source.Name)
 }
 
 // backoff returns a description of the latest failed automatic migration if it is too soon to retry,
@@ -170,7 +181,11 @@ func (c *Controller) disruptionWait(r store.Reader, vm *atlas.VM, reboots bool) 
 	if waitFor == "" && vm.Status.State == atlasv1.StateRunning && c.CanDisrupt != nil {
 		waitFor, err = c.CanDisrupt(r, vm, reboots)
 	}
-	if waitFor != "" {
+	switch {
+	case waitFor == "":
+	case reboots:
+		waitFor += fmt.Sprintf(`; to reboot it anyway, run "freehold migrate vm %s --mode cold"`, vm.Name)
+	default:
 		waitFor += fmt.Sprintf(`; to move it anyway, run "freehold migrate vm %s"`, vm.Name)
 	}
 	return waitFor, err

@@ -111,9 +111,8 @@ func (r *run) moveToResize(tx store.Tx, vm *atlas.VM) (verdict, error) {
 	if failed != nil {
 		cause := atlas.ReadyCondition(failed.Status.Readiness).Message
 		return stalled(paceSlow, reasonResizeBlocked,
-			"the new size does not fit on host %s, and migration %s failed: %s; it is retried after 10 minutes or once it is deleted, unless the spec is reverted; "+
-				`to move the VM with a reboot, run "freehold migrate vm %s --mode cold"`,
-			vm.Status.Host, failed.Name, cause, vm.Name), nil
+			"the new size does not fit on host %s, and migration %s failed: %s; it is retried after 10 minutes or once it is deleted, unless the spec is reverted",
+			vm.Status.Host, failed.Name, cause), nil
 	}
 	// Check on a copy whether another host has room. The migration makes the real reservation.
 	trial := *vm

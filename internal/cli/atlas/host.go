@@ -76,13 +76,15 @@ func (a *app) drainCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "host NAME",
 		Short: "Move all VMs off a host",
-		Long: "Move all VMs to other hosts, and place no further VMs on this one. A VM that cannot move live is\n" +
-			"rebooted, unless it belongs to a tenant. The drain lasts until 'freehold uncordon host NAME'.",
+		Long: "Move all VMs to other hosts, and place no further VMs on this one. A VM that cannot move live\n" +
+			"waits for you to allow its reboot. The drain lasts until 'freehold uncordon host NAME'.",
 		Example: "  freehold drain host h2 --wait",
 	}
+	allowReboot := cmd.Flags().Bool("allow-reboot", false, "reboot the VMs that cannot move live, except those of tenants")
 	wait := a.waitFlags(cmd, "wait until the host has no VMs")
 	return a.Action(cmd, "", func(ctx context.Context, c *client.Client, t resource.Target) error {
-		if err := a.patchHost(ctx, c, t, "is draining", map[string]bool{"drain": true}); err != nil || !wait.enabled {
+		spec := map[string]bool{"drain": true, "allowReboot": *allowReboot}
+		if err := a.patchHost(ctx, c, t, "is draining", spec); err != nil || !wait.enabled {
 			return err
 		}
 		if err := wait.until(ctx, t, drained, nil); err != nil {

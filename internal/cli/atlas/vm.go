@@ -145,7 +145,7 @@ func (a *app) migrateCommand() *cobra.Command {
 	cmd.Example = "  freehold migrate vm web --wait\n  freehold migrate vm web --to h2 --mode cold"
 	var in atlasv1.Migration
 	a.nameFlag(cmd, &in.Spec.Host, "to", "Host", "destination; default: the best host that the VM fits on")
-	cmd.Flags().StringVar(&in.Spec.Mode, "mode", "", "live keeps the guest running, and cold reboots it; default: auto, which is live where possible")
+	cmd.Flags().StringVar(&in.Spec.Mode, "mode", "", "live keeps the guest running, cold reboots it, and auto reboots it only if it cannot move live; default: live")
 	cmdutil.CompleteFlag(cmd, "mode", atlasv1.MigrationAuto, atlasv1.MigrationLive, atlasv1.MigrationCold)
 	wait := a.waitFlags(cmd, "show progress until the migration ends")
 	return a.Action(cmd, "", func(ctx context.Context, c *client.Client, vm resource.Target) error {

@@ -154,6 +154,8 @@ test("the VM is resized, copied and moved @soak", async ({ page, ui, sandbox }) 
   await page.goto(`/ui/hosts/${host}`);
   await ui.act("Drain");
   await ui.expectStatus("Drained");
+  await ui.act("Allow reboots");
+  expect(await sandbox.cli(`get host ${host} -o jsonpath={.spec.allowReboot}`)).toBe("true");
   await ui.act("Uncordon");
   await ui.expectStatus("Ready");
 

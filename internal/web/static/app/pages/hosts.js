@@ -131,11 +131,19 @@ function actions(target, host) {
     equivalent: () => cli(label.toLowerCase(), "host", target.name),
   });
   const vms = count(status.allocated?.virtualMachines ?? 0, "VM");
+  const mayAllowReboot = spec.drain && !spec.allowReboot;
   return [
     !spec.drain &&
-      action("Drain", `Moves ${vms} to other hosts, and accepts no new ones. A VM that cannot move live is rebooted.`, {
+      action("Drain", `Moves ${vms} to other hosts, and accepts no new ones. A VM that cannot move live waits.`, {
         drain: true,
       }),
+    mayAllowReboot && {
+      ...action("Allow reboots", "The drain reboots the VMs that cannot move live, except those of tenants.", {
+        allowReboot: true,
+      }),
+      title: `Allow reboots on ${target.name}`,
+      equivalent: () => cli("drain", "host", target.name, { "allow-reboot": true }),
+    },
     spec.drain || spec.unschedulable
       ? action("Uncordon", "The host accepts VMs again, and its drain ends.", { drain: false, unschedulable: false })
       : action("Cordon", "The host accepts no new VMs. Its VMs keep running.", { unschedulable: true }),

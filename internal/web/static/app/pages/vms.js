@@ -244,7 +244,7 @@ function actions(target, object) {
           name: "mode",
           label: "Mode",
           path: "spec.mode",
-          options: { auto: "Live if possible", live: "Live only", cold: "Cold, with a reboot" },
+          options: { live: "Live", auto: "Live, or else with a reboot", cold: "Cold, with a reboot" },
         },
       ],
       /** @param {UI.Values<Pick<API.MigrationSpec, "mode">>} values */
