@@ -72,11 +72,14 @@ func TestTenantLifecycle(t *testing.T) {
 	l.step("restore a snapshot", func(*testing.T) {
 		l.run("kubectl create configmap before")
 		l.run("freehold create etcd-snapshot manual -t lab --wait")
+		// Restore an uploaded copy, so that the server has to recognize its cluster in a real database.
+		l.run("freehold export etcd-snapshot manual -t lab > manual.snapshot")
+		l.run("freehold create etcd-snapshot uploaded -t lab --from-file manual.snapshot --wait")
 		l.run("kubectl create configmap after")
 		controlPlane.powerOff()
 		l.bootBlank(controlPlane)
 		l.until("freehold describe tenant lab | grep 'freehold restore tenant'")
-		l.run("freehold restore tenant lab --wait --timeout %s", waitTimeout)
+		l.run("freehold restore tenant lab --snapshot uploaded --wait --timeout %s", waitTimeout)
 		l.untilReady()
 		l.expect("^configmap/before$", "kubectl get configmap before after --ignore-not-found -o name")
 		l.untilPodRuns()

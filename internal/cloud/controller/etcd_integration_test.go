@@ -3,9 +3,11 @@
 package controller
 
 import (
+	"bytes"
 	"crypto/tls"
 	"errors"
 	"fmt"
+	"io"
 	"net/http"
 	"os"
 	"path/filepath"
@@ -19,6 +21,7 @@ import (
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/controller/disruption"
+	"freehold.dev/freehold/internal/cloud/etcdarchive"
 	"freehold.dev/freehold/internal/kernel/blob"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/talosim"
@@ -357,4 +360,35 @@ func (r *env) readySnapshots() string {
 		}
 	}
 	return strings.Join(list, ", ")
+}
+
+func TestRestoreChecksTheOriginOfAnUpload(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		controlPlane := r.snapshottedProd(1, 0)[0]
+		archive := newArchive("")
+		archive.Blobs = r.blobs
+		restoreUpload := func(name string, file io.Reader) {
+			s := cloud.NewEtcdSnapshot(r.snapshot("prod").Tenant, name, cloudv1.TriggerUpload, time.Now())
+			if err := archive.Put(r.Context(), s.Status.Key, etcdarchive.FromDatabase(file)); err != nil {
+				r.Fatal(err)
+			}
+			r.update(func(tx store.Tx) error { return cloud.EtcdSnapshots.Create(tx, s) })
+			r.untilSnapshotReady(s.Name)
+			r.createRestore(cloudv1.EtcdRestoreSpec{Snapshot: name, Force: true})
+		}
+		own, err := archive.Open(r.Context(), r.requestedSnapshots()[0].Status.Key)
+		if err != nil {
+			r.Fatal(err)
+		}
+		defer own.Close()
+
+		restoreUpload("foreign", bytes.NewReader(talosim.EtcdDatabase([]byte(`{"name":"bootstrap-token-abcdef"}`), 1)))
+		r.untilRestore(cloudv1.RestoreFailed, "not from this tenant's cluster")
+		if controlPlane.State().Resets > 0 || r.namespaceRequest(http.MethodGet, "after") != http.StatusOK {
+			r.Fatal("the control plane was wiped")
+		}
+		r.delete(cloud.EtcdRestores.Kind.Name, "prod/r")
+		restoreUpload("own", own)
+		r.untilRestored(1)
+	})
 }

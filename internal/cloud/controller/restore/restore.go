@@ -167,10 +167,18 @@ func (r *Reconciler) step(ctx context.Context, s *cluster.Snapshot) error {
 	}
 }
 
+// verify checks that the snapshot is intact and, if a user uploaded it, that it is this cluster's.
 func (r *Reconciler) verify(ctx context.Context, s *cluster.Snapshot) error {
-	err := r.read(ctx, s, "verified", func(_ context.Context, data io.Reader) error {
-		_, err := io.Copy(io.Discard, data)
-		return err
+	err := r.read(ctx, s, "verified", func(ctx context.Context, snapshot *cloud.EtcdSnapshot, data io.Reader) error {
+		if snapshot.Status.Trigger != cloudv1.TriggerUpload {
+			_, err := io.Copy(io.Discard, data)
+			return err
+		}
+		secrets, _, err := r.Access.TalosCredentials(ctx, s.Tenant.Name)
+		if err != nil {
+			return fmt.Errorf("load the tenant's secrets: %w", err)
+		}
+		return etcdarchive.CheckOrigin(data, secrets.Bundle().Secrets.BootstrapToken)
 	})
 	if err != nil {
 		return fmt.Errorf("%w; nothing was wiped", err)
@@ -274,7 +282,8 @@ func (r *Reconciler) recover(ctx context.Context, s *cluster.Snapshot, m *member
 	}
 	name := cluster.Describe(m.machine)
 	return r.Access.Call(ctx, m.machine, func(c *machineapi.Client) error {
-		if err := r.read(ctx, s, "uploaded", c.EtcdUpload); err != nil {
+		upload := func(ctx context.Context, _ *cloud.EtcdSnapshot, data io.Reader) error { return c.EtcdUpload(ctx, data) }
+		if err := r.read(ctx, s, "uploaded", upload); err != nil {
 			return err
 		}
 		attempt := cloudv1.EtcdRecovery{Machine: m.machine.Name, BootID: m.bootID, UploadedAt: time.Now().UTC()}
@@ -306,14 +315,14 @@ func (r *Reconciler) finish(ctx context.Context, s *cluster.Snapshot) error {
 }
 
 // read passes the decrypted snapshot to f, and reports the progress. It returns errUnusable if the
-// snapshot is missing or corrupt.
-func (r *Reconciler) read(ctx context.Context, s *cluster.Snapshot, verb string, f func(context.Context, io.Reader) error) (err error) {
+// snapshot is missing, corrupt or another cluster's.
+func (r *Reconciler) read(ctx context.Context, s *cluster.Snapshot, verb string, f func(context.Context, *cloud.EtcdSnapshot, io.Reader) error) (err error) {
 	defer func() {
 		badBlob := errors.Is(err, etcdarchive.ErrCorrupt) || errors.Is(err, blob.ErrNotFound)
 		if badBlob {
 			err = errors.Join(err, r.markMissing(ctx, s, err))
 		}
-		if badBlob || errors.Is(err, store.ErrNotFound) {
+		if badBlob || errors.Is(err, store.ErrNotFound) || errors.Is(err, etcdarchive.ErrForeign) {
 			err = fmt.Errorf("%w: %w", errUnusable, err)
 		}
 	}()
@@ -333,7 +342,7 @@ func (r *Reconciler) read(ctx context.Context, s *cluster.Snapshot, verb string,
 			return err
 		}
 		defer func() { _ = data.Close() }()
-		return f(ctx, io.TeeReader(data, progress))
+		return f(ctx, snapshot, io.TeeReader(data, progress))
 	})
 }
 
