@@ -185,6 +185,44 @@ func TestNewWorkerWaitsForTheAPIServerUpgrade(t *testing.T) {
 	})
 }
 
+func TestMachineJoinsAHaltedUpgradeAtTheOldVersion(t *testing.T) {
+	for name, c := range map[string]struct {
+		join     func(*env)
+		machines int
+	}{
+		"worker":        {func(r *env) { r.scale("prod", "w", 2) }, 3},
+		"control plane": {func(r *env) { r.scale("prod", "cp", 3) }, 4},
+		"blank disk":    {func(r *env) { r.simulated(r.snapshot("prod").At("w-0")).BlankDisk() }, 2},
+	} {
+		t.Run(name, func(t *testing.T) {
+			inVirtualTime(t, 0, func(r *env) {
+				setHealth := r.addStorageCheck(r.activeProd(1, 1, 2).At("cp-0"))
+				r.setKubernetesVersion("1.35.1")
+				r.untilHalted(cloudv1.HaltHealthCheckFailed, "not found")
+				count := func(image string) (n int) {
+					for _, m := range r.sim.Machines() {
+						n += bytes.Count(m.Config(), []byte(image))
+					}
+					return n
+				}
+				untilKubeletsRun := func(version string) {
+					r.until("all kubelets run "+version, func() bool {
+						if count("kubelet:v1.35.1") > 0 && count("kube-apiserver:v1.35.0") > 0 {
+							r.Fatal("a kubelet is newer than an API server")
+						}
+						return count("kubelet:v"+version) == c.machines
+					})
+				}
+				c.join(r)
+				untilKubeletsRun("1.35.0")
+				setHealth("HEALTH_OK")
+				untilKubeletsRun("1.35.1")
+				r.until("the rollout ends", r.settled("prod", c.machines))
+			})
+		})
+	}
+}
+
 func TestRestartedMachineIsNeverReadyWithoutItsAPIServer(t *testing.T) {
 	inVirtualTime(t, 0, func(r *env) {
 		m := r.activeProd(3, 0, 0).At("cp-2")

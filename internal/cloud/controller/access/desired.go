@@ -153,3 +153,23 @@ func (c *Cache) DesiredByGroup(ctx context.Context, s *cluster.Snapshot) (out ma
 	}
 	return out, nil
 }
+
+// JoinVersion returns the Kubernetes version that a new machine has to start with instead of the spec's,
+// or "". No kubelet may be newer than any API server, and an upgrade can halt indefinitely before it has
+// reached them all. It has done so once it upgrades a kubelet of the control plane. desired is the
+// result of [Cache.DesiredByGroup].
+func JoinVersion(s *cluster.Snapshot, desired map[string]Desired) (version string) {
+	wanted := s.Tenant.Spec.KubernetesVersion
+	for _, m := range s.ControlPlane() {
+		running := m.Status.KubernetesVersion
+		followsSpec := talos.VersionOf(desired[cluster.GroupOf(m)].Images.Kubelet) == wanted // Otherwise a patch pins it.
+		switch {
+		case running == "" || !followsSpec:
+		case !talos.Older(running, wanted):
+			return ""
+		case version == "" || talos.Older(version, running):
+			version = running
+		}
+	}
+	return version
+}

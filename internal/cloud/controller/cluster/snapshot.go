@@ -308,3 +308,13 @@ func Find[T any](list []*T, match func(*T) bool) *T {
 func Filter[T any](list []T, match func(T) bool) []T {
 	return slices.DeleteFunc(slices.Clone(list), func(v T) bool { return !match(v) })
 }
+
+// AtKubernetesVersion returns a shallow copy of s whose tenant specifies the given Kubernetes version.
+// The copy is for generating configurations, and must not be stored.
+func (s *Snapshot) AtKubernetesVersion(version string) *Snapshot {
+	tenant := *s.Tenant
+	tenant.Spec.KubernetesVersion = version
+	copied := *s
+	copied.Tenant = &tenant
+	return &copied
+}

@@ -9,6 +9,7 @@
 package join
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -251,7 +252,12 @@ func (j *Joiner) configure(ctx context.Context, s *cluster.Snapshot, m *cloud.Ma
 	if g == nil {
 		return errors.New("its node group no longer exists")
 	}
-	desired, err := j.Access.Desired(ctx, s.Tenant, s.Patches, g)
+	byGroup, err := j.Access.DesiredByGroup(ctx, s)
+	if err != nil {
+		return err
+	}
+	version := cmp.Or(access.JoinVersion(s, byGroup), s.Tenant.Spec.KubernetesVersion)
+	desired, err := j.Access.Desired(ctx, s.AtKubernetesVersion(version).Tenant, s.Patches, g)
 	if err != nil {
 		return err
 	}

@@ -33,7 +33,7 @@ func (d decision) conditions() []meta.Condition {
 func decide(s *cluster.Snapshot, cfg *rendered, c Constraints, now time.Time) decision {
 	rec := s.Apply
 	// An apply that adds and removes nothing only records what a rollout did, so it can wait.
-	structural := rec.State == nil || !slices.Equal(cfg.slots, rec.Slots)
+	structural := cfg.structural(rec)
 	// Do not wait for the rollout before bootstrap or during a restore. Its steps cannot complete
 	// without etcd, and starting etcd may need this apply to replace a machine.
 	etcdBusy := c.Rollout.ControlPlaneBusy && s.Bootstrap.Done && s.Restore == nil

@@ -60,7 +60,7 @@ type Constraints struct {
 
 // Converge starts an apply if the rendered configuration is not applied yet or has drifted.
 func (p *Provisioner) Converge(ctx context.Context, s *cluster.Snapshot, c Constraints) (cluster.Result, error) {
-	cfg, err := p.render(s, c.Rollout.Outdated)
+	cfg, err := p.renderDuring(s, c.Rollout)
 	if err != nil {
 		// Keep retrying: a rollout or removal in progress needs further reconciles.
 		return cluster.NotApplied(cloudv1.ReasonRenderFailed, err.Error(), 0), reconcile.Expected(err)

@@ -12,6 +12,7 @@ import (
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/apply"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/controller/rollout"
 	"freehold.dev/freehold/internal/cloud/provider"
 	"freehold.dev/freehold/internal/cloud/tofu"
 )
@@ -69,6 +70,25 @@ func (r *rendered) goal() string {
 
 func (r *rendered) applied(rec *apply.Record) bool {
 	return rec.Applied == r.digest || rec.Applied == r.goal()
+}
+
+// structural reports whether applying r adds or removes anything.
+func (r *rendered) structural(rec *apply.Record) bool {
+	return rec.State == nil || !slices.Equal(r.slots, rec.Slots)
+}
+
+// renderDuring returns the configuration to apply while a rollout has the given progress.
+func (p *Provisioner) renderDuring(s *cluster.Snapshot, progress rollout.Progress) (*rendered, error) {
+	cfg, err := p.render(s, progress.Outdated)
+	if err != nil || progress.JoinVersion == "" || !cfg.structural(s.Apply) {
+		return cfg, err
+	}
+	// The older version is only for new machines. It would downgrade a member that is up to date.
+	members := map[string]bool{}
+	for _, m := range s.Machines {
+		members[cluster.Slot(m)] = s.Configured(m)
+	}
+	return p.render(s.AtKubernetesVersion(progress.JoinVersion), members)
 }
 
 // render returns the tenant's OpenTofu configuration. It is deterministic: equal snapshots produce

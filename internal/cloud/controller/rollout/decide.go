@@ -27,6 +27,7 @@ type state struct {
 	longestSettle   time.Duration    // the minimum duration of a step whose response was lost
 	etcdWasReady    bool             // the tenant's last probe found a quorum
 	snapshotBlocker string           // why upgrades must wait for an etcd snapshot, or ""
+	joining         *cloud.Machine   // a new control-plane machine whose version is not known yet, or nil
 }
 
 // decision is what a rollout does next.
@@ -215,9 +216,12 @@ func (r *state) decideControlPlane() (d decision, pending bool) {
 	removing := r.removedWorker()
 	for _, n := range candidates {
 		blocker := r.etcd.QuorumBlocker(n.machine, disruption.Update, n.healthy)
+		changesKubelet := n.needs.kind == changeConfig && n.needs.kubernetes
 		switch {
-		case oldAPIServers && n.needs.kind == changeConfig && n.needs.kubernetes:
+		case changesKubelet && oldAPIServers:
 			blocker = "kubelets are waiting for every API server to be upgraded"
+		case changesKubelet && r.joining != nil && n.step == nil:
+			blocker = "kubelets are waiting for " + cluster.Describe(r.joining) + " to join, because its API server may need the upgrade"
 		case n.blocker != "":
 			blocker = n.slot + " is waiting: " + n.blocker
 		case worker != nil && n.inService():

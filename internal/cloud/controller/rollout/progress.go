@@ -17,8 +17,10 @@ type Progress struct {
 	cluster.Result
 	// Outdated holds the slots that the rollout has not finished. An apply must not touch them.
 	Outdated map[string]bool
-	// ControlPlaneBusy reports whether a control-plane machine is being changed.
+	// ControlPlaneBusy reports whether a control-plane machine is being changed, or may be.
 	ControlPlaneBusy bool
+	// JoinVersion, if set, is the Kubernetes version that new machines start with instead of the spec's.
+	JoinVersion string
 	// Message summarizes the rollout. It is empty if there is none.
 	Message string
 }
@@ -42,8 +44,8 @@ func (r *state) progress(d decision) Progress {
 			continue
 		}
 		p.Outdated[n.slot] = true
-		// Stay busy before and between the steps of an upgrade. A machine that joined now could have a
-		// newer kubelet than the remaining API servers.
+		// Stay busy before and between the steps of an upgrade. A machine that joined now would have to
+		// be upgraded too.
 		aboutToStart := len(d.done) > 0 || d.requestSnapshot
 		if aboutToStart && n.controlPlane && n.needs.isUpgrade() {
 			p.ControlPlaneBusy = true

@@ -55,6 +55,7 @@ func (u *Updater) Step(ctx context.Context, s *cluster.Snapshot) (Progress, erro
 	desired, err := u.Access.DesiredByGroup(ctx, s)
 	if errors.Is(err, access.ErrLoading) {
 		p := Progress{Result: cluster.Result{After: pollInterval / 2}, Outdated: map[string]bool{}, Message: err.Error()}
+		p.ControlPlaneBusy = true
 		for _, m := range machines {
 			p.Outdated[cluster.Slot(m)] = true
 		}
@@ -63,7 +64,12 @@ func (u *Updater) Step(ctx context.Context, s *cluster.Snapshot) (Progress, erro
 	if err != nil {
 		return Progress{}, err
 	}
-	r := u.newState(s, machines, desired)
+	progress, err := u.advance(ctx, s, u.newState(s, machines, desired))
+	progress.JoinVersion = access.JoinVersion(s, desired)
+	return progress, err
+}
+
+func (u *Updater) advance(ctx context.Context, s *cluster.Snapshot, r *state) (Progress, error) {
 	pending := slices.ContainsFunc(r.nodes, (*node).pending)
 	if pending {
 		u.inspect(ctx, s, r)
@@ -116,6 +122,9 @@ func (u *Updater) newState(s *cluster.Snapshot, machines []*cloud.Machine, desir
 		otherOutages: outagesOutsideRollout(s), excused: excusedMachines(s), patience: u.Timing.UnreachableAfter,
 		settle: u.Timing.Settle, longestSettle: max(u.Timing.SettleControlPlane, u.Timing.SettleKubelet), timeout: u.Timing.MachineTimeout,
 	}
+	r.joining = cluster.Find(s.ControlPlane(), func(m *cloud.Machine) bool {
+		return s.InState(m) && s.Retained(m) && m.Status.ConfigDigest == ""
+	})
 	for _, m := range machines {
 		status := m.Status
 		group := cluster.GroupOf(m)
