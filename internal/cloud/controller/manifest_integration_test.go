@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"strings"
 	"testing"
+	"time"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/talosim/kubeapi"
@@ -65,5 +66,26 @@ func TestRejectedManifestIsReported(t *testing.T) {
 		r.until("the failure is reported", r.notApplied("prod", "ManifestsFailed", "DaemonSet.apps agent"))
 		setManifest("apps/v1", "second")
 		untilValue("second")
+	})
+}
+
+func TestTenantWaitsForThePodsOfAnUpdatedManifest(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		kube := r.simulated(r.activeProd(1, 0, 0).At("cp-0")).Kubernetes()
+		setUnavailable := func(pods int64) {
+			o, _ := kube.Get(kubeapi.DaemonSets, "kube-system", "kube-proxy")
+			o.Object["status"] = map[string]any{"numberUnavailable": pods}
+			kube.Put(kubeapi.DaemonSets, o)
+		}
+		setUnavailable(1)
+		r.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.KubernetesVersion = "1.35.1" })
+		r.until("the wait is reported", r.notApplied("prod", "Updating", "kube-proxy (1 unavailable"))
+		r.whileStopped(func() { <-time.After(10 * time.Minute) })
+		r.until("the pods are overdue", r.notApplied("prod", "ManifestsFailed", "kube-proxy (1 unavailable"))
+		if r.settled("prod", 1)() {
+			r.Error("the tenant is ready")
+		}
+		setUnavailable(0)
+		r.until("the tenant is ready", r.settled("prod", 1))
 	})
 }

@@ -36,9 +36,14 @@ import (
 const (
 	passTimeout = time.Minute
 	kubeProxy   = "DaemonSet.apps kube-system/kube-proxy"
+	// progressDeadline is how long new pods may take before that is a failure. Deployments have the same default.
+	progressDeadline = 10 * time.Minute
 	// unknown is a digest that no manifest has.
 	unknown = "unknown"
 )
+
+// ErrRollingOut means that objects were updated recently, and their new pods are not available yet.
+var ErrRollingOut = errors.New("waiting for updated bootstrap manifests")
 
 // Syncer updates bootstrap manifests. All fields are required.
 type Syncer struct {
@@ -71,7 +76,8 @@ func (y *Syncer) Baseline(ctx context.Context, s *cluster.Snapshot) error {
 }
 
 // Sync applies the objects that have changed. It waits until no control-plane slot is outdated,
-// because kube-proxy must not be newer than any API server. Call it again after an error.
+// because kube-proxy must not be newer than any API server. It returns an error until the pods of
+// the updated objects are available. Call it again after an error.
 func (y *Syncer) Sync(ctx context.Context, s *cluster.Snapshot, outdated map[string]bool) error {
 	machines := sources(s)
 	var versions []string
@@ -96,10 +102,18 @@ func (y *Syncer) Sync(ctx context.Context, s *cluster.Snapshot, outdated map[str
 	}
 	objects, err := y.read(ctx, s)
 	if err != nil {
-		return fmt.Errorf("read the bootstrap manifests: %w", err)
+		return tolerate(fmt.Errorf("read the bootstrap manifests: %w", err), known.unconfirmed())
 	}
 	digests, changed := compare(known.Digests, objects)
-	if err = y.apply(ctx, s, changed, digests); err != nil {
+	err = y.apply(ctx, s, changed, digests)
+	switch {
+	case err != nil:
+	case len(changed) > 0:
+		err = ErrRollingOut
+	default:
+		err = tolerate(y.checkRollouts(ctx, s, objects, known.unconfirmed()), known.unconfirmed())
+	}
+	if err != nil {
 		source = "" // Some objects may have changed, so sync again even if the spec is reverted.
 	}
 	return errors.Join(err, y.save(ctx, s.Tenant, known, digests, source))
@@ -187,6 +201,44 @@ func (y *Syncer) apply(ctx context.Context, s *cluster.Snapshot, objects []*unst
 		return fmt.Errorf("cannot update %s; correct or remove the manifest or, to change an immutable field, delete the object", cluster.Summarize(failures))
 	}
 	return nil
+}
+
+// checkRollouts returns an error while the pods of an object in updatedAt are outdated or unavailable.
+func (y *Syncer) checkRollouts(ctx context.Context, s *cluster.Snapshot, objects []map[string]any, updatedAt map[string]time.Time) error {
+	if len(updatedAt) == 0 || cluster.CNIMissing(s.Tenant) { // Without a CNI, CoreDNS cannot start.
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, passTimeout)
+	defer cancel()
+	client, err := y.Access.Kubernetes(ctx, s, y.Timing.APIProbeTimeout)
+	if err != nil {
+		return fmt.Errorf("check the pods of the bootstrap manifests: %w", err)
+	}
+	defer client.Close()
+	var unfinished []string
+	for _, fields := range objects {
+		o := &unstructured.Unstructured{Object: fields}
+		if updatedAt[keyOf(o)].IsZero() {
+			continue
+		}
+		if err := client.CheckRollout(ctx, o); err != nil {
+			unfinished = append(unfinished, fmt.Sprintf("%s (%s)", keyOf(o), explain(err)))
+		}
+	}
+	if len(unfinished) > 0 {
+		return fmt.Errorf("the pods of %s have not rolled out; inspect them and their Nodes with kubectl", cluster.Summarize(unfinished))
+	}
+	return nil
+}
+
+// tolerate wraps err, unless it is nil, in [ErrRollingOut] while any update is within its deadline.
+func tolerate(err error, updatedAt map[string]time.Time) error {
+	for _, at := range updatedAt {
+		if err != nil && time.Since(at) < progressDeadline {
+			return fmt.Errorf("%w: %w", ErrRollingOut, err)
+		}
+	}
+	return err
 }
 
 // explain describes err without the API server's message, which may quote secret values.

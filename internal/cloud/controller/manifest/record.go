@@ -23,6 +23,15 @@ type inventory struct {
 	// Source identifies the control plane's versions and configurations at the last successful sync.
 	// It is empty if a sync is needed regardless of them.
 	Source string `json:"source,omitempty"`
+	// SyncedAt is the time of the last successful sync.
+	SyncedAt time.Time `json:"syncedAt,omitzero"`
+}
+
+// unconfirmed returns the entries of UpdatedAt that no successful sync has followed.
+func (inv inventory) unconfirmed() map[string]time.Time {
+	updates := maps.Clone(inv.UpdatedAt)
+	maps.DeleteFunc(updates, func(_ string, at time.Time) bool { return !at.After(inv.SyncedAt) })
+	return updates
 }
 
 // Rewind makes Sync repeat the updates made since the given time. Call it when a restore returns the
@@ -67,6 +76,9 @@ func (y *Syncer) save(ctx context.Context, t *cloud.Tenant, known inventory, dig
 			}
 			inv.Digests = digests
 			inv.Source = source
+			if source != "" {
+				inv.SyncedAt = time.Now().UTC()
+			}
 		})
 	})
 }

@@ -2,6 +2,7 @@ package provision
 
 import (
 	"cmp"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -10,6 +11,7 @@ import (
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/controller/manifest"
 	"freehold.dev/freehold/internal/cloud/controller/removal"
 	"freehold.dev/freehold/internal/cloud/tofu"
 )
@@ -81,6 +83,9 @@ func decideApplied(s *cluster.Snapshot, cfg *rendered, c Constraints) decision {
 	}
 	if message := deferred.String(); message != "" {
 		return decision{reason: cloudv1.ReasonWaiting, message: message}
+	}
+	if errors.Is(c.ManifestErr, manifest.ErrRollingOut) {
+		return decision{reason: cloudv1.ReasonUpdating, message: c.ManifestErr.Error()}
 	}
 	if c.ManifestErr != nil {
 		return decision{reason: cloudv1.ReasonManifestsFailed, message: c.ManifestErr.Error()}
