@@ -8,6 +8,7 @@ import (
 	"maps"
 	"net/netip"
 	"path/filepath"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -59,6 +60,10 @@ func (n *Network) Run(ctx context.Context) error {
 	group.Go(func() error { return receive(ctx, events, n.concernsVMs, suspectHost) })
 	group.Go(func() error {
 		n.watchFirewall(ctx)
+		return nil
+	})
+	group.Go(func() error {
+		n.watchQuota(ctx)
 		return nil
 	})
 	group.Go(func() error {
@@ -206,12 +211,15 @@ func (n *Network) Fault(slot int) error {
 	if at := a.unpluggedAt.Load(); at != nil && time.Since(*at) >= unplugGrace && n.isUnplugged(slot) {
 		return ErrUnplugged
 	}
+	if slices.Contains(n.quota.limitedSlots(), slot) {
+		return errOverQuota
+	}
 	return nil
 }
 
 // HostFault returns why the host is unfit for a typical VM, or nil.
 func (n *Network) HostFault() error {
-	return cmp.Or(n.sharedFault(), n.shared.uplink.Load().lostRoute, n.firewall.egress.fault(), n.firewall.mesh4.fault())
+	return cmp.Or(n.sharedFault(), n.shared.uplink.Load().lostRoute, n.firewall.egress.fault(), n.firewall.mesh4.fault(), n.quota.fullTable.fault())
 }
 
 // PathFault returns why the host cannot carry the traffic of a VM with the given network, or nil.

@@ -70,6 +70,7 @@ type Network struct {
 	hostChanged atomic.Bool
 	hostHealth  health
 	firewall    firewallHealth
+	quota       quota
 }
 
 // attachment is the in-memory state of one VM. It is rebuilt after a restart.
@@ -464,6 +465,7 @@ func (n *Network) Remove(_ context.Context, slot int) error {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	a.forgetWanted()
+	owners, flowsErr := n.shared.addressOwners() // while the slot still has its routes
 	ns, err := openNamespace(n.path(slot))
 	if err == nil {
 		// Delete the devices explicitly, because the kernel destroys namespaces asynchronously.
@@ -480,6 +482,13 @@ func (n *Network) Remove(_ context.Context, slot int) error {
 		return fmt.Errorf("remove network of slot %d: %w", slot, err)
 	}
 	a.reset()
+	// The entries could otherwise remain for days, and count against the next VM with this slot or address.
+	if flowsErr == nil {
+		flowsErr = n.host.deleteFlows(0, owners.matchSlot(slot))
+	}
+	if flowsErr != nil {
+		n.Log.Warn("failed to delete the conntrack entries of a removed VM", "slot", slot, "error", flowsErr)
+	}
 	return nil
 }
 

@@ -50,6 +50,8 @@ type hostRules struct {
 	Uplinks []string
 	// Public maps veth names to public addresses.
 	Public map[string]netip.Addr
+	// Limited lists the slots that have used up their share of the conntrack table.
+	Limited []int
 }
 
 // build writes the host's table. VM packets arrive with a link or mesh source address; the output
@@ -107,6 +109,11 @@ func (h hostRules) build(r *ruleset) {
 	for _, suffix := range []string{"", "_backup"} {
 		fromVM, toVM := r.chain("from_vm"+suffix), r.chain("to_vm"+suffix)
 		forward := r.hook("forward"+suffix, nftables.ChainTypeFilter, nftables.ChainHookForward, nftables.ChainPriorityFilter, nftables.ChainPolicyAccept)
+		// The kernel discards the entry of a connection whose first packet is dropped.
+		for _, slot := range h.Limited {
+			r.rule(forward, ctState(expr.CtStateBitNEW), iif(n.veth(slot)), drop())
+			r.rule(forward, ctState(expr.CtStateBitNEW), oif(n.veth(slot)), drop())
+		}
 		r.rule(forward, vms(false), setMark(n.checkedMark()))
 		r.rule(forward, oif(n.mesh()), setMark(n.checkedMark()))
 		r.rule(forward, vms(true), jump(fromVM))

@@ -170,7 +170,7 @@ func (s *shared) recordPublic(name string, public netip.Addr) {
 
 func (s *shared) ensureTable() error {
 	n := s.network
-	rules := hostRules{Prefix: n.Prefix, Uplinks: s.info.uplinks, Public: s.public}
+	rules := hostRules{Prefix: n.Prefix, Uplinks: s.info.uplinks, Public: s.public, Limited: n.quota.limitedSlots()}
 	sum := digest(rules)
 	table, err := n.host.ensureTable(n.table(), s.table, sum, func(r *ruleset) {
 		if s.table != nil && s.table.digest == sum {

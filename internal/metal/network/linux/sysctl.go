@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"strconv"
 	"strings"
 )
 
@@ -28,6 +29,19 @@ func ensureSysctls(all ...sysctl) error {
 		}
 	}
 	return nil
+}
+
+// readIntSysctl reads a number in the current thread's namespace.
+func readIntSysctl(name string) (int, error) {
+	text, err := os.ReadFile(filepath.Join(sysctlDir, name))
+	if err != nil {
+		return 0, fmt.Errorf("read sysctl net/%s: %w", name, err)
+	}
+	value, err := strconv.Atoi(strings.TrimSpace(string(text)))
+	if err != nil {
+		return 0, fmt.Errorf("parse sysctl net/%s: %w", name, err)
+	}
+	return value, nil
 }
 
 // forwardIPv6 enables IPv6 forwarding, a global setting, in the current thread's namespace. It

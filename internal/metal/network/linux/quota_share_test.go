@@ -1,0 +1,29 @@
+package linux
+
+import (
+	"slices"
+	"testing"
+)
+
+func TestFairShare(t *testing.T) {
+	for name, c := range map[string]struct {
+		held          map[int]int
+		before, after []int
+		share         int
+	}{
+		"empty":                {share: 1200},
+		"below half":           {held: map[int]int{1: 599}, share: 601},
+		"one busy VM":          {held: map[int]int{1: 1000, 2: 100}, share: 550, after: []int{1}},
+		"two busy VMs":         {held: map[int]int{1: 600, 2: 400}, share: 400, after: []int{1, 2}},
+		"busy host":            {held: map[int]int{hostSlot: 1100, 1: 100}, share: 550},
+		"just below its share": {held: map[int]int{1: 590}, before: []int{1}, share: 610, after: []int{1}},
+		"well below its share": {held: map[int]int{1: 500}, before: []int{1}, share: 700},
+		"limited VM that left": {before: []int{1}, share: 1200},
+	} {
+		share := fairShare(1200, c.held)
+		after := slotsToLimit(c.held, share, c.before)
+		if share != c.share || !slices.Equal(after, c.after) {
+			t.Errorf("%s: share %d limits %v, want %d and %v", name, share, after, c.share, c.after)
+		}
+	}
+}
