@@ -48,6 +48,13 @@ type record struct {
 	Holder
 	Epoch    int64 `json:"epoch"`
 	Renewals int64 `json:"renewals"`
+	// rollbacks is [store.Reader.Rollbacks] when this process acquired the lease. It is not stored.
+	rollbacks int64
+}
+
+// sameTerm compares the holders too, because a database that has lost a takeover issues its epoch again.
+func (rec record) sameTerm(other record) bool {
+	return rec.Epoch == other.Epoch && rec.Holder == other.Holder
 }
 
 func read(r store.Reader) (rec record, raw []byte, err error) {
@@ -130,8 +137,7 @@ func (e *Elector) observe(rec record, err error) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	e.err = err
-	sameTerm := rec.Epoch == e.current.Epoch && rec.Holder == e.current.Holder
-	if err != nil || sameTerm {
+	if err != nil || rec.sameTerm(e.current) {
 		return
 	}
 	if e.depose != nil {
@@ -200,7 +206,7 @@ func (e *Elector) tryAcquire(ctx context.Context, self Holder) (rec record, won 
 		if !won {
 			return err
 		}
-		rec = record{Holder: self, Epoch: rec.Epoch + 1}
+		rec = record{Holder: self, Epoch: rec.Epoch + 1, rollbacks: tx.Rollbacks()}
 		return rec.write(tx)
 	})
 	return rec, won && err == nil, err

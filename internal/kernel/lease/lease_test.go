@@ -83,6 +83,22 @@ func TestLeaderKeepsAndReleasesLease(t *testing.T) {
 	})
 }
 
+func TestReissuedEpochIsAnotherTerm(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		s := testkit.Store(t)
+		ctx, cancel := wait.Receive(t, "a leads", campaign(t, s, "a").won).Bind(t.Context())
+		defer cancel()
+		// The database loses the takeover.
+		if err := s.Update(t.Context(), Reset); err != nil {
+			t.Fatal(err)
+		}
+		wait.Receive(t, "b leads", campaign(t, s, "b").won)
+		if err := Fence(s).Update(ctx, write); !errors.Is(err, ErrLost) {
+			t.Errorf("got %v, want ErrLost", err)
+		}
+	})
+}
+
 func TestIsolatedLeaderStopsBeforeTakeover(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		s := testkit.Store(t)
@@ -121,7 +137,7 @@ func TestFenceChecksEpoch(t *testing.T) {
 		if err := Fence(s).Update(ctx, write); err != nil {
 			t.Fatal(err)
 		}
-		successor := record{Holder: Holder{Name: "b"}, Epoch: term.epoch + 1}
+		successor := record{Holder: Holder{Name: "b"}, Epoch: term.record.Epoch + 1}
 		if err := Fence(s).Update(t.Context(), successor.write); err != nil {
 			t.Fatal(err)
 		}

@@ -13,7 +13,8 @@ import (
 // Term is one period of leadership. It renews the lease until it is released or lost.
 type Term struct {
 	elector *Elector
-	epoch   int64
+	// record is the lease as it was acquired.
+	record record
 	// expires is when the term ends unless it is renewed.
 	expires atomic.Pointer[time.Time]
 	ctx     context.Context
@@ -25,10 +26,12 @@ type termKey struct{}
 
 var errExpired = fmt.Errorf("%w: the lease was not renewed for %s", ErrLost, renewDeadline)
 
+var errRolledBack = fmt.Errorf("%w: the database has lost commits", ErrLost)
+
 // begin starts the term of rec and renews it in the background. acquired is a time before rec was
 // written, from which the first renewal deadline is measured.
 func (e *Elector) begin(ctx context.Context, rec record, acquired time.Time) *Term {
-	t := &Term{elector: e, epoch: rec.Epoch, stopped: make(chan struct{})}
+	t := &Term{elector: e, record: rec, stopped: make(chan struct{})}
 	t.ctx, t.end = context.WithCancelCause(context.WithoutCancel(ctx))
 	t.expires.Store(new(acquired.Add(renewDeadline)))
 	go t.renew()
@@ -87,13 +90,25 @@ func (t *Term) rewrite(ctx context.Context, change func(*record)) error {
 	return err
 }
 
-// read returns the record, or ErrLost if it belongs to another term.
+// read returns the record, or ErrLost if it belongs to another term. If the database has lost commits,
+// on which the leader's state may rest, it ends the term but still returns the record for its release.
 func (t *Term) read(r store.Reader) (record, error) {
+	if r.Rollbacks() != t.record.rollbacks {
+		t.end(errRolledBack)
+	}
 	rec, _, err := read(r)
-	if err == nil && rec.Epoch != t.epoch {
+	if err == nil && !rec.sameTerm(t.record) {
 		err = ErrLost
 	}
 	return rec, err
+}
+
+// verify returns ErrLost unless the term is valid in the transaction of r.
+func (t *Term) verify(r store.Reader) error {
+	if _, err := t.read(r); err != nil {
+		return err
+	}
+	return t.check()
 }
 
 // check returns ErrLost if the term has ended. It reads the clock, because a process that was
@@ -118,7 +133,7 @@ func (t *Term) Release(ctx context.Context) {
 // Fence returns a store that fails with ErrLost if the context of a view or update is bound to a
 // term that has ended. Both check the epoch in their transaction, because the clock of a paused VM
 // may stand still. An update therefore cannot commit after a takeover, and a successful view proves
-// that none preceded it. Other contexts are unaffected.
+// that none preceded it. A watch is checked when it starts. Other contexts are unaffected.
 func Fence(s store.Store) store.Store { return fenced{s} }
 
 type fenced struct{ store.Store }
@@ -132,11 +147,25 @@ func (s fenced) View(ctx context.Context, f func(store.Reader) error) error {
 		return err
 	}
 	return s.Store.View(ctx, func(r store.Reader) error {
-		if _, err := t.read(r); err != nil {
+		if err := t.verify(r); err != nil {
 			return err
 		}
 		return f(r)
 	})
+}
+
+// Watch verifies the term after it has started the watch, so that a rollback ends one or the other.
+// A leader could otherwise take a snapshot of an outdated database for the next desired state.
+func (s fenced) Watch(ctx context.Context, since int64, queries ...store.Query) (store.Watcher, error) {
+	w, err := s.Store.Watch(ctx, since, queries...)
+	if err != nil || ctx.Value(termKey{}) == nil {
+		return w, err
+	}
+	if err := s.View(ctx, func(store.Reader) error { return nil }); err != nil {
+		w.Close()
+		return nil, err
+	}
+	return w, nil
 }
 
 func (s fenced) Update(ctx context.Context, f func(store.Tx) error) error {
@@ -145,10 +174,7 @@ func (s fenced) Update(ctx context.Context, f func(store.Tx) error) error {
 		return s.Store.Update(ctx, f)
 	}
 	return s.Store.Update(ctx, func(tx store.Tx) error {
-		if err := t.check(); err != nil {
-			return err
-		}
-		if _, err := t.read(tx); err != nil {
+		if err := t.verify(tx); err != nil {
 			return err
 		}
 		return f(tx)

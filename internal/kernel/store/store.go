@@ -168,6 +168,9 @@ type BlobInfo struct {
 type Reader interface {
 	// Revision returns the latest revision visible in this view.
 	Revision() int64
+	// Rollbacks returns how often the open store has found that the database lost commits, as in a
+	// failover or a restore. Revisions and data that were read at another count are invalid.
+	Rollbacks() int64
 	// Get returns the named object, or ErrNotFound.
 	Get(kind, name string) (*Object, error)
 	List(q Query) (*List, error)
@@ -256,8 +259,8 @@ const Oldest int64 = -1
 // Watcher is a cursor in the change log. It does not buffer events for a slow consumer.
 type Watcher interface {
 	// Next blocks until the next matching batch. It returns ErrCompacted if the cursor has fallen
-	// behind the retained log, and ErrClosed if the watcher or store is closed. It may be called
-	// again after a context error or ErrUnavailable.
+	// behind the retained log or the database has lost commits, and ErrClosed if the watcher or store
+	// is closed. It may be called again after a context error or ErrUnavailable.
 	Next(ctx context.Context) (Batch, error)
 	// Ready returns the next batch if that needs no waiting or I/O. If ok is false, call Next.
 	Ready() (b Batch, ok bool)

@@ -45,6 +45,8 @@ type index struct {
 	queries  []store.Query      // one for each source
 	entries  map[key]*entry
 	revision int64
+	// rollbacks is [store.Reader.Rollbacks] when the entries were read.
+	rollbacks int64
 }
 
 func newIndex(sources []Source) *index {
@@ -58,6 +60,10 @@ func newIndex(sources []Source) *index {
 
 // update brings the index to the revision of r. It can be repeated after an error.
 func (x *index) update(r store.Reader) error {
+	if r.Rollbacks() != x.rollbacks {
+		x.entries = nil
+		x.rollbacks = r.Rollbacks()
+	}
 	behind := r.Revision() - x.revision
 	if x.entries == nil || behind > maxCatchUp {
 		return x.rebuild(r)

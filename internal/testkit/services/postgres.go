@@ -39,20 +39,37 @@ type Database struct {
 	DSN string
 }
 
+var fastSettings = []string{"-c", "fsync=off", "-c", "shared_buffers=16MB"}
+
 // Postgres runs a server until the test ends. If the test runs as root, the server runs as another
 // user, as PostgreSQL requires.
 func Postgres(t testing.TB) *Database {
 	t.Helper()
-	return postgres(t, "", "-c", "fsync=off", "-c", "shared_buffers=16MB")
+	return postgres(t, "", nil, fastSettings...)
 }
 
 // DurablePostgres is like [Postgres], but has the default settings and its data on disk.
 func DurablePostgres(t testing.TB) *Database {
 	t.Helper()
-	return postgres(t, "/var/tmp")
+	return postgres(t, "/var/tmp", nil)
 }
 
-func postgres(t testing.TB, parent string, settings ...string) *Database {
+// Standby runs an asynchronous standby of db until the test ends.
+func (db *Database) Standby() *Database {
+	db.t.Helper()
+	return postgres(db.t, "", db, fastSettings...)
+}
+
+// Promote makes a standby a primary. It receives no later commits of the old one.
+func (db *Database) Promote() {
+	db.t.Helper()
+	if db.Count("SELECT pg_promote()::int") != 1 {
+		db.t.Fatal("the standby was not promoted")
+	}
+}
+
+// postgres runs a standby of primary, or an empty server if primary is nil.
+func postgres(t testing.TB, parent string, primary *Database, settings ...string) *Database {
 	t.Helper()
 	binDir := postgresDir(t)
 	dir, err := os.MkdirTemp(parent, "fh-pg-")
@@ -76,7 +93,11 @@ func postgres(t testing.TB, parent string, settings ...string) *Database {
 		c.Env = []string{"PATH=" + os.Getenv("PATH"), "LC_ALL=C", "HOME=" + dir}
 		return c
 	}
-	proctest.Run(t, run("initdb", "-D", data, "-U", "freehold", "--auth=trust", "--no-sync", "-E", "UTF8"))
+	if primary == nil {
+		proctest.Run(t, run("initdb", "-D", data, "-U", "freehold", "--auth=trust", "--no-sync", "-E", "UTF8"))
+	} else {
+		proctest.Run(t, run("pg_basebackup", "-D", data, "-d", primary.DSN, "--write-recovery-conf", "--checkpoint=fast", "--no-sync"))
+	}
 	port := Port(t)
 	db := &Database{DSN: "host=127.0.0.1 port=" + port + " user=freehold dbname=postgres sslmode=disable"}
 	const fastShutdown = syscall.SIGINT // SIGTERM would wait for all sessions to end.

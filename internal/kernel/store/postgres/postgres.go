@@ -69,6 +69,7 @@ type database struct {
 	// generation is incremented when a call times out. Older connections are then replaced, because
 	// each of them could otherwise take another full timeout to fail.
 	generation atomic.Int64
+	history    history
 
 	ctx        context.Context // of the background work
 	stop       context.CancelFunc
@@ -205,6 +206,9 @@ func (db *database) begin(ctx context.Context, deadline time.Time, s *slot, sett
 			return nil
 		}
 		db.end(s)
+		if errors.Is(err, errConcurrentRollback) {
+			continue
+		}
 		if fresh || !s.pg.IsClosed() || isTimeout(err) {
 			return err
 		}
@@ -248,7 +252,7 @@ func (db *database) maintain(ctx context.Context, begin string, f func(*conn) er
 }
 
 // Read implements [sqlstore.Backend].
-func (db *database) Read(ctx context.Context, f func(sqlstore.Conn, int64) error) error {
+func (db *database) Read(ctx context.Context, f func(sqlstore.Conn, sqlstore.Position) error) error {
 	deadline := time.Now().Add(beginTimeout)
 	var s *slot
 	select {
@@ -260,10 +264,10 @@ func (db *database) Read(ctx context.Context, f func(sqlstore.Conn, int64) error
 	case <-time.After(beginTimeout):
 		return fmt.Errorf("%w: timed out waiting for a connection", store.ErrUnavailable)
 	}
-	var revision int64
+	var head sqlstore.Head
 	if err := db.begin(ctx, deadline, s, "", func(c *conn) (err error) {
 		c.queue(beginRead)
-		revision, err = c.revision()
+		head, err = db.readHead(c)
 		return err
 	}); err != nil {
 		db.readers <- s
@@ -278,21 +282,7 @@ func (db *database) Read(ctx context.Context, f func(sqlstore.Conn, int64) error
 		}()
 	}()
 	// A database error aborts the snapshot, so report it even if f ignored it.
-	return cmp.Or(f(s.conn, revision), s.err)
-}
-
-// revision returns the highest revision issued so far. It fails if the server has become read-only:
-// after a switchover, the old primary may keep running with stale data.
-func (c *conn) revision() (int64, error) {
-	head, err := c.head("SELECT version, revision, current_setting('default_transaction_read_only')::bool::int::bigint FROM freehold_head")
-	if err != nil {
-		return 0, err
-	}
-	revision, readOnly := head[1], head[2] != 0
-	if readOnly {
-		return 0, c.fail(errors.New("the server has become read-only"))
-	}
-	return revision, nil
+	return cmp.Or(f(s.conn, head.Position), s.err)
 }
 
 // Observe implements [sqlstore.Backend].

@@ -198,9 +198,9 @@ func TestDatabaseErrors(t *testing.T) {
 // In a planned switchover, the old primary becomes read-only and keeps running.
 func TestSwitchover(t *testing.T) {
 	t.Parallel()
-	old, promoted := services.Postgres(t), services.Postgres(t)
-	must(t, create(open(t, promoted.DSN), "1"))
-	url := "postgres://freehold@" + old.Address + "," + promoted.Address + "/postgres?sslmode=disable"
+	old := services.Postgres(t)
+	promoted := old.Standby()
+	url := failoverURL(old, promoted)
 	writer, reader := open(t, url), open(t, url)
 	w := watch(t, reader)
 	must(t, create(writer, "1"))
@@ -208,6 +208,7 @@ func TestSwitchover(t *testing.T) {
 	for range 20 { // Fill the pool.
 		must(t, get(reader, "1"))
 	}
+	promote(t, old, promoted)
 	old.Exec("ALTER SYSTEM SET default_transaction_read_only = on")
 	old.Exec("SELECT pg_reload_conf()")
 	wait.Until(t, "the old primary is read-only", func() (any, bool) {

@@ -114,8 +114,8 @@ func hasSchema(c *conn) (bool, error) {
 }
 
 // head runs a query of freehold_head whose first column is the version, and checks that version.
-func (c *conn) head(sql string) ([]int64, error) {
-	values, err := c.ints(sql)
+func (c *conn) head(sql string, args ...any) ([]int64, error) {
+	values, err := c.ints(sql, args...)
 	switch {
 	case err != nil:
 		return nil, err

@@ -63,7 +63,11 @@ func (db *database) listen(caughtUp func()) error {
 	defer context.AfterFunc(db.ctx, func() { _ = socket.Close() })()
 	for {
 		notified = false
-		if err := db.CatchUp(c, c.revision); err != nil {
+		head, err := db.readHead(c)
+		if err == nil {
+			err = db.CatchUp(c, head.Position)
+		}
+		if err != nil {
 			if isTimeout(err) {
 				db.generation.CompareAndSwap(c.generation, c.generation+1)
 			}
@@ -78,6 +82,5 @@ func (db *database) listen(caughtUp func()) error {
 		if c.pg.IsClosed() {
 			return classify(err)
 		}
-		err = nil
 	}
 }

@@ -51,10 +51,15 @@ func (db *database) write(ctx context.Context, f func(*conn, *sqlstore.Head) err
 		return c.err
 	}
 	c.saveHead(head)
-	if head.Revision != revision {
-		c.queue("SELECT pg_notify('"+channel+"', encode(?, 'escape'))", db.id)
+	if head.Revision == revision {
+		return c.commit()
 	}
-	return c.commit()
+	c.queue("SELECT pg_notify('"+channel+"', encode(?, 'escape'))", db.id)
+	if err := c.commit(); err != nil {
+		return err
+	}
+	db.history.recordCommit(head)
+	return nil
 }
 
 // lock begins a transaction and locks freehold_head. It waits until shortly before c.deadline. While it
@@ -62,12 +67,12 @@ func (db *database) write(ctx context.Context, f func(*conn, *sqlstore.Head) err
 func (db *database) lock(c *conn) (sqlstore.Head, error) {
 	for {
 		c.queue(beginWrite)
-		v, err := c.head("SELECT version, revision, time, layout, last_object, last_entry FROM freehold_head FOR UPDATE")
+		// A statement that waits for the lock does not see the holder's log entries, so the head is read
+		// by a second one in the same round trip.
+		c.queue("SELECT 1 FROM freehold_head FOR UPDATE")
+		head, err := db.readHead(c)
 		if err == nil {
-			revision, micros, layout := v[1], v[2], v[3]
-			lastObject, lastEntry := v[4], v[5]
-			c.lastID = map[string]int64{"objects": lastObject, "entries": lastEntry}
-			return sqlstore.Head{Revision: revision, Time: time.UnixMicro(micros).UTC(), Layout: layout}, nil
+			return head, nil
 		}
 		if sqlState(err) != codeLockTimeout || time.Until(c.deadline) < time.Second {
 			return sqlstore.Head{}, err

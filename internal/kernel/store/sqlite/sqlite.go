@@ -219,7 +219,7 @@ func (db *database) prepare(path, marked string, o Options) error {
 	for _, r := range db.conns[1:] {
 		db.readers <- r
 	}
-	db.head = sqlstore.Head{Revision: revision, Time: time.UnixMicro(newest).UTC()}
+	db.head = sqlstore.Head{Position: sqlstore.Position{Revision: revision}, Time: time.UnixMicro(newest).UTC()}
 	db.wal = wal{path: db.files.walPath, limit: walLimit}
 	return nil
 }
@@ -310,7 +310,7 @@ func lastRevision(c *conn) (int64, error) {
 }
 
 // Read implements [sqlstore.Backend].
-func (db *database) Read(ctx context.Context, f func(sqlstore.Conn, int64) error) (err error) {
+func (db *database) Read(ctx context.Context, f func(sqlstore.Conn, sqlstore.Position) error) (err error) {
 	var c *conn
 	select {
 	case c = <-db.readers:
@@ -335,7 +335,7 @@ func (db *database) Read(ctx context.Context, f func(sqlstore.Conn, int64) error
 	if err != nil {
 		return fmt.Errorf("begin view: %w", err)
 	}
-	return f(c, revision)
+	return f(c, sqlstore.Position{Revision: revision})
 }
 
 // Write implements [sqlstore.Backend].

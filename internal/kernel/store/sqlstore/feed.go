@@ -6,13 +6,16 @@ import (
 	"runtime"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
 // commit holds the changes of one transaction.
 type commit struct {
 	revision int64
-	changes  []change
+	// rollbacks is [Position.Rollbacks] when the commit was written or read.
+	rollbacks int64
+	changes   []change
 	// size is the approximate memory use in bytes.
 	size int
 }
@@ -27,6 +30,8 @@ type feed struct {
 	// recent holds consecutive revisions, starting at first.
 	recent []*commit
 	first  int64
+	// rollbacks is [Position.Rollbacks] of the commits in the feed. It changes only while mu is held.
+	rollbacks atomic.Int64
 	// size and maxSize are in bytes.
 	size, maxSize int
 	subscribers   map[string]map[*watcher]struct{}
@@ -52,7 +57,8 @@ func newFeed(maxSize int) *feed {
 	}
 }
 
-// publish makes commits visible to watchers, in order. It skips any that is not the next revision.
+// publish makes commits visible to watchers, in order. It skips any that is not the next revision,
+// or is from before a rollback.
 func (f *feed) publish(commits []*commit) {
 	if len(commits) == 0 {
 		return
@@ -62,7 +68,7 @@ func (f *feed) publish(commits []*commit) {
 	// The first revision that changes each kind.
 	kinds := map[string]int64{}
 	for _, c := range commits {
-		if c.revision != f.first+int64(len(f.recent)) {
+		if c.revision != f.first+int64(len(f.recent)) || c.rollbacks != f.rollbacks.Load() {
 			continue
 		}
 		f.recent = append(f.recent, c)
@@ -99,13 +105,9 @@ func (f *feed) last() int64 {
 	return f.first + int64(len(f.recent)) - 1
 }
 
-// catchUp advances the feed to revision, which other processes have committed. known is the feed's
-// position before revision was read, so a lower revision means that the database has lost commits.
-func (f *feed) catchUp(c Conn, kinds kindSet, known, revision int64) error {
-	if revision < known {
-		f.jump(revision, true)
-		return nil
-	}
+// catchUp advances the feed to a position that other processes have committed.
+func (f *feed) catchUp(c Conn, kinds kindSet, to Position) error {
+	revision := to.Revision
 	last := f.last()
 	if last >= revision {
 		return nil
@@ -116,6 +118,7 @@ func (f *feed) catchUp(c Conn, kinds kindSet, known, revision int64) error {
 			if err != nil {
 				return errStopScan // Watchers get the error when they read the log.
 			}
+			decoded.rollbacks = to.Rollbacks
 			f.publish([]*commit{decoded})
 			return nil
 		}, "SELECT revision, changes FROM log WHERE revision > ? AND revision <= ? ORDER BY revision", last, revision)
@@ -123,29 +126,32 @@ func (f *feed) catchUp(c Conn, kinds kindSet, known, revision int64) error {
 			return err
 		}
 	}
-	f.jump(revision, false)
+	f.jump(to)
 	return nil
 }
 
-// jump moves the feed forward to revision without the commits in between, which watchers then read
-// from the log table, unless they were compacted. If lost is set, the database has lost commits that
-// watchers may have seen: the feed moves back, and all watches end.
-func (f *feed) jump(revision int64, lost bool) {
+// Rewind ends all watches, and continues at a position with a higher count of rollbacks. The backend
+// must call it before it passes that count to a transaction.
+func (db *Store) Rewind(to Position) { db.feed.jump(to) }
+
+// jump moves the feed to a later position without the commits in between, which watchers then read
+// from the log table, unless they were compacted. A position after a rollback is later whatever its
+// revision, and ends all watches.
+func (f *feed) jump(to Position) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	next := f.first + int64(len(f.recent))
-	if revision < next && !lost {
+	rollbacks := f.rollbacks.Load()
+	if to.Rollbacks < rollbacks || (to.Rollbacks == rollbacks && to.Revision < next) {
 		return
 	}
+	f.rollbacks.Store(to.Rollbacks)
 	f.recent = nil
 	f.size = 0
-	f.first = revision + 1
+	f.first = to.Revision + 1
 	for kind, watchers := range f.subscribers {
 		for w := range watchers {
 			w.nextMatch.CompareAndSwap(0, next)
-			if lost {
-				w.lost.Store(true)
-			}
 		}
 		f.markDirty(kind)
 	}

@@ -15,7 +15,7 @@ func explainQuery(t *testing.T, db *Store, q store.Query) (page, count []string)
 	t.Helper()
 	p := planOf(q)
 	explain := func(sql string, args ...any) (lines []string) {
-		if err := db.backend.Read(t.Context(), func(c Conn, _ int64) error {
+		if err := db.backend.Read(t.Context(), func(c Conn, _ Position) error {
 			return c.QueryOnce(func(r Row) error {
 				lines = append(lines, r.Text(3))
 				return nil

@@ -15,10 +15,11 @@ var errTxDone = errors.New("transaction has already ended")
 
 // reader implements [store.Reader] on a connection with an open transaction.
 type reader struct {
-	conn     Conn
-	kinds    kindSet
-	revision int64
-	ended    bool
+	conn      Conn
+	kinds     kindSet
+	revision  int64
+	rollbacks int64
+	ended     bool
 	// ctx is nil in a write transaction, which cannot be canceled.
 	ctx context.Context
 	// rows is nil in a view.
@@ -46,6 +47,9 @@ var _ store.Reader = (*reader)(nil)
 
 // Revision implements [store.Reader].
 func (r *reader) Revision() int64 { return r.revision }
+
+// Rollbacks implements [store.Reader].
+func (r *reader) Rollbacks() int64 { return r.rollbacks }
 
 // Get implements [store.Reader].
 func (r *reader) Get(kind, name string) (*store.Object, error) {

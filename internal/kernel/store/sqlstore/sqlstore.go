@@ -52,10 +52,17 @@ type WriteConn interface {
 	Writes() int64
 }
 
-// Head is the state that each write transaction hands to the next.
-type Head struct {
+// Position is a point in the history of a database.
+type Position struct {
 	// Revision is the highest revision issued so far.
 	Revision int64
+	// Rollbacks is the value of [store.Reader.Rollbacks]. It is not stored.
+	Rollbacks int64
+}
+
+// Head is the state that each write transaction hands to the next.
+type Head struct {
+	Position
 	// Time is the time of the last transaction. It never decreases, even if the clock does.
 	Time time.Time
 	// Layout changes when a process that shares the database reindexes a kind.
@@ -64,8 +71,8 @@ type Head struct {
 
 // Backend is a database that has the store's tables.
 type Backend interface {
-	// Read calls f with a connection that sees a snapshot at revision.
-	Read(ctx context.Context, f func(c Conn, revision int64) error) error
+	// Read calls f with a connection that sees a snapshot at the given position.
+	Read(ctx context.Context, f func(c Conn, at Position) error) error
 	// Write calls f in a transaction that excludes all other writers. If f returns nil, Write
 	// commits the transaction and the changes to head. It may roll back and call f again if the
 	// transaction fails for lack of space. It is not called concurrently. After
@@ -160,8 +167,8 @@ func (db *Store) view(ctx context.Context, f func(*reader) error) error {
 		return store.ErrClosed
 	default:
 	}
-	return db.backend.Read(ctx, func(c Conn, revision int64) error {
-		r := &reader{conn: c, kinds: db.kinds, revision: revision, ctx: ctx}
+	return db.backend.Read(ctx, func(c Conn, at Position) error {
+		r := &reader{conn: c, kinds: db.kinds, revision: at.Revision, rollbacks: at.Rollbacks, ctx: ctx}
 		defer func() { r.ended = true }()
 		return f(r)
 	})
@@ -172,15 +179,9 @@ func (db *Store) Update(ctx context.Context, f func(store.Tx) error) error {
 	return db.writer.submit(ctx, func(t *tx) error { return f(t) })
 }
 
-// CatchUp delivers to watchers what other processes have committed. latest must return the current
-// revision of the database.
-func (db *Store) CatchUp(c Conn, latest func() (int64, error)) error {
-	known := db.feed.last()
-	revision, err := latest()
-	if err != nil {
-		return err
-	}
-	return db.feed.catchUp(c, db.kinds, known, revision)
+// CatchUp delivers to watchers what other processes have committed, up to the given position.
+func (db *Store) CatchUp(c Conn, to Position) error {
+	return db.feed.catchUp(c, db.kinds, to)
 }
 
 // probeInterval limits the writes with which CheckWrites tests whether a failure has ended.

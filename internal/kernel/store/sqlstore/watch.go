@@ -21,6 +21,9 @@ const scanLimit = 1000
 // readAheadLimit replaces scanLimit if [Options.ReadAhead] is set.
 const readAheadLimit = 128
 
+// errRolledBack ends the watches that started before the database lost commits.
+var errRolledBack = fmt.Errorf("%w: the database has gone back to an earlier revision", store.ErrCompacted)
+
 // watcher implements [store.Watcher]. Next and Ready must not be called concurrently.
 type watcher struct {
 	db *Store
@@ -34,8 +37,8 @@ type watcher struct {
 	nextMatch atomic.Int64
 	// backlog holds the batches up to cursor that were read ahead from the log table.
 	backlog []store.Batch
-	// lost is set if the database has gone back to an earlier revision.
-	lost atomic.Bool
+	// rollbacks is [Position.Rollbacks] at the start of the watch, which ends when that changes.
+	rollbacks int64
 	// woken is signaled when a watched kind changes.
 	woken     chan struct{}
 	closed    chan struct{}
@@ -51,9 +54,11 @@ func (db *Store) Watch(ctx context.Context, since int64, qs ...store.Query) (sto
 		return nil, err
 	}
 	initial := since == 0
+	rollbacks := db.feed.rollbacks.Load()
 	if !initial {
 		if err := db.view(ctx, func(r *reader) (err error) {
 			if since == store.Oldest {
+				rollbacks = r.rollbacks
 				since, err = r.compacted()
 				return err
 			}
@@ -63,7 +68,7 @@ func (db *Store) Watch(ctx context.Context, since int64, qs ...store.Query) (sto
 		}
 	}
 	w := &watcher{
-		db: db, queries: slices.Clone(qs), initial: initial, cursor: since,
+		db: db, queries: slices.Clone(qs), initial: initial, cursor: since, rollbacks: rollbacks,
 		woken: make(chan struct{}, 1), closed: make(chan struct{}),
 	}
 	if !initial {
@@ -128,8 +133,8 @@ func (w *watcher) checkOpen(ctx context.Context) error {
 		return store.ErrClosed
 	default:
 	}
-	if w.lost.Load() {
-		return fmt.Errorf("%w: the database has gone back to an earlier revision", store.ErrCompacted)
+	if w.rollbacks != w.db.feed.rollbacks.Load() {
+		return errRolledBack
 	}
 	return ctx.Err()
 }
@@ -138,6 +143,9 @@ func (w *watcher) checkOpen(ctx context.Context) error {
 func (w *watcher) snapshot(ctx context.Context) (store.Batch, error) {
 	batch := store.Batch{Initial: true}
 	err := w.db.view(ctx, func(r *reader) error {
+		if r.rollbacks != w.rollbacks {
+			return errRolledBack
+		}
 		batch.Revision, batch.Events = r.revision, nil
 		seen := map[objectKey]bool{}
 		for _, q := range w.queries {

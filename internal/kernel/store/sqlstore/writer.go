@@ -215,11 +215,12 @@ func (w *writer) tryCommit(batch []*request) (commits []*commit, n int, err erro
 		}
 		rows := rowCache{}
 		for size := 0; n < len(batch) && size < maxBatchBytes; n++ {
-			commit, err := w.runRequest(c, rows, batch[n], head.Revision)
+			commit, err := w.runRequest(c, rows, batch[n], head.Position)
 			if err != nil {
 				return err
 			}
 			if commit != nil {
+				commit.rollbacks = head.Rollbacks
 				commits = append(commits, commit)
 				head.Revision = commit.revision
 				size += commit.size
@@ -254,13 +255,13 @@ func (w *writer) synchronize(c Conn, head *Head) error {
 		}
 		w.layout = head.Layout
 	}
-	return w.feed.catchUp(c, w.kinds, w.feed.last(), head.Revision)
+	return w.feed.catchUp(c, w.kinds, head.Position)
 }
 
 // runRequest runs r in a savepoint, so that it can fail without rerunning the rest of the batch.
 // The callback's error is stored in r.err. The returned error is a database error, which aborts the
 // whole transaction.
-func (w *writer) runRequest(conn WriteConn, rows rowCache, r *request, revision int64) (*commit, error) {
+func (w *writer) runRequest(conn WriteConn, rows rowCache, r *request, at Position) (*commit, error) {
 	r.err = r.ctx.Err()
 	if r.err != nil {
 		return nil, nil
@@ -275,10 +276,10 @@ func (w *writer) runRequest(conn WriteConn, rows rowCache, r *request, revision 
 		return nil, fmt.Errorf("create savepoint: %w", err)
 	}
 	t := &tx{
-		reader: reader{conn: conn, kinds: w.kinds, revision: revision, rows: rows},
+		reader: reader{conn: conn, kinds: w.kinds, revision: at.Revision, rollbacks: at.Rollbacks, rows: rows},
 		writes: conn,
 		now:    w.now,
-		next:   revision + 1,
+		next:   at.Revision + 1,
 	}
 	defer func() { t.ended = true }()
 	r.err = w.backend.Observe(w.call(r, t))
