@@ -17,7 +17,8 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// maxBytes returns the size of the largest file that hosts accept.
+// maxBytes returns the size of the largest file that an image may upload or download. It does not
+// apply to snapshots.
 func maxBytes(file string) int64 {
 	if file == atlasv1.FileRootFS {
 		return 64 << 30

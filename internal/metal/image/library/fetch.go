@@ -24,6 +24,10 @@ import (
 // maxBootBytes is the maximum size of a kernel or initrd.
 const maxBootBytes = 1 << 30
 
+// maxDiskBytes admits a snapshot of the largest disk, with an eighth for the overhead of its format.
+// In practice the storage pool is the limit, because a fetch reserves space before it writes.
+const maxDiskBytes = (metalv1.MaxDiskMiB + metalv1.MaxDiskMiB/8) << 20
+
 // fetch is an image download in progress.
 type fetch struct {
 	library *Library

@@ -44,7 +44,7 @@ type Config struct {
 	// Server is the server that the host has joined, if any.
 	Server outbound.Origin
 
-	// MaxBytes limits a disk's size, both as served and decompressed (default 64 GiB).
+	// MaxBytes limits a disk's size, both as served and decompressed (default maxDiskBytes).
 	MaxBytes int64
 	// StallTimeout is how long a server may send nothing (default 30 s).
 	StallTimeout time.Duration
@@ -149,7 +149,7 @@ func defaults(c *Config) {
 	c.FetchTimeout = cmp.Or(c.FetchTimeout, 6*time.Hour)
 	c.Backoff = cmp.Or(c.Backoff, time.Second)
 	c.FailureBackoff = cmp.Or(c.FailureBackoff, 15*time.Second)
-	c.MaxBytes = cmp.Or(c.MaxBytes, 64<<30)
+	c.MaxBytes = cmp.Or(c.MaxBytes, maxDiskBytes)
 	c.MaxAttempts = cmp.Or(c.MaxAttempts, 5)
 	c.Parallel = cmp.Or(c.Parallel, 3)
 	if c.Now == nil {

@@ -336,6 +336,31 @@ func TestImageExceedsCapacity(t *testing.T) {
 	}
 }
 
+// A snapshot can be as large as any disk. The server only declares the size, and sends much less.
+func TestOnlyCapacityLimitsLargeDisk(t *testing.T) {
+	const sizeMiB = metalv1.MaxDiskMiB
+	for name, c := range map[string]struct {
+		totalMiB int64
+		want     error
+	}{
+		"download starts": {2 * sizeMiB, image.ErrUnavailable},
+		"no space":        {sizeMiB / 2, vm.ErrInsufficientCapacity},
+	} {
+		t.Run(name, func(t *testing.T) {
+			fx := newFixture(t)
+			fx.totalMiB = c.totalMiB
+			fx.config.MaxBytes = 0
+			fx.open()
+			disk := random(mib)
+			fx.server.files["/disk"] = disk
+			fx.server.set(func() { fx.server.claim = sizeMiB * mib })
+			if _, err := fx.ensure(fx.image("snapshot", "/disk", disk), "vm"); !errors.Is(err, c.want) {
+				t.Errorf("got %v, want %v", err, c.want)
+			}
+		})
+	}
+}
+
 func TestReleaseCancelsFetch(t *testing.T) {
 	fx := newFixture(t)
 	disk := random(mib)
