@@ -47,7 +47,7 @@ func Register(r *resource.Registry) (commands []*cobra.Command, actions map[stri
 			a.createImageCommand(), a.createVMCommand(), a.createSnapshotCommand(),
 		},
 		"start":    {a.startCommand()},
-		"stop":     {a.powerCommand(atlasv1.PowerStopped, "stop", "Shut a VM down, by force after 30 seconds")},
+		"stop":     {a.powerCommand(atlasv1.PowerStopped, "stop", "Shut a VM down, by force after 90 seconds")},
 		"pause":    {a.powerCommand(atlasv1.PowerPaused, "pause", "Suspend a VM in memory until it is started")},
 		"restart":  {a.restartCommand()},
 		"resize":   {a.resizeCommand()},

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"net/netip"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -96,17 +97,33 @@ func TestKillAtShutdownDeadline(t *testing.T) {
 		return f
 	}
 	ok[*vm.Record](r)(r.SetPower(t.Context(), "a", metalv1.PowerStopped))
-	r.advance(29 * time.Second)
-	if state := r.host.Instance("a").State; state != vm.Running || presses != 6 {
-		t.Fatalf("state after 29 s and %d button presses = %s", presses, state)
+	r.advance(89 * time.Second)
+	if state := r.host.Instance("a").State; state != vm.Running || presses != 18 {
+		t.Fatalf("state after 89 s and %d button presses = %s", presses, state)
 	}
 	// The deadline survives a daemon restart.
 	r.start()
 	r.advance(2 * time.Second)
 	if state := r.host.Instance("a").State; state != vm.Absent {
-		t.Fatalf("state after 31 s = %s", state)
+		t.Fatalf("state after 91 s = %s", state)
 	}
 	r.want(r.get("a"), metalv1.StateStopped)
+}
+
+func TestOnlyForcedShutdownIsLogged(t *testing.T) {
+	for delay, wantForced := range map[time.Duration]bool{80 * time.Second: false, 100 * time.Second: true} {
+		r := newFixture(t)
+		r.running("a")
+		r.host.IgnorePowerButton("a", true)
+		ok[*vm.Record](r)(r.SetPower(t.Context(), "a", metalv1.PowerStopped))
+		r.advance(delay)
+		r.host.IgnorePowerButton("a", false)
+		r.advance(time.Minute)
+		r.want(r.get("a"), metalv1.StateStopped)
+		if log := r.log.String(); strings.Contains(log, "guest did not shut down in time") != wantForced {
+			t.Errorf("log of a guest that needs %s: %s", delay, log)
+		}
+	}
 }
 
 func TestStopPausedGuest(t *testing.T) {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"maps"
 	"os"
 	"path/filepath"
@@ -20,6 +21,7 @@ import (
 	"freehold.dev/freehold/internal/metal/controller"
 	"freehold.dev/freehold/internal/metal/metaltest"
 	"freehold.dev/freehold/internal/metal/vm"
+	"freehold.dev/freehold/internal/testkit"
 )
 
 // tb is implemented by both testing.T and rapid.T.
@@ -37,7 +39,8 @@ type fixture struct {
 	host  *metaltest.Host
 	store store.Store // without faults
 	*vm.Manager
-	c *controller.Controller
+	c   *controller.Controller
+	log testkit.Buffer
 
 	mu       sync.Mutex
 	woken    map[string]bool
@@ -124,7 +127,7 @@ func (r *fixture) start() {
 	r.host.Restart()
 	r.c = controller.New(controller.Config{
 		Store: fillableStore{r.host.Store(r.store), r}, Ports: r.host.Ports(r.wake), Wake: r.wake, UIDBase: uidBase, Now: r.host.Now,
-		DiskFault: r.diskFault,
+		DiskFault: r.diskFault, Logger: slog.New(slog.NewTextHandler(&r.log, nil)),
 	})
 	r.mu.Lock()
 	r.woken, r.timers, r.failures = map[string]bool{}, map[string]time.Time{}, map[string]int{}

@@ -39,7 +39,7 @@ func (d *daemon) buildMigrations(l net.Listener, capacity vm.Host, tokens *token
 			}
 			return tokens.CheckMigration(r, text, want)
 		},
-		Wait: 40 * time.Second, // longer than a guest may take to shut down
+		Wait: 40 * time.Second, // below the destination's request timeout; it asks again if a guest needs longer
 		Now:  time.Now, Logger: d.logger,
 	})
 	client := &transfer.Client{TLS: d.peerTLS, Hypervisor: d.hypervisor, RestoreConnections: d.restoreConnections}

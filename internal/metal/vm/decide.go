@@ -74,8 +74,9 @@ const (
 	MaxRetryDelay = 5 * time.Minute
 	// backoffReset is how long an action must go without failing for its backoff to reset.
 	backoffReset = 10 * time.Minute
-	// shutdownGrace is how long a guest has to shut down before it is killed.
-	shutdownGrace = 30 * time.Second
+	// shutdownGrace is how long a guest has to shut down before it is killed. It matches the time
+	// that a guest gets when its host shuts down.
+	shutdownGrace = 90 * time.Second
 	// The power button is pressed repeatedly, because a booting guest ignores it.
 	powerButtonInterval = 5 * time.Second
 	// diskPollInterval is how often the host's disk is checked while a guest waits for it.
@@ -461,6 +462,13 @@ func (d *decision) stop() Step {
 		return d.do(DoResume) // a paused guest cannot handle the power button
 	}
 	return d.do(DoPowerButton)
+}
+
+// ShutdownTimedOut reports whether the DoKill that [Decide] returned ends a guest that did not shut
+// down in time, rather than one that has powered off or must not run because of a migration.
+func ShutdownTimedOut(r *Record, obs Observation) bool {
+	d := &decision{record: r, spec: r.Spec, status: r.Status, obs: obs}
+	return obs.Instance.State != Halted && !d.mustKill()
 }
 
 // resumeAfterIOError resumes a guest that QEMU paused on a disk write error: as soon as the fault of
