@@ -64,6 +64,9 @@ func (n *Network) Connections(slot int, spec metalv1.NetworkSpec) ([]network.Con
 		}
 	}
 	slices.SortFunc(all, func(a, b network.Connection) int { return cmp.Compare(b.TimeoutSeconds, a.TimeoutSeconds) })
+	if len(all) > network.MaxConnections {
+		n.Log.Warn("migrating VM has too many connections; some may break", "slot", slot, "omitted", len(all)-network.MaxConnections)
+	}
 	return all[:min(len(all), network.MaxConnections)], nil
 }
 

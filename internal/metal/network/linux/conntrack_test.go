@@ -5,13 +5,17 @@ package linux
 import (
 	"fmt"
 	"io"
+	"log/slog"
 	"net"
 	"net/netip"
+	"strings"
+	"syscall"
 	"testing"
 	"time"
 
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/metal/network"
+	"freehold.dev/freehold/internal/testkit"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -34,6 +38,39 @@ func (n *namespace) connectTo(t *testing.T, other *namespace, address string) (c
 	}
 	t.Cleanup(func() { client.Close(); server.Close() })
 	return client, server
+}
+
+func TestOmittedConnectionsAreLogged(t *testing.T) {
+	m := newTestHost(t)
+	var log testkit.Buffer
+	m.net.Log = slog.New(slog.NewTextHandler(&log, nil))
+	spec := metalv1.NetworkSpec{Egress: metalv1.EgressUplink, PublicIPv4: netip.MustParseAddr("192.0.2.50")}
+	m.ensure(1, spec)
+	var all []network.Connection
+	for i := range uint16(network.MaxConnections + 1) {
+		all = append(all, network.Connection{
+			Protocol: syscall.IPPROTO_TCP, TimeoutSeconds: 86400, Guest: netip.AddrPortFrom(guest4, 80),
+			External: netip.AddrPortFrom(spec.PublicIPv4, 80), Remote: netip.AddrPortFrom(netip.MustParseAddr(outside4), 1024+i),
+		})
+	}
+	all[0].TimeoutSeconds = 3600
+	for _, batch := range [][]network.Connection{all[:1], all[1:]} {
+		if err := m.net.RestoreConnections(1, spec, batch); err != nil {
+			t.Fatal(err)
+		}
+	}
+	moved, err := m.net.Connections(1, spec)
+	if err != nil || len(moved) != network.MaxConnections {
+		t.Fatalf("got %d connections, %v", len(moved), err)
+	}
+	for _, c := range moved {
+		if c.Remote == all[0].Remote {
+			t.Error("kept the connection that expires first")
+		}
+	}
+	if !strings.Contains(log.String(), "omitted=1") {
+		t.Errorf("log lacks the omitted connection: %s", log.String())
+	}
 }
 
 // The VM moves to other slots of one host, which therefore also has stale entries for it.
