@@ -13,8 +13,8 @@ import (
 var meshSubnets = []string{"0.0.0.0/0", "!198.18.0.0/30"}
 
 // atlasPatch makes the cluster's components on a VM reach each other over the mesh. The API server
-// needs no setting, because it advertises the kubelet's address. layers are the user's patches.
-func atlasPatch(spec cloudv1.TenantSpec, role cloudv1.Role, layers []string) string {
+// needs no setting, because it advertises the kubelet's address.
+func atlasPatch(role cloudv1.Role) string {
 	patch := object{"machine": object{
 		"install": object{"disk": "/dev/vda"},
 		"kubelet": object{"nodeIP": object{"validSubnets": meshSubnets}},
@@ -22,18 +22,36 @@ func atlasPatch(spec cloudv1.TenantSpec, role cloudv1.Role, layers []string) str
 	if role != cloudv1.RoleControlPlane {
 		return patchOf(patch)
 	}
-	cluster := object{
+	patch["cluster"] = object{
 		"etcd": object{"advertisedSubnets": meshSubnets},
 		// Traffic to the public address arrives at the shared one, which kube-proxy ignores by default.
 		"proxy": object{"extraArgs": object{"nodeport-addresses": "0.0.0.0/0"}},
 	}
-	// Talos rejects flannel's settings if a patch selects another CNI.
-	patched := slices.ContainsFunc(layers, func(patch string) bool { return strings.Contains(patch, "cni") })
-	if cni := spec.Plugins.CNI.Type; !patched && (cni == "" || cni == cloud.CNIFlannel) {
-		// By default, flannel uses the first address of the interface, which all guests share.
-		flannel := object{"extraArgs": []string{"--iface-regex=^(10|100|172|192)[.]"}}
-		cluster["network"] = object{"cni": object{"name": cloud.CNIFlannel, "flannel": flannel}}
-	}
-	patch["cluster"] = cluster
 	return patchOf(patch)
+}
+
+// flannelPatches makes flannel use the mesh address instead of the interface's first address, which all
+// guests share. The result must be applied after the patches of in, which include layers, the user's
+// patches. It is empty if they select an interface, or another CNI, for which Talos rejects the setting.
+func flannelPatches(spec cloudv1.TenantSpec, in ConfigInput, layers []string) []string {
+	needed := spec.Plugins.CNI.Type == "" || spec.Plugins.CNI.Type == cloud.CNIFlannel
+	mayDeselect := needed && mentions(layers, "cni")
+	if mayDeselect || mentions(layers, cloud.CNIFlannel) {
+		cluster := patchedCluster(in)
+		if cluster == nil {
+			return nil
+		}
+		cni := cluster.Network().CNI()
+		needed = cni.Name() == cloud.CNIFlannel && !slices.ContainsFunc(cni.Flannel().ExtraArgs(), selectsInterface)
+	}
+	if !needed {
+		return nil
+	}
+	cni := object{"name": cloud.CNIFlannel, "flannel": object{"extraArgs": []string{"--iface-regex=^(10|100|172|192)[.]"}}}
+	return []string{patchOf(object{"cluster": object{"network": object{"cni": cni}}})}
+}
+
+// selectsInterface reports whether arg is flannel's --iface, --iface-regex or --iface-can-reach.
+func selectsInterface(arg string) bool {
+	return strings.HasPrefix(strings.TrimLeft(arg, "-"), "iface")
 }

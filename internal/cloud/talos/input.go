@@ -11,6 +11,7 @@ import (
 
 	"github.com/aymanbagabas/go-udiff"
 	"github.com/siderolabs/talos/pkg/machinery/config"
+	configdoc "github.com/siderolabs/talos/pkg/machinery/config/config"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
@@ -26,34 +27,70 @@ func InputOf(t *cloud.Tenant, objects []*cloud.ConfigPatch, g *cloud.NodeGroup) 
 	layers := cloud.Layers(&t.Spec, objects, cloud.GroupRole(g), g.Spec.ConfigPatches)
 	patches := basePatches(t.Spec, cloud.GroupRole(g), t.Status.CNIRevision)
 	if g.Spec.ProviderClass == cloud.ClassAtlas {
-		patches = append(patches, atlasPatch(t.Spec, cloud.GroupRole(g), layers))
+		patches = append(patches, atlasPatch(cloud.GroupRole(g)))
 	}
 	patches = append(patches, layers...)
-	if cloud.GroupRole(g) == cloudv1.RoleControlPlane {
-		patches = append(patches, endpointPatches(t, layers)...)
-	}
-	return ConfigInput{
+	in := ConfigInput{
 		Cluster: t.Name, Endpoint: cloud.EndpointOf(t), Role: cloud.GroupRole(g),
 		TalosVersion: version, Contract: cloud.OlderContract(t, g), KubernetesVersion: t.Spec.KubernetesVersion, Patches: patches,
 	}
+	if in.Role != cloudv1.RoleControlPlane {
+		return in
+	}
+	if g.Spec.ProviderClass == cloud.ClassAtlas {
+		in.Patches = append(in.Patches, flannelPatches(t.Spec, in, layers)...)
+	}
+	in.Patches = append(in.Patches, endpointPatches(t, in, layers)...)
+	return in
+}
+
+// mentions reports whether one of the patches contains text. It only rules out that they set a field,
+// which saves generating a configuration: the text may also be in a comment or an unrelated value.
+func mentions(patches []string, text string) bool {
+	return slices.ContainsFunc(patches, func(patch string) bool { return strings.Contains(patch, text) })
+}
+
+// patchedCluster returns the cluster section of the configuration for in. It returns nil if in is
+// invalid, which generating the configuration reports.
+func patchedCluster(in ConfigInput) configdoc.ClusterConfig {
+	cfg, err := preview(in, nil)
+	if err != nil {
+		return nil
+	}
+	return cfg.Cluster()
+}
+
+// withoutPatchedArgs returns the names of those API server arguments that the patches of in do not set.
+// layers are the user's patches among them.
+func withoutPatchedArgs(in ConfigInput, layers []string, names ...string) []string {
+	if !slices.ContainsFunc(names, func(name string) bool { return mentions(layers, name) }) {
+		return names
+	}
+	cluster := patchedCluster(in)
+	if cluster == nil {
+		return nil
+	}
+	args := cluster.APIServer().ExtraArgs()
+	return slices.DeleteFunc(names, func(name string) bool {
+		_, set := args[name]
+		return set
+	})
 }
 
 // endpointPatches adds the VIP to the API server's certificate, and keeps service account tokens
 // valid after the endpoint has moved, because Talos derives their issuer and audience from the
 // endpoint. The result must be applied after layers, the user's patches, because a JSON patch may
-// replace all arguments at once. It omits any argument that one of the layers mentions.
-func endpointPatches(t *cloud.Tenant, layers []string) []string {
+// replace all arguments at once. It omits any argument that one of the layers sets.
+func endpointPatches(t *cloud.Tenant, in ConfigInput, layers []string) []string {
 	apiServer := object{}
 	args := object{}
 	if vip := t.Spec.ControlPlaneVIP; vip != "" {
 		apiServer["certSANs"] = []string{vip}
 	}
 	if issuer := cloud.IssuerOf(t); issuer != cloud.EndpointOf(t) {
-		for _, name := range []string{"service-account-issuer", "api-audiences"} {
-			if !slices.ContainsFunc(layers, func(patch string) bool { return strings.Contains(patch, name) }) {
-				args[name] = issuer
-				apiServer["extraArgs"] = args
-			}
+		for _, name := range withoutPatchedArgs(in, layers, "service-account-issuer", "api-audiences") {
+			args[name] = issuer
+			apiServer["extraArgs"] = args
 		}
 	}
 	if len(apiServer) == 0 {
