@@ -37,6 +37,8 @@ type ConfigSettings struct {
 	Fixed map[string]string
 	// Addresses holds the static addresses, each with the field that sets it.
 	Addresses map[netip.Addr]string
+	// KubernetesTags holds the image tags of the Kubernetes components in use, by field and without "v".
+	KubernetesTags map[string]string
 	// These are empty unless a patch sets them.
 	Hostname          string
 	Nameservers, VIPs []netip.Addr

@@ -81,7 +81,7 @@ func (c TenantChange) Validate(rules Rules) (errs field.ErrorList) {
 		errs = append(errs, c.validateConfigs(rules)...)
 	}
 	if len(errs) == 0 {
-		errs = c.validateInstallers(rules)
+		errs = append(c.validateInstallers(rules), c.validateKubernetesImages(rules)...)
 	}
 	return errs
 }

@@ -3,8 +3,10 @@ package cloud
 import (
 	"fmt"
 	"slices"
+	"strings"
 
 	"k8s.io/apimachinery/pkg/util/validation/field"
+	utilversion "k8s.io/apimachinery/pkg/util/version"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 )
@@ -57,6 +59,50 @@ func validateUpgrade(
 		}
 	}
 	return nil
+}
+
+// validateKubernetesImages rejects a new Kubernetes version that a patch keeps a machine from running.
+func (c TenantChange) validateKubernetesImages(rules Rules) field.ErrorList {
+	to := c.New.Spec.KubernetesVersion
+	if c.Old == nil || c.Old.Spec.KubernetesVersion == to {
+		return nil
+	}
+	sources := configSources{c.New, c.Groups, c.Patches}
+	for _, m := range c.Machines {
+		check, _ := sources.machineCheck(m)
+		if m.Deleting() || len(check.Patches) == 0 {
+			continue
+		}
+		pinned := pinnedImages(rules.Talos.Settings(check).KubernetesTags, c.Old.Spec.KubernetesVersion, to)
+		if len(pinned) > 0 {
+			return field.ErrorList{field.Invalid(field.NewPath("spec", "kubernetesVersion"), to, fmt.Sprintf(
+				"a patch pins %s of machine %s, which would not get this version; pause the tenant, "+
+					"remove each pinned image from its patch or give it the tag v%s, then set the version and resume the tenant",
+				strings.Join(pinned, ", "), m.Name, to))}
+		}
+	}
+	return nil
+}
+
+// pinnedImages returns the sorted fields whose tags do not follow a change of version. It ignores
+// suffixes, as in 1.35.0-fat. Only a later tag prevents a revert, so that reverting never requires an upgrade.
+func pinnedImages(tags map[string]string, from, to string) (fields []string) {
+	wanted, err := utilversion.ParseGeneric(to)
+	if err != nil {
+		return nil // validateVersions reports it.
+	}
+	previous, err := utilversion.ParseGeneric(from)
+	reverts := err == nil && wanted.LessThan(previous)
+	for name, tag := range tags {
+		tagged, err := utilversion.ParseGeneric(tag)
+		later := err == nil && wanted.LessThan(tagged)
+		earlierOrUnknown := err != nil || tagged.LessThan(wanted)
+		if later || (earlierOrUnknown && !reverts) {
+			fields = append(fields, name)
+		}
+	}
+	slices.Sort(fields)
+	return fields
 }
 
 func validateMaxUnavailable(g *NodeGroup, at *field.Path) field.ErrorList {

@@ -31,3 +31,54 @@ func TestPinnedInstallerRejectsNewVersion(t *testing.T) {
 		}
 	}
 }
+
+func TestPinnedKubernetesImageRejectsNewVersion(t *testing.T) {
+	digest := "@sha256:" + strings.Repeat("0", 64)
+	kubelet := func(suffix string) string { return "machine: {kubelet: {image: 'r.lan/kubelet" + suffix + "'}}" }
+	component := func(name string) string { return "cluster: {" + name + ": {image: 'r.lan/image:v1.35.1'}}" }
+	for name, c := range map[string]struct {
+		patch, to string // The tenant starts at 1.35.1.
+		worker    bool
+		pinned    string
+	}{
+		"kubelet":              {patch: kubelet(":v1.35.1"), to: "1.35.2", worker: true, pinned: "machine.kubelet.image"},
+		"API server":           {patch: component("apiServer"), to: "1.35.2", pinned: "cluster.apiServer.image"},
+		"controller manager":   {patch: component("controllerManager"), to: "1.35.2", pinned: "cluster.controllerManager.image"},
+		"scheduler":            {patch: component("scheduler"), to: "1.35.2", pinned: "cluster.scheduler.image"},
+		"proxy":                {patch: component("proxy"), to: "1.35.2", pinned: "cluster.proxy.image"},
+		"digest":               {patch: kubelet(digest), to: "1.35.2", pinned: "machine.kubelet.image"},
+		"disabled proxy":       {patch: "cluster: {proxy: {disabled: true, image: 'r.lan/proxy:v1.35.1'}}", to: "1.35.2"},
+		"unused on a worker":   {patch: component("apiServer"), to: "1.35.2", worker: true},
+		"patch edited first":   {patch: kubelet(":v1.35.2-fat" + digest), to: "1.35.2"},
+		"other edit":           {patch: kubelet(":v1.35.2"), to: "1.35.1"},
+		"revert":               {patch: kubelet(":v1.35.0"), to: "1.35.0"},
+		"revert, older pin":    {patch: kubelet(":v1.34.0"), to: "1.35.0"},
+		"revert, digest":       {patch: kubelet(digest), to: "1.35.0"},
+		"revert has no effect": {patch: kubelet(":v1.35.1"), to: "1.35.0", pinned: "machine.kubelet.image"},
+	} {
+		for _, target := range []string{"", "m"} {
+			rules := cloud.Rules{Talos: api.TalosRules{}}
+			old := &cloud.Tenant{Spec: cloudv1.TenantSpec{TalosVersion: "1.12.6", KubernetesVersion: "1.35.1", Paused: true}}
+			old.Name = "prod"
+			m := &cloud.Machine{}
+			m.Name = "m"
+			m.Labels = map[string]string{cloudv1.LabelRole: string(cloudv1.RoleControlPlane)}
+			if c.worker {
+				m.Labels[cloudv1.LabelRole] = string(cloudv1.RoleWorker)
+			}
+			machines := []*cloud.Machine{m}
+			patch := &cloud.ConfigPatch{Spec: cloudv1.ConfigPatchSpec{Patch: c.patch, TargetMachine: target}}
+			if errs := (cloud.ConfigPatchChange{New: patch, Tenant: old, Machines: machines}).Validate(rules); len(errs) > 0 {
+				t.Fatalf("%s: the patch cannot be edited before the version: %v", name, errs)
+			}
+			next := *old
+			next.Spec.KubernetesVersion = c.to
+			next.Spec.Paused = false
+			errs := cloud.TenantChange{New: &next, Old: old, Machines: machines, Patches: []*cloud.ConfigPatch{patch}}.Validate(rules)
+			rejected := len(errs) > 0
+			if rejected != (c.pinned != "") || (rejected && !strings.Contains(errs[0].Error(), "pins "+c.pinned)) {
+				t.Errorf("%s, target %q: errors = %v, want pinned field %q", name, target, errs, c.pinned)
+			}
+		}
+	}
+}

@@ -22,7 +22,7 @@ func SettingsOf(in ConfigInput) (_ cloud.ConfigSettings, err error) {
 	if err != nil {
 		return cloud.ConfigSettings{}, err
 	}
-	s := cloud.ConfigSettings{Fixed: fixedSettings(cfg), Addresses: staticAddresses(cfg), VIPs: VirtualIPs(cfg)}
+	s := cloud.ConfigSettings{Fixed: fixedSettings(cfg), Addresses: staticAddresses(cfg), VIPs: VirtualIPs(cfg), KubernetesTags: kubernetesTags(cfg)}
 	if h := cfg.NetworkHostnameConfig(); h != nil {
 		s.Hostname = h.Hostname()
 	}
@@ -30,6 +30,21 @@ func SettingsOf(in ConfigInput) (_ cloud.ConfigSettings, err error) {
 		s.Nameservers = r.Resolvers()
 	}
 	return s, nil
+}
+
+func kubernetesTags(cfg config.Provider) map[string]string {
+	tags := map[string]string{"machine.kubelet.image": VersionOf(cfg.Machine().Kubelet().Image())}
+	if !cfg.Machine().Type().IsControlPlane() {
+		return tags
+	}
+	c := cfg.Cluster()
+	tags["cluster.apiServer.image"] = VersionOf(c.APIServer().Image())
+	tags["cluster.controllerManager.image"] = VersionOf(c.ControllerManager().Image())
+	tags["cluster.scheduler.image"] = VersionOf(c.Scheduler().Image())
+	if c.Proxy().Enabled() {
+		tags["cluster.proxy.image"] = VersionOf(c.Proxy().Image())
+	}
+	return tags
 }
 
 func fixedSettings(cfg config.Provider) map[string]string {
