@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -18,6 +19,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/importer"
 	"freehold.dev/freehold/internal/cloud/provider"
 	"freehold.dev/freehold/internal/cloud/talos"
+	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/talosim"
 )
@@ -40,6 +42,18 @@ func (a *fakeApplier) SeedState(tx store.Tx, t *cloud.Tenant, secrets *talos.Sec
 
 // prepareImport returns a function that imports the cluster of a tenant once that has been released.
 func (r *env) prepareImport(tenant, endpoint string) func() *importer.Plan {
+	attempt := r.prepareImportAttempt(tenant, endpoint)
+	return func() *importer.Plan {
+		p, err := attempt()
+		if err != nil {
+			r.Fatal(err)
+		}
+		return p
+	}
+}
+
+// prepareImportAttempt is like prepareImport for an import that may fail.
+func (r *env) prepareImportAttempt(tenant, endpoint string) func() (*importer.Plan, error) {
 	creds, err := r.access.Credentials(r.Context(), tenant)
 	if err != nil {
 		r.Fatal(err)
@@ -48,16 +62,12 @@ func (r *env) prepareImport(tenant, endpoint string) func() *importer.Plan {
 	if err != nil {
 		r.Fatal(err)
 	}
-	return func() *importer.Plan {
+	return func() (*importer.Plan, error) {
 		im := importer.Importer{
 			Store: r.store, States: r.applier.(*fakeApplier), Dialer: r.access.Dialer,
 			Rules: cloud.Rules{Talos: api.TalosRules{}, Providers: provider.Default()},
 		}
-		p, err := im.Import(r.Context(), tenant, cloudv1.ImportRequest{Talosconfig: string(talosconfig)}, false)
-		if err != nil {
-			r.Fatal(err)
-		}
-		return p
+		return im.Import(r.Context(), tenant, cloudv1.ImportRequest{Talosconfig: string(talosconfig)}, false)
 	}
 }
 
@@ -110,4 +120,36 @@ func TestReleaseAndImport(t *testing.T) {
 			r.Errorf("%d machines are in the pool, want 4", n)
 		}
 	})
+}
+
+func TestImportRefusesStagedConfiguration(t *testing.T) {
+	for name, c := range map[string]struct {
+		suffix  string
+		refused bool
+	}{
+		"new document": {"---\napiVersion: v1alpha1\nkind: ExtensionServiceConfig\nname: vpn\nenvironment: [A=b]\n", true},
+		"comment":      {"# no effect\n", false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			inVirtualTime(t, 0, func(r *env) {
+				s := r.activeProd(1, 1, 0)
+				worker := s.At("w-0")
+				staged := string(r.simulated(worker).Config()) + c.suffix
+				err := r.access.Call(r.Context(), worker, func(c *machineapi.Client) error {
+					_, err := c.Apply(r.Context(), []byte(staged), machineapi.ApplyStaged)
+					return err
+				})
+				if err != nil {
+					r.Fatal(err)
+				}
+				attempt := r.prepareImportAttempt("prod", cloud.HostOf(s.At("cp-0")))
+				r.deleteKeepingCluster("prod")
+				_, err = attempt()
+				refused := errors.Is(err, cloud.ErrRefused) && strings.Contains(err.Error(), "staged")
+				if refused != c.refused || (err != nil && !refused) {
+					r.Errorf("Import = %v, want refused = %t", err, c.refused)
+				}
+			})
+		})
+	}
 }

@@ -153,6 +153,28 @@ func (s *survey) run(ctx context.Context, explicit, hints []string) error {
 			return cloud.Refusedf("%s and %s belong to different clusters", first, n)
 		}
 	}
+	return s.checkNothingStaged(ctx)
+}
+
+// checkNothingStaged returns an error if a machine would boot with another configuration than the one
+// that it runs. Only the running one is imported, so Freehold would overwrite the other.
+func (s *survey) checkNothingStaged(ctx context.Context) error {
+	digests, errs := inParallel(s.nodes, func(n *node) (digest string, err error) {
+		err = s.call(ctx, n, func(c *machineapi.Client) (err error) {
+			digest, err = c.PersistentConfigDigest(ctx)
+			return err
+		})
+		return digest, err
+	})
+	for i, n := range s.nodes {
+		if errs[i] != nil {
+			return cloud.Refusedf("%s: %v", n, errs[i])
+		}
+		if digests[i] != "" && digests[i] != n.ConfigDigest {
+			return cloud.Refusedf("%s has a staged configuration, or runs one in try mode; reboot it to use the saved configuration, "+
+				`or keep the running one by applying it with "talosctl apply-config --mode no-reboot"`, n)
+		}
+	}
 	return nil
 }
 

@@ -4,6 +4,7 @@ import (
 	"context"
 
 	"github.com/cosi-project/runtime/pkg/safe"
+	"github.com/cosi-project/runtime/pkg/state"
 	"github.com/siderolabs/talos/pkg/machinery/config"
 	"github.com/siderolabs/talos/pkg/machinery/resources/cluster"
 	configres "github.com/siderolabs/talos/pkg/machinery/resources/config"
@@ -18,6 +19,22 @@ func (c *Client) Config(ctx context.Context) (config.Provider, error) {
 		return nil, c.classify(ctx, "read configuration", err)
 	}
 	return res.Provider(), nil
+}
+
+// PersistentConfigDigest returns the [ConfigDigest] of the configuration that the machine will boot with.
+// It returns "" if Talos does not publish that: before version 1.10, or if the machine has not saved a
+// configuration since it booted.
+func (c *Client) PersistentConfigDigest(ctx context.Context) (string, error) {
+	ctx, cancel := context.WithTimeout(ctx, QueryTimeout)
+	defer cancel()
+	res, err := safe.StateGetByID[*configres.MachineConfig](ctx, c.cosi, configres.PersistentID)
+	if state.IsNotFoundError(err) {
+		return "", nil
+	}
+	if err != nil {
+		return "", c.classify(ctx, "read persistent configuration", err)
+	}
+	return digest(res.Provider())
 }
 
 // ClusterMember is a machine according to cluster discovery.
