@@ -105,7 +105,7 @@ func (r *Remover) prepare(ctx context.Context, s *cluster.Snapshot, entry cluste
 	}
 	peers, err := etcdPeers(s, m)
 	if err == nil && !entry.Committed {
-		err = checkEndpointSurvives(s, m, peers)
+		err = r.checkEndpointSurvives(ctx, s, m, peers)
 	}
 	if err == nil && !clusterEnds(s) {
 		err = healthcheck.Checker{Store: r.Store, Access: r.Access, Timing: r.Timing}.Await(ctx, s, m)
