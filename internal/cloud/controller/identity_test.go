@@ -7,6 +7,7 @@ import (
 	"net/netip"
 	"strings"
 	"testing"
+	"time"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
@@ -272,6 +273,48 @@ func TestUnassignedMachineKeepsItsHardware(t *testing.T) {
 		r.untilCondition(cloudv1.ConditionMachinesMissing, "cannot be used")
 		if stranger.Config() != nil {
 			r.Error("Talos was installed on hardware that nobody registered")
+		}
+	})
+}
+
+// addLostTwin stores a machine of another tenant that has the hardware of m, and an address where nothing responds.
+func (r *env) addLostTwin(m *cloud.Machine, formerAddresses ...string) {
+	twin := &cloud.Machine{Spec: cloudv1.MachineSpec{ManagementAddress: r.freeAddresses(1)[0].String(), FormerAddresses: formerAddresses}}
+	twin.Name = "twin"
+	twin.Labels = map[string]string{cloudv1.LabelTenant: "other"}
+	twin.Status.Hardware = m.Status.Hardware
+	r.update(func(tx store.Tx) error { return cloud.Machines.Create(tx, twin) })
+}
+
+func TestHardwareOfAnUnreachableMachineIsNotBoundAgain(t *testing.T) {
+	for _, listed := range []bool{false, true} {
+		inVirtualTime(t, 0, func(r *env) {
+			hardware := r.sim.Machine(r.register(1)[0])
+			r.until("the machine is observed", func() bool { return r.unassigned()[0].Status.Connected })
+			r.addLostTwin(r.unassigned()[0])
+			if listed {
+				r.createListedTenant("prod", []*talosim.Machine{hardware}, nil)
+			} else {
+				r.createTenant("prod", 1, 0)
+			}
+			r.untilCondition(cloudv1.ConditionMachinesMissing, "has the hardware of twin")
+			r.delete(cloud.Machines.Kind.Name, "twin")
+			r.until("the tenant is ready", r.settled("prod", 1))
+		})
+	}
+}
+
+func TestAssignedMachineKeepsItsAddressFromATwin(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		r.register(1)
+		r.until("the machine is observed", func() bool { return r.unassigned()[0].Status.Connected })
+		r.createTenant("prod", 0, 1)
+		r.until("the machine is bound", func() bool { return r.snapshot("prod").At("w-0") != nil })
+		m := r.snapshot("prod").At("w-0")
+		r.addLostTwin(m, m.Spec.ManagementAddress)
+		<-time.After(time.Minute)
+		if now := r.snapshot("prod").At("w-0"); now.Generation != m.Generation {
+			r.Errorf("the spec changed to %+v", now.Spec)
 		}
 	})
 }

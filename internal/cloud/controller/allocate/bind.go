@@ -77,6 +77,11 @@ func (a *allocation) bindByAddress(g *cloud.NodeGroup, claim provider.Claim) err
 		if problem == "" && slices.Contains(a.occupied, m.Name) {
 			problem = occupiedProblem(m)
 		}
+		if problem == "" {
+			if problem, err = a.duplicateProblem(m); err != nil {
+				return err
+			}
+		}
 		if problem != "" {
 			problems = append(problems, problem)
 		} else if err := a.bind(g, m, slot); err != nil {
@@ -87,6 +92,21 @@ func (a *allocation) bindByAddress(g *cloud.NodeGroup, claim provider.Claim) err
 		a.reportShortage(g, strings.Join(problems, "; "))
 	}
 	return nil
+}
+
+// duplicateProblem returns why m may be another registration of an assigned machine, or "".
+func (a *allocation) duplicateProblem(m *cloud.Machine) (string, error) {
+	if m.Status.Hardware.Identity().IsZero() {
+		return "", nil // Its first probe checks that.
+	}
+	all, _, err := cloud.Machines.List(a.tx, store.Query{})
+	if err != nil {
+		return "", fmt.Errorf("list the machines: %w", err)
+	}
+	if problem := duplicateOf(m, cluster.Filter(all, cloud.Assigned)); problem != "" {
+		return fmt.Sprintf("%s (%s) %s", m.Name, m.Spec.ManagementAddress, problem), nil
+	}
+	return "", nil
 }
 
 // unboundAddresses returns the addresses in claim that no retained machine of the group has.

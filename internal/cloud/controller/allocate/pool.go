@@ -68,9 +68,21 @@ func unavailable(all []*cloud.Machine, i int) string {
 		return "cannot be used: " + cmp.Or(s.LastError, "unreachable")
 	}
 	// If a machine is registered twice, use the registration that is assigned, or else the first one.
-	for j, other := range all {
-		if j != i && (j < i || cloud.Assigned(other)) && sameHardware(&other.Status, &all[i].Status) {
+	return cmp.Or(duplicateOf(all[i], cluster.Filter(all, cloud.Assigned)), duplicateOf(all[i], all[:i]))
+}
+
+// duplicateOf describes which of the others may be the same machine as m, or returns "". If one machine
+// filled two slots, removing either would wipe the other.
+func duplicateOf(m *cloud.Machine, others []*cloud.Machine) string {
+	identity := m.Status.Hardware.Identity()
+	for _, other := range others {
+		mayHaveMoved := cloud.Assigned(other) && !other.Status.Connected
+		switch {
+		case sameHardware(&other.Status, &m.Status):
 			return fmt.Sprintf("is the same machine as %s (%s)", other.Name, other.Spec.ManagementAddress)
+		case mayHaveMoved && cloud.HasHardware(other, identity):
+			return fmt.Sprintf("has the hardware of %s, which is assigned but does not respond at %s; correct its address, or delete it",
+				other.Name, other.Spec.ManagementAddress)
 		}
 	}
 	return ""

@@ -3,6 +3,7 @@ package probe
 import (
 	"context"
 	"errors"
+	"fmt"
 	"net"
 	"slices"
 	"strconv"
@@ -78,12 +79,26 @@ func (p *Prober) follow(ctx context.Context, m *cloud.Machine, s *session, cause
 				if err != nil || keyOf(current) != s.key {
 					return err
 				}
+				if taken, err := heldByTwin(tx, m, address); taken || err != nil {
+					return err
+				}
 				p.Logger.Info("machine found at another address", "machine", m.Name, "from", m.Spec.ManagementAddress, "to", address)
 				return cloud.MoveMachine(tx, current, address)
 			})
 		}
 	}
 	return nil
+}
+
+// heldByTwin reports whether address belongs to an assigned machine with the hardware identifiers of m.
+// The two would take that address from each other endlessly.
+func heldByTwin(r store.Reader, m *cloud.Machine, address string) (bool, error) {
+	all, _, err := cloud.Machines.List(r, store.Query{})
+	if err != nil {
+		return false, fmt.Errorf("list the machines: %w", err)
+	}
+	holder := cluster.Find(all, func(other *cloud.Machine) bool { return cloud.SameAddress(other.Spec.ManagementAddress, address) })
+	return holder != nil && cloud.Assigned(holder) && cloud.HasHardware(holder, m.Status.Hardware.Identity()), nil
 }
 
 func (p *Prober) candidates(ctx context.Context, m *cloud.Machine) (addresses []string) {
