@@ -2,6 +2,7 @@ package cloud
 
 import (
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 
@@ -68,17 +69,28 @@ func (c TenantChange) validateKubernetesImages(rules Rules) field.ErrorList {
 		return nil
 	}
 	sources := configSources{c.New, c.Groups, c.Patches}
+	checks := map[string]ConfigCheck{}
 	for _, m := range c.Machines {
-		check, _ := sources.machineCheck(m)
-		if m.Deleting() || len(check.Patches) == 0 {
+		if !m.Deleting() {
+			checks["machine "+m.Name], _ = sources.machineCheck(m)
+		}
+	}
+	for _, g := range c.Groups { // for the machines that join later
+		if !g.Deleting() {
+			checks["node group "+g.Name] = sources.check(g)
+		}
+	}
+	for _, subject := range slices.Sorted(maps.Keys(checks)) {
+		check := checks[subject]
+		if len(check.Patches) == 0 {
 			continue
 		}
 		pinned := pinnedImages(rules.Talos.Settings(check).KubernetesTags, c.Old.Spec.KubernetesVersion, to)
 		if len(pinned) > 0 {
 			return field.ErrorList{field.Invalid(field.NewPath("spec", "kubernetesVersion"), to, fmt.Sprintf(
-				"a patch pins %s of machine %s, which would not get this version; pause the tenant, "+
+				"a patch pins %s of %s, which would not get this version; pause the tenant, "+
 					"remove each pinned image from its patch or give it the tag v%s, then set the version and resume the tenant",
-				strings.Join(pinned, ", "), m.Name, to))}
+				strings.Join(pinned, ", "), subject, to))}
 		}
 	}
 	return nil

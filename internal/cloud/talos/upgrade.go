@@ -12,8 +12,33 @@ import (
 
 // Images are the versioned images in a machine configuration.
 type Images struct {
-	// APIServer is empty for workers.
-	Installer, Kubelet, APIServer string
+	Installer, Kubelet string
+	// These are empty for workers.
+	APIServer, ControllerManager, Scheduler string
+}
+
+// LimitPatch returns a patch that lowers the tags of the Kubernetes images to at most the given release.
+// A lowered image keeps its repository and the suffix of its tag, as in v1.35.0-fat, but not its digest.
+func (i Images) LimitPatch(release string) string {
+	limit := func(image string) object {
+		tag := VersionOf(image)
+		if !Older(release, Release(tag)) {
+			return object{"image": image}
+		}
+		tagged, _, _ := strings.Cut(image, "@")
+		lowered, _ := AtVersion(tagged, release+strings.TrimPrefix(tag, Release(tag)))
+		return object{"image": lowered}
+	}
+	patch := object{"machine": object{"kubelet": limit(i.Kubelet)}}
+	if i.APIServer != "" {
+		patch["cluster"] = object{"apiServer": limit(i.APIServer), "controllerManager": limit(i.ControllerManager), "scheduler": limit(i.Scheduler)}
+	}
+	return patchOf(patch)
+}
+
+// Release returns a version without the suffix that selects a variant of the kubelet's image.
+func Release(version string) string {
+	return strings.TrimSuffix(strings.TrimSuffix(version, "-fat"), "-slim")
 }
 
 // ImagesOf returns the images in a YAML machine configuration.
@@ -26,6 +51,8 @@ func ImagesOf(text []byte) (Images, error) {
 	out := Images{Installer: m.Install().Image(), Kubelet: m.Kubelet().Image()}
 	if m.Type().IsControlPlane() {
 		out.APIServer = cfg.Cluster().APIServer().Image()
+		out.ControllerManager = cfg.Cluster().ControllerManager().Image()
+		out.Scheduler = cfg.Cluster().Scheduler().Image()
 	}
 	return out, nil
 }

@@ -154,19 +154,33 @@ func (c *Cache) DesiredByGroup(ctx context.Context, s *cluster.Snapshot) (out ma
 	return out, nil
 }
 
-// JoinVersion returns the Kubernetes version that a new machine has to start with instead of the spec's,
-// or "". No kubelet may be newer than any API server, and an upgrade can halt indefinitely before it has
-// reached them all. It has done so once it upgrades a kubelet of the control plane. desired is the
-// result of [Cache.DesiredByGroup].
-func JoinVersion(s *cluster.Snapshot, desired map[string]Desired) (version string) {
-	wanted := s.Tenant.Spec.KubernetesVersion
+// JoinPatches returns, by node group, the patch that keeps a new machine at the old Kubernetes version
+// during an upgrade, or nil if none is needed. No kubelet may be newer than any API server, and an upgrade
+// can halt indefinitely. desired is the result of [Cache.DesiredByGroup].
+func JoinPatches(s *cluster.Snapshot, desired map[string]Desired) map[string]string {
+	version := versionBeforeUpgrade(s, desired)
+	if version == "" {
+		return nil
+	}
+	patches := map[string]string{}
+	for group, d := range desired {
+		patches[group] = d.Images.LimitPatch(version)
+	}
+	return patches
+}
+
+// versionBeforeUpgrade returns the latest version of the control plane's kubelets if all of them await an
+// upgrade, or "". Once one is upgraded, all API servers are too.
+func versionBeforeUpgrade(s *cluster.Snapshot, desired map[string]Desired) (version string) {
 	for _, m := range s.ControlPlane() {
-		running := m.Status.KubernetesVersion
-		followsSpec := talos.VersionOf(desired[cluster.GroupOf(m)].Images.Kubelet) == wanted // Otherwise a patch pins it.
+		d := desired[cluster.GroupOf(m)]
+		running := talos.Release(m.Status.KubernetesVersion)
+		wanted := talos.Release(talos.VersionOf(d.Images.Kubelet))
 		switch {
-		case running == "" || !followsSpec:
+		case running == "" || wanted == "":
 		case !talos.Older(running, wanted):
 			return ""
+		case d.WithInstall(m).Digest == m.Status.ConfigDigest: // A patch of this machine pins its kubelet.
 		case version == "" || talos.Older(version, running):
 			version = running
 		}

@@ -309,12 +309,17 @@ func Filter[T any](list []T, match func(T) bool) []T {
 	return slices.DeleteFunc(slices.Clone(list), func(v T) bool { return !match(v) })
 }
 
-// AtKubernetesVersion returns a shallow copy of s whose tenant specifies the given Kubernetes version.
+// WithGroupPatches returns a shallow copy of s in which the named node groups have one more patch.
 // The copy is for generating configurations, and must not be stored.
-func (s *Snapshot) AtKubernetesVersion(version string) *Snapshot {
-	tenant := *s.Tenant
-	tenant.Spec.KubernetesVersion = version
+func (s *Snapshot) WithGroupPatches(patches map[string]string) *Snapshot {
 	copied := *s
-	copied.Tenant = &tenant
+	copied.Groups = slices.Clone(s.Groups)
+	for i, g := range s.Groups {
+		if patch, ok := patches[GroupName(g)]; ok {
+			patched := *g
+			patched.Spec.ConfigPatches = append(slices.Clip(g.Spec.ConfigPatches), cloudv1.InlinePatch{Patch: patch})
+			copied.Groups[i] = &patched
+		}
+	}
 	return &copied
 }

@@ -9,7 +9,6 @@
 package join
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -248,16 +247,15 @@ func (j *Joiner) reconfigure(ctx context.Context, s *cluster.Snapshot, m *cloud.
 }
 
 func (j *Joiner) configure(ctx context.Context, s *cluster.Snapshot, m *cloud.Machine) error {
-	g := s.Group(cluster.GroupOf(m))
+	byGroup, err := j.Access.DesiredByGroup(ctx, s)
+	if err != nil {
+		return fmt.Errorf("generate the tenant's configurations: %w", err)
+	}
+	g := s.WithGroupPatches(access.JoinPatches(s, byGroup)).Group(cluster.GroupOf(m))
 	if g == nil {
 		return errors.New("its node group no longer exists")
 	}
-	byGroup, err := j.Access.DesiredByGroup(ctx, s)
-	if err != nil {
-		return err
-	}
-	version := cmp.Or(access.JoinVersion(s, byGroup), s.Tenant.Spec.KubernetesVersion)
-	desired, err := j.Access.Desired(ctx, s.AtKubernetesVersion(version).Tenant, s.Patches, g)
+	desired, err := j.Access.Desired(ctx, s.Tenant, s.Patches, g)
 	if err != nil {
 		return err
 	}

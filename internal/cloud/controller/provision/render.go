@@ -80,15 +80,15 @@ func (r *rendered) structural(rec *apply.Record) bool {
 // renderDuring returns the configuration to apply while a rollout has the given progress.
 func (p *Provisioner) renderDuring(s *cluster.Snapshot, progress rollout.Progress) (*rendered, error) {
 	cfg, err := p.render(s, progress.Outdated)
-	if err != nil || progress.JoinVersion == "" || !cfg.structural(s.Apply) {
+	if err != nil || progress.JoinPatches == nil || !cfg.structural(s.Apply) {
 		return cfg, err
 	}
-	// The older version is only for new machines. It would downgrade a member that is up to date.
+	// The patches are only for new machines. They would downgrade a member that is up to date.
 	members := map[string]bool{}
 	for _, m := range s.Machines {
 		members[cluster.Slot(m)] = s.Configured(m)
 	}
-	return p.render(s.AtKubernetesVersion(progress.JoinVersion), members)
+	return p.render(s.WithGroupPatches(progress.JoinPatches), members)
 }
 
 // render returns the tenant's OpenTofu configuration. It is deterministic: equal snapshots produce

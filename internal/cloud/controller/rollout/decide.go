@@ -217,11 +217,13 @@ func (r *state) decideControlPlane() (d decision, pending bool) {
 	for _, n := range candidates {
 		blocker := r.etcd.QuorumBlocker(n.machine, disruption.Update, n.healthy)
 		changesKubelet := n.needs.kind == changeConfig && n.needs.kubernetes
+		beginsKubeletUpgrade := changesKubelet && !n.needs.downgrade && n.step == nil
 		switch {
 		case changesKubelet && oldAPIServers:
 			blocker = "kubelets are waiting for every API server to be upgraded"
-		case changesKubelet && r.joining != nil && n.step == nil:
-			blocker = "kubelets are waiting for " + cluster.Describe(r.joining) + " to join, because its API server may need the upgrade"
+		case beginsKubeletUpgrade && r.joining != nil:
+			blocker = "kubelets are waiting for " + cluster.Describe(r.joining) + " to join, because its API server may need the upgrade; " +
+				"if it does not, recover or delete it"
 		case n.blocker != "":
 			blocker = n.slot + " is waiting: " + n.blocker
 		case worker != nil && n.inService():

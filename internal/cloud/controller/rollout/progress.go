@@ -19,8 +19,8 @@ type Progress struct {
 	Outdated map[string]bool
 	// ControlPlaneBusy reports whether a control-plane machine is being changed, or may be.
 	ControlPlaneBusy bool
-	// JoinVersion, if set, is the Kubernetes version that new machines start with instead of the spec's.
-	JoinVersion string
+	// JoinPatches is the result of access.JoinPatches.
+	JoinPatches map[string]string
 	// Message summarizes the rollout. It is empty if there is none.
 	Message string
 }

@@ -65,7 +65,7 @@ func (u *Updater) Step(ctx context.Context, s *cluster.Snapshot) (Progress, erro
 		return Progress{}, err
 	}
 	progress, err := u.advance(ctx, s, u.newState(s, machines, desired))
-	progress.JoinVersion = access.JoinVersion(s, desired)
+	progress.JoinPatches = access.JoinPatches(s, desired)
 	return progress, err
 }
 
