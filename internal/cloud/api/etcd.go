@@ -201,7 +201,8 @@ func doubtAboutDefault(t *cloud.Tenant, list []*cloud.EtcdSnapshot) string {
 		return ""
 	}
 	for i, s := range list {
-		switch _, name := cloud.SplitName(s.Name); {
+		_, name := cloud.SplitName(s.Name)
+		switch {
 		case s.Deleting() || !cloud.OwnsSnapshot(t, s):
 		case i < newest && s.Status.Phase == cloudv1.SnapshotMissing:
 			return fmt.Sprintf("etcd snapshot %q is missing, and the ready ones are older", name)

@@ -155,7 +155,7 @@ func (s fenced) View(ctx context.Context, f func(store.Reader) error) error {
 }
 
 // Watch verifies the term after it has started the watch, so that a rollback ends one or the other.
-// A leader could otherwise take a snapshot of an outdated database for the next desired state.
+// A leader could otherwise mistake the objects of an outdated database for new changes, and act on them.
 func (s fenced) Watch(ctx context.Context, since int64, queries ...store.Query) (store.Watcher, error) {
 	w, err := s.Store.Watch(ctx, since, queries...)
 	if err != nil || ctx.Value(termKey{}) == nil {

@@ -16,7 +16,8 @@ import (
 func (r *Remover) checkEndpointSurvives(ctx context.Context, s *cluster.Snapshot, m *cloud.Machine, peers []*cloud.Machine) error {
 	staying := cluster.Filter(peers, s.Retained)
 	alreadyLost := cluster.Disconnected(m) || cluster.Forced(m) || m.Status.Maintenance
-	if s.Tenant.Spec.ControlPlaneEndpoint == "" || alreadyLost || len(staying) == 0 || slices.ContainsFunc(staying, s.AtEndpoint) {
+	survives := s.Tenant.Spec.ControlPlaneEndpoint == "" || slices.ContainsFunc(staying, s.AtEndpoint)
+	if survives || alreadyLost || len(staying) == 0 {
 		return nil
 	}
 	// An address that m merely reports may be a virtual IP, which a peer takes over.
