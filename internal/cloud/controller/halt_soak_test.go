@@ -55,6 +55,22 @@ func TestBlockedDrainHalts(t *testing.T) {
 	}
 }
 
+func TestWorkerJoinsWhileAControlPlaneDrainIsBlocked(t *testing.T) {
+	withGuardedPod(t, 1, 1, "cp-0", func(g *guarded) {
+		g.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.Drain.TimeoutSeconds = 10 })
+		g.patchWithReboot()
+		g.untilHalted(cloudv1.HaltDrainBlocked, "default/db")
+		worker := g.sim.Machine(g.register(1)[0])
+		g.scale("prod", "w", 2)
+		g.until("the new worker is ready", func() bool { return worker.Config() != nil && worker.State().Ready })
+		if g.disrupted() {
+			g.Fatal("the control plane was rebooted")
+		}
+		g.deleteBudget("guard")
+		g.until("the rollout resumes by itself", g.settled("prod", 3))
+	})
+}
+
 func TestOverrideCoversOneDrain(t *testing.T) {
 	withGuardedPod(t, 1, 2, "w-0", func(g *guarded) {
 		second := g.snapshot("prod").At("w-1")

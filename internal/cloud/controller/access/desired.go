@@ -6,6 +6,7 @@ import (
 	"errors"
 	"net/netip"
 	"reflect"
+	"slices"
 	"strings"
 	"sync"
 
@@ -170,7 +171,7 @@ func JoinPatches(s *cluster.Snapshot, desired map[string]Desired) map[string]str
 }
 
 // versionBeforeUpgrade returns the latest version of the control plane's kubelets if all of them await an
-// upgrade, or "". Once one is upgraded, all API servers are too.
+// upgrade, or "". Once any kubelet is upgraded, all API servers are too.
 func versionBeforeUpgrade(s *cluster.Snapshot, desired map[string]Desired) (version string) {
 	for _, m := range s.ControlPlane() {
 		d := desired[cluster.GroupOf(m)]
@@ -184,6 +185,11 @@ func versionBeforeUpgrade(s *cluster.Snapshot, desired map[string]Desired) (vers
 		case version == "" || talos.Older(version, running):
 			version = running
 		}
+	}
+	// The only upgraded control-plane machine may have lost its disk after a worker joined.
+	ahead := func(m *cloud.Machine) bool { return talos.Older(version, talos.Release(m.Status.KubernetesVersion)) }
+	if slices.ContainsFunc(s.Machines, ahead) {
+		return ""
 	}
 	return version
 }

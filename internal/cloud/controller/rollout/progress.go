@@ -57,8 +57,7 @@ func (r *state) progress(d decision) Progress {
 		case inStep && n.overridden():
 			skipped = append(skipped, name)
 		case inStep && n.drainBlocked():
-			failed = append(failed, name+": "+drain.Describe(n.machine))
-			p.ControlPlaneBusy = p.ControlPlaneBusy || n.controlPlane
+			failed = append(failed, name+": "+drain.Describe(n.machine)) // Not busy, because the pods may need a new worker.
 		case d.failed[n] != "" || (inStep && !n.step.Active() && !starts):
 			failed = append(failed, name+": "+cmp.Or(d.failed[n], n.step.Error))
 		case starts, inStep:
