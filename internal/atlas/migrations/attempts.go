@@ -44,15 +44,19 @@ func giveUp(spec atlasv1.MigrationSpec, s *atlasv1.MigrationStatus) {
 	}
 	parts = append(parts, "the VM is still on host "+s.Source)
 	if spec.Mode == atlasv1.MigrationLive && slices.ContainsFunc(s.FailedAttempts, liveOnly) {
-		parts = append(parts, rebootHint(spec.VirtualMachine))
+		parts = append(parts, rebootHint(spec))
 	}
 	fail(s, reasonFailed, strings.Join(parts, "; "))
 }
 
 func liveOnly(a atlasv1.FailedAttempt) bool { return a.LiveOnly }
 
-func rebootHint(vm string) string {
-	return fmt.Sprintf(`to move it with a reboot, run "freehold migrate vm %s --mode cold"`, vm)
+func rebootHint(spec atlasv1.MigrationSpec) string {
+	command := "freehold migrate vm " + spec.VirtualMachine + " --mode cold"
+	if spec.Host != "" {
+		command += " --to " + spec.Host
+	}
+	return fmt.Sprintf("to move it with a reboot, run %q", command)
 }
 
 // ruledOut returns the hosts that m must not try again in its current mode.
@@ -81,7 +85,7 @@ func mayFallBack(m *atlas.Migration) bool {
 }
 
 func markCold(s *atlasv1.MigrationStatus, host, cause string) {
-	message := fmt.Sprintf("the move needs a reboot, because host %s cannot take it live: %s", host, cause)
+	message := fmt.Sprintf("this move reboots the guest, because host %s could not take it live: %s", host, cause)
 	atlas.SetCondition(&s.Readiness, atlasv1.ConditionLive, false, "Incompatible", message)
 }
 

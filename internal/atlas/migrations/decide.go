@@ -302,7 +302,7 @@ func restart(s *atlasv1.MigrationStatus) {
 	s.ID = ""
 	s.Progress = nil
 	s.StartedAt = time.Time{}
-	report(s, atlasv1.MigrationPending, "waiting to start again")
+	report(s, atlasv1.MigrationPending, "choosing the next attempt")
 }
 
 // shouldRetryCold reports whether m is allowed to fall back to a cold migration, and fault is one that

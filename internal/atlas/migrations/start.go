@@ -141,7 +141,8 @@ func approvalWait(m *atlas.Migration, vm *atlas.VM, source *atlas.Host) string {
 	if fallback == nil || vm.Status.State == atlasv1.StateStopped || source.Spec.AllowReboot {
 		return ""
 	}
-	return fmt.Sprintf(`%s; %s, or "freehold drain host %s --allow-reboot" for all such VMs`, fallback.Message, rebootHint(vm.Name), source.Name)
+	return fmt.Sprintf(`%s; to try live again, run "freehold migrate vm %s"; %s, or "freehold drain host %s --allow-reboot" for all such VMs`,
+		fallback.Message, vm.Name, rebootHint(m.Spec), source.Name)
 }
 
 // backoff returns a description of the latest failed automatic migration if it is too soon to retry,
