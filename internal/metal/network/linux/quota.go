@@ -24,6 +24,8 @@ const (
 	// From evictPercent of the table, VMs lose the entries beyond their share. From fullPercent, the
 	// host has a fault.
 	evictPercent, fullPercent = 75, 90
+	// The host's own entries cannot push a VM's share below floorPercent of the table.
+	floorPercent = 6
 	// hostSlot owns the entries that belong to no VM.
 	hostSlot = 0
 )
@@ -111,9 +113,18 @@ func (n *Network) enforceQuota() error {
 	return err
 }
 
-// fairShare returns how many entries each slot may hold: the largest number such that, if no slot held
-// more, as many would remain free.
+// fairShare returns how many entries each VM may hold. The host is never limited, so VMs divide what
+// it leaves. The floor protects small VMs from a host that fills the table by itself.
 func fairShare(size int, held map[int]int) int {
+	vms := maps.Clone(held)
+	delete(vms, hostSlot)
+	floor := min(size*floorPercent/100, divideEntries(size, vms))
+	return max(divideEntries(size-held[hostSlot], vms), floor)
+}
+
+// divideEntries returns the largest number such that, if no slot held more, as many of size entries
+// would remain free.
+func divideEntries(size int, held map[int]int) int {
 	claimants := len(held) + 1 // the free entries count as one
 	for _, entries := range slices.Sorted(maps.Values(held)) {
 		if entries >= size/claimants {
