@@ -71,6 +71,7 @@ type Network struct {
 	hostHealth  health
 	firewall    firewallHealth
 	quota       quota
+	removed     purgeQueue
 }
 
 // attachment is the in-memory state of one VM. It is rebuilt after a restart.
@@ -168,6 +169,9 @@ func (n *Network) Ensure(ctx context.Context, want network.Attachment) (network.
 	defer a.mu.Unlock()
 	if err := n.checkUnclaimed(ctx, want); err != nil {
 		return network.Link{}, err
+	}
+	if n.removed.overlaps(want) {
+		n.purgeFlows() // later, the old entries could not be told from those of this VM
 	}
 	link, err := n.ensure(a, want)
 	a.keepWanted(want, err)
@@ -459,7 +463,8 @@ func guestConfig(want network.Attachment, mtu int) network.GuestConfig {
 	return g
 }
 
-// Remove deletes the slot's network. All processes in its namespace must have exited.
+// Remove deletes the slot's network. All processes in its namespace must have exited. Run deletes
+// its conntrack entries afterward.
 func (n *Network) Remove(_ context.Context, slot int) error {
 	a := n.attachment(slot)
 	a.mu.Lock()
@@ -482,10 +487,7 @@ func (n *Network) Remove(_ context.Context, slot int) error {
 		return fmt.Errorf("remove network of slot %d: %w", slot, err)
 	}
 	a.reset()
-	// The entries could otherwise remain for days, and count against the next VM with this slot or address.
-	if flowsErr == nil {
-		flowsErr = n.host.deleteFlows(0, owners.matchSlot(slot))
-	}
+	n.removed.add(slot, owners)
 	if flowsErr != nil {
 		n.Log.Warn("failed to delete the conntrack entries of a removed VM", "slot", slot, "error", flowsErr)
 	}

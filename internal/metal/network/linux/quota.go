@@ -52,11 +52,12 @@ func (q *quota) limitedSlots() []int {
 	return nil
 }
 
-// watchQuota calls enforceQuota until ctx is done.
+// watchQuota calls purgeFlows and enforceQuota until ctx is done.
 func (n *Network) watchQuota(ctx context.Context) {
 	var attempts health
 	for ctx.Err() == nil {
 		start := time.Now()
+		n.purgeFlows()
 		err := n.enforceQuota()
 		if attempts.record(err) {
 			n.Log.ErrorContext(ctx, "failed to limit the connections of VMs; retrying", "error", err)

@@ -123,6 +123,10 @@ func TestQuotaEvictsClosedConnectionsFirst(t *testing.T) {
 	if err := m.net.Remove(t.Context(), 1); err != nil {
 		t.Fatal(err)
 	}
+	if got := m.assuredEntries(); got != 55 {
+		t.Errorf("the table has %d entries, want 55 because Remove must not wait for their deletion", got)
+	}
+	m.net.purgeFlows()
 	if got := m.assuredEntries(); got != 10 {
 		t.Errorf("the table has %d entries after the busy VM left, want 10", got)
 	}
@@ -161,4 +165,24 @@ func TestQuotaReportsFullTable(t *testing.T) {
 		t.Fatal(err)
 	}
 	waitFault(t, m.net.HostFault, "")
+}
+
+func TestPurgeSparesNextVM(t *testing.T) {
+	for name, next := range map[string]struct{ slot, spec int }{"same slot": {1, 3}, "same addresses": {3, 1}} {
+		t.Run(name, func(t *testing.T) {
+			m, old, _ := newQuotaHost(t)
+			old.hold(t, outside4, 5)
+			old.unplug()
+			if err := m.net.Remove(t.Context(), 1); err != nil {
+				t.Fatal(err)
+			}
+			link := m.ensure(next.slot, publicSpec(next.spec))
+			conns := m.guest(next.slot, link).static(link.Guest).hold(t, outside4, 3)
+			m.net.purgeFlows()
+			if got := m.assuredEntries(); got != len(conns) {
+				t.Errorf("the table has %d entries, want the %d of the new VM", got, len(conns))
+			}
+			mustEcho(t, conns)
+		})
+	}
 }
