@@ -167,6 +167,9 @@ func (c *Controller) Reconcile(ctx context.Context, id string) (reconcile.Result
 		if step.Action == vm.DoNothing {
 			return reconcile.Result{After: step.After}, nil
 		}
+		if step.ShutdownTimedOut {
+			c.cfg.Logger.WarnContext(ctx, "guest did not shut down in time; killing it", "vm", id)
+		}
 		if err := c.perform(ctx, step.Action, r, obs, cached); err != nil {
 			return c.handleFailure(ctx, r, obs, step.Action, err)
 		}

@@ -62,9 +62,6 @@ func (c *Controller) perform(ctx context.Context, a vm.Action, r *vm.Record, obs
 		c.logShutdownError(ctx, id, a, c.cfg.Hypervisor.PowerButton(ctx, id))
 		return nil
 	case vm.DoKill:
-		if vm.ShutdownTimedOut(r, obs) {
-			c.cfg.Logger.WarnContext(ctx, "guest did not shut down in time; killing it", "vm", id)
-		}
 		return c.cfg.Hypervisor.Kill(ctx, id)
 	case vm.DoPause:
 		return c.cfg.Hypervisor.Pause(ctx, id)

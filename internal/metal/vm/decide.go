@@ -74,9 +74,9 @@ const (
 	MaxRetryDelay = 5 * time.Minute
 	// backoffReset is how long an action must go without failing for its backoff to reset.
 	backoffReset = 10 * time.Minute
-	// shutdownGrace is how long a guest has to shut down before it is killed. It matches the time
+	// ShutdownGrace is how long a guest has to shut down before it is killed. It matches the time
 	// that a guest gets when its host shuts down.
-	shutdownGrace = 90 * time.Second
+	ShutdownGrace = 90 * time.Second
 	// The power button is pressed repeatedly, because a booting guest ignores it.
 	powerButtonInterval = 5 * time.Second
 	// diskPollInterval is how often the host's disk is checked while a guest waits for it.
@@ -118,6 +118,8 @@ type Step struct {
 	Action Action
 	// After, if nonzero, is how long to wait before deciding again. It is set only with DoNothing.
 	After time.Duration
+	// ShutdownTimedOut is set with a DoKill that ends a guest that did not shut down in time.
+	ShutdownTimedOut bool
 }
 
 // decision holds the inputs of a decision and the status being computed.
@@ -405,7 +407,7 @@ func (d *decision) alive() Step {
 		return d.do(DoThaw)
 	}
 	if cp.StopDeadline == nil && (!d.wantsProcess() || d.restarting()) {
-		deadline := d.now.Add(shutdownGrace)
+		deadline := d.now.Add(ShutdownGrace)
 		cp.StopDeadline = &deadline
 	}
 	if cp.StopDeadline != nil {
@@ -452,8 +454,8 @@ func (d *decision) alive() Step {
 // stop shuts the guest down gracefully, and kills it at the deadline.
 func (d *decision) stop() Step {
 	deadline := *d.status.Checkpoint.StopDeadline
-	if !d.inFuture(deadline, shutdownGrace) {
-		return d.do(DoKill)
+	if !d.inFuture(deadline, ShutdownGrace) {
+		return Step{Status: d.status, Action: DoKill, ShutdownTimedOut: true}
 	}
 	if nextPress := d.obs.ShutdownRequestedAt.Add(powerButtonInterval); d.inFuture(nextPress, powerButtonInterval) {
 		return d.wait(min(d.until(nextPress), d.until(deadline)))
@@ -462,13 +464,6 @@ func (d *decision) stop() Step {
 		return d.do(DoResume) // a paused guest cannot handle the power button
 	}
 	return d.do(DoPowerButton)
-}
-
-// ShutdownTimedOut reports whether the DoKill that [Decide] returned ends a guest that did not shut
-// down in time, rather than one that has powered off or must not run because of a migration.
-func ShutdownTimedOut(r *Record, obs Observation) bool {
-	d := &decision{record: r, spec: r.Spec, status: r.Status, obs: obs}
-	return obs.Instance.State != Halted && !d.mustKill()
 }
 
 // resumeAfterIOError resumes a guest that QEMU paused on a disk write error: as soon as the fault of

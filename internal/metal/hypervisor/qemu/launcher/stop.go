@@ -17,7 +17,8 @@ const (
 	// StopFlag makes Main shut the guest down.
 	StopFlag = "--stop"
 	// StopGrace is how long a guest has to shut down when its host does. It is generous, because
-	// all guests shut down at once.
+	// all guests shut down at once. It repeats vm.ShutdownGrace to keep that package out of the
+	// launcher, which must start quickly.
 	StopGrace = 90 * time.Second
 	// The power button is pressed repeatedly, because a booting guest ignores it.
 	powerButtonInterval = 5 * time.Second
