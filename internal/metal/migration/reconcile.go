@@ -127,6 +127,9 @@ func (d *Destination) Reconcile(ctx context.Context, id string) (reconcile.Resul
 	if cause == nil || errors.Is(cause, errSuperseded) || stepCtx.Err() != nil {
 		return reconcile.Result{After: time.Millisecond}, nil
 	}
+	if r.Status.awaitsShutdown(cause, d.Now()) {
+		return reconcile.Result{After: minRetryDelay}, nil
+	}
 	d.Logger.WarnContext(ctx, "migration step failed", "migration", id, "vm", a.vm, "step", r.Status.Step, "error", cause)
 	err = a.fail(ctx, cause)
 	if isFull(cause) || isFull(err) {
@@ -222,6 +225,15 @@ func (a *attempt) fail(ctx context.Context, cause error) error {
 func sourceRefused(step Step, err error) bool {
 	code := metalclient.ErrorCode(err)
 	return (step == StepLock || step == StepSnapshot) && code != "" && code != metalv1.CodeForbidden
+}
+
+// awaitsShutdown reports whether err is the source's request to ask again, while its guest still has
+// time to shut down.
+func (p Progress) awaitsShutdown(err error, now time.Time) bool {
+	if p.Step != StepStop || metalclient.ErrorCode(err) != metalv1.CodeUnavailable {
+		return false
+	}
+	return now.Sub(*p.StoppedAt) < vm.ShutdownGrace
 }
 
 // timedOut reports whether the step has been failing for too long.

@@ -4,6 +4,7 @@ import (
 	"context"
 	"math"
 	"testing"
+	"time"
 
 	metalv1 "freehold.dev/freehold/api/metal"
 	metalclient "freehold.dev/freehold/client/metal"
@@ -29,5 +30,25 @@ func TestRollbackDoesNotAbandonStoppedSource(t *testing.T) {
 	}
 	if a.undo(t.Context(), forbidden, true) == nil {
 		t.Error("the rollback continued although the source refused to start the guest")
+	}
+}
+
+func TestSlowShutdownIsNotAFailure(t *testing.T) {
+	waiting := replyOf(nil, ErrPending).decode(nil)
+	for name, c := range map[string]struct {
+		step    Step
+		err     error
+		elapsed time.Duration
+		want    bool
+	}{
+		"shutting down":      {StepStop, waiting, 80 * time.Second, true},
+		"overdue":            {StepStop, waiting, 120 * time.Second, false},
+		"source unreachable": {StepStop, ErrTransfer, time.Second, false},
+		"another step":       {StepCopy, waiting, time.Second, false},
+	} {
+		p := Progress{Step: c.step, StoppedAt: new(modelNow)}
+		if got := p.awaitsShutdown(c.err, modelNow.Add(c.elapsed)); got != c.want {
+			t.Errorf("%s: awaitsShutdown = %t, want %t", name, got, c.want)
+		}
 	}
 }
