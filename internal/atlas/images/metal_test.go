@@ -48,7 +48,10 @@ func TestRoundTripWithMetal(t *testing.T) {
 	f.AddVM("web", "h1")
 
 	log, pool := slog.New(slog.DiscardHandler), storage.NewPool(largeHost{})
-	cache := must(metalimages.New(metalimages.Config{Dir: t.TempDir(), GID: os.Getgid(), Pool: pool, Wake: func(string) {}, Logger: log}))
+	cache := must(metalimages.New(metalimages.Config{
+		Dir: t.TempDir(), GID: os.Getgid(), Pool: pool, Wake: func(string) {}, Logger: log,
+		LargestDiskMiB: func(context.Context, string) (int64, error) { return 0, nil },
+	}))
 	defer cache.Close()
 	db, dir := testkit.Store(t, snapshot.Records.Kind), t.TempDir()
 	snapshots := must(snapshot.New(t.Context(), snapshot.Config{Store: db, Dir: dir, Images: cache, Pool: pool, Logger: log}))

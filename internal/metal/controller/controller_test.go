@@ -561,3 +561,16 @@ func TestHungLaunchIsNotRepeated(t *testing.T) {
 		t.Fatalf("launched %d times; status: %s", launched, describe(got.Status))
 	}
 }
+
+func TestLargestDiskOfImage(t *testing.T) {
+	r := newFixture(t)
+	large := testSpec()
+	large.DiskMiB *= 2
+	r.create("a", large)
+	r.create("b", testSpec())
+	for ref, want := range map[string]int64{large.Image.Ref: large.DiskMiB, "unused": 0} {
+		if got, err := r.LargestDiskMiB(t.Context(), ref); err != nil || got != want {
+			t.Errorf("LargestDiskMiB(%q) = %d, %v, want %d", ref, got, err, want)
+		}
+	}
+}

@@ -242,7 +242,8 @@ func (d *daemon) build(ctx context.Context, stream net.Listener) error {
 	}
 	d.images, err = library.New(library.Config{
 		Dir: filepath.Join(cfg.BaseDir, "images"), GID: cfg.VMUIDBase, Pool: pool, Logger: d.logger, Wake: wake, Server: d.server,
-		InUse: func(ctx context.Context) ([]string, error) { return d.vms.ImagesInUse(ctx) },
+		InUse:          func(ctx context.Context) ([]string, error) { return d.vms.ImagesInUse(ctx) },
+		LargestDiskMiB: func(ctx context.Context, ref string) (int64, error) { return d.vms.LargestDiskMiB(ctx, ref) },
 	})
 	if err != nil {
 		return fmt.Errorf("open the image library: %w", err)

@@ -251,6 +251,17 @@ func (m *Manager) ImagesInUse(ctx context.Context) (refs []string, err error) {
 	return slices.Compact(refs), err
 }
 
+// LargestDiskMiB returns the largest disk size among the VMs that use the image ref, or 0.
+func (m *Manager) LargestDiskMiB(ctx context.Context, ref string) (sizeMiB int64, err error) {
+	records, err := LoadAll(ctx, m.cfg.Store)
+	for _, r := range records {
+		if r.Spec.Image.Ref == ref {
+			sizeMiB = max(sizeMiB, r.Spec.DiskMiB)
+		}
+	}
+	return sizeMiB, err
+}
+
 // Delete marks a VM for teardown. It has no effect on a VM that is already being deleted.
 func (m *Manager) Delete(ctx context.Context, id string) error {
 	return m.cfg.Store.Update(headroom.Allow(ctx), func(tx store.Tx) error {

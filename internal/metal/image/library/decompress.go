@@ -45,7 +45,7 @@ func compressed(prefix []byte) bool {
 
 // decompress writes the contents of src to a sparse file at path and returns their size and digest.
 func (f *fetch) decompress(ctx context.Context, name string, src *os.File, path string) (size int64, digest string, err error) {
-	limit := f.library.limit(name)
+	limit := f.limit(name)
 	plain, err := newDecompressor(ctx, src, limit)
 	if err != nil {
 		return 0, "", err

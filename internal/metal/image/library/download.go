@@ -158,7 +158,7 @@ func (d *fileDownload) attempt(ctx context.Context, file *os.File) error {
 	l := d.fetch.library
 	watchdog := time.AfterFunc(l.StallTimeout, func() { cancel(outbound.ErrStalled) })
 	defer watchdog.Stop()
-	limit := l.limit(d.name)
+	limit := d.fetch.limit(d.name)
 	reserved := max(d.info.Total, d.offset)
 	buffer := make([]byte, 256<<10)
 	for {
@@ -244,7 +244,7 @@ func (d *fileDownload) handleHeaders(ctx context.Context, file *os.File, resp *h
 	default:
 		return &download.StatusError{Code: resp.StatusCode}
 	}
-	if limit := d.fetch.library.limit(d.name); total > limit {
+	if limit := d.fetch.limit(d.name); total > limit {
 		return errTooLarge(limit)
 	}
 	if total > 0 {

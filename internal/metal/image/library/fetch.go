@@ -24,10 +24,6 @@ import (
 // maxBootBytes is the maximum size of a kernel or initrd.
 const maxBootBytes = 1 << 30
 
-// maxDiskBytes admits a snapshot of the largest disk, with an eighth for the overhead of its format.
-// In practice the storage pool is the limit, because a fetch reserves space before it writes.
-const maxDiskBytes = (metalv1.MaxDiskMiB + metalv1.MaxDiskMiB/8) << 20
-
 // fetch is an image download in progress.
 type fetch struct {
 	library *Library
@@ -35,6 +31,8 @@ type fetch struct {
 	ref     string
 	cancel  context.CancelFunc
 
+	// diskBytes is the size of the largest disk that was based on the image when the fetch began.
+	diskBytes int64
 	// verifiedBytes is the disk usage of the artifacts that are complete.
 	verifiedBytes int64
 }
@@ -116,6 +114,11 @@ func (f *fetch) source(name string) (metalv1.ImageSource, bool) {
 
 func (f *fetch) fetch(ctx context.Context) (*record, error) {
 	l := f.library
+	diskMiB, err := l.LargestDiskMiB(ctx, f.ref)
+	if err != nil {
+		return nil, fmt.Errorf("find the image's size limit: %w", err)
+	}
+	f.diskBytes = diskMiB << 20
 	dir := l.fetchDir(f.ref)
 	if err := fsutil.EnsureDir(dir, 0o750, l.GID); err != nil {
 		return nil, fmt.Errorf("create download directory: %w", err)
@@ -132,7 +135,6 @@ func (f *fetch) fetch(ctx context.Context) (*record, error) {
 		r.Files[name] = stored
 		f.verifiedBytes += artifactUsage(filepath.Join(dir, name))
 	}
-	var err error
 	if r.Format, r.VirtualBytes, err = l.probe(ctx, filepath.Join(dir, rootfs)); err != nil {
 		return nil, fmt.Errorf("%s: %w", rootfs, err)
 	}
@@ -282,11 +284,12 @@ func (f *fetch) storeAsIs(path, part, digest string) (fileRecord, error) {
 }
 
 // limit returns the maximum size of an artifact in bytes.
-func (l *Library) limit(name string) int64 {
+func (f *fetch) limit(name string) int64 {
 	if name == rootfs {
-		return l.MaxBytes
+		// Admit a snapshot of a full disk, with an eighth for the overhead of its format.
+		return max(f.library.MaxBytes, f.diskBytes+f.diskBytes/8)
 	}
-	return min(maxBootBytes, l.MaxBytes)
+	return min(maxBootBytes, f.library.MaxBytes)
 }
 
 func errTooLarge(limit int64) error {

@@ -67,7 +67,8 @@ func newFixture(t testing.TB) *fixture {
 	}
 	fx.config = library.Config{
 		Dir: fx.dir, GID: 200000, MaxAttempts: 3, Backoff: time.Millisecond, FailureBackoff: time.Hour, MaxBytes: 8 * mib,
-		Logger: slog.New(slog.NewJSONHandler(fx.log, &slog.HandlerOptions{Level: slog.LevelDebug})),
+		Logger:         slog.New(slog.NewJSONHandler(fx.log, &slog.HandlerOptions{Level: slog.LevelDebug})),
+		LargestDiskMiB: largestDisk(0),
 		InUse: func(context.Context) ([]string, error) {
 			fx.mu.Lock()
 			defer fx.mu.Unlock()
@@ -301,4 +302,8 @@ func zstded(t testing.TB, plain []byte) []byte {
 		t.Fatal(err)
 	}
 	return b.Bytes()
+}
+
+func largestDisk(sizeMiB int64) func(context.Context, string) (int64, error) {
+	return func(context.Context, string) (int64, error) { return sizeMiB, nil }
 }

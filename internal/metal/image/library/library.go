@@ -37,6 +37,8 @@ type Config struct {
 	Pool *storage.Pool
 	// InUse returns the image refs of all VMs. Those images are never pruned.
 	InUse func(ctx context.Context) ([]string, error)
+	// LargestDiskMiB returns the largest disk size among the VMs that use an image, or 0.
+	LargestDiskMiB func(ctx context.Context, ref string) (int64, error)
 	// Wake is called for each user of an image when its download ends. It runs on the download's
 	// goroutine.
 	Wake   func(user string)
@@ -44,7 +46,8 @@ type Config struct {
 	// Server is the server that the host has joined, if any.
 	Server outbound.Origin
 
-	// MaxBytes limits a disk's size, both as served and decompressed (default maxDiskBytes).
+	// MaxBytes limits a disk's size, both as served and decompressed (default 64 GiB). A VM with a
+	// larger disk raises the limit for its image.
 	MaxBytes int64
 	// StallTimeout is how long a server may send nothing (default 30 s).
 	StallTimeout time.Duration
@@ -149,7 +152,7 @@ func defaults(c *Config) {
 	c.FetchTimeout = cmp.Or(c.FetchTimeout, 6*time.Hour)
 	c.Backoff = cmp.Or(c.Backoff, time.Second)
 	c.FailureBackoff = cmp.Or(c.FailureBackoff, 15*time.Second)
-	c.MaxBytes = cmp.Or(c.MaxBytes, maxDiskBytes)
+	c.MaxBytes = cmp.Or(c.MaxBytes, 64<<30)
 	c.MaxAttempts = cmp.Or(c.MaxAttempts, 5)
 	c.Parallel = cmp.Or(c.Parallel, 3)
 	if c.Now == nil {

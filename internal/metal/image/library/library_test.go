@@ -337,19 +337,21 @@ func TestImageExceedsCapacity(t *testing.T) {
 }
 
 // A snapshot can be as large as any disk. The server only declares the size, and sends much less.
-func TestOnlyCapacityLimitsLargeDisk(t *testing.T) {
+func TestLargeImageNeedsLargeDiskAndCapacity(t *testing.T) {
 	const sizeMiB = metalv1.MaxDiskMiB
 	for name, c := range map[string]struct {
-		totalMiB int64
-		want     error
+		diskMiB, totalMiB int64
+		want              error
 	}{
-		"download starts": {2 * sizeMiB, image.ErrUnavailable},
-		"no space":        {sizeMiB / 2, vm.ErrInsufficientCapacity},
+		"small disk":      {1024, 2 * sizeMiB, image.ErrIntegrity},
+		"download starts": {sizeMiB, 2 * sizeMiB, image.ErrUnavailable},
+		"no space":        {sizeMiB, sizeMiB / 2, vm.ErrInsufficientCapacity},
 	} {
 		t.Run(name, func(t *testing.T) {
 			fx := newFixture(t)
 			fx.totalMiB = c.totalMiB
 			fx.config.MaxBytes = 0
+			fx.config.LargestDiskMiB = largestDisk(c.diskMiB)
 			fx.open()
 			disk := random(mib)
 			fx.server.files["/disk"] = disk
@@ -358,6 +360,20 @@ func TestOnlyCapacityLimitsLargeDisk(t *testing.T) {
 				t.Errorf("got %v, want %v", err, c.want)
 			}
 		})
+	}
+}
+
+func TestDiskSizeLimitsDecompression(t *testing.T) {
+	disk := append(random(mib), make([]byte, mib+mib/4)...)
+	for diskMiB, want := range map[int64]error{1: image.ErrIntegrity, 2: nil} {
+		fx := newFixture(t)
+		fx.config.MaxBytes = mib
+		fx.config.LargestDiskMiB = largestDisk(diskMiB)
+		fx.open()
+		fx.server.files["/disk"] = gzipped(t, disk)
+		if _, err := fx.ensure(fx.image("snapshot", "/disk", disk), "vm"); !errors.Is(err, want) {
+			t.Errorf("disk of %d MiB: got %v, want %v", diskMiB, err, want)
+		}
 	}
 }
 
