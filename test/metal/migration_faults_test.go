@@ -266,7 +266,10 @@ var errTwoCopies = errors.New("the guest is running on both hosts")
 func (c *chaos) watchCopies(ctx context.Context) error {
 	var last [2]string
 	overlaps, seen := 0, false
-	for tick := time.Tick(200 * time.Millisecond); ctx.Err() == nil; <-tick {
+	// It takes two samples to see a vCPU run, and an early abort can end before the second.
+	samples := 0
+	for tick := time.Tick(200 * time.Millisecond); ctx.Err() == nil || samples < 2; <-tick {
+		samples++
 		running := 0
 		for i, h := range []*host{c.a, c.b} {
 			now := h.vcpuTime()
