@@ -11,6 +11,7 @@ const (
 	HaltMachinesUnavailable HaltReason = "MachinesUnavailable" // machines that are down use up maxUnavailable
 	HaltHealthCheckFailed   HaltReason = "HealthCheckFailed"   // one of spec.healthChecks fails
 	HaltVersionAhead        HaltReason = "VersionAhead"        // a machine runs a later Kubernetes patch release than was requested
+	HaltEndpointAtRisk      HaltReason = "EndpointAtRisk"      // a change would leave no machine at the Kubernetes endpoint
 	HaltUnsafeChange        HaltReason = "UnsafeChange"        // a change would orphan a machine's data or cut it off
 )
 
@@ -27,7 +28,7 @@ const (
 // when its cause does. A response applies only to the halt with that ID.
 type Halt struct {
 	ID          string       `json:"id" doc:"Identifies this occurrence. A later halt has another ID, even if its cause is the same."`
-	Reason      HaltReason   `json:"reason" doc:"One of DrainBlocked, APIUnreachable, UpdateFailed, MachinesUnavailable, HealthCheckFailed, VersionAhead or UnsafeChange."`
+	Reason      HaltReason   `json:"reason" doc:"One of DrainBlocked, APIUnreachable, UpdateFailed, MachinesUnavailable, HealthCheckFailed, VersionAhead, EndpointAtRisk or UnsafeChange."`
 	Message     string       `json:"message" doc:"The cause and its remedy."`
 	Override    string       `json:"override" doc:"What an override does. Empty if the halt cannot be overridden."`
 	Response    HaltResponse `json:"response,omitempty" doc:"Either retry or override, once a user has requested it."`

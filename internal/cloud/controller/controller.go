@@ -91,7 +91,7 @@ type Config struct {
 	// instead of creating them.
 	Instances func(store.Reader, *cloud.Tenant) (map[string]string, error)
 	// Resolver looks up endpoints. The default is the system's resolver.
-	Resolver allocate.Resolver
+	Resolver cluster.Resolver
 }
 
 // Controllers is a handle to the registered controllers.
@@ -131,7 +131,7 @@ func build(manager *reconcile.Manager, cfg Config) (*Controllers, []reconcile.Co
 		rollback:    rollback.Detector{Store: cfg.Store, Access: clients, Logger: cfg.Logger, Started: time.Now().Truncate(time.Second)},
 		remover:     removal.Remover{Store: cfg.Store, Access: clients, Modules: cfg.Modules, Logger: cfg.Logger, Timing: cfg.Timing},
 		joiner:      join.Joiner{Store: cfg.Store, Access: clients, Logger: cfg.Logger, Timing: cfg.Timing, Started: time.Now()},
-		updater:     rollout.Updater{Store: cfg.Store, Access: clients, Logger: cfg.Logger, Timing: cfg.Timing},
+		updater:     rollout.Updater{Store: cfg.Store, Access: clients, Resolver: cfg.Resolver, Logger: cfg.Logger, Timing: cfg.Timing},
 		manifests:   manifest.Syncer{Store: cfg.Store, Access: clients, Logger: cfg.Logger, Timing: cfg.Timing},
 		provisioner: provision.Provisioner{Applier: cfg.Applier, Modules: cfg.Modules, Timing: cfg.Timing},
 	}

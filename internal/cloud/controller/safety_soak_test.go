@@ -189,3 +189,19 @@ func TestUnsafeChangeCannotBeOverridden(t *testing.T) {
 		r.until("the halt ends", func() bool { return r.settled("prod", 1)() && len(r.snapshot("prod").Tenant.Status.Halts) == 0 })
 	})
 }
+
+func TestEndpointOverrideOutlastsAnotherHalt(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		m := r.activeProd(1, 0, 0).At("cp-0")
+		vip := r.freeAddresses(1)[0].String()
+		patch := r.giveVIP(m, vip)
+		r.untilCurrent("prod", 1)
+
+		r.addStorageCheck(m)
+		r.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.ControlPlaneEndpoint = cloud.EndpointAt(vip + ".test") })
+		r.delete(cloud.ConfigPatches.Kind.Name, patch)
+		r.override(r.untilHalted(cloudv1.HaltEndpointAtRisk, vip))
+		r.override(r.untilHalted(cloudv1.HaltHealthCheckFailed, "not found"))
+		r.until("the virtual IP is gone", func() bool { return !strings.Contains(string(r.simulated(m).Config()), "ip: "+vip) })
+	})
+}

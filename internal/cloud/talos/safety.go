@@ -3,6 +3,7 @@ package talos
 import (
 	"errors"
 	"fmt"
+	"net/netip"
 	"slices"
 	"strings"
 
@@ -127,4 +128,37 @@ func changedMembership(current, next config.Provider) string {
 		return "cluster DNS domain"
 	}
 	return ""
+}
+
+// AddressChange divides a machine's addresses, including virtual IPs, by whether a new configuration keeps them.
+type AddressChange struct {
+	Kept, Dropped []netip.Addr
+}
+
+// CompareAddresses returns what the YAML configuration in text does to a machine that runs current and
+// reports the observed addresses. A new static address can turn DHCP off, so it counts as dropping the leases.
+func CompareAddresses(current config.Provider, text []byte, observed []string) (change AddressChange, _ error) {
+	next, err := load(text)
+	if err != nil || current.Machine() == nil || next.Machine() == nil {
+		return change, err
+	}
+	before := slices.Concat(StaticAddresses(current), VirtualIPs(current))
+	after := slices.Concat(StaticAddresses(next), VirtualIPs(next))
+	classify := func(a netip.Addr, keepsLease bool) {
+		if keepsLease || slices.Contains(after, a) {
+			change.Kept = append(change.Kept, a)
+		} else {
+			change.Dropped = append(change.Dropped, a)
+		}
+	}
+	for _, a := range before {
+		classify(a, false)
+	}
+	addsStatic := slices.ContainsFunc(StaticAddresses(next), func(a netip.Addr) bool { return !slices.Contains(before, a) })
+	for _, address := range observed {
+		if a, err := netip.ParseAddr(address); err == nil && !slices.Contains(before, a) {
+			classify(a, !addsStatic)
+		}
+	}
+	return change, nil
 }

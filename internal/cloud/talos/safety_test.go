@@ -2,10 +2,29 @@ package talos
 
 import (
 	"errors"
+	"net/netip"
+	"slices"
 	"testing"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 )
+
+func patchedConfig(t *testing.T, role cloudv1.Role, patch string) []byte {
+	t.Helper()
+	in := ConfigInput{Cluster: "prod", Endpoint: "https://10.0.0.1:6443", Role: role, TalosVersion: "1.12.6", KubernetesVersion: "1.35.1"}
+	if patch != "" {
+		in.Patches = []string{patch}
+	}
+	cfg, err := preview(in, nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	text, err := cfg.Bytes()
+	if err != nil {
+		t.Fatal(err)
+	}
+	return text
+}
 
 func TestCheckChange(t *testing.T) {
 	const (
@@ -14,21 +33,6 @@ func TestCheckChange(t *testing.T) {
 		byAddress = `{apiVersion: v1alpha1, kind: HostnameConfig, auto: "off"}`
 		qualified = `{machine: {kubelet: {registerWithFQDN: true}}}`
 	)
-	generate := func(role cloudv1.Role, patch string) []byte {
-		in := ConfigInput{Cluster: "prod", Endpoint: "https://10.0.0.1:6443", Role: role, TalosVersion: "1.12.6", KubernetesVersion: "1.35.1"}
-		if patch != "" {
-			in.Patches = []string{patch}
-		}
-		cfg, err := preview(in, nil)
-		if err != nil {
-			t.Fatal(err)
-		}
-		text, err := cfg.Bytes()
-		if err != nil {
-			t.Fatal(err)
-		}
-		return text
-	}
 	for name, c := range map[string]struct {
 		hostname, domain string
 		before, after    string
@@ -52,7 +56,7 @@ func TestCheckChange(t *testing.T) {
 		"earlier API server":       {hostname: "one", after: `{cluster: {apiServer: {image: "r.lan/kube-apiserver:v1.34.0"}}}`, want: ErrDowngrade},
 		"earlier kubelet":          {hostname: "one", after: `{machine: {kubelet: {image: "r.lan/kubelet:v1.34.0"}}}`, want: ErrDowngrade},
 	} {
-		current, err := load(generate(cloudv1.RoleControlPlane, c.before))
+		current, err := load(patchedConfig(t, cloudv1.RoleControlPlane, c.before))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -60,9 +64,40 @@ func TestCheckChange(t *testing.T) {
 		if c.worker {
 			role = cloudv1.RoleWorker
 		}
-		err = Running{Config: current, Hostname: c.hostname, Domain: c.domain}.CheckChange(generate(role, c.after))
+		err = Running{Config: current, Hostname: c.hostname, Domain: c.domain}.CheckChange(patchedConfig(t, role, c.after))
 		if !errors.Is(err, c.want) {
 			t.Errorf("%s: CheckChange = %v, want %v", name, err, c.want)
+		}
+	}
+}
+
+func TestCompareAddresses(t *testing.T) {
+	const (
+		vip         = `{machine: {network: {interfaces: [{interface: eth0, dhcp: true, vip: {ip: 10.0.0.9}}]}}}`
+		vipDocument = `{apiVersion: v1alpha1, kind: Layer2VIPConfig, name: 10.0.0.9, link: eth0}`
+		static      = `{machine: {network: {interfaces: [{interface: eth0, addresses: [10.0.0.1/24]}]}}}`
+		otherStatic = `{apiVersion: v1alpha1, kind: LinkConfig, name: eth0, addresses: [{address: 10.0.0.2/24}]}`
+	)
+	for name, c := range map[string]struct {
+		before, after, address string
+		kept                   bool
+	}{
+		"removes the VIP":     {vip, "", "10.0.0.9", false},
+		"rewrites the VIP":    {vip, vipDocument, "10.0.0.9", true},
+		"keeps the lease":     {"", vip, "10.0.0.1", true},
+		"pins the lease":      {"", static, "10.0.0.1", true},
+		"replaces the lease":  {"", otherStatic, "10.0.0.1", false},
+		"changes the address": {static, otherStatic, "10.0.0.1", false},
+		"returns to DHCP":     {static, "", "10.0.0.1", false},
+	} {
+		current, err := load(patchedConfig(t, cloudv1.RoleControlPlane, c.before))
+		if err != nil {
+			t.Fatal(err)
+		}
+		got, err := CompareAddresses(current, patchedConfig(t, cloudv1.RoleControlPlane, c.after), []string{"10.0.0.1"})
+		a := netip.MustParseAddr(c.address)
+		if err != nil || slices.Contains(got.Kept, a) != c.kept || slices.Contains(got.Dropped, a) == c.kept {
+			t.Errorf("%s: got %+v, %v; want %s kept = %t", name, got, err, a, c.kept)
 		}
 	}
 }

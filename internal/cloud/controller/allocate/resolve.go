@@ -16,23 +16,18 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-const lookupTimeout = 3 * time.Second
-
-// Resolver looks up host names. It is implemented by [net.Resolver].
-type Resolver interface {
-	LookupHost(ctx context.Context, host string) ([]string, error)
-}
+const dialTimeout = 3 * time.Second
 
 // ResolveEndpoint records the addresses of an endpoint that is a DNS name, if a decision is about to
 // depend on them, and returns the resulting snapshot. A failed lookup changes nothing, because the
 // name may be known only to the tenant's machines.
-func ResolveEndpoint(ctx context.Context, db store.Store, resolver Resolver, s *cluster.Snapshot) (*cluster.Snapshot, error) {
+func ResolveEndpoint(ctx context.Context, db store.Store, resolver cluster.Resolver, s *cluster.Snapshot) (*cluster.Snapshot, error) {
 	name := s.EndpointHost()
 	if _, err := netip.ParseAddr(name); err == nil || name == "" || !needsEndpointAddresses(s) {
 		return s, nil
 	}
-	addresses := lookup(ctx, resolver, name)
-	if len(addresses) == 0 || slices.Equal(addresses, s.EndpointAddresses()) {
+	addresses := s.LookupEndpoint(ctx, resolver)
+	if slices.Equal(addresses, s.EndpointAddresses()) {
 		return s, nil
 	}
 	err := cluster.Update(ctx, db, s.Tenant, func(tx store.Tx, current *cluster.Snapshot) error {
@@ -73,7 +68,7 @@ func accepts(ctx context.Context, dial machineapi.Dialer, endpoint string) bool 
 	if err != nil {
 		return false
 	}
-	ctx, cancel := context.WithTimeout(ctx, lookupTimeout)
+	ctx, cancel := context.WithTimeout(ctx, dialTimeout)
 	defer cancel()
 	conn, err := dial(ctx, "tcp", net.JoinHostPort(u.Hostname(), cmp.Or(u.Port(), "443")))
 	if err != nil {
@@ -81,14 +76,6 @@ func accepts(ctx context.Context, dial machineapi.Dialer, endpoint string) bool 
 	}
 	_ = conn.Close() // Nothing was sent.
 	return true
-}
-
-// lookup returns the sorted addresses of a name, or none if they cannot be determined.
-func lookup(ctx context.Context, resolver Resolver, name string) []string {
-	ctx, cancel := context.WithTimeout(ctx, lookupTimeout)
-	defer cancel()
-	addresses, _ := resolver.LookupHost(ctx, name)
-	return slices.Sorted(slices.Values(addresses))
 }
 
 // needsEndpointAddresses reports whether a machine must be chosen to start etcd, or to leave it.

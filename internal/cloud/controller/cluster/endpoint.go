@@ -2,9 +2,11 @@ package cluster
 
 import (
 	"cmp"
+	"context"
 	"net/netip"
 	"net/url"
 	"slices"
+	"time"
 
 	"freehold.dev/freehold/internal/cloud"
 )
@@ -32,6 +34,24 @@ func (s *Snapshot) EndpointAddresses() []string {
 		return s.Endpoint.Resolved.Addresses
 	}
 	return nil
+}
+
+const lookupTimeout = 3 * time.Second
+
+// Resolver looks up host names. It is implemented by [net.Resolver].
+type Resolver interface {
+	LookupHost(ctx context.Context, host string) ([]string, error)
+}
+
+// LookupEndpoint returns the sorted addresses that the endpoint resolves to now, or else [Snapshot.EndpointAddresses].
+func (s *Snapshot) LookupEndpoint(ctx context.Context, resolver Resolver) []string {
+	ctx, cancel := context.WithTimeout(ctx, lookupTimeout)
+	defer cancel()
+	addresses, err := resolver.LookupHost(ctx, s.EndpointHost())
+	if err != nil {
+		return s.EndpointAddresses()
+	}
+	return slices.Sorted(slices.Values(addresses))
 }
 
 // AtEndpoint reports whether the endpoint leads directly to m once m is configured. Machines find

@@ -150,6 +150,8 @@ func (s *Snapshot) HoldHalt() cloudv1.Halt {
 	case cloudv1.HaltMachinesUnavailable:
 		h.Message += "; " + unavailableRemedy
 		h.Override = "finish this rollout without counting these machines"
+	case cloudv1.HaltEndpointAtRisk:
+		h.Override = "finish this rollout even if no machine keeps the address"
 	case cloudv1.HaltVersionAhead:
 		h.Override = "downgrade the machines to the version in the spec"
 	}

@@ -149,6 +149,8 @@ type Rollout struct {
 	// Excused names the machines that an override exempts from maxUnavailable, until they recover or
 	// the rollout ends.
 	Excused []string `json:"excused,omitempty"`
+	// Released lists the addresses of the endpoint that overrides let machines give up until the rollout ends.
+	Released []string `json:"released,omitempty"`
 }
 
 // HealthHolds holds the failing health checks of restarts and removals, by [Snapshot.GatedRequest].

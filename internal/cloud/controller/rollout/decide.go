@@ -20,6 +20,7 @@ type state struct {
 	maxUnavailable  cluster.Limits
 	otherOutages    []cluster.Outage // of the machines that are not among nodes
 	excused         []string         // the machines that do not count against maxUnavailable
+	released        []string         // the endpoint's addresses that machines may give up
 	failingChecks   *cluster.Hold    // set if health checks were evaluated and fail
 	checksWaived    bool             // an override lets one machine start despite failingChecks
 	patience        time.Duration    // how long a hold lasts before it is a halt
@@ -219,6 +220,9 @@ func (r *state) decideControlPlane() (d decision, pending bool) {
 		changesKubelet := n.needs.kind == changeConfig && n.needs.kubernetes
 		beginsKubeletUpgrade := changesKubelet && !n.needs.downgrade && n.step == nil
 		switch {
+		case n.hold != nil: // The change of a later candidate may be what takes over the endpoint.
+			d.hold = cmp.Or(d.hold, n.hold)
+			blocker = n.hold.Message
 		case changesKubelet && oldAPIServers:
 			blocker = "kubelets are waiting for every API server to be upgraded"
 		case beginsKubeletUpgrade && r.joining != nil:

@@ -97,14 +97,15 @@ func (r *state) stillExcused() (names []string) {
 	return names
 }
 
-// recordHold stores the hold and the excused machines, unless s already has them.
-func (u *Updater) recordHold(ctx context.Context, s *cluster.Snapshot, hold *cluster.Hold, excused []string) error {
-	if reflect.DeepEqual(hold, s.Rollout.Hold) && slices.Equal(excused, s.Rollout.Excused) {
+// recordHold stores the hold, the excused machines and the released addresses, unless s already has them.
+func (u *Updater) recordHold(ctx context.Context, s *cluster.Snapshot, hold *cluster.Hold, excused, released []string) error {
+	if reflect.DeepEqual(hold, s.Rollout.Hold) && slices.Equal(excused, s.Rollout.Excused) && slices.Equal(released, s.Rollout.Released) {
 		return nil
 	}
 	err := u.updateSteps(ctx, s.Tenant, func(steps *stepWriter) {
 		steps.Rollout.Hold = hold
 		steps.Rollout.Excused = excused
+		steps.Rollout.Released = released
 	})
 	if err != nil {
 		return fmt.Errorf("record what the rollout waits for: %w", err)

@@ -101,6 +101,7 @@ type node struct {
 	step     *cluster.Step        // the change in progress, or nil
 	response cloudv1.HaltResponse // the user's response to the failure of that step
 	blocker  string               // why it may not be disrupted or drained now, or ""
+	hold     *cluster.Hold        // set if its next change would cut off the endpoint
 	pairWait string               // why it may not be rebooted as one of only two etcd members, or ""
 	drains   bool                 // its next change has to wait for a drain
 	planErr  error                // from asking the machine whether that change needs a reboot

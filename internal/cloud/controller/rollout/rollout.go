@@ -38,10 +38,11 @@ const (
 
 // Updater performs rollouts. All exported fields are required. It must be closed.
 type Updater struct {
-	Store  store.Store
-	Access *access.Cache
-	Logger *slog.Logger
-	Timing cluster.Timing
+	Store    store.Store
+	Access   *access.Cache
+	Resolver cluster.Resolver
+	Logger   *slog.Logger
+	Timing   cluster.Timing
 
 	watchers watchers
 }
@@ -50,7 +51,7 @@ type Updater struct {
 func (u *Updater) Step(ctx context.Context, s *cluster.Snapshot) (Progress, error) {
 	machines := cluster.Filter(s.Machines, s.InRollout)
 	if len(machines) == 0 {
-		return upToDate(0), u.recordHold(ctx, s, nil, nil)
+		return upToDate(0), u.recordHold(ctx, s, nil, nil, nil)
 	}
 	desired, err := u.Access.DesiredByGroup(ctx, s)
 	if errors.Is(err, access.ErrLoading) {
@@ -73,6 +74,7 @@ func (u *Updater) advance(ctx context.Context, s *cluster.Snapshot, r *state) (P
 	pending := slices.ContainsFunc(r.nodes, (*node).pending)
 	if pending {
 		u.inspect(ctx, s, r)
+		u.protectEndpoint(ctx, s, r)
 	}
 	if ctx.Err() != nil {
 		return Progress{}, ctx.Err()
@@ -82,7 +84,7 @@ func (u *Updater) advance(ctx context.Context, s *cluster.Snapshot, r *state) (P
 		return Progress{}, fmt.Errorf("record the upgrade: %w", err)
 	}
 	if !pending {
-		return upToDate(0), u.recordHold(ctx, s, nil, nil)
+		return upToDate(0), u.recordHold(ctx, s, nil, nil, nil)
 	}
 	r.snapshotBlocker, err = u.snapshotBlocker(ctx, s, r, upgrade.SnapshotUID)
 	if err != nil {
@@ -107,7 +109,7 @@ func (u *Updater) advance(ctx context.Context, s *cluster.Snapshot, r *state) (P
 		return Progress{}, err
 	}
 	d.hold = r.nextHold(s, d)
-	if err := u.recordHold(ctx, s, d.hold, r.stillExcused()); err != nil {
+	if err := u.recordHold(ctx, s, d.hold, r.stillExcused(), r.released); err != nil {
 		return Progress{}, err
 	}
 	progress := r.progress(d)
@@ -119,7 +121,7 @@ func (u *Updater) advance(ctx context.Context, s *cluster.Snapshot, r *state) (P
 func (u *Updater) newState(s *cluster.Snapshot, machines []*cloud.Machine, desired map[string]access.Desired) *state {
 	r := &state{
 		now: time.Now(), maxUnavailable: s.Limits(), etcdWasReady: s.Tenant.Status.ControlPlaneReady,
-		otherOutages: outagesOutsideRollout(s), excused: excusedMachines(s), patience: u.Timing.UnreachableAfter,
+		otherOutages: outagesOutsideRollout(s), excused: excusedMachines(s), released: releasedAddresses(s), patience: u.Timing.UnreachableAfter,
 		settle: u.Timing.Settle, longestSettle: max(u.Timing.SettleControlPlane, u.Timing.SettleKubelet), timeout: u.Timing.MachineTimeout,
 	}
 	r.joining = cluster.Find(s.ControlPlane(), func(m *cloud.Machine) bool {

@@ -31,6 +31,7 @@ const remedies = {
     UpdateFailed: halted,
     MachinesUnavailable: halted,
     VersionAhead: halted,
+    EndpointAtRisk: halted,
     UnsafeChange: halted,
     HealthCheckFailed: halted,
     NoControlPlane: ["Add a node group with the control plane role.", "Open the tenant"],
