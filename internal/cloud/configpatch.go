@@ -45,3 +45,8 @@ func MachinePatches(objects []*ConfigPatch, m *Machine) (out []string) {
 	}
 	return out
 }
+
+// HasOwnPatch reports whether one of the objects targets only m.
+func HasOwnPatch(objects []*ConfigPatch, m *Machine) bool {
+	return slices.ContainsFunc(objects, func(p *ConfigPatch) bool { return p.Spec.TargetMachine == m.Name })
+}

@@ -193,6 +193,11 @@ func TestMachineJoinsAHaltedUpgradeAtTheOldVersion(t *testing.T) {
 		"worker":        {func(r *env) { r.scale("prod", "w", 2) }, 3},
 		"control plane": {func(r *env) { r.scale("prod", "cp", 3) }, 4},
 		"blank disk":    {func(r *env) { r.simulated(r.snapshot("prod").At("w-0")).BlankDisk() }, 2},
+		"image pinned for one machine": {func(r *env) {
+			m := r.snapshot("prod").At("w-0")
+			r.patchMachine(m, "machine: {kubelet: {image: mirror.test/kubelet:v1.35.1}}")
+			r.simulated(m).BlankDisk()
+		}, 2},
 		"pinned image": {func(r *env) {
 			r.addInlinePatch("mirror", "machine: {kubelet: {image: mirror.test/kubelet:v1.35.1-fat}}")
 			r.scale("prod", "w", 2)

@@ -1,7 +1,6 @@
 package talos
 
 import (
-	"encoding/json"
 	"fmt"
 	"strings"
 
@@ -20,20 +19,22 @@ type Images struct {
 // LimitPatch returns a patch that lowers the tags of the Kubernetes images to at most the given release.
 // A lowered image keeps its repository and the suffix of its tag, as in v1.35.0-fat, but not its digest.
 func (i Images) LimitPatch(release string) string {
-	limit := func(image string) object {
-		tag := VersionOf(image)
-		if !Older(release, Release(tag)) {
-			return object{"image": image}
-		}
-		tagged, _, _ := strings.Cut(image, "@")
-		lowered, _ := AtVersion(tagged, release+strings.TrimPrefix(tag, Release(tag)))
-		return object{"image": lowered}
-	}
+	limit := func(image string) object { return object{"image": limitImage(image, release)} }
 	patch := object{"machine": object{"kubelet": limit(i.Kubelet)}}
 	if i.APIServer != "" {
 		patch["cluster"] = object{"apiServer": limit(i.APIServer), "controllerManager": limit(i.ControllerManager), "scheduler": limit(i.Scheduler)}
 	}
 	return patchOf(patch)
+}
+
+func limitImage(image, release string) string {
+	tag := VersionOf(image)
+	if !Older(release, Release(tag)) {
+		return image
+	}
+	tagged, _, _ := strings.Cut(image, "@")
+	lowered, _ := AtVersion(tagged, release+strings.TrimPrefix(tag, Release(tag)))
+	return lowered
 }
 
 // Release returns a version without the suffix that selects a variant of the kubelet's image.
@@ -58,27 +59,17 @@ func ImagesOf(text []byte) (Images, error) {
 }
 
 // WithClientsAt returns a control-plane configuration in which the kubelet, controller manager and
-// scheduler have the given version. None of them may be newer than any API server.
+// scheduler have at most the given version. None of them may be newer than any API server.
 func WithClientsAt(text []byte, version string) ([]byte, error) {
-	cfg, err := load(text)
+	images, err := ImagesOf(text)
 	if err != nil {
 		return nil, err
 	}
-	kubelet, _ := AtVersion(cfg.Machine().Kubelet().Image(), version)
-	at := func(image string) map[string]any {
-		if VersionOf(image) == VersionOf(cfg.Cluster().APIServer().Image()) { // Otherwise a patch has pinned it.
-			image, _ = AtVersion(image, version)
-		}
-		return map[string]any{"image": image}
-	}
-	patch, err := json.Marshal(map[string]any{
-		"machine": map[string]any{"kubelet": map[string]any{"image": kubelet}},
-		"cluster": map[string]any{"controllerManager": at(cfg.Cluster().ControllerManager().Image()), "scheduler": at(cfg.Cluster().Scheduler().Image())},
-	})
-	if err != nil {
-		return nil, err
-	}
-	return Patch(text, []string{string(patch)})
+	limit := func(image string) object { return object{"image": limitImage(image, Release(version))} }
+	return Patch(text, []string{patchOf(object{
+		"machine": object{"kubelet": limit(images.Kubelet)},
+		"cluster": object{"controllerManager": limit(images.ControllerManager), "scheduler": limit(images.Scheduler)},
+	})})
 }
 
 // AtVersion retags image with version, given without "v". ok is false if image has a digest or its

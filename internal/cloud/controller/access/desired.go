@@ -125,22 +125,26 @@ func (d Desired) generate(patches []string) ([]byte, error) {
 	return talos.Patch(text, patches)
 }
 
-// WithInstall returns d with the digest of the configuration of m. If that configuration cannot be
+// WithInstall returns d with the digest and images of the configuration of m. If that configuration cannot be
 // generated, the digest is empty and matches no machine; GenerateFor returns the error.
 func (d Desired) WithInstall(m *cloud.Machine) Desired {
 	patches := d.patchesOf(m)
 	if len(patches) == 0 || d.digests == nil {
 		return d
 	}
-	compute := sync.OnceValue(func() (digest string) {
-		if text, err := d.generate(patches); err == nil {
-			digest, _ = machineapi.ConfigDigest(text)
+	groupImages := d.Images
+	compute := sync.OnceValues(func() (string, talos.Images) {
+		text, err := d.generate(patches)
+		if err != nil {
+			return "", groupImages
 		}
-		return digest
+		// Neither call can fail, because generate has already parsed the text.
+		digest, _ := machineapi.ConfigDigest(text)
+		images, _ := talos.ImagesOf(text)
+		return digest, images
 	})
 	cached, _ := d.digests.LoadOrStore(strings.Join(patches, "\n"), compute)
-	digest := cached.(func() string)
-	d.Digest = digest()
+	d.Digest, d.Images = cached.(func() (string, talos.Images))()
 	return d
 }
 
@@ -155,17 +159,23 @@ func (c *Cache) DesiredByGroup(ctx context.Context, s *cluster.Snapshot) (out ma
 	return out, nil
 }
 
-// JoinPatches returns, by node group, the patch that keeps a new machine at the old Kubernetes version
+// JoinPatches returns the patches that keep new machines at the old Kubernetes version
 // during an upgrade, or nil if none is needed. No kubelet may be newer than any API server, and an upgrade
 // can halt indefinitely. desired is the result of [Cache.DesiredByGroup].
-func JoinPatches(s *cluster.Snapshot, desired map[string]Desired) map[string]string {
+func JoinPatches(s *cluster.Snapshot, desired map[string]Desired) *cluster.ExtraPatches {
 	version := versionBeforeUpgrade(s, desired)
 	if version == "" {
 		return nil
 	}
-	patches := map[string]string{}
+	patches := &cluster.ExtraPatches{Groups: map[string]string{}, Machines: map[string]string{}}
 	for group, d := range desired {
-		patches[group] = d.Images.LimitPatch(version)
+		patches.Groups[group] = d.Images.LimitPatch(version)
+	}
+	for _, m := range s.Machines {
+		d, ok := desired[cluster.GroupOf(m)]
+		if ok && cloud.HasOwnPatch(s.Patches, m) { // That patch would override the group's.
+			patches.Machines[m.Name] = d.WithInstall(m).Images.LimitPatch(version)
+		}
 	}
 	return patches
 }

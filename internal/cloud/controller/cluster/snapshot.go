@@ -309,17 +309,31 @@ func Filter[T any](list []T, match func(T) bool) []T {
 	return slices.DeleteFunc(slices.Clone(list), func(v T) bool { return !match(v) })
 }
 
-// WithGroupPatches returns a shallow copy of s in which the named node groups have one more patch.
+// ExtraPatches are patches that follow those of the user, by the name of the node group or machine.
+type ExtraPatches struct {
+	Groups, Machines map[string]string
+}
+
+// WithPatches returns a shallow copy of s with the extra patches, or s if extra is nil.
 // The copy is for generating configurations, and must not be stored.
-func (s *Snapshot) WithGroupPatches(patches map[string]string) *Snapshot {
+func (s *Snapshot) WithPatches(extra *ExtraPatches) *Snapshot {
+	if extra == nil {
+		return s
+	}
 	copied := *s
 	copied.Groups = slices.Clone(s.Groups)
 	for i, g := range s.Groups {
-		if patch, ok := patches[GroupName(g)]; ok {
+		if patch, ok := extra.Groups[GroupName(g)]; ok {
 			patched := *g
 			patched.Spec.ConfigPatches = append(slices.Clip(g.Spec.ConfigPatches), cloudv1.InlinePatch{Patch: patch})
 			copied.Groups[i] = &patched
 		}
+	}
+	copied.Patches = slices.Clone(s.Patches)
+	for machine, patch := range extra.Machines {
+		p := &cloud.ConfigPatch{Spec: cloudv1.ConfigPatchSpec{TargetMachine: machine, Patch: patch}}
+		p.Name = "~" // sorts after every valid name
+		copied.Patches = append(copied.Patches, p)
 	}
 	return &copied
 }

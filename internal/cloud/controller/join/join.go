@@ -251,11 +251,12 @@ func (j *Joiner) configure(ctx context.Context, s *cluster.Snapshot, m *cloud.Ma
 	if err != nil {
 		return fmt.Errorf("generate the tenant's configurations: %w", err)
 	}
-	g := s.WithGroupPatches(access.JoinPatches(s, byGroup)).Group(cluster.GroupOf(m))
+	patched := s.WithPatches(access.JoinPatches(s, byGroup))
+	g := patched.Group(cluster.GroupOf(m))
 	if g == nil {
 		return errors.New("its node group no longer exists")
 	}
-	desired, err := j.Access.Desired(ctx, s.Tenant, s.Patches, g)
+	desired, err := j.Access.Desired(ctx, s.Tenant, patched.Patches, g)
 	if err != nil {
 		return err
 	}

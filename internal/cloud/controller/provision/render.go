@@ -88,7 +88,7 @@ func (p *Provisioner) renderDuring(s *cluster.Snapshot, progress rollout.Progres
 	for _, m := range s.Machines {
 		members[cluster.Slot(m)] = s.Configured(m)
 	}
-	return p.render(s.WithGroupPatches(progress.JoinPatches), members)
+	return p.render(s.WithPatches(progress.JoinPatches), members)
 }
 
 // render returns the tenant's OpenTofu configuration. It is deterministic: equal snapshots produce

@@ -20,7 +20,7 @@ type Progress struct {
 	// ControlPlaneBusy reports whether a control-plane machine is being changed, or may be.
 	ControlPlaneBusy bool
 	// JoinPatches is the result of access.JoinPatches.
-	JoinPatches map[string]string
+	JoinPatches *cluster.ExtraPatches
 	// Message summarizes the rollout. It is empty if there is none.
 	Message string
 }
