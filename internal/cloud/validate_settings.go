@@ -32,8 +32,8 @@ func roleGroup(role cloudv1.Role) *NodeGroup {
 	return g
 }
 
-// checkSettings returns an error if a change gives two machines one address or, once the tenant has
-// machines, alters a fixed setting. It compares generated configurations, so it does not matter
+// checkSettings returns an error if a change gives two machines one address, pins an unsupported image or, once the
+// tenant has machines, alters a fixed setting. It compares generated configurations, so it does not matter
 // which patch does it, or how. Problems that exist before the change are tolerated.
 func checkSettings(rules Rules, before, after configSources, machines []*Machine) error {
 	if len(machines) > 0 {
@@ -48,6 +48,9 @@ func checkSettings(rules Rules, before, after configSources, machines []*Machine
 		return err
 	}
 	if err := checkHostnames(rules, before, after, machines); err != nil {
+		return err
+	}
+	if err := checkVersionSkew(rules, before, after, machines); err != nil {
 		return err
 	}
 	shared := after.sharedAddresses(rules)

@@ -68,24 +68,9 @@ func (c TenantChange) validateKubernetesImages(rules Rules) field.ErrorList {
 	if c.Old == nil || c.Old.Spec.KubernetesVersion == to {
 		return nil
 	}
-	sources := configSources{c.New, c.Groups, c.Patches}
-	checks := map[string]ConfigCheck{}
-	for _, m := range c.Machines {
-		if !m.Deleting() {
-			checks["machine "+m.Name], _ = sources.machineCheck(m)
-		}
-	}
-	for _, g := range c.Groups { // for the machines that join later
-		if !g.Deleting() {
-			checks["node group "+g.Name] = sources.check(g)
-		}
-	}
-	for _, subject := range slices.Sorted(maps.Keys(checks)) {
-		check := checks[subject]
-		if len(check.Patches) == 0 {
-			continue
-		}
-		pinned := pinnedImages(rules.Talos.Settings(check).KubernetesTags, c.Old.Spec.KubernetesVersion, to)
+	tags := configSources{c.New, c.Groups, c.Patches}.kubernetesTags(rules, c.Machines)
+	for _, subject := range slices.Sorted(maps.Keys(tags)) {
+		pinned := pinnedImages(tags[subject], c.Old.Spec.KubernetesVersion, to)
 		if len(pinned) > 0 {
 			return field.ErrorList{field.Invalid(field.NewPath("spec", "kubernetesVersion"), to, fmt.Sprintf(
 				"a patch pins %s of %s, which would not get this version; pause the tenant, "+
@@ -115,6 +100,88 @@ func pinnedImages(tags map[string]string, from, to string) (fields []string) {
 	}
 	slices.Sort(fields)
 	return fields
+}
+
+// kubernetesTags returns [ConfigSettings.KubernetesTags] for each node group with patches and each machine
+// with patches of its own, keyed by a description of the group or machine.
+func (s configSources) kubernetesTags(rules Rules, machines []*Machine) map[string]map[string]string {
+	tags := map[string]map[string]string{}
+	for _, g := range s.groups {
+		check := s.check(g)
+		if !g.Deleting() && len(check.Patches) > 0 {
+			_, name := SplitName(g.Name)
+			tags["node group "+name] = rules.Talos.Settings(check).KubernetesTags
+		}
+	}
+	for _, m := range machines {
+		if !m.Deleting() && HasOwnPatch(s.patches, m) {
+			check, _ := s.machineCheck(m)
+			tags["machine "+m.Name] = rules.Talos.Settings(check).KubernetesTags
+		}
+	}
+	return tags
+}
+
+// checkVersionSkew returns an error if a change pins an image that does not work with the tenant's
+// Kubernetes version. A paused tenant is checked when it resumes, so that both can change together.
+func checkVersionSkew(rules Rules, before, after configSources, machines []*Machine) error {
+	if after.tenant.Spec.Paused {
+		return nil
+	}
+	skewed := after.skewedImages(rules, machines)
+	if len(skewed) > 0 && !before.tenant.Spec.Paused {
+		for _, known := range before.skewedImages(rules, machines) {
+			skewed = slices.DeleteFunc(skewed, func(image componentImage) bool { return image.field == known.field && image.tag == known.tag })
+		}
+	}
+	if len(skewed) == 0 {
+		return nil
+	}
+	image := skewed[0]
+	return fmt.Errorf("a patch pins %s of %s to v%s, which is outside the supported version skew for kubernetesVersion %s; "+
+		"correct the tag or, to upgrade, pause the tenant, change the tags and the version, and resume it",
+		image.field, image.subject, image.tag, after.tenant.Spec.KubernetesVersion)
+}
+
+type componentImage struct {
+	subject, field, tag string
+	controlPlane        bool
+}
+
+func (s configSources) skewedImages(rules Rules, machines []*Machine) (skewed []componentImage) {
+	tags := s.kubernetesTags(rules, machines)
+	for _, subject := range slices.Sorted(maps.Keys(tags)) {
+		_, controlPlane := tags[subject]["cluster.apiServer.image"]
+		for _, name := range slices.Sorted(maps.Keys(tags[subject])) {
+			image := componentImage{subject, name, tags[subject][name], controlPlane}
+			if !image.worksWith(s.tenant.Spec.KubernetesVersion) {
+				skewed = append(skewed, image)
+			}
+		}
+	}
+	return skewed
+}
+
+// worksWith applies https://kubernetes.io/releases/version-skew-policy/ to a cluster of the given version.
+// It accepts a tag that is not a Kubernetes version.
+func (i componentImage) worksWith(version string) bool {
+	cluster, errCluster := utilversion.ParseGeneric(version)
+	tagged, errTag := utilversion.ParseGeneric(i.tag)
+	if errCluster != nil || errTag != nil || tagged.Major() != cluster.Major() {
+		return true
+	}
+	var maxMinorsBehind uint
+	switch i.field {
+	case "machine.kubelet.image":
+		if !i.controlPlane { // Rollouts tell the version of a control-plane machine by its kubelet.
+			maxMinorsBehind = 3
+		}
+	case "cluster.proxy.image":
+		maxMinorsBehind = 3
+	case "cluster.controllerManager.image", "cluster.scheduler.image":
+		maxMinorsBehind = 1
+	}
+	return tagged.Minor() <= cluster.Minor() && tagged.Minor()+maxMinorsBehind >= cluster.Minor()
 }
 
 func validateMaxUnavailable(g *NodeGroup, at *field.Path) field.ErrorList {

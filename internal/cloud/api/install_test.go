@@ -52,7 +52,7 @@ func TestPinnedKubernetesImageRejectsNewVersion(t *testing.T) {
 		"patch edited first":   {patch: kubelet(":v1.35.2-fat" + digest), to: "1.35.2"},
 		"other edit":           {patch: kubelet(":v1.35.2"), to: "1.35.1"},
 		"revert":               {patch: kubelet(":v1.35.0"), to: "1.35.0"},
-		"revert, older pin":    {patch: kubelet(":v1.34.0"), to: "1.35.0"},
+		"revert, older pin":    {patch: kubelet(":v1.34.0"), to: "1.35.0", worker: true},
 		"revert, digest":       {patch: kubelet(digest), to: "1.35.0"},
 		"revert has no effect": {patch: kubelet(":v1.35.1"), to: "1.35.0", pinned: "machine.kubelet.image"},
 	} {
@@ -60,25 +60,75 @@ func TestPinnedKubernetesImageRejectsNewVersion(t *testing.T) {
 			rules := cloud.Rules{Talos: api.TalosRules{}}
 			old := &cloud.Tenant{Spec: cloudv1.TenantSpec{TalosVersion: "1.12.6", KubernetesVersion: "1.35.1", Paused: true}}
 			old.Name = "prod"
-			m := &cloud.Machine{}
-			m.Name = "m"
-			m.Labels = map[string]string{cloudv1.LabelRole: string(cloudv1.RoleControlPlane)}
-			if c.worker {
-				m.Labels[cloudv1.LabelRole] = string(cloudv1.RoleWorker)
-			}
-			machines := []*cloud.Machine{m}
+			groups, machines := groupOfOne(c.worker)
 			patch := &cloud.ConfigPatch{Spec: cloudv1.ConfigPatchSpec{Patch: c.patch, TargetMachine: target}}
-			if errs := (cloud.ConfigPatchChange{New: patch, Tenant: old, Machines: machines}).Validate(rules); len(errs) > 0 {
+			if errs := (cloud.ConfigPatchChange{New: patch, Tenant: old, Groups: groups, Machines: machines}).Validate(rules); len(errs) > 0 {
 				t.Fatalf("%s: the patch cannot be edited before the version: %v", name, errs)
 			}
 			next := *old
 			next.Spec.KubernetesVersion = c.to
 			next.Spec.Paused = false
-			errs := cloud.TenantChange{New: &next, Old: old, Machines: machines, Patches: []*cloud.ConfigPatch{patch}}.Validate(rules)
+			errs := cloud.TenantChange{New: &next, Old: old, Groups: groups, Machines: machines, Patches: []*cloud.ConfigPatch{patch}}.Validate(rules)
 			rejected := len(errs) > 0
 			if rejected != (c.pinned != "") || (rejected && !strings.Contains(errs[0].Error(), "pins "+c.pinned)) {
 				t.Errorf("%s, target %q: errors = %v, want pinned field %q", name, target, errs, c.pinned)
 			}
+		}
+	}
+}
+
+// groupOfOne returns a node group of the tenant prod, and its machine m.
+func groupOfOne(worker bool) ([]*cloud.NodeGroup, []*cloud.Machine) {
+	labels := map[string]string{cloudv1.LabelRole: string(cloudv1.RoleControlPlane), cloudv1.LabelNodeGroup: "g"}
+	if worker {
+		labels[cloudv1.LabelRole] = string(cloudv1.RoleWorker)
+	}
+	g := &cloud.NodeGroup{}
+	g.Name = cloud.SubName("prod", "g")
+	g.Labels = labels
+	m := &cloud.Machine{}
+	m.Name = "m"
+	m.Labels = labels
+	return []*cloud.NodeGroup{g}, []*cloud.Machine{m}
+}
+
+func TestPatchMustRespectVersionSkew(t *testing.T) {
+	rules := cloud.Rules{Talos: api.TalosRules{}}
+	groups, machines := groupOfOne(false)
+	running := &cloud.Tenant{Spec: cloudv1.TenantSpec{TalosVersion: "1.12.6", KubernetesVersion: "1.34.1"}}
+	running.Name = "prod"
+	paused := *running
+	paused.Spec.Paused = true
+	edited := *running
+	edited.Spec.Drain.TimeoutSeconds = 1
+	for text, skewed := range map[string]bool{
+		"machine: {kubelet: {image: 'r.lan/image:v1.35.0-fat'}}": true,
+		"machine: {kubelet: {image: 'r.lan/image:v1.34.2'}}":     false,
+		"cluster: {proxy: {image: 'r.lan/image:v1.31.0'}}":       false,
+		"machine: {kubelet: {image: 'r.lan/image:v1.33.0'}}":     true,
+		"cluster: {proxy: {image: 'r.lan/image:v1.30.0'}}":       true,
+		"cluster: {apiServer: {image: 'r.lan/image:v1.33.0'}}":   true,
+		"cluster: {scheduler: {image: 'r.lan/image:v1.32.0'}}":   true,
+		"cluster: {scheduler: {image: 'r.lan/image:v0.30.6'}}":   false,
+	} {
+		for _, target := range []string{"", "m"} {
+			patch := &cloud.ConfigPatch{Spec: cloudv1.ConfigPatchSpec{Patch: text, TargetMachine: target}}
+			add := func(to *cloud.Tenant) error {
+				return cloud.ConfigPatchChange{New: patch, Tenant: to, Groups: groups, Machines: machines}.Validate(rules).ToAggregate()
+			}
+			update := func(old, next *cloud.Tenant) error {
+				change := cloud.TenantChange{Old: old, New: next, Groups: groups, Machines: machines, Patches: []*cloud.ConfigPatch{patch}}
+				return change.Validate(rules).ToAggregate()
+			}
+			check := func(action string, err error, refused bool) {
+				if (err != nil) != refused {
+					t.Errorf("%s, target %q: %s: error = %v, want refused = %t", text, target, action, err, refused)
+				}
+			}
+			check("add", add(running), skewed)
+			check("add while paused", add(&paused), false)
+			check("resume", update(&paused, running), skewed)
+			check("unrelated edit", update(running, &edited), false)
 		}
 	}
 }
