@@ -3,11 +3,13 @@ package talos
 import (
 	"errors"
 	"fmt"
+	"maps"
 	"net/netip"
 	"slices"
 	"strings"
 
 	"github.com/siderolabs/talos/pkg/machinery/config"
+	configdoc "github.com/siderolabs/talos/pkg/machinery/config/config"
 	"github.com/siderolabs/talos/pkg/machinery/nethelpers"
 )
 
@@ -25,6 +27,8 @@ type Running struct {
 	// Hostname and Domain are those in effect, whether they come from Config, the platform or DHCP.
 	// A machine to which none of them gives a name has no Node.
 	Hostname, Domain string
+	// PeerAddresses maps the addresses of the tenant's other machines to descriptions of those machines.
+	PeerAddresses map[string]string
 }
 
 // CheckChange returns an error if the machine must not be given the YAML configuration in text. It
@@ -43,6 +47,11 @@ func (r Running) CheckChange(text []byte) error {
 	}
 	if setting := changedMembership(r.Config, next); setting != "" {
 		return fmt.Errorf("%w: the machine's %s would change; change it back, or delete the machine so that it is reinstalled", ErrUnsafeChange, setting)
+	}
+	for _, a := range addedAddresses(r.Config, next) {
+		if peer, ok := r.PeerAddresses[a.String()]; ok {
+			return fmt.Errorf("%w: %s still has the address %s; revert this change until that machine has given it up", ErrUnsafeChange, peer, a)
+		}
 	}
 	wanted := kubernetesVersions(next)
 	for i, running := range kubernetesVersions(r.Config) {
@@ -136,29 +145,47 @@ type AddressChange struct {
 }
 
 // CompareAddresses returns what the YAML configuration in text does to a machine that runs current and
-// reports the observed addresses. A new static address can turn DHCP off, so it counts as dropping the leases.
+// reports the observed addresses. Leases count as dropped if DHCP ends, or may be replaced by a new static address.
 func CompareAddresses(current config.Provider, text []byte, observed []string) (change AddressChange, _ error) {
 	next, err := load(text)
-	if err != nil || current.Machine() == nil || next.Machine() == nil {
+	if err != nil {
 		return change, err
+	}
+	if current.Machine() == nil || next.Machine() == nil {
+		return change, nil
 	}
 	before := slices.Concat(StaticAddresses(current), VirtualIPs(current))
 	after := slices.Concat(StaticAddresses(next), VirtualIPs(next))
-	classify := func(a netip.Addr, keepsLease bool) {
-		if keepsLease || slices.Contains(after, a) {
+	var leases []netip.Addr
+	for _, address := range observed {
+		if a, err := netip.ParseAddr(address); err == nil && !slices.Contains(before, a) {
+			leases = append(leases, a)
+		}
+	}
+	endsDHCP := usesDHCP(current) && !usesDHCP(next)
+	if !endsDHCP && len(addedAddresses(current, next)) == 0 {
+		after = append(after, leases...)
+	}
+	for _, a := range slices.Concat(before, leases) {
+		if slices.Contains(after, a) {
 			change.Kept = append(change.Kept, a)
 		} else {
 			change.Dropped = append(change.Dropped, a)
 		}
 	}
-	for _, a := range before {
-		classify(a, false)
-	}
-	addsStatic := slices.ContainsFunc(StaticAddresses(next), func(a netip.Addr) bool { return !slices.Contains(before, a) })
-	for _, address := range observed {
-		if a, err := netip.ParseAddr(address); err == nil && !slices.Contains(before, a) {
-			classify(a, !addsStatic)
-		}
-	}
 	return change, nil
+}
+
+// addedAddresses returns the sorted static addresses that only next has, except those that machines may share.
+func addedAddresses(current, next config.Provider) []netip.Addr {
+	before := staticAddresses(current)
+	after := slices.SortedFunc(maps.Keys(staticAddresses(next)), netip.Addr.Compare)
+	return slices.DeleteFunc(after, func(a netip.Addr) bool { return before[a] != "" })
+}
+
+// usesDHCP reports whether cfg is certain to run DHCP. By default, Talos runs it only on unconfigured links.
+func usesDHCP(cfg config.Provider) bool {
+	devices := cfg.Machine().Network().Devices()
+	byDefault := len(devices) == 0 && cfg.RunDefaultDHCPOperators()
+	return byDefault || len(cfg.NetworkDHCPConfigs()) > 0 || slices.ContainsFunc(devices, configdoc.Device.DHCP)
 }

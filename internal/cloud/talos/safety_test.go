@@ -52,6 +52,7 @@ func TestCheckChange(t *testing.T) {
 		"overrides the Node name":  {hostname: "one", after: `{machine: {kubelet: {extraArgs: {hostname-override: two}}}}`, want: ErrUnsafeChange},
 		"changes the role":         {hostname: "one", worker: true, want: ErrUnsafeChange},
 		"changes the DNS domain":   {hostname: "one", after: `{cluster: {network: {dnsDomain: other.local}}}`, want: ErrUnsafeChange},
+		"takes a peer's address":   {after: `{machine: {network: {interfaces: [{interface: eth0, addresses: [10.0.0.2/24]}]}}}`, want: ErrUnsafeChange},
 		"earlier patch version":    {hostname: "one", after: `{cluster: {apiServer: {image: "r.lan/kube-apiserver:v1.35.0"}}}`},
 		"earlier API server":       {hostname: "one", after: `{cluster: {apiServer: {image: "r.lan/kube-apiserver:v1.34.0"}}}`, want: ErrDowngrade},
 		"earlier kubelet":          {hostname: "one", after: `{machine: {kubelet: {image: "r.lan/kubelet:v1.34.0"}}}`, want: ErrDowngrade},
@@ -64,7 +65,7 @@ func TestCheckChange(t *testing.T) {
 		if c.worker {
 			role = cloudv1.RoleWorker
 		}
-		err = Running{Config: current, Hostname: c.hostname, Domain: c.domain}.CheckChange(patchedConfig(t, role, c.after))
+		err = Running{Config: current, Hostname: c.hostname, Domain: c.domain, PeerAddresses: map[string]string{"10.0.0.2": "peer"}}.CheckChange(patchedConfig(t, role, c.after))
 		if !errors.Is(err, c.want) {
 			t.Errorf("%s: CheckChange = %v, want %v", name, err, c.want)
 		}
@@ -88,6 +89,7 @@ func TestCompareAddresses(t *testing.T) {
 		"pins the lease":      {"", static, "10.0.0.1", true},
 		"replaces the lease":  {"", otherStatic, "10.0.0.1", false},
 		"changes the address": {static, otherStatic, "10.0.0.1", false},
+		"turns DHCP off":      {"", `{apiVersion: v1alpha1, kind: LinkConfig, name: eth0, mtu: 9000}`, "10.0.0.1", false},
 		"returns to DHCP":     {static, "", "10.0.0.1", false},
 	} {
 		current, err := load(patchedConfig(t, cloudv1.RoleControlPlane, c.before))

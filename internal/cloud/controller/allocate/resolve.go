@@ -26,8 +26,8 @@ func ResolveEndpoint(ctx context.Context, db store.Store, resolver cluster.Resol
 	if _, err := netip.ParseAddr(name); err == nil || name == "" || !needsEndpointAddresses(s) {
 		return s, nil
 	}
-	addresses := s.LookupEndpoint(ctx, resolver)
-	if slices.Equal(addresses, s.EndpointAddresses()) {
+	addresses, _ := s.LookupEndpoint(ctx, resolver)
+	if len(addresses) == 0 || slices.Equal(addresses, s.EndpointAddresses()) {
 		return s, nil
 	}
 	err := cluster.Update(ctx, db, s.Tenant, func(tx store.Tx, current *cluster.Snapshot) error {

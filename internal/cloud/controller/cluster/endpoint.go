@@ -43,15 +43,15 @@ type Resolver interface {
 	LookupHost(ctx context.Context, host string) ([]string, error)
 }
 
-// LookupEndpoint returns the sorted addresses that the endpoint resolves to now, or else [Snapshot.EndpointAddresses].
-func (s *Snapshot) LookupEndpoint(ctx context.Context, resolver Resolver) []string {
+// LookupEndpoint returns the sorted addresses that the endpoint resolves to now.
+func (s *Snapshot) LookupEndpoint(ctx context.Context, resolver Resolver) ([]string, error) {
+	if address, err := netip.ParseAddr(s.EndpointHost()); err == nil {
+		return []string{address.String()}, nil
+	}
 	ctx, cancel := context.WithTimeout(ctx, lookupTimeout)
 	defer cancel()
 	addresses, err := resolver.LookupHost(ctx, s.EndpointHost())
-	if err != nil {
-		return s.EndpointAddresses()
-	}
-	return slices.Sorted(slices.Values(addresses))
+	return slices.Sorted(slices.Values(addresses)), err
 }
 
 // AtEndpoint reports whether the endpoint leads directly to m once m is configured. Machines find

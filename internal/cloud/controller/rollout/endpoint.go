@@ -19,26 +19,26 @@ import (
 // follows its machine instead.
 func (u *Updater) protectEndpoint(ctx context.Context, s *cluster.Snapshot, r *state) {
 	active := r.currentControlPlane()
-	mayBegin := func(n *node) bool {
+	mayChange := func(n *node) bool {
 		hasTurn := active == nil || active == n
-		return hasTurn && r.eligible(n) && n.needs.kind != changeTalos && !n.needsStep()
+		return hasTurn && r.eligible(n) && n.needs.kind != changeTalos
 	}
 	nodes := cluster.Filter(r.nodes, func(n *node) bool { return n.controlPlane && n.reachable })
-	if s.Tenant.Spec.ControlPlaneEndpoint == "" || !slices.ContainsFunc(nodes, mayBegin) {
+	if s.Tenant.Spec.ControlPlaneEndpoint == "" || !slices.ContainsFunc(nodes, mayChange) {
 		return
 	}
 	changes := make([]talos.AddressChange, len(nodes))
 	cluster.ForEach(nodes, func(i int, n *node) {
 		var err error
 		changes[i], err = u.addressChange(ctx, n)
-		if err != nil && mayBegin(n) {
+		if err != nil && mayChange(n) {
 			n.blocker = "cannot check whether the endpoint depends on it: " + access.Cause(err)
 		}
 	})
 	if !slices.ContainsFunc(changes, func(c talos.AddressChange) bool { return len(c.Dropped) > 0 }) {
 		return
 	}
-	endpoint := s.LookupEndpoint(ctx, u.Resolver)
+	endpoint := u.endpointAddresses(ctx, s)
 	isEndpoint := func(a netip.Addr) bool { return slices.Contains(endpoint, a.String()) }
 	for i, n := range nodes {
 		if n.healthy && slices.ContainsFunc(changes[i].Kept, isEndpoint) {
@@ -47,17 +47,30 @@ func (u *Updater) protectEndpoint(ctx context.Context, s *cluster.Snapshot, r *s
 	}
 	for i, n := range nodes {
 		for _, a := range changes[i].Dropped {
-			if mayBegin(n) && isEndpoint(a) && !slices.Contains(r.released, a.String()) {
+			if mayChange(n) && isEndpoint(a) && !slices.Contains(r.released, a.String()) {
 				n.hold = endpointHold(n.machine, a)
 			}
 		}
 	}
 }
 
+// endpointAddresses returns the current addresses of the endpoint, or the last known ones if the lookup fails.
+func (u *Updater) endpointAddresses(ctx context.Context, s *cluster.Snapshot) []string {
+	addresses, err := s.LookupEndpoint(ctx, u.Resolver)
+	hold := s.Rollout.Hold
+	switch {
+	case err == nil:
+		return addresses
+	case hold != nil && hold.Reason == cloudv1.HaltEndpointAtRisk:
+		return hold.Subjects
+	}
+	return s.EndpointAddresses()
+}
+
 func endpointHold(m *cloud.Machine, address netip.Addr) *cluster.Hold {
 	message := fmt.Sprintf("stopped before changing %s: its new configuration does not assign %s, the address of the Kubernetes endpoint, "+
-		"and no other working machine keeps it; assign it to a control-plane machine, or change spec.controlPlaneEndpoint", cluster.Describe(m), address)
-	return &cluster.Hold{Reason: cloudv1.HaltEndpointAtRisk, Subjects: []string{address.String()}, Message: message, Halted: true}
+		"and no other working machine keeps it; restore it on this machine, or change spec.controlPlaneEndpoint", cluster.Describe(m), address)
+	return &cluster.Hold{Reason: cloudv1.HaltEndpointAtRisk, Subjects: []string{address.String()}, Message: message}
 }
 
 // addressChange compares the configuration that n runs with its desired one.

@@ -112,3 +112,8 @@ func (u *Updater) recordHold(ctx context.Context, s *cluster.Snapshot, hold *clu
 	}
 	return nil
 }
+
+// clearHold removes the hold and the overrides of a rollout that has ended.
+func (u *Updater) clearHold(ctx context.Context, s *cluster.Snapshot) error {
+	return u.recordHold(ctx, s, nil, nil, nil)
+}

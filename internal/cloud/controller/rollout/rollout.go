@@ -51,7 +51,7 @@ type Updater struct {
 func (u *Updater) Step(ctx context.Context, s *cluster.Snapshot) (Progress, error) {
 	machines := cluster.Filter(s.Machines, s.InRollout)
 	if len(machines) == 0 {
-		return upToDate(0), u.recordHold(ctx, s, nil, nil, nil)
+		return upToDate(0), u.clearHold(ctx, s)
 	}
 	desired, err := u.Access.DesiredByGroup(ctx, s)
 	if errors.Is(err, access.ErrLoading) {
@@ -84,7 +84,7 @@ func (u *Updater) advance(ctx context.Context, s *cluster.Snapshot, r *state) (P
 		return Progress{}, fmt.Errorf("record the upgrade: %w", err)
 	}
 	if !pending {
-		return upToDate(0), u.recordHold(ctx, s, nil, nil, nil)
+		return upToDate(0), u.clearHold(ctx, s)
 	}
 	r.snapshotBlocker, err = u.snapshotBlocker(ctx, s, r, upgrade.SnapshotUID)
 	if err != nil {
@@ -102,7 +102,7 @@ func (u *Updater) advance(ctx context.Context, s *cluster.Snapshot, r *state) (P
 			return Progress{}, fmt.Errorf("request an etcd snapshot: %w", err)
 		}
 	}
-	u.confirm(ctx, &d, upgrade.Requested)
+	u.confirm(ctx, s, &d, upgrade.Requested)
 	u.awaitThirdMember(ctx, r, &d)
 	u.planDrains(ctx, s, d.start)
 	if d.start, err = u.record(ctx, s, r, d); err != nil {

@@ -18,11 +18,11 @@ var errStale = errors.New("the machine has changed since it was last probed")
 // confirm keeps in d.start the nodes whose next change is safe, judging by what each machine runs at
 // this moment. An unsafe change halts the rollout. So does one that lowers a Kubernetes version later
 // than requested.
-func (u *Updater) confirm(ctx context.Context, d *decision, requested string) {
+func (u *Updater) confirm(ctx context.Context, s *cluster.Snapshot, d *decision, requested string) {
 	nodes := d.start
 	lowered := make([]string, len(nodes))
 	errs := make([]error, len(nodes))
-	cluster.ForEach(nodes, func(i int, n *node) { lowered[i], errs[i] = u.checkChange(ctx, n) })
+	cluster.ForEach(nodes, func(i int, n *node) { lowered[i], errs[i] = u.checkChange(ctx, s, n) })
 	d.start = nil
 	halt := func(n *node, reason cloudv1.HaltReason, subject, cause string) {
 		message := fmt.Sprintf("stopped before changing %s: %s", cluster.Describe(n.machine), cause)
@@ -99,7 +99,7 @@ func later(a, b string) string {
 
 // checkChange returns an error if the next change of n is unsafe. Otherwise it returns the latest
 // Kubernetes version on the machine that the change lowers, or "".
-func (u *Updater) checkChange(ctx context.Context, n *node) (lowered string, _ error) {
+func (u *Updater) checkChange(ctx context.Context, s *cluster.Snapshot, n *node) (lowered string, _ error) {
 	ctx, cancel := context.WithTimeout(ctx, inspectTimeout)
 	defer cancel()
 	var running talos.Running
@@ -121,8 +121,23 @@ func (u *Updater) checkChange(ctx context.Context, n *node) (lowered string, _ e
 	if err != nil {
 		return "", err
 	}
+	running.PeerAddresses = peerAddresses(s, n)
 	if err := running.CheckChange(config); err != nil {
 		return "", err
 	}
 	return running.Lowered(config)
+}
+
+// peerAddresses returns [talos.Running.PeerAddresses] for n. It omits unreachable machines, whose status may be stale.
+func peerAddresses(s *cluster.Snapshot, n *node) map[string]string {
+	peers := map[string]string{}
+	for _, m := range s.Machines {
+		if m.Name == n.machine.Name || !m.Status.Connected {
+			continue
+		}
+		for _, address := range m.Status.Network.Addresses {
+			peers[address] = cluster.Describe(m)
+		}
+	}
+	return peers
 }
