@@ -121,6 +121,7 @@ func SetHold(tx store.Tx, id string, h Hold) error {
 	if r.Spec.Lock == nil {
 		return fmt.Errorf("hold VM %s: not locked", id)
 	}
+	r.Status.Checkpoint.RolledBack = r.Spec.Hold().Stops() && h == HoldNone
 	r.Spec.Lock.Hold = h
 	r.Status.Checkpoint.HoldApplied = false
 	return Records.Update(tx, r)

@@ -1,9 +1,11 @@
 package vm_test
 
 import (
+	"errors"
 	"testing"
 
 	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/metal/vm"
 )
 
@@ -30,5 +32,29 @@ func TestMustProbe(t *testing.T) {
 		if got := vm.MustProbe(r); got != c.want {
 			t.Errorf("%s: got %t", c.name, got)
 		}
+	}
+}
+
+// A rollback can unlock the VM before the controller has restored its network.
+func TestRollbackKeepsTheAddress(t *testing.T) {
+	f := newFixture(t)
+	r := stopped().r
+	r.Spec.Power = metalv1.PowerRunning
+	r.Spec.Lock = &vm.Lock{Hold: vm.HoldStopped}
+	err := f.store.Update(t.Context(), func(tx store.Tx) error {
+		return errors.Join(vm.Records.Create(tx, r), vm.SetHold(tx, r.Name, vm.HoldNone), vm.Unlock(tx, r.Name))
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	r = must[*vm.Record](t)(vm.Load(t.Context(), f.store, r.Name))
+	if vm.MustProbe(r) {
+		t.Error("a conflict would keep the guest from running again")
+	}
+	s := stopped()
+	s.r.Status = r.Status
+	s.record()
+	if !vm.MustProbe(s.r) {
+		t.Error("a later start does not probe")
 	}
 }

@@ -97,6 +97,8 @@ type Checkpoint struct {
 	PoweredOff *PowerMark `json:"powered_off,omitempty"`
 	// HoldApplied is set once the VM has reached the state that its current hold requires.
 	HoldApplied bool `json:"hold_applied,omitempty"`
+	// RolledBack is set from the rollback of a migration that stopped the guest until the VM has settled.
+	RolledBack bool `json:"rolled_back,omitempty"`
 	// Failures holds recently failed actions. Decisions copy the map instead of modifying it.
 	Failures map[Action]Failure `json:"failures,omitempty"`
 	// Network is the guest's side of the last configured network. NetworkDigest identifies the spec
@@ -166,7 +168,8 @@ const standbyDigest = "standby"
 // MustProbe reports whether the host has to check that the VM's public address is unused before it
 // claims it. A guest that is running with the address keeps it, and a live migration takes it over from
 // a host that still answers for it. The source of a cold one has released it, so the destination probes
-// before its launch, while it can still roll back.
+// before its launch, while it can still roll back. The source then takes the address back unchecked, so
+// that a failed migration does not leave the guest stopped.
 func MustProbe(r *Record) bool {
 	cp := r.Status.Checkpoint
 	if r.Spec.Hold() == HoldPaused {
@@ -174,7 +177,7 @@ func MustProbe(r *Record) bool {
 	}
 	hasAddress := cp.NetworkDigest == standbyDigest || cp.NetworkDigest == r.Spec.NetworkDigest()
 	runsWithAddress := cp.Process != nil && hasAddress
-	return r.Spec.Lock == nil && !runsWithAddress
+	return r.Spec.Lock == nil && !runsWithAddress && !cp.RolledBack
 }
 
 // UID returns the user that runs the VM's process and owns its disk.
