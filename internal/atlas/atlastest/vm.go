@@ -80,6 +80,7 @@ func (h *Host) apply(m *machine) {
 		}
 		o.State = metalv1.State(m.spec.Power)
 		o.RestartRequired = m.process != m.spec.Compute
+		o.Error = h.probe(m)
 	}
 	o.Phase, o.SSHKeysPending = metalv1.PhaseReady, false
 	if !o.RestartRequired {
@@ -178,7 +179,7 @@ func (h *Host) SetOccupied(addresses ...netip.Addr) {
 	h.occupied = addresses
 }
 
-// probe returns a fault if m is about to start with an address that is occupied.
+// probe returns a fault if m runs or is about to start with an address that is occupied.
 func (h *Host) probe(m *machine) *metalv1.Fault {
 	a := m.spec.Network.PublicIPv4
 	if m.spec.Power == metalv1.PowerStopped || m.lock != nil || !slices.Contains(h.occupied, a) {

@@ -3,6 +3,7 @@ package vms
 import (
 	"context"
 
+	atlasv1 "freehold.dev/freehold/api/atlas"
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/addresses"
@@ -19,6 +20,10 @@ func addressTaken(o *metalv1.Observed) bool {
 func (r *run) resolveConflict(ctx context.Context, fault *metalv1.Fault) (verdict, error) {
 	if fault.Address != r.vm.Status.PublicIPv4 {
 		return inProgress(r.vm), nil
+	}
+	if r.vm.Status.State == atlasv1.StateRunning {
+		return waiting(paceFast, reasonAddressInUse, "host %s: %s; the VM keeps running, but may be unreachable until you remove the address from that machine",
+			r.vm.Status.Host, fault.Message), nil
 	}
 	var v verdict
 	err := r.update(ctx, func(tx store.Tx, vm *atlas.VM) error {

@@ -101,3 +101,20 @@ func TestVMThatKeepsAnOccupiedAddressSaysWhy(t *testing.T) {
 		})
 	}
 }
+
+func TestRunningVMOutlastsAConflict(t *testing.T) {
+	inRegion(t, oneHost, func(t *testing.T, f *fixture) {
+		f.addPool("203.0.113.1-203.0.113.2")
+		f.create("web")
+		before := f.ready("web").Status
+		f.occupy(1)
+		vm := f.reason("web", reasonAddressInUse, "the VM keeps running")
+		equal(t, "state", vm.Status.State, atlasv1.StateRunning)
+		equal(t, "stalled", isStalled(vm), false)
+		f.occupy()
+		after := f.ready("web").Status
+		equal(t, "address", after.PublicIPv4, before.PublicIPv4)
+		equal(t, "start", after.StartedAt, before.StartedAt)
+		f.wantConflicts("")
+	})
+}

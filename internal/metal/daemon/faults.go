@@ -7,6 +7,7 @@ import (
 
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/metal/host"
+	"freehold.dev/freehold/internal/metal/network"
 	"freehold.dev/freehold/internal/metal/vm"
 )
 
@@ -54,6 +55,9 @@ func (d *daemon) networkFault(r *vm.Record) error {
 	if err := d.network.PathFault(*spec); err != nil {
 		return err
 	}
+	if err := d.network.AddressFault(spec.PublicIPv4); err != nil {
+		return err
+	}
 	if err := d.host.MeshFault(); err != nil && usesMesh {
 		return err
 	}
@@ -61,5 +65,8 @@ func (d *daemon) networkFault(r *vm.Record) error {
 }
 
 func (d *daemon) faultOf(err error) metalv1.Fault {
+	if taken, ok := errors.AsType[*network.ConflictError](err); ok {
+		return taken.Fault()
+	}
 	return metalv1.Fault{Code: metalv1.CodeUnavailable, Message: redactPaths(err.Error(), d.cfg.BaseDir)}
 }

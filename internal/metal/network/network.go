@@ -28,6 +28,11 @@ func (e *ConflictError) Error() string {
 	return "the public address " + e.Address.String() + " is in use by " + e.Owner
 }
 
+// Fault returns the error as the API reports it.
+func (e *ConflictError) Fault() metalv1.Fault {
+	return metalv1.Fault{Code: metalv1.CodeConflict, Reason: metalv1.ReasonAddressInUse, Address: e.Address, Message: e.Error()}
+}
+
 // Reserved ranges, which cannot be used for mesh or public addresses.
 var (
 	// PrivateIPv4 and PrivateIPv6 are identical in every VM. The gateway has the first host address

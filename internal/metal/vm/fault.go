@@ -80,7 +80,7 @@ func faultOf(action Action, err error) metalv1.Fault {
 	var taken *network.ConflictError
 	switch {
 	case errors.As(err, &taken):
-		return metalv1.Fault{Code: metalv1.CodeConflict, Reason: metalv1.ReasonAddressInUse, Address: taken.Address, Message: taken.Error()}
+		return taken.Fault()
 	case errors.As(err, &rejected) && errors.Is(err, ErrInsufficientCapacity):
 		return metalv1.Fault{Code: metalv1.CodeInsufficientCapacity, Message: rejected.Message}
 	case errors.Is(err, ErrInsufficientCapacity):

@@ -67,6 +67,10 @@ func (n *Network) Run(ctx context.Context) error {
 		return nil
 	})
 	group.Go(func() error {
+		n.watchAddresses(ctx)
+		return nil
+	})
+	group.Go(func() error {
 		for ctx.Err() == nil {
 			start := time.Now()
 			n.repairDrift()
@@ -201,7 +205,7 @@ func (n *Network) isUnplugged(slot int) bool {
 func hasCarrier(l netlink.Link) bool { return l.Attrs().RawFlags&unix.IFF_LOWER_UP != 0 }
 
 // Fault returns why the network of the running VM in slot does not work, or nil. It leaves out the
-// faults that PathFault returns.
+// faults that PathFault and AddressFault return.
 func (n *Network) Fault(slot int) error {
 	a := n.attachment(slot)
 	if err := a.health.fault(); err != nil {

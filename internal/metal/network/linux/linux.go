@@ -36,7 +36,8 @@ type Config struct {
 	Host string
 	// Uplink is the external interface. It defaults to the interface of the default route.
 	Uplink string
-	// BaseDir, if set, is where the interface of the default route is remembered across restarts.
+	// BaseDir, if set, is where the interface of the default route and the address conflicts are
+	// remembered across restarts.
 	BaseDir string
 	// Resolvers is the path of resolv.conf. It defaults to /etc/resolv.conf.
 	Resolvers string
@@ -72,6 +73,8 @@ type Network struct {
 	firewall    firewallHealth
 	quota       quota
 	removed     purgeQueue
+	// conflicts has the other user of each public address that is in conflict. The map is never modified.
+	conflicts atomic.Pointer[map[netip.Addr]string]
 }
 
 // attachment is the in-memory state of one VM. It is rebuilt after a restart.
@@ -109,6 +112,7 @@ func New(c Config) (*Network, error) {
 	n.shared.network = n
 	n.shared.uplink.Store(&uplinkState{})
 	n.shared.loadDefaultRoute()
+	n.loadConflicts()
 	return n, nil
 }
 
