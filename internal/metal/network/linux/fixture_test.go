@@ -232,13 +232,13 @@ func (g *guest) plug(link network.Link) {
 func openTap(t testing.TB, ns *namespace, name string) *os.File {
 	t.Helper()
 	var f *os.File
-	err := ns.do(func() (err error) {
-		f, err = tapFile(name)
-		return err
+	// A device that was just closed stays busy while a forked child has yet to exec.
+	wait.NoError(t, name+" is free", func() error {
+		return ns.do(func() (err error) {
+			f, err = tapFile(name)
+			return err
+		})
 	})
-	if err != nil {
-		t.Fatal(err)
-	}
 	return f
 }
 
