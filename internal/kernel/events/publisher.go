@@ -88,35 +88,43 @@ type session struct {
 }
 
 // watch watches the log from the end of the stream. If the log does not contain that position, it
-// schedules a GAP and continues with the available changes.
+// continues with a GAP and the available changes.
 func (c *session) watch(ctx context.Context, at position) (store.Watcher, error) {
+	var current int64
+	// Watch does not check a revision that is partly published, because it resumes before it.
+	err := c.store.View(ctx, func(r store.Reader) error {
+		current = r.Revision()
+		_, err := r.Changes(at.revision, 0)
+		return err
+	})
+	if errors.Is(err, store.ErrUnknownRevision) {
+		c.logger.Warn("the store has lost published changes; resuming from the current revision", "stream", at.revision, "store", current)
+		return c.skipTo(ctx, current)
+	}
+	if err != nil && !errors.Is(err, store.ErrCompacted) {
+		return nil, err
+	}
 	since, skip := at.resume()
 	w, err := c.store.Watch(ctx, since, c.queries...)
-	if err == nil {
-		c.skip = skip
-		return w, nil
-	}
 	if !errors.Is(err, store.ErrCompacted) {
+		c.skip = skip
+		return w, err
+	}
+	c.logger.Warn("unpublished changes were compacted; resuming from the oldest retained change", "stream", at.revision, "store", current)
+	c.gap = true
+	return c.store.Watch(ctx, store.Oldest, c.queries...)
+}
+
+// skipTo publishes a GAP up to revision, and watches the log from there.
+func (c *session) skipTo(ctx context.Context, revision int64) (store.Watcher, error) {
+	if err := c.journal.append(ctx, marker(meta.Gap, revision)); err != nil {
 		return nil, err
 	}
-	var current int64
-	if err := c.store.View(ctx, func(r store.Reader) error {
-		current = r.Revision()
-		return nil
-	}); err != nil {
+	if err := c.journal.flush(ctx); err != nil {
 		return nil, err
 	}
-	c.gap, since = true, store.Oldest
-	if at.revision > current {
-		// The store was restored from a backup, whose changes were already published.
-		c.logger.Warn("event stream is ahead of the restored store; resuming from the current revision", "stream", at.revision, "store", current)
-		if current > 0 {
-			since = current
-		}
-	} else {
-		c.logger.Warn("unpublished changes were compacted; resuming from the oldest retained change", "stream", at.revision, "store", current)
-	}
-	return c.store.Watch(ctx, since, c.queries...)
+	c.lastPublished = revision
+	return c.store.Watch(ctx, revision, c.queries...)
 }
 
 func (c *session) publishBatch(ctx context.Context, b store.Batch) error {

@@ -27,6 +27,9 @@ var (
 	ErrClaimed = errors.New("already claimed")
 	// ErrCompacted means that the requested revision is not in the change log.
 	ErrCompacted = errors.New("revision was compacted")
+	// ErrUnknownRevision is the case of ErrCompacted in which the revision is not part of the store's
+	// history, as when a restore or a failover has lost it.
+	ErrUnknownRevision = fmt.Errorf("%w, or the store was restored", ErrCompacted)
 	// ErrFull means that the update was rolled back for lack of disk space.
 	ErrFull = errors.New("no space left for the store")
 	// ErrCorrupt means that stored data is damaged or lost.

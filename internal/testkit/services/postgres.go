@@ -143,3 +143,23 @@ func (db *Database) Count(query string) (n int) {
 	}
 	return n
 }
+
+// Dump runs pg_dump and returns the path of the archive.
+func (db *Database) Dump() string {
+	db.t.Helper()
+	archive := filepath.Join(db.t.TempDir(), "dump")
+	db.runClient("pg_dump", "--format=custom", "--no-sync", "--file="+archive)
+	return archive
+}
+
+// Restore runs pg_restore on an archive.
+func (db *Database) Restore(archive string, flags ...string) {
+	db.t.Helper()
+	db.runClient("pg_restore", append(flags, archive)...)
+}
+
+func (db *Database) runClient(binary string, args ...string) {
+	db.t.Helper()
+	args = append([]string{"--dbname=" + db.DSN}, args...)
+	proctest.Run(db.t, exec.CommandContext(db.t.Context(), filepath.Join(postgresDir(db.t), binary), args...))
+}

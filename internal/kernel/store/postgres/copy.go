@@ -57,6 +57,8 @@ func Import(ctx context.Context, url string, from sqlstore.Source) error {
 			return errors.New("the database is not empty; create a new one")
 		}
 		c.queue("DELETE FROM kinds")
+		// The snapshot does not continue the history of these tables.
+		c.queue("DELETE FROM metadata WHERE name <> 'compacted'")
 		if err := from.CopyTo(c); err != nil {
 			return err
 		}

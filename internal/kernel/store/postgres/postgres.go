@@ -264,7 +264,7 @@ func (db *database) Read(ctx context.Context, f func(sqlstore.Conn, sqlstore.Pos
 	case <-time.After(beginTimeout):
 		return fmt.Errorf("%w: timed out waiting for a connection", store.ErrUnavailable)
 	}
-	var head sqlstore.Head
+	var head state
 	if err := db.begin(ctx, deadline, s, "", func(c *conn) (err error) {
 		c.queue(beginRead)
 		head, err = db.readHead(c)

@@ -167,11 +167,14 @@ func TestDatabaseErrors(t *testing.T) {
 	t.Run("LostCommitsEndWatches", func(t *testing.T) {
 		must(t, create(s, "lost"))
 		w := watch(t, s)
+		lost := position(t, s).Revision
+		// Like a memory snapshot, this leaves the origin of the epoch intact.
 		db.Exec(`DELETE FROM objects WHERE name = 'lost'; DELETE FROM log WHERE revision = (SELECT revision FROM freehold_head);
-			UPDATE freehold_head SET revision = revision - 1`)
-		must(t, create(s, "same revision"))
-		_, err := next(t, w)
-		wantError(t, store.ErrCompacted, err)
+			UPDATE freehold_head SET revision = revision - 1; UPDATE metadata SET value = value - 1 WHERE name LIKE 'commits/%'`)
+		must(t, create(s, "after"))
+		_, running := next(t, w)
+		_, resumed := s.Watch(t.Context(), lost, tenants)
+		wantError(t, store.ErrCompacted, running, resumed)
 	})
 	t.Run("NewerSchema", func(t *testing.T) {
 		db.Exec("UPDATE freehold_head SET version = version + 1")
@@ -226,8 +229,11 @@ func TestUnreplicatedCommitIsInvisible(t *testing.T) {
 	db := services.Postgres(t)
 	a, b := open(t, db.DSN), open(t, db.DSN)
 	db.Exec("ALTER SYSTEM SET synchronous_standby_names = 'absent'")
-	db.Stop()
-	db.Start()
+	db.Exec("SELECT pg_reload_conf()")
+	wait.Until(t, "the setting is loaded", func() (any, bool) {
+		return nil, db.Count("SELECT length(current_setting('synchronous_standby_names'))") > 0
+	})
+	db.Exec("CHECKPOINT") // The checkpointer applies the setting to all sessions.
 	wantError(t, store.ErrOutcomeUnknown, create(a, "1"))
 	wantError(t, store.ErrUnavailable, create(b, "2"))
 	wantError(t, store.ErrNotFound, get(b, "1"))

@@ -78,6 +78,7 @@ CREATE TABLE kinds (
 	indexes bytea NOT NULL
 );
 
+-- Also holds the epoch and the commit IDs; see epoch.go and history.go.
 CREATE TABLE metadata (
 	name  bytea PRIMARY KEY,
 	value bigint NOT NULL
@@ -141,5 +142,6 @@ func ensureSchema(c *conn) error {
 	if err := c.script(schema); err != nil {
 		return fmt.Errorf("create tables, which needs a database or schema that only Freehold uses: %w", err)
 	}
+	c.queueEpoch()
 	return c.Exec("UPDATE freehold_head SET version = ?", sqlstore.SchemaVersion)
 }

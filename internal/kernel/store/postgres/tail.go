@@ -2,6 +2,7 @@ package postgres
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"time"
 
@@ -64,6 +65,9 @@ func (db *database) listen(caughtUp func()) error {
 	for {
 		notified = false
 		head, err := db.readHead(c)
+		if errors.Is(err, errConcurrentRollback) {
+			continue
+		}
 		if err == nil {
 			err = db.CatchUp(c, head.Position)
 		}

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"time"
 
+	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/kernel/store/sqlstore"
 )
 
@@ -33,9 +34,9 @@ func (db *database) Write(f func(sqlstore.WriteConn, *sqlstore.Head) error) erro
 }
 
 func (db *database) write(ctx context.Context, f func(*conn, *sqlstore.Head) error) error {
-	var head sqlstore.Head
+	var head state
 	if err := db.begin(ctx, time.Now().Add(beginTimeout), &db.writer, writerSettings, func(c *conn) (err error) {
-		head, err = db.lock(c)
+		head, err = db.lockEpoch(c)
 		return err
 	}); err != nil {
 		return err
@@ -43,28 +44,54 @@ func (db *database) write(ctx context.Context, f func(*conn, *sqlstore.Head) err
 	defer db.end(&db.writer)
 	c := db.writer.conn
 	revision, writes := head.Revision, c.writes
-	if err := f(c, &head); err != nil {
+	if err := f(c, &head.Head); err != nil {
 		return err
 	}
 	if c.writes == writes {
 		// Nothing was written. The deferred rollback is faster than a commit, which waits for the disk.
 		return c.err
 	}
-	c.saveHead(head)
-	if head.Revision == revision {
-		return c.commit()
+	if head.Revision != revision {
+		c.queue("SELECT pg_notify('"+channel+"', encode(?, 'escape'))", db.id)
 	}
-	c.queue("SELECT pg_notify('"+channel+"', encode(?, 'escape'))", db.id)
+	return db.commit(c, head)
+}
+
+const orReplaceSQL = " ON CONFLICT (name) DO UPDATE SET value = excluded.value"
+
+// commit stores the head and the ID of the commit, and commits.
+func (db *database) commit(c *conn, head state) error {
+	c.saveHead(head.Head)
+	id := commitID{writer: head.writer, number: head.latest.number + 1}
+	c.queue("INSERT INTO metadata VALUES ('writer', ?), (?, ?)"+orReplaceSQL, id.writer, id.rowName(), id.number)
 	if err := c.commit(); err != nil {
+		db.history.retireWriter()
 		return err
 	}
-	db.history.recordCommit(head)
+	db.history.recordCommit(id, head.Rollbacks)
 	return nil
+}
+
+// lockEpoch is like lock, but first begins a new epoch if the current one has ended. That takes a
+// transaction of its own, because watchers advance to the returned revision even if the caller rolls back.
+func (db *database) lockEpoch(c *conn) (state, error) {
+	head, err := db.lock(c)
+	if err != nil || !head.epochEnded {
+		return head, err
+	}
+	if err := db.beginEpoch(c, head); err != nil {
+		return state{}, fmt.Errorf("begin an epoch: %w", err)
+	}
+	head, err = db.lock(c)
+	if err == nil && head.epochEnded {
+		return state{}, fmt.Errorf("%w: it was replaced again while an epoch began", store.ErrUnavailable)
+	}
+	return head, err
 }
 
 // lock begins a transaction and locks freehold_head. It waits until shortly before c.deadline. While it
 // waits, it terminates the session of a lock holder that has stalled; see evictSQL.
-func (db *database) lock(c *conn) (sqlstore.Head, error) {
+func (db *database) lock(c *conn) (state, error) {
 	for {
 		c.queue(beginWrite)
 		// A statement that waits for the lock does not see the holder's log entries, so the head is read
@@ -75,7 +102,7 @@ func (db *database) lock(c *conn) (sqlstore.Head, error) {
 			return head, nil
 		}
 		if sqlState(err) != codeLockTimeout || time.Until(c.deadline) < time.Second {
-			return sqlstore.Head{}, err
+			return state{}, err
 		}
 		c.rollback()
 		// Eviction fails if the holder uses another PostgreSQL role. Only the holder's own session

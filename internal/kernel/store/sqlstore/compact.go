@@ -32,11 +32,16 @@ func (t *tx) compact(cutoff time.Time, minEntries int64) (more bool, err error) 
 	if t.ended {
 		return false, errTxDone
 	}
+	// Count entries instead of subtracting from the revision, because revisions can be skipped.
+	newestExcess, err := queryInt(t.conn, "SELECT revision FROM log ORDER BY revision DESC LIMIT 1 OFFSET 0 + ?", max(minEntries, 0))
+	if err != nil {
+		return false, t.recordErr(err)
+	}
 	last := int64(0)
 	scanned := 0
 	err = t.conn.Query(func(r Row) error {
 		revision, at := r.Int64(0), r.Int64(1)
-		if revision > t.revision-minEntries || at >= cutoff.UnixMicro() {
+		if revision > newestExcess || at >= cutoff.UnixMicro() {
 			return errStopScan
 		}
 		last = revision

@@ -69,6 +69,15 @@ type Head struct {
 	Layout int64
 }
 
+// Skip advances the revision by n with one empty log entry. Watches pass over the revisions in between,
+// and resuming from one of them fails with [store.ErrUnknownRevision].
+func (h *Head) Skip(c Conn, n int64) error {
+	h.Revision += n
+	return c.Exec(appendLogSQL, h.Revision, h.Time.UnixMicro(), encodeChanges(nil, nil))
+}
+
+const appendLogSQL = "INSERT INTO log (revision, time, changes) VALUES (?, ?, ?)"
+
 // Backend is a database that has the store's tables.
 type Backend interface {
 	// Read calls f with a connection that sees a snapshot at the given position.

@@ -265,7 +265,7 @@ func (t *tx) finish() (*commit, error) {
 		return nil, nil
 	}
 	encoded := encodeChanges(nil, t.changes)
-	err := t.exec("INSERT INTO log (revision, time, changes) VALUES (?, ?, ?)", t.next, t.now.UnixMicro(), encoded)
+	err := t.exec(appendLogSQL, t.next, t.now.UnixMicro(), encoded)
 	if err != nil {
 		return nil, fmt.Errorf("append to the log: %w", err)
 	}

@@ -291,7 +291,7 @@ func (r *reader) Changes(since int64, last int, qs ...store.Query) ([]store.Batc
 		maxBytes = max(maxBytes, q.MaxBytes)
 	}
 	// Reading backward avoids decoding the commits that do not fit.
-	err := r.eachCommit(max(since, r.revision-int64(last)), last, newestFirst, func(c *commit) bool {
+	err := r.eachCommit(since, last, newestFirst, func(c *commit) bool {
 		batch := store.Batch{Revision: c.revision, Events: queries(qs).events(c.changes)}
 		if len(batch.Events) == 0 {
 			return true
@@ -317,16 +317,26 @@ func (s kindSet) checkQueries(qs []store.Query) error {
 	return nil
 }
 
-// checkRetained returns ErrCompacted unless the log holds every change after revision.
+// emptyRevision is the revision of a new store. It has no log entry.
+const emptyRevision = 1
+
+// checkRetained returns ErrCompacted unless the store has had revision, and the log holds every change
+// after it.
 func (r *reader) checkRetained(revision int64) error {
-	compacted, err := r.compacted()
+	var compacted int64
+	var logged bool
+	err := r.conn.Query(func(row Row) error {
+		compacted = row.Int64(0)
+		logged = row.Int64(1) > 0
+		return nil
+	}, "SELECT value, (SELECT count(*) FROM log WHERE revision = ?) FROM metadata WHERE name = 'compacted'", revision)
 	switch {
 	case err != nil:
-		return err
+		return fmt.Errorf("read the log: %w", err)
 	case revision < compacted:
 		return fmt.Errorf("changes after %d: %w up to %d", revision, store.ErrCompacted, compacted)
-	case revision > r.revision:
-		return fmt.Errorf("changes after %d: %w, or the store was restored: the latest revision is %d", revision, store.ErrCompacted, r.revision)
+	case revision > max(compacted, emptyRevision) && !logged:
+		return fmt.Errorf("changes after %d: %w: the latest revision is %d", revision, store.ErrUnknownRevision, r.revision)
 	}
 	return nil
 }
