@@ -185,7 +185,7 @@ type Reader interface {
 	Blobs(prefix string) ([]BlobInfo, error)
 	Scan(table string, s Scan) ([]Entry, error)
 	// Changes returns the batches that a watcher of queries would receive after revision since,
-	// oldest first. last limits how many of the latest revisions are examined. It returns
+	// oldest first. last limits how many of the latest log entries are examined. It returns
 	// ErrCompacted like Watch, unless since is 0.
 	Changes(since int64, last int, queries ...Query) ([]Batch, error)
 }

@@ -352,6 +352,8 @@ func (c *conn) fail(err error) error {
 const (
 	codeReadOnly           = "25006"
 	codeIdleInTransaction  = "25P03"
+	codeUndefinedTable     = "42P01"
+	codeNoConflictTarget   = "42P10"
 	codeDuplicateStatement = "42P05"
 	codeDiskFull           = "53100"
 	codeLockTimeout        = "55P03"
@@ -372,6 +374,8 @@ func classify(err error) error {
 		return fmt.Errorf("%w: %w", store.ErrCorrupt, err)
 	case p.SeverityUnlocalized != "ERROR", p.Code == codeReadOnly, p.Code == codeLockTimeout:
 		// The session ended, or the server cannot take writes at the moment.
+	case p.Code == codeUndefinedTable, p.Code == codeNoConflictTarget:
+		// A restore has dropped a table or its primary key.
 	case !slices.Contains([]string{"08", "40", "53", "57", "58"}, p.Code[:min(2, len(p.Code))]):
 		// Only the listed classes mean that the database is unavailable: connection exception,
 		// transaction rollback, insufficient resources, operator intervention and system error.

@@ -24,6 +24,9 @@ func Export(ctx context.Context, url string, f func(sqlstore.Source) error) erro
 		if !exists {
 			return errors.New("the database has no Freehold tables")
 		}
+		if err := c.checkRestored(); err != nil {
+			return err
+		}
 		head, err := c.head("SELECT version, revision, last_entry FROM freehold_head")
 		if err != nil {
 			return err

@@ -13,6 +13,7 @@ import (
 
 	"freehold.dev/freehold/internal/kernel/lease"
 	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/kernel/store/postgres"
 	"freehold.dev/freehold/internal/kernel/store/sqlstore"
 	"freehold.dev/freehold/internal/testkit/services"
 	"freehold.dev/freehold/internal/testkit/wait"
@@ -212,9 +213,14 @@ func TestUnfinishedRestoreIsUnavailable(t *testing.T) {
 	s := open(t, db.DSN)
 	must(t, create(s, "kept"))
 	dump := db.Dump()
+	db.Exec("ALTER TABLE metadata RENAME TO dropped")
+	wantError(t, store.ErrUnavailable, get(s, "kept"))
+	db.Exec("ALTER TABLE dropped RENAME TO metadata")
 	db.Restore(dump, "--clean", "--section=pre-data")
+	wantError(t, store.ErrUnavailable, get(s, "kept"))
 	db.Restore(dump, "--data-only", "--table=freehold_head", "--table=kinds", "--table=log", "--table=metadata")
-	wantError(t, store.ErrUnavailable, get(s, "kept"), create(s, "early"))
+	wantError(t, store.ErrUnavailable, get(s, "kept"), create(s, "early"),
+		postgres.Export(t.Context(), db.DSN, func(sqlstore.Source) error { return nil }))
 
 	db.Restore(dump, "--data-only", "--table=objects", "--table=terms")
 	db.Restore(dump, "--section=post-data")
@@ -227,7 +233,7 @@ func TestLossIsNoticedAfterOthersHaveWritten(t *testing.T) {
 	db.Exec("CREATE ROLE absent SUPERUSER LOGIN PASSWORD 'absent'")
 	other := open(t, db.DSN)
 	must(t, create(other, "kept"), other.Close())
-	s := open(t, db.DSN+"?user=absent&password=absent")
+	s := open(t, "postgres://absent:absent@"+db.Address+"/postgres?sslmode=disable")
 	db.Exec("CREATE TABLE saved AS SELECT * FROM metadata WHERE name <> 'origin'")
 	must(t, s.Update(t.Context(), func(tx store.Tx) error { return tx.PutBlob("lost", nil) }))
 

@@ -3,9 +3,9 @@ package postgres
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 
+	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/kernel/store/sqlstore"
 )
 
@@ -121,7 +121,7 @@ func (c *conn) head(sql string, args ...any) ([]int64, error) {
 	case err != nil:
 		return nil, err
 	case values == nil:
-		return nil, errors.New("table freehold_head is empty: restore a backup")
+		return nil, fmt.Errorf("%w: table freehold_head is empty; restore a backup, or wait for the restore to finish", store.ErrUnavailable)
 	}
 	if err := sqlstore.CheckVersion(values[0]); err != nil {
 		return nil, err

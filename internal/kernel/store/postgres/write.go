@@ -94,7 +94,7 @@ func (db *database) lockEpoch(c *conn) (state, error) {
 func (db *database) lock(c *conn) (state, error) {
 	for {
 		c.queue(beginWrite)
-		// A statement that waits for the lock does not see the holder's log entries, so the head is read
+		// A statement that waits for the lock does not see the holder's commit ID, so the head is read
 		// by a second one in the same round trip.
 		c.queue("SELECT 1 FROM freehold_head FOR UPDATE")
 		head, err := db.readHead(c)
