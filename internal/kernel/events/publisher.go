@@ -118,10 +118,10 @@ func (c *session) watch(ctx context.Context, at position) (store.Watcher, error)
 // skipTo publishes a GAP up to revision, and watches the log from there.
 func (c *session) skipTo(ctx context.Context, revision int64) (store.Watcher, error) {
 	if err := c.journal.append(ctx, marker(meta.Gap, revision)); err != nil {
-		return nil, err
+		return nil, fmt.Errorf("publish a gap: %w", err)
 	}
 	if err := c.journal.flush(ctx); err != nil {
-		return nil, err
+		return nil, fmt.Errorf("confirm a gap: %w", err)
 	}
 	c.lastPublished = revision
 	return c.store.Watch(ctx, revision, c.queries...)

@@ -3,7 +3,6 @@ package postgres
 import (
 	"errors"
 	"fmt"
-	"math/rand/v2"
 
 	"freehold.dev/freehold/internal/kernel/store"
 )
@@ -18,9 +17,6 @@ const (
 	// time, which differs for a physical copy, and the 32-bit ID of the transaction that wrote the row,
 	// which differs for a logical one.
 	movedSQL = "NOT EXISTS (SELECT FROM metadata WHERE name = 'origin' AND value = " + startTimeSQL + " + xmin::text::bigint)"
-
-	// minSkip must exceed the number of revisions that an epoch can lose.
-	minSkip = 1 << 32
 )
 
 // queueEpoch makes the current transaction begin an epoch.
@@ -31,8 +27,7 @@ func (c *conn) queueEpoch() {
 // beginEpoch begins an epoch, skips the revisions that another copy of the database may have issued,
 // and commits. The caller must hold the lock.
 func (db *database) beginEpoch(c *conn, head state) error {
-	// The distance is random, because an earlier skip from the same revision may have been lost too.
-	if err := head.Skip(c, minSkip+rand.Int64N(minSkip)); err != nil {
+	if err := head.Skip(c); err != nil {
 		return err
 	}
 	c.queueEpoch()

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"time"
 
 	"freehold.dev/freehold/internal/kernel/store/sqlstore"
 )
@@ -69,10 +70,6 @@ func Import(path string, from sqlstore.Source) (err error) {
 	})
 }
 
-// revisionBump must exceed the number of revisions that a store can issue after a backup, because
-// clients may remember them.
-const revisionBump = 1 << 32
-
 // BumpRevision prepares the restored, closed store at path to replace its original. It advances the
 // revision and clears the log, so that watches resumed from the original get ErrCompacted.
 func BumpRevision(ctx context.Context, path string) (err error) {
@@ -91,10 +88,11 @@ func BumpRevision(ctx context.Context, path string) (err error) {
 		if err != nil {
 			return err
 		}
+		revision = sqlstore.UnusedRevision(revision, time.Now())
 		return errors.Join(
 			c.Exec("DELETE FROM log"),
-			c.Exec("UPDATE sqlite_sequence SET seq = ? WHERE name = 'log'", revision+revisionBump),
-			c.Exec("UPDATE metadata SET value = ? WHERE name = 'compacted'", revision+revisionBump),
+			c.Exec("UPDATE sqlite_sequence SET seq = ? WHERE name = 'log'", revision),
+			c.Exec("UPDATE metadata SET value = ? WHERE name = 'compacted'", revision),
 		)
 	})
 	if err != nil {

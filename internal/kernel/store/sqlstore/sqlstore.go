@@ -10,6 +10,7 @@ import (
 	"context"
 	"errors"
 	"log/slog"
+	"math/rand/v2"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -69,10 +70,22 @@ type Head struct {
 	Layout int64
 }
 
-// Skip advances the revision by n with one empty log entry. Watches pass over the revisions in between,
+// UnusedRevision returns a revision beyond those that another copy of a store may have issued since it
+// was at revision. It is now in Unix microseconds, which advance faster than any store commits, and which
+// JavaScript represents exactly.
+func UnusedRevision(revision int64, now time.Time) int64 {
+	if now.UnixMicro() > revision {
+		return now.UnixMicro()
+	}
+	// A clock is or was wrong. The distance is random, because an earlier skip may have been lost too.
+	const minSkip = 1 << 32
+	return revision + minSkip + rand.Int64N(minSkip)
+}
+
+// Skip advances to an [UnusedRevision] with one empty log entry. Watches pass over the revisions in between,
 // and resuming from one of them fails with [store.ErrUnknownRevision].
-func (h *Head) Skip(c Conn, n int64) error {
-	h.Revision += n
+func (h *Head) Skip(c Conn) error {
+	h.Revision = UnusedRevision(h.Revision, time.Now())
 	return c.Exec(appendLogSQL, h.Revision, h.Time.UnixMicro(), encodeChanges(nil, nil))
 }
 
