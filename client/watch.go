@@ -170,6 +170,11 @@ func (w *watch[S, T]) relist(ctx context.Context) error {
 	exists := map[string]bool{}
 	for _, item := range items {
 		exists[item.Metadata.Name] = true
+		if known, ok := w.seen[item.Metadata.Name]; ok && known.Metadata.ResourceVersion > item.Metadata.ResourceVersion {
+			// A restore has reverted the object, so its older version is not a duplicate.
+			known.Metadata.ResourceVersion = 0
+			w.seen[item.Metadata.Name] = known
+		}
 		if err := w.report(meta.Modified, item); err != nil {
 			return err
 		}

@@ -2,6 +2,7 @@ package client_test
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"net/http"
@@ -138,6 +139,30 @@ func TestWatchRelistsAfterCompaction(t *testing.T) {
 		f.expect(t, "MODIFIED m2 ready", "ADDED m3 ready", "DELETED m1 initializing", "BOOKMARK")
 		putMachine(t, s, "m3", "", cloudv1.StageOff)
 		f.expect(t, "MODIFIED m3 off")
+	})
+}
+
+func TestWatchReportsRevertedObjects(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		s := servertest.NewInMemory(t)
+		putMachine(t, s, "m1", "", cloudv1.StageInitializing)
+		later, err := client.Machines(s.Admin).List(t.Context(), client.ListOptions{})
+		if err != nil {
+			t.Fatal(err)
+		}
+		// The first list shows a change that the server has lost by the time of the next request.
+		later.Metadata.ResourceVersion += 1000
+		later.Items[0].Metadata.ResourceVersion += 1000
+		later.Items[0].Status.Stage = cloudv1.StageReady
+		s.Intercept(func(w http.ResponseWriter, _ *http.Request, _ http.Handler) {
+			s.Intercept(nil)
+			w.Header().Set("Content-Type", "application/json")
+			if err := json.NewEncoder(w).Encode(later); err != nil {
+				t.Error(err)
+			}
+		})
+		f := follow(t, client.Machines(s.Admin), client.WatchOptions{})
+		f.expect(t, "ADDED m1 ready", "BOOKMARK", "MODIFIED m1 initializing", "BOOKMARK")
 	})
 }
 
