@@ -486,7 +486,7 @@ func (d *decision) settled() Step {
 	d.status.Phase = metalv1.PhaseReady
 	d.status.Error = nil
 	d.status.Checkpoint.HoldApplied = d.spec.Lock != nil
-	d.status.Checkpoint.RolledBack = false
+	d.status.Checkpoint.ReclaimedAddress = netip.Addr{}
 	instance := d.obs.Instance
 	computeApplied := instance.State == Absent || instance.Compute == d.spec.Compute
 	staysStopped := instance.State == Absent && d.spec.Power == metalv1.PowerStopped

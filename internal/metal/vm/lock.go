@@ -121,7 +121,9 @@ func SetHold(tx store.Tx, id string, h Hold) error {
 	if r.Spec.Lock == nil {
 		return fmt.Errorf("hold VM %s: not locked", id)
 	}
-	r.Status.Checkpoint.RolledBack = r.Spec.Hold().Stops() && h == HoldNone
+	if r.Spec.Hold().Stops() && h == HoldNone {
+		r.Status.Checkpoint.ReclaimedAddress = r.Spec.Network.PublicIPv4
+	}
 	r.Spec.Lock.Hold = h
 	r.Status.Checkpoint.HoldApplied = false
 	return Records.Update(tx, r)

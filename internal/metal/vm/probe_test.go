@@ -2,6 +2,7 @@ package vm_test
 
 import (
 	"errors"
+	"net/netip"
 	"testing"
 
 	metalv1 "freehold.dev/freehold/api/metal"
@@ -40,6 +41,8 @@ func TestRollbackKeepsTheAddress(t *testing.T) {
 	f := newFixture(t)
 	r := stopped().r
 	r.Spec.Power = metalv1.PowerRunning
+	address := netip.MustParseAddr("192.0.2.1")
+	r.Spec.Network.PublicIPv4 = address
 	r.Spec.Lock = &vm.Lock{Hold: vm.HoldStopped}
 	err := f.store.Update(t.Context(), func(tx store.Tx) error {
 		return errors.Join(vm.Records.Create(tx, r), vm.SetHold(tx, r.Name, vm.HoldNone), vm.Unlock(tx, r.Name))
@@ -51,9 +54,14 @@ func TestRollbackKeepsTheAddress(t *testing.T) {
 	if vm.MustProbe(r) {
 		t.Error("a conflict would keep the guest from running again")
 	}
+	r.Spec.Network.PublicIPv4 = address.Next()
+	if !vm.MustProbe(r) {
+		t.Error("another address is not probed")
+	}
 	s := stopped()
 	s.r.Status = r.Status
 	s.record()
+	s.r.Spec.Network.PublicIPv4 = address
 	if !vm.MustProbe(s.r) {
 		t.Error("a later start does not probe")
 	}

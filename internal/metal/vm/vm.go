@@ -97,8 +97,9 @@ type Checkpoint struct {
 	PoweredOff *PowerMark `json:"powered_off,omitempty"`
 	// HoldApplied is set once the VM has reached the state that its current hold requires.
 	HoldApplied bool `json:"hold_applied,omitempty"`
-	// RolledBack is set from the rollback of a migration that stopped the guest until the VM has settled.
-	RolledBack bool `json:"rolled_back,omitempty"`
+	// ReclaimedAddress is the public address of a guest that a migration had stopped, from the end of that
+	// hold until the VM has settled.
+	ReclaimedAddress netip.Addr `json:"reclaimed_address,omitzero"`
 	// Failures holds recently failed actions. Decisions copy the map instead of modifying it.
 	Failures map[Action]Failure `json:"failures,omitempty"`
 	// Network is the guest's side of the last configured network. NetworkDigest identifies the spec
@@ -177,7 +178,8 @@ func MustProbe(r *Record) bool {
 	}
 	hasAddress := cp.NetworkDigest == standbyDigest || cp.NetworkDigest == r.Spec.NetworkDigest()
 	runsWithAddress := cp.Process != nil && hasAddress
-	return r.Spec.Lock == nil && !runsWithAddress && !cp.RolledBack
+	reclaims := cp.ReclaimedAddress.IsValid() && cp.ReclaimedAddress == r.Spec.Network.PublicIPv4
+	return r.Spec.Lock == nil && !runsWithAddress && !reclaims
 }
 
 // UID returns the user that runs the VM's process and owns its disk.

@@ -14,8 +14,10 @@ const (
 	// restRounds is the least number of rounds between the probes for an address that is not in doubt.
 	restRounds = 10
 	// A conflict begins once another machine has used the address in minSightings rounds, which the
-	// handover in a migration does not last. It ends after maxSilences unanswered probes in a row.
-	minSightings, maxSilences = 3, 5
+	// handover in a migration does not last.
+	minSightings = 3
+	// A conflict ends after maxSilences unanswered probes in a row.
+	maxSilences = 5
 )
 
 // claim is what is known about the other users of a public address that the host answers for.
