@@ -302,6 +302,11 @@ func (c TenantChange) validateConfigs(rules Rules) field.ErrorList {
 	if err := after.checkMachineSettings(rules); err != nil && s.ControlPlaneVIP != c.Old.Spec.ControlPlaneVIP {
 		return field.ErrorList{field.Invalid(field.NewPath("spec", "controlPlaneVIP"), s.ControlPlaneVIP, err.Error())}
 	}
+	if slices.Equal(s.ConfigPatches, c.Old.Spec.ConfigPatches) { // Otherwise checkSettings blames the patches.
+		if err := checkVersionSkew(rules, before, after, c.Machines); err != nil {
+			return field.ErrorList{field.Invalid(field.NewPath("spec", "kubernetesVersion"), s.KubernetesVersion, err.Error())}
+		}
+	}
 	if err := checkSettings(rules, before, after, c.Machines); err != nil {
 		return field.ErrorList{field.Forbidden(patchesPath, err.Error())}
 	}

@@ -73,7 +73,7 @@ func (c TenantChange) validateKubernetesImages(rules Rules) field.ErrorList {
 		pinned := pinnedImages(tags[subject], c.Old.Spec.KubernetesVersion, to)
 		if len(pinned) > 0 {
 			return field.ErrorList{field.Invalid(field.NewPath("spec", "kubernetesVersion"), to, fmt.Sprintf(
-				"a patch pins %s of %s, which would not get this version; pause the tenant, "+
+				"a patch pins %s of %s, which would not get this version; while the tenant is paused, "+
 					"remove each pinned image from its patch or give it the tag v%s, then set the version and resume the tenant",
 				strings.Join(pinned, ", "), subject, to))}
 		}
@@ -139,7 +139,7 @@ func checkVersionSkew(rules Rules, before, after configSources, machines []*Mach
 	}
 	image := skewed[0]
 	return fmt.Errorf("a patch pins %s of %s to v%s, which is outside the supported version skew for kubernetesVersion %s; "+
-		"correct the tag or, to upgrade, pause the tenant, change the tags and the version, and resume it",
+		"correct the tag or the version; to upgrade, change both while the tenant is paused",
 		image.field, image.subject, image.tag, after.tenant.Spec.KubernetesVersion)
 }
 

@@ -151,7 +151,7 @@ func (s *Snapshot) HoldHalt() cloudv1.Halt {
 		h.Message += "; " + unavailableRemedy
 		h.Override = "finish this rollout without counting these machines"
 	case cloudv1.HaltEndpointAtRisk:
-		h.Override = "finish this rollout even if no machine keeps the address"
+		h.Override = "finish this rollout even though the Kubernetes API may become unreachable"
 	case cloudv1.HaltVersionAhead:
 		h.Override = "downgrade the machines to the version in the spec"
 	}

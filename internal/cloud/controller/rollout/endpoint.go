@@ -68,8 +68,9 @@ func (u *Updater) endpointAddresses(ctx context.Context, s *cluster.Snapshot) []
 }
 
 func endpointHold(m *cloud.Machine, address netip.Addr) *cluster.Hold {
-	message := fmt.Sprintf("stopped before changing %s: its new configuration does not assign %s, the address of the Kubernetes endpoint, "+
-		"and no other working machine keeps it; restore it on this machine, or change spec.controlPlaneEndpoint", cluster.Describe(m), address)
+	message := fmt.Sprintf("not changing %s: its new configuration does not assign %s, the address of the Kubernetes endpoint, "+
+		"and no other working machine keeps it; restore the patch or setting that gave it the address, or change or clear spec.controlPlaneEndpoint",
+		cluster.Describe(m), address)
 	return &cluster.Hold{Reason: cloudv1.HaltEndpointAtRisk, Subjects: []string{address.String()}, Message: message}
 }
 
