@@ -165,7 +165,7 @@ func TestFaultsOfAVMsNetworkAreReported(t *testing.T) {
 	s.run("a cold migration finds its address taken", func(s sandbox) {
 		s.ip("address add %s/32 dev fhdev%s", vm.PublicIPv4, s.id())
 		s.fails(s.command("freehold", "migrate", "vm", "a", "--mode", "cold", "--wait"), "is in use by")
-		s.waitVMNotReady("a", "the VM keeps running")
+		s.waitVMNotReady("a", "the VM keeps the address")
 		s.ip("address delete %s/32 dev fhdev%s", vm.PublicIPv4, s.id())
 		s.get("a", "/hostname")
 		s.freehold("wait vm/a --for=ready")
@@ -183,6 +183,10 @@ func TestFaultsOfAVMsNetworkAreReported(t *testing.T) {
 		boot := s.get("a", "/boot-id")
 		s.ip("address add %s/32 dev fhdev%s", vm.PublicIPv4, s.id())
 		s.waitVMNotReady("a", vm.PublicIPv4.String()+" is in use by the machine with the MAC address")
+		s.freehold("pause vm a")
+		wait.Until(s, "the VM is paused", func() (any, bool) { return s.vm("a"), s.vm("a").State == atlasv1.StatePaused })
+		s.waitVMNotReady("a", "the VM keeps the address")
+		s.freehold("start vm a")
 		s.ip("address delete %s/32 dev fhdev%s", vm.PublicIPv4, s.id())
 		s.freehold("wait vm/a --for=ready")
 		if s.get("a", "/boot-id") != boot || s.vm("a").PublicIPv4 != vm.PublicIPv4 {

@@ -21,8 +21,8 @@ func (r *run) resolveConflict(ctx context.Context, fault *metalv1.Fault) (verdic
 	if fault.Address != r.vm.Status.PublicIPv4 {
 		return inProgress(r.vm), nil
 	}
-	if r.vm.Status.State == atlasv1.StateRunning {
-		return waiting(paceFast, reasonAddressInUse, "host %s: %s; the VM keeps running, but may be unreachable until you remove the address from that machine",
+	if r.vm.Status.State == atlasv1.StateRunning || r.vm.Status.State == atlasv1.StatePaused {
+		return waiting(paceFast, reasonAddressInUse, "host %s: %s; the VM keeps the address, but may be unreachable until you remove it from that machine",
 			r.vm.Status.Host, fault.Message), nil
 	}
 	var v verdict

@@ -108,7 +108,7 @@ func TestRunningVMOutlastsAConflict(t *testing.T) {
 		f.create("web")
 		before := f.ready("web").Status
 		f.occupy(1)
-		vm := f.reason("web", reasonAddressInUse, "the VM keeps running")
+		vm := f.reason("web", reasonAddressInUse, "the VM keeps the address")
 		equal(t, "state", vm.Status.State, atlasv1.StateRunning)
 		equal(t, "stalled", isStalled(vm), false)
 		f.occupy()

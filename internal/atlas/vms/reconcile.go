@@ -495,7 +495,7 @@ func (r *run) delete(ctx context.Context, seen *metalv1.VM) (verdict, error) {
 	}
 	s.State = stateOf(&seen.Observed)
 	v := waiting(paceFast, reasonDeleting, "waiting for host %s to delete the VM", s.Host)
-	if fault := seen.Observed.Error; fault != nil {
+	if fault := seen.Observed.Error; fault != nil && !addressTaken(&seen.Observed) {
 		v.message += ": " + fault.Message
 	}
 	return v, nil

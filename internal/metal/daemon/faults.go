@@ -40,10 +40,17 @@ func (d *daemon) guestDiskFault() error {
 // overlay adds to a stored VM the faults that its status lacks.
 func (d *daemon) overlay(r *vm.Record) {
 	d.controller.Overlay(r)
-	if r.Deleting() || r.Status.State != metalv1.StateRunning || r.Status.Error != nil {
+	if r.Deleting() || r.Status.Error != nil {
 		return
 	}
-	if err := d.networkFault(r); err != nil {
+	var err error
+	switch r.Status.State {
+	case metalv1.StateRunning:
+		err = d.networkFault(r)
+	case metalv1.StatePaused: // The host still answers for its address.
+		err = d.network.AddressFault(r.Spec.Network.PublicIPv4)
+	}
+	if err != nil {
 		r.Status.Error = new(d.faultOf(err))
 	}
 }

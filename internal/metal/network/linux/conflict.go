@@ -136,9 +136,11 @@ func (s *shared) ifHeld(a netip.Addr, send func() error) error {
 
 // announceAgain corrects the neighbors that have learned another machine's MAC address for a.
 func (s *shared) announceAgain(a netip.Addr) error {
-	return s.ifHeld(a, func() error {
-		maps.DeleteFunc(s.announced, func(e entry, _ string) bool { return e.addr == a })
-		return s.ensureProxyARP(a)
+	return s.ifHeld(a, func() (err error) {
+		for _, link := range s.inspectLAN().uplinks {
+			err = errors.Join(err, s.network.host.do(func() error { return announce(link.Link, a) }))
+		}
+		return err
 	})
 }
 

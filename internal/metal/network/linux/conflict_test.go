@@ -3,6 +3,7 @@
 package linux
 
 import (
+	"errors"
 	"fmt"
 	"strings"
 	"testing"
@@ -40,6 +41,7 @@ func TestAddressIsTakenFromRunningVM(t *testing.T) {
 	defer stop()
 	waitFault(t, fault, public+" is in use by the machine with the MAC address "+mac)
 
+	m.outside.run(t, "ip neigh replace "+public+" dev lan nud reachable lladdr "+mac)
 	stop()
 	m.net.Close()
 	m.start()
@@ -51,7 +53,6 @@ func TestAddressIsTakenFromRunningVM(t *testing.T) {
 	m.attach(reboot)
 	defer m.run()()
 
-	m.outside.run(t, "ip neigh replace "+public+" dev lan nud reachable lladdr "+mac)
 	m.outside.mustNotReach(t, public, 80)
 	rival.run(t, "ip addr del "+public+"/24 dev eth0")
 	waitFault(t, fault, "")
@@ -71,11 +72,9 @@ func TestOwnInterfacesAndMovedAddressesAreNoRivals(t *testing.T) {
 	destination.attach(moved)
 	moved.Standby = true
 	m.attach(moved)
-	if err := m.net.shared.announceAgain(moved.Spec.PublicIPv4); err != nil {
-		t.Fatal(err)
-	}
-	if proxies := m.host.run(t, "ip neigh show proxy"); strings.Contains(proxies, moved.Spec.PublicIPv4.String()+" ") {
-		t.Errorf("the source answers for an address that has moved: %s", proxies)
+	err := m.net.shared.ifHeld(moved.Spec.PublicIPv4, func() error { return errors.New("the source sends packets for an address that has moved") })
+	if err != nil {
+		t.Error(err)
 	}
 	wantNoRival := func(h *testHost) {
 		t.Helper()

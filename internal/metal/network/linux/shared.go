@@ -365,8 +365,9 @@ func (s *shared) attach(want network.Attachment) error {
 }
 
 // ensureProxyARP adds a proxy ARP entry for a on each uplink. It announces the entry if it is new, or
-// if the link has come back or has changed its MAC address.
+// if the link has come back or has changed its MAC address, unless another machine uses a.
 func (s *shared) ensureProxyARP(a netip.Addr) error {
+	_, inConflict := (*s.network.conflicts.Load())[a]
 	for _, uplink := range s.info.uplinks {
 		link, ok := s.view.links[uplink]
 		if !ok {
@@ -386,7 +387,7 @@ func (s *shared) ensureProxyARP(a netip.Addr) error {
 			if err := s.view.ensure([]entry{e}, func(entry) bool { return false }); err != nil {
 				return err
 			}
-			if s.announced[e] == mac || !hasCarrier(link) {
+			if s.announced[e] == mac || !hasCarrier(link) || inConflict {
 				return nil
 			}
 			return announce(link, a)
