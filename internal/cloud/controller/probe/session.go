@@ -138,6 +138,9 @@ func (c *connection) refresh(ctx context.Context) error {
 		}
 	}
 	o, err := c.client.Observe(ctx)
+	if c.observed != nil && c.observed.ConfigDigest != o.ConfigDigest {
+		c.stale.Store(true) // Addresses lag behind the configuration, so a former virtual IP may still be listed.
+	}
 	c.observed, c.observedAt = &o, time.Now()
 	return err
 }

@@ -87,7 +87,11 @@ func (u *Updater) addressChange(ctx context.Context, n *node) (change talos.Addr
 		if err != nil {
 			return err
 		}
-		change, err = talos.CompareAddresses(running, config, n.machine.Status.Network.Addresses)
+		o, err := c.Observe(ctx)
+		if err != nil {
+			return err
+		}
+		change, err = talos.CompareAddresses(running, config, o.Network.Addresses)
 		return err
 	})
 	return change, err
