@@ -3,12 +3,17 @@
 package controller
 
 import (
+	"log/slog"
 	"strings"
 	"testing"
+	"time"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/controller/status"
+	"freehold.dev/freehold/internal/cloud/provider"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
@@ -60,7 +65,7 @@ func TestRolloutKeepsTheEndpoint(t *testing.T) {
 
 		r.delete(cloud.ConfigPatches.Kind.Name, patch)
 		r.untilHalted(cloudv1.HaltEndpointAtRisk, vip)
-		r.giveVIP(s.At("cp-2"), vip)
+		patch = r.giveVIP(s.At("cp-2"), vip)
 		r.until("the virtual IP has moved", func() bool {
 			if !hasVIP("cp-0") && !hasVIP("cp-2") {
 				r.Fatal("no machine has the virtual IP")
@@ -68,5 +73,26 @@ func TestRolloutKeepsTheEndpoint(t *testing.T) {
 			return !hasVIP("cp-0")
 		})
 		r.untilCurrent("prod", 3)
+
+		// The probe of this reconciler would outlast the rollout.
+		slow := &status.Reconciler{
+			Store: r.store, Access: r.access, Modules: provider.Default(), Logger: slog.New(slog.DiscardHandler),
+			Timing: cluster.Timing{ProbeInterval: time.Hour}.WithDefaults(),
+		}
+		apiReady := func() bool {
+			if _, err := slow.Reconcile(r.Context(), "prod"); err != nil {
+				r.Fatal(err)
+			}
+			return r.snapshot("prod").Tenant.Status.APIReady
+		}
+		r.until("the API is ready", apiReady)
+		r.delete(cloud.ConfigPatches.Kind.Name, patch)
+		r.override(r.untilHalted(cloudv1.HaltEndpointAtRisk, vip))
+		r.until("the loss of the endpoint is reported", func() bool {
+			return cluster.Condition(r.snapshot("prod").Tenant.Status.Conditions, meta.ConditionReady).Reason == cloudv1.ConditionAPINotReady
+		})
+		if apiReady() {
+			r.Error("a probe from before the rollout still counts")
+		}
 	})
 }

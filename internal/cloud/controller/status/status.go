@@ -67,6 +67,7 @@ type probeKey struct {
 	uid, endpoint    string
 	members, healthy int    // control-plane machines
 	bootIDs          string // of those machines
+	applied          string // changes at the end of a rollout, which may have broken the API
 	restoring        bool
 }
 
@@ -135,6 +136,9 @@ func (c *Reconciler) write(ctx context.Context, v view) error {
 		if current.Inputs() != v.Inputs() || cloud.EndpointOf(current.Tenant) != cloud.EndpointOf(v.Tenant) {
 			return nil // v.desired is stale. The change has queued another reconcile.
 		}
+		if current.Apply.Applied != v.Apply.Applied {
+			return nil // v.probe is stale. The end of the apply queues another reconcile.
+		}
 		v.Snapshot = current
 		for _, update := range v.updates() {
 			if err := update(tx); err != nil {
@@ -184,6 +188,7 @@ func (c *Reconciler) probe(ctx context.Context, v view) (probeResult, time.Durat
 		endpoint:  cloud.EndpointOf(v.Tenant),
 		members:   len(machines),
 		healthy:   v.countHealthy(machines),
+		applied:   v.Apply.Applied,
 		restoring: v.Restore != nil,
 	}
 	for _, m := range machines {
