@@ -11,6 +11,8 @@ import (
 	"github.com/siderolabs/talos/pkg/machinery/config"
 	configdoc "github.com/siderolabs/talos/pkg/machinery/config/config"
 	"github.com/siderolabs/talos/pkg/machinery/nethelpers"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
 )
 
 // The errors of [Running.CheckChange].
@@ -145,8 +147,8 @@ type AddressChange struct {
 }
 
 // CompareAddresses returns what the YAML configuration in text does to a machine that runs current and
-// reports the observed addresses. Leases count as dropped if DHCP ends, or may be replaced by a new static address.
-func CompareAddresses(current config.Provider, text []byte, observed []string) (change AddressChange, _ error) {
+// reports the given links. Leases count as dropped if DHCP ends, or may be replaced by a new static address.
+func CompareAddresses(current config.Provider, text []byte, links []cloudv1.Link) (change AddressChange, _ error) {
 	next, err := load(text)
 	if err != nil {
 		return change, err
@@ -156,15 +158,20 @@ func CompareAddresses(current config.Provider, text []byte, observed []string) (
 	}
 	before := slices.Concat(StaticAddresses(current), VirtualIPs(current))
 	after := slices.Concat(StaticAddresses(next), VirtualIPs(next))
+	addsStatic := len(addedAddresses(current, next)) > 0
 	var leases []netip.Addr
-	for _, address := range observed {
-		if a, err := netip.ParseAddr(address); err == nil && !slices.Contains(before, a) {
-			leases = append(leases, a)
+	for _, link := range links {
+		endsDHCP := dhcpClients(next, link.Name) < dhcpClients(current, link.Name)
+		for _, address := range link.Addresses {
+			prefix, err := netip.ParsePrefix(address)
+			if err != nil || slices.Contains(before, prefix.Addr()) {
+				continue
+			}
+			leases = append(leases, prefix.Addr())
+			if !endsDHCP && !addsStatic {
+				after = append(after, prefix.Addr())
+			}
 		}
-	}
-	endsDHCP := usesDHCP(current) && !usesDHCP(next)
-	if !endsDHCP && len(addedAddresses(current, next)) == 0 {
-		after = append(after, leases...)
 	}
 	for _, a := range slices.Concat(before, leases) {
 		if slices.Contains(after, a) {
@@ -183,9 +190,31 @@ func addedAddresses(current, next config.Provider) []netip.Addr {
 	return slices.DeleteFunc(after, func(a netip.Addr) bool { return before[a] != "" })
 }
 
-// usesDHCP reports whether cfg is certain to run DHCP. By default, Talos runs it only on unconfigured links.
-func usesDHCP(cfg config.Provider) bool {
-	devices := cfg.Machine().Network().Devices()
-	byDefault := len(devices) == 0 && cfg.RunDefaultDHCPOperators()
-	return byDefault || len(cfg.NetworkDHCPConfigs()) > 0 || slices.ContainsFunc(devices, configdoc.Device.DHCP)
+// dhcpClients counts the DHCP clients in cfg that may run on the named link. It assumes that every
+// selector and alias matches. By default, Talos runs one on each link that is not configured.
+func dhcpClients(cfg config.Provider, link string) (count int) {
+	byDefault := cfg.RunDefaultDHCPOperators()
+	for _, device := range cfg.Machine().Network().Devices() {
+		if device.Interface() == link || device.Selector() != nil {
+			byDefault = false
+			if device.DHCP() {
+				count++
+			}
+		}
+		for _, vlan := range device.Vlans() {
+			if vlan.DHCP() && strings.HasSuffix(link, fmt.Sprintf(".%d", vlan.ID())) {
+				count++
+			}
+		}
+	}
+	for _, client := range cfg.NetworkDHCPv4Configs() {
+		isAlias := slices.ContainsFunc(cfg.NetworkLinkAliasConfigs(), func(a configdoc.NetworkLinkAliasConfig) bool { return a.Name() == client.Name() })
+		if client.Name() == link || isAlias {
+			count++
+		}
+	}
+	if byDefault {
+		count++
+	}
+	return count
 }

@@ -83,20 +83,24 @@ func TestCompareAddresses(t *testing.T) {
 		before, after, address string
 		kept                   bool
 	}{
-		"removes the VIP":     {vip, "", "10.0.0.9", false},
-		"rewrites the VIP":    {vip, vipDocument, "10.0.0.9", true},
-		"keeps the lease":     {"", vip, "10.0.0.1", true},
-		"pins the lease":      {"", static, "10.0.0.1", true},
-		"replaces the lease":  {"", otherStatic, "10.0.0.1", false},
-		"changes the address": {static, otherStatic, "10.0.0.1", false},
-		"turns DHCP off":      {"", `{apiVersion: v1alpha1, kind: LinkConfig, name: eth0, mtu: 9000}`, "10.0.0.1", false},
-		"returns to DHCP":     {static, "", "10.0.0.1", false},
+		"removes the VIP":         {vip, "", "10.0.0.9", false},
+		"rewrites the VIP":        {vip, vipDocument, "10.0.0.9", true},
+		"keeps the lease":         {"", vip, "10.0.0.1", true},
+		"pins the lease":          {"", static, "10.0.0.1", true},
+		"replaces the lease":      {"", otherStatic, "10.0.0.1", false},
+		"changes the address":     {static, otherStatic, "10.0.0.1", false},
+		"turns DHCP off":          {"", `{apiVersion: v1alpha1, kind: LinkConfig, name: eth0, mtu: 9000}`, "10.0.0.1", false},
+		"DHCP on another link":    {"", `{apiVersion: v1alpha1, kind: DHCPv4Config, name: eth1}`, "10.0.0.1", false},
+		"DHCP on its link":        {"", `{apiVersion: v1alpha1, kind: DHCPv4Config, name: eth0}`, "10.0.0.1", true},
+		"configures another link": {"", `{machine: {network: {interfaces: [{interface: eth1, mtu: 9000}]}}}`, "10.0.0.1", true},
+		"returns to DHCP":         {static, "", "10.0.0.1", false},
 	} {
 		current, err := load(patchedConfig(t, cloudv1.RoleControlPlane, c.before))
 		if err != nil {
 			t.Fatal(err)
 		}
-		got, err := CompareAddresses(current, patchedConfig(t, cloudv1.RoleControlPlane, c.after), []string{"10.0.0.1"})
+		links := []cloudv1.Link{{Name: "eth0", Addresses: []string{"10.0.0.1/24"}}}
+		got, err := CompareAddresses(current, patchedConfig(t, cloudv1.RoleControlPlane, c.after), links)
 		a := netip.MustParseAddr(c.address)
 		if err != nil || slices.Contains(got.Kept, a) != c.kept || slices.Contains(got.Dropped, a) == c.kept {
 			t.Errorf("%s: got %+v, %v; want %s kept = %t", name, got, err, a, c.kept)

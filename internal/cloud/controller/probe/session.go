@@ -36,13 +36,13 @@ type session struct {
 
 // connection is a watched connection to a machine.
 type connection struct {
-	client     *machineapi.Client
-	cancel     context.CancelFunc
-	observed   *machineapi.Observation // the last full observation
-	observedAt time.Time
-	stale      atomic.Bool                  // the watch reported a change
-	broken     atomic.Bool                  // the watch ended
-	panicked   atomic.Pointer[panics.Error] // why it ended, if by a panic
+	client   *machineapi.Client
+	cancel   context.CancelFunc
+	observed *machineapi.Observation // the last full observation
+	expires  time.Time
+	stale    atomic.Bool                  // the watch reported a change
+	broken   atomic.Bool                  // the watch ended
+	panicked atomic.Pointer[panics.Error] // why it ended, if by a panic
 }
 
 func (s *session) notified() bool {
@@ -125,9 +125,12 @@ func (p *Prober) probe(ctx context.Context, m *cloud.Machine, s *session) outcom
 	return outcome{observed: o, upToDate: p.upToDate(ctx, m, o.ConfigDigest), unreadySince: s.unreadySince}
 }
 
+// addressLag is how long after a change of configuration a machine may still list a former address or virtual IP.
+const addressLag = 5 * time.Second
+
 // refresh updates c.observed. If nothing seems to have changed, it fetches only the status.
 func (c *connection) refresh(ctx context.Context) error {
-	if !c.stale.Swap(false) && c.observed != nil && time.Since(c.observedAt) < fullInterval {
+	if !c.stale.Swap(false) && c.observed != nil && time.Now().Before(c.expires) {
 		status, err := c.client.Status(ctx)
 		if err != nil {
 			return err
@@ -138,10 +141,12 @@ func (c *connection) refresh(ctx context.Context) error {
 		}
 	}
 	o, err := c.client.Observe(ctx)
+	lifetime := fullInterval
 	if c.observed != nil && c.observed.ConfigDigest != o.ConfigDigest {
-		c.stale.Store(true) // Addresses lag behind the configuration, so a former virtual IP may still be listed.
+		lifetime = addressLag
 	}
-	c.observed, c.observedAt = &o, time.Now()
+	c.observed = &o
+	c.expires = time.Now().Add(lifetime)
 	return err
 }
 

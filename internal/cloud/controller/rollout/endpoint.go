@@ -48,7 +48,7 @@ func (u *Updater) protectEndpoint(ctx context.Context, s *cluster.Snapshot, r *s
 	for i, n := range nodes {
 		for _, a := range changes[i].Dropped {
 			if mayChange(n) && isEndpoint(a) && !slices.Contains(r.released, a.String()) {
-				n.hold = endpointHold(n.machine, a)
+				n.hold = endpointHold(n.machine, a, s.EndpointHost())
 			}
 		}
 	}
@@ -61,17 +61,18 @@ func (u *Updater) endpointAddresses(ctx context.Context, s *cluster.Snapshot) []
 	switch {
 	case err == nil:
 		return addresses
-	case hold != nil && hold.Reason == cloudv1.HaltEndpointAtRisk:
-		return hold.Subjects
+	case hold != nil && hold.Reason == cloudv1.HaltEndpointAtRisk && hold.Subjects[1] == s.EndpointHost():
+		return hold.Subjects[:1]
 	}
 	return s.EndpointAddresses()
 }
 
-func endpointHold(m *cloud.Machine, address netip.Addr) *cluster.Hold {
+// endpointHold returns a hold whose subjects are the address and the endpoint's host.
+func endpointHold(m *cloud.Machine, address netip.Addr, host string) *cluster.Hold {
 	message := fmt.Sprintf("not changing %s: its new configuration does not assign %s, the address of the Kubernetes endpoint, "+
 		"and no other working machine keeps it; restore the patch or setting that gave it the address, or change or clear spec.controlPlaneEndpoint",
 		cluster.Describe(m), address)
-	return &cluster.Hold{Reason: cloudv1.HaltEndpointAtRisk, Subjects: []string{address.String()}, Message: message}
+	return &cluster.Hold{Reason: cloudv1.HaltEndpointAtRisk, Subjects: []string{address.String(), host}, Message: message}
 }
 
 // addressChange compares the configuration that n runs with its desired one.
@@ -91,7 +92,7 @@ func (u *Updater) addressChange(ctx context.Context, n *node) (change talos.Addr
 		if err != nil {
 			return err
 		}
-		change, err = talos.CompareAddresses(running, config, o.Network.Addresses)
+		change, err = talos.CompareAddresses(running, config, o.Network.Links)
 		return err
 	})
 	return change, err
@@ -101,7 +102,7 @@ func (u *Updater) addressChange(ctx context.Context, n *node) (change talos.Addr
 func releasedAddresses(s *cluster.Snapshot) []string {
 	halt := s.HoldHalt()
 	if halt.Reason == cloudv1.HaltEndpointAtRisk && halt.Response == cloudv1.ResponseOverride {
-		return slices.Concat(s.Rollout.Released, s.Rollout.Hold.Subjects)
+		return slices.Concat(s.Rollout.Released, s.Rollout.Hold.Subjects[:1])
 	}
 	return s.Rollout.Released
 }

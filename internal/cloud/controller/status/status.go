@@ -66,7 +66,7 @@ type cachedProbe struct {
 type probeKey struct {
 	uid, endpoint    string
 	members, healthy int    // control-plane machines
-	bootIDs          string // of those machines
+	bootIDs, configs string // of those machines
 	applied          string // changes at the end of a rollout, which may have broken the API
 	restoring        bool
 }
@@ -193,6 +193,7 @@ func (c *Reconciler) probe(ctx context.Context, v view) (probeResult, time.Durat
 	}
 	for _, m := range machines {
 		key.bootIDs += m.Status.BootID
+		key.configs += m.Status.ConfigDigest
 	}
 	entry, _ := c.probes.Load(v.Tenant.Name)
 	cached, ok := entry.(cachedProbe)
