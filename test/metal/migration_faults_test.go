@@ -164,10 +164,16 @@ func (c *chaos) interrupt(mode metalv1.MigrationMode, step string, f fault) {
 		}
 		frozen := c.reach(step, request)
 		repair := f.inject(c)
+		injectedAt := time.Now()
 		frozen.send(syscall.SIGCONT)
 		repair()
 		m := c.destination.untilMigration(c.id, "comes to rest", func(m *metalv1.Migration) bool { return m.Status != metalv1.MigrationRunning })
 		c.t.Logf("%s, %s at %s: %s %s", mode, f.name, step, m.Status, toJSON(m.Error))
+		// metald is stopped only after it has logged the step, and may have copied a small disk by then.
+		copied := len(m.Transfers) > 0 && m.Transfers[0].Completed && m.Transfers[0].FinishedAt.Before(injectedAt)
+		if mode == metalv1.MigrationLive && copied && (step == "snapshot" || step == "copy") {
+			mayFail = true
+		}
 		if m.Status != want && (!mayFail || m.Status != metalv1.MigrationFailed) {
 			c.t.Fatalf("migration is %s, want %s: %s", m.Status, want, toJSON(m))
 		}
