@@ -92,6 +92,7 @@ type StreamReport struct {
 	Error                *hubv1.Failure          `json:"error,omitempty"`
 	Metrics              *hubv1.Metrics          `json:"metrics,omitempty"`
 	HealthyConfigVersion string                  `json:"healthy_config_version,omitempty"`
+	Probation            bool                    `json:"probation,omitempty"`
 	Conditions           []hubv1.StreamCondition `json:"conditions,omitempty"`
 }
 

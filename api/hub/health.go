@@ -8,8 +8,20 @@ const (
 	CodeDisconnected = "disconnected"
 	// CodeComponentFailing means that an input or output is connected, but its operations fail.
 	CodeComponentFailing = "component_failing"
-	// CodeFellBack means that the desired version never became healthy, and the node runs the last
-	// healthy one instead.
+	// CodeStalled means that messages wait at a stage of the pipeline, and none gets past it.
+	CodeStalled = "stalled"
+	// CodeMessagesFailing means that messages fail with errors that the pipeline does not catch.
+	CodeMessagesFailing = "messages_failing"
+	// CodeBufferFull means that the disk buffer is at its limit, so the inputs are paused.
+	CodeBufferFull = "buffer_full"
+	// CodeCrashLoop means that the stream has crashed repeatedly, and has not been stable since.
+	CodeCrashLoop = "crash_loop"
+	// CodeOutOfMemory means that the stream was killed at its memory limit.
+	CodeOutOfMemory = "out_of_memory"
+	// CodeExited means that a process that should keep running exited with status 0.
+	CodeExited = "exited"
+	// CodeFellBack means that the desired version did not become or stay healthy, and the node runs the
+	// last healthy one instead.
 	CodeFellBack = "fell_back"
 	// CodeVariableMissing means that the config refers to a variable that the node does not define.
 	CodeVariableMissing = "variable_missing"

@@ -25,9 +25,14 @@ type RolloutSpec struct {
 	MaxUnavailable          Amount   `json:"maxUnavailable,omitempty" doc:"Number or percentage of nodes that may have been updated without being healthy yet. Defaults to 25%."`
 	SoakSeconds             *int     `json:"soakSeconds,omitempty" doc:"How long a node must stay healthy to pass. Defaults to 30."`
 	ProgressDeadlineSeconds int      `json:"progressDeadlineSeconds,omitempty" doc:"How long an online node may take to become healthy. Defaults to 600."`
+	ToleranceSeconds        *int     `json:"toleranceSeconds,omitempty" doc:"How long a node that has passed may be degraded before it fails. No further node is changed meanwhile. Defaults to 120."`
 
-	State   RolloutState `json:"state,omitempty" enum:"running,paused,canceled" doc:"Whether the rollout may change nodes. If omitted from an update it is kept, except that a new config version ends a cancellation."`
-	Retries int          `json:"retries,omitempty" doc:"Increase it to repeat a rollout that rolled back, or else to update failed and overridden nodes again. It never decreases."`
+	Analysis RolloutAnalysis `json:"analysis,omitzero" doc:"How each node's errors and throughput are compared with those before its update."`
+
+	State    RolloutState `json:"state,omitempty" enum:"running,paused,canceled" doc:"Whether the rollout may change nodes. If omitted from an update it is kept, except that a new config version ends a cancellation."`
+	Retries  int          `json:"retries,omitempty" doc:"Increase it to repeat a rollout that rolled back, or else to update failed and overridden nodes again. It never decreases."`
+	Restarts int          `json:"restarts,omitempty" doc:"Increase it to restart the running streams in waves, once no update is in progress. It never decreases."`
+	Accepts  int          `json:"accepts,omitempty" doc:"Increase it to continue despite status.halt. It never decreases."`
 }
 
 // RolloutState is the state that an operator requests for a rollout.
@@ -47,6 +52,7 @@ type RolloutPhase string
 const (
 	RolloutProgressing RolloutPhase = "progressing"
 	RolloutCompleted   RolloutPhase = "completed" // nodes that match later are still updated
+	RolloutRestarting  RolloutPhase = "restarting"
 	RolloutRollingBack RolloutPhase = "rollingBack"
 	RolloutRolledBack  RolloutPhase = "rolledBack"
 	RolloutPaused      RolloutPhase = "paused"
@@ -59,7 +65,7 @@ const ConditionConflict = "Conflict"
 // RolloutStatus is the observed state of a rollout.
 type RolloutStatus struct {
 	meta.Readiness
-	Phase    RolloutPhase     `json:"phase,omitempty" enum:"progressing,completed,rollingBack,rolledBack,paused,canceled" doc:"Summary of the progress."`
+	Phase    RolloutPhase     `json:"phase,omitempty" enum:"progressing,completed,restarting,rollingBack,rolledBack,paused,canceled" doc:"Summary of the progress."`
 	Message  string           `json:"message,omitempty" doc:"What the rollout is waiting for, or how it ended."`
 	Current  RolloutRevision  `json:"current,omitzero" doc:"The latest revision."`
 	Stable   RolloutRevision  `json:"stable,omitzero" doc:"The latest revision that completed. After a rollback, nodes that join get this one."`
@@ -69,6 +75,12 @@ type RolloutStatus struct {
 	Nodes    RolloutNodes     `json:"nodes" doc:"The matching nodes, counted by state."`
 	Failure  *RolloutProblem  `json:"failure,omitempty" doc:"Why the current revision was rolled back."`
 	Problems []RolloutProblem `json:"problems,omitempty" doc:"Up to 10 of the failed, conflicting and overridden nodes."`
+
+	Restarts    int                 `json:"restarts,omitempty" doc:"The latest spec.restarts that was observed."`
+	Accepts     int                 `json:"accepts,omitempty" doc:"The latest spec.accepts that was observed."`
+	Halt        *RolloutProblem     `json:"halt,omitempty" doc:"Why the rollout neither continues nor rolls back."`
+	Accepted    []RolloutAcceptance `json:"accepted,omitempty" doc:"The halts that an operator accepted during this revision or restart."`
+	Comparisons []RolloutComparison `json:"comparisons,omitempty" doc:"The messages of up to 10 nodes before and after their update, worst verdict first."`
 }
 
 // RolloutRevision is one attempt to roll out a config version.
@@ -85,7 +97,7 @@ type RolloutNodes struct {
 	Updating    int `json:"updating,omitempty" doc:"Nodes that are being updated or restored."`
 	Pending     int `json:"pending,omitempty" doc:"Online nodes that wait for their turn."`
 	Offline     int `json:"offline,omitempty" doc:"Nodes that catch up when they come online."`
-	Failed      int `json:"failed,omitempty" doc:"Nodes whose stream is blocked, degraded or past the progress deadline."`
+	Failed      int `json:"failed,omitempty" doc:"Nodes whose stream is blocked, degraded or past the progress deadline, or that halt the rollout."`
 	Restored    int `json:"restored,omitempty" doc:"After a rollback, nodes that are back at their earlier state or never left it."`
 	Overridden  int `json:"overridden,omitempty" doc:"Nodes whose stream an operator changed after the rollout did."`
 	Conflicting int `json:"conflicting,omitempty" doc:"Nodes whose stream belongs to another rollout."`
@@ -94,7 +106,7 @@ type RolloutNodes struct {
 // RolloutProblem explains why a node does not run a rollout's config version.
 type RolloutProblem struct {
 	Node    string `json:"node" doc:"Name of the node."`
-	Reason  string `json:"reason" doc:"The stream's failure code, or progress_deadline, conflict or overridden."`
+	Reason  string `json:"reason" doc:"The stream's failure code, or progress_deadline, errors_increased, throughput_dropped, no_baseline, outage, node_lost, node_restarting, conflict or overridden."`
 	Message string `json:"message" doc:"Human-readable cause, such as the connector's error."`
 }
 
@@ -103,7 +115,20 @@ const (
 	ReasonProgressDeadline = "progress_deadline"
 	ReasonConflict         = "conflict"
 	ReasonOverridden       = "overridden"
+	ReasonNodeLost         = "node_lost"       // the node went offline after its update
+	ReasonNodeRestarting   = "node_restarting" // its agent keeps starting since the update
+	ReasonOutage           = "outage"          // an outage from before the update hides whether the version works
+	ReasonNoBaseline       = "no_baseline"     // some messages fail, and there are no earlier ones to compare with
 )
+
+// Acceptable reports whether spec.accepts can end a halt that p caused.
+func (p *RolloutProblem) Acceptable() bool {
+	switch p.Reason {
+	case ReasonNodeLost, ReasonOutage, ReasonNoBaseline, string(VerdictThroughputDropped):
+		return true
+	}
+	return false
+}
 
 // Amount is a number of nodes, such as "3", or a percentage, such as "25%". It also decodes from a
 // JSON number.

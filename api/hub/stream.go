@@ -103,6 +103,7 @@ type Observed struct {
 	InterruptedActions   []string          `json:"interrupted_actions,omitempty" doc:"Restarts that began but whose outcome is unknown."`
 	Failure              *Failure          `json:"failure,omitempty" doc:"Why the stream is not in the desired state, or is running but unhealthy."`
 	HealthyConfigVersion string            `json:"healthy_config_version,omitempty" doc:"The latest config version that has proved healthy on the node."`
+	Probation            bool              `json:"probation,omitempty" doc:"Set after a restart, until the new run has proved healthy."`
 	Conditions           []StreamCondition `json:"conditions,omitempty" doc:"Problems that do not prevent the stream from running."`
 	ReportedAt           time.Time         `json:"reported_at" doc:"When this state was first reported."`
 }
@@ -120,6 +121,9 @@ func (o *Observed) Same(p *Observed) bool {
 		return false
 	}
 	if o.Target != p.Target || o.HealthyConfigVersion != p.HealthyConfigVersion || !slices.Equal(o.Conditions, p.Conditions) {
+		return false
+	}
+	if o.Probation != p.Probation {
 		return false
 	}
 	if o.Failure == nil || p.Failure == nil {
@@ -211,6 +215,8 @@ type Metrics struct {
 	UptimeSeconds  float64           `json:"uptime_seconds" doc:"Time since the engine started."`
 	CPUSeconds     float64           `json:"cpu_seconds" doc:"CPU time used by the engine's processes."`
 	MemoryBytes    int64             `json:"memory_bytes" doc:"Memory used by the engine's processes."`
+	Flow           *Flow             `json:"flow,omitempty" doc:"What became of a pipeline's messages. Unset for other engines."`
+	Backlog        Backlog           `json:"backlog,omitzero" doc:"The messages that the node stores on disk for the stream."`
 	Components     []ComponentHealth `json:"components,omitempty" doc:"Health of each component of a pipeline, sorted by path."`
 }
 

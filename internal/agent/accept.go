@@ -115,6 +115,9 @@ func (b *batch) add(cmd *agentv1.Command) *hubv1.Failure {
 	if target.Generation > known.Generation {
 		s.rec.Target = target
 		s.exits = 0
+		if target.ActionID != "" || !s.rec.Crashes.Target.sameVersion(&target) {
+			s.rec.Crashes = Crashes{} // the operator may have fixed the cause
+		}
 		s.interruptActions()
 	}
 	s.rec.addAttempt(cmd.AttemptID, cmd.Generation)

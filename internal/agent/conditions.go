@@ -105,8 +105,20 @@ func (d *driver) updateConditions() {
 	runs := maps.Clone(d.runs)
 	d.mu.Unlock()
 	for token, run := range runs {
+		d.core.SetFlow(run.stream, token, run.flowIfFailing())
 		d.core.SetConditions(run.stream, token, run.refs.conditions(run.stream, d.node))
 	}
+}
+
+// flowIfFailing returns the run's message counts while its messages fail, and otherwise nil.
+func (r *liveRun) flowIfFailing() *hubv1.Flow {
+	r.mu.Lock()
+	failing := aboutMessages(r.health.Problem)
+	r.mu.Unlock()
+	if !failing {
+		return nil
+	}
+	return r.Metrics().Flow
 }
 
 // maxChanges limits the changes that one condition lists.

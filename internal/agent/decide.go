@@ -36,12 +36,18 @@ type activeRun struct {
 	// changedAt is when the current problem began or, without one, when the run became ready or
 	// recovered.
 	changedAt time.Time
+	// kindChangedAt is when the problem last began or ceased to be about failing messages.
+	kindChangedAt time.Time
+	// flow holds recent message counts while messages fail.
+	flow *hubv1.Flow
 	// unhealthy is the problem to report. It keeps its text while the problem lasts, because the hub
 	// stores every change.
 	unhealthy  *hubv1.Failure
 	conditions []hubv1.StreamCondition
 	// adopted is set from adoption until the run's health is known.
 	adopted bool
+	// proved means that this run, and not only its version, has passed probation.
+	proved bool
 	// abandoned means that the stream is falling back from this run's version.
 	abandoned bool
 }

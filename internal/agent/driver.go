@@ -24,6 +24,7 @@ type driver struct {
 	engines map[hubv1.Engine]engine.Engine
 	node    *nodeEngine
 	logs    *streamlog.Store
+	state   *stateDirs
 	fetch   func(ctx context.Context, version string) (*agentv1.ConfigContent, *hubv1.Failure)
 	logger  *slog.Logger
 	// notify is called when there may be something to report.
@@ -135,7 +136,7 @@ func (d *driver) engine(e Effect) (engine.Engine, *hubv1.Failure) {
 
 func (d *driver) spec(e Effect) (engine.Spec, *references) {
 	s := engine.Spec{
-		Stream: e.Stream, Token: e.Token, Content: e.Content,
+		Stream: e.Stream, Token: e.Token, Content: e.Content, StateDir: d.state.path(e.Stream),
 		Log: func(source, line string) { d.logs.Append(e.Stream, source, d.redactor.Redact(line)) },
 	}
 	refs := d.provide(e, &s)
@@ -173,6 +174,9 @@ func (d *driver) check(ctx context.Context, e Effect) *hubv1.Failure {
 
 func (d *driver) start(ctx context.Context, e Effect) {
 	eng, cause := d.engine(e)
+	if cause == nil {
+		cause = failureOf(d.state.create(e.Stream))
+	}
 	if cause != nil {
 		d.logf(e, "failed to start: %s", cause.Message)
 		d.core.Started(ctx, e.Stream, e.Token, cause)

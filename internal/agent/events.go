@@ -91,6 +91,7 @@ func (c *Core) Completed(ctx context.Context, id, token string, final hubv1.Metr
 			return
 		}
 		s.runSucceeded(run)
+		s.rec.Crashes = Crashes{}
 		final.MemoryBytes = 0
 		s.rec.Completed = &Completion{Target: run.target, Metrics: final}
 		s.rec.Healthy, s.rec.HealthyVersion = nil, run.target.ConfigVersion
@@ -116,7 +117,7 @@ func (c *Core) handleExit(s *stream, cause *hubv1.Failure) {
 	if run.phase == ready && c.config.Now().Sub(run.readyAt) >= c.timing.StableAfter {
 		s.failures = 0
 	}
-	if cause != nil {
+	if cause != nil && !s.recordCrash(run, cause, c.config.Now()) {
 		isTarget := s.rec.Failure == nil && run.target.sameVersion(&s.rec.Target)
 		c.handleFailure(s, cause, run.target, isTarget)
 	}

@@ -29,6 +29,9 @@ func (c *Core) Health(ctx context.Context, id, token string, h engine.Health) {
 			run.changedAt = c.config.Now()
 			run.unhealthy = nil
 		}
+		if aboutMessages(h.Problem) != aboutMessages(run.health.Problem) {
+			run.kindChangedAt = c.config.Now()
+		}
 		if run.adopted {
 			// Report an adopted run's problem at once, because it may have begun long ago.
 			run.adopted = false
@@ -47,6 +50,25 @@ func (c *Core) SetConditions(id, token string, conditions []hubv1.StreamConditio
 	}
 }
 
+// SetFlow records the message counts of a run. flow may be nil.
+func (c *Core) SetFlow(id, token string, flow *hubv1.Flow) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if s := c.streams[id]; s != nil && s.run != nil && s.run.token == token && s.run.phase != stopping {
+		s.run.flow = flow
+	}
+}
+
+func aboutMessages(problem *hubv1.Failure) bool {
+	return problem != nil && problem.Code == hubv1.CodeMessagesFailing
+}
+
+// mostlyWorks reports whether the run's only problem is that up to half of its messages fail. The data
+// may be to blame, so that is no reason to fall back. A rollout compares the versions more closely.
+func (run *activeRun) mostlyWorks() bool {
+	return aboutMessages(run.health.Problem) && run.flow != nil && 2*run.flow.Failed <= run.flow.Finished()
+}
+
 // assess marks the run's version healthy once it has had no problem for long enough. If a problem
 // persists, assess reports it and, if possible, falls back to the last healthy version.
 func (p *pass) assess(s *stream) {
@@ -55,19 +77,28 @@ func (p *pass) assess(s *stream) {
 	if run == nil || run.phase == launching || run.phase == stopping {
 		return
 	}
+	p.assessStability(s)
 	problem := run.health.Problem
 	if problem == nil {
 		probation := timing.ProveIdleAfter
 		if run.health.Delivered {
 			probation = timing.ProveAfter
 		}
-		if run.phase == ready && !s.rec.isHealthy(&run.target) && !p.deferUntil(run.changedAt.Add(probation)) {
-			s.prove(run.target)
+		if run.phase == ready && !p.deferUntil(run.changedAt.Add(probation)) {
+			s.proveRun()
 		}
 		return
 	}
 	if run.unhealthy == nil && !p.deferUntil(run.changedAt.Add(timing.UnhealthyAfter)) {
 		run.unhealthy = problem
+	}
+	// Failing messages can be a permanent state, which must not hide an outage.
+	outdated := run.unhealthy != nil && aboutMessages(run.unhealthy) != aboutMessages(problem)
+	if outdated && !p.deferUntil(run.kindChangedAt.Add(timing.UnhealthyAfter)) {
+		run.unhealthy = problem
+	}
+	if run.mostlyWorks() && !run.abandoned && !p.deferUntil(run.changedAt.Add(timing.FallBackAfter)) {
+		s.proveRun()
 	}
 	switch {
 	case s.rec.canFallBack(&run.target):
@@ -88,8 +119,23 @@ func (s *stream) runsTarget(run *activeRun) bool {
 	return r.Failure == nil && r.Target.State == hubv1.StateRunning && run.target.sameVersion(&r.Target) && !r.actionDue()
 }
 
+// proveRun records that the current run has passed probation.
+func (s *stream) proveRun() {
+	s.run.proved = true
+	if !s.rec.isHealthy(&s.run.target) {
+		s.prove(s.run.target)
+	}
+}
+
 // prove records that t's version is healthy, which makes it the fallback.
 func (s *stream) prove(t Target) {
+	switch r := &s.rec; {
+	case r.isHealthy(&t):
+	case r.Prior != nil && r.Prior.sameVersion(&t):
+		r.Prior = nil // never return to a version that was rolled back
+	default:
+		r.Prior = r.Healthy
+	}
 	s.rec.Healthy = &t
 	s.rec.HealthyVersion = t.ConfigVersion
 	s.dirty = true
@@ -100,7 +146,9 @@ func (c *Core) assessStopped(s *stream, run *activeRun) {
 	// A slow drain without a delivery means that the output is stuck, even if it logged no error.
 	stuck := !run.health.Delivered && c.config.Now().Sub(run.stoppedAt) >= c.timing.UnhealthyAfter
 	switch {
-	case run.unhealthy != nil && s.rec.isHealthy(&run.target):
+	case run.mostlyWorks() && !run.abandoned:
+		// Bad messages neither prove a version nor disqualify it.
+	case run.health.Problem != nil && s.rec.isHealthy(&run.target):
 		// This version no longer works, so it must not replace the next one if that fails too.
 		s.rec.Healthy = nil
 	case !run.readyAt.IsZero() && run.health.Problem == nil && !stuck && !run.abandoned:
@@ -118,8 +166,12 @@ func (s *stream) fallBack(bad Target, cause *hubv1.Failure) {
 		return
 	}
 	if !cause.Class.Blocks() {
+		verb := "become"
+		if cause.Code == hubv1.CodeCrashLoop {
+			verb = "stay"
+		}
 		cause = failure(hubv1.ClassPermanent, hubv1.CodeFellBack,
-			fmt.Sprintf("%s did not become healthy, so the node fell back to %s: %s", bad.ConfigVersion, r.Healthy.ConfigVersion, cause.Message))
+			fmt.Sprintf("%s did not %s healthy, so the node fell back to %s: %s", bad.ConfigVersion, verb, r.Healthy.ConfigVersion, cause.Message))
 	}
 	s.failTarget(cause)
 }

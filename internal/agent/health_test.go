@@ -242,3 +242,20 @@ func TestRemoveAll(t *testing.T) {
 		t.Fatalf("a removed version runs again: %+v", w.runs)
 	}
 }
+
+func TestRestartedRunIsOnProbation(t *testing.T) {
+	w := newSimulator(t, openTestStore(t))
+	deploy(t, w, "cfg-1", "ok")
+	w.advance(time.Minute)
+	w.engine["cfg-1"] = "unauthorized"
+	mustAccept(t, w, command("orders", 2, hubv1.StateRunning, "cfg-1", "act"))
+	w.advance(9 * time.Second)
+	if !w.state("orders").Probation {
+		t.Fatal("a run whose writes fail has passed probation")
+	}
+	w.engine["cfg-1"] = "ok"
+	w.advance(3 * time.Second)
+	if w.state("orders").Probation {
+		t.Fatal("a healthy run is still on probation")
+	}
+}

@@ -74,6 +74,10 @@ type Record struct {
 	// Healthy is the latest target that proved healthy. If a newer version fails before it has proved
 	// healthy, Applied reverts to this target. It is nil if the stream has since stopped or completed.
 	Healthy *Target `json:"healthy,omitempty"`
+	// Prior is the target that Healthy replaced. It is the fallback for a crash loop, until the version
+	// of Healthy is established.
+	Prior   *Target `json:"prior,omitempty"`
+	Crashes Crashes `json:"crashes,omitzero"`
 	// HealthyVersion is the latest config version that proved healthy.
 	HealthyVersion string `json:"healthy_version,omitempty"`
 	// Failure is set if Target failed and is no longer retried.
@@ -155,6 +159,7 @@ func (r *Record) apply() {
 	absent := r.Target.State == hubv1.StateAbsent
 	if r.Target.State != hubv1.StateRunning {
 		r.Healthy = nil
+		r.Crashes = Crashes{}
 	}
 	if absent {
 		r.HealthyVersion = ""

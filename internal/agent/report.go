@@ -90,6 +90,10 @@ func (s *stream) report() agentv1.StreamReport {
 		config = &s.run.target
 		cause = cmp.Or(cause, s.run.unhealthy)
 		out.Conditions = s.run.conditions
+		out.Probation = s.run.target.ActionID != "" && !s.run.proved
+	}
+	if loop := s.rec.crashLoop(config); loop != nil && (cause == nil || !cause.Class.Blocks()) {
+		cause = loop
 	}
 	out.ConfigVersion = config.ConfigVersion
 	out.ConfigDigest = config.Digest
@@ -158,6 +162,23 @@ func (c *Core) Report(heartbeat bool, metrics func(stream string) *hubv1.Metrics
 		}
 	}
 	return out
+}
+
+// NextMetrics returns how soon metrics should be reported again, which is at most limit. Those of a new
+// run are due sooner, because a rollout may be waiting for them.
+func (c *Core) NextMetrics(limit time.Duration) time.Duration {
+	const newFor = 40 * time.Second
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, s := range c.streams {
+		if s.id == hubv1.NodeConfig || s.run == nil || s.run.phase != ready {
+			continue
+		}
+		if age := c.config.Now().Sub(s.run.readyAt); age < newFor {
+			limit = min(limit, max(time.Second, age/10))
+		}
+	}
+	return limit
 }
 
 // RequireFull makes the next report a full one.

@@ -138,6 +138,10 @@ func newAgent(c *Config, core *Core, id *Identity, engines map[hubv1.Engine]engi
 	if err != nil {
 		return nil, fmt.Errorf("configure the connection to %s: %w", id.Server, err)
 	}
+	state, err := newStateDirs(c)
+	if err != nil {
+		return nil, err
+	}
 	logs, err := streamlog.Open(c.logs(), core.Boot().Seq)
 	if err != nil {
 		return nil, err
@@ -151,7 +155,7 @@ func newAgent(c *Config, core *Core, id *Identity, engines map[hubv1.Engine]engi
 	node := newNodeEngine(c)
 	engines[hubv1.EngineNode] = node
 	a.driver = &driver{
-		core: core, engines: engines, node: node, logs: logs, fetch: a.link.fetchConfig, logger: c.Logger,
+		core: core, engines: engines, node: node, logs: logs, state: state, fetch: a.link.fetchConfig, logger: c.Logger,
 		notify: a.streamsChanged, wakeCh: make(chan struct{}, 1), runs: map[string]*liveRun{},
 	}
 	return a, nil
@@ -219,6 +223,7 @@ func (a *agent) reportLoop(ctx context.Context) {
 		if due {
 			beat = time.Now().Add(a.heartbeatInterval())
 		}
+		beat = time.Now().Add(a.core.NextMetrics(time.Until(beat)))
 	}
 }
 

@@ -155,6 +155,9 @@ func (a *testAgent) report(attempt hubv1.AttemptState, r agentv1.StreamReport) {
 	if r.State == "" {
 		r.State = c.State
 	}
+	if c.ActionID != "" && attempt == hubv1.AttemptSucceeded {
+		r.CompletedActions = []string{c.ActionID}
+	}
 	works := r.State == hubv1.StateRunning || r.State == hubv1.StateCompleted
 	if works && r.Error == nil && !a.unproved {
 		r.HealthyConfigVersion = c.ConfigVersion

@@ -42,6 +42,26 @@ func TestRolloutCommands(t *testing.T) {
 	})
 }
 
+func TestRolloutRestartAndAccept(t *testing.T) {
+	withNodes(t, func(t *testing.T, s *shell, local *testAgent) {
+		s.file("rollout.yaml", rolloutManifest)
+		s.ok("apply", "-f", "rollout.yaml")
+		<-time.After(time.Second)
+		local.converge("orders")
+		s.ok("rollout", "status", "orders")
+		has(t, s.fails("rollout", "accept", "orders"), "has not halted")
+
+		j := s.background("rollout", "restart", "orders", "--wait")
+		<-time.After(time.Second)
+		local.converge("orders")
+		j.exits(t, 0, "waiting for the restarted stream")
+		has(t, s.ok("apply", "-f", "rollout.yaml"), "unchanged")
+
+		has(t, s.fails("rollout", "restart", "orders", "--wait"), "node_lost")
+		want(t, s.ok("rollout", "accept", "orders"), "rollout/orders accepted")
+	})
+}
+
 func TestRolloutValidation(t *testing.T) {
 	withNodes(t, func(t *testing.T, s *shell, _ *testAgent) {
 		s.ok("rollout", "start", "orders", "-f", "orders.yaml", "-l", "none")
@@ -69,6 +89,9 @@ func TestRolloutValidation(t *testing.T) {
 			"soakSeconds: -1":                         "spec.soakSeconds",
 			"progressDeadlineSeconds: 99999999":       "spec.progressDeadlineSeconds",
 			"state: stopped":                          "spec.state",
+			"restarts: -1":                            "spec.restarts",
+			"toleranceSeconds: -1":                    "spec.toleranceSeconds",
+			"analysis: {minThroughputPercent: 101}":   "spec.analysis.minThroughputPercent",
 			"retries: -1":                             "spec.retries",
 		} {
 			has(t, s.fails("patch", "rollout", "orders", "-p", "spec: {"+patch+"}"), field)

@@ -28,11 +28,20 @@ type Claim struct {
 	// At is when the rollout last changed the stream.
 	At time.Time `json:"at"`
 	// Passed records that the node stayed healthy for the soak time, or finished rolling back.
-	Passed bool `json:"passed,omitempty"`
+	Passed   bool      `json:"passed,omitempty"`
+	PassedAt time.Time `json:"passed_at,omitzero"`
+	// Boot is the node's boot counter at the time At.
+	Boot int64 `json:"boot,omitempty"`
+	// Restarts is the latest value of spec.restarts that was applied to the node. Restarted means that
+	// the rollout's latest change of the stream was a restart.
+	Restarts  int  `json:"restarts,omitempty"`
+	Restarted bool `json:"restarted,omitempty"`
 	// Retries is the latest value of spec.retries that was applied to the node. Requeued means that
 	// the node was failed or overridden at the time of a retry, and must be updated again.
 	Retries  int  `json:"retries,omitempty"`
 	Requeued bool `json:"requeued,omitempty"`
+	// Comparison is the latest verdict that decided the node's state.
+	Comparison hubv1.RolloutComparison `json:"comparison,omitzero"`
 	// Previous is what a rollback restores.
 	Previous Baseline `json:"previous,omitzero"`
 }
@@ -44,4 +53,8 @@ type Baseline struct {
 	// Revision is the earlier [Claim.Revision], if any.
 	Revision  int64 `json:"revision,omitempty"`
 	Unhealthy bool  `json:"unhealthy,omitempty"`
+	// Outage means that the stream was unhealthy, and kept its messages in a disk buffer.
+	Outage bool `json:"outage,omitempty"`
+	// Traffic is stored because the server keeps metrics only in memory.
+	Traffic TrafficProfile `json:"traffic,omitzero"`
 }

@@ -28,7 +28,7 @@ func (s *Server) buildHub(context.Context) error {
 	s.hub = hubPlane{ledger: ledger.New(ledger.Config{}), presence: presence.New(time.Now)}
 	rollouts := &rollout.Controller{
 		Store: s.Store, Ledger: s.hub.ledger, Logger: s.Logger,
-		LastReport: s.hub.presence.LastReport, FirstFullReport: s.hub.presence.FirstFullReport,
+		LastReport: s.hub.presence.LastReport, FirstFullReport: s.hub.presence.FirstFullReport, Traffic: s.hub.presence.Traffic,
 	}
 	diverged := &recovery.Controller{Store: s.Store, Ledger: s.hub.ledger, Linter: s.linter, FetchConfig: s.hub.presence.Config}
 	if err := errors.Join(rollouts.Add(s.controllers), diverged.Add(s.controllers)); err != nil {

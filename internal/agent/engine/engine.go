@@ -33,6 +33,9 @@ type Spec struct {
 	Token string
 	// Content is the config, with secret references unresolved.
 	Content string
+	// StateDir is the absolute path of the stream's state directory, which survives versions and
+	// reboots. It exists when Start is called.
+	StateDir string
 	// Secret resolves ${secret:name}.
 	Secret func(name string) (string, error)
 	// Variable resolves ${NAME}, and reports whether the node defines it.
@@ -111,6 +114,9 @@ func Errorf(class hubv1.FailureClass, code, format string, args ...any) *Error {
 func InvalidConfig(format string, args ...any) *Error {
 	return Errorf(hubv1.ClassConfigRejected, "invalid_config", format, args...)
 }
+
+// StateDirVariable is the variable through which a stream finds its state directory.
+const StateDirVariable = "FREEHOLD_STATE_DIR"
 
 // StopGrace is the default drain timeout.
 const StopGrace = 30 * time.Second

@@ -51,6 +51,8 @@ func RolloutCommands(r *resource.Registry) []*cobra.Command {
 	return []*cobra.Command{
 		a.rolloutStartCommand(),
 		a.rolloutStatusCommand(),
+		a.rolloutRestartCommand(),
+		a.rolloutChangeCommand("accept", "accepted", "Continue a rollout despite the reason for which it halted", acceptHalt),
 		a.rolloutChangeCommand("pause", "paused", "Stop changing nodes until the rollout is resumed", setState(hubv1.RolloutStatePaused)),
 		a.rolloutChangeCommand("resume", "resumed", "Continue a paused or canceled rollout", setState(hubv1.RolloutStateRunning)),
 		a.rolloutChangeCommand("cancel", "canceled", "End a rollout and leave every node as it is", setState(hubv1.RolloutStateCanceled)),
@@ -142,12 +144,57 @@ and is resumed if it is paused or canceled. To set the strategy, use a Rollout m
 	})
 }
 
+func acceptHalt(r *hubv1.Rollout) error {
+	switch halt := r.Status.Halt; {
+	case halt == nil:
+		return fmt.Errorf("rollout %s has not halted: %s", r.Metadata.Name, r.Status.Message)
+	case !halt.Acceptable():
+		return fmt.Errorf("rollout %s cannot continue past a failure: %s", r.Metadata.Name, r.Status.Message)
+	}
+	r.Spec.Accepts++
+	return nil
+}
+
+func (a *app) rolloutRestartCommand() *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "restart NAME",
+		Short: "Restart the streams of a rollout in waves",
+		Long: `Restart the streams of a rollout, so that they read their variables and secrets again. The restart uses
+the rollout's canary, waves and soak time, and halts if a node fails. It skips completed jobs and streams
+that were stopped or changed by hand. It waits while the rollout is paused or is updating its nodes.`,
+		Example: "  freehold rollout restart orders --wait",
+	}
+	var wait bool
+	var timeout time.Duration
+	cmdutil.WaitFlags(cmd, &wait, &timeout, false, "show progress until the restart ends")
+	return a.rolloutCommand(cmd, func(ctx context.Context, c *client.Client, name string) error {
+		_, err := client.Rollouts(c).Modify(ctx, name, func(r *hubv1.Rollout) error {
+			if r.Spec.State == hubv1.RolloutStateCanceled {
+				return fmt.Errorf("rollout %s is canceled and manages no stream; to start it again: freehold rollout resume %[1]s", name)
+			}
+			if r.Status.Failure != nil && r.Status.Stable.Revision == 0 {
+				return fmt.Errorf("rollout %s has rolled back its only version; to try again: freehold rollout retry %[1]s", name)
+			}
+			r.Spec.Restarts++
+			return nil
+		})
+		if err != nil {
+			return err
+		}
+		a.Printf("rollout/%s restart requested\n", name)
+		if !wait {
+			return nil
+		}
+		return a.followRollout(ctx, c, name, true, timeout)
+	})
+}
+
 func (a *app) rolloutStatusCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "status NAME",
 		Short: "Show the progress of a rollout until it ends",
 		Long: `Show the progress of a rollout until it ends. The exit status is 0 if it completed, and 1 if it rolled
-back, was canceled, has failed or conflicting nodes, or has not ended in time.`,
+back, halted, was canceled, has failed or conflicting nodes, or has not ended in time.`,
 		Example: "  freehold apply -f rollout.yaml && freehold rollout status orders",
 	}
 	var wait bool
@@ -179,6 +226,7 @@ func (a *app) followRollout(ctx context.Context, c *client.Client, name string, 
 		}
 		return nil
 	})
+	a.Notef("%s", comparisonTable(p.status.Comparisons))
 	switch {
 	case err == nil:
 		a.Printf("rollout/%s completed: %s\n", name, p.status.Message)

@@ -22,11 +22,12 @@ import (
 
 // Defaults and limits of a rollout.
 const (
-	defaultSoakSeconds     = 30
-	defaultDeadlineSeconds = 600
-	maxRolloutSeconds      = 30 * 24 * 3600
-	maxWaves               = 32
-	maxSelector            = 4096
+	defaultSoakSeconds      = 30
+	defaultDeadlineSeconds  = 600
+	defaultToleranceSeconds = 120
+	maxRolloutSeconds       = 30 * 24 * 3600
+	maxWaves                = 32
+	maxSelector             = 4096
 )
 
 type rolloutChange = resource.Change[hubv1.RolloutSpec, hubv1.RolloutStatus]
@@ -130,6 +131,12 @@ func defaultRollout(c *rolloutChange) {
 		if s.Retries >= 0 { // leave a negative value for validation to reject
 			s.Retries = max(s.Retries, old.Retries)
 		}
+		if s.Restarts >= 0 {
+			s.Restarts = max(s.Restarts, old.Restarts)
+		}
+		if s.Accepts >= 0 {
+			s.Accepts = max(s.Accepts, old.Accepts)
+		}
 		if old.State != hubv1.RolloutStateCanceled || s.ConfigVersion == old.ConfigVersion {
 			s.State = cmp.Or(s.State, old.State)
 		}
@@ -139,6 +146,7 @@ func defaultRollout(c *rolloutChange) {
 	s.Canary = cmp.Or(s.Canary, "1")
 	s.MaxUnavailable = cmp.Or(s.MaxUnavailable, "25%")
 	s.SoakSeconds = cmp.Or(s.SoakSeconds, new(defaultSoakSeconds))
+	s.ToleranceSeconds = cmp.Or(s.ToleranceSeconds, new(defaultToleranceSeconds))
 	s.ProgressDeadlineSeconds = cmp.Or(s.ProgressDeadlineSeconds, defaultDeadlineSeconds)
 }
 
@@ -160,9 +168,15 @@ func validateRollout(c *rolloutChange) (field.ErrorList, error) {
 	if !slices.Contains(states, s.State) {
 		errs = append(errs, field.NotSupported(path.Child("state"), resource.Truncate(string(s.State)), states))
 	}
-	if s.Retries < 0 {
-		errs = append(errs, field.Invalid(path.Child("retries"), s.Retries, "must not be negative"))
+	counter := func(name string, n int) {
+		if n < 0 {
+			errs = append(errs, field.Invalid(path.Child(name), n, "must not be negative"))
+		}
 	}
+	counter("retries", s.Retries)
+	counter("restarts", s.Restarts)
+	counter("accepts", s.Accepts)
+	counter("analysis.minMessages", s.Analysis.MinMessages)
 	path = path.Child("configVersion")
 	if s.ConfigVersion == "" {
 		return append(errs, field.Required(path, "set spec.configVersion or spec.config")), nil
@@ -207,5 +221,16 @@ func validateStrategy(s *hubv1.RolloutSpec, path *field.Path) (errs field.ErrorL
 	}
 	seconds("soakSeconds", *s.SoakSeconds)
 	seconds("progressDeadlineSeconds", s.ProgressDeadlineSeconds)
+	seconds("toleranceSeconds", *s.ToleranceSeconds)
+	seconds("analysis.maxWaitSeconds", s.Analysis.MaxWaitSeconds)
+	percentage := func(name string, n float64) {
+		if n < 0 || n > 100 {
+			errs = append(errs, field.Invalid(path.Child("analysis", name), n, "must be between 0 and 100"))
+		}
+	}
+	percentage("maxErrorIncreasePercent", s.Analysis.MaxErrorIncreasePercent)
+	if n := s.Analysis.MinThroughputPercent; n != nil {
+		percentage("minThroughputPercent", float64(*n))
+	}
 	return errs
 }

@@ -235,7 +235,7 @@ func observed(r *agentv1.StreamReport) *hubv1.Observed {
 	return &hubv1.Observed{
 		State: r.State, Generation: r.Generation, Target: r.Target, ConfigVersion: r.ConfigVersion, ConfigDigest: r.ConfigDigest,
 		CompletedActions: r.CompletedActions, InterruptedActions: r.InterruptedActions, Failure: r.Error,
-		HealthyConfigVersion: r.HealthyConfigVersion, Conditions: r.Conditions,
+		HealthyConfigVersion: r.HealthyConfigVersion, Probation: r.Probation, Conditions: r.Conditions,
 	}
 }
 

@@ -28,6 +28,7 @@ type samples struct {
 	// ended means that the run that reported the metrics is over.
 	ended   bool
 	history history
+	traffic traffic
 }
 
 // recordMetrics stores a report's metrics. It drops those of absent streams. interrupted means that
@@ -78,6 +79,7 @@ func (n *node) recordMetrics(in *agentv1.Report, now time.Time, interrupted bool
 }
 
 func (c *samples) record(s *agentv1.StreamReport, now time.Time) {
+	c.traffic.record(s, now)
 	c.state = s.State
 	c.failing = s.Error != nil || s.State == hubv1.StateFailed
 	m := &c.metrics

@@ -47,6 +47,8 @@ type Controller struct {
 	LastReport func(node string) (time.Time, bool)
 	// FirstFullReport is like LastReport for the first report that listed all streams.
 	FirstFullReport func(node string) (time.Time, bool)
+	// Traffic returns what is known about the messages of a stream.
+	Traffic func(node, stream string) hub.Traffic
 
 	manager *reconcile.Manager
 	started time.Time
@@ -145,6 +147,9 @@ func (c *Controller) loadNodes(r store.Reader, stream string, asOf time.Time) ([
 	for i, n := range stored {
 		at, reported := c.LastReport(n.Name)
 		nodes[i] = &Node{Node: n, Silent: !reported || at.After(asOf) || asOf.Sub(at) > silentAfter}
+		if reported {
+			nodes[i].ReportAge = max(0, asOf.Sub(at))
+		}
 		fullAt, reportedFully := c.FirstFullReport(n.Name)
 		nodes[i].Unverified = !reportedFully || fullAt.After(asOf)
 		s, err := hub.Streams.Get(r, hubv1.StreamName(n.Name, stream))
@@ -155,6 +160,7 @@ func (c *Controller) loadNodes(r store.Reader, stream string, asOf time.Time) ([
 			return nil, err
 		}
 		nodes[i].Stream = *s
+		nodes[i].Traffic = c.Traffic(n.Name, stream)
 		if s.Status.IntentState != hubv1.IntentBlocked {
 			continue
 		}

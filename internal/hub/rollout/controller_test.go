@@ -241,8 +241,11 @@ func TestOfflineNodes(t *testing.T) {
 		fx.create("r", v1)
 		fx.agent("a").prove()
 		fx.agent("a").setOnline(false) // while it soaks
+		fx.edit("r", accept)
 		fx.desired("11-")
 		fx.agent("b").setOnline(false)
+		fx.expect("r", hubv1.RolloutProgressing, "halted at node b")
+		fx.edit("r", accept)
 		fx.pass(24 * time.Hour)
 		fx.expect("r", hubv1.RolloutProgressing, "waiting for a node to come online: a, b, c")
 		fx.agent("b").setOnline(true)

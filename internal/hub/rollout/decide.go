@@ -115,6 +115,8 @@ const (
 	soaking                     // healthy, but not yet confirmed for the whole soak time
 	passed                      // stayed healthy for the soak time, or needs no further rollback
 	failed                      // has a failure or missed the progress deadline
+	recovering                  // passed, but has a problem that is still within the tolerance
+	halted                      // may have been harmed by the rollout, which only time or an operator can tell
 	overridden                  // the stream was changed outside the rollout
 	offline
 	numStates
@@ -127,8 +129,10 @@ type member struct {
 	// rollout has updated the node.
 	step  Step
 	state nodeState
-	// cause is set if the node is failed or overridden.
+	// cause is set if the node is failed, recovering, halted or overridden.
 	cause *hubv1.RolloutProblem
+	// comparison is the zero value if the node's messages are not compared.
+	comparison hubv1.RolloutComparison
 }
 
 // decision is the evaluation of one rollout.
@@ -144,6 +148,8 @@ type decision struct {
 	// diverged and unverified name a member that is, or may be, ahead of the database. The rollout
 	// itself may then be out of date, so it updates no node.
 	diverged, unverified string
+	// waiting describes a temporary reason to change no further node.
+	waiting string
 
 	status hubv1.RolloutStatus
 	after  time.Duration
@@ -170,6 +176,8 @@ func newDecision(r *hub.Rollout, clock Clock) *decision {
 
 func (d *decision) decide() {
 	s := &d.status
+	d.observeRequests()
+	s.Halt = nil
 	s.Wave, s.Waves = 0, 0
 	for _, m := range d.members {
 		if hub.Diverged(&m.Stream.Spec, &m.Stream.Status) {
@@ -212,31 +220,41 @@ func (d *decision) progress() {
 	n := d.count()
 	// A failure on a node that was unhealthy before the update causes a rollback only if no other
 	// node has passed or may still pass.
-	unproved := n[passed]+n[soaking]+n[updating] == 0
+	unproved := n[passed]+n[soaking]+n[updating]+n[recovering] == 0
 	for _, m := range d.members {
 		if m.state == failed && !d.paused() && (unproved || !m.step.Claim.Previous.Unhealthy) {
+			if m.step.Claim.Previous.Outage && m.inOutage() {
+				m.state, m.cause = halted, m.problem(hubv1.ReasonOutage, m.cause.Message)
+				continue
+			}
 			s.Failure = m.cause
 			d.rollBack()
 			return
 		}
 	}
+	n = d.count()
 	// Failed nodes count as done if another node has passed and the rollout is not paused. Otherwise
 	// they count as unavailable.
 	done, unavailable := n[passed]+n[failed], n[updating]
 	if n[passed] == 0 || d.paused() {
 		done, unavailable = n[passed], n[updating]+n[failed]
 	}
-	total := n[pending] + n[updating] + n[soaking] + n[passed] + n[failed]
+	done += n[recovering]
+	total := n[pending] + n[updating] + n[soaking] + n[passed] + n[failed] + n[recovering] + n[halted]
 	limits := d.waveLimits(total)
 	wave := slices.IndexFunc(limits, func(limit int) bool { return done < limit })
-	switch {
-	case wave >= 0:
+	if wave >= 0 {
 		s.Wave, s.Waves = wave+1, len(limits)
+	}
+	switch {
+	case d.hold(d.members):
+	case wave >= 0:
 		started := total - n[pending]
 		leftInWave := limits[wave] - started
 		d.start(s.Current, min(leftInWave, d.maxUnavailable()-unavailable))
 	case n[passed] > 0:
 		s.Phase, s.Stable = hubv1.RolloutCompleted, s.Current
+		d.catchUp()
 	}
 }
 
@@ -269,11 +287,16 @@ func (d *decision) maxUnavailable() int {
 func (d *decision) catchUp() {
 	d.assessAll(d.status.Stable)
 	for _, m := range d.members {
-		if m.state == failed && !m.online() {
+		switch {
+		case m.state != failed || m.online():
+		case d.vanished(m):
+			m.state, m.cause = halted, m.problem(hubv1.ReasonNodeLost, "it went offline after its restart")
+		default:
 			m.state, m.cause = offline, nil
 		}
 	}
 	d.start(d.status.Stable, d.maxUnavailable()-d.count()[updating])
+	d.restart()
 }
 
 func (d *decision) count() (n [numStates]int) {
@@ -290,7 +313,7 @@ func (d *decision) assessAll(target hubv1.RolloutRevision) {
 		m.state, m.cause = d.assess(m, target)
 		if c := m.step.Claim; c != nil && c.Retries < d.Spec.Retries {
 			c.Retries = d.Spec.Retries
-			c.Requeued = c.Requeued || m.state == failed || m.state == overridden
+			d.requeue(m)
 			m.state, m.cause = d.assess(m, target)
 		}
 		if m.state == pending && m.healthy(target.ConfigVersion) {
@@ -310,34 +333,76 @@ func (d *decision) assess(m *member, target hubv1.RolloutRevision) (nodeState, *
 		}
 		return pending, nil
 	}
-	if !m.desires(target.ConfigVersion) || m.interrupted() {
+	if !m.desires(target.ConfigVersion) || (m.interrupted() && !m.restartInterrupted()) {
 		return overridden, m.problem(hubv1.ReasonOverridden, "the stream was changed outside the rollout")
 	}
-	switch f := m.failure(); {
+	if d.returned(m) && m.returnedAt().After(c.PassedAt) {
+		c.Passed = false
+	}
+	return d.assessUpdated(m, target)
+}
+
+// assessUpdated is the part of assess for a node that is declared to run the target.
+func (d *decision) assessUpdated(m *member, target hubv1.RolloutRevision) (nodeState, *hubv1.RolloutProblem) {
+	c := m.step.Claim
+	d.compare(m)
+	f := m.failure()
+	excused := d.excused(m)
+	if excused {
+		f = nil
+	}
+	objection := d.objection(m)
+	switch {
+	case f != nil && d.mayRecover(m, f):
+		return recovering, f
 	case f != nil:
 		return failed, f
+	case m.comparison.Verdict == hubv1.VerdictErrorsIncreased:
+		return failed, m.problem(string(m.comparison.Verdict), m.comparison.Message)
+	case d.rebootsInLoop(m):
+		return failed, m.problem(hubv1.ReasonNodeRestarting, "the node or its agent has restarted repeatedly since the update")
+	case d.vanished(m):
+		return halted, m.problem(hubv1.ReasonNodeLost, "it went offline after its update")
 	case c.Passed:
 		return passed, nil
 	case !m.online():
 		return offline, nil
-	case m.healthy(target.ConfigVersion):
-		soakStart := latest(m.unchangedSince(), d.Started)
-		if !d.reached(soakStart.Add(d.soak())) {
-			return soaking, nil
-		}
-		if m.Silent {
-			d.after = reconcile.Sooner(d.after, silentRecheck)
-			return soaking, nil
-		}
-		c.Passed = true
-		return passed, nil
+	case objection != nil:
+		return halted, objection
+	case !excused && !m.healthy(target.ConfigVersion):
+		return d.await(m)
+	case m.comparison.Verdict == hubv1.VerdictPending:
+		return d.awaitVerdict(m)
+	case !d.soaked(m, d.healthySince(m)):
+		return soaking, nil
 	}
-	return d.await(m)
+	c.Passed, c.PassedAt = true, d.Now
+	c.Comparison = m.comparison
+	return passed, nil
+}
+
+// soaked reports whether a node that has been healthy since the given time has finished its soak, and
+// has reported since.
+func (d *decision) soaked(m *member, since time.Time) bool {
+	soak := d.soak()
+	if d.returned(m) {
+		soak = max(soak, soakAfterReturn)
+	}
+	end := latest(since, m.returnedAt(), d.Started).Add(soak)
+	if !d.reached(end) {
+		return false
+	}
+	unconfirmed := soak > 0 && d.Now.Add(-m.ReportAge).Before(end)
+	if m.Silent || unconfirmed {
+		d.after = reconcile.Sooner(d.after, silentRecheck)
+		return false
+	}
+	return true
 }
 
 // silentRecheck is how often to look for a silent node's next heartbeat. Heartbeats are not stored, so
 // they do not trigger a reconcile.
-const silentRecheck = 2 * time.Second
+const silentRecheck = time.Second
 
 func (d *decision) soak() time.Duration {
 	if d.Spec.SoakSeconds == nil {
@@ -355,6 +420,9 @@ func (d *decision) deadline() time.Duration {
 func (d *decision) await(m *member) (nodeState, *hubv1.RolloutProblem) {
 	began := latest(m.step.Claim.At, m.Status.Since, d.Started)
 	c := m.Stream.Status.Convergence
+	if m.step.Claim.Previous.Outage && m.inSync() {
+		began = latest(began, c.Since) // the outage may have outlasted the deadline
+	}
 	extension := min(max(c.Since.Sub(began), 0), d.soak())
 	if !d.reached(began.Add(extension + d.deadline())) {
 		return updating, nil
@@ -380,9 +448,11 @@ func (d *decision) start(target hubv1.RolloutRevision, limit int) {
 	if d.frozen() || limit <= 0 {
 		return
 	}
-	var unavailable, first, next, last []*member
+	var unavailable, first, next, last, begun []*member
 	for _, m := range d.members {
 		switch {
+		case m.state == updating || m.state == soaking || m.state == passed:
+			begun = append(begun, m)
 		case m.state != pending:
 		case d.baseline(m).Unhealthy:
 			last = append(last, m)
@@ -394,8 +464,10 @@ func (d *decision) start(target hubv1.RolloutRevision, limit int) {
 			next = append(next, m)
 		}
 	}
+	d.sortByTraffic(next)
+	d.sortByTraffic(last)
 	queue := slices.Concat(unavailable, first, next, last)
-	for _, m := range queue[:min(limit, len(queue))] {
+	for _, m := range d.admit(queue, begun, limit) {
 		d.claim(m, target)
 		d.declare(m, hubv1.VerbSetState, hubv1.StateRunning, target.ConfigVersion)
 	}
@@ -415,14 +487,22 @@ func (d *decision) baseline(m *member) hub.Baseline {
 	b := m.baseline()
 	if c := m.step.Claim; c != nil {
 		b.Revision = c.Revision
+		justRestored := c.ConfigVersion == "" && d.Now.Sub(c.At).Seconds() < shortProfileSeconds
+		if justRestored && c.Previous.Traffic.Finished() > 0 {
+			b.Traffic = c.Previous.Traffic
+		}
 	}
 	return b
 }
 
 func (d *decision) claim(m *member, target hubv1.RolloutRevision) {
+	restarts := d.Spec.Restarts
+	if c := m.step.Claim; c != nil {
+		restarts = c.Restarts // a restart stays due, because an update may leave the old run in place
+	}
 	m.step.Claim = &hub.Claim{
 		Rollout: d.Name, UID: d.UID, Revision: target.Revision, ConfigVersion: target.ConfigVersion,
-		At: d.Now, Retries: d.Spec.Retries, Previous: d.baseline(m),
+		At: d.Now, Retries: d.Spec.Retries, Previous: d.baseline(m), Restarts: restarts, Boot: m.Status.Boot.Seq,
 	}
 }
 
@@ -452,7 +532,7 @@ func (d *decision) rollBack() {
 		case m.state != pending || d.paused():
 		case d.awaitsReport(m) || hub.Diverged(&m.Stream.Spec, &m.Stream.Status): // it may have left the failed version
 		case d.frozen() && m.failure() == nil: // the rollback may have been called off after the backup
-		case m.inSync():
+		case m.online() && m.working() && m.Name != s.Failure.Node:
 			working = append(working, m)
 		default:
 			d.restore(m)
@@ -493,9 +573,9 @@ func (d *decision) assessRollback(m *member) (nodeState, *hubv1.RolloutProblem) 
 	case c == nil || c.ConfigVersion != "": // the node has nothing to roll back
 		return passed, nil
 	}
-	c.Passed = c.Passed || m.inSync()
+	c.Passed = c.Passed || m.working()
 	switch f := m.failure(); {
-	case f != nil:
+	case f != nil && !m.working():
 		return failed, f
 	case c.Passed:
 		return passed, nil
@@ -505,7 +585,10 @@ func (d *decision) assessRollback(m *member) (nodeState, *hubv1.RolloutProblem) 
 
 func (d *decision) restore(m *member) {
 	previous := m.step.Claim.Previous
-	m.step.Claim = &hub.Claim{Rollout: d.Name, UID: d.UID, Revision: previous.Revision, At: d.Now, Retries: d.Spec.Retries}
+	m.step.Claim = &hub.Claim{
+		Rollout: d.Name, UID: d.UID, Revision: previous.Revision, At: d.Now, Retries: d.Spec.Retries,
+		Restarts: m.step.Claim.Restarts, Previous: hub.Baseline{Traffic: previous.Traffic},
+	}
 	if previous.State == hubv1.StateRunning && m.desires(previous.ConfigVersion) {
 		m.step.Claim.Passed = true
 		m.state = passed

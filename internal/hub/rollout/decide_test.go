@@ -147,6 +147,8 @@ func TestRandomHistories(t *testing.T) {
 			"presence": func(t *rapid.T) { m.setOnline(node(t), rapid.Bool().Draw(t, "online")) },
 			"version":  func(t *rapid.T) { edit(t).ConfigVersion = versions.Draw(t, "version") },
 			"retry":    func(t *rapid.T) { edit(t).Retries++ },
+			"restart":  func(t *rapid.T) { edit(t).Restarts++ },
+			"accept":   func(t *rapid.T) { edit(t).Accepts++ },
 			"pause":    func(t *rapid.T) { edit(t).State = hubv1.RolloutStatePaused },
 			"resume":   func(t *rapid.T) { edit(t).State = hubv1.RolloutStateRunning },
 		})
@@ -156,11 +158,13 @@ func TestRandomHistories(t *testing.T) {
 		}
 		for range 50 {
 			for _, n := range m.nodes {
-				m.setOnline(n, true)
+				if !n.online() {
+					m.setOnline(n, true)
+				}
 				m.run(n)
 			}
 			m.reconcile(len(m.nodes), check)
-			m.now = m.now.Add(time.Second)
+			m.now = m.now.Add(soakAfterReturn)
 		}
 		s := m.rollouts[0].Status
 		if m.reconcile(len(m.nodes), check) {

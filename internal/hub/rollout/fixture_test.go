@@ -19,6 +19,7 @@ import (
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/internal/hub/ledger"
+	"freehold.dev/freehold/internal/hub/presence"
 	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/testkit"
@@ -40,6 +41,8 @@ type fixture struct {
 	store  store.Store
 	ledger *ledger.Ledger
 	agents []*agent
+	// presence holds the metrics. A new controller starts without any.
+	presence *presence.Registry
 	// controlled is the controller's view of the store.
 	controlled *mortalStore
 	stop       func()
@@ -71,6 +74,7 @@ func (s *mortalStore) Update(ctx context.Context, f func(store.Tx) error) error 
 func withFleet(t *testing.T, names string, test func(*fixture)) {
 	bubble.Test(t, func(t *testing.T) {
 		fx := &fixture{t: t, store: testkit.Store(t, append(hub.Kinds(), hub.Rollouts.Kind)...), ledger: ledger.New(ledger.Config{})}
+		fx.presence = presence.New(time.Now)
 		for _, content := range []string{"one", "two", "three"} {
 			fx.update(func(tx store.Tx) error {
 				_, _, err := fx.ledger.PublishConfig(tx, hubv1.EngineProcess, content, "", "ann")
@@ -92,8 +96,9 @@ func (fx *fixture) start() { fx.startLimited(0) }
 func (fx *fixture) startLimited(limit int64) {
 	log := slog.New(slog.DiscardHandler)
 	fx.controlled = &mortalStore{Store: fx.store, limit: limit}
+	fx.presence = presence.New(time.Now)
 	m := reconcile.New(fx.store, log, prometheus.NewRegistry())
-	if err := (&Controller{Store: fx.controlled, Ledger: fx.ledger, Logger: log, LastReport: fx.lastReport, FirstFullReport: reportedLongAgo}).Add(m); err != nil {
+	if err := (&Controller{Store: fx.controlled, Ledger: fx.ledger, Logger: log, LastReport: fx.lastReport, FirstFullReport: reportedLongAgo, Traffic: fx.presence.Traffic}).Add(m); err != nil {
 		fx.t.Fatal(err)
 	}
 	ctx, cancel := context.WithCancel(context.Background())
@@ -299,6 +304,11 @@ type agent struct {
 	offline bool
 	command agentv1.Command
 	healthy string
+	// probation is reported as it is set.
+	probation bool
+	// periods and flow are the age and the totals of the current run.
+	periods int
+	flow    hubv1.Flow
 }
 
 var boot = hub.Boot{ID: "boot", Seq: 1}
@@ -340,6 +350,12 @@ func (a *agent) report(r agentv1.Report) {
 		_, err := a.fx.ledger.Report(tx, a.name, &r)
 		return err
 	})
+	lock, err := a.fx.presence.LockReports(a.fx.t.Context(), a.name, a.name)
+	if err != nil {
+		a.fx.t.Fatal(err)
+	}
+	defer lock.Close()
+	lock.Accept(&r)
 }
 
 // poll reports whether there was a command.
@@ -360,6 +376,7 @@ func (a *agent) send(state hubv1.State, version string, failure *hubv1.Failure) 
 	a.report(agentv1.Report{
 		Streams: []agentv1.StreamReport{{
 			StreamID: stream, State: state, Generation: a.command.Generation, ConfigVersion: version, HealthyConfigVersion: a.healthy, Error: failure,
+			Probation: a.probation, CompletedActions: strings.Fields(a.command.ActionID),
 		}},
 		Attempts: []agentv1.AttemptReport{{AttemptID: a.command.AttemptID, State: hubv1.AttemptSucceeded}},
 	})

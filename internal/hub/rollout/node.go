@@ -14,11 +14,15 @@ type Node struct {
 	*hub.Node
 	// Stream is the zero value if the node has no such stream.
 	Stream hub.Stream
+	// Traffic is the zero value if the stream has reported no metrics since the server started.
+	Traffic hub.Traffic
 	// IntentError is the error of the stream's current intent, if that is blocked.
 	IntentError string
 	// Silent is set if the node has missed a heartbeat or has not reported since the server started.
 	// It may still count as online, but what is stored about its stream may be out of date.
 	Silent bool
+	// ReportAge is the age of the node's latest report, or 0 if it has sent none since the server started.
+	ReportAge time.Duration
 	// Unverified is set until the node has sent a full report since the server started.
 	Unverified bool
 }
@@ -36,7 +40,15 @@ func (n *Node) desires(version string) bool {
 // healthy reports whether version runs and has proved healthy. Being in sync is not enough: a
 // stream whose output rejects every message is in sync until the agent reports the problem.
 func (n *Node) healthy(version string) bool {
-	return n.desires(version) && n.inSync() && n.Stream.Spec.LastHealthy == version
+	o := n.Stream.Status.Observed
+	onProbation := o != nil && o.Probation
+	return n.desires(version) && n.inSync() && n.Stream.Spec.LastHealthy == version && !onProbation
+}
+
+// completed reports whether the stream is a job that has reached its end.
+func (n *Node) completed() bool {
+	o := n.Stream.Status.Observed
+	return o != nil && o.State == hubv1.StateCompleted
 }
 
 // unchangedSince returns the time of the latest change in the stream's convergence or report.
@@ -86,8 +98,12 @@ func (n *Node) baseline() hub.Baseline {
 		return hub.Baseline{State: hubv1.StateAbsent}
 	}
 	b := hub.Baseline{State: d.State, ConfigVersion: d.ConfigVersion}
-	if f := n.failure(); f != nil {
+	if d.State == hubv1.StateRunning {
+		b.Traffic = n.Traffic.Usual
+	}
+	if f := n.failure(); f != nil && !n.working() {
 		b.Unhealthy = true
+		b.Outage = n.Traffic.Buffered && n.inOutage()
 		if f.Reason == hubv1.CodeFellBack {
 			b.ConfigVersion = cmp.Or(n.Stream.Spec.LastHealthy, b.ConfigVersion)
 		}

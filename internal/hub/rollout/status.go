@@ -23,13 +23,14 @@ func (d *decision) report() {
 	s.ObservedGeneration = d.Generation
 	s.Nodes = hubv1.RolloutNodes{
 		Total: len(d.members) + len(d.lost), Updated: n[passed], Soaking: n[soaking], Updating: n[updating], Pending: n[pending],
-		Offline: n[offline], Failed: n[failed], Overridden: n[overridden], Conflicting: len(d.lost),
+		Offline: n[offline], Failed: n[failed] + n[recovering] + n[halted], Overridden: n[overridden], Conflicting: len(d.lost),
 	}
 	if s.Failure != nil {
 		s.Nodes.Updated, s.Nodes.Restored = 0, n[passed]
 	}
-	problems := slices.Concat(d.causes(failed), d.lost, d.causes(overridden))
+	problems := slices.Concat(d.causes(failed), d.causes(halted), d.causes(recovering), d.lost, d.causes(overridden))
 	s.Problems = problems[:min(len(problems), maxProblems)]
+	d.reportComparisons()
 
 	ready := meta.Condition{Type: meta.ConditionReady, Status: meta.ConditionFalse}
 	var stalled bool
@@ -68,6 +69,9 @@ const reasonCompleted = "Completed"
 func (d *decision) summarize(n [numStates]int) (reason, message string, stalled bool) {
 	s := &d.status
 	version := s.Current.ConfigVersion
+	if s.Phase == hubv1.RolloutRestarting {
+		version = "the restarted stream"
+	}
 	switch {
 	case s.Phase == hubv1.RolloutCanceled:
 		return "Canceled", "canceled; the nodes keep their current streams", true
@@ -85,8 +89,14 @@ func (d *decision) summarize(n [numStates]int) (reason, message string, stalled 
 		return "RollingBack", fmt.Sprintf("rolling back %s, which failed on %s", version, describe([]hubv1.RolloutProblem{*s.Failure})), false
 	case s.Phase == hubv1.RolloutRolledBack:
 		return "RolledBack", fmt.Sprintf("rolled back %s, which failed on %s", version, describe([]hubv1.RolloutProblem{*s.Failure})), true
+	case s.Halt != nil:
+		return "Halted", d.describeHalt(), true
+	case d.waiting != "":
+		return meta.ReasonReconciling, d.stage() + d.waiting, false
 	case n[updating] > 0:
 		return meta.ReasonReconciling, d.stage() + fmt.Sprintf("waiting for %s to become healthy on %s", version, d.names(updating)), false
+	case d.awaitsVerdict():
+		return meta.ReasonReconciling, d.stage() + fmt.Sprintf("waiting up to %s for enough messages to judge %s on %s", d.maxWait(), version, d.names(soaking)), false
 	case n[soaking] > 0:
 		return meta.ReasonReconciling, d.stage() + fmt.Sprintf("waiting for %s to stay healthy for %s on %s", version, d.soak(), d.names(soaking)), false
 	case n[failed] > 0:
@@ -94,13 +104,21 @@ func (d *decision) summarize(n [numStates]int) (reason, message string, stalled 
 	case len(d.lost) > 0:
 		return hubv1.ConditionConflict, "conflict on " + describe(d.lost), true
 	case s.Phase == hubv1.RolloutCompleted:
-		return reasonCompleted, fmt.Sprintf("%s runs on %d of %d nodes", version, n[passed], len(d.members)), false
+		return reasonCompleted, fmt.Sprintf("%s runs on %d of %d nodes", version, n[passed], len(d.members)) + d.caveat(), false
 	case n[offline] > 0:
 		return "NodesOffline", "waiting for a node to come online: " + d.names(offline), false
 	case n[overridden] > 0:
 		return "Overridden", describe(d.causes(overridden)), true
 	}
 	return "NoNodes", fmt.Sprintf("waiting for a node that matches the selector %q", d.Spec.Selector), false
+}
+
+// caveat returns the suffix of a message that mentions excused failures, if there are any.
+func (d *decision) caveat() string {
+	if slices.ContainsFunc(d.members, func(m *member) bool { return m.state == passed && m.messagesFailing() }) {
+		return "; some messages fail, within the limits of the analysis"
+	}
+	return ""
 }
 
 // stage returns the prefix of a message that names the wave in progress.

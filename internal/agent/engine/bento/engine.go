@@ -60,6 +60,7 @@ func (e *Engine) prepare(ctx context.Context, s engine.Spec) (job, error) {
 	}
 	j, err := resolve(s.Content, s.Secret, func(name string) (string, bool) { return e.variable(s, name) })
 	j.MemoryMiB = s.Limits.MemoryMiB
+	j.StateDir = s.StateDir
 	if e.config.NoCommands {
 		j.DisabledComponents = commandComponents
 	}
@@ -70,6 +71,9 @@ func (e *Engine) prepare(ctx context.Context, s engine.Spec) (job, error) {
 func (e *Engine) variable(s engine.Spec, name string) (string, bool) {
 	if name == "FREEHOLD_STREAM" {
 		return s.Stream, true
+	}
+	if name == engine.StateDirVariable {
+		return s.StateDir, s.StateDir != ""
 	}
 	if s.Variable != nil && name != "FREEHOLD_NODE" {
 		if value, ok := s.Variable(name); ok {
@@ -105,7 +109,7 @@ func (e *Engine) Start(ctx context.Context, s engine.Spec) (engine.Run, error) {
 	}
 	r := &run{spec: s, ready: make(chan struct{})}
 	r.process, err = e.config.Supervisor.Start(ctx, supervise.Program{
-		Token: s.Token, Argv: e.config.Command, Env: append(slices.Clone(e.config.Env), "FREEHOLD_STREAM="+s.Stream),
+		Token: s.Token, Argv: e.config.Command, Env: append(slices.Clone(e.config.Env), "FREEHOLD_STREAM="+s.Stream, engine.StateDirVariable+"="+s.StateDir),
 		Input: input, StopSignal: syscall.SIGTERM, StopTimeout: j.Grace + forceAfter,
 		Limits: s.Limits, LogPrefix: `{"log":`, Metadata: s.Metadata, Observer: r.observer(),
 	})

@@ -16,6 +16,8 @@ type job struct {
 	Config    string        `json:"config"`
 	Grace     time.Duration `json:"grace"`
 	MemoryMiB int           `json:"memory_mib,omitempty"`
+	// StateDir is the stream's state directory.
+	StateDir string `json:"state_dir,omitempty"`
 	// DisabledComponents names components that the pipeline cannot use.
 	DisabledComponents []string `json:"disabled_components,omitempty"`
 	// Secrets are the values that the host removes from errors and logs.

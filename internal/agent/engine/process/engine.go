@@ -226,7 +226,7 @@ func exitFailure(exit supervise.Exit, c Content) *hubv1.Failure {
 	f := &hubv1.Failure{Class: hubv1.ClassTransient, Code: "exit_status", Message: fmt.Sprintf("%s exited with status %d", c.Command, exit.Code)}
 	switch {
 	case exit.OutOfMemory:
-		f.Class, f.Code = hubv1.ClassCapacity, "out_of_memory"
+		f.Class, f.Code = hubv1.ClassCapacity, hubv1.CodeOutOfMemory
 		f.Message = fmt.Sprintf("%s was killed: memory limit exceeded", c.Command)
 	case exit.Lost:
 		f.Code = "supervisor_lost"
@@ -236,6 +236,8 @@ func exitFailure(exit supervise.Exit, c Content) *hubv1.Failure {
 		f.Message = fmt.Sprintf("%s was killed by signal %d (%s)", c.Command, exit.Signal, syscall.Signal(exit.Signal))
 	case exit.Code == 0 && c.Restart != RestartAlways:
 		return nil
+	case exit.Code == 0:
+		f.Code = hubv1.CodeExited
 	}
 	if c.Restart == RestartNever {
 		f.Class = hubv1.ClassPermanent

@@ -22,6 +22,9 @@ func environment(base []string, c Content, s engine.Spec) ([]string, error) {
 		}
 		values[name] = expanded
 	}
+	if s.StateDir != "" {
+		values[engine.StateDirVariable] = s.StateDir
+	}
 	for _, name := range s.Exported {
 		if _, set := values[name]; !set {
 			values[name], _ = s.Variable(name)

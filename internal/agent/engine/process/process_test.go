@@ -111,7 +111,7 @@ func TestRestartPolicy(t *testing.T) {
 		class           hubv1.FailureClass
 		code            string
 	}{
-		{"always", "exit 0", hubv1.ClassTransient, "exit_status"},
+		{"always", "exit 0", hubv1.ClassTransient, "exited"},
 		{"always", "exit 3", hubv1.ClassTransient, "exit_status"},
 		{"on-failure", "exit 0", finished, ""},
 		{"on-failure", "exit 3", hubv1.ClassTransient, "exit_status"},

@@ -101,6 +101,30 @@ function waveLabels({ canary = "1", waves = [] }, total) {
   return labels;
 }
 
+/**
+ * @param {API.RolloutComparison} comparison
+ * @param {"delivered" | "failed"} outcome
+ */
+function shares({ before, after }, outcome) {
+  return [before, after].map((f) => `${f[outcome]} of ${f.delivered + f.filtered + f.failed}`).join(" → ");
+}
+
+/** @param {{ comparisons: API.RolloutComparison[] }} props */
+function Comparisons({ comparisons }) {
+  /** @type {UI.Columns<API.RolloutComparison>} */
+  const columns = [
+    ["Node", (c) => link("Node", c.node)],
+    ["Received per second", (c) => [c.before, c.after].map((f) => f.receivedPerSecond.toFixed(2)).join(" → ")],
+    ["Delivered", (c) => shares(c, "delivered")],
+    ["Failed", (c) => shares(c, "failed")],
+    ["Verdict", (c) => `${label(c.verdict)}: ${c.message}`],
+  ];
+  return html`<${Card} title="Messages before and after"><${Table} columns=${columns} rows=${comparisons} /><//>`;
+}
+
+/** The reasons for a halt that an operator can accept. */
+const acceptable = ["throughput_dropped", "no_baseline", "outage", "node_lost"];
+
 /** @param {UI.TabProps<"Rollout">} props */
 function Overview({ target, object: { spec, status } }) {
   const { total = 0, ...states } = status.nodes ?? {};
@@ -117,9 +141,10 @@ function Overview({ target, object: { spec, status } }) {
     Selector: spec.selector || "All nodes",
     Version: status.current?.configVersion,
     "Failed on": link("Node", status.failure?.node),
+    "Halted at": link("Node", status.halt?.node),
     "Last completed": status.stable?.configVersion,
   };
-  const { problems = [] } = status;
+  const { problems = [], comparisons = [] } = status;
   /** @type {UI.Columns<API.RolloutProblem>} */
   const columns = [
     ["Node", (p) => link("Node", p.node)],
@@ -132,6 +157,7 @@ function Overview({ target, object: { spec, status } }) {
       <div class="padded"><${Bar} format=${String} name="Nodes updated" value=${states.updated} max=${total} /></div
     ><//>
     ${problems.length > 0 && html`<${Card} title="Problems"><${Table} columns=${columns} rows=${problems} /><//>`}
+    ${comparisons.length > 0 && html`<${Comparisons} comparisons=${comparisons} />`}
     <${ObjectCard}
       title="Streams"
       kind="Stream"
@@ -217,9 +243,18 @@ function actions(target, rollout) {
           "No more nodes are updated until you resume.",
           setState("paused"),
           ["pause"],
-          status.phase === "progressing",
+          status.phase === "progressing" || status.phase === "restarting",
         )
       : action("Resume", "The rollout continues.", setState("running"), ["resume"], true),
+    status.halt &&
+      acceptable.includes(status.halt.reason) &&
+      action(
+        "Accept and continue",
+        `The other nodes are changed despite the result on ${status.halt.node}: ${status.halt.message}.`,
+        ({ accepts = 0 }) => ({ accepts: accepts + 1 }),
+        ["accept"],
+        true,
+      ),
     retriable &&
       action(
         "Retry",
@@ -236,6 +271,13 @@ function actions(target, rollout) {
         () => ({ configVersion: stable, state: "running" }),
         ["start", { "config-version": stable }],
         true,
+      ),
+    stable &&
+      action(
+        "Restart streams",
+        "The running streams restart in waves, and read their variables and secrets again. A failure halts the restart.",
+        ({ restarts = 0 }) => ({ restarts: restarts + 1 }),
+        ["restart"],
       ),
     spec.state !== "canceled" &&
       action("Cancel rollout", "Every node keeps the version that it has now.", setState("canceled"), ["cancel"]),

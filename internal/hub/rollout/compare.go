@@ -1,0 +1,139 @@
+package rollout
+
+import (
+	"cmp"
+	"fmt"
+	"math"
+
+	hubv1 "freehold.dev/freehold/api/hub"
+	"freehold.dev/freehold/internal/hub"
+)
+
+// Defaults of spec.analysis.
+const (
+	defaultMinThroughputPercent = 25
+	defaultMinMessages          = 100
+	defaultMaxWaitSeconds       = 180
+)
+
+const (
+	// fewestMessages is the smallest count that is more than a coincidence. By default, a slow stream
+	// needs only that many messages once it has run for slowStreamSeconds.
+	fewestMessages    = 3
+	slowStreamSeconds = 30
+	// fewestExpected is how many messages must have been expected before their absence means anything.
+	fewestExpected = 10
+	// warmUpSeconds lets a run connect, join its consumer group and report its problems.
+	warmUpSeconds = 20
+	// errorDrift is the factor by which the share of bad input may change by itself.
+	errorDrift = 1.25
+	// significant is the value of the G statistic that chance exceeds less than once in 1,000 times.
+	significant = 10.83
+)
+
+// comparison judges the messages of a new run by those of the run that it replaced.
+type comparison struct {
+	hubv1.RolloutAnalysis
+	before hub.TrafficProfile
+	after  hubv1.FlowFigures
+	// final means that the new run was a job and has completed.
+	final bool
+}
+
+// verdict returns the result and its reason.
+func (c *comparison) verdict() (hubv1.Verdict, string) {
+	if c.errorsIncreased() {
+		return hubv1.VerdictErrorsIncreased, fmt.Sprintf("%d of %d messages failed (%.3g%%), compared with %d of %d (%.3g%%) before",
+			c.after.Failed, c.after.Finished(), 100*failedShare(c.after), c.before.Failed, c.before.Finished(), 100*failedShare(c.before.FlowFigures))
+	}
+	warm := c.after.Seconds >= warmUpSeconds || c.expired()
+	expectedIn := c.before.ReceivedPerSecond * c.after.Seconds
+	fewReceived := !c.final && c.tooFew(c.after.Received, expectedIn)
+	if fewReceived && warm && expectedIn >= fewestExpected && c.after.Seconds >= 2*c.before.GapSeconds {
+		return hubv1.VerdictThroughputDropped, fmt.Sprintf("it receives %.2f messages per second, compared with %.2f before",
+			c.after.ReceivedPerSecond, c.before.ReceivedPerSecond)
+	}
+	handled := c.after.Finished()
+	if handled == 0 && c.expired() {
+		handled = c.after.Received // until now, they may have been waiting for a batch to fill
+	}
+	expectedOut := float64(handled) * share(c.before.Delivered, c.before.Finished())
+	fewDelivered := c.tooFew(c.after.Delivered, expectedOut)
+	noneDelivered := c.expired() && c.after.Delivered == 0 && expectedOut >= fewestMessages
+	if fewDelivered && (expectedOut >= fewestExpected || noneDelivered) {
+		return hubv1.VerdictThroughputDropped, fmt.Sprintf("it delivered %d of %d messages, compared with %d of %d before",
+			c.after.Delivered, handled, c.before.Delivered, c.before.Finished())
+	}
+
+	hasBaseline := c.before.Finished() > 0
+	moreErrors := c.excessFailures() > errorDrift*failedShare(c.before.FlowFigures)*float64(c.after.Finished())
+	doubtful := fewReceived || fewDelivered || moreErrors
+	switch {
+	case !hasBaseline && (warm || !moreErrors):
+		return hubv1.VerdictInconclusive, "there are no earlier messages to compare with"
+	case !doubtful && c.enoughMessages():
+		return hubv1.VerdictPassed, "errors and throughput are within the limits"
+	case !doubtful && c.before.ReceivedPerSecond == 0 && c.after.Received == 0:
+		return hubv1.VerdictInconclusive, "the stream is idle, as it was before"
+	case c.expired():
+		return hubv1.VerdictInconclusive, "too few messages arrived in time"
+	}
+	return hubv1.VerdictPending, "waiting for more messages"
+}
+
+func maxWaitSeconds(a hubv1.RolloutAnalysis) int {
+	return cmp.Or(a.MaxWaitSeconds, defaultMaxWaitSeconds)
+}
+
+// expired reports whether the wait for more messages is over. It is short if few are expected anyway.
+func (c *comparison) expired() bool {
+	wait := float64(maxWaitSeconds(c.RolloutAnalysis))
+	if c.before.ReceivedPerSecond*wait < 1 && c.MinMessages == 0 && c.after.Received == c.after.Finished() {
+		wait = min(wait, slowStreamSeconds)
+	}
+	return c.final || c.after.Seconds >= wait
+}
+
+func (c *comparison) enoughMessages() bool {
+	if c.MinMessages == 0 && c.after.Seconds >= slowStreamSeconds {
+		return c.after.Finished() >= fewestMessages
+	}
+	return c.after.Finished() >= int64(cmp.Or(c.MinMessages, defaultMinMessages))
+}
+
+func (c *comparison) tooFew(count int64, expected float64) bool {
+	percent := *cmp.Or(c.MinThroughputPercent, new(defaultMinThroughputPercent))
+	return float64(count) < expected*float64(percent)/100
+}
+
+// excessFailures returns the failed messages of the new run, less those that the spec allows.
+func (c *comparison) excessFailures() float64 {
+	return float64(c.after.Failed) - float64(c.after.Finished())*c.MaxErrorIncreasePercent/100
+}
+
+// errorsIncreased reports whether more messages fail than the earlier share and chance explain.
+func (c *comparison) errorsIncreased() bool {
+	failed := c.excessFailures()
+	switch {
+	case failed <= 0 || c.before.Finished() == 0:
+		return false
+	case c.before.Failed == 0:
+		// Only one or two failures among many messages pass as bad luck.
+		const rare = 0.01
+		return failed >= fewestMessages || (c.expired() && failed > rare*float64(c.after.Finished()))
+	case c.after.Failed == c.after.Finished() && failed >= 2*fewestExpected:
+		return true // however bad the earlier version was
+	}
+	// This is a G-test of how the failures are divided between the two runs.
+	earlier := float64(c.before.Failed)
+	weight := errorDrift * float64(c.after.Finished())
+	expected := (failed + earlier) * weight / (weight + float64(c.before.Finished()))
+	g := 2 * (failed*math.Log(failed/expected) + earlier*math.Log(earlier/(failed+earlier-expected)))
+	return failed > expected && g > significant
+}
+
+func share(part, whole int64) float64 { return float64(part) / float64(max(whole, 1)) }
+
+func failedShare(f hubv1.FlowFigures) float64 { return share(f.Failed, f.Finished()) }
+
+func mostlyFailed(f hubv1.FlowFigures) bool { return 2*f.Failed > f.Finished() }
