@@ -86,7 +86,7 @@ prepare() {
 		./test/console) need_root && need guest talosim-guest tofu kubectl chromium node-modules ;;
 		./test/deploy) need tofu helm promtool ;;
 		./test/talos) need_root && need tofu kubectl talosctl taloslab guest talosim-guest ;;
-		./test) need tofu kubectl postgres nginx openstack ;;
+		./test) need mosquitto tofu kubectl postgres nginx openstack ;;
 		./internal/cloud/provider) need tofu openstack ;;
 		./internal/cloud/* | ./internal/tfprovider/*) need tofu ;;
 		./internal/kernel/store/postgres | ./internal/server) need postgres ;;

@@ -94,6 +94,9 @@ type StreamReport struct {
 	HealthyConfigVersion string                  `json:"healthy_config_version,omitempty"`
 	Probation            bool                    `json:"probation,omitempty"`
 	Conditions           []hubv1.StreamCondition `json:"conditions,omitempty"`
+
+	// Backlog stands in for that of Metrics while the stream has no run.
+	Backlog hubv1.Backlog `json:"backlog,omitzero"`
 }
 
 // AttemptReport is the progress of a command: acknowledged (stored durably; repeated while it
@@ -148,24 +151,35 @@ type Command struct {
 	ExpiresInMS int64 `json:"expires_in_ms"`
 }
 
-// Request asks the node for data that the hub does not store. The node may respond by posting a
+// Request asks the node to read or change data that the hub does not store. The node may respond by posting a
 // [Response] to /agent/v1/requests/{request_id}.
 type Request struct {
 	RequestID string `json:"request_id"`
-	// Kind is [RequestLogs] or [RequestConfig]. The fields after StreamID apply only to logs.
+	// Kind, such as [RequestLogs], determines which of the fields after StreamID apply.
 	Kind     string `json:"kind"`
 	StreamID string `json:"stream_id"`
-	// After is the cursor to resume from. Zero selects the last Limit lines.
+	// After is the cursor to resume from. Zero selects the last Limit lines, or the first dead letters.
 	After int64 `json:"after"`
 	Limit int   `json:"limit"`
 	// WaitMS is how long to wait for a line when there is none.
 	WaitMS int64 `json:"wait_ms"`
+	// ID selects a dead letter, and Offset the first byte of its content.
+	ID     int64 `json:"id,omitempty"`
+	Offset int64 `json:"offset,omitempty"`
+	// Selection is what to replay or purge.
+	Selection hubv1.MessageSelection `json:"selection,omitzero"`
 }
 
 // Kinds of a [Request].
 const (
 	RequestLogs   = "logs"   // a range of the stream's log
 	RequestConfig = "config" // the config that the node has accepted for the stream, which the hub has lost
+
+	RequestDeadLetters = "dead_letters" // a page of dead letters
+	RequestDeadLetter  = "dead_letter"  // one dead letter, with a part of its content
+	RequestReplay      = "replay"       // move dead letters to the buffer
+	RequestPurge       = "purge"        // delete dead letters
+	RequestPurgeBuffer = "purge_buffer" // delete buffered messages
 )
 
 // Response is a node's response to a [Request].
@@ -175,6 +189,12 @@ type Response struct {
 	Next int64 `json:"next"`
 	// Config is set for [RequestConfig].
 	Config *ConfigContent `json:"config,omitempty"`
+	// DeadLetters is the result of [RequestDeadLetters].
+	DeadLetters hubv1.DeadLetterList `json:"dead_letters,omitzero"`
+	// DeadLetter is the result of [RequestDeadLetter], or nil if it does not exist.
+	DeadLetter *hubv1.DeadLetter `json:"dead_letter,omitempty"`
+	// Change is what a replay or purge did, even if Error is set.
+	Change hubv1.BacklogChange `json:"change,omitzero"`
 	// Error is set if the data is unavailable, for example because the stream does not exist.
 	Error string `json:"error,omitempty"`
 }

@@ -41,6 +41,7 @@ const (
 	CodeRateLimited           = "rate_limited"
 	CodeRepositoryUnavailable = "repository_unavailable"
 	CodeNodeUnavailable       = "node_unavailable"
+	CodeOutcomeUnknown        = "outcome_unknown"
 	CodeLinterUnavailable     = "linter_unavailable"
 	CodeInternal              = "internal"
 )

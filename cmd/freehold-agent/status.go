@@ -61,6 +61,7 @@ func printStatus(out io.Writer, s *agent.Status) error {
 		}
 		line("%s\t%s\t%s\t%d\t%s\t%d\t%s", st.StreamID, st.State, st.Target.State, st.Generation, st.ConfigVersion, st.Restarts, describeError(st.Error))
 	}
+	printMessages(line, s.Streams)
 	// Print the header with the first condition, so that it is omitted if there are none.
 	header := "\nSTREAM\tCONDITION\tMESSAGE\n"
 	for _, st := range s.Streams {
@@ -70,6 +71,22 @@ func printStatus(out io.Writer, s *agent.Status) error {
 		}
 	}
 	return w.Flush()
+}
+
+// printMessages prints a table of the streams that account for their messages or store some.
+func printMessages(line func(format string, args ...any), streams []agent.StreamStatus) {
+	header := "\nSTREAM\tRECEIVED\tDELIVERED\tFILTERED\tFAILED\tOLDEST\tBUFFERED\tDEAD LETTERS\n"
+	for _, st := range streams {
+		flow := "-\t-\t-\t-\t-"
+		if st.Metrics != nil && st.Metrics.Flow != nil {
+			f := st.Metrics.Flow
+			flow = fmt.Sprintf("%d\t%d\t%d\t%d\t%.0fs", f.Received, f.Delivered, f.Filtered, f.Failed, f.OldestSeconds)
+		} else if st.Backlog.Empty() {
+			continue
+		}
+		line("%s%s\t%s\t%d\t%d", header, st.StreamID, flow, st.Backlog.Buffer.Messages, st.Backlog.DeadLetters.Messages)
+		header = ""
+	}
 }
 
 func describeAgent(s *agent.Status) string {

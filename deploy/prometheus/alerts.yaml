@@ -54,6 +54,13 @@ groups:
         annotations:
           summary: 'Failing objects of the kind {{ $labels.kind }}: {{ $value }}.'
           description: Run "freehold status", or open the console.
+      - alert: FreeholdMessagesUndelivered
+        expr: max by (job, reason) (freehold_object_unhealthy{kind="Stream", reason=~"DeadLetters|BufferStranded|BacklogUnreadable"})
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: 'Nodes store messages that nothing delivers: {{ $labels.reason }}.'
+          description: Run "freehold status" for the streams.
       - alert: FreeholdNodeIdentityConflict
         expr: max by (job) (freehold_hub_identity_conflicts) > 0
         for: 10m

@@ -141,3 +141,15 @@ tests:
         eval_time: 95m
         exp_samples:
           - {value: 1, labels: '{alertname="FreeholdBackupOverdue", severity="warning"}'}
+
+  - name: a stream has dead letters
+    interval: 1m
+    input_series:
+      - {series: 'up{job="freehold", instance="a"}', values: 1x70}
+      - {series: 'freehold_object_unhealthy{job="freehold", kind="Stream", name="orders", health="warning", reason="DeadLetters"}', values: 1x70}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 55m}
+      - expr: *firing
+        eval_time: 65m
+        exp_samples:
+          - {value: 1, labels: '{alertname="FreeholdMessagesUndelivered", severity="warning"}'}

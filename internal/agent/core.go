@@ -86,6 +86,8 @@ type Core struct {
 	contents  map[contentKey]hubv1.Engine
 	fetches   map[contentKey]*fetch
 	leftovers []string
+	// stored holds the state directories that have messages, by stream ID.
+	stored map[string]storedMessages
 	// storeRetryAt is the earliest retry after a failed write.
 	storeRetryAt time.Time
 	storeErr     error
@@ -142,7 +144,7 @@ func OpenCore(ctx context.Context, config CoreConfig) (*Core, error) {
 	}
 	c := &Core{
 		config: config, timing: config.Timing.withDefaults(),
-		boot: Boot{ID: config.NewID()},
+		boot: Boot{ID: config.NewID()}, stored: map[string]storedMessages{},
 	}
 	if err := config.Store.Update(ctx, c.load); err != nil {
 		return nil, fmt.Errorf("load agent state: %w", err)

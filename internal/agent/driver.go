@@ -75,6 +75,7 @@ func (d *driver) run(ctx context.Context) {
 	for {
 		effects, at := d.core.Effects(ctx)
 		d.pruneLogs(ctx)
+		d.state.wake()
 		for _, e := range effects {
 			d.wg.Go(func() { d.do(ctx, e) })
 		}
@@ -278,6 +279,7 @@ func isClosed(c <-chan struct{}) bool {
 // exited reports the result of a run that is done.
 func (d *driver) exited(ctx context.Context, e Effect, run *liveRun) {
 	ctx = context.WithoutCancel(ctx)
+	d.state.refresh(e.Stream) // the report of the exit must show what the run left behind
 	d.mu.Lock()
 	delete(d.runs, e.Token)
 	d.mu.Unlock()

@@ -29,7 +29,7 @@ func (c *Core) Health(ctx context.Context, id, token string, h engine.Health) {
 			run.changedAt = c.config.Now()
 			run.unhealthy = nil
 		}
-		if aboutMessages(h.Problem) != aboutMessages(run.health.Problem) {
+		if !sameKind(h.Problem, run.health.Problem) {
 			run.kindChangedAt = c.config.Now()
 		}
 		if run.adopted {
@@ -63,6 +63,12 @@ func aboutMessages(problem *hubv1.Failure) bool {
 	return problem != nil && problem.Code == hubv1.CodeMessagesFailing
 }
 
+// sameKind reports whether two problems have the same consequence for the messages. Either may be nil.
+func sameKind(a, b *hubv1.Failure) bool {
+	full := func(f *hubv1.Failure) bool { return f != nil && f.Code == hubv1.CodeBufferFull }
+	return aboutMessages(a) == aboutMessages(b) && full(a) == full(b)
+}
+
 // mostlyWorks reports whether the run's only problem is that up to half of its messages fail. The data
 // may be to blame, so that is no reason to fall back. A rollout compares the versions more closely.
 func (run *activeRun) mostlyWorks() bool {
@@ -92,8 +98,9 @@ func (p *pass) assess(s *stream) {
 	if run.unhealthy == nil && !p.deferUntil(run.changedAt.Add(timing.UnhealthyAfter)) {
 		run.unhealthy = problem
 	}
-	// Failing messages can be a permanent state, which must not hide an outage.
-	outdated := run.unhealthy != nil && aboutMessages(run.unhealthy) != aboutMessages(problem)
+	// Failing messages can be a permanent state, which must not hide an outage. Nor must an outage hide
+	// that the buffer has filled up.
+	outdated := run.unhealthy != nil && !sameKind(run.unhealthy, problem)
 	if outdated && !p.deferUntil(run.kindChangedAt.Add(timing.UnhealthyAfter)) {
 		run.unhealthy = problem
 	}

@@ -109,7 +109,7 @@ func (c *Core) Dirty() bool {
 		return true
 	}
 	for _, s := range c.streams {
-		if s.changed(s.report()) {
+		if s.changed(c.streamReport(s)) {
 			return true
 		}
 	}
@@ -146,7 +146,7 @@ func (c *Core) Report(heartbeat bool, metrics func(stream string) *hubv1.Metrics
 				out.Attempts = append(out.Attempts, a.report())
 			}
 		}
-		current := s.report()
+		current := c.streamReport(s)
 		changed := s.changed(current)
 		if current.State == hubv1.StateCompleted {
 			current.Metrics = new(s.rec.Completed.Metrics)
@@ -156,10 +156,14 @@ func (c *Core) Report(heartbeat bool, metrics func(stream string) *hubv1.Metrics
 		if current.Metrics != nil {
 			current.Metrics.Restarts = max(0, s.starts-1)
 		}
-		metricsDue := heartbeat && current.Metrics != nil
+		c.addBacklog(s, &current)
+		metricsDue := heartbeat && (current.Metrics != nil || !current.Backlog.Empty())
 		if out.Full || changed || metricsDue {
 			out.Streams = append(out.Streams, current)
 		}
+	}
+	if out.Full || heartbeat {
+		out.Streams = append(out.Streams, c.orphanReports()...)
 	}
 	return out
 }
@@ -203,6 +207,7 @@ func (c *Core) Reported(in agentv1.Report, resp agentv1.ReportResponse) {
 		if s := c.streams[in.Streams[i].StreamID]; s != nil {
 			current := in.Streams[i]
 			current.Metrics = nil
+			current.Backlog = hubv1.Backlog{}
 			s.acked = &current
 		}
 	}
@@ -242,19 +247,24 @@ type StreamStatus struct {
 	Restarts int64        `json:"restarts"`
 }
 
-// Streams returns all streams, including deleted ones, sorted by ID.
+// Streams returns all streams, including deleted ones, sorted by ID. Those of which only messages remain
+// come last.
 func (c *Core) Streams() []StreamStatus {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	out := make([]StreamStatus, 0, len(c.streams))
 	for _, id := range c.streamIDs() {
 		s := c.streams[id]
-		st := StreamStatus{StreamReport: s.report(), Accepted: s.saved.Target, Restarts: max(0, s.starts-1)}
+		st := StreamStatus{StreamReport: c.streamReport(s), Accepted: s.saved.Target, Restarts: max(0, s.starts-1)}
 		st.Engine = c.contents[s.saved.Target.content()]
 		if a := s.saved.attempt(); a != nil {
 			st.Attempt = new(*a)
 		}
+		c.addBacklog(s, &st.StreamReport)
 		out = append(out, st)
+	}
+	for _, r := range c.orphanReports() {
+		out = append(out, StreamStatus{StreamReport: r})
 	}
 	return out
 }

@@ -138,7 +138,7 @@ func newAgent(c *Config, core *Core, id *Identity, engines map[hubv1.Engine]engi
 	if err != nil {
 		return nil, fmt.Errorf("configure the connection to %s: %w", id.Server, err)
 	}
-	state, err := newStateDirs(c)
+	state, err := newStateDirs(c, core)
 	if err != nil {
 		return nil, err
 	}
@@ -185,7 +185,12 @@ func (a *agent) run(ctx context.Context) (err error) {
 	// Wait for adoption before the first report, which would otherwise show running streams as
 	// starting.
 	waitUntil(ctx, time.Now().Add(reportAfterAdoption), adoptionDone)
-	wg.Go(func() { a.reportLoop(ctx) })
+	wg.Go(func() {
+		// The hub must not see a removed stream without the messages that it left.
+		a.driver.state.sweep(ctx)
+		wg.Go(func() { a.driver.state.run(ctx, a.wakeReporter) })
+		a.reportLoop(ctx)
+	})
 	wg.Go(func() { a.pollLoop(ctx) })
 	wg.Go(func() { a.conditionLoop(ctx) })
 	<-ctx.Done()
@@ -361,6 +366,8 @@ func (a *agent) respond(ctx context.Context, r agentv1.Request) agentv1.Response
 	switch r.Kind {
 	case agentv1.RequestLogs:
 		return a.readLog(ctx, r)
+	case agentv1.RequestDeadLetters, agentv1.RequestDeadLetter, agentv1.RequestReplay, agentv1.RequestPurge, agentv1.RequestPurgeBuffer:
+		return a.driver.state.respond(r)
 	case agentv1.RequestConfig:
 		content, err := a.core.AcceptedConfig(ctx, r.StreamID)
 		if err != nil {

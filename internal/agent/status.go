@@ -1,6 +1,7 @@
 package agent
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -48,6 +49,7 @@ func (a *agent) status() Status {
 		if m, running := metrics[s.Streams[i].StreamID]; running {
 			m.Restarts = s.Streams[i].Restarts
 			s.Streams[i].Metrics = m
+			s.Streams[i].Backlog = cmp.Or(m.Backlog, s.Streams[i].Backlog)
 		}
 	}
 	if err := a.core.StoreError(); err != nil {
@@ -119,6 +121,9 @@ func ReadStatus(ctx context.Context, data string) (*Status, error) {
 		return nil, fmt.Errorf("query agent: %w; open its database: %w", err, openErr)
 	}
 	s, err = storedStatus(ctx, db, c.runs())
+	if err == nil {
+		err = s.addStoredMessages(data)
+	}
 	return s, errors.Join(err, db.Close())
 }
 

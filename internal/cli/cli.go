@@ -60,9 +60,11 @@ func Attach(root *cobra.Command, o Options) {
 		}
 	}
 
-	create := a.CreateCommand()
-	create.AddCommand(actions("create")...)
-	group(groupResources, "Resources:", append(a.Commands(), create, a.statusCommand())...)
+	generic := append(a.Commands(), a.CreateCommand(), a.statusCommand())
+	for _, cmd := range generic {
+		cmd.AddCommand(actions(cmd.Name())...)
+	}
+	group(groupResources, "Resources:", generic...)
 	group(groupActions, "Actions:",
 		verb("cancel", "Cancel an apply or an operation"),
 		verb("configure", "Set a node's configuration"),
@@ -70,6 +72,8 @@ func Attach(root *cobra.Command, o Options) {
 		verb("export", "Print the raw content of a config version, state version or etcd snapshot"),
 		verb("import", "Import a running Talos cluster as a tenant"),
 		verb("logs", "Print the logs of a machine, stream or apply"),
+		verb("purge", "Delete a stream's dead letters or buffered messages"),
+		verb("replay", "Send a stream's dead letters through its pipeline again"),
 		verb("restart", "Restart machines, a stream or a VM"),
 		verb("restore", "Restore a tenant from an etcd snapshot"),
 		verb("rollback", "Roll back a stream, a node's configuration or a tenant's state"),

@@ -8,6 +8,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/client"
 	"freehold.dev/freehold/internal/cli/cmdutil"
@@ -20,6 +21,13 @@ type overview struct {
 	Server string `json:"server"`
 	meta.ServerStatus
 	Resources []readyCount `json:"resources"`
+	// Undelivered lists the streams whose nodes store messages that need an operator.
+	Undelivered []undelivered `json:"undelivered,omitempty"`
+}
+
+type undelivered struct {
+	Stream string `json:"stream"`
+	hubv1.StreamCondition
 }
 
 type readyCount struct {
@@ -44,6 +52,9 @@ func (a *app) statusCommand() *cobra.Command {
 		// Print the health even if listing fails, since it may explain the failure.
 		counts, err := a.countReady(ctx)
 		o := overview{Server: c.Server(), ServerStatus: *status, Resources: counts}
+		if err == nil {
+			o.Undelivered, err = listUndelivered(ctx, c.Hub())
+		}
 		if output.Structured() {
 			err = errors.Join(err, output.Print(o))
 		} else {
@@ -88,6 +99,22 @@ func (a *app) countReady(ctx context.Context) ([]readyCount, error) {
 	return counts, nil
 }
 
+func listUndelivered(ctx context.Context, h client.Hub) ([]undelivered, error) {
+	streams, err := h.AllStreams(ctx)
+	var list []undelivered
+	for _, s := range streams {
+		if s.Observed == nil {
+			continue
+		}
+		for _, c := range s.Observed.Conditions {
+			if c.HoldsMessages() {
+				list = append(list, undelivered{Stream: hubv1.StreamName(s.NodeID, s.StreamID), StreamCondition: c})
+			}
+		}
+	}
+	return list, err
+}
+
 func (o *overview) describe(now time.Time) string {
 	d := &ui.Description{Now: now}
 	d.Field("Server", o.Server)
@@ -103,5 +130,12 @@ func (o *overview) describe(now time.Time) string {
 	}
 	d.Table("Components", []string{"NAME", "STATUS", "SINCE", "MESSAGE"}, components)
 	d.Table("Resources", []string{"NAME", "READY"}, resources)
+	if len(o.Undelivered) > 0 {
+		var rows [][]string
+		for _, u := range o.Undelivered {
+			rows = append(rows, []string{u.Stream, u.Type, u.Message})
+		}
+		d.Table("Undelivered messages", []string{"STREAM", "CONDITION", "MESSAGE"}, rows)
+	}
 	return d.String()
 }

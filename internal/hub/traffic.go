@@ -20,6 +20,8 @@ type Traffic struct {
 	Completed bool
 	// Run holds the totals of the latest run.
 	Run hubv1.FlowFigures
+	// LastError is the latest error of one of its components, if any.
+	LastError string
 	// Usual describes the version's recent runs.
 	Usual TrafficProfile
 	// MeasuringUntil is set while Usual rests on too little observation. It is when to stop waiting for more.
@@ -30,6 +32,8 @@ type Traffic struct {
 // further messages are expected.
 type TrafficProfile struct {
 	hubv1.FlowFigures
+	// Uncaught means that the version has reported failures that its config does not provide for.
+	Uncaught bool `json:"uncaught,omitempty"`
 	// GapSeconds is the longest time without a message.
 	GapSeconds float64 `json:"gap_seconds,omitempty"`
 }

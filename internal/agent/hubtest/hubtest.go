@@ -327,7 +327,7 @@ func (h *Hub) Logs(stream, text string) agentv1.Response {
 		if text != "" {
 			r.WaitMS = wait.Timeout.Milliseconds() / 2
 		}
-		got := h.request(r)
+		got := h.Request(r)
 		all.Lines = append(all.Lines, got.Lines...)
 		all.Next = got.Next
 		all.Error = got.Error
@@ -338,8 +338,8 @@ func (h *Hub) Logs(stream, text string) agentv1.Response {
 	})
 }
 
-// request sends a log request and waits for the response.
-func (h *Hub) request(r agentv1.Request) agentv1.Response {
+// Request sends a request and waits for the response.
+func (h *Hub) Request(r agentv1.Request) agentv1.Response {
 	h.t.Helper()
 	h.mu.Lock()
 	response := make(chan agentv1.Response, 1)
@@ -347,7 +347,7 @@ func (h *Hub) request(r agentv1.Request) agentv1.Response {
 	h.requests = append(h.requests, r)
 	h.notify()
 	h.mu.Unlock()
-	return wait.Receive(h.t, "the log of "+r.StreamID, response)
+	return wait.Receive(h.t, "a response about "+r.StreamID, response)
 }
 
 // Sessions returns the number of sessions created.

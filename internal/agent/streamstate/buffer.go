@@ -37,7 +37,6 @@ func decodeBatch(r io.Reader) ([]Message, error) {
 	decoder := msgpack.GetDecoder()
 	defer msgpack.PutDecoder(decoder)
 	decoder.Reset(r)
-	decoder.UseLooseInterfaceDecoding(true) // 64-bit numbers, which is what Bloblang works with
 	var messages []Message
 	if err := decoder.Decode(&messages); err != nil {
 		return nil, fmt.Errorf("decode messages: %w", err)

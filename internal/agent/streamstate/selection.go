@@ -9,7 +9,7 @@ import (
 	"zombiezen.com/go/sqlite"
 )
 
-// Selection selects dead letters. The zero value selects none.
+// Selection selects dead letters or entries of the buffer. The zero value selects none.
 type Selection struct {
 	// IDs that do not exist are skipped.
 	IDs []int64

@@ -79,7 +79,14 @@ func Open(dir string) (*Store, error) {
 	}
 	conn.SetBusyTimeout(busyTimeout)
 	s := &Store{dir: dir, conn: conn}
-	if err := s.initialize(); err != nil {
+	deadline := time.Now().Add(busyTimeout)
+	err = s.initialize()
+	// SQLite does not wait for its lock if two processes switch a new database to WAL mode at once.
+	for sqlite.ErrCode(err).ToPrimary() == sqlite.ResultBusy && time.Now().Before(deadline) {
+		<-time.After(10 * time.Millisecond)
+		err = s.initialize()
+	}
+	if err != nil {
 		return nil, errors.Join(fmt.Errorf("open %s: %w", path, err), conn.Close())
 	}
 	return s, nil
@@ -148,7 +155,12 @@ func (s *Store) Backlog() (hubv1.Backlog, error) {
 
 // Inspect returns the backlog of the stream with the state directory dir, including its external
 // buffers. It creates nothing.
-func Inspect(dir string) (hubv1.Backlog, error) {
+func Inspect(dir string) (hubv1.Backlog, error) { return inspect(dir, (*Store).TotalBacklog) }
+
+// InspectInternal is like [Inspect] without the external buffers, whose writers a reader would block.
+func InspectInternal(dir string) (hubv1.Backlog, error) { return inspect(dir, (*Store).Backlog) }
+
+func inspect(dir string, read func(*Store) (hubv1.Backlog, error)) (hubv1.Backlog, error) {
 	if !Exists(dir) {
 		return hubv1.Backlog{}, nil
 	}
@@ -157,7 +169,7 @@ func Inspect(dir string) (hubv1.Backlog, error) {
 		return hubv1.Backlog{}, err
 	}
 	defer s.Close()
-	return s.TotalBacklog()
+	return read(s)
 }
 
 // checkSpace returns ErrDiskFull unless a reserve remains after size bytes are stored. Deleting from

@@ -39,6 +39,9 @@ func Register(r *resource.Registry) map[string][]*cobra.Command {
 		"enroll":    {a.enrollCommand()},
 		"cancel":    {a.cancelCommand()},
 		"export":    {a.exportCommand()},
+		"get":       {a.getDeadLettersCommand()},
+		"replay":    {a.replayCommand()},
+		"purge":     {a.purgeDeadLettersCommand(), a.purgeBufferCommand()},
 		"logs":      {a.logsCommand()},
 		"top":       {a.topCommand()},
 	}

@@ -79,6 +79,7 @@ func (c nodes) object(ctx context.Context, n *hubv1.Node, nodeConfig *hubv1.Stre
 	}
 	if n.Deleting {
 		status.Summary = "deleting"
+		status.Conditions[0].Message = "waiting for its streams to stop, and for any messages that they leave to be purged"
 		m.DeletionTimestamp = &time.Time{} // the Hub does not report the time
 	} else if online && desired.Generation > 0 && nodeConfig.Convergence != hubv1.ConvergenceInSync {
 		status.Status = readiness(nodeConfig)
@@ -236,8 +237,8 @@ func (c nodes) PreviewDelete(ctx context.Context, name string, _ resource.Delete
 	}
 	list := []meta.Consequence{{Effect: meta.EffectDelete, Kind: "Node", Name: name, Message: "its agent loses access"}}
 	for _, s := range all {
-		if !removed(&s) {
-			list = append(list, streamDeletion(name, s.StreamID))
+		if !removed(&s) || s.Observed.HoldsMessages() {
+			list = append(list, streamDeletion(ctx, c.hub, &s))
 		}
 	}
 	return list, nil

@@ -130,14 +130,24 @@ func (c streams) object(ctx context.Context, s *hubv1.Stream, brief bool) (_ *me
 }
 
 func (c streams) Get(ctx context.Context, name string) (*meta.Object, error) {
-	s, err := c.hub.Stream(ctx, c.node, name)
+	s, err := c.existing(ctx, name)
 	if err != nil {
 		return nil, err
 	}
-	if removed(s) {
-		return nil, resource.NotFound("stream", hubv1.StreamName(c.node, name))
-	}
 	return c.object(ctx, s, false)
+}
+
+// existing returns a stream, unless it was removed.
+func (c streams) existing(ctx context.Context, name string) (*hubv1.Stream, error) {
+	s, err := c.hub.Stream(ctx, c.node, name)
+	if err != nil || !removed(s) {
+		return s, err
+	}
+	err = resource.NotFound("stream", hubv1.StreamName(c.node, name))
+	if s.Observed.HoldsMessages() {
+		err = fmt.Errorf("%w: it was deleted, but %s", err, keptMessages(ctx, c.hub, s))
+	}
+	return nil, err
 }
 
 // listStreams returns the streams of a node, or of all nodes, without node configurations.
@@ -157,7 +167,8 @@ func (c streams) List(ctx context.Context, q resource.Query) ([]meta.Object, err
 	}
 	var items []meta.Object
 	for _, s := range all {
-		if removed(&s) && !q.ShowDeleted {
+		needsAttention := q.ShowRemains && s.Observed.HoldsMessages()
+		if removed(&s) && !q.ShowDeleted && !needsAttention {
 			continue
 		}
 		o, err := c.object(ctx, &s, q.Brief)
@@ -254,22 +265,32 @@ func (c streams) writeSpec(ctx context.Context, m meta.Metadata, spec streamSpec
 
 func (c streams) Delete(ctx context.Context, name string, o resource.DeleteOptions) (bool, error) {
 	// Setting a desired state would create a missing stream.
-	if _, err := c.Get(ctx, name); err != nil {
+	s, err := c.existing(ctx, name)
+	if err != nil {
 		return false, err
 	}
-	_, err := c.hub.SetDesiredState(ctx, c.node, name, hubv1.DesiredState{State: hubv1.StateAbsent}, o.MutationOptions)
+	kept := keptMessages(ctx, c.hub, s)
+	_, err = c.hub.SetDesiredState(ctx, c.node, name, hubv1.DesiredState{State: hubv1.StateAbsent}, o.MutationOptions)
+	if err == nil && kept != "" {
+		c.env.Notef("Warning: stream %s: %s.\n", hubv1.StreamName(c.node, name), kept)
+	}
 	return false, err
 }
 
 func (c streams) PreviewDelete(ctx context.Context, name string, _ resource.DeleteOptions) ([]meta.Consequence, error) {
-	if _, err := c.Get(ctx, name); err != nil {
+	s, err := c.existing(ctx, name)
+	if err != nil {
 		return nil, err
 	}
-	return []meta.Consequence{streamDeletion(c.node, name)}, nil
+	return []meta.Consequence{streamDeletion(ctx, c.hub, s)}, nil
 }
 
-func streamDeletion(node, name string) meta.Consequence {
-	return meta.Consequence{Effect: meta.EffectDelete, Kind: "Stream", Parent: node, Name: name, Message: "it is stopped and removed from its node"}
+func streamDeletion(ctx context.Context, h client.Hub, s *hubv1.Stream) meta.Consequence {
+	message := "it is stopped and removed from its node"
+	if kept := keptMessages(ctx, h, s); kept != "" {
+		message += "; " + kept
+	}
+	return meta.Consequence{Effect: meta.EffectDelete, Kind: "Stream", Parent: s.NodeID, Name: s.StreamID, Message: message}
 }
 
 // streamMetrics returns nil if the node has not reported metrics.
@@ -304,6 +325,7 @@ func (a *app) describeStream(ctx context.Context, c *client.Client, d *ui.Descri
 		section.Field("Memory", ui.Bytes(m.MemoryBytes))
 		section.Time("Reported", *m.ReportedAt)
 		d.Section("Metrics", section.String())
+		describeMessages(d, &m.Metrics)
 		describeComponents(d, m.Components)
 	}
 	history, err := streamHistory(ctx, c.Hub(), node, name)

@@ -26,6 +26,7 @@ func (a *app) topCommand() *cobra.Command {
 		Long: `Show stream metrics. On a terminal the table refreshes until interrupted; otherwise it is printed once.
 Rates are computed from the last two reports, which nodes send every 15 seconds and on changes.
 TREND shows the output rate during the last three minutes, with ! where a failing stream sent nothing.
+OLDEST is the age of the oldest unfinished message. BUFFERED and DEAD count the messages on the node's disk.
 Failures are listed below the table.`,
 		Example: "  freehold top streams\n  freehold top streams --node local --sort cpu",
 		Args:    cmdutil.MaxArgs(1),
@@ -77,6 +78,7 @@ func (r *topRow) sortKeys() map[string]float64 {
 		"name": 0, // all rows tie, so their names decide
 		"in":   m.InputPerSecond, "out": m.OutputPerSecond, "errors": m.ErrorsPerSecond,
 		"cpu": r.cpu(), "memory": float64(m.MemoryBytes),
+		"buffered": float64(m.Backlog.Buffer.Messages), "dead": float64(m.Backlog.DeadLetters.Messages),
 	}
 }
 
@@ -115,7 +117,8 @@ func (v *topView) read(ctx context.Context, h client.Hub) error {
 	rows := make([]topRow, 0, len(streams))
 	for _, s := range streams {
 		selected := v.stream == "" || s.StreamID == v.stream
-		if selected && desiredOf(&s).State != hubv1.StateAbsent {
+		present := desiredOf(&s).State != hubv1.StateAbsent || s.Observed.HoldsMessages()
+		if selected && present {
 			rows = append(rows, topRow{stream: s})
 		}
 	}
@@ -153,7 +156,8 @@ func (v *topView) update(rows []topRow) {
 // lines renders the table to fit height, or in full if height is 0.
 func (v *topView) lines(screen *ui.Screen, now time.Time, height int) []string {
 	var t ui.Table
-	t.Add("NODE", "STREAM", "STATE", "IN/S", "OUT/S", "TREND", "ERR/S", "IN", "OUT", "ERRORS", "CPU", "MEMORY", "RESTARTS", "UP", "SEEN")
+	t.Add("NODE", "STREAM", "STATE", "IN/S", "OUT/S", "TREND", "ERR/S", "IN", "OUT", "ERRORS",
+		"FAILED", "OLDEST", "BUFFERED", "DEAD", "CPU", "MEMORY", "RESTARTS", "UP", "SEEN")
 	states := map[hubv1.ConvergenceState]int{}
 	for i := range v.rows {
 		r := &v.rows[i]
@@ -206,7 +210,7 @@ func (r *topRow) cells(now time.Time) []string {
 	head := []string{r.stream.NodeID, r.stream.StreamID, state}
 	m := r.metrics
 	if m == nil {
-		const metricColumns = 12 // IN/S through SEEN
+		const metricColumns = 16 // IN/S through SEEN
 		return append(head, make([]string, metricColumns)...)
 	}
 	cpu := ""
@@ -214,10 +218,12 @@ func (r *topRow) cells(now time.Time) []string {
 		cpu = percent(r.cpu())
 	}
 	trend, _ := sparkline(r.history[max(0, len(r.history)-trendLength):], outputRate)
-	return append(head,
+	traffic := []string{
 		formatRate(m.InputPerSecond), formatRate(m.OutputPerSecond), trend, formatRate(m.ErrorsPerSecond),
 		formatCount(m.InputMessages), formatCount(m.OutputMessages), formatCount(m.Errors),
-		cpu, ui.Bytes(m.MemoryBytes), fmt.Sprint(m.Restarts), ui.Age(ui.Seconds(m.UptimeSeconds)), ui.Since(*m.ReportedAt, now)+" ago")
+	}
+	process := []string{cpu, ui.Bytes(m.MemoryBytes), fmt.Sprint(m.Restarts), ui.Age(ui.Seconds(m.UptimeSeconds)), ui.Since(*m.ReportedAt, now) + " ago"}
+	return slices.Concat(head, traffic, messageCells(&m.Metrics), process)
 }
 
 // formatRate formats a per-second rate.

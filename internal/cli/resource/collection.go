@@ -43,6 +43,7 @@ type Query struct {
 	Fields      fields.Selector // keyed by dotted path; nil matches everything
 	Limit       int             // 0 means no limit
 	ShowDeleted bool            // include deleted objects that the server still records
+	ShowRemains bool            // include those of them that left something behind
 	Brief       bool            // spec fields that cost extra requests may be omitted
 	OnRetry     func(error)     // called before a watch reconnects
 }

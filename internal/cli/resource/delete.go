@@ -49,7 +49,8 @@ indirectly, and an object that belongs to another, such as the VM of a tenant.
 
 Deleting a tenant releases its machines and deletes its etcd snapshots, even with --keep-cluster.
 Deleting a tenant's machine resets and unregisters it; its node group replaces it unless you pass
---scale-down. Deleting a node stops its streams first.
+--scale-down. Deleting a node stops its streams first, and is refused or waits while they have buffered
+messages or dead letters. Those of a deleted stream stay on its node until they are delivered or purged.
 With --force, a machine is forgotten without being contacted or reset, and a node is removed
 immediately; its agent stops the streams as soon as it can reach the server.
 

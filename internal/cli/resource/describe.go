@@ -98,6 +98,7 @@ func (r *Registry) DescribeRelated(ctx context.Context, d *ui.Description, kind,
 		return err
 	}
 	q.Brief = true
+	q.ShowRemains = true
 	q.Limit = min(k.DefaultLimit, recentHistory) // 0, or no limit, unless the kind records history
 	items, err := k.List(ctx, parent, q)
 	if client.IsForbidden(err) {

@@ -146,6 +146,7 @@ func (o *getOptions) run(cmd *cobra.Command, args []string) error {
 	queryFor := func(t Target) Query {
 		q := o.query
 		q.Brief = !o.output.Structured() && q.Fields == nil
+		q.ShowRemains = o.output.Tabular()
 		q.OnRetry = o.RetryWarner()
 		if !cmd.Flags().Changed("limit") {
 			q.Limit = t.Kind.DefaultLimit

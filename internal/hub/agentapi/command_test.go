@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"net"
 	"net/http"
+	"reflect"
 	"testing"
 	"time"
 
@@ -264,7 +265,7 @@ func TestLogRequest(t *testing.T) {
 		t.Fatalf("%+v, %v", got.v, got.err)
 	}
 	q := got.v.Requests[0]
-	if want := (agentv1.Request{RequestID: q.RequestID, Kind: "logs", StreamID: "orders", After: 7, Limit: 10, WaitMS: 60_000}); q != want {
+	if want := (agentv1.Request{RequestID: q.RequestID, Kind: "logs", StreamID: "orders", After: 7, Limit: 10, WaitMS: 60_000}); !reflect.DeepEqual(q, want) {
 		t.Errorf("%+v", q)
 	}
 	resp := agentv1.Response{Lines: []hubv1.LogLine{{Time: fx.clock.Now(), Source: "stdout", Text: "hello"}}, Next: 8}

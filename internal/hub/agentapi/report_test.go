@@ -213,6 +213,8 @@ func TestReportValidation(t *testing.T) {
 		"streams[0].completed_actions":    func(r *agentv1.Report) { r.Streams[0].CompletedActions = make([]string, 1000) },
 		"streams[0].interrupted_actions[": func(r *agentv1.Report) { r.Streams[0].InterruptedActions = []string{"a b"} },
 		"streams[0].error.class":          func(r *agentv1.Report) { r.Streams[0].Error = &hubv1.Failure{Class: "bad", Code: "x"} },
+		"streams[0].backlog":              func(r *agentv1.Report) { r.Streams[0].Backlog.Buffer.Messages = -1 },
+		"streams[0].metrics.flow":         func(r *agentv1.Report) { r.Streams[0].Metrics = &hubv1.Metrics{Flow: &hubv1.Flow{Failed: 1 << 62}} },
 		"streams[0].metrics":              func(r *agentv1.Report) { r.Streams[0].Metrics = &hubv1.Metrics{Errors: -1} },
 		"streams":                         func(r *agentv1.Report) { r.Streams = make([]agentv1.StreamReport, 6000) },
 		"attempts[0].state": func(r *agentv1.Report) {

@@ -23,7 +23,7 @@ const (
 func (s *service) registerRequests() {
 	rest.Register(s.api, rest.Operation{
 		Method: http.MethodPost, Path: Prefix + "/requests/{request_id}", ID: "respond-to-request", Access: rest.Edit, MaxBody: maxResponseBody,
-		Summary: "Respond to a request for a log or a config", Tags: []string{"Commands"}, Quiet: true,
+		Summary: "Respond to a request about a log, a config or stored messages", Tags: []string{"Commands"}, Quiet: true,
 	}, s.respond)
 }
 

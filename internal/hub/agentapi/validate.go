@@ -178,6 +178,7 @@ func (f *fieldErrors) stream(i int, s *agentv1.StreamReport) {
 	f.actions(field("completed_actions"), s.CompletedActions)
 	f.actions(field("interrupted_actions"), s.InterruptedActions)
 	f.failure(field("error"), s.Error)
+	f.backlog(field("backlog"), s.Backlog)
 	if s.Metrics != nil {
 		f.metrics(field("metrics"), s.Metrics)
 	}
@@ -187,6 +188,10 @@ func (f *fieldErrors) metrics(field string, m *hubv1.Metrics) {
 	lowestCount := min(m.InputMessages, m.OutputMessages, m.Errors, m.Restarts, m.MemoryBytes)
 	if lowestCount < 0 || min(m.UptimeSeconds, m.CPUSeconds) < 0 || m.LagMessages < -1 {
 		f.add(field, "must not be negative")
+	}
+	f.backlog(field+".backlog", m.Backlog)
+	if m.Flow != nil {
+		f.flow(field+".flow", m.Flow)
 	}
 	for i := range m.Components {
 		c := &m.Components[i]
@@ -199,6 +204,26 @@ func (f *fieldErrors) metrics(field string, m *hubv1.Metrics) {
 		c.LastError = truncate(c.LastError, maxComponentError)
 	}
 	m.Components = limitComponents(m.Components)
+}
+
+func (f *fieldErrors) flow(field string, flow *hubv1.Flow) {
+	f.counts(field, flow.Received, flow.Delivered, flow.Filtered, flow.Failed)
+	// These are differences, for example of a clock that can step back, which must not cost a node its report.
+	flow.InFlight = max(flow.InFlight, 0)
+	flow.OldestSeconds = max(flow.OldestSeconds, 0)
+}
+
+func (f *fieldErrors) backlog(field string, b hubv1.Backlog) {
+	f.counts(field, b.Buffer.Messages, b.Buffer.Bytes, b.DeadLetters.Messages, b.DeadLetters.Bytes)
+	if min(b.Buffer.LimitBytes, b.DeadLetters.LimitBytes) < 0 {
+		f.add(field, "limits must not be negative")
+	}
+}
+
+func (f *fieldErrors) counts(field string, counts ...int64) {
+	if slices.Min(counts) < 0 || slices.Max(counts) > maxNumber {
+		f.add(field, "counts must be 0 to %d", int64(maxNumber))
+	}
 }
 
 // limitComponents returns up to maxComponents components with distinct paths, sorted by path. It

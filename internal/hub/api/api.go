@@ -134,6 +134,7 @@ func Register(a *rest.API, config Config) {
 	s.registerStreams(a)
 	s.registerCompat(a)
 	s.registerLive(a)
+	s.registerDeadLetters(a)
 	s.registerEvents(a)
 	s.registerOperations(a)
 	s.registerConfigs(a)

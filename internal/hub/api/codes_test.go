@@ -31,12 +31,14 @@ func TestRouteRoles(t *testing.T) {
 	fx := newFixture(t)
 	rank := map[string]int{"view": 1, "edit": 2, "admin": 3}
 	all := fx.operations()
-	if len(all) != 33 {
+	if len(all) != 38 {
 		t.Errorf("%d operations", len(all))
 	}
 	for _, op := range all {
 		method, path, access := op[0], op[1], op[2]
-		if reads := method == "GET" || strings.HasSuffix(path, "/validate"); (access == "view") != reads || access == "admin" {
+		reads := method == "GET" || strings.HasSuffix(path, "/validate")
+		forViewers := reads && !strings.Contains(path, "/dead-letters")
+		if (access == "view") != forViewers || access == "admin" {
 			t.Errorf("%s %s needs %s", method, path, access)
 		}
 		path = strings.NewReplacer("{node_id}", "none", "{stream_id}", "none", "{intent_id}", "none", "{config_version}", "none").Replace(path)

@@ -31,6 +31,7 @@ type live struct {
 	reported map[string]time.Time
 	metrics  map[string]api.StreamMetrics
 	history  map[string][]hubv1.MetricsPoint
+	call     func(agentv1.Request) (agentv1.Response, error)
 	logs     func(context.Context, string, string, api.LogQuery) (agentv1.Response, error)
 }
 

@@ -3,6 +3,7 @@ package api
 import (
 	"context"
 	"errors"
+	"fmt"
 	"time"
 
 	agentv1 "freehold.dev/freehold/api/agent"
@@ -20,11 +21,15 @@ type Live interface {
 	// Logs fetches log lines from the node. It returns [ErrNodeUnavailable] if the node is offline
 	// or times out, and [ErrNoLog] if it has no log for the stream.
 	Logs(ctx context.Context, node, stream string, q LogQuery) (agentv1.Response, error)
+	// Call sends a request to the node at most once, and waits for the response. It returns
+	// [ErrNoResponse] if the node may have received the request, and otherwise [ErrNodeUnavailable].
+	Call(ctx context.Context, node string, r agentv1.Request) (agentv1.Response, error)
 }
 
-// Errors returned by [Live.Logs].
+// Errors returned by [Live].
 var (
 	ErrNodeUnavailable = errors.New("node is unreachable")
+	ErrNoResponse      = fmt.Errorf("%w: it did not respond", ErrNodeUnavailable)
 	ErrNoLog           = errors.New("node has no log for this stream")
 )
 

@@ -56,7 +56,8 @@ func (s *service) registerNodes(a *rest.API) {
 		"Rollouts select nodes by their labels."), s.labelNode)
 	rest.Register(a, tag.write(http.MethodDelete, nodePath, "delete-node", http.StatusAccepted, "Delete a node",
 		"Stops the node's streams and deletes the node once its agent reports them absent. "+
-			"A node that never enrolled or has no streams is deleted immediately."), s.deleteNode)
+			"A node that never enrolled or has no streams is deleted immediately. "+
+			"Buffered messages and dead letters prevent the deletion, unless it is forced."), s.deleteNode)
 	rest.Register(a, tag.write(http.MethodPost, nodePath+"/enrollment", "renew-enrollment", http.StatusCreated, "Create a new enrollment token",
 		"The current agent stays enrolled until the token is used."), s.renewEnrollment)
 }
@@ -228,6 +229,11 @@ func (s *service) deleteNode(ctx context.Context, in *nodeDelete) (*response[hub
 		}
 		if s.CheckNodeOwner != nil && !in.Force && !n.Deleting() {
 			if err := s.CheckNodeOwner(tx, in.Node); err != nil {
+				return nil, err
+			}
+		}
+		if !in.Force && !n.Deleting() {
+			if err := s.checkNoBacklog(tx, in.Node); err != nil {
 				return nil, err
 			}
 		}

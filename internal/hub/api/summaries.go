@@ -51,7 +51,7 @@ func summarizeNode(_ store.Reader, stored *store.Object) (*meta.Summary, any, er
 	case n.Deleting:
 		s.Health = meta.HealthProgressing
 		s.Reason = "Deleting"
-		s.Message = "waiting for the node's streams to stop"
+		s.Message = "waiting for the node's streams to stop, and for any messages that they leave to be purged"
 	case n.State == hubv1.PresencePending:
 		s.Health = meta.HealthProgressing
 		s.Message = "waiting for the agent to enroll"
@@ -77,7 +77,7 @@ func summarizeStream(_ store.Reader, stored *store.Object) (*meta.Summary, any, 
 		return nil, nil, err
 	}
 	st := wireStream(obj)
-	if stored.Labels[hub.LabelRemoved] != "" {
+	if stored.Labels[hub.LabelRemoved] != "" && !st.Observed.HoldsMessages() {
 		return nil, nil, nil
 	}
 	s := &meta.Summary{
@@ -93,6 +93,9 @@ func summarizeStream(_ store.Reader, stored *store.Object) (*meta.Summary, any, 
 		}
 		if s.Health == meta.HealthHealthy && o.State != hubv1.StateRunning {
 			s.Health, s.Reason = meta.HealthIdle, string(o.State)
+		}
+		if o.State == hubv1.StateAbsent && o.HoldsMessages() && s.Health == meta.HealthWarning {
+			s.Health = meta.HealthIdle // only the messages remain, so let their condition be the reason
 		}
 		for _, c := range o.Conditions {
 			summary.Raise(s, meta.HealthWarning, meta.Condition{Reason: c.Type, Message: c.Message, LastTransitionTime: o.ReportedAt})

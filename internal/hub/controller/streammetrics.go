@@ -17,6 +17,7 @@ const maxExportedComponents = 16
 type streamCollector struct {
 	presence *presence.Registry
 	all      []*prometheus.Desc
+	flow     flowMetrics
 
 	healthy, input, output, errors, restarts, cpu, memory *prometheus.Desc
 	componentHealthy, componentErrors                     *prometheus.Desc
@@ -29,6 +30,7 @@ func newStreamCollector(p *presence.Registry) *streamCollector {
 		c.all = append(c.all, d)
 		return d
 	}
+	c.flow = newFlowMetrics(desc)
 	c.healthy = desc("healthy", "1 if the stream is running or completed and has no failure. Absent while it is stopped.")
 	c.input = desc("input_messages_total", "Messages received since the engine started.")
 	c.output = desc("output_messages_total", "Messages sent since the engine started.")
@@ -55,13 +57,14 @@ func (c *streamCollector) Collect(ch chan<- prometheus.Metric) {
 		send := func(d *prometheus.Desc, t prometheus.ValueType, v float64, labels ...string) {
 			ch <- prometheus.MustNewConstMetric(d, t, v, append([]string{s.Node, s.Stream}, labels...)...)
 		}
-		if s.State != hubv1.StateStopped {
+		if s.State != hubv1.StateStopped && s.State != hubv1.StateAbsent {
 			send(c.healthy, gauge, indicator(s.Healthy))
 		}
 		m := s.Metrics
 		if m == nil {
 			continue
 		}
+		c.flow.collect(send, m)
 		send(c.input, counter, float64(m.InputMessages))
 		send(c.output, counter, float64(m.OutputMessages))
 		send(c.errors, counter, float64(m.Errors))

@@ -62,6 +62,8 @@ func (l *Ledger) finalize(tx store.Tx, d Deletion) (gone bool, err error) {
 	remaining := false
 	for _, s := range all {
 		if s.absent() {
+			// Without the node, nothing would show the messages that the stream left behind.
+			remaining = remaining || s.Status.Observed.HoldsMessages()
 			continue
 		}
 		remaining = true

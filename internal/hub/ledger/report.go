@@ -241,7 +241,8 @@ func observed(r *agentv1.StreamReport) *hubv1.Observed {
 
 func (nt *nodeTxn) observe(s *stream, o *hubv1.Observed, info hub.ReportInfo) error {
 	// Delete an undeclared stream once a full report shows that the node has no record of it.
-	s.deleted = s.Spec.Desired == nil && info.Full && o.Generation == 0 && o.State == hubv1.StateAbsent
+	noTrace := o.Generation == 0 && o.State == hubv1.StateAbsent && !o.HoldsMessages()
+	s.deleted = s.Spec.Desired == nil && info.Full && noTrace
 	if prev := s.Status.Observed; prev != nil && prev.Same(o) && !s.deleted {
 		return nil
 	}

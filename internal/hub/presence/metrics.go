@@ -31,8 +31,8 @@ type samples struct {
 	traffic traffic
 }
 
-// recordMetrics stores a report's metrics. It drops those of absent streams. interrupted means that
-// the agent restarted or was offline since its previous report.
+// recordMetrics stores a report's metrics. It drops those of absent streams without a backlog.
+// interrupted means that the agent restarted or was offline since its previous report.
 func (n *node) recordMetrics(in *agentv1.Report, now time.Time, interrupted bool) {
 	if in.Full {
 		listed := make(map[string]bool, len(in.Streams))
@@ -52,7 +52,7 @@ func (n *node) recordMetrics(in *agentv1.Report, now time.Time, interrupted bool
 		s := &in.Streams[i]
 		c := n.streams[s.StreamID]
 		switch {
-		case s.State == hubv1.StateAbsent || s.StreamID == hubv1.NodeConfig:
+		case (s.State == hubv1.StateAbsent && s.Backlog.Empty()) || s.StreamID == hubv1.NodeConfig:
 			delete(n.streams, s.StreamID)
 			continue
 		case c == nil && len(n.streams) >= maxStreams:
@@ -100,6 +100,13 @@ func (c *samples) record(s *agentv1.StreamReport, now time.Time) {
 		m.Counters.UptimeSeconds = 0
 		m.Counters.LagMessages = -1
 		m.Counters.Components = nil
+		if f := m.Counters.Flow; f != nil {
+			m.Counters.Flow = &hubv1.Flow{Received: f.Received, Delivered: f.Delivered, Filtered: f.Filtered, Failed: f.Failed}
+		}
+		m.Counters.Backlog = s.Backlog
+		if !s.Backlog.Empty() {
+			m.ReportedAt = now
+		}
 		m.BeforeAt = time.Time{}
 		c.ended = true
 	}

@@ -28,7 +28,7 @@ type pendingRequest struct {
 
 // Logs implements [api.Live].
 func (r *Registry) Logs(ctx context.Context, name, stream string, q api.LogQuery) (agentv1.Response, error) {
-	response, err := r.call(ctx, name, agentv1.Request{
+	response, err := r.Call(ctx, name, agentv1.Request{
 		Kind: agentv1.RequestLogs, StreamID: stream, After: q.After, Limit: q.Limit, WaitMS: q.Wait.Milliseconds(),
 	})
 	if response.Error != "" {
@@ -39,15 +39,15 @@ func (r *Registry) Logs(ctx context.Context, name, stream string, q api.LogQuery
 
 // Config asks a node for the config that it has accepted for a stream. The result is not verified.
 func (r *Registry) Config(ctx context.Context, name, stream string) (*agentv1.ConfigContent, error) {
-	response, err := r.call(ctx, name, agentv1.Request{Kind: agentv1.RequestConfig, StreamID: stream})
+	response, err := r.Call(ctx, name, agentv1.Request{Kind: agentv1.RequestConfig, StreamID: stream})
 	if err == nil && response.Config == nil {
 		err = fmt.Errorf("the node cannot provide it: %.500q", response.Error)
 	}
 	return response.Config, err
 }
 
-// call sends a request through the node's poll, and waits for the response.
-func (r *Registry) call(ctx context.Context, name string, request agentv1.Request) (agentv1.Response, error) {
+// Call implements [api.Live]. The request travels in the response to the node's poll.
+func (r *Registry) Call(ctx context.Context, name string, request agentv1.Request) (agentv1.Response, error) {
 	request.RequestID = rand.Text()
 	pending, err := r.enqueue(name, request)
 	if err != nil {
@@ -58,6 +58,9 @@ func (r *Registry) call(ctx context.Context, name string, request agentv1.Reques
 	case response := <-pending.response:
 		return response, nil
 	case <-time.After(responseTimeout + time.Duration(request.WaitMS)*time.Millisecond):
+		if sent := r.remove(pending); sent {
+			return agentv1.Response{}, api.ErrNoResponse
+		}
 		return agentv1.Response{}, api.ErrNodeUnavailable
 	case <-ctx.Done():
 		return agentv1.Response{}, context.Cause(ctx)
@@ -94,11 +97,14 @@ func (r *Registry) enqueue(name string, request agentv1.Request) (*pendingReques
 	return q, nil
 }
 
-func (r *Registry) remove(q *pendingRequest) {
+// remove withdraws a request, and reports whether a poll had already taken it.
+func (r *Registry) remove(q *pendingRequest) (sent bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	delete(r.requests, q.request.RequestID)
+	sent = !slices.Contains(q.node.requests, q)
 	q.node.requests = slices.DeleteFunc(q.node.requests, func(o *pendingRequest) bool { return o == q })
+	return sent
 }
 
 // Respond delivers a node's response. It returns false if the node has no such pending request.

@@ -39,6 +39,7 @@ type traffic struct {
 	latest    hub.Traffic
 	restarts  int64
 	firstSeen time.Time
+	uncaught  bool
 	// outage means that the latest report had a failure that distorts the counts.
 	outage  bool
 	periods []flowPeriod
@@ -68,10 +69,11 @@ func (t *traffic) record(s *agentv1.StreamReport, now time.Time) {
 	t.latest.Counted, t.latest.Run = true, run
 	t.restarts = m.Restarts
 
+	t.uncaught = t.uncaught || (s.Error != nil && s.Error.Code == hubv1.CodeMessagesFailing)
 	outage := s.Error != nil && s.Error.Code != hubv1.CodeMessagesFailing && !s.Error.Class.Blocks()
 	switch {
-	case outage && !t.outage && len(t.periods) > 1:
-		t.periods = t.periods[:len(t.periods)-1] // an outage begins before it is reported
+	case outage && !t.outage:
+		t.dropOnset()
 	case !outage && !t.outage && run != before:
 		t.add(flowPeriod{
 			seconds:   float32(run.Seconds - before.Seconds),
@@ -82,6 +84,20 @@ func (t *traffic) record(s *agentv1.StreamReport, now time.Time) {
 		})
 	}
 	t.outage = outage
+}
+
+// dropOnset removes the latest periods if they show the outage that has just been reported, which began earlier.
+func (t *traffic) dropOnset() {
+	const onsetSeconds = 20
+	var dropped float32
+	for i, p := range slices.Backward(t.periods) {
+		normal := p.failed == 0 && p.received > 0
+		if normal || dropped >= onsetSeconds || p.seconds > coarseSeconds {
+			return
+		}
+		dropped += p.seconds
+		t.periods = t.periods[:i]
+	}
 }
 
 func runTotals(m *hubv1.Metrics) hubv1.FlowFigures {
@@ -163,12 +179,22 @@ func (r *Registry) Traffic(name, stream string) hub.Traffic {
 	if n == nil || n.streams[stream] == nil {
 		return hub.Traffic{}
 	}
-	return n.streams[stream].traffic.summary()
+	s := n.streams[stream]
+	out := s.traffic.summary()
+	var latest time.Time
+	for _, c := range s.metrics.Counters.Components {
+		if c.LastErrorAt != nil && c.LastErrorAt.After(latest) {
+			latest = *c.LastErrorAt
+			out.LastError = c.Path + ": " + c.LastError
+		}
+	}
+	return out
 }
 
 func (t *traffic) summary() hub.Traffic {
 	out := t.latest
 	out.Usual = profile(t.periods)
+	out.Usual.Uncaught = t.uncaught
 	if out.Completed {
 		out.Usual.ReceivedPerSecond = 0
 	}
@@ -185,7 +211,7 @@ func (t *traffic) summary() hub.Traffic {
 		// The totals from before the server started may include outages, so prefer what it has seen itself.
 		seen := profile(t.periods[1:])
 		if seen.Finished() >= 10*fewMessages && seen.GapSeconds == 0 {
-			out.Usual = seen
+			out.Usual.FlowFigures = seen.FlowFigures
 		}
 	}
 	return out

@@ -39,6 +39,19 @@ func (n *Node) trafficIsCurrent() bool {
 	return t.Generation == d.Generation && t.ConfigVersion == d.ConfigVersion && (d.ActionID == "" || t.ActionID == d.ActionID)
 }
 
+// trialFigures returns the messages of the new run, without the failed writes of an outage that it inherited.
+func (m *member) trialFigures() hubv1.FlowFigures {
+	run := m.Traffic.Run
+	switch {
+	case !m.step.Claim.Previous.Outage:
+	case m.messagesFailing():
+		return m.Traffic.Usual.FlowFigures
+	default:
+		run.Failed = 0
+	}
+	return run
+}
+
 // onTrial reports whether the node's messages must be compared before it passes.
 func (d *decision) onTrial(m *member) bool {
 	return !d.Spec.Analysis.Disabled && !m.step.Claim.Passed && m.changed() && d.underWay(m)
@@ -63,7 +76,7 @@ func (d *decision) compare(m *member) {
 	case c.Previous.Outage && m.inOutage():
 		next.Verdict, next.Message = hubv1.VerdictInconclusive, "the outage from before the update continues"
 	case current && m.Traffic.Counted:
-		in := comparison{RolloutAnalysis: d.Spec.Analysis, before: c.Previous.Traffic, after: m.Traffic.Run, final: m.Traffic.Completed}
+		in := comparison{RolloutAnalysis: d.Spec.Analysis, before: c.Previous.Traffic, after: m.trialFigures(), final: m.Traffic.Completed}
 		if dropAccepted {
 			in.MinThroughputPercent = new(0)
 		}
@@ -72,6 +85,9 @@ func (d *decision) compare(m *member) {
 		}
 		next.After = in.after
 		next.Verdict, next.Message = in.verdict()
+		if next.Verdict == hubv1.VerdictErrorsIncreased && m.Traffic.LastError != "" {
+			next.Message += "; " + m.Traffic.LastError
+		}
 	case current || (next.Before.Finished() == 0 && !m.messagesFailing()):
 		m.comparison = hubv1.RolloutComparison{} // there is nothing to compare
 		return
@@ -110,9 +126,12 @@ func (d *decision) excused(m *member) bool {
 	}
 	in := comparison{RolloutAnalysis: d.Spec.Analysis, before: c.Previous.Traffic, after: m.Traffic.Usual.FlowFigures}
 	if d.onTrial(m) {
-		in.after = m.Traffic.Run
+		in.after = m.trialFigures()
 		allowed := in.after.Failed > 0 && in.excessFailures() <= 0
-		return in.before.Finished() > 0 || allowed || m.working()
+		// The same number of failures is worse if the earlier version handled them, as with dead letters.
+		handledBefore := in.before.Failed >= fewestMessages && !in.before.Uncaught && in.before.Seconds >= warmUpSeconds
+		measurable := in.before.Finished() > 0 || m.working()
+		return allowed || (measurable && !handledBefore)
 	}
 	if in.before.Finished() == 0 {
 		in.before.FlowFigures = d.passedFigures()
@@ -180,7 +199,7 @@ func (d *decision) awaitsVerdict() bool {
 // verdict soonest. Among nodes with plenty of traffic it keeps the order, so as not to risk the busiest.
 func (d *decision) sortByTraffic(members []*member) {
 	rank := func(m *member) int {
-		switch rate := m.Traffic.Usual.ReceivedPerSecond; {
+		switch rate := d.baseline(m).Traffic.ReceivedPerSecond; {
 		case m.ReportAge > silentAfter:
 			return 3
 		case rate == 0:
@@ -237,7 +256,8 @@ func (d *decision) reportComparisons() {
 	}
 	var all []hubv1.RolloutComparison
 	for _, m := range d.members {
-		if m.comparison.Verdict != "" {
+		abandoned := s.Failure != nil && m.comparison.Verdict == hubv1.VerdictPending
+		if m.comparison.Verdict != "" && !abandoned {
 			all = append(all, m.comparison)
 		}
 	}

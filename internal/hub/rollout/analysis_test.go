@@ -27,17 +27,17 @@ func TestVerdict(t *testing.T) {
 	for want, cases := range map[hubv1.Verdict]map[string]comparison{
 		hubv1.VerdictPassed: {
 			"the same":        {before: clean, after: figures(10, 100, 0, 0)},
-			"as dirty":        {before: dirty, after: figures(10, 88, 0, 12)},
+			"as dirty":        {before: dirty, after: figures(20, 176, 0, 24)},
 			"a quieter share": {before: clean, after: figures(30, 90, 0, 0)},
 			"a slower job":    {before: clean, after: figures(600, 100, 0, 0), final: true},
-			"allowed errors":  {before: clean, after: figures(10, 95, 0, 5), RolloutAnalysis: hubv1.RolloutAnalysis{MaxErrorIncreasePercent: 5}},
+			"allowed errors":  {before: clean, after: figures(20, 190, 0, 10), RolloutAnalysis: hubv1.RolloutAnalysis{MaxErrorIncreasePercent: 5}},
 			"an allowed drop": {before: clean, after: figures(10, 0, 100, 0), RolloutAnalysis: hubv1.RolloutAnalysis{MinThroughputPercent: new(0)}},
 		},
 		hubv1.VerdictPending: {
 			"few messages":    {before: clean, after: figures(3, 30, 0, 0)},
 			"connecting":      {before: clean, after: figures(10, 0, 0, 0)},
 			"between bursts":  {before: bursty, after: figures(70, 0, 0, 0)},
-			"perhaps dirtier": {before: dirty, after: figures(10, 82, 0, 18)},
+			"perhaps dirtier": {before: dirty, after: figures(20, 170, 0, 30)},
 			"filling a batch": {before: clean, after: hubv1.FlowFigures{Seconds: 60, Received: 600}},
 			"first failures":  {after: figures(4, 38, 0, 2)},
 		},
@@ -77,6 +77,8 @@ type load struct {
 	delivered, filtered, failed int64
 	// outage means that the stream has a disk buffer and its sink is down.
 	outage bool
+	// handled means that the failed messages become dead letters.
+	handled bool
 }
 
 // loads is keyed by version or, to single out a node, by its name followed by the version.
@@ -109,9 +111,10 @@ func (fx *fixture) flow(d time.Duration, loads loads) {
 				Metrics:          &hubv1.Metrics{UptimeSeconds: float64(a.periods) * period.Seconds(), Flow: new(a.flow)},
 			}
 			switch {
+			case l.outage && a.periods <= 2: // not reported yet
 			case l.outage:
 				s.Error, s.Metrics.Backlog.Buffer.LimitBytes = refused, 1<<20
-			case l.failed > 0 && a.periods > 2:
+			case l.failed > 0 && !l.handled && a.periods > 2:
 				s.Error = &hubv1.Failure{Class: hubv1.ClassTransient, Code: hubv1.CodeMessagesFailing, Message: "mapping failed"}
 			default:
 				a.healthy = a.command.ConfigVersion
@@ -131,7 +134,7 @@ func withTraffic(t *testing.T, l loads, test func(*fixture)) {
 	withFleet(t, "abc", func(fx *fixture) {
 		fx.create("r", v1, func(s *hubv1.RolloutSpec) { s.SoakSeconds = new(0) })
 		fx.flow(time.Minute, l)
-		if l[v1].failed > 0 {
+		if l[v1].failed > 0 && !l[v1].handled {
 			fx.expect("r", hubv1.RolloutProgressing, "halted at node a: mapping failed (no_baseline)")
 			fx.edit("r", accept)
 		}
@@ -221,6 +224,16 @@ func TestDirtyDataCompletes(t *testing.T) {
 	})
 }
 
+func TestFailuresThatAreNoLongerHandledRollBack(t *testing.T) {
+	l := loads{v1: {delivered: 180, failed: 20, handled: true}, v2: {delivered: 180, failed: 20}}
+	withTraffic(t, l, func(fx *fixture) {
+		fx.edit("r", version(v2))
+		fx.flow(time.Minute, l)
+		fx.expect("r", hubv1.RolloutRolledBack, "messages_failing")
+		fx.generations("311")
+	})
+}
+
 func TestDisabledAnalysis(t *testing.T) {
 	l := loads{v1: {delivered: 20}}
 	withTraffic(t, l, func(fx *fixture) {
@@ -232,7 +245,7 @@ func TestDisabledAnalysis(t *testing.T) {
 
 func TestUpdateDuringOutage(t *testing.T) {
 	up := loads{v1: {delivered: 20}, v2: {delivered: 20}}
-	down := loads{v1: {outage: true}, v2: {outage: true}}
+	down := loads{v1: {outage: true, failed: 5}, v2: {outage: true, failed: 5}}
 	for _, accepted := range []bool{false, true} {
 		withTraffic(t, up, func(fx *fixture) {
 			fx.flow(time.Minute, down)

@@ -67,7 +67,8 @@ func (c *comparison) verdict() (hubv1.Verdict, string) {
 
 	hasBaseline := c.before.Finished() > 0
 	moreErrors := c.excessFailures() > errorDrift*failedShare(c.before.FlowFigures)*float64(c.after.Finished())
-	doubtful := fewReceived || fewDelivered || moreErrors
+	unreported := c.after.Failed > 0 && !warm // the node may yet report the failures as uncaught
+	doubtful := fewReceived || fewDelivered || moreErrors || unreported
 	switch {
 	case !hasBaseline && (warm || !moreErrors):
 		return hubv1.VerdictInconclusive, "there are no earlier messages to compare with"

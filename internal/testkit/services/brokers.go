@@ -6,8 +6,11 @@ import (
 	"path/filepath"
 	"testing"
 
+	mqtt "github.com/eclipse/paho.mqtt.golang"
+
 	"freehold.dev/freehold/internal/testkit/proctest"
 	"freehold.dev/freehold/internal/testkit/s3test"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 func currentUser(t testing.TB) string {
@@ -78,4 +81,40 @@ func MariaDB(t testing.TB) *Server {
 	}
 	return serve(t, port, process(t, dir, nil, proctest.Tool(t, "mariadb"), "--no-defaults", "--skip-grant-tables", "--datadir="+dir,
 		"--user="+currentUser(t), "--bind-address=127.0.0.1", "--port="+port, "--socket=socket", "--innodb-log-file-size=8M"))
+}
+
+// PublishMQTT publishes the payloads for the numbers first to last with QoS 1, and waits until the broker
+// has acknowledged them.
+func PublishMQTT(t testing.TB, broker *Server, topic string, first, last int, payload func(int) string) {
+	t.Helper()
+	client := mqtt.NewClient(mqtt.NewClientOptions().AddBroker("tcp://" + broker.Address))
+	awaitMQTT(t, client.Connect())
+	defer client.Disconnect(0)
+	var unacknowledged []mqtt.Token
+	for i := first; i <= last; i++ {
+		unacknowledged = append(unacknowledged, client.Publish(topic, 1, false, payload(i)))
+		if len(unacknowledged) == 1000 || i == last {
+			awaitMQTT(t, unacknowledged...)
+			unacknowledged = nil
+		}
+	}
+}
+
+// SubscribeMQTT creates a persistent session, for which the broker queues the messages of topic.
+func SubscribeMQTT(t testing.TB, broker *Server, clientID, topic string) {
+	t.Helper()
+	client := mqtt.NewClient(mqtt.NewClientOptions().AddBroker("tcp://" + broker.Address).SetClientID(clientID).SetCleanSession(false))
+	awaitMQTT(t, client.Connect())
+	defer client.Disconnect(1000)
+	awaitMQTT(t, client.Subscribe(topic, 1, nil))
+}
+
+func awaitMQTT(t testing.TB, tokens ...mqtt.Token) {
+	t.Helper()
+	for _, token := range tokens {
+		wait.Receive(t, "the broker responds", token.Done())
+		if err := token.Error(); err != nil {
+			t.Fatal(err)
+		}
+	}
 }

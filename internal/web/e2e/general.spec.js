@@ -124,6 +124,39 @@ test("a lint error is fixed, and the stream runs", async ({ page, ui }) => {
   await ui.expectStatus("In sync");
 });
 
+test("dead letters are read, purged, and replayed after their stream was deleted", async ({ page, ui, sandbox }) => {
+  const config = (input, mapping) =>
+    JSON.stringify({
+      input: { generate: { interval: "100ms", mapping: input } },
+      buffer: { disk: { limit: "16Mi" } },
+      pipeline: { processors: [{ mapping }] },
+      output: { stdout: {} },
+      dead_letters: { max_retries: 0 },
+    });
+  const hostile = "<img src=x onerror=alert(1)>";
+  const input = `root = if counter() <= 2 { "${hostile}\\u202e" } else { deleted() }`;
+  await sandbox.cli("run stream local/letters -f -", config(input, "root = this.id"));
+  await ui.logIn("/");
+  await ui.card("Needs attention").getByRole("link", { name: "letters", exact: true }).click();
+  await expect(ui.card("Dead letters")).toContainText(/Messages\s*2/);
+  await ui.review("stream-backlog");
+  await ui.tab("Dead letters");
+  await ui.main.getByRole("link", { name: "1", exact: true }).click();
+  await expect(ui.card("Dead letter 1")).toContainText(`${hostile}\\u{202e}`);
+  await ui.review("stream-dead-letters");
+  await ui.act("Purge");
+  await expect(ui.main).toContainText("1 in total");
+
+  await sandbox.cli("delete stream local/letters");
+  await ui.act("Replay all");
+  await ui.expectStatus("Buffer stranded");
+  await sandbox.cli("run stream local/letters -f - --wait", config("root = deleted()", "root = content().uppercase()"));
+  await ui.tab("Logs");
+  await expect(page.getByRole("log")).toContainText(hostile.toUpperCase());
+  await page.goto("/");
+  await sandbox.cli("delete stream local/letters");
+});
+
 test("a rollout runs, and a node is enrolled", async ({ page, ui }) => {
   await ui.logIn("/ui/new/rollouts");
   await ui.fill({ Name: "heartbeat", "Soak time (seconds)": "0" });

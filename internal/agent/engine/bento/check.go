@@ -67,6 +67,9 @@ func (v *value) checkScalar(n *yaml.Node, defined labels) error {
 	f := v.field
 	c := v.owner
 	s := n.Value
+	if err := v.checkSetting(s); err != nil {
+		return err
+	}
 	switch kind := v.resourceKind(s); {
 	case n.Tag == "!!null" || (f.Interpolated && strings.Contains(s, "${!")):
 		return nil

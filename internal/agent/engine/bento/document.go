@@ -2,6 +2,7 @@ package bento
 
 import (
 	"encoding/base64"
+	"iter"
 	"slices"
 	"strconv"
 	"strings"
@@ -118,6 +119,35 @@ func remove(n *yaml.Node, key string) (k, v *yaml.Node) {
 
 func newScalar(tag, value string) *yaml.Node {
 	return &yaml.Node{Kind: yaml.ScalarNode, Tag: tag, Value: value}
+}
+
+// newMapping returns a mapping with one entry, or with none if value is nil.
+func newMapping(key string, value *yaml.Node) *yaml.Node {
+	n := &yaml.Node{Kind: yaml.MappingNode}
+	if value != nil {
+		set(n, key, value)
+	}
+	return n
+}
+
+// set adds or replaces the value of key in the mapping n.
+func set(n *yaml.Node, key string, value *yaml.Node) {
+	remove(n, key)
+	n.Content = append(n.Content, newScalar("!!str", key), value)
+}
+
+func isEmpty(n *yaml.Node) bool { return n == nil || len(n.Content) == 0 }
+
+// anyNode reports whether f is true of n or of a descendant. n may be nil.
+func anyNode(n *yaml.Node, f func(*yaml.Node) bool) bool {
+	return n != nil && (f(n) || slices.ContainsFunc(n.Content, func(child *yaml.Node) bool { return anyNode(child, f) }))
+}
+
+// nodes yields n and its descendants.
+func nodes(n *yaml.Node) iter.Seq[*yaml.Node] {
+	return func(yield func(*yaml.Node) bool) {
+		anyNode(n, func(n *yaml.Node) bool { return !yield(n) })
+	}
 }
 
 // encoder writes a tree as YAML in which Bento finds no references to substitute. Bento's lint

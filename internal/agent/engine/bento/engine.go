@@ -199,6 +199,7 @@ func (r *run) Metrics() hubv1.Metrics {
 	return hubv1.Metrics{
 		InputMessages: r.status.Input, OutputMessages: r.status.Output, Errors: r.status.Errors,
 		Components: slices.Clone(r.status.Components), UptimeSeconds: r.process.Uptime().Seconds(),
+		Flow: new(r.status.Flow), Backlog: r.status.Backlog,
 		LagMessages: -1, // Bento has no such metric
 		CPUSeconds:  usage.CPUSeconds, MemoryBytes: usage.MemoryBytes,
 	}

@@ -49,7 +49,7 @@ func (j *job) environment() (*service.Environment, error) {
 
 // lintEnvironment returns an environment that reads no files: each import yields an unused map.
 func lintEnvironment() (*service.Environment, error) {
-	env := service.NewEnvironment()
+	env := schemaEnvironment()
 	functions := bloblang.NewEnvironment()
 	err := registerSecrets(functions, nil)
 	imports := 0

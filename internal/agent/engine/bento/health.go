@@ -37,6 +37,7 @@ type component struct {
 	lastError        string
 	lastErrorAt      time.Time
 	succeededAt      time.Time
+	activity         activity
 
 	// connectingSince is zero while Bento considers the component connected.
 	connectingSince time.Time
@@ -82,9 +83,15 @@ func (c *component) count(counter string, n int64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	switch counter {
-	case "received", "sent":
+	case "received":
+		c.beginBatch(n)
+		if c.kind == kindInput {
+			c.messages += n
+			c.succeeded()
+		}
+	case "sent":
 		c.messages += n
-		if c.kind != kindProcessor {
+		if c.kind == kindOutput {
 			c.succeeded()
 		}
 	case "error":

@@ -207,7 +207,7 @@ func TestErrorTextIsRedactedBeforeItIsShortened(t *testing.T) {
 	secret := strings.Repeat("s3cret", 100)
 	r.Add(secret)
 	m := monitor{redact: r.Redact}
-	got := m.errorText("start " + secret + strings.Repeat("é", 1000) + " cause")
+	got := m.ErrorText("start " + secret + strings.Repeat("é", 1000) + " cause")
 	if len(got) > maxErrorText || strings.Contains(got, "s3c") || !strings.HasSuffix(got, "cause") {
 		t.Errorf("text = %q", got)
 	}

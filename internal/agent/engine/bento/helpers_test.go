@@ -45,6 +45,7 @@ type node struct {
 	secrets   map[string]string
 	variables map[string]string
 	runs      int
+	stateDir  string
 }
 
 func newNode(t *testing.T, options ...func(*bento.Config)) *node {
@@ -59,7 +60,7 @@ func newNode(t *testing.T, options ...func(*bento.Config)) *node {
 	for _, option := range options {
 		option(&config)
 	}
-	n := &node{t: t, secrets: map[string]string{}, engine: bento.New(config)}
+	n := &node{t: t, stateDir: t.TempDir(), secrets: map[string]string{}, engine: bento.New(config)}
 	t.Cleanup(func() {
 		if t.Failed() {
 			t.Log("the streams' log:\n" + n.log.String())
@@ -72,7 +73,7 @@ func (n *node) spec(content string) engine.Spec {
 	n.runs++
 	return engine.Spec{
 		Stream: "orders", Token: strings.ReplaceAll(n.t.Name(), "/", ".") + "-" + strconv.Itoa(os.Getpid()) + "-" + strconv.Itoa(n.runs),
-		Content: content, Log: n.log.Add,
+		Content: content, StateDir: n.stateDir, Log: n.log.Add,
 		Variable: func(name string) (string, bool) { value, ok := n.variables[name]; return value, ok },
 		Secret: func(name string) (string, error) {
 			if value, ok := n.secrets[name]; ok {

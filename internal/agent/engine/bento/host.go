@@ -2,6 +2,7 @@ package bento
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -20,10 +21,12 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/warpstreamlabs/bento/public/bloblang"
 	"github.com/warpstreamlabs/bento/public/service"
 
 	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/agent/engine"
+	"freehold.dev/freehold/internal/agent/engine/bento/flow"
 	"freehold.dev/freehold/internal/agent/engine/supervise"
 	"freehold.dev/freehold/internal/agent/secrets"
 )
@@ -32,6 +35,9 @@ const (
 	statusPeriod = time.Second
 	// listenGrace is how long to wait for an http_server component to report a listen error.
 	listenGrace = 250 * time.Millisecond
+	// bufferedGrace is how long a stream with a buffer on disk waits for the messages in flight when it
+	// stops. Those that take longer stay on disk, and may be written twice.
+	bufferedGrace = 3 * time.Second
 )
 
 // Host runs one pipeline and returns an exit code. It reads the job from standard input and writes
@@ -88,11 +94,19 @@ func (h *host) status() status {
 // run runs the pipeline and sends its final status.
 func (h *host) run(terminated <-chan os.Signal) *hubv1.Failure {
 	ctx, cancel := context.WithCancel(context.Background())
-	topology, config := describe(h.job.Config)
-	h.monitor = newMonitor(topology, h.redactor.Redact, ctx.Done())
+	defer cancel()
+	env, failed := h.prepare(ctx)
+	if failed != nil {
+		failed.Message = errorText(h.redactor.Redact, failed.Message)
+		_, _ = h.events.Write(status{Failed: failed}.encode())
+		return failed
+	}
 	var reporter sync.WaitGroup
 	reporter.Go(func() { h.report(ctx) })
-	finished, failed := h.runStream(ctx, config, terminated)
+	finished, failed := h.runStream(ctx, env, terminated)
+	if err := h.monitor.gate.Close(ctx); err != nil {
+		h.log("failed to record the last deliveries, which will be repeated: " + err.Error())
+	}
 	cancel()
 	reporter.Wait()
 	s := h.status()
@@ -101,23 +115,25 @@ func (h *host) run(terminated <-chan os.Signal) *hubv1.Failure {
 		s.Health.Problem = nil
 	}
 	if failed != nil {
-		failed.Message = h.monitor.errorText(failed.Message)
+		failed.Message = h.monitor.ErrorText(failed.Message)
 		s.Failed = failed
 	}
 	_, _ = h.events.Write(s.encode())
 	return failed
 }
 
-func (h *host) runStream(ctx context.Context, config string, terminated <-chan os.Signal) (finished bool, _ *hubv1.Failure) {
+func (h *host) runStream(ctx context.Context, env *service.Environment, terminated <-chan os.Signal) (finished bool, _ *hubv1.Failure) {
 	if s := h.job.Server; s != nil {
 		if err := s.probe(ctx); err != nil {
 			return false, listenFailure(err)
 		}
 	}
-	stream, failed := h.build(config)
-	if failed != nil {
-		return false, failed
+	// yaml.Marshal would expose values to Bento's substitution.
+	stream, err := h.build(env, encode(h.monitor.topology.root).out.String(), h.job.Server != nil)
+	if err != nil {
+		return false, startFailure(err)
 	}
+	var failed *hubv1.Failure
 	ended := make(chan error, 1)
 	go func() { ended <- stream.Run(context.WithoutCancel(ctx)) }()
 	readyCtx, cancelReady := context.WithCancel(ctx)
@@ -142,38 +158,76 @@ func (h *host) runStream(ctx context.Context, config string, terminated <-chan o
 func (h *host) drain(stream *service.Stream) {
 	ctx, cancel := context.WithTimeout(context.Background(), h.job.Grace)
 	defer cancel()
-	if err := stream.Stop(ctx); err != nil {
-		h.log("failed to drain stream: " + err.Error())
+	gate := h.monitor.gate
+	gate.Pause()
+	// A stream with a buffer on disk need not wait for its output, and keeps receiving while it tries to.
+	var safeToExit <-chan struct{}
+	if gate.Durable() && (h.monitor.Disconnected() || !gate.AwaitIdle(min(bufferedGrace, h.job.Grace/2))) {
+		safeToExit = gate.InputEnded()
+	}
+	stopped := make(chan error, 1)
+	go func() { stopped <- stream.Stop(ctx) }()
+	for {
+		select {
+		case err := <-stopped:
+			if err != nil {
+				h.log("failed to drain stream: " + err.Error())
+			}
+			return
+		case <-safeToExit:
+			return
+		case <-time.After(statusPeriod):
+			if gate.Durable() && gate.Blocked() {
+				return // the inputs wait for acknowledgments that cannot come
+			}
+		}
 	}
 }
 
-func (h *host) build(config string) (*service.Stream, *hubv1.Failure) {
+// prepare creates the monitor and opens the stream's buffers. It returns the components of the pipeline.
+func (h *host) prepare(ctx context.Context) (*service.Environment, *hubv1.Failure) {
+	topology, err := describe(h.job.Config)
+	if err != nil {
+		return nil, startFailure(err)
+	}
+	instrumented, err := instrument(topology, h.job.StateDir)
+	if err != nil {
+		return nil, startFailure(err)
+	}
+	h.monitor = newMonitor(topology, instrumented, h.redactor.Redact, ctx.Done())
 	env, err := h.job.environment()
+	if err == nil {
+		exporter := func(*service.ParsedConfig, *service.Logger) (service.MetricsExporter, error) { return h.monitor, nil }
+		err = errors.Join(
+			env.RegisterMetricsExporter("freehold", service.NewConfigSpec(), exporter),
+			registerMQTTSession(env),
+			h.monitor.gate.Register(env, bloblang.GlobalEnvironment()))
+	}
 	if err != nil {
 		return nil, &hubv1.Failure{Class: hubv1.ClassPermanent, Code: "start_failed", Message: err.Error()}
 	}
-	exporter := func(*service.ParsedConfig, *service.Logger) (service.MetricsExporter, error) { return h.monitor, nil }
-	if err := errors.Join(env.RegisterMetricsExporter("freehold", service.NewConfigSpec(), exporter), registerMQTTSession(env)); err != nil {
-		return nil, &hubv1.Failure{Class: hubv1.ClassPermanent, Code: "start_failed", Message: err.Error()}
+	buildBuffer := func(env *service.Environment, config string) (*service.Stream, error) {
+		return h.build(env, config, false)
 	}
+	if err := h.monitor.gate.Open(env, buildBuffer); err != nil {
+		return nil, startFailure(err)
+	}
+	return env, nil
+}
+
+// build returns a stream that reports to the monitor.
+func (h *host) build(env *service.Environment, config string, serveHTTP bool) (*service.Stream, error) {
 	b := env.NewStreamBuilder()
 	loggerConfig := lookup(h.monitor.topology.root, "logger")
 	level := logLevel(text(loggerConfig, "level"))
 	b.SetLogger(slog.New(&logHandler{host: h, level: level}))
-	if h.job.Server == nil {
+	if !serveHTTP {
 		b.SetHTTPMux(noEndpoints{})
 	}
-	if err := b.SetYAML(config); err != nil {
-		return nil, &engine.InvalidConfig("%v", err).Failure
+	if err := errors.Join(b.SetYAML(config), b.SetMetricsYAML("freehold: {}")); err != nil {
+		return nil, err
 	}
-	if err := b.SetMetricsYAML("freehold: {}"); err != nil {
-		return nil, &hubv1.Failure{Class: hubv1.ClassPermanent, Code: "start_failed", Message: err.Error()}
-	}
-	stream, err := b.Build()
-	if err != nil {
-		return nil, startFailure(err)
-	}
-	return stream, nil
+	return b.Build()
 }
 
 // startFailure classifies operating system and network errors as transient, and all others as config
@@ -181,7 +235,8 @@ func (h *host) build(config string) (*service.Stream, *hubv1.Failure) {
 func startFailure(err error) *hubv1.Failure {
 	var network net.Error // includes syscall.Errno
 	var path *os.PathError
-	if errors.As(err, &network) || errors.As(err, &path) || strings.Contains(err.Error(), "run out of available brokers") {
+	var storage *flow.StorageError
+	if errors.As(err, &network) || errors.As(err, &storage) || errors.As(err, &path) || strings.Contains(err.Error(), "run out of available brokers") {
 		return &hubv1.Failure{Class: hubv1.ClassTransient, Code: "start_failed", Message: err.Error()}
 	}
 	return &engine.InvalidConfig("%v", err).Failure
@@ -238,6 +293,7 @@ func (h *host) report(ctx context.Context) {
 	tick := time.NewTicker(statusPeriod)
 	defer tick.Stop()
 	var last []byte
+	lastCode := ""
 	for {
 		select {
 		case <-tick.C:
@@ -245,7 +301,13 @@ func (h *host) report(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		}
-		if line := h.status().encode(); !bytes.Equal(line, last) {
+		s := h.status()
+		problem := cmp.Or(s.Health.Problem, &hubv1.Failure{})
+		if problem.Code != lastCode && problem.Code != "" {
+			h.log("WARN " + problem.Message) // Bento logs nothing about a stall or a failing buffer
+		}
+		lastCode = problem.Code
+		if line := s.encode(); !bytes.Equal(line, last) {
 			last = line
 			_, _ = h.events.Write(line)
 		}
@@ -273,18 +335,25 @@ type logHandler struct {
 	attrs       []slog.Attr
 }
 
-func (*logHandler) Enabled(context.Context, slog.Level) bool { return true }
+func (l *logHandler) Enabled(context.Context, slog.Level) bool {
+	return !strings.HasPrefix(l.label, flow.InternalLabel)
+}
 
 func (l *logHandler) Handle(_ context.Context, r slog.Record) error {
 	message := strings.TrimSpace(r.Message)
-	if c := l.host.monitor.find(l.path, l.label); c != nil {
+	c := l.host.monitor.find(l.path, l.label)
+	if c != nil {
 		l.record(c, r.Level, message)
 	}
+	l.host.monitor.noteLog(l.path, r.Level, message)
 	if r.Level >= slog.LevelError {
 		l.host.monitor.fail(fatalFailure(message))
 	}
 	if r.Level < l.level {
 		return nil
+	}
+	if c == nil || c.typ != "log" {
+		message = l.host.monitor.withoutContent(message)
 	}
 	var line strings.Builder
 	fmt.Fprintf(&line, "%s %s", r.Level, message)

@@ -56,6 +56,7 @@ func (r Rules) Lint(content string) []hubv1.Lint {
 			p.errorf(c.key, "nats_jetstream needs a subject, or bind: true to use an existing consumer")
 		}
 	}
+	p.lintRetries()
 	if !l.tooDeep {
 		l.runBento(p)
 	}
@@ -173,7 +174,7 @@ func (l *linter) runBento(p *pipeline) {
 		return
 	}
 	e := encode(p.root)
-	found, err := env.FullConfigSchema("", "").NewStreamConfigLinter().LintYAML([]byte(e.out.String()))
+	found, err := configSchema(env).NewStreamConfigLinter().LintYAML([]byte(e.out.String()))
 	if err != nil {
 		p.errorf(p.root, "%v", err)
 	}

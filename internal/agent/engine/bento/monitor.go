@@ -7,11 +7,13 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/warpstreamlabs/bento/public/service"
 
 	hubv1 "freehold.dev/freehold/api/hub"
+	"freehold.dev/freehold/internal/agent/engine/bento/flow"
 )
 
 // maxErrorText is the maximum length of a component's error in bytes.
@@ -20,24 +22,29 @@ const maxErrorText = 400
 // monitor observes the components of a pipeline. It is Bento's metrics exporter, and learns of a
 // component when the component creates its counters.
 type monitor struct {
-	topology *topology
-	redact   func(string) string
+	topology     *topology
+	instrumented *instrumentation
+	gate         *flow.Gate
+	redact       func(string) string
 	// changed is signaled by events that should be reported without delay.
 	changed chan struct{}
 	// failed receives failures from which Bento does not recover.
 	failed chan *hubv1.Failure
 	// done ends the probes.
 	done <-chan struct{}
+	// failedProcessor is the processor that has counted the latest error.
+	failedProcessor atomic.Pointer[component]
 
 	mu         sync.RWMutex
 	components map[string]*component
 }
 
-func newMonitor(t *topology, redact func(string) string, done <-chan struct{}) *monitor {
+func newMonitor(t *topology, in *instrumentation, redact func(string) string, done <-chan struct{}) *monitor {
 	m := &monitor{
-		topology: t, redact: redact, done: done, components: map[string]*component{},
+		topology: t, instrumented: in, redact: redact, done: done, components: map[string]*component{},
 		changed: make(chan struct{}, 1), failed: make(chan *hubv1.Failure, 1),
 	}
+	m.gate = flow.NewGate(in.gate, m)
 	// The kafka output connects before it creates its counters, which can take minutes.
 	for key, d := range t.endpoints {
 		if d.kind == kindOutput {
@@ -122,9 +129,10 @@ func (m *monitor) sorted() []*component {
 
 // read returns a status with the current health, counters and components.
 func (m *monitor) read() (s status) {
+	var connector *flow.Fault
 	for _, c := range m.sorted() {
 		h, f := c.health()
-		h.LastError = m.errorText(h.LastError)
+		h.LastError = m.statusText(h.LastError)
 		s.Components = append(s.Components, h)
 		s.Errors += h.Errors
 		switch c.kind {
@@ -133,39 +141,17 @@ func (m *monitor) read() (s status) {
 		case kindOutput:
 			s.Output += h.Messages
 		}
-		if f.code != "" && !f.handled && s.Health.Problem == nil {
-			s.Health.Problem = &hubv1.Failure{Class: hubv1.ClassTransient, Code: f.code, Message: m.errorText(c.name() + ": " + f.cause)}
+		if f.code != "" && !f.handled && connector == nil {
+			connector = &flow.Fault{Code: f.code, Stage: c.name(), Cause: f.cause}
 		}
 	}
 	s.Health.Delivered = s.Output > 0
-	if !s.Health.Delivered && s.Health.Problem == nil {
-		s.Health.Problem = m.rejectsAll(s.Input)
-	}
+	m.addFlow(&s, connector)
 	return s
 }
 
-// rejectsAll returns a problem if one component has caused all the received messages to be rejected.
-// Rejecting only some messages is not a problem, because the config asks for it.
-func (m *monitor) rejectsAll(received int64) *hubv1.Failure {
-	components := m.sorted()
-	rejectErrored := lookup(lookup(m.topology.root, kindOutput), "reject_errored") != nil &&
-		!slices.ContainsFunc(components, func(c *component) bool { return c.typ == "catch" })
-	for _, c := range components {
-		h, _ := c.health()
-		rejectOutput := c.typ == "reject" && !c.handling.fallback && !c.handling.drops(h.LastError)
-		rejectingProcessor := c.kind == kindProcessor && rejectErrored
-		allFailed := received >= fallbackFailures && h.Errors >= received
-		recent := h.LastErrorAt != nil && time.Since(*h.LastErrorAt) < forgetAfter
-		if (rejectOutput || rejectingProcessor) && allFailed && recent {
-			message := m.errorText(c.name() + ": every message is rejected: " + h.LastError)
-			return &hubv1.Failure{Class: hubv1.ClassTransient, Code: hubv1.CodeComponentFailing, Message: message}
-		}
-	}
-	return nil
-}
-
-// incomplete returns a failure if an input ended because of an error, or an output lost a message.
-// Bento does not distinguish either from success. The failure is permanent, because another run would
+// incomplete returns a failure if an input ended because of an error, an output lost a message, or
+// messages had uncaught errors. Bento takes all of these for success. The failure is permanent, because another run would
 // repeat what was read.
 func (m *monitor) incomplete() *hubv1.Failure {
 	var inputEnd time.Time
@@ -182,6 +168,12 @@ func (m *monitor) incomplete() *hubv1.Failure {
 			return &hubv1.Failure{Class: hubv1.ClassPermanent, Code: "input_failed", Message: c.name() + " ended early: " + cause}
 		}
 	}
+	if f := m.gate.Status().Incomplete; f != nil {
+		return &hubv1.Failure{Class: hubv1.ClassPermanent, Code: f.Code, Message: f.Stage + ": " + m.withoutContent(f.Cause)}
+	}
+	if m.gate.Durable() || m.instrumented.gate.DeadLetters != nil {
+		return nil // failed writes were retried
+	}
 	delivered := m.read().Health.Delivered
 	for _, c := range m.sorted() {
 		c.mu.Lock()
@@ -196,31 +188,39 @@ func (m *monitor) incomplete() *hubv1.Failure {
 
 // errorText redacts text before it shortens it, since part of a secret would not be recognized. It
 // cuts out the middle rather than the end, where Go errors have their cause.
-func (m *monitor) errorText(text string) string {
-	text = m.redact(text)
+func errorText(redact func(string) string, text string) string {
+	text = redact(text)
 	if len(text) > maxErrorText {
 		text = text[:maxErrorText/2] + "..." + text[len(text)-maxErrorText/2+len("..."):]
 	}
 	return strings.ToValidUTF8(text, "")
 }
 
-// observedCounters are the counters of Bento that the monitor uses.
-var observedCounters = []string{
+// observedMetrics are the metrics of Bento that the monitor uses.
+var observedMetrics = []string{
 	"input_received", "input_connection_up", "input_connection_failed", "input_connection_lost",
 	"output_sent", "output_error", "output_connection_up", "output_connection_failed", "output_connection_lost",
-	"processor_sent", "processor_error",
+	"processor_received", "processor_sent", "processor_error", "processor_latency_ns", "input_latency_ns",
+}
+
+// owner returns the component that a metric belongs to, or nil if it is not one of the user's.
+func (m *monitor) owner(metric string, keys, values []string) *component {
+	path, label := slices.Index(keys, "path"), slices.Index(keys, "label")
+	if path < 0 || label < 0 || !slices.Contains(observedMetrics, metric) || strings.HasPrefix(values[label], flow.InternalLabel) {
+		return nil
+	}
+	kind, _, _ := strings.Cut(metric, "_")
+	return m.register(kind, strings.TrimPrefix(values[path], "root."), values[label])
 }
 
 // NewCounterCtor implements service.MetricsExporter.
-func (m *monitor) NewCounterCtor(name string, keys ...string) service.MetricsExporterCounterCtor {
-	path := slices.Index(keys, "path")
-	label := slices.Index(keys, "label")
-	if path < 0 || label < 0 || !slices.Contains(observedCounters, name) {
-		return func(...string) service.MetricsExporterCounter { return discard{} }
-	}
-	kind, name, _ := strings.Cut(name, "_")
+func (m *monitor) NewCounterCtor(metric string, keys ...string) service.MetricsExporterCounterCtor {
+	_, name, _ := strings.Cut(metric, "_")
 	return func(values ...string) service.MetricsExporterCounter {
-		c := m.register(kind, strings.TrimPrefix(values[path], "root."), values[label])
+		c := m.owner(metric, keys, values)
+		if c == nil {
+			return discard{}
+		}
 		if name == "connection_up" {
 			// The component is about to connect. Counting a lost connection marks it as connecting.
 			c.count("connection_lost", 1)
@@ -238,6 +238,9 @@ type counter struct {
 
 func (c *counter) Incr(n int64) {
 	c.component.count(c.name, n)
+	if c.name == "error" && c.component.kind == kindProcessor {
+		c.monitor.failedProcessor.Store(c.component)
+	}
 	c.first.Do(c.monitor.notify)
 }
 
@@ -248,8 +251,13 @@ func (discard) Set(int64)    {}
 func (discard) Timing(int64) {}
 
 // NewTimerCtor implements service.MetricsExporter.
-func (*monitor) NewTimerCtor(string, ...string) service.MetricsExporterTimerCtor {
-	return func(...string) service.MetricsExporterTimer { return discard{} }
+func (m *monitor) NewTimerCtor(metric string, keys ...string) service.MetricsExporterTimerCtor {
+	return func(values ...string) service.MetricsExporterTimer {
+		if c := m.owner(metric, keys, values); c != nil {
+			return c
+		}
+		return discard{}
+	}
 }
 
 // NewGaugeCtor implements service.MetricsExporter.

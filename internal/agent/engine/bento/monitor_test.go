@@ -122,20 +122,6 @@ func TestStdinIsEmpty(t *testing.T) {
 	}
 }
 
-func TestRejectingEveryMessageIsAProblem(t *testing.T) {
-	t.Parallel()
-	n := newNode(t)
-	const input = "input: {generate: {mapping: 'root = {}', interval: 10ms}}\n"
-	for config, want := range map[string]string{
-		"output: {reject: no}": "output (reject): every message is rejected",
-		`pipeline: {processors: [{mapping: 'root = throw("bad")'}]}` + "\noutput: {reject_errored: {drop: {}}}": "pipeline.processors.0 (mapping): every message is rejected",
-	} {
-		if p := n.observe(input + config).problem(); p.Code != hubv1.CodeComponentFailing || !strings.HasPrefix(p.Message, want) {
-			t.Errorf("%s: problem = %+v", config, p)
-		}
-	}
-}
-
 func TestFiniteJobReportsEveryComponent(t *testing.T) {
 	t.Parallel()
 	n := newNode(t)

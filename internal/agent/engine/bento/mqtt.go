@@ -21,12 +21,11 @@ import (
 // same fields.
 const mqttSessionInput = "mqtt_session"
 
-// useMQTTSession switches an mqtt input with a persistent session to [mqttSessionInput], and
-// reports whether it did.
-func useMQTTSession(input *yaml.Node) bool {
+// useMQTTSession switches an mqtt input with a persistent session to [mqttSessionInput].
+func useMQTTSession(input *yaml.Node) {
 	conf := lookup(input, "mqtt")
 	if clean, err := strconv.ParseBool(text(conf, "clean_session")); err != nil || clean {
-		return false
+		return
 	}
 	// Content alternates keys and values. Rename the key "mqtt" and the value in "type: mqtt".
 	for i, n := range input.Content {
@@ -34,7 +33,6 @@ func useMQTTSession(input *yaml.Node) bool {
 			n.Value = mqttSessionInput
 		}
 	}
-	return true
 }
 
 func registerMQTTSession(env *service.Environment) error {

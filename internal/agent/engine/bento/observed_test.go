@@ -3,6 +3,7 @@ package bento_test
 import (
 	"context"
 	"slices"
+	"strings"
 	"sync"
 
 	hubv1 "freehold.dev/freehold/api/hub"
@@ -63,7 +64,8 @@ func (o *observed) await(what string, ok func(engine.Health) bool) engine.Health
 		default:
 		}
 		h, _ = o.health()
-		return []any{h, o.Metrics()}, ok(h)
+		m := o.Metrics()
+		return []any{h, m, *m.Flow}, ok(h)
 	})
 	return h
 }
@@ -85,4 +87,17 @@ func (o *observed) component(path string) hubv1.ComponentHealth {
 		return all[i]
 	}
 	return hubv1.ComponentHealth{}
+}
+
+// awaitProblem waits for a problem whose code and message, joined with a space, start with prefix.
+func (o *observed) awaitProblem(prefix string) hubv1.Failure {
+	o.node.t.Helper()
+	return *o.await("the problem "+prefix, func(h engine.Health) bool {
+		return h.Problem != nil && strings.HasPrefix(h.Problem.Code+" "+h.Problem.Message, prefix)
+	}).Problem
+}
+
+func (o *observed) awaitMetrics(what string, ok func(hubv1.Metrics) bool) {
+	o.node.t.Helper()
+	o.await(what, func(engine.Health) bool { return ok(o.Metrics()) })
 }

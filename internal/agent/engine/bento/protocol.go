@@ -46,6 +46,8 @@ type status struct {
 	Input      int64                   `json:"input,omitempty"`
 	Output     int64                   `json:"output,omitempty"`
 	Errors     int64                   `json:"errors,omitempty"`
+	Flow       hubv1.Flow              `json:"flow,omitzero"`
+	Backlog    hubv1.Backlog           `json:"backlog,omitzero"`
 	Components []hubv1.ComponentHealth `json:"components,omitempty"`
 }
 

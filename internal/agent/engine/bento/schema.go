@@ -53,7 +53,7 @@ type componentSpec struct {
 
 // catalog holds the components by type and name. A lint decodes only the few specs that it needs.
 var catalog = sync.OnceValue(func() map[string]map[string]func() *componentSpec {
-	env := service.GlobalEnvironment()
+	env := schemaEnvironment()
 	all := map[string]map[string]func() *componentSpec{}
 	for kind, walk := range map[string]func(func(string, *service.ConfigView)){
 		"input": env.WalkInputs, "buffer": env.WalkBuffers, "processor": env.WalkProcessors, "output": env.WalkOutputs,
@@ -71,7 +71,7 @@ var catalog = sync.OnceValue(func() map[string]map[string]func() *componentSpec 
 var rootField = sync.OnceValue(func() *field {
 	schema := mustDecode[struct {
 		Config []field `json:"config"`
-	}](service.NewEmptyEnvironment().FullConfigSchema("", "").MarshalJSONV0())
+	}](configSchema(service.NewEmptyEnvironment()).MarshalJSONV0())
 	return &field{Type: "object", Children: schema.Config}
 })
 

@@ -1,6 +1,8 @@
 package bento
 
 import (
+	"cmp"
+	"fmt"
 	"regexp"
 	"slices"
 	"strconv"
@@ -47,6 +49,10 @@ type handling struct {
 	fallback bool
 	// retried means that an enclosing output repeats a failed write.
 	retried bool
+	// takesOver means that the output gets the messages that another has failed to write.
+	takesOver bool
+	// catches means that messages with an error come to the output because the config sends them there.
+	catches bool
 }
 
 var anyError = regexp.MustCompile("")
@@ -63,10 +69,16 @@ func (h handling) within(typ string, conf, child *yaml.Node) handling {
 		h.retried = h.retried || slices.Contains([]string{"", "fan_out", "fan_out_sequential"}, text(conf, "pattern"))
 	case "switch":
 		h.retried = h.retried || text(conf, "retry_until_success") == "true"
+		for _, c := range descend(conf, "", "cases.*") {
+			h.catches = h.catches || catches(lookup(c.node, "check"))
+			if lookup(c.node, kindOutput) == child {
+				break
+			}
+		}
 	case "retry":
 		h.retried = true
 		if n := text(conf, "max_retries"); n == "" || n == "0" {
-			return handling{dropBlocked: h.dropBlocked, retried: true} // errors do not reach the enclosing output
+			h.dropErrors, h.fallback = nil, false // errors do not reach the enclosing output
 		}
 	case "drop_on":
 		h.dropBlocked = h.dropBlocked || text(conf, "back_pressure") != ""
@@ -79,7 +91,10 @@ func (h handling) within(typ string, conf, child *yaml.Node) handling {
 			}
 		}
 	case "fallback":
-		if i := slices.Index(conf.Content, child); i+1 < len(conf.Content) {
+		i := slices.Index(conf.Content, child)
+		h.takesOver = h.takesOver || i > 0
+		h.catches = h.catches || slices.ContainsFunc(conf.Content[:i], rejectsErrored)
+		if i+1 < len(conf.Content) {
 			h.fallback = true
 			if typeOf(conf.Content[i+1]) == "drop" {
 				h.dropErrors = append(h.dropErrors, anyError)
@@ -89,6 +104,18 @@ func (h handling) within(typ string, conf, child *yaml.Node) handling {
 	return h
 }
 
+func rejectsErrored(output *yaml.Node) bool {
+	return anyNode(output, func(n *yaml.Node) bool { return lookup(n, "reject_errored") != nil })
+}
+
+// output is an output of the config.
+type output struct {
+	description
+	node *yaml.Node
+	// wraps means that it passes its messages to other outputs.
+	wraps bool
+}
+
 // topology describes the components of a config.
 type topology struct {
 	root *yaml.Node
@@ -96,34 +123,39 @@ type topology struct {
 	endpoints map[string]description
 	// resources holds the handling of the outputs that refer to each resource.
 	resources map[string]handling
-	edited    bool
+	outputs   []output
 }
 
-// describe returns the topology of config, and config with a label on every nested input and
+// describe returns the topology of config. In its copy of the config, it labels every nested input and
 // output. Bento's own paths do not identify them: all cases of a switch have the same one. It
 // also selects [mqttSessionInput] where that applies. config comes from [resolve], so it has no
 // aliases or merge keys.
-func describe(config string) (*topology, string) {
+func describe(config string) (*topology, error) {
 	t := &topology{endpoints: map[string]description{}, resources: map[string]handling{}}
 	var document yaml.Node
-	if yaml.Unmarshal([]byte(config), &document) != nil || len(document.Content) == 0 {
-		return t, config // Bento reports the error
+	if err := yaml.Unmarshal([]byte(cmp.Or(config, "{}")), &document); err != nil {
+		return nil, fmt.Errorf("parse the config: %w", err)
 	}
 	t.root = document.Content[0]
+	if lookup(t.root, kindOutput) == nil {
+		set(t.root, kindOutput, newMapping("stdout", newMapping("", nil))) // Bento's default
+	}
 	for _, kind := range []string{kindInput, kindOutput} {
 		for _, c := range slices.Concat(descend(t.root, "", kind), descend(t.root, "", kind+"_resources.*")) {
 			t.walk(kind, c, t.resources[text(c.node, "label")])
 		}
 	}
-	if t.edited {
-		config = encode(t.root).out.String() // yaml.Marshal would expose values to Bento's substitution
-	}
-	return t, config
+	return t, nil
 }
 
 func (t *topology) walk(kind string, c located, h handling) {
 	typ := typeOf(c.node)
-	conf := lookup(c.node, typ)
+	conf := fieldsOf(c.node)
+	d := description{path: c.path, label: text(c.node, "label"), kind: kind, typ: typ, handling: h}
+	children, wraps := wrappers[kind+"."+typ]
+	if kind == kindOutput {
+		t.outputs = append(t.outputs, output{description: d, node: c.node, wraps: wraps || typ == "resource"})
+	}
 	if conf == nil {
 		return
 	}
@@ -131,19 +163,19 @@ func (t *topology) walk(kind string, c located, h handling) {
 		t.resources[conf.Value] = h
 		return
 	}
-	if children, ok := wrappers[kind+"."+typ]; ok {
+	if wraps {
 		for _, inner := range descend(conf, c.path+"."+typ, children) {
 			t.walk(kind, inner, h.within(typ, conf, inner.node))
 		}
 		return
 	}
-	d := description{path: c.path, label: text(c.node, "label"), kind: kind, typ: typ, target: targetOf(typ, conf), handling: h}
+	d.target = targetOf(typ, conf)
 	if text(conf, "rate_limit") == "" {
 		timeout, _ := time.ParseDuration(text(conf, "timeout"))
 		d.stallAfter = max(stallAfter, timeout)
 	}
-	if kind == kindInput && useMQTTSession(c.node) {
-		t.edited = true
+	if kind == kindInput {
+		useMQTTSession(c.node)
 	}
 	key := d.label
 	switch {
@@ -152,12 +184,7 @@ func (t *topology) walk(kind string, c located, h handling) {
 		key = c.path
 	default:
 		key = generatedLabel + strings.ReplaceAll(c.path, ".", "_")
-		t.edited = true
-		if empty := lookup(c.node, "label"); empty != nil {
-			empty.SetString(key)
-		} else {
-			c.node.Content = append(c.node.Content, newScalar("!!str", "label"), newScalar("!!str", key))
-		}
+		set(c.node, "label", newScalar("!!str", key))
 	}
 	t.endpoints[key] = d
 }
@@ -173,7 +200,7 @@ func (t *topology) lookup(kind, path, label string) description {
 	}
 	for _, c := range descend(t.root, "", path) {
 		if text(c.node, "label") == label {
-			d.path, d.typ = c.path, typeOf(c.node)
+			d.path, d.typ = originalPath(t.root, c.path), typeOf(c.node)
 		}
 	}
 	return d
@@ -184,7 +211,7 @@ func (t *topology) pathOf(path, label string) string {
 	if d, ok := t.endpoints[label]; ok {
 		return d.path
 	}
-	return path
+	return originalPath(t.root, path)
 }
 
 func componentKey(path, label string) string {
@@ -219,6 +246,9 @@ func descend(n *yaml.Node, at, pattern string) (found []located) {
 	}
 	return found
 }
+
+// fieldsOf returns the fields of a component, or nil if they are omitted.
+func fieldsOf(n *yaml.Node) *yaml.Node { return cmp.Or(lookup(n, typeOf(n)), lookup(n, "plugin")) }
 
 // typeOf returns the type of a component, such as kafka.
 func typeOf(n *yaml.Node) string {

@@ -63,6 +63,9 @@ const remedies = {
   Node: { offline: ["Check that freehold-agent is running and can reach the server.", "Open the node"] },
   Stream: {
     node_offline: ["Bring its node back online.", "Open the stream"],
+    DeadLetters: ["Fix the cause before you replay them.", "Open the dead letters", "dead-letters"],
+    BufferStranded: ["Only this node can deliver them.", "Open the stream"],
+    BacklogUnreadable: ["Free space on the node, or repair or delete the file.", "Open the stream"],
     invalid_config: ["Correct the configuration.", "Edit the configuration", "config"],
     fell_back: [
       "The previous version is running. Correct the new one, or roll back.",

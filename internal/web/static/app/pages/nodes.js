@@ -132,7 +132,9 @@ export const nodeViews = {
       },
     ],
     deletion: (target) => ({
-      danger: "The node's streams will be stopped and removed with their local state, and its agent loses access.",
+      danger:
+        "The node's streams will be stopped and removed with their local state, and its agent loses access. " +
+        "Buffered messages and dead letters must be delivered or purged first, unless the node is lost.",
       confirm: target.name,
       dryRun: undefined, // the Hub's routes have none
       fields: [

@@ -13,6 +13,7 @@ import { Log } from "../log.js";
 import { navigate, useParams } from "../router.js";
 import { can, toast } from "../store.js";
 import { Badge, Card, Diff, Empty, Facts, link, Loaded, pageNumber, Pager, Status, Table, time } from "../ui.js";
+import { DeadLetters, MessageCards } from "./messages.js";
 
 /** @typedef {API.ConfigContent["engine"]} Engine */
 /** @typedef {UI.Values<{ engine: Engine }>} StreamValues */
@@ -117,7 +118,9 @@ function New({ parent }) {
     const target = { kind: "Stream", parent: node, name };
     // The server cannot reject "." and "..", because the browser removes them from the URL.
     if (/^\.\.?$/.test(name)) throw fieldError("name", "must start with a letter or digit");
-    if (await exists(target)) throw fieldError("name", `already exists on ${node}`);
+    // A removed stream stays listed while its node keeps messages for it.
+    const listed = (await exists(target)) && (await api.get(objectPath(target)));
+    if (listed && listed.observed?.state !== "absent") throw fieldError("name", `already exists on ${node}`);
     /** @type {API.DesiredState} */
     const desired = { state: "running", config_version: await publish(engine, content) };
     await setDesired(target, desired, { headers: { "If-None-Match": "*" } }).catch(async (error) => {
@@ -155,8 +158,8 @@ function componentBadge({ healthy, connected }) {
   return html`<${Badge} health="failing">${connected === false ? "Disconnected" : "Failing"}<//>`;
 }
 
-/** @param {{ target: UI.Ref<"Stream"> }} props */
-function Metrics({ target }) {
+/** @param {{ target: UI.Ref<"Stream">, stream: API.Stream }} props */
+function Metrics({ target, stream }) {
   const points = useQuery(subresourcePath(target, "metrics/history"), { poll: 5000 }).data?.items ?? [];
   const now = useQuery(subresourcePath(target, "metrics"), { poll: 5000 }).data;
   /** @param {keyof API.MetricsPoint & `${string}_per_second`} name */
@@ -179,6 +182,7 @@ function Metrics({ target }) {
       >Up ${duration(now.uptime_seconds)} · ${bytes(now.memory_bytes)} memory · ${count(now.restarts, "restart")}</span
     >`;
   return html`
+    <${MessageCards} target=${target} stream=${stream} metrics=${now} />
     <div class="grid">
       <${Chart}
         title="Throughput"
@@ -237,7 +241,7 @@ function Overview({ target, object: stream, summary }) {
       <${Card} title="Observed"><${Facts} of=${observedFacts} /><//>
       <${Card} title="Convergence"><${Facts} of=${convergence} /><//>
     </div>
-    ${!isNodeConfig(target) && html`<${Metrics} target=${target} />`}
+    ${!isNodeConfig(target) && html`<${Metrics} target=${target} stream=${stream} />`}
   `;
 }
 
@@ -498,12 +502,14 @@ export const streamViews = {
     tabs: (stream) => ({
       config: ["Configuration", Config],
       ...(stream.stream_id !== nodeConfigName && { logs: ["Logs", Logs] }),
+      ...(stream.stream_id !== nodeConfigName && can("edit") && { "dead-letters": ["Dead letters", DeadLetters] }),
       versions: ["Versions", Versions],
     }),
     deletion: (target, stream) =>
       !isNodeConfig(target) && {
         danger:
-          "The stream will be stopped, and its logs and local state on the node will be lost. Its config versions are kept.",
+          "The stream will be stopped, and its logs and local state on the node will be lost. Its config versions are kept. " +
+          "If it has buffered messages or dead letters, its state stays on the node until you start it again or purge them.",
         dryRun: undefined, // the Hub's routes have none
         submit: unlessRedeployed(target, stream, (latest) =>
           setDesired(target, { state: "absent" }, ifUnchanged(latest)),
