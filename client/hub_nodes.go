@@ -36,6 +36,11 @@ func (h Hub) AnnotateNode(ctx context.Context, node string, annotations map[stri
 	return mutate[hubv1.Node](ctx, h, http.MethodPatch, nodePath(node), hubv1.NodePatch{Annotations: annotations}, o)
 }
 
+// PatchNode changes the fields that are set in patch, for example to drain a node.
+func (h Hub) PatchNode(ctx context.Context, node string, patch hubv1.NodePatch, o MutationOptions) (*hubv1.Node, error) {
+	return mutate[hubv1.Node](ctx, h, http.MethodPatch, nodePath(node), patch, o)
+}
+
 // RenewEnrollment issues a new enrollment token for an existing node. Using it revokes the previous
 // agent's credentials. A ttl of 0 selects the server's default.
 func (h Hub) RenewEnrollment(ctx context.Context, node string, ttl time.Duration, o MutationOptions) (*hubv1.NodeEnrollment, error) {

@@ -73,7 +73,7 @@ func credentials(user, password string) string {
 }
 
 func enrollment(node, token string) string {
-	return fmt.Sprintf(`{"node_id":%q,"enrollment_token":%q,"protocol_version":2,"agent_version":"v1","public_key":%q,"boot_id":"b","boot_seq":1}`,
+	return fmt.Sprintf(`{"node_id":%q,"enrollment_token":%q,"protocol_version":3,"agent_version":"v1","public_key":%q,"boot_id":"b","boot_seq":1}`,
 		node, token, base64.StdEncoding.EncodeToString(make([]byte, 32)))
 }
 

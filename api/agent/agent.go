@@ -10,8 +10,8 @@ import (
 
 // The range of protocol versions that the hub accepts. Agents send ProtocolVersion.
 const (
-	ProtocolVersion    = 2
-	MinProtocolVersion = 2
+	ProtocolVersion    = 3
+	MinProtocolVersion = 3
 )
 
 const (
@@ -87,6 +87,7 @@ type StreamReport struct {
 	Target               hubv1.StreamTarget      `json:"target,omitzero" doc:"What the node accepted as the generation. A hub restored from a backup may reuse generations."`
 	ConfigVersion        string                  `json:"config_version,omitempty"`
 	ConfigDigest         string                  `json:"config_digest,omitempty" doc:"Digest of the content in use. A hub restored from a backup may reuse config version names."`
+	Leased               bool                    `json:"leased,omitempty" doc:"Whether the node runs the stream only under a lease."`
 	CompletedActions     []string                `json:"completed_actions,omitempty"`
 	InterruptedActions   []string                `json:"interrupted_actions,omitempty"`
 	Error                *hubv1.Failure          `json:"error,omitempty"`
@@ -144,6 +145,8 @@ type Command struct {
 	ConfigVersion string      `json:"config_version,omitempty"`
 	// Digest of the config version's content.
 	Digest string `json:"digest,omitempty"`
+	// Leased means that the stream may run only under a [Lease].
+	Leased bool `json:"leased,omitempty"`
 	// ActionID requests a restart, which the node runs at most once.
 	ActionID  string    `json:"action_id,omitempty"`
 	ExpiresAt time.Time `json:"expires_at"`

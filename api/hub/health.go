@@ -43,7 +43,7 @@ type ComponentHealth struct {
 
 // StreamCondition is a problem that does not prevent a stream from running.
 type StreamCondition struct {
-	Type    string `json:"type" doc:"One of RestartRequired, LimitsNotEnforced, BufferStranded, DeadLetters or BacklogUnreadable."`
+	Type    string `json:"type" doc:"One of RestartRequired, WaitingForLease, LimitsNotEnforced, BufferStranded, DeadLetters or BacklogUnreadable."`
 	Message string `json:"message" doc:"Human-readable description."`
 }
 

@@ -15,6 +15,8 @@ type Node struct {
 	LastReportAt    *time.Time               `json:"last_report_at,omitempty" doc:"Time of the latest report. Unset until the first report after a server restart."`
 	Conditions      []NodeCondition          `json:"conditions" doc:"Problems that need an operator's attention."`
 	Streams         map[ConvergenceState]int `json:"streams" doc:"Number of streams in each convergence state, excluding removed streams."`
+	Unschedulable   bool                     `json:"unschedulable,omitempty" doc:"Whether the node is cordoned, and so gets no further replicas."`
+	Drain           bool                     `json:"drain,omitempty" doc:"Whether the node's replicas move to other nodes. It gets no further ones."`
 	Deleting        bool                     `json:"deleting" doc:"Whether deletion is waiting for the node's streams to stop."`
 	CreatedAt       time.Time                `json:"created_at" doc:"When the node was registered."`
 }
@@ -47,10 +49,12 @@ type NodeRegistration struct {
 	EnrollmentTTLSeconds int               `json:"enrollment_ttl_seconds,omitempty" doc:"Lifetime of the enrollment token. Default 900, at most 604800."`
 }
 
-// NodePatch is a request to change the labels or annotations of a node.
+// NodePatch is a request to change the labels or annotations of a node, or to cordon or drain it.
 type NodePatch struct {
-	Labels      map[string]*string `json:"labels,omitempty" doc:"The labels to set. A null value removes the label. Other labels are kept."`
-	Annotations map[string]*string `json:"annotations,omitempty" doc:"The annotations to set. A null value removes the annotation. Others are kept."`
+	Labels        map[string]*string `json:"labels,omitempty" doc:"The labels to set. A null value removes the label. Other labels are kept."`
+	Annotations   map[string]*string `json:"annotations,omitempty" doc:"The annotations to set. A null value removes the annotation. Others are kept."`
+	Unschedulable *bool              `json:"unschedulable,omitempty" doc:"Whether to place no further replicas on the node."`
+	Drain         *bool              `json:"drain,omitempty" doc:"Whether to move the node's replicas to other nodes, and place no further ones. Other streams are not affected."`
 }
 
 // EnrollmentRequest is a request for a new enrollment token for an existing node.

@@ -16,6 +16,7 @@ type Rollout = meta.Resource[RolloutSpec, RolloutStatus]
 type RolloutSpec struct {
 	Stream        string `json:"stream,omitempty" doc:"Name of the stream on each node. Defaults to the rollout's name. Immutable."`
 	Selector      string `json:"selector,omitempty" doc:"Label selector for nodes, such as region=eu,tier!=lab. If empty, all nodes match."`
+	Replicas      *int   `json:"replicas,omitempty" doc:"Run the stream on this many of the matching nodes, and move it when one is drained or fails. Replicas stop if the server is unreachable for about 40 seconds. If unset, all matching nodes run the stream."`
 	ConfigVersion string `json:"configVersion,omitempty" doc:"The config version to run. Changing it starts a new revision."`
 	Config        string `json:"config,omitempty" writeOnly:"true" doc:"A configuration to publish. The server replaces it with its configVersion."`
 	Engine        Engine `json:"engine,omitempty" writeOnly:"true" enum:"benthos,bento,process" doc:"The engine of config. Defaults to benthos; the CLI detects it."`
@@ -72,6 +73,7 @@ type RolloutStatus struct {
 	Retries  int              `json:"retries,omitempty" doc:"The latest spec.retries that was observed."`
 	Wave     int              `json:"wave,omitempty" doc:"The wave that is in progress or has failed, starting at 1 and counting the canary."`
 	Waves    int              `json:"waves,omitempty" doc:"The number of waves, if wave is set."`
+	Replicas *RolloutReplicas `json:"replicas,omitempty" doc:"Where the replicas are, if spec.replicas is set."`
 	Nodes    RolloutNodes     `json:"nodes" doc:"The matching nodes, counted by state."`
 	Failure  *RolloutProblem  `json:"failure,omitempty" doc:"Why the current revision was rolled back."`
 	Problems []RolloutProblem `json:"problems,omitempty" doc:"Up to 10 of the failed, conflicting and overridden nodes."`
@@ -91,7 +93,7 @@ type RolloutRevision struct {
 
 // RolloutNodes counts the nodes of a rollout. Total is the sum of the other fields.
 type RolloutNodes struct {
-	Total       int `json:"total" doc:"Nodes that match the selector."`
+	Total       int `json:"total" doc:"Nodes that match the selector or, with spec.replicas, have a replica."`
 	Updated     int `json:"updated" doc:"Nodes that have stayed healthy on the config version for the soak time."`
 	Soaking     int `json:"soaking,omitempty" doc:"Nodes that are healthy, but not yet for the soak time."`
 	Updating    int `json:"updating,omitempty" doc:"Nodes that are being updated or restored."`

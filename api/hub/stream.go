@@ -83,6 +83,7 @@ type Desired struct {
 	ConfigVersion string `json:"config_version,omitempty" doc:"The config version to run, such as cfg-17."`
 	ConfigDigest  string `json:"config_digest,omitempty" doc:"Digest of the config version's content."`
 	ActionID      string `json:"action_id,omitempty" doc:"The restart that this generation requests, if any."`
+	Leased        bool   `json:"leased,omitempty" doc:"Whether the stream is a replica, which runs only while the server renews its lease."`
 }
 
 // StreamTarget is the desired state that a node has accepted.
@@ -99,6 +100,7 @@ type Observed struct {
 	Target               StreamTarget      `json:"target,omitzero" doc:"What the node accepted as that generation, if reported."`
 	ConfigVersion        string            `json:"config_version,omitempty" doc:"The config version in use."`
 	ConfigDigest         string            `json:"config_digest,omitempty" doc:"Digest of the content in use, if reported."`
+	Leased               bool              `json:"leased,omitempty" doc:"Whether the node runs the stream only under a lease."`
 	CompletedActions     []string          `json:"completed_actions,omitempty" doc:"Recently completed restarts, oldest first."`
 	InterruptedActions   []string          `json:"interrupted_actions,omitempty" doc:"Restarts that began but whose outcome is unknown."`
 	Failure              *Failure          `json:"failure,omitempty" doc:"Why the stream is not in the desired state, or is running but unhealthy."`
@@ -114,7 +116,7 @@ func (o *Observed) Settled() bool { return o.State != StateStarting && o.State !
 
 // Same reports whether o and p are equal, ignoring ReportedAt.
 func (o *Observed) Same(p *Observed) bool {
-	if o.State != p.State || o.Generation != p.Generation || o.ConfigVersion != p.ConfigVersion || o.ConfigDigest != p.ConfigDigest {
+	if o.State != p.State || o.Leased != p.Leased || o.Generation != p.Generation || o.ConfigVersion != p.ConfigVersion || o.ConfigDigest != p.ConfigDigest {
 		return false
 	}
 	if !slices.Equal(o.CompletedActions, p.CompletedActions) || !slices.Equal(o.InterruptedActions, p.InterruptedActions) {

@@ -35,6 +35,7 @@ var targets = []target{
 	{"… to a file, one by one", "Throughput/single", "x-bento", "×", "≥", 0.95},
 	{"Disk buffer, against Bento's `sqlite` buffer, both without fsync", "Throughput/buffer", "x-bento", "×", "≥", 0.95},
 	{"… memory with ten times the backlog", "BacklogMemory", "x-memory", "×", "≤", 1.2},
+	{"A node dies: its replica runs elsewhere", "StreamFailover", "failover-s", "s", "≤", 60},
 	{"Disk migration, against a copy over TLS", "DiskMigration", "x-tls-copy", "×", "≥", 0.8},
 	{"Live migration pause, against QEMU by hand", "LiveMigration", "x-by-hand", "×", "≤", 1.5},
 	{"… as seen by a TCP peer", "LiveMigration", "ms/tcp-silence", "ms", "≤", 1000},

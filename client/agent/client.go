@@ -145,6 +145,11 @@ func (c *Client) Report(ctx context.Context, in agentv1.Report) (*agentv1.Report
 	return call[agentv1.ReportResponse](ctx, c.authenticated(), post("/agent/v1/reports", in))
 }
 
+// Leases acquires, renews and releases the leases of replicas.
+func (c *Client) Leases(ctx context.Context, in agentv1.LeaseRequest) (*agentv1.LeaseResponse, error) {
+	return call[agentv1.LeaseResponse](ctx, c.authenticated(), post("/agent/v1/leases", in))
+}
+
 // Commands long-polls the hub for commands and requests. The response is empty if none arrive within
 // the given duration.
 func (c *Client) Commands(ctx context.Context, wait time.Duration) (*agentv1.Commands, error) {

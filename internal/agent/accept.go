@@ -94,7 +94,7 @@ func (b *batch) add(cmd *agentv1.Command) *hubv1.Failure {
 	}
 	target := Target{
 		Generation: cmd.Generation, State: cmd.State, ConfigVersion: cmd.ConfigVersion, Digest: cmd.Digest,
-		ActionID: cmd.ActionID, AcceptedAt: b.core.config.Now().UTC(),
+		ActionID: cmd.ActionID, Leased: cmd.Leased, AcceptedAt: b.core.config.Now().UTC(),
 	}
 	known := &s.rec.Target
 	switch {
@@ -128,7 +128,7 @@ func (b *batch) add(cmd *agentv1.Command) *hubv1.Failure {
 
 // matches reports whether o is a redelivery of t. A redelivery may omit the restart action.
 func (t *Target) matches(o *Target) bool {
-	return t.State == o.State && t.sameVersion(o) && (o.ActionID == "" || o.ActionID == t.ActionID)
+	return t.State == o.State && t.Leased == o.Leased && t.sameVersion(o) && (o.ActionID == "" || o.ActionID == t.ActionID)
 }
 
 // copy returns a snapshot of s for rollback.

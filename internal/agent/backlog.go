@@ -3,6 +3,7 @@ package agent
 import (
 	"maps"
 	"slices"
+	"time"
 
 	agentv1 "freehold.dev/freehold/api/agent"
 	hubv1 "freehold.dev/freehold/api/hub"
@@ -104,6 +105,7 @@ func (c *Core) setStored(id string, m storedMessages, urgent bool) {
 		c.reporting.fullRequested++
 	} else if urgent {
 		s.acked = nil
+		s.recountedAt = c.config.Now()
 	}
 }
 
@@ -123,6 +125,9 @@ func (c *Core) streamReport(s *stream) agentv1.StreamReport {
 	return r
 }
 
+// recountDelay is how long a pipeline's metrics may take to show a replay or purge.
+const recountDelay = 3 * time.Second
+
 // addBacklog adds the stream's stored messages to r, whose metrics must be final.
 func (c *Core) addBacklog(s *stream, r *agentv1.StreamReport) {
 	stored := c.stored[s.id].Backlog
@@ -130,12 +135,14 @@ func (c *Core) addBacklog(s *stream, r *agentv1.StreamReport) {
 		r.Backlog = stored
 		return
 	}
-	// A pipeline knows the limits and its buffer, but learns late of a replay or purge.
-	if live := r.Metrics.Backlog; s.run != nil && live != (hubv1.Backlog{}) {
-		stored.Buffer = live.Buffer
-		stored.DeadLetters.LimitBytes = live.DeadLetters.LimitBytes
+	live := &r.Metrics.Backlog
+	switch {
+	case s.run == nil || *live == (hubv1.Backlog{}):
+		*live = stored
+	case c.config.Now().Sub(s.recountedAt) < recountDelay:
+		live.DeadLetters.Messages = stored.DeadLetters.Messages
+		live.DeadLetters.Bytes = stored.DeadLetters.Bytes
 	}
-	r.Metrics.Backlog = stored
 }
 
 // orphanReports describes the messages of streams that have no record, such as those of a deleted node

@@ -17,6 +17,7 @@ import (
 
 	agentv1 "freehold.dev/freehold/api/agent"
 	hubv1 "freehold.dev/freehold/api/hub"
+	"freehold.dev/freehold/internal/agent/engine/supervise"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
@@ -62,6 +63,8 @@ type CoreConfig struct {
 	Logger *slog.Logger
 	// Now is the node's monotonic clock.
 	Now func() time.Time
+	// SinceBoot is the clock of leases; see [supervise.SinceBoot].
+	SinceBoot func() time.Duration
 	// Rand returns numbers in [0, 1) for jitter.
 	Rand func() float64
 	// NewID returns unique IDs for runs and boots.
@@ -88,6 +91,8 @@ type Core struct {
 	leftovers []string
 	// stored holds the state directories that have messages, by stream ID.
 	stored map[string]storedMessages
+	// released holds the leases whose release the hub has not confirmed.
+	released []agentv1.Lease
 	// storeRetryAt is the earliest retry after a failed write.
 	storeRetryAt time.Time
 	storeErr     error
@@ -102,6 +107,7 @@ type stream struct {
 	dirty      bool
 	run        *activeRun
 	check      *check
+	lease      lease
 	failures   int
 	retryAt    time.Time
 	halted     bool // the last failure is not retryable
@@ -114,6 +120,8 @@ type stream struct {
 	// exits counts the failed runs of an unproved version in this generation. Unlike failures, it
 	// survives the hub's retries.
 	exits int
+	// recountedAt is when the stored messages last changed other than by a running pipeline.
+	recountedAt time.Time
 	// acked is the last report that the hub acknowledged.
 	acked *agentv1.StreamReport
 	// queuedAttempts holds the state in which each attempt was last queued for reporting.
@@ -135,6 +143,9 @@ func OpenCore(ctx context.Context, config CoreConfig) (*Core, error) {
 	}
 	if config.Now == nil {
 		config.Now = time.Now
+	}
+	if config.SinceBoot == nil {
+		config.SinceBoot = supervise.SinceBoot
 	}
 	if config.Rand == nil {
 		config.Rand = mathrand.Float64

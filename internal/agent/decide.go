@@ -75,6 +75,8 @@ type decisionInput struct {
 	goal *Target
 	// checked means that the goal's config passed validation.
 	checked bool
+	// leaseChanged means that the run has a lease and should not, or the reverse.
+	leaseChanged bool
 	// halted means that the last failure is not retryable.
 	halted bool
 	// retryAt is the earliest next start after a failure.
@@ -124,7 +126,7 @@ func (s *decisionInput) decideRunning() stepKind {
 	}
 	isTarget := s.goal.Generation == s.rec.Target.Generation
 	restartDue := isTarget && s.rec.actionDue()
-	replace := restartDue || !s.goal.sameVersion(&s.run.target)
+	replace := restartDue || s.leaseChanged || !s.goal.sameVersion(&s.run.target)
 	switch {
 	case replace && isTarget && !s.checked:
 		return stepCheck

@@ -197,6 +197,7 @@ func (d *driver) start(ctx context.Context, e Effect) {
 		return
 	}
 	d.add(e, run)
+	d.extendLeases() // a grant may have arrived during the start
 	d.core.Started(ctx, e.Stream, e.Token, nil)
 	d.relay(ctx, e, run, func() { run.known = true })
 	d.wg.Go(func() { d.watch(ctx, e, run, run.Ready()) })
@@ -210,6 +211,9 @@ func (d *driver) newRun(ctx context.Context, e Effect) (engine.Spec, *liveRun) {
 	spec.Health = func(h engine.Health) {
 		h.Problem = d.redact(cloneFailure(h.Problem))
 		d.relay(ctx, e, run, func() { run.health = h })
+	}
+	if e.Leased {
+		spec.Lease = func() time.Duration { return d.core.Lease(e.Stream) }
 	}
 	spec.Stopping = func() { d.relay(ctx, e, run, func() { run.stopping = true }) }
 	spec.Metadata = func() []byte {

@@ -35,6 +35,8 @@ type Effect struct {
 	Digest        string
 	Engine        hubv1.Engine
 	Content       string
+	// Leased means that the run must end with [Core.Lease].
+	Leased bool
 	// Final means that no run will replace the one being stopped.
 	Final bool
 	// Grace, if not zero, is how long the run may drain before it is killed.
@@ -100,6 +102,8 @@ func (p *pass) reconcile(s *stream) {
 		in.halted, in.retryAt = s.halted, s.retryAt
 	}
 	in.checked = s.check != nil && s.check.passed && in.goal != nil && s.check.target.sameVersion(in.goal)
+	s.lease.usable = s.lease.until-c.config.SinceBoot() > minLeaseToStart
+	in.leaseChanged = s.leaseChanged()
 	switch in.decide() {
 	case stepCheck:
 		p.check(s, in.goal)
@@ -176,7 +180,7 @@ func (c *Core) effect(kind EffectKind, s *stream, token string, t *Target) Effec
 // start records a new run, and the restart that it carries out, and emits its effect.
 func (p *pass) start(s *stream, goal *Target) {
 	c := p.core
-	if len(c.leftovers) > 0 || p.hold || p.deferUntil(c.storeRetryAt) {
+	if len(c.leftovers) > 0 || p.hold || !s.mayStart() || p.deferUntil(c.storeRetryAt) {
 		return
 	}
 	content, ok := p.content(goal)
@@ -201,11 +205,15 @@ func (p *pass) start(s *stream, goal *Target) {
 	}
 	s.rec.Runs = append(s.rec.Runs, run.token)
 	s.rec.LastRun = &StartedRun{Token: run.token, Target: *goal}
+	if s.rec.Target.Leased {
+		s.rec.LastRun.Lease = s.lease.id
+	}
 	s.run = run
 	s.check = nil
 	s.dirty = true
 	s.starts++
 	e := c.effect(EffectStart, s, run.token, goal)
+	e.Leased = s.runsLeased()
 	e.Content = content
 	p.effects = append(p.effects, e)
 }

@@ -108,7 +108,11 @@ func (c *Core) handleExit(s *stream, cause *hubv1.Failure) {
 	run := s.run
 	s.run = nil
 	s.dirty = true
+	ranOut := c.leaseRanOut(s)
 	s.rec.removeRun(run.token)
+	if ranOut {
+		return // the end of a lease says nothing about the version
+	}
 	if run.phase == stopping {
 		s.retryAt = time.Time{}
 		c.assessStopped(s, run)

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	hubv1 "freehold.dev/freehold/api/hub"
+	"freehold.dev/freehold/internal/agent/engine"
 	"freehold.dev/freehold/internal/agent/engine/supervise"
 )
 
@@ -62,6 +63,9 @@ func (d *driver) adopt(ctx context.Context, e Effect) error {
 	d.logf(e, "adopted by a new agent")
 	d.add(e, run)
 	d.core.Adopted(ctx, e.Stream, e.Token)
+	if leased, ok := run.Run.(engine.LeasedRun); ok {
+		d.core.InheritLease(e.Stream, leased.Lease())
+	}
 	d.relay(ctx, e, run, func() { run.known = true })
 	if isClosed(run.Done()) {
 		d.exited(ctx, e, run)

@@ -18,6 +18,8 @@ type Target struct {
 	// ActionID identifies the requested restart, if any.
 	ActionID   string    `json:"action_id,omitempty"`
 	AcceptedAt time.Time `json:"accepted_at"`
+	// Leased means that the stream is a replica. That also applies to a version that it falls back to.
+	Leased bool `json:"leased,omitempty"`
 }
 
 func (t *Target) sameVersion(o *Target) bool {
@@ -61,6 +63,8 @@ type Completion struct {
 type StartedRun struct {
 	Token  string `json:"token"`
 	Target Target `json:"target"`
+	// Lease is the ID of the lease under which the run started, if any.
+	Lease string `json:"lease,omitempty"`
 }
 
 // Record is the durable state of one stream.

@@ -98,6 +98,7 @@ func (s *stream) report() agentv1.StreamReport {
 	out.ConfigVersion = config.ConfigVersion
 	out.ConfigDigest = config.Digest
 	out.Error = cloneFailure(cause)
+	s.reportLease(&out)
 	return out
 }
 

@@ -117,6 +117,8 @@ type agent struct {
 	driver   *driver
 	// report wakes reportLoop, and recheck wakes conditionLoop.
 	report, recheck chan struct{}
+	// leases wakes leaseLoop.
+	leases chan struct{}
 	// requestSlots limits concurrent requests.
 	requestSlots chan struct{}
 	startedAt    time.Time
@@ -152,11 +154,12 @@ func newAgent(c *Config, core *Core, id *Identity, engines map[hubv1.Engine]engi
 	}
 	a.link.deleted = a.removeStreams
 	a.recheck = make(chan struct{}, 1)
+	a.leases = make(chan struct{}, 1)
 	node := newNodeEngine(c)
 	engines[hubv1.EngineNode] = node
 	a.driver = &driver{
 		core: core, engines: engines, node: node, logs: logs, state: state, fetch: a.link.fetchConfig, logger: c.Logger,
-		notify: a.streamsChanged, wakeCh: make(chan struct{}, 1), runs: map[string]*liveRun{},
+		notify: a.notify, wakeCh: make(chan struct{}, 1), runs: map[string]*liveRun{},
 	}
 	return a, nil
 }
@@ -191,6 +194,7 @@ func (a *agent) run(ctx context.Context) (err error) {
 		wg.Go(func() { a.driver.state.run(ctx, a.wakeReporter) })
 		a.reportLoop(ctx)
 	})
+	wg.Go(func() { a.leaseLoop(ctx) })
 	wg.Go(func() { a.pollLoop(ctx) })
 	wg.Go(func() { a.conditionLoop(ctx) })
 	<-ctx.Done()
@@ -198,6 +202,7 @@ func (a *agent) run(ctx context.Context) (err error) {
 	a.config.Logger.InfoContext(ctx, "agent exiting", "stop_streams", a.config.StopStreamsOnExit)
 	wg.Wait()
 	a.driver.wg.Wait() // only after the loops that add to it have exited
+	a.leaveLeases(ctx)
 	return nil
 }
 

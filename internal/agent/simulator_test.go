@@ -111,7 +111,8 @@ func (w *simulator) boot() {
 	w.store.Full = false // the real agent waits for free space
 	core, err := OpenCore(ctx, CoreConfig{
 		Store: w.store, Now: func() time.Time { return w.now }, Rand: func() float64 { return 0 },
-		NewID: func() string { w.ids++; return "id" + strconv.Itoa(w.ids) },
+		SinceBoot: func() time.Duration { return time.Duration(w.now.UnixNano()) },
+		NewID:     func() string { w.ids++; return "id" + strconv.Itoa(w.ids) },
 	})
 	w.store.Full = full
 	if err != nil {

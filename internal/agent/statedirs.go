@@ -158,7 +158,7 @@ func (s *stateDirs) sweepOne(d *stateDir) error {
 	use := s.core.stateUse(d.stream)
 	maxAge := idleIntervals * s.interval
 	if use.pipeline {
-		maxAge = s.interval
+		maxAge = s.interval / 2 // an early wake-up must not skip a whole interval
 	}
 	if use == d.use && time.Since(d.inspectedAt) < maxAge {
 		return nil

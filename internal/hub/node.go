@@ -8,8 +8,11 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// NodeSpec is empty: operators set only a node's labels.
-type NodeSpec struct{}
+// NodeSpec controls the placement of replicas on a node; see [hubv1.NodePatch].
+type NodeSpec struct {
+	Unschedulable bool `json:"unschedulable,omitempty"`
+	Drain         bool `json:"drain,omitempty"`
+}
 
 // Timing of the agent protocol.
 const (

@@ -41,6 +41,9 @@ func matches(d *hubv1.Desired, o *hubv1.Observed, actionDone bool) bool {
 	if o.State != d.State && !jobCompleted {
 		return false
 	}
+	if d.State == hubv1.StateRunning && o.Leased != d.Leased {
+		return false
+	}
 	if d.State != hubv1.StateAbsent && !sameConfig(d, o) {
 		return false
 	}

@@ -22,6 +22,8 @@ type StreamSpec struct {
 	RolledBackFrom string `json:"rolled_back_from,omitempty"`
 	// Claim is set while a rollout manages the stream.
 	Claim *Claim `json:"claim,omitempty"`
+	// Replica is set if the stream is or was a replica of a rollout.
+	Replica *Replica `json:"replica,omitempty"`
 	// Foreign is set if the node got its streams under an enrollment that the database lacks. It may have
 	// been created again and counted generations from the start, so a lower one does not mean that it is
 	// behind. A report that is not behind clears the field, as does a write after the node has reported.
@@ -60,6 +62,9 @@ func StreamLabels(spec *StreamSpec, status *StreamStatus) map[string]string {
 	}
 	if spec.Claim != nil {
 		l[LabelRollout] = spec.Claim.Rollout
+	}
+	if spec.Replica != nil {
+		l[LabelReplica] = spec.Replica.Stream
 	}
 	if Diverged(spec, status) {
 		l[LabelDiverged] = "true"

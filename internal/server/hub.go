@@ -10,6 +10,7 @@ import (
 	"freehold.dev/freehold/internal/hub/agentapi"
 	hubapi "freehold.dev/freehold/internal/hub/api"
 	hubcontroller "freehold.dev/freehold/internal/hub/controller"
+	"freehold.dev/freehold/internal/hub/lease"
 	"freehold.dev/freehold/internal/hub/ledger"
 	"freehold.dev/freehold/internal/hub/presence"
 	"freehold.dev/freehold/internal/hub/recovery"
@@ -22,13 +23,16 @@ import (
 type hubPlane struct {
 	ledger   *ledger.Ledger
 	presence *presence.Registry
+	leases   *lease.Keeper
 }
 
 func (s *Server) buildHub(context.Context) error {
 	s.hub = hubPlane{ledger: ledger.New(ledger.Config{}), presence: presence.New(time.Now)}
+	s.hub.leases = lease.New(time.Now, s.hub.presence.FirstFullReport)
 	rollouts := &rollout.Controller{
 		Store: s.Store, Ledger: s.hub.ledger, Logger: s.Logger,
 		LastReport: s.hub.presence.LastReport, FirstFullReport: s.hub.presence.FirstFullReport, Traffic: s.hub.presence.Traffic,
+		LeaseActivity: s.hub.leases.Activity, Backlog: s.hub.presence.Backlog,
 	}
 	diverged := &recovery.Controller{Store: s.Store, Ledger: s.hub.ledger, Linter: s.linter, FetchConfig: s.hub.presence.Config}
 	if err := errors.Join(rollouts.Add(s.controllers), diverged.Add(s.controllers)); err != nil {
@@ -58,7 +62,7 @@ func (s *Server) serveHub(mux *http.ServeMux, config rest.Config) ([]*rest.API, 
 	agents, err := agentapi.New(mux, agentapi.Config{
 		Store: s.Store, Ledger: s.hub.ledger, Presence: s.hub.presence, Key: s.rootKey.Key(agentapi.SessionKeyPurpose),
 		Version: s.config.Version, Logger: s.Logger, Metrics: config.Metrics, Leader: config.Leader,
-		Registry: s.metrics, Audit: s.audit.Record,
+		Registry: s.metrics, Audit: s.audit.Record, Leases: s.hub.leases,
 	})
 	if err != nil {
 		return nil, err

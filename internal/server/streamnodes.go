@@ -68,7 +68,7 @@ func admitStreamNodes(s *Server, d *resource.Definition[atlasv1.VirtualMachineSp
 			if err := checkNodeProtection(r, vm.Name); err != nil {
 				return nil, err
 			}
-			list = append(list, meta.Consequence{Effect: meta.EffectDelete, Kind: "Node", Name: vm.Name, Message: "its streams end without draining"})
+			list = append(list, meta.Consequence{Effect: meta.EffectDelete, Kind: "Node", Name: vm.Name, Message: "its streams end without draining, and their buffers and dead letters are lost"})
 		}
 		return list, nil
 	}

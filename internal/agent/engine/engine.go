@@ -44,6 +44,9 @@ type Spec struct {
 	Exported []string
 	// Limits are the node's limits. The config may set lower ones.
 	Limits Limits
+	// Lease, if set, returns the time by which the run must have ended, even without an agent. See
+	// [LeasedRun].
+	Lease func() time.Duration
 	// Log receives the run's output. It is safe for concurrent use and returns promptly.
 	Log func(source, line string)
 	// Health is called whenever the run's health changes, and not after Done is closed.

@@ -84,6 +84,11 @@ func (c nodes) object(ctx context.Context, n *hubv1.Node, nodeConfig *hubv1.Stre
 	} else if online && desired.Generation > 0 && nodeConfig.Convergence != hubv1.ConvergenceInSync {
 		status.Status = readiness(nodeConfig)
 	}
+	if n.Drain {
+		status.Summary += " (draining)"
+	} else if n.Unschedulable {
+		status.Summary += " (cordoned)"
+	}
 	for _, cond := range n.Conditions {
 		status.Conditions = append(status.Conditions, meta.Condition{
 			Type: cond.Type, Status: meta.ConditionTrue, Message: cond.Message, LastTransitionTime: cond.Since,

@@ -98,6 +98,7 @@ and is resumed if it is paused or canceled. To set the strategy, use a Rollout m
 	}
 	configVersion := a.configSourceFlags(cmd, "")
 	selector := cmd.Flags().StringP("selector", "l", "", "label selector for the nodes; '' selects all")
+	replicas := cmd.Flags().Int("replicas", 0, "run on this many of the selected nodes, and move when one fails; default: unchanged, or all nodes")
 	var wait bool
 	var timeout time.Duration
 	cmdutil.WaitFlags(cmd, &wait, &timeout, false, "show progress until the rollout ends")
@@ -108,10 +109,15 @@ and is resumed if it is paused or canceled. To set the strategy, use a Rollout m
 		}
 		outcome := "configured"
 		selected := cmd.Flags().Changed("selector")
+		var count *int
+		if cmd.Flags().Changed("replicas") {
+			count = replicas
+		}
 		_, err = client.Rollouts(c).Modify(ctx, name, func(r *hubv1.Rollout) error {
 			if selected {
 				r.Spec.Selector = *selector
 			}
+			r.Spec.Replicas = cmp.Or(count, r.Spec.Replicas)
 			// Starting the version that failed is a request to retry it.
 			if r.Spec.ConfigVersion == version && r.Status.Failure != nil {
 				r.Spec.Retries++
@@ -130,7 +136,7 @@ and is resumed if it is paused or canceled. To set the strategy, use a Rollout m
 			outcome = "created"
 			_, err = client.Rollouts(c).Create(ctx, &hubv1.Rollout{
 				Metadata: meta.Metadata{Name: name},
-				Spec:     hubv1.RolloutSpec{Selector: *selector, ConfigVersion: version},
+				Spec:     hubv1.RolloutSpec{Selector: *selector, Replicas: count, ConfigVersion: version},
 			})
 		}
 		if err != nil {

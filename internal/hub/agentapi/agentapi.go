@@ -16,6 +16,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"freehold.dev/freehold/internal/hub/lease"
 	"freehold.dev/freehold/internal/hub/ledger"
 	"freehold.dev/freehold/internal/hub/presence"
 	"freehold.dev/freehold/internal/hub/problem"
@@ -36,6 +37,8 @@ type Config struct {
 	Store    store.Store
 	Ledger   *ledger.Ledger
 	Presence *presence.Registry
+	// Leases defaults to a keeper that nothing else reads.
+	Leases *lease.Keeper
 	// Key is the 32-byte key that signs tokens.
 	Key     []byte
 	Version string
@@ -71,6 +74,9 @@ func New(mux *http.ServeMux, c Config) (*rest.API, error) {
 	if c.Now == nil {
 		c.Now = time.Now
 	}
+	if c.Leases == nil {
+		c.Leases = lease.New(c.Now, c.Presence.FirstFullReport)
+	}
 	s := &service{Config: c, tokens: newTokens(c.Key, c.Now), failures: c.Limits.newLimiter(c.Now)}
 	s.budget = ratelimit.New[string](cmp.Or(c.WriteBurst, budgetBurst), budgetRefill, c.Now)
 	var err error
@@ -85,6 +91,7 @@ func New(mux *http.ServeMux, c Config) (*rest.API, error) {
 	s.registerCredentials()
 	s.registerReports()
 	s.registerCommands()
+	s.registerLeases()
 	s.registerConfigs()
 	s.registerRequests()
 	return s.api, nil

@@ -52,7 +52,7 @@ func (s *service) registerNodes(a *rest.API) {
 	rest.Register(a, tag.write(http.MethodPost, nodesPath, "register-node", http.StatusCreated, "Register a node",
 		"The response contains the agent's enrollment token, which cannot be retrieved later."), s.registerNode)
 	rest.Register(a, tag.get(nodePath, "get-node", "Get a node"), s.getNode)
-	rest.Register(a, tag.write(http.MethodPatch, nodePath, "label-node", http.StatusOK, "Change a node's labels or annotations",
+	rest.Register(a, tag.write(http.MethodPatch, nodePath, "label-node", http.StatusOK, "Label, annotate, cordon or drain a node",
 		"Rollouts select nodes by their labels."), s.labelNode)
 	rest.Register(a, tag.write(http.MethodDelete, nodePath, "delete-node", http.StatusAccepted, "Delete a node",
 		"Stops the node's streams and deletes the node once its agent reports them absent. "+
@@ -175,11 +175,16 @@ func (s *service) labelNode(ctx context.Context, in *nodePatch) (*response[hubv1
 		if err := annotate(&n.Metadata, in.Body.Annotations, n.Deleting()); err != nil {
 			return nil, err
 		}
+		n.Spec.Unschedulable = *cmp.Or(in.Body.Unschedulable, &n.Spec.Unschedulable)
+		n.Spec.Drain = *cmp.Or(in.Body.Drain, &n.Spec.Drain)
 		if err := hub.Nodes.Update(tx, n); err != nil {
 			return nil, err
 		}
 		w, err := s.renderNode(tx, n)
 		detail := map[string]any{"labels": w.Labels}
+		if in.Body.Unschedulable != nil || in.Body.Drain != nil {
+			detail["unschedulable"], detail["drain"] = n.Spec.Unschedulable, n.Spec.Drain
+		}
 		if len(in.Body.Annotations) > 0 {
 			detail["protected"] = meta.Protected(n.Annotations)
 		}

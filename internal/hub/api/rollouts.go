@@ -37,7 +37,7 @@ func Rollouts(l *ledger.Ledger, linter Linter) resource.Kind {
 	return &resource.Definition[hubv1.RolloutSpec, hubv1.RolloutStatus]{
 		Info: &resource.Info{
 			Kind: "Rollout", Singular: "rollout", Plural: "rollouts", ShortNames: []string{"ro"},
-			Description: "A rollout runs one config version as a stream on every node that matches a selector. " +
+			Description: "A rollout runs one config version as a stream on every node that matches a selector, or on spec.replicas of them. " +
 				"It updates the nodes in waves, and rolls back if one fails.",
 			Loss:         "its streams keep running, but are no longer managed",
 			Storage:      hub.Rollouts.Kind,
@@ -47,7 +47,7 @@ func Rollouts(l *ledger.Ledger, linter Linter) resource.Kind {
 				"Paused": meta.HealthWarning, "RollingBack": meta.HealthWarning,
 				"NodesOffline": meta.HealthWarning, "NoNodes": meta.HealthWarning,
 				"Overridden": meta.HealthWarning, hubv1.ConditionConflict: meta.HealthWarning,
-				"Canceled": meta.HealthIdle,
+				"Canceled": meta.HealthIdle, "ReplicasUnavailable": meta.HealthWarning,
 			},
 			Columns: []meta.Column{
 				{Name: "STREAM", JSONPath: "{.spec.stream}"},
@@ -56,6 +56,8 @@ func Rollouts(l *ledger.Ledger, linter Linter) resource.Kind {
 				{Name: "UPDATED", JSONPath: "{.status.nodes.updated}/{.status.nodes.total}"},
 				{Name: "READY", JSONPath: `{.status.conditions[?(@.type=="Ready")].status}`},
 				{Name: "SELECTOR", JSONPath: "{.spec.selector}", Default: "<all>"},
+				{Name: "REPLICAS", JSONPath: "{.spec.replicas}", Default: "<all>", Wide: true},
+				{Name: "RUNNING-ON", JSONPath: `{.status.replicas.placements[?(@.state=="running")].node}`, Wide: true},
 				{Name: "STABLE", JSONPath: "{.status.stable.configVersion}", Wide: true},
 				{Name: "MESSAGE", JSONPath: "{.status.message}", Wide: true},
 			},
@@ -163,6 +165,9 @@ func validateRollout(c *rolloutChange) (field.ErrorList, error) {
 		errs = append(errs, field.TooLong(path.Child("selector"), "", maxSelector))
 	} else if _, err := labels.Parse(s.Selector); err != nil {
 		errs = append(errs, field.Invalid(path.Child("selector"), resource.Truncate(s.Selector), err.Error()))
+	}
+	if n := s.Replicas; n != nil && (*n < 0 || *n > hubv1.MaxReplicas) {
+		errs = append(errs, field.Invalid(path.Child("replicas"), *n, fmt.Sprintf("must be between 0 and %d", hubv1.MaxReplicas)))
 	}
 	states := []hubv1.RolloutState{hubv1.RolloutStateRunning, hubv1.RolloutStatePaused, hubv1.RolloutStateCanceled}
 	if !slices.Contains(states, s.State) {

@@ -22,6 +22,7 @@ func wireNode(n *hub.Node, streams map[hubv1.ConvergenceState]int) hubv1.Node {
 		NodeID: n.Name, State: n.Status.Presence, Since: n.Status.Since, Labels: hub.NodeLabels(n),
 		AgentVersion: n.Status.AgentVersion, ProtocolVersion: n.Status.ProtocolVersion,
 		Capabilities: nonNil(n.Status.Capabilities), Conditions: nonNil(n.Status.Conditions),
+		Unschedulable: n.Spec.Unschedulable, Drain: n.Spec.Drain,
 		Annotations: wireAnnotations(&n.Metadata), Streams: streams, Deleting: n.Deleting(), CreatedAt: n.CreatedAt,
 	}
 }

@@ -28,6 +28,9 @@ type Mutation struct {
 	Principal, CorrelationID string
 	// Claim, if set, replaces the stream's claim.
 	Claim *hub.Claim
+	// ByRollout makes Claim and Replica replace those of the stream, even if they are nil.
+	ByRollout bool
+	Replica   *hub.Replica
 	// Adopt reuses the node's generation if that is ahead and has the same target, so that the node
 	// needs no command.
 	Adopt bool
@@ -38,7 +41,7 @@ type Mutation struct {
 //
 // Errors: [hub.NotFoundError], [hub.GenerationConflictError], [hub.ValidationError],
 // [hub.ErrNotRunning], [hub.ErrNodeDeleting], [hub.ErrNoRollback], [hub.ErrDiverged], and a conflict
-// for the removal of a protected stream.
+// for the removal of a protected stream. It returns a [hub.NotPlacedError] for an extra replica.
 func (l *Ledger) Declare(tx store.Tx, m Mutation) (*hub.Intent, error) {
 	node, err := l.Node(tx, m.Node)
 	if err != nil {
@@ -71,10 +74,19 @@ func (l *Ledger) Declare(tx store.Tx, m Mutation) (*hub.Intent, error) {
 			return nil, err
 		}
 	}
+	replica, err := resolveReplica(tx, node, s, &m, &target)
+	if err != nil {
+		return nil, err
+	}
+	if replica != nil && target.State == hubv1.StateRunning && (s == nil || !hub.NeedsLease(s.Stream)) {
+		replica = new(*replica)
+		replica.StartedAt = nt.now
+	}
 	o, err := nt.declare(tx, s, target, &m)
 	if err != nil {
 		return nil, err
 	}
+	nt.streams[m.Resource].Spec.Replica = replica
 	return &o.Status, nt.save(tx)
 }
 
@@ -253,7 +265,7 @@ func (nt *nodeTxn) declare(tx store.Tx, s *stream, d hubv1.Desired, m *Mutation)
 		s.Annotations = nil // a later stream of the same name must not inherit them
 	}
 	s.changed = true
-	if m.Claim != nil {
+	if m.Claim != nil || m.ByRollout {
 		s.Spec.Claim = m.Claim
 	}
 	nt.updateStatus(s, o)

@@ -98,7 +98,7 @@ func dispatchOrder(a, b *operation) int {
 
 func command(i *hub.Intent, now time.Time) agentv1.Command {
 	c := agentv1.Command{
-		AttemptID: i.Attempt.ID, IntentID: i.ID, StreamID: i.Resource, Generation: i.Generation,
+		AttemptID: i.Attempt.ID, IntentID: i.ID, StreamID: i.Resource, Generation: i.Generation, Leased: i.Desired.Leased,
 		State: i.Desired.State, ConfigVersion: i.Desired.ConfigVersion, Digest: i.Desired.ConfigDigest,
 		ExpiresAt: i.Attempt.LeaseExpiresAt, ExpiresInMS: i.Attempt.LeaseExpiresAt.Sub(now).Milliseconds(),
 	}

@@ -234,7 +234,7 @@ func (nt *nodeTxn) countUndeclared() (n int, err error) {
 func observed(r *agentv1.StreamReport) *hubv1.Observed {
 	return &hubv1.Observed{
 		State: r.State, Generation: r.Generation, Target: r.Target, ConfigVersion: r.ConfigVersion, ConfigDigest: r.ConfigDigest,
-		CompletedActions: r.CompletedActions, InterruptedActions: r.InterruptedActions, Failure: r.Error,
+		CompletedActions: r.CompletedActions, InterruptedActions: r.InterruptedActions, Failure: r.Error, Leased: r.Leased,
 		HealthyConfigVersion: r.HealthyConfigVersion, Probation: r.Probation, Conditions: r.Conditions,
 	}
 }

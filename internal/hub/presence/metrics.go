@@ -152,6 +152,17 @@ func (r *Registry) Metrics(name, stream string) (api.StreamMetrics, bool) {
 	return m, !m.ReportedAt.IsZero()
 }
 
+// Backlog returns the latest backlog of a stream, or nil if its node has not reported it since the
+// server started.
+func (r *Registry) Backlog(name, stream string) *hubv1.Backlog {
+	_, listed := r.FirstFullReport(name)
+	m, ok := r.Metrics(name, stream)
+	if !ok && !listed {
+		return nil
+	}
+	return &m.Counters.Backlog
+}
+
 // History implements [api.Live].
 func (r *Registry) History(name, stream string) []hubv1.MetricsPoint {
 	r.mu.Lock()

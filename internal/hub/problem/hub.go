@@ -30,6 +30,7 @@ func FromError(err error) *rest.Problem {
 		notFound    *hub.NotFoundError
 		stale       *hub.GenerationConflictError
 		terminal    *hub.TerminalError
+		notPlaced   *hub.NotPlacedError
 		staleReport *hub.StaleReportError
 		invalid     *hub.ValidationError
 	)
@@ -38,6 +39,8 @@ func FromError(err error) *rest.Problem {
 		return New(http.StatusNotFound, hubv1.CodeNotFound, notFound.Error(), nil)
 	case errors.As(err, &stale):
 		return New(http.StatusPreconditionFailed, hubv1.CodeGenerationConflict, stale.Error(), conflictOf(stale))
+	case errors.As(err, &notPlaced):
+		return New(http.StatusConflict, hubv1.CodeConflict, notPlaced.Error(), nil)
 	case errors.As(err, &terminal):
 		return New(http.StatusConflict, hubv1.CodeOperationTerminal, terminal.Error(),
 			map[string]any{"intent_id": terminal.IntentID, "state": terminal.State})

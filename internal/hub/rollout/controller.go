@@ -15,6 +15,7 @@ import (
 	agentv1 "freehold.dev/freehold/api/agent"
 	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/hub"
+	"freehold.dev/freehold/internal/hub/lease"
 	"freehold.dev/freehold/internal/hub/ledger"
 	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/resource"
@@ -49,6 +50,9 @@ type Controller struct {
 	FirstFullReport func(node string) (time.Time, bool)
 	// Traffic returns what is known about the messages of a stream.
 	Traffic func(node, stream string) hub.Traffic
+	// LeaseActivity and Backlog supply [Hosting]. Only rollouts with replicas need them.
+	LeaseActivity func(node, stream string) lease.Activity
+	Backlog       func(node, stream string) *hubv1.Backlog
 
 	manager *reconcile.Manager
 	started time.Time
@@ -67,6 +71,7 @@ func (c *Controller) Add(m *reconcile.Manager) error {
 			{Query: store.Query{Kind: hub.Rollouts.Kind.Name}, Keys: streamOfRollout},
 			{Query: store.Query{Kind: hub.Streams.Kind.Name, Selector: labels.NewSelector().Add(*claimed)}, Keys: streamID},
 			{Query: store.Query{Kind: hub.Streams.Kind.Name, Selector: labels.SelectorFromSet(labels.Set{hub.LabelDiverged: "true"})}, Keys: streamID},
+			{Query: replicaQuery(""), Keys: streamID},
 			{Query: store.Query{Kind: hub.Nodes.Kind.Name}, Keys: func(store.Event) []string { return []string{nodesKey} }},
 		},
 	})
@@ -97,7 +102,10 @@ func (c *Controller) Reconcile(ctx context.Context, stream string) (reconcile.Re
 			return err
 		}
 		nodes, err = c.loadNodes(r, stream, asOf)
-		return err
+		if err != nil {
+			return err
+		}
+		return c.loadHosting(r, stream, rollouts, nodes)
 	})
 	if err != nil {
 		return reconcile.Result{}, err
@@ -214,10 +222,11 @@ func (c *Controller) apply(ctx context.Context, stream string, rollouts []*hub.R
 			n := step.Node
 			nodeRevision, nodeErr := revisionOf(tx, hub.Nodes.Kind, n.Name)
 			streamRevision, streamErr := revisionOf(tx, hub.Streams.Kind, hubv1.StreamName(n.Name, stream))
-			if err := cmp.Or(nodeErr, streamErr); err != nil {
+			crowded, loadErr := loadChanged(tx, step)
+			if err := cmp.Or(nodeErr, streamErr, loadErr); err != nil {
 				return err
 			}
-			if nodeRevision != n.Revision || streamRevision != n.Stream.Revision {
+			if crowded || nodeRevision != n.Revision || streamRevision != n.Stream.Revision {
 				skipped = true
 			} else if err := c.take(tx, stream, step); err != nil {
 				return err
@@ -242,11 +251,14 @@ func revisionOf(r store.Reader, kind store.Kind, name string) (int64, error) {
 
 func (c *Controller) take(tx store.Tx, stream string, step Step) error {
 	if step.Verb == "" {
-		return c.Ledger.SetClaim(tx, step.Node.Stream, step.Claim)
+		s := step.Node.Stream
+		s.Spec.Replica = step.Replica
+		return c.Ledger.SetClaim(tx, s, step.Claim)
 	}
 	_, err := c.Ledger.Declare(tx, ledger.Mutation{
 		Node: step.Node.Name, Resource: stream, Verb: step.Verb, State: step.State, ConfigVersion: step.ConfigVersion,
-		Principal: "rollout/" + step.Claim.Rollout, CorrelationID: "rollout-" + step.Claim.Rollout, Claim: step.Claim,
+		Principal: "rollout/" + step.Rollout, CorrelationID: "rollout-" + step.Rollout, Claim: step.Claim,
+		ByRollout: true, Replica: step.Replica,
 	})
 	return err
 }

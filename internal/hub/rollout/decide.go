@@ -38,6 +38,11 @@ type Step struct {
 	Node *Node
 	// Claim replaces the stream's claim. If it is nil, the stream is released.
 	Claim *hub.Claim
+	// Replica replaces the stream's replica record. Places means that the node gets a new replica.
+	Replica *hub.Replica
+	Places  bool
+	// Rollout is the name of the rollout that declares.
+	Rollout string
 	// Verb, if set, declares State and ConfigVersion.
 	Verb          hubv1.Verb
 	State         hubv1.State
@@ -62,14 +67,14 @@ func Decide(rollouts []*hub.Rollout, nodes []*Node, clock Clock) Plan {
 		plan.After = reconcile.Sooner(plan.After, d.after)
 	}
 	for _, m := range members {
-		if m.step.Verb != "" || !sameClaim(m.Stream.Spec.Claim, m.step.Claim) {
+		if m.step.Verb != "" || !same(m.Stream.Spec.Claim, m.step.Claim) || !same(m.Stream.Spec.Replica, m.step.Replica) {
 			plan.Steps = append(plan.Steps, m.step)
 		}
 	}
 	return plan
 }
 
-func sameClaim(a, b *hub.Claim) bool {
+func same[T comparable](a, b *T) bool {
 	if a == nil || b == nil {
 		return a == b
 	}
@@ -80,20 +85,30 @@ func sameClaim(a, b *hub.Claim) bool {
 // one that selects it. The others only report the conflict, so rollouts never fight.
 func assign(n *Node, decisions []*decision) *member {
 	m := &member{Node: n, step: Step{Node: n}}
-	set := labels.Set(hub.NodeLabels(n.Node))
+	if r := n.Stream.Spec.Replica; r != nil {
+		m.step.Replica = new(*r)
+	}
 	var owner *decision
 	var matching []*decision
 	for _, d := range decisions {
-		if n.Deleting() || !d.selector.Matches(set) {
+		if n.Deleting() || (!d.selects(n) && !d.holds(n)) {
 			continue
 		}
 		matching = append(matching, d)
+		if d.holds(n) {
+			owner = d
+		}
 		if c := n.Stream.Spec.Claim; c != nil && c.UID == d.UID {
 			owner = d
 			m.step.Claim = new(*c)
 		}
 	}
 	if len(matching) == 0 {
+		for _, d := range decisions {
+			if r := m.step.Replica; r != nil && r.Rollout == d.Name {
+				d.placement.former = append(d.placement.former, m)
+			}
+		}
 		return m
 	}
 	owner = cmp.Or(owner, matching[0])
@@ -105,6 +120,10 @@ func assign(n *Node, decisions []*decision) *member {
 		}
 	}
 	return m
+}
+
+func (d *decision) selects(n *Node) bool {
+	return d.selector.Matches(labels.Set(hub.NodeLabels(n.Node)))
 }
 
 type nodeState int
@@ -133,6 +152,8 @@ type member struct {
 	cause *hubv1.RolloutProblem
 	// comparison is the zero value if the node's messages are not compared.
 	comparison hubv1.RolloutComparison
+	// move says what the move of the node's replica waits for.
+	move string
 }
 
 // decision is the evaluation of one rollout.
@@ -150,6 +171,8 @@ type decision struct {
 	diverged, unverified string
 	// waiting describes a temporary reason to change no further node.
 	waiting string
+
+	placement placement
 
 	status hubv1.RolloutStatus
 	after  time.Duration
@@ -188,6 +211,7 @@ func (d *decision) decide() {
 			d.after = reconcile.Sooner(d.after, silentRecheck)
 		}
 	}
+	d.selectReplicas()
 	switch {
 	case d.Spec.State == hubv1.RolloutStateCanceled:
 		s.Phase = hubv1.RolloutCanceled
@@ -199,6 +223,7 @@ func (d *decision) decide() {
 	default:
 		d.progress()
 	}
+	d.placeReplicas()
 	d.report()
 }
 
@@ -418,7 +443,7 @@ func (d *decision) deadline() time.Duration {
 // await applies the progress deadline to a node that is not healthy yet. A change in the stream's
 // convergence extends the deadline, by at most the soak time in total.
 func (d *decision) await(m *member) (nodeState, *hubv1.RolloutProblem) {
-	began := latest(m.step.Claim.At, m.Status.Since, d.Started)
+	began := latest(m.step.Claim.At, m.Status.Since, d.Started, m.Hosting.Lease.WaitedAt)
 	c := m.Stream.Status.Convergence
 	if m.step.Claim.Previous.Outage && m.inSync() {
 		began = latest(began, c.Since) // the outage may have outlasted the deadline
@@ -454,6 +479,8 @@ func (d *decision) start(target hubv1.RolloutRevision, limit int) {
 		case m.state == updating || m.state == soaking || m.state == passed:
 			begun = append(begun, m)
 		case m.state != pending:
+		case d.settling(m):
+			d.waiting = cmp.Or(d.waiting, fmt.Sprintf("the new replica on node %s runs the stable version for %s before its update", m.Name, settleTime))
 		case d.baseline(m).Unhealthy:
 			last = append(last, m)
 		case d.unfinished(m) && !m.healthy(m.step.Claim.ConfigVersion):
@@ -507,6 +534,7 @@ func (d *decision) claim(m *member, target hubv1.RolloutRevision) {
 }
 
 func (d *decision) declare(m *member, verb hubv1.Verb, state hubv1.State, version string) {
+	m.step.Rollout = d.Name
 	m.step.Verb = verb
 	m.step.State = state
 	m.step.ConfigVersion = version

@@ -46,6 +46,7 @@ func (d *decision) acceptedAt(reason string) time.Time {
 // hold reports whether one of the members keeps the rollout from changing further nodes, and records why.
 func (d *decision) hold(members []*member) bool {
 	s := &d.status
+	s.Halt = cmp.Or(s.Halt, d.placement.halt)
 	for _, m := range members {
 		switch {
 		case m.state == halted:
@@ -134,6 +135,8 @@ func (d *decision) describeHalt() string {
 	halt := d.status.Halt
 	var remedy string
 	switch {
+	case halt == d.placement.halt:
+		remedy = "correct the config or, if it was not the cause: freehold rollout accept "
 	case halt.Reason == hubv1.ReasonNodeLost:
 		remedy = "bring the node back, delete it, or continue without it: freehold rollout accept "
 	case halt.Reason == hubv1.ReasonOutage:

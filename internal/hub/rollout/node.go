@@ -25,6 +25,8 @@ type Node struct {
 	ReportAge time.Duration
 	// Unverified is set until the node has sent a full report since the server started.
 	Unverified bool
+	// Hosting is set only if a rollout of the stream has replicas.
+	Hosting Hosting
 }
 
 func (n *Node) online() bool { return n.Status.Presence == hubv1.PresenceOnline }

@@ -21,6 +21,7 @@ func (d *decision) report() {
 	s := &d.status
 	n := d.count()
 	s.ObservedGeneration = d.Generation
+	s.Replicas = d.replicaStatus()
 	s.Nodes = hubv1.RolloutNodes{
 		Total: len(d.members) + len(d.lost), Updated: n[passed], Soaking: n[soaking], Updating: n[updating], Pending: n[pending],
 		Offline: n[offline], Failed: n[failed] + n[recovering] + n[halted], Overridden: n[overridden], Conflicting: len(d.lost),
@@ -50,6 +51,8 @@ func (d *decision) report() {
 	meta.SetCondition(&s.Conditions, ready, d.Now)
 	d.setCondition(stalled, meta.ConditionStalled, ready.Reason, s.Message)
 	d.setCondition(conflict != "", hubv1.ConditionConflict, "SelectorsOverlap", conflict)
+	left := d.backlogLeft()
+	d.setCondition(left != "", hubv1.ConditionBacklogLeft, "ReplicaStopped", left)
 }
 
 // setCondition adds a condition that is True, or removes it.
@@ -69,6 +72,7 @@ const reasonCompleted = "Completed"
 func (d *decision) summarize(n [numStates]int) (reason, message string, stalled bool) {
 	s := &d.status
 	version := s.Current.ConfigVersion
+	replicaReason, replicaMessage := d.summarizeReplicas(n)
 	if s.Phase == hubv1.RolloutRestarting {
 		version = "the restarted stream"
 	}
@@ -93,6 +97,8 @@ func (d *decision) summarize(n [numStates]int) (reason, message string, stalled 
 		return "Halted", d.describeHalt(), true
 	case d.waiting != "":
 		return meta.ReasonReconciling, d.stage() + d.waiting, false
+	case replicaReason != "":
+		return replicaReason, replicaMessage, false
 	case n[updating] > 0:
 		return meta.ReasonReconciling, d.stage() + fmt.Sprintf("waiting for %s to become healthy on %s", version, d.names(updating)), false
 	case d.awaitsVerdict():

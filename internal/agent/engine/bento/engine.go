@@ -111,7 +111,7 @@ func (e *Engine) Start(ctx context.Context, s engine.Spec) (engine.Run, error) {
 	r.process, err = e.config.Supervisor.Start(ctx, supervise.Program{
 		Token: s.Token, Argv: e.config.Command, Env: append(slices.Clone(e.config.Env), "FREEHOLD_STREAM="+s.Stream, engine.StateDirVariable+"="+s.StateDir),
 		Input: input, StopSignal: syscall.SIGTERM, StopTimeout: j.Grace + forceAfter,
-		Limits: s.Limits, LogPrefix: `{"log":`, Metadata: s.Metadata, Observer: r.observer(),
+		Limits: s.Limits, LogPrefix: `{"log":`, Metadata: s.Metadata, Lease: s.Lease, Observer: r.observer(),
 	})
 	if err != nil {
 		return nil, engine.Errorf(hubv1.ClassTransient, "start_failed", "%v", err)

@@ -115,7 +115,7 @@ func (e *Engine) program(s engine.Spec) (c Content, p supervise.Program, err err
 		Token: s.Token, Argv: append([]string{command}, c.Args...), Env: env, Dir: c.Workdir,
 		StopSignal: syscall.Signal(c.StopSignal), StopTimeout: time.Duration(c.StopTimeout), StopGroup: true,
 		Limits:   c.Limits.Engine().Min(s.Limits),
-		Metadata: s.Metadata, Observer: observer(s),
+		Metadata: s.Metadata, Lease: s.Lease, Observer: observer(s),
 	}, nil
 }
 

@@ -9,4 +9,8 @@
 // If the shim dies, the kernel kills the program's main process, and [Supervisor.Clean] finds the
 // rest by their cgroup or by the token in their environment. A process escapes only if the shim is
 // killed and the process has both replaced its environment and left its cgroup.
+//
+// A program with a lease ends with it, whether or not an agent is attached. Kernel timers resume a
+// suspended shim in time, and kill one that has not ended the program. The death of such a shim kills
+// the program's whole process group.
 package supervise

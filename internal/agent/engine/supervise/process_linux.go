@@ -92,6 +92,9 @@ func (p *Process) launch(ctx context.Context, program Program) (event, error) {
 		StopSignal: int(program.StopSignal), StopGroup: program.StopGroup,
 		Status: program.Status != nil, LogPrefix: program.LogPrefix, ShimProcsFiles: s.cgroups.Self().ProcsFiles(),
 	}
+	if program.Lease != nil {
+		start.Lease = new(program.Lease())
+	}
 	if program.Metadata != nil {
 		start.Run.Metadata = program.Metadata()
 	}

@@ -47,6 +47,8 @@ type command struct {
 	// Stop sends the stop signal and kills the program after this long.
 	Stop time.Duration `json:"stop,omitempty"`
 	Kill bool          `json:"kill,omitempty"`
+	// Lease postpones the end of the lease to this time since boot.
+	Lease time.Duration `json:"lease,omitempty"`
 }
 
 type startCommand struct {
@@ -64,6 +66,8 @@ type startCommand struct {
 	// ShimProcsFiles lists cgroup.procs files. The shim enters the run's cgroup to fork the program, and then
 	// leaves it again by adding itself to these files.
 	ShimProcsFiles []string `json:"shim_procs_files,omitempty"`
+	// Lease, if set, is the time since boot by which the program must have ended.
+	Lease *time.Duration `json:"lease,omitempty"`
 }
 
 // runInfo is the part of a run's description that every attached agent needs.
@@ -111,6 +115,8 @@ type state struct {
 	// Status is the program's latest snapshot.
 	Status   string `json:"status,omitempty"`
 	Stopping bool   `json:"stopping,omitempty"`
+	// Lease is the end of the lease, if any. The exit file omits it.
+	Lease time.Duration `json:"lease,omitempty"`
 	// Exit and CPU are set once all processes have exited.
 	Exit *Exit         `json:"exit,omitempty"`
 	CPU  time.Duration `json:"cpu,omitempty"`
@@ -171,6 +177,8 @@ type Program struct {
 	StopTimeout time.Duration
 	StopGroup   bool
 	Limits      engine.Limits
+	// Lease is as in [engine.Spec].
+	Lease func() time.Duration
 	// LogPrefix marks the status lines that are log entries; see [Observer.Status].
 	LogPrefix string
 	// Metadata, if set, returns data that the shim keeps in memory for [Observer.RestoreMetadata].

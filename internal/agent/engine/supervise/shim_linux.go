@@ -59,7 +59,7 @@ func Main() int {
 		config: *request.Start, outbox: newOutbox(),
 		childless: make(chan struct{}), quit: make(chan struct{}), detached: make(chan struct{}, 1),
 	}
-	if err := s.start(); err != nil {
+	if err := s.startFenced(); err != nil {
 		e := event{Version: protocolVersion, Failed: err.Error()}
 		var errno syscall.Errno
 		if errors.As(err, &errno) {
@@ -85,6 +85,8 @@ type shim struct {
 	pid     int
 	outbox  *outbox
 	readers sync.WaitGroup
+	// fence is nil unless the program runs under a lease.
+	fence *fence
 	// childless is closed when the last descendant has been reaped.
 	childless chan struct{}
 	// quit is closed when the shim no longer has to wait for an agent.
@@ -229,6 +231,8 @@ func (s *shim) attach(c *connection) {
 				return
 			case request.Kill:
 				s.kill()
+			case request.Lease > 0:
+				s.extendLease(request.Lease)
 			case request.Stop > 0:
 				s.stop(request.Stop)
 			}
@@ -301,6 +305,7 @@ func (s *shim) finish() {
 // recordCompletion writes the exit file. If that fails, the state is still available until the
 // shim exits.
 func (s *shim) recordCompletion(final state) {
+	final.Lease = 0 // it must survive neither a reboot nor a copy of the disk
 	var snapshot map[string]any
 	decoder := json.NewDecoder(strings.NewReader(final.Status))
 	decoder.UseNumber()

@@ -32,12 +32,19 @@ export const addNode = {
   equivalent: (values) => cli("create", "node", values.name || "NAME", { labels: labelsFlag(values.labels) }),
 };
 
+/** @param {API.Node} node */
+function replicaPolicy(node) {
+  if (node.drain) return "Draining";
+  return node.unschedulable ? "Cordoned" : "Accepted";
+}
+
 /** @param {UI.TabProps<"Node">} props */
 function Overview({ target: { name: parent }, object: node }) {
   const facts = {
     State: html`${label(node.state)} since ${time(node.since)}`,
     "Last report": time(node.last_report_at),
     Agent: node.agent_version,
+    Replicas: replicaPolicy(node),
     Capabilities: node.capabilities?.join(", "),
   };
   const create = html`<${ActionButton}
@@ -115,6 +122,33 @@ function editLabels(target, node) {
   };
 }
 
+/**
+ * @param {UI.Ref<"Node">} target
+ * @param {API.Node} node
+ * @returns {UI.Actions}
+ */
+function drainActions(target, node) {
+  /**
+   * @param {string} label
+   * @param {string} intro
+   * @param {API.NodePatch} change
+   */
+  const action = (label, intro, change) => ({
+    label,
+    intro,
+    title: `${label} ${target.name}`,
+    submit: () => api.patch(objectPath(target), change, { headers: { "Content-Type": "application/json" } }),
+    equivalent: () => cli(label.toLowerCase(), "node", target.name),
+  });
+  return [
+    !node.drain &&
+      action("Drain", "Moves the node's replicas to other nodes. Its other streams keep running.", { drain: true }),
+    node.drain || node.unschedulable
+      ? action("Uncordon", "The node takes replicas again, and its drain ends.", { drain: false, unschedulable: false })
+      : action("Cordon", "The node takes no new replicas. Its streams keep running.", { unschedulable: true }),
+  ];
+}
+
 /** @type {UI.Views} */
 export const nodeViews = {
   Node: {
@@ -124,6 +158,7 @@ export const nodeViews = {
     tabs: () => ({ config: ["Configuration", NodeConfig] }),
     actions: (target, node) => [
       editLabels(target, node),
+      ...drainActions(target, node),
       {
         label: "New enrollment token",
         intro: "Using the new token revokes the node's current credentials.",

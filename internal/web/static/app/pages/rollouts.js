@@ -12,14 +12,26 @@ import { checkConfig, engineField, exampleConfig, lintConfig, useConfig } from "
 
 /** @typedef {UI.Values<Pick<API.RolloutSpec, "engine">>} RolloutValues */
 
+/** @type {UI.Field} */
+const replicasField = {
+  name: "replicas",
+  label: "Replicas",
+  type: "number",
+  path: "spec.replicas",
+  placeholder: "One on each selected node",
+  help: "Replicas move when their node fails, and stop if the server is unreachable for about 40 seconds.",
+  attributes: { min: 0 },
+};
+
 /**
  * @param {RolloutValues} values
  * @param {string} config
  */
-function manifest({ name, selector, engine, canary, waves, soak }, config) {
+function manifest({ name, selector, replicas, engine, canary, waves, soak }, config) {
   const amounts = waves.split(/[\s,]+/).filter(Boolean);
   const spec = {
     selector: selector || undefined,
+    replicas: replicas ? Number(replicas) : undefined,
     canary: canary || undefined,
     waves: amounts.length ? amounts : undefined,
     soakSeconds: soak ? Number(soak) : undefined,
@@ -49,6 +61,7 @@ const New = () => html`
     fields=${[
       nameField,
       { name: "selector", label: "Node selector", path: "spec.selector", placeholder: "All nodes" },
+      replicasField,
       engineField,
       {
         name: "canary",
@@ -125,6 +138,18 @@ function Comparisons({ comparisons }) {
 /** The reasons for a halt that an operator can accept. */
 const acceptable = ["throughput_dropped", "no_baseline", "outage", "node_lost"];
 
+/** @param {{replicas: API.RolloutReplicas}} props */
+function Replicas({ replicas: { running, desired, placements = [] } }) {
+  /** @type {UI.Columns<API.ReplicaPlacement>} */
+  const columns = [
+    ["Node", (p) => link("Node", p.node)],
+    ["State", (p) => label(p.state)],
+    ["Message", (p) => p.message],
+  ];
+  const title = `Replicas: ${running} of ${desired} running`;
+  return html`<${Card} title=${title}><${Table} columns=${columns} rows=${placements} /><//>`;
+}
+
 /** @param {UI.TabProps<"Rollout">} props */
 function Overview({ target, object: { spec, status } }) {
   const { total = 0, ...states } = status.nodes ?? {};
@@ -156,6 +181,7 @@ function Overview({ target, object: { spec, status } }) {
       ><${Facts} of=${facts} />
       <div class="padded"><${Bar} format=${String} name="Nodes updated" value=${states.updated} max=${total} /></div
     ><//>
+    ${status.replicas && html`<${Replicas} replicas=${status.replicas} />`}
     ${problems.length > 0 && html`<${Card} title="Problems"><${Table} columns=${columns} rows=${problems} /><//>`}
     ${comparisons.length > 0 && html`<${Comparisons} comparisons=${comparisons} />`}
     <${ObjectCard}

@@ -1,0 +1,109 @@
+package hub
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	hubv1 "freehold.dev/freehold/api/hub"
+	"freehold.dev/freehold/client"
+	"freehold.dev/freehold/internal/cli/cmdutil"
+	"freehold.dev/freehold/internal/cli/resource"
+)
+
+// drainPoll is how often "drain node --wait" reads the rollouts.
+const drainPoll = 500 * time.Millisecond
+
+func (a *app) cordonCommand() *cobra.Command {
+	cmd := &cobra.Command{Use: "node NAME", Short: "Place no further replicas on a node; its streams keep running"}
+	return a.Action(cmd, "", func(ctx context.Context, c *client.Client, t resource.Target) error {
+		return a.patchNode(ctx, c, t, "cordoned", hubv1.NodePatch{Unschedulable: new(true)})
+	})
+}
+
+func (a *app) uncordonCommand() *cobra.Command {
+	cmd := &cobra.Command{Use: "node NAME", Short: "Let a node take replicas again, and end its drain"}
+	return a.Action(cmd, "", func(ctx context.Context, c *client.Client, t resource.Target) error {
+		return a.patchNode(ctx, c, t, "uncordoned", hubv1.NodePatch{Unschedulable: new(false), Drain: new(false)})
+	})
+}
+
+func (a *app) drainCommand() *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "node NAME",
+		Short: "Move all replicas off a node",
+		Long: "Move the replicas of rollouts to other nodes, and place no further ones on this one. Other streams keep\n" +
+			"running, as does a replica that no node can take. The drain lasts until 'freehold uncordon node NAME'.",
+		Example: "  freehold drain node edge-2 --wait",
+	}
+	var wait bool
+	var timeout time.Duration
+	cmdutil.WaitFlags(cmd, &wait, &timeout, false, "wait until the node runs no replicas")
+	return a.Action(cmd, "", func(ctx context.Context, c *client.Client, t resource.Target) error {
+		if err := a.patchNode(ctx, c, t, "is draining", hubv1.NodePatch{Drain: new(true)}); err != nil || !wait {
+			return err
+		}
+		ctx, cancel := cmdutil.WithTimeout(ctx, timeout)
+		defer cancel()
+		if err := a.awaitDrain(ctx, c, t.Name); err != nil {
+			return fmt.Errorf("drain node %s: %w", t.Name, err)
+		}
+		a.Printf("%s drained\n", t)
+		return nil
+	})
+}
+
+func (a *app) patchNode(ctx context.Context, c *client.Client, t resource.Target, outcome string, patch hubv1.NodePatch) error {
+	if _, err := c.Hub().PatchNode(ctx, t.Name, patch, client.MutationOptions{}); err != nil {
+		return err
+	}
+	a.Printf("%s %s\n", t, outcome)
+	return nil
+}
+
+func (a *app) awaitDrain(ctx context.Context, c *client.Client, node string) error {
+	shown := ""
+	for {
+		rollouts, err := client.Rollouts(c).List(ctx, client.ListOptions{})
+		if err != nil {
+			return err
+		}
+		waiting, warnings := drainProgress(rollouts.Items, node)
+		if waiting == "" {
+			for _, warning := range warnings {
+				a.Notef("Warning: %s\n", warning)
+			}
+			return nil
+		}
+		if waiting != shown {
+			a.Notef("%s\n", waiting)
+			shown = waiting
+		}
+		if err := cmdutil.Sleep(ctx, drainPoll); err != nil {
+			return fmt.Errorf("%w: %s", err, waiting)
+		}
+	}
+}
+
+// drainProgress returns what the drain of a node waits for, or "", and what stopped replicas leave there.
+func drainProgress(rollouts []hubv1.Rollout, node string) (waiting string, warnings []string) {
+	for _, r := range rollouts {
+		if r.Status.Replicas == nil {
+			continue
+		}
+		for _, p := range r.Status.Replicas.Placements {
+			text := fmt.Sprintf("rollout %s on node %s: %s", r.Metadata.Name, node, cmp.Or(p.Message, string(p.State)))
+			switch {
+			case p.Node != node || p.State == hubv1.PlacementCompleted:
+			case p.State == hubv1.PlacementStopped:
+				warnings = append(warnings, text)
+			default:
+				waiting = cmp.Or(waiting, text)
+			}
+		}
+	}
+	return waiting, warnings
+}

@@ -1,0 +1,117 @@
+package rollout
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+
+	hubv1 "freehold.dev/freehold/api/hub"
+	"freehold.dev/freehold/internal/hub"
+	"freehold.dev/freehold/internal/hub/lease"
+)
+
+// Hosting is what placement needs to know about a node, beyond its stored state.
+type Hosting struct {
+	// Load is the number of replicas on the node, of all rollouts.
+	Load int
+	// Lease holds the node's latest requests for the stream's lease.
+	Lease lease.Activity
+	// Backlog is the stream's backlog, or nil if the node has not reported it since the server started.
+	Backlog *hubv1.Backlog
+	// Unsupported holds the rollouts' config versions whose engine the node lacks.
+	Unsupported []string
+}
+
+// rankTargets returns the nodes that can take a replica of all the given versions, best first. It prefers
+// a node on which an earlier replica left a buffer, and then the one with the fewest replicas. rejected
+// summarizes the other nodes.
+func rankTargets(nodes []*member, versions ...string) (targets []*member, rejected string) {
+	obstacles := map[string]int{}
+	for _, m := range nodes {
+		if obstacle := m.obstacle(versions); obstacle != "" {
+			obstacles[obstacle]++
+		} else {
+			targets = append(targets, m)
+		}
+	}
+	slices.SortFunc(targets, func(a, b *member) int {
+		return cmp.Or(trueFirst(a.buffered(), b.buffered()), cmp.Compare(a.Hosting.Load, b.Hosting.Load), cmp.Compare(a.Name, b.Name))
+	})
+	var counts []string
+	for _, obstacle := range slices.Sorted(maps.Keys(obstacles)) {
+		counts = append(counts, fmt.Sprintf("%d %s", obstacles[obstacle], obstacle))
+	}
+	return targets, cmp.Or(strings.Join(counts, ", "), "no other node matches the selector")
+}
+
+// obstacle returns why the node cannot take a replica, or "".
+func (n *Node) obstacle(versions []string) string {
+	switch {
+	case n.Spec.Drain || n.Spec.Unschedulable:
+		return "cordoned"
+	case !n.online():
+		return "offline"
+	case n.Unverified || n.ReportAge > silentAfter:
+		return "not reporting"
+	case slices.ContainsFunc(versions, n.lacksEngine):
+		return "without the engine"
+	case n.Stream.Spec.Replica != nil && !n.stopped():
+		return "still stopping"
+	}
+	return ""
+}
+
+func trueFirst(a, b bool) int {
+	switch {
+	case a == b:
+		return 0
+	case a:
+		return -1
+	}
+	return 1
+}
+
+func (n *Node) lacksEngine(version string) bool {
+	return slices.Contains(n.Hosting.Unsupported, version)
+}
+
+func (n *Node) backlog() hubv1.Backlog {
+	if b := n.Hosting.Backlog; b != nil {
+		return *b
+	}
+	if r := n.Stream.Spec.Replica; r != nil {
+		return r.Backlog
+	}
+	return hubv1.Backlog{}
+}
+
+func (n *Node) buffered() bool { return n.backlog().Buffer.Messages > 0 }
+
+func (n *Node) desiresRun() bool {
+	d := n.Stream.Spec.Desired
+	return d != nil && d.State == hubv1.StateRunning
+}
+
+// upToDate reports whether the node's latest report is about the desired generation.
+func (n *Node) upToDate() bool {
+	o := n.Stream.Status.Observed
+	return o != nil && o.Generation == n.Stream.Spec.Generation()
+}
+
+// stopped reports whether the node has confirmed that the stream neither runs nor will start.
+func (n *Node) stopped() bool {
+	o := n.Stream.Status.Observed
+	return !n.desiresRun() && n.upToDate() && (o.State == hubv1.StateStopped || o.State == hubv1.StateAbsent)
+}
+
+// fenced reports whether the node has confirmed that the stream cannot run without a lease.
+func (n *Node) fenced() bool {
+	if n.Stream.Spec.Desired == nil || n.stopped() {
+		return true
+	}
+	return n.upToDate() && (n.Stream.Status.Observed.Leased || n.completed())
+}
+
+func (n *Node) diverged() bool { return hub.Diverged(&n.Stream.Spec, &n.Stream.Status) }

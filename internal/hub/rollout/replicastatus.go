@@ -1,0 +1,138 @@
+package rollout
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+
+	hubv1 "freehold.dev/freehold/api/hub"
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/hub/lease"
+)
+
+const reasonReplicasUnavailable = "ReplicasUnavailable"
+
+// replicaStatus returns where the replicas are, or nil if the rollout has none.
+func (d *decision) replicaStatus() *hubv1.RolloutReplicas {
+	if !d.replicated() {
+		return nil
+	}
+	s := &hubv1.RolloutReplicas{Desired: *d.Spec.Replicas, Placements: slices.Clone(d.placement.finished)}
+	if old := d.Status.Replicas; old != nil {
+		s.CompletedRevision = old.CompletedRevision
+	}
+	for _, m := range d.members {
+		if m.step.Replica.Active() {
+			state, message := d.describeReplica(m)
+			s.Placements = append(s.Placements, hubv1.ReplicaPlacement{Node: m.Name, State: state, Message: cmp.Or(m.move, message)})
+		}
+	}
+	for _, p := range s.Placements {
+		if p.State == hubv1.PlacementCompleted {
+			s.CompletedRevision = d.wanted().Revision
+		}
+		if p.State == hubv1.PlacementCompleted || p.State == hubv1.PlacementRunning {
+			s.Running++
+		}
+	}
+	limit := len(s.Placements) + hubv1.MaxReplicas
+	for _, m := range d.placement.former {
+		if p := d.describeFormer(m); p.Message != "" && len(s.Placements) < limit {
+			s.Placements = append(s.Placements, p)
+		}
+	}
+	return s
+}
+
+func (d *decision) describeReplica(m *member) (hubv1.PlacementState, string) {
+	wait := m.Stream.Status.Observed.LeaseWait()
+	switch {
+	case d.done(m):
+		return hubv1.PlacementCompleted, ""
+	case m.step.State == hubv1.StateRunning:
+		return hubv1.PlacementStarting, ""
+	case !m.desiresRun():
+		return hubv1.PlacementStopped, "the stream is stopped; to start it: freehold rollout retry " + d.Name
+	case d.lapsed(m):
+		return hubv1.PlacementUnreachable, "the node does not renew its lease"
+	case wait != "":
+		return hubv1.PlacementStarting, m.problem("", wait).Message
+	case m.online() && m.working():
+		return hubv1.PlacementRunning, ""
+	case m.failure() != nil:
+		return hubv1.PlacementFailed, m.failure().Message
+	}
+	return hubv1.PlacementStarting, ""
+}
+
+// describeFormer returns a placement without a message if there is nothing to report.
+func (d *decision) describeFormer(m *member) hubv1.ReplicaPlacement {
+	r := m.step.Replica
+	p := hubv1.ReplicaPlacement{Node: m.Name, State: hubv1.PlacementStopping, Backlog: r.Backlog}
+	switch {
+	case m.step.Places:
+	case r.Unfenced && !m.online():
+		p.Message = "it is offline and may still run the stream without a lease; bring it back, or delete it with --force"
+	case r.Unfenced || (!m.stopped() && !d.reached(d.askedAt(m).Add(lease.Expiry))):
+		p.Message = "waiting for the stream to stop"
+	case !r.Backlog.Empty():
+		p.State = hubv1.PlacementStopped
+		p.Message = fmt.Sprintf("%d buffered messages and %d dead letters remain on its disk", r.Backlog.Buffer.Messages, r.Backlog.DeadLetters.Messages)
+	}
+	return p
+}
+
+// backlogLeft describes the first former replica that has stopped with messages on its disk, or returns "".
+func (d *decision) backlogLeft() string {
+	if d.status.Replicas == nil {
+		return ""
+	}
+	for _, p := range d.status.Replicas.Placements {
+		if p.State == hubv1.PlacementStopped && !p.Backlog.Empty() {
+			return fmt.Sprintf("node %s: %s", p.Node, p.Message)
+		}
+	}
+	return ""
+}
+
+// summarizeReplicas returns the reason and message of the Ready condition, or "" if they depend on the
+// progress of the waves.
+func (d *decision) summarizeReplicas(n [numStates]int) (reason, message string) {
+	s := d.status.Replicas
+	if s == nil || n[failed] > 0 {
+		return "", ""
+	}
+	count := fmt.Sprintf("%d of %d replicas running", s.Running, s.Desired)
+	for _, p := range s.Placements {
+		onlyBacklog := p.State == hubv1.PlacementStopped && !p.Backlog.Empty()
+		if p.Message == "" || onlyBacklog {
+			continue
+		}
+		reason = meta.ReasonReconciling
+		if s.Running < s.Desired {
+			reason = reasonReplicasUnavailable
+		}
+		return reason, fmt.Sprintf("%s; node %s: %s", count, p.Node, p.Message)
+	}
+	missing := len(d.members)+len(d.placement.finished) < s.Desired
+	switch {
+	case n[updating]+n[soaking]+len(d.lost) > 0:
+		return "", ""
+	case s.Running != s.Desired && d.unverified != "":
+		return reasonReplicasUnavailable, fmt.Sprintf("%s; the server has just started; waiting for node %s to report", count, d.unverified)
+	case missing:
+		return reasonReplicasUnavailable, fmt.Sprintf("%s; waiting for a node: %s", count, d.placement.rejected)
+	case s.Running != s.Desired:
+		return reasonReplicasUnavailable, count + "; waiting for the nodes to report"
+	case d.status.Phase != hubv1.RolloutCompleted && len(d.members) > 0:
+		return "", ""
+	}
+	message = count
+	if n[passed] > 0 {
+		message += fmt.Sprintf(": %s on %s", d.status.Current.ConfigVersion, d.names(passed))
+	}
+	if left := d.backlogLeft(); left != "" {
+		message += "; " + left
+	}
+	return reasonCompleted, message
+}
