@@ -324,6 +324,14 @@ rabbitmq)
 mariadb)
 	broker mariadbd mariadb-server-core
 	;;
+mongodb)
+	dir=$(conda mongodb=8.0.23)
+	echo "$dir/mongod"
+	;;
+opensearch)
+	dir=$(conda opensearch=3.5.0)
+	echo "$dir/opensearch"
+	;;
 kfake)
 	build kfake "$(pinned kfake github.com/twmb/franz-go/pkg/kfake)" . ""
 	;;
@@ -371,7 +379,7 @@ taloslab)
 	taloslab
 	;;
 *)
-	echo "usage: tools/need.sh tofu|pinned-tofu|kubectl|helm|kubernetes|promtool|package-tools|talosctl|golangci-lint|actionlint|shellcheck|gotestsum|postgres|nginx|versitygw|mosquitto|redis|kfake|rabbitmq|mariadb|openstack|chromium|node-modules|qemu|guest|talosim-guest|debian-guest|taloslab" >&2
+	echo "usage: tools/need.sh tofu|pinned-tofu|kubectl|helm|kubernetes|promtool|package-tools|talosctl|golangci-lint|actionlint|shellcheck|gotestsum|postgres|nginx|versitygw|mosquitto|redis|kfake|rabbitmq|mariadb|mongodb|opensearch|openstack|chromium|node-modules|qemu|guest|talosim-guest|debian-guest|taloslab" >&2
 	exit 2
 	;;
 esac

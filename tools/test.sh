@@ -95,7 +95,7 @@ prepare() {
 		./internal/agent/engine/bento) need postgres versitygw mosquitto redis kfake ;;
 		esac
 		case $part:$package in
-		brokers:*) need rabbitmq mariadb ;;
+		brokers:*) need rabbitmq mariadb mongodb opensearch ;;
 		guests:./test/metal | migration-guests:* | region:*) need debian-guest ;;
 		tenant-faults:*) need pinned-tofu && export FREEHOLD_TOFU="$FREEHOLD_PINNED_TOFU" ;; # the version that releases bundle
 		systemd-*) need debian-guest pinned-tofu ;;

@@ -48,7 +48,7 @@ type ConfigVersion struct {
 // ConfigContent is a request to publish or validate a configuration.
 type ConfigContent struct {
 	Engine      Engine `json:"engine" enum:"benthos,bento,process,node" doc:"The runtime that the content is written for. bento is another name for benthos."`
-	Content     string `json:"content" doc:"The configuration, at most 1 MiB."`
+	Content     string `json:"content" doc:"The configuration, at most 1 MiB. A pipeline may be followed by its resource files, as further YAML documents."`
 	Description string `json:"description,omitempty" doc:"Free-form description, at most 1024 bytes."`
 }
 

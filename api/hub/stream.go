@@ -220,6 +220,7 @@ type Metrics struct {
 	Flow           *Flow             `json:"flow,omitempty" doc:"What became of a pipeline's messages. Unset for other engines."`
 	Backlog        Backlog           `json:"backlog,omitzero" doc:"The messages that the node stores on disk for the stream."`
 	Components     []ComponentHealth `json:"components,omitempty" doc:"Health of each component of a pipeline, sorted by path."`
+	Custom         CustomMetrics     `json:"custom,omitzero" doc:"The values of the pipeline's metric processors."`
 }
 
 // StreamMetrics are the latest metrics of a stream and the rates derived from them.

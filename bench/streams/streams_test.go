@@ -93,8 +93,9 @@ func timeBento(b *testing.B, config string) float64 {
 	if err := os.WriteFile(path, []byte(strings.ReplaceAll(config, "DIR", dir)+"http: {enabled: false}"), 0o600); err != nil {
 		b.Fatal(err)
 	}
+	argv := append(testkit.ReexecCommand("--config"), path)
 	began := time.Now()
-	proctest.Run(b, exec.Command(testkit.ReexecCommand("--config")[0], "--config", path))
+	proctest.Run(b, exec.Command(argv[0], argv[1:]...))
 	return time.Since(began).Seconds()
 }
 

@@ -138,6 +138,7 @@ func (c *Core) Report(heartbeat bool, metrics func(stream string) *hubv1.Metrics
 	for _, id := range r.order {
 		out.Attempts = append(out.Attempts, r.attempts[id])
 	}
+	seriesRoom := hubv1.MaxNodeSeriesSize // keeps the report within the size that the hub accepts
 	for _, id := range c.streamIDs() {
 		s := c.streams[id]
 		a := s.saved.attempt()
@@ -156,6 +157,7 @@ func (c *Core) Report(heartbeat bool, metrics func(stream string) *hubv1.Metrics
 		}
 		if current.Metrics != nil {
 			current.Metrics.Restarts = max(0, s.starts-1)
+			seriesRoom -= current.Metrics.Custom.Limit(seriesRoom)
 		}
 		c.addBacklog(s, &current)
 		metricsDue := heartbeat && (current.Metrics != nil || !current.Backlog.Empty())

@@ -103,7 +103,7 @@ func (s *configSpec) normalize(ctx context.Context, h client.Hub, current config
 
 // publish stores the configuration and returns its version, or "" if it is empty. A dry run only
 // validates it. source names the configuration in errors and in the warnings that env prints.
-func (s *configSpec) publish(ctx context.Context, env *cmdutil.Env, h client.Hub, source, description string, dryRun bool) (string, error) {
+func (s *configSpec) publish(ctx context.Context, env *cmdutil.Env, h client.Hub, source sources, description string, dryRun bool) (string, error) {
 	if s.Config == "" {
 		return "", nil
 	}
@@ -125,27 +125,20 @@ func (s *configSpec) publish(ctx context.Context, env *cmdutil.Env, h client.Hub
 }
 
 // lintError lists lints as file:line:column: message. It returns nil if there are none.
-func lintError(source string, lints []hubv1.Lint) error {
+func lintError(source sources, lints []hubv1.Lint) error {
 	if len(lints) == 0 {
 		return nil
 	}
-	lines := []string{source + " has " + ui.Count(len(lints), "error")}
+	lines := []string{source[0].name + " has " + ui.Count(len(lints), "error")}
 	for _, l := range lints {
-		lines = append(lines, formatLint(source, l))
+		lines = append(lines, source.format(l))
 	}
 	return errors.New(strings.Join(lines, "\n"))
 }
 
-func formatLint(source string, l hubv1.Lint) string {
-	if l.Line > 0 {
-		source += strings.TrimSuffix(fmt.Sprintf(":%d:%d", l.Line, l.Column), ":0") // omit an unknown column
-	}
-	return source + ": " + strings.TrimSpace(l.Message)
-}
-
-func printWarnings(env *cmdutil.Env, source string, warnings []hubv1.Lint) {
+func printWarnings(env *cmdutil.Env, source sources, warnings []hubv1.Lint) {
 	for _, w := range warnings {
-		env.Notef("Warning: %s\n", formatLint(source, w))
+		env.Notef("Warning: %s\n", source.format(w))
 	}
 }
 
@@ -172,14 +165,18 @@ func detectEngine(content string) hubv1.Engine {
 }
 
 // configFlags select a configuration file or a published version.
-type configFlags struct{ file, engine, description, version string }
+type configFlags struct {
+	file, engine, description, version string
+	resources                          []string
+}
 
-// add defines the flags for a file. It omits --engine if f.engine is preset.
+// add defines the flags for a file. It omits --engine and --resources if f.engine is preset.
 func (f *configFlags) add(cmd *cobra.Command) {
 	cmd.Flags().StringVarP(&f.file, "filename", "f", "", "configuration file, or - for standard input")
 	cmd.Flags().StringVar(&f.description, "description", "", "description of the config version")
 	if f.engine == "" {
 		cmd.Flags().StringVar(&f.engine, "engine", "", "benthos (or bento), process or node; default: detected from the content")
+		cmd.Flags().StringSliceVarP(&f.resources, "resources", "r", nil, "resource file of the pipeline, or a quoted glob; can be repeated")
 		cmdutil.CompleteFlag(cmd, "engine", "benthos", "process", "node")
 	}
 }
@@ -194,6 +191,9 @@ func (a *app) configSourceFlags(cmd *cobra.Command, engine hubv1.Engine) func(co
 	return func(ctx context.Context, h client.Hub) (string, error) {
 		if (f.file == "") == (f.version == "") {
 			return "", cmdutil.Usagef("exactly one of -f and --config-version is required")
+		}
+		if f.file == "" && len(f.resources) > 0 {
+			return "", cmdutil.Usagef("--resources requires -f: a config version already contains its resources")
 		}
 		if f.file == "" {
 			return f.version, nil
@@ -217,7 +217,11 @@ func (a *app) publishFile(ctx context.Context, h client.Hub, f *configFlags, dry
 	case spec.Engine == "":
 		return "", "", fmt.Errorf("cannot detect the engine of %s, which has no input, output or command; use --engine", name)
 	}
-	if version, err = spec.publish(ctx, a.Env, h, name, f.description, dryRun); err != nil {
+	from, err := spec.appendResources(a.Env, name, f.resources)
+	if err != nil {
+		return "", "", err
+	}
+	if version, err = spec.publish(ctx, a.Env, h, from, f.description, dryRun); err != nil {
 		return "", "", err
 	}
 	if dryRun {

@@ -189,7 +189,7 @@ func (c nodes) Write(ctx context.Context, desired, live *meta.Object, dryRun boo
 
 // writeSpec sets the configuration of a node, after registering the node if create is set.
 func (c nodes) writeSpec(ctx context.Context, m *meta.Metadata, spec configSpec, create, dryRun bool) error {
-	version, err := spec.publish(ctx, c.env, c.hub, "spec.config", "", dryRun)
+	version, err := spec.publish(ctx, c.env, c.hub, sources{{name: "spec.config"}}, "", dryRun)
 	if err != nil || dryRun {
 		return err
 	}

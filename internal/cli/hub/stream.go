@@ -248,7 +248,7 @@ func (c streams) Write(ctx context.Context, desired, live *meta.Object, dryRun b
 }
 
 func (c streams) writeSpec(ctx context.Context, m meta.Metadata, spec streamSpec, create, dryRun bool) error {
-	version, err := spec.publish(ctx, c.env, c.hub, "spec.config", "", dryRun)
+	version, err := spec.publish(ctx, c.env, c.hub, sources{{name: "spec.config"}}, "", dryRun)
 	if err != nil || dryRun {
 		return err
 	}
@@ -327,6 +327,7 @@ func (a *app) describeStream(ctx context.Context, c *client.Client, d *ui.Descri
 		d.Section("Metrics", section.String())
 		describeMessages(d, &m.Metrics)
 		describeComponents(d, m.Components)
+		describeCustomMetrics(d, m.Custom)
 	}
 	history, err := streamHistory(ctx, c.Hub(), node, name)
 	if err != nil {

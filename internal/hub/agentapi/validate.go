@@ -204,6 +204,9 @@ func (f *fieldErrors) metrics(field string, m *hubv1.Metrics) {
 		c.LastError = truncate(c.LastError, maxComponentError)
 	}
 	m.Components = limitComponents(m.Components)
+	if m.Custom.DroppedUpdates < 0 || m.Custom.OmittedSeries < 0 {
+		f.add(field+".custom", "must not be negative")
+	}
 }
 
 func (f *fieldErrors) flow(field string, flow *hubv1.Flow) {

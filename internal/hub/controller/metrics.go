@@ -36,7 +36,7 @@ func newMetrics(c Config) (*metrics, error) {
 	if c.Registry == nil {
 		return m, nil
 	}
-	for _, collector := range []prometheus.Collector{m.intents, m.attempts, m.converged, m.command, newCollector(c), newStreamCollector(c.Presence)} {
+	for _, collector := range []prometheus.Collector{m.intents, m.attempts, m.converged, m.command, newCollector(c), newStreamCollector(c.Presence), customCollector{c.Presence}} {
 		if err := c.Registry.Register(collector); err != nil {
 			return nil, fmt.Errorf("register hub metrics: %w", err)
 		}

@@ -29,6 +29,8 @@ type samples struct {
 	ended   bool
 	history history
 	traffic traffic
+	// seriesSize is the size of the custom metrics.
+	seriesSize int
 }
 
 // recordMetrics stores a report's metrics. It drops those of absent streams without a backlog.
@@ -42,8 +44,10 @@ func (n *node) recordMetrics(in *agentv1.Report, now time.Time, interrupted bool
 		maps.DeleteFunc(n.streams, func(id string, _ *samples) bool { return !listed[id] })
 	}
 	components := 0
+	seriesSize := 0
 	for _, c := range n.streams {
 		components += len(c.metrics.Counters.Components)
+		seriesSize += c.seriesSize
 		if interrupted {
 			c.since = time.Time{}
 		}
@@ -69,6 +73,9 @@ func (n *node) recordMetrics(in *agentv1.Report, now time.Time, interrupted bool
 			*kept = nil
 		}
 		components += len(*kept)
+		seriesSize -= c.seriesSize
+		c.seriesSize = c.metrics.Counters.Custom.Limit(hubv1.MaxNodeSeriesSize - seriesSize)
+		seriesSize += c.seriesSize
 	}
 	for _, c := range n.streams {
 		if c.ended {
@@ -87,6 +94,7 @@ func (c *samples) record(s *agentv1.StreamReport, now time.Time) {
 	case s.Metrics != nil:
 		m.Before, m.BeforeAt = m.Counters, c.since
 		m.Before.Components = nil
+		m.Before.Custom = hubv1.CustomMetrics{}
 		if c.ended || restarted(&m.Before, s.Metrics) {
 			m.Before = hubv1.Metrics{}
 		}
@@ -107,6 +115,7 @@ func (c *samples) record(s *agentv1.StreamReport, now time.Time) {
 		if !s.Backlog.Empty() {
 			m.ReportedAt = now
 		}
+		m.Counters.Custom = hubv1.CustomMetrics{}
 		m.BeforeAt = time.Time{}
 		c.ended = true
 	}

@@ -88,6 +88,8 @@ func (v *value) checkScalar(n *yaml.Node, defined labels) error {
 		return require(isDuration(s) || isCron(s), "%.100q is neither a duration, such as 30s, nor a cron expression", s)
 	case f.isDuration():
 		return require(isDuration(s), "%.100q is not a duration, such as 500ms, 30s or 1h30m", s)
+	case f.Name == "w" && c.name == "mongodb":
+		return require(s != "0", "an unacknowledged write counts as failed and is repeated forever: use 1 or majority")
 	case f.Name == "driver":
 		return oneOf(s, sqlDrivers)
 	case f.Name == "algorithm" && c.name == "compress":

@@ -90,7 +90,8 @@ func TestBentoExamples(t *testing.T) {
 			counts["both accept"]++
 			// Bento must understand the config that we pass on in the same way as the original.
 			if j, read, err := resolveWith(content, nil); err == nil && len(read) == 0 {
-				if got, want := parsedByBento(j.Config), parsedByBento(content); got != want {
+				intended := strings.ReplaceAll(content, ` w: ""`, " w: majority") // see defaultWriteConcerns
+				if got, want := parsedByBento(j.Config), parsedByBento(intended); got != want {
 					t.Errorf("%s: Bento reads\n%s\nas\n%s", source, want, got)
 				}
 			}

@@ -21,21 +21,22 @@ var (
 	unmask = strings.NewReplacer("\ufdd0", "{", "\ufdd1", "}", "\ufdd2", "[", "\ufdd3", "]", "\ufdd4", ",", "\ufdd5", ":", "\ufdd6", "#", "\ufdd7", "?")
 )
 
-// parse returns the tree of a config, with aliases and merge keys expanded.
+// parse returns the tree of a config, with aliases and merge keys expanded and resource files merged.
 func parse(content string) (*yaml.Node, []hubv1.Lint) {
 	var masked strings.Builder
 	for line := range strings.Lines(content) {
 		masked.WriteString(reference.ReplaceAllStringFunc(line, mask.Replace))
 	}
-	root, lints := strict.Parse(masked.String())
+	documents, lints := strict.ParseDocuments(masked.String())
 	if len(lints) > 0 {
 		return nil, lints
 	}
+	root := documents[0]
 	if root.Kind != yaml.MappingNode {
 		return nil, []hubv1.Lint{{Line: root.Line, Column: root.Column, Message: "a pipeline must be an object with input, pipeline and output"}}
 	}
 	normalize(root)
-	return root, nil
+	return root, mergeResources(root, documents[1:])
 }
 
 // normalize expands the aliases and merge keys (<<) in n, and restores the punctuation that mask

@@ -202,5 +202,6 @@ func (r *run) Metrics() hubv1.Metrics {
 		Flow: new(r.status.Flow), Backlog: r.status.Backlog,
 		LagMessages: -1, // Bento has no such metric
 		CPUSeconds:  usage.CPUSeconds, MemoryBytes: usage.MemoryBytes,
+		Custom: r.status.Custom,
 	}
 }

@@ -72,6 +72,7 @@ type host struct {
 	redactor secrets.Redactor
 	monitor  *monitor
 	ready    atomic.Bool
+	series   seriesSet
 	// events takes one line per write, and is safe for concurrent use.
 	events io.Writer
 }
@@ -88,6 +89,7 @@ func (h *host) log(text string) {
 func (h *host) status() status {
 	s := h.monitor.read()
 	s.Ready = h.ready.Load()
+	s.Custom = h.series.read()
 	return s
 }
 
@@ -200,7 +202,7 @@ func (h *host) prepare(ctx context.Context) (*service.Environment, *hubv1.Failur
 		exporter := func(*service.ParsedConfig, *service.Logger) (service.MetricsExporter, error) { return h.monitor, nil }
 		err = errors.Join(
 			env.RegisterMetricsExporter("freehold", service.NewConfigSpec(), exporter),
-			registerMQTTSession(env),
+			registerMQTTSession(env), h.registerReplacements(env),
 			h.monitor.gate.Register(env, bloblang.GlobalEnvironment()))
 	}
 	if err != nil {

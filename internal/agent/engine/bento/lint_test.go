@@ -35,7 +35,7 @@ func TestLintPositions(t *testing.T) {
 	check(false, map[string]string{
 		"»":                         "empty",
 		"»- a":                      "object",
-		valid + "»---\n" + valid:    "more than one",
+		valid + "---\n»input: {}":   "not allowed in a resource file",
 		"»" + dropOutput:            "input is missing",
 		"input: »{}\n" + dropOutput: "input has no type",
 		"# BENTO LINT DISABLE\n" + valid + "»nonsense: 1":                              "nonsense",

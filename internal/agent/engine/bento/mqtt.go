@@ -36,17 +36,9 @@ func useMQTTSession(input *yaml.Node) {
 }
 
 func registerMQTTSession(env *service.Environment) error {
-	original, ok := env.GetInputConfig("mqtt")
-	if !ok {
-		return errors.New("the mqtt input is not registered")
-	}
-	spec := service.NewConfigSpec()
-	fields, err := original.FormatJSON()
-	if err == nil {
-		err = spec.EncodeJSON(fields)
-	}
+	spec, err := copySpec(env.GetInputConfig, "mqtt")
 	if err != nil {
-		return fmt.Errorf("copy the fields of the mqtt input: %w", err)
+		return err
 	}
 	return env.RegisterInput(mqttSessionInput, spec, func(conf *service.ParsedConfig, _ *service.Resources) (service.Input, error) {
 		s, err := newMQTTSession(conf)

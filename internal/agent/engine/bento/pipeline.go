@@ -206,6 +206,8 @@ func unknownComponent(kind, name string) string {
 		return problem + ": " + onlyValues
 	case kind == "input" && name == "postgres":
 		return problem + ": use sql_raw or sql_select with driver: postgres; " + listHint
+	case kind == "output" && strings.HasPrefix(name, "elasticsearch"):
+		return problem + ": opensearch uses the same bulk API; " + listHint
 	case kind == "output" && name == "postgres":
 		return problem + ": use sql_raw or sql_insert with driver: postgres; " + listHint
 	}

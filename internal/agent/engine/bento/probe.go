@@ -38,6 +38,7 @@ var unprobed = []string{"http_server", "socket_server", "socket", "sftp"}
 var defaultPorts = map[string]string{
 	"http": "80", "https": "443", "ws": "80", "wss": "443", "amqp": "5672", "amqps": "5671", "nats": "4222",
 	"redis": "6379", "rediss": "6379", "postgres": "5432", "postgresql": "5432", "mysql": "3306", "kafka_franz": "9092",
+	"mongodb": "27017",
 }
 
 var (
@@ -60,6 +61,9 @@ type target struct {
 func targetOf(typ string, conf *yaml.Node) (t target) {
 	if slices.Contains(unprobed, typ) || text(conf, "proxy_url") != "" {
 		return t
+	}
+	if typ == "mongodb" {
+		return mongoTarget(text(conf, "url"))
 	}
 	if dsn := text(conf, "dsn"); dsn != "" {
 		driver := text(conf, "driver")

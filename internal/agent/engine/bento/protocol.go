@@ -49,14 +49,20 @@ type status struct {
 	Flow       hubv1.Flow              `json:"flow,omitzero"`
 	Backlog    hubv1.Backlog           `json:"backlog,omitzero"`
 	Components []hubv1.ComponentHealth `json:"components,omitempty"`
+	Custom     hubv1.CustomMetrics     `json:"custom,omitzero"`
 }
 
 // encode returns s as a line of less than [supervise.MaxLine] bytes, which also bounds the stream's
 // share of a report. It leaves out components as needed, starting with healthy processors.
+// Custom metrics add up to [hubv1.MaxStreamSeriesSize], for which a status line has room.
 func (s status) encode() []byte {
+	custom := s.Custom
+	s.Custom = hubv1.CustomMetrics{}
 	for {
 		line, _ := json.Marshal(s) // cannot fail
 		if len(line) < supervise.MaxLine-1 || len(s.Components) == 0 {
+			s.Custom = custom
+			line, _ = json.Marshal(s)
 			return append(line, '\n')
 		}
 		fitting := len(s.Components) * supervise.MaxLine / len(line) // an estimate

@@ -48,6 +48,7 @@ func resolve(content string, secret func(string) (string, error), variable func(
 			"no value for ${%s} on this node: set it with 'freehold set variable', or give it a default, as in ${%s:default}",
 			strings.Join(slices.Compact(r.missing), "}, ${"), r.missing[0])
 	}
+	p.defaultWriteConcerns()
 	labels := p.resourceLabels()
 	for _, v := range p.values {
 		if len(v.variables)+len(v.secrets) > 0 {

@@ -210,7 +210,7 @@ func TestLintPositions(t *testing.T) {
 		{"command: x\nargs: ['${secret:p}']", 2, 8, "env"},
 		{"command: x\nworkdir: here", 2, 10, "absolute"},
 		{"args: [x]", 1, 1, "command is missing"},
-		{"command: x\n---\ncommand: y", 2, 1, "more than one"},
+		{"command: x\n---\ncommand: y", 3, 1, "more than one"},
 		{`{"command": "x", "nope": 1}`, 1, 18, `"nope"`},
 	} {
 		lints := process.Lint(tt.content)

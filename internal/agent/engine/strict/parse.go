@@ -17,18 +17,35 @@ const maxSize = 4 << 20
 
 // Parse returns the root node of content, which must be a single non-empty YAML or JSON document.
 func Parse(content string) (*yaml.Node, []hubv1.Lint) {
+	roots, lints := ParseDocuments(content)
+	switch {
+	case len(lints) > 0:
+		return nil, lints
+	case len(roots) > 1:
+		return nil, []hubv1.Lint{{Line: roots[1].Line, Column: max(1, roots[1].Column), Message: "config has more than one document"}}
+	}
+	return roots[0], nil
+}
+
+// ParseDocuments returns the root nodes of the non-empty documents in content. There must be at least one.
+func ParseDocuments(content string) ([]*yaml.Node, []hubv1.Lint) {
 	docs, err := parseAll(content)
 	switch {
 	case errors.Is(err, yamlbudget.ErrExceeded):
 		return nil, []hubv1.Lint{{Line: 1, Column: 1, Message: err.Error()}}
 	case err != nil:
 		return nil, []hubv1.Lint{syntaxLint(content, err)}
-	case len(docs) == 0 || len(docs[0].Content) != 1 || docs[0].Content[0].Tag == "!!null":
-		return nil, []hubv1.Lint{{Line: 1, Column: 1, Message: "config is empty"}}
-	case len(docs) > 1:
-		return nil, []hubv1.Lint{{Line: docs[1].Line, Column: max(1, docs[1].Column), Message: "config has more than one document"}}
 	}
-	return docs[0].Content[0], nil
+	var roots []*yaml.Node
+	for _, doc := range docs {
+		if len(doc.Content) == 1 && doc.Content[0].Tag != "!!null" {
+			roots = append(roots, doc.Content[0])
+		}
+	}
+	if len(roots) == 0 {
+		return nil, []hubv1.Lint{{Line: 1, Column: 1, Message: "config is empty"}}
+	}
+	return roots, nil
 }
 
 // syntaxError matches the first line number and the message of a parser error, whose type the

@@ -158,6 +158,28 @@ function componentBadge({ healthy, connected }) {
   return html`<${Badge} health="failing">${connected === false ? "Disconnected" : "Failing"}<//>`;
 }
 
+/** @param {{ metrics?: API.CustomMetrics }} props */
+function CustomMetrics({ metrics }) {
+  if (!metrics) return null;
+  const { series, dropped_updates: dropped = 0, omitted_series: omitted = 0 } = metrics;
+  /** @param {API.Series} s */
+  const labels = (s) => Object.entries(s.labels ?? {}).map(([name, value]) => `${name}=${value}`);
+  /** @param {API.Timing} t */
+  const timing = (t) => `count ${t.count}, median ${t.p50.toPrecision(3)}s, p99 ${t.p99.toPrecision(3)}s`;
+  /** @type {UI.Columns<API.Series>} */
+  const columns = [
+    ["Name", (s) => html`<code>${s.name}</code>`],
+    ["Type", (s) => s.type],
+    ["Labels", (s) => labels(s).join(", ")],
+    ["Value", (s) => (s.timing ? timing(s.timing) : String(s.value))],
+  ];
+  const warning = `Over the limit: ${count(dropped, "update")} dropped, ${omitted} series omitted`;
+  const actions = dropped + omitted > 0 && html`<${Badge} health="failing">${warning}<//>`;
+  return html`<${Card} title="Custom metrics" actions=${actions}
+    ><${Table} columns=${columns} rows=${series ?? []} empty="No series fits within the limit."
+  /><//>`;
+}
+
 /** @param {{ target: UI.Ref<"Stream">, stream: API.Stream }} props */
 function Metrics({ target, stream }) {
   const points = useQuery(subresourcePath(target, "metrics/history"), { poll: 5000 }).data?.items ?? [];
@@ -203,6 +225,7 @@ function Metrics({ target, stream }) {
     <${Card} title="Components" actions=${usage}
       ><${Table} columns=${columns} rows=${now?.components ?? []} empty="The node has reported no components."
     /><//>
+    <${CustomMetrics} metrics=${now?.custom} />
   `;
 }
 
