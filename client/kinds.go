@@ -67,6 +67,21 @@ func Rollouts(c *Client) Collection[hubv1.RolloutSpec, hubv1.RolloutStatus] {
 	return Collection[hubv1.RolloutSpec, hubv1.RolloutStatus]{c: c, path: api + "/rollouts"}
 }
 
+// NodeTokens returns the collection of tokens with which nodes join.
+func NodeTokens(c *Client) Collection[hubv1.NodeTokenSpec, hubv1.NodeTokenStatus] {
+	return Collection[hubv1.NodeTokenSpec, hubv1.NodeTokenStatus]{c: c, path: api + "/node-tokens"}
+}
+
+// Secrets returns the collection of secrets for streams. Their values cannot be read.
+func Secrets(c *Client) Collection[hubv1.FleetValueSpec, hubv1.FleetValueStatus] {
+	return Collection[hubv1.FleetValueSpec, hubv1.FleetValueStatus]{c: c, path: api + "/secrets"}
+}
+
+// FleetVariables returns the collection of variables that are set by node selector.
+func FleetVariables(c *Client) Collection[hubv1.FleetValueSpec, hubv1.FleetValueStatus] {
+	return Collection[hubv1.FleetValueSpec, hubv1.FleetValueStatus]{c: c, path: api + "/fleet-variables"}
+}
+
 // Hosts returns the collection of VM hosts.
 func Hosts(c *Client) Collection[atlasv1.HostSpec, atlasv1.HostStatus] {
 	return Collection[atlasv1.HostSpec, atlasv1.HostStatus]{c: c, path: api + "/hosts"}

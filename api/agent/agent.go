@@ -36,6 +36,7 @@ type EnrollRequest struct {
 	BootSeq         int64             `json:"boot_seq"`
 
 	PreviousKey string `json:"previous_key,omitempty" doc:"The public key of the agent's previous enrollment, if it keeps the streams of that enrollment."`
+	Signature   string `json:"signature,omitempty" doc:"Required with a node token: the base64-encoded signature of the join statement."`
 }
 
 // EnrollResponse carries the credentials of a newly enrolled node.
@@ -133,6 +134,10 @@ type Commands struct {
 	Commands     []Command `json:"commands"`
 	FullRequired bool      `json:"full_required"`
 	Requests     []Request `json:"requests,omitempty"`
+	// ValuesTag identifies the secrets and variables that the node should have. If it has changed, or
+	// ValuesDue is set, the node sends a [ValuesRequest] before it accepts the commands.
+	ValuesTag string `json:"values_tag,omitempty"`
+	ValuesDue bool   `json:"values_due,omitempty"`
 }
 
 // Command instructs the node to apply a generation of a stream.
@@ -152,6 +157,8 @@ type Command struct {
 	ExpiresAt time.Time `json:"expires_at"`
 	// ExpiresInMS is measured from receipt, on the node's monotonic clock.
 	ExpiresInMS int64 `json:"expires_in_ms"`
+	// Completed means that the config version is a job that has already run to its end.
+	Completed bool `json:"completed,omitempty"`
 }
 
 // Request asks the node to read or change data that the hub does not store. The node may respond by posting a
@@ -218,7 +225,8 @@ const (
 	CodeSessionExpired      = "session_expired"      // renew the session
 	CodeSessionSuperseded   = "session_superseded"   // a newer boot of this node exists
 	CodeIdentityConflict    = "identity_conflict"    // another agent uses this node's identity
-	CodeNotEnrolled         = "not_enrolled"         // the node is unknown or was re-enrolled
+	CodeNotEnrolled         = "not_enrolled"         // the node or its key is unknown
+	CodeNodeReplaced        = "node_replaced"        // the node was enrolled again: stop its streams
 	CodeNodeDeleted         = "node_deleted"         // an operator deleted the node: stop its streams
 	CodeProtocolUnsupported = "protocol_unsupported"
 	CodeChallenge           = "challenge_required"
@@ -227,4 +235,10 @@ const (
 // SessionStatement returns the message that a node signs to renew its session.
 func SessionStatement(nodeID, bootID, challenge string) []byte {
 	return []byte("freehold agent session\n" + nodeID + "\n" + bootID + "\n" + challenge)
+}
+
+// JoinStatement returns the message that a machine signs to enroll with a node token. Others have the
+// same token, so only the signature shows that a repeated request comes from the same machine.
+func JoinStatement(nodeID, bootID, token string) []byte {
+	return []byte("freehold agent join\n" + nodeID + "\n" + bootID + "\n" + token)
 }

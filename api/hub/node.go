@@ -19,6 +19,9 @@ type Node struct {
 	Drain           bool                     `json:"drain,omitempty" doc:"Whether the node's replicas move to other nodes. It gets no further ones."`
 	Deleting        bool                     `json:"deleting" doc:"Whether deletion is waiting for the node's streams to stop."`
 	CreatedAt       time.Time                `json:"created_at" doc:"When the node was registered."`
+
+	UnconfirmedLabels []string      `json:"unconfirmed_labels,omitempty" doc:"Keys of the labels that only the agent has set. They obtain no secrets or fleet variables until an operator sets them too."`
+	Values            []ValueOnNode `json:"values,omitempty" doc:"The secrets and fleet variables that match the node. Set only when a single node is read."`
 }
 
 // Presence is the connection state of a node.

@@ -163,6 +163,11 @@ func (c *Client) Config(ctx context.Context, id string) (*agentv1.ConfigContent,
 	return call[agentv1.ConfigContent](ctx, c.authenticated(), r)
 }
 
+// Values reports which secrets and variables the node has, and returns the changes that it must make.
+func (c *Client) Values(ctx context.Context, in agentv1.ValuesRequest) (*agentv1.ValueChanges, error) {
+	return call[agentv1.ValueChanges](ctx, c.authenticated(), post("/agent/v1/values", in))
+}
+
 // Respond responds to an [agentv1.Request]. It fails with 404 if the request is no longer pending.
 func (c *Client) Respond(ctx context.Context, requestID string, in agentv1.Response) error {
 	_, err := c.authenticated().Do(ctx, post("/agent/v1/requests/"+url.PathEscape(requestID), in), nil)

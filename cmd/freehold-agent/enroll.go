@@ -9,6 +9,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/agent"
 	"freehold.dev/freehold/internal/kernel/fspath"
 	"freehold.dev/freehold/internal/kernel/settings"
@@ -21,7 +22,8 @@ func enrollCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "enroll", Short: "Enroll this machine as a node", Args: cobra.NoArgs,
 		Long: `Generate a key for this node and register it with the server, using the token printed by
-"freehold create node". The token is single-use, but the command can be retried if it fails.
+"freehold create node" or "freehold create node-token". A node token creates the node, which is
+named after this host unless --node is set. The command can be retried if it fails.
 Stop any agent that uses the same data directory first.`,
 		Example: `  freehold-agent enroll --server https://hub.example.com:8080 --node node-a --token TOKEN
   echo "$TOKEN" | freehold-agent enroll --server https://hub.example.com:8080 --node node-a --token -`,
@@ -30,11 +32,11 @@ Stop any agent that uses the same data directory first.`,
 	dataFlag(cmd)
 	f := cmd.Flags()
 	f.String("server", "", "base URL of the Freehold server")
-	f.String("node", "", "ID of the node")
+	f.String("node", "", "ID of the node; default with a node token: the host name")
 	f.String("token", "", "enrollment token, or - to read it from standard input; default: $"+tokenVariable)
 	settings.PathFlag(f, "certificate-authority", "PEM file of CAs to trust for the server certificate")
 	f.String("fingerprint", "", "SHA-256 fingerprint of the server certificate, to trust instead of a CA")
-	f.StringToString("labels", nil, "node labels, as KEY=VALUE")
+	f.StringToString("labels", nil, "node labels, as KEY=VALUE; they obtain no secrets or fleet variables until an operator confirms them")
 	return cmd
 }
 
@@ -55,6 +57,11 @@ func enroll(cmd *cobra.Command, _ []string) error {
 	e.Labels, _ = f.GetStringToString("labels")
 	if e.Token, err = readToken(e.Token, cmd.InOrStdin()); err != nil {
 		return err
+	}
+	if e.NodeID == "" && strings.HasPrefix(e.Token, hubv1.NodeTokenPrefix) {
+		if e.NodeID, err = os.Hostname(); err != nil {
+			return fmt.Errorf("read the host name: %w; set --node", err)
+		}
 	}
 	if e.Server == "" || e.NodeID == "" {
 		return errors.New("--server and --node are required: freehold create node prints the full command")

@@ -120,6 +120,9 @@ func (b *batch) add(cmd *agentv1.Command) *hubv1.Failure {
 		}
 		s.interruptActions()
 	}
+	if cmd.Completed {
+		s.inheritCompletion()
+	}
 	s.rec.addAttempt(cmd.AttemptID, cmd.Generation)
 	s.dirty = true
 	b.accepted = append(b.accepted, cmd)

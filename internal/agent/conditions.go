@@ -35,7 +35,7 @@ type lookup struct {
 
 // provide sets the secrets, variables and limits of s, and returns the record of their use.
 func (d *driver) provide(e Effect, s *engine.Spec) *references {
-	c := d.node.current.Load()
+	c := d.node.settings()
 	r := &references{Secrets: map[string][]byte{}, Variables: map[string]lookup{}}
 	s.Secret = secrets.Limit(d.redactor.Track(func(name string) (string, error) {
 		if known, ok := r.Secrets[name]; ok {
@@ -161,7 +161,7 @@ func (r *references) changes(node *nodeEngine) (changes []string) {
 			changes = append(changes, fmt.Sprintf("secret %q changed", name))
 		}
 	}
-	c := node.current.Load()
+	c := node.settings()
 	for _, name := range slices.Sorted(maps.Keys(r.Variables)) {
 		switch value, defined := c.Variable(name, node.config.Environment); {
 		case defined && !r.Variables[name].Defined:

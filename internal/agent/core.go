@@ -93,6 +93,8 @@ type Core struct {
 	stored map[string]storedMessages
 	// released holds the leases whose release the hub has not confirmed.
 	released []agentv1.Lease
+	// retired is set by [Core.Retire].
+	retired bool
 	// storeRetryAt is the earliest retry after a failed write.
 	storeRetryAt time.Time
 	storeErr     error

@@ -44,6 +44,8 @@ type activeRun struct {
 	// stores every change.
 	unhealthy  *hubv1.Failure
 	conditions []hubv1.StreamCondition
+	// outdated means that the values have changed since the run was launched.
+	outdated bool
 	// adopted is set from adoption until the run's health is known.
 	adopted bool
 	// proved means that this run, and not only its version, has passed probation.

@@ -15,6 +15,7 @@ func (a *agent) removeStreams(ctx context.Context) {
 		a.config.Logger.ErrorContext(ctx, "failed to remove the streams of this deleted node", "error", err)
 	}
 	a.driver.wake()
+	a.eraseValues(ctx)
 }
 
 // deletionCheckTimeout limits how long an enrollment waits for the hub that the node was

@@ -89,6 +89,10 @@ func (p *pass) deferUntil(t time.Time) bool {
 
 func (p *pass) reconcile(s *stream) {
 	c := p.core
+	if c.retired {
+		p.retire(s)
+		return
+	}
 	p.assess(s)
 	have := func(t *Target) bool {
 		_, ok := c.contents[t.content()]

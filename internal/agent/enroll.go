@@ -1,13 +1,16 @@
 package agent
 
 import (
+	"bytes"
 	"context"
 	"crypto/ed25519"
 	"crypto/rand"
 	"crypto/sha256"
+	"encoding/base64"
 	"encoding/hex"
 	"errors"
 	"fmt"
+	"os"
 	"time"
 
 	agentv1 "freehold.dev/freehold/api/agent"
@@ -101,9 +104,10 @@ func enroll(ctx context.Context, s store.Store, c Config, e Enrollment) (*Identi
 	if err != nil {
 		return nil, err
 	}
+	signature := ed25519.Sign(pending.Key(), agentv1.JoinStatement(e.NodeID, boot.ID, e.Token))
 	resp, err := client.Enroll(ctx, agentv1.EnrollRequest{
 		NodeID: e.NodeID, EnrollmentToken: e.Token, ProtocolVersion: agentv1.ProtocolVersion, AgentVersion: c.Version,
-		PublicKey: pending.publicKey(), PreviousKey: previousKey,
+		PublicKey: pending.publicKey(), PreviousKey: previousKey, Signature: base64.StdEncoding.EncodeToString(signature),
 		Labels: e.Labels, Capabilities: c.capabilities, BootID: boot.ID, BootSeq: boot.Seq,
 	})
 	if err != nil {
@@ -118,7 +122,8 @@ func enroll(ctx context.Context, s store.Store, c Config, e Enrollment) (*Identi
 }
 
 // carryOverStreams returns the public key of the enrollment whose streams the node keeps. It returns ""
-// if the node has never enrolled, or was deleted, in which case it also forgets the streams.
+// if the node has never enrolled, or was deleted or retired, in which case it also forgets the streams and
+// values. The hub sends those that are still wanted.
 func (c *Config) carryOverStreams(ctx context.Context, s store.Store, boot Boot) (string, error) {
 	previous, err := loadIdentity(ctx, s)
 	switch {
@@ -126,11 +131,11 @@ func (c *Config) carryOverStreams(ctx context.Context, s store.Store, boot Boot)
 		return "", nil
 	case err != nil:
 		return "", fmt.Errorf("load node identity: %w", err)
-	case !c.wasDeleted(ctx, previous, boot):
+	case previous.Retired == nil && !c.wasDeleted(ctx, previous, boot):
 		return previous.publicKey(), nil
 	}
-	if err := s.Update(ctx, forgetStreams); err != nil {
-		return "", fmt.Errorf("remove the streams of deleted node %s: %w", previous.NodeID, err)
+	if err := errors.Join(s.Update(ctx, forgetStreams), os.RemoveAll(c.values())); err != nil {
+		return "", fmt.Errorf("remove the former streams of node %s: %w", previous.NodeID, err)
 	}
 	return "", nil
 }
@@ -152,11 +157,16 @@ func prepareEnrollment(ctx context.Context, s store.Store, dir string, e Enrollm
 		if boot.Seq, err = nextBoot(tx); err != nil {
 			return err
 		}
-		if known, err := identities.Get(tx, identityName); err == nil && known.Spec.NodeID != e.NodeID {
+		known, err := identities.Get(tx, identityName)
+		if err == nil && known.Spec.NodeID != e.NodeID {
 			return &OtherNodeError{dir, known.Spec.NodeID}
 		}
 		if before, err := identities.Get(tx, pendingName); err == nil && before.Spec.TokenHash == next.TokenHash {
-			next.Seed = before.Spec.Seed
+			// A retired key may now belong to a clone, which a repeated enrollment would displace.
+			retired := known != nil && known.Spec.Retired != nil && bytes.Equal(known.Spec.Seed, before.Spec.Seed)
+			if !retired {
+				next.Seed = before.Spec.Seed
+			}
 		}
 		return put(tx, identities, pendingName, next)
 	})

@@ -45,7 +45,11 @@ func (c *Core) Started(ctx context.Context, id, token string, cause *hubv1.Failu
 			s.run.phase = starting
 			return
 		}
+		outdated := s.run.outdated
 		c.handleExit(s, cause)
+		if outdated {
+			s.retryRejected()
+		}
 	})
 }
 

@@ -7,6 +7,7 @@ import (
 
 	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/agent/engine"
+	"freehold.dev/freehold/internal/agent/secrets"
 )
 
 const (
@@ -193,19 +194,26 @@ func (s *stream) failTarget(cause *hubv1.Failure) {
 	s.interruptActions()
 }
 
-// retryRejected retries the streams that a new node configuration may fix.
+// retryRejected retries the streams that a new node configuration or new values may fix.
 func (c *Core) retryRejected() {
-	fixable := func(f *hubv1.Failure) bool {
-		return f != nil && (f.Code == hubv1.CodeVariableMissing || f.Class == hubv1.ClassConfigRejected)
-	}
 	for _, s := range c.streams {
-		if fixable(s.rec.Failure) {
-			s.rec.Failure = nil
-			s.dirty = true
-		}
-		if fixable(s.lastFailure) {
-			s.resetBackoff()
-		}
-		s.check = nil // it may have read the old variables
+		s.retryRejected()
+	}
+}
+
+func (s *stream) retryRejected() {
+	fixable := func(f *hubv1.Failure) bool {
+		return f != nil && (f.Code == hubv1.CodeVariableMissing || f.Code == secrets.CodeMissing || f.Class == hubv1.ClassConfigRejected)
+	}
+	if fixable(s.rec.Failure) {
+		s.rec.Failure = nil
+		s.dirty = true
+	}
+	if fixable(s.lastFailure) {
+		s.resetBackoff()
+	}
+	s.check = nil // it may have read the old variables
+	if s.run != nil {
+		s.run.outdated = true
 	}
 }

@@ -28,6 +28,8 @@ type Identity struct {
 	// TokenHash is the SHA-256 of the token used to enroll.
 	TokenHash  string    `json:"token_hash,omitempty"`
 	EnrolledAt time.Time `json:"enrolled_at"`
+	// Retired is set once another agent has taken the place of this one.
+	Retired *Retirement `json:"retired,omitempty"`
 }
 
 // Key returns the node's private key.

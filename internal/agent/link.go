@@ -34,6 +34,9 @@ type link struct {
 	state     LinkState
 	// renewing is a semaphore that lets concurrent callers share one session renewal.
 	renewing chan struct{}
+	// retired is closed once retirement is set.
+	retired    chan struct{}
+	retirement *Retirement
 }
 
 // LinkState is the state of the hub connection.
@@ -57,6 +60,7 @@ func newLink(client *agentapi.Client, id *Identity, boot Boot, c *Config) *link 
 		request:  id.sessionRequest(boot, c),
 		state:    LinkState{Server: client.Server(), Since: time.Now().UTC()},
 		renewing: make(chan struct{}, 1),
+		retired:  make(chan struct{}),
 	}
 }
 
@@ -69,17 +73,25 @@ func (l *link) do(ctx context.Context, call func(context.Context) error) error {
 }
 
 // doNow runs call with a valid session, ignoring the backoff. It retries once if the session is
-// rejected.
+// rejected. On a retired link, it blocks until ctx is done.
 func (l *link) doNow(ctx context.Context, call func(context.Context) error) error {
+	if isClosed(l.retired) {
+		<-ctx.Done()
+		return ctx.Err()
+	}
 	err := l.ensureSession(ctx)
 	if err == nil {
 		err = call(ctx)
 	}
-	if agentapi.HasCode(err, agentv1.CodeSessionExpired, hubv1.CodeUnauthorized) {
+	// For a replaced agent, the renewal confirms the rejection and lets the hub record an identity conflict.
+	if agentapi.HasCode(err, agentv1.CodeSessionExpired, hubv1.CodeUnauthorized) || retires(err) {
 		l.endSession()
 		if err = l.ensureSession(ctx); err == nil {
 			err = call(ctx)
 		}
+	}
+	if apiErr, ok := errors.AsType[*agentapi.Error](err); ok && retires(err) {
+		l.retire(&Retirement{Code: apiErr.Code, Message: apiErr.Message})
 	}
 	if ctx.Err() == nil {
 		l.recordResult(ctx, err)
@@ -116,6 +128,9 @@ func (l *link) hasSession() bool {
 }
 
 func (l *link) ensureSession(ctx context.Context) error {
+	if isClosed(l.retired) {
+		return errors.New("another agent has replaced this one")
+	}
 	if l.hasSession() {
 		return nil
 	}
@@ -148,7 +163,8 @@ var operatorHints = map[string]string{
 		"delete the copy or enroll this node again",
 	agentv1.CodeIdentityConflict: "another agent uses this node's identity, so its data directory was copied; " +
 		"delete the copy or enroll this machine as a separate node",
-	agentv1.CodeNotEnrolled:         "the hub does not know this node, or it was enrolled on another machine; its streams keep running; enroll it again",
+	agentv1.CodeNotEnrolled:         "the hub does not know this node or its key; its streams keep running; enroll it again",
+	agentv1.CodeNodeReplaced:        "the node was enrolled again elsewhere; to use this machine again, enroll it",
 	agentv1.CodeNodeDeleted:         "the node was deleted, so its streams are removed; to use this machine again, create the node and enroll it",
 	agentv1.CodeProtocolUnsupported: "unsupported protocol version; install an agent version that the hub supports",
 }
@@ -170,6 +186,9 @@ func (l *link) recordResult(ctx context.Context, err error) {
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
+	if l.retirement != nil {
+		return
+	}
 	code := "unreachable"
 	delay := mathrand.N(retry.Delay(l.failures+1, l.network.RetryMin, l.network.RetryMax))
 	if isAPIErr {
@@ -204,6 +223,9 @@ func (l *link) recordResult(ctx context.Context, err error) {
 func (l *link) markConnected() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+	if l.retirement != nil {
+		return
+	}
 	l.state.LastResponseAt = new(time.Now().UTC())
 	l.failures, l.notBefore = 0, time.Time{}
 	if !l.state.Connected {

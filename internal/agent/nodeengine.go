@@ -20,6 +20,7 @@ import (
 type nodeEngine struct {
 	current  atomic.Pointer[nodeconfig.Config]
 	config   *Config
+	vault    vault
 	logLevel slog.Level // the level at startup, used when the node configuration sets none
 }
 
@@ -78,8 +79,8 @@ func (n *nodeEngine) reset() { n.apply(&nodeconfig.Config{}) }
 
 func (n *nodeEngine) Clean(context.Context, []string) error { return nil }
 
-// secret looks up a secret in the configured sources.
-func (n *nodeEngine) secret(name string) (string, error) {
+// ownSecret looks up a secret in the configured sources.
+func (n *nodeEngine) ownSecret(name string) (string, error) {
 	c := n.current.Load()
 	s := secrets.Store{Dir: cmp.Or(c.Secrets.Dir, n.config.secrets())}
 	if c.Secrets.Environment == nil || *c.Secrets.Environment {

@@ -259,6 +259,9 @@ func (c *Core) Streams() []StreamStatus {
 	for _, id := range c.streamIDs() {
 		s := c.streams[id]
 		st := StreamStatus{StreamReport: c.streamReport(s), Accepted: s.saved.Target, Restarts: max(0, s.starts-1)}
+		if c.retired && s.run == nil && (st.State == hubv1.StateStarting || st.State == hubv1.StateFailed) {
+			st.State = hubv1.StateStopped
+		}
 		st.Engine = c.contents[s.saved.Target.content()]
 		if a := s.saved.attempt(); a != nil {
 			st.Attempt = new(*a)

@@ -115,6 +115,7 @@ type agent struct {
 	link     *link
 	logs     *streamlog.Store
 	driver   *driver
+	values   valueSync
 	// report wakes reportLoop, and recheck wakes conditionLoop.
 	report, recheck chan struct{}
 	// leases wakes leaseLoop.
@@ -156,6 +157,11 @@ func newAgent(c *Config, core *Core, id *Identity, engines map[hubv1.Engine]engi
 	a.recheck = make(chan struct{}, 1)
 	a.leases = make(chan struct{}, 1)
 	node := newNodeEngine(c)
+	node.vault = vault{path: c.values(), store: core.config.Store}
+	if id.Retired != nil {
+		core.Retire()
+		a.link.retire(id.Retired)
+	}
 	engines[hubv1.EngineNode] = node
 	a.driver = &driver{
 		core: core, engines: engines, node: node, logs: logs, state: state, fetch: a.link.fetchConfig, logger: c.Logger,
@@ -174,7 +180,11 @@ func (a *agent) run(ctx context.Context) (err error) {
 	boot := a.core.Boot()
 	a.config.Logger.InfoContext(ctx, "agent started", "node", a.identity.NodeID, "server", a.identity.Server,
 		"boot", boot.Seq, "version", a.config.Version, "capabilities", a.config.capabilities)
+	if err := a.driver.node.vault.load(ctx); err != nil {
+		a.config.Logger.ErrorContext(ctx, "failed to load secrets and variables; waiting for the hub to send them again", "error", err)
+	}
 	var wg sync.WaitGroup
+	wg.Go(func() { a.awaitRetirement(ctx) })
 	wg.Go(func() { a.serve(ctx, socket) })
 	adoptionDone := make(chan struct{})
 	wg.Go(func() {
@@ -196,6 +206,7 @@ func (a *agent) run(ctx context.Context) (err error) {
 	})
 	wg.Go(func() { a.leaseLoop(ctx) })
 	wg.Go(func() { a.pollLoop(ctx) })
+	wg.Go(func() { a.overrideLoop(ctx) })
 	wg.Go(func() { a.conditionLoop(ctx) })
 	<-ctx.Done()
 	_ = socket.Close()
@@ -325,8 +336,15 @@ func (a *agent) pollLoop(ctx context.Context) {
 			failures++
 			continue
 		}
+		receivedAt := time.Now()
+		hasValues := a.requireValues(ctx, got)
+		a.handlePoll(ctx, got, receivedAt)
+		if !hasValues {
+			a.backOff(ctx, failures)
+			failures++
+			continue
+		}
 		failures = 0
-		a.handlePoll(ctx, got, time.Now())
 	}
 }
 

@@ -344,27 +344,3 @@ func TestDataDirectoryIsExclusive(t *testing.T) {
 		t.Errorf("without enrollment: %v", err)
 	}
 }
-
-func TestIdentityConflict(t *testing.T) {
-	h, n := hubtest.New(t), newNode(t)
-	h.Publish("cfg-1", hubv1.EngineBenthos, "one")
-	n.start(h)
-	h.AwaitAttempt(h.Send("orders", 1, hubv1.StateRunning, "cfg-1", ""))
-	h.FailWith(409, agentv1.CodeIdentityConflict)
-	wait.Until(t, "the conflict is reported", func() (string, bool) {
-		s, err := agent.ReadStatus(t.Context(), n.data)
-		return fmt.Sprintf("%+v, %v", s, err), err == nil && !s.Hub.Connected && s.Hub.Code == agentv1.CodeIdentityConflict
-	})
-	if log := n.logs.String(); !strings.Contains(log, "level=ERROR") || !strings.Contains(log, "another agent uses this node's identity") {
-		t.Errorf("conflict was not logged:\n%s", log)
-	}
-	if n.engine.run("orders") == nil {
-		t.Error("the stream was stopped")
-	}
-	sessions := h.Sessions()
-	h.FailWith(0, "")
-	wait.Until(t, "the node is back with a new session", func() (string, bool) {
-		s, err := agent.ReadStatus(t.Context(), n.data)
-		return fmt.Sprintf("%+v, %v", s, err), err == nil && s.Hub.Connected && h.Sessions() > sessions
-	})
-}

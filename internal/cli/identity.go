@@ -161,7 +161,7 @@ This ends the user's other sessions. API tokens remain valid.`,
 		return err
 	}
 
-	return withSubcommands(&cobra.Command{Use: "set", Short: "Set a node's variables, or a user's role or password"}, role, password)
+	return withSubcommands(&cobra.Command{Use: "set", Short: "Set variables and secrets, or a user's role or password"}, role, password)
 }
 
 // changePassword changes the current user's password.

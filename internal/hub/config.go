@@ -34,5 +34,5 @@ func Engines() []hubv1.Engine {
 
 // Kinds returns the store kinds that the Hub uses.
 func Kinds() []store.Kind {
-	return []store.Kind{Nodes.Kind, Streams.Kind, Operations.Kind, Configs.Kind}
+	return []store.Kind{Nodes.Kind, Streams.Kind, Operations.Kind, Configs.Kind, NodeHoldings.Kind}
 }

@@ -72,6 +72,13 @@ type Enrollment struct {
 	NonExpiring bool `json:"non_expiring,omitempty"`
 	// UsedBy is the public key that redeemed the token. Only that key may use it again.
 	UsedBy string `json:"used_by,omitempty"`
+	// NodeToken is the name of the node token that created the node, if any.
+	NodeToken string `json:"node_token,omitempty"`
+}
+
+// Redeemed reports whether publicKey has redeemed the token with the given hash. It is false for nil.
+func (e *Enrollment) Redeemed(hash, publicKey string) bool {
+	return e != nil && e.Hash == hash && e.UsedBy == publicKey
 }
 
 // Cursor identifies the latest report of a node.

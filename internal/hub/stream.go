@@ -28,6 +28,7 @@ type StreamSpec struct {
 	// been created again and counted generations from the start, so a lower one does not mean that it is
 	// behind. A report that is not behind clears the field, as does a write after the node has reported.
 	Foreign bool `json:"foreign,omitempty"`
+	Job     Job  `json:"job,omitzero"`
 }
 
 const maxRecentVersions = 16
@@ -112,6 +113,9 @@ func (s *StreamSpec) SetDesired(d *hubv1.Desired, verb hubv1.Verb) {
 	}
 	if s.RolledBackFrom == d.ConfigVersion {
 		s.RolledBackFrom = ""
+	}
+	if startsOver(s.Desired, d) {
+		s.Job = Job{Since: d.Generation}
 	}
 	s.Desired = d
 }

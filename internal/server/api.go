@@ -9,6 +9,7 @@ import (
 	applyapi "freehold.dev/freehold/internal/cloud/apply/api"
 	"freehold.dev/freehold/internal/cloud/importer"
 	hubapi "freehold.dev/freehold/internal/hub/api"
+	"freehold.dev/freehold/internal/hub/fleet"
 	identityapi "freehold.dev/freehold/internal/identity/api"
 	"freehold.dev/freehold/internal/identity/oidc"
 	auditapi "freehold.dev/freehold/internal/kernel/audit/api"
@@ -49,6 +50,7 @@ func (s *Server) buildAPI(context.Context) error {
 	cloudapi.RegisterSnapshotData(api, audited(s.Store), s.cloud.snapshots, identityapi.Caller)
 	applyapi.Register(api, applyapi.Config{Store: s.Store, Applies: s.applies, Planner: s.cloud.controllers, Caller: identityapi.Caller})
 	s.serveAtlas(api)
+	fleet.RegisterTokens(api, audited(s.Store))
 	auditapi.Register(api, s.Store)
 	s.metrics.MustRegister(summary.Register(api, summary.Config{
 		Store: s.Store, Sources: append(resources.Summaries(), hubapi.Summaries()...), Logger: s.Logger, Authorize: identityapi.Authorize,

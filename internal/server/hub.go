@@ -10,6 +10,7 @@ import (
 	"freehold.dev/freehold/internal/hub/agentapi"
 	hubapi "freehold.dev/freehold/internal/hub/api"
 	hubcontroller "freehold.dev/freehold/internal/hub/controller"
+	"freehold.dev/freehold/internal/hub/fleet"
 	"freehold.dev/freehold/internal/hub/lease"
 	"freehold.dev/freehold/internal/hub/ledger"
 	"freehold.dev/freehold/internal/hub/presence"
@@ -24,18 +25,21 @@ type hubPlane struct {
 	ledger   *ledger.Ledger
 	presence *presence.Registry
 	leases   *lease.Keeper
+	values   *fleet.Values
 }
 
 func (s *Server) buildHub(context.Context) error {
 	s.hub = hubPlane{ledger: ledger.New(ledger.Config{}), presence: presence.New(time.Now)}
 	s.hub.leases = lease.New(time.Now, s.hub.presence.FirstFullReport)
+	s.hub.values = &fleet.Values{Sealer: s.rootKey, Ledger: s.hub.ledger}
+	values := &fleet.Controller{Store: s.Store, Values: s.hub.values, Wake: s.hub.presence.Wake}
 	rollouts := &rollout.Controller{
 		Store: s.Store, Ledger: s.hub.ledger, Logger: s.Logger,
 		LastReport: s.hub.presence.LastReport, FirstFullReport: s.hub.presence.FirstFullReport, Traffic: s.hub.presence.Traffic,
 		LeaseActivity: s.hub.leases.Activity, Backlog: s.hub.presence.Backlog,
 	}
 	diverged := &recovery.Controller{Store: s.Store, Ledger: s.hub.ledger, Linter: s.linter, FetchConfig: s.hub.presence.Config}
-	if err := errors.Join(rollouts.Add(s.controllers), diverged.Add(s.controllers)); err != nil {
+	if err := errors.Join(rollouts.Add(s.controllers), diverged.Add(s.controllers), values.Add(s.controllers)); err != nil {
 		return err
 	}
 	controllers, err := hubcontroller.New(hubcontroller.Config{
@@ -53,7 +57,7 @@ func (s *Server) serveHub(mux *http.ServeMux, config rest.Config) ([]*rest.API, 
 	operators := rest.New(mux, hubapi.Configure(config, s.audit.Record))
 	hubapi.Register(operators, hubapi.Config{
 		Store: s.Store, Ledger: s.hub.ledger, Linter: s.linter, Live: s.hub.presence, Sealer: s.rootKey,
-		Components: bento.Components, CheckNodeOwner: s.checkNodeOwner,
+		Components: bento.Components, CheckNodeOwner: s.checkNodeOwner, Values: s.hub.values.Describe,
 		Caller: func(ctx context.Context) hubapi.Caller {
 			c := identity.FromContext(ctx)
 			return hubapi.Caller{User: c.User, Admin: c.Role.Allows(identity.RoleAdmin)}
@@ -62,7 +66,7 @@ func (s *Server) serveHub(mux *http.ServeMux, config rest.Config) ([]*rest.API, 
 	agents, err := agentapi.New(mux, agentapi.Config{
 		Store: s.Store, Ledger: s.hub.ledger, Presence: s.hub.presence, Key: s.rootKey.Key(agentapi.SessionKeyPurpose),
 		Version: s.config.Version, Logger: s.Logger, Metrics: config.Metrics, Leader: config.Leader,
-		Registry: s.metrics, Audit: s.audit.Record, Leases: s.hub.leases,
+		Registry: s.metrics, Audit: s.audit.Record, Leases: s.hub.leases, Values: s.hub.values,
 	})
 	if err != nil {
 		return nil, err

@@ -8,6 +8,7 @@ import (
 	applyapi "freehold.dev/freehold/internal/cloud/apply/api"
 	"freehold.dev/freehold/internal/hub"
 	hubapi "freehold.dev/freehold/internal/hub/api"
+	"freehold.dev/freehold/internal/hub/fleet"
 	"freehold.dev/freehold/internal/identity"
 	"freehold.dev/freehold/internal/kernel/differences"
 	"freehold.dev/freehold/internal/kernel/resource"
@@ -31,6 +32,9 @@ func (s *Server) resources() resource.Registry {
 		cloudapi.Providers(),
 		applyapi.Applies(),
 		hubapi.Rollouts(s.hub.ledger, s.linter),
+		fleet.Secrets(s.hub.values),
+		fleet.Variables(s.hub.values),
+		fleet.Tokens(),
 		identity.UserDefinition(s.Identity),
 		identity.TokenDefinition(s.Identity),
 		differences.Definition(),

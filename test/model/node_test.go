@@ -373,7 +373,7 @@ func (n *node) handleError(c *call, out *result) {
 		}
 	case agentv1.CodeFullReportRequired:
 		n.core.RequireFull()
-	case agentv1.CodeNotEnrolled, agentv1.CodeNodeDeleted:
+	case agentv1.CodeNotEnrolled, agentv1.CodeNodeReplaced, agentv1.CodeNodeDeleted:
 		n.unenrolled, n.token = true, ""
 	case agentv1.CodeSessionSuperseded, agentv1.CodeIdentityConflict:
 		n.conflicts++

@@ -1,27 +1,16 @@
 package nodeconfig
 
 import (
-	"errors"
+	"cmp"
 	"fmt"
 	"maps"
-	"regexp"
 	"slices"
 	"strings"
 
-	"freehold.dev/freehold/internal/agent/secrets"
+	hubv1 "freehold.dev/freehold/api/hub"
 )
 
-// The limits keep the variables well within what a process can have in its environment.
-const (
-	maxVariables    = 1000
-	maxVariableSize = 32 << 10
-	maxVariablesSum = 256 << 10
-)
-
-// reservedPrefix marks the agent's settings and secrets in its environment.
-const reservedPrefix = "FREEHOLD_"
-
-var variableName = regexp.MustCompile(`^[A-Za-z_][A-Za-z0-9_]{0,127}$`)
+const maxVariables = 1000
 
 // Variable looks up a variable in c and then, unless that source is disabled, in the agent's
 // environment, which may be nil.
@@ -30,7 +19,7 @@ func (c *Config) Variable(name string, environment func(string) (string, bool)) 
 		return value, true
 	}
 	disabled := c.VariablesFromEnvironment != nil && !*c.VariablesFromEnvironment
-	if disabled || environment == nil || strings.HasPrefix(name, reservedPrefix) {
+	if disabled || environment == nil || strings.HasPrefix(name, hubv1.ReservedVariablePrefix) {
 		return "", false
 	}
 	return environment(name)
@@ -48,23 +37,11 @@ func (c *Config) lintVariables(report func(message string, at ...string)) {
 			report(fmt.Sprintf("invalid variable %.140q: %v", name, err), "variables", name)
 		}
 	}
-	if sum > maxVariablesSum {
-		report(fmt.Sprintf("variables: names and values must total at most %d KiB", maxVariablesSum>>10), "variables")
+	if sum > hubv1.MaxVariablesSum {
+		report(fmt.Sprintf("variables: names and values must total at most %d KiB", hubv1.MaxVariablesSum>>10), "variables")
 	}
 }
 
 func checkVariable(name, value string) error {
-	switch {
-	case !variableName.MatchString(name):
-		return errors.New("a name has up to 128 letters, digits and '_', and does not start with a digit")
-	case strings.HasPrefix(name, reservedPrefix):
-		return errors.New("the " + reservedPrefix + " prefix is reserved for the agent")
-	case len(value) > maxVariableSize:
-		return fmt.Errorf("the value must be at most %d KiB", maxVariableSize>>10)
-	case strings.ContainsRune(value, 0):
-		return errors.New("the value must not contain a NUL byte")
-	case secrets.HasReference(value):
-		return errors.New("the value cannot refer to a secret; use ${secret:name} in the stream's config")
-	}
-	return nil
+	return cmp.Or(hubv1.KindFleetVariable.ValidateName(name), hubv1.KindFleetVariable.ValidateValue(value))
 }

@@ -15,6 +15,9 @@ import (
 // an unterminated reference.
 var reference = regexp.MustCompile(`\$\{secret:([^}]*)\}?`)
 
+// CodeMissing is the failure code for a secret that cannot be read.
+const CodeMissing = "secret_missing"
+
 // urlSuffix follows the name in a reference whose value is percent-encoded.
 const urlSuffix = "|url"
 
@@ -28,7 +31,7 @@ func HasReference(text string) bool { return strings.Contains(text, "${secret:")
 func CheckReferences(text string) error {
 	var errs []error
 	for _, m := range reference.FindAllStringSubmatch(text, -1) {
-		if !strings.HasSuffix(m[0], "}") || !validName.MatchString(strings.TrimSuffix(m[1], urlSuffix)) {
+		if !strings.HasSuffix(m[0], "}") || !validName(strings.TrimSuffix(m[1], urlSuffix)) {
 			errs = append(errs, fmt.Errorf("invalid secret reference %q: use ${secret:name} or ${secret:name|url}, "+
 				"where name consists of letters, digits, '.', '_' and '-'", m[0]))
 		}
@@ -52,7 +55,7 @@ func Expand(text string, resolve func(name string) (string, error)) (string, err
 			failed = engine.InvalidConfig("%v", err)
 		} else if err != nil {
 			// Transient, so that the stream starts once an operator adds the secret.
-			failed = engine.Errorf(hubv1.ClassTransient, "secret_missing", "read secret %q: %v", name, err)
+			failed = engine.Errorf(hubv1.ClassTransient, CodeMissing, "read secret %q: %v", name, err)
 		}
 		if encode {
 			return urlEncode(value)

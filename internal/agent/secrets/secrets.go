@@ -9,9 +9,10 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
-	"regexp"
 	"strings"
 	"syscall"
+
+	hubv1 "freehold.dev/freehold/api/hub"
 )
 
 // Store looks up a node's secrets.
@@ -23,13 +24,16 @@ type Store struct {
 }
 
 // MaxSize is the maximum size of a secret file in bytes.
-const MaxSize = 64 << 10
+const MaxSize = hubv1.MaxSecretSize
 
-var validName = regexp.MustCompile(`^[A-Za-z0-9_][A-Za-z0-9._-]{0,127}$`)
+// ErrNotFound means that no source has the secret.
+var ErrNotFound = errors.New("does not exist")
+
+func validName(name string) bool { return hubv1.KindSecret.ValidateName(name) == nil }
 
 // Get returns a secret's value. One trailing newline is trimmed from a file.
 func (s Store) Get(name string) (string, error) {
-	if !validName.MatchString(name) {
+	if !validName(name) {
 		return "", fmt.Errorf("invalid secret name %q", name)
 	}
 	value, err := s.fromFile(filepath.Join(s.Dir, name))
@@ -41,9 +45,9 @@ func (s Store) Get(name string) (string, error) {
 		if value, found := s.Environment(variable); found {
 			return value, nil
 		}
-		return "", fmt.Errorf("file %s does not exist and %s is not set", filepath.Join(s.Dir, name), variable)
+		return "", fmt.Errorf("file %s %w and %s is not set", filepath.Join(s.Dir, name), ErrNotFound, variable)
 	}
-	return "", fmt.Errorf("file %s does not exist", filepath.Join(s.Dir, name))
+	return "", fmt.Errorf("file %s %w", filepath.Join(s.Dir, name), ErrNotFound)
 }
 
 // Variable returns a secret's environment variable: "db.password" becomes

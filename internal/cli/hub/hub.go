@@ -26,15 +26,18 @@ func Register(r *resource.Registry) map[string][]*cobra.Command {
 	r.Register(a.nodeKind(), configVersionKind(), componentKind(), a.streamKind(), operationKind(), variableKind())
 	// Rollouts are applied last, because their streams may need the configuration of the nodes.
 	r.Extend("Rollout", resource.Hooks{Order: 2, Normalize: normalizeRollout})
+	// Values are applied first, because streams may need them to start.
+	r.Extend(string(hubv1.KindSecret), resource.Hooks{Order: -1})
+	r.Extend(string(hubv1.KindFleetVariable), resource.Hooks{Order: -1})
 	return map[string][]*cobra.Command{
-		"create":    {a.createNodeCommand(), a.createConfigVersionCommand()},
+		"create":    {a.createNodeCommand(), a.createNodeTokenCommand(), a.createConfigVersionCommand()},
 		"run":       {a.runCommand()},
 		"start":     {a.setStateCommand(hubv1.StateRunning, "Start a stream with its current configuration")},
 		"stop":      {a.setStateCommand(hubv1.StateStopped, "Stop a stream after it delivers the messages in flight")},
 		"restart":   {a.restartCommand()},
 		"rollback":  {a.rollbackStreamCommand(), a.rollbackNodeCommand()},
 		"configure": {a.configureCommand()},
-		"set":       {a.setVariableCommand()},
+		"set":       {a.setVariableCommand(), a.setSecretCommand()},
 		"unset":     {a.unsetVariableCommand()},
 		"enroll":    {a.enrollCommand()},
 		"cordon":    {a.cordonCommand()},

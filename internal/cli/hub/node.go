@@ -29,6 +29,9 @@ type nodeStatus struct {
 	ConfigVersion   string                         `json:"desiredConfigVersion,omitempty" doc:"The config version that holds spec.config."`
 	Streams         map[hubv1.ConvergenceState]int `json:"streams,omitempty" doc:"The number of streams by convergence."`
 	StreamSummary   string                         `json:"streamSummary,omitempty" doc:"The stream counts, for display."`
+
+	UnconfirmedLabels []string            `json:"unconfirmedLabels,omitempty" doc:"Labels that only the agent has set. They obtain no secrets or fleet variables until 'freehold label' sets them too."`
+	Values            []hubv1.ValueOnNode `json:"values,omitempty" doc:"The secrets and fleet variables that match the node. Omitted from lists."`
 }
 
 func (a *app) nodeKind() *resource.Kind {
@@ -49,7 +52,7 @@ func (a *app) nodeKind() *resource.Kind {
 				{Name: "CAPABILITIES", JSONPath: "{.status.capabilities[*]}", Wide: true},
 			},
 		},
-		Hooks: resource.Hooks{HiddenFields: []string{"config"}, DeleteFlags: []string{"force", "idempotency-key"}, Normalize: normalizeNode},
+		Hooks: resource.Hooks{HiddenFields: []string{"config"}, DeleteFlags: []string{"force", "idempotency-key"}, Normalize: normalizeNode, ConfirmLabels: confirmLabels},
 		Type:  reflect.TypeFor[meta.Resource[configSpec, nodeStatus]](),
 		Open: func(c *client.Client, _ string) resource.Collection {
 			return nodes{hub: c.Hub(), env: a.Env, configs: configCache{}}
@@ -75,6 +78,7 @@ func (c nodes) object(ctx context.Context, n *hubv1.Node, nodeConfig *hubv1.Stre
 		Status: resource.NewStatus(desired.Generation, online && !n.Deleting, string(n.State), "", n.Since),
 		State:  n.State, Summary: string(n.State), AgentVersion: n.AgentVersion, ProtocolVersion: n.ProtocolVersion,
 		Capabilities: n.Capabilities, LastReportAt: n.LastReportAt, ConfigVersion: desired.ConfigVersion,
+		UnconfirmedLabels: n.UnconfirmedLabels, Values: n.Values,
 		Streams: n.Streams, StreamSummary: strings.TrimPrefix(statesText(n.Streams), ", "),
 	}
 	if n.Deleting {

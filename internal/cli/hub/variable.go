@@ -102,15 +102,21 @@ func (c variables) selectedNodes(ctx context.Context) ([]meta.Object, error) {
 
 const variableHelp = `The rest of the node's configuration is kept. The node need not be online or enrolled.
 Running streams keep the old values, and get the condition RestartRequired if they use them.
-To list variables, run 'freehold get variables'.`
+To list variables, run 'freehold get variables'.
+
+With --selector or --all-nodes in place of NODE, the command works on fleet variables, which apply to every
+matching node that does not set the name itself. To list those, run 'freehold get fleet-variables'.`
 
 func (a *app) setVariableCommand() *cobra.Command {
-	return a.variableCommand(&cobra.Command{
+	cmd := &cobra.Command{
 		Use:     "variable NODE NAME=VALUE...",
-		Short:   "Set variables of a node",
+		Short:   "Set variables of a node, or of the nodes that match a selector",
 		Long:    "Set variables of a node. Every user can read them, so use secrets for passwords.\n\n" + variableHelp,
-		Example: "  freehold set variable edge-7 SITE=hamburg BROKER=tcp://10.7.0.2:1883 --wait",
-	}, func(arg string) (variableEdit, error) {
+		Example: "  freehold set variable edge-7 SITE=hamburg BROKER=tcp://10.7.0.2:1883 --wait\n  freehold set variable -l site=berlin SITE=berlin --restart",
+	}
+	fleet := a.newValueEditor(cmd, hubv1.KindFleetVariable)
+	fleet.addSetFlags()
+	return a.variableCommand(cmd, fleet, func(arg string) (variableEdit, error) {
 		name, value, found := strings.Cut(arg, "=")
 		if !found || !utf8.ValidString(arg) {
 			return variableEdit{}, cmdutil.Usagef("%q is not of the form NAME=VALUE, in UTF-8", arg)
@@ -120,12 +126,13 @@ func (a *app) setVariableCommand() *cobra.Command {
 }
 
 func (a *app) unsetVariableCommand() *cobra.Command {
-	return a.variableCommand(&cobra.Command{
+	cmd := &cobra.Command{
 		Use:     "variable NODE NAME...",
 		Short:   "Remove variables from a node",
 		Long:    "Remove variables from a node. Names that are not set are ignored.\n\n" + variableHelp,
-		Example: "  freehold unset variable edge-7 BROKER",
-	}, func(arg string) (variableEdit, error) {
+		Example: "  freehold unset variable edge-7 BROKER\n  freehold unset variable -l site=berlin SITE",
+	}
+	return a.variableCommand(cmd, a.newValueEditor(cmd, hubv1.KindFleetVariable), func(arg string) (variableEdit, error) {
 		if strings.Contains(arg, "=") {
 			return variableEdit{}, cmdutil.Usagef("%q is not a variable name", arg)
 		}
@@ -139,8 +146,9 @@ type variableEdit struct {
 	value *string
 }
 
-// variableCommand sets up a command whose arguments are a node and the edits to its variables.
-func (a *app) variableCommand(cmd *cobra.Command, parse func(arg string) (variableEdit, error)) *cobra.Command {
+// variableCommand sets up a command whose arguments are a node and the edits to its variables. With
+// a selector, there is no node, and fleet applies the edits.
+func (a *app) variableCommand(cmd *cobra.Command, fleet *valueEditor, parse func(arg string) (variableEdit, error)) *cobra.Command {
 	var edits []variableEdit // filled in by RunE before it calls run
 	run := a.mutate(cmd, func(ctx context.Context, m mutation) (*hubv1.StreamAccepted, error) {
 		return retryVariableEdits(ctx, m, edits)
@@ -149,7 +157,26 @@ func (a *app) variableCommand(cmd *cobra.Command, parse func(arg string) (variab
 	cmd.ValidArgsFunction = a.CompleteNames("node", nil)
 	node := cmd.Flags().StringP("node", "n", "", "the node, instead of the first argument")
 	_ = cmd.RegisterFlagCompletionFunc("node", cmd.ValidArgsFunction)
+	parseAll := func(args []string) error {
+		for _, arg := range args {
+			edit, err := parse(arg)
+			if err != nil {
+				return err
+			}
+			edits = append(edits, edit)
+		}
+		return nil
+	}
 	cmd.RunE = a.WithClient(func(ctx context.Context, c *client.Client, args []string) error {
+		if err := fleet.checkVariableFlags(); err != nil {
+			return err
+		}
+		if fleet.selects() {
+			if err := parseAll(args); err != nil {
+				return err
+			}
+			return fleet.apply(ctx, c, edits)
+		}
 		if *node != "" {
 			args = append([]string{*node}, args...)
 		}
@@ -157,16 +184,24 @@ func (a *app) variableCommand(cmd *cobra.Command, parse func(arg string) (variab
 		if len(args) < 2 || strings.Contains(args[0], "=") {
 			return cmdutil.Usagef("a node and at least one variable are required")
 		}
-		for _, arg := range args[1:] {
-			edit, err := parse(arg)
-			if err != nil {
-				return err
-			}
-			edits = append(edits, edit)
+		if err := parseAll(args[1:]); err != nil {
+			return err
 		}
 		return run(ctx, c, resource.Target{Name: args[0]})
 	})
 	return cmd
+}
+
+// checkVariableFlags rejects the flags that belong to the other form of a variable command.
+func (e *valueEditor) checkVariableFlags() error {
+	names, problem := []string{"restart", "priority"}, "requires"
+	if e.selects() {
+		names, problem = []string{"node", "if-generation", "idempotency-key"}, "cannot be combined with"
+	}
+	if i := slices.IndexFunc(names, e.flags.Changed); i >= 0 {
+		return cmdutil.Usagef("--%s %s --selector or --all-nodes", names[i], problem)
+	}
+	return nil
 }
 
 // maxEditAttempts limits the retries after someone else changed the configuration.

@@ -80,14 +80,18 @@ func (r *Registry) CreateCommand() *cobra.Command {
 }
 
 // change is the result of a write. before is nil for a new object.
-type change struct{ before, after *meta.Object }
+type change struct {
+	before, after *meta.Object
+	// confirmed is the result of [Hooks.ConfirmLabels].
+	confirmed bool
+}
 
 // outcome returns "created", "unchanged", or the given word for an update.
 func (c change) outcome(updated string) string {
 	switch {
 	case c.before == nil:
 		return "created"
-	case differs(c.before, c.after):
+	case c.confirmed || differs(c.before, c.after):
 		return updated
 	}
 	return "unchanged"

@@ -62,6 +62,9 @@ type Hooks struct {
 	Matches func(desired, live *meta.Object) bool
 	// Normalize rewrites desired into the form that Get returns. live is nil for a new object.
 	Normalize func(ctx context.Context, c *client.Client, desired, live *meta.Object) error
+	// ConfirmLabels follows the label command, for a kind in which setting a label to its current value
+	// can have an effect. It reports whether it had one.
+	ConfirmLabels func(ctx context.Context, c *client.Client, name string, labels map[string]*string) (bool, error)
 	// Describe appends to the generic description.
 	Describe func(context.Context, *client.Client, *ui.Description, *meta.Object) error
 	// Cell returns the text of a table cell, or "" to use the column's template.

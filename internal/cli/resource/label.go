@@ -54,7 +54,11 @@ func (r *Registry) metadataCommand(cmd *cobra.Command, noun, updated string, fie
 			return nil
 		}
 		return r.changeEach(cmd.Context(), args[:first], scope, updated, func(t Target) (change, error) {
-			return t.modify(cmd.Context(), dryRunNone, update)
+			c, err := t.modify(cmd.Context(), dryRunNone, update)
+			if err == nil && cmd.Name() == "label" && t.Kind.ConfirmLabels != nil {
+				c.confirmed, err = t.Kind.ConfirmLabels(cmd.Context(), t.Kind.client, t.Name, updates)
+			}
+			return c, err
 		})
 	}
 	return cmd

@@ -80,7 +80,7 @@ func (t Target) patch(ctx context.Context, patch json.RawMessage) (change, error
 			return change{}, err
 		}
 		after, err := objects.Patch(ctx, t.Name, patch)
-		return change{before, after}, err
+		return change{before: before, after: after}, err
 	}
 	return t.modify(ctx, dryRunNone, func(o *meta.Object) error { return applyPatch(o, patch) })
 }
@@ -142,7 +142,7 @@ func (r *Registry) edit(ctx context.Context, t Target) (change, error) {
 		return change{}, errors.Join(err, os.Remove(f.Name()))
 	}
 	editorErr := r.runEditor(ctx, f.Name())
-	c := change{live, live}
+	c := change{before: live, after: live}
 	patch, err := patchFromFile(mustJSON(original), f.Name())
 	if err == nil && string(patch) == "{}" {
 		return c, errors.Join(editorErr, os.Remove(f.Name()))

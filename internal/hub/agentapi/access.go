@@ -50,9 +50,22 @@ func checkCredential(r store.Reader, c *claims) (*hub.Node, error) {
 	case err != nil:
 		return nil, err
 	case n.Status.Credential == nil || n.Status.Credential.ID != c.Credential:
-		return nil, notEnrolled("credential revoked: node %q was re-enrolled", c.Subject)
+		return nil, otherCredential(r, c)
 	}
 	return n, nil
+}
+
+// otherCredential returns the error for a valid token whose node has another credential. Only a recorded
+// replacement makes the agent stop its streams.
+func otherCredential(r store.Reader, c *claims) error {
+	at, err := ledger.ReplacedAt(r, c.Credential)
+	switch {
+	case err != nil:
+		return err
+	case at == "":
+		return notEnrolled("this server has no record of this enrollment of node %q; enroll it again", c.Subject)
+	}
+	return problem.New(http.StatusUnauthorized, agentv1.CodeNodeReplaced, fmt.Sprintf("node %q was enrolled again at %s", c.Subject, at), nil)
 }
 
 // missingNode returns the error for a valid token whose node does not exist. Only a recorded

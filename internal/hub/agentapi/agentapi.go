@@ -1,5 +1,5 @@
 // Package agentapi serves the Hub's agent API (/agent/v1): enrollment, sessions, reports, commands,
-// config versions and log responses.
+// config versions, values and log responses.
 //
 // A session token names a node UID, a credential and a boot. All three are checked in the
 // transaction that serves the request, so a deleted node, an old key or an old boot can neither
@@ -16,6 +16,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"freehold.dev/freehold/internal/hub/fleet"
 	"freehold.dev/freehold/internal/hub/lease"
 	"freehold.dev/freehold/internal/hub/ledger"
 	"freehold.dev/freehold/internal/hub/presence"
@@ -39,6 +40,8 @@ type Config struct {
 	Presence *presence.Registry
 	// Leases defaults to a keeper that nothing else reads.
 	Leases *lease.Keeper
+	// Values is required if the store has secrets.
+	Values *fleet.Values
 	// Key is the 32-byte key that signs tokens.
 	Key     []byte
 	Version string
@@ -77,6 +80,7 @@ func New(mux *http.ServeMux, c Config) (*rest.API, error) {
 	if c.Leases == nil {
 		c.Leases = lease.New(c.Now, c.Presence.FirstFullReport)
 	}
+	c.Values = cmp.Or(c.Values, &fleet.Values{})
 	s := &service{Config: c, tokens: newTokens(c.Key, c.Now), failures: c.Limits.newLimiter(c.Now)}
 	s.budget = ratelimit.New[string](cmp.Or(c.WriteBurst, budgetBurst), budgetRefill, c.Now)
 	var err error
@@ -93,6 +97,7 @@ func New(mux *http.ServeMux, c Config) (*rest.API, error) {
 	s.registerCommands()
 	s.registerLeases()
 	s.registerConfigs()
+	s.registerValues()
 	s.registerRequests()
 	return s.api, nil
 }

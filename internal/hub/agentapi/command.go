@@ -84,21 +84,29 @@ func (s *service) waitForWork(ctx context.Context, wait time.Duration) (*agentv1
 }
 
 func isEmpty(c *agentv1.Commands) bool {
-	return len(c.Commands) == 0 && len(c.Requests) == 0 && !c.FullRequired
+	return len(c.Commands) == 0 && len(c.Requests) == 0 && !c.FullRequired && !c.ValuesDue
 }
 
 // takeWork returns the node's current work. It writes to the store only if a command is due.
 // Unlike out.FullRequired, fullRequired is not rate limited.
 func (s *service) takeWork(ctx context.Context, poll *presence.Poll) (out *agentv1.Commands, fullRequired bool, err error) {
 	c := sessionOf(ctx)
-	var due bool
+	var due, valuesDue bool
+	var valuesTag string
 	err = s.view(ctx, func(r store.Reader, n *hub.Node) (err error) {
+		if valuesTag, valuesDue, err = s.Values.Due(r, n); err != nil {
+			return err
+		}
 		due, fullRequired, err = s.Ledger.HasCommands(r, n.Name, c.boot())
 		return err
 	})
 	var commands []agentv1.Command
 	if err == nil && due {
 		err = s.update(ctx, func(tx store.Tx, n *hub.Node) (err error) {
+			// Check again, so that no command is newer than the tag that accompanies it.
+			if valuesTag, valuesDue, err = s.Values.Due(tx, n); err != nil {
+				return err
+			}
 			commands, fullRequired, err = s.Ledger.Dispatch(tx, n.Name, c.boot(), maxCommands)
 			return err
 		})
@@ -109,6 +117,8 @@ func (s *service) takeWork(ctx context.Context, poll *presence.Poll) (out *agent
 	out = &agentv1.Commands{
 		Commands:     poll.Deliver(commands),
 		Requests:     poll.Requests(),
+		ValuesTag:    valuesTag,
+		ValuesDue:    valuesDue,
 		FullRequired: s.Presence.RequestFull(c.Subject, c.NodeUID, fullRequired),
 	}
 	// A negative charge adds to the budget.

@@ -3,11 +3,14 @@ package agentapi
 import (
 	"cmp"
 	"context"
+	"crypto/ed25519"
+	"encoding/base64"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"log/slog"
 	"net/http"
+	"strings"
 
 	agentv1 "freehold.dev/freehold/api/agent"
 	hubv1 "freehold.dev/freehold/api/hub"
@@ -76,9 +79,13 @@ func (s *service) enroll(ctx context.Context, in *enrollInput) (*enrollOutput, e
 		s.metrics.enrollment(outcomeLimited)
 		return nil, tooMany(after)
 	}
+	redeem := s.Ledger.Enroll
+	if joins(req) {
+		redeem = s.Ledger.Join
+	}
 	var n *hub.Node
 	err = s.Store.Update(ctx, func(tx store.Tx) (err error) {
-		if n, err = s.Ledger.Enroll(tx, req); err != nil {
+		if n, err = redeem(tx, req); err != nil {
 			return err
 		}
 		// A node can repeat its enrollment until the token expires, so its write budget applies here too.
@@ -87,13 +94,18 @@ func (s *service) enroll(ctx context.Context, in *enrollInput) (*enrollOutput, e
 		}
 		entry := s.auditEntry(ctx, "enroll-agent", req.NodeID)
 		entry.Principal, entry.UID = principal(n.Name), n.UID
+		if joins(req) {
+			if entry, err = entry.WithDetail(map[string]string{"node_token": n.Status.Enrollment.NodeToken}); err != nil {
+				return err
+			}
+		}
 		return audit.Append(tx, entry)
 	})
 	if errors.Is(err, hub.ErrNodeDeleting) {
 		s.metrics.enrollment(outcomeRefused)
 		s.auditRejection(ctx, "enroll-agent", req.NodeID, hubv1.CodeNodeDeleting)
 	}
-	if errors.Is(err, hub.ErrInvalidEnrollment) {
+	if errors.Is(err, hub.ErrInvalidEnrollment) || errors.Is(err, hub.ErrInvalidNodeToken) || errors.Is(err, hub.ErrNameTaken) {
 		s.failures.Take(ratelimit.ClientPrefix(remote))
 		s.metrics.enrollment(outcomeRefused)
 		s.auditRejection(ctx, "enroll-agent", req.NodeID, agentv1.CodeEnrollmentRefused)
@@ -108,6 +120,17 @@ func (s *service) enroll(ctx context.Context, in *enrollInput) (*enrollOutput, e
 	// Discard the previous agent's cursor and wake its poll.
 	s.Presence.Forget(n.Name, n.UID)
 	return s.credentials(n)
+}
+
+// joins reports whether req has a node token.
+func joins(req *agentv1.EnrollRequest) bool {
+	return strings.HasPrefix(req.EnrollmentToken, hubv1.NodeTokenPrefix)
+}
+
+// signedBy reports whether req has the signature of its join statement by key.
+func signedBy(key ed25519.PublicKey, req *agentv1.EnrollRequest) bool {
+	signature, err := base64.StdEncoding.DecodeString(req.Signature)
+	return err == nil && ed25519.Verify(key, agentv1.JoinStatement(req.NodeID, req.BootID, req.EnrollmentToken), signature)
 }
 
 // principal returns a node's name in the audit log.

@@ -204,10 +204,10 @@ func TestReenrollRevokesCredentials(t *testing.T) {
 	fresh.boot.ID = "boot-of-the-other-disk"
 	fresh.mustEnroll(token)
 	_, err := old.client.Report(t.Context(), old.next(false))
-	wantCode(t, err, http.StatusUnauthorized, agentv1.CodeNotEnrolled)
-	wantCode(t, old.renew(), http.StatusUnauthorized, agentv1.CodeNotEnrolled)
+	wantCode(t, err, http.StatusUnauthorized, agentv1.CodeNodeReplaced)
+	wantCode(t, old.renew(), http.StatusUnauthorized, agentv1.CodeNodeReplaced)
 	_, err = old.client.Commands(t.Context(), 0)
-	wantCode(t, err, http.StatusUnauthorized, agentv1.CodeNotEnrolled)
+	wantCode(t, err, http.StatusUnauthorized, agentv1.CodeNodeReplaced)
 	fresh.report(true)
 }
 
@@ -281,7 +281,7 @@ func TestOnlyARecordedDeletionIsReported(t *testing.T) {
 		return err
 	})
 	wantCode(t, lost.renew(), http.StatusUnauthorized, agentv1.CodeNotEnrolled)
-	wantCode(t, replaced.renew(), http.StatusUnauthorized, agentv1.CodeNotEnrolled)
+	wantCode(t, replaced.renew(), http.StatusUnauthorized, agentv1.CodeNodeReplaced)
 
 	namesake := fx.online("lost")
 	for _, name := range []string{"lost", "replaced"} {

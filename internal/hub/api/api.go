@@ -8,6 +8,7 @@ import (
 	"time"
 
 	hubv1 "freehold.dev/freehold/api/hub"
+	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/internal/hub/idempotency"
 	"freehold.dev/freehold/internal/hub/ledger"
 	"freehold.dev/freehold/internal/hub/problem"
@@ -54,6 +55,8 @@ type Config struct {
 	// CheckNodeOwner, if set, returns an error if the named node belongs to another object. Such a
 	// node can be deleted only by force.
 	CheckNodeOwner func(r store.Reader, node string) error
+	// Values, if set, describes the secrets and fleet variables that match a node.
+	Values func(store.Reader, *hub.Node) ([]hubv1.ValueOnNode, error)
 	// Now is the clock (default time.Now).
 	Now func() time.Time
 	// Limit is the mutation rate limit per user.

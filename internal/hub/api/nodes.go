@@ -74,6 +74,9 @@ func (s *service) getNode(ctx context.Context, in *NodePath) (*nodeOutput, error
 			return err
 		}
 		out.Body, err = s.renderNode(r, n)
+		if err == nil && s.Values != nil {
+			out.Body.Values, err = s.Values(r, n)
+		}
 		return err
 	})
 	return out, err

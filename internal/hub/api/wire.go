@@ -19,7 +19,7 @@ func wireStream(s *hub.Stream) hubv1.Stream {
 
 func wireNode(n *hub.Node, streams map[hubv1.ConvergenceState]int) hubv1.Node {
 	return hubv1.Node{
-		NodeID: n.Name, State: n.Status.Presence, Since: n.Status.Since, Labels: hub.NodeLabels(n),
+		NodeID: n.Name, State: n.Status.Presence, Since: n.Status.Since, Labels: hub.NodeLabels(n), UnconfirmedLabels: hub.UnconfirmedLabels(n),
 		AgentVersion: n.Status.AgentVersion, ProtocolVersion: n.Status.ProtocolVersion,
 		Capabilities: nonNil(n.Status.Capabilities), Conditions: nonNil(n.Status.Conditions),
 		Unschedulable: n.Spec.Unschedulable, Drain: n.Spec.Drain,

@@ -33,7 +33,13 @@ func (l *Ledger) Dispatch(tx store.Tx, node string, boot hub.Boot, limit int) (c
 				return nil, false, err
 			}
 		}
-		commands = append(commands, command(&o.Status, nt.now))
+		s, err := nt.stream(o.Status.Resource)
+		if err != nil {
+			return nil, false, err
+		}
+		c := command(&o.Status, nt.now)
+		c.Completed = s != nil && s.Spec.Job.Completed
+		commands = append(commands, c)
 	}
 	return commands, fullRequired, nt.save(tx)
 }

@@ -131,6 +131,9 @@ func (l *Ledger) enroll(tx store.Tx, node *hub.Node, req *agentv1.EnrollRequest)
 		st.Enrollment.NonExpiring = false
 		st.Enrollment.ExpiresAt = nt.now.Add(hub.EnrollmentTTL)
 	}
+	if err := markReplaced(tx, st.Credential, nt.now); err != nil {
+		return err
+	}
 	st.Credential = &hub.Credential{ID: l.cfg.NewID(), PublicKey: req.PublicKey, EnrolledAt: nt.now}
 	st.SetBoot(hub.Boot{ID: req.BootID, Seq: req.BootSeq}, nt.now)
 	st.AgentVersion = req.AgentVersion

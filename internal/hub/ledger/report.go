@@ -268,6 +268,11 @@ func (nt *nodeTxn) observeIntent(s *stream, current *operation, info hub.ReportI
 		s.changed = true
 	}
 	info.Foreign = s.Spec.Foreign
+	if !s.Spec.Foreign {
+		before := s.Spec.Job
+		s.Spec.ObserveJob(s.Status.Observed)
+		s.changed = s.changed || s.Spec.Job != before
+	}
 	if current.Status.Observe(nt.now, s.Status.Observed, info) {
 		current.changed = true
 	}

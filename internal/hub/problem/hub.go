@@ -68,6 +68,8 @@ func fromSentinel(err error) *rest.Problem {
 		{idempotency.ErrReused, http.StatusConflict, hubv1.CodeIdempotencyKeyReused},
 		{hub.ErrFullReportRequired, http.StatusConflict, agentv1.CodeFullReportRequired},
 		{hub.ErrInvalidEnrollment, http.StatusForbidden, agentv1.CodeEnrollmentRefused},
+		{hub.ErrInvalidNodeToken, http.StatusForbidden, agentv1.CodeEnrollmentRefused},
+		{hub.ErrNameTaken, http.StatusConflict, hubv1.CodeConflict},
 		{hub.ErrNotEnrolled, http.StatusUnauthorized, agentv1.CodeNotEnrolled},
 		{hub.ErrSessionSuperseded, http.StatusConflict, agentv1.CodeSessionSuperseded},
 		{hub.ErrIdentityConflict, http.StatusConflict, agentv1.CodeIdentityConflict},

@@ -266,3 +266,19 @@ test("input survives a server restart and the end of the session", async ({ page
   await expect(ui.dialog).toBeHidden();
   await expect(page.getByLabel("Name", { exact: true })).toHaveValue("unsaved");
 });
+
+test("a secret is set but never shown, and a node token is shown once", async ({ page, ui }) => {
+  await ui.logIn("/ui/secrets");
+  await ui.act("Create secret", { Name: "db", Value: "hunter-one" });
+  await expect(ui.card("Value")).toContainText("Cannot be read");
+  await ui.open("Set value", { Value: "hunter-two" });
+  await ui.dialog.getByLabel("Restart the streams that use it").check();
+  await ui.click("Set value");
+  await expect(ui.card("Value")).toContainText("0 streams");
+  await expect(ui.main).not.toContainText("hunter");
+  await page.goto("/ui/nodes/local");
+  await expect(ui.card("Secrets and fleet variables")).toContainText("Current");
+  await page.goto("/ui/nodes");
+  await ui.act("Create node token", { Labels: "site=berlin" });
+  await expect(ui.dialog).toContainText("--token fhj_");
+});

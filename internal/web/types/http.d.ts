@@ -90,6 +90,7 @@ interface Collections {
   Difference: "/differences";
   EtcdRestore: "/tenants/{name}/etcd-restores";
   EtcdSnapshot: "/tenants/{name}/etcd-snapshots";
+  FleetVariable: "/fleet-variables";
   Host: "/hosts";
   HostToken: "/host-tokens";
   Image: "/images";
@@ -97,7 +98,9 @@ interface Collections {
   Migration: "/migrations";
   Node: "/nodes";
   NodeGroup: "/tenants/{name}/node-groups";
+  NodeToken: "/node-tokens";
   Rollout: "/rollouts";
+  Secret: "/secrets";
   Stream: "/nodes/{node_id}/streams";
   Tenant: "/tenants";
   User: "/users";

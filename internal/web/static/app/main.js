@@ -85,6 +85,8 @@ const navigation = {
     ["workflow", "Stream"],
     ["git-branch", "Rollout"],
     ["radio-tower", "Node"],
+    ["key-round", "Secret"],
+    ["pencil", "FleetVariable"],
   ],
   Administration: [
     ["users", "User"],

@@ -9,6 +9,7 @@ import { ObjectCard } from "../list.js";
 import { useLoader } from "../live.js";
 import { can } from "../store.js";
 import { Card, Facts, Loaded, time } from "../ui.js";
+import { addNodes, ValueStates } from "./fleet.js";
 import { Config, nodeConfigName, Operations } from "./streams.js";
 
 /**
@@ -46,6 +47,7 @@ function Overview({ target: { name: parent }, object: node }) {
     Agent: node.agent_version,
     Replicas: replicaPolicy(node),
     Capabilities: node.capabilities?.join(", "),
+    "Unconfirmed labels": node.unconfirmed_labels?.join(", "),
   };
   const create = html`<${ActionButton}
     small
@@ -60,6 +62,7 @@ function Overview({ target: { name: parent }, object: node }) {
       actions=${create}
       more=${withQuery("/ui/streams", { parent })}
     />
+    <${ValueStates} title="Secrets and fleet variables" rows=${node.values} />
   `;
 }
 
@@ -149,16 +152,36 @@ function drainActions(target, node) {
   ];
 }
 
+/**
+ * @param {UI.Ref<"Node">} target
+ * @param {API.Node} node
+ * @returns {UI.DialogAction}
+ */
+function confirmLabels(target, node) {
+  const entries = Object.entries(node.labels).filter(([name]) => node.unconfirmed_labels?.includes(name));
+  const pairs = entries.map((entry) => entry.join("="));
+  const options = { headers: { "Content-Type": "application/json" } };
+  return {
+    label: "Confirm labels",
+    intro: `The agent chose ${pairs.join(", ")}. Once confirmed, these labels obtain secrets and fleet variables.`,
+    async submit() {
+      await api.patch(objectPath(target), { labels: Object.fromEntries(entries) }, options);
+    },
+    equivalent: () => cli("label", "node", target.name, ...pairs),
+  };
+}
+
 /** @type {UI.Views} */
 export const nodeViews = {
   Node: {
     Overview,
     Events: ({ target }) => html`<${Operations} node=${target.name} />`,
-    listActions: () => [addNode],
+    listActions: () => [addNode, addNodes, { label: "Node tokens", href: "/ui/node-tokens", role: "view" }],
     tabs: () => ({ config: ["Configuration", NodeConfig] }),
     actions: (target, node) => [
       editLabels(target, node),
       ...drainActions(target, node),
+      node.unconfirmed_labels?.length && confirmLabels(target, node),
       {
         label: "New enrollment token",
         intro: "Using the new token revokes the node's current credentials.",

@@ -30,6 +30,7 @@ import {
 } from "../ui.js";
 import { adminViews, AuditTable } from "./admin.js";
 import { differenceViews } from "./differences.js";
+import { fleetViews } from "./fleet.js";
 import { hostViews } from "./hosts.js";
 import { imageViews } from "./images.js";
 import { machineViews } from "./machines.js";
@@ -49,6 +50,7 @@ const views = /** @type {Record<string, UI.View | undefined>} */ ({
   ...imageViews,
   ...machineViews,
   ...nodeViews,
+  ...fleetViews,
   ...rolloutViews,
   ...streamViews,
   ...tenantViews,

@@ -1,0 +1,89 @@
+package agent_test
+
+import (
+	"fmt"
+	"os"
+	"path/filepath"
+	"testing"
+
+	agentv1 "freehold.dev/freehold/api/agent"
+	hubv1 "freehold.dev/freehold/api/hub"
+	"freehold.dev/freehold/internal/agent"
+	"freehold.dev/freehold/internal/agent/hubtest"
+	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/testkit/wait"
+)
+
+func untilRetired(t *testing.T, n *node, code string) {
+	t.Helper()
+	wait.Until(t, "the stream is stopped after "+code, func() (string, bool) {
+		s, err := agent.ReadStatus(t.Context(), n.data)
+		return fmt.Sprintf("%+v, %v", s, err), err == nil && s.Hub.Code == code && s.Streams[0].State == hubv1.StateStopped
+	})
+	if n.engine.run("orders") != nil {
+		t.Error("the stream still runs")
+	}
+}
+
+func TestReplacedAgentStaysStopped(t *testing.T) {
+	for _, code := range []string{agentv1.CodeNodeReplaced, agentv1.CodeSessionSuperseded, agentv1.CodeIdentityConflict} {
+		t.Run(code, func(t *testing.T) {
+			h, n := hubtest.New(t), newNode(t)
+			h.Publish("cfg-1", hubv1.EngineBenthos, "one")
+			n.start(h)
+			h.AwaitAttempt(h.Send("orders", 1, hubv1.StateRunning, "cfg-1", ""))
+			h.FailWith(409, code)
+			untilRetired(t, n, code)
+			n.mustStop()
+
+			h.FailWith(0, "") // as a restored database would
+			n.start(h)
+			untilRetired(t, n, code)
+		})
+	}
+}
+
+// reenroll runs n's agent with a new enrollment, and waits for its stream to be in sync.
+func (p *realHub) reenroll(n *node) hubv1.State {
+	p.t.Helper()
+	token, e := p.ledger.NewEnrollment(0)
+	p.update(func(tx store.Tx) error {
+		_, err := p.ledger.RenewEnrollment(tx, "node-a", e)
+		return err
+	})
+	n.runOn(p, token)
+	wait.Until(p.t, "the agent has the stream", func() (string, bool) {
+		s, err := agent.ReadStatus(p.t.Context(), n.data)
+		return fmt.Sprintf("%+v, %v", s, err), err == nil && s.Hub.Connected && len(s.Streams) == 1
+	})
+	return p.untilConvergence(hubv1.ConvergenceInSync, "").Status.Observed.State
+}
+
+func TestJobMovesBetweenMachines(t *testing.T) {
+	p, first, second := newRealHub(t), newNode(t), newNode(t)
+	first.runOn(p, p.register("node-a"))
+	p.declare(hubv1.VerbSetState, hubv1.StateRunning, p.publish("one"))
+	p.untilConvergence(hubv1.ConvergenceInSync, "")
+	state := filepath.Join(first.data, "state", "orders", "position")
+	if err := os.WriteFile(state, []byte("17"), 0o600); err != nil {
+		t.Fatal(err)
+	}
+
+	p.reenroll(second)
+	untilRetired(t, first, agentv1.CodeNodeReplaced)
+	second.engine.run("orders").end(nil)
+	wait.Until(t, "the hub records the completion", func() (any, bool) {
+		s := p.untilConvergence(hubv1.ConvergenceInSync, "")
+		return s, s.Spec.Job.Completed
+	})
+
+	first.mustStop()
+	if got := p.reenroll(first); got != hubv1.StateCompleted || first.engine.run("orders") != nil {
+		t.Errorf("the job is %s on the first machine, want completed", got)
+	}
+	p.declare(hubv1.VerbRestart, "", "")
+	first.untilRunning("orders")
+	if _, err := os.Stat(state); err != nil {
+		t.Errorf("the state directory was not kept: %v", err)
+	}
+}

@@ -1,0 +1,286 @@
+package hub
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"regexp"
+	"slices"
+	"strings"
+	"time"
+	"unicode/utf8"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+	"k8s.io/apimachinery/pkg/labels"
+
+	hubv1 "freehold.dev/freehold/api/hub"
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/client"
+	"freehold.dev/freehold/internal/cli/cmdutil"
+	"freehold.dev/freehold/internal/cli/resource"
+	"freehold.dev/freehold/internal/cli/ui"
+)
+
+func (a *app) setSecretCommand() *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "secret NAME",
+		Short: "Set or rotate a secret on the nodes that match a selector",
+		Long: `Set the value of ${secret:NAME} from standard input or a file, less one trailing newline. The value
+cannot be read back. A new secret needs --selector or --all-nodes. A name can have a different value
+for each selector; if it has only one, the selector can be omitted.
+
+Running streams keep the old value unless --restart is set. To remove a secret, run 'freehold delete secret'.`,
+		Example: `  freehold set secret db-password -l site=berlin --from-file password.txt
+  printf %s "$NEW_PASSWORD" | freehold set secret db-password --restart`,
+		Args: cmdutil.ExactArgs("NAME"),
+	}
+	values := a.newValueEditor(cmd, hubv1.KindSecret)
+	values.addSetFlags()
+	file := cmd.Flags().StringP("from-file", "f", "-", "file with the value, or - for standard input")
+	cmd.Flags().Bool("wait", false, "wait until all selected nodes have stored the value")
+	cmd.Flags().Duration("timeout", 5*time.Minute, "maximum time to wait")
+	cmd.RunE = a.WithClient(func(ctx context.Context, c *client.Client, args []string) error {
+		if err := hubv1.KindSecret.ValidateName(args[0]); err != nil {
+			// Do not quote the argument, which may be NAME=VALUE.
+			return cmdutil.Usagef("invalid secret name: %v; the value comes from standard input or --from-file", err)
+		}
+		value, err := a.readSecret(*file)
+		if err != nil {
+			return err
+		}
+		return values.apply(ctx, c, []variableEdit{{args[0], &value}})
+	})
+	return cmd
+}
+
+func (a *app) readSecret(file string) (string, error) {
+	if _, echoes := ui.Terminal(a.In); echoes && file == "-" {
+		return "", cmdutil.Usagef("pipe the value to standard input, or use --from-file")
+	}
+	name, data, err := a.ReadFile(file, hubv1.MaxSecretSize+1)
+	if err != nil {
+		return "", fmt.Errorf("read the secret: %w", err)
+	}
+	if !utf8.Valid(data) {
+		return "", fmt.Errorf("%s is not UTF-8 text; encode a binary secret, for example with base64", name)
+	}
+	return strings.TrimSuffix(string(data), "\n"), nil
+}
+
+// valueEditor sets and removes secrets or fleet variables, which users identify by name and selector.
+type valueEditor struct {
+	*app
+	kind hubv1.ValueKind
+	// flags must include wait and timeout.
+	flags             *pflag.FlagSet
+	selector          string
+	priority          int
+	allNodes, restart bool
+}
+
+func (a *app) newValueEditor(cmd *cobra.Command, kind hubv1.ValueKind) *valueEditor {
+	e := &valueEditor{app: a, kind: kind, flags: cmd.Flags()}
+	e.flags.StringVarP(&e.selector, "selector", "l", "", "select current and future nodes by the labels from operators and node tokens")
+	e.flags.BoolVar(&e.allNodes, "all-nodes", false, "select all current and future nodes")
+	return e
+}
+
+func (e *valueEditor) addSetFlags() {
+	e.flags.IntVar(&e.priority, "priority", 0, "where selectors overlap, the highest priority applies")
+	e.flags.BoolVar(&e.restart, "restart", false, "restart the streams that use the value on the selected nodes")
+}
+
+// selects reports whether the user has selected nodes.
+func (e *valueEditor) selects() bool { return e.allNodes || e.flags.Changed("selector") }
+
+func (e *valueEditor) collection(c *client.Client) client.Collection[hubv1.FleetValueSpec, hubv1.FleetValueStatus] {
+	if e.kind == hubv1.KindSecret {
+		return client.Secrets(c)
+	}
+	return client.FleetVariables(c)
+}
+
+func (e *valueEditor) validate(edits []variableEdit) error {
+	selector, err := labels.Parse(e.selector)
+	switch {
+	case err != nil:
+		return cmdutil.Usagef("invalid --selector: %v", err)
+	case e.flags.Changed("selector") && e.allNodes:
+		return cmdutil.Usagef("--selector cannot be combined with --all-nodes")
+	case e.flags.Changed("selector") && selector.Empty():
+		return cmdutil.Usagef("--selector is empty; to select every node, use --all-nodes")
+	case len(edits) == 0:
+		return cmdutil.Usagef("at least one variable is required")
+	}
+	for _, edit := range edits {
+		err := e.kind.ValidateName(edit.name)
+		if edit.value != nil {
+			err = errors.Join(err, e.kind.ValidateValue(*edit.value))
+		}
+		if err != nil {
+			return fmt.Errorf("%s: %w", edit.name, err)
+		}
+	}
+	return nil
+}
+
+func (e *valueEditor) apply(ctx context.Context, c *client.Client, edits []variableEdit) error {
+	if err := e.validate(edits); err != nil {
+		return err
+	}
+	if e.restart && len(edits) > 1 {
+		// Store all values first, so that no stream restarts with only some of them.
+		for _, edit := range edits {
+			if _, err := e.write(ctx, c, edit, false); err != nil {
+				return err
+			}
+		}
+	}
+	var stored []resource.Target
+	for _, edit := range edits {
+		v, err := e.write(ctx, c, edit, e.restart)
+		if err != nil {
+			return err
+		}
+		if v == nil {
+			e.Notef("%s is not set for this selector.\n", edit.name)
+			continue
+		}
+		t, err := e.Resolve(ctx, string(e.kind), v.Metadata.Name, nil)
+		if err != nil {
+			return err
+		}
+		if edit.value == nil {
+			e.Printf("%s deleted\n", t)
+			continue
+		}
+		e.Printf("%s set for %s\n", t, cmp.Or(v.Spec.Selector, "all nodes"))
+		if e.restart {
+			e.printRestarts(v.Status.LastRestart)
+		}
+		stored = append(stored, t)
+	}
+	return e.wait(ctx, stored)
+}
+
+// write applies an edit. It returns nil if there is nothing to remove.
+func (e *valueEditor) write(ctx context.Context, c *client.Client, edit variableEdit, restart bool) (*hubv1.FleetValue, error) {
+	values := e.collection(c)
+	all, err := values.List(ctx, client.ListOptions{})
+	if err != nil {
+		return nil, err
+	}
+	var found []string
+	for _, v := range all.Items {
+		if v.Spec.Name == edit.name && (!e.selects() || canonicalSelector(v.Spec.Selector) == canonicalSelector(e.selector)) {
+			found = append(found, v.Metadata.Name)
+		}
+	}
+	change := func(v *hubv1.FleetValue) {
+		v.Spec.Value = edit.value
+		if e.flags.Changed("priority") {
+			v.Spec.Priority = e.priority
+		}
+		if restart {
+			v.Spec.Restarts++
+		}
+	}
+	switch {
+	case len(found) > 1 && e.selects():
+		return nil, fmt.Errorf("%s all set %s for this selector; delete all but one", strings.Join(found, ", "), edit.name)
+	case len(found) > 1:
+		return nil, fmt.Errorf("%s has several values (%s); choose one with --selector or --all-nodes", edit.name, strings.Join(found, ", "))
+	case len(found) == 1 && edit.value == nil:
+		return values.Delete(ctx, found[0], client.DeleteOptions{})
+	case len(found) == 1:
+		return values.Modify(ctx, found[0], func(v *hubv1.FleetValue) error {
+			change(v)
+			return nil
+		})
+	case edit.value == nil:
+		return nil, nil
+	case !e.selects():
+		return nil, fmt.Errorf("%s does not exist; to create it, choose its nodes with --selector or --all-nodes", edit.name)
+	}
+	v := &hubv1.FleetValue{Spec: hubv1.FleetValueSpec{Name: edit.name, Selector: canonicalSelector(e.selector)}}
+	v.Metadata.Name = objectName(&v.Spec, all.Items)
+	change(v)
+	return values.Create(ctx, v)
+}
+
+// canonicalSelector returns a form of a selector that does not depend on order or spacing.
+func canonicalSelector(text string) string {
+	selector, err := labels.Parse(text)
+	if err != nil {
+		return text
+	}
+	return strings.ReplaceAll(selector.String(), "==", "=")
+}
+
+var notInName = regexp.MustCompile(`[^a-z0-9]+`)
+
+// objectName derives an unused name, such as db-password-site-berlin.
+func objectName(spec *hubv1.FleetValueSpec, existing []hubv1.FleetValue) string {
+	const maxBase = 58 // leaves room for a number
+	base := strings.ToLower(spec.Name + " " + strings.ReplaceAll(spec.Selector, "!", " not "))
+	base = notInName.ReplaceAllString(base, "-")
+	base = cmp.Or(strings.Trim(base[:min(len(base), maxBase)], "-"), "value")
+	name := base
+	taken := func(v hubv1.FleetValue) bool { return v.Metadata.Name == name }
+	for n := 2; name == "events" || slices.ContainsFunc(existing, taken); n++ { // "events" is a route
+		name = fmt.Sprintf("%s-%d", base, n)
+	}
+	return name
+}
+
+func (e *valueEditor) printRestarts(r *hubv1.ValueRestarts) {
+	if r.Streams+len(r.Rollouts)+len(r.Skipped) == 0 {
+		e.Printf("no running stream uses it\n")
+	}
+	if r.Streams > 0 {
+		e.Printf("streams restarting now: %d\n", r.Streams)
+	}
+	for _, name := range r.Rollouts {
+		e.Printf("rollout/%[1]s restarts in waves; follow it with 'freehold rollout status %[1]s'\n", name)
+	}
+	for _, skipped := range r.Skipped {
+		e.Notef("Not restarted: %s\n", skipped)
+	}
+}
+
+func (e *valueEditor) wait(ctx context.Context, targets []resource.Target) error {
+	if enabled, _ := e.flags.GetBool("wait"); !enabled {
+		return nil
+	}
+	timeout, _ := e.flags.GetDuration("timeout")
+	ctx, cancel := cmdutil.WithTimeout(ctx, timeout)
+	defer cancel()
+	for _, t := range targets {
+		err := e.WaitUntil(ctx, t, func(o *meta.Object) (bool, string, error) {
+			ready, reason := resource.Ready.Check(o)
+			if ready {
+				e.Printf("%s: %s\n", t, reason)
+			}
+			return ready, reason, nil
+		})
+		if err != nil {
+			return fmt.Errorf("wait for %s: %w", t, err)
+		}
+	}
+	return nil
+}
+
+// confirmLabels sets the labels that the user has named with the value that the agent chose.
+func confirmLabels(ctx context.Context, c *client.Client, node string, named map[string]*string) (bool, error) {
+	n, err := c.Hub().Node(ctx, node)
+	if err != nil {
+		return false, err
+	}
+	if !slices.ContainsFunc(n.UnconfirmedLabels, func(key string) bool { return named[key] != nil }) {
+		return false, nil
+	}
+	_, err = c.Hub().LabelNode(ctx, node, named, client.MutationOptions{})
+	return true, err
+}

@@ -1,0 +1,117 @@
+package fleet
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"time"
+
+	hubv1 "freehold.dev/freehold/api/hub"
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/hub"
+	"freehold.dev/freehold/internal/kernel/differences"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+// maxListed limits the lists in a status.
+const maxListed = 20
+
+// Reasons of the Ready condition, in addition to the standard ones.
+const (
+	reasonDelivered         = "Delivered"
+	reasonNoNodes           = "NoNodes"
+	reasonNodesPending      = "NodesPending"
+	reasonDiverged          = "Diverged"
+	reasonUnconfirmedLabels = "UnconfirmedLabels"
+)
+
+// Describe returns the state of each value whose selector matches a node.
+func (v *Values) Describe(r store.Reader, n *hub.Node) ([]hubv1.ValueOnNode, error) {
+	s, err := v.load(r, n)
+	if err != nil {
+		return nil, err
+	}
+	return s.describe(), nil
+}
+
+// describe returns one item for each item of s.selection.
+func (s *nodeState) describe() []hubv1.ValueOnNode {
+	p := s.plan()
+	var out []hubv1.ValueOnNode
+	for _, m := range s.selection {
+		state, message := s.stateOf(m, p)
+		out = append(out, hubv1.ValueOnNode{Node: s.node.Name, Kind: m.Kind, Object: m.Object, Name: m.Name, State: state, Message: message})
+	}
+	return out
+}
+
+func (s *nodeState) stateOf(m match, p plan) (hubv1.ValueState, string) {
+	held := s.held(m.ValueKey)
+	switch {
+	case m.withheld:
+		return hubv1.ValueWithheld, fmt.Sprintf(
+			`the match depends on a label that the agent chose; confirm it with "freehold label node %s KEY=VALUE"`, s.node.Name)
+	case m.shadowedBy != nil && compareRank(m.entry, m.shadowedBy) == 0:
+		return hubv1.ValueConflict, m.shadowedBy.Object + " also selects the node, and applies because it is older; change a priority or a selector"
+	case m.shadowedBy != nil:
+		return hubv1.ValueShadowed, m.shadowedBy.Object + " takes precedence"
+	case slices.Contains(p.diverged, held.ValueInfo):
+		return hubv1.ValueDiverged, "the node keeps a version that the database lacks; see the difference " + differences.Name(reference(s.node.Name))
+	case held.Version != m.Version:
+		return hubv1.ValuePending, fmt.Sprintf("the node is %s, and has not stored this version", s.node.Status.Presence)
+	case held.Overridden:
+		return hubv1.ValueOverridden, "the node has a value of its own"
+	}
+	return hubv1.ValueCurrent, ""
+}
+
+// statusOf returns the status of v, given its state on each node that it matches.
+func statusOf(v *storedValue, nodes []hubv1.ValueOnNode, now time.Time) hubv1.FleetValueStatus {
+	byState := map[hubv1.ValueState][]hubv1.ValueOnNode{}
+	for _, n := range nodes {
+		byState[n.State] = append(byState[n.State], n)
+	}
+	count := func(state hubv1.ValueState) int { return len(byState[state]) }
+	current := count(hubv1.ValueCurrent) + count(hubv1.ValueOverridden)
+
+	status := v.Status
+	status.ObservedGeneration = v.Generation
+	status.Nodes = hubv1.ValueNodes{
+		Selected:   current + count(hubv1.ValuePending) + count(hubv1.ValueDiverged),
+		Current:    current,
+		Overridden: count(hubv1.ValueOverridden),
+		Shadowed:   count(hubv1.ValueShadowed) + count(hubv1.ValueConflict),
+		Withheld:   count(hubv1.ValueWithheld),
+	}
+	mostUrgentFirst := slices.Concat(
+		byState[hubv1.ValueDiverged], byState[hubv1.ValueConflict], byState[hubv1.ValuePending],
+		byState[hubv1.ValueWithheld], byState[hubv1.ValueOverridden], byState[hubv1.ValueShadowed])
+	status.Exceptions = mostUrgentFirst[:min(len(mostUrgentFirst), maxListed)]
+	status.Conditions = slices.Clone(status.Conditions)
+	meta.SetCondition(&status.Conditions, readyCondition(&status), now)
+	return status
+}
+
+func readyCondition(status *hubv1.FleetValueStatus) meta.Condition {
+	c := meta.Condition{Type: meta.ConditionReady, Status: meta.ConditionTrue}
+	c.Message = fmt.Sprintf("%d of %d selected nodes have the current value", status.Nodes.Current, status.Nodes.Selected)
+	if len(status.Exceptions) > 0 {
+		worst := status.Exceptions[0]
+		c.Message += fmt.Sprintf("; node %s: %s", worst.Node, worst.Message)
+		switch worst.State {
+		case hubv1.ValueDiverged:
+			c.Status, c.Reason = meta.ConditionFalse, reasonDiverged
+		case hubv1.ValueConflict:
+			c.Status, c.Reason = meta.ConditionFalse, hubv1.ConditionConflict
+		case hubv1.ValuePending:
+			c.Status, c.Reason = meta.ConditionFalse, reasonNodesPending
+		case hubv1.ValueWithheld:
+			c.Reason = reasonUnconfirmedLabels
+		}
+	}
+	if status.Nodes.Selected == 0 {
+		c.Reason = cmp.Or(c.Reason, reasonNoNodes)
+	}
+	c.Reason = cmp.Or(c.Reason, reasonDelivered)
+	return c
+}
