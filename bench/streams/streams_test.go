@@ -15,6 +15,7 @@ import (
 	"testing"
 	"time"
 
+	_ "github.com/warpstreamlabs/bento/public/components/prometheus" // the default metrics of Bento's releases
 	"github.com/warpstreamlabs/bento/public/service"
 
 	hubv1 "freehold.dev/freehold/api/hub"

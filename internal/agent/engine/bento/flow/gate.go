@@ -110,7 +110,7 @@ type Gate struct {
 
 // handoffCapacity is how many batches an input can be ahead of the processors. Without any slack, the
 // gate would cost two more goroutine switches for each batch.
-const handoffCapacity = 16
+const handoffCapacity = 4
 
 // NewGate returns a gate. Call [Gate.Open] before the stream runs, and [Gate.Close] afterward.
 func NewGate(config Config, observer Observer) *Gate {
@@ -253,30 +253,39 @@ func (g *Gate) ReadBatch(ctx context.Context) (service.MessageBatch, service.Ack
 // admit begins to track t, and returns the transaction for its first pass through the pipeline.
 func (g *Gate) admit(t transaction) transaction {
 	f := g.tracker.begin(len(t.batch))
-	retried := t.stored || g.config.DeadLetters != nil
 	batch := t.batch
-	if retried {
+	if g.retriesFailures(t) {
 		batch = batch.Copy()
 	}
 	tickets := issueTickets(batch, ticket{flight: f})
 	return transaction{batch: batch, ack: func(ctx context.Context, ackErr error) error {
 		defer g.unfinished.Done()
 		defer g.tracker.end(f)
-		outcomes := g.outcomes(tickets, ackErr)
-		if !retried {
-			g.tracker.finish(f, outcomes...)
-			return t.ack(ctx, ackErr)
+		if ackErr == nil && g.tracker.finishIfDelivered(f, tickets) {
+			return t.ack(ctx, nil)
 		}
-		retryCtx := ctx
-		if t.stored {
-			retryCtx = g.reading
-		}
-		r := redelivery{gate: g, flight: f, batch: t.batch, attempts: 1}
-		if !r.complete(retryCtx, outcomes) {
-			return nil // without an acknowledgment, the source keeps the batch
-		}
-		return t.ack(ctx, nil)
+		return g.settle(ctx, t, f, g.outcomes(tickets, ackErr), ackErr)
 	}}
+}
+
+// retriesFailures reports whether the gate, rather than the source, repeats the failed messages of t.
+func (g *Gate) retriesFailures(t transaction) bool { return t.stored || g.config.DeadLetters != nil }
+
+// settle acknowledges t after a first pass that ended with ackErr, and after any retries.
+func (g *Gate) settle(ctx context.Context, t transaction, f *flight, outcomes []outcome, ackErr error) error {
+	if !g.retriesFailures(t) {
+		g.tracker.finish(f, outcomes...)
+		return t.ack(ctx, ackErr)
+	}
+	retryCtx := ctx
+	if t.stored {
+		retryCtx = g.reading
+	}
+	r := redelivery{gate: g, flight: f, batch: t.batch, attempts: 1}
+	if !r.complete(retryCtx, outcomes) {
+		return nil // without an acknowledgment, the source keeps the batch
+	}
+	return t.ack(ctx, nil)
 }
 
 // issueTickets gives each message of batch a copy of blank, in place.

@@ -2,6 +2,7 @@ package flow
 
 import (
 	"container/list"
+	"slices"
 	"sync"
 	"time"
 
@@ -176,6 +177,25 @@ func (t *tracker) finish(f *flight, outcomes ...outcome) {
 	}
 }
 
+// finishIfDelivered counts the messages of an acknowledged batch if all were delivered, and reports
+// whether they were. It keeps the usual case free of allocations.
+func (t *tracker) finishIfDelivered(f *flight, tickets []ticket) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.droppedBatches > 0 || slices.ContainsFunc(tickets, func(t ticket) bool { return t.writes <= 0 || t.err != nil }) {
+		return false
+	}
+	t.counts.InFlight -= f.remaining
+	f.remaining = 0
+	t.countDelivered(len(tickets))
+	return true
+}
+
+func (t *tracker) countDelivered(messages int) {
+	t.counts.Delivered += int64(messages)
+	t.setAside.excess = max(t.setAside.excess-messages, -maxExcess)
+}
+
 // failAttempt counts the failures of messages that remain in flight.
 func (t *tracker) failAttempt(outcomes ...outcome) {
 	t.mu.Lock()
@@ -188,8 +208,7 @@ func (t *tracker) failAttempt(outcomes ...outcome) {
 func (t *tracker) count(o outcome) {
 	if o.err == nil {
 		if o.verdict == delivered {
-			t.counts.Delivered++
-			t.setAside.excess = max(t.setAside.excess-1, -maxExcess)
+			t.countDelivered(1)
 		} else {
 			t.counts.Filtered++
 		}
