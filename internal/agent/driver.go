@@ -337,7 +337,11 @@ func (d *driver) stop(ctx context.Context, e Effect) {
 	// The agent's exit must not cut the drain short. Stop returns when the run is detached.
 	timeoutCtx, cancel := context.WithTimeout(context.WithoutCancel(ctx), cmp.Or(e.Grace, stopTimeout))
 	defer cancel()
-	if err := run.Stop(timeoutCtx); err != nil && ctx.Err() == nil {
+	stop := run.Stop
+	if buffered, ok := run.Run.(engine.BufferedRun); ok && e.Final {
+		stop = buffered.Finish
+	}
+	if err := stop(timeoutCtx); err != nil && ctx.Err() == nil {
 		d.logger.WarnContext(ctx, "stream did not stop cleanly", "stream", e.Stream, "error", err)
 		d.logf(e, "did not stop cleanly: %v", err)
 	}

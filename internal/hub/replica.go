@@ -22,7 +22,7 @@ type Replica struct {
 	Unfenced bool `json:"unfenced,omitempty"`
 	// StartedAt is when the stream was last declared to run after it had needed no lease.
 	StartedAt time.Time `json:"started_at,omitzero"`
-	// LeavingSince is when a move away from the node became both necessary and possible.
+	// LeavingSince is when a failover from the node became both necessary and possible.
 	LeavingSince time.Time `json:"leaving_since,omitzero"`
 	// Vacated means that the replica was taken off the node. Backlog is what it left there.
 	Vacated bool          `json:"vacated,omitempty"`

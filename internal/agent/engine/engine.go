@@ -103,6 +103,12 @@ type Run interface {
 	Release()
 }
 
+// BufferedRun is implemented by runs whose Stop leaves messages on disk for the next run.
+type BufferedRun interface {
+	// Finish is like Stop for a run that none will follow: it first tries to deliver those messages.
+	Finish(ctx context.Context) error
+}
+
 // Error is a failure that is reported to the hub with its class and code.
 type Error struct{ Failure hubv1.Failure }
 

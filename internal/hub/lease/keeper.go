@@ -196,12 +196,20 @@ func (k *Keeper) loadHolders(r store.Reader, stream string) (holders []holder, e
 
 // findDoubt returns another node that may hold a lease that is not stored, or "". A server cannot tell
 // whether its database was restored from a backup.
+//
+// A node that resumes its stored lease does not wait for those that were already offline. Otherwise one
+// dead node would prolong every outage of the server.
 func (k *Keeper) findDoubt(r store.Reader, s *situation, asOf time.Time) (string, error) {
 	nodes, _, err := hub.Nodes.List(r, store.Query{})
 	if err != nil {
 		return "", fmt.Errorf("list nodes: %w", err)
 	}
+	resumes := slices.Contains(s.holders, s.self)
 	for _, n := range nodes {
+		wasOffline := n.Status.Presence == hubv1.PresenceOffline && n.Status.Since.Before(k.started)
+		if resumes && wasOffline {
+			continue
+		}
 		listed := slices.ContainsFunc(s.holders, func(h holder) bool { return h.Node == n.Name })
 		if listed || n.Name == s.self.Node || n.Status.Credential == nil {
 			continue

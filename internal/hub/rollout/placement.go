@@ -77,14 +77,29 @@ func (n *Node) lacksEngine(version string) bool {
 	return slices.Contains(n.Hosting.Unsupported, version)
 }
 
-func (n *Node) backlog() hubv1.Backlog {
-	if b := n.Hosting.Backlog; b != nil {
-		return *b
+// backlog returns the messages on the node's disk. The counts can lag behind the stored report of a stop,
+// so that report decides whether the buffer is empty.
+func (n *Node) backlog() (b hubv1.Backlog) {
+	switch {
+	case n.Hosting.Backlog != nil:
+		b = *n.Hosting.Backlog
+	case n.Stream.Spec.Replica != nil:
+		b = n.Stream.Spec.Replica.Backlog
 	}
-	if r := n.Stream.Spec.Replica; r != nil {
-		return r.Backlog
+	if !n.stopped() {
+		return b
 	}
-	return hubv1.Backlog{}
+	o := n.Stream.Status.Observed
+	stranded := slices.ContainsFunc(o.Conditions, func(c hubv1.StreamCondition) bool { return c.Type == hubv1.ConditionBufferStranded })
+	switch {
+	case stranded:
+		b.Buffer.Messages = max(1, b.Buffer.Messages)
+	case o.HoldsMessages():
+		b.Buffer = hubv1.QueueDepth{}
+	default:
+		b = hubv1.Backlog{}
+	}
+	return b
 }
 
 func (n *Node) buffered() bool { return n.backlog().Buffer.Messages > 0 }

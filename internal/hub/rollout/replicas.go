@@ -20,8 +20,6 @@ const (
 	// lapseAfter is how long a node may go without asking for its lease. With failoverDelay, the replica
 	// moves when the lease expires.
 	lapseAfter = lease.Expiry - failoverDelay
-	// flushTimeout is how long a planned move waits for the replica's disk buffer to empty.
-	flushTimeout = 2 * time.Minute
 	// settleTime is how long a new replica runs the stable version before it is updated.
 	settleTime = time.Minute
 	// placementRecheck is how often to look at reports and backlogs, which do not trigger a reconcile.
@@ -121,7 +119,7 @@ func (d *decision) trackFormer(m *member) {
 	r := m.step.Replica
 	r.Backlog = m.backlog()
 	r.Unfenced = r.Unfenced && !m.fenced()
-	if m.online() && !r.Backlog.Empty() {
+	if m.online() && m.Stream.Status.Observed.HoldsMessages() {
 		d.after = reconcile.Sooner(d.after, agentv1.HeartbeatInterval)
 	}
 	sameAttempt := r.Loss == d.loss(r.Loss.At) && r.Loss.At.After(d.CreatedAt)
@@ -276,8 +274,7 @@ func (d *decision) evict() {
 
 // done reports whether the replica is a job that has completed the wanted version.
 func (d *decision) done(m *member) bool {
-	version := d.wanted().ConfigVersion
-	return m.desires(version) && m.completed() && m.Stream.Status.Observed.ConfigVersion == version
+	return m.desires(d.wanted().ConfigVersion) && m.Stream.Spec.Job.Completed
 }
 
 // stoppedByHand reports whether an operator has stopped the replica since the rollout last had a reason
@@ -331,17 +328,12 @@ func (d *decision) advanceMove(m *member) bool {
 	default:
 		p.targets = p.targets[1:]
 	}
+	if !lapsed {
+		return true
+	}
 	r.LeavingSince = began
-	if lapsed {
-		m.move = fmt.Sprintf("the node does not renew its lease; the replica moves in at most %s", failoverDelay)
-		return d.reached(latest(began, d.Started).Add(failoverDelay)) && d.presenceSettled(m)
-	}
-	if m.buffered() && !d.reached(began.Add(flushTimeout)) {
-		m.move = fmt.Sprintf("waiting up to %s for the disk buffer to empty before the move", flushTimeout)
-		d.after = reconcile.Sooner(d.after, placementRecheck)
-		return false
-	}
-	return true
+	m.move = fmt.Sprintf("the node does not renew its lease; the replica moves in at most %s", failoverDelay)
+	return d.reached(latest(began, d.Started).Add(failoverDelay)) && d.presenceSettled(m)
 }
 
 // presenceSettled reports whether a node whose lease has lapsed is offline, or has shown that it is alive.

@@ -47,6 +47,7 @@ type machine struct {
 	target             agentv1.Command
 	running, completed bool
 	failure            *hubv1.Failure
+	stranded           bool
 	backlog            hubv1.Backlog
 	leaseID, refusal   string
 	until              time.Time
@@ -229,6 +230,8 @@ func (c *cluster) report(m *machine, node *hub.Node) {
 	case m.wantsRun():
 		s.State = hubv1.StateStarting
 		s.Conditions = []hubv1.StreamCondition{{Type: hubv1.ConditionWaitingForLease, Message: cmp.Or(m.refusal, "not yet")}}
+	case m.stranded:
+		s.Conditions = []hubv1.StreamCondition{{Type: hubv1.ConditionBufferStranded, Message: "the stream is stopped"}}
 	}
 	summary := fmt.Sprint(s, m.backlog)
 	if summary == m.sent && time.Since(m.sentAt) < agentv1.HeartbeatInterval {

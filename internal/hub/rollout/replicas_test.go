@@ -64,23 +64,29 @@ func TestOneReplica(t *testing.T) {
 			c.drain("a", false)
 			c.after(10, "c1")
 		},
-		"drain waits for the buffer": func(c *cluster, a *machine) {
-			a.backlog.Buffer.Messages = 7
+		"the stop empties the buffer": func(c *cluster, a *machine) {
+			a.backlog.Buffer.Messages = 7 // a count from before the stop
 			c.drain("a", true)
-			c.after(30, "a1")
-			c.expect("r", hubv1.RolloutCompleted, "buffer to empty")
-			a.backlog.Buffer.Messages = 0
-			c.after(8, "b1")
+			c.after(10, "b1")
+			c.conditions("r", "Ready")
 		},
-		"a stuck buffer is reported": func(c *cluster, a *machine) {
+		"a stuck buffer needs attention": func(c *cluster, a *machine) {
 			a.backlog.Buffer.Messages = 7
+			a.stranded = true
 			c.drain("a", true)
-			c.after(125, "b1")
+			c.after(10, "b1")
+			c.expect("r", hubv1.RolloutCompleted, "uncordon the node", "freehold drain node b")
 			a.cut = true
 			c.restartServer()
-			c.run(20)
-			c.expect("r", hubv1.RolloutCompleted, "node a: 7 buffered messages")
-			c.conditions("r", "BacklogLeft Ready")
+			c.run(60)
+			c.expect("r", hubv1.RolloutCompleted, "node a: 7 buffered messages", "bring the node back")
+			c.conditions("r", "BacklogLeft Stalled")
+			a.cut = false
+			c.drain("a", false)
+			c.run(2)
+			c.drain("b", true)
+			c.after(10, "a1")
+			c.conditions("r", "Ready")
 		},
 		"node stops matching": func(c *cluster, _ *machine) {
 			c.edit("r", selector("name=c"))
@@ -136,6 +142,21 @@ func TestOneReplica(t *testing.T) {
 			a.cut = false
 			c.after(2, "a1")
 			c.after(40, "a1")
+		},
+		"server outage with a dead node": func(c *cluster, _ *machine) {
+			c.machines[2].cut = true
+			c.run(60)
+			c.stopServer()
+			c.after(100, "")
+			c.restartServer()
+			c.after(3, "a1")
+		},
+		"completed job on a replaced machine": func(c *cluster, a *machine) {
+			a.completed = true
+			c.run(2)
+			c.drain("a", true)
+			*a = machine{name: "a", boot: hub.Boot{ID: "replacement", Seq: boot.Seq + 1}, deaf: true}
+			c.after(70, "")
 		},
 		"all nodes are cut off": func(c *cluster, a *machine) {
 			for _, m := range c.machines {

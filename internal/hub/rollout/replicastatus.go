@@ -77,9 +77,31 @@ func (d *decision) describeFormer(m *member) hubv1.ReplicaPlacement {
 		p.Message = "waiting for the stream to stop"
 	case !r.Backlog.Empty():
 		p.State = hubv1.PlacementStopped
-		p.Message = fmt.Sprintf("%d buffered messages and %d dead letters remain on its disk", r.Backlog.Buffer.Messages, r.Backlog.DeadLetters.Messages)
+		p.Message = fmt.Sprintf("%d buffered messages and %d dead letters remain on its disk; %s",
+			r.Backlog.Buffer.Messages, r.Backlog.DeadLetters.Messages, d.backlogRemedy(m))
 	}
 	return p
+}
+
+// backlogRemedy returns the next step toward delivering what a former replica has left.
+func (d *decision) backlogRemedy(m *member) string {
+	step := "raise spec.replicas"
+	switch {
+	case !m.online():
+		return "to deliver them, first bring the node back; if its disk is lost, delete it with --force"
+	case !m.buffered():
+		return "replay or purge them"
+	case m.Deleting():
+		return fmt.Sprintf("the node is being deleted; to discard them: freehold purge buffer %s", m.Stream.Name)
+	case !d.selects(m.Node):
+		step = "make the selector match it"
+	case len(d.members) > 0:
+		step = "move a replica back: freehold drain node " + d.members[0].Name
+	}
+	if m.Spec.Drain || m.Spec.Unschedulable {
+		step = "uncordon the node and " + step
+	}
+	return fmt.Sprintf("to deliver them, %s; to discard them: freehold purge buffer %s", step, m.Stream.Name)
 }
 
 // backlogLeft describes the first former replica that has stopped with messages on its disk, or returns "".
@@ -126,6 +148,11 @@ func (d *decision) summarizeReplicas(n [numStates]int) (reason, message string) 
 		return reasonReplicasUnavailable, count + "; waiting for the nodes to report"
 	case d.status.Phase != hubv1.RolloutCompleted && len(d.members) > 0:
 		return "", ""
+	}
+	for _, p := range s.Placements {
+		if p.Backlog.Buffer.Messages > 0 {
+			return hubv1.ConditionBacklogLeft, fmt.Sprintf("%s; node %s: %s", count, p.Node, p.Message)
+		}
 	}
 	message = count
 	if n[passed] > 0 {

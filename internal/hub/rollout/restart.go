@@ -19,7 +19,7 @@ func (d *decision) restart() {
 				begun = append(begun, m)
 				n[m.state]++
 			}
-		case m.state == overridden || m.completed():
+		case m.state == overridden || m.completed() || m.Stream.Spec.Job.Completed:
 			c.Restarts, c.Restarted = d.Spec.Restarts, false
 		case m.online() && m.step.Verb == "":
 			due = append(due, m)

@@ -110,7 +110,7 @@ func (e *Engine) Start(ctx context.Context, s engine.Spec) (engine.Run, error) {
 	r := &run{spec: s, ready: make(chan struct{})}
 	r.process, err = e.config.Supervisor.Start(ctx, supervise.Program{
 		Token: s.Token, Argv: e.config.Command, Env: append(slices.Clone(e.config.Env), "FREEHOLD_STREAM="+s.Stream, engine.StateDirVariable+"="+s.StateDir),
-		Input: input, StopSignal: syscall.SIGTERM, StopTimeout: j.Grace + forceAfter,
+		Input: input, StopSignal: syscall.SIGTERM, FinalSignal: finalSignal, StopTimeout: j.Grace + forceAfter,
 		Limits: s.Limits, LogPrefix: `{"log":`, Metadata: s.Metadata, Lease: s.Lease, Observer: r.observer(),
 	})
 	if err != nil {
@@ -171,6 +171,8 @@ func (r *run) Ready() <-chan struct{} { return r.ready }
 func (r *run) Done() <-chan struct{} { return r.process.Done() }
 
 func (r *run) Stop(ctx context.Context) error { return r.process.Stop(ctx) }
+
+func (r *run) Finish(ctx context.Context) error { return r.process.Finish(ctx) }
 
 func (r *run) Err() *hubv1.Failure {
 	exit := r.process.Exit()

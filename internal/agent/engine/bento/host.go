@@ -38,10 +38,12 @@ const (
 	// bufferedGrace is how long a stream with a buffer on disk waits for the messages in flight when it
 	// stops. Those that take longer stay on disk, and may be written twice.
 	bufferedGrace = 3 * time.Second
+	// finalSignal stops a run that no other may follow on this node.
+	finalSignal = syscall.SIGINT
 )
 
 // Host runs one pipeline and returns an exit code. It reads the job from standard input and writes
-// events to file descriptor 3. SIGTERM drains the pipeline.
+// events to file descriptor 3. SIGTERM drains the pipeline, and SIGINT also its buffer on disk.
 func Host() int {
 	const eventsFD = 3
 	syscall.CloseOnExec(eventsFD)
@@ -49,7 +51,7 @@ func Host() int {
 	// Keep draining if the agent dies and its pipes close.
 	signal.Notify(make(chan os.Signal, 1), syscall.SIGPIPE)
 	terminated := make(chan os.Signal, 1)
-	signal.Notify(terminated, syscall.SIGTERM, syscall.SIGINT)
+	signal.Notify(terminated, syscall.SIGTERM, finalSignal)
 	if err := json.NewDecoder(os.Stdin).Decode(&h.job); err != nil && !errors.Is(err, io.EOF) {
 		return 1
 	}
@@ -141,6 +143,7 @@ func (h *host) runStream(ctx context.Context, env *service.Environment, terminat
 	readyCtx, cancelReady := context.WithCancel(ctx)
 	defer cancelReady()
 	go h.awaitReady(readyCtx, stream)
+	final := false
 	select {
 	case err := <-ended:
 		if err != nil {
@@ -148,18 +151,31 @@ func (h *host) runStream(ctx context.Context, env *service.Environment, terminat
 		}
 		failed = h.monitor.incomplete()
 		return failed == nil, failed
-	case <-terminated:
+	case sig := <-terminated:
+		final = sig == finalSignal
 	case failed = <-h.monitor.failed:
 	}
 	cancelReady() // do not report readiness while draining
-	h.drain(stream)
+	h.drain(stream, final)
 	return false, failed
 }
 
-// drain delivers in-flight messages. Any that miss the timeout remain unacknowledged.
-func (h *host) drain(stream *service.Stream) {
+// drain delivers in-flight messages. Any that miss the timeout remain unacknowledged. If final is set,
+// it first closes the inputs and delivers the messages on disk.
+func (h *host) drain(stream *service.Stream, final bool) {
 	ctx, cancel := context.WithTimeout(context.Background(), h.job.Grace)
 	defer cancel()
+	stopped := make(chan struct{})
+	stop := sync.OnceFunc(func() {
+		defer close(stopped)
+		if err := stream.Stop(ctx); err != nil && !errors.Is(ctx.Err(), context.Canceled) {
+			h.log("failed to drain stream: " + err.Error())
+		}
+	})
+	if final {
+		go stop()
+		h.awaitBacklog(stopped)
+	}
 	gate := h.monitor.gate
 	gate.Pause()
 	// A stream with a buffer on disk need not wait for its output, and keeps receiving while it tries to.
@@ -167,14 +183,10 @@ func (h *host) drain(stream *service.Stream) {
 	if gate.Durable() && (h.monitor.Disconnected() || !gate.AwaitIdle(min(bufferedGrace, h.job.Grace/2))) {
 		safeToExit = gate.InputEnded()
 	}
-	stopped := make(chan error, 1)
-	go func() { stopped <- stream.Stop(ctx) }()
+	go stop()
 	for {
 		select {
-		case err := <-stopped:
-			if err != nil {
-				h.log("failed to drain stream: " + err.Error())
-			}
+		case <-stopped:
 			return
 		case <-safeToExit:
 			return
@@ -182,6 +194,32 @@ func (h *host) drain(stream *service.Stream) {
 			if gate.Durable() && gate.Blocked() {
 				return // the inputs wait for acknowledgments that cannot come
 			}
+		}
+	}
+}
+
+// awaitBacklog waits for a stream whose inputs are closing to run out of messages. It gives up if the
+// stream has a problem and delivers nothing.
+func (h *host) awaitBacklog(stopped <-chan struct{}) {
+	// Bento aborts the writes in flight after three quarters of the timeout.
+	deadline := time.After(h.job.Grace * 2 / 3)
+	var delivered int64
+	var deliveredAt time.Time
+	for {
+		s := h.monitor.read()
+		if s.Flow.Delivered > delivered {
+			delivered = s.Flow.Delivered
+			deliveredAt = time.Now()
+		}
+		if s.Health.Problem != nil && time.Since(deliveredAt) >= bufferedGrace {
+			return
+		}
+		select {
+		case <-stopped:
+			return
+		case <-deadline:
+			return
+		case <-time.After(statusPeriod):
 		}
 	}
 }

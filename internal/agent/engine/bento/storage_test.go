@@ -11,6 +11,7 @@ import (
 	"testing"
 
 	hubv1 "freehold.dev/freehold/api/hub"
+	"freehold.dev/freehold/internal/agent/engine"
 	"freehold.dev/freehold/internal/agent/streamstate"
 )
 
@@ -188,6 +189,34 @@ func TestFullDeadLettersHoldMessagesUntilAPurge(t *testing.T) {
 	n.ended(r)
 	if l := n.deadLetters(); len(l) != 1 || l[0].ID != 2 {
 		t.Errorf("dead letters = %+v", l)
+	}
+}
+
+func TestFinishEmptiesTheBufferUnlessTheSinkIsDown(t *testing.T) {
+	t.Parallel()
+	for name, c := range map[string]struct {
+		buffer string
+		down   bool
+	}{
+		"disk":   {buffer: "{disk: {}}"},
+		"full":   {buffer: "{disk: {limit: 1KB}}"},
+		"sqlite": {buffer: "{sqlite: {path: '${FREEHOLD_STATE_DIR}/a.db'}}"},
+		"down":   {buffer: "{disk: {}}", down: true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			n, sink := newNode(t), newTable(t, c.down, "")
+			r := n.observe("shutdown_timeout: 1h\ninput: {generate: {mapping: root = uuid_v4(), interval: 20ms}}\nbuffer: " + c.buffer +
+				"\npipeline: {threads: 1, processors: [{sleep: {duration: 50ms}}]}\noutput: " + sink.output(""))
+			r.awaitMetrics("a backlog", func(m hubv1.Metrics) bool { return m.Backlog.Buffer.Messages >= 10 })
+			if err := r.Run.(engine.BufferedRun).Finish(t.Context()); err != nil {
+				t.Fatal(err)
+			}
+			backlog, err := streamstate.Inspect(n.stateDir)
+			if err != nil || backlog.Empty() == c.down {
+				t.Errorf("backlog = %+v, %v", backlog, err)
+			}
+		})
 	}
 }
 

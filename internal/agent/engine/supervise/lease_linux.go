@@ -114,7 +114,12 @@ func (s *shim) startFenced() (err error) {
 	}
 	s.outbox.update(func(st *state) { st.Lease = *until })
 	go s.enforceLease()
-	return killGroupOnExit(s.pid)
+	groups := tiedGroups{}
+	if err := groups.add(s.pid); err != nil {
+		return err
+	}
+	go groups.follow(s.childless)
+	return nil
 }
 
 // enforceLease stops the program when its lease runs out.
@@ -128,7 +133,7 @@ func (s *shim) enforceLease() {
 		}
 		grace, due := s.fence.due()
 		if due {
-			s.stop(min(grace, s.config.Run.StopTimeout))
+			s.stopFinally(min(grace, s.config.Run.StopTimeout))
 		}
 		if grace <= 0 {
 			s.kill()
@@ -140,24 +145,6 @@ func (s *shim) extendLease(until time.Duration) {
 	if s.fence != nil && s.fence.extend(until) {
 		s.outbox.update(func(st *state) { st.Lease = until })
 	}
-}
-
-// killGroupOnExit makes the kernel kill a process group when the calling process dies. A parent-death
-// signal reaches only the child. Closing one end of a pipe, however, sends a signal of our choice to the
-// owner of the other end, which can be a group.
-func killGroupOnExit(group int) error {
-	var ends [2]int
-	if err := unix.Pipe2(ends[:], unix.O_CLOEXEC); err != nil {
-		return fmt.Errorf("create pipe: %w", err)
-	}
-	for _, end := range ends { // either may be closed first
-		for _, setting := range [][2]int{{unix.F_SETOWN, -group}, {unix.F_SETSIG, int(unix.SIGKILL)}, {unix.F_SETFL, unix.O_ASYNC}} {
-			if _, err := unix.FcntlInt(uintptr(end), setting[0], setting[1]); err != nil {
-				return fmt.Errorf("tie process group %d to its supervisor: %w", group, err)
-			}
-		}
-	}
-	return nil
 }
 
 // kernelTimer is a POSIX timer on the clock of [SinceBoot] that signals the calling process.

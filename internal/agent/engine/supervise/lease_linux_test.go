@@ -1,6 +1,9 @@
 package supervise_test
 
 import (
+	"fmt"
+	"os"
+	"path/filepath"
 	"strconv"
 	"syscall"
 	"testing"
@@ -41,6 +44,46 @@ func TestLeaseEndsRunWithoutAgent(t *testing.T) {
 			wait.Until(t, "the program's child exits", func() (string, bool) { return child, !alive(t, child) })
 		})
 	}
+}
+
+func TestDaemonUnderLeaseDiesWithShim(t *testing.T) {
+	t.Parallel()
+	var out testkit.RunLog
+	self, err := os.Executable()
+	if err != nil {
+		t.Fatal(err)
+	}
+	script := fmt.Sprintf("(%q setsid /bin/sleep 1000 & echo daemon $!); echo shim $PPID; sleep 1000", self)
+	program := shell(token(t), script, out.Add)
+	program.Lease = leaseFor(time.Hour)
+	_, p := start(t, program)
+	daemon := out.UntilLine(t, "stdout daemon")
+	shim, err := strconv.Atoi(out.UntilLine(t, "stdout shim"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	p.Detach()
+	wait.Until(t, "a pipe for each of two groups", func() (int, bool) {
+		ends := countAsyncFiles(shim)
+		return ends, ends == 4
+	})
+	if err := syscall.Kill(shim, syscall.SIGKILL); err != nil {
+		t.Fatal(err)
+	}
+	wait.Until(t, "the daemon exits", func() (string, bool) { return daemon, !alive(t, daemon) })
+}
+
+// countAsyncFiles returns how many descriptors of a process have O_ASYNC.
+func countAsyncFiles(pid int) (n int) {
+	files, _ := filepath.Glob(fmt.Sprintf("/proc/%d/fdinfo/*", pid))
+	for _, file := range files {
+		info, _ := os.ReadFile(file)
+		var position, flags int
+		if _, err := fmt.Sscanf(string(info), "pos: %d\nflags: %o", &position, &flags); err == nil && flags&syscall.O_ASYNC != 0 {
+			n++
+		}
+	}
+	return n
 }
 
 func TestLeaseIsExtended(t *testing.T) {

@@ -89,7 +89,7 @@ func (p *Process) launch(ctx context.Context, program Program) (event, error) {
 		},
 		Socket: filepath.Join(s.dir(p.token), socketName),
 		Argv:   program.Argv, Env: append(slices.Clone(program.Env), TokenVariable+"="+p.token), Dir: program.Dir, Input: program.Input,
-		StopSignal: int(program.StopSignal), StopGroup: program.StopGroup,
+		StopSignal: int(program.StopSignal), FinalSignal: int(program.FinalSignal), StopGroup: program.StopGroup,
 		Status: program.Status != nil, LogPrefix: program.LogPrefix, ShimProcsFiles: s.cgroups.Self().ProcsFiles(),
 	}
 	if program.Lease != nil {
@@ -330,7 +330,12 @@ func (p *Process) Exit() Exit {
 
 // Stop stops the program gracefully and waits for it. If ctx is done first, the program is killed.
 // After Detach, Stop returns nil, and the shim enforces the deadline of ctx.
-func (p *Process) Stop(ctx context.Context) error {
+func (p *Process) Stop(ctx context.Context) error { return p.stop(ctx, false) }
+
+// Finish is like Stop, but sends [Program.FinalSignal].
+func (p *Process) Finish(ctx context.Context) error { return p.stop(ctx, true) }
+
+func (p *Process) stop(ctx context.Context, final bool) error {
 	p.mu.Lock()
 	p.stopped = true
 	p.mu.Unlock()
@@ -339,7 +344,7 @@ func (p *Process) Stop(ctx context.Context) error {
 		// Keep the timeout positive; otherwise the shim would ignore the command.
 		timeout = max(time.Nanosecond, min(timeout, time.Until(deadline)))
 	}
-	p.send(command{Stop: timeout})
+	p.send(command{Stop: timeout, Final: final})
 	// The shim enforces the timeout, but the program may have suspended the shim.
 	if p.await(ctx.Done(), timeout+shimGrace) {
 		return nil

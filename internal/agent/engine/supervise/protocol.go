@@ -47,19 +47,22 @@ type command struct {
 	// Stop sends the stop signal and kills the program after this long.
 	Stop time.Duration `json:"stop,omitempty"`
 	Kill bool          `json:"kill,omitempty"`
+	// Final makes Stop send the final signal.
+	Final bool `json:"final,omitempty"`
 	// Lease postpones the end of the lease to this time since boot.
 	Lease time.Duration `json:"lease,omitempty"`
 }
 
 type startCommand struct {
-	Run        runInfo  `json:"run"`
-	Socket     string   `json:"socket"`
-	Argv       []string `json:"argv"`
-	Env        []string `json:"env"`
-	Dir        string   `json:"dir,omitempty"`
-	Input      []byte   `json:"input,omitempty"`
-	StopSignal int      `json:"stop_signal"`
-	StopGroup  bool     `json:"stop_group"`
+	Run         runInfo  `json:"run"`
+	Socket      string   `json:"socket"`
+	Argv        []string `json:"argv"`
+	Env         []string `json:"env"`
+	Dir         string   `json:"dir,omitempty"`
+	Input       []byte   `json:"input,omitempty"`
+	StopSignal  int      `json:"stop_signal"`
+	FinalSignal int      `json:"final_signal,omitempty"`
+	StopGroup   bool     `json:"stop_group"`
 	// Status gives the program a pipe as descriptor 3.
 	Status    bool   `json:"status"`
 	LogPrefix string `json:"log_prefix,omitempty"`
@@ -177,6 +180,8 @@ type Program struct {
 	StopTimeout time.Duration
 	StopGroup   bool
 	Limits      engine.Limits
+	// FinalSignal, if set, replaces StopSignal for [Process.Finish] and at the end of a lease.
+	FinalSignal syscall.Signal
 	// Lease is as in [engine.Spec].
 	Lease func() time.Duration
 	// LogPrefix marks the status lines that are log entries; see [Observer.Status].

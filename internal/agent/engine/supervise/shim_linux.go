@@ -3,6 +3,7 @@ package supervise
 import (
 	"bufio"
 	"bytes"
+	"cmp"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -233,6 +234,8 @@ func (s *shim) attach(c *connection) {
 				s.kill()
 			case request.Lease > 0:
 				s.extendLease(request.Lease)
+			case request.Final:
+				s.stopFinally(request.Stop)
 			case request.Stop > 0:
 				s.stop(request.Stop)
 			}
@@ -333,7 +336,13 @@ func deleteText(object map[string]any) {
 	})
 }
 
-func (s *shim) stop(grace time.Duration) {
+func (s *shim) stop(grace time.Duration) { s.stopWith(s.config.StopSignal, grace) }
+
+func (s *shim) stopFinally(grace time.Duration) {
+	s.stopWith(cmp.Or(s.config.FinalSignal, s.config.StopSignal), grace)
+}
+
+func (s *shim) stopWith(sig int, grace time.Duration) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.reaped {
@@ -349,7 +358,7 @@ func (s *shim) stop(grace time.Duration) {
 	if s.config.StopGroup {
 		target = -s.pid // a negative PID signals the process group
 	}
-	_ = syscall.Kill(target, syscall.Signal(s.config.StopSignal))
+	_ = syscall.Kill(target, syscall.Signal(sig))
 }
 
 // kill keeps killing descendants until none is left, to catch concurrent forks.
