@@ -57,7 +57,7 @@ func (s *Store) Append(batches []Batch) error {
 		size += b.Size()
 	}
 	now := time.Now().UnixMilli()
-	return s.grow(size, func() error {
+	return s.grow(size, bufferReserve, func() error {
 		for _, b := range batches {
 			if err := s.exec("INSERT INTO buffer (stored_at, messages, batch) VALUES (?, ?, ?)", now, b.messages, b.data); err != nil {
 				return fmt.Errorf("append to the buffer: %w", err)

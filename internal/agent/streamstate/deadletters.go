@@ -24,7 +24,7 @@ type DeadLetter struct {
 func (s *Store) AddDeadLetter(l DeadLetter) error {
 	batch, err := NewBatch(l.Message)
 	if err == nil {
-		err = s.grow(batch.Size(), func() error {
+		err = s.grow(batch.Size(), deadLetterReserve, func() error {
 			return s.exec("INSERT INTO dead_letters (failed_at, stage, error, attempts, batch) VALUES (?, ?, ?, ?, ?)",
 				l.FailedAt.UnixMilli(), l.Stage, l.Error, l.Attempts, batch.data)
 		})

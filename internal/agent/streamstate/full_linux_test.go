@@ -11,12 +11,31 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-func TestNearlyFullDisk(t *testing.T) {
+func smallDisk(t *testing.T) string {
+	t.Helper()
 	dir := t.TempDir()
 	if err := unix.Mount("tmpfs", dir, "tmpfs", 0, "size=8m"); err != nil {
 		t.Fatalf("mount a tmpfs (requires root): %v", err)
 	}
 	t.Cleanup(func() { _ = unix.Unmount(dir, unix.MNT_DETACH) })
+	return dir
+}
+
+func TestFullBufferLeavesRoomForDeadLetters(t *testing.T) {
+	s := open(t, smallDisk(t))
+	message := Message{Content: make([]byte, 30_000)}
+	batch, err := NewBatch(message)
+	for err == nil {
+		err = s.Append([]Batch{batch})
+	}
+	if !errors.Is(err, ErrDiskFull) {
+		t.Fatal(err)
+	}
+	must(t, s.AddDeadLetter(DeadLetter{Message: message}))
+}
+
+func TestNearlyFullDisk(t *testing.T) {
+	dir := smallDisk(t)
 	stream, agent := open(t, dir), open(t, dir)
 	message := Message{Content: make([]byte, 3000)}
 	var stored int64

@@ -113,7 +113,7 @@ func (s *Store) prepareStep() (maxRows, maxBytes int) {
 
 // reclaimIfLow reports whether the disk is nearly full and, if so, returns unused space to it.
 func (s *Store) reclaimIfLow() bool {
-	if s.checkSpace(stepBytes) == nil {
+	if s.checkSpace(stepBytes, bufferReserve) == nil {
 		return false
 	}
 	// If the checkpoint fails, the next write may still fit.

@@ -13,11 +13,11 @@ import (
 	"sync"
 	"time"
 
-	"golang.org/x/sys/unix"
 	"zombiezen.com/go/sqlite"
 	"zombiezen.com/go/sqlite/sqlitex"
 
 	hubv1 "freehold.dev/freehold/api/hub"
+	"freehold.dev/freehold/internal/kernel/diskspace"
 )
 
 const (
@@ -172,31 +172,38 @@ func inspect(dir string, read func(*Store) (hubv1.Backlog, error)) (hubv1.Backlo
 	return read(s)
 }
 
-// checkSpace returns ErrDiskFull unless a reserve remains after size bytes are stored. Deleting from
+// reserve returns the bytes that must stay free on a disk of the given size.
+type reserve func(total int64) int64
+
+func bufferReserve(total int64) int64 { return min(maxReserveBytes, total/2) }
+
+// deadLetterReserve is smaller, because a buffer that has filled the disk can drain only if its bad
+// messages have somewhere to go.
+func deadLetterReserve(total int64) int64 { return bufferReserve(total) / 2 }
+
+// checkSpace returns ErrDiskFull unless the reserve remains after size bytes are stored. Deleting from
 // SQLite needs space too, so a queue that had filled the disk could never shrink.
-func (s *Store) checkSpace(size int64) error {
-	var stat unix.Statfs_t
-	if err := unix.Statfs(s.dir, &stat); err != nil {
-		return fmt.Errorf("read the free space of %s: %w", s.dir, err)
+func (s *Store) checkSpace(size int64, keep reserve) error {
+	disk, err := diskspace.Of(s.dir)
+	if err != nil {
+		return err
 	}
-	blockSize := uint64(stat.Bsize)
-	free, total := int64(stat.Bavail*blockSize), int64(stat.Blocks*blockSize)
 	// New data is written twice: to the log, and later to the database.
-	if total == 0 || free-2*size >= min(maxReserveBytes, total/2) {
+	if disk.Total == 0 || disk.Available-2*size >= keep(disk.Total) {
 		return nil
 	}
-	return fmt.Errorf("%w: %s has %d KiB free", ErrDiskFull, s.dir, free>>10)
+	return fmt.Errorf("%w: %s has %d KiB free, and %d KiB are reserved", ErrDiskFull, s.dir, disk.Available>>10, keep(disk.Total)>>10)
 }
 
 // grow is like write, for a transaction that adds size bytes. It can return ErrDiskFull.
-func (s *Store) grow(size int64, f func() error) error {
+func (s *Store) grow(size int64, keep reserve, f func() error) error {
 	err := s.locked(func() error {
-		if s.checkSpace(size) == nil {
+		if s.checkSpace(size, keep) == nil {
 			return nil
 		}
 		// A checkpoint returns the space of deleted messages. If it fails, so does the next check.
 		_ = s.pragmas("wal_checkpoint(TRUNCATE)")
-		return s.checkSpace(size)
+		return s.checkSpace(size, keep)
 	})
 	if err != nil {
 		return err

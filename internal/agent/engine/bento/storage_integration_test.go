@@ -27,7 +27,7 @@ func TestDiskBufferRecoversFromFillingItsDisk(t *testing.T) {
 	n, sink := newNode(t), newTable(t, true, "")
 	n.stateDir = smallDisk(t, "8m")
 	r := n.observe(largeMessages + "buffer: {disk: {}}\noutput: " + sink.output(""))
-	r.awaitProblem("component_failing buffer (disk): the disk is full")
+	r.awaitProblem("buffer_full buffer (disk): the disk is full")
 	sink.recover()
 	n.ended(r)
 	sink.expect(t, 3000)

@@ -20,6 +20,9 @@ const (
 	maxWaiting = 64
 	minBackoff = 100 * time.Millisecond
 	maxBackoff = 2 * time.Second
+	// minSuspectBackoff applies if the message itself seems to be bad. Waiting then helps little, and holds
+	// up a source that takes its acknowledgments in order, such as MQTT.
+	minSuspectBackoff = 5 * time.Millisecond
 )
 
 // Bento's components reduce most errors to text, so outages are recognized by that.
@@ -27,10 +30,14 @@ var (
 	// unavailable matches errors that say nothing about the message.
 	unavailable = regexp.MustCompile(`(?i)\bdial (tcp|udp|unix)|connection refused|no such host|no route to host|not connected|` +
 		`response code \((429|503)\)|database system is |terminating connection|too many (clients|connections)|` +
+		`password authentication failed|access denied for user|\b(NOAUTH|WRONGPASS)\b|in a read-only transaction|` +
 		`shutdown in progress|server selection error|run out of available brokers|no space left on device|context canceled`)
 	// interrupted matches errors that an outage usually causes, but that one message can also provoke.
 	interrupted = regexp.MustCompile(`(?i)i/o timeout|timed out|deadline exceeded|connection (reset|closed|lost)|broken pipe|` +
-		`(bad|invalid) connection|(^|": )(unexpected )?EOF$|response code \((408|502|504)\)`)
+		`(bad|invalid) connection|(^|": )(unexpected )?EOF$|response code \((401|408|502|504)\)`)
+	// invalid matches errors that blame the content of the message.
+	invalid = regexp.MustCompile(`failed assignment|violates (check|not-null|unique) constraint|invalid input syntax|` +
+		`response code \((400|422)\)`)
 )
 
 var (
@@ -72,6 +79,8 @@ type redelivery struct {
 	suspect bool
 	// deliveredBefore is the stream's number of deliveries when the previous attempt failed.
 	deliveredBefore int64
+	// overtaken means that other messages have been delivered between two attempts.
+	overtaken bool
 }
 
 // complete takes over after a pass with the given outcomes. It returns false if ctx ends first.
@@ -135,6 +144,7 @@ func (r *redelivery) inOutage(o outcome) bool {
 	delivered := r.gate.tracker.totals().Delivered
 	othersGetThrough := r.attempts > 1 && delivered > r.deliveredBefore
 	r.deliveredBefore = delivered
+	r.overtaken = r.overtaken || othersGetThrough
 	text := o.err.Error()
 	switch {
 	case matches(unavailable, text), o.verdict == writeFailed && r.gate.observer.Disconnected():
@@ -183,6 +193,15 @@ func (r *redelivery) split(ctx context.Context) bool {
 	return !abandoned.Load()
 }
 
+// backoff returns the delay before the next attempt.
+func (r *redelivery) backoff() time.Duration {
+	delay := minBackoff
+	if r.suspect && (r.overtaken || invalid.MatchString(r.failures[0].err.Error())) {
+		delay = minSuspectBackoff
+	}
+	return min(delay<<min(r.attempts-1, 10), maxBackoff)
+}
+
 // attempt backs off and sends the batch through the pipeline. It returns nil if ctx ends before that.
 func (r *redelivery) attempt(ctx context.Context) []outcome {
 	g := r.gate
@@ -194,7 +213,7 @@ func (r *redelivery) attempt(ctx context.Context) []outcome {
 		return nil
 	}
 	sent := g.whileWaiting(func() bool {
-		if !sleep(ctx, min(minBackoff<<min(r.attempts-1, 10), maxBackoff)) {
+		if !sleep(ctx, r.backoff()) {
 			return false
 		}
 		select {

@@ -40,6 +40,9 @@ func (s *storageFaults) set(op operation, stage string, err error) {
 	if err != nil {
 		s.latest[op] = &Fault{Code: hubv1.CodeComponentFailing, Stage: stage, Cause: err.Error()}
 	}
+	if op == writingBuffer && errors.Is(err, streamstate.ErrDiskFull) {
+		s.latest[op].Code = hubv1.CodeBufferFull
+	}
 }
 
 func (s *storageFaults) has(op operation) bool {
