@@ -23,7 +23,7 @@ type fileTail struct {
 	reader atomic.Pointer[tail.Reader]
 }
 
-func registerFileTail(env *service.Environment, stateDir string) error {
+func registerFileTail(env *service.Environment, stateDir string, noteLoss func(stage, cause string)) error {
 	spec, err := copySpec(env.GetInputConfig, "file_tail")
 	if err != nil {
 		return err
@@ -35,6 +35,9 @@ func registerFileTail(env *service.Environment, stateDir string) error {
 			FromEnd:      getField(&err, conf.FieldString, "start_position") == "end",
 			PollInterval: getField(&err, conf.FieldDuration, "poll_interval"),
 			Logger:       res.Logger(),
+			OnLoss: func(err error) {
+				noteLoss("input (file_tail)", err.Error())
+			},
 		}
 		switch {
 		case err != nil:

@@ -21,6 +21,9 @@ import (
 // overdueFactor times the stall timeout is how long one message may wait while others get through.
 const overdueFactor = 15
 
+// forgetLossAfter leaves time for an alert to fire, since a loss does not repeat as other errors do.
+const forgetLossAfter = 15 * time.Minute
+
 const deadLettersHint = "; set dead_letters to keep such messages and deliver the rest"
 
 // activity tracks the batches that an input has sent or a processor has taken, until they are done.
@@ -106,13 +109,14 @@ func (m *monitor) addFlow(s *status, connector *flow.Fault) {
 	s.Flow.OldestSeconds = math.Round(s.Flow.OldestSeconds*1000) / 1000
 
 	stalled := findStall(time.Now(), m.instrumented.stallTimeout, gate, components)
-	f := cmp.Or(gate.Storage, connector, gate.Failing, m.uncaughtError(), stalled)
+	lost := m.recentLoss()
+	f := cmp.Or(gate.Storage, connector, gate.Failing, m.uncaughtError(), stalled, lost)
 	if f == nil {
 		return
 	}
 	code, message := f.Code, m.statusText(f.Stage+": "+f.Cause)
 	refusedByOutput := f == connector && strings.Contains(f.Cause, "Failed to send message") && !flow.IsOutage(f.Cause)
-	if m.instrumented.gate.DeadLetters == nil && (refusedByOutput || code == hubv1.CodeMessagesFailing) {
+	if m.instrumented.gate.DeadLetters == nil && f != lost && (refusedByOutput || code == hubv1.CodeMessagesFailing) {
 		message += deadLettersHint
 	}
 	// A full buffer that keeps draining is ordinary backpressure.
@@ -120,6 +124,24 @@ func (m *monitor) addFlow(s *status, connector *flow.Fault) {
 		code, message = hubv1.CodeBufferFull, "buffer (disk) is full, so the input is paused: "+message
 	}
 	s.Health.Problem = &hubv1.Failure{Class: hubv1.ClassTransient, Code: code, Message: message}
+}
+
+// loss means that messages disappeared before an input could read them.
+type loss struct {
+	flow.Fault
+	at time.Time
+}
+
+func (m *monitor) noteLoss(stage, cause string) {
+	m.lost.Store(&loss{Fault: flow.Fault{Code: hubv1.CodeMessagesFailing, Stage: stage, Cause: cause}, at: time.Now()})
+}
+
+// recentLoss returns nil if there has been no loss for forgetLossAfter.
+func (m *monitor) recentLoss() *flow.Fault {
+	if l := m.lost.Load(); l != nil && time.Since(l.at) < forgetLossAfter {
+		return &l.Fault
+	}
+	return nil
 }
 
 // uncaughtError returns the latest error of a processor, if it is recent and nothing in the config could

@@ -24,6 +24,10 @@ const (
 	// fallbackFailures is the number of consecutive failures at which an output with a fallback makes
 	// the stream unhealthy. Fewer failures are probably bad messages, which the fallback handles.
 	fallbackFailures = 3
+	// loginFailures is the number of silent failures that show that a database refuses the login.
+	// loginPause is the time between further attempts.
+	loginFailures = 3
+	loginPause    = time.Second
 	// natsGivesUp is a little less than the time after which the NATS client stops reconnecting.
 	natsGivesUp = 100 * time.Second
 )
@@ -42,6 +46,9 @@ type component struct {
 	// connectingSince is zero while Bento considers the component connected.
 	connectingSince time.Time
 	connectFailed   bool
+	// silentFailures counts the writes of an SQL output that have failed during a reconnection, without a
+	// log line. Bento treats a refused login as a lost connection, and discards the error.
+	silentFailures int
 	// networked means that the component is known to have a connection.
 	networked bool
 	// unreachable is the error of the latest probe.
@@ -96,7 +103,11 @@ func (c *component) count(counter string, n int64) {
 		}
 	case "error":
 		c.errors += n
+		if c.kind == kindOutput && strings.HasPrefix(c.typ, "sql") && !c.connectingSince.IsZero() {
+			c.silentFailures++
+		}
 	case "connection_up":
+		c.silentFailures = 0
 		if c.connectFailed {
 			c.failures, c.unreachable = 0, ""
 		}
@@ -112,6 +123,12 @@ func (c *component) count(counter string, n int64) {
 		c.networked = true
 		c.closed = false
 	}
+}
+
+func (c *component) loginRefused() bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.silentFailures >= loginFailures
 }
 
 // buffers reports whether the component's writes succeed while it is disconnected.
@@ -161,6 +178,7 @@ func (c *component) log(level slog.Level, message string) {
 		c.endWrite(now)
 		c.failed(now)
 		c.gaveUpAt = now
+		c.silentFailures = 0
 	case has("Failed to read message: "):
 		c.errors++
 		c.readFailed = true
@@ -261,6 +279,9 @@ func (c *component) diagnose(now time.Time) fault {
 		dropsBlocked := h.dropBlocked && !failed
 		dropsFailed := h.drops(c.lastError) && !stalled
 		return fault{code: disconnected, cause: c.unreachable, handled: dropsBlocked || dropsFailed}
+	case c.silentFailures >= loginFailures:
+		const cause = "the database refuses the login or closes each connection; check the user and password in dsn"
+		return fault{code: disconnected, cause: cause, handled: h.dropBlocked}
 	case stalled && failed:
 		return fault{code: failing, cause: c.lastError, handled: h.dropBlocked}
 	case stalled:

@@ -30,6 +30,7 @@ func TestComponentHealth(t *testing.T) {
 		"idle":                       {output, "up 1h ok"},
 		"connecting takes too long":  {input, "9s ok 2s disconnected up 3s ok"},
 		"reconnect loop":             {input, "refused disconnected up 1s disconnected lost refused disconnected up 1s disconnected 2s ok"},
+		"wrong SQL password":         {"output: {label: x, sql_insert: {}}", "up write lost silent ok silent silent disconnected up sent ok"},
 		"quick reconnect":            {input, "up error lost ok up 5s ok"},
 		"a message clears at once":   {output, "up write fail component_failing write sent ok"},
 		"failing writes":             {output, "up write fail component_failing 20s write component_failing fail 20s component_failing"},
@@ -81,6 +82,7 @@ func play(t *testing.T, config, script string) {
 			c.log(slog.LevelError, "Failed to connect to x: refused")
 			c.count("connection_failed", 1)
 		},
+		"silent":      func() { c.count("error", 1) },
 		"received":    func() { c.count("received", 1) },
 		"sent":        func() { c.count("sent", 1) },
 		"write":       func() { c.log(slog.LevelDebug, "Attempting to write 1 messages to 'x'.") },

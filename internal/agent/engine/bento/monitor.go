@@ -34,6 +34,8 @@ type monitor struct {
 	done <-chan struct{}
 	// failedProcessor is the processor that has counted the latest error.
 	failedProcessor atomic.Pointer[component]
+	// lost is the latest loss at an input.
+	lost atomic.Pointer[loss]
 
 	mu         sync.RWMutex
 	components map[string]*component
@@ -240,6 +242,13 @@ func (c *counter) Incr(n int64) {
 	c.component.count(c.name, n)
 	if c.name == "error" && c.component.kind == kindProcessor {
 		c.monitor.failedProcessor.Store(c.component)
+	}
+	if c.name == "error" && c.component.loginRefused() {
+		// Bento logs in again as soon as this call returns, which would flood the database.
+		select {
+		case <-time.After(loginPause):
+		case <-c.monitor.done:
+		}
 	}
 	c.first.Do(c.monitor.notify)
 }

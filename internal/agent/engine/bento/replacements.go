@@ -11,7 +11,7 @@ import (
 // fields. Each says why it exists.
 func (h *host) registerReplacements(env *service.Environment) error {
 	return errors.Join(
-		registerFileTail(env, h.job.StateDir),
+		registerFileTail(env, h.job.StateDir, h.monitor.noteLoss),
 		registerMetricProcessor(env, &h.series, h.redactor.Redact),
 		registerMongoInput(env),
 		registerOpenSearch(env),

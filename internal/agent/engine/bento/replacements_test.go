@@ -1,7 +1,6 @@
 package bento_test
 
 import (
-	"context"
 	"fmt"
 	"io"
 	"math"
@@ -15,7 +14,6 @@ import (
 	"github.com/google/go-cmp/cmp"
 
 	hubv1 "freehold.dev/freehold/api/hub"
-	"freehold.dev/freehold/internal/agent/engine"
 	"freehold.dev/freehold/internal/agent/engine/bento"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
@@ -41,16 +39,10 @@ func awaitContent(t *testing.T, path, want string) {
 
 func TestFileTailResumes(t *testing.T) {
 	t.Parallel()
-	n, dir, state := newNode(t), t.TempDir(), t.TempDir()
+	n, dir := newNode(t), t.TempDir()
 	log, out := filepath.Join(dir, "app.log"), filepath.Join(dir, "out")
-	start := func(content string) engine.Run {
-		spec := n.spec(content)
-		spec.StateDir = state
-		r, err := n.engine.Start(t.Context(), spec)
-		if err != nil {
-			t.Fatal(err)
-		}
-		t.Cleanup(func() { _ = r.Stop(context.Background()) })
+	start := func(content string) *observed {
+		r := n.observe(content)
 		n.ready(r)
 		return r
 	}
@@ -69,7 +61,7 @@ func TestFileTailResumes(t *testing.T) {
 	r := start("input: {" + input + "}\noutput: {reject: down}")
 	write("a")
 	wait.Until(t, "the line is rejected", func() (hubv1.Metrics, bool) { return r.Metrics(), r.Metrics().Errors > 0 })
-	n.kill(r)
+	n.kill(r.Run)
 	write("b")
 	os.Rename(log, log+".1")
 	write("c")
@@ -86,6 +78,7 @@ func TestFileTailResumes(t *testing.T) {
 	write("e")
 	r = start("input: {" + input + "}" + output)
 	awaitContent(t, out, "a4\nb6\nc2\nd4\ne2\n")
+	r.awaitProblem("messages_failing input (file_tail): lines may be lost")
 	n.stop(r)
 	if c := r.Metrics().Components[0]; c.Errors != 1 || !strings.Contains(c.LastError, "lines may be lost") {
 		t.Errorf("input after a loss = %+v", c)

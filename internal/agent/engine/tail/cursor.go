@@ -21,7 +21,7 @@ type span struct{ start, end int64 }
 type cursor struct {
 	position
 	// file is nil until a scan has found the content, and again after a truncation.
-	file *os.File
+	file source
 	// info describes the latest file. It is nil if this process has not had the content open.
 	info os.FileInfo
 	// gone means that the search for the content has been given up.
@@ -55,6 +55,10 @@ func (c *cursor) snapshot() position {
 
 // attach makes c the owner of e, which must be open.
 func (c *cursor) attach(e *entry) {
+	// The archives of empty files can be identical, so one must not be claimed for all.
+	if e.archive != nil && (e.content.Size > 0 || e.archive.Damaged) {
+		e.archive.Claimed = true
+	}
 	e.owner = c
 	c.file = e.file
 	c.info = e.info
@@ -78,16 +82,12 @@ func (c *cursor) refresh() error {
 	if c.file == nil {
 		return nil
 	}
-	info, err := c.file.Stat()
-	if err != nil {
-		return err
-	}
 	// Check the old fingerprint last, so that a truncation between the two steps is noticed.
-	latest, err := takeFingerprint(c.file, info.Size())
+	latest, err := c.file.fingerprint()
 	if err != nil {
 		return ignoreEOF(err)
 	}
-	intact, err := c.Seen.matches(c.file)
+	intact, err := c.file.startsWith(c.Seen)
 	switch {
 	case err != nil:
 		return err
@@ -109,7 +109,7 @@ func (c *cursor) read(at span) ([]byte, error) {
 	if _, err := c.file.ReadAt(data, at.start); err != nil {
 		return nil, ignoreEOF(err)
 	}
-	if intact, err := c.Seen.matches(c.file); !intact {
+	if intact, err := c.file.startsWith(c.Seen); !intact {
 		return nil, err
 	}
 	return data, nil

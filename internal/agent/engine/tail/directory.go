@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+	"maps"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -50,9 +51,13 @@ type entry struct {
 	current, rotated, related bool
 	scheme                    string
 	owner                     *cursor
-	// file and content are set by open.
-	file    *os.File
+	// decode is nil unless the file is a compressed rotation.
+	decode  decoder
+	catalog *catalog
+	// file and content are set by open, and so is archive if the file is compressed.
+	file    source
 	content fingerprint
+	archive *archive
 }
 
 func (e *entry) inode() uint64 { return e.info.Sys().(*syscall.Stat_t).Ino }
@@ -82,16 +87,75 @@ func (e *entry) open() error {
 	if err != nil {
 		return err
 	}
-	info, err := f.Stat()
-	if err == nil {
-		e.content, err = takeFingerprint(f, info.Size())
-	}
-	if err != nil || !os.SameFile(info, e.info) {
+	if err := e.load(plainFile{f}); err != nil {
 		_ = f.Close()
 		return cmp.Or(ignoreEOF(err), errRotating)
 	}
-	e.file = f
 	return nil
+}
+
+func (e *entry) load(f plainFile) error {
+	info, err := f.Stat()
+	if err != nil {
+		return err
+	}
+	if !os.SameFile(info, e.info) {
+		return errRotating
+	}
+	var file source = f
+	if e.decode != nil {
+		if e.archive, err = e.catalog.open(f, e.decode); err != nil {
+			return err
+		}
+		file = e.archive
+	}
+	if e.content, err = file.fingerprint(); err != nil {
+		return err
+	}
+	e.file = file
+	return nil
+}
+
+// claimed reports whether e, which must be open, is an archive whose lines are not new.
+func (e *entry) claimed() bool { return e.archive != nil && e.archive.Claimed }
+
+// newEntry describes the file at path, which was found while looking for the file at tailed.
+func newEntry(tailed, path string, info os.FileInfo) *entry {
+	base, name := filepath.Base(tailed), filepath.Base(path)
+	e := &entry{path: path, info: info, current: path == tailed, related: strings.HasPrefix(name, stem(base))}
+	if isRotatedName(base, stem(name)) {
+		e.decode = decoderFor(name)
+	}
+	e.rotated = e.decode != nil || isRotatedName(base, name)
+	e.scheme = namingScheme(base, name)
+	return e
+}
+
+// listStable is like list, but returns errRotating unless a second listing agrees. A file that is renamed
+// during a listing can be missing from it. It would be given up, and later be taken for a new one.
+func listStable(path string, known []string, all bool) ([]*entry, error) {
+	entries, err := list(path, known, all)
+	if err != nil {
+		return nil, err
+	}
+	again, err := list(path, known, false)
+	if err != nil {
+		return nil, err
+	}
+	if !maps.Equal(rotationPaths(entries), rotationPaths(again)) {
+		return nil, errRotating
+	}
+	return entries, nil
+}
+
+func rotationPaths(entries []*entry) map[string]fileID {
+	paths := map[string]fileID{}
+	for _, e := range entries {
+		if e.current || e.rotated {
+			paths[e.path] = idOf(e.info)
+		}
+	}
+	return paths
 }
 
 // list returns the file at path, those at the known paths, and the related files in its directory, or
@@ -107,16 +171,24 @@ func list(path string, known []string, all bool) ([]*entry, error) {
 		return nil, fmt.Errorf("look for rotated files: %w", err)
 	}
 	paths := append([]string{path}, known...)
+	present := map[string]bool{}
 	for _, s := range siblings {
 		if s.Type().IsRegular() && (all || strings.HasPrefix(s.Name(), stem(base))) {
-			paths = append(paths, filepath.Join(dir, s.Name()))
+			p := filepath.Join(dir, s.Name())
+			paths = append(paths, p)
+			present[p] = true
 		}
 	}
 	var entries, current []*entry
 	listed := map[fileID]bool{}
 	for _, p := range paths {
 		info, err := os.Stat(p)
+		e := newEntry(path, p, info)
 		switch {
+		case e.decode != nil && present[stem(p)]:
+			continue // an archive is complete once its original is deleted
+		case errors.Is(err, os.ErrNotExist) && present[p] && e.rotated:
+			return nil, errRotating
 		case errors.Is(err, os.ErrNotExist):
 			continue
 		case err != nil:
@@ -127,11 +199,6 @@ func list(path string, known []string, all bool) ([]*entry, error) {
 			continue
 		}
 		listed[idOf(info)] = true
-		name := filepath.Base(p)
-		e := &entry{
-			path: p, info: info, current: p == path, scheme: namingScheme(base, name),
-			rotated: isRotatedName(base, name), related: strings.HasPrefix(name, stem(base)),
-		}
 		if e.current {
 			current = append(current, e)
 		} else {

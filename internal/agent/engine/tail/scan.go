@@ -34,7 +34,7 @@ func (r *Reader) scanOnce() error {
 		}
 	}()
 	// Every cursor gets its chance with stronger evidence before any uses weaker evidence.
-	for _, holds := range []matcher{isOriginal, isCopy, isShorterCopy} {
+	for _, holds := range []matcher{isOriginal, isExactArchive, isCopy, isLongerArchive, isShorterCopy, hasInode, isNewArchive} {
 		for _, c := range r.cursors {
 			if err := r.find(c, entries, holds); err != nil {
 				return err
@@ -44,29 +44,11 @@ func (r *Reader) scanOnce() error {
 	if err := r.addNewFiles(entries); err != nil {
 		return err
 	}
-	if slices.ContainsFunc(r.cursors, (*cursor).searching) {
-		if err := r.confirm(entries); err != nil {
-			return err
-		}
-	}
 	r.settle(entries)
+	if !r.missing {
+		r.archives.prune()
+	}
 	return nil
-}
-
-// confirm returns errRotating if the current or rotated files are no longer those in entries. A file
-// that is renamed during a listing can be missing from it, and must not be given up.
-func (r *Reader) confirm(entries []*entry) error {
-	listed := map[fileID]bool{}
-	for _, e := range entries {
-		listed[idOf(e.info)] = true
-	}
-	again, err := list(r.config.Path, nil, false)
-	for _, e := range again {
-		if (e.current || e.rotated) && !listed[idOf(e.info)] {
-			return errRotating
-		}
-	}
-	return err
 }
 
 // survey refreshes the cursors and lists the files with their owners. In that order, the list includes
@@ -83,8 +65,9 @@ func (r *Reader) survey() ([]*entry, error) {
 			owners[idOf(c.info)] = c
 		}
 	}
-	entries, err := list(r.config.Path, known, slices.ContainsFunc(r.cursors, (*cursor).searching))
+	entries, err := listStable(r.config.Path, known, slices.ContainsFunc(r.cursors, (*cursor).searching))
 	for _, e := range entries {
+		e.catalog = &r.archives
 		e.owner = owners[idOf(e.info)]
 	}
 	return entries, err
@@ -94,15 +77,13 @@ func (r *Reader) survey() ([]*entry, error) {
 type matcher func(c *cursor, e *entry) (bool, error)
 
 func isOriginal(c *cursor, e *entry) (bool, error) {
-	// An empty file has no content that would reveal the reuse of its inode by an unrelated one.
-	plausible := c.Seen.Size > 0 || e.current || e.rotated || e.path == c.Path
-	if e.inode() != c.Inode || !plausible {
+	if c.Seen.Size == 0 || e.inode() != c.Inode || e.decode != nil {
 		return false, nil
 	}
 	if err := e.open(); err != nil {
 		return false, err
 	}
-	return c.Seen.matches(e.file)
+	return e.file.startsWith(c.Seen)
 }
 
 // isCopy recognizes the result of copytruncate, and files whose inodes changed in a reboot or restore.
@@ -110,13 +91,38 @@ func isCopy(c *cursor, e *entry) (bool, error) {
 	// Another program's log may start with the same short header.
 	distinctive := e.rotated || (e.related && c.Seen.Size >= sampleSize)
 	plausible := e.path == c.Path || (c.Current && distinctive)
-	if c.Seen.Size == 0 || !plausible {
+	if c.Seen.Size == 0 || !plausible || e.decode != nil {
 		return false, nil
 	}
 	if err := e.open(); err != nil {
 		return false, err
 	}
-	return c.Seen.matches(e.file)
+	return e.file.startsWith(c.Seen)
+}
+
+// mayBeArchive reports whether e is an archive that could hold the content of c. If so, it has opened e.
+func mayBeArchive(c *cursor, e *entry) (bool, error) {
+	if c.Seen.Size == 0 || e.decode == nil {
+		return false, nil
+	}
+	if err := e.open(); err != nil {
+		return false, err
+	}
+	return !c.Current || !e.claimed(), nil
+}
+
+// isExactArchive recognizes a file that was compressed as it was last seen.
+func isExactArchive(c *cursor, e *entry) (bool, error) {
+	possible, err := mayBeArchive(c, e)
+	return possible && c.Seen.equal(e.content), err
+}
+
+// isLongerArchive recognizes a file that grew before it was compressed.
+func isLongerArchive(c *cursor, e *entry) (bool, error) {
+	if possible, err := mayBeArchive(c, e); !possible {
+		return false, err
+	}
+	return e.file.startsWith(c.Seen)
 }
 
 // isShorterCopy recognizes the result of copytruncate if the file grew between the two steps.
@@ -127,7 +133,26 @@ func isShorterCopy(c *cursor, e *entry) (bool, error) {
 	if err := e.open(); err != nil {
 		return false, err
 	}
-	return c.Seen.extends(e.content), nil
+	return !e.claimed() && c.Seen.extends(e.content), nil
+}
+
+// hasInode recognizes a file that was empty. It has no content that would reveal the reuse of its inode.
+func hasInode(c *cursor, e *entry) (bool, error) {
+	plausible := e.current || e.rotated || e.path == c.Path
+	if c.Seen.Size > 0 || e.inode() != c.Inode || !plausible || e.decode != nil {
+		return false, nil
+	}
+	err := e.open()
+	return err == nil, err
+}
+
+// isNewArchive recognizes the compressed form of a current file that was empty.
+func isNewArchive(c *cursor, e *entry) (bool, error) {
+	if c.Seen.Size > 0 || !c.Current || e.decode == nil {
+		return false, nil
+	}
+	err := e.open()
+	return err == nil && !e.claimed(), err
 }
 
 // find attaches c, if it has no file, to the oldest one that holds its content.
@@ -145,12 +170,19 @@ func (r *Reader) find(c *cursor, entries []*entry, holds matcher) error {
 		}
 		if found {
 			if unread := c.forgetAfter(e.content.Size); unread > 0 {
-				r.reportLoss(c, unread)
+				r.reportVanished(c, unread)
 			}
-			c.attach(e)
+			r.attach(c, e)
 		}
 	}
 	return nil
+}
+
+func (r *Reader) attach(c *cursor, e *entry) {
+	if e.archive != nil && e.archive.Damaged && !e.claimed() {
+		r.reportLoss(true, fmt.Sprintf("%s is damaged, and only its first %d bytes can be read", e.path, e.content.Size))
+	}
+	c.attach(e)
 }
 
 // isOffLimits reports whether err means that e is an old file that only other users can read. That must
@@ -177,17 +209,41 @@ func (r *Reader) addNewFiles(entries []*entry) error {
 		if err != nil {
 			return err
 		}
+		if err := r.claimIfOpen(e, entries); err != nil {
+			return err
+		}
+		if e.claimed() {
+			continue
+		}
 		duplicate, err := e.duplicates(previous)
 		if err != nil {
 			return err
 		}
 		if !duplicate {
 			c := resumeCursor(position{Path: e.path})
-			c.attach(e)
+			r.attach(c, e)
 			r.cursors = append(r.cursors, c)
 		}
 	}
 	return nil
+}
+
+// claimIfOpen claims e if it is the archive of a deleted file that is still open. The cursor stays with
+// that file, to which a program may still write.
+func (r *Reader) claimIfOpen(e *entry, entries []*entry) (err error) {
+	if e.archive == nil || e.content.Size == 0 {
+		return nil
+	}
+	for _, c := range r.cursors {
+		if e.claimed() || err != nil {
+			break
+		}
+		_, plain := c.file.(plainFile)
+		if plain && !slices.ContainsFunc(entries, func(listed *entry) bool { return listed.owner == c }) {
+			e.archive.Claimed, err = c.file.startsWith(e.content)
+		}
+	}
+	return err
 }
 
 // succeeds reports whether e was rotated after previous, whose new name reveals the naming scheme.
@@ -204,10 +260,10 @@ func (e *entry) duplicates(previous *entry) (bool, error) {
 		return false, nil
 	}
 	c := previous.owner
-	if same, err := e.content.matches(c.file); same || err != nil {
+	if same, err := c.file.startsWith(e.content); same || err != nil {
 		return same, err
 	}
-	intact, err := c.Seen.matches(c.file)
+	intact, err := c.file.startsWith(c.Seen)
 	if err == nil && !intact {
 		err = errRotating
 	}
@@ -217,7 +273,7 @@ func (e *entry) duplicates(previous *entry) (bool, error) {
 // settle records where the files are, removes the finished cursors and sorts the others.
 func (r *Reader) settle(entries []*entry) {
 	var current *cursor
-	order := map[*cursor]int{} // deleted files come first
+	order := map[*cursor]int{}
 	for i, e := range entries {
 		if e.owner != nil {
 			order[e.owner] = i + 1
@@ -233,7 +289,10 @@ func (r *Reader) settle(entries []*entry) {
 	}
 	r.missing = current == nil
 	var kept []*cursor
-	for _, c := range r.cursors {
+	for i, c := range r.cursors {
+		if order[c] == 0 && i > 0 {
+			order[c] = order[r.cursors[i-1]] // a deleted file keeps its place
+		}
 		// While the path is missing, keep searching: its file system may not be mounted yet.
 		if c.searching() && !r.missing {
 			r.giveUp(c)
@@ -258,7 +317,7 @@ func (r *Reader) settle(entries []*entry) {
 // giveUp ends the search for the content of c. Its buffered lines can still be read.
 func (r *Reader) giveUp(c *cursor) {
 	if unread := c.forgetAfter(0); unread > 0 || c.Current {
-		r.reportLoss(c, unread)
+		r.reportVanished(c, unread)
 	}
 	c.gone = true
 	c.Seen.Size = c.bufferEnd()

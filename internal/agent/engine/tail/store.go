@@ -28,6 +28,12 @@ type position struct {
 	Pending map[int64]int64 `json:"pending,omitempty"`
 }
 
+// state is what a store holds.
+type state struct {
+	Positions []position                `json:"positions"`
+	Archives  map[string]*archiveRecord `json:"archives"`
+}
+
 // store is the file that holds the positions for one path.
 type store struct {
 	name  string
@@ -58,22 +64,22 @@ func openStore(dir, path string) (*store, error) {
 	return &store{name: name + ".json", lock: lock}, nil
 }
 
-func (s *store) load() ([]position, error) {
+func (s *store) load() (*state, error) {
 	data, err := os.ReadFile(s.name)
 	if err != nil {
 		return nil, fmt.Errorf("load position: %w", err)
 	}
-	var positions []position
-	if err := json.Unmarshal(data, &positions); err != nil {
+	var loaded state
+	if err := json.Unmarshal(data, &loaded); err != nil {
 		return nil, fmt.Errorf("decode position: %w; delete %s to begin at start_position", err, s.name)
 	}
 	s.saved = data
-	return positions, nil
+	return &loaded, nil
 }
 
-// save durably stores positions, if they have changed.
-func (s *store) save(positions []position) error {
-	data, _ := json.Marshal(positions) // cannot fail
+// save durably stores current, if it has changed.
+func (s *store) save(current state) error {
+	data, _ := json.Marshal(current) // cannot fail
 	if bytes.Equal(data, s.saved) {
 		return nil
 	}

@@ -9,6 +9,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"os"
 	"sync"
 	"time"
@@ -43,6 +44,8 @@ type Config struct {
 	// PollInterval must be positive.
 	PollInterval time.Duration
 	Logger       Logger
+	// OnLoss is told of an [ErrLost] at once, unless a file was truncated that had just been read to its end.
+	OnLoss func(error)
 }
 
 // Line is a non-empty line without its terminator.
@@ -64,7 +67,8 @@ type Reader struct {
 
 	mu sync.Mutex
 	// cursors are in reading order, oldest file first.
-	cursors []*cursor
+	cursors  []*cursor
+	archives catalog
 	// missing means that the latest scan found no file at the path.
 	missing bool
 	scanErr error
@@ -80,6 +84,7 @@ func Open(c Config) (*Reader, error) {
 		return nil, err
 	}
 	r := &Reader{config: c, store: s, scanned: make(chan struct{}, 1), closed: make(chan struct{})}
+	r.archives.records = map[string]*archiveRecord{}
 	if err := r.resume(); err != nil {
 		r.release()
 		return nil, err
@@ -89,14 +94,15 @@ func Open(c Config) (*Reader, error) {
 }
 
 func (r *Reader) resume() error {
-	positions, err := r.store.load()
+	stored, err := r.store.load()
 	if errors.Is(err, os.ErrNotExist) {
 		return r.initialize()
 	}
 	if err != nil {
 		return err
 	}
-	for _, p := range positions {
+	maps.Copy(r.archives.records, stored.Archives)
+	for _, p := range stored.Positions {
 		r.cursors = append(r.cursors, resumeCursor(p))
 	}
 	return r.scan()
@@ -104,6 +110,8 @@ func (r *Reader) resume() error {
 
 // initialize skips the files that are already rotated, and applies FromEnd.
 func (r *Reader) initialize() error {
+	r.archives.skipNew = true
+	defer func() { r.archives.skipNew = false }()
 	if err := r.scan(); err != nil {
 		return err
 	}
@@ -146,6 +154,7 @@ func (r *Reader) poll() {
 	}
 }
 
+// save must not run concurrently with a scan, which changes the catalog.
 func (r *Reader) save() error {
 	r.mu.Lock()
 	positions := make([]position, len(r.cursors))
@@ -153,7 +162,7 @@ func (r *Reader) save() error {
 		positions[i] = c.snapshot()
 	}
 	r.mu.Unlock()
-	return r.store.save(positions)
+	return r.store.save(state{Positions: positions, Archives: r.archives.records})
 }
 
 // Next waits for a line. The Reader remains usable after an error, including [ErrLost].
@@ -200,10 +209,18 @@ func (r *Reader) ack(c *cursor, at span) {
 }
 
 // reportLoss also logs the loss, because a blocked consumer may never call Next again.
-func (r *Reader) reportLoss(c *cursor, unread int64) {
-	r.lost = fmt.Errorf("%w: %s was deleted, truncated, compressed or moved to another directory; "+
-		"%d unread bytes and anything that was written after byte %d cannot be delivered", ErrLost, c.Path, unread, c.Seen.Size)
+func (r *Reader) reportLoss(likely bool, cause string) {
+	r.lost = fmt.Errorf("%w: %s", ErrLost, cause)
 	r.config.Logger.Warnf("%v", r.lost)
+	if likely {
+		r.config.OnLoss(r.lost)
+	}
+}
+
+func (r *Reader) reportVanished(c *cursor, unread int64) {
+	unwatched := c.info == nil
+	r.reportLoss(unread > 0 || unwatched, fmt.Sprintf("%s was deleted, truncated or moved to another directory; "+
+		"%d unread bytes and anything that was written after byte %d cannot be delivered", c.Path, unread, c.Seen.Size))
 }
 
 // Close stores the position. It must be called only once.

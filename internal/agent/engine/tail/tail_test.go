@@ -1,9 +1,12 @@
 package tail
 
 import (
+	"bytes"
+	"compress/gzip"
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"math/rand/v2"
 	"os"
 	"path/filepath"
@@ -11,6 +14,9 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/klauspost/compress/zstd"
+	"github.com/ulikunitz/xz"
 
 	"freehold.dev/freehold/internal/testkit/bubble"
 )
@@ -34,7 +40,7 @@ func run(t *testing.T, name string, test func(*fixture)) {
 	t.Run(name, func(t *testing.T) {
 		bubble.Test(t, func(t *testing.T) {
 			f := &fixture{T: t, dir: t.TempDir()}
-			f.config = Config{Path: f.path(logName), StateDir: t.TempDir(), PollInterval: time.Second, Logger: quiet{}}
+			f.config = Config{Path: f.path(logName), StateDir: t.TempDir(), PollInterval: time.Second, Logger: quiet{}, OnLoss: func(error) {}}
 			defer f.stop()
 			test(f)
 		})
@@ -84,6 +90,30 @@ func (f *fixture) write(name, text string) {
 	f.must(err)
 }
 
+// compress replaces a file with an archive that has the same modification time, as logrotate does.
+func (f *fixture) compress(name, format string) {
+	data, err := os.ReadFile(f.path(name))
+	f.must(err)
+	info, err := os.Stat(f.path(name))
+	f.must(err)
+	var packed bytes.Buffer
+	var w io.WriteCloser
+	switch format {
+	case "zst":
+		w, err = zstd.NewWriter(&packed)
+	case "xz":
+		w, err = xz.NewWriter(&packed)
+	default:
+		w = gzip.NewWriter(&packed)
+	}
+	f.must(err)
+	_, err = w.Write(data)
+	f.must(errors.Join(err, w.Close()))
+	f.write(name+"."+format, packed.String())
+	f.must(os.Chtimes(f.path(name+"."+format), time.Time{}, info.ModTime()))
+	f.must(os.Remove(f.path(name)))
+}
+
 // do runs a script of file operations that are separated by semicolons. A comma stands for a newline.
 func (f *fixture) do(script string) {
 	f.Helper()
@@ -99,6 +129,8 @@ func (f *fixture) do(script string) {
 			data, err := os.ReadFile(f.path(w[1]))
 			f.must(err)
 			f.must(os.WriteFile(f.path(w[2]), data, 0o600))
+		case "gz", "zst", "xz":
+			f.compress(w[1], w[0])
 		case "rm":
 			f.must(os.Remove(f.path(w[1])))
 		case "empty":
@@ -150,7 +182,7 @@ func TestRotation(t *testing.T) {
 		"several renames":        {script: "add $ c,; mv $ $.3; add $.2 d,; add $.1 e,; add $ f,", want: "c d e f"},
 		"dates":                  {script: "mv $ $-20260101; add app-2026-01-02.log c,; add $-20260103 d,; add $ e,", want: "c d e"},
 		"other naming scheme":    {script: "add $ c,; mv $ app.2.log; add app.1.log d,; add $ e,", want: "c d e"},
-		"unrelated files":        {script: "add app-2.log x,; add $2 x,; add $.2.gz x,; mv $ $.1; add $ c,", want: "c"},
+		"unrelated files":        {script: "add app-2.log x,; add $2 x,; add app-2.log.1.gz x,; mv $ $.1; add $ c,", want: "c"},
 		"late writer":            {script: "mv $ $.1; add $ d,; poll; add $.1 c,; poll", want: "c d"},
 		"unterminated line":      {script: "add $ c; mv $ $.1; empty $", want: "c"},
 		"copytruncate":           {script: "add $ c,; cp $ $.1; poll; empty $; add $ d,e,f,g,", want: "c d e f g"},
@@ -158,7 +190,13 @@ func TestRotation(t *testing.T) {
 		"copy over an old file":  {script: "add $ c,; cp $ $.9; empty $; add $ d,", want: "c d"},
 		"hole after truncation":  {script: "cp $ $.1; empty $; add $ \x00\x00\x00\x00c,", want: "c"},
 		"same inode and size":    {script: "empty $; add $ a,c,", want: "LOST a c"},
-		"compressed":             {script: "add $ c,; add $.1.gz x; rm $; add $ d,e,f,", want: "c d e f", wantIfStopped: "LOST d e f"},
+		"compressed":             {script: "add $ c,; mv $ $.1; gz $.1; add $ d,", want: "c d"},
+		"several compressed":     {script: "add $ c,; mv $ $.3; xz $.3; add $.2 d,; zst $.2; add $.1 e,; add $ f,", want: "c d e f"},
+		"copy compressed":        {script: "add $ c,; cp $ $-20260101; empty $; gz $-20260101; add $ d,", want: "c d"},
+		"old file compressed":    {script: "mv $.10.gz $.11.gz; gz $.9; add $ c,", want: "c"},
+		"being compressed":       {script: "add $ c,; mv $ $.1; add $.1.gz x; add $ d,", want: "c d"},
+		"damaged archive":        {script: "mv $ $.2; add $.1.gz x; add $ d,", want: "LOST d"},
+		"unknown compression":    {script: "add $ c,; add $.1.lz x; rm $; add $ d,e,f,", want: "c d e f", wantIfStopped: "LOST d e f"},
 		"deleted while blocked":  {script: "rm $; add $ c,; poll; rm $; add $ d,", want: "c d", wantIfStopped: "LOST d"},
 		"old file deleted":       {script: "rm $.9; add $ c,", want: "c"},
 		"copied to a new inode":  {script: "cp $ new; mv new $; add $ c,", want: "a b c", wantIfStopped: "c"},
@@ -166,7 +204,7 @@ func TestRotation(t *testing.T) {
 	} {
 		for _, stopped := range []bool{false, true} {
 			run(t, fmt.Sprintf("%s, stopped=%t", name, stopped), func(f *fixture) {
-				f.do("add $.9 old,; add $ a,b,")
+				f.do("add $.10 older,; gz $.10; add $.9 old,; add $ a,b,")
 				f.want("a b")
 				want := c.want
 				if stopped {
@@ -194,6 +232,17 @@ func TestPosition(t *testing.T) {
 		f.stop()
 		f.do("rm $.1")
 		f.want("LOST")
+	})
+	run(t, "pending lines are found in an archive", func(f *fixture) {
+		long := strings.Repeat("x", 3*chunkSize)
+		f.do("add $ a," + long + ",b,c,")
+		f.want("a "+long+" b c", "a", "b")
+		f.do("mv $ $.1; gz $.1; empty $; poll; poll")
+		f.crash()
+		f.want("a b", "b")
+		f.stop()
+		f.do("mv $.1.gz $.2.gz; add $ d,; mv $ $.1; gz $.1; empty $")
+		f.want("b d")
 	})
 	run(t, "the end applies once", func(f *fixture) {
 		f.config.FromEnd = true
@@ -283,16 +332,25 @@ func TestRandomHistories(t *testing.T) {
 			random := rand.New(rand.NewPCG(seed, 0))
 			var want, got []string
 			rotated := 0
+			methods := [][]string{{"mv", "cp"}, {"mv", "mv"}, {"mv", "cp"}, {"cp", "cp"}}[seed%4]
+			firstCompressed := []int{1, 2, 100}[seed%3]
 			f.do("empty $")
 			f.start()
 			for step := range 60 {
 				switch n := random.IntN(10); n {
 				case 0, 1:
 					for i := rotated; i > 0; i-- {
-						f.do(fmt.Sprintf("mv $.%d $.%d", i, i+1))
+						suffix := ""
+						if i >= firstCompressed {
+							suffix = ".gz"
+						}
+						f.do(fmt.Sprintf("mv $.%d%s $.%d%[2]s", i, suffix, i+1))
 					}
-					f.do([]string{"mv", "cp"}[n] + " $ $.1; empty $")
+					f.do(methods[n] + " $ $.1; empty $")
 					rotated++
+					if rotated >= firstCompressed {
+						f.do(fmt.Sprint("gz $.", firstCompressed))
+					}
 				case 2:
 					f.stop()
 				case 3:
@@ -308,6 +366,11 @@ func TestRandomHistories(t *testing.T) {
 				}
 			}
 			got = append(got, f.read()...)
+			if methods[0] != methods[1] && rotated >= firstCompressed {
+				// A file that is copied, renamed and deleted between two polls is read before its copy.
+				slices.Sort(got)
+				slices.Sort(want)
+			}
 			if !slices.Equal(got, want) {
 				f.Errorf("lines = %v, want %v", got, want)
 			}
