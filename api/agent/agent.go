@@ -66,6 +66,8 @@ type SessionRequest struct {
 	Capabilities      []string `json:"capabilities,omitempty"`
 	Challenge         string   `json:"challenge,omitempty"`
 	Signature         string   `json:"signature,omitempty"`
+	// UptimeMS is the age of this boot, or 0 if it is unknown. It tells a restored disk from a clone.
+	UptimeMS int64 `json:"uptime_ms,omitempty"`
 }
 
 // Report carries a node's observed state (POST /agent/v1/reports). ReportSeq increases within a
@@ -225,6 +227,7 @@ const (
 	CodeSessionExpired      = "session_expired"      // renew the session
 	CodeSessionSuperseded   = "session_superseded"   // a newer boot of this node exists
 	CodeIdentityConflict    = "identity_conflict"    // another agent uses this node's identity
+	CodeBootOutdated        = "boot_outdated"        // the boot number was used before, but no other agent is known to run
 	CodeNotEnrolled         = "not_enrolled"         // the node or its key is unknown
 	CodeNodeReplaced        = "node_replaced"        // the node was enrolled again: stop its streams
 	CodeNodeDeleted         = "node_deleted"         // an operator deleted the node: stop its streams

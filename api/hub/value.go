@@ -15,11 +15,12 @@ type FleetValue = meta.Resource[FleetValueSpec, FleetValueStatus]
 
 // FleetValueSpec is the desired state of a secret or fleet variable.
 type FleetValueSpec struct {
-	Name     string  `json:"name,omitempty" doc:"The name that configs refer to. Several objects can share it. Defaults to the object's name. Immutable."`
-	Selector string  `json:"selector,omitempty" doc:"Label selector for nodes. If empty, all nodes match. Labels that an agent chose never make its node match."`
-	Priority int     `json:"priority,omitempty" doc:"Of the objects with one spec.name that select a node, the one with the highest priority applies, then the one whose selector names more labels, then the oldest."`
-	Value    *string `json:"value,omitempty" doc:"The value. An update that omits it keeps the current one. The value of a secret is never returned."`
-	Restarts int     `json:"restarts,omitempty" doc:"Increase it to restart the streams that use the value. It never decreases."`
+	Name        string   `json:"name,omitempty" doc:"The name that configs refer to. Several objects can share it. Defaults to the object's name. Immutable."`
+	Selector    string   `json:"selector,omitempty" doc:"Label selector for nodes. If empty, all nodes match. Labels that an agent chose never make its node match."`
+	Priority    int      `json:"priority,omitempty" doc:"Of the objects with one spec.name that select a node, the one with the highest priority applies, then the one whose selector names more labels, then the oldest."`
+	Value       *string  `json:"value,omitempty" doc:"The value. An update that omits it keeps the current one. The value of a secret is never returned."`
+	Restarts    int      `json:"restarts,omitempty" doc:"Increase it to restart the streams that use the value. It never decreases."`
+	RestartWith []string `json:"restartWith,omitempty" maxItems:"2000" doc:"Other objects of this kind. If this write increases restarts, the streams that use them restart too, each only once. It is not stored."`
 }
 
 // FleetValueStatus is the observed state of a secret or fleet variable.
@@ -43,9 +44,10 @@ type ValueNodes struct {
 
 // ValueRestarts lists the restarts that a secret or fleet variable requested.
 type ValueRestarts struct {
-	Streams  int      `json:"streams" required:"false" doc:"The number of streams that are restarted directly."`
-	Rollouts []string `json:"rollouts,omitempty" doc:"The rollouts that restart their streams in waves."`
-	Skipped  []string `json:"skipped,omitempty" doc:"The streams that use the value but are not restarted, each with the reason. The list is cut after 20."`
+	Streams       int      `json:"streams" required:"false" doc:"The number of streams that are restarted directly."`
+	CorrelationID string   `json:"correlationId,omitempty" doc:"The correlation ID of the operations of those streams."`
+	Rollouts      []string `json:"rollouts,omitempty" doc:"The rollouts that restart their streams in waves."`
+	Skipped       []string `json:"skipped,omitempty" doc:"The streams that use the value but are not restarted, each with the reason. The list is cut after 20."`
 }
 
 // ValueOnNode is the state of a secret or fleet variable on one node.

@@ -98,6 +98,8 @@ func describeAgent(s *agent.Status) string {
 
 func describeHub(s *agent.Status) string {
 	switch {
+	case !s.Running && s.Hub.Code != "":
+		return fmt.Sprintf("%s: %s (%s)", s.Hub.Server, s.Hub.Error, s.Hub.Code)
 	case !s.Running:
 		return s.Hub.Server
 	case s.Hub.Connected:

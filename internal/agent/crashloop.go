@@ -12,17 +12,19 @@ const (
 	// accident, so loopAfterOutOfMemory applies if the latest crash did.
 	loopAfterCrashes     = 3
 	loopAfterOutOfMemory = 2
-	// establishedAfter is how long a run must last for its version to be trusted. Earlier crashes are
-	// then forgotten, and later ones cause no fallback.
+	// establishedAfter is how long a run must last for its version to be trusted. Later crashes cause
+	// no fallback.
 	establishedAfter = 10 * time.Minute
+	// slowestLeak is the longest time between two runs out of memory that can belong to one loop.
+	slowestLeak = 24 * time.Hour
 )
 
 // Crashes records the recent runs of one version that failed after they had become ready.
 type Crashes struct {
 	Target Target `json:"target"`
 	Count  int    `json:"count"`
-	// Lifetime is how long the latest of the runs was ready.
-	Lifetime time.Duration `json:"lifetime"`
+	// Outlive is how long a run must last to have clearly outlived the latest of them.
+	Outlive time.Duration `json:"outlive"`
 	// Loop is the failure to report until a run is stable, if any. It is immutable.
 	Loop *hubv1.Failure `json:"loop,omitempty"`
 }
@@ -51,7 +53,11 @@ func (s *stream) recordCrash(run *activeRun, cause *hubv1.Failure, now time.Time
 	}
 	c := &r.Crashes
 	c.Count++
-	c.Lifetime = now.Sub(run.readyAt)
+	limit := establishedAfter
+	if cause.Code == hubv1.CodeOutOfMemory {
+		limit = slowestLeak
+	}
+	c.Outlive = min(2*now.Sub(run.readyAt), limit)
 	if c.Count >= loopAfterCrashes || (c.Count >= loopAfterOutOfMemory && cause.Code == hubv1.CodeOutOfMemory) {
 		c.Loop = failure(hubv1.ClassTransient, hubv1.CodeCrashLoop, fmt.Sprintf("%d runs in a row have crashed: %s", c.Count, cause.Message))
 	}
@@ -85,14 +91,17 @@ func (p *pass) assessStability(s *stream) {
 	if run.phase != ready {
 		return
 	}
-	stableAfter := max(p.core.timing.StableAfter, 2*r.Crashes.Lifetime)
+	stableAfter := max(p.core.timing.StableAfter, r.Crashes.Outlive)
 	if r.crashLoop(&run.target) != nil && !p.deferUntil(run.readyAt.Add(stableAfter)) {
 		r.Crashes.Loop = nil
 		s.dirty = true
 	}
-	unestablished := r.Crashes.Count > 0 || (r.Prior != nil && r.isHealthy(&run.target))
-	if unestablished && !p.deferUntil(run.readyAt.Add(establishedAfter)) {
-		r.establish(&run.target)
+	if r.Prior != nil && r.isHealthy(&run.target) && !p.deferUntil(run.readyAt.Add(establishedAfter)) {
+		r.Prior = nil
+		s.dirty = true
+	}
+	if r.Crashes.Count > 0 && !p.deferUntil(run.readyAt.Add(max(establishedAfter, r.Crashes.Outlive))) {
+		r.Crashes = Crashes{}
 		s.dirty = true
 	}
 }

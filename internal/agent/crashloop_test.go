@@ -93,3 +93,18 @@ func TestFailingMessages(t *testing.T) {
 	w.advance(time.Minute)
 	want(t, w, "orders", hubv1.StateRunning, 2, "cfg-2", hubv1.CodeDisconnected)
 }
+
+func TestSlowLeakIsCrashLoop(t *testing.T) {
+	for cause, code := range map[string]string{hubv1.CodeOutOfMemory: hubv1.CodeCrashLoop, "crashed": ""} {
+		w := newSimulator(t, openTestStore(t))
+		deploy(t, w, "cfg-1", "ok")
+		deploy(t, w, "cfg-2", "ok")
+		for range 3 {
+			w.crashAfter(time.Hour, cause)
+		}
+		w.advance(90 * time.Minute)
+		want(t, w, "orders", hubv1.StateRunning, 2, "cfg-2", code)
+		w.advance(time.Hour)
+		want(t, w, "orders", hubv1.StateRunning, 2, "cfg-2", "")
+	}
+}

@@ -18,11 +18,12 @@ import (
 
 // link manages the hub connection's session and backoff.
 type link struct {
-	client  *agentapi.Client
-	key     ed25519.PrivateKey
-	request agentv1.SessionRequest
-	network Network
-	logger  *slog.Logger
+	client    *agentapi.Client
+	key       ed25519.PrivateKey
+	request   agentv1.SessionRequest
+	network   Network
+	logger    *slog.Logger
+	startedAt time.Time
 	// deleted is called whenever the hub states that this node was deleted.
 	deleted func(context.Context)
 
@@ -56,7 +57,7 @@ const sessionMargin = 5 * time.Minute
 
 func newLink(client *agentapi.Client, id *Identity, boot Boot, c *Config) *link {
 	return &link{
-		client: client, key: id.Key(), network: c.Network, logger: c.Logger,
+		client: client, key: id.Key(), network: c.Network, logger: c.Logger, startedAt: time.Now(),
 		request:  id.sessionRequest(boot, c),
 		state:    LinkState{Server: client.Server(), Since: time.Now().UTC()},
 		renewing: make(chan struct{}, 1),
@@ -145,7 +146,9 @@ func (l *link) ensureSession(ctx context.Context) error {
 	}
 	timeoutCtx, cancel := context.WithTimeout(ctx, l.network.Request)
 	defer cancel()
-	s, err := l.client.Session(timeoutCtx, l.request, l.key)
+	request := l.request
+	request.UptimeMS = max(time.Since(l.startedAt).Milliseconds(), 1)
+	s, err := l.client.Session(timeoutCtx, request, l.key)
 	if err != nil {
 		return err
 	}
@@ -159,12 +162,8 @@ func (l *link) ensureSession(ctx context.Context) error {
 
 // operatorHints explains the error codes that require operator action.
 var operatorHints = map[string]string{
-	agentv1.CodeSessionSuperseded: "a newer boot of this node is connected, so its data directory was copied or restored from a backup; " +
-		"delete the copy or enroll this node again",
-	agentv1.CodeIdentityConflict: "another agent uses this node's identity, so its data directory was copied; " +
-		"delete the copy or enroll this machine as a separate node",
+	agentv1.CodeBootOutdated:        "its data directory was restored or copied; its streams keep running unless another agent reports; enroll it again",
 	agentv1.CodeNotEnrolled:         "the hub does not know this node or its key; its streams keep running; enroll it again",
-	agentv1.CodeNodeReplaced:        "the node was enrolled again elsewhere; to use this machine again, enroll it",
 	agentv1.CodeNodeDeleted:         "the node was deleted, so its streams are removed; to use this machine again, create the node and enroll it",
 	agentv1.CodeProtocolUnsupported: "unsupported protocol version; install an agent version that the hub supports",
 }
@@ -209,6 +208,10 @@ func (l *link) recordResult(ctx context.Context, err error) {
 	l.state.Connected = false
 	l.state.Code = code
 	l.state.Error = err.Error()
+	if code == agentv1.CodeBootOutdated {
+		l.state.Error += "; to reconnect, " + howToEnroll(l.request.NodeID)
+		l.notBefore = time.Now().Add(l.network.Heartbeat) // if there is another agent, it reports in this time
+	}
 	// Log under the lock so that the log and the state change in the same order.
 	switch {
 	case operatorHints[code] != "":

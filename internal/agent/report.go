@@ -172,7 +172,7 @@ func (c *Core) Report(heartbeat bool, metrics func(stream string) *hubv1.Metrics
 }
 
 // NextMetrics returns how soon metrics should be reported again, which is at most limit. Those of a new
-// run are due sooner, because a rollout may be waiting for them.
+// run are due sooner, because a rollout may be waiting for them, and takes their absence for a hang.
 func (c *Core) NextMetrics(limit time.Duration) time.Duration {
 	const newFor = 40 * time.Second
 	c.mu.Lock()

@@ -2,6 +2,7 @@ package agent
 
 import (
 	"context"
+	"fmt"
 	"time"
 
 	agentv1 "freehold.dev/freehold/api/agent"
@@ -16,6 +17,16 @@ import (
 type Retirement struct {
 	Code    string `json:"code"`
 	Message string `json:"message"`
+}
+
+// explain returns why the agent of a node is retired, and how to recover.
+func (r *Retirement) explain(node string) string {
+	return fmt.Sprintf("%s; this machine runs no streams; to make it node %s again, %s; to make it another node, enroll it with an empty data directory",
+		r.Message, node, howToEnroll(node))
+}
+
+func howToEnroll(node string) string {
+	return fmt.Sprintf(`stop the agent and run the commands that "freehold enroll node %s" prints`, node)
 }
 
 // retires reports whether err states that another agent is now this node.
@@ -35,7 +46,7 @@ func (l *link) retire(r *Retirement) {
 	l.state.Connected = false
 	l.state.Since = time.Now().UTC()
 	l.state.Code = r.Code
-	l.state.Error = r.Message + "; this machine runs no streams until it is enrolled again"
+	l.state.Error = r.explain(l.request.NodeID)
 }
 
 // awaitRetirement stops the streams, and records why, once the link is retired.
@@ -46,7 +57,7 @@ func (a *agent) awaitRetirement(ctx context.Context) {
 	}
 	id := *a.identity
 	id.Retired = a.link.retirement
-	a.config.Logger.ErrorContext(ctx, "stopping all streams: "+operatorHints[id.Retired.Code], "code", id.Retired.Code)
+	a.config.Logger.ErrorContext(ctx, "stopping all streams: "+id.Retired.explain(id.NodeID), "code", id.Retired.Code)
 	save := func() error {
 		return a.core.config.Store.Update(context.WithoutCancel(ctx), func(tx store.Tx) error { return put(tx, identities, identityName, id) })
 	}

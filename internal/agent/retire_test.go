@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"strings"
 	"testing"
 
 	agentv1 "freehold.dev/freehold/api/agent"
@@ -14,11 +15,19 @@ import (
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
+// liveStatus fails until the agent listens. Before that, ReadStatus would wait for its database lock.
+func liveStatus(t testing.TB, n *node) (*agent.Status, error) {
+	if _, err := os.Stat(filepath.Join(n.data, "agent.sock")); err != nil {
+		return nil, err
+	}
+	return agent.ReadStatus(t.Context(), n.data)
+}
+
 func untilRetired(t *testing.T, n *node, code string) {
 	t.Helper()
 	wait.Until(t, "the stream is stopped after "+code, func() (string, bool) {
-		s, err := agent.ReadStatus(t.Context(), n.data)
-		return fmt.Sprintf("%+v, %v", s, err), err == nil && s.Hub.Code == code && s.Streams[0].State == hubv1.StateStopped
+		s, err := liveStatus(t, n)
+		return fmt.Sprintf("%+v, %v", s, err), err == nil && s.Running && s.Hub.Code == code && s.Streams[0].State == hubv1.StateStopped
 	})
 	if n.engine.run("orders") != nil {
 		t.Error("the stream still runs")
@@ -35,12 +44,44 @@ func TestReplacedAgentStaysStopped(t *testing.T) {
 			h.FailWith(409, code)
 			untilRetired(t, n, code)
 			n.mustStop()
+			if s, err := agent.ReadStatus(t.Context(), n.data); err != nil || !strings.Contains(s.Hub.Error, "freehold enroll node") {
+				t.Errorf("the status does not say how to recover: %+v, %v", s, err)
+			}
 
 			h.FailWith(0, "") // as a restored database would
 			n.start(h)
 			untilRetired(t, n, code)
 		})
 	}
+}
+
+func TestOutdatedDiskRunsUntilAnotherAgentReports(t *testing.T) {
+	p, original, restored := newRealHub(t), newNode(t), newNode(t)
+	untilHub := func(n *node, connected bool, code string) {
+		t.Helper()
+		wait.Until(t, "the hub has responded", func() (any, bool) {
+			s, err := liveStatus(t, n)
+			return s, err == nil && s.Hub.Connected == connected && s.Hub.Code == code
+		})
+	}
+	token := p.register("node-a")
+	original.runOn(p, token)
+	p.declare(hubv1.VerbSetState, hubv1.StateRunning, p.publish("one"))
+	p.untilConvergence(hubv1.ConvergenceInSync, "")
+	original.mustStop()
+	if err := os.CopyFS(restored.data, os.DirFS(original.data)); err != nil {
+		t.Fatal(err)
+	}
+	original.runOn(p, token)
+	untilHub(original, true, "")
+	original.mustStop()
+
+	restored.runOn(p, token)
+	untilHub(restored, false, agentv1.CodeBootOutdated)
+	restored.untilRunning("orders")
+
+	original.runOn(p, token)
+	untilRetired(t, restored, agentv1.CodeSessionSuperseded)
 }
 
 // reenroll runs n's agent with a new enrollment, and waits for its stream to be in sync.
@@ -53,7 +94,7 @@ func (p *realHub) reenroll(n *node) hubv1.State {
 	})
 	n.runOn(p, token)
 	wait.Until(p.t, "the agent has the stream", func() (string, bool) {
-		s, err := agent.ReadStatus(p.t.Context(), n.data)
+		s, err := liveStatus(p.t, n)
 		return fmt.Sprintf("%+v, %v", s, err), err == nil && s.Hub.Connected && len(s.Streams) == 1
 	})
 	return p.untilConvergence(hubv1.ConvergenceInSync, "").Status.Observed.State

@@ -150,6 +150,10 @@ func storedStatus(ctx context.Context, db store.Store, runs string) (*Status, er
 		return nil, err
 	}
 	s := &Status{NodeID: id.NodeID, Hub: LinkState{Server: id.Server}, Streams: []StreamStatus{}}
+	if id.Retired != nil {
+		s.Hub.Code = id.Retired.Code
+		s.Hub.Error = id.Retired.explain(id.NodeID)
+	}
 	err = db.View(ctx, func(r store.Reader) error {
 		raw, err := r.Blob(bootBlob)
 		if err == nil {

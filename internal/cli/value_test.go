@@ -69,9 +69,12 @@ func TestSecretIsWriteOnly(t *testing.T) {
 		out := s.transcript("diff -f one.yaml", "apply -f one.yaml", "apply -f one.yaml", "diff -f two.yaml", "apply -f two.yaml",
 			"apply -f bad.yaml", "apply -f list.yaml", "label secret db a=b", "get secrets -o yaml", "describe secret db",
 			"describe node local", "audit -o json")
-		has(t, out, "db created", "db unchanged", "write-only field would change", "db configured", "spec.value", "update-secret")
+		has(t, out, "db created", "db unchanged", "write-only field would be set", "db configured", "spec.value", "update-secret")
 		if strings.Contains(out, "hunter") {
 			t.Errorf("the value appears in:\n%s", out)
+		}
+		if right, wrong := s.run("diff", "-f", "two.yaml"), s.run("diff", "-f", "one.yaml"); right != wrong {
+			t.Errorf("a dry run tells a right guess from a wrong one: %+v, %+v", right, wrong)
 		}
 		has(t, heldValues{}.sync(a)["db"].Value, "hunter-two")
 		has(t, s.fails("set", "secret", "new", "-f", "one.yaml"), "--selector")
@@ -96,5 +99,39 @@ func TestNodeKeepsValuesThatTheDatabaseLacks(t *testing.T) {
 		if len(held.sync(a)) != 1 || s.ok("get", "differences", "-o", "name") != "" {
 			t.Errorf("after enforcing, the node has %v", held)
 		}
+	})
+}
+
+func TestRotationRestartsOnceAndWaits(t *testing.T) {
+	withNodes(t, func(t *testing.T, s *shell, a *testAgent) {
+		for stream, text := range map[string]string{"first": "${A}", "both": "${A}${B}", "neither": "${C}"} {
+			s.file("uses.yaml", `{input: {generate: {mapping: 'root = "`+text+`"'}}, output: {drop: {}}}`)
+			s.ok("run", "stream", "local/"+stream, "-f", "uses.yaml")
+			a.converge(stream)
+		}
+		j := s.background("set", "variable", "-l", "site=local", "A=1", "B=2", "--restart", "--wait")
+		held := heldValues{}.sync(a)
+		a.converge("first")
+		<-time.After(35 * time.Second)
+		if len(j.code) > 0 {
+			t.Fatalf("exited before all streams had restarted: %s", &j.err)
+		}
+		a.converge("both")
+		<-time.After(35 * time.Second)
+		j.exits(t, 0, "in_sync")
+		for stream, generation := range map[string]int64{"first": 2, "both": 2, "neither": 1} {
+			if got := a.commands[stream].Generation; got != generation {
+				t.Errorf("stream %s has generation %d, want %d", stream, got, generation)
+			}
+		}
+
+		j = s.background("set", "variable", "-l", "site=local", "B=wrong", "--restart", "--wait")
+		held.sync(a)
+		a.converge("both")
+		a.fail("both")
+		<-time.After(35 * time.Second)
+		j.exits(t, 1, "after its restart: exited with status 3")
+		has(t, j.out.String(), "restarting now: 1")
+		has(t, s.fails("patch", "fleet-variable", "b-site-local", "-p", `{"spec": {"restarts": 9, "restartWith": ["x"]}}`), "spec.restartWith[0]")
 	})
 }

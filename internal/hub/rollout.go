@@ -30,6 +30,9 @@ type Claim struct {
 	// Passed records that the node stayed healthy for the soak time, or finished rolling back.
 	Passed   bool      `json:"passed,omitempty"`
 	PassedAt time.Time `json:"passed_at,omitzero"`
+	// LateCanary means that the node got a completed revision that had proved little, so that harm to
+	// the node keeps the revision from other late nodes.
+	LateCanary bool `json:"late_canary,omitempty"`
 	// Boot is the node's boot counter at the time At.
 	Boot int64 `json:"boot,omitempty"`
 	// Restarts is the latest value of spec.restarts that was applied to the node. Restarted means that

@@ -20,6 +20,8 @@ type Traffic struct {
 	Completed bool
 	// Run holds the totals of the latest run.
 	Run hubv1.FlowFigures
+	// QuietSeconds is how long the run is known to have received nothing.
+	QuietSeconds float64
 	// LastError is the latest error of one of its components, if any.
 	LastError string
 	// Usual describes the version's recent runs.

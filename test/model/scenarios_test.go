@@ -169,7 +169,7 @@ func TestClonedNodeIsDetected(t *testing.T) {
 				sim.check()
 			}
 			found := sim.conditions(n.name)
-			if len(found) != 1 || found[0].Type != hubv1.ConditionIdentityConflict || !strings.Contains(found[0].Message, "two agents use this node's identity") {
+			if len(found) != 1 || found[0].Type != hubv1.ConditionIdentityConflict || !strings.Contains(found[0].Message, "if its disk was cloned") {
 				t.Fatalf("conditions = %+v", found)
 			}
 			if (n.conflicts > 0) == (c.conflicts > 0) {

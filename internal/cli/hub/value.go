@@ -39,7 +39,7 @@ Running streams keep the old value unless --restart is set. To remove a secret, 
 	values := a.newValueEditor(cmd, hubv1.KindSecret)
 	values.addSetFlags()
 	file := cmd.Flags().StringP("from-file", "f", "-", "file with the value, or - for standard input")
-	cmd.Flags().Bool("wait", false, "wait until all selected nodes have stored the value")
+	cmd.Flags().Bool("wait", false, "wait until all selected nodes have stored the value, and for the restarts of --restart")
 	cmd.Flags().Duration("timeout", 5*time.Minute, "maximum time to wait")
 	cmd.RunE = a.WithClient(func(ctx context.Context, c *client.Client, args []string) error {
 		if err := hubv1.KindSecret.ValidateName(args[0]); err != nil {
@@ -130,17 +130,12 @@ func (e *valueEditor) apply(ctx context.Context, c *client.Client, edits []varia
 	if err := e.validate(edits); err != nil {
 		return err
 	}
-	if e.restart && len(edits) > 1 {
-		// Store all values first, so that no stream restarts with only some of them.
-		for _, edit := range edits {
-			if _, err := e.write(ctx, c, edit, false); err != nil {
-				return err
-			}
-		}
-	}
 	var stored []resource.Target
-	for _, edit := range edits {
-		v, err := e.write(ctx, c, edit, e.restart)
+	restarts := &hubv1.ValueRestarts{}
+	for i, edit := range edits {
+		// The last write requests all restarts, so that each stream restarts once, with all values.
+		restart := e.restart && i == len(edits)-1
+		v, err := e.write(ctx, c, edit, restart, stored)
 		if err != nil {
 			return err
 		}
@@ -157,16 +152,17 @@ func (e *valueEditor) apply(ctx context.Context, c *client.Client, edits []varia
 			continue
 		}
 		e.Printf("%s set for %s\n", t, cmp.Or(v.Spec.Selector, "all nodes"))
-		if e.restart {
-			e.printRestarts(v.Status.LastRestart)
+		if restart {
+			restarts = v.Status.LastRestart
+			e.printRestarts(restarts)
 		}
 		stored = append(stored, t)
 	}
-	return e.wait(ctx, stored)
+	return e.wait(ctx, c, stored, restarts)
 }
 
-// write applies an edit. It returns nil if there is nothing to remove.
-func (e *valueEditor) write(ctx context.Context, c *client.Client, edit variableEdit, restart bool) (*hubv1.FleetValue, error) {
+// write applies an edit. A restart includes the users of the earlier values. It returns nil if there is nothing to remove.
+func (e *valueEditor) write(ctx context.Context, c *client.Client, edit variableEdit, restart bool, earlier []resource.Target) (*hubv1.FleetValue, error) {
 	values := e.collection(c)
 	all, err := values.List(ctx, client.ListOptions{})
 	if err != nil {
@@ -185,6 +181,9 @@ func (e *valueEditor) write(ctx context.Context, c *client.Client, edit variable
 		}
 		if restart {
 			v.Spec.Restarts++
+			for _, t := range earlier {
+				v.Spec.RestartWith = append(v.Spec.RestartWith, t.Name)
+			}
 		}
 	}
 	switch {
@@ -250,13 +249,24 @@ func (e *valueEditor) printRestarts(r *hubv1.ValueRestarts) {
 	}
 }
 
-func (e *valueEditor) wait(ctx context.Context, targets []resource.Target) error {
+// wait implements --wait. It waits for the restarts first, so that an offline node does not hide their failure.
+func (e *valueEditor) wait(ctx context.Context, c *client.Client, targets []resource.Target, restarts *hubv1.ValueRestarts) error {
 	if enabled, _ := e.flags.GetBool("wait"); !enabled {
 		return nil
 	}
 	timeout, _ := e.flags.GetDuration("timeout")
 	ctx, cancel := cmdutil.WithTimeout(ctx, timeout)
 	defer cancel()
+	for _, name := range restarts.Rollouts {
+		if err := e.followRollout(ctx, c, name, true, timeout); err != nil {
+			return err
+		}
+	}
+	if restarts.Streams > 0 {
+		if err := e.followRestarts(ctx, c.Hub(), restarts.CorrelationID); err != nil {
+			return err
+		}
+	}
 	for _, t := range targets {
 		err := e.WaitUntil(ctx, t, func(o *meta.Object) (bool, string, error) {
 			ready, reason := resource.Ready.Check(o)
@@ -267,6 +277,61 @@ func (e *valueEditor) wait(ctx context.Context, targets []resource.Target) error
 		})
 		if err != nil {
 			return fmt.Errorf("wait for %s: %w", t, err)
+		}
+	}
+	return nil
+}
+
+// followRestarts waits until the streams that one request has restarted are in sync. Those of offline nodes come last.
+func (a *app) followRestarts(ctx context.Context, h client.Hub, correlationID string) error {
+	operations, err := h.Operations(ctx, client.OperationFilter{CorrelationID: correlationID}, 0)
+	if err != nil {
+		return fmt.Errorf("list the restarts: %w", err)
+	}
+	var online, offline []*convergence
+	for _, o := range operations {
+		accepted := &hubv1.StreamAccepted{
+			IntentID: o.IntentID, NodeID: o.NodeID, StreamID: o.StreamID, Generation: o.Generation,
+			DesiredState: o.DesiredState, ConfigVersion: o.ConfigVersion, ActionID: o.ActionID, Convergence: o.Convergence,
+		}
+		p := newConvergence("stream "+hubv1.StreamName(o.NodeID, o.StreamID), accepted, a.Now())
+		if o.ConvergenceReason == hubv1.ReasonNodeOffline || o.ConvergenceReason == hubv1.ReasonNeverObserved {
+			offline = append(offline, p)
+		} else {
+			online = append(online, p)
+		}
+	}
+	if err := a.followUntilSettled(ctx, h, online); err != nil {
+		return err
+	}
+	return a.followUntilSettled(ctx, h, offline)
+}
+
+// settleTime exceeds the time that a node takes to report a stalled output by default. Some outputs
+// present their password only with the first write, so a stream can start with a wrong one.
+const settleTime = 30 * time.Second
+
+// followUntilSettled waits for restarts, and checks that the streams are still in sync after settleTime.
+func (a *app) followUntilSettled(ctx context.Context, h client.Hub, restarts []*convergence) error {
+	if len(restarts) == 0 {
+		return nil
+	}
+	for _, p := range restarts {
+		if err := a.follow(ctx, h, p); err != nil {
+			return err
+		}
+	}
+	a.Notef("Checking the restarted streams again in %s.\n", settleTime)
+	if err := cmdutil.Sleep(ctx, settleTime); err != nil {
+		return fmt.Errorf("wait to check the restarted streams again: %w", err)
+	}
+	for _, p := range restarts {
+		s, err := h.Stream(ctx, p.accepted.NodeID, p.accepted.StreamID)
+		if err != nil {
+			return fmt.Errorf("check %s: %w", p.subject, err)
+		}
+		if s.Convergence != hubv1.ConvergenceInSync {
+			return fmt.Errorf("%s is %s after its restart: %s", p.subject, s.Convergence, cmp.Or(failureOf(s.Observed), s.ConvergenceReason))
 		}
 	}
 	return nil

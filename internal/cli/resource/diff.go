@@ -32,7 +32,7 @@ or deleted. The server validates the manifests but stores nothing.`,
 			}
 			r.Printf("%s", udiff.Unified(t.String(), t.String(), before, toYAML(declared(c.after))))
 			if c.before != nil && before == toYAML(declared(c.after)) && c.before.Metadata.Generation != c.after.Metadata.Generation {
-				r.Printf("# %s: a write-only field would change\n", t)
+				r.Printf("# %s: a write-only field would be set; its value is not compared\n", t)
 			}
 			if c.after.DryRun != nil {
 				r.printMachineDiffs(c.after.DryRun)

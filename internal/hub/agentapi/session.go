@@ -110,6 +110,9 @@ func (s *service) verifySignature(ctx context.Context, c *claims, req *agentv1.S
 // recordBoot stores a new boot; renewals by the current boot write nothing. An older boot is
 // rejected and recorded as an identity conflict, unless its challenge predates the current boot. In
 // that case the request is merely a delayed one from before an agent restart.
+//
+// The rejection stops the caller's streams only if the current boot was active during the caller's
+// lifetime. Otherwise, the caller may be the only agent, on a disk that was restored.
 func (s *service) recordBoot(ctx context.Context, c *claims, req *agentv1.SessionRequest, boot hub.Boot, issuedAt time.Time) error {
 	known := false
 	err := s.Store.View(ctx, func(r store.Reader) error {
@@ -125,12 +128,14 @@ func (s *service) recordBoot(ctx context.Context, c *claims, req *agentv1.Sessio
 	}
 	s.budget.Charge(c.Credential, nodeWriteCost)
 	var late bool // the challenge was issued before the current boot was recorded
+	var alone bool
 	err = s.Store.Update(ctx, func(tx store.Tx) error {
 		n, err := checkCredential(tx, c)
 		if err != nil {
 			return err
 		}
 		late = issuedAt.Before(n.Status.BootFirstSeenAt)
+		alone = req.UptimeMS > 0 && s.silence(n).Milliseconds() > req.UptimeMS
 		_, err = s.Ledger.NewBoot(tx, c.Subject, c.Credential, ledger.BootInfo{
 			Boot: boot, AgentVersion: req.AgentVersion, ProtocolVersion: req.ProtocolVersion, Capabilities: req.Capabilities,
 		})
@@ -141,6 +146,10 @@ func (s *service) recordBoot(ctx context.Context, c *claims, req *agentv1.Sessio
 		if recordErr := s.recordConflict(ctx, c, boot, err); recordErr != nil {
 			return recordErr
 		}
+		if alone {
+			return problem.New(http.StatusConflict, agentv1.CodeBootOutdated, fmt.Sprintf(
+				"node %q has already used boot number %d, so this data directory is an old copy", c.Subject, boot.Seq), nil)
+		}
 	}
 	if err != nil {
 		return err
@@ -150,6 +159,15 @@ func (s *service) recordBoot(ctx context.Context, c *claims, req *agentv1.Sessio
 	return nil
 }
 
+// silence returns the time since the node's current boot began or last reported.
+func (s *service) silence(n *hub.Node) time.Duration {
+	heard := n.Status.BootFirstSeenAt
+	if reported, ok := s.Presence.LastReport(n.Name); ok && reported.After(heard) {
+		heard = reported
+	}
+	return s.Now().Sub(heard)
+}
+
 // recordConflict sets the IdentityConflict condition and audits its first occurrence.
 func (s *service) recordConflict(ctx context.Context, c *claims, boot hub.Boot, cause error) error {
 	remote := rest.ClientAddr(rest.Request(ctx))
@@ -157,7 +175,7 @@ func (s *service) recordConflict(ctx context.Context, c *claims, boot hub.Boot, 
 	s.Logger.WarnContext(ctx, "node identity conflict",
 		slog.String("node", c.Subject), slog.Any("remote", remote), slog.Int64("boot_seq", boot.Seq), slog.Any("error", cause))
 	message := fmt.Sprintf("agent at %s requested a session for boot %d, which is in use or superseded: "+
-		"two agents use this node's identity, possibly from a cloned disk; enroll one of them as a different node", remote, boot.Seq)
+		"if its disk was cloned, enroll one of the two agents as a different node; if it was restored, enroll this node again", remote, boot.Seq)
 	return s.Store.Update(ctx, func(tx store.Tx) error {
 		if _, err := checkCredential(tx, c); err != nil {
 			return err

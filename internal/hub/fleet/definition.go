@@ -89,7 +89,7 @@ func define(v *Values, kind hubv1.ValueKind) *valueDefinition {
 			if c.IsDelete() || c.New.Spec.Restarts == oldSpec(c).Restarts {
 				return nil
 			}
-			return v.restartUsers(ctx, c.Tx.Tx, kind, c.New)
+			return v.restartUsers(ctx, c.Tx.Tx, kind, c.New, c.Input.Spec.RestartWith)
 		},
 	}
 }
@@ -109,7 +109,10 @@ func defaultValue(v *Values, kind hubv1.ValueKind, c *valueChange) {
 	if spec.Restarts >= 0 { // leave a negative value for validation to reject
 		spec.Restarts = max(spec.Restarts, old.Restarts)
 	}
-	changed := spec.Value != nil && !v.hasValue(kind, c.Old, *spec.Value)
+	spec.RestartWith = nil
+	// A dry run is not audited, so it must not reveal whether a guess is right.
+	conceal := c.DryRun && kind == hubv1.KindSecret
+	changed := spec.Value != nil && (conceal || !v.hasValue(kind, c.Old, *spec.Value))
 	if changed {
 		spec.Value = new(v.seal(kind, c.Name, *spec.Value))
 	} else {

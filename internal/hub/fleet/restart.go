@@ -12,12 +12,14 @@ import (
 	"go.yaml.in/yaml/v4"
 	"k8s.io/apimachinery/pkg/labels"
 	"k8s.io/apimachinery/pkg/util/sets"
+	"k8s.io/apimachinery/pkg/util/validation/field"
 
 	agentv1 "freehold.dev/freehold/api/agent"
 	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/internal/hub/ledger"
 	"freehold.dev/freehold/internal/kernel/audit"
+	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/store"
 )
@@ -50,28 +52,45 @@ func uses(engine hubv1.Engine, content string, key agentv1.ValueKey) bool {
 	}
 }
 
-// rotation requests the restarts for one value.
+// rotation requests the restarts for the values of one write.
 type rotation struct {
 	// tx is not audited, because each restart has an operation that names its principal.
-	tx      store.Tx
-	ledger  *ledger.Ledger
-	key     agentv1.ValueKey
-	request ledger.Mutation
-	// used caches which config versions use the value.
-	used map[string]bool
+	tx     store.Tx
+	ledger *ledger.Ledger
+	// versions holds the versions of the values.
+	versions sets.Set[string]
+	request  ledger.Mutation
+	// used caches which config versions use which value.
+	used map[usage]bool
 	// rollouts holds all rollouts, and delegated the streams that each must restart, by rollout UID.
 	rollouts  []*hub.Rollout
 	delegated map[string][]string
 	result    hubv1.ValueRestarts
 }
 
-// restartUsers restarts the streams that get a value from stored, in the transaction that writes it. It
-// reads their configs rather than their reports, so that it includes streams that are offline or starting.
-func (v *Values) restartUsers(ctx context.Context, tx store.Tx, kind hubv1.ValueKind, stored *storedValue) error {
+type usage struct {
+	configVersion string
+	key           agentv1.ValueKey
+}
+
+// restartUsers restarts the streams that get a value from stored or from the other named objects, in the
+// transaction that writes stored. It reads their configs rather than their reports, so that it includes
+// streams that are offline or starting.
+func (v *Values) restartUsers(ctx context.Context, tx store.Tx, kind hubv1.ValueKind, stored *storedValue, others []string) error {
 	r := &rotation{
-		tx: audit.Unrecorded(tx), ledger: v.Ledger, key: agentv1.ValueKey{Kind: kind, Name: stored.Spec.Name},
+		tx: audit.Unrecorded(tx), ledger: v.Ledger, versions: sets.New(stored.Status.Version),
 		request: ledger.Mutation{Verb: hubv1.VerbRestart, Principal: rest.CallerName(ctx), CorrelationID: rest.RequestID(ctx)},
-		used:    map[string]bool{}, delegated: map[string][]string{},
+		used:    map[usage]bool{}, delegated: map[string][]string{},
+	}
+	for i, name := range others {
+		other, err := storage(kind).Get(tx, name)
+		if errors.Is(err, store.ErrNotFound) {
+			return resource.Invalid(field.NotFound(field.NewPath("spec", "restartWith").Index(i), resource.Truncate(name)))
+		}
+		if err != nil {
+			return fmt.Errorf("read %s %q: %w", kind, name, err)
+		}
+		r.versions.Insert(other.Status.Version)
 	}
 	nodes, err := v.loadAll(tx)
 	if err != nil {
@@ -81,11 +100,11 @@ func (v *Values) restartUsers(ctx context.Context, tx store.Tx, kind hubv1.Value
 		return fmt.Errorf("list rollouts: %w", err)
 	}
 	for _, s := range nodes {
-		selected := slices.ContainsFunc(s.selection.wanted(), func(w agentv1.ValueInfo) bool { return w.Version == stored.Status.Version })
-		if !selected || s.node.Deleting() {
+		values := slices.DeleteFunc(s.selection.wanted(), func(w agentv1.ValueInfo) bool { return !r.versions.Has(w.Version) })
+		if len(values) == 0 || s.node.Deleting() {
 			continue
 		}
-		if err := r.restartOn(s); err != nil {
+		if err := r.restartOn(s, values); err != nil {
 			return fmt.Errorf("restart the streams of node %q: %w", s.node.Name, err)
 		}
 	}
@@ -97,11 +116,12 @@ func (v *Values) restartUsers(ctx context.Context, tx store.Tx, kind hubv1.Value
 	if more := len(r.result.Skipped) - maxListed; more > 0 {
 		r.result.Skipped = append(r.result.Skipped[:maxListed], fmt.Sprintf("%d more", more))
 	}
+	r.result.CorrelationID = r.request.CorrelationID
 	stored.Status.LastRestart = &r.result
 	return storage(kind).Update(tx, stored)
 }
 
-func (r *rotation) restartOn(n *nodeState) error {
+func (r *rotation) restartOn(n *nodeState, values []agentv1.ValueInfo) error {
 	streams, _, err := hub.Streams.List(r.tx, store.Query{Prefix: hubv1.StreamName(n.node.Name, "")})
 	if err != nil {
 		return fmt.Errorf("list streams: %w", err)
@@ -113,14 +133,14 @@ func (r *rotation) restartOn(n *nodeState) error {
 		if !runs || m.Resource == hubv1.NodeConfig {
 			continue
 		}
-		used, err := r.usedBy(s)
+		used, err := r.keysUsedBy(s, values)
 		if err != nil {
 			return err
 		}
-		if !used {
+		if len(used) == 0 {
 			continue
 		}
-		switch obstacle := n.restartObstacle(s, r.key); {
+		switch obstacle := n.restartObstacle(s, used); {
 		case obstacle != "":
 			r.result.Skipped = append(r.result.Skipped, s.Name+": "+obstacle)
 		case slices.ContainsFunc(r.rollouts, func(rollout *hub.Rollout) bool { return manages(rollout, s) }):
@@ -139,14 +159,30 @@ func (r *rotation) restartOn(n *nodeState) error {
 	return nil
 }
 
+// keysUsedBy returns the keys of those values that a stream uses.
+func (r *rotation) keysUsedBy(s *hub.Stream, values []agentv1.ValueInfo) ([]agentv1.ValueKey, error) {
+	var keys []agentv1.ValueKey
+	for _, v := range values {
+		used, err := r.usedBy(s, v.ValueKey)
+		if err != nil {
+			return nil, err
+		}
+		if used {
+			keys = append(keys, v.ValueKey)
+		}
+	}
+	return keys, nil
+}
+
 // usedBy reports whether the desired or the running version of a stream uses the value.
-func (r *rotation) usedBy(s *hub.Stream) (bool, error) {
+func (r *rotation) usedBy(s *hub.Stream, key agentv1.ValueKey) (bool, error) {
 	versions := []string{s.Spec.Desired.ConfigVersion}
 	if o := s.Status.Observed; o != nil && s.Spec.Assigned(o.ConfigVersion) {
 		versions = append(versions, o.ConfigVersion)
 	}
 	for _, version := range versions {
-		if _, known := r.used[version]; !known {
+		u := usage{version, key}
+		if _, known := r.used[u]; !known {
 			config, content, err := r.ledger.ConfigContent(r.tx, version)
 			if _, gone := errors.AsType[*hub.NotFoundError](err); gone {
 				continue
@@ -154,23 +190,25 @@ func (r *rotation) usedBy(s *hub.Stream) (bool, error) {
 			if err != nil {
 				return false, fmt.Errorf("read config version %s: %w", version, err)
 			}
-			r.used[version] = uses(config.Spec.Engine, content, r.key)
+			r.used[u] = uses(config.Spec.Engine, content, key)
 		}
-		if r.used[version] {
+		if r.used[u] {
 			return true, nil
 		}
 	}
 	return false, nil
 }
 
-// restartObstacle returns why a restart would not give a stream the new value, or would change more
+// restartObstacle returns why a restart would not give a stream the new values, or would change more
 // than that. It returns "" if there is no such reason.
-func (s *nodeState) restartObstacle(stream *hub.Stream, key agentv1.ValueKey) string {
-	held := s.held(key)
+func (s *nodeState) restartObstacle(stream *hub.Stream, keys []agentv1.ValueKey) string {
+	diverged := s.plan().diverged
+	isDiverged := func(key agentv1.ValueKey) bool { return slices.Contains(diverged, s.held(key).ValueInfo) }
+	takesEffect := func(key agentv1.ValueKey) bool { return !s.held(key).Overridden }
 	switch {
-	case held.Overridden:
+	case !slices.ContainsFunc(keys, takesEffect):
 		return "the node has a value of its own"
-	case hub.Diverged(&stream.Spec, &stream.Status) || slices.Contains(s.plan().diverged, held.ValueInfo):
+	case hub.Diverged(&stream.Spec, &stream.Status) || slices.ContainsFunc(keys, isDiverged):
 		return `it differs from the database; see "freehold get differences"`
 	case stream.Status.IntentState == hubv1.IntentCanceled:
 		return "its latest operation was canceled"

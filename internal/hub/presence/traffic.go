@@ -68,6 +68,10 @@ func (t *traffic) record(s *agentv1.StreamReport, now time.Time) {
 	}
 	t.latest.Counted, t.latest.Run = true, run
 	t.restarts = m.Restarts
+	t.latest.QuietSeconds = min(run.Seconds, t.latest.QuietSeconds+run.Seconds-before.Seconds)
+	if run.Received > before.Received {
+		t.latest.QuietSeconds = 0
+	}
 
 	t.uncaught = t.uncaught || (s.Error != nil && s.Error.Code == hubv1.CodeMessagesFailing)
 	outage := s.Error != nil && s.Error.Code != hubv1.CodeMessagesFailing && !s.Error.Class.Blocks()

@@ -54,7 +54,9 @@ func (m *member) trialFigures() hubv1.FlowFigures {
 
 // onTrial reports whether the node's messages must be compared before it passes.
 func (d *decision) onTrial(m *member) bool {
-	return !d.Spec.Analysis.Disabled && !m.step.Claim.Passed && m.changed() && d.underWay(m)
+	c := m.step.Claim
+	lateWithTraffic := c.LateCanary && c.Previous.Traffic.ReceivedPerSecond > 0
+	return !d.Spec.Analysis.Disabled && !c.Passed && m.changed() && (d.underWay(m) || lateWithTraffic)
 }
 
 // compare sets m.comparison. It also stores a bad verdict in the claim, where it stands until there is
@@ -77,6 +79,7 @@ func (d *decision) compare(m *member) {
 		next.Verdict, next.Message = hubv1.VerdictInconclusive, "the outage from before the update continues"
 	case current && m.Traffic.Counted:
 		in := comparison{RolloutAnalysis: d.Spec.Analysis, before: c.Previous.Traffic, after: m.trialFigures(), final: m.Traffic.Completed}
+		in.quietSeconds = m.Traffic.QuietSeconds
 		if dropAccepted {
 			in.MinThroughputPercent = new(0)
 		}
@@ -216,6 +219,9 @@ func (d *decision) sortByTraffic(members []*member) {
 // their baselines. Idle nodes prove little, so until a node with traffic has passed, no more nodes
 // with traffic are on trial than there are canaries. begun holds the nodes that were changed already.
 func (d *decision) admit(queue, begun []*member, limit int) []*member {
+	if d.addsReplica() {
+		return nil // the next decision counts it as unavailable
+	}
 	canaries := d.Spec.Canary.Of(len(queue) + len(begun))
 	queue = queue[:max(0, min(limit, len(queue)))]
 	if d.Spec.Analysis.Disabled || d.status.Phase == hubv1.RolloutCompleted || d.status.Phase == hubv1.RolloutRolledBack {

@@ -35,6 +35,7 @@ func TestVerdict(t *testing.T) {
 		},
 		hubv1.VerdictPending: {
 			"few messages":    {before: clean, after: figures(3, 30, 0, 0)},
+			"only a backlog":  {before: clean, after: figures(4, 200, 0, 0), quietSeconds: 3},
 			"connecting":      {before: clean, after: figures(10, 0, 0, 0)},
 			"between bursts":  {before: bursty, after: figures(70, 0, 0, 0)},
 			"perhaps dirtier": {before: dirty, after: figures(20, 170, 0, 30)},

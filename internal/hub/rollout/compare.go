@@ -36,6 +36,8 @@ type comparison struct {
 	hubv1.RolloutAnalysis
 	before hub.TrafficProfile
 	after  hubv1.FlowFigures
+	// quietSeconds is how long the new run has received nothing.
+	quietSeconds float64
 	// final means that the new run was a job and has completed.
 	final bool
 }
@@ -68,7 +70,10 @@ func (c *comparison) verdict() (hubv1.Verdict, string) {
 	hasBaseline := c.before.Finished() > 0
 	moreErrors := c.excessFailures() > errorDrift*failedShare(c.before.FlowFigures)*float64(c.after.Finished())
 	unreported := c.after.Failed > 0 && !warm // the node may yet report the failures as uncaught
-	doubtful := fewReceived || fewDelivered || moreErrors || unreported
+	// The totals of a run look normal for a while if it has received a backlog and nothing since.
+	missed := c.before.ReceivedPerSecond * (c.quietSeconds - c.before.GapSeconds)
+	driedUp := !c.final && missed >= fewestExpected && c.tooFew(0, missed)
+	doubtful := driedUp || fewReceived || fewDelivered || moreErrors || unreported
 	switch {
 	case !hasBaseline && (warm || !moreErrors):
 		return hubv1.VerdictInconclusive, "there are no earlier messages to compare with"

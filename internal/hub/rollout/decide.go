@@ -307,23 +307,6 @@ func (d *decision) maxUnavailable() int {
 	return d.Spec.MaxUnavailable.Of(online)
 }
 
-// catchUp gives the stable revision to nodes that missed it. Their failures are only reported: the
-// version has passed elsewhere, and the agent falls back or recovers by itself.
-func (d *decision) catchUp() {
-	d.assessAll(d.status.Stable)
-	for _, m := range d.members {
-		switch {
-		case m.state != failed || m.online():
-		case d.vanished(m):
-			m.state, m.cause = halted, m.problem(hubv1.ReasonNodeLost, "it went offline after its restart")
-		default:
-			m.state, m.cause = offline, nil
-		}
-	}
-	d.start(d.status.Stable, d.maxUnavailable()-d.count()[updating])
-	d.restart()
-}
-
 func (d *decision) count() (n [numStates]int) {
 	for _, m := range d.members {
 		n[m.state]++
@@ -464,14 +447,14 @@ func (d *decision) reached(t time.Time) bool {
 	return remaining <= 0
 }
 
-// start updates up to limit pending nodes. It takes them in this order:
+// start updates up to limit pending nodes, and returns them. It takes them in this order:
 //  1. Nodes that are unhealthy on an unfinished revision.
 //  2. Other nodes on an unfinished revision.
 //  3. Nodes that the rollout has not changed since the stable revision.
 //  4. Nodes that were unhealthy before the rollout, which make poor canaries.
-func (d *decision) start(target hubv1.RolloutRevision, limit int) {
+func (d *decision) start(target hubv1.RolloutRevision, limit int) []*member {
 	if d.frozen() || limit <= 0 {
-		return
+		return nil
 	}
 	var unavailable, first, next, last, begun []*member
 	for _, m := range d.members {
@@ -494,10 +477,12 @@ func (d *decision) start(target hubv1.RolloutRevision, limit int) {
 	d.sortByTraffic(next)
 	d.sortByTraffic(last)
 	queue := slices.Concat(unavailable, first, next, last)
-	for _, m := range d.admit(queue, begun, limit) {
+	admitted := d.admit(queue, begun, limit)
+	for _, m := range admitted {
 		d.claim(m, target)
 		d.declare(m, hubv1.VerbSetState, hubv1.StateRunning, target.ConfigVersion)
 	}
+	return admitted
 }
 
 // unfinished reports whether the node is declared to run a revision that has not completed.

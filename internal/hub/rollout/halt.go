@@ -18,6 +18,10 @@ const (
 	soakAfterReturn = time.Minute
 	// rebootLoop is the number of agent starts after an update at which a node fails.
 	rebootLoop = 2
+	// For the first newRunPeriod of a run, agents report at least every 4 seconds, so newRunSilentAfter
+	// replaces silentAfter.
+	newRunPeriod      = 35 * time.Second
+	newRunSilentAfter = 5 * time.Second
 )
 
 // observeRequests applies spec.accepts to the stored halt. Acceptances end with the next revision or restart.
@@ -56,7 +60,7 @@ func (d *decision) hold(members []*member) bool {
 		case m.state != passed && m.state != soaking && m.state != updating:
 		case m.state != passed && d.returned(m):
 			d.waiting = cmp.Or(d.waiting, fmt.Sprintf("waiting for node %s to stay healthy, because it restarted or was offline after its update", m.Name))
-		case m.online() && m.ReportAge > silentAfter && d.suspect(m, d.Now):
+		case m.online() && d.overdue(m) && d.suspect(m, d.Now):
 			d.waiting = cmp.Or(d.waiting, fmt.Sprintf("waiting for node %s, which has missed a heartbeat since its update", m.Name))
 			d.after = reconcile.Sooner(d.after, silentRecheck)
 		}
@@ -84,7 +88,19 @@ func (d *decision) underWay(m *member) bool {
 // suspect reports whether the rollout may have caused what happened to the node at time t.
 func (d *decision) suspect(m *member, t time.Time) bool {
 	c := m.step.Claim
-	return m.changed() && d.underWay(m) && (!c.Passed || t.Before(c.PassedAt.Add(suspectFor)))
+	recent := !c.Passed || t.Before(c.PassedAt.Add(suspectFor))
+	return m.changed() && recent && (d.underWay(m) || c.LateCanary)
+}
+
+// overdue reports whether an updated node has missed a report. Those of a new run are frequent, so a
+// hang shows before a short soak lets the version reach many nodes.
+func (d *decision) overdue(m *member) bool {
+	reportedAt := d.Now.Add(-m.ReportAge)
+	running := m.state != updating && m.trafficIsCurrent() && !m.completed()
+	if running && reportedAt.Before(m.step.Claim.At.Add(newRunPeriod)) {
+		return m.ReportAge > newRunSilentAfter
+	}
+	return m.ReportAge > silentAfter
 }
 
 // vanished reports whether the node went offline after its update, and no operator has accepted that.
@@ -99,7 +115,7 @@ func (n *Node) returnedAt() time.Time { return latest(n.Status.Since, n.Status.B
 // returned reports whether the node has restarted or come back online since its update.
 func (d *decision) returned(m *member) bool {
 	at := m.returnedAt()
-	return m.online() && at.After(m.step.Claim.At) && d.suspect(m, at)
+	return m.online() && at.After(m.step.Claim.At) && d.underWay(m) && d.suspect(m, at)
 }
 
 // rebootsInLoop reports whether the node's agent keeps starting since the update.
@@ -117,12 +133,26 @@ func (d *decision) tolerance() time.Duration {
 	return time.Duration(*d.Spec.ToleranceSeconds) * time.Second
 }
 
-// mayRecover reports whether f is the problem of a node that has passed, may be an outage, and has not
-// outlasted the tolerance.
+// mayRecover reports whether f is the problem of a node on which the version has worked, may be an
+// outage, and has not outlasted the tolerance.
 func (d *decision) mayRecover(m *member, f *hubv1.RolloutProblem) bool {
 	c := m.Stream.Status.Convergence
 	transient := c.State == hubv1.ConvergenceDegraded && f.Reason != hubv1.CodeCrashLoop && f.Reason != hubv1.CodeOutOfMemory
-	return transient && m.step.Claim.Passed && d.underWay(m) && !d.reached(latest(c.Since, d.Started).Add(d.tolerance()))
+	worked := m.step.Claim.Passed || (f.Reason == hubv1.CodeDisconnected && d.soaksAfterCanary(m))
+	return transient && worked && d.underWay(m) && !d.reached(latest(c.Since, d.Started).Add(d.tolerance()))
+}
+
+// soaksAfterCanary reports whether the node's update has proved healthy there and passed elsewhere. That
+// ends with the progress deadline, so that a connection that keeps breaking fails the node.
+func (d *decision) soaksAfterCanary(m *member) bool {
+	c := m.step.Claim
+	if c.Restarted || m.Stream.Spec.LastHealthy != c.ConfigVersion || d.reached(c.At.Add(d.soak()+d.deadline())) {
+		return false
+	}
+	return slices.ContainsFunc(d.members, func(other *member) bool {
+		o := other.step.Claim
+		return o != nil && o.Passed && o.Revision == c.Revision
+	})
 }
 
 // restartInterrupted reports whether the agent exited during the rollout's restart of the stream.
@@ -143,6 +173,8 @@ func (d *decision) describeHalt() string {
 		remedy = "wait for the outage to end, or continue now: freehold rollout accept "
 	case halt.Acceptable():
 		remedy = "correct the config or, if this is intended: freehold rollout accept "
+	case d.status.Phase != hubv1.RolloutRestarting:
+		remedy = "correct the config or, if it was not the cause: freehold rollout retry "
 	default:
 		remedy = "fix the cause, then: freehold rollout restart "
 	}

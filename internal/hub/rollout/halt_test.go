@@ -123,3 +123,32 @@ func TestToleranceForPassedNodes(t *testing.T) {
 		})
 	}
 }
+
+func TestSilenceOfNewRunHolds(t *testing.T) {
+	withTraffic(t, loads{}, func(fx *fixture) {
+		fx.edit("r", func(s *hubv1.RolloutSpec) { s.ConfigVersion, s.MaxUnavailable = v2, "1" })
+		fx.flow(5*time.Second, loads{})
+		fx.silent.Store("a", time.Now())
+		fx.pass(6 * time.Second)
+		fx.agent("b").prove()
+		fx.expect("r", hubv1.RolloutProgressing, "node a, which has missed a heartbeat")
+		fx.desired("221")
+	})
+}
+
+func TestToleranceDuringLaterSoak(t *testing.T) {
+	withStable(t, "ab", func(fx *fixture) {
+		fx.edit("r", func(s *hubv1.RolloutSpec) { s.ConfigVersion, s.ToleranceSeconds = v2, new(60) })
+		fx.wave()
+		fx.work()
+		for i := range 20 {
+			fx.agent("b").run(refused)
+			fx.pass(40 * time.Second)
+			if i == 0 {
+				fx.expect("r", hubv1.RolloutProgressing, "recovery of node b")
+			}
+			fx.agent("b").run(nil)
+		}
+		fx.desired("11")
+	})
+}

@@ -25,8 +25,8 @@ type Hosting struct {
 }
 
 // rankTargets returns the nodes that can take a replica of all the given versions, best first. It prefers
-// a node on which an earlier replica left a buffer, and then the one with the fewest replicas. rejected
-// summarizes the other nodes.
+// a node on which an earlier replica left a buffer, and then the one with the fewest replicas. Nodes that
+// lacked a value come last. rejected summarizes the other nodes.
 func rankTargets(nodes []*member, versions ...string) (targets []*member, rejected string) {
 	obstacles := map[string]int{}
 	for _, m := range nodes {
@@ -37,7 +37,12 @@ func rankTargets(nodes []*member, versions ...string) (targets []*member, reject
 		}
 	}
 	slices.SortFunc(targets, func(a, b *member) int {
-		return cmp.Or(trueFirst(a.buffered(), b.buffered()), cmp.Compare(a.Hosting.Load, b.Hosting.Load), cmp.Compare(a.Name, b.Name))
+		return cmp.Or(
+			trueFirst(!a.lackedValue(), !b.lackedValue()),
+			trueFirst(a.buffered(), b.buffered()),
+			cmp.Compare(a.Hosting.Load, b.Hosting.Load),
+			cmp.Compare(a.Name, b.Name),
+		)
 	})
 	var counts []string
 	for _, obstacle := range slices.Sorted(maps.Keys(obstacles)) {
@@ -103,6 +108,11 @@ func (n *Node) backlog() (b hubv1.Backlog) {
 }
 
 func (n *Node) buffered() bool { return n.backlog().Buffer.Messages > 0 }
+
+func (n *Node) lackedValue() bool {
+	r := n.Stream.Spec.Replica
+	return r != nil && r.LackedValue
+}
 
 func (n *Node) desiresRun() bool {
 	d := n.Stream.Spec.Desired

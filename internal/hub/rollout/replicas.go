@@ -20,6 +20,8 @@ const (
 	// lapseAfter is how long a node may go without asking for its lease. With failoverDelay, the replica
 	// moves when the lease expires.
 	lapseAfter = lease.Expiry - failoverDelay
+	// codeSecretMissing is the failure code of a stream whose node lacks one of its secrets.
+	codeSecretMissing = "secret_missing"
 	// settleTime is how long a new replica runs the stable version before it is updated.
 	settleTime = time.Minute
 	// placementRecheck is how often to look at reports and backlogs, which do not trigger a reconcile.
@@ -183,10 +185,20 @@ func (p *placement) unfenced() []*member {
 	return slices.DeleteFunc(slices.Clone(p.former), func(m *member) bool { return !m.step.Replica.Unfenced })
 }
 
+func (d *decision) missingReplicas() int {
+	p := &d.placement
+	return *d.Spec.Replicas - len(p.placed) - len(p.finished) - len(p.unfenced())
+}
+
+// addsReplica reports whether a replica is about to be placed outside the waves.
+func (d *decision) addsReplica() bool {
+	return d.replicated() && d.startsOnStable() && d.missingReplicas() > 0 && len(d.placement.targets) > 0
+}
+
 // takeTargets removes a target for each missing replica, and returns them.
 func (d *decision) takeTargets() []*member {
 	p := &d.placement
-	missing := *d.Spec.Replicas - len(p.placed) - len(p.finished) - len(p.unfenced())
+	missing := d.missingReplicas()
 	if missing > len(p.targets) {
 		d.after = reconcile.Sooner(d.after, placementRecheck)
 	}
@@ -312,7 +324,7 @@ func (d *decision) advanceMove(m *member) bool {
 	switch {
 	case d.done(m) || d.stoppedByHand(m):
 		return false
-	case !lapsed && d.mayStay(m):
+	case !lapsed && d.mayStay(m) && !d.mayStartElsewhere(m):
 		return false
 	case !d.selects(m.Node): // it must stop, even if it has nowhere to go
 	case !d.mayPlace():
@@ -336,6 +348,27 @@ func (d *decision) advanceMove(m *member) bool {
 	return d.reached(latest(began, d.Started).Add(failoverDelay)) && d.presenceSettled(m)
 }
 
+// lacksValue reports whether the stable version cannot start because the node lacks a secret or variable.
+// Placement cannot foresee that, since a node may have values of its own.
+func (d *decision) lacksValue(m *member) bool {
+	o := m.Stream.Status.Observed
+	down := m.upToDate() && o.State == hubv1.StateFailed && o.Failure != nil
+	if !down || !m.desires(d.status.Stable.ConfigVersion) {
+		return false
+	}
+	return o.Failure.Code == codeSecretMissing || o.Failure.Code == hubv1.CodeVariableMissing
+}
+
+// mayStartElsewhere reports whether a replica lacks a value, and there is a node left to try.
+func (d *decision) mayStartElsewhere(m *member) bool {
+	if !d.lacksValue(m) {
+		return false
+	}
+	d.after = reconcile.Sooner(d.after, placementRecheck)
+	targets := d.placement.targets
+	return len(targets) > 0 && !targets[0].lackedValue()
+}
+
 // presenceSettled reports whether a node whose lease has lapsed is offline, or has shown that it is alive.
 // Until then, the waves cannot tell whether an update took it down.
 func (d *decision) presenceSettled(m *member) bool {
@@ -351,6 +384,7 @@ func (d *decision) vacate(m *member) {
 		r.Loss = d.loss(m.Status.Since)
 	}
 	r.Vacated, r.Backlog = true, m.backlog()
+	r.LackedValue = d.lacksValue(m)
 	r.LeavingSince = time.Time{}
 	m.step.Claim, m.step.Verb = nil, ""
 	if m.desiresRun() {

@@ -88,6 +88,18 @@ func TestOneReplica(t *testing.T) {
 			c.after(10, "a1")
 			c.conditions("r", "Ready")
 		},
+		"nodes lack a secret": func(c *cluster, _ *machine) {
+			c.machines[1].noSecret = true
+			c.machines[2].noSecret = true
+			c.drain("a", true)
+			c.after(30, "")
+			if got := c.stream("c").Spec.Generation(); got != 1 {
+				c.t.Errorf("generation on c = %d, want one try", got)
+			}
+			c.drain("a", false)
+			c.after(10, "a1")
+			c.conditions("r", "Ready")
+		},
 		"node stops matching": func(c *cluster, _ *machine) {
 			c.edit("r", selector("name=c"))
 			c.after(3, "c1")
@@ -281,6 +293,19 @@ func TestReplicasCountOfflineCopiesWithoutLease(t *testing.T) {
 		c.machines[0].cut = false
 		c.after(20, "a1")
 		c.conditions("r", "Ready")
+	})
+}
+
+func TestRestartWaitsForMovingReplica(t *testing.T) {
+	withCluster(t, "abc", replicas(2), func(c *cluster) {
+		c.edit("r", func(s *hubv1.RolloutSpec) { s.Restarts, s.MaxUnavailable = 1, "1" })
+		c.run(2)
+		c.machines[2].deaf = true
+		c.drain("a", true)
+		c.after(10, "b1")
+		if got := c.stream("b").Spec.Generation(); got != 1 {
+			c.t.Errorf("generation = %d, so the only running replica was restarted", got)
+		}
 	})
 }
 

@@ -3,8 +3,14 @@ package bento
 import (
 	"context"
 	"crypto/rand"
+	"crypto/sha256"
+	"encoding/json"
 	"errors"
 	"fmt"
+	"maps"
+	"os"
+	"path/filepath"
+	"slices"
 	"strconv"
 	"sync"
 	"sync/atomic"
@@ -13,6 +19,8 @@ import (
 	mqtt "github.com/eclipse/paho.mqtt.golang"
 	"github.com/warpstreamlabs/bento/public/service"
 	"go.yaml.in/yaml/v4"
+
+	"freehold.dev/freehold/internal/kernel/atomicfile"
 )
 
 // mqttSessionInput replaces Bento's mqtt input when the config asks for a persistent session.
@@ -35,15 +43,18 @@ func useMQTTSession(input *yaml.Node) {
 	}
 }
 
-func registerMQTTSession(env *service.Environment) error {
+func registerMQTTSession(env *service.Environment, stateDir string) error {
 	spec, err := copySpec(env.GetInputConfig, "mqtt")
 	if err != nil {
 		return err
 	}
-	return env.RegisterInput(mqttSessionInput, spec, func(conf *service.ParsedConfig, _ *service.Resources) (service.Input, error) {
+	return env.RegisterInput(mqttSessionInput, spec, func(conf *service.ParsedConfig, res *service.Resources) (service.Input, error) {
 		s, err := newMQTTSession(conf)
 		if err != nil {
 			return nil, err
+		}
+		if err := s.recordTopics(conf, stateDir); err != nil {
+			res.Logger().Warnf("The session may keep the topics of other versions: %v", err)
 		}
 		return service.AutoRetryNacksToggled(conf, s)
 	})
@@ -53,6 +64,8 @@ func registerMQTTSession(env *service.Environment) error {
 type mqttSession struct {
 	options *mqtt.ClientOptions
 	topics  map[string]byte
+	// formerTopics are those to which only earlier runs have subscribed.
+	formerTopics []string
 	// conn is nil while disconnected.
 	conn atomic.Pointer[mqttConn]
 }
@@ -101,6 +114,32 @@ func newMQTTSession(conf *service.ParsedConfig) (*mqttSession, error) {
 	return s, errors.Join(append(errs, urlsErr, topicsErr, timeoutErr, tlsErr)...)
 }
 
+// recordTopics adds the topics to those stored for the session, and sets s.formerTopics. A broker keeps a
+// session's subscriptions and cannot list them, so a version with a wrong topic would appear to work.
+func (s *mqttSession) recordTopics(conf *service.ParsedConfig, stateDir string) error {
+	clientID, err := conf.FieldString("client_id")
+	if err != nil || stateDir == "" {
+		return err
+	}
+	session := sha256.Sum256(fmt.Append(nil, clientID, s.options.Servers))
+	path := filepath.Join(stateDir, fmt.Sprintf("mqtt-%x.json", session[:8]))
+	var stored []string
+	data, err := os.ReadFile(path)
+	if err == nil {
+		err = json.Unmarshal(data, &stored)
+	}
+	if err != nil && !errors.Is(err, os.ErrNotExist) {
+		return fmt.Errorf("read %s: %w", path, err)
+	}
+	current := slices.Sorted(maps.Keys(s.topics))
+	s.formerTopics = slices.DeleteFunc(stored, func(topic string) bool { return slices.Contains(current, topic) })
+	data, err = json.Marshal(slices.Concat(s.formerTopics, current))
+	if err != nil {
+		return fmt.Errorf("encode topics: %w", err)
+	}
+	return atomicfile.Write(path, data, 0o600)
+}
+
 // Connect does not wait for the subscription, whose confirmation may be queued behind a backlog.
 func (s *mqttSession) Connect(context.Context) error {
 	c := &mqttConn{messages: make(chan mqtt.Message, 64)}
@@ -118,7 +157,7 @@ func (s *mqttSession) Connect(context.Context) error {
 		c.lose(nil)
 		return token.Error()
 	}
-	go c.subscribe(s.topics)
+	go c.subscribe(s.topics, s.formerTopics)
 	s.conn.Store(c)
 	return nil
 }
@@ -172,7 +211,8 @@ type mqttDelivery struct {
 	done    bool
 }
 
-func (c *mqttConn) subscribe(topics map[string]byte) {
+// subscribe ends the former subscriptions last, so that no message is missed if they overlap with topics.
+func (c *mqttConn) subscribe(topics map[string]byte, former []string) {
 	token := c.client.SubscribeMultiple(topics, nil).(*mqtt.SubscribeToken)
 	select {
 	case <-token.Done():
@@ -187,6 +227,9 @@ func (c *mqttConn) subscribe(topics map[string]byte) {
 		if granted > maxQoS {
 			c.lose(fmt.Errorf("the broker refused the subscription to %q", topic))
 		}
+	}
+	if len(former) > 0 && c.ctx.Err() == nil {
+		c.client.Unsubscribe(former...) // if the connection fails, the next one repeats it
 	}
 }
 

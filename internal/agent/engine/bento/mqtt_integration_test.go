@@ -9,6 +9,8 @@ import (
 	"io"
 	"net"
 	"net/http/httptest"
+	"os"
+	"path/filepath"
 	"strings"
 	"testing"
 
@@ -45,6 +47,28 @@ func TestMQTTSessionUsesTLSAndWill(t *testing.T) {
 	n.kill(r)
 	if got := wait.Receive(t, "the will is published", wills); got != "gone" {
 		t.Errorf("will = %q", got)
+	}
+}
+
+func TestMQTTSessionDropsFormerTopics(t *testing.T) {
+	t.Parallel()
+	n, broker := newNode(t), services.Mosquitto(t)
+	publisher := mqtt.NewClient(mqtt.NewClientOptions().AddBroker("tcp://" + broker.Address))
+	wait.Receive(t, "the publisher connects", publisher.Connect().Done())
+	defer publisher.Disconnect(0)
+	for _, topic := range []string{"a", "b", "a"} {
+		sink := filepath.Join(t.TempDir(), "sink")
+		r := n.start(fmt.Sprintf(`input: {mqtt: {urls: ["tcp://%s"], topics: [%s], client_id: reader, clean_session: false}}
+output: {file: {path: %q}}`, broker.Address, topic, sink))
+		n.ready(r)
+		wait.Until(t, "only topic "+topic+" arrives", func() (string, bool) {
+			for _, to := range []string{"a", "b"} {
+				wait.Receive(t, "a message is published", publisher.Publish(to, 1, false, to).Done())
+			}
+			got, _ := os.ReadFile(sink)
+			return string(got), strings.HasSuffix(string(got), strings.Repeat(topic+"\n", 10))
+		})
+		n.kill(r)
 	}
 }
 

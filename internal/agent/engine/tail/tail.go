@@ -140,6 +140,7 @@ func (r *Reader) poll() {
 			r.mu.Lock()
 			r.scanErr = r.scan()
 			r.mu.Unlock()
+			scan.Reset(r.config.PollInterval) // slow scans must leave time for reading
 			select {
 			case r.scanned <- struct{}{}:
 			default:
