@@ -150,7 +150,7 @@ func TestStatus(t *testing.T) {
 	withNodes(t, func(t *testing.T, s *shell, _ *testAgent) {
 		s.populate()
 		s.ok("run", "stream/local/orders", "-f", "orders.yaml")
-		has(t, strings.Join(strings.Fields(s.ok("status")), " "), "Status: ok", "store ok", "tenants 1/2", "nodes 1/2", "streams 0/1")
+		has(t, strings.Join(strings.Fields(s.ok("status")), " "), "Status: ok", "store ok", "tenants 1/2", "nodes 1/2", "streams 0/1 (see 'freehold get streams -o wide')")
 
 		s.stdin = servertest.Password
 		s.ok("create", "user", "viewer", "--password-stdin")

@@ -6,12 +6,14 @@ import (
 )
 
 // normalizeKubectlFlag accepts kubectl's names for flags that are named differently here.
-func normalizeKubectlFlag(_ *pflag.FlagSet, name string) pflag.NormalizedName {
+func normalizeKubectlFlag(flags *pflag.FlagSet, name string) pflag.NormalizedName {
 	switch name {
 	case "all-namespaces":
 		return "all-tenants"
 	case "replicas":
-		return "count"
+		if flags.Lookup("count") != nil {
+			return "count"
+		}
 	}
 	return pflag.NormalizedName(name)
 }

@@ -4,6 +4,7 @@ import (
 	"testing"
 	"time"
 
+	agentv1 "freehold.dev/freehold/api/agent"
 	hubv1 "freehold.dev/freehold/api/hub"
 )
 
@@ -59,6 +60,47 @@ func TestRolloutRestartAndAccept(t *testing.T) {
 
 		has(t, s.fails("rollout", "restart", "orders", "--wait"), "node_lost")
 		want(t, s.ok("rollout", "accept", "orders"), "rollout/orders accepted")
+	})
+}
+
+func TestRestartAfterRollback(t *testing.T) {
+	withNodes(t, func(t *testing.T, s *shell, local *testAgent) {
+		respond := func(report func(string)) {
+			<-time.After(time.Second)
+			report("orders")
+			<-time.After(time.Second)
+		}
+		s.file("rollout.yaml", rolloutManifest)
+		s.ok("apply", "-f", "rollout.yaml")
+		respond(local.converge)
+		s.ok("rollout", "start", "orders", "-f", "orders.yaml")
+		respond(local.fail)
+		respond(local.converge)
+
+		restart := s.background("rollout", "restart", "orders", "--wait")
+		<-time.After(time.Second)
+		status := s.background("rollout", "status", "orders")
+		respond(local.converge)
+		restart.exits(t, 0, "1/2 updated")
+		status.exits(t, 0)
+		want(t, status.out.String(), "rollout/orders restarted: cfg-1 runs on 1 of 2 nodes; cfg-2 remains rolled back")
+
+		restart = s.background("rollout", "restart", "orders", "--wait")
+		respond(local.fail)
+		restart.exits(t, 1, "restart rollout orders: node local: exited with status 3")
+
+		local.report(hubv1.AttemptSucceeded, agentv1.StreamReport{StreamID: "orders", Conditions: []hubv1.StreamCondition{{Type: hubv1.ConditionDeadLetters}}})
+		<-time.After(time.Second)
+		has(t, s.fails("rollout", "status", "orders"), "--config-version cfg-1", "freehold get dead-letters local/orders")
+	})
+}
+
+func TestRolloutStartWithReplicas(t *testing.T) {
+	withNodes(t, func(t *testing.T, s *shell, _ *testAgent) {
+		has(t, s.ok("rollout", "start", "--help"), "--replicas int")
+		has(t, s.fails("rollout", "start", "one", "-f", "orders.yaml"), "--selector or --replicas")
+		want(t, s.ok("get", "config-versions", "-o", "name"))
+		has(t, s.ok("rollout", "start", "one", "-f", "orders.yaml", "--replicas", "1"), "rollout/one created")
 	})
 }
 

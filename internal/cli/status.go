@@ -126,7 +126,11 @@ func (o *overview) describe(now time.Time) string {
 		components = append(components, []string{c.Name, c.Status, ui.Since(c.Since, now), c.Message})
 	}
 	for _, r := range o.Resources {
-		resources = append(resources, []string{r.Name, fmt.Sprintf("%d/%d", r.Ready, r.Total)})
+		ready := fmt.Sprintf("%d/%d", r.Ready, r.Total)
+		if r.Ready < r.Total {
+			ready += fmt.Sprintf(" (see 'freehold get %s -o wide')", r.Name)
+		}
+		resources = append(resources, []string{r.Name, ready})
 	}
 	d.Table("Components", []string{"NAME", "STATUS", "SINCE", "MESSAGE"}, components)
 	d.Table("Resources", []string{"NAME", "READY"}, resources)

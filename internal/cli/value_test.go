@@ -54,6 +54,9 @@ func TestFleetVariablePrecedence(t *testing.T) {
 			}
 			has(t, s.ok("get", "fleet-variables"), step.status)
 		}
+		s.ok("set", "variable", "-l", "site=local", "SITE=lyon")
+		held.sync(a)
+		has(t, s.ok("describe", "node", "local"), "Fleet variables:", "lyon")
 		has(t, s.fails("set", "variable", "-l", "", "A=1"), "--all-nodes")
 		has(t, s.fails("set", "variable", "local", "A=1", "--restart"), "requires --selector")
 	})

@@ -129,11 +129,18 @@ func lintError(source sources, lints []hubv1.Lint) error {
 	if len(lints) == 0 {
 		return nil
 	}
-	lines := []string{source[0].name + " has " + ui.Count(len(lints), "error")}
+	var lines []string
+	files := sets.New[string]()
 	for _, l := range lints {
+		name, _ := source.locate(l.Line)
+		files.Insert(name)
 		lines = append(lines, source.format(l))
 	}
-	return errors.New(strings.Join(lines, "\n"))
+	verb := "has"
+	if len(files) > 1 {
+		verb = "have"
+	}
+	return fmt.Errorf("%s %s %s\n%s", strings.Join(sets.List(files), ", "), verb, ui.Count(len(lints), "error"), strings.Join(lines, "\n"))
 }
 
 func printWarnings(env *cmdutil.Env, source sources, warnings []hubv1.Lint) {

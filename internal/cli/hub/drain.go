@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -41,14 +42,19 @@ func (a *app) drainCommand() *cobra.Command {
 	}
 	var wait bool
 	var timeout time.Duration
-	cmdutil.WaitFlags(cmd, &wait, &timeout, false, "wait until the node runs no replicas")
+	cmdutil.WaitFlags(cmd, &wait, &timeout, false, "wait until the node's replicas run on other nodes; fail if one cannot start")
 	return a.Action(cmd, "", func(ctx context.Context, c *client.Client, t resource.Target) error {
+		// Read the placements first, because a replica may leave as soon as the drain begins.
+		before, err := client.Rollouts(c).List(ctx, client.ListOptions{})
+		if err != nil {
+			return fmt.Errorf("list rollouts: %w", err)
+		}
 		if err := a.patchNode(ctx, c, t, "is draining", hubv1.NodePatch{Drain: new(true)}); err != nil || !wait {
 			return err
 		}
 		ctx, cancel := cmdutil.WithTimeout(ctx, timeout)
 		defer cancel()
-		if err := a.awaitDrain(ctx, c, t.Name); err != nil {
+		if err := a.awaitDrain(ctx, c, t.Name, rolloutsOn(before.Items, t.Name)); err != nil {
 			return fmt.Errorf("drain node %s: %w", t.Name, err)
 		}
 		a.Printf("%s drained\n", t)
@@ -64,7 +70,7 @@ func (a *app) patchNode(ctx context.Context, c *client.Client, t resource.Target
 	return nil
 }
 
-func (a *app) awaitDrain(ctx context.Context, c *client.Client, node string) error {
+func (a *app) awaitDrain(ctx context.Context, c *client.Client, node string, moved []string) error {
 	shown := ""
 	for {
 		rollouts, err := client.Rollouts(c).List(ctx, client.ListOptions{})
@@ -73,10 +79,13 @@ func (a *app) awaitDrain(ctx context.Context, c *client.Client, node string) err
 		}
 		waiting, warnings := drainProgress(rollouts.Items, node)
 		if waiting == "" {
+			waiting, err = replacementProgress(rollouts.Items, moved, node)
+		}
+		if waiting == "" {
 			for _, warning := range warnings {
 				a.Notef("Warning: %s\n", warning)
 			}
-			return nil
+			return err
 		}
 		if waiting != shown {
 			a.Notef("%s\n", waiting)
@@ -106,4 +115,36 @@ func drainProgress(rollouts []hubv1.Rollout, node string) (waiting string, warni
 		}
 	}
 	return waiting, warnings
+}
+
+// rolloutsOn returns the names of the rollouts that have a replica to move off the node.
+func rolloutsOn(rollouts []hubv1.Rollout, node string) (names []string) {
+	for _, r := range rollouts {
+		if waiting, _ := drainProgress([]hubv1.Rollout{r}, node); waiting != "" {
+			names = append(names, r.Metadata.Name)
+		}
+	}
+	return names
+}
+
+// replacementProgress returns what the rollouts that have moved off a node wait for, or "" if all their
+// replicas run. It returns an error if a replica has failed.
+func replacementProgress(rollouts []hubv1.Rollout, moved []string, node string) (waiting string, err error) {
+	for _, r := range rollouts {
+		name, replicas := r.Metadata.Name, r.Status.Replicas
+		if !slices.Contains(moved, name) || replicas == nil || replicas.Running >= replicas.Desired {
+			continue
+		}
+		detail := r.Status.Message
+		for _, p := range replicas.Placements {
+			if p.State == hubv1.PlacementFailed {
+				return "", fmt.Errorf("rollout %s has left node %s, but its replica on node %s failed: %s", name, node, p.Node, p.Message)
+			}
+			if p.State == hubv1.PlacementStarting {
+				detail = fmt.Sprintf("node %s: %s", p.Node, cmp.Or(p.Message, string(p.State)))
+			}
+		}
+		waiting = cmp.Or(waiting, fmt.Sprintf("waiting for the replicas of rollout %s to run: %s", name, detail))
+	}
+	return waiting, nil
 }

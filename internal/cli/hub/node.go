@@ -52,8 +52,11 @@ func (a *app) nodeKind() *resource.Kind {
 				{Name: "CAPABILITIES", JSONPath: "{.status.capabilities[*]}", Wide: true},
 			},
 		},
-		Hooks: resource.Hooks{HiddenFields: []string{"config"}, DeleteFlags: []string{"force", "idempotency-key"}, Normalize: normalizeNode, ConfirmLabels: confirmLabels},
-		Type:  reflect.TypeFor[meta.Resource[configSpec, nodeStatus]](),
+		Hooks: resource.Hooks{
+			HiddenFields: []string{"config"}, DeleteFlags: []string{"force", "idempotency-key"},
+			Normalize: normalizeNode, ConfirmLabels: confirmLabels, Describe: describeFleetVariables,
+		},
+		Type: reflect.TypeFor[meta.Resource[configSpec, nodeStatus]](),
 		Open: func(c *client.Client, _ string) resource.Collection {
 			return nodes{hub: c.Hub(), env: a.Env, configs: configCache{}}
 		},

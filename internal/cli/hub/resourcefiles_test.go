@@ -2,6 +2,7 @@ package hub
 
 import (
 	"os"
+	"strings"
 	"testing"
 	"testing/fstest"
 
@@ -27,6 +28,14 @@ func TestAppendResources(t *testing.T) {
 	} {
 		if got := from.format(lint); got != want {
 			t.Errorf("got %q, want %q", got, want)
+		}
+	}
+	for want, lints := range map[string][]hubv1.Lint{
+		"r/x/b.yaml has 1 error\n":              {{Line: 6}},
+		"main.yaml, r/x/b.yaml have 3 errors\n": {{Line: 1}, {Line: 6}, {Line: 6}},
+	} {
+		if got := lintError(from, lints).Error(); !strings.HasPrefix(got, want) {
+			t.Errorf("got %q, want the heading %q", got, want)
 		}
 	}
 	for _, pattern := range []string{"missing.yaml", "r/*.json", "r", "["} {

@@ -91,9 +91,9 @@ func (a *app) rolloutStartCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "start NAME",
 		Short: "Publish a configuration and roll it out",
-		Long: `Publish a configuration and roll it out as the stream NAME. A new rollout needs --selector and has the
-default strategy. An existing one keeps its strategy, and its selector unless --selector replaces it,
-and is resumed if it is paused or canceled. To set the strategy, use a Rollout manifest.`,
+		Long: `Publish a configuration and roll it out as the stream NAME. A new rollout needs --selector or --replicas,
+and has the default strategy. An existing one keeps its strategy, and its selector unless --selector
+replaces it, and is resumed if it is paused or canceled. To set the strategy, use a Rollout manifest.`,
 		Example: "  freehold rollout start orders -f orders.yaml --selector region=eu --wait",
 	}
 	configVersion := a.configSourceFlags(cmd, "")
@@ -103,16 +103,20 @@ and is resumed if it is paused or canceled. To set the strategy, use a Rollout m
 	var timeout time.Duration
 	cmdutil.WaitFlags(cmd, &wait, &timeout, false, "show progress until the rollout ends")
 	return a.rolloutCommand(cmd, func(ctx context.Context, c *client.Client, name string) error {
-		version, err := configVersion(ctx, c.Hub())
-		if err != nil {
-			return err
-		}
-		outcome := "configured"
 		selected := cmd.Flags().Changed("selector")
 		var count *int
 		if cmd.Flags().Changed("replicas") {
 			count = replicas
 		}
+		mayCreate := selected || count != nil
+		if _, err := client.Rollouts(c).Get(ctx, name); client.IsNotFound(err) && !mayCreate {
+			return cmdutil.Usagef("a new rollout requires --selector or --replicas; use --selector '' for all nodes")
+		}
+		version, err := configVersion(ctx, c.Hub())
+		if err != nil {
+			return err
+		}
+		outcome := "configured"
 		_, err = client.Rollouts(c).Modify(ctx, name, func(r *hubv1.Rollout) error {
 			if selected {
 				r.Spec.Selector = *selector
@@ -129,10 +133,7 @@ and is resumed if it is paused or canceled. To set the strategy, use a Rollout m
 			r.Spec.State = hubv1.RolloutStateRunning
 			return nil
 		})
-		if client.IsNotFound(err) {
-			if !selected {
-				return cmdutil.Usagef("--selector is required for a new rollout; use --selector '' for all nodes")
-			}
+		if client.IsNotFound(err) && mayCreate {
 			outcome = "created"
 			_, err = client.Rollouts(c).Create(ctx, &hubv1.Rollout{
 				Metadata: meta.Metadata{Name: name},
@@ -146,7 +147,7 @@ and is resumed if it is paused or canceled. To set the strategy, use a Rollout m
 		if !wait {
 			return nil
 		}
-		return a.followRollout(ctx, c, name, true, timeout)
+		return a.followRollout(ctx, c, &rolloutProgress{name: name, wait: true}, timeout)
 	})
 }
 
@@ -191,7 +192,7 @@ that were stopped or changed by hand. It waits while the rollout is paused or is
 		if !wait {
 			return nil
 		}
-		return a.followRollout(ctx, c, name, true, timeout)
+		return a.followRollout(ctx, c, &rolloutProgress{name: name, wait: true, restart: true}, timeout)
 	})
 }
 
@@ -200,25 +201,27 @@ func (a *app) rolloutStatusCommand() *cobra.Command {
 		Use:   "status NAME",
 		Short: "Show the progress of a rollout until it ends",
 		Long: `Show the progress of a rollout until it ends. The exit status is 0 if it completed, and 1 if it rolled
-back, halted, was canceled, has failed or conflicting nodes, or has not ended in time.`,
+back, halted, was canceled, has failed or conflicting nodes, or has not ended in time. If a restart is
+in progress, the command reports its result instead of an earlier rollback.`,
 		Example: "  freehold apply -f rollout.yaml && freehold rollout status orders",
 	}
 	var wait bool
 	var timeout time.Duration
 	cmdutil.WaitFlags(cmd, &wait, &timeout, true, "wait until the rollout ends")
 	return a.rolloutCommand(cmd, func(ctx context.Context, c *client.Client, name string) error {
-		return a.followRollout(ctx, c, name, wait, timeout)
+		return a.followRollout(ctx, c, &rolloutProgress{name: name, wait: wait}, timeout)
 	})
 }
 
 // followRollout shows a rollout's progress on standard error and its outcome on standard output.
-func (a *app) followRollout(ctx context.Context, c *client.Client, name string, wait bool, timeout time.Duration) error {
+func (a *app) followRollout(ctx context.Context, c *client.Client, p *rolloutProgress, timeout time.Duration) error {
+	name := p.name
 	ctx, cancel := cmdutil.WithTimeout(ctx, timeout)
 	defer cancel()
 	if _, err := client.Rollouts(c).Get(ctx, name); err != nil {
 		return err
 	}
-	p := &rolloutProgress{name: name, wait: wait, started: a.Now()}
+	p.started = a.Now()
 	err := ui.NewScreen(a.Err, a.Getenv).Follow(ctx, a.Now, p, func(ctx context.Context, send func(ui.Update)) error {
 		for e, err := range client.Rollouts(c).Watch(ctx, client.WatchOptions{Name: name, OnRetry: ui.RetryWarner(send)}) {
 			switch {
@@ -234,6 +237,10 @@ func (a *app) followRollout(ctx context.Context, c *client.Client, name string, 
 	})
 	a.Notef("%s", comparisonTable(p.status.Comparisons))
 	switch {
+	case err == nil && p.restartsStable():
+		s := &p.status
+		a.Printf("rollout/%s restarted: %s runs on %d of %d nodes; %s remains rolled back\n",
+			name, s.Stable.ConfigVersion, s.Nodes.Updated, s.Nodes.Total, s.Current.ConfigVersion)
 	case err == nil:
 		a.Printf("rollout/%s completed: %s\n", name, p.status.Message)
 	case errors.Is(err, context.Canceled):
@@ -250,16 +257,46 @@ type rolloutProgress struct {
 	wait    bool
 	started time.Time
 	status  hubv1.RolloutStatus
+	// restart means that the outcome is that of a restart, even if the latest version was rolled back.
+	restart bool
 }
 
 // observe stores the latest status. It returns a note if the message or the node counts changed.
 func (p *rolloutProgress) observe(s *hubv1.RolloutStatus) []ui.Note {
 	old := p.status
 	p.status = *s
+	s = &p.status
+	if old.Phase == "" && s.Phase == hubv1.RolloutRestarting {
+		p.restart = true
+	}
+	if p.restartsStable() && s.Phase == hubv1.RolloutRolledBack {
+		// The server describes the rollback again as soon as the restart has ended.
+		s.Nodes.Updated, s.Nodes.Restored = s.Nodes.Restored, 0
+		s.Message = "the restart has ended"
+	}
 	if old.Message == s.Message && old.Nodes == s.Nodes {
 		return nil
 	}
 	return []ui.Note{ui.Notef("%s; %s", rolloutCounts(s.Nodes), s.Message)}
+}
+
+// restartsStable reports whether p follows a restart of the version that a rollback has restored.
+func (p *rolloutProgress) restartsStable() bool {
+	return p.restart && p.status.Failure != nil && p.status.Stable.Revision > 0
+}
+
+// restartError returns the problem that remains after a restart has ended, or nil.
+func (p *rolloutProgress) restartError() error {
+	var problem string
+	switch s := &p.status; {
+	case s.Nodes.Failed+s.Nodes.Conflicting > 0 && len(s.Problems) > 0:
+		problem = fmt.Sprintf("node %s: %s", s.Problems[0].Node, s.Problems[0].Message)
+	case s.Replicas != nil && s.Replicas.Running < s.Replicas.Desired:
+		problem = fmt.Sprintf("%d of %d replicas running", s.Replicas.Running, s.Replicas.Desired)
+	default:
+		return nil
+	}
+	return fmt.Errorf("restart rollout %s: %s\n  fix the cause, then: freehold rollout restart %[1]s", p.name, problem)
 }
 
 func (p *rolloutProgress) conditionIsTrue(conditionType string) bool {
@@ -271,6 +308,11 @@ func (p *rolloutProgress) Done() (bool, error) {
 	switch s := &p.status; {
 	case p.conditionIsTrue(meta.ConditionReady):
 		return true, nil
+	case s.Phase == hubv1.RolloutRolledBack && p.restartsStable():
+		return true, p.restartError()
+	case s.Phase == hubv1.RolloutRolledBack && s.Stable.Revision > 0:
+		return true, fmt.Errorf("rollout %s: %s\n  roll out a corrected config, or keep %[3]s: freehold rollout start %[1]s --config-version %[3]s\n"+
+			"  to deploy %[4]s again: freehold rollout retry %[1]s", p.name, s.Message, s.Stable.ConfigVersion, s.Current.ConfigVersion)
 	case s.Phase == hubv1.RolloutRolledBack:
 		return true, fmt.Errorf("rollout %s: %s\n  roll out a corrected config, or try again: freehold rollout retry %[1]s", p.name, s.Message)
 	case p.conditionIsTrue(meta.ConditionStalled):
@@ -307,8 +349,12 @@ func (p *rolloutProgress) Lines(screen *ui.Screen, now time.Time) []string {
 	} else if done {
 		mark = screen.Paint(ui.Red, "✗")
 	}
+	version, phase := s.Current.ConfigVersion, string(s.Phase)
+	if p.restartsStable() {
+		version, phase = s.Stable.ConfigVersion, "restart"
+	}
 	return []string{
-		fmt.Sprintf("%s %s  %s  %s  %s", mark, screen.Paint(ui.Bold, "rollout "+p.name), s.Current.ConfigVersion, s.Phase, screen.Paint(ui.Dim, ui.Elapsed(elapsed))),
+		fmt.Sprintf("%s %s  %s  %s  %s", mark, screen.Paint(ui.Bold, "rollout "+p.name), version, phase, screen.Paint(ui.Dim, ui.Elapsed(elapsed))),
 		"    " + rolloutBar(screen, s.Nodes) + "  " + rolloutCounts(s.Nodes),
 		"    " + strings.Join(strings.Fields(s.Message), " "), // an error may span lines
 	}

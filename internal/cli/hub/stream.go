@@ -87,6 +87,12 @@ func removed(s *hubv1.Stream) bool {
 	return hubv1.Removed(s.Desired, s.Convergence, s.ConvergenceReason)
 }
 
+// hidden reports whether q treats s as deleted.
+func hidden(s *hubv1.Stream, q resource.Query) bool {
+	needsAttention := q.ShowRemains && s.Observed.HoldsMessages()
+	return removed(s) && !q.ShowDeleted && !needsAttention
+}
+
 func desiredOf(s *hubv1.Stream) hubv1.Desired { return *cmp.Or(s.Desired, &hubv1.Desired{}) }
 
 // readiness derives Ready from the convergence. The server updates the convergence in the same
@@ -167,8 +173,7 @@ func (c streams) List(ctx context.Context, q resource.Query) ([]meta.Object, err
 	}
 	var items []meta.Object
 	for _, s := range all {
-		needsAttention := q.ShowRemains && s.Observed.HoldsMessages()
-		if removed(&s) && !q.ShowDeleted && !needsAttention {
+		if hidden(&s, q) {
 			continue
 		}
 		o, err := c.object(ctx, &s, q.Brief)
@@ -186,7 +191,7 @@ func (c streams) Watch(ctx context.Context, q resource.Query) iter.Seq2[resource
 			if e.Object.StreamID == hubv1.NodeConfig && q.Name == "" {
 				continue
 			}
-			if removed(&e.Object) && !q.ShowDeleted {
+			if hidden(&e.Object, q) {
 				e.Type = meta.Deleted
 			}
 			o, convertErr := c.object(ctx, &e.Object, q.Brief)

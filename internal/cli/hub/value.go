@@ -258,7 +258,7 @@ func (e *valueEditor) wait(ctx context.Context, c *client.Client, targets []reso
 	ctx, cancel := cmdutil.WithTimeout(ctx, timeout)
 	defer cancel()
 	for _, name := range restarts.Rollouts {
-		if err := e.followRollout(ctx, c, name, true, timeout); err != nil {
+		if err := e.followRollout(ctx, c, &rolloutProgress{name: name, wait: true, restart: true}, timeout); err != nil {
 			return err
 		}
 	}

@@ -22,6 +22,7 @@ import (
 	"freehold.dev/freehold/client"
 	"freehold.dev/freehold/internal/cli/cmdutil"
 	"freehold.dev/freehold/internal/cli/resource"
+	"freehold.dev/freehold/internal/cli/ui"
 )
 
 type variableSpec struct {
@@ -37,6 +38,7 @@ func variableKind() *resource.Kind {
 			Verbs:   []meta.Verb{meta.VerbList, meta.VerbGet},
 			Columns: []meta.Column{nodeColumn, nameColumn, {Name: "VALUE", JSONPath: "{.spec.value}"}},
 		},
+		Hooks:              resource.Hooks{Footnote: "For those set with --selector or --all-nodes:  freehold get fleet-variables\n"},
 		ListsAcrossParents: true,
 		Type:               reflect.TypeFor[meta.Resource[variableSpec, resource.Status]](),
 		Open: func(c *client.Client, node string) resource.Collection {
@@ -98,6 +100,30 @@ func (c variables) selectedNodes(ctx context.Context) ([]meta.Object, error) {
 		return nil, err
 	}
 	return []meta.Object{*n}, nil
+}
+
+// describeFleetVariables adds the fleet variables that match a node, if there are any.
+func describeFleetVariables(ctx context.Context, c *client.Client, d *ui.Description, node *meta.Object) error {
+	n, err := c.Hub().Node(ctx, node.Metadata.Name) // an object from a list lacks the values
+	if err != nil {
+		return err
+	}
+	all, err := client.FleetVariables(c).List(ctx, client.ListOptions{})
+	if err != nil {
+		return fmt.Errorf("list fleet variables: %w", err)
+	}
+	var rows [][]string
+	for _, v := range all.Items {
+		for _, use := range n.Values {
+			if use.Kind == hubv1.KindFleetVariable && use.Object == v.Metadata.Name {
+				rows = append(rows, []string{use.Name, *cmp.Or(v.Spec.Value, new("")), v.Spec.Selector, string(use.State)})
+			}
+		}
+	}
+	if len(rows) > 0 {
+		d.Table("Fleet variables", []string{"NAME", "VALUE", "SELECTOR", "STATE"}, rows)
+	}
+	return nil
 }
 
 const variableHelp = `The rest of the node's configuration is kept. The node need not be online or enrolled.

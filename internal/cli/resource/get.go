@@ -146,7 +146,7 @@ func (o *getOptions) run(cmd *cobra.Command, args []string) error {
 	queryFor := func(t Target) Query {
 		q := o.query
 		q.Brief = !o.output.Structured() && q.Fields == nil
-		q.ShowRemains = o.output.Tabular()
+		q.ShowRemains = true
 		q.OnRetry = o.RetryWarner()
 		if !cmd.Flags().Changed("limit") {
 			q.Limit = t.Kind.DefaultLimit
@@ -173,7 +173,7 @@ func (o *getOptions) run(cmd *cobra.Command, args []string) error {
 		for i := range items {
 			p.add(t, &items[i], "")
 		}
-		hints += t.hint(items)
+		hints += t.hint(items) + t.Kind.Footnote
 		return nil
 	})
 	if err != nil && len(targets) == 1 {

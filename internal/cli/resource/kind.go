@@ -71,6 +71,8 @@ type Hooks struct {
 	Cell func(column string, o *meta.Object) string
 	// Hint returns advice to print after a non-empty table.
 	Hint func([]meta.Object) string
+	// Footnote is printed after every table, even an empty one.
+	Footnote string
 	// Wait replaces the generic wait loop in order to show progress.
 	Wait func(ctx context.Context, c *client.Client, name string, goal Goal) error
 }

@@ -229,7 +229,7 @@ func TestUnhealthyNodes(t *testing.T) {
 			fx.wave()
 			fx.agent("a").run(refused)
 			fx.complete()
-			fx.expect("r", hubv1.RolloutCompleted, "failed on node a")
+			fx.expect("r", hubv1.RolloutCompleted, "unhealthy on node a")
 			fx.conditions("r", "Stalled")
 		})
 	})
@@ -271,7 +271,7 @@ func TestLateFailureIsOnlyReported(t *testing.T) {
 		fx.agent("a").run(refused)
 		fx.wave()
 		fx.desired("2222")
-		fx.expect("r", hubv1.RolloutCompleted, "cfg-2 failed on node a and 1 more")
+		fx.expect("r", hubv1.RolloutCompleted, "cfg-2 is rolled out, but the stream is unhealthy on node a and 1 more")
 		fx.agent("a").prove()
 		fx.edit("r", retry)
 		if a, c := fx.stream("a").Spec.Generation(), fx.stream("c").Spec.Generation(); a != 2 || c != 2 {

@@ -2,6 +2,7 @@ package rollout
 
 import (
 	"cmp"
+	"slices"
 	"strings"
 	"time"
 
@@ -51,6 +52,11 @@ func (n *Node) healthy(version string) bool {
 func (n *Node) completed() bool {
 	o := n.Stream.Status.Observed
 	return o != nil && o.State == hubv1.StateCompleted
+}
+
+func (n *Node) hasDeadLetters() bool {
+	o := n.Stream.Status.Observed
+	return o != nil && slices.ContainsFunc(o.Conditions, func(c hubv1.StreamCondition) bool { return c.Type == hubv1.ConditionDeadLetters })
 }
 
 // unchangedSince returns the time of the latest change in the stream's convergence or report.

@@ -96,3 +96,16 @@ func TestRestartRepairsBrokenFleet(t *testing.T) {
 		fx.conditions("r", "Ready")
 	})
 }
+
+func TestRestartAfterRollbackCountsItsNodes(t *testing.T) {
+	withStable(t, "ab", func(fx *fixture) {
+		fx.edit("r", version(v2))
+		fx.agent("a").run(refused)
+		fx.wave()
+		fx.edit("r", restart)
+		fx.wave()
+		if n := fx.expect("r", hubv1.RolloutRestarting).Nodes; n.Updated != 1 || n.Restored != 0 {
+			t.Errorf("nodes = %+v, want 1 updated", n)
+		}
+	})
+}

@@ -26,7 +26,7 @@ func (d *decision) report() {
 		Total: len(d.members) + len(d.lost), Updated: n[passed], Soaking: n[soaking], Updating: n[updating], Pending: n[pending],
 		Offline: n[offline], Failed: n[failed] + n[recovering] + n[halted], Overridden: n[overridden], Conflicting: len(d.lost),
 	}
-	if s.Failure != nil {
+	if s.Failure != nil && s.Phase != hubv1.RolloutRestarting {
 		s.Nodes.Updated, s.Nodes.Restored = 0, n[passed]
 	}
 	problems := slices.Concat(d.causes(failed), d.causes(halted), d.causes(recovering), d.lost, d.causes(overridden))
@@ -92,7 +92,7 @@ func (d *decision) summarize(n [numStates]int) (reason, message string, stalled 
 	case s.Phase == hubv1.RolloutRollingBack:
 		return "RollingBack", fmt.Sprintf("rolling back %s, which failed on %s", version, describe([]hubv1.RolloutProblem{*s.Failure})), false
 	case s.Phase == hubv1.RolloutRolledBack:
-		return "RolledBack", fmt.Sprintf("rolled back %s, which failed on %s", version, describe([]hubv1.RolloutProblem{*s.Failure})), true
+		return "RolledBack", fmt.Sprintf("rolled back %s, which failed on %s", version, describe([]hubv1.RolloutProblem{*s.Failure})) + d.deadLetterAdvice(), true
 	case s.Halt != nil:
 		return "Halted", d.describeHalt(), true
 	case d.waiting != "":
@@ -105,6 +105,8 @@ func (d *decision) summarize(n [numStates]int) (reason, message string, stalled 
 		return meta.ReasonReconciling, d.stage() + fmt.Sprintf("waiting up to %s for enough messages to judge %s on %s", d.maxWait(), version, d.names(soaking)), false
 	case n[soaking] > 0:
 		return meta.ReasonReconciling, d.stage() + fmt.Sprintf("waiting for %s to stay healthy for %s on %s", version, d.soak(), d.names(soaking)), false
+	case n[failed] > 0 && s.Phase == hubv1.RolloutCompleted: // the version has passed, so it may not be the cause
+		return "NodesFailed", fmt.Sprintf("%s is rolled out, but the stream is unhealthy on %s", version, describe(d.causes(failed))), true
 	case n[failed] > 0:
 		return "NodesFailed", fmt.Sprintf("%s failed on %s", version, describe(d.causes(failed))), true
 	case len(d.lost) > 0:
@@ -117,6 +119,22 @@ func (d *decision) summarize(n [numStates]int) (reason, message string, stalled 
 		return "Overridden", describe(d.causes(overridden)), true
 	}
 	return "NoNodes", fmt.Sprintf("waiting for a node that matches the selector %q", d.Spec.Selector), false
+}
+
+// deadLetterAdvice returns the suffix of a message that points to dead letters, if there are any. It
+// prefers the node that caused the rollback.
+func (d *decision) deadLetterAdvice() string {
+	node := ""
+	for _, m := range d.members {
+		if m.hasDeadLetters() && (node == "" || m.Name == d.status.Failure.Node) {
+			node = m.Name
+		}
+	}
+	if node == "" {
+		return ""
+	}
+	return fmt.Sprintf(`; dead letters remain: see their errors with "freehold get dead-letters %[1]s", `+
+		`and deliver them with "freehold replay dead-letters %[1]s --all"`, hubv1.StreamName(node, d.Spec.Stream))
 }
 
 // caveat returns the suffix of a message that mentions excused failures, if there are any.

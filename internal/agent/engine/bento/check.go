@@ -81,7 +81,7 @@ func (v *value) checkScalar(n *yaml.Node, defined labels) error {
 		return nil
 	case kind != "":
 		return require(slices.Contains(defined[kind], s) || slices.Contains(defined[kind], anyLabel),
-			"%s resource %.100q is not defined: add it to %s_resources", kind, s, kind)
+			"%s resource %.100q is not defined: add it to %s_resources, or pass its file with -r", kind, s, kind)
 	case s == "":
 		return nil
 	case c.name == "generate" && f.Name == "interval":

@@ -68,7 +68,7 @@ func TestLintPositions(t *testing.T) {
 		withProcessor("log: {message: a, level: »loud}"):                                       "WARN",
 		withProcessor("sql_raw: {driver: »oracle, dsn: a, query: b}"):                          "mysql, postgres, sqlite",
 		valid + "shutdown_timeout: »soon":                                                      "not a duration",
-		valid + "cache_resources: [{label: a, multilevel: [a, »b]}]":                           `"b" is not defined`,
+		valid + "cache_resources: [{label: a, multilevel: [a, »b]}]":                           `"b" is not defined: add it to cache_resources, or pass its file with -r`,
 		"input: {resource: »a}\n" + dropOutput + "output_resources: [{label: a, drop: {}}]":    "input_resources",
 		"input: {generate: {mapping: root = 1, interval: »1 sec}}\n" + dropOutput:              "cron",
 		"input: {file: {paths: [a], codec: »zstd/lines}}\n" + dropOutput:                       "unknown codec",
