@@ -91,7 +91,8 @@ func (d description) precedesGate() bool {
 func (m *monitor) addFlow(s *status, connector *flow.Fault) {
 	gate := m.gate.Status()
 	s.Flow, s.Backlog = gate.Flow, gate.Backlog
-	s.Flow.Received = s.Input
+	s.Flow.Received = max(s.Input-m.unrequested.Load(), m.received.Load())
+	m.received.Store(s.Flow.Received)
 	var components []progress
 	for _, c := range m.sorted() {
 		p := c.progress()

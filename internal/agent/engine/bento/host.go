@@ -240,7 +240,7 @@ func (h *host) prepare(ctx context.Context) (*service.Environment, *hubv1.Failur
 		exporter := func(*service.ParsedConfig, *service.Logger) (service.MetricsExporter, error) { return h.monitor, nil }
 		err = errors.Join(
 			env.RegisterMetricsExporter("freehold", service.NewConfigSpec(), exporter),
-			registerMQTTSession(env, h.job.StateDir), h.registerReplacements(env),
+			registerMQTTSession(env, h.job.StateDir, &h.monitor.unrequested), h.registerReplacements(env),
 			h.monitor.gate.Register(env, bloblang.GlobalEnvironment()))
 	}
 	if err != nil {

@@ -32,6 +32,11 @@ type monitor struct {
 	failed chan *hubv1.Failure
 	// done ends the probes.
 	done <-chan struct{}
+	// unrequested counts the messages that arrive only because of an earlier version's subscription. They
+	// do not count as received, so that a version with a wrong topic does not appear to work.
+	unrequested atomic.Int64
+	// received keeps that count from going down while such a message is between the two counters.
+	received atomic.Int64
 	// failedProcessor is the processor that has counted the latest error.
 	failedProcessor atomic.Pointer[component]
 	// lost is the latest loss at an input.

@@ -4,11 +4,9 @@ import (
 	"context"
 	"crypto/rand"
 	"crypto/sha256"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"maps"
-	"os"
 	"path/filepath"
 	"slices"
 	"strconv"
@@ -19,8 +17,6 @@ import (
 	mqtt "github.com/eclipse/paho.mqtt.golang"
 	"github.com/warpstreamlabs/bento/public/service"
 	"go.yaml.in/yaml/v4"
-
-	"freehold.dev/freehold/internal/kernel/atomicfile"
 )
 
 // mqttSessionInput replaces Bento's mqtt input when the config asks for a persistent session.
@@ -43,7 +39,7 @@ func useMQTTSession(input *yaml.Node) {
 	}
 }
 
-func registerMQTTSession(env *service.Environment, stateDir string) error {
+func registerMQTTSession(env *service.Environment, stateDir string, unrequested *atomic.Int64) error {
 	spec, err := copySpec(env.GetInputConfig, "mqtt")
 	if err != nil {
 		return err
@@ -56,6 +52,10 @@ func registerMQTTSession(env *service.Environment, stateDir string) error {
 		if err := s.recordTopics(conf, stateDir); err != nil {
 			res.Logger().Warnf("The session may keep the topics of other versions: %v", err)
 		}
+		s.unrequested = unrequested
+		if len(s.history.unconfirmed) > 0 {
+			res.Logger().Warnf("The former topics %v stay subscribed until messages arrive on %v", s.history.former, s.history.unconfirmed)
+		}
 		return service.AutoRetryNacksToggled(conf, s)
 	})
 }
@@ -64,8 +64,10 @@ func registerMQTTSession(env *service.Environment, stateDir string) error {
 type mqttSession struct {
 	options *mqtt.ClientOptions
 	topics  map[string]byte
-	// formerTopics are those to which only earlier runs have subscribed.
-	formerTopics []string
+	// unrequested counts the messages from former topics.
+	unrequested *atomic.Int64
+	historyMu   sync.Mutex
+	history     topicHistory
 	// conn is nil while disconnected.
 	conn atomic.Pointer[mqttConn]
 }
@@ -114,30 +116,27 @@ func newMQTTSession(conf *service.ParsedConfig) (*mqttSession, error) {
 	return s, errors.Join(append(errs, urlsErr, topicsErr, timeoutErr, tlsErr)...)
 }
 
-// recordTopics adds the topics to those stored for the session, and sets s.formerTopics. A broker keeps a
-// session's subscriptions and cannot list them, so a version with a wrong topic would appear to work.
+// recordTopics loads the history of the session.
 func (s *mqttSession) recordTopics(conf *service.ParsedConfig, stateDir string) error {
 	clientID, err := conf.FieldString("client_id")
 	if err != nil || stateDir == "" {
 		return err
 	}
 	session := sha256.Sum256(fmt.Append(nil, clientID, s.options.Servers))
-	path := filepath.Join(stateDir, fmt.Sprintf("mqtt-%x.json", session[:8]))
-	var stored []string
-	data, err := os.ReadFile(path)
-	if err == nil {
-		err = json.Unmarshal(data, &stored)
+	return s.history.load(filepath.Join(stateDir, fmt.Sprintf("mqtt-%x.json", session[:8])), slices.Sorted(maps.Keys(s.topics)))
+}
+
+// noteTopic updates the history after a message on topic has arrived over c.
+func (s *mqttSession) noteTopic(c *mqttConn, topic string) {
+	s.historyMu.Lock()
+	defer s.historyMu.Unlock()
+	if s.history.isFormer(topic) {
+		s.unrequested.Add(1)
 	}
-	if err != nil && !errors.Is(err, os.ErrNotExist) {
-		return fmt.Errorf("read %s: %w", path, err)
+	if s.history.confirm(topic) {
+		_ = s.history.save() // otherwise the next run waits for a message again
+		go c.client.Unsubscribe(s.history.obsolete()...)
 	}
-	current := slices.Sorted(maps.Keys(s.topics))
-	s.formerTopics = slices.DeleteFunc(stored, func(topic string) bool { return slices.Contains(current, topic) })
-	data, err = json.Marshal(slices.Concat(s.formerTopics, current))
-	if err != nil {
-		return fmt.Errorf("encode topics: %w", err)
-	}
-	return atomicfile.Write(path, data, 0o600)
 }
 
 // Connect does not wait for the subscription, whose confirmation may be queued behind a backlog.
@@ -157,7 +156,9 @@ func (s *mqttSession) Connect(context.Context) error {
 		c.lose(nil)
 		return token.Error()
 	}
-	go c.subscribe(s.topics, s.formerTopics)
+	s.historyMu.Lock()
+	go c.subscribe(s.topics, s.history.obsolete())
+	s.historyMu.Unlock()
 	s.conn.Store(c)
 	return nil
 }
@@ -169,6 +170,7 @@ func (s *mqttSession) Read(ctx context.Context) (*service.Message, service.AckFu
 	}
 	select {
 	case m := <-c.messages:
+		s.noteTopic(c, m.Topic())
 		message := service.NewMessage(m.Payload())
 		for key, value := range map[string]any{
 			"mqtt_duplicate": m.Duplicate(), "mqtt_qos": int(m.Qos()), "mqtt_retained": m.Retained(),

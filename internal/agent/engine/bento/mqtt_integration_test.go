@@ -11,11 +11,13 @@ import (
 	"net/http/httptest"
 	"os"
 	"path/filepath"
+	"strconv"
 	"strings"
 	"testing"
 
 	mqtt "github.com/eclipse/paho.mqtt.golang"
 
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/testkit/services"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
@@ -69,6 +71,25 @@ output: {file: {path: %q}}`, broker.Address, topic, sink))
 			return string(got), strings.HasSuffix(string(got), strings.Repeat(topic+"\n", 10))
 		})
 		n.kill(r)
+	}
+}
+
+func TestMQTTSessionWithMisspelledTopicLosesNothing(t *testing.T) {
+	t.Parallel()
+	n, broker := newNode(t), services.Mosquitto(t)
+	services.SubscribeMQTT(t, broker, "reader", "orders/+")
+	for _, version := range []struct {
+		topic    string
+		received int64
+	}{{"orders/+", 5}, {"odrers/+", 0}, {"odrers/+", 0}, {"orders/#", 5}} {
+		r := n.observe(fmt.Sprintf(`input: {mqtt: {urls: ["tcp://%s"], topics: [%q], client_id: reader, clean_session: false}}`, broker.Address, version.topic))
+		n.ready(r)
+		services.PublishMQTT(t, broker, "orders/eu", 1, 5, strconv.Itoa)
+		r.awaitMetrics("all are delivered", func(m hubv1.Metrics) bool { return m.Flow.Delivered >= 5 })
+		n.stop(r)
+		if flow := r.Metrics().Flow; min(flow.Received, 5) != version.received {
+			t.Errorf("%s: flow = %+v", version.topic, flow)
+		}
 	}
 }
 
