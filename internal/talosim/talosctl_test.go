@@ -126,7 +126,9 @@ func TestTalosctl(t *testing.T) {
 	run("reset --graceful=false --reboot --wait --timeout 30s -n " + worker)
 	waitStage(t, dialInsecure(t, machines[1].Address()), runtime.MachineStageMaintenance, true)
 	run("shutdown --force --wait --timeout 30s -n " + cp)
-	if st := machines[0].State(); st.Stage != "off" {
-		t.Errorf("after shutdown: %+v", st)
-	}
+	// talosctl returns when the last phase of the shutdown begins.
+	wait.Until(t, "the machine is off", func() (any, bool) {
+		st := machines[0].State()
+		return st, st.Stage == "off"
+	})
 }
