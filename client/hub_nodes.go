@@ -28,12 +28,12 @@ func (h Hub) RegisterNode(ctx context.Context, in hubv1.NodeRegistration, o Muta
 
 // LabelNode sets labels of a node and removes those whose value is nil.
 func (h Hub) LabelNode(ctx context.Context, node string, labels map[string]*string, o MutationOptions) (*hubv1.Node, error) {
-	return mutate[hubv1.Node](ctx, h, http.MethodPatch, nodePath(node), hubv1.NodePatch{Labels: labels}, o)
+	return h.PatchNode(ctx, node, hubv1.NodePatch{Labels: labels}, o)
 }
 
 // AnnotateNode sets annotations of a node and removes those whose value is nil.
 func (h Hub) AnnotateNode(ctx context.Context, node string, annotations map[string]*string, o MutationOptions) (*hubv1.Node, error) {
-	return mutate[hubv1.Node](ctx, h, http.MethodPatch, nodePath(node), hubv1.NodePatch{Annotations: annotations}, o)
+	return h.PatchNode(ctx, node, hubv1.NodePatch{Annotations: annotations}, o)
 }
 
 // PatchNode changes the fields that are set in patch, for example to drain a node.

@@ -34,6 +34,7 @@ var targets = []target{
 	{"… to a file, in batches", "Throughput/batches", "x-bento", "×", "≥", 0.95},
 	{"… to a file, one by one", "Throughput/single", "x-bento", "×", "≥", 0.95},
 	{"Disk buffer, against Bento's `sqlite` buffer, both without fsync", "Throughput/buffer", "x-bento", "×", "≥", 0.95},
+	{"… in batches", "Throughput/buffer_batches", "x-bento", "×", "≥", 0.95},
 	{"… memory with ten times the backlog", "BacklogMemory", "x-memory", "×", "≤", 1.2},
 	{"A node dies: its replica runs elsewhere", "StreamFailover", "failover-s", "s", "≤", 60},
 	{"Disk migration, against a copy over TLS", "DiskMigration", "x-tls-copy", "×", "≥", 0.8},

@@ -150,7 +150,8 @@ func (c *Core) addBacklog(s *stream, r *agentv1.StreamReport) {
 func (c *Core) orphanReports() []agentv1.StreamReport {
 	var out []agentv1.StreamReport
 	for _, id := range slices.Sorted(maps.Keys(c.stored)) {
-		if m := c.stored[id]; c.streams[id] == nil {
+		if c.streams[id] == nil {
+			m := c.stored[id]
 			out = append(out, m.orphanReport(id))
 		}
 	}

@@ -182,7 +182,7 @@ func (c *Core) usedContents() map[contentKey]bool {
 	for _, s := range c.streams {
 		for _, r := range []*Record{&s.rec, &s.saved} {
 			used[r.Target.content()] = true
-			for _, t := range []*Target{r.Applied, r.Healthy} {
+			for _, t := range []*Target{r.Applied, r.Healthy, r.Prior} {
 				if t != nil {
 					used[t.content()] = true
 				}

@@ -510,7 +510,8 @@ func TestConfigCacheEviction(t *testing.T) {
 	}); err != nil {
 		t.Fatal(err)
 	}
-	if kept > maxUnusedContents+3 || kept != len(w.core.contents) {
+	const maxInUse = 4 // includes the fallback for a crash loop
+	if kept > maxUnusedContents+maxInUse || kept != len(w.core.contents) {
 		t.Fatalf("%d configs stored, %d indexed", kept, len(w.core.contents))
 	}
 }

@@ -12,7 +12,7 @@ import (
 // change that another version of the agent would misread.
 var dataFormat = dirformat.Format{
 	Program:   "freehold-agent",
-	Version:   3,
+	Version:   4,
 	HasState:  hasState,
 	StartOver: "move the directory aside, which stops its streams, and enroll the node again",
 }

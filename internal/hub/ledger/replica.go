@@ -62,6 +62,8 @@ func resolveReplica(r store.Reader, node *hub.Node, s *stream, m *Mutation, targ
 	switch {
 	case err != nil:
 		return nil, err
+	case rollout == nil && m.Verb == hubv1.VerbRestart && spec.Replica.Active():
+		// A restart keeps the lease, since a rotated secret can cause one.
 	case rollout == nil:
 		return nil, nil // the operator takes over what may have been a replica
 	case target.State == hubv1.StateRunning && !spec.Replica.Active():

@@ -203,7 +203,7 @@ func (d *decision) decide() {
 	s.Halt = nil
 	s.Wave, s.Waves = 0, 0
 	for _, m := range d.members {
-		if hub.Diverged(&m.Stream.Spec, &m.Stream.Status) {
+		if m.diverged() {
 			d.diverged = cmp.Or(d.diverged, m.Name)
 		}
 		if d.awaitsReport(m) {
@@ -543,7 +543,7 @@ func (d *decision) rollBack() {
 		m.state, m.cause = d.assessRollback(m)
 		switch {
 		case m.state != pending || d.paused():
-		case d.awaitsReport(m) || hub.Diverged(&m.Stream.Spec, &m.Stream.Status): // it may have left the failed version
+		case d.awaitsReport(m) || m.diverged(): // it may have left the failed version
 		case d.frozen() && m.failure() == nil: // the rollback may have been called off after the backup
 		case m.online() && m.working() && m.Name != s.Failure.Node:
 			working = append(working, m)

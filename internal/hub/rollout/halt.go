@@ -122,7 +122,7 @@ func (d *decision) returned(m *member) bool {
 func (d *decision) rebootsInLoop(m *member) bool {
 	c := m.step.Claim
 	booted := m.Status.BootFirstSeenAt
-	repeated := !c.Passed && m.Status.Boot.Seq-c.Boot >= rebootLoop
+	repeated := !c.Passed && c.Boot > 0 && m.Status.Boot.Seq-c.Boot >= rebootLoop
 	return repeated && d.suspect(m, booted) && !d.reached(booted.Add(suspectFor))
 }
 

@@ -182,7 +182,7 @@ func (r *run) Err() *hubv1.Failure {
 	case exit.Stopped || (r.status.Finished && exit.Code == 0):
 		return nil
 	case exit.OutOfMemory:
-		return &hubv1.Failure{Class: hubv1.ClassCapacity, Code: "out_of_memory", Message: "stream was killed: memory limit exceeded"}
+		return &hubv1.Failure{Class: hubv1.ClassCapacity, Code: hubv1.CodeOutOfMemory, Message: "stream was killed: memory limit exceeded"}
 	case r.status.Failed != nil:
 		return r.status.Failed
 	case r.panicked != "":

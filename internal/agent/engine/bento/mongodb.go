@@ -165,11 +165,10 @@ func (p *pipeline) defaultWriteConcerns() {
 		if concern == nil || concern.Kind != yaml.MappingNode {
 			concern = &yaml.Node{Kind: yaml.MappingNode}
 		}
-		remove(concern, "w")
-		concern.Content = append(concern.Content, newScalar("!!str", "w"), newScalar("!!str", "majority"))
+		set(concern, "w", newScalar("!!str", "majority"))
 		if lookup(concern, "j") == nil {
-			concern.Content = append(concern.Content, newScalar("!!str", "j"), newScalar("!!bool", "true"))
+			set(concern, "j", newScalar("!!bool", "true"))
 		}
-		c.config.Content = append(c.config.Content, newScalar("!!str", "write_concern"), concern)
+		set(c.config, "write_concern", concern)
 	}
 }

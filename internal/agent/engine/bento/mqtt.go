@@ -4,7 +4,6 @@ import (
 	"context"
 	"crypto/rand"
 	"crypto/sha256"
-	"errors"
 	"fmt"
 	"maps"
 	"path/filepath"
@@ -73,27 +72,14 @@ type mqttSession struct {
 }
 
 func newMQTTSession(conf *service.ParsedConfig) (*mqttSession, error) {
-	var errs []error
-	text := func(path ...string) string {
-		v, err := conf.FieldString(path...)
-		errs = append(errs, err)
-		return v
-	}
-	number := func(path ...string) int {
-		v, err := conf.FieldInt(path...)
-		errs = append(errs, err)
-		return v
-	}
-	flag := func(path ...string) bool {
-		v, err := conf.FieldBool(path...)
-		errs = append(errs, err)
-		return v
-	}
+	tlsConfig, useTLS, err := conf.FieldTLSToggled("tls")
+	text := func(path ...string) string { return getField(&err, conf.FieldString, path...) }
+	number := func(path ...string) int { return getField(&err, conf.FieldInt, path...) }
+	flag := func(path ...string) bool { return getField(&err, conf.FieldBool, path...) }
 
-	urls, urlsErr := conf.FieldURLList("urls")
-	topics, topicsErr := conf.FieldStringList("topics")
-	timeout, timeoutErr := conf.FieldDuration("connect_timeout")
-	tlsConfig, useTLS, tlsErr := conf.FieldTLSToggled("tls")
+	urls := getField(&err, conf.FieldURLList, "urls")
+	topics := getField(&err, conf.FieldStringList, "topics")
+	timeout := getField(&err, conf.FieldDuration, "connect_timeout")
 	o := mqtt.NewClientOptions().SetCleanSession(false).SetAutoAckDisabled(true).SetAutoReconnect(false).
 		SetClientID(text("client_id")).SetUsername(text("user")).SetPassword(text("password")).
 		SetConnectTimeout(timeout).SetKeepAlive(time.Duration(number("keepalive")) * time.Second)
@@ -113,7 +99,7 @@ func newMQTTSession(conf *service.ParsedConfig) (*mqttSession, error) {
 	for _, topic := range topics {
 		s.topics[topic] = byte(number("qos"))
 	}
-	return s, errors.Join(append(errs, urlsErr, topicsErr, timeoutErr, tlsErr)...)
+	return s, err
 }
 
 // recordTopics loads the history of the session.

@@ -147,6 +147,9 @@ func (o *openSearchOutput) send(ctx context.Context, body []byte, included []int
 	ctx, cancel := context.WithTimeout(ctx, bulkTimeout)
 	defer cancel()
 	response, err := o.client.Bulk(ctx, opensearchapi.BulkReq{Body: bytes.NewReader(body)})
+	if err != nil && response != nil && response.Inspect().Response != nil {
+		err = responseError(response.Inspect().Response.StatusCode, err)
+	}
 	if err == nil && len(response.Items) != len(included) {
 		err = fmt.Errorf("got %d results for %d messages", len(response.Items), len(included))
 	}
@@ -159,10 +162,16 @@ func (o *openSearchOutput) send(ctx context.Context, body []byte, included []int
 	}
 }
 
+// responseError has the form of the errors of Bento's HTTP client, by which the gate tells an overloaded
+// server from a bad message.
+func responseError(status int, cause error) error {
+	return fmt.Errorf("unexpected response code (%d), Error: %w", status, cause)
+}
+
 func bulkItemError(item map[string]opensearchapi.BulkRespItem) error {
 	for action, result := range item {
 		if result.Error != nil {
-			return fmt.Errorf("%s: %s", result.Error.Type, result.Error.Reason)
+			return responseError(result.Status, fmt.Errorf("%s: %s", result.Error.Type, result.Error.Reason))
 		}
 		alreadyDeleted := action == "delete" && result.Status == http.StatusNotFound
 		if result.Status == http.StatusOK || result.Status == http.StatusCreated || alreadyDeleted {

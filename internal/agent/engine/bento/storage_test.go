@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 
 	hubv1 "freehold.dev/freehold/api/hub"
@@ -175,6 +176,30 @@ func TestFullBufferPausesTheInputDuringAnOutage(t *testing.T) {
 	sink.recover()
 	n.ended(r)
 	sink.expect(t, 200)
+}
+
+func TestOverloadedOpenSearchMakesNoDeadLetters(t *testing.T) {
+	t.Parallel()
+	var requests atomic.Int64
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if r.Method != http.MethodPost {
+			return
+		}
+		switch requests.Add(1) {
+		case 1:
+			http.Error(w, `{"error":{"type":"circuit_breaking_exception"},"status":429}`, http.StatusTooManyRequests)
+		case 2:
+			fmt.Fprint(w, `{"items":[{"index":{"status":429,"error":{"type":"rejected_execution_exception"}}}]}`)
+		default:
+			fmt.Fprint(w, `{"items":[{"index":{"status":201}}]}`)
+		}
+	}))
+	t.Cleanup(server.Close)
+	m := newNode(t).complete("dead_letters: {max_retries: 0}\ninput: {" + numbers(1, "") + "}\n" +
+		"output: {opensearch: {urls: ['" + server.URL + "'], index: i, action: index, id: a}}")
+	if m.Flow.Delivered != 1 {
+		t.Errorf("flow = %+v, components = %+v", m.Flow, m.Components)
+	}
 }
 
 func TestFullDeadLettersHoldMessagesUntilAPurge(t *testing.T) {
