@@ -1,10 +1,12 @@
 package services
 
 import (
+	"net"
 	"os"
 	"os/user"
 	"path/filepath"
 	"testing"
+	"time"
 
 	mqtt "github.com/eclipse/paho.mqtt.golang"
 
@@ -79,8 +81,20 @@ func MariaDB(t testing.TB) *Server {
 	if err := os.Mkdir(filepath.Join(dir, "test"), 0o700); err != nil {
 		t.Fatal(err)
 	}
-	return serve(t, port, process(t, dir, nil, proctest.Tool(t, "mariadb"), "--no-defaults", "--skip-grant-tables", "--datadir="+dir,
+	server := serve(t, port, process(t, dir, nil, proctest.Tool(t, "mariadb"), "--no-defaults", "--skip-grant-tables", "--datadir="+dir,
 		"--user="+currentUser(t), "--bind-address=127.0.0.1", "--port="+port, "--socket=socket", "--innodb-log-file-size=8M"))
+	// It listens before it has started, and can miss a SIGTERM until then.
+	wait.NoError(t, "MariaDB greets a client", func() error {
+		conn, err := new(net.Dialer).DialContext(t.Context(), "tcp", server.Address)
+		if err != nil {
+			return err
+		}
+		defer conn.Close()
+		_ = conn.SetReadDeadline(time.Now().Add(time.Second))
+		_, err = conn.Read(make([]byte, 1))
+		return err
+	})
+	return server
 }
 
 // PublishMQTT publishes the payloads for the numbers first to last with QoS 1, and waits until the broker
