@@ -56,8 +56,10 @@ func TestCanaryIsComparedWithItsPredecessor(t *testing.T) {
 
 	set("analysis", object{"maxWaitSeconds": 4})
 	set("config", pipeline("2s", mask))
-	if got := until("status.halt.reason", "throughput_dropped"); got.num("status.nodes.pending") != 1 {
-		t.Errorf("rollout = %s", got.json())
+	canary := until("status.halt.reason", "throughput_dropped").str("status.halt.node")
+	reverted := map[string]int{"a": 6, "b": 4}[canary]
+	if got := p.untilInSync(t, canary, "orders", reverted); got.str("observed.config_version") != "cfg-1" {
+		t.Errorf("canary = %s", got.json())
 	}
 	set("accepts", 1)
 	until("status.phase", "completed")

@@ -31,7 +31,7 @@ type RolloutSpec struct {
 	Analysis RolloutAnalysis `json:"analysis,omitzero" doc:"How each node's errors and throughput are compared with those before its update."`
 
 	State    RolloutState `json:"state,omitempty" enum:"running,paused,canceled" doc:"Whether the rollout may change nodes. If omitted from an update it is kept, except that a new config version ends a cancellation."`
-	Retries  int          `json:"retries,omitempty" doc:"Increase it to repeat a rollout that rolled back, or else to update failed and overridden nodes again. It never decreases."`
+	Retries  int          `json:"retries,omitempty" doc:"Increase it to repeat a rollout that rolled back, or else to update failed, reverted and overridden nodes again. It never decreases."`
 	Restarts int          `json:"restarts,omitempty" doc:"Increase it to restart the running streams in waves, once no update is in progress. It never decreases."`
 	Accepts  int          `json:"accepts,omitempty" doc:"Increase it to continue despite status.halt. It never decreases."`
 }
@@ -81,6 +81,7 @@ type RolloutStatus struct {
 	Restarts    int                 `json:"restarts,omitempty" doc:"The latest spec.restarts that was observed."`
 	Accepts     int                 `json:"accepts,omitempty" doc:"The latest spec.accepts that was observed."`
 	Halt        *RolloutProblem     `json:"halt,omitempty" doc:"Why the rollout neither continues nor rolls back."`
+	Reverted    *RolloutProblem     `json:"reverted,omitempty" doc:"Why a node was set back to its earlier version. It halts the rollout until an acceptance, a retry or a new revision."`
 	Accepted    []RolloutAcceptance `json:"accepted,omitempty" doc:"The halts that an operator accepted during this revision or restart."`
 	Comparisons []RolloutComparison `json:"comparisons,omitempty" doc:"The messages of up to 10 nodes before and after their update, worst verdict first."`
 }

@@ -33,6 +33,8 @@ type Claim struct {
 	// LateCanary means that the node got a completed revision that had proved little, so that harm to
 	// the node keeps the revision from other late nodes.
 	LateCanary bool `json:"late_canary,omitempty"`
+	// Tolerated means that the new run has had an outage within the tolerance.
+	Tolerated bool `json:"tolerated,omitempty"`
 	// Boot is the node's boot counter at the time At.
 	Boot int64 `json:"boot,omitempty"`
 	// Restarts is the latest value of spec.restarts that was applied to the node. Restarted means that
@@ -56,6 +58,8 @@ type Baseline struct {
 	// Revision is the earlier [Claim.Revision], if any.
 	Revision  int64 `json:"revision,omitempty"`
 	Unhealthy bool  `json:"unhealthy,omitempty"`
+	// Completed means that the stream was a job that had reached its end.
+	Completed bool `json:"completed,omitempty"`
 	// Outage means that the stream was unhealthy, and kept its messages in a disk buffer.
 	Outage bool `json:"outage,omitempty"`
 	// Traffic is stored because the server keeps metrics only in memory.

@@ -56,7 +56,7 @@ func RolloutCommands(r *resource.Registry) []*cobra.Command {
 		a.rolloutChangeCommand("pause", "paused", "Stop changing nodes until the rollout is resumed", setState(hubv1.RolloutStatePaused)),
 		a.rolloutChangeCommand("resume", "resumed", "Continue a paused or canceled rollout", setState(hubv1.RolloutStateRunning)),
 		a.rolloutChangeCommand("cancel", "canceled", "End a rollout and leave every node as it is", setState(hubv1.RolloutStateCanceled)),
-		a.rolloutChangeCommand("retry", "retried", "Repeat a rollout that rolled back, or update its failed and overridden nodes", func(r *hubv1.Rollout) error {
+		a.rolloutChangeCommand("retry", "retried", "Repeat a rollout that rolled back, or update its failed, reverted and overridden nodes", func(r *hubv1.Rollout) error {
 			r.Spec.State = hubv1.RolloutStateRunning
 			r.Spec.Retries++
 			return nil
@@ -123,7 +123,7 @@ replaces it, and is resumed if it is paused or canceled. To set the strategy, us
 			}
 			r.Spec.Replicas = cmp.Or(count, r.Spec.Replicas)
 			// Starting the version that failed is a request to retry it.
-			if r.Spec.ConfigVersion == version && r.Status.Failure != nil {
+			if r.Spec.ConfigVersion == version && (r.Status.Failure != nil || r.Status.Reverted != nil) {
 				r.Spec.Retries++
 			}
 			if r.Spec.State == hubv1.RolloutStatePaused || r.Spec.State == hubv1.RolloutStateCanceled {

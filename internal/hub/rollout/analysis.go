@@ -77,6 +77,8 @@ func (d *decision) compare(m *member) {
 	switch current := m.trafficIsCurrent(); {
 	case c.Previous.Outage && m.inOutage():
 		next.Verdict, next.Message = hubv1.VerdictInconclusive, "the outage from before the update continues"
+	case current && c.Previous.Outage && m.Traffic.Run.Received > 0 && m.trialFigures().Finished() == 0:
+		next.Message = "waiting for the first messages to finish after the outage"
 	case current && m.Traffic.Counted:
 		in := comparison{RolloutAnalysis: d.Spec.Analysis, before: c.Previous.Traffic, after: m.trialFigures(), final: m.Traffic.Completed}
 		in.quietSeconds = m.Traffic.QuietSeconds
@@ -254,7 +256,7 @@ func (d *decision) admit(queue, begun []*member, limit int) []*member {
 	return queue
 }
 
-// reportComparisons lists the comparisons in the status. Those that led to a rollback remain.
+// reportComparisons lists the comparisons in the status. Those that led to a rollback or a revert remain.
 func (d *decision) reportComparisons() {
 	s := &d.status
 	if s.Failure != nil && d.Status.Failure != nil && s.Current == d.Status.Current && s.Phase != hubv1.RolloutRestarting {
@@ -265,6 +267,13 @@ func (d *decision) reportComparisons() {
 		abandoned := s.Failure != nil && m.comparison.Verdict == hubv1.VerdictPending
 		if m.comparison.Verdict != "" && !abandoned {
 			all = append(all, m.comparison)
+		}
+	}
+	if s.Reverted != nil {
+		ofReverted := func(c hubv1.RolloutComparison) bool { return c.Node == s.Reverted.Node }
+		stored := slices.IndexFunc(d.Status.Comparisons, ofReverted)
+		if stored >= 0 && !slices.ContainsFunc(all, ofReverted) {
+			all = append(all, d.Status.Comparisons[stored])
 		}
 	}
 	order := []hubv1.Verdict{

@@ -183,8 +183,11 @@ func TestLessThroughputHalts(t *testing.T) {
 				fx.flow(time.Minute, l)
 				fx.restartServer()
 				fx.flow(4*time.Minute, l)
-				fx.expect("r", hubv1.RolloutProgressing, "halted at node b", "freehold rollout accept r")
-				fx.desired("121")
+				s := fx.expect("r", hubv1.RolloutProgressing, "halted at node b", "freehold rollout accept r")
+				fx.desired("111")
+				if c := s.Comparisons; len(c) != 1 || c[0].Verdict != hubv1.VerdictThroughputDropped {
+					t.Errorf("comparisons = %+v", c)
+				}
 				if n := fx.controlled.updates.Load(); n > 0 {
 					t.Errorf("%d writes while halted", n)
 				}
@@ -203,7 +206,8 @@ func TestIdleCanaryProvesNothing(t *testing.T) {
 		l[v1] = load{delivered: 20}
 		fx.flow(11*time.Minute, l)
 		fx.expect("r", hubv1.RolloutProgressing, "halted at node b")
-		fx.desired("221")
+		fx.desired("111")
+		fx.generations("331")
 	})
 }
 

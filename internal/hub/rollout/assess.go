@@ -56,6 +56,7 @@ func (d *decision) assessUpdated(m *member, target hubv1.RolloutRevision) (nodeS
 	objection := d.objection(m)
 	switch {
 	case f != nil && d.mayRecover(m, f):
+		c.Tolerated = true
 		return recovering, f
 	case f != nil:
 		return failed, f

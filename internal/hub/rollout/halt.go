@@ -35,6 +35,9 @@ func (d *decision) observeRequests() {
 		s.Accepted = append(others, hubv1.RolloutAcceptance{Reason: s.Halt.Reason, Time: d.Now})
 	}
 	s.Accepts, s.Restarts = d.Spec.Accepts, d.Spec.Restarts
+	if s.Reverted != nil && d.revertResolved() {
+		s.Reverted = nil
+	}
 }
 
 // acceptedAt returns when an operator last accepted a halt with the reason, or the zero time.
@@ -50,7 +53,7 @@ func (d *decision) acceptedAt(reason string) time.Time {
 // hold reports whether one of the members keeps the rollout from changing further nodes, and records why.
 func (d *decision) hold(members []*member) bool {
 	s := &d.status
-	s.Halt = cmp.Or(s.Halt, d.placement.halt)
+	s.Halt = cmp.Or(s.Halt, s.Reverted, d.placement.halt)
 	for _, m := range members {
 		switch {
 		case m.state == halted:
@@ -162,9 +165,14 @@ func (m *member) restartInterrupted() bool {
 
 // describeHalt says why the rollout has halted, and how it can continue.
 func (d *decision) describeHalt() string {
+	const reverted = "the node is set back to its earlier version"
 	halt := d.status.Halt
 	var remedy string
 	switch {
+	case halt == d.status.Reverted && halt.Acceptable():
+		remedy = fmt.Sprintf(`%s; correct the config, try it again with "freehold rollout retry %s" or, if this is intended: freehold rollout accept `, reverted, d.Name)
+	case halt == d.status.Reverted:
+		remedy = reverted + "; correct the config or, if it was not the cause: freehold rollout retry "
 	case halt == d.placement.halt:
 		remedy = "correct the config or, if it was not the cause: freehold rollout accept "
 	case halt.Reason == hubv1.ReasonNodeLost:

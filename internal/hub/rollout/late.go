@@ -2,8 +2,8 @@ package rollout
 
 import hubv1 "freehold.dev/freehold/api/hub"
 
-// catchUp gives the stable revision to nodes that missed it. Their failures cause no rollback: the
-// version has passed elsewhere, and the agent falls back or recovers by itself.
+// catchUp gives the stable revision to nodes that missed it. Their failures cause no rollback, because
+// the version has passed elsewhere. Late canaries are reverted; other agents fall back or recover by themselves.
 func (d *decision) catchUp() {
 	d.assessAll(d.status.Stable)
 	for _, m := range d.members {
@@ -15,6 +15,7 @@ func (d *decision) catchUp() {
 			m.state, m.cause = offline, nil
 		}
 	}
+	d.revertHarmed()
 	if !d.holdCatchUp() {
 		d.startLate()
 	}

@@ -37,8 +37,9 @@ func TestLateNodesAreComparedAfterIdleCanary(t *testing.T) {
 		after            load
 		message, desired string
 	}{
-		"no input": {load{}, "(throughput_dropped)", "221"},
-		"errors":   {load{delivered: 15, failed: 5}, "freehold rollout retry r", "221"},
+		"no input": {load{}, "(throughput_dropped)", "211"},
+		"errors":   {load{delivered: 15, failed: 5}, "freehold rollout retry r", "211"},
+		"stalls":   {load{outage: true}, "halted at node b: output: connection refused", "211"},
 		"good":     {load{delivered: 20}, "runs on 3 of 3", "222"},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -51,6 +52,10 @@ func TestLateNodesAreComparedAfterIdleCanary(t *testing.T) {
 				fx.flow(5*time.Minute, l)
 				fx.expect("r", hubv1.RolloutCompleted, c.message)
 				fx.desired(c.desired)
+				l[v2] = l[v1]
+				fx.edit("r", retry)
+				fx.flow(2*time.Minute, l)
+				fx.expect("r", hubv1.RolloutCompleted, "runs on 3 of 3")
 			})
 		})
 	}

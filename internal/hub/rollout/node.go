@@ -105,7 +105,7 @@ func (n *Node) baseline() hub.Baseline {
 	if d == nil {
 		return hub.Baseline{State: hubv1.StateAbsent}
 	}
-	b := hub.Baseline{State: d.State, ConfigVersion: d.ConfigVersion}
+	b := hub.Baseline{State: d.State, ConfigVersion: d.ConfigVersion, Completed: n.Stream.Spec.Job.Completed}
 	if d.State == hubv1.StateRunning {
 		b.Traffic = n.Traffic.Usual
 	}

@@ -25,11 +25,12 @@ func (d *decision) progress() {
 				m.state, m.cause = halted, m.problem(hubv1.ReasonOutage, m.cause.Message)
 				continue
 			}
-			s.Failure = m.cause
+			s.Failure, s.Reverted = m.cause, nil
 			d.rollBack()
 			return
 		}
 	}
+	d.revertHarmed()
 	n = d.count()
 	// Failed nodes count as done if another node has passed and the rollout is not paused. Otherwise
 	// they count as unavailable.

@@ -260,7 +260,8 @@ function actions(target, rollout) {
   /** @param {API.RolloutSpec["state"]} state */
   const setState = (state) => () => ({ state });
   const running = (spec.state ?? "running") === "running";
-  const retriable = status.phase === "rolledBack" || status.nodes?.failed || status.nodes?.overridden;
+  const retriable =
+    status.phase === "rolledBack" || status.reverted || status.nodes?.failed || status.nodes?.overridden;
   const stable = status.stable?.configVersion;
   return [
     running
@@ -276,7 +277,7 @@ function actions(target, rollout) {
       acceptable.includes(status.halt.reason) &&
       action(
         "Accept and continue",
-        `The other nodes are changed despite the result on ${status.halt.node}: ${status.halt.message}.`,
+        `The rollout continues despite the result on ${status.halt.node}: ${status.halt.message}.`,
         ({ accepts = 0 }) => ({ accepts: accepts + 1 }),
         ["accept"],
         true,
@@ -284,7 +285,7 @@ function actions(target, rollout) {
     retriable &&
       action(
         "Retry",
-        "Failed and overridden nodes are updated again.",
+        "Failed, reverted and overridden nodes are updated again.",
         ({ retries = 0 }) => ({ retries: retries + 1 }),
         ["retry"],
         true,
