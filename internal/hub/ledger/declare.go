@@ -31,6 +31,8 @@ type Mutation struct {
 	// ByRollout makes Claim and Replica replace those of the stream, even if they are nil.
 	ByRollout bool
 	Replica   *hub.Replica
+	// Completed means that the version is a job that the node has completed, and must not run again.
+	Completed bool
 	// Adopt reuses the node's generation if that is ahead and has the same target, so that the node
 	// needs no command.
 	Adopt bool
@@ -87,6 +89,9 @@ func (l *Ledger) Declare(tx store.Tx, m Mutation) (*hub.Intent, error) {
 		return nil, err
 	}
 	nt.streams[m.Resource].Spec.Replica = replica
+	if m.Completed {
+		nt.streams[m.Resource].Spec.Job.Completed = true
+	}
 	return &o.Status, nt.save(tx)
 }
 

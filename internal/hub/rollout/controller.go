@@ -258,7 +258,7 @@ func (c *Controller) take(tx store.Tx, stream string, step Step) error {
 	_, err := c.Ledger.Declare(tx, ledger.Mutation{
 		Node: step.Node.Name, Resource: stream, Verb: step.Verb, State: step.State, ConfigVersion: step.ConfigVersion,
 		Principal: "rollout/" + step.Rollout, CorrelationID: "rollout-" + step.Rollout, Claim: step.Claim,
-		ByRollout: true, Replica: step.Replica,
+		ByRollout: true, Replica: step.Replica, Completed: step.Completed,
 	})
 	return err
 }

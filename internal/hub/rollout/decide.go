@@ -45,6 +45,8 @@ type Step struct {
 	Verb          hubv1.Verb
 	State         hubv1.State
 	ConfigVersion string
+	// Completed means that ConfigVersion is a job that the node has already completed.
+	Completed bool
 }
 
 // Decide returns the next steps of all the rollouts of one stream name. rollouts must be sorted oldest

@@ -209,7 +209,7 @@ func (c *cluster) poll(m *machine) {
 		commands, _, err := c.ledger.Dispatch(tx, m.name, m.boot, 10)
 		for _, command := range commands {
 			if command.StreamID == stream {
-				m.completed = m.completed && command.ConfigVersion == m.target.ConfigVersion
+				m.completed = command.Completed || (m.completed && command.ConfigVersion == m.target.ConfigVersion)
 				m.target, m.failure = command, nil
 			}
 		}

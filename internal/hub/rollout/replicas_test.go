@@ -236,6 +236,16 @@ func TestOneReplica(t *testing.T) {
 			c.expect("r", hubv1.RolloutProgressing, "before its update")
 			c.after(20, "b2")
 		},
+		"rollback to a completed job": func(c *cluster, a *machine) {
+			a.completed = true
+			c.run(2)
+			c.edit("r", slowUpdate)
+			c.after(3, "a2")
+			a.failure = refused
+			c.after(5, "")
+			c.expect("r", hubv1.RolloutRolledBack)
+			c.wantStarts(2)
+		},
 		"completed job": func(c *cluster, a *machine) {
 			a.completed = true
 			c.run(2)

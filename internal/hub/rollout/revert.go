@@ -33,8 +33,8 @@ func (d *decision) revertHarmed() {
 	}
 }
 
-// revertible reports whether the node's update replaced a version that was at work. Going back to a
-// completed job would repeat it.
+// revertible reports whether the node's update replaced a version that was at work. A completed job
+// would handle no messages, and its successor would have to start over.
 func (m *member) revertible() bool {
 	c := m.step.Claim
 	if c == nil || c.Restarted || !m.changed() {

@@ -90,4 +90,5 @@ func (d *decision) restore(m *member) {
 		previous.State = hubv1.StateStopped
 	}
 	d.declare(m, hubv1.VerbConfigRollback, previous.State, cmp.Or(previous.ConfigVersion, m.Stream.Spec.Desired.ConfigVersion))
+	m.step.Completed = previous.Completed
 }

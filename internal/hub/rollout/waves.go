@@ -164,6 +164,7 @@ func (d *decision) declare(m *member, verb hubv1.Verb, state hubv1.State, versio
 	m.step.Verb = verb
 	m.step.State = state
 	m.step.ConfigVersion = version
+	m.step.Completed = false
 	m.state = updating
 	if !m.online() {
 		m.state = offline
