@@ -27,9 +27,9 @@ type replicaPair struct {
 	output string
 }
 
-// stubbornWriter writes its node and run from a child process, and ignores the request to stop.
+// stubbornWriter writes its node and run from a child with its own process group, and ignores the request to stop.
 const stubbornWriter = `{command: sh, ready_after: 10ms, stop_timeout: 6s, args: [-c,
-  'trap "" TERM; while echo $FREEHOLD_NODE/$PPID >>%s; do sleep 0.2; done & wait']}`
+  'trap "" TERM; timeout 1h sh -c "while echo $FREEHOLD_NODE/$PPID >>%s; do sleep 0.2; done" & wait']}`
 
 // pipelineWriter writes its node and run.
 const pipelineWriter = `{input: {generate: {interval: 100ms, mapping: 'root = "${FREEHOLD_NODE}/" + env("FREEHOLD_RUN").or("")'}},

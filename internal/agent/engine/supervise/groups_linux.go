@@ -3,35 +3,60 @@ package supervise
 import (
 	"errors"
 	"fmt"
-	"os"
-	"time"
+	"runtime"
+	"runtime/debug"
 
+	"github.com/prometheus/procfs"
 	"golang.org/x/sys/unix"
 )
 
-// The search for new process groups reads all of /proc. It is frequent only at first, when most programs
-// start their daemons.
-const (
-	minGroupScan = 50 * time.Millisecond
-	maxGroupScan = 5 * time.Second
-)
+// startTied calls start, which must fork from the calling thread. Every process group that the child and
+// its descendants create is tied to this process before it exists.
+func startTied(start func() error) error {
+	calls, err := interceptGroupCalls()
+	if err != nil {
+		// Of an error that wraps an error number, the agent reports only the number.
+		return errors.New("a replica requires Linux 5.7 or later, and permission to install a seccomp listener: " + err.Error())
+	}
+	// The child creates its group during the fork, which cannot be preempted. Serving that call takes a
+	// second processor, and a garbage collection would wait for the fork forever.
+	runtime.GOMAXPROCS(2)
+	gcPercent := debug.SetGCPercent(-1)
+	defer debug.SetGCPercent(gcPercent)
+	go calls.serve(tiedGroups{}.prepare)
+	return start()
+}
 
 // tiedGroups holds a pipe for each process group that the kernel kills when this process dies.
 //
-// A parent-death signal reaches only the child, and the agent may not be allowed a PID namespace. Closing
-// one end of a pipe, however, sends a signal of our choice to the owner of the other, which can be a group.
+// A parent-death signal reaches only the child, killing a cgroup takes a live process, and the agent may
+// not be allowed a PID namespace. Closing one end of a pipe, however, sends a signal of our choice to the
+// owner of the other, which can be a group, even one that its leader has yet to create.
 type tiedGroups map[int][2]int
 
+// prepare ties the groups that a thread's call of setsid or setpgid can create: that of its own process,
+// and that of target if it is a child.
+func (t tiedGroups) prepare(thread, target int) error {
+	t.dropEnded()
+	caller := processOf(thread)
+	if isChild(target, caller) {
+		if err := t.add(target); err != nil {
+			return err
+		}
+	}
+	return t.add(caller)
+}
+
 func (t tiedGroups) add(group int) error {
-	if _, tied := t[group]; tied {
-		return nil
+	ends, known := t[group]
+	if !known {
+		if err := unix.Pipe2(ends[:], unix.O_CLOEXEC); err != nil {
+			return fmt.Errorf("create pipe: %w", err)
+		}
+		t[group] = ends
 	}
-	var ends [2]int
-	if err := unix.Pipe2(ends[:], unix.O_CLOEXEC); err != nil {
-		return fmt.Errorf("create pipe: %w", err)
-	}
-	t[group] = ends
-	for _, end := range ends { // either may be closed first
+	// A known ID may have been reused, so always set the owner. Either end may be closed first.
+	for _, end := range ends {
 		for _, setting := range [][2]int{{unix.F_SETOWN, -group}, {unix.F_SETSIG, int(unix.SIGKILL)}, {unix.F_SETFL, unix.O_ASYNC}} {
 			if _, err := unix.FcntlInt(uintptr(end), setting[0], setting[1]); err != nil {
 				return fmt.Errorf("tie process group %d to its supervisor: %w", group, err)
@@ -41,24 +66,35 @@ func (t tiedGroups) add(group int) error {
 	return nil
 }
 
-// follow adds the groups that descendants create, and drops the empty ones, until done is closed.
-func (t tiedGroups) follow(done <-chan struct{}) {
-	for delay := minGroupScan; ; delay = min(2*delay, maxGroupScan) {
-		select {
-		case <-done:
-			return
-		case <-time.After(delay):
-		}
-		for group, ends := range t {
-			if errors.Is(unix.Kill(-group, 0), unix.ESRCH) {
-				_ = errors.Join(unix.Close(ends[0]), unix.Close(ends[1]))
-				delete(t, group)
-			}
-		}
-		for _, pid := range descendants(os.Getpid()) {
-			if group, err := unix.Getpgid(pid); err == nil {
-				_ = t.add(group) // the group may have ended since
-			}
+// dropEnded forgets the groups that have neither a leader nor members.
+func (t tiedGroups) dropEnded() {
+	gone := func(id int) bool { return errors.Is(unix.Kill(id, 0), unix.ESRCH) }
+	for group, ends := range t {
+		if gone(group) && gone(-group) {
+			_ = errors.Join(unix.Close(ends[0]), unix.Close(ends[1]))
+			delete(t, group)
 		}
 	}
+}
+
+// processOf returns the process of a thread. If /proc hides the thread, it is taken for the main one.
+func processOf(thread int) int {
+	p, err := procfs.NewProc(thread)
+	if err != nil {
+		return thread
+	}
+	status, err := p.NewStatus()
+	if err != nil {
+		return thread
+	}
+	return status.TGID
+}
+
+func isChild(pid, parent int) bool {
+	p, err := procfs.NewProc(pid)
+	if err != nil {
+		return false
+	}
+	stat, err := p.Stat()
+	return err == nil && stat.PPID == parent
 }

@@ -109,16 +109,11 @@ func (s *shim) startFenced() (err error) {
 	if s.fence, err = newFence(*until); err != nil {
 		return err
 	}
-	if err := s.start(); err != nil {
+	if err := startTied(s.start); err != nil {
 		return err
 	}
 	s.outbox.update(func(st *state) { st.Lease = *until })
 	go s.enforceLease()
-	groups := tiedGroups{}
-	if err := groups.add(s.pid); err != nil {
-		return err
-	}
-	go groups.follow(s.childless)
 	return nil
 }
 

@@ -5,6 +5,7 @@ import (
 	"os"
 	"path/filepath"
 	"strconv"
+	"strings"
 	"syscall"
 	"testing"
 	"time"
@@ -46,44 +47,44 @@ func TestLeaseEndsRunWithoutAgent(t *testing.T) {
 	}
 }
 
-func TestDaemonUnderLeaseDiesWithShim(t *testing.T) {
+func TestNewGroupUnderLeaseDiesWithShim(t *testing.T) {
 	t.Parallel()
-	var out testkit.RunLog
 	self, err := os.Executable()
 	if err != nil {
 		t.Fatal(err)
 	}
-	script := fmt.Sprintf("(%q setsid /bin/sleep 1000 & echo daemon $!); echo shim $PPID; sleep 1000", self)
-	program := shell(token(t), script, out.Add)
-	program.Lease = leaseFor(time.Hour)
-	_, p := start(t, program)
-	daemon := out.UntilLine(t, "stdout daemon")
-	shim, err := strconv.Atoi(out.UntilLine(t, "stdout shim"))
-	if err != nil {
-		t.Fatal(err)
+	// The daemon creates its group and kills the shim at once, when the test creates the file $GO.
+	const daemon = `/bin/sh -c 'sleep 1000 & echo $! >$GO.pid; kill -9 $SHIM; wait'`
+	for name, launcher := range map[string]string{"setsid": strconv.Quote(self) + " setsid", "setpgid": "timeout 1000"} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			gate := filepath.Join(t.TempDir(), "go")
+			script := fmt.Sprintf("export GO=%q SHIM=$PPID; until [ -e $GO ]; do sleep 0.01; done; %s %s & wait", gate, launcher, daemon)
+			program := shell(token(t), script, func(string, string) {})
+			program.Lease = leaseFor(time.Hour)
+			_, p := start(t, program)
+			p.Detach()
+			if err := os.WriteFile(gate, nil, 0o600); err != nil {
+				t.Fatal(err)
+			}
+			wait.Until(t, "the daemon starts and exits", func() (string, bool) {
+				text, _ := os.ReadFile(gate + ".pid")
+				pid, written := strings.CutSuffix(string(text), "\n")
+				return pid, written && !alive(t, pid)
+			})
+		})
 	}
-	p.Detach()
-	wait.Until(t, "a pipe for each of two groups", func() (int, bool) {
-		ends := countAsyncFiles(shim)
-		return ends, ends == 4
-	})
-	if err := syscall.Kill(shim, syscall.SIGKILL); err != nil {
-		t.Fatal(err)
-	}
-	wait.Until(t, "the daemon exits", func() (string, bool) { return daemon, !alive(t, daemon) })
 }
 
-// countAsyncFiles returns how many descriptors of a process have O_ASYNC.
-func countAsyncFiles(pid int) (n int) {
-	files, _ := filepath.Glob(fmt.Sprintf("/proc/%d/fdinfo/*", pid))
-	for _, file := range files {
-		info, _ := os.ReadFile(file)
-		var position, flags int
-		if _, err := fmt.Sscanf(string(info), "pos: %d\nflags: %o", &position, &flags); err == nil && flags&syscall.O_ASYNC != 0 {
-			n++
-		}
+func TestGroupsWorkUnderLease(t *testing.T) {
+	t.Parallel()
+	// timeout signals its own group, which must not be that of the shell.
+	program := shell(token(t), "for i in 1 2 3; do timeout 0.01 sleep 1000; done; exit 7", func(string, string) {})
+	program.Lease = leaseFor(time.Hour)
+	_, p := start(t, program)
+	if exit := done(t, p); exit.Code != 7 {
+		t.Errorf("exit = %+v, want code 7", exit)
 	}
-	return n
 }
 
 func TestLeaseIsExtended(t *testing.T) {
