@@ -8,6 +8,7 @@ import (
 	"net/http"
 	"os"
 	"os/exec"
+	"path/filepath"
 	"strconv"
 	"strings"
 	"syscall"
@@ -115,4 +116,26 @@ func TestStreamReplicaSurvivesRestore(t *testing.T) {
 		return message, message == "1 of 1 replicas running: cfg-1 on b"
 	})
 	r.untilRuns("a", "b")
+}
+
+func TestStreamReplicaWaitsForNodeThatBackupLacks(t *testing.T) {
+	t.Parallel()
+	r := startReplicaPair(t, "process", stubbornWriter)
+	r.server.change(t, "/api/v1/rollouts/orders", func(spec map[string]any) { spec["selector"] = "role!=other" })
+	r.a.cli("", "label", "node", "b", "role=other")
+	r.server.want(http.StatusConflict, "PUT", streamPath("b", "orders")+"/desired-state", `{"state":"running","config_version":"cfg-1"}`)
+	file := filepath.Join(t.TempDir(), "backup")
+	run(t, "backup", file, "--data", r.server.dir)
+	r.server.join(t, r.front, "c")
+	r.link.Filter(func(bool, []byte) []byte { return nil })
+	r.untilRuns("a", "c")
+
+	// Node a never learns of the move, and the backup says that it has the lease.
+	r.server.dir = t.TempDir()
+	run(t, "restore", file, "--data", r.server.dir)
+	r.server.crash(t)
+	r.front.setTarget(t, r.server)
+	r.link.Filter(nil)
+	r.link.Cut()
+	r.untilRuns("a", "c", "a")
 }

@@ -42,7 +42,7 @@ type realHub struct {
 
 func newRealHub(t *testing.T) *realHub {
 	t.Helper()
-	s := testkit.Store(t, hub.Kinds()...)
+	s := testkit.Store(t, append(hub.Kinds(), hub.Rollouts.Kind)...)
 	p := &realHub{t: t, store: s, ledger: ledger.New(ledger.Config{})}
 	p.start()
 	t.Cleanup(func() { p.stop() })

@@ -55,6 +55,7 @@ func NeedsLease(s *Stream) bool {
 type NotPlacedError struct{ Node, Stream, Rollout string }
 
 func (e *NotPlacedError) Error() string {
-	return fmt.Sprintf("cannot start stream %s on node %s: rollout %s places its replicas; change its spec.replicas, or drain a node to move a replica",
+	return fmt.Sprintf("cannot start stream %s on node %s: rollout %s places its replicas; "+
+		"change its spec.replicas or spec.selector, drain a node to move a replica, or give the stream another name",
 		e.Stream, e.Node, e.Rollout)
 }

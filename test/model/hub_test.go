@@ -59,7 +59,7 @@ func (h *hubProcess) start() {
 	sim := h.sim
 	sim.t.Helper()
 	h.starts++
-	h.store = openStore(sim, h.path, hub.Kinds())
+	h.store = openStore(sim, h.path, append(hub.Kinds(), hub.Rollouts.Kind))
 	root, err := secrets.Open(ctx, h.store.Store, filepath.Join(sim.dir, "root"))
 	if err != nil {
 		sim.t.Fatalf("open the root secret: %v", err)

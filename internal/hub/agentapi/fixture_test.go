@@ -73,7 +73,7 @@ var testKey = bytes.Repeat([]byte{7}, 32)
 
 func newFixture(t testing.TB, options ...func(*agentapi.Config)) *fixture {
 	t.Helper()
-	db := testkit.Store(t, append(hub.Kinds(), hub.NodeTokens.Kind)...)
+	db := testkit.Store(t, append(hub.Kinds(), hub.Rollouts.Kind, hub.NodeTokens.Kind)...)
 	fx := &fixture{t: t, clock: testkit.NewClock(time.Date(2026, 5, 1, 12, 0, 0, 0, time.UTC)), store: &countingStore{Store: db}}
 	fx.ledger = ledger.New(ledger.Config{Now: fx.clock.Now, Jitter: func() float64 { return 0 }})
 	fx.presence = presence.New(fx.clock.Now)

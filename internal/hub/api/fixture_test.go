@@ -111,7 +111,8 @@ func newFixtureIn(t testing.TB, dir string, options ...func(*api.Config)) *fixtu
 	t.Helper()
 	ctx := t.Context()
 	quiet := slog.New(slog.DiscardHandler)
-	st := testkit.StoreIn(t, dir, append(hub.Kinds(), identity.Kinds()...)...)
+	kinds := append(hub.Kinds(), hub.Rollouts.Kind)
+	st := testkit.StoreIn(t, dir, append(kinds, identity.Kinds()...)...)
 	root, err := secrets.Open(ctx, st, filepath.Join(dir, "root"))
 	if err != nil {
 		t.Fatal(err)

@@ -39,7 +39,7 @@ type fixture struct {
 
 func newFixture(t *testing.T) *fixture {
 	t.Helper()
-	s := testkit.Store(t, hub.Kinds()...)
+	s := testkit.Store(t, append(hub.Kinds(), hub.Rollouts.Kind)...)
 	p := &fixture{t: t, clock: testkit.NewClock(time.Date(2026, 5, 1, 12, 0, 0, 0, time.UTC)), store: s, registry: prometheus.NewPedanticRegistry()}
 	p.ledger = ledger.New(ledger.Config{Now: p.clock.Now, Jitter: func() float64 { return 0 }})
 	p.presence = presence.New(p.clock.Now)

@@ -102,7 +102,7 @@ func (s *situation) checkAcquisition(others []holder) string {
 	case len(rivals) >= s.limit:
 		return fmt.Sprintf("%d other nodes hold the leases until a copy has stopped, or for %s after its last renewal", len(rivals), Expiry)
 	case s.doubt != "":
-		return fmt.Sprintf("the server has just started, and waits up to %s to learn whether node %s holds a lease", Expiry, s.doubt)
+		return fmt.Sprintf("the server has just started, and waits up to %s to learn whether %s holds a lease", Expiry, s.doubt)
 	}
 	return ""
 }

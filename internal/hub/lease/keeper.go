@@ -70,8 +70,13 @@ type Session interface {
 func (k *Keeper) Handle(session Session, requests []agentv1.Lease) ([]agentv1.LeaseResult, error) {
 	asOf := k.now()
 	results := make([]agentv1.LeaseResult, len(requests))
-	needsWrite := false
+	var needsWrite, restoreIsOver bool
 	err := session.View(func(r store.Reader, node *hub.Node) error {
+		restored, err := markedRestored(r)
+		if err != nil {
+			return err
+		}
+		restoreIsOver = restored && !k.recovering()
 		for i, request := range requests {
 			s, err := k.load(r, node, request, asOf)
 			if err != nil {
@@ -94,7 +99,7 @@ func (k *Keeper) Handle(session Session, requests []agentv1.Lease) ([]agentv1.Le
 	if err != nil {
 		return nil, err
 	}
-	if !needsWrite {
+	if !needsWrite && !restoreIsOver {
 		return results, nil
 	}
 	written := make([]agentv1.LeaseResult, len(requests))
@@ -103,6 +108,9 @@ func (k *Keeper) Handle(session Session, requests []agentv1.Lease) ([]agentv1.Le
 			if written[i], err = k.write(tx, node, request, asOf); err != nil {
 				return err
 			}
+		}
+		if restoreIsOver {
+			return tx.DeleteBlob(restoredBlob)
 		}
 		return nil
 	})
@@ -158,12 +166,15 @@ func (k *Keeper) load(r store.Reader, node *hub.Node, request agentv1.Lease, asO
 			s.self.Rollout, s.limit = rollout.Name, *rollout.Spec.Replicas
 		}
 	}
-	s.recovering = k.now().Sub(k.started) < Expiry
+	s.recovering = k.recovering()
 	if s.recovering && !request.Held && !request.Release {
 		s.doubt, err = k.findDoubt(r, s, asOf)
 	}
 	return s, err
 }
+
+// recovering reports whether a lease that an earlier server granted may still be valid.
+func (k *Keeper) recovering() bool { return k.now().Sub(k.started) < Expiry }
 
 // loadStream returns the zero value if the node has no such stream.
 func loadStream(r store.Reader, node, stream string) (hub.Stream, error) {
@@ -194,35 +205,30 @@ func (k *Keeper) loadHolders(r store.Reader, stream string) (holders []holder, e
 	return slices.DeleteFunc(holders, func(h holder) bool { return k.expired(leaseKey{stream, h.Node, h.ID}) }), nil
 }
 
-// findDoubt returns another node that may hold a lease that is not stored, or "". A server cannot tell
-// whether its database was restored from a backup.
-//
-// A node that resumes its stored lease does not wait for those that were already offline. Otherwise one
-// dead node would prolong every outage of the server.
+// findDoubt says which node may hold a lease that is not stored, or returns "". Even a database that is
+// not marked as restored may be an old copy, so what it says about a node's presence proves nothing.
 func (k *Keeper) findDoubt(r store.Reader, s *situation, asOf time.Time) (string, error) {
+	if restored, err := markedRestored(r); err != nil || restored {
+		return "a node that the restored database lacks", err
+	}
 	nodes, _, err := hub.Nodes.List(r, store.Query{})
 	if err != nil {
 		return "", fmt.Errorf("list nodes: %w", err)
 	}
-	resumes := slices.Contains(s.holders, s.self)
 	for _, n := range nodes {
-		wasOffline := n.Status.Presence == hubv1.PresenceOffline && n.Status.Since.Before(k.started)
-		if resumes && wasOffline {
-			continue
-		}
 		listed := slices.ContainsFunc(s.holders, func(h holder) bool { return h.Node == n.Name })
 		if listed || n.Name == s.self.Node || n.Status.Credential == nil {
 			continue
 		}
 		if at, reported := k.firstFullReport(n.Name); !reported || at.After(asOf) {
-			return n.Name, nil
+			return "node " + n.Name, nil
 		}
 		stream, err := loadStream(r, n.Name, s.request.StreamID)
 		if err != nil {
 			return "", err
 		}
 		if mayHoldLease(stream.Status.Observed) {
-			return n.Name, nil
+			return "node " + n.Name, nil
 		}
 	}
 	return "", nil

@@ -33,7 +33,7 @@ type fixture struct {
 func newFixture(t testing.TB) *fixture {
 	t.Helper()
 	fx := &fixture{test: t, fail: t, now: time.Date(2026, 5, 28, 12, 0, 0, 0, time.UTC)}
-	s := testkit.Store(t, hub.Kinds()...)
+	s := testkit.Store(t, append(hub.Kinds(), hub.Rollouts.Kind)...)
 	fx.store = s
 	fx.ledger = New(Config{
 		Now:    func() time.Time { return fx.now },

@@ -36,12 +36,36 @@ func PlacingRollout(r store.Reader, node *hub.Node, stream string, spec *hub.Str
 			return rollout, nil
 		}
 		claimedByOther := spec.Claim != nil && spec.Claim.UID != rollout.UID
-		selector, err := labels.Parse(s.Selector)
-		if err == nil && !claimedByOther && selector.Matches(labels.Set(hub.NodeLabels(node))) {
+		if !claimedByOther && selects(rollout, node) {
 			oldest = rollout
 		}
 	}
 	return oldest, nil
+}
+
+func selects(rollout *hub.Rollout, node *hub.Node) bool {
+	selector, err := labels.Parse(rollout.Spec.Selector)
+	return err == nil && selector.Matches(labels.Set(hub.NodeLabels(node)))
+}
+
+// checkExtraCopy returns a [hub.NotPlacedError] if a rollout limits the copies of a stream, unless the node
+// belongs to another rollout that does not.
+func checkExtraCopy(r store.Reader, node *hub.Node, stream string) error {
+	rollouts, _, err := hub.Rollouts.List(r, store.Query{})
+	if err != nil {
+		return fmt.Errorf("list rollouts: %w", err)
+	}
+	var refusal error
+	for _, rollout := range rollouts {
+		switch {
+		case rollout.Spec.Stream != stream || rollout.Spec.State == hubv1.RolloutStateCanceled:
+		case rollout.Spec.Replicas != nil:
+			refusal = &hub.NotPlacedError{Node: node.Name, Stream: stream, Rollout: rollout.Name}
+		case selects(rollout, node):
+			return nil
+		}
+	}
+	return refusal
 }
 
 // resolveReplica sets target.Leased, and returns the stream's replica record after m. s may be nil.
@@ -59,9 +83,17 @@ func resolveReplica(r store.Reader, node *hub.Node, s *stream, m *Mutation, targ
 		return spec.Replica, nil
 	}
 	rollout, err := PlacingRollout(r, node, m.Resource, &spec)
-	switch {
-	case err != nil:
+	if err != nil {
 		return nil, err
+	}
+	runs := spec.Desired != nil && spec.Desired.State == hubv1.StateRunning && !spec.Job.Completed
+	starts := target.State == hubv1.StateRunning && !runs
+	if rollout == nil && starts {
+		if err := checkExtraCopy(r, node, m.Resource); err != nil {
+			return nil, err
+		}
+	}
+	switch {
 	case rollout == nil && m.Verb == hubv1.VerbRestart && spec.Replica.Active():
 		// A restart keeps the lease, since a rotated secret can cause one.
 	case rollout == nil:

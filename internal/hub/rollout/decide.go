@@ -107,6 +107,8 @@ func assign(n *Node, decisions []*decision) *member {
 		for _, d := range decisions {
 			if r := m.step.Replica; r != nil && r.Rollout == d.Name {
 				d.placement.former = append(d.placement.former, m)
+			} else if n.mayKeepRunning() {
+				d.placement.strays = append(d.placement.strays, m)
 			}
 		}
 		return m

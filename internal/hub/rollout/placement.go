@@ -139,4 +139,18 @@ func (n *Node) fenced() bool {
 	return n.upToDate() && (n.Stream.Status.Observed.Leased || n.completed())
 }
 
+// mayKeepRunning reports whether the node may run the stream for longer than the rest of a lease.
+func (n *Node) mayKeepRunning() bool {
+	spec := &n.Stream.Spec
+	switch {
+	case spec.Desired == nil || n.stopped() || n.Stream.Labels[hub.LabelRemoved] != "":
+		return false
+	case n.desiresRun():
+		return !spec.Job.Completed
+	case spec.Replica != nil:
+		return spec.Replica.Unfenced
+	}
+	return !spec.Desired.Leased
+}
+
 func (n *Node) diverged() bool { return hub.Diverged(&n.Stream.Spec, &n.Stream.Status) }

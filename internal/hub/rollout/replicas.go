@@ -34,6 +34,9 @@ const (
 type placement struct {
 	// placed are the nodes that have a replica. former are those that had one.
 	placed, former []*member
+	// strays are the nodes that may run the stream although no rollout selects them. They are not the
+	// rollout's to stop, but they count toward its replicas.
+	strays []*member
 	// targets are the nodes that can take a replica, best first. rejected summarizes the others.
 	targets  []*member
 	rejected string
@@ -85,6 +88,9 @@ func (d *decision) selectReplicas() {
 	}
 	for _, m := range p.former {
 		d.trackFormer(m)
+	}
+	if len(p.strays) > 0 {
+		d.after = reconcile.Sooner(d.after, placementRecheck) // their streams are not watched
 	}
 	p.targets, p.rejected = rankTargets(free, d.wanted().ConfigVersion)
 	p.finished = d.finishedElsewhere()
@@ -187,7 +193,7 @@ func (p *placement) unfenced() []*member {
 
 func (d *decision) missingReplicas() int {
 	p := &d.placement
-	return *d.Spec.Replicas - len(p.placed) - len(p.finished) - len(p.unfenced())
+	return *d.Spec.Replicas - len(p.placed) - len(p.finished) - len(p.unfenced()) - len(p.strays)
 }
 
 // addsReplica reports whether a replica is about to be placed outside the waves.
@@ -332,6 +338,9 @@ func (d *decision) advanceMove(m *member) bool {
 		return false
 	case r.Unfenced || len(p.unfenced()) > 0:
 		m.move = "cannot move while a copy may run without a lease; bring its node back, or delete it with --force"
+		return false
+	case len(p.strays) > 0:
+		m.move = "cannot move while the stream may also run on node " + p.strays[0].Name
 		return false
 	case len(p.targets) == 0:
 		m.move = "waiting for a node to move to: " + p.rejected

@@ -7,8 +7,10 @@ import (
 	"testing"
 	"time"
 
+	agentv1 "freehold.dev/freehold/api/agent"
 	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/hub"
+	"freehold.dev/freehold/internal/hub/lease"
 	"freehold.dev/freehold/internal/hub/ledger"
 	"freehold.dev/freehold/internal/kernel/store"
 )
@@ -25,6 +27,16 @@ func (c *cluster) startByHand(node string) error {
 		_, err := c.ledger.Declare(tx, ledger.Mutation{Node: node, Resource: stream, Verb: hubv1.VerbSetState, State: hubv1.StateRunning, ConfigVersion: v1})
 		return err
 	})
+}
+
+// loseMove stops the server and moves a replica without a trace in the database, as if that were then
+// restored. The old node has not learned of the move, and the new one is cut off.
+func (c *cluster) loseMove(from, to *machine) {
+	c.stopServer()
+	c.after(50, "")
+	to.target = from.target
+	to.until = time.Now().Add(agentv1.LeaseDuration)
+	to.cut = true
 }
 
 func (c *cluster) wantStarts(n int) {
@@ -161,7 +173,48 @@ func TestOneReplica(t *testing.T) {
 			c.stopServer()
 			c.after(100, "")
 			c.restartServer()
-			c.after(3, "a1")
+			c.after(45, "")
+			c.expect("r", hubv1.RolloutCompleted, "whether node c holds a lease")
+			c.after(8, "a1")
+		},
+		"the backup shows the holder offline": func(c *cluster, a *machine) {
+			c.machines[2].cut = true
+			c.run(60)
+			c.loseMove(a, c.machines[2])
+			c.restartServer()
+			c.after(55, "a1")
+		},
+		"the backup lacks the holder's node": func(c *cluster, a *machine) {
+			c.machines = append(c.machines, &machine{name: "d"})
+			c.loseMove(a, c.machines[3])
+			c.update(lease.MarkRestored)
+			c.restartServer()
+			c.after(55, "a1")
+			// The next start is an ordinary one.
+			c.stopServer()
+			c.after(50, "")
+			c.restartServer()
+			c.after(16, "a1")
+		},
+		"server restart after the rollout is deleted": func(c *cluster, a *machine) {
+			c.deleteRollout()
+			c.run(5)
+			c.restartServer()
+			c.after(60, "a1")
+			c.wantStarts(1)
+			a.cut = true
+			c.deleteNode("a", true) // only the stored lease now shows the copy
+			c.restartServer()
+			c.create("r", v1, noSoak, replicas(1))
+			c.after(30, "a1")
+			c.after(25, "b1")
+		},
+		"start by hand on an unselected node": func(c *cluster, _ *machine) {
+			c.edit("r", selector("name=a"))
+			if _, refused := errors.AsType[*hub.NotPlacedError](c.startByHand("c")); !refused {
+				c.t.Error("the start was not refused")
+			}
+			c.after(5, "a1")
 		},
 		"completed job on a replaced machine": func(c *cluster, a *machine) {
 			a.completed = true
@@ -306,6 +359,32 @@ func TestReplicasCountOfflineCopiesWithoutLease(t *testing.T) {
 	})
 }
 
+func TestReplicasCountCopiesOnUnselectedNodes(t *testing.T) {
+	withCluster(t, "ab", selector("name=a"), func(c *cluster) {
+		c.edit("r", func(s *hubv1.RolloutSpec) { s.Selector, s.Replicas = "name=b", new(1) })
+		c.after(10, "a1")
+		c.expect("r", hubv1.RolloutCompleted, "freehold stop stream a/"+stream)
+		c.conditions("r", "Stalled")
+		c.machines[0].cut = true
+		c.declare("a", hubv1.StateStopped, v1)
+		c.after(60, "a1")
+		c.machines[0].cut = false
+		c.after(15, "b1")
+		c.conditions("r", "Ready")
+		if c.most != 1 {
+			c.t.Errorf("%d copies ran at once", c.most)
+		}
+
+		// The nodes of another rollout do not count, and can be changed by hand.
+		c.create("other", v1, noSoak, selector("name=a"))
+		c.after(15, "a1 b1")
+		c.declare("a", hubv1.StateStopped, v1)
+		c.must(c.startByHand("a"))
+		c.after(10, "a1 b1")
+		c.conditions("r", "Ready")
+	})
+}
+
 func TestRestartWaitsForMovingReplica(t *testing.T) {
 	withCluster(t, "abc", replicas(2), func(c *cluster) {
 		c.edit("r", func(s *hubv1.RolloutSpec) { s.Restarts, s.MaxUnavailable = 1, "1" })
@@ -357,12 +436,7 @@ func (c *cluster) disturb(random *rand.Rand, n int) {
 			func() { heal(m) },
 			func() { c.clone(m) },
 			func() { c.drain(m.name, random.IntN(2) == 0) },
-			func() {
-				// On a node that the rollout does not select, this would start an unrelated stream.
-				if get(c.fixture, hub.Rollouts, "r").Spec.Selector != "name!="+m.name {
-					_ = c.startByHand(m.name)
-				}
-			},
+			func() { _ = c.startByHand(m.name) },
 			func() { c.edit("r", selector("name!="+m.name)) },
 			func() { c.edit("r", version([]string{v1, v2}[random.IntN(2)])) },
 			func() {

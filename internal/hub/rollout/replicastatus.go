@@ -10,7 +10,10 @@ import (
 	"freehold.dev/freehold/internal/hub/lease"
 )
 
-const reasonReplicasUnavailable = "ReplicasUnavailable"
+const (
+	reasonReplicasUnavailable = "ReplicasUnavailable"
+	reasonUnmanagedCopy       = "UnmanagedCopy"
+)
 
 // replicaStatus returns where the replicas are, or nil if the rollout has none.
 func (d *decision) replicaStatus() *hubv1.RolloutReplicas {
@@ -83,6 +86,18 @@ func (d *decision) describeFormer(m *member) hubv1.ReplicaPlacement {
 	return p
 }
 
+// describeStray returns the reason and message for a copy of the stream that no rollout manages.
+func describeStray(m *member) (reason, message string) {
+	switch {
+	case m.desiresRun():
+		return reasonUnmanagedCopy, fmt.Sprintf("node %s is not selected, but runs the stream; make the selector match it, or run: freehold stop stream %s",
+			m.Name, m.Stream.Name)
+	case !m.online():
+		return reasonUnmanagedCopy, fmt.Sprintf("node %s is offline and may still run the stream; bring it back, or delete it with --force", m.Name)
+	}
+	return meta.ReasonReconciling, "waiting for the stream to stop on node " + m.Name
+}
+
 // backlogRemedy returns the next step toward delivering what a former replica has left.
 func (d *decision) backlogRemedy(m *member) string {
 	step := "raise spec.replicas"
@@ -125,6 +140,10 @@ func (d *decision) summarizeReplicas(n [numStates]int) (reason, message string) 
 		return "", ""
 	}
 	count := fmt.Sprintf("%d of %d replicas running", s.Running, s.Desired)
+	if len(d.placement.strays) > 0 {
+		reason, message = describeStray(d.placement.strays[0])
+		return reason, count + "; " + message
+	}
 	for _, p := range s.Placements {
 		onlyBacklog := p.State == hubv1.PlacementStopped && !p.Backlog.Empty()
 		if p.Message == "" || onlyBacklog {

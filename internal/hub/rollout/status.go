@@ -98,7 +98,7 @@ func (d *decision) summarize(n [numStates]int) (reason, message string, stalled 
 	case d.waiting != "":
 		return meta.ReasonReconciling, d.stage() + d.waiting, false
 	case replicaReason != "":
-		return replicaReason, replicaMessage, replicaReason == hubv1.ConditionBacklogLeft
+		return replicaReason, replicaMessage, replicaReason == hubv1.ConditionBacklogLeft || replicaReason == reasonUnmanagedCopy
 	case n[updating] > 0:
 		return meta.ReasonReconciling, d.stage() + fmt.Sprintf("waiting for %s to become healthy on %s", version, d.names(updating)), false
 	case d.awaitsVerdict():

@@ -77,6 +77,7 @@ const remedies = {
   Rollout: {
     Paused: ["Resume or cancel it.", "Open the rollout"],
     Halted: ["Fix the cause, or accept it if it is expected.", "Open the rollout"],
+    UnmanagedCopy: ["Stop the stream on that node, or make the selector match it.", "Open the rollout"],
     NoNodes: ["Label a node, or change the selector.", "Edit the rollout", "yaml"],
     "*": ["Correct the configuration, or fix the cause and retry.", "Edit the configuration", "config"],
   },
