@@ -99,6 +99,14 @@ func TestStreamNode(t *testing.T) {
 		return id, agent
 	}
 	_, agent := boot("web")
+	const undeliverable = `{input: {generate: {count: 3, interval: 1ms, mapping: 'root = 1'}}, buffer: {disk: {}},
+  output: {reject: refused}, shutdown_timeout: 2s}`
+	cli(undeliverable, "run", "stream", "web/orders", "-f", "-")
+	wait.Until(t, "the backlog protects the VM", func() (string, bool) {
+		status, body := p.call("DELETE", "/api/v1/virtual-machines/web?dryRun=true", "")
+		return string(body), status == http.StatusConflict && strings.Contains(string(body), "web/orders has 3 buffered messages")
+	})
+	cli("", "stop", "stream", "web/orders", "--wait")
 	agent.Terminate()
 
 	// The same disk now belongs to a VM that was restored from a snapshot.
@@ -113,7 +121,8 @@ func TestStreamNode(t *testing.T) {
 		t.Errorf("download from a server with another key: %v\n%s", err, out)
 	}
 
-	cli("", "delete", "vm", "web")
+	p.want(http.StatusConflict, "DELETE", "/api/v1/virtual-machines/web", "")
+	cli("", "delete", "vm", "web", "--force")
 	wait.Until(t, "node deleted", func() (string, bool) {
 		status, body := p.call("GET", "/api/v1/nodes/web", "")
 		return string(body), status == http.StatusNotFound

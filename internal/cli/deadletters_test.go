@@ -1,6 +1,8 @@
 package cli
 
 import (
+	"os"
+	"path/filepath"
 	"testing"
 	"time"
 
@@ -78,7 +80,30 @@ func TestDeletedStreamShowsItsBacklog(t *testing.T) {
 		<-time.After(time.Second)
 		has(t, watch.out.String(), "BufferStranded")
 		has(t, s.fails("describe", "stream", "local/orders"), "keeps 321 buffered messages")
-		has(t, s.fails("delete", "node", "local"), "local/orders has buffered messages")
+		has(t, s.fails("delete", "node", "local"), "local/orders has 321 buffered messages")
+		enroll := s.background("enroll", "node", "local")
+		enroll.exits(t, 0)
+		has(t, enroll.err.String(), "leaves 321 buffered messages")
 		s.ok("start", "stream", "local/orders")
+	})
+}
+
+func TestExportWithDeletedStreamApplies(t *testing.T) {
+	withNodes(t, func(t *testing.T, s *shell, local *testAgent) {
+		s.ok("run", "stream", "local/orders", "-f", "orders.yaml")
+		local.converge("orders")
+		j := s.background("delete", "stream", "local/orders")
+		local.report(hubv1.AttemptSucceeded, agentv1.StreamReport{StreamID: "orders", Conditions: []hubv1.StreamCondition{{Type: hubv1.ConditionDeadLetters}}})
+		j.exits(t, 0)
+		file := filepath.Join(t.TempDir(), "export.yaml")
+		export := func() { must(t, os.WriteFile(file, []byte(s.ok("get", "streams", "-o", "yaml")), 0o600)) }
+		export()
+		for _, verb := range []string{"apply", "diff", "delete"} {
+			want(t, s.ok(verb, "-f", file))
+		}
+		s.ok("run", "stream", "local/other", "-f", "orders.yaml")
+		export()
+		want(t, s.ok("apply", "-f", file), "stream/local/other unchanged")
+		has(t, s.fails("describe", "stream", "local/orders"), "it was deleted")
 	})
 }

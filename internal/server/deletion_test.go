@@ -14,6 +14,7 @@ import (
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	cloudv1 "freehold.dev/freehold/api/cloud"
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/cloud"
@@ -228,6 +229,24 @@ func TestNodeOfAVMIsDeletedOnlyByForce(t *testing.T) {
 	e.do(409, "DELETE", "virtual-machines/edge", "", "Node edge is protected")
 	protect("false")
 	e.do(202, "DELETE", "nodes/edge?force=true", "")
+}
+
+func TestVMWithABacklogIsDeletedOnlyByForce(t *testing.T) {
+	t.Parallel()
+	e := &estate{T: t, server: servertest.New(t)}
+	servertest.Put(t, e.server, atlas.VMs, "edge", func(vm *atlas.VM) {
+		vm.Spec.StreamNode = true
+		vm.Finalizers = []string{atlasv1.Finalizer}
+	})
+	e.do(201, "POST", "nodes", `{"node_id":"edge"}`)
+	for _, name := range []string{"edge/logs", "edge/orders"} {
+		servertest.Put(t, e.server, hub.Streams, name, func(s *hub.Stream) {
+			s.Status.Observed = &hubv1.Observed{State: hubv1.StateStopped, Conditions: []hubv1.StreamCondition{{Type: hubv1.ConditionDeadLetters}}}
+		})
+	}
+	e.do(409, "DELETE", "virtual-machines/edge", "", "stream edge/logs has", "stream edge/orders has")
+	e.do(200, "DELETE", "virtual-machines/edge?force=true&dryRun=true", "", "erased: stream edge/logs has")
+	e.do(200, "DELETE", "virtual-machines/edge?force=true", "")
 }
 
 func TestProtectedMachineKeepsItsVM(t *testing.T) {

@@ -1,6 +1,7 @@
 package server
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"os"
@@ -40,8 +41,8 @@ func (s *Server) buildStreamNodes() error {
 	return nodes.Add(s.controllers)
 }
 
-// admitStreamNodes makes d also validate spec.streamNode when a VM is created, and list the node
-// among the consequences of deleting its VM.
+// admitStreamNodes makes d also validate spec.streamNode when a VM is created, protect the node's
+// backlog, and list the node among the consequences of deleting its VM.
 // As a method, it would slow down the build; see [resource.Definition].
 func admitStreamNodes(s *Server, d *resource.Definition[atlasv1.VirtualMachineSpec, atlasv1.VirtualMachineStatus]) resource.Kind {
 	validate := d.Validate
@@ -50,6 +51,16 @@ func admitStreamNodes(s *Server, d *resource.Definition[atlasv1.VirtualMachineSp
 			return errs, err
 		}
 		return s.atlas.streamNodes.Admit(c.Tx, c.New)
+	}
+	d.DeleteFlags = map[string]string{resource.FlagForce: "Delete a stream node even if that erases buffered messages or dead letters."}
+	beforeDelete := d.BeforeDelete
+	d.BeforeDelete = func(ctx context.Context, c *resource.Change[atlasv1.VirtualMachineSpec, atlasv1.VirtualMachineStatus]) error {
+		if !c.Flags[resource.FlagForce] {
+			if err := s.checkNoBacklog(c.Tx, c.Old); err != nil {
+				return err
+			}
+		}
+		return beforeDelete(ctx, c)
 	}
 	cascade := d.Cascade
 	d.Cascade = func(r store.Reader, lost resource.Losses) ([]meta.Consequence, error) {
@@ -68,11 +79,38 @@ func admitStreamNodes(s *Server, d *resource.Definition[atlasv1.VirtualMachineSp
 			if err := checkNodeProtection(r, vm.Name); err != nil {
 				return nil, err
 			}
-			list = append(list, meta.Consequence{Effect: meta.EffectDelete, Kind: "Node", Name: vm.Name, Message: "its streams end without draining, and their buffers and dead letters are lost"})
+			backlog, err := s.possibleBacklog(r, vm.Name)
+			if err != nil {
+				return nil, err
+			}
+			message := "its streams end without draining"
+			if backlog != "" {
+				message += ", and their messages are erased: " + backlog
+			}
+			list = append(list, meta.Consequence{Effect: meta.EffectDelete, Kind: "Node", Name: vm.Name, Message: message})
 		}
 		return list, nil
 	}
 	return d
+}
+
+// checkNoBacklog returns a conflict if deleting vm could erase messages that its streams have acknowledged.
+func (s *Server) checkNoBacklog(r store.Reader, vm *atlas.VM) error {
+	if !vm.Spec.StreamNode || vm.Deleting() {
+		return nil
+	}
+	backlog, err := s.possibleBacklog(r, vm.Name)
+	if err != nil || backlog == "" {
+		return err
+	}
+	return rest.Conflict("deleting virtual machine %q could erase undelivered messages: %s; "+
+		"stop the streams and deliver or purge what remains, or force the deletion to discard it", vm.Name, backlog)
+}
+
+func (s *Server) possibleBacklog(r store.Reader, node string) (string, error) {
+	return hub.DescribeStreams(r, node, func(id string, stream *hub.Stream) string {
+		return hub.PossibleBacklog(stream, s.hub.presence.Backlog(node, id))
+	})
 }
 
 // checkNodeProtection returns a conflict if the named node exists, and it or one of its streams is protected.

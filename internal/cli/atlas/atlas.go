@@ -31,7 +31,7 @@ func Register(r *resource.Registry) (commands []*cobra.Command, actions map[stri
 	})
 	r.Extend("Image", resource.Hooks{Order: -3, DeleteAfterUsers: true, Wait: a.waitHook("Image")})
 	r.Extend("VirtualMachine", resource.Hooks{
-		Order: -2, HiddenFields: []string{"userData", "userDataBase64"}, Wait: a.waitHook("VirtualMachine"),
+		Order: -2, HiddenFields: []string{"userData", "userDataBase64"}, DeleteFlags: []string{"force"}, Wait: a.waitHook("VirtualMachine"),
 		Describe: a.describeRelated("spec.virtualMachine", "VMSnapshot", "Migration"),
 		References: map[string]string{
 			"Image": "{.image}", "AddressPool": "{.network.addressPool}", "ReservedAddress": "{.network.reservedAddress}",

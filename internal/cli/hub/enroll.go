@@ -33,6 +33,7 @@ func (a *app) enrollCommand() *cobra.Command {
 		Long: `Issue a new enrollment token for a registered node, for example after the host was replaced or the
 previous token expired. Using the token revokes the node's previous credentials.`,
 	}, "has a new enrollment token", func(ctx context.Context, h client.Hub, node string, ttl time.Duration) (*hubv1.NodeEnrollment, error) {
+		a.warnOfBacklog(ctx, h, node)
 		return h.RenewEnrollment(ctx, node, ttl, client.MutationOptions{})
 	})
 }

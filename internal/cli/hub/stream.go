@@ -64,7 +64,7 @@ func (a *app) streamKind() *resource.Kind {
 		},
 		Hooks: resource.Hooks{
 			AlwaysQualified: true, HiddenFields: []string{"config"}, DeleteFlags: []string{"if-generation", "idempotency-key"},
-			Normalize: normalizeStream, Describe: a.describeStream,
+			ListsDeleted: true, Normalize: normalizeStream, Describe: a.describeStream,
 		},
 		ListsAcrossParents: true,
 		Type:               reflect.TypeFor[meta.Resource[streamSpec, streamStatus]](),

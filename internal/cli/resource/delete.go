@@ -65,7 +65,7 @@ server erases the cluster's secrets, so first run "freehold talosconfig NAME --t
 	files := r.filenameFlag(cmd)
 	selected := selectionFlags(cmd)
 	cmd.Flags().BoolVar(&d.options.ScaleDown, "scale-down", false, "for machines: reduce the node group's count instead of replacing the machine")
-	cmd.Flags().BoolVar(&d.options.Force, "force", false, "for machines, nodes and hosts: do not wait for them to respond (requires the admin role)")
+	cmd.Flags().BoolVar(&d.options.Force, "force", false, "for machines, nodes and hosts: do not wait for them to respond; for VMs: discard their streams' messages (requires the admin role)")
 	cmd.Flags().BoolVar(&d.options.KeepCluster, "keep-cluster", false,
 		"for tenants: leave the cluster running; download a talosconfig first (requires the admin role)")
 	cmd.Flags().BoolVar(&d.ignoreNotFound, "ignore-not-found", false, "succeed if a resource does not exist")

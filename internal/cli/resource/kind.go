@@ -55,6 +55,9 @@ type Hooks struct {
 	DeleteAfterUsers bool
 	// AlwaysQualified prints names as PARENT/NAME even if the user selected the parent.
 	AlwaysQualified bool
+	// ListsDeleted means that get can print deleted objects, which no longer have a valid spec. Commands
+	// that read manifests skip them.
+	ListsDeleted bool
 
 	// Prepare adapts the kind to the current user, before a command that names it.
 	Prepare func(context.Context, *client.Client, *Kind) error

@@ -33,6 +33,7 @@ type manifest struct {
 	source              string             // "prod.yaml, document 2 (tenant/prod)"
 	labels, annotations map[string]*string // a nil value removes the key
 	spec                json.RawMessage
+	deleted             bool // see [Hooks.ListsDeleted]
 }
 
 // manifestDocument is the file format. Fields that the server owns are accepted and ignored.
@@ -78,6 +79,12 @@ func (r *Registry) readManifests(ctx context.Context, paths []string) ([]*manife
 	if len(all) == 0 {
 		return nil, fmt.Errorf("%s: no resources found", strings.Join(paths, ", "))
 	}
+	all = slices.DeleteFunc(all, func(m *manifest) bool {
+		if m.deleted {
+			r.Notef("Skipping %s, which has metadata.deletionTimestamp.\n", m.source)
+		}
+		return m.deleted
+	})
 	seen := map[Target]string{}
 	for _, m := range all {
 		if first, ok := seen[m.Target]; ok && m.Name != "" {
@@ -270,6 +277,7 @@ func (r *Registry) parseObject(ctx context.Context, source string, top map[strin
 		return nil, err
 	}
 	m.Name = doc.Metadata.Name
+	m.deleted = k.ListsDeleted && doc.Metadata.DeletionTimestamp != nil
 	m.labels = doc.Metadata.Labels
 	m.annotations = doc.Metadata.Annotations
 	if top["spec"] != nil {

@@ -204,16 +204,12 @@ func (m *mutation) askNode(ctx context.Context, in *StreamPath, r agentv1.Reques
 // checkNoBacklog returns a conflict if the node is known to store messages, which would be out of reach
 // once it is deleted.
 func (s *service) checkNoBacklog(r store.Reader, node string) error {
-	streams, _, err := hub.Streams.List(r, store.Query{Prefix: hubv1.StreamName(node, "")})
-	if err != nil {
-		return fmt.Errorf("list the streams of node %s: %w", node, err)
+	backlog, err := hub.DescribeStreams(r, node, func(id string, st *hub.Stream) string {
+		live, _ := s.Live.Metrics(node, id)
+		return hub.KnownBacklog(st, &live.Counters.Backlog)
+	})
+	if err != nil || backlog == "" {
+		return err
 	}
-	for _, st := range streams {
-		live, _ := s.Live.Metrics(splitStream(st.Name))
-		if st.Status.Observed.HoldsMessages() || !live.Counters.Backlog.Empty() {
-			return rest.Conflict("stream %s has buffered messages or dead letters; deliver or purge them, "+
-				"or force the deletion, which leaves them on the machine", st.Name)
-		}
-	}
-	return nil
+	return rest.Conflict("%s; deliver or purge them, or force the deletion, which leaves them on the machine", backlog)
 }

@@ -277,6 +277,14 @@ export const vmViews = {
         spec.streamNode ? " Its node and streams are deleted without being drained." : "",
       ],
       confirm: target.name,
+      fields: [
+        {
+          name: "force",
+          type: "checkbox",
+          label: "Discard its streams' buffered messages and dead letters",
+          when: () => Boolean(spec.streamNode) && can("admin"),
+        },
+      ],
     }),
   },
   VMSnapshot: {
