@@ -161,6 +161,8 @@ type Command struct {
 	ExpiresInMS int64 `json:"expires_in_ms"`
 	// Completed means that the config version is a job that has already run to its end.
 	Completed bool `json:"completed,omitempty"`
+	// RolledBackFrom is the version that the latest rollback replaced. The node must not fall back to it.
+	RolledBackFrom string `json:"rolled_back_from,omitempty"`
 }
 
 // Request asks the node to read or change data that the hub does not store. The node may respond by posting a

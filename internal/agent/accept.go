@@ -94,7 +94,7 @@ func (b *batch) add(cmd *agentv1.Command) *hubv1.Failure {
 	}
 	target := Target{
 		Generation: cmd.Generation, State: cmd.State, ConfigVersion: cmd.ConfigVersion, Digest: cmd.Digest,
-		ActionID: cmd.ActionID, Leased: cmd.Leased, AcceptedAt: b.core.config.Now().UTC(),
+		ActionID: cmd.ActionID, Leased: cmd.Leased, RolledBackFrom: cmd.RolledBackFrom, AcceptedAt: b.core.config.Now().UTC(),
 	}
 	known := &s.rec.Target
 	switch {
@@ -115,6 +115,9 @@ func (b *batch) add(cmd *agentv1.Command) *hubv1.Failure {
 	if target.Generation > known.Generation {
 		s.rec.Target = target
 		s.exits = 0
+		if s.rec.rolledBack(s.rec.Healthy) {
+			s.rec.Healthy = nil
+		}
 		if target.ActionID != "" || !s.rec.Crashes.Target.sameVersion(&target) {
 			s.rec.Crashes = Crashes{} // the operator may have fixed the cause
 		}

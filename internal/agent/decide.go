@@ -130,6 +130,8 @@ func (s *decisionInput) decideRunning() stepKind {
 	restartDue := isTarget && s.rec.actionDue()
 	replace := restartDue || s.leaseChanged || !s.goal.sameVersion(&s.run.target)
 	switch {
+	case replace && s.rec.completed(s.goal):
+		return stepReplace // no run follows, so there is nothing to check
 	case replace && isTarget && !s.checked:
 		return stepCheck
 	case replace:

@@ -91,7 +91,8 @@ func (c *Core) Completed(ctx context.Context, id, token string, final hubv1.Metr
 	c.updateRun(ctx, id, token, func(s *stream) {
 		run := s.run
 		c.handleExit(s, nil)
-		if run.phase == stopping {
+		// After a rollback to a completed job, recording this completion would replace that one.
+		if run.phase == stopping || s.rec.completed(&s.rec.Target) {
 			return
 		}
 		s.runSucceeded(run)

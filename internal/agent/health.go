@@ -138,6 +138,8 @@ func (s *stream) proveRun() {
 // prove records that t's version is healthy, which makes it the fallback.
 func (s *stream) prove(t Target) {
 	switch r := &s.rec; {
+	case r.rolledBack(&t):
+		return
 	case r.isHealthy(&t):
 	case r.Prior != nil && r.Prior.sameVersion(&t):
 		r.Prior = nil // never return to a version that was rolled back

@@ -20,6 +20,8 @@ type Target struct {
 	AcceptedAt time.Time `json:"accepted_at"`
 	// Leased means that the stream is a replica. That also applies to a version that it falls back to.
 	Leased bool `json:"leased,omitempty"`
+	// RolledBackFrom is a version that must not be the fallback, however healthy it looks.
+	RolledBackFrom string `json:"rolled_back_from,omitempty"`
 }
 
 func (t *Target) sameVersion(o *Target) bool {
@@ -148,6 +150,11 @@ func (r *Record) completed(t *Target) bool {
 }
 
 func (r *Record) isHealthy(t *Target) bool { return r.Healthy != nil && r.Healthy.sameVersion(t) }
+
+// rolledBack reports whether t, which may be nil, has the version that the latest rollback replaced.
+func (r *Record) rolledBack(t *Target) bool {
+	return t != nil && t.ConfigVersion == r.Target.RolledBackFrom
+}
 
 // canFallBack reports whether t's version is unproved and there is a healthy one to return to.
 func (r *Record) canFallBack(t *Target) bool { return r.Healthy != nil && !r.Healthy.sameVersion(t) }

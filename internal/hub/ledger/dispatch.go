@@ -38,7 +38,9 @@ func (l *Ledger) Dispatch(tx store.Tx, node string, boot hub.Boot, limit int) (c
 			return nil, false, err
 		}
 		c := command(&o.Status, nt.now)
-		c.Completed = s != nil && s.Spec.Job.Completed
+		if s != nil {
+			c.Completed, c.RolledBackFrom = s.Spec.Job.Completed, s.Spec.RolledBackFrom
+		}
 		commands = append(commands, c)
 	}
 	return commands, fullRequired, nt.save(tx)
