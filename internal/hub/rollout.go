@@ -33,7 +33,7 @@ type Claim struct {
 	// LateCanary means that the node got a completed revision that had proved little, so that harm to
 	// the node keeps the revision from other late nodes.
 	LateCanary bool `json:"late_canary,omitempty"`
-	// Tolerated means that the new run has had an outage within the tolerance.
+	// Tolerated means that the new run has had an outage within the tolerance, or that its producers paused.
 	Tolerated bool `json:"tolerated,omitempty"`
 	// Boot is the node's boot counter at the time At.
 	Boot int64 `json:"boot,omitempty"`

@@ -20,6 +20,8 @@ type Traffic struct {
 	Completed bool
 	// Run holds the totals of the latest run.
 	Run hubv1.FlowFigures
+	// InFlight is the number of messages that the run is processing, batching or writing.
+	InFlight int64
 	// QuietSeconds is how long the run is known to have received nothing.
 	QuietSeconds float64
 	// LastError is the latest error of one of its components, if any.

@@ -67,6 +67,7 @@ func (t *traffic) record(s *agentv1.StreamReport, now time.Time) {
 		before = hubv1.FlowFigures{}
 	}
 	t.latest.Counted, t.latest.Run = true, run
+	t.latest.InFlight = min(m.Flow.InFlight, maxFlowValue)
 	t.restarts = m.Restarts
 	t.latest.QuietSeconds = min(run.Seconds, t.latest.QuietSeconds+run.Seconds-before.Seconds)
 	if run.Received > before.Received {

@@ -81,15 +81,18 @@ func (d *decision) compare(m *member) {
 		next.Message = "waiting for the first messages to finish after the outage"
 	case current && m.Traffic.Counted:
 		in := comparison{RolloutAnalysis: d.Spec.Analysis, before: c.Previous.Traffic, after: m.trialFigures(), final: m.Traffic.Completed}
-		in.quietSeconds = m.Traffic.QuietSeconds
+		in.quietSeconds, in.inFlight = m.Traffic.QuietSeconds, m.Traffic.InFlight
 		if dropAccepted {
 			in.MinThroughputPercent = new(0)
 		}
 		if dropAccepted || c.Previous.Outage {
 			in.before.ReceivedPerSecond = 0
 		}
+		c.Tolerated = c.Tolerated || (in.starved() && d.producersPaused(m))
+		in.interrupted = c.Tolerated
 		next.After = in.after
 		next.Verdict, next.Message = in.verdict()
+		m.starved, m.discards = in.starved(), in.discards()
 		if next.Verdict == hubv1.VerdictErrorsIncreased && m.Traffic.LastError != "" {
 			next.Message += "; " + m.Traffic.LastError
 		}
@@ -112,6 +115,26 @@ func (d *decision) compare(m *member) {
 	default:
 		d.after = reconcile.Sooner(d.after, agentv1.HeartbeatInterval)
 	}
+}
+
+// producersPaused reports whether the nodes that wait for their update have lost their traffic along with
+// the canary. Nodes that were quiet long before its update do not count.
+func (d *decision) producersPaused(canary *member) bool {
+	usualGap := canary.step.Claim.Previous.Traffic.GapSeconds
+	var paused bool
+	for _, m := range d.members {
+		t := &m.Traffic
+		waits := m.online() && m.desiresRun() && !m.desires(canary.step.Claim.ConfigVersion)
+		if !waits || t.Usual.Received == 0 || t.QuietSeconds > canary.Traffic.Run.Seconds+warmUpSeconds {
+			continue
+		}
+		missed := (t.QuietSeconds - usualGap) * float64(t.Usual.Received) / max(t.Usual.Seconds, 1)
+		if missed < fewestExpected {
+			return false
+		}
+		paused = true
+	}
+	return paused
 }
 
 // excused reports whether the node has a problem that does not fail it by itself, because the

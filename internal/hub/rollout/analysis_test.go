@@ -22,6 +22,8 @@ func TestVerdict(t *testing.T) {
 	dirty := hub.TrafficProfile{FlowFigures: figures(600, 5400, 0, 600)}
 	sparse := hub.TrafficProfile{FlowFigures: figures(600, 20, 0, 0), GapSeconds: 60}
 	bursty := hub.TrafficProfile{FlowFigures: clean.FlowFigures, GapSeconds: 60}
+	merging := clean
+	merging.Received *= 10
 	idle := clean
 	idle.ReceivedPerSecond = 0
 	for want, cases := range map[hubv1.Verdict]map[string]comparison{
@@ -40,6 +42,9 @@ func TestVerdict(t *testing.T) {
 			"between bursts":  {before: bursty, after: figures(70, 0, 0, 0)},
 			"perhaps dirtier": {before: dirty, after: figures(20, 170, 0, 30)},
 			"filling a batch": {before: clean, after: hubv1.FlowFigures{Seconds: 60, Received: 600}},
+			"a late start":    {before: clean, after: figures(20, 30, 0, 0)},
+			"buffered":        {before: clean, after: hubv1.FlowFigures{Seconds: 10, Received: 100, Filtered: 50}},
+			"batched backlog": {before: clean, after: figures(10, 0, 500, 0), inFlight: 500},
 			"first failures":  {after: figures(4, 38, 0, 2)},
 		},
 		hubv1.VerdictInconclusive: {
@@ -58,7 +63,8 @@ func TestVerdict(t *testing.T) {
 		},
 		hubv1.VerdictThroughputDropped: {
 			"no input":         {before: clean, after: figures(20, 0, 0, 0)},
-			"a tenth":          {before: clean, after: figures(30, 30, 0, 0)},
+			"a tenth":          {before: clean, after: figures(40, 40, 0, 0)},
+			"merged, filtered": {before: merging, after: hubv1.FlowFigures{Seconds: 2, Received: 200, Filtered: 20}},
 			"missed bursts":    {before: bursty, after: figures(120, 0, 0, 0)},
 			"all filtered":     {before: clean, after: figures(2, 0, 20, 0)},
 			"sparse, filtered": {before: sparse, after: figures(180, 0, 6, 0)},
@@ -76,6 +82,8 @@ func TestVerdict(t *testing.T) {
 // load is what a version does in each period of five seconds.
 type load struct {
 	delivered, filtered, failed int64
+	// batched messages stay in flight until a period delivers any.
+	batched int64
 	// outage means that the stream has a disk buffer and its sink is down.
 	outage bool
 	// handled means that the failed messages become dead letters.
@@ -105,7 +113,12 @@ func (fx *fixture) flow(d time.Duration, loads loads) {
 			a.flow.Delivered += l.delivered
 			a.flow.Filtered += l.filtered
 			a.flow.Failed += l.failed
-			a.flow.Received = a.flow.Finished()
+			a.flow.InFlight += l.batched
+			if l.delivered > 0 {
+				a.flow.Delivered += a.flow.InFlight
+				a.flow.InFlight = 0
+			}
+			a.flow.Received = a.flow.Finished() + a.flow.InFlight
 			s := agentv1.StreamReport{
 				StreamID: stream, State: a.command.State, Generation: a.command.Generation, ConfigVersion: a.command.ConfigVersion,
 				CompletedActions: strings.Fields(a.command.ActionID),

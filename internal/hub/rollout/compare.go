@@ -38,6 +38,10 @@ type comparison struct {
 	after  hubv1.FlowFigures
 	// quietSeconds is how long the new run has received nothing.
 	quietSeconds float64
+	// inFlight is how many messages it is processing, batching or writing.
+	inFlight int64
+	// interrupted means that its input has paused for a reason other than the version.
+	interrupted bool
 	// final means that the new run was a job and has completed.
 	final bool
 }
@@ -48,10 +52,7 @@ func (c *comparison) verdict() (hubv1.Verdict, string) {
 		return hubv1.VerdictErrorsIncreased, fmt.Sprintf("%d of %d messages failed (%.3g%%), compared with %d of %d (%.3g%%) before",
 			c.after.Failed, c.after.Finished(), 100*failedShare(c.after), c.before.Failed, c.before.Finished(), 100*failedShare(c.before.FlowFigures))
 	}
-	warm := c.after.Seconds >= warmUpSeconds || c.expired()
-	expectedIn := c.before.ReceivedPerSecond * c.after.Seconds
-	fewReceived := !c.final && c.tooFew(c.after.Received, expectedIn)
-	if fewReceived && warm && expectedIn >= fewestExpected && c.after.Seconds >= 2*c.before.GapSeconds {
+	if c.starved() {
 		return hubv1.VerdictThroughputDropped, fmt.Sprintf("it receives %.2f messages per second, compared with %.2f before",
 			c.after.ReceivedPerSecond, c.before.ReceivedPerSecond)
 	}
@@ -62,18 +63,20 @@ func (c *comparison) verdict() (hubv1.Verdict, string) {
 	expectedOut := float64(handled) * share(c.before.Delivered, c.before.Finished())
 	fewDelivered := c.tooFew(c.after.Delivered, expectedOut)
 	noneDelivered := c.expired() && c.after.Delivered == 0 && expectedOut >= fewestMessages
-	if fewDelivered && (expectedOut >= fewestExpected || noneDelivered) {
+	enoughExpected := expectedOut >= fewestExpected || noneDelivered
+	if fewDelivered && enoughExpected && (c.discards() || c.expired()) {
 		return hubv1.VerdictThroughputDropped, fmt.Sprintf("it delivered %d of %d messages, compared with %d of %d before",
 			c.after.Delivered, handled, c.before.Delivered, c.before.Finished())
 	}
 
+	warm := c.after.Seconds >= warmUpSeconds || c.expired()
 	hasBaseline := c.before.Finished() > 0
 	moreErrors := c.excessFailures() > errorDrift*failedShare(c.before.FlowFigures)*float64(c.after.Finished())
 	unreported := c.after.Failed > 0 && !warm // the node may yet report the failures as uncaught
 	// The totals of a run look normal for a while if it has received a backlog and nothing since.
 	missed := c.before.ReceivedPerSecond * (c.quietSeconds - c.before.GapSeconds)
 	driedUp := !c.final && missed >= fewestExpected && c.tooFew(0, missed)
-	doubtful := driedUp || fewReceived || fewDelivered || moreErrors || unreported
+	doubtful := driedUp || c.fewReceived() || fewDelivered || moreErrors || unreported
 	switch {
 	case !hasBaseline && (warm || !moreErrors):
 		return hubv1.VerdictInconclusive, "there are no earlier messages to compare with"
@@ -85,6 +88,32 @@ func (c *comparison) verdict() (hubv1.Verdict, string) {
 		return hubv1.VerdictInconclusive, "too few messages arrived in time"
 	}
 	return hubv1.VerdictPending, "waiting for more messages"
+}
+
+func (c *comparison) expectedIn() float64 { return c.before.ReceivedPerSecond * c.after.Seconds }
+
+func (c *comparison) fewReceived() bool {
+	return !c.final && c.tooFew(c.after.Received, c.expectedIn())
+}
+
+// starved reports whether the new run has received too little for longer than its start or a pause explains.
+func (c *comparison) starved() bool {
+	wait := float64(warmUpSeconds)
+	if c.after.Received > 0 {
+		wait *= 2 // the input works, but may have started late or have an outage that is not reported yet
+	}
+	waited := (c.after.Seconds >= wait && !c.interrupted) || c.expired()
+	return c.fewReceived() && waited && c.expectedIn() >= fewestExpected && c.after.Seconds >= 2*c.before.GapSeconds
+}
+
+// discards reports whether the new run would deliver too little even if it delivered every message that
+// it still holds. A filtered message finishes at once, while the others may wait in a batch or a buffer.
+func (c *comparison) discards() bool {
+	// An input that merges messages finishes fewer than it receives.
+	due := float64(c.after.Received) * min(1, share(c.before.Finished(), c.before.Received))
+	held := max(0, c.inFlight, int64(due)-c.after.Finished())
+	expected := float64(c.after.Finished()+held) * share(c.before.Delivered, c.before.Finished())
+	return c.tooFew(c.after.Delivered+held, expected)
 }
 
 func maxWaitSeconds(a hubv1.RolloutAnalysis) int {

@@ -154,6 +154,8 @@ type member struct {
 	cause *hubv1.RolloutProblem
 	// comparison is the zero value if the node's messages are not compared.
 	comparison hubv1.RolloutComparison
+	// starved and discards mean that the current run receives too little, or drops too much of it.
+	starved, discards bool
 	// move says what the move of the node's replica waits for.
 	move string
 }
@@ -202,7 +204,7 @@ func newDecision(r *hub.Rollout, clock Clock) *decision {
 func (d *decision) decide() {
 	s := &d.status
 	d.observeRequests()
-	s.Halt = nil
+	s.Halt = s.Reverted
 	s.Wave, s.Waves = 0, 0
 	for _, m := range d.members {
 		if m.diverged() {

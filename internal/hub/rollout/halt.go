@@ -142,7 +142,8 @@ func (d *decision) mayRecover(m *member, f *hubv1.RolloutProblem) bool {
 	c := m.Stream.Status.Convergence
 	transient := c.State == hubv1.ConvergenceDegraded && f.Reason != hubv1.CodeCrashLoop && f.Reason != hubv1.CodeOutOfMemory
 	worked := m.step.Claim.Passed || (f.Reason == hubv1.CodeDisconnected && d.soaksAfterCanary(m))
-	return transient && worked && d.underWay(m) && !d.reached(latest(c.Since, d.Started).Add(d.tolerance()))
+	judged := d.underWay(m) || d.onTrial(m)
+	return transient && worked && judged && !d.reached(latest(c.Since, d.Started).Add(d.tolerance()))
 }
 
 // soaksAfterCanary reports whether the node's update has proved healthy there and passed elsewhere. That
@@ -169,6 +170,11 @@ func (d *decision) describeHalt() string {
 	halt := d.status.Halt
 	var remedy string
 	switch {
+	case halt == d.status.Reverted && d.status.Failure != nil: // a retry would repeat the version that failed
+		remedy = reverted + "; roll out a corrected config: freehold rollout start "
+		if halt.Acceptable() {
+			remedy = reverted + "; correct the config or, if this is intended: freehold rollout accept "
+		}
 	case halt == d.status.Reverted && halt.Acceptable():
 		remedy = fmt.Sprintf(`%s; correct the config, try it again with "freehold rollout retry %s" or, if this is intended: freehold rollout accept `, reverted, d.Name)
 	case halt == d.status.Reverted:

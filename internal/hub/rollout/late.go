@@ -57,7 +57,7 @@ func (d *decision) holdCatchUp() bool {
 		case !othersWait && m.state == halted && !m.online():
 			m.state, m.cause = offline, nil // there is no node to protect
 		}
-		if othersWait || m.state == halted {
+		if othersWait || m.state == halted || m.state == recovering {
 			canaries = append(canaries, m)
 		}
 		compared = compared || (c.Passed && c.Previous.Traffic.ReceivedPerSecond > 0)

@@ -40,17 +40,23 @@ func (m *member) revertible() bool {
 	if c == nil || c.Restarted || !m.changed() {
 		return false
 	}
-	return c.Previous.State == hubv1.StateRunning && !c.Previous.Completed
+	// During an outage, the earlier version at least kept its messages on disk.
+	repaired := c.Previous.Unhealthy && !c.Previous.Outage && m.Traffic.Run.Delivered > 0
+	return c.Previous.State == hubv1.StateRunning && !c.Previous.Completed && !repaired
 }
 
 // harmed reports whether the node's messages speak against the new version, and no rollback will follow.
 func (d *decision) harmed(m *member) bool {
 	c := m.step.Claim
 	switch {
-	case m.state == halted && c.Tolerated && !d.reached(m.Stream.Status.Convergence.Since.Add(d.maxWait())):
-		return false // its average rate needs time to recover from the outage
+	case m.state == halted && m.cause.Reason == string(hubv1.VerdictThroughputDropped):
+		// The average rate needs time to recover from an outage.
+		mayCatchUp := c.Tolerated && !d.reached(m.Stream.Status.Convergence.Since.Add(d.maxWait()))
+		// The server may have stopped between storing the status and changing the node.
+		announced := d.status.Reverted != nil && d.status.Reverted.Node == m.Name
+		return announced || m.discards || (m.starved && !mayCatchUp)
 	case m.state == halted:
-		return m.cause.Reason == string(hubv1.VerdictThroughputDropped) || m.cause.Reason == hubv1.ReasonNoBaseline
+		return m.cause.Reason == hubv1.ReasonNoBaseline
 	case m.state != failed || !c.LateCanary || !d.onTrial(m):
 		return false
 	}

@@ -30,6 +30,9 @@ func TestRevertedCanary(t *testing.T) {
 				fx.flow(15*time.Second, l)
 				fx.expect("r", hubv1.RolloutProgressing, "halted at node a", "earlier version")
 				fx.desired("111")
+				if got := fx.agent("a").command.RolledBackFrom; got != v2 {
+					t.Errorf("the command rolls back from %q, want %s", got, v2)
+				}
 
 				fx.edit("r", c.edit)
 				fx.flow(45*time.Second, l)
@@ -50,13 +53,13 @@ func TestRevertFollowsCrashAfterStatusWrite(t *testing.T) {
 		fx.edit("r", state(hubv1.RolloutStatePaused))
 		fx.flow(15*time.Second, l)
 		fx.stop()
-		fx.edit("r", state(hubv1.RolloutStateRunning))
 		fx.startLimited(1)
 		fx.flow(5*time.Second, l)
+		fx.edit("r", state(hubv1.RolloutStateRunning))
 		fx.expect("r", hubv1.RolloutProgressing, "earlier version")
 		fx.desired("211")
 		fx.restartServer()
-		fx.flow(5*time.Second, l)
+		fx.pass(time.Second)
 		fx.desired("111")
 	})
 }
@@ -65,6 +68,8 @@ func TestRevertible(t *testing.T) {
 	running := hub.Baseline{State: hubv1.StateRunning, ConfigVersion: v1}
 	job := running
 	job.Completed = true
+	broken := running
+	broken.Unhealthy = true
 	for name, c := range map[string]struct {
 		claim hub.Claim
 		want  bool
@@ -73,9 +78,10 @@ func TestRevertible(t *testing.T) {
 		"adopted":       {hub.Claim{ConfigVersion: v1, Previous: running}, false},
 		"restarted":     {hub.Claim{ConfigVersion: v1, Previous: running, Restarted: true}, false},
 		"first version": {hub.Claim{ConfigVersion: v1, Previous: hub.Baseline{State: hubv1.StateAbsent}}, false},
+		"repaired":      {hub.Claim{ConfigVersion: v2, Previous: broken}, false},
 		"completed job": {hub.Claim{ConfigVersion: v2, Previous: job}, false},
 	} {
-		m := member{step: Step{Claim: &c.claim}}
+		m := member{Node: &Node{Traffic: hub.Traffic{Run: figures(30, 90, 0, 10)}}, step: Step{Claim: &c.claim}}
 		if got := m.revertible(); got != c.want {
 			t.Errorf("%s: revertible = %t", name, got)
 		}
@@ -95,5 +101,70 @@ func TestToleratedOutageRevertsNothing(t *testing.T) {
 		fx.flow(time.Minute, l)
 		fx.conditions("r", "Ready")
 		fx.generations("222")
+	})
+}
+
+func TestDelayedMessagesRevertNothing(t *testing.T) {
+	usual := load{delivered: 20, filtered: 20}
+	l := loads{v1: usual, v2: usual}
+	for name, c := range map[string]struct {
+		meanwhile loads
+		maxWait   int
+		message   string
+	}{
+		"a long batch":        {loads{v1: usual, v2: {batched: 20, filtered: 20}}, 30, "halted at node a"},
+		"the producers pause": {nil, 180, "enough messages"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withTraffic(t, l, func(fx *fixture) {
+				fx.edit("r", func(s *hubv1.RolloutSpec) { s.ConfigVersion, s.Analysis.MaxWaitSeconds = v2, c.maxWait })
+				fx.flow(45*time.Second, c.meanwhile)
+				fx.expect("r", hubv1.RolloutProgressing, c.message)
+				fx.flow(45*time.Second, l)
+				fx.conditions("r", "Ready")
+				fx.generations("222")
+			})
+		})
+	}
+}
+
+// withLateNodes runs test after v2 has completed on node a, which is the only one that is selected.
+func withLateNodes(t *testing.T, test func(*fixture, loads)) {
+	l := loads{v1: {delivered: 20}, v2: {delivered: 20}, v3: {failed: 20}}
+	withTraffic(t, l, func(fx *fixture) {
+		fx.edit("r", func(s *hubv1.RolloutSpec) { s.ConfigVersion, s.Selector, s.ToleranceSeconds = v2, "name=a", new(40) })
+		fx.flow(35*time.Second, l)
+		fx.conditions("r", "Ready")
+		test(fx, l)
+	})
+}
+
+func TestLateCanaryToleratesShortOutage(t *testing.T) {
+	for generations, later := range map[string]load{"222": {delivered: 20}, "232": {outage: true}} {
+		withLateNodes(t, func(fx *fixture, l loads) {
+			fx.edit("r", selector(""))
+			fx.flow(10*time.Second, l)
+			l["b"+v2] = load{outage: true}
+			fx.flow(30*time.Second, l)
+			fx.expect("r", hubv1.RolloutCompleted, "recovery of node b")
+			l["b"+v2] = later
+			fx.flow(30*time.Second, l)
+			fx.generations(generations)
+		})
+	}
+}
+
+func TestLateCanaryAfterRollback(t *testing.T) {
+	withLateNodes(t, func(fx *fixture, l loads) {
+		fx.edit("r", version(v3))
+		fx.flow(20*time.Second, l)
+		l["b"+v2] = load{filtered: 20}
+		fx.edit("r", selector(""))
+		fx.flow(30*time.Second, l)
+		fx.expect("r", hubv1.RolloutRolledBack, "cfg-2 has halted at node b", "rollout accept r")
+		fx.desired("212")
+		fx.edit("r", accept)
+		fx.flow(30*time.Second, l)
+		fx.desired("222")
 	})
 }

@@ -92,7 +92,7 @@ func (d *decision) summarize(n [numStates]int) (reason, message string, stalled 
 	case s.Phase == hubv1.RolloutRollingBack:
 		return "RollingBack", fmt.Sprintf("rolling back %s, which failed on %s", version, describe([]hubv1.RolloutProblem{*s.Failure})), false
 	case s.Phase == hubv1.RolloutRolledBack:
-		return "RolledBack", fmt.Sprintf("rolled back %s, which failed on %s", version, describe([]hubv1.RolloutProblem{*s.Failure})) + d.deadLetterAdvice(), true
+		return "RolledBack", d.describeRollback(), true
 	case s.Halt != nil:
 		return "Halted", d.describeHalt(), true
 	case d.waiting != "":
@@ -119,6 +119,17 @@ func (d *decision) summarize(n [numStates]int) (reason, message string, stalled 
 		return "Overridden", describe(d.causes(overridden)), true
 	}
 	return "NoNodes", fmt.Sprintf("waiting for a node that matches the selector %q", d.Spec.Selector), false
+}
+
+// describeRollback says why the current revision was rolled back, and what keeps the stable one from late nodes.
+func (d *decision) describeRollback() string {
+	s := &d.status
+	message := fmt.Sprintf("rolled back %s, which failed on %s", s.Current.ConfigVersion, describe([]hubv1.RolloutProblem{*s.Failure}))
+	message += d.deadLetterAdvice()
+	if s.Reverted != nil {
+		message += fmt.Sprintf("; %s has %s", s.Stable.ConfigVersion, d.describeHalt())
+	}
+	return message
 }
 
 // deadLetterAdvice returns the suffix of a message that points to dead letters, if there are any. It

@@ -25,7 +25,8 @@ func (d *decision) progress() {
 				m.state, m.cause = halted, m.problem(hubv1.ReasonOutage, m.cause.Message)
 				continue
 			}
-			s.Failure, s.Reverted = m.cause, nil
+			s.Failure = m.cause
+			s.Halt, s.Reverted = nil, nil
 			d.rollBack()
 			return
 		}
