@@ -6,7 +6,7 @@ import "fmt"
 func (s *Store) LastEntry() (int64, error) { return s.lastID("buffer") }
 
 // PurgeBuffer deletes entries from the buffer, and then forgets all external buffers, whose files it
-// leaves alone. It returns the number of messages given up, even with an error. The stream must not run.
+// leaves alone. It returns the number of discarded messages, even with an error. The stream must not run.
 func (s *Store) PurgeBuffer(sel Selection) (int64, error) {
 	before, err := s.Backlog()
 	if err != nil {

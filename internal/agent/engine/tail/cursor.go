@@ -24,7 +24,7 @@ type cursor struct {
 	file source
 	// info describes the latest file. It is nil if this process has not had the content open.
 	info os.FileInfo
-	// gone means that the search for the content has been given up.
+	// gone means that the content was not found and is no longer searched for.
 	gone bool
 	// buffer holds the bytes from Offset on.
 	buffer []byte
@@ -187,7 +187,7 @@ func (c *cursor) skipCompleteLines() error {
 	return nil
 }
 
-// forgetAfter gives up the lines beyond offset that have yet to be read, and returns their size.
+// forgetAfter discards the lines beyond offset that have yet to be read, and returns their size.
 func (c *cursor) forgetAfter(offset int64) int64 {
 	unread := max(0, c.Seen.Size-max(offset, c.bufferEnd()))
 	var kept []span

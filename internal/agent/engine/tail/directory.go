@@ -132,7 +132,7 @@ func newEntry(tailed, path string, info os.FileInfo) *entry {
 }
 
 // listStable is like list, but returns errRotating unless a second listing agrees. A file that is renamed
-// during a listing can be missing from it. It would be given up, and later be taken for a new one.
+// during a listing can be missing from it. It would count as lost, and later be mistaken for a new one.
 func listStable(path string, known []string, all bool) ([]*entry, error) {
 	entries, err := list(path, known, all)
 	if err != nil {
