@@ -214,9 +214,9 @@ func (m *monitor) noteLog(path string, level slog.Level, message string) {
 	case path == kindOutput && strings.HasPrefix(message, "Message dropped due to"):
 		m.gate.NoteDropped()
 	case strings.HasPrefix(path, kindOutput) && !strings.Contains(path, "processors") && strings.HasPrefix(message, "Failed to test case "):
-		m.gate.NoteError(path+" (switch)", message)
+		m.gate.NoteError(m.topology.originalPath(path)+" (switch)", m.summarize(message))
 	case level >= slog.LevelError && (path == "buffer" || strings.Contains(message, "the batch has been dropped")):
-		m.gate.NoteError(path, message)
+		m.gate.NoteError(path, m.summarize(message))
 	}
 }
 
@@ -259,10 +259,29 @@ func (m *monitor) DeadLettered(stage string) {
 // ErrorText implements [flow.Observer].
 func (m *monitor) ErrorText(text string) string { return errorText(m.redact, text) }
 
-// withoutContent removes what an error quotes from a message, if the stream has dead letters. Every user
-// can read the status and the log, but not the dead letters, which have the full error.
+// hidesContent reports whether the status and the log must not reveal messages. Every user can read
+// those two, but not the dead letters, which have the full errors.
+func (m *monitor) hidesContent() bool { return m.instrumented.gate.DeadLetters != nil }
+
+// mayQuoteMessage reports whether a log entry of the component at path can be about a message that has
+// entered the stream.
+func mayQuoteMessage(path string, level slog.Level, entry string) bool {
+	fromInput := strings.HasPrefix(path, kindInput) && !strings.Contains(path, ".processors.")
+	connecting := strings.HasPrefix(entry, "Failed to connect to ") || strings.HasPrefix(entry, "Failed to execute init_")
+	return path != "" && level != slog.LevelInfo && !fromInput && !connecting
+}
+
+// summarize prepares an error that is about a message for the status.
+func (m *monitor) summarize(text string) string {
+	if !m.hidesContent() {
+		return text
+	}
+	return flow.Summarize(text)
+}
+
+// withoutContent removes what any other error quotes.
 func (m *monitor) withoutContent(text string) string {
-	if m.instrumented.gate.DeadLetters == nil {
+	if !m.hidesContent() {
 		return text
 	}
 	return flow.WithoutValues(m.redact(text)) // part of a secret would no longer be recognized

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	hubv1 "freehold.dev/freehold/api/hub"
+	"freehold.dev/freehold/internal/agent/engine/bento/flow"
 )
 
 const (
@@ -35,6 +36,8 @@ const (
 // component tracks the health of an input, processor or output. It is safe for concurrent use.
 type component struct {
 	description
+	// hidesContent means that lastError must not reveal messages.
+	hidesContent bool
 
 	mu               sync.Mutex
 	messages, errors int64
@@ -42,6 +45,8 @@ type component struct {
 	lastErrorAt      time.Time
 	succeededAt      time.Time
 	activity         activity
+	// rawError is the full text of the latest error of an operation or a probe.
+	rawError string
 
 	// connectingSince is zero while Bento considers the component connected.
 	connectingSince time.Time
@@ -125,10 +130,13 @@ func (c *component) count(counter string, n int64) {
 	}
 }
 
-func (c *component) loginRefused() bool {
+// reconnectsInVain reports whether an output keeps mistaking a refusal for a lost connection. SQL outputs
+// do that with a refused login, and Redis outputs with every error.
+func (c *component) reconnectsInVain() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return c.silentFailures >= loginFailures
+	redisRefuses := strings.HasPrefix(c.typ, "redis") && !c.connectingSince.IsZero() && c.failures >= loginFailures
+	return redisRefuses || c.silentFailures >= loginFailures
 }
 
 // buffers reports whether the component's writes succeed while it is disconnected.
@@ -188,7 +196,15 @@ func (c *component) log(level slog.Level, message string) {
 	case c.kind == kindInput, c.writes > 0:
 		c.failed(now) // the client retries or reconnects
 	}
-	c.lastError, c.lastErrorAt = strings.TrimSpace(message), now
+	c.setError(strings.TrimSpace(message), now)
+	if c.hidesContent && mayQuoteMessage(c.path, level, message) {
+		c.lastError = flow.Summarize(c.rawError)
+	}
+}
+
+func (c *component) setError(text string, now time.Time) {
+	c.rawError, c.lastError = text, text
+	c.lastErrorAt = now
 }
 
 func (c *component) failed(now time.Time) {
@@ -207,7 +223,7 @@ func (c *component) failed(now time.Time) {
 // delivered is whether any output of the pipeline has accepted a message.
 func (c *component) lostMessage(inputEnd time.Time, delivered bool) bool {
 	h := c.handling
-	if c.kind != kindOutput || c.gaveUpAt.IsZero() || h.fallback || h.drops(c.lastError) {
+	if c.kind != kindOutput || c.gaveUpAt.IsZero() || h.fallback || h.drops(c.rawError) {
 		return false
 	}
 	if !delivered {
@@ -217,6 +233,8 @@ func (c *component) lostMessage(inputEnd time.Time, delivered bool) bool {
 	retrySucceeded := h.retried && c.failures == 0
 	return failedAfterInputEnd && !retrySucceeded
 }
+
+func (d description) probeable() bool { return len(d.target.addresses) > 0 || d.login != nil }
 
 // needsProbe reports whether to probe the component's server. That is unnecessary while messages
 // reach it.
@@ -245,7 +263,7 @@ func (c *component) probed(err error) {
 	c.unreachable = err.Error()
 	if !c.connectFailed {
 		c.errors++
-		c.lastError, c.lastErrorAt = c.unreachable, time.Now()
+		c.setError(c.unreachable, time.Now())
 	}
 }
 
@@ -277,7 +295,7 @@ func (c *component) diagnose(now time.Time) fault {
 		return fault{code: disconnected, cause: c.lastError, handled: h.dropBlocked}
 	case c.unreachable != "":
 		dropsBlocked := h.dropBlocked && !failed
-		dropsFailed := h.drops(c.lastError) && !stalled
+		dropsFailed := h.drops(c.rawError) && !stalled
 		return fault{code: disconnected, cause: c.unreachable, handled: dropsBlocked || dropsFailed}
 	case c.silentFailures >= loginFailures:
 		const cause = "the database refuses the login or closes each connection; check the user and password in dsn"
@@ -292,7 +310,7 @@ func (c *component) diagnose(now time.Time) fault {
 		return fault{}
 	}
 	fallbackHandles := h.fallback && c.failures < fallbackFailures
-	return fault{code: failing, cause: c.lastError, handled: h.drops(c.lastError) || fallbackHandles}
+	return fault{code: failing, cause: c.lastError, handled: h.drops(c.rawError) || fallbackHandles}
 }
 
 // health returns the component's health and its fault. Neither is redacted or limited in length.
@@ -315,7 +333,7 @@ func (c *component) health() (hubv1.ComponentHealth, fault) {
 	if h.LastError != "" {
 		h.LastErrorAt = new(c.lastErrorAt.UTC())
 	}
-	if !c.closed && (c.networked || len(c.target.addresses) > 0) {
+	if !c.closed && (c.networked || c.probeable()) {
 		h.Connected = new(c.connectingSince.IsZero() && c.held.code != hubv1.CodeDisconnected)
 	}
 	return h, c.held

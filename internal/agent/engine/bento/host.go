@@ -240,7 +240,7 @@ func (h *host) prepare(ctx context.Context) (*service.Environment, *hubv1.Failur
 		exporter := func(*service.ParsedConfig, *service.Logger) (service.MetricsExporter, error) { return h.monitor, nil }
 		err = errors.Join(
 			env.RegisterMetricsExporter("freehold", service.NewConfigSpec(), exporter),
-			registerMQTTSession(env, h.job.StateDir, &h.monitor.unrequested), h.registerReplacements(env),
+			registerMQTTSession(env, h.job.StateDir, &h.monitor.unrequested), h.registerReplacements(env), registerBatchProcessor(env),
 			h.monitor.gate.Register(env, bloblang.GlobalEnvironment()))
 	}
 	if err != nil {
@@ -392,7 +392,11 @@ func (l *logHandler) Handle(_ context.Context, r slog.Record) error {
 	if r.Level < l.level {
 		return nil
 	}
-	if c == nil || c.typ != "log" {
+	fromConfig := c != nil && c.typ == "log"
+	summarize := !fromConfig && l.host.monitor.hidesContent() && mayQuoteMessage(l.path, r.Level, message)
+	if summarize {
+		message = flow.Summarize(message)
+	} else if !fromConfig {
 		message = l.host.monitor.withoutContent(message)
 	}
 	var line strings.Builder
@@ -407,10 +411,12 @@ func (l *logHandler) Handle(_ context.Context, r slog.Record) error {
 		each(slog.String("label", l.label))
 	}
 	each(slog.String("path", l.host.monitor.topology.pathOf(l.path, l.label)))
-	for _, a := range l.attrs {
-		each(a)
+	if !summarize {
+		for _, a := range l.attrs {
+			each(a)
+		}
+		r.Attrs(each)
 	}
-	r.Attrs(each)
 	l.host.log(line.String())
 	return nil
 }

@@ -33,6 +33,7 @@ func instrument(t *topology, stateDir string) (*instrumentation, error) {
 	in.catchesErrors = outputsCatch || catches(root)
 	strategy := text(lookup(root, "error_handling"), "strategy")
 	in.rejectsErrors = !in.catchesErrors && (strategy == "reject" || strategy == "retry")
+	t.moveEarlyBatchProcessors()
 	in.guardBeforeGate(root)
 	if err := takeStorage(root, &in.gate); err != nil {
 		return nil, err
@@ -42,25 +43,35 @@ func instrument(t *topology, stateDir string) (*instrumentation, error) {
 	caughtLater := outputsCatch || catches(lookup(root, kindOutput), lookup(root, "output_resources"), lookup(root, "processor_resources"))
 	in.guardProcessors(pipeline, caughtLater)
 	for _, o := range t.outputs {
-		own := lookup(o.node, "processors")
-		batching := lookup(fieldsOf(o.node), "batching")
-		in.guardProcessors(own, caughtLater)
-		in.allowIsolation(batching)
-		switch {
-		case o.wraps:
-			in.guardProcessors(lookup(batching, "processors"), caughtLater)
-			in.limitRetries(o)
-			continue
-		case o.path == kindOutput && isEmpty(own) && !isEmpty(pipeline):
-			own = pipeline // a list of its own would cost another goroutine switch for each batch
-		default:
-			own = processorsOf(o.node)
-		}
-		caught := o.handling.catches || catches(batching)
-		own.Content = append(own.Content, in.checkpoint(flow.Checkpoint{Role: o.role(), Output: o.name(), Catches: caught}))
-		in.watchBatch(lookup(batching, "processors"), o.handling.catches)
+		in.guardOutput(t, o, caughtLater)
 	}
 	return in, nil
+}
+
+// guardOutput adds the checkpoints of o. caughtLater means that some output deals with errors.
+func (in *instrumentation) guardOutput(t *topology, o output, caughtLater bool) {
+	own := lookup(o.node, "processors")
+	batching := lookup(fieldsOf(o.node), "batching")
+	in.guardProcessors(own, caughtLater)
+	in.allowIsolation(batching)
+	in.limitRetries(o)
+	if o.handling.catches {
+		prependProcessor(o.node, in.checkpoint(flow.Checkpoint{Role: flow.BeforeRoute}))
+	}
+	last := o.node // the owner of the last processors before the output
+	pipeline := lookup(t.root, "pipeline")
+	if o.path == kindOutput && isEmpty(own) && !isEmpty(lookup(pipeline, "processors")) {
+		last = pipeline // a list of its own would cost another goroutine switch for each batch
+	}
+	if list := lookup(batching, "processors"); !isEmpty(list) {
+		caughtInside := o.wraps && caughtLater
+		appendProcessor(last, in.checkpoint(flow.Checkpoint{Role: flow.BeforeBatch, Output: o.name(), Catches: caughtInside || catches(batching)}))
+		in.guardProcessors(list, caughtInside)
+		last = t.hoistBatching(o)
+	}
+	if !o.wraps {
+		appendProcessor(last, in.checkpoint(flow.Checkpoint{Role: o.role(), Output: o.name()}))
+	}
 }
 
 // guardBeforeGate makes sure that the errors of processors in front of the gate arrive there.
@@ -92,12 +103,22 @@ func (o output) role() flow.Role {
 	return flow.BeforeDrop
 }
 
-// processorsOf returns the list of an output's processors, which it adds if necessary.
-func processorsOf(output *yaml.Node) *yaml.Node {
-	if isEmpty(lookup(output, "processors")) {
-		set(output, "processors", &yaml.Node{Kind: yaml.SequenceNode})
+// processorsOf returns the list of processors of an input, output or pipeline, which it adds if necessary.
+func processorsOf(owner *yaml.Node) *yaml.Node {
+	if isEmpty(lookup(owner, "processors")) {
+		set(owner, "processors", &yaml.Node{Kind: yaml.SequenceNode})
 	}
-	return lookup(output, "processors")
+	return lookup(owner, "processors")
+}
+
+func prependProcessor(owner, processor *yaml.Node) {
+	list := processorsOf(owner)
+	list.Content = slices.Insert(list.Content, 0, processor)
+}
+
+func appendProcessor(owner, processor *yaml.Node) {
+	list := processorsOf(owner)
+	list.Content = append(list.Content, processor)
 }
 
 // checkpoint returns a processor for c.
@@ -141,15 +162,6 @@ func (in *instrumentation) guardMerges(n *yaml.Node, role flow.Role, caught bool
 	n.Content = guarded
 }
 
-// watchBatch adds checkpoints to the processors of an output's batch policy.
-func (in *instrumentation) watchBatch(list *yaml.Node, caught bool) {
-	if isEmpty(list) || caught {
-		return
-	}
-	in.guardMerges(list, flow.InBatch, false)
-	list.Content = append(list.Content, in.checkpoint(flow.Checkpoint{Role: flow.InBatch}))
-}
-
 var bloblangStatement = regexp.MustCompile(`(?m)^\s*(root\s*=[^=]|let\s|map\s)`)
 
 // allowIsolation lets the gate end a batch after each message. See [flow.IsolatingFunction].
@@ -182,8 +194,7 @@ func (in *instrumentation) limitRetries(o output) {
 	if in.gate.DeadLetters != nil && o.typ == "broker" && (pattern == "" || strings.HasPrefix(pattern, "fan_out")) {
 		set(fields, "pattern", newScalar("!!str", "fan_out_sequential_fail_fast"))
 		for _, branch := range descend(fields, "", "outputs.*") {
-			list := processorsOf(branch.node)
-			list.Content = slices.Insert(list.Content, 0, in.checkpoint(flow.Checkpoint{Role: flow.BeforeBranch}))
+			prependProcessor(branch.node, in.checkpoint(flow.Checkpoint{Role: flow.BeforeBranch}))
 		}
 	}
 }
@@ -215,25 +226,4 @@ func filters(processor *yaml.Node) bool {
 	return anyNode(processor, func(n *yaml.Node) bool {
 		return strings.Contains(n.Value, "deleted(") || slices.Contains([]string{"bounds_check", "dedupe", "jq", "resource", "select_parts"}, n.Value)
 	})
-}
-
-// originalPath converts a path in an instrumented config to the one in the user's config.
-func originalPath(root *yaml.Node, path string) string {
-	steps := strings.Split(path, ".")
-	n := root
-	for i, step := range steps {
-		index, err := strconv.Atoi(step)
-		if n == nil || n.Kind != yaml.SequenceNode || err != nil || index < 0 || index >= len(n.Content) {
-			n = lookup(n, step)
-			continue
-		}
-		original := index
-		for _, earlier := range n.Content[:index] {
-			if typeOf(earlier) == flow.CheckpointProcessor {
-				original--
-			}
-		}
-		steps[i], n = strconv.Itoa(original), n.Content[index]
-	}
-	return strings.Join(steps, ".")
 }

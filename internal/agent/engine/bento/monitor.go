@@ -92,9 +92,9 @@ func (m *monitor) register(kind, path, label string) *component {
 	key := componentKey(path, label)
 	c := m.components[key]
 	if c == nil {
-		c = &component{description: m.topology.lookup(kind, path, label)}
+		c = &component{description: m.topology.lookup(kind, path, label), hidesContent: m.hidesContent()}
 		m.components[key] = c
-		if len(c.target.addresses) > 0 {
+		if c.probeable() {
 			go m.keepProbing(c)
 		}
 	}
@@ -103,7 +103,7 @@ func (m *monitor) register(kind, path, label string) *component {
 
 // keepProbing probes the servers of c until m.done is closed.
 func (m *monitor) keepProbing(c *component) {
-	p := prober{target: c.target}
+	p := prober{target: c.target, login: c.login}
 	tick := time.NewTicker(probePeriod)
 	defer tick.Stop()
 	var messages int64
@@ -112,6 +112,7 @@ func (m *monitor) keepProbing(c *component) {
 			// A real connection resets MySQL's count of connection errors.
 			messages = h.Messages
 			p.dialed = false
+			p.loggedInAt = time.Now()
 		}
 		if c.needsProbe() {
 			c.probed(p.check(context.Background()))
@@ -248,7 +249,7 @@ func (c *counter) Incr(n int64) {
 	if c.name == "error" && c.component.kind == kindProcessor {
 		c.monitor.failedProcessor.Store(c.component)
 	}
-	if c.name == "error" && c.component.loginRefused() {
+	if c.name == "error" && c.component.reconnectsInVain() {
 		// Bento logs in again as soon as this call returns, which would flood the database.
 		select {
 		case <-time.After(loginPause):

@@ -171,7 +171,7 @@ func responseError(status int, cause error) error {
 func bulkItemError(item map[string]opensearchapi.BulkRespItem) error {
 	for action, result := range item {
 		if result.Error != nil {
-			return responseError(result.Status, fmt.Errorf("%s: %s", result.Error.Type, result.Error.Reason))
+			return fmt.Errorf("%s: %w", result.Error.Type, responseError(result.Status, errors.New(result.Error.Reason)))
 		}
 		alreadyDeleted := action == "delete" && result.Status == http.StatusNotFound
 		if result.Status == http.StatusOK || result.Status == http.StatusCreated || alreadyDeleted {

@@ -3,6 +3,7 @@ package bento
 import (
 	"cmp"
 	"context"
+	"fmt"
 	"net"
 	"net/http"
 	"net/netip"
@@ -22,6 +23,8 @@ const (
 	probePeriod  = 5 * time.Second
 	probeTimeout = 4 * time.Second
 	maxAddresses = 8
+	// loginPeriod is how long a successful login is trusted. It costs the server more than a bare connection.
+	loginPeriod = time.Minute
 )
 
 // addressFields are the fields in which Bento's inputs and outputs name their servers.
@@ -146,11 +149,17 @@ type prober struct {
 	resolved []netip.AddrPort
 	// dialed means that the latest check succeeded by dialing.
 	dialed bool
+
+	login loginFunc
+	// loggedInAt is when the credentials last worked. It is zero after a failed check.
+	loggedInAt time.Time
+	// pendingLogin is the result of a login that is still in progress, or nil.
+	pendingLogin chan error
 }
 
-// check returns an error if none of the servers is reachable. It dials only if the process has no
-// working connection to any of them.
-func (p *prober) check(ctx context.Context) (err error) {
+// check returns an error if none of the servers is reachable, or if the login fails. Once that has
+// succeeded, it connects only if the process has no working connection to any of them.
+func (p *prober) check(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
 	peers := livePeers()
@@ -158,10 +167,58 @@ func (p *prober) check(ctx context.Context) (err error) {
 	if !slices.ContainsFunc(p.resolved, connected) {
 		p.resolve(ctx)
 	}
-	if slices.ContainsFunc(p.resolved, connected) {
+	hasConnection := slices.ContainsFunc(p.resolved, connected)
+	// The connection may be that of another component, with other credentials.
+	unverified := p.login != nil && p.loggedInAt.IsZero()
+	if hasConnection && !unverified {
 		p.dialed = false
 		return nil
 	}
+	canDial := len(p.addresses) > 0 && !p.limitDials
+	var err error
+	if p.login != nil && (!canDial || time.Since(p.loggedInAt) >= loginPeriod) {
+		err = p.awaitLogin(ctx)
+		p.loggedInAt = time.Now()
+	} else {
+		err = p.dialAny(ctx)
+	}
+	if err == nil {
+		return nil
+	}
+	if hasConnection && connectionLimit.MatchString(err.Error()) {
+		return nil // only the probe is one too many
+	}
+	p.loggedInAt = time.Time{}
+	return err
+}
+
+var connectionLimit = regexp.MustCompile(`(?i)too many (clients|connections)|connection slots|max_user_connections`)
+
+// awaitLogin returns when ctx ends, even though PostgreSQL's driver ignores that during its handshake.
+// The next call then waits for the same attempt.
+func (p *prober) awaitLogin(ctx context.Context) error {
+	if p.pendingLogin == nil {
+		result := make(chan error, 1)
+		p.pendingLogin = result
+		go func() {
+			ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), stallAfter)
+			defer cancel()
+			result <- p.login(ctx)
+		}()
+	}
+	select {
+	case err := <-p.pendingLogin:
+		p.pendingLogin = nil
+		if err != nil {
+			return fmt.Errorf("log in: %w", err)
+		}
+		return nil
+	case <-ctx.Done():
+		return fmt.Errorf("log in: no response within %s", probeTimeout)
+	}
+}
+
+func (p *prober) dialAny(ctx context.Context) (err error) {
 	if p.limitDials && p.dialed {
 		return nil
 	}

@@ -134,6 +134,9 @@ func TestOpenSearchRejectsWhatIsNotConfirmed(t *testing.T) {
 		`{}`: "0\n1\n2\n",
 	} {
 		server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			if r.Method == http.MethodHead {
+				return
+			}
 			body, _ := io.ReadAll(r.Body)
 			const item = `{"index":{"_id":"%d","_index":"i","pipeline":"p"}}` + "\n{}\n"
 			if _, password, _ := r.BasicAuth(); string(body) != fmt.Sprintf(item+item, 0, 2) || password != "x" {

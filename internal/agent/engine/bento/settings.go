@@ -116,16 +116,20 @@ func (p *pipeline) lintRetries() {
 			p.errorf(c.key, "dedupe would drop each message that is retried after a failed write: move it to input.processors")
 		case c.kind == kindProcessor && c.name == "cache" && text(c.config, "operator") == "add" && !inInput(c):
 			p.warnf(c.key, "cache: add fails for each message that is retried after a failed write: deduplicate in input.processors")
-		case rejects && !isEmpty(lookup(lookup(c.config, "batching"), "processors")):
+		case rejects && c.kind == kindInput && c.name != "broker" && !isEmpty(lookup(lookup(c.config, "batching"), "processors")):
 			p.errorf(strategy, "strategy: with reject, an error in batching.processors would discard the whole batch: use dead_letters without a strategy")
 		case !deadLetters:
 		case c.kind == kindProcessor && rejects && inInput(c):
 			p.errorf(strategy, "strategy: reject would return the failures of an input's processors to the source: remove it, since dead_letters keeps failed messages from the output")
+		case c.kind == kindOutput && c.name == "dynamic" && anyNode(c.config, hasProcessors):
+			p.errorf(c.key, "dynamic: its outputs would write the messages that fail in their processors: move those to pipeline.processors, or use a broker")
 		case c.kind == kindOutput && retriesForever(c.name, c.config):
 			p.warnf(c.key, "%s retries without limit, so the messages that it fails to write never become dead letters", c.name)
 		}
 	}
 }
+
+func hasProcessors(n *yaml.Node) bool { return !isEmpty(lookup(n, "processors")) }
 
 func retriesForever(typ string, conf *yaml.Node) bool {
 	if typ == "retry" {

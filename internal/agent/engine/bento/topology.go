@@ -34,6 +34,8 @@ var wrappers = map[string]string{
 type description struct {
 	path, label, kind, typ string
 	target                 target
+	// login is nil unless probes check the credentials.
+	login loginFunc
 	// stallAfter is how long a write may take. Zero means that there is no limit.
 	stallAfter time.Duration
 	handling   handling
@@ -51,7 +53,8 @@ type handling struct {
 	retried bool
 	// takesOver means that the output gets the messages that another has failed to write.
 	takesOver bool
-	// catches means that messages with an error come to the output because the config sends them there.
+	// catches means that messages with an error come to the output because the output directly around it
+	// sends them there.
 	catches bool
 }
 
@@ -64,6 +67,7 @@ func (h handling) drops(err string) bool {
 // within returns the handling for a child of the wrapper typ, whose fields are in conf.
 func (h handling) within(typ string, conf, child *yaml.Node) handling {
 	h.dropErrors = slices.Clip(h.dropErrors)
+	h.catches = false
 	switch typ {
 	case "broker":
 		h.retried = h.retried || slices.Contains([]string{"", "fan_out", "fan_out_sequential"}, text(conf, "pattern"))
@@ -93,7 +97,7 @@ func (h handling) within(typ string, conf, child *yaml.Node) handling {
 	case "fallback":
 		i := slices.Index(conf.Content, child)
 		h.takesOver = h.takesOver || i > 0
-		h.catches = h.catches || slices.ContainsFunc(conf.Content[:i], rejectsErrored)
+		h.catches = slices.ContainsFunc(conf.Content[:i], rejectsErrored)
 		if i+1 < len(conf.Content) {
 			h.fallback = true
 			if typeOf(conf.Content[i+1]) == "drop" {
@@ -124,6 +128,9 @@ type topology struct {
 	// resources holds the handling of the outputs that refer to each resource.
 	resources map[string]handling
 	outputs   []output
+	inputs    []*yaml.Node
+	// paths holds the location of each list and mapping in the user's config.
+	paths map[*yaml.Node]string
 }
 
 // describe returns the topology of config. In its copy of the config, it labels every nested input and
@@ -131,7 +138,7 @@ type topology struct {
 // also selects [mqttSessionInput] where that applies. config comes from [resolve], so it has no
 // aliases or merge keys.
 func describe(config string) (*topology, error) {
-	t := &topology{endpoints: map[string]description{}, resources: map[string]handling{}}
+	t := &topology{endpoints: map[string]description{}, resources: map[string]handling{}, paths: map[*yaml.Node]string{}}
 	var document yaml.Node
 	if err := yaml.Unmarshal([]byte(cmp.Or(config, "{}")), &document); err != nil {
 		return nil, fmt.Errorf("parse the config: %w", err)
@@ -140,6 +147,7 @@ func describe(config string) (*topology, error) {
 	if lookup(t.root, kindOutput) == nil {
 		set(t.root, kindOutput, newMapping("stdout", newMapping("", nil))) // Bento's default
 	}
+	t.recordPaths(t.root, "")
 	for _, kind := range []string{kindInput, kindOutput} {
 		for _, c := range slices.Concat(descend(t.root, "", kind), descend(t.root, "", kind+"_resources.*")) {
 			t.walk(kind, c, t.resources[text(c.node, "label")])
@@ -155,11 +163,14 @@ func (t *topology) walk(kind string, c located, h handling) {
 	children, wraps := wrappers[kind+"."+typ]
 	if kind == kindOutput {
 		t.outputs = append(t.outputs, output{description: d, node: c.node, wraps: wraps || typ == "resource"})
+	} else {
+		t.inputs = append(t.inputs, c.node)
 	}
 	if conf == nil {
 		return
 	}
 	if typ == "resource" {
+		h.catches = false
 		t.resources[conf.Value] = h
 		return
 	}
@@ -176,6 +187,8 @@ func (t *topology) walk(kind string, c located, h handling) {
 	}
 	if kind == kindInput {
 		useMQTTSession(c.node)
+	} else {
+		d.login = loginOf(typ, conf)
 	}
 	key := d.label
 	switch {
@@ -183,10 +196,43 @@ func (t *topology) walk(kind string, c located, h handling) {
 	case c.path == kind:
 		key = c.path
 	default:
-		key = generatedLabel + strings.ReplaceAll(c.path, ".", "_")
-		set(c.node, "label", newScalar("!!str", key))
+		key = generateLabel(c.node, c.path)
 	}
 	t.endpoints[key] = d
+}
+
+// generateLabel gives the component at path a label, and returns it.
+func generateLabel(component *yaml.Node, path string) string {
+	label := generatedLabel + strings.ReplaceAll(path, ".", "_")
+	set(component, "label", newScalar("!!str", label))
+	return label
+}
+
+func (t *topology) recordPaths(n *yaml.Node, path string) {
+	t.paths[n] = strings.TrimPrefix(path, ".")
+	for i, child := range n.Content {
+		switch {
+		case child.Kind == yaml.ScalarNode:
+		case n.Kind == yaml.SequenceNode:
+			t.recordPaths(child, path+"."+strconv.Itoa(i))
+		case i%2 == 1:
+			t.recordPaths(child, path+"."+n.Content[i-1].Value)
+		}
+	}
+}
+
+var movedProcessors = regexp.MustCompile(`(\.broker\.outputs\.0)?\.processors\.\d+\.` + batchProcessorName)
+
+// originalPath converts a path in the instrumented config to the one in the user's config. The result is
+// approximate where Bento's paths do not follow the config, as in resources.
+func (t *topology) originalPath(path string) string {
+	for end := len(path); end > 0; end = strings.LastIndex(path[:end], ".") {
+		found := descend(t.root, "", path[:end])
+		if len(found) == 1 && t.paths[found[0].node] != "" {
+			return t.paths[found[0].node] + movedProcessors.ReplaceAllString(path[end:], ".batching.processors")
+		}
+	}
+	return path
 }
 
 // lookup describes the component that Bento identifies by path and label.
@@ -194,13 +240,13 @@ func (t *topology) lookup(kind, path, label string) description {
 	if d, ok := t.endpoints[componentKey(path, label)]; ok && d.kind == kind {
 		return d
 	}
-	d := description{path: path, label: label, kind: kind}
+	d := description{path: t.originalPath(path), label: label, kind: kind}
 	if path == kind+"_resources" {
 		path += ".*"
 	}
 	for _, c := range descend(t.root, "", path) {
 		if text(c.node, "label") == label {
-			d.path, d.typ = originalPath(t.root, c.path), typeOf(c.node)
+			d.path, d.typ = t.originalPath(c.path), typeOf(c.node)
 		}
 	}
 	return d
@@ -211,7 +257,7 @@ func (t *topology) pathOf(path, label string) string {
 	if d, ok := t.endpoints[label]; ok {
 		return d.path
 	}
-	return originalPath(t.root, path)
+	return t.originalPath(path)
 }
 
 func componentKey(path, label string) string {

@@ -25,9 +25,11 @@ const (
 	BeforeFilter
 	// BeforeMerge precedes a processor that makes one message of a batch.
 	BeforeMerge
-	// InBatch is among the processors of an output's batch policy. It only looks for errors: Bento does
-	// not acknowledge a batch whose messages are all removed there.
-	InBatch
+	// BeforeBatch precedes an output's batch policy that has processors.
+	BeforeBatch
+	// BeforeRoute precedes an output to which the config can send messages because of their errors. It marks
+	// those errors as caught, unlike any that the output's own processors add.
+	BeforeRoute
 	// BeforeEarlyMerge precedes a merge in front of the gate, where messages have no tickets yet. It gives
 	// any error to the first message, from which the result takes its own.
 	BeforeEarlyMerge
@@ -58,12 +60,17 @@ type ticket struct {
 	writes   int
 	output   string
 	rejected bool
+	// batchedFor is the last output whose batch policy the message has entered.
+	batchedFor string
 	// err is an uncaught error. diverted means that it kept the message from the output.
 	err      error
 	diverted bool
 }
 
 type ticketKey struct{}
+
+// routedKey is the context key for the text of the error with which a message has passed [BeforeRoute].
+type routedKey struct{}
 
 func ticketOf(m *service.Message) *ticket {
 	t, _ := m.Context().Value(ticketKey{}).(*ticket)
@@ -89,10 +96,15 @@ func (t *ticket) stamp(c Checkpoint, err error, diverted bool, now time.Time) {
 	if diverted || c.Output == "" {
 		return
 	}
-	t.output, t.flight.output = c.Output, c.Output
+	t.flight.output = c.Output
 	if !t.retry {
 		t.flight.movedAt = now
 	}
+	if c.Role == BeforeBatch {
+		t.batchedFor = c.Output
+		return
+	}
+	t.output = c.Output
 	t.rejected = c.Role == BeforeReject
 	switch {
 	case c.Role == BeforeOutput && err == nil:
@@ -114,6 +126,8 @@ func (t *ticket) outcome(ackErr error) outcome {
 		return outcome{verdict: rejected, stage: t.output, err: ackErr}
 	case ackErr != nil && t.output != "":
 		return outcome{verdict: writeFailed, stage: t.output, err: ackErr}
+	case ackErr != nil && t.batchedFor != "":
+		return outcome{verdict: writeFailed, stage: t.batchedFor, err: ackErr}
 	case ackErr != nil:
 		return outcome{verdict: processingFailed, err: ackErr}
 	case t.err != nil:
@@ -175,6 +189,12 @@ func (c *checkpoint) ProcessBatch(_ context.Context, batch service.MessageBatch)
 		for _, m := range batch {
 			c.gate.saveError(m)
 		}
+	case BeforeRoute:
+		for i, m := range batch {
+			if err := m.GetError(); err != nil {
+				batch[i] = m.WithContext(context.WithValue(m.Context(), routedKey{}, err.Error()))
+			}
+		}
 	case BeforeBranch:
 		batch = batch.Copy()
 	default:
@@ -190,17 +210,20 @@ func (c *checkpoint) ProcessBatch(_ context.Context, batch service.MessageBatch)
 // error, so that no output writes them.
 func (c *checkpoint) inspect(batch service.MessageBatch) service.MessageBatch {
 	tracker := &c.gate.tracker
-	diverts := c.gate.config.DeadLetters != nil && !c.Catches && c.Role != InBatch
 	now := time.Now()
 	kept := batch[:0]
 	for _, m := range batch {
 		t, err := ticketOf(m), m.GetError()
-		diverted := diverts && err != nil
+		here := *c
+		if err != nil && m.Context().Value(routedKey{}) == err.Error() {
+			here.Catches = true
+		}
+		diverted := err != nil && !here.Catches && c.gate.config.DeadLetters != nil
 		if t == nil {
-			c.inspectUntracked(m, diverted)
+			here.inspectUntracked(m, diverted)
 		} else {
 			tracker.mu.Lock()
-			t.stamp(c.Checkpoint, err, diverted, now)
+			t.stamp(here.Checkpoint, err, diverted, now)
 			tracker.mu.Unlock()
 		}
 		if !diverted {
@@ -224,7 +247,7 @@ func (c *checkpoint) inspectUntracked(m *service.Message, diverted bool) {
 			<-time.After(storageRetry) // returning would acknowledge the message
 		}
 		g.tracker.failAttempt(o)
-	case err != nil && !c.Catches && c.Output != "":
+	case err != nil && !c.Catches && c.Output != "" && c.Role != BeforeBatch:
 		g.tracker.failAttempt(outcome{verdict: writtenWithError, stage: g.observer.FailedStage(err), err: err})
 	case err == nil && c.Role == BeforeOutput:
 		g.tracker.mu.Lock()

@@ -118,6 +118,7 @@ func NewGate(config Config, observer Observer) *Gate {
 		config: config, observer: observer, incoming: make(chan transaction, handoffCapacity), retries: make(chan transaction),
 		resumed: make(chan struct{}, 1), inputEnded: make(chan struct{}),
 	}
+	g.tracker.summarize = config.DeadLetters != nil
 	g.open, g.close = context.WithCancel(context.Background())
 	g.reading, g.pause = context.WithCancel(g.open)
 	g.endInput = sync.OnceFunc(func() {

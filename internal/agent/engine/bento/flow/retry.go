@@ -3,8 +3,6 @@ package flow
 import (
 	"context"
 	"errors"
-	"regexp"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -24,41 +22,6 @@ const (
 	// up a source that takes its acknowledgments in order, such as MQTT.
 	minSuspectBackoff = 5 * time.Millisecond
 )
-
-// Bento's components reduce most errors to text, so outages are recognized by that.
-var (
-	// unavailable matches errors that say nothing about the message.
-	unavailable = regexp.MustCompile(`(?i)\bdial (tcp|udp|unix)|connection refused|no such host|no route to host|not connected|` +
-		`response code \((429|503)\)|database system is |terminating connection|too many (clients|connections)|` +
-		`password authentication failed|access denied for user|\b(NOAUTH|WRONGPASS)\b|in a read-only transaction|` +
-		`shutdown in progress|server selection error|run out of available brokers|no space left on device|context canceled`)
-	// interrupted matches errors that an outage usually causes, but that one message can also provoke.
-	interrupted = regexp.MustCompile(`(?i)i/o timeout|timed out|deadline exceeded|connection (reset|closed|lost)|broken pipe|` +
-		`(bad|invalid) connection|(^|": )(unexpected )?EOF$|response code \((401|408|502|504)\)`)
-	// invalid matches errors that blame the content of the message.
-	invalid = regexp.MustCompile(`failed assignment|violates (check|not-null|unique) constraint|invalid input syntax|` +
-		`response code \((400|422)\)`)
-)
-
-var (
-	quotedValue  = regexp.MustCompile(`"(?:[^"\\]|\\.)*"|\B'[^']*'`)
-	responseBody = regexp.MustCompile(`(?s)(unexpected response code .*?), Error: .*`)
-)
-
-// WithoutValues removes the parts of an error's text that can come from a message: whatever is in
-// quotes, and the body of an HTTP response.
-func WithoutValues(text string) string {
-	return quotedValue.ReplaceAllString(responseBody.ReplaceAllString(text, "$1"), `"..."`)
-}
-
-func matches(pattern *regexp.Regexp, errorText string) bool {
-	fromMapping := strings.Contains(errorText, "failed assignment")
-	return !fromMapping && pattern.MatchString(WithoutValues(errorText))
-}
-
-// IsOutage reports whether the text of an error suggests that a server is unavailable, rather than
-// that it has refused a message.
-func IsOutage(text string) bool { return matches(unavailable, text) || matches(interrupted, text) }
 
 var errVanished = errors.New("the message failed at the output, and the processors dropped it when it was retried")
 
@@ -100,7 +63,7 @@ func (r *redelivery) complete(ctx context.Context, outcomes []outcome) bool {
 			return true
 		case r.inOutage(failures[0]):
 			if o := failures[0]; o.verdict == processingFailed {
-				r.gate.NoteError(o.stage, o.err.Error()) // a processor has no health of its own
+				r.gate.NoteError(o.stage, r.gate.tracker.errorText(o.err)) // a processor has no health of its own
 			}
 		case r.gate.config.DeadLetters == nil:
 			r.gate.tracker.failAttempt(failures...)
@@ -147,12 +110,12 @@ func (r *redelivery) inOutage(o outcome) bool {
 	r.overtaken = r.overtaken || othersGetThrough
 	text := o.err.Error()
 	switch {
-	case matches(unavailable, text), o.verdict == writeFailed && r.gate.observer.Disconnected():
+	case isUnavailable(o.err), o.verdict == writeFailed && r.gate.observer.Disconnected():
 		return true
 	case o.verdict == processingFailed && (text == "EOF" || text == "unexpected EOF"):
 		return false // a parser found the message cut short
 	}
-	return matches(interrupted, text) && !othersGetThrough
+	return isInterrupted(o.err) && !othersGetThrough
 }
 
 // strike records a failure of the only message, and reports whether it has run out of retries.

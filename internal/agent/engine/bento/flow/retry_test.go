@@ -24,16 +24,3 @@ func TestBackoff(t *testing.T) {
 		}
 	}
 }
-
-func TestIsOutage(t *testing.T) {
-	for text, want := range map[string]bool{
-		`pq: password authentication failed for user "app"`:      true,
-		`pq: cannot execute INSERT in a read-only transaction`:   true,
-		`HTTP request returned unexpected response code (401)`:   true,
-		`pq: invalid input syntax for type integer: "WRONGPASS"`: false,
-	} {
-		if got := IsOutage(text); got != want {
-			t.Errorf("IsOutage(%q) = %t", text, got)
-		}
-	}
-}

@@ -85,6 +85,9 @@ type flight struct {
 
 // tracker counts the outcomes of messages and decides whether their failures are a problem.
 type tracker struct {
+	// summarize means that faults must not reveal the content of messages.
+	summarize bool
+
 	// mu also guards all flights and tickets.
 	mu     sync.Mutex
 	counts hubv1.Flow
@@ -215,7 +218,7 @@ func (t *tracker) count(o outcome) {
 		return
 	}
 	t.counts.Failed++
-	cause := o.err.Error()
+	cause := t.errorText(o.err)
 	switch o.verdict {
 	case writtenWithError:
 		t.corrupted = newRecentFault(o.stage, "messages continue with an uncaught error: "+cause)
@@ -229,7 +232,7 @@ func (t *tracker) count(o outcome) {
 		}
 	case writeFailed:
 		if cause != t.latestWriteError { // matching is slow, and a batch repeats its error
-			t.latestWriteError, t.inOutage = cause, IsOutage(cause)
+			t.latestWriteError, t.inOutage = cause, isUnavailable(o.err) || isInterrupted(o.err)
 		}
 		if !t.inOutage {
 			t.refusals.add(newRecentFault(o.stage, "some messages keep failing: "+cause), t.counts.Delivered)
@@ -239,6 +242,13 @@ func (t *tracker) count(o outcome) {
 	case deadLettered:
 		t.setAside = setAside{newRecentFault(o.stage, "most messages become dead letters: "+cause), min(t.setAside.excess+1, maxExcess)}
 	}
+}
+
+func (t *tracker) errorText(err error) string {
+	if t.summarize {
+		return Summarize(err.Error())
+	}
+	return err.Error()
 }
 
 func (t *tracker) totals() hubv1.Flow {
