@@ -10,13 +10,17 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// startTied calls start, which must fork from the calling thread. Every process group that the child and
-// its descendants create is tied to this process before it exists.
-func startTied(start func() error) error {
+// startTied starts the program, and ties every process group of its descendants to this process before
+// the group exists. If the system allows no seccomp listener, it ties only the program's own group.
+func (s *shim) startTied() error {
 	calls, err := interceptGroupCalls()
 	if err != nil {
-		// Of an error that wraps an error number, the agent reports only the number.
-		return errors.New("a replica requires Linux 5.7 or later, and permission to install a seccomp listener: " + err.Error())
+		s.outbox.add(line{"stderr", fmt.Sprintf("freehold-agent: no seccomp listener (%v), so a daemon that this replica starts "+
+			"would outlive the lease if both the agent and the supervisor were killed", err)})
+		if err := s.start(); err != nil {
+			return err
+		}
+		return tiedGroups{}.add(s.pid)
 	}
 	// The child creates its group during the fork, which cannot be preempted. Serving that call takes a
 	// second processor, and a garbage collection would wait for the fork forever.
@@ -24,7 +28,7 @@ func startTied(start func() error) error {
 	gcPercent := debug.SetGCPercent(-1)
 	defer debug.SetGCPercent(gcPercent)
 	go calls.serve(tiedGroups{}.prepare)
-	return start()
+	return s.start()
 }
 
 // tiedGroups holds a pipe for each process group that the kernel kills when this process dies.

@@ -109,7 +109,7 @@ func (s *shim) startFenced() (err error) {
 	if s.fence, err = newFence(*until); err != nil {
 		return err
 	}
-	if err := startTied(s.start); err != nil {
+	if err := s.startTied(); err != nil {
 		return err
 	}
 	s.outbox.update(func(st *state) { st.Lease = *until })

@@ -4,11 +4,15 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"runtime"
 	"strconv"
 	"strings"
 	"syscall"
 	"testing"
 	"time"
+	"unsafe"
+
+	"golang.org/x/sys/unix"
 
 	"freehold.dev/freehold/internal/agent/engine"
 	"freehold.dev/freehold/internal/agent/engine/supervise"
@@ -74,6 +78,40 @@ func TestNewGroupUnderLeaseDiesWithShim(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestLeaseWithoutSeccompListener(t *testing.T) {
+	t.Parallel()
+	runtime.LockOSThread() // the shim inherits the filter of this thread, which ends with the test
+	denySeccomp := []unix.SockFilter{
+		{Code: unix.BPF_LD | unix.BPF_W | unix.BPF_ABS},
+		{Code: unix.BPF_JMP | unix.BPF_JEQ, K: unix.SYS_SECCOMP, Jf: 1},
+		{Code: unix.BPF_RET, K: unix.SECCOMP_RET_ERRNO | uint32(unix.ENOSYS)},
+		{Code: unix.BPF_RET, K: unix.SECCOMP_RET_ALLOW},
+	}
+	if err := unix.Prctl(unix.PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0); err != nil {
+		t.Fatal(err)
+	}
+	filter := unix.SockFprog{Len: uint16(len(denySeccomp)), Filter: &denySeccomp[0]}
+	if _, _, errno := unix.Syscall(unix.SYS_SECCOMP, unix.SECCOMP_SET_MODE_FILTER, 0, uintptr(unsafe.Pointer(&filter))); errno != 0 {
+		t.Fatal(errno)
+	}
+
+	var out testkit.RunLog
+	program := shell(token(t), "sleep 1000 & echo child $!; echo shim $PPID; wait", out.Add)
+	program.Lease = leaseFor(time.Hour)
+	_, p := start(t, program)
+	out.UntilLine(t, "stderr freehold-agent: no seccomp listener")
+	child := out.UntilLine(t, "stdout child")
+	shim, err := strconv.Atoi(out.UntilLine(t, "stdout shim"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	p.Detach()
+	if err := syscall.Kill(shim, syscall.SIGKILL); err != nil {
+		t.Fatal(err)
+	}
+	wait.Until(t, "the child exits", func() (string, bool) { return child, !alive(t, child) })
 }
 
 func TestGroupsWorkUnderLease(t *testing.T) {
