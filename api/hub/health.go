@@ -25,6 +25,8 @@ const (
 	CodeFellBack = "fell_back"
 	// CodeVariableMissing means that the config refers to a variable that the node does not define.
 	CodeVariableMissing = "variable_missing"
+	// CodeSecretMissing means that the config refers to a secret that the node cannot read.
+	CodeSecretMissing = "secret_missing"
 )
 
 // ComponentHealth is the health of one input, processor or output of a pipeline.

@@ -7,7 +7,6 @@ import (
 
 	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/agent/engine"
-	"freehold.dev/freehold/internal/agent/secrets"
 )
 
 const (
@@ -205,7 +204,7 @@ func (c *Core) retryRejected() {
 
 func (s *stream) retryRejected() {
 	fixable := func(f *hubv1.Failure) bool {
-		return f != nil && (f.Code == hubv1.CodeVariableMissing || f.Code == secrets.CodeMissing || f.Class == hubv1.ClassConfigRejected)
+		return f != nil && (f.Code == hubv1.CodeVariableMissing || f.Code == hubv1.CodeSecretMissing || f.Class == hubv1.ClassConfigRejected)
 	}
 	if fixable(s.rec.Failure) {
 		s.rec.Failure = nil

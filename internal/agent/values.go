@@ -28,7 +28,7 @@ func (n *nodeEngine) settings() *nodeconfig.Config {
 	return &c
 }
 
-// secret looks up a secret on the node, and then among those from the hub.
+// secret looks up a secret on the node, and then among those from the server.
 func (n *nodeEngine) secret(name string) (string, error) {
 	value, err := n.ownSecret(name)
 	if !errors.Is(err, secrets.ErrNotFound) {
@@ -40,7 +40,7 @@ func (n *nodeEngine) secret(name string) (string, error) {
 	return "", fmt.Errorf("%w, and the server has sent no such secret to this node", err)
 }
 
-// held describes the values from the hub.
+// held describes the values from the server.
 func (n *nodeEngine) held() []agentv1.HeldValue {
 	var out []agentv1.HeldValue
 	for _, v := range n.vault.snapshot().sorted() {
@@ -58,7 +58,7 @@ func (n *nodeEngine) overrides(key agentv1.ValueKey) bool {
 	return own
 }
 
-// valueSync is the state of the exchange of values with the hub.
+// valueSync is the state of the exchange of values with the server.
 type valueSync struct {
 	// mu is held for a whole exchange, and for any other change to the vault.
 	mu  sync.Mutex
@@ -72,14 +72,14 @@ type valueSync struct {
 const maxSyncRounds = 200
 
 // syncValues updates the node's values if they have changed on the node or, according to poll, at the
-// hub. poll may be nil.
+// server. poll may be nil.
 func (a *agent) syncValues(ctx context.Context, poll *agentv1.Commands) error {
 	s, node := &a.values, a.driver.node
 	s.mu.Lock()
-	changedAtHub := poll != nil && (poll.ValuesDue || poll.ValuesTag != s.tag)
+	changedAtServer := poll != nil && (poll.ValuesDue || poll.ValuesTag != s.tag)
 	changedHere := !slices.Equal(node.held(), s.reported)
 	s.mu.Unlock()
-	if !changedAtHub && !changedHere {
+	if !changedAtServer && !changedHere {
 		return nil
 	}
 	var saveErr error
@@ -90,7 +90,7 @@ func (a *agent) syncValues(ctx context.Context, poll *agentv1.Commands) error {
 	return errors.Join(err, saveErr)
 }
 
-// exchangeValues applies the hub's changes until there are none. Only requestErr concerns the connection.
+// exchangeValues applies the server's changes until there are none. Only requestErr concerns the connection.
 func (a *agent) exchangeValues(ctx context.Context) (saveErr, requestErr error) {
 	s, node := &a.values, a.driver.node
 	s.mu.Lock()
@@ -112,7 +112,7 @@ func (a *agent) exchangeValues(ctx context.Context) (saveErr, requestErr error) 
 		a.core.ValuesChanged()
 		a.driver.wake()
 	}
-	return nil, errors.New("the hub keeps sending changes")
+	return nil, errors.New("the server keeps sending changes")
 }
 
 // requireValues updates the node's values before the commands of a poll are accepted. If that fails, it
@@ -135,7 +135,7 @@ func (a *agent) requireValues(ctx context.Context, poll *agentv1.Commands) (ok b
 	return false
 }
 
-// overrideLoop tells the hub when a value of the node's own begins or ceases to override one of the hub's.
+// overrideLoop tells the server when a value of the node's own begins or ceases to override one of the server's.
 func (a *agent) overrideLoop(ctx context.Context) {
 	for ctx.Err() == nil {
 		wait(ctx, a.config.Network.Heartbeat/3)
@@ -145,12 +145,12 @@ func (a *agent) overrideLoop(ctx context.Context) {
 	}
 }
 
-// eraseValues removes the hub's values from a machine that is no longer the node.
+// eraseValues removes the server's values from a machine that is no longer the node.
 func (a *agent) eraseValues(ctx context.Context) {
 	a.values.mu.Lock()
 	defer a.values.mu.Unlock()
 	if err := a.driver.node.vault.erase(); err != nil {
-		a.config.Logger.ErrorContext(ctx, "failed to remove the secrets and variables from the hub", "error", err)
+		a.config.Logger.ErrorContext(ctx, "failed to erase the secrets and variables that the server sent", "error", err)
 	}
 }
 

@@ -6,8 +6,29 @@ import (
 	"strconv"
 	"strings"
 
+	"k8s.io/apimachinery/pkg/labels"
+	"k8s.io/apimachinery/pkg/util/validation/field"
+
 	hubv1 "freehold.dev/freehold/api/hub"
+	"freehold.dev/freehold/internal/kernel/resource"
 )
+
+const (
+	// MaxNodeLabels limits the labels that operators give a node, and those that its agent chooses.
+	MaxNodeLabels = 64
+	maxSelector   = 4096
+)
+
+// ValidateSelector checks a label selector for nodes.
+func ValidateSelector(selector string, path *field.Path) field.ErrorList {
+	if len(selector) > maxSelector {
+		return field.ErrorList{field.TooLong(path, "", maxSelector)}
+	}
+	if _, err := labels.Parse(selector); err != nil {
+		return field.ErrorList{field.Invalid(path, resource.Truncate(selector), err.Error())}
+	}
+	return nil
+}
 
 // ValidateResource is like [hubv1.ValidateID] but also accepts [hubv1.NodeConfig].
 func ValidateResource(id string) error {

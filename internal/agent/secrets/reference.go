@@ -15,9 +15,6 @@ import (
 // an unterminated reference.
 var reference = regexp.MustCompile(`\$\{secret:([^}]*)\}?`)
 
-// CodeMissing is the failure code for a secret that cannot be read.
-const CodeMissing = "secret_missing"
-
 // urlSuffix follows the name in a reference whose value is percent-encoded.
 const urlSuffix = "|url"
 
@@ -55,7 +52,7 @@ func Expand(text string, resolve func(name string) (string, error)) (string, err
 			failed = engine.InvalidConfig("%v", err)
 		} else if err != nil {
 			// Transient, so that the stream starts once an operator adds the secret.
-			failed = engine.Errorf(hubv1.ClassTransient, CodeMissing, "read secret %q: %v", name, err)
+			failed = engine.Errorf(hubv1.ClassTransient, hubv1.CodeSecretMissing, "read secret %q: %v", name, err)
 		}
 		if encode {
 			return urlEncode(value)

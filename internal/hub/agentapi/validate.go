@@ -22,7 +22,6 @@ const (
 	maxBootID     = 128
 	maxStreams    = 5000
 	maxActions    = 64
-	maxLabels     = 64
 	maxLabelText  = 253
 	maxCapability = 64
 	maxVersion    = 64
@@ -96,8 +95,8 @@ func validateEnrollment(in *agentv1.EnrollRequest) error {
 	} else if joins(in) && !signedBy(key, in) {
 		f.add("signature", "must be the signature of the join statement by public_key")
 	}
-	if len(in.Labels) > maxLabels {
-		f.add("labels", "must have at most %d items", maxLabels)
+	if len(in.Labels) > hub.MaxNodeLabels {
+		f.add("labels", "must have at most %d items", hub.MaxNodeLabels)
 	}
 	for k, v := range in.Labels {
 		if !validName(k, maxLabelText) || len(v) > maxLabelText || !utf8.ValidString(v) {

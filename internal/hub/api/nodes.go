@@ -195,12 +195,10 @@ func (s *service) labelNode(ctx context.Context, in *nodePatch) (*response[hubv1
 	})
 }
 
-const maxLabels = 64
-
 // validateLabels applies the Kubernetes label rules.
 func validateLabels(labels map[string]string) (causes []rest.Cause) {
-	if len(labels) > maxLabels {
-		return []rest.Cause{{Field: "labels", Message: fmt.Sprintf("must have at most %d items", maxLabels)}}
+	if len(labels) > hub.MaxNodeLabels {
+		return []rest.Cause{{Field: "labels", Message: fmt.Sprintf("must have at most %d items", hub.MaxNodeLabels)}}
 	}
 	for _, key := range slices.Sorted(maps.Keys(labels)) {
 		for _, message := range append(validation.IsQualifiedName(key), validation.IsValidLabelValue(labels[key])...) {

@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"slices"
 
-	"k8s.io/apimachinery/pkg/labels"
 	"k8s.io/apimachinery/pkg/util/validation/field"
 
 	hubv1 "freehold.dev/freehold/api/hub"
@@ -27,7 +26,6 @@ const (
 	defaultToleranceSeconds = 120
 	maxRolloutSeconds       = 30 * 24 * 3600
 	maxWaves                = 32
-	maxSelector             = 4096
 )
 
 type rolloutChange = resource.Change[hubv1.RolloutSpec, hubv1.RolloutStatus]
@@ -161,11 +159,7 @@ func validateRollout(c *rolloutChange) (field.ErrorList, error) {
 	} else if c.Old != nil && s.Stream != c.Old.Spec.Stream {
 		errs = append(errs, field.Forbidden(path.Child("stream"), "is immutable; create another rollout"))
 	}
-	if len(s.Selector) > maxSelector {
-		errs = append(errs, field.TooLong(path.Child("selector"), "", maxSelector))
-	} else if _, err := labels.Parse(s.Selector); err != nil {
-		errs = append(errs, field.Invalid(path.Child("selector"), resource.Truncate(s.Selector), err.Error()))
-	}
+	errs = append(errs, hub.ValidateSelector(s.Selector, path.Child("selector"))...)
 	if n := s.Replicas; n != nil && (*n < 0 || *n > hubv1.MaxReplicas) {
 		errs = append(errs, field.Invalid(path.Child("replicas"), *n, fmt.Sprintf("must be between 0 and %d", hubv1.MaxReplicas)))
 	}

@@ -8,22 +8,19 @@ import (
 	"fmt"
 	"time"
 
-	"k8s.io/apimachinery/pkg/labels"
 	"k8s.io/apimachinery/pkg/util/validation/field"
 
 	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/kernel/summary"
 )
 
-const (
-	// MaxValues limits the number of secrets, and that of fleet variables.
-	MaxValues   = 2000
-	maxSelector = 4096
-)
+// MaxValues limits the number of secrets, and that of fleet variables.
+const MaxValues = 2000
 
 type (
 	valueChange     = resource.Change[hubv1.FleetValueSpec, hubv1.FleetValueStatus]
@@ -147,11 +144,7 @@ func validateValue(kind hubv1.ValueKind, c *valueChange) (errs field.ErrorList) 
 	} else if c.Old != nil && spec.Name != c.Old.Spec.Name {
 		errs = append(errs, field.Forbidden(path.Child("name"), "is immutable; create another object"))
 	}
-	if len(spec.Selector) > maxSelector {
-		errs = append(errs, field.TooLong(path.Child("selector"), "", maxSelector))
-	} else if _, err := labels.Parse(spec.Selector); err != nil {
-		errs = append(errs, field.Invalid(path.Child("selector"), resource.Truncate(spec.Selector), err.Error()))
-	}
+	errs = append(errs, hub.ValidateSelector(spec.Selector, path.Child("selector"))...)
 	if spec.Restarts < 0 {
 		errs = append(errs, field.Invalid(path.Child("restarts"), spec.Restarts, "must not be negative"))
 	}

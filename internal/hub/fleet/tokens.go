@@ -24,7 +24,6 @@ const (
 	defaultTokenTTL  = 24 * time.Hour
 	maxTokenTTL      = 365 * 24 * time.Hour
 	defaultTokenUses = 100
-	maxNodeLabels    = 64
 	tokensPath       = "/api/v1/node-tokens"
 )
 
@@ -70,9 +69,6 @@ func validateToken(c *tokenChange) (errs field.ErrorList, _ error) {
 	}
 	if spec.MaxUses < 1 {
 		errs = append(errs, field.Invalid(field.NewPath("spec", "maxUses"), spec.MaxUses, "must be positive"))
-	}
-	if len(c.New.Labels) > maxNodeLabels {
-		errs = append(errs, field.TooMany(field.NewPath("metadata", "labels"), len(c.New.Labels), maxNodeLabels))
 	}
 	return errs, nil
 }

@@ -20,8 +20,6 @@ const (
 	// lapseAfter is how long a node may go without asking for its lease. With failoverDelay, the replica
 	// moves when the lease expires.
 	lapseAfter = lease.Expiry - failoverDelay
-	// codeSecretMissing is the failure code of a stream whose node lacks one of its secrets.
-	codeSecretMissing = "secret_missing"
 	// settleTime is how long a new replica runs the stable version before it is updated.
 	settleTime = time.Minute
 	// placementRecheck is how often to look at reports and backlogs, which do not trigger a reconcile.
@@ -365,7 +363,7 @@ func (d *decision) lacksValue(m *member) bool {
 	if !down || !m.desires(d.status.Stable.ConfigVersion) {
 		return false
 	}
-	return o.Failure.Code == codeSecretMissing || o.Failure.Code == hubv1.CodeVariableMissing
+	return o.Failure.Code == hubv1.CodeSecretMissing || o.Failure.Code == hubv1.CodeVariableMissing
 }
 
 // mayStartElsewhere reports whether a replica lacks a value, and there is a node left to try.

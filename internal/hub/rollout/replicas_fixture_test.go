@@ -229,7 +229,7 @@ func (c *cluster) report(m *machine, node *hub.Node) {
 		s.HealthyConfigVersion = t.ConfigVersion
 	case m.wantsRun() && m.noSecret:
 		s.State = hubv1.StateFailed
-		s.Error = &hubv1.Failure{Class: hubv1.ClassTransient, Code: codeSecretMissing, Message: "no such secret"}
+		s.Error = &hubv1.Failure{Class: hubv1.ClassTransient, Code: hubv1.CodeSecretMissing, Message: "no such secret"}
 	case m.wantsRun():
 		s.State = hubv1.StateStarting
 		s.Conditions = []hubv1.StreamCondition{{Type: hubv1.ConditionWaitingForLease, Message: cmp.Or(m.refusal, "not yet")}}

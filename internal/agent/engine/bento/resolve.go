@@ -80,7 +80,7 @@ func (r *resolver) reject(v *value, err error) {
 		r.err = engine.Errorf(hubv1.ClassPermanent, hubv1.CodeVariableMissing,
 			"no usable value for ${%s} on this node: %s", strings.Join(v.variables, "}, ${"), where)
 	} else {
-		r.err = engine.Errorf(hubv1.ClassTransient, secrets.CodeMissing, "no usable value for %s on this node: %s", strings.Join(v.secrets, ", "), where)
+		r.err = engine.Errorf(hubv1.ClassTransient, hubv1.CodeSecretMissing, "no usable value for %s on this node: %s", strings.Join(v.secrets, ", "), where)
 	}
 }
 
