@@ -51,6 +51,8 @@ type Session struct {
 	ExpiresAt    time.Time `json:"expires_at"`
 	// ExpiresIn is the lifetime in seconds, which does not depend on the node's clock.
 	ExpiresIn int `json:"expires_in"`
+	// NewRefreshCredential replaces the agent's refresh credential if [SessionRequest.PendingKey] was accepted.
+	NewRefreshCredential string `json:"new_refresh_credential,omitempty"`
 }
 
 // SessionRequest renews a session (POST /agent/v1/session). Without Challenge and Signature, the
@@ -68,6 +70,9 @@ type SessionRequest struct {
 	Signature         string   `json:"signature,omitempty"`
 	// UptimeMS is the age of this boot, or 0 if it is unknown. It tells a restored disk from a clone.
 	UptimeMS int64 `json:"uptime_ms,omitempty"`
+	// PendingKey is the public key of an enrollment whose response the agent never got. If it is the node's
+	// current key and has made Signature, RefreshCredential may be from an earlier enrollment of the node.
+	PendingKey string `json:"pending_key,omitempty"`
 }
 
 // Report carries a node's observed state (POST /agent/v1/reports). ReportSeq increases within a

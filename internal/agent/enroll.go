@@ -11,6 +11,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"slices"
 	"time"
 
 	agentv1 "freehold.dev/freehold/api/agent"
@@ -168,9 +169,49 @@ func prepareEnrollment(ctx context.Context, s store.Store, dir string, e Enrollm
 				next.Seed = before.Spec.Seed
 			}
 		}
+		sameKey := func(i Identity) bool { return bytes.Equal(i.Seed, next.Seed) }
+		if known != nil && !sameKey(known.Spec) && !slices.ContainsFunc(known.Spec.Pending, sameKey) {
+			known.Spec.Pending = append(known.Spec.Pending, next)
+			if err := identities.Update(tx, known); err != nil {
+				return fmt.Errorf("record the pending enrollment: %w", err)
+			}
+		}
 		return put(tx, identities, pendingName, next)
 	})
 	return &next, boot, err
+}
+
+// openSession starts a session. If the server rejects the node's key, it tries those of the pending
+// enrollments, because this agent may have replaced itself. The caller must hold l.renewing.
+func (l *link) openSession(ctx context.Context) (*agentv1.Session, error) {
+	id := l.identity.Load()
+	request := l.request
+	request.RefreshCredential = id.RefreshCredential
+	request.UptimeMS = max(time.Since(l.startedAt).Milliseconds(), 1)
+	s, err := l.client.Session(ctx, request, id.Key())
+	for _, pending := range id.Pending {
+		if !agentapi.HasCode(err, agentv1.CodeNodeReplaced, agentv1.CodeNotEnrolled) {
+			break
+		}
+		request.PendingKey = pending.publicKey()
+		s, err = l.client.Session(ctx, request, pending.Key())
+		if err == nil {
+			pending.RefreshCredential = s.NewRefreshCredential
+			pending.EnrolledAt = time.Now().UTC()
+			l.identity.Store(&pending)
+			l.enrolled(ctx, pending)
+		}
+	}
+	return s, err
+}
+
+// completeEnrollment saves an identity that was pending. If that fails, the next boot completes it again.
+func (a *agent) completeEnrollment(ctx context.Context, id Identity) {
+	if err := a.core.config.Store.Update(ctx, func(tx store.Tx) error { return put(tx, identities, identityName, id) }); err != nil {
+		a.config.Logger.WarnContext(ctx, "failed to save the node's new identity", "error", err)
+		return
+	}
+	a.config.Logger.InfoContext(ctx, "completed an enrollment whose response was lost")
 }
 
 func tokenHash(token string) string {

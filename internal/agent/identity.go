@@ -6,6 +6,7 @@ import (
 	"encoding/base64"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	agentv1 "freehold.dev/freehold/api/agent"
@@ -30,6 +31,8 @@ type Identity struct {
 	EnrolledAt time.Time `json:"enrolled_at"`
 	// Retired is set once another agent has taken the place of this one.
 	Retired *Retirement `json:"retired,omitempty"`
+	// Pending holds the later enrollments that did not complete here. The server may have accepted one.
+	Pending []Identity `json:"pending,omitempty"`
 }
 
 // Key returns the node's private key.
@@ -84,9 +87,13 @@ func checkIdentities(r store.Reader) error {
 		return err
 	}
 	for _, object := range all.Objects {
-		if id, err := identities.Decode(object); err != nil || len(id.Spec.Seed) != ed25519.SeedSize {
+		if id, err := identities.Decode(object); err != nil || malformed(id.Spec) {
 			return fmt.Errorf("%w: the record %q is malformed", store.ErrCorrupt, object.Name)
 		}
 	}
 	return nil
+}
+
+func malformed(i Identity) bool {
+	return len(i.Seed) != ed25519.SeedSize || slices.ContainsFunc(i.Pending, malformed)
 }

@@ -2,12 +2,12 @@ package agent
 
 import (
 	"context"
-	"crypto/ed25519"
 	"errors"
 	"fmt"
 	"log/slog"
 	mathrand "math/rand/v2"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	agentv1 "freehold.dev/freehold/api/agent"
@@ -19,13 +19,15 @@ import (
 // link manages the hub connection's session and backoff.
 type link struct {
 	client    *agentapi.Client
-	key       ed25519.PrivateKey
+	identity  atomic.Pointer[Identity]
 	request   agentv1.SessionRequest
 	network   Network
 	logger    *slog.Logger
 	startedAt time.Time
 	// deleted is called whenever the hub states that this node was deleted.
 	deleted func(context.Context)
+	// enrolled is called when the server turns out to have accepted a pending enrollment.
+	enrolled func(context.Context, Identity)
 
 	mu        sync.Mutex
 	expiresAt time.Time
@@ -56,13 +58,15 @@ type LinkState struct {
 const sessionMargin = 5 * time.Minute
 
 func newLink(client *agentapi.Client, id *Identity, boot Boot, c *Config) *link {
-	return &link{
-		client: client, key: id.Key(), network: c.Network, logger: c.Logger, startedAt: time.Now(),
+	l := &link{
+		client: client, network: c.Network, logger: c.Logger, startedAt: time.Now(),
 		request:  id.sessionRequest(boot, c),
 		state:    LinkState{Server: client.Server(), Since: time.Now().UTC()},
 		renewing: make(chan struct{}, 1),
 		retired:  make(chan struct{}),
 	}
+	l.identity.Store(id)
+	return l
 }
 
 // do waits for any backoff and then calls doNow.
@@ -146,9 +150,7 @@ func (l *link) ensureSession(ctx context.Context) error {
 	}
 	timeoutCtx, cancel := context.WithTimeout(ctx, l.network.Request)
 	defer cancel()
-	request := l.request
-	request.UptimeMS = max(time.Since(l.startedAt).Milliseconds(), 1)
-	s, err := l.client.Session(timeoutCtx, request, l.key)
+	s, err := l.openSession(timeoutCtx)
 	if err != nil {
 		return err
 	}

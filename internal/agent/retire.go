@@ -55,7 +55,7 @@ func (a *agent) awaitRetirement(ctx context.Context) {
 	if !isClosed(a.link.retired) {
 		return
 	}
-	id := *a.identity
+	id := *a.link.identity.Load()
 	id.Retired = a.link.retirement
 	a.config.Logger.ErrorContext(ctx, "stopping all streams: "+id.Retired.explain(id.NodeID), "code", id.Retired.Code)
 	save := func() error {

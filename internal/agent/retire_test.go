@@ -1,7 +1,12 @@
 package agent_test
 
 import (
+	"errors"
 	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"net/http/httputil"
+	"net/url"
 	"os"
 	"path/filepath"
 	"strings"
@@ -127,4 +132,57 @@ func TestJobMovesBetweenMachines(t *testing.T) {
 	if _, err := os.Stat(state); err != nil {
 		t.Errorf("the state directory was not kept: %v", err)
 	}
+}
+
+// enrollWithoutResponse enrolls n again through a proxy that loses the response, and then with a wrong token.
+func (p *realHub) enrollWithoutResponse(n *node) {
+	p.t.Helper()
+	token, e := p.ledger.NewEnrollment(0)
+	p.update(func(tx store.Tx) error {
+		_, err := p.ledger.RenewEnrollment(tx, "node-a", e)
+		return err
+	})
+	proxy := httputil.NewSingleHostReverseProxy(&url.URL{Scheme: "http", Host: p.addr})
+	proxy.ErrorHandler = func(w http.ResponseWriter, _ *http.Request, _ error) { w.WriteHeader(http.StatusTeapot) }
+	proxy.ModifyResponse = func(r *http.Response) error {
+		if strings.HasSuffix(r.Request.URL.Path, "/enroll") {
+			return errors.New("lost")
+		}
+		return nil
+	}
+	server := httptest.NewServer(proxy)
+	p.t.Cleanup(server.Close)
+	for _, token := range []string{token, "fhe_wrong"} {
+		if _, err := agent.Enroll(p.t.Context(), p.agent(n, ""), agent.Enrollment{Server: server.URL, NodeID: "node-a", Token: token}); err == nil {
+			p.t.Fatal("the enrollment succeeded")
+		}
+	}
+}
+
+func TestAgentCompletesEnrollmentWhoseResponseWasLost(t *testing.T) {
+	p, n := newRealHub(t), newNode(t)
+	n.runOn(p, p.register("node-a"))
+	p.declare(hubv1.VerbSetState, hubv1.StateRunning, p.publish("one"))
+	p.untilConvergence(hubv1.ConvergenceInSync, "")
+	n.mustStop()
+	run := func() {
+		n.engine = newFakeEngine()
+		config := p.agent(n, "")
+		config.Enrollment = nil
+		n.runWith(config)
+	}
+
+	p.enrollWithoutResponse(n)
+	for _, content := range []string{"two", "three"} {
+		run()
+		p.declare(hubv1.VerbSetState, "", p.publish(content))
+		p.untilConvergence(hubv1.ConvergenceInSync, "")
+		n.mustStop()
+	}
+
+	t.Log("a pending enrollment does not outlast a replacement")
+	p.enrollWithoutResponse(n)
+	p.reenroll(newNode(t))
+	run()
+	untilRetired(t, n, agentv1.CodeNodeReplaced)
 }

@@ -154,6 +154,7 @@ func newAgent(c *Config, core *Core, id *Identity, engines map[hubv1.Engine]engi
 		report: make(chan struct{}, 1), requestSlots: make(chan struct{}, maxRequests), startedAt: time.Now().UTC(), reported: make(chan struct{}),
 	}
 	a.link.deleted = a.removeStreams
+	a.link.enrolled = a.completeEnrollment
 	a.recheck = make(chan struct{}, 1)
 	a.leases = make(chan struct{}, 1)
 	node := newNodeEngine(c)

@@ -46,6 +46,11 @@ func (s *service) renew(ctx context.Context, in *sessionInput) (*sessionOutput, 
 	if cause != nil {
 		return nil, s.authFailure(ctx, cause)
 	}
+	if req.PendingKey != "" {
+		if err := s.resumeEnrollment(ctx, c, req.PendingKey); err != nil {
+			return nil, err
+		}
+	}
 	issuedAt, err := s.verifySignature(ctx, c, req)
 	if err != nil {
 		return nil, err
@@ -58,8 +63,31 @@ func (s *service) renew(ctx context.Context, in *sessionInput) (*sessionOutput, 
 	if err != nil {
 		return nil, err
 	}
+	if req.PendingKey != "" {
+		if session.NewRefreshCredential, err = s.tokens.newRefresh(c.Subject, c.NodeUID, c.Credential); err != nil {
+			return nil, err
+		}
+	}
 	s.metrics.session(outcomeAccepted)
 	return &sessionOutput{Body: session}, nil
+}
+
+// resumeEnrollment makes c refer to the node's current credential, if that has the given public key. The
+// caller must then verify the signature, which only the agent that enrolled the key can make.
+func (s *service) resumeEnrollment(ctx context.Context, c *claims, publicKey string) error {
+	return s.Store.View(ctx, func(r store.Reader) error {
+		n, err := hub.Nodes.Get(r, c.Subject)
+		if errors.Is(err, store.ErrNotFound) {
+			return missingNode(r, c)
+		}
+		if err != nil {
+			return fmt.Errorf("read node %q: %w", c.Subject, err)
+		}
+		if current := n.Status.Credential; current != nil && current.PublicKey == publicKey {
+			c.Credential = current.ID
+		}
+		return nil
+	})
 }
 
 // authFailure counts a failure against the caller's address and returns cause or a rate limit
