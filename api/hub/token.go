@@ -21,6 +21,7 @@ type NodeTokenSpec struct {
 // NodeTokenStatus is the observed state of a node token. It is Ready while another node can join.
 type NodeTokenStatus struct {
 	meta.Readiness
-	Token string `json:"token,omitempty" doc:"The secret. Returned only when the token is created."`
-	Uses  int    `json:"uses" required:"false" doc:"How many nodes have joined, including deleted ones."`
+	Token      string `json:"token,omitempty" doc:"The secret. Returned only when the token is created."`
+	Uses       int    `json:"uses" required:"false" doc:"How many nodes have joined, including deleted ones."`
+	Unverified bool   `json:"unverified,omitempty" doc:"The token was restored from a backup and may have been revoked. No node can join until its difference is enforced."`
 }

@@ -30,7 +30,8 @@ type FleetValueStatus struct {
 	SetAt       time.Time      `json:"setAt,omitzero" doc:"When the version last changed."`
 	Nodes       ValueNodes     `json:"nodes" required:"false" doc:"The number of nodes in each state."`
 	Exceptions  []ValueOnNode  `json:"exceptions,omitempty" doc:"Up to 20 nodes that match the selector but do not use the current value."`
-	LastRestart *ValueRestarts `json:"lastRestart,omitempty" doc:"What the latest increase of spec.restarts requested."`
+	LastRestart *ValueRestarts `json:"lastRestart,omitempty" doc:"The progress of the latest increase of spec.restarts."`
+	Unverified  bool           `json:"unverified,omitempty" doc:"The object was restored from a backup and may be out of date. Nodes that lack it do not get it."`
 }
 
 // ValueNodes counts the nodes that match the selector of a value.
@@ -42,12 +43,25 @@ type ValueNodes struct {
 	Withheld   int `json:"withheld,omitempty" doc:"Nodes that do not get the value, because the match depends on a label that the agent chose."`
 }
 
-// ValueRestarts lists the restarts that a secret or fleet variable requested.
+// RestartPhase is the phase of [ValueRestarts].
+type RestartPhase string
+
+// Values of [RestartPhase].
+const (
+	RestartProgressing RestartPhase = "progressing"
+	RestartHalted      RestartPhase = "halted" // a restarted stream fails, so no more are restarted
+	RestartCompleted   RestartPhase = "completed"
+	RestartCanceled    RestartPhase = "canceled" // a value changed again
+)
+
+// ValueRestarts describes the restarts that a secret or fleet variable requested. They happen in waves.
 type ValueRestarts struct {
-	Streams       int      `json:"streams" required:"false" doc:"The number of streams that are restarted directly."`
-	CorrelationID string   `json:"correlationId,omitempty" doc:"The correlation ID of the operations of those streams."`
-	Rollouts      []string `json:"rollouts,omitempty" doc:"The rollouts that restart their streams in waves."`
-	Skipped       []string `json:"skipped,omitempty" doc:"The streams that use the value but are not restarted, each with the reason. The list is cut after 20."`
+	Phase         RestartPhase `json:"phase" required:"false" enum:"progressing,halted,completed,canceled" doc:"Halted while a restarted stream fails. Canceled if a value changed before the last wave ended."`
+	Message       string       `json:"message,omitempty" doc:"The progress, and what the restarts are waiting for."`
+	Streams       int          `json:"streams" required:"false" doc:"The number of streams to restart, apart from those of rollouts."`
+	CorrelationID string       `json:"correlationId,omitempty" doc:"The correlation ID of the operations of those streams."`
+	Rollouts      []string     `json:"rollouts,omitempty" doc:"The rollouts that restart their streams in waves."`
+	Skipped       []string     `json:"skipped,omitempty" doc:"The streams that use the value but are not restarted, each with the reason. The list is cut after 20."`
 }
 
 // ValueOnNode is the state of a secret or fleet variable on one node.
@@ -56,7 +70,7 @@ type ValueOnNode struct {
 	Kind    ValueKind  `json:"kind" enum:"Secret,FleetVariable" doc:"The kind of the object."`
 	Object  string     `json:"object" doc:"Name of the object."`
 	Name    string     `json:"name" doc:"The name that configs refer to."`
-	State   ValueState `json:"state" enum:"current,pending,overridden,shadowed,conflict,withheld,diverged" doc:"Whether the node uses the value."`
+	State   ValueState `json:"state" enum:"current,pending,overridden,shadowed,conflict,withheld,diverged,unverified" doc:"Whether the node uses the value."`
 	Message string     `json:"message,omitempty" doc:"Why the node does not use the value."`
 }
 
@@ -72,6 +86,7 @@ const (
 	ValueConflict   ValueState = "conflict"   // another object takes precedence only because it is older
 	ValueWithheld   ValueState = "withheld"   // the match depends on a label that the agent chose
 	ValueDiverged   ValueState = "diverged"   // the node keeps a version that the database lacks
+	ValueUnverified ValueState = "unverified" // the node lacks a value that was restored from a backup
 )
 
 // ValueKind is the kind of a [FleetValue].

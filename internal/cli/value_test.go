@@ -8,6 +8,7 @@ import (
 
 	agentv1 "freehold.dev/freehold/api/agent"
 	hubv1 "freehold.dev/freehold/api/hub"
+	"freehold.dev/freehold/internal/hub/fleet"
 )
 
 type heldValues map[string]agentv1.Value
@@ -105,7 +106,48 @@ func TestNodeKeepsValuesThatTheDatabaseLacks(t *testing.T) {
 	})
 }
 
-func TestRotationRestartsOnceAndWaits(t *testing.T) {
+// idle lets time pass, and then sends a heartbeat.
+func (a *testAgent) idle(d time.Duration) {
+	<-time.After(d)
+	a.send(agentv1.Report{})
+}
+
+func TestRestoredValuesAndTokensAreUnverified(t *testing.T) {
+	withNodes(t, func(t *testing.T, s *shell, a *testAgent) {
+		s.ok("set", "variable", "--all-nodes", "SAME=1", "ROTATED=old", "DELETED=1")
+		s.ok("create", "node-token", "revoked")
+		s.ok("create", "node-token", "wanted")
+		held := heldValues{}.sync(a)
+		must(t, s.server.Store.Update(t.Context(), fleet.MarkRestored))
+		rotated := held["ROTATED"]
+		rotated.Version, rotated.Value = "lost", "new"
+		held["ROTATED"] = rotated
+		delete(held, "DELETED")
+		b, joined := s.enroll("new"), heldValues{}
+		check := func(h heldValues, values string) {
+			t.Helper()
+			if got := h["SAME"].Value + "," + h["ROTATED"].Value + "," + h["DELETED"].Value; got != values {
+				t.Errorf("the node has %q, want %q", got, values)
+			}
+		}
+		check(joined.sync(b), ",,")
+		check(held.sync(a), "1,new,")
+		check(joined.sync(b), "1,,")
+		has(t, s.ok("get", "node-tokens"), "Unverified")
+
+		s.ok("set", "variable", "--all-nodes", "ROTATED=new")
+		s.ok("enforce", "fleetvariable-deleted", "nodetoken-wanted", "--yes")
+		s.ok("accept", "nodetoken-revoked", "--yes")
+		check(joined.sync(b), "1,new,1")
+		left := s.ok("get", "differences", "-o", "name") + s.ok("get", "node-tokens", "-o", "name")
+		want(t, left, "node-token/wanted")
+		if tokens := s.ok("get", "node-tokens"); strings.Contains(tokens, "Unverified") {
+			t.Error(tokens)
+		}
+	})
+}
+
+func TestRotationRestartsInWaves(t *testing.T) {
 	withNodes(t, func(t *testing.T, s *shell, a *testAgent) {
 		for stream, text := range map[string]string{"first": "${A}", "both": "${A}${B}", "neither": "${C}"} {
 			s.file("uses.yaml", `{input: {generate: {mapping: 'root = "`+text+`"'}}, output: {drop: {}}}`)
@@ -114,27 +156,44 @@ func TestRotationRestartsOnceAndWaits(t *testing.T) {
 		}
 		j := s.background("set", "variable", "-l", "site=local", "A=1", "B=2", "--restart", "--wait")
 		held := heldValues{}.sync(a)
-		a.converge("first")
-		<-time.After(35 * time.Second)
+		a.converge("both")
+		a.idle(20 * time.Second)
 		if len(j.code) > 0 {
 			t.Fatalf("exited before all streams had restarted: %s", &j.err)
 		}
-		a.converge("both")
-		<-time.After(35 * time.Second)
-		j.exits(t, 0, "in_sync")
+		a.converge("first")
+		a.idle(20 * time.Second)
+		j.exits(t, 0, "2 of 2 restarts have passed")
 		for stream, generation := range map[string]int64{"first": 2, "both": 2, "neither": 1} {
 			if got := a.commands[stream].Generation; got != generation {
 				t.Errorf("stream %s has generation %d, want %d", stream, got, generation)
 			}
 		}
 
-		j = s.background("set", "variable", "-l", "site=local", "B=wrong", "--restart", "--wait")
+		for range 2 {
+			j = s.background("set", "variable", "-l", "site=local", "A=wrong", "--restart", "--wait")
+			held.sync(a)
+			a.fail("both")
+			a.idle(20 * time.Second)
+			j.exits(t, 1, "1 of 2 not restarted, because stream local/both failed after its restart: exited with status 3")
+			has(t, s.ok("get", "fleet-variables"), "RestartHalted")
+			a.expectNoCommand()
+		}
+		j = s.background("set", "variable", "-l", "site=local", "A=right", "--restart", "--wait")
+		held.sync(a)
+		for _, stream := range []string{"both", "first"} {
+			a.converge(stream)
+			a.idle(20 * time.Second)
+		}
+		j.exits(t, 0, "2 of 2 restarts have passed")
+
+		j = s.background("set", "variable", "-l", "site=local", "A=tested", "--restart", "--wait")
 		held.sync(a)
 		a.converge("both")
-		a.fail("both")
-		<-time.After(35 * time.Second)
-		j.exits(t, 1, "after its restart: exited with status 3")
-		has(t, j.out.String(), "restarting now: 1")
+		s.ok("set", "variable", "-l", "site=local", "A=untested")
+		a.idle(20 * time.Second)
+		j.exits(t, 1, "canceled")
+		a.expectNoCommand()
 		has(t, s.fails("patch", "fleet-variable", "b-site-local", "-p", `{"spec": {"restarts": 9, "restartWith": ["x"]}}`), "spec.restartWith[0]")
 	})
 }

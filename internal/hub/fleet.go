@@ -36,6 +36,8 @@ type Holdings struct {
 	// means that it had changes to make.
 	Tag       string `json:"tag,omitempty"`
 	Unsettled bool   `json:"unsettled,omitempty"`
+	// Restored means that Held comes from a backup.
+	Restored bool `json:"restored,omitempty"`
 }
 
 // NodeHoldings is the store type of holdings, which are named by node UID and stored as the status.

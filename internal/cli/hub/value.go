@@ -3,6 +3,7 @@ package hub
 import (
 	"cmp"
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"regexp"
@@ -89,7 +90,7 @@ func (a *app) newValueEditor(cmd *cobra.Command, kind hubv1.ValueKind) *valueEdi
 
 func (e *valueEditor) addSetFlags() {
 	e.flags.IntVar(&e.priority, "priority", 0, "where selectors overlap, the highest priority applies")
-	e.flags.BoolVar(&e.restart, "restart", false, "restart the streams that use the value on the selected nodes")
+	e.flags.BoolVar(&e.restart, "restart", false, "restart the streams that use the value on the selected nodes, in waves that halt if one fails")
 }
 
 // selects reports whether the user has selected nodes.
@@ -154,7 +155,7 @@ func (e *valueEditor) apply(ctx context.Context, c *client.Client, edits []varia
 		e.Printf("%s set for %s\n", t, cmp.Or(v.Spec.Selector, "all nodes"))
 		if restart {
 			restarts = v.Status.LastRestart
-			e.printRestarts(restarts)
+			e.printRestarts(t, restarts)
 		}
 		stored = append(stored, t)
 	}
@@ -234,15 +235,18 @@ func objectName(spec *hubv1.FleetValueSpec, existing []hubv1.FleetValue) string 
 	return name
 }
 
-func (e *valueEditor) printRestarts(r *hubv1.ValueRestarts) {
+func (e *valueEditor) printRestarts(t resource.Target, r *hubv1.ValueRestarts) {
 	if r.Streams+len(r.Rollouts)+len(r.Skipped) == 0 {
 		e.Printf("no running stream uses it\n")
 	}
 	if r.Streams > 0 {
-		e.Printf("streams restarting now: %d\n", r.Streams)
+		e.Printf("streams to restart: %d\n", r.Streams)
 	}
-	for _, name := range r.Rollouts {
-		e.Printf("rollout/%[1]s restarts in waves; follow it with 'freehold rollout status %[1]s'\n", name)
+	if len(r.Rollouts) > 0 {
+		e.Printf("rollouts to restart: %s\n", strings.Join(r.Rollouts, ", "))
+	}
+	if r.Phase == hubv1.RestartProgressing {
+		e.Printf("they restart in waves, which halt if one fails; check with 'freehold describe %s'\n", t)
 	}
 	for _, skipped := range r.Skipped {
 		e.Notef("Not restarted: %s\n", skipped)
@@ -257,13 +261,14 @@ func (e *valueEditor) wait(ctx context.Context, c *client.Client, targets []reso
 	timeout, _ := e.flags.GetDuration("timeout")
 	ctx, cancel := cmdutil.WithTimeout(ctx, timeout)
 	defer cancel()
-	for _, name := range restarts.Rollouts {
-		if err := e.followRollout(ctx, c, &rolloutProgress{name: name, wait: true, restart: true}, timeout); err != nil {
+	if e.restart {
+		if err := e.followRestarts(ctx, targets[len(targets)-1], restarts); err != nil {
 			return err
 		}
 	}
-	if restarts.Streams > 0 {
-		if err := e.followRestarts(ctx, c.Hub(), restarts.CorrelationID); err != nil {
+	// A rollout that is paused or updating restarts later.
+	for _, name := range restarts.Rollouts {
+		if err := e.followRollout(ctx, c, &rolloutProgress{name: name, wait: true, restart: true}, timeout); err != nil {
 			return err
 		}
 	}
@@ -282,57 +287,33 @@ func (e *valueEditor) wait(ctx context.Context, c *client.Client, targets []reso
 	return nil
 }
 
-// followRestarts waits until the streams that one request has restarted are in sync. Those of offline nodes come last.
-func (a *app) followRestarts(ctx context.Context, h client.Hub, correlationID string) error {
-	operations, err := h.Operations(ctx, client.OperationFilter{CorrelationID: correlationID}, 0)
+// followRestarts waits for the restarts that a write of t has requested. It fails as soon as they halt.
+func (a *app) followRestarts(ctx context.Context, t resource.Target, requested *hubv1.ValueRestarts) error {
+	shown := &hubv1.ValueRestarts{Skipped: requested.Skipped}
+	err := a.WaitUntil(ctx, t, func(o *meta.Object) (bool, string, error) {
+		var status hubv1.FleetValueStatus
+		if err := json.Unmarshal(o.Status, &status); err != nil {
+			return false, "", fmt.Errorf("decode the status: %w", err)
+		}
+		r := status.LastRestart
+		switch {
+		case r == nil || r.CorrelationID != requested.CorrelationID:
+			return false, "", errors.New("a later request has replaced this one")
+		case r.Phase == hubv1.RestartHalted || r.Phase == hubv1.RestartCanceled:
+			return false, "", errors.New(r.Message)
+		case r.Message != shown.Message:
+			a.Notef("%s\n", r.Message)
+		}
+		for _, skipped := range r.Skipped {
+			if !slices.Contains(shown.Skipped, skipped) {
+				a.Notef("Not restarted: %s\n", skipped)
+			}
+		}
+		shown = r
+		return r.Phase == hubv1.RestartCompleted, r.Message, nil
+	})
 	if err != nil {
-		return fmt.Errorf("list the restarts: %w", err)
-	}
-	var online, offline []*convergence
-	for _, o := range operations {
-		accepted := &hubv1.StreamAccepted{
-			IntentID: o.IntentID, NodeID: o.NodeID, StreamID: o.StreamID, Generation: o.Generation,
-			DesiredState: o.DesiredState, ConfigVersion: o.ConfigVersion, ActionID: o.ActionID, Convergence: o.Convergence,
-		}
-		p := newConvergence("stream "+hubv1.StreamName(o.NodeID, o.StreamID), accepted, a.Now())
-		if o.ConvergenceReason == hubv1.ReasonNodeOffline || o.ConvergenceReason == hubv1.ReasonNeverObserved {
-			offline = append(offline, p)
-		} else {
-			online = append(online, p)
-		}
-	}
-	if err := a.followUntilSettled(ctx, h, online); err != nil {
-		return err
-	}
-	return a.followUntilSettled(ctx, h, offline)
-}
-
-// settleTime exceeds the time that a node takes to report a stalled output by default. Some outputs
-// present their password only with the first write, so a stream can start with a wrong one.
-const settleTime = 30 * time.Second
-
-// followUntilSettled waits for restarts, and checks that the streams are still in sync after settleTime.
-func (a *app) followUntilSettled(ctx context.Context, h client.Hub, restarts []*convergence) error {
-	if len(restarts) == 0 {
-		return nil
-	}
-	for _, p := range restarts {
-		if err := a.follow(ctx, h, p); err != nil {
-			return err
-		}
-	}
-	a.Notef("Checking the restarted streams again in %s.\n", settleTime)
-	if err := cmdutil.Sleep(ctx, settleTime); err != nil {
-		return fmt.Errorf("wait to check the restarted streams again: %w", err)
-	}
-	for _, p := range restarts {
-		s, err := h.Stream(ctx, p.accepted.NodeID, p.accepted.StreamID)
-		if err != nil {
-			return fmt.Errorf("check %s: %w", p.subject, err)
-		}
-		if s.Convergence != hubv1.ConvergenceInSync {
-			return fmt.Errorf("%s is %s after its restart: %s", p.subject, s.Convergence, cmp.Or(failureOf(s.Observed), s.ConvergenceReason))
-		}
+		return fmt.Errorf("restart the users of %s: %w", t, err)
 	}
 	return nil
 }

@@ -208,6 +208,10 @@ func TestReenrollRevokesCredentials(t *testing.T) {
 	wantCode(t, old.renew(), http.StatusUnauthorized, agentv1.CodeNodeReplaced)
 	_, err = old.client.Commands(t.Context(), 0)
 	wantCode(t, err, http.StatusUnauthorized, agentv1.CodeNodeReplaced)
+	claimsNewKey := old.sessionRequest()
+	claimsNewKey.PendingKey = fresh.enrollment(token).PublicKey
+	_, err = old.client.Session(t.Context(), claimsNewKey, old.key)
+	wantCode(t, err, http.StatusUnauthorized, hubv1.CodeUnauthorized)
 	fresh.report(true)
 }
 

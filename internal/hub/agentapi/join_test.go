@@ -95,3 +95,17 @@ func TestKeyNewerThanTheDatabaseIsNotReplaced(t *testing.T) {
 	fx.update(func(tx store.Tx) error { return hub.Nodes.Update(tx, restored) })
 	wantCode(t, a.renew(), http.StatusUnauthorized, agentv1.CodeNotEnrolled)
 }
+
+func TestRestoredNodeTokenIsRefused(t *testing.T) {
+	fx := newFixture(t)
+	token := fx.nodeToken(1)
+	fx.update(func(tx store.Tx) error {
+		stored, err := hub.NodeTokens.Get(tx, "berlin")
+		if err != nil {
+			return err
+		}
+		stored.Status.Unverified = true
+		return hub.NodeTokens.Update(tx, stored)
+	})
+	wantCode(t, fx.newAgent("late").join(token), http.StatusForbidden, agentv1.CodeEnrollmentRefused)
+}

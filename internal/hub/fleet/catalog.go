@@ -4,6 +4,7 @@ package fleet
 
 import (
 	"cmp"
+	"crypto/rand"
 	"crypto/sha256"
 	"encoding/hex"
 	"errors"
@@ -40,6 +41,7 @@ type entry struct {
 	// specificity is the number of distinct labels in the selector.
 	specificity int
 	createdAt   time.Time
+	unverified  bool
 }
 
 func newEntry(kind hubv1.ValueKind, v *storedValue) (*entry, error) {
@@ -56,7 +58,7 @@ func newEntry(kind hubv1.ValueKind, v *storedValue) (*entry, error) {
 		ValueInfo: agentv1.ValueInfo{
 			ValueKey: agentv1.ValueKey{Kind: kind, Name: v.Spec.Name}, Object: v.Name, Version: v.Status.Version, SetAt: v.Status.SetAt,
 		},
-		selector: selector, priority: v.Spec.Priority, specificity: len(keys), createdAt: v.CreatedAt,
+		selector: selector, priority: v.Spec.Priority, specificity: len(keys), createdAt: v.CreatedAt, unverified: v.Status.Unverified,
 	}, nil
 }
 
@@ -65,9 +67,16 @@ func compareRank(a, b *entry) int {
 	return cmp.Or(cmp.Compare(b.priority, a.priority), cmp.Compare(b.specificity, a.specificity))
 }
 
-// catalogBlob holds a random text that changes with the spec of any value. It lets a poll use a cached
+// catalogBlob holds a random text that changes with the entry of any value. It lets a poll use a cached
 // catalog after a single read.
 const catalogBlob = "hub/values"
+
+func invalidateCatalog(tx store.Tx) error {
+	if err := tx.PutBlob(catalogBlob, []byte(rand.Text())); err != nil {
+		return fmt.Errorf("record that values have changed: %w", err)
+	}
+	return nil
+}
 
 // catalog holds all secrets and fleet variables, sorted by key and precedence. It is immutable.
 type catalog struct {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 	"time"
 
 	"k8s.io/apimachinery/pkg/util/sets"
@@ -19,14 +20,15 @@ import (
 )
 
 const (
-	// onlyKey stands for the whole fleet, because any value can concern any node.
-	onlyKey  = "fleet"
+	// fleetKey stands for the whole fleet, because any value can concern any node. The other keys
+	// have the form KIND/NAME, and stand for the rotation of that value.
+	fleetKey = "fleet"
 	debounce = 200 * time.Millisecond
 	kindNode = "Node"
 )
 
-// Controller wakes the nodes whose values have changed, writes the status of each value, and records
-// differences. Which values a node gets never depends on its progress.
+// Controller wakes the nodes whose values have changed, writes the status of each value, records
+// differences, and advances rotations. Which values a node gets never depends on its progress.
 type Controller struct {
 	Store  store.Store
 	Values *Values
@@ -36,9 +38,16 @@ type Controller struct {
 
 // Add adds the controller to a manager.
 func (c *Controller) Add(m *reconcile.Manager) error {
-	sources := []reconcile.Source{differences.Source(kindNode, func(meta.ObjectReference) string { return onlyKey })}
-	for _, kind := range []store.Kind{hub.Nodes.Kind, hub.NodeHoldings.Kind, storage(hubv1.KindSecret).Kind, storage(hubv1.KindFleetVariable).Kind} {
-		sources = append(sources, reconcile.Source{Query: store.Query{Kind: kind.Name}, Keys: func(store.Event) []string { return []string{onlyKey} }})
+	var sources []reconcile.Source
+	for _, kind := range []string{kindNode, kindNodeToken, string(hubv1.KindSecret), string(hubv1.KindFleetVariable)} {
+		sources = append(sources, differences.Source(kind, func(meta.ObjectReference) string { return fleetKey }))
+	}
+	for _, kind := range []store.Kind{hub.Nodes.Kind, hub.NodeHoldings.Kind, hub.NodeTokens.Kind} {
+		sources = append(sources, reconcile.Source{Query: store.Query{Kind: kind.Name}, Keys: func(store.Event) []string { return []string{fleetKey} }})
+	}
+	for _, kind := range []hubv1.ValueKind{hubv1.KindSecret, hubv1.KindFleetVariable} {
+		keys := func(e store.Event) []string { return []string{fleetKey, string(kind) + "/" + e.Object.Name} }
+		sources = append(sources, reconcile.Source{Query: store.Query{Kind: storage(kind).Kind.Name}, Keys: keys})
 	}
 	return m.Add(reconcile.Controller{Name: "hub-values", Reconciler: c, Sources: sources, Debounce: debounce})
 }
@@ -50,7 +59,10 @@ type work struct {
 }
 
 // Reconcile implements [reconcile.Reconciler].
-func (c *Controller) Reconcile(ctx context.Context, _ string) (reconcile.Result, error) {
+func (c *Controller) Reconcile(ctx context.Context, key string) (reconcile.Result, error) {
+	if kind, name, ok := strings.Cut(key, "/"); ok {
+		return c.reconcileRotation(ctx, hubv1.ValueKind(kind), name)
+	}
 	var w work
 	if err := c.Store.View(ctx, func(r store.Reader) error { return c.survey(r, &w) }); err != nil {
 		return reconcile.Result{}, err
@@ -78,7 +90,7 @@ func (c *Controller) survey(r store.Reader, w *work) error {
 		return fmt.Errorf("list which values nodes have: %w", err)
 	}
 	if len(values.entries) == 0 && records.Total == 0 {
-		return nil
+		return w.verifyRestored(r, values, nil)
 	}
 	nodes, err := c.Values.loadAll(r)
 	if err != nil {
@@ -91,7 +103,7 @@ func (c *Controller) survey(r store.Reader, w *work) error {
 			w.wake = append(w.wake, s.node.Name)
 		}
 	}
-	if err := errors.Join(w.updateStatuses(r, values, nodes), w.updateDifferences(r, nodes)); err != nil {
+	if err := errors.Join(w.updateStatuses(r, values, nodes), w.updateDifferences(r, nodes), w.verifyRestored(r, values, nodes)); err != nil {
 		return err
 	}
 	for _, record := range records.Objects {

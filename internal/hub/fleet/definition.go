@@ -59,6 +59,7 @@ func define(v *Values, kind hubv1.ValueKind) *valueDefinition {
 			Health: summary.Rules{
 				reasonNoNodes: meta.HealthIdle, reasonDiverged: meta.HealthWarning,
 				reasonUnconfirmedLabels: meta.HealthWarning, hubv1.ConditionConflict: meta.HealthWarning,
+				reasonUnverified: meta.HealthWarning, reasonRestartHalted: meta.HealthWarning,
 			},
 			Columns: []meta.Column{
 				{Name: "USED-AS", JSONPath: "{.spec.name}"},
@@ -80,10 +81,13 @@ func define(v *Values, kind hubv1.ValueKind) *valueDefinition {
 			return validateTotals(kind, c)
 		},
 		AfterWrite: func(ctx context.Context, c *valueChange) error {
-			if err := c.Tx.PutBlob(catalogBlob, []byte(rand.Text())); err != nil {
-				return fmt.Errorf("record that values have changed: %w", err)
+			if err := invalidateCatalog(c.Tx.Tx); err != nil {
+				return err
 			}
-			if c.IsDelete() || c.New.Spec.Restarts == oldSpec(c).Restarts {
+			if c.IsDelete() {
+				return deleteRotation(c.Tx.Tx, kind, c.Old.Name)
+			}
+			if c.New.Spec.Restarts == oldSpec(c).Restarts {
 				return nil
 			}
 			return v.restartUsers(ctx, c.Tx.Tx, kind, c.New, c.Input.Spec.RestartWith)
@@ -119,6 +123,7 @@ func defaultValue(v *Values, kind hubv1.ValueKind, c *valueChange) {
 		status := &c.New.Status
 		status.Version = rand.Text()
 		status.SetAt = time.Now().UTC()
+		status.Unverified = false
 		status.Nodes.Current = 0
 		status.Nodes.Overridden = 0
 		status.Conditions = []meta.Condition{
@@ -150,6 +155,10 @@ func validateValue(kind hubv1.ValueKind, c *valueChange) (errs field.ErrorList) 
 	}
 	if spec.Value == nil {
 		errs = append(errs, field.Required(path.Child("value"), ""))
+	}
+	restartsUnverified := c.Old != nil && c.Old.Status.Unverified && spec.Restarts > c.Old.Spec.Restarts
+	if restartsUnverified && c.Input.Spec.Value == nil {
+		errs = append(errs, field.Required(path.Child("value"), "a restart would send the stored value, which comes from a backup and may be out of date"))
 	}
 	if given := c.Input.Spec.Value; given != nil {
 		if err := kind.ValidateValue(*given); err != nil {

@@ -119,13 +119,22 @@ func (v *Values) load(r store.Reader, n *hub.Node) (*nodeState, error) {
 	return &nodeState{node: n, selection: c.selectFor(n), record: record}, nil
 }
 
-func (s *nodeState) plan() plan { return planFor(s.selection.wanted(), &s.record.Status) }
+// wanted returns the selected values, without the unverified ones that the node lacks.
+func (s *nodeState) wanted() []agentv1.ValueInfo {
+	return slices.DeleteFunc(slices.Clone(s.selection), s.awaitsVerification).wanted()
+}
+
+func (s *nodeState) awaitsVerification(m match) bool {
+	return m.unverified && s.held(m.ValueKey).Object != m.Object
+}
+
+func (s *nodeState) plan() plan { return planFor(s.wanted(), &s.record.Status) }
 
 func (s *nodeState) due() (tag string, due bool) {
 	h := &s.record.Status
-	tag = tagOf(s.selection.wanted())
+	tag = tagOf(s.wanted())
 	mayHaveLostValues := len(h.Held) > 0 && h.Boot != s.node.Status.Boot
-	return tag, h.Unsettled || h.Tag != tag || mayHaveLostValues
+	return tag, h.Unsettled || h.Restored || h.Tag != tag || mayHaveLostValues
 }
 
 // Due returns the tag of the values that a node should have, and whether it must call [Values.Sync].
@@ -153,13 +162,13 @@ func (v *Values) Sync(tx store.Tx, n *hub.Node, req *agentv1.ValuesRequest) (*ag
 		return nil, store.ErrConflict
 	}
 	*h = hub.Holdings{Credential: n.Status.Credential.ID, Boot: n.Status.Boot, Seq: req.Seq, Held: req.Held, Sent: h.Sent}
-	wanted := s.selection.wanted()
+	wanted := s.wanted()
 	p := planFor(wanted, h)
 	out := &agentv1.ValueChanges{Remove: p.remove, Tag: tagOf(wanted)}
 	if out.Set, err = v.read(tx, p.set); err != nil {
 		return nil, err
 	}
-	h.Sent = sentAfter(wanted, h)
+	h.Sent = s.sentAfter(wanted)
 	h.Tag = out.Tag
 	h.Unsettled = !out.Empty()
 	if s.record.Revision == 0 {
@@ -168,12 +177,18 @@ func (v *Values) Sync(tx store.Tx, n *hub.Node, req *agentv1.ValuesRequest) (*ag
 	return out, hub.NodeHoldings.Update(tx, s.record)
 }
 
-// sentAfter returns the wanted versions, and the earlier ones that the node still has.
-func sentAfter(wanted []agentv1.ValueInfo, h *hub.Holdings) []string {
+// sentAfter returns the wanted versions, and the earlier ones that the node still has or should have.
+func (s *nodeState) sentAfter(wanted []agentv1.ValueInfo) []string {
+	h := &s.record.Status
 	before, after := sets.New(h.Sent...), sets.New[string]()
 	for _, held := range h.Held {
 		if before.Has(held.Version) {
 			after.Insert(held.Version)
+		}
+	}
+	for _, selected := range s.selection.wanted() {
+		if before.Has(selected.Version) {
+			after.Insert(selected.Version)
 		}
 	}
 	for _, w := range wanted {

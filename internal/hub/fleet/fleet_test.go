@@ -94,3 +94,73 @@ func TestUses(t *testing.T) {
 		}
 	}
 }
+
+func TestNextWave(t *testing.T) {
+	down := target{WasDown: true}
+	stillDown := target{WasDown: true, state: failed}
+	for name, tc := range map[string]struct {
+		targets []target
+		phase   hubv1.RestartPhase
+		restart string
+	}{
+		"a working canary": {[]target{{state: away}, down, {}, {}}, hubv1.RestartProgressing, "c"},
+		"wave in progress": {[]target{{state: passed}, {state: proving}, {}}, hubv1.RestartProgressing, ""},
+		"waves double":     {[]target{{state: spreading}, {}, {}, {}}, hubv1.RestartProgressing, "bc"},
+		"later failure":    {[]target{{state: passed}, {state: failed}, {}}, hubv1.RestartHalted, ""},
+		"harmed first":     {[]target{{}, {History: history{Harmed: true}}}, hubv1.RestartProgressing, "b"},
+		"all down":         {[]target{stillDown, down}, hubv1.RestartHalted, ""},
+		"all down, again":  {[]target{{WasDown: true, History: history{NotCured: true}}, down}, hubv1.RestartProgressing, "b"},
+		"broken anyway":    {[]target{{state: passed}, stillDown}, hubv1.RestartCompleted, ""},
+		"offline":          {[]target{{state: passed}, {state: away}}, hubv1.RestartProgressing, ""},
+	} {
+		var r rotation
+		for i, each := range tc.targets {
+			each.Name = "abcd"[i : i+1]
+			r.Targets = append(r.Targets, &each)
+		}
+		w := r.nextWave()
+		got := ""
+		for _, each := range w.restart {
+			got += each.Name
+		}
+		if w.phase != tc.phase || got != tc.restart {
+			t.Errorf("%s: %s, restarts %q: %s", name, w.phase, got, w.message)
+		}
+	}
+}
+
+func TestJudgeRestartedStream(t *testing.T) {
+	refused := &hubv1.Failure{Code: hubv1.CodeDisconnected}
+	badData := &hubv1.Failure{Code: hubv1.CodeMessagesFailing}
+	for name, tc := range map[string]struct {
+		observed            hubv1.Observed
+		age                 time.Duration
+		offline, wasFailing bool
+		want                targetState
+	}{
+		"healthy":           {observed: hubv1.Observed{Generation: 2}, age: soakTime, want: passed},
+		"on probation":      {observed: hubv1.Observed{Generation: 2, Probation: true}, age: time.Minute, want: proving},
+		"overdue":           {observed: hubv1.Observed{Generation: 2, Probation: true}, age: proofDeadline, want: failed},
+		"vanished":          {observed: hubv1.Observed{Generation: 2, Probation: true}, age: time.Minute, offline: true, want: failed},
+		"never reached":     {observed: hubv1.Observed{Generation: 1}, age: time.Hour, offline: true, want: away},
+		"earlier problem":   {observed: hubv1.Observed{Generation: 2, Failure: refused}, age: time.Second, want: proving},
+		"refused":           {observed: hubv1.Observed{Generation: 2, Failure: refused}, age: soakTime, wasFailing: true, want: failed},
+		"newly failing":     {observed: hubv1.Observed{Generation: 2, Failure: badData}, age: soakTime, want: failed},
+		"failing as before": {observed: hubv1.Observed{Generation: 2, Failure: badData}, age: soakTime, wasFailing: true, want: passed},
+	} {
+		s, n := &hub.Stream{}, &hub.Node{}
+		s.Spec.Desired = &hubv1.Desired{State: hubv1.StateRunning, Generation: 2}
+		s.Status.Observed = &tc.observed
+		s.Status.Convergence.State = hubv1.ConvergenceInSync
+		if f := tc.observed.Failure; f != nil {
+			s.Status.Convergence = hub.Convergence{State: hubv1.ConvergenceDegraded, Reason: f.Code}
+		}
+		if !tc.offline {
+			n.Status.Presence = hubv1.PresenceOnline
+		}
+		restarted := target{RestartedAt: time.Unix(1, 0), WasFailing: tc.wasFailing, stream: s, node: n}
+		if got, problem := restarted.judgeStream(restarted.RestartedAt.Add(tc.age)); got != tc.want {
+			t.Errorf("%s: state %d (%s), want %d", name, got, problem, tc.want)
+		}
+	}
+}

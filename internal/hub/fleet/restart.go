@@ -52,20 +52,14 @@ func uses(engine hubv1.Engine, content string, key agentv1.ValueKey) bool {
 	}
 }
 
-// rotation requests the restarts for the values of one write.
-type rotation struct {
-	// tx is not audited, because each restart has an operation that names its principal.
-	tx     store.Tx
-	ledger *ledger.Ledger
-	// versions holds the versions of the values.
-	versions sets.Set[string]
-	request  ledger.Mutation
+// restarter finds and restarts the users of a rotation's values, within one transaction.
+type restarter struct {
+	*rotation
+	values *Values
+	// tx is not audited, because each restart of a stream has an operation that names its principal.
+	tx, audited store.Tx
 	// used caches which config versions use which value.
 	used map[usage]bool
-	// rollouts holds all rollouts, and delegated the streams that each must restart, by rollout UID.
-	rollouts  []*hub.Rollout
-	delegated map[string][]string
-	result    hubv1.ValueRestarts
 }
 
 type usage struct {
@@ -73,15 +67,18 @@ type usage struct {
 	key           agentv1.ValueKey
 }
 
-// restartUsers restarts the streams that get a value from stored or from the other named objects, in the
-// transaction that writes stored. It reads their configs rather than their reports, so that it includes
+func (v *Values) restarter(tx store.Tx, r *rotation) *restarter {
+	return &restarter{rotation: r, values: v, tx: audit.Unrecorded(tx), audited: tx, used: map[usage]bool{}}
+}
+
+// restartUsers begins a rotation of the streams that get a value from stored or from the other named objects,
+// in the transaction that writes stored. It reads their configs rather than their reports, so that it includes
 // streams that are offline or starting.
 func (v *Values) restartUsers(ctx context.Context, tx store.Tx, kind hubv1.ValueKind, stored *storedValue, others []string) error {
-	r := &rotation{
-		tx: audit.Unrecorded(tx), ledger: v.Ledger, versions: sets.New(stored.Status.Version),
-		request: ledger.Mutation{Verb: hubv1.VerbRestart, Principal: rest.CallerName(ctx), CorrelationID: rest.RequestID(ctx)},
-		used:    map[usage]bool{}, delegated: map[string][]string{},
-	}
+	r := v.restarter(tx, &rotation{
+		Versions: []string{stored.Status.Version}, Principal: rest.CallerName(ctx),
+		Status: hubv1.ValueRestarts{CorrelationID: rest.RequestID(ctx)},
+	})
 	for i, name := range others {
 		other, err := storage(kind).Get(tx, name)
 		if errors.Is(err, store.ErrNotFound) {
@@ -90,77 +87,103 @@ func (v *Values) restartUsers(ctx context.Context, tx store.Tx, kind hubv1.Value
 		if err != nil {
 			return fmt.Errorf("read %s %q: %w", kind, name, err)
 		}
-		r.versions.Insert(other.Status.Version)
+		r.Versions = append(r.Versions, other.Status.Version)
 	}
-	nodes, err := v.loadAll(tx)
+	earlier, err := failuresOf(tx, kind, stored.Name)
 	if err != nil {
 		return err
 	}
-	if r.rollouts, _, err = hub.Rollouts.List(tx, store.Query{}); err != nil {
-		return fmt.Errorf("list rollouts: %w", err)
+	if err := r.findTargets(earlier); err != nil {
+		return err
 	}
-	for _, s := range nodes {
-		values := slices.DeleteFunc(s.selection.wanted(), func(w agentv1.ValueInfo) bool { return !r.versions.Has(w.Version) })
-		if len(values) == 0 || s.node.Deleting() {
-			continue
-		}
-		if err := r.restartOn(s, values); err != nil {
-			return fmt.Errorf("restart the streams of node %q: %w", s.node.Name, err)
-		}
-	}
-	for _, rollout := range r.rollouts {
-		if err := r.restartRollout(tx, rollout); err != nil {
-			return fmt.Errorf("restart rollout %q: %w", rollout.Name, err)
-		}
-	}
-	if more := len(r.result.Skipped) - maxListed; more > 0 {
-		r.result.Skipped = append(r.result.Skipped[:maxListed], fmt.Sprintf("%d more", more))
-	}
-	r.result.CorrelationID = r.request.CorrelationID
-	stored.Status.LastRestart = &r.result
-	return storage(kind).Update(tx, stored)
+	return r.advance(kind, stored)
 }
 
-func (r *rotation) restartOn(n *nodeState, values []agentv1.ValueInfo) error {
-	streams, _, err := hub.Streams.List(r.tx, store.Query{Prefix: hubv1.StreamName(n.node.Name, "")})
+// findTargets lists the rollouts and other streams to restart. Rollouts come first, because they judge their
+// canaries more closely. earlier is the result of [failuresOf].
+func (r *restarter) findTargets(earlier map[string]history) error {
+	nodes, err := r.values.loadAll(r.tx)
 	if err != nil {
-		return fmt.Errorf("list streams: %w", err)
+		return err
 	}
-	for _, s := range streams {
-		m := r.request
-		m.Node, m.Resource, _ = strings.Cut(s.Name, "/")
-		runs := s.Spec.Desired != nil && s.Spec.Desired.State == hubv1.StateRunning && !s.Spec.Job.Completed
-		if !runs || m.Resource == hubv1.NodeConfig {
-			continue
-		}
-		used, err := r.keysUsedBy(s, values)
+	rollouts, _, err := hub.Rollouts.List(r.tx, store.Query{})
+	if err != nil {
+		return fmt.Errorf("list rollouts: %w", err)
+	}
+	var standalone []*target
+	delegated := map[string][]string{}
+	for _, n := range nodes {
+		streams, _, err := hub.Streams.List(r.tx, store.Query{Prefix: hubv1.StreamName(n.node.Name, "")})
 		if err != nil {
-			return err
+			return fmt.Errorf("list the streams of node %q: %w", n.node.Name, err)
 		}
-		if len(used) == 0 {
-			continue
-		}
-		switch obstacle := n.restartObstacle(s, used); {
-		case obstacle != "":
-			r.result.Skipped = append(r.result.Skipped, s.Name+": "+obstacle)
-		case slices.ContainsFunc(r.rollouts, func(rollout *hub.Rollout) bool { return manages(rollout, s) }):
-			r.delegated[s.Spec.Claim.UID] = append(r.delegated[s.Spec.Claim.UID], s.Name)
-		default:
-			_, err := r.ledger.Declare(r.tx, m)
-			if _, extraReplica := errors.AsType[*hub.NotPlacedError](err); extraReplica {
-				continue // its rollout is about to stop it
+		for _, s := range streams {
+			switch due, err := r.needsRestart(n, s, earlier[s.Name]); {
+			case err != nil:
+				return err
+			case !due:
+			case slices.ContainsFunc(rollouts, func(rollout *hub.Rollout) bool { return manages(rollout, s) }):
+				delegated[s.Spec.Claim.UID] = append(delegated[s.Spec.Claim.UID], s.Name)
+			default:
+				standalone = append(standalone, &target{Name: s.Name, History: earlier[s.Name]})
 			}
-			if err != nil {
-				return fmt.Errorf("restart stream %q: %w", m.Resource, err)
-			}
-			r.result.Streams++
 		}
 	}
+	for _, rollout := range rollouts {
+		if users := delegated[rollout.UID]; len(users) > 0 {
+			r.Targets = append(r.Targets, &target{Name: rollout.Name, Users: users, History: earlier[rollout.Name]})
+			r.Status.Rollouts = append(r.Status.Rollouts, rollout.Name)
+		}
+	}
+	r.Targets = append(r.Targets, standalone...)
+	r.Status.Streams = len(standalone)
 	return nil
 }
 
+// needsRestart reports whether a stream uses one of the values and can be restarted. It records any obstacle.
+func (r *restarter) needsRestart(n *nodeState, s *hub.Stream, h history) (bool, error) {
+	if !runs(s) || n.node.Deleting() || s.Name == hubv1.StreamName(n.node.Name, hubv1.NodeConfig) {
+		return false, nil
+	}
+	values := slices.DeleteFunc(n.wanted(), func(w agentv1.ValueInfo) bool { return !slices.Contains(r.Versions, w.Version) })
+	used, err := r.keysUsedBy(s, values)
+	if err != nil || len(used) == 0 {
+		return false, err
+	}
+	if obstacle := n.restartObstacle(s, used, h); obstacle != "" {
+		r.skip(s.Name + ": " + obstacle)
+		return false, nil
+	}
+	return true, nil
+}
+
+func runs(s *hub.Stream) bool {
+	return s.Spec.Desired != nil && s.Spec.Desired.State == hubv1.StateRunning && !s.Spec.Job.Completed
+}
+
+// restartStream restarts a target, or drops it if it no longer needs that.
+func (r *restarter) restartStream(t *target) error {
+	n, err := r.values.load(r.tx, t.node)
+	if err != nil {
+		return err
+	}
+	due, err := r.needsRestart(n, t.stream, t.History)
+	if !due {
+		t.state = dropped
+		return err
+	}
+	m := ledger.Mutation{Verb: hubv1.VerbRestart, Principal: r.Principal, CorrelationID: r.Status.CorrelationID}
+	m.Node, m.Resource, _ = strings.Cut(t.Name, "/")
+	_, err = r.values.Ledger.Declare(r.tx, m)
+	if _, extraReplica := errors.AsType[*hub.NotPlacedError](err); extraReplica {
+		t.state = dropped // its rollout is about to stop it
+		return nil
+	}
+	return err
+}
+
 // keysUsedBy returns the keys of those values that a stream uses.
-func (r *rotation) keysUsedBy(s *hub.Stream, values []agentv1.ValueInfo) ([]agentv1.ValueKey, error) {
+func (r *restarter) keysUsedBy(s *hub.Stream, values []agentv1.ValueInfo) ([]agentv1.ValueKey, error) {
 	var keys []agentv1.ValueKey
 	for _, v := range values {
 		used, err := r.usedBy(s, v.ValueKey)
@@ -175,7 +198,7 @@ func (r *rotation) keysUsedBy(s *hub.Stream, values []agentv1.ValueInfo) ([]agen
 }
 
 // usedBy reports whether the desired or the running version of a stream uses the value.
-func (r *rotation) usedBy(s *hub.Stream, key agentv1.ValueKey) (bool, error) {
+func (r *restarter) usedBy(s *hub.Stream, key agentv1.ValueKey) (bool, error) {
 	versions := []string{s.Spec.Desired.ConfigVersion}
 	if o := s.Status.Observed; o != nil && s.Spec.Assigned(o.ConfigVersion) {
 		versions = append(versions, o.ConfigVersion)
@@ -183,7 +206,7 @@ func (r *rotation) usedBy(s *hub.Stream, key agentv1.ValueKey) (bool, error) {
 	for _, version := range versions {
 		u := usage{version, key}
 		if _, known := r.used[u]; !known {
-			config, content, err := r.ledger.ConfigContent(r.tx, version)
+			config, content, err := r.values.Ledger.ConfigContent(r.tx, version)
 			if _, gone := errors.AsType[*hub.NotFoundError](err); gone {
 				continue
 			}
@@ -201,7 +224,7 @@ func (r *rotation) usedBy(s *hub.Stream, key agentv1.ValueKey) (bool, error) {
 
 // restartObstacle returns why a restart would not give a stream the new values, or would change more
 // than that. It returns "" if there is no such reason.
-func (s *nodeState) restartObstacle(stream *hub.Stream, keys []agentv1.ValueKey) string {
+func (s *nodeState) restartObstacle(stream *hub.Stream, keys []agentv1.ValueKey, h history) string {
 	diverged := s.plan().diverged
 	isDiverged := func(key agentv1.ValueKey) bool { return slices.Contains(diverged, s.held(key).ValueInfo) }
 	takesEffect := func(key agentv1.ValueKey) bool { return !s.held(key).Overridden }
@@ -212,7 +235,7 @@ func (s *nodeState) restartObstacle(stream *hub.Stream, keys []agentv1.ValueKey)
 		return `it differs from the database; see "freehold get differences"`
 	case stream.Status.IntentState == hubv1.IntentCanceled:
 		return "its latest operation was canceled"
-	case stream.Status.Convergence.Reason == hubv1.CodeFellBack:
+	case stream.Status.Convergence.Reason == hubv1.CodeFellBack && !h.Harmed:
 		return "a restart would try the version that it has abandoned"
 	}
 	return ""
@@ -231,15 +254,12 @@ func manages(rollout *hub.Rollout, s *hub.Stream) bool {
 	return version == claim.ConfigVersion
 }
 
-// restartRollout increases spec.restarts if any of the rollout's streams needs it, and exempts the others.
-func (r *rotation) restartRollout(audited store.Tx, rollout *hub.Rollout) error {
-	users := sets.New(r.delegated[rollout.UID]...)
-	if users.Len() == 0 {
-		return nil
-	}
-	streams, _, err := hub.Streams.List(r.tx, store.Query{Selector: labels.SelectorFromValidatedSet(labels.Set{hub.LabelRollout: rollout.Name})})
+// restartRollout increases spec.restarts, and exempts the streams that do not need a restart.
+func (r *restarter) restartRollout(t *target) error {
+	rollout, users := t.rollout, sets.New(t.Users...)
+	streams, err := streamsOf(r.tx, rollout)
 	if err != nil {
-		return fmt.Errorf("list streams: %w", err)
+		return err
 	}
 	for _, s := range streams {
 		claim := *s.Spec.Claim
@@ -249,14 +269,21 @@ func (r *rotation) restartRollout(audited store.Tx, rollout *hub.Rollout) error 
 		}
 		claim.Restarts++
 		claim.Restarted = claim.Restarted && !claim.Passed // an earlier success must not count as this canary
-		if err := r.ledger.SetClaim(r.tx, *s, &claim); err != nil {
+		if err := r.values.Ledger.SetClaim(r.tx, *s, &claim); err != nil {
 			return fmt.Errorf("exempt stream %q: %w", s.Name, err)
 		}
 	}
 	rollout.Spec.Restarts++
-	r.result.Rollouts = append(r.result.Rollouts, rollout.Name)
 	if rollout.Spec.State == hubv1.RolloutStatePaused {
-		r.result.Skipped = append(r.result.Skipped, "the streams of rollout "+rollout.Name+", until it is resumed")
+		r.skip("the streams of rollout " + rollout.Name + ", until it is resumed")
 	}
-	return hub.Rollouts.Update(audited, rollout)
+	return hub.Rollouts.Update(r.audited, rollout)
+}
+
+func streamsOf(r store.Reader, rollout *hub.Rollout) ([]*hub.Stream, error) {
+	streams, _, err := hub.Streams.List(r, store.Query{Selector: labels.SelectorFromValidatedSet(labels.Set{hub.LabelRollout: rollout.Name})})
+	if err != nil {
+		return nil, fmt.Errorf("list the streams of rollout %q: %w", rollout.Name, err)
+	}
+	return streams, nil
 }

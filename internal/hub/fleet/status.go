@@ -23,6 +23,9 @@ const (
 	reasonNodesPending      = "NodesPending"
 	reasonDiverged          = "Diverged"
 	reasonUnconfirmedLabels = "UnconfirmedLabels"
+	reasonUnverified        = "Unverified"
+	reasonRestarting        = "Restarting"
+	reasonRestartHalted     = "RestartHalted"
 )
 
 // Describe returns the state of each value whose selector matches a node.
@@ -57,6 +60,8 @@ func (s *nodeState) stateOf(m match, p plan) (hubv1.ValueState, string) {
 		return hubv1.ValueShadowed, m.shadowedBy.Object + " takes precedence"
 	case slices.Contains(p.diverged, held.ValueInfo):
 		return hubv1.ValueDiverged, "the node keeps a version that the database lacks; see the difference " + differences.Name(reference(s.node.Name))
+	case s.awaitsVerification(m):
+		return hubv1.ValueUnverified, valueUnverified + seeDifferences
 	case held.Version != m.Version:
 		return hubv1.ValuePending, fmt.Sprintf("the node is %s, and has not stored this version", s.node.Status.Presence)
 	case held.Overridden:
@@ -77,14 +82,14 @@ func statusOf(v *storedValue, nodes []hubv1.ValueOnNode, now time.Time) hubv1.Fl
 	status := v.Status
 	status.ObservedGeneration = v.Generation
 	status.Nodes = hubv1.ValueNodes{
-		Selected:   current + count(hubv1.ValuePending) + count(hubv1.ValueDiverged),
+		Selected:   current + count(hubv1.ValuePending) + count(hubv1.ValueDiverged) + count(hubv1.ValueUnverified),
 		Current:    current,
 		Overridden: count(hubv1.ValueOverridden),
 		Shadowed:   count(hubv1.ValueShadowed) + count(hubv1.ValueConflict),
 		Withheld:   count(hubv1.ValueWithheld),
 	}
 	mostUrgentFirst := slices.Concat(
-		byState[hubv1.ValueDiverged], byState[hubv1.ValueConflict], byState[hubv1.ValuePending],
+		byState[hubv1.ValueDiverged], byState[hubv1.ValueUnverified], byState[hubv1.ValueConflict], byState[hubv1.ValuePending],
 		byState[hubv1.ValueWithheld], byState[hubv1.ValueOverridden], byState[hubv1.ValueShadowed])
 	status.Exceptions = mostUrgentFirst[:min(len(mostUrgentFirst), maxListed)]
 	status.Conditions = slices.Clone(status.Conditions)
@@ -93,6 +98,20 @@ func statusOf(v *storedValue, nodes []hubv1.ValueOnNode, now time.Time) hubv1.Fl
 }
 
 func readyCondition(status *hubv1.FleetValueStatus) meta.Condition {
+	c := deliveryCondition(status)
+	restart := cmp.Or(status.LastRestart, &hubv1.ValueRestarts{})
+	switch {
+	case status.Unverified && c.Reason != reasonDiverged:
+		c.Status, c.Reason, c.Message = meta.ConditionFalse, reasonUnverified, valueUnverified+seeDifferences
+	case restart.Phase == hubv1.RestartHalted:
+		c.Status, c.Reason, c.Message = meta.ConditionFalse, reasonRestartHalted, restart.Message
+	case restart.Phase == hubv1.RestartProgressing && c.Status == meta.ConditionTrue:
+		c.Status, c.Reason, c.Message = meta.ConditionFalse, reasonRestarting, restart.Message
+	}
+	return c
+}
+
+func deliveryCondition(status *hubv1.FleetValueStatus) meta.Condition {
 	c := meta.Condition{Type: meta.ConditionReady, Status: meta.ConditionTrue}
 	c.Message = fmt.Sprintf("%d of %d selected nodes have the current value", status.Nodes.Current, status.Nodes.Selected)
 	if len(status.Exceptions) > 0 {

@@ -14,6 +14,7 @@ import (
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/internal/hub/ledger"
+	"freehold.dev/freehold/internal/kernel/differences"
 	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/store"
@@ -35,14 +36,14 @@ func Tokens() resource.Kind { return defineTokens() }
 func defineTokens() *resource.Definition[hubv1.NodeTokenSpec, hubv1.NodeTokenStatus] {
 	return &resource.Definition[hubv1.NodeTokenSpec, hubv1.NodeTokenStatus]{
 		Info: &resource.Info{
-			Kind: "NodeToken", Singular: "node-token", Plural: "node-tokens",
+			Kind: kindNodeToken, Singular: "node-token", Plural: "node-tokens",
 			Description:  "A node token lets machines join as new nodes, which inherit its labels. Delete it to revoke it.",
 			Loss:         "no more nodes can join with it; those that have joined stay enrolled",
 			Storage:      hub.NodeTokens.Kind,
 			Verbs:        []meta.Verb{meta.VerbList, meta.VerbGet, meta.VerbWatch, meta.VerbDelete},
 			CustomVerbs:  []meta.Verb{meta.VerbCreate}, // the response also carries the secret
 			NoFinalizers: true,
-			Health:       summary.Rules{"UsedUp": meta.HealthIdle, "Expired": meta.HealthIdle},
+			Health:       summary.Rules{"UsedUp": meta.HealthIdle, "Expired": meta.HealthIdle, reasonUnverified: meta.HealthWarning},
 			Columns: []meta.Column{
 				{Name: "STATE", JSONPath: "{" + readyPath + ".reason}", Default: "Valid"},
 				{Name: "USES", JSONPath: "{.status.uses}/{.spec.maxUses}"},
@@ -84,6 +85,10 @@ func deriveTokenStatus(t *hubv1.NodeToken) {
 	case !time.Now().Before(t.Spec.ExpiresAt):
 		spent.Reason = "Expired"
 		meta.SetCondition(&t.Status.Conditions, spent, t.Spec.ExpiresAt)
+	case t.Status.Unverified:
+		spent.Reason = reasonUnverified
+		spent.Message = tokenUnverified + "; " + differences.Hint(meta.ObjectReference{Kind: kindNodeToken, Name: t.Metadata.Name})
+		meta.SetCondition(&t.Status.Conditions, spent, t.Metadata.UpdatedAt)
 	}
 }
 

@@ -39,7 +39,7 @@ func (l *Ledger) Join(tx store.Tx, req *agentv1.EnrollRequest) (*hub.Node, error
 	switch {
 	case existing != nil && existing.Status.Enrollment.Redeemed(hash, req.PublicKey):
 		return l.Enroll(tx, req)
-	case token.Status.Uses >= token.Spec.MaxUses:
+	case token.Status.Unverified || token.Status.Uses >= token.Spec.MaxUses:
 		return nil, hub.ErrInvalidNodeToken
 	case existing != nil:
 		return nil, hub.ErrNameTaken

@@ -68,6 +68,7 @@ function Overview({ target, object: { spec, status } }) {
     Priority: spec.priority,
     "Stored on": `${status.nodes?.current ?? 0} of ${count(status.nodes?.selected ?? 0, "node")}`,
     "Last restart": restart && [count(restart.streams ?? 0, "stream"), ...rollouts].join(", "),
+    "Restart progress": restart?.message,
     "Not restarted": restart?.skipped?.join("; "),
   };
   return html`
