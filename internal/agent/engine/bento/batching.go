@@ -6,6 +6,7 @@ import (
 	"errors"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/warpstreamlabs/bento/public/service"
 	"go.yaml.in/yaml/v4"
@@ -105,4 +106,38 @@ func (t *topology) hoistBatching(o output) *yaml.Node {
 		t.endpoints[generateLabel(inner, o.path)] = d
 	}
 	return inner
+}
+
+// holdsMessages reports whether a batch policy, which may be nil, can make a message wait for others.
+func holdsMessages(policy *yaml.Node) bool {
+	return slices.ContainsFunc([]string{"count", "byte_size", "period", "check"}, func(key string) bool {
+		return !slices.Contains([]string{"", "0", "1"}, text(policy, key))
+	})
+}
+
+// maxDrainedPeriod is the longest period of a batch that is still written when its stream stops.
+const maxDrainedPeriod = 20 * time.Second
+
+// lintDrain reports the messages that a stop would not deliver. Bento never ends a batch early, which
+// could split a group of messages or overwrite an object that is named after the time.
+func (p *pipeline) lintDrain() {
+	const remedy = "set a period of at most %s, or use buffer: {disk: {}}"
+	buffer, _ := bufferOf(p.root)
+	for _, c := range p.components {
+		if c.kind == "buffer" && c.name == "memory" {
+			p.warnf(c.key, "memory loses its messages in a crash, and in an update while the output is down: use disk to keep them")
+		}
+		policy := lookup(c.config, "batching")
+		if c.kind != kindOutput || !holdsMessages(policy) || text(policy, "count") == "1" {
+			continue
+		}
+		period, _ := time.ParseDuration(text(policy, "period")) // zero for a variable
+		long := period > maxDrainedPeriod
+		switch {
+		case buffer == "memory" && (long || text(policy, "period") == ""):
+			p.errorf(policy, "batching: with a memory buffer, each update would lose the unfinished batch: "+remedy, maxDrainedPeriod)
+		case buffer == "none" && long:
+			p.warnf(policy, "batching: an update loses the unfinished batch, unless the source sends it again: "+remedy, maxDrainedPeriod)
+		}
+	}
 }

@@ -95,3 +95,25 @@ func TestDeadLettersRefuseProcessorsInDynamicOutputs(t *testing.T) {
 		t.Errorf("lints = %+v", lints)
 	}
 }
+
+func TestLintBatchesThatOutlastAStop(t *testing.T) {
+	t.Parallel()
+	for _, c := range []struct {
+		buffer, policy string
+		lints          int
+		want           string
+	}{
+		{"memory", "period: 1m", 2, "each update would lose"},
+		{"memory", "count: 10", 2, "each update would lose"},
+		{"memory", "count: 10, period: 20s", 1, "memory loses its messages in a crash"},
+		{"none", "period: 1m", 1, "unless the source sends it again"},
+		{"none", "count: 1, period: 1m", 0, ""},
+		{"disk", "period: 1m", 0, ""},
+	} {
+		const config = "input: {%s}\nbuffer: {%s: {}}\noutput: {broker: {outputs: [{drop: {}}], batching: {%s}}}"
+		lints := bento.Lint(fmt.Sprintf(config, numbers(1, ""), c.buffer, c.policy))
+		if len(lints) != c.lints || !strings.Contains(fmt.Sprint(lints), c.want) {
+			t.Errorf("%s, %s: lints = %v, want %q", c.buffer, c.policy, lints, c.want)
+		}
+	}
+}

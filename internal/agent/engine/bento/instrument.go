@@ -166,10 +166,7 @@ var bloblangStatement = regexp.MustCompile(`(?m)^\s*(root\s*=[^=]|let\s|map\s)`)
 
 // allowIsolation lets the gate end a batch after each message. See [flow.IsolatingFunction].
 func (in *instrumentation) allowIsolation(policy *yaml.Node) {
-	limited := slices.ContainsFunc([]string{"count", "byte_size", "period", "check"}, func(key string) bool {
-		return !slices.Contains([]string{"", "0", "1"}, text(policy, key))
-	})
-	if in.gate.DeadLetters == nil || !limited {
+	if in.gate.DeadLetters == nil || !holdsMessages(policy) {
 		return
 	}
 	in.gate.Batches = true

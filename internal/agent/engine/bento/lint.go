@@ -57,6 +57,7 @@ func (r Rules) Lint(content string) []hubv1.Lint {
 		}
 	}
 	p.lintRetries()
+	p.lintDrain()
 	p.checkReplacements()
 	if !l.tooDeep {
 		l.runBento(p)
