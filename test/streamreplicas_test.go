@@ -29,7 +29,7 @@ type replicaPair struct {
 
 // stubbornWriter writes its node and run from a child with its own process group, and ignores the request to stop.
 const stubbornWriter = `{command: sh, ready_after: 10ms, stop_timeout: 6s, args: [-c,
-  'trap "" TERM; timeout 1h sh -c "while echo $FREEHOLD_NODE/$PPID >>%s; do sleep 0.2; done" & wait']}`
+  'trap "" TERM; timeout 1h sh -c "trap \"\" TERM; while echo $FREEHOLD_NODE/$PPID >>%s; do sleep 0.2; done" & wait']}`
 
 // pipelineWriter writes its node and run.
 const pipelineWriter = `{input: {generate: {interval: 100ms, mapping: 'root = "${FREEHOLD_NODE}/" + env("FREEHOLD_RUN").or("")'}},

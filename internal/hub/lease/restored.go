@@ -7,7 +7,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// restoredBlob exists from a restore until a server has outlasted the leases from before it.
+// restoredBlob exists from a restore until the first request after the leases from before it have expired.
 const restoredBlob = "hub/leases-restored"
 
 // MarkRestored records that the database comes from a backup. It may lack the very node that holds a

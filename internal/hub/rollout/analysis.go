@@ -77,7 +77,7 @@ func (d *decision) compare(m *member) {
 	switch current := m.trafficIsCurrent(); {
 	case c.Previous.Outage && m.inOutage():
 		next.Verdict, next.Message = hubv1.VerdictInconclusive, "the outage from before the update continues"
-	case current && c.Previous.Outage && m.Traffic.Run.Received > 0 && m.trialFigures().Finished() == 0:
+	case current && d.resumesAfterOutage(m):
 		next.Message = "waiting for the first messages to finish after the outage"
 	case current && m.Traffic.Counted:
 		in := comparison{RolloutAnalysis: d.Spec.Analysis, before: c.Previous.Traffic, after: m.trialFigures(), final: m.Traffic.Completed}
@@ -115,6 +115,12 @@ func (d *decision) compare(m *member) {
 	default:
 		d.after = reconcile.Sooner(d.after, agentv1.HeartbeatInterval)
 	}
+}
+
+// resumesAfterOutage reports whether an inherited outage has ended too recently for a message to have finished.
+func (d *decision) resumesAfterOutage(m *member) bool {
+	noneFinished := m.Traffic.Run.Received > 0 && m.trialFigures().Finished() == 0
+	return m.step.Claim.Previous.Outage && noneFinished && !d.reached(m.Stream.Status.Convergence.Since.Add(d.maxWait()))
 }
 
 // producersPaused reports whether the nodes that wait for their update have lost their traffic along with

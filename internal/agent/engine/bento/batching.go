@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
@@ -72,8 +73,8 @@ func (t *topology) moveEarlyBatchProcessors() {
 	_, buffer := bufferOf(t.root)
 	policy := lookup(buffer, "batch_policy")
 	if text(policy, "enabled") == "true" && filters(lookup(policy, "processors")) {
-		if isEmpty(lookup(t.root, "pipeline")) {
-			set(t.root, "pipeline", newMapping("", nil))
+		if !hasProcessors(lookup(t.root, "pipeline")) {
+			set(t.root, "pipeline", newMapping("threads", newScalar("!!int", "1"))) // more would reorder the batches
 		}
 		t.moveProcessors(policy, lookup(t.root, "pipeline"))
 	}
@@ -97,7 +98,8 @@ func (t *topology) hoistBatching(o output) *yaml.Node {
 	}
 
 	key := cmp.Or(text(inner, "label"), o.path)
-	if resources := lookup(t.root, "output_resources"); resources != nil && slices.Contains(resources.Content, o.node) {
+	resources := lookup(t.root, "output_resources")
+	if resources != nil && slices.Contains(resources.Content, o.node) {
 		remove(inner, "label")
 		set(o.node, "label", newScalar("!!str", o.label))
 	}
@@ -121,7 +123,7 @@ const maxDrainedPeriod = 20 * time.Second
 // lintDrain reports the messages that a stop would not deliver. Bento never ends a batch early, which
 // could split a group of messages or overwrite an object that is named after the time.
 func (p *pipeline) lintDrain() {
-	const remedy = "set a period of at most %s, or use buffer: {disk: {}}"
+	const remedy = "set a period of at most %s including jitter, or use buffer: {disk: {}}"
 	buffer, _ := bufferOf(p.root)
 	for _, c := range p.components {
 		if c.kind == "buffer" && c.name == "memory" {
@@ -132,7 +134,8 @@ func (p *pipeline) lintDrain() {
 			continue
 		}
 		period, _ := time.ParseDuration(text(policy, "period")) // zero for a variable
-		long := period > maxDrainedPeriod
+		jitter, _ := strconv.ParseFloat(text(policy, "jitter"), 64)
+		long := period.Seconds()*(1+jitter) > maxDrainedPeriod.Seconds()
 		switch {
 		case buffer == "memory" && (long || text(policy, "period") == ""):
 			p.errorf(policy, "batching: with a memory buffer, each update would lose the unfinished batch: "+remedy, maxDrainedPeriod)

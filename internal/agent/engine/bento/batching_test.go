@@ -104,6 +104,7 @@ func TestLintBatchesThatOutlastAStop(t *testing.T) {
 		want           string
 	}{
 		{"memory", "period: 1m", 2, "each update would lose"},
+		{"memory", "period: 20s, jitter: 1", 2, "each update would lose"},
 		{"memory", "count: 10", 2, "each update would lose"},
 		{"memory", "count: 10, period: 20s", 1, "memory loses its messages in a crash"},
 		{"none", "period: 1m", 1, "unless the source sends it again"},

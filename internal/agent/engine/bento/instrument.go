@@ -60,13 +60,13 @@ func (in *instrumentation) guardOutput(t *topology, o output, caughtLater bool) 
 	}
 	last := o.node // the owner of the last processors before the output
 	pipeline := lookup(t.root, "pipeline")
-	if o.path == kindOutput && isEmpty(own) && !isEmpty(lookup(pipeline, "processors")) {
+	if o.path == kindOutput && isEmpty(own) && hasProcessors(pipeline) {
 		last = pipeline // a list of its own would cost another goroutine switch for each batch
 	}
-	if list := lookup(batching, "processors"); !isEmpty(list) {
+	if hasProcessors(batching) {
 		caughtInside := o.wraps && caughtLater
 		appendProcessor(last, in.checkpoint(flow.Checkpoint{Role: flow.BeforeBatch, Output: o.name(), Catches: caughtInside || catches(batching)}))
-		in.guardProcessors(list, caughtInside)
+		in.guardProcessors(lookup(batching, "processors"), caughtInside)
 		last = t.hoistBatching(o)
 	}
 	if !o.wraps {

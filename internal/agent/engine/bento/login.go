@@ -18,7 +18,7 @@ type loginFunc func(context.Context) error
 // connect at the start would keep its messages from a fallback while the server is down.
 func loginOf(typ string, conf *yaml.Node) loginFunc {
 	driver, dsn := text(conf, "driver"), text(conf, "dsn")
-	cloudCredentials := text(conf, "secret_name") != "" || text(conf, "iam_enabled") == "true"
+	cloudCredentials := text(conf, "secret_name") != "" || text(conf, "iam_enabled") == "true" || text(lookup(conf, "azure"), "entra_enabled") == "true"
 	switch {
 	case typ == "opensearch":
 		conf = clone(conf)
@@ -45,7 +45,7 @@ func loginSQL(ctx context.Context, driver, dsn string) error {
 func loginOpenSearch(ctx context.Context, fields *yaml.Node) error {
 	spec, err := copySpec(service.GlobalEnvironment().GetOutputConfig, "opensearch")
 	if err != nil {
-		return err
+		return fmt.Errorf("load the output's spec: %w", err)
 	}
 	conf, err := spec.ParseYAML(encode(fields).out.String(), nil)
 	if err != nil {
@@ -59,7 +59,7 @@ func loginOpenSearch(ctx context.Context, fields *yaml.Node) error {
 	request.Close = true
 	response, err := client.Client.Perform(request)
 	if err != nil {
-		return err
+		return fmt.Errorf("send a request: %w", err)
 	}
 	defer response.Body.Close()
 	if response.StatusCode == http.StatusUnauthorized {

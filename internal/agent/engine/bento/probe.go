@@ -185,10 +185,10 @@ func (p *prober) check(ctx context.Context) error {
 	if err == nil {
 		return nil
 	}
+	p.loggedInAt = time.Time{}
 	if hasConnection && connectionLimit.MatchString(err.Error()) {
 		return nil // only the probe is one too many
 	}
-	p.loggedInAt = time.Time{}
 	return err
 }
 

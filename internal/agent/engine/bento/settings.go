@@ -111,12 +111,13 @@ func (p *pipeline) lintRetries() {
 	}
 	rejects := strategy != nil && strategy.Value == "reject"
 	for _, c := range p.components {
+		keepsBatchProcessors := c.kind == kindInput && c.name != "broker" && hasProcessors(lookup(c.config, "batching"))
 		switch {
 		case c.kind == kindProcessor && c.name == "dedupe" && !inInput(c):
 			p.errorf(c.key, "dedupe would drop each message that is retried after a failed write: move it to input.processors")
 		case c.kind == kindProcessor && c.name == "cache" && text(c.config, "operator") == "add" && !inInput(c):
 			p.warnf(c.key, "cache: add fails for each message that is retried after a failed write: deduplicate in input.processors")
-		case rejects && c.kind == kindInput && c.name != "broker" && !isEmpty(lookup(lookup(c.config, "batching"), "processors")):
+		case rejects && keepsBatchProcessors:
 			p.errorf(strategy, "strategy: with reject, an error in batching.processors would discard the whole batch: use dead_letters without a strategy")
 		case !deadLetters:
 		case c.kind == kindProcessor && rejects && inInput(c):

@@ -32,14 +32,14 @@ var (
 		`server selection error|during connection handshake|was cleared because another operation failed`,
 		`\((NotWritablePrimary|NotPrimary(NoSecondaryOk|OrSecondary)|PrimarySteppedDown|InterruptedDueToReplStateChange)\)`,
 		`\((InterruptedAtShutdown|ShutdownInProgress|OutOfDiskSpace|Unauthorized)\)|user writes blocked|write concern error`,
-		// Kafka and OpenSearch
-		`run out of available brokers|NOT_ENOUGH_REPLICAS|LEADER_NOT_AVAILABLE|fewer in-sync replicas|leadership election`,
-		`cluster_block_exception|index_closed_exception`)
+		// Kafka
+		`run out of available brokers|NOT_ENOUGH_REPLICAS|LEADER_NOT_AVAILABLE|fewer in-sync replicas|leadership election`)
 	// interrupted matches errors that an outage usually causes, but that one message can also provoke.
 	interrupted = anyOf(
 		`(i/o|nats:|pool|lock wait) timeout|timed out|deadline exceeded|connection (reset|closed|lost)|broken pipe`,
 		`(bad|invalid|closed network|closed idle) connection|(^|": )(unexpected )?EOF$|response code \((401|408|502|504)\)`,
-		`socket was unexpectedly closed|incomplete read of|server sent GOAWAY|no response from stream`)
+		`socket was unexpectedly closed|incomplete read of|server sent GOAWAY|no response from stream`,
+		`cluster_block_exception|index_closed_exception`)
 	// invalid matches errors that blame the content of the message.
 	invalid = anyOf(`failed assignment|violates (check|not-null|unique) constraint|invalid input syntax|response code \((400|422)\)`)
 
