@@ -118,3 +118,13 @@ func TestLintBatchesThatOutlastAStop(t *testing.T) {
 		}
 	}
 }
+
+func TestLintCleanSessionWithDiskBuffer(t *testing.T) {
+	t.Parallel()
+	for session, want := range map[string]int{"": 1, "clean_session: true": 0, "clean_session: false": 0} {
+		const config = "input: {mqtt: {urls: ['tcp://broker:1883'], topics: [t], client_id: c, %s}}\nbuffer: {disk: {}}\noutput: {drop: {}}"
+		if lints := bento.Lint(fmt.Sprintf(config, session)); len(lints) != want {
+			t.Errorf("%q: lints = %v, want %d", session, lints, want)
+		}
+	}
+}

@@ -117,6 +117,8 @@ func (p *pipeline) lintRetries() {
 			p.errorf(c.key, "dedupe would drop each message that is retried after a failed write: move it to input.processors")
 		case c.kind == kindProcessor && c.name == "cache" && text(c.config, "operator") == "add" && !inInput(c):
 			p.warnf(c.key, "cache: add fails for each message that is retried after a failed write: deduplicate in input.processors")
+		case c.kind == kindInput && c.name == "mqtt" && lookup(c.config, "clean_session") == nil:
+			p.warnf(c.key, "mqtt misses what is published while the stream restarts: set clean_session: false and a client_id")
 		case rejects && keepsBatchProcessors:
 			p.errorf(strategy, "strategy: with reject, an error in batching.processors would discard the whole batch: use dead_letters without a strategy")
 		case !deadLetters:

@@ -141,11 +141,27 @@ type setAside struct {
 	latest recentFault
 	// excess goes up for each such message and down for each delivery, within maxExcess of zero.
 	excess int
+	// streak counts those since the latest delivery, the first of which was at streakBegan. A slow stream
+	// would take long to outnumber its earlier deliveries.
+	streak      int
+	streakBegan time.Time
 }
 
 const maxExcess = 100
 
-func (s *setAside) dominates() bool { return s.excess >= minFailures && s.latest.current() }
+func (s *setAside) add(f recentFault) {
+	if s.streak == 0 {
+		s.streakBegan = f.at
+	}
+	s.streak++
+	s.excess = min(s.excess+1, maxExcess)
+	s.latest = f
+}
+
+func (s *setAside) dominates() bool {
+	unbroken := s.streak >= minFailures && s.latest.at.Sub(s.streakBegan) >= minRecurrence
+	return (unbroken || s.excess >= minFailures) && s.latest.current()
+}
 
 func (t *tracker) begin(messages int) *flight {
 	now := time.Now()
@@ -197,6 +213,7 @@ func (t *tracker) finishIfDelivered(f *flight, tickets []ticket) bool {
 func (t *tracker) countDelivered(messages int) {
 	t.counts.Delivered += int64(messages)
 	t.setAside.excess = max(t.setAside.excess-messages, -maxExcess)
+	t.setAside.streak = 0
 }
 
 // failAttempt counts the failures of messages that remain in flight.
@@ -238,9 +255,9 @@ func (t *tracker) count(o outcome) {
 			t.refusals.add(newRecentFault(o.stage, "some messages keep failing: "+cause), t.counts.Delivered)
 		}
 	case rejected:
-		t.setAside = setAside{newRecentFault(o.stage, "most messages are rejected: "+cause), min(t.setAside.excess+1, maxExcess)}
+		t.setAside.add(newRecentFault(o.stage, "most messages are rejected: "+cause))
 	case deadLettered:
-		t.setAside = setAside{newRecentFault(o.stage, "most messages become dead letters: "+cause), min(t.setAside.excess+1, maxExcess)}
+		t.setAside.add(newRecentFault(o.stage, "most messages become dead letters: "+cause))
 	}
 }
 

@@ -31,6 +31,7 @@ func TestWhenFailuresAreAProblem(t *testing.T) {
 		"a message that is stuck":  "delivered refused 3s delivered refused 3s delivered refused delivered failing 31s ok",
 		"an unreliable connection": "delivered outage 3s delivered outage 3s delivered outage ok",
 		"a few dead letters":       "delivered*50 dead*10 ok",
+		"a slow stream breaks":     "delivered*5000 dead 3s dead ok 3s dead failing delivered ok",
 		"only dead letters":        "dead*2 ok dead failing 31s ok",
 		"dead letters take over":   "delivered*5000 dead*500 failing delivered*100 ok",
 	} {
