@@ -95,7 +95,7 @@ func TestNodeKeepsValuesThatTheDatabaseLacks(t *testing.T) {
 			key := agentv1.ValueKey{Kind: hubv1.KindFleetVariable, Name: name}
 			held[name] = agentv1.Value{Value: "newer", ValueInfo: agentv1.ValueInfo{ValueKey: key, Object: strings.ToLower(name), Version: name, SetAt: time.Now()}}
 		}
-		has(t, held.sync(a)["A"].Value, "newer")
+		has(t, held.sync(a)["A"].Value+"\n", "newer")
 		has(t, s.ok("get", "fleet-variables"), "Diverged")
 		s.ok("set", "variable", "--all-nodes", "A=again")
 		has(t, held.sync(a)["A"].Value+" "+held["B"].Value, "again newer")
@@ -145,6 +145,56 @@ func TestRestoredValuesAndTokensAreUnverified(t *testing.T) {
 			t.Error(tokens)
 		}
 	})
+}
+
+func TestRestoreKeepsValueWithUnverifiedReplacement(t *testing.T) {
+	withNodes(t, func(t *testing.T, s *shell, a *testAgent) {
+		s.ok("set", "variable", "--all-nodes", "A=general")
+		held := heldValues{}.sync(a)
+		s.ok("set", "variable", "-l", "site=local", "A=specific")
+		must(t, s.server.Store.Update(t.Context(), fleet.MarkRestored))
+		want(t, held.sync(a)["A"].Value+"\n", "general")
+		s.ok("enforce", "fleetvariable-a-site-local", "--yes")
+		want(t, held.sync(a)["A"].Value+"\n", "specific")
+	})
+}
+
+func TestRestoreRevokesEnrollmentTokens(t *testing.T) {
+	withNodes(t, func(t *testing.T, s *shell, a *testAgent) {
+		issue := func() agentv1.EnrollRequest {
+			return agentv1.EnrollRequest{
+				NodeID: "local", EnrollmentToken: strings.TrimSpace(s.ok("enroll", "node", "local", "-o", "jsonpath={.enrollment_token}")),
+				ProtocolVersion: agentv1.ProtocolVersion, AgentVersion: "1.0.0", PublicKey: strings.Repeat("A", 43) + "=", BootID: "boot-2", BootSeq: 2,
+			}
+		}
+		before := issue()
+		must(t, s.server.Store.Update(t.Context(), fleet.MarkRestored))
+		if _, err := a.Enroll(t.Context(), before); err == nil {
+			t.Error("a token from the backup was accepted")
+		}
+		_, err := a.Enroll(t.Context(), issue())
+		must(t, err)
+	})
+}
+
+func TestRotationOutlastsRollout(t *testing.T) {
+	for _, end := range []string{"rollout cancel orders", "delete rollout orders --yes"} {
+		withNodes(t, func(t *testing.T, s *shell, a *testAgent) {
+			s.file("uses.yaml", `{input: {generate: {mapping: 'root = "${A}"'}}, output: {drop: {}}}`)
+			s.ok("rollout", "start", "orders", "-f", "uses.yaml", "-l", "site=local")
+			a.converge("orders")
+			s.ok("rollout", "pause", "orders")
+			j := s.background("set", "variable", "-l", "site=local", "A=1", "--restart", "--wait")
+			heldValues{}.sync(a)
+			a.idle(20 * time.Second)
+			has(t, s.ok("get", "fleet-variables", "-o", "wide"), "waiting for rollout orders to restart")
+			s.ok(strings.Fields(end)...)
+			a.idle(5 * time.Second)
+			a.converge("orders")
+			a.idle(20 * time.Second)
+			j.exits(t, 0, "1 of 1 restarts have passed")
+		})
+	}
 }
 
 func TestRotationRestartsInWaves(t *testing.T) {

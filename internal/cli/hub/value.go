@@ -266,12 +266,6 @@ func (e *valueEditor) wait(ctx context.Context, c *client.Client, targets []reso
 			return err
 		}
 	}
-	// A rollout that is paused or updating restarts later.
-	for _, name := range restarts.Rollouts {
-		if err := e.followRollout(ctx, c, &rolloutProgress{name: name, wait: true, restart: true}, timeout); err != nil {
-			return err
-		}
-	}
 	for _, t := range targets {
 		err := e.WaitUntil(ctx, t, func(o *meta.Object) (bool, string, error) {
 			ready, reason := resource.Ready.Check(o)

@@ -128,7 +128,14 @@ func (s *nodeState) awaitsVerification(m match) bool {
 	return m.unverified && s.held(m.ValueKey).Object != m.Object
 }
 
-func (s *nodeState) plan() plan { return planFor(s.wanted(), &s.record.Status) }
+// plan is like [planFor], but the node keeps a value whose replacement is unverified.
+func (s *nodeState) plan() plan {
+	p := planFor(s.wanted(), &s.record.Status)
+	p.remove = slices.DeleteFunc(p.remove, func(key agentv1.ValueKey) bool {
+		return slices.ContainsFunc(s.selection, func(m match) bool { return m.ValueKey == key && m.applies() })
+	})
+	return p
+}
 
 func (s *nodeState) due() (tag string, due bool) {
 	h := &s.record.Status
@@ -163,7 +170,7 @@ func (v *Values) Sync(tx store.Tx, n *hub.Node, req *agentv1.ValuesRequest) (*ag
 	}
 	*h = hub.Holdings{Credential: n.Status.Credential.ID, Boot: n.Status.Boot, Seq: req.Seq, Held: req.Held, Sent: h.Sent}
 	wanted := s.wanted()
-	p := planFor(wanted, h)
+	p := s.plan()
 	out := &agentv1.ValueChanges{Remove: p.remove, Tag: tagOf(wanted)}
 	if out.Set, err = v.read(tx, p.set); err != nil {
 		return nil, err

@@ -108,7 +108,11 @@ func TestNextWave(t *testing.T) {
 		"waves double":     {[]target{{state: spreading}, {}, {}, {}}, hubv1.RestartProgressing, "bc"},
 		"later failure":    {[]target{{state: passed}, {state: failed}, {}}, hubv1.RestartHalted, ""},
 		"harmed first":     {[]target{{}, {History: history{Harmed: true}}}, hubv1.RestartProgressing, "b"},
-		"all down":         {[]target{stillDown, down}, hubv1.RestartHalted, ""},
+		"all down":         {[]target{stillDown, down}, hubv1.RestartProgressing, "b"},
+		"cures nothing":    {[]target{stillDown, stillDown, stillDown, down}, hubv1.RestartHalted, ""},
+		"nothing to try":   {[]target{stillDown}, hubv1.RestartHalted, ""},
+		"deferred first":   {[]target{{state: deferred}, {}, {}}, hubv1.RestartProgressing, "b"},
+		"deferred last":    {[]target{{state: deferred}, {state: passed}}, hubv1.RestartProgressing, ""},
 		"all down, again":  {[]target{{WasDown: true, History: history{NotCured: true}}, down}, hubv1.RestartProgressing, "b"},
 		"broken anyway":    {[]target{{state: passed}, stillDown}, hubv1.RestartCompleted, ""},
 		"offline":          {[]target{{state: passed}, {state: away}}, hubv1.RestartProgressing, ""},
@@ -160,6 +164,43 @@ func TestJudgeRestartedStream(t *testing.T) {
 		}
 		restarted := target{RestartedAt: time.Unix(1, 0), WasFailing: tc.wasFailing, stream: s, node: n}
 		if got, problem := restarted.judgeStream(restarted.RestartedAt.Add(tc.age)); got != tc.want {
+			t.Errorf("%s: state %d (%s), want %d", name, got, problem, tc.want)
+		}
+	}
+}
+
+func TestJudgeRestartedRollout(t *testing.T) {
+	stream := func(state hubv1.State, c hub.Claim, f *hubv1.Failure) *hub.Stream {
+		return &hub.Stream{
+			Spec:   hub.StreamSpec{Desired: &hubv1.Desired{State: state}, Claim: &c},
+			Status: hub.StreamStatus{Observed: &hubv1.Observed{Failure: f}},
+		}
+	}
+	due := stream(hubv1.StateRunning, hub.Claim{}, nil)
+	good := stream(hubv1.StateRunning, hub.Claim{Restarts: 1, Restarted: true, Passed: true}, nil)
+	bad := stream(hubv1.StateRunning, hub.Claim{Restarts: 1, Restarted: true}, &hubv1.Failure{})
+	stopped := stream(hubv1.StateStopped, *bad.Spec.Claim, &hubv1.Failure{})
+	halted := hubv1.RolloutStatus{Phase: hubv1.RolloutRestarting, Halt: &hubv1.RolloutProblem{}}
+	paused := hubv1.RolloutStatus{Phase: hubv1.RolloutPaused}
+	completed := hubv1.RolloutStatus{Phase: hubv1.RolloutCompleted}
+	for name, tc := range map[string]struct {
+		status  hubv1.RolloutStatus
+		streams []*hub.Stream
+		want    targetState
+	}{
+		"halted before":        {halted, []*hub.Stream{due}, deferred},
+		"halted by the value":  {halted, []*hub.Stream{bad, due}, failed},
+		"stuck":                {hubv1.RolloutStatus{Phase: hubv1.RolloutRestarting}, []*hub.Stream{due}, deferred},
+		"paused":               {paused, []*hub.Stream{due}, deferred},
+		"paused halfway":       {paused, []*hub.Stream{good, due}, deferred},
+		"paused after failing": {paused, []*hub.Stream{bad, due}, failed},
+		"one node offline":     {completed, []*hub.Stream{good, due}, passed},
+		"failed, then stopped": {completed, []*hub.Stream{good, stopped}, passed},
+	} {
+		r := &hub.Rollout{Status: tc.status}
+		r.Spec.Restarts = 1
+		restarted := target{RestartedAt: time.Unix(1, 0), rollout: r}
+		if got, problem := restarted.judgeRollout(tc.streams, restarted.RestartedAt.Add(proofDeadline)); got != tc.want {
 			t.Errorf("%s: state %d (%s), want %d", name, got, problem, tc.want)
 		}
 	}

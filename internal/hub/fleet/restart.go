@@ -274,9 +274,6 @@ func (r *restarter) restartRollout(t *target) error {
 		}
 	}
 	rollout.Spec.Restarts++
-	if rollout.Spec.State == hubv1.RolloutStatePaused {
-		r.skip("the streams of rollout " + rollout.Name + ", until it is resumed")
-	}
 	return hub.Rollouts.Update(r.audited, rollout)
 }
 

@@ -22,12 +22,18 @@ const (
 )
 
 // MarkRestored marks the usable node tokens, the secrets and the fleet variables of a restored database as
-// unverified. Call it before a server uses the database. It skips objects that cannot be decoded.
+// unverified, and revokes the enrollment tokens that may have been used since. Call it before a server uses
+// the database. It skips objects that cannot be decoded.
 func MarkRestored(tx store.Tx) error {
 	markValue := func(v *storedValue) { v.Status.Unverified = true }
 	return errors.Join(
 		updateAll(tx, hub.NodeTokens, func(t *store.Resource[hubv1.NodeTokenSpec, hubv1.NodeTokenStatus]) {
 			t.Status.Unverified = t.Status.Uses < t.Spec.MaxUses && time.Now().Before(t.Spec.ExpiresAt)
+		}),
+		updateAll(tx, hub.Nodes, func(n *hub.Node) {
+			if e := n.Status.Enrollment; e != nil && e.UsedBy == "" {
+				n.Status.Enrollment = nil
+			}
 		}),
 		updateAll(tx, storage(hubv1.KindSecret), markValue),
 		updateAll(tx, storage(hubv1.KindFleetVariable), markValue),

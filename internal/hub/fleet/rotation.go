@@ -9,6 +9,8 @@ import (
 	"strings"
 	"time"
 
+	"k8s.io/apimachinery/pkg/util/sets"
+
 	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/internal/kernel/reconcile"
@@ -93,7 +95,7 @@ func failuresOf(reader store.Reader, kind hubv1.ValueKind, name string) (map[str
 	out := map[string]history{}
 	for _, t := range r.Targets {
 		switch {
-		case !t.restarted():
+		case !t.restarted() || t.state == deferred:
 			out[t.Name] = t.History
 		case t.state != passed && t.state != dropped:
 			out[t.Name] = history{Harmed: !t.WasDown, NotCured: t.WasDown, WasFailing: t.WasFailing}
@@ -102,7 +104,55 @@ func failuresOf(reader store.Reader, kind hubv1.ValueKind, name string) (map[str
 	return out, nil
 }
 
+// adoptReleased makes a target of each stream that its rollout will no longer restart, for example because
+// the rollout was canceled or deleted.
+func (r *rotation) adoptReleased(reader store.Reader) error {
+	var kept, released []*target
+	for _, t := range r.Targets {
+		if !t.isRollout() {
+			kept = append(kept, t)
+			continue
+		}
+		managed, err := managedBy(reader, t.Name)
+		if err != nil {
+			return err
+		}
+		users := sets.New(t.Users...)
+		for _, name := range sets.List(users.Difference(managed)) {
+			released = append(released, &target{Name: name})
+		}
+		t.Users = sets.List(users.Intersection(managed))
+		if len(t.Users) > 0 {
+			kept = append(kept, t)
+		}
+	}
+	r.Targets = slices.Concat(kept, released)
+	return nil
+}
+
+// managedBy returns the names of the streams that a restart of the named rollout would include.
+func managedBy(r store.Reader, name string) (sets.Set[string], error) {
+	managed := sets.New[string]()
+	rollout, err := hub.Rollouts.Get(r, name)
+	if errors.Is(err, store.ErrNotFound) {
+		return managed, nil
+	}
+	if err != nil {
+		return nil, fmt.Errorf("read rollout %q: %w", name, err)
+	}
+	streams, err := streamsOf(r, rollout)
+	for _, s := range streams {
+		if runs(s) && manages(rollout, s) {
+			managed.Insert(s.Name)
+		}
+	}
+	return managed, err
+}
+
 func (r *rotation) observe(reader store.Reader) error {
+	if err := r.adoptReleased(reader); err != nil {
+		return err
+	}
 	for _, t := range r.Targets {
 		switch err := t.observe(reader); {
 		case errors.Is(err, store.ErrNotFound):

@@ -17,6 +17,9 @@ const (
 	proofDeadline = 5 * time.Minute
 	// maxWave limits the size of a transaction.
 	maxWave = 500
+	// maxUncured is how many targets may stay down before a value that has passed nowhere counts as wrong.
+	// One is too few: once the old password is revoked, all are down, and the first may have another fault.
+	maxUncured = 3
 )
 
 // history is what the previous rotation of a value did to a target.
@@ -57,6 +60,7 @@ type targetState int
 const (
 	waiting   targetState = iota
 	away                  // its node is offline
+	deferred              // a rollout that restarts at its own pace, and holds up no other target
 	proving               // it was restarted, and has neither passed nor failed
 	spreading             // a rollout whose canary has passed restarts its other streams
 	passed
@@ -121,36 +125,48 @@ func (t *target) judgeStream(now time.Time) (targetState, string) {
 func (t *target) judgeRollout(streams []*hub.Stream, now time.Time) (targetState, string) {
 	r := t.rollout
 	restarting := r.Status.Phase == hubv1.RolloutRestarting
-	canaryPassed := slices.ContainsFunc(streams, func(s *hub.Stream) bool {
-		c := s.Spec.Claim
-		return c.Restarted && c.Passed && c.Restarts == r.Spec.Restarts
-	})
+	ended := r.Status.Phase == hubv1.RolloutCompleted || r.Status.Phase == hubv1.RolloutRolledBack
+	var due, canaryPassed bool
+	var begun []*hub.Stream
+	for _, s := range streams {
+		switch c := s.Spec.Claim; {
+		case !runs(s):
+		case c.Restarts < r.Spec.Restarts:
+			due = true
+		case c.Restarted:
+			begun = append(begun, s)
+			canaryPassed = canaryPassed || c.Passed
+		}
+	}
 	// A rollout with nothing left to restart does not halt for a failure.
-	broken := slices.IndexFunc(streams, func(s *hub.Stream) bool {
+	broken := slices.IndexFunc(begun, func(s *hub.Stream) bool {
 		c, o := s.Spec.Claim, s.Status.Observed
-		unproved := c.Restarted && !c.Passed && c.Restarts == r.Spec.Restarts
 		excused := c.Previous.Unhealthy && canaryPassed
-		return unproved && !excused && o != nil && o.Failure != nil
+		return !c.Passed && !excused && o != nil && o.Failure != nil
 	})
 	switch {
-	case r.Spec.State == hubv1.RolloutStateCanceled:
-		return dropped, ""
 	case !t.restarted():
 		return waiting, ""
 	case r.Status.ObservedGeneration < r.Generation || now.Sub(t.RestartedAt) < soakTime:
 		return proving, ""
+	case restarting && r.Status.Halt != nil && len(begun) == 0: // the halt is older than the value
+		return deferred, ""
 	case restarting && r.Status.Halt != nil:
 		return failed, fmt.Sprintf("node %s: %s", r.Status.Halt.Node, r.Status.Halt.Message)
 	case restarting && canaryPassed:
 		return spreading, ""
-	case restarting:
+	case restarting && now.Sub(t.RestartedAt) < proofDeadline:
 		return proving, ""
+	case restarting:
+		return deferred, ""
 	case broken >= 0:
-		return failed, fmt.Sprintf("stream %s: %s", streams[broken].Name, streams[broken].Status.Observed.Failure.Message)
-	case canaryPassed:
+		return failed, fmt.Sprintf("stream %s: %s", begun[broken].Name, begun[broken].Status.Observed.Failure.Message)
+	case canaryPassed && (ended || !due):
 		return passed, ""
+	case due: // after its pause or update, or when its nodes return
+		return deferred, ""
 	}
-	return dropped, "" // it restarts by itself after its pause or update, or when its nodes return
+	return dropped, ""
 }
 
 // rank puts harmed targets first, so that a right value repairs them at once and another wrong one harms
@@ -172,7 +188,7 @@ type wave struct {
 	phase   hubv1.RestartPhase
 	message string
 	restart []*target
-	// settled means that only offline nodes remain.
+	// settled means that only offline nodes and deferred rollouts remain.
 	settled bool
 }
 
@@ -186,10 +202,12 @@ func (r *rotation) nextWave() wave {
 	good := r.Passed + len(in[passed]) + len(in[spreading])
 	total := r.Passed + len(r.Targets) - len(in[dropped])
 	w := wave{phase: hubv1.RestartProgressing, message: fmt.Sprintf("%d of %d restarts have passed", good-len(in[spreading]), total)}
+	triedEnough := len(in[failed]) >= maxUncured || len(in[waiting])+len(in[proving]) == 0
 	for _, t := range in[failed] {
-		if !t.WasDown || good == 0 {
+		if !t.WasDown || (good == 0 && triedEnough) {
 			return wave{phase: hubv1.RestartHalted, message: fmt.Sprintf(
-				"halted with %d of %d not restarted, because %s failed after its restart: %.1024s; if the value is wrong, set the right one with --restart",
+				"halted with %d of %d not restarted, because %s failed after its restart: %.1024s; "+
+					"if the value is wrong, set the right one with --restart; otherwise repair or stop that stream",
 				len(in[waiting])+len(in[away]), total, t, t.problem)}
 		}
 	}
@@ -203,6 +221,9 @@ func (r *rotation) nextWave() wave {
 	switch active := slices.Concat(in[proving], w.restart, in[spreading]); {
 	case len(active) > 0:
 		w.message += fmt.Sprintf("; waiting for %s to prove healthy", active[0])
+	case len(in[deferred]) > 0:
+		w.message += fmt.Sprintf(`; waiting for %s to restart its streams; see "freehold rollout status %s"`, in[deferred][0], in[deferred][0].Name)
+		w.settled = true
 	case len(in[away]) > 0:
 		w.message += fmt.Sprintf("; waiting for the node of %s to come online", in[away][0])
 		w.settled = true
