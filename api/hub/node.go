@@ -70,6 +70,7 @@ type NodeEnrollment struct {
 	Node
 	EnrollmentToken string    `json:"enrollment_token" doc:"Single-use token for the agent. It cannot be retrieved later."`
 	TokenExpiresAt  time.Time `json:"token_expires_at" doc:"When the token expires."`
+	Warning         string    `json:"warning,omitempty" doc:"Names the undelivered messages that using the token on another machine would leave behind."`
 }
 
 // NodeDeletion is the response to deleting a node.

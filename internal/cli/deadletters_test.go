@@ -83,7 +83,8 @@ func TestDeletedStreamShowsItsBacklog(t *testing.T) {
 		has(t, s.fails("delete", "node", "local"), "local/orders has 321 buffered messages")
 		enroll := s.background("enroll", "node", "local")
 		enroll.exits(t, 0)
-		has(t, enroll.err.String(), "leaves 321 buffered messages")
+		has(t, enroll.err.String(), "on the current one: stream local/orders has 321 buffered messages")
+		has(t, s.ok("enroll", "node", "local", "-o", "jsonpath={.warning}"), "321 buffered messages")
 		s.ok("start", "stream", "local/orders")
 	})
 }

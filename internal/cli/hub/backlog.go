@@ -66,33 +66,17 @@ func messageCells(m *hubv1.Metrics) []string {
 
 // keptMessages says which messages would stay on the node if s were removed, or returns "".
 func keptMessages(ctx context.Context, h client.Hub, s *hubv1.Stream) string {
-	what := describeBacklog(ctx, h, s)
-	if what == "" {
+	m, _ := streamMetrics(ctx, h, s.NodeID, s.StreamID) // without the counts, the conditions still tell
+	var what string
+	switch {
+	case m != nil && !m.Backlog.Empty():
+		what = ui.Count(int(m.Backlog.Buffer.Messages), "buffered message") + " and " + ui.Count(int(m.Backlog.DeadLetters.Messages), "dead letter")
+	case s.Observed.HoldsMessages():
+		what = "its undelivered messages"
+	case m != nil && m.Backlog.Buffer.LimitBytes > 0:
+		what = "any messages that are still buffered"
+	default:
 		return ""
 	}
 	return "the node keeps " + what + " until you run the stream again or purge them"
-}
-
-// warnOfBacklog names the messages that enrolling another machine as the node would leave behind.
-func (a *app) warnOfBacklog(ctx context.Context, h client.Hub, node string) {
-	all, _ := listStreams(ctx, h, node) // the request for the token reports the error
-	for _, s := range all {
-		if what := describeBacklog(ctx, h, &s); what != "" {
-			a.Notef("Warning: stream %s: enrolling another machine leaves %s on the current one.\n", hubv1.StreamName(node, s.StreamID), what)
-		}
-	}
-}
-
-// describeBacklog says which messages the node of s may store, or returns "".
-func describeBacklog(ctx context.Context, h client.Hub, s *hubv1.Stream) string {
-	m, _ := streamMetrics(ctx, h, s.NodeID, s.StreamID) // without the counts, the conditions still tell
-	switch {
-	case m != nil && !m.Backlog.Empty():
-		return ui.Count(int(m.Backlog.Buffer.Messages), "buffered message") + " and " + ui.Count(int(m.Backlog.DeadLetters.Messages), "dead letter")
-	case s.Observed.HoldsMessages():
-		return "its undelivered messages"
-	case m != nil && m.Backlog.Buffer.LimitBytes > 0:
-		return "any messages that are still buffered"
-	}
-	return ""
 }

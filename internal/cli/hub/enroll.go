@@ -33,7 +33,6 @@ func (a *app) enrollCommand() *cobra.Command {
 		Long: `Issue a new enrollment token for a registered node, for example after the host was replaced or the
 previous token expired. Using the token revokes the node's previous credentials.`,
 	}, "has a new enrollment token", func(ctx context.Context, h client.Hub, node string, ttl time.Duration) (*hubv1.NodeEnrollment, error) {
-		a.warnOfBacklog(ctx, h, node)
 		return h.RenewEnrollment(ctx, node, ttl, client.MutationOptions{})
 	})
 }
@@ -45,9 +44,13 @@ func (a *app) enrollmentCommand(cmd *cobra.Command, outcome string, issue issueT
 	ttl := cmd.Flags().Duration("ttl", 0, "lifetime of the token; default: 15m")
 	return a.Action(cmd, "", func(ctx context.Context, c *client.Client, t resource.Target) error {
 		enrollment, err := issue(ctx, c.Hub(), t.Name, *ttl)
-		switch {
-		case err != nil:
+		if err != nil {
 			return err
+		}
+		if enrollment.Warning != "" {
+			a.Notef("Warning: %s.\n", enrollment.Warning)
+		}
+		switch {
 		case output.Structured():
 			return output.Print(enrollment)
 		case !output.Tabular():

@@ -213,3 +213,20 @@ func (s *service) checkNoBacklog(r store.Reader, node string) error {
 	}
 	return rest.Conflict("%s; deliver or purge them, or force the deletion, which leaves them on the machine", backlog)
 }
+
+// replacementWarning names the messages that enrolling another machine as the node may leave behind, or
+// returns "". It is not an error, because the same machine may use the token, or may be lost already.
+func (s *service) replacementWarning(r store.Reader, node string) (string, error) {
+	_, reported := s.Live.LastReport(node)
+	backlog, err := hub.DescribeStreams(r, node, func(id string, st *hub.Stream) string {
+		if !reported {
+			return hub.PossibleBacklog(st, nil)
+		}
+		live, _ := s.Live.Metrics(node, id)
+		return hub.PossibleBacklog(st, &live.Counters.Backlog)
+	})
+	if err != nil || backlog == "" {
+		return "", err
+	}
+	return "enrolling another machine leaves any undelivered messages on the current one: " + backlog, nil
+}

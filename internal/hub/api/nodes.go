@@ -144,10 +144,18 @@ func (s *service) enrollmentChange(tx store.Tx, n *hub.Node, token string) (*cha
 		return nil, err
 	}
 	expires := n.Status.Enrollment.ExpiresAt
+	warning, err := s.replacementWarning(tx, n.Name)
+	if err != nil {
+		return nil, err
+	}
+	detail := map[string]any{"token_expires_at": expires}
+	if warning != "" {
+		detail["warning"] = warning
+	}
 	return &change[hubv1.NodeEnrollment]{
-		body:     hubv1.NodeEnrollment{Node: w, EnrollmentToken: token, TokenExpiresAt: expires},
+		body:     hubv1.NodeEnrollment{Node: w, EnrollmentToken: token, TokenExpiresAt: expires, Warning: warning},
 		location: nodesPath + "/" + n.Name,
-		kind:     kindNode, name: n.Name, uid: n.UID, detail: map[string]any{"token_expires_at": expires},
+		kind:     kindNode, name: n.Name, uid: n.UID, detail: detail,
 	}, nil
 }
 

@@ -8,7 +8,7 @@ import { createPage, exists, objectPath, subresourcePath } from "../kinds.js";
 import { ObjectCard } from "../list.js";
 import { useLoader } from "../live.js";
 import { can } from "../store.js";
-import { Card, Facts, Loaded, time } from "../ui.js";
+import { Card, Facts, Loaded, Notice, time } from "../ui.js";
 import { addNodes, ValueStates } from "./fleet.js";
 import { Config, nodeConfigName, Operations } from "./streams.js";
 
@@ -18,8 +18,9 @@ import { Config, nodeConfigName, Operations } from "./streams.js";
  */
 async function enroll(createToken) {
   const instructions = await joinInstructions("node");
-  const { node_id: node, enrollment_token: token, token_expires_at: expires } = await createToken();
-  return html`${instructions(["freehold-agent", "enroll"], { node, token }, "freehold-agent run")}
+  const { node_id: node, enrollment_token: token, token_expires_at: expires, warning } = await createToken();
+  return html`${warning && html`<${Notice} health="warning">Warning: ${warning}.<//>`}
+    ${instructions(["freehold-agent", "enroll"], { node, token }, "freehold-agent run")}
     <p class="muted">It expires ${time(expires)}.</p>`;
 }
 
