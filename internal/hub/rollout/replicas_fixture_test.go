@@ -14,6 +14,7 @@ import (
 	agentv1 "freehold.dev/freehold/api/agent"
 	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/hub"
+	hubcontroller "freehold.dev/freehold/internal/hub/controller"
 	"freehold.dev/freehold/internal/hub/lease"
 	"freehold.dev/freehold/internal/hub/presence"
 	"freehold.dev/freehold/internal/kernel/reconcile"
@@ -121,6 +122,9 @@ func (c *cluster) restartServer() {
 		LeaseActivity: c.keeper.Activity, Backlog: c.live.Backlog, Traffic: c.live.Traffic,
 	}
 	c.must(controller.Add(manager))
+	// This controller expires the attempts that a node has lost, so that they are repeated.
+	intents := &hubcontroller.Intents{Config: hubcontroller.Config{Store: c.store, Ledger: c.ledger, Presence: c.live, Logger: log, Now: time.Now}}
+	c.must(manager.Add(intents.Controller()))
 	c.stop, c.down = testkit.Run(c.t, manager.Run), false
 }
 

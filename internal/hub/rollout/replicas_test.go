@@ -459,7 +459,8 @@ func (c *cluster) disturb(random *rand.Rand, n int) {
 }
 
 func TestReplicasNeverExceedTheirCount(t *testing.T) {
-	seeds := []uint64{1, 2, 3, 4}
+	// In the last two, a node returns with an old disk while its command is unfinished.
+	seeds := []uint64{1, 2, 3, 4, 10818086546250216144, 2695047533614837613}
 	if !testing.Short() {
 		for range 20 {
 			seeds = append(seeds, rand.Uint64())
