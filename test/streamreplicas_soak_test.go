@@ -8,7 +8,6 @@ import (
 	"net/http"
 	"os"
 	"os/exec"
-	"path/filepath"
 	"strconv"
 	"strings"
 	"syscall"
@@ -94,14 +93,20 @@ func TestStreamReplicaStays(t *testing.T) {
 	r.untilRuns("a")
 }
 
+// copyDatabase restarts the server, and returns a copy of its data directory that nothing marks as a backup.
+func (r *replicaPair) copyDatabase() string {
+	backup := r.t.TempDir()
+	r.server.Terminate()
+	proctest.Run(r.t, exec.Command("cp", "-a", r.server.dir+"/.", backup))
+	r.server.boot(r.t)
+	r.front.setTarget(r.t, r.server)
+	return backup
+}
+
 func TestStreamReplicaSurvivesRestore(t *testing.T) {
 	t.Parallel()
 	r := startReplicaPair(t, "process", stubbornWriter)
-	backup := t.TempDir()
-	r.server.Terminate()
-	proctest.Run(t, exec.Command("cp", "-a", r.server.dir+"/.", backup))
-	r.server.boot(t)
-	r.front.setTarget(t, r.server)
+	backup := r.copyDatabase()
 	r.a.cli("", "drain", "node", "a", "--wait")
 	r.untilRuns("a", "b")
 
@@ -124,15 +129,13 @@ func TestStreamReplicaWaitsForNodeThatBackupLacks(t *testing.T) {
 	r.server.change(t, "/api/v1/rollouts/orders", func(spec map[string]any) { spec["selector"] = "role!=other" })
 	r.a.cli("", "label", "node", "b", "role=other")
 	r.server.want(http.StatusConflict, "PUT", streamPath("b", "orders")+"/desired-state", `{"state":"running","config_version":"cfg-1"}`)
-	file := filepath.Join(t.TempDir(), "backup")
-	run(t, "backup", file, "--data", r.server.dir)
+	backup := r.copyDatabase()
 	r.server.join(t, r.front, "c")
 	r.link.Filter(func(bool, []byte) []byte { return nil })
 	r.untilRuns("a", "c")
 
 	// Node a never learns of the move, and the backup says that it has the lease.
-	r.server.dir = t.TempDir()
-	run(t, "restore", file, "--data", r.server.dir)
+	r.server.dir = backup
 	r.server.crash(t)
 	r.front.setTarget(t, r.server)
 	r.link.Filter(nil)

@@ -17,7 +17,6 @@ import (
 	"freehold.dev/freehold/internal/cloud/controller/snapshots"
 	"freehold.dev/freehold/internal/cloud/tofu"
 	"freehold.dev/freehold/internal/hub/fleet"
-	hublease "freehold.dev/freehold/internal/hub/lease"
 	"freehold.dev/freehold/internal/kernel/atomicfile"
 	"freehold.dev/freehold/internal/kernel/fspath"
 	"freehold.dev/freehold/internal/kernel/lease"
@@ -266,7 +265,7 @@ func Restore(ctx context.Context, st Storage, file, passphrase string) (*backup.
 		return nil, fmt.Errorf("list restored files: %w", err)
 	}
 	markRestored := func(tx store.Tx) error {
-		return errors.Join(vms.MarkRestored(tx), snapshots.MarkRestored(tx), hublease.MarkRestored(tx), fleet.MarkRestored(tx))
+		return errors.Join(vms.MarkRestored(tx), snapshots.MarkRestored(tx), fleet.MarkRestored(tx))
 	}
 	if err := staged.Data.edit(ctx, markRestored, kinds()...); err != nil {
 		return nil, fmt.Errorf("restore %s: %w", file, err)

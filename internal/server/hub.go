@@ -3,6 +3,7 @@ package server
 import (
 	"context"
 	"errors"
+	"fmt"
 	"net/http"
 	"time"
 
@@ -18,6 +19,7 @@ import (
 	"freehold.dev/freehold/internal/hub/rollout"
 	"freehold.dev/freehold/internal/identity"
 	"freehold.dev/freehold/internal/kernel/rest"
+	"freehold.dev/freehold/internal/kernel/store"
 )
 
 // hubPlane holds the components that manage streams.
@@ -28,15 +30,21 @@ type hubPlane struct {
 	values   *fleet.Values
 }
 
-func (s *Server) buildHub(context.Context) error {
+func (s *Server) buildHub(ctx context.Context) error {
 	s.hub = hubPlane{ledger: ledger.New(ledger.Config{}), presence: presence.New(time.Now)}
-	s.hub.leases = lease.New(time.Now, s.hub.presence.FirstFullReport)
+	err := s.Store.View(ctx, func(r store.Reader) (err error) {
+		s.hub.leases, err = lease.Open(r, time.Now)
+		return err
+	})
+	if err != nil {
+		return fmt.Errorf("open stream leases: %w", err)
+	}
 	s.hub.values = &fleet.Values{Sealer: s.rootKey, Ledger: s.hub.ledger}
 	values := &fleet.Controller{Store: s.Store, Values: s.hub.values, Wake: s.hub.presence.Wake}
 	rollouts := &rollout.Controller{
 		Store: s.Store, Ledger: s.hub.ledger, Logger: s.Logger,
 		LastReport: s.hub.presence.LastReport, FirstFullReport: s.hub.presence.FirstFullReport, Traffic: s.hub.presence.Traffic,
-		LeaseActivity: s.hub.leases.Activity, Backlog: s.hub.presence.Backlog,
+		Leases: s.hub.leases, Backlog: s.hub.presence.Backlog,
 	}
 	diverged := &recovery.Controller{Store: s.Store, Ledger: s.hub.ledger, Linter: s.linter, FetchConfig: s.hub.presence.Config}
 	if err := errors.Join(rollouts.Add(s.controllers), diverged.Add(s.controllers), values.Add(s.controllers)); err != nil {

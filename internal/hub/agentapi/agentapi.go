@@ -78,7 +78,7 @@ func New(mux *http.ServeMux, c Config) (*rest.API, error) {
 		c.Now = time.Now
 	}
 	if c.Leases == nil {
-		c.Leases = lease.New(c.Now, c.Presence.FirstFullReport)
+		c.Leases = lease.New(c.Now)
 	}
 	c.Values = cmp.Or(c.Values, &fleet.Values{})
 	s := &service{Config: c, tokens: newTokens(c.Key, c.Now), failures: c.Limits.newLimiter(c.Now)}

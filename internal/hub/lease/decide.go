@@ -30,10 +30,8 @@ type situation struct {
 	holders []holder
 	// limit is the number of leases of self.Rollout.
 	limit int
-	// recovering means that a lease from before the server started may still be valid. doubt then names
-	// a node that may have one that is not stored, if any.
+	// recovering means that a lease from before the server started may still be valid.
 	recovering bool
-	doubt      string
 }
 
 // decide returns the response and the new list of holders.
@@ -101,8 +99,8 @@ func (s *situation) checkAcquisition(others []holder) string {
 		return fmt.Sprintf("node %s holds the lease until its copy has stopped, or for %s after its last renewal", rivals[0], Expiry)
 	case len(rivals) >= s.limit:
 		return fmt.Sprintf("%d other nodes hold the leases until a copy has stopped, or for %s after its last renewal", len(rivals), Expiry)
-	case s.doubt != "":
-		return fmt.Sprintf("the server has just started, and waits up to %s to learn whether %s holds a lease", Expiry, s.doubt)
+	case s.recovering && !s.request.Held:
+		return fmt.Sprintf("the server has just started, and waits %s for any lease that it has no record of to expire", Expiry)
 	}
 	return ""
 }

@@ -18,7 +18,7 @@ func TestDecide(t *testing.T) {
 	behind := func(s *situation) { s.request.Generation-- }
 	stopped := func(s *situation) { s.stream.Spec.Desired.State = hubv1.StateStopped }
 	two := func(s *situation) { s.limit = 2 }
-	recovering := func(s *situation) { s.recovering, s.doubt = true, "c" }
+	recovering := func(s *situation) { s.recovering = true }
 	ahead := func(s *situation) {
 		s.request.Generation = 9
 		s.stream.Status.Observed = &hubv1.Observed{Generation: 9, Target: hubv1.StreamTarget{State: hubv1.StateRunning}}

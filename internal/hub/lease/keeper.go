@@ -37,9 +37,10 @@ type Activity struct {
 
 // Keeper grants leases. It is safe for concurrent use. Each term of a leader needs a new one.
 type Keeper struct {
-	now             func() time.Time
-	firstFullReport func(node string) (time.Time, bool)
-	started         time.Time
+	now     func() time.Time
+	started time.Time
+	// recoveredAt is when the last lease that an earlier server may have granted expires.
+	recoveredAt time.Time
 
 	mu      sync.Mutex
 	renewed map[leaseKey]time.Time
@@ -50,14 +51,27 @@ type Keeper struct {
 
 type leaseKey struct{ stream, node, id string }
 
-// New returns a Keeper. now must be monotonic. firstFullReport returns when a node first listed all its
-// streams to this server, if it has.
-func New(now func() time.Time, firstFullReport func(node string) (time.Time, bool)) *Keeper {
-	return &Keeper{
-		now: now, firstFullReport: firstFullReport, started: now(),
-		renewed: map[leaseKey]time.Time{}, activity: map[string]Activity{},
-	}
+// New returns a Keeper for a new installation. now must be monotonic.
+func New(now func() time.Time) *Keeper {
+	return &Keeper{now: now, started: now(), renewed: map[leaseKey]time.Time{}, activity: map[string]Activity{}}
 }
+
+// Open is like [New] for a database that may have been in use. If it has nodes, the Keeper lets no replica
+// start for [Expiry]: the database may be an old copy, which lacks a lease or even the node that holds it.
+func Open(r store.Reader, now func() time.Time) (*Keeper, error) {
+	nodes, _, err := hub.Nodes.List(r, store.Query{Limit: 1})
+	if err != nil {
+		return nil, fmt.Errorf("list nodes: %w", err)
+	}
+	k := New(now)
+	if len(nodes) > 0 {
+		k.recoveredAt = k.started.Add(Expiry)
+	}
+	return k, nil
+}
+
+// RecoveredAt returns the time before which no replica can start. It is zero for a new installation.
+func (k *Keeper) RecoveredAt() time.Time { return k.recoveredAt }
 
 // Session runs transactions for a node, after checking in each that its agent is the current one.
 type Session interface {
@@ -68,17 +82,11 @@ type Session interface {
 // Handle returns a result for each request. If only the write fails, it returns both the results and the
 // error, so that a full disk does not prevent renewals.
 func (k *Keeper) Handle(session Session, requests []agentv1.Lease) ([]agentv1.LeaseResult, error) {
-	asOf := k.now()
 	results := make([]agentv1.LeaseResult, len(requests))
-	var needsWrite, restoreIsOver bool
+	var needsWrite bool
 	err := session.View(func(r store.Reader, node *hub.Node) error {
-		restored, err := markedRestored(r)
-		if err != nil {
-			return err
-		}
-		restoreIsOver = restored && !k.recovering()
 		for i, request := range requests {
-			s, err := k.load(r, node, request, asOf)
+			s, err := k.load(r, node, request)
 			if err != nil {
 				return err
 			}
@@ -99,18 +107,15 @@ func (k *Keeper) Handle(session Session, requests []agentv1.Lease) ([]agentv1.Le
 	if err != nil {
 		return nil, err
 	}
-	if !needsWrite && !restoreIsOver {
+	if !needsWrite {
 		return results, nil
 	}
 	written := make([]agentv1.LeaseResult, len(requests))
 	err = session.Update(func(tx store.Tx, node *hub.Node) (err error) {
 		for i, request := range requests {
-			if written[i], err = k.write(tx, node, request, asOf); err != nil {
+			if written[i], err = k.write(tx, node, request); err != nil {
 				return err
 			}
-		}
-		if restoreIsOver {
-			return tx.DeleteBlob(restoredBlob)
 		}
 		return nil
 	})
@@ -121,8 +126,8 @@ func (k *Keeper) Handle(session Session, requests []agentv1.Lease) ([]agentv1.Le
 }
 
 // write decides a request and stores the result.
-func (k *Keeper) write(tx store.Tx, node *hub.Node, request agentv1.Lease, asOf time.Time) (agentv1.LeaseResult, error) {
-	s, err := k.load(tx, node, request, asOf)
+func (k *Keeper) write(tx store.Tx, node *hub.Node, request agentv1.Lease) (agentv1.LeaseResult, error) {
+	s, err := k.load(tx, node, request)
 	if err != nil {
 		return agentv1.LeaseResult{}, err
 	}
@@ -145,8 +150,8 @@ func (k *Keeper) write(tx store.Tx, node *hub.Node, request agentv1.Lease, asOf 
 
 func holdersBlob(stream string) string { return "hub/leases/" + stream }
 
-// load returns the situation of a request. r must contain every report up to asOf.
-func (k *Keeper) load(r store.Reader, node *hub.Node, request agentv1.Lease, asOf time.Time) (*situation, error) {
+// load returns the situation of a request.
+func (k *Keeper) load(r store.Reader, node *hub.Node, request agentv1.Lease) (*situation, error) {
 	s := &situation{request: request, self: holder{Node: node.Name, ID: request.ID}, limit: 1}
 	var err error
 	if s.stream, err = loadStream(r, node.Name, request.StreamID); err != nil {
@@ -166,15 +171,9 @@ func (k *Keeper) load(r store.Reader, node *hub.Node, request agentv1.Lease, asO
 			s.self.Rollout, s.limit = rollout.Name, *rollout.Spec.Replicas
 		}
 	}
-	s.recovering = k.recovering()
-	if s.recovering && !request.Held && !request.Release {
-		s.doubt, err = k.findDoubt(r, s, asOf)
-	}
-	return s, err
+	s.recovering = k.now().Before(k.recoveredAt)
+	return s, nil
 }
-
-// recovering reports whether a lease that an earlier server granted may still be valid.
-func (k *Keeper) recovering() bool { return k.now().Sub(k.started) < Expiry }
 
 // loadStream returns the zero value if the node has no such stream.
 func loadStream(r store.Reader, node, stream string) (hub.Stream, error) {
@@ -203,42 +202,6 @@ func (k *Keeper) loadHolders(r store.Reader, stream string) (holders []holder, e
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	return slices.DeleteFunc(holders, func(h holder) bool { return k.expired(leaseKey{stream, h.Node, h.ID}) }), nil
-}
-
-// findDoubt says which node may hold a lease that is not stored, or returns "". Even a database that is
-// not marked as restored may be an old copy, so what it says about a node's presence proves nothing.
-func (k *Keeper) findDoubt(r store.Reader, s *situation, asOf time.Time) (string, error) {
-	if restored, err := markedRestored(r); err != nil || restored {
-		return "a node that the restored database lacks", err
-	}
-	nodes, _, err := hub.Nodes.List(r, store.Query{})
-	if err != nil {
-		return "", fmt.Errorf("list nodes: %w", err)
-	}
-	for _, n := range nodes {
-		listed := slices.ContainsFunc(s.holders, func(h holder) bool { return h.Node == n.Name })
-		if listed || n.Name == s.self.Node || n.Status.Credential == nil {
-			continue
-		}
-		if at, reported := k.firstFullReport(n.Name); !reported || at.After(asOf) {
-			return "node " + n.Name, nil
-		}
-		stream, err := loadStream(r, n.Name, s.request.StreamID)
-		if err != nil {
-			return "", err
-		}
-		if mayHoldLease(stream.Status.Observed) {
-			return "node " + n.Name, nil
-		}
-	}
-	return "", nil
-}
-
-func mayHoldLease(o *hubv1.Observed) bool {
-	if o == nil || !o.Leased || o.LeaseWait() != "" {
-		return false
-	}
-	return o.State != hubv1.StateStopped && o.State != hubv1.StateAbsent && o.State != hubv1.StateCompleted
 }
 
 // expired requires k.mu.

@@ -50,9 +50,9 @@ type Controller struct {
 	FirstFullReport func(node string) (time.Time, bool)
 	// Traffic returns what is known about the messages of a stream.
 	Traffic func(node, stream string) hub.Traffic
-	// LeaseActivity and Backlog supply [Hosting]. Only rollouts with replicas need them.
-	LeaseActivity func(node, stream string) lease.Activity
-	Backlog       func(node, stream string) *hubv1.Backlog
+	// Leases and Backlog supply [Hosting]. Only rollouts with replicas need them.
+	Leases  *lease.Keeper
+	Backlog func(node, stream string) *hubv1.Backlog
 
 	manager *reconcile.Manager
 	started time.Time

@@ -59,7 +59,10 @@ func (c *Controller) loadHosting(r store.Reader, stream string, rollouts []*hub.
 		return err
 	}
 	for _, n := range nodes {
-		n.Hosting = Hosting{Load: loads[n.Name], Lease: c.LeaseActivity(n.Name, stream), Backlog: c.Backlog(n.Name, stream)}
+		n.Hosting = Hosting{
+			Load: loads[n.Name], Backlog: c.Backlog(n.Name, stream),
+			Lease: c.Leases.Activity(n.Name, stream), LeasesRecoveredAt: c.Leases.RecoveredAt(),
+		}
 		for version, engine := range engines {
 			if !slices.Contains(n.Status.Capabilities, engine) {
 				n.Hosting.Unsupported = append(n.Hosting.Unsupported, version)

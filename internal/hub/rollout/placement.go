@@ -6,6 +6,7 @@ import (
 	"maps"
 	"slices"
 	"strings"
+	"time"
 
 	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/hub"
@@ -18,6 +19,8 @@ type Hosting struct {
 	Load int
 	// Lease holds the node's latest requests for the stream's lease.
 	Lease lease.Activity
+	// LeasesRecoveredAt is the time before which no replica can start.
+	LeasesRecoveredAt time.Time
 	// Backlog is the stream's backlog, or nil if the node has not reported it since the server started.
 	Backlog *hubv1.Backlog
 	// Unsupported holds the rollouts' config versions whose engine the node lacks.

@@ -344,6 +344,9 @@ func (d *decision) advanceMove(m *member) bool {
 		m.move = "waiting for a node to move to: " + p.rejected
 		d.after = reconcile.Sooner(d.after, placementRecheck)
 		return false
+	case !lapsed && !d.reached(m.Hosting.LeasesRecoveredAt):
+		m.move = fmt.Sprintf("the server has just started; the replica moves in at most %s, once it can start elsewhere", lease.Expiry)
+		return false
 	default:
 		p.targets = p.targets[1:]
 	}

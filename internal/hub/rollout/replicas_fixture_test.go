@@ -71,7 +71,7 @@ func withCluster(t *testing.T, names string, edit func(*hubv1.RolloutSpec), test
 			c.machines = append(c.machines, &machine{name: a.name, boot: boot, seq: a.seq})
 			c.editNode(a.name, func(n *hub.Node) { n.Status.Capabilities = []string{"process"} })
 		}
-		c.restartServer()
+		c.startServer(lease.New(time.Now))
 		c.run(1)
 		c.create("r", v1, noSoak, edit)
 		c.run(15)
@@ -112,14 +112,23 @@ func (c *cluster) stopServer() {
 }
 
 func (c *cluster) restartServer() {
+	var keeper *lease.Keeper
+	c.must(c.store.View(c.t.Context(), func(r store.Reader) (err error) {
+		keeper, err = lease.Open(r, time.Now)
+		return err
+	}))
+	c.startServer(keeper)
+}
+
+func (c *cluster) startServer(keeper *lease.Keeper) {
 	c.stop()
 	c.live = presence.New(time.Now)
-	c.keeper = lease.New(time.Now, c.live.FirstFullReport)
+	c.keeper = keeper
 	log := slog.New(slog.DiscardHandler)
 	manager := reconcile.New(c.store, log, prometheus.NewRegistry())
 	controller := &Controller{
 		Store: c.store, Ledger: c.ledger, Logger: log, LastReport: c.live.LastReport, FirstFullReport: c.live.FirstFullReport,
-		LeaseActivity: c.keeper.Activity, Backlog: c.live.Backlog, Traffic: c.live.Traffic,
+		Leases: c.keeper, Backlog: c.live.Backlog, Traffic: c.live.Traffic,
 	}
 	c.must(controller.Add(manager))
 	// This controller expires the attempts that a node has lost, so that they are repeated.

@@ -10,7 +10,6 @@ import (
 	agentv1 "freehold.dev/freehold/api/agent"
 	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/hub"
-	"freehold.dev/freehold/internal/hub/lease"
 	"freehold.dev/freehold/internal/hub/ledger"
 	"freehold.dev/freehold/internal/kernel/store"
 )
@@ -164,7 +163,7 @@ func TestOneReplica(t *testing.T) {
 			c.restartServer()
 			c.run(30)
 			a.cut = false
-			c.after(2, "a1")
+			c.after(22, "a1")
 			c.after(40, "a1")
 		},
 		"server outage with a dead node": func(c *cluster, _ *machine) {
@@ -174,7 +173,7 @@ func TestOneReplica(t *testing.T) {
 			c.after(100, "")
 			c.restartServer()
 			c.after(45, "")
-			c.expect("r", hubv1.RolloutCompleted, "whether node c holds a lease")
+			c.expect("r", hubv1.RolloutCompleted, "the server has just started")
 			c.after(8, "a1")
 		},
 		"the backup shows the holder offline": func(c *cluster, a *machine) {
@@ -187,14 +186,20 @@ func TestOneReplica(t *testing.T) {
 		"the backup lacks the holder's node": func(c *cluster, a *machine) {
 			c.machines = append(c.machines, &machine{name: "d"})
 			c.loseMove(a, c.machines[3])
-			c.update(lease.MarkRestored)
 			c.restartServer()
 			c.after(55, "a1")
-			// The next start is an ordinary one.
-			c.stopServer()
-			c.after(50, "")
+		},
+		"drain after a server restart": func(c *cluster, _ *machine) {
 			c.restartServer()
-			c.after(16, "a1")
+			c.drain("a", true)
+			c.after(45, "a1")
+			c.expect("r", hubv1.RolloutCompleted, "the server has just started")
+			c.after(8, "b1")
+		},
+		"update after a server restart": func(c *cluster, _ *machine) {
+			c.restartServer()
+			c.edit("r", version(v2))
+			c.after(15, "a2")
 		},
 		"server restart after the rollout is deleted": func(c *cluster, a *machine) {
 			c.deleteRollout()
