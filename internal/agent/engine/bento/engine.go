@@ -3,6 +3,7 @@ package bento
 import (
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"reflect"
 	"slices"
@@ -112,7 +113,11 @@ func (e *Engine) Start(ctx context.Context, s engine.Spec) (engine.Run, error) {
 		Token: s.Token, Argv: e.config.Command, Env: append(slices.Clone(e.config.Env), "FREEHOLD_STREAM="+s.Stream, engine.StateDirVariable+"="+s.StateDir),
 		Input: input, StopSignal: syscall.SIGTERM, FinalSignal: finalSignal, StopTimeout: j.Grace + forceAfter,
 		Limits: s.Limits, LogPrefix: `{"log":`, Metadata: s.Metadata, Lease: s.Lease, Observer: r.observer(),
+		SingleProcess: e.config.NoCommands || !j.mayRunCommands,
 	})
+	if errors.Is(err, supervise.ErrNoSeccomp) {
+		return nil, engine.Errorf(hubv1.ClassPermanent, "start_failed", "%v", err)
+	}
 	if err != nil {
 		return nil, engine.Errorf(hubv1.ClassTransient, "start_failed", "%v", err)
 	}

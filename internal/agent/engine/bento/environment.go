@@ -19,6 +19,9 @@ var errCommandsDisabled = errors.New("the command and subprocess components are 
 
 func (c *instance) runsCommands() bool { return slices.Contains(commandComponents, c.name) }
 
+// mayRunCommands also counts a dynamic input or output, which adds components while it runs.
+func (c *instance) mayRunCommands() bool { return c.runsCommands() || c.name == "dynamic" }
+
 // environment returns the components for j, and provides its secrets and variables to all Bloblang
 // in this process. Bento cannot remove a component, so those in j.DisabledComponents are replaced with ones
 // that fail.

@@ -27,6 +27,8 @@ type job struct {
 	Variables    map[string]string `json:"variables,omitempty"`
 	// Server is nil unless a component needs the shared HTTP server.
 	Server *sharedServer `json:"server,omitempty"`
+
+	mayRunCommands bool
 }
 
 // hostEvent is a JSON line from the host process to the agent: a log entry, which starts with

@@ -62,6 +62,7 @@ func resolve(content string, secret func(string) (string, error), variable func(
 	if len(r.job.Config) > maxResolved {
 		return job{}, engine.InvalidConfig("config exceeds %d MiB after substituting variables and secrets", maxResolved>>20)
 	}
+	r.job.mayRunCommands = slices.ContainsFunc(p.components, (*instance).mayRunCommands)
 	r.job.Server, r.job.Grace = p.server, engine.StopGrace
 	if d, _ := time.ParseDuration(text(root, "shutdown_timeout")); d > 0 {
 		r.job.Grace = d

@@ -104,3 +104,17 @@ func TestUnusableValues(t *testing.T) {
 		}
 	}
 }
+
+func TestResolveFindsCommands(t *testing.T) {
+	for config, want := range map[string]bool{
+		"input: {stdin: {}}":                false,
+		"input: {subprocess: {name: date}}": true,
+		"output: {dynamic: {}}":             true,
+		"processor_resources: [{label: p, try: [{command: {name: date}}]}]": true,
+	} {
+		j, err := resolve(config, nil, nil)
+		if err != nil || j.mayRunCommands != want {
+			t.Errorf("%s: mayRunCommands = %t, %v; want %t", config, j.mayRunCommands, err, want)
+		}
+	}
+}

@@ -67,6 +67,8 @@ func (e *event) check() error {
 	switch {
 	case e.Version != protocolVersion:
 		return fmt.Errorf("the supervisor uses protocol version %d, but this agent supports %d", e.Version, protocolVersion)
+	case e.NoSeccomp:
+		return fmt.Errorf("%w: %w", ErrNoSeccomp, syscall.Errno(e.Errno))
 	case e.Errno != 0:
 		return syscall.Errno(e.Errno)
 	case e.Failed != "":

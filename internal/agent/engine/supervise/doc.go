@@ -12,5 +12,5 @@
 //
 // A program with a lease ends with it, whether or not an agent is attached. Kernel timers resume a
 // suspended shim in time, and kill one that has not ended the program. The death of such a shim kills
-// the program's process group and, given a seccomp listener, any other that its descendants have created.
+// the program's process group and any other that its descendants have created.
 package supervise

@@ -11,12 +11,13 @@ import (
 )
 
 // startTied starts the program, and ties every process group of its descendants to this process before
-// the group exists. If the system allows no seccomp listener, it ties only the program's own group.
+// the group exists. Without a seccomp listener, it can start only a program that has no descendants.
 func (s *shim) startTied() error {
 	calls, err := interceptGroupCalls()
 	if err != nil {
-		s.outbox.add(line{"stderr", fmt.Sprintf("freehold-agent: no seccomp listener (%v), so a daemon that this replica starts "+
-			"would outlive the lease if both the agent and the supervisor were killed", err)})
+		if !s.config.SingleProcess {
+			return fmt.Errorf("%w: %w", ErrNoSeccomp, err)
+		}
 		if err := s.start(); err != nil {
 			return err
 		}

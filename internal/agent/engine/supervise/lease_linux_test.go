@@ -1,6 +1,7 @@
 package supervise_test
 
 import (
+	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -100,8 +101,15 @@ func TestLeaseWithoutSeccompListener(t *testing.T) {
 	var out testkit.RunLog
 	program := shell(token(t), "sleep 1000 & echo child $!; echo shim $PPID; wait", out.Add)
 	program.Lease = leaseFor(time.Hour)
-	_, p := start(t, program)
-	out.UntilLine(t, "stderr freehold-agent: no seccomp listener")
+	program.SingleProcess = true
+	supervisor, p := start(t, program)
+
+	refused := shell(token(t)+"-refused", "true", out.Add)
+	refused.Lease = program.Lease
+	if _, err := supervisor.Start(t.Context(), refused); !errors.Is(err, supervise.ErrNoSeccomp) {
+		t.Errorf("start of a program that may start others: got %v, want ErrNoSeccomp", err)
+	}
+
 	child := out.UntilLine(t, "stdout child")
 	shim, err := strconv.Atoi(out.UntilLine(t, "stdout shim"))
 	if err != nil {

@@ -94,6 +94,7 @@ func (p *Process) launch(ctx context.Context, program Program) (event, error) {
 	}
 	if program.Lease != nil {
 		start.Lease = new(program.Lease())
+		start.SingleProcess = program.SingleProcess
 	}
 	if program.Metadata != nil {
 		start.Run.Metadata = program.Metadata()

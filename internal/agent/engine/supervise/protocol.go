@@ -70,7 +70,8 @@ type startCommand struct {
 	// leaves it again by adding itself to these files.
 	ShimProcsFiles []string `json:"shim_procs_files,omitempty"`
 	// Lease, if set, is the time since boot by which the program must have ended.
-	Lease *time.Duration `json:"lease,omitempty"`
+	Lease         *time.Duration `json:"lease,omitempty"`
+	SingleProcess bool           `json:"single_process,omitempty"`
 }
 
 // runInfo is the part of a run's description that every attached agent needs.
@@ -95,6 +96,8 @@ type event struct {
 	// Failed is the start error, and Errno its error number, if any.
 	Failed string `json:"failed,omitempty"`
 	Errno  int    `json:"errno,omitempty"`
+	// NoSeccomp means that the start error is [ErrNoSeccomp].
+	NoSeccomp bool `json:"no_seccomp,omitempty"`
 	// Run is set in the first event after Attach.
 	Run   *runInfo `json:"run,omitempty"`
 	Lines []line   `json:"lines,omitempty"`
@@ -152,6 +155,10 @@ func (e *StartError) Unwrap() error { return e.Err }
 // ErrShim means that the shim itself failed to start.
 var ErrShim = errors.New("process supervisor failed to start")
 
+// ErrNoSeccomp means that a program with a lease was refused, because its descendants could outlive the lease.
+var ErrNoSeccomp = errors.New("a replica that runs commands needs a seccomp listener: " +
+	"select nodes with Linux 5.7 or later, outside any sandbox that forbids one or has its own")
+
 // ErrGone means that a run cannot be adopted because its shim has exited, as after a reboot.
 var ErrGone = errors.New("its supervisor is no longer running")
 
@@ -184,6 +191,8 @@ type Program struct {
 	FinalSignal syscall.Signal
 	// Lease is as in [engine.Spec].
 	Lease func() time.Duration
+	// SingleProcess promises that the program starts no others; see [ErrNoSeccomp].
+	SingleProcess bool
 	// LogPrefix marks the status lines that are log entries; see [Observer.Status].
 	LogPrefix string
 	// Metadata, if set, returns data that the shim keeps in memory for [Observer.RestoreMetadata].

@@ -61,7 +61,7 @@ func Main() int {
 		childless: make(chan struct{}), quit: make(chan struct{}), detached: make(chan struct{}, 1),
 	}
 	if err := s.startFenced(); err != nil {
-		e := event{Version: protocolVersion, Failed: err.Error()}
+		e := event{Version: protocolVersion, Failed: err.Error(), NoSeccomp: errors.Is(err, ErrNoSeccomp)}
 		var errno syscall.Errno
 		if errors.As(err, &errno) {
 			e.Errno = int(errno)
