@@ -27,6 +27,10 @@ const (
 	CodeVariableMissing = "variable_missing"
 	// CodeSecretMissing means that the config refers to a secret that the node cannot read.
 	CodeSecretMissing = "secret_missing"
+	// CodeCommandNotFound means that the node lacks the program that the config names.
+	CodeCommandNotFound = "command_not_found"
+	// CodeStartFailed means that the stream could not start for another reason.
+	CodeStartFailed = "start_failed"
 )
 
 // ComponentHealth is the health of one input, processor or output of a pipeline.

@@ -121,7 +121,7 @@ func failureOf(err error) *hubv1.Failure {
 		return cloneFailure(&known.Failure)
 	}
 	if errors.Is(err, context.DeadlineExceeded) || errors.Is(err, os.ErrDeadlineExceeded) {
-		return failure(hubv1.ClassTimeout, "start_failed", "engine timed out: "+err.Error())
+		return failure(hubv1.ClassTimeout, hubv1.CodeStartFailed, "engine timed out: "+err.Error())
 	}
-	return failure(hubv1.ClassTransient, "start_failed", err.Error())
+	return failure(hubv1.ClassTransient, hubv1.CodeStartFailed, err.Error())
 }

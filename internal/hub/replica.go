@@ -27,8 +27,8 @@ type Replica struct {
 	// Vacated means that the replica was taken off the node. Backlog is what it left there.
 	Vacated bool          `json:"vacated,omitempty"`
 	Backlog hubv1.Backlog `json:"backlog,omitzero"`
-	// LackedValue means that the vacated replica could not start for want of a secret or variable.
-	LackedValue bool `json:"lacked_value,omitempty"`
+	// CouldNotStart means that the replica was vacated because its node lacked something that it needs.
+	CouldNotStart bool `json:"could_not_start,omitempty"`
 	// Loss is set if the replica was vacated because its node went offline after an update.
 	Loss Loss `json:"loss,omitzero"`
 }

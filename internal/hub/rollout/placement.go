@@ -41,7 +41,7 @@ func rankTargets(nodes []*member, versions ...string) (targets []*member, reject
 	}
 	slices.SortFunc(targets, func(a, b *member) int {
 		return cmp.Or(
-			trueFirst(!a.lackedValue(), !b.lackedValue()),
+			trueFirst(!a.couldNotStart(), !b.couldNotStart()),
 			trueFirst(a.buffered(), b.buffered()),
 			cmp.Compare(a.Hosting.Load, b.Hosting.Load),
 			cmp.Compare(a.Name, b.Name),
@@ -112,9 +112,9 @@ func (n *Node) backlog() (b hubv1.Backlog) {
 
 func (n *Node) buffered() bool { return n.backlog().Buffer.Messages > 0 }
 
-func (n *Node) lackedValue() bool {
+func (n *Node) couldNotStart() bool {
 	r := n.Stream.Spec.Replica
-	return r != nil && r.LackedValue
+	return r != nil && r.CouldNotStart
 }
 
 func (n *Node) desiresRun() bool {

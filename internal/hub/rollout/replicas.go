@@ -20,6 +20,8 @@ const (
 	// lapseAfter is how long a node may go without asking for its lease. With failoverDelay, the replica
 	// moves when the lease expires.
 	lapseAfter = lease.Expiry - failoverDelay
+	// unreachableAfter is how long a node may go without asking for its lease and still count as running.
+	unreachableAfter = 3 * agentv1.LeaseRenewInterval
 	// settleTime is how long a new replica runs the stable version before it is updated.
 	settleTime = time.Minute
 	// placementRecheck is how often to look at reports and backlogs, which do not trigger a reconcile.
@@ -307,11 +309,15 @@ func (d *decision) mayStay(m *member) bool {
 
 // lapsed reports whether the replica's node has stopped asking for its lease. It may be dead, or unable to
 // receive responses or store commands.
-func (d *decision) lapsed(m *member) bool {
+func (d *decision) lapsed(m *member) bool { return d.silentFor(m, lapseAfter) }
+
+// silentFor reports whether the replica's node has not asked for its lease for the given time or, if it
+// needs none, is offline.
+func (d *decision) silentFor(m *member, period time.Duration) bool {
 	if !hub.NeedsLease(&m.Stream) {
 		return !m.online()
 	}
-	return d.reached(d.askedAt(m).Add(lapseAfter))
+	return d.reached(d.askedAt(m).Add(period))
 }
 
 // askedAt returns when the node last asked for its lease or, if that is later, first had to.
@@ -358,25 +364,31 @@ func (d *decision) advanceMove(m *member) bool {
 	return d.reached(latest(began, d.Started).Add(failoverDelay)) && d.presenceSettled(m)
 }
 
-// lacksValue reports whether the stable version cannot start because the node lacks a secret or variable.
-// Placement cannot foresee that, since a node may have values of its own.
-func (d *decision) lacksValue(m *member) bool {
+// cannotStart reports whether the node lacks something that the stable version needs, such as a secret,
+// a program or a kernel feature. Placement cannot foresee that.
+func (d *decision) cannotStart(m *member) bool {
 	o := m.Stream.Status.Observed
 	down := m.upToDate() && o.State == hubv1.StateFailed && o.Failure != nil
 	if !down || !m.desires(d.status.Stable.ConfigVersion) {
 		return false
 	}
-	return o.Failure.Code == hubv1.CodeSecretMissing || o.Failure.Code == hubv1.CodeVariableMissing
+	switch o.Failure.Code {
+	case hubv1.CodeSecretMissing, hubv1.CodeVariableMissing, hubv1.CodeCommandNotFound:
+		return true
+	case hubv1.CodeStartFailed:
+		return o.Failure.Class == hubv1.ClassPermanent
+	}
+	return false
 }
 
-// mayStartElsewhere reports whether a replica lacks a value, and there is a node left to try.
+// mayStartElsewhere reports whether a replica cannot start, and there is a node left to try.
 func (d *decision) mayStartElsewhere(m *member) bool {
-	if !d.lacksValue(m) {
+	if !d.cannotStart(m) {
 		return false
 	}
 	d.after = reconcile.Sooner(d.after, placementRecheck)
 	targets := d.placement.targets
-	return len(targets) > 0 && !targets[0].lackedValue()
+	return len(targets) > 0 && !targets[0].couldNotStart()
 }
 
 // presenceSettled reports whether a node whose lease has lapsed is offline, or has shown that it is alive.
@@ -394,7 +406,7 @@ func (d *decision) vacate(m *member) {
 		r.Loss = d.loss(m.Status.Since)
 	}
 	r.Vacated, r.Backlog = true, m.backlog()
-	r.LackedValue = d.lacksValue(m)
+	r.CouldNotStart = d.cannotStart(m)
 	r.LeavingSince = time.Time{}
 	m.step.Claim, m.step.Verb = nil, ""
 	if m.desiresRun() {

@@ -48,7 +48,8 @@ type machine struct {
 	target             agentv1.Command
 	running, completed bool
 	failure            *hubv1.Failure
-	stranded, noSecret bool
+	stranded           bool
+	startFailure       *hubv1.Failure
 	backlog            hubv1.Backlog
 	leaseID, refusal   string
 	until              time.Time
@@ -179,7 +180,7 @@ func (c *cluster) after(seconds int, want string) {
 func (m *machine) wantsRun() bool { return m.target.State == hubv1.StateRunning && !m.completed }
 
 func (c *cluster) supervise(m *machine) {
-	running := m.wantsRun() && !m.noSecret && (!m.target.Leased || time.Now().Before(m.until))
+	running := m.wantsRun() && m.startFailure == nil && (!m.target.Leased || time.Now().Before(m.until))
 	if running && !m.running {
 		c.starts++
 	}
@@ -240,9 +241,9 @@ func (c *cluster) report(m *machine, node *hub.Node) {
 		s.State, s.HealthyConfigVersion = hubv1.StateCompleted, t.ConfigVersion
 	case m.running:
 		s.HealthyConfigVersion = t.ConfigVersion
-	case m.wantsRun() && m.noSecret:
+	case m.wantsRun() && m.startFailure != nil:
 		s.State = hubv1.StateFailed
-		s.Error = &hubv1.Failure{Class: hubv1.ClassTransient, Code: hubv1.CodeSecretMissing, Message: "no such secret"}
+		s.Error = m.startFailure
 	case m.wantsRun():
 		s.State = hubv1.StateStarting
 		s.Conditions = []hubv1.StreamCondition{{Type: hubv1.ConditionWaitingForLease, Message: cmp.Or(m.refusal, "not yet")}}

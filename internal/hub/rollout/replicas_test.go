@@ -100,8 +100,8 @@ func TestOneReplica(t *testing.T) {
 			c.conditions("r", "Ready")
 		},
 		"nodes lack a secret": func(c *cluster, _ *machine) {
-			c.machines[1].noSecret = true
-			c.machines[2].noSecret = true
+			c.machines[1].startFailure = &hubv1.Failure{Class: hubv1.ClassTransient, Code: hubv1.CodeSecretMissing}
+			c.machines[2].startFailure = c.machines[1].startFailure
 			c.drain("a", true)
 			c.after(30, "")
 			if got := c.stream("c").Spec.Generation(); got != 1 {
@@ -110,6 +110,15 @@ func TestOneReplica(t *testing.T) {
 			c.drain("a", false)
 			c.after(10, "a1")
 			c.conditions("r", "Ready")
+		},
+		"short partition": func(c *cluster, a *machine) {
+			a.cut = true
+			c.after(17, "a1")
+			c.expect("r", hubv1.RolloutCompleted, "0 of 1", "does not renew its lease")
+			a.cut = false
+			c.after(11, "a1")
+			c.conditions("r", "Ready")
+			c.wantStarts(1)
 		},
 		"node stops matching": func(c *cluster, _ *machine) {
 			c.edit("r", selector("name=c"))
@@ -499,6 +508,23 @@ func TestReplicaModelDetectsOverlap(t *testing.T) {
 			if c.most != want {
 				c.t.Errorf("fromReceipt=%t: %d copies ran at once, want %d", fromReceipt, c.most, want)
 			}
+		})
+	}
+}
+
+func TestReplicaLeavesNodeThatCannotStartIt(t *testing.T) {
+	for _, test := range []struct {
+		failure hubv1.Failure
+		want    string
+	}{
+		{hubv1.Failure{Class: hubv1.ClassPermanent, Code: hubv1.CodeCommandNotFound}, "c1"},
+		{hubv1.Failure{Class: hubv1.ClassPermanent, Code: hubv1.CodeStartFailed}, "c1"},
+		{hubv1.Failure{Class: hubv1.ClassTransient, Code: hubv1.CodeStartFailed}, ""},
+	} {
+		withCluster(t, "abc", replicas(1), func(c *cluster) {
+			c.machines[1].startFailure = &test.failure
+			c.drain("a", true)
+			c.after(15, test.want)
 		})
 	}
 }

@@ -8,6 +8,7 @@ import (
 	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/hub/lease"
+	"freehold.dev/freehold/internal/kernel/reconcile"
 )
 
 const (
@@ -56,7 +57,8 @@ func (d *decision) describeReplica(m *member) (hubv1.PlacementState, string) {
 		return hubv1.PlacementStarting, ""
 	case !m.desiresRun():
 		return hubv1.PlacementStopped, "the stream is stopped; to start it: freehold rollout retry " + d.Name
-	case d.lapsed(m):
+	case d.silentFor(m, unreachableAfter):
+		d.after = reconcile.Sooner(d.after, placementRecheck) // renewals do not trigger a reconcile
 		return hubv1.PlacementUnreachable, "the node does not renew its lease"
 	case wait != "":
 		return hubv1.PlacementStarting, m.problem("", wait).Message

@@ -116,10 +116,10 @@ func (e *Engine) Start(ctx context.Context, s engine.Spec) (engine.Run, error) {
 		SingleProcess: e.config.NoCommands || !j.mayRunCommands,
 	})
 	if errors.Is(err, supervise.ErrNoSeccomp) {
-		return nil, engine.Errorf(hubv1.ClassPermanent, "start_failed", "%v", err)
+		return nil, engine.Errorf(hubv1.ClassPermanent, hubv1.CodeStartFailed, "%v", err)
 	}
 	if err != nil {
-		return nil, engine.Errorf(hubv1.ClassTransient, "start_failed", "%v", err)
+		return nil, engine.Errorf(hubv1.ClassTransient, hubv1.CodeStartFailed, "%v", err)
 	}
 	return r, nil
 }

@@ -244,7 +244,7 @@ func (h *host) prepare(ctx context.Context) (*service.Environment, *hubv1.Failur
 			h.monitor.gate.Register(env, bloblang.GlobalEnvironment()))
 	}
 	if err != nil {
-		return nil, &hubv1.Failure{Class: hubv1.ClassPermanent, Code: "start_failed", Message: err.Error()}
+		return nil, &hubv1.Failure{Class: hubv1.ClassPermanent, Code: hubv1.CodeStartFailed, Message: err.Error()}
 	}
 	buildBuffer := func(env *service.Environment, config string) (*service.Stream, error) {
 		return h.build(env, config, false)
@@ -277,7 +277,7 @@ func startFailure(err error) *hubv1.Failure {
 	var path *os.PathError
 	var storage *flow.StorageError
 	if errors.As(err, &network) || errors.As(err, &storage) || errors.As(err, &path) || strings.Contains(err.Error(), "run out of available brokers") {
-		return &hubv1.Failure{Class: hubv1.ClassTransient, Code: "start_failed", Message: err.Error()}
+		return &hubv1.Failure{Class: hubv1.ClassTransient, Code: hubv1.CodeStartFailed, Message: err.Error()}
 	}
 	return &engine.InvalidConfig("%v", err).Failure
 }

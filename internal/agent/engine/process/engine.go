@@ -105,7 +105,7 @@ func (e *Engine) program(s engine.Spec) (c Content, p supervise.Program, err err
 		return c, p, err
 	}
 	if c.Workdir != "" && !isDir(c.Workdir) {
-		return c, p, engine.Errorf(hubv1.ClassPermanent, "start_failed", "workdir %s does not exist", c.Workdir)
+		return c, p, engine.Errorf(hubv1.ClassPermanent, hubv1.CodeStartFailed, "workdir %s does not exist", c.Workdir)
 	}
 	command, err := lookPath(c, env)
 	if err != nil {
@@ -146,7 +146,7 @@ func lookPath(c Content, env []string) (string, error) {
 			}
 		}
 	}
-	return "", engine.Errorf(hubv1.ClassPermanent, "command_not_found", "command %q not found in PATH%s", c.Command, hint(c))
+	return "", engine.Errorf(hubv1.ClassPermanent, hubv1.CodeCommandNotFound, "command %q not found in PATH%s", c.Command, hint(c))
 }
 
 func hint(c Content) string {
@@ -160,9 +160,9 @@ func startFailure(c Content, err error) error {
 	var failed *supervise.StartError
 	switch {
 	case errors.Is(err, supervise.ErrShim), !errors.As(err, &failed):
-		return engine.Errorf(hubv1.ClassTransient, "start_failed", "%v", err)
+		return engine.Errorf(hubv1.ClassTransient, hubv1.CodeStartFailed, "%v", err)
 	case errors.Is(err, syscall.EAGAIN), errors.Is(err, syscall.ENOMEM), errors.Is(err, syscall.ENOSPC), errors.Is(err, syscall.EMFILE):
-		return engine.Errorf(hubv1.ClassCapacity, "start_failed", "%v", err)
+		return engine.Errorf(hubv1.ClassCapacity, hubv1.CodeStartFailed, "%v", err)
 	default:
 		return execFailure(c, err)
 	}
@@ -170,9 +170,9 @@ func startFailure(c Content, err error) error {
 
 func execFailure(c Content, err error) error {
 	if errors.Is(err, exec.ErrNotFound) || errors.Is(err, syscall.ENOENT) {
-		return engine.Errorf(hubv1.ClassPermanent, "command_not_found", "command %q not found%s", c.Command, hint(c))
+		return engine.Errorf(hubv1.ClassPermanent, hubv1.CodeCommandNotFound, "command %q not found%s", c.Command, hint(c))
 	}
-	return engine.Errorf(hubv1.ClassPermanent, "start_failed", "%v", err)
+	return engine.Errorf(hubv1.ClassPermanent, hubv1.CodeStartFailed, "%v", err)
 }
 
 func isDir(path string) bool {
