@@ -36,7 +36,7 @@ type EnrollRequest struct {
 	BootSeq         int64             `json:"boot_seq"`
 
 	PreviousKey string `json:"previous_key,omitempty" doc:"The public key of the agent's previous enrollment, if it keeps the streams of that enrollment."`
-	Signature   string `json:"signature,omitempty" doc:"Required with a node token: the base64-encoded signature of the join statement."`
+	Signature   string `json:"signature,omitempty" doc:"Required with a node token, and to retry: the base64-encoded signature of the join statement."`
 }
 
 // EnrollResponse carries the credentials of a newly enrolled node.
@@ -247,8 +247,8 @@ func SessionStatement(nodeID, bootID, challenge string) []byte {
 	return []byte("freehold agent session\n" + nodeID + "\n" + bootID + "\n" + challenge)
 }
 
-// JoinStatement returns the message that a machine signs to enroll with a node token. Others have the
-// same token, so only the signature shows that a repeated request comes from the same machine.
+// JoinStatement returns the message that a machine signs to enroll. Others may know its token and its
+// public key, so only the signature shows that a repeated request comes from the same machine.
 func JoinStatement(nodeID, bootID, token string) []byte {
 	return []byte("freehold agent join\n" + nodeID + "\n" + bootID + "\n" + token)
 }

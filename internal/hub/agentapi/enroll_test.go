@@ -63,6 +63,21 @@ func TestEnrollRetryRequiresSameKey(t *testing.T) {
 	}
 }
 
+func TestEnrollRetryRequiresPrivateKey(t *testing.T) {
+	fx := newFixture(t)
+	token := fx.register("node-a")
+	a, thief := fx.newAgent("node-a"), fx.newAgent("node-a")
+	a.mustEnroll(token)
+	req := thief.enrollment(token)
+	req.PublicKey = a.enrollment(token).PublicKey
+	for _, signature := range []string{req.Signature, ""} {
+		req.Signature = signature
+		if _, err := thief.client.Enroll(t.Context(), req); err == nil {
+			t.Errorf("a used token and the node's public key were accepted with the signature %q", signature)
+		}
+	}
+}
+
 func TestEnrollRejectsInvalidTokens(t *testing.T) {
 	fx := newFixture(t)
 	token := fx.register("node-a")

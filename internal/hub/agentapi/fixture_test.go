@@ -265,6 +265,7 @@ func (a *agent) enrollment(token string) agentv1.EnrollRequest {
 	return agentv1.EnrollRequest{
 		NodeID: a.name, EnrollmentToken: token, ProtocolVersion: agentv1.ProtocolVersion, AgentVersion: "1.2.3",
 		PublicKey: base64.StdEncoding.EncodeToString(a.key.Public().(ed25519.PublicKey)),
+		Signature: base64.StdEncoding.EncodeToString(ed25519.Sign(a.key, agentv1.JoinStatement(a.name, a.boot.ID, token))),
 		Labels:    map[string]string{"zone": "a"}, Capabilities: []string{"process"}, BootID: a.boot.ID, BootSeq: a.boot.Seq,
 	}
 }

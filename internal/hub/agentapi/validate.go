@@ -92,7 +92,7 @@ func validateEnrollment(in *agentv1.EnrollRequest) error {
 	f.agent(in.AgentVersion, in.Capabilities)
 	if key, err := base64.StdEncoding.Strict().DecodeString(in.PublicKey); err != nil || len(key) != ed25519.PublicKeySize {
 		f.add("public_key", "must be a base64-encoded Ed25519 key of %d bytes", ed25519.PublicKeySize)
-	} else if joins(in) && !signedBy(key, in) {
+	} else if (joins(in) || in.Signature != "") && !signedBy(key, in) {
 		f.add("signature", "must be the signature of the join statement by public_key")
 	}
 	if len(in.Labels) > hub.MaxNodeLabels {

@@ -69,8 +69,8 @@ func (l *Ledger) RenewEnrollment(tx store.Tx, id string, e hub.Enrollment) (*hub
 }
 
 // Enroll binds a node to an agent's key. It resets the boot and report cursor, blocks unconfirmed
-// restarts and clears any identity conflict. A retry with the same token and key keeps the
-// credential. The caller must validate req.
+// restarts and clears any identity conflict. A signed retry with the same token and key keeps the
+// credential. The caller must validate req, including any signature.
 //
 // Errors: [hub.ErrInvalidEnrollment], [hub.ErrNodeDeleting].
 func (l *Ledger) Enroll(tx store.Tx, req *agentv1.EnrollRequest) (*hub.Node, error) {
@@ -88,7 +88,7 @@ func (l *Ledger) Enroll(tx store.Tx, req *agentv1.EnrollRequest) (*hub.Node, err
 		return nil, hub.ErrInvalidEnrollment
 	case !e.NonExpiring && !now.Before(e.ExpiresAt):
 		return nil, hub.ErrInvalidEnrollment
-	case e.UsedBy != "" && e.UsedBy != req.PublicKey:
+	case e.UsedBy != "" && (e.UsedBy != req.PublicKey || req.Signature == ""):
 		return nil, hub.ErrInvalidEnrollment
 	case node.Deleting():
 		return nil, hub.ErrNodeDeleting

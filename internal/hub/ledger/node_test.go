@@ -35,7 +35,9 @@ func (fx *fixture) exists(kind, name string) (found bool) {
 
 func (fx *fixture) tryEnroll(token, key string, boot hub.Boot) (n *hub.Node, err error) {
 	err = fx.try(func(tx store.Tx) (err error) {
-		n, err = fx.ledger.Enroll(tx, &agentv1.EnrollRequest{NodeID: "n", EnrollmentToken: token, PublicKey: key, BootID: boot.ID, BootSeq: boot.Seq})
+		n, err = fx.ledger.Enroll(tx, &agentv1.EnrollRequest{
+			NodeID: "n", EnrollmentToken: token, PublicKey: key, Signature: "verified", BootID: boot.ID, BootSeq: boot.Seq,
+		})
 		return err
 	})
 	return n, err
