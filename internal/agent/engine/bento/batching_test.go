@@ -88,6 +88,20 @@ func TestBatchPolicyYieldsOneBatch(t *testing.T) {
 	sink.expect(t, 1)
 }
 
+func TestBatchProcessorsOfABufferKeepTheOrder(t *testing.T) {
+	t.Parallel()
+	// On a second thread, the other batches would overtake the first.
+	const list = `{sleep: {duration: '${! if this.id == 1 { "100ms" } else { "0s" } }'}}, {mapping: 'root = if this.id == 3 { deleted() } else { this.id }'}`
+	sink := newTable(t, false, "")
+	newNode(t).complete("input: {" + numbers(5, "") + "}\nbuffer: {memory: {batch_policy: {enabled: true, count: 1, processors: [" + list + "]}}}\n" +
+		"output: " + sink.output("max_in_flight: 1"))
+	sink.mu.Lock()
+	defer sink.mu.Unlock()
+	if got := strings.Join(sink.rows, " "); got != "1 2 4 5" {
+		t.Errorf("rows = %s, want 1 2 4 5", got)
+	}
+}
+
 func TestDeadLettersRefuseProcessorsInDynamicOutputs(t *testing.T) {
 	t.Parallel()
 	lints := bento.Lint("dead_letters: {}\ninput: {" + numbers(1, "") + "}\noutput: {dynamic: {outputs: {a: {drop: {}, processors: [" + failThird + "]}}}}")

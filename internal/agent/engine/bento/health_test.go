@@ -1,6 +1,7 @@
 package bento
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -212,5 +213,49 @@ func TestErrorTextIsRedactedBeforeItIsShortened(t *testing.T) {
 	got := m.ErrorText("start " + secret + strings.Repeat("é", 1000) + " cause")
 	if len(got) > maxErrorText || strings.Contains(got, "s3c") || !strings.HasSuffix(got, "cause") {
 		t.Errorf("text = %q", got)
+	}
+}
+
+func TestNoLoginWithCloudCredentials(t *testing.T) {
+	for fields, want := range map[string]bool{
+		"azure: {entra_enabled: false}": true,
+		"azure: {entra_enabled: true}":  false,
+		"iam_enabled: true":             false,
+		"secret_name: db":               false,
+	} {
+		conf, lints := parse("driver: postgres\ndsn: postgres://u@db/d\n" + fields)
+		if len(lints) > 0 {
+			t.Fatal(lints)
+		}
+		if got := loginOf("sql_raw", conf) != nil; got != want {
+			t.Errorf("%s: logs in = %t, want %t", fields, got, want)
+		}
+	}
+}
+
+func TestProberRetriesALoginUntilItSucceeds(t *testing.T) {
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer listener.Close()
+	other, err := net.Dial("tcp", listener.Addr().String()) // the connection of another component
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer other.Close()
+	p := prober{target: target{addresses: []string{listener.Addr().String()}}}
+	refused := errors.New("wrong password")
+	for i, step := range []struct{ login, want error }{
+		{login: errors.New("too many clients")},
+		{login: refused, want: refused},
+		{login: refused, want: refused},
+		{login: nil},
+		{login: refused}, // not attempted
+	} {
+		p.login = func(context.Context) error { return step.login }
+		if err := p.check(t.Context()); !errors.Is(err, step.want) {
+			t.Fatalf("check %d = %v, want %v", i, err, step.want)
+		}
 	}
 }
