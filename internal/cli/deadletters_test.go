@@ -3,6 +3,7 @@ package cli
 import (
 	"os"
 	"path/filepath"
+	"strings"
 	"testing"
 	"time"
 
@@ -38,6 +39,12 @@ func TestDeadLetterCommands(t *testing.T) {
 		local.serveNext(agentv1.Response{DeadLetters: hubv1.DeadLetterList{Items: []hubv1.DeadLetter{{ID: 9}}}})
 		j.exits(t, 0)
 		want(t, j.out.String(), "7", "9")
+
+		cause := strings.Repeat("context: ", 30) + "violates check constraint"
+		j = s.background("get", "dead-letters", "local/orders")
+		local.serveNext(agentv1.Response{DeadLetters: hubv1.DeadLetterList{Items: []hubv1.DeadLetter{{ID: 7, Error: cause}}}})
+		j.exits(t, 0)
+		has(t, j.out.String(), cause)
 
 		j = s.background("replay", "dead-letters", "local/orders", "--all")
 		local.serveNext(agentv1.Response{Change: hubv1.BacklogChange{Messages: 2, Through: 9, Unfinished: true}})

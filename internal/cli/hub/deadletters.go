@@ -104,16 +104,15 @@ func (a *app) listDeadLetters(ctx context.Context, m storedMessages, output *cmd
 }
 
 func (a *app) deadLetterRow(l hubv1.DeadLetter, wide bool) cmdutil.Row {
-	shorten := func(text string, width int) string {
-		if runes := []rune(text); !wide && len(runes) > width {
-			return string(runes[:width]) + "…"
-		}
-		return text
+	const previewWidth = 40
+	preview := l.Preview
+	if runes := []rune(preview); !wide && len(runes) > previewWidth {
+		preview = string(runes[:previewWidth]) + "…"
 	}
 	id := fmt.Sprint(l.ID)
 	return cmdutil.Row{
 		Name: id, Value: l,
-		Cells: []string{id, ui.Since(l.FailedAt, a.Now()), l.Stage, shorten(l.Preview, 40), shorten(l.Error, 120)},
+		Cells: []string{id, ui.Since(l.FailedAt, a.Now()), l.Stage, preview, l.Error},
 		Wide:  []string{fmt.Sprint(l.Attempts), fmt.Sprint(l.Size)},
 	}
 }
