@@ -9,6 +9,7 @@ type RolloutAnalysis struct {
 	MinThroughputPercent    *int    `json:"minThroughputPercent,omitempty" doc:"The rollout halts if a node receives or delivers less than this percentage of what it did before. Defaults to 25; 0 allows any drop."`
 	MinMessages             int     `json:"minMessages,omitempty" doc:"Number of messages after which a node can pass. If it is unset, a node needs 100 messages, or 3 messages and 30 seconds."`
 	MaxWaitSeconds          int     `json:"maxWaitSeconds,omitempty" doc:"How long to wait for enough messages on each node. Defaults to 180."`
+	WarmUpSeconds           int     `json:"warmUpSeconds,omitempty" doc:"How long a new run may receive nothing before the rollout halts. Defaults to 20. If it is set, the wait for enough messages is at least twice as long."`
 }
 
 // RolloutComparison holds the figures behind the verdict on one node.

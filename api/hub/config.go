@@ -3,6 +3,7 @@ package hub
 import (
 	"crypto/sha256"
 	"fmt"
+	"strings"
 	"time"
 )
 
@@ -71,8 +72,17 @@ type ConfigValidation struct {
 type Lint struct {
 	Line    int    `json:"line" doc:"Line number starting at 1, or 0 if unknown."`
 	Column  int    `json:"column" doc:"Column number starting at 1, or 0 if unknown."`
+	Field   string `json:"field,omitempty" doc:"Path of the field that contains the position, such as pipeline.processors.0, if it is known."`
 	Message string `json:"message" doc:"Description of the problem."`
 	Warning bool   `json:"warning,omitempty" doc:"Whether the configuration is valid despite the problem."`
+}
+
+// MessageWithField returns the message, followed by the field if that is known.
+func (l Lint) MessageWithField() string {
+	if l.Field == "" {
+		return l.Message
+	}
+	return strings.TrimSpace(l.Message) + " (in " + l.Field + ")"
 }
 
 // SplitLints separates errors from warnings.

@@ -59,7 +59,24 @@ func TestRolloutRestartAndAccept(t *testing.T) {
 		has(t, s.ok("apply", "-f", "rollout.yaml"), "unchanged")
 
 		has(t, s.fails("rollout", "restart", "orders", "--wait"), "node_lost")
+		has(t, s.ok("get", "rollouts"), "Halted")
 		want(t, s.ok("rollout", "accept", "orders"), "rollout/orders accepted")
+	})
+}
+
+func TestErrorsInInlineConfigsNameTheField(t *testing.T) {
+	withNodes(t, func(t *testing.T, s *shell, _ *testAgent) {
+		for processor, field := range map[string]string{
+			`{mapping: "root = {}\nroot.a = = 1"}`: "pipeline.processors.1.mapping",
+			"{http: {verb: GET}}":                  "pipeline.processors.1.http",
+			"{label: a, nonsense: {}}":             "pipeline.processors.1",
+		} {
+			for _, kind := range []string{"Rollout", "Stream\nnode: local"} {
+				s.file("bad.yaml", "kind: "+kind+"\nmetadata: {name: a}\nspec: {config: {pipeline: {processors: [{noop: {}}, "+processor+"]}, "+
+					"input: {generate: {mapping: root = 1}}, output: {drop: {}}}}")
+				has(t, s.fails("apply", "-f", "bad.yaml"), "(in "+field+")")
+			}
+		}
 	})
 }
 
@@ -128,6 +145,7 @@ func TestRolloutValidation(t *testing.T) {
 			"maxUnavailable: 0":                       "spec.maxUnavailable",
 			"maxUnavailable: 101%":                    "spec.maxUnavailable",
 			"waves: [50%, 10%]":                       "spec.waves[1]",
+			"analysis: {warmUpSeconds: -1}":           "spec.analysis.warmUpSeconds",
 			"soakSeconds: -1":                         "spec.soakSeconds",
 			"progressDeadlineSeconds: 99999999":       "spec.progressDeadlineSeconds",
 			"state: stopped":                          "spec.state",

@@ -51,7 +51,7 @@ func (s sources) format(l hubv1.Lint) string {
 	if line > 0 {
 		name += strings.TrimSuffix(fmt.Sprintf(":%d:%d", line, l.Column), ":0") // omit an unknown column
 	}
-	return name + ": " + strings.TrimSpace(l.Message)
+	return name + ": " + strings.TrimSpace(l.MessageWithField())
 }
 
 // appendResources adds the files that match patterns to the pipeline, which came from the file name, as

@@ -168,9 +168,9 @@ func lintSummary(found []hubv1.Lint) string {
 		at = fmt.Sprintf("line %d, column %d: ", first.Line, first.Column)
 	}
 	if len(found) == 1 {
-		return "invalid configuration: " + at + first.Message
+		return "invalid configuration: " + at + first.MessageWithField()
 	}
-	return fmt.Sprintf("invalid configuration (%d errors); first error: %s%s", len(found), at, first.Message)
+	return fmt.Sprintf("invalid configuration (%d errors); first error: %s%s", len(found), at, first.MessageWithField())
 }
 
 func (s *service) validateConfig(ctx context.Context, in *configValidate) (*validationOutput, error) {

@@ -53,6 +53,7 @@ func Rollouts(l *ledger.Ledger, linter Linter) resource.Kind {
 				{Name: "PHASE", JSONPath: "{.status.phase}"},
 				{Name: "UPDATED", JSONPath: "{.status.nodes.updated}/{.status.nodes.total}"},
 				{Name: "READY", JSONPath: `{.status.conditions[?(@.type=="Ready")].status}`},
+				{Name: "REASON", JSONPath: `{.status.conditions[?(@.type=="Ready")].reason}`},
 				{Name: "SELECTOR", JSONPath: "{.spec.selector}", Default: "<all>"},
 				{Name: "REPLICAS", JSONPath: "{.spec.replicas}", Default: "<all>", Wide: true},
 				{Name: "RUNNING-ON", JSONPath: `{.status.replicas.placements[?(@.state=="running")].node}`, Wide: true},
@@ -109,7 +110,7 @@ func publishInline(ctx context.Context, c *rolloutChange, l *ledger.Ledger, lint
 		return rest.Invalid(rest.Cause{Field: "spec.config", Message: lintSummary(errs)})
 	}
 	for _, w := range warnings {
-		c.Warnings = append(c.Warnings, fmt.Sprintf("spec.config, line %d: %s", w.Line, w.Message))
+		c.Warnings = append(c.Warnings, fmt.Sprintf("spec.config, line %d: %s", w.Line, w.MessageWithField()))
 	}
 	config, _, err := l.PublishConfig(c.Tx, engine, content, "rollout "+resource.Truncate(c.Name), rest.CallerName(ctx))
 	if err != nil {
@@ -222,6 +223,7 @@ func validateStrategy(s *hubv1.RolloutSpec, path *field.Path) (errs field.ErrorL
 	seconds("progressDeadlineSeconds", s.ProgressDeadlineSeconds)
 	seconds("toleranceSeconds", *s.ToleranceSeconds)
 	seconds("analysis.maxWaitSeconds", s.Analysis.MaxWaitSeconds)
+	seconds("analysis.warmUpSeconds", s.Analysis.WarmUpSeconds)
 	percentage := func(name string, n float64) {
 		if n < 0 || n > 100 {
 			errs = append(errs, field.Invalid(path.Child("analysis", name), n, "must be between 0 and 100"))

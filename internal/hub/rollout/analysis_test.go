@@ -63,6 +63,7 @@ func TestVerdict(t *testing.T) {
 		},
 		hubv1.VerdictThroughputDropped: {
 			"no input":         {before: clean, after: figures(20, 0, 0, 0)},
+			"after a warm-up":  {before: clean, after: figures(60, 0, 0, 0), RolloutAnalysis: hubv1.RolloutAnalysis{WarmUpSeconds: 60}},
 			"a tenth":          {before: clean, after: figures(40, 40, 0, 0)},
 			"merged, filtered": {before: merging, after: hubv1.FlowFigures{Seconds: 2, Received: 200, Filtered: 20}},
 			"missed bursts":    {before: bursty, after: figures(120, 0, 0, 0)},
@@ -282,4 +283,47 @@ func TestUpdateDuringOutage(t *testing.T) {
 			fx.desired("222")
 		})
 	}
+}
+
+func TestWaitForMessagesAfterOutageEnds(t *testing.T) {
+	down := loads{v1: {outage: true, failed: 5}, v2: {outage: true, failed: 5}}
+	stuck := loads{v1: {delivered: 20}, v2: {batched: 20}}
+	withTraffic(t, stuck, func(fx *fixture) {
+		fx.flow(time.Minute, down)
+		fx.edit("r", func(s *hubv1.RolloutSpec) { s.ConfigVersion, s.Analysis.MaxWaitSeconds = v2, 30 })
+		fx.flow(time.Minute, down)
+		fx.flow(20*time.Second, stuck)
+		fx.expect("r", hubv1.RolloutProgressing, "waiting up to 30s for enough messages")
+		fx.flow(20*time.Second, stuck)
+		fx.expect("r", hubv1.RolloutProgressing, "halted at node a: it delivered 0 of")
+	})
+}
+
+func TestVerdictWithoutTraffic(t *testing.T) {
+	for name, before := range map[string]hubv1.FlowFigures{
+		"no baseline": {}, "idle": {Seconds: 600, Received: 20, Delivered: 20}, "sparse": figures(600, 20, 0, 0),
+	} {
+		for received := range int64(2) {
+			c := comparison{before: hub.TrafficProfile{FlowFigures: before}, after: figures(180, received, 0, 0)}
+			got, why := c.verdict()
+			if got != hubv1.VerdictInconclusive || strings.Contains(why, "no traffic to judge by") != (received == 0) {
+				t.Errorf("%s, %d received: verdict = %s (%s)", name, received, got, why)
+			}
+		}
+	}
+}
+
+func TestWarmUpAllowsASlowStart(t *testing.T) {
+	silent := loads{v1: {delivered: 20}}
+	withTraffic(t, silent, func(fx *fixture) {
+		fx.edit("r", version(v2))
+		fx.flow(30*time.Second, silent)
+		fx.expect("r", hubv1.RolloutProgressing, "more than 20s to start, raise spec.analysis.warmUpSeconds", "freehold rollout retry r")
+		fx.edit("r", func(s *hubv1.RolloutSpec) { s.Analysis.WarmUpSeconds, s.Retries = 240, 1 })
+		fx.flow(230*time.Second, silent) // longer than the default of maxWaitSeconds
+		fx.expect("r", hubv1.RolloutProgressing, "for enough messages")
+		fx.flow(3*time.Minute, loads{v1: {delivered: 20}, v2: {delivered: 20}})
+		fx.conditions("r", "Ready")
+		fx.desired("222")
+	})
 }

@@ -53,8 +53,9 @@ func (c *comparison) verdict() (hubv1.Verdict, string) {
 			c.after.Failed, c.after.Finished(), 100*failedShare(c.after), c.before.Failed, c.before.Finished(), 100*failedShare(c.before.FlowFigures))
 	}
 	if c.starved() {
-		return hubv1.VerdictThroughputDropped, fmt.Sprintf("it receives %.2f messages per second, compared with %.2f before",
-			c.after.ReceivedPerSecond, c.before.ReceivedPerSecond)
+		return hubv1.VerdictThroughputDropped, fmt.Sprintf("it receives %.2f messages per second, compared with %.2f before; "+
+			"if its input needs more than %ds to start, raise spec.analysis.warmUpSeconds",
+			c.after.ReceivedPerSecond, c.before.ReceivedPerSecond, c.inputWarmUpSeconds())
 	}
 	handled := c.after.Finished()
 	if handled == 0 && c.expired() {
@@ -79,15 +80,23 @@ func (c *comparison) verdict() (hubv1.Verdict, string) {
 	doubtful := driedUp || c.fewReceived() || fewDelivered || moreErrors || unreported
 	switch {
 	case !hasBaseline && (warm || !moreErrors):
-		return hubv1.VerdictInconclusive, "there are no earlier messages to compare with"
+		return c.inconclusive("there are no earlier messages to compare with")
 	case !doubtful && c.enoughMessages():
 		return hubv1.VerdictPassed, "errors and throughput are within the limits"
 	case !doubtful && c.before.ReceivedPerSecond == 0 && c.after.Received == 0:
-		return hubv1.VerdictInconclusive, "the stream is idle, as it was before"
+		return c.inconclusive("the stream is idle, as it was before")
 	case c.expired():
-		return hubv1.VerdictInconclusive, "too few messages arrived in time"
+		return c.inconclusive("too few messages arrived in time")
 	}
 	return hubv1.VerdictPending, "waiting for more messages"
+}
+
+// inconclusive returns that verdict with the reason, unless the run has not seen a single message.
+func (c *comparison) inconclusive(reason string) (hubv1.Verdict, string) {
+	if c.after.Received == 0 && c.after.Finished() == 0 {
+		reason = "there was no traffic to judge by: the new run received no messages"
+	}
+	return hubv1.VerdictInconclusive, reason
 }
 
 func (c *comparison) expectedIn() float64 { return c.before.ReceivedPerSecond * c.after.Seconds }
@@ -96,9 +105,14 @@ func (c *comparison) fewReceived() bool {
 	return !c.final && c.tooFew(c.after.Received, c.expectedIn())
 }
 
+// inputWarmUpSeconds returns how long the new run may take to receive its first message.
+func (c *comparison) inputWarmUpSeconds() int {
+	return min(cmp.Or(c.WarmUpSeconds, warmUpSeconds), maxWaitSeconds(c.RolloutAnalysis))
+}
+
 // starved reports whether the new run has received too little for longer than its start or a pause explains.
 func (c *comparison) starved() bool {
-	wait := float64(warmUpSeconds)
+	wait := float64(c.inputWarmUpSeconds())
 	if c.after.Received > 0 {
 		wait *= 2 // the input works, but may have started late or have an outage that is not reported yet
 	}
@@ -116,8 +130,9 @@ func (c *comparison) discards() bool {
 	return c.tooFew(c.after.Delivered+held, expected)
 }
 
+// maxWaitSeconds leaves a run that needs its whole warm-up as much time again to raise its average rate.
 func maxWaitSeconds(a hubv1.RolloutAnalysis) int {
-	return cmp.Or(a.MaxWaitSeconds, defaultMaxWaitSeconds)
+	return max(cmp.Or(a.MaxWaitSeconds, defaultMaxWaitSeconds), 2*a.WarmUpSeconds)
 }
 
 // expired reports whether the wait for more messages is over. It is short if few are expected anyway.

@@ -56,6 +56,7 @@ func check(j job, content string) ([]hubv1.Lint, error) {
 	}
 	errs, warnings := hubv1.SplitLints(lints)
 	lints = append(errs[:min(len(errs), maxLints)], warnings[:min(len(warnings), maxWarnings)]...)
+	nameFields(lints, content)
 	for i, l := range lints {
 		if len(l.Message) > maxMessage {
 			lints[i].Message = strings.ToValidUTF8(l.Message[:maxMessage], "") + "…"

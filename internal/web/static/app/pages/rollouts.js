@@ -157,7 +157,7 @@ function Overview({ target, object: { spec, status } }) {
   const waves = waveLabels(spec, total);
   const current = status.phase === "completed" ? waves.length : (status.wave ?? 0) - 1;
   const facts = {
-    Phase: label(status.phase),
+    Phase: status.halt ? `${label(status.phase)} (halted)` : label(status.phase),
     Waves: waves.length > 0 && html`<${Steps} steps=${waves} current=${current} failed=${Boolean(status.failure)} />`,
     Nodes: Object.entries(states)
       .filter(([, n]) => n)
