@@ -86,6 +86,7 @@ output: {file: {path: "%s/${NODE}-app"}}`, starts)
 	}
 	untilStarts("b-solo", first, second)
 	untilStarts("b-app", first, second)
+	cli("", "wait secret/db-site-berlin --timeout "+wait.Timeout.String())
 	untilStarts("a-late", "eu/hunter-key")
 	untilStarts("other-app", fallback)
 

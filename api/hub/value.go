@@ -15,13 +15,23 @@ type FleetValue = meta.Resource[FleetValueSpec, FleetValueStatus]
 
 // FleetValueSpec is the desired state of a secret or fleet variable.
 type FleetValueSpec struct {
-	Name        string   `json:"name,omitempty" doc:"The name that configs refer to. Several objects can share it. Defaults to the object's name. Immutable."`
-	Selector    string   `json:"selector,omitempty" doc:"Label selector for nodes. If empty, all nodes match. Labels that an agent chose never make its node match."`
-	Priority    int      `json:"priority,omitempty" doc:"Of the objects with one spec.name that select a node, the one with the highest priority applies, then the one whose selector names more labels, then the oldest."`
-	Value       *string  `json:"value,omitempty" doc:"The value. An update that omits it keeps the current one. The value of a secret is never returned."`
-	Restarts    int      `json:"restarts,omitempty" doc:"Increase it to restart the streams that use the value. It never decreases."`
-	RestartWith []string `json:"restartWith,omitempty" maxItems:"2000" doc:"Other objects of this kind. If this write increases restarts, the streams that use them restart too, each only once. It is not stored."`
+	Name        string        `json:"name,omitempty" doc:"The name that configs refer to. Several objects can share it. Defaults to the object's name. Immutable."`
+	Selector    string        `json:"selector,omitempty" doc:"Label selector for nodes. If empty, all nodes match. Labels that an agent chose never make its node match."`
+	Priority    int           `json:"priority,omitempty" doc:"Of the objects with one spec.name that select a node, the one with the highest priority applies, then the one whose selector names more labels, then the oldest."`
+	Value       *string       `json:"value,omitempty" doc:"The value. An update that omits it keeps the current one. The value of a secret is never returned."`
+	Restarts    int           `json:"restarts,omitempty" doc:"Increase it to restart the streams that use the value. It never decreases."`
+	RestartWith []string      `json:"restartWith,omitempty" maxItems:"2000" doc:"Other objects of this kind. If this write increases restarts, the streams that use them restart too, each only once. It is not stored."`
+	Delivery    ValueDelivery `json:"delivery,omitempty" enum:"staged,immediate" doc:"When nodes get the value of this write. By default, each gets it with its wave if restarts increases, and otherwise at once. With staged, they wait for a later increase that includes this object. With immediate, they do not wait for the waves that this write begins. It is not stored."`
 }
+
+// ValueDelivery says when nodes get a new value.
+type ValueDelivery string
+
+// Values of [ValueDelivery].
+const (
+	DeliveryStaged    ValueDelivery = "staged"    // with the waves of a later write
+	DeliveryImmediate ValueDelivery = "immediate" // before the waves of this write
+)
 
 // FleetValueStatus is the observed state of a secret or fleet variable.
 type FleetValueStatus struct {
@@ -30,7 +40,7 @@ type FleetValueStatus struct {
 	SetAt       time.Time      `json:"setAt,omitzero" doc:"When the version last changed."`
 	Nodes       ValueNodes     `json:"nodes" required:"false" doc:"The number of nodes in each state."`
 	Exceptions  []ValueOnNode  `json:"exceptions,omitempty" doc:"Up to 20 nodes that match the selector but do not use the current value."`
-	LastRestart *ValueRestarts `json:"lastRestart,omitempty" doc:"The progress of the latest increase of spec.restarts."`
+	LastRestart *ValueRestarts `json:"lastRestart,omitempty" doc:"The progress of the latest restarts that include this value."`
 	Unverified  bool           `json:"unverified,omitempty" doc:"The object was restored from a backup and may be out of date. Nodes that lack it do not get it."`
 }
 
@@ -38,6 +48,7 @@ type FleetValueStatus struct {
 type ValueNodes struct {
 	Selected   int `json:"selected" required:"false" doc:"Nodes that get the value."`
 	Current    int `json:"current" required:"false" doc:"Selected nodes that have stored the current version. Their streams use it once they restart."`
+	Waiting    int `json:"waiting,omitempty" doc:"Selected nodes that keep an earlier version until a wave of restarts reaches them."`
 	Overridden int `json:"overridden,omitempty" doc:"Current nodes that use a value of their own instead."`
 	Shadowed   int `json:"shadowed,omitempty" doc:"Nodes that get the value of another object instead."`
 	Withheld   int `json:"withheld,omitempty" doc:"Nodes that do not get the value, because the match depends on a label that the agent chose."`
@@ -51,12 +62,12 @@ const (
 	RestartProgressing RestartPhase = "progressing"
 	RestartHalted      RestartPhase = "halted" // a restarted stream fails, so no more are restarted
 	RestartCompleted   RestartPhase = "completed"
-	RestartCanceled    RestartPhase = "canceled" // a value changed again
+	RestartCanceled    RestartPhase = "canceled" // the value changed again, without a restart
 )
 
 // ValueRestarts describes the restarts that a secret or fleet variable requested. They happen in waves.
 type ValueRestarts struct {
-	Phase         RestartPhase `json:"phase" required:"false" enum:"progressing,halted,completed,canceled" doc:"Halted while a restarted stream fails. Canceled if a value changed before the last wave ended."`
+	Phase         RestartPhase `json:"phase" required:"false" enum:"progressing,halted,completed,canceled" doc:"Halted while a restarted stream fails. Canceled if the value changed without a restart before the last wave ended."`
 	Message       string       `json:"message,omitempty" doc:"The progress, and what the restarts are waiting for."`
 	Streams       int          `json:"streams" required:"false" doc:"The number of streams to restart, apart from those of rollouts."`
 	CorrelationID string       `json:"correlationId,omitempty" doc:"The correlation ID of the operations of those streams."`
@@ -70,7 +81,7 @@ type ValueOnNode struct {
 	Kind    ValueKind  `json:"kind" enum:"Secret,FleetVariable" doc:"The kind of the object."`
 	Object  string     `json:"object" doc:"Name of the object."`
 	Name    string     `json:"name" doc:"The name that configs refer to."`
-	State   ValueState `json:"state" enum:"current,pending,overridden,shadowed,conflict,withheld,diverged,unverified" doc:"Whether the node uses the value."`
+	State   ValueState `json:"state" enum:"current,pending,waiting,overridden,shadowed,conflict,withheld,diverged,unverified" doc:"Whether the node uses the value."`
 	Message string     `json:"message,omitempty" doc:"Why the node does not use the value."`
 }
 
@@ -81,6 +92,7 @@ type ValueState string
 const (
 	ValueCurrent    ValueState = "current"
 	ValuePending    ValueState = "pending"    // the node has not stored the current version
+	ValueWaiting    ValueState = "waiting"    // no wave of restarts has reached the node
 	ValueOverridden ValueState = "overridden" // the node has a value of its own
 	ValueShadowed   ValueState = "shadowed"   // another object takes precedence
 	ValueConflict   ValueState = "conflict"   // another object takes precedence only because it is older

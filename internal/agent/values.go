@@ -135,7 +135,7 @@ func (a *agent) requireValues(ctx context.Context, poll *agentv1.Commands) (ok b
 	return false
 }
 
-// overrideLoop tells the server when a value of the node's own begins or ceases to override one of the server's.
+// overrideLoop notifies the server when a value of the node's own begins or ceases to override one of the server's.
 func (a *agent) overrideLoop(ctx context.Context) {
 	for ctx.Err() == nil {
 		wait(ctx, a.config.Network.Heartbeat/3)

@@ -41,6 +41,9 @@ type Claim struct {
 	// the rollout's latest change of the stream was a restart.
 	Restarts  int  `json:"restarts,omitempty"`
 	Restarted bool `json:"restarted,omitempty"`
+	// RestartUnproved means that the stream was changed again before its restart had passed. That restart
+	// is repeated first, so that its cause harms no further node.
+	RestartUnproved bool `json:"restart_unproved,omitempty"`
 	// Retries is the latest value of spec.retries that was applied to the node. Requeued means that
 	// the node was failed or overridden at the time of a retry, and must be updated again.
 	Retries  int  `json:"retries,omitempty"`

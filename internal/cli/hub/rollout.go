@@ -189,6 +189,7 @@ that were stopped or changed by hand. It waits while the rollout is paused or is
 			return err
 		}
 		a.Printf("rollout/%s restart requested\n", name)
+		a.noteHaltedRotations(ctx, c, name)
 		if !wait {
 			return nil
 		}

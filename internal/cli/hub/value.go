@@ -79,6 +79,7 @@ type valueEditor struct {
 	selector          string
 	priority          int
 	allNodes, restart bool
+	immediate         bool
 }
 
 func (a *app) newValueEditor(cmd *cobra.Command, kind hubv1.ValueKind) *valueEditor {
@@ -91,6 +92,7 @@ func (a *app) newValueEditor(cmd *cobra.Command, kind hubv1.ValueKind) *valueEdi
 func (e *valueEditor) addSetFlags() {
 	e.flags.IntVar(&e.priority, "priority", 0, "where selectors overlap, the highest priority applies")
 	e.flags.BoolVar(&e.restart, "restart", false, "restart the streams that use the value on the selected nodes, in waves that halt if one fails")
+	e.flags.BoolVar(&e.immediate, "immediate", false, "with --restart, store the value on all selected nodes at once, instead of wave by wave")
 }
 
 // selects reports whether the user has selected nodes.
@@ -112,6 +114,8 @@ func (e *valueEditor) validate(edits []variableEdit) error {
 		return cmdutil.Usagef("--selector cannot be combined with --all-nodes")
 	case e.flags.Changed("selector") && selector.Empty():
 		return cmdutil.Usagef("--selector is empty; to select every node, use --all-nodes")
+	case e.immediate && !e.restart:
+		return cmdutil.Usagef("--immediate requires --restart")
 	case len(edits) == 0:
 		return cmdutil.Usagef("at least one variable is required")
 	}
@@ -179,6 +183,12 @@ func (e *valueEditor) write(ctx context.Context, c *client.Client, edit variable
 		v.Spec.Value = edit.value
 		if e.flags.Changed("priority") {
 			v.Spec.Priority = e.priority
+		}
+		switch {
+		case e.restart && !restart:
+			v.Spec.Delivery = hubv1.DeliveryStaged
+		case e.immediate:
+			v.Spec.Delivery = hubv1.DeliveryImmediate
 		}
 		if restart {
 			v.Spec.Restarts++
@@ -310,6 +320,22 @@ func (a *app) followRestarts(ctx context.Context, t resource.Target, requested *
 		return fmt.Errorf("restart the users of %s: %w", t, err)
 	}
 	return nil
+}
+
+// noteHaltedRotations names the values that may keep a restart of a rollout from passing.
+func (a *app) noteHaltedRotations(ctx context.Context, c *client.Client, rollout string) {
+	for _, values := range []client.Collection[hubv1.FleetValueSpec, hubv1.FleetValueStatus]{client.Secrets(c), client.FleetVariables(c)} {
+		all, err := values.List(ctx, client.ListOptions{})
+		if err != nil {
+			continue // the restart was requested, and does not depend on the note
+		}
+		for _, v := range all.Items {
+			r := v.Status.LastRestart
+			if r != nil && r.Phase == hubv1.RestartHalted && slices.Contains(r.Rollouts, rollout) {
+				a.Notef("This restart halts at any node that fails with the new value of %s. Its rotation reports: %s\n", v.Metadata.Name, r.Message)
+			}
+		}
+	}
 }
 
 // confirmLabels sets the labels that the user has named with the value that the agent chose.

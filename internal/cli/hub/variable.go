@@ -220,7 +220,7 @@ func (a *app) variableCommand(cmd *cobra.Command, fleet *valueEditor, parse func
 
 // checkVariableFlags rejects the flags that belong to the other form of a variable command.
 func (e *valueEditor) checkVariableFlags() error {
-	names, problem := []string{"restart", "priority"}, "requires"
+	names, problem := []string{"restart", "immediate", "priority"}, "requires"
 	if e.selects() {
 		names, problem = []string{"node", "if-generation", "idempotency-key"}, "cannot be combined with"
 	}

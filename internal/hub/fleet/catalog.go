@@ -42,6 +42,12 @@ type entry struct {
 	specificity int
 	createdAt   time.Time
 	unverified  bool
+
+	// onHold means that the object has a [hold], and earlier is its earlier value, if any.
+	onHold  bool
+	earlier *entry
+	// gates is nil unless an unfinished rotation includes this version.
+	gates map[string][]gate
 }
 
 func newEntry(kind hubv1.ValueKind, v *storedValue) (*entry, error) {
@@ -84,6 +90,14 @@ type catalog struct {
 	entries []*entry
 }
 
+// find returns the entry with a version, or nil.
+func (c *catalog) find(version string) *entry {
+	if i := slices.IndexFunc(c.entries, func(e *entry) bool { return e.Version == version }); i >= 0 {
+		return c.entries[i]
+	}
+	return nil
+}
+
 // catalog returns the catalog as of r.
 func (v *Values) catalog(r store.Reader) (*catalog, error) {
 	id, err := r.Blob(catalogBlob)
@@ -107,14 +121,40 @@ func (v *Values) catalog(r store.Reader) (*catalog, error) {
 			if err != nil {
 				return nil, err
 			}
+			if err := e.loadHold(r, stored); err != nil {
+				return nil, err
+			}
 			c.entries = append(c.entries, e)
 		}
 	}
+	if err := c.loadGates(r); err != nil {
+		return nil, err
+	}
+	c.sort()
+	v.cached.Store(c)
+	return c, nil
+}
+
+func (c *catalog) loadGates(reader store.Reader) error {
+	all, err := loadRotations(reader)
+	if err != nil {
+		return err
+	}
+	for _, r := range all {
+		gates := r.gates()
+		for _, value := range r.Values {
+			if e := c.find(value.Version); e != nil {
+				e.gates = gates
+			}
+		}
+	}
+	return nil
+}
+
+func (c *catalog) sort() {
 	slices.SortStableFunc(c.entries, func(a, b *entry) int {
 		return cmp.Or(cmp.Compare(a.Kind, b.Kind), cmp.Compare(a.Name, b.Name), compareRank(a, b), a.createdAt.Compare(b.createdAt))
 	})
-	v.cached.Store(c)
-	return c, nil
 }
 
 // match is an entry whose selector matches a node, with or without the labels of its agent.

@@ -28,7 +28,7 @@ const (
 )
 
 // Controller wakes the nodes whose values have changed, writes the status of each value, records
-// differences, and advances rotations. Which values a node gets never depends on its progress.
+// differences, and advances rotations.
 type Controller struct {
 	Store  store.Store
 	Values *Values

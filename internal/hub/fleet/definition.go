@@ -6,6 +6,7 @@ import (
 	"crypto/rand"
 	"crypto/subtle"
 	"fmt"
+	"slices"
 	"time"
 
 	"k8s.io/apimachinery/pkg/util/validation/field"
@@ -80,19 +81,32 @@ func define(v *Values, kind hubv1.ValueKind) *valueDefinition {
 			}
 			return validateTotals(kind, c)
 		},
-		AfterWrite: func(ctx context.Context, c *valueChange) error {
-			if err := invalidateCatalog(c.Tx.Tx); err != nil {
-				return err
-			}
-			if c.IsDelete() {
-				return deleteRotation(c.Tx.Tx, kind, c.Old.Name)
-			}
-			if c.New.Spec.Restarts == oldSpec(c).Restarts {
-				return nil
-			}
-			return v.restartUsers(ctx, c.Tx.Tx, kind, c.New, c.Input.Spec.RestartWith)
-		},
+		AfterWrite: func(ctx context.Context, c *valueChange) error { return v.afterWrite(ctx, kind, c) },
 	}
+}
+
+// afterWrite updates the hold and the rotation of an object.
+func (v *Values) afterWrite(ctx context.Context, kind hubv1.ValueKind, c *valueChange) error {
+	tx := c.Tx.Tx
+	if err := invalidateCatalog(tx); err != nil {
+		return err
+	}
+	switch {
+	case c.IsDelete():
+		return withdraw(tx, rotatedValue(kind, c.Old))
+	case c.New.Spec.Restarts != oldSpec(c).Restarts:
+		if err := beginHold(kind, c); err != nil {
+			return err
+		}
+		return v.restartUsers(ctx, tx, rotatedValue(kind, c.New), &c.Input.Spec)
+	case c.Old != nil && c.Old.Status.Version == c.New.Status.Version:
+		return reselectHold(kind, c)
+	case c.Input.Spec.Delivery == hubv1.DeliveryStaged:
+		return beginHold(kind, c)
+	case c.Old != nil:
+		return withdraw(tx, rotatedValue(kind, c.New))
+	}
+	return nil
 }
 
 func oldSpec(c *valueChange) hubv1.FleetValueSpec {
@@ -110,7 +124,7 @@ func defaultValue(v *Values, kind hubv1.ValueKind, c *valueChange) {
 	if spec.Restarts >= 0 { // leave a negative value for validation to reject
 		spec.Restarts = max(spec.Restarts, old.Restarts)
 	}
-	spec.RestartWith = nil
+	spec.RestartWith, spec.Delivery = nil, ""
 	// A dry run is not audited, so it must not reveal whether a guess is right.
 	conceal := c.DryRun && kind == hubv1.KindSecret
 	changed := spec.Value != nil && (conceal || !v.hasValue(kind, c.Old, *spec.Value))
@@ -152,6 +166,10 @@ func validateValue(kind hubv1.ValueKind, c *valueChange) (errs field.ErrorList) 
 	errs = append(errs, hub.ValidateSelector(spec.Selector, path.Child("selector"))...)
 	if spec.Restarts < 0 {
 		errs = append(errs, field.Invalid(path.Child("restarts"), spec.Restarts, "must not be negative"))
+	}
+	deliveries := []hubv1.ValueDelivery{hubv1.DeliveryStaged, hubv1.DeliveryImmediate}
+	if d := c.Input.Spec.Delivery; d != "" && !slices.Contains(deliveries, d) {
+		errs = append(errs, field.NotSupported(path.Child("delivery"), resource.Truncate(string(d)), deliveries))
 	}
 	if spec.Value == nil {
 		errs = append(errs, field.Required(path.Child("value"), ""))

@@ -98,6 +98,8 @@ func planFor(wanted []agentv1.ValueInfo, h *hub.Holdings) plan {
 type nodeState struct {
 	node      *hub.Node
 	selection selection
+	// reached holds the versions whose waves have reached the node.
+	reached []string
 	// record has no revision if it is not stored yet.
 	record *store.Resource[struct{}, hub.Holdings]
 }
@@ -116,12 +118,22 @@ func (v *Values) load(r store.Reader, n *hub.Node) (*nodeState, error) {
 	if credential := n.Status.Credential; credential == nil || credential.ID != record.Status.Credential {
 		record.Status = hub.Holdings{Sent: record.Status.Sent} // the rest may describe another machine
 	}
-	return &nodeState{node: n, selection: c.selectFor(n), record: record}, nil
+	s := &nodeState{node: n, selection: c.selectFor(n), record: record}
+	for _, m := range s.selection {
+		open, err := anyOpen(r, m.gates[n.Name])
+		if err != nil {
+			return nil, err
+		}
+		if open {
+			s.reached = append(s.reached, m.Version)
+		}
+	}
+	return s, nil
 }
 
-// wanted returns the selected values, without the unverified ones that the node lacks.
+// wanted returns the effective values, without the unverified ones that the node lacks.
 func (s *nodeState) wanted() []agentv1.ValueInfo {
-	return slices.DeleteFunc(slices.Clone(s.selection), s.awaitsVerification).wanted()
+	return slices.DeleteFunc(slices.Clone(s.effective()), s.awaitsVerification).wanted()
 }
 
 func (s *nodeState) awaitsVerification(m match) bool {
@@ -132,7 +144,7 @@ func (s *nodeState) awaitsVerification(m match) bool {
 func (s *nodeState) plan() plan {
 	p := planFor(s.wanted(), &s.record.Status)
 	p.remove = slices.DeleteFunc(p.remove, func(key agentv1.ValueKey) bool {
-		return slices.ContainsFunc(s.selection, func(m match) bool { return m.ValueKey == key && m.applies() })
+		return slices.ContainsFunc(s.effective(), func(m match) bool { return m.ValueKey == key && m.applies() })
 	})
 	return p
 }
@@ -193,7 +205,7 @@ func (s *nodeState) sentAfter(wanted []agentv1.ValueInfo) []string {
 			after.Insert(held.Version)
 		}
 	}
-	for _, selected := range s.selection.wanted() {
+	for _, selected := range s.effective().wanted() {
 		if before.Has(selected.Version) {
 			after.Insert(selected.Version)
 		}
@@ -209,7 +221,7 @@ func (v *Values) read(r store.Reader, infos []agentv1.ValueInfo) ([]agentv1.Valu
 	var out []agentv1.Value
 	size := 0
 	for _, info := range infos {
-		stored, err := storage(info.Kind).Get(r, info.Object)
+		stored, err := readVersion(r, info)
 		if err != nil {
 			return nil, fmt.Errorf("read %s %q: %w", info.Kind, info.Object, err)
 		}

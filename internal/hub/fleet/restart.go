@@ -52,14 +52,20 @@ func uses(engine hubv1.Engine, content string, key agentv1.ValueKey) bool {
 	}
 }
 
-// restarter finds and restarts the users of a rotation's values, within one transaction.
-type restarter struct {
+// finder finds the users of a rotation's values, within one transaction.
+type finder struct {
 	*rotation
 	values *Values
-	// tx is not audited, because each restart of a stream has an operation that names its principal.
-	tx, audited store.Tx
+	reader store.Reader
 	// used caches which config versions use which value.
 	used map[usage]bool
+}
+
+// restarter also restarts them.
+type restarter struct {
+	*finder
+	// tx is not audited, because each restart of a stream has an operation that names its principal.
+	tx, audited store.Tx
 }
 
 type usage struct {
@@ -67,57 +73,110 @@ type usage struct {
 	key           agentv1.ValueKey
 }
 
-func (v *Values) restarter(tx store.Tx, r *rotation) *restarter {
-	return &restarter{rotation: r, values: v, tx: audit.Unrecorded(tx), audited: tx, used: map[usage]bool{}}
+func (v *Values) finder(reader store.Reader, r *rotation) *finder {
+	return &finder{rotation: r, values: v, reader: reader, used: map[usage]bool{}}
 }
 
-// restartUsers begins a rotation of the streams that get a value from stored or from the other named objects,
-// in the transaction that writes stored. It reads their configs rather than their reports, so that it includes
+func (v *Values) restarter(tx store.Tx, r *rotation) *restarter {
+	return &restarter{finder: v.finder(tx, r), tx: audit.Unrecorded(tx), audited: tx}
+}
+
+// restartUsers begins a rotation of the streams that use value or one of request.RestartWith, in the
+// transaction that writes value. It reads their configs rather than their reports, so that it includes
 // streams that are offline or starting.
-func (v *Values) restartUsers(ctx context.Context, tx store.Tx, kind hubv1.ValueKind, stored *storedValue, others []string) error {
-	r := v.restarter(tx, &rotation{
-		Versions: []string{stored.Status.Version}, Principal: rest.CallerName(ctx),
-		Status: hubv1.ValueRestarts{CorrelationID: rest.RequestID(ctx)},
-	})
-	for i, name := range others {
-		other, err := storage(kind).Get(tx, name)
+func (v *Values) restartUsers(ctx context.Context, tx store.Tx, value rotated, request *hubv1.FleetValueSpec) error {
+	r := v.restarter(tx, &rotation{Values: []rotated{value}, Principal: rest.CallerName(ctx)})
+	for i, name := range request.RestartWith {
+		err := r.include(value.Kind, name)
 		if errors.Is(err, store.ErrNotFound) {
 			return resource.Invalid(field.NotFound(field.NewPath("spec", "restartWith").Index(i), resource.Truncate(name)))
 		}
 		if err != nil {
-			return fmt.Errorf("read %s %q: %w", kind, name, err)
+			return err
 		}
-		r.Versions = append(r.Versions, other.Status.Version)
 	}
-	earlier, err := failuresOf(tx, kind, stored.Name)
+	if request.Delivery == hubv1.DeliveryImmediate {
+		if err := endHolds(tx, r.Values...); err != nil {
+			return err
+		}
+	}
+	unfinished, err := loadRotations(tx)
 	if err != nil {
 		return err
 	}
-	if err := r.findTargets(earlier); err != nil {
-		return err
+	earlier := map[string]history{}
+	for {
+		r.Targets, r.Status = nil, hubv1.ValueRestarts{CorrelationID: rest.RequestID(ctx)}
+		if err := r.findTargets(earlier); err != nil {
+			return err
+		}
+		i := slices.IndexFunc(unfinished, r.overlaps)
+		if i < 0 {
+			return r.advance()
+		}
+		if err := r.absorb(unfinished[i], earlier); err != nil {
+			return err
+		}
+		unfinished = slices.Delete(unfinished, i, i+1)
 	}
-	return r.advance(kind, stored)
 }
 
-// findTargets lists the rollouts and other streams to restart. Rollouts come first, because they judge their
-// canaries more closely. earlier is the result of [failuresOf].
-func (r *restarter) findTargets(earlier map[string]history) error {
-	nodes, err := r.values.loadAll(r.tx)
+// include adds the current version of an object to the rotation.
+func (r *restarter) include(kind hubv1.ValueKind, name string) error {
+	stored, err := storage(kind).Get(r.tx, name)
+	if err != nil {
+		return fmt.Errorf("read %s %q: %w", kind, name, err)
+	}
+	if value := rotatedValue(kind, stored); !r.includes(value) {
+		r.Values = append(r.Values, value)
+	}
+	return nil
+}
+
+// overlaps reports whether two rotations must become one. With separate waves, a stream could get a new
+// user name without its new password.
+func (r *rotation) overlaps(other *rotation) bool {
+	sharesStream := r.streams().Intersection(other.streams()).Len() > 0
+	return slices.ContainsFunc(other.Values, r.includes) || (sharesStream && !other.Released)
+}
+
+// absorb replaces another rotation. It takes over its values, and adds its history to earlier.
+func (r *restarter) absorb(other *rotation, earlier map[string]history) error {
+	if err := other.observe(r.tx); err != nil {
+		return err
+	}
+	other.addHistory(earlier)
+	for _, value := range other.Values {
+		if err := r.include(value.Kind, value.Object); err != nil {
+			return err
+		}
+	}
+	return deleteBlob(r.tx, other.key())
+}
+
+// findTargets adds the rollouts and other streams that the rotation lacks. Rollouts come first, because they judge their
+// canaries more closely. earlier comes from [rotation.addHistory].
+func (r *finder) findTargets(earlier map[string]history) error {
+	nodes, err := r.values.loadAll(r.reader)
 	if err != nil {
 		return err
 	}
-	rollouts, _, err := hub.Rollouts.List(r.tx, store.Query{})
+	rollouts, _, err := hub.Rollouts.List(r.reader, store.Query{})
 	if err != nil {
 		return fmt.Errorf("list rollouts: %w", err)
 	}
+	known := r.streams()
 	var standalone []*target
 	delegated := map[string][]string{}
 	for _, n := range nodes {
-		streams, _, err := hub.Streams.List(r.tx, store.Query{Prefix: hubv1.StreamName(n.node.Name, "")})
+		streams, _, err := hub.Streams.List(r.reader, store.Query{Prefix: hubv1.StreamName(n.node.Name, "")})
 		if err != nil {
 			return fmt.Errorf("list the streams of node %q: %w", n.node.Name, err)
 		}
 		for _, s := range streams {
+			if known.Has(s.Name) {
+				continue
+			}
 			switch due, err := r.needsRestart(n, s, earlier[s.Name]); {
 			case err != nil:
 				return err
@@ -132,20 +191,22 @@ func (r *restarter) findTargets(earlier map[string]history) error {
 	for _, rollout := range rollouts {
 		if users := delegated[rollout.UID]; len(users) > 0 {
 			r.Targets = append(r.Targets, &target{Name: rollout.Name, Users: users, History: earlier[rollout.Name]})
-			r.Status.Rollouts = append(r.Status.Rollouts, rollout.Name)
+			r.Status.Rollouts = sets.List(sets.New(r.Status.Rollouts...).Insert(rollout.Name))
 		}
 	}
 	r.Targets = append(r.Targets, standalone...)
-	r.Status.Streams = len(standalone)
+	r.Status.Streams += len(standalone)
 	return nil
 }
 
 // needsRestart reports whether a stream uses one of the values and can be restarted. It records any obstacle.
-func (r *restarter) needsRestart(n *nodeState, s *hub.Stream, h history) (bool, error) {
+func (r *finder) needsRestart(n *nodeState, s *hub.Stream, h history) (bool, error) {
 	if !runs(s) || n.node.Deleting() || s.Name == hubv1.StreamName(n.node.Name, hubv1.NodeConfig) {
 		return false, nil
 	}
-	values := slices.DeleteFunc(n.wanted(), func(w agentv1.ValueInfo) bool { return !slices.Contains(r.Versions, w.Version) })
+	values := slices.DeleteFunc(n.selection.wanted(), func(w agentv1.ValueInfo) bool {
+		return !r.includes(rotated{Kind: w.Kind, Object: w.Object})
+	})
 	used, err := r.keysUsedBy(s, values)
 	if err != nil || len(used) == 0 {
 		return false, err
@@ -183,7 +244,7 @@ func (r *restarter) restartStream(t *target) error {
 }
 
 // keysUsedBy returns the keys of those values that a stream uses.
-func (r *restarter) keysUsedBy(s *hub.Stream, values []agentv1.ValueInfo) ([]agentv1.ValueKey, error) {
+func (r *finder) keysUsedBy(s *hub.Stream, values []agentv1.ValueInfo) ([]agentv1.ValueKey, error) {
 	var keys []agentv1.ValueKey
 	for _, v := range values {
 		used, err := r.usedBy(s, v.ValueKey)
@@ -198,7 +259,7 @@ func (r *restarter) keysUsedBy(s *hub.Stream, values []agentv1.ValueInfo) ([]age
 }
 
 // usedBy reports whether the desired or the running version of a stream uses the value.
-func (r *restarter) usedBy(s *hub.Stream, key agentv1.ValueKey) (bool, error) {
+func (r *finder) usedBy(s *hub.Stream, key agentv1.ValueKey) (bool, error) {
 	versions := []string{s.Spec.Desired.ConfigVersion}
 	if o := s.Status.Observed; o != nil && s.Spec.Assigned(o.ConfigVersion) {
 		versions = append(versions, o.ConfigVersion)
@@ -206,7 +267,7 @@ func (r *restarter) usedBy(s *hub.Stream, key agentv1.ValueKey) (bool, error) {
 	for _, version := range versions {
 		u := usage{version, key}
 		if _, known := r.used[u]; !known {
-			config, content, err := r.values.Ledger.ConfigContent(r.tx, version)
+			config, content, err := r.values.Ledger.ConfigContent(r.reader, version)
 			if _, gone := errors.AsType[*hub.NotFoundError](err); gone {
 				continue
 			}
@@ -247,6 +308,9 @@ func manages(rollout *hub.Rollout, s *hub.Stream) bool {
 	if claim == nil || claim.UID != rollout.UID || rollout.Spec.State == hubv1.RolloutStateCanceled {
 		return false
 	}
+	if s.Status.Convergence.Reason == hub.CodeActionInterrupted && !claim.Restarted {
+		return false // the rollout counts it as overridden
+	}
 	version := s.Spec.Desired.ConfigVersion
 	if claim.ConfigVersion == "" { // the node was rolled back
 		return version == rollout.Status.Stable.ConfigVersion
@@ -274,6 +338,7 @@ func (r *restarter) restartRollout(t *target) error {
 		}
 	}
 	rollout.Spec.Restarts++
+	t.Restarts = rollout.Spec.Restarts
 	return hub.Rollouts.Update(r.audited, rollout)
 }
 

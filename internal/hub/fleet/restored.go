@@ -61,14 +61,20 @@ func updateAll[S, T any](tx store.Tx, t store.Type[S, T], change func(*store.Res
 }
 
 // confirmedBy reports whether every node that was sent e has shown since the restore that it still has it.
-// One node is not enough, because it may have been offline when the value changed.
+// One node is not enough, because it may have been offline when the value changed. During a hold, the
+// same applies to the earlier value.
 func (e *entry) confirmedBy(nodes []*nodeState) bool {
 	confirmed := false
 	for _, s := range nodes {
-		if !slices.Contains(s.record.Status.Sent, e.Version) {
+		sent, held := s.record.Status.Sent, s.held(e.ValueKey).Version
+		expected := e
+		if e.earlier != nil && !slices.Contains(sent, e.Version) {
+			expected = e.earlier
+		}
+		if !slices.Contains(sent, expected.Version) {
 			continue
 		}
-		if s.record.Status.Restored || s.held(e.ValueKey).Version != e.Version {
+		if s.record.Status.Restored || held != expected.Version {
 			return false
 		}
 		confirmed = true

@@ -2,7 +2,6 @@ package fleet
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"slices"
@@ -20,62 +19,139 @@ import (
 // rotationInterval is how often an unfinished rotation reads its targets.
 const rotationInterval = 2 * time.Second
 
-// rotation is the record of the unfinished restarts of a value. It is a blob, because it grows with the fleet.
+// rotation is the record of the unfinished restarts of some values. It is a blob, because it grows with the
+// fleet. An object is part of at most one rotation.
 type rotation struct {
-	// Versions holds the versions of the values that the restarts are for.
-	Versions  []string  `json:"versions"`
+	Values    []rotated `json:"values"`
 	Principal string    `json:"principal"`
 	Targets   []*target `json:"targets"`
-	// Passed counts the targets that have passed and were removed from Targets.
-	Passed int                 `json:"passed"`
-	Status hubv1.ValueRestarts `json:"status"`
+	// Passed counts the targets that have passed and were removed from Targets. Done names their streams.
+	Passed int      `json:"passed"`
+	Done   []string `json:"done,omitempty"`
+	// Begun means that a target was restarted, and Released that the holds on the values have ended.
+	Begun    bool                `json:"begun,omitempty"`
+	Released bool                `json:"released,omitempty"`
+	Status   hubv1.ValueRestarts `json:"status"`
 }
 
-func rotationBlob(kind hubv1.ValueKind, name string) string {
-	return "hub/rotation/" + storage(kind).Kind.Name + "/" + name
+// rotated is the version of an object that a rotation is for.
+type rotated struct {
+	Kind    hubv1.ValueKind `json:"kind"`
+	Object  string          `json:"object"`
+	Version string          `json:"version"`
 }
 
-// loadRotation returns the unfinished rotation of a value, or nil.
-func loadRotation(r store.Reader, kind hubv1.ValueKind, name string) (*rotation, error) {
-	data, err := r.Blob(rotationBlob(kind, name))
-	if errors.Is(err, store.ErrNotFound) {
-		return nil, nil
-	}
-	var out rotation
+func rotatedValue(kind hubv1.ValueKind, stored *storedValue) rotated {
+	return rotated{Kind: kind, Object: stored.Name, Version: stored.Status.Version}
+}
+
+func (v rotated) sameObject(other rotated) bool {
+	return v.Kind == other.Kind && v.Object == other.Object
+}
+
+// report stores the status of a rotation with the object, unless that was deleted.
+func (v rotated) report(tx store.Tx, status hubv1.ValueRestarts) error {
+	stored, err := storage(v.Kind).Get(tx, v.Object)
 	if err == nil {
-		err = json.Unmarshal(data, &out)
+		stored.Status.LastRestart = &status
+		err = storage(v.Kind).Update(tx, stored)
 	}
-	if err != nil {
-		return nil, fmt.Errorf("read the restarts of %s %q: %w", kind, name, err)
-	}
-	return &out, nil
-}
-
-func deleteRotation(tx store.Tx, kind hubv1.ValueKind, name string) error {
-	if err := tx.DeleteBlob(rotationBlob(kind, name)); err != nil && !errors.Is(err, store.ErrNotFound) {
-		return fmt.Errorf("delete the restarts of %s %q: %w", kind, name, err)
+	if err != nil && !errors.Is(err, store.ErrNotFound) {
+		return fmt.Errorf("update %s %q: %w", v.Kind, v.Object, err)
 	}
 	return nil
 }
 
-// save stores r, and its status with the value.
-func (r *rotation) save(tx store.Tx, kind hubv1.ValueKind, stored *storedValue) error {
-	stored.Status.LastRestart = &r.Status
-	if err := storage(kind).Update(tx, stored); err != nil {
-		return fmt.Errorf("update %s %q: %w", kind, stored.Name, err)
+const rotationPrefix = "hub/rotation/"
+
+func rotationBlob(kind hubv1.ValueKind, name string) string {
+	return rotationPrefix + storage(kind).Kind.Name + "/" + name
+}
+
+// key returns the name of the blob, which is that of the first value.
+func (r *rotation) key() string { return rotationBlob(r.Values[0].Kind, r.Values[0].Object) }
+
+func (r *rotation) includes(value rotated) bool {
+	return slices.ContainsFunc(r.Values, value.sameObject)
+}
+
+// streams returns the streams that r has restarted or will restart.
+func (r *rotation) streams() sets.Set[string] {
+	names := sets.New(r.Done...)
+	for _, t := range r.Targets {
+		if t.state != dropped {
+			names.Insert(t.streams()...)
+		}
 	}
-	if r.Status.Phase == hubv1.RestartCompleted || r.Status.Phase == hubv1.RestartCanceled {
-		return deleteRotation(tx, kind, stored.Name)
+	return names
+}
+
+// save stores r, and its status with each value.
+func (r *rotation) save(tx store.Tx) error {
+	for _, value := range r.Values {
+		if err := value.report(tx, r.Status); err != nil {
+			return err
+		}
 	}
-	data, err := json.Marshal(r)
+	if r.Status.Phase == hubv1.RestartCompleted {
+		return deleteBlob(tx, r.key())
+	}
+	return putBlob(tx, r.key(), r)
+}
+
+// endHolds gives the values to all their nodes, and drops the earlier ones.
+func endHolds(tx store.Tx, values ...rotated) error {
+	for _, value := range values {
+		if err := deleteBlob(tx, holdBlob(value.Kind, value.Object)); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// loadRotations returns the unfinished rotations.
+func loadRotations(reader store.Reader) ([]*rotation, error) {
+	blobs, err := reader.Blobs(rotationPrefix)
 	if err != nil {
-		return fmt.Errorf("encode the restarts of %s %q: %w", kind, stored.Name, err)
+		return nil, fmt.Errorf("list rotations: %w", err)
 	}
-	return tx.PutBlob(rotationBlob(kind, stored.Name), data)
+	all := make([]*rotation, len(blobs))
+	for i, blob := range blobs {
+		if all[i], err = loadBlob[rotation](reader, blob.Name); err != nil {
+			return nil, err
+		}
+	}
+	return all, nil
+}
+
+// withdraw ends the hold and the restarts of an object that was deleted, or changed without a restart. The
+// other values of its rotation continue.
+func withdraw(tx store.Tx, value rotated) error {
+	if err := endHolds(tx, value); err != nil {
+		return err
+	}
+	all, err := loadRotations(tx)
+	i := slices.IndexFunc(all, func(r *rotation) bool { return r.includes(value) })
+	if i < 0 {
+		return err
+	}
+	r := all[i]
+	status := r.Status
+	status.Phase, status.Message = hubv1.RestartCanceled, "the remaining restarts were canceled, because the value was changed"
+	if err := errors.Join(value.report(tx, status), deleteBlob(tx, r.key())); err != nil {
+		return err
+	}
+	r.Values = slices.DeleteFunc(r.Values, value.sameObject)
+	if len(r.Values) == 0 {
+		return nil
+	}
+	r.Status.Message = value.Object + " was changed or deleted" // the write makes the controller find the new key
+	return r.save(tx)
 }
 
 func (r *rotation) skip(text string) {
 	switch n := len(r.Status.Skipped); {
+	case slices.Contains(r.Status.Skipped, text):
 	case n < maxListed:
 		r.Status.Skipped = append(r.Status.Skipped, text)
 	case n == maxListed:
@@ -83,25 +159,17 @@ func (r *rotation) skip(text string) {
 	}
 }
 
-// failuresOf returns the history of each target in the unfinished rotation of a value, by name.
-func failuresOf(reader store.Reader, kind hubv1.ValueKind, name string) (map[string]history, error) {
-	r, err := loadRotation(reader, kind, name)
-	if r == nil {
-		return nil, err
-	}
-	if err := r.observe(reader); err != nil {
-		return nil, err
-	}
-	out := map[string]history{}
+// addHistory records what r has done to each of its observed targets, by name.
+func (r *rotation) addHistory(out map[string]history) {
 	for _, t := range r.Targets {
 		switch {
+		case out[t.Name].Harmed:
 		case !t.restarted() || t.state == deferred:
 			out[t.Name] = t.History
 		case t.state != passed && t.state != dropped:
 			out[t.Name] = history{Harmed: !t.WasDown, NotCured: t.WasDown, WasFailing: t.WasFailing}
 		}
 	}
-	return out, nil
 }
 
 // adoptReleased makes a target of each stream that its rollout will no longer restart, for example because
@@ -130,7 +198,8 @@ func (r *rotation) adoptReleased(reader store.Reader) error {
 	return nil
 }
 
-// managedBy returns the names of the streams that a restart of the named rollout would include.
+// managedBy returns the names of the streams that a restart of the named rollout would include, and of
+// its completed jobs.
 func managedBy(r store.Reader, name string) (sets.Set[string], error) {
 	managed := sets.New[string]()
 	rollout, err := hub.Rollouts.Get(r, name)
@@ -142,7 +211,7 @@ func managedBy(r store.Reader, name string) (sets.Set[string], error) {
 	}
 	streams, err := streamsOf(r, rollout)
 	for _, s := range streams {
-		if runs(s) && manages(rollout, s) {
+		if (runs(s) || s.Spec.Job.Completed) && manages(rollout, s) {
 			managed.Insert(s.Name)
 		}
 	}
@@ -204,13 +273,23 @@ func (v *Values) plan(reader store.Reader, r *rotation) (wave, error) {
 	if err != nil {
 		return wave{}, err
 	}
-	for _, version := range r.Versions {
-		switch i := slices.IndexFunc(c.entries, func(e *entry) bool { return e.Version == version }); {
-		case i < 0: // what has passed says nothing about another value
-			return wave{phase: hubv1.RestartCanceled, message: "the remaining restarts were canceled, because a value was changed or deleted"}, nil
-		case c.entries[i].unverified:
-			return wave{phase: hubv1.RestartHalted, message: c.entries[i].Object + ": " + valueUnverified + seeDifferences}, nil
+	for _, value := range r.Values {
+		switch e := c.find(value.Version); {
+		case e == nil:
+			return wave{phase: hubv1.RestartHalted, message: "a new value of " + value.Object + " " + isStaged}, nil
+		case e.unverified:
+			return wave{phase: hubv1.RestartHalted, message: e.Object + ": " + valueUnverified + seeDifferences}, nil
 		}
+	}
+	if err := r.observe(reader); err != nil {
+		return wave{}, err
+	}
+	if w := r.nextWave(); !w.settled || r.Released {
+		return w, nil
+	}
+	// Streams that were started or moved during the waves may have got the earlier values.
+	if err := v.finder(reader, r).findTargets(nil); err != nil {
+		return wave{}, err
 	}
 	if err := r.observe(reader); err != nil {
 		return wave{}, err
@@ -219,7 +298,7 @@ func (v *Values) plan(reader store.Reader, r *rotation) (wave, error) {
 }
 
 // advance carries out the rotation's next step, and saves it.
-func (r *restarter) advance(kind hubv1.ValueKind, stored *storedValue) error {
+func (r *restarter) advance() error {
 	w, err := r.values.plan(r.tx, r.rotation)
 	if err != nil {
 		return err
@@ -233,47 +312,54 @@ func (r *restarter) advance(kind hubv1.ValueKind, stored *storedValue) error {
 			return fmt.Errorf("restart %s: %w", t, err)
 		}
 		t.RestartedAt = time.Now().UTC()
+		r.Begun = r.Begun || t.state != dropped
+	}
+	if w.release {
+		if err := endHolds(r.tx, r.Values...); err != nil {
+			return err
+		}
+		r.Released = true
 	}
 	var remaining []*target
 	for _, t := range r.Targets {
 		switch {
 		case t.state == passed && w.settled: // a node can be away for weeks; later failures have other causes
 			r.Passed++
+			r.Done = append(r.Done, t.streams()...)
 		case t.state != dropped:
 			remaining = append(remaining, t)
 		}
 	}
 	r.Targets = remaining
 	r.Status.Phase, r.Status.Message = w.phase, w.message
-	return r.save(r.audited, kind, stored)
+	return r.save(r.audited)
 }
 
 // reconcileRotation advances the rotation of a value, if it has one.
 func (c *Controller) reconcileRotation(ctx context.Context, kind hubv1.ValueKind, name string) (reconcile.Result, error) {
 	var result reconcile.Result
 	var changed bool
+	key := rotationBlob(kind, name)
 	err := c.Store.View(ctx, func(reader store.Reader) error {
-		r, err := loadRotation(reader, kind, name)
+		r, err := loadBlob[rotation](reader, key)
 		if r == nil {
 			return err
 		}
 		result.After = rotationInterval
+		before := r.streams()
 		w, err := c.Values.plan(reader, r)
-		changed = len(w.restart) > 0 || w.phase != r.Status.Phase || w.message != r.Status.Message
+		acts := len(w.restart) > 0 || w.release || !before.Equal(r.streams())
+		changed = acts || w.phase != r.Status.Phase || w.message != r.Status.Message
 		return err
 	})
 	if err != nil || !changed {
 		return result, err
 	}
 	return result, c.Store.Update(ctx, func(tx store.Tx) error {
-		r, err := loadRotation(tx, kind, name)
+		r, err := loadBlob[rotation](tx, key)
 		if r == nil {
 			return err
 		}
-		stored, err := storage(kind).Get(tx, name)
-		if err != nil {
-			return fmt.Errorf("read %s %q: %w", kind, name, err)
-		}
-		return c.Values.restarter(tx, r).advance(kind, stored)
+		return c.Values.restarter(tx, r).advance()
 	})
 }

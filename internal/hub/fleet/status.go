@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	agentv1 "freehold.dev/freehold/api/agent"
 	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/hub"
@@ -15,6 +16,8 @@ import (
 
 // maxListed limits the lists in a status.
 const maxListed = 20
+
+const isStaged = "is staged; set it again with --restart"
 
 // Reasons of the Ready condition, in addition to the standard ones.
 const (
@@ -62,12 +65,26 @@ func (s *nodeState) stateOf(m match, p plan) (hubv1.ValueState, string) {
 		return hubv1.ValueDiverged, "the node keeps a version that the database lacks; see the difference " + differences.Name(reference(s.node.Name))
 	case s.awaitsVerification(m):
 		return hubv1.ValueUnverified, valueUnverified + seeDifferences
+	case s.awaitsWave(m):
+		return hubv1.ValueWaiting, describeWait(m.entry, held.ValueInfo)
 	case held.Version != m.Version:
 		return hubv1.ValuePending, fmt.Sprintf("the node is %s, and has not stored this version", s.node.Status.Presence)
 	case held.Overridden:
 		return hubv1.ValueOverridden, "the node has a value of its own"
 	}
 	return hubv1.ValueCurrent, ""
+}
+
+// describeWait says which version a node has instead of e, and until when.
+func describeWait(e *entry, held agentv1.ValueInfo) string {
+	has := "has no value"
+	if held.Version != "" {
+		has = fmt.Sprintf("keeps the version of %s from %s", held.Object, held.SetAt.Format(time.RFC3339))
+	}
+	if e.gates == nil {
+		return "the node " + has + ", because the new one " + isStaged
+	}
+	return "the node " + has + " until the restarts reach it or have passed"
 }
 
 // statusOf returns the status of v, given its state on each node that it matches.
@@ -82,15 +99,16 @@ func statusOf(v *storedValue, nodes []hubv1.ValueOnNode, now time.Time) hubv1.Fl
 	status := v.Status
 	status.ObservedGeneration = v.Generation
 	status.Nodes = hubv1.ValueNodes{
-		Selected:   current + count(hubv1.ValuePending) + count(hubv1.ValueDiverged) + count(hubv1.ValueUnverified),
+		Selected:   current + count(hubv1.ValuePending) + count(hubv1.ValueWaiting) + count(hubv1.ValueDiverged) + count(hubv1.ValueUnverified),
 		Current:    current,
+		Waiting:    count(hubv1.ValueWaiting),
 		Overridden: count(hubv1.ValueOverridden),
 		Shadowed:   count(hubv1.ValueShadowed) + count(hubv1.ValueConflict),
 		Withheld:   count(hubv1.ValueWithheld),
 	}
 	mostUrgentFirst := slices.Concat(
 		byState[hubv1.ValueDiverged], byState[hubv1.ValueUnverified], byState[hubv1.ValueConflict], byState[hubv1.ValuePending],
-		byState[hubv1.ValueWithheld], byState[hubv1.ValueOverridden], byState[hubv1.ValueShadowed])
+		byState[hubv1.ValueWaiting], byState[hubv1.ValueWithheld], byState[hubv1.ValueOverridden], byState[hubv1.ValueShadowed])
 	status.Exceptions = mostUrgentFirst[:min(len(mostUrgentFirst), maxListed)]
 	status.Conditions = slices.Clone(status.Conditions)
 	meta.SetCondition(&status.Conditions, readyCondition(&status), now)
@@ -105,7 +123,7 @@ func readyCondition(status *hubv1.FleetValueStatus) meta.Condition {
 		c.Status, c.Reason, c.Message = meta.ConditionFalse, reasonUnverified, valueUnverified+seeDifferences
 	case restart.Phase == hubv1.RestartHalted:
 		c.Status, c.Reason, c.Message = meta.ConditionFalse, reasonRestartHalted, restart.Message
-	case restart.Phase == hubv1.RestartProgressing && c.Status == meta.ConditionTrue:
+	case restart.Phase == hubv1.RestartProgressing && (c.Status == meta.ConditionTrue || status.Nodes.Waiting > 0):
 		c.Status, c.Reason, c.Message = meta.ConditionFalse, reasonRestarting, restart.Message
 	}
 	return c
@@ -122,7 +140,7 @@ func deliveryCondition(status *hubv1.FleetValueStatus) meta.Condition {
 			c.Status, c.Reason = meta.ConditionFalse, reasonDiverged
 		case hubv1.ValueConflict:
 			c.Status, c.Reason = meta.ConditionFalse, hubv1.ConditionConflict
-		case hubv1.ValuePending:
+		case hubv1.ValuePending, hubv1.ValueWaiting:
 			c.Status, c.Reason = meta.ConditionFalse, reasonNodesPending
 		case hubv1.ValueWithheld:
 			c.Reason = reasonUnconfirmedLabels

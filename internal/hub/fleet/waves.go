@@ -40,6 +40,8 @@ type target struct {
 	Users       []string  `json:"users,omitempty"`
 	History     history   `json:"history,omitzero"`
 	RestartedAt time.Time `json:"restarted_at,omitzero"`
+	// Restarts is the value of a rollout's spec.restarts that requested its restart.
+	Restarts int `json:"restarts,omitempty"`
 	// WasDown means that the target did not work before its restart, and WasFailing that it worked, but
 	// failed on some messages.
 	WasDown    bool `json:"was_down,omitempty"`
@@ -72,6 +74,13 @@ func (t *target) isRollout() bool { return len(t.Users) > 0 }
 
 func (t *target) restarted() bool { return !t.RestartedAt.IsZero() }
 
+func (t *target) streams() []string {
+	if t.isRollout() {
+		return t.Users
+	}
+	return []string{t.Name}
+}
+
 func (t *target) String() string {
 	if t.isRollout() {
 		return "rollout " + t.Name
@@ -97,6 +106,8 @@ func (t *target) judgeStream(now time.Time) (targetState, string) {
 	// Unknown means that the stream was in sync when its node went offline.
 	proved := accepted && !o.Probation && (works(t.stream) || c.State == hubv1.ConvergenceUnknown)
 	switch {
+	case accepted && t.stream.Spec.Job.Completed:
+		return passed, ""
 	case !runs(t.stream):
 		return dropped, ""
 	case !online && !accepted:
@@ -131,6 +142,11 @@ func (t *target) judgeRollout(streams []*hub.Stream, now time.Time) (targetState
 	for _, s := range streams {
 		switch c := s.Spec.Claim; {
 		case !runs(s):
+			completedSince := s.Spec.Job.Completed && c.Restarted && c.Restarts >= t.Restarts
+			canaryPassed = canaryPassed || completedSince
+		case c.RestartUnproved && c.Restarts+1 >= t.Restarts:
+			due = true
+			begun = append(begun, s)
 		case c.Restarts < r.Spec.Restarts:
 			due = true
 		case c.Restarted:
@@ -165,6 +181,8 @@ func (t *target) judgeRollout(streams []*hub.Stream, now time.Time) (targetState
 		return passed, ""
 	case due: // after its pause or update, or when its nodes return
 		return deferred, ""
+	case t.HasPassed: // an update has replaced the claims since
+		return passed, ""
 	}
 	return dropped, ""
 }
@@ -188,8 +206,10 @@ type wave struct {
 	phase   hubv1.RestartPhase
 	message string
 	restart []*target
-	// settled means that only offline nodes and deferred rollouts remain.
+	// settled means that at most offline nodes and deferred rollouts remain.
 	settled bool
+	// release means that the values have now proved good enough for all nodes.
+	release bool
 }
 
 // nextWave decides how a rotation with observed targets continues. Each wave has one target more than
@@ -205,10 +225,7 @@ func (r *rotation) nextWave() wave {
 	triedEnough := len(in[failed]) >= maxUncured || len(in[waiting])+len(in[proving]) == 0
 	for _, t := range in[failed] {
 		if !t.WasDown || (good == 0 && triedEnough) {
-			return wave{phase: hubv1.RestartHalted, message: fmt.Sprintf(
-				"halted with %d of %d not restarted, because %s failed after its restart: %.1024s; "+
-					"if the value is wrong, set the right one with --restart; otherwise repair or stop that stream",
-				len(in[waiting])+len(in[away]), total, t, t.problem)}
+			return wave{phase: hubv1.RestartHalted, message: describeHalt(t, len(in[waiting])+len(in[away]), total)}
 		}
 	}
 	if down := in[failed]; len(down) > 0 {
@@ -226,9 +243,23 @@ func (r *rotation) nextWave() wave {
 		w.settled = true
 	case len(in[away]) > 0:
 		w.message += fmt.Sprintf("; waiting for the node of %s to come online", in[away][0])
-		w.settled = true
+		w.settled, w.release = true, good > 0 && !r.Released
+	case r.Begun && good == 0:
+		w.phase = hubv1.RestartHalted
+		w.message = "halted, because the restarted streams were stopped or moved before any had passed; set the value again with --restart"
+		w.settled = r.Status.Phase != hubv1.RestartHalted // a value that has failed must not follow a replica that has moved
 	default:
 		w.phase = hubv1.RestartCompleted
+		w.settled, w.release = true, !r.Released
 	}
 	return w
+}
+
+func describeHalt(t *target, remaining, total int) string {
+	halted := "halted"
+	if remaining > 0 {
+		halted = fmt.Sprintf("halted with %d of %d not restarted", remaining, total)
+	}
+	return fmt.Sprintf("%s, because %s failed after its restart: %.1024s; "+
+		"if the value is wrong, set the right one with --restart; otherwise repair or stop that stream", halted, t, t.problem)
 }

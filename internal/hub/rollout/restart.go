@@ -4,6 +4,7 @@ import (
 	"slices"
 
 	hubv1 "freehold.dev/freehold/api/hub"
+	"freehold.dev/freehold/internal/hub"
 )
 
 // restart carries out spec.restarts on the nodes that run the stable revision, which must have been
@@ -20,7 +21,7 @@ func (d *decision) restart() {
 				n[m.state]++
 			}
 		case m.state == overridden || m.completed() || m.Stream.Spec.Job.Completed:
-			c.Restarts, c.Restarted = d.Spec.Restarts, false
+			c.Restarts, c.Restarted, c.RestartUnproved = d.Spec.Restarts, false, false
 		case m.online() && m.step.Verb == "":
 			due = append(due, m)
 		}
@@ -63,7 +64,7 @@ func (d *decision) restart() {
 func (d *decision) sortForRestart(due []*member) {
 	rank := func(m *member) int {
 		switch {
-		case m.harmedByRestart():
+		case m.harmedByRestart() || m.step.Claim.RestartUnproved:
 			return 0
 		case m.baseline().Unhealthy:
 			return 2
@@ -80,12 +81,22 @@ func (m *member) harmedByRestart() bool {
 	return c.Restarted && !c.Previous.Unhealthy && (!c.Passed || m.baseline().Unhealthy)
 }
 
+// carryRestart returns Restarts and RestartUnproved for the claim that replaces c. A restart stays due,
+// because an update may leave the old run in place.
+func (d *decision) carryRestart(c *hub.Claim) (restarts int, unproved bool) {
+	if c.Restarted && !c.Passed && !c.Previous.Unhealthy {
+		return min(c.Restarts, d.Spec.Restarts-1), true
+	}
+	return c.Restarts, c.RestartUnproved
+}
+
 func (d *decision) restartNode(m *member) {
 	earlier := m.step.Claim
 	repeated := m.harmedByRestart() && !earlier.Passed
 	d.claim(m, d.status.Stable)
 	c := m.step.Claim
-	c.Restarts, c.Restarted = d.Spec.Restarts, true
+	c.Restarts, c.Restarted, c.RestartUnproved = d.Spec.Restarts, true, false
+	c.Previous.Unhealthy = c.Previous.Unhealthy && !earlier.RestartUnproved
 	if repeated {
 		c.Previous = earlier.Previous
 	}

@@ -77,9 +77,10 @@ func (d *decision) assessRollback(m *member) (nodeState, *hubv1.RolloutProblem) 
 
 func (d *decision) restore(m *member) {
 	previous := m.step.Claim.Previous
+	restarts, unproved := d.carryRestart(m.step.Claim)
 	m.step.Claim = &hub.Claim{
 		Rollout: d.Name, UID: d.UID, Revision: previous.Revision, At: d.Now, Retries: d.Spec.Retries,
-		Restarts: m.step.Claim.Restarts, Previous: hub.Baseline{Traffic: previous.Traffic},
+		Restarts: restarts, RestartUnproved: unproved, Previous: hub.Baseline{Traffic: previous.Traffic},
 	}
 	if previous.State == hubv1.StateRunning && m.desires(previous.ConfigVersion) {
 		m.step.Claim.Passed = true

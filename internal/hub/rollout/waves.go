@@ -150,13 +150,13 @@ func (d *decision) baseline(m *member) hub.Baseline {
 }
 
 func (d *decision) claim(m *member, target hubv1.RolloutRevision) {
-	restarts := d.Spec.Restarts
+	restarts, unproved := d.Spec.Restarts, false
 	if c := m.step.Claim; c != nil {
-		restarts = c.Restarts // a restart stays due, because an update may leave the old run in place
+		restarts, unproved = d.carryRestart(c)
 	}
 	m.step.Claim = &hub.Claim{
 		Rollout: d.Name, UID: d.UID, Revision: target.Revision, ConfigVersion: target.ConfigVersion,
-		At: d.Now, Retries: d.Spec.Retries, Previous: d.baseline(m), Restarts: restarts, Boot: m.Status.Boot.Seq,
+		At: d.Now, Retries: d.Spec.Retries, Previous: d.baseline(m), Restarts: restarts, RestartUnproved: unproved, Boot: m.Status.Boot.Seq,
 	}
 }
 

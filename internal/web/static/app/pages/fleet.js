@@ -96,9 +96,10 @@ const valueField = (kind) => ({
  * @param {ValueKind} kind
  * @param {API.FleetValueSpec} spec
  * @param {boolean} [restart]
+ * @param {boolean} [immediate]
  */
-function setCommand(kind, { name, selector, value }, restart) {
-  const flags = { selector: selector || undefined, "all-nodes": !selector, restart };
+function setCommand(kind, { name, selector, value }, restart, immediate) {
+  const flags = { selector: selector || undefined, "all-nodes": !selector, restart, immediate: restart && immediate };
   if (kind === "Secret") return cli("set", "secret", name, { ...flags, "from-file": "FILE" });
   return cli("set", "variable", `${name}=${value}`, flags);
 }
@@ -142,13 +143,21 @@ const actions = (target, { spec }) => [
     fields: [
       { ...valueField(target.kind), value: spec.value },
       { name: "restart", type: "checkbox", label: "Restart the streams that use it" },
+      {
+        name: "immediate",
+        type: "checkbox",
+        label: "Store it on all nodes before their waves",
+        help: "For when the old one no longer works.",
+      },
     ],
-    async submit({ value, restart }) {
+    async submit({ value, restart, immediate }) {
       const latest = await api.get(objectPath(target));
       const restarts = restart ? (latest.spec.restarts ?? 0) + 1 : undefined;
-      await api.patch(objectPath(target), { spec: { value, restarts } });
+      const delivery = immediate ? "immediate" : undefined;
+      await api.patch(objectPath(target), { spec: { value, restarts, delivery } });
     },
-    equivalent: ({ value, restart }) => setCommand(target.kind, { ...spec, value }, Boolean(restart)),
+    equivalent: ({ value, restart, immediate }) =>
+      setCommand(target.kind, { ...spec, value }, Boolean(restart), Boolean(immediate)),
   },
 ];
 
