@@ -288,3 +288,71 @@ func TestHoldJoinsValuesOfOneStream(t *testing.T) {
 		}
 	})
 }
+
+func TestHoldOutlastsFailedStream(t *testing.T) {
+	streams := func(f *valueFleet) { f.do("run stream a/s -f A.yaml", "run stream b/s -f A.yaml") }
+	rollout := func(f *valueFleet) { f.rollOut("s", "site!=c") }
+	for name, tc := range map[string]struct {
+		start                      func(*valueFleet)
+		command, halted, corrected string
+	}{
+		"stopped":            {streams, "stop stream a/s", "bad/ 1/1 1/", "2/ 2/2 2/"},
+		"stopped in rollout": {rollout, "stop stream a/s", "bad/ 1/1 1/", "2/ 2/2 2/"},
+		"rollout canceled":   {rollout, "rollout cancel s", "bad/bad 1/1 1/", "2/2 2/2 2/"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withValueFleet(t, func(f *valueFleet) {
+				tc.start(f)
+				f.do("set variable -l site A=bad --restart")
+				f.expect("bad/bad 1/1 1/")
+				f.do(tc.command)
+				f.do()
+				f.expect(tc.halted, "RestartHalted")
+				f.do("set variable -l site A=2 --restart")
+				f.do()
+				f.expect(tc.corrected, "Delivered")
+			})
+		})
+	}
+}
+
+func TestHoldOutlastsFailedNode(t *testing.T) {
+	withValueFleet(t, func(f *valueFleet) {
+		f.rollOut("s", "site")
+		f.do("set variable -l site A=bad --restart")
+		f.nodes[0].offline = true
+		for range 4 {
+			f.do()
+		}
+		f.expect("bad/bad 1/1 1/1", "RestartHalted")
+	})
+}
+
+func TestHoldAwaitsProofOfEachValue(t *testing.T) {
+	withValueFleet(t, func(f *valueFleet) {
+		f.do("set variable -l site B=x", "run stream a/s -f A.yaml", "run stream b/s -f B.yaml")
+		f.nodes[1].offline = true
+		f.do("set variable -l site A=2 B=y --restart")
+		f.do()
+		f.expect("2y/2y 1x/1x 1x/", "to come online")
+		f.nodes[1].offline = false
+		f.do()
+		f.expect("2y/2y 2y/2y 2y/", "Delivered")
+	})
+}
+
+func TestHoldEndsForLateNodeOfPassedRollout(t *testing.T) {
+	withValueFleet(t, func(f *valueFleet) {
+		f.rollOut("r", "site!=c")
+		f.rollOut("s", "site=c")
+		f.nodes[1].offline = true
+		f.do("rollout pause s")
+		f.do()
+		f.do("set variable -l site A=2 --restart")
+		f.do()
+		f.nodes[1].offline = false
+		f.do()
+		f.do("rollout resume s")
+		f.expect("2/2 2/2 2/2", "Delivered")
+	})
+}

@@ -103,21 +103,22 @@ func TestNextWave(t *testing.T) {
 		phase   hubv1.RestartPhase
 		restart string
 	}{
-		"a working canary": {[]target{{state: away}, down, {}, {}}, hubv1.RestartProgressing, "c"},
-		"wave in progress": {[]target{{state: passed}, {state: proving}, {}}, hubv1.RestartProgressing, ""},
-		"waves double":     {[]target{{state: spreading}, {}, {}, {}}, hubv1.RestartProgressing, "bc"},
-		"later failure":    {[]target{{state: passed}, {state: failed}, {}}, hubv1.RestartHalted, ""},
-		"harmed first":     {[]target{{}, {History: history{Harmed: true}}}, hubv1.RestartProgressing, "b"},
-		"all down":         {[]target{stillDown, down}, hubv1.RestartProgressing, "b"},
-		"cures nothing":    {[]target{stillDown, stillDown, stillDown, down}, hubv1.RestartHalted, ""},
-		"nothing to try":   {[]target{stillDown}, hubv1.RestartHalted, ""},
-		"deferred first":   {[]target{{state: deferred}, {}, {}}, hubv1.RestartProgressing, "b"},
-		"deferred last":    {[]target{{state: deferred}, {state: passed}}, hubv1.RestartProgressing, ""},
-		"all down, again":  {[]target{{WasDown: true, History: history{NotCured: true}}, down}, hubv1.RestartProgressing, "b"},
-		"broken anyway":    {[]target{{state: passed}, stillDown}, hubv1.RestartCompleted, ""},
-		"offline":          {[]target{{state: passed}, {state: away}}, hubv1.RestartProgressing, ""},
+		"a working canary":  {[]target{{state: away}, down, {}, {}}, hubv1.RestartProgressing, "c"},
+		"wave in progress":  {[]target{{state: passed}, {state: proving}, {}}, hubv1.RestartProgressing, ""},
+		"waves double":      {[]target{{state: spreading}, {}, {}, {}}, hubv1.RestartProgressing, "bc"},
+		"later failure":     {[]target{{state: passed}, {state: failed}, {}}, hubv1.RestartHalted, ""},
+		"harmed first":      {[]target{{}, {History: history{Harmed: true}}}, hubv1.RestartProgressing, "b"},
+		"all down":          {[]target{stillDown, down}, hubv1.RestartProgressing, "b"},
+		"cures nothing":     {[]target{stillDown, stillDown, stillDown, down}, hubv1.RestartHalted, ""},
+		"nothing to try":    {[]target{stillDown}, hubv1.RestartHalted, ""},
+		"deferred first":    {[]target{{state: deferred}, {}, {}}, hubv1.RestartProgressing, "b"},
+		"deferred last":     {[]target{{state: deferred}, {state: passed}}, hubv1.RestartProgressing, ""},
+		"all down, again":   {[]target{{WasDown: true, History: history{NotCured: true}}, down}, hubv1.RestartProgressing, "b"},
+		"broken anyway":     {[]target{{state: passed}, stillDown}, hubv1.RestartCompleted, ""},
+		"only user is down": {[]target{{state: passed}, {WasDown: true, state: failed, Uses: []string{"v"}}}, hubv1.RestartHalted, ""},
+		"offline":           {[]target{{state: passed}, {state: away}}, hubv1.RestartProgressing, ""},
 	} {
-		var r rotation
+		r := rotation{Values: []rotated{{Version: "v"}}}
 		for i, each := range tc.targets {
 			each.Name = "abcd"[i : i+1]
 			r.Targets = append(r.Targets, &each)

@@ -136,20 +136,27 @@ func readVersion(r store.Reader, info agentv1.ValueInfo) (*storedValue, error) {
 // gate is a requested restart of a stream, which ends a hold for its node.
 type gate struct {
 	stream string
-	// restarts is [target.Restarts]. It is 0 if the stream was restarted directly.
+	// restarts is [target.Restarts]. It is 0 if the stream was restarted directly, or its target has passed.
 	restarts int
+	// failed is [target.Failed]. A rollout continues as soon as that stream is gone, and must then use the
+	// earlier values.
+	failed string
 }
 
 // gates returns the restarts that r has requested, by node.
 func (r *rotation) gates() map[string][]gate {
 	out := map[string][]gate{}
+	for _, stream := range r.Done { // a rollout that has passed still restarts the nodes that were offline
+		node, _, _ := strings.Cut(stream, "/")
+		out[node] = append(out[node], gate{stream: stream})
+	}
 	for _, t := range r.Targets {
-		if !t.restarted() {
+		if !t.restarted() || r.Lost != "" {
 			continue
 		}
 		for _, stream := range t.streams() {
 			node, _, _ := strings.Cut(stream, "/")
-			out[node] = append(out[node], gate{stream: stream, restarts: t.Restarts})
+			out[node] = append(out[node], gate{stream: stream, restarts: t.Restarts, failed: t.Failed})
 		}
 	}
 	return out
@@ -169,11 +176,32 @@ func anyOpen(r store.Reader, gates []gate) (bool, error) {
 		if err != nil {
 			return false, fmt.Errorf("read stream %q: %w", g.stream, err)
 		}
-		if c := s.Spec.Claim; c != nil && c.Restarted && c.Restarts >= g.restarts {
+		if c := s.Spec.Claim; c == nil || !c.Restarted || c.Restarts < g.restarts {
+			continue
+		}
+		switch gone, err := isGone(r, g.failed); {
+		case err != nil:
+			return false, err
+		case !gone:
 			return true, nil
 		}
 	}
 	return false, nil
+}
+
+// isGone reports whether a stream was stopped, moved or deleted. It returns false for an empty name.
+func isGone(r store.Reader, name string) (bool, error) {
+	if name == "" {
+		return false, nil
+	}
+	s, err := hub.Streams.Get(r, name)
+	if errors.Is(err, store.ErrNotFound) {
+		return true, nil
+	}
+	if err != nil {
+		return false, fmt.Errorf("read stream %q: %w", name, err)
+	}
+	return !runs(s) && !s.Spec.Job.Completed, nil
 }
 
 // awaitsWave reports whether the current version of an object is kept from the node.

@@ -167,7 +167,7 @@ func (r *finder) findTargets(earlier map[string]history) error {
 	}
 	known := r.streams()
 	var standalone []*target
-	delegated := map[string][]string{}
+	delegated, delegatedUses := map[string][]string{}, map[string][]string{}
 	for _, n := range nodes {
 		streams, _, err := hub.Streams.List(r.reader, store.Query{Prefix: hubv1.StreamName(n.node.Name, "")})
 		if err != nil {
@@ -177,20 +177,21 @@ func (r *finder) findTargets(earlier map[string]history) error {
 			if known.Has(s.Name) {
 				continue
 			}
-			switch due, err := r.needsRestart(n, s, earlier[s.Name]); {
+			switch due, err := r.dueVersions(n, s, earlier[s.Name]); {
 			case err != nil:
 				return err
-			case !due:
+			case len(due) == 0:
 			case slices.ContainsFunc(rollouts, func(rollout *hub.Rollout) bool { return manages(rollout, s) }):
 				delegated[s.Spec.Claim.UID] = append(delegated[s.Spec.Claim.UID], s.Name)
+				delegatedUses[s.Spec.Claim.UID] = union(delegatedUses[s.Spec.Claim.UID], due)
 			default:
-				standalone = append(standalone, &target{Name: s.Name, History: earlier[s.Name]})
+				standalone = append(standalone, &target{Name: s.Name, Uses: due, History: earlier[s.Name]})
 			}
 		}
 	}
 	for _, rollout := range rollouts {
 		if users := delegated[rollout.UID]; len(users) > 0 {
-			r.Targets = append(r.Targets, &target{Name: rollout.Name, Users: users, History: earlier[rollout.Name]})
+			r.Targets = append(r.Targets, &target{Name: rollout.Name, Users: users, Uses: delegatedUses[rollout.UID], History: earlier[rollout.Name]})
 			r.Status.Rollouts = sets.List(sets.New(r.Status.Rollouts...).Insert(rollout.Name))
 		}
 	}
@@ -199,23 +200,29 @@ func (r *finder) findTargets(earlier map[string]history) error {
 	return nil
 }
 
-// needsRestart reports whether a stream uses one of the values and can be restarted. It records any obstacle.
-func (r *finder) needsRestart(n *nodeState, s *hub.Stream, h history) (bool, error) {
+// dueVersions returns the versions of the values that a stream uses, if it can be restarted. It records any obstacle.
+func (r *finder) dueVersions(n *nodeState, s *hub.Stream, h history) ([]string, error) {
 	if !runs(s) || n.node.Deleting() || s.Name == hubv1.StreamName(n.node.Name, hubv1.NodeConfig) {
-		return false, nil
+		return nil, nil
 	}
 	values := slices.DeleteFunc(n.selection.wanted(), func(w agentv1.ValueInfo) bool {
 		return !r.includes(rotated{Kind: w.Kind, Object: w.Object})
 	})
 	used, err := r.keysUsedBy(s, values)
 	if err != nil || len(used) == 0 {
-		return false, err
+		return nil, err
 	}
 	if obstacle := n.restartObstacle(s, used, h); obstacle != "" {
 		r.skip(s.Name + ": " + obstacle)
-		return false, nil
+		return nil, nil
 	}
-	return true, nil
+	var versions []string
+	for _, v := range values {
+		if slices.Contains(used, v.ValueKey) {
+			versions = append(versions, v.Version)
+		}
+	}
+	return versions, nil
 }
 
 func runs(s *hub.Stream) bool {
@@ -228,8 +235,8 @@ func (r *restarter) restartStream(t *target) error {
 	if err != nil {
 		return err
 	}
-	due, err := r.needsRestart(n, t.stream, t.History)
-	if !due {
+	due, err := r.dueVersions(n, t.stream, t.History)
+	if len(due) == 0 {
 		t.state = dropped
 		return err
 	}

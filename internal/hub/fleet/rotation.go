@@ -28,6 +28,11 @@ type rotation struct {
 	// Passed counts the targets that have passed and were removed from Targets. Done names their streams.
 	Passed int      `json:"passed"`
 	Done   []string `json:"done,omitempty"`
+	// Proved holds the versions that those targets use.
+	Proved []string `json:"proved,omitempty"`
+	// Lost names a stream that failed and is gone. It can no longer clear the values of blame, so the
+	// rotation stays halted.
+	Lost string `json:"lost,omitempty"`
 	// Begun means that a target was restarted, and Released that the holds on the values have ended.
 	Begun    bool                `json:"begun,omitempty"`
 	Released bool                `json:"released,omitempty"`
@@ -85,6 +90,8 @@ func (r *rotation) streams() sets.Set[string] {
 	}
 	return names
 }
+
+func union(a, b []string) []string { return sets.List(sets.New(a...).Insert(b...)) }
 
 // save stores r, and its status with each value.
 func (r *rotation) save(tx store.Tx) error {
@@ -187,7 +194,11 @@ func (r *rotation) adoptReleased(reader store.Reader) error {
 		}
 		users := sets.New(t.Users...)
 		for _, name := range sets.List(users.Difference(managed)) {
-			released = append(released, &target{Name: name})
+			adopted := &target{Name: name, Uses: t.Uses}
+			if name == t.Failed {
+				adopted.Failed, adopted.History.Harmed = name, true
+			}
+			released = append(released, adopted)
 		}
 		t.Users = sets.List(users.Intersection(managed))
 		if len(t.Users) > 0 {
@@ -219,6 +230,15 @@ func managedBy(r store.Reader, name string) (sets.Set[string], error) {
 }
 
 func (r *rotation) observe(reader store.Reader) error {
+	for _, t := range r.Targets {
+		gone, err := isGone(reader, t.Failed)
+		if err != nil {
+			return err
+		}
+		if gone && !r.Released {
+			r.Lost = t.Failed
+		}
+	}
 	if err := r.adoptReleased(reader); err != nil {
 		return err
 	}
@@ -256,6 +276,7 @@ func (t *target) observe(r store.Reader) (err error) {
 		t.state, t.problem = t.judgeStream(time.Now())
 	}
 	t.HasPassed = t.HasPassed || t.state == passed
+	t.noteFailure(streams)
 	switch {
 	case t.restarted():
 	case t.History.Harmed:
@@ -326,6 +347,7 @@ func (r *restarter) advance() error {
 		case t.state == passed && w.settled: // a node can be away for weeks; later failures have other causes
 			r.Passed++
 			r.Done = append(r.Done, t.streams()...)
+			r.Proved = union(r.Proved, t.Uses)
 		case t.state != dropped:
 			remaining = append(remaining, t)
 		}

@@ -4,7 +4,10 @@ import (
 	"cmp"
 	"fmt"
 	"slices"
+	"strings"
 	"time"
+
+	"k8s.io/apimachinery/pkg/util/sets"
 
 	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/hub"
@@ -48,6 +51,10 @@ type target struct {
 	WasFailing bool `json:"was_failing,omitempty"`
 	// HasPassed ends the deadline. The target can still fail.
 	HasPassed bool `json:"has_passed,omitempty"`
+	// Uses holds the versions of the rotation's values that the target uses.
+	Uses []string `json:"uses,omitempty"`
+	// Failed names the stream that the restart has harmed, until the target recovers.
+	Failed string `json:"failed,omitempty"`
 
 	// The remaining fields are set by [target.observe].
 	state   targetState
@@ -187,6 +194,43 @@ func (t *target) judgeRollout(streams []*hub.Stream, now time.Time) (targetState
 	return dropped, ""
 }
 
+// noteFailure updates t.Failed, given the streams of a target that has been judged.
+func (t *target) noteFailure(streams []*hub.Stream) {
+	switch {
+	case t.state == passed || t.state == spreading:
+		t.Failed = ""
+	case t.state == failed && !t.WasDown:
+		if i := slices.IndexFunc(streams, t.failedOn); i >= 0 {
+			t.Failed = streams[i].Name
+		}
+	}
+}
+
+// failedOn reports whether s is a cause of the target's failure.
+func (t *target) failedOn(s *hub.Stream) bool {
+	switch {
+	case !t.isRollout():
+		return true
+	case t.rollout.Status.Halt != nil:
+		return strings.HasPrefix(s.Name, hubv1.StreamName(t.rollout.Status.Halt.Node, ""))
+	}
+	return runs(s) && s.Spec.Claim.Restarted && !s.Spec.Claim.Passed && !works(s)
+}
+
+// unproved returns the versions with which no target has passed.
+func (r *rotation) unproved() sets.Set[string] {
+	versions := sets.New[string]()
+	for _, value := range r.Values {
+		versions.Insert(value.Version)
+	}
+	for _, t := range r.Targets {
+		if t.state == passed || t.state == spreading {
+			versions.Delete(t.Uses...)
+		}
+	}
+	return versions.Delete(r.Proved...)
+}
+
 // rank puts harmed targets first, so that a right value repairs them at once and another wrong one harms
 // nothing new. Targets that are down say little about the value, and come last.
 func (t *target) rank() int {
@@ -215,6 +259,10 @@ type wave struct {
 // nextWave decides how a rotation with observed targets continues. Each wave has one target more than
 // have passed, because a stream can pass without having presented its password.
 func (r *rotation) nextWave() wave {
+	if r.Lost != "" {
+		return wave{phase: hubv1.RestartHalted, message: "halted, because stream " + r.Lost +
+			" failed after its restart, and was then stopped or moved; set the value again with --restart"}
+	}
 	in := map[targetState][]*target{}
 	for _, t := range r.Targets {
 		in[t.state] = append(in[t.state], t)
@@ -222,9 +270,11 @@ func (r *rotation) nextWave() wave {
 	good := r.Passed + len(in[passed]) + len(in[spreading])
 	total := r.Passed + len(r.Targets) - len(in[dropped])
 	w := wave{phase: hubv1.RestartProgressing, message: fmt.Sprintf("%d of %d restarts have passed", good-len(in[spreading]), total)}
+	unproved := r.unproved()
+	lacksProof := func(t *target) bool { return good == 0 || unproved.HasAny(t.Uses...) }
 	triedEnough := len(in[failed]) >= maxUncured || len(in[waiting])+len(in[proving]) == 0
 	for _, t := range in[failed] {
-		if !t.WasDown || (good == 0 && triedEnough) {
+		if !t.WasDown || (lacksProof(t) && triedEnough) {
 			return wave{phase: hubv1.RestartHalted, message: describeHalt(t, len(in[waiting])+len(in[away]), total)}
 		}
 	}
@@ -243,7 +293,7 @@ func (r *rotation) nextWave() wave {
 		w.settled = true
 	case len(in[away]) > 0:
 		w.message += fmt.Sprintf("; waiting for the node of %s to come online", in[away][0])
-		w.settled, w.release = true, good > 0 && !r.Released
+		w.settled, w.release = true, !r.Released && !slices.ContainsFunc(in[away], lacksProof)
 	case r.Begun && good == 0:
 		w.phase = hubv1.RestartHalted
 		w.message = "halted, because the restarted streams were stopped or moved before any had passed; set the value again with --restart"
@@ -261,5 +311,5 @@ func describeHalt(t *target, remaining, total int) string {
 		halted = fmt.Sprintf("halted with %d of %d not restarted", remaining, total)
 	}
 	return fmt.Sprintf("%s, because %s failed after its restart: %.1024s; "+
-		"if the value is wrong, set the right one with --restart; otherwise repair or stop that stream", halted, t, t.problem)
+		"if the value is wrong, set the right one with --restart; otherwise repair that stream", halted, t, t.problem)
 }
