@@ -356,3 +356,23 @@ func TestHoldEndsForLateNodeOfPassedRollout(t *testing.T) {
 		f.expect("2/2 2/2 2/2", "Delivered")
 	})
 }
+
+func TestRotationStaysHaltedAfterBriefStop(t *testing.T) {
+	withValueFleet(t, func(f *valueFleet) {
+		f.rollOut("r", "site")
+		f.do("set variable -l site A=bad --restart")
+		f.ok("stop", "stream", "a/r")
+		<-time.After(500 * time.Millisecond) // less than the interval at which the rotation looks
+		f.do("start stream a/r")
+		f.expect("bad/bad 1/1 1/1", "RestartHalted")
+	})
+}
+
+func TestNewlySelectedNodeGetsSecretAtOnce(t *testing.T) {
+	withValueFleet(t, func(f *valueFleet) {
+		f.file("secret.yaml", `{kind: Secret, metadata: {name: db}, spec: {selector: site=a, value: x}}`)
+		f.do("apply -f secret.yaml", "run stream a/s -f db.yaml")
+		f.do(`patch secret db -p {"spec":{"selector":"site","value":"bad","restarts":1}}`)
+		f.expect("1bad/1bad 1bad/ 1bad/")
+	})
+}

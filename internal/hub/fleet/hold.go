@@ -7,6 +7,8 @@ import (
 	"slices"
 	"strings"
 
+	"k8s.io/apimachinery/pkg/labels"
+
 	agentv1 "freehold.dev/freehold/api/agent"
 	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/hub"
@@ -49,8 +51,8 @@ func loadBlob[T any](r store.Reader, key string) (*T, error) {
 	return &out, nil
 }
 
-// putBlob stores a hold or a rotation. The catalog depends on both.
-func putBlob(tx store.Tx, key string, record any) error {
+// putAndInvalidate stores a hold or a rotation. The catalog depends on both.
+func putAndInvalidate(tx store.Tx, key string, record any) error {
 	data, err := json.Marshal(record)
 	if err == nil {
 		err = tx.PutBlob(key, data)
@@ -61,7 +63,7 @@ func putBlob(tx store.Tx, key string, record any) error {
 	return invalidateCatalog(tx)
 }
 
-func deleteBlob(tx store.Tx, key string) error {
+func deleteAndInvalidate(tx store.Tx, key string) error {
 	if err := tx.DeleteBlob(key); err != nil && !errors.Is(err, store.ErrNotFound) {
 		return fmt.Errorf("delete %s: %w", key, err)
 	}
@@ -83,7 +85,7 @@ func beginHold(kind hubv1.ValueKind, c *valueChange) error {
 	case h.Earlier != nil && c.Old.Status.Unverified:
 		h.Earlier.Status.Unverified = true
 	}
-	return putBlob(c.Tx.Tx, key, h)
+	return putAndInvalidate(c.Tx.Tx, key, h)
 }
 
 // reselectHold applies a change of only the selector or priority to the earlier value too.
@@ -97,10 +99,10 @@ func reselectHold(kind hubv1.ValueKind, c *valueChange) error {
 		return err
 	}
 	h.Earlier.Spec.Selector, h.Earlier.Spec.Priority = spec.Selector, spec.Priority
-	return putBlob(c.Tx.Tx, key, h)
+	return putAndInvalidate(c.Tx.Tx, key, h)
 }
 
-// loadHold completes the entry of stored.
+// loadHold sets e.onHold and e.earlier from the object's hold.
 func (e *entry) loadHold(r store.Reader, stored *storedValue) error {
 	h, err := loadBlob[hold](r, holdBlob(e.Kind, e.Object))
 	e.onHold = h != nil
@@ -138,8 +140,8 @@ type gate struct {
 	stream string
 	// restarts is [target.Restarts]. It is 0 if the stream was restarted directly, or its target has passed.
 	restarts int
-	// failed is [target.Failed]. A rollout continues as soon as that stream is gone, and must then use the
-	// earlier values.
+	// failed is [target.Failed]. A rollout continues as soon as that stream has left it, and must then use
+	// the earlier values.
 	failed string
 }
 
@@ -215,7 +217,8 @@ func (s *nodeState) awaitsWave(m match) bool {
 // isFirstSecret reports whether the node has no alternative to a secret. No stream can start without it, so
 // waiting would protect nothing. A variable may have a default.
 func (s *nodeState) isFirstSecret(m match) bool {
-	if m.Kind != hubv1.KindSecret || m.earlier != nil || s.held(m.ValueKey).Version != "" {
+	hasEarlier := m.earlier != nil && m.earlier.selector.Matches(labels.Set(s.node.Labels))
+	if m.Kind != hubv1.KindSecret || hasEarlier || s.held(m.ValueKey).Version != "" {
 		return false
 	}
 	return !slices.ContainsFunc(s.selection, func(other match) bool { return other.shadowedBy == m.entry })

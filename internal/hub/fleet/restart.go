@@ -61,7 +61,7 @@ type finder struct {
 	used map[usage]bool
 }
 
-// restarter also restarts them.
+// restarter restarts the users of a rotation's values.
 type restarter struct {
 	*finder
 	// tx is not audited, because each restart of a stream has an operation that names its principal.
@@ -151,7 +151,7 @@ func (r *restarter) absorb(other *rotation, earlier map[string]history) error {
 			return err
 		}
 	}
-	return deleteBlob(r.tx, other.key())
+	return deleteAndInvalidate(r.tx, other.key())
 }
 
 // findTargets adds the rollouts and other streams that the rotation lacks. Rollouts come first, because they judge their
@@ -339,7 +339,9 @@ func (r *restarter) restartRollout(t *target) error {
 			continue
 		}
 		claim.Restarts++
-		claim.Restarted = claim.Restarted && !claim.Passed // an earlier success must not count as this canary
+		// An earlier success must not count as this canary, and an interrupted restart must not halt this one.
+		interrupted := !runs(s) || !manages(rollout, s)
+		claim.Restarted = claim.Restarted && !claim.Passed && !interrupted
 		if err := r.values.Ledger.SetClaim(r.tx, *s, &claim); err != nil {
 			return fmt.Errorf("exempt stream %q: %w", s.Name, err)
 		}

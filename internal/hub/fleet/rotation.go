@@ -101,15 +101,15 @@ func (r *rotation) save(tx store.Tx) error {
 		}
 	}
 	if r.Status.Phase == hubv1.RestartCompleted {
-		return deleteBlob(tx, r.key())
+		return deleteAndInvalidate(tx, r.key())
 	}
-	return putBlob(tx, r.key(), r)
+	return putAndInvalidate(tx, r.key(), r)
 }
 
 // endHolds gives the values to all their nodes, and drops the earlier ones.
 func endHolds(tx store.Tx, values ...rotated) error {
 	for _, value := range values {
-		if err := deleteBlob(tx, holdBlob(value.Kind, value.Object)); err != nil {
+		if err := deleteAndInvalidate(tx, holdBlob(value.Kind, value.Object)); err != nil {
 			return err
 		}
 	}
@@ -138,14 +138,17 @@ func withdraw(tx store.Tx, value rotated) error {
 		return err
 	}
 	all, err := loadRotations(tx)
+	if err != nil {
+		return err
+	}
 	i := slices.IndexFunc(all, func(r *rotation) bool { return r.includes(value) })
 	if i < 0 {
-		return err
+		return nil
 	}
 	r := all[i]
 	status := r.Status
 	status.Phase, status.Message = hubv1.RestartCanceled, "the remaining restarts were canceled, because the value was changed"
-	if err := errors.Join(value.report(tx, status), deleteBlob(tx, r.key())); err != nil {
+	if err := errors.Join(value.report(tx, status), deleteAndInvalidate(tx, r.key())); err != nil {
 		return err
 	}
 	r.Values = slices.DeleteFunc(r.Values, value.sameObject)
@@ -297,7 +300,7 @@ func (v *Values) plan(reader store.Reader, r *rotation) (wave, error) {
 	for _, value := range r.Values {
 		switch e := c.find(value.Version); {
 		case e == nil:
-			return wave{phase: hubv1.RestartHalted, message: "a new value of " + value.Object + " " + isStaged}, nil
+			return wave{phase: hubv1.RestartHalted, message: "a new value of " + value.Object + " " + stagedHint}, nil
 		case e.unverified:
 			return wave{phase: hubv1.RestartHalted, message: e.Object + ": " + valueUnverified + seeDifferences}, nil
 		}

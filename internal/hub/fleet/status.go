@@ -17,7 +17,7 @@ import (
 // maxListed limits the lists in a status.
 const maxListed = 20
 
-const isStaged = "is staged; set it again with --restart"
+const stagedHint = "is staged; set it again with --restart"
 
 // Reasons of the Ready condition, in addition to the standard ones.
 const (
@@ -82,7 +82,7 @@ func describeWait(e *entry, held agentv1.ValueInfo) string {
 		has = fmt.Sprintf("keeps the version of %s from %s", held.Object, held.SetAt.Format(time.RFC3339))
 	}
 	if e.gates == nil {
-		return "the node " + has + ", because the new one " + isStaged
+		return "the node " + has + ", because the new one " + stagedHint
 	}
 	return "the node " + has + " until the restarts reach it or have passed"
 }

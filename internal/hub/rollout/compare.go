@@ -130,7 +130,7 @@ func (c *comparison) discards() bool {
 	return c.tooFew(c.after.Delivered+held, expected)
 }
 
-// maxWaitSeconds leaves a run that needs its whole warm-up as much time again to raise its average rate.
+// maxWaitSeconds returns how long to wait for messages: at least twice the configured warm-up.
 func maxWaitSeconds(a hubv1.RolloutAnalysis) int {
 	return max(cmp.Or(a.MaxWaitSeconds, defaultMaxWaitSeconds), 2*a.WarmUpSeconds)
 }

@@ -12,6 +12,7 @@ import (
 func (d *decision) restart() {
 	var due, begun []*member
 	var n [numStates]int
+	var interrupted *member
 	for _, m := range d.members {
 		switch c := m.step.Claim; {
 		case c == nil || m.state == pending:
@@ -19,6 +20,9 @@ func (d *decision) restart() {
 			if c.Restarted && m.state != offline && m.state != overridden {
 				begun = append(begun, m)
 				n[m.state]++
+			}
+			if m.state == overridden && !c.Passed && m.harmedByRestart() {
+				interrupted = m
 			}
 		case m.state == overridden || m.completed() || m.Stream.Spec.Job.Completed:
 			c.Restarts, c.Restarted, c.RestartUnproved = d.Spec.Restarts, false, false
@@ -46,6 +50,9 @@ func (d *decision) restart() {
 		case s.Halt == nil:
 			s.Halt = m.cause
 		}
+	}
+	if s.Halt == nil && interrupted != nil && len(due) > 0 {
+		s.Halt = interrupted.problem(hubv1.ReasonOverridden, "the stream was stopped or changed before its restart had passed")
 	}
 	limits := d.waveLimits(len(due) + len(begun))
 	wave := slices.IndexFunc(limits, func(limit int) bool { return done < limit })
