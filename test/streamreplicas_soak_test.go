@@ -5,6 +5,7 @@
 package test
 
 import (
+	"fmt"
 	"net/http"
 	"os"
 	"os/exec"
@@ -141,4 +142,23 @@ func TestStreamReplicaWaitsForNodeThatBackupLacks(t *testing.T) {
 	r.link.Filter(nil)
 	r.link.Cut()
 	r.untilRuns("a", "c", "a")
+}
+
+func TestStreamReplicaReturnsToOnlyCapableNode(t *testing.T) {
+	t.Parallel()
+	r := startReplicaPair(t, "process", stubbornWriter)
+	r.a.cli("", "label", "node", "a", "site=a")
+	r.a.cli("password", "set", "secret", "db", "-l", "site=a", "--wait")
+	r.server.change(t, "/api/v1/rollouts/orders", func(spec map[string]any) {
+		delete(spec, "configVersion")
+		spec["engine"] = "process"
+		spec["config"] = `{env: {PASSWORD: "${secret:db}"}, ` + fmt.Sprintf(stubbornWriter[1:], r.output)
+	})
+	r.a.cli("", "rollout", "status", "orders", "--timeout", "3m")
+	r.a.cli("", "drain", "node", "a")
+	r.untilRuns("a", "a", "a")
+
+	r.a.cli("", "label", "node", "b", "site=a")
+	r.a.cli("", "rollout", "retry", "orders")
+	r.untilRuns("a", "a", "a", "b")
 }

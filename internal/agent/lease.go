@@ -56,7 +56,7 @@ func (s *stream) reportLease(out *agentv1.StreamReport) {
 	out.Leased = s.saved.Target.Leased && (s.rec.LastRun == nil || s.runsLeased())
 	if s.wantsLease() && !s.lease.usable && !s.runsLeased() {
 		out.Conditions = append(slices.Clone(out.Conditions), hubv1.StreamCondition{
-			Type: hubv1.ConditionWaitingForLease, Message: cmp.Or(s.lease.refusal, "the server has not granted a lease yet"),
+			Type: hubv1.ConditionWaitingForLease, Message: cmp.Or(s.lease.refusal, "the server has yet to grant or renew the lease"),
 		})
 	}
 }

@@ -28,8 +28,9 @@ type Hosting struct {
 }
 
 // rankTargets returns the nodes that can take a replica of all the given versions, best first. It prefers
-// a node on which an earlier replica left a buffer, and then the one with the fewest replicas. Nodes that
-// lacked a value come last. rejected summarizes the other nodes.
+// a node on which an earlier replica left a buffer, and then the one with the fewest replicas. Next to last
+// come drained nodes to which it may return, and last those that could not start it.
+// rejected summarizes the other nodes.
 func rankTargets(nodes []*member, versions ...string) (targets []*member, rejected string) {
 	obstacles := map[string]int{}
 	for _, m := range nodes {
@@ -42,6 +43,7 @@ func rankTargets(nodes []*member, versions ...string) (targets []*member, reject
 	slices.SortFunc(targets, func(a, b *member) int {
 		return cmp.Or(
 			trueFirst(!a.couldNotStart(), !b.couldNotStart()),
+			trueFirst(!a.cordoned(), !b.cordoned()),
 			trueFirst(a.buffered(), b.buffered()),
 			cmp.Compare(a.Hosting.Load, b.Hosting.Load),
 			cmp.Compare(a.Name, b.Name),
@@ -57,7 +59,7 @@ func rankTargets(nodes []*member, versions ...string) (targets []*member, reject
 // obstacle returns why the node cannot take a replica, or "".
 func (n *Node) obstacle(versions []string) string {
 	switch {
-	case n.Spec.Drain || n.Spec.Unschedulable:
+	case n.cordoned() && !n.mayReturn():
 		return "cordoned"
 	case !n.online():
 		return "offline"
@@ -111,6 +113,13 @@ func (n *Node) backlog() (b hubv1.Backlog) {
 }
 
 func (n *Node) buffered() bool { return n.backlog().Buffer.Messages > 0 }
+
+func (n *Node) cordoned() bool { return n.Spec.Drain || n.Spec.Unschedulable }
+
+func (n *Node) mayReturn() bool {
+	r := n.Stream.Spec.Replica
+	return r != nil && r.MayReturn
+}
 
 func (n *Node) couldNotStart() bool {
 	r := n.Stream.Spec.Replica

@@ -130,10 +130,20 @@ func (d *decision) trackFormer(m *member) {
 	if m.online() && m.Stream.Status.Observed.HoldsMessages() {
 		d.after = reconcile.Sooner(d.after, agentv1.HeartbeatInterval)
 	}
+	r.MayReturn = r.MayReturn && !d.allReplicasWork()
+	retried := d.Spec.Retries > d.Status.Retries && d.status.Stable.Revision > 0
+	if retried || d.Spec.ConfigVersion != d.Status.Current.ConfigVersion {
+		r.CouldNotStart = false
+	}
 	sameAttempt := r.Loss == d.loss(r.Loss.At) && r.Loss.At.After(d.CreatedAt)
 	if sameAttempt && r.Loss.At.After(d.acceptedAt(hubv1.ReasonNodeLost)) {
 		d.placement.halt = m.problem(hubv1.ReasonNodeLost, "it went offline after its update, so its replica has moved")
 	}
+}
+
+func (d *decision) allReplicasWork() bool {
+	placed := d.placement.placed
+	return len(placed) >= *d.Spec.Replicas && !slices.ContainsFunc(placed, func(m *member) bool { return !m.working() })
 }
 
 func (d *decision) loss(at time.Time) hub.Loss {
@@ -284,10 +294,17 @@ func (d *decision) evict() {
 	keep := *d.Spec.Replicas - len(p.finished)
 	// Go backward, so that the replicas that are down get the targets first.
 	for i, m := range slices.Backward(ranked) {
-		if i >= keep || d.advanceMove(m) {
+		if i >= keep || d.withdrawn(m) || d.advanceMove(m) {
 			d.vacate(m)
 		}
 	}
+}
+
+// withdrawn reports whether the rollback of a first version has left the replica nothing to run. The next
+// attempt chooses its nodes anew.
+func (d *decision) withdrawn(m *member) bool {
+	rolledBack := d.status.Failure != nil && d.status.Phase == hubv1.RolloutRolledBack
+	return rolledBack && d.status.Stable.Revision == 0 && m.stopped()
 }
 
 // done reports whether the replica is a job that has completed the wanted version.
@@ -353,6 +370,10 @@ func (d *decision) advanceMove(m *member) bool {
 	case !lapsed && !d.reached(m.Hosting.LeasesRecoveredAt):
 		m.move = fmt.Sprintf("the server has just started; the replica moves in at most %s, once it can start elsewhere", lease.Expiry)
 		return false
+	case !lapsed && !d.cannotStart(m) && d.moveRisk(m) != "":
+		m.move = d.moveRisk(m)
+		d.after = reconcile.Sooner(d.after, placementRecheck)
+		return false
 	default:
 		p.targets = p.targets[1:]
 	}
@@ -364,6 +385,23 @@ func (d *decision) advanceMove(m *member) bool {
 	return d.reached(latest(began, d.Started).Add(failoverDelay)) && d.presenceSettled(m)
 }
 
+// moveRisk returns why a replica that can run where it is must not yet move to the best target, or "".
+func (d *decision) moveRisk(m *member) string {
+	switch target := d.placement.targets[0]; {
+	case d.status.Stable.Revision == 0 && m.working():
+		return "it moves once the first version has completed"
+	case target.cordoned():
+		return "waiting for a node to move to that is not cordoned"
+	case target.couldNotStart():
+		return fmt.Sprintf("no other node could start it; give one, such as %s, the secrets, variables and programs that it needs, "+
+			"then: freehold rollout retry %s", target.Name, d.Name)
+	}
+	return ""
+}
+
+// nodeFaults are the codes of start failures that another node may not have.
+var nodeFaults = []string{hubv1.CodeSecretMissing, hubv1.CodeVariableMissing, hubv1.CodeCommandNotFound, hubv1.CodeStartFailed}
+
 // cannotStart reports whether the node lacks something that the stable version needs, such as a secret,
 // a program or a kernel feature. Placement cannot foresee that.
 func (d *decision) cannotStart(m *member) bool {
@@ -372,13 +410,8 @@ func (d *decision) cannotStart(m *member) bool {
 	if !down || !m.desires(d.status.Stable.ConfigVersion) {
 		return false
 	}
-	switch o.Failure.Code {
-	case hubv1.CodeSecretMissing, hubv1.CodeVariableMissing, hubv1.CodeCommandNotFound:
-		return true
-	case hubv1.CodeStartFailed:
-		return o.Failure.Class == hubv1.ClassPermanent
-	}
-	return false
+	temporary := o.Failure.Code == hubv1.CodeStartFailed && o.Failure.Class != hubv1.ClassPermanent
+	return slices.Contains(nodeFaults, o.Failure.Code) && !temporary
 }
 
 // mayStartElsewhere reports whether a replica cannot start, and there is a node left to try.
@@ -407,6 +440,10 @@ func (d *decision) vacate(m *member) {
 	}
 	r.Vacated, r.Backlog = true, m.backlog()
 	r.CouldNotStart = d.cannotStart(m)
+	if d.withdrawn(m) && d.status.Failure.Node == m.Name {
+		r.CouldNotStart = slices.Contains(nodeFaults, d.status.Failure.Reason)
+	}
+	r.MayReturn = m.Spec.Drain && m.desiresRun() && !r.CouldNotStart
 	r.LeavingSince = time.Time{}
 	m.step.Claim, m.step.Verb = nil, ""
 	if m.desiresRun() {

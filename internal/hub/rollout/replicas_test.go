@@ -103,13 +103,36 @@ func TestOneReplica(t *testing.T) {
 			c.machines[1].startFailure = &hubv1.Failure{Class: hubv1.ClassTransient, Code: hubv1.CodeSecretMissing}
 			c.machines[2].startFailure = c.machines[1].startFailure
 			c.drain("a", true)
-			c.after(30, "")
-			if got := c.stream("c").Spec.Generation(); got != 1 {
-				c.t.Errorf("generation on c = %d, want one try", got)
-			}
-			c.drain("a", false)
-			c.after(10, "a1")
+			c.after(60, "a1")
+			c.wantStarts(2)
+			c.expect("r", hubv1.RolloutCompleted, "no other node could start it", "rollout retry r")
+			c.machines[2].startFailure = nil
+			c.edit("r", func(s *hubv1.RolloutSpec) { s.Retries++ })
+			c.after(20, "c1")
 			c.conditions("r", "Ready")
+			// The drain is complete, so node a is no longer an option.
+			c.machines[2].cut = true
+			c.after(90, "")
+		},
+		"first version on a node that cannot start it": func(c *cluster, a *machine) {
+			c.edit("r", replicas(0))
+			c.after(5, "")
+			c.deleteRollout()
+			a.startFailure = &hubv1.Failure{Class: hubv1.ClassPermanent, Code: hubv1.CodeCommandNotFound}
+			c.create("r", v2, noSoak, replicas(1))
+			c.after(150, "") // the machine acknowledges no commands, so the attempt must expire first
+			c.expect("r", hubv1.RolloutRolledBack, hubv1.CodeCommandNotFound)
+			c.edit("r", func(s *hubv1.RolloutSpec) { s.Retries++ })
+			c.after(20, "b2")
+			c.conditions("r", "Ready")
+		},
+		"drain during the first version": func(c *cluster, _ *machine) {
+			c.deleteRollout()
+			c.create("r", v2, slowUpdate, replicas(1))
+			c.after(5, "a2")
+			c.drain("a", true)
+			c.after(15, "a2")
+			c.after(40, "b2")
 		},
 		"short partition": func(c *cluster, a *machine) {
 			a.cut = true

@@ -115,7 +115,7 @@ func (d *decision) backlogRemedy(m *member) string {
 	case len(d.members) > 0:
 		step = "move a replica back: freehold drain node " + d.members[0].Name
 	}
-	if m.Spec.Drain || m.Spec.Unschedulable {
+	if m.cordoned() {
 		step = "uncordon the node and " + step
 	}
 	return fmt.Sprintf("to deliver them, %s; to discard them: freehold purge buffer %s", step, m.Stream.Name)
