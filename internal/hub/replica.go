@@ -29,7 +29,7 @@ type Replica struct {
 	Backlog hubv1.Backlog `json:"backlog,omitzero"`
 	// CouldNotStart means that the replica was vacated because its node lacked something that it needs.
 	CouldNotStart bool `json:"could_not_start,omitempty"`
-	// MayReturn means that the replica was drained from the node, and has yet to work elsewhere.
+	// MayReturn means that the replica was drained from the node, and has yet to start elsewhere.
 	MayReturn bool `json:"may_return,omitempty"`
 	// Loss is set if the replica was vacated because its node went offline after an update.
 	Loss Loss `json:"loss,omitzero"`

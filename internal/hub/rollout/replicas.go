@@ -86,6 +86,7 @@ func (d *decision) selectReplicas() {
 			free = append(free, m)
 		}
 	}
+	p.finished = d.finishedElsewhere()
 	for _, m := range p.former {
 		d.trackFormer(m)
 	}
@@ -93,7 +94,6 @@ func (d *decision) selectReplicas() {
 		d.after = reconcile.Sooner(d.after, placementRecheck) // their streams are not watched
 	}
 	p.targets, p.rejected = rankTargets(free, d.wanted().ConfigVersion)
-	p.finished = d.finishedElsewhere()
 	d.members = slices.Clone(p.placed)
 	if !d.startsOnStable() && d.mayPlace() {
 		d.members = append(d.members, d.takeTargets()...)
@@ -130,7 +130,8 @@ func (d *decision) trackFormer(m *member) {
 	if m.online() && m.Stream.Status.Observed.HoldsMessages() {
 		d.after = reconcile.Sooner(d.after, agentv1.HeartbeatInterval)
 	}
-	r.MayReturn = r.MayReturn && !d.allReplicasWork()
+	r.MayReturn = r.MayReturn && !d.allReplicasStarted()
+	// The retry of a first version goes on to the next node instead.
 	retried := d.Spec.Retries > d.Status.Retries && d.status.Stable.Revision > 0
 	if retried || d.Spec.ConfigVersion != d.Status.Current.ConfigVersion {
 		r.CouldNotStart = false
@@ -141,9 +142,13 @@ func (d *decision) trackFormer(m *member) {
 	}
 }
 
-func (d *decision) allReplicasWork() bool {
-	placed := d.placement.placed
-	return len(placed) >= *d.Spec.Replicas && !slices.ContainsFunc(placed, func(m *member) bool { return !m.working() })
+// allReplicasStarted reports whether every replica has a node that has shown that it can start the stream.
+func (d *decision) allReplicasStarted() bool {
+	p := &d.placement
+	unproved := func(m *member) bool {
+		return !m.upToDate() || m.Stream.Status.Observed.State == hubv1.StateStarting || d.cannotStart(m)
+	}
+	return len(p.placed)+len(p.finished) >= *d.Spec.Replicas && !slices.ContainsFunc(p.placed, unproved)
 }
 
 func (d *decision) loss(at time.Time) hub.Loss {
@@ -393,14 +398,20 @@ func (d *decision) moveRisk(m *member) string {
 	case target.cordoned():
 		return "waiting for a node to move to that is not cordoned"
 	case target.couldNotStart():
-		return fmt.Sprintf("no other node could start it; give one, such as %s, the secrets, variables and programs that it needs, "+
-			"then: freehold rollout retry %s", target.Name, d.Name)
+		remedy := "run: freehold rollout retry " + d.Name
+		if d.status.Failure != nil { // a retry would also repeat the failed update
+			remedy = "set the rollout's config version back to " + d.status.Stable.ConfigVersion
+		}
+		return fmt.Sprintf("no other node could start it; give one, such as %s, the secrets, variables and programs that it needs, then %s",
+			target.Name, remedy)
 	}
 	return ""
 }
 
-// nodeFaults are the codes of start failures that another node may not have.
-var nodeFaults = []string{hubv1.CodeSecretMissing, hubv1.CodeVariableMissing, hubv1.CodeCommandNotFound, hubv1.CodeStartFailed}
+// isNodeFault reports whether code is that of a start failure that another node may not have.
+func isNodeFault(code string) bool {
+	return slices.Contains([]string{hubv1.CodeSecretMissing, hubv1.CodeVariableMissing, hubv1.CodeCommandNotFound, hubv1.CodeStartFailed}, code)
+}
 
 // cannotStart reports whether the node lacks something that the stable version needs, such as a secret,
 // a program or a kernel feature. Placement cannot foresee that.
@@ -411,7 +422,7 @@ func (d *decision) cannotStart(m *member) bool {
 		return false
 	}
 	temporary := o.Failure.Code == hubv1.CodeStartFailed && o.Failure.Class != hubv1.ClassPermanent
-	return slices.Contains(nodeFaults, o.Failure.Code) && !temporary
+	return isNodeFault(o.Failure.Code) && !temporary
 }
 
 // mayStartElsewhere reports whether a replica cannot start, and there is a node left to try.
@@ -441,7 +452,7 @@ func (d *decision) vacate(m *member) {
 	r.Vacated, r.Backlog = true, m.backlog()
 	r.CouldNotStart = d.cannotStart(m)
 	if d.withdrawn(m) && d.status.Failure.Node == m.Name {
-		r.CouldNotStart = slices.Contains(nodeFaults, d.status.Failure.Reason)
+		r.CouldNotStart = isNodeFault(d.status.Failure.Reason)
 	}
 	r.MayReturn = m.Spec.Drain && m.desiresRun() && !r.CouldNotStart
 	r.LeavingSince = time.Time{}

@@ -126,6 +126,15 @@ func TestOneReplica(t *testing.T) {
 			c.after(20, "b2")
 			c.conditions("r", "Ready")
 		},
+		"drain lasts until the replica has started": func(c *cluster, _ *machine) {
+			c.machines[1].deaf = true
+			c.drain("a", true)
+			c.after(10, "")
+			c.expect("r", hubv1.RolloutCompleted, "node a: the replica returns here")
+			c.machines[1].deaf = false
+			c.after(10, "b1")
+			c.conditions("r", "Ready")
+		},
 		"drain during the first version": func(c *cluster, _ *machine) {
 			c.deleteRollout()
 			c.create("r", v2, slowUpdate, replicas(1))

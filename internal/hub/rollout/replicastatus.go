@@ -80,6 +80,8 @@ func (d *decision) describeFormer(m *member) hubv1.ReplicaPlacement {
 		p.Message = "it is offline and may still run the stream without a lease; bring it back, or delete it with --force"
 	case r.Unfenced || (!m.stopped() && !d.reached(d.askedAt(m).Add(lease.Expiry))):
 		p.Message = "waiting for the stream to stop"
+	case r.MayReturn && m.Spec.Drain:
+		p.Message = "the replica returns here unless it starts on another node"
 	case !r.Backlog.Empty():
 		p.State = hubv1.PlacementStopped
 		p.Message = fmt.Sprintf("%d buffered messages and %d dead letters remain on its disk; %s",
