@@ -138,7 +138,7 @@ func TestImportAndOperate(t *testing.T) {
 	patch := func(machine, text string) string {
 		return fmt.Sprintf(`{"metadata":{"name":"own"},"spec":{"targetMachine":%q,"patch":%q}}`, machine, text)
 	}
-	p.wantRefusal(t, http.StatusBadRequest, "POST", tenant+"/patches", patch("unknown", "debug: true"), "spec.targetMachine")
+	p.wantRefusal(t, http.StatusBadRequest, "POST", tenant+"/patches", patch("10.0.0.9", "debug: true"), "spec.targetMachine")
 	p.wantRefusal(t, http.StatusBadRequest, "POST", tenant+"/patches", patch(target, "cluster: {network: {dnsDomain: lan}}"), "dnsDomain cannot be changed")
 	if diffs, _ := p.want(http.StatusCreated, "POST", tenant+"/patches?dryRun=true", patch(target, "debug: true")).at("dryRun.machines").([]any); len(diffs) != 1 {
 		t.Errorf("a patch for one machine changes %v", diffs)

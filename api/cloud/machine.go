@@ -78,6 +78,7 @@ const (
 type Install struct {
 	Disk      string `json:"disk,omitempty" doc:"The install disk, unless it is that of the node group."`
 	Image     string `json:"image,omitempty" doc:"The installer image, unless it is that of the node group."`
+	Address   string `json:"address,omitempty" doc:"The static address in the management network that the machine's own patches install it with."`
 	Encrypted bool   `json:"encrypted,omitempty" doc:"Whether the tenant's spec.diskEncryption applies to the machine."`
 	Error     string `json:"error,omitempty" doc:"Why no install disk could be chosen."`
 }

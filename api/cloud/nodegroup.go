@@ -17,8 +17,8 @@ type NodeGroupSpec struct {
 	TalosVersion   string            `json:"talosVersion,omitempty" doc:"Overrides the tenant's Talos version."`
 	Schematic      string            `json:"schematic,omitempty" doc:"Overrides the tenant's Image Factory schematic."`
 	MaxUnavailable int               `json:"maxUnavailable,omitempty" minimum:"0" doc:"How many machines of the whole tenant may be out of service, for any reason, when a worker of this group is updated, restarted or removed. The lowest value among the groups of those workers applies. Defaults to 1. Control-plane machines are always updated one at a time."`
-	Machines       []MachineSettings `json:"machines,omitempty" doc:"The hostnames, static addresses and install disks of single machines. Only for the metal provider."`
-	ConfigPatches  []InlinePatch     `json:"configPatches,omitempty" doc:"Talos config patches for this group, applied after all others."`
+	Machines       []MachineSettings `json:"machines,omitempty" doc:"The hostnames, static addresses, install disks, Node labels and patches of single machines. Only for the metal provider."`
+	ConfigPatches  []InlinePatch     `json:"configPatches,omitempty" doc:"Talos config patches for this group, applied after those of the tenant and the role."`
 }
 
 // NodeGroupStatus is the observed state of a node group.

@@ -9,6 +9,9 @@ type MachineSettings struct {
 	Nameservers []string `json:"nameservers,omitempty" doc:"The IP addresses of DNS servers. Defaults to those from DHCP, or else to public ones."`
 	Link        string   `json:"link,omitempty" doc:"The link for address and the control-plane VIP, such as enp2s0 or bond0. Defaults to the one that is in their network, or else has the management address."`
 	InstallDisk string   `json:"installDisk,omitempty" doc:"Like the machine's spec.installDisk, which takes precedence."`
+
+	Labels        map[string]string `json:"labels,omitempty" doc:"Labels for the machine's Kubernetes Node."`
+	ConfigPatches []InlinePatch     `json:"configPatches,omitempty" doc:"Talos config patches for this machine, applied after those of its node group. At most 64 KiB in total. A machine's status never shows their text."`
 }
 
 // ResolvedSettings are the settings that a machine's configuration is generated with.

@@ -24,6 +24,15 @@ var Machines = store.Type[cloudv1.MachineSpec, cloudv1.MachineStatus]{Kind: stor
 	},
 }}
 
+// slotName returns "<node group>-<index>" for a machine with the given metadata, or "" if it has no slot.
+func slotName(labels, annotations map[string]string) string {
+	group, index := labels[cloudv1.LabelNodeGroup], annotations[cloudv1.AnnotationSlot]
+	if group == "" || index == "" {
+		return ""
+	}
+	return group + "-" + index
+}
+
 // HasHardware reports whether m is known to be the observed hardware.
 func HasHardware(m *Machine, observed cloudv1.Identity) bool {
 	id := m.Status.Hardware.Identity()

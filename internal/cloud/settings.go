@@ -3,6 +3,7 @@ package cloud
 import (
 	"cmp"
 	"fmt"
+	"maps"
 	"net/netip"
 	"regexp"
 	"slices"
@@ -35,17 +36,26 @@ func HostOf(m *Machine) string {
 }
 
 // ConfiguredHost returns the host at which m is reached once it is configured, or "" if it is invalid.
-func ConfiguredHost(m *Machine) string { return cmp.Or(StaticHost(SettingsOf(m).Entry), HostOf(m)) }
+func ConfiguredHost(m *Machine) string {
+	var patched string
+	if m.Status.Install != nil && m.Status.ConfigDigest == "" {
+		patched = m.Status.Install.Address
+	}
+	return cmp.Or(StaticHost(SettingsOf(m).Entry), patched, HostOf(m))
+}
+
+// hasID reports whether id is the name, the firmware UUID or a MAC address of m.
+func hasID(m *Machine, id string) bool {
+	equal := func(own string) bool { return strings.EqualFold(own, id) }
+	return equal(m.Name) || equal(m.Status.Hardware.UUID) || slices.ContainsFunc(m.Status.Hardware.MACAddresses, equal)
+}
 
 // matchers are the ways in which a machine can match an entry, strongest first. The first one keeps an
 // entry with the machine that already has it, so that swapped DHCP leases do not swap settings. The
 // last three are those of [MatchAddresses].
 var matchers = []func(m *Machine, match string) bool{
 	func(m *Machine, match string) bool { return SettingsOf(m).Entry.Match == match },
-	func(m *Machine, match string) bool {
-		equal := func(id string) bool { return strings.EqualFold(id, match) }
-		return equal(m.Name) || equal(m.Status.Hardware.UUID) || slices.ContainsFunc(m.Status.Hardware.MACAddresses, equal)
-	},
+	hasID,
 	wasListedAs,
 	HasAddress,
 	IsListedAs,
@@ -148,6 +158,23 @@ func ResolveSettings(t *Tenant, g *NodeGroup, machines []*Machine) map[string]Re
 			r.Settings = &next
 		}
 		out[m.Name] = r
+	}
+	return out
+}
+
+// WithResolvedSettings returns the machines of a tenant, in the same order, with the settings that they
+// should have. It modifies none of them.
+func WithResolvedSettings(t *Tenant, groups []*NodeGroup, machines []*Machine) []*Machine {
+	resolved := map[string]Resolution{}
+	for _, g := range groups {
+		maps.Copy(resolved, ResolveSettings(t, g, machines))
+	}
+	out := slices.Clone(machines)
+	for i, m := range machines {
+		if r, ok := resolved[m.Name]; ok {
+			out[i] = new(*m)
+			out[i].Status.Settings = r.Settings
+		}
 	}
 	return out
 }

@@ -2,6 +2,7 @@ package cloud
 
 import (
 	"fmt"
+	"regexp"
 	"slices"
 
 	"k8s.io/apimachinery/pkg/util/validation/field"
@@ -53,10 +54,23 @@ func (c ConfigPatchChange) validateFields(rules Rules) (errs field.ErrorList) {
 	case s.TargetMachine == "":
 	case s.TargetRole != "":
 		errs = append(errs, field.Forbidden(target, "cannot be combined with targetRole"))
-	case !slices.ContainsFunc(c.Machines, func(m *Machine) bool { return m.Name == s.TargetMachine }):
-		errs = append(errs, field.Invalid(target, resource.Truncate(s.TargetMachine), "must be the name of one of the tenant's machines"))
+	case !machineTarget.MatchString(s.TargetMachine):
+		errs = append(errs, field.Invalid(target, resource.Truncate(s.TargetMachine),
+			"must be a machine's name, ID, firmware UUID, MAC address, or hostname in spec.machines; "+
+				"to choose a machine by its IP address, use configPatches in the node group's spec.machines"))
 	}
 	return append(errs, validatePatch(s.Patch, rules, at.Child("patch"))...)
+}
+
+// machineTarget matches names, UUIDs and MAC addresses.
+var machineTarget = regexp.MustCompile(`^([[:alnum:]][[:alnum:]-]{0,79}|[[:xdigit:]]{2}(:[[:xdigit:]]{2}){5})$`)
+
+// Warnings returns warnings about a valid patch.
+func (c ConfigPatchChange) Warnings() []string {
+	if len(c.Machines) == 0 || !Unmatched(c.New, c.Machines) {
+		return nil
+	}
+	return []string{fmt.Sprintf("spec.targetMachine %q matches none of the tenant's machines yet", c.New.Spec.TargetMachine)}
 }
 
 // ValidateObserved validates the addition of patches that reproduce what the machines already run, so
@@ -86,16 +100,7 @@ func (c ConfigPatchChange) checkSettings(rules Rules) error {
 		}
 		return configSources{c.Tenant, c.Groups, append(slices.Clone(c.Others), p)}
 	}
-	before, after := with(c.Old), with(c.New)
-	for _, m := range c.Machines {
-		if slices.Equal(MachinePatches(before.patches, m), MachinePatches(after.patches, m)) {
-			continue
-		}
-		if err := checkMachinePatchChange(rules, before, after, m, c.Machines); err != nil {
-			return err
-		}
-	}
-	return checkSettings(rules, before, after, c.Machines)
+	return checkSettings(rules, with(c.Old), with(c.New), c.Machines)
 }
 
 // CheckDeletion returns [ErrRefused] if other patches or machines depend on the patch. If the
@@ -121,6 +126,12 @@ func (c ConfigPatchChange) checkConfigs(rules Rules) error {
 	objects := slices.Clone(c.Others)
 	if c.New != nil {
 		objects = append(objects, c.New)
+	}
+	sources := configSources{c.Tenant, c.Groups, objects}
+	if c.New != nil && Unmatched(c.New, sources.patchedMachines(c.Machines)) {
+		if err := sources.checkFutureTarget(rules, c.New.Spec.TargetMachine); err != nil {
+			return err
+		}
 	}
 	return c.checkRoles(rules, objects, c.affects)
 }

@@ -1,69 +1,166 @@
 package cloud
 
 import (
+	"cmp"
 	"fmt"
 	"maps"
 	"net/netip"
 	"slices"
+	"strings"
+	"sync"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 )
 
 // machineCheck returns the inputs of m's machine configuration: those of its node group, plus the
-// patches that target m. patched reports whether there are any such patches.
-func (s configSources) machineCheck(m *Machine) (check ConfigCheck, patched bool) {
+// patches that target m.
+func (s configSources) machineCheck(m *Machine) ConfigCheck {
 	// Fall back to an empty group of m's role if its node group does not exist.
 	g := roleGroup(cloudv1.Role(m.Labels[cloudv1.LabelRole]))
 	groupName := SubName(s.tenant.Name, m.Labels[cloudv1.LabelNodeGroup])
 	if i := slices.IndexFunc(s.groups, func(g *NodeGroup) bool { return g.Name == groupName }); i >= 0 {
 		g = s.groups[i]
 	}
-	check = s.check(g)
-	own := MachinePatches(s.patches, m)
-	check.Patches = append(check.Patches, own...)
-	return check, len(own) > 0
+	check := s.check(g)
+	check.Patches = append(check.Patches, MachinePatches(s.patches, m)...)
+	return check
+}
+
+// resolve returns the machines with the settings, and hence the patches, that s gives them.
+func (s configSources) resolve(machines []*Machine) []*Machine {
+	return WithResolvedSettings(s.tenant, s.groups, machines)
+}
+
+// standIn returns a machine that represents whichever one will get the entry e of g.
+func standIn(g *NodeGroup, e cloudv1.MachineSettings) *Machine {
+	_, group := SplitName(g.Name)
+	m := &Machine{}
+	m.Name = e.Match
+	m.Labels = map[string]string{cloudv1.LabelNodeGroup: group, cloudv1.LabelRole: string(GroupRole(g))}
+	m.Status.Settings = &cloudv1.ResolvedSettings{Entry: e}
+	return m
+}
+
+// patchedMachines returns the machines that have patches of their own, with stand-ins for those that
+// spec.machines still expects.
+func (s configSources) patchedMachines(machines []*Machine) []*Machine {
+	all := s.resolve(machines)
+	for _, g := range s.groups {
+		for _, e := range g.Spec.Machines {
+			if !g.Deleting() && !slices.ContainsFunc(all, func(m *Machine) bool { return SettingsOf(m).Entry.Match == e.Match }) {
+				all = append(all, standIn(g, e))
+			}
+		}
+	}
+	return slices.DeleteFunc(all, func(m *Machine) bool { return m.Deleting() || !HasOwnPatch(s.patches, m) })
 }
 
 // checkMachineConfigs validates the configurations of the machines that have patches of their own.
 func (s configSources) checkMachineConfigs(rules Rules, machines []*Machine) error {
-	if !slices.ContainsFunc(s.patches, func(p *ConfigPatch) bool { return p.Spec.TargetMachine != "" }) {
-		return nil
-	}
-	for _, m := range machines {
-		check, patched := s.machineCheck(m)
-		if !patched || m.Deleting() {
-			continue
-		}
+	for _, m := range s.patchedMachines(machines) {
+		check := s.machineCheck(m)
 		if err := rules.Talos.CheckConfig(check); err != nil {
 			return fmt.Errorf("invalid configuration for machine %s, which has patches of its own: %s", m.Name, truncateError(err))
 		}
-		if name := s.patchedSetting(rules, check, m, machines); name != "" {
-			return fmt.Errorf("machine %s gets its %s from both a patch of its own and the node group's spec.machines or the tenant's VIP", m.Name, name)
+		if err := rules.Talos.Settings(check).CheckOverlap(SettingsOf(m)); err != nil {
+			return fmt.Errorf("machine %s: %w", m.Name, err)
 		}
 	}
 	return nil
 }
 
-// checkMachinePatchChange is like checkSettings for a change to the patches that target m.
-func checkMachinePatchChange(rules Rules, before, after configSources, m *Machine, machines []*Machine) error {
-	settings := func(s configSources, m *Machine) ConfigSettings {
-		check, _ := s.machineCheck(m)
-		return rules.Talos.Settings(check)
+// checkFutureTarget validates the patches for a machine that has not joined yet. Its node group is
+// unknown, so they must suit any one. The controller checks them again before it installs the machine.
+func (s configSources) checkFutureTarget(rules Rules, target string) (err error) {
+	for _, g := range slices.Concat([]*NodeGroup{roleGroup(cloudv1.RoleControlPlane), roleGroup(cloudv1.RoleWorker)}, s.groups) {
+		check := s.machineCheck(standIn(g, cloudv1.MachineSettings{Match: target}))
+		problem := cmp.Or(rules.Talos.CheckConfig(check), rules.Talos.Settings(check).CheckShared(rules.Talos.Settings(s.check(g))))
+		if problem == nil {
+			return nil
+		}
+		err = cmp.Or(err, problem)
 	}
-	old, next := settings(before, m), settings(after, m)
-	for _, name := range slices.Sorted(maps.Keys(next.Fixed)) {
-		if old.Fixed != nil && old.Fixed[name] != next.Fixed[name] {
+	return fmt.Errorf("invalid configuration for machine %s: %s", target, truncateError(err))
+}
+
+// checkMachinePatchChanges is like checkSettings for changes to the patches of single machines.
+func checkMachinePatchChanges(rules Rules, before, after configSources, machines []*Machine) error {
+	previous, current := before.resolve(machines), after.resolve(machines)
+	settings := sync.OnceValue(func() (list []ConfigSettings) {
+		for _, m := range current {
+			list = append(list, rules.Talos.Settings(after.machineCheck(m)))
+		}
+		return list
+	})
+	for i, m := range current {
+		if slices.Equal(MachinePatches(before.patches, previous[i]), MachinePatches(after.patches, m)) {
+			continue
+		}
+		old, next := rules.Talos.Settings(before.machineCheck(previous[i])), settings()[i]
+		if name := next.differingSetting(old); name != "" {
 			return fmt.Errorf("%s cannot be changed while the tenant has machines", name)
 		}
-	}
-	for _, a := range slices.SortedFunc(maps.Keys(next.Addresses), netip.Addr.Compare) {
-		if old.Addresses[a] != "" {
-			continue // m had this address before the change
-		}
-		for _, other := range machines {
-			if other.Name != m.Name && settings(after, other).Addresses[a] != "" {
-				return fmt.Errorf("%s gives the address %s to more than one machine", next.Addresses[a], a)
+		for _, a := range slices.SortedFunc(maps.Keys(next.Addresses), netip.Addr.Compare) {
+			if old.Addresses[a] != "" {
+				continue // m had this address before the change
 			}
+			for j, other := range current {
+				taken := settings()[j].Addresses[a] != "" || usesAddress(other, a.String())
+				if j != i && taken {
+					return fmt.Errorf("%s gives the address %s to more than one machine", next.Addresses[a], a)
+				}
+			}
+		}
+	}
+	return nil
+}
+
+// differingSetting returns the first fixed setting that has another value in other, or "".
+func (c ConfigSettings) differingSetting(other ConfigSettings) string {
+	for _, name := range slices.Sorted(maps.Keys(c.Fixed)) {
+		if other.Fixed != nil && other.Fixed[name] != c.Fixed[name] {
+			return name
+		}
+	}
+	return ""
+}
+
+// CheckShared returns an error if a machine's settings override one that its whole node group must share.
+func (c ConfigSettings) CheckShared(group ConfigSettings) error {
+	if name := c.differingSetting(group); name != "" {
+		return fmt.Errorf("%s cannot be set for a single machine", name)
+	}
+	return nil
+}
+
+// CheckOverlap returns an error if patches set something that a machine's own settings set as well.
+func (c ConfigSettings) CheckOverlap(own cloudv1.ResolvedSettings) error {
+	address, _ := netip.ParseAddr(StaticHost(own.Entry))
+	vip, _ := netip.ParseAddr(own.VIP)
+	var name string
+	switch {
+	case own.Entry.Hostname != "" && c.Hostname != "":
+		name = "hostname"
+	case len(own.Entry.Nameservers) > 0 && len(c.Nameservers) > 0:
+		name = "nameservers"
+	case c.Addresses[address] != "" || slices.Contains(c.VIPs, vip):
+		name = "address"
+	default:
+		return nil
+	}
+	return fmt.Errorf("it gets its %s from both a patch and the node group's spec.machines or the tenant's VIP", name)
+}
+
+// CheckDistinct returns an error if c has a hostname or an address that another machine uses, or is
+// about to get with the settings planned.
+func (c ConfigSettings) CheckDistinct(other *Machine, planned ConfigSettings) error {
+	hostname, _, _ := strings.Cut(c.Hostname, ".")
+	if hostname != "" && (c.Hostname == planned.Hostname || usesHostname(other, hostname)) {
+		return fmt.Errorf("machine %s also has the hostname %s", other.Name, hostname)
+	}
+	for _, a := range slices.SortedFunc(maps.Keys(c.Addresses), netip.Addr.Compare) {
+		if planned.Addresses[a] != "" || usesAddress(other, a.String()) {
+			return fmt.Errorf("machine %s also has the address %s", other.Name, a)
 		}
 	}
 	return nil

@@ -1,8 +1,10 @@
 package cloud
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
+	"maps"
 	"net"
 	"net/netip"
 	"regexp"
@@ -22,9 +24,19 @@ const (
 	// MaxMachineSettings limits spec.machines, whose entries are compared with every machine.
 	MaxMachineSettings = 250
 	maxNameservers     = 6
+	maxNodeLabels      = 64
+	// maxEntryPatchBytes is low because the machine's status holds a copy of its entry.
+	maxEntryPatchBytes = 64 << 10
 )
 
 var linkName = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9._-]{0,14}$`)
+
+// Talos labels a worker's Node with the kubelet's credentials. Of the reserved labels, the NodeRestriction
+// admission plugin allows those only a few, and one refusal blocks all of Talos's updates to the Node.
+var (
+	reservedLabel = regexp.MustCompile(`(^|\.)(kubernetes|k8s)\.io/`)
+	kubeletLabel  = regexp.MustCompile(`(^|\.)(kubelet|node)\.kubernetes\.io/|^(topology|failure-domain\.beta)\.kubernetes\.io/(region|zone)$`)
+)
 
 // parseHost parses an IP address that a machine can have. It requires the canonical form, so that
 // addresses can be compared as text.
@@ -101,7 +113,7 @@ func validateEntry(e cloudv1.MachineSettings, at *field.Path) (errs field.ErrorL
 }
 
 // validateEntries checks spec.machines by itself.
-func (c NodeGroupChange) validateEntries(at *field.Path) (errs field.ErrorList) {
+func (c NodeGroupChange) validateEntries(rules Rules, at *field.Path) (errs field.ErrorList) {
 	entries := c.New.Spec.Machines
 	switch {
 	case len(entries) > MaxMachineSettings:
@@ -111,6 +123,7 @@ func (c NodeGroupChange) validateEntries(at *field.Path) (errs field.ErrorList) 
 	}
 	for i, e := range entries {
 		errs = append(errs, validateEntry(e, at.Index(i))...)
+		errs = append(errs, validateEntryPatches(rules, e, GroupRole(c.New), at.Index(i))...)
 		if user := c.InUse[StaticHost(e)]; user != "" {
 			errs = append(errs, field.Invalid(at.Index(i).Child("address"), e.Address, "is in use by "+user))
 		}
@@ -262,24 +275,50 @@ func (s configSources) checkMachineSettings(rules Rules) error {
 	return fmt.Errorf("conflicts with node group %q: %w", name, errs[0])
 }
 
-// patchedSetting names a setting of m that the patches in check set as well, or returns "".
-func (s configSources) patchedSetting(rules Rules, check ConfigCheck, m *Machine, machines []*Machine) string {
-	for _, g := range s.groups {
-		own := ResolveSettings(s.tenant, g, machines)[m.Name].Settings
-		if own == nil {
-			continue
-		}
-		patched := rules.Talos.Settings(check)
-		address, _ := netip.ParseAddr(StaticHost(own.Entry))
-		vip, _ := netip.ParseAddr(own.VIP)
-		switch {
-		case own.Entry.Hostname != "" && patched.Hostname != "":
-			return "hostname"
-		case len(own.Entry.Nameservers) > 0 && len(patched.Nameservers) > 0:
-			return "nameservers"
-		case patched.Addresses[address] != "" || slices.Contains(patched.VIPs, vip):
-			return "address"
+// validateEntryPatches checks the labels of an entry, and the size and syntax of its patches.
+func validateEntryPatches(rules Rules, e cloudv1.MachineSettings, role cloudv1.Role, at *field.Path) (errs field.ErrorList) {
+	if len(e.Labels) > maxNodeLabels {
+		return field.ErrorList{field.TooMany(at.Child("labels"), len(e.Labels), maxNodeLabels)}
+	}
+	for _, key := range slices.Sorted(maps.Keys(e.Labels)) {
+		path := at.Child("labels").Key(resource.Truncate(key))
+		if problems := append(validation.IsQualifiedName(key), validation.IsValidLabelValue(e.Labels[key])...); len(problems) > 0 {
+			errs = append(errs, field.Invalid(path, field.OmitValueType{}, problems[0]))
+		} else if role == cloudv1.RoleWorker && reservedLabel.MatchString(key) && !kubeletLabel.MatchString(key) {
+			errs = append(errs, field.Forbidden(path, "Kubernetes does not let a worker give itself this label; use another prefix, or set it with kubectl"))
 		}
 	}
-	return ""
+	if len(strings.Join(patchTexts(e.ConfigPatches), "")) > maxEntryPatchBytes {
+		return append(errs, field.TooLong(at.Child("configPatches"), "", maxEntryPatchBytes))
+	}
+	return append(errs, validatePatches(e.ConfigPatches, rules, at.Child("configPatches"))...)
+}
+
+// validateEntryConfigs validates the configuration of each entry of g that has patches.
+func (s configSources) validateEntryConfigs(rules Rules, g *NodeGroup, at *field.Path) field.ErrorList {
+	patched := make([]ConfigSettings, len(g.Spec.Machines))
+	for i, e := range g.Spec.Machines {
+		if len(e.ConfigPatches) == 0 {
+			continue
+		}
+		path := at.Index(i).Child("configPatches")
+		check := s.check(g)
+		shared := rules.Talos.Settings(check)
+		check.Patches = append(check.Patches, labelPatches(e)...)
+		if errs := validateConfig(rules, check, e.ConfigPatches, path); len(errs) > 0 {
+			return errs
+		}
+		check.Patches = slices.Concat(check.Patches, patchTexts(e.ConfigPatches))
+		patched[i] = rules.Talos.Settings(check)
+		err := cmp.Or(patched[i].CheckShared(shared), patched[i].CheckOverlap(cloudv1.ResolvedSettings{Entry: e}))
+		for j, other := range g.Spec.Machines {
+			if j != i && err == nil {
+				err = patched[i].CheckDistinct(standIn(g, other), patched[j])
+			}
+		}
+		if err != nil {
+			return field.ErrorList{field.Forbidden(path, err.Error())}
+		}
+	}
+	return nil
 }

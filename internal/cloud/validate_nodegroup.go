@@ -62,7 +62,7 @@ func (c NodeGroupChange) Validate(rules Rules) field.ErrorList {
 	errs = append(errs, c.validateProvider(rules, at)...)
 	errs = append(errs, c.validateTalosVersion(rules, at.Child("talosVersion"))...)
 	errs = append(errs, validateSchematic(s.Schematic, at.Child("schematic"))...)
-	errs = append(errs, c.validateEntries(at.Child("machines"))...)
+	errs = append(errs, c.validateEntries(rules, at.Child("machines"))...)
 	errs = append(errs, validateMaxUnavailable(c.New, at.Child("maxUnavailable"))...)
 	errs = append(errs, validatePatches(s.ConfigPatches, rules, at.Child("configPatches"))...)
 	if len(errs) == 0 {
@@ -82,7 +82,10 @@ func (c NodeGroupChange) Validate(rules Rules) field.ErrorList {
 		before.groups = append(slices.Clone(c.Others), c.Old)
 	}
 	after := configSources{c.Tenant, append(slices.Clone(c.Others), c.New), c.Patches}
-	if err := after.checkMachineConfigs(rules, c.Machines); err != nil {
+	if errs := after.validateEntryConfigs(rules, c.New, at.Child("machines")); len(errs) > 0 {
+		return errs
+	}
+	if err := after.checkMachineConfigs(rules, c.TenantMachines); err != nil {
 		return field.ErrorList{field.Invalid(at.Child("configPatches"), field.OmitValueType{}, err.Error())}
 	}
 	if g, errs := after.settingsConflict(rules); g == c.New {
@@ -95,6 +98,9 @@ func (c NodeGroupChange) Validate(rules Rules) field.ErrorList {
 		return errs
 	}
 	if err := checkSettings(rules, before, after, c.TenantMachines); err != nil {
+		if c.Old != nil && slices.Equal(s.ConfigPatches, c.Old.Spec.ConfigPatches) && !resource.EqualJSON(s.Machines, c.Old.Spec.Machines) {
+			return field.ErrorList{field.Forbidden(at.Child("machines"), err.Error())}
+		}
 		return field.ErrorList{field.Forbidden(at.Child("configPatches"), err.Error())}
 	}
 	return nil

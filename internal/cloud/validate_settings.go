@@ -36,6 +36,9 @@ func roleGroup(role cloudv1.Role) *NodeGroup {
 // tenant has machines, alters a fixed setting. It compares generated configurations, so it does not matter
 // which patch does it, or how. Problems that exist before the change are tolerated.
 func checkSettings(rules Rules, before, after configSources, machines []*Machine) error {
+	if err := checkMachinePatchChanges(rules, before, after, machines); err != nil {
+		return err
+	}
 	if len(machines) > 0 {
 		futureGroups := []*NodeGroup{roleGroup(cloudv1.RoleControlPlane), roleGroup(cloudv1.RoleWorker)}
 		for _, g := range slices.Concat(after.groups, futureGroups) {
@@ -73,26 +76,22 @@ func checkHostnames(rules Rules, before, after configSources, machines []*Machin
 	if after.tenant.Spec.Paused {
 		return nil
 	}
-	for _, g := range after.groups {
-		resolved := ResolveSettings(after.tenant, g, machines)
-		for _, m := range activeMembers(g, machines) {
-			from, _ := before.machineCheck(m)
-			to, _ := after.machineCheck(m)
-			if !configured(m) || slices.Equal(from.Patches, to.Patches) {
-				continue
-			}
-			oldName, _, _ := strings.Cut(rules.Talos.Settings(from).Hostname, ".")
-			newName, _, _ := strings.Cut(rules.Talos.Settings(to).Hostname, ".")
-			if own := resolved[m.Name].Settings; own != nil {
-				newName = cmp.Or(newName, own.Entry.Hostname)
-			}
-			running := m.Status.Network.Hostname
-			dropsName := newName == "" && strings.EqualFold(oldName, running)
-			setsOtherName := newName != "" && newName != oldName && !strings.EqualFold(newName, running)
-			if running != "" && (dropsName || setsOtherName) {
-				return fmt.Errorf("the hostname of machine %s cannot be changed from %s, because its Node and local volumes would be orphaned; "+
-					"remove the machine first, or pause the tenant to move the hostname to another object", m.Name, running)
-			}
+	previous := before.resolve(machines)
+	for i, m := range after.resolve(machines) {
+		from, to := before.machineCheck(previous[i]), after.machineCheck(m)
+		leaving := m.Deleting() || m.Status.Stage == cloudv1.StageRemoving
+		if leaving || !configured(m) || slices.Equal(from.Patches, to.Patches) {
+			continue
+		}
+		oldName, _, _ := strings.Cut(rules.Talos.Settings(from).Hostname, ".")
+		newName, _, _ := strings.Cut(rules.Talos.Settings(to).Hostname, ".")
+		newName = cmp.Or(newName, SettingsOf(m).Entry.Hostname)
+		running := m.Status.Network.Hostname
+		dropsName := newName == "" && strings.EqualFold(oldName, running)
+		setsOtherName := newName != "" && newName != oldName && !strings.EqualFold(newName, running)
+		if running != "" && (dropsName || setsOtherName) {
+			return fmt.Errorf("the hostname of machine %s cannot be changed from %s, because its Node and local volumes would be orphaned; "+
+				"remove the machine first, or pause the tenant to move the hostname to another object", m.Name, running)
 		}
 	}
 	return nil

@@ -113,11 +113,8 @@ func (s configSources) kubernetesTags(rules Rules, machines []*Machine) map[stri
 			tags["node group "+name] = rules.Talos.Settings(check).KubernetesTags
 		}
 	}
-	for _, m := range machines {
-		if !m.Deleting() && HasOwnPatch(s.patches, m) {
-			check, _ := s.machineCheck(m)
-			tags["machine "+m.Name] = rules.Talos.Settings(check).KubernetesTags
-		}
+	for _, m := range s.patchedMachines(machines) {
+		tags["machine "+m.Name] = rules.Talos.Settings(s.machineCheck(m)).KubernetesTags
 	}
 	return tags
 }

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+	"slices"
 
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/cloud"
@@ -86,8 +87,12 @@ func cascadeToPatches(r store.Reader, lost resource.Losses) (list []meta.Consequ
 	if err != nil {
 		return nil, err
 	}
+	members, _, err := cloud.Machines.List(r, store.Query{Index: "tenant", Value: tenant})
+	if err != nil {
+		return nil, fmt.Errorf("list the machines of tenant %s: %w", tenant, err)
+	}
 	for _, p := range patches {
-		if leaving[p.Spec.TargetMachine] {
+		if slices.ContainsFunc(members, func(m *cloud.Machine) bool { return leaving[m.Name] && cloud.TargetsHardware(p, m) }) {
 			_, name := cloud.SplitName(p.Name)
 			list = append(list, meta.Consequence{
 				Effect: meta.EffectDelete, Kind: "ConfigPatch", Parent: tenant, Name: name, Message: "it targets machine " + p.Spec.TargetMachine,

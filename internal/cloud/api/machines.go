@@ -90,6 +90,11 @@ func Machines(rules cloud.Rules, planner Planner) *resource.Definition[cloudv1.M
 // a machine without one still runs pods and etcd, so the controllers must not consider it safe to stop.
 func deriveMachine(m *cloudv1.Machine) {
 	m.Spec.Connected = m.Status.Connected
+	if m.Status.Settings != nil {
+		settings := *m.Status.Settings
+		settings.Entry.ConfigPatches = redactPatches(settings.Entry.ConfigPatches)
+		m.Status.Settings = &settings
+	}
 	if m.Status.Ready && m.Status.APIServerError != "" {
 		m.Status.Ready = false
 		m.Status.LastError = cmp.Or(m.Status.LastError, "API server: "+m.Status.APIServerError)

@@ -50,7 +50,7 @@ func NodeGroups(rules cloud.Rules, planner Planner) resource.Kind {
 		AfterWrite:   previewer{planner}.afterNodeGroupWrite,
 		Snapshot:     snapshotTenant,
 		Consequences: previewer{planner}.nodeGroup,
-		Redact:       func(s *cloudv1.NodeGroupSpec) { s.ConfigPatches = redactPatches(s.ConfigPatches) },
+		Redact:       redactNodeGroup,
 		KeepStatus: func(s *cloudv1.NodeGroupStatus, old cloudv1.NodeGroupStatus) {
 			s.ConfigContract = old.ConfigContract
 			s.Leaving = old.Leaving
@@ -61,6 +61,25 @@ func NodeGroups(rules cloud.Rules, planner Planner) resource.Kind {
 			}
 		},
 	}
+}
+
+func redactNodeGroup(s *cloudv1.NodeGroupSpec) {
+	s.ConfigPatches = redactPatches(s.ConfigPatches)
+	s.Machines = slices.Clone(s.Machines)
+	for i, e := range s.Machines {
+		s.Machines[i].ConfigPatches = redactPatches(e.ConfigPatches)
+	}
+}
+
+// restoreEntries applies restorePatches to each entry and the old one with the same match.
+func restoreEntries(entries, old []cloudv1.MachineSettings) []cloudv1.MachineSettings {
+	entries = slices.Clone(entries)
+	for _, o := range old {
+		if i := slices.IndexFunc(entries, func(e cloudv1.MachineSettings) bool { return e.Match == o.Match }); i >= 0 {
+			entries[i].ConfigPatches = restorePatches(entries[i].ConfigPatches, o.ConfigPatches)
+		}
+	}
+	return entries
 }
 
 func generateNodeGroupName(c *nodeGroupChange) (string, error) {
@@ -77,6 +96,7 @@ func defaultNodeGroup(_ context.Context, c *nodeGroupChange) error {
 		c.New.Status.Phase = cloudv1.PhaseForming
 	} else {
 		c.New.Spec.ConfigPatches = restorePatches(c.New.Spec.ConfigPatches, c.Old.Spec.ConfigPatches)
+		c.New.Spec.Machines = restoreEntries(c.New.Spec.Machines, c.Old.Spec.Machines)
 	}
 	tenant, err := cloud.Tenants.Get(c.Tx, c.Parent)
 	if err != nil {
@@ -95,9 +115,9 @@ func (v validator) nodeGroup(c *nodeGroupChange) (field.ErrorList, error) {
 	if err != nil {
 		return nil, err
 	}
-	growth := patchBytes(c.New.Spec.ConfigPatches)
+	growth := groupPatchBytes(c.New)
 	if c.Old != nil {
-		growth -= patchBytes(c.Old.Spec.ConfigPatches)
+		growth -= groupPatchBytes(c.Old)
 	} else if len(t.groups) >= maxNodeGroups {
 		return nil, rest.Conflict("tenant %q has reached the limit of %d node groups", c.Parent, maxNodeGroups)
 	}

@@ -12,6 +12,7 @@ import (
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/rest"
+	"freehold.dev/freehold/internal/kernel/summary"
 )
 
 // maxConfigPatches limits the number of patches. It applies separately to a tenant's shared patches
@@ -33,9 +34,11 @@ func ConfigPatches(rules cloud.Rules, planner Planner) resource.Kind {
 			PathParam:   "patch",
 			Verbs:       []meta.Verb{meta.VerbList, meta.VerbGet, meta.VerbWatch, meta.VerbCreate, meta.VerbUpdate, meta.VerbPatch, meta.VerbDelete},
 			RevealRole:  rest.Edit,
+			Health:      summary.Rules{"NoMatchingMachine": meta.HealthWarning},
 			Columns: []meta.Column{
 				{Name: "ROLE", JSONPath: "{.spec.targetRole}", Default: "<all>"},
-				{Name: "MACHINE", JSONPath: "{.spec.targetMachine}", Wide: true},
+				{Name: "MACHINE", JSONPath: "{.spec.targetMachine}", Default: "<all>"},
+				{Name: "STATUS", JSONPath: `{.status.conditions[?(@.type=="Ready")].reason}`},
 				{Name: "SIZE", JSONPath: "{.spec.patch}", Format: meta.FormatLength},
 			},
 			OperationIDs: strings.NewReplacer("-patch", "-config-patch"),
@@ -96,6 +99,8 @@ func (v validator) patch(c *patchChange) (field.ErrorList, error) {
 	switch {
 	case nameTaken:
 		return nil, rest.Conflict("patch %q already exists", c.Name)
+	case c.Old == nil && len(change.Others) >= maxConfigPatches*(len(t.machines)+1)+cloud.MaxCount:
+		return nil, rest.Conflict("tenant %q has too many config patches for machines that it does not have", c.Parent)
 	case sameTarget >= maxConfigPatches:
 		return nil, rest.Conflict("tenant %q has reached the limit of %d config patches; merge some of them", c.Parent, maxConfigPatches)
 	}
@@ -106,6 +111,7 @@ func (v validator) patch(c *patchChange) (field.ErrorList, error) {
 	if err := t.checkPatchBytes(growth); err != nil {
 		return nil, err
 	}
+	c.Warnings = change.Warnings()
 	return change.Validate(v.rulesIn(c.Tx)), nil
 }
 

@@ -95,3 +95,44 @@ func TestMachineSettingsAreValidated(t *testing.T) {
 	own := object{"targetMachine": id, "patch": "machine: {network: {nameservers: [1.1.1.1]}}"}
 	rejected(p.post(tenant+"/patches", object{"metadata": object{"name": "dns"}, "spec": own}), "spec.patch")
 }
+
+func TestPatchesOfSingleMachines(t *testing.T) {
+	p := newFixture(t)
+	const tenant, group = "/api/v1/tenants/prod", "/api/v1/tenants/prod/node-groups/prod-worker"
+	const secret, domain = "machine: {env: {TOKEN: hunter2}}", "cluster: {network: {dnsDomain: lan}}"
+	p.post("/api/v1/tenants", tenantBody("prod")).Want(201)
+	target := func(machine, patch string) *apitest.Response {
+		return p.post(tenant+"/patches", object{"metadata": object{"name": "own"}, "spec": object{"targetMachine": machine, "patch": patch}})
+	}
+	target("10.0.0.5", "debug: true").WantFailure(400, "BadRequest", "spec.targetMachine")
+	target("prod-worker-0", domain).WantFailure(400, "BadRequest", "spec.patch")
+	target("52:54:00:00:00:01", "debug: true").Want(201)
+
+	p.post(tenant+"/node-groups", groupBody("worker", 1)).Want(201)
+	entry := func(label, patch string) *apitest.Response {
+		e := object{"match": "10.0.0.5", "labels": object{label: "x"}, "configPatches": []object{{"name": "p", "patch": patch}}}
+		return p.patch(group, object{"spec": object{"machines": []object{e}}})
+	}
+	for _, label := range []string{"a b", "node-role.kubernetes.io/worker"} {
+		entry(label, secret).WantFailure(400, "BadRequest", "spec.machines[0].labels["+label+"]")
+	}
+	entry("a", "[{op: remove, path: /missing}]").WantFailure(400, "BadRequest", "spec.machines[0].configPatches[0].patch")
+	entry("a", domain).WantFailure(400, "BadRequest", "spec.machines[0].configPatches")
+	entry("topology.kubernetes.io/zone", secret).Want(200)
+	if r := entry("a", cloudv1.Redacted).Want(200); !strings.Contains(string(r.Body), "hunter2") {
+		t.Errorf("a redacted patch replaced the stored one: %s", r.Body)
+	}
+
+	id := p.machine("10.0.0.5")
+	p.update(func(tx store.Tx) error {
+		m, err := cloud.Machines.Get(tx, id)
+		if err != nil {
+			return err
+		}
+		m.Status.Settings = &cloudv1.ResolvedSettings{Entry: cloudv1.MachineSettings{ConfigPatches: []cloudv1.InlinePatch{{Name: "p", Patch: secret}}}}
+		return cloud.Machines.Update(tx, m)
+	})
+	if r := p.get("/api/v1/machines").Want(200); strings.Contains(string(r.Body), "hunter2") {
+		t.Errorf("a machine's status reveals a patch: %s", r.Body)
+	}
+}

@@ -64,7 +64,7 @@ func (t tenantSnapshot) machinesWith(label, value string) []*cloud.Machine {
 func (t tenantSnapshot) checkPatchBytes(growth int) error {
 	total := growth + patchBytes(t.tenant.Spec.ConfigPatches)
 	for _, g := range t.groups {
-		total += patchBytes(g.Spec.ConfigPatches)
+		total += groupPatchBytes(g)
 	}
 	for _, p := range t.patches {
 		total += len(p.Spec.Patch)
@@ -73,6 +73,14 @@ func (t tenantSnapshot) checkPatchBytes(growth int) error {
 		return rest.Conflict("the patches of tenant %q and its node groups would exceed %d MiB in total", t.tenant.Name, maxTenantPatchBytes>>20)
 	}
 	return nil
+}
+
+func groupPatchBytes(g *cloud.NodeGroup) int {
+	n := patchBytes(g.Spec.ConfigPatches)
+	for _, e := range g.Spec.Machines {
+		n += patchBytes(e.ConfigPatches)
+	}
+	return n
 }
 
 func patchBytes(patches []cloudv1.InlinePatch) (n int) {
@@ -124,13 +132,13 @@ func (t tenantSnapshot) Diff(ctx context.Context, snapshot resource.Snapshot) (*
 		resolved := cloud.ResolveSettings(t.tenant, group, t.machines)
 		for _, m := range machines {
 			next := shared
+			changed := *m
 			if r, ok := resolved[m.Name]; ok && !reflect.DeepEqual(r.Settings, m.Status.Settings) {
-				changed := *m
 				changed.Status.Settings = r.Settings
 				next = inputChange{next.from.For(m), next.to.For(&changed)}
 			}
 			next.from.Patches = slices.Concat(next.from.Patches, cloud.MachinePatches(before.patches, m))
-			next.to.Patches = slices.Concat(next.to.Patches, cloud.MachinePatches(t.patches, m))
+			next.to.Patches = slices.Concat(next.to.Patches, cloud.MachinePatches(t.patches, &changed))
 			if reflect.DeepEqual(next.from, next.to) {
 				continue
 			}

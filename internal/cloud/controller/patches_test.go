@@ -1,6 +1,7 @@
 package controller
 
 import (
+	"fmt"
 	"strings"
 	"testing"
 
@@ -83,4 +84,65 @@ func (r *env) upToDate(tenant string) bool {
 		}
 	}
 	return true
+}
+
+func TestMachinesAreInstalledWithTheirOwnPatches(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		machines, static := r.addHardware(2, ""), r.freeAddresses(3)
+		address := func(i int) string {
+			return fmt.Sprintf(`{machine: {network: {interfaces: [{interface: eth0, addresses: ["%s/8"]}]}}}`, static[i])
+		}
+		p := &cloud.ConfigPatch{Spec: cloudv1.ConfigPatchSpec{TargetMachine: "mistyped", Patch: address(1)}}
+		p.Name = "prod/own"
+		r.update(func(tx store.Tx) error { return cloud.ConfigPatches.Create(tx, p) })
+		setPatch := func(target, text string) {
+			r.update(func(tx store.Tx) error {
+				p, err := cloud.ConfigPatches.Get(tx, p.Name)
+				if err != nil {
+					return err
+				}
+				p.Spec = cloudv1.ConfigPatchSpec{TargetMachine: target, Patch: text}
+				return cloud.ConfigPatches.Update(tx, p)
+			})
+		}
+		untilHeld := func(cause string) {
+			r.until(cause, func() bool {
+				return strings.Contains(cluster.Condition(r.snapshot("prod").Tenant.Status.Conditions, cloudv1.ConditionApplied).Message, cause)
+			})
+		}
+		r.createListedTenant("prod", machines[:1], machines[1:])
+		untilHeld("mistyped matches no machine")
+		r.until("the patch reports its target", func() bool {
+			return cluster.Condition(r.snapshot("prod").Patches[0].Status.Conditions, "Ready").Reason == "NoMatchingMachine"
+		})
+		r.update(func(tx store.Tx) error {
+			g, err := cloud.NodeGroups.Get(tx, "prod/cp")
+			if err != nil {
+				return err
+			}
+			g.Spec.Machines = []cloudv1.MachineSettings{{
+				Match: machines[0].Address().String(), Labels: map[string]string{"rack": "r7"},
+				ConfigPatches: []cloudv1.InlinePatch{{Name: "address", Patch: address(0)}},
+			}}
+			return cloud.NodeGroups.Update(tx, g)
+		})
+		setPatch("w-0", address(0))
+		untilHeld("also has the address")
+		if machines[0].Config() != nil || machines[1].Config() != nil {
+			r.Fatal("a machine was installed although the patches are wrong")
+		}
+
+		setPatch(machines[1].State().UUID, address(1))
+		r.until("the tenant is ready", r.settled("prod", 2))
+		r.untilFollowed("prod", "cp-0", static[0])
+		r.untilFollowed("prod", "w-0", static[1])
+		if first := r.snapshot("prod").Tenant.Status.ServiceAccountIssuer; first != "" {
+			r.Errorf("the cluster started with the endpoint %s", first)
+		}
+		if !strings.Contains(string(machines[0].Config()), "rack: r7") {
+			r.Error("the Node label is missing")
+		}
+		setPatch("w-0", address(2))
+		r.untilFollowed("prod", "w-0", static[2])
+	})
 }

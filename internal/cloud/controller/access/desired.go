@@ -125,26 +125,32 @@ func (d Desired) generate(patches []string) ([]byte, error) {
 	return talos.Patch(text, patches)
 }
 
-// WithInstall returns d with the digest and images of the configuration of m. If that configuration cannot be
+// WithInstall returns d with the digest, images and addresses of the configuration of m. If that configuration cannot be
 // generated, the digest is empty and matches no machine; GenerateFor returns the error.
 func (d Desired) WithInstall(m *cloud.Machine) Desired {
 	patches := d.patchesOf(m)
 	if len(patches) == 0 || d.digests == nil {
 		return d
 	}
-	groupImages := d.Images
-	compute := sync.OnceValues(func() (string, talos.Images) {
-		text, err := d.generate(patches)
-		if err != nil {
-			return "", groupImages
+	type result struct {
+		digest    string
+		images    talos.Images
+		addresses []netip.Addr
+	}
+	group := d
+	compute := sync.OnceValue(func() result {
+		own := result{images: group.Images, addresses: group.StaticAddresses}
+		if text, err := group.generate(patches); err == nil {
+			// These calls cannot fail, because generate has already parsed the text.
+			own.digest, _ = machineapi.ConfigDigest(text)
+			own.images, _ = talos.ImagesOf(text)
+			own.addresses, _ = talos.StaticAddressesOf(text)
 		}
-		// Neither call can fail, because generate has already parsed the text.
-		digest, _ := machineapi.ConfigDigest(text)
-		images, _ := talos.ImagesOf(text)
-		return digest, images
+		return own
 	})
 	cached, _ := d.digests.LoadOrStore(strings.Join(patches, "\n"), compute)
-	d.Digest, d.Images = cached.(func() (string, talos.Images))()
+	own := cached.(func() result)()
+	d.Digest, d.Images, d.StaticAddresses = own.digest, own.images, own.addresses
 	return d
 }
 

@@ -12,7 +12,7 @@ import (
 
 // Policies holds the install policies of the node groups that may have machines to install. They
 // are too slow to compute inside a transaction.
-type Policies map[string]talos.InstallPolicy
+type Policies map[string]groupPolicy
 
 // PoliciesOf computes the policies that Needed and Run require for s. It omits groups whose patches
 // are invalid; later steps report those.
@@ -25,8 +25,11 @@ func PoliciesOf(s *cluster.Snapshot) Policies {
 			continue
 		}
 		if policy, err := talos.InstallPolicyOf(s.Tenant, s.Patches, g); err == nil {
-			p[name] = policy
+			p[name] = groupPolicy{policy, talos.InputOf(s.Tenant, s.Patches, g), map[string]talos.MachinePolicy{}}
 		}
+	}
+	if len(p) > 0 {
+		p.machinePolicies(WithSettings(s)) // Fill the caches before the transaction.
 	}
 	return p
 }
@@ -40,7 +43,7 @@ func (p Policies) nextInstall(s *cluster.Snapshot, m *cloud.Machine) *cloudv1.In
 	if !known || !awaitsInstall || cluster.Provisioned(m) || !s.Retained(m) {
 		return nil
 	}
-	next := policy.Choose(m)
+	next := policy.of(s, m).Choose(m)
 	old := m.Status.Install
 	alreadyChosen := old != nil && old.Error == ""
 	if s.Configured(m) || alreadyChosen {
@@ -68,15 +71,16 @@ func (a *allocation) chooseInstalls() error {
 // changedSettings returns the settings that differ from the stored ones, by machine name.
 func (p Policies) changedSettings(s *cluster.Snapshot) map[string]*cloudv1.ResolvedSettings {
 	changed := map[string]*cloudv1.ResolvedSettings{}
-	for _, g := range s.Groups {
-		for name, r := range cloud.ResolveSettings(s.Tenant, g, s.Machines) {
-			m := s.Machine(name)
-			if problem := p[cluster.GroupName(g)].SettingsProblem(r.Settings); problem != "" && m.Status.Maintenance && !s.Configured(m) {
-				r.Settings.Error = problem
-			}
-			if !reflect.DeepEqual(r.Settings, m.Status.Settings) {
-				changed[name] = r.Settings
-			}
+	next := WithSettings(s)
+	problems := p.installProblems(next)
+	for i, m := range next.Machines {
+		settings := m.Status.Settings
+		if problem := problems[m.Name]; problem != "" {
+			settings = new(cloud.SettingsOf(m))
+			settings.Error = problem
+		}
+		if !reflect.DeepEqual(settings, s.Machines[i].Status.Settings) {
+			changed[m.Name] = settings
 		}
 	}
 	return changed
@@ -84,15 +88,8 @@ func (p Policies) changedSettings(s *cluster.Snapshot) map[string]*cloudv1.Resol
 
 // WithSettings returns a copy of s whose machines have the settings that Run would give them.
 func WithSettings(s *cluster.Snapshot) *cluster.Snapshot {
-	changed := Policies{}.changedSettings(s) // Policies concern only machines that are not installed yet.
 	next := *s
-	next.Machines = slices.Clone(s.Machines)
-	for i, m := range s.Machines {
-		if settings, ok := changed[m.Name]; ok {
-			next.Machines[i] = new(*m)
-			next.Machines[i].Status.Settings = settings
-		}
-	}
+	next.Machines = cloud.WithResolvedSettings(s.Tenant, s.Groups, s.Machines)
 	return &next
 }
 

@@ -111,13 +111,15 @@ func (p *pool) prefer(g *cloud.NodeGroup, s *cluster.Snapshot) {
 		}
 		switch {
 		case lists(g):
-			rank[m] = -2
+			rank[m] = -3
 		case slices.ContainsFunc(s.Groups, lists):
 			rank[m] = 1
 		case s.AtEndpoint(m) && cloud.GroupRole(g) == cloudv1.RoleControlPlane:
-			rank[m] = -1
+			rank[m] = -2
 		case s.AtEndpoint(m):
 			rank[m] = 1
+		case cloud.HasOwnPatch(s.Patches, m):
+			rank[m] = -1
 		}
 	}
 	slices.SortStableFunc(p.machines, func(a, b *cloud.Machine) int { return cmp.Compare(rank[a], rank[b]) })

@@ -58,7 +58,7 @@ func (s *Snapshot) LookupEndpoint(ctx context.Context, resolver Resolver) ([]str
 // etcd through the endpoint, so a new etcd cluster must start on such a machine if there is one.
 func (s *Snapshot) AtEndpoint(m *cloud.Machine) bool {
 	own := []string{cloud.ConfiguredHost(m)}
-	if cloud.SettingsOf(m).Entry.Address == "" {
+	if cloud.SettingsOf(m).Entry.Address == "" && own[0] == cloud.HostOf(m) {
 		own = append(own, m.Status.Network.Addresses...)
 	}
 	endpoint := s.EndpointAddresses()

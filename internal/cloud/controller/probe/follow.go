@@ -117,7 +117,7 @@ func (p *Prober) candidates(ctx context.Context, m *cloud.Machine) (addresses []
 	if host := cloud.StaticHost(cloud.SettingsOf(m).Entry); host != "" {
 		addresses = slices.Insert(addresses, 0, net.JoinHostPort(host, strconv.Itoa(int(current.Port))))
 	}
-	for _, a := range desired.StaticAddresses {
+	for _, a := range desired.WithInstall(m).StaticAddresses {
 		addresses = append(addresses, net.JoinHostPort(a.String(), strconv.Itoa(int(current.Port))))
 	}
 	return addresses

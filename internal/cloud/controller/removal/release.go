@@ -135,8 +135,12 @@ func markFinalSnapshot(tx store.Tx, t *cloud.Tenant) error {
 
 // deletePatchesOf deletes the unprotected config patches that target a machine that has left the tenant.
 func deletePatchesOf(tx store.Tx, s *cluster.Snapshot, machine string) error {
+	m := s.Machine(machine)
+	if m == nil { // Its finalizer was removed by hand.
+		m = &cloud.Machine{Metadata: store.Metadata{Name: machine}}
+	}
 	for _, p := range s.Patches {
-		if machine != "" && p.Spec.TargetMachine == machine && !meta.Protected(p.Annotations) {
+		if cloud.TargetsHardware(p, m) && !meta.Protected(p.Annotations) {
 			if _, err := tx.Delete(cloud.ConfigPatches.Kind.Name, p.Name, 0); err != nil {
 				return err
 			}

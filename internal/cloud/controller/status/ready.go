@@ -145,9 +145,14 @@ func (v *view) groupReadiness(g *cloud.NodeGroup) readiness {
 	)
 }
 
-// patchReadiness requires that every node group that p targets is ready.
+// patchReadiness requires that the machine or every node group that p targets is ready.
 func (v *view) patchReadiness(p *cloud.ConfigPatch) readiness {
 	r := notReadyIf(p.Deleting() || v.Tenant.Deleting(), "Removing", "config patch is being deleted")
+	if p.Spec.TargetMachine != "" {
+		targets := cluster.Filter(v.Machines, func(m *cloud.Machine) bool { return cloud.Targets(p, m) })
+		message := fmt.Sprintf("spec.targetMachine %q matches none of the tenant's machines", p.Spec.TargetMachine)
+		return cmp.Or(r, notReadyIf(len(targets) == 0, "NoMatchingMachine", message), v.machinesReadiness(targets))
+	}
 	for _, g := range v.Groups {
 		if !g.Deleting() && (p.Spec.TargetRole == "" || p.Spec.TargetRole == cloud.GroupRole(g)) {
 			r = cmp.Or(r, v.groupReadiness(g))
