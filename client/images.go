@@ -5,7 +5,19 @@ import (
 	"io"
 	"net/http"
 	"net/url"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
 )
+
+// ImageCatalog returns the images that the server downloads when a VM names them.
+func (c *Client) ImageCatalog(ctx context.Context) ([]atlasv1.CatalogImage, error) {
+	return fetchItems[atlasv1.CatalogImage](ctx, c, api+"/image-catalog", nil)
+}
+
+// RetryImage repeats the download of an image if it has failed.
+func (c *Client) RetryImage(ctx context.Context, image string) error {
+	return c.do(ctx, request{Method: http.MethodPost, Path: api + "/images/" + url.PathEscape(image) + "/retry"}, nil)
+}
 
 // UploadImageFile streams one file of an existing image: rootfs, kernel or initrd. size is the length
 // of r, or -1 if it is unknown. It returns once the server has stored the file. It has no timeout and

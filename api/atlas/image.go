@@ -13,10 +13,22 @@ type Image = meta.Resource[ImageSpec, ImageStatus]
 // ImageSpec is the desired state of an image. It cannot be changed.
 type ImageSpec struct {
 	Snapshot string       `json:"snapshot,omitempty" doc:"The VM snapshot to copy. Excludes all other fields."`
+	Catalog  string       `json:"catalog,omitempty" doc:"A name from the image catalog, such as debian-13. The server downloads the publisher's current build once. Excludes all other fields but architecture and firmware."`
 	RootFS   *ImageSource `json:"rootfs,omitempty" doc:"A raw or qcow2 disk, optionally compressed with zstd, gzip or xz."`
 	Kernel   *ImageSource `json:"kernel,omitempty" doc:"A kernel to boot directly, instead of the disk's boot loader."`
 	Initrd   *ImageSource `json:"initrd,omitempty" doc:"The kernel's initial RAM disk."`
 	Boot
+}
+
+// ImageCatalog lists the images that the server downloads when a VM names them.
+type ImageCatalog struct {
+	Items []CatalogImage `json:"items" doc:"The images. Other Talos versions are available too, as talos-VERSION."`
+}
+
+// CatalogImage is an entry of the [ImageCatalog].
+type CatalogImage struct {
+	Name        string `json:"name" doc:"The value for a VM's spec.image or an image's spec.catalog."`
+	Description string `json:"description" doc:"The operating system and its release."`
 }
 
 // Boot describes how an image boots.

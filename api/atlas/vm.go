@@ -14,7 +14,7 @@ type VirtualMachine = meta.Resource[VirtualMachineSpec, VirtualMachineStatus]
 // VirtualMachineSpec is the desired state of a VM. By default a VM has 1 CPU, 1 GiB of memory and a
 // disk of 10 GiB, or its image's size if that is larger.
 type VirtualMachineSpec struct {
-	Image    string `json:"image,omitempty" doc:"The image to boot from. Cannot be changed."`
+	Image    string `json:"image,omitempty" doc:"The image to boot from. If there is none of this name, it is created from the image catalog, which has names such as debian-13. Cannot be changed."`
 	Snapshot string `json:"snapshot,omitempty" doc:"The VM snapshot to restore, instead of an image. Cannot be changed."`
 	Resources
 	DiskLimits     DiskLimits        `json:"diskLimits,omitzero" doc:"Limits on disk reads and writes combined."`
@@ -119,6 +119,8 @@ type VirtualMachineStatus struct {
 	Migration       string        `json:"migration,omitempty" doc:"The migration that is moving the VM."`
 	LastMigrationID string        `json:"lastMigrationID,omitempty" doc:"The hosts' ID of the last migration that ended. A host that missed its end is updated when it returns."`
 	Reservations    []Reservation `json:"reservations,omitempty" doc:"The capacity that the VM holds: on its host and, while it migrates, on the destination."`
+
+	Progress *Progress `json:"progress,omitempty" doc:"The download of the image that the VM is waiting for."`
 
 	FailedAttempts []FailedAttempt `json:"failedAttempts,omitempty" doc:"The hosts that failed to create the VM, and from which it was taken before it had ever run."`
 

@@ -158,6 +158,7 @@ func addServerFlags(f *pflag.FlagSet, logLevel string) {
 	f.String("s3-url", "", "store images and snapshots in this S3 bucket instead: https://HOST/BUCKET[/PREFIX]")
 	f.String("s3-region", "", "region of the bucket (default: ask the service)")
 	settings.PathFlag(f, "s3-creds", "file that contains ACCESS_KEY:SECRET_KEY for --s3-url")
+	f.String("image-mirror", "", "download the images of the catalog from URL/debian, URL/ubuntu and URL/talos instead of their publishers")
 	f.String("mesh-prefix", "10.64.0.0/11", "private IPv4 range of the VM mesh, of which each network gets a /20; cannot be changed while VMs exist")
 	settings.PathFlag(f, "agent-binary", "freehold-agent binary that VMs install to become stream nodes (default: the one next to this binary)")
 	f.String("oidc-issuer", "", "issuer URL of an OpenID Connect provider; enables single sign-on")

@@ -61,7 +61,7 @@ func Attach(root *cobra.Command, o Options) {
 	}
 
 	generic := append(a.Commands(), a.CreateCommand(), a.statusCommand())
-	for _, cmd := range generic {
+	for _, cmd := range slices.Concat(generic, tenantCommands) {
 		cmd.AddCommand(actions(cmd.Name())...)
 	}
 	group(groupResources, "Resources:", generic...)

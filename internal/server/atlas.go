@@ -96,7 +96,7 @@ func (s *Server) storeImages() error {
 		return err
 	}
 	s.atlas.images = images.New(images.Config{
-		Store: audited(s.Store), Blobs: imageBlobs{blobs, s.backupRoom},
+		Store: audited(s.Store), Blobs: imageBlobs{blobs, s.backupRoom}, Mirror: s.config.ImageMirror,
 		SigningKey: s.rootKey.Key("freehold atlas url signing key"), Connect: s.atlas.connect,
 		Hold: func(vm *atlas.VM) string { return s.atlas.vms.Hold(vm) }, // the VM controller is built later
 	})

@@ -23,6 +23,7 @@ import (
 	"freehold.dev/freehold/internal/identity/oidc"
 	"freehold.dev/freehold/internal/kernel/blob"
 	"freehold.dev/freehold/internal/kernel/pki"
+	"freehold.dev/freehold/internal/kernel/publishers"
 	"freehold.dev/freehold/internal/kernel/resource"
 )
 
@@ -62,6 +63,8 @@ type Config struct {
 	MeshPrefix       string        `koanf:"mesh-prefix"`
 	AgentBinary      string        `koanf:"agent-binary"`
 	LogLevel         string        `koanf:"log-level"`
+
+	ImageMirror publishers.Mirror `koanf:"image-mirror"`
 
 	BackupInterval       time.Duration `koanf:"backup-interval"`
 	BackupKeep           int           `koanf:"backup-keep"`
@@ -115,6 +118,9 @@ func (c *Config) Validate() error {
 		return errors.New("--s3-url and --s3-creds must be set together")
 	case c.ApplyParallel < 0:
 		return errors.New("--apply-parallel cannot be negative")
+	}
+	if err := c.ImageMirror.Validate(); err != nil {
+		return fmt.Errorf("--image-mirror %w", err)
 	}
 	return nil
 }

@@ -1,6 +1,7 @@
 package images
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -28,9 +29,18 @@ func newWebClient() *http.Client {
 	return download.NewClient(transport)
 }
 
-// download stores one file of img from its URL, and reports its progress in the status. It returns
+// origin says how to download a file.
+type origin struct {
+	url string
+	// headerTimeout, if set, replaces stallTimeout until the response starts.
+	headerTimeout time.Duration
+	// verify, if set, wraps the response's body in a reader that fails if the content is wrong.
+	verify func(io.Reader) io.Reader
+}
+
+// download stores one file of img, and reports its progress in the status. It returns
 // [store.ErrNotFound] if img is deleted meanwhile, and [store.ErrConflict] if a file is uploaded.
-func (s *Service) download(ctx context.Context, img *atlas.Image, file string) (err error) {
+func (s *Service) download(ctx context.Context, img *atlas.Image, file string, from origin) (err error) {
 	var reporter sync.WaitGroup
 	defer reporter.Wait()
 	ctx, cancel := context.WithCancelCause(ctx)
@@ -40,7 +50,7 @@ func (s *Service) download(ctx context.Context, img *atlas.Image, file string) (
 			err = context.Cause(ctx)
 		}
 	}()
-	body := &watchedBody{watchdog: time.AfterFunc(stallTimeout, func() { cancel(errStalled) })}
+	body := &watchedBody{watchdog: time.AfterFunc(cmp.Or(from.headerTimeout, stallTimeout), func() { cancel(errStalled) })}
 	defer body.watchdog.Stop()
 	reporter.Go(func() {
 		for tick := time.Tick(progressInterval); ; {
@@ -55,9 +65,34 @@ func (s *Service) download(ctx context.Context, img *atlas.Image, file string) (
 		}
 	})
 
-	req, err := http.NewRequestWithContext(ctx, http.MethodGet, sourceOf(&img.Spec, file).URL, http.NoBody)
+	resp, err := s.get(ctx, from.url)
 	if err != nil {
-		return permanentf("invalid URL")
+		return err
+	}
+	defer resp.Body.Close()
+	if resp.ContentLength > maxBytes(file) {
+		return errTooLarge(maxBytes(file))
+	}
+	if err := s.cfg.Blobs.CheckSpace(max(resp.ContentLength, 0)); err != nil {
+		return err
+	}
+	body.source = resp.Body
+	if from.verify != nil {
+		body.source = from.verify(resp.Body)
+	}
+	body.total.Store(max(resp.ContentLength, 0))
+	received := &failureReader{Reader: body}
+	if err := s.addFile(ctx, img, file, received); err != nil {
+		return cmp.Or(received.err, err) // the blob store would report a failed read as its own failure
+	}
+	return nil
+}
+
+// get returns a response with the status 200, or an error that does not contain address.
+func (s *Service) get(ctx context.Context, address string) (*http.Response, error) {
+	req, err := http.NewRequestWithContext(ctx, http.MethodGet, address, http.NoBody)
+	if err != nil {
+		return nil, permanentf("invalid URL")
 	}
 	req.Header.Set("User-Agent", "freehold")
 	resp, err := s.web.Do(req)
@@ -65,21 +100,13 @@ func (s *Service) download(ctx context.Context, img *atlas.Image, file string) (
 		err = withURL.Err // the URL may contain credentials
 	}
 	if err != nil {
-		return err
+		return nil, err
 	}
-	defer resp.Body.Close()
-	switch {
-	case resp.StatusCode != http.StatusOK:
-		return &download.StatusError{Code: resp.StatusCode}
-	case resp.ContentLength > maxBytes(file):
-		return errTooLarge(maxBytes(file))
+	if resp.StatusCode != http.StatusOK {
+		_ = resp.Body.Close()
+		return nil, &download.StatusError{Code: resp.StatusCode}
 	}
-	if err := s.cfg.Blobs.CheckSpace(max(resp.ContentLength, 0)); err != nil {
-		return err
-	}
-	body.source = resp.Body
-	body.total.Store(max(resp.ContentLength, 0))
-	return s.addFile(ctx, img, file, body)
+	return resp, nil
 }
 
 func (s *Service) reportProgress(ctx context.Context, img *atlas.Image, file string, body *watchedBody) error {

@@ -3,7 +3,6 @@ package images
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"io"
 	"slices"
@@ -33,7 +32,10 @@ func pendingFiles(img *atlas.Image, lost []string) (download string, uploads []s
 		source := sourceOf(&img.Spec, name)
 		_, stored := img.Status.Content.Files[name]
 		switch {
-		case source == nil || (stored && !slices.Contains(lost, name)):
+		case stored && !slices.Contains(lost, name):
+		case img.Spec.Catalog != "" && name == atlasv1.FileRootFS:
+			download = name
+		case source == nil:
 		case source.URL == "":
 			uploads = append(uploads, name)
 		case download == "":
@@ -112,8 +114,10 @@ func (s *Service) reconcileImage(ctx context.Context, img *atlas.Image) (time.Du
 		return 0, err
 	}
 	switch file, _ := pendingFiles(described, lost); {
+	case file != "" && described.Spec.Catalog != "":
+		return s.reconcilePull(ctx, described)
 	case file != "" && !isStalled(described.Status.Readiness):
-		failure := s.download(ctx, described, file)
+		failure := s.download(ctx, described, file, origin{url: sourceOf(&described.Spec, file).URL})
 		return 0, s.reportDownload(ctx, described, file, failure)
 	case len(lost) > 0:
 		return recheckInterval, nil
@@ -125,7 +129,7 @@ func (s *Service) reconcileImage(ctx context.Context, img *atlas.Image) (time.Du
 
 // reportDownload records the failure of a download, if any, and returns it if a retry may help.
 func (s *Service) reportDownload(ctx context.Context, img *atlas.Image, file string, failure error) error {
-	if failure == nil || errors.Is(failure, store.ErrNotFound) || errors.Is(failure, store.ErrConflict) {
+	if failure == nil || imageChanged(failure) {
 		return failure
 	}
 	failure = fmt.Errorf("download %s from %s: %w", file, resource.Truncate(redactURL(sourceOf(&img.Spec, file).URL)), failure)
@@ -153,7 +157,10 @@ func fileArrived(before, after *atlas.Image) bool {
 
 // addFile stores r as a file of img. A file that img already has cannot change.
 func (s *Service) addFile(ctx context.Context, img *atlas.Image, file string, r io.Reader) error {
-	want := cmp.Or(img.Status.Content.Files[file].SHA256, sourceOf(&img.Spec, file).SHA256)
+	want := img.Status.Content.Files[file].SHA256
+	if source := sourceOf(&img.Spec, file); source != nil {
+		want = cmp.Or(want, source.SHA256)
+	}
 	return s.blobs.add(ctx, r, want, maxBytes(file), func(tx store.Tx, f received) error {
 		img, err := current(tx, atlas.Images, img)
 		if err != nil {

@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -14,17 +15,19 @@ import (
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/kernel/blob"
+	"freehold.dev/freehold/internal/kernel/publishers"
 	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// Config configures a [Service]. All fields but Hold are required.
+// Config configures a [Service]. All fields but Hold and Mirror are required.
 type Config struct {
 	Store store.Store
 	Blobs blob.Store
 	// SigningKey signs the URLs that hosts use. Hosts store them, so it must survive restarts.
 	SigningKey []byte
 	Connect    atlas.Connect
+	Mirror     publishers.Mirror
 	// Hold returns why the stored spec of a VM may be out of date, or "". Its schedule then prunes nothing.
 	Hold func(vm *atlas.VM) string
 }
@@ -35,6 +38,9 @@ type Service struct {
 	blobs *library
 	// web downloads images.
 	web *http.Client
+	// nextPull maps the name of a failed image from the catalog to the time of its next download. It is
+	// not stored, because a restarted server may have another mirror and should try at once.
+	nextPull sync.Map
 	// partSize is the smallest part of a snapshot's upload.
 	partSize int64
 	wake     func(controller, key string)
@@ -106,6 +112,10 @@ type Source struct {
 	// Ready reports whether hosts can download Content. If not, Message is the reason.
 	Ready   bool
 	Message string
+	// Stalled means that it needs intervention to become ready.
+	Stalled bool
+	// Progress is that of an image's download, or nil.
+	Progress *atlasv1.Progress
 	// Resources and Network are those of a snapshot's VM. They are zero for an image.
 	Resources atlasv1.Resources
 	Network   atlasv1.Network
@@ -125,7 +135,7 @@ func Resolve(r store.Reader, spec *atlasv1.VirtualMachineSpec) (Source, error) {
 	if err != nil {
 		return Source{}, err
 	}
-	return newSource("image", &img.Metadata, img.Status.Readiness, Source{Content: img.Status.Content})
+	return newSource("image", &img.Metadata, img.Status.Readiness, Source{Content: img.Status.Content, Progress: img.Status.Progress})
 }
 
 func newSource(kind string, m *store.Metadata, r meta.Readiness, s Source) (Source, error) {
@@ -133,7 +143,10 @@ func newSource(kind string, m *store.Metadata, r meta.Readiness, s Source) (Sour
 		return Source{}, fmt.Errorf("%s %q %w: it is being deleted", kind, m.Name, store.ErrNotFound)
 	}
 	s.Ready = atlas.IsTrue(r, meta.ConditionReady)
-	if !s.Ready {
+	s.Stalled = isStalled(r)
+	if s.Progress != nil {
+		s.Message = fmt.Sprintf("downloading %s %q%s", kind, m.Name, percent(s.Progress))
+	} else if !s.Ready {
 		s.Message = fmt.Sprintf("%s %q is not ready", kind, m.Name)
 		if c := meta.FindCondition(r.Conditions, meta.ConditionReady); c != nil {
 			s.Message += ": " + c.Message

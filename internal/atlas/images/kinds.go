@@ -1,7 +1,6 @@
 package images
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -11,6 +10,7 @@ import (
 	"time"
 	"unicode"
 
+	"k8s.io/apimachinery/pkg/util/validation"
 	"k8s.io/apimachinery/pkg/util/validation/field"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
@@ -44,7 +44,7 @@ func ImageDefinition() *resource.Definition[atlasv1.ImageSpec, atlasv1.ImageStat
 			Kind: "Image", Singular: "image", Plural: "images", ShortNames: []string{"img"},
 			Description: "An image is a disk, and optionally a kernel, that VMs boot from.",
 			Storage:     atlas.Images.Kind,
-			Verbs:       verbs, RevealRole: rest.Edit, NoFinalizers: true,
+			Verbs:       verbs, RevealRole: rest.Edit, NoFinalizers: true, ValidateName: validateImageName,
 			Health: summary.Rules{
 				reasonRetrying: meta.HealthWarning,
 			},
@@ -53,8 +53,8 @@ func ImageDefinition() *resource.Definition[atlasv1.ImageSpec, atlasv1.ImageStat
 		Summarize: func(i *atlasv1.Image, s *meta.Summary) { atlas.SummarizeProgress(i.Status.Progress, s) },
 		Default: func(_ context.Context, c *imageChange) error {
 			spec := &c.New.Spec
-			if spec.Snapshot == "" {
-				spec.Architecture = cmp.Or(spec.Architecture, defaultArchitecture)
+			if err := setArchitecture(c); err != nil {
+				return err
 			}
 			mapSources(spec, func(s *atlasv1.ImageSource) { s.SHA256 = strings.ToLower(s.SHA256) })
 			if c.Old != nil {
@@ -74,6 +74,28 @@ func ImageDefinition() *resource.Definition[atlasv1.ImageSpec, atlasv1.ImageStat
 			mapSources(spec, func(s *atlasv1.ImageSource) { s.URL = redactURL(s.URL) })
 		},
 	}
+}
+
+// setArchitecture fills in an omitted architecture.
+func setArchitecture(c *imageChange) (err error) {
+	switch spec := &c.New.Spec; {
+	case spec.Architecture != "" || spec.Snapshot != "":
+	case spec.Catalog == "":
+		spec.Architecture = defaultArchitecture
+	case c.Old != nil:
+		spec.Architecture = c.Old.Spec.Architecture
+	default:
+		spec.Architecture, err = regionArchitecture(c.Tx)
+	}
+	return err
+}
+
+// validateImageName allows dots, as in ubuntu-24.04.
+func validateImageName(name string, path *field.Path) (errs field.ErrorList) {
+	for _, message := range validation.IsDNS1123Subdomain(name) {
+		errs = append(errs, field.Invalid(path, resource.Truncate(name), message))
+	}
+	return errs
 }
 
 // mapSources replaces each source of spec with a copy to which it applies f.
@@ -132,8 +154,11 @@ func validateImage(r store.Reader, spec *atlasv1.ImageSpec) (errs field.ErrorLis
 		}
 		return errs, err
 	}
+	if spec.Catalog != "" {
+		return validateCatalogImage(spec, path.Child("catalog")), nil
+	}
 	if spec.RootFS == nil {
-		errs = append(errs, field.Required(path.Child("rootfs"), "set it, or spec.snapshot; use {} for a file that you will upload"))
+		errs = append(errs, field.Required(path.Child("rootfs"), "set it, spec.catalog or spec.snapshot; use {} for a file that you will upload"))
 	}
 	for _, name := range fileNames {
 		errs = append(errs, validateSource(sourceOf(spec, name), path.Child(name))...)
@@ -153,6 +178,16 @@ func validateImage(r store.Reader, spec *atlasv1.ImageSpec) (errs field.ErrorLis
 		errs = append(errs, field.Invalid(cmdline, field.OmitValueType{}, "must not contain control characters"))
 	}
 	return errs, nil
+}
+
+func validateCatalogImage(spec *atlasv1.ImageSpec, path *field.Path) (errs field.ErrorList) {
+	if !InCatalog(spec.Catalog) {
+		errs = append(errs, field.Invalid(path, resource.Truncate(spec.Catalog), describeCatalog()))
+	}
+	if spec.RootFS != nil || spec.Kernel != nil || spec.Initrd != nil || spec.Cmdline != "" {
+		errs = append(errs, field.Forbidden(path, "excludes all other fields but architecture and firmware"))
+	}
+	return errs
 }
 
 func validateSource(s *atlasv1.ImageSource, path *field.Path) (errs field.ErrorList) {

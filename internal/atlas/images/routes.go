@@ -23,7 +23,7 @@ import (
 // handler returns an error only if it has not started its response.
 type handler func(http.ResponseWriter, *http.Request) error
 
-// Register adds the route that receives the files of images, and the signed routes of hosts.
+// Register adds the routes for the catalog and for the files of images, and the signed routes of hosts.
 func (s *Service) Register(api *rest.API) {
 	handle := func(op rest.Operation, h handler) {
 		api.Handle(op, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -44,6 +44,17 @@ func (s *Service) Register(api *rest.API) {
 	doc.Parameters[1].Description = "The file to store: rootfs, kernel or initrd."
 	doc.Responses["204"] = &huma.Response{Description: "The file was stored."}
 
+	rest.Register(api, rest.Operation{
+		Method: http.MethodGet, Path: "/api/v1/image-catalog", ID: "get-image-catalog", Access: rest.View,
+		Summary: "List the images that are available by name", Tags: []string{"Images"},
+		Description: "The server downloads each of them from its publisher when the first VM names it.",
+	}, listCatalog)
+	rest.Register(api, rest.Operation{
+		Method: http.MethodPost, Path: "/api/v1/images/{name}/retry", ID: "retry-image", Access: rest.Edit, Status: http.StatusNoContent,
+		Summary: "Repeat the failed download of an image", Tags: []string{"Images"},
+		Description: "Does nothing unless the download has failed.",
+	}, s.retry)
+
 	signed := func(method, path, id string, maxBody int64, h handler) {
 		op := rest.Operation{Method: method, Path: path, ID: id, Access: rest.Public, Hidden: true, Quiet: true, MaxBody: maxBody}
 		handle(op, func(w http.ResponseWriter, r *http.Request) error {
@@ -56,6 +67,30 @@ func (s *Service) Register(api *rest.API) {
 	signed(http.MethodGet, filesPath+"{digest}/{size}", "download-host-file", 0, s.serveFile)
 	signed(http.MethodPut, uploadsPath+"{uid}/{file}/{part}", "upload-snapshot-part", maxPartBytes, s.putPart)
 	signed(http.MethodPost, uploadsPath+"{uid}/{file}", "complete-snapshot-upload", 0, s.completeUpload)
+}
+
+type catalogOutput struct{ Body atlasv1.ImageCatalog }
+
+func listCatalog(context.Context, *struct{}) (*catalogOutput, error) {
+	var out catalogOutput
+	for _, e := range catalog() {
+		out.Body.Items = append(out.Body.Items, atlasv1.CatalogImage{Name: e.name, Description: e.description})
+	}
+	return &out, nil
+}
+
+type retryInput struct {
+	Name string `path:"name" doc:"The name of the image."`
+}
+
+func (s *Service) retry(ctx context.Context, in *retryInput) (*struct{}, error) {
+	return &struct{}{}, s.cfg.Store.Update(ctx, func(tx store.Tx) error {
+		img, err := ImageDefinition().Get(tx, resource.Ref{Name: in.Name})
+		if err != nil {
+			return err
+		}
+		return retryDownload(tx, img)
+	})
 }
 
 // authenticate verifies the signature of a host's request.

@@ -45,6 +45,8 @@ func isStalled(r meta.Readiness) bool { return atlas.IsTrue(r, meta.ConditionSta
 // permanentError is a failure that a retry would repeat.
 type permanentError struct{ error }
 
+func (e permanentError) Unwrap() error { return e.error }
+
 func permanentf(format string, args ...any) error { return permanentError{fmt.Errorf(format, args...)} }
 
 func isPermanent(err error) bool {

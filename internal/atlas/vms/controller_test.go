@@ -83,6 +83,24 @@ func TestPendingSaysWhy(t *testing.T) {
 	})
 }
 
+func TestVMFollowsImageFromCatalog(t *testing.T) {
+	inRegion(t, oneHost, func(t *testing.T, f *fixture) {
+		const name = "ubuntu-24.04"
+		f.create("web", func(s *spec) { s.Image = name })
+		equal(t, "catalog entry", atlastest.Get(f.Region, atlas.Images, name).Spec.Catalog, name)
+		atlastest.Edit(f.Region, atlas.Images, name, func(i *atlas.Image) { i.Status.Progress = &atlasv1.Progress{Bytes: 1, TotalBytes: 4} })
+		equal(t, "progress", f.reason("web", reasonImageNotReady, "25%").Status.Progress.Bytes, 1)
+		atlastest.Edit(f.Region, atlas.Images, name, func(i *atlas.Image) {
+			i.Status.Progress = nil
+			atlas.SetCondition(&i.Status.Readiness, meta.ConditionReady, false, "Failed", "mismatch")
+			atlas.SetCondition(&i.Status.Readiness, meta.ConditionStalled, true, "Failed", "mismatch")
+		})
+		equal(t, "stalled", isStalled(f.reason("web", reasonImageNotReady, "mismatch")), true)
+		f.create("db", func(s *spec) { s.Image = name })
+		equal(t, "stalled during the next attempt", isStalled(f.reason("web", reasonImageNotReady, "again")), false)
+	})
+}
+
 func TestConcurrentCreatesNeverOverbook(t *testing.T) {
 	inRegion(t, twoHosts, func(t *testing.T, f *fixture) {
 		var wg sync.WaitGroup

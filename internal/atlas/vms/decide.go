@@ -52,6 +52,8 @@ type verdict struct {
 	pace            pace
 	// createFailed is set if the VM has never run, and another host might succeed in creating it.
 	createFailed bool
+	// progress is that of the download that the VM waits for, or nil.
+	progress *atlasv1.Progress
 }
 
 func waiting(p pace, reason, format string, args ...any) verdict {
@@ -72,6 +74,7 @@ func (v verdict) refused() bool { return v.reason == reasonRefused || v.createFa
 func (v verdict) apply(vm *atlas.VM) {
 	r := &vm.Status.Readiness
 	r.ObservedGeneration = vm.Generation
+	vm.Status.Progress = v.progress
 	atlas.SetCondition(r, meta.ConditionReady, v.ready, v.reason, v.message)
 	for conditionType, holds := range map[string]bool{meta.ConditionStalled: v.stalled, conditionRefused: v.refused()} {
 		if holds {

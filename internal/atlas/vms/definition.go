@@ -82,6 +82,9 @@ func Definition(mesh netip.Prefix) *resource.Definition[atlasv1.VirtualMachineSp
 			return atlas.VMs.Update(c.Tx, &vm)
 		},
 		AfterWrite: func(_ context.Context, c *change) error {
+			if c.Old == nil && c.New.Spec.Image != "" {
+				return images.Ensure(c.Tx, c.New.Spec.Image)
+			}
 			if !c.Removed {
 				return nil
 			}
@@ -171,6 +174,7 @@ func releaseRemoved(tx store.Tx, vm *atlas.VM) error {
 
 func summarize(vm *atlasv1.VirtualMachine, s *meta.Summary) {
 	s.Host = vm.Status.Host
+	atlas.SummarizeProgress(vm.Status.Progress, s)
 	if vm.Spec.StreamNode {
 		s.Node = s.Name
 	}

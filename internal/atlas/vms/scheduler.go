@@ -160,7 +160,10 @@ func (b *batch) place(vm *atlas.VM) (v verdict, err error) {
 	}
 	switch {
 	case !source.Ready:
-		return waiting(paceIdle, reasonImageNotReady, "%s", source.Message), nil
+		v = waiting(paceIdle, reasonImageNotReady, "%s", source.Message)
+		v.stalled = source.Stalled
+		v.progress = source.Progress
+		return v, nil
 	case s.DiskMiB < source.Content.DiskMiB:
 		return stalled(paceIdle, reasonUnschedulable, "spec.diskMiB must be at least %d, the size of %q", source.Content.DiskMiB, cmp.Or(s.Image, s.Snapshot)), nil
 	}

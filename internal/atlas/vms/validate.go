@@ -87,6 +87,11 @@ func validateSource(r store.Reader, vm *atlas.VM) (field.ErrorList, error) {
 		path = specPath.Child("snapshot")
 	}
 	switch obj, err := r.Get(kind, name); {
+	case errors.Is(err, store.ErrNotFound) && images.InCatalog(s.Image):
+		return nil, nil // the image is created together with the VM
+	case errors.Is(err, store.ErrNotFound) && s.Image != "":
+		choices, err := images.DescribeChoices(r)
+		return field.ErrorList{field.Invalid(path, resource.Truncate(name), "no such image; "+choices)}, err
 	case errors.Is(err, store.ErrNotFound):
 		return field.ErrorList{field.NotFound(path, resource.Truncate(name))}, nil
 	case err != nil:

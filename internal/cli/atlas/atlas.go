@@ -41,7 +41,7 @@ func Register(r *resource.Registry) (commands []*cobra.Command, actions map[stri
 	r.Extend("VMSnapshot", resource.Hooks{References: ofVM, DeleteAfterUsers: true, Wait: a.waitHook("VMSnapshot")})
 	r.Extend("Migration", resource.Hooks{References: ofVM, Wait: a.waitHook("Migration")})
 
-	return []*cobra.Command{a.consoleCommand()}, map[string][]*cobra.Command{
+	return []*cobra.Command{a.catalogCommand(), a.consoleCommand()}, map[string][]*cobra.Command{
 		"create": {
 			a.createHostTokenCommand(), a.createPoolCommand(), a.createReservedAddressCommand(),
 			a.createImageCommand(), a.createVMCommand(), a.createSnapshotCommand(),
@@ -50,6 +50,7 @@ func Register(r *resource.Registry) (commands []*cobra.Command, actions map[stri
 		"stop":     {a.powerCommand(atlasv1.PowerStopped, "stop", "Shut a VM down, by force after 90 seconds")},
 		"pause":    {a.powerCommand(atlasv1.PowerPaused, "pause", "Suspend a VM in memory until it is started")},
 		"restart":  {a.restartCommand()},
+		"retry":    {a.retryImageCommand()},
 		"resize":   {a.resizeCommand()},
 		"migrate":  {a.migrateCommand()},
 		"cordon":   {a.cordonCommand()},

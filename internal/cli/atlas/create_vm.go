@@ -33,7 +33,7 @@ Firewalls, rate limits and other settings need a manifest; see 'freehold explain
 	var schedule atlasv1.SnapshotSchedule
 	spec := &in.Spec
 	f := cmd.Flags()
-	a.nameFlag(cmd, &spec.Image, "image", "Image", "image to boot from")
+	a.nameFlag(cmd, &spec.Image, "image", "Image", "image to boot from: one of your own, or a name from 'freehold catalog', such as debian-13")
 	a.nameFlag(cmd, &spec.Snapshot, "snapshot", "VMSnapshot", "VM snapshot to restore")
 	resourceFlags(cmd, &spec.Resources)
 	keyFiles := f.StringArray("ssh-key", nil, "`file` of public SSH keys; may be repeated")

@@ -27,18 +27,23 @@ type imageFlags struct{ url, file, sha256, kernel, initrd string }
 
 func (a *app) createImageCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use:   "image NAME --url URL | --file FILE | --snapshot SNAPSHOT",
+		Use:   "image NAME --catalog NAME | --url URL | --file FILE | --snapshot SNAPSHOT",
 		Short: "Create an image that VMs boot from",
 		Long: `Create an image from a raw or qcow2 disk, optionally compressed with zstd, gzip or xz, or from a VM
 snapshot. The server downloads a URL; a file is uploaded. If an upload is interrupted, repeat the
-command: it sends the files that the server lacks.`,
+command: it sends the files that the server lacks.
+
+The images in 'freehold catalog' need not be created. Use --catalog to download one in advance, or to get
+its current build under another name.`,
 		Example: "  freehold create image debian --url https://example.com/debian-13.qcow2 --wait\n" +
+			"  freehold create image debian-13-june --catalog debian-13 --wait\n" +
 			"  freehold create image tiny --file rootfs.zst --kernel vmlinuz --initrd initrd.img\n" +
 			"  freehold create image golden --snapshot web-configured",
 	}
 	var in atlasv1.Image
 	var sources imageFlags
 	f := cmd.Flags()
+	f.StringVar(&in.Spec.Catalog, "catalog", "", "name of the image in the catalog, such as debian-13")
 	f.StringVar(&sources.url, "url", "", "HTTP or HTTPS URL of the disk")
 	f.StringVar(&sources.file, "file", "", "disk to upload")
 	a.nameFlag(cmd, &in.Spec.Snapshot, "snapshot", "VMSnapshot", "VM snapshot to copy")
@@ -51,9 +56,9 @@ command: it sends the files that the server lacks.`,
 	cmdutil.CompleteFlag(cmd, "firmware", "bios", "uefi")
 	cmdutil.CompleteFlag(cmd, "architecture", "amd64", "arm64")
 	labelsFlag(cmd, &in.Metadata.Labels)
-	cmd.MarkFlagsOneRequired("url", "file", "snapshot")
-	cmd.MarkFlagsMutuallyExclusive("url", "file", "snapshot")
-	cmd.MarkFlagsMutuallyExclusive("sha256", "snapshot")
+	cmd.MarkFlagsOneRequired("url", "file", "snapshot", "catalog")
+	cmd.MarkFlagsMutuallyExclusive("url", "file", "snapshot", "catalog")
+	cmd.MarkFlagsMutuallyExclusive("sha256", "snapshot", "catalog")
 	wait := a.waitFlags(cmd, "wait until the image is ready")
 	return a.Action(cmd, "", func(ctx context.Context, c *client.Client, t resource.Target) error {
 		uploads, err := a.setSources(ctx, &in.Spec, sources)

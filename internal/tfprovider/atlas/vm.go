@@ -151,7 +151,8 @@ func createVM(ctx context.Context, c *client.Client, r ref, labels map[string]st
 				progressed = time.Now()
 			}
 		case atlasv1.StatePending:
-			if c := meta.FindCondition(vm.Status.Conditions, meta.ConditionReady); c != nil && c.Reason == atlasv1.ReasonImageNotReady {
+			stalled := meta.FindCondition(vm.Status.Conditions, meta.ConditionStalled) != nil
+			if c := meta.FindCondition(vm.Status.Conditions, meta.ConditionReady); c != nil && c.Reason == atlasv1.ReasonImageNotReady && !stalled {
 				progressed = time.Now()
 			}
 		}

@@ -58,7 +58,12 @@ const remedies = {
     Lost: ["Join its host again, or restore a snapshot as a new VM.", "Open the snapshots", "snapshots"],
   },
   Difference: { "*": ["Accept what exists, or enforce the database.", "Review the difference"] },
-  Image: { "*": ["Check the source. To change it, delete the image and add it again.", "Open the image"] },
+  Image: {
+    "*": [
+      "Check the source, and retry the download. To change the source, delete the image and add it again.",
+      "Open the image",
+    ],
+  },
   Migration: { "*": ["Fix the cause, delete this migration, and migrate again.", "Open the migration"] },
   Node: { offline: ["Check that freehold-agent is running and can reach the server.", "Open the node"] },
   Stream: {

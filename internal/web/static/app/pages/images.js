@@ -3,10 +3,11 @@ import { create, nameField } from "../actions.js";
 import { api, path, upload } from "../api.js";
 import { PageForm } from "../form.js";
 import { bytes, cli, mebibytes } from "../format.js";
-import { createPage, pageOf } from "../kinds.js";
+import { conditionOf, createPage, pageOf } from "../kinds.js";
+import { useQuery } from "../live.js";
 import { navigate } from "../router.js";
-import { toast } from "../store.js";
-import { Bar, Card, Facts, link, Table } from "../ui.js";
+import { can, toast } from "../store.js";
+import { Bar, Card, Facts, link, Loaded, Table } from "../ui.js";
 
 /** @typedef {UI.Values<{ file: File }>} ImageValues */
 
@@ -28,12 +29,15 @@ const uploadFile = (image, name, file, { signal, onProgress }) =>
 const from = (source) => (values) => values.source === source;
 
 /** @param {UI.Values} values */
+const fromFile = (values) => !["snapshot", "catalog"].includes(values.source);
+
+/** @param {UI.Values} values */
 function manifest(values) {
   const rootfs = { url: values.source === "url" ? values.url : undefined, sha256: values.sha256 || undefined };
   return {
     kind: "Image",
     metadata: { name: values.name },
-    spec: values.source === "snapshot" ? { snapshot: values.snapshot } : { rootfs },
+    spec: fromFile(values) ? { rootfs } : { [values.source]: values[values.source] },
   };
 }
 
@@ -44,7 +48,20 @@ const imageForm = {
     {
       name: "source",
       label: "Source",
-      options: { url: "Download from a URL", file: "Upload a file", snapshot: "Copy a VM snapshot" },
+      options: {
+        url: "Download from a URL",
+        file: "Upload a file",
+        snapshot: "Copy a VM snapshot",
+        catalog: "Download the current build from the catalog",
+      },
+    },
+    {
+      name: "catalog",
+      label: "Catalog entry",
+      path: "spec.catalog",
+      required: true,
+      placeholder: "debian-13",
+      when: from("catalog"),
     },
     {
       name: "url",
@@ -76,7 +93,7 @@ const imageForm = {
       label: "SHA-256",
       path: "spec.rootfs.sha256",
       help: "If set, the file is verified.",
-      when: (values) => values.source !== "snapshot",
+      when: fromFile,
     },
   ],
   submitLabel: "Create image",
@@ -84,7 +101,7 @@ const imageForm = {
   equivalent: (values) =>
     cli("create", "image", values.name || "NAME", {
       [values.source]: values.source === "file" ? values.file?.name : values[values.source],
-      sha256: values.source !== "snapshot" && values.sha256,
+      sha256: fromFile(values) && values.sha256,
     }),
   /**
    * @param {ImageValues} values
@@ -106,7 +123,9 @@ const imageForm = {
 function Overview({ object: { spec, status } }) {
   const { content = {}, progress } = status;
   const facts = {
-    Source: spec.rootfs?.url ?? (link("VMSnapshot", spec.snapshot) || "Upload"),
+    Source: spec.catalog
+      ? `${spec.catalog} in the catalog`
+      : (spec.rootfs?.url ?? (link("VMSnapshot", spec.snapshot) || "Upload")),
     Architecture: content.architecture ?? spec.architecture,
     Firmware: content.firmware,
     "Minimum disk size": content.diskMiB && mebibytes(content.diskMiB),
@@ -128,14 +147,45 @@ function Overview({ object: { spec, status } }) {
   `;
 }
 
+function Catalog() {
+  const query = useQuery("/image-catalog");
+  /** @type {UI.Columns<API.CatalogImage>} */
+  const columns = [
+    ["Image", (image) => html`<code>${image.name}</code>`],
+    ["System", (image) => image.description],
+    [
+      "Use",
+      (image) =>
+        can("edit") &&
+        html`<a href=${createPage("VirtualMachine", { image: image.name })}>New VM from ${image.name}</a>`,
+    ],
+  ];
+  return html`
+    <${Card} title="Catalog">
+      <p class="padded">The server downloads each of these when the first VM names it.</p>
+      <${Loaded} query=${query}
+        >${(catalog) => html`<${Table} columns=${columns} rows=${catalog.items} empty="The catalog is empty." />`}<//
+      >
+    <//>
+  `;
+}
+
 /** @type {UI.Views} */
 export const imageViews = {
   Image: {
     Overview,
+    BelowList: Catalog,
     New: () => html`<${PageForm} ...${imageForm} />`,
     manifest,
     actions: (target, { spec, status }) => [
       { label: "Create virtual machine", href: createPage("VirtualMachine", { image: target.name }), visible: true },
+      !spec.snapshot &&
+        conditionOf({ status }, "Ready")?.reason === "Failed" && {
+          label: "Retry download",
+          visible: true,
+          submit: () => api.post(path("/images/{name}/retry", target.name)),
+          equivalent: () => cli("retry", "image", target.name),
+        },
       ...fileNames.map(
         (name) =>
           spec[name] &&
