@@ -15,3 +15,9 @@ func (c *Client) Version(ctx context.Context) (*meta.ServerVersion, error) {
 func (c *Client) Status(ctx context.Context) (*meta.ServerStatus, error) {
 	return fetch[meta.ServerStatus](ctx, c, api+"/status", nil)
 }
+
+// NeedsAttention returns up to limit objects of any kind that are failing or have a warning, the most
+// urgent first. It omits the kinds that the user may not read.
+func (c *Client) NeedsAttention(ctx context.Context, limit int) (*meta.SummaryList, error) {
+	return fetch[meta.SummaryList](ctx, c, meta.SummariesPath, params{"attention": "true", "sort": "health", "limit": positive(limit)})
+}

@@ -86,7 +86,8 @@ func TestStreamNode(t *testing.T) {
 	cli("", "create", "image", "debian", "--file", image)
 	const service = "/usr/local/sbin/freehold-agent-download && exec /usr/local/sbin/freehold-agent-start"
 	boot := func(name string) (id string, agent *proctest.Process) {
-		cli("", "create", "vm", name, "--image", "debian", "--stream-node", "--labels", "tier=edge", "--address-pool", "none", "--wait")
+		cli("", "create", "vm", name, "--image", "debian", "--stream-node", "--labels", "tier=edge", "--address-pool", "none")
+		cli("", "wait", "vm", name)
 		id = p.want(http.StatusOK, "GET", "/api/v1/virtual-machines/"+name, "").str("status.id")
 		_, script, _ := strings.Cut(host.Spec(id).UserData, "filename=freehold-agent\n\n")
 		script, _, _ = strings.Cut(script, "\n--freehold-")

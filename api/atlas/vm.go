@@ -60,8 +60,8 @@ const (
 // Network is the network configuration of a VM.
 type Network struct {
 	Name            string    `json:"name,omitempty" doc:"VMs reach each other on the mesh only if they have the same network name. The default is default. Cannot be changed."`
-	AddressPool     string    `json:"addressPool,omitempty" doc:"The pool of the VM's public address, or none. By default, the default pool if there is one. Cannot be changed."`
-	ReservedAddress string    `json:"reservedAddress,omitempty" doc:"The reserved address to use as the public address, instead of one from a pool. Cannot be changed."`
+	AddressPool     string    `json:"addressPool,omitempty" doc:"The pool of the VM's public address, or none. By default, a new VM uses the default pool if there is one. A change needs no restart."`
+	ReservedAddress string    `json:"reservedAddress,omitempty" doc:"The reserved address to use as the public address, instead of one from a pool. To detach it, remove this and set addressPool to none."`
 	Egress          string    `json:"egress,omitempty" enum:"uplink,mesh,none" doc:"What the VM can reach: the uplink and the mesh (the default), only the mesh, or nothing."`
 	PrivateMbps     int       `json:"privateMbps,omitempty" doc:"Rate limit for mesh traffic in each direction."`
 	PublicMbps      int       `json:"publicMbps,omitempty" doc:"Rate limit for all other traffic in each direction."`
@@ -71,7 +71,7 @@ type Network struct {
 // Firewall is an allowlist.
 type Firewall struct {
 	Ingress []FirewallRule `json:"ingress,omitempty" doc:"Connections that the VM may accept."`
-	Egress  []FirewallRule `json:"egress,omitempty" doc:"Connections that the VM may open. To reach another network, name a prefix inside the mesh's range."`
+	Egress  []FirewallRule `json:"egress,omitempty" doc:"Connections that the VM may open. To reach another network, name a prefix inside the mesh's range. To reach the VM's own host, name its address alone, such as 192.0.2.10/32."`
 }
 
 // FirewallRule allows traffic to or from a set of prefixes.
@@ -121,6 +121,9 @@ type VirtualMachineStatus struct {
 	Reservations    []Reservation `json:"reservations,omitempty" doc:"The capacity that the VM holds: on its host and, while it migrates, on the destination."`
 
 	Progress *Progress `json:"progress,omitempty" doc:"The download of the image that the VM is waiting for."`
+
+	ReleasingIPv4 []netip.Addr `json:"releasingIPv4,omitempty" doc:"Other public addresses that the host may still have for the VM. Nothing else gets them until it confirms that it has dropped them."`
+	AddressUnused bool         `json:"addressUnused,omitempty" doc:"Set until the guest has run with a newly attached address. Until then, a pool replaces one that another machine has."`
 
 	FailedAttempts []FailedAttempt `json:"failedAttempts,omitempty" doc:"The hosts that failed to create the VM, and from which it was taken before it had ever run."`
 

@@ -31,6 +31,7 @@ type Summary struct {
 	Health  Health    `json:"health" enum:"failing,warning,progressing,healthy,idle" doc:"The object's condition, on a scale that all kinds share."`
 	Reason  string    `json:"reason,omitempty" doc:"The machine-readable cause of the health."`
 	Message string    `json:"message,omitempty" doc:"The human-readable cause of the health."`
+	Advice  string    `json:"advice,omitempty" doc:"What to do next about an object that is failing or has a warning."`
 	Since   time.Time `json:"since" doc:"When the condition that determines the health last changed."`
 	Done    int64     `json:"done,omitempty" doc:"How much of the work in progress is finished, in the same unit as total."`
 	Total   int64     `json:"total,omitempty" doc:"The amount of work in progress, if it is known."`

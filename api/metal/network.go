@@ -26,9 +26,10 @@ type NetworkSpec struct {
 	PrivateMbps int        `json:"private_mbps" required:"false" doc:"Rate limit for mesh traffic in each direction. 0 means unlimited."`
 	PublicMbps  int        `json:"public_mbps" required:"false" doc:"Rate limit for all other traffic in each direction. 0 means unlimited."`
 	Firewall    Firewall   `json:"firewall" required:"false" doc:"The traffic that the host allows to and from the VM."`
+	ReachServer bool       `json:"reach_server,omitempty" required:"false" doc:"Let the guest connect to the server that this host has joined, even if that runs on this host. The firewall still applies."`
 }
 
-// NetworkReplacement is the request that replaces a [NetworkSpec]. Every field is required.
+// NetworkReplacement is the request that replaces a [NetworkSpec]. Every field but ReachServer is required.
 type NetworkReplacement struct {
 	Egress      Egress     `json:"egress" required:"true" enum:"uplink,mesh,none" doc:"Where the guest may connect: uplink allows outside networks and the mesh, mesh only other VMs in the region, and none nothing."`
 	PublicIPv4  netip.Addr `json:"public_ipv4" required:"true" doc:"The address at which the VM is reachable on the host's uplink network. Empty means none."`
@@ -37,13 +38,14 @@ type NetworkReplacement struct {
 	PrivateMbps int        `json:"private_mbps" required:"true" doc:"Rate limit for mesh traffic in each direction. 0 means unlimited."`
 	PublicMbps  int        `json:"public_mbps" required:"true" doc:"Rate limit for all other traffic in each direction. 0 means unlimited."`
 	Firewall    Firewall   `json:"firewall" required:"true" doc:"The traffic that the host allows to and from the VM."`
+	ReachServer bool       `json:"reach_server,omitempty" required:"false" doc:"Let the guest connect to the server that this host has joined, even if that runs on this host. The firewall still applies."`
 }
 
 // Firewall is an allowlist. When enabled, it drops all traffic except replies and what a rule allows.
 type Firewall struct {
 	Enabled bool           `json:"enabled" required:"true" doc:"Whether to drop all traffic except replies and what a rule allows."`
 	Ingress []FirewallRule `json:"ingress" required:"true" doc:"Rules for connections to the VM. Their prefixes match the source address."`
-	Egress  []FirewallRule `json:"egress" required:"true" doc:"Rules for connections from the VM. Their prefixes match the destination address."`
+	Egress  []FirewallRule `json:"egress" required:"true" doc:"Rules for connections from the VM. Their prefixes match the destination address. Only a prefix that is a single address opens the host itself."`
 }
 
 // FirewallRule allows traffic to or from a set of prefixes. Protocol "icmp" includes ICMPv6.

@@ -111,6 +111,7 @@ type Observed struct {
 	State             State      `json:"state" enum:"unknown,created,running,paused,stopped,failed,destroyed" doc:"The VM's life cycle state. unknown means that the host could not determine it."`
 	Generation        int64      `json:"generation" doc:"The last generation that was fully applied. The VM is up to date when it equals the desired generation."`
 	RestartGeneration int64      `json:"restart_generation" doc:"The last restart generation that was applied. A restart is pending while it is below the desired one."`
+	NetworkGeneration int64      `json:"network_generation,omitempty" doc:"The last generation whose network was applied. Once it equals the desired generation, the host has dropped the VM's earlier addresses."`
 	Phase             Phase      `json:"phase" doc:"The reconciliation step in progress."`
 	Error             *Fault     `json:"error" doc:"Why the last step failed. It uses the same codes as error responses."`
 	StartedAt         *time.Time `json:"started_at" doc:"When the VM's process started, or null if it has none."`

@@ -48,11 +48,13 @@ const (
 	BySpec = "spec"
 	// ByUID indexes a VM under its UID.
 	ByUID = "uid"
+	// ByReleasing indexes a VM under each address in status.releasingIPv4.
+	ByReleasing = "releasing"
 	// byID indexes a VM under its [atlasv1.AnnotationID].
 	byID = "id"
 )
 
-// ByVM indexes [Snapshots] and [Migrations] by the name of their VM.
+// ByVM indexes [Snapshots], [Migrations] and [ReservedAddresses] by the name of their VM.
 const ByVM = "vm"
 
 // ByAddress indexes [Hosts] by the addresses that must not be given to a VM: the host's own, its
@@ -88,14 +90,16 @@ var (
 	}
 	Images            = store.Type[atlasv1.ImageSpec, atlasv1.ImageStatus]{Kind: store.Kind{Name: "image", Indexes: indexes{ByBlob: blobsOf}}}
 	AddressPools      = store.Type[atlasv1.AddressPoolSpec, atlasv1.AddressPoolStatus]{Kind: store.Kind{Name: "addresspool"}}
-	ReservedAddresses = store.Type[atlasv1.ReservedAddressSpec, atlasv1.ReservedAddressStatus]{Kind: store.Kind{Name: "reservedaddress"}}
-	Snapshots         = store.Type[atlasv1.VMSnapshotSpec, atlasv1.VMSnapshotStatus]{
+	ReservedAddresses = store.Type[atlasv1.ReservedAddressSpec, atlasv1.ReservedAddressStatus]{
+		Kind: store.Kind{Name: "reservedaddress", Indexes: indexes{ByVM: holderOf}},
+	}
+	Snapshots = store.Type[atlasv1.VMSnapshotSpec, atlasv1.VMSnapshotStatus]{
 		Kind: store.Kind{Name: "vmsnapshot", Indexes: indexes{ByVM: vmOf, ByBlob: blobsOf}},
 	}
 	Migrations = store.Type[atlasv1.MigrationSpec, atlasv1.MigrationStatus]{Kind: store.Kind{Name: "migration", Indexes: indexes{ByVM: vmOf}}}
 	// VMs must be written with [SaveVM] if their reservations may have changed.
 	VMs = store.Type[atlasv1.VirtualMachineSpec, atlasv1.VirtualMachineStatus]{
-		Kind: store.Kind{Name: "virtualmachine", Indexes: indexes{ByHost: hostsOf, BySpec: referencesOf, ByUID: uidOf, byID: idOf}},
+		Kind: store.Kind{Name: "virtualmachine", Indexes: indexes{ByHost: hostsOf, BySpec: referencesOf, ByUID: uidOf, byID: idOf, ByReleasing: releasingOf}},
 	}
 )
 
@@ -105,6 +109,15 @@ func vmOf(o *store.Object) []string {
 	var spec struct{ VirtualMachine string }
 	_ = json.Unmarshal(o.Spec, &spec) // a malformed object fails when it is read
 	return []string{spec.VirtualMachine}
+}
+
+func holderOf(o *store.Object) []string {
+	var status struct{ VirtualMachine string }
+	_ = json.Unmarshal(o.Status, &status)
+	if status.VirtualMachine == "" {
+		return nil
+	}
+	return []string{status.VirtualMachine}
 }
 
 func addressesOf(o *store.Object) []string {
@@ -158,6 +171,12 @@ func hostsOf(o *store.Object) (hosts []string) {
 	return hosts
 }
 
+func releasingOf(o *store.Object) []string {
+	var status struct{ ReleasingIPv4 []string }
+	_ = json.Unmarshal(o.Status, &status)
+	return status.ReleasingIPv4
+}
+
 func referencesOf(o *store.Object) (references []string) {
 	var spec atlasv1.VirtualMachineSpec
 	_ = json.Unmarshal(o.Spec, &spec)
@@ -196,6 +215,11 @@ func FindVMs(r store.Reader, index, value string) ([]*VM, error) {
 	vms, _, err := VMs.List(r, store.Query{Index: index, Value: value})
 	return vms, err
 }
+
+// SetupError is a failure that lasts until an operator corrects the setup of the server or a host.
+type SetupError struct{ Err error }
+
+func (e SetupError) Error() string { return e.Err.Error() }
 
 // Connect returns a client for a host's Metal API. It verifies the host's identity.
 type Connect func(*Host) *metal.Client

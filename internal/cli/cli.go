@@ -87,7 +87,9 @@ func Attach(root *cobra.Command, o Options) {
 		withSubcommands(&cobra.Command{Use: "unset", Short: "Remove variables from a node"}, actions("unset")...))
 	group(groupTenants, "Tenants and machines:", tenantCommands...)
 	group(groupVMs, "VMs and hosts:", append(vmCommands,
+		verb("attach", "Give a VM a public address"),
 		verb("cordon", "Place no further VMs on a host, or replicas on a node"),
+		verb("detach", "Take a VM's public address away"),
 		verb("drain", "Move all VMs off a host, or all replicas off a node"),
 		verb("migrate", "Move a VM to another host"),
 		verb("pause", "Suspend a VM in memory"),

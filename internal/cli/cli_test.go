@@ -150,12 +150,12 @@ func TestStatus(t *testing.T) {
 	withNodes(t, func(t *testing.T, s *shell, _ *testAgent) {
 		s.populate()
 		s.ok("run", "stream/local/orders", "-f", "orders.yaml")
-		has(t, strings.Join(strings.Fields(s.ok("status")), " "), "Status: ok", "store ok", "tenants 1/2", "nodes 1/2", "streams 0/1 (see 'freehold get streams -o wide')")
+		has(t, strings.Join(strings.Fields(s.ok("status")), " "), "Status: needs attention", "store ok", "tenants 1/2", "nodes 1/2", "streams 0/1 (see 'freehold get streams -o wide')")
 
 		s.stdin = servertest.Password
 		s.ok("create", "user", "viewer", "--password-stdin")
 		s.env["FREEHOLD_TOKEN"] = strings.TrimSpace(s.ok("create", "token", "viewer/test"))
-		want(t, s.ok("status", "-o", "jsonpath={.status}"), "ok")
+		want(t, s.ok("status", "-o", "jsonpath={.status}"), "needs attention")
 		s.ok("describe", "tenant/prod")
 
 		s.stub("GET /api/v1/status", 200, meta.ServerStatus{Status: "degraded"})

@@ -1,9 +1,11 @@
 package cli
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -16,13 +18,28 @@ import (
 	"freehold.dev/freehold/internal/cli/ui"
 )
 
+const (
+	// statusAttention replaces the status of a healthy server while any object needs attention.
+	statusAttention = "needs attention"
+	maxProblems     = 50
+)
+
 // overview is the output of the status command.
 type overview struct {
 	Server string `json:"server"`
 	meta.ServerStatus
 	Resources []readyCount `json:"resources"`
+	// Attention has the most urgent of the AttentionTotal objects that need attention.
+	Attention      []problem `json:"attention,omitempty"`
+	AttentionTotal int       `json:"attentionTotal"`
 	// Undelivered lists the streams whose nodes store messages that need an operator.
 	Undelivered []undelivered `json:"undelivered,omitempty"`
+}
+
+type problem struct {
+	meta.Summary
+	// Object names the object as commands accept it.
+	Object string `json:"object"`
 }
 
 type undelivered struct {
@@ -40,8 +57,9 @@ func (a *app) statusCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "status",
 		Short: "Show the server's health and an overview of its resources",
-		Long:  "Show the server's health and how many resources are ready. The exit status is 1 if the server is degraded.",
-		Args:  cmdutil.MaxArgs(0),
+		Long: "Show the server's health, how many resources are ready, and which need attention, with the cause\n" +
+			"and the next step. The exit status is 1 only if the server itself is degraded.",
+		Args: cmdutil.MaxArgs(0),
 	}
 	output := a.FormatFlag(cmd)
 	cmd.RunE = a.WithClient(func(ctx context.Context, c *client.Client, _ []string) error {
@@ -54,6 +72,12 @@ func (a *app) statusCommand() *cobra.Command {
 		o := overview{Server: c.Server(), ServerStatus: *status, Resources: counts}
 		if err == nil {
 			o.Undelivered, err = listUndelivered(ctx, c.Hub())
+		}
+		if err == nil {
+			o.Attention, o.AttentionTotal, err = a.listProblems(ctx, c)
+		}
+		if o.Status == "ok" && (o.AttentionTotal > 0 || err != nil) {
+			o.Status = statusAttention
 		}
 		if output.Structured() {
 			err = errors.Join(err, output.Print(o))
@@ -99,6 +123,26 @@ func (a *app) countReady(ctx context.Context) ([]readyCount, error) {
 	return counts, nil
 }
 
+// listProblems returns the most urgent objects that need attention, and how many there are in all.
+func (a *app) listProblems(ctx context.Context, c *client.Client) (problems []problem, total int, _ error) {
+	list, err := c.NeedsAttention(ctx, maxProblems)
+	if err != nil {
+		return nil, 0, fmt.Errorf("list what needs attention: %w", err)
+	}
+	for _, s := range list.Items {
+		k, err := a.Lookup(ctx, s.Kind)
+		if err != nil {
+			return nil, 0, err
+		}
+		object := k.Singular + "/" + s.Name
+		if s.Parent != "" && k.Path == "" {
+			object = k.Singular + "/" + s.Parent + "/" + s.Name
+		}
+		problems = append(problems, problem{s, object})
+	}
+	return problems, list.Total, nil
+}
+
 func listUndelivered(ctx context.Context, h client.Hub) ([]undelivered, error) {
 	streams, err := h.AllStreams(ctx)
 	var list []undelivered
@@ -141,5 +185,22 @@ func (o *overview) describe(now time.Time) string {
 		}
 		d.Table("Undelivered messages", []string{"STREAM", "CONDITION", "MESSAGE"}, rows)
 	}
-	return d.String()
+	return d.String() + o.describeProblems(now)
+}
+
+func (o *overview) describeProblems(now time.Time) string {
+	if o.AttentionTotal == 0 {
+		return ""
+	}
+	var b strings.Builder
+	b.WriteString("\nNeeds attention:\n")
+	for _, p := range o.Attention {
+		fmt.Fprintf(&b, "  %s: %s for %s\n", p.Object, p.Health, ui.Since(p.Since, now))
+		fmt.Fprintf(&b, "    Cause: %s\n", strings.Join(strings.Fields(cmp.Or(p.Message, p.Reason)), " "))
+		fmt.Fprintf(&b, "    Next:  %s\n", strings.TrimSpace(p.Advice+" See 'freehold describe "+p.Object+"'."))
+	}
+	if omitted := o.AttentionTotal - len(o.Attention); omitted > 0 {
+		fmt.Fprintf(&b, "  and %d more; the console lists them all\n", omitted)
+	}
+	return b.String()
 }

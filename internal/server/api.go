@@ -53,7 +53,7 @@ func (s *Server) buildAPI(context.Context) error {
 	fleet.RegisterTokens(api, audited(s.Store))
 	auditapi.Register(api, s.Store)
 	s.metrics.MustRegister(summary.Register(api, summary.Config{
-		Store: s.Store, Sources: append(resources.Summaries(), hubapi.Summaries()...), Logger: s.Logger, Authorize: identityapi.Authorize,
+		Store: s.Store, Sources: withAdvice(append(resources.Summaries(), hubapi.Summaries()...)), Logger: s.Logger, Authorize: identityapi.Authorize,
 	}))
 	system.Register(api, s.status)
 	web.Register(api, identityapi.CookieName)

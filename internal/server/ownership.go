@@ -9,11 +9,13 @@ import (
 	"strings"
 
 	"k8s.io/apimachinery/pkg/labels"
+	"k8s.io/apimachinery/pkg/util/validation/field"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/atlas/addresses"
 	"freehold.dev/freehold/internal/atlas/vms"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/kernel/resource"
@@ -46,7 +48,13 @@ func vmOwnership(ctx context.Context, r store.Reader, vm *atlas.VM) (string, err
 // ownedVMs ties the VMs that a tenant has created to its machines.
 func ownedVMs(d *vmDefinition) *vmDefinition {
 	tenantVMs().extend(d)
-	beforeDelete, cascade := d.BeforeDelete, d.Cascade
+	validate, beforeDelete, cascade := d.Validate, d.BeforeDelete, d.Cascade
+	d.Validate = func(c *resource.Change[atlasv1.VirtualMachineSpec, atlasv1.VirtualMachineStatus]) (field.ErrorList, error) {
+		if errs, err := validate(c); err != nil || len(errs) > 0 || c.Old == nil {
+			return errs, err
+		}
+		return checkMachineAddress(c.Tx, c.Old, c.New)
+	}
 	d.BeforeDelete = func(ctx context.Context, c *resource.Change[atlasv1.VirtualMachineSpec, atlasv1.VirtualMachineStatus]) error {
 		if err := beforeDelete(ctx, c); err != nil {
 			return err
@@ -59,6 +67,23 @@ func ownedVMs(d *vmDefinition) *vmDefinition {
 		return append(list, machines...), errors.Join(errVMs, errMachines)
 	}
 	return d
+}
+
+// checkMachineAddress refuses to change the address of a VM that an operator has registered as a machine
+// of a tenant.
+func checkMachineAddress(r store.Reader, old, vm *atlas.VM) (field.ErrorList, error) {
+	source := addresses.Requested(vm.Spec.Network)
+	if source == addresses.Requested(old.Spec.Network) {
+		return nil, nil
+	}
+	machines, err := machinesIn(r, []*atlas.VM{old})
+	for _, m := range machines {
+		if tenant := m.Labels[cloudv1.LabelTenant]; tenant != "" {
+			detail := fmt.Sprintf("cannot be changed while the VM is machine %s of tenant %q; remove the machine first", m.Name, tenant)
+			return field.ErrorList{field.Forbidden(source.Path(), detail)}, nil
+		}
+	}
+	return nil, err
 }
 
 // ownedInstances returns the slots of a tenant's VMs by public address. It omits a VM whose reserved

@@ -61,7 +61,7 @@ func TestStreamNode(t *testing.T) {
 	}
 	s.freehold("create image debian --file %[1]s/rootfs.qcow2 --kernel %[1]s/vmlinuz --initrd %[1]s/initrd --wait", proctest.Tool(s, "debian-guest"))
 	s.freehold("apply -f %s", file("rollout.yaml", greetingRollout))
-	const node = "--stream-node --labels tier=edge --memory 768Mi --disk 2Gi --wait"
+	const node = "--stream-node --labels tier=edge --memory 768Mi --disk 2Gi"
 
 	var boot string
 	s.run("a rollout reaches a new VM", func(s sandbox) {

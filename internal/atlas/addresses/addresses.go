@@ -36,6 +36,9 @@ func userOf(r store.Reader, value fmt.Stringer) (string, error) {
 	if owner, err := r.Claimed(claimIndex, value.String()); !errors.Is(err, store.ErrNotFound) {
 		return owner, err
 	}
+	if name, err := releasedBy(r, value); name != "" || err != nil {
+		return fmt.Sprintf("virtual machine %q", name), err
+	}
 	return hostUsing(r, value)
 }
 
@@ -113,7 +116,7 @@ func Admit(r store.Reader, vm *atlas.VM) (field.ErrorList, error) {
 	uplink := n.Egress == "" || n.Egress == "uplink"
 	switch {
 	case n.ReservedAddress != "" && hasPool(vm):
-		return field.ErrorList{field.Forbidden(path.Child("addressPool"), "cannot be combined with reservedAddress")}, nil
+		return field.ErrorList{field.Forbidden(path.Child("addressPool"), bothSources)}, nil
 	case !uplink && (n.ReservedAddress != "" || hasPool(vm)):
 		return field.ErrorList{field.Invalid(path.Child("egress"), n.Egress, "must be uplink for a VM with a public address")}, nil
 	case n.ReservedAddress != "":
@@ -122,7 +125,7 @@ func Admit(r store.Reader, vm *atlas.VM) (field.ErrorList, error) {
 		}
 		users, err := atlas.FindVMs(r, atlas.BySpec, atlas.Reference("reservedAddress", n.ReservedAddress))
 		if len(users) > 0 && users[0].Name != vm.Name {
-			err = rest.Conflict("reserved address %q is used by %s; it is free once that VM no longer exists", n.ReservedAddress, ownerOf(users[0]))
+			err = rest.Conflict(`reserved address %q is used by %s; first run "freehold detach address %s"`, n.ReservedAddress, ownerOf(users[0]), users[0].Name)
 		}
 		return nil, err
 	case hasPool(vm):
@@ -140,6 +143,8 @@ func Admit(r store.Reader, vm *atlas.VM) (field.ErrorList, error) {
 	return nil, nil
 }
 
+const bothSources = "cannot be combined with reservedAddress; remove one of them"
+
 func hasPool(vm *atlas.VM) bool {
 	return vm.Spec.Network.AddressPool != "" && vm.Spec.Network.AddressPool != atlasv1.NoAddressPool
 }
@@ -153,7 +158,7 @@ func checkExists(r store.Reader, kind store.Kind, name string, path *field.Path)
 }
 
 // Assign allocates the addresses that vm does not have yet, and records them in its status. The caller
-// must store vm in the same transaction. If Assign returns [ErrExhausted], it has changed neither vm
+// must store vm in the same transaction. If Assign returns [ErrExhausted] or [ErrAttached], it has changed neither vm
 // nor the store.
 func Assign(tx store.Tx, vm *atlas.VM, mesh netip.Prefix) error {
 	// Look up the mesh address now, but claim it only after the public address has been assigned.
@@ -193,13 +198,13 @@ func Release(tx store.Tx, vm *atlas.VM) error {
 	if err != nil {
 		return err
 	}
-	if n := vm.Spec.Network; n.ReservedAddress != "" {
-		err = detach(tx, n.ReservedAddress, vm.Name)
-	} else {
-		err = free(tx, n.AddressPool, vm.Status.PublicIPv4, ownerOf(vm))
+	for _, address := range append([]netip.Addr{vm.Status.PublicIPv4}, vm.Status.ReleasingIPv4...) {
+		if err := releasePublic(tx, vm, address); err != nil {
+			return err
+		}
 	}
 	vm.Status.MeshIPv4, vm.Status.PublicIPv4 = netip.Addr{}, netip.Addr{}
-	return err
+	return nil
 }
 
 // release frees an address if it belongs to owner, and reports whether it did.

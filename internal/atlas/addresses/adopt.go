@@ -51,7 +51,7 @@ func claimant(r store.Reader, value fmt.Stringer) (string, error) {
 func checkUnclaimed(r store.Reader, address netip.Addr) error {
 	owner, err := claimant(r, address)
 	if owner != "" {
-		return unavailable("its address %s belongs to %s; delete that first, or accept that it is missing", address, owner)
+		return unavailable("its address %s belongs to %s; delete that first, or accept that it is missing or has changed", address, owner)
 	}
 	return err
 }
@@ -184,13 +184,15 @@ func fitReserved(r store.Reader, vm *atlas.VM) (note string, _ error) {
 		return "", err
 	}
 	if len(users) > 0 && users[0].UID != vm.UID {
-		return "", unavailable("its %s is used by %s; delete that first, or accept that it is missing", reservedOwner(name), ownerOf(users[0]))
+		return "", unavailable("its %s is used by %s; delete that first, or accept that it is missing or has changed", reservedOwner(name), ownerOf(users[0]))
 	}
 	switch existing, err := atlas.Lookup(r, atlas.ReservedAddresses, name); {
 	case err != nil:
 		return "", err
 	case existing == nil:
 		note = reservedOwner(name) + " is created"
+	case existing.Status.VirtualMachine != "" && existing.Status.VirtualMachine != vm.Name:
+		return "", unavailable("its %s is still attached to VM %s; resolve that first", reservedOwner(name), existing.Status.VirtualMachine)
 	case existing.Spec.Address == address:
 		return "", nil
 	case meta.Protected(existing.Annotations):
@@ -261,14 +263,12 @@ func claimReserved(tx store.Tx, vm *atlas.VM, labels map[string]string) error {
 // Reassign replaces the addresses of a stored VM with those that it uses on its host. If it returns an
 // error, such as an [*UnavailableError], the caller must discard the transaction.
 func Reassign(tx store.Tx, vm *atlas.VM, mesh netip.Prefix, meshIPv4, publicIPv4 netip.Addr) error {
-	if vm.Status.MeshIPv4 == meshIPv4 && vm.Status.PublicIPv4 == publicIPv4 {
-		return nil
-	}
 	if err := Release(tx, vm); err != nil {
 		return err
 	}
 	vm.Status.MeshIPv4 = meshIPv4
 	vm.Status.PublicIPv4 = publicIPv4
+	vm.Status.ReleasingIPv4 = slices.DeleteFunc(vm.Status.ReleasingIPv4, func(a netip.Addr) bool { return a == publicIPv4 })
 	before := vm.Spec.Network
 	if _, err := Fit(tx, vm, mesh); err != nil {
 		return err

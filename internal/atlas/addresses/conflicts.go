@@ -67,11 +67,12 @@ func Replace(tx store.Tx, vm *atlas.VM, message string) (whyNot string, err erro
 			return "", err
 		}
 	}
+	mayHaveRun := !vm.Status.StartedAt.IsZero() || !vm.Status.AdoptedAt.IsZero()
 	switch reserved := vm.Spec.Network.ReservedAddress; {
 	case reserved != "":
-		return fmt.Sprintf("it is %s, so the VM gets no other; free the address, or create the VM with another one", reservedOwner(reserved)), nil
-	case !vm.Status.StartedAt.IsZero() || !vm.Status.AdoptedAt.IsZero():
-		return "the VM has run with this address, so it gets no other; free the address, or create a new VM from a snapshot of this one", nil
+		return fmt.Sprintf("it is %s, so the VM gets no other; free the address, or attach another one", reservedOwner(reserved)), nil
+	case mayHaveRun && !vm.Status.AddressUnused:
+		return "the VM has run with this address, so it gets no other; free the address, or detach it and attach another one", nil
 	}
 	address, err := allocate(tx, pool.Name, ownerOf(vm))
 	if errors.Is(err, ErrExhausted) {

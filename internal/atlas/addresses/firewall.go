@@ -32,7 +32,7 @@ func NetworkSpec(vm *atlas.VM, mesh netip.Prefix) metalv1.NetworkSpec {
 	n := vm.Spec.Network
 	spec := metalv1.NetworkSpec{
 		Egress: cmp.Or(metalv1.Egress(n.Egress), metalv1.EgressUplink), MeshIPv4: vm.Status.MeshIPv4,
-		PrivateMbps: n.PrivateMbps, PublicMbps: n.PublicMbps,
+		PrivateMbps: n.PrivateMbps, PublicMbps: n.PublicMbps, ReachServer: vm.Spec.StreamNode,
 		Firewall: firewall(n.Firewall, mesh, atlas.NetworkOf(vm.Status.MeshIPv4)),
 	}
 	if spec.Egress == metalv1.EgressUplink {
@@ -84,18 +84,25 @@ func isolate(prefixes []netip.Prefix, mesh, own netip.Prefix) []netip.Prefix {
 			b.RemovePrefix(mesh)
 		}
 	}
+	// An egress rule opens a host only if it names the host's address alone, so those are not merged.
+	var allowed []netip.Prefix
 	for _, p := range prefixes {
-		if !coversMesh(p) {
+		if p.IsSingleIP() && mesh.IsValid() {
+			allowed = append(allowed, p)
+		} else if !coversMesh(p) {
 			b.AddPrefix(p)
 		}
 	}
 	set, _ := b.IPSet() // the prefixes have been validated
+	allowed = append(allowed, set.Prefixes()...)
+	slices.SortFunc(allowed, netip.Prefix.Compare)
+	allowed = slices.Compact(allowed)
 	// Append own instead of adding it to the set. It then adds at most one prefix wherever it lies,
 	// which lets ValidateFirewall count the prefixes before the VM has a network.
 	if slices.ContainsFunc(prefixes, coversMesh) && own.IsValid() && !set.ContainsPrefix(own) {
-		return append(set.Prefixes(), own)
+		return append(allowed, own)
 	}
-	return set.Prefixes()
+	return allowed
 }
 
 // canonicalPorts validates "", "N" or "N-M", and returns its shortest form.

@@ -89,3 +89,12 @@ func TestHostsAcceptEveryValidFirewall(t *testing.T) {
 		}
 	})
 }
+
+func TestSingleAddressesReachTheHostUnmerged(t *testing.T) {
+	named := rule("any", "", "192.0.2.10/32", "192.0.2.11/32")
+	got := addresses.NetworkSpec(vmWith(rule("any", ""), named), addresses.DefaultMesh).Firewall.Egress[0].Prefixes
+	got = slices.DeleteFunc(got, func(p netip.Prefix) bool { return !p.IsSingleIP() })
+	if !slices.Equal(got, named.Prefixes) {
+		t.Errorf("single addresses = %v, want %v", got, named.Prefixes)
+	}
+}

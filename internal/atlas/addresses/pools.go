@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"net/netip"
+	"slices"
 
 	"go4.org/netipx"
 	"k8s.io/apimachinery/pkg/util/validation/field"
@@ -42,7 +43,7 @@ func Pools(mesh netip.Prefix) *resource.Definition[atlasv1.AddressPoolSpec, atla
 		},
 		Validate: func(c *poolChange) (field.ErrorList, error) { return validatePool(c, mesh) },
 		BeforeDelete: func(_ context.Context, c *poolChange) error {
-			if err := checkUnused(c.Tx, c.Name, "delete", func(netip.Addr) bool { return true }); err != nil {
+			if err := checkUnused(c.Tx, c.Old, "delete", func(netip.Addr) bool { return true }); err != nil {
 				return err
 			}
 			return c.Tx.DeleteBlob(poolBlobs + c.Name)
@@ -145,7 +146,7 @@ func validatePool(c *poolChange, mesh netip.Prefix) (errs field.ErrorList, _ err
 	if c.Old == nil || set.Equal(addressesOf(c.Old)) {
 		return nil, nil
 	}
-	return nil, checkUnused(c.Tx, pool.Name, "remove addresses from", func(a netip.Addr) bool { return a.IsValid() && !set.Contains(a) })
+	return nil, checkUnused(c.Tx, c.Old, "remove addresses from", func(a netip.Addr) bool { return a.IsValid() && !set.Contains(a) })
 }
 
 func validateRange(s string, mesh netip.Prefix, others map[*atlas.AddressPool]*netipx.IPSet) error {
@@ -171,8 +172,8 @@ func validateRange(s string, mesh netip.Prefix, others map[*atlas.AddressPool]*n
 
 // checkUnused returns a 409 if affected is true for the address of any VM or reserved address in the
 // pool. For a VM that is still waiting for an address, affected is called with the zero address.
-func checkUnused(r store.Reader, pool, action string, affected func(netip.Addr) bool) error {
-	vms, err := atlas.FindVMs(r, atlas.BySpec, atlas.Reference("addressPool", pool))
+func checkUnused(r store.Reader, pool *atlas.AddressPool, action string, affected func(netip.Addr) bool) error {
+	vms, _, err := atlas.VMs.List(r, store.Query{}) // a VM may have an address that its spec no longer asks for
 	if err != nil {
 		return err
 	}
@@ -181,20 +182,23 @@ func checkUnused(r store.Reader, pool, action string, affected func(netip.Addr) 
 		return err
 	}
 	var users []string
+	set := addressesOf(pool)
+	lost := func(a netip.Addr) bool { return set.Contains(a) && affected(a) }
 	for _, vm := range vms {
-		if affected(vm.Status.PublicIPv4) {
+		waits := vm.Spec.Network.AddressPool == pool.Name && affected(netip.Addr{})
+		if waits || lost(vm.Status.PublicIPv4) || slices.ContainsFunc(vm.Status.ReleasingIPv4, lost) {
 			users = append(users, ownerOf(vm))
 		}
 	}
 	for _, a := range reserved {
-		if a.Spec.AddressPool == pool && affected(a.Spec.Address) {
+		if a.Spec.AddressPool == pool.Name && affected(a.Spec.Address) {
 			users = append(users, reservedOwner(a.Name))
 		}
 	}
 	if len(users) == 0 {
 		return nil
 	}
-	return rest.Conflict("cannot %s address pool %q: in use by %s", action, pool, atlas.Abbreviate(users, 5))
+	return rest.Conflict("cannot %s address pool %q: in use by %s", action, pool.Name, atlas.Abbreviate(users, 5))
 }
 
 // defaultPool returns the name of the default pool, or "" if there is none. ambiguous reports whether
@@ -215,9 +219,18 @@ func allocate(tx store.Tx, name, owner string) (address netip.Addr, _ error) {
 	if err != nil {
 		return address, fmt.Errorf("get address pool %q: %w", name, err)
 	}
-	last, err := load[netip.Addr](tx, poolBlobs+name)
+	if address, err = nextInPool(tx, pool); err != nil {
+		return address, err
+	}
+	return address, errors.Join(claim(tx, pool, address, owner), save(tx, poolBlobs+name, address))
+}
+
+// nextInPool returns the address that pool hands out next, or [ErrExhausted].
+func nextInPool(r store.Reader, pool *atlas.AddressPool) (address netip.Addr, _ error) {
+	name := pool.Name
+	last, err := load[netip.Addr](r, poolBlobs+name)
 	if err == nil && pool.Status.Allocated < size(addressesOf(pool)) {
-		address, err = nextFree(tx, usable(pool), last)
+		address, err = nextFree(r, usable(pool), last)
 	}
 	if err != nil {
 		return netip.Addr{}, err
@@ -229,7 +242,7 @@ func allocate(tx store.Tx, name, owner string) (address netip.Addr, _ error) {
 	if !address.IsValid() {
 		return address, fmt.Errorf("%w in address pool %q; add a range to it, or delete a VM or reserved address that uses it", ErrExhausted, name)
 	}
-	return address, errors.Join(claim(tx, pool, address, owner), save(tx, poolBlobs+name, address))
+	return address, nil
 }
 
 func claim(tx store.Tx, pool *atlas.AddressPool, address netip.Addr, owner string) error {

@@ -50,6 +50,9 @@ func Reserved() *resource.Definition[atlasv1.ReservedAddressSpec, atlasv1.Reserv
 			if len(users) > 0 {
 				return rest.Conflict("cannot delete %s: in use by %s", reservedOwner(c.Name), ownerOf(users[0]))
 			}
+			if vm := c.Old.Status.VirtualMachine; vm != "" {
+				return rest.Conflict("cannot delete %s: the host of virtual machine %q has not dropped it yet", reservedOwner(c.Name), vm)
+			}
 			return err
 		},
 		AfterWrite: func(_ context.Context, c *reservedChange) error {
@@ -137,6 +140,13 @@ func attach(tx store.Tx, name, vm string) (netip.Addr, error) {
 	}
 	if user != "" {
 		return netip.Addr{}, fmt.Errorf("%w: %s is in use by %s", ErrExhausted, reservedOwner(name), user)
+	}
+	releasing, err := releasedBy(tx, a.Spec.Address)
+	if err != nil {
+		return netip.Addr{}, err
+	}
+	if holder := cmp.Or(releasing, a.Status.VirtualMachine, vm); holder != vm {
+		return netip.Addr{}, fmt.Errorf("%w to VM %s; waiting for its host to drop %s", ErrAttached, holder, a.Spec.Address)
 	}
 	a.Status.VirtualMachine = vm
 	return a.Spec.Address, atlas.ReservedAddresses.Update(tx, a)

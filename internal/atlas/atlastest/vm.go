@@ -55,6 +55,9 @@ func (h *Host) apply(m *machine) {
 		return
 	}
 	o.Error = m.fault
+	if m.fault == nil {
+		o.NetworkGeneration = m.generation
+	}
 	if m.process == (metalv1.Compute{}) {
 		o.Error = cmp.Or(o.Error, h.probe(m), h.launchFault)
 	}

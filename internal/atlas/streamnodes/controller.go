@@ -2,7 +2,9 @@ package streamnodes
 
 import (
 	"context"
+	"fmt"
 	"maps"
+	"net/netip"
 	"slices"
 	"strings"
 
@@ -76,7 +78,16 @@ func (s *Service) plan(r store.Reader, name string) (writes []func(store.Tx) err
 			writes = append(writes, func(tx store.Tx) error { return s.Nodes.SetMetadata(tx, name, labels, annotations) })
 		}
 	}
-	if vm != nil && setEnrolled(vm, node) {
+	if vm == nil {
+		return writes, nil
+	}
+	var host *atlas.Host
+	if node != nil && !node.Enrolled {
+		if host, err = atlas.Lookup(r, atlas.Hosts, vm.Status.Host); err != nil {
+			return nil, fmt.Errorf("get the host of VM %s: %w", name, err)
+		}
+	}
+	if setEnrolled(vm, node, host) {
 		writes = append(writes, func(tx store.Tx) error { return atlas.SaveVM(tx, vm) })
 	}
 	return writes, nil
@@ -99,7 +110,7 @@ func nodeMetadata(vm *atlas.VM, node *Node) (labels, annotations map[string]stri
 
 // setEnrolled sets the VM's Enrolled condition and reports whether it changed. node is nil if the VM
 // has none.
-func setEnrolled(vm *atlas.VM, node *Node) bool {
+func setEnrolled(vm *atlas.VM, node *Node, host *atlas.Host) bool {
 	old := meta.FindCondition(vm.Status.Conditions, atlasv1.ConditionEnrolled)
 	var reason, message string
 	switch {
@@ -113,12 +124,31 @@ func setEnrolled(vm *atlas.VM, node *Node) bool {
 	case node.Enrolled:
 		reason = "Enrolled"
 	default:
-		reason, message = "WaitingForAgent", `the guest has not enrolled yet; it needs cloud-init, systemd, curl and a route to the server; `+
-			`see "journalctl -u freehold-agent" in the guest`
+		reason = "WaitingForAgent"
+		message = "waiting for the guest to boot and enroll; it needs cloud-init, systemd, curl and " + routeNeeded(vm, host) +
+			`; see "journalctl -u freehold-agent" in the guest`
 	}
 	if old != nil && old.Reason == reason {
 		return false
 	}
 	atlas.SetCondition(&vm.Status.Readiness, atlasv1.ConditionEnrolled, message == "", reason, message)
 	return true
+}
+
+// routeNeeded describes how vm has to reach the server. host may be nil.
+func routeNeeded(vm *atlas.VM, host *atlas.Host) string {
+	route := "a route to the server"
+	if host == nil {
+		return route
+	}
+	if server, err := serverURL(host); err == nil {
+		route += " at " + server.Redacted()
+		if _, err := netip.ParseAddr(server.Hostname()); err != nil {
+			route += ", whose name must be in DNS and not only in the host's /etc/hosts"
+		}
+	}
+	if vm.Spec.Network.Firewall != nil {
+		route += "; the VM's firewall must allow that"
+	}
+	return route
 }

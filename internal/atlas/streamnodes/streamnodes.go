@@ -93,10 +93,10 @@ func nameConflict(name string) string {
 func (s *Service) UserData(ctx context.Context, vm *atlas.VM, host *atlas.Host) ([]byte, error) {
 	server, err := serverURL(host)
 	if err != nil {
-		return nil, err
+		return nil, atlas.SetupError{Err: err}
 	}
 	if err := checkAgent(s.Agent, host.Status.Registration.Architecture); err != nil {
-		return nil, err
+		return nil, atlas.SetupError{Err: err}
 	}
 	mac := hmac.New(sha256.New, s.Key)
 	mac.Write([]byte(vm.UID))
@@ -125,10 +125,10 @@ func serverURL(host *atlas.Host) (*url.URL, error) {
 		return nil, fmt.Errorf("host %s has the invalid server URL %q; join it again", host.Name, r.ServerURL)
 	}
 	addr, err := netip.ParseAddr(u.Hostname())
-	isHostAddress := err == nil && (addr.IsLoopback() || addr == r.Address)
-	if isHostAddress || u.Hostname() == "localhost" {
-		return nil, fmt.Errorf("the server at %s runs on host %s, and a VM cannot reach its own host; "+
-			"create the VM on another host with spec.placement", u, host.Name)
+	isLoopback := err == nil && (addr.IsLoopback() || addr.IsUnspecified())
+	if isLoopback || strings.EqualFold(u.Hostname(), "localhost") {
+		return nil, fmt.Errorf(`host %s knows the server as %s, a loopback address that VMs cannot reach; `+
+			`make the server listen on %s, and run "metald join --force" with that address in --server`, host.Name, u, r.Address)
 	}
 	return u, nil
 }
@@ -150,7 +150,7 @@ func (s *Service) ensureNode(tx store.Tx, seen *atlas.VM, token string) error {
 		case vm.UID:
 			return nil
 		case "":
-			return errors.New(nameConflict(vm.Name))
+			return atlas.SetupError{Err: errors.New(nameConflict(vm.Name))}
 		}
 		// It belongs to an earlier VM of the same name.
 		if err := s.Nodes.Delete(tx, vm.Name); err != nil {

@@ -202,10 +202,10 @@ func TestForeignNodeIsLeftAlone(t *testing.T) {
 
 func TestUserDataSaysWhatIsMissing(t *testing.T) {
 	for want, change := range map[string]func(*Service, *atlasv1.Registration){
-		"--agent-binary":            func(s *Service, _ *atlasv1.Registration) { s.Agent += ".missing" },
-		"it is built for":           func(_ *Service, r *atlasv1.Registration) { r.Architecture = "other" },
-		"cannot reach its own host": func(_ *Service, r *atlasv1.Registration) { r.ServerURL = "https://192.0.2.11" },
-		"invalid server URL":        func(_ *Service, r *atlasv1.Registration) { r.ServerURL += "/\nEND" },
+		"--agent-binary":     func(s *Service, _ *atlasv1.Registration) { s.Agent += ".missing" },
+		"it is built for":    func(_ *Service, r *atlasv1.Registration) { r.Architecture = "other" },
+		"a loopback address": func(_ *Service, r *atlasv1.Registration) { r.ServerURL = "https://127.0.0.1:8080" },
+		"invalid server URL": func(_ *Service, r *atlasv1.Registration) { r.ServerURL += "/\nEND" },
 	} {
 		f := newFixture(t)
 		change(f.service, &f.host.Status.Registration)

@@ -170,6 +170,7 @@ func (a *adoption) carryOut(tx store.Tx, host *atlas.Host) error {
 	if err := addresses.Claim(tx, vm, cmp.Or(a.manifest, &manifest{}).ReservedAddressLabels); err != nil {
 		return err
 	}
+	addresses.Hold(vm, a.seen.Desired.Network.PublicIPv4)
 	vm.Status.Host = host.Name
 	vm.Status.AdoptedAt = time.Now().UTC()
 	vm.Status.Restarts = vm.Spec.Restarts

@@ -21,7 +21,8 @@ func (r *run) resolveConflict(ctx context.Context, fault *metalv1.Fault) (verdic
 	if fault.Address != r.vm.Status.PublicIPv4 {
 		return inProgress(r.vm), nil
 	}
-	if r.vm.Status.State == atlasv1.StateRunning || r.vm.Status.State == atlasv1.StatePaused {
+	hasProcess := r.vm.Status.State == atlasv1.StateRunning || r.vm.Status.State == atlasv1.StatePaused
+	if hasProcess && !r.vm.Status.AddressUnused {
 		return waiting(paceFast, reasonAddressInUse, "host %s: %s; the VM keeps the address, but may be unreachable until you remove it from that machine",
 			r.vm.Status.Host, fault.Message), nil
 	}
@@ -37,9 +38,12 @@ func (r *run) resolveConflict(ctx context.Context, fault *metalv1.Fault) (verdic
 	return v, err
 }
 
-// confirmAddress clears the conflict of an address with which the VM has started after all.
-func (r *run) confirmAddress(ctx context.Context, o *metalv1.Observed) error {
-	running := o.State == metalv1.StateRunning && o.Error == nil
+// confirmAddress records that the VM runs with its address, and clears any conflict of that address.
+func (r *run) confirmAddress(ctx context.Context, seen *metalv1.VM) error {
+	running := seen.Observed.State == metalv1.StateRunning && seen.Observed.Error == nil
+	if running && networkApplied(seen) {
+		r.vm.Status.AddressUnused = false
+	}
 	if !running || r.lastVerdict().reason != reasonAddressInUse {
 		return nil
 	}

@@ -18,6 +18,7 @@ const (
 	reasonImageNotReady   = atlasv1.ReasonImageNotReady
 	reasonUnschedulable   = "Unschedulable"
 	reasonNoAddress       = "NoAddress"
+	reasonAddressMoving   = "AddressMoving"
 	reasonAddressInUse    = atlasv1.ReasonAddressInUse
 	reasonHostUnreachable = "HostUnreachable"
 	reasonHostError       = "HostError"
@@ -29,6 +30,7 @@ const (
 	reasonPoweredOff      = "PoweredOff"
 	reasonRestartRequired = "RestartRequired"
 	reasonSSHKeysPending  = "SSHKeysPending"
+	reasonSetupRequired   = "SetupRequired"
 	reasonDeleting        = "Deleting"
 )
 
@@ -176,7 +178,7 @@ func decide(vm *atlas.VM, d *metalv1.Desired, network metalv1.NetworkSpec, resiz
 func equalNetworks(a, b metalv1.NetworkSpec) bool {
 	sameAddresses := a.PublicIPv4 == b.PublicIPv4 && a.MeshIPv4 == b.MeshIPv4 && a.MeshIPv6 == b.MeshIPv6
 	sameRates := a.PrivateMbps == b.PrivateMbps && a.PublicMbps == b.PublicMbps
-	return a.Egress == b.Egress && sameAddresses && sameRates && equalFirewalls(a.Firewall, b.Firewall)
+	return a.Egress == b.Egress && a.ReachServer == b.ReachServer && sameAddresses && sameRates && equalFirewalls(a.Firewall, b.Firewall)
 }
 
 func equalFirewalls(a, b metalv1.Firewall) bool {
@@ -237,7 +239,7 @@ func readinessOf(vm *atlas.VM, seen *metalv1.VM) verdict {
 	// While a change waits for the guest, the observed generation lags behind the desired one,
 	// although the host has done its part.
 	current := o.Generation == d.Generation
-	waitsForGuest := o.RestartRequired || o.SSHKeysPending
+	waitsForGuest := (o.RestartRequired || o.SSHKeysPending) && networkApplied(seen)
 	finished := o.Phase == metalv1.PhaseReady && o.RestartGeneration >= d.RestartGeneration && (current || waitsForGuest)
 	switch {
 	case o.State == metalv1.StateUnknown:

@@ -21,6 +21,9 @@ func TestJudge(t *testing.T) {
 		"restart required": {func(o *observed) { o.Generation, o.RestartRequired = 1, true }, verdict{ready: true, reason: reasonRestartRequired}},
 		"keys pending":     {func(o *observed) { o.Generation, o.SSHKeysPending = 1, true }, verdict{ready: true, reason: reasonSSHKeysPending}},
 		"starting":         {func(o *observed) { o.Generation, o.State = 1, metalv1.StateStopped }, verdict{reason: meta.ReasonReconciling, pace: paceFast}},
+		"restart required, and the network is not applied yet": {
+			func(o *observed) { o.Generation, o.NetworkGeneration, o.RestartRequired = 1, 1, true }, verdict{reason: meta.ReasonReconciling, pace: paceFast},
+		},
 		"after a reboot of the host": {
 			func(o *observed) { o.Phase, o.State = metalv1.PhaseLaunch, metalv1.StateStopped }, verdict{reason: meta.ReasonReconciling, pace: paceFast},
 		},
@@ -52,7 +55,7 @@ func TestJudge(t *testing.T) {
 	} {
 		seen := &metalv1.VM{
 			Desired:  metalv1.Desired{Power: metalv1.PowerRunning, Generation: 2, RestartGeneration: 1},
-			Observed: observed{State: metalv1.StateRunning, Phase: metalv1.PhaseReady, Generation: 2, RestartGeneration: 1},
+			Observed: observed{State: metalv1.StateRunning, Phase: metalv1.PhaseReady, Generation: 2, NetworkGeneration: 2, RestartGeneration: 1},
 		}
 		c.edit(&seen.Observed)
 		got := readinessOf(&atlas.VM{}, seen)

@@ -49,6 +49,7 @@ func Definition(mesh netip.Prefix) *resource.Definition[atlasv1.VirtualMachineSp
 			ManagedAnnotations: []string{atlasv1.AnnotationID},
 			Health: summary.Rules{
 				reasonHostUnreachable: meta.HealthFailing, reasonHostError: meta.HealthFailing, reasonUnschedulable: meta.HealthFailing,
+				reasonAddressInUse:    meta.HealthFailing,
 				reasonRestartRequired: meta.HealthWarning,
 				reasonSSHKeysPending:  meta.HealthWarning,
 			},
@@ -126,6 +127,10 @@ func setDefaults(_ context.Context, c *change) error {
 	base.DiskMiB = max(cmp.Or(base.DiskMiB, defaultDiskMiB), source.Content.DiskMiB)
 	if c.Old != nil {
 		base = c.Old.Spec
+		if s.Network.AddressPool == "" && s.Network.ReservedAddress == "" && base.Network.ReservedAddress != "" {
+			s.Network.ReservedAddress = base.Network.ReservedAddress
+			c.Warnings = append(c.Warnings, "the VM keeps reserved address "+s.Network.ReservedAddress+"; to detach it, set spec.network.addressPool to none")
+		}
 		if s.UserData == redacted {
 			s.UserData = base.UserData
 		}

@@ -112,7 +112,7 @@ func TestUpdate(t *testing.T) {
 			"spec.userData":            func(s *spec) { s.UserData = "" },
 			"spec.streamNode":          func(s *spec) { s.StreamNode = true },
 			"spec.network.name":        func(s *spec) { s.Network.Name = "other" },
-			"spec.network.addressPool": func(s *spec) { s.Network.AddressPool = atlasv1.NoAddressPool },
+			"spec.network.addressPool": func(s *spec) { s.Network.AddressPool = "unknown" },
 			"spec.diskMiB":             func(s *spec) { s.DiskMiB-- },
 			"spec.restarts":            func(s *spec) { s.Restarts = 1 },
 		} {

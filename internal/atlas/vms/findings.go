@@ -161,8 +161,8 @@ func changedFinding(vm *atlas.VM, m *manifest, seen *metalv1.VM) *meta.Finding {
 		}
 		if len(compareAddresses(vm, m)) > 0 {
 			f.Accept.Description += ", and its addresses"
-			if name := vm.Spec.Network.ReservedAddress; name != "" && vm.Status.PublicIPv4 != m.PublicIPv4 {
-				f.Accept.Description += fmt.Sprintf("; reserved address %q changes with them", name)
+			if name := m.Spec.Network.ReservedAddress; name != "" && vm.Status.PublicIPv4 != m.PublicIPv4 {
+				f.Accept.Description += fmt.Sprintf("; reserved address %q changes to %s if it has another", name, m.PublicIPv4)
 			}
 		}
 	}

@@ -20,6 +20,7 @@ import (
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/atlas/addresses"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
@@ -108,6 +109,9 @@ func (r *run) publish(ctx context.Context, seen *metalv1.VM, hostLacksSpec bool)
 	if err := r.save(ctx); err != nil {
 		return err
 	}
+	if !m.PublicIPv4.IsValid() {
+		addresses.Source{}.Request(&m.Spec.Network) // a manifest lays no claim to an address that the VM is waiting for
+	}
 	if name := m.Spec.Network.ReservedAddress; name != "" {
 		reserved, err := atlas.Load(ctx, r.cfg.Store, atlas.ReservedAddresses, name)
 		if err != nil {
@@ -125,15 +129,12 @@ func (r *run) publish(ctx context.Context, seen *metalv1.VM, hostLacksSpec bool)
 	return err
 }
 
-// keepIdentity overwrites the user data of m, and the parts that tie vm to its host and its addresses.
+// keepIdentity overwrites the user data of m, and the parts that tie vm to its host and its network.
 // They cannot change, but another server may have chosen others when it adopted the VM.
 func (m *manifest) keepIdentity(vm *atlas.VM) {
 	m.Spec.UserData = vm.Spec.UserData
 	m.Spec.UserDataBase64 = vm.Spec.UserDataBase64
-	n, stored := &m.Spec.Network, &vm.Spec.Network
-	n.Name = stored.Name
-	n.AddressPool = stored.AddressPool
-	n.ReservedAddress = stored.ReservedAddress
+	m.Spec.Network.Name = vm.Spec.Network.Name
 	delete(m.Annotations, atlasv1.AnnotationID)
 	if id := vm.Annotations[atlasv1.AnnotationID]; id != "" {
 		m.Annotations = labels.Merge(m.Annotations, labels.Set{atlasv1.AnnotationID: id})

@@ -102,6 +102,7 @@ func cloneStatus(s atlasv1.VirtualMachineStatus) atlasv1.VirtualMachineStatus {
 	s.Conditions = slices.Clone(s.Conditions)
 	s.Reservations = slices.Clone(s.Reservations)
 	s.FailedAttempts = slices.Clone(s.FailedAttempts)
+	s.ReleasingIPv4 = slices.Clone(s.ReleasingIPv4)
 	return s
 }
 
@@ -365,6 +366,9 @@ func (r *run) create(ctx context.Context) (verdict, error) {
 	if err != nil || !source.Ready {
 		return waiting(paceFast, reasonImageNotReady, "%s", source.Message), err
 	}
+	if v, err := r.advanceAddress(ctx, nil); err != nil || v.reason != "" {
+		return v, err
+	}
 	// Use the reserved size. If the spec has changed since placement, converge resizes the VM.
 	size, _ := atlas.Reserved(vm, vm.Status.Host)
 	spec := metalv1.VMSpec{
@@ -376,7 +380,11 @@ func (r *run) create(ctx context.Context) (verdict, error) {
 	if vm.Spec.StreamNode && r.cfg.UserData != nil {
 		data, err := r.cfg.UserData(ctx, vm, r.host)
 		if err != nil {
-			return waiting(paceFast, meta.ReasonReconciling, "prepare the stream node: %s", err), nil
+			v := waiting(paceFast, meta.ReasonReconciling, "prepare the stream node: %s", err)
+			if _, needsOperator := errors.AsType[atlas.SetupError](err); needsOperator {
+				v = stalled(paceFast, reasonSetupRequired, "%s", v.message)
+			}
+			return v, nil
 		}
 		spec.UserData, spec.UserDataBase64 = string(data), ""
 		if !utf8.Valid(data) {
@@ -403,7 +411,11 @@ func computeOf(size atlasv1.Resources) metalv1.Compute {
 // converge sends the host each part of the spec that it lacks.
 func (r *run) converge(ctx context.Context, seen *metalv1.VM) (v verdict, err error) {
 	vm := r.vm
-	network := addresses.NetworkSpec(vm, r.cfg.Mesh)
+	addressWait, err := r.advanceAddress(ctx, seen)
+	if err != nil {
+		return v, err
+	}
+	network := nextNetwork(vm, &seen.Desired, r.cfg.Mesh)
 	var (
 		sent    []action
 		blocked *verdict
@@ -446,11 +458,13 @@ func (r *run) converge(ctx context.Context, seen *metalv1.VM) (v verdict, err er
 		}
 	}
 	vm.Status.Manifest.Pending = blocked != nil
-	if err := r.confirmAddress(ctx, &seen.Observed); err != nil {
+	if err := r.confirmAddress(ctx, seen); err != nil {
 		return v, err
 	}
 	v = readinessOf(vm, seen)
 	switch {
+	case addressWait.reason != "" && seen.Observed.Error == nil:
+		return addressWait, nil
 	case addressTaken(&seen.Observed):
 		return r.resolveConflict(ctx, seen.Observed.Error)
 	case blocked != nil:

@@ -67,6 +67,10 @@ func (m *manifest) withoutUnapplied(vm *atlas.VM, seen *metalv1.VM, mesh netip.P
 	if requested.Egress != seen.Desired.Network.Egress {
 		spec.Network.Egress = actual.Network.Egress
 	}
+	if has := seen.Desired.Network; has.Egress == metalv1.EgressUplink && has.PublicIPv4 != m.PublicIPv4 {
+		applied.PublicIPv4 = has.PublicIPv4
+		addresses.Source{}.Request(&spec.Network)
+	}
 	if !equalFirewalls(requested.Firewall, seen.Desired.Network.Firewall) {
 		spec.Network.Firewall = actual.Network.Firewall
 	}

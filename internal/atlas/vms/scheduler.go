@@ -189,9 +189,12 @@ func (b *batch) place(vm *atlas.VM) (v verdict, err error) {
 	if err != nil {
 		return v, err
 	}
-	if err = addresses.Assign(b.tx, vm, b.mesh); errors.Is(err, addresses.ErrExhausted) {
+	if err = addresses.Assign(b.tx, vm, b.mesh); errors.Is(err, addresses.ErrExhausted) || errors.Is(err, addresses.ErrAttached) {
 		b.region = nil // reload it, because Place has already counted this VM
 		b.failures[address] = stalled(paceIdle, reasonNoAddress, "%s", err)
+		if errors.Is(err, addresses.ErrAttached) {
+			b.failures[address] = waiting(paceIdle, reasonAddressMoving, "%s", err)
+		}
 		return b.failures[address], nil
 	}
 	vm.Status.Host = host

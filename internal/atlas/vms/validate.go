@@ -48,7 +48,8 @@ func validate(c *change, mesh netip.Prefix) (field.ErrorList, error) {
 	s := &c.New.Spec
 	errs := slices.Concat(validateSpec(s), addresses.ValidateFirewall(c.New, mesh))
 	if c.Old != nil {
-		return append(errs, validateUpdate(s, c.Old)...), nil
+		addressErrs, err := addresses.AdmitChange(c.Tx, c.Old, c.New)
+		return slices.Concat(errs, validateUpdate(s, c.Old), addressErrs), err
 	}
 	for _, check := range []func(store.Reader, *atlas.VM) (field.ErrorList, error){checkNotUnknown, validateSource, addresses.Admit} {
 		more, err := check(c.Tx, c.New)
@@ -121,8 +122,6 @@ func validateUpdate(s *atlasv1.VirtualMachineSpec, vm *atlas.VM) (errs field.Err
 	immutable(specPath.Child("userDataBase64"), s.UserDataBase64 == old.UserDataBase64)
 	immutable(specPath.Child("streamNode"), s.StreamNode == old.StreamNode)
 	immutable(networkPath.Child("name"), s.Network.Name == old.Network.Name)
-	immutable(networkPath.Child("addressPool"), s.Network.AddressPool == old.Network.AddressPool)
-	immutable(networkPath.Child("reservedAddress"), s.Network.ReservedAddress == old.Network.ReservedAddress)
 	if s.Restarts < old.Restarts {
 		errs = append(errs, field.Invalid(specPath.Child("restarts"), s.Restarts, fmt.Sprintf("cannot decrease from %d", old.Restarts)))
 	}

@@ -85,7 +85,10 @@ func (r *run) catchUp(ctx context.Context, seen *metalv1.VM) (held *verdict, _ e
 	meshIPv4, publicIPv4 := r.vm.Status.MeshIPv4, r.vm.Status.PublicIPv4
 	// Once the database has seen the VM on a host, other addresses are a difference like any other.
 	if m != nil && r.vm.Status.Manifest.Sequence == 0 {
-		meshIPv4, publicIPv4 = m.MeshIPv4, m.PublicIPv4
+		meshIPv4 = m.MeshIPv4
+		if addresses.Requested(m.Spec.Network) == addresses.Requested(r.vm.Spec.Network) {
+			publicIPv4 = m.PublicIPv4
+		}
 	}
 	if held, err := r.keepAddresses(ctx, seen, meshIPv4, publicIPv4); held != nil || err != nil {
 		return held, err
@@ -93,9 +96,14 @@ func (r *run) catchUp(ctx context.Context, seen *metalv1.VM) (held *verdict, _ e
 	if m != nil && r.vm.Status.Manifest.Restored {
 		m = m.withoutUnapplied(r.vm, seen, r.cfg.Mesh)
 	}
+	if err := r.nameSource(ctx, m); err != nil {
+		return nil, err
+	}
 	finding := changedFinding(r.vm, m, seen)
 	resolution := meta.ResolutionEnforce // if nothing differs, that changes nothing
 	err = r.update(ctx, func(tx store.Tx, vm *atlas.VM) (err error) {
+		// The host may have an address that was attached after the backup, and that is free in the database.
+		addresses.Hold(vm, seen.Desired.Network.PublicIPv4)
 		if finding != nil {
 			if resolution, err = differences.Record(tx, *finding); err != nil {
 				return err
@@ -147,6 +155,9 @@ func (r *run) keepAddresses(ctx context.Context, seen *metalv1.VM, meshIPv4, pub
 		return nil, r.save(ctx)
 	}
 	err := r.update(ctx, func(tx store.Tx, vm *atlas.VM) error {
+		if vm.Status.MeshIPv4 == meshIPv4 && vm.Status.PublicIPv4 == publicIPv4 {
+			return nil
+		}
 		if name := vm.Spec.Network.ReservedAddress; name != "" {
 			reserved, err := atlas.Lookup(tx, atlas.ReservedAddresses, name)
 			if err != nil {
@@ -166,7 +177,9 @@ func (r *run) keepAddresses(ctx context.Context, seen *metalv1.VM, meshIPv4, pub
 
 // takeOver replaces the stored VM with its manifest. The next reconcile then finds no difference.
 func (r *run) takeOver(tx store.Tx, vm *atlas.VM, m *manifest) error {
-	if len(compareAddresses(vm, m)) > 0 {
+	source := addresses.Requested(m.Spec.Network)
+	if len(compareAddresses(vm, m)) > 0 || source != addresses.Requested(vm.Spec.Network) {
+		source.Request(&vm.Spec.Network)
 		if err := addresses.Reassign(tx, vm, r.cfg.Mesh, m.MeshIPv4, m.PublicIPv4); err != nil {
 			return err
 		}
@@ -193,6 +206,7 @@ func (r *run) takeOver(tx store.Tx, vm *atlas.VM, m *manifest) error {
 // resume makes the database the authority on a VM again. m is nil if the manifest cannot be read.
 func (r *run) resume(tx store.Tx, vm *atlas.VM, m *manifest, seen *metalv1.VM) error {
 	vm.Status.Manifest = atlasv1.ManifestStatus{Sequence: seen.ManifestSequence}
+	vm.Status.AddressUnused = false // the guest may have run with it since the backup
 	vm.Status.Restarts = vm.Spec.Restarts
 	if m != nil {
 		vm.Spec.Restarts = max(vm.Spec.Restarts, m.Spec.Restarts)

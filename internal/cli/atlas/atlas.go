@@ -53,6 +53,8 @@ func Register(r *resource.Registry) (commands []*cobra.Command, actions map[stri
 		"retry":    {a.retryImageCommand()},
 		"resize":   {a.resizeCommand()},
 		"migrate":  {a.migrateCommand()},
+		"attach":   {a.attachCommand()},
+		"detach":   {a.detachCommand()},
 		"cordon":   {a.cordonCommand()},
 		"uncordon": {a.uncordonCommand()},
 		"drain":    {a.drainCommand()},

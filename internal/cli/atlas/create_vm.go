@@ -47,7 +47,7 @@ Firewalls, rate limits and other settings need a manifest; see 'freehold explain
 	f.StringVar(&schedule.Interval, "snapshot-interval", "", "take a snapshot at this interval, such as 24h")
 	f.IntVar(&schedule.Keep, "snapshot-keep", 0, "number of scheduled snapshots to keep; default: 7")
 	labelsFlag(cmd, &in.Metadata.Labels)
-	wait := a.waitFlags(cmd, "wait until the VM runs; the guest may still be booting")
+	wait := a.waitFlags(cmd, "wait until the VM runs, though the guest may still be booting, and a stream node has enrolled")
 	return a.Action(cmd, "", func(ctx context.Context, c *client.Client, t resource.Target) (err error) {
 		switch {
 		case (spec.Image == "") == (spec.Snapshot == ""):
@@ -64,11 +64,13 @@ Firewalls, rate limits and other settings need a manifest; see 'freehold explain
 			return err
 		}
 		in.Metadata.Name = t.Name
-		if _, err := client.VirtualMachines(c).Create(ctx, &in); err != nil {
+		created, err := client.VirtualMachines(c).Create(ctx, &in)
+		if err != nil {
 			return err
 		}
 		a.Printf("%s created\n", t)
-		return wait.forVM(ctx, t)
+		a.noteNoAddress(&in, created)
+		return wait.forNewVM(ctx, t, spec.StreamNode)
 	})
 }
 

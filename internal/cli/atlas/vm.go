@@ -45,6 +45,18 @@ func (w *waiter) forVM(ctx context.Context, t resource.Target) error {
 	return nil
 }
 
+// forNewVM is like forVM, but also waits until a stream node has enrolled.
+func (w *waiter) forNewVM(ctx context.Context, t resource.Target, streamNode bool) error {
+	if err := w.forVM(ctx, t); err != nil || !w.enabled || !streamNode {
+		return err
+	}
+	if err := w.until(ctx, t, enrolled, nil); err != nil {
+		return err
+	}
+	w.Printf("node/%s enrolled\n", t.Name)
+	return nil
+}
+
 func (a *app) noteRestart(t resource.Target) {
 	a.Notef("A restart is required to change the CPUs or memory: freehold restart vm %s\n", t.Name)
 }

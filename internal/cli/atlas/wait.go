@@ -68,6 +68,9 @@ func (a *app) waitHook(kind string) func(context.Context, *client.Client, string
 // drained is the goal of a drain.
 const drained resource.Goal = "condition=" + atlasv1.ConditionDrained
 
+// enrolled is the goal of a new stream node.
+const enrolled resource.Goal = "condition=" + atlasv1.ConditionEnrolled
+
 // follow shows the progress of t on standard error until it reaches goal, and returns its last state.
 func (a *app) follow(ctx context.Context, t resource.Target, goal resource.Goal) (last *meta.Object, err error) {
 	display := a.newDisplay()
@@ -104,6 +107,9 @@ func assess(o *meta.Object, goal resource.Goal) (s assessment) {
 		return s
 	}
 	shown := meta.ConditionReady
+	if goal == enrolled {
+		shown = atlasv1.ConditionEnrolled
+	}
 	if goal == drained {
 		shown = atlasv1.ConditionDrained
 		var spec atlasv1.HostSpec
@@ -119,7 +125,7 @@ func assess(o *meta.Object, goal resource.Goal) (s assessment) {
 		}
 	}
 	// An object that stalled earlier, such as a failed migration, can still be deleted.
-	stallIsFatal := goal == resource.Ready || goal == drained
+	stallIsFatal := goal == resource.Ready || goal == drained || goal == enrolled
 	if c := meta.FindCondition(status.Conditions, meta.ConditionStalled); c != nil && c.Status == meta.ConditionTrue && stallIsFatal {
 		s.err = errors.New(cmp.Or(c.Message, c.Reason))
 	}

@@ -16,6 +16,8 @@ func compareHealth(a, b meta.Health) int {
 	return slices.Index(byUrgency, a) - slices.Index(byUrgency, b)
 }
 
+func needsAttention(h meta.Health) bool { return h == meta.HealthFailing || h == meta.HealthWarning }
+
 // Rules maps conditions to the health that they indicate. A key is one of:
 //   - a reason of the Ready or Stalled condition;
 //   - the type of another condition, which matches if it is True;
@@ -43,8 +45,7 @@ func Of(m meta.Metadata, status meta.Readiness, rules Rules) meta.Summary {
 	default:
 		set(&s, meta.HealthProgressing, *ready)
 	}
-	failingOrWarning := compareHealth(s.Health, meta.HealthProgressing) < 0
-	if m.DeletionTimestamp != nil && !failingOrWarning {
+	if m.DeletionTimestamp != nil && !needsAttention(s.Health) {
 		s.Health = meta.HealthProgressing
 		s.Reason = "Deleting"
 		s.Since = *m.DeletionTimestamp

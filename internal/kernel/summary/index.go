@@ -1,6 +1,7 @@
 package summary
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"strings"
@@ -19,6 +20,10 @@ type Source struct {
 	Columns []meta.Column
 	// NewestFirst is the default order of the kind's table.
 	NewestFirst bool
+	// Covered means that another kind reports the problems of this one, so they need no attention of their own.
+	Covered bool
+	// Advice is the next step for each reason of a failure or warning. The key "*" matches other reasons.
+	Advice map[string]string
 	// Summarize returns the summary of an object, without its kind and cells, and the value that
 	// the columns are evaluated on. Neither may contain secrets. A nil summary omits the object.
 	Summarize func(store.Reader, *store.Object) (*meta.Summary, any, error)
@@ -138,6 +143,9 @@ func (x *index) summarize(r store.Reader, obj *store.Object) (*meta.Summary, any
 	}
 	if s != nil {
 		s.Kind = source.Kind
+		if needsAttention(s.Health) {
+			s.Advice = cmp.Or(source.Advice[s.Reason], source.Advice["*"])
+		}
 	}
 	return s, value, nil
 }

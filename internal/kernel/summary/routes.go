@@ -68,6 +68,8 @@ type listInput struct {
 	Search string        `query:"q" maxLength:"200" doc:"Words that must all occur in the name, parent, title, host, address or labels, in any case."`
 	Sort   string        `query:"sort" enum:"name,health,created,updated" doc:"The order. The most urgent health and the latest time come first. The default is name, or the kind's own order in a table."`
 	Table  bool          `query:"table" doc:"Also return columns and cells. Requires exactly one kind."`
+
+	Attention bool `query:"attention" doc:"Match only objects that are failing or have a warning, except those whose tenant reports the problem."`
 }
 
 type listOutput struct{ Body meta.SummaryList }
@@ -88,6 +90,7 @@ func (s *server) list(ctx context.Context, in *listInput) (*listOutput, error) {
 	matches := func(e *entry) bool {
 		switch {
 		case sources[e.Kind] == nil,
+			in.Attention && (sources[e.Kind].Covered || !needsAttention(e.Health)),
 			in.Parent != "" && in.Parent != e.Parent,
 			in.Name != "" && in.Name != e.Name,
 			in.Host != "" && in.Host != e.Host,

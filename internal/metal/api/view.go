@@ -39,6 +39,6 @@ func observedOf(s vm.Status) metalv1.Observed {
 		State: cmp.Or(s.State, metalv1.StateUnknown), Phase: s.Phase, Error: s.Error,
 		Generation: s.Generation, RestartGeneration: s.RestartGeneration, StartedAt: s.StartedAt,
 		Addresses: append([]string{}, s.Addresses...), DiskUsedMiB: s.DiskUsedMiB, RestartRequired: s.RestartRequired,
-		HasRun: s.Checkpoint.HasRun,
+		HasRun: s.Checkpoint.HasRun, NetworkGeneration: s.Checkpoint.NetworkGeneration,
 	}
 }

@@ -83,6 +83,9 @@ type daemon struct {
 	transfers    *transfer.Server
 	atlas        *api.Server
 	coordination *api.Server
+
+	// managementPorts are those that metald listens on.
+	managementPorts []uint16
 }
 
 // Run serves the host until ctx is done. VMs keep running after it returns. It calls ready with the
@@ -129,11 +132,6 @@ func Run(ctx context.Context, cfg Config, ready func(atlas, coordination net.Add
 		return err
 	}
 	defer func() { _ = stream.Close() }()
-	if err := d.build(ctx, stream); err != nil {
-		return err
-	}
-	defer d.close()
-
 	atlas, err := listen(ctx, "listen", cfg.Listen)
 	if err != nil {
 		return err
@@ -144,6 +142,12 @@ func Run(ctx context.Context, cfg Config, ready func(atlas, coordination net.Add
 		return err
 	}
 	defer func() { _ = coordination.Close() }()
+	d.managementPorts = []uint16{portOf(atlas), portOf(coordination), portOf(stream), uint16(cfg.MeshPort)}
+	if err := d.build(ctx, stream); err != nil {
+		return err
+	}
+	defer d.close()
+
 	// Remove orphans before any new VM can reuse their IDs or slots.
 	if err := d.controller.Sweep(ctx); err != nil {
 		return err
@@ -225,7 +229,10 @@ func (d *daemon) build(ctx context.Context, stream net.Listener) error {
 	d.guests = guest.New(guest.Config{
 		BaseDir: cfg.BaseDir, UIDBase: cfg.VMUIDBase, Logger: d.logger, Wake: wake, ThawCommand: []string{"/proc/self/exe", GuestThawCommand},
 	})
-	d.network, err = linux.New(linux.Config{Prefix: cfg.NamePrefix, Uplink: cfg.Uplink, BaseDir: cfg.BaseDir, Metadata: d.guests, Log: d.logger})
+	d.network, err = linux.New(linux.Config{
+		Prefix: cfg.NamePrefix, Uplink: cfg.Uplink, BaseDir: cfg.BaseDir, Metadata: d.guests, Log: d.logger,
+		Server: d.server.URL, ManagementPorts: d.managementPorts,
+	})
 	if err != nil {
 		return fmt.Errorf("open the host network: %w", err)
 	}
@@ -367,3 +374,5 @@ func versions(version string, machine qemu.Host) map[string]string {
 	}
 	return v
 }
+
+func portOf(l net.Listener) uint16 { return l.Addr().(*net.TCPAddr).AddrPort().Port() }

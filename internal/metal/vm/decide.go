@@ -237,6 +237,9 @@ func (d *decision) observe() {
 		cp.Network = &guest
 		cp.NetworkDigest = d.spec.NetworkDigest()
 	}
+	if detached := instance.State == Absent && !cp.Attached; detached || d.obs.Link != nil {
+		cp.NetworkGeneration = d.spec.Generation
+	}
 	d.status.Addresses = d.addresses()
 	if d.obs.SeedDigest != "" {
 		cp.SeedDigest = d.obs.SeedDigest

@@ -106,6 +106,8 @@ type Checkpoint struct {
 	// that produced it.
 	Network       *network.GuestConfig `json:"network,omitempty"`
 	NetworkDigest string               `json:"network_digest,omitempty"`
+	// NetworkGeneration is the last generation at which the host had either the desired network or none.
+	NetworkGeneration int64 `json:"network_generation,omitempty"`
 	// SeedDigest is the digest of the guest data in the seed on disk.
 	SeedDigest string `json:"seed_digest,omitempty"`
 	// BootAddresses are the addresses in the seed that the current process started with.

@@ -34,6 +34,7 @@ type vmModel struct {
 	DiskMiB         types.Int64  `tfsdk:"disk_mib"`
 	UserData        types.String `tfsdk:"user_data"`
 	Network         types.String `tfsdk:"network"`
+	AddressPool     types.String `tfsdk:"address_pool"`
 	ReservedAddress types.String `tfsdk:"reserved_address"`
 	HostSelector    types.String `tfsdk:"host_selector"`
 	PlacementGroup  types.String `tfsdk:"placement_group"`
@@ -68,7 +69,8 @@ func (r *vmResource) Schema(_ context.Context, _ resource.SchemaRequest, resp *r
 			"disk_mib":         size("Disk size in MiB. It cannot shrink."),
 			"user_data":        userData,
 			"network":          text(atlasv1.DefaultNetwork, "VMs reach each other on the mesh only within a network.", replace),
-			"reserved_address": text("", "The name of the reserved address to use as the public address.", replace),
+			"reserved_address": text("", "The name of the reserved address to use as the public address.", nil),
+			"address_pool":     schema.StringAttribute{Optional: true, Description: "The pool of the public address, or none. By default, a new VM uses the default pool."},
 			"host_selector":    text("", "A label selector that the host must match.", nil),
 			"placement_group":  text("", "VMs of one group are spread over hosts where possible.", nil),
 			"public_ipv4":      schema.StringAttribute{Computed: true, PlanModifiers: keep, Description: "The address on the LAN, if any."},
@@ -81,7 +83,7 @@ func (m *vmModel) spec() atlasv1.VirtualMachineSpec {
 	return atlasv1.VirtualMachineSpec{
 		Image: m.Image.ValueString(), UserData: m.UserData.ValueString(),
 		Resources: atlasv1.Resources{CPUMillicores: m.CPUMillicores.ValueInt64(), MemoryMiB: m.MemoryMiB.ValueInt64(), DiskMiB: m.DiskMiB.ValueInt64()},
-		Network:   atlasv1.Network{Name: m.Network.ValueString(), ReservedAddress: m.ReservedAddress.ValueString()},
+		Network:   atlasv1.Network{Name: m.Network.ValueString(), AddressPool: m.AddressPool.ValueString(), ReservedAddress: m.ReservedAddress.ValueString()},
 		Placement: atlasv1.Placement{HostSelector: m.HostSelector.ValueString(), Group: m.PlacementGroup.ValueString()},
 	}
 }
@@ -187,6 +189,9 @@ func (r *vmResource) Read(ctx context.Context, req resource.ReadRequest, resp *r
 	m.Image = types.StringValue(s.Image)
 	m.Network = types.StringValue(s.Network.Name)
 	m.ReservedAddress = types.StringValue(s.Network.ReservedAddress)
+	if !m.AddressPool.IsNull() {
+		m.AddressPool = types.StringValue(s.Network.AddressPool)
+	}
 	m.HostSelector = types.StringValue(s.Placement.HostSelector)
 	m.PlacementGroup = types.StringValue(s.Placement.Group)
 	// Keep the user data that the state has: it cannot change, and the server redacts it for some roles.
@@ -206,6 +211,9 @@ func (r *vmResource) Update(ctx context.Context, req resource.UpdateRequest, res
 		"cpuMillicores": s.CPUMillicores, "memoryMiB": s.MemoryMiB, "diskMiB": s.DiskMiB,
 		"placement": map[string]any{"hostSelector": s.Placement.HostSelector, "group": s.Placement.Group},
 	})
+	if err == nil && m.PublicIPv4.IsUnknown() {
+		err = r.changeAddress(ctx, &m, &old)
+	}
 	if !report(&resp.Diagnostics, "Failed to update VM "+m.Name, err) {
 		resp.Diagnostics.Append(resp.State.Set(ctx, &m)...)
 	}

@@ -114,6 +114,16 @@ test("a VM is created, and its terminal works", async ({ page, ui }) => {
   await expect(page.getByLabel("Connection")).toBeFocused();
 });
 
+test("the VM's address is detached and attached", async ({ ui, sandbox }) => {
+  await sandbox.cli("create reserved-address www");
+  const address = await sandbox.cli("get reserved-address www -o jsonpath={.spec.address}");
+  await ui.logIn("/ui/virtual-machines/web");
+  await ui.act("Detach address");
+  await expect(ui.card("Placement and network")).not.toContainText("Public address");
+  await ui.act("Attach address", { Source: "reserved", "Reserved address": "www" });
+  await expect(ui.card("Placement and network")).toContainText(address);
+});
+
 test("another origin can neither write nor open a terminal", async ({ page, ui, sandbox }) => {
   await ui.logIn();
   // Another port is the same site, so the browser sends the session cookie.

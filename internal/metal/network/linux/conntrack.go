@@ -207,10 +207,47 @@ func createRequest(c network.Connection) *nl.NetlinkRequest {
 
 // deleteStaleFlows deletes the conntrack entries that remain from when a VM last ran on this host.
 // Their sequence numbers and translations would break the connections that it brings back.
-func (n *Network) deleteStaleFlows(spec metalv1.NetworkSpec) error {
-	return n.host.do(func() error {
-		_, err4 := netlink.ConntrackDeleteFilters(netlink.ConntrackTable, unix.AF_INET, staleFlows(spec))
-		_, err6 := netlink.ConntrackDeleteFilters(netlink.ConntrackTable, unix.AF_INET6, staleFlows(spec))
+func (n *Network) deleteStaleFlows(spec metalv1.NetworkSpec, own []netip.Addr) error {
+	return n.host.deleteMatchingFlows(func(f *netlink.ConntrackFlow) bool {
+		// The host sees its own connections wherever the VM runs, and the VM could not open them again.
+		openedByHost := slices.Contains(own, addrOf(f.Forward.SrcIP))
+		return !openedByHost && staleFlows(spec).MatchConntrackFlow(f)
+	})
+}
+
+// deleteFormerFlows deletes the conntrack entries of the addresses that are still routed to a VM's link,
+// but no longer its own. The VM could otherwise keep sending from them. The caller holds s.mu, and
+// removes the routes afterward, so that an interrupted change is repeated.
+func (s *shared) deleteFormerFlows(link int, want network.Attachment) error {
+	if want.Standby {
+		return nil
+	}
+	for e := range s.view.state {
+		routedToVM := e.kind == route && e.link == link && e.via.IsValid() && !e.foreign
+		if !routedToVM || hasAddress(want.Spec, e.addr) {
+			continue
+		}
+		err := s.network.host.deleteMatchingFlows(func(f *netlink.ConntrackFlow) bool {
+			return addrOf(f.Forward.DstIP) == e.addr || addrOf(f.Reverse.DstIP) == e.addr
+		})
+		if err != nil {
+			return fmt.Errorf("delete the connections of %s: %w", e.addr, err)
+		}
+	}
+	return nil
+}
+
+// flowFilter selects conntrack entries.
+type flowFilter func(*netlink.ConntrackFlow) bool
+
+// MatchConntrackFlow implements netlink.CustomConntrackFilter.
+func (match flowFilter) MatchConntrackFlow(f *netlink.ConntrackFlow) bool { return match(f) }
+
+// deleteMatchingFlows deletes the entries that match, whether or not they are assured.
+func (n *namespace) deleteMatchingFlows(match flowFilter) error {
+	return n.do(func() error {
+		_, err4 := netlink.ConntrackDeleteFilters(netlink.ConntrackTable, unix.AF_INET, match)
+		_, err6 := netlink.ConntrackDeleteFilters(netlink.ConntrackTable, unix.AF_INET6, match)
 		return errors.Join(err4, err6)
 	})
 }

@@ -63,6 +63,10 @@ func (n *Network) Run(ctx context.Context) error {
 		return nil
 	})
 	group.Go(func() error {
+		n.watchServer(ctx)
+		return nil
+	})
+	group.Go(func() error {
 		n.watchQuota(ctx)
 		return nil
 	})

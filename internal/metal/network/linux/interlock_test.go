@@ -62,6 +62,13 @@ type isolationTest struct {
 	attack func()
 }
 
+// onlineSpec opens the host to TCP, which must not let any datagram through.
+func onlineSpec() metalv1.NetworkSpec {
+	spec := meshed(metalv1.EgressUplink, 1)
+	spec.Firewall = allowing(toTheHost("tcp", ""))
+	return spec
+}
+
 func newIsolationTest(t *testing.T) isolationTest {
 	m := newTestHost(t)
 	// The mesh and a private network of the host lead to two more namespaces.
@@ -76,7 +83,7 @@ func newIsolationTest(t *testing.T) isolationTest {
 		m.host.run(t, fmt.Sprintf("ip neigh add 10.9.%d.2 lladdr 02:00:00:00:00:02 dev %s", i, name))
 	}
 	m.outside.run(t, "ip route add 10.0.0.0/8 via "+hostUplink4+"; ip -6 route add fd77::/64 via "+hostUplink6)
-	a, b := m.ensure(1, meshed(metalv1.EgressUplink, 1)), m.ensure(2, meshed(metalv1.EgressNone, 2))
+	a, b := m.ensure(1, onlineSpec()), m.ensure(2, meshed(metalv1.EgressNone, 2))
 	online, offline := m.guest(1, a).static(a.Guest), m.guest(2, b).static(b.Guest)
 	for name, ns := range map[string]*namespace{
 		"the host": m.host, "the uplink": m.outside, "a VM": online.namespace, "the mesh": peer, "a private network": private,
@@ -135,6 +142,9 @@ func TestIsolationFailsClosedWithoutDaemon(t *testing.T) {
 			t.Fatal(err)
 		}
 		m.online.mustReach(t, outside4, 80, hostUplink4)
+		if _, err := m.net.Ensure(t.Context(), attachmentOf(1, onlineSpec())); err != nil {
+			t.Fatal(err)
+		}
 		if t.Failed() {
 			t.Fatalf("after nft %s", damage)
 		}

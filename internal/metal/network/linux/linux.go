@@ -13,6 +13,7 @@ import (
 	"log/slog"
 	"net"
 	"net/netip"
+	"net/url"
 	"os"
 	"slices"
 	"strconv"
@@ -41,6 +42,10 @@ type Config struct {
 	BaseDir string
 	// Resolvers is the path of resolv.conf. It defaults to /etc/resolv.conf.
 	Resolvers string
+	// Server is the URL of the server that the host has joined, or nil.
+	Server *url.URL
+	// ManagementPorts are the TCP and UDP ports of the host that no firewall rule opens to a VM.
+	ManagementPorts []uint16
 	// Metadata is the optional metadata service.
 	Metadata Metadata
 	Log      *slog.Logger
@@ -109,6 +114,7 @@ func New(c Config) (*Network, error) {
 	}
 	n := &Network{Config: c, names: names{c.Prefix}, host: host, attachments: map[int]*attachment{}, changed: make(chan struct{}, 1)}
 	n.shared.announced = map[entry]string{}
+	n.shared.access = map[int][]metalv1.FirewallRule{}
 	n.shared.network = n
 	n.shared.uplink.Store(&uplinkState{})
 	n.shared.loadDefaultRoute()
@@ -205,7 +211,7 @@ func (n *Network) ensure(a *attachment, want network.Attachment) (network.Link, 
 	}
 	defer inside.Close()
 	if _, attached := inside.links[innerName]; want.Standby && !attached {
-		if err := n.deleteStaleFlows(want.Spec); err != nil {
+		if err := n.deleteStaleFlows(want.Spec, host.addresses); err != nil {
 			n.Log.Warn("failed to delete stale conntrack entries", "vm", want.ID, "error", err)
 		}
 	}

@@ -26,8 +26,15 @@ type ruleset struct {
 	err        error
 }
 
+// growBuffers makes room for a whole table and the kernel's replies. The default buffers hold only a few
+// hundred rules. The size is a limit, not an allocation.
+func growBuffers(c *nl.Conn) error {
+	const size = 256 << 20
+	return errors.Join(c.SetReadBuffer(size), c.SetWriteBuffer(size))
+}
+
 func (n *namespace) newRuleset(table string) (*ruleset, error) {
-	conn, err := nftables.New(nftables.WithNetNSFd(n.fd))
+	conn, err := nftables.New(nftables.WithNetNSFd(n.fd), nftables.WithSockOptions(growBuffers))
 	if err != nil {
 		return nil, fmt.Errorf("open nftables: %w", err)
 	}

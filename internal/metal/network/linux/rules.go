@@ -1,6 +1,7 @@
 package linux
 
 import (
+	"maps"
 	"net"
 	"net/netip"
 	"slices"
@@ -52,6 +53,9 @@ type hostRules struct {
 	Public map[string]netip.Addr
 	// Limited lists the slots that have used up their share of the conntrack table.
 	Limited []int
+	// Access has the connections that each slot may open to the host, except to ManagementPorts.
+	Access          map[int][]metalv1.FirewallRule
+	ManagementPorts []uint16
 }
 
 // build writes the host's table. VM packets arrive with a link or mesh source address; the output
@@ -81,6 +85,22 @@ func (h hostRules) build(r *ruleset) {
 		KeyType: nftables.TypeIFName, KeyByteOrder: binaryutil.NativeEndian, DataType: nftables.TypeIPAddr,
 	}, byInterface)
 
+	granted := r.chain("to_host")
+	for _, slot := range slices.Sorted(maps.Keys(h.Access)) {
+		for _, rule := range h.Access[slot] {
+			for _, match := range matchesOf(rule, false) {
+				r.rule(granted, iif(n.veth(slot)), match, setMark(0), accept())
+			}
+		}
+	}
+	admitToHost := func(c *nftables.Chain, match []expr.Any) {
+		for _, port := range h.ManagementPorts {
+			r.rule(c, l4(unix.IPPROTO_TCP), ports(port, port), match, drop())
+			r.rule(c, l4(unix.IPPROTO_UDP), ports(port, port), match, drop())
+		}
+		r.rule(c, match, jump(granted))
+	}
+
 	// This chain runs after conntrack, but before NAT and before other tables set marks.
 	beforeMangle := nftables.ChainPriorityRef(*nftables.ChainPriorityMangle - 1)
 	prerouting := r.hook("prerouting", nftables.ChainTypeFilter, nftables.ChainHookPrerouting, beforeMangle, nftables.ChainPolicyAccept)
@@ -92,17 +112,19 @@ func (h hostRules) build(r *ruleset) {
 	// packet got to the input chain.
 	unchecked := meta(expr.MetaKeyMARK, native(n.uncheckedMark())...)
 	r.rule(prerouting, unchecked, established(), setMark(0))
+	admitToHost(prerouting, slices.Concat(unchecked, toType(unix.RTN_LOCAL)))
 	for _, kind := range []uint32{unix.RTN_LOCAL, unix.RTN_BROADCAST, unix.RTN_ANYCAST} {
 		r.rule(prerouting, unchecked, toType(kind), drop())
 	}
 	r.rule(prerouting, unchecked, setMark(0))
 
-	// Neither local nor remote guests may connect to the host.
+	// Local guests may open only the granted connections to the host, and remote ones none.
 	input := r.hook("input", nftables.ChainTypeFilter, nftables.ChainHookInput, nftables.ChainPriorityFilter, nftables.ChainPolicyAccept)
-	for _, match := range [][]expr.Any{vms(true), iif(n.mesh())} {
-		r.rule(input, match, established(), accept())
-		r.rule(input, match, drop())
-	}
+	r.rule(input, vms(true), established(), accept())
+	admitToHost(input, vms(true))
+	r.rule(input, vms(true), drop())
+	r.rule(input, iif(n.mesh()), established(), accept())
+	r.rule(input, iif(n.mesh()), drop())
 
 	// A packet must pass two copies of the forwarding rules, so that deleting a chain or a rule from one
 	// copy lets no additional traffic through.
@@ -152,14 +174,18 @@ func (h hostRules) build(r *ruleset) {
 	for _, uplink := range h.Uplinks {
 		outside = append(outside, oif(uplink))
 	}
+	asPublic := slices.Concat(family(unix.NFPROTO_IPV4), []expr.Any{
+		&expr.Meta{Key: expr.MetaKeyIIFNAME, Register: 1},
+		&expr.Lookup{SourceRegister: 1, DestRegister: 1, IsDestRegSet: true, SetName: source.Name, SetID: source.ID},
+		&expr.NAT{Type: expr.NATTypeSourceNAT, Family: unix.NFPROTO_IPV4, RegAddrMin: 1},
+	})
 	for _, out := range outside {
-		r.rule(postrouting, vms(true), out, family(unix.NFPROTO_IPV4), []expr.Any{
-			&expr.Meta{Key: expr.MetaKeyIIFNAME, Register: 1},
-			&expr.Lookup{SourceRegister: 1, DestRegister: 1, IsDestRegSet: true, SetName: source.Name, SetID: source.ID},
-			&expr.NAT{Type: expr.NATTypeSourceNAT, Family: unix.NFPROTO_IPV4, RegAddrMin: 1},
-		})
+		r.rule(postrouting, vms(true), out, asPublic)
 		r.rule(postrouting, vms(true), out, masquerade())
 	}
+	// The host sees a VM's public address wherever the VM runs, so that connections survive a migration.
+	local := r.hook("input_nat", nftables.ChainTypeNAT, nftables.ChainHookInput, nftables.ChainPriorityNATSource, nftables.ChainPolicyAccept)
+	r.rule(local, vms(true), asPublic)
 }
 
 // guestRules holds the inputs of the table in a VM's namespace.
@@ -268,6 +294,13 @@ func (g guestRules) buildFirewall(r *ruleset) {
 }
 
 func allow(r *ruleset, c *nftables.Chain, rule metalv1.FirewallRule, source bool) {
+	for _, match := range matchesOf(rule, source) {
+		r.rule(c, match, accept())
+	}
+}
+
+// matchesOf returns a match for each prefix of rule.
+func matchesOf(rule metalv1.FirewallRule, source bool) (matches [][]expr.Any) {
 	for _, p := range rule.Prefixes {
 		match := matchPrefix(p, source)
 		switch rule.Protocol {
@@ -290,8 +323,9 @@ func allow(r *ruleset, c *nftables.Chain, rule metalv1.FirewallRule, source bool
 			}
 			match = append(match, ports(p.First, p.Last)...)
 		}
-		r.rule(c, match, accept())
+		matches = append(matches, match)
 	}
+	return matches
 }
 
 // buildNAT translates the private addresses to the VM's mesh addresses or, without those, to its

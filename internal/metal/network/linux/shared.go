@@ -42,6 +42,11 @@ type shared struct {
 	interlock interlock
 	// public maps veth names to public addresses. It is loaded from nftables on first use.
 	public map[string]netip.Addr
+	// access has the result of hostAccess for each slot that has any. After a restart, a VM opens no new
+	// connection to the host until its network has been configured again.
+	access map[int][]metalv1.FirewallRule
+	// server matches the connections to [Config.Server].
+	server metalv1.FirewallRule
 	info   hostInfo
 	// announced has the MAC address with which each proxy ARP entry was announced, unless its link has
 	// been down since.
@@ -57,6 +62,8 @@ type shared struct {
 type hostInfo struct {
 	uplinks      []string
 	mtu, meshMTU int
+	// addresses is the result of ownAddresses.
+	addresses []netip.Addr
 	// ipv6 reports whether the uplink has an IPv6 default route.
 	ipv6 bool
 	// mesh is the result of meshPrefixes. It is set only for VMs with rate limits.
@@ -73,6 +80,9 @@ func (s *shared) ensure(slot int, spec metalv1.NetworkSpec) (hostInfo, error) {
 		return hostInfo{}, err
 	}
 	if err := s.setPublic(slot, spec.PublicIPv4); err != nil {
+		return hostInfo{}, err
+	}
+	if err := s.setAccess(slot, hostAccess(spec, s.info.addresses, s.server)); err != nil {
 		return hostInfo{}, err
 	}
 	info := s.info
@@ -170,7 +180,10 @@ func (s *shared) recordPublic(name string, public netip.Addr) {
 
 func (s *shared) ensureTable() error {
 	n := s.network
-	rules := hostRules{Prefix: n.Prefix, Uplinks: s.info.uplinks, Public: s.public, Limited: n.quota.limitedSlots()}
+	rules := hostRules{
+		Prefix: n.Prefix, Uplinks: s.info.uplinks, Public: s.public, Limited: n.quota.limitedSlots(),
+		Access: s.access, ManagementPorts: n.ManagementPorts,
+	}
 	sum := digest(rules)
 	table, err := n.host.ensureTable(n.table(), s.table, sum, func(r *ruleset) {
 		if s.table != nil && s.table.digest == sum {
@@ -225,7 +238,7 @@ func (s *shared) findDownUplink() *string {
 func (s *shared) inspect() hostInfo {
 	n := s.network
 	v := s.view
-	info := hostInfo{mtu: defaultMTU}
+	info := hostInfo{mtu: defaultMTU, addresses: s.ownAddresses()}
 	up4, up6 := v.default4, v.default6
 	if n.Uplink != "" {
 		up4 = v.index(n.Uplink)
@@ -349,6 +362,9 @@ func (s *shared) attach(want network.Attachment) error {
 		}
 		entries = append(entries, entry{kind: route, link: index, addr: a, bits: a.BitLen(), via: via})
 	}
+	if err := s.deleteFormerFlows(index, want); err != nil {
+		return err
+	}
 	if err := v.ensure(entries, func(e entry) bool { return e.link == index }); err != nil {
 		s.invalidate()
 		return err
@@ -412,6 +428,9 @@ func (s *shared) detach(slot int) error {
 	}
 	defer s.invalidate()
 	if err := s.setPublic(slot, netip.Addr{}); err != nil {
+		return err
+	}
+	if err := s.setAccess(slot, nil); err != nil {
 		return err
 	}
 	if err := s.view.deleteLink(s.network.veth(slot)); err != nil {

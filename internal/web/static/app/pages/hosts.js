@@ -2,18 +2,43 @@ import { html } from "../../lib/core.js";
 import { joinInstructions, labelsField, metadataOf, patchSpec } from "../actions.js";
 import { api, listAll } from "../api.js";
 import { cli, count, cpus, label, labelsFlag, mebibytes, sum } from "../format.js";
-import { pageOf } from "../kinds.js";
+import { conditionOf, pageOf } from "../kinds.js";
 import { ObjectCard, ObjectList } from "../list.js";
 import { useLoader } from "../live.js";
 import { Bar, Card, Facts, time } from "../ui.js";
 import { Usage } from "../usage.js";
 import { ActiveMigrations } from "./migrations.js";
 
+/** @param {API.Host} host */
+const isReady = (host) => conditionOf(host, "Ready")?.status === "True";
+
+/** @param {API.Host} host */
+const acceptsVMs = (host) => isReady(host) && !host.spec.drain && !host.spec.unschedulable;
+
+/** @param {API.Host} host */
+function scheduling(host) {
+  if (acceptsVMs(host)) return "Accepts VMs";
+  return isReady(host) ? "Accepts no new VMs" : "Accepts no new VMs until it is ready";
+}
+
+/**
+ * The capacity of the hosts that accept VMs.
+ * @param {{ hosts: API.Host[] }} props
+ */
+export function AvailableCapacity({ hosts }) {
+  const available = hosts.filter(acceptsVMs);
+  const omitted = hosts.length - available.length;
+  return html`
+    ${available.length > 0 && html`<${Capacity} hosts=${available} />`}
+    ${omitted > 0 && html`<p class="muted">Not counted: ${count(omitted, "host")} accepting no new VMs.</p>`}
+  `;
+}
+
 /**
  * Bars for the resources that VMs have reserved on hosts.
  * @param {{ hosts: API.Host[] }} props
  */
-export function Capacity({ hosts }) {
+function Capacity({ hosts }) {
   /**
    * @param {string} name
    * @param {keyof API.Allocation} field
@@ -65,7 +90,9 @@ function Cards({ names }) {
             title=${h.metadata.name}
             actions=${html`<span class="muted">${count(h.status.allocated?.virtualMachines ?? 0, "VM")}</span>`}
           >
-            <div class="padded"><${Capacity} hosts=${[h]} /></div>
+            <div class="padded">
+              <${Capacity} hosts=${[h]} />${!acceptsVMs(h) && html`<p class="muted">${scheduling(h)}</p>`}
+            </div>
           <//>
         `,
       )}
@@ -82,7 +109,7 @@ function Overview({ target, object: host, summary }) {
   const facts = {
     Address: registration?.address,
     Architecture: registration?.architecture,
-    Scheduling: host.spec.drain || host.spec.unschedulable ? "Accepts no new VMs" : "Accepts VMs",
+    Scheduling: scheduling(host),
     ...Object.fromEntries(Object.entries(versions).map(([name, version]) => [label(name), version])),
     "Certificate expires": time(certificate?.expiresAt),
     "Unknown VMs": unknownVMs?.map((vm) => vm.id).join(", "),

@@ -8,7 +8,7 @@ import { useLoader, useQuery } from "../live.js";
 import { remedy } from "../remedies.js";
 import { Badge, Bar, Card, Empty, healthValues, Icon, Loaded, Notice, ObjectLink, Page, Status, time } from "../ui.js";
 import { DifferencesNotice } from "./differences.js";
-import { addHost, Capacity } from "./hosts.js";
+import { addHost, AvailableCapacity } from "./hosts.js";
 import { registerMachine } from "./machines.js";
 import { addNode } from "./nodes.js";
 
@@ -173,7 +173,7 @@ export function OverviewPage() {
             <div class="stack">
               <${Feed}
                 title="Needs attention"
-                params=${{ ...attention, limit: 15 }}
+                params=${{ attention: true, sort: "health", limit: 15 }}
                 more=${attention}
                 empty=${html`<${Badge} health="healthy">Nothing needs attention<//>`}
                 >${problem}<//
@@ -189,7 +189,7 @@ export function OverviewPage() {
             <div class="stack">
               <${Card} title="Capacity">
                 <div class="padded">
-                  ${hosts.length > 0 && html`<${Capacity} hosts=${hosts} />`}
+                  <${AvailableCapacity} hosts=${hosts} />
                   <${Bar} name="Machines in use" format=${String} value=${assigned} max=${total(counts.Machine)} />
                 </div>
               <//>

@@ -10,6 +10,7 @@ import { can } from "../store.js";
 import { Terminal } from "../terminal.js";
 import { Bar, Card, Facts, link, Loaded, Table, time } from "../ui.js";
 import { Usage } from "../usage.js";
+import { addressActions } from "./addresses.js";
 import { ActiveMigrations } from "./migrations.js";
 
 /** @param {API.VirtualMachineSpec} [spec] */
@@ -121,6 +122,8 @@ function Overview({ target, object: { metadata, spec, status } }) {
   const location = {
     Host: link("Host", status.host) || "Not placed",
     "Public address": status.publicIPv4,
+    "Reserved address": link("ReservedAddress", spec.network?.reservedAddress),
+    "Being released": status.releasingIPv4?.join(", "),
     "Mesh address": status.meshIPv4,
     Network: spec.network?.name,
     "Placement group": spec.placement?.group,
@@ -256,6 +259,7 @@ function actions(target, object) {
       equivalent: (values) => cli("migrate", "vm", vm, { to: values.host, mode: values.mode }),
     },
     takeSnapshot(vm),
+    ...addressActions(target, object),
   ];
 }
 

@@ -1,0 +1,92 @@
+package vms
+
+import (
+	"strings"
+	"testing"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/atlas/addresses"
+	"freehold.dev/freehold/internal/atlas/atlastest"
+	"freehold.dev/freehold/internal/kernel/resource"
+)
+
+func address(pool, reserved string) func(*spec) {
+	return func(s *spec) { s.Network.AddressPool, s.Network.ReservedAddress = pool, reserved }
+}
+
+func (f *fixture) hasAddress(name, want string) *atlas.VM {
+	f.t.Helper()
+	vm := f.ready(name)
+	equal(f.t, "address of "+name, string(vm.Status.PublicIPv4.AppendTo(nil)), want)
+	equal(f.t, "address on the host", f.Host(vm.Status.Host).Spec(vm.Status.ID).Network.PublicIPv4, vm.Status.PublicIPv4)
+	return vm
+}
+
+func (f *fixture) refused(err error, want string) {
+	f.t.Helper()
+	if err == nil || !strings.Contains(err.Error(), want) {
+		f.t.Errorf("error = %v, want one with %q", err, want)
+	}
+}
+
+func TestAddressChangesWithoutARestart(t *testing.T) {
+	inRegion(t, oneHost, func(t *testing.T, f *fixture) {
+		f.create("web")
+		started := f.ready("web").Status.StartedAt
+		f.addPool("203.0.113.1-203.0.113.3")
+		f.must(f.reserve("www", "203.0.113.3"))
+		f.occupy(1)
+		f.update("web", memory(2048)) // from now on, the host's observed generation lags
+		for _, step := range [][3]string{
+			{"", "", ""}, {"lan", "", "203.0.113.2"}, {"", "", "203.0.113.2"}, {"", "www", "203.0.113.3"}, {"", "", "203.0.113.3"}, {"none", "", ""},
+		} {
+			f.update("web", address(step[0], step[1]))
+			equal(t, "start", f.hasAddress("web", step[2]).Status.StartedAt, started)
+		}
+		equal(t, "allocated", atlastest.Get(f.Region, atlas.AddressPools, "lan").Status.Allocated, 1)
+
+		f.update("web", func(s *spec) { s.Power, s.Network.AddressPool = atlasv1.PowerStopped, "lan" })
+		f.hasAddress("web", "203.0.113.2")
+		f.create("db", address("", "www"))
+		f.ready("db")
+		f.refused(f.tryUpdate("db", address("lan", "")), "no free address")
+		f.refused(f.tryUpdate("db", address("none", "www")), "cannot be combined")
+		f.refused(f.tryUpdate("web", address("", "www")), "freehold detach address db")
+		atlastest.Edit(f.Region, atlas.VMs, "db", func(vm *atlas.VM) { vm.Labels = map[string]string{cloudv1.LabelTenant: "prod"} })
+		f.refused(f.tryUpdate("db", address("none", "")), `tenant "prod"`)
+	})
+}
+
+func TestAddressMovesOnlyOnceItsHostHasDroppedIt(t *testing.T) {
+	inRegion(t, []string{"h1", "h2"}, func(t *testing.T, f *fixture) {
+		f.addPool("203.0.113.1")
+		f.must(f.reserve("www", "203.0.113.1"))
+		f.create("old", on("h1"), address("", "www"))
+		f.create("new", on("h2"), address("none", ""))
+		id := f.ready("old").Status.ID
+		f.ready("new")
+
+		f.setReady("h1", false)
+		f.update("old", address("none", ""))
+		_, err := addresses.Reserved().Delete(t.Context(), f.Store, resource.Request{Ref: resource.Ref{Name: "www"}})
+		f.refused(err, "has not dropped it")
+		f.update("new", address("", "www"))
+		f.reason("new", reasonAddressMoving, "still attached to VM old")
+
+		// The host accepts the change, but fails to apply it.
+		f.Host("h1").FailVM(id, &metalv1.Fault{Code: metalv1.CodeInternal, Message: "broken"})
+		f.setReady("h1", true)
+		f.reason("old", reasonHostError, "broken")
+		f.stop()
+		f.start()
+		f.atRest()
+		equal(t, "moved", f.vm("new").Status.PublicIPv4.IsValid(), false)
+
+		f.Host("h1").FailVM(id, nil)
+		f.hasAddress("new", "203.0.113.1")
+		f.hasAddress("old", "")
+	})
+}

@@ -1,0 +1,97 @@
+package server
+
+import (
+	"slices"
+
+	"freehold.dev/freehold/internal/kernel/summary"
+)
+
+// withAdvice adds to sources what the console and the CLI need to list the objects that need attention.
+func withAdvice(sources []summary.Source) []summary.Source {
+	coveredByTenant := []string{"Apply", "ConfigPatch", "NodeGroup"}
+	for i, source := range sources {
+		sources[i].Advice = advice[source.Kind]
+		sources[i].Covered = slices.Contains(coveredByTenant, source.Kind)
+	}
+	return sources
+}
+
+const halted = "Remove the cause, revert the change, or override the halt."
+
+// advice has the [summary.Source.Advice] of each kind.
+var advice = map[string]map[string]string{
+	"Tenant": {
+		"Blocked":             "Approve the plan, or revert the change that caused it.",
+		"Failed":              "Read the log of the last apply. It is retried automatically.",
+		"TeardownFailed":      "Read the log of the last apply. It is retried automatically.",
+		"Canceled":            "Start an apply to continue.",
+		"Drifted":             "An apply repairs the difference automatically, unless it needs approval.",
+		"MachinesMissing":     "Register more machines, or scale the node group down.",
+		"MachinesUnreachable": "Check the power and network of the machines.",
+		"EtcdUnhealthy":       "Recover the control plane, or restore a snapshot.",
+		"SnapshotsFailing":    "Check why the last snapshot failed.",
+		"RemovalBlocked":      "Recover the machine, or force its deletion if it is lost.",
+		"TeardownBlocked":     "Recover the machine, or force its deletion if it is lost.",
+		"Stopped":             halted,
+		"Halted":              halted,
+		"DrainBlocked":        halted,
+		"APIUnreachable":      halted,
+		"UpdateFailed":        halted,
+		"MachinesUnavailable": halted,
+		"VersionAhead":        halted,
+		"EndpointAtRisk":      halted,
+		"UnsafeChange":        halted,
+		"HealthCheckFailed":   halted,
+		"NoControlPlane":      "Add a node group with the control plane role.",
+		"Paused":              "Resume the tenant to apply changes.",
+	},
+	"Machine": {
+		"Unreachable":   "Check its power and network. If its address has changed, edit the address.",
+		"NoInstallDisk": "Set spec.installDisk.",
+		"NotHealthy":    "Read the machine's logs.",
+		"UpdateFailed":  "Read the machine's logs.",
+	},
+	"Host": {
+		"Unreachable": "Check that metald is running and reachable.",
+		"Degraded":    "Fix the fault on the host. Its VMs can still be deleted.",
+		"Draining":    "Free capacity on other hosts, or fix the cause that each VM reports.",
+	},
+	"VirtualMachine": {
+		"HostUnreachable": "Bring its host back. The VM is never started elsewhere automatically.",
+		"Unschedulable":   "Make it smaller, free capacity, or add a host.",
+		"NoAddress":       "Add addresses to the pool, or delete unused VMs.",
+		"RestartRequired": "Restart it to apply the new size.",
+		"PoweredOff":      "Restart it, or stop it to accept this state.",
+		"Differs":         "Accept the changes that its host has, or enforce the database.",
+		"Lost":            "Join its host again, or restore a snapshot as a new VM.",
+		"AddressInUse":    "Remove the address from the other machine, or attach another one.",
+	},
+	"Difference": {
+		"*": "Accept what exists, or enforce the database.",
+	},
+	"Image": {
+		"*": "Check the source, and retry the download. To change the source, delete the image and add it again.",
+	},
+	"Migration": {
+		"*": "Fix the cause, delete this migration, and migrate again.",
+	},
+	"Node": {
+		"offline": "Check that freehold-agent is running and can reach the server.",
+	},
+	"Stream": {
+		"node_offline":      "Bring its node back online.",
+		"DeadLetters":       "Fix the cause before you replay them.",
+		"BufferStranded":    "Only this node can deliver them.",
+		"BacklogUnreadable": "Free space on the node, or repair or delete the file.",
+		"invalid_config":    "Correct the configuration.",
+		"fell_back":         "The previous version is running. Correct the new one, or roll back.",
+		"*":                 "Read its logs. Then correct the configuration, or roll back.",
+	},
+	"Rollout": {
+		"Paused":        "Resume or cancel it.",
+		"Halted":        "Fix the cause, or accept it if it is expected.",
+		"UnmanagedCopy": "Stop the stream on that node, or make the selector match it.",
+		"NoNodes":       "Label a node, or change the selector.",
+		"*":             "Correct the configuration, or fix the cause and retry.",
+	},
+}
