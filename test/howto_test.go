@@ -13,6 +13,7 @@ import (
 	"testing"
 	"time"
 
+	"freehold.dev/freehold/internal/kernel/publishers/publisherstest"
 	"freehold.dev/freehold/internal/testkit/proctest"
 )
 
@@ -23,7 +24,8 @@ func TestHowToPagesWork(t *testing.T) {
 	t.Parallel()
 	home := t.TempDir()
 	env := []string{"HOME=" + home, "XDG_CONFIG_HOME=" + filepath.Join(home, ".config"), "FREEHOLD_ADMIN_PASSWORD=" + proctest.AdminPassword}
-	server := start(t, env, "freehold", "dev", "--data", filepath.Join(home, "data"), "--listen", "127.0.0.1:0", "--machines", "5", "--machine-timing", "fast")
+	server := start(t, env, "freehold", "dev", "--data", filepath.Join(home, "data"), "--listen", "127.0.0.1:0", "--machines", "5", "--machine-timing", "fast",
+		"--image-mirror", string(publisherstest.Mirror(t)))
 	if !strings.HasPrefix(server.ReadyLine(), "freehold ready") {
 		t.Fatalf("dev is not ready: %q", server.ReadyLine())
 	}
@@ -32,7 +34,7 @@ func TestHowToPagesWork(t *testing.T) {
 	env = append(env, "FREEHOLD_DATA="+filepath.Join(home, "data"), "NETWORK="+networkOfMachines(t, env))
 	for _, page := range []string{
 		"create-a-tenant-from-files", "use-the-kubeconfig", "patch-machine-configurations", "upgrade-a-tenant", "restore-a-tenant", "approve-a-blocked-change", "scale-a-tenant", "register-machines",
-		"import-a-cluster",
+		"add-talos-extensions", "import-a-cluster",
 		"../tutorial/first-stream", "run-a-process", "store-and-forward", "roll-out-a-stream", "fail-over-a-stream", "give-a-stream-secrets", "enroll-a-node", "configure-a-fleet", "manage-resources",
 		"run-one-pipeline-at-several-sites", "collect-a-log-file", "read-the-audit-log", "back-up-a-server",
 	} {

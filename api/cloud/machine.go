@@ -76,11 +76,12 @@ const (
 
 // Install holds the install settings that were chosen for one machine.
 type Install struct {
-	Disk      string `json:"disk,omitempty" doc:"The install disk, unless it is that of the node group."`
-	Image     string `json:"image,omitempty" doc:"The installer image, unless it is that of the node group."`
-	Address   string `json:"address,omitempty" doc:"The static address in the management network that the machine's own patches install it with."`
-	Encrypted bool   `json:"encrypted,omitempty" doc:"Whether the tenant's spec.diskEncryption applies to the machine."`
-	Error     string `json:"error,omitempty" doc:"Why no install disk could be chosen."`
+	Disk       string `json:"disk,omitempty" doc:"The install disk, unless it is that of the node group."`
+	Image      string `json:"image,omitempty" doc:"The installer image, unless it is that of the node group."`
+	Address    string `json:"address,omitempty" doc:"The static address in the management network that the machine's own patches install it with."`
+	Encrypted  bool   `json:"encrypted,omitempty" doc:"Whether the tenant's spec.diskEncryption applies to the machine."`
+	Error      string `json:"error,omitempty" doc:"Why Talos cannot be installed."`
+	WrongMedia bool   `json:"wrongMedia,omitempty" doc:"Whether the error concerns the Talos that the machine has booted, and not its disks."`
 }
 
 // Hardware is the hardware that a machine reports.
@@ -132,5 +133,6 @@ type Link struct {
 type Schematic struct {
 	ID         string   `json:"id,omitempty" doc:"The schematic's ID in the Image Factory."`
 	Extensions []string `json:"extensions,omitempty" doc:"The installed system extensions."`
+	Overlay    string   `json:"overlay,omitempty" doc:"The overlay that a single-board computer boots with."`
 	Installer  string   `json:"installer,omitempty" doc:"The installer image in the running configuration."`
 }

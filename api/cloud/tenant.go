@@ -12,7 +12,9 @@ const DefaultTalosVersion = "1.12.6"
 type TenantSpec struct {
 	KubernetesVersion    string             `json:"kubernetesVersion" doc:"The Kubernetes version without a leading v, such as 1.35.0."`
 	TalosVersion         string             `json:"talosVersion" required:"false" doc:"The Talos version without a leading v. Defaulted on creation; preserved if omitted from an update."`
-	Schematic            string             `json:"schematic,omitempty" doc:"The ID of the Image Factory schematic to install. Changing it upgrades the machines. By default each keeps the one that it runs. A patch of machine.install.image takes precedence."`
+	Extensions           []string           `json:"extensions,omitempty" doc:"The official Talos system extensions, such as iscsi-tools. They replace those that the machines run, so a change upgrades the machines."`
+	KernelArgs           []string           `json:"kernelArgs,omitempty" doc:"Additional kernel arguments, such as net.ifnames=0. A change upgrades the machines. They are sent to the Image Factory, so they must not be secret."`
+	Schematic            string             `json:"schematic,omitempty" doc:"The ID of the Image Factory schematic to install, instead of extensions and kernelArgs. Changing it upgrades the machines. By default each keeps the one that it runs. A patch of machine.install.image takes precedence."`
 	ControlPlaneEndpoint string             `json:"controlPlaneEndpoint,omitempty" doc:"The https URL of the Kubernetes API. Defaults to controlPlaneVIP, or else to the address of the first control-plane machine."`
 	ControlPlaneVIP      string             `json:"controlPlaneVIP,omitempty" doc:"An unused IP address in the layer-2 network of the control plane, which one healthy machine holds at a time. Only for the metal provider."`
 	PodNetwork           []string           `json:"podNetwork,omitempty" doc:"Pod CIDRs, at most one per IP family. Defaults to 10.244.0.0/16. Immutable once the tenant has machines."`
@@ -70,6 +72,7 @@ type TenantStatus struct {
 	ControlPlaneEndpoint string           `json:"controlPlaneEndpoint,omitempty" doc:"The effective endpoint: the one in the spec, or the derived one."`
 	ServiceAccountIssuer string           `json:"serviceAccountIssuer,omitempty" doc:"The cluster's first endpoint, which remains the issuer and audience of service account tokens. Unset until the endpoint changes. Read-only."`
 	ConfigContract       string           `json:"configContract,omitempty" doc:"The minor Talos version whose defaults machine configurations keep after upgrades. If unset, it is that of spec.talosVersion. Read-only."`
+	Customized           bool             `json:"customized,omitempty" doc:"Whether spec.extensions and spec.kernelArgs determine the schematic. It stays true when they are removed, so that the machines lose them too. Read-only."`
 	CNIRevision          int              `json:"cniRevision,omitempty" doc:"The number of times that spec.plugins.cni has changed. Read-only."`
 	Halts                []Halt           `json:"halts,omitempty" doc:"The updates, restarts and removals that have stopped to protect workloads."`
 	Conditions           []meta.Condition `json:"conditions,omitempty" doc:"Observations of the tenant's state, including Ready."`

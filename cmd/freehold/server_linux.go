@@ -122,6 +122,7 @@ Stopping the sandbox powers them off, and they boot again at its next start.`,
 	f.String("listen", "127.0.0.1:8080", "API listen address")
 	f.Int("machines", 5, "minimum number of simulated machines")
 	f.String("machine-timing", "demo", "speed of the simulated machines: demo or fast")
+	f.String("machine-talos", "", "Talos version of the media that new simulated machines boot from (default: that of a new tenant)")
 	f.Int("hosts", 0, "number of VM hosts; requires root")
 	settings.PathFlag(f, "guest", `directory of the image "sandbox" (default: the one that "make guest" built)`)
 	settings.PathFlag(f, "talosim-guest", `directory of the image "sandbox-talos" (default: the one that "make guest" built)`)

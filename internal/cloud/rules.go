@@ -7,6 +7,7 @@ import (
 	"k8s.io/apimachinery/pkg/util/validation/field"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/kernel/publishers"
 )
 
 // TalosRules holds the checks that need the Talos machinery library. They are pure functions.
@@ -75,4 +76,6 @@ type ProviderRules interface {
 type Rules struct {
 	Talos     TalosRules
 	Providers ProviderRules
+	// Mirror locates the Image Factory, which knows the extensions of each Talos version.
+	Mirror publishers.Mirror
 }

@@ -76,6 +76,7 @@ func (c TenantChange) Validate(rules Rules) (errs field.ErrorList) {
 	}
 	errs = append(errs, validateHealthChecks(s.HealthChecks, at.Child("healthChecks"))...)
 	errs = append(errs, validateSchematic(s.Schematic, at.Child("schematic"))...)
+	errs = append(errs, validateCustomization(c.New, at)...)
 	errs = append(errs, validateDiskEncryption(s.DiskEncryption, at.Child("diskEncryption"))...)
 	if len(errs) == 0 {
 		errs = append(errs, c.validateConfigs(rules)...)

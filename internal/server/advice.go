@@ -46,10 +46,11 @@ var advice = map[string]map[string]string{
 		"Paused":              "Resume the tenant to apply changes.",
 	},
 	"Machine": {
-		"Unreachable":   "Check its power and network. If its address has changed, edit the address.",
-		"NoInstallDisk": "Set spec.installDisk.",
-		"NotHealthy":    "Read the machine's logs.",
-		"UpdateFailed":  "Read the machine's logs.",
+		"Unreachable":    "Check its power and network. If its address has changed, edit the address.",
+		"NoInstallDisk":  "Set spec.installDisk.",
+		"WrongBootMedia": "Boot it from media that match its tenant.",
+		"NotHealthy":     "Read the machine's logs.",
+		"UpdateFailed":   "Read the machine's logs.",
 	},
 	"Host": {
 		"Unreachable": "Check that metald is running and reachable.",

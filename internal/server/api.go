@@ -41,7 +41,7 @@ func (s *Server) buildAPI(context.Context) error {
 	users.RegisterSSO(api, identityProvider)
 	cloudapi.Register(api, cloudapi.Config{
 		Store: audited(s.Store), Secrets: s.applies, Machines: s.cloud.controllers.Access, Caller: identityapi.Caller,
-		MaxCredentialTTL: s.config.MaxKubeconfigTTL,
+		MaxCredentialTTL: s.config.MaxKubeconfigTTL, Mirror: s.config.ImageMirror,
 	})
 	cloudapi.RegisterImport(api, &importer.Importer{
 		Store: audited(s.Store), States: s.applies, Dialer: s.cloud.controllers.Access.Dialer,

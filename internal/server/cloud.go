@@ -95,7 +95,7 @@ func (s *Server) wakeTenant(tenant string) {
 }
 
 func (s *Server) cloudRules() cloud.Rules {
-	return cloud.Rules{Talos: cloudapi.TalosRules{}, Providers: s.providers}
+	return cloud.Rules{Talos: cloudapi.TalosRules{}, Providers: s.providers, Mirror: s.config.ImageMirror}
 }
 
 func (s *Server) buildCloud(context.Context) error {

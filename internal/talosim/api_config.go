@@ -67,6 +67,9 @@ func (s *session) apply(ctx context.Context, in *machineapi.ApplyConfigurationRe
 	if err != nil {
 		return nil, invalid(err)
 	}
+	if err := checkRelease(cfg, s.m.version()); err != nil {
+		return nil, err
+	}
 	if f, refuse := s.m.fault(RefuseConfig); refuse {
 		return nil, invalid(errors.New(f.Reason))
 	}

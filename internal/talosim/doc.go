@@ -7,6 +7,8 @@
 //
 //   - Messages and resource types come from the Talos machinery module, which also validates
 //     configs, in metal mode. The same fields require a reboot as in Talos.
+//   - The API of a machine that runs Talos 1.11 or 1.12 rejects the documents of later releases, and a
+//     Kubernetes version that it does not support. User data is not checked.
 //   - A config that names a missing install disk is accepted, and the machine reboots into
 //     maintenance mode. An installed machine reports the schematic of its installer image.
 //   - The API port is closed between maintenance mode and the first configured boot. A worker's API

@@ -75,6 +75,9 @@ func (s *session) applyMaintenance(ctx context.Context, in *machineapi.ApplyConf
 		// it.
 		return nil, status.Error(codes.InvalidArgument, "configuration validation failed: the v1alpha1 document is missing")
 	}
+	if err := checkRelease(cfg, s.m.version()); err != nil {
+		return nil, err
+	}
 	reply := &machineapi.ApplyConfigurationResponse{Messages: []*machineapi.ApplyConfiguration{{Warnings: slices.Concat(warnings, runtimeWarnings)}}}
 	if in.DryRun {
 		reply.Messages[0].ModeDetails = "Dry run summary:\nNode is running in maintenance mode and does not have a config yet."

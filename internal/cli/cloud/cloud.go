@@ -37,6 +37,7 @@ func Register(r *resource.Registry) (commands []*cobra.Command, actions map[stri
 
 	commands = []*cobra.Command{
 		a.planCommand(), a.approveCommand(), a.retryCommand(), a.overrideCommand(), a.kubeconfigCommand(), a.talosconfigCommand(), a.discoverCommand(),
+		a.bootMediaCommand(),
 	}
 	return commands, map[string][]*cobra.Command{
 		"create":   {a.createTenantCommand(), a.createNodeGroupCommand(), a.createMachineCommand(), a.createSnapshotCommand()},

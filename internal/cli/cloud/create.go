@@ -28,7 +28,7 @@ func (f *groupFlags) add(cmd *cobra.Command) {
 	cmd.Flags().StringVar(&f.provider, "provider", "metal", "provider of the machines")
 	cmd.Flags().StringVar(&f.selector, "selector", "", "for the metal provider, a label selector for unassigned machines")
 	cmd.Flags().StringSliceVar(&f.addresses, "address", nil, "for the metal provider, the addresses of the machines, as HOST[:PORT]")
-	cmd.Flags().StringVar(&f.image, "image", "", "for the atlas provider, the Talos image of the VMs; default: from the server's --provider-defaults")
+	cmd.Flags().StringVar(&f.image, "image", "", "for the atlas provider, the Talos image of the VMs; default: the one with the tenant's version and extensions")
 }
 
 // config returns a node group's providerConfig.
@@ -70,7 +70,7 @@ func (a *app) createTenantCommand() *cobra.Command {
 		Long: "Create a tenant (a Kubernetes cluster). --control-planes and --workers also create the node groups\n" +
 			"NAME-control-plane and NAME-worker.",
 		Example: "  freehold create tenant prod --control-planes 3 --workers 5 --wait\n" +
-			"  freehold create tenant prod --provider atlas --image talos --control-planes 3 --workers 5\n" +
+			"  freehold create tenant prod --provider atlas --extension iscsi-tools --control-planes 3 --workers 5\n" +
 			"  freehold create tenant lab --control-planes 1 --address 10.0.0.9\n" +
 			"  freehold create tenant prod --kubernetes-version 1.34.2 --endpoint https://prod.example.com:6443",
 		Args: cmdutil.ExactArgs("NAME"),
@@ -81,6 +81,8 @@ func (a *app) createTenantCommand() *cobra.Command {
 	fl := cmd.Flags()
 	fl.StringVar(&f.spec.KubernetesVersion, "kubernetes-version", defaultKubernetes, "Kubernetes version")
 	fl.StringVar(&f.spec.TalosVersion, "talos-version", cloudv1.DefaultTalosVersion, "Talos version")
+	fl.StringSliceVar(&f.spec.Extensions, "extension", nil, "`name` of a Talos system extension, such as iscsi-tools; may be repeated")
+	fl.StringArrayVar(&f.spec.KernelArgs, "kernel-arg", nil, "additional kernel `argument`; may be repeated")
 	fl.StringVar(&f.spec.ControlPlaneEndpoint, "endpoint", "", "URL of the Kubernetes API; default: the first control-plane machine")
 	fl.StringSliceVar(&f.spec.PodNetwork, "pod-network", nil, "pod CIDRs")
 	fl.StringSliceVar(&f.spec.ServiceNetwork, "service-network", nil, "service CIDRs")

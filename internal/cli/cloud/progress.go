@@ -153,6 +153,13 @@ func (p *progress) observeMachine(m *cloudv1.Machine, now time.Time) []ui.Note {
 		}
 		notes = append(notes, ui.Notef("machine %s (%s): %s", v.label, v.address, v.state()))
 	}
+	if install := m.Status.Install; install != nil && install.Error != "" && m.Status.Maintenance {
+		problem := "machine " + v.label + ": " + install.Error
+		if !p.reported[problem] {
+			p.reported[problem] = true
+			notes = append(notes, ui.Warning(problem))
+		}
+	}
 	return notes
 }
 

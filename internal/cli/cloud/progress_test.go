@@ -146,3 +146,15 @@ func TestHealthyTenantIsNotReadyDuringRollout(t *testing.T) {
 		t.Error("the tenant was not reported as ready after its rollout")
 	}
 }
+
+func TestInstallProblemIsReportedOnce(t *testing.T) {
+	p := newProgress("demo", resource.Ready, epoch)
+	m := progressMachine("m0", "0", cloudv1.StageInitializing, false)
+	p.observeMachine(m, epoch)
+	m.Status.Maintenance = true
+	m.Status.Install = &cloudv1.Install{Error: "wrong media"}
+	notes := append(p.observeMachine(m, epoch), p.observeMachine(m, epoch)...)
+	if len(notes) != 1 || !notes[0].Warning || !strings.Contains(notes[0].Text, "wrong media") {
+		t.Errorf("notes = %+v", notes)
+	}
+}

@@ -13,6 +13,7 @@ import (
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/discovery"
 	"freehold.dev/freehold/internal/cloud/talos"
+	"freehold.dev/freehold/internal/kernel/publishers"
 	"freehold.dev/freehold/internal/kernel/ratelimit"
 	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/rest"
@@ -34,6 +35,8 @@ type Config struct {
 	Caller func(context.Context) string
 	// MaxCredentialTTL limits the lifetime of kubeconfigs and talosconfigs. It defaults to MaxTTL.
 	MaxCredentialTTL time.Duration
+	// Mirror locates the boot media.
+	Mirror publishers.Mirror
 }
 
 type service struct {
@@ -77,6 +80,7 @@ func Register(a *rest.API, config Config) {
 	s.registerMachineActions(a)
 	s.registerMachineConfig(a)
 	s.registerDiscover(a)
+	s.registerBootMedia(a)
 }
 
 // ConflictIfRefused converts [cloud.ErrRefused] to a 409 response and returns other errors as is.

@@ -44,7 +44,7 @@ func Machines(rules cloud.Rules, planner Planner) *resource.Definition[cloudv1.M
 			},
 			Health: summary.Rules{
 				"Unreachable": meta.HealthFailing, "UpdateFailed": meta.HealthFailing,
-				"InvalidSettings": meta.HealthFailing, "NoInstallDisk": meta.HealthFailing,
+				"InvalidSettings": meta.HealthFailing, "NoInstallDisk": meta.HealthFailing, "WrongBootMedia": meta.HealthFailing,
 				cloudv1.ConditionAPINotReady: meta.HealthWarning, "Unassigned": meta.HealthIdle,
 			},
 			Columns: []meta.Column{

@@ -132,7 +132,7 @@ func (v validator) nodeGroup(c *nodeGroupChange) (field.ErrorList, error) {
 		return errs, nil
 	}
 	c.Warnings = change.Warnings(v.rules)
-	return nil, nil
+	return append(v.admitGroupBuild(c, t), validateVMImage(c, t)...), nil
 }
 
 func beforeNodeGroupDelete(_ context.Context, c *nodeGroupChange) error {

@@ -93,6 +93,7 @@ func Tenants(rules cloud.Rules, planner Planner) resource.Kind {
 		Redact:       redactTenant,
 		KeepStatus: func(s *cloudv1.TenantStatus, old cloudv1.TenantStatus) {
 			s.ConfigContract = old.ConfigContract
+			s.Customized = old.Customized
 			s.CNIRevision = old.CNIRevision
 			s.ServiceAccountIssuer = old.ServiceAccountIssuer
 		},
@@ -127,6 +128,7 @@ func defaultTenant(_ context.Context, c *tenantChange) error {
 		}
 	}
 	c.New.Spec.TalosVersion = cmp.Or(c.New.Spec.TalosVersion, version)
+	c.New.Status.Customized = cloud.Customized(c.New)
 	if c.Old != nil {
 		cloud.KeepTenantContract(c.New, c.Old)
 		if c.New.Spec.Plugins.CNI != c.Old.Spec.Plugins.CNI {
@@ -177,7 +179,10 @@ func (v validator) tenant(c *tenantChange) (field.ErrorList, error) {
 			return nil, err
 		}
 	}
-	return change.Validate(v.rulesIn(c.Tx)), nil
+	if errs := change.Validate(v.rulesIn(c.Tx)); len(errs) > 0 {
+		return errs, nil
+	}
+	return v.admitCustomization(c, change), nil
 }
 
 // beforeTenantDelete records the keepCluster flag. Only the first delete request can set it, because

@@ -11,11 +11,13 @@ import (
 	"freehold.dev/freehold/internal/cloud/controller/status"
 	"freehold.dev/freehold/internal/kernel/panics"
 	"freehold.dev/freehold/internal/kernel/reconcile"
+	"freehold.dev/freehold/internal/talosim"
 )
 
 func TestNewestTalosForms(t *testing.T) {
 	inVirtualTime(t, 0, func(r *env) {
-		r.register(2)
+		media := talosim.MachineSpec{TalosVersion: "1.13.7"}
+		r.registerHardware(media, media)
 		r.createTenantAt("prod", "1.13.7", "1.36.0", 1, 1)
 		r.until("prod is active", r.runs("prod", "1.13.7", "1.36.0", 2))
 	})

@@ -129,3 +129,21 @@ func TestSchematicIsKeptUntilChanged(t *testing.T) {
 		runs("v1.12.6", c, 5)
 	})
 }
+
+func TestMachineWithOlderMediaWaitsForNewOnes(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		sims := r.registerHardware(talosim.MachineSpec{TalosVersion: "1.13.7"}, talosim.MachineSpec{TalosVersion: "1.11.5"})
+		r.createTenant("prod", 1, 1)
+		r.until("the media are named", r.notApplied("prod", "Waiting", "freehold boot-media prod"))
+		r.until("only the older machine waits", func() bool {
+			ready := cluster.Condition(r.snapshot("prod").Machine("m1").Status.Conditions, meta.ConditionReady)
+			return sims[0].State().Ready && ready.Reason == "WrongBootMedia"
+		})
+		old := sims[1].State()
+		r.sim.Remove(old.Address)
+		if _, err := r.sim.Add(talosim.MachineSpec{Address: old.Address, UUID: old.UUID, MAC: old.MAC}); err != nil {
+			r.Fatal(err)
+		}
+		r.until("prod is active", r.runs("prod", "1.12.6", "1.35.0", 2))
+	})
+}

@@ -1,6 +1,7 @@
 package provider
 
 import (
+	"cmp"
 	"encoding/json"
 	"fmt"
 	"slices"
@@ -31,7 +32,7 @@ func newAtlas() Atlas {
 }
 
 type atlasConfig struct {
-	Image         string `json:"image,omitempty" required:"true" doc:"Name of a Talos image for the nocloud platform"`
+	Image         string `json:"image,omitempty" doc:"Name of a Talos image for the nocloud platform; by default, the one in the catalog that has the tenant's version and extensions"`
 	CPUMillicores int64  `json:"cpuMillicores,omitempty" minimum:"1" default:"2000" doc:"CPU in thousandths of a CPU"`
 	MemoryMiB     int64  `json:"memoryMiB,omitempty" minimum:"1" default:"4096" doc:"Memory in MiB"`
 	DiskMiB       int64  `json:"diskMiB,omitempty" minimum:"1" default:"20480" doc:"Disk size in MiB"`
@@ -39,7 +40,8 @@ type atlasConfig struct {
 	HostSelector  string `json:"hostSelector,omitempty" doc:"Label selector for the hosts; a change applies to new machines and to migrations"`
 }
 
-// fingerprint hashes c without the fields that can be updated in place.
+// fingerprint hashes c without the fields that can be updated in place. The default image is not part
+// of it, so that an upgrade replaces no VM.
 func (c atlasConfig) fingerprint() string {
 	c.HostSelector = ""
 	return fingerprint(c)
@@ -134,7 +136,7 @@ func (a Atlas) Render(g Group) (Fragment, error) {
 	}
 	vm := map[string]any{
 		"name": name, "owner": g.UID, "labels": labels.Merge(tags, labels.Set{tagFingerprint: c.fingerprint()}),
-		"image": Literal(c.Image), "cpu_millicores": c.CPUMillicores, "memory_mib": c.MemoryMiB, "disk_mib": c.DiskMiB,
+		"image": Literal(cmp.Or(c.Image, g.TalosImage)), "cpu_millicores": c.CPUMillicores, "memory_mib": c.MemoryMiB, "disk_mib": c.DiskMiB,
 		"network": network, "reserved_address": fmt.Sprintf("${%s.%s[each.key].name}", atlasAddress, id),
 		"host_selector": Literal(c.HostSelector),
 		"user_data":     fmt.Sprintf("${data.talos_machine_configuration.atlas_%s[each.key].machine_configuration}", id),

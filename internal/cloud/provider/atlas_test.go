@@ -11,7 +11,7 @@ import (
 func TestAtlasValidation(t *testing.T) {
 	for config, want := range map[string]string{
 		`{"image":"talos"}`:                      "",
-		`{}`:                                     "c.image",
+		`{}`:                                     "",
 		`{"image":"talos","memoryMiB":0}`:        "c.memoryMiB",
 		`{"image":"talos","addressPool":"none"}`: "c.addressPool",
 		`{"image":"talos","hostSelector":"a b"}`: "c.hostSelector",

@@ -85,6 +85,8 @@ type Group struct {
 	// Tenant and UID name and tag the created resources, so that they can be imported later.
 	Tenant, UID string
 	Role        cloudv1.Role
+	// TalosImage is the name in the image catalog of the group's Talos version and schematic.
+	TalosImage string
 	// UserData is an OpenTofu expression for the group's machine configuration.
 	UserData string
 	// Inputs is an OpenTofu expression for the object from which that configuration is generated.

@@ -10,13 +10,14 @@ import (
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/kernel/publishers"
 )
 
 const (
 	// minInstallDisk is the size below which Talos warns that its disk is too small.
 	minInstallDisk = 6 << 30
 	// emptySchematic is the Image Factory schematic that equals the plain Talos image.
-	emptySchematic = "376567988ad370138ad8b2698212367b8edcb69b5fd68c80be1f2ec7d603b4ba"
+	emptySchematic = publishers.PlainSchematic
 )
 
 var (
@@ -35,18 +36,25 @@ type InstallPolicy struct {
 	// Schematic is the Image Factory schematic ID in the spec, if any. Image takes precedence.
 	Schematic    string
 	TalosVersion string
+	// Customized is true if the installer follows from the tenant's extensions and kernel arguments.
+	Customized bool
 	// Encrypt is true if the spec asks for encrypted system volumes.
 	Encrypt bool
 	// PatchEncrypts lists the system volumes whose encryption is left to a patch.
 	PatchEncrypts []string
 
 	network networkPolicy
+	media   mediaPolicy
 }
 
 // InstallPolicyOf returns the policy of a node group. objects are the tenant's config patches.
 func InstallPolicyOf(t *cloud.Tenant, objects []*cloud.ConfigPatch, g *cloud.NodeGroup) (InstallPolicy, error) {
-	p, err := PatchedInstall(InputOf(t, objects, g))
-	p.Schematic = cmp.Or(g.Spec.Schematic, t.Spec.Schematic)
+	in := InputOf(t, objects, g)
+	p, err := PatchedInstall(in)
+	p.Schematic = cloud.GroupSchematic(t, g)
+	p.Customized = cloud.Customized(t) && g.Spec.Schematic == "" && p.Image == ""
+	_, group := cloud.SplitName(g.Name)
+	p.media = mediaPolicy{input: in, objects: objects, group: group}
 	p.Encrypt = t.Spec.DiskEncryption == cloudv1.DiskEncryptionLUKS2
 	return p, err
 }
@@ -88,6 +96,12 @@ func PatchedInstall(in ConfigInput) (InstallPolicy, error) {
 // Choose decides how to install Talos on m, from its spec and its observed hardware. If there is no
 // safe choice, it returns the previous one with Error set.
 func (p InstallPolicy) Choose(m *cloud.Machine) cloudv1.Install {
+	previous := *cmp.Or(m.Status.Install, &cloudv1.Install{})
+	previous.Error = p.mediaProblem(m)
+	previous.WrongMedia = previous.Error != ""
+	if previous.WrongMedia {
+		return previous
+	}
 	disks := m.Status.Hardware.BlockDevices
 	override := m.Spec.InstallDisk
 	source := "the machine's spec.installDisk"
@@ -96,15 +110,13 @@ func (p InstallPolicy) Choose(m *cloud.Machine) cloudv1.Install {
 		source = "its installDisk in the node group's spec.machines"
 	}
 	disk, problem := p.chooseDisk(override, source, disks)
-	installed := slices.ContainsFunc(disks, func(d cloudv1.BlockDevice) bool { return d.SystemDisk })
-	if m.Status.HadDataDisks && !installed && m.Spec.InstallDisk == "" {
+	if m.Status.HadDataDisks && !isInstalled(m) && m.Spec.InstallDisk == "" {
 		// With the system disk gone, a data disk may be the only candidate, or may have taken its name.
 		problem = "the system disk is lost and other disks may hold data, so set the machine's spec.installDisk"
 	}
 	if problem != "" {
-		out := *cmp.Or(m.Status.Install, &cloudv1.Install{})
-		out.Error = problem + "; its writable disks: " + describeDisks(disks)
-		return out
+		previous.Error = problem + "; its writable disks: " + describeDisks(disks)
+		return previous
 	}
 	out := cloudv1.Install{Encrypted: p.Encrypt}
 	if p.DiskSelector || disk != cmp.Or(p.Disk, defaultInstallDisk) {
@@ -208,7 +220,7 @@ func (p InstallPolicy) Installer(s cloudv1.MachineStatus, version string) string
 		image, _ := AtVersion(p.Image, version)
 		return image
 	}
-	schematic := cmp.Or(p.Schematic, s.Schematic.ID, emptySchematic)
+	schematic := cmp.Or(p.schematicFor(s.Schematic), s.Schematic.ID, emptySchematic)
 	name := cmp.Or(s.Platform, "metal") + "-installer"
 	if s.SecureBoot {
 		name += "-secureboot"
@@ -222,7 +234,7 @@ func (p InstallPolicy) Installer(s cloudv1.MachineStatus, version string) string
 // A machine that Freehold adopted rather than installed keeps its schematic under a patched image,
 // unless that image's schematic differs from the one in the machine's configuration.
 func (p InstallPolicy) NextSchematic(running cloudv1.Schematic, adopted bool) string {
-	want := p.Schematic
+	want := p.schematicFor(running)
 	if p.Image != "" {
 		want = schematicOf(p.Image)
 		if adopted && (running.Installer == "" || schematicOf(running.Installer) == want) {
@@ -233,6 +245,14 @@ func (p InstallPolicy) NextSchematic(running cloudv1.Schematic, adopted bool) st
 		return ""
 	}
 	return want
+}
+
+// schematicFor returns p.Schematic, or "" if that would remove an overlay without anyone having asked for it.
+func (p InstallPolicy) schematicFor(running cloudv1.Schematic) string {
+	if p.Customized && running.Overlay != "" {
+		return ""
+	}
+	return p.Schematic
 }
 
 // SchematicID returns the ID of the schematic that a machine runs, even if that is the plain Talos image.

@@ -18,6 +18,7 @@ import (
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/client"
 	"freehold.dev/freehold/internal/cli/config"
+	"freehold.dev/freehold/internal/cloud/talos"
 	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/settings"
 	"freehold.dev/freehold/internal/kernel/store"
@@ -38,6 +39,7 @@ type Config struct {
 	Server        server.Config `koanf:",squash"`
 	Machines      int           `koanf:"machines"`
 	MachineTiming string        `koanf:"machine-timing"`
+	MachineTalos  string        `koanf:"machine-talos"`
 	Hosts         int           `koanf:"hosts"`
 	Guest         string        `koanf:"guest"`
 	TalosimGuest  string        `koanf:"talosim-guest"`
@@ -136,6 +138,9 @@ func DefaultDataDir() string {
 
 // startMachines starts the existing simulated machines and adds more, up to c.Machines.
 func startMachines(c Config) (*talosim.Sim, error) {
+	if err := talos.CheckTalosVersion(c.MachineTalos); err != nil && c.MachineTalos != "" {
+		return nil, fmt.Errorf("--machine-talos: %w", err)
+	}
 	timing, err := talosim.ParseTiming(c.MachineTiming)
 	if err != nil {
 		return nil, fmt.Errorf("--machine-timing: %w", err)
@@ -154,7 +159,7 @@ func startMachines(c Config) (*talosim.Sim, error) {
 	addresses, err := talosim.FreeAddresses(max(0, c.Machines-len(sim.Machines())))
 	for _, address := range addresses {
 		if err == nil {
-			_, err = sim.Add(talosim.MachineSpec{Address: address})
+			_, err = sim.Add(talosim.MachineSpec{Address: address, TalosVersion: c.MachineTalos})
 		}
 	}
 	if err != nil {

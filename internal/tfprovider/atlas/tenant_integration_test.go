@@ -25,6 +25,8 @@ import (
 	"freehold.dev/freehold/internal/atlas/atlastest"
 	"freehold.dev/freehold/internal/cloud/tofu"
 	"freehold.dev/freehold/internal/cloud/tofu/tofutest"
+	"freehold.dev/freehold/internal/kernel/publishers"
+	"freehold.dev/freehold/internal/kernel/publishers/publisherstest"
 	"freehold.dev/freehold/internal/server/servertest"
 	"freehold.dev/freehold/internal/talosim"
 	"freehold.dev/freehold/internal/testkit/wait"
@@ -62,6 +64,7 @@ func newCloud(t *testing.T) *cloud {
 	config := servertest.Config(t)
 	config.Tofu, config.ApplyDeadline, config.ApplyDebounce = os.Getenv("FREEHOLD_TOFU"), 5*time.Minute, 100*time.Millisecond
 	config.ChangeSettle, config.Hooks.NoCloudControllers = time.Millisecond, false
+	config.ImageMirror = publisherstest.Mirror(t)
 	config.Hooks.Connect = func(h *atlas.Host) *metal.Client { return region.Load().Connect(h) }
 	c := &cloud{t: t, data: must(filepath.EvalSymlinks(string(config.Data))), sim: must(talosim.New(talosim.Options{Timing: talosim.Fast}))}
 	t.Cleanup(func() { c.sim.Close() })
@@ -102,6 +105,9 @@ func (c *cloud) runGuests() {
 			if addr := vm.Status.PublicIPv4; vm.Status.State == atlasv1.StateRunning && vm.Spec.UserData != "" && booted[addr] == "" {
 				booted[addr] = vm.UID
 				spec := talosim.MachineSpec{Address: addr, Hostname: vm.Name, UserData: vm.Spec.UserData, Disks: []talosim.DiskSpec{{Name: "vda", GiB: 20}}}
+				if build, ok := publishers.ParseTalosImage(vm.Spec.Image); ok {
+					spec.TalosVersion, spec.Schematic = build.Version, build.Schematic
+				}
 				if _, err := c.sim.Add(spec); err != nil {
 					c.t.Error(err)
 				}
@@ -115,7 +121,7 @@ func (c *cloud) createTenant() {
 	for name, role := range map[string]cloudv1.Role{"prod-cp": cloudv1.RoleControlPlane, "prod-w": cloudv1.RoleWorker} {
 		g := &cloudv1.NodeGroup{
 			Metadata: meta.Metadata{Name: name, Labels: map[string]string{cloudv1.LabelRole: string(role)}},
-			Spec:     cloudv1.NodeGroupSpec{ProviderClass: "atlas", Count: 1, ProviderConfig: json.RawMessage(`{"image":"talos","memoryMiB":512}`)},
+			Spec:     cloudv1.NodeGroupSpec{ProviderClass: "atlas", Count: 1, ProviderConfig: json.RawMessage(`{"memoryMiB":512}`)},
 		}
 		must(client.NodeGroups(c.Admin, "prod").Create(c.t.Context(), g))
 	}

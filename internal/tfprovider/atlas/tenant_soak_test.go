@@ -70,3 +70,25 @@ func TestTenantOnVMs(t *testing.T) {
 	c.awaitDeletion()
 	c.awaitObjects()
 }
+
+func TestDefaultImageFollowsTenantWithoutReplacingVMs(t *testing.T) {
+	const schematic = "613e1592b2da41ae5e265e8789429f22e121aab91cb4deb6bc3c0b6262961245"
+	c := newCloud(t)
+	c.createTenant()
+	c.awaitReady("prod-cp-0", "prod-w-0")
+	before := c.vm("prod-w-0")
+	must(client.NodeGroups(c.Admin, "prod").Patch(t.Context(), "prod-w", []byte(`{"metadata":{"annotations":{"rezuscloud.io/replace-machines":"true"}}}`)))
+	must(client.Tenants(c.Admin).Patch(t.Context(), "prod", []byte(`{"spec":{"talosVersion":"1.12.7","extensions":["iscsi-tools","util-linux-tools"]}}`)))
+	c.until("the worker to be upgraded", func() (any, bool) {
+		s := c.sim.Machine(before.Status.PublicIPv4).State()
+		return s, s.TalosVersion == "v1.12.7" && s.Schematic == schematic
+	})
+	c.editWorkers(`{"count":2}`)
+	c.awaitReady("prod-cp-0", "prod-w-0", "prod-w-1")
+	if after := c.vm("prod-w-0"); after.UID != before.UID || after.Spec.Image != "talos-1.12.6" {
+		t.Errorf("the first worker is now %s with the image %s", after.UID, after.Spec.Image)
+	}
+	if image := c.vm("prod-w-1").Spec.Image; image != "talos-1.12.7-"+schematic {
+		t.Errorf("the new worker has the image %s", image)
+	}
+}

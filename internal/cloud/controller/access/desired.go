@@ -1,7 +1,6 @@
 package access
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"net/netip"
@@ -70,7 +69,7 @@ func (c *Cache) Desired(ctx context.Context, t *cloud.Tenant, patches []*cloud.C
 	e.mu.Lock()
 	cached := e.configs[g.Name]
 	e.mu.Unlock()
-	if cached.secrets == d.secrets && cached.Install.Schematic == cmp.Or(g.Spec.Schematic, t.Spec.Schematic) && reflect.DeepEqual(cached.input, d.input) {
+	if cached.secrets == d.secrets && cached.Install.Schematic == cloud.GroupSchematic(t, g) && reflect.DeepEqual(cached.input, d.input) {
 		cached.patches = patches
 		return cached, nil
 	}

@@ -79,7 +79,7 @@ func (p *Provisioner) buildDocument(s *cluster.Snapshot, slots []provider.Slot, 
 		err := doc.addGroup(module, input, provider.Group{
 			Name: name, Config: g.Spec.ProviderConfig, Slots: byGroup[name], Tenant: s.Tenant.Name, UID: s.Tenant.UID,
 			UserData: fmt.Sprintf("data.talos_machine_configuration.group[%q].machine_configuration", name),
-			Inputs:   fmt.Sprintf("local.groups[%q]", name), Role: input.Role,
+			Inputs:   fmt.Sprintf("local.groups[%q]", name), Role: input.Role, TalosImage: cloud.BuildOf(s.Tenant, g).ImageName(),
 		})
 		if err != nil {
 			return nil, fmt.Errorf("node group %q: %w", name, err)

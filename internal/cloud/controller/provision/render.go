@@ -39,6 +39,7 @@ type deferred struct {
 	update   []string // configured, but unreachable
 	join     []string // not configured yet, and unreachable
 	noDisk   []string // without an install disk
+	media    []string // booted from unsuitable media
 	settings []string // with invalid settings
 }
 
@@ -53,6 +54,9 @@ func (d deferred) String() string {
 	add("add", d.join)
 	if len(d.noDisk) > 0 {
 		parts = append(parts, "no install disk for "+cluster.Summarize(d.noDisk))
+	}
+	if len(d.media) > 0 {
+		parts = append(parts, "cannot install "+cluster.Summarize(d.media))
 	}
 	if len(d.settings) > 0 {
 		parts = append(parts, "cannot use the settings of "+cluster.Summarize(d.settings))
@@ -186,6 +190,8 @@ func selectMachines(s *cluster.Snapshot, outdated map[string]bool) (cfg *rendere
 			list := &cfg.deferred.noDisk
 			if cloud.SettingsOf(m).Error != "" {
 				list = &cfg.deferred.settings
+			} else if m.Status.Install.WrongMedia {
+				list = &cfg.deferred.media
 			}
 			*list = append(*list, cluster.Describe(m)+": "+cluster.InstallProblem(m))
 			if !configured {

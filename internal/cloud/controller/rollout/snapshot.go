@@ -77,7 +77,7 @@ func describeUpgrade(s *cluster.Snapshot, r *state) string {
 	}
 	slices.Sort(versions)
 	target := fmt.Sprintf("Kubernetes %s, Talos %s", s.Tenant.Spec.KubernetesVersion, strings.Join(slices.Compact(versions), " and "))
-	if schematic := s.Tenant.Spec.Schematic; schematic != "" {
+	if schematic := cloud.TenantSchematic(s.Tenant); schematic != "" {
 		target += withSchematic + schematic
 	}
 	return target

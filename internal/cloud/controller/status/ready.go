@@ -75,6 +75,8 @@ func (v *view) machineReadiness(m *cloud.Machine) readiness {
 		return readiness{"Reconciling", "the machine's settings have changed"}
 	case cloud.SettingsOf(m).Error != "":
 		return readiness{"InvalidSettings", s.Settings.Error}
+	case cluster.InstallProblem(m) != "" && s.Install.WrongMedia:
+		return readiness{"WrongBootMedia", s.Install.Error}
 	case cluster.InstallProblem(m) != "":
 		return readiness{"NoInstallDisk", cluster.InstallProblem(m)}
 	case s.Connected && s.LastError == "" && v.probe.unreachableNodes[bootOf(m)]:

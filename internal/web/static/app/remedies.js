@@ -36,6 +36,7 @@ const remedies = {
   Machine: {
     Unreachable: ["Open the machine"],
     NoInstallDisk: ["Edit the machine", "yaml"],
+    WrongBootMedia: ["Open the machine"],
     NotHealthy: ["Open the logs", "logs"],
     UpdateFailed: ["Open the logs", "logs"],
   },

@@ -3,7 +3,7 @@ import { create, nameField } from "../actions.js";
 import { api, path, upload } from "../api.js";
 import { PageForm } from "../form.js";
 import { bytes, cli, mebibytes } from "../format.js";
-import { conditionOf, createPage, pageOf } from "../kinds.js";
+import { createPage, pageOf } from "../kinds.js";
 import { useQuery } from "../live.js";
 import { navigate } from "../router.js";
 import { can, toast } from "../store.js";
@@ -34,10 +34,11 @@ const fromFile = (values) => !["snapshot", "catalog"].includes(values.source);
 /** @param {UI.Values} values */
 function manifest(values) {
   const rootfs = { url: values.source === "url" ? values.url : undefined, sha256: values.sha256 || undefined };
+  const named = values.source === "catalog" ? { catalog: values.catalog } : { snapshot: values.snapshot };
   return {
     kind: "Image",
     metadata: { name: values.name },
-    spec: fromFile(values) ? { rootfs } : { [values.source]: values[values.source] },
+    spec: fromFile(values) ? { rootfs } : named,
   };
 }
 
@@ -180,7 +181,7 @@ export const imageViews = {
     actions: (target, { spec, status }) => [
       { label: "Create virtual machine", href: createPage("VirtualMachine", { image: target.name }), visible: true },
       !spec.snapshot &&
-        conditionOf({ status }, "Ready")?.reason === "Failed" && {
+        status.conditions?.some((c) => c.reason === "Failed") && {
           label: "Retry download",
           visible: true,
           submit: () => api.post(path("/images/{name}/retry", target.name)),

@@ -22,6 +22,7 @@ import { navigate } from "../router.js";
 import { can, toast } from "../store.js";
 import { Badge, Bar, Card, Facts, link, Loaded, ObjectLink, Steps, Table, time } from "../ui.js";
 import { Applies, applyView } from "./applies.js";
+import { BootMedia, extensionFields, extensionsOf } from "./boot-media.js";
 import { Halts } from "./halts.js";
 import { machinePicker, machineTitle, picked, Stage } from "./machines.js";
 
@@ -62,7 +63,7 @@ const imageField = {
   label: "Talos image",
   kind: "Image",
   path: "spec.providerConfig",
-  placeholder: "The server's default",
+  placeholder: "Automatic",
   when: onVMs,
 };
 /** @type {UI.Field} */
@@ -107,6 +108,7 @@ function tenantManifests(values) {
     kubernetesVersion: values.kubernetesVersion,
     talosVersion: values.talosVersion || undefined,
     controlPlaneVIP: values.vip || undefined,
+    ...extensionsOf(values),
   };
   const groups = [
     nodeGroup(`${values.name}-control-plane`, "controlplane", values, values.controlPlanes),
@@ -170,6 +172,7 @@ const tenantForm = {
     { ...talosVersionField, placeholder: "The server's default" },
     providerField,
     imageField,
+    ...extensionFields({}),
     {
       name: "vip",
       label: "Control plane VIP",
@@ -577,6 +580,7 @@ export const tenantViews = {
       machines: ["Machines", TenantMachines],
       applies: ["Applies", Applies],
       patches: ["Patches", Patches],
+      media: ["Boot media", BootMedia],
       etcd: ["etcd", Etcd],
     }),
     actions: (target, tenant) => [

@@ -1,0 +1,88 @@
+package cloud
+
+import (
+	"cmp"
+	"fmt"
+	"regexp"
+	"strings"
+
+	"k8s.io/apimachinery/pkg/util/validation/field"
+
+	"freehold.dev/freehold/internal/kernel/publishers"
+	"freehold.dev/freehold/internal/kernel/resource"
+)
+
+// CustomizationOf returns the extensions and kernel arguments of t.
+func CustomizationOf(t *Tenant) publishers.Schematic {
+	return publishers.Schematic{Extensions: t.Spec.Extensions, KernelArgs: t.Spec.KernelArgs}
+}
+
+// Customized reports whether the schematic of t follows from its extensions and kernel arguments.
+func Customized(t *Tenant) bool {
+	return t.Spec.Schematic == "" && (t.Status.Customized || !CustomizationOf(t).IsZero())
+}
+
+// TenantSchematic returns the ID of the schematic that t asks for, or "" if each machine keeps its own.
+func TenantSchematic(t *Tenant) string {
+	if Customized(t) {
+		return CustomizationOf(t).ID()
+	}
+	return t.Spec.Schematic
+}
+
+// GroupSchematic is like [TenantSchematic], for the machines of g.
+func GroupSchematic(t *Tenant, g *NodeGroup) string {
+	return cmp.Or(g.Spec.Schematic, TenantSchematic(t))
+}
+
+// BuildOf returns the Talos build that the specs give a new machine of g.
+func BuildOf(t *Tenant, g *NodeGroup) publishers.TalosBuild {
+	return publishers.TalosBuild{
+		Version:   cmp.Or(g.Spec.TalosVersion, t.Spec.TalosVersion),
+		Schematic: cmp.Or(GroupSchematic(t, g), publishers.PlainSchematic),
+	}
+}
+
+// OverlayProblem returns why a schematic of only extensions and kernel arguments would not boot on m, or "".
+func OverlayProblem(m *Machine) string {
+	if m.Status.Schematic.Overlay == "" {
+		return ""
+	}
+	return fmt.Sprintf("the machine boots with the overlay %s, which spec.extensions and spec.kernelArgs would remove; "+
+		"give its node group a spec.schematic that has the overlay", m.Status.Schematic.Overlay)
+}
+
+const (
+	maxExtensions = 64
+	// maxKernelArgBytes leaves half of the kernel's command line to Talos.
+	maxKernelArgBytes = 1024
+)
+
+var (
+	extensionName = regexp.MustCompile(`^([a-z0-9-]{1,63}/)?[a-z0-9][a-z0-9._-]{0,99}$`)
+	kernelArg     = regexp.MustCompile(`^[!-~]+$`)
+)
+
+func validateCustomization(t *Tenant, at *field.Path) (errs field.ErrorList) {
+	s := CustomizationOf(t)
+	if t.Spec.Schematic != "" && !s.IsZero() {
+		errs = append(errs, field.Forbidden(at.Child("schematic"), "cannot be combined with spec.extensions or spec.kernelArgs"))
+	}
+	if len(s.Extensions) > maxExtensions {
+		return append(errs, field.TooMany(at.Child("extensions"), len(s.Extensions), maxExtensions))
+	}
+	for i, name := range s.Extensions {
+		if !extensionName.MatchString(name) {
+			errs = append(errs, field.Invalid(at.Child("extensions").Index(i), resource.Truncate(name), "must be the name of an extension, such as iscsi-tools"))
+		}
+	}
+	if len(strings.Join(s.KernelArgs, " ")) > maxKernelArgBytes {
+		return append(errs, field.TooLong(at.Child("kernelArgs"), "", maxKernelArgBytes))
+	}
+	for i, arg := range s.KernelArgs {
+		if !kernelArg.MatchString(arg) {
+			errs = append(errs, field.Invalid(at.Child("kernelArgs").Index(i), resource.Truncate(arg), "must be one argument of printable ASCII, without spaces"))
+		}
+	}
+	return errs
+}
