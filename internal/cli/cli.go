@@ -141,6 +141,13 @@ func verbCommand(name, short string, kinds []*cobra.Command) *cobra.Command {
 	}
 	cmd.AddCommand(kinds...)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		lines, err := splitByKind(kinds, args)
+		if err != nil {
+			return err
+		}
+		if len(lines) > 1 {
+			return runEach(cmd, lines)
+		}
 		for _, kind := range kinds {
 			if rest, ok := cutKind(kind, args); ok {
 				cmd.Root().SetArgs(append([]string{name, kind.Name()}, rest...))

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
+	"golang.org/x/crypto/bcrypt"
 
 	identityv1 "freehold.dev/freehold/api/identity"
 	"freehold.dev/freehold/api/meta"
@@ -54,29 +55,42 @@ func prepareTokens(ctx context.Context, c *client.Client, k *resource.Kind) erro
 	return nil
 }
 
+// manifestHashCost is the bcrypt cost of the password hash in a printed manifest.
+const manifestHashCost = 12
+
 func (a *app) createUserCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "user NAME",
 		Short:   "Create a user",
 		Example: `  printf %s "$PASSWORD" | freehold create user ada --role edit --password-stdin`,
-		Args:    cmdutil.ExactArgs("NAME"),
 	}
 	role := cmd.Flags().String("role", "view", "role: view, edit or admin")
 	fromStdin := cmd.Flags().Bool("password-stdin", false, "read the password from standard input")
 	cmdutil.CompleteFlag(cmd, "role", "view", "edit", "admin")
-	cmd.RunE = a.WithClient(func(ctx context.Context, c *client.Client, args []string) error {
+	creator := a.CreatorFlags(cmd)
+	return creator.Action(cmd, "", func(ctx context.Context, c *client.Client, t resource.Target) error {
 		password, err := a.newPassword(*fromStdin)
 		if err != nil {
 			return err
 		}
-		user := &identityv1.User{Metadata: meta.Metadata{Name: args[0]}, Spec: identityv1.UserSpec{Role: *role, Password: password}}
+		user := &identityv1.User{Metadata: meta.Metadata{Name: t.Name}, Spec: identityv1.UserSpec{Role: *role, Password: password}}
+		if creator.DryRun() && creator.Output.Structured() {
+			// A manifest is meant to be saved, so it must not hold the password.
+			hash, err := bcrypt.GenerateFromPassword([]byte(password), manifestHashCost)
+			if err != nil {
+				return fmt.Errorf("hash the password: %w", err)
+			}
+			user.Spec = identityv1.UserSpec{Role: *role, PasswordHash: string(hash)}
+		}
+		if creator.DryRun() {
+			return creator.Preview(ctx, t, user)
+		}
 		if _, err := client.Users(c).Create(ctx, user); err != nil {
 			return err
 		}
-		a.Printf("user/%s created\n", args[0])
+		a.Printf("%s created\n", t)
 		return nil
 	})
-	return cmd
 }
 
 // newPassword reads a password and, on a terminal, its confirmation.
@@ -110,17 +124,26 @@ func (a *app) createTokenCommand() *cobra.Command {
 		Example: "  export FREEHOLD_TOKEN=$(freehold create token ci --user robot --ttl 720h)",
 	}
 	ttl := cmd.Flags().Duration("ttl", 30*24*time.Hour, "lifetime of the token")
+	creator := a.TokenCreatorFlags(cmd)
 	return a.Action(cmd, "User", func(ctx context.Context, c *client.Client, t resource.Target) error {
 		expires := a.Now().Add(*ttl).UTC().Truncate(time.Second)
 		user := t.Parent
 		if t.Kind.ListsAcrossParents && user == t.Kind.DefaultParent {
 			user = "" // self-service
 		}
-		created, err := c.CreateToken(ctx, user, &identityv1.APIToken{
-			Metadata: meta.Metadata{Name: t.Name}, Spec: identityv1.APITokenSpec{ExpiresAt: &expires},
-		})
+		in := identityv1.APIToken{Metadata: meta.Metadata{Name: t.Name}, Spec: identityv1.APITokenSpec{ExpiresAt: &expires}}
+		if creator.DryRun() && creator.Output.Structured() {
+			return cmdutil.Usagef("a token has no manifest, because its secret is shown only at creation; omit -o")
+		}
+		if creator.DryRun() {
+			return creator.Preview(ctx, t, &in)
+		}
+		created, err := c.CreateToken(ctx, user, &in)
 		if err != nil {
 			return err
+		}
+		if creator.Output.Structured() {
+			return creator.Output.Print(created)
 		}
 		a.Notef("token/%s created for %s; it will not be shown again:\n", t.Name, t.Parent)
 		_, err = fmt.Fprintln(a.Out, created.Token)

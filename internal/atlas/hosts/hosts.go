@@ -27,6 +27,7 @@ var hostInfo = &resource.Info{
 	NoFinalizers:  true,
 	ManagedLabels: []string{atlasv1.LabelHost},
 	DeleteFlags:   map[string]string{resource.FlagForce: "Remove the host even if it has VMs. They become Lost, and are not stopped."},
+	Conditions:    []string{atlasv1.ConditionDrained, atlasv1.ConditionMeshConnected},
 	Health: summary.Rules{
 		reasonUnreachable: meta.HealthFailing, reasonUntrusted: meta.HealthFailing,
 		reasonSyncFailed: meta.HealthFailing, reasonMeshKeyChanged: meta.HealthFailing,

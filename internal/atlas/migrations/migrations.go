@@ -38,6 +38,7 @@ func Definition() *resource.Definition[atlasv1.MigrationSpec, atlasv1.MigrationS
 			NewestFirst:   true,
 			Finalizers:    []string{atlasv1.Finalizer},
 			ManagedLabels: []string{atlasv1.LabelReason},
+			Conditions:    []string{atlasv1.ConditionLive},
 			Health:        summary.Rules{reasonCanceled: meta.HealthIdle},
 			Columns: []meta.Column{
 				{Name: "VM", JSONPath: "{.spec.virtualMachine}"},

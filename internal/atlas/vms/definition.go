@@ -47,6 +47,7 @@ func Definition(mesh netip.Prefix) *resource.Definition[atlasv1.VirtualMachineSp
 			RevealRole:         rest.Edit,
 			Finalizers:         []string{atlasv1.Finalizer},
 			ManagedAnnotations: []string{atlasv1.AnnotationID},
+			Conditions:         []string{atlasv1.ConditionEnrolled},
 			Health: summary.Rules{
 				reasonHostUnreachable: meta.HealthFailing, reasonHostError: meta.HealthFailing, reasonUnschedulable: meta.HealthFailing,
 				reasonAddressInUse:    meta.HealthFailing,

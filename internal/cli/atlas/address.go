@@ -23,8 +23,12 @@ func (a *app) createPoolCommand() *cobra.Command {
 	cmd.Flags().BoolVar(&in.Spec.Default, "default", false, "use this pool for VMs that name none; the only pool is always the default")
 	labelsFlag(cmd, &in.Metadata.Labels)
 	_ = cmd.MarkFlagRequired("range")
-	return a.Action(cmd, "", func(ctx context.Context, c *client.Client, t resource.Target) error {
+	creator := a.CreatorFlags(cmd)
+	return creator.Action(cmd, "", func(ctx context.Context, c *client.Client, t resource.Target) error {
 		in.Metadata.Name = t.Name
+		if creator.DryRun() {
+			return creator.Preview(ctx, t, &in)
+		}
 		_, err := client.AddressPools(c).Create(ctx, &in)
 		if err != nil {
 			return err
@@ -47,8 +51,12 @@ func (a *app) createReservedAddressCommand() *cobra.Command {
 		return err
 	})
 	labelsFlag(cmd, &in.Metadata.Labels)
-	return a.Action(cmd, "", func(ctx context.Context, c *client.Client, t resource.Target) error {
+	creator := a.CreatorFlags(cmd)
+	return creator.Action(cmd, "", func(ctx context.Context, c *client.Client, t resource.Target) error {
 		in.Metadata.Name = t.Name
+		if creator.DryRun() {
+			return creator.Preview(ctx, t, &in)
+		}
 		created, err := client.ReservedAddresses(c).Create(ctx, &in)
 		if err != nil {
 			return err

@@ -48,7 +48,8 @@ Firewalls, rate limits and other settings need a manifest; see 'freehold explain
 	f.IntVar(&schedule.Keep, "snapshot-keep", 0, "number of scheduled snapshots to keep; default: 7")
 	labelsFlag(cmd, &in.Metadata.Labels)
 	wait := a.waitFlags(cmd, "wait until the VM runs, though the guest may still be booting, and a stream node has enrolled")
-	return a.Action(cmd, "", func(ctx context.Context, c *client.Client, t resource.Target) (err error) {
+	creator := a.CreatorFlags(cmd)
+	return creator.Action(cmd, "", func(ctx context.Context, c *client.Client, t resource.Target) (err error) {
 		switch {
 		case (spec.Image == "") == (spec.Snapshot == ""):
 			return cmdutil.Usagef("use either --image or --snapshot")
@@ -64,6 +65,9 @@ Firewalls, rate limits and other settings need a manifest; see 'freehold explain
 			return err
 		}
 		in.Metadata.Name = t.Name
+		if creator.DryRun() {
+			return creator.Preview(ctx, t, &in)
+		}
 		created, err := client.VirtualMachines(c).Create(ctx, &in)
 		if err != nil {
 			return err

@@ -2,6 +2,7 @@ package atlas
 
 import (
 	"context"
+	"fmt"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -25,7 +26,7 @@ func (a *app) createHostTokenCommand() *cobra.Command {
 	var in atlasv1.HostToken
 	labelsFlag(cmd, &in.Metadata.Labels)
 	ttl := cmd.Flags().Duration("ttl", 0, "lifetime of the token; default: 24h")
-	output := a.FormatFlag(cmd)
+	creator := a.TokenCreatorFlags(cmd)
 	return a.Action(cmd, "", func(ctx context.Context, c *client.Client, t resource.Target) error {
 		if cmd.Flags().Changed("ttl") {
 			if *ttl <= 0 {
@@ -38,12 +39,15 @@ func (a *app) createHostTokenCommand() *cobra.Command {
 			return err
 		}
 		in.Metadata.Name = t.Name
+		if creator.DryRun() {
+			return creator.Preview(ctx, t, &in)
+		}
 		token, err := client.HostTokens(c).Create(ctx, &in)
 		if err != nil {
 			return err
 		}
-		if output.Structured() {
-			return output.Print(token)
+		if creator.Output.Structured() {
+			return creator.Output.Print(token)
 		}
 		t.Name = token.Metadata.Name
 		remaining := token.Spec.ExpiresAt.Sub(a.Now())
@@ -60,16 +64,18 @@ func (a *app) createHostTokenCommand() *cobra.Command {
 
 func (a *app) cordonCommand() *cobra.Command {
 	cmd := &cobra.Command{Use: "host NAME", Short: "Place no further VMs on a host; its VMs keep running"}
-	return a.Action(cmd, "", func(ctx context.Context, c *client.Client, t resource.Target) error {
-		return a.patchHost(ctx, c, t, "cordoned", map[string]bool{"unschedulable": true})
-	})
+	request := func(ctx context.Context, c *client.Client, t resource.Target) (resource.Await, error) {
+		return nil, a.patchHost(ctx, c, t, "cordoned", map[string]bool{"unschedulable": true})
+	}
+	return a.BatchAction(cmd, resource.Batch{Request: request})
 }
 
 func (a *app) uncordonCommand() *cobra.Command {
 	cmd := &cobra.Command{Use: "host NAME", Short: "Let a host take VMs again, and end its drain"}
-	return a.Action(cmd, "", func(ctx context.Context, c *client.Client, t resource.Target) error {
-		return a.patchHost(ctx, c, t, "uncordoned", map[string]bool{"unschedulable": false, "drain": false})
-	})
+	request := func(ctx context.Context, c *client.Client, t resource.Target) (resource.Await, error) {
+		return nil, a.patchHost(ctx, c, t, "uncordoned", map[string]bool{"unschedulable": false, "drain": false})
+	}
+	return a.BatchAction(cmd, resource.Batch{Request: request})
 }
 
 func (a *app) drainCommand() *cobra.Command {
@@ -82,17 +88,20 @@ func (a *app) drainCommand() *cobra.Command {
 	}
 	allowReboot := cmd.Flags().Bool("allow-reboot", false, "reboot the VMs that cannot move live, except those of tenants")
 	wait := a.waitFlags(cmd, "wait until the host has no VMs")
-	return a.Action(cmd, "", func(ctx context.Context, c *client.Client, t resource.Target) error {
+	request := func(ctx context.Context, c *client.Client, t resource.Target) (resource.Await, error) {
 		spec := map[string]bool{"drain": true, "allowReboot": *allowReboot}
 		if err := a.patchHost(ctx, c, t, "is draining", spec); err != nil || !wait.enabled {
-			return err
+			return nil, err
 		}
-		if err := wait.until(ctx, t, drained, nil); err != nil {
-			return err
-		}
-		a.Printf("%s drained\n", t)
-		return nil
-	})
+		return func() error {
+			if err := wait.until(ctx, t, drained, nil); err != nil {
+				return err
+			}
+			a.Printf("%s drained\n", t)
+			return nil
+		}, nil
+	}
+	return a.BatchAction(cmd, resource.Batch{Before: cordonFirst, Request: request})
 }
 
 func (a *app) patchHost(ctx context.Context, c *client.Client, t resource.Target, outcome string, spec map[string]bool) error {
@@ -101,5 +110,16 @@ func (a *app) patchHost(ctx context.Context, c *client.Client, t resource.Target
 		return err
 	}
 	a.Printf("%s %s\n", t, outcome)
+	return nil
+}
+
+// cordonFirst keeps the drain of one host from moving anything to another that is about to be drained.
+func cordonFirst(ctx context.Context, c *client.Client, targets []resource.Target) error {
+	for _, t := range targets[1:] {
+		// The drain reports a missing host.
+		if _, err := patchSpec(ctx, client.Hosts(c), t.Name, map[string]bool{"unschedulable": true}); err != nil && !client.IsNotFound(err) {
+			return fmt.Errorf("cordon %s: %w", t, err)
+		}
+	}
 	return nil
 }

@@ -60,12 +60,19 @@ its current build under another name.`,
 	cmd.MarkFlagsMutuallyExclusive("url", "file", "snapshot", "catalog")
 	cmd.MarkFlagsMutuallyExclusive("sha256", "snapshot", "catalog")
 	wait := a.waitFlags(cmd, "wait until the image is ready")
-	return a.Action(cmd, "", func(ctx context.Context, c *client.Client, t resource.Target) error {
+	creator := a.CreatorFlags(cmd)
+	return creator.Action(cmd, "", func(ctx context.Context, c *client.Client, t resource.Target) error {
 		uploads, err := a.setSources(ctx, &in.Spec, sources)
 		if err != nil {
 			return err
 		}
 		in.Metadata.Name = t.Name
+		if creator.DryRun() {
+			if len(uploads) > 0 && creator.Output.Structured() {
+				a.Notef("The manifest has only the digests of local files. To upload them, repeat the command without --dry-run.\n")
+			}
+			return creator.Preview(ctx, t, &in)
+		}
 		if err := a.createImage(ctx, c, t, &in, uploads); err != nil || !wait.enabled {
 			return err
 		}
@@ -218,14 +225,18 @@ func (a *app) createSnapshotCommand() *cobra.Command {
 	_ = cmd.MarkFlagRequired("vm")
 	labelsFlag(cmd, &in.Metadata.Labels)
 	wait := a.waitFlags(cmd, "wait until the snapshot is stored")
-	return a.Action(cmd, "", func(ctx context.Context, c *client.Client, t resource.Target) error {
+	creator := a.CreatorFlags(cmd)
+	return creator.Action(cmd, "", func(ctx context.Context, c *client.Client, t resource.Target) error {
 		in.Metadata.Name = t.Name
+		if creator.DryRun() {
+			return creator.Preview(ctx, t, &in)
+		}
 		created, err := client.VMSnapshots(c).Create(ctx, &in)
 		if err != nil {
 			return err
 		}
 		t.Name = created.Metadata.Name
-		a.Printf("%s created\n", t)
+		creator.Created(t)
 		if !wait.enabled {
 			return nil
 		}

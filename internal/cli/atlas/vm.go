@@ -64,13 +64,14 @@ func (a *app) noteRestart(t resource.Target) {
 // changeCommand sets up a command that changes a VM and can wait for the outcome.
 func (a *app) changeCommand(cmd *cobra.Command, verb string, change func(ctx context.Context, c *client.Client, name string) error) *cobra.Command {
 	wait := a.waitFlags(cmd, "wait until the host has applied the change")
-	return a.Action(cmd, "", func(ctx context.Context, c *client.Client, t resource.Target) error {
+	request := func(ctx context.Context, c *client.Client, t resource.Target) (resource.Await, error) {
 		if err := change(ctx, c, t.Name); err != nil {
-			return err
+			return nil, err
 		}
 		a.Printf("%s %s requested\n", t, verb)
-		return wait.forVM(ctx, t)
-	})
+		return func() error { return wait.forVM(ctx, t) }, nil
+	}
+	return a.BatchAction(cmd, resource.Batch{Request: request})
 }
 
 func (a *app) powerCommand(power atlasv1.PowerState, verb, short string) *cobra.Command {
@@ -124,17 +125,20 @@ func (a *app) resizeCommand() *cobra.Command {
 	var size atlasv1.Resources
 	resourceFlags(cmd, &size)
 	wait := a.waitFlags(cmd, "wait until the host has accepted the size")
-	return a.Action(cmd, "", func(ctx context.Context, c *client.Client, t resource.Target) error {
+	cmd.PreRunE = func(*cobra.Command, []string) error {
 		if size == (atlasv1.Resources{}) {
 			return cmdutil.Usagef("--cpus, --memory or --disk is required")
 		}
+		return nil
+	}
+	request := func(ctx context.Context, c *client.Client, t resource.Target) (resource.Await, error) {
 		before, err := client.VirtualMachines(c).Get(ctx, t.Name)
 		if err != nil {
-			return err
+			return nil, err
 		}
 		vm, err := patchSpec(ctx, client.VirtualMachines(c), t.Name, size)
 		if err != nil {
-			return err
+			return nil, err
 		}
 		old, resized := before.Spec.Resources, vm.Spec.Resources
 		if old == resized {
@@ -147,8 +151,9 @@ func (a *app) resizeCommand() *cobra.Command {
 		if !wait.enabled && booted && computeChanged {
 			a.noteRestart(t)
 		}
-		return wait.forVM(ctx, t)
-	})
+		return func() error { return wait.forVM(ctx, t) }, nil
+	}
+	return a.BatchAction(cmd, resource.Batch{Request: request})
 }
 
 func (a *app) migrateCommand() *cobra.Command {
@@ -160,34 +165,40 @@ func (a *app) migrateCommand() *cobra.Command {
 	cmd.Flags().StringVar(&in.Spec.Mode, "mode", "", "live keeps the guest running, cold reboots it, and auto reboots it only if it cannot move live; default: live")
 	cmdutil.CompleteFlag(cmd, "mode", atlasv1.MigrationAuto, atlasv1.MigrationLive, atlasv1.MigrationCold)
 	wait := a.waitFlags(cmd, "show progress until the migration ends")
-	return a.Action(cmd, "", func(ctx context.Context, c *client.Client, vm resource.Target) error {
+	request := func(ctx context.Context, c *client.Client, vm resource.Target) (resource.Await, error) {
 		in.Spec.VirtualMachine = vm.Name
 		created, err := client.Migrations(c).Create(ctx, &in)
 		if err != nil {
-			return err
+			return nil, err
 		}
 		t, err := a.Resolve(ctx, "Migration", created.Metadata.Name, nil)
 		if err != nil {
-			return err
+			return nil, err
 		}
 		a.Printf("%s created\n", t)
 		if !wait.enabled {
-			return nil
+			return nil, nil
 		}
-		var s atlasv1.MigrationStatus
-		if err := wait.until(ctx, t, resource.Ready, &s); err != nil {
-			return err
-		}
-		how := s.Mode
-		if s.DowntimeMS > 0 {
-			how += fmt.Sprintf(", downtime %d ms", s.DowntimeMS)
-		}
-		a.Printf("%s moved from %s to %s (%s)\n", vm, s.Source, s.Destination, how)
-		if live := meta.FindCondition(s.Conditions, atlasv1.ConditionLive); live != nil && live.Status == meta.ConditionFalse {
-			a.Notef("Warning: %s\n", live.Message)
-		}
-		return nil
-	})
+		return func() error { return wait.forMigration(ctx, t, vm) }, nil
+	}
+	return a.BatchAction(cmd, resource.Batch{Request: request})
+}
+
+// forMigration waits until the migration t of vm ends, and prints its result.
+func (w *waiter) forMigration(ctx context.Context, t, vm resource.Target) error {
+	var s atlasv1.MigrationStatus
+	if err := w.until(ctx, t, resource.Ready, &s); err != nil {
+		return err
+	}
+	how := s.Mode
+	if s.DowntimeMS > 0 {
+		how += fmt.Sprintf(", downtime %d ms", s.DowntimeMS)
+	}
+	w.Printf("%s moved from %s to %s (%s)\n", vm, s.Source, s.Destination, how)
+	if live := meta.FindCondition(s.Conditions, atlasv1.ConditionLive); live != nil && live.Status == meta.ConditionFalse {
+		w.Notef("Warning: %s\n", live.Message)
+	}
+	return nil
 }
 
 func (a *app) consoleCommand() *cobra.Command {

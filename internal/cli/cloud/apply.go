@@ -133,22 +133,24 @@ func (a *app) approveCommand() *cobra.Command {
 }
 
 func (a *app) retryCommand() *cobra.Command {
-	return a.tenantVerb(&cobra.Command{
-		Use:     "retry TENANT",
+	cmd := &cobra.Command{
+		Use:     "retry TENANT...",
 		Short:   "Retry a tenant's failed update, or its failed or canceled apply",
 		Example: "  freehold retry prod && freehold wait tenant/prod",
-	}, 1, func(ctx context.Context, c *client.Client, args []string) error {
-		result, err := c.RequestApply(ctx, args[0], cloudv1.ApplyRequest{})
+	}
+	request := func(ctx context.Context, c *client.Client, t resource.Target) (resource.Await, error) {
+		result, err := c.RequestApply(ctx, t.Name, cloudv1.ApplyRequest{})
 		switch {
 		case err != nil:
-			return err
+			return nil, err
 		case result.Retried:
-			a.Printf("tenant/%s retry requested\n", args[0])
+			a.Printf("%s retry requested\n", t)
 		default:
-			a.Printf("Tenant %s has nothing to retry.\n", args[0])
+			a.Printf("Tenant %s has nothing to retry.\n", t.Name)
 		}
-		return nil
-	})
+		return nil, nil
+	}
+	return a.BatchAction(cmd, resource.Batch{Kind: "tenant", Request: request})
 }
 
 func (a *app) overrideCommand() *cobra.Command {

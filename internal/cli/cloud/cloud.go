@@ -103,7 +103,7 @@ func (a *app) scaleCommand() *cobra.Command {
 	count := cmd.Flags().Int("count", 0, "number of machines")
 	_ = cmd.MarkFlagRequired("count")
 	a.YesFlag(cmd)
-	return a.Action(cmd, "Tenant", func(ctx context.Context, c *client.Client, t resource.Target) error {
+	request := func(ctx context.Context, c *client.Client, t resource.Target) (resource.Await, error) {
 		var before int
 		groups := client.NodeGroups(c, t.Parent)
 		_, err := groups.Modify(ctx, t.Name, func(g *cloudv1.NodeGroup) error {
@@ -119,12 +119,13 @@ func (a *app) scaleCommand() *cobra.Command {
 		})
 		switch {
 		case err != nil:
-			return err
+			return nil, err
 		case before == *count:
 			a.Printf("%s unchanged\n", t)
 		default:
 			a.Printf("%s scaled from %d to %d\n", t, before, *count)
 		}
-		return nil
-	})
+		return nil, nil
+	}
+	return a.BatchAction(cmd, resource.Batch{Parent: "Tenant", Request: request})
 }

@@ -177,7 +177,8 @@ func (a *app) createNodeGroupCommand() *cobra.Command {
 		Example: "  freehold create node-group gpu -t prod --role worker --count 2 --selector gpu=yes",
 		Args:    cmdutil.MaxArgs(1),
 	}
-	a.Action(cmd, "Tenant", func(ctx context.Context, c *client.Client, t resource.Target) error {
+	creator := a.CreatorFlags(cmd)
+	creator.Action(cmd, "Tenant", func(ctx context.Context, c *client.Client, t resource.Target) error {
 		if t.Parent == "" {
 			return cmdutil.Usagef("--tenant is required")
 		}
@@ -188,11 +189,15 @@ func (a *app) createNodeGroupCommand() *cobra.Command {
 		if err != nil {
 			return err
 		}
+		if creator.DryRun() {
+			return creator.Preview(ctx, t, g)
+		}
 		created, err := client.NodeGroups(c, t.Parent).Create(ctx, g)
 		if err != nil {
 			return err
 		}
-		a.Printf("node-group/%s created\n", created.Metadata.Name)
+		t.Name = created.Metadata.Name
+		creator.Created(t)
 		return nil
 	})
 	cmd.Flags().StringVar(&role, "role", string(cloudv1.RoleWorker), "role of the machines: controlplane or worker")
@@ -210,20 +215,27 @@ func (a *app) createMachineCommand() *cobra.Command {
 		Aliases: []string{"m"},
 		Short:   "Register a machine that runs Talos in maintenance mode",
 		Example: "  freehold create machine --address 10.0.0.9 --labels rack=b,gpu=yes",
-		RunE: a.WithClient(func(ctx context.Context, c *client.Client, args []string) error {
+		Args: func(_ *cobra.Command, args []string) error {
 			if address == "" || len(args) > 0 {
 				return cmdutil.Usagef("use --address HOST without a name; the server names machines")
 			}
-			created, err := client.Machines(c).Create(ctx, &cloudv1.Machine{
-				Metadata: meta.Metadata{Labels: labels}, Spec: cloudv1.MachineSpec{ManagementAddress: address},
-			})
-			if err != nil {
-				return err
-			}
-			a.Printf("machine/%s created\n", created.Metadata.Name)
 			return nil
-		}),
+		},
 	}
+	creator := a.CreatorFlags(cmd)
+	creator.Action(cmd, "", func(ctx context.Context, c *client.Client, t resource.Target) error {
+		in := cloudv1.Machine{Metadata: meta.Metadata{Labels: labels}, Spec: cloudv1.MachineSpec{ManagementAddress: address}}
+		if creator.DryRun() {
+			return creator.Preview(ctx, t, &in)
+		}
+		created, err := client.Machines(c).Create(ctx, &in)
+		if err != nil {
+			return err
+		}
+		t.Name = created.Metadata.Name
+		creator.Created(t)
+		return nil
+	})
 	cmd.Flags().StringVar(&address, "address", "", "address of the Talos API; default port: 50000")
 	cmd.Flags().StringToStringVar(&labels, "labels", nil, "labels, as KEY=VALUE")
 	return cmd

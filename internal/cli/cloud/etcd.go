@@ -42,12 +42,20 @@ same cluster. This requires a name and the admin role.`,
 	cmd.Flags().StringVar(&in.Spec.Description, "description", "", "a note for operators")
 	cmd.Flags().StringVar(&file, "from-file", "", "file to upload instead of taking a snapshot")
 	cmdutil.WaitFlags(cmd, &wait, &timeout, false, "wait until the snapshot is stored and verified")
-	return a.Action(cmd, "Tenant", func(ctx context.Context, c *client.Client, t resource.Target) error {
+	creator := a.CreatorFlags(cmd)
+	return creator.Action(cmd, "Tenant", func(ctx context.Context, c *client.Client, t resource.Target) error {
 		if t.Parent == "" {
 			return cmdutil.Usagef("--tenant is required")
 		}
 		if file != "" && (t.Name == "" || in.Spec.Description != "") {
 			return cmdutil.Usagef("--from-file requires a NAME, and cannot be combined with --description")
+		}
+		if file != "" && creator.DryRun() {
+			return cmdutil.Usagef("--dry-run does not apply to --from-file: only the upload can check the file")
+		}
+		in.Metadata.Name = t.Name
+		if creator.DryRun() {
+			return creator.Preview(ctx, t, &in)
 		}
 		ctx, cancel := cmdutil.WithTimeout(ctx, timeout)
 		defer cancel()
@@ -56,14 +64,13 @@ same cluster. This requires a name and the admin role.`,
 				return fmt.Errorf("upload %s: %w", file, err)
 			}
 		} else {
-			in.Metadata.Name = t.Name
 			created, err := client.EtcdSnapshots(c, t.Parent).Create(ctx, &in)
 			if err != nil {
 				return err
 			}
 			t.Name = created.Metadata.Name
 		}
-		a.Printf("%s created\n", t)
+		creator.Created(t)
 		if !wait {
 			return nil
 		}

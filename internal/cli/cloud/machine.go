@@ -103,77 +103,53 @@ func (a *app) machineLogsCommand() *cobra.Command {
 
 func (a *app) restartCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use:     "machine NAME...",
+		Use:     "machine NAME",
 		Aliases: []string{"machines", "m"},
 		Short:   "Restart machines",
 		Long:    "Restart machines that belong to a tenant. Control-plane machines restart one at a time.",
 		Example: "  freehold restart machine prod-worker-0 --wait",
-		Args:    cobra.MinimumNArgs(1),
 	}
 	var wait, withdraw bool
 	var timeout time.Duration
 	cmdutil.WaitFlags(cmd, &wait, &timeout, false, "wait until the machines are ready again")
 	cmd.Flags().BoolVar(&withdraw, "cancel", false, "withdraw restarts that have not rebooted their machines yet")
 	cmd.MarkFlagsMutuallyExclusive("cancel", "wait")
-	scope := a.ScopeFlags(cmd, "Tenant")
-	cmd.ValidArgsFunction = a.CompleteNames("machine", scope)
-	cmd.RunE = a.WithClient(func(ctx context.Context, c *client.Client, args []string) error {
-		ctx, cancel := cmdutil.WithTimeout(ctx, timeout)
-		defer cancel()
-		targets := make([]resource.Target, len(args))
-		for i, name := range args {
-			t, err := a.Resolve(ctx, "machine", name, scope)
-			if err != nil {
-				return err
-			}
-			if targets[i], err = withTenant(ctx, t); err != nil {
-				return err
-			}
+	request := func(ctx context.Context, c *client.Client, t resource.Target) (resource.Await, error) {
+		t, err := withTenant(ctx, t)
+		if err != nil {
+			return nil, err
 		}
 		if withdraw {
-			return a.cancelRestarts(ctx, c, targets)
+			if _, err := c.CancelRestart(ctx, t.Parent, t.Name); err != nil {
+				return nil, fmt.Errorf("cancel the restart of %s: %w", t, err)
+			}
+			a.Printf("%s restart canceled\n", t)
+			return nil, nil
 		}
-		return a.restart(ctx, c, targets, wait)
-	})
-	return cmd
-}
-
-// cancelRestarts tries all targets, because one of several has usually begun to reboot.
-func (a *app) cancelRestarts(ctx context.Context, c *client.Client, targets []resource.Target) error {
-	var errs []error
-	for _, t := range targets {
-		if _, err := c.CancelRestart(ctx, t.Parent, t.Name); err != nil {
-			errs = append(errs, fmt.Errorf("cancel the restart of %s: %w", t, err))
-			continue
-		}
-		a.Printf("%s restart canceled\n", t)
-	}
-	return errors.Join(errs...)
-}
-
-func (a *app) restart(ctx context.Context, c *client.Client, targets []resource.Target, wait bool) error {
-	var ids []string
-	for _, t := range targets {
 		m, err := c.RestartMachine(ctx, t.Parent, t.Name)
 		if err != nil {
-			return fmt.Errorf("restart %s: %w", t, err)
+			return nil, fmt.Errorf("restart %s: %w", t, err)
 		}
-		if wait {
-			ids = append(ids, m.Spec.Restart.ID)
-		} else {
+		if !wait {
 			a.Printf("%s restart requested\n", t)
+			return nil, nil
 		}
+		return func() error { return a.awaitRestart(ctx, t, m.Spec.Restart.ID, timeout) }, nil
 	}
-	for i, id := range ids {
-		err := a.WaitUntil(ctx, targets[i], func(o *meta.Object) (bool, string, error) { return restarted(o, id) })
-		if errors.Is(err, cmdutil.ErrTimeout) {
-			return fmt.Errorf("restart %s: %w; a restart that has not begun stays queued, unless you withdraw it with --cancel", targets[i], err)
-		}
-		if err != nil {
-			return fmt.Errorf("restart %s: %w", targets[i], err)
-		}
-		a.Printf("%s restarted\n", targets[i])
+	return a.BatchAction(cmd, resource.Batch{Parent: "Tenant", Request: request})
+}
+
+func (a *app) awaitRestart(ctx context.Context, t resource.Target, id string, timeout time.Duration) error {
+	ctx, cancel := cmdutil.WithTimeout(ctx, timeout)
+	defer cancel()
+	err := a.WaitUntil(ctx, t, func(o *meta.Object) (bool, string, error) { return restarted(o, id) })
+	if errors.Is(err, cmdutil.ErrTimeout) {
+		return fmt.Errorf("restart %s: %w; a restart that has not begun stays queued, unless you withdraw it with --cancel", t, err)
 	}
+	if err != nil {
+		return fmt.Errorf("restart %s: %w", t, err)
+	}
+	a.Printf("%s restarted\n", t)
 	return nil
 }
 

@@ -9,7 +9,6 @@ import (
 
 	"github.com/spf13/cobra"
 	"k8s.io/client-go/util/jsonpath"
-	kjson "sigs.k8s.io/json"
 	"sigs.k8s.io/yaml"
 
 	"freehold.dev/freehold/internal/cli/ui"
@@ -24,22 +23,28 @@ type Output struct {
 	env      *Env
 	formats  []string
 	template *jsonpath.JSONPath
+	columns  *customColumns
 	printed  bool
 }
 
 // FormatFlag defines -o with the structured formats and any extra ones.
 func (e *Env) FormatFlag(cmd *cobra.Command, extra ...string) *Output {
 	o := &Output{env: e, formats: slices.Concat(extra, []string{"yaml", "json", "jsonpath="})}
-	cmd.Flags().VarP(o, "output", "o", "output format: "+strings.Join(o.formats, ", ")+"TEMPLATE")
+	cmd.Flags().VarP(o, "output", "o", "output format: "+o.usage())
 	CompleteFlag(cmd, "output", o.formats...)
 	return o
 }
 
 // OutputFlags defines -o and --no-headers for a command that prints a table by default.
 func (e *Env) OutputFlags(cmd *cobra.Command) *Output {
-	o := e.FormatFlag(cmd, "wide", "name")
+	o := e.FormatFlag(cmd, "wide", "name", "custom-columns=", "custom-columns-file=")
 	cmd.Flags().BoolVar(&o.NoHeaders, "no-headers", false, "omit table headers")
 	return o
+}
+
+func (o *Output) usage() string {
+	placeholders := strings.NewReplacer("columns=", "columns=SPEC", "file=", "file=FILE", "jsonpath=", "jsonpath=TEMPLATE")
+	return placeholders.Replace(strings.Join(o.formats, ", "))
 }
 
 func (o *Output) String() string { return o.Format }
@@ -48,9 +53,19 @@ func (o *Output) String() string { return o.Format }
 func (*Output) Type() string { return "format" }
 
 // Set parses a format.
-func (o *Output) Set(format string) error {
+func (o *Output) Set(format string) (err error) {
 	o.Format = format
 	o.template = nil
+	o.columns = nil
+	switch name, argument, _ := strings.Cut(format, "="); {
+	case !slices.Contains(o.formats, name+"="):
+	case name == "custom-columns":
+		o.columns, err = parseColumns(argument)
+		return err
+	case name == "custom-columns-file":
+		o.columns, err = readColumns(argument)
+		return err
+	}
 	if template, ok := strings.CutPrefix(format, "jsonpath="); ok {
 		if !strings.Contains(template, "{") {
 			template = "{" + template + "}"
@@ -59,7 +74,7 @@ func (o *Output) Set(format string) error {
 		return o.template.Parse(template)
 	}
 	if !slices.Contains(o.formats, format) {
-		return fmt.Errorf("must be one of %sTEMPLATE", strings.Join(o.formats, ", "))
+		return fmt.Errorf("must be one of %s", o.usage())
 	}
 	return nil
 }
@@ -67,8 +82,11 @@ func (o *Output) Set(format string) error {
 // Tabular reports whether the format is the default or wide.
 func (o *Output) Tabular() bool { return o.Format == "" || o.Format == "wide" }
 
-// Structured reports whether the format is YAML, JSON or JSONPath.
+// Structured reports whether the format is YAML, JSON, JSONPath or custom columns.
 func (o *Output) Structured() bool { return !o.Tabular() && o.Format != "name" }
+
+// HasColumns reports whether the format is custom columns, which are aligned only within a list.
+func (o *Output) HasColumns() bool { return o.columns != nil }
 
 // Print writes v as one document in a structured format.
 func (o *Output) Print(v any) error {
@@ -80,6 +98,9 @@ func (o *Output) Print(v any) error {
 	}
 	if o.template != nil {
 		return o.printTemplate(v)
+	}
+	if o.columns != nil {
+		return o.printColumns(v)
 	}
 	data, err := yaml.Marshal(v)
 	if err != nil {
@@ -93,14 +114,21 @@ func (o *Output) Print(v any) error {
 	return err
 }
 
-func (o *Output) printTemplate(v any) error {
-	data, err := json.Marshal(v)
+func (o *Output) printColumns(v any) error {
+	value, err := decoded(v)
 	if err != nil {
-		return fmt.Errorf("encode output as JSON: %w", err)
+		return err
 	}
-	var value any
-	if err := kjson.UnmarshalCaseSensitivePreserveInts(data, &value); err != nil {
-		return fmt.Errorf("decode output for jsonpath: %w", err)
+	withHeadings := !o.printed && !o.NoHeaders
+	o.printed = true
+	_, err = io.WriteString(o.env.Out, o.columns.format(value, withHeadings))
+	return err
+}
+
+func (o *Output) printTemplate(v any) error {
+	value, err := decoded(v)
+	if err != nil {
+		return err
 	}
 	var b strings.Builder
 	if err := o.template.Execute(&b, value); err != nil {

@@ -102,11 +102,16 @@ func (a *app) createConfigVersionCommand() *cobra.Command {
 	var f configFlags
 	f.add(cmd)
 	_ = cmd.MarkFlagRequired("filename")
-	output := a.FormatFlag(cmd, "name")
-	dryRun := cmd.Flags().Bool("dry-run", false, "validate without publishing")
-	cmd.MarkFlagsMutuallyExclusive("dry-run", "output")
+	creator := a.CreatorFlags(cmd)
+	output := creator.Output
 	cmd.RunE = a.WithClient(func(ctx context.Context, c *client.Client, _ []string) error {
-		version, summary, err := a.publishFile(ctx, c.Hub(), &f, *dryRun)
+		if creator.DryRun() && !output.Tabular() {
+			return cmdutil.Usagef("a config version has no manifest; put the configuration in that of a stream, rollout or node")
+		}
+		if creator.ClientOnly() {
+			return cmdutil.Usagef("only the server can check a configuration; use --dry-run=server")
+		}
+		version, summary, err := a.publishFile(ctx, c.Hub(), &f, creator.DryRun())
 		if err != nil || output.Tabular() {
 			a.Printf("%s", summary)
 			return err

@@ -20,16 +20,18 @@ const drainPoll = 500 * time.Millisecond
 
 func (a *app) cordonCommand() *cobra.Command {
 	cmd := &cobra.Command{Use: "node NAME", Short: "Place no further replicas on a node; its streams keep running"}
-	return a.Action(cmd, "", func(ctx context.Context, c *client.Client, t resource.Target) error {
-		return a.patchNode(ctx, c, t, "cordoned", hubv1.NodePatch{Unschedulable: new(true)})
-	})
+	request := func(ctx context.Context, c *client.Client, t resource.Target) (resource.Await, error) {
+		return nil, a.patchNode(ctx, c, t, "cordoned", hubv1.NodePatch{Unschedulable: new(true)})
+	}
+	return a.BatchAction(cmd, resource.Batch{Request: request})
 }
 
 func (a *app) uncordonCommand() *cobra.Command {
 	cmd := &cobra.Command{Use: "node NAME", Short: "Let a node take replicas again, and end its drain"}
-	return a.Action(cmd, "", func(ctx context.Context, c *client.Client, t resource.Target) error {
-		return a.patchNode(ctx, c, t, "uncordoned", hubv1.NodePatch{Unschedulable: new(false), Drain: new(false)})
-	})
+	request := func(ctx context.Context, c *client.Client, t resource.Target) (resource.Await, error) {
+		return nil, a.patchNode(ctx, c, t, "uncordoned", hubv1.NodePatch{Unschedulable: new(false), Drain: new(false)})
+	}
+	return a.BatchAction(cmd, resource.Batch{Request: request})
 }
 
 func (a *app) drainCommand() *cobra.Command {
@@ -43,23 +45,26 @@ func (a *app) drainCommand() *cobra.Command {
 	var wait bool
 	var timeout time.Duration
 	cmdutil.WaitFlags(cmd, &wait, &timeout, false, "wait until the node's replicas run on other nodes; fail if one cannot start")
-	return a.Action(cmd, "", func(ctx context.Context, c *client.Client, t resource.Target) error {
+	request := func(ctx context.Context, c *client.Client, t resource.Target) (resource.Await, error) {
 		// Read the placements first, because a replica may leave as soon as the drain begins.
 		before, err := client.Rollouts(c).List(ctx, client.ListOptions{})
 		if err != nil {
-			return fmt.Errorf("list rollouts: %w", err)
+			return nil, fmt.Errorf("list rollouts: %w", err)
 		}
 		if err := a.patchNode(ctx, c, t, "is draining", hubv1.NodePatch{Drain: new(true)}); err != nil || !wait {
-			return err
+			return nil, err
 		}
-		ctx, cancel := cmdutil.WithTimeout(ctx, timeout)
-		defer cancel()
-		if err := a.awaitDrain(ctx, c, t.Name, rolloutsOn(before.Items, t.Name)); err != nil {
-			return fmt.Errorf("drain node %s: %w", t.Name, err)
-		}
-		a.Printf("%s drained\n", t)
-		return nil
-	})
+		return func() error {
+			ctx, cancel := cmdutil.WithTimeout(ctx, timeout)
+			defer cancel()
+			if err := a.awaitDrain(ctx, c, t.Name, rolloutsOn(before.Items, t.Name)); err != nil {
+				return fmt.Errorf("drain node %s: %w", t.Name, err)
+			}
+			a.Printf("%s drained\n", t)
+			return nil
+		}, nil
+	}
+	return a.BatchAction(cmd, resource.Batch{Before: cordonFirst, Request: request})
 }
 
 func (a *app) patchNode(ctx context.Context, c *client.Client, t resource.Target, outcome string, patch hubv1.NodePatch) error {
@@ -147,4 +152,15 @@ func replacementProgress(rollouts []hubv1.Rollout, moved []string, node string) 
 		waiting = cmp.Or(waiting, fmt.Sprintf("waiting for the replicas of rollout %s to run: %s", name, detail))
 	}
 	return waiting, nil
+}
+
+// cordonFirst keeps the drain of one node from moving anything to another that is about to be drained.
+func cordonFirst(ctx context.Context, c *client.Client, targets []resource.Target) error {
+	for _, t := range targets[1:] {
+		// The drain reports a missing node.
+		if _, err := c.Hub().PatchNode(ctx, t.Name, hubv1.NodePatch{Unschedulable: new(true)}, client.MutationOptions{}); err != nil && !client.IsNotFound(err) {
+			return fmt.Errorf("cordon %s: %w", t, err)
+		}
+	}
+	return nil
 }

@@ -2,12 +2,15 @@ package hub
 
 import (
 	"context"
+	"fmt"
 	"time"
 
 	"github.com/spf13/cobra"
 
 	hubv1 "freehold.dev/freehold/api/hub"
+	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/client"
+	"freehold.dev/freehold/internal/cli/cmdutil"
 	"freehold.dev/freehold/internal/cli/resource"
 	"freehold.dev/freehold/internal/cli/ui"
 )
@@ -20,29 +23,51 @@ func (a *app) createNodeCommand() *cobra.Command {
 		Example: "  freehold create node edge-7 --labels site=berlin",
 	}
 	nodeLabels := cmd.Flags().StringToString("labels", nil, "labels, as KEY=VALUE")
-	return a.enrollmentCommand(cmd, "created", func(ctx context.Context, h client.Hub, node string, ttl time.Duration) (*hubv1.NodeEnrollment, error) {
+	creator := a.CreatorFlags(cmd)
+	register := a.enrollment(cmd, creator.Output, "created", func(ctx context.Context, h client.Hub, node string, ttl time.Duration) (*hubv1.NodeEnrollment, error) {
 		registration := hubv1.NodeRegistration{NodeID: node, Labels: *nodeLabels, EnrollmentTTLSeconds: int(ttl.Seconds())}
 		return h.RegisterNode(ctx, registration, client.MutationOptions{})
+	})
+	return a.Action(cmd, "", func(ctx context.Context, c *client.Client, t resource.Target) error {
+		if !creator.DryRun() {
+			return register(ctx, c, t)
+		}
+		node := resource.NewObject(meta.Metadata{Name: t.Name, Labels: *nodeLabels}, configSpec{}, nil)
+		if err := validateNewName(node, nil); err != nil {
+			return err
+		}
+		if !creator.ClientOnly() {
+			_, err := c.Hub().Node(ctx, t.Name)
+			if err == nil {
+				return fmt.Errorf("%s already exists", t)
+			}
+			if !client.IsNotFound(err) {
+				return err
+			}
+		}
+		return creator.Preview(ctx, t, node)
 	})
 }
 
 func (a *app) enrollCommand() *cobra.Command {
-	return a.enrollmentCommand(&cobra.Command{
+	cmd := &cobra.Command{
 		Use:   "node NAME",
 		Short: "Issue a new enrollment token for a node",
 		Long: `Issue a new enrollment token for a registered node, for example after the host was replaced or the
 previous token expired. Using the token revokes the node's previous credentials.`,
-	}, "has a new enrollment token", func(ctx context.Context, h client.Hub, node string, ttl time.Duration) (*hubv1.NodeEnrollment, error) {
+	}
+	renew := a.enrollment(cmd, a.FormatFlag(cmd, "name"), "has a new enrollment token", func(ctx context.Context, h client.Hub, node string, ttl time.Duration) (*hubv1.NodeEnrollment, error) {
 		return h.RenewEnrollment(ctx, node, ttl, client.MutationOptions{})
 	})
+	return a.Action(cmd, "", renew)
 }
 
 type issueTokenFunc func(ctx context.Context, h client.Hub, node string, ttl time.Duration) (*hubv1.NodeEnrollment, error)
 
-func (a *app) enrollmentCommand(cmd *cobra.Command, outcome string, issue issueTokenFunc) *cobra.Command {
-	output := a.FormatFlag(cmd, "name")
+// enrollment defines --ttl, and returns the function that issues a token and prints it.
+func (a *app) enrollment(cmd *cobra.Command, output *cmdutil.Output, outcome string, issue issueTokenFunc) func(context.Context, *client.Client, resource.Target) error {
 	ttl := cmd.Flags().Duration("ttl", 0, "lifetime of the token; default: 15m")
-	return a.Action(cmd, "", func(ctx context.Context, c *client.Client, t resource.Target) error {
+	return func(ctx context.Context, c *client.Client, t resource.Target) error {
 		enrollment, err := issue(ctx, c.Hub(), t.Name, *ttl)
 		if err != nil {
 			return err
@@ -62,7 +87,7 @@ func (a *app) enrollmentCommand(cmd *cobra.Command, outcome string, issue issueT
 		}
 		a.Notef("%s %s. Run this on the node within %s:\n\n", t, outcome, ui.Age(remaining))
 		return a.printAgentCommands(enrollment)
-	})
+	}
 }
 
 // printAgentCommands writes only commands to standard output, so that it can be piped to a shell.

@@ -28,7 +28,7 @@ func healthConditions(s *hubv1.Stream) []meta.Condition {
 	}
 	var all []meta.Condition
 	if d := desiredOf(s); d.State == hubv1.StateRunning {
-		c := meta.Condition{Type: "Healthy", Status: meta.ConditionFalse, LastTransitionTime: o.ReportedAt}
+		c := meta.Condition{Type: conditionHealthy, Status: meta.ConditionFalse, LastTransitionTime: o.ReportedAt}
 		switch {
 		case provedHealthy(s):
 			c.Status = meta.ConditionTrue

@@ -22,17 +22,38 @@ type mutation struct {
 // submitFunc sends a mutation to the server.
 type submitFunc func(context.Context, mutation) (*hubv1.StreamAccepted, error)
 
-// mutationCommand sets up a stream or node command that starts an operation and can wait for it.
+// mutationCommand sets up a command that starts an operation on each of several streams or nodes, and
+// can wait for them.
 func (a *app) mutationCommand(cmd *cobra.Command, submit submitFunc) *cobra.Command {
-	parent := ""
+	batch := resource.Batch{Request: a.requestMutation(cmd, submit)}
 	if cmd.Name() == "stream" {
-		parent = "Node"
+		batch.Parent = "Node"
 	}
-	return a.Action(cmd, parent, a.mutate(cmd, submit))
+	batch.Before = func(_ context.Context, _ *client.Client, targets []resource.Target) error {
+		for _, flag := range []string{"if-generation", "idempotency-key"} {
+			if len(targets) > 1 && cmd.Flags().Changed(flag) {
+				return cmdutil.Usagef("--%s applies to only one %s", flag, cmd.Name())
+			}
+		}
+		return nil
+	}
+	return a.BatchAction(cmd, batch)
 }
 
-// mutate defines the flags of a mutation, and returns the function that performs it.
+// mutate defines the flags of a mutation, and returns the function that performs it on one object.
 func (a *app) mutate(cmd *cobra.Command, submit submitFunc) func(context.Context, *client.Client, resource.Target) error {
+	request := a.requestMutation(cmd, submit)
+	return func(ctx context.Context, c *client.Client, t resource.Target) error {
+		await, err := request(ctx, c, t)
+		if err != nil || await == nil {
+			return err
+		}
+		return await()
+	}
+}
+
+// requestMutation defines the flags of a mutation, and returns the function that requests it.
+func (a *app) requestMutation(cmd *cobra.Command, submit submitFunc) func(context.Context, *client.Client, resource.Target) (resource.Await, error) {
 	var options client.MutationOptions
 	cmdutil.MutationFlags(cmd, &options)
 	wait := cmd.Flags().Bool("wait", false, "show progress until the change converges or fails")
@@ -41,7 +62,7 @@ func (a *app) mutate(cmd *cobra.Command, submit submitFunc) func(context.Context
 	if cmd.Name() == "stream" {
 		cmd.Flags().BoolVar(&waitHealthy, "wait-healthy", false, "like --wait, but also wait until a running version has proved healthy")
 	}
-	return func(ctx context.Context, c *client.Client, t resource.Target) error {
+	return func(ctx context.Context, c *client.Client, t resource.Target) (resource.Await, error) {
 		m := mutation{hub: c.Hub(), node: t.Name, options: options}
 		subject := "configuration of node " + t.Name
 		if t.Parent != "" {
@@ -50,17 +71,19 @@ func (a *app) mutate(cmd *cobra.Command, submit submitFunc) func(context.Context
 		}
 		accepted, err := submit(ctx, m)
 		if err != nil {
-			return err
+			return nil, err
 		}
 		a.Printf("%s: %s accepted: %s\n", subject, accepted.IntentID, desiredText(accepted))
 		if !*wait && !waitHealthy {
-			return nil
+			return nil, nil
 		}
-		ctx, cancel := cmdutil.WithTimeout(ctx, *timeout)
-		defer cancel()
 		p := newConvergence(subject, accepted, a.Now())
 		p.untilHealthy = waitHealthy && accepted.DesiredState == hubv1.StateRunning
-		return a.follow(ctx, m.hub, p)
+		return func() error {
+			ctx, cancel := cmdutil.WithTimeout(ctx, *timeout)
+			defer cancel()
+			return a.follow(ctx, m.hub, p)
+		}, nil
 	}
 }
 
@@ -73,13 +96,13 @@ An offline node receives the change when it reconnects. For Stream manifests, us
 		Example: "  freehold run stream local/orders -f orders.yaml --wait\n  freehold run stream orders -n local --config-version cfg-17",
 	}
 	configVersion := a.configSourceFlags(cmd, "")
-	return a.mutationCommand(cmd, func(ctx context.Context, m mutation) (*hubv1.StreamAccepted, error) {
+	return a.Action(cmd, "Node", a.mutate(cmd, func(ctx context.Context, m mutation) (*hubv1.StreamAccepted, error) {
 		version, err := configVersion(ctx, m.hub)
 		if err != nil {
 			return nil, err
 		}
 		return m.hub.SetDesiredState(ctx, m.node, m.stream, hubv1.DesiredState{State: hubv1.StateRunning, ConfigVersion: version}, m.options)
-	})
+	}))
 }
 
 func (a *app) setStateCommand(state hubv1.State, summary string) *cobra.Command {
@@ -125,11 +148,11 @@ func (a *app) configureCommand() *cobra.Command {
 		Example: "  freehold configure node edge-7 -f node.yaml --wait",
 	}
 	configVersion := a.configSourceFlags(cmd, hubv1.EngineNode)
-	return a.mutationCommand(cmd, func(ctx context.Context, m mutation) (*hubv1.StreamAccepted, error) {
+	return a.Action(cmd, "", a.mutate(cmd, func(ctx context.Context, m mutation) (*hubv1.StreamAccepted, error) {
 		version, err := configVersion(ctx, m.hub)
 		if err != nil {
 			return nil, err
 		}
 		return m.hub.ApplyNodeConfig(ctx, m.node, version, m.options)
-	})
+	}))
 }

@@ -41,6 +41,7 @@ func (a *app) nodeKind() *resource.Kind {
 			Description: "A Linux host that runs streams with freehold-agent. It is ready when it is online and its configuration is in sync.",
 			Path:        "/api/v1/nodes",
 			Verbs:       []meta.Verb{meta.VerbList, meta.VerbGet, meta.VerbCreate, meta.VerbUpdate, meta.VerbDelete},
+			Conditions:  []string{hubv1.ConditionIdentityConflict},
 			Columns: []meta.Column{
 				nameColumn,
 				{Name: "STATE", JSONPath: "{.status.summary}"},

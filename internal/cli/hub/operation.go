@@ -130,16 +130,16 @@ func (a *app) cancelCommand() *cobra.Command {
 			"Commands already sent to the node are not undone.",
 		Example: "  freehold cancel operation intent-4-17",
 	}
-	const noParent = ""
-	return a.Action(cmd, noParent, func(ctx context.Context, c *client.Client, t resource.Target) error {
+	request := func(ctx context.Context, c *client.Client, t resource.Target) (resource.Await, error) {
 		o, err := c.Hub().CancelOperation(ctx, t.Name, client.MutationOptions{})
 		if err != nil {
-			return err
+			return nil, err
 		}
 		a.Printf("%s %s\n", t, o.State)
 		if o.Attempt != nil {
 			a.Notef("The command was already sent to the node (%s) and may still take effect.\n", o.Attempt.State)
 		}
-		return nil
-	})
+		return nil, nil
+	}
+	return a.BatchAction(cmd, resource.Batch{NamesOnly: true, Request: request})
 }

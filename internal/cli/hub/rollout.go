@@ -77,14 +77,17 @@ func (a *app) rolloutCommand(cmd *cobra.Command, run func(ctx context.Context, c
 }
 
 func (a *app) rolloutChangeCommand(verb, outcome, short string, change func(*hubv1.Rollout) error) *cobra.Command {
-	return a.rolloutCommand(&cobra.Command{Use: verb + " NAME", Short: short}, func(ctx context.Context, c *client.Client, name string) error {
+	cmd := &cobra.Command{Use: verb + " NAME", Short: short}
+	request := func(ctx context.Context, c *client.Client, t resource.Target) (resource.Await, error) {
+		name := t.Name
 		_, err := client.Rollouts(c).Modify(ctx, name, change)
 		if err != nil {
-			return err
+			return nil, err
 		}
 		a.Printf("rollout/%s %s\n", name, outcome)
-		return nil
-	})
+		return nil, nil
+	}
+	return a.BatchAction(cmd, resource.Batch{Kind: "rollout", Request: request})
 }
 
 func (a *app) rolloutStartCommand() *cobra.Command {
@@ -174,7 +177,8 @@ that were stopped or changed by hand. It waits while the rollout is paused or is
 	var wait bool
 	var timeout time.Duration
 	cmdutil.WaitFlags(cmd, &wait, &timeout, false, "show progress until the restart ends")
-	return a.rolloutCommand(cmd, func(ctx context.Context, c *client.Client, name string) error {
+	request := func(ctx context.Context, c *client.Client, t resource.Target) (resource.Await, error) {
+		name := t.Name
 		_, err := client.Rollouts(c).Modify(ctx, name, func(r *hubv1.Rollout) error {
 			if r.Spec.State == hubv1.RolloutStateCanceled {
 				return fmt.Errorf("rollout %s is canceled and manages no stream; to start it again: freehold rollout resume %[1]s", name)
@@ -186,15 +190,18 @@ that were stopped or changed by hand. It waits while the rollout is paused or is
 			return nil
 		})
 		if err != nil {
-			return err
+			return nil, err
 		}
 		a.Printf("rollout/%s restart requested\n", name)
 		a.noteHaltedRotations(ctx, c, name)
 		if !wait {
-			return nil
+			return nil, nil
 		}
-		return a.followRollout(ctx, c, &rolloutProgress{name: name, wait: true, restart: true}, timeout)
-	})
+		return func() error {
+			return a.followRollout(ctx, c, &rolloutProgress{name: name, wait: true, restart: true}, timeout)
+		}, nil
+	}
+	return a.BatchAction(cmd, resource.Batch{Kind: "rollout", Request: request})
 }
 
 func (a *app) rolloutStatusCommand() *cobra.Command {

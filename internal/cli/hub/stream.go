@@ -22,6 +22,9 @@ import (
 	"freehold.dev/freehold/internal/cli/ui"
 )
 
+// conditionHealthy is True once the desired version of a running stream has proved healthy.
+const conditionHealthy = "Healthy"
+
 type streamSpec struct {
 	State hubv1.State `json:"state,omitempty" enum:"running,stopped,absent" doc:"The desired state; running by default. Only deletion sets absent."`
 	configSpec
@@ -36,7 +39,7 @@ type streamStatus struct {
 	HealthyConfigVersion string                 `json:"healthyConfigVersion,omitempty" doc:"The last config version that proved healthy."`
 	DesiredConfigVersion string                 `json:"desiredConfigVersion,omitempty" doc:"The config version that holds spec.config."`
 	Operation            string                 `json:"operation,omitempty" doc:"The latest operation."`
-	State                hubv1.State            `json:"state,omitempty" doc:"The state that the node reported."`
+	State                hubv1.State            `json:"state,omitempty" enum:"running,completed,stopped,absent,starting,stopping,failed" doc:"The state that the node reported."`
 	ConfigVersion        string                 `json:"configVersion,omitempty" doc:"The config version that the node reported."`
 	Failure              *hubv1.Failure         `json:"failure,omitempty" doc:"The failure that the node reported."`
 	ReportedGeneration   int64                  `json:"reportedGeneration,omitempty" doc:"The generation that the node reported."`
@@ -50,6 +53,10 @@ func (a *app) streamKind() *resource.Kind {
 			Description: "A Bento pipeline or a process that runs on a node.",
 			Parent:      "Node", ParentLabel: hubv1.LabelNode,
 			Verbs: []meta.Verb{meta.VerbList, meta.VerbGet, meta.VerbWatch, meta.VerbCreate, meta.VerbUpdate, meta.VerbDelete},
+			Conditions: []string{
+				conditionHealthy, hubv1.ConditionBacklogUnreadable, hubv1.ConditionBufferStranded, hubv1.ConditionDeadLetters,
+				hubv1.ConditionLimitsNotEnforced, hubv1.ConditionRestartRequired, hubv1.ConditionWaitingForLease,
+			},
 			Columns: []meta.Column{
 				nodeColumn, nameColumn,
 				{Name: "DESIRED", JSONPath: "{.spec.state}"},

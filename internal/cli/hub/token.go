@@ -27,7 +27,7 @@ Revoke it with 'freehold delete node-token NAME'.`,
 	cmd.Flags().StringToStringVar(&in.Metadata.Labels, "labels", nil, "labels of the nodes, as KEY=VALUE")
 	cmd.Flags().IntVar(&in.Spec.MaxUses, "max-uses", 100, "how many nodes can join")
 	ttl := cmd.Flags().Duration("ttl", 24*time.Hour, "lifetime of the token")
-	output := a.FormatFlag(cmd)
+	creator := a.TokenCreatorFlags(cmd)
 	return a.Action(cmd, "", func(ctx context.Context, c *client.Client, t resource.Target) error {
 		if *ttl <= 0 || in.Spec.MaxUses <= 0 {
 			return cmdutil.Usagef("--ttl and --max-uses must be positive")
@@ -38,12 +38,15 @@ Revoke it with 'freehold delete node-token NAME'.`,
 		}
 		in.Metadata.Name = t.Name
 		in.Spec.ExpiresAt = a.Now().Add(*ttl).UTC()
+		if creator.DryRun() {
+			return creator.Preview(ctx, t, &in)
+		}
 		token, err := client.NodeTokens(c).Create(ctx, &in)
 		if err != nil {
 			return err
 		}
-		if output.Structured() {
-			return output.Print(token)
+		if creator.Output.Structured() {
+			return creator.Output.Print(token)
 		}
 		t.Name = token.Metadata.Name
 		a.Notef("%s created. Run this on each node (at most %d) within %s:\n\n", t, token.Spec.MaxUses, ui.Age(*ttl))

@@ -26,9 +26,14 @@ func (r *Registry) describeCommand() *cobra.Command {
 		Example: "  freehold describe tenant prod\n  freehold describe machine prod-worker-0\n  freehold describe stream local/orders",
 	}
 	scope := r.targetFlags(cmd)
+	var selected selection
+	cmd.Flags().StringVarP(&selected.labels, "selector", "l", "", "label selector, such as env=prod,tier!=db")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		ctx := cmd.Context()
 		targets, err := r.parseTargets(ctx, args, scope)
+		if err == nil && selected.labels != "" {
+			targets, err = r.selectTargets(ctx, args, nil, scope, &selected, false)
+		}
 		if err != nil {
 			return err
 		}

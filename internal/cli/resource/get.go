@@ -22,6 +22,7 @@ type getOptions struct {
 	output                 *cmdutil.Output
 	query                  Query
 	labels, fields         string
+	sortBy                 string
 	files                  *[]string
 	allParents, showLabels bool
 	ignoreNotFound         bool
@@ -41,11 +42,14 @@ Lists cover all parents by default. 'get all' lists the editable kinds other tha
   freehold get machines -t prod -o wide
   freehold get stream local/orders -o yaml
   freehold get streams --field-selector status.convergence=blocked
+  freehold get vms --sort-by=.spec.memoryMiB -o custom-columns=NAME:.metadata.name,HOST:.status.host
   freehold get tenants -l env=prod -w`,
 	})
 	cmd.Flags().BoolVar(&o.ignoreNotFound, "ignore-not-found", false, "succeed if a resource does not exist")
 	cmd.Flags().BoolVarP(&o.watch, "watch", "w", false, "watch for changes after listing")
 	cmd.Flags().BoolVar(&o.events, "output-watch-events", false, "with -w, print the type of each event")
+	cmd.Flags().StringVar(&o.sortBy, "sort-by", "", "sort by the field at this `path`, such as .metadata.createdAt")
+	cmd.AddCommand(r.eventsCommand())
 	return cmd
 }
 
@@ -129,6 +133,53 @@ func (o *getOptions) parseSelectors(ctx context.Context, targets []Target) (err 
 	return nil
 }
 
+// sortPath parses --sort-by, whose field must exist in one of the kinds. It returns nil if there is
+// nothing to sort.
+func (o *getOptions) sortPath(ctx context.Context, targets []Target) (*cmdutil.Path, error) {
+	if o.sortBy == "" {
+		return nil, nil
+	}
+	if o.watch {
+		o.Notef("Warning: --sort-by does not apply to a watch.\n")
+		return nil, nil
+	}
+	var invalid error
+	for _, t := range targets {
+		s, err := t.Kind.schemaAt(ctx, "")
+		if err != nil {
+			return nil, fmt.Errorf("read the schema of %s: %w", t.Kind.Plural, err)
+		}
+		path, _, err := s.parsePath(o.sortBy)
+		if err == nil {
+			return path, nil
+		}
+		invalid = cmp.Or(invalid, err)
+	}
+	return nil, cmdutil.Usagef("--sort-by: %w", invalid)
+}
+
+// listed is an object and the target that it was read from.
+type listed struct {
+	from   Target
+	object *meta.Object
+}
+
+// addSorted buffers objects, after sorting and limiting them if order is not nil.
+func (p *printer) addSorted(objects []listed, order *cmdutil.Path) error {
+	if order != nil {
+		if err := cmdutil.SortBy(objects, order, func(l listed) any { return l.from.Kind.document(l.object) }); err != nil {
+			return err
+		}
+		if p.query.Limit > 0 {
+			objects = objects[:min(p.query.Limit, len(objects))]
+		}
+	}
+	for _, l := range objects {
+		p.add(l.from, l.object, "")
+	}
+	return nil
+}
+
 func (o *getOptions) run(cmd *cobra.Command, args []string) error {
 	ctx := cmd.Context()
 	if o.allParents {
@@ -143,13 +194,19 @@ func (o *getOptions) run(cmd *cobra.Command, args []string) error {
 	if err := o.parseSelectors(ctx, targets); err != nil {
 		return err
 	}
+	order, err := o.sortPath(ctx, targets)
+	if err != nil {
+		return err
+	}
 	queryFor := func(t Target) Query {
 		q := o.query
-		q.Brief = !o.output.Structured() && q.Fields == nil
+		q.Brief = !o.output.Structured() && q.Fields == nil && order == nil
 		q.ShowRemains = true
 		q.OnRetry = o.RetryWarner()
 		if !cmd.Flags().Changed("limit") {
 			q.Limit = t.Kind.DefaultLimit
+		} else if order != nil {
+			q.Limit = 0 // the limit applies after sorting
 		}
 		return q
 	}
@@ -162,6 +219,7 @@ func (o *getOptions) run(cmd *cobra.Command, args []string) error {
 		return p.printWatch(ctx, targets[0], queryFor(targets[0]))
 	}
 	var hints string
+	var objects []listed
 	err = forEach(ctx, o.Registry, targets, func(t Target) error {
 		items, err := t.read(ctx, queryFor(t))
 		if o.ignoreNotFound && client.IsNotFound(err) {
@@ -171,12 +229,15 @@ func (o *getOptions) run(cmd *cobra.Command, args []string) error {
 			return err
 		}
 		for i := range items {
-			p.add(t, &items[i], "")
+			objects = append(objects, listed{t, &items[i]})
 		}
 		hints += t.hint(items) + t.Kind.Footnote
 		return nil
 	})
 	if err != nil && len(targets) == 1 {
+		return err
+	}
+	if err := p.addSorted(objects, order); err != nil {
 		return err
 	}
 	asList := len(targets) > 1 || targets[0].Name == ""

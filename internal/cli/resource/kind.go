@@ -172,6 +172,6 @@ func (r *Registry) Commands() []*cobra.Command {
 	return []*cobra.Command{
 		r.getCommand(), r.watchCommand(), r.describeCommand(), r.applyCommand(), r.diffCommand(),
 		r.editCommand(), r.patchCommand(), r.labelCommand(), r.deleteCommand(), r.waitCommand(),
-		r.annotateCommand(), r.explainCommand(), r.apiResourcesCommand(),
+		r.annotateCommand(), r.eventsCommand(), r.explainCommand(), r.apiResourcesCommand(),
 	}
 }

@@ -32,6 +32,8 @@ func (r *Registry) annotateCommand() *cobra.Command {
 // metadataCommand sets up a command that updates the map that field returns.
 func (r *Registry) metadataCommand(cmd *cobra.Command, noun, updated string, field func(*meta.Metadata) *map[string]string) *cobra.Command {
 	scope := r.targetFlags(cmd)
+	selected := selectionFlags(cmd)
+	selected.acrossParentsFlag(cmd)
 	r.YesFlag(cmd)
 	overwrite := cmd.Flags().Bool("overwrite", false, "allow changing the value of an existing "+noun)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
@@ -53,7 +55,11 @@ func (r *Registry) metadataCommand(cmd *cobra.Command, noun, updated string, fie
 			*values = mergeMap(*values, updates)
 			return nil
 		}
-		return r.changeEach(cmd.Context(), args[:first], scope, updated, func(t Target) (change, error) {
+		targets, err := r.selectTargets(cmd.Context(), args[:first], nil, scope, selected, true)
+		if err != nil {
+			return err
+		}
+		return r.changeTargets(cmd.Context(), targets, updated, func(t Target) (change, error) {
 			c, err := t.modify(cmd.Context(), dryRunNone, update)
 			if err == nil && cmd.Name() == "label" && t.Kind.ConfirmLabels != nil {
 				c.confirmed, err = t.Kind.ConfirmLabels(cmd.Context(), t.Kind.client, t.Name, updates)

@@ -26,6 +26,10 @@ func (r *Registry) changeEach(ctx context.Context, args []string, scope Scope, u
 	if err != nil {
 		return err
 	}
+	return r.changeTargets(ctx, targets, updated, fn)
+}
+
+func (r *Registry) changeTargets(ctx context.Context, targets []Target, updated string, fn func(Target) (change, error)) error {
 	return forEach(ctx, r, targets, func(t Target) error {
 		if err := t.Kind.require(meta.VerbUpdate); err != nil {
 			return err

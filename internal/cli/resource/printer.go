@@ -117,7 +117,7 @@ func (p *printer) printWatch(ctx context.Context, t Target, q Query) error {
 			p.add(t, &e.Object, e.Type)
 		}
 		if listed {
-			if err := p.flush(false); err != nil {
+			if err := p.flush(p.output.HasColumns()); err != nil {
 				return err
 			}
 		}

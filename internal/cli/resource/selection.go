@@ -13,18 +13,28 @@ import (
 type selection struct {
 	labels string
 	all    bool
+	// acrossParents is the value of -A, or nil if the command lacks that flag.
+	acrossParents *bool
 }
 
 func selectionFlags(cmd *cobra.Command) *selection {
 	s := &selection{}
 	cmd.Flags().StringVarP(&s.labels, "selector", "l", "", "label selector, such as env=prod,tier!=db")
 	cmd.Flags().BoolVar(&s.all, "all", false, "select all resources of the kind")
-	cmd.MarkFlagsMutuallyExclusive("selector", "all", "filename")
+	exclusive := []string{"selector", "all"}
+	if cmd.Flags().Lookup("recursive") != nil { // -f names manifests, not a configuration
+		exclusive = append(exclusive, "filename")
+	}
+	cmd.MarkFlagsMutuallyExclusive(exclusive...)
 	return s
 }
 
+func (s *selection) acrossParentsFlag(cmd *cobra.Command) {
+	s.acrossParents = cmd.Flags().BoolP("all-tenants", "A", false, "with -l or --all, select among the resources of all tenants or nodes")
+}
+
 // selectTargets returns the objects that s selects, or falls back to targetsOrFiles. A destructive
-// command must name the parent of a scoped kind, so that it cannot span all tenants by accident.
+// command must name the parent of a scoped kind or have -A, so that it cannot span all tenants by accident.
 func (r *Registry) selectTargets(ctx context.Context, args, files []string, scope Scope, s *selection, destructive bool) ([]Target, error) {
 	selector, err := labels.Parse(s.labels)
 	if err != nil {
@@ -41,8 +51,11 @@ func (r *Registry) selectTargets(ctx context.Context, args, files []string, scop
 	switch {
 	case len(collections) > 1 || t.Name != "":
 		return nil, cmdutil.Usagef("-l and --all take one kind and no names")
-	case destructive && t.Kind.scoped() && t.Parent == "":
+	case !destructive || t.Kind.Parent == "" || t.Parent != "":
+	case s.acrossParents == nil && t.Kind.scoped():
 		return nil, t.missingParent(scope)
+	case s.acrossParents != nil && !*s.acrossParents:
+		return nil, cmdutil.Usagef("select a %s with --%[1]s, or pass -A for all %s", t.Kind.parent.Singular, t.Kind.parent.Plural)
 	}
 	items, err := t.read(ctx, Query{Labels: selector, Brief: true})
 	if err != nil {

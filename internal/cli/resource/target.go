@@ -263,7 +263,9 @@ func forEach[T any](ctx context.Context, r *Registry, items []T, fn func(T) erro
 		if ctx.Err() != nil || client.IsConnect(err) || client.IsUnauthorized(err) || errors.Is(err, cmdutil.ErrDeclined) {
 			return err
 		}
-		cmdutil.PrintError(r.Err, err)
+		if !errors.Is(err, cmdutil.ErrReported) {
+			cmdutil.PrintError(r.Err, err)
+		}
 		result = cmdutil.ErrReported
 	}
 	return result

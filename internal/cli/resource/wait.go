@@ -22,16 +22,8 @@ type Goal string
 const (
 	Ready   Goal = "ready"
 	Deleted Goal = "delete"
+	Created Goal = "create"
 )
-
-// valid reports whether g is a state's name or starts with condition=TYPE.
-func (g Goal) valid() bool {
-	key, value, hasValue := strings.Cut(string(g), "=")
-	if hasValue {
-		return key == "condition" && value != ""
-	}
-	return key != ""
-}
 
 // Check reports whether o has reached the goal and, if not, why. A status counts only if it
 // reflects the current generation.
@@ -42,6 +34,8 @@ func (g Goal) Check(o *meta.Object) (met bool, reason string) {
 	want = cmp.Or(want, string(meta.ConditionTrue))
 	isReady := strings.EqualFold(name, meta.ConditionReady)
 	switch {
+	case g == Created:
+		return true, ""
 	case g == Deleted:
 		return false, "the resource still exists"
 	case s.ObservedGeneration < o.Metadata.Generation:
@@ -57,8 +51,8 @@ func (g Goal) Check(o *meta.Object) (met bool, reason string) {
 		return false, s.condition(meta.ConditionReady).Message
 	}
 	status := unstructured(o.Status)
-	if reported, ok := status["reportedGeneration"].(int64); ok && reported < o.Metadata.Generation {
-		delete(status, "state") // the node's report predates the spec
+	if reportIsStale(o) {
+		delete(status, "state")
 	}
 	return hasState(status, name)
 }
@@ -72,7 +66,7 @@ func hasState(status map[string]any, want string) (met bool, reason string) {
 		}
 	}
 	var states []string
-	for _, field := range []string{"phase", "stage", "state", "convergence", "result"} {
+	for _, field := range stateFields {
 		if value, ok := status[field].(string); ok {
 			met = met || strings.EqualFold(value, want)
 			states = append(states, field+" is "+value)
@@ -91,41 +85,48 @@ func (r *Registry) waitCommand() *cobra.Command {
   condition=TYPE[=STATUS]   a condition is True, or has the given status
   active, stopped, ...      the reported phase, stage, state, convergence or result
   available, ...            a boolean status field is true
+  jsonpath={PATH}[=VALUE]   a field is set, or has the given value
+  create                    the resource exists
   delete                    the resource no longer exists
 
 A status counts only once it reflects the latest spec. Waiting for ready or delete fails early if
-the resource is stalled, as a blocked stream is.`,
-		Example: "  freehold wait tenant/prod stream/local/orders --timeout 10m\n  freehold wait -f site/\n  freehold wait tenant/prod --for=delete",
+the resource is stalled, as a blocked stream is. A state, condition or field that the kind cannot have
+is an error.`,
+		Example: "  freehold wait tenant/prod stream/local/orders --timeout 10m\n  freehold wait -f site/\n  freehold wait tenant/prod --for=delete\n" +
+			"  freehold wait vm/web --for=jsonpath='{.status.host}'=h2",
 	}
 	scope := r.targetFlags(cmd)
 	files := r.filenameFlag(cmd)
 	selected := selectionFlags(cmd)
-	goal := cmd.Flags().String("for", string(Ready), "state to wait for")
+	selected.acrossParentsFlag(cmd)
+	text := cmd.Flags().String("for", string(Ready), "state to wait for")
 	timeout := cmd.Flags().Duration("timeout", 15*time.Minute, "maximum time to wait; 0 checks once")
-	cmdutil.CompleteFlag(cmd, "for", "ready", "active", "available", "delete", "condition=")
+	cmdutil.CompleteFlag(cmd, "for", "ready", "active", "available", "create", "delete", "condition=", "jsonpath=")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		if !Goal(*goal).valid() {
-			return cmdutil.Usagef("invalid --for=%s: expected ready, delete, condition=TYPE or a state", *goal)
+		goal, err := parseGoal(*text)
+		if err != nil {
+			return cmdutil.Usagef("invalid --for=%s: %w", *text, err)
 		}
-		switch strings.ToLower(*goal) {
-		case "ready", "condition=ready", "condition=ready=true":
-			*goal = string(Ready)
-		case "delete", "deleted":
-			*goal = string(Deleted)
+		if goal == Created && (selected.all || selected.labels != "") {
+			return cmdutil.Usagef("--for=create requires names or -f")
 		}
 		targets, err := r.selectTargets(cmd.Context(), args, *files, scope, selected, false)
 		if err != nil {
 			return err
 		}
-		if len(targets) == 0 && Goal(*goal) != Deleted {
+		if len(targets) == 0 && goal != Deleted {
 			return cmdutil.ErrReported // selectTargets has printed that nothing was found
 		}
-		return r.waitAll(cmd.Context(), targets, Goal(*goal), *timeout)
+		return r.waitAll(cmd.Context(), targets, goal, *timeout)
 	}
 	return cmd
 }
 
 func (r *Registry) waitAll(ctx context.Context, targets []Target, goal Goal, timeout time.Duration) error {
+	fields, err := fieldChecks(ctx, targets, goal)
+	if err != nil {
+		return err
+	}
 	if timeout != 0 {
 		var cancel context.CancelFunc
 		ctx, cancel = cmdutil.WithTimeout(ctx, timeout)
@@ -144,9 +145,15 @@ func (r *Registry) waitAll(ctx context.Context, targets []Target, goal Goal, tim
 	}
 	for _, t := range targets {
 		var err error
-		switch {
+		switch checkField := fields[t.Kind]; {
+		case checkField != nil && timeout == 0:
+			err = t.checkOnce(ctx, checkField)
+		case checkField != nil:
+			err = t.waitUntil(ctx, Query{OnRetry: r.RetryWarner()}, checkField)
 		case timeout == 0:
-			err = t.checkOnce(ctx, goal)
+			err = t.checkOnce(ctx, check)
+		case goal == Created:
+			err = t.awaitCreation(ctx)
 		case t.Kind.Wait != nil:
 			err = t.Kind.Wait(ctx, t.Kind.client, t.Name, goal)
 		default:
@@ -164,23 +171,46 @@ func (r *Registry) waitAll(ctx context.Context, targets []Target, goal Goal, tim
 	return nil
 }
 
-func (t Target) checkOnce(ctx context.Context, goal Goal) error {
+func (t Target) checkOnce(ctx context.Context, check checkFunc) error {
 	o, err := t.Get(ctx)
 	if err != nil {
 		return err
 	}
-	if met, reason := goal.Check(o); !met {
-		return fmt.Errorf("%w: %s", cmdutil.ErrTimeout, reason)
+	met, reason, err := check(o)
+	if met || err != nil {
+		return err
 	}
-	return nil
+	return fmt.Errorf("%w: %s", cmdutil.ErrTimeout, reason)
+}
+
+// awaitCreation polls, because the object's parent may not exist yet either.
+func (t Target) awaitCreation(ctx context.Context) error {
+	for {
+		_, err := t.Get(ctx)
+		if client.IsNotFound(err) && len(t.Kind.AlternateNames) > 0 {
+			if name, nameErr := t.canonicalName(ctx); nameErr == nil && name != t.Name {
+				return nil
+			}
+		}
+		if !client.IsNotFound(err) && !client.IsTransient(err) {
+			return err
+		}
+		if ended := cmdutil.Sleep(ctx, pollInterval); ended != nil {
+			return fmt.Errorf("%w: %w", ended, err)
+		}
+	}
 }
 
 // WaitUntil watches t until check is done or fails. A timeout error includes check's last reason.
 // If the object is missing or gets deleted, the error satisfies [client.IsNotFound].
 func (r *Registry) WaitUntil(ctx context.Context, t Target, check func(*meta.Object) (done bool, reason string, err error)) error {
+	return t.waitUntil(ctx, Query{Brief: true, OnRetry: r.RetryWarner()}, check)
+}
+
+func (t Target) waitUntil(ctx context.Context, q Query, check checkFunc) error {
 	var done bool
 	var reason string
-	for e, err := range t.watch(ctx, Query{Brief: true, OnRetry: r.RetryWarner()}) {
+	for e, err := range t.watch(ctx, q) {
 		if errors.Is(err, cmdutil.ErrTimeout) && reason != "" {
 			return fmt.Errorf("%w: %s", err, reason)
 		}

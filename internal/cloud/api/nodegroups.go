@@ -33,6 +33,7 @@ func NodeGroups(rules cloud.Rules, planner Planner) resource.Kind {
 			PathParam:   "ng",
 			Finalizers:  cloud.NodeGroupFinalizers,
 			RevealRole:  rest.Edit,
+			Conditions:  []string{cloudv1.ConditionMachinesUnreachable},
 			Columns: []meta.Column{
 				resource.LabelColumn("ROLE", cloudv1.LabelRole),
 				{Name: "PROVIDER", JSONPath: "{.spec.providerClass}"},

@@ -40,6 +40,12 @@ var TenantInfo = &resource.Info{
 		flagKeepCluster: "Forget the tenant, its machines and its secrets, but leave its cluster running. Download a talosconfig first. Requires the admin role.",
 	},
 	AdminDeleteFlags: []string{flagKeepCluster},
+	Conditions: []string{
+		cloudv1.ConditionAPINotReady, cloudv1.ConditionApplied, cloudv1.ConditionBlocked, cloudv1.ConditionCAExpiring,
+		cloudv1.ConditionCNIMissing, cloudv1.ConditionDrifted, cloudv1.ConditionEndpointNotRedundant, cloudv1.ConditionEtcdUnhealthy,
+		cloudv1.ConditionHalted, cloudv1.ConditionJoining, cloudv1.ConditionMachinesMissing, cloudv1.ConditionMachinesUnreachable,
+		cloudv1.ConditionPaused, cloudv1.ConditionSnapshotsFailing, cloudv1.ConditionTalosVersionAhead, cloudv1.ConditionUpdating,
+	},
 	Health: summary.Rules{
 		cloudv1.ConditionBlocked:             meta.HealthFailing,
 		cloudv1.ConditionEtcdUnhealthy:       meta.HealthFailing,

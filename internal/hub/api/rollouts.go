@@ -41,6 +41,7 @@ func Rollouts(l *ledger.Ledger, linter Linter) resource.Kind {
 			Storage:      hub.Rollouts.Kind,
 			Verbs:        []meta.Verb{meta.VerbList, meta.VerbGet, meta.VerbWatch, meta.VerbCreate, meta.VerbUpdate, meta.VerbPatch, meta.VerbDelete},
 			NoFinalizers: true,
+			Conditions:   []string{hubv1.ConditionBacklogLeft, hubv1.ConditionConflict},
 			Health: summary.Rules{
 				"Paused": meta.HealthWarning, "RollingBack": meta.HealthWarning,
 				"NodesOffline": meta.HealthWarning, "NoNodes": meta.HealthWarning,

@@ -17,6 +17,7 @@ func Summaries() []summary.Source {
 	age := meta.Column{Name: "AGE", JSONPath: "{.created_at}", Format: meta.FormatAge}
 	return []summary.Source{{
 		Kind: "Node", StoredKind: hub.Nodes.Kind.Name, Access: rest.View, Summarize: summarizeNode,
+		Declared: []string{"unschedulable", "drain"},
 		Columns: []meta.Column{
 			{Name: "STATE", JSONPath: "{.state}"},
 			{Name: "AGENT", JSONPath: "{.agent_version}"},
@@ -24,6 +25,7 @@ func Summaries() []summary.Source {
 		},
 	}, {
 		Kind: "Stream", StoredKind: hub.Streams.Kind.Name, Access: rest.View, Summarize: summarizeStream,
+		Declared: []string{"desired.state", "desired.config_version", "desired.action_id"}, Generation: "desired.generation",
 		Columns: []meta.Column{
 			{Name: "NODE", JSONPath: "{.node_id}"},
 			{Name: "DESIRED", JSONPath: "{.desired.state} {.desired.config_version}"},

@@ -57,6 +57,7 @@ func define(v *Values, kind hubv1.ValueKind) *valueDefinition {
 			Storage:      storage(kind).Kind,
 			Verbs:        []meta.Verb{meta.VerbList, meta.VerbGet, meta.VerbWatch, meta.VerbCreate, meta.VerbUpdate, meta.VerbPatch, meta.VerbDelete},
 			NoFinalizers: true,
+			Conditions:   []string{hubv1.ConditionConflict},
 			Health: summary.Rules{
 				reasonNoNodes: meta.HealthIdle, reasonDiverged: meta.HealthWarning,
 				reasonUnconfirmedLabels: meta.HealthWarning, hubv1.ConditionConflict: meta.HealthWarning,

@@ -57,6 +57,7 @@ func (k *Info) apiResource() meta.APIResource {
 		ReadRole:       string(k.readRole()),
 		WriteRole:      string(k.writeRole()),
 		Columns:        k.columns(),
+		Conditions:     k.Conditions,
 		AlternateNames: k.AlternateNames,
 	}
 	if !k.Nested() {

@@ -60,6 +60,8 @@ type Info struct {
 	// Columns are the table columns other than the name, the age and a required parent.
 	Columns        []meta.Column
 	AlternateNames []string
+	// Conditions lists the types of conditions besides Ready and Stalled. The CLI refuses to wait for others.
+	Conditions []string
 	// Health classifies the states that are not simply ready, stalled or in progress.
 	Health summary.Rules
 

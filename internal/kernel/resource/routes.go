@@ -156,6 +156,7 @@ func (r routes[S, T]) registerPatch() {
 	doc.RequestBody.Content[mergePatchType].Schema = &huma.Schema{
 		Type: huma.TypeObject, AdditionalProperties: true, Description: "The fields to change; null removes a field.",
 	}
+	doc.RequestBody.Content["application/json"] = doc.RequestBody.Content[mergePatchType]
 }
 
 func (r routes[S, T]) registerStatus() {

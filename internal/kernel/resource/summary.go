@@ -17,6 +17,7 @@ func (r Registry) Summaries() []summary.Source {
 		sources = append(sources, summary.Source{
 			Kind: k.Kind, StoredKind: k.Storage.Name, Access: k.readRole(), Columns: k.columns(),
 			NewestFirst: k.NewestFirst, Summarize: kind.summarize,
+			Declared: []string{"spec"}, Generation: "metadata.generation",
 		})
 	}
 	return sources

@@ -63,7 +63,9 @@ func checkMediaType(r *http.Request, want string) error {
 		return nil
 	}
 	media, params, err := mime.ParseMediaType(got)
-	if err == nil && media == want {
+	// Generated clients send every JSON body as application/json, and every PATCH route merges.
+	isPatch := r.Method == http.MethodPatch && (media == "application/json" || media == "application/merge-patch+json")
+	if err == nil && (media == want || isPatch) {
 		if charset := params["charset"]; charset == "" || strings.EqualFold(charset, "utf-8") {
 			return nil
 		}

@@ -187,6 +187,7 @@ func newDocument(config Config) *huma.OpenAPI {
 	return &huma.OpenAPI{
 		OpenAPI: "3.1.0",
 		Info:    &huma.Info{Title: config.Title, Version: config.Version, Description: config.Description},
+		Servers: []*huma.Server{{URL: "/", Description: "The server that serves this API."}},
 		Components: &huma.Components{
 			Schemas:         nullableRegistry{huma.NewMapRegistry(schemaPrefix, newSchemaNamer())},
 			SecuritySchemes: config.SecuritySchemes,

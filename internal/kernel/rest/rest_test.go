@@ -131,6 +131,7 @@ func TestMediaTypes(t *testing.T) {
 		{"POST", "/api/v1/widgets", "multipart/form-data; boundary=x", 400},
 		{"POST", "/api/v1/widgets", "text/plain", 400},
 		{"PATCH", "/api/v1/widgets/a", "application/merge-patch+json", 200},
+		{"PATCH", "/api/v1/widgets/a", "application/json; charset=utf-8", 200},
 		{"PATCH", "/api/v1/widgets/a", "application/json-patch+json", 400},
 	} {
 		r := do(t, mux, call{method: c.method, path: c.path, as: "edit", contentType: c.contentType, body: `{"name":"a"}`})
@@ -312,7 +313,7 @@ func TestDocument(t *testing.T) {
 		t.Error("the document is not deterministic")
 	}
 	doc := string(one)
-	for _, want := range []string{`"#/components/schemas/Failure"`, `"x-access": "edit"`, `"application/merge-patch+json"`, `"maximum": 500`} {
+	for _, want := range []string{`"#/components/schemas/Failure"`, `"servers"`, `"x-access": "edit"`, `"application/merge-patch+json"`, `"maximum": 500`} {
 		if !strings.Contains(doc, want) {
 			t.Errorf("the document has no %s", want)
 		}

@@ -1,5 +1,5 @@
 // Package summary serves the health of objects of all kinds in one list that can be searched,
-// filtered and counted.
+// filtered and counted. It also serves events, which say how the objects and their health have changed.
 package summary
 
 import (

@@ -24,6 +24,10 @@ type Source struct {
 	Covered bool
 	// Advice is the next step for each reason of a failure or warning. The key "*" matches other reasons.
 	Advice map[string]string
+	// Declared holds the dotted paths of the desired state in the value that Summarize returns, and
+	// Generation that of its version, if it has one. Changes to them are events.
+	Declared   []string
+	Generation string
 	// Summarize returns the summary of an object, without its kind and cells, and the value that
 	// the columns are evaluated on. Neither may contain secrets. A nil summary omits the object.
 	Summarize func(store.Reader, *store.Object) (*meta.Summary, any, error)

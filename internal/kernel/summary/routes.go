@@ -38,12 +38,16 @@ type server struct {
 	Config
 	mu    sync.Mutex // guards the entries and revision of index
 	index *index
+
+	historyMu sync.Mutex
+	history   *history
 }
 
-// Register adds the routes below [meta.SummariesPath]. It returns a collector of the objects'
-// health, which shares their cache.
+// Register adds [meta.EventsPath] and the routes below [meta.SummariesPath]. It returns a collector of
+// the objects' health, which shares their cache.
 func Register(api *rest.API, config Config) prometheus.Collector {
 	s := &server{Config: config, index: newIndex(config.Sources)}
+	s.history = newHistory(s.index)
 	tags := []string{"Summaries"}
 	rest.Register(api, rest.Operation{
 		Method: http.MethodGet, Path: meta.SummariesPath, ID: "list-summaries", Access: rest.View, AnyReplica: true, Tags: tags,
@@ -55,6 +59,12 @@ func Register(api *rest.API, config Config) prometheus.Collector {
 		Summary: "Wait for changes to objects of any kind", Produces: "application/json",
 		Description: `Streams a line such as {"resourceVersion":42} after changes, and an empty line every 5 seconds otherwise.`,
 	}, s.watch)
+	rest.Register(api, rest.Operation{
+		Method: http.MethodGet, Path: meta.EventsPath, ID: "list-events", Access: rest.View, AnyReplica: true, Tags: tags,
+		Summary: "List what has recently happened to objects of all kinds",
+		Description: "Returns creations, deletions, and changes of the desired state or the health. " +
+			"A repeated event appears once, with a count. Kinds that the caller may not read are omitted.",
+	}, s.listEvents)
 	return s
 }
 

@@ -55,7 +55,7 @@ test("a kind without a view is created, edited and deleted as YAML", async ({ pa
   expect(await sandbox.cli("get address-pool lan -o jsonpath={.spec.ranges[0]}")).toBe("192.0.2.0/27");
 
   await ui.tab("Events");
-  await expect(ui.card("Recent changes")).toContainText("The desired state changed");
+  await expect(ui.card("Recent events")).toContainText('spec.ranges set to ["192.0.2.0/27"]');
   await expect(ui.card("Requests")).toContainText("update-address-pool");
   await ui.review("events");
   await ui.act("Delete");

@@ -14,8 +14,6 @@ export type Resource = Pick<API.Tenant, "kind" | "metadata" | "dryRun"> & {
   status: Pick<API.TenantStatus, "conditions">;
 };
 
-export type ResourceEvent = Omit<API.TenantEvent, "kind" | "object"> & { object: Resource };
-
 /** The routes of a kind that is known only at run time. */
 interface GenericPaths {
   "/{plural}": { post: Returns<Resource> & { requestBody: Content<object> } };
@@ -25,7 +23,6 @@ interface GenericPaths {
     patch: Returns<Resource> & { requestBody: Content<object> };
     delete: Returns<Resource>;
   };
-  "/{plural}/{name}/events": { get: Returns<{ items: ResourceEvent[] }> };
 }
 
 type DocumentedPaths = { [P in keyof API.paths as P extends `/api/v1${infer R}` ? R : never]: API.paths[P] };

@@ -238,7 +238,8 @@ export interface View<K extends string = string> {
   /** The content of the first tab, above the conditions. */
   Overview?: Component<TabProps<K>>;
   /** Replaces the events tab. */
-  Events?: Component<TabProps<K>>;
+  /** Replaces the audit entries below the events. */
+  Requests?: Component<TabProps<K>>;
   /** Returns additional tabs. */
   tabs?(object: HTTP.ObjectOf<K>): Maybe<Tabs<K>>;
   actions?(target: Ref<K>, object: HTTP.ObjectOf<K>): Actions;

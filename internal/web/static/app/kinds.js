@@ -76,7 +76,7 @@ export function objectPath({ kind, parent, name }) {
 }
 
 /**
- * Returns the URL of a route below an object, such as its "events".
+ * Returns the URL of a route below an object, such as its "logs".
  * @template {string} K
  * @template {string} S
  * @param {UI.Ref<K>} target

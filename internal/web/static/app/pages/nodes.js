@@ -176,7 +176,7 @@ function confirmLabels(target, node) {
 export const nodeViews = {
   Node: {
     Overview,
-    Events: ({ target }) => html`<${Operations} node=${target.name} />`,
+    Requests: ({ target }) => html`<${Operations} node=${target.name} />`,
     listActions: () => [addNode, addNodes, { label: "Node tokens", href: "/ui/node-tokens", role: "view" }],
     tabs: () => ({ config: ["Configuration", NodeConfig] }),
     actions: (target, node) => [

@@ -5,29 +5,14 @@ import { api, withQuery } from "../api.js";
 import { discardDrafts, drafts, draftsOn } from "../drafts.js";
 import { ActionButton, Actions } from "../form.js";
 import { capitalize, label, total, toYAML } from "../format.js";
-import { createPage, isSettled, kinds, objectPath, pageOf, subresourcePath, summaries } from "../kinds.js";
+import { createPage, isSettled, kinds, objectPath, pageOf, summaries } from "../kinds.js";
 import { ObjectList } from "../list.js";
 import { useLoader, useQuery } from "../live.js";
 import { ManifestCreator, ManifestEditor } from "../manifest.js";
 import { remedy } from "../remedies.js";
 import { route, useParams, withParams } from "../router.js";
 import { can } from "../store.js";
-import {
-  Card,
-  Code,
-  Diff,
-  Disclosure,
-  Empty,
-  Facts,
-  link,
-  Loaded,
-  Notice,
-  Page,
-  Status,
-  Table,
-  tags,
-  time,
-} from "../ui.js";
+import { Card, Code, Empty, Facts, link, Loaded, Notice, Page, Status, Table, tags, time } from "../ui.js";
 import { adminViews, AuditTable } from "./admin.js";
 import { differenceViews } from "./differences.js";
 import { fleetViews } from "./fleet.js";
@@ -166,7 +151,7 @@ export function ObjectPage({ target }) {
     "": ["Overview", Overview],
     ...(view.tabs?.(object) || {}),
     yaml: ["YAML", info.schemaPath ? ManifestEditor : WholeObject],
-    events: ["Events", view.Events ?? Events],
+    events: ["Events", Events],
   };
   const current = Object.hasOwn(tabs, params.tab) ? params.tab : "";
   const Tab = tabs[current][1];
@@ -279,85 +264,38 @@ function Overview(props) {
   `;
 }
 
-/**
- * @param {HTTP.ResourceEvent["type"]} type
- * @param {HTTP.Resource | undefined} previous
- * @param {HTTP.Resource} object
- */
-function eventTitle(type, previous, object) {
-  if (type === "ADDED") return "Created";
-  if (type !== "MODIFIED") return "Deleted";
-  if (previous && previous.metadata.generation !== object.metadata.generation) return "The desired state changed";
-  const before = previous?.status?.conditions ?? [];
-  const changes = (object.status?.conditions ?? [])
-    .filter((c) => c.status === "True" || c.message)
-    .filter((c) => !before.some((old) => old.type === c.type && old.status === c.status && old.message === c.message))
-    .map(({ type, status, message }) => (message ? `${type} is ${status}: ${message}` : `${type} is ${status}`));
-  return changes.join("; ") || "Updated";
+/** @param {UI.TabProps} props */
+function Requests({ target }) {
+  if (!can("admin")) return null;
+  const resource = [target.kind.toLowerCase(), target.parent, target.name].filter(Boolean).join("/");
+  return html`<${Card} title="Requests" actions=${html`<a href=${withQuery("/ui/audit", { resource })}>Audit log</a>`}
+    ><${AuditTable} params=${{ resource, page_size: 20 }}
+  /><//>`;
 }
-
-/**
- * Returns the recent changes of an object, newest first, each with the text before and after it.
- * @param {"/{plural}/{name}/events"} url
- */
-async function loadEvents(url) {
-  const { items } = await api.get(url);
-  /** @param {HTTP.Resource} object */
-  const text = ({ metadata: { labels, annotations, deletionTimestamp }, spec, status }) =>
-    toYAML({ labels, annotations, deletionTimestamp, spec, status });
-  return items
-    .map(({ type, object }, i) => {
-      const previous = items[i - 1]?.object;
-      return {
-        title: eventTitle(type, previous, object),
-        metadata: object.metadata,
-        diff: () => ({ before: previous ? text(previous) : "", after: text(object) }),
-      };
-    })
-    .reverse()
-    .slice(0, 100);
-}
-
-/** @typedef {Awaited<ReturnType<typeof loadEvents>>[number]} Change */
-
-/** @param {{ event: Change }} props */
-const EventDiff = ({ event }) => html`<${Diff} ...${event.diff()} />`;
 
 /** @param {UI.TabProps} props */
-function Events({ target }) {
-  const info = kinds[target.kind];
-  const watchable = info.verbs.includes("watch");
-  const query = useLoader(watchable ? subresourcePath(target, "events") : null, loadEvents);
-  /** @type {UI.Columns<Change>} */
+function Events(props) {
+  const { kind, parent, name } = props.target;
+  const query = useQuery(withQuery("/events", { kind: [kind], parent, name }));
+  const Below = views[kind]?.Requests ?? Requests;
+  /** @type {UI.Columns<API.ObjectEvent>} */
   const columns = [
-    ["Time", (e) => time(e.metadata.updatedAt)],
-    ["Change", (e) => html`<${Disclosure} summary=${e.title}><${EventDiff} event=${e} /><//>`],
+    ["Last seen", (e) => time(e.lastTimestamp)],
+    [
+      "Event",
+      (e) =>
+        e.type === "Warning" ? html`<${Status} of=${{ health: "warning", reason: e.reason }} />` : label(e.reason),
+    ],
+    ["Message", (e) => e.message],
+    ["Count", (e) => e.count],
   ];
-  const resource = [info.kind.toLowerCase(), target.parent, target.name].filter(Boolean).join("/");
   return html`
-    ${
-      watchable &&
-      html`
-        <${Card} title="Recent changes">
-          <${Loaded} query=${query}
-            >${(events) =>
-              html`<${Table}
-                columns=${columns}
-                rows=${events}
-                rowKey=${(e) => e.metadata.resourceVersion}
-                empty="No recent changes."
-              />`}<//
-          >
-        <//>
-      `
-    }
-    ${
-      can("admin")
-        ? html`<${Card} title="Requests" actions=${html`<a href=${withQuery("/ui/audit", { resource })}>Audit log</a>`}
-            ><${AuditTable} params=${{ resource, page_size: 20 }}
-          /><//>`
-        : !watchable && html`<${Card}><${Empty}>Only the audit log has the history of this object.<//><//>`
-    }
+    <${Card} title="Recent events">
+      <${Loaded} query=${query}
+        >${({ items }) => html`<${Table} columns=${columns} rows=${items.slice(-100).reverse()} empty="No recent events." />`}<//
+      >
+    <//>
+    <${Below} ...${props} />
   `;
 }
 

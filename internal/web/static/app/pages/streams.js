@@ -521,7 +521,7 @@ export const streamViews = {
     New,
     Overview,
     actions,
-    Events: ({ target }) => html`<${Operations} node=${target.parent} stream=${target.name} />`,
+    Requests: ({ target }) => html`<${Operations} node=${target.parent} stream=${target.name} />`,
     tabs: (stream) => ({
       config: ["Configuration", Config],
       ...(stream.stream_id !== nodeConfigName && { logs: ["Logs", Logs] }),
