@@ -112,6 +112,11 @@ func AddressPools(c *Client) Collection[atlasv1.AddressPoolSpec, atlasv1.Address
 	return Collection[atlasv1.AddressPoolSpec, atlasv1.AddressPoolStatus]{c: c, path: api + "/address-pools"}
 }
 
+// SSHKeys returns the collection of saved SSH keys.
+func SSHKeys(c *Client) Collection[atlasv1.SSHKeySpec, atlasv1.SSHKeyStatus] {
+	return Collection[atlasv1.SSHKeySpec, atlasv1.SSHKeyStatus]{c: c, path: api + "/ssh-keys"}
+}
+
 // ReservedAddresses returns the collection of reserved addresses.
 func ReservedAddresses(c *Client) Collection[atlasv1.ReservedAddressSpec, atlasv1.ReservedAddressStatus] {
 	return Collection[atlasv1.ReservedAddressSpec, atlasv1.ReservedAddressStatus]{c: c, path: api + "/reserved-addresses"}

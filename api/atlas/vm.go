@@ -21,7 +21,8 @@ type VirtualMachineSpec struct {
 	Power          PowerState        `json:"power,omitempty" enum:"running,stopped,paused" doc:"The desired power state. The default is running."`
 	Restarts       int64             `json:"restarts,omitempty" doc:"Incrementing this restarts the VM, or starts a guest that powered itself off."`
 	Hostname       string            `json:"hostname,omitempty" doc:"The guest's hostname. The default is the VM's name. Cannot be changed."`
-	SSHKeys        []string          `json:"sshKeys,omitempty" doc:"Lines of an authorized_keys file."`
+	SSHKeys        []string          `json:"sshKeys,omitempty" doc:"Lines of an authorized_keys file. The default is the saved SSH keys of the user who creates the VM."`
+	NoSavedSSHKeys bool              `json:"noSavedSSHKeys,omitempty" doc:"Do not default to the user's saved SSH keys. Setting it later removes the keys that were added by default."`
 	UserData       string            `json:"userData,omitempty" doc:"NoCloud user data of at most 64 KiB. Redacted for the view role, and in a tenant's VMs for all roles. Cannot be changed."`
 	UserDataBase64 string            `json:"userDataBase64,omitempty" doc:"Binary user data in base64, instead of userData."`
 	Metadata       map[string]string `json:"metadata,omitempty" doc:"Key-value pairs that the guest can read."`

@@ -157,9 +157,13 @@ type ConsoleMode string
 
 // Console modes.
 const (
-	ConsoleTTY ConsoleMode = "tty" // the serial port
-	ConsoleSSH ConsoleMode = "ssh" // a new root shell
+	ConsoleTTY  ConsoleMode = "tty"  // the serial port
+	ConsoleSSH  ConsoleMode = "ssh"  // a new root shell
+	ConsoleExec ConsoleMode = "exec" // an SSH connection that is logged in as root
 )
+
+// Valid reports whether m is a known mode.
+func (m ConsoleMode) Valid() bool { return m == ConsoleTTY || m == ConsoleSSH || m == ConsoleExec }
 
 // ConsoleTokenHeader carries the single-use token of a console request.
 const ConsoleTokenHeader = "X-Console-Token"

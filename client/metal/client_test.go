@@ -277,3 +277,7 @@ func TestDiskLimits(t *testing.T) {
 		t.Errorf("SetDiskWithLimits must remove the limits: %+v, %v", v, err)
 	}
 }
+
+func (fakeHost) ReadLog(string, int64, int) (metalv1.SerialLog, error) {
+	return metalv1.SerialLog{Data: []byte("login: "), Next: 4096, Size: 4096}, nil
+}

@@ -29,7 +29,7 @@ func (s Signer) TrustedKey() metalv1.TrustedKey {
 	return metalv1.TrustedKey{ID: s.KeyID, Type: "OKP", Curve: "Ed25519", X: x}
 }
 
-// ConsoleToken returns a token that lets user open one console of a VM in mode "tty" or "ssh".
+// ConsoleToken returns a token that lets user open one console of a VM in a [metalv1.ConsoleMode].
 func (s Signer) ConsoleToken(vm, mode, user string) (string, error) {
 	return s.sign(jwt.MapClaims{"vm": vm, "mode": mode, "sub": user})
 }

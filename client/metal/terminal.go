@@ -30,7 +30,9 @@ func AttachTerminal(ctx context.Context, conn *websocket.Conn, in io.Reader, out
 			return fmt.Errorf("set terminal to raw mode: %w", err)
 		}
 		defer func() { _ = term.Restore(int(f.Fd()), state) }()
-		go forwardResizes(ctx, conn, int(f.Fd()))
+		go WatchTerminalSize(ctx, int(f.Fd()), func(cols, rows int) {
+			_ = conn.Write(ctx, websocket.MessageText, fmt.Appendf(nil, `{"resize":{"cols":%d,"rows":%d}}`, cols, rows))
+		})
 	}
 	go func() { cancel(forwardInput(ctx, conn, in)) }()
 	for {
@@ -82,9 +84,9 @@ func forwardInput(ctx context.Context, conn *websocket.Conn, in io.Reader) error
 	}
 }
 
-// forwardResizes sends the terminal size initially and whenever it changes. It polls, because
-// Windows has no SIGWINCH.
-func forwardResizes(ctx context.Context, conn *websocket.Conn, fd int) {
+// WatchTerminalSize calls resized with the size of a terminal, initially and whenever it changes,
+// until ctx is done. It polls, because Windows has no SIGWINCH.
+func WatchTerminalSize(ctx context.Context, fd int, resized func(cols, rows int)) {
 	var sent [2]int
 	tick := time.Tick(resizeInterval)
 	for {
@@ -92,7 +94,7 @@ func forwardResizes(ctx context.Context, conn *websocket.Conn, fd int) {
 		sizeKnown := err == nil && cols > 0 && rows > 0
 		if sizeKnown && sent != [2]int{cols, rows} {
 			sent = [2]int{cols, rows}
-			_ = conn.Write(ctx, websocket.MessageText, fmt.Appendf(nil, `{"resize":{"cols":%d,"rows":%d}}`, cols, rows))
+			resized(cols, rows)
 		}
 		select {
 		case <-ctx.Done():

@@ -56,6 +56,13 @@ func (c *Client) ListUsage(ctx context.Context) (map[string]metalv1.Usage, error
 	return usage, nil
 }
 
+// GetSerialLog returns a page of a VM's serial output. It starts at offset or, unless tail is negative,
+// that many lines before the end.
+func (c *Client) GetSerialLog(ctx context.Context, id string, offset int64, tail int) (*metalv1.SerialLog, error) {
+	query := "?offset=" + strconv.FormatInt(offset, 10) + "&tail=" + strconv.Itoa(tail)
+	return call[metalv1.SerialLog](ctx, c, http.MethodGet, vmPath(id)+"/log"+query, nil)
+}
+
 // DeleteVM starts tearing down a VM. GetVM returns the VM until the teardown is complete.
 func (c *Client) DeleteVM(ctx context.Context, id string) (*metalv1.VM, error) {
 	return call[metalv1.VM](ctx, c, http.MethodDelete, vmPath(id), nil)

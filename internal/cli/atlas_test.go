@@ -284,7 +284,7 @@ func TestConsoleWithPipedInput(t *testing.T) {
 		s.ok("label", "host", "h1", "sockets=yes")
 		s.stdin = "uptime\n"
 		want(t, s.ok("console", "web"), "tty got uptime")
-		want(t, s.ok("console", "vm/web", "--ssh"), "ssh got uptime")
+		want(t, s.ok("console", "vm/web"), "tty got uptime")
 		s.stdin = "\x1d"
 		want(t, s.ok("console", "vm", "web"))
 		has(t, s.fails("console", "missing"), "not found")

@@ -71,7 +71,7 @@ func Attach(root *cobra.Command, o Options) {
 		verb("enroll", "Issue an enrollment token for a node"),
 		verb("export", "Print the raw content of a config version, state version or etcd snapshot"),
 		verb("import", "Import a running Talos cluster as a tenant"),
-		verb("logs", "Print the logs of a machine, stream or apply"),
+		verb("logs", "Print the logs of a machine, VM, stream or apply"),
 		verb("purge", "Delete a stream's dead letters or buffered messages"),
 		verb("replay", "Send a stream's dead letters through its pipeline again"),
 		verb("restart", "Restart machines, a stream or a VM"),
@@ -83,7 +83,7 @@ func Attach(root *cobra.Command, o Options) {
 		withSubcommands(a.setCommand(), actions("set")...),
 		verb("start", "Start a stream or a VM"),
 		verb("stop", "Stop a stream or a VM"),
-		verb("top", "Show stream metrics"),
+		verb("top", "Show the usage of VMs and hosts, or stream metrics"),
 		withSubcommands(&cobra.Command{Use: "unset", Short: "Remove variables from a node"}, actions("unset")...))
 	group(groupTenants, "Tenants and machines:", tenantCommands...)
 	group(groupVMs, "VMs and hosts:", append(vmCommands,
@@ -189,7 +189,8 @@ func cutKind(kind *cobra.Command, args []string) (rest []string, ok bool) {
 }
 
 // Run executes root, prints any error, and returns the exit status: 0 on success, 130 if ctx was
-// canceled or a prompt was aborted, 2 for [cmdutil.ErrDiffers], and 1 otherwise.
+// canceled or a prompt was aborted, 2 for [cmdutil.ErrDiffers], that of a [cmdutil.ExitError],
+// and 1 otherwise.
 func Run(ctx context.Context, root *cobra.Command) int {
 	cmd, err := root.ExecuteContextC(ctx)
 	switch {
@@ -204,6 +205,9 @@ func Run(ctx context.Context, root *cobra.Command) int {
 	}
 	if errors.As(err, &cmdutil.UsageError{}) {
 		root.PrintErrf("See '%s --help' for usage.\n", cmd.CommandPath())
+	}
+	if exit, ok := errors.AsType[cmdutil.ExitError](err); ok {
+		return exit.Status
 	}
 	return 1
 }

@@ -14,6 +14,7 @@ import (
 	"freehold.dev/freehold/internal/atlas/images"
 	"freehold.dev/freehold/internal/atlas/migrations"
 	"freehold.dev/freehold/internal/atlas/streamnodes"
+	"freehold.dev/freehold/internal/atlas/usage"
 	"freehold.dev/freehold/internal/atlas/vms"
 	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/rest"
@@ -27,6 +28,7 @@ type atlasPlane struct {
 	signer  metal.Signer
 	images  *images.Service
 	vms     *vms.Controller
+	usage   *usage.Service
 
 	streamNodes *streamnodes.Service
 }
@@ -40,7 +42,8 @@ func (s *Server) atlasResources() resource.Registry {
 		images.SnapshotDefinition(),
 		addresses.Pools(s.atlas.mesh),
 		ownedAddresses(addresses.Reserved()),
-		admitStreamNodes(s, ownedVMs(vms.Definition(s.atlas.mesh))),
+		vms.SSHKeyDefinition(keyOwner),
+		admitStreamNodes(s, withSavedKeys(ownedVMs(vms.Definition(s.atlas.mesh)))),
 		migrations.Definition(),
 	}
 }
@@ -65,7 +68,8 @@ func (s *Server) buildAtlas(ctx context.Context) error {
 		return err
 	}
 	syncer := s.newSyncer(machines.Observe)
-	s.workers = append(s.workers, syncer.Run)
+	s.atlas.usage = &usage.Service{Store: s.Store, Connect: s.atlas.connect, Logger: s.Logger}
+	s.workers = append(s.workers, syncer.Run, s.atlas.usage.Run)
 	guard := newMoveGuard(s.Store)
 	mover := migrations.New(migrations.Config{
 		Store: s.Store, Connect: s.atlas.connect, Signer: s.atlas.signer, CanDisrupt: guard.canDisrupt, Started: guard.started,
@@ -122,6 +126,7 @@ func (s *Server) setMesh(ctx context.Context) (err error) {
 func (s *Server) serveAtlas(api *rest.API) {
 	hosts.Register(api, audited(s.Store), s.atlas.ca, s.atlas.mesh)
 	vms.Register(api, vms.Routes{Store: s.Store, Connect: s.atlas.connect, Signer: s.atlas.signer})
+	s.atlas.usage.Register(api)
 	s.atlas.images.Register(api)
 	s.atlas.streamNodes.Register(api)
 }

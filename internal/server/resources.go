@@ -35,7 +35,7 @@ func (s *Server) resources() resource.Registry {
 		fleet.Secrets(s.hub.values),
 		fleet.Variables(s.hub.values),
 		fleet.Tokens(),
-		identity.UserDefinition(s.Identity),
+		deletingSavedKeys(identity.UserDefinition(s.Identity)),
 		identity.TokenDefinition(s.Identity),
 		differences.Definition(),
 	}, s.atlasResources(), s.config.Hooks.Resources)

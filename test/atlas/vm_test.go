@@ -42,11 +42,17 @@ func TestVirtualMachines(t *testing.T) {
 	})
 
 	s.run("a snapshot is restored on another host", func(s sandbox) {
-		// The command is repeated, and may be cut short, so it must not truncate the file.
-		s.shell("saved=0", "echo kept >> /marker && sync; echo saved=$?", "a", "--ssh")
+		ssh := s.command("freehold", "ssh", "a", "tee /marker && sync; echo noise >&2; exit 7")
+		ssh.Stdin = strings.NewReader("kept\n")
+		if out, err := ssh.Output(); string(out) != "kept\n" || ssh.ProcessState.ExitCode() != 7 {
+			s.Fatalf("ssh printed %q: %v", out, err)
+		}
 		s.freehold("create vm-snapshot first --vm a --wait")
 		s.freehold("create vm copy --snapshot first --host-selector %s=%s --wait", atlasv1.LabelHost, s.vm("b").Host)
 		s.shell("marker=kept", "echo marker=$(cat /marker)", "copy")
+		if log := s.freehold("logs vm copy"); !strings.Contains(log, "marker=kept") {
+			s.Errorf("serial log: %s", log)
+		}
 		s.freehold("delete vm copy")
 		s.freehold("delete vm-snapshot first")
 	})

@@ -190,8 +190,11 @@ func TestCloudInitGuest(t *testing.T) {
 		t.Errorf("snapshot: %s", snapshot.Body)
 	}
 
-	t.Log("Without an agent, keys and the mesh address change at the next start.")
+	t.Log("Without an agent, a shell opens, and keys and the mesh address change at the next start.")
 	v.run("systemctl mask --now qemu-guest-agent")
+	shell = h.attach(atlas, v.id, "ssh")
+	shell.echo("agentless")
+	_ = shell.conn.CloseNow()
 	sourceKey := v.replaceKey(t)
 	spec.Network.MeshIPv4 = optionalAddr("100.64.1.11")
 	h.must(h.atlas().SetNetwork(t.Context(), v.id, spec.Network))

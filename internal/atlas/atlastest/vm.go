@@ -7,6 +7,7 @@ import (
 	"net/http"
 	"net/netip"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
@@ -344,10 +345,22 @@ func subresource[In any](h *Host, method, name string, f func(m *machine, spec *
 	})
 }
 
+// usage returns the counters of a guest that keeps one CPU busy, if req asks for them.
+func (m *machine) usage(req *http.Request) *metalv1.Usage {
+	if m.observed.StartedAt == nil || req.URL.Query().Get("usage") != "true" {
+		return nil
+	}
+	return &metalv1.Usage{CPUSeconds: time.Since(*m.observed.StartedAt).Seconds(), MemoryBytes: int64(m.process.MemoryMiB) << 20}
+}
+
 func (h *Host) routeVMs() {
 	handle(h, "PUT /v1/vms/{id}", http.StatusAccepted, h.createVM)
-	handle(h, "GET /v1/vms", http.StatusOK, func(*http.Request, none) (any, *metalv1.Fault) {
-		return metalv1.VMList{VMs: h.views()}, nil
+	handle(h, "GET /v1/vms", http.StatusOK, func(req *http.Request, _ none) (any, *metalv1.Fault) {
+		vms := h.views()
+		for i := range vms {
+			vms[i].Usage = h.vms[vms[i].ID].usage(req)
+		}
+		return metalv1.VMList{VMs: vms}, nil
 	})
 	handle(h, "GET /v1/vms/{id}", http.StatusOK, func(req *http.Request, _ none) (any, *metalv1.Fault) {
 		m := h.vms[req.PathValue("id")]
@@ -355,10 +368,15 @@ func (h *Host) routeVMs() {
 			return nil, m.checkMutable()
 		}
 		vm := m.view()
-		if started := m.observed.StartedAt; started != nil && req.URL.Query().Get("usage") == "true" {
-			vm.Usage = &metalv1.Usage{CPUSeconds: time.Since(*started).Seconds(), MemoryBytes: int64(m.process.MemoryMiB) << 20}
-		}
+		vm.Usage = m.usage(req)
 		return vm, nil
+	})
+	handle(h, "GET /v1/vms/{id}/log", http.StatusOK, func(req *http.Request, _ none) (any, *metalv1.Fault) {
+		const pageSize = 8
+		log := []byte("running on " + h.Name + "\n")
+		offset, _ := strconv.Atoi(req.URL.Query().Get("offset"))
+		next := min(offset+pageSize, len(log))
+		return metalv1.SerialLog{Data: log[min(offset, next):next], Next: int64(next), Size: int64(len(log))}, nil
 	})
 	handle(h, "DELETE /v1/vms/{id}", http.StatusAccepted, func(req *http.Request, _ none) (any, *metalv1.Fault) {
 		m := h.vms[req.PathValue("id")]

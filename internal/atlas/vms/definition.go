@@ -7,7 +7,6 @@ import (
 	"context"
 	"errors"
 	"net/netip"
-	"strings"
 
 	"k8s.io/apimachinery/pkg/util/validation/field"
 
@@ -46,8 +45,9 @@ func Definition(mesh netip.Prefix) *resource.Definition[atlasv1.VirtualMachineSp
 			Verbs:              []meta.Verb{meta.VerbList, meta.VerbGet, meta.VerbWatch, meta.VerbCreate, meta.VerbUpdate, meta.VerbPatch, meta.VerbDelete},
 			RevealRole:         rest.Edit,
 			Finalizers:         []string{atlasv1.Finalizer},
-			ManagedAnnotations: []string{atlasv1.AnnotationID},
 			Conditions:         []string{atlasv1.ConditionEnrolled},
+			ManagedAnnotations: []string{atlasv1.AnnotationID, atlasv1.AnnotationSSHKeysFrom},
+			IgnoredAnnotations: []string{atlasv1.AnnotationSSHKeysFrom},
 			Health: summary.Rules{
 				reasonHostUnreachable: meta.HealthFailing, reasonHostError: meta.HealthFailing, reasonUnschedulable: meta.HealthFailing,
 				reasonAddressInUse:    meta.HealthFailing,
@@ -157,11 +157,7 @@ func setDefaults(_ context.Context, c *change) error {
 	s.Network.PublicMbps = cmp.Or(s.Network.PublicMbps, source.Network.PublicMbps)
 
 	// Hosts trim keys, and the controller compares their lists with this one.
-	var keys []string
-	for _, key := range s.SSHKeys {
-		keys = append(keys, strings.TrimSpace(key))
-	}
-	s.SSHKeys = keys
+	s.SSHKeys = trimKeys(s.SSHKeys)
 	return nil
 }
 

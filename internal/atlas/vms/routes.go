@@ -42,7 +42,7 @@ type routes struct {
 	api *rest.API
 }
 
-// Register adds the console and usage routes.
+// Register adds the console, log and usage routes.
 func Register(api *rest.API, cfg Routes) {
 	s := &routes{cfg, api}
 	tags := []string{"Virtual machines"}
@@ -51,6 +51,11 @@ func Register(api *rest.API, cfg Routes) {
 		Summary:     "Get the resource usage of a virtual machine",
 		Description: "Queries the VM's host. Counters can reset whenever the VM starts or moves. A VM without a process is a conflict.",
 	}, s.usage)
+	rest.Register(api, rest.Operation{
+		Method: http.MethodGet, Path: vmPath + "/logs", ID: "get-virtual-machine-logs", Access: rest.Edit, Tags: tags,
+		Summary:     "Read the serial output of a virtual machine",
+		Description: "Returns a page of the output on the VM's current host. It needs the same role as the console, whose sessions it contains.",
+	}, s.log)
 	api.Handle(rest.Operation{
 		Method: http.MethodGet, Path: vmPath + "/console", ID: "open-console", Access: rest.Edit, Tags: tags,
 		Status: http.StatusSwitchingProtocols, Summary: "Open the console of a virtual machine",
@@ -59,8 +64,8 @@ func Register(api *rest.API, cfg Routes) {
 	doc := api.OpenAPI().Paths[vmPath+"/console"].Get
 	doc.Parameters[0].Description = "The name of the virtual machine."
 	doc.Parameters = append(doc.Parameters, &huma.Param{
-		Name: "mode", In: "query", Description: "tty attaches to the serial console. ssh opens a new root shell.",
-		Schema: &huma.Schema{Type: "string", Enum: []any{metalv1.ConsoleTTY, metalv1.ConsoleSSH}, Default: metalv1.ConsoleTTY},
+		Name: "mode", In: "query", Description: "tty attaches to the serial console. ssh opens a new root shell. exec carries an SSH connection that is logged in as root.",
+		Schema: &huma.Schema{Type: "string", Enum: []any{metalv1.ConsoleTTY, metalv1.ConsoleSSH, metalv1.ConsoleExec}, Default: metalv1.ConsoleTTY},
 	})
 	doc.Responses["101"] = &huma.Response{Description: "The connection was upgraded to a WebSocket."}
 }
@@ -86,6 +91,15 @@ func locate(r store.Reader, name string) (*atlas.VM, *atlas.Host, error) {
 	}
 }
 
+// find calls locate in its own transaction.
+func (s *routes) find(ctx context.Context, name string) (vm *atlas.VM, host *atlas.Host, err error) {
+	err = s.Store.View(ctx, func(r store.Reader) (err error) {
+		vm, host, err = locate(r, name)
+		return err
+	})
+	return vm, host, err
+}
+
 func hostProblem(host *atlas.Host, err error) error {
 	if rejection, ok := errors.AsType[*metal.Error](err); ok && (rejection.Code == metalv1.CodeNotFound || rejection.Code == metalv1.CodeConflict) {
 		return rest.Conflict("host %s: %s", host.Name, rejection.Message)
@@ -100,14 +114,7 @@ type usageInput struct {
 type usageOutput struct{ Body *metalv1.Usage }
 
 func (s *routes) usage(ctx context.Context, in *usageInput) (*usageOutput, error) {
-	var (
-		vm   *atlas.VM
-		host *atlas.Host
-	)
-	err := s.Store.View(ctx, func(r store.Reader) (err error) {
-		vm, host, err = locate(r, in.Name)
-		return err
-	})
+	vm, host, err := s.find(ctx, in.Name)
 	if err != nil {
 		return nil, err
 	}
@@ -156,8 +163,8 @@ func (s *routes) console(w http.ResponseWriter, r *http.Request) {
 // openConsole audits the request and connects to the host.
 func (s *routes) openConsole(r *http.Request) (*websocket.Conn, error) {
 	mode := cmp.Or(metalv1.ConsoleMode(r.URL.Query().Get("mode")), metalv1.ConsoleTTY)
-	if mode != metalv1.ConsoleTTY && mode != metalv1.ConsoleSSH {
-		return nil, rest.Invalid(rest.Cause{Field: "mode", Message: "must be tty or ssh"})
+	if !mode.Valid() {
+		return nil, rest.Invalid(rest.Cause{Field: "mode", Message: "must be exec, tty or ssh"})
 	}
 	if r.ProtoMajor != 1 || !httpguts.HeaderValuesContainsToken(r.Header["Upgrade"], "websocket") {
 		return nil, rest.BadRequest("the console requires a WebSocket upgrade over HTTP/1.1; a proxy must pass on the Upgrade and Connection headers")

@@ -149,7 +149,7 @@ func validateSpec(s *atlasv1.VirtualMachineSpec) field.ErrorList {
 		oneOf(specPath.Child("power"), s.Power, atlasv1.PowerRunning, atlasv1.PowerStopped, atlasv1.PowerPaused),
 		oneOf(networkPath.Child("egress"), s.Network.Egress, egressUplink, "mesh", "none"),
 		invalid(networkPath.Child("name"), s.Network.Name, validation.IsDNS1123Label(s.Network.Name)),
-		validateHostname(s.Hostname), validateSSHKeys(s.SSHKeys), validateUserData(s), validateMetadata(s.Metadata),
+		validateHostname(s.Hostname), validateSSHKeys(s.SSHKeys, specPath.Child("sshKeys")), validateUserData(s), validateMetadata(s.Metadata),
 		validatePlacement(s.Placement), images.ValidateSchedule(s.Snapshots, specPath.Child("snapshots")),
 	)
 	if s.Restarts < 0 {
@@ -193,10 +193,9 @@ func validateHostname(name string) field.ErrorList {
 		"must be at most 253 characters: dot-separated labels of 1 to 63 letters, digits or hyphens that do not start or end with a hyphen")}
 }
 
-func validateSSHKeys(keys []string) (errs field.ErrorList) {
+func validateSSHKeys(keys []string, path *field.Path) (errs field.ErrorList) {
 	// cloud-init splits an authorized_keys file at any of these.
 	const lineBreaks = "\x00\n\v\f\r\x1c\x1d\x1e\u0085\u2028\u2029"
-	path := specPath.Child("sshKeys")
 	switch {
 	case len(keys) > metalv1.MaxSSHKeys:
 		return field.ErrorList{field.TooMany(path, len(keys), metalv1.MaxSSHKeys)}
@@ -207,6 +206,8 @@ func validateSSHKeys(keys []string) (errs field.ErrorList) {
 		switch _, _, _, _, err := ssh.ParseAuthorizedKey([]byte(key)); {
 		case len(key) > metalv1.MaxSSHKey:
 			errs = append(errs, field.TooLong(path.Index(i), "", metalv1.MaxSSHKey))
+		case strings.Contains(key, "PRIVATE KEY-----"):
+			errs = append(errs, field.Invalid(path.Index(i), field.OmitValueType{}, "is a private key; use the public key, whose file name usually ends in .pub"))
 		case err != nil || strings.ContainsAny(key, lineBreaks):
 			errs = append(errs, field.Invalid(path.Index(i), field.OmitValueType{}, `must be one line of an authorized_keys file, such as "ssh-ed25519 AAAA… name"`))
 		}

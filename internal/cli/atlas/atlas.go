@@ -30,6 +30,7 @@ func Register(r *resource.Registry) (commands []*cobra.Command, actions map[stri
 		Order: -3, DeleteAfterUsers: true, References: map[string]string{"AddressPool": "{.addressPool}"},
 	})
 	r.Extend("Image", resource.Hooks{Order: -3, DeleteAfterUsers: true, Wait: a.waitHook("Image")})
+	r.Extend("SSHKey", resource.Hooks{Order: -3})
 	r.Extend("VirtualMachine", resource.Hooks{
 		Order: -2, HiddenFields: []string{"userData", "userDataBase64"}, DeleteFlags: []string{"force"}, Wait: a.waitHook("VirtualMachine"),
 		Describe: a.describeRelated("spec.virtualMachine", "VMSnapshot", "Migration"),
@@ -41,11 +42,13 @@ func Register(r *resource.Registry) (commands []*cobra.Command, actions map[stri
 	r.Extend("VMSnapshot", resource.Hooks{References: ofVM, DeleteAfterUsers: true, Wait: a.waitHook("VMSnapshot")})
 	r.Extend("Migration", resource.Hooks{References: ofVM, Wait: a.waitHook("Migration")})
 
-	return []*cobra.Command{a.catalogCommand(), a.consoleCommand()}, map[string][]*cobra.Command{
+	return []*cobra.Command{a.catalogCommand(), a.consoleCommand(), a.sshCommand()}, map[string][]*cobra.Command{
 		"create": {
 			a.createHostTokenCommand(), a.createPoolCommand(), a.createReservedAddressCommand(),
-			a.createImageCommand(), a.createVMCommand(), a.createSnapshotCommand(),
+			a.createImageCommand(), a.createVMCommand(), a.createSnapshotCommand(), a.createSSHKeyCommand(),
 		},
+		"logs":     {a.logsCommand()},
+		"top":      {a.topVMsCommand(), a.topHostsCommand()},
 		"start":    {a.startCommand()},
 		"stop":     {a.powerCommand(atlasv1.PowerStopped, "stop", "Shut a VM down, by force after 90 seconds")},
 		"pause":    {a.powerCommand(atlasv1.PowerPaused, "pause", "Suspend a VM in memory until it is started")},

@@ -36,7 +36,8 @@ Firewalls, rate limits and other settings need a manifest; see 'freehold explain
 	a.nameFlag(cmd, &spec.Image, "image", "Image", "image to boot from: one of your own, or a name from 'freehold catalog', such as debian-13")
 	a.nameFlag(cmd, &spec.Snapshot, "snapshot", "VMSnapshot", "VM snapshot to restore")
 	resourceFlags(cmd, &spec.Resources)
-	keyFiles := f.StringArray("ssh-key", nil, "`file` of public SSH keys; may be repeated")
+	keyFiles := f.StringArray("ssh-key", nil, "`file` of public SSH keys; may be repeated; default: your saved keys")
+	f.BoolVar(&spec.NoSavedSSHKeys, "no-saved-ssh-keys", false, "do not default to your saved SSH keys")
 	userData := f.String("user-data", "", "`file` of cloud-init user data, or - for standard input")
 	f.StringVar(&spec.Network.Name, "network", "", "VMs reach each other on the mesh only within a network; default: default")
 	a.nameFlag(cmd, &spec.Network.AddressPool, "address-pool", "AddressPool", "pool of the public address, or none; default: the default pool")
@@ -58,7 +59,7 @@ Firewalls, rate limits and other settings need a manifest; see 'freehold explain
 		case schedule.Keep != 0:
 			return cmdutil.Usagef("--snapshot-keep requires --snapshot-interval")
 		}
-		if spec.SSHKeys, err = a.readSSHKeys(*keyFiles); err != nil {
+		if spec.SSHKeys, err = a.readSSHKeys("--ssh-key", *keyFiles); err != nil {
 			return err
 		}
 		if err := a.readUserData(*userData, spec); err != nil {
@@ -80,14 +81,14 @@ Firewalls, rate limits and other settings need a manifest; see 'freehold explain
 
 // readSSHKeys returns the keys in files of the authorized_keys format. It refuses a private key,
 // which must not reach the server.
-func (a *app) readSSHKeys(files []string) (keys []string, err error) {
+func (a *app) readSSHKeys(flag string, files []string) (keys []string, err error) {
 	for _, file := range files {
 		name, data, err := a.ReadFile(file, maxKeyFile)
 		if err != nil {
-			return nil, fmt.Errorf("--ssh-key: %w", err)
+			return nil, fmt.Errorf("%s: %w", flag, err)
 		}
 		if bytes.Contains(data, []byte("PRIVATE KEY")) || bytes.HasPrefix(data, []byte("PuTTY-User-Key-File")) {
-			return nil, fmt.Errorf("--ssh-key: %s is a private key and was not sent; use the public key, whose name usually ends in .pub", name)
+			return nil, fmt.Errorf("%s: %s is a private key and was not sent; use the public key, whose name usually ends in .pub", flag, name)
 		}
 		before := len(keys)
 		for line := range strings.Lines(string(data)) {
@@ -97,7 +98,7 @@ func (a *app) readSSHKeys(files []string) (keys []string, err error) {
 			}
 		}
 		if len(keys) == before {
-			return nil, fmt.Errorf("--ssh-key: %s contains no keys", name)
+			return nil, fmt.Errorf("%s: %s contains no keys", flag, name)
 		}
 	}
 	return keys, nil

@@ -204,26 +204,20 @@ func (w *waiter) forMigration(ctx context.Context, t, vm resource.Target) error 
 func (a *app) consoleCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "console VM",
-		Short: "Attach to the serial console of a VM, or open a root shell",
+		Short: "Attach to the serial console of a VM",
 		Long: `Attach to the serial console of a VM and show its recent output. Press Ctrl-] to detach.
 
-With --ssh, open a root shell on the guest's SSH server instead. That needs no key or network route.
-The end of piped input does not end the session: send "exit" to a shell, or Ctrl-].`,
-		Example:           "  freehold console web\n  echo 'uptime; exit' | freehold console web --ssh",
+The end of piped input does not detach. For a shell, or to run a command, use 'freehold ssh'.`,
+		Example:           "  freehold console web",
 		ValidArgsFunction: a.CompleteNames("VirtualMachine", nil),
 	}
-	ssh := cmd.Flags().Bool("ssh", false, "open a root shell instead of the serial console")
 	cmd.RunE = a.WithClient(func(ctx context.Context, c *client.Client, args []string) error {
 		args = cmdutil.TrimKind("vm", args, 1)
 		args = cmdutil.TrimKind("virtual-machine", args, 1)
 		if err := cmdutil.ExactArgs("VM")(cmd, args); err != nil {
 			return err
 		}
-		mode := metalv1.ConsoleTTY
-		if *ssh {
-			mode = metalv1.ConsoleSSH
-		}
-		conn, err := c.OpenConsole(ctx, args[0], mode)
+		conn, err := c.OpenConsole(ctx, args[0], metalv1.ConsoleTTY)
 		if err != nil {
 			return err
 		}

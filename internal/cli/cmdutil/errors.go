@@ -21,6 +21,16 @@ var (
 	ErrTimeout = errors.New("timed out")
 )
 
+// ExitError is an error with its own exit status.
+type ExitError struct {
+	Status int
+	Err    error
+}
+
+func (e ExitError) Error() string { return e.Err.Error() }
+
+func (e ExitError) Unwrap() error { return e.Err }
+
 // UsageError is an invalid command line.
 type UsageError struct{ error }
 

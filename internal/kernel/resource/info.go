@@ -71,6 +71,9 @@ type Info struct {
 	NoFinalizers bool
 	// ManagedLabels and ManagedAnnotations are keys that only controllers may change.
 	ManagedLabels, ManagedAnnotations []string
+	// IgnoredAnnotations are the ManagedAnnotations whose value in a request is dropped instead of
+	// refused, so that the copy of an object can be created.
+	IgnoredAnnotations []string
 	// ValidateName replaces the rule that a name is a DNS-1123 label.
 	ValidateName func(name string, path *field.Path) field.ErrorList
 

@@ -70,6 +70,9 @@ func (k *Info) mergeMetadata(m *store.Metadata, in *meta.Metadata, force bool) f
 	old := *m
 	m.Labels = nonNil(maps.Clone(in.Labels))
 	m.Annotations = nonNil(maps.Clone(in.Annotations))
+	for _, key := range k.IgnoredAnnotations {
+		delete(m.Annotations, key)
+	}
 	if in.Finalizers != nil {
 		m.Finalizers = slices.Clone(in.Finalizers)
 	}

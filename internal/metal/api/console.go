@@ -1,6 +1,7 @@
 package api
 
 import (
+	"context"
 	"net/http"
 
 	"github.com/danielgtaylor/huma/v2"
@@ -11,6 +12,8 @@ import (
 )
 
 func (s *Server) registerConsole() {
+	rest.Register(s.api, route("Virtual machines", http.MethodGet, vmPath+"/log", "get-serial-log", 0, "Read the output of the serial port",
+		"Returns up to 256 KiB of the last 8 MiB, also for a VM that is not running."), s.getSerialLog)
 	s.api.Handle(route("Virtual machines", http.MethodGet, vmPath+"/console", "open-console", http.StatusSwitchingProtocols, "Open a console",
 		"Upgrades to a WebSocket. Binary messages carry terminal data in both directions. "+
 			`To resize the terminal, send a text message such as {"resize":{"cols":80,"rows":24}}.`),
@@ -20,8 +23,8 @@ func (s *Server) registerConsole() {
 	doc.Parameters = append(doc.Parameters,
 		&huma.Param{
 			Name: "mode", In: "query",
-			Description: "tty attaches to the serial console, replays its scrollback and stays open across VM restarts. ssh opens a new root shell.",
-			Schema:      &huma.Schema{Type: "string", Enum: []any{metalv1.ConsoleTTY, metalv1.ConsoleSSH}, Default: metalv1.ConsoleTTY},
+			Description: "tty attaches to the serial console, replays its scrollback and stays open across VM restarts. ssh opens a new root shell. exec carries an SSH connection that is logged in as root.",
+			Schema:      &huma.Schema{Type: "string", Enum: []any{metalv1.ConsoleTTY, metalv1.ConsoleSSH, metalv1.ConsoleExec}, Default: metalv1.ConsoleTTY},
 		},
 		&huma.Param{
 			Name: metalv1.ConsoleTokenHeader, In: "header", Required: true,
@@ -65,9 +68,30 @@ func consoleMode(r *http.Request) (metalv1.ConsoleMode, error) {
 	if !query.Has("mode") {
 		return metalv1.ConsoleTTY, nil
 	}
-	switch mode := metalv1.ConsoleMode(query.Get("mode")); mode {
-	case metalv1.ConsoleTTY, metalv1.ConsoleSSH:
+	if mode := metalv1.ConsoleMode(query.Get("mode")); mode.Valid() {
 		return mode, nil
 	}
-	return "", rest.Invalid(rest.Cause{Field: "mode", Message: "must be tty or ssh"})
+	return "", rest.Invalid(rest.Cause{Field: "mode", Message: "must be exec, tty or ssh"})
+}
+
+type logInput struct {
+	VMPath
+	Offset int64 `query:"offset" doc:"Where to start, in bytes. An offset beyond the end starts at the beginning."`
+	Tail   int   `query:"tail" default:"-1" doc:"Unless negative, start this many lines before the end instead."`
+}
+
+type logOutput struct{ Body metalv1.SerialLog }
+
+func (s *Server) getSerialLog(ctx context.Context, in *logInput) (*logOutput, error) {
+	if in.Offset < 0 {
+		return nil, rest.Invalid(rest.Cause{Field: "offset", Message: "must not be negative"})
+	}
+	if _, err := s.VMs.Get(ctx, in.ID); err != nil {
+		return nil, err
+	}
+	page, err := s.Consoles.ReadLog(in.ID, in.Offset, in.Tail)
+	if err != nil {
+		return nil, err
+	}
+	return &logOutput{page}, nil
 }

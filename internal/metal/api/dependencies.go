@@ -82,6 +82,8 @@ type Host interface {
 type Consoles interface {
 	// Open returns a handler that upgrades its request to a WebSocket and serves the console.
 	Open(ctx context.Context, g token.Grant) (http.Handler, error)
+	// ReadLog returns a page of serial output. See console.Broker for the contract.
+	ReadLog(id string, offset int64, tail int) (metalv1.SerialLog, error)
 }
 
 // Tokens verifies and consumes console tokens. See [token.Store] for the contract.

@@ -161,3 +161,7 @@ func (c *fakeConsoles) Open(_ context.Context, g token.Grant) (http.Handler, err
 		}
 	}), nil
 }
+
+func (c *fakeConsoles) ReadLog(string, int64, int) (metalv1.SerialLog, error) {
+	return metalv1.SerialLog{Data: []byte("login: "), Next: 4096, Size: 4096}, nil
+}

@@ -5,7 +5,7 @@
 // the scrollback followed by live output, share the port's input, and stay connected across VM
 // restarts. A slow viewer is disconnected, so it cannot block the guest or other viewers.
 //
-// In ssh mode, each viewer gets its own session, authenticated with a one-time key.
+// In the ssh and exec modes, each viewer gets its own login, authenticated with a one-time key.
 package console
 
 import (
@@ -38,6 +38,8 @@ const (
 
 // SessionKeys installs one-time SSH keys in guests.
 type SessionKeys interface {
+	// OfferSessionKey lets the guest's SSH server fetch a key for root until withdraw is called.
+	OfferSessionKey(id, key string) (withdraw func())
 	// SetSessionKeys replaces the keys that root accepts in addition to those in the VM spec. It
 	// reports whether the guest received them before ctx was done.
 	SetSessionKeys(ctx context.Context, id string, keys []string) bool
@@ -154,15 +156,15 @@ func (b *Broker) port(id string) *port {
 }
 
 // Open returns a handler that upgrades one request to a WebSocket and serves the console, or
-// [vm.ErrNotFound]. In ssh mode it returns [vm.ErrConflict] if the VM is not running, and a 503
+// [vm.ErrNotFound]. For a login it returns [vm.ErrConflict] if the VM is not running, and a 503
 // problem if the login fails.
 func (b *Broker) Open(ctx context.Context, g token.Grant) (http.Handler, error) {
 	r, err := vm.Load(ctx, b.cfg.Store, g.VM)
 	if err != nil {
 		return nil, err
 	}
-	if g.Mode == metalv1.ConsoleSSH {
-		return b.openShell(ctx, r, g.User)
+	if g.Mode == metalv1.ConsoleSSH || g.Mode == metalv1.ConsoleExec {
+		return b.openShell(ctx, r, g)
 	}
 	p := b.port(g.VM)
 	if p == nil {

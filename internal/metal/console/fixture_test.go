@@ -291,6 +291,9 @@ type keyring struct {
 	ignoreKeys bool
 	keys       map[string][]string
 	called     int
+	// fetchesKeys makes the guest accept the offered key.
+	fetchesKeys bool
+	offered     []string
 }
 
 func (k *keyring) SetSessionKeys(_ context.Context, id string, keys []string) bool {
@@ -310,5 +313,18 @@ func (k *keyring) SetSessionKeys(_ context.Context, id string, keys []string) bo
 func (k *keyring) of(id string) []string {
 	k.mu.Lock()
 	defer k.mu.Unlock()
+	if k.fetchesKeys {
+		return k.offered
+	}
 	return k.keys[id]
+}
+
+func (k *keyring) OfferSessionKey(_, key string) (withdraw func()) {
+	offer := func(keys ...string) {
+		k.mu.Lock()
+		defer k.mu.Unlock()
+		k.offered = keys
+	}
+	offer(key)
+	return func() { offer() }
 }

@@ -46,7 +46,7 @@ func (b *Broker) serveLocal(ctx context.Context) error {
 	mux := http.NewServeMux()
 	mux.HandleFunc("GET /v1/vms/{id}/console", func(w http.ResponseWriter, r *http.Request) {
 		mode := metalv1.ConsoleMode(r.URL.Query().Get("mode"))
-		if mode != metalv1.ConsoleSSH {
+		if !mode.Valid() {
 			mode = metalv1.ConsoleTTY
 		}
 		h, err := b.Open(r.Context(), token.Grant{VM: r.PathValue("id"), Mode: mode, User: "root@host"})

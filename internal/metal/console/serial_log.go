@@ -8,6 +8,8 @@ import (
 	"os"
 
 	"golang.org/x/sys/unix"
+
+	metalv1 "freehold.dev/freehold/api/metal"
 )
 
 // blockSize is the granularity of hole punching.
@@ -41,6 +43,62 @@ func readLog(path string, from int64) (data []byte, end int64, err error) {
 		err = nil
 	}
 	return data[:n], from + int64(n), err
+}
+
+// ReadLog returns up to Scrollback bytes of a VM's serial output. They start at offset or, unless tail
+// is negative, that many lines before the end.
+func (b *Broker) ReadLog(id string, offset int64, tail int) (metalv1.SerialLog, error) {
+	page := metalv1.SerialLog{Data: []byte{}}
+	f, err := os.Open(b.logPath(id))
+	if errors.Is(err, os.ErrNotExist) { // the VM has not run yet
+		return page, nil
+	}
+	if err != nil {
+		return page, fmt.Errorf("open console log: %w", err)
+	}
+	defer f.Close()
+	if page.Size, err = f.Seek(0, io.SeekEnd); err != nil {
+		return page, fmt.Errorf("measure console log: %w", err)
+	}
+	oldest := max(page.Size-LogSize, 0)
+	if tail >= 0 {
+		if offset, err = tailOffset(f, oldest, page.Size, tail); err != nil {
+			return page, fmt.Errorf("read the end of console log: %w", err)
+		}
+	}
+	if offset > page.Size { // the log was truncated
+		offset = 0
+	}
+	start := max(offset, oldest)
+	if page.Data, err = io.ReadAll(io.NewSectionReader(f, start, min(page.Size-start, Scrollback))); err != nil {
+		return page, fmt.Errorf("read console log: %w", err)
+	}
+	page.Skipped = start - offset
+	page.Next = start + int64(len(page.Data))
+	return page, nil
+}
+
+// tailOffset returns where the last lines of the range from start to end begin.
+func tailOffset(r io.ReaderAt, start, end int64, lines int) (int64, error) {
+	if lines == 0 {
+		return end, nil
+	}
+	buf := make([]byte, chunkSize)
+	end-- // a final newline does not begin a line
+	for end > start {
+		chunk := buf[:min(end-start, chunkSize)]
+		end -= int64(len(chunk))
+		if _, err := r.ReadAt(chunk, end); err != nil {
+			return 0, err
+		}
+		for i := bytes.LastIndexByte(chunk, '\n'); i >= 0; i = bytes.LastIndexByte(chunk[:i], '\n') {
+			lines--
+			if lines == 0 {
+				return end + int64(i) + 1, nil
+			}
+		}
+	}
+	return start, nil
 }
 
 // trimLog punches a hole in all but the last LogSize bytes, which is safe while QEMU appends. If

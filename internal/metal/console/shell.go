@@ -26,7 +26,7 @@ import (
 
 const (
 	sshPort = 22
-	// loginRetryInterval allows for a guest without an agent, which polls for new keys.
+	// loginRetryInterval allows for a guest that is booting, or that polls for new keys.
 	loginRetryInterval = 250 * time.Millisecond
 	// keyTimeout is how long to wait for a guest to acknowledge a key change. A timeout is not an
 	// error: login retries until an added key works, and the sweep repeats an unconfirmed removal.
@@ -39,7 +39,7 @@ const (
 )
 
 // openShell logs in as root and returns a handler that serves the shell.
-func (b *Broker) openShell(ctx context.Context, r *vm.Record, user string) (http.Handler, error) {
+func (b *Broker) openShell(ctx context.Context, r *vm.Record, g token.Grant) (http.Handler, error) {
 	if r.Status.State != metalv1.StateRunning {
 		return nil, &vm.RejectedError{Err: vm.ErrConflict, Message: "cannot open a shell: the virtual machine is not running"}
 	}
@@ -50,26 +50,37 @@ func (b *Broker) openShell(ctx context.Context, r *vm.Record, user string) (http
 		return nil, err
 	}
 	stopTimeout := context.AfterFunc(loginCtx, func() { _ = client.Close() })
-	shell, err := startShell(client)
+	start := startShell
+	if g.Mode == metalv1.ConsoleExec {
+		start = startProxy
+	}
+	shell, err := start(client)
 	interrupted := !stopTimeout()
 	if interrupted || err != nil {
 		_ = client.Close()
 		return nil, rest.Unavailable("the guest's SSH server failed to start a shell")
 	}
-	return b.handler(token.Grant{VM: r.Name, Mode: metalv1.ConsoleSSH, User: user}, shell), nil
+	return b.handler(g, b.whileRunning(shell, r, client)), nil
 }
 
-// login connects with a one-time key, which it revokes afterward.
+// login connects with a one-time key, which it revokes afterward. A guest that cloud-init has prepared
+// fetches the key by itself. In any other, the key is installed once it has been rejected.
 func (b *Broker) login(ctx context.Context, r *vm.Record) (*ssh.Client, error) {
 	signer, line, err := sessionKey()
 	if err != nil {
 		return nil, err
 	}
-	if err := b.sessions.add(ctx, r.Name, line); err != nil {
-		return nil, err
-	}
+	defer b.cfg.Keys.OfferSessionKey(r.Name, line)()
+	offers := 0
+	offerKey := ssh.PublicKeysCallback(func() ([]ssh.Signer, error) {
+		offers++
+		if offers == 1 {
+			return []ssh.Signer{signer}, nil
+		}
+		return []ssh.Signer{signer}, b.sessions.add(ctx, r.Name, line)
+	})
 	defer func() {
-		if b.track() {
+		if offers > 1 && b.track() {
 			go func() {
 				defer b.running.Done()
 				b.sessions.remove(r.Name, line, b.cfg.Logger)
@@ -77,10 +88,10 @@ func (b *Broker) login(ctx context.Context, r *vm.Record) (*ssh.Client, error) {
 		}
 	}()
 	config := &ssh.ClientConfig{
-		User: "root", Auth: []ssh.AuthMethod{ssh.PublicKeys(signer)},
+		// Retry within the connection, because OpenSSH blocks an address whose connections fail to log in.
+		User: "root", Auth: []ssh.AuthMethod{ssh.RetryableAuthMethod(offerKey, 2)},
 		// The connection uses the VM's private link, so no other host can be at the far end.
 		HostKeyCallback: ssh.InsecureIgnoreHostKey(),
-		Timeout:         b.cfg.LoginTimeout,
 	}
 	for {
 		client, err := b.connect(ctx, r.Spec.Slot, config)
@@ -88,12 +99,16 @@ func (b *Broker) login(ctx context.Context, r *vm.Record) (*ssh.Client, error) {
 			return client, nil
 		}
 		select {
-		case <-ctx.Done():
-			b.cfg.Logger.Info("SSH login to guest failed", slog.String("vm", r.Name), slog.String("request_id", rest.RequestID(ctx)), slog.String("error", reason(err)))
-			return nil, rest.Unavailable("SSH login failed: the guest must have booted, run an SSH server on port 22 " +
-				"and load root's keys from the metadata service or the guest agent")
 		case <-time.After(loginRetryInterval):
+			continue
+		case <-ctx.Done():
 		}
+		b.cfg.Logger.Info("SSH login to guest failed", slog.String("vm", r.Name), slog.String("request_id", rest.RequestID(ctx)), slog.String("error", reason(err)))
+		if offers <= 1 {
+			return nil, rest.Unavailable("SSH login failed: the guest is still booting, or no SSH server answers on its port 22")
+		}
+		return nil, rest.Unavailable("SSH login failed: the guest rejected the key; it must permit root logins with keys, " +
+			"and run cloud-init with vendor data or the QEMU guest agent")
 	}
 }
 
@@ -219,7 +234,9 @@ func (s *keyTracker) add(ctx context.Context, id, key string) error {
 	if err != nil {
 		return fmt.Errorf("store session key marker: %w", err)
 	}
-	g.keys = append(g.keys, key)
+	if !slices.Contains(g.keys, key) {
+		g.keys = append(g.keys, key)
+	}
 	s.push(ctx, id, g)
 	return nil
 }

@@ -126,6 +126,13 @@ func (s *sshd) session(channel ssh.Channel, requests <-chan *ssh.Request) {
 			_ = ssh.Unmarshal(r.Payload, &size)
 			fmt.Fprintf(channel, "now %dx%d\n", size.Cols, size.Rows)
 			mu.Unlock()
+		case "exec":
+			r.Reply(true, nil)
+			// OpenSSH can also send the status before the last output.
+			channel.SendRequest("exit-status", false, ssh.Marshal(struct{ Status uint32 }{7}))
+			io.Copy(channel, channel)
+			io.WriteString(channel.Stderr(), "done")
+			return
 		case "shell":
 			go func() {
 				buf := make([]byte, 4096)

@@ -11,6 +11,7 @@ import (
 
 	"github.com/coder/websocket"
 
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/metal/fsutil"
 	"freehold.dev/freehold/internal/metal/token"
@@ -208,7 +209,11 @@ func (b *Broker) handler(g token.Grant, sess session) http.Handler {
 			slog.String("request_id", rest.RequestID(r.Context())), slog.String("operation_id", rest.ClientOperationID(r.Context())))
 		log.Info("console opened")
 		b.metrics.opened(g.Mode)
-		err = b.serve(r.Context(), &socket{conn, b.cfg.WriteTimeout}, sess)
+		s := &socket{conn, b.cfg.WriteTimeout}
+		if g.Mode == metalv1.ConsoleExec { // bulk output can fill a slow link for some time
+			s.writeTimeout = 2 * b.cfg.PingInterval
+		}
+		err = b.serve(r.Context(), s, sess)
 		b.metrics.closed(g.Mode, errors.Is(err, errSlow))
 		log.Info("console closed", slog.String("reason", reason(err)))
 	})

@@ -50,6 +50,8 @@ type machine struct {
 	data *vm.GuestData
 	// sessionKeys are temporary SSH keys in addition to those in the spec.
 	sessionKeys []string
+	// offeredKeys are the temporary keys that the guest's SSH server may fetch during a login.
+	offeredKeys []string
 	// etag identifies data and sessionKeys. acked is the last ETag that the guest acknowledged.
 	etag, acked string
 	// scriptedKeys is the generation of SSH keys that the key script installed through the agent.

@@ -11,13 +11,18 @@ import (
 	"strings"
 	"time"
 
+	"freehold.dev/freehold/internal/metal/network"
 	"freehold.dev/freehold/internal/metal/vm"
 )
 
 //go:embed keys.sh
 var keysScript string
 
+//go:embed sshd.sh
+var sshdScript string
+
 const (
+	sessionKeysPath = "/v1/session_keys"
 	// SessionKeySuffix ends the line of every session key, so that a leftover one can be recognized.
 	SessionKeySuffix = " freehold-console"
 	// sessionUser is the account that session keys log in to.
@@ -147,6 +152,26 @@ func (g *Guests) finishKeyScript(ctx context.Context, m *machine, a *agent) erro
 	}
 	m.wake()
 	return err
+}
+
+// sshdHook returns the shell script that makes the guest accept offered session keys. See sshd.sh.
+func sshdHook() string {
+	gateway := network.PrivateIPv4.Addr().Next()
+	return fmt.Sprintf("#!/bin/sh\nhost=%s url=http://%s%s\n%s", gateway, network.MetadataIPv4, sessionKeysPath, sshdScript)
+}
+
+// OfferSessionKey serves a key for root to the guest's SSH server until withdraw is called. It does not
+// contact the guest, and leaves nothing there.
+func (g *Guests) OfferSessionKey(id, key string) (withdraw func()) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	m := g.machine(id)
+	m.offeredKeys = append(m.offeredKeys, key)
+	return func() {
+		g.mu.Lock()
+		defer g.mu.Unlock()
+		m.offeredKeys = slices.DeleteFunc(m.offeredKeys, func(k string) bool { return k == key })
+	}
 }
 
 // SetSessionKeys replaces root's temporary SSH keys, which must end in SessionKeySuffix, and reports

@@ -83,10 +83,11 @@ func seedFiles(d vm.GuestData) (map[string][]byte, error) {
 }
 
 // vendorData makes cloud-init apply the SSH keys and the network configuration at every boot. By
-// default it applies them only at the first.
+// default it applies them only at the first. It also prepares the SSH server for logins by the host.
 func vendorData(d vm.GuestData) ([]byte, error) {
 	parts, err := yaml.Marshal([]map[string]quoted{
 		{"type": "text/cloud-config", "content": "#cloud-config\nupdates: {network: {when: [boot-new-instance, boot]}}\n"},
+		{"type": "text/cloud-boothook", "filename": "freehold-sshd", "content": quoted(sshdHook())},
 		{"type": "text/cloud-boothook", "filename": "freehold-ssh-keys", "content": quoted(keyScript(d, true))},
 	})
 	return append([]byte("#cloud-config-archive\n"), parts...), err

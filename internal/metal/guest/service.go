@@ -53,6 +53,7 @@ type view struct {
 
 	id, userData string
 	mac          string
+	offeredKeys  string
 	addresses    []netip.Prefix
 }
 
@@ -71,7 +72,7 @@ func (g *Guests) lookup(id string) (v view, m *machine, etag string, changed <-c
 	}
 	v = view{
 		Generation: d.Version, Hostname: d.Hostname, SSHKeys: m.keys(), SSHKeysGeneration: d.SSHKeysGeneration, Metadata: values,
-		id: d.ID, userData: d.UserData, mac: d.Network.MAC, addresses: d.Network.Addresses,
+		id: d.ID, userData: d.UserData, mac: d.Network.MAC, addresses: d.Network.Addresses, offeredKeys: strings.Join(m.offeredKeys, "\n"),
 	}
 	return v, m, m.etag, m.changed, true
 }
@@ -96,6 +97,7 @@ func (g *Guests) handler(id string) http.Handler {
 	get("/v1/hostname", func(w http.ResponseWriter, _ *http.Request, v view) { writeJSON(w, v.Hostname) })
 	get("/v1/ssh_keys", func(w http.ResponseWriter, _ *http.Request, v view) { writeJSON(w, v.SSHKeys) })
 	mux.HandleFunc("PUT /v1/ssh_keys_installed/{generation}", func(w http.ResponseWriter, r *http.Request) { g.serveInstalled(w, r, id) })
+	get(sessionKeysPath, func(w http.ResponseWriter, _ *http.Request, v view) { writeText(w, v.offeredKeys+"\n") })
 	get("/v1/metadata", func(w http.ResponseWriter, _ *http.Request, v view) { writeJSON(w, v.Metadata) })
 	get("/v1/metadata/{key...}", func(w http.ResponseWriter, r *http.Request, v view) {
 		value, ok := v.Metadata[r.PathValue("key")]

@@ -145,8 +145,6 @@ test("another origin can neither write nor open a terminal", async ({ page, ui, 
 });
 
 test("the VM is resized, copied and moved @soak", async ({ page, ui, sandbox }) => {
-  // A usage sample can be requested just as the VM stops.
-  ui.expectedErrors.push(/status of 409.*usage/);
   await ui.logIn("/ui/virtual-machines/web");
   await expect(ui.card("Memory").locator(".u-legend")).toContainText("MiB");
   await ui.review("vm");
@@ -313,7 +311,6 @@ test("the view role can change nothing @soak", async ({ page, ui, sandbox }) => 
 });
 
 test("the overview explains failures in every layer @soak", async ({ ui, sandbox }) => {
-  ui.expectedErrors.push(/status of 503.*usage/);
   await sandbox.cli("create vm huge --image sandbox --memory 4000Gi");
   await sandbox.cli("create tenant big --control-planes 3 --workers 9");
   const config =
@@ -347,7 +344,6 @@ test("the overview explains failures in every layer @soak", async ({ ui, sandbox
 });
 
 test("the deletion of a VM lists its consequences, and needs its name", async ({ page, ui, sandbox }) => {
-  ui.expectedErrors.push(/status of 503.*usage/);
   await sandbox.cli("create vm doomed --image sandbox --memory 4000Gi");
   await ui.logIn("/ui/virtual-machines/doomed");
   await ui.act("Delete", { "Type doomed to confirm": "doom" });

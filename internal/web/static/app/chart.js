@@ -27,9 +27,9 @@ function timeRange({ data: [times] }) {
  * @param {(value: number) => string} format
  * @returns {uPlot.Series.Value}
  */
-const legend = (format) => (plot, hovered, seriesIndex) => {
+const legend = (format) => (plot, hovered, seriesIndex, index) => {
   const values = plot.data[seriesIndex];
-  const value = hovered ?? values[values.length - 1];
+  const value = typeof index === "number" ? hovered : values[values.length - 1];
   return typeof value === "number" ? format(value) : "";
 };
 
@@ -38,7 +38,7 @@ const legend = (format) => (plot, hovered, seriesIndex) => {
  * @param {object} props
  * @param {string} props.title
  * @param {number[]} props.times
- * @param {[name: string, color: keyof colors, values: number[]][]} props.series
+ * @param {[name: string, color: keyof colors, values: (number | null)[]][]} props.series A null is a gap.
  * @param {(value: number) => string} props.format
  * @param {boolean} [props.binary]
  */

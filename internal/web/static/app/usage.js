@@ -1,98 +1,115 @@
-import { html, useRef, useState } from "../lib/core.js";
-import { api, path } from "./api.js";
+import { html, useState } from "../lib/core.js";
+import { api, path, withQuery } from "./api.js";
 import { Chart } from "./chart.js";
-import { bytes, number, sum } from "./format.js";
+import { Field } from "./form.js";
+import { bytes, number } from "./format.js";
 import { delay, useStream } from "./live.js";
+import { setFilters, useParams } from "./router.js";
+import { pointsOf, seconds } from "./samples.js";
+import { Notice } from "./ui.js";
 
-/** @typedef {Map<string, API.Usage & { time: number }>} Samples */
-/** @typedef {Record<"time" | "cpu" | "memory" | "read" | "written" | "received" | "sent", number>} Point */
+const maxLiveSamples = 100;
 
-const maxPoints = 150;
+/** @type {Record<string, number>} */
+const periodSeconds = { "10m": 600, "1h": 3600, "24h": 86400 };
+const periodField = {
+  name: "period",
+  label: "Usage period",
+  options: { "10m": "Last 10 minutes", "1h": "Last hour", "24h": "Last day" },
+};
 
 /**
- * Graphs the combined usage of running VMs. The server keeps no history, so it starts empty.
- * @param {{ vms: string[] }} props
+ * Graphs the usage of a VM or, without `vm`, of all VMs on a host.
+ * @param {{ host: string, vm?: string }} props
  */
-export function Usage({ vms }) {
-  const [points, setPoints] = useState(/** @type {Point[]} */ ([]));
-  const names = useRef(vms);
-  names.current = vms;
-  useStream(async (signal) => {
-    /** @type {Samples} */
-    let previous = new Map();
-    while (!signal.aborted) {
-      /** @type {Samples} */
-      const samples = new Map();
-      for (const vm of names.current) {
-        const usage = signal.aborted
-          ? null
-          : await api.get(path("/virtual-machines/{name}/usage", vm)).catch(() => null);
-        if (usage) samples.set(vm, { ...usage, time: Date.now() / 1000 });
+export function Usage({ host, vm }) {
+  /** @type {UI.State<API.UsageHistory | undefined>} */
+  const [history, setHistory] = useState();
+  const [error, setError] = useState("");
+  const [live, setLive] = useState(/** @type {API.UsageSample[]} */ ([]));
+  useStream(
+    async (signal) => {
+      while (!signal.aborted) {
+        try {
+          const request = vm
+            ? api.get(path("/virtual-machines/{name}/usage-history", vm))
+            : api.get(path("/hosts/{name}/usage-history", host));
+          setHistory(await request);
+          setError("");
+        } catch (error) {
+          setError(error.message);
+        }
+        await delay(30_000, signal);
       }
-      const pairs = [...samples].flatMap(([vm, after]) => {
-        const before = previous.get(vm);
-        return before ? [{ before, after }] : [];
-      });
-      /** @param {(usage: API.Usage) => number | undefined} counter */
-      const rate = (counter) =>
-        sum(pairs, ({ before, after }) => {
-          const from = counter(before);
-          const to = counter(after);
-          if (from === undefined || to === undefined) return 0;
-          // A counter returns to zero when its VM starts or moves.
-          return Math.max(0, to - from) / (after.time - before.time);
-        });
-      const point = {
-        time: Date.now() / 1000,
-        cpu: rate((u) => u.cpu_seconds),
-        memory: sum([...samples.values()], (u) => u.memory_bytes),
-        read: rate((u) => u.disk?.read_bytes),
-        written: rate((u) => u.disk?.write_bytes),
-        received: rate((u) => u.network?.received_bytes),
-        sent: rate((u) => u.network?.sent_bytes),
-      };
-      if (pairs.length > 0) setPoints((old) => [...old, point].slice(-maxPoints));
-      previous = samples;
-      await delay(Math.max(2000, 200 * samples.size), signal);
-    }
-  }, []);
-  /** @param {keyof Point} name */
-  const valuesOf = (name) => points.map((point) => point[name]);
+    },
+    [host, vm],
+  );
+  useStream(
+    async (signal) => {
+      while (!signal.aborted) {
+        const region = await api.get(withQuery("/usage", { host })).catch(() => null);
+        const measured = region?.hosts?.[0];
+        const sample = vm ? measured?.virtualMachines?.[vm] : measured?.total;
+        if (sample?.end) setLive((old) => [...old, sample].slice(-maxLiveSamples));
+        await delay(2000, signal);
+      }
+    },
+    [host, vm],
+  );
+  const params = useParams();
+  const period = Object.hasOwn(periodSeconds, params.period) ? params.period : "1h";
+  // The browser's clock may differ from the server's.
+  const now = Math.max(history ? seconds(history.time) : 0, ...live.map((sample) => seconds(sample.end)));
+  const since = now - periodSeconds[period];
+  const points = pointsOf(history?.samples ?? [], live, since);
+  if (points.length > 0) {
+    // Extend the time axis to the whole period.
+    if (points[0].time > since) points.unshift({ time: since });
+    if (points[points.length - 1].time < now - 15) points.push({ time: now });
+  }
+  const times = points.map((point) => point.time);
+  /** @param {(sample: API.UsageSample) => number | undefined} value */
+  const valuesOf = (value) => points.map(({ sample }) => (sample && value(sample)) ?? null);
   /** @param {number} n */
   const perSecond = (n) => `${bytes(n)}/s`;
   return html`
+    <div class="filters">
+      <${Field} field=${periodField} value=${period} onChange=${(period) => setFilters({ period: String(period) })} />
+      ${!vm && html`<span class="muted">The sum of the host's virtual machines.</span>`}
+    </div>
+    ${error && html`<${Notice}>The usage history could not be loaded: ${error}<//>`}
     <div class="grid">
       <${Chart}
         title="CPU"
-        times=${valuesOf("time")}
+        times=${times}
         format=${number}
-        series=${[["CPUs in use", "blue", valuesOf("cpu")]]}
+        series=${[["CPUs in use", "blue", valuesOf((s) => s.cpuMillicores / 1000)]]}
       />
       <${Chart}
         title="Memory"
-        times=${valuesOf("time")}
+        times=${times}
         binary
         format=${bytes}
-        series=${[["On the host, with QEMU", "blue", valuesOf("memory")]]}
+        series=${[["On the host, with QEMU", "blue", valuesOf((s) => s.memoryBytes)]]}
       />
       <${Chart}
         title="Disk"
-        times=${valuesOf("time")}
+        times=${times}
         binary
         format=${perSecond}
         series=${[
-          ["Read", "blue", valuesOf("read")],
-          ["Written", "green", valuesOf("written")],
+          ["Read", "blue", valuesOf((s) => s.disk?.in)],
+          ["Written", "green", valuesOf((s) => s.disk?.out)],
         ]}
       />
       <${Chart}
         title="Network"
-        times=${valuesOf("time")}
+        times=${times}
         binary
         format=${perSecond}
         series=${[
-          ["Received", "blue", valuesOf("received")],
-          ["Sent", "green", valuesOf("sent")],
+          ["Received", "blue", valuesOf((s) => s.network?.in)],
+          ["Sent", "green", valuesOf((s) => s.network?.out)],
         ]}
       />
     </div>

@@ -101,11 +101,8 @@ function Cards({ names }) {
 }
 
 /** @param {UI.TabProps<"Host">} props */
-function Overview({ target, object: host, summary }) {
+function Overview({ target, object: host }) {
   const { registration, versions = {}, certificate, unknownVMs } = host.status;
-  const { data: vms = [] } = useLoader(`vms:${target.name}`, () =>
-    listAll("/summaries", { kind: "VirtualMachine", host: target.name, health: "healthy,warning" }),
-  );
   const facts = {
     Address: registration?.address,
     Architecture: registration?.architecture,
@@ -130,7 +127,7 @@ function Overview({ target, object: host, summary }) {
       filter=${{ host: target.name }}
       more=${pageOf(target, "vms")}
     />
-    ${summary.health !== "failing" && vms.length > 0 && html`<${Usage} vms=${vms.map((s) => s.name)} />`}
+    <${Usage} host=${target.name} />
   `;
 }
 

@@ -134,7 +134,7 @@ function Overview({ target, object: { metadata, spec, status } }) {
       <${Card} title="Virtual machine"><${Facts} of=${machine} /><//>
       <${Card} title="Placement and network"><${Facts} of=${location} /><//>
     </div>
-    ${status.state === "Running" && html`<${Usage} vms=${[target.name]} />`}
+    ${status.host && html`<${Usage} host=${status.host} vm=${target.name} />`}
   `;
 }
 
