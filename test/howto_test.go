@@ -36,6 +36,7 @@ func TestHowToPagesWork(t *testing.T) {
 		"create-a-tenant-from-files", "use-the-kubeconfig", "patch-machine-configurations", "upgrade-a-tenant", "restore-a-tenant", "approve-a-blocked-change", "scale-a-tenant", "register-machines",
 		"add-talos-extensions", "import-a-cluster",
 		"../tutorial/first-stream", "run-a-process", "store-and-forward", "roll-out-a-stream", "fail-over-a-stream", "give-a-stream-secrets", "enroll-a-node", "configure-a-fleet", "manage-resources",
+		"manage-from-git",
 		"run-one-pipeline-at-several-sites", "collect-a-log-file", "read-the-audit-log", "back-up-a-server",
 	} {
 		text, err := os.ReadFile("../docs/how-to/" + page + ".md")

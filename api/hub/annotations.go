@@ -14,7 +14,7 @@ import (
 // ReservedAnnotation reports whether an annotation of a node or stream belongs to the server. Clients
 // neither see nor set those.
 func ReservedAnnotation(key string) bool {
-	return strings.HasPrefix(key, "freehold.dev/") && key != meta.AnnotationProtected
+	return strings.HasPrefix(key, "freehold.dev/") && key != meta.AnnotationProtected && key != meta.AnnotationSet
 }
 
 // PatchAnnotations returns a copy of current with the changes of a client, in which nil removes a key.
@@ -34,4 +34,20 @@ func PatchAnnotations(current map[string]string, changes map[string]*string, pat
 		}
 	}
 	return patched, append(errs, meta.ValidateAnnotations(patched, path)...)
+}
+
+// Changes returns the patch from the old labels or annotations to the desired ones, in which nil removes a key.
+func Changes(old, desired map[string]string) map[string]*string {
+	changes := map[string]*string{}
+	for key := range old {
+		if _, kept := desired[key]; !kept {
+			changes[key] = nil
+		}
+	}
+	for key, value := range desired {
+		if was, ok := old[key]; !ok || was != value {
+			changes[key] = &value
+		}
+	}
+	return changes
 }

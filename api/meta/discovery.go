@@ -41,6 +41,8 @@ type APIResource struct {
 	Columns        []Column `json:"columns" doc:"All table columns in order, including the name and age."`
 	Conditions     []string `json:"conditions,omitempty" doc:"The types of conditions that objects can have, besides Ready and Stalled."`
 	AlternateNames []string `json:"alternateNames,omitempty" doc:"JSONPath templates of values that clients accept in place of metadata.name, such as a machine's hostname."`
+
+	Manifests ManifestRules `json:"manifests" doc:"How the objects are exported and applied."`
 }
 
 // Supports reports whether the kind supports verb.

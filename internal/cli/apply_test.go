@@ -1,7 +1,6 @@
 package cli
 
 import (
-	"net/http"
 	"strings"
 	"testing"
 
@@ -46,12 +45,12 @@ func TestApply(t *testing.T) {
 	if !strings.Contains(out, "tenant/prod created\nnode-group/workers created\n") || !strings.HasPrefix(out, "machine/") {
 		t.Fatal(out)
 	}
-	s.takeRequests()
+	before := s.revision()
 	out = s.ok("apply", "-f", path)
 	if strings.Count(out, " unchanged\n") != 3 {
 		t.Fatalf("a second time:\n%s", out)
 	}
-	s.assertNoWrites()
+	s.assertRevision(before)
 	changed := s.file("prod.yaml", strings.NewReplacer("count: 2", "count: 3", "env: prod", "env: live").Replace(prodYAML))
 	want(t, s.ok("apply", "-f", changed, "--dry-run=client"),
 		firstLine(out)+" (dry run)", "tenant/prod configured (dry run)", "node-group/workers configured (dry run)")
@@ -72,16 +71,6 @@ func TestApplyMergesLabels(t *testing.T) {
 	s.stdin = `{"kind":"Tenant","metadata":{"name":"prod","labels":{"mine":"z","old":null}},"spec":{"kubernetesVersion":"1.35.0","talosVersion":"1.12.6"}}`
 	want(t, s.ok("apply", "-f", "-"), "tenant/prod configured")
 	has(t, s.ok("get", "tenant", "prod", "--show-labels", "--no-headers"), " mine=z,theirs=x\n")
-}
-
-func TestApplyContinuesAfterError(t *testing.T) {
-	s := newShell(t)
-	path := s.file("a.yaml", "kind: Tenant\nmetadata: {name: a}\nspec: {kubernetesVersion: invalid, talosVersion: 1.12.6}\n---\n"+
-		"kind: Tenant\nmetadata: {name: b}\nspec: {kubernetesVersion: 1.35.0, talosVersion: 1.12.6}\n")
-	r := s.run("apply", "-f", path)
-	if r.code != 1 || r.out != "tenant/b created\n" || !strings.Contains(r.err, "document 1 (tenant/a):") {
-		t.Fatalf("%+v", r)
-	}
 }
 
 func TestApplyRejectsDeletingObject(t *testing.T) {
@@ -108,23 +97,23 @@ func TestApplyRejectsInvalidManifests(t *testing.T) {
 		"other version":      {"apiVersion: v1\nkind: Tenant\nmetadata: {name: a}", "apiVersion must be freehold.dev/v1"},
 		"not YAML":           {"{{{", "document 1"},
 		"numeric label":      {"kind: Tenant\nmetadata: {name: a, labels: {rack: 4}}", "put it in quotes"},
-		"stream field":       {"kind: Stream\nnode: a\nmetadata: {name: a}\nspec: {stat: stopped}", `unknown field "stat"`},
+		"stream field":       {"kind: Stream\nnode: a\nmetadata: {name: a}\nspec: {stat: stopped}", "spec.stat: unknown field"},
 		"duplicate JSON key": {`{"kind":"Tenant","metadata":{"name":"a","name":"b"}}`, `duplicate field "metadata.name"`},
 		"aliases":            {"[&a " + strings.Repeat("x", 100_000) + strings.Repeat(", *a", 40_000) + "]", "too large after expanding"},
 		"no separator":       {"{kind: Node, metadata: {name: a}}\n{kind: Node, metadata: {name: b}}", "unexpected content"},
 		"lost indentation":   {" kind: Node\n metadata: {name: a}\nspec: {}", "unexpected content"},
-		"node name":          {"kind: Node\nmetadata: {name: a b}", "metadata.name: must contain only"},
-		"stream name":        {"kind: Stream\nnode: a\nmetadata: {name: a/b}", "metadata.name: must contain only"},
+		"node name":          {"kind: Node\nmetadata: {name: a b}", "metadata.name: Invalid value"},
+		"stream name":        {"kind: Stream\nnode: a\nmetadata: {name: a/b}", "metadata.name: Invalid value"},
 		"array":              {"- kind: Tenant", "expected an object"},
 		"numeric parent":     {"kind: Stream\nnode: 12\nmetadata: {name: a}", "node must be a string"},
-		"no config":          {"kind: Stream\nnode: a\nmetadata: {name: a}", "requires spec.config"},
+		"no config":          {"kind: Stream\nnode: a\nmetadata: {name: a}", "spec.config: is required"},
 		"empty":              {"# nothing\n", "no resources found"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			s := newShellOn(t, server)
+			defer s.assertRevision(s.revision())
 			e := s.fails("apply", "-f", s.file("x.yaml", c.content))
 			has(t, e, c.want)
-			s.assertNoWrites()
 		})
 	}
 }
@@ -189,7 +178,7 @@ func TestApplyTenantsAndStreams(t *testing.T) {
 	s.stdin = "kind: Stream\nnode: edge\nmetadata: {name: orders}\nspec: {configVersion: cfg-2}\n"
 	want(t, s.ok("apply", "-f", "-"), "stream/edge/orders unchanged")
 	s.file("site/edge.yaml", strings.Replace(edgeYAML, "output", "outptu", 1))
-	has(t, s.fails("apply", "-f", "site", "--dry-run"), "spec.config:4:", "outptu")
+	has(t, s.fails("apply", "-f", "site", "--dry-run"), "spec.config: invalid configuration: line 4", "outptu")
 	s.file("site/edge.yaml", strings.NewReplacer("hello", "bye", "debug", "info").Replace(edgeYAML))
 	has(t, s.ok("diff", "-f", "site"), `-        mapping: root = "hello"`, `+        mapping: root = "bye"`)
 	want(t, s.ok("get", "tenants,cv,op", "-o", "jsonpath={.items[*].metadata['name','resourceVersion']}"), strings.TrimSpace(before))
@@ -197,26 +186,4 @@ func TestApplyTenantsAndStreams(t *testing.T) {
 	want(t, s.ok("apply", "-f", "site"), "tenant/prod unchanged", "node/edge configured", "stream/edge/orders configured")
 	has(t, s.ok("get", "streams,nodes", "-o", "yaml"), "bye", "log_level: info")
 	has(t, s.ok("wait", "-f", "site/edge.yaml", "--for=condition=Ready=False"), "node/edge", "stream/edge/orders")
-}
-
-func TestApplyRetriesConflicts(t *testing.T) {
-	s := newShell(t)
-	s.ok("apply", "-f", s.file("a.yaml", prodYAML+"---\n"+edgeYAML))
-	interfere := func(route string, args ...string) {
-		s.intercept(route, func(w http.ResponseWriter, r *http.Request, next http.Handler) {
-			s.intercept(route, nil)
-			s.run(args...)
-			next.ServeHTTP(w, r)
-		})
-	}
-	interfere("PUT /api/v1/tenants/prod", "label", "tenant/prod", "theirs=x")
-	interfere("PUT /api/v1/nodes/edge/streams/orders/desired-state", "run", "stream/edge/orders", "-f", s.file("ticker.yaml", processConfig))
-	interfere("POST /api/v1/tenants", "create", "tenant", "new")
-	want(t, s.ok("apply", "-f", s.file("b.json", `
-{"kind": "Tenant", "metadata": {"name": "prod"}, "spec": {"kubernetesVersion": "1.35.1"}}
-{"kind": "Tenant", "metadata": {"name": "new"}, "spec": {"kubernetesVersion": "1.35.1"}}
-{"kind": "Stream", "node": "edge", "metadata": {"name": "orders"}, "spec": {"state": "stopped"}}
-`)), "tenant/prod configured", "tenant/new configured", "stream/edge/orders configured")
-	want(t, s.ok("get", "tenant/prod", "-o", "jsonpath={.metadata.labels.theirs} {.spec.kubernetesVersion}"), "x 1.35.1")
-	want(t, s.ok("get", "stream/edge/orders", "-o", "jsonpath={.spec.engine} {.spec.state}"), "process stopped")
 }

@@ -42,11 +42,12 @@ func TestRunVMsPageWorks(t *testing.T) {
 func TestAtlasReferenceManifestsWork(t *testing.T) {
 	withHosts(t, func(t *testing.T, s *shell, _ *atlastest.Region) {
 		for _, s.stdin = range codeBlocks(t, "reference/atlas-api.md", "yaml") {
+			if strings.HasPrefix(s.stdin, "kind: HostToken") {
+				has(t, s.fails("apply", "-f", "-"), "freehold create host-token")
+				continue
+			}
 			s.ok("apply", "-f", "-")
-			switch {
-			case strings.HasPrefix(s.stdin, "kind: HostToken"):
-				continue // it cannot be updated
-			case strings.HasPrefix(s.stdin, "kind: VirtualMachine"):
+			if strings.HasPrefix(s.stdin, "kind: VirtualMachine") {
 				s.ok("wait", "-f", "-")
 			}
 			if out := s.ok("apply", "-f", "-"); strings.Count(out, " unchanged\n") != strings.Count(out, "\n") {

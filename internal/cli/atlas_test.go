@@ -37,6 +37,7 @@ func withHosts(t *testing.T, test func(*testing.T, *shell, *atlastest.Region)) {
 		var network memnet.Network // carries WebSockets, unlike the region's own connections
 		transport := &http.Transport{DialContext: network.Dial, DisableKeepAlives: true}
 		s := newShellOn(t, servertest.NewInMemory(t, func(c *server.Config) {
+			offline(c)
 			c.Hooks.Connect = func(h *atlas.Host) *metal.Client {
 				if h.Labels["sockets"] == "" {
 					return region.Connect(h)

@@ -69,7 +69,7 @@ func Attach(root *cobra.Command, o Options) {
 		verb("cancel", "Cancel an apply or an operation"),
 		verb("configure", "Set a node's configuration"),
 		verb("enroll", "Issue an enrollment token for a node"),
-		verb("export", "Print the raw content of a config version, state version or etcd snapshot"),
+		withKindCommands(a.ExportCommand(), actions("export")),
 		verb("import", "Import a running Talos cluster as a tenant"),
 		verb("logs", "Print the logs of a machine, VM, stream or apply"),
 		verb("purge", "Delete a stream's dead letters or buffered messages"),
@@ -158,6 +158,29 @@ func verbCommand(name, short string, kinds []*cobra.Command) *cobra.Command {
 			return cmd.Help()
 		}
 		return cmdutil.Usagef("missing or unsupported resource type; use:%s", usage)
+	}
+	return cmd
+}
+
+// withKindCommands adds subcommands for some kinds to a verb that handles the others itself.
+func withKindCommands(cmd *cobra.Command, kinds []*cobra.Command) *cobra.Command {
+	generic := cmd.RunE
+	cmd.AddCommand(kinds...)
+	cmd.DisableFlagParsing = true // the flags may be those of a kind
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		for _, kind := range kinds {
+			if rest, ok := cutKind(kind, args); ok {
+				cmd.Root().SetArgs(append([]string{cmd.Name(), kind.Name()}, rest...))
+				return cmd.Root().ExecuteContext(cmd.Context())
+			}
+		}
+		if len(args) == 0 || slices.Contains(args, "-h") || slices.Contains(args, "--help") {
+			return cmd.Help()
+		}
+		if err := cmd.Flags().Parse(args); err != nil {
+			return cmdutil.FlagError(cmd, err)
+		}
+		return generic(cmd, cmd.Flags().Args())
 	}
 	return cmd
 }

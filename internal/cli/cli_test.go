@@ -87,7 +87,7 @@ func TestGenericVerbsCoverAllKinds(t *testing.T) {
 		local.send(agentv1.Report{Streams: []agentv1.StreamReport{{StreamID: "undeclared", State: hubv1.StateRunning, Generation: 1}}})
 		s.putApply(cloudv1.Apply{ID: "7", Result: "succeeded"})
 		s.stub("GET /api/v1/tenants/prod/state/versions", 200, `{"items":[{"version":3}]}`)
-		s.takeRequests()
+		before := s.revision()
 		for kind := range strings.FieldsSeq(s.ok("api-resources", "-o", "name")) {
 			has(t, s.ok("explain", kind+".status"), "observedGeneration <", "conditions <[]object>")
 			names := strings.Fields(s.ok("get", kind, "-o", "name"))
@@ -104,6 +104,8 @@ func TestGenericVerbsCoverAllKinds(t *testing.T) {
 				}
 			}
 		}
+		s.assertRevision(before)
+		s.takeRequests()
 		servertest.Put(s.t, s.server, cloud.ConfigPatches, "prod/swap", func(p *cloud.ConfigPatch) {
 			p.Status.ObservedGeneration = p.Generation
 			p.Status.Conditions = []meta.Condition{{Type: meta.ConditionReady, Status: meta.ConditionTrue}}

@@ -112,16 +112,6 @@ func TestDeleteNodeListsItsStreams(t *testing.T) {
 func TestDestructiveUpdatesAskOnATerminal(t *testing.T) {
 	s := newShell(t)
 	s.populate()
-	for _, method := range []string{"PUT", "PATCH"} {
-		s.intercept(method+" /api/v1/tenants/prod/node-groups/prod-worker", func(w http.ResponseWriter, r *http.Request, next http.Handler) {
-			if !r.URL.Query().Has("dryRun") {
-				next.ServeHTTP(w, r)
-				return
-			}
-			wipe := meta.Consequence{Effect: meta.EffectWipe, Kind: "Machine", Name: "m1"}
-			_ = json.NewEncoder(w).Encode(meta.Object{DryRun: &meta.DryRun{Consequences: []meta.Consequence{wipe}}})
-		})
-	}
 	const (
 		scale = "scale node-group prod-worker -t prod --count 0"
 		get   = "get node-group prod-worker -t prod -o "
@@ -129,7 +119,7 @@ func TestDestructiveUpdatesAskOnATerminal(t *testing.T) {
 	s.file("group.yaml", strings.Replace(s.ok(strings.Fields(get+"yaml")...), "count: 1", "count: 0", 1))
 	count := func() string { return strings.TrimSpace(s.ok(strings.Fields(get + "jsonpath={.spec.count}")...)) }
 	for _, command := range []string{scale, "apply -f group.yaml", `patch node-group prod-worker -t prod -p {"spec":{"count":0}}`} {
-		if r := s.onTerminal("n\n", command); r.code != 1 || !strings.Contains(r.err, "wipe Machine m1") || count() != "1" {
+		if r := s.onTerminal("n\n", command); r.code != 1 || !strings.Contains(r.err, "wipe Machine prod/"+worker) || count() != "1" {
 			t.Errorf("%s: %+v", command, r)
 		}
 	}

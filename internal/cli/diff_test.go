@@ -27,12 +27,12 @@ func TestDiff(t *testing.T) {
 		t.Errorf("unexpected diff:\n%s", out)
 	}
 	// Machine diffs need the secrets of an applied tenant, so add some to the real response.
-	s.intercept("PUT /api/v1/tenants/prod", func(w http.ResponseWriter, r *http.Request, next http.Handler) {
+	s.intercept("POST /api/v1/manifests", func(w http.ResponseWriter, r *http.Request, next http.Handler) {
 		recorder := httptest.NewRecorder()
 		next.ServeHTTP(recorder, r)
-		var o meta.Object
+		var o meta.ManifestResults
 		_ = json.Unmarshal(recorder.Body.Bytes(), &o)
-		o.DryRun = &meta.DryRun{Machines: []meta.MachineDifference{
+		o.Items[1].DryRun = &meta.DryRun{Machines: []meta.MachineDifference{
 			{Name: "m1", NodeGroup: "workers", Diff: "-a\n+b\n"}, {Name: "m2", NodeGroup: "workers", Diff: "-a\n+b\n"},
 		}, Consequences: []meta.Consequence{{Effect: meta.EffectReboot, Kind: "Machine", Parent: "prod", Name: "m1", Message: "upgrade"}}}
 		_ = json.NewEncoder(w).Encode(o)

@@ -118,6 +118,10 @@ func TestCreateDryRunPrintsManifests(t *testing.T) {
 			s.file("client.yaml", s.okLine("create "+line+" --dry-run=client -o yaml"))
 			s.assertNoWrites()
 			s.file("server.yaml", s.okLine("create "+line+" --dry-run=server -o yaml"))
+			if strings.Contains(line, "-token") { // apply could not show the secret
+				has(t, s.fails("apply", "-f", "server.yaml"), "a manifest cannot create")
+				continue
+			}
 			has(t, s.okLine("apply -f client.yaml --dry-run"), " created")
 			has(t, s.okLine("apply -f server.yaml"), " created")
 		}

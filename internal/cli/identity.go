@@ -21,15 +21,7 @@ import (
 
 // registerIdentity sets the hooks of tokens and returns the user and token commands by verb.
 func (a *app) registerIdentity() map[string][]*cobra.Command {
-	a.Extend("APIToken", resource.Hooks{
-		Prepare: prepareTokens,
-		Normalize: func(_ context.Context, _ *client.Client, _, live *meta.Object) error {
-			if live == nil {
-				return errors.New("a token's secret is shown only at creation; use 'freehold create token'")
-			}
-			return nil
-		},
-	})
+	a.Extend("APIToken", resource.Hooks{Prepare: prepareTokens})
 	return map[string][]*cobra.Command{"create": {a.createUserCommand(), a.createTokenCommand()}}
 }
 

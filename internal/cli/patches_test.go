@@ -27,7 +27,7 @@ spec: {kubernetesVersion: 1.35.0, talosVersion: 1.12.6}
 	want(t, s.ok("apply", "-f", file, "--dry-run=client"), "tenant/prod created (dry run)", "patch/swap created (dry run)")
 	want(t, s.ok("apply", "-f", file), "tenant/prod created", "patch/swap created")
 	want(t, s.ok("apply", "-f", file), "tenant/prod unchanged", "patch/swap unchanged")
-	if f := strings.Fields(s.ok("get", "patches", "-t", "prod")); len(f) != 8 || f[0] != "NAME" || f[4] != "swap" || f[5] != "worker" {
+	if f := strings.Fields(s.ok("get", "patches", "-t", "prod")); len(f) != 12 || f[0] != "NAME" || f[6] != "swap" || f[7] != "worker" {
 		t.Errorf("the table is %q", f)
 	}
 	if out := s.ok("get", "configpatch", "swap", "-t", "prod", "-o", "yaml"); !strings.Contains(out, "kind: ConfigPatch\n") || !strings.Contains(out, "vm.swappiness") {

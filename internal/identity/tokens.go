@@ -34,6 +34,7 @@ func TokenDefinition(s *Service) *resource.Definition[identityv1.APITokenSpec, i
 			Description:     "An API token is a long-lived credential with the permissions of its user.",
 			Loss:            "its clients lose access",
 			Storage:         Tokens.Kind,
+			Manifests:       meta.ManifestRules{Reason: "they are credentials for this server"},
 			Parent:          userInfo,
 			ParentLabel:     LabelUser,
 			ReadRole:        rest.Admin,

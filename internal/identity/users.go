@@ -30,6 +30,7 @@ var userInfo = &resource.Info{
 	Description:     "A user is a person or service account with one role.",
 	Loss:            "the user's sessions and API tokens are revoked",
 	Storage:         Users.Kind,
+	Manifests:       meta.ManifestRules{Exported: true},
 	ReadRole:        rest.Admin,
 	WriteRole:       rest.Admin,
 	Verbs:           []meta.Verb{meta.VerbList, meta.VerbGet, meta.VerbWatch, meta.VerbCreate, meta.VerbUpdate, meta.VerbPatch, meta.VerbDelete},
@@ -52,10 +53,17 @@ func UserDefinition(s *Service) *resource.Definition[identityv1.UserSpec, identi
 		BeforeDelete: func(ctx context.Context, c *userChange) error { return requireAdmin(ctx, c.Tx) },
 		AfterWrite:   afterUserWrite,
 		AfterCommit:  s.invalidate,
+		Export:       exportUser,
 		Redact:       func(spec *identityv1.UserSpec) { spec.PasswordHash = "" },
 		Derive:       func(u *identityv1.User) { u.Status.Readiness = resource.Ready(u.Metadata) },
 		Join:         s.countTokens,
 	}
+}
+
+func exportUser(_ store.Reader, u *User, e *resource.Export) error {
+	e.Omit = u.Status.SSO != nil // the next login creates the user again
+	e.Lacks("spec.password")
+	return nil
 }
 
 // defaultUser replaces the password with its hash, or keeps the stored hash if neither is given.

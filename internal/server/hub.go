@@ -60,17 +60,21 @@ func (s *Server) buildHub(ctx context.Context) error {
 	return controllers.Add(s.controllers)
 }
 
-// serveHub registers the Hub's operator API, which extends config, and its agent API.
-func (s *Server) serveHub(mux *http.ServeMux, config rest.Config) ([]*rest.API, error) {
-	operators := rest.New(mux, hubapi.Configure(config, s.audit.Record))
-	hubapi.Register(operators, hubapi.Config{
+func (s *Server) hubConfig() hubapi.Config {
+	return hubapi.Config{
 		Store: s.Store, Ledger: s.hub.ledger, Linter: s.linter, Live: s.hub.presence, Sealer: s.rootKey,
-		Components: bento.Components, CheckNodeOwner: s.checkNodeOwner, Values: s.hub.values.Describe,
+		Components: bento.Components, CheckNodeOwner: s.checkNodeOwner, NodeOwner: s.nodeOwner, Values: s.hub.values.Describe,
 		Caller: func(ctx context.Context) hubapi.Caller {
 			c := identity.FromContext(ctx)
 			return hubapi.Caller{User: c.User, Admin: c.Role.Allows(identity.RoleAdmin)}
 		},
-	})
+	}
+}
+
+// serveHub registers the Hub's operator API, which extends config, and its agent API.
+func (s *Server) serveHub(mux *http.ServeMux, config rest.Config) ([]*rest.API, error) {
+	operators := rest.New(mux, hubapi.Configure(config, s.audit.Record))
+	hubapi.Register(operators, s.hubConfig())
 	agents, err := agentapi.New(mux, agentapi.Config{
 		Store: s.Store, Ledger: s.hub.ledger, Presence: s.hub.presence, Key: s.rootKey.Key(agentapi.SessionKeyPurpose),
 		Version: s.config.Version, Logger: s.Logger, Metrics: config.Metrics, Leader: config.Leader,

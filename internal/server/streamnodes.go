@@ -131,6 +131,15 @@ func (s *Server) checkNodeOwner(r store.Reader, node string) error {
 	return rest.Conflict("node %q belongs to virtual machine %q; delete the VM instead, or use force to revoke the guest's access", node, vm.Name)
 }
 
+// nodeOwner returns the metadata of the VM that the named node belongs to, or nil.
+func (s *Server) nodeOwner(r store.Reader, node string) (*store.Metadata, error) {
+	vm, err := s.atlas.streamNodes.OwningVM(r, node)
+	if vm == nil {
+		return nil, err
+	}
+	return &vm.Metadata, nil
+}
+
 // hubNodes implements [streamnodes.Nodes].
 type hubNodes struct{ ledger *ledger.Ledger }
 

@@ -26,6 +26,7 @@ func Reserved() *resource.Definition[atlasv1.ReservedAddressSpec, atlasv1.Reserv
 			Kind: "ReservedAddress", Singular: "reserved-address", Plural: "reserved-addresses",
 			Description: "A reserved address is a public address that exists before its VM and outlives it.",
 			Storage:     atlas.ReservedAddresses.Kind, Verbs: verbs, NoFinalizers: true,
+			Manifests: meta.ManifestRules{Exported: true, Order: -3, PrunedAfterUsers: true, OwnerLabel: atlasv1.LabelOwner},
 			Columns: []meta.Column{
 				{Name: "ADDRESS", JSONPath: "{.spec.address}"},
 				{Name: "POOL", JSONPath: "{.spec.addressPool}"},

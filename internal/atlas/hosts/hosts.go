@@ -19,9 +19,13 @@ const readyCondition = `.status.conditions[?(@.type=="Ready")]`
 
 var hostInfo = &resource.Info{
 	Kind: "Host", Singular: "host", Plural: "hosts",
-	Description:   "A host runs metald and the VMs that the server places on it. It is created by `metald join`.",
-	Loss:          "it has to join again before it can run VMs",
-	Storage:       atlas.Hosts.Kind,
+	Description: "A host runs metald and the VMs that the server places on it. It is created by `metald join`.",
+	Loss:        "it has to join again before it can run VMs",
+	Storage:     atlas.Hosts.Kind,
+	Manifests: meta.ManifestRules{
+		Exported: true, Order: -4, LocalFields: []string{"drain", "allowReboot"},
+		Resets: map[string]any{"drain": false, "allowReboot": false},
+	},
 	Verbs:         []meta.Verb{meta.VerbList, meta.VerbGet, meta.VerbWatch, meta.VerbUpdate, meta.VerbPatch, meta.VerbDelete},
 	WriteRole:     rest.Admin,
 	NoFinalizers:  true,
@@ -59,6 +63,10 @@ func Definition() resource.Kind {
 		Summarize:    summarize,
 		BeforeDelete: beforeDelete,
 		Consequences: drainConsequences,
+		Export: func(_ store.Reader, _ *atlas.Host, e *resource.Export) error {
+			e.Incomplete = "the host must join first; see 'freehold create host-token', and then apply the manifest again"
+			return nil
+		},
 		// Placement reads the spec, so a change is in effect once it is stored.
 		Derive: func(h *atlasv1.Host) { h.Status.ObservedGeneration = h.Metadata.Generation },
 	}

@@ -55,6 +55,7 @@ func TokenDefinition() *resource.Definition[atlasv1.HostTokenSpec, atlasv1.HostT
 			Kind: "HostToken", Singular: "host-token", Plural: "host-tokens",
 			Description:   "A host token lets one host join. It is deleted a day after it is used or expires.",
 			Storage:       tokens.Kind,
+			Manifests:     meta.ManifestRules{Reason: "they are credentials for this server"},
 			Verbs:         []meta.Verb{meta.VerbList, meta.VerbGet, meta.VerbWatch, meta.VerbDelete},
 			CustomVerbs:   []meta.Verb{meta.VerbCreate}, // the response also carries the secret
 			ReadRole:      rest.Admin,

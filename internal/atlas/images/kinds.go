@@ -44,7 +44,10 @@ func ImageDefinition() *resource.Definition[atlasv1.ImageSpec, atlasv1.ImageStat
 			Kind: "Image", Singular: "image", Plural: "images", ShortNames: []string{"img"},
 			Description: "An image is a disk, and optionally a kernel, that VMs boot from.",
 			Storage:     atlas.Images.Kind,
-			Verbs:       verbs, RevealRole: rest.Edit, NoFinalizers: true, ValidateName: validateImageName,
+			Manifests: meta.ManifestRules{
+				Exported: true, Order: -3, PrunedAfterUsers: true, SensitiveFields: []string{"rootfs.url", "kernel.url", "initrd.url"},
+			},
+			Verbs: verbs, RevealRole: rest.Edit, NoFinalizers: true, ValidateName: validateImageName,
 			Health: summary.Rules{
 				reasonRetrying: meta.HealthWarning,
 			},
@@ -70,6 +73,7 @@ func ImageDefinition() *resource.Definition[atlasv1.ImageSpec, atlasv1.ImageStat
 			return validateImage(c.Tx, &c.New.Spec)
 		},
 		BeforeDelete: func(_ context.Context, c *imageChange) error { return checkUnused(c.Tx, "image", c.Name) },
+		Export:       exportImage,
 		Redact: func(spec *atlasv1.ImageSpec) {
 			mapSources(spec, func(s *atlasv1.ImageSource) { s.URL = redactURL(s.URL) })
 		},
@@ -96,6 +100,18 @@ func validateImageName(name string, path *field.Path) (errs field.ErrorList) {
 		errs = append(errs, field.Invalid(path, resource.Truncate(name), message))
 	}
 	return errs
+}
+
+func exportImage(_ store.Reader, image *atlas.Image, e *resource.Export) error {
+	if image.Spec.Snapshot != "" {
+		e.Lacks("the snapshot in spec.snapshot")
+	}
+	for _, name := range fileNames {
+		if source := sourceOf(&image.Spec, name); source != nil && source.URL == "" {
+			e.Notes = append(e.Notes, "the uploaded "+name+" is left out; upload it to another server with 'freehold create image'")
+		}
+	}
+	return nil
 }
 
 // mapSources replaces each source of spec with a copy to which it applies f.
@@ -219,6 +235,7 @@ func SnapshotDefinition() *resource.Definition[atlasv1.VMSnapshotSpec, atlasv1.V
 			Description: "A VM snapshot is a copy of a VM's disk that can be restored on any host.",
 			Loss:        "no VM can be restored from it any more",
 			Storage:     atlas.Snapshots.Kind,
+			Manifests:   meta.ManifestRules{Reason: "they are data; applying one would take a new snapshot"},
 			Verbs:       verbs, NewestFirst: true,
 			Finalizers: []string{atlasv1.Finalizer}, ManagedLabels: []string{atlasv1.LabelReason},
 			Health: summary.Rules{

@@ -34,6 +34,7 @@ func Definition() *resource.Definition[atlasv1.MigrationSpec, atlasv1.MigrationS
 			Kind: "Migration", Singular: "migration", Plural: "migrations",
 			Description:   "A migration moves a VM to another host. Deleting it cancels it, unless the VM already runs there.",
 			Storage:       atlas.Migrations.Kind,
+			Manifests:     meta.ManifestRules{Reason: "they are one-time requests"},
 			Verbs:         []meta.Verb{meta.VerbList, meta.VerbGet, meta.VerbWatch, meta.VerbCreate, meta.VerbUpdate, meta.VerbPatch, meta.VerbDelete},
 			NewestFirst:   true,
 			Finalizers:    []string{atlasv1.Finalizer},

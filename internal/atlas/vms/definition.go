@@ -42,6 +42,7 @@ func Definition(mesh netip.Prefix) *resource.Definition[atlasv1.VirtualMachineSp
 			Kind: "VirtualMachine", Singular: "virtual-machine", Plural: "virtual-machines", ShortNames: []string{"vm", "vms"},
 			Description:        "A virtual machine runs on a host that the server chooses.",
 			Storage:            atlas.VMs.Kind,
+			Manifests:          manifestRules,
 			Verbs:              []meta.Verb{meta.VerbList, meta.VerbGet, meta.VerbWatch, meta.VerbCreate, meta.VerbUpdate, meta.VerbPatch, meta.VerbDelete},
 			RevealRole:         rest.Edit,
 			Finalizers:         []string{atlasv1.Finalizer},
@@ -94,6 +95,7 @@ func Definition(mesh netip.Prefix) *resource.Definition[atlasv1.VirtualMachineSp
 		},
 		Consequences: consequences,
 		Cascade:      cascade,
+		Export:       export,
 		Redact:       redact,
 		Derive: func(vm *atlasv1.VirtualMachine) {
 			// A machine's configuration contains its tenant's secrets, which no role may read.
@@ -102,6 +104,28 @@ func Definition(mesh netip.Prefix) *resource.Definition[atlasv1.VirtualMachineSp
 			}
 		},
 	}
+}
+
+var manifestRules = meta.ManifestRules{
+	Exported: true, Order: -2, OwnerLabel: atlasv1.LabelOwner,
+	LocalFields:     []string{"restarts"},
+	SensitiveFields: []string{"userData", "userDataBase64"},
+	FileFields:      []string{"userData"},
+	References:      map[string]string{"image": "Image"},
+	Resets: map[string]any{
+		"cpuMillicores": defaultCPUMillicores, "memoryMiB": defaultMemoryMiB, "power": atlasv1.PowerRunning, "network.egress": egressUplink,
+	},
+}
+
+func export(_ store.Reader, vm *atlas.VM, e *resource.Export) error {
+	if vm.Spec.Snapshot != "" {
+		e.Lacks("the snapshot in spec.snapshot")
+	}
+	if len(vm.Spec.SSHKeys) == 0 {
+		e.Spec["sshKeys"] = []string{} // otherwise, it would get the saved keys of whoever applies it
+	}
+	e.Notes = append(e.Notes, "the disk is left out; another server would create a new one")
+	return nil
 }
 
 func redact(s *atlasv1.VirtualMachineSpec) {

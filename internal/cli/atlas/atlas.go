@@ -21,26 +21,18 @@ type app struct{ *resource.Registry }
 // of each verb.
 func Register(r *resource.Registry) (commands []*cobra.Command, actions map[string][]*cobra.Command) {
 	a := &app{r}
-	// Each kind is applied after those that it refers to, and before the node groups that use it.
 	r.Extend("Host", resource.Hooks{
-		Order: -4, DeleteAfterUsers: true, DeleteFlags: []string{"force"}, Describe: a.describeRelated("status.host", "VirtualMachine"),
+		DeleteAfterUsers: true, DeleteFlags: []string{"force"}, Describe: a.describeRelated("status.host", "VirtualMachine"),
 	})
-	r.Extend("AddressPool", resource.Hooks{Order: -4, DeleteAfterUsers: true})
-	r.Extend("ReservedAddress", resource.Hooks{
-		Order: -3, DeleteAfterUsers: true, References: map[string]string{"AddressPool": "{.addressPool}"},
-	})
-	r.Extend("Image", resource.Hooks{Order: -3, DeleteAfterUsers: true, Wait: a.waitHook("Image")})
-	r.Extend("SSHKey", resource.Hooks{Order: -3})
+	r.Extend("AddressPool", resource.Hooks{DeleteAfterUsers: true})
+	r.Extend("ReservedAddress", resource.Hooks{DeleteAfterUsers: true})
+	r.Extend("Image", resource.Hooks{DeleteAfterUsers: true, Wait: a.waitHook("Image")})
 	r.Extend("VirtualMachine", resource.Hooks{
-		Order: -2, HiddenFields: []string{"userData", "userDataBase64"}, DeleteFlags: []string{"force"}, Wait: a.waitHook("VirtualMachine"),
+		HiddenFields: []string{"userData", "userDataBase64"}, DeleteFlags: []string{"force"}, Wait: a.waitHook("VirtualMachine"),
 		Describe: a.describeRelated("spec.virtualMachine", "VMSnapshot", "Migration"),
-		References: map[string]string{
-			"Image": "{.image}", "AddressPool": "{.network.addressPool}", "ReservedAddress": "{.network.reservedAddress}",
-		},
 	})
-	ofVM := map[string]string{"VirtualMachine": "{.virtualMachine}"}
-	r.Extend("VMSnapshot", resource.Hooks{References: ofVM, DeleteAfterUsers: true, Wait: a.waitHook("VMSnapshot")})
-	r.Extend("Migration", resource.Hooks{References: ofVM, Wait: a.waitHook("Migration")})
+	r.Extend("VMSnapshot", resource.Hooks{DeleteAfterUsers: true, Wait: a.waitHook("VMSnapshot")})
+	r.Extend("Migration", resource.Hooks{Wait: a.waitHook("Migration")})
 
 	return []*cobra.Command{a.catalogCommand(), a.consoleCommand(), a.sshCommand()}, map[string][]*cobra.Command{
 		"create": {

@@ -27,10 +27,9 @@ func Register(r *resource.Registry) (commands []*cobra.Command, actions map[stri
 	mayHoldSecrets := []string{"patch", "values"}
 	r.Extend("Tenant", resource.Hooks{HiddenFields: mayHoldSecrets, DeleteFlags: []string{"keep-cluster"}, Normalize: normalizeTenant, Wait: a.followTenant})
 	r.Extend("ConfigPatch", resource.Hooks{HiddenFields: mayHoldSecrets})
-	// Node groups start provisioning, so they are applied after the machines and patches they use.
-	r.Extend("NodeGroup", resource.Hooks{Order: 1, HiddenFields: mayHoldSecrets, Describe: a.describeNodeGroup})
+	r.Extend("NodeGroup", resource.Hooks{HiddenFields: mayHoldSecrets, Describe: a.describeNodeGroup})
 	r.Extend("Machine", resource.Hooks{
-		Order: -1, DeleteFlags: []string{"scale-down", "force"}, Matches: sameAddress, Normalize: normalizeMachine, Cell: machineCell,
+		DeleteFlags: []string{"scale-down", "force"}, Matches: sameAddress, Normalize: normalizeMachine, Cell: machineCell,
 	})
 	r.Extend("Apply", resource.Hooks{DefaultLimit: 20, Hint: approvalHint})
 	r.Register(stateVersionKind())

@@ -52,6 +52,7 @@ func (f *groupFlags) config(addresses []string) (json.RawMessage, error) {
 }
 
 type tenantFlags struct {
+	creator                *resource.Creator
 	spec                   cloudv1.TenantSpec
 	controlPlanes, workers int
 	groups                 groupFlags
@@ -91,6 +92,7 @@ func (a *app) createTenantCommand() *cobra.Command {
 	fl.IntVar(&f.workers, "workers", 0, "number of worker machines")
 	fl.StringToStringVar(&f.labels, "labels", nil, "labels, as KEY=VALUE")
 	f.groups.add(cmd)
+	f.creator = a.CreatorFlags(cmd)
 	cmdutil.WaitFlags(cmd, &f.wait, &f.timeout, false, "wait until the tenant is ready")
 	return cmd
 }
@@ -146,19 +148,18 @@ func (a *app) createTenant(ctx context.Context, c *client.Client, name string, f
 	if f.wait && len(groups) == 0 {
 		return errors.New("--wait requires --control-planes: a tenant without machines never becomes ready")
 	}
-	in := &cloudv1.Tenant{Metadata: meta.Metadata{Name: name, Labels: f.labels}, Spec: f.spec}
-	if _, err := client.Tenants(c).Create(ctx, in); err != nil {
+	objects := []meta.Manifest{resource.NewManifest("Tenant", "", meta.Metadata{Name: name, Labels: f.labels}, f.spec)}
+	for _, g := range groups {
+		objects = append(objects, resource.NewManifest("NodeGroup", name, g.Metadata, g.Spec))
+	}
+	if err := f.creator.CreateAll(ctx, objects); err != nil {
 		return err
 	}
-	a.Printf("tenant/%s created\n", name)
-	for _, g := range groups {
-		if _, err := client.NodeGroups(c, name).Create(ctx, g); err != nil {
-			return fmt.Errorf("the tenant was created, but node group %s was not: %w", g.Metadata.Name, err)
-		}
-		a.Printf("node-group/%s created\n", g.Metadata.Name)
-	}
-	if !f.wait {
+	if !f.wait || f.creator.DryRun() {
 		return nil
+	}
+	if !f.creator.Output.Tabular() {
+		a.Out = a.Err // keep the progress out of the manifests
 	}
 	ctx, cancel := cmdutil.WithTimeout(ctx, f.timeout)
 	defer cancel()

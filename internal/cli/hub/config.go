@@ -27,7 +27,7 @@ import (
 type configSpec struct {
 	Engine        hubv1.Engine `json:"engine,omitempty" enum:"benthos,bento,process,node" doc:"The engine that runs the configuration. Detected by default."`
 	Config        configText   `json:"config,omitempty" doc:"The configuration, as a string or a YAML mapping. If omitted, the current one is kept."`
-	ConfigVersion string       `json:"configVersion,omitempty" doc:"A published config version to use. It overrides config and engine."`
+	ConfigVersion string       `json:"configVersion,omitempty" doc:"In a patch or an edit, a published config version to use. It overrides config and engine."`
 }
 
 // configText decodes from a string, or from a mapping, which it formats as YAML.
@@ -41,6 +41,23 @@ func (t *configText) UnmarshalJSON(data []byte) error {
 	*t = configText(text)
 	return err
 }
+
+// encodeConfig converts a spec.config that is a mapping to text, and detects its engine.
+func encodeConfig(raw json.RawMessage) json.RawMessage {
+	var spec map[string]json.RawMessage
+	var inline configSpec
+	err := errors.Join(json.Unmarshal(raw, &spec), json.Unmarshal(raw, &inline))
+	if err != nil || inline.Config == "" {
+		return raw // the server reports malformed fields
+	}
+	spec["config"], _ = json.Marshal(inline.Config)
+	spec["engine"], _ = json.Marshal(cmp.Or(inline.Engine, detectEngine(string(inline.Config))))
+	raw, _ = json.Marshal(spec)
+	return raw
+}
+
+// configManifests holds the rules of nodes and streams that concern the CLI.
+var configManifests = meta.ManifestRules{Exported: true, FileFields: []string{"config"}}
 
 // decodeSpec decodes the spec of o, rejecting unknown fields.
 func decodeSpec[S any](o *meta.Object) (spec S, err error) {

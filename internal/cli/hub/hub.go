@@ -24,11 +24,7 @@ type app struct{ *resource.Registry }
 func Register(r *resource.Registry) map[string][]*cobra.Command {
 	a := &app{r}
 	r.Register(a.nodeKind(), configVersionKind(), componentKind(), a.streamKind(), operationKind(), variableKind())
-	// Rollouts are applied last, because their streams may need the configuration of the nodes.
-	r.Extend("Rollout", resource.Hooks{Order: 2, Normalize: normalizeRollout})
-	// Values are applied first, because streams may need them to start.
-	r.Extend(string(hubv1.KindSecret), resource.Hooks{Order: -1})
-	r.Extend(string(hubv1.KindFleetVariable), resource.Hooks{Order: -1})
+	r.Extend("Rollout", resource.Hooks{Normalize: normalizeRollout, EncodeSpec: encodeConfig, MakePortable: inlineRolloutConfig})
 	return map[string][]*cobra.Command{
 		"create":    {a.createNodeCommand(), a.createNodeTokenCommand(), a.createConfigVersionCommand()},
 		"run":       {a.runCommand()},

@@ -42,6 +42,7 @@ func (a *app) nodeKind() *resource.Kind {
 			Path:        "/api/v1/nodes",
 			Verbs:       []meta.Verb{meta.VerbList, meta.VerbGet, meta.VerbCreate, meta.VerbUpdate, meta.VerbDelete},
 			Conditions:  []string{hubv1.ConditionIdentityConflict},
+			Manifests:   configManifests,
 			Columns: []meta.Column{
 				nameColumn,
 				{Name: "STATE", JSONPath: "{.status.summary}"},
@@ -55,7 +56,7 @@ func (a *app) nodeKind() *resource.Kind {
 		},
 		Hooks: resource.Hooks{
 			HiddenFields: []string{"config"}, DeleteFlags: []string{"force", "idempotency-key"},
-			Normalize: normalizeNode, ConfirmLabels: confirmLabels, Describe: describeFleetVariables,
+			Normalize: normalizeNode, EncodeSpec: encodeConfig, ConfirmLabels: confirmLabels, Describe: describeFleetVariables,
 		},
 		Type: reflect.TypeFor[meta.Resource[configSpec, nodeStatus]](),
 		Open: func(c *client.Client, _ string) resource.Collection {
@@ -185,7 +186,7 @@ func (c nodes) Write(ctx context.Context, desired, live *meta.Object, dryRun boo
 		return desired, nil
 	}
 	if live != nil && !maps.Equal(m.Labels, live.Metadata.Labels) {
-		if _, err := c.hub.LabelNode(ctx, m.Name, changesOf(live.Metadata.Labels, m.Labels), client.MutationOptions{}); err != nil {
+		if _, err := c.hub.LabelNode(ctx, m.Name, hubv1.Changes(live.Metadata.Labels, m.Labels), client.MutationOptions{}); err != nil {
 			return nil, err
 		}
 	}
@@ -221,23 +222,7 @@ func validateAnnotations(o *meta.Object) error {
 
 // annotationChanges returns the patch from the annotations of live, which may be nil, to those of desired.
 func annotationChanges(desired, live *meta.Object) map[string]*string {
-	return changesOf(cmp.Or(live, &meta.Object{}).Metadata.Annotations, desired.Metadata.Annotations)
-}
-
-// changesOf returns the patch from old to desired, in which nil removes a key.
-func changesOf(old, desired map[string]string) map[string]*string {
-	changes := map[string]*string{}
-	for key := range old {
-		if _, kept := desired[key]; !kept {
-			changes[key] = nil
-		}
-	}
-	for key, value := range desired {
-		if was, ok := old[key]; !ok || was != value {
-			changes[key] = &value
-		}
-	}
-	return changes
+	return hubv1.Changes(cmp.Or(live, &meta.Object{}).Metadata.Annotations, desired.Metadata.Annotations)
 }
 
 func (c nodes) PreviewDelete(ctx context.Context, name string, _ resource.DeleteOptions) ([]meta.Consequence, error) {

@@ -19,17 +19,24 @@ import (
 	"freehold.dev/freehold/internal/cli/ui"
 )
 
-// normalizeRollout lets spec.config be a mapping, and detects its engine.
 func normalizeRollout(_ context.Context, _ *client.Client, desired, _ *meta.Object) error {
-	var spec map[string]json.RawMessage
-	var inline configSpec
-	err := errors.Join(json.Unmarshal(desired.Spec, &spec), json.Unmarshal(desired.Spec, &inline))
-	if err != nil || inline.Config == "" {
-		return nil //nolint:nilerr // the server reports malformed fields
+	desired.Spec = encodeConfig(desired.Spec)
+	return nil
+}
+
+// inlineRolloutConfig replaces spec.configVersion with its content.
+func inlineRolloutConfig(ctx context.Context, c *client.Client, o *meta.Object) error {
+	var spec hubv1.RolloutSpec
+	if err := json.Unmarshal(o.Spec, &spec); err != nil {
+		return fmt.Errorf("decode rollout %s: %w", o.Metadata.Name, err)
 	}
-	spec["config"], _ = json.Marshal(inline.Config)
-	spec["engine"], _ = json.Marshal(cmp.Or(inline.Engine, detectEngine(string(inline.Config))))
-	desired.Spec, err = json.Marshal(spec)
+	version, err := c.Hub().Config(ctx, spec.ConfigVersion)
+	if err != nil {
+		return fmt.Errorf("read the config of rollout %s: %w", o.Metadata.Name, err)
+	}
+	spec.Engine, spec.Config = version.Engine, version.Content
+	spec.ConfigVersion = ""
+	o.Spec, err = json.Marshal(spec)
 	return err
 }
 

@@ -57,6 +57,7 @@ func (a *app) streamKind() *resource.Kind {
 				conditionHealthy, hubv1.ConditionBacklogUnreadable, hubv1.ConditionBufferStranded, hubv1.ConditionDeadLetters,
 				hubv1.ConditionLimitsNotEnforced, hubv1.ConditionRestartRequired, hubv1.ConditionWaitingForLease,
 			},
+			Manifests: configManifests,
 			Columns: []meta.Column{
 				nodeColumn, nameColumn,
 				{Name: "DESIRED", JSONPath: "{.spec.state}"},
@@ -71,7 +72,7 @@ func (a *app) streamKind() *resource.Kind {
 		},
 		Hooks: resource.Hooks{
 			AlwaysQualified: true, HiddenFields: []string{"config"}, DeleteFlags: []string{"if-generation", "idempotency-key"},
-			ListsDeleted: true, Normalize: normalizeStream, Describe: a.describeStream,
+			ListsDeleted: true, Normalize: normalizeStream, EncodeSpec: encodeConfig, Describe: a.describeStream,
 		},
 		ListsAcrossParents: true,
 		Type:               reflect.TypeFor[meta.Resource[streamSpec, streamStatus]](),

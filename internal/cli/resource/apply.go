@@ -2,10 +2,8 @@ package resource
 
 import (
 	"context"
-	"errors"
-	"fmt"
 	"reflect"
-	"slices"
+	"time"
 
 	"github.com/spf13/cobra"
 
@@ -29,32 +27,32 @@ func (r *Registry) applyCommand() *cobra.Command {
 		Long: `Create or update resources from YAML or JSON manifests, such as the output of 'get -o yaml'.
 
 Each document has kind, metadata and spec. A resource with a parent names it in a top-level field,
-such as "tenant: prod" or "node: local". Parents are applied first.
+such as "tenant: prod" or "node: local". The order does not matter: the server validates all manifests
+together, and stores all of them or none. The fields patchFile, configFile, userDataFile, valuesFile and
+valueFile name a file, relative to the manifest, with the content of the field without that suffix.
 
-The manifest replaces the whole spec. Labels and annotations are merged; null removes one.
-Status and server-owned metadata are ignored. Apply never deletes a resource.
+The manifest replaces the whole spec. Labels and annotations are merged; one is removed if it is null, or
+if the object's previous manifest had it. Status and server-owned metadata are ignored. Nothing is
+deleted without --prune, which deletes only what was created with the same --set.
 
 Reapplying a manifest changes nothing, except that a user's spec.password is set again, which ends
 that user's sessions. Use spec.passwordHash to avoid that.`,
-		Example: "  freehold apply -f prod.yaml --dry-run\n  freehold apply -f site/ && freehold wait -f site/",
+		Example: "  freehold apply -f prod.yaml --dry-run\n  freehold apply -f site/ && freehold wait -f site/\n  freehold apply -f site/ --set site --prune",
 		Args:    cmdutil.MaxArgs(0),
 	}
 	files := r.filenameFlag(cmd)
-	dryRun := cmd.Flags().String("dry-run", dryRunNone, "change nothing: 'server' validates the changes, 'client' only compares")
-	cmd.Flags().Lookup("dry-run").NoOptDefVal = dryRunServer
+	a := &applier{Registry: r}
+	a.setFlags(cmd)
+	a.dryRunFlag(cmd)
 	r.YesFlag(cmd)
+	timeout := cmd.Flags().Duration("timeout", 10*time.Minute, "with --prune, how long to wait until an object such as an image is no longer in use")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
-		if !slices.Contains([]string{dryRunNone, dryRunClient, dryRunServer}, *dryRun) {
-			return cmdutil.Usagef("--dry-run must be none, server or client, not %q", *dryRun)
+		outcomes, err := a.applyFiles(cmd.Context(), *files)
+		if err != nil {
+			return err
 		}
-		return r.applyFiles(cmd.Context(), *files, applier{dryRun: *dryRun}, func(t Target, c change) {
-			outcome := c.outcome("configured")
-			if *dryRun != dryRunNone {
-				outcome += " (dry run)"
-			}
-			r.Printf("%s %s\n", t, outcome)
-			r.printConsequences("  ", c.after)
-		})
+		a.printOutcomes(outcomes)
+		return a.pruneDeferred(cmd.Context(), outcomes, *timeout)
 	}
 	return cmd
 }
@@ -68,13 +66,16 @@ func (r *Registry) CreateCommand() *cobra.Command {
 		Args:    cmdutil.UnknownCommand,
 	}
 	files := r.filenameFlag(cmd)
+	a := &applier{Registry: r, set: meta.ManifestSet{CreateOnly: true}}
+	a.dryRunFlag(cmd)
+	r.YesFlag(cmd)
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		if len(*files) == 0 {
 			return cmd.Help()
 		}
-		return r.applyFiles(cmd.Context(), *files, applier{dryRun: dryRunNone, createOnly: true}, func(t Target, _ change) {
-			r.Printf("%s created\n", t)
-		})
+		outcomes, err := a.applyFiles(cmd.Context(), *files)
+		a.printOutcomes(outcomes)
+		return err
 	}
 	return cmd
 }
@@ -97,118 +98,23 @@ func (c change) outcome(updated string) string {
 	return "unchanged"
 }
 
-type applier struct {
-	dryRun     string
-	createOnly bool
-	created    map[Target]bool // true if an earlier manifest created the object, even in a dry run
-}
-
-func (r *Registry) applyFiles(ctx context.Context, files []string, a applier, report func(Target, change)) error {
-	manifests, err := r.readManifests(ctx, files)
-	if err != nil {
-		return err
-	}
-	a.created = map[Target]bool{}
-	return forEach(ctx, r, manifests, func(m *manifest) error {
-		c, err := a.apply(ctx, m)
-		if err != nil {
-			return fmt.Errorf("%s: %w", m.source, err)
-		}
-		if a.dryRun == dryRunNone {
-			m.Name = c.after.Metadata.Name
-		}
-		a.created[m.Target] = c.before == nil
-		report(m.Target, c)
-		return nil
-	})
-}
-
-func (a applier) apply(ctx context.Context, m *manifest) (change, error) {
-	if err := m.resolveName(ctx); err != nil {
-		return change{}, err
-	}
-	if m.Name == "" {
-		return a.create(ctx, m)
-	}
-	merge := func(o *meta.Object) error {
-		switch {
-		case a.createOnly:
-			return errors.New("the resource already exists")
-		case o.Metadata.DeletionTimestamp != nil:
-			t := m.Target
-			t.qualified = true
-			return fmt.Errorf("the resource is being deleted; apply it after 'freehold wait %s --for=delete'", t)
-		}
-		m.mergeInto(o)
-		return nil
-	}
-	c, err := m.modify(ctx, a.dryRun, merge)
-	if c.before != nil || !client.IsNotFound(err) {
-		return c, err
-	}
-	c, err = a.create(ctx, m)
-	if isConflict(err) {
-		if _, getErr := m.Get(ctx); getErr == nil { // created concurrently
-			return m.modify(ctx, a.dryRun, merge)
-		}
-	}
-	return c, err
-}
-
-func (a applier) create(ctx context.Context, m *manifest) (change, error) {
-	dryRun := a.dryRun
-	if dryRun != dryRunNone && m.Kind.scoped() {
-		parent := Target{Kind: m.Kind.parent, Name: m.Parent}
-		if a.created[parent] {
-			dryRun = dryRunClient // the server cannot validate the child of a missing parent
-		} else if _, err := parent.Get(ctx); err != nil {
-			return change{}, err
-		}
-	}
-	if dryRun == dryRunServer && a.refersToCreated(m) {
-		dryRun = dryRunClient // the server would reject the missing reference
-	}
-	desired := &meta.Object{Metadata: meta.Metadata{Name: m.Name}}
-	m.mergeInto(desired)
-	after, err := m.write(ctx, desired, nil, dryRun)
-	return change{after: after}, err
-}
-
-// refersToCreated reports whether m may refer to an object that an earlier manifest creates. An
-// omitted reference counts, because the server may default it.
-func (a applier) refersToCreated(m *manifest) bool {
-	for t, created := range a.created {
-		if path, ok := m.Kind.References[t.Kind.Kind]; ok && created {
-			if name := evaluate(path, unstructured(m.spec)); name == "" || name == t.Name {
-				return true
-			}
-		}
-	}
-	return false
-}
-
-// write stores desired unless it equals live, which is nil for a new object.
+// write stores desired unless it equals live. dryRun is dryRunNone or dryRunClient.
 func (t Target) write(ctx context.Context, desired, live *meta.Object, dryRun string) (*meta.Object, error) {
 	if normalize := t.Kind.Normalize; normalize != nil {
 		if err := normalize(ctx, t.Kind.client, desired, live); err != nil {
 			return nil, err
 		}
 	}
-	verb := meta.VerbUpdate
-	if live == nil {
-		verb = meta.VerbCreate
-	} else if !differs(live, desired) {
+	if !differs(live, desired) {
 		return live, nil
 	}
-	if err := t.Kind.require(verb); err != nil || dryRun == dryRunClient {
+	if err := t.Kind.require(meta.VerbUpdate); err != nil || dryRun == dryRunClient {
 		return desired, err
 	}
-	if live != nil && dryRun == dryRunNone {
-		if err := t.confirm(ctx, func(c restCollection) (*meta.Object, error) { return c.Update(ctx, desired) }); err != nil {
-			return nil, err
-		}
+	if err := t.confirm(ctx, func(c restCollection) (*meta.Object, error) { return c.Update(ctx, desired) }); err != nil {
+		return nil, err
 	}
-	return t.collection().Write(ctx, desired, live, dryRun == dryRunServer)
+	return t.collection().Write(ctx, desired, live, false)
 }
 
 // confirm asks the user before an update that would destroy something, such as a scale-down. It

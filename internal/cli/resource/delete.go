@@ -144,7 +144,7 @@ func (r *Registry) targetsOrFiles(ctx context.Context, args, files []string, sco
 	if !scope.empty() {
 		return nil, cmdutil.Usagef("--tenant, --node and --user do not apply to -f: manifests name their parents")
 	}
-	manifests, err := r.readManifests(ctx, files)
+	manifests, err := r.readManifests(ctx, files, false)
 	if err != nil {
 		return nil, err
 	}

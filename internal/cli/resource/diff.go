@@ -22,23 +22,17 @@ or deleted. The server validates the manifests but stores nothing.`,
 	}
 	files := r.filenameFlag(cmd)
 	exitCode := cmd.Flags().Bool("exit-code", false, "exit with status 2 if there are differences")
+	a := &applier{Registry: r, dryRun: dryRunServer}
+	a.setFlags(cmd)
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		changed := false
-		err := r.applyFiles(cmd.Context(), *files, applier{dryRun: dryRunServer}, func(t Target, c change) {
-			changed = changed || c.before == nil || differs(c.before, c.after)
-			before := ""
-			if c.before != nil {
-				before = toYAML(declared(c.before))
+		outcomes, err := a.applyFiles(cmd.Context(), *files)
+		for _, o := range outcomes {
+			if o.Before != nil || o.After != nil {
+				changed = true
+				r.printDiff(o)
 			}
-			r.Printf("%s", udiff.Unified(t.String(), t.String(), before, toYAML(declared(c.after))))
-			if c.before != nil && before == toYAML(declared(c.after)) && c.before.Metadata.Generation != c.after.Metadata.Generation {
-				r.Printf("# %s: a write-only field would be set; its value is not compared\n", t)
-			}
-			if c.after.DryRun != nil {
-				r.printMachineDiffs(c.after.DryRun)
-			}
-			r.printConsequences("# ", c.after)
-		})
+		}
 		if err == nil && changed && *exitCode {
 			return cmdutil.ErrDiffers
 		}
@@ -47,12 +41,36 @@ or deleted. The server validates the manifests but stores nothing.`,
 	return cmd
 }
 
-// printConsequences prints a line for each consequence of the dry run that returned o.
-func (r *Registry) printConsequences(prefix string, o *meta.Object) {
-	if o.DryRun == nil {
+func (r *Registry) printDiff(o outcome) {
+	before, after := diffText(o.Before), diffText(o.After)
+	r.Printf("%s", udiff.Unified(o.String(), o.String(), before, after))
+	if before == after {
+		r.Printf("# %s: a write-only field would be set; its value is not compared\n", o.Target)
+	}
+	if o.DryRun != nil {
+		r.printMachineDiffs(o.DryRun)
+	}
+	r.printConsequences("# ", o.DryRun)
+}
+
+// diffText returns the fields of m as YAML, or "" if m is nil.
+func diffText(m *meta.Manifest) string {
+	if m == nil {
+		return ""
+	}
+	fields := unstructured(m)
+	for _, key := range []string{"kind", "parent", "name"} {
+		delete(fields, key)
+	}
+	return toYAML(fields)
+}
+
+// printConsequences prints a line for each consequence of a dry run, which may be nil.
+func (r *Registry) printConsequences(prefix string, d *meta.DryRun) {
+	if d == nil {
 		return
 	}
-	for _, c := range o.DryRun.Consequences {
+	for _, c := range d.Consequences {
 		r.Printf("%swould %s\n", prefix, c)
 	}
 }

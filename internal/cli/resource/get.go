@@ -229,6 +229,11 @@ func (o *getOptions) run(cmd *cobra.Command, args []string) error {
 			return err
 		}
 		for i := range items {
+			if t.Kind.MakePortable != nil && (o.output.Format == "yaml" || o.output.Format == "json") {
+				if err := t.Kind.MakePortable(ctx, t.Kind.client, &items[i]); err != nil {
+					return err
+				}
+			}
 			objects = append(objects, listed{t, &items[i]})
 		}
 		hints += t.hint(items) + t.Kind.Footnote

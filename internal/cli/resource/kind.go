@@ -5,6 +5,7 @@ package resource
 
 import (
 	"context"
+	"encoding/json"
 	"fmt"
 	"reflect"
 	"slices"
@@ -40,10 +41,6 @@ type Kind struct {
 
 // Hooks customize the generic verbs for one kind. All fields are optional.
 type Hooks struct {
-	// Order sorts manifests for apply, lowest first. Ties keep the discovery order.
-	Order int
-	// References maps each kind that the spec can name to the JSONPath of that name in the spec.
-	References map[string]string
 	// DefaultLimit bounds the lists of kinds that record history.
 	DefaultLimit int
 	// HiddenFields are the spec keys, at any depth, whose values describe omits.
@@ -65,6 +62,10 @@ type Hooks struct {
 	Matches func(desired, live *meta.Object) bool
 	// Normalize rewrites desired into the form that Get returns. live is nil for a new object.
 	Normalize func(ctx context.Context, c *client.Client, desired, live *meta.Object) error
+	// EncodeSpec converts the shorthands in the spec of a manifest to what the server accepts.
+	EncodeSpec func(json.RawMessage) json.RawMessage
+	// MakePortable replaces the names in o that only this server knows, before get prints it as YAML or JSON.
+	MakePortable func(ctx context.Context, c *client.Client, o *meta.Object) error
 	// ConfirmLabels follows the label command, for a kind in which setting a label to its current value
 	// can have an effect. It reports whether it had one.
 	ConfirmLabels func(ctx context.Context, c *client.Client, name string, labels map[string]*string) (bool, error)

@@ -9,10 +9,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"io/fs"
 	"maps"
-	"os"
-	"path/filepath"
 	"slices"
 	"strings"
 
@@ -33,7 +30,8 @@ type manifest struct {
 	source              string             // "prod.yaml, document 2 (tenant/prod)"
 	labels, annotations map[string]*string // a nil value removes the key
 	spec                json.RawMessage
-	deleted             bool // see [Hooks.ListsDeleted]
+	files               map[string]string // the files that supplied fields, by path
+	deleted             bool              // see [Hooks.ListsDeleted]
 }
 
 // manifestDocument is the file format. Fields that the server owns are accepted and ignored.
@@ -55,28 +53,18 @@ func (r *Registry) filenameFlag(cmd *cobra.Command) *[]string {
 	return cmd.Flags().StringSliceP("filename", "f", nil, "manifest file, directory, or - for standard input; may be repeated")
 }
 
-// readManifests returns the objects declared in paths, in dependency order.
-func (r *Registry) readManifests(ctx context.Context, paths []string) ([]*manifest, error) {
+// readManifests returns the objects declared in paths, in dependency order. It prints all errors. If
+// complete is set, it refuses to skip a subdirectory that has manifests.
+func (r *Registry) readManifests(ctx context.Context, paths []string, complete bool) ([]*manifest, error) {
 	if len(paths) == 0 {
 		return nil, cmdutil.Usagef("-f is required")
-	}
-	files, err := r.expandDirectories(paths)
-	if err != nil {
-		return nil, err
 	}
 	kinds, err := r.Kinds(ctx)
 	if err != nil {
 		return nil, err
 	}
-	var all []*manifest
-	for _, file := range files {
-		found, err := r.readManifestFile(ctx, file)
-		if err != nil {
-			return nil, err
-		}
-		all = append(all, found...)
-	}
-	if len(all) == 0 {
+	all, errs := (&fileReader{Registry: r}).read(ctx, paths, complete)
+	if len(all)+len(errs) == 0 {
 		return nil, fmt.Errorf("%s: no resources found", strings.Join(paths, ", "))
 	}
 	all = slices.DeleteFunc(all, func(m *manifest) bool {
@@ -88,67 +76,38 @@ func (r *Registry) readManifests(ctx context.Context, paths []string) ([]*manife
 	seen := map[Target]string{}
 	for _, m := range all {
 		if first, ok := seen[m.Target]; ok && m.Name != "" {
-			return nil, fmt.Errorf("%s: already declared in %s", m.source, first)
+			errs = append(errs, fmt.Errorf("%s: already declared in %s", m.source, first))
 		}
 		seen[m.Target] = m.source
 	}
+	if err := forEach(ctx, r, errs, func(err error) error { return err }); err != nil {
+		return nil, err
+	}
 	slices.SortStableFunc(all, func(a, b *manifest) int {
-		return cmp.Or(a.Kind.Order-b.Kind.Order, slices.Index(kinds, a.Kind)-slices.Index(kinds, b.Kind))
+		return cmp.Or(a.Kind.Manifests.Order-b.Kind.Manifests.Order, slices.Index(kinds, a.Kind)-slices.Index(kinds, b.Kind))
 	})
 	return all, nil
 }
 
-// expandDirectories replaces each directory with the YAML and JSON files in it.
-func (r *Registry) expandDirectories(paths []string) ([]string, error) {
-	var files []string
-	for _, name := range paths {
-		if info, err := os.Stat(name); name == "-" || err != nil || !info.IsDir() {
-			files = append(files, name)
-			continue
-		}
-		if resolved, err := filepath.EvalSymlinks(name); err == nil && strings.Contains(name, "..") {
-			name = resolved // filepath.Join would remove "link/.."
-		}
-		err := fs.WalkDir(os.DirFS(name), ".", func(path string, e fs.DirEntry, err error) error {
-			switch {
-			case err != nil || path == ".":
-				return err
-			case e.IsDir() && strings.HasPrefix(e.Name(), "."):
-				return fs.SkipDir
-			case e.IsDir() && !r.recursive:
-				r.Notef("Skipping directory %s; use -R to include it.\n", filepath.Join(name, path))
-				return fs.SkipDir
-			case !e.IsDir() && slices.Contains([]string{".yaml", ".yml", ".json"}, filepath.Ext(path)):
-				files = append(files, filepath.Join(name, path))
-			}
-			return nil
-		})
-		if err != nil {
-			return nil, fmt.Errorf("%s: %w", name, err)
-		}
-	}
-	return files, nil
-}
-
-func (r *Registry) readManifestFile(ctx context.Context, file string) ([]*manifest, error) {
+func (r *Registry) readManifestFile(ctx context.Context, file string) (all []*manifest, errs []error) {
 	name, content, err := r.ReadFile(file, maxManifestSize)
 	if err != nil {
-		return nil, err
+		return nil, []error{err}
 	}
 	next := splitDocuments(content)
-	var all []*manifest
 	for n := 1; ; n++ {
 		source := fmt.Sprintf("%s, document %d", name, n)
 		data, err := next()
 		if errors.Is(err, io.EOF) {
-			return all, nil
+			return all, errs
 		}
 		if err != nil {
-			return nil, fmt.Errorf("%s: %w", source, err)
+			return all, append(errs, fmt.Errorf("%s: %w", source, err))
 		}
 		found, err := r.parseDocument(ctx, source, data)
 		if err != nil {
-			return nil, fmt.Errorf("%s: %w", source, err)
+			errs = append(errs, fmt.Errorf("%s: %w", source, err))
+			continue
 		}
 		all = append(all, found...)
 	}
@@ -302,6 +261,7 @@ func (r *Registry) parseObject(ctx context.Context, source string, top map[strin
 func (m *manifest) mergeInto(o *meta.Object) {
 	o.Metadata.Labels = mergeMap(o.Metadata.Labels, m.labels)
 	o.Metadata.Annotations = mergeMap(o.Metadata.Annotations, m.annotations)
+	delete(o.Metadata.Annotations, meta.AnnotationIncomplete)
 	o.Spec = m.spec
 }
 

@@ -27,6 +27,7 @@ func Machines(rules cloud.Rules, planner Planner) *resource.Definition[cloudv1.M
 			Kind: "Machine", Singular: "machine", Plural: "machines", ShortNames: []string{"m"},
 			Description: "A machine is a physical or virtual Talos host. Register one that is in maintenance mode; node groups select it by address or label.",
 			Storage:     cloud.Machines.Kind,
+			Manifests:   machineManifests,
 			Parent:      TenantInfo,
 			ParentLabel: cloudv1.LabelTenant,
 			ParentIndex: "tenant",
@@ -72,6 +73,8 @@ func Machines(rules cloud.Rules, planner Planner) *resource.Definition[cloudv1.M
 		BeforeDelete: validator{rules}.beforeMachineDelete,
 		AfterWrite:   afterMachineWrite,
 		Consequences: previewer{planner}.machine,
+		FromManifest: machineFromManifest,
+		Export:       exportMachine,
 		Cascade:      cascadeToMachines,
 		// A reset returns a machine to DHCP. The user may have to enter its new address before the
 		// reset can be confirmed.

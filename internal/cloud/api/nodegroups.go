@@ -28,6 +28,7 @@ func NodeGroups(rules cloud.Rules, planner Planner) resource.Kind {
 			Kind: "NodeGroup", Singular: "node-group", Plural: "node-groups", ShortNames: []string{"ng", "nodegroup", "nodegroups"},
 			Description: "A node group is a set of machines with the same provider and role. The label rezuscloud.io/role sets the role.",
 			Storage:     cloud.NodeGroups.Kind,
+			Manifests:   withPatches(1, "configPatches.patch", "machines.configPatches.patch"),
 			Parent:      TenantInfo,
 			ParentLabel: cloudv1.LabelTenant,
 			PathParam:   "ng",

@@ -29,6 +29,7 @@ func ConfigPatches(rules cloud.Rules, planner Planner) resource.Kind {
 			ShortNames:  []string{"configpatch", "configpatches", "config-patch", "config-patches"},
 			Description: "A config patch changes the Talos configuration of a tenant's machines.",
 			Storage:     cloud.ConfigPatches.Kind,
+			Manifests:   withPatches(0, "patch"),
 			Parent:      TenantInfo,
 			ParentLabel: cloudv1.LabelTenant,
 			PathParam:   "patch",
@@ -50,6 +51,7 @@ func ConfigPatches(rules cloud.Rules, planner Planner) resource.Kind {
 		AfterWrite:   invalidateReady[cloudv1.ConfigPatchSpec, cloudv1.ConfigPatchStatus],
 		Snapshot:     snapshotTenant,
 		Consequences: previewer{planner}.patch,
+		Export:       exportPatch,
 		Redact:       func(s *cloudv1.ConfigPatchSpec) { s.Patch = cloudv1.Redacted },
 	}
 }

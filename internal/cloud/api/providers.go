@@ -17,6 +17,7 @@ func Providers() resource.Kind {
 			Kind: "Provider", Singular: "provider", Plural: "providers", ShortNames: []string{"pr"},
 			Description: "A provider is a built-in module that supplies machines to node groups.",
 			Storage:     cloud.Providers.Kind,
+			Manifests:   meta.ManifestRules{Reason: "they are built in"},
 			PathParam:   "type",
 			Verbs:       []meta.Verb{meta.VerbList, meta.VerbGet, meta.VerbWatch},
 			Columns: []meta.Column{

@@ -32,6 +32,7 @@ var TenantInfo = &resource.Info{
 	Description: "A tenant is a Kubernetes cluster that runs on Talos.",
 	Loss:        "the server erases the secrets of its cluster",
 	Storage:     cloud.Tenants.Kind,
+	Manifests:   withPatches(0, "configPatches.patch", "plugins.cni.values"),
 	Finalizers:  cloud.TenantFinalizers,
 	RevealRole:  rest.Edit,
 
@@ -96,6 +97,7 @@ func Tenants(rules cloud.Rules, planner Planner) resource.Kind {
 		AfterWrite:   afterTenantWrite,
 		Snapshot:     snapshotTenant,
 		Consequences: previewer{planner}.tenant,
+		Export:       exportTenant,
 		Redact:       redactTenant,
 		KeepStatus: func(s *cloudv1.TenantStatus, old cloudv1.TenantStatus) {
 			s.ConfigContract = old.ConfigContract

@@ -55,6 +55,8 @@ type Config struct {
 	// CheckNodeOwner, if set, returns an error if the named node belongs to another object. Such a
 	// node can be deleted only by force.
 	CheckNodeOwner func(r store.Reader, node string) error
+	// NodeOwner returns the metadata of that object, or nil. Only [ManifestKinds] needs it.
+	NodeOwner func(r store.Reader, node string) (*store.Metadata, error)
 	// Values, if set, describes the secrets and fleet variables that match a node.
 	Values func(store.Reader, *hub.Node) ([]hubv1.ValueOnNode, error)
 	// Now is the clock (default time.Now).
@@ -121,18 +123,22 @@ type service struct {
 	watches *watch.Server
 }
 
-// Register adds the Hub's operations to an API that was configured with [Configure].
-func Register(a *rest.API, config Config) {
+func newService(config Config) *service {
 	if config.Now == nil {
 		config.Now = time.Now
 	}
 	interval := time.Duration(float64(time.Second) / cmp.Or(config.Limit.PerSecond, 500))
-	s := &service{
+	return &service{
 		Config:  config,
 		limiter: ratelimit.New[string](cmp.Or(config.Limit.Burst, 20_000), interval, config.Now),
 		records: idempotency.Records{Sealer: config.Sealer},
 		watches: watch.NewServer(config.Store),
 	}
+}
+
+// Register adds the Hub's operations to an API that was configured with [Configure].
+func Register(a *rest.API, config Config) {
+	s := newService(config)
 	s.registerNodes(a)
 	s.registerStreams(a)
 	s.registerCompat(a)

@@ -165,30 +165,8 @@ func (s *service) labelNode(ctx context.Context, in *nodePatch) (*response[hubv1
 		return nil, err
 	}
 	return commit(ctx, m, http.StatusOK, func(tx store.Tx) (*change[hubv1.Node], error) {
-		n, err := s.Ledger.Node(tx, in.Node)
+		n, err := s.patchNode(tx, in.Node, in.Body)
 		if err != nil {
-			return nil, err
-		}
-		if n.Labels == nil {
-			n.Labels = map[string]string{}
-		}
-		for key, value := range in.Body.Labels {
-			if value != nil {
-				n.Labels[key] = *value
-				continue
-			}
-			delete(n.Labels, key)
-			delete(n.Status.AgentLabels, key)
-		}
-		if err := problem.Invalid(validateLabels(n.Labels)...); err != nil {
-			return nil, err
-		}
-		if err := annotate(&n.Metadata, in.Body.Annotations, n.Deleting()); err != nil {
-			return nil, err
-		}
-		n.Spec.Unschedulable = *cmp.Or(in.Body.Unschedulable, &n.Spec.Unschedulable)
-		n.Spec.Drain = *cmp.Or(in.Body.Drain, &n.Spec.Drain)
-		if err := hub.Nodes.Update(tx, n); err != nil {
 			return nil, err
 		}
 		w, err := s.renderNode(tx, n)
@@ -201,6 +179,33 @@ func (s *service) labelNode(ctx context.Context, in *nodePatch) (*response[hubv1
 		}
 		return &change[hubv1.Node]{body: w, kind: kindNode, name: n.Name, uid: n.UID, detail: detail}, err
 	})
+}
+
+func (s *service) patchNode(tx store.Tx, name string, patch hubv1.NodePatch) (*hub.Node, error) {
+	n, err := s.Ledger.Node(tx, name)
+	if err != nil {
+		return nil, err
+	}
+	if n.Labels == nil {
+		n.Labels = map[string]string{}
+	}
+	for key, value := range patch.Labels {
+		if value != nil {
+			n.Labels[key] = *value
+			continue
+		}
+		delete(n.Labels, key)
+		delete(n.Status.AgentLabels, key)
+	}
+	if err := problem.Invalid(validateLabels(n.Labels)...); err != nil {
+		return nil, err
+	}
+	if err := annotate(&n.Metadata, patch.Annotations, n.Deleting()); err != nil {
+		return nil, err
+	}
+	n.Spec.Unschedulable = *cmp.Or(patch.Unschedulable, &n.Spec.Unschedulable)
+	n.Spec.Drain = *cmp.Or(patch.Drain, &n.Spec.Drain)
+	return n, hub.Nodes.Update(tx, n)
 }
 
 // validateLabels applies the Kubernetes label rules.
@@ -234,32 +239,35 @@ func (s *service) deleteNode(ctx context.Context, in *nodeDelete) (*response[hub
 		return nil, rest.InsufficientRole("forced deletion requires the admin role")
 	}
 	return commit(ctx, m, http.StatusAccepted, func(tx store.Tx) (*change[hubv1.NodeDeletion], error) {
-		n, err := s.Ledger.Node(tx, in.Node)
-		if err != nil {
-			return nil, err
-		}
-		if err := ledger.CheckProtection(tx, n); err != nil {
-			return nil, err
-		}
-		if s.CheckNodeOwner != nil && !in.Force && !n.Deleting() {
-			if err := s.CheckNodeOwner(tx, in.Node); err != nil {
-				return nil, err
-			}
-		}
-		if !in.Force && !n.Deleting() {
-			if err := s.checkNoBacklog(tx, in.Node); err != nil {
-				return nil, err
-			}
-		}
-		gone, err := s.Ledger.DeleteNode(tx, ledger.Deletion{
-			Node: in.Node, Force: in.Force, Principal: m.caller.User, CorrelationID: rest.RequestID(ctx),
-		})
-		if err != nil {
-			return nil, err
-		}
-		return &change[hubv1.NodeDeletion]{
-			body: hubv1.NodeDeletion{NodeID: in.Node, Deleted: gone},
-			kind: kindNode, name: in.Node, uid: n.UID, detail: map[string]bool{"force": in.Force, "deleted": gone},
-		}, nil
+		return s.removeNode(tx, ledger.Deletion{Node: in.Node, Force: in.Force, Principal: m.caller.User, CorrelationID: rest.RequestID(ctx)})
 	})
+}
+
+// removeNode deletes a node, unless that is refused.
+func (s *service) removeNode(tx store.Tx, d ledger.Deletion) (*change[hubv1.NodeDeletion], error) {
+	n, err := s.Ledger.Node(tx, d.Node)
+	if err != nil {
+		return nil, err
+	}
+	if err := ledger.CheckProtection(tx, n); err != nil {
+		return nil, err
+	}
+	if s.CheckNodeOwner != nil && !d.Force && !n.Deleting() {
+		if err := s.CheckNodeOwner(tx, d.Node); err != nil {
+			return nil, err
+		}
+	}
+	if !d.Force && !n.Deleting() {
+		if err := s.checkNoBacklog(tx, d.Node); err != nil {
+			return nil, err
+		}
+	}
+	gone, err := s.Ledger.DeleteNode(tx, d)
+	if err != nil {
+		return nil, err
+	}
+	return &change[hubv1.NodeDeletion]{
+		body: hubv1.NodeDeletion{NodeID: d.Node, Deleted: gone},
+		kind: kindNode, name: d.Node, uid: n.UID, detail: map[string]bool{"force": d.Force, "deleted": gone},
+	}, nil
 }

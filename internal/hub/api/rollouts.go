@@ -37,8 +37,12 @@ func Rollouts(l *ledger.Ledger, linter Linter) resource.Kind {
 			Kind: "Rollout", Singular: "rollout", Plural: "rollouts", ShortNames: []string{"ro"},
 			Description: "A rollout runs one config version as a stream on every node that matches a selector, or on spec.replicas of them. " +
 				"It updates the nodes in waves, and rolls back if one fails.",
-			Loss:         "its streams keep running, but are no longer managed",
-			Storage:      hub.Rollouts.Kind,
+			Loss:    "its streams keep running, but are no longer managed",
+			Storage: hub.Rollouts.Kind,
+			Manifests: meta.ManifestRules{
+				Exported: true, Order: 2, FileFields: []string{"config"}, LocalFields: []string{"retries", "restarts", "accepts"},
+				Resets: map[string]any{"state": hubv1.RolloutStateRunning},
+			},
 			Verbs:        []meta.Verb{meta.VerbList, meta.VerbGet, meta.VerbWatch, meta.VerbCreate, meta.VerbUpdate, meta.VerbPatch, meta.VerbDelete},
 			NoFinalizers: true,
 			Conditions:   []string{hubv1.ConditionBacklogLeft, hubv1.ConditionConflict},
@@ -74,6 +78,17 @@ func Rollouts(l *ledger.Ledger, linter Linter) resource.Kind {
 			return nil
 		},
 		Validate: validateRollout,
+		ToManifest: func(r store.Reader, s *hubv1.RolloutSpec) error {
+			config, content, err := l.ConfigContent(r, s.ConfigVersion)
+			if err != nil {
+				return err
+			}
+			s.Engine, s.Config = config.Spec.Engine, content
+			s.ConfigVersion = ""
+			return nil
+		},
+		FromManifest: rolloutFromManifest,
+		Export:       exportRollout,
 	}
 }
 
@@ -94,26 +109,12 @@ func publishInline(ctx context.Context, c *rolloutChange, l *ledger.Ledger, lint
 	case engine != hubv1.EngineBenthos && engine != hubv1.EngineProcess:
 		return resource.Invalid(field.NotSupported(path.Child("engine"), resource.Truncate(string(engine)), []hubv1.Engine{hubv1.EngineBenthos, hubv1.EngineProcess}))
 	}
-	content := s.Config
-	type lintResult struct {
-		found []hubv1.Lint
-		err   error
+	warnings, err := lintInline(ctx, c.Tx, linter, engine, s.Config)
+	if err != nil {
+		return err
 	}
-	result := resource.Compute(c.Tx, "lint", func() (r lintResult) {
-		r.found, r.err = linter.Lint(ctx, engine, content)
-		return r
-	})
-	if result.err != nil {
-		return result.err
-	}
-	errs, warnings := hubv1.SplitLints(result.found)
-	if len(errs) > 0 {
-		return rest.Invalid(rest.Cause{Field: "spec.config", Message: lintSummary(errs)})
-	}
-	for _, w := range warnings {
-		c.Warnings = append(c.Warnings, fmt.Sprintf("spec.config, line %d: %s", w.Line, w.MessageWithField()))
-	}
-	config, _, err := l.PublishConfig(c.Tx, engine, content, "rollout "+resource.Truncate(c.Name), rest.CallerName(ctx))
+	c.Warnings = append(c.Warnings, warnings...)
+	config, _, err := l.PublishConfig(c.Tx, engine, s.Config, "rollout "+resource.Truncate(c.Name), rest.CallerName(ctx))
 	if err != nil {
 		return err
 	}

@@ -35,6 +35,10 @@ func Secrets(v *Values) resource.Kind {
 	d.Description = "A secret is a write-only value that streams use as ${secret:NAME}. " +
 		"The server stores it encrypted, and sends it only to the nodes that it selects."
 	d.Redact = func(spec *hubv1.FleetValueSpec) { spec.Value = nil }
+	d.Export = func(_ store.Reader, _ *storedValue, e *resource.Export) error {
+		e.Lacks("spec.value")
+		return nil
+	}
 	return d
 }
 
@@ -55,6 +59,7 @@ func define(v *Values, kind hubv1.ValueKind) *valueDefinition {
 			Kind:         string(kind),
 			Loss:         "nodes remove the value, and streams that need it cannot start again",
 			Storage:      storage(kind).Kind,
+			Manifests:    meta.ManifestRules{Exported: true, Order: -1, LocalFields: []string{"restarts"}, FileFields: []string{"value"}},
 			Verbs:        []meta.Verb{meta.VerbList, meta.VerbGet, meta.VerbWatch, meta.VerbCreate, meta.VerbUpdate, meta.VerbPatch, meta.VerbDelete},
 			NoFinalizers: true,
 			Conditions:   []string{hubv1.ConditionConflict},

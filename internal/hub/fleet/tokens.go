@@ -40,6 +40,7 @@ func defineTokens() *resource.Definition[hubv1.NodeTokenSpec, hubv1.NodeTokenSta
 			Description:  "A node token lets machines join as new nodes, which inherit its labels. Delete it to revoke it.",
 			Loss:         "no more nodes can join with it; those that have joined stay enrolled",
 			Storage:      hub.NodeTokens.Kind,
+			Manifests:    meta.ManifestRules{Reason: "they are credentials for this server"},
 			Verbs:        []meta.Verb{meta.VerbList, meta.VerbGet, meta.VerbWatch, meta.VerbDelete},
 			CustomVerbs:  []meta.Verb{meta.VerbCreate}, // the response also carries the secret
 			NoFinalizers: true,

@@ -1,6 +1,7 @@
 package audit
 
 import (
+	"cmp"
 	"net/http"
 	"strings"
 
@@ -34,6 +35,7 @@ func (r Requests) rejected(rejection rest.Rejection) {
 	e.Outcome = Rejected
 	e.Code = rest.ReasonOf(rejection.Problem)
 	if rejection.Problem.Subject != "" {
+		e.Kind = cmp.Or(rejection.Problem.SubjectKind, e.Kind)
 		e.Name = rejection.Problem.Subject
 	}
 	r.Record(e)

@@ -127,6 +127,7 @@ func Definition() *resource.Definition[meta.DifferenceSpec, meta.DifferenceStatu
 			Description: "A difference shows that an object has changed since the server's database was backed up. " +
 				"The server leaves the object alone until you accept what exists or enforce the database.",
 			Storage:      Type.Kind,
+			Manifests:    meta.ManifestRules{Reason: "they describe this server's database"},
 			Verbs:        []meta.Verb{meta.VerbList, meta.VerbGet, meta.VerbWatch, meta.VerbUpdate, meta.VerbPatch},
 			WriteRole:    rest.Admin,
 			NoFinalizers: true,

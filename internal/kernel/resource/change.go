@@ -31,6 +31,8 @@ type Request struct {
 	limiter *ratelimit.Queue
 	// reveal exempts the caller from Redact.
 	reveal bool
+	// set, if not nil, supplies the transaction of the write and receives its effects.
+	set *SetWrite
 }
 
 // Change is a write in progress, as hooks see it.
@@ -63,18 +65,27 @@ type Result[S, T any] struct {
 // Tx is a store transaction that can defer slow work with [Compute].
 type Tx struct {
 	store.Tx
-	results map[string]any
-	pending map[string]func() any
+	// scope keeps apart the computations of the objects in a set.
+	scope   string
+	results map[computeKey]any
+	pending map[computeKey]func() any
 }
+
+type computeKey struct{ scope, key string }
+
+// Shared returns a view of tx in which the objects of a set share the results of [Compute]. Its keys
+// must identify all inputs, including those that belong to the object.
+func (tx *Tx) Shared() *Tx { return &Tx{Tx: tx.Tx, results: tx.results, pending: tx.pending} }
 
 // Compute returns the result of f without running it inside the transaction, which would block
 // all other writers. The first call for a key returns the zero value. The transaction is then
 // rolled back, whatever its outcome, and repeated after f has run. The key must identify all
 // inputs of f that can differ between attempts.
 func Compute[V any](tx *Tx, key string, f func() V) V {
-	result, ok := tx.results[key]
+	scoped := computeKey{tx.scope, key}
+	result, ok := tx.results[scoped]
 	if !ok {
-		tx.pending[key] = func() any { return f() }
+		tx.pending[scoped] = func() any { return f() }
 	}
 	value, _ := result.(V)
 	return value
@@ -93,7 +104,10 @@ const (
 type slowWork struct {
 	limiter  *ratelimit.Queue
 	release  func()
+	timeout  time.Duration
 	deadline time.Time
+	// results holds what [Compute] functions have returned.
+	results map[computeKey]any
 }
 
 // begin acquires a slot of the limiter, unless the write already has one.
@@ -102,7 +116,7 @@ func (w *slowWork) begin(ctx context.Context) (err error) {
 		if w.limiter != nil {
 			w.release, err = w.limiter.Acquire(ctx, rest.CallerName(ctx))
 		}
-		w.deadline = time.Now().Add(slowTimeout)
+		w.deadline = time.Now().Add(w.timeout)
 	}
 	return err
 }
@@ -118,7 +132,10 @@ var errRollback = errors.New("rollback")
 
 // transact repeats f until it has no pending computations, then commits unless dryRun is set.
 func transact(ctx context.Context, s store.Store, dryRun bool, slow *slowWork, f func(*Tx) error) error {
-	tx := &Tx{results: map[string]any{}, pending: map[string]func() any{}}
+	if slow.results == nil {
+		slow.results = map[computeKey]any{}
+	}
+	tx := &Tx{results: slow.results, pending: map[computeKey]func() any{}}
 	for range maxComputeRounds {
 		err := s.Update(ctx, func(inner store.Tx) error {
 			tx.Tx = inner
@@ -149,7 +166,7 @@ func transact(ctx context.Context, s store.Store, dryRun bool, slow *slowWork, f
 				return err
 			}
 			if time.Now().After(slow.deadline) {
-				return rest.Unavailable("validation took longer than %s; try again, or make the object and related ones smaller", slowTimeout)
+				return rest.Unavailable("validation took longer than %s; try again, or make the object and related ones smaller", slow.timeout)
 			}
 			tx.results[key] = compute()
 		}
@@ -172,14 +189,7 @@ func (d *Definition[S, T]) write(
 		before, after Snapshot
 		consequences  []meta.Consequence
 	)
-	slow := &slowWork{limiter: req.limiter}
-	defer slow.end()
-	if req.DryRun && d.Snapshot != nil {
-		if err := slow.begin(ctx); err != nil {
-			return nil, err
-		}
-	}
-	err := transact(ctx, s, req.DryRun, slow, func(tx *Tx) (err error) {
+	attempt := func(tx *Tx) (err error) {
 		c := &Change[S, T]{Request: req, Tx: tx, Input: in}
 		if before, err = d.snapshot(c); err != nil {
 			return err
@@ -201,8 +211,23 @@ func (d *Definition[S, T]) write(
 		result.Warnings = c.Warnings
 		result.Object, err = d.renderJoined(tx, c.New, req.reveal)
 		return err
-	})
-	if err != nil {
+	}
+	if w := req.set; w != nil {
+		err := attempt(w.Tx)
+		w.Warnings = append(w.Warnings, result.Warnings...)
+		w.Consequences = consequences
+		w.before, w.after = before, after
+		w.afterCommit = d.AfterCommit
+		return &result, err
+	}
+	slow := &slowWork{limiter: req.limiter, timeout: slowTimeout}
+	defer slow.end()
+	if req.DryRun && d.Snapshot != nil {
+		if err := slow.begin(ctx); err != nil {
+			return nil, err
+		}
+	}
+	if err := transact(ctx, s, req.DryRun, slow, attempt); err != nil {
 		return nil, err
 	}
 	if req.DryRun {

@@ -73,6 +73,13 @@ type Definition[S, T any] struct {
 	// Convert is for a kind whose wire format is not [meta.Resource]. It applies to watch events
 	// and the schema; all other verbs of such a kind must be CustomVerbs.
 	Convert func(obj meta.Resource[S, T]) any
+
+	// ToManifest replaces the parts of a spec that have a meaning only on this server, for exports and diffs.
+	ToManifest func(r store.Reader, spec *S) error
+	// FromManifest adjusts the spec of a manifest before it is written. old is zero for a new object.
+	FromManifest func(w *SetWrite, spec *S, old S) error
+	// Export adjusts what Info.Manifests exports of an object.
+	Export func(r store.Reader, obj *store.Resource[S, T], e *Export) error
 }
 
 // Snapshot is state that a dry run compares.

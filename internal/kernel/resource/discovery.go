@@ -59,6 +59,7 @@ func (k *Info) apiResource() meta.APIResource {
 		Columns:        k.columns(),
 		Conditions:     k.Conditions,
 		AlternateNames: k.AlternateNames,
+		Manifests:      k.Manifests,
 	}
 	if !k.Nested() {
 		r.Path = k.collectionPath("")

@@ -26,6 +26,8 @@ type Info struct {
 
 	// Storage holds the stored kind's name, version and indexes.
 	Storage store.Kind
+	// Manifests says how the objects are exported and applied, or why they are not exported.
+	Manifests meta.ManifestRules
 
 	// Parent is the top-level kind that owns the objects. They are served below the parent's path
 	// and stored as "<parent>/<name>".

@@ -76,17 +76,20 @@ func (k *Info) mergeMetadata(m *store.Metadata, in *meta.Metadata, force bool) f
 	if in.Finalizers != nil {
 		m.Finalizers = slices.Clone(in.Finalizers)
 	}
-	managed := k.ManagedLabels
-	if k.Parent != nil {
-		managed = append([]string{k.ParentLabel}, managed...)
-	}
 	return slices.Concat(
 		validateLabels(in.Labels, path.Child("labels")),
 		meta.ValidateAnnotations(in.Annotations, path.Child("annotations")),
-		preserveManaged(m.Labels, old.Labels, managed, path.Child("labels")),
+		preserveManaged(m.Labels, old.Labels, k.managedLabels(), path.Child("labels")),
 		preserveManaged(m.Annotations, old.Annotations, k.ManagedAnnotations, path.Child("annotations")),
 		k.validateFinalizers(m.Finalizers, &old, force, path.Child("finalizers")),
 	)
+}
+
+func (k *Info) managedLabels() []string {
+	if k.Parent == nil {
+		return k.ManagedLabels
+	}
+	return append([]string{k.ParentLabel}, k.ManagedLabels...)
 }
 
 // ValidateLabels checks labels that a client supplies for new top-level objects.

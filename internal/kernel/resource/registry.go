@@ -21,6 +21,7 @@ type Kind interface {
 	summarize(store.Reader, *store.Object) (*meta.Summary, any, error)
 	cascade(store.Reader, Losses) ([]meta.Consequence, error)
 	wireType() reflect.Type
+	manifestKind() ManifestKind
 }
 
 // Registry lists the kinds of a server, parents before their children.

@@ -30,6 +30,7 @@ const (
 	connectionKey
 	admissionKey
 	forwardedTLSKey
+	operationKey
 )
 
 // request is the per-request state that is stored in the context.
@@ -75,7 +76,17 @@ func RequestID(ctx context.Context) string { return requestFrom(ctx).id }
 func CallerName(ctx context.Context) string { return requestFrom(ctx).caller }
 
 // OperationID returns the [Operation] ID of the request in ctx, or "".
-func OperationID(ctx context.Context) string { return requestFrom(ctx).operation }
+func OperationID(ctx context.Context) string {
+	if id, ok := ctx.Value(operationKey).(string); ok {
+		return id
+	}
+	return requestFrom(ctx).operation
+}
+
+// WithOperationID returns a context for the part of a request that is audited as another operation.
+func WithOperationID(ctx context.Context, id string) context.Context {
+	return context.WithValue(ctx, operationKey, id)
+}
 
 // ClientOperationID returns the ID that the request in ctx carries in [Config].OperationHeader, or
 // the one generated for it. It returns "" if the API has no such header.
@@ -266,7 +277,7 @@ func (a *API) notifyAccepted(rt *route, r *http.Request) {
 // fail writes err in the API's error envelope. If the client has disconnected, fail calls
 // [response.abort] instead and does not return.
 func (a *API) fail(w *response, r *http.Request, err error) {
-	p := a.toProblem(r.Context(), err)
+	p := a.Problem(r.Context(), err)
 	requestFrom(r.Context()).notifyRejected(p)
 	// net/http treats a read timeout like a disconnection, but the client may still be listening.
 	if clientGone(r.Context()) && p.Status != http.StatusRequestTimeout {

@@ -50,6 +50,8 @@ type Problem struct {
 	// Subject names the target of the request in the audit log when the path does not. It is not
 	// sent to the client.
 	Subject string
+	// SubjectKind is the stored kind of Subject, if the path does not imply it.
+	SubjectKind string
 	// Header holds extra response headers, such as Retry-After.
 	Header http.Header
 }
@@ -195,8 +197,8 @@ func storeMessage(err, known error) string {
 	return strings.Replace(err.Error(), ": "+known.Error(), " "+known.Error(), 1)
 }
 
-// toProblem converts any error to a problem, and adds server-side failures to the access log.
-func (a *API) toProblem(ctx context.Context, err error) *Problem {
+// Problem converts any error to a problem, and adds server-side failures to the access log.
+func (a *API) Problem(ctx context.Context, err error) *Problem {
 	if p, _ := errors.AsType[*Problem](err); p != nil {
 		return p
 	}

@@ -35,7 +35,7 @@ func Register[I, O any](a *API, op Operation, handler func(context.Context, *I) 
 	huma.Register(a.huma, doc, func(ctx context.Context, in *I) (*O, error) {
 		out, err := handler(ctx, in)
 		if err != nil {
-			return nil, humaError{a.toProblem(ctx, err)}
+			return nil, humaError{a.Problem(ctx, err)}
 		}
 		return out, nil
 	})

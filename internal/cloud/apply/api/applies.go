@@ -25,6 +25,7 @@ func Applies() *resource.Definition[struct{}, cloudv1.Apply] {
 			Kind: "Apply", Singular: "apply", Plural: "applies",
 			Description: "An apply is one OpenTofu run for a tenant.",
 			Storage:     cloud.Applies.Kind,
+			Manifests:   meta.ManifestRules{Reason: "they are records of the past"},
 			Parent:      cloudapi.TenantInfo,
 			ParentLabel: cloudv1.LabelTenant,
 			Verbs:       []meta.Verb{meta.VerbWatch},

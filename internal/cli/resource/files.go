@@ -1,0 +1,203 @@
+package resource
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"unicode/utf8"
+
+	"freehold.dev/freehold/api/meta"
+)
+
+// maxReferencedSize exceeds the server's limit for every field that can come from a file.
+const maxReferencedSize = 2 << 20
+
+// fileReader reads manifests and the files that they refer to.
+type fileReader struct {
+	*Registry
+	referenced []os.FileInfo
+	// skipped lists the subdirectories that only -R would read.
+	skipped []string
+}
+
+// manifestFile is a file that may hold manifests.
+type manifestFile struct {
+	path string
+	// explicit is false for a file that was found in a directory.
+	explicit  bool
+	manifests []*manifest
+	errs      []error
+}
+
+// read returns the manifests in paths, and all errors. If complete is set, a manifest in a skipped
+// subdirectory is an error.
+func (r *fileReader) read(ctx context.Context, paths []string, complete bool) (all []*manifest, errs []error) {
+	files, err := r.expand(paths, r.recursive)
+	if err != nil {
+		return nil, []error{err}
+	}
+	for _, f := range files {
+		f.manifests, f.errs = r.readManifestFile(ctx, f.path)
+		for _, m := range f.manifests {
+			if err := r.inline(m, f.path); err != nil {
+				f.errs = append(f.errs, fmt.Errorf("%s: %w", m.source, err))
+			}
+		}
+	}
+	// Only now is it known which files are patches or pipelines.
+	for _, f := range files {
+		switch {
+		case len(f.manifests) == 0 && r.isReferenced(f.path):
+		case !f.explicit && len(f.errs) > 0 && !r.mayBeManifest(ctx, f.path):
+			r.Notef("Skipping %s, which is not a manifest, and to which none refers.\n", f.path)
+		default:
+			all = append(all, f.manifests...)
+			errs = append(errs, f.errs...)
+		}
+	}
+	unread := func(f *manifestFile) bool {
+		wasRead := slices.ContainsFunc(files, func(other *manifestFile) bool { return filepath.Clean(other.path) == f.path })
+		return !wasRead && !r.isReferenced(f.path) && r.mayBeManifest(ctx, f.path)
+	}
+	for _, dir := range r.skipped {
+		switch below, err := r.expand([]string{dir}, true); {
+		case err == nil && !slices.ContainsFunc(below, unread):
+		case complete:
+			errs = append(errs, fmt.Errorf("--prune could delete what the directory %s declares; use -R to include it, or name the files", dir))
+		default:
+			r.Notef("Skipping directory %s; use -R to include it.\n", dir)
+		}
+	}
+	return all, errs
+}
+
+// expand replaces each directory with the YAML and JSON files in it.
+func (r *fileReader) expand(paths []string, recursive bool) (files []*manifestFile, _ error) {
+	for _, name := range paths {
+		if info, err := os.Stat(name); name == "-" || err != nil || !info.IsDir() {
+			files = append(files, &manifestFile{path: name, explicit: true})
+			continue
+		}
+		if resolved, err := filepath.EvalSymlinks(name); err == nil && strings.Contains(name, "..") {
+			name = resolved // filepath.Join would remove "link/.."
+		}
+		err := fs.WalkDir(os.DirFS(name), ".", func(path string, e fs.DirEntry, err error) error {
+			switch {
+			case err != nil || path == ".":
+				return err
+			case e.IsDir() && strings.HasPrefix(e.Name(), "."):
+				return fs.SkipDir
+			case e.IsDir() && !recursive:
+				r.skipped = append(r.skipped, filepath.Join(name, path))
+				return fs.SkipDir
+			case !e.IsDir() && slices.Contains([]string{".yaml", ".yml", ".json"}, filepath.Ext(path)):
+				files = append(files, &manifestFile{path: filepath.Join(name, path)})
+			}
+			return nil
+		})
+		if err != nil {
+			return nil, fmt.Errorf("%s: %w", name, err)
+		}
+	}
+	return files, nil
+}
+
+// mayBeManifest reports false only for a readable file in which nothing resembles a manifest. Skipping
+// a damaged manifest would let --prune delete its objects.
+func (r *fileReader) mayBeManifest(ctx context.Context, path string) bool {
+	_, content, err := r.ReadFile(path, maxManifestSize)
+	if err != nil {
+		return true
+	}
+	next := splitDocuments(content)
+	for {
+		data, err := next()
+		if err != nil {
+			return !errors.Is(err, io.EOF)
+		}
+		var document any
+		resembles := DecodeStrict(data, &document) != nil
+		if _, isText := document.(string); isText {
+			return true
+		}
+		meta.VisitField(document, "kind", func(top map[string]any, key string) {
+			kind, _ := top[key].(string)
+			_, err := r.Lookup(ctx, kind)
+			resembles = resembles || err == nil || top["metadata"] != nil || top["spec"] != nil || top["items"] != nil
+		})
+		if resembles {
+			return true
+		}
+	}
+}
+
+func (r *fileReader) isReferenced(path string) bool {
+	info, err := os.Stat(path)
+	return err == nil && slices.ContainsFunc(r.referenced, func(other os.FileInfo) bool { return os.SameFile(info, other) })
+}
+
+// inline replaces the references to files in the spec of m, such as patchFile, with their content.
+// source is the file that declares m.
+func (r *fileReader) inline(m *manifest, source string) error {
+	spec := unstructured(m.spec)
+	m.files = map[string]string{}
+	var errs []error
+	for _, path := range m.Kind.Manifests.FileFields {
+		meta.VisitField(spec, path, func(holder map[string]any, key string) {
+			reference, present := holder[key+"File"]
+			if !present {
+				return
+			}
+			file, content, err := r.readReference(reference, source)
+			if holder[key] != nil {
+				err = fmt.Errorf("cannot be combined with %s", key)
+			}
+			if err != nil {
+				errs = append(errs, fmt.Errorf("spec.%sFile: %w", path, err))
+			}
+			delete(holder, key+"File")
+			holder[key] = content
+			m.files["spec."+path] = file
+		})
+	}
+	if len(m.files) > 0 {
+		m.spec = mustJSON(spec)
+	}
+	return errors.Join(errs...)
+}
+
+func (r *fileReader) readReference(reference any, source string) (file, content string, _ error) {
+	file, _ = reference.(string)
+	if file == "" || file == "-" {
+		return "", "", errors.New("must be the path of a file")
+	}
+	if !filepath.IsAbs(file) {
+		dir, _ := filepath.Split(source)
+		file = dir + filepath.FromSlash(file) // filepath.Join would remove "link/.."
+	}
+	info, err := os.Stat(file)
+	if err != nil {
+		return "", "", err
+	}
+	if self, err := os.Stat(source); err == nil && os.SameFile(info, self) {
+		return "", "", fmt.Errorf("%s is the manifest itself", file)
+	}
+	r.referenced = append(r.referenced, info)
+	switch _, data, err := r.ReadFile(file, maxReferencedSize); {
+	case err != nil:
+		return "", "", err
+	case len(bytes.TrimSpace(data)) == 0:
+		return "", "", fmt.Errorf("%s is empty", file)
+	case !utf8.Valid(data):
+		return "", "", fmt.Errorf("%s is not UTF-8 text", file)
+	default:
+		return file, string(data), nil
+	}
+}

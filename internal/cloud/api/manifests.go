@@ -1,0 +1,71 @@
+package api
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/kernel/resource"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+// withPatches returns the rules of a kind whose fields at paths hold patches or similar text.
+func withPatches(order int, paths ...string) meta.ManifestRules {
+	return meta.ManifestRules{Exported: true, Order: order, SensitiveFields: paths, FileFields: paths}
+}
+
+var machineManifests = meta.ManifestRules{
+	Exported: true, Order: -1, PrunedAfterUsers: true,
+	LocalFields:      []string{"connected", "restart", "formerAddresses"},
+	LocalAnnotations: []string{cloudv1.AnnotationDeleteMachine, cloudv1.AnnotationAcceptHardware, cluster.AnnotationOrigin},
+}
+
+func exportTenant(_ store.Reader, _ *cloud.Tenant, e *resource.Export) error {
+	e.Notes = append(e.Notes, "the cluster's secrets and data are left out; another server would create a new cluster")
+	return nil
+}
+
+// exportMachine leaves out a machine that its node group would register again.
+func exportMachine(r store.Reader, m *cloud.Machine, e *resource.Export) error {
+	e.Omit = cluster.Provisioned(m)
+	customized := m.Spec.InstallDisk != "" || len(e.Labels)+len(e.Annotations) > 0
+	if e.Omit || customized || m.Annotations[cluster.AnnotationOrigin] == "" {
+		return nil
+	}
+	t, err := loadTenant(r, m.Labels[cloudv1.LabelTenant])
+	if err != nil && !errors.Is(err, store.ErrNotFound) {
+		return fmt.Errorf("read the tenant of machine %s: %w", m.Name, err)
+	}
+	named := slices.ContainsFunc(t.patches, func(p *cloud.ConfigPatch) bool { return p.Spec.TargetMachine == m.Name })
+	for _, g := range t.groups {
+		named = named || slices.ContainsFunc(g.Spec.Machines, func(s cloudv1.MachineSettings) bool { return s.Match == m.Name })
+	}
+	e.Omit = !named
+	return nil
+}
+
+// exportPatch leaves out a patch whose machine is left out.
+func exportPatch(r store.Reader, p *cloud.ConfigPatch, e *resource.Export) error {
+	switch m, err := cloud.Machines.Get(r, p.Spec.TargetMachine); {
+	case errors.Is(err, store.ErrNotFound):
+	case err != nil:
+		return fmt.Errorf("read the machine of patch %s: %w", p.Name, err)
+	case cluster.Provisioned(m) || m.Deleting():
+		e.Omit = true
+		e.Notes = append(e.Notes, "left out: its machine would not exist on another server")
+	}
+	return nil
+}
+
+// machineFromManifest keeps the spelling of an unchanged address.
+func machineFromManifest(_ *resource.SetWrite, spec *cloudv1.MachineSpec, old cloudv1.MachineSpec) error {
+	current, _ := cloudv1.ParseMachineAddress(old.ManagementAddress)
+	if address, err := cloudv1.ParseMachineAddress(spec.ManagementAddress); err == nil && address == current {
+		spec.ManagementAddress = old.ManagementAddress
+	}
+	return nil
+}

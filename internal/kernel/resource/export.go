@@ -1,0 +1,148 @@
+package resource
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"regexp"
+	"strings"
+
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+// Export is what is exported of one object.
+type Export struct {
+	Labels, Annotations map[string]string
+	Spec                map[string]any
+	// Omit leaves the object out.
+	Omit bool
+	// Incomplete says what must happen before the manifest can create the object on another server.
+	// See [meta.AnnotationIncomplete].
+	Incomplete string
+	// Notes tell the user what else is missing.
+	Notes []string
+}
+
+// Lacks marks the manifest as incomplete, because it lacks the value of a field such as "spec.password".
+func (e *Export) Lacks(field string) {
+	e.Incomplete = fmt.Sprintf("%s is left out; supply it and remove the annotation %s", field, meta.AnnotationIncomplete)
+}
+
+type exportInput struct {
+	IncludeSensitive bool `query:"includeSensitive" doc:"Do not redact patches, user data and URLs that seem to contain credentials. Write-only fields are never exported."`
+}
+
+func (s *manifestServer) export(ctx context.Context, in *exportInput) (*Response[meta.Export], error) {
+	var out meta.Export
+	err := s.Store.View(ctx, func(r store.Reader) error {
+		out = meta.Export{Items: []meta.Manifest{}, Notes: []meta.ExportNote{}}
+		for _, kind := range s.ordered {
+			if err := s.exportKind(ctx, r, kind, in.IncludeSensitive, &out); err != nil {
+				return fmt.Errorf("export %s: %w", words(kind.Describe().Plural), err)
+			}
+		}
+		return nil
+	})
+	return &Response[meta.Export]{out}, err
+}
+
+func (s *manifestServer) exportKind(ctx context.Context, r store.Reader, kind ManifestKind, includeSensitive bool, out *meta.Export) error {
+	k := kind.Describe()
+	leaveOut := func(reason string) {
+		out.Notes = append(out.Notes, meta.ExportNote{Object: meta.ObjectReference{Kind: k.Kind}, Message: "left out: " + reason})
+	}
+	if s.Authorize(ctx, k.readRole()) != nil {
+		leaveOut(fmt.Sprintf("they require the %s role", k.readRole()))
+		return nil
+	}
+	if !k.Manifests.Exported {
+		some, err := r.List(store.Query{Kind: k.Storage.Name, Limit: 1})
+		if err == nil && some.Total > 0 && k.Serves(meta.VerbDelete) { // the other kinds are the server's own records
+			leaveOut(cmp.Or(k.Manifests.Reason, "the kind has no rules for exports"))
+		}
+		return err
+	}
+	objects, err := s.independent(ctx, r, kind, "", nil)
+	if err != nil {
+		return err
+	}
+	for _, live := range objects {
+		parent, err := k.findParent(r, live.Parent)
+		if err != nil && !errors.Is(err, store.ErrNotFound) {
+			return err
+		}
+		orphaned := k.Nested() && (parent == nil || parent.Deleting())
+		if live.Deleting || orphaned {
+			continue
+		}
+		e := exportOf(&k.Manifests, &live.Manifest, includeSensitive)
+		if err := kind.Export(r, live.Stored, e); err != nil {
+			return err
+		}
+		if err := e.addTo(out, live.ObjectReference); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// exportOf applies the rules of a kind to one of its objects.
+func exportOf(rules *meta.ManifestRules, m *meta.Manifest, includeSensitive bool) *Export {
+	e := &Export{Labels: m.Labels, Annotations: withoutKeys(m.Annotations, rules.LocalAnnotations...), Spec: parseSpec(m.Spec)}
+	delete(e.Annotations, meta.AnnotationSet)
+	for _, path := range rules.LocalFields {
+		meta.VisitField(e.Spec, path, func(holder map[string]any, key string) { delete(holder, key) })
+	}
+	for _, path := range rules.SensitiveFields {
+		meta.VisitField(e.Spec, path, func(holder map[string]any, key string) {
+			text, _ := holder[key].(string)
+			opaque := text != "" && strings.HasSuffix(key, "Base64")
+			if !includeSensitive && (opaque || SeemsSecret(text)) {
+				holder[key] = meta.Redacted
+			}
+			if holder[key] == meta.Redacted {
+				e.Lacks("spec." + path + ", which may contain a credential,")
+			}
+		})
+	}
+	return e
+}
+
+func (e *Export) addTo(out *meta.Export, ref meta.ObjectReference) error {
+	if e.Incomplete != "" && !e.Omit {
+		e.Annotations[meta.AnnotationIncomplete] = e.Incomplete
+		e.Notes = append(e.Notes, e.Incomplete)
+	}
+	for _, note := range e.Notes {
+		out.Notes = append(out.Notes, meta.ExportNote{Object: ref, Message: note})
+	}
+	if e.Omit {
+		return nil
+	}
+	spec, err := json.Marshal(e.Spec)
+	out.Items = append(out.Items, meta.Manifest{ObjectReference: ref, Labels: e.Labels, Annotations: e.Annotations, Spec: spec})
+	return err
+}
+
+var (
+	// harmlessSetting matches a setting whose value is a boolean or a reference to a variable or secret.
+	harmlessSetting = regexp.MustCompile(`[\w-]+"?: *(true|false)\b|([\w-]+"?: *["']?)?\$\{(secret:)?[\w.|-]+\}`)
+	credential      = regexp.MustCompile(`(?i)` + strings.Join([]string{
+		`(password|passwd|passphrase|_pass|secret|token|credentials?|authorization)(\b|_)`,
+		`(private|preshared|secret|api|access|auth)[ _-]?key\b`,
+		`\bauth"?: *[^\s{]`,
+		`key"?\s*[:=]\s*["']?[a-z0-9+/]{32}`,
+		`LS0tLS1CRUdJTiB(QUklW|SU0Eg|FQyB|FRDI1|PUEVO)`, // a private key in base64
+		`://[^/@\s]+@`,
+		`^https?://\S*\?`, // a URL that may be signed
+	}, "|"))
+)
+
+// SeemsSecret reports whether free-form text, such as a patch, seems to contain a credential. It goes by
+// the names of fields and the shapes of keys and URLs, so it can err in both directions.
+func SeemsSecret(text string) bool {
+	return credential.MatchString(harmlessSetting.ReplaceAllString(text, " "))
+}

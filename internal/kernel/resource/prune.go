@@ -1,0 +1,106 @@
+package resource
+
+import (
+	"context"
+	"net/http"
+	"slices"
+
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/kernel/rest"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+// planPruning adds a step for each object that the set has created and no longer declares.
+func (run *setRun) planPruning(ctx context.Context, r store.Reader) error {
+	inSet := func(obj *store.Object) bool { return obj.Annotations[meta.AnnotationSet] == run.set.Name }
+	for _, kind := range slices.Backward(run.ordered) {
+		if k := kind.Describe(); !k.Manifests.Exported || run.Authorize(ctx, k.readRole()) != nil {
+			continue
+		}
+		members, err := run.independent(ctx, r, kind, "", inSet)
+		if err != nil {
+			return err
+		}
+		for _, live := range members {
+			if run.byObject[live.ObjectReference] == nil {
+				run.addStep(ctx, live.String(), live.ObjectReference).result.Before = &live.Manifest
+			}
+		}
+	}
+	return nil
+}
+
+// prunes reports whether the set deletes an object.
+func (run *setRun) prunes(ref meta.ObjectReference) bool {
+	st := run.byObject[ref]
+	return st != nil && st.item == nil
+}
+
+// prune deletes the object of a step.
+func (run *setRun) prune(ctx context.Context, st *step) error {
+	k, ref := st.kind.Describe(), st.result.Object
+	st.result.Action = meta.ActionPruned
+	live, err := run.lookup(ctx, st.Tx, st.kind, ref)
+	switch {
+	case live == nil:
+		return err
+	case live.Deleting:
+		run.deleting = true
+		return nil
+	case meta.Protected(live.Annotations):
+		return ProtectedError(ref.String())
+	case run.prunes(k.parentOf(ref)):
+		return nil // the parent's controller deletes its children in a safe order
+	}
+	if err := run.checkChildren(ctx, st.Tx, ref.Kind, ref.Name); err != nil {
+		return err
+	}
+	err = run.write(ctx, st, meta.VerbDelete, func(ctx context.Context) error { return st.kind.Prune(ctx, &st.SetWrite, live) })
+	remains, lookupErr := run.lookup(ctx, st.Tx, st.kind, ref)
+	if lookupErr != nil {
+		return lookupErr
+	}
+	if err != nil {
+		untouched := remains != nil && !remains.Deleting
+		mayBecomeUnused := k.Manifests.PrunedAfterUsers && run.deleting && run.api.Problem(ctx, err).Status == http.StatusConflict
+		if !untouched || !mayBecomeUnused {
+			return err
+		}
+		st.result.Action = meta.ActionDeferred
+		st.Consequences = []meta.Consequence{k.deletionOf(live.Stored.Name, nil)}
+		return nil
+	}
+	run.deleting = run.deleting || remains != nil
+	for _, c := range st.Consequences {
+		if c.Effect != meta.EffectDelete || c.Kind == ref.Kind {
+			continue
+		}
+		if err := run.checkChildren(ctx, st.Tx, c.Kind, c.Name); err != nil {
+			return err
+		}
+	}
+	return st.Tx.DeleteBlob(appliedKeysBlob(run.set.Name, live.Stored))
+}
+
+// checkChildren returns a conflict if deleting a parent would delete declared state that is not pruned itself.
+func (run *setRun) checkChildren(ctx context.Context, r store.Reader, parentKind, parent string) error {
+	for _, kind := range run.ordered {
+		if k := kind.Describe(); !k.Nested() || k.Parent.Kind != parentKind || !k.Manifests.Exported {
+			continue
+		}
+		children, err := run.independent(ctx, r, kind, parent, nil)
+		if err != nil {
+			return err
+		}
+		for _, child := range children {
+			switch ref := child.ObjectReference; {
+			case child.Deleting || run.prunes(ref):
+			case run.byObject[ref] != nil:
+				return rest.Conflict("that would delete %s, which the manifests still declare", ref)
+			default:
+				return rest.Conflict("that would delete %s, which this set did not create; delete it first", ref)
+			}
+		}
+	}
+	return nil
+}
