@@ -81,7 +81,8 @@ need_root() {
 prepare() {
 	for package in $packages; do
 		case $package in
-		./test/metal | ./internal/metal/* | ./tools/guest/*) need_root && need guest versitygw ;;
+		./test/metal) need_root && need guest versitygw tofu ;;
+		./internal/metal/* | ./tools/guest/*) need_root && need guest versitygw ;;
 		./test/atlas) need_root && need guest talosim-guest tofu kubectl postgres nginx ;;
 		./test/console) need_root && need guest talosim-guest tofu kubectl chromium node-modules ;;
 		./test/deploy) need tofu helm promtool ;;

@@ -16,6 +16,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/settings"
 	"freehold.dev/freehold/internal/server"
 	"freehold.dev/freehold/internal/server/sandbox"
+	"freehold.dev/freehold/internal/setup"
 	"freehold.dev/freehold/internal/tfprovider/atlas"
 	"freehold.dev/freehold/internal/tfprovider/talos"
 )
@@ -27,7 +28,7 @@ const (
 
 func serverCommands() []*cobra.Command {
 	return []*cobra.Command{
-		serverCommand(), devCommand(), backupCommand(), restoreCommand(), resetPasswordCommand(),
+		setup.Command(version), serverCommand(), devCommand(), backupCommand(), restoreCommand(), resetPasswordCommand(),
 		subprocess("tofu-run", func(ctx context.Context, args []string) int {
 			return tofu.RunMain(ctx, args, tofu.Providers{talos.Address: talos.NewEmbedded(version), atlas.Address: atlas.New(version)})
 		}),

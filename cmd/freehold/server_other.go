@@ -9,7 +9,7 @@ import (
 )
 
 func serverCommands() (commands []*cobra.Command) {
-	for _, name := range []string{"server", "dev", "backup", "restore", "reset-password"} {
+	for _, name := range []string{"init", "server", "dev", "backup", "restore", "reset-password"} {
 		commands = append(commands, &cobra.Command{
 			Use: name, Short: "Requires Linux", DisableFlagParsing: true,
 			RunE: func(cmd *cobra.Command, _ []string) error {

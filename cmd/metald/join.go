@@ -37,7 +37,7 @@ fails. Give it the same settings as "metald serve": the server records the ports
 
 func join(cmd *cobra.Command, _ []string) error {
 	var cfg daemon.JoinConfig
-	if err := settings.Load(cmd, envPrefix, &cfg); err != nil {
+	if err := loadSettings(cmd, &cfg); err != nil {
 		return err
 	}
 	if cfg.Token == "-" {
@@ -58,7 +58,11 @@ func join(cmd *cobra.Command, _ []string) error {
 	} else if strings.HasPrefix(r.ServerURL, "http:") {
 		cmd.PrintErrln("warning: the connection to the server is not encrypted")
 	}
-	_, err = fmt.Fprintf(cmd.OutOrStdout(), "host %s joined %s with address %s\nStart or restart \"metald serve\" with the same settings. "+
-		"The server must be able to reach TCP port %d.\n", m.Name, r.ServerURL, r.Address, r.APIPort)
+	next := `Start or restart "metald serve" with the same settings.`
+	if cmd.Flag("config").Value.String() == packagedConfig {
+		next = `Start the service with "systemctl enable --now metald", or restart it if it is running.`
+	}
+	_, err = fmt.Fprintf(cmd.OutOrStdout(), "host %s joined %s with address %s\n%s The server must be able to reach TCP port %d.\n",
+		m.Name, r.ServerURL, r.Address, next, r.APIPort)
 	return err
 }

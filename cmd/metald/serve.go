@@ -2,9 +2,12 @@ package main
 
 import (
 	"context"
+	"encoding/json"
+	"errors"
 	"fmt"
 	"io"
 	"net"
+	"os"
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
@@ -16,6 +19,7 @@ import (
 const (
 	envPrefix      = "METALD_"
 	defaultBaseDir = "/var/lib/freehold/metald"
+	packagedConfig = "/etc/freehold/metald.yaml"
 	emulationUsage = "emulate VMs, which is slow, while KVM is unavailable"
 )
 
@@ -49,8 +53,20 @@ func checkCommand() *cobra.Command {
 		Long: `Test each prerequisite and report "ok", "warn" (metald uses a fallback) or "fail" (VMs cannot run).
 The exit status is 1 if any check fails.`,
 		Args: cobra.NoArgs,
-		RunE: withConfig(daemon.Check),
 	}
+	asJSON := cmd.Flags().Bool("json", false, "print the report as JSON")
+	cmd.RunE = withConfig(func(ctx context.Context, cfg daemon.Config, out io.Writer) error {
+		report := daemon.Check(ctx, cfg)
+		if *asJSON {
+			return errors.Join(json.NewEncoder(out).Encode(report), report.Err())
+		}
+		for _, r := range report.Results {
+			if _, err := fmt.Fprintf(out, "%-5s %-16s %s\n", r.Status, r.Name, r.Detail); err != nil {
+				return fmt.Errorf("print check result: %w", err)
+			}
+		}
+		return report.Err()
+	})
 	serveFlags(cmd.Flags()) // check accepts the same configuration file as serve
 	return cmd
 }
@@ -91,7 +107,7 @@ One line is printed to standard output when the host is ready.`,
 func withConfig(run func(context.Context, daemon.Config, io.Writer) error) func(*cobra.Command, []string) error {
 	return func(cmd *cobra.Command, _ []string) error {
 		var cfg daemon.Config
-		if err := settings.Load(cmd, envPrefix, &cfg); err != nil {
+		if err := loadSettings(cmd, &cfg); err != nil {
 			return err
 		}
 		cfg.Version = version
@@ -99,8 +115,22 @@ func withConfig(run func(context.Context, daemon.Config, io.Writer) error) func(
 	}
 }
 
+// loadSettings fills cfg. A command that names neither a file nor a base directory is about the packaged
+// service, so it reads that service's file if there is one.
+func loadSettings(cmd *cobra.Command, cfg any) error {
+	f := cmd.Flags()
+	usesDefaultDir := f.Lookup("base-dir") != nil && !f.Changed("base-dir") && os.Getenv(envPrefix+"BASE_DIR") == ""
+	if _, err := os.Stat(packagedConfig); err == nil && usesDefaultDir && !f.Changed("config") {
+		if err := f.Set("config", packagedConfig); err != nil {
+			return fmt.Errorf("set --config: %w", err)
+		}
+	}
+	return settings.Load(cmd, envPrefix, cfg)
+}
+
 func serveFlags(f *pflag.FlagSet) {
 	commonFlags(f, "")
+	f.Lookup("config").Usage += " (default: " + packagedConfig + " if it exists and --base-dir is not set)"
 	f.Bool("allow-emulation", false, emulationUsage)
 	settings.DataDirFlag(f, "base-dir", defaultBaseDir, "directory for the database, disks, images and snapshots")
 	settings.PathFlag(f, "tls-cert", "PEM file with the host certificate")

@@ -10,3 +10,6 @@ if [ -d /run/systemd/system ]; then
 	systemctl daemon-reload
 	systemctl try-restart $name.service
 fi
+if [ $name = freehold ] && ! systemctl --quiet is-enabled $name.service 2>/dev/null; then
+	echo "To set up this machine as a Freehold server, run: sudo freehold init"
+fi

@@ -35,9 +35,6 @@ const (
 	groupRecovery  = "recovery"
 )
 
-// errInterrupted means that the user aborted a prompt.
-var errInterrupted = errors.New("interrupted")
-
 type app struct{ *resource.Registry }
 
 // Attach adds the client's commands, help groups and global flags to root.
@@ -221,7 +218,7 @@ func Run(ctx context.Context, root *cobra.Command) int {
 		return 0
 	case errors.Is(err, cmdutil.ErrDiffers):
 		return 2
-	case (ctx.Err() != nil && errors.Is(err, context.Canceled)) || errors.Is(err, errInterrupted):
+	case (ctx.Err() != nil && errors.Is(err, context.Canceled)) || errors.Is(err, cmdutil.ErrInterrupted):
 		return 130
 	case !errors.Is(err, cmdutil.ErrReported):
 		cmdutil.PrintError(root.ErrOrStderr(), err)

@@ -87,7 +87,7 @@ func (a *app) createUserCommand() *cobra.Command {
 
 // newPassword reads a password and, on a terminal, its confirmation.
 func (a *app) newPassword(fromStdin bool) (string, error) {
-	password, err := a.readPassword(fromStdin, "New password: ")
+	password, err := a.ReadPassword(fromStdin, "New password: ")
 	if err != nil {
 		return "", err
 	}
@@ -97,7 +97,7 @@ func (a *app) newPassword(fromStdin bool) (string, error) {
 	if fromStdin {
 		return password, nil
 	}
-	confirmation, err := a.readPassword(false, "Confirm password: ")
+	confirmation, err := a.ReadPassword(false, "Confirm password: ")
 	if err != nil {
 		return "", err
 	}
@@ -181,11 +181,11 @@ This ends the user's other sessions. API tokens remain valid.`,
 
 // changePassword changes the current user's password.
 func (a *app) changePassword(ctx context.Context, c *client.Client, fromStdin bool) error {
-	current, err := a.readPassword(fromStdin, "Current password: ")
+	current, err := a.ReadPassword(fromStdin, "Current password: ")
 	if err != nil {
 		return err
 	}
-	// With fromStdin, readPassword returned all of standard input, which holds both passwords.
+	// With fromStdin, ReadPassword returned all of standard input, which holds both passwords.
 	current, password, twoLines := strings.Cut(strings.ReplaceAll(current, "\r\n", "\n"), "\n")
 	if !fromStdin {
 		password, err = a.newPassword(false)

@@ -6,12 +6,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
-	"golang.org/x/term"
 
 	identityv1 "freehold.dev/freehold/api/identity"
 	"freehold.dev/freehold/client"
@@ -116,38 +114,7 @@ func (a *app) credentials(username *string, fromStdin bool) (string, error) {
 			return "", errors.New("a user name is required")
 		}
 	}
-	return a.readPassword(fromStdin, "Password: ")
-}
-
-// readPassword reads standard input, or prompts in raw mode so that type-ahead is not echoed.
-func (a *app) readPassword(fromStdin bool, prompt string) (string, error) {
-	if fromStdin {
-		const maxInputBytes = 64 << 10
-		_, data, err := a.ReadFile("-", maxInputBytes)
-		return strings.TrimRight(string(data), "\r\n"), err
-	}
-	tty, ok := ui.Terminal(a.In)
-	if !ok {
-		return "", errors.New("cannot prompt for a password without a terminal; use --password-stdin")
-	}
-	old, err := term.MakeRaw(int(tty.Fd()))
-	if err != nil {
-		return "", fmt.Errorf("read the password: %w", err)
-	}
-	defer func() { _ = term.Restore(int(tty.Fd()), old) }()
-	console := struct {
-		io.Reader
-		io.Writer
-	}{tty, a.Err}
-	password, err := term.NewTerminal(console, "").ReadPassword(prompt)
-	if errors.Is(err, io.EOF) { // Ctrl-C, Ctrl-D
-		a.Notef("\r\n")
-		return "", errInterrupted
-	}
-	if err != nil {
-		return "", fmt.Errorf("read the password: %w", err)
-	}
-	return password, nil
+	return a.ReadPassword(fromStdin, "Password: ")
 }
 
 // login saves the session that authenticate returns.

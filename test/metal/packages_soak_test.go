@@ -15,7 +15,7 @@ import (
 // TestPackagesUnderSystemd installs all packages on one machine as the how-to guides describe, uses
 // them, upgrades them, reboots, restores a backup and removes them.
 func TestPackagesUnderSystemd(t *testing.T) {
-	s := newSystemdHost(t)
+	s := newSystemdHost(t, 1536, 4096)
 	eventually := func(what, script string) (out string) {
 		t.Helper()
 		s.until(what, func() (err error) {
@@ -62,7 +62,7 @@ func TestPackagesUnderSystemd(t *testing.T) {
 
 	t.Log("metald")
 	s.installMetald()
-	s.run(find(`(metald join .*)`, s.run("freehold create host-token")) + " --name h1 --config /etc/freehold/metald.yaml\n" + howTo(t, "run-a-vm-host", "systemctl enable"))
+	s.run(find(`(metald join .*)`, s.run("freehold create host-token")) + " --name h1\n" + howTo(t, "run-a-vm-host", "systemctl enable"))
 	healthy("v1.0.0")
 
 	t.Log("an OpenTofu run outlives the server")

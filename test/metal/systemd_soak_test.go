@@ -44,7 +44,7 @@ type systemdHost struct {
 	ssh   *ssh.Client
 }
 
-func newSystemdHost(t *testing.T) *systemdHost {
+func newSystemdHost(t *testing.T, memoryMiB int, diskMiB int64) *systemdHost {
 	r := newRegion(t)
 	s := &systemdHost{t: t, outer: r.newHost()}
 	_, private, err := ed25519.GenerateKey(nil)
@@ -57,7 +57,7 @@ func newSystemdHost(t *testing.T) *systemdHost {
 	dir := proctest.Tool(t, "debian-guest")
 	debian := newImageServer(t, r.outside, dir)
 	spec := s.outer.spec(public(1))
-	spec.MemoryMiB, spec.DiskMiB = 1536, 4096
+	spec.MemoryMiB, spec.DiskMiB = memoryMiB, diskMiB
 	spec.SSHKeys = []string{strings.TrimSpace(string(ssh.MarshalAuthorizedKey(s.key.PublicKey())))}
 	spec.Image.Ref, spec.Image.RootFS = "debian@12", debian.source("rootfs.qcow2")
 	spec.Image.Kernel, spec.Image.Initrd = debian.source("vmlinuz"), debian.source("initrd")
@@ -259,7 +259,7 @@ func (s *systemdHost) failures() string {
 }
 
 func TestHostUnderSystemd(t *testing.T) {
-	s := newSystemdHost(t)
+	s := newSystemdHost(t, 1536, 4096)
 	s.startMetald()
 	spec := s.outer.spec("")
 	spec.CPUMillicores, spec.Image.Cmdline = 900, "quiet"

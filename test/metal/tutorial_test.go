@@ -19,9 +19,9 @@ import (
 
 var shellBlock = regexp.MustCompile("(?ms)^```sh\n(.*?)^```$")
 
-func TestFirstVMTutorial(t *testing.T) {
+func TestHostAPIGuide(t *testing.T) {
 	t.Parallel()
-	runGuide(t, "tutorial/first-vm.md")
+	runGuide(t, "how-to/use-the-host-api.md")
 }
 
 func TestMigrationGuide(t *testing.T) {

@@ -53,8 +53,8 @@ func Pools(mesh netip.Prefix) *resource.Definition[atlasv1.AddressPoolSpec, atla
 	}
 }
 
-// parseRange parses an address, a range or a prefix.
-func parseRange(s string) (netipx.IPRange, error) {
+// ParseRange parses an address, a range or a prefix.
+func ParseRange(s string) (netipx.IPRange, error) {
 	r, _ := netipx.ParseIPRange(s)
 	if a, err := netip.ParseAddr(s); err == nil {
 		r = netipx.IPRangeFrom(a, a)
@@ -74,7 +74,7 @@ func parseRange(s string) (netipx.IPRange, error) {
 func addressesOf(pool *atlas.AddressPool) *netipx.IPSet {
 	var b netipx.IPSetBuilder
 	for _, s := range pool.Spec.Ranges {
-		r, _ := parseRange(s)
+		r, _ := ParseRange(s)
 		b.AddRange(r)
 	}
 	set, _ := b.IPSet()
@@ -151,7 +151,7 @@ func validatePool(c *poolChange, mesh netip.Prefix) (errs field.ErrorList, _ err
 }
 
 func validateRange(s string, mesh netip.Prefix, others map[*atlas.AddressPool]*netipx.IPSet) error {
-	r, err := parseRange(s)
+	r, err := ParseRange(s)
 	if err != nil {
 		return err
 	}

@@ -55,7 +55,7 @@ func (a *app) createHostTokenCommand() *cobra.Command {
 			remaining = remaining.Round(time.Minute)
 		}
 		// Only the command goes to standard output, so that it can be piped to a shell.
-		a.Notef("%s created. Run this on the host as root within %s, and then start 'metald serve':\n\n", t, ui.Age(remaining))
+		a.Notef("%s created. Run this on the host as root within %s, and then 'systemctl enable --now metald':\n\n", t, ui.Age(remaining))
 		a.Printf("metald join --server %s --token %s%s\n", server, token.Status.Token, trust)
 		a.Notef("%s", notes)
 		return nil

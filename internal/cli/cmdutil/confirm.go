@@ -4,12 +4,14 @@ import (
 	"bufio"
 	"context"
 	"errors"
+	"fmt"
 	"io"
 	"os"
 	"slices"
 	"strings"
 
 	"github.com/spf13/cobra"
+	"golang.org/x/term"
 
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/cli/ui"
@@ -17,6 +19,9 @@ import (
 
 // ErrDeclined means that the user did not confirm a destructive step.
 var ErrDeclined = errors.New("canceled, because it was not confirmed")
+
+// ErrInterrupted means that the user aborted a prompt.
+var ErrInterrupted = errors.New("interrupted")
 
 // YesFlag defines --yes on a command that asks for confirmation.
 func (e *Env) YesFlag(cmd *cobra.Command) {
@@ -54,24 +59,68 @@ func (e *Env) prompt(text string) {
 // Ask prints a question and returns [ErrDeclined] unless the user answers yes. If ctx ends first, it
 // returns the context's error.
 func (e *Env) Ask(ctx context.Context, question string) error {
-	e.prompt(question + " [y/N] ")
+	answer, err := e.ReadLine(ctx, question+" [y/N] ")
+	if err != nil {
+		return err
+	}
+	if !strings.EqualFold(answer, "y") && !strings.EqualFold(answer, "yes") {
+		return ErrDeclined
+	}
+	return nil
+}
+
+// ReadLine prints a prompt and returns the answer without surrounding space. It returns [ErrDeclined] at
+// the end of the input, and the context's error if ctx ends first.
+func (e *Env) ReadLine(ctx context.Context, prompt string) (string, error) {
+	e.prompt(prompt)
 	keyboard := bufio.NewReader(e.keyboard())
 	answer := make(chan string, 1)
 	// The read cannot be interrupted, but the process exits soon after ctx ends.
 	go func() {
-		line, _ := keyboard.ReadString('\n') // the end of the input means no
-		answer <- strings.ToLower(strings.TrimSpace(line))
+		line, _ := keyboard.ReadString('\n') // only the end of the input yields an empty string
+		answer <- line
 	}()
 	select {
 	case <-ctx.Done():
 		e.prompt("\n")
-		return ctx.Err()
-	case word := <-answer:
-		if word != "y" && word != "yes" {
-			return ErrDeclined
+		return "", ctx.Err()
+	case line := <-answer:
+		if line == "" {
+			return "", ErrDeclined
 		}
-		return nil
+		return strings.TrimSpace(line), nil
 	}
+}
+
+// ReadPassword reads standard input, or prompts in raw mode so that type-ahead is not echoed.
+func (e *Env) ReadPassword(fromStdin bool, prompt string) (string, error) {
+	if fromStdin {
+		const maxInputBytes = 64 << 10
+		_, data, err := e.ReadFile("-", maxInputBytes)
+		return strings.TrimRight(string(data), "\r\n"), err
+	}
+	tty, ok := ui.Terminal(e.In)
+	if !ok {
+		return "", errors.New("cannot prompt for a password without a terminal; use --password-stdin")
+	}
+	old, err := term.MakeRaw(int(tty.Fd()))
+	if err != nil {
+		return "", fmt.Errorf("read the password: %w", err)
+	}
+	defer func() { _ = term.Restore(int(tty.Fd()), old) }()
+	console := struct {
+		io.Reader
+		io.Writer
+	}{tty, e.Err}
+	password, err := term.NewTerminal(console, "").ReadPassword(prompt)
+	if errors.Is(err, io.EOF) { // Ctrl-C, Ctrl-D
+		e.Notef("\r\n")
+		return "", ErrInterrupted
+	}
+	if err != nil {
+		return "", fmt.Errorf("read the password: %w", err)
+	}
+	return password, nil
 }
 
 // Confirm lists consequences and returns [ErrDeclined] unless the user accepts them. It asks only if

@@ -93,6 +93,7 @@ func (e *Env) EditConfig(change func(*config.Config) error) error {
 
 // ErrNoServer means that no flag, environment variable or context selects a server.
 var ErrNoServer = errors.New(`no server is configured
+  set up this machine:  sudo freehold init
   start a local server: freehold dev
   or log in:            freehold login https://HOST:PORT`)
 
