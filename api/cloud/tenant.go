@@ -59,6 +59,15 @@ type CSI struct {
 	Type string `json:"type,omitempty" enum:"none,local-path" doc:"The plugin to install. Defaults to none."`
 }
 
+// Scheduling names the machines of a tenant that run ordinary pods by default.
+type Scheduling string
+
+// Values of TenantStatus.Scheduling.
+const (
+	SchedulingWorkers Scheduling = "workers"
+	SchedulingAll     Scheduling = "all"
+)
+
 // TenantStatus is the observed state of a tenant.
 type TenantStatus struct {
 	Phase                Phase            `json:"phase,omitempty" doc:"One of forming, active, shrinking or removing."`
@@ -74,6 +83,7 @@ type TenantStatus struct {
 	ConfigContract       string           `json:"configContract,omitempty" doc:"The minor Talos version whose defaults machine configurations keep after upgrades. If unset, it is that of spec.talosVersion. Read-only."`
 	Customized           bool             `json:"customized,omitempty" doc:"Whether spec.extensions and spec.kernelArgs determine the schematic. It stays true when they are removed, so that the machines lose them too. Read-only."`
 	CNIRevision          int              `json:"cniRevision,omitempty" doc:"The number of times that spec.plugins.cni has changed. Read-only."`
+	Scheduling           Scheduling       `json:"scheduling,omitempty" doc:"Where pods run unless a patch sets cluster.allowSchedulingOnControlPlanes: workers, or all once the cluster has run without workers. Read-only."`
 	Halts                []Halt           `json:"halts,omitempty" doc:"The updates, restarts and removals that have stopped to protect workloads."`
 	Conditions           []meta.Condition `json:"conditions,omitempty" doc:"Observations of the tenant's state, including Ready."`
 	ObservedGeneration   int64            `json:"observedGeneration,omitempty" doc:"The metadata.generation that the Ready condition was computed from."`

@@ -122,7 +122,7 @@ func (c NodeGroupChange) Warnings(rules Rules) []string {
 	}
 	out = append(out, c.entryWarnings()...)
 	if GroupRole(c.New) != cloudv1.RoleControlPlane {
-		return out
+		return append(out, c.schedulingWarnings()...)
 	}
 	total := c.New.Spec.Count
 	for _, o := range c.Others {
@@ -140,6 +140,24 @@ func (c NodeGroupChange) Warnings(rules Rules) []string {
 		out = append(out, fmt.Sprintf("%d control-plane machines slow etcd down: use at most %d", total, maxControlPlanes))
 	}
 	return out
+}
+
+// schedulingWarnings says where pods run after a change that adds the first worker or removes the last.
+func (c NodeGroupChange) schedulingWarnings() []string {
+	hasWorkers := func(g *NodeGroup) bool {
+		return g != nil && GroupRole(g) == cloudv1.RoleWorker && g.Spec.Count > 0 && !g.Deleting()
+	}
+	if hasWorkers(c.Old) == hasWorkers(c.New) || slices.ContainsFunc(c.Others, hasWorkers) || !slices.ContainsFunc(c.TenantMachines, configured) {
+		return nil
+	}
+	const override = ", unless a patch sets cluster.allowSchedulingOnControlPlanes to false"
+	switch {
+	case !hasWorkers(c.New):
+		return []string{"no worker remains, so the control plane runs pods from now on" + override}
+	case c.Tenant.Status.Scheduling == cloudv1.SchedulingAll:
+		return []string{"the control plane goes on running pods" + override}
+	}
+	return nil
 }
 
 // GroupRole returns the role of a node group's machines.

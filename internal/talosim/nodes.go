@@ -2,9 +2,11 @@ package talosim
 
 import (
 	"context"
+	"encoding/json"
 	"fmt"
 	"maps"
 	"reflect"
+	"slices"
 	"strings"
 	"time"
 
@@ -113,12 +115,6 @@ func (c *cluster) newNode(v view, now time.Time) kubeapi.Object {
 		"daemonEndpoints": map[string]any{"kubeletEndpoint": map[string]any{"Port": int64(constants.KubeletPort)}},
 	}
 	o.Object["status"] = status
-	if v.role.IsControlPlane() {
-		cfg, _ := v.session.config()
-		if !cfg.Cluster().ScheduleOnControlPlanes() {
-			o.Object["spec"] = map[string]any{"taints": []any{map[string]any{"key": constants.LabelNodeRoleControlPlane, "effect": "NoSchedule"}}}
-		}
-	}
 	for _, cond := range []struct{ typ, reason, message string }{
 		{"MemoryPressure", "KubeletHasSufficientMemory", "kubelet has sufficient memory available"},
 		{"DiskPressure", "KubeletHasNoDiskPressure", "kubelet has no disk pressure"},
@@ -145,7 +141,6 @@ func (c *cluster) updateNode(o kubeapi.Object, v view) bool {
 	if v.role.IsControlPlane() {
 		labels[constants.LabelNodeRoleControlPlane] = ""
 	}
-	maps.Copy(labels, cfg.Machine().NodeLabels())
 	machineID := uuid.NewSHA1(uuid.NameSpaceOID, []byte(v.nodeID))
 	info := map[string]any{
 		"machineID": strings.ReplaceAll(machineID.String(), "-", ""), "systemUUID": rec.UUID, "bootID": v.session.bootID,
@@ -158,6 +153,10 @@ func (c *cluster) updateNode(o kubeapi.Object, v view) bool {
 	}
 	before := o.DeepCopy()
 	kubeapi.MergeLabels(o, labels)
+	syncLabels(o, cfg.Machine().NodeLabels())
+	if v.role.IsControlPlane() {
+		syncTaint(o, !cfg.Cluster().ScheduleOnControlPlanes())
+	}
 	kubeapi.MergeAnnotations(o, cfg.Machine().NodeAnnotations())
 	syncCordon(o, v.stage)
 	kubeapi.Set(o, info, "status", "nodeInfo")
@@ -206,4 +205,31 @@ func kubernetesVersion(image string) string {
 		return tag
 	}
 	return "v" + constants.DefaultKubernetesVersion
+}
+
+// syncLabels sets the labels of the configuration, and removes those of an earlier one.
+func syncLabels(o kubeapi.Object, configured map[string]string) {
+	var owned []string
+	_ = json.Unmarshal([]byte(o.GetAnnotations()[constants.AnnotationOwnedLabels]), &owned) // A new Node has none.
+	labels := o.GetLabels()
+	maps.DeleteFunc(labels, func(key, _ string) bool { return slices.Contains(owned, key) })
+	maps.Copy(labels, configured)
+	o.SetLabels(labels)
+	text, _ := json.Marshal(slices.Sorted(maps.Keys(configured))) // Strings always marshal.
+	kubeapi.MergeAnnotations(o, map[string]string{constants.AnnotationOwnedLabels: string(text)})
+}
+
+// syncTaint adds or removes the taint that keeps ordinary pods off a control-plane Node.
+func syncTaint(o kubeapi.Object, tainted bool) {
+	spec, _ := o.Object["spec"].(map[string]any)
+	taints, _ := spec["taints"].([]any)
+	i := slices.IndexFunc(taints, func(taint any) bool {
+		fields, _ := taint.(map[string]any)
+		return fields["key"] == constants.LabelNodeRoleControlPlane
+	})
+	if tainted && i < 0 {
+		kubeapi.Set(o, append(taints, map[string]any{"key": constants.LabelNodeRoleControlPlane, "effect": "NoSchedule"}), "spec", "taints")
+	} else if !tainted && i >= 0 {
+		kubeapi.Set(o, slices.Delete(taints, i, i+1), "spec", "taints")
+	}
 }

@@ -39,7 +39,7 @@ func (s *service) machineConfig(ctx context.Context, ref resource.Ref) (*fileOut
 	defer release()
 	var input talos.ConfigInput
 	var machine *cloud.Machine
-	var machinePatches []string
+	var patches []*cloud.ConfigPatch
 	err = s.Store.View(ctx, func(r store.Reader) error {
 		m, err := s.machines.Get(r, ref)
 		if err != nil {
@@ -58,7 +58,7 @@ func (s *service) machineConfig(ctx context.Context, ref resource.Ref) (*fileOut
 		}
 		input = talos.InputOf(t.tenant, t.patches, group)
 		machine = m
-		machinePatches = cloud.MachinePatches(t.patches, m)
+		patches = t.patches
 		return nil
 	})
 	if err != nil {
@@ -72,7 +72,7 @@ func (s *service) machineConfig(ctx context.Context, ref resource.Ref) (*fileOut
 		return nil, secretsError(input.Cluster, err)
 	}
 	input = input.For(machine)
-	input.Patches = append(input.Patches, machinePatches...)
+	input.Patches = append(input.Patches, input.MachinePatches(patches, machine)...)
 	config, err := talos.Redacted(input, secrets)
 	if _, ok := errors.AsType[*talos.PatchError](err); ok {
 		return nil, rest.Conflict("cannot show the configuration of machine %s: %s; change or delete that patch", ref.Name, err)

@@ -137,8 +137,8 @@ func (t tenantSnapshot) Diff(ctx context.Context, snapshot resource.Snapshot) (*
 				changed.Status.Settings = r.Settings
 				next = inputChange{next.from.For(m), next.to.For(&changed)}
 			}
-			next.from.Patches = slices.Concat(next.from.Patches, cloud.MachinePatches(before.patches, m))
-			next.to.Patches = slices.Concat(next.to.Patches, cloud.MachinePatches(t.patches, &changed))
+			next.from.Patches = slices.Concat(next.from.Patches, shared.from.MachinePatches(before.patches, m))
+			next.to.Patches = slices.Concat(next.to.Patches, shared.to.MachinePatches(t.patches, &changed))
 			if reflect.DeepEqual(next.from, next.to) {
 				continue
 			}

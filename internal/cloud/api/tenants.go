@@ -102,6 +102,7 @@ func Tenants(rules cloud.Rules, planner Planner) resource.Kind {
 		KeepStatus: func(s *cloudv1.TenantStatus, old cloudv1.TenantStatus) {
 			s.ConfigContract = old.ConfigContract
 			s.Customized = old.Customized
+			s.Scheduling = old.Scheduling
 			s.CNIRevision = old.CNIRevision
 			s.ServiceAccountIssuer = old.ServiceAccountIssuer
 		},

@@ -146,3 +146,35 @@ func TestMachinesAreInstalledWithTheirOwnPatches(t *testing.T) {
 		r.untilFollowed("prod", "w-0", static[2])
 	})
 }
+
+func TestControlPlaneTakesOverFromTheLastWorker(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		r.register(4)
+		r.createTenant("prod", 3, 1)
+		r.until("prod is active", r.settled("prod", 4))
+		schedulable := func() (n int) {
+			for _, m := range r.sim.Machines() {
+				if strings.Contains(string(m.Config()), "allowSchedulingOnControlPlanes: true") {
+					n++
+				}
+			}
+			return n
+		}
+		if schedulable() != 0 {
+			r.Fatal("the control plane runs pods although there is a worker")
+		}
+		boot := r.snapshot("prod").At("cp-0").Status.BootID
+		r.scale("prod", "w", 0)
+		r.until("the drain begins", func() bool {
+			m := r.snapshot("prod").At("w-0")
+			return m == nil || m.Status.Drain != nil
+		})
+		if n := schedulable(); n != 3 {
+			r.Errorf("the worker was drained while %d control-plane machines ran pods", n)
+		}
+		r.until("the worker is gone", r.settled("prod", 3))
+		if r.snapshot("prod").At("cp-0").Status.BootID != boot {
+			r.Error("the control plane rebooted")
+		}
+	})
+}

@@ -67,6 +67,9 @@ func newPlan(name string, nodes []*node) (p *Plan, err error) {
 			return nil, err
 		}
 	}
+	if !slices.ContainsFunc(nodes, func(n *node) bool { return !n.isControlPlane() || n.config.Cluster().ScheduleOnControlPlanes() }) {
+		p.warn("no machine runs ordinary pods; add workers, or patch cluster.allowSchedulingOnControlPlanes to true")
+	}
 	for _, n := range nodes {
 		if n.Platform != "" && n.Platform != "metal" {
 			p.warn("machines on the platform %s are imported as metal: Freehold resets them on removal, and never destroys their instances", n.Platform)
@@ -164,7 +167,7 @@ func (p *Plan) generate(g *cloud.NodeGroup, patches []string) (text []byte, t tr
 
 // generateFor returns the configuration of a machine of g, whose install policy is given.
 func (p *Plan) generateFor(g *cloud.NodeGroup, policy talos.InstallPolicy, m *cloud.Machine) ([]byte, tree, error) {
-	return p.generate(g, slices.Concat(policy.Patches(m), cloud.MachinePatches(p.Patches, m)))
+	return p.generate(g, slices.Concat(policy.Patches(m), talos.InputOf(p.Tenant, p.Patches, g).MachinePatches(p.Patches, m)))
 }
 
 // chooseContract selects the Talos version whose defaults need the smallest patches. A configuration
@@ -377,6 +380,13 @@ func (p *Plan) finish(m *Machine, prefix string) error {
 // addPatches adds and returns the config patches that turn from into to.
 func (p *Plan) addPatches(prefix string, spec cloudv1.ConfigPatchSpec, from, to tree) ([]*cloud.ConfigPatch, error) {
 	remove, set := edits(from, to)
+	const nodeLabels = "machine.nodeLabels"
+	if len(set) > 0 && to.get(nodeLabels) != nil {
+		// Unless a patch sets it, allowing pods would remove the label that excludes the Node from load balancers.
+		if set.get("cluster.allowSchedulingOnControlPlanes") == true || set.get("cluster.allowSchedulingOnMasters") == true {
+			set = set.with(nodeLabels, to.get(nodeLabels))
+		}
+	}
 	return p.addEdits(prefix, spec, remove, set)
 }
 

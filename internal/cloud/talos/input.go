@@ -41,6 +41,7 @@ func InputOf(t *cloud.Tenant, objects []*cloud.ConfigPatch, g *cloud.NodeGroup) 
 		in.Patches = append(in.Patches, flannelPatches(t.Spec, in, layers)...)
 	}
 	in.Patches = append(in.Patches, endpointPatches(t, in, layers)...)
+	in.Patches = append(in.Patches, schedulingPatches(in, t.Status.Scheduling)...)
 	return in
 }
 

@@ -113,7 +113,7 @@ func (d Desired) GenerateFor(m *cloud.Machine) ([]byte, error) {
 }
 
 func (d Desired) patchesOf(m *cloud.Machine) []string {
-	return append(d.Install.Patches(m), cloud.MachinePatches(d.patches, m)...)
+	return append(d.Install.Patches(m), d.input.MachinePatches(d.patches, m)...)
 }
 
 func (d Desired) generate(patches []string) ([]byte, error) {
@@ -127,7 +127,7 @@ func (d Desired) generate(patches []string) ([]byte, error) {
 // WithInstall returns d with the digest, images and addresses of the configuration of m. If that configuration cannot be
 // generated, the digest is empty and matches no machine; GenerateFor returns the error.
 func (d Desired) WithInstall(m *cloud.Machine) Desired {
-	patches := d.patchesOf(m)
+	patches := append(d.Install.Patches(m), cloud.MachinePatches(d.patches, m)...) // These determine patchesOf, which is slower.
 	if len(patches) == 0 || d.digests == nil {
 		return d
 	}
@@ -139,7 +139,7 @@ func (d Desired) WithInstall(m *cloud.Machine) Desired {
 	group := d
 	compute := sync.OnceValue(func() result {
 		own := result{images: group.Images, addresses: group.StaticAddresses}
-		if text, err := group.generate(patches); err == nil {
+		if text, err := group.generate(group.patchesOf(m)); err == nil {
 			// These calls cannot fail, because generate has already parsed the text.
 			own.digest, _ = machineapi.ConfigDigest(text)
 			own.images, _ = talos.ImagesOf(text)

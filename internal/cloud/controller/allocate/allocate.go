@@ -3,7 +3,7 @@
 // Inputs: a snapshot, the unassigned machines and the provider modules.
 //
 // Outputs, all written in the caller's transaction: machines bound to slots, with their settings,
-// install disk and image; each node group's status.leaving; the endpoint record; and the
+// install disk and image; each node group's status.leaving; the endpoint record; status.scheduling; and the
 // MachinesMissing condition. It passes the surplus machines to [removal.Schedule], and the bootstrap
 // machine to [join.SetBootstrapSlot]. [Run] does no network I/O.
 package allocate
@@ -26,6 +26,9 @@ import (
 
 // Needed reports whether Run may have work to do, so that callers can avoid a write transaction.
 func Needed(s *cluster.Snapshot, modules *provider.Registry, policies Policies) bool {
+	if nextScheduling(s) != s.Tenant.Status.Scheduling {
+		return true
+	}
 	provisioners := s.Provisioners(modules)
 	for _, g := range s.Groups {
 		providerFillsSlots := provisioners[cluster.GroupName(g)] != nil && s.AwaitsSettings(g, modules) == ""
@@ -98,6 +101,7 @@ func Run(tx store.Tx, tenant string, modules *provider.Registry, policies Polici
 		status.ServiceAccountIssuer = cmp.Or(status.ServiceAccountIssuer, status.ControlPlaneEndpoint)
 	}
 	status.ControlPlaneEndpoint = endpoint
+	status.Scheduling = nextScheduling(s)
 	status.Conditions = cluster.WithConditions(status.Conditions, time.Now(),
 		cluster.Abnormal(cloudv1.ConditionMachinesMissing, "InsufficientMachines", strings.Join(a.shortages, "; "), "AllBound"))
 	return s, cloud.Tenants.Update(tx, s.Tenant)

@@ -18,10 +18,9 @@ type groupPolicy struct {
 }
 
 func (p groupPolicy) of(s *cluster.Snapshot, m *cloud.Machine) talos.MachinePolicy {
-	patches := cloud.MachinePatches(s.Patches, m)
-	key := strings.Join(patches, "\x00")
+	key := strings.Join(cloud.MachinePatches(s.Patches, m), "\x00")
 	if _, ok := p.cache[key]; !ok {
-		p.cache[key] = p.shared.WithPatches(p.input, patches)
+		p.cache[key] = p.shared.WithPatches(p.input, p.input.MachinePatches(s.Patches, m))
 	}
 	return p.cache[key]
 }

@@ -65,6 +65,7 @@ func (p *Provisioner) buildDocument(s *cluster.Snapshot, slots []provider.Slot, 
 		byGroup[name] = append(byGroup[name], slot)
 	}
 	doc := p.newDocument(s)
+	inputs := map[string]talos.ConfigInput{}
 	for _, name := range slices.Sorted(maps.Keys(byGroup)) {
 		g := s.Group(name)
 		if g == nil {
@@ -75,6 +76,7 @@ func (p *Provisioner) buildDocument(s *cluster.Snapshot, slots []provider.Slot, 
 			return nil, fmt.Errorf("node group %q: provider class %q is not one of %s", name, g.Spec.ProviderClass, strings.Join(p.Modules.Classes(), ", "))
 		}
 		input := talos.InputOf(s.Tenant, s.Patches, g)
+		inputs[name] = input
 		input.Endpoint = endpoint
 		err := doc.addGroup(module, input, provider.Group{
 			Name: name, Config: g.Spec.ProviderConfig, Slots: byGroup[name], Tenant: s.Tenant.Name, UID: s.Tenant.UID,
@@ -91,7 +93,7 @@ func (p *Provisioner) buildDocument(s *cluster.Snapshot, slots []provider.Slot, 
 	for slot, m := range doc.machines {
 		m["hardware_ids"] = hardwareIDs(s.At(slot))
 		if bound := s.At(slot); bound != nil {
-			for _, patch := range cloud.MachinePatches(s.Patches, bound) {
+			for _, patch := range inputs[cluster.GroupOf(bound)].MachinePatches(s.Patches, bound) {
 				earlier, _ := m["config_patches"].([]string)
 				m["config_patches"] = append(earlier, provider.Literal(patch))
 				doc.patched = true

@@ -38,7 +38,7 @@ func newBlocker(m *cloud.Machine, cause error) Blocker {
 		reason = Resetting
 	case errors.Is(cause, errResetting), errors.Is(cause, errWorkersFirst):
 		reason = Resetting
-	case errors.Is(cause, drain.ErrDraining):
+	case errors.Is(cause, drain.ErrDraining), errors.Is(cause, errUnschedulable):
 		reason = Draining
 	}
 	return Blocker{Reason: reason, Message: fmt.Sprintf("waiting to remove %s: %v", cluster.Describe(m), cause)}

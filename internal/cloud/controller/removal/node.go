@@ -3,13 +3,18 @@ package removal
 import (
 	"context"
 	"errors"
+	"fmt"
 	"slices"
 	"time"
 
+	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/controller/access"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/controller/disruption"
 	"freehold.dev/freehold/internal/cloud/controller/drain"
+	"freehold.dev/freehold/internal/cloud/talos"
+	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
@@ -39,7 +44,57 @@ func (r *Remover) drain(ctx context.Context, s *cluster.Snapshot, entry cluster.
 			return errors.New(blocker)
 		}
 	}
+	if err := r.awaitSchedulable(ctx, s, m); err != nil {
+		return err
+	}
 	return drain.Await(ctx, r.Store, s, m)
+}
+
+var errUnschedulable = errors.New("no worker will remain, so the control plane is being updated to run its pods")
+
+// awaitSchedulable keeps the last workers in service until their pods have somewhere to go. The rollout
+// updates the control plane meanwhile, and reports a failure to do so.
+func (r *Remover) awaitSchedulable(ctx context.Context, s *cluster.Snapshot, worker *cloud.Machine) error {
+	if cluster.IsControlPlane(worker) || worker.Status.Drain != nil || s.Desired(cloudv1.RoleWorker) > 0 {
+		return nil
+	}
+	desired, err := r.Access.DesiredByGroup(ctx, s)
+	if err != nil {
+		return fmt.Errorf("determine whether the control plane runs pods: %w", err)
+	}
+	for _, m := range cluster.Filter(s.ControlPlane(), s.InRollout) {
+		if cluster.Disconnected(m) {
+			continue
+		}
+		pending, err := r.becomesSchedulable(ctx, m, desired[cluster.GroupOf(m)])
+		if err != nil {
+			return fmt.Errorf("determine whether %s runs pods: %w", cluster.Describe(m), err)
+		}
+		if pending {
+			return errUnschedulable
+		}
+	}
+	return nil
+}
+
+// becomesSchedulable reports whether the control-plane machine m should run pods, but does not yet.
+func (r *Remover) becomesSchedulable(ctx context.Context, m *cloud.Machine, desired access.Desired) (pending bool, err error) {
+	if m.Status.ConfigDigest == "" || m.Status.ConfigDigest == desired.WithInstall(m).Digest {
+		return false, nil
+	}
+	text, err := desired.GenerateFor(m)
+	if err != nil {
+		return false, fmt.Errorf("generate its configuration: %w", err)
+	}
+	if wanted, err := talos.SchedulesOnControlPlanes(text); !wanted {
+		return false, err
+	}
+	err = r.Access.Call(ctx, m, func(c *machineapi.Client) error {
+		running, err := c.Running(ctx)
+		pending = err == nil && !running.Config.Cluster().ScheduleOnControlPlanes()
+		return err
+	})
+	return pending, err
 }
 
 // deleteNode deletes the Kubernetes Node of a removed machine, and reports whether that is done. A

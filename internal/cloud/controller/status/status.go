@@ -133,7 +133,8 @@ func (c *Reconciler) write(ctx context.Context, v view) error {
 		return nil
 	}
 	return cluster.Update(ctx, c.Store, v.Tenant, func(tx store.Tx, current *cluster.Snapshot) error {
-		if current.Inputs() != v.Inputs() || cloud.EndpointOf(current.Tenant) != cloud.EndpointOf(v.Tenant) {
+		rescheduled := current.Tenant.Status.Scheduling != v.Tenant.Status.Scheduling
+		if rescheduled || current.Inputs() != v.Inputs() || cloud.EndpointOf(current.Tenant) != cloud.EndpointOf(v.Tenant) {
 			return nil // v.desired is stale. The change has queued another reconcile.
 		}
 		if current.Apply.Applied != v.Apply.Applied {
