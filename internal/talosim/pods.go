@@ -48,7 +48,7 @@ func podsOf(v view, cfg config.Provider, proxyImage string) []pod {
 	return list
 }
 
-// reconcilePods maintains the system pods on ready Nodes and deletes pods that have no Node.
+// reconcilePods maintains the system pods on ready Nodes and deletes pods whose Node is gone.
 // An evicted pod is deleted once its kubelet is alive and it has no finalizers.
 func (c *cluster) reconcilePods(views []view, alive map[string]bool, now time.Time) {
 	nodeReady := map[string]bool{}
@@ -64,7 +64,7 @@ func (c *cluster) reconcilePods(views []view, alive map[string]bool, now time.Ti
 		node := kubeapi.String(o, "spec", "nodeName")
 		_, hasNode := nodeReady[node]
 		terminated := o.GetDeletionTimestamp() != nil && alive[node] && len(o.GetFinalizers()) == 0
-		if !hasNode || terminated {
+		if (node != "" && !hasNode) || terminated {
 			c.kube.Delete(kubeapi.Pods, o.GetNamespace(), o.GetName())
 		} else if o.GetLabels()["k8s-app"] == "kube-dns" {
 			dns++

@@ -15,6 +15,8 @@ import (
 	"freehold.dev/freehold/internal/server"
 )
 
+const simulationNotice = "Talos and Kubernetes are simulated here: kubectl works, but pods do not run. Streams are real."
+
 // passwordFile keeps the generated password of devUser, so that every start can print it.
 const passwordFile = "admin-password"
 

@@ -110,7 +110,7 @@ func Run(ctx context.Context, c Config, out io.Writer) error {
 			if err := s.PrintReady(out, fields...); err != nil {
 				return err
 			}
-			if _, err := fmt.Fprintln(out, login); err != nil {
+			if _, err := fmt.Fprintf(out, "%s\n%s\n", login, simulationNotice); err != nil {
 				return err
 			}
 			return s.runLocalNode(ctx, token)

@@ -79,6 +79,10 @@ func (s *Server) resource(w http.ResponseWriter, r *http.Request) {
 		writeError(w, errors.New("etcdserver: request timed out"))
 		return
 	}
+	runsPods := t.resource == Pods || t.resource.Group == "apps" || t.resource.Group == "batch"
+	if runsPods && t.subresource == "" && r.Method != http.MethodGet && r.Method != http.MethodDelete {
+		w.Header().Add("Warning", `299 - "this Kubernetes cluster is simulated: it schedules no pods and runs no containers"`)
+	}
 	var err error
 	switch {
 	case t.subresource == "eviction":
@@ -205,6 +209,9 @@ func (s *Server) create(w http.ResponseWriter, r *http.Request, t target) error 
 	}
 	o.SetAPIVersion(t.resource.APIVersion())
 	o.SetKind(t.resource.Kind)
+	if t.resource == Pods && String(o, "spec", "nodeName") == "" {
+		Set(o, "Pending", "status", "phase")
+	}
 	if t.resource == Namespaces {
 		Set(o, "Active", "status", "phase")
 		MergeLabels(o, map[string]string{"kubernetes.io/metadata.name": o.GetName()})

@@ -231,3 +231,12 @@ func TestSnapshotRestore(t *testing.T) {
 		t.Errorf("restored port = %d, %v; want int64 10250", port, err)
 	}
 }
+
+func TestWorkloadsGetAWarning(t *testing.T) {
+	a := newAPI(t)
+	result := a.core.RESTClient().Post().Namespace("default").Resource("pods").Body(&corev1.Pod{ObjectMeta: metav1.ObjectMeta{Name: "web"}}).Do(t.Context())
+	var pod corev1.Pod
+	if err := result.Into(&pod); err != nil || pod.Status.Phase != corev1.PodPending || len(result.Warnings()) != 1 {
+		t.Errorf("phase %q, warnings %v, error %v", pod.Status.Phase, result.Warnings(), err)
+	}
+}
