@@ -141,7 +141,7 @@ func TestRestoredServerDoesNotRecreateAnInstance(t *testing.T) {
 	s.boot(t)
 	const difference = "/api/v1/differences/tenant-prod"
 	// The instance may only be stopped, so the operator has to confirm that it is gone.
-	forceRemedy := regexp.MustCompile(`w-1 \(machine [^"]*"freehold delete machine (\S+) --force`)
+	forceRemedy := regexp.MustCompile(`w-1 \([^"]*"freehold delete machine (\S+) --force`)
 	machine := wait.Until(t, "accepting is refused", func() (string, bool) {
 		_, data := s.call("GET", difference, "")
 		if match := forceRemedy.FindSubmatch(data); match != nil {

@@ -35,8 +35,17 @@ const (
 	StageRemoving     Stage = "removing"
 )
 
+// Stages that appear only in MachineStatus.DisplayStage.
+const (
+	StageMaintenance Stage = "maintenance" // unassigned and available
+	StageUnreachable Stage = "unreachable" // and not because of an operation
+	StageNotReady    Stage = "not-ready"   // booted, but not healthy
+)
+
 // MachineStatus is the last observed state of a machine.
 type MachineStatus struct {
+	DisplayName        string            `json:"displayName,omitempty" doc:"The name to show: the node group and slot, such as prod-worker-0, or the address of an unassigned machine. Unlike metadata.name, it can pass to another machine. Read-only."`
+	DisplayStage       Stage             `json:"displayStage,omitempty" enum:"initializing,installing,configuring,ready,restarting,stopping,off,updating,removing,maintenance,unreachable,not-ready" doc:"The stage to show: the value of stage, or else maintenance, unreachable or not-ready where that says more. Read-only."`
 	Connected          bool              `json:"connected" doc:"Whether the Talos API is reachable."`
 	Stage              Stage             `json:"stage,omitempty" doc:"One of initializing, installing, configuring, ready, restarting, stopping, off, updating or removing."`
 	Ready              bool              `json:"ready" doc:"Whether all services are healthy."`

@@ -12,7 +12,7 @@ type NodeGroup = meta.Resource[NodeGroupSpec, NodeGroupStatus]
 // NodeGroupSpec is the desired state of a node group.
 type NodeGroupSpec struct {
 	Count          int               `json:"count" required:"true" doc:"The number of machines, at most 1000."`
-	ProviderClass  string            `json:"providerClass" doc:"The provider module that supplies the machines, such as metal or openstack. Immutable."`
+	ProviderClass  string            `json:"providerClass" doc:"The provider module that supplies the machines, such as metal or openstack. The alias vm is stored as atlas. Immutable."`
 	ProviderConfig json.RawMessage   `json:"providerConfig,omitempty" doc:"Provider-specific settings. The provider's status.configSchema describes them."`
 	TalosVersion   string            `json:"talosVersion,omitempty" doc:"Overrides the tenant's Talos version."`
 	Schematic      string            `json:"schematic,omitempty" doc:"Overrides the tenant's Image Factory schematic."`
@@ -30,4 +30,12 @@ type NodeGroupStatus struct {
 	Leaving            []string         `json:"leaving,omitempty" doc:"The machines that a scale-down removes. They are chosen when the count is lowered. Read-only."`
 	Conditions         []meta.Condition `json:"conditions,omitempty" doc:"Observations of the node group's state, including Ready."`
 	ObservedGeneration int64            `json:"observedGeneration,omitempty" doc:"The metadata.generation that the Ready condition was computed from."`
+}
+
+// CanonicalProviderClass resolves "vm", the alias of "atlas". It returns other classes unchanged.
+func CanonicalProviderClass(class string) string {
+	if class == "vm" {
+		return "atlas"
+	}
+	return class
 }

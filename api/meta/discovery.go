@@ -40,6 +40,7 @@ type APIResource struct {
 	Verbs          []Verb   `json:"verbs" doc:"The operations that the kind supports."`
 	Columns        []Column `json:"columns" doc:"All table columns in order, including the name and age."`
 	Conditions     []string `json:"conditions,omitempty" doc:"The types of conditions that objects can have, besides Ready and Stalled."`
+	DisplayName    string   `json:"displayName,omitempty" doc:"A JSONPath template of the name that clients show in place of metadata.name, if that is an opaque ID."`
 	AlternateNames []string `json:"alternateNames,omitempty" doc:"JSONPath templates of values that clients accept in place of metadata.name, such as a machine's hostname."`
 
 	Manifests ManifestRules `json:"manifests" doc:"How the objects are exported and applied."`

@@ -2,6 +2,7 @@
 package meta
 
 import (
+	"cmp"
 	"encoding/json"
 	"path"
 	"time"
@@ -66,11 +67,12 @@ func (e Effect) Destructive() bool { return e != EffectReboot && e != EffectStop
 
 // Consequence is the loss or interruption that a request causes to one object.
 type Consequence struct {
-	Effect  Effect `json:"effect" enum:"delete,delete-disk,wipe,abandon,reboot,stop" doc:"What happens to the object."`
-	Kind    string `json:"kind" doc:"The object's kind, such as Machine."`
-	Parent  string `json:"parent,omitempty" doc:"The name of the object's parent, if it has one."`
-	Name    string `json:"name" doc:"The object's name."`
-	Message string `json:"message,omitempty" doc:"What is lost or interrupted, and why."`
+	Effect      Effect `json:"effect" enum:"delete,delete-disk,wipe,abandon,reboot,stop" doc:"What happens to the object."`
+	Kind        string `json:"kind" doc:"The object's kind, such as Machine."`
+	Parent      string `json:"parent,omitempty" doc:"The name of the object's parent, if it has one."`
+	Name        string `json:"name" doc:"The object's name."`
+	DisplayName string `json:"displayName,omitempty" doc:"The name to show, if it is not name."`
+	Message     string `json:"message,omitempty" doc:"What is lost or interrupted, and why."`
 }
 
 // Object returns the kind and name, such as "Machine prod/7f9c".
@@ -78,7 +80,7 @@ func (c Consequence) Object() string { return c.Kind + " " + path.Join(c.Parent,
 
 // String returns a line such as "wipe Machine prod/7f9c: its node group is deleted".
 func (c Consequence) String() string {
-	text := string(c.Effect) + " " + c.Object()
+	text := string(c.Effect) + " " + c.Kind + " " + path.Join(c.Parent, cmp.Or(c.DisplayName, c.Name))
 	if c.Message != "" {
 		text += ": " + c.Message
 	}
@@ -87,9 +89,10 @@ func (c Consequence) String() string {
 
 // MachineDifference is the change to the configuration of one machine.
 type MachineDifference struct {
-	Name      string `json:"name" doc:"The machine's name."`
-	NodeGroup string `json:"nodeGroup" doc:"The name of the machine's node group."`
-	Diff      string `json:"diff" doc:"A unified diff with secrets redacted."`
+	Name        string `json:"name" doc:"The machine's name."`
+	DisplayName string `json:"displayName" doc:"The machine's display name."`
+	NodeGroup   string `json:"nodeGroup" doc:"The name of the machine's node group."`
+	Diff        string `json:"diff" doc:"A unified diff with secrets redacted."`
 }
 
 // Object is a resource of any kind.

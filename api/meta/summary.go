@@ -22,7 +22,7 @@ type Summary struct {
 	Kind    string            `json:"kind" doc:"The object's kind: Node, Stream, or any kind that discovery lists."`
 	Parent  string            `json:"parent,omitempty" doc:"The tenant, node or user that the object belongs to."`
 	Name    string            `json:"name" doc:"The object's name."`
-	Title   string            `json:"title,omitempty" doc:"A more readable name, such as a machine's hostname."`
+	Title   string            `json:"title,omitempty" doc:"A more readable name, such as a machine's display name."`
 	Labels  map[string]string `json:"labels,omitempty" doc:"The object's labels."`
 	Host    string            `json:"host,omitempty" doc:"The host of a virtual machine."`
 	Node    string            `json:"node,omitempty" doc:"The stream node that a virtual machine is enrolled as."`
@@ -39,6 +39,12 @@ type Summary struct {
 	CreatedAt time.Time `json:"createdAt" doc:"When the object was created."`
 	UpdatedAt time.Time `json:"updatedAt" doc:"When the object last changed."`
 	Cells     []string  `json:"cells,omitempty" doc:"In a table, the unformatted value of each column. A column whose format is 'length' holds the value's size in bytes instead."`
+
+	// Keywords are further words by which the server's search finds the object.
+	Keywords []string `json:"-"`
+	// Auxiliary marks what users do not regard as an object of its kind. The server never counts it, and
+	// lists it only by name, or by health if it is not healthy.
+	Auxiliary bool `json:"-"`
 }
 
 // SummaryList is one page of summaries.

@@ -96,6 +96,7 @@ func devCommand() *cobra.Command {
 		Use:   "dev",
 		Short: "Run a sandbox: a server, simulated machines and a stream node",
 		Long: `Run a server, simulated Talos machines on loopback addresses, and a stream node named "local".
+Kubernetes on those machines is simulated too: kubectl works, but pods do not run.
 
 No configuration is needed. Resources and the machines' disks persist in the data directory. The
 command saves the client context "dev" and makes it current, so "freehold get tenants" works in

@@ -68,7 +68,7 @@ The argument is a kind, optionally with the leading parts of a name: tenant, nod
 	_ = cmd.RegisterFlagCompletionFunc("user", a.CompleteNames("user", nil))
 	cmdutil.CompleteFlag(cmd, "outcome", "accepted", "rejected")
 	cmd.RunE = a.WithClient(func(ctx context.Context, c *client.Client, args []string) error {
-		filter.Resource = strings.Join(args, "/")
+		filter.Resource = a.auditResource(ctx, strings.Join(args, "/"))
 		if *maxAge > 0 {
 			filter.Since = a.Now().Add(-*maxAge)
 		}
@@ -89,4 +89,14 @@ The argument is a kind, optionally with the leading parts of a name: tenant, nod
 		}, rows)
 	})
 	return cmd
+}
+
+// auditResource translates an alias of tenants, or a machine's display name, into what the audit log records.
+func (a *app) auditResource(ctx context.Context, path string) string {
+	word, name, _ := strings.Cut(path, "/")
+	t, err := a.Resolve(ctx, word, name, nil)
+	if err != nil || (t.Kind.Kind != "Tenant" && t.Kind.DisplayName == "") {
+		return path // The log also has kinds and names that no longer exist.
+	}
+	return strings.TrimSuffix(t.Kind.Singular+"/"+t.Name, "/")
 }

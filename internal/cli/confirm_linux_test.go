@@ -53,7 +53,7 @@ func (s *shell) deleting(kind, name string) bool {
 func TestDeleteAsksOnATerminal(t *testing.T) {
 	s := newShell(t)
 	s.populate()
-	wipe := "wipe Machine prod/" + worker + ": prod-worker-0 at 10.0.0.6:50000 is reset"
+	wipe := "wipe Machine prod/prod-worker-0: the machine at 10.0.0.6:50000 is reset"
 	if out := s.ok("delete", "tenant", "prod", "--dry-run"); !strings.Contains(out, "tenant/prod deleted (dry run)\n") || !strings.Contains(out, wipe) {
 		t.Errorf("dry run:\n%s", out)
 	}
@@ -119,7 +119,7 @@ func TestDestructiveUpdatesAskOnATerminal(t *testing.T) {
 	s.file("group.yaml", strings.Replace(s.ok(strings.Fields(get+"yaml")...), "count: 1", "count: 0", 1))
 	count := func() string { return strings.TrimSpace(s.ok(strings.Fields(get + "jsonpath={.spec.count}")...)) }
 	for _, command := range []string{scale, "apply -f group.yaml", `patch node-group prod-worker -t prod -p {"spec":{"count":0}}`} {
-		if r := s.onTerminal("n\n", command); r.code != 1 || !strings.Contains(r.err, "wipe Machine prod/"+worker) || count() != "1" {
+		if r := s.onTerminal("n\n", command); r.code != 1 || !strings.Contains(r.err, "wipe Machine prod/prod-worker-0") || count() != "1" {
 			t.Errorf("%s: %+v", command, r)
 		}
 	}

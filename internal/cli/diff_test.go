@@ -33,7 +33,7 @@ func TestDiff(t *testing.T) {
 		var o meta.ManifestResults
 		_ = json.Unmarshal(recorder.Body.Bytes(), &o)
 		o.Items[1].DryRun = &meta.DryRun{Machines: []meta.MachineDifference{
-			{Name: "m1", NodeGroup: "workers", Diff: "-a\n+b\n"}, {Name: "m2", NodeGroup: "workers", Diff: "-a\n+b\n"},
+			{DisplayName: "m1", NodeGroup: "workers", Diff: "-a\n+b\n"}, {DisplayName: "m2", NodeGroup: "workers", Diff: "-a\n+b\n"},
 		}, Consequences: []meta.Consequence{{Effect: meta.EffectReboot, Kind: "Machine", Parent: "prod", Name: "m1", Message: "upgrade"}}}
 		_ = json.NewEncoder(w).Encode(o)
 	})

@@ -11,10 +11,13 @@ import (
 	"freehold.dev/freehold/internal/cli/cmdutil"
 )
 
-// normalizeKubectlFlag accepts kubectl's names for flags that are named differently here.
+// normalizeKubectlFlag accepts kubectl's names for flags that are named differently here, and
+// "cluster" for "tenant".
 func normalizeKubectlFlag(flags *pflag.FlagSet, name string) pflag.NormalizedName {
 	switch name {
-	case "all-namespaces":
+	case "cluster":
+		return "tenant"
+	case "all-namespaces", "all-clusters":
 		return "all-tenants"
 	case "replicas":
 		if flags.Lookup("count") != nil {

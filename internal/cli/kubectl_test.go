@@ -30,7 +30,7 @@ func TestKubectlConventions(t *testing.T) {
 			t.Errorf("%s printed %q, want %q", step[0], got, step[1])
 		}
 	}
-	has(t, s.ok("get", "all"), "tenant/prod", "node-group/prod-worker", "machine/"+worker)
+	has(t, s.ok("get", "all"), "tenant/prod", "node-group/prod-worker", "machine/prod-worker-0")
 	has(t, s.ok("explain", "ng", "--recursive"), "\n    count <integer> (required)\n    machines")
 	has(t, s.ok("delete", "tenants", "--all", "--wait=false"), "tenant/prod")
 }

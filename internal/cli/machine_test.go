@@ -15,8 +15,8 @@ func TestMachineNames(t *testing.T) {
 	s.stub("GET /api/v1/tenants/prod/machines/"+controlPlane+"/logs", 200, "booted\n")
 	for _, name := range []string{controlPlane, "prod-control-plane-0", "prod/prod-control-plane-0", "talos-4f2"} {
 		has(t, s.ok("describe", "machine", name, "-t", "prod"), controlPlane)
-		has(t, s.ok("label", "machine/"+name, "a=b"), controlPlane)
-		has(t, s.ok("wait", "machine/"+name, "--for=connected"), controlPlane)
+		has(t, s.ok("label", "machine/"+name, "a=b"), "prod-control-plane-0")
+		has(t, s.ok("wait", "machine/"+name, "--for=connected"), "prod-control-plane-0")
 		want(t, s.ok("logs", "-f", "machine/"+name), "booted")
 	}
 	for name, message := range map[string]string{"nothing": "not found", "-": "not found", "lab/talos-4f2": "not found", "a1b2c3d4": "matches 3 machines", unassigned: "not assigned"} {
@@ -47,7 +47,7 @@ func TestRestartMachine(t *testing.T) {
 			m.Spec.Restart.FailedAt, m.Spec.Restart.Message = &now, "boot failed"
 		})
 		j.exits(t, 1, "boot failed")
-		want(t, j.out.String(), "machine/"+controlPlane+" restarted")
+		want(t, j.out.String(), "machine/prod-control-plane-0 restarted")
 	})
 }
 
@@ -61,5 +61,20 @@ func TestCancelRestart(t *testing.T) {
 		s.ok("restart", "machine", controlPlane)
 		servertest.Put(t, s.server, cloud.Machines, controlPlane, func(m *cloud.Machine) { m.Spec.Restart.StartedAt = new(time.Now()) })
 		has(t, s.fails("restart", "machine", controlPlane, "--cancel"), "told to reboot")
+	})
+}
+
+func TestClusterAliasAndScalePreview(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T, s *shell) {
+		s.populate()
+		has(t, s.ok("create", "cluster", "edge"), "tenant/edge created")
+		has(t, s.ok("get", "clusters"), "edge")
+		has(t, s.ok("audit", "cluster/edge"), "create-tenant")
+		s.ok("label", "machine", "prod-worker-0", "a=b")
+		has(t, s.ok("audit", "machine/prod-worker-0"), worker)
+		has(t, s.ok("scale", "ng", "prod-worker", "--cluster", "prod", "--count", "0", "--dry-run"), "would wipe Machine prod/prod-worker-0")
+		if count := s.ok("get", "ng", "prod/prod-worker", "-o", "jsonpath={.spec.count}"); count[0] == '0' {
+			t.Error("the dry run scaled the node group")
+		}
 	})
 }

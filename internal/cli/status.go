@@ -138,6 +138,9 @@ func (a *app) listProblems(ctx context.Context, c *client.Client) (problems []pr
 		if s.Parent != "" && k.Path == "" {
 			object = k.Singular + "/" + s.Parent + "/" + s.Name
 		}
+		if k.DisplayName != "" {
+			object = k.Singular + "/" + strings.TrimPrefix(s.Parent+"/"+s.Title, "/")
+		}
 		problems = append(problems, problem{s, object})
 	}
 	return problems, list.Total, nil

@@ -67,7 +67,7 @@ func TestDeleteWaits(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, s *shell) {
 		s.populate()
 		j := s.background("delete", "machine", "prod-worker-0", "--scale-down")
-		j.out.await(t, "machine/"+worker+" is being deleted")
+		j.out.await(t, "machine/prod-worker-0 is being deleted")
 		want(t, s.ok("get", "ng", "prod/prod-worker", "-o", "jsonpath=.spec.count"), "0")
 		servertest.Remove(t, s.server, cloud.Machines, worker)
 		j.exits(t, 0)

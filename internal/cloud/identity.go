@@ -151,5 +151,5 @@ func (c NodeGroupChange) validateUnlisting(at *field.Path) field.ErrorList {
 }
 
 func describeListing(m *Machine) string {
-	return fmt.Sprintf("machine %s (%s, listed as %s, now at %s)", m.Name, m.Status.Network.Hostname, m.Status.ListedAddress, m.Spec.ManagementAddress)
+	return fmt.Sprintf("machine %s (%s, listed as %s, now at %s)", DisplayName(m), m.Status.Network.Hostname, m.Status.ListedAddress, m.Spec.ManagementAddress)
 }

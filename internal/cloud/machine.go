@@ -1,6 +1,7 @@
 package cloud
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"slices"
@@ -23,6 +24,35 @@ var Machines = store.Type[cloudv1.MachineSpec, cloudv1.MachineStatus]{Kind: stor
 		},
 	},
 }}
+
+// DisplayName returns the name by which users know m: its slot, or its address if it is unassigned.
+func DisplayName(m *Machine) string {
+	if Assigned(m) || m.Labels[cloudv1.LabelNodeGroup] != "" {
+		return cmp.Or(slotName(m.Labels, m.Annotations), m.Name)
+	}
+	address := m.Spec.ManagementAddress
+	if a, err := cloudv1.ParseMachineAddress(address); err == nil && a.Port == cloudv1.DefaultTalosPort {
+		address = a.Host
+	}
+	return cmp.Or(address, m.Name)
+}
+
+// DisplayStage returns the stage to show for m. The stored one does not tell an available machine from
+// one that is booting, and stays ready after a failure.
+func DisplayStage(m *Machine) cloudv1.Stage {
+	s := m.Status
+	stage := cmp.Or(s.Stage, cloudv1.StageInitializing)
+	atRest := stage == cloudv1.StageReady || stage == cloudv1.StageInitializing
+	switch {
+	case atRest && !s.Connected && s.DisconnectedAt != nil:
+		return cloudv1.StageUnreachable
+	case stage == cloudv1.StageInitializing && s.Maintenance && !Assigned(m):
+		return cloudv1.StageMaintenance
+	case stage == cloudv1.StageReady && !s.Ready:
+		return cloudv1.StageNotReady
+	}
+	return stage
+}
 
 // slotName returns "<node group>-<index>" for a machine with the given metadata, or "" if it has no slot.
 func slotName(labels, annotations map[string]string) string {

@@ -24,11 +24,11 @@ func NewRestart(m *Machine, id string, now time.Time) *cloudv1.Restart {
 func CheckRestart(m *Machine) error {
 	switch {
 	case m.Deleting() || m.Status.Stage == cloudv1.StageRemoving:
-		return Refusedf("machine %s is being removed", m.Name)
+		return Refusedf("machine %s is being removed", DisplayName(m))
 	case m.Status.Stage == cloudv1.StageUpdating:
-		return Refusedf("machine %s is being updated; wait for the update to finish", m.Name)
+		return Refusedf("machine %s is being updated; wait for the update to finish", DisplayName(m))
 	case m.Status.Maintenance || m.Status.Role == "":
-		return Refusedf("machine %s cannot be restarted because it has no configuration yet", m.Name)
+		return Refusedf("machine %s cannot be restarted because it has no configuration yet", DisplayName(m))
 	}
 	return nil
 }

@@ -303,9 +303,9 @@ func checkUsable(s cloudv1.ResolvedSettings, t *Tenant, m *Machine, machines []*
 		switch {
 		case other.Name == m.Name:
 		case renames && hostname != "" && usesHostname(other, hostname):
-			return "hostname", fmt.Sprintf("machine %s still has the hostname %s", other.Name, hostname)
+			return "hostname", fmt.Sprintf("machine %s still has the hostname %s", DisplayName(other), hostname)
 		case moves && host != "" && usesAddress(other, host):
-			return "address", fmt.Sprintf("machine %s still has the address %s", other.Name, host)
+			return "address", fmt.Sprintf("machine %s still has the address %s", DisplayName(other), host)
 		}
 	}
 	return "", ""

@@ -60,10 +60,10 @@ func (s configSources) checkMachineConfigs(rules Rules, machines []*Machine) err
 	for _, m := range s.patchedMachines(machines) {
 		check := s.machineCheck(m)
 		if err := rules.Talos.CheckConfig(check); err != nil {
-			return fmt.Errorf("invalid configuration for machine %s, which has patches of its own: %s", m.Name, truncateError(err))
+			return fmt.Errorf("invalid configuration for machine %s, which has patches of its own: %s", DisplayName(m), truncateError(err))
 		}
 		if err := rules.Talos.Settings(check).CheckOverlap(SettingsOf(m)); err != nil {
-			return fmt.Errorf("machine %s: %w", m.Name, err)
+			return fmt.Errorf("machine %s: %w", DisplayName(m), err)
 		}
 	}
 	return nil
@@ -156,11 +156,11 @@ func (c ConfigSettings) CheckOverlap(own cloudv1.ResolvedSettings) error {
 func (c ConfigSettings) CheckDistinct(other *Machine, planned ConfigSettings) error {
 	hostname, _, _ := strings.Cut(c.Hostname, ".")
 	if hostname != "" && (c.Hostname == planned.Hostname || usesHostname(other, hostname)) {
-		return fmt.Errorf("machine %s also has the hostname %s", other.Name, hostname)
+		return fmt.Errorf("machine %s also has the hostname %s", DisplayName(other), hostname)
 	}
 	for _, a := range slices.SortedFunc(maps.Keys(c.Addresses), netip.Addr.Compare) {
 		if planned.Addresses[a] != "" || usesAddress(other, a.String()) {
-			return fmt.Errorf("machine %s also has the address %s", other.Name, a)
+			return fmt.Errorf("machine %s also has the address %s", DisplayName(other), a)
 		}
 	}
 	return nil

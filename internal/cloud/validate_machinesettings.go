@@ -178,14 +178,14 @@ func (c TenantChange) validateVIP(pods, services network, at *field.Path) field.
 	}
 	for _, m := range c.Machines {
 		if vip == HostOf(m) || slices.Contains(m.Status.Network.Addresses, vip) {
-			return invalid("is in use by machine " + m.Name)
+			return invalid("is in use by machine " + DisplayName(m))
 		}
 	}
 	for _, g := range c.Groups {
 		resolved := ResolveSettings(c.New, g, c.Machines)
 		for _, m := range c.Machines {
 			if r := resolved[m.Name]; r.field != "" && configured(m) && r.Settings.Error != SettingsOf(m).Error {
-				return invalid(fmt.Sprintf("cannot be given to machine %s: %s", m.Name, r.Settings.Error))
+				return invalid(fmt.Sprintf("cannot be given to machine %s: %s", DisplayName(m), r.Settings.Error))
 			}
 		}
 	}

@@ -91,7 +91,7 @@ func checkHostnames(rules Rules, before, after configSources, machines []*Machin
 		setsOtherName := newName != "" && newName != oldName && !strings.EqualFold(newName, running)
 		if running != "" && (dropsName || setsOtherName) {
 			return fmt.Errorf("the hostname of machine %s cannot be changed from %s, because its Node and local volumes would be orphaned; "+
-				"remove the machine first, or pause the tenant to move the hostname to another object", m.Name, running)
+				"remove the machine first, or pause the tenant to move the hostname to another object", DisplayName(m), running)
 		}
 	}
 	return nil

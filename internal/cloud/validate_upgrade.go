@@ -1,6 +1,7 @@
 package cloud
 
 import (
+	"cmp"
 	"fmt"
 	"maps"
 	"slices"
@@ -50,7 +51,7 @@ func validateUpgrade(
 		running := version(m)
 		if running != "" && !m.Status.Maintenance {
 			if err := check(running, to); err != nil {
-				return field.ErrorList{field.Invalid(at, to, fmt.Sprintf("machine %s runs %s: %v", m.Name, running, err))}
+				return field.ErrorList{field.Invalid(at, to, fmt.Sprintf("machine %s runs %s: %v", DisplayName(m), running, err))}
 			}
 		}
 		if running == "" || m.Status.Stage == cloudv1.StageUpdating {
@@ -68,14 +69,15 @@ func (c TenantChange) validateKubernetesImages(rules Rules) field.ErrorList {
 	if c.Old == nil || c.Old.Spec.KubernetesVersion == to {
 		return nil
 	}
-	tags := configSources{c.New, c.Groups, c.Patches}.kubernetesTags(rules, c.Machines)
+	sources := configSources{c.New, c.Groups, c.Patches}
+	tags := sources.kubernetesTags(rules, c.Machines)
 	for _, subject := range slices.Sorted(maps.Keys(tags)) {
 		pinned := pinnedImages(tags[subject], c.Old.Spec.KubernetesVersion, to)
 		if len(pinned) > 0 {
 			return field.ErrorList{field.Invalid(field.NewPath("spec", "kubernetesVersion"), to, fmt.Sprintf(
-				"a patch pins %s of %s, which would not get this version; while the tenant is paused, "+
+				"%s pins %s of %s, which would not get this version; while the tenant is paused, "+
 					"remove each pinned image from its patch or give it the tag v%s, then set the version and resume the tenant",
-				strings.Join(pinned, ", "), subject, to))}
+				sources.pinningPatches(pinned[0], tags[subject][pinned[0]]), strings.Join(pinned, ", "), subject, to))}
 		}
 	}
 	return nil
@@ -114,7 +116,7 @@ func (s configSources) kubernetesTags(rules Rules, machines []*Machine) map[stri
 		}
 	}
 	for _, m := range s.patchedMachines(machines) {
-		tags["machine "+m.Name] = rules.Talos.Settings(s.machineCheck(m)).KubernetesTags
+		tags["machine "+DisplayName(m)] = rules.Talos.Settings(s.machineCheck(m)).KubernetesTags
 	}
 	return tags
 }
@@ -135,9 +137,36 @@ func checkVersionSkew(rules Rules, before, after configSources, machines []*Mach
 		return nil
 	}
 	image := skewed[0]
-	return fmt.Errorf("a patch pins %s of %s to v%s, which is outside the supported version skew for kubernetesVersion %s; "+
+	return fmt.Errorf("%s pins %s of %s to v%s, which is outside the supported version skew for kubernetesVersion %s; "+
 		"correct the tag or the version; to upgrade, change both while the tenant is paused",
-		image.field, image.subject, image.tag, after.tenant.Spec.KubernetesVersion)
+		after.pinningPatches(image.field, image.tag), image.field, image.subject, image.tag, after.tenant.Spec.KubernetesVersion)
+}
+
+// pinningPatches names, for a message, the patches whose text has the tag and the parts of an image's field.
+func (s configSources) pinningPatches(imageField, tag string) string {
+	words := append(strings.Split(imageField, "."), tag)
+	var found []string
+	search := func(owner string, patches ...cloudv1.InlinePatch) {
+		for _, p := range patches {
+			if !slices.ContainsFunc(words, func(word string) bool { return !strings.Contains(p.Patch, word) }) {
+				found = append(found, fmt.Sprintf("patch %q%s", p.Name, owner))
+			}
+		}
+	}
+	search(" in the tenant's spec", s.tenant.Spec.ConfigPatches...)
+	for _, p := range s.patches {
+		_, name := SplitName(p.Name)
+		search("", cloudv1.InlinePatch{Name: name, Patch: p.Spec.Patch})
+	}
+	for _, g := range s.groups {
+		_, name := SplitName(g.Name)
+		search(" in node group "+name, g.Spec.ConfigPatches...)
+		for i, e := range g.Spec.Machines {
+			search(fmt.Sprintf(" in spec.machines[%d] of node group %s", i, name), e.ConfigPatches...)
+		}
+	}
+	const limit = 5
+	return cmp.Or(strings.Join(found[:min(len(found), limit)], " or "), "a patch")
 }
 
 type componentImage struct {

@@ -139,7 +139,8 @@ func abandonedMachines(r store.Reader, lost resource.Losses) (list []meta.Conseq
 		}
 		for _, m := range machines {
 			list = append(list, meta.Consequence{
-				Effect: meta.EffectAbandon, Kind: "Machine", Parent: m.Labels[cloudv1.LabelTenant], Name: m.Name, Message: "its VM becomes Lost",
+				Effect: meta.EffectAbandon, Kind: "Machine", Parent: m.Labels[cloudv1.LabelTenant], Name: m.Name, DisplayName: cloud.DisplayName(m),
+				Message: "its VM becomes Lost",
 			})
 		}
 	}

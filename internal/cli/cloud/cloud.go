@@ -27,9 +27,9 @@ func Register(r *resource.Registry) (commands []*cobra.Command, actions map[stri
 	mayHoldSecrets := []string{"patch", "values"}
 	r.Extend("Tenant", resource.Hooks{HiddenFields: mayHoldSecrets, DeleteFlags: []string{"keep-cluster"}, Normalize: normalizeTenant, Wait: a.followTenant})
 	r.Extend("ConfigPatch", resource.Hooks{HiddenFields: mayHoldSecrets})
-	r.Extend("NodeGroup", resource.Hooks{HiddenFields: mayHoldSecrets, Describe: a.describeNodeGroup})
+	r.Extend("NodeGroup", resource.Hooks{HiddenFields: mayHoldSecrets, Normalize: normalizeNodeGroup, Describe: a.describeNodeGroup})
 	r.Extend("Machine", resource.Hooks{
-		DeleteFlags: []string{"scale-down", "force"}, Matches: sameAddress, Normalize: normalizeMachine, Cell: machineCell,
+		DeleteFlags: []string{"scale-down", "force"}, Matches: sameAddress, Normalize: normalizeMachine,
 	})
 	r.Extend("Apply", resource.Hooks{DefaultLimit: 20, Hint: approvalHint})
 	r.Register(stateVersionKind())
@@ -70,12 +70,28 @@ func normalizeTenant(_ context.Context, _ *client.Client, desired, live *meta.Ob
 	return err
 }
 
+// normalizeNodeGroup resolves an alias of the provider class, as the server does.
+func normalizeNodeGroup(_ context.Context, _ *client.Client, desired, _ *meta.Object) (err error) {
+	var spec map[string]json.RawMessage
+	var class string
+	if json.Unmarshal(desired.Spec, &spec) != nil || json.Unmarshal(spec["providerClass"], &class) != nil {
+		return nil //nolint:nilerr // the server reports a malformed spec
+	}
+	if canonical := cloudv1.CanonicalProviderClass(class); canonical != class {
+		spec["providerClass"] = fmt.Appendf(nil, "%q", canonical)
+		desired.Spec, err = json.Marshal(spec)
+	}
+	return err
+}
+
+func tenantAliases() []string { return []string{"tenants", "tn", "cluster", "clusters"} }
+
 // tenantVerb sets up a command that applies only to tenants, so that the kind may be omitted.
 // run receives between 1 and maxArgs arguments, starting with the tenant's name.
 func (a *app) tenantVerb(cmd *cobra.Command, maxArgs int, run func(context.Context, *client.Client, []string) error) *cobra.Command {
 	cmd.ValidArgsFunction = a.CompleteNames("tenant", nil)
 	cmd.RunE = a.WithClient(func(ctx context.Context, c *client.Client, args []string) error {
-		args = cmdutil.TrimKind("tenant", args, 1)
+		args = cmdutil.TrimKind("tenant", args, 1, tenantAliases()...)
 		if len(args) == 0 {
 			return cmdutil.Usagef("TENANT is required")
 		}
@@ -101,8 +117,12 @@ func (a *app) scaleCommand() *cobra.Command {
 	}
 	count := cmd.Flags().Int("count", 0, "number of machines")
 	_ = cmd.MarkFlagRequired("count")
+	dryRun := cmd.Flags().Bool("dry-run", false, "validate the change and name the machines that it would wipe, but change nothing")
 	a.YesFlag(cmd)
 	request := func(ctx context.Context, c *client.Client, t resource.Target) (resource.Await, error) {
+		if *dryRun {
+			return nil, a.previewScale(ctx, c, t, *count)
+		}
 		var before int
 		groups := client.NodeGroups(c, t.Parent)
 		_, err := groups.Modify(ctx, t.Name, func(g *cloudv1.NodeGroup) error {
@@ -127,4 +147,18 @@ func (a *app) scaleCommand() *cobra.Command {
 		return nil, nil
 	}
 	return a.BatchAction(cmd, resource.Batch{Parent: "Tenant", Request: request})
+}
+
+func (a *app) previewScale(ctx context.Context, c *client.Client, t resource.Target, count int) error {
+	preview, err := client.NodeGroups(c, t.Parent).DryRun().Patch(ctx, t.Name, fmt.Appendf(nil, `{"spec":{"count":%d}}`, count))
+	if err != nil {
+		return err
+	}
+	a.Printf("%s scaled to %d (dry run)\n", t, count)
+	if preview.DryRun != nil {
+		for _, consequence := range preview.DryRun.Consequences {
+			a.Printf("  would %s\n", consequence)
+		}
+	}
+	return nil
 }

@@ -25,7 +25,7 @@ type groupFlags struct {
 }
 
 func (f *groupFlags) add(cmd *cobra.Command) {
-	cmd.Flags().StringVar(&f.provider, "provider", "metal", "provider of the machines")
+	cmd.Flags().StringVar(&f.provider, "provider", "metal", "provider of the machines, such as metal, vm (an alias of atlas) or openstack")
 	cmd.Flags().StringVar(&f.selector, "selector", "", "for the metal provider, a label selector for unassigned machines")
 	cmd.Flags().StringSliceVar(&f.addresses, "address", nil, "for the metal provider, the addresses of the machines, as HOST[:PORT]")
 	cmd.Flags().StringVar(&f.image, "image", "", "for the atlas provider, the Talos image of the VMs; default: the one with the tenant's version and extensions")
@@ -66,8 +66,9 @@ const defaultKubernetes = "1.35.0"
 func (a *app) createTenantCommand() *cobra.Command {
 	var f tenantFlags
 	cmd := &cobra.Command{
-		Use:   "tenant NAME",
-		Short: "Create a tenant (a Kubernetes cluster)",
+		Use:     "tenant NAME",
+		Aliases: tenantAliases(),
+		Short:   "Create a tenant (a Kubernetes cluster)",
 		Long: "Create a tenant (a Kubernetes cluster). --control-planes and --workers also create the node groups\n" +
 			"NAME-control-plane and NAME-worker.",
 		Example: "  freehold create tenant prod --control-planes 3 --workers 5 --wait\n" +
@@ -136,7 +137,7 @@ func (f *groupFlags) nodeGroup(name string, role cloudv1.Role, n int, addresses 
 	cfg, err := f.config(addresses)
 	return &cloudv1.NodeGroup{
 		Metadata: meta.Metadata{Name: name, Labels: map[string]string{cloudv1.LabelRole: string(role)}},
-		Spec:     cloudv1.NodeGroupSpec{Count: n, ProviderClass: f.provider, ProviderConfig: cfg},
+		Spec:     cloudv1.NodeGroupSpec{Count: n, ProviderClass: cloudv1.CanonicalProviderClass(f.provider), ProviderConfig: cfg},
 	}, err
 }
 
@@ -233,7 +234,9 @@ func (a *app) createMachineCommand() *cobra.Command {
 		if err != nil {
 			return err
 		}
-		t.Name = created.Metadata.Name
+		if t, err = a.Resolve(ctx, "machine", created.Metadata.Name, nil); err != nil {
+			return fmt.Errorf("read the registered machine: %w", err)
+		}
 		creator.Created(t)
 		return nil
 	})

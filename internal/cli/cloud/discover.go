@@ -45,7 +45,7 @@ the new ones. They remain unassigned until a node group claims them.`,
 		for i := range result.Items {
 			rows = append(rows, discoveredRow(&result.Items[i]))
 		}
-		header := []string{"NAME", "ADDRESS", "CPU", "MEMORY", "DISK", "TALOS", "NEW"}
+		header := []string{"NAME", "ID", "CPU", "MEMORY", "DISK", "TALOS", "NEW"}
 		return output.PrintRows(cmdutil.Row{Name: "machines in maintenance mode", Cells: header}, rows)
 	})
 	return cmd
@@ -65,7 +65,7 @@ func discoveredRow(d *cloudv1.Discovered) cmdutil.Row {
 		disk += device.Size
 	}
 	return cmdutil.Row{Name: "machine/" + m.Metadata.Name, Value: d, Cells: []string{
-		m.Metadata.Name, m.Spec.ManagementAddress, strconv.Itoa(cores), fmt.Sprintf("%dMi", memory), fmt.Sprintf("%dGi", disk>>30),
+		m.Status.DisplayName, m.Metadata.Name, strconv.Itoa(cores), fmt.Sprintf("%dMi", memory), fmt.Sprintf("%dGi", disk>>30),
 		m.Status.TalosVersion, ui.Bool(d.New),
 	}}
 }

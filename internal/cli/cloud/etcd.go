@@ -136,7 +136,7 @@ func (a *app) exportSnapshotCommand() *cobra.Command {
 func (a *app) restoreCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "tenant NAME",
-		Aliases: []string{"tenants", "tn"},
+		Aliases: tenantAliases(),
 		Short:   "Restore a tenant's etcd from a snapshot",
 		Long: `Restore a tenant that has lost its control plane, or etcd's quorum, from an etcd snapshot. Changes
 made in Kubernetes after the snapshot are lost. Control-plane machines that still have etcd data have
@@ -204,29 +204,28 @@ continues on the server; to cancel it, delete the etcd-restore.`,
 	})
 }
 
-// unreachableControlPlane maps the name of each unreachable control-plane machine to the time at
-// which it disconnected.
-func unreachableControlPlane(ctx context.Context, c *client.Client, tenant string) (map[string]time.Time, error) {
+// unreachableControlPlane maps the name of each unreachable control-plane machine to its status.
+func unreachableControlPlane(ctx context.Context, c *client.Client, tenant string) (map[string]cloudv1.MachineStatus, error) {
 	list, err := client.TenantMachines(c, tenant).List(ctx, client.ListOptions{})
 	if err != nil {
 		return nil, err
 	}
-	since := map[string]time.Time{}
+	lost := map[string]cloudv1.MachineStatus{}
 	for _, m := range list.Items {
 		installing := m.Status.Stage == cloudv1.StageInstalling && m.Status.LastError == ""
 		if cloudv1.Role(m.Metadata.Labels[cloudv1.LabelRole]) == cloudv1.RoleControlPlane && m.Status.DisconnectedAt != nil && !installing {
-			since[m.Metadata.Name] = *m.Status.DisconnectedAt
+			lost[m.Metadata.Name] = m.Status
 		}
 	}
-	return since, nil
+	return lost, nil
 }
 
 // forcedDeletions describes what deleteLostMachines does. The server cannot preview it, because it allows
 // the deletions only during the restore.
-func forcedDeletions(tenant string, lost map[string]time.Time) (list []meta.Consequence) {
+func forcedDeletions(tenant string, lost map[string]cloudv1.MachineStatus) (list []meta.Consequence) {
 	for _, name := range slices.Sorted(maps.Keys(lost)) {
 		list = append(list, meta.Consequence{
-			Effect: meta.EffectDelete, Kind: "Machine", Parent: tenant, Name: name,
+			Effect: meta.EffectDelete, Kind: "Machine", Parent: tenant, Name: name, DisplayName: lost[name].DisplayName,
 			Message: "it is unreachable; if it is a VM, its disk is deleted too",
 		})
 	}
@@ -236,7 +235,7 @@ func forcedDeletions(tenant string, lost map[string]time.Time) (list []meta.Cons
 // deleteLostMachines waits until the restore has verified its snapshot, and then force-deletes the
 // lost machines. It skips a machine that has reconnected meanwhile: a forced deletion would leave
 // that machine running with its old etcd data.
-func (a *app) deleteLostMachines(ctx context.Context, c *client.Client, restore resource.Target, lost map[string]time.Time) error {
+func (a *app) deleteLostMachines(ctx context.Context, c *client.Client, restore resource.Target, lost map[string]cloudv1.MachineStatus) error {
 	err := a.followProgress(ctx, restore, func(o *meta.Object) bool {
 		var status cloudv1.EtcdRestoreStatus
 		return json.Unmarshal(o.Status, &status) == nil && status.Phase != cloudv1.RestoreVerifying
@@ -249,13 +248,13 @@ func (a *app) deleteLostMachines(ctx context.Context, c *client.Client, restore 
 		return err
 	}
 	for _, name := range slices.Sorted(maps.Keys(lost)) {
-		if !current[name].Equal(lost[name]) {
+		if since := current[name].DisconnectedAt; since == nil || !since.Equal(*lost[name].DisconnectedAt) {
 			continue
 		}
 		if _, err := client.TenantMachines(c, restore.Parent).Delete(ctx, name, client.DeleteOptions{Force: true}); err != nil {
 			return fmt.Errorf("delete machine %s: %w", name, err)
 		}
-		a.Printf("machine/%s deleted\n", name)
+		a.Printf("machine/%s deleted\n", lost[name].DisplayName)
 	}
 	return nil
 }

@@ -26,8 +26,9 @@ func (a *app) importCommand() *cobra.Command {
 		timeout      time.Duration
 	)
 	cmd := &cobra.Command{
-		Use:   "tenant NAME --talosconfig FILE",
-		Short: "Import a running Talos cluster as a tenant",
+		Use:     "tenant NAME --talosconfig FILE",
+		Aliases: tenantAliases(),
+		Short:   "Import a running Talos cluster as a tenant",
 		Long: `Import a running Talos cluster as a tenant. The server reads every machine, and creates node groups
 and config patches that reproduce their configurations. Nothing is rebooted: if a difference remains
 that would disrupt a machine, the tenant is paused. The talosconfig is not stored.`,
@@ -101,18 +102,18 @@ func (a *app) printImport(result *cloudv1.Import, dryRun bool) {
 	for _, g := range result.NodeGroups {
 		a.Printf("node-group/%s %s: %s\n", g.Metadata.Name, verb, ui.Count(g.Spec.Count, "machine"))
 	}
-	hostnames := map[string]string{}
+	names := map[string]string{}
 	for _, item := range result.Machines {
 		m := item.Machine
 		state := "configuration is identical"
-		hostnames[m.Metadata.Name] = m.Status.Network.Hostname
+		names[m.Metadata.Name] = m.Status.DisplayName
 		if item.Diff != "" {
 			state = "configuration differs:"
 		}
-		a.Printf("machine/%s %s: %s at %s, %s\n%s", m.Metadata.Name, verb, m.Status.Network.Hostname, m.Spec.ManagementAddress, state, item.Diff)
+		a.Printf("machine/%s %s: %s at %s, %s\n%s", m.Status.DisplayName, verb, m.Status.Network.Hostname, m.Spec.ManagementAddress, state, item.Diff)
 	}
 	for _, p := range result.ConfigPatches {
-		a.Printf("patch/%s %s: for %s\n", p.Metadata.Name, verb, cmp.Or(hostnames[p.Spec.TargetMachine], "every "+string(p.Spec.TargetRole)))
+		a.Printf("patch/%s %s: for %s\n", p.Metadata.Name, verb, cmp.Or(names[p.Spec.TargetMachine], "every "+string(p.Spec.TargetRole)))
 	}
 	for _, warning := range result.Warnings {
 		a.Notef("Warning: %s\n", warning)

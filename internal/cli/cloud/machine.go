@@ -49,19 +49,6 @@ func normalizeMachine(_ context.Context, _ *client.Client, desired, live *meta.O
 	return err
 }
 
-// machineCell distinguishes an available machine from one that has not been probed. Both are in
-// the stage "initializing".
-func machineCell(column string, o *meta.Object) string {
-	if column != "STAGE" || o.Metadata.Labels[cloudv1.LabelTenant] != "" {
-		return ""
-	}
-	var s cloudv1.MachineStatus
-	if err := json.Unmarshal(o.Status, &s); err == nil && s.Maintenance && s.Stage == cloudv1.StageInitializing {
-		return "maintenance"
-	}
-	return ""
-}
-
 // withTenant returns t with its parent set to the machine's tenant.
 func withTenant(ctx context.Context, t resource.Target) (resource.Target, error) {
 	m, err := t.Get(ctx)

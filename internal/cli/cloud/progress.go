@@ -90,6 +90,13 @@ func rolloutText(t *cloudv1.Tenant) string {
 			return "rollout: " + c.Message
 		}
 	}
+	// After the last machine, a rollout waits for the pods of add-ons such as kube-proxy.
+	applied := meta.FindCondition(t.Status.Conditions, cloudv1.ConditionApplied)
+	updating := meta.FindCondition(t.Status.Conditions, cloudv1.ConditionUpdating)
+	stopped := updating != nil && updating.Reason == cloudv1.ReasonStopped
+	if applied != nil && applied.Reason == cloudv1.ReasonUpdating && applied.Message != "" && !stopped {
+		return "rollout: " + applied.Message
+	}
 	return ""
 }
 
@@ -136,13 +143,10 @@ func (p *progress) observeMachine(m *cloudv1.Machine, now time.Time) []ui.Note {
 		v = &machineProgress{name: m.Metadata.Name, since: now}
 		p.machines[m.Metadata.Name] = v
 	}
-	v.label = slotName(m)
+	v.label = m.Status.DisplayName
 	v.address = m.Spec.ManagementAddress
 	v.released = false
-	current := string(m.Status.Stage)
-	if m.Metadata.DeletionTimestamp != nil {
-		current = string(cloudv1.StageRemoving)
-	}
+	current := string(m.Status.DisplayStage)
 	var notes []ui.Note
 	if current != v.stage || m.Status.Ready != v.ready {
 		v.stage = current
@@ -163,37 +167,11 @@ func (p *progress) observeMachine(m *cloudv1.Machine, now time.Time) []ui.Note {
 	return notes
 }
 
-// state returns the stage, or "joining" while Talos is ready but the Kubernetes node is not.
 func (m *machineProgress) state() string {
-	switch {
-	case m.released:
+	if m.released {
 		return "released"
-	case m.stage == string(cloudv1.StageReady) && !m.ready:
-		return "joining"
 	}
-	return cmp.Or(m.stage, "waiting")
-}
-
-// stateOf refines a machine's state with the progress of the running apply. The server cannot probe
-// a newly configured machine until the apply has produced the cluster's credentials.
-func (p *progress) stateOf(m *machineProgress) string {
-	if p.apply == nil || p.apply.Result != cloudv1.ApplyRunning || m.released {
-		return m.state()
-	}
-	for _, r := range p.apply.Resources {
-		if !strings.Contains(r.Address, `["`+m.label+`"]`) {
-			continue
-		}
-		switch {
-		case r.State == "running" && r.Action == "delete":
-			return "being reset"
-		case r.State == "running":
-			return "getting config"
-		case r.State == "done" && r.Action == "create" && m.stage == string(cloudv1.StageInitializing):
-			return "config applied"
-		}
-	}
-	return m.state()
+	return m.stage
 }
 
 // releaseMachine records that a machine has left the tenant.
@@ -207,15 +185,6 @@ func (p *progress) releaseMachine(name string, now time.Time) []ui.Note {
 	m.since = now
 	m.releasedAfter = now.Sub(p.started)
 	return []ui.Note{ui.Notef("machine %s (%s): released", m.label, m.address)}
-}
-
-func slotName(m *cloudv1.Machine) string {
-	group := m.Metadata.Labels[cloudv1.LabelNodeGroup]
-	slot := m.Metadata.Annotations[cloudv1.AnnotationSlot]
-	if group == "" || slot == "" {
-		return m.Metadata.Name[:min(8, len(m.Metadata.Name))]
-	}
-	return group + "-" + slot
 }
 
 func (p *progress) observeApply(a *cloudv1.Apply) []ui.Note {
@@ -390,7 +359,7 @@ func (p *progress) machineLines(screen *ui.Screen, frame string, now time.Time) 
 			mark, took = screen.Paint(ui.Green, "✓"), ""
 		}
 		out = append(out, fmt.Sprintf("  %s %-*s  %-*s  %-14s  %s",
-			mark, labelWidth, m.label, addressWidth, m.address, p.stateOf(m), screen.Paint(ui.Dim, took)))
+			mark, labelWidth, m.label, addressWidth, m.address, m.state(), screen.Paint(ui.Dim, took)))
 	}
 	if more := len(machines) - len(out); more > 0 {
 		out = append(out, fmt.Sprintf("    … and %d more", more))

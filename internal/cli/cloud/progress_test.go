@@ -28,7 +28,10 @@ func progressMachine(name, slot string, stage cloudv1.Stage, ready bool) *cloudv
 		Name: name, Labels: map[string]string{cloudv1.LabelNodeGroup: "demo-worker"}, Annotations: map[string]string{cloudv1.AnnotationSlot: slot},
 	}}
 	m.Spec.ManagementAddress = "10.0.0." + slot
-	m.Status.Stage, m.Status.Ready = stage, ready
+	m.Status = cloudv1.MachineStatus{DisplayName: "demo-worker-" + slot, DisplayStage: stage, Ready: ready}
+	if stage == cloudv1.StageReady && !ready {
+		m.Status.DisplayStage = cloudv1.StageNotReady
+	}
 	return m
 }
 
@@ -54,8 +57,8 @@ func TestProgressLines(t *testing.T) {
 ⠋ tenant demo  forming  3.0s   machines 0/2   · api   · control plane   · ready
   ⠋ apply applying  3.0s   ━━━━━━━━┄┄┄┄┄┄┄┄ 2/4
       talos_machine_configuration_apply.machine[demo-worker-1] 2.0s
-  ⠋ demo-worker-0  10.0.0.0  config applied  for 3.0s
-  ⠋ demo-worker-1  10.0.0.1  getting config  for 2.0s
+  ⠋ demo-worker-0  10.0.0.0  initializing    for 3.0s
+  ⠋ demo-worker-1  10.0.0.1  initializing    for 2.0s
 `, p.at(3*time.Second)); diff != "" {
 		t.Error(diff)
 	}
@@ -67,7 +70,7 @@ func TestProgressLines(t *testing.T) {
 ✓ tenant demo  active  6.0s   machines 0/2   ✓ api   ✓ control plane   ✓ ready
   ✓ apply succeeded  4.0s
   ✓ demo-worker-0  10.0.0.0  ready           after 5.0s
-  ⠋ demo-worker-1  10.0.0.1  joining         for 1.0s
+  ⠋ demo-worker-1  10.0.0.1  not-ready       for 1.0s
 `, p.at(6*time.Second)); diff != "" {
 		t.Error(diff)
 	}
@@ -156,5 +159,13 @@ func TestInstallProblemIsReportedOnce(t *testing.T) {
 	notes := append(p.observeMachine(m, epoch), p.observeMachine(m, epoch)...)
 	if len(notes) != 1 || !notes[0].Warning || !strings.Contains(notes[0].Text, "wrong media") {
 		t.Errorf("notes = %+v", notes)
+	}
+}
+
+func TestRolloutTextNamesAddOns(t *testing.T) {
+	tenant := &cloudv1.Tenant{}
+	tenant.Status.Conditions = []meta.Condition{{Type: cloudv1.ConditionApplied, Reason: cloudv1.ReasonUpdating, Message: "waiting for kube-proxy"}}
+	if got := rolloutText(tenant); got != "rollout: waiting for kube-proxy" {
+		t.Errorf("got %q", got)
 	}
 }

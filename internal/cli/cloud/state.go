@@ -103,7 +103,7 @@ func (a *app) exportStateCommand() *cobra.Command {
 func (a *app) rollbackCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "tenant NAME --to-state-version N",
-		Aliases: []string{"tenants", "tn"},
+		Aliases: tenantAliases(),
 		Short:   "Restore an earlier version of a tenant's OpenTofu state",
 		Long: `Restore an earlier version of a tenant's OpenTofu state. The spec does not change, and the next apply
 starts from that state. The server rejects the version if that apply would destroy resources.`,

@@ -2,6 +2,7 @@ package cmdutil
 
 import (
 	"errors"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -34,14 +35,19 @@ func MaxArgs(n int) cobra.PositionalArgs {
 
 // TrimKind reduces "KIND NAME ..." and "KIND/NAME ..." to "NAME ...", for verbs that apply to only
 // one kind. A leading KIND is taken as a name if fewer than required arguments follow it.
-func TrimKind(kind string, args []string, required int) []string {
-	switch {
-	case len(args) == 0:
+func TrimKind(kind string, args []string, required int, aliases ...string) []string {
+	if len(args) == 0 {
 		return nil
-	case len(args) > required && args[0] == kind:
+	}
+	word, name, qualified := strings.Cut(args[0], "/")
+	isKind := word == kind || slices.Contains(aliases, word)
+	switch {
+	case isKind && qualified:
+		return append([]string{name}, args[1:]...)
+	case isKind && len(args) > required:
 		return args[1:]
 	}
-	return append([]string{strings.TrimPrefix(args[0], kind+"/")}, args[1:]...)
+	return args
 }
 
 // UnknownCommand validates the arguments of a command that takes only subcommands.

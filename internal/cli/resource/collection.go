@@ -169,6 +169,9 @@ func (k *Kind) List(ctx context.Context, parent string, q Query) ([]meta.Object,
 	}
 	items, err := k.Open(k.client, parent).List(ctx, q)
 	items = slices.DeleteFunc(items, func(o meta.Object) bool { return !q.matches(&o) })
+	if k.DisplayName != "" {
+		k.sortByDisplayName(items)
+	}
 	if q.Limit > 0 && len(items) > q.Limit {
 		items = items[:q.Limit]
 	}

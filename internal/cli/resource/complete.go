@@ -1,6 +1,7 @@
 package resource
 
 import (
+	"cmp"
 	"context"
 	"path"
 	"slices"
@@ -25,7 +26,7 @@ func (r *Registry) CompleteNames(kind string, scope Scope) cobra.CompletionFunc 
 		items, _ := t.read(ctx, Query{Brief: true, Limit: t.Kind.DefaultLimit})
 		var names []string
 		for _, o := range items {
-			name := o.Metadata.Name
+			name := cmp.Or(t.Kind.displayNameOf(&o), o.Metadata.Name)
 			if t.Parent == "" {
 				name = path.Join(t.Kind.targetOf(&o).Parent, name)
 			}

@@ -60,7 +60,12 @@ func (r *Registry) describeCommand() *cobra.Command {
 
 func (r *Registry) describe(ctx context.Context, d *ui.Description, k *Kind, o *meta.Object) error {
 	m := o.Metadata
-	d.Field("Name", m.Name)
+	if shown := k.displayNameOf(o); shown != "" {
+		d.Field("Name", shown)
+		d.Field("ID", m.Name)
+	} else {
+		d.Field("Name", m.Name)
+	}
 	d.Field("UID", m.UID)
 	d.Time("Created", m.CreatedAt)
 	if m.DeletionTimestamp != nil {

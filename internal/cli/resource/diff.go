@@ -85,7 +85,7 @@ func (r *Registry) printMachineDiffs(d *meta.DryRun) {
 		if machines[k] == nil {
 			order = append(order, k)
 		}
-		machines[k] = append(machines[k], m.Name)
+		machines[k] = append(machines[k], m.DisplayName)
 	}
 	for _, k := range order {
 		r.Printf("# machine configuration in node group %s: %s\n%s\n", k.group, strings.Join(machines[k], ", "), k.diff)

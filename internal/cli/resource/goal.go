@@ -13,7 +13,7 @@ import (
 )
 
 // stateFields are the fields of a status whose values are goals.
-var stateFields = []string{"phase", "stage", "state", "convergence", "result"}
+var stateFields = []string{"phase", "stage", "displayStage", "state", "convergence", "result"}
 
 // parseGoal checks the syntax of a --for flag, and returns its canonical form.
 func parseGoal(text string) (Goal, error) {

@@ -71,8 +71,6 @@ type Hooks struct {
 	ConfirmLabels func(ctx context.Context, c *client.Client, name string, labels map[string]*string) (bool, error)
 	// Describe appends to the generic description.
 	Describe func(context.Context, *client.Client, *ui.Description, *meta.Object) error
-	// Cell returns the text of a table cell, or "" to use the column's template.
-	Cell func(column string, o *meta.Object) string
 	// Hint returns advice to print after a non-empty table.
 	Hint func([]meta.Object) string
 	// Footnote is printed after every table, even an empty one.

@@ -226,6 +226,12 @@ func (r *Registry) parseObject(ctx context.Context, source string, top map[strin
 	}
 	m := &manifest{Target: Target{Kind: k}, spec: json.RawMessage("{}")}
 	if k.scoped() {
+		for _, alias := range k.parent.ShortNames {
+			if top[alias] != nil && top[k.parent.Singular] == nil {
+				top[k.parent.Singular] = top[alias]
+				delete(top, alias)
+			}
+		}
 		if json.Unmarshal(mustJSON(top[k.parent.Singular]), &m.Parent) != nil {
 			return nil, fmt.Errorf("%s must be a string; put it in quotes", k.parent.Singular)
 		}

@@ -1,7 +1,6 @@
 package resource
 
 import (
-	"cmp"
 	"context"
 	"io"
 	"slices"
@@ -34,7 +33,9 @@ func (p *printer) add(t Target, o *meta.Object, event string) {
 	case p.output.Structured():
 		p.documents = append(p.documents, t.Kind.document(o))
 	case !p.output.Tabular():
-		p.Printf("%s\n", t.member(o))
+		member := t.member(o)
+		member.displayName = "" // Scripts need a name that is unique and stable.
+		p.Printf("%s\n", member)
 	case event == meta.Deleted && !p.events:
 		p.Printf("%s deleted\n", t.member(o))
 	default:
@@ -53,6 +54,7 @@ func (p *printer) add(t Target, o *meta.Object, event string) {
 func (t Target) member(o *meta.Object) Target {
 	m := t.Kind.targetOf(o)
 	m.qualified = t.qualified
+	m.displayName = t.Kind.displayNameOf(o)
 	return m
 }
 
@@ -158,9 +160,6 @@ func (k *Kind) cells(columns []meta.Column, o *meta.Object, now time.Time) []str
 	var row []string
 	for _, c := range columns {
 		text := formatCell(c, evaluate(c.JSONPath, data), now)
-		if k.Cell != nil {
-			text = cmp.Or(k.Cell(c.Name, o), text)
-		}
 		row = append(row, text)
 	}
 	return row

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"path"
 	"slices"
 	"strings"
 
@@ -19,7 +20,8 @@ import (
 type Target struct {
 	Kind         *Kind
 	Parent, Name string
-	qualified    bool // print the parent, because no flag selects it
+	qualified    bool   // print the parent, because no flag selects it
+	displayName  string // printed in place of Name, if set
 }
 
 // String returns KIND/NAME or KIND/PARENT/NAME.
@@ -27,7 +29,24 @@ func (t Target) String() string {
 	if t.Kind.scoped() && (t.qualified || t.Kind.AlwaysQualified) {
 		return t.Kind.Singular + "/" + t.Parent + "/" + t.Name
 	}
-	return t.Kind.Singular + "/" + cmp.Or(t.Name, "(new)")
+	return t.Kind.Singular + "/" + cmp.Or(t.displayName, t.Name, "(new)")
+}
+
+// displayNameOf returns the name to show in place of that of o, or "".
+func (k *Kind) displayNameOf(o *meta.Object) string {
+	if k.DisplayName == "" {
+		return ""
+	}
+	return evaluate(k.DisplayName, unstructured(o))
+}
+
+// sortByDisplayName sorts objects by parent and display name. The server sorts them by ID.
+func (k *Kind) sortByDisplayName(items []meta.Object) {
+	keys := map[string]string{}
+	for _, o := range items {
+		keys[o.Metadata.Name] = o.Metadata.Labels[k.ParentLabel] + "/" + k.displayNameOf(&o)
+	}
+	slices.SortStableFunc(items, func(a, b meta.Object) int { return cmp.Compare(keys[a.Metadata.Name], keys[b.Metadata.Name]) })
 }
 
 func (k *Kind) targetOf(o *meta.Object) Target {
@@ -127,7 +146,7 @@ func (r *Registry) Resolve(ctx context.Context, kind, name string, scope Scope) 
 	case k.scoped() && t.Parent == "":
 		err = t.missingParent(scope)
 	case len(k.AlternateNames) > 0:
-		t.Name, err = t.canonicalName(ctx)
+		return t.canonical(ctx)
 	}
 	return t, err
 }
@@ -144,15 +163,20 @@ func (t Target) missingParent(scope Scope) error {
 // minPrefix is the length of the shortest accepted abbreviation of a name.
 const minPrefix = 4
 
-// canonicalName resolves an alternate name or a name prefix. It returns t.Name if nothing matches.
-func (t Target) canonicalName(ctx context.Context) (string, error) {
-	if _, err := t.Get(ctx); !client.IsNotFound(err) {
-		return t.Name, err
+// canonical resolves an alternate name or a name prefix. It returns t if nothing matches.
+func (t Target) canonical(ctx context.Context) (Target, error) {
+	exact, err := t.Get(ctx)
+	if err == nil {
+		t.displayName = t.Kind.displayNameOf(exact)
+	}
+	if !client.IsNotFound(err) {
+		return t, err
 	}
 	items, err := t.Kind.List(ctx, t.Parent, Query{})
 	if err != nil && !client.IsNotFound(err) {
-		return "", err
+		return t, err
 	}
+	found := t
 	var names []string
 	for _, o := range items {
 		data := unstructured(o)
@@ -162,16 +186,14 @@ func (t Target) canonicalName(ctx context.Context) (string, error) {
 		}
 		isPrefix := len(t.Name) >= minPrefix && strings.HasPrefix(o.Metadata.Name, t.Name)
 		if isPrefix || slices.ContainsFunc(t.Kind.AlternateNames, matches) {
-			names = append(names, o.Metadata.Name)
+			found.Name, found.displayName = o.Metadata.Name, t.Kind.displayNameOf(&o)
+			names = append(names, path.Join(o.Metadata.Labels[t.Kind.ParentLabel], o.Metadata.Name))
 		}
 	}
-	switch len(names) {
-	case 0:
-		return t.Name, nil
-	case 1:
-		return names[0], nil
+	if len(names) <= 1 {
+		return found, nil
 	}
-	return "", fmt.Errorf("%q is ambiguous: it matches %d %s (%s)", t.Name, len(names), t.Kind.Plural, strings.Join(names, ", "))
+	return t, fmt.Errorf("%q is ambiguous: it matches %d %s (%s)", t.Name, len(names), t.Kind.Plural, strings.Join(names, ", "))
 }
 
 // parseTargets accepts KIND[,KIND...] [NAME...] and KIND/NAME....

@@ -188,7 +188,7 @@ func (t Target) awaitCreation(ctx context.Context) error {
 	for {
 		_, err := t.Get(ctx)
 		if client.IsNotFound(err) && len(t.Kind.AlternateNames) > 0 {
-			if name, nameErr := t.canonicalName(ctx); nameErr == nil && name != t.Name {
+			if found, nameErr := t.canonical(ctx); nameErr == nil && found.Name != t.Name {
 				return nil
 			}
 		}

@@ -25,8 +25,8 @@ func removalOf(t *cloud.Tenant, m *cloud.Machine) meta.Consequence {
 		effect, outcome = meta.EffectDelete, "is forgotten without being reset"
 	}
 	return meta.Consequence{
-		Effect: effect, Kind: "Machine", Parent: t.Name, Name: m.Name,
-		Message: fmt.Sprintf("%s at %s %s", cluster.Slot(m), cmp.Or(m.Spec.ManagementAddress, "an unknown address"), outcome),
+		Effect: effect, Kind: "Machine", Parent: t.Name, Name: m.Name, DisplayName: cloud.DisplayName(m),
+		Message: fmt.Sprintf("the machine at %s %s", cmp.Or(m.Spec.ManagementAddress, "an unknown address"), outcome),
 	}
 }
 

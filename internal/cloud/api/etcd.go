@@ -136,7 +136,7 @@ func restoreConsequences(c *restoreChange) (list []meta.Consequence, _ error) {
 			continue
 		}
 		message := "it " + cloud.RestoreLoss(c.New, m)
-		list = append(list, meta.Consequence{Effect: meta.EffectWipe, Kind: "Machine", Parent: c.Parent, Name: m.Name, Message: message})
+		list = append(list, meta.Consequence{Effect: meta.EffectWipe, Kind: "Machine", Parent: c.Parent, Name: m.Name, DisplayName: cloud.DisplayName(m), Message: message})
 	}
 	return list, nil
 }

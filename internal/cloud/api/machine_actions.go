@@ -90,9 +90,9 @@ func (s *service) cancelRestart(ctx context.Context, in *TenantMachinePath) (*re
 		}
 		switch {
 		case !m.Spec.Restart.Pending():
-			return rest.Conflict("machine %s has no pending restart", m.Name)
+			return rest.Conflict("machine %s has no pending restart", cloud.DisplayName(m))
 		case m.Spec.Restart.InProgress():
-			return rest.Conflict("machine %s has already been told to reboot", m.Name)
+			return rest.Conflict("machine %s has already been told to reboot", cloud.DisplayName(m))
 		}
 		m.Spec.Restart = nil
 		return cloud.Machines.Update(tx, m)
@@ -113,7 +113,7 @@ func (s *service) machineLog(ctx context.Context, in *logInput) (*rest.Stream, e
 		return nil, err
 	}
 	if m.Status.Maintenance {
-		return nil, rest.Conflict("machine %s is in maintenance mode; logs are available once it is configured", m.Name)
+		return nil, rest.Conflict("machine %s is in maintenance mode; logs are available once it is configured", cloud.DisplayName(m))
 	}
 	c, err := s.Machines.Client(ctx, m)
 	if err != nil {
@@ -123,7 +123,7 @@ func (s *service) machineLog(ctx context.Context, in *logInput) (*rest.Stream, e
 	if err != nil {
 		c.Close()
 		if e, ok := errors.AsType[*machineapi.Error](err); ok {
-			return nil, rest.Unavailable("read logs of machine %s at %s: %s", m.Name, m.Spec.ManagementAddress, e.Message)
+			return nil, rest.Unavailable("read logs of machine %s at %s: %s", cloud.DisplayName(m), m.Spec.ManagementAddress, e.Message)
 		}
 		return nil, err
 	}

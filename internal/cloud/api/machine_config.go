@@ -46,7 +46,7 @@ func (s *service) machineConfig(ctx context.Context, ref resource.Ref) (*fileOut
 			return err
 		}
 		if !cloud.Assigned(m) {
-			return rest.Conflict("machine %s has no configuration because it is not assigned to a tenant", m.Name)
+			return rest.Conflict("machine %s has no configuration because it is not assigned to a tenant", cloud.DisplayName(m))
 		}
 		t, err := loadTenant(r, m.Labels[cloudv1.LabelTenant])
 		if err != nil {

@@ -39,10 +39,8 @@ func Machines(rules cloud.Rules, planner Planner) *resource.Definition[cloudv1.M
 				flagScaleDown:      "Also decrement the node group's count, so that the machine is not replaced.",
 				resource.FlagForce: "Remove the machine from its tenant without contacting or resetting it. Requires the admin role.",
 			},
-			AlternateNames: []string{
-				`{.metadata.labels.rezuscloud\.io/node-group}-{.metadata.annotations.rezuscloud\.io/slot}`,
-				"{.status.network.hostname}",
-			},
+			DisplayName:    "{.status.displayName}",
+			AlternateNames: []string{"{.status.displayName}", "{.status.network.hostname}", "{.spec.managementAddress}"},
 			Health: summary.Rules{
 				"Unreachable": meta.HealthFailing, "UpdateFailed": meta.HealthFailing,
 				"InvalidSettings": meta.HealthFailing, "NoInstallDisk": meta.HealthFailing, "WrongBootMedia": meta.HealthFailing,
@@ -50,14 +48,14 @@ func Machines(rules cloud.Rules, planner Planner) *resource.Definition[cloudv1.M
 			},
 			Columns: []meta.Column{
 				resource.LabelColumn("TENANT", cloudv1.LabelTenant),
-				resource.LabelColumn("NODE-GROUP", cloudv1.LabelNodeGroup),
 				resource.LabelColumn("ROLE", cloudv1.LabelRole),
-				{Name: "STAGE", JSONPath: "{.status.stage}"},
+				{Name: "STAGE", JSONPath: "{.status.displayStage}"},
 				{Name: "READY", JSONPath: "{.status.ready}", Format: meta.FormatBool},
 				{Name: "ADDRESS", JSONPath: "{.spec.managementAddress}"},
+				{Name: "ID", JSONPath: "{.metadata.name}", Wide: true},
 				{Name: "CONNECTED", JSONPath: "{.status.connected}", Format: meta.FormatBool, Wide: true},
 				{Name: "MAINTENANCE", JSONPath: "{.status.maintenance}", Format: meta.FormatBool, Wide: true},
-				{Name: "HOSTNAME", JSONPath: "{.status.network.hostname}", Wide: true},
+				{Name: "HOSTNAME", JSONPath: "{.status.network.hostname}"},
 				{Name: "TALOS", JSONPath: "{.status.talosVersion}", Wide: true},
 				{Name: "KUBERNETES", JSONPath: "{.status.kubernetesVersion}", Wide: true},
 				{Name: "CPU", JSONPath: "{.status.hardware.processors[*].coreCount}", Format: meta.FormatSum, Wide: true},
@@ -82,6 +80,7 @@ func Machines(rules cloud.Rules, planner Planner) *resource.Definition[cloudv1.M
 		// Clients must not overwrite these, because the configuration is generated from them. For
 		// example, a machine does not boot if its encryption setting differs from its disk.
 		KeepStatus: func(s *cloudv1.MachineStatus, old cloudv1.MachineStatus) {
+			s.DisplayName, s.DisplayStage = "", ""
 			s.Install = old.Install
 			s.Settings = old.Settings
 		},
@@ -101,6 +100,13 @@ func deriveMachine(m *cloudv1.Machine) {
 	if m.Status.Ready && m.Status.APIServerError != "" {
 		m.Status.Ready = false
 		m.Status.LastError = cmp.Or(m.Status.LastError, "API server: "+m.Status.APIServerError)
+	}
+	shown := &cloud.Machine{Spec: m.Spec, Status: m.Status}
+	shown.Name, shown.Labels, shown.Annotations = m.Metadata.Name, m.Metadata.Labels, m.Metadata.Annotations
+	m.Status.DisplayName = cloud.DisplayName(shown)
+	m.Status.DisplayStage = cloud.DisplayStage(shown)
+	if m.Metadata.DeletionTimestamp != nil {
+		m.Status.DisplayStage = cloudv1.StageRemoving
 	}
 }
 
@@ -186,7 +192,8 @@ func addressOf(m *cloud.Machine) (cloudv1.MachineAddress, bool) {
 
 func summarizeMachine(m *cloudv1.Machine, s *meta.Summary) {
 	s.Address = m.Spec.ManagementAddress
-	s.Title = cmp.Or(m.Status.Network.Hostname, s.Address)
+	s.Title = m.Status.DisplayName
+	s.Keywords = []string{m.Status.Network.Hostname}
 	if s.Reason == cloudv1.ReasonNotHealthy && m.Status.Connected && m.Status.LastError != "" {
 		s.Health = meta.HealthWarning
 	}

@@ -94,6 +94,7 @@ func generateNodeGroupName(c *nodeGroupChange) (string, error) {
 }
 
 func defaultNodeGroup(_ context.Context, c *nodeGroupChange) error {
+	c.New.Spec.ProviderClass = cloudv1.CanonicalProviderClass(c.New.Spec.ProviderClass)
 	if c.Old == nil {
 		c.New.Status.Phase = cloudv1.PhaseForming
 	} else {
@@ -214,7 +215,7 @@ func hostUser(r store.Reader, host, group string, own func(*cloud.Machine) bool)
 	if err != nil || own(m) {
 		return "", err
 	}
-	return "machine " + m.Name, nil
+	return "machine " + cloud.DisplayName(m), nil
 }
 
 // addressOwner returns the stored name of a node group other than self that lists the address or

@@ -39,7 +39,7 @@ func ConfigPatches(rules cloud.Rules, planner Planner) resource.Kind {
 			Columns: []meta.Column{
 				{Name: "ROLE", JSONPath: "{.spec.targetRole}", Default: "<all>"},
 				{Name: "MACHINE", JSONPath: "{.spec.targetMachine}", Default: "<all>"},
-				{Name: "STATUS", JSONPath: `{.status.conditions[?(@.type=="Ready")].reason}`},
+				{Name: "REASON", JSONPath: `{.status.conditions[?(@.type=="Ready")].reason}`},
 				{Name: "SIZE", JSONPath: "{.spec.patch}", Format: meta.FormatLength},
 			},
 			OperationIDs: strings.NewReplacer("-patch", "-config-patch"),

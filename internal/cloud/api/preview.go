@@ -61,6 +61,8 @@ func waitingRequests(s *cluster.Snapshot) (list []meta.Consequence) {
 		if s.Restore != nil && cluster.IsControlPlane(m) {
 			// The wipe of a Machine would imply the loss of its VM and config patches, which a restore keeps.
 			wipe := cluster.Consequence(m, meta.EffectWipe, cloud.RestoreLoss(s.Restore, m))
+			wipe.Message = wipe.DisplayName + ": " + wipe.Message
+			wipe.DisplayName = ""
 			wipe.Kind = "EtcdRestore"
 			_, wipe.Name = cloud.SplitName(s.Restore.Name)
 			list = append(list, wipe)

@@ -161,7 +161,7 @@ func (t tenantSnapshot) Diff(ctx context.Context, snapshot resource.Snapshot) (*
 				shown = diff
 				size += len(diff)
 			}
-			out.Machines = append(out.Machines, meta.MachineDifference{Name: m.Name, NodeGroup: name, Diff: shown})
+			out.Machines = append(out.Machines, meta.MachineDifference{Name: m.Name, DisplayName: cloud.DisplayName(m), NodeGroup: name, Diff: shown})
 		}
 	}
 	return out, nil

@@ -28,7 +28,7 @@ const applied = cloudv1.ConditionApplied + "/"
 
 // TenantInfo is the parent of the kinds that belong to a tenant.
 var TenantInfo = &resource.Info{
-	Kind: "Tenant", Singular: "tenant", Plural: "tenants", ShortNames: []string{"tn"},
+	Kind: "Tenant", Singular: "tenant", Plural: "tenants", ShortNames: []string{"tn", "cluster", "clusters"},
 	Description: "A tenant is a Kubernetes cluster that runs on Talos.",
 	Loss:        "the server erases the secrets of its cluster",
 	Storage:     cloud.Tenants.Kind,
@@ -78,6 +78,7 @@ var TenantInfo = &resource.Info{
 	Columns: []meta.Column{
 		{Name: "PHASE", JSONPath: "{.status.phase}"},
 		{Name: "READY", JSONPath: "{.status.ready}", Format: meta.FormatBool},
+		{Name: "REASON", JSONPath: `{.status.conditions[?(@.type=="Ready")].reason}`},
 		{Name: "MACHINES", JSONPath: "{.status.machines.healthy}/{.status.machines.total}"},
 		{Name: "KUBERNETES", JSONPath: "{.spec.kubernetesVersion}"},
 		{Name: "TALOS", JSONPath: "{.spec.talosVersion}"},

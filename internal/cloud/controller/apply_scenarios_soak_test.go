@@ -77,13 +77,13 @@ func unreachableMachineIsDeferred(r *env) {
 
 	r.inject(unreachable, talosim.Fault{Kind: talosim.NetworkHang})
 	r.patch("prod", "7")
-	halt := r.untilHalted(cloudv1.HaltMachinesUnavailable, unreachable.Name)
+	halt := r.untilHalted(cloudv1.HaltMachinesUnavailable, cluster.Slot(unreachable))
 	if r.has(first.Machines[1], "7") {
 		r.Error("a worker was changed while another was down")
 	}
 	r.override(halt)
 	r.until("reachable machines have the change, and the other is reported", func() bool {
-		return r.has(cp, "7") && r.has(first.Machines[1], "7") && r.notApplied("prod", "Waiting", unreachable.Name)()
+		return r.has(cp, "7") && r.has(first.Machines[1], "7") && r.notApplied("prod", "Waiting", cluster.Slot(unreachable))()
 	})
 	if r.snapshot("prod").Apply.Failures > 0 {
 		r.Error("the apply waited for the unreachable machine, and failed")

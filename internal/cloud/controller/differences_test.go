@@ -170,7 +170,7 @@ func TestAcceptKeepsMachineOfCanceledScaleDown(t *testing.T) {
 		r.until("the worker can be accepted", func() bool { return r.findingOf(prodReference).Accept.Refusal == "" })
 		r.expectUnchanged(func() {
 			f := r.untilFinding(prodReference, meta.DifferenceChanged, "{worker members 0 1}", "removal of w-0")
-			if c := f.Enforce.Consequences; len(c) != 1 || c[0].Effect != meta.EffectWipe || !strings.Contains(c[0].Message, "w-0") {
+			if c := f.Enforce.Consequences; len(c) != 1 || c[0].Effect != meta.EffectWipe || c[0].DisplayName != "w-0" {
 				r.Errorf("the consequences of enforcing are %v, want the wipe of w-0", c)
 			}
 			r.decide(prodReference, meta.ResolutionAccept)

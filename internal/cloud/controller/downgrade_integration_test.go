@@ -25,7 +25,7 @@ func TestTalosIsDowngradedOnlyOnRequest(t *testing.T) {
 			r.until("the machines run "+cpVersion+" and "+workerVersion, func() bool {
 				s := r.snapshot("prod")
 				ahead := cluster.Condition(s.Tenant.Status.Conditions, cloudv1.ConditionTalosVersionAhead).Message
-				return r.settled("prod", 2)() && strings.Contains(ahead, worker.Name) == (cpVersion != workerVersion) &&
+				return r.settled("prod", 2)() && strings.Contains(ahead, cluster.Slot(worker)) == (cpVersion != workerVersion) &&
 					s.At("cp-0").Status.TalosVersion == cpVersion && s.At("w-0").Status.TalosVersion == workerVersion
 			})
 		}

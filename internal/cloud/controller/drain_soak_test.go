@@ -26,10 +26,10 @@ func TestBlockedDrainIsNoDeadEnd(t *testing.T) {
 		"API down": func(g *guarded) {
 			cp := g.snapshot("prod").At("cp-0")
 			g.unplug(cp)
-			halt := g.untilHalted(cloudv1.HaltAPIUnreachable, g.machine.Name)
+			halt := g.untilHalted(cloudv1.HaltAPIUnreachable, cluster.Slot(g.machine))
 			g.checkNoBoot(30*time.Second, g.machine)
 			g.override(halt)
-			g.override(g.untilHalted(cloudv1.HaltMachinesUnavailable, cp.Name))
+			g.override(g.untilHalted(cloudv1.HaltMachinesUnavailable, cluster.Slot(cp)))
 			g.until("the machine is reset", g.disrupted)
 			g.until("the Node is remembered", func() bool { return len(g.snapshot("prod").Removals.StaleNodes) == 1 })
 			g.clear(cp)

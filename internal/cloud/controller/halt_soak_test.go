@@ -120,7 +120,7 @@ func TestEditsKeepRolloutOnBrokenMachine(t *testing.T) {
 				for edit := range 2 {
 					r.untilSent(first)
 					r.expireStep(first)
-					r.untilHalted(cloudv1.HaltUpdateFailed, first.Name)
+					r.untilHalted(cloudv1.HaltUpdateFailed, cluster.Slot(first))
 					r.addInlinePatch(fmt.Sprint("edit", edit), fmt.Sprintf(labelPatch, edit))
 					<-time.After(45 * time.Second)
 					for m, config := range untouched {
@@ -166,7 +166,7 @@ func TestRevertNeedsNoSecondDrain(t *testing.T) {
 		r.addInlinePatch("bad", "machine: {env: {A: b}}")
 		r.untilSent(cp)
 		r.expireStep(cp)
-		r.untilHalted(cloudv1.HaltUpdateFailed, cp.Name)
+		r.untilHalted(cloudv1.HaltUpdateFailed, cluster.Slot(cp))
 		<-time.After(10 * time.Second)
 		r.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.ConfigPatches = nil })
 		r.until("the machine is reverted", func() bool { return string(r.simulated(cp).Config()) == original })
@@ -261,7 +261,10 @@ func TestHealthChecksGateRestartsAndRemovals(t *testing.T) {
 		for _, drains := range []bool{true, false} {
 			t.Run(fmt.Sprint(name, ", drains: ", drains), func(t *testing.T) {
 				inVirtualTime(t, 0, func(r *env) {
-					s := r.activeProd(1, 2, 0)
+					r.activeProd(1, 0, 2) // The control plane then needs no update before the last workers leave.
+					r.scale("prod", "w", 2)
+					r.until("the workers have joined", r.settled("prod", 3))
+					s := r.snapshot("prod")
 					workers := s.Members("w")
 					boots := r.boots(workers...)
 					r.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.Drain.Disabled = !drains })

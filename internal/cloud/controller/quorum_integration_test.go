@@ -40,7 +40,7 @@ func withSickMember(t *testing.T, n int, scenario func(r *env, healthy, sick *cl
 			r.Fatal(err)
 		}
 		r.until("EtcdUnhealthy names the machine", func() bool {
-			return strings.Contains(cluster.Condition(r.snapshot("prod").Tenant.Status.Conditions, cloudv1.ConditionEtcdUnhealthy).Message, sick.Name)
+			return strings.Contains(cluster.Condition(r.snapshot("prod").Tenant.Status.Conditions, cloudv1.ConditionEtcdUnhealthy).Message, cluster.Slot(sick))
 		})
 		scenario(r, healthy, sick)
 		for _, m := range r.sim.Machines() {

@@ -56,7 +56,7 @@ func TestDisruptionWithSickMember(t *testing.T) {
 				boots, reason := r.simulated(healthy).State().Boots, request(r, healthy)
 				r.until("the reason names the sick machine", func() bool {
 					text := reason()
-					return strings.Contains(text, "no quorum without healthy-0") && strings.Contains(text, sick.Name)
+					return strings.Contains(text, "no quorum without healthy-0") && strings.Contains(text, cluster.Slot(sick))
 				})
 				r.clear(sick)
 				proceeds(r, healthy, boots, reason)

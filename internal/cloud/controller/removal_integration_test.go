@@ -84,7 +84,7 @@ func TestForceDoesNotContactMachine(t *testing.T) {
 		forced, surplus := s.At("w-0"), s.At("w-1")
 		r.forceDelete(forced)
 		r.scale("prod", "w", 0)
-		r.until("the reset is reported", r.notApplied("prod", "Resetting", surplus.Name))
+		r.until("the reset is reported", r.notApplied("prod", "Resetting", "w-1"))
 		r.until("both are removed", r.settled("prod", 1))
 		if r.simulated(forced).Config() == nil || r.simulated(surplus).Config() != nil {
 			r.Error("want only the machine that was scaled down to be reset")
@@ -97,7 +97,7 @@ func TestForceDoesNotContactMachine(t *testing.T) {
 
 func TestScaleUpCancelsRemoval(t *testing.T) {
 	inVirtualTime(t, 0, func(r *env) {
-		s := r.activeProd(3, 1, 2)
+		s := r.activeProd(3, 2, 2)
 		r.unplug(s.At("cp-1"))
 		r.unplug(s.At("w-0"))
 		r.update(func(tx store.Tx) error {
@@ -109,16 +109,16 @@ func TestScaleUpCancelsRemoval(t *testing.T) {
 			return cloud.Machines.Update(tx, m)
 		})
 		r.scale("prod", "cp", 2)
-		r.scale("prod", "w", 0)
+		r.scale("prod", "w", 1)
 		r.until("both removals wait", func() bool {
-			return r.notApplied("prod", "RemovalBlocked", s.At("cp-2").Name)() && r.notApplied("prod", "RemovalBlocked", s.At("w-0").Name)()
+			return r.notApplied("prod", "RemovalBlocked", "cp-2")() && r.notApplied("prod", "RemovalBlocked", "w-0")()
 		})
 		r.scale("prod", "cp", 3)
-		r.scale("prod", "w", 1)
+		r.scale("prod", "w", 2)
 		r.until("they are canceled", func() bool { return len(r.snapshot("prod").Removals.Entries) == 0 })
 		r.clear(s.At("cp-1"))
 		r.clear(s.At("w-0"))
-		r.until("prod is active", r.settled("prod", 4))
+		r.until("prod is active", r.settled("prod", 5))
 		if slices.ContainsFunc(s.Machines, func(m *cloud.Machine) bool { return r.unbound(m)() }) {
 			r.Error("a machine was replaced")
 		}

@@ -119,7 +119,7 @@ func rejectedConfigStopsRollout(r *env) {
 	patch(7)
 	r.until("the rollout stops and reports the machine and the cause", func() bool {
 		c := r.updating("prod")
-		return c.Reason == "Stopped" && strings.Contains(c.Message, first.Name) && strings.Contains(c.Message, "no room")
+		return c.Reason == "Stopped" && strings.Contains(c.Message, cluster.Slot(first)) && strings.Contains(c.Message, "no room")
 	})
 	if hasSysctl(r.simulated(second)) {
 		r.Error("the rollout continued past the failure")

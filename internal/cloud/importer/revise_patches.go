@@ -15,6 +15,9 @@ import (
 // machines of the revised tenant.
 func (r *Revision) reproduce(all []*cloud.Machine) error {
 	resolved := allocate.WithSettings(r.snapshot(all))
+	if r.Tenant.Status.Scheduling == cloudv1.SchedulingWorkers && resolved.Desired(cloudv1.RoleWorker) == 0 {
+		r.Tenant.Status.Scheduling = cloudv1.SchedulingAll // The patches must build on what the controller will decide.
+	}
 	for _, m := range r.Machines {
 		m.Status.Settings = resolved.Machine(m.Name).Status.Settings
 		m.Status.RequestedTalos = talosVersionOf(r.Tenant, m.group)

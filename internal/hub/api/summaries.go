@@ -88,6 +88,7 @@ func summarizeStream(_ store.Reader, stored *store.Object) (*meta.Summary, any, 
 	}
 	if st.StreamID == hubv1.NodeConfig {
 		s.Title = "node configuration"
+		s.Auxiliary = true
 	}
 	if o := st.Observed; o != nil {
 		if o.Failure != nil {

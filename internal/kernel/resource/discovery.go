@@ -1,6 +1,7 @@
 package resource
 
 import (
+	"cmp"
 	"context"
 	"maps"
 	"net/http"
@@ -60,6 +61,7 @@ func (k *Info) apiResource() meta.APIResource {
 		Conditions:     k.Conditions,
 		AlternateNames: k.AlternateNames,
 		Manifests:      k.Manifests,
+		DisplayName:    k.DisplayName,
 	}
 	if !k.Nested() {
 		r.Path = k.collectionPath("")
@@ -78,7 +80,7 @@ func (k *Info) columns() []meta.Column {
 	if k.Nested() {
 		columns = append(columns, LabelColumn(strings.ToUpper(k.Parent.Singular), k.ParentLabel))
 	}
-	columns = append(columns, meta.Column{Name: "NAME", JSONPath: "{.metadata.name}"})
+	columns = append(columns, meta.Column{Name: "NAME", JSONPath: cmp.Or(k.DisplayName, "{.metadata.name}")})
 	for _, c := range k.Columns {
 		if c.Wide {
 			wide = append(wide, c)

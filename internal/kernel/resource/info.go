@@ -64,6 +64,8 @@ type Info struct {
 	AlternateNames []string
 	// Conditions lists the types of conditions besides Ready and Stalled. The CLI refuses to wait for others.
 	Conditions []string
+	// DisplayName is a JSONPath template of the name to show, if names are opaque IDs.
+	DisplayName string
 	// Health classifies the states that are not simply ready, stalled or in progress.
 	Health summary.Rules
 

@@ -131,6 +131,7 @@ func (x *index) add(entries map[key]*entry, r store.Reader, obj *store.Object) e
 		return err
 	}
 	words := []string{s.Parent + "/" + s.Name, s.Title, s.Host, s.Address}
+	words = append(words, s.Keywords...)
 	for name, value := range s.Labels {
 		words = append(words, name+"="+value)
 	}

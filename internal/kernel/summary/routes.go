@@ -103,6 +103,7 @@ func (s *server) list(ctx context.Context, in *listInput) (*listOutput, error) {
 			in.Attention && (sources[e.Kind].Covered || !needsAttention(e.Health)),
 			in.Parent != "" && in.Parent != e.Parent,
 			in.Name != "" && in.Name != e.Name,
+			e.Auxiliary && in.Name == "" && (len(in.Health) == 0 || e.Health == meta.HealthHealthy),
 			in.Host != "" && in.Host != e.Host,
 			!selector.Matches(labels.Set(e.Labels)):
 			return false
@@ -130,7 +131,9 @@ func (s *server) list(ctx context.Context, in *listInput) (*listOutput, error) {
 		var found []*entry
 		for _, e := range s.index.entries {
 			if matches(e) {
-				out.Counts[e.Kind][e.Health]++
+				if !e.Auxiliary {
+					out.Counts[e.Kind][e.Health]++
+				}
 				if len(in.Health) == 0 || slices.Contains(in.Health, e.Health) {
 					found = append(found, e)
 				}

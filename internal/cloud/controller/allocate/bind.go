@@ -104,7 +104,7 @@ func (a *allocation) duplicateProblem(m *cloud.Machine) (string, error) {
 		return "", fmt.Errorf("list the machines: %w", err)
 	}
 	if problem := duplicateOf(m, cluster.Filter(all, cloud.Assigned)); problem != "" {
-		return fmt.Sprintf("%s (%s) %s", m.Name, m.Spec.ManagementAddress, problem), nil
+		return fmt.Sprintf("%s %s", cloud.DisplayName(m), problem), nil
 	}
 	return "", nil
 }

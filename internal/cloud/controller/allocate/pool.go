@@ -29,7 +29,7 @@ func newPool(all []*cloud.Machine) *pool {
 		}
 		switch problem := unavailable(all, i); {
 		case problem != "":
-			p.skipped = append(p.skipped, fmt.Sprintf("%s (%s) %s", m.Name, m.Spec.ManagementAddress, problem))
+			p.skipped = append(p.skipped, fmt.Sprintf("%s %s", cloud.DisplayName(m), problem))
 		case m.Status.Connected:
 			p.machines = append(p.machines, m)
 		default:
@@ -54,7 +54,7 @@ func (p *pool) skipOccupied(names []string) {
 }
 
 func occupiedProblem(m *cloud.Machine) string {
-	return fmt.Sprintf("%s (%s) already runs a cluster", m.Name, m.Spec.ManagementAddress)
+	return fmt.Sprintf("%s already runs a cluster", cloud.DisplayName(m))
 }
 
 // unavailable returns why all[i] cannot be bound, or "".
@@ -79,7 +79,7 @@ func duplicateOf(m *cloud.Machine, others []*cloud.Machine) string {
 		mayHaveMoved := cloud.Assigned(other) && !other.Status.Connected
 		switch {
 		case sameHardware(&other.Status, &m.Status):
-			return fmt.Sprintf("is the same machine as %s (%s)", other.Name, other.Spec.ManagementAddress)
+			return fmt.Sprintf("is the same machine as %s", cloud.DisplayName(other))
 		case mayHaveMoved && cloud.HasHardware(other, identity):
 			return fmt.Sprintf("has the hardware of %s, which is assigned but does not respond at %s; correct its address, or delete it",
 				other.Name, other.Spec.ManagementAddress)

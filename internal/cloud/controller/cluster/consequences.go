@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 
@@ -12,8 +13,8 @@ import (
 // Consequence describes an effect on a bound machine. why completes a sentence about the machine.
 func Consequence(m *cloud.Machine, effect meta.Effect, why string) meta.Consequence {
 	return meta.Consequence{
-		Effect: effect, Kind: "Machine", Parent: m.Labels[cloudv1.LabelTenant], Name: m.Name,
-		Message: fmt.Sprintf("%s (%s at %s) %s", Slot(m), NodeName(m), m.Spec.ManagementAddress, why),
+		Effect: effect, Kind: "Machine", Parent: m.Labels[cloudv1.LabelTenant], Name: m.Name, DisplayName: cloud.DisplayName(m),
+		Message: fmt.Sprintf("%s at %s %s", cmp.Or(NodeName(m), "the machine"), m.Spec.ManagementAddress, why),
 	}
 }
 

@@ -49,7 +49,8 @@ func Forced(m *cloud.Machine) bool {
 	return m.Deleting() && m.Annotations[cloudv1.AnnotationForceDelete] == "true"
 }
 
-// ForceRemedy returns the hint for force-deleting m.
+// ForceRemedy returns the hint for force-deleting m. It has the ID, because a healthy successor may have
+// the display name by the time that someone runs the command.
 func ForceRemedy(m *cloud.Machine) string {
 	return fmt.Sprintf(`if it is permanently lost, run "freehold delete machine %s --force"`, m.Name)
 }
@@ -99,7 +100,7 @@ func slotIndex(m *cloud.Machine) int {
 
 // Describe identifies a bound machine in messages.
 func Describe(m *cloud.Machine) string {
-	return fmt.Sprintf("%s (machine %s at %s)", Slot(m), m.Name, m.Spec.ManagementAddress)
+	return fmt.Sprintf("%s (%s)", cloud.DisplayName(m), m.Spec.ManagementAddress)
 }
 
 // Summarize joins the first few items for a message, and counts the rest.

@@ -43,7 +43,7 @@ func inProgress(s *cluster.Snapshot, m *cloud.Machine) Operation {
 }
 
 func describe(m *cloud.Machine, state string) string {
-	return fmt.Sprintf("control-plane machine %s at %s %s", m.Name, m.Spec.ManagementAddress, state)
+	return fmt.Sprintf("control-plane machine %s at %s %s", cloud.DisplayName(m), m.Spec.ManagementAddress, state)
 }
 
 // Blocker returns why op must not start on m. At most one control-plane machine of a tenant is

@@ -22,7 +22,7 @@ func (v *view) unreachableCondition(machines []*cloud.Machine) meta.Condition {
 	var items []string
 	for _, m := range machines {
 		if v.unreachable(m) && active(m) && !v.rebooting(m) {
-			items = append(items, fmt.Sprintf("%s (%s): %s", m.Name, m.Spec.ManagementAddress, cmp.Or(m.Status.LastError, "unreachable")))
+			items = append(items, fmt.Sprintf("%s (%s): %s", cloud.DisplayName(m), m.Spec.ManagementAddress, cmp.Or(m.Status.LastError, "unreachable")))
 		}
 	}
 	message := cluster.Summarize(items)
@@ -169,7 +169,7 @@ func (v *view) etcdRemedy() string {
 	var disconnected []string
 	for _, m := range v.activeControlPlane() {
 		if !m.Status.Connected {
-			disconnected = append(disconnected, fmt.Sprintf("%s (%s)", m.Name, m.Spec.ManagementAddress))
+			disconnected = append(disconnected, fmt.Sprintf("%s (%s)", cloud.DisplayName(m), m.Spec.ManagementAddress))
 		}
 	}
 	if len(disconnected) > 0 {

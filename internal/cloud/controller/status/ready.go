@@ -176,13 +176,16 @@ func (v *view) restoreReadiness() readiness {
 func (v *view) tenantReadiness(s cloudv1.TenantStatus) readiness {
 	missing := v.tenantCondition(cloudv1.ConditionMachinesMissing)
 	etcd := cluster.Condition(s.Conditions, cloudv1.ConditionEtcdUnhealthy)
+	work := cmp.Or(v.applied(), v.machinesReadiness(v.Machines))
+	if work.reason != "" && cluster.Condition(s.Conditions, cloudv1.ConditionHalted).Status == meta.ConditionTrue {
+		work.reason = cloudv1.ConditionHalted
+	}
 	return cmp.Or(
 		notReadyIf(v.Tenant.Deleting(), "Removing", "tenant is being deleted"),
 		v.restoreReadiness(),
 		notReadyIf(v.Desired(cloudv1.RoleControlPlane) == 0, "NoControlPlane", "no node group specifies a control-plane machine"),
 		notReadyIf(missing.Status == meta.ConditionTrue, missing.Type, missing.Message),
-		v.applied(),
-		v.machinesReadiness(v.Machines),
+		work,
 		notReadyIf(s.Phase != cloudv1.PhaseActive, "Scaling", "tenant is "+string(s.Phase)),
 		notReadyIf(!s.ControlPlaneReady, cloudv1.ConditionEtcdUnhealthy, cmp.Or(etcd.Message, "etcd has no quorum")),
 		notReadyIf(!s.Ready, cloudv1.ConditionAPINotReady, cmp.Or(v.probe.api.Message, "the Kubernetes API is not ready")),

@@ -21,8 +21,10 @@ export const isDestructive = ({ effect }) => effect !== "reboot" && effect !== "
 export function Consequences({ of = [] }) {
   if (of.length === 0) return null;
   /** @param {API.Consequence} consequence */
-  const item = ({ effect, kind, name, message }) =>
-    html`<li>${verbs[effect]} ${kinds[kind]?.noun ?? kind} <strong>${name}</strong>${message && `: ${message}`}</li>`;
+  const item = ({ effect, kind, name, displayName = name, message }) =>
+    html`<li>
+      ${verbs[effect]} ${kinds[kind]?.noun ?? kind} <strong>${displayName}</strong>${message && `: ${message}`}
+    </li>`;
   return html`<${Notice} health="warning">
     <ul class="consequences" aria-label="Consequences" tabindex="0">
       ${of.map(item)}

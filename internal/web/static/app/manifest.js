@@ -1,6 +1,6 @@
 // Creates and edits objects of any kind as YAML.
 import { html, isMap, isNode, isScalar, isSeq, parseAllDocuments, parseDocument, visit } from "../lib/core.js";
-import { api, ApiError, listAll, withQuery } from "./api.js";
+import { api, ApiError, withQuery } from "./api.js";
 import { ConflictError, withLatest } from "./conflicts.js";
 import { Consequences } from "./consequences.js";
 import { SourceEditor } from "./editor.js";
@@ -113,11 +113,8 @@ function locate(text, field) {
  * Shows the response to a dry run.
  * @param {HTTP.Resource} object
  */
-export async function dryRunResult({ dryRun }) {
+export function dryRunResult({ dryRun }) {
   const machines = dryRun?.machines ?? [];
-  const known = machines.length > 0 ? await listAll("/summaries", { kind: "Machine" }) : [];
-  /** @param {API.MachineDifference} machine */
-  const title = ({ name }) => known.find((s) => s.name === name)?.title ?? name;
   return html`
     <${Notice} health="healthy"
       >The change is valid, and was not
@@ -127,7 +124,7 @@ export async function dryRunResult({ dryRun }) {
     ${machines.map(
       (m, i) =>
         html`<${Card}
-          ><${Disclosure} summary="Machine ${title(m)} in ${m.nodeGroup}" open=${i === 0}
+          ><${Disclosure} summary="Machine ${m.displayName} in ${m.nodeGroup}" open=${i === 0}
             ><${Diff} unified=${m.diff} /><//
         ><//>`,
     )}

@@ -2,13 +2,13 @@ import { html } from "../../lib/core.js";
 import { create, labelsField, metadataOf } from "../actions.js";
 import { api, ApiError, listAll, path, readLines, send, withQuery } from "../api.js";
 import { bytes, cli, count, label, labelsFlag, mebibytes, parseLabels, sum } from "../format.js";
-import { labels, roleName } from "../kinds.js";
+import { labels, roleName, summaries } from "../kinds.js";
 import { Filters } from "../list.js";
-import { useLoader } from "../live.js";
+import { useLoader, useQuery } from "../live.js";
 import { Log } from "../log.js";
 import { useParams } from "../router.js";
 import { can } from "../store.js";
-import { Badge, Card, Facts, link, Loaded, Notice, Steps, Table } from "../ui.js";
+import { Badge, Card, Facts, link, Loaded, Notice, ObjectLink, Steps, Table } from "../ui.js";
 
 /**
  * A row of the machine picker: a machine, or an address at which none is registered.
@@ -19,8 +19,7 @@ import { Badge, Card, Facts, link, Loaded, Notice, Steps, Table } from "../ui.js
 const tenantOf = (machine) => machine.metadata.labels?.[labels.tenant];
 
 /** @param {API.Machine} machine */
-export const machineTitle = (machine) =>
-  machine.status.network?.hostname || machine.spec.managementAddress || machine.metadata.name;
+export const machineTitle = (machine) => machine.status.displayName ?? machine.metadata.name;
 
 /** @param {Candidate} machine */
 function hardwareOf({ status: { hardware = {} } }) {
@@ -34,19 +33,27 @@ function hardwareOf({ status: { hardware = {} } }) {
 
 const stages = ["initializing", "installing", "configuring", "ready"];
 
+/** @type {Record<string, API.Summary["health"]>} */
+const stageHealth = { ready: "healthy", maintenance: "idle", unreachable: "failing", off: "failing" };
+
+/**
+ * A link to the machine with an ID, under its display name. Any other name is shown as text.
+ * @param {{ name: string }} props
+ */
+export function MachineLink({ name }) {
+  const summary = useQuery(summaries({ kind: "Machine", name })).data?.items[0];
+  return summary ? html`<${ObjectLink} to=${summary} />` : name;
+}
+
 /**
  * The stage of a machine: as steps while it joins its tenant, and otherwise as a badge.
  * @param {{ machine: API.Machine }} props
  */
 export function Stage({ machine: { status } }) {
-  const current = stages.indexOf(status.stage || "initializing");
-  if (status.stage === "ready") {
-    return html`<${Badge} health=${status.connected ? "healthy" : "failing"}
-      >${status.connected ? "Ready" : "Disconnected"}<//
-    >`;
-  }
-  if (current < 0) {
-    return html`<${Badge} health=${status.stage === "off" ? "failing" : "progressing"}>${label(status.stage)}<//>`;
+  const stage = status.displayStage ?? "initializing";
+  const current = stages.indexOf(stage);
+  if (current < 0 || stage === "ready") {
+    return html`<${Badge} health=${stageHealth[stage] ?? "progressing"}>${label(stage)}<//>`;
   }
   return html`<${Steps} steps=${stages.map(label)} current=${current} />`;
 }
@@ -159,7 +166,8 @@ const scanNetwork = {
 function Overview({ object: machine }) {
   const { hardware = {}, network = {}, ...status } = machine.status;
   const facts = {
-    Stage: tenantOf(machine) ? html`<${Stage} machine=${machine} />` : status.maintenance && "Maintenance mode",
+    Stage: html`<${Stage} machine=${machine} />`,
+    Hostname: network.hostname,
     Address: machine.spec.managementAddress,
     Role: roleName(machine.metadata.labels),
     "Node group": link("NodeGroup", machine.metadata.labels?.[labels.nodeGroup], tenantOf(machine)),

@@ -24,7 +24,7 @@ import { Badge, Bar, Card, Facts, link, Loaded, ObjectLink, Steps, Table, time }
 import { Applies, applyView } from "./applies.js";
 import { BootMedia, extensionFields, extensionsOf } from "./boot-media.js";
 import { Halts } from "./halts.js";
-import { machinePicker, machineTitle, picked, Stage } from "./machines.js";
+import { MachineLink, machinePicker, machineTitle, picked, Stage } from "./machines.js";
 
 /** @typedef {UI.Values<{ machines: UI.Picks }>} GroupValues */
 /** @typedef {UI.Values<{ role: API.ConfigPatchSpec["targetRole"] | "" }>} PatchValues */
@@ -286,6 +286,7 @@ function Machines({ query }) {
           <div class="cause">${conditionOf(machine, "Ready")?.message}</div>`,
     ],
     ["Address", (machine) => machine.spec.managementAddress],
+    ["Hostname", (machine) => machine.status.network?.hostname],
     ["Talos", (machine) => machine.status.talosVersion],
     ["Kubernetes", (machine) => machine.status.kubernetesVersion],
   ];
@@ -463,7 +464,9 @@ function PatchEditor({ target, object }) {
   const put = (patch, options) =>
     update(target, { format, change: (latest) => ({ ...latest, spec: { ...latest.spec, patch } }), ...options });
   const { targetMachine, targetRole = "" } = object.spec;
-  const scope = link("Machine", targetMachine) || roleNames[targetRole] || "All machines";
+  const scope = targetMachine
+    ? html`<${MachineLink} name=${targetMachine} />`
+    : roleNames[targetRole] || "All machines";
   return html`
     <p>Applies to: ${scope}</p>
     <${SourceEditor}
@@ -536,7 +539,7 @@ function SnapshotOverview({ object: { spec, status } }) {
     Description: spec.description,
     Taken: time(status.takenAt),
     Trigger: [label(status.trigger), status.upgrade].filter(Boolean).join(" to "),
-    Machine: link("Machine", status.machine),
+    Machine: status.machine && html`<${MachineLink} name=${status.machine} />`,
     Source: status.withoutQuorum ? "The machine's database file, while etcd had no quorum" : undefined,
     Kubernetes: status.kubernetesVersion,
     Size: status.size && bytes(status.size),
@@ -552,7 +555,7 @@ function RestoreOverview({ target, object: { spec, status } }) {
   const facts = {
     Snapshot: link("EtcdSnapshot", spec.snapshot, target.parent),
     Phase: current < 0 ? label(status.phase) : html`<${Steps} steps=${phases.map(label)} current=${current} />`,
-    "Restored on": link("Machine", status.recovery?.machine),
+    "Restored on": status.recovery?.machine && html`<${MachineLink} name=${status.recovery.machine} />`,
   };
   return html`<${Card} title="Restore"><${Facts} of=${facts} /><//>`;
 }
