@@ -88,7 +88,7 @@ func summarize(list []meta.Consequence, refusal error) string {
 	for _, c := range list {
 		name := c.Name
 		if c.Kind == "Machine" {
-			name, _, _ = strings.Cut(c.Message, " ")
+			name = c.DisplayName
 		}
 		parts = append(parts, fmt.Sprint(c.Effect, " ", name))
 	}
