@@ -8,13 +8,13 @@ import (
 	"io/fs"
 	"net"
 	"net/netip"
-	"net/url"
 	"os"
 	"path/filepath"
 	"strconv"
 
 	"freehold.dev/freehold/internal/atlas/addresses"
 	"freehold.dev/freehold/internal/kernel/pki"
+	"freehold.dev/freehold/internal/kernel/publishers"
 	"freehold.dev/freehold/internal/metal/membership"
 )
 
@@ -101,9 +101,8 @@ func (in *installer) planServer(ctx context.Context, p *plan) (err error) {
 	p.newServer = errors.Is(err, fs.ErrNotExist)
 
 	if in.imageMirror != "" && in.imageMirror != p.settings.get("image-mirror") {
-		u, err := url.Parse(in.imageMirror)
-		if err != nil || u.Host == "" || (u.Scheme != "http" && u.Scheme != "https") {
-			return fmt.Errorf("--image-mirror: %q is not an HTTP or HTTPS URL", in.imageMirror)
+		if err := publishers.Mirror(in.imageMirror).Validate(); err != nil {
+			return fmt.Errorf("--image-mirror %w", err)
 		}
 		p.serverChanges["image-mirror"] = in.imageMirror
 	}
