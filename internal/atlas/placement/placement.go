@@ -142,5 +142,6 @@ func (vm *Request) explain(hosts []Host) *NoFitError {
 		parts = append(parts, atlas.Abbreviate(names, maxNames)+": "+obstacle)
 	}
 	slices.Sort(parts)
-	return &NoFitError{fmt.Sprintf("no host can take a VM with %d MiB of memory and %d MiB of disk (%s)", vm.MemoryMiB, vm.DiskMiB, strings.Join(parts, "; "))}
+	return &NoFitError{fmt.Sprintf("no host can take a VM with %s of memory and %s of disk (%s)",
+		atlas.FormatMiB(vm.MemoryMiB), atlas.FormatMiB(vm.DiskMiB), strings.Join(parts, "; "))}
 }

@@ -1,8 +1,6 @@
 package vms
 
 import (
-	"fmt"
-
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	"freehold.dev/freehold/api/meta"
 	metalv1 "freehold.dev/freehold/api/metal"
@@ -20,7 +18,7 @@ func DeletionOf(vm *atlas.VM) meta.Consequence { return deletionOf(vm.Name, vm.S
 
 func deletionOf(name string, diskMiB int64) meta.Consequence {
 	return meta.Consequence{
-		Effect: meta.EffectDeleteDisk, Kind: kind, Name: name, Message: fmt.Sprintf("the VM is deleted with its disk of %d MiB", diskMiB),
+		Effect: meta.EffectDeleteDisk, Kind: kind, Name: name, Message: "the VM is deleted with its disk of " + atlas.FormatMiB(diskMiB),
 	}
 }
 

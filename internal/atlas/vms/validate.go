@@ -105,7 +105,7 @@ func validateSource(r store.Reader, vm *atlas.VM) (field.ErrorList, error) {
 		return nil, err
 	}
 	return field.ErrorList{field.Invalid(specPath.Child("diskMiB"), s.DiskMiB,
-		fmt.Sprintf("must be at least %d, the size of %q", source.Content.DiskMiB, name))}, nil
+		fmt.Sprintf("must be at least %s, the size of %q", atlas.FormatMiB(source.Content.DiskMiB), name))}, nil
 }
 
 func validateUpdate(s *atlasv1.VirtualMachineSpec, vm *atlas.VM) (errs field.ErrorList) {
@@ -131,7 +131,7 @@ func validateUpdate(s *atlasv1.VirtualMachineSpec, vm *atlas.VM) (errs field.Err
 		floor = max(floor, r.DiskMiB)
 	}
 	if s.DiskMiB < min(floor, old.DiskMiB) {
-		errs = append(errs, field.Invalid(specPath.Child("diskMiB"), s.DiskMiB, fmt.Sprintf("must be at least %d: a disk cannot shrink", floor)))
+		errs = append(errs, field.Invalid(specPath.Child("diskMiB"), s.DiskMiB, fmt.Sprintf("must be at least %s: a disk cannot shrink", atlas.FormatMiB(floor))))
 	}
 	return errs
 }
@@ -140,8 +140,8 @@ func validateUpdate(s *atlasv1.VirtualMachineSpec, vm *atlas.VM) (errs field.Err
 func validateSpec(s *atlasv1.VirtualMachineSpec) field.ErrorList {
 	errs := slices.Concat(
 		between(specPath.Child("cpuMillicores"), s.CPUMillicores, metalv1.MinCPUMillicores, metalv1.MaxCPUMillicores),
-		between(specPath.Child("memoryMiB"), s.MemoryMiB, metalv1.MinMemoryMiB, metalv1.MaxMemoryMiB),
-		between(specPath.Child("diskMiB"), s.DiskMiB, metalv1.MinDiskMiB, metalv1.MaxDiskMiB),
+		sizeBetween(specPath.Child("memoryMiB"), s.MemoryMiB, metalv1.MinMemoryMiB, metalv1.MaxMemoryMiB),
+		sizeBetween(specPath.Child("diskMiB"), s.DiskMiB, metalv1.MinDiskMiB, metalv1.MaxDiskMiB),
 		between(specPath.Child("diskLimits", "throughputMiBps"), s.DiskLimits.ThroughputMiBps, 0, metalv1.MaxDiskMiBps),
 		between(specPath.Child("diskLimits", "iops"), s.DiskLimits.IOPS, 0, metalv1.MaxDiskIOPS),
 		between(networkPath.Child("privateMbps"), int64(s.Network.PrivateMbps), 0, metalv1.MaxNetworkMbps),
@@ -163,6 +163,13 @@ func between(path *field.Path, value, low, high int64) field.ErrorList {
 		return nil
 	}
 	return field.ErrorList{field.Invalid(path, value, fmt.Sprintf("must be between %d and %d", low, high))}
+}
+
+func sizeBetween(path *field.Path, mib, low, high int64) field.ErrorList {
+	if mib >= low && mib <= high {
+		return nil
+	}
+	return field.ErrorList{field.Invalid(path, mib, fmt.Sprintf("must be between %s and %s", atlas.FormatMiB(low), atlas.FormatMiB(high)))}
 }
 
 func oneOf[S ~string](path *field.Path, value S, allowed ...S) field.ErrorList {
