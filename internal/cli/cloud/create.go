@@ -61,8 +61,6 @@ type tenantFlags struct {
 	timeout                time.Duration
 }
 
-const defaultKubernetes = "1.35.0"
-
 func (a *app) createTenantCommand() *cobra.Command {
 	var f tenantFlags
 	cmd := &cobra.Command{
@@ -81,7 +79,7 @@ func (a *app) createTenantCommand() *cobra.Command {
 		}),
 	}
 	fl := cmd.Flags()
-	fl.StringVar(&f.spec.KubernetesVersion, "kubernetes-version", defaultKubernetes, "Kubernetes version")
+	fl.StringVar(&f.spec.KubernetesVersion, "kubernetes-version", cloudv1.DefaultKubernetesVersion, "Kubernetes version")
 	fl.StringVar(&f.spec.TalosVersion, "talos-version", cloudv1.DefaultTalosVersion, "Talos version")
 	fl.StringSliceVar(&f.spec.Extensions, "extension", nil, "`name` of a Talos system extension, such as iscsi-tools; may be repeated")
 	fl.StringArrayVar(&f.spec.KernelArgs, "kernel-arg", nil, "additional kernel `argument`; may be repeated")

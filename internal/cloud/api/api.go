@@ -81,6 +81,7 @@ func Register(a *rest.API, config Config) {
 	s.registerMachineConfig(a)
 	s.registerDiscover(a)
 	s.registerBootMedia(a)
+	s.registerVersions(a)
 }
 
 // ConflictIfRefused converts [cloud.ErrRefused] to a 409 response and returns other errors as is.

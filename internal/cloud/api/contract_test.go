@@ -52,6 +52,7 @@ func TestOperationContracts(t *testing.T) {
 		{id: "watch-tenants", invalid: follow},
 		{id: "get-tenant"}, {id: "update-tenant"}, {id: "patch-tenant"}, {id: "update-tenant-status"}, {id: "watch-tenant"},
 		{id: "get-kubeconfig"}, {id: "get-talosconfig"}, {id: "get-boot-media"},
+		{id: "get-tenant-versions", invalid: invalidRequest{query: "?tenant=none", status: 404, reason: "NotFound"}},
 		{id: "create-node-group", body: groupBody("worker", 1)},
 		{id: "list-node-groups"}, {id: "watch-node-groups"}, {id: "get-node-group"}, {id: "update-node-group"}, {id: "patch-node-group"},
 		{id: "update-node-group-status"}, {id: "watch-node-group"},
