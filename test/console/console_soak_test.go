@@ -9,7 +9,7 @@ import "testing"
 // TestWholeConsole runs every browser test, including those that are tagged @soak.
 func TestWholeConsole(t *testing.T) {
 	t.Setenv("SOAK", "1")
-	for _, file := range []string{"general.spec.js", "editing.spec.js", "sso.spec.js", "region.spec.js"} {
+	for _, file := range []string{"general.spec.js", "editing.spec.js", "forms.spec.js", "sso.spec.js", "region.spec.js"} {
 		t.Run(file, func(t *testing.T) { runBrowser(t, file) })
 	}
 }

@@ -35,6 +35,8 @@ func TestConsoleInBrowser(t *testing.T) { runBrowser(t, "general.spec.js") }
 
 func TestConsoleEditing(t *testing.T) { runBrowser(t, "editing.spec.js") }
 
+func TestConsoleForms(t *testing.T) { runBrowser(t, "forms.spec.js") }
+
 func TestSingleSignOn(t *testing.T) { runBrowser(t, "sso.spec.js") }
 
 func TestConsoleWithRegion(t *testing.T) { runBrowser(t, "region.spec.js") }

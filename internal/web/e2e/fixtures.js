@@ -93,10 +93,18 @@ class Console {
       const field = this.page
         .getByLabel(label, { exact: true })
         .and(this.page.locator("input, select, textarea, [contenteditable]"));
-      if (await field.evaluate((element) => element.tagName === "SELECT")) await field.selectOption(value);
+      if (await field.evaluate((element) => element.tagName === "SELECT")) await this.choose(field, value);
       else if (await field.evaluate((element) => element.isContentEditable)) await this.replaceText(field, value);
       else await field.fill(value);
     }
+  }
+
+  /** Selects an option. If the select has the choice "Other", it types a value that is not listed. */
+  async choose(select, value) {
+    const listed = await select.evaluate((element) => [...element.options].map((option) => option.value));
+    if (listed.includes(value) || !listed.includes("(other)")) return select.selectOption(value);
+    await select.selectOption("(other)");
+    await select.locator("+ input").fill(value);
   }
 
   async replaceText(editor, text) {

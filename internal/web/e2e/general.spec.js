@@ -173,7 +173,9 @@ test("a rollout runs, and a node is enrolled", async ({ page, ui }) => {
 
   await page.goto("/ui/nodes");
   await ui.act("Enroll node", { Name: "edge", Labels: "site=berlin" });
-  await expect(ui.dialog).toContainText(/freehold-agent enroll --server http\S+ --node edge --token \S+/);
+  await expect(ui.dialog).toContainText(
+    /sudo freehold-agent enroll --server http\S+ --node edge --token \S+ && sudo systemctl enable --now freehold-agent/,
+  );
   await ui.review("node-enrollment");
   await page.goto("/ui/nodes/edge");
   await ui.act("Edit labels", { Labels: "site=paris" });

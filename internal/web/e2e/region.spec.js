@@ -13,7 +13,7 @@ test("a tenant is created, and its kubeconfig works", async ({ page, ui }) => {
   await roles.nth(1).selectOption("Worker");
   await ui.fill({ Name: "prod", "Kubernetes version": "latest" });
   await ui.click("Create tenant");
-  await expect(page.getByLabel("Kubernetes version")).toHaveAttribute("aria-invalid", "true");
+  await expect(page.getByLabel("Other Kubernetes version")).toHaveAttribute("aria-invalid", "true");
   await ui.fill({ "Kubernetes version": "1.34.2" });
   await ui.review("tenant-form");
   await ui.click("Create tenant");
@@ -96,9 +96,12 @@ test("the tenant is scaled, patched, upgraded and backed up @soak", async ({ pag
   await expect(page.getByRole("log")).not.toContainText("No output yet");
 });
 
-test("a VM is created, and its terminal works", async ({ page, ui }) => {
-  await ui.logIn("/ui/new/virtual-machines");
-  await ui.fill({ Name: "web", Image: "sandbox", "Memory (MiB)": "128", "Disk (MiB)": "512" });
+test("the first steps lead to a VM, and its terminals work", async ({ page, ui }) => {
+  await ui.logIn();
+  const steps = ui.card("First steps");
+  await expect(steps.getByRole("listitem")).toHaveText([/Done/, /Done/, /SSH key/, /Create VM/, /Once the VM runs/]);
+  await steps.getByRole("link", { name: "Create VM" }).click();
+  await ui.fill({ Name: "web", Image: "sandbox", "Memory (GiB)": "0.125", "Disk (GiB)": "0.5" });
   await ui.review("vm-form");
   await ui.click("Create virtual machine");
   await ui.expectStatus("Running");
@@ -112,6 +115,16 @@ test("a VM is created, and its terminal works", async ({ page, ui }) => {
   await ui.review("vm-terminal");
   await page.keyboard.press("Control+]");
   await expect(page.getByLabel("Connection")).toBeFocused();
+
+  await page.goto("/");
+  await expect(steps.locator("[aria-current]")).toContainText("freehold ssh web");
+  await ui.review("first-steps-connect");
+  await steps.getByRole("link", { name: "Open a shell" }).click();
+  await expect(ui.main).toContainText("Connected");
+  await expect(async () => {
+    await page.keyboard.type("echo uid=$(id -u)\n");
+    await expect(page.locator(".xterm-rows")).toContainText("uid=0", { timeout: 5000 });
+  }).toPass();
 });
 
 test("the VM's address is detached and attached", async ({ ui, sandbox }) => {
@@ -141,7 +154,8 @@ test("another origin can neither write nor open a terminal", async ({ page, ui, 
   attacker.close().closeAllConnections();
   expect(outcome).toBe("error");
   await page.goto("/ui/audit?action=open-ssh-console");
-  await expect(ui.main).toContainText("No requests match");
+  // The only request is that of the previous test.
+  await expect(ui.main.locator("tbody tr")).toHaveCount(1);
 });
 
 test("the VM is resized, copied and moved @soak", async ({ page, ui, sandbox }) => {
@@ -168,7 +182,7 @@ test("the VM is resized, copied and moved @soak", async ({ page, ui, sandbox }) 
   await ui.expectStatus("Ready");
 
   await page.goto("/ui/virtual-machines/web");
-  await ui.open("Resize", { "Memory (MiB)": "160" });
+  await ui.open("Resize", { "Memory (GiB)": "0.15625" });
   await sandbox.cli('patch vm web -p {"spec":{"diskMiB":640}}');
   await ui.click("Resize");
   await expect(ui.card("Virtual machine")).toContainText("160 MiB memory · 640 MiB disk");
@@ -280,7 +294,7 @@ test("the view role can change nothing @soak", async ({ page, ui, sandbox }) => 
       ).toHaveCount(0);
     };
     await page.goto(`/ui/${plural}`);
-    await expect(ui.main.getByRole("table")).toBeVisible();
+    await expect(ui.main.getByRole("table").first()).toBeVisible();
     await expectNoControls();
     await page.goto(`/ui/${plural}/${path ? "" : `${s.parent}/`}${s.name}`);
     const tabs = page.getByRole("navigation", { name: "Sections" }).getByRole("link");

@@ -98,6 +98,7 @@ interface Collections {
   NodeToken: "/node-tokens";
   Rollout: "/rollouts";
   Secret: "/secrets";
+  SSHKey: "/ssh-keys";
   Stream: "/nodes/{node_id}/streams";
   Tenant: "/tenants";
   User: "/users";

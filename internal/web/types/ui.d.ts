@@ -38,7 +38,7 @@ export interface Ref<K extends string = string> {
 }
 
 /** A kind, as discovery describes it. */
-export interface KindInfo extends Omit<API.APIResource, "columns" | "schemaPath"> {
+export interface KindInfo extends Omit<API.APIResource, "columns" | "manifests" | "schemaPath"> {
   schemaPath?: API.APIResource["schemaPath"];
   verbs: string[];
   /** Whether names are unique only within the parent. */
@@ -99,7 +99,11 @@ type SpecField<T> = T extends { spec: infer Spec } ? keyof Spec & string : never
 export type FieldPath =
   | `metadata.${keyof API.Metadata}`
   | `spec.${SpecField<HTTP.ObjectOf<HTTP.Kind>>}`
+  | `spec.${keyof API.AddressPoolSpec}`
   | `spec.rootfs.${keyof API.ImageSource}`
+  | `spec.snapshots.${keyof API.SnapshotSchedule}`
+  | `spec.etcdSnapshots.${keyof API.EtcdSnapshotPolicy}`
+  | `spec.network.firewall.${keyof API.Firewall}`
   | keyof API.Stream;
 
 /** An input of a form. It has at most one of `type`, `options`, `kind` and `control`. */
@@ -109,7 +113,13 @@ export interface Field<Name = string> {
   /** The API fields whose errors this input shows, besides those for `name`. */
   path?: FieldPath | FieldPath[];
   /** The initial value. */
-  value?: string | Picks;
+  value?: string | boolean | Picks;
+  /** Returns what the input shows until the user changes it. Until then, its value is undefined. */
+  fallback?(values: Values): string;
+  /** Returns the values to replace after the user has changed this field. */
+  adjust?(values: Values): Record<string, FieldValue>;
+  /** For a list, the noun with which an error names one of its items. */
+  item?: string;
   help?: string;
   placeholder?: string;
   required?: boolean;
@@ -121,6 +131,10 @@ export interface Field<Name = string> {
   type?: string;
   /** The choices of a select, as {value: text}. */
   options?: Record<string, string>;
+  /** Returns choices that depend on the other fields. */
+  optionsFor?(values: Values): Record<string, string>;
+  /** Adds the choice "Other", which shows a text input with this label. */
+  other?: string;
   /** Makes the field a select of the objects of this kind, other than the one named `except`. */
   kind?: string;
   except?: string;
@@ -243,6 +257,12 @@ export interface View<K extends string = string> {
   /** Returns additional tabs. */
   tabs?(object: HTTP.ObjectOf<K>): Maybe<Tabs<K>>;
   actions?(target: Ref<K>, object: HTTP.ObjectOf<K>): Actions;
+  /** The labels of the actions that the list offers for several objects. The default is Delete. */
+  bulk?: string[];
+  /** Returns the reason why such an action must leave an object alone. */
+  skipInBulk?(label: string, object: HTTP.ObjectOf<K>): Maybe<string>;
+  /** Changes labels, for a kind that has no merge patch. Null removes a label. */
+  setLabels?(target: Ref<K>, labels: Record<string, string | null>): Promise<unknown>;
   /** A falsy result hides the delete action. */
   deletion?(target: Ref<K>, object: HTTP.ObjectOf<K>): Maybe<Deletion<K>>;
 }

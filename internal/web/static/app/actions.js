@@ -140,21 +140,44 @@ export function deleteAction(target, options) {
   };
 }
 
+/**
+ * Returns all actions on an object.
+ * @param {UI.View} view
+ * @param {UI.Ref} target
+ * @param {HTTP.Resource} object
+ * @returns {UI.Actions}
+ */
+export function objectActions(view, target, object) {
+  const { kind, parent, name } = target;
+  const deletion = view.deletion ? view.deletion(target, object) : kinds[kind].verbs.includes("delete") && {};
+  return [...(view.actions?.({ kind, parent, name }, object) ?? []), deletion && deleteAction(target, deletion)];
+}
+
+const joinPrograms = {
+  host: { program: "metald", join: "join", start: "serve" },
+  node: { program: "freehold-agent", join: "enroll", start: "run" },
+};
+
 export const secretNotice = html`<${Notice} health="warning">The token is not shown again.<//>`;
 
 /**
  * Returns a function that shows the commands with which a host or node joins this server.
  * @param {"host" | "node"} noun
- * @returns {Promise<(joinCommand: string[], flags: UI.Flags, startCommand: string) => UI.Content>}
+ * @returns {Promise<(flags: UI.Flags) => UI.Content>}
  */
 export async function joinInstructions(noun) {
   const { fingerprint } = await api.get("/status");
   const loopback = /^(localhost|127\.|\[::1\])/.test(location.hostname);
-  return (joinCommand, flags, startCommand) => html`
-    <p>Install <code>${joinCommand[0]}</code> on the ${noun}, and run this there${noun === "host" && " as root"}:</p>
-    <${Code}
-      text=${`${command(...joinCommand, { server: location.origin, ...flags, fingerprint })}\n${startCommand}`}
-    />
+  const { program, join, start } = joinPrograms[noun];
+  /** @param {UI.Flags} flags */
+  const joinCommand = (flags) => command("sudo", program, join, { server: location.origin, ...flags, fingerprint });
+  return (flags) => html`
+    <p>1. Install the <code>${program}</code> package on the ${noun}. On Debian or Ubuntu:</p>
+    <${Code} text="sudo apt-get install ./${program}_*.deb" />
+    <p>2. Connect the ${noun} to this server, and start its service:</p>
+    <${Code} text="${joinCommand(flags)} && sudo systemctl enable --now ${program}" />
+    <p class="muted">Without the package, <code>${program} ${start}</code> replaces the service.</p>
+    ${noun === "node" && html`<p class="muted">If the service has run there before, stop it first, and enroll with <code>sudo -u freehold-agent</code>.</p>`}
     ${loopback && html`<p class="muted">On another machine, replace ${location.host} with an address that it can reach.</p>`}
     ${secretNotice}
   `;

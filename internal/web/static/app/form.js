@@ -25,6 +25,37 @@ function ObjectSelect({ field: { kind, except, placeholder }, ...props }) {
   `;
 }
 
+const otherChoice = "(other)";
+
+/**
+ * A select whose last choice shows a text input.
+ * @param {{ field: UI.Field, value: string, onChange(value: string): void }} props
+ */
+function OpenSelect({ field: { options = {}, other, placeholder }, value, onChange, ...props }) {
+  const unlisted = value !== "" && !Object.hasOwn(options, value);
+  // The text input must stay while its text passes through a listed value.
+  const [typing, setTyping] = useState(false);
+  /**
+   * @param {string} text
+   * @param {boolean} typed
+   */
+  function change(text, typed) {
+    setTyping(typed);
+    onChange(text);
+  }
+  /** @param {string} choice */
+  const choose = (choice) => (choice === otherChoice ? setTyping(true) : change(choice, false));
+  const open = typing || unlisted;
+  return html`
+    <select ...${props} value=${open ? otherChoice : value} onInput=${(e) => choose(e.currentTarget.value)}>
+      ${!open && !value && html`<option value="">Choose…</option>`}
+      ${Object.entries(options).map(([v, name]) => html`<option key=${v} value=${v}>${name}</option>`)}
+      <option value=${otherChoice}>Other…</option>
+    </select>
+    ${open && html`<input ...${props} id=${undefined} aria-label=${other} placeholder=${placeholder} autocomplete="off" value=${value} onInput=${(e) => change(e.currentTarget.value.trim(), true)} />`}
+  `;
+}
+
 /**
  * One labeled input.
  * @param {{ field: UI.Field, value: UI.FieldValue, error?: string, onChange(value: UI.FieldValue): void }} props
@@ -58,7 +89,7 @@ export function Field({ field, value = "", error, onChange }) {
   };
   const note = html`<div id="${id}-note" class=${error ? "error" : "muted"}>${capitalize(error) || field.help}</div>`;
   if (Control) {
-    return html`<fieldset class="field wide" tabindex="-1" aria-invalid=${Boolean(error)}>
+    return html`<fieldset class="field wide" tabindex="-1" aria-invalid=${Boolean(error)} aria-describedby="${id}-note">
       <legend>${field.label}</legend>
       <${Control} value=${value} onChange=${onChange} />${note}
     </fieldset>`;
@@ -71,9 +102,11 @@ export function Field({ field, value = "", error, onChange }) {
   let input = html`<input type=${type} ...${type === "file" ? props : text} />`;
   if (type === "textarea") input = html`<textarea rows="4" ...${text}></textarea>`;
   if (field.kind) input = html`<${ObjectSelect} field=${field} value=${String(value)} ...${props} />`;
-  if (options) {
+  if (field.other) {
+    input = html`<${OpenSelect} field=${field} value=${String(value)} onChange=${onChange} ...${props} />`;
+  } else if (options) {
     input = html`<select value=${value} ...${props}>
-      ${Object.entries(options).map(([v, name]) => html`<option value=${v}>${name}</option>`)}
+      ${Object.entries(options).map(([v, name]) => html`<option key=${v} value=${v}>${name}</option>`)}
     </select>`;
   }
   return html`<div class="field ${type === "textarea" ? "wide" : ""}">
@@ -86,7 +119,9 @@ export function Field({ field, value = "", error, onChange }) {
  * @returns {UI.Values}
  */
 export function initialValues(fields) {
-  const entries = fields.map(({ name, value, options = {} }) => [name, value ?? Object.keys(options)[0] ?? ""]);
+  const entries = fields
+    .filter((field) => !field.fallback)
+    .map(({ name, value, options = {} }) => [name, value ?? Object.keys(options)[0] ?? ""]);
   return Object.fromEntries(entries);
 }
 
@@ -102,6 +137,26 @@ export function concerns(field, cause) {
 }
 
 /**
+ * @param {UI.Field} field
+ * @param {UI.Problem} cause
+ */
+function describe({ item }, { field = "", message }) {
+  const [, index, part] = field.match(/\[(\d+)\]\.(\w+)/) ?? [];
+  return item && index ? `${part} of ${item} ${Number(index) + 1}: ${message}` : message;
+}
+
+/**
+ * Returns the values after the user has changed a field.
+ * @param {UI.Values} old
+ * @param {UI.Field} field
+ * @param {UI.FieldValue} value
+ */
+function withValue(old, field, value) {
+  const values = /** @type {UI.Values} */ ({ ...old, [field.name]: value });
+  return /** @type {UI.Values} */ ({ ...values, ...field.adjust?.(values) });
+}
+
+/**
  * Renders the fields whose `when(values)` holds, each with its errors.
  * @param {{ fields: UI.Field[], values: UI.Values, setValues: UI.SetValues, error?: UI.Failure }} props
  */
@@ -112,7 +167,7 @@ export function Fields({ fields, values, setValues, error }) {
   function errorOf(field) {
     if (values[field.name] !== rejected[field.name]) return undefined;
     const causes = error?.causes?.filter((cause) => concerns(field, cause));
-    return causes?.map((cause) => cause.message).join("; ");
+    return causes?.map((cause) => describe(field, cause)).join("; ");
   }
   return html`
     <div class="fields">
@@ -121,10 +176,10 @@ export function Fields({ fields, values, setValues, error }) {
           (field.when?.(values) ?? true) &&
           html`<${Field}
             key=${field.name}
-            field=${field}
-            value=${values[field.name]}
+            field=${{ ...field, options: field.optionsFor?.(values) ?? field.options }}
+            value=${values[field.name] ?? field.fallback?.(values)}
             error=${errorOf(field)}
-            onChange=${(value) => setValues((old) => /** @type {UI.Values} */ ({ ...old, [field.name]: value }))}
+            onChange=${(value) => setValues((old) => withValue(old, field, value))}
           />`,
       )}
     </div>
@@ -337,8 +392,8 @@ export async function perform(action) {
   refresh();
 }
 
-/** @param {{ action: UI.Maybe<UI.Action>, small?: boolean }} props */
-export function ActionButton({ action, small }) {
+/** @param {{ action: UI.Maybe<UI.Action>, small?: boolean, disabled?: boolean }} props */
+export function ActionButton({ action, small, disabled }) {
   const [busy, setBusy] = useState(false);
   if (!action || !can(action.role ?? "edit")) return null;
   const destructive = "danger" in action && action.danger;
@@ -346,12 +401,14 @@ export function ActionButton({ action, small }) {
   if ("href" in action) return html`<a class=${style} href=${action.href}>${action.label}</a>`;
   /** @param {MouseEvent} event */
   const onClick = async (event) => {
-    if (busy || event.detail > 1) return; // a double click counts once
+    if (disabled || busy || event.detail > 1) return; // a double click counts once
     setBusy(true);
     await perform(action);
     setBusy(false);
   };
-  return html`<button type="button" class=${style} aria-busy=${busy} onClick=${onClick}>${action.label}</button>`;
+  return html`<button type="button" class=${style} aria-busy=${busy} aria-disabled=${disabled} onClick=${onClick}>
+    ${action.label}
+  </button>`;
 }
 
 /**

@@ -120,11 +120,17 @@ export function groupBy(items, keyOf) {
 }
 
 /**
+ * Splits a text at commas and spaces.
+ * @param {string} text
+ */
+export const splitList = (text) => text.split(/[\s,]+/).filter(Boolean);
+
+/**
  * Parses "a=b, c=d".
  * @param {string} text
  */
 export function parseLabels(text) {
-  const pairs = text.split(/[\s,]+/).filter(Boolean);
+  const pairs = splitList(text);
   if (pairs.length === 0) return undefined;
   return Object.fromEntries(
     pairs.map((pair) => {
@@ -138,11 +144,7 @@ export function parseLabels(text) {
  * Converts the text of a labels field to the value of a --labels flag.
  * @param {string} text
  */
-export const labelsFlag = (text) =>
-  text
-    .split(/[\s,]+/)
-    .filter(Boolean)
-    .join(",");
+export const labelsFlag = (text) => splitList(text).join(",");
 
 /** @param {string} word */
 const quote = (word) => (/^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", `'\\''`)}'`);

@@ -44,7 +44,7 @@ export const roleName = (objectLabels) => roleNames[objectLabels?.[labels.role] 
  */
 export const kinds = {};
 
-/** @param {Omit<API.APIResource, "columns" | "schemaPath">} resource */
+/** @param {Omit<API.APIResource, "columns" | "manifests" | "schemaPath">} resource */
 function register(resource) {
   const { kind, plural, path, verbs } = resource;
   kinds[kind] = { ...resource, verbs: verbs ?? [], nested: !path, noun: words(kind), title: label(plural) };
@@ -126,6 +126,21 @@ export async function exists(target) {
   const { total } = await api.get(summaries(target));
   return total > 0;
 }
+
+/**
+ * Loads an object and its summary. Both are absent if the object does not exist.
+ * @param {UI.Ref} target
+ */
+export async function loadObject(target) {
+  const [summary] = (await api.get(summaries(target))).items;
+  return { summary, object: summary && (await api.get(objectPath(target))) };
+}
+
+/**
+ * @param {number} n
+ * @param {string} kind
+ */
+export const countOf = (n, kind) => `${n} ${n === 1 ? kinds[kind].noun : words(kinds[kind].plural)}`;
 
 /**
  * Reports whether an object is in its desired state, so that there is no cause to show.

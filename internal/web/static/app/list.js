@@ -1,5 +1,6 @@
-import { html } from "../lib/core.js";
-import { Field } from "./form.js";
+import { html, useState } from "../lib/core.js";
+import { displayName } from "./bulk.js";
+import { ActionButton, Field } from "./form.js";
 import { bytes, label, mebibytes, number, percent, sum } from "./format.js";
 import { isSettled, kinds, summaries } from "./kinds.js";
 import { useQuery } from "./live.js";
@@ -48,8 +49,11 @@ export function kindAndParent({ kind, parent }) {
   return `${label(kind)} ${kind === "Stream" ? "on" : "of"} ${parent}`;
 }
 
-/** @param {{ list: API.SummaryList, omit: UI.Maybe<string>[], empty: string }} props */
-function SummaryTable({ list, omit, empty }) {
+/** @typedef {{ list: API.SummaryList, omit: UI.Maybe<string>[], empty: string }} TableProps */
+/** @typedef {(selected: API.Summary[]) => UI.Action[]} BulkActions */
+
+/** @param {TableProps & { checkbox?(summary: API.Summary): UI.Content }} props */
+function SummaryTable({ list, omit, empty, checkbox }) {
   /** @param {API.Summary} s */
   const cause = (s) => !isSettled(s) && s.message && html`<div class="cause" title=${s.message}>${s.message}</div>`;
   /** @param {API.Summary} summary */
@@ -67,7 +71,7 @@ function SummaryTable({ list, omit, empty }) {
   }
   /** @type {UI.Columns<API.Summary>} */
   const columns = [
-    ["Name", (s) => html`<${ObjectLink} to=${s} />`],
+    ["Name", (s) => html`${checkbox?.(s)}<${ObjectLink} to=${s} />`],
     !list.columns && ["Kind", kindAndParent],
     ["Status", (s) => html`<${Status} of=${s} />${progress(s)}${cause(s)}`],
     ...(list.columns ?? []).map(serverColumn),
@@ -78,6 +82,51 @@ function SummaryTable({ list, omit, empty }) {
     rowKey=${(s) => `${s.kind}/${s.parent}/${s.name}`}
     empty=${empty}
   />`;
+}
+
+/**
+ * A table with actions on the selected rows. Only visible rows count as selected.
+ * @param {TableProps & { bulk?: BulkActions }} props
+ */
+function SelectableTable({ bulk, ...table }) {
+  const [keys, setKeys] = useState(/** @type {string[]} */ ([]));
+  /** @param {API.Summary} s */
+  const keyOf = (s) => `${s.parent}/${s.name}/${s.createdAt}`;
+  /** @param {API.Summary[]} summaries */
+  const select = (summaries) => setKeys(summaries.map(keyOf));
+  const { items } = table.list;
+  const selected = items.filter((s) => keys.includes(keyOf(s)));
+  const actions = bulk?.(selected) ?? [];
+  if (actions.length === 0 || items.length === 0) return html`<${SummaryTable} ...${table} />`;
+  const all = selected.length === items.length;
+  const none = selected.length === 0;
+  /** @param {API.Summary} s */
+  const checkbox = (s) =>
+    html`<input
+      type="checkbox"
+      aria-label="Select ${displayName(s)}"
+      checked=${selected.includes(s)}
+      onChange=${(e) => select(e.currentTarget.checked ? [...selected, s] : selected.filter((other) => other !== s))}
+    />`;
+  return html`
+    <header class="selection">
+      <div class="row">
+        <label
+          ><input
+            type="checkbox"
+            checked=${all}
+            indeterminate=${!all && !none}
+            onChange=${() => select(all ? [] : items)}
+          />Select all on this page</label
+        >
+        <span class="muted" role="status">${!none && `${selected.length} selected`}</span>
+      </div>
+      <div class="row" role="group" aria-label="Actions on the selection">
+        ${actions.map((action) => html`<${ActionButton} key=${action.label} small disabled=${none} action=${action} />`)}
+      </div>
+    </header>
+    <${SummaryTable} ...${table} checkbox=${checkbox} />
+  `;
 }
 
 /**
@@ -101,9 +150,9 @@ function redundantColumns(kind, filter) {
 
 /**
  * The objects of a kind, or of all kinds, with filters and pages that are kept in the URL.
- * @param {{ kind?: string, filter?: UI.SummaryParams, empty?: string, Below?: UI.View["BelowList"] }} props
+ * @param {{ kind?: string, filter?: UI.SummaryParams, empty?: string, Below?: UI.View["BelowList"], bulk?: BulkActions }} props
  */
-export function ObjectList({ kind, filter = {}, empty, Below }) {
+export function ObjectList({ kind, filter = {}, empty, Below, bulk }) {
   const params = useParams();
   const { q, health, labelSelector, sort } = params;
   const page = pageNumber(params);
@@ -145,7 +194,9 @@ export function ObjectList({ kind, filter = {}, empty, Below }) {
         <${Loaded} query=${query}>
           ${(list) => html`
             <${Card}
-              ><${SummaryTable}
+              ><${SelectableTable}
+                key=${JSON.stringify(params)}
+                bulk=${bulk}
                 list=${list}
                 omit=${redundantColumns(kind, filter)}
                 empty=${filtered ? "Nothing matches these filters." : (empty ?? "None yet.")}

@@ -80,6 +80,7 @@ const navigation = {
     ["camera", "VMSnapshot"],
     ["arrow-right-left", "Migration"],
     ["network", "AddressPool"],
+    ["key-round", "SSHKey"],
   ],
   Streaming: [
     ["workflow", "Stream"],

@@ -6,7 +6,7 @@ import { capitalize, cli, label } from "../format.js";
 import { Filters } from "../list.js";
 import { useLoader, useQuery } from "../live.js";
 import { useParams } from "../router.js";
-import { can } from "../store.js";
+import { can, session } from "../store.js";
 import { Badge, Card, Code, Facts, Loaded, Notice, Page, pageNumber, Pager, Table, time } from "../ui.js";
 
 /** @typedef {UI.Values<Pick<API.UserSpec, "role">>} UserValues */
@@ -274,6 +274,7 @@ export const adminViews = {
         done: "The password was set.",
       },
     ],
+    skipInBulk: (_, user) => user.metadata.name === session.get()?.user && "you are logged in as this user",
     deletion: (target) => ({
       danger: "The user's sessions and API tokens will stop working. The audit log keeps their requests.",
       confirm: target.name,

@@ -149,5 +149,6 @@ export const applyView = {
     html`<${Progress} tenant=${target.parent} apply=${object.status} title="Progress" />`,
   listActions: () => [],
   actions: (target, apply) => [cancel(target.parent, apply.status)],
+  bulk: [],
   deletion: () => null,
 };

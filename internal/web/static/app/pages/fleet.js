@@ -29,7 +29,7 @@ export const addNodes = {
     const expiresAt = new Date(Date.now() + Number(values.hours) * millisecondsPerHour).toISOString();
     const spec = { maxUses: Number(values.uses), expiresAt };
     const { status } = await api.post("/node-tokens", { metadata: metadataOf(values), spec });
-    return instructions(["freehold-agent", "enroll"], { token: status.token }, "freehold-agent run");
+    return instructions({ token: status.token });
   },
 };
 

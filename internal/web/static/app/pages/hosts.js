@@ -71,7 +71,7 @@ export const addHost = {
   async submit(values) {
     const instructions = await joinInstructions("host");
     const { status } = await api.post("/host-tokens", { metadata: metadataOf(values), spec: {} });
-    return instructions(["metald", "join"], { token: status.token }, "metald serve");
+    return instructions({ token: status.token });
   },
 };
 
@@ -179,6 +179,7 @@ export const hostViews = {
   Host: {
     Overview,
     actions,
+    bulk: ["Cordon", "Uncordon", "Delete"],
     BelowList: Cards,
     listActions: () => [addHost],
     tabs: () => ({ vms: ["Virtual machines", HostVMs] }),

@@ -242,6 +242,7 @@ const restartWaits = (restart) => restart && !restart.startedAt && !restart.fini
 export const machineViews = {
   Machine: {
     Overview,
+    bulk: ["Restart", "Delete"],
     listActions: () => [scanNetwork, registerMachine],
     tabs: (machine) => tenantOf(machine) && { logs: ["Logs", Logs] },
     actions: (_, machine) => [

@@ -19,8 +19,7 @@ import { Config, nodeConfigName, Operations } from "./streams.js";
 async function enroll(createToken) {
   const instructions = await joinInstructions("node");
   const { node_id: node, enrollment_token: token, token_expires_at: expires, warning } = await createToken();
-  return html`${warning && html`<${Notice} health="warning">Warning: ${warning}.<//>`}
-    ${instructions(["freehold-agent", "enroll"], { node, token }, "freehold-agent run")}
+  return html`${warning && html`<${Notice} health="warning">Warning: ${warning}.<//>`} ${instructions({ node, token })}
     <p class="muted">It expires ${time(expires)}.</p>`;
 }
 
@@ -33,6 +32,13 @@ export const addNode = {
   submit: (values) => enroll(() => api.post("/nodes", { node_id: values.name, labels: parseLabels(values.labels) })),
   equivalent: (values) => cli("create", "node", values.name || "NAME", { labels: labelsFlag(values.labels) }),
 };
+
+/**
+ * @param {UI.Ref<"Node">} target
+ * @param {Record<string, string | null>} labels
+ */
+const setLabels = (target, labels) =>
+  api.patch(objectPath(target), { labels }, { headers: { "Content-Type": "application/json" } });
 
 /** @param {API.Node} node */
 function replicaPolicy(node) {
@@ -108,12 +114,7 @@ function editLabels(target, node) {
     submit: unlessChanged(target, node, {
       format: ({ labels }) => toYAML(labels),
       conflicts: (seen, latest, values) => changes(values).some(([name]) => seen.labels[name] !== latest.labels[name]),
-      write: (_, values) =>
-        api.patch(
-          objectPath(target),
-          { labels: Object.fromEntries(changes(values)) },
-          { headers: { "Content-Type": "application/json" } },
-        ),
+      write: (_, values) => setLabels(target, Object.fromEntries(changes(values))),
     }),
     equivalent: (values) =>
       cli(
@@ -161,12 +162,11 @@ function drainActions(target, node) {
 function confirmLabels(target, node) {
   const entries = Object.entries(node.labels).filter(([name]) => node.unconfirmed_labels?.includes(name));
   const pairs = entries.map((entry) => entry.join("="));
-  const options = { headers: { "Content-Type": "application/json" } };
   return {
     label: "Confirm labels",
     intro: `The agent chose ${pairs.join(", ")}. Once confirmed, these labels obtain secrets and fleet variables.`,
     async submit() {
-      await api.patch(objectPath(target), { labels: Object.fromEntries(entries) }, options);
+      await setLabels(target, Object.fromEntries(entries));
     },
     equivalent: () => cli("label", "node", target.name, ...pairs),
   };
@@ -178,6 +178,8 @@ export const nodeViews = {
     Overview,
     Requests: ({ target }) => html`<${Operations} node=${target.name} />`,
     listActions: () => [addNode, addNodes, { label: "Node tokens", href: "/ui/node-tokens", role: "view" }],
+    bulk: ["Cordon", "Uncordon", "Delete"],
+    setLabels,
     tabs: () => ({ config: ["Configuration", NodeConfig] }),
     actions: (target, node) => [
       editLabels(target, node),

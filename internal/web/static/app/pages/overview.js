@@ -1,16 +1,14 @@
 import { html } from "../../lib/core.js";
 import { listAll, withQuery } from "../api.js";
-import { ActionButton } from "../form.js";
-import { capitalize, count, label, total } from "../format.js";
-import { createPage, kinds, labels, summaries } from "../kinds.js";
+import { capitalize, label, total } from "../format.js";
+import { kinds, labels, summaries } from "../kinds.js";
 import { kindAndParent } from "../list.js";
 import { useLoader, useQuery } from "../live.js";
 import { remedy } from "../remedies.js";
-import { Badge, Bar, Card, Empty, healthValues, Icon, Loaded, Notice, ObjectLink, Page, Status, time } from "../ui.js";
+import { Badge, Bar, Card, Empty, healthValues, Loaded, Notice, ObjectLink, Page, Status, time } from "../ui.js";
 import { DifferencesNotice } from "./differences.js";
-import { addHost, AvailableCapacity } from "./hosts.js";
-import { registerMachine } from "./machines.js";
-import { addNode } from "./nodes.js";
+import { FirstSteps } from "./first-steps.js";
+import { AvailableCapacity } from "./hosts.js";
 
 // A tenant already reports the problems of these kinds.
 const coveredByTenant = ["Apply", "ConfigPatch", "NodeGroup"];
@@ -28,70 +26,6 @@ function Tile({ kind, counts = {} }) {
         >${present.map((health) => html`<${Badge} health=${health}>${counts[health]} ${health}<//>`)}</span
       >
     </a>
-  `;
-}
-
-/** @param {Pick<API.SummaryList, "counts">} props */
-function FirstSteps({ counts }) {
-  /** @param {string} kind */
-  const has = (kind) => total(counts[kind]) > 0;
-  /**
-   * @param {string} kind
-   * @param {string} label
-   */
-  const create = (kind, label) => ({ label, href: createPage(kind), role: kinds[kind].writeRole });
-  /** @type {{ icon: string, title: string, text: string, steps: [kind: string, action: UI.Action][] }[]} */
-  const paths = [
-    {
-      icon: "boxes",
-      title: "Run Kubernetes",
-      text: "Boot machines into Talos maintenance mode, and form a cluster from them.",
-      steps: [
-        ["Machine", registerMachine],
-        ["Tenant", create("Tenant", "Create tenant")],
-      ],
-    },
-    {
-      icon: "monitor",
-      title: "Run virtual machines",
-      text: "Join Linux hosts, add a disk image, and let the server place VMs.",
-      steps: [
-        ["Host", addHost],
-        ["Image", create("Image", "Create image")],
-        ["VirtualMachine", create("VirtualMachine", "Create VM")],
-      ],
-    },
-    {
-      icon: "workflow",
-      title: "Run streams",
-      text: "Enroll a node, and run data pipelines or processes on it.",
-      steps: [
-        ["Node", addNode],
-        ["Stream", create("Stream", "Create stream")],
-      ],
-    },
-  ];
-  return html`
-    <${Card} title="First steps">
-      <div class="first-steps">
-        ${paths.map(({ icon, title, text, steps }) => {
-          const next = steps.find(([kind]) => !has(kind))?.[0];
-          return html`
-            <div>
-              <h3><${Icon} name=${icon} />${title}</h3>
-              <p class="muted">${text}</p>
-              <div class="row">
-                ${steps.map(([kind, action]) =>
-                  has(kind)
-                    ? html`<${Badge} health="healthy">${count(total(counts[kind]), kinds[kind].noun)}<//>`
-                    : html`<${ActionButton} action=${{ ...action, primary: kind === next }} />`,
-                )}
-              </div>
-            </div>
-          `;
-        })}
-      </div>
-    <//>
   `;
 }
 
@@ -165,7 +99,7 @@ export function OverviewPage() {
       <${Loaded} query=${query}>
         ${({ counts }) => html`
           <${DifferencesNotice} total=${total(counts.Difference)} />
-          ${["Tenant", "VirtualMachine", "Stream"].every((kind) => !total(counts[kind])) && html`<${FirstSteps} counts=${counts} />`}
+          <${FirstSteps} counts=${counts} />
           <div class="tiles">
             ${["Tenant", "Machine", "Host", "VirtualMachine", "Stream", "Node"].map((kind) => html`<${Tile} kind=${kind} counts=${counts[kind]} />`)}
           </div>

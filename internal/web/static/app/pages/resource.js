@@ -1,11 +1,12 @@
 // The list, detail and creation pages of every kind. A kind may extend them with a UI.View.
 import { html } from "../../lib/core.js";
-import { deleteAction } from "../actions.js";
-import { api, withQuery } from "../api.js";
+import { objectActions } from "../actions.js";
+import { withQuery } from "../api.js";
+import { bulkActions } from "../bulk.js";
 import { discardDrafts, drafts, draftsOn } from "../drafts.js";
 import { ActionButton, Actions } from "../form.js";
 import { capitalize, label, total, toYAML } from "../format.js";
-import { createPage, isSettled, kinds, objectPath, pageOf, summaries } from "../kinds.js";
+import { createPage, isSettled, kinds, loadObject, pageOf, summaries } from "../kinds.js";
 import { ObjectList } from "../list.js";
 import { useLoader, useQuery } from "../live.js";
 import { ManifestCreator, ManifestEditor } from "../manifest.js";
@@ -74,6 +75,7 @@ export function ListPage({ kind: info }) {
     >
       <${ObjectList}
         Below=${views[info.kind]?.BelowList}
+        bulk=${(selected) => (can(info.writeRole) ? bulkActions(info, views[info.kind] ?? {}, selected) : [])}
         kind=${info.kind}
         filter=${{ parent: within }}
         empty=${within ? `The ${kinds[parentKind].noun} ${within} has no ${plural}, or does not exist.` : `There are no ${plural} yet.`}
@@ -114,21 +116,12 @@ export function CreatePage({ kind: info }) {
   >`;
 }
 
-/**
- * Loads an object and its summary. Both are absent if the object does not exist.
- * @param {UI.Ref} target
- */
-async function load(target) {
-  const [summary] = (await api.get(summaries(target))).items;
-  return { summary, object: summary && (await api.get(objectPath(target))) };
-}
-
 /** @param {{ target: UI.Ref }} props */
 export function ObjectPage({ target }) {
   const info = kinds[target.kind];
   const view = views[info.kind] ?? {};
   const params = useParams();
-  const query = useLoader(pageOf(target), () => load(target));
+  const query = useLoader(pageOf(target), () => loadObject(target));
   const { summary, object } = query.data ?? {};
   const parent = summary?.parent ?? target.parent;
   const crumbs =
@@ -155,9 +148,7 @@ export function ObjectPage({ target }) {
   };
   const current = Object.hasOwn(tabs, params.tab) ? params.tab : "";
   const Tab = tabs[current][1];
-  const named = { ...target, title: summary.title };
-  const deletion = view.deletion ? view.deletion(named, object) : info.verbs.includes("delete") && {};
-  const actions = [...(view.actions?.(target, object) ?? []), deletion && deleteAction(named, deletion)];
+  const actions = objectActions(view, { ...target, title: summary.title }, object);
   const tabLinks = Object.entries(tabs).map(
     ([id, [title]]) =>
       html`<a key=${id} href=${pageOf(target, id)} aria-current=${id === current ? "page" : undefined}>${title}</a>`,

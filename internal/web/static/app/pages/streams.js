@@ -522,6 +522,7 @@ export const streamViews = {
     Overview,
     actions,
     Requests: ({ target }) => html`<${Operations} node=${target.parent} stream=${target.name} />`,
+    bulk: ["Start", "Stop", "Restart", "Delete"],
     tabs: (stream) => ({
       config: ["Configuration", Config],
       ...(stream.stream_id !== nodeConfigName && { logs: ["Logs", Logs] }),

@@ -2,7 +2,7 @@ import { html } from "../../lib/core.js";
 import { create, labelsField, metadataOf, nameField, optionalName, patchSpec } from "../actions.js";
 import { api, download, fieldError, listAll, path, saveLink, upload, withQuery } from "../api.js";
 import { SourceEditor } from "../editor.js";
-import { ActionButton, PageForm } from "../form.js";
+import { ActionButton, PageForm, perform } from "../form.js";
 import { bytes, cli, count, label, toYAML } from "../format.js";
 import {
   collectionPath,
@@ -16,15 +16,17 @@ import {
   roleNames,
 } from "../kinds.js";
 import { ObjectCard, ObjectList } from "../list.js";
-import { delay, useLoader } from "../live.js";
+import { delay, useLoader, useQuery } from "../live.js";
 import { dryRunResult, lintYAML, update } from "../manifest.js";
 import { navigate } from "../router.js";
 import { can, toast } from "../store.js";
 import { Badge, Bar, Card, Facts, link, Loaded, ObjectLink, Steps, Table, time } from "../ui.js";
+import { versionFields } from "../versions.js";
 import { Applies, applyView } from "./applies.js";
 import { BootMedia, extensionFields, extensionsOf } from "./boot-media.js";
 import { Halts } from "./halts.js";
 import { MachineLink, machinePicker, machineTitle, picked, Stage } from "./machines.js";
+import { EtcdSchedule } from "./schedules.js";
 
 /** @typedef {UI.Values<{ machines: UI.Picks }>} GroupValues */
 /** @typedef {UI.Values<{ role: API.ConfigPatchSpec["targetRole"] | "" }>} PatchValues */
@@ -43,15 +45,6 @@ const restoreOf = (snapshot, values) => ({
 });
 const countField = { type: "number", required: true, attributes: { min: 0, max: 1000 } };
 
-/** @type {UI.Field} */
-const kubernetesVersionField = {
-  name: "kubernetesVersion",
-  label: "Kubernetes version",
-  path: "spec.kubernetesVersion",
-  required: true,
-};
-/** @type {UI.Field} */
-const talosVersionField = { name: "talosVersion", label: "Talos version", path: "spec.talosVersion" };
 const providerField = {
   name: "provider",
   label: "Run on",
@@ -163,13 +156,15 @@ async function createTenant(values, { signal }) {
   navigate(pageOf(target));
 }
 
-/** @type {UI.Form} */
-const tenantForm = {
+/**
+ * @param {API.TenantVersions} versions
+ * @returns {UI.Form}
+ */
+const tenantForm = (versions) => ({
   fields: [
     nameField,
     labelsField,
-    { ...kubernetesVersionField, value: "1.35.0" },
-    { ...talosVersionField, placeholder: "The server's default" },
+    ...versionFields(versions.items, versions, "default"),
     providerField,
     imageField,
     ...extensionFields({}),
@@ -195,7 +190,12 @@ const tenantForm = {
     const manifests = [tenant, ...groups.map((group) => inTenant(values.name, group))];
     return manifests.map(toYAML).join("---\n");
   },
-};
+});
+
+function NewTenant() {
+  const query = useQuery("/tenant-versions");
+  return html`<${Loaded} query=${query}>${(versions) => html`<${PageForm} ...${tenantForm(versions)} />`}<//>`;
+}
 
 /**
  * @param {string} tenant
@@ -260,11 +260,22 @@ const scale = (target, group) => ({
   ...patchSpec(target, group, scaledSpec, scaleFields),
 });
 
-/** @param {API.TenantSpec} spec */
-const versionFields = (spec) => [
-  { ...kubernetesVersionField, value: spec.kubernetesVersion },
-  { ...talosVersionField, value: spec.talosVersion, required: true },
-];
+/** @param {UI.Ref<"Tenant">} target */
+async function openUpgrade(target) {
+  const tenant = await api.get(objectPath(target));
+  const { items } = await api.get(withQuery("/tenant-versions", { tenant: target.name }));
+  await perform({
+    label: "Upgrade",
+    title: `Upgrade ${target.name}`,
+    intro: "Machines are upgraded one at a time, starting with the control plane. A Talos upgrade reboots them.",
+    ...patchSpec(
+      target,
+      tenant,
+      ({ kubernetesVersion, talosVersion }) => ({ kubernetesVersion, talosVersion }),
+      (spec) => versionFields(items, spec, "current"),
+    ),
+  });
+}
 
 /** @param {API.Machine | API.NodeGroup} object */
 const roleOf = (object) => roleName(object.metadata.labels);
@@ -482,7 +493,8 @@ function PatchEditor({ target, object }) {
 }
 
 /** @param {UI.TabProps<"Tenant">} props */
-function Etcd({ target: { name: parent } }) {
+function Etcd({ target, object }) {
+  const parent = target.name;
   /** @type {UI.DialogAction} */
   const take = {
     label: "Take snapshot",
@@ -517,6 +529,7 @@ function Etcd({ target: { name: parent } }) {
       cli("create", "etcd-snapshot", values.name, { tenant: parent, "from-file": values.file?.name }),
   };
   return html`
+    <${EtcdSchedule} target=${target} object=${object} />
     <${ObjectCard}
       title="Snapshots"
       kind="EtcdSnapshot"
@@ -576,7 +589,8 @@ const credential = (tenant, name) => ({
 export const tenantViews = {
   Tenant: {
     Overview,
-    New: () => html`<${PageForm} ...${tenantForm} />`,
+    New: NewTenant,
+    bulk: ["Pause", "Resume", "Delete"],
     /** @param {GroupValues} values */
     manifest: (values) => tenantManifests(values).tenant,
     tabs: () => ({
@@ -588,17 +602,7 @@ export const tenantViews = {
     }),
     actions: (target, tenant) => [
       { ...credential(target.name, "kubeconfig"), primary: true },
-      {
-        label: "Upgrade",
-        visible: true,
-        intro: "Machines are upgraded one at a time, starting with the control plane. A Talos upgrade reboots them.",
-        ...patchSpec(
-          target,
-          tenant,
-          ({ kubernetesVersion, talosVersion }) => ({ kubernetesVersion, talosVersion }),
-          versionFields,
-        ),
-      },
+      { label: "Upgrade", visible: true, run: () => openUpgrade(target) },
       credential(target.name, "talosconfig"),
       {
         label: tenant.spec.paused ? "Resume" : "Pause",

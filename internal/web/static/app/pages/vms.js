@@ -1,113 +1,40 @@
 import { html } from "../../lib/core.js";
-import { create, labelsField, metadataOf, nameField, optionalName, patchSpec } from "../actions.js";
+import { create, metadataOf, optionalName, patchSpec } from "../actions.js";
 import { listAll } from "../api.js";
-import { ActionButton, PageForm } from "../form.js";
-import { bytes, cli, cpus, mebibytes, sum, toYAML } from "../format.js";
+import { ActionButton } from "../form.js";
+import { bytes, cli, cpus, mebibytes, sum } from "../format.js";
 import { conditionOf, createPage, labels, pageOf } from "../kinds.js";
 import { useLoader } from "../live.js";
-import { useParams } from "../router.js";
+import { sizeFields, sizeOf } from "../sizes.js";
 import { can } from "../store.js";
 import { Terminal } from "../terminal.js";
-import { Bar, Card, Facts, link, Loaded, Table, time } from "../ui.js";
+import { Bar, Card, Code, Facts, link, Loaded, Table, time } from "../ui.js";
 import { Usage } from "../usage.js";
 import { addressActions } from "./addresses.js";
+import { Firewall } from "./firewall.js";
 import { ActiveMigrations } from "./migrations.js";
+import { manifest, NewVM } from "./new-vm.js";
+import { VMSchedule } from "./schedules.js";
+import { addSSHKey } from "./sshkeys.js";
 
-/** @param {API.VirtualMachineSpec} [spec] */
-function sizeFields({ cpuMillicores = 0, memoryMiB, diskMiB } = {}) {
-  /**
-   * @param {string} name
-   * @param {string} label
-   * @param {UI.FieldPath} path
-   * @param {number | undefined} value
-   * @param {object} attributes
-   */
-  const field = (name, label, path, value, attributes) => ({
-    name,
-    label,
-    path,
-    type: "number",
-    value: value ? String(value) : "",
-    placeholder: "Default",
-    attributes,
-  });
-  return [
-    field("cpus", "CPUs", "spec.cpuMillicores", cpuMillicores / 1000, { min: 0.001, step: "any" }),
-    field("memory", "Memory (MiB)", "spec.memoryMiB", memoryMiB, { min: 1 }),
-    field("disk", "Disk (MiB)", "spec.diskMiB", diskMiB, { min: 1 }),
-  ];
-}
-
-/** @param {UI.Values} values */
-const sizeOf = (values) => ({
-  cpuMillicores: Math.round(Number(values.cpus) * 1000) || undefined,
-  memoryMiB: Number(values.memory) || undefined,
-  diskMiB: Number(values.disk) || undefined,
-});
-
-/** @param {UI.Values} values */
-function manifest(values) {
-  const keys = values.sshKeys.split("\n").filter((line) => line.trim());
-  const spec = {
-    image: values.source === "image" ? values.image : undefined,
-    snapshot: values.source === "snapshot" ? values.snapshot : undefined,
-    ...sizeOf(values),
-    placement: values.hostSelector ? { hostSelector: values.hostSelector } : undefined,
-    network: values.pool ? { addressPool: values.pool } : undefined,
-    sshKeys: keys.length ? keys : undefined,
-    userData: values.userData || undefined,
-    streamNode: values.streamNode ? true : undefined,
-  };
-  return { kind: "VirtualMachine", metadata: metadataOf(values), spec };
-}
-
-function New() {
-  const { image, snapshot } = useParams();
-  /** @type {UI.Field[]} */
-  const fields = [
-    nameField,
-    labelsField,
-    {
-      name: "source",
-      label: "Boot from",
-      options: { image: "An image", snapshot: "A snapshot" },
-      value: snapshot ? "snapshot" : "image",
-    },
-    {
-      name: "image",
-      label: "Image",
-      kind: "Image",
-      path: "spec.image",
-      value: image,
-      required: true,
-      when: (values) => values.source === "image",
-    },
-    {
-      name: "snapshot",
-      label: "Snapshot",
-      kind: "VMSnapshot",
-      path: "spec.snapshot",
-      value: snapshot,
-      required: true,
-      when: (values) => values.source === "snapshot",
-    },
-    ...sizeFields(),
-    { name: "pool", label: "Address pool", kind: "AddressPool", path: "spec.network", placeholder: "Default" },
-    { name: "hostSelector", label: "Host selector", path: "spec.placement", placeholder: "key=value" },
-    { name: "sshKeys", label: "SSH public keys", type: "textarea", path: "spec.sshKeys", help: "One key per line." },
-    { name: "userData", label: "User data", type: "textarea", path: "spec.userData", placeholder: "#cloud-config" },
-    { name: "streamNode", label: "Enroll the VM as a stream node", type: "checkbox", path: "spec.streamNode" },
-  ];
-  return html`<${PageForm}
-    fields=${fields}
-    submit=${(values) => create("VirtualMachine", manifest(values))}
-    submitLabel="Create virtual machine"
-    equivalent=${(values) => toYAML(manifest(values))}
-  />`;
+/**
+ * Says how to get a shell in a running VM.
+ * @param {{ vm: API.Summary }} props
+ */
+export function Connect({ vm }) {
+  const shell = { label: "Open a shell", href: `${pageOf(vm, "terminal")}&mode=ssh`, primary: true };
+  const address = vm.address ? `Its address is ${vm.address}.` : "It has no address on the LAN.";
+  return html`<div class="connect">
+    <p class="muted">${address} A guest accepts logins once it has finished booting.</p>
+    <div class="row">
+      <${ActionButton} action=${shell} /><span class="muted">or run</span><${Code} text=${cli("ssh", vm.name)} />
+    </div>
+  </div>`;
 }
 
 /** @param {UI.TabProps<"VirtualMachine">} props */
-function Overview({ target, object: { metadata, spec, status } }) {
+function Overview({ target, object: { metadata, spec, status }, summary }) {
+  const hasShell = status.state === "Running" && !metadata.labels?.[labels.tenant] && can("edit");
   const machine = {
     State: `${status.state ?? "Pending"} (desired: ${spec.power ?? "running"})`,
     Size: [cpus(spec.cpuMillicores), `${mebibytes(spec.memoryMiB)} memory`, `${mebibytes(spec.diskMiB)} disk`].join(
@@ -130,6 +57,12 @@ function Overview({ target, object: { metadata, spec, status } }) {
   };
   return html`
     ${status.migration && html`<${ActiveMigrations} match=${(_, { virtualMachine }) => virtualMachine === target.name} />`}
+    ${
+      hasShell &&
+      html`<${Card} title="Connect"
+        ><div class="padded"><${Connect} vm=${summary} /></div
+      ><//>`
+    }
     <div class="grid">
       <${Card} title="Virtual machine"><${Facts} of=${machine} /><//>
       <${Card} title="Placement and network"><${Facts} of=${location} /><//>
@@ -154,7 +87,7 @@ const takeSnapshot = (vm) => ({
 const restore = (snapshot) => ({ label: "Restore as a new VM", href: createPage("VirtualMachine", { snapshot }) });
 
 /** @param {UI.TabProps<"VirtualMachine">} props */
-function Snapshots({ target }) {
+function Snapshots({ target, object }) {
   const query = useLoader("/vm-snapshots", listAll);
   /** @type {UI.Columns<API.VMSnapshot>} */
   const columns = [
@@ -164,6 +97,7 @@ function Snapshots({ target }) {
     ["", (s) => html`<${ActionButton} small action=${restore(s.metadata.name)} />`],
   ];
   return html`
+    <${VMSchedule} target=${target} object=${object} />
     <${Card} title="Snapshots" actions=${html`<${ActionButton} small action=${takeSnapshot(target.name)} />`}>
       <${Loaded} query=${query}
         >${(all) =>
@@ -269,11 +203,21 @@ const Console = ({ target }) => html`<${Terminal} vm=${target.name} />`;
 /** @type {UI.Views} */
 export const vmViews = {
   VirtualMachine: {
-    New,
+    New: NewVM,
     manifest,
     Overview,
     actions,
-    tabs: () => ({ ...(can("edit") && { terminal: ["Terminal", Console] }), snapshots: ["Snapshots", Snapshots] }),
+    bulk: ["Start", "Stop", "Restart", "Delete"],
+    skipInBulk(label, { metadata }) {
+      const tenant = metadata.labels?.[labels.tenant];
+      const interrupts = label === "Stop" || label === "Restart";
+      return tenant && interrupts && `it is a machine of the tenant ${tenant}, whose cluster could lose its quorum`;
+    },
+    tabs: () => ({
+      ...(can("edit") && { terminal: ["Terminal", Console] }),
+      firewall: ["Firewall", Firewall],
+      snapshots: ["Snapshots", Snapshots],
+    }),
     deletion: (target, { spec }) => ({
       danger: [
         `The VM will be powered off, and its ${mebibytes(spec.diskMiB)} disk will be lost. Its snapshots are kept.`,
@@ -291,6 +235,7 @@ export const vmViews = {
       ],
     }),
   },
+  SSHKey: { listActions: () => [addSSHKey] },
   VMSnapshot: {
     Overview: SnapshotOverview,
     actions: (target) => [restore(target.name)],
