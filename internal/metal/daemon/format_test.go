@@ -10,6 +10,8 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+
+	"freehold.dev/freehold/internal/metal/preflight"
 )
 
 // tree maps paths to contents. A path that ends in a slash is a directory.
@@ -64,8 +66,8 @@ func TestOtherFormatsAreRefused(t *testing.T) {
 	ctx := t.Context()
 	commands := map[string]func(Config) error{
 		"check": func(cfg Config) error {
-			if result := checkBaseDir(cfg); result.status == statusFail {
-				return errors.New(result.detail)
+			if result := checkBaseDir(cfg); result.Status == preflight.Fail {
+				return errors.New(result.Detail)
 			}
 			return nil
 		},
