@@ -43,6 +43,7 @@ func testApplyHistoryCommands(t *testing.T, s *shell) {
 	want(t, s.ok("plan", "prod"), "No changes: tenant prod is up to date.")
 	s.stub("POST "+prod+"/applies", 202, cloudv1.ApplyRequested{})
 	want(t, s.ok("retry", "prod"), "Tenant prod has nothing to retry.")
+	want(t, s.ok("retry", "cluster", "prod"), "Tenant prod has nothing to retry.")
 
 	want(t, s.ok("override", "prod"), "Tenant prod is not halted.")
 	want(t, s.ok("override", "prod", "9c41"), "halt 9c41 overridden")

@@ -77,7 +77,7 @@ func (r *Registry) BatchAction(cmd *cobra.Command, b Batch) *cobra.Command {
 // select the objects.
 func (k *Kind) trimKind(args []string, selected bool) (names []string) {
 	mayStartWithKind := len(args) > 1 || (selected && len(args) == 1)
-	if mayStartWithKind && (args[0] == k.Singular || args[0] == k.Plural) {
+	if mayStartWithKind && k.hasName(args[0]) {
 		return args[1:]
 	}
 	for _, arg := range args {
@@ -93,6 +93,7 @@ func (k *Kind) trimKind(args []string, selected bool) (names []string) {
 func distinct(targets []Target) []Target {
 	seen := map[string]bool{}
 	return slices.DeleteFunc(targets, func(t Target) bool {
+		t.displayName = "" // machines of different tenants can share one
 		repeated := seen[t.String()]
 		seen[t.String()] = true
 		return repeated
