@@ -27,7 +27,7 @@ func TestRunVMsPageWorks(t *testing.T) {
 	word := regexp.MustCompile(`'[^']*'|\S+`)
 	withHosts(t, func(t *testing.T, s *shell, _ *atlastest.Region) {
 		s.ok("delete", "image/debian", "address-pool/lan")
-		s.file("debian-13.qcow2", disk)
+		s.ok("create", "image", "debian-13", "--file", "disk.raw") // takes precedence over the catalog
 		s.file("~/.ssh/id_ed25519.pub", publicKey)
 		for line := range strings.Lines(strings.Join(codeBlocks(t, "how-to/run-vms.md", "sh"), "")) {
 			var args []string
