@@ -47,10 +47,11 @@ func splitByKind(kinds []*cobra.Command, args []string) (lines [][]string, err e
 		})
 	}
 	var flags []string
-	parsed := all.ParseAll(args, func(f *pflag.Flag, value string) error {
+	parseErr := all.ParseAll(args, func(f *pflag.Flag, value string) error {
 		flags = append(flags, "--"+f.Name+"="+value)
 		return nil
-	}) == nil
+	})
+	parsed := parseErr == nil
 	var named []*cobra.Command
 	names := map[*cobra.Command][]string{}
 	for _, arg := range all.Args() {

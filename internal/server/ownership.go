@@ -77,13 +77,16 @@ func checkMachineAddress(r store.Reader, old, vm *atlas.VM) (field.ErrorList, er
 		return nil, nil
 	}
 	machines, err := machinesIn(r, []*atlas.VM{old})
+	if err != nil {
+		return nil, fmt.Errorf("find the machine in VM %s: %w", old.Name, err)
+	}
 	for _, m := range machines {
 		if tenant := m.Labels[cloudv1.LabelTenant]; tenant != "" {
 			detail := fmt.Sprintf("cannot be changed while the VM is machine %s of tenant %q; remove the machine first", m.Name, tenant)
 			return field.ErrorList{field.Forbidden(source.Path(), detail)}, nil
 		}
 	}
-	return nil, err
+	return nil, nil
 }
 
 // ownedInstances returns the slots of a tenant's VMs by public address. It omits a VM whose reserved

@@ -26,7 +26,8 @@ func (r *run) advanceAddress(ctx context.Context, seen *metalv1.VM) (v verdict, 
 		current, err = addresses.AsRequested(view, r.vm)
 		return err
 	})
-	if settled := current && len(r.vm.Status.ReleasingIPv4) == 0; err != nil || settled {
+	settled := current && len(r.vm.Status.ReleasingIPv4) == 0
+	if err != nil || settled {
 		return v, err
 	}
 	dropped := func(a netip.Addr) bool {

@@ -147,12 +147,15 @@ func keysOf(r store.Reader, user string) ([]*savedKey, error) {
 // DeleteSSHKeys deletes the saved keys of a user.
 func DeleteSSHKeys(tx store.Tx, user string) error {
 	keys, err := keysOf(tx, user)
+	if err != nil {
+		return err
+	}
 	for _, key := range keys {
 		if _, err := tx.Delete(savedKeys.Kind.Name, key.Name, 0); err != nil {
 			return fmt.Errorf("delete SSH key %s: %w", key.Name, err)
 		}
 	}
-	return err
+	return nil
 }
 
 // ApplySavedKeys gives a new VM without keys the saved keys of caller. An update that omits the keys
@@ -177,6 +180,9 @@ func ApplySavedKeys(c *resource.Change[atlasv1.VirtualMachineSpec, atlasv1.Virtu
 		return nil
 	}
 	saved, err := keysOf(c.Tx, caller.Name)
+	if err != nil {
+		return err
+	}
 	for _, key := range saved {
 		for _, line := range key.Spec.PublicKeys {
 			if key.Status.UserUID == caller.UID && !slices.Contains(s.SSHKeys, line) {
@@ -185,5 +191,5 @@ func ApplySavedKeys(c *resource.Change[atlasv1.VirtualMachineSpec, atlasv1.Virtu
 			}
 		}
 	}
-	return err
+	return nil
 }

@@ -93,6 +93,9 @@ func (a *app) topVMs(ctx context.Context, c *client.Client, name string, o clien
 		}
 	}
 	usage, err := a.measure(ctx, c, host)
+	if err != nil {
+		return nil, err
+	}
 	for _, vm := range vms.Items {
 		row := topRow{Name: vm.Metadata.Name, Host: vm.Status.Host, size: vm.Spec.Resources}
 		row.cells = []string{cmp.Or(row.Host, "-"), string(cmp.Or(vm.Status.State, atlasv1.StatePending))}
@@ -101,7 +104,7 @@ func (a *app) topVMs(ctx context.Context, c *client.Client, name string, o clien
 		}
 		rows = append(rows, row)
 	}
-	return rows, err
+	return rows, nil
 }
 
 func (a *app) topHosts(ctx context.Context, c *client.Client, name string, o client.ListOptions) (rows []topRow, _ error) {
@@ -110,13 +113,16 @@ func (a *app) topHosts(ctx context.Context, c *client.Client, name string, o cli
 		return nil, err
 	}
 	usage, err := a.measure(ctx, c, name)
+	if err != nil {
+		return nil, err
+	}
 	for _, host := range hosts.Items {
 		rows = append(rows, topRow{
 			Name: host.Metadata.Name, Usage: usage[host.Metadata.Name].Total, size: host.Status.Capacity.Resources,
 			cells: []string{fmt.Sprint(host.Status.Allocated.VirtualMachines)},
 		})
 	}
-	return rows, err
+	return rows, nil
 }
 
 // measure returns the usage of one or all hosts by name, and warns about those that it lacks.

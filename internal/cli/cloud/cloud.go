@@ -53,9 +53,6 @@ func Register(r *resource.Registry) (commands []*cobra.Command, actions map[stri
 
 // normalizeTenant fills in the omitted fields that the server preserves.
 func normalizeTenant(_ context.Context, _ *client.Client, desired, live *meta.Object) (err error) {
-	if live == nil {
-		return nil
-	}
 	var spec, current map[string]json.RawMessage
 	err = errors.Join(json.Unmarshal(desired.Spec, &spec), json.Unmarshal(live.Spec, &current))
 	if err != nil || spec == nil {

@@ -34,7 +34,7 @@ func sameAddress(a, b *meta.Object) bool {
 // normalizeMachine copies the spelling of the address, and the spec fields that the server owns, from
 // live to desired, so that they do not count as differences.
 func normalizeMachine(_ context.Context, _ *client.Client, desired, live *meta.Object) (err error) {
-	if live == nil || !sameAddress(desired, live) {
+	if !sameAddress(desired, live) {
 		return nil
 	}
 	var spec cloudv1.MachineSpec

@@ -67,25 +67,14 @@ func decodeSpec[S any](o *meta.Object) (spec S, err error) {
 	return spec, nil
 }
 
-// decodeSpecs decodes the specs of desired and, unless it is nil, of live.
+// decodeSpecs decodes the specs of desired and live.
 func decodeSpecs[S any](desired, live *meta.Object) (spec, current S, err error) {
 	spec, err = decodeSpec[S](desired)
 	if err != nil {
 		return spec, current, err
 	}
-	if live != nil {
-		err = json.Unmarshal(live.Spec, &current)
-	}
+	err = json.Unmarshal(live.Spec, &current)
 	return spec, current, err
-}
-
-// validateNewName checks the name of a new object. The Hub API has no dry run, so without this
-// check --dry-run would accept an invalid name.
-func validateNewName(desired, live *meta.Object) error {
-	if err := hubv1.ValidateID(desired.Metadata.Name); err != nil && live == nil {
-		return fmt.Errorf("metadata.name: %w", err)
-	}
-	return nil
 }
 
 // configCache holds config versions, which are immutable, by name.

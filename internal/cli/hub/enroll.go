@@ -33,8 +33,9 @@ func (a *app) createNodeCommand() *cobra.Command {
 			return register(ctx, c, t)
 		}
 		node := resource.NewObject(meta.Metadata{Name: t.Name, Labels: *nodeLabels}, configSpec{}, nil)
-		if err := validateNewName(node, nil); err != nil {
-			return err
+		// The Hub's API has no dry run, so check the name here.
+		if err := hubv1.ValidateID(t.Name); err != nil {
+			return fmt.Errorf("metadata.name: %w", err)
 		}
 		if !creator.ClientOnly() {
 			_, err := c.Hub().Node(ctx, t.Name)

@@ -158,7 +158,7 @@ func normalizeNode(ctx context.Context, c *client.Client, desired, live *meta.Ob
 	if err != nil {
 		return err
 	}
-	if err := cmp.Or(validateNewName(desired, live), validateAnnotations(desired)); err != nil {
+	if err := validateAnnotations(desired); err != nil {
 		return err
 	}
 	spec.Engine = cmp.Or(spec.Engine, hubv1.EngineNode)
@@ -169,7 +169,7 @@ func normalizeNode(ctx context.Context, c *client.Client, desired, live *meta.Ob
 	return err
 }
 
-func (c nodes) Write(ctx context.Context, desired, live *meta.Object, dryRun bool) (*meta.Object, error) {
+func (c nodes) Replace(ctx context.Context, desired, live *meta.Object) (*meta.Object, error) {
 	m := desired.Metadata
 	spec, current, err := decodeSpecs[configSpec](desired, live)
 	if err != nil {
@@ -177,36 +177,27 @@ func (c nodes) Write(ctx context.Context, desired, live *meta.Object, dryRun boo
 	}
 	// Write the configuration first. New labels may make a rollout start streams on this node, and
 	// those streams may need variables from the configuration.
-	if live == nil || spec != current {
-		if err := c.writeSpec(ctx, &m, spec, live == nil, dryRun); err != nil {
+	if spec != current {
+		if err := c.writeSpec(ctx, &m, spec); err != nil {
 			return nil, err
 		}
 	}
-	if dryRun {
-		return desired, nil
-	}
-	if live != nil && !maps.Equal(m.Labels, live.Metadata.Labels) {
+	if !maps.Equal(m.Labels, live.Metadata.Labels) {
 		if _, err := c.hub.LabelNode(ctx, m.Name, hubv1.Changes(live.Metadata.Labels, m.Labels), client.MutationOptions{}); err != nil {
 			return nil, err
 		}
 	}
-	if changes := annotationChanges(desired, live); len(changes) > 0 {
+	if changes := hubv1.Changes(live.Metadata.Annotations, m.Annotations); len(changes) > 0 {
 		_, err = c.hub.AnnotateNode(ctx, m.Name, changes, client.MutationOptions{})
 	}
 	return desired, err
 }
 
-// writeSpec sets the configuration of a node, after registering the node if create is set.
-func (c nodes) writeSpec(ctx context.Context, m *meta.Metadata, spec configSpec, create, dryRun bool) error {
-	version, err := spec.publish(ctx, c.env, c.hub, sources{{name: "spec.config"}}, "", dryRun)
-	if err != nil || dryRun {
+// writeSpec sets the configuration of a node.
+func (c nodes) writeSpec(ctx context.Context, m *meta.Metadata, spec configSpec) error {
+	version, err := spec.publish(ctx, c.env, c.hub, sources{{name: "spec.config"}}, "", false)
+	if err != nil {
 		return err
-	}
-	if create {
-		if _, err := c.hub.RegisterNode(ctx, hubv1.NodeRegistration{NodeID: m.Name, Labels: m.Labels}, client.MutationOptions{}); err != nil {
-			return err
-		}
-		c.env.Notef("To connect the new node's agent:  freehold enroll node %s\n", m.Name)
 	}
 	if version != "" {
 		_, err = c.hub.ApplyNodeConfig(ctx, m.Name, version, client.MutationOptions{IfGeneration: &m.Generation})
@@ -216,13 +207,8 @@ func (c nodes) writeSpec(ctx context.Context, m *meta.Metadata, spec configSpec,
 
 // validateAnnotations finds the mistakes that the server would report only after the spec has been written.
 func validateAnnotations(o *meta.Object) error {
-	_, errs := hubv1.PatchAnnotations(nil, annotationChanges(o, nil), field.NewPath("metadata", "annotations"))
+	_, errs := hubv1.PatchAnnotations(nil, hubv1.Changes(nil, o.Metadata.Annotations), field.NewPath("metadata", "annotations"))
 	return errs.ToAggregate()
-}
-
-// annotationChanges returns the patch from the annotations of live, which may be nil, to those of desired.
-func annotationChanges(desired, live *meta.Object) map[string]*string {
-	return hubv1.Changes(cmp.Or(live, &meta.Object{}).Metadata.Annotations, desired.Metadata.Annotations)
 }
 
 func (c nodes) PreviewDelete(ctx context.Context, name string, _ resource.DeleteOptions) ([]meta.Consequence, error) {

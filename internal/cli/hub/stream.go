@@ -215,12 +215,12 @@ func normalizeStream(ctx context.Context, c *client.Client, desired, live *meta.
 	if err != nil {
 		return err
 	}
-	if err := cmp.Or(validateNewName(desired, live), validateAnnotations(desired)); err != nil {
+	if err := validateAnnotations(desired); err != nil {
 		return err
 	}
 	// A stream that its node reports, but that nobody declared, has an empty spec. Applying that spec
 	// again must change nothing, so it gets no default state.
-	staysUndeclared := live != nil && current.State == "" && spec == (streamSpec{})
+	staysUndeclared := current.State == "" && spec == (streamSpec{})
 	if !staysUndeclared {
 		spec.State = cmp.Or(spec.State, hubv1.StateRunning)
 		if spec.State != hubv1.StateRunning && spec.State != hubv1.StateStopped {
@@ -237,7 +237,7 @@ func normalizeStream(ctx context.Context, c *client.Client, desired, live *meta.
 	return err
 }
 
-func (c streams) Write(ctx context.Context, desired, live *meta.Object, dryRun bool) (*meta.Object, error) {
+func (c streams) Replace(ctx context.Context, desired, live *meta.Object) (*meta.Object, error) {
 	m := desired.Metadata
 	labels := maps.Clone(m.Labels)
 	delete(labels, hubv1.LabelRollout)
@@ -249,27 +249,21 @@ func (c streams) Write(ctx context.Context, desired, live *meta.Object, dryRun b
 	if err != nil {
 		return nil, err
 	}
-	changes := annotationChanges(desired, live)
-	onlyAnnotations := live != nil && spec == current && len(changes) > 0
+	changes := hubv1.Changes(live.Metadata.Annotations, m.Annotations)
+	onlyAnnotations := spec == current && len(changes) > 0
 	if !onlyAnnotations {
-		err = c.writeSpec(ctx, m, spec, live == nil, dryRun)
+		err = c.writeSpec(ctx, m, spec)
 	}
-	if err == nil && !dryRun && len(changes) > 0 {
+	if err == nil && len(changes) > 0 {
 		_, err = c.hub.AnnotateStream(ctx, c.node, m.Name, changes, client.MutationOptions{})
 	}
 	return desired, err
 }
 
-func (c streams) writeSpec(ctx context.Context, m meta.Metadata, spec streamSpec, create, dryRun bool) error {
-	version, err := spec.publish(ctx, c.env, c.hub, sources{{name: "spec.config"}}, "", dryRun)
-	if err != nil || dryRun {
+func (c streams) writeSpec(ctx context.Context, m meta.Metadata, spec streamSpec) error {
+	version, err := spec.publish(ctx, c.env, c.hub, sources{{name: "spec.config"}}, "", false)
+	if err != nil {
 		return err
-	}
-	if create {
-		// A re-created stream continues from the generation at which it was removed.
-		if old, err := c.hub.Stream(ctx, c.node, m.Name); err == nil && removed(old) {
-			m.Generation = old.Desired.Generation
-		}
 	}
 	state := hubv1.DesiredState{State: spec.State, ConfigVersion: version}
 	_, err = c.hub.SetDesiredState(ctx, c.node, m.Name, state, client.MutationOptions{IfGeneration: &m.Generation})

@@ -80,19 +80,16 @@ func (r *Registry) CreateCommand() *cobra.Command {
 	return cmd
 }
 
-// change is the result of a write. before is nil for a new object.
+// change is the result of an update.
 type change struct {
 	before, after *meta.Object
 	// confirmed is the result of [Hooks.ConfirmLabels].
 	confirmed bool
 }
 
-// outcome returns "created", "unchanged", or the given word for an update.
+// outcome returns updated if the object has changed, and otherwise "unchanged".
 func (c change) outcome(updated string) string {
-	switch {
-	case c.before == nil:
-		return "created"
-	case c.confirmed || differs(c.before, c.after):
+	if c.confirmed || differs(c.before, c.after) {
 		return updated
 	}
 	return "unchanged"
@@ -114,7 +111,7 @@ func (t Target) write(ctx context.Context, desired, live *meta.Object, dryRun st
 	if err := t.confirm(ctx, func(c restCollection) (*meta.Object, error) { return c.Update(ctx, desired) }); err != nil {
 		return nil, err
 	}
-	return t.collection().Write(ctx, desired, live, false)
+	return t.collection().Replace(ctx, desired, live)
 }
 
 // confirm asks the user before an update that would destroy something, such as a scale-down. It

@@ -23,9 +23,8 @@ type Collection interface {
 	List(ctx context.Context, q Query) ([]meta.Object, error)
 	// Watch yields the existing objects, a bookmark, and then every change.
 	Watch(ctx context.Context, q Query) iter.Seq2[Event, error]
-	// Write creates desired if live is nil. Otherwise it replaces live, and returns a conflict if
-	// the object has changed since live was read.
-	Write(ctx context.Context, desired, live *meta.Object, dryRun bool) (*meta.Object, error)
+	// Replace stores desired. It returns a conflict if the object has changed since live was read.
+	Replace(ctx context.Context, desired, live *meta.Object) (*meta.Object, error)
 	// Delete requests deletion and reports whether the object is already gone.
 	Delete(ctx context.Context, name string, o DeleteOptions) (gone bool, err error)
 	// PreviewDelete returns what Delete would destroy, or the error with which it would fail.
@@ -100,8 +99,8 @@ func (ReadOnly) Watch(context.Context, Query) iter.Seq2[Event, error] {
 	return func(yield func(Event, error) bool) { yield(Event{}, errors.ErrUnsupported) }
 }
 
-// Write returns [errors.ErrUnsupported].
-func (ReadOnly) Write(context.Context, *meta.Object, *meta.Object, bool) (*meta.Object, error) {
+// Replace returns [errors.ErrUnsupported].
+func (ReadOnly) Replace(context.Context, *meta.Object, *meta.Object) (*meta.Object, error) {
 	return nil, errors.ErrUnsupported
 }
 
@@ -136,13 +135,7 @@ func (c restCollection) Watch(ctx context.Context, q Query) iter.Seq2[Event, err
 	return c.Collection.Watch(ctx, client.WatchOptions{Name: q.Name, Selector: q.labelSelector(), OnRetry: q.OnRetry})
 }
 
-func (c restCollection) Write(ctx context.Context, desired, live *meta.Object, dryRun bool) (*meta.Object, error) {
-	if dryRun {
-		c.Collection = c.DryRun()
-	}
-	if live == nil {
-		return c.Create(ctx, desired)
-	}
+func (c restCollection) Replace(ctx context.Context, desired, _ *meta.Object) (*meta.Object, error) {
 	return c.Update(ctx, desired)
 }
 

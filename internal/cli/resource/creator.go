@@ -6,7 +6,6 @@ import (
 	"encoding/json"
 	"fmt"
 	"maps"
-	"slices"
 
 	"github.com/spf13/cobra"
 
@@ -40,14 +39,8 @@ func (r *Registry) newCreator(cmd *cobra.Command, output *cmdutil.Output) *Creat
 	c := &Creator{registry: r, Output: output}
 	cmd.Flags().StringVar(&c.dryRun, "dry-run", dryRunNone, "create nothing: 'server' validates the object, 'client' does not send it")
 	cmd.Flags().Lookup("dry-run").NoOptDefVal = dryRunServer
-	modes := []string{dryRunNone, dryRunClient, dryRunServer}
-	cmdutil.CompleteFlag(cmd, "dry-run", modes...)
-	cmd.PreRunE = func(*cobra.Command, []string) error {
-		if !slices.Contains(modes, c.dryRun) {
-			return cmdutil.Usagef("--dry-run must be none, server or client, not %q", c.dryRun)
-		}
-		return nil
-	}
+	cmdutil.CompleteFlag(cmd, "dry-run", dryRunNone, dryRunClient, dryRunServer)
+	cmd.PreRunE = func(*cobra.Command, []string) error { return checkDryRun(c.dryRun) }
 	return c
 }
 
@@ -111,8 +104,11 @@ func (c *Creator) Preview(ctx context.Context, t Target, object any) error {
 
 // addDefaults validates a new object on the server, and adds the defaults of its name and spec.
 func (t Target) addDefaults(ctx context.Context, o *meta.Object) error {
-	const dryRun = true
-	result, err := t.collection().Write(ctx, o, nil, dryRun)
+	objects, ok := t.collection().(restCollection)
+	if !ok {
+		return nil // the Hub's API has no dry run
+	}
+	result, err := objects.DryRun().Create(ctx, o)
 	if err != nil {
 		return err
 	}

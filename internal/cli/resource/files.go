@@ -130,7 +130,9 @@ func (r *fileReader) mayBeManifest(ctx context.Context, path string) bool {
 		meta.VisitField(document, "kind", func(top map[string]any, key string) {
 			kind, _ := top[key].(string)
 			_, err := r.Lookup(ctx, kind)
-			resembles = resembles || err == nil || top["metadata"] != nil || top["spec"] != nil || top["items"] != nil
+			knownKind := err == nil
+			hasManifestField := top["metadata"] != nil || top["spec"] != nil || top["items"] != nil
+			resembles = resembles || knownKind || hasManifestField
 		})
 		if resembles {
 			return true

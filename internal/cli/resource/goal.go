@@ -165,7 +165,8 @@ func fieldChecks(ctx context.Context, targets []Target, goal Goal) (map[*Kind]ch
 			}
 		}
 		slices.Sort(conditions)
-		if checks[k], err = goal.bind(k, s, slices.Compact(conditions)); err != nil {
+		checks[k], err = goal.bind(k, s, slices.Compact(conditions))
+		if err != nil {
 			return nil, cmdutil.Usagef("invalid --for=%s for %s: %w", goal, k.Plural, err)
 		}
 	}
@@ -189,7 +190,10 @@ func (g Goal) bind(k *Kind, s *schema, conditions []string) (checkFunc, error) {
 	if err != nil {
 		return nil, err
 	}
-	return func(o *meta.Object) (bool, string, error) { return field.check(k, o) }, field.bind(s)
+	if err := field.bind(s); err != nil {
+		return nil, err
+	}
+	return func(o *meta.Object) (bool, string, error) { return field.check(k, o) }, nil
 }
 
 // checkSpelling returns an error unless g names one of conditions, or a state that status allows.

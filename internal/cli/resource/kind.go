@@ -60,7 +60,7 @@ type Hooks struct {
 	Prepare func(context.Context, *client.Client, *Kind) error
 	// Matches reports whether desired, which has no name, refers to the existing object live.
 	Matches func(desired, live *meta.Object) bool
-	// Normalize rewrites desired into the form that Get returns. live is nil for a new object.
+	// Normalize rewrites desired into the form that Get returns.
 	Normalize func(ctx context.Context, c *client.Client, desired, live *meta.Object) error
 	// EncodeSpec converts the shorthands in the spec of a manifest to what the server accepts.
 	EncodeSpec func(json.RawMessage) json.RawMessage

@@ -42,10 +42,18 @@ func (a *applier) dryRunFlag(cmd *cobra.Command) {
 	cmd.Flags().Lookup("dry-run").NoOptDefVal = dryRunServer
 }
 
+func checkDryRun(mode string) error {
+	if !slices.Contains([]string{dryRunNone, dryRunClient, dryRunServer}, mode) {
+		return cmdutil.Usagef("--dry-run must be none, server or client, not %q", mode)
+	}
+	return nil
+}
+
 func (a *applier) applyFiles(ctx context.Context, files []string) ([]outcome, error) {
+	if err := checkDryRun(a.dryRun); err != nil {
+		return nil, err
+	}
 	switch {
-	case !slices.Contains([]string{dryRunNone, dryRunClient, dryRunServer}, a.dryRun):
-		return nil, cmdutil.Usagef("--dry-run must be none, server or client, not %q", a.dryRun)
 	case a.set.Prune && a.set.Name == "":
 		return nil, cmdutil.Usagef("--prune requires --set NAME, and deletes only what was created with that name")
 	case a.set.Prune && a.dryRun == dryRunClient:
