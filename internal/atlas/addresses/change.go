@@ -96,7 +96,7 @@ func AdmitChange(r store.Reader, old, vm *atlas.VM) (field.ErrorList, error) {
 	if errs, err := Admit(r, vm); len(errs) > 0 || err != nil {
 		return errs, err
 	}
-	// The VM gives up its address first, so refuse a change that would leave it without one.
+	// Refuse a change that would wait indefinitely.
 	switch held, err := SourceOf(r, old, old.Status.PublicIPv4); {
 	case err != nil || held == want:
 		return nil, err
@@ -130,40 +130,60 @@ func Hold(vm *atlas.VM, address netip.Addr) {
 	}
 }
 
-// Advance takes the next steps toward the public address that vm asks for: it withdraws another address,
-// frees it once dropped reports that the VM's host does not have it, and then assigns the new one. The
-// caller must store vm in the same transaction, even after [ErrExhausted] or [ErrAttached].
+// Advance takes the next step toward the public address that vm asks for. It frees former addresses once
+// dropped reports that the VM's host does not have them. The VM keeps its present address until the new one
+// is available, unless another VM asks for it. The caller must store vm in the same transaction, even after
+// [ErrExhausted] or [ErrAttached].
 func Advance(tx store.Tx, vm *atlas.VM, dropped func(netip.Addr) bool) error {
 	s := &vm.Status
-	current, err := AsRequested(tx, vm)
+	if err := releaseDropped(tx, vm, dropped); err != nil || len(s.ReleasingIPv4) > 0 {
+		return err
+	}
+	held, err := SourceOf(tx, vm, s.PublicIPv4)
+	if err != nil || held == Requested(vm.Spec.Network) {
+		return err
+	}
+	// Storing the VM takes its former addresses out of the index, so that it can get one of them again.
+	if err := atlas.SaveVM(tx, vm); err != nil {
+		return fmt.Errorf("store VM %s: %w", vm.Name, err)
+	}
+	// Two VMs that exchange their addresses must not wait for each other.
+	awaited, err := isAwaited(tx, held)
 	if err != nil {
 		return err
 	}
-	if !current {
-		former := s.PublicIPv4
-		s.PublicIPv4 = netip.Addr{}
-		s.AddressUnused = false
-		Hold(vm, former)
+	former := s.PublicIPv4
+	s.PublicIPv4 = netip.Addr{}
+	unavailable := assignPublic(tx, vm)
+	if unavailable != nil && !awaited {
+		s.PublicIPv4 = former
+		return unavailable
 	}
+	s.AddressUnused = s.PublicIPv4.IsValid()
+	Hold(vm, former)
+	return unavailable
+}
+
+// isAwaited reports whether s is a reserved address that the spec of a VM names.
+func isAwaited(r store.Reader, s Source) (bool, error) {
+	if s.Reserved == "" {
+		return false, nil
+	}
+	users, err := atlas.FindVMs(r, atlas.BySpec, atlas.Reference("reservedAddress", s.Reserved))
+	return len(users) > 0, err
+}
+
+func releaseDropped(tx store.Tx, vm *atlas.VM, dropped func(netip.Addr) bool) error {
 	var remaining []netip.Addr
-	for _, address := range s.ReleasingIPv4 {
+	for _, address := range vm.Status.ReleasingIPv4 {
 		if !dropped(address) {
 			remaining = append(remaining, address)
 		} else if err := releasePublic(tx, vm, address); err != nil {
 			return err
 		}
 	}
-	s.ReleasingIPv4 = remaining
-	if current || len(remaining) > 0 {
-		return nil
-	}
-	// Storing the VM takes its former addresses out of the index, so that it can get one of them again.
-	if err := atlas.SaveVM(tx, vm); err != nil {
-		return fmt.Errorf("store VM %s: %w", vm.Name, err)
-	}
-	err = assignPublic(tx, vm)
-	s.AddressUnused = s.PublicIPv4.IsValid()
-	return err
+	vm.Status.ReleasingIPv4 = remaining
+	return nil
 }
 
 // releasePublic frees address if it belongs to vm, whatever the VM's spec asks for by now.

@@ -62,10 +62,10 @@ func TestAddressChangesWithoutARestart(t *testing.T) {
 
 func TestAddressMovesOnlyOnceItsHostHasDroppedIt(t *testing.T) {
 	inRegion(t, []string{"h1", "h2"}, func(t *testing.T, f *fixture) {
-		f.addPool("203.0.113.1")
+		f.addPool("203.0.113.1-203.0.113.2")
 		f.must(f.reserve("www", "203.0.113.1"))
 		f.create("old", on("h1"), address("", "www"))
-		f.create("new", on("h2"), address("none", ""))
+		f.create("new", on("h2"))
 		id := f.ready("old").Status.ID
 		f.ready("new")
 
@@ -83,10 +83,38 @@ func TestAddressMovesOnlyOnceItsHostHasDroppedIt(t *testing.T) {
 		f.stop()
 		f.start()
 		f.atRest()
-		equal(t, "moved", f.vm("new").Status.PublicIPv4.IsValid(), false)
+		waiter := f.vm("new").Status
+		equal(t, "address while it waits", waiter.PublicIPv4.String(), "203.0.113.2")
+		equal(t, "address on the host", f.Host("h2").Spec(waiter.ID).Network.PublicIPv4, waiter.PublicIPv4)
 
 		f.Host("h1").FailVM(id, nil)
 		f.hasAddress("new", "203.0.113.1")
 		f.hasAddress("old", "")
+	})
+}
+
+func TestVMsExchangeAddresses(t *testing.T) {
+	inRegion(t, oneHost, func(t *testing.T, f *fixture) {
+		f.addPool("203.0.113.1-203.0.113.3")
+		for name, ip := range map[string]string{"a": "203.0.113.1", "b": "203.0.113.2"} {
+			f.must(f.reserve(name, ip))
+			f.create(name, address("", name))
+			f.ready(name)
+		}
+		f.stop()
+		f.update("a", address("none", ""))
+		f.update("b", address("", "a"))
+		f.update("a", address("", "b"))
+		f.start()
+		f.hasAddress("a", "203.0.113.2")
+		f.hasAddress("b", "203.0.113.1")
+
+		t.Log("the pool runs out after a change was admitted")
+		f.stop()
+		f.update("a", address("lan", ""))
+		f.must(f.reserve("last", "203.0.113.3"))
+		f.start()
+		f.reason("a", reasonNoAddress, "no free address")
+		equal(t, "address while it waits", f.vm("a").Status.PublicIPv4.String(), "203.0.113.2")
 	})
 }

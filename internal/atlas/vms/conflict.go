@@ -41,7 +41,7 @@ func (r *run) resolveConflict(ctx context.Context, fault *metalv1.Fault) (verdic
 // confirmAddress records that the VM runs with its address, and clears any conflict of that address.
 func (r *run) confirmAddress(ctx context.Context, seen *metalv1.VM) error {
 	running := seen.Observed.State == metalv1.StateRunning && seen.Observed.Error == nil
-	if running && networkApplied(seen) {
+	if running && networkApplied(seen) && seen.Desired.Network.PublicIPv4 == r.vm.Status.PublicIPv4 {
 		r.vm.Status.AddressUnused = false
 	}
 	if !running || r.lastVerdict().reason != reasonAddressInUse {

@@ -109,8 +109,14 @@ func (r *run) publish(ctx context.Context, seen *metalv1.VM, hostLacksSpec bool)
 	if err := r.save(ctx); err != nil {
 		return err
 	}
-	if !m.PublicIPv4.IsValid() {
-		addresses.Source{}.Request(&m.Spec.Network) // a manifest lays no claim to an address that the VM is waiting for
+	// A manifest lays no claim to an address that the VM is waiting for.
+	err := r.cfg.Store.View(ctx, func(view store.Reader) error {
+		held, err := addresses.SourceOf(view, r.vm, m.PublicIPv4)
+		held.Request(&m.Spec.Network)
+		return err
+	})
+	if err != nil {
+		return err
 	}
 	if name := m.Spec.Network.ReservedAddress; name != "" {
 		reserved, err := atlas.Load(ctx, r.cfg.Store, atlas.ReservedAddresses, name)

@@ -463,7 +463,7 @@ func (r *run) converge(ctx context.Context, seen *metalv1.VM) (v verdict, err er
 	}
 	v = readinessOf(vm, seen)
 	switch {
-	case addressWait.reason != "" && seen.Observed.Error == nil:
+	case addressWait.reason != "" && (seen.Observed.Error == nil || addressTaken(&seen.Observed)):
 		return addressWait, nil
 	case addressTaken(&seen.Observed):
 		return r.resolveConflict(ctx, seen.Observed.Error)
