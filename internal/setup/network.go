@@ -41,16 +41,8 @@ func readNetwork() (network, error) {
 	if err != nil {
 		return n, fmt.Errorf("list the routes: %w", err)
 	}
-	slices.SortStableFunc(routes, func(a, b netlink.Route) int { return cmp.Compare(a.Priority, b.Priority) })
 	var defaultRoute netlink.Route
-	for _, route := range routes {
-		if route.Dst != nil && !route.Dst.IP.IsUnspecified() {
-			destination, _ := netipx.FromStdIPNet(route.Dst)
-			n.routes = append(n.routes, destination)
-		} else if defaultRoute.LinkIndex == 0 {
-			defaultRoute = route
-		}
-	}
+	n.routes, defaultRoute = splitRoutes(routes)
 	assigned, err := netlink.AddrList(nil, netlink.FAMILY_V4)
 	if err != nil {
 		return n, fmt.Errorf("list the addresses: %w", err)
@@ -72,6 +64,24 @@ func readNetwork() (network, error) {
 	}
 	n.addresses = append(n.addresses, others...)
 	return n, nil
+}
+
+// splitRoutes returns the destinations of the specific routes, and the preferred default route. It ignores
+// the two halves of the address space with which VPN clients override the default route.
+func splitRoutes(routes []netlink.Route) (specific []netip.Prefix, defaultRoute netlink.Route) {
+	slices.SortStableFunc(routes, func(a, b netlink.Route) int { return cmp.Compare(a.Priority, b.Priority) })
+	for _, route := range routes {
+		var destination netip.Prefix
+		if route.Dst != nil {
+			destination, _ = netipx.FromStdIPNet(route.Dst)
+		}
+		if destination.Bits() > 1 {
+			specific = append(specific, destination)
+		} else if destination.Bits() < 1 && defaultRoute.LinkIndex == 0 {
+			defaultRoute = route
+		}
+	}
+	return specific, defaultRoute
 }
 
 // find returns an error unless the machine has the address.

@@ -169,7 +169,9 @@ func (in *installer) chooseAddress(ctx context.Context, p *plan, bound netip.Add
 	if p.membership != nil {
 		candidates = append(candidates, p.membership.Registration.Address)
 	}
-	if first.uplink || len(p.network.addresses) == 1 {
+	// While the uplink is down, the only address may be that of a bridge or a VPN. A server must not move there.
+	onlyChoice := len(p.network.addresses) == 1 && p.membership == nil
+	if first.uplink || onlyChoice {
 		candidates = append(candidates, first.Addr())
 	}
 	for _, candidate := range candidates {
@@ -178,7 +180,7 @@ func (in *installer) chooseAddress(ctx context.Context, p *plan, bound netip.Add
 		}
 	}
 	return in.ask(ctx, question{
-		reason: "This machine has several addresses, and no default route to choose one by.",
+		reason: "This machine has no default route to choose its address by.",
 		prompt: "Address at which others reach it", suggestion: first.Addr().String(), flag: "address",
 		accept: func(answer string) error {
 			ip, err := netip.ParseAddr(answer)

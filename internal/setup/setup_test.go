@@ -6,6 +6,12 @@ import (
 	"net/netip"
 	"strings"
 	"testing"
+
+	"github.com/vishvananda/netlink"
+	"go4.org/netipx"
+
+	"freehold.dev/freehold/internal/cli/cmdutil"
+	"freehold.dev/freehold/internal/metal/membership"
 )
 
 func networkWith(own, gateway string) network {
@@ -86,5 +92,27 @@ func TestParseEnv(t *testing.T) {
 	want := map[string]string{"listen": ":1", "admin-password": `a "b`, "tofu": "t"}
 	if !maps.Equal(got, want) {
 		t.Errorf("got %v, want %v", got, want)
+	}
+}
+
+func TestVPNIsNotTheUplink(t *testing.T) {
+	const lan, vpn = 2, 3
+	route := func(destination string, link, metric int) netlink.Route {
+		return netlink.Route{Dst: netipx.PrefixIPNet(netip.MustParsePrefix(destination)), LinkIndex: link, Priority: metric}
+	}
+	specific, uplink := splitRoutes([]netlink.Route{
+		route("0.0.0.0/1", vpn, 0), route("128.0.0.0/1", vpn, 0), route("10.8.0.0/24", vpn, 0), route("0.0.0.0/0", lan, 100),
+	})
+	if uplink.LinkIndex != lan || fmt.Sprint(specific) != "[10.8.0.0/24]" {
+		t.Errorf("got the uplink %d and the routes %v", uplink.LinkIndex, specific)
+	}
+}
+
+func TestServerStaysWhileItsUplinkIsDown(t *testing.T) {
+	in := &installer{Env: cmdutil.NewEnv(cmdutil.Options{In: strings.NewReader("")})}
+	bridge := address{Prefix: netip.MustParsePrefix("172.17.0.1/16")}
+	p := &plan{network: network{addresses: []address{bridge}}, membership: &membership.Membership{}}
+	if err := in.chooseAddress(t.Context(), p, netip.Addr{}); err == nil || !strings.Contains(err.Error(), "--address") {
+		t.Errorf("chose %s, with the error %v", p.address, err)
 	}
 }

@@ -82,7 +82,10 @@ func (in *installer) waitFor(ctx context.Context, service string, ready func(con
 	deadline := time.After(in.timeout)
 	notes := time.Tick(noteInterval)
 	for {
-		cause := ready(ctx)
+		// A service that hangs still accepts connections.
+		attempt, cancelAttempt := context.WithTimeout(ctx, min(in.timeout, noteInterval))
+		cause := ready(attempt)
+		cancelAttempt()
 		if cause == nil {
 			return nil
 		}

@@ -105,6 +105,10 @@ func TestInitFollowsChanges(t *testing.T) {
 	}
 	m.run("alice freehold delete vm web")
 
+	t.Log("the server hangs")
+	m.fails("kill -STOP $(cat /run/freehold.pid); timeout 60 freehold init --timeout 10s", "not ready after 10s")
+	m.run("kill -CONT $(cat /run/freehold.pid)")
+
 	t.Log("the server cannot start")
 	m.fails("systemctl stop freehold; echo 'lisen: x' >>/etc/freehold/server.yaml; freehold init", `unknown setting "lisen"`)
 }
