@@ -9,10 +9,12 @@ import (
 	"hash"
 	"io"
 	"strings"
+	"syscall"
 	"time"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/kernel/publishers"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
@@ -48,15 +50,24 @@ func (s *Service) reconcilePull(ctx context.Context, img *atlas.Image) (time.Dur
 		delay = faultDelay
 	}
 	s.nextPull.Store(img.Name, time.Now().Add(delay))
-	remedy := s.cfg.Mirror.Remedy()
+	return delay, edit(ctx, s.cfg.Store, atlas.Images, img, func(latest *atlas.Image) {
+		latest.Status.Progress = nil
+		setState(&latest.Status.Readiness, reasonFailed, explainPull(img, s.cfg.Mirror, failure))
+	})
+}
+
+// explainPull returns the message for an image whose download has failed.
+func explainPull(img *atlas.Image, mirror publishers.Mirror, failure error) string {
+	retry := fmt.Sprintf("then run 'freehold retry image %s'", img.Name)
+	if errors.Is(failure, syscall.ENOSPC) {
+		return fmt.Sprintf("%s; %s", failure, retry)
+	}
+	remedy := mirror.Remedy()
 	if len(img.Status.Content.Files) > 0 {
 		lost := describeLost(img.Status.Content, []string{atlasv1.FileRootFS})
 		remedy = lost + ", and a newer build cannot replace it; restore the blob store, or " + remedy
 	}
-	return delay, edit(ctx, s.cfg.Store, atlas.Images, img, func(latest *atlas.Image) {
-		latest.Status.Progress = nil
-		setState(&latest.Status.Readiness, reasonFailed, fmt.Sprintf("%s; %s, then run 'freehold retry image %s'", failure, remedy, img.Name))
-	})
+	return fmt.Sprintf("%s; %s, %s", failure, remedy, retry)
 }
 
 func imageChanged(err error) bool {
