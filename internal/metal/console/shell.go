@@ -26,8 +26,11 @@ import (
 
 const (
 	sshPort = 22
-	// loginRetryInterval allows for a guest that is booting, or that polls for new keys.
+	// loginRetryInterval allows for a guest that is booting.
 	loginRetryInterval = 250 * time.Millisecond
+	// rejectedRetryInterval lets the penalty for a failed login expire. Since version 9.8, OpenSSH adds
+	// these up by default, and then refuses all connections from the address.
+	rejectedRetryInterval = 5 * time.Second
 	// keyTimeout is how long to wait for a guest to acknowledge a key change. A timeout is not an
 	// error: login retries until an added key works, and the sweep repeats an unconfirmed removal.
 	keyTimeout = 2 * time.Second
@@ -94,12 +97,17 @@ func (b *Broker) login(ctx context.Context, r *vm.Record) (*ssh.Client, error) {
 		HostKeyCallback: ssh.InsecureIgnoreHostKey(),
 	}
 	for {
+		earlierOffers := offers
 		client, err := b.connect(ctx, r.Spec.Slot, config)
 		if err == nil {
 			return client, nil
 		}
+		delay := loginRetryInterval
+		if offers > earlierOffers {
+			delay = rejectedRetryInterval
+		}
 		select {
-		case <-time.After(loginRetryInterval):
+		case <-time.After(delay):
 			continue
 		case <-ctx.Done():
 		}

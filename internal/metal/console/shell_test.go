@@ -222,7 +222,7 @@ func TestShell(t *testing.T) {
 func TestShellErrors(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		d := newFixture(t)
-		d.config.LoginTimeout = 300 * time.Millisecond
+		d.config.LoginTimeout = 14 * time.Second
 		s, guest := d.withSSHD("a")
 		// No listener may stay open: virtual time stands still while a goroutine blocks on a socket.
 		d.record("a", 1)
@@ -234,6 +234,9 @@ func TestShellErrors(t *testing.T) {
 		var problem *rest.Problem
 		if err := open(); !errors.As(err, &problem) || problem.Status != 503 {
 			t.Errorf("guest that ignores keys: %v", err)
+		}
+		if len(s.dialed) != 3 {
+			t.Errorf("%d failed logins, want 3; OpenSSH would block the host after more", len(s.dialed))
 		}
 		d.broker.cfg.Dial = func(context.Context, int, int) (net.Conn, error) { return nil, io.ErrUnexpectedEOF }
 		if err := open(); !errors.As(err, &problem) || problem.Status != 503 {
