@@ -30,6 +30,9 @@ const (
 type NodeStatus struct {
 	Presence hubv1.Presence `json:"presence"`
 	Since    time.Time      `json:"since"`
+	// Connecting is set from an enrollment until the first report, for at most [OfflineAfter]. The node is
+	// offline meanwhile, but that is not a fault.
+	Connecting bool `json:"connecting,omitempty"`
 
 	AgentVersion    string   `json:"agent_version,omitempty"`
 	ProtocolVersion int      `json:"protocol_version,omitempty"`

@@ -194,7 +194,10 @@ func summarizeMachine(m *cloudv1.Machine, s *meta.Summary) {
 	s.Address = m.Spec.ManagementAddress
 	s.Title = m.Status.DisplayName
 	s.Keywords = []string{m.Status.Network.Hostname}
-	if s.Reason == cloudv1.ReasonNotHealthy && m.Status.Connected && m.Status.LastError != "" {
+	// When a machine has just become ready, its condition and the error of its API server are still those
+	// of the boot. If that error lasts, the reason becomes APINotReady.
+	justBooted := m.Status.Stage == cloudv1.StageReady && m.Status.APIServerError != ""
+	if s.Reason == cloudv1.ReasonNotHealthy && m.Status.Connected && m.Status.LastError != "" && !justBooted {
 		s.Health = meta.HealthWarning
 	}
 	if since := m.Status.DisconnectedAt; since != nil && s.Health == meta.HealthIdle {

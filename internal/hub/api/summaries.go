@@ -47,6 +47,10 @@ func summarizeNode(_ store.Reader, stored *store.Object) (*meta.Summary, any, er
 		Health: meta.HealthHealthy, Reason: string(n.State), Since: n.Since,
 	}
 	switch {
+	case obj.Status.Connecting:
+		s.Health = meta.HealthProgressing
+		s.Reason = "Enrolled"
+		s.Message = "waiting for the agent's first report"
 	case n.State == hubv1.PresenceOffline:
 		s.Health = meta.HealthFailing
 		s.Message = "the agent is not reporting, so the state of its streams is unknown"

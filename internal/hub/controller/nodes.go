@@ -103,6 +103,9 @@ func (c *Nodes) finalize(ctx context.Context, n *hub.Node) (gone bool, err error
 // checkHeartbeat marks the node offline if its heartbeat has timed out. Otherwise it returns the
 // time remaining.
 func (c *Nodes) checkHeartbeat(ctx context.Context, n *hub.Node) (time.Duration, error) {
+	if n.Status.Connecting {
+		return c.expireConnecting(ctx, n)
+	}
 	if n.Status.Presence != hubv1.PresenceOnline {
 		return 0, nil
 	}
@@ -125,6 +128,18 @@ func (c *Nodes) checkHeartbeat(ctx context.Context, n *hub.Node) (time.Duration,
 		c.Logger.WarnContext(ctx, "node heartbeat timed out", slog.String("node", n.Name), slog.Duration("timeout", hub.OfflineAfter))
 	}
 	return max(remaining, 0), err
+}
+
+// expireConnecting ends the wait for a node's first report, or returns the time remaining.
+func (c *Nodes) expireConnecting(ctx context.Context, n *hub.Node) (time.Duration, error) {
+	if remaining := n.Status.Since.Add(hub.OfflineAfter).Sub(c.Now()); remaining > 0 {
+		return remaining, nil
+	}
+	return 0, c.Store.Update(ctx, func(tx store.Tx) error {
+		expired := *n // the update fails if a report has changed the node
+		expired.Status.Connecting = false
+		return hub.Nodes.Update(tx, &expired)
+	})
 }
 
 // expireConflict clears an expired identity conflict, or returns the time until it expires.

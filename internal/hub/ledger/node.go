@@ -143,6 +143,7 @@ func (l *Ledger) enroll(tx store.Tx, node *hub.Node, req *agentv1.EnrollRequest)
 	if idx := conflictIndex(node); idx >= 0 {
 		st.Conditions = slices.Delete(st.Conditions, idx, idx+1)
 	}
+	st.Connecting = true
 	if err := nt.setPresence(tx, node, hubv1.PresenceOffline); err != nil {
 		return err
 	}

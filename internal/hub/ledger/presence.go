@@ -35,6 +35,9 @@ func (l *Ledger) SetPresence(tx store.Tx, id string, p hubv1.Presence) (bool, er
 
 func (nt *nodeTxn) setPresence(tx store.Tx, node *hub.Node, p hubv1.Presence) error {
 	node.Status.Presence, node.Status.Since = p, nt.now
+	if p != hubv1.PresenceOffline {
+		node.Status.Connecting = false
+	}
 	nt.presence = p
 	if err := hub.Nodes.Update(tx, node); err != nil {
 		return err
