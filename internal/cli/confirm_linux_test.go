@@ -216,3 +216,19 @@ func TestEnforceAsksAndRespectsProtection(t *testing.T) {
 		t.Errorf("confirmed: %+v", r)
 	}
 }
+
+func TestSelectionsAskOnATerminal(t *testing.T) {
+	s := newShell(t)
+	s.populate()
+	s.ok("create", "node", "edge")
+	s.takeRequests()
+	for command, object := range map[string]string{"drain nodes --all": "node/edge", "restart machines --all -t prod": "prod-worker-0"} {
+		has(t, s.onTerminal("n\n", command).err, object, "not confirmed")
+	}
+	s.assertNoWrites()
+	for command, answer := range map[string]string{"drain nodes --all": "y\n", "drain nodes --all -y": "", "drain node edge": "", "uncordon nodes --all": ""} {
+		if r := s.onTerminal(answer, command); r.code != 0 {
+			t.Errorf("%s: %+v", command, r)
+		}
+	}
+}

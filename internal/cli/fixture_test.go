@@ -113,6 +113,13 @@ func withNodes(t *testing.T, test func(*testing.T, *shell, *testAgent)) {
 }
 
 func (s *shell) enroll(node string) *testAgent {
+	a := s.enrollSilently(node)
+	a.send(agentv1.Report{Full: true})
+	return a
+}
+
+// enrollSilently returns an agent that has not reported yet.
+func (s *shell) enrollSilently(node string) *testAgent {
 	token := strings.TrimSpace(s.ok("create", "node", node, "--labels", "site="+node, "-o", "jsonpath={.enrollment_token}"))
 	c, err := agent.New(agent.Options{Server: s.server.URL, HTTPClient: s.httpClient})
 	must(s.t, err)
@@ -123,9 +130,7 @@ func (s *shell) enroll(node string) *testAgent {
 		PublicKey: base64.StdEncoding.EncodeToString(key), Capabilities: []string{"benthos", "process"}, BootID: "boot-1", BootSeq: 1,
 	})
 	must(s.t, err)
-	a := &testAgent{Client: c, t: s.t, commands: map[string]agentv1.Command{}}
-	a.send(agentv1.Report{Full: true})
-	return a
+	return &testAgent{Client: c, t: s.t, commands: map[string]agentv1.Command{}}
 }
 
 func (a *testAgent) send(r agentv1.Report) {

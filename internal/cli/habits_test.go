@@ -178,6 +178,30 @@ func TestActionsOnSeveralObjects(t *testing.T) {
 		s.assertNoWrites()
 		s.okLine("drain hosts --all")
 		want(t, s.okLine("get host h2 -o jsonpath={.spec.unschedulable}"), "true")
+		<-time.After(time.Minute)
+		want(t, s.okLine("get vm b -o jsonpath={.status.state}"), "Running")
+	})
+}
+
+func TestSelectionsSpareTheVMsOfTenants(t *testing.T) {
+	withHosts(t, func(t *testing.T, s *shell, _ *atlastest.Region) {
+		s.populate()
+		s.okLine("create address-pool machines --range 10.0.0.6")
+		s.okLine("create vm registered --image debian --address-pool machines --wait")
+		s.okLine("create vm owned --image debian --address-pool lan --labels rezuscloud.io/tenant=lab --wait")
+		s.okLine("create vm web --image debian --address-pool lan --labels app=web --wait")
+		for _, command := range []string{"restart vms", "pause vms", "stop vms", "resize vms --cpus 2", "migrate vms --mode cold"} {
+			r := s.run(strings.Fields(command + " --all --wait")...)
+			has(t, r.out, "virtual-machine/web")
+			has(t, r.err, "registered skipped: it belongs to tenant prod", "owned skipped")
+			s.takeRequests()
+			s.refuses(map[string]string{command + " -l app!=web": "--include-tenants"})
+			s.assertNoWrites()
+		}
+		want(t, s.okLine("get vms -l app!=web -o jsonpath={.items[*].metadata.generation}"), "1 1")
+		for _, command := range []string{"restart vm owned", "stop vms --all --include-tenants", "start vms --all"} {
+			has(t, s.okLine(command), "virtual-machine/owned")
+		}
 	})
 }
 
@@ -197,7 +221,10 @@ func TestEventsCommand(t *testing.T) {
 		has(t, s.okLine("get events --for vm/web"), "Scheduled", `spec.power set to "stopped"`, "Stopped", "Moved", " (x")
 
 		s.enroll("edge")
+		s.enrollSilently("mute")
+		want(t, s.okLine("events --types=warning"))
 		<-time.After(time.Minute)
+		has(t, s.okLine("events -n mute --types=warning"), "Offline")
 		want(t, s.okLine("events -n edge --types=warning -o custom-columns=:.reason"), "Offline")
 		s.okLine("delete address-pool lan")
 		want(t, s.okLine("events --for address-pool/lan --field-selector reason=Deleted --no-headers"),

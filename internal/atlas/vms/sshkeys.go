@@ -77,6 +77,10 @@ func admitKey(c *keyChange, caller Caller) error {
 	if c.Old != nil {
 		owner = c.Old.Spec.User
 	}
+	if s.User == "" && owner != caller.Name {
+		// The caller means their own keys, which must not replace another user's of the same name.
+		return rest.Forbidden("metadata.name: the SSH key %q belongs to user %q; choose another name, or set spec.user", c.Name, owner)
+	}
 	s.User = cmp.Or(s.User, owner)
 	s.PublicKeys = trimKeys(s.PublicKeys)
 	if owner == caller.Name {

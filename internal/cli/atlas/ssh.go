@@ -126,11 +126,8 @@ func (a *app) awaitLogin(ctx context.Context, c *client.Client, name string, tim
 	defer notice.Wait()
 	ctx, cancel := cmdutil.WithTimeout(ctx, timeout)
 	defer cancel()
-	notice.Go(func() {
-		if cmdutil.Sleep(ctx, sshQuietWait) == nil {
-			a.Notef("Waiting up to %s for %s to boot and accept the login. To watch it: freehold logs vm %[2]s -f\n", timeout, name)
-		}
-	})
+	causes := make(chan string)
+	notice.Go(func() { a.explainWait(ctx, name, timeout, causes) })
 	last := errors.New("the guest has not accepted the login")
 	for first := true; ; first = false {
 		guest, err := login(ctx, c, name)
@@ -144,9 +141,33 @@ func (a *app) awaitLogin(ctx context.Context, c *client.Client, name string, tim
 			return nil, err
 		default:
 			last = err
+			select {
+			case causes <- err.Error():
+			default: // the wait is still quiet
+			}
 		}
 		if err := cmdutil.Sleep(ctx, sshRetryDelay); err != nil {
 			return nil, fmt.Errorf("log in to VM %s: %w: %w", name, err, last)
+		}
+	}
+}
+
+// explainWait announces a slow login, and then prints each new cause until ctx is done.
+func (a *app) explainWait(ctx context.Context, name string, timeout time.Duration, causes <-chan string) {
+	if cmdutil.Sleep(ctx, sshQuietWait) != nil {
+		return
+	}
+	a.Notef("Waiting up to %s for %s to boot and accept the login. To watch it: freehold logs vm %[2]s -f\n", timeout, name)
+	shown := ""
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case cause := <-causes:
+			if cause != shown {
+				a.Notef("Still waiting: %s\n", cause)
+			}
+			shown = cause
 		}
 	}
 }

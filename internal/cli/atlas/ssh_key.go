@@ -14,16 +14,19 @@ import (
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	"freehold.dev/freehold/client"
+	"freehold.dev/freehold/internal/cli/cmdutil"
 	"freehold.dev/freehold/internal/cli/resource"
 )
 
 func (a *app) createSSHKeyCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use:   "ssh-key NAME [--file FILE]",
+		Use:   "ssh-key [NAME] [--file FILE]",
+		Args:  cmdutil.MaxArgs(1),
 		Short: "Save your public SSH keys for new VMs",
 		Long: `Save public SSH keys. From then on, the VMs that you create without keys get all of your saved keys.
-They are for your own SSH client; 'freehold ssh' needs none. All users share one set of names.`,
-		Example: "  freehold create ssh-key ada-laptop\n  ssh-add -L | freehold create ssh-key ada-agent --file -",
+They are for your own SSH client; 'freehold ssh' needs none. All users share one set of names, so the
+default name is your user name.`,
+		Example: "  freehold create ssh-key\n  ssh-add -L | freehold create ssh-key ada-agent --file -",
 	}
 	var in atlasv1.SSHKey
 	files := cmd.Flags().StringArray("file", nil, "`file` of public keys, or - for standard input; may be repeated; default: ~/.ssh/id_*.pub")
@@ -39,14 +42,25 @@ They are for your own SSH client; 'freehold ssh' needs none. All users share one
 		if in.Spec.PublicKeys, err = a.readSSHKeys("--file", *files); err != nil {
 			return err
 		}
+		if t.Name == "" {
+			me, err := c.Whoami(ctx)
+			if err != nil {
+				return fmt.Errorf("get your user name: %w", err)
+			}
+			t.Name = me.User
+		}
 		in.Metadata.Name = t.Name
 		if creator.DryRun() {
 			return creator.Preview(ctx, t, &in)
 		}
-		if _, err := client.SSHKeys(c).Create(ctx, &in); err != nil {
+		_, err = client.SSHKeys(c).Create(ctx, &in)
+		if client.IsConflict(err) {
+			return fmt.Errorf("%w; all users share one set of names, so choose one such as USER-DEVICE", err)
+		}
+		if err != nil {
 			return err
 		}
-		a.Printf("%s created\n", t)
+		creator.Created(t)
 		return nil
 	})
 }

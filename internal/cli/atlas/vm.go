@@ -62,20 +62,21 @@ func (a *app) noteRestart(t resource.Target) {
 }
 
 // changeCommand sets up a command that changes a VM and can wait for the outcome.
-func (a *app) changeCommand(cmd *cobra.Command, verb string, change func(ctx context.Context, c *client.Client, name string) error) *cobra.Command {
+func (a *app) changeCommand(cmd *cobra.Command, verb string, batch resource.Batch, change func(ctx context.Context, c *client.Client, name string) error) *cobra.Command {
 	wait := a.waitFlags(cmd, "wait until the host has applied the change")
-	request := func(ctx context.Context, c *client.Client, t resource.Target) (resource.Await, error) {
+	batch.Request = func(ctx context.Context, c *client.Client, t resource.Target) (resource.Await, error) {
 		if err := change(ctx, c, t.Name); err != nil {
 			return nil, err
 		}
 		a.Printf("%s %s requested\n", t, verb)
 		return func() error { return wait.forVM(ctx, t) }, nil
 	}
-	return a.BatchAction(cmd, resource.Batch{Request: request})
+	return a.BatchAction(cmd, batch)
 }
 
 func (a *app) powerCommand(power atlasv1.PowerState, verb, short string) *cobra.Command {
-	return a.changeCommand(vmCommand(short), verb, func(ctx context.Context, c *client.Client, name string) error {
+	cmd := vmCommand(short)
+	return a.changeCommand(cmd, verb, a.disruptiveBatch(cmd), func(ctx context.Context, c *client.Client, name string) error {
 		_, err := patchSpec(ctx, client.VirtualMachines(c), name, atlasv1.VirtualMachineSpec{Power: power})
 		return err
 	})
@@ -83,7 +84,7 @@ func (a *app) powerCommand(power atlasv1.PowerState, verb, short string) *cobra.
 
 func (a *app) startCommand() *cobra.Command {
 	cmd := vmCommand("Start a VM that is stopped or paused, or whose guest powered itself off")
-	return a.changeCommand(cmd, "start", func(ctx context.Context, c *client.Client, name string) error {
+	return a.changeCommand(cmd, "start", resource.Batch{}, func(ctx context.Context, c *client.Client, name string) error {
 		_, err := client.VirtualMachines(c).Modify(ctx, name, func(vm *atlasv1.VirtualMachine) error {
 			if poweredItselfOff(vm) {
 				vm.Spec.Restarts++
@@ -105,7 +106,8 @@ func poweredItselfOff(vm *atlasv1.VirtualMachine) bool {
 }
 
 func (a *app) restartCommand() *cobra.Command {
-	return a.changeCommand(vmCommand("Shut a VM down and boot it again"), "restart", func(ctx context.Context, c *client.Client, name string) error {
+	cmd := vmCommand("Shut a VM down and boot it again")
+	return a.changeCommand(cmd, "restart", a.disruptiveBatch(cmd), func(ctx context.Context, c *client.Client, name string) error {
 		_, err := client.VirtualMachines(c).Modify(ctx, name, func(vm *atlasv1.VirtualMachine) error {
 			if vm.Spec.Power != atlasv1.PowerRunning {
 				return fmt.Errorf("cannot restart VM %s, which is %s; use 'freehold start vm %[1]s'", name, vm.Spec.Power)
@@ -131,7 +133,8 @@ func (a *app) resizeCommand() *cobra.Command {
 		}
 		return nil
 	}
-	request := func(ctx context.Context, c *client.Client, t resource.Target) (resource.Await, error) {
+	batch := a.disruptiveBatch(cmd)
+	batch.Request = func(ctx context.Context, c *client.Client, t resource.Target) (resource.Await, error) {
 		before, err := client.VirtualMachines(c).Get(ctx, t.Name)
 		if err != nil {
 			return nil, err
@@ -153,7 +156,7 @@ func (a *app) resizeCommand() *cobra.Command {
 		}
 		return func() error { return wait.forVM(ctx, t) }, nil
 	}
-	return a.BatchAction(cmd, resource.Batch{Request: request})
+	return a.BatchAction(cmd, batch)
 }
 
 func (a *app) migrateCommand() *cobra.Command {
@@ -165,7 +168,8 @@ func (a *app) migrateCommand() *cobra.Command {
 	cmd.Flags().StringVar(&in.Spec.Mode, "mode", "", "live keeps the guest running, cold reboots it, and auto reboots it only if it cannot move live; default: live")
 	cmdutil.CompleteFlag(cmd, "mode", atlasv1.MigrationAuto, atlasv1.MigrationLive, atlasv1.MigrationCold)
 	wait := a.waitFlags(cmd, "show progress until the migration ends")
-	request := func(ctx context.Context, c *client.Client, vm resource.Target) (resource.Await, error) {
+	batch := a.disruptiveBatch(cmd)
+	batch.Request = func(ctx context.Context, c *client.Client, vm resource.Target) (resource.Await, error) {
 		in.Spec.VirtualMachine = vm.Name
 		created, err := client.Migrations(c).Create(ctx, &in)
 		if err != nil {
@@ -181,7 +185,7 @@ func (a *app) migrateCommand() *cobra.Command {
 		}
 		return func() error { return wait.forMigration(ctx, t, vm) }, nil
 	}
-	return a.BatchAction(cmd, resource.Batch{Request: request})
+	return a.BatchAction(cmd, batch)
 }
 
 // forMigration waits until the migration t of vm ends, and prints its result.

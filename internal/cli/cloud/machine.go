@@ -93,7 +93,7 @@ func (a *app) restartCommand() *cobra.Command {
 		Use:     "machine NAME",
 		Aliases: []string{"machines", "m"},
 		Short:   "Restart machines",
-		Long:    "Restart machines that belong to a tenant. Control-plane machines restart one at a time.",
+		Long:    "Restart machines that belong to a tenant. Control-plane machines restart one at a time, and workers\nas maxUnavailable allows.",
 		Example: "  freehold restart machine prod-worker-0 --wait",
 	}
 	var wait, withdraw bool
@@ -123,7 +123,7 @@ func (a *app) restartCommand() *cobra.Command {
 		}
 		return func() error { return a.awaitRestart(ctx, t, m.Spec.Restart.ID, timeout) }, nil
 	}
-	return a.BatchAction(cmd, resource.Batch{Parent: "Tenant", Request: request})
+	return a.BatchAction(cmd, resource.Batch{Parent: "Tenant", Disruptive: true, Request: request})
 }
 
 func (a *app) awaitRestart(ctx context.Context, t resource.Target, id string, timeout time.Duration) error {

@@ -64,7 +64,7 @@ func (a *app) drainCommand() *cobra.Command {
 			return nil
 		}, nil
 	}
-	return a.BatchAction(cmd, resource.Batch{Before: cordonFirst, Request: request})
+	return a.BatchAction(cmd, resource.Batch{Disruptive: true, Before: cordonFirst, Request: request})
 }
 
 func (a *app) patchNode(ctx context.Context, c *client.Client, t resource.Target, outcome string, patch hubv1.NodePatch) error {

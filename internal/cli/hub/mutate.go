@@ -24,8 +24,8 @@ type submitFunc func(context.Context, mutation) (*hubv1.StreamAccepted, error)
 
 // mutationCommand sets up a command that starts an operation on each of several streams or nodes, and
 // can wait for them.
-func (a *app) mutationCommand(cmd *cobra.Command, submit submitFunc) *cobra.Command {
-	batch := resource.Batch{Request: a.requestMutation(cmd, submit)}
+func (a *app) mutationCommand(cmd *cobra.Command, batch resource.Batch, submit submitFunc) *cobra.Command {
+	batch.Request = a.requestMutation(cmd, submit)
 	if cmd.Name() == "stream" {
 		batch.Parent = "Node"
 	}
@@ -107,7 +107,7 @@ An offline node receives the change when it reconnects. For Stream manifests, us
 
 func (a *app) setStateCommand(state hubv1.State, summary string) *cobra.Command {
 	cmd := &cobra.Command{Use: "stream NODE/NAME", Short: summary}
-	return a.mutationCommand(cmd, func(ctx context.Context, m mutation) (*hubv1.StreamAccepted, error) {
+	return a.mutationCommand(cmd, resource.Batch{Disruptive: state != hubv1.StateRunning}, func(ctx context.Context, m mutation) (*hubv1.StreamAccepted, error) {
 		// Setting a desired state would create a missing stream.
 		if _, err := m.hub.Stream(ctx, m.node, m.stream); err != nil {
 			return nil, err
@@ -121,21 +121,21 @@ func (a *app) restartCommand() *cobra.Command {
 		Use:   "stream NODE/NAME",
 		Short: "Restart a stream",
 		Long:  "Restart a stream at most once, even if messages are lost. An interrupted restart blocks the stream.",
-	}, func(ctx context.Context, m mutation) (*hubv1.StreamAccepted, error) {
+	}, resource.Batch{Disruptive: true}, func(ctx context.Context, m mutation) (*hubv1.StreamAccepted, error) {
 		return m.hub.RestartStream(ctx, m.node, m.stream, "", m.options)
 	})
 }
 
 func (a *app) rollbackStreamCommand() *cobra.Command {
 	cmd := &cobra.Command{Use: "stream NODE/NAME", Short: "Restore a stream's last configuration that worked"}
-	return a.mutationCommand(cmd, func(ctx context.Context, m mutation) (*hubv1.StreamAccepted, error) {
+	return a.mutationCommand(cmd, resource.Batch{Disruptive: true}, func(ctx context.Context, m mutation) (*hubv1.StreamAccepted, error) {
 		return m.hub.RollbackConfig(ctx, m.node, m.stream, m.options)
 	})
 }
 
 func (a *app) rollbackNodeCommand() *cobra.Command {
 	cmd := &cobra.Command{Use: "node NAME", Short: "Restore a node's last configuration that worked"}
-	return a.mutationCommand(cmd, func(ctx context.Context, m mutation) (*hubv1.StreamAccepted, error) {
+	return a.mutationCommand(cmd, resource.Batch{Disruptive: true}, func(ctx context.Context, m mutation) (*hubv1.StreamAccepted, error) {
 		return m.hub.RollbackNodeConfig(ctx, m.node, m.options)
 	})
 }

@@ -25,6 +25,10 @@ type Batch struct {
 	Parent string
 	// NamesOnly omits -l and --all.
 	NamesOnly bool
+	// Disruptive makes the command ask on a terminal before it acts on what -l or --all selects.
+	Disruptive bool
+	// Narrow, if set, returns the part of what -l or --all selects that the command acts on.
+	Narrow func(context.Context, *client.Client, []Target) ([]Target, error)
 	// Before, if set, runs first. If it fails, nothing is requested.
 	Before func(context.Context, *client.Client, []Target) error
 	// Request changes one object. It returns a nil Await if there is nothing to wait for.
@@ -48,6 +52,10 @@ func (r *Registry) BatchAction(cmd *cobra.Command, b Batch) *cobra.Command {
 			selected.acrossParentsFlag(cmd)
 		}
 	}
+	if b.Disruptive {
+		r.YesFlag(cmd)
+		cmd.Flag("yes").Usage = "on a terminal, do not ask before acting on what -l or --all selects"
+	}
 	cmd.Use = strings.Replace(cmd.Use, "NAME", "NAME...", 1)
 	cmd.ValidArgsFunction = r.CompleteNames(kind, scope)
 	cmd.Args = func(_ *cobra.Command, args []string) error {
@@ -68,9 +76,32 @@ func (r *Registry) BatchAction(cmd *cobra.Command, b Batch) *cobra.Command {
 		if err != nil || len(targets) == 0 {
 			return err
 		}
+		named := len(args) > 0
+		if !named && b.Narrow != nil {
+			if targets, err = b.Narrow(ctx, c, targets); err != nil {
+				return err
+			}
+		}
+		if !named && b.Disruptive {
+			if err := r.confirmSelection(ctx, targets); err != nil {
+				return err
+			}
+		}
 		return r.runBatch(ctx, c, b, distinct(targets))
 	})
 	return cmd
+}
+
+// confirmSelection lists targets on a terminal, and returns [cmdutil.ErrDeclined] unless the user accepts them.
+func (r *Registry) confirmSelection(ctx context.Context, targets []Target) error {
+	if !r.Asks() {
+		return nil
+	}
+	var list strings.Builder
+	for _, t := range targets {
+		fmt.Fprintf(&list, "  %s\n", t)
+	}
+	return r.Ask(ctx, "This affects:\n"+list.String()+"Continue?")
 }
 
 // trimKind reduces "KIND NAME..." and "KIND/NAME..." to the names. A lone KIND is a name, unless flags

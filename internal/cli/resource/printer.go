@@ -165,6 +165,15 @@ func (k *Kind) cells(columns []meta.Column, o *meta.Object, now time.Time) []str
 	return row
 }
 
+// inLargerUnit spells a number of small units in the large one, if that needs no fraction.
+func inLargerUnit(number, small string, factor int64, large string) string {
+	n, err := strconv.ParseInt(number, 10, 64)
+	if err != nil || n%factor != 0 {
+		return number + small
+	}
+	return strconv.FormatInt(n/factor, 10) + large
+}
+
 func formatCell(c meta.Column, text string, now time.Time) string {
 	if text == "" && c.Format != meta.FormatBool {
 		return c.Default
@@ -178,9 +187,9 @@ func formatCell(c meta.Column, text string, now time.Time) string {
 		}
 		return strconv.Itoa(len(text))
 	case meta.FormatMebibytes:
-		return text + "Mi"
+		return inLargerUnit(text, "Mi", 1024, "Gi")
 	case meta.FormatMillicores:
-		return text + "m"
+		return inLargerUnit(text, "m", 1000, "")
 	case meta.FormatSum, meta.FormatBytes:
 		var sum int64
 		for word := range strings.FieldsSeq(text) {
