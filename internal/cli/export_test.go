@@ -47,7 +47,8 @@ func TestExportRebuildsEveryKind(t *testing.T) {
 		other.stdin = "kind: Rollout\nmetadata: {name: ticker}\nspec: {configVersion: cfg-1}"
 		has(t, other.fails("apply", "-f", "-"), "spec.configVersion", "different content on each server")
 		other.stdin = export.out
-		has(t, other.ok("apply", "-f", "-"), "secret/db skipped", "patch/proxy skipped", "node-group/proxied-too skipped")
+		has(t, other.exits(3, "apply", "-f", "-"), "secret/db skipped", "patch/proxy skipped", "node-group/proxied-too skipped")
+		has(t, other.exits(2, "diff", "-f", "-", "--exit-code"), "secret/db: does not exist")
 		want(t, completeManifests(other.ok("export", "--all"))+"\n", completeManifests(export.out))
 
 		other.stdin = strings.Replace(s.ok("get", "rollout/ticker", "-o", "yaml"), "/yes", "/false", 1)

@@ -1,11 +1,14 @@
 package cli
 
 import (
+	"errors"
 	"fmt"
+	"os"
 	"strings"
 	"testing"
 
 	"freehold.dev/freehold/internal/atlas/atlastest"
+	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
@@ -23,6 +26,16 @@ func (s *shell) assertRevision(want int64) {
 	if got := s.revision(); got != want {
 		s.t.Errorf("the store is at revision %d, want %d", got, want)
 	}
+}
+
+// exits requires an exit status and returns standard output.
+func (s *shell) exits(status int, args ...string) string {
+	s.t.Helper()
+	r := s.run(args...)
+	if r.code != status {
+		s.t.Fatalf("freehold %s: exit %d, want %d\n%s%s", strings.Join(args, " "), r.code, status, r.out, r.err)
+	}
+	return r.out
 }
 
 // applying puts documents on standard input, and returns the arguments that apply them with flags.
@@ -113,7 +126,8 @@ func TestPrune(t *testing.T) {
 		has(t, s.ok("diff", "-f", "-", "--set", "site", "--prune"), "-    command: /usr/bin/yes")
 
 		s.ok("annotate", "node-group/a/manual", "freehold.dev/set-")
-		has(t, s.ok(s.applying(prune, renamed, tenantA, groupA)...), "stream/a/s pruned", "reserved-address/www pruned")
+		has(t, s.fails(s.applying(prune, renamed, tenantA, groupA)...), "requires --yes", "VirtualMachine web")
+		has(t, s.ok(s.applying(prune+" --yes", renamed, tenantA, groupA)...), "stream/a/s pruned", "reserved-address/www pruned")
 		want(t, s.ok("get", "address-pools,reserved-addresses,vms,nodes,streams", "-o", "name"),
 			"address-pool/lan", "address-pool/new", "address-pool/theirs", "node/a")
 	})
@@ -148,4 +162,111 @@ func TestManifestsReferToFiles(t *testing.T) {
 	s.file("site/r.yaml", "{knid: Rollout, metadata: {name: r}}")
 	s.file("site/patches/node.yaml", nodeA)
 	has(t, s.fails(apply...), "site/r.yaml, document 1: kind is required", "site/patches declares; use -R")
+}
+
+func TestManifestsCannotReadOtherFiles(t *testing.T) {
+	s := newShell(t)
+	outside := s.file("token", "hunter2")
+	s.file("repo/.git/config", "hunter2")
+	s.file("repo/shared/value", "public")
+	s.file("repo/shared/node.yaml", nodeA)
+	t.Chdir("repo")
+	must(t, os.Symlink(outside, "link"))
+	referTo := func(path string) {
+		s.file("repo/site/v.yaml", fmt.Sprintf("{kind: FleetVariable, metadata: {name: v}, spec: {valueFile: %q}}", path))
+	}
+	for _, path := range []string{outside, "../../token", "../link", "../.git/config"} {
+		referTo(path)
+		has(t, s.fails("diff", "-f", "site"), "spec.valueFile", "--allow-files-in")
+		has(t, s.ok("diff", "-f", "site", "--allow-files-in", ".."), "hunter2")
+	}
+	referTo("../shared/value")
+	has(t, s.ok("diff", "-f", "site"), "public")
+
+	must(t, os.Symlink("../shared", "site/nodes"))
+	has(t, s.fails(strings.Fields("apply -R -f site --set site --prune")...), "site/nodes declares; it is a link")
+	has(t, s.ok(strings.Fields("apply -R -f site -f shared --set site --prune")...), "node/a created")
+}
+
+func TestPruneKeepsWhatMovedToAnotherSet(t *testing.T) {
+	s := newShell(t)
+	pool := poolManifest("p", 1, false)
+	s.ok(s.applying("--set old", nodeA, pool)...)
+	s.ok(s.applying("--set new", pool)...)
+	has(t, s.fails(s.applying("--set old --prune", nodeA)...), "AddressPool p", "freehold.dev/set=new")
+	s.ok("annotate", "address-pool/p", "freehold.dev/set=new", "--overwrite")
+	want(t, s.ok(s.applying("--set old --prune", nodeA)...), "node/a unchanged")
+	has(t, s.ok(s.applying("--set new --prune", nodeA)...), "address-pool/p pruned")
+}
+
+func TestAppliedKeysOfDeletedObjectsAreDropped(t *testing.T) {
+	s := newShell(t)
+	const node = "{kind: Node, metadata: {name: %s, labels: {site: x}}}"
+	s.ok(s.applying("--set site", fmt.Sprintf(node, "gone"), fmt.Sprintf(node, "kept"))...)
+	s.ok("delete", "node/gone")
+	s.ok(s.applying("", nodeA)...)
+	must(t, s.server.Store.View(t.Context(), func(r store.Reader) error {
+		blobs, err := r.Blobs("applied-keys/")
+		if len(blobs) != 1 || !strings.Contains(blobs[0].Name, "kept") {
+			t.Errorf("got %v, want only the record of node/kept", blobs)
+		}
+		return err
+	}))
+}
+
+func TestRedactedPatch(t *testing.T) {
+	s := newShell(t)
+	const patch = `{kind: ConfigPatch, tenant: a, metadata: {name: vpn}, spec: {patch: "machine:\n  env:\n    TOKEN: hunter2\n"}}`
+	s.ok(s.applying("--set site", tenantA, groupA, patch)...)
+	exported := s.ok("export", "patch/a/vpn")
+	for _, c := range []struct{ manifest, want string }{
+		{"", "-    [redacted]"},
+		{strings.Replace(exported, "name: vpn", "name: vpn\n  labels: {a: b}", 1), "+  a: b"},
+		{strings.Replace(patch, "hunter2", "other", 1), "env:\n-    [redacted]\n+        TOKEN: other"},
+	} {
+		s.applying("", tenantA, groupA, c.manifest)
+		diff := s.ok("diff", "-f", "-", "--set", "site", "--prune")
+		has(t, diff, c.want)
+		if strings.Contains(diff, "hunter2") {
+			t.Errorf("the diff has the stored credential:\n%s", diff)
+		}
+	}
+
+	renamed := strings.Replace(exported, "name: vpn", "name: tunnel", 1)
+	has(t, s.fails(s.applying("--set site --prune", tenantA, groupA, renamed)...),
+		"(node-group/w): it exists and would run without ConfigPatch a/tunnel", "ConfigPatch a/vpn: ConfigPatch a/tunnel may be its replacement")
+}
+
+func TestStaleManifestsKeepAPauseAndACordon(t *testing.T) {
+	withHosts(t, func(t *testing.T, s *shell, _ *atlastest.Region) {
+		s.ok(s.applying("", tenantA)...)
+		stale := s.ok("export", "tenant/a", "host/h1")
+		s.ok("patch", "tenant/a", "-p", `{"spec":{"paused":true}}`)
+		s.ok("cordon", "host/h1")
+		want(t, s.ok(s.applying("", stale)...), "host/h1 unchanged", "tenant/a unchanged")
+
+		s.ok(s.applying("", s.ok("export", "tenant/a"))...) // now the pause is the manifest's
+		want(t, s.ok(s.applying("", tenantA)...), "tenant/a configured")
+	})
+}
+
+func TestStaleManifestsFollowAMovedMachine(t *testing.T) {
+	s := newShell(t)
+	const unnamed = "{kind: Machine, spec: {managementAddress: 10.0.0.9}}"
+	s.ok(s.applying("--set site", unnamed)...)
+	named := s.ok("export", "machines")
+	must(t, s.server.Store.Update(t.Context(), func(tx store.Tx) error {
+		machines, _, err := cloud.Machines.List(tx, store.Query{})
+		if err != nil {
+			return err
+		}
+		m := machines[0]
+		m.Status.Connected = true
+		cloud.SetAddress(&m.Spec, "10.0.0.10")
+		return errors.Join(cloud.MoveAddressClaim(tx, m.Name, "10.0.0.9", "10.0.0.10"), cloud.Machines.Update(tx, m))
+	}))
+	for _, stale := range []string{named, unnamed} {
+		r := s.run(s.applying("--set site --prune", stale)...)
+		has(t, r.err+r.out, "has moved to 10.0.0.10", "unchanged")
+	}
 }

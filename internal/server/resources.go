@@ -2,6 +2,7 @@ package server
 
 import (
 	"slices"
+	"time"
 
 	"freehold.dev/freehold/internal/atlas"
 	cloudapi "freehold.dev/freehold/internal/cloud/api"
@@ -39,6 +40,15 @@ func (s *Server) resources() resource.Registry {
 		identity.TokenDefinition(s.Identity),
 		differences.Definition(),
 	}, s.atlasResources(), s.config.Hooks.Resources)
+}
+
+// setLockTimeout returns how long a set of manifests may block other writes. An agent waits 8 seconds
+// for the renewal of a stream's lease, and the leader of several replicas 5 seconds for its own.
+func (s *Server) setLockTimeout() time.Duration {
+	if s.config.DatabaseURL != "" {
+		return 3 * time.Second
+	}
+	return 6 * time.Second
 }
 
 // storeKinds returns every kind in the server's store.

@@ -23,8 +23,8 @@ var hostInfo = &resource.Info{
 	Loss:        "it has to join again before it can run VMs",
 	Storage:     atlas.Hosts.Kind,
 	Manifests: meta.ManifestRules{
-		Exported: true, Order: -4, LocalFields: []string{"drain", "allowReboot"},
-		Resets: map[string]any{"drain": false, "allowReboot": false},
+		Exported: true, Order: -4, LocalFields: []string{"unschedulable", "drain", "allowReboot"},
+		Resets: map[string]any{"unschedulable": false, "drain": false, "allowReboot": false},
 	},
 	Verbs:         []meta.Verb{meta.VerbList, meta.VerbGet, meta.VerbWatch, meta.VerbUpdate, meta.VerbPatch, meta.VerbDelete},
 	WriteRole:     rest.Admin,

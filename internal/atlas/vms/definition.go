@@ -6,6 +6,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"net/netip"
 
 	"k8s.io/apimachinery/pkg/util/validation/field"
@@ -124,6 +125,7 @@ func export(_ store.Reader, vm *atlas.VM, e *resource.Export) error {
 	if len(vm.Spec.SSHKeys) == 0 {
 		e.Spec["sshKeys"] = []string{} // otherwise, it would get the saved keys of whoever applies it
 	}
+	e.NoteCredential("spec.metadata", fmt.Sprint(vm.Spec.Metadata))
 	e.Notes = append(e.Notes, "the disk is left out; another server would create a new one")
 	return nil
 }

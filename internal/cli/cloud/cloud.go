@@ -29,7 +29,7 @@ func Register(r *resource.Registry) (commands []*cobra.Command, actions map[stri
 	r.Extend("ConfigPatch", resource.Hooks{HiddenFields: mayHoldSecrets})
 	r.Extend("NodeGroup", resource.Hooks{HiddenFields: mayHoldSecrets, Normalize: normalizeNodeGroup, Describe: a.describeNodeGroup})
 	r.Extend("Machine", resource.Hooks{
-		DeleteFlags: []string{"scale-down", "force"}, Matches: sameAddress, Normalize: normalizeMachine,
+		DeleteFlags: []string{"scale-down", "force"}, Matches: sameAddress, MatchedEarlier: hadAddress, Normalize: normalizeMachine,
 	})
 	r.Extend("Apply", resource.Hooks{DefaultLimit: 20, Hint: approvalHint})
 	r.Register(stateVersionKind())

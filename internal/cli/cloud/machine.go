@@ -31,6 +31,17 @@ func sameAddress(a, b *meta.Object) bool {
 	return errX == nil && errY == nil && x == y
 }
 
+// hadAddress reports whether live has moved away from the address of desired.
+func hadAddress(desired, live *meta.Object) bool {
+	wanted, _ := cloudv1.ParseMachineAddress(machineSpec(desired).ManagementAddress)
+	for _, former := range machineSpec(live).FormerAddresses {
+		if address, err := cloudv1.ParseMachineAddress(former); err == nil && address == wanted {
+			return true
+		}
+	}
+	return false
+}
+
 // normalizeMachine copies the spelling of the address, and the spec fields that the server owns, from
 // live to desired, so that they do not count as differences.
 func normalizeMachine(_ context.Context, _ *client.Client, desired, live *meta.Object) (err error) {

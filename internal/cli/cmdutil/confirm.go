@@ -34,6 +34,9 @@ func (e *Env) Asks() bool {
 	return ok && !e.yes
 }
 
+// CannotAsk reports whether there is neither a terminal nor --yes.
+func (e *Env) CannotAsk() bool { return !e.yes && !e.Asks() }
+
 // keyboard returns the source of answers. That is standard input or, if it has supplied a file, the
 // terminal of standard error.
 func (e *Env) keyboard() io.Reader {

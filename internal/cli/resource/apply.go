@@ -33,7 +33,9 @@ valueFile name a file, relative to the manifest, with the content of the field w
 
 The manifest replaces the whole spec. Labels and annotations are merged; one is removed if it is null, or
 if the object's previous manifest had it. Status and server-owned metadata are ignored. Nothing is
-deleted without --prune, which deletes only what was created with the same --set.
+deleted without --prune, which deletes only what was created with the same --set. Without a terminal,
+it needs --yes to wipe a machine or delete a VM's disk. The exit status is 3 if incomplete manifests
+from an export were skipped, and the others stored.
 
 Reapplying a manifest changes nothing, except that a user's spec.password is set again, which ends
 that user's sessions. Use spec.passwordHash to avoid that.`,
@@ -52,7 +54,10 @@ that user's sessions. Use spec.passwordHash to avoid that.`,
 			return err
 		}
 		a.printOutcomes(outcomes)
-		return a.pruneDeferred(cmd.Context(), outcomes, *timeout)
+		if err := a.pruneDeferred(cmd.Context(), outcomes, *timeout); err != nil {
+			return err
+		}
+		return checkSkipped(outcomes)
 	}
 	return cmd
 }
@@ -74,8 +79,11 @@ func (r *Registry) CreateCommand() *cobra.Command {
 			return cmd.Help()
 		}
 		outcomes, err := a.applyFiles(cmd.Context(), *files)
+		if err != nil {
+			return err
+		}
 		a.printOutcomes(outcomes)
-		return err
+		return checkSkipped(outcomes)
 	}
 	return cmd
 }

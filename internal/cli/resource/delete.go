@@ -151,7 +151,7 @@ func (r *Registry) targetsOrFiles(ctx context.Context, args, files []string, sco
 	var targets []Target
 	for _, m := range manifests {
 		if matchUnnamed {
-			if err := m.resolveName(ctx); err != nil {
+			if err := m.resolveName(ctx, ""); err != nil {
 				return nil, err
 			}
 		}

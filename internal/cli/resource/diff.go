@@ -28,6 +28,10 @@ or deleted. The server validates the manifests but stores nothing.`,
 		changed := false
 		outcomes, err := a.applyFiles(cmd.Context(), *files)
 		for _, o := range outcomes {
+			if o.Action == meta.ActionSkipped {
+				changed = true
+				r.Printf("# %s: does not exist, and would be skipped\n", o.Target)
+			}
 			if o.Before != nil || o.After != nil {
 				changed = true
 				r.printDiff(o)

@@ -22,8 +22,10 @@ const maxReferencedSize = 2 << 20
 // fileReader reads manifests and the files that they refer to.
 type fileReader struct {
 	*Registry
+	// roots are the working directory and the directories of -f.
+	roots      []string
 	referenced []os.FileInfo
-	// skipped lists the subdirectories that only -R would read.
+	// skipped lists the subdirectories that only -R would read, and links to directories.
 	skipped []string
 }
 
@@ -42,6 +44,13 @@ func (r *fileReader) read(ctx context.Context, paths []string, complete bool) (a
 	files, err := r.expand(paths, r.recursive)
 	if err != nil {
 		return nil, []error{err}
+	}
+	r.roots = []string{"."}
+	for _, path := range paths {
+		if !isDir(path) {
+			path, _ = filepath.Split(path)
+		}
+		r.roots = append(r.roots, path)
 	}
 	for _, f := range files {
 		f.manifests, f.errs = r.readManifestFile(ctx, f.path)
@@ -63,16 +72,20 @@ func (r *fileReader) read(ctx context.Context, paths []string, complete bool) (a
 		}
 	}
 	unread := func(f *manifestFile) bool {
-		wasRead := slices.ContainsFunc(files, func(other *manifestFile) bool { return filepath.Clean(other.path) == f.path })
+		wasRead := slices.ContainsFunc(files, func(other *manifestFile) bool { return sameFile(other.path, f.path) })
 		return !wasRead && !r.isReferenced(f.path) && r.mayBeManifest(ctx, f.path)
 	}
 	for _, dir := range r.skipped {
+		remedy := "use -R to include it"
+		if r.recursive {
+			remedy = "it is a link, so name it with -f"
+		}
 		switch below, err := r.expand([]string{dir}, true); {
 		case err == nil && !slices.ContainsFunc(below, unread):
 		case complete:
-			errs = append(errs, fmt.Errorf("--prune could delete what the directory %s declares; use -R to include it, or name the files", dir))
+			errs = append(errs, fmt.Errorf("--prune could delete what the directory %s declares; %s, or name the files", dir, remedy))
 		default:
-			r.Notef("Skipping directory %s; use -R to include it.\n", dir)
+			r.Notef("Skipping directory %s; %s.\n", dir, remedy)
 		}
 	}
 	return all, errs
@@ -97,6 +110,8 @@ func (r *fileReader) expand(paths []string, recursive bool) (files []*manifestFi
 			case e.IsDir() && !recursive:
 				r.skipped = append(r.skipped, filepath.Join(name, path))
 				return fs.SkipDir
+			case e.Type() == fs.ModeSymlink && !strings.HasPrefix(e.Name(), ".") && isDir(filepath.Join(name, path)):
+				r.skipped = append(r.skipped, filepath.Join(name, path))
 			case !e.IsDir() && slices.Contains([]string{".yaml", ".yml", ".json"}, filepath.Ext(path)):
 				files = append(files, &manifestFile{path: filepath.Join(name, path)})
 			}
@@ -188,10 +203,13 @@ func (r *fileReader) readReference(reference any, source string) (file, content 
 	if err != nil {
 		return "", "", err
 	}
-	if self, err := os.Stat(source); err == nil && os.SameFile(info, self) {
+	if sameFile(file, source) {
 		return "", "", fmt.Errorf("%s is the manifest itself", file)
 	}
 	r.referenced = append(r.referenced, info)
+	if !r.mayRead(file) {
+		return "", "", fmt.Errorf("%s is hidden, or outside the working directory and those of -f; name its directory with --allow-files-in", file)
+	}
 	switch _, data, err := r.ReadFile(file, maxReferencedSize); {
 	case err != nil:
 		return "", "", err
@@ -202,4 +220,51 @@ func (r *fileReader) readReference(reference any, source string) (file, content 
 	default:
 		return file, string(data), nil
 	}
+}
+
+// mayRead reports whether a manifest may refer to file. Otherwise, the manifest of a pull request could
+// make diff print the credentials of the job that checks it.
+func (r *fileReader) mayRead(file string) bool {
+	for _, root := range r.roots {
+		path, inside := pathBelow(root, file)
+		hidden := strings.Contains("/"+filepath.ToSlash(path), "/.")
+		if inside && !hidden {
+			return true
+		}
+	}
+	return slices.ContainsFunc(r.allowedDirs, func(dir string) bool {
+		_, inside := pathBelow(dir, file)
+		return inside
+	})
+}
+
+// pathBelow returns the path of file relative to dir, and whether it is inside dir. It follows links.
+func pathBelow(dir, file string) (path string, inside bool) {
+	dir, dirErr := realPath(dir)
+	file, fileErr := realPath(file)
+	path, err := filepath.Rel(dir, file)
+	return path, errors.Join(dirErr, fileErr, err) == nil && filepath.IsLocal(path)
+}
+
+// realPath returns the absolute form of path, without links.
+func realPath(path string) (string, error) {
+	if !filepath.IsAbs(path) {
+		dir, err := os.Getwd()
+		if err != nil {
+			return "", fmt.Errorf("find the working directory: %w", err)
+		}
+		path = dir + string(filepath.Separator) + path // filepath.Abs would remove "link/.."
+	}
+	return filepath.EvalSymlinks(path)
+}
+
+func isDir(path string) bool {
+	info, err := os.Stat(path)
+	return err == nil && info.IsDir()
+}
+
+func sameFile(a, b string) bool {
+	x, errX := os.Stat(a)
+	y, errY := os.Stat(b)
+	return errX == nil && errY == nil && os.SameFile(x, y)
 }

@@ -60,6 +60,8 @@ type Hooks struct {
 	Prepare func(context.Context, *client.Client, *Kind) error
 	// Matches reports whether desired, which has no name, refers to the existing object live.
 	Matches func(desired, live *meta.Object) bool
+	// MatchedEarlier reports whether Matches was once true. It must be set together with Matches.
+	MatchedEarlier func(desired, live *meta.Object) bool
 	// Normalize rewrites desired into the form that Get returns.
 	Normalize func(ctx context.Context, c *client.Client, desired, live *meta.Object) error
 	// EncodeSpec converts the shorthands in the spec of a manifest to what the server accepts.
@@ -105,6 +107,8 @@ type Registry struct {
 	kinds    []*Kind
 
 	recursive bool // the -R flag
+	// allowedDirs is the value of --allow-files-in.
+	allowedDirs []string
 }
 
 // NewRegistry returns a registry without adapters or hooks.

@@ -50,6 +50,7 @@ type manifestDocument struct {
 
 func (r *Registry) filenameFlag(cmd *cobra.Command) *[]string {
 	cmd.Flags().BoolVarP(&r.recursive, "recursive", "R", false, "also read the subdirectories of -f, except hidden ones")
+	cmd.Flags().StringArrayVar(&r.allowedDirs, "allow-files-in", nil, "another `directory` whose files the manifests may refer to; may be repeated")
 	return cmd.Flags().StringSliceP("filename", "f", nil, "manifest file, directory, or - for standard input; may be repeated")
 }
 
@@ -284,8 +285,9 @@ func mergeMap(base map[string]string, updates map[string]*string) map[string]str
 	return out
 }
 
-// resolveName names an unnamed manifest after the object that it matches, if there is one.
-func (m *manifest) resolveName(ctx context.Context) error {
+// resolveName names an unnamed manifest after the object that it matches, if there is one. Failing that, it
+// takes an object of the named set that it used to match, which would otherwise be pruned.
+func (m *manifest) resolveName(ctx context.Context, set string) error {
 	if m.Name != "" {
 		return nil
 	}
@@ -293,9 +295,16 @@ func (m *manifest) resolveName(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+	desired := &meta.Object{Spec: m.spec}
 	for i := range items {
-		if m.Kind.Matches(&meta.Object{Spec: m.spec}, &items[i]) {
-			m.Name = items[i].Metadata.Name
+		live := &items[i]
+		if m.Kind.Matches(desired, live) {
+			m.Name = live.Metadata.Name
+			return nil
+		}
+		inSet := set != "" && live.Metadata.Annotations[meta.AnnotationSet] == set
+		if inSet && m.Kind.MatchedEarlier(desired, live) {
+			m.Name = live.Metadata.Name
 		}
 	}
 	return nil

@@ -9,6 +9,7 @@ import (
 	"regexp"
 	"slices"
 	"strconv"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -69,7 +70,7 @@ func (a *applier) applyFiles(ctx context.Context, files []string) ([]outcome, er
 func (a *applier) apply(ctx context.Context, manifests []*manifest) (outcomes []outcome, _ error) {
 	var sent []*manifest
 	err := forEach(ctx, a.Registry, manifests, func(m *manifest) error {
-		if err := m.resolveName(ctx); err != nil {
+		if err := m.resolveName(ctx, a.set.Name); err != nil {
 			return fmt.Errorf("%s: %w", m.source, err)
 		}
 		writable := m.Kind.Supports(meta.VerbCreate) || m.Kind.Supports(meta.VerbUpdate)
@@ -149,6 +150,15 @@ func (a *applier) send(ctx context.Context, manifests []*manifest) ([]meta.Manif
 	if a.dryRun == dryRunServer {
 		return c.ApplyManifests(ctx, set, true)
 	}
+	if set.Prune && a.CannotAsk() {
+		results, err := c.ApplyManifests(ctx, set, true)
+		if err != nil {
+			return nil, err
+		}
+		if err := refuseErasing(results); err != nil {
+			return nil, err
+		}
+	}
 	err = a.ConfirmDryRun(ctx, func() (*meta.DryRun, error) {
 		results, err := c.ApplyManifests(ctx, set, true)
 		all := &meta.DryRun{}
@@ -161,6 +171,39 @@ func (a *applier) send(ctx context.Context, manifests []*manifest) ([]meta.Manif
 		return nil, err
 	}
 	return c.ApplyManifests(ctx, set, false)
+}
+
+// refuseErasing returns an error if pruning would erase a disk. A missing file is too easy a mistake for that.
+func refuseErasing(results []meta.ManifestResult) error {
+	var losses []string
+	for _, result := range results {
+		for _, c := range cmp.Or(result.DryRun, &meta.DryRun{}).Consequences {
+			erases := c.Effect == meta.EffectWipe || c.Effect == meta.EffectDeleteDisk
+			if erases && result.Action == meta.ActionPruned {
+				losses = append(losses, c.String())
+			}
+		}
+	}
+	if len(losses) == 0 {
+		return nil
+	}
+	return fmt.Errorf("nothing was changed; without a terminal, --prune requires --yes to:\n  %s", strings.Join(losses, "\n  "))
+}
+
+// checkSkipped returns an error with its own exit status if a manifest was skipped.
+func checkSkipped(outcomes []outcome) error {
+	const statusSkipped = 3
+	skipped := 0
+	for _, o := range outcomes {
+		if o.Action == meta.ActionSkipped {
+			skipped++
+		}
+	}
+	if skipped == 0 {
+		return nil
+	}
+	err := fmt.Errorf("skipped %d of %d manifests; supply what they lack, and apply them again", skipped, len(outcomes))
+	return cmdutil.ExitError{Status: statusSkipped, Err: err}
 }
 
 func (m *manifest) item() meta.ManifestItem {

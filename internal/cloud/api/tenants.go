@@ -32,7 +32,7 @@ var TenantInfo = &resource.Info{
 	Description: "A tenant is a Kubernetes cluster that runs on Talos.",
 	Loss:        "the server erases the secrets of its cluster",
 	Storage:     cloud.Tenants.Kind,
-	Manifests:   withPatches(0, "configPatches.patch", "plugins.cni.values"),
+	Manifests:   tenantManifests(),
 	Finalizers:  cloud.TenantFinalizers,
 	RevealRole:  rest.Edit,
 
@@ -148,8 +148,8 @@ func defaultTenant(_ context.Context, c *tenantChange) error {
 	return nil
 }
 
-// checkResume refuses to resume a tenant whose cluster is newer than the database. Otherwise, applying
-// a manifest that omits spec.paused would enforce a backup that nobody has reviewed.
+// checkResume refuses to resume a tenant whose cluster is newer than the database. Otherwise,
+// an update that omits spec.paused would enforce a backup that nobody has reviewed.
 func checkResume(c *tenantChange) error {
 	if !c.Old.Spec.Paused || c.New.Spec.Paused {
 		return nil

@@ -6,8 +6,6 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"regexp"
-	"strings"
 
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/kernel/store"
@@ -29,6 +27,13 @@ type Export struct {
 // Lacks marks the manifest as incomplete, because it lacks the value of a field such as "spec.password".
 func (e *Export) Lacks(field string) {
 	e.Incomplete = fmt.Sprintf("%s is left out; supply it and remove the annotation %s", field, meta.AnnotationIncomplete)
+}
+
+// NoteCredential adds a note if text, the content of a field that every user can read, seems to contain a credential.
+func (e *Export) NoteCredential(field, text string) {
+	if SeemsSecret(text) {
+		e.Notes = append(e.Notes, field+" is exported as it is, but may contain a credential")
+	}
 }
 
 type exportInput struct {
@@ -99,8 +104,7 @@ func exportOf(rules *meta.ManifestRules, m *meta.Manifest, includeSensitive bool
 	for _, path := range rules.SensitiveFields {
 		meta.VisitField(e.Spec, path, func(holder map[string]any, key string) {
 			text, _ := holder[key].(string)
-			opaque := text != "" && strings.HasSuffix(key, "Base64")
-			if !includeSensitive && (opaque || SeemsSecret(text)) {
+			if !includeSensitive && needsRedaction(key, text) {
 				holder[key] = meta.Redacted
 			}
 			if holder[key] == meta.Redacted {
@@ -125,24 +129,4 @@ func (e *Export) addTo(out *meta.Export, ref meta.ObjectReference) error {
 	spec, err := json.Marshal(e.Spec)
 	out.Items = append(out.Items, meta.Manifest{ObjectReference: ref, Labels: e.Labels, Annotations: e.Annotations, Spec: spec})
 	return err
-}
-
-var (
-	// harmlessSetting matches a setting whose value is a boolean or a reference to a variable or secret.
-	harmlessSetting = regexp.MustCompile(`[\w-]+"?: *(true|false)\b|([\w-]+"?: *["']?)?\$\{(secret:)?[\w.|-]+\}`)
-	credential      = regexp.MustCompile(`(?i)` + strings.Join([]string{
-		`(password|passwd|passphrase|_pass|secret|token|credentials?|authorization)(\b|_)`,
-		`(private|preshared|secret|api|access|auth)[ _-]?key\b`,
-		`\bauth"?: *[^\s{]`,
-		`key"?\s*[:=]\s*["']?[a-z0-9+/]{32}`,
-		`LS0tLS1CRUdJTiB(QUklW|SU0Eg|FQyB|FRDI1|PUEVO)`, // a private key in base64
-		`://[^/@\s]+@`,
-		`^https?://\S*\?`, // a URL that may be signed
-	}, "|"))
-)
-
-// SeemsSecret reports whether free-form text, such as a patch, seems to contain a credential. It goes by
-// the names of fields and the shapes of keys and URLs, so it can err in both directions.
-func SeemsSecret(text string) bool {
-	return credential.MatchString(harmlessSetting.ReplaceAllString(text, " "))
 }

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"net/http"
 	"slices"
+	"time"
 
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/kernel/ratelimit"
@@ -61,20 +62,25 @@ type ManifestConfig struct {
 	Audited func(store.Store) store.Store
 	// Others are the kinds that have no [Definition], parents first.
 	Others []ManifestKind
+	// LockTimeout limits how long a set may block other writers. Their leases must outlast it.
+	LockTimeout time.Duration
 }
 
 type manifestServer struct {
 	*server
 	audited func(store.Store) store.Store
 	// ordered lists the kinds in the order in which they are applied.
-	ordered []ManifestKind
+	ordered     []ManifestKind
+	lockTimeout time.Duration
 }
 
 // RegisterManifests adds the routes that export and apply manifests.
 func (r Registry) RegisterManifests(api *rest.API, config ManifestConfig) {
+	config.Store = newPacedStore(config.Store)
 	s := &manifestServer{
-		server:  &server{Config: config.Config, api: api, kinds: r, limiter: ratelimit.NewQueue(slowWrites, slowWait)},
-		audited: config.Audited,
+		server:      &server{Config: config.Config, api: api, kinds: r, limiter: ratelimit.NewQueue(slowWrites, slowWait)},
+		audited:     config.Audited,
+		lockTimeout: config.LockTimeout,
 	}
 	for _, kind := range r {
 		s.ordered = append(s.ordered, kind.manifestKind())

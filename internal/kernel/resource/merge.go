@@ -2,6 +2,7 @@ package resource
 
 import (
 	"bytes"
+	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -25,10 +26,14 @@ type appliedKeys struct {
 	Annotations []string `json:"annotations,omitempty"`
 	// Fields are keys of [meta.ManifestRules.Resets].
 	Fields []string `json:"fields,omitempty"`
+	// Owner is the other set that the object belonged to, if any. That set must no longer prune it.
+	Owner string `json:"owner,omitempty"`
 }
 
+func appliedKeysPrefix(kind string) string { return "applied-keys/" + kind + "/" }
+
 func appliedKeysBlob(set string, obj *store.Object) string {
-	return "applied-keys/" + obj.Kind + "/" + obj.Name + "@" + set
+	return appliedKeysPrefix(obj.Kind) + obj.Name + "@" + set
 }
 
 func loadAppliedKeys(r store.Reader, set string, live *Declared) (keys appliedKeys, _ error) {
@@ -59,6 +64,58 @@ func (keys appliedKeys) save(tx store.Tx, set string, obj *store.Object, previou
 		return fmt.Errorf("encode the applied keys of %s: %w", obj.Name, err)
 	}
 	return tx.PutBlob(appliedKeysBlob(set, obj), data)
+}
+
+// dropOrphanedKeys deletes the applied keys of objects that no longer exist. Only sets add such records, so
+// doing this for the kinds of each set bounds their number.
+func (run *setRun) dropOrphanedKeys(ctx context.Context) error {
+	kinds := map[string]bool{}
+	for _, item := range run.set.Items {
+		kinds[run.ordered[run.rank(item.Kind)].Describe().Storage.Name] = true
+	}
+	for kind := range kinds {
+		var orphans []string
+		err := run.Store.View(ctx, func(r store.Reader) (err error) {
+			orphans, err = orphanedKeys(r, kind)
+			return err
+		})
+		if len(orphans) > 0 {
+			err = run.Store.Update(ctx, func(tx store.Tx) error {
+				orphans, err := orphanedKeys(tx, kind) // an object may have been created again
+				for _, name := range orphans {
+					err = errors.Join(err, tx.DeleteBlob(name))
+				}
+				return err
+			})
+		}
+		if err != nil {
+			return fmt.Errorf("delete unused applied keys of the kind %s: %w", kind, err)
+		}
+	}
+	return nil
+}
+
+// orphanedKeys returns the names of the blobs with applied keys whose object of a stored kind is gone.
+func orphanedKeys(r store.Reader, kind string) (orphans []string, _ error) {
+	blobs, err := r.Blobs(appliedKeysPrefix(kind))
+	if len(blobs) == 0 {
+		return nil, err
+	}
+	all, err := r.List(store.Query{Kind: kind})
+	if err != nil {
+		return nil, err
+	}
+	inUse := map[string]bool{}
+	for _, obj := range all.Objects {
+		inUse[appliedKeysBlob("", obj)] = true
+	}
+	for _, blob := range blobs {
+		withoutSet := blob.Name[:strings.LastIndex(blob.Name, "@")+1]
+		if !inUse[withoutSet] {
+			orphans = append(orphans, blob.Name)
+		}
+	}
+	return orphans, nil
 }
 
 // merge returns the state that item declares for an object, and the keys to record. live is nil for a

@@ -2,8 +2,10 @@ package resource
 
 import (
 	"context"
+	"fmt"
 	"net/http"
 	"slices"
+	"strings"
 
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/kernel/rest"
@@ -49,7 +51,11 @@ func (run *setRun) prune(ctx context.Context, st *step) error {
 		return nil
 	case meta.Protected(live.Annotations):
 		return ProtectedError(ref.String())
-	case run.prunes(k.parentOf(ref)):
+	}
+	if err := run.checkUnwanted(st.Tx, live); err != nil {
+		return err
+	}
+	if run.prunes(k.parentOf(ref)) {
 		return nil // the parent's controller deletes its children in a safe order
 	}
 	if err := run.checkChildren(ctx, st.Tx, ref.Kind, ref.Name); err != nil {
@@ -80,6 +86,30 @@ func (run *setRun) prune(ctx context.Context, st *step) error {
 		}
 	}
 	return st.Tx.DeleteBlob(appliedKeysBlob(run.set.Name, live.Stored))
+}
+
+// checkUnwanted returns a conflict if the manifest of live may have been renamed to one that was skipped,
+// or has moved to another set.
+func (run *setRun) checkUnwanted(r store.Reader, live *Declared) error {
+	if len(run.skipped) > 0 {
+		return rest.Conflict("%s may be its replacement, but cannot be created; complete or remove that manifest", run.skipped[0].result.Object)
+	}
+	prefix := appliedKeysBlob("", live.Stored)
+	blobs, err := r.Blobs(prefix)
+	if err != nil {
+		return fmt.Errorf("list the sets that declare %s: %w", live.ObjectReference, err)
+	}
+	for _, blob := range blobs {
+		set := strings.TrimPrefix(blob.Name, prefix)
+		keys, err := loadAppliedKeys(r, set, live)
+		if err != nil {
+			return err
+		}
+		if keys.Owner == run.set.Name {
+			return rest.Conflict("the set %q has declared it too; to move it, annotate it with %s=%[1]s, or else delete it", set, meta.AnnotationSet)
+		}
+	}
+	return nil
 }
 
 // checkChildren returns a conflict if deleting a parent would delete declared state that is not pruned itself.

@@ -313,3 +313,10 @@ func TestProtection(t *testing.T) {
 	f.do(400, "PATCH", "/api/v1/boxes/a", protect, field, "already being deleted")
 	f.do(400, "PATCH", widgets+"/w", protect, field, "already being deleted")
 }
+
+func TestCopyDoesNotJoinASet(t *testing.T) {
+	created := newFixture(t).do(201, "POST", widgets, `{"metadata":{"name":"copy","annotations":{"freehold.dev/set":"site"}}}`)
+	if strings.Contains(created, meta.AnnotationSet) {
+		t.Errorf("the set would prune %s", created)
+	}
+}

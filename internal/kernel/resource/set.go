@@ -27,8 +27,8 @@ const (
 	maxSetCauses = 500
 	// maxSetOrders limits how many orders of its objects are tried before a set is rejected.
 	maxSetOrders = 8
-	// setTimeout limits the slow checks of a set, and setLockTimeout how long it may block other writers.
-	setTimeout, setLockTimeout = 2 * time.Minute, 10 * time.Second
+	// setTimeout limits the slow checks of a set.
+	setTimeout = 2 * time.Minute
 )
 
 type setInput struct {
@@ -74,6 +74,11 @@ func (s *manifestServer) apply(ctx context.Context, in *setInput) (*Response[met
 	slow := &slowWork{limiter: s.limiter, timeout: setTimeout}
 	defer slow.end()
 	run := &setRun{manifestServer: s, set: &in.Body, dryRun: in.DryRun, postponed: map[string]int{}}
+	if !in.DryRun {
+		if err := run.dropOrphanedKeys(ctx); err != nil {
+			return nil, err
+		}
+	}
 	if err := run.commit(ctx, slow); err != nil {
 		return nil, err
 	}
@@ -86,6 +91,9 @@ func (s *manifestServer) apply(ctx context.Context, in *setInput) (*Response[met
 			}
 		} else if st.afterCommit != nil {
 			st.afterCommit()
+		}
+		if err := st.hideStoredCredentials(); err != nil {
+			return nil, err
 		}
 		st.result.Warnings = st.Warnings
 		out.Body.Items = append(out.Body.Items, st.result)
@@ -148,14 +156,14 @@ func (run *setRun) commit(ctx context.Context, slow *slowWork) error {
 
 // attempt runs all steps, also after one has failed, so that all errors are reported together.
 func (run *setRun) attempt(ctx context.Context, tx *Tx) (result error) {
-	deadline := time.Now().Add(setLockTimeout)
+	deadline := time.Now().Add(run.lockTimeout)
 	if err := run.plan(ctx, tx); err != nil {
 		return err
 	}
 	for _, st := range run.steps {
 		if time.Now().After(deadline) {
 			clear(tx.pending)
-			return rest.Unavailable("storing the manifests would block other writes for more than %s; apply them as several smaller sets", setLockTimeout)
+			return rest.Unavailable("storing the manifests would block other writes for more than %s; apply them in parts, without --prune", run.lockTimeout)
 		}
 		st.Tx = &Tx{Tx: tx.Tx, scope: fmt.Sprint(st.id, run.postponed[st.id]), results: tx.results, pending: map[computeKey]func() any{}}
 		perform := run.put
@@ -235,7 +243,16 @@ func (run *setRun) put(ctx context.Context, st *step) error {
 	if err != nil || !recordsKeys {
 		return err
 	}
+	keys.Owner = run.otherOwner(live)
 	return keys.save(st.Tx, run.set.Name, live.Stored, previous)
+}
+
+// otherOwner returns the name of the set that may prune live, if this is another named set.
+func (run *setRun) otherOwner(live *Declared) string {
+	if owner := live.Annotations[meta.AnnotationSet]; run.set.Name != "" && owner != run.set.Name {
+		return owner
+	}
+	return ""
 }
 
 // create returns the new object, or nil if it is skipped.
@@ -275,21 +292,26 @@ func (run *setRun) reasonToSkip(st *step) string {
 		return reason
 	}
 	k := st.kind.Describe()
-	parent := k.parentOf(st.item.ObjectReference)
-	needed := []meta.ObjectReference{parent}
+	needed := []meta.ObjectReference{k.parentOf(st.item.ObjectReference)}
 	for path, kind := range k.Manifests.References {
 		name, _ := fieldAt(parseSpec(st.item.Spec), path).(string)
 		needed = append(needed, meta.ObjectReference{Kind: kind, Name: name})
 	}
 	for _, other := range run.skipped {
 		ref := other.item.ObjectReference
-		// For example, a node group must not install machines without one of the tenant's patches.
-		earlierSibling := k.Nested() && ref.Kind != k.Kind && other.kind.Describe().parentOf(ref) == parent
-		if earlierSibling || slices.Contains(needed, ref) {
+		if st.buildsOn(other) || slices.Contains(needed, ref) {
 			return fmt.Sprintf("it needs %s, which was skipped", ref)
 		}
 	}
 	return ""
+}
+
+// buildsOn reports whether the object of other has the same parent, and a kind that is applied earlier.
+// For example, a node group must not install machines without one of its tenant's patches.
+func (st *step) buildsOn(other *step) bool {
+	k, earlier := st.kind.Describe(), other.kind.Describe()
+	sameParent := k.Nested() && k.parentOf(st.item.ObjectReference) == earlier.parentOf(other.item.ObjectReference)
+	return sameParent && earlier.Manifests.Order < k.Manifests.Order
 }
 
 func (run *setRun) update(ctx context.Context, st *step, desired *meta.Manifest, live *Declared) error {
@@ -299,8 +321,11 @@ func (run *setRun) update(ctx context.Context, st *step, desired *meta.Manifest,
 	case live.Deleting:
 		return rest.Conflict("the resource is being deleted; apply it after 'freehold wait %s/%s --for=delete'", st.kind.Describe().Singular, live.Stored.Name)
 	}
-	if owner := live.Annotations[meta.AnnotationSet]; owner != "" && run.set.Name != "" && owner != run.set.Name {
-		st.Warnings = append(st.Warnings, fmt.Sprintf("it belongs to the set %q, which may prune it; to move it, change its annotation %s", owner, meta.AnnotationSet))
+	if i := slices.IndexFunc(run.skipped, st.buildsOn); i >= 0 {
+		return rest.Conflict("it exists and would run without %s; complete or remove that manifest", run.skipped[i].result.Object)
+	}
+	if owner := run.otherOwner(live); owner != "" {
+		st.Warnings = append(st.Warnings, fmt.Sprintf("it belongs to the set %q; to move it, change its annotation %s", owner, meta.AnnotationSet))
 	}
 	if meta.Protected(live.Annotations) && !meta.Protected(desired.Annotations) {
 		st.Warnings = append(st.Warnings, "the manifest lifts its protection")
