@@ -162,7 +162,9 @@ func (a *app) createTenant(ctx context.Context, c *client.Client, name string, f
 	}
 	ctx, cancel := cmdutil.WithTimeout(ctx, f.timeout)
 	defer cancel()
-	return a.followTenant(ctx, c, name, resource.Ready)
+	p := newProgress(name, resource.Ready, a.Now())
+	p.creating = true
+	return a.follow(ctx, c, p)
 }
 
 func (a *app) createNodeGroupCommand() *cobra.Command {

@@ -17,14 +17,18 @@ import (
 
 // followTenant shows a tenant's progress on standard error until it reaches goal.
 func (a *app) followTenant(ctx context.Context, c *client.Client, name string, goal resource.Goal) error {
+	return a.follow(ctx, c, newProgress(name, goal, a.Now()))
+}
+
+func (a *app) follow(ctx context.Context, c *client.Client, p *progress) error {
 	applies, err := a.Lookup(ctx, "Apply")
 	if err != nil {
 		return err
 	}
-	f := follower{c, applies.CollectionPath(name), newProgress(name, goal, a.Now())}
-	err = ui.NewScreen(a.Err, a.Getenv).Follow(ctx, a.Now, f.progress, f.watchTenant, f.watchMachines, f.watchApplies)
+	f := follower{c, applies.CollectionPath(p.name), p}
+	err = ui.NewScreen(a.Err, a.Getenv).Follow(ctx, a.Now, f.progress, f.watchTenant, f.watchMachines, f.watchApplies, f.watchVMs)
 	if errors.Is(err, context.Canceled) && !a.Ephemeral {
-		a.Notef("\nThe change continues on the server. To resume waiting:\n  freehold wait tenant/%s --for=%s\n", name, goal)
+		a.Notef("\nThe change continues on the server. To resume waiting:\n  freehold wait tenant/%s --for=%s\n", p.name, p.goal)
 	}
 	if errors.Is(err, cmdutil.ErrTimeout) && f.tenant != nil {
 		return fmt.Errorf("%w: %s", err, f.timeoutReason())
@@ -35,6 +39,10 @@ func (a *app) followTenant(ctx context.Context, c *client.Client, name string, g
 func (p *progress) Done() (bool, error) {
 	if p.gone && p.goal != resource.Deleted {
 		return true, fmt.Errorf("tenant %s was deleted", p.name)
+	}
+	if p.creating && !p.met && p.vmsFailed() {
+		return true, fmt.Errorf("cannot create the VMs of tenant %s: %s\n"+
+			"The server keeps trying. Fix the cause, and then run 'freehold wait tenant/%[1]s'", p.name, p.apply.Error)
 	}
 	return p.gone || p.met, nil
 }

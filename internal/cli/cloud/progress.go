@@ -23,8 +23,10 @@ type progress struct {
 	gone     bool
 	machines map[string]*machineProgress // includes machines released during the wait
 	apply    *cloudv1.Apply
-	reported map[string]bool // problems already printed
-	met      bool            // the tenant has reached the goal
+	reported map[string]bool   // problems already printed
+	met      bool              // the tenant has reached the goal
+	creating bool              // this command has created the tenant
+	images   map[string]string // the progress of the images that VMs wait for, by name
 }
 
 type machineProgress struct {
@@ -37,7 +39,10 @@ type machineProgress struct {
 }
 
 func newProgress(name string, goal resource.Goal, started time.Time) *progress {
-	return &progress{name: name, goal: goal, started: started, machines: map[string]*machineProgress{}, reported: map[string]bool{}}
+	return &progress{
+		name: name, goal: goal, started: started,
+		machines: map[string]*machineProgress{}, reported: map[string]bool{}, images: map[string]string{},
+	}
 }
 
 // observeTenant records the tenant, or its deletion if t is nil.
@@ -248,7 +253,7 @@ func resourceName(address string) string { return strings.ReplaceAll(address, `"
 
 func (p *progress) Lines(screen *ui.Screen, now time.Time) []string {
 	frame := screen.Spinner(now.Sub(p.started))
-	return slices.Concat(p.tenantLines(screen, frame, now), p.applyLines(screen, frame, now), p.machineLines(screen, frame, now))
+	return slices.Concat(p.tenantLines(screen, frame, now), p.applyLines(screen, frame, now), p.imageLines(frame), p.machineLines(screen, frame, now))
 }
 
 func (p *progress) tenantLines(screen *ui.Screen, frame string, now time.Time) []string {

@@ -8,6 +8,7 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
+	atlasv1 "freehold.dev/freehold/api/atlas"
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/cli/resource"
@@ -167,5 +168,32 @@ func TestRolloutTextNamesAddOns(t *testing.T) {
 	tenant.Status.Conditions = []meta.Condition{{Type: cloudv1.ConditionApplied, Reason: cloudv1.ReasonUpdating, Message: "waiting for kube-proxy"}}
 	if got := rolloutText(tenant); got != "rollout: waiting for kube-proxy" {
 		t.Errorf("got %q", got)
+	}
+}
+
+func TestProgressOfVMs(t *testing.T) {
+	p := newProgress("demo", resource.Ready, epoch)
+	vm := &atlasv1.VirtualMachine{}
+	vm.Status.Conditions = []meta.Condition{{Type: meta.ConditionReady, Reason: atlasv1.ReasonImageNotReady, Message: "40%"}}
+	if notes := append(p.observeVM(vm, false), p.observeVM(vm, false)...); len(notes) != 1 || !strings.Contains(p.at(0), "40%") {
+		t.Errorf("during the download: %v, %s", notes, p.at(0))
+	}
+	p.observeVM(vm, true)
+	if strings.Contains(p.at(0), "40%") {
+		t.Error("the download is still shown")
+	}
+	for _, test := range []struct {
+		resource        string
+		creating, fails bool
+	}{
+		{"atlas_reserved_address.a", true, true},
+		{"atlas_reserved_address.a", false, false},
+		{"talos_machine_bootstrap.a", true, false},
+	} {
+		p.creating = test.creating
+		p.observeApply(&cloudv1.Apply{Result: "failed", Resources: []cloudv1.ApplyResource{{Address: test.resource, State: "failed"}}})
+		if done, err := p.Done(); done != test.fails || (err != nil) != test.fails {
+			t.Errorf("%+v: Done = %v, %v", test, done, err)
+		}
 	}
 }
