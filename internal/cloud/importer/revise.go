@@ -110,6 +110,7 @@ func (c *Cluster) Accept() (*Revision, error) {
 	r.acceptKubernetesVersion(controlPlanes)
 	r.acceptTalosVersions()
 	r.acceptEndpoint(controlPlanes)
+	r.acceptExtensions()
 	if err := r.acceptSchematics(); err != nil {
 		return nil, err
 	}

@@ -54,6 +54,27 @@ func (r *Revision) acceptTalosVersions() {
 	}
 }
 
+// acceptExtensions lists the extensions that the machines have changed to, if that reproduces their
+// schematic. Otherwise acceptSchematics would detach every node group from spec.extensions.
+func (r *Revision) acceptExtensions() {
+	var nodes []*node
+	for _, g := range r.Groups {
+		if g.Spec.Schematic == "" {
+			nodes = append(nodes, r.nodes(g)...)
+		}
+	}
+	if !cloud.Customized(r.Tenant) || len(nodes) == 0 {
+		return
+	}
+	observed := cloud.CustomizationOf(r.Tenant)
+	observed.Extensions = nodes[0].Schematic.Extensions
+	id := observed.ID()
+	differs := func(n *node) bool { return talos.SchematicID(n.Schematic) != id }
+	if id != cloud.TenantSchematic(r.Tenant) && !slices.ContainsFunc(nodes, differs) {
+		r.Tenant.Spec.Extensions = observed.Extensions
+	}
+}
+
 // acceptSchematics gives each group the schematic that its machines share, if it asks for another.
 func (r *Revision) acceptSchematics() error {
 	for _, g := range r.Groups {

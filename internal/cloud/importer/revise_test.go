@@ -16,6 +16,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/provider"
 	"freehold.dev/freehold/internal/cloud/talos"
+	"freehold.dev/freehold/internal/kernel/publishers"
 )
 
 // testRules stands in for the rules of package api, which imports this one. It rejects configurations
@@ -273,5 +274,26 @@ func TestAdoptValidates(t *testing.T) {
 	_, second := c.Adopt(Member{n})
 	if !errors.Is(first, cloud.ErrRefused) || fmt.Sprint(first) != fmt.Sprint(second) {
 		t.Errorf("Adopt returned %v and then %v, want the same refusal twice", first, second)
+	}
+}
+
+func TestAcceptKeepsExtensionsByName(t *testing.T) {
+	for _, args := range [][]string{nil, {"quiet"}} {
+		c := observedCluster(t)
+		c.Stored.Tenant.Spec.Extensions = []string{"zfs"}
+		observed := publishers.Schematic{Extensions: []string{"iscsi-tools", "zfs"}, KernelArgs: args}
+		for _, n := range c.running {
+			n.Schematic.ID, n.Schematic.Extensions = observed.ID(), observed.Extensions
+		}
+		for _, g := range c.Stored.Groups {
+			g.Spec.Schematic = ""
+		}
+		r := must(c.Accept())
+		for _, g := range r.Groups {
+			pinned := g.Spec.Schematic != ""
+			if cloud.GroupSchematic(r.Tenant, g) != observed.ID() || pinned != (args != nil) {
+				t.Errorf("arguments %v: got the extensions %v and the schematic %q", args, r.Tenant.Spec.Extensions, g.Spec.Schematic)
+			}
+		}
 	}
 }
