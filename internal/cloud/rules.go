@@ -8,6 +8,7 @@ import (
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/kernel/publishers"
+	"freehold.dev/freehold/internal/kernel/store"
 )
 
 // TalosRules holds the checks that need the Talos machinery library. They are pure functions.
@@ -78,4 +79,15 @@ type Rules struct {
 	Providers ProviderRules
 	// Mirror locates the Image Factory, which knows the extensions of each Talos version.
 	Mirror publishers.Mirror
+	// VMImage, if set, looks up the image that a valid providerConfig of the class atlas names.
+	VMImage func(r store.Reader, config json.RawMessage) (VMImage, error)
+}
+
+// VMImage is the image of a node group's VMs. It is zero if the image follows the tenant.
+type VMImage struct {
+	Name string
+	// TalosVersion is empty if it is unknown.
+	TalosVersion string
+	// Default is true if the server's provider defaults name this image.
+	Default bool
 }

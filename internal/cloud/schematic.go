@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 	"regexp"
+	"slices"
 	"strings"
 
 	"k8s.io/apimachinery/pkg/util/validation/field"
@@ -85,4 +86,33 @@ func validateCustomization(t *Tenant, at *field.Path) (errs field.ErrorList) {
 		}
 	}
 	return errs
+}
+
+// CheckLinkNames returns an error if the new kernel arguments would rename a link that the configuration
+// of a running machine of g refers to. That machine would boot without its network settings.
+func (c TenantChange) CheckLinkNames(g *NodeGroup) error {
+	const arg = "net.ifnames=0"
+	kernelNames := slices.Contains(c.New.Spec.KernelArgs, arg)
+	if kernelNames == slices.Contains(c.Old.Spec.KernelArgs, arg) {
+		return nil
+	}
+	renamed := "eth"
+	if kernelNames {
+		renamed = "en"
+	}
+	// A machine reboots before it gets the patches of the same change.
+	sources := configSources{c.Old, c.Groups, c.Patches}
+	for _, m := range activeMembers(g, c.Machines) {
+		texts := append(sources.machineCheck(m).Patches, SettingsOf(m).Entry.Link)
+		for _, link := range m.Status.Network.Links {
+			if !configured(m) || !strings.HasPrefix(link.Name, renamed) {
+				continue
+			}
+			if slices.ContainsFunc(texts, func(text string) bool { return strings.Contains(text, link.Name) }) {
+				return fmt.Errorf("adding or removing %s would rename the link %s of machine %s, which a patch or spec.machines refers to; "+
+					"first select that link by its MAC address", arg, link.Name, DisplayName(m))
+			}
+		}
+	}
+	return nil
 }

@@ -165,3 +165,33 @@ func (c ConfigSettings) CheckDistinct(other *Machine, planned ConfigSettings) er
 	}
 	return nil
 }
+
+// PatchedAddresses returns the static addresses and VIPs that the patches of a tenant assign, including
+// those for machines that have yet to join. The value is true if a running machine's own patch does.
+func PatchedAddresses(rules Rules, t *Tenant, groups []*NodeGroup, patches []*ConfigPatch, machines []*Machine) map[netip.Addr]bool {
+	s := configSources{t, groups, patches}
+	found := map[netip.Addr]bool{}
+	add := func(check ConfigCheck, running bool) {
+		if len(check.Patches) == 0 {
+			return
+		}
+		settings := rules.Talos.Settings(check)
+		for _, a := range slices.AppendSeq(slices.Clone(settings.VIPs), maps.Keys(settings.Addresses)) {
+			found[a] = found[a] || running
+		}
+	}
+	for _, g := range groups {
+		add(s.check(g), false)
+	}
+	patched := s.patchedMachines(machines)
+	for _, m := range patched {
+		add(s.machineCheck(m), configured(m))
+	}
+	for _, p := range patches {
+		if Unmatched(p, patched) {
+			future := standIn(roleGroup(cloudv1.RoleControlPlane), cloudv1.MachineSettings{Match: p.Spec.TargetMachine})
+			add(s.machineCheck(future), false)
+		}
+	}
+	return found
+}

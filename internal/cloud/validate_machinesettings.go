@@ -143,13 +143,21 @@ func (c NodeGroupChange) validateAssignments(at *field.Path) (errs field.ErrorLi
 	return errs
 }
 
-// entryWarnings warns about entries that match no machine, once the group has reached its count.
+// entryWarnings warns about entries that match no machine, once the group has reached its count, and
+// about removed entries that stay in effect.
 func (c NodeGroupChange) entryWarnings() (out []string) {
 	if members := activeMembers(c.New, c.Machines); len(members) >= c.New.Spec.Count {
 		_, unmatched := matchEntries(c.New.Spec.Machines, members)
 		const maxWarnings = 3
 		for _, i := range unmatched[:min(len(unmatched), maxWarnings)] {
 			out = append(out, fmt.Sprintf("spec.machines[%d] matches none of the node group's machines", i))
+		}
+	}
+	resolved := ResolveSettings(c.Tenant, c.New, c.TenantMachines)
+	for _, m := range c.Machines {
+		if next := resolved[m.Name].Settings; next != nil && next.Detached && !SettingsOf(m).Detached {
+			out = append(out, fmt.Sprintf("machine %s keeps the address, labels and patches of its removed entry; "+
+				"to remove them, give it an entry with only match", DisplayName(m)))
 		}
 	}
 	return out

@@ -1,11 +1,15 @@
 package server
 
 import (
+	"cmp"
 	"context"
+	"encoding/json"
 	"fmt"
 	"os"
+	"regexp"
 	"time"
 
+	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/cloud"
 	cloudapi "freehold.dev/freehold/internal/cloud/api"
 	"freehold.dev/freehold/internal/cloud/apply"
@@ -95,7 +99,40 @@ func (s *Server) wakeTenant(tenant string) {
 }
 
 func (s *Server) cloudRules() cloud.Rules {
-	return cloud.Rules{Talos: cloudapi.TalosRules{}, Providers: s.providers, Mirror: s.config.ImageMirror}
+	return cloud.Rules{Talos: cloudapi.TalosRules{}, Providers: s.providers, Mirror: s.config.ImageMirror, VMImage: s.vmImage}
+}
+
+// vmImage implements [cloud.Rules.VMImage]. It trusts the source of an image more than its name.
+func (s *Server) vmImage(r store.Reader, config json.RawMessage) (cloud.VMImage, error) {
+	name := s.providers.VMImage(config)
+	if name == "" {
+		return cloud.VMImage{}, nil
+	}
+	stored, err := atlas.Lookup(r, atlas.Images, name)
+	if err != nil {
+		return cloud.VMImage{}, fmt.Errorf("read image %s: %w", name, err)
+	}
+	var source string
+	if stored != nil {
+		source = stored.Spec.Catalog
+		if stored.Spec.RootFS != nil {
+			source = stored.Spec.RootFS.URL
+		}
+	}
+	version := cmp.Or(talosVersionIn(source), talosVersionIn(name))
+	return cloud.VMImage{Name: name, TalosVersion: version, Default: name == s.providers.VMImage(nil)}, nil
+}
+
+// talosVersion matches the versions in names like my-talos-v1.12.6, and in the URLs of published images.
+var talosVersion = regexp.MustCompile(`talos-v?(1\.\d+\.\d+)|/v(1\.\d+\.\d+)[^/]*/nocloud-`)
+
+// talosVersionIn returns the Talos version in the name or URL of an image, or "".
+func talosVersionIn(text string) string {
+	match := talosVersion.FindStringSubmatch(text)
+	if match == nil {
+		return ""
+	}
+	return cmp.Or(match[1], match[2])
 }
 
 func (s *Server) buildCloud(context.Context) error {

@@ -73,6 +73,19 @@ func TestExtensionsDetermineBootMedia(t *testing.T) {
 	if _, err := client.NodeGroups(s.Admin, "prod").Create(ctx, group); err == nil || !strings.Contains(err.Error(), "omit the image") {
 		t.Errorf("creating VMs from an older image: %v", err)
 	}
+	for name, spec := range map[string]atlasv1.ImageSpec{
+		"renamed":          {Catalog: "talos-1.11.5"},
+		"downloaded":       {RootFS: &atlasv1.ImageSource{URL: string(config.ImageMirror) + "/v1.11.5/nocloud-amd64.raw.xz"}},
+		"my-talos-v1.11.5": {RootFS: &atlasv1.ImageSource{}},
+	} {
+		if _, err := client.Images(s.Admin).Create(ctx, &atlasv1.Image{Metadata: meta.Metadata{Name: name}, Spec: spec}); err != nil {
+			t.Fatal(err)
+		}
+		group.Spec.ProviderConfig = []byte(`{"image":"` + name + `"}`)
+		if _, err := client.NodeGroups(s.Admin, "prod").Create(ctx, group); err == nil || !strings.Contains(err.Error(), "has Talos 1.11.5") {
+			t.Errorf("creating VMs from the image %s: %v", name, err)
+		}
+	}
 	for _, step := range []struct{ spec, refusal, iso string }{
 		{spec: `"extensions":["zfs","iscsi"]`, refusal: `spec.extensions[1]: Invalid value: "iscsi": Talos 1.12.6 has no extension iscsi; did you mean iscsi-tools?`},
 		{spec: `"kernelArgs":["a b"]`, refusal: "spec.kernelArgs[0]"},

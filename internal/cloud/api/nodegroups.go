@@ -135,7 +135,11 @@ func (v validator) nodeGroup(c *nodeGroupChange) (field.ErrorList, error) {
 		return errs, nil
 	}
 	c.Warnings = change.Warnings(v.rules)
-	return append(v.admitGroupBuild(c, t), validateVMImage(c, t)...), nil
+	after := t
+	after.groups = append(slices.Clone(change.Others), c.New)
+	addressErrs, errAddresses := v.validatePatchedAddresses(c.Tx, t, after, field.NewPath("spec"))
+	imageErrs, errImage := v.validateVMImage(c, t)
+	return slices.Concat(addressErrs, imageErrs, v.admitGroupBuild(c, t)), errors.Join(errAddresses, errImage)
 }
 
 func beforeNodeGroupDelete(_ context.Context, c *nodeGroupChange) error {

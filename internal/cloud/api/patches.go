@@ -114,7 +114,12 @@ func (v validator) patch(c *patchChange) (field.ErrorList, error) {
 		return nil, err
 	}
 	c.Warnings = change.Warnings()
-	return change.Validate(v.rulesIn(c.Tx)), nil
+	if errs := change.Validate(v.rulesIn(c.Tx)); len(errs) > 0 {
+		return errs, nil
+	}
+	after := t
+	after.patches = append(slices.Clone(change.Others), c.New)
+	return v.validatePatchedAddresses(c.Tx, t, after, field.NewPath("spec", "patch"))
 }
 
 func (v validator) beforePatchDelete(_ context.Context, c *patchChange) error {

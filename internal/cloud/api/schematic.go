@@ -3,7 +3,6 @@ package api
 import (
 	"cmp"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"path"
@@ -45,10 +44,69 @@ func (v validator) admitCustomization(c *tenantChange, change cloud.TenantChange
 			return field.ErrorList{field.Invalid(at, field.OmitValueType{}, err.Error())}
 		}
 	}
-	if c.Old == nil || cloud.TenantSchematic(c.Old) != cloud.TenantSchematic(c.New) {
-		c.Warnings = append(c.Warnings, resource.Compute(c.Tx, "customization:"+c.Name, func() []string { return customizationWarnings(change) })...)
+	if c.Old == nil || cloud.TenantSchematic(c.Old) == cloud.TenantSchematic(c.New) {
+		return nil
+	}
+	c.Warnings = append(c.Warnings, resource.Compute(c.Tx, "customization:"+c.Name, func() []string { return customizationWarnings(change) })...)
+	return resource.Compute(c.Tx, "effect:"+c.Name, func() field.ErrorList { return v.validateEffect(change, at) })
+}
+
+// validateEffect rejects a new customization that would break running machines, or reach none.
+func (v validator) validateEffect(c cloud.TenantChange, at *field.Path) field.ErrorList {
+	followers := cluster.Filter(c.Groups, func(g *cloud.NodeGroup) bool { return followsCustomization(c.New, c.Patches, g) })
+	first := !cloud.Customized(c.Old)
+	if first && len(followers) == 0 && len(c.Machines) > 0 {
+		return field.ErrorList{field.Forbidden(at, "would change no machine, because each node group has its own spec.schematic "+
+			"or a patch of machine.install.image; remove those first")}
+	}
+	for _, g := range followers {
+		if err := c.CheckLinkNames(g); err != nil {
+			return field.ErrorList{field.Forbidden(field.NewPath("spec", "kernelArgs"), err.Error())}
+		}
+		if !first {
+			continue
+		}
+		if err := v.checkExtensionsKept(c.New, g, c.Machines); err != nil {
+			return field.ErrorList{field.Forbidden(field.NewPath("spec", "extensions"), err.Error())}
+		}
 	}
 	return nil
+}
+
+func followsCustomization(t *cloud.Tenant, patches []*cloud.ConfigPatch, g *cloud.NodeGroup) bool {
+	policy, err := talos.InstallPolicyOf(t, patches, g)
+	return err != nil || policy.Customized
+}
+
+// checkExtensionsKept is for a group that begins to follow spec.extensions. It returns an error if that
+// list lacks an extension in use, whose loss would not show in the change, nor be undone by reverting it.
+func (v validator) checkExtensionsKept(t *cloud.Tenant, g *cloud.NodeGroup, machines []*cloud.Machine) error {
+	ctx, cancel := context.WithTimeout(context.Background(), factoryTimeout)
+	defer cancel()
+	lost := slices.DeleteFunc(unlistedExtensions(t, membersOf(g, machines)), func(name string) bool {
+		// Some extensions report a name that the factory does not know, so it cannot be listed.
+		err := v.rules.Mirror.CheckExtensions(ctx, cloud.BuildOf(t, g).Version, publishers.Schematic{Extensions: []string{name}})
+		_, unknown := errors.AsType[*publishers.UnknownExtensionError](err)
+		return unknown
+	})
+	if len(lost) == 0 {
+		return nil
+	}
+	return fmt.Errorf("node group %q would lose extensions that it runs: %s; list them in the tenant's spec.extensions, "+
+		"from which a later change can remove them", cluster.GroupName(g), strings.Join(lost, ", "))
+}
+
+// unlistedExtensions returns the sorted extensions that installed machines run and t does not list.
+func unlistedExtensions(t *cloud.Tenant, machines []*cloud.Machine) (names []string) {
+	for _, m := range machines {
+		if !m.Status.Maintenance {
+			names = append(names, m.Status.Schematic.Extensions...)
+		}
+	}
+	slices.Sort(names)
+	return slices.DeleteFunc(slices.Compact(names), func(running string) bool {
+		return slices.ContainsFunc(t.Spec.Extensions, func(name string) bool { return path.Base(name) == running })
+	})
 }
 
 // admitGroupBuild is like admitCustomization, for a node group that changes its version or drops its schematic.
@@ -62,39 +120,19 @@ func (v validator) admitGroupBuild(c *nodeGroupChange, t tenantSnapshot) field.E
 	if before.Schematic != after.Schematic {
 		at = field.NewPath("spec", "schematic")
 	}
-	if err := v.prepareBuild(c.Tx, c.DryRun, t.tenant, c.New, t.machines); err != nil {
+	err := v.prepareBuild(c.Tx, c.DryRun, t.tenant, c.New, t.machines)
+	if err == nil && before.Schematic != after.Schematic {
+		err = resource.Compute(c.Tx, "effect:"+c.New.Name, func() error {
+			if !followsCustomization(t.tenant, t.patches, c.New) {
+				return nil
+			}
+			return v.checkExtensionsKept(t.tenant, c.New, t.machines)
+		})
+	}
+	if err != nil {
 		return field.ErrorList{field.Invalid(at, field.OmitValueType{}, err.Error())}
 	}
 	return nil
-}
-
-// validateVMImage rejects a Talos image from the catalog that the group's new VMs could not join from.
-// Unlike a registered machine, such a VM would never answer, so nothing could report the cause.
-func validateVMImage(c *nodeGroupChange, t tenantSnapshot) field.ErrorList {
-	image := vmImage(c.New)
-	build, ok := publishers.ParseTalosImage(image)
-	startsVMs := c.Old == nil || vmImage(c.Old) != image || c.New.Spec.Count > c.Old.Spec.Count
-	if !ok || !startsVMs {
-		return nil
-	}
-	return resource.Compute(c.Tx, "image:"+c.New.Name, func() field.ErrorList {
-		policy, err := talos.InstallPolicyOf(t.tenant, t.patches, c.New)
-		if err == nil {
-			err = policy.CheckDiskImage(build.Version)
-		}
-		if err == nil {
-			return nil
-		}
-		return field.ErrorList{field.Invalid(field.NewPath("spec", "providerConfig", "image"), image, err.Error()+"; omit the image to get the matching one")}
-	})
-}
-
-func vmImage(g *cloud.NodeGroup) string {
-	var config struct{ Image string }
-	if g.Spec.ProviderClass == cloud.ClassAtlas {
-		_ = json.Unmarshal(g.Spec.ProviderConfig, &config) // It is either valid or absent.
-	}
-	return config.Image
 }
 
 // prepareBuild checks the customization of t for the machines of g, and registers it unless dryRun is set.
@@ -128,28 +166,17 @@ func membersOf(g *cloud.NodeGroup, machines []*cloud.Machine) []*cloud.Machine {
 
 // customizationWarnings says where new extensions and kernel arguments do less, or more, than it seems.
 func customizationWarnings(c cloud.TenantChange) (warnings []string) {
-	var dropped []string
+	var machines []*cloud.Machine
 	for _, g := range c.Groups {
-		if policy, err := talos.InstallPolicyOf(c.New, c.Patches, g); err == nil && !policy.Customized {
+		if !followsCustomization(c.New, c.Patches, g) {
 			warnings = append(warnings, fmt.Sprintf("node group %q ignores spec.extensions and spec.kernelArgs, "+
 				"because its own spec.schematic or a patch of machine.install.image takes precedence", cluster.GroupName(g)))
 			continue
 		}
-		for _, m := range membersOf(g, c.Machines) {
-			dropped = append(dropped, m.Status.Schematic.Extensions...)
-		}
+		machines = append(machines, membersOf(g, c.Machines)...)
 	}
-	dropped = slices.DeleteFunc(dropped, func(running string) bool {
-		return slices.ContainsFunc(c.New.Spec.Extensions, func(name string) bool { return path.Base(name) == running })
-	})
-	if len(dropped) > 0 {
-		slices.Sort(dropped)
-		warnings = append(warnings, "the machines lose the extensions that spec.extensions does not list: "+strings.Join(slices.Compact(dropped), ", "))
-	}
-	contract := cmp.Or(cloud.OlderContract(c.New, &cloud.NodeGroup{}), c.New.Spec.TalosVersion)
-	if len(c.New.Spec.KernelArgs) > 0 && !talos.GRUBUsesImageArgs(contract) {
-		warnings = append(warnings, "the tenant's configuration predates Talos 1.12, so machines that boot with GRUB ignore spec.kernelArgs; "+
-			"for those, also patch machine.install.extraKernelArgs")
+	if dropped := unlistedExtensions(c.New, machines); len(dropped) > 0 {
+		warnings = append(warnings, "the machines lose the extensions that spec.extensions does not list: "+strings.Join(dropped, ", "))
 	}
 	return warnings
 }

@@ -136,3 +136,29 @@ func TestPatchesOfSingleMachines(t *testing.T) {
 		t.Errorf("a machine's status reveals a patch: %s", r.Body)
 	}
 }
+
+func TestPatchesCannotTakeAddressOfAnotherTenant(t *testing.T) {
+	p := newFixture(t)
+	const tenant, group = "/api/v1/tenants/prod", "/api/v1/tenants/prod/node-groups/prod-worker"
+	for _, name := range []string{"prod", "other"} {
+		p.post("/api/v1/tenants", tenantBody(name)).Want(201)
+		p.post("/api/v1/tenants/"+name+"/node-groups", groupBody("worker", 1)).Want(201)
+	}
+	p.patch("/api/v1/tenants/other", object{"spec": object{"controlPlaneVIP": "10.0.0.10"}}).Want(200)
+	p.bind(p.machine("10.0.0.11"), "other", "other-worker", "worker")
+	p.machine("10.0.0.5")
+	assign := func(host string) string {
+		return "machine: {network: {interfaces: [{interface: eth0, addresses: [" + host + "/24]}]}}"
+	}
+	inline := func(host string) []object { return []object{{"name": "p", "patch": assign(host)}} }
+	entry := func(host string) *apitest.Response {
+		return p.patch(group, object{"spec": object{"machines": []object{{"match": "10.0.0.5", "configPatches": inline(host)}}}})
+	}
+	for _, host := range []string{"10.0.0.10", "10.0.0.11"} {
+		entry(host).WantFailure(400, "BadRequest", "spec")
+		p.patch(tenant, object{"spec": object{"configPatches": inline(host)}}).WantFailure(400, "BadRequest", "spec.configPatches")
+		own := object{"metadata": object{"name": "own"}, "spec": object{"targetMachine": "prod-worker-0", "patch": assign(host)}}
+		p.post(tenant+"/patches", own).WantFailure(400, "BadRequest", "spec.patch")
+	}
+	entry("10.0.0.5").Want(200)
+}

@@ -192,7 +192,13 @@ func (v validator) tenant(c *tenantChange) (field.ErrorList, error) {
 	if errs := change.Validate(v.rulesIn(c.Tx)); len(errs) > 0 {
 		return errs, nil
 	}
-	return v.admitCustomization(c, change), nil
+	before := tenantSnapshot{tenant: c.Old, groups: change.Groups, patches: change.Patches, machines: change.Machines}
+	after := before
+	after.tenant = c.New
+	if errs, err := v.validatePatchedAddresses(c.Tx, before, after, field.NewPath("spec", "configPatches")); err != nil || len(errs) > 0 {
+		return errs, err
+	}
+	return v.admitCustomization(c, change), v.warnOfVMImages(c, change)
 }
 
 // beforeTenantDelete records the keepCluster flag. Only the first delete request can set it, because

@@ -147,3 +147,28 @@ func TestMachineWithOlderMediaWaitsForNewOnes(t *testing.T) {
 		r.until("prod is active", r.runs("prod", "1.12.6", "1.35.0", 2))
 	})
 }
+
+func TestInstallerSeesNewKernelArguments(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		media := talosim.MachineSpec{TalosVersion: "1.11.5"}
+		sims := r.registerHardware(media, media, media)
+		r.createTenantAt("prod", "1.11.5", "1.34.0", 1, 1)
+		r.until("prod is active", r.settled("prod", 2))
+		runs := func(sim *talosim.Machine) bool {
+			return sim.State().Schematic == cloud.TenantSchematic(r.snapshot("prod").Tenant)
+		}
+		for _, arg := range []string{"iommu=pt", "iommu=off"} {
+			r.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.KernelArgs = []string{arg} })
+			r.until("the installer has run", func() bool { return runs(sims[0]) })
+			if config := string(sims[0].Config()); !strings.Contains(config, arg) || strings.Count(config, "iommu") != 1 {
+				r.Errorf("the installer did not get exactly %s", arg)
+			}
+			r.until("prod is upgraded", func() bool { return runs(sims[1]) && r.settled("prod", 2)() })
+		}
+		r.scale("prod", "w", 2)
+		r.until("a worker has joined", r.settled("prod", 3))
+		if !runs(sims[2]) || sims[2].State().Boots != 2 || sims[0].State().Boots != 4 {
+			r.Errorf("want no needless reboots, got %+v and %+v", sims[0].State(), sims[2].State())
+		}
+	})
+}

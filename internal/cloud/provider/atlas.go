@@ -75,6 +75,15 @@ func (a Atlas) Claim(config json.RawMessage) (Claim, error) {
 	return Claim{Fingerprint: c.fingerprint()}, err
 }
 
+// VMImage returns the image that a providerConfig of the class atlas names, itself or through the defaults.
+func (r *Registry) VMImage(config json.RawMessage) string {
+	var c atlasConfig
+	if a, ok := r.modules[cloud.ClassAtlas].(Atlas); ok {
+		_ = a.decode(config, &c) // Validate reports an invalid one.
+	}
+	return c.Image
+}
+
 // Experimental implements Provisioner.
 func (Atlas) Experimental() bool { return false }
 

@@ -34,6 +34,9 @@ func InputOf(t *cloud.Tenant, objects []*cloud.ConfigPatch, g *cloud.NodeGroup) 
 		Cluster: t.Name, Endpoint: cloud.EndpointOf(t), Role: cloud.GroupRole(g),
 		TalosVersion: version, Contract: cloud.OlderContract(t, g), KubernetesVersion: t.Spec.KubernetesVersion, Patches: patches,
 	}
+	if g.Spec.Schematic == "" {
+		in.Patches = append(in.Patches, kernelArgPatches(in, t.Spec.KernelArgs)...)
+	}
 	if in.Role != cloudv1.RoleControlPlane {
 		return in
 	}

@@ -43,8 +43,9 @@ type InstallPolicy struct {
 	// PatchEncrypts lists the system volumes whose encryption is left to a patch.
 	PatchEncrypts []string
 
-	network networkPolicy
-	media   mediaPolicy
+	network    networkPolicy
+	media      mediaPolicy
+	kernelArgs []string // those of Schematic, if they are known
 }
 
 // InstallPolicyOf returns the policy of a node group. objects are the tenant's config patches.
@@ -53,6 +54,9 @@ func InstallPolicyOf(t *cloud.Tenant, objects []*cloud.ConfigPatch, g *cloud.Nod
 	p, err := PatchedInstall(in)
 	p.Schematic = cloud.GroupSchematic(t, g)
 	p.Customized = cloud.Customized(t) && g.Spec.Schematic == "" && p.Image == ""
+	if p.Customized {
+		p.kernelArgs = t.Spec.KernelArgs
+	}
 	_, group := cloud.SplitName(g.Name)
 	p.media = mediaPolicy{input: in, objects: objects, group: group}
 	p.Encrypt = t.Spec.DiskEncryption == cloudv1.DiskEncryptionLUKS2

@@ -110,10 +110,3 @@ func (p InstallPolicy) objection(booted string, m *cloud.Machine) string {
 func isInstalled(m *cloud.Machine) bool {
 	return slices.ContainsFunc(m.Status.Hardware.BlockDevices, func(d cloudv1.BlockDevice) bool { return d.SystemDisk })
 }
-
-// GRUBUsesImageArgs reports whether GRUB takes its kernel arguments from the installer image, under a
-// configuration that is generated for the given version.
-func GRUBUsesImageArgs(version string) bool {
-	contract, err := parseContract(version)
-	return err == nil && contract.GrubUseUKICmdlineDefault()
-}

@@ -1,8 +1,11 @@
 package talos_test
 
 import (
+	"bytes"
 	"strings"
 	"testing"
+
+	"go.yaml.in/yaml/v4"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
@@ -64,5 +67,40 @@ func TestExtensionsSelectInstallerButKeepOverlay(t *testing.T) {
 	board := &cloud.Machine{Status: cloudv1.MachineStatus{Schematic: cloudv1.Schematic{ID: "board", Overlay: "rpi_generic"}}}
 	if !policy.Choose(board).WrongMedia || policy.NextSchematic(board.Status.Schematic, false) != "" {
 		t.Error("a machine would lose its overlay")
+	}
+}
+
+func TestKernelArgumentsReachGRUB(t *testing.T) {
+	for _, test := range []struct{ contract, install, want string }{
+		{"", "", ""},
+		{"", "grubUseUKICmdline: false", "a b"},
+		{"1.11", "", "a b"},
+		{"1.11", "extraKernelArgs: [c, a]", "c a b"},
+		{"1.11", "grubUseUKICmdline: true", ""},
+		{"1.11", "image: example.com/installer:v1.12.6", ""},
+	} {
+		tenant := &cloud.Tenant{Spec: cloudv1.TenantSpec{TalosVersion: "1.12.6", KubernetesVersion: "1.34.0", KernelArgs: []string{"a", "b"}}}
+		tenant.Name = "prod"
+		tenant.Status.ConfigContract = test.contract
+		g := &cloud.NodeGroup{}
+		g.Labels = map[string]string{cloudv1.LabelRole: string(cloudv1.RoleWorker)}
+		if test.install != "" {
+			g.Spec.ConfigPatches = []cloudv1.InlinePatch{{Patch: "machine: {install: {" + test.install + "}}"}}
+		}
+		text, err := talos.Redacted(talos.InputOf(tenant, nil, g), nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		var config struct {
+			Machine struct {
+				Install struct {
+					Args []string `yaml:"extraKernelArgs"`
+				}
+			}
+		}
+		err = yaml.NewDecoder(bytes.NewReader(text)).Decode(&config)
+		if got := strings.Join(config.Machine.Install.Args, " "); err != nil || got != test.want {
+			t.Errorf("%+v: extraKernelArgs = %q, %v", test, got, err)
+		}
 	}
 }

@@ -78,10 +78,14 @@ func (p *Provisioner) buildDocument(s *cluster.Snapshot, slots []provider.Slot, 
 		input := talos.InputOf(s.Tenant, s.Patches, g)
 		inputs[name] = input
 		input.Endpoint = endpoint
-		err := doc.addGroup(module, input, provider.Group{
+		image, err := talosImage(s, g)
+		if err != nil {
+			return nil, fmt.Errorf("node group %q: %w", name, err)
+		}
+		err = doc.addGroup(module, input, provider.Group{
 			Name: name, Config: g.Spec.ProviderConfig, Slots: byGroup[name], Tenant: s.Tenant.Name, UID: s.Tenant.UID,
 			UserData: fmt.Sprintf("data.talos_machine_configuration.group[%q].machine_configuration", name),
-			Inputs:   fmt.Sprintf("local.groups[%q]", name), Role: input.Role, TalosImage: cloud.BuildOf(s.Tenant, g).ImageName(),
+			Inputs:   fmt.Sprintf("local.groups[%q]", name), Role: input.Role, TalosImage: image,
 		})
 		if err != nil {
 			return nil, fmt.Errorf("node group %q: %w", name, err)
@@ -101,6 +105,19 @@ func (p *Provisioner) buildDocument(s *cluster.Snapshot, slots []provider.Slot, 
 		}
 	}
 	return doc, nil
+}
+
+// talosImage returns the default image of the VMs of g. They never run the installer, so the image must
+// also have the schematic that a patch of machine.install.image asks for.
+func talosImage(s *cluster.Snapshot, g *cloud.NodeGroup) (string, error) {
+	if g.Spec.ProviderClass != cloud.ClassAtlas {
+		return "", nil
+	}
+	policy, err := talos.InstallPolicyOf(s.Tenant, s.Patches, g)
+	if err != nil {
+		return "", fmt.Errorf("choose the image: %w", err)
+	}
+	return policy.Media(nil).ImageName(), nil
 }
 
 // addInstallPatches gives the machines of a group their own installation and settings.

@@ -118,3 +118,23 @@ func appendErrors(kept []string, lines [][]byte, redact func(string) string) []s
 	}
 	return kept[max(0, len(kept)-maxErrorLines):]
 }
+
+// sendKernelArgs prepares n for a change of its schematic. The installer reads GRUB's kernel arguments from
+// the running configuration, while the rest of the new one may need the new extensions, and has to wait.
+func (u *Updater) sendKernelArgs(ctx context.Context, n *node) error {
+	if !strings.Contains(n.needs.target, withSchematic) {
+		return nil
+	}
+	return u.configure(ctx, n, func(c *machineapi.Client, desired []byte) error {
+		running, err := c.Config(ctx)
+		if err != nil {
+			return err
+		}
+		config, err := n.desired.Install.UpgradeConfig(running, n.machine.Status.TalosVersion, desired)
+		if config == nil {
+			return err
+		}
+		_, err = c.Configure(ctx, config) // A change of machine.install needs no reboot.
+		return err
+	})
+}

@@ -271,6 +271,9 @@ func (u *Updater) send(ctx context.Context, t *cloud.Tenant, n *node) (resp resp
 		return response{err: n.planErr}
 	}
 	if n.needs.kind == changeTalos {
+		if err := u.sendKernelArgs(ctx, n); err != nil {
+			return response{err: err}
+		}
 		image := n.desired.Install.Installer(n.machine.Status, n.needs.talos)
 		stopWatching := u.watchInstaller(t, n)
 		err := u.Access.Call(ctx, n.machine, func(c *machineapi.Client) error {
