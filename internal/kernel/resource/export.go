@@ -61,7 +61,7 @@ func (s *manifestServer) exportKind(ctx context.Context, r store.Reader, kind Ma
 	}
 	if s.Authorize(ctx, k.readRole()) != nil {
 		leaveOut(fmt.Sprintf("they require the %s role", k.readRole()))
-		return nil
+		return nil //nolint:nilerr // The note reports the missing role.
 	}
 	if !k.Manifests.Exported {
 		some, err := r.List(store.Query{Kind: k.Storage.Name, Limit: 1})
