@@ -91,6 +91,8 @@ func (a *app) enrollment(cmd *cobra.Command, output *cmdutil.Output, outcome str
 	}
 }
 
+const serviceNote = "\nWith the package, run the first command with sudo, and 'sudo systemctl enable --now freehold-agent' instead of the second.\n"
+
 // printAgentCommands writes only commands to standard output, so that it can be piped to a shell.
 func (a *app) printAgentCommands(e *hubv1.NodeEnrollment) error {
 	server, trust, notes, err := a.RemoteAccess("node")
@@ -98,6 +100,6 @@ func (a *app) printAgentCommands(e *hubv1.NodeEnrollment) error {
 		return err
 	}
 	a.Printf("freehold-agent enroll --server %s --node %s --token %s%s\nfreehold-agent run\n", server, e.NodeID, e.EnrollmentToken, trust)
-	a.Notef("%s", notes)
+	a.Notef("%s%s", serviceNote, notes)
 	return nil
 }

@@ -51,7 +51,7 @@ Revoke it with 'freehold delete node-token NAME'.`,
 		t.Name = token.Metadata.Name
 		a.Notef("%s created. Run this on each node (at most %d) within %s:\n\n", t, token.Spec.MaxUses, ui.Age(*ttl))
 		a.Printf("freehold-agent enroll --server %s --token %s%s\nfreehold-agent run\n", server, token.Status.Token, trust)
-		a.Notef("%s", notes)
+		a.Notef("%s%s", serviceNote, notes)
 		return nil
 	})
 }
