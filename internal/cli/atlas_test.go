@@ -148,9 +148,17 @@ func TestVMPowerAndSize(t *testing.T) {
 		if got := s.run("resize", "vm", "web", "--disk", "20Gi", "--wait"); got.code != 0 || strings.Contains(got.err, "restart") {
 			t.Errorf("growing the disk: %+v", got)
 		}
-		has(t, s.run("resize", "vm", "web", "--cpus", "2").err, "A restart is required")
-		has(t, s.run("resize", "vm", "web", "--memory", "2Gi", "--wait").err, "A restart is required")
+		has(t, s.run("resize", "vm", "web", "--cpus", "2").err, "freehold restart vm web")
+		has(t, s.run("resize", "vm", "web", "--memory", "2Gi", "--wait").err, "freehold restart vm web")
+		has(t, s.run("get", "vms").err, "freehold restart vm web")
+		s.stdin = "{kind: VirtualMachine, metadata: {name: web}, spec: {image: debian, memoryMiB: 1536}}"
+		for _, line := range []string{"diff -f -", "apply -f -", `patch vm web -p {"spec":{"memoryMiB":2048}}`} {
+			if got := s.run(strings.Fields(line)...); strings.Count(got.err, "freehold restart vm web") != 1 {
+				t.Errorf("%s = %+v, want one warning", line, got)
+			}
+		}
 		s.ok("restart", "vm", "web", "--wait")
+		want(t, s.run("get", "vms").err)
 		restarts("2")
 		if o := host.VM(id).Observed; o.RestartRequired || o.State != metalv1.StateRunning {
 			t.Errorf("after the restart: %+v", o)

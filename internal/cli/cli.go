@@ -97,7 +97,7 @@ func Attach(root *cobra.Command, o Options) {
 	group(GroupServer, "Server:", demo.Command(a.Env, Attach))
 	group(GroupOther, "Other:")
 	addCompletion(root)
-	root.AddCommand(a.kubectlConfigCommand())
+	root.AddCommand(a.kubectlCommands()...)
 }
 
 func (a *app) configureRoot(root *cobra.Command) {

@@ -26,7 +26,7 @@ func TestExportRebuildsEveryKind(t *testing.T) {
 		export := s.run("export", "--all")
 		assertCoversKinds(t, s, export.out)
 		has(t, export.out, "catalog: ubuntu-24.04", "vm.max_map_count", "nginx")
-		has(t, export.err, "secret/db: spec.value", "user/ada", "image/debian: the uploaded rootfs", "host/h1", "vm-snapshots: left out")
+		has(t, export.err, "only if you rebuild", "secret/db: spec.value", "user/ada", "image/debian: the uploaded rootfs", "host/h1", "vm-snapshots: left out")
 		for _, local := range []string{"hunter2", "cfg-", "uid", "status", "restarts", "retries", "rechecks", "node: local", meta.AnnotationSet} {
 			if strings.Contains(export.out, local) {
 				t.Errorf("the export contains %q:\n%s", local, export.out)

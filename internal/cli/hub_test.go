@@ -208,7 +208,7 @@ func TestRunWaitEndsEarly(t *testing.T) {
 		s.ok("cancel", "operation", "intent-3-3")
 		j.exits(t, 1, "operation intent-3-3 was canceled")
 
-		has(t, s.fails("run", "stream", "far/orders", "-f", "orders.yaml", "--wait", "--timeout", "300ms"), "timed out after 300ms: convergence is pending: the node is offline")
+		has(t, s.fails("run", "stream", "far/orders", "-f", "orders.yaml", "--wait", "--timeout", "300ms"), "timed out after 300ms: convergence is pending: waiting for the node to connect")
 
 		j = s.background("start", "stream", "far/orders", "--wait")
 		j.interrupt()

@@ -34,6 +34,15 @@ func (a *app) kubectlConfigCommand() *cobra.Command {
 	return withSubcommands(cmd, a.contextCommands("get-contexts", "current-context", "use-context", "delete-context")...)
 }
 
+// kubectlCommands returns hidden commands that run, or name, the counterparts of kubectl's.
+func (a *app) kubectlCommands() []*cobra.Command {
+	return []*cobra.Command{
+		a.kubectlConfigCommand(),
+		withSubcommands(&cobra.Command{Use: "auth", Short: "'freehold whoami', under kubectl's name", Hidden: true}, a.whoamiCommand()),
+		cmdutil.Unsupported("exec", "for a VM:   freehold ssh VM [COMMAND...]", "for a pod:  use kubectl with 'freehold kubeconfig TENANT'"),
+	}
+}
+
 // splitByKind turns arguments such as "vm/web stream/edge/orders --wait" into a command line for each
 // kind. It returns none unless all arguments have the form KIND/NAME, and they name several kinds.
 func splitByKind(kinds []*cobra.Command, args []string) (lines [][]string, err error) {

@@ -30,7 +30,20 @@ func TestKubectlConventions(t *testing.T) {
 			t.Errorf("%s printed %q, want %q", step[0], got, step[1])
 		}
 	}
-	has(t, s.ok("get", "all"), "tenant/prod", "node-group/prod-worker", "machine/prod-worker-0")
+	has(t, s.ok("get", "all"), "tenant/prod", "node-group/prod/prod-worker", "machine/prod-worker-0")
+	if notes := s.run("get", "all").err; strings.Contains(notes, "found") {
+		t.Errorf("get all mentions empty kinds:\n%s", notes)
+	}
+	want(t, s.run("get", "all", "-l", "env=none").err, "No resources found.")
+	has(t, s.okLine("auth whoami"), "admin")
+	s.refuses(map[string]string{
+		"exec -it web -- sh":                "freehold ssh VM",
+		"rollout undo a --to-revision=1":    "freehold rollback stream",
+		"rollout history a":                 "freehold events",
+		"rollout restart stream/edge/clock": "freehold restart stream/edge/clock",
+		"get machines -n lab":               "use --tenant lab",
+		"get pods -n kube-system":           "freehold kubeconfig",
+	})
 	has(t, s.ok("explain", "ng", "--recursive"), "\n    count <integer> (required)\n    machines")
 	has(t, s.ok("delete", "tenants", "--all", "--wait=false"), "tenant/prod")
 }

@@ -100,6 +100,17 @@ func TestApplyChecksRoles(t *testing.T) {
 	}
 }
 
+func TestApplyNamesWhatItsSetDoesNotOwn(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T, s *shell) {
+		s.ok(s.applying("", nodeA, streamA)...)
+		apply := s.applying("--set site --prune", nodeA, streamA)
+		has(t, s.run(apply...).err, "node/a, stream/a/s: not created by this set", "freehold.dev/set=site")
+		s.okLine("annotate node/a stream/a/s freehold.dev/set=site")
+		want(t, s.run(apply...).err)
+		has(t, s.ok(s.applying("--set site --prune", nodeA)...), "stream/a/s pruned")
+	})
+}
+
 func TestPrune(t *testing.T) {
 	withHosts(t, func(t *testing.T, s *shell, _ *atlastest.Region) {
 		const prune = "--set site --prune"

@@ -64,7 +64,7 @@ func Definition() resource.Kind {
 		BeforeDelete: beforeDelete,
 		Consequences: drainConsequences,
 		Export: func(_ store.Reader, _ *atlas.Host, e *resource.Export) error {
-			e.Incomplete = "the host must join first; see 'freehold create host-token', and then apply the manifest again"
+			e.Incomplete = "on another server, the host must join first; see 'freehold create host-token', and then apply the manifest again"
 			return nil
 		},
 		// Placement reads the spec, so a change is in effect once it is stored.

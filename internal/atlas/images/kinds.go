@@ -324,5 +324,5 @@ func checkUnused(r store.Reader, kind, name string) error {
 	if err != nil || len(users) == 0 {
 		return err
 	}
-	return rest.Conflict("%s %q is used by %s; delete the users first", kind, name, atlas.Abbreviate(users, 5))
+	return rest.Conflict("%s %q is used by %s, which must be deleted first", kind, name, atlas.Abbreviate(users, 5))
 }

@@ -89,6 +89,9 @@ func Definition(mesh netip.Prefix) *resource.Definition[atlasv1.VirtualMachineSp
 			if c.Old == nil && c.New.Spec.Image != "" {
 				return images.Ensure(c.Tx, c.New.Spec.Image)
 			}
+			if c.Old != nil && !c.IsDelete() && needsRestart(c.Old, &c.New.Spec) {
+				c.Warnings = append(c.Warnings, "the guest keeps its CPUs and memory until it restarts: freehold restart vm "+c.New.Name)
+			}
 			if !c.Removed {
 				return nil
 			}
@@ -105,6 +108,14 @@ func Definition(mesh netip.Prefix) *resource.Definition[atlasv1.VirtualMachineSp
 			}
 		},
 	}
+}
+
+// needsRestart reports whether spec changes the CPUs or memory of a guest that it neither stops nor restarts.
+func needsRestart(old *atlas.VM, spec *atlasv1.VirtualMachineSpec) bool {
+	booted := old.Status.State == atlasv1.StateRunning || old.Status.State == atlasv1.StatePaused
+	staysUp := spec.Power != atlasv1.PowerStopped && spec.Restarts == old.Spec.Restarts
+	resized := spec.CPUMillicores != old.Spec.CPUMillicores || spec.MemoryMiB != old.Spec.MemoryMiB
+	return booted && staysUp && resized
 }
 
 var manifestRules = meta.ManifestRules{

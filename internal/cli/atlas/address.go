@@ -42,7 +42,7 @@ func (a *app) createReservedAddressCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "reserved-address NAME",
 		Short:   "Reserve a public address that outlives its VM",
-		Example: "  freehold create reserved-address www --address 192.0.2.100\n  freehold create vm web --image debian --reserved-address www",
+		Example: "  freehold create reserved-address www --address 192.0.2.100\n  freehold create vm web --image debian-13 --reserved-address www",
 	}
 	var in atlasv1.ReservedAddress
 	a.nameFlag(cmd, &in.Spec.AddressPool, "address-pool", "AddressPool", "pool to take the address from; default: the default pool")

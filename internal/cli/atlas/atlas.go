@@ -4,6 +4,7 @@ package atlas
 import (
 	"context"
 	"encoding/json"
+	"strings"
 
 	"github.com/spf13/cobra"
 	"k8s.io/apimachinery/pkg/fields"
@@ -29,7 +30,7 @@ func Register(r *resource.Registry) (commands []*cobra.Command, actions map[stri
 	r.Extend("Image", resource.Hooks{DeleteAfterUsers: true, Wait: a.waitHook("Image")})
 	r.Extend("VirtualMachine", resource.Hooks{
 		HiddenFields: []string{"userData", "userDataBase64"}, DeleteFlags: []string{"force"}, Wait: a.waitHook("VirtualMachine"),
-		Describe: a.describeRelated("spec.virtualMachine", "VMSnapshot", "Migration"),
+		Describe: a.describeRelated("spec.virtualMachine", "VMSnapshot", "Migration"), Hint: restartHint,
 	})
 	r.Extend("VMSnapshot", resource.Hooks{DeleteAfterUsers: true, Wait: a.waitHook("VMSnapshot")})
 	r.Extend("Migration", resource.Hooks{Wait: a.waitHook("Migration")})
@@ -54,6 +55,21 @@ func Register(r *resource.Registry) (commands []*cobra.Command, actions map[stri
 		"uncordon": {a.uncordonCommand()},
 		"drain":    {a.drainCommand()},
 	}
+}
+
+// restartHint names the VMs whose guests do not have the listed size yet.
+func restartHint(vms []meta.Object) string {
+	var names []string
+	for _, vm := range vms {
+		var status atlasv1.VirtualMachineStatus
+		if err := json.Unmarshal(vm.Status, &status); err == nil && status.RestartRequired {
+			names = append(names, vm.Metadata.Name)
+		}
+	}
+	if len(names) == 0 {
+		return ""
+	}
+	return "A change, such as to CPU or MEMORY, takes effect only after:  freehold restart vm " + strings.Join(names, " ") + "\n"
 }
 
 // describeRelated returns a hook that lists the objects of the given kinds whose field at path

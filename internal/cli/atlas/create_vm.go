@@ -26,8 +26,8 @@ func (a *app) createVMCommand() *cobra.Command {
 size, and an address from the default pool. A snapshot brings the size and network of its VM.
 
 Firewalls, rate limits and other settings need a manifest; see 'freehold explain vm.spec'.`
-	cmd.Example = "  freehold create vm web --image debian --ssh-key ~/.ssh/id_ed25519.pub --wait\n" +
-		"  freehold create vm db --image debian --cpus 4 --memory 8Gi --disk 100Gi --snapshot-interval 24h\n" +
+	cmd.Example = "  freehold create vm web --image debian-13 --ssh-key ~/.ssh/id_ed25519.pub --wait\n" +
+		"  freehold create vm db --image debian-13 --cpus 4 --memory 8Gi --disk 100Gi --snapshot-interval 24h\n" +
 		"  freehold create vm db-copy --snapshot before-upgrade"
 	var in atlasv1.VirtualMachine
 	var schedule atlasv1.SnapshotSchedule

@@ -39,9 +39,6 @@ func (w *waiter) forVM(ctx context.Context, t resource.Target) error {
 		address = " at mesh address " + s.MeshIPv4.String()
 	}
 	w.Printf("%s is %s on host %s%s\n", t, strings.ToLower(string(s.State)), s.Host, address)
-	if s.RestartRequired {
-		w.noteRestart(t)
-	}
 	return nil
 }
 
@@ -55,10 +52,6 @@ func (w *waiter) forNewVM(ctx context.Context, t resource.Target, streamNode boo
 	}
 	w.Printf("node/%s enrolled\n", t.Name)
 	return nil
-}
-
-func (a *app) noteRestart(t resource.Target) {
-	a.Notef("A restart is required to change the CPUs or memory: freehold restart vm %s\n", t.Name)
 }
 
 // changeCommand sets up a command that changes a VM and can wait for the outcome.
@@ -143,16 +136,10 @@ func (a *app) resizeCommand() *cobra.Command {
 		if err != nil {
 			return nil, err
 		}
-		old, resized := before.Spec.Resources, vm.Spec.Resources
-		if old == resized {
+		if before.Spec.Resources == vm.Spec.Resources {
 			a.Printf("%s unchanged\n", t)
 		} else {
 			a.Printf("%s resize requested\n", t)
-		}
-		booted := vm.Status.State == atlasv1.StateRunning || vm.Status.State == atlasv1.StatePaused
-		computeChanged := old.CPUMillicores != resized.CPUMillicores || old.MemoryMiB != resized.MemoryMiB
-		if !wait.enabled && booted && computeChanged {
-			a.noteRestart(t)
 		}
 		return func() error { return wait.forVM(ctx, t) }, nil
 	}

@@ -2,6 +2,7 @@ package cmdutil
 
 import (
 	"errors"
+	"fmt"
 	"slices"
 	"strconv"
 	"strings"
@@ -61,6 +62,16 @@ func UnknownCommand(cmd *cobra.Command, args []string) error {
 		hint = "; did you mean " + strings.Join(similar, " or ") + "?"
 	}
 	return Usagef("unknown command %q for %q%s", args[0], cmd.CommandPath(), hint)
+}
+
+// Unsupported returns a hidden command that fails with a list of alternatives, whatever its arguments.
+func Unsupported(name string, alternatives ...string) *cobra.Command {
+	return &cobra.Command{
+		Use: name, Short: "Not supported; run it to see the alternatives", Hidden: true, DisableFlagParsing: true,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			return fmt.Errorf("there is no '%s'\n  %s", cmd.CommandPath(), strings.Join(alternatives, "\n  "))
+		},
+	}
 }
 
 // CompleteFlag completes a flag with fixed values.

@@ -149,7 +149,7 @@ func (p *convergence) state() string {
 
 var reasons = map[string]string{
 	hubv1.ReasonNodeOffline:   "the node is offline",
-	hubv1.ReasonNeverObserved: "the node is offline and has not received the stream",
+	hubv1.ReasonNeverObserved: "waiting for the node to connect and receive the stream",
 	hubv1.ReasonNoDesired:     "no desired state",
 	hubv1.ReasonCanceled:      "the operation was canceled",
 	hubv1.ReasonAmbiguous:     "outcome unknown until the node's next report",

@@ -57,8 +57,13 @@ func RolloutCommands(r *resource.Registry) []*cobra.Command {
 	}
 	return []*cobra.Command{
 		a.rolloutStartCommand(),
-		a.rolloutStatusCommand(),
-		a.rolloutRestartCommand(),
+		rejectOtherKinds(a.rolloutStatusCommand(), "wait"),
+		rejectOtherKinds(a.rolloutRestartCommand(), "restart"),
+		cmdutil.Unsupported("undo",
+			"for a rollout:  freehold rollout start NAME -f EARLIER-FILE", "for a stream:   freehold rollback stream NODE/NAME"),
+		cmdutil.Unsupported("history",
+			"for a rollout:  freehold events --for rollout/NAME", "for a stream:   freehold describe stream NODE/NAME",
+			"for configs:    freehold get config-versions"),
 		a.rolloutChangeCommand("accept", "accepted", "Continue a rollout despite the reason for which it halted", acceptHalt),
 		a.rolloutChangeCommand("pause", "paused", "Stop changing nodes until the rollout is resumed", setState(hubv1.RolloutStatePaused)),
 		a.rolloutChangeCommand("resume", "resumed", "Continue a paused or canceled rollout", setState(hubv1.RolloutStateRunning)),
@@ -69,6 +74,22 @@ func RolloutCommands(r *resource.Registry) []*cobra.Command {
 			return nil
 		}),
 	}
+}
+
+// rejectOtherKinds makes cmd point to verb if it is given a stream, VM or machine, as kubectl's would be.
+func rejectOtherKinds(cmd *cobra.Command, verb string) *cobra.Command {
+	cmd.PreRunE = func(_ *cobra.Command, args []string) error {
+		if !strings.Contains(strings.Join(args, " "), "/") {
+			return nil // a rollout may be named like a kind
+		}
+		kind, _, _ := strings.Cut(args[0], "/")
+		switch strings.TrimSuffix(kind, "s") {
+		case "stream", "vm", "virtual-machine", "machine":
+			return cmdutil.Usagef("this command takes a rollout; use 'freehold %s %s'", verb, strings.Join(args, " "))
+		}
+		return nil
+	}
+	return cmd
 }
 
 // rolloutCommand sets up a command whose argument is NAME or rollout/NAME.

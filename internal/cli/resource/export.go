@@ -5,7 +5,6 @@ import (
 	"context"
 	"fmt"
 	"slices"
-	"strings"
 
 	"github.com/spf13/cobra"
 
@@ -108,25 +107,17 @@ func (t Target) covers(ref meta.ObjectReference) bool {
 
 // printExportNotes prints each distinct message once, with the objects that it concerns.
 func (r *Registry) printExportNotes(ctx context.Context, notes []meta.ExportNote) error {
-	var messages []string
-	subjects := map[string][]string{}
+	if len(notes) == 0 {
+		return nil
+	}
+	var grouped notices
 	for _, note := range notes {
 		t, err := r.targetAt(ctx, note.Object)
 		if err != nil {
 			return err
 		}
-		t.qualified = true
-		subject := t.String()
-		if t.Name == "" {
-			subject = t.Kind.Plural
-		}
-		if subjects[note.Message] == nil {
-			messages = append(messages, note.Message)
-		}
-		subjects[note.Message] = append(subjects[note.Message], subject)
+		grouped.add(t, note.Message)
 	}
-	for _, message := range messages {
-		r.Notef("%s: %s\n", strings.Join(subjects[message], ", "), message)
-	}
+	r.Notef("Exported. These notes matter only if you rebuild on another server:\n%s", grouped.format("  "))
 	return nil
 }

@@ -236,11 +236,18 @@ func (o *getOptions) run(cmd *cobra.Command, args []string) error {
 			}
 			objects = append(objects, listed{t, &items[i]})
 		}
-		hints += t.hint(items) + t.Kind.Footnote
+		if !p.showKind {
+			hints += t.hint(items) + t.Kind.Footnote
+		} else if len(items) > 0 {
+			hints += t.hint(items)
+		}
 		return nil
 	})
 	if err != nil && len(targets) == 1 {
 		return err
+	}
+	if err == nil && p.showKind && len(objects) == 0 && !o.ignoreNotFound {
+		hints = "No resources found.\n"
 	}
 	if err := p.addSorted(objects, order); err != nil {
 		return err

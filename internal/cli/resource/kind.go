@@ -75,7 +75,7 @@ type Hooks struct {
 	Describe func(context.Context, *client.Client, *ui.Description, *meta.Object) error
 	// Hint returns advice to print after a non-empty table.
 	Hint func([]meta.Object) string
-	// Footnote is printed after every table, even an empty one.
+	// Footnote is printed after the table, even an empty one, unless several kinds are listed.
 	Footnote string
 	// Wait replaces the generic wait loop in order to show progress.
 	Wait func(ctx context.Context, c *client.Client, name string, goal Goal) error
@@ -167,7 +167,17 @@ func (r *Registry) Lookup(ctx context.Context, word string) (*Kind, error) {
 		}
 		return k, err
 	}
+	if isKubernetesKind(word) {
+		return nil, fmt.Errorf("unknown resource type %q; for what runs inside a cluster, use kubectl with 'freehold kubeconfig TENANT'", word)
+	}
 	return nil, fmt.Errorf("unknown resource type %q; run 'freehold api-resources' for a list", word)
+}
+
+func isKubernetesKind(word string) bool {
+	return slices.ContainsFunc([]string{
+		"pod", "po", "deployment", "deploy", "service", "svc", "namespace", "ns", "configmap", "cm", "ingress", "ingresses",
+		"statefulset", "sts", "daemonset", "ds", "replicaset", "job", "cronjob", "persistentvolumeclaim", "pvc", "pv",
+	}, func(name string) bool { return strings.EqualFold(word, name) || strings.EqualFold(word, name+"s") })
 }
 
 // Commands returns the generic verbs, except for [Registry.CreateCommand].

@@ -43,7 +43,7 @@ func (p *printer) add(t Target, o *meta.Object, event string) {
 		columns := t.Kind.columns(p.output.Format == "wide", parentSelected)
 		cells := t.Kind.cells(columns, o, p.Now())
 		if i := slices.Index(headings(columns), "NAME"); i >= 0 && p.showKind {
-			cells[i] = t.Kind.Singular + "/" + cells[i]
+			cells[i] = t.member(o).String()
 		}
 		row := p.decorate(cells, event, labels.FormatLabels(o.Metadata.Labels))
 		p.table(t.Kind, columns).Add(row...)

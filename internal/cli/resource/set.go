@@ -95,6 +95,7 @@ func (a *applier) apply(ctx context.Context, manifests []*manifest) (outcomes []
 	if err != nil {
 		return nil, a.reportRejection(err, sent)
 	}
+	var warnings notices
 	for _, result := range results {
 		t, err := a.targetAt(ctx, result.Object)
 		if err != nil {
@@ -102,10 +103,11 @@ func (a *applier) apply(ctx context.Context, manifests []*manifest) (outcomes []
 		}
 		t.qualified = result.Action == meta.ActionPruned // no manifest names its parent
 		for _, warning := range result.Warnings {
-			a.Notef("Warning: %s: %s\n", t, warning)
+			warnings.add(t, warning)
 		}
 		outcomes = append(outcomes, outcome{t, result})
 	}
+	a.Notef("%s", warnings.format("Warning: "))
 	return outcomes, nil
 }
 

@@ -106,7 +106,12 @@ func (s Scope) parentOf(k *Kind) string {
 func (s Scope) check(targets []Target) error {
 	for kind, value := range s {
 		if *value != "" && !slices.ContainsFunc(targets, func(t Target) bool { return t.Kind.Parent == kind }) {
-			return cmdutil.Usagef("--%s does not apply to %s", strings.ToLower(kind), targets[0].Kind.Plural)
+			k := targets[0].Kind
+			remedy := ""
+			if s[k.Parent] != nil {
+				remedy = fmt.Sprintf("; use --%s %s", strings.ToLower(k.Parent), *value)
+			}
+			return cmdutil.Usagef("--%s does not apply to %s%s", strings.ToLower(kind), k.Plural, remedy)
 		}
 	}
 	return nil

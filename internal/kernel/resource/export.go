@@ -26,7 +26,8 @@ type Export struct {
 
 // Lacks marks the manifest as incomplete, because it lacks the value of a field such as "spec.password".
 func (e *Export) Lacks(field string) {
-	e.Incomplete = fmt.Sprintf("%s is left out; supply it and remove the annotation %s", field, meta.AnnotationIncomplete)
+	e.Incomplete = fmt.Sprintf("%s is left out; on another server, create the object by hand, or complete a copy outside Git and remove the annotation %s",
+		field, meta.AnnotationIncomplete)
 }
 
 // NoteCredential adds a note if text, the content of a field that every user can read, seems to contain a credential.

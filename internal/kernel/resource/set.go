@@ -327,6 +327,10 @@ func (run *setRun) update(ctx context.Context, st *step, desired *meta.Manifest,
 	if owner := run.otherOwner(live); owner != "" {
 		st.Warnings = append(st.Warnings, fmt.Sprintf("it belongs to the set %q; to move it, change its annotation %s", owner, meta.AnnotationSet))
 	}
+	if run.set.Prune && live.Annotations[meta.AnnotationSet] == "" && st.kind.Describe().Manifests.Exported {
+		st.Warnings = append(st.Warnings, fmt.Sprintf(
+			"not created by this set, so never pruned; to hand one over: freehold annotate KIND/NAME %s=%s", meta.AnnotationSet, run.set.Name))
+	}
 	if meta.Protected(live.Annotations) && !meta.Protected(desired.Annotations) {
 		st.Warnings = append(st.Warnings, "the manifest lifts its protection")
 	}
