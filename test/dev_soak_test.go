@@ -15,14 +15,14 @@ func TestSandboxPersistsState(t *testing.T) {
 	home := t.TempDir()
 	s := startSandbox(t, home)
 	s.cli(t, "create", "tenant", "prod", "--control-planes", "1", "--workers", "1", "--wait", "--timeout", "2m")
-	before := s.cli(t, "get", "machines", "-t", "prod", "-o", "name")
+	before := s.cli(t, "get", "machines", "-t", "prod", "-o", "jsonpath={.items[*].metadata.name}")
 
 	if code := s.Terminate(); code != 0 {
 		t.Errorf("stopped with exit code %d", code)
 	}
 	s = startSandbox(t, home)
 	s.cli(t, "wait", "tenant/prod", "--for=ready", "--timeout", "2m")
-	if after := s.cli(t, "get", "machines", "-t", "prod", "-o", "name"); after != before {
+	if after := s.cli(t, "get", "machines", "-t", "prod", "-o", "jsonpath={.items[*].metadata.name}"); after != before {
 		t.Errorf("machines changed across the restart:\n%s\n%s", before, after)
 	}
 

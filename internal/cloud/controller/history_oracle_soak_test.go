@@ -230,7 +230,7 @@ func (h *history) applyRemedy(dice *rand.Rand) bool {
 		}
 		for _, m := range s.Machines {
 			switch host := h.hardwareOf(m); {
-			case !suggests(m.Name) || m.Annotations[cloudv1.AnnotationForceDelete] != "":
+			case !suggests(cloud.DisplayName(m), m.Name) || m.Annotations[cloudv1.AnnotationForceDelete] != "":
 			case host.off && !host.dead && suggests("unreachable", "back online", "permanently lost"):
 				h.logf("%s: power on %s", c.Type, host.name)
 				host.off = false
