@@ -69,6 +69,7 @@ type fakeConfig struct {
 			KubernetesVersion string       `json:"kubernetes_version"`
 			Patches           []string     `json:"config_patches"`
 			Docs, Examples    bool
+			KernelArgs        []string
 		}
 	}
 	Resource struct {

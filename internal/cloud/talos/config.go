@@ -52,6 +52,9 @@ type ConfigInput struct {
 	Patches []string
 	// Docs and Examples add comments to the generated text.
 	Docs, Examples bool
+	// KernelArgs are the tenant's kernel arguments, if the installer has them. They take effect only
+	// through the patches that [InputOf] and [ConfigInput.MachinePatches] derive from them.
+	KernelArgs []string
 }
 
 // CheckConfig generates a configuration with placeholder secrets and runs Talos validation on it.

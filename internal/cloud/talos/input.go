@@ -34,8 +34,9 @@ func InputOf(t *cloud.Tenant, objects []*cloud.ConfigPatch, g *cloud.NodeGroup) 
 		Cluster: t.Name, Endpoint: cloud.EndpointOf(t), Role: cloud.GroupRole(g),
 		TalosVersion: version, Contract: cloud.OlderContract(t, g), KubernetesVersion: t.Spec.KubernetesVersion, Patches: patches,
 	}
-	if g.Spec.Schematic == "" {
-		in.Patches = append(in.Patches, kernelArgPatches(in, t.Spec.KernelArgs)...)
+	if len(t.Spec.KernelArgs) > 0 && g.Spec.Schematic == "" && !patchesInstaller(in) {
+		in.KernelArgs = t.Spec.KernelArgs
+		in.Patches = append(in.Patches, kernelArgPatches(in)...)
 	}
 	if in.Role != cloudv1.RoleControlPlane {
 		return in
@@ -101,6 +102,17 @@ func endpointPatches(t *cloud.Tenant, in ConfigInput, layers []string) []string 
 		return nil
 	}
 	return []string{patchOf(object{"cluster": object{"apiServer": apiServer}})}
+}
+
+// MachinePatches is like [cloud.MachinePatches] for a machine of the node group that in describes. It also
+// revises what [InputOf] has derived from the group's patches, if those of the machine may affect it.
+func (in ConfigInput) MachinePatches(objects []*cloud.ConfigPatch, m *cloud.Machine) []string {
+	own := withScheduling(in, cloud.MachinePatches(objects, m))
+	if !mentions(own, "install") {
+		return own
+	}
+	in.Patches = slices.Concat(in.Patches, own)
+	return append(own, kernelArgPatches(in)...)
 }
 
 // For returns the input for the configuration of one machine of the node group.

@@ -14,29 +14,40 @@ import (
 // which is the default since Talos 1.12. Otherwise it gets machine.install.extraKernelArgs, which
 // systemd-boot ignores. Talos rejects a configuration that has both.
 
-// kernelArgPatches returns the patches that give args to GRUB, unless it gets them from the image.
-func kernelArgPatches(in ConfigInput, args []string) []string {
+// patchesInstaller reports whether a patch of in sets the installer, which replaces the tenant's schematic.
+func patchesInstaller(in ConfigInput) bool {
+	if !mentions(in.Patches, "install") {
+		return false
+	}
+	policy, err := PatchedInstall(in)
+	return err == nil && policy.Image != ""
+}
+
+// kernelArgPatches returns the patches that give the tenant's kernel arguments to GRUB, unless it gets
+// them from the image. in may have such patches already, followed by those of a single machine.
+func kernelArgPatches(in ConfigInput) []string {
 	contract, err := parseContract(cmp.Or(in.Contract, in.TalosVersion))
-	if err != nil || len(args) == 0 {
+	if err != nil || len(in.KernelArgs) == 0 {
 		return nil
 	}
 	fromImage := contract.GrubUseUKICmdlineDefault()
+	var present []string
 	if mentions(in.Patches, "install") {
 		cfg, err := preview(in, nil)
 		if err != nil || cfg.Machine() == nil {
 			return nil // Generating the configuration reports it.
 		}
-		install := cfg.Machine().Install()
-		if install.Image() != installImage(in.TalosVersion) {
-			return nil // A patched installer replaces the tenant's schematic.
-		}
-		fromImage = install.GrubUseUKICmdline()
-		args = missingArgs(args, install.ExtraKernelArgs())
+		fromImage = cfg.Machine().Install().GrubUseUKICmdline()
+		present = cfg.Machine().Install().ExtraKernelArgs()
 	}
-	if fromImage || len(args) == 0 {
-		return nil
+	missing := missingArgs(in.KernelArgs, present)
+	switch {
+	case fromImage && slices.Equal(present, in.KernelArgs):
+		return []string{installPatch(object{"extraKernelArgs": object{"$patch": "delete"}})}
+	case !fromImage && len(missing) > 0:
+		return []string{installPatch(object{"extraKernelArgs": missing})}
 	}
-	return []string{installPatch(object{"extraKernelArgs": args})}
+	return nil
 }
 
 func missingArgs(want, have []string) []string {

@@ -71,13 +71,16 @@ func TestExtensionsSelectInstallerButKeepOverlay(t *testing.T) {
 }
 
 func TestKernelArgumentsReachGRUB(t *testing.T) {
-	for _, test := range []struct{ contract, install, want string }{
-		{"", "", ""},
-		{"", "grubUseUKICmdline: false", "a b"},
-		{"1.11", "", "a b"},
-		{"1.11", "extraKernelArgs: [c, a]", "c a b"},
-		{"1.11", "grubUseUKICmdline: true", ""},
-		{"1.11", "image: example.com/installer:v1.12.6", ""},
+	for _, test := range []struct{ contract, install, own, want string }{
+		{"", "", "", ""},
+		{"", "grubUseUKICmdline: false", "", "a b"},
+		{"", "", "grubUseUKICmdline: false, extraKernelArgs: [c]", "c a b"},
+		{"1.11", "", "", "a b"},
+		{"1.11", "", "extraKernelArgs: [c]", "a b c"},
+		{"1.11", "", "grubUseUKICmdline: true", ""},
+		{"1.11", "extraKernelArgs: [c, a]", "", "c a b"},
+		{"1.11", "grubUseUKICmdline: true", "", ""},
+		{"1.11", "image: example.com/installer:v1.12.6", "wipe: true", ""},
 	} {
 		tenant := &cloud.Tenant{Spec: cloudv1.TenantSpec{TalosVersion: "1.12.6", KubernetesVersion: "1.34.0", KernelArgs: []string{"a", "b"}}}
 		tenant.Name = "prod"
@@ -87,7 +90,13 @@ func TestKernelArgumentsReachGRUB(t *testing.T) {
 		if test.install != "" {
 			g.Spec.ConfigPatches = []cloudv1.InlinePatch{{Patch: "machine: {install: {" + test.install + "}}"}}
 		}
-		text, err := talos.Redacted(talos.InputOf(tenant, nil, g), nil)
+		in := talos.InputOf(tenant, nil, g)
+		if test.own != "" {
+			m := &cloud.Machine{Status: cloudv1.MachineStatus{Settings: &cloudv1.ResolvedSettings{}}}
+			m.Status.Settings.Entry.ConfigPatches = []cloudv1.InlinePatch{{Patch: "machine: {install: {" + test.own + "}}"}}
+			in.Patches = append(in.Patches, in.MachinePatches(nil, m)...)
+		}
+		text, err := talos.Redacted(in, nil)
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -9,7 +9,6 @@ import (
 	"github.com/siderolabs/talos/pkg/machinery/constants"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
-	"freehold.dev/freehold/internal/cloud"
 )
 
 const (
@@ -70,10 +69,9 @@ func patchesExclusion(in ConfigInput) bool {
 	return set || !kept
 }
 
-// MachinePatches is like [cloud.MachinePatches] for a machine of the node group that in describes. It
-// also decides anew whether m serves load balancers, if its patches may affect that.
-func (in ConfigInput) MachinePatches(objects []*cloud.ConfigPatch, m *cloud.Machine) []string {
-	own := cloud.MachinePatches(objects, m)
+// withScheduling returns the patches of one machine of the node group that in describes, together with
+// those that decide anew whether it serves load balancers.
+func withScheduling(in ConfigInput, own []string) []string {
 	relevant := mentions(own, "nodeLabels") || mentions(own, "allowSchedulingOn")
 	if in.Role != cloudv1.RoleControlPlane || !relevant {
 		return own
