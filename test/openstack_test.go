@@ -93,8 +93,13 @@ func TestOpenStackTenantLifecycle(t *testing.T) {
 	s.create(t, "prod", 1, 1)
 	s.untilActive(t, "prod", 2)
 	s.wantServers(t, "prod-c-0", "prod-w-0")
+	s.want(http.StatusCreated, "POST", "/api/v1/tenants/prod/patches",
+		`{"metadata":{"name":"gpu"},"spec":{"targetMachine":"w-1","patch":"machine: {nodeLabels: {gpu: present}}"}}`)
 	s.scale(t, "prod", "w", 2)
 	s.untilActive(t, "prod", 3)
+	if !strings.Contains(s.cloud.UserData("prod-w-1"), "gpu: present") {
+		t.Error("the new instance booted without its patch")
+	}
 	s.scale(t, "prod", "w", 1)
 	s.untilActive(t, "prod", 2)
 	s.wantServers(t, "prod-c-0", "prod-w-0")

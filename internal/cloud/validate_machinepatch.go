@@ -41,6 +41,52 @@ func standIn(g *NodeGroup, e cloudv1.MachineSettings) *Machine {
 	return m
 }
 
+// SlotStandIn returns a machine that represents whichever one will fill a slot of g, such as "workers-0".
+func SlotStandIn(g *NodeGroup, slot string) *Machine {
+	m := standIn(g, cloudv1.MachineSettings{Match: slot})
+	m.Annotations = map[string]string{cloudv1.AnnotationSlot: strings.TrimPrefix(slot, m.Labels[cloudv1.LabelNodeGroup]+"-")}
+	return m
+}
+
+// futureInstances returns stand-ins for the machines that a provider has yet to create, and a patch targets.
+func (s configSources) futureInstances(machines []*Machine) (future []*Machine) {
+	for _, g := range s.groups {
+		if g.Spec.ProviderClass == metalClass || g.Deleting() {
+			continue
+		}
+		for _, p := range s.patches {
+			if declaresName(g, p.Spec.TargetMachine) && Unmatched(p, machines) && Unmatched(p, future) {
+				future = append(future, SlotStandIn(g, p.Spec.TargetMachine))
+			}
+		}
+	}
+	return future
+}
+
+// checkFutureInstances validates the configurations that instances will boot with. Unlike a registered
+// machine, an instance does not wait for the controller to check it.
+func (s configSources) checkFutureInstances(rules Rules, machines []*Machine) error {
+	future := s.futureInstances(machines)
+	for _, m := range future {
+		own := s.machineCheck(m)
+		unpatched := &Machine{}
+		unpatched.Labels = m.Labels
+		settings := rules.Talos.Settings(own)
+		err := cmp.Or(rules.Talos.CheckConfig(own), settings.CheckShared(rules.Talos.Settings(s.machineCheck(unpatched))))
+		if settings.Hostname != "" || len(settings.Addresses) > 0 {
+			for _, other := range slices.Concat(machines, future) {
+				if other != m {
+					err = cmp.Or(err, settings.CheckDistinct(other, rules.Talos.Settings(s.machineCheck(other))))
+				}
+			}
+		}
+		if err != nil {
+			return fmt.Errorf("invalid configuration for machine %s, which has patches of its own: %s", DisplayName(m), truncateError(err))
+		}
+	}
+	return nil
+}
+
 // patchedMachines returns the machines that have patches of their own, with stand-ins for those that
 // spec.machines still expects.
 func (s configSources) patchedMachines(machines []*Machine) []*Machine {
@@ -66,7 +112,7 @@ func (s configSources) checkMachineConfigs(rules Rules, machines []*Machine) err
 			return fmt.Errorf("machine %s: %w", DisplayName(m), err)
 		}
 	}
-	return nil
+	return s.checkFutureInstances(rules, machines)
 }
 
 // checkFutureTarget validates the patches for a machine that has not joined yet. Its node group is

@@ -14,8 +14,21 @@ type server struct {
 	ID, Name, Status string
 	Metadata         map[string]string
 	image, flavor    string
+	userData         string
 	port             *port
 	created          time.Time
+}
+
+// UserData returns what the named server booted with, or "" if there is no such server.
+func (c *Cloud) UserData(name string) string {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, s := range c.servers {
+		if s.Name == name {
+			return s.userData
+		}
+	}
+	return ""
 }
 
 type serverRequest struct {
@@ -123,7 +136,7 @@ func (c *Cloud) createServer(w http.ResponseWriter, r *http.Request) {
 	default:
 		s := &server{
 			ID: uuid.NewString(), Name: in.Server.Name, Status: "ACTIVE", Metadata: in.Server.Metadata,
-			image: in.Server.ImageRef, flavor: in.Server.FlavorRef, port: p, created: time.Now().UTC(),
+			image: in.Server.ImageRef, flavor: in.Server.FlavorRef, userData: string(data), port: p, created: time.Now().UTC(),
 		}
 		if c.failures > 0 {
 			c.failures--

@@ -47,6 +47,9 @@ func TestTenantOnVMs(t *testing.T) {
 		l.run("freehold kubeconfig lab --file kubeconfig && freehold talosconfig lab --file talosconfig")
 		l.run("kubectl wait node/%s --for=condition=Ready --timeout %s", controlPlane, waitTimeout)
 		expectMeshAddress(controlPlane)
+		// Without workers, the control plane runs pods and serves load balancers.
+		l.expect("^$", "kubectl get nodes -l node.kubernetes.io/exclude-from-external-load-balancers -o name")
+		l.until(`taints=$(kubectl get node %s -o jsonpath={.spec.taints}) && test -z "$taints"`, controlPlane)
 		l.expect("https://"+regexp.QuoteMeta(status(controlPlane, "meshIPv4"))+":2380", "talosctl -n %s etcd members", status(controlPlane, "publicIPv4"))
 	})
 	l.step("add a worker", func(*testing.T) {
@@ -55,6 +58,7 @@ func TestTenantOnVMs(t *testing.T) {
 		l.untilReady()
 		l.run("kubectl wait node/%s --for=condition=Ready --timeout %s", worker, waitTimeout)
 		expectMeshAddress(worker)
+		l.expectSmallVolume(status(worker, "publicIPv4"))
 	})
 	// Each request enters at the control plane's public address and crosses the mesh.
 	serves := func() {

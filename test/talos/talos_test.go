@@ -34,6 +34,7 @@ func TestTenantLifecycle(t *testing.T) {
 		l.expect("10.77.0.10:6443", "kubectl config view") // the VIP
 		l.expect(`(?s)\ncontrol-plane +NotReady.*\nworker +NotReady.* `+workerAddress, "kubectl get nodes -o wide")
 		l.run("freehold wait tenant/lab --for=condition=CNIMissing --timeout 0")
+		l.expectSmallVolume(workerAddress)
 	})
 	l.step("run a pod", func(*testing.T) {
 		l.run("kubectl apply -f cni.yaml -f workload.yaml")
@@ -135,6 +136,12 @@ func (l *lab) untilReady() {
 func (l *lab) untilPodRuns() {
 	l.t.Helper()
 	l.until("kubectl logs deployment/web | grep started")
+}
+
+// expectSmallVolume checks that a machine started with the patch small-volume of tenant.yaml.
+func (l *lab) expectSmallVolume(address string) {
+	l.t.Helper()
+	l.expect(`partition +ready .* 5\.4 GB`, "talosctl -n %s get volumestatus EPHEMERAL", address)
 }
 
 func (l *lab) bootID(address string) string {

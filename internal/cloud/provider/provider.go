@@ -87,7 +87,7 @@ type Group struct {
 	Role        cloudv1.Role
 	// TalosImage is the name in the image catalog of the group's Talos version and schematic.
 	TalosImage string
-	// UserData is an OpenTofu expression for the group's machine configuration.
+	// UserData is an OpenTofu expression for the machine configuration of the slot each.key.
 	UserData string
 	// Inputs is an OpenTofu expression for the object from which that configuration is generated.
 	Inputs string

@@ -7,6 +7,7 @@ spec:
   template:
     metadata: {labels: {app: web}}
     spec:
+      nodeSelector: {kubernetes.io/hostname: lab--workers-0} # The control plane accepts pods too.
       hostNetwork: true
       containers:
         - name: web

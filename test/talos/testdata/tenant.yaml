@@ -73,3 +73,15 @@ spec:
   count: 1
   providerClass: metal
   machines: [{match: 10.77.0.12, hostname: worker, address: 10.77.0.13/28, nameservers: [10.77.0.1]}]
+---
+kind: ConfigPatch
+tenant: lab
+metadata: {name: small-volume}
+spec:
+  targetMachine: workers-0
+  # Talos never shrinks a volume, so this works only as part of the first configuration.
+  patch: |
+    apiVersion: v1alpha1
+    kind: VolumeConfig
+    name: EPHEMERAL
+    provisioning: {maxSize: 5GiB}

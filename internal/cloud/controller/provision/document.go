@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"strconv"
 	"strings"
 	"sync"
 	"time"
@@ -25,7 +26,7 @@ const talosSource = "siderolabs/talos"
 type document struct {
 	timing    cluster.Timing
 	required  map[string]provider.RequiredProvider
-	groups    map[string]any            // machine configuration inputs, by node group
+	groups    map[string]any            // machine configuration inputs, by node group or "GROUP/SLOT"
 	machines  map[string]map[string]any // by slot
 	resources map[string]map[string]any
 	data      map[string]map[string]any
@@ -82,10 +83,15 @@ func (p *Provisioner) buildDocument(s *cluster.Snapshot, slots []provider.Slot, 
 		if err != nil {
 			return nil, fmt.Errorf("node group %q: %w", name, err)
 		}
-		err = doc.addGroup(module, input, provider.Group{
+		doc.addInput(name, input)
+		key := strconv.Quote(name)
+		if _, creates := module.(provider.Provisioner); creates {
+			key = doc.addBootInputs(name, input, bootPatches(s, g, inputs[name], byGroup[name]))
+		}
+		err = doc.addGroup(module, provider.Group{
 			Name: name, Config: g.Spec.ProviderConfig, Slots: byGroup[name], Tenant: s.Tenant.Name, UID: s.Tenant.UID,
-			UserData: fmt.Sprintf("data.talos_machine_configuration.group[%q].machine_configuration", name),
-			Inputs:   fmt.Sprintf("local.groups[%q]", name), Role: input.Role, TalosImage: image,
+			UserData: fmt.Sprintf("data.talos_machine_configuration.group[%s].machine_configuration", key),
+			Inputs:   fmt.Sprintf("local.groups[%s]", key), Role: input.Role, TalosImage: image,
 		})
 		if err != nil {
 			return nil, fmt.Errorf("node group %q: %w", name, err)
@@ -165,20 +171,59 @@ func hardwareIDs(m *cloud.Machine) []string {
 	return ids
 }
 
-// addGroup adds a node group: one machine configuration, applied to each of its slots.
-func (d *document) addGroup(module provider.Module, in talos.ConfigInput, g provider.Group) error {
-	f, err := module.Render(g)
-	if err != nil {
-		return err
+// bootPatches returns the patches that target single instances of g, by slot. An instance must boot with
+// them: once it has joined, it is too late to change its volumes, hostname or taints.
+func bootPatches(s *cluster.Snapshot, g *cloud.NodeGroup, in talos.ConfigInput, slots []provider.Slot) map[string][]string {
+	patches := map[string][]string{}
+	for _, slot := range slots {
+		// The stand-in has no provider, and so lacks the patch that the provider's module adds.
+		m := cloud.SlotStandIn(g, slot.Key)
+		if bound := s.At(slot.Key); bound != nil {
+			m.Name = bound.Name
+			m.Status = bound.Status
+		}
+		if own := in.MachinePatches(s.Patches, m); len(own) > 0 && !slot.Surplus {
+			patches[slot.Key] = own
+		}
 	}
+	return patches
+}
+
+// addBootInputs adds a configuration for each slot that has patches. It returns an expression for the key
+// of the configuration that the slot each.key boots with.
+func (d *document) addBootInputs(group string, shared talos.ConfigInput, patches map[string][]string) string {
+	if len(patches) == 0 {
+		return strconv.Quote(group)
+	}
+	keys := map[string]string{}
+	for slot, own := range patches {
+		in := shared
+		in.Patches = slices.Concat(shared.Patches, own)
+		keys[slot] = group + "/" + slot
+		d.addInput(keys[slot], in)
+	}
+	table, _ := json.Marshal(keys) // Strings always marshal.
+	return fmt.Sprintf("lookup(%s, each.key, %q)", table, group)
+}
+
+// addInput adds a machine configuration under the given key.
+func (d *document) addInput(key string, in talos.ConfigInput) {
 	in = in.WithoutContract()
 	patches := make([]string, len(in.Patches))
 	for i, p := range in.Patches {
 		patches[i] = provider.Literal(p)
 	}
-	d.groups[g.Name] = map[string]any{
+	d.groups[key] = map[string]any{
 		"cluster_name": provider.Literal(in.Cluster), "cluster_endpoint": in.Endpoint, "machine_type": string(in.Role),
 		"talos_version": "v" + in.TalosVersion, "kubernetes_version": in.KubernetesVersion, "config_patches": patches,
+	}
+}
+
+// addGroup adds the resources and the slots of a node group.
+func (d *document) addGroup(module provider.Module, g provider.Group) error {
+	f, err := module.Render(g)
+	if err != nil {
+		return err
 	}
 	for slot, node := range f.Nodes {
 		d.machines[slot] = map[string]any{"group": g.Name, "node": node.Node, "endpoint": node.Endpoint}
