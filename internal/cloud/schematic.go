@@ -88,29 +88,34 @@ func validateCustomization(t *Tenant, at *field.Path) (errs field.ErrorList) {
 	return errs
 }
 
+// kernelLinkNames is the kernel argument with which links are named like eth0 instead of enp2s0.
+const kernelLinkNames = "net.ifnames=0"
+
 // CheckLinkNames returns an error if the new kernel arguments would rename a link that the configuration
-// of a running machine of g refers to. That machine would boot without its network settings.
-func (c TenantChange) CheckLinkNames(g *NodeGroup) error {
-	const arg = "net.ifnames=0"
-	kernelNames := slices.Contains(c.New.Spec.KernelArgs, arg)
-	if kernelNames == slices.Contains(c.Old.Spec.KernelArgs, arg) {
+// of a running machine of g refers to. That machine would boot without its network settings. followed is
+// true if g has the old kernel arguments, and false if it has an image whose arguments are unknown.
+func (c TenantChange) CheckLinkNames(g *NodeGroup, followed bool) error {
+	listed := slices.Contains(c.New.Spec.KernelArgs, kernelLinkNames)
+	if followed && listed == slices.Contains(c.Old.Spec.KernelArgs, kernelLinkNames) {
 		return nil
 	}
-	renamed := "eth"
-	if kernelNames {
-		renamed = "en"
+	renamed, cause := "eth", "without"
+	if listed {
+		renamed, cause = "en", "with"
 	}
-	// A machine reboots before it gets the patches of the same change.
 	sources := configSources{c.Old, c.Groups, c.Patches}
 	for _, m := range activeMembers(g, c.Machines) {
-		texts := append(sources.machineCheck(m).Patches, SettingsOf(m).Entry.Link)
+		config := strings.Join(append(sources.machineCheck(m).Patches, SettingsOf(m).Entry.Link), "\n")
+		// The images for cloud platforms have the argument in any case.
+		setElsewhere := cmp.Or(m.Status.Platform, "metal") != "metal" || strings.Contains(config, kernelLinkNames)
+		keepsNames := !followed && !listed && setElsewhere
+		if !configured(m) || keepsNames || m.Status.Schematic.ID == TenantSchematic(c.New) {
+			continue
+		}
 		for _, link := range m.Status.Network.Links {
-			if !configured(m) || !strings.HasPrefix(link.Name, renamed) {
-				continue
-			}
-			if slices.ContainsFunc(texts, func(text string) bool { return strings.Contains(text, link.Name) }) {
-				return fmt.Errorf("adding or removing %s would rename the link %s of machine %s, which a patch or spec.machines refers to; "+
-					"first select that link by its MAC address", arg, link.Name, DisplayName(m))
+			if strings.HasPrefix(link.Name, renamed) && strings.Contains(config, link.Name) {
+				return fmt.Errorf("the tenant's spec.kernelArgs, %s %s, would rename the link %s of machine %s, which a patch or "+
+					"spec.machines refers to; first select that link by its MAC address", cause, kernelLinkNames, link.Name, DisplayName(m))
 			}
 		}
 	}

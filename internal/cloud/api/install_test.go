@@ -7,6 +7,7 @@ import (
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/api"
+	"freehold.dev/freehold/internal/kernel/publishers/publisherstest"
 )
 
 func TestPinnedInstallerRejectsNewVersion(t *testing.T) {
@@ -131,4 +132,52 @@ func TestPatchMustRespectVersionSkew(t *testing.T) {
 			check("unrelated edit", update(running, &edited), false)
 		}
 	}
+}
+
+func TestRemovingInstallerOverrideKeepsExtensions(t *testing.T) {
+	const tenant, group = "/api/v1/tenants/prod", "/api/v1/tenants/prod/node-groups/prod-worker"
+	const installer = "machine: {install: {image: 'example.com/installer:v1.12.6'}}"
+	const refusal = "it runs: iscsi-tools"
+	p := newFixture(t, func(c *fixtureConfig) { c.Rules.Mirror = publisherstest.Mirror(t) })
+	p.post("/api/v1/tenants", tenantBody("prod")).Want(201)
+	p.patch(tenant, specPatch("extensions", []string{"zfs"})).Want(200)
+	p.post(tenant+"/node-groups", groupBody("worker", 1)).Want(201)
+	p.post(patchesOfProd, patchBody("image", "", installer)).Want(201)
+	id := p.machine("10.0.0.9")
+	p.bind(id, "prod", "prod-worker", "worker")
+	p.setStatus(id, func(s *cloudv1.MachineStatus) { s.Schematic.Extensions = []string{"iscsi-tools"} })
+
+	p.delete(patchesOfProd + "/image").Want(409).WantBody(refusal)
+	p.patch(patchesOfProd+"/image", specPatch("targetRole", "controlplane")).WantBody(refusal)
+	p.patch(tenant, inline(installer)).Want(200)
+	p.delete(patchesOfProd + "/image").Want(200)
+	p.patch(tenant, specPatch("configPatches", nil)).WantBody(refusal)
+	p.patch(group, inline(installer)).Want(200)
+	p.patch(tenant, specPatch("configPatches", nil)).Want(200)
+	p.patch(group, specPatch("configPatches", nil)).WantBody(refusal)
+	p.patch(tenant, specPatch("extensions", []string{"iscsi-tools"})).Want(200)
+	p.patch(group, specPatch("configPatches", nil)).Want(200)
+}
+
+func TestFirstExtensionsMustReachAMachine(t *testing.T) {
+	p := newFixture(t, func(c *fixtureConfig) { c.Rules.Mirror = publisherstest.Mirror(t) })
+	p.post("/api/v1/tenants", tenantBody("prod")).Want(201)
+	p.post("/api/v1/tenants/prod/node-groups", with(groupBody("worker", 1), "spec/schematic", strings.Repeat("a", 64))).Want(201)
+	p.bind(p.machine("10.0.0.9"), "prod", "prod-worker", "worker")
+	p.patch("/api/v1/tenants/prod", specPatch("extensions", []string{"zfs"})).WantBody("would change no machine")
+}
+
+func TestPatchesOfFutureInstancesAreValidated(t *testing.T) {
+	p := newTenantFixture(t)
+	const hostname = "apiVersion: v1alpha1\nkind: HostnameConfig\nauto: 'off'\nhostname: db"
+	patchFor := func(machine string) object {
+		return with(patchBody(machine, "", hostname), "spec/targetMachine", machine)
+	}
+	group := with(groupBody("worker", 2), "spec/providerClass", "atlas")
+	p.post(patchesOfProd, patchFor("prod-worker-0")).Want(201)
+	p.post(patchesOfProd, patchFor("prod-worker-1")).Want(201)
+	p.post("/api/v1/tenants/prod/node-groups", group).WantBody("also has the hostname db")
+	p.delete(patchesOfProd + "/prod-worker-1").Want(200)
+	p.post("/api/v1/tenants/prod/node-groups", group).Want(201)
+	p.post(patchesOfProd, patchFor("prod-worker-1")).WantBody("also has the hostname db")
 }

@@ -139,6 +139,7 @@ func (v validator) nodeGroup(c *nodeGroupChange) (field.ErrorList, error) {
 	after.groups = append(slices.Clone(change.Others), c.New)
 	addressErrs, errAddresses := v.validatePatchedAddresses(c.Tx, t, after, field.NewPath("spec"))
 	imageErrs, errImage := v.validateVMImage(c, t)
+	imageErrs = append(imageErrs, v.validateNewImages(c.Tx, t, after, field.NewPath("spec"))...)
 	return slices.Concat(addressErrs, imageErrs, v.admitGroupBuild(c, t)), errors.Join(errAddresses, errImage)
 }
 

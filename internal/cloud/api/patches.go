@@ -119,13 +119,22 @@ func (v validator) patch(c *patchChange) (field.ErrorList, error) {
 	}
 	after := t
 	after.patches = append(slices.Clone(change.Others), c.New)
-	return v.validatePatchedAddresses(c.Tx, t, after, field.NewPath("spec", "patch"))
+	at := field.NewPath("spec", "patch")
+	if errs := v.validateNewImages(c.Tx, t, after, at); len(errs) > 0 {
+		return errs, nil
+	}
+	return v.validatePatchedAddresses(c.Tx, t, after, at)
 }
 
 func (v validator) beforePatchDelete(_ context.Context, c *patchChange) error {
-	_, change, err := loadPatchChange(c)
+	t, change, err := loadPatchChange(c)
 	if err != nil {
 		return err
+	}
+	after := t
+	after.patches = change.Others
+	if errs := v.validateNewImages(c.Tx, t, after, nil); len(errs) > 0 {
+		return rest.Conflict("config patch %q is needed: %s", c.Name, errs[0].Detail)
 	}
 	return ConflictIfRefused(change.CheckDeletion(v.rulesIn(c.Tx)))
 }

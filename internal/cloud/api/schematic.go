@@ -48,26 +48,51 @@ func (v validator) admitCustomization(c *tenantChange, change cloud.TenantChange
 		return nil
 	}
 	c.Warnings = append(c.Warnings, resource.Compute(c.Tx, "customization:"+c.Name, func() []string { return customizationWarnings(change) })...)
-	return resource.Compute(c.Tx, "effect:"+c.Name, func() field.ErrorList { return v.validateEffect(change, at) })
-}
-
-// validateEffect rejects a new customization that would break running machines, or reach none.
-func (v validator) validateEffect(c cloud.TenantChange, at *field.Path) field.ErrorList {
-	followers := cluster.Filter(c.Groups, func(g *cloud.NodeGroup) bool { return followsCustomization(c.New, c.Patches, g) })
-	first := !cloud.Customized(c.Old)
-	if first && len(followers) == 0 && len(c.Machines) > 0 {
+	if resource.Compute(c.Tx, "ignored:"+c.Name, func() bool { return reachesNoMachine(change) }) {
 		return field.ErrorList{field.Forbidden(at, "would change no machine, because each node group has its own spec.schematic "+
 			"or a patch of machine.install.image; remove those first")}
 	}
-	for _, g := range followers {
-		if err := c.CheckLinkNames(g); err != nil {
-			return field.ErrorList{field.Forbidden(field.NewPath("spec", "kernelArgs"), err.Error())}
-		}
-		if !first {
+	return nil
+}
+
+// reachesNoMachine reports whether c is a running tenant's first customization, and all node groups ignore it.
+func reachesNoMachine(c cloud.TenantChange) bool {
+	if cloud.Customized(c.Old) || len(c.Machines) == 0 {
+		return false
+	}
+	return !slices.ContainsFunc(c.Groups, func(g *cloud.NodeGroup) bool { return followsCustomization(c.New, c.Patches, g) })
+}
+
+// validateNewImages is like checkNewImages, for use inside a transaction. at is the field to blame.
+func (v validator) validateNewImages(tx *resource.Tx, before, after tenantSnapshot, at *field.Path) field.ErrorList {
+	if before.tenant == nil || !cloud.Customized(after.tenant) || after.tenant.Deleting() {
+		return nil
+	}
+	key := "images:" + before.generations()
+	if err := resource.Compute(tx, key, func() error { return v.checkNewImages(before, after) }); err != nil {
+		return field.ErrorList{field.Forbidden(at, err.Error())}
+	}
+	return nil
+}
+
+// checkNewImages returns an error if a change would break running machines by giving them the tenant's
+// extensions and kernel arguments. Any write can do that, by removing what took precedence over them.
+func (v validator) checkNewImages(before, after tenantSnapshot) error {
+	for _, g := range after.groups {
+		old := before.group(cluster.GroupName(g))
+		if old == nil || g.Deleting() || !followsCustomization(after.tenant, after.patches, g) {
 			continue
 		}
-		if err := v.checkExtensionsKept(c.New, g, c.Machines); err != nil {
-			return field.ErrorList{field.Forbidden(field.NewPath("spec", "extensions"), err.Error())}
+		followed := followsCustomization(before.tenant, before.patches, old)
+		if !followed {
+			if err := v.checkExtensionsKept(after.tenant, g, before.machines); err != nil {
+				return err
+			}
+		}
+		// A machine reboots before it gets the patches of the same change.
+		change := cloud.TenantChange{Old: before.tenant, New: after.tenant, Groups: before.groups, Patches: before.patches, Machines: before.machines}
+		if err := change.CheckLinkNames(old, followed); err != nil {
+			return err
 		}
 	}
 	return nil
@@ -120,16 +145,7 @@ func (v validator) admitGroupBuild(c *nodeGroupChange, t tenantSnapshot) field.E
 	if before.Schematic != after.Schematic {
 		at = field.NewPath("spec", "schematic")
 	}
-	err := v.prepareBuild(c.Tx, c.DryRun, t.tenant, c.New, t.machines)
-	if err == nil && before.Schematic != after.Schematic {
-		err = resource.Compute(c.Tx, "effect:"+c.New.Name, func() error {
-			if !followsCustomization(t.tenant, t.patches, c.New) {
-				return nil
-			}
-			return v.checkExtensionsKept(t.tenant, c.New, t.machines)
-		})
-	}
-	if err != nil {
+	if err := v.prepareBuild(c.Tx, c.DryRun, t.tenant, c.New, t.machines); err != nil {
 		return field.ErrorList{field.Invalid(at, field.OmitValueType{}, err.Error())}
 	}
 	return nil

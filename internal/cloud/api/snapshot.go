@@ -56,6 +56,18 @@ func (t tenantSnapshot) group(name string) *cloud.NodeGroup {
 	return nil
 }
 
+// generations returns a text that changes with the spec of the tenant, a node group or a patch.
+func (t tenantSnapshot) generations() string {
+	text := fmt.Appendln(nil, t.tenant.Name, t.tenant.Generation)
+	for _, g := range t.groups {
+		text = fmt.Appendln(text, g.Name, g.Generation)
+	}
+	for _, p := range t.patches {
+		text = fmt.Appendln(text, p.Name, p.Generation)
+	}
+	return string(text)
+}
+
 func (t tenantSnapshot) machinesWith(label, value string) []*cloud.Machine {
 	return slices.DeleteFunc(slices.Clone(t.machines), func(m *cloud.Machine) bool { return m.Labels[label] != value })
 }

@@ -198,7 +198,10 @@ func (v validator) tenant(c *tenantChange) (field.ErrorList, error) {
 	if errs, err := v.validatePatchedAddresses(c.Tx, before, after, field.NewPath("spec", "configPatches")); err != nil || len(errs) > 0 {
 		return errs, err
 	}
-	return v.admitCustomization(c, change), v.warnOfVMImages(c, change)
+	if errs := v.admitCustomization(c, change); len(errs) > 0 {
+		return errs, nil
+	}
+	return v.validateNewImages(c.Tx, before, after, field.NewPath("spec")), v.warnOfVMImages(c, change)
 }
 
 // beforeTenantDelete records the keepCluster flag. Only the first delete request can set it, because
