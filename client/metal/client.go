@@ -8,6 +8,7 @@ import (
 	"context"
 	"crypto/rand"
 	"net/http"
+	"net/netip"
 	"strings"
 
 	metalv1 "freehold.dev/freehold/api/metal"
@@ -72,6 +73,11 @@ func (c *Client) Health(ctx context.Context) error {
 // Report returns the host's status, like [Client.Sync], without changing its configuration.
 func (c *Client) Report(ctx context.Context) (*metalv1.HostReport, error) {
 	return call[metalv1.HostReport](ctx, c, http.MethodGet, "/v1/host", nil)
+}
+
+// ProbeAddress checks whether something on the host's LAN, other than its own VMs, has an IPv4 address.
+func (c *Client) ProbeAddress(ctx context.Context, address netip.Addr) (*metalv1.AddressProbeResult, error) {
+	return call[metalv1.AddressProbeResult](ctx, c, http.MethodGet, "/v1/address-probe?address="+address.String(), nil)
 }
 
 // Region returns the mesh peers and the record of the last sync.

@@ -65,6 +65,7 @@ var advice = map[string]map[string]string{
 		"PoweredOff":      "Restart it, or stop it to accept this state.",
 		"Differs":         "Accept the changes that its host has, or enforce the database.",
 		"Lost":            "Join its host again, or restore a snapshot as a new VM.",
+		"NewAddressInUse": "Remove the new address from the other machine, or attach another one. The VM still has its old address.",
 		"AddressInUse":    "Remove the address from the other machine, or attach another one.",
 	},
 	"Difference": {

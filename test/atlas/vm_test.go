@@ -57,6 +57,25 @@ func TestVirtualMachines(t *testing.T) {
 		s.freehold("delete vm-snapshot first")
 	})
 
+	s.run("a VM keeps its address while another machine has the new one", func(s sandbox) {
+		s.freehold("create vm changing %s --wait", small)
+		old := s.vm("changing").PublicIPv4
+		s.freehold("create reserved-address taken")
+		taken := strings.TrimSpace(s.freehold("get reserved-address taken -o jsonpath={.spec.address}"))
+		s.ip("address add %s/32 dev fhdev%s", taken, s.id())
+		s.fails(s.command("freehold", "attach", "address", "changing", "--reserved-address", "taken", "--wait"), "the VM keeps "+old.String())
+		s.get("changing", "/hostname")
+
+		s.ip("address delete %s/32 dev fhdev%s", taken, s.id())
+		s.freehold("wait vm/changing --for=condition=Ready")
+		if got := s.vm("changing").PublicIPv4.String(); got != taken {
+			s.Errorf("the VM has %s, want %s", got, taken)
+		}
+		s.get("changing", "/hostname")
+		s.freehold("delete vm changing")
+		s.freehold("delete reserved-address taken")
+	})
+
 	s.run("a workload survives a link flap", func(s sandbox) {
 		w := s.startWorkload("a")
 		plug := s.unplug(s.vm("a").Host)

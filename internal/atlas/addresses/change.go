@@ -131,12 +131,12 @@ func Hold(vm *atlas.VM, address netip.Addr) {
 }
 
 // Advance takes the next step toward the public address that vm asks for. It frees former addresses once
-// dropped reports that the VM's host does not have them. The VM keeps its present address until the new one
-// is available, unless another VM asks for it. The caller must store vm in the same transaction, even after
-// [ErrExhausted] or [ErrAttached].
-func Advance(tx store.Tx, vm *atlas.VM, dropped func(netip.Addr) bool) error {
+// the host has dropped them. The VM keeps its present address until the new one is available and the host has
+// found it unused, unless it waits for one VM while another waits for it. The caller must store vm in the same
+// transaction, even after [ErrExhausted], [ErrAttached], [ErrOccupied] or a [*ProbeRequiredError].
+func Advance(tx store.Tx, vm *atlas.VM, host HostState) error {
 	s := &vm.Status
-	if err := releaseDropped(tx, vm, dropped); err != nil || len(s.ReleasingIPv4) > 0 {
+	if err := releaseDropped(tx, vm, host.Dropped); err != nil || len(s.ReleasingIPv4) > 0 {
 		return err
 	}
 	held, err := SourceOf(tx, vm, s.PublicIPv4)
@@ -147,15 +147,21 @@ func Advance(tx store.Tx, vm *atlas.VM, dropped func(netip.Addr) bool) error {
 	if err := atlas.SaveVM(tx, vm); err != nil {
 		return fmt.Errorf("store VM %s: %w", vm.Name, err)
 	}
-	// Two VMs that exchange their addresses must not wait for each other.
 	awaited, err := isAwaited(tx, held)
 	if err != nil {
 		return err
 	}
 	former := s.PublicIPv4
 	s.PublicIPv4 = netip.Addr{}
-	unavailable := assignPublic(tx, vm)
-	if unavailable != nil && !awaited {
+	var unavailable error
+	if host.HasVM && former.IsValid() {
+		unavailable = assignProbed(tx, vm, host)
+	} else {
+		unavailable = assignPublic(tx, vm)
+	}
+	// Two VMs that exchange their addresses must not wait for each other.
+	mayDeadlock := awaited && errors.Is(unavailable, ErrAttached)
+	if unavailable != nil && !mayDeadlock {
 		s.PublicIPv4 = former
 		return unavailable
 	}

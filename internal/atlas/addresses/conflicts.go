@@ -45,6 +45,20 @@ func poolOf(r store.Reader, vm *atlas.VM) (*atlas.AddressPool, error) {
 	return pool, nil
 }
 
+// recordConflict makes pool skip an address that host found in use. If the pool has too many conflicts, it
+// returns that reason and the remedy instead.
+func recordConflict(tx store.Tx, pool *atlas.AddressPool, address netip.Addr, host, message string) (whyNot string, _ error) {
+	if conflictOf(pool, address) != nil {
+		return "", nil
+	}
+	if len(pool.Status.Conflicts) >= maxConflicts {
+		return fmt.Sprintf("%d other addresses of the pool are in use too; correct its ranges or, %s", maxConflicts, recheckHint(pool)), nil
+	}
+	conflict := atlasv1.AddressConflict{Address: address, Host: host, Message: message, DetectedAt: time.Now().UTC()}
+	pool.Status.Conflicts = append(pool.Status.Conflicts, conflict)
+	return "", atlas.AddressPools.Update(tx, pool)
+}
+
 // Replace records on its pool that the host of vm found the VM's public address in use, as message
 // describes, and gives vm another one. If vm has to keep its address, Replace returns the reason and
 // the remedy. The caller must store vm in the same transaction.
@@ -57,15 +71,8 @@ func Replace(tx store.Tx, vm *atlas.VM, message string) (whyNot string, err erro
 		return "", err
 	}
 	old := vm.Status.PublicIPv4
-	if conflictOf(pool, old) == nil {
-		if len(pool.Status.Conflicts) >= maxConflicts {
-			return fmt.Sprintf("%d other addresses of the pool are in use too; correct its ranges or, %s", maxConflicts, recheckHint(pool)), nil
-		}
-		conflict := atlasv1.AddressConflict{Address: old, Host: vm.Status.Host, Message: message, DetectedAt: time.Now().UTC()}
-		pool.Status.Conflicts = append(pool.Status.Conflicts, conflict)
-		if err := atlas.AddressPools.Update(tx, pool); err != nil {
-			return "", err
-		}
+	if whyNot, err := recordConflict(tx, pool, old, vm.Status.Host, message); whyNot != "" || err != nil {
+		return whyNot, err
 	}
 	mayHaveRun := !vm.Status.StartedAt.IsZero() || !vm.Status.AdoptedAt.IsZero()
 	switch reserved := vm.Spec.Network.ReservedAddress; {

@@ -129,25 +129,34 @@ func reserve(tx store.Tx, a *atlas.ReservedAddress) (err error) {
 	return claim(tx, pool, spec.Address, reservedOwner(a.Name))
 }
 
-// attach records that vm uses a reserved address, and returns the address.
-func attach(tx store.Tx, name, vm string) (netip.Addr, error) {
-	a, err := atlas.ReservedAddresses.Get(tx, name)
+// attachable returns a reserved address if nothing but vm uses it.
+func attachable(r store.Reader, name, vm string) (*atlas.ReservedAddress, error) {
+	a, err := atlas.ReservedAddresses.Get(r, name)
 	if err != nil {
-		return netip.Addr{}, fmt.Errorf("get %s: %w", reservedOwner(name), err)
+		return nil, fmt.Errorf("get %s: %w", reservedOwner(name), err)
 	}
-	user, err := hostUsing(tx, a.Spec.Address)
+	user, err := hostUsing(r, a.Spec.Address)
 	if err != nil {
-		return netip.Addr{}, err
+		return nil, err
 	}
 	if user != "" {
-		return netip.Addr{}, fmt.Errorf("%w: %s is in use by %s", ErrExhausted, reservedOwner(name), user)
+		return nil, fmt.Errorf("%w: %s is in use by %s", ErrExhausted, reservedOwner(name), user)
 	}
-	releasing, err := releasedBy(tx, a.Spec.Address)
+	releasing, err := releasedBy(r, a.Spec.Address)
 	if err != nil {
-		return netip.Addr{}, err
+		return nil, err
 	}
 	if holder := cmp.Or(releasing, a.Status.VirtualMachine, vm); holder != vm {
-		return netip.Addr{}, fmt.Errorf("%w to VM %s; waiting for its host to drop %s", ErrAttached, holder, a.Spec.Address)
+		return nil, fmt.Errorf("%w to VM %s; waiting for its host to drop %s", ErrAttached, holder, a.Spec.Address)
+	}
+	return a, nil
+}
+
+// attach records that vm uses a reserved address, and returns the address.
+func attach(tx store.Tx, name, vm string) (netip.Addr, error) {
+	a, err := attachable(tx, name, vm)
+	if err != nil {
+		return netip.Addr{}, err
 	}
 	a.Status.VirtualMachine = vm
 	return a.Spec.Address, atlas.ReservedAddresses.Update(tx, a)

@@ -185,8 +185,15 @@ func (h *Host) SetOccupied(addresses ...netip.Addr) {
 
 // probe returns a fault if m runs or is about to start with an address that is occupied.
 func (h *Host) probe(m *machine) *metalv1.Fault {
-	a := m.spec.Network.PublicIPv4
-	if m.spec.Power == metalv1.PowerStopped || m.lock != nil || !slices.Contains(h.occupied, a) {
+	if m.spec.Power == metalv1.PowerStopped || m.lock != nil {
+		return nil
+	}
+	return h.conflict(m.spec.Network.PublicIPv4)
+}
+
+// conflict returns a fault if a is occupied.
+func (h *Host) conflict(a netip.Addr) *metalv1.Fault {
+	if !slices.Contains(h.occupied, a) {
 		return nil
 	}
 	fault := faultf(metalv1.CodeConflict, "the public address %s is in use by another machine", a)
@@ -354,6 +361,10 @@ func (m *machine) usage(req *http.Request) *metalv1.Usage {
 }
 
 func (h *Host) routeVMs() {
+	handle(h, "GET /v1/address-probe", http.StatusOK, func(req *http.Request, _ none) (any, *metalv1.Fault) {
+		address := netip.MustParseAddr(req.URL.Query().Get("address"))
+		return metalv1.AddressProbeResult{Conflict: h.conflict(address)}, nil
+	})
 	handle(h, "PUT /v1/vms/{id}", http.StatusAccepted, h.createVM)
 	handle(h, "GET /v1/vms", http.StatusOK, func(req *http.Request, _ none) (any, *metalv1.Fault) {
 		vms := h.views()

@@ -7,10 +7,14 @@ import (
 	"net/netip"
 
 	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/client/metal"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/addresses"
 	"freehold.dev/freehold/internal/kernel/store"
 )
+
+// maxProbes limits how many addresses one reconcile tries.
+const maxProbes = 8
 
 // networkApplied reports whether the host has configured the network that it has accepted.
 func networkApplied(seen *metalv1.VM) bool {
@@ -33,8 +37,46 @@ func (r *run) advanceAddress(ctx context.Context, seen *metalv1.VM) (v verdict, 
 	dropped := func(a netip.Addr) bool {
 		return seen == nil || (networkApplied(seen) && seen.Desired.Network.PublicIPv4 != a)
 	}
+	host := addresses.HostState{HasVM: seen != nil, Dropped: dropped}
+	for range maxProbes {
+		v, candidate, err := r.tryAdvance(ctx, host)
+		if err != nil || !candidate.IsValid() {
+			return v, err
+		}
+		result, err := r.client.ProbeAddress(ctx, candidate)
+		if err != nil {
+			return r.probeFailed(err), nil // the rest of the spec can still be applied
+		}
+		host.Probed = candidate
+		host.Conflict = ""
+		if result.Conflict != nil {
+			host.Conflict = result.Conflict.Message
+		}
+	}
+	return waiting(paceFast, reasonAddressMoving, "host %s is looking for an unused address", r.vm.Status.Host), nil
+}
+
+// probeFailed returns the verdict for a failed probe. Its message is the same for each repetition.
+func (r *run) probeFailed(err error) verdict {
+	cause := "failed to check that the new address is unused"
+	if rejection, ok := errors.AsType[*metal.Error](err); ok && rejection.Code == metalv1.CodeUnavailable {
+		cause = rejection.Message
+	}
+	return waiting(paceFast, reasonHostError, "host %s: %s; the VM keeps %s", r.vm.Status.Host, cause, r.vm.Status.PublicIPv4)
+}
+
+// tryAdvance stores the next step of an address change. It returns a reason to wait, an address that the
+// host must probe for first, or neither.
+func (r *run) tryAdvance(ctx context.Context, host addresses.HostState) (v verdict, candidate netip.Addr, err error) {
 	err = r.update(ctx, func(tx store.Tx, vm *atlas.VM) error {
-		switch err := addresses.Advance(tx, vm, dropped); {
+		v, candidate = verdict{}, netip.Addr{}
+		err := addresses.Advance(tx, vm, host)
+		switch probe, required := errors.AsType[*addresses.ProbeRequiredError](err); {
+		case required:
+			candidate = probe.Address
+		case errors.Is(err, addresses.ErrOccupied):
+			v = stalled(paceFast, reasonNewAddressInUse, "host %s: %s; the VM keeps %s until you free the new address or attach another one",
+				vm.Status.Host, host.Conflict, vm.Status.PublicIPv4)
 		case errors.Is(err, addresses.ErrAttached):
 			v = waiting(paceFast, reasonAddressMoving, "%s", err)
 		case errors.Is(err, addresses.ErrExhausted), errors.Is(err, store.ErrNotFound):
@@ -46,7 +88,7 @@ func (r *run) advanceAddress(ctx context.Context, seen *metalv1.VM) (v verdict, 
 		}
 		return nil
 	})
-	return v, err
+	return v, candidate, err
 }
 
 // nextNetwork returns the network to send to a host that has d. The host drops former addresses before it

@@ -118,3 +118,50 @@ func TestRunningVMOutlastsAConflict(t *testing.T) {
 		f.wantConflicts("")
 	})
 }
+
+func TestVMKeepsItsAddressWhileTheNewOneIsOccupied(t *testing.T) {
+	inRegion(t, oneHost, func(t *testing.T, f *fixture) {
+		f.addPool("203.0.113.1-203.0.113.4")
+		f.must(f.reserve("old", "203.0.113.1"))
+		f.must(f.reserve("new", "203.0.113.2"))
+		f.create("web", address("", "old"))
+		f.create("db", address("none", ""))
+		id := f.ready("web").Status.ID
+		f.ready("db")
+		keeps := func(reason, why string) {
+			t.Helper()
+			vm := f.reason("web", reason, why)
+			f.atRest()
+			equal(t, "stalled", isStalled(vm), true)
+			equal(t, "address", vm.Status.PublicIPv4.String(), "203.0.113.1")
+			equal(t, "generation on the host", f.Host("h1").VM(id).Desired.Generation, 1)
+			f.reason("db", reasonAddressMoving, "still attached to VM web")
+		}
+
+		f.occupy(2, 3, 4)
+		f.update("web", address("lan", ""))
+		f.update("db", address("", "old"))
+		keeps(reasonNoAddress, "other machines have 2 of the addresses")
+		f.wantConflicts("203.0.113.3 203.0.113.4")
+		f.update("web", address("", "new"))
+		keeps(reasonNewAddressInUse, "203.0.113.2 is in use by another machine; the VM keeps 203.0.113.1")
+
+		f.occupy()
+		f.hasAddress("web", "203.0.113.2")
+		f.hasAddress("db", "203.0.113.1")
+	})
+}
+
+func TestAddressChangeSkipsOccupiedAddresses(t *testing.T) {
+	inRegion(t, oneHost, func(t *testing.T, f *fixture) {
+		f.addPool("203.0.113.1-203.0.113.3")
+		f.must(f.reserve("old", "203.0.113.1"))
+		f.create("web", address("", "old"))
+		f.ready("web")
+		f.occupy(2)
+		f.update("web", address("lan", ""))
+		f.hasAddress("web", "203.0.113.3")
+		f.wantConflicts("203.0.113.2")
+		equal(t, "allocated", atlastest.Get(f.Region, atlas.AddressPools, "lan").Status.Allocated, 2)
+	})
+}

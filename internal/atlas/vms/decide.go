@@ -20,6 +20,7 @@ const (
 	reasonNoAddress       = "NoAddress"
 	reasonAddressMoving   = "AddressMoving"
 	reasonAddressInUse    = atlasv1.ReasonAddressInUse
+	reasonNewAddressInUse = "NewAddressInUse"
 	reasonHostUnreachable = "HostUnreachable"
 	reasonHostError       = "HostError"
 	reasonRefused         = "Refused"

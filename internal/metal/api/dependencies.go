@@ -3,6 +3,7 @@ package api
 import (
 	"context"
 	"net/http"
+	"net/netip"
 
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/metal/host"
@@ -23,6 +24,8 @@ type Dependencies struct {
 	Source     Source
 	// Wake queues a VM for reconciliation.
 	Wake func(id string)
+	// ProbeAddress returns a *network.ConflictError if something else on the LAN has an IPv4 address.
+	ProbeAddress func(ctx context.Context, a netip.Addr) error
 }
 
 // VMs validates and stores the desired state of VMs. See [vm.Manager] for the contract.

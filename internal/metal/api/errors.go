@@ -86,6 +86,7 @@ var domainErrors = []struct {
 	{snapshot.ErrInUse, http.StatusConflict, metalv1.CodeConflict, "the snapshot is in use; wait for its upload to finish"},
 	{image.ErrIntegrity, http.StatusUnprocessableEntity, metalv1.CodeImageIntegrityFailed, "the image failed its integrity check"},
 	{image.ErrShuttingDown, http.StatusServiceUnavailable, metalv1.CodeUnavailable, "the host daemon is shutting down; try again"},
+	{network.ErrUplinkDown, http.StatusServiceUnavailable, metalv1.CodeUnavailable, network.ErrUplinkDown.Error()},
 	{network.ErrInvalidPeers, http.StatusBadRequest, metalv1.CodeInvalidRequest, ""},
 	{snapshot.ErrInvalidUpload, http.StatusBadRequest, metalv1.CodeInvalidRequest, ""},
 	{snapshot.ErrNotImplemented, http.StatusNotImplemented, metalv1.CodeNotImplemented, "memory snapshots are not implemented; omit the memory field"},

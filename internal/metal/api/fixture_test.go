@@ -12,6 +12,7 @@ import (
 	"log/slog"
 	"net"
 	"net/http"
+	"net/netip"
 	"path/filepath"
 	"strings"
 	"sync"
@@ -25,6 +26,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/metal/api"
 	"freehold.dev/freehold/internal/metal/migration"
+	"freehold.dev/freehold/internal/metal/network"
 	"freehold.dev/freehold/internal/metal/token"
 	"freehold.dev/freehold/internal/metal/vm"
 	"freehold.dev/freehold/internal/testkit"
@@ -71,6 +73,9 @@ func newFixture(t *testing.T) *fixture {
 	dependencies := api.Dependencies{
 		VMs: r.vms, Snapshots: r.snapshots, Host: r.host, Consoles: r.consoles, Usage: &r.usage, Tokens: tokens,
 		Migrations: migration.NewDestination(migration.DestinationConfig{Store: st, Host: r.host}), Source: r.newSource(tokens),
+		ProbeAddress: func(_ context.Context, a netip.Addr) error {
+			return &network.ConflictError{Address: a, Owner: "a gateway of the host"}
+		},
 		Wake: func(id string) { r.mu.Lock(); defer r.mu.Unlock(); r.woken = append(r.woken, id) },
 	}
 	r.atlas = r.serve(api.New(config, dependencies).Handler(), pki.NamedAtlas("atlas"))

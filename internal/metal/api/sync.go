@@ -28,6 +28,8 @@ func (s *Server) registerSync() {
 		"The response is that of a sync, but the configuration is left unchanged."), fencedRead(s.fences, s.report))
 	rest.Register(s.api, route("Host", http.MethodGet, "/v1/region", "get-region", 0, "Get the mesh peers and the record of the last sync",
 		"A controller whose database may be out of date reads them before it replaces them."), s.region)
+	rest.Register(s.api, route("Host", http.MethodGet, "/v1/address-probe", "probe-address", 0, "Check whether a public address is in use on the LAN",
+		"The host does not claim the address. It returns 503 while its uplink is down."), s.probeAddress)
 }
 
 func (s *Server) region(ctx context.Context, _ *struct{}) (*regionOutput, error) {

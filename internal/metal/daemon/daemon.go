@@ -309,7 +309,7 @@ func (d *daemon) build(ctx context.Context, stream net.Listener) error {
 	config := api.Config{Version: cfg.Version, AtlasName: cfg.AtlasName, Logger: d.logger, Metrics: metrics}
 	d.atlas = api.New(config, api.Dependencies{
 		VMs: d.vms, Snapshots: d.snapshots, Host: d.host, Consoles: d.consoles, Usage: d.hypervisor, Tokens: tokens, Wake: wake,
-		Migrations: migrations, Source: source,
+		Migrations: migrations, Source: source, ProbeAddress: d.network.ProbeAddress,
 	})
 	d.coordination = api.NewCoordination(config, api.Dependencies{Source: source})
 	return nil

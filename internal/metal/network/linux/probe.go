@@ -47,6 +47,12 @@ func (n *Network) checkUnclaimed(ctx context.Context, want network.Attachment) e
 	if !want.Probe || !a.IsValid() {
 		return nil
 	}
+	return n.ProbeAddress(ctx, a)
+}
+
+// ProbeAddress returns a [*network.ConflictError] if something other than a VM on this host has the IPv4
+// address a, and [network.ErrUplinkDown] if it cannot tell. It changes nothing.
+func (n *Network) ProbeAddress(ctx context.Context, a netip.Addr) error {
 	plan, err := n.shared.planProbe(a)
 	if err != nil {
 		return err
