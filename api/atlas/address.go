@@ -49,3 +49,15 @@ type ReservedAddressStatus struct {
 	meta.Readiness
 	VirtualMachine string `json:"virtualMachine,omitempty" doc:"The VM that uses the address."`
 }
+
+// AddressMove asks to give a VM the public address of another.
+type AddressMove struct {
+	From string `json:"from" doc:"The name of the virtual machine that has the address."`
+}
+
+// AddressMoveResult is the response to an [AddressMove].
+type AddressMoveResult struct {
+	Address         netip.Addr `json:"address" doc:"The address that moves."`
+	ReservedAddress string     `json:"reservedAddress" doc:"The name of its reserved address."`
+	Created         bool       `json:"created,omitempty" doc:"Whether the address was from a pool, so that the move created the reserved address."`
+}

@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"strings"
 	"testing"
 
 	"freehold.dev/freehold/internal/atlas/atlastest"
@@ -21,6 +22,29 @@ func TestAttachAndMoveAddress(t *testing.T) {
 		s.ok("apply", "-f", "web.yaml")
 		has(t, s.ok("attach", "address", "web", "--wait"), "at 192.0.2.100")
 		has(t, s.ok("detach", "address", "web", "--wait"), "at mesh address")
+	})
+}
+
+func TestAddressMoveIsAtomic(t *testing.T) {
+	withHosts(t, func(t *testing.T, s *shell, r *atlastest.Region) {
+		s.ok("create", "vm", "web", "--image", "debian", "--wait")
+		s.file("next.yaml", "{kind: VirtualMachine, metadata: {name: next}, spec: {image: debian, network: {egress: mesh}}}")
+		s.ok("apply", "-f", "next.yaml")
+		s.ok("wait", "vm/next")
+		get := func(object, path string) string { return s.ok("get", object, "-o", "jsonpath={"+path+"}") }
+		address := strings.TrimSpace(get("vm/web", ".status.publicIPv4"))
+		has(t, s.fails("attach", "address", "next", "--from", "missing"), "missing", "not found")
+		has(t, s.fails("attach", "address", "next", "--from", "web"), "must be uplink")
+		want(t, get("vm/web", ".spec.network.addressPool"), "lan")
+
+		// The command ends before the host has dropped the address.
+		s.ok("patch", "vm", "next", "-p", `{"spec": {"network": {"egress": "uplink"}}}`)
+		r.Host("h1").SetDown(true)
+		s.ok("attach", "address", "next", "--from", "web", "--timeout", "1s")
+		r.Host("h1").SetDown(false)
+		s.ok("wait", "vm/web", "vm/next")
+		want(t, get("vm/next", ".status.publicIPv4"), address)
+		want(t, get("address-pool/lan", ".status.allocated"), "1")
 	})
 }
 

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"net/netip"
+	"strings"
 
 	"k8s.io/apimachinery/pkg/util/validation/field"
 
@@ -127,6 +128,28 @@ func reserve(tx store.Tx, a *atlas.ReservedAddress) (err error) {
 		return rest.Conflict("host %s found that %s; such addresses are skipped: %s", c.Host, c.Message, recheckHint(pool))
 	}
 	return claim(tx, pool, spec.Address, reservedOwner(a.Name))
+}
+
+// ReserveHeld turns the address that vm has from its pool into a reserved address that is attached to vm,
+// and returns its name.
+func ReserveHeld(tx store.Tx, vm *atlas.VM) (string, error) {
+	address, pool := vm.Status.PublicIPv4, vm.Spec.Network.AddressPool
+	name := "ip-" + strings.ReplaceAll(address.String(), ".", "-")
+	err := atlas.ReservedAddresses.Create(tx, &atlas.ReservedAddress{
+		Metadata: store.Metadata{Name: name},
+		Spec:     atlasv1.ReservedAddressSpec{AddressPool: pool, Address: address},
+		Status:   atlasv1.ReservedAddressStatus{VirtualMachine: vm.Name},
+	})
+	if err != nil {
+		return "", fmt.Errorf("create %s: %w", reservedOwner(name), err)
+	}
+	if err := free(tx, pool, address, ownerOf(vm)); err != nil {
+		return "", fmt.Errorf("release %s: %w", address, err)
+	}
+	if _, err := claimInPool(tx, address, reservedOwner(name)); err != nil {
+		return "", fmt.Errorf("claim %s: %w", address, err)
+	}
+	return name, nil
 }
 
 // attachable returns a reserved address if nothing but vm uses it.
