@@ -41,10 +41,21 @@ func (in *installer) apply(ctx context.Context, p *plan) error {
 	}
 
 	in.Printf("\nFreehold is ready.\n\n  Console   %s (your browser will warn of its self-signed certificate)\n  User      %s\n", c.Server(), adminUser)
-	if p.password == "" && generate {
-		in.Printf("  Password  %s (also in %s; change it with 'freehold set password')\n", initial, serverEnvFile)
-	} else if p.password == "" && p.settings.env["admin-password"] != "" {
+	switch {
+	case p.password != "": // the user has chosen it
+	case generate:
+		in.Printf("  Password  %s (shown only once; change it with 'freehold set password')\n", initial)
+	case p.settings.hasGeneratedPassword:
+		in.Printf("  Password  %s, unless you have changed it (shown only once)\n", initial)
+	case p.settings.env["admin-password"] != "":
 		in.Printf("  Password  in %s, unless you have changed it\n", serverEnvFile)
+	}
+	// Remove it only after it has been shown, so that an interruption cannot lose it.
+	if generate || p.settings.hasGeneratedPassword {
+		err := editFile(serverEnvFile, func(text string) (string, error) { return withoutGeneratedPassword(text), nil })
+		if err != nil {
+			return fmt.Errorf("remove the initial password from %s: %w", serverEnvFile, err)
+		}
 	}
 	in.Printf("\nTo add a host, install the package metald on it, and run this there within 24 hours:\n\n"+
 		"  sudo metald join --server %s --token %s --fingerprint %s && sudo systemctl enable --now metald\n",

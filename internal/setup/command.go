@@ -2,8 +2,7 @@
 // its first VM host.
 //
 // It first inspects the machine and asks its questions, and changes nothing until all are answered.
-// It keeps no record of its progress: each step checks what exists, so a run can be repeated after
-// any interruption.
+// Each step checks what exists, so a run can be repeated after any interruption.
 package setup
 
 import (
@@ -37,11 +36,13 @@ type options struct {
 type installer struct {
 	*cmdutil.Env
 	options
+	// runDir holds files that a reboot removes.
+	runDir string
 }
 
 // Command returns the command "init".
 func Command(version string) *cobra.Command {
-	in := &installer{Env: cmdutil.NewEnv(cmdutil.Options{Version: version})}
+	in := &installer{Env: cmdutil.NewEnv(cmdutil.Options{Version: version}), runDir: "/run"}
 	cmd := &cobra.Command{
 		Use:   "init",
 		Short: "Set up this machine as a server and its first VM host",
@@ -49,7 +50,7 @@ func Command(version string) *cobra.Command {
 you in. Install the packages first, and run this with sudo.
 
 It asks only what it cannot detect, which is usually the addresses that VMs may have on your LAN.
-Without a terminal, it names the flag that answers the question instead.
+Without a terminal, it fails and names the required flag.
 
 It is safe to repeat: it keeps what exists, and running VMs are not disturbed.`,
 		Example: `  sudo freehold init
@@ -115,7 +116,7 @@ type question struct {
 	prompt string
 	// suggestion is the answer if the user only presses Enter.
 	suggestion string
-	// flag answers the question on the command line.
+	// flag supplies the value on the command line.
 	flag string
 	// accept validates and records an answer.
 	accept func(answer string) error

@@ -30,6 +30,8 @@ const (
 type serverSettings struct {
 	file map[string]any
 	env  map[string]string
+	// hasGeneratedPassword is set if an unfinished run has generated the admin-password in env.
+	hasGeneratedPassword bool
 }
 
 func readServerSettings() (serverSettings, error) {
@@ -46,6 +48,7 @@ func readServerSettings() (serverSettings, error) {
 		return s, fmt.Errorf("read the server's environment: %w", err)
 	}
 	s.env = parseEnv(string(data))
+	s.hasGeneratedPassword = withoutGeneratedPassword(string(data)) != string(data)
 	return s, nil
 }
 
@@ -93,28 +96,38 @@ func withSettings(text string, values map[string]any) (string, error) {
 }
 
 // editFile replaces a file's content atomically, and keeps its mode and owner.
-func editFile(path string, edit func(string) (string, error)) (changed bool, _ error) {
+func editFile(path string, edit func(string) (string, error)) error {
 	target, err := fspath.Target(path)
 	if err != nil {
-		return false, err
+		return err
 	}
 	info, err := os.Stat(target)
 	if err != nil {
-		return false, err
+		return err
 	}
 	old, err := os.ReadFile(target)
 	if err != nil {
-		return false, err
+		return err
 	}
 	updated, err := edit(string(old))
 	if err != nil || updated == string(old) {
-		return false, err
+		return err
 	}
 	if err := atomicfile.Write(target, []byte(updated), info.Mode().Perm()); err != nil {
-		return false, err
+		return err
 	}
 	owner := info.Sys().(*syscall.Stat_t)
-	return true, os.Chown(target, int(owner.Uid), int(owner.Gid))
+	return os.Chown(target, int(owner.Uid), int(owner.Gid))
+}
+
+// generatedPasswordPrefix distinguishes a generated password from one that the operator has set.
+const generatedPasswordPrefix = "# 'freehold init' removes this password once it has finished.\nFREEHOLD_ADMIN_PASSWORD="
+
+// withoutGeneratedPassword returns an environment file without the lines that saveInitialPassword added.
+func withoutGeneratedPassword(text string) string {
+	before, password, _ := strings.Cut(text, generatedPasswordPrefix)
+	_, after, _ := strings.Cut(password, "\n")
+	return before + after
 }
 
 // saveInitialPassword sets the password with which the server's first start creates "admin".
@@ -123,5 +136,5 @@ func saveInitialPassword(password string) error {
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
-	return atomicfile.Write(serverEnvFile, []byte(setLine(string(old), "FREEHOLD_ADMIN_PASSWORD=", password)), 0o600)
+	return atomicfile.Write(serverEnvFile, []byte(setLine(string(old), generatedPasswordPrefix, password)), 0o600)
 }

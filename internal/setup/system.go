@@ -5,7 +5,9 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"os"
 	"os/exec"
+	"path/filepath"
 	"strings"
 	"time"
 )
@@ -57,12 +59,22 @@ func (in *installer) requireService(ctx context.Context, service string) error {
 }
 
 // startService writes settings to the service's file, and enables it. It restarts a running service only if the
-// file has changed or restart is set.
+// file has changed, in this run or an interrupted one, or if restart is set.
 func (in *installer) startService(ctx context.Context, service, file string, settings map[string]any, restart bool) error {
-	changed, err := editFile(file, func(text string) (string, error) { return withSettings(text, settings) })
+	// The marker exists from before the file changes until after the restart.
+	marker := filepath.Join(in.runDir, "freehold-init.restart-"+service)
+	err := editFile(file, func(text string) (string, error) {
+		updated, err := withSettings(text, settings)
+		if err != nil || updated == text {
+			return text, err
+		}
+		return updated, os.WriteFile(marker, nil, 0o600)
+	})
 	if err != nil {
 		return fmt.Errorf("edit %s: %w", file, err)
 	}
+	_, err = os.Stat(marker)
+	changed := !errors.Is(err, os.ErrNotExist)
 	state, err := in.serviceProperty(ctx, service, "ActiveState")
 	if err != nil {
 		return err
@@ -71,6 +83,11 @@ func (in *installer) startService(ctx context.Context, service, file string, set
 	if changed || restart || state != "active" {
 		if err := in.systemctl(ctx, "restart", service); err != nil {
 			return err
+		}
+	}
+	if changed {
+		if err := os.Remove(marker); err != nil {
+			return fmt.Errorf("record the restart of %s: %w", service, err)
 		}
 	}
 	return in.systemctl(ctx, "enable", service)

@@ -64,7 +64,12 @@ func TestInitContinuesAfterKill(t *testing.T) {
 		t.Run("", func(t *testing.T) {
 			m := newPackagedMachine(t, newRegion(t))
 			m.run(unattendedInit + " &>/run/init.out &\nuntil " + when + "; do :; done; kill -9 $!; wait")
-			m.run(unattendedInit + "\nalice freehold wait host/box address-pool/lan --timeout 0")
+			password := m.run("sed -n s/^FREEHOLD_ADMIN_PASSWORD=//p /etc/freehold/server.env")
+			out := m.run(unattendedInit + "\nalice freehold wait host/box address-pool/lan --timeout 0")
+			if !strings.Contains(out, password) {
+				t.Errorf("the repeat did not show the password:\n%s", out)
+			}
+			m.run("! grep ^FREEHOLD_ADMIN /etc/freehold/server.env")
 		})
 	}
 }
