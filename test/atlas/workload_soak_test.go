@@ -67,9 +67,22 @@ func TestWorkloadUnderHostFaults(t *testing.T) {
 		w := s.startWorkload("a")
 		plug := s.unplug("h1")
 		s.waitVMNotReady("a", "unreachable")
+		status := s.freehold("status")
+		for _, want := range []string{"needs attention", "host/h1: failing", "host h1 is unreachable"} {
+			if !strings.Contains(status, want) {
+				s.Errorf("the status lacks %q:\n%s", want, status)
+			}
+		}
+		// The host has room, but must not count as capacity.
+		s.freehold("create vm unplaced %s", onH1)
+		wait.Until(s, "the new VM is unschedulable", func() (atlasv1.VirtualMachineStatus, bool) {
+			vm := s.vm("unplaced")
+			return vm, vm.Host == "" && readyCondition(vm.Readiness).Reason == "Unschedulable"
+		})
 		plug()
 		w.Finish(workload.Limits{})
 		recovered(s)
+		s.freehold("delete vm unplaced")
 	})
 
 	s.run("the host's network is torn down", func(s sandbox) {
