@@ -311,3 +311,18 @@ func TestCreateTenantOnVMs(t *testing.T) {
 		want(t, s.ok("get", "ng/prod/edge", "-o", "jsonpath={.spec.providerConfig.image}"), "other")
 	})
 }
+
+func TestWaitOutlastsARequestedRestart(t *testing.T) {
+	withHosts(t, func(t *testing.T, s *shell, _ *atlastest.Region) {
+		s.ok("create", "vm", "web", "--image", "debian", "--wait")
+		s.ok("resize", "vm", "web", "--memory", "2Gi", "--wait")
+		const reason = `jsonpath={.status.conditions[?(@.type=="Ready")].reason}`
+		want(t, s.ok("get", "vm/web", "-o", reason), "RestartRequired")
+		s.ok("restart", "vm", "web")
+		s.fails("wait", "vm/web", "--timeout", "0")
+		s.ok("wait", "vm/web")
+		if strings.Contains(s.ok("get", "vm/web", "-o", reason), "RestartRequired") {
+			t.Error("the wait ended before the restart")
+		}
+	})
+}
