@@ -73,6 +73,20 @@ function toError(status, text) {
 }
 
 /**
+ * Throws if an object has a private key in place of a public one. The server would refuse it too, but
+ * only after the key has left the browser.
+ * @param {unknown} body
+ */
+function refusePrivateKeys(body) {
+  const { spec } = Object(body);
+  for (const field of ["sshKeys", "publicKeys"]) {
+    if (/PRIVATE KEY|PuTTY-User-Key-File/.test(JSON.stringify(spec?.[field] ?? ""))) {
+      throw fieldError(`spec.${field}`, "this is a private key, and was not sent; use the file that ends in .pub");
+    }
+  }
+}
+
+/**
  * Sends a request for a path below /api/v1, and returns the Response. It throws an ApiError on failure.
  * @param {string} method
  * @param {string} url
@@ -80,6 +94,7 @@ function toError(status, text) {
  * @param {HTTP.Options} [options]
  */
 export async function send(method, url, body, { headers, signal = AbortSignal.timeout(timeoutSeconds * 1000) } = {}) {
+  refusePrivateKeys(body);
   let response;
   try {
     response = await fetch(`/api/v1${url}`, {

@@ -1,5 +1,5 @@
 import { nameField } from "../actions.js";
-import { api, fieldError, listAll } from "../api.js";
+import { api, listAll } from "../api.js";
 import { cli } from "../format.js";
 import { conditionOf } from "../kinds.js";
 import { session } from "../store.js";
@@ -34,7 +34,6 @@ export const addSSHKey = {
     },
   ],
   async submit({ name, key }) {
-    if (key.includes("PRIVATE KEY")) throw fieldError("key", "this is a private key; use the file that ends in .pub");
     await api.post("/ssh-keys", { metadata: { name }, spec: { publicKeys: keyLines(key) } });
   },
   equivalent: ({ name }) => cli("create", "ssh-key", name || "NAME", { file: "FILE" }),
