@@ -58,6 +58,7 @@ linters:
             - freehold.dev/freehold/client
             - freehold.dev/freehold/internal/cli
             - freehold.dev/freehold/internal/kernel/fspath
+            - freehold.dev/freehold/internal/kernel/spelling
         kernel:
           files: ["**/internal/kernel/**", "!$test"]
           list-mode: lax

@@ -11,7 +11,7 @@ const (
 	EventWarning = "Warning"
 )
 
-// ObjectEvent tells a person what has happened to an object. Programs that need every change should
+// ObjectEvent is a readable record of a change to an object. Programs that need every change should
 // watch for [Event] instead.
 type ObjectEvent struct {
 	InvolvedObject InvolvedObject `json:"involvedObject" doc:"The object that the event is about."`

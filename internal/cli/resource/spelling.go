@@ -7,21 +7,15 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/agnivade/levenshtein"
 	"k8s.io/client-go/util/jsonpath"
 
 	"freehold.dev/freehold/internal/cli/cmdutil"
+	"freehold.dev/freehold/internal/kernel/spelling"
 )
 
 // suggest returns the end of an error about word: the closest valid word or, if none is close, all.
 func suggest(word string, valid []string) string {
-	best, limit := "", min(2, len(word)/2)+1
-	for _, candidate := range valid {
-		if d := levenshtein.ComputeDistance(strings.ToLower(word), strings.ToLower(candidate)); d < limit {
-			best, limit = candidate, d
-		}
-	}
-	if best != "" {
+	if best := spelling.Closest(word, valid, min(2, len(word)/2)); best != "" {
 		return fmt.Sprintf("did you mean %q?", best)
 	}
 	return "use one of " + strings.Join(valid, ", ")

@@ -13,12 +13,8 @@ import (
 	"freehold.dev/freehold/internal/kernel/publishers"
 )
 
-const (
-	// minInstallDisk is the size below which Talos warns that its disk is too small.
-	minInstallDisk = 6 << 30
-	// emptySchematic is the Image Factory schematic that equals the plain Talos image.
-	emptySchematic = publishers.PlainSchematic
-)
+// minInstallDisk is the size below which Talos warns that its disk is too small.
+const minInstallDisk = 6 << 30
 
 var (
 	virtualDisk      = regexp.MustCompile(`^/dev/(loop|z?ram|dm-|md|nbd|rbd)\d`)
@@ -224,11 +220,11 @@ func (p InstallPolicy) Installer(s cloudv1.MachineStatus, version string) string
 		image, _ := AtVersion(p.Image, version)
 		return image
 	}
-	schematic := cmp.Or(p.schematicFor(s.Schematic), s.Schematic.ID, emptySchematic)
+	schematic := cmp.Or(p.schematicFor(s.Schematic), s.Schematic.ID, publishers.PlainSchematic)
 	name := cmp.Or(s.Platform, "metal") + "-installer"
 	if s.SecureBoot {
 		name += "-secureboot"
-	} else if schematic == emptySchematic {
+	} else if schematic == publishers.PlainSchematic {
 		return installImage(version)
 	}
 	return fmt.Sprintf("factory.talos.dev/%s/%s:v%s", name, schematic, version)
@@ -260,7 +256,9 @@ func (p InstallPolicy) schematicFor(running cloudv1.Schematic) string {
 }
 
 // SchematicID returns the ID of the schematic that a machine runs, even if that is the plain Talos image.
-func SchematicID(running cloudv1.Schematic) string { return cmp.Or(running.ID, emptySchematic) }
+func SchematicID(running cloudv1.Schematic) string {
+	return cmp.Or(running.ID, publishers.PlainSchematic)
+}
 
 // schematicOf returns the schematic of an installer image, or "" if it is unknown.
 func schematicOf(image string) string {
@@ -268,7 +266,7 @@ func schematicOf(image string) string {
 		return match[1]
 	}
 	if strings.HasPrefix(image, "ghcr.io/siderolabs/installer:") {
-		return emptySchematic
+		return publishers.PlainSchematic
 	}
 	return ""
 }

@@ -45,7 +45,7 @@ func (p InstallPolicy) Media(members []*cloud.Machine) publishers.TalosBuild {
 	for _, m := range members {
 		schematic = cmp.Or(schematic, m.Status.Schematic.ID)
 	}
-	return publishers.TalosBuild{Version: p.TalosVersion, Schematic: cmp.Or(schematic, emptySchematic)}
+	return publishers.TalosBuild{Version: p.TalosVersion, Schematic: cmp.Or(schematic, publishers.PlainSchematic)}
 }
 
 // mediaProblem returns why m cannot join from the Talos that it has booted, and what to do, or "".

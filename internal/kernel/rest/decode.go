@@ -17,9 +17,10 @@ import (
 	"time"
 	"unicode/utf8"
 
-	"github.com/agnivade/levenshtein"
 	"github.com/go-json-experiment/json/jsontext"
 	"k8s.io/apimachinery/pkg/util/validation/field"
+
+	"freehold.dev/freehold/internal/kernel/spelling"
 )
 
 const (
@@ -316,18 +317,10 @@ func (s *bodySchema) childPath(path *field.Path, name string) *field.Path {
 }
 
 // suggest returns a "did you mean" hint for a misspelled field name, or "".
-func (s *bodySchema) suggest(unknown string) (hint string) {
-	if len(unknown) > maxNameLength {
+func (s *bodySchema) suggest(unknown string) string {
+	name := spelling.Closest(unknown, slices.Sorted(maps.Keys(s.fields)), min(2, 1+len(unknown)/4))
+	if name == "" {
 		return ""
 	}
-	const maxDistance = 2
-	best := maxDistance + 1
-	for _, name := range slices.Sorted(maps.Keys(s.fields)) {
-		d := levenshtein.ComputeDistance(strings.ToLower(unknown), strings.ToLower(name))
-		if d < best && d <= 1+len(name)/4 {
-			best = d
-			hint = fmt.Sprintf("; did you mean %q?", name)
-		}
-	}
-	return hint
+	return fmt.Sprintf("; did you mean %q?", name)
 }

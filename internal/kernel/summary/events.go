@@ -97,7 +97,7 @@ func notesOf(before, after *state) (notes []note) {
 		return []note{{meta.EventNormal, "Deleted", "the object was deleted"}}
 	case before == nil:
 		notes = append(notes, note{meta.EventNormal, "Created", "the object was created"})
-		if after.needsAttention() {
+		if needsAttention(after.Health) {
 			notes = append(notes, after.healthNote())
 		}
 		return notes
@@ -129,14 +129,12 @@ func healthIsNews(before, after *state) bool {
 		return true
 	}
 	// A problem can get another cause, but a new count or duration is not one.
-	return after.needsAttention() && numbers.ReplaceAllString(before.Message, "") != numbers.ReplaceAllString(after.Message, "")
+	return needsAttention(after.Health) && numbers.ReplaceAllString(before.Message, "") != numbers.ReplaceAllString(after.Message, "")
 }
-
-func (s *state) needsAttention() bool { return compareHealth(s.Health, meta.HealthProgressing) < 0 }
 
 func (s *state) healthNote() note {
 	n := note{meta.EventNormal, camelCase(cmp.Or(s.Reason, string(s.Health))), cmp.Or(s.Message, "health is now "+string(s.Health))}
-	if s.needsAttention() {
+	if needsAttention(s.Health) {
 		n.eventType = meta.EventWarning
 	}
 	return n

@@ -7,10 +7,10 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/agnivade/levenshtein"
 	"go.yaml.in/yaml/v4"
 
 	hubv1 "freehold.dev/freehold/api/hub"
+	"freehold.dev/freehold/internal/kernel/spelling"
 )
 
 // pipeline is a config whose nodes are matched with Bento's schema. The linter and the agent build
@@ -213,15 +213,10 @@ func unknownComponent(kind, name string) string {
 	}
 	// Suggest the closest name, allowing about one edit for every three characters and at most three.
 	// Failing that, suggest the first name that contains the given one.
-	best := ""
-	limit := min(3, (len(name)+1)/3) + 1
-	for _, candidate := range slices.Sorted(maps.Keys(catalog()[kind])) {
-		if len(name) > len(candidate)+limit {
-			continue
-		}
-		if d := levenshtein.ComputeDistance(strings.ToLower(name), candidate); d < limit {
-			best, limit = candidate, d
-		} else if best == "" && len(name) > 2 && strings.Contains(candidate, name) {
+	names := slices.Sorted(maps.Keys(catalog()[kind]))
+	best := spelling.Closest(name, names, min(3, (len(name)+1)/3))
+	for _, candidate := range names {
+		if best == "" && len(name) > 2 && strings.Contains(candidate, name) {
 			best = candidate
 		}
 	}
