@@ -130,6 +130,14 @@ func TestOutputFlagAlwaysSelectsFormat(t *testing.T) {
 	}
 }
 
+func TestDryRunFlagAlwaysTakesMode(t *testing.T) {
+	for _, cmd := range commands(newRoot()) {
+		if f := cmd.Flag("dry-run"); f != nil && (f.Value.Set("server") != nil || f.NoOptDefVal != "server") {
+			t.Errorf("%s: --dry-run is not short for --dry-run=server", cmd.CommandPath())
+		}
+	}
+}
+
 func TestInsufficientRoleHint(t *testing.T) {
 	withNodes(t, func(t *testing.T, s *shell, _ *testAgent) {
 		s.populate()

@@ -15,6 +15,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/atlas/atlastest"
 	"freehold.dev/freehold/internal/kernel/differences"
 	"freehold.dev/freehold/internal/server/servertest"
 )
@@ -231,4 +232,19 @@ func TestSelectionsAskOnATerminal(t *testing.T) {
 			t.Errorf("%s: %+v", command, r)
 		}
 	}
+}
+
+func TestNamedVMOfTenantAsksOnATerminal(t *testing.T) {
+	withHosts(t, func(t *testing.T, s *shell, _ *atlastest.Region) {
+		s.okLine("create vm owned --image debian --labels rezuscloud.io/tenant=lab")
+		s.okLine("create vm web --image debian")
+		s.takeRequests()
+		for _, command := range []string{"restart vm", "pause vm", "stop vm web", "resize vm --cpus 2", "migrate vm"} {
+			has(t, s.onTerminal("n\n", command+" owned").err, "owned: it belongs to tenant lab", "not confirmed")
+		}
+		s.assertNoWrites()
+		for command, answer := range map[string]string{"stop vm owned": "y\n", "stop vm owned -y": "", "stop vm web": "", "start vm owned": ""} {
+			has(t, s.onTerminal(answer, command).out, "requested")
+		}
+	})
 }

@@ -54,7 +54,7 @@ you pass --yes. It requires the admin role.`,
 		ValidArgsFunction: a.CompleteNames("difference", nil),
 	}
 	cmd.Flags().BoolVar(&r.all, "all", false, "resolve every difference")
-	cmd.Flags().BoolVar(&r.dryRun, "dry-run", false, "only show what would happen")
+	cmdutil.ServerDryRunFlag(cmd, &r.dryRun, "only show what would happen")
 	a.YesFlag(cmd)
 	cmdutil.WaitFlags(cmd, &r.wait, &r.timeout, true, "wait until the differences are resolved")
 	cmd.RunE = a.WithClient(r.run)

@@ -73,6 +73,7 @@ func TestClusterAliasAndScalePreview(t *testing.T) {
 		s.ok("label", "machine", "prod-worker-0", "a=b")
 		has(t, s.ok("audit", "machine/prod-worker-0"), worker)
 		has(t, s.ok("scale", "ng", "prod-worker", "--cluster", "prod", "--count", "0", "--dry-run"), "would wipe Machine prod/prod-worker-0")
+		has(t, s.okLine("scale ng/prod/prod-worker --count 0 --dry-run=server"), "would wipe")
 		if count := s.ok("get", "ng", "prod/prod-worker", "-o", "jsonpath={.spec.count}"); count[0] == '0' {
 			t.Error("the dry run scaled the node group")
 		}

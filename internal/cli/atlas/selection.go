@@ -23,7 +23,22 @@ func (a *app) disruptiveBatch(cmd *cobra.Command) resource.Batch {
 		}
 		return a.skipTenantVMs(ctx, c, targets)
 	}
-	return resource.Batch{Disruptive: true, Narrow: narrow}
+	return resource.Batch{Disruptive: true, Narrow: narrow, Risks: tenantRisks}
+}
+
+// tenantRisks maps the name of each VM of a tenant to a warning.
+func tenantRisks(ctx context.Context, c *client.Client) (map[string]string, error) {
+	tenants, err := tenantsByVM(ctx, c)
+	if err != nil {
+		return nil, err
+	}
+	risks := map[string]string{}
+	for vm, tenant := range tenants {
+		if tenant != "" {
+			risks[vm] = "it belongs to tenant " + tenant + ", and interrupting it can take that cluster down"
+		}
+	}
+	return risks, nil
 }
 
 func (a *app) skipTenantVMs(ctx context.Context, c *client.Client, targets []resource.Target) (kept []resource.Target, _ error) {

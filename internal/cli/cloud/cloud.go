@@ -114,10 +114,11 @@ func (a *app) scaleCommand() *cobra.Command {
 	}
 	count := cmd.Flags().Int("count", 0, "number of machines")
 	_ = cmd.MarkFlagRequired("count")
-	dryRun := cmd.Flags().Bool("dry-run", false, "validate the change and name the machines that it would wipe, but change nothing")
+	var dryRun bool
+	cmdutil.ServerDryRunFlag(cmd, &dryRun, "validate the change and name the machines that it would wipe, but change nothing")
 	a.YesFlag(cmd)
 	request := func(ctx context.Context, c *client.Client, t resource.Target) (resource.Await, error) {
-		if *dryRun {
+		if dryRun {
 			return nil, a.previewScale(ctx, c, t, *count)
 		}
 		var before int

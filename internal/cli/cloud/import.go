@@ -40,7 +40,7 @@ that would disrupt a machine, the tenant is paused. The talosconfig is not store
 	cmd.Flags().StringVar(&file, "talosconfig", "", "talosconfig file with the role os:admin")
 	cmd.Flags().StringVar(&req.Context, "talos-context", "", "context in the talosconfig; default: its current one")
 	cmd.Flags().StringSliceVar(&req.Nodes, "nodes", nil, "addresses of machines, as HOST[:PORT], besides those that the talosconfig and the cluster list")
-	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "show the objects and configuration differences, but change nothing")
+	cmdutil.ServerDryRunFlag(cmd, &dryRun, "show the objects and configuration differences, but change nothing")
 	cmdutil.WaitFlags(cmd, &wait, &timeout, false, "wait until the tenant is ready")
 	_ = cmd.MarkFlagRequired("talosconfig")
 	cmd.RunE = a.WithClient(func(ctx context.Context, c *client.Client, args []string) (err error) {

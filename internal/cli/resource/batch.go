@@ -29,6 +29,9 @@ type Batch struct {
 	Disruptive bool
 	// Narrow, if set, returns the part of what -l or --all selects that the command acts on.
 	Narrow func(context.Context, *client.Client, []Target) ([]Target, error)
+	// Risks, if set, maps the names of objects to the harm that a disruptive action does beyond them. The
+	// command asks about those objects even if they are named.
+	Risks func(context.Context, *client.Client) (map[string]string, error)
 	// Before, if set, runs first. If it fails, nothing is requested.
 	Before func(context.Context, *client.Client, []Target) error
 	// Request changes one object. It returns a nil Await if there is nothing to wait for.
@@ -54,7 +57,7 @@ func (r *Registry) BatchAction(cmd *cobra.Command, b Batch) *cobra.Command {
 	}
 	if b.Disruptive {
 		r.YesFlag(cmd)
-		cmd.Flag("yes").Usage = "on a terminal, do not ask before acting on what -l or --all selects"
+		cmd.Flag("yes").Usage = "on a terminal, do not ask for confirmation"
 	}
 	cmd.Use = strings.Replace(cmd.Use, "NAME", "NAME...", 1)
 	cmd.ValidArgsFunction = r.CompleteNames(kind, scope)
@@ -82,8 +85,8 @@ func (r *Registry) BatchAction(cmd *cobra.Command, b Batch) *cobra.Command {
 				return err
 			}
 		}
-		if !named && b.Disruptive {
-			if err := r.confirmSelection(ctx, targets); err != nil {
+		if b.Disruptive && r.Asks() {
+			if err := r.confirmBatch(ctx, c, b, targets, named); err != nil {
 				return err
 			}
 		}
@@ -92,14 +95,25 @@ func (r *Registry) BatchAction(cmd *cobra.Command, b Batch) *cobra.Command {
 	return cmd
 }
 
-// confirmSelection lists targets on a terminal, and returns [cmdutil.ErrDeclined] unless the user accepts them.
-func (r *Registry) confirmSelection(ctx context.Context, targets []Target) error {
-	if !r.Asks() {
+// confirmBatch lists targets, and returns [cmdutil.ErrDeclined] unless the user accepts them. It does not
+// ask about named targets without risks.
+func (r *Registry) confirmBatch(ctx context.Context, c *client.Client, b Batch, targets []Target, named bool) (err error) {
+	var risks map[string]string
+	if b.Risks != nil {
+		if risks, err = b.Risks(ctx, c); err != nil {
+			return err
+		}
+	}
+	if named && !slices.ContainsFunc(targets, func(t Target) bool { return risks[t.Name] != "" }) {
 		return nil
 	}
 	var list strings.Builder
 	for _, t := range targets {
-		fmt.Fprintf(&list, "  %s\n", t)
+		line := t.String()
+		if risk := risks[t.Name]; risk != "" {
+			line += ": " + risk
+		}
+		fmt.Fprintf(&list, "  %s\n", line)
 	}
 	return r.Ask(ctx, "This affects:\n"+list.String()+"Continue?")
 }

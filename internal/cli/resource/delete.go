@@ -69,15 +69,12 @@ server erases the cluster's secrets, so first run "freehold talosconfig NAME --t
 	cmd.Flags().BoolVar(&d.options.KeepCluster, "keep-cluster", false,
 		"for tenants: leave the cluster running; download a talosconfig first (requires the admin role)")
 	cmd.Flags().BoolVar(&d.ignoreNotFound, "ignore-not-found", false, "succeed if a resource does not exist")
-	dryRun := cmd.Flags().String("dry-run", dryRunNone, "with 'server', only list what would be lost")
-	cmd.Flags().Lookup("dry-run").NoOptDefVal = dryRunServer
+	var dryRun bool
+	cmdutil.ServerDryRunFlag(cmd, &dryRun, "only list what would be lost")
 	r.YesFlag(cmd)
 	cmdutil.MutationFlags(cmd, &d.options.MutationOptions)
 	cmdutil.WaitFlags(cmd, &d.wait, &d.timeout, true, "wait until the resources are gone")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		if *dryRun != dryRunNone && *dryRun != dryRunServer {
-			return cmdutil.Usagef("--dry-run must be none or server, not %q", *dryRun)
-		}
 		targets, err := r.selectTargets(cmd.Context(), args, *files, scope, selected, true)
 		if err != nil {
 			return err
@@ -100,7 +97,7 @@ server erases the cluster's secrets, so first run "freehold talosconfig NAME --t
 		if len(*files) > 0 {
 			slices.Reverse(targets) // dependents first
 		}
-		if *dryRun == dryRunServer {
+		if dryRun {
 			return d.printPreviews(cmd.Context(), targets)
 		}
 		if err := d.confirmAll(cmd.Context(), targets); err != nil {

@@ -19,10 +19,13 @@ import (
 // recentHistory is the number of applies, operations and the like in a description.
 const recentHistory = 5
 
+// recentEvents is the number of events in a description.
+const recentEvents = 10
+
 func (r *Registry) describeCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "describe KIND [NAME...] | KIND/NAME...",
-		Short:   "Show resources in detail, with their conditions and related resources",
+		Short:   "Show resources in detail, with their conditions, related resources and events",
 		Example: "  freehold describe tenant prod\n  freehold describe machine prod-worker-0\n  freehold describe stream local/orders",
 	}
 	scope := r.targetFlags(cmd)
@@ -95,8 +98,28 @@ func (r *Registry) describe(ctx context.Context, d *ui.Description, k *Kind, o *
 		}
 	}
 	if k.Describe != nil {
-		return k.Describe(ctx, k.client, d, o)
+		if err := k.Describe(ctx, k.client, d, o); err != nil {
+			return err
+		}
 	}
+	return describeEvents(ctx, d, k, o)
+}
+
+// describeEvents adds the latest events of o, without those of an earlier object of the same name.
+func describeEvents(ctx context.Context, d *ui.Description, k *Kind, o *meta.Object) error {
+	t := k.targetOf(o)
+	// The filter omits the kind, because the server rejects one that has no events.
+	list, err := k.client.Events(ctx, client.EventFilter{Parent: t.Parent, Name: t.Name})
+	if err != nil {
+		return fmt.Errorf("list the events of %s: %w", t, err)
+	}
+	var rows [][]string
+	for _, e := range list.Items {
+		if e.InvolvedObject.Kind == k.Kind && !e.LastTimestamp.Before(o.Metadata.CreatedAt) {
+			rows = append(rows, []string{lastSeen(e, d.Now), e.Type, e.Reason, e.Message})
+		}
+	}
+	d.Table("Events", []string{"LAST SEEN", "TYPE", "REASON", "MESSAGE"}, rows[max(0, len(rows)-recentEvents):])
 	return nil
 }
 

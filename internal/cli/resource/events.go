@@ -8,6 +8,7 @@ import (
 	"reflect"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/spf13/cobra"
 	"k8s.io/apimachinery/pkg/fields"
@@ -196,16 +197,21 @@ func (o *eventsOptions) printTable(events []meta.ObjectEvent) error {
 		}
 	}
 	for _, e := range events {
-		seen := ui.Since(e.LastTimestamp, o.Now())
-		if e.Count > 1 {
-			seen += fmt.Sprintf(" (x%d over %s)", e.Count, ui.Since(e.FirstTimestamp, o.Now()))
-		}
 		t := o.involved(e)
 		if len(t.Kind.AlternateNames) > 0 && o.output.Format != "wide" {
 			t.Name = cmp.Or(e.InvolvedObject.Title, t.Name)
 		}
-		o.table.Add(seen, e.Type, e.Reason, t.String(), e.Message)
+		o.table.Add(lastSeen(e, o.Now()), e.Type, e.Reason, t.String(), e.Message)
 	}
 	_, err := io.WriteString(o.Out, o.table.Flush())
 	return err
+}
+
+// lastSeen returns the age of e and, if it was repeated, how often.
+func lastSeen(e meta.ObjectEvent, now time.Time) string {
+	seen := ui.Since(e.LastTimestamp, now)
+	if e.Count > 1 {
+		seen += fmt.Sprintf(" (x%d over %s)", e.Count, ui.Since(e.FirstTimestamp, now))
+	}
+	return seen
 }
