@@ -122,10 +122,11 @@ type EtcdRestoreStatus struct {
 
 // MachineVolumes is the workload data on the EPHEMERAL partition of one machine.
 type MachineVolumes struct {
-	Machine string   `json:"machine" doc:"The name of the machine."`
-	Address string   `json:"address" doc:"Its management address."`
-	Paths   []string `json:"paths,omitempty" doc:"The directories and files that hold the data."`
-	Error   string   `json:"error,omitempty" doc:"Why the machine could not list them. For as long as it cannot, the entry stands for any data on the partition."`
+	Machine     string   `json:"machine" doc:"The name of the machine."`
+	DisplayName string   `json:"displayName,omitempty" doc:"Its display name."`
+	Address     string   `json:"address" doc:"Its management address."`
+	Paths       []string `json:"paths,omitempty" doc:"The directories and files that hold the data."`
+	Error       string   `json:"error,omitempty" doc:"Why the machine could not list them. For as long as it cannot, the entry stands for any data on the partition."`
 }
 
 // EtcdRecovery is an attempt to start etcd from a snapshot.

@@ -28,7 +28,7 @@ type InvolvedObject struct {
 	Kind   string `json:"kind" doc:"The object's kind: Node, Stream, or any kind that discovery lists."`
 	Parent string `json:"parent,omitempty" doc:"The tenant, node or user that the object belonged to."`
 	Name   string `json:"name" doc:"The object's name."`
-	Title  string `json:"title,omitempty" doc:"A more readable name, such as a machine's hostname."`
+	Title  string `json:"title,omitempty" doc:"A more readable name, such as a machine's display name."`
 }
 
 // ObjectEventList holds recent events.

@@ -78,9 +78,14 @@ type Consequence struct {
 // Object returns the kind and name, such as "Machine prod/7f9c".
 func (c Consequence) Object() string { return c.Kind + " " + path.Join(c.Parent, c.Name) }
 
-// String returns a line such as "wipe Machine prod/7f9c: its node group is deleted".
+// DisplayObject is like [Consequence.Object] with the display name, which need not be unique.
+func (c Consequence) DisplayObject() string {
+	return c.Kind + " " + path.Join(c.Parent, cmp.Or(c.DisplayName, c.Name))
+}
+
+// String returns a line such as "wipe Machine prod/worker-0: its node group is deleted".
 func (c Consequence) String() string {
-	text := string(c.Effect) + " " + c.Kind + " " + path.Join(c.Parent, cmp.Or(c.DisplayName, c.Name))
+	text := string(c.Effect) + " " + c.DisplayObject()
 	if c.Message != "" {
 		text += ": " + c.Message
 	}

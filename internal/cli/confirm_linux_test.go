@@ -70,7 +70,7 @@ func TestDeleteAsksOnATerminal(t *testing.T) {
 
 	s.ok("annotate", "machine", worker, meta.AnnotationProtected+"=true")
 	r := s.onTerminal("y\n", "delete tenants --all --wait=false")
-	if r.code != 1 || !strings.Contains(r.err, worker+" is protected") || s.deleting("tenant", "prod") || !s.deleting("tenant", "lab") {
+	if r.code != 1 || !strings.Contains(r.err, "prod-worker-0 is protected") || s.deleting("tenant", "prod") || !s.deleting("tenant", "lab") {
 		t.Errorf("want only lab to be deleted: %+v", r)
 	}
 	s.ok("annotate", "machine", worker, meta.AnnotationProtected+"-")
@@ -211,7 +211,7 @@ func TestEnforceAsksAndRespectsProtection(t *testing.T) {
 		t.Errorf("declined: %+v", r)
 	}
 	s.ok("annotate", "machine", worker, meta.AnnotationProtected+"=true")
-	has(t, s.fails("enforce", "--all"), worker+" is protected")
+	has(t, s.fails("enforce", "--all"), "prod-worker-0 is protected")
 	s.ok("annotate", "machine", worker, meta.AnnotationProtected+"-")
 	if r := s.onTerminal("y\n", "enforce --all --wait=false"); r.code != 0 || resolution() != "Enforce" {
 		t.Errorf("confirmed: %+v", r)

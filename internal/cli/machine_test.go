@@ -1,10 +1,12 @@
 package cli
 
 import (
+	"strings"
 	"testing"
 	"time"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/server/servertest"
 )
@@ -76,6 +78,23 @@ func TestClusterAliasAndScalePreview(t *testing.T) {
 		has(t, s.okLine("scale ng/prod/prod-worker --count 0 --dry-run=server"), "would wipe")
 		if count := s.ok("get", "ng", "prod/prod-worker", "-o", "jsonpath={.spec.count}"); count[0] == '0' {
 			t.Error("the dry run scaled the node group")
+		}
+	})
+}
+
+func TestMessagesUseDisplayNames(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T, s *shell) {
+		s.populate()
+		has(t, s.okLine("delete machine 10.0.0.7 --dry-run"), "delete Machine 10.0.0.7")
+		s.ok("annotate", "machine", worker, meta.AnnotationProtected+"=true")
+		s.refuses(map[string]string{
+			"delete machine prod-worker-0":        "prod/prod-worker-0 is protected",
+			"delete machine prod-control-plane-0": "machine prod-control-plane-0 is the only",
+		})
+		for _, command := range []string{"events", "status"} {
+			if out := s.okLine(command); strings.Contains(out, worker) {
+				t.Errorf("%s shows an ID:\n%s", command, out)
+			}
 		}
 	})
 }

@@ -55,7 +55,7 @@ func CheckMachineDeletion(m *Machine, tenant *Tenant, siblings []*Machine) error
 	}
 	return Refusedf("machine %s is the only control-plane machine of tenant %q, so deleting it would lose the cluster's data; "+
 		"scale the node group up first, or delete the tenant; if the machine is lost, first %s",
-		m.Name, tenant.Name, RestoreRemedy(tenant.Name))
+		DisplayName(m), tenant.Name, RestoreRemedy(tenant.Name))
 }
 
 // KeepsCluster reports whether t was deleted with the request to leave its cluster running.

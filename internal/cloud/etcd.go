@@ -147,7 +147,7 @@ func LostQuorumRemedy(tenant string, controlPlane []*Machine) string {
 func VolumeLossRefusal(atRisk []cloudv1.MachineVolumes) string {
 	var volumes []string
 	for _, v := range atRisk {
-		volumes = append(volumes, fmt.Sprintf("%s on machine %s at %s", describeVolumes(v), v.Machine, v.Address))
+		volumes = append(volumes, fmt.Sprintf("%s on machine %s at %s", describeVolumes(v), v.DisplayName, v.Address))
 	}
 	return fmt.Sprintf("the restore would erase these volumes, which share the EPHEMERAL partition with etcd: %s; "+
 		"save their data with talosctl copy, and then request a new restore with spec.acceptVolumeLoss (--accept-volume-loss)", strings.Join(volumes, "; "))

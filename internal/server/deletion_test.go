@@ -132,7 +132,7 @@ func TestDeletionPreviewsAndProtection(t *testing.T) {
 				name = cloud.SubName(c.Parent, c.Name)
 			}
 			e.protect(kinds[c.Kind], name, true)
-			e.do(409, "DELETE", request, "", c.Object()+" is protected")
+			e.do(409, "DELETE", request, "", c.DisplayObject()+" is protected")
 			e.protect(kinds[c.Kind], name, false)
 		}
 		want := strings.Split(list, ", ")

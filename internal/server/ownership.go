@@ -82,7 +82,7 @@ func checkMachineAddress(r store.Reader, old, vm *atlas.VM) (field.ErrorList, er
 	}
 	for _, m := range machines {
 		if tenant := m.Labels[cloudv1.LabelTenant]; tenant != "" {
-			detail := fmt.Sprintf("cannot be changed while the VM is machine %s of tenant %q; remove the machine first", m.Name, tenant)
+			detail := fmt.Sprintf("cannot be changed while the VM is machine %s of tenant %q; remove the machine first", cloud.DisplayName(m), tenant)
 			return field.ErrorList{field.Forbidden(source.Path(), detail)}, nil
 		}
 	}
@@ -122,7 +122,7 @@ func checkMachineProtection(ctx context.Context, r store.Reader, vm *atlas.VM) e
 	for _, m := range machines {
 		if meta.Protected(m.Annotations) && !m.Deleting() {
 			return rest.Conflict("VirtualMachine %s runs machine %s, which is protected; to proceed, remove the machine's annotation %s",
-				vm.Name, m.Name, meta.AnnotationProtected)
+				vm.Name, cloud.DisplayName(m), meta.AnnotationProtected)
 		}
 	}
 	return err

@@ -252,7 +252,7 @@ func (a *app) deleteLostMachines(ctx context.Context, c *client.Client, restore 
 			continue
 		}
 		if _, err := client.TenantMachines(c, restore.Parent).Delete(ctx, name, client.DeleteOptions{Force: true}); err != nil {
-			return fmt.Errorf("delete machine %s: %w", name, err)
+			return fmt.Errorf("delete machine %s: %w", lost[name].DisplayName, err)
 		}
 		a.Printf("machine/%s deleted\n", lost[name].DisplayName)
 	}

@@ -92,10 +92,10 @@ func cascadeToPatches(r store.Reader, lost resource.Losses) (list []meta.Consequ
 		return nil, fmt.Errorf("list the machines of tenant %s: %w", tenant, err)
 	}
 	for _, p := range patches {
-		if slices.ContainsFunc(members, func(m *cloud.Machine) bool { return leaving[m.Name] && cloud.TargetsHardware(p, m) }) {
+		if i := slices.IndexFunc(members, func(m *cloud.Machine) bool { return leaving[m.Name] && cloud.TargetsHardware(p, m) }); i >= 0 {
 			_, name := cloud.SplitName(p.Name)
 			list = append(list, meta.Consequence{
-				Effect: meta.EffectDelete, Kind: "ConfigPatch", Parent: tenant, Name: name, Message: "it targets machine " + p.Spec.TargetMachine,
+				Effect: meta.EffectDelete, Kind: "ConfigPatch", Parent: tenant, Name: name, Message: "it targets machine " + cloud.DisplayName(members[i]),
 			})
 		}
 	}

@@ -183,7 +183,7 @@ func admitRestore(c *restoreChange) error {
 	case spec.Snapshot == "" && len(snapshots) > 1 && snapshots[i].Status.Trigger == cloudv1.TriggerUpload:
 		return rest.Conflict("the latest etcd snapshot of tenant %q was uploaded, so its age is unknown; choose one with spec.snapshot (--snapshot)", c.Parent)
 	case spec.Snapshot == "" && len(snapshots) > 1 && snapshots[i].Status.WithoutQuorum:
-		return ambiguousSurvivor(snapshots[0], snapshots[1])
+		return ambiguousSurvivor(c.Tx, snapshots[0], snapshots[1])
 	case spec.Snapshot == "" && doubt != "":
 		return rest.Conflict("%s; choose one with spec.snapshot (--snapshot)", doubt)
 	case i < 0:
@@ -216,12 +216,12 @@ func doubtAboutDefault(t *cloud.Tenant, list []*cloud.EtcdSnapshot) string {
 }
 
 // ambiguousSurvivor refuses to choose between the copy of a survivor's database and the snapshot before it.
-func ambiguousSurvivor(survivor, previous *cloud.EtcdSnapshot) error {
+func ambiguousSurvivor(r store.Reader, survivor, previous *cloud.EtcdSnapshot) error {
 	_, survivorName := cloud.SplitName(survivor.Name)
 	_, previousName := cloud.SplitName(previous.Name)
 	return rest.Conflict("the latest etcd snapshot, %q, was copied from machine %s without a quorum; "+
 		"it has the newest data only if that machine was still a working member at %s, when %q was taken; choose one with spec.snapshot (--snapshot)",
-		survivorName, survivor.Status.Machine, previous.Status.TakenAt.Format(time.RFC3339), previousName)
+		survivorName, displayNameOf(r, survivor.Status.Machine), previous.Status.TakenAt.Format(time.RFC3339), previousName)
 }
 
 // snapshotData serves the contents of etcd snapshots.

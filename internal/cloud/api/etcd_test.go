@@ -63,8 +63,9 @@ func TestRestoreNeedsConsentToEraseVolumes(t *testing.T) {
 	id := p.machine("10.0.0.9")
 	p.bind(id, "prod", "prod-control-plane", "controlplane")
 	volumes[0].Machine = id
+	volumes[0].DisplayName = "cp-0"
 	p.putReadySnapshot("good", cloudv1.TriggerManual, 0)
-	p.restore(object{"force": true}).Want(409).WantBody("/var/data/db on machine "+id, "--accept-volume-loss")
+	p.restore(object{"force": true}).Want(409).WantBody("/var/data/db on machine cp-0", "--accept-volume-loss")
 
 	spec := object{"acceptVolumeLoss": true}
 	p.As("admin").Do(http.MethodPost, "/api/v1/tenants/prod/etcd-restores?dryRun=true", object{"metadata": object{}, "spec": spec}).

@@ -119,7 +119,7 @@ func (s *service) machineLog(ctx context.Context, in *logInput) (*rest.Stream, e
 	if err != nil {
 		return nil, secretsError(in.Name, err)
 	}
-	log, err := openLog(ctx, c, in)
+	log, err := openLog(ctx, c, m, in)
 	if err != nil {
 		c.Close()
 		if e, ok := errors.AsType[*machineapi.Error](err); ok {
@@ -133,7 +133,7 @@ func (s *service) machineLog(ctx context.Context, in *logInput) (*rest.Stream, e
 	}), nil
 }
 
-func openLog(ctx context.Context, c *machineapi.Client, in *logInput) (*machineapi.Log, error) {
+func openLog(ctx context.Context, c *machineapi.Client, m *cloud.Machine, in *logInput) (*machineapi.Log, error) {
 	listCtx, cancel := context.WithTimeout(ctx, listServicesTimeout)
 	defer cancel()
 	names, err := c.LogNames(listCtx)
@@ -141,7 +141,7 @@ func openLog(ctx context.Context, c *machineapi.Client, in *logInput) (*machinea
 		return nil, err
 	}
 	if !slices.Contains(names, in.Service) {
-		return nil, rest.NotFound("machine %s has no log for service %q; available: %s", in.ID, in.Service, strings.Join(names, ", "))
+		return nil, rest.NotFound("machine %s has no log for service %q; available: %s", cloud.DisplayName(m), in.Service, strings.Join(names, ", "))
 	}
 	return c.Log(ctx, in.Service, in.Tail, in.Follow)
 }

@@ -75,10 +75,10 @@ func (s *service) machineConfig(ctx context.Context, ref resource.Ref) (*fileOut
 	input.Patches = append(input.Patches, input.MachinePatches(patches, machine)...)
 	config, err := talos.Redacted(input, secrets)
 	if _, ok := errors.AsType[*talos.PatchError](err); ok {
-		return nil, rest.Conflict("cannot show the configuration of machine %s: %s; change or delete that patch", ref.Name, err)
+		return nil, rest.Conflict("cannot show the configuration of machine %s: %s; change or delete that patch", cloud.DisplayName(machine), err)
 	}
 	if err != nil {
-		return nil, fmt.Errorf("generate configuration for machine %s: %w", ref.Name, err)
+		return nil, fmt.Errorf("generate configuration for machine %s: %w", cloud.DisplayName(machine), err)
 	}
 	return yamlAttachment(ref.Name, config), nil
 }

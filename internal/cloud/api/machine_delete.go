@@ -20,7 +20,7 @@ func (v validator) beforeMachineDelete(_ context.Context, c *machineChange) erro
 	m := *c.Old
 	tenant := m.Labels[cloudv1.LabelTenant]
 	if c.Parent != tenant {
-		return rest.Conflict("machine %s belongs to tenant %q; delete it at /api/v1/tenants/%[2]s/machines/%[1]s", m.Name, tenant)
+		return rest.Conflict("machine %s belongs to tenant %q; delete it at /api/v1/tenants/%[2]s/machines/%s", cloud.DisplayName(&m), tenant, m.Name)
 	}
 	if tenant == "" {
 		return nil

@@ -169,6 +169,16 @@ func machineAt(r store.Reader, address string) (*cloud.Machine, error) {
 	return cloud.Machines.Get(r, name)
 }
 
+// displayNameOf returns the display name of the machine with the given ID. It returns the ID if the machine
+// cannot be read, or is unassigned and thus has no other name than its address.
+func displayNameOf(r store.Reader, id string) string {
+	m, err := cloud.Machines.Get(r, id)
+	if err != nil || !cloud.Assigned(m) {
+		return id
+	}
+	return cloud.DisplayName(m)
+}
+
 // claimAddress moves the claim of m from its previous address, if any. It fails with a conflict if
 // another machine has the new one.
 func claimAddress(tx store.Tx, m *cloud.Machine, previous string) error {
@@ -180,7 +190,7 @@ func claimAddress(tx store.Tx, m *cloud.Machine, previous string) error {
 	if err != nil {
 		return err
 	}
-	p := rest.Conflict("address %s is already registered to machine %s", address, owner)
+	p := rest.Conflict("address %s is already registered to machine %s", address, displayNameOf(tx, owner))
 	p.Causes = []rest.Cause{{Field: "spec.managementAddress", Message: "Duplicate value: " + address.String()}}
 	return p
 }

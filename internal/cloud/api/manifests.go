@@ -49,7 +49,7 @@ func exportMachine(r store.Reader, m *cloud.Machine, e *resource.Export) error {
 	}
 	t, err := loadTenant(r, m.Labels[cloudv1.LabelTenant])
 	if err != nil && !errors.Is(err, store.ErrNotFound) {
-		return fmt.Errorf("read the tenant of machine %s: %w", m.Name, err)
+		return fmt.Errorf("read the tenant of machine %s: %w", cloud.DisplayName(m), err)
 	}
 	named := slices.ContainsFunc(t.patches, func(p *cloud.ConfigPatch) bool { return p.Spec.TargetMachine == m.Name })
 	for _, g := range t.groups {

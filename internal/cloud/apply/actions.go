@@ -99,7 +99,7 @@ func checkProtection(machines []*cloud.Machine, blocked []string) error {
 		i := slices.IndexFunc(blocked, func(change string) bool { return strings.Contains(change, key) })
 		if i >= 0 && meta.Protected(m.Annotations) && !m.Deleting() {
 			return cloud.Refusedf("machine %s is protected, and the plan would destroy %s; to proceed, remove its annotation %s",
-				m.Name, blocked[i], meta.AnnotationProtected)
+				cloud.DisplayName(m), blocked[i], meta.AnnotationProtected)
 		}
 	}
 	return nil

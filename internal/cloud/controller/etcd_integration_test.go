@@ -155,7 +155,7 @@ func TestRestoreSparesVolumes(t *testing.T) {
 		holder := r.snapshot("prod").At("cp-2").Name
 		spec := cloudv1.EtcdRestoreSpec{Snapshot: "good", Force: true, AcceptVolumeLoss: true}
 		r.createRestore(spec, cloudv1.MachineVolumes{Machine: holder, Paths: []string{"/var/other"}})
-		r.untilRestore(cloudv1.RestoreFailed, dir+" on machine "+holder)
+		r.untilRestore(cloudv1.RestoreFailed, dir+" on machine cp-2")
 		if machines[1].State().Resets+machines[2].State().Resets != 0 {
 			r.Fatal("a machine was wiped")
 		}

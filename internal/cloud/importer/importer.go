@@ -194,9 +194,9 @@ func (m *Machine) checkAvailable(r store.Reader, registered []*cloud.Machine) er
 		case tenant != "" && (sameBoot || o.Status.ConfigDigest == m.Status.ConfigDigest):
 			return cloud.Refusedf("this cluster is already managed as tenant %q", tenant)
 		case tenant != "":
-			return cloud.Refusedf("%s is machine %s of tenant %q; remove it from that tenant first", m.node, o.Name, tenant)
+			return cloud.Refusedf("%s is machine %s of tenant %q; remove it from that tenant first", m.node, cloud.DisplayName(o), tenant)
 		case o.Deleting():
-			return cloud.Refusedf("%s is machine %s, which is being deleted", m.node, o.Name)
+			return cloud.Refusedf("%s is machine %s, which is being deleted", m.node, cloud.DisplayName(o))
 		}
 	}
 	groups, _, err := cloud.NodeGroups.List(r, store.Query{Index: "address", Value: m.node.address.String()})
@@ -244,7 +244,7 @@ func (m *Machine) bind(tx store.Tx, registered []*cloud.Machine) error {
 		return err
 	}
 	if cloud.Assigned(old) {
-		return cloud.Refusedf("%s and another machine of the cluster both match the registered machine %s; delete that first", m.node, old.Name)
+		return cloud.Refusedf("%s and another machine of the cluster both match the registered machine %s; delete that first", m.node, cloud.DisplayName(old))
 	}
 	old.Labels = labels.Merge(old.Labels, m.Labels)
 	old.Annotations = labels.Merge(old.Annotations, m.Annotations)

@@ -93,10 +93,10 @@ func (r *Revision) storeMachines(tx store.Tx) error {
 		m.Status.RequestedTalos = kept.Status.RequestedTalos
 		m.Status.Settings = kept.Status.Settings
 		if err := cloud.Machines.Update(tx, m); err != nil {
-			return fmt.Errorf("update machine %s: %w", m.Name, err)
+			return fmt.Errorf("update machine %s: %w", cloud.DisplayName(m), err)
 		}
 		if err := cloud.MoveMachine(tx, m, kept.Spec.ManagementAddress); err != nil {
-			return fmt.Errorf("change the address of machine %s: %w", m.Name, err)
+			return fmt.Errorf("change the address of machine %s: %w", cloud.DisplayName(m), err)
 		}
 		if !stored.Configured(m) {
 			if err := markAdopted(tx, uid, m); err != nil {
@@ -139,7 +139,7 @@ func (m *Machine) checkAdoptable(r store.Reader, registered []*cloud.Machine) er
 		same := cloud.HasAddress(o, m.Spec.ManagementAddress) || cloud.HasHardware(o, m.Status.Hardware.Identity())
 		if same && cloud.Assigned(o) {
 			return cloud.Refusedf("the database has the hardware or address of %s as machine %s of tenant %q; "+
-				"resolve the difference of that tenant, or correct or remove that machine", m.node, o.Name, o.Labels[cloudv1.LabelTenant])
+				"resolve the difference of that tenant, or correct or remove that machine", m.node, cloud.DisplayName(o), o.Labels[cloudv1.LabelTenant])
 		}
 	}
 	return m.checkAvailable(r, registered)

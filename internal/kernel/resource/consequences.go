@@ -26,7 +26,7 @@ func (d *Definition[S, T]) consequences(c *Change[S, T]) (list []meta.Consequenc
 	}
 	if c.IsDelete() {
 		// The hook may have described the deleted object more precisely.
-		self := d.deletionOf(c.Old.Name, c.Old.Labels)
+		self := d.describeDeletion(c.Old)
 		if !slices.ContainsFunc(list, func(other meta.Consequence) bool { return other.Object() == self.Object() }) {
 			list = slices.Insert(list, 0, self)
 		}
@@ -43,6 +43,17 @@ func (d *Definition[S, T]) consequences(c *Change[S, T]) (list []meta.Consequenc
 func (k *Info) deletionOf(name string, labels map[string]string) meta.Consequence {
 	c := meta.Consequence{Effect: meta.EffectDelete, Kind: k.Kind, Message: k.Loss}
 	c.Parent, c.Name = k.Locate(&store.Object{Name: name, Labels: labels})
+	return c
+}
+
+// describeDeletion is like [Info.deletionOf], and adds the display name if the kind has one.
+func (d *Definition[S, T]) describeDeletion(obj *store.Resource[S, T]) meta.Consequence {
+	c := d.deletionOf(obj.Name, obj.Labels)
+	if d.DisplayName != "" && d.Summarize != nil {
+		var s meta.Summary
+		d.Summarize(new(d.Render(obj)), &s)
+		c.DisplayName = s.Title
+	}
 	return c
 }
 

@@ -36,9 +36,9 @@ func (r Registry) refuseProtected(reader store.Reader, list []meta.Consequence) 
 		switch {
 		case errors.Is(err, store.ErrNotFound):
 		case err != nil:
-			return fmt.Errorf("check the protection of %s: %w", c.Object(), err)
+			return fmt.Errorf("check the protection of %s: %w", c.DisplayObject(), err)
 		case meta.Protected(obj.Annotations) && !obj.Deleting():
-			protected = append(protected, c.Object())
+			protected = append(protected, c.DisplayObject())
 		}
 	}
 	if len(protected) == 0 {

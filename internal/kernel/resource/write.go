@@ -93,7 +93,7 @@ func (d *Definition[S, T]) Delete(ctx context.Context, s store.Store, req Reques
 			return store.ErrConflict
 		}
 		if meta.Protected(c.Old.Annotations) && !c.Old.Deleting() {
-			return ProtectedError(d.deletionOf(c.Old.Name, c.Old.Labels).Object())
+			return ProtectedError(d.describeDeletion(c.Old).DisplayObject())
 		}
 		if d.BeforeDelete != nil {
 			if err := d.BeforeDelete(ctx, c); err != nil {

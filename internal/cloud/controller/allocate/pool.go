@@ -82,7 +82,7 @@ func duplicateOf(m *cloud.Machine, others []*cloud.Machine) string {
 			return fmt.Sprintf("is the same machine as %s", cloud.DisplayName(other))
 		case mayHaveMoved && cloud.HasHardware(other, identity):
 			return fmt.Sprintf("has the hardware of %s, which is assigned but does not respond at %s; correct its address, or delete it",
-				other.Name, other.Spec.ManagementAddress)
+				cloud.DisplayName(other), other.Spec.ManagementAddress)
 		}
 	}
 	return ""

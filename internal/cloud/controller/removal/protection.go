@@ -3,7 +3,6 @@ package removal
 import (
 	"context"
 
-	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
@@ -24,5 +23,5 @@ func (r *Remover) checkProtection(reader store.Reader, m *cloud.Machine) error {
 	if r.CheckProtection == nil {
 		return nil
 	}
-	return r.CheckProtection(reader, meta.Consequence{Effect: meta.EffectWipe, Kind: "Machine", Parent: m.Labels[cloudv1.LabelTenant], Name: m.Name})
+	return r.CheckProtection(reader, cluster.Consequence(m, meta.EffectWipe, "is reset"))
 }

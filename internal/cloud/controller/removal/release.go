@@ -85,7 +85,7 @@ func releaseSlot(tx store.Tx, s *cluster.Snapshot, entry cluster.Removal) error 
 func Forget(tx store.Tx, s *cluster.Snapshot, m *cloud.Machine) error {
 	uid, slot := s.Tenant.UID, cluster.Slot(m)
 	if err := unbind(tx, m); err != nil {
-		return fmt.Errorf("release machine %s: %w", m.Name, err)
+		return fmt.Errorf("release machine %s: %w", slot, err)
 	}
 	if !s.Apply.HasSlot(slot) {
 		if err := apply.ForgetSlot(tx, uid, slot); err != nil {
@@ -99,7 +99,7 @@ func Forget(tx store.Tx, s *cluster.Snapshot, m *cloud.Machine) error {
 // rollout records.
 func dropReferences(tx store.Tx, s *cluster.Snapshot, machine, slot string) error {
 	if err := deletePatchesOf(tx, s, machine); err != nil {
-		return fmt.Errorf("delete the patches of machine %s: %w", machine, err)
+		return fmt.Errorf("delete the patches of machine %s: %w", slot, err)
 	}
 	if err := join.ForgetSlot(tx, s.Tenant.UID, slot); err != nil {
 		return fmt.Errorf("drop %s from the bootstrap record: %w", slot, err)

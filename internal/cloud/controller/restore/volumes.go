@@ -31,7 +31,7 @@ func VolumesAtRisk(ctx context.Context, clients *access.Cache, machines []*cloud
 		})
 	})
 	for i, m := range machines {
-		volumes := cloudv1.MachineVolumes{Machine: m.Name, Address: m.Spec.ManagementAddress}
+		volumes := cloudv1.MachineVolumes{Machine: m.Name, DisplayName: cloud.DisplayName(m), Address: m.Spec.ManagementAddress}
 		switch {
 		case errs[i] != nil:
 			err = errors.Join(err, fmt.Errorf("cannot list the volumes on %s: %s", cluster.Describe(m), access.Cause(errs[i])))
@@ -60,7 +60,7 @@ func unaccepted(atRisk, accepted []cloudv1.MachineVolumes) (rest []cloudv1.Machi
 		case v.Error != "" && covered.Error != "": // Wiping it unseen was accepted.
 		case v.Error != "":
 			err = errors.Join(err, fmt.Errorf("cannot list the volumes on machine %s: %s; "+
-				"to wipe it regardless, delete this restore and request another with --accept-volume-loss", v.Machine, v.Error))
+				"to wipe it regardless, delete this restore and request another with --accept-volume-loss", v.DisplayName, v.Error))
 		case len(v.Paths) > 0:
 			rest = append(rest, v)
 		}

@@ -172,7 +172,7 @@ func keepTalosUpgrades(tx store.Tx, s *cluster.Snapshot) error {
 		}
 		m.Status.RequestedTalos = cmp.Or(g.Spec.TalosVersion, s.Tenant.Spec.TalosVersion)
 		if err := cloud.Machines.Update(tx, m); err != nil {
-			return fmt.Errorf("record the requested Talos version of machine %s: %w", m.Name, err)
+			return fmt.Errorf("record the requested Talos version of machine %s: %w", cloud.DisplayName(m), err)
 		}
 	}
 	return nil
