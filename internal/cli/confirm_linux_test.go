@@ -196,7 +196,7 @@ func TestDeleteAsksAboutPipedManifests(t *testing.T) {
 func TestEnforceAsksAndRespectsProtection(t *testing.T) {
 	s := newShell(t)
 	s.populate()
-	wipe := meta.Consequence{Effect: meta.EffectWipe, Kind: "Machine", Parent: "prod", Name: worker}
+	wipe := meta.Consequence{Effect: meta.EffectWipe, Kind: "Machine", Parent: "prod", Name: worker, DisplayName: "prod-worker-0"}
 	servertest.Put(t, s.server, differences.Type, "tenant-prod", func(d *differences.Difference) {
 		d.Status.Finding = meta.Finding{
 			Object: meta.ObjectReference{Kind: "Tenant", Name: "prod"}, Type: meta.DifferenceChanged,
