@@ -17,6 +17,15 @@ const schemaPrefix = "#/components/schemas/"
 // support. The schemas in memory keep their plain references, for the code that follows them.
 type nullableRegistry struct{ huma.Registry }
 
+// Schema implements [huma.Registry]. It leaves out huma's error model, which huma requests for every
+// operation, but which is never sent.
+func (r nullableRegistry) Schema(t reflect.Type, allowRef bool, hint string) *huma.Schema {
+	if t == reflect.TypeFor[huma.ErrorModel]() {
+		return &huma.Schema{}
+	}
+	return r.Registry.Schema(t, allowRef, hint)
+}
+
 // MarshalJSON implements [json.Marshaler].
 func (r nullableRegistry) MarshalJSON() ([]byte, error) {
 	schemas := maps.Clone(r.Map())

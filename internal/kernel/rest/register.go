@@ -39,7 +39,6 @@ func Register[I, O any](a *API, op Operation, handler func(context.Context, *I) 
 		}
 		return out, nil
 	})
-	a.dropHumaErrorSchemas()
 }
 
 // Handle adds an operation whose handler does its own decoding and encoding. Reading more than
@@ -277,11 +276,4 @@ func (a *API) document(op Operation) huma.Operation {
 		}
 	}
 	return doc
-}
-
-// dropHumaErrorSchemas removes the schemas of huma's error model, which is never sent.
-func (a *API) dropHumaErrorSchemas() {
-	schemas := a.huma.OpenAPI().Components.Schemas.Map()
-	delete(schemas, "ErrorModel")
-	delete(schemas, "ErrorDetail")
 }
