@@ -23,6 +23,7 @@ type ManifestRules struct {
 	Reason   string `json:"reason,omitempty" doc:"Why the objects are not exported."`
 	Order    int    `json:"order,omitempty" doc:"Kinds are applied in ascending order, and deleted in descending order. Ties keep the order of discovery."`
 
+	Reproducible     bool              `json:"reproducible,omitempty" doc:"Whether a manifest can restore a deleted object, because it has no data or identity. The CLI prunes others only with confirmation."`
 	OwnerLabel       string            `json:"ownerLabel,omitempty" doc:"A label that marks objects which belong to another one. They are neither exported nor pruned."`
 	LocalFields      []string          `json:"localFields,omitempty" doc:"Fields of the spec, such as counters, that are not exported and that a manifest need not repeat."`
 	LocalAnnotations []string          `json:"localAnnotations,omitempty" doc:"Annotations that are not exported."`

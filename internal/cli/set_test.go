@@ -144,6 +144,19 @@ func TestPrune(t *testing.T) {
 	})
 }
 
+func TestUnattendedPruneLosesNothing(t *testing.T) {
+	withHosts(t, func(t *testing.T, s *shell, _ *atlastest.Region) {
+		const prune = "--set site --prune"
+		s.populate()
+		s.ok(s.applying(prune, tenantA, groupA, "{kind: Secret, metadata: {name: db}, spec: {value: x}}",
+			"{kind: VirtualMachine, metadata: {name: web}, spec: {image: debian}}")...)
+		s.okLine("annotate image/debian freehold.dev/set=site") // its deletion is deferred
+		scaledDown := strings.Replace(s.ok("export", "node-group/prod/prod-worker"), "count: 1", "count: 0", 1)
+		has(t, s.fails(s.applying(prune, scaledDown)...), "requires --yes",
+			"delete Tenant a", "delete NodeGroup a/w", "delete Secret db", "delete Image debian", "wipe Machine prod/prod-worker-0")
+	})
+}
+
 func TestApplyRemovesWhatAManifestNoLongerHas(t *testing.T) {
 	s := newShell(t)
 	const rollout = "{kind: Rollout, metadata: {name: r}, spec: {%s config: {command: /usr/bin/yes}}}"

@@ -33,7 +33,7 @@ func Pools(mesh netip.Prefix) *resource.Definition[atlasv1.AddressPoolSpec, atla
 			Kind: "AddressPool", Singular: "address-pool", Plural: "address-pools",
 			Description: "An address pool is a set of unused IPv4 addresses on the hosts' LAN, which VMs get as public addresses.",
 			Storage:     atlas.AddressPools.Kind, Verbs: verbs, NoFinalizers: true,
-			Manifests: meta.ManifestRules{Exported: true, Order: -4, PrunedAfterUsers: true, LocalFields: []string{"rechecks"}},
+			Manifests: meta.ManifestRules{Exported: true, Reproducible: true, Order: -4, PrunedAfterUsers: true, LocalFields: []string{"rechecks"}},
 			WriteRole: rest.Admin, // hosts answer ARP requests for the addresses
 			Columns: []meta.Column{
 				{Name: "RANGES", JSONPath: "{.spec.ranges[*]}"},

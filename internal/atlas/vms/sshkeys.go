@@ -45,7 +45,7 @@ func SSHKeyDefinition(caller func(context.Context) Caller) resource.Kind {
 			Kind: "SSHKey", Singular: "ssh-key", Plural: "ssh-keys",
 			Description:  "A saved SSH key is given to the VMs that its user creates without keys.",
 			Storage:      savedKeys.Kind,
-			Manifests:    meta.ManifestRules{Exported: true, Order: -3},
+			Manifests:    meta.ManifestRules{Exported: true, Reproducible: true, Order: -3},
 			Verbs:        []meta.Verb{meta.VerbList, meta.VerbGet, meta.VerbWatch, meta.VerbCreate, meta.VerbUpdate, meta.VerbPatch, meta.VerbDelete},
 			NoFinalizers: true,
 			Health:       summary.Rules{reasonUnconfirmed: meta.HealthWarning},

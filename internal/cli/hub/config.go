@@ -56,8 +56,11 @@ func encodeConfig(raw json.RawMessage) json.RawMessage {
 	return raw
 }
 
-// configManifests holds the rules of nodes and streams that concern the CLI.
-var configManifests = meta.ManifestRules{Exported: true, FileFields: []string{"config"}}
+// These are the rules of nodes and streams that concern the CLI.
+var (
+	nodeManifests   = meta.ManifestRules{Exported: true, FileFields: []string{"config"}}
+	streamManifests = meta.ManifestRules{Exported: true, Reproducible: true, FileFields: []string{"config"}}
+)
 
 // decodeSpec decodes the spec of o, rejecting unknown fields.
 func decodeSpec[S any](o *meta.Object) (spec S, err error) {

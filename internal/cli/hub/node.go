@@ -42,7 +42,7 @@ func (a *app) nodeKind() *resource.Kind {
 			Path:        "/api/v1/nodes",
 			Verbs:       []meta.Verb{meta.VerbList, meta.VerbGet, meta.VerbCreate, meta.VerbUpdate, meta.VerbDelete},
 			Conditions:  []string{hubv1.ConditionIdentityConflict},
-			Manifests:   configManifests,
+			Manifests:   nodeManifests,
 			Columns: []meta.Column{
 				nameColumn,
 				{Name: "STATE", JSONPath: "{.status.summary}"},

@@ -57,7 +57,7 @@ func (a *app) streamKind() *resource.Kind {
 				conditionHealthy, hubv1.ConditionBacklogUnreadable, hubv1.ConditionBufferStranded, hubv1.ConditionDeadLetters,
 				hubv1.ConditionLimitsNotEnforced, hubv1.ConditionRestartRequired, hubv1.ConditionWaitingForLease,
 			},
-			Manifests: configManifests,
+			Manifests: streamManifests,
 			Columns: []meta.Column{
 				nodeColumn, nameColumn,
 				{Name: "DESIRED", JSONPath: "{.spec.state}"},

@@ -34,8 +34,8 @@ valueFile name a file, relative to the manifest, with the content of the field w
 The manifest replaces the whole spec. Labels and annotations are merged; one is removed if it is null, or
 if the object's previous manifest had it. Status and server-owned metadata are ignored. Nothing is
 deleted without --prune, which deletes only what was created with the same --set. Without a terminal,
-it needs --yes to wipe a machine or delete a VM's disk. The exit status is 3 if incomplete manifests
-from an export were skipped, and the others stored.
+it needs --yes to destroy what a manifest cannot restore, such as a VM, tenant, image or secret. The
+exit status is 3 if incomplete manifests from an export were skipped, and the others stored.
 
 Reapplying a manifest changes nothing, except that a user's spec.password is set again, which ends
 that user's sessions. Use spec.passwordHash to avoid that.`,
@@ -47,6 +47,7 @@ that user's sessions. Use spec.passwordHash to avoid that.`,
 	a.setFlags(cmd)
 	a.dryRunFlag(cmd)
 	r.YesFlag(cmd)
+	cmd.Flag("yes").Usage = "do not ask before deleting or wiping anything; without a terminal, let --prune destroy data"
 	timeout := cmd.Flags().Duration("timeout", 10*time.Minute, "with --prune, how long to wait until an object such as an image is no longer in use")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		outcomes, err := a.applyFiles(cmd.Context(), *files)

@@ -152,38 +152,43 @@ func (a *applier) send(ctx context.Context, manifests []*manifest) ([]meta.Manif
 	if a.dryRun == dryRunServer {
 		return c.ApplyManifests(ctx, set, true)
 	}
-	if set.Prune && a.CannotAsk() {
-		results, err := c.ApplyManifests(ctx, set, true)
-		if err != nil {
-			return nil, err
-		}
-		if err := refuseErasing(results); err != nil {
-			return nil, err
-		}
-	}
-	err = a.ConfirmDryRun(ctx, func() (*meta.DryRun, error) {
+	preview := func() (*meta.DryRun, error) {
 		results, err := c.ApplyManifests(ctx, set, true)
 		all := &meta.DryRun{}
 		for _, result := range results {
 			all.Consequences = append(all.Consequences, cmp.Or(result.DryRun, &meta.DryRun{}).Consequences...)
 		}
 		return all, err
-	})
-	if err != nil {
+	}
+	confirm := a.ConfirmDryRun
+	if set.Prune && a.CannotAsk() {
+		confirm = a.refuseLosses
+	}
+	if err := confirm(ctx, preview); err != nil {
 		return nil, err
 	}
 	return c.ApplyManifests(ctx, set, false)
 }
 
-// refuseErasing returns an error if pruning would erase a disk. A missing file is too easy a mistake for that.
-func refuseErasing(results []meta.ManifestResult) error {
+// refuseLosses returns an error if the preview destroys something that its manifest cannot restore. A
+// missing file is too easy a mistake for that.
+func (a *applier) refuseLosses(ctx context.Context, preview func() (*meta.DryRun, error)) error {
+	effects, err := preview()
+	if err != nil {
+		return err
+	}
+	kinds, err := a.Kinds(ctx)
+	if err != nil {
+		return err
+	}
+	reproducible := map[string]bool{}
+	for _, k := range kinds {
+		reproducible[k.Kind] = k.Manifests.Reproducible
+	}
 	var losses []string
-	for _, result := range results {
-		for _, c := range cmp.Or(result.DryRun, &meta.DryRun{}).Consequences {
-			erases := c.Effect == meta.EffectWipe || c.Effect == meta.EffectDeleteDisk
-			if erases && result.Action == meta.ActionPruned {
-				losses = append(losses, c.String())
-			}
+	for _, c := range effects.Consequences {
+		if c.Effect.Destructive() && !reproducible[c.Kind] {
+			losses = append(losses, c.String())
 		}
 	}
 	if len(losses) == 0 {

@@ -18,6 +18,12 @@ func withPatches(order int, paths ...string) meta.ManifestRules {
 	return meta.ManifestRules{Exported: true, Order: order, SensitiveFields: paths, FileFields: paths}
 }
 
+func patchManifests() meta.ManifestRules {
+	rules := withPatches(0, "patch")
+	rules.Reproducible = true
+	return rules
+}
+
 // tenantManifests keeps a pause that no manifest asked for, such as that of an import that would reboot machines.
 func tenantManifests() meta.ManifestRules {
 	rules := withPatches(0, "configPatches.patch", "plugins.cni.values")

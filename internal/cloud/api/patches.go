@@ -29,7 +29,7 @@ func ConfigPatches(rules cloud.Rules, planner Planner) resource.Kind {
 			ShortNames:  []string{"configpatch", "configpatches", "config-patch", "config-patches"},
 			Description: "A config patch changes the Talos configuration of a tenant's machines.",
 			Storage:     cloud.ConfigPatches.Kind,
-			Manifests:   withPatches(0, "patch"),
+			Manifests:   patchManifests(),
 			Parent:      TenantInfo,
 			ParentLabel: cloudv1.LabelTenant,
 			PathParam:   "patch",

@@ -40,7 +40,7 @@ func Rollouts(l *ledger.Ledger, linter Linter) resource.Kind {
 			Loss:    "its streams keep running, but are no longer managed",
 			Storage: hub.Rollouts.Kind,
 			Manifests: meta.ManifestRules{
-				Exported: true, Order: 2, FileFields: []string{"config"}, LocalFields: []string{"retries", "restarts", "accepts"},
+				Exported: true, Reproducible: true, Order: 2, FileFields: []string{"config"}, LocalFields: []string{"retries", "restarts", "accepts"},
 				Resets: map[string]any{"state": hubv1.RolloutStateRunning},
 			},
 			Verbs:        []meta.Verb{meta.VerbList, meta.VerbGet, meta.VerbWatch, meta.VerbCreate, meta.VerbUpdate, meta.VerbPatch, meta.VerbDelete},

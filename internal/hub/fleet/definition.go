@@ -47,6 +47,7 @@ func Variables(v *Values) resource.Kind {
 	d := define(v, hubv1.KindFleetVariable)
 	d.Singular, d.Plural = "fleet-variable", "fleet-variables"
 	d.Description = "A fleet variable is a value that the streams of the selected nodes use as ${NAME}. Every user can read it."
+	d.Manifests.Reproducible = true
 	d.Columns = append(d.Columns, meta.Column{Name: "VALUE", JSONPath: "{.spec.value}"})
 	d.Export = func(_ store.Reader, stored *storedValue, e *resource.Export) error {
 		value, _ := e.Spec["value"].(string)
