@@ -117,12 +117,12 @@ var Users = store.Type[identityv1.UserSpec, identityv1.UserStatus]{Kind: store.K
 	Indexes: map[string]func(*store.Object) []string{byLocalRole: localRoleIndex, byAccount: accountIndex},
 }}
 
-// Indexes of users. A user has a local role or an account at an identity provider, never both.
+// Indexes of users: those with a password by role, and those of an identity provider by account.
 const byLocalRole, byAccount = "local-role", "account"
 
 func localRoleIndex(o *store.Object) []string {
 	var spec identityv1.UserSpec
-	if err := json.Unmarshal(o.Spec, &spec); err != nil || accountIndex(o) != nil {
+	if err := json.Unmarshal(o.Spec, &spec); err != nil || spec.PasswordHash == "" {
 		return nil
 	}
 	return []string{spec.Role}

@@ -84,7 +84,7 @@ func (s *Service) checkPassword(ctx context.Context, name, password string, from
 		return nil, fmt.Errorf("look up user: %w", err)
 	}
 	hash, canMatch := s.decoy, false
-	if user != nil && user.Status.SSO == nil {
+	if user != nil && user.Status.SSO == nil && user.Spec.PasswordHash != "" {
 		hash = []byte(user.Spec.PasswordHash)
 		canMatch = true
 	}

@@ -62,7 +62,9 @@ func UserDefinition(s *Service) *resource.Definition[identityv1.UserSpec, identi
 
 func exportUser(_ store.Reader, u *User, e *resource.Export) error {
 	e.Omit = u.Status.SSO != nil // the next login creates the user again
-	e.Lacks("spec.password")
+	if !e.Omit {
+		e.Notes = append(e.Notes, "the password is left out; on another server, run 'freehold set password user/NAME'")
+	}
 	return nil
 }
 
@@ -113,12 +115,15 @@ func validateUser(c *userChange) (errs field.ErrorList, _ error) {
 		invalid("role", "must be one of view, edit, admin")
 	}
 	sso := c.Old != nil && c.Old.Status.SSO != nil
+	lacksPassword := c.Old == nil && in.Password == "" && in.PasswordHash == ""
 	switch cost, err := bcrypt.Cost([]byte(in.PasswordHash)); {
 	case sso && (in.Password != "" || in.PasswordHash != ""):
 		invalid("password", ssoHasNoPassword)
 	case sso && in.Role != c.Old.Spec.Role:
 		invalid("role", "comes from the user's groups at the identity provider; change those, and delete the user to end their sessions")
-	case c.Old == nil && in.Password == "" && in.PasswordHash == "":
+	case lacksPassword && c.InSet(): // exports have no passwords
+		c.Warnings = append(c.Warnings, "cannot log in until you run 'freehold set password user/NAME'")
+	case lacksPassword:
 		errs = append(errs, field.Required(field.NewPath("spec", "password"), ""))
 	case len(in.Password) > maxPasswordBytes:
 		invalid("password", fmt.Sprintf("must be at most %d bytes", maxPasswordBytes))
@@ -133,7 +138,7 @@ func validateUser(c *userChange) (errs field.ErrorList, _ error) {
 	return errs, nil
 }
 
-// afterUserWrite ensures that a local admin remains. After a deletion, it revokes all of the user's
+// afterUserWrite ensures that an admin with a password remains. After a deletion, it revokes all of the user's
 // credentials. After a password change, it ends the user's sessions, except the caller's.
 func afterUserWrite(ctx context.Context, c *userChange) error {
 	if c.Old == nil {

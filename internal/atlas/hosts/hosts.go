@@ -63,7 +63,10 @@ func Definition() resource.Kind {
 		Summarize:    summarize,
 		BeforeDelete: beforeDelete,
 		Consequences: drainConsequences,
-		Export: func(_ store.Reader, _ *atlas.Host, e *resource.Export) error {
+		Export: func(_ store.Reader, h *atlas.Host, e *resource.Export) error {
+			if h.Spec.Unschedulable {
+				e.Spec["unschedulable"] = true // unlike a drain, a cordon may be meant to last
+			}
 			e.Incomplete = "on another server, the host must join first; see 'freehold create host-token', and then apply the manifest again"
 			return nil
 		},

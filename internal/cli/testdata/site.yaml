@@ -1,5 +1,9 @@
 # At least one object of every kind that is exported.
 kind: Host
+metadata: {name: h2}
+spec: {unschedulable: true}
+---
+kind: Host
 metadata: {name: h1, labels: {rack: a}}
 ---
 kind: VirtualMachine

@@ -35,6 +35,9 @@ type Request struct {
 	set *SetWrite
 }
 
+// InSet reports whether the write belongs to a set of manifests.
+func (r Request) InSet() bool { return r.set != nil }
+
 // Change is a write in progress, as hooks see it.
 type Change[S, T any] struct {
 	Request

@@ -24,7 +24,7 @@ type Export struct {
 	Notes []string
 }
 
-// Lacks marks the manifest as incomplete, because it lacks the value of a field such as "spec.password".
+// Lacks marks the manifest as incomplete, because it lacks the value of a field such as "spec.value".
 func (e *Export) Lacks(field string) {
 	e.Incomplete = fmt.Sprintf("%s is left out; on another server, create the object by hand, or complete a copy outside Git and remove the annotation %s",
 		field, meta.AnnotationIncomplete)

@@ -39,7 +39,7 @@ func (d *Definition[S, T]) Create(ctx context.Context, s store.Store, req Reques
 		if err := d.admit(ctx, c); err != nil {
 			return err
 		}
-		if c.set == nil {
+		if !c.InSet() {
 			delete(c.New.Annotations, meta.AnnotationSet) // a set must not prune a copy of its object
 		}
 		for _, f := range d.Finalizers {
