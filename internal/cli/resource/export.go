@@ -21,8 +21,8 @@ func (r *Registry) ExportCommand() *cobra.Command {
 		Long: `Print the declared state as manifests, in a stable order, for Git or for another server.
 
 The manifests have no status, passwords, values of secrets, counters or config versions. Snapshots,
-tokens, and objects that belong to another one are left out. Patches, user data and URLs are redacted
-if they seem to contain a credential. That is a guess, so review the output before you publish it.
+tokens, and objects that belong to another one are left out. Patches, stream configurations, user data
+and URLs are redacted if they seem to contain a credential. That is a guess, so review the output.
 Standard error lists what another server would need besides the manifests.
 
 The subcommands print raw content instead.`,
@@ -31,7 +31,7 @@ The subcommands print raw content instead.`,
 	scope := r.targetFlags(cmd)
 	output := r.FormatFlag(cmd)
 	all := cmd.Flags().Bool("all", false, "export all kinds")
-	sensitive := cmd.Flags().Bool("include-sensitive", false, "do not redact patches, user data and URLs")
+	sensitive := cmd.Flags().Bool("include-sensitive", false, "do not redact patches, stream configurations, user data and URLs")
 	cmd.RunE = r.WithClient(func(ctx context.Context, c *client.Client, args []string) error {
 		if len(args) == 0 && (!*all || !scope.empty()) {
 			return cmdutil.Usagef("name the kinds or objects to export, or pass only --all")

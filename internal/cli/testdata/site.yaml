@@ -94,6 +94,15 @@ kind: Rollout
 metadata: {name: ticker}
 spec: {selector: site, retries: 1, config: {command: /usr/bin/yes}}
 ---
+kind: Stream
+node: edge
+metadata: {name: leaky}
+spec: {config: {command: /usr/bin/true, env: {DB_PASSWORD: hunter2}}}
+---
+kind: Rollout
+metadata: {name: leaky}
+spec: {selector: nowhere, config: {command: /usr/bin/true, args: [--token, hunter2]}}
+---
 kind: FleetVariable
 metadata: {name: region}
 spec: {name: REGION, value: eu}

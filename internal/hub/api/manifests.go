@@ -153,9 +153,12 @@ func validateMetadata(m *meta.Manifest) error {
 	return resource.Invalid(errs...)
 }
 
-// noteCredentials warns about a credential in spec.config. It is not redacted, because every user can read it.
+// noteCredentials explains how to keep credentials out of spec.config, if it was redacted or is in doubt.
 func noteCredentials(e *resource.Export) {
-	if config, _ := e.Spec["config"].(string); resource.SeemsSecret(config) {
+	switch config, _ := e.Spec["config"].(string); {
+	case config == meta.Redacted:
+		e.Notes = append(e.Notes, "to export spec.config, replace its credentials with ${secret:NAME}")
+	case resource.SeemsSecret(config):
 		e.Notes = append(e.Notes, "spec.config is exported as it is, but may contain a credential; replace that with ${secret:NAME}")
 	}
 }

@@ -19,7 +19,8 @@ import (
 
 var nodeInfo = &resource.Info{
 	Kind: "Node", Singular: "node", Plural: "nodes", Storage: hub.Nodes.Kind,
-	Manifests: meta.ManifestRules{Exported: true, Resets: map[string]any{"config": ""}},
+	Manifests:     meta.ManifestRules{Exported: true, Resets: map[string]any{"config": ""}, SensitiveFields: []string{"config"}},
+	HasCredential: hub.HasLiteralCredential,
 }
 
 const awaitsVM = "a VM creates the node; apply the manifest again once it has"

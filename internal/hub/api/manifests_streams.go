@@ -18,7 +18,8 @@ import (
 var streamInfo = &resource.Info{
 	Kind: "Stream", Singular: "stream", Plural: "streams", Storage: hub.Streams.Kind,
 	Parent: nodeInfo, ParentLabel: hubv1.LabelNode,
-	Manifests: meta.ManifestRules{Exported: true, Reproducible: true, OwnerLabel: hub.LabelRollout},
+	Manifests:     meta.ManifestRules{Exported: true, Reproducible: true, OwnerLabel: hub.LabelRollout, SensitiveFields: []string{"config"}},
+	HasCredential: hub.HasLiteralCredential,
 }
 
 // streamManifests implements [resource.ManifestKind].

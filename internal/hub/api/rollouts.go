@@ -41,11 +41,12 @@ func Rollouts(l *ledger.Ledger, linter Linter) resource.Kind {
 			Storage: hub.Rollouts.Kind,
 			Manifests: meta.ManifestRules{
 				Exported: true, Reproducible: true, Order: 2, FileFields: []string{"config"}, LocalFields: []string{"retries", "restarts", "accepts"},
-				Resets: map[string]any{"state": hubv1.RolloutStateRunning},
+				Resets: map[string]any{"state": hubv1.RolloutStateRunning}, SensitiveFields: []string{"config"},
 			},
-			Verbs:        []meta.Verb{meta.VerbList, meta.VerbGet, meta.VerbWatch, meta.VerbCreate, meta.VerbUpdate, meta.VerbPatch, meta.VerbDelete},
-			NoFinalizers: true,
-			Conditions:   []string{hubv1.ConditionBacklogLeft, hubv1.ConditionConflict},
+			HasCredential: hub.HasLiteralCredential,
+			Verbs:         []meta.Verb{meta.VerbList, meta.VerbGet, meta.VerbWatch, meta.VerbCreate, meta.VerbUpdate, meta.VerbPatch, meta.VerbDelete},
+			NoFinalizers:  true,
+			Conditions:    []string{hubv1.ConditionBacklogLeft, hubv1.ConditionConflict},
 			Health: summary.Rules{
 				"Paused": meta.HealthWarning, "RollingBack": meta.HealthWarning,
 				"NodesOffline": meta.HealthWarning, "NoNodes": meta.HealthWarning,

@@ -37,7 +37,10 @@ func SeemsSecret(text string) bool {
 }
 
 // needsRedaction reports whether to hide text, the value of a sensitive field with the given key.
-func needsRedaction(key, text string) bool {
+func (k *Info) needsRedaction(key, text string) bool {
+	if k.HasCredential != nil {
+		return k.HasCredential(text)
+	}
 	opaque := text != "" && strings.HasSuffix(key, "Base64")
 	return opaque || SeemsSecret(text)
 }
@@ -49,14 +52,15 @@ func (st *step) hideStoredCredentials() (err error) {
 	if st.item != nil {
 		sent = st.item.Spec
 	}
-	paths := st.kind.Describe().Manifests.SensitiveFields
+	k := st.kind.Describe()
+	paths := k.Manifests.SensitiveFields
 	for _, m := range []*meta.Manifest{st.result.Before, st.result.After} {
 		if m == nil || len(paths) == 0 {
 			continue
 		}
 		spec := parseSpec(m.Spec)
 		for _, path := range paths {
-			redactUnsent(spec, parseSpec(sent), path)
+			k.redactUnsent(spec, parseSpec(sent), path)
 		}
 		if m.Spec, err = json.Marshal(spec); err != nil {
 			return fmt.Errorf("encode the spec of %s: %w", m.ObjectReference, err)
@@ -66,7 +70,7 @@ func (st *step) hideStoredCredentials() (err error) {
 }
 
 // redactUnsent replaces the lines that sent lacks, in each field of spec at path that needs redaction.
-func redactUnsent(spec, sent map[string]any, path string) {
+func (k *Info) redactUnsent(spec, sent map[string]any, path string) {
 	known := map[string]bool{"": true}
 	meta.VisitField(sent, path, func(holder map[string]any, key string) {
 		text, _ := holder[key].(string)
@@ -76,7 +80,7 @@ func redactUnsent(spec, sent map[string]any, path string) {
 	})
 	meta.VisitField(spec, path, func(holder map[string]any, key string) {
 		text, _ := holder[key].(string)
-		if !needsRedaction(key, text) {
+		if !k.needsRedaction(key, text) {
 			return
 		}
 		lines := strings.Split(text, "\n")

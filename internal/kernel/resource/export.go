@@ -38,7 +38,7 @@ func (e *Export) NoteCredential(field, text string) {
 }
 
 type exportInput struct {
-	IncludeSensitive bool `query:"includeSensitive" doc:"Do not redact patches, user data and URLs that seem to contain credentials. Write-only fields are never exported."`
+	IncludeSensitive bool `query:"includeSensitive" doc:"Do not redact patches, stream configurations, user data and URLs that seem to contain credentials. Write-only fields are never exported."`
 }
 
 func (s *manifestServer) export(ctx context.Context, in *exportInput) (*Response[meta.Export], error) {
@@ -84,7 +84,7 @@ func (s *manifestServer) exportKind(ctx context.Context, r store.Reader, kind Ma
 		if live.Deleting || orphaned {
 			continue
 		}
-		e := exportOf(&k.Manifests, &live.Manifest, includeSensitive)
+		e := k.exportOf(&live.Manifest, includeSensitive)
 		if err := kind.Export(r, live.Stored, e); err != nil {
 			return err
 		}
@@ -96,7 +96,8 @@ func (s *manifestServer) exportKind(ctx context.Context, r store.Reader, kind Ma
 }
 
 // exportOf applies the rules of a kind to one of its objects.
-func exportOf(rules *meta.ManifestRules, m *meta.Manifest, includeSensitive bool) *Export {
+func (k *Info) exportOf(m *meta.Manifest, includeSensitive bool) *Export {
+	rules := &k.Manifests
 	e := &Export{Labels: m.Labels, Annotations: withoutKeys(m.Annotations, rules.LocalAnnotations...), Spec: parseSpec(m.Spec)}
 	delete(e.Annotations, meta.AnnotationSet)
 	for _, path := range rules.LocalFields {
@@ -105,7 +106,7 @@ func exportOf(rules *meta.ManifestRules, m *meta.Manifest, includeSensitive bool
 	for _, path := range rules.SensitiveFields {
 		meta.VisitField(e.Spec, path, func(holder map[string]any, key string) {
 			text, _ := holder[key].(string)
-			if !includeSensitive && needsRedaction(key, text) {
+			if !includeSensitive && k.needsRedaction(key, text) {
 				holder[key] = meta.Redacted
 			}
 			if holder[key] == meta.Redacted {

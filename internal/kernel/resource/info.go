@@ -28,6 +28,8 @@ type Info struct {
 	Storage store.Kind
 	// Manifests says how the objects are exported and applied, or why they are not exported.
 	Manifests meta.ManifestRules
+	// HasCredential replaces [SeemsSecret] for Manifests.SensitiveFields whose format the kind knows.
+	HasCredential func(text string) bool
 
 	// Parent is the top-level kind that owns the objects. They are served below the parent's path
 	// and stored as "<parent>/<name>".

@@ -23,6 +23,7 @@ type field struct {
 	Interpolated bool    `json:"interpolated"`
 	Bloblang     bool    `json:"bloblang"`
 	Optional     bool    `json:"is_optional"`
+	Secret       bool    `json:"is_secret"`
 	Default      any     `json:"default"`
 	Examples     []any   `json:"examples"`
 	Children     []field `json:"children"`

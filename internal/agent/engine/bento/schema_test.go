@@ -5,6 +5,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"freehold.dev/freehold/internal/hub"
 )
 
 func TestComponents(t *testing.T) {
@@ -20,6 +22,28 @@ func TestComponents(t *testing.T) {
 	for _, driver := range sqlDrivers {
 		if !slices.Contains(sql.Drivers(), driver) {
 			t.Errorf("SQL driver %s is not linked", driver)
+		}
+	}
+}
+
+func TestExportsRecognizeSecretFields(t *testing.T) {
+	var check func(path string, f field)
+	check = func(path string, f field) {
+		value := "x"
+		if strings.HasSuffix(path, ".client_certs.key") {
+			value = "-----BEGIN PRIVATE KEY-----"
+		}
+		isPublic := f.Name == "root_cas"
+		if f.Secret && !isPublic && !hub.HasLiteralCredential(f.Name+": "+value) {
+			t.Errorf("an export would print %s", path)
+		}
+		for _, child := range f.Children {
+			check(path+"."+child.Name, child)
+		}
+	}
+	for kind, specs := range catalog() {
+		for name, spec := range specs {
+			check(kind+"."+name, spec().Config)
 		}
 	}
 }
