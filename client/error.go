@@ -32,6 +32,7 @@ type Error struct {
 	Details json.RawMessage
 
 	lints            []hubv1.Lint
+	usedBy           []meta.ObjectReference
 	insufficientRole bool
 }
 
@@ -81,6 +82,14 @@ func IsInsufficientRole(err error) bool {
 	return errors.As(err, &e) && e.insufficientRole
 }
 
+// UsedBy returns the objects that prevented a request, such as a deletion, by using its target.
+func UsedBy(err error) []meta.ObjectReference {
+	if e, ok := errors.AsType[*Error](err); ok {
+		return e.usedBy
+	}
+	return nil
+}
+
 // IsInvalid reports whether the request failed validation; see [Error.Causes].
 func IsInvalid(err error) bool { return hasCode(err, http.StatusBadRequest) }
 
@@ -112,6 +121,7 @@ func (e envelope) toError() *Error {
 	}
 	if json.Unmarshal(e.Details, &details) == nil {
 		out.Causes = append(details.Causes, details.Fields...)
+		out.usedBy = details.UsedBy
 		out.lints = details.Lints
 	}
 	return out

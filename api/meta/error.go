@@ -12,14 +12,15 @@ type Failure struct {
 	Message string          `json:"message" doc:"Human-readable description of the error."`
 	Reason  string          `json:"reason" doc:"Machine-readable error code." enum:"NotFound,Conflict,BadRequest,Forbidden,Unauthorized,InternalError,MethodNotAllowed,Gone,PayloadTooLarge,TooManyRequests,ServiceUnavailable"`
 	Code    int             `json:"code" doc:"HTTP status code."`
-	Details *FailureDetails `json:"details,omitempty" doc:"The validation errors, if there are any."`
+	Details *FailureDetails `json:"details,omitempty" doc:"The validation errors or the objects in the way, if there are any."`
 }
 
 // InsufficientRoleChallenge is the WWW-Authenticate header of a 403 response to a request that a
 // higher role could make. See RFC 6750, section 3.1.
 const InsufficientRoleChallenge = `Bearer error="insufficient_scope"`
 
-// FailureDetails lists the validation errors of a request.
+// FailureDetails says why a request was refused.
 type FailureDetails struct {
-	Causes []Cause `json:"causes" doc:"One entry for each validation error."`
+	Causes []Cause           `json:"causes,omitempty" doc:"One entry for each validation error."`
+	UsedBy []ObjectReference `json:"usedBy,omitempty" doc:"The objects that prevent the request by using its target."`
 }

@@ -31,7 +31,6 @@ type ManifestRules struct {
 	FileFields       []string          `json:"fileFields,omitempty" doc:"Fields of the spec that the CLI can read from a file. The manifest names it in a field with the suffix File."`
 	Resets           map[string]any    `json:"resets,omitempty" doc:"For fields of the spec that an update keeps if they are omitted, the values that they get when they are removed from a manifest."`
 	References       map[string]string `json:"references,omitempty" doc:"For fields of the spec that name another object, its kind. If that object is skipped as incomplete, so is this one."`
-	PrunedAfterUsers bool              `json:"prunedAfterUsers,omitempty" doc:"Whether an object cannot be deleted until those that use it are gone."`
 }
 
 // VisitField calls visit with each object in v that could hold the field at a dotted path, and with the

@@ -280,6 +280,24 @@ func Abbreviate(names []string, limit int) string {
 	return fmt.Sprintf("%s and %d more", strings.Join(names[:limit], ", "), len(names)-limit)
 }
 
+// Users returns references to the named objects of a kind, such as "VirtualMachine".
+func Users(kind string, names ...string) (refs []meta.ObjectReference) {
+	for _, name := range names {
+		refs = append(refs, meta.ObjectReference{Kind: kind, Name: name})
+	}
+	return refs
+}
+
+// DescribeUsers names the first few of the VMs, images and reserved addresses that use an object.
+func DescribeUsers(users []meta.ObjectReference) string {
+	nouns := map[string]string{"VirtualMachine": "virtual machine", "Image": "image", "ReservedAddress": "reserved address"}
+	var names []string
+	for _, user := range users {
+		names = append(names, fmt.Sprintf("%s %q", nouns[user.Kind], user.Name))
+	}
+	return Abbreviate(names, 5)
+}
+
 // SummarizeProgress adds the progress of a transfer, which may be nil, to a summary.
 func SummarizeProgress(p *atlasv1.Progress, s *meta.Summary) {
 	if p != nil {

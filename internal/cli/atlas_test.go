@@ -272,7 +272,8 @@ spec: {ranges: [198.51.100.7]}
 `)
 		golden(t, "apply-vm", s.steadyTranscript(
 			"apply -f site.yaml --dry-run", "apply -f site.yaml", "wait vm/web --timeout 5s", "create image other --file disk.raw",
-			"wait -f site.yaml", "restart vm web --wait", "apply -f site.yaml", "delete -f site.yaml",
+			"wait -f site.yaml", "restart vm web --wait", "apply -f site.yaml",
+			"delete vm/web address-pool/dmz --dry-run", "delete -f site.yaml --dry-run", "delete -f site.yaml",
 		))
 	})
 }

@@ -33,7 +33,7 @@ func Pools(mesh netip.Prefix) *resource.Definition[atlasv1.AddressPoolSpec, atla
 			Kind: "AddressPool", Singular: "address-pool", Plural: "address-pools",
 			Description: "An address pool is a set of unused IPv4 addresses on the hosts' LAN, which VMs get as public addresses.",
 			Storage:     atlas.AddressPools.Kind, Verbs: verbs, NoFinalizers: true,
-			Manifests: meta.ManifestRules{Exported: true, Reproducible: true, Order: -4, PrunedAfterUsers: true, LocalFields: []string{"rechecks"}},
+			Manifests: meta.ManifestRules{Exported: true, Reproducible: true, Order: -4, LocalFields: []string{"rechecks"}},
 			WriteRole: rest.Admin, // hosts answer ARP requests for the addresses
 			Columns: []meta.Column{
 				{Name: "RANGES", JSONPath: "{.spec.ranges[*]}"},
@@ -182,24 +182,24 @@ func checkUnused(r store.Reader, pool *atlas.AddressPool, action string, affecte
 	if err != nil {
 		return err
 	}
-	var users []string
+	var users []meta.ObjectReference
 	set := addressesOf(pool)
 	lost := func(a netip.Addr) bool { return set.Contains(a) && affected(a) }
 	for _, vm := range vms {
 		waits := vm.Spec.Network.AddressPool == pool.Name && affected(netip.Addr{})
 		if waits || lost(vm.Status.PublicIPv4) || slices.ContainsFunc(vm.Status.ReleasingIPv4, lost) {
-			users = append(users, ownerOf(vm))
+			users = append(users, meta.ObjectReference{Kind: "VirtualMachine", Name: vm.Name})
 		}
 	}
 	for _, a := range reserved {
 		if a.Spec.AddressPool == pool.Name && affected(a.Spec.Address) {
-			users = append(users, reservedOwner(a.Name))
+			users = append(users, meta.ObjectReference{Kind: "ReservedAddress", Name: a.Name})
 		}
 	}
 	if len(users) == 0 {
 		return nil
 	}
-	return rest.Conflict("cannot %s address pool %q: in use by %s", action, pool.Name, atlas.Abbreviate(users, 5))
+	return rest.InUse(users, "cannot %s address pool %q: in use by %s", action, pool.Name, atlas.DescribeUsers(users))
 }
 
 // defaultPool returns the name of the default pool, or "" if there is none. ambiguous reports whether

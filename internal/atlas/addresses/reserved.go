@@ -27,7 +27,7 @@ func Reserved() *resource.Definition[atlasv1.ReservedAddressSpec, atlasv1.Reserv
 			Kind: "ReservedAddress", Singular: "reserved-address", Plural: "reserved-addresses",
 			Description: "A reserved address is a public address that exists before its VM and outlives it.",
 			Storage:     atlas.ReservedAddresses.Kind, Verbs: verbs, NoFinalizers: true,
-			Manifests: meta.ManifestRules{Exported: true, Order: -3, PrunedAfterUsers: true, OwnerLabel: atlasv1.LabelOwner},
+			Manifests: meta.ManifestRules{Exported: true, Order: -3, OwnerLabel: atlasv1.LabelOwner},
 			Columns: []meta.Column{
 				{Name: "ADDRESS", JSONPath: "{.spec.address}"},
 				{Name: "POOL", JSONPath: "{.spec.addressPool}"},
@@ -50,10 +50,11 @@ func Reserved() *resource.Definition[atlasv1.ReservedAddressSpec, atlasv1.Reserv
 		BeforeDelete: func(_ context.Context, c *reservedChange) error {
 			users, err := atlas.FindVMs(c.Tx, atlas.BySpec, atlas.Reference("reservedAddress", c.Name))
 			if len(users) > 0 {
-				return rest.Conflict("cannot delete %s: in use by %s", reservedOwner(c.Name), ownerOf(users[0]))
+				return rest.InUse(atlas.Users("VirtualMachine", users[0].Name), "cannot delete %s: in use by %s", reservedOwner(c.Name), ownerOf(users[0]))
 			}
 			if vm := c.Old.Status.VirtualMachine; vm != "" {
-				return rest.Conflict("cannot delete %s: the host of virtual machine %q has not dropped it yet", reservedOwner(c.Name), vm)
+				return rest.InUse(atlas.Users("VirtualMachine", vm),
+					"cannot delete %s: the host of virtual machine %q has not dropped it yet", reservedOwner(c.Name), vm)
 			}
 			return err
 		},

@@ -111,11 +111,13 @@ func beforeDelete(_ context.Context, c *resource.Change[atlasv1.HostSpec, atlasv
 		for _, vm := range vms {
 			names = append(names, vm.Name)
 		}
+		users := atlas.Users("VirtualMachine", names...)
 		for _, vm := range c.Old.Status.UnknownVMs {
+			users = append(users, meta.ObjectReference{Kind: "VirtualMachine", Parent: c.Name, Name: vm.ID})
 			names = append(names, vm.ID+" (unknown)")
 		}
 		if len(names) > 0 {
-			return rest.Conflict("host %q has virtual machines: %s; drain it or delete them first, or use force if it is dead",
+			return rest.InUse(users, "host %q has virtual machines: %s; drain it or delete them first, or use force if it is dead",
 				c.Name, atlas.Abbreviate(names, 10))
 		}
 		names, err = atlas.UnstoredSnapshots(c.Tx, store.Query{}, func(s *atlas.Snapshot) bool { return s.Status.Host == c.Name })
@@ -123,7 +125,7 @@ func beforeDelete(_ context.Context, c *resource.Change[atlasv1.HostSpec, atlasv
 			return err
 		}
 		if len(names) > 0 {
-			return rest.Conflict("host %q has the only copy of snapshots: %s; wait until they are stored, or use force if it is dead",
+			return rest.InUse(atlas.Users("VMSnapshot", names...), "host %q has the only copy of snapshots: %s; wait until they are stored, or use force if it is dead",
 				c.Name, atlas.Abbreviate(names, 10))
 		}
 	}

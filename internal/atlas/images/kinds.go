@@ -45,7 +45,7 @@ func ImageDefinition() *resource.Definition[atlasv1.ImageSpec, atlasv1.ImageStat
 			Description: "An image is a disk, and optionally a kernel, that VMs boot from.",
 			Storage:     atlas.Images.Kind,
 			Manifests: meta.ManifestRules{
-				Exported: true, Order: -3, PrunedAfterUsers: true, SensitiveFields: []string{"rootfs.url", "kernel.url", "initrd.url"},
+				Exported: true, Order: -3, SensitiveFields: []string{"rootfs.url", "kernel.url", "initrd.url"},
 			},
 			Verbs: verbs, RevealRole: rest.Edit, NoFinalizers: true, ValidateName: validateImageName,
 			Health: summary.Rules{
@@ -298,14 +298,14 @@ func snapshotName(r store.Reader, vm string, now time.Time) (string, error) {
 	}
 }
 
-// usersOf describes the objects that need an image or snapshot. kind is "image" or "snapshot".
-func usersOf(r store.Reader, kind, name string) (users []string, err error) {
+// usersOf returns the objects that need an image or snapshot. kind is "image" or "snapshot".
+func usersOf(r store.Reader, kind, name string) (users []meta.ObjectReference, err error) {
 	vms, err := r.List(store.Query{Kind: atlas.VMs.Kind.Name, Index: atlas.BySpec, Value: atlas.Reference(kind, name)})
 	if err != nil {
 		return nil, err
 	}
 	for _, vm := range vms.Objects {
-		users = append(users, fmt.Sprintf("virtual machine %q", vm.Name))
+		users = append(users, meta.ObjectReference{Kind: "VirtualMachine", Name: vm.Name})
 	}
 	if kind == "image" {
 		return users, nil
@@ -313,7 +313,7 @@ func usersOf(r store.Reader, kind, name string) (users []string, err error) {
 	images, _, err := atlas.Images.List(r, store.Query{})
 	for _, img := range images {
 		if img.Spec.Snapshot == name && len(img.Status.Content.Files) == 0 {
-			users = append(users, fmt.Sprintf("image %q", img.Name))
+			users = append(users, meta.ObjectReference{Kind: "Image", Name: img.Name})
 		}
 	}
 	return users, err
@@ -324,5 +324,5 @@ func checkUnused(r store.Reader, kind, name string) error {
 	if err != nil || len(users) == 0 {
 		return err
 	}
-	return rest.Conflict("%s %q is used by %s, which must be deleted first", kind, name, atlas.Abbreviate(users, 5))
+	return rest.InUse(users, "%s %q is used by %s, which must be deleted first", kind, name, atlas.DescribeUsers(users))
 }

@@ -23,16 +23,14 @@ type app struct{ *resource.Registry }
 func Register(r *resource.Registry) (commands []*cobra.Command, actions map[string][]*cobra.Command) {
 	a := &app{r}
 	r.Extend("Host", resource.Hooks{
-		DeleteAfterUsers: true, DeleteFlags: []string{"force"}, Describe: a.describeRelated("status.host", "VirtualMachine"),
+		DeleteFlags: []string{"force"}, Describe: a.describeRelated("status.host", "VirtualMachine"),
 	})
-	r.Extend("AddressPool", resource.Hooks{DeleteAfterUsers: true})
-	r.Extend("ReservedAddress", resource.Hooks{DeleteAfterUsers: true})
-	r.Extend("Image", resource.Hooks{DeleteAfterUsers: true, Wait: a.waitHook("Image")})
+	r.Extend("Image", resource.Hooks{Wait: a.waitHook("Image")})
 	r.Extend("VirtualMachine", resource.Hooks{
 		HiddenFields: []string{"userData", "userDataBase64"}, DeleteFlags: []string{"force"}, Wait: a.waitHook("VirtualMachine"),
 		Describe: a.describeRelated("spec.virtualMachine", "VMSnapshot", "Migration"), Hint: restartHint,
 	})
-	r.Extend("VMSnapshot", resource.Hooks{DeleteAfterUsers: true, Wait: a.waitHook("VMSnapshot")})
+	r.Extend("VMSnapshot", resource.Hooks{Wait: a.waitHook("VMSnapshot")})
 	r.Extend("Migration", resource.Hooks{Wait: a.waitHook("Migration")})
 
 	return []*cobra.Command{a.catalogCommand(), a.consoleCommand(), a.sshCommand()}, map[string][]*cobra.Command{

@@ -168,15 +168,15 @@ func (d *deleter) run(ctx context.Context, targets []Target) error {
 			d.Printf("%s will be deleted with %s\n", t, parent)
 			return nil
 		}
-		// Objects of other kinds may use t until they are gone, so wait for their deletion first.
-		if d.wait && t.Kind.DeleteAfterUsers && slices.ContainsFunc(pending, func(p Target) bool { return p.Kind != t.Kind }) {
+		gone, err := d.request(ctx, &t)
+		if d.wait && len(client.UsedBy(err)) > 0 && len(pending) > 0 {
 			users := pending
 			pending = nil
 			if err := d.waitAll(ctx, users, Deleted, d.timeout); err != nil {
 				return fmt.Errorf("%s was not deleted: %w", t, err)
 			}
+			gone, err = d.request(ctx, &t)
 		}
-		gone, err := d.request(ctx, &t)
 		switch {
 		case client.IsNotFound(err) && d.ignoreNotFound:
 		case err != nil:
@@ -243,17 +243,26 @@ func (d *deleter) confirmAll(ctx context.Context, targets []Target) error {
 }
 
 func (d *deleter) printPreviews(ctx context.Context, targets []Target) error {
+	deleted := map[meta.ObjectReference]bool{}
+	remains := func(ref meta.ObjectReference) bool { return !deleted[ref] }
 	return forEach(ctx, d.Registry, withoutChildren(targets), func(t Target) error {
 		consequences, err := d.preview(ctx, t)
 		if client.IsNotFound(err) && d.ignoreNotFound {
 			return nil
 		}
-		if err != nil {
+		users := client.UsedBy(err)
+		becomesUnused := d.wait && len(users) > 0 && !slices.ContainsFunc(users, remains)
+		if becomesUnused {
+			consequences = []meta.Consequence{{Effect: meta.EffectDelete, Kind: t.Kind.Kind, Parent: t.Parent, Name: t.Name, Message: "once it is unused"}}
+		} else if err != nil {
 			return err
 		}
 		d.Printf("%s deleted (dry run)\n", t)
 		for _, c := range consequences {
 			d.Printf("  would %s\n", c)
+			if c.Effect == meta.EffectDelete || c.Effect == meta.EffectDeleteDisk {
+				deleted[meta.ObjectReference{Kind: c.Kind, Parent: c.Parent, Name: c.Name}] = true
+			}
 		}
 		return nil
 	})

@@ -47,9 +47,6 @@ type Hooks struct {
 	HiddenFields []string
 	// DeleteFlags are the kind-specific flags of the delete command that the kind accepts.
 	DeleteFlags []string
-	// DeleteAfterUsers means that the server refuses to delete an object that is in use. Before
-	// it deletes one, the delete command waits for the deletions of other kinds that it has started.
-	DeleteAfterUsers bool
 	// AlwaysQualified prints names as PARENT/NAME even if the user selected the parent.
 	AlwaysQualified bool
 	// ListsDeleted means that get can print deleted objects, which no longer have a valid spec. Commands

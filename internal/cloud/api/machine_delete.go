@@ -7,6 +7,7 @@ import (
 	"k8s.io/apimachinery/pkg/labels"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/rest"
@@ -20,7 +21,8 @@ func (v validator) beforeMachineDelete(_ context.Context, c *machineChange) erro
 	m := *c.Old
 	tenant := m.Labels[cloudv1.LabelTenant]
 	if c.Parent != tenant {
-		return rest.Conflict("machine %s belongs to tenant %q; delete it at /api/v1/tenants/%[2]s/machines/%s", cloud.DisplayName(&m), tenant, m.Name)
+		users := []meta.ObjectReference{{Kind: "Tenant", Name: tenant}}
+		return rest.InUse(users, "machine %s belongs to tenant %q; delete it at /api/v1/tenants/%[2]s/machines/%s", cloud.DisplayName(&m), tenant, m.Name)
 	}
 	if tenant == "" {
 		return nil

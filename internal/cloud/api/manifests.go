@@ -33,7 +33,7 @@ func tenantManifests() meta.ManifestRules {
 }
 
 var machineManifests = meta.ManifestRules{
-	Exported: true, Order: -1, PrunedAfterUsers: true,
+	Exported: true, Order: -1,
 	LocalFields:      []string{"connected", "restart", "formerAddresses"},
 	LocalAnnotations: []string{cloudv1.AnnotationDeleteMachine, cloudv1.AnnotationAcceptHardware, cluster.AnnotationOrigin},
 }

@@ -3,7 +3,6 @@ package resource
 import (
 	"context"
 	"fmt"
-	"net/http"
 	"slices"
 	"strings"
 
@@ -68,7 +67,7 @@ func (run *setRun) prune(ctx context.Context, st *step) error {
 	}
 	if err != nil {
 		untouched := remains != nil && !remains.Deleting
-		mayBecomeUnused := k.Manifests.PrunedAfterUsers && run.deleting && run.api.Problem(ctx, err).Status == http.StatusConflict
+		mayBecomeUnused := run.deleting && len(run.api.Problem(ctx, err).UsedBy) > 0
 		if !untouched || !mayBecomeUnused {
 			return err
 		}

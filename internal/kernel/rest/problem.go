@@ -45,6 +45,8 @@ type Problem struct {
 	// Message describes the error and, if there is one, the remedy.
 	Message string
 	Causes  []Cause
+	// UsedBy lists the objects that prevent the request by using its target.
+	UsedBy []meta.ObjectReference
 	// Details is machine-readable data, for envelopes that support it.
 	Details any
 	// Subject names the target of the request in the audit log when the path does not. It is not
@@ -89,6 +91,13 @@ func NotFound(format string, args ...any) *Problem {
 // Conflict returns a 409 problem.
 func Conflict(format string, args ...any) *Problem {
 	return newProblem(http.StatusConflict, ReasonConflict, format, args)
+}
+
+// InUse returns the 409 problem for a request that has to wait until users are gone.
+func InUse(users []meta.ObjectReference, format string, args ...any) *Problem {
+	p := Conflict(format, args...)
+	p.UsedBy = users
+	return p
 }
 
 // Modified returns the 409 problem for an update with a stale resource version.
@@ -234,8 +243,8 @@ func internalError(ctx context.Context) *Problem {
 // FailureEnvelope renders a problem as a [meta.Failure]. It is the default [Config].Envelope.
 func FailureEnvelope(_ context.Context, p *Problem) any {
 	f := &meta.Failure{Status: "failure", Message: p.Message, Reason: ReasonOf(p), Code: p.Status}
-	if len(p.Causes) > 0 {
-		f.Details = &meta.FailureDetails{Causes: p.Causes}
+	if len(p.Causes) > 0 || len(p.UsedBy) > 0 {
+		f.Details = &meta.FailureDetails{Causes: p.Causes, UsedBy: p.UsedBy}
 	}
 	return f
 }
