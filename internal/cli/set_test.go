@@ -108,6 +108,13 @@ func TestApplyNamesWhatItsSetDoesNotOwn(t *testing.T) {
 		s.okLine("annotate node/a stream/a/s freehold.dev/set=site")
 		want(t, s.run(apply...).err)
 		has(t, s.ok(s.applying("--set site --prune", nodeA)...), "stream/a/s pruned")
+
+		var pools []string
+		for i := range 12 {
+			pools = append(pools, poolManifest(fmt.Sprint("p", i), i, false))
+		}
+		s.ok(s.applying("", pools...)...)
+		has(t, s.run(s.applying("--set pools --prune", pools...)...).err, " and 2 more: not created by this set")
 	})
 }
 

@@ -7,6 +7,8 @@ import (
 
 // notices groups objects by the message that concerns them. The zero value is empty.
 type notices struct {
+	// limit, if not zero, is the most objects that a line names.
+	limit    int
 	messages []string
 	subjects map[string][]string
 }
@@ -30,7 +32,12 @@ func (n *notices) add(t Target, message string) {
 func (n *notices) format(prefix string) string {
 	var b strings.Builder
 	for _, message := range n.messages {
-		fmt.Fprintf(&b, "%s%s: %s\n", prefix, strings.Join(n.subjects[message], ", "), message)
+		subjects, more := n.subjects[message], ""
+		if n.limit > 0 && len(subjects) > n.limit {
+			more = fmt.Sprintf(" and %d more", len(subjects)-n.limit)
+			subjects = subjects[:n.limit]
+		}
+		fmt.Fprintf(&b, "%s%s%s: %s\n", prefix, strings.Join(subjects, ", "), more, message)
 	}
 	return b.String()
 }

@@ -95,7 +95,7 @@ func (a *applier) apply(ctx context.Context, manifests []*manifest) (outcomes []
 	if err != nil {
 		return nil, a.reportRejection(err, sent)
 	}
-	var warnings notices
+	warnings := notices{limit: 10}
 	for _, result := range results {
 		t, err := a.targetAt(ctx, result.Object)
 		if err != nil {
