@@ -50,6 +50,15 @@ func VisitField(v any, path string, visit func(holder map[string]any, key string
 	}
 }
 
+// FieldAt returns the value at a dotted path that passes through no list, or nil. v is decoded JSON.
+func FieldAt(v any, path string) any {
+	for key := range strings.SplitSeq(path, ".") {
+		holder, _ := v.(map[string]any)
+		v = holder[key]
+	}
+	return v
+}
+
 // Manifest is the declared state of one object.
 type Manifest struct {
 	ObjectReference

@@ -199,8 +199,8 @@ func TestManifestsCannotReadOtherFiles(t *testing.T) {
 	s := newShell(t)
 	outside := s.file("token", "hunter2")
 	s.file("repo/.git/config", "hunter2")
-	s.file("repo/shared/value", "public")
-	s.file("repo/shared/node.yaml", nodeA)
+	s.file("repo/common/value", "public")
+	s.file("repo/common/node.yaml", nodeA)
 	t.Chdir("repo")
 	must(t, os.Symlink(outside, "link"))
 	referTo := func(path string) {
@@ -211,12 +211,12 @@ func TestManifestsCannotReadOtherFiles(t *testing.T) {
 		has(t, s.fails("diff", "-f", "site"), "spec.valueFile", "--allow-files-in")
 		has(t, s.ok("diff", "-f", "site", "--allow-files-in", ".."), "hunter2")
 	}
-	referTo("../shared/value")
+	referTo("../common/value")
 	has(t, s.ok("diff", "-f", "site"), "public")
 
-	must(t, os.Symlink("../shared", "site/nodes"))
+	must(t, os.Symlink("../common", "site/nodes"))
 	has(t, s.fails(strings.Fields("apply -R -f site --set site --prune")...), "site/nodes declares; it is a link")
-	has(t, s.ok(strings.Fields("apply -R -f site -f shared --set site --prune")...), "node/a created")
+	has(t, s.ok(strings.Fields("apply -R -f site -f common --set site --prune")...), "node/a created")
 }
 
 func TestPruneKeepsWhatMovedToAnotherSet(t *testing.T) {

@@ -2,7 +2,6 @@ package hub
 
 import (
 	"context"
-	"fmt"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -32,21 +31,8 @@ func (a *app) createNodeCommand() *cobra.Command {
 		if !creator.DryRun() {
 			return register(ctx, c, t)
 		}
-		node := resource.NewObject(meta.Metadata{Name: t.Name, Labels: *nodeLabels}, configSpec{}, nil)
-		// The Hub's API has no dry run, so check the name here.
-		if err := hubv1.ValidateID(t.Name); err != nil {
-			return fmt.Errorf("metadata.name: %w", err)
-		}
-		if !creator.ClientOnly() {
-			_, err := c.Hub().Node(ctx, t.Name)
-			if err == nil {
-				return fmt.Errorf("%s already exists", t)
-			}
-			if !client.IsNotFound(err) {
-				return err
-			}
-		}
-		return creator.Preview(ctx, t, node)
+		node := resource.NewManifest("Node", "", meta.Metadata{Name: t.Name, Labels: *nodeLabels}, configSpec{})
+		return creator.CreateAll(ctx, []meta.Manifest{node})
 	})
 }
 

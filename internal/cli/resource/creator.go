@@ -77,7 +77,8 @@ func (c *Creator) Created(t Target) {
 }
 
 // Preview prints the result of a dry run, which in a structured format is a manifest for apply. object
-// is the [meta.Resource] that the command would create.
+// is the [meta.Resource] that the command would create. Unlike [Creator.CreateAll], it uses the kind's own
+// route, because a set cannot create tokens.
 func (c *Creator) Preview(ctx context.Context, t Target, object any) error {
 	var o meta.Object
 	if err := json.Unmarshal(mustJSON(object), &o); err != nil {
@@ -89,17 +90,63 @@ func (c *Creator) Preview(ctx context.Context, t Target, object any) error {
 		}
 	}
 	t.Name = o.Metadata.Name
-	switch {
-	case c.Output.Tabular():
-		c.registry.Printf("%s created (dry run)\n", t)
-	case !c.Output.Structured():
-		c.registry.Printf("%s\n", t)
-	case t.Name == "" && t.Kind.Matches == nil:
-		return cmdutil.Usagef("a manifest needs a name: give NAME, or let the server choose one with --dry-run=server")
-	default:
-		return c.Output.Print(t.newManifest(&o))
+	m := &meta.Manifest{Labels: o.Metadata.Labels, Annotations: o.Metadata.Annotations, Spec: o.Spec}
+	return c.print(outcome{t, meta.ManifestResult{Action: meta.ActionCreated, After: m}})
+}
+
+// NewManifest returns the manifest of a new object. It panics if spec cannot be marshaled.
+func NewManifest(kind, parent string, m meta.Metadata, spec any) meta.Manifest {
+	return meta.Manifest{ObjectReference: meta.ObjectReference{Kind: kind, Parent: parent, Name: m.Name}, Labels: m.Labels, Spec: mustJSON(spec)}
+}
+
+// CreateAll creates all of objects or none, and prints the result. It honors --dry-run and -o.
+func (c *Creator) CreateAll(ctx context.Context, objects []meta.Manifest) (err error) {
+	a := c.applier()
+	var manifests []*manifest
+	var outcomes []outcome
+	for _, o := range objects {
+		t, err := a.targetAt(ctx, o.ObjectReference)
+		if err != nil {
+			return err
+		}
+		m := &manifest{Target: t, source: t.String(), labels: map[string]*string{}, spec: o.Spec}
+		for key, value := range o.Labels {
+			m.labels[key] = &value
+		}
+		manifests = append(manifests, m)
+		outcomes = append(outcomes, outcome{t, meta.ManifestResult{Action: meta.ActionCreated, After: &o}})
+	}
+	if !c.ClientOnly() {
+		if outcomes, err = a.apply(ctx, manifests); err != nil {
+			return err
+		}
+	}
+	for _, o := range outcomes {
+		o.qualified = !c.Output.Tabular()
+		if err := c.print(o); err != nil {
+			return err
+		}
 	}
 	return nil
+}
+
+// print reports a new object in the selected format.
+func (c *Creator) print(o outcome) error {
+	switch {
+	case c.Output.Tabular():
+		c.applier().printOutcomes([]outcome{o})
+	case !c.Output.Structured():
+		c.registry.Printf("%s\n", o.Target)
+	case o.Name == "" && o.Kind.Matches == nil:
+		return cmdutil.Usagef("a manifest needs a name: give NAME, or let the server choose one with --dry-run=server")
+	default:
+		return c.Output.Print(o.documentOf(o.After))
+	}
+	return nil
+}
+
+func (c *Creator) applier() *applier {
+	return &applier{Registry: c.registry, set: meta.ManifestSet{CreateOnly: true}, dryRun: c.dryRun}
 }
 
 // addDefaults validates a new object on the server, and adds the defaults of its name and spec.
@@ -126,19 +173,19 @@ func (t Target) addDefaults(ctx context.Context, o *meta.Object) error {
 	return nil
 }
 
-// newManifest returns the manifest of an object that does not exist yet.
-func (t Target) newManifest(o *meta.Object) map[string]any {
+// documentOf returns the manifest of t in the format of a file.
+func (t Target) documentOf(m *meta.Manifest) map[string]any {
 	metadata := map[string]any{}
 	if t.Name != "" {
 		metadata["name"] = t.Name
 	}
-	if len(o.Metadata.Labels) > 0 {
-		metadata["labels"] = o.Metadata.Labels
+	if len(m.Labels) > 0 {
+		metadata["labels"] = m.Labels
 	}
-	if len(o.Metadata.Annotations) > 0 {
-		metadata["annotations"] = o.Metadata.Annotations
+	if len(m.Annotations) > 0 {
+		metadata["annotations"] = m.Annotations
 	}
-	document := map[string]any{"apiVersion": meta.APIVersion, "kind": t.Kind.Kind, "metadata": metadata, "spec": o.Spec}
+	document := map[string]any{"apiVersion": meta.APIVersion, "kind": t.Kind.Kind, "metadata": metadata, "spec": m.Spec}
 	if t.Kind.scoped() {
 		document[t.Kind.parent.Singular] = t.Parent
 	}

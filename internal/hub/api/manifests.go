@@ -21,7 +21,27 @@ import (
 // ManifestKinds returns the kinds Node and Stream, for exports and sets of manifests.
 func ManifestKinds(config Config) []resource.ManifestKind {
 	s := newService(config)
-	return []resource.ManifestKind{nodeManifests{nodeInfo, s}, streamManifests{streamInfo, s}}
+	return []resource.ManifestKind{
+		nodeManifests{manifestKind[manifestConfig]{nodeInfo, s}},
+		streamManifests{manifestKind[streamSpec]{streamInfo, s}},
+	}
+}
+
+// manifestKind is what nodes and streams have in common. S is the spec of their manifests.
+type manifestKind[S any] struct {
+	*resource.Info
+	*service
+}
+
+func (manifestKind[S]) CheckSpec(spec json.RawMessage) error {
+	_, err := resource.DecodeSpec[S](spec)
+	return err
+}
+
+// decode returns the spec of m, and checks its metadata.
+func (manifestKind[S]) decode(m *meta.Manifest) (S, error) {
+	spec, err := resource.DecodeSpec[S](m.Spec)
+	return spec, cmp.Or(err, validateMetadata(m))
 }
 
 // manifestConfig is the configuration in the manifest of a node, stream or rollout.

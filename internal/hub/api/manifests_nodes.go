@@ -3,7 +3,6 @@ package api
 import (
 	"cmp"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"maps"
@@ -27,8 +26,7 @@ const awaitsVM = "a VM creates the node; apply the manifest again once it has"
 
 // nodeManifests implements [resource.ManifestKind]. The spec of a node is its configuration.
 type nodeManifests struct {
-	*resource.Info
-	*service
+	manifestKind[manifestConfig]
 }
 
 // desiredState returns the desired state of a stream or node configuration, or the zero value if it
@@ -77,14 +75,9 @@ func (k nodeManifests) Export(r store.Reader, stored *store.Object, e *resource.
 	return nil
 }
 
-func (nodeManifests) CheckSpec(spec json.RawMessage) error {
-	_, err := resource.DecodeSpec[manifestConfig](spec)
-	return err
-}
-
 func (k nodeManifests) Put(ctx context.Context, w *resource.SetWrite, m *meta.Manifest, live *resource.Declared) error {
-	spec, err := resource.DecodeSpec[manifestConfig](m.Spec)
-	if err := cmp.Or(err, validateMetadata(m)); err != nil {
+	spec, err := k.decode(m)
+	if err != nil {
 		return err
 	}
 	if err := k.putMetadata(ctx, w, m, live); err != nil {

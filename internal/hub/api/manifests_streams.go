@@ -3,7 +3,6 @@ package api
 import (
 	"cmp"
 	"context"
-	"encoding/json"
 	"fmt"
 
 	hubv1 "freehold.dev/freehold/api/hub"
@@ -24,8 +23,7 @@ var streamInfo = &resource.Info{
 
 // streamManifests implements [resource.ManifestKind].
 type streamManifests struct {
-	*resource.Info
-	*service
+	manifestKind[streamSpec]
 }
 
 type streamSpec struct {
@@ -65,14 +63,9 @@ func (k streamManifests) Export(r store.Reader, stored *store.Object, e *resourc
 	return err
 }
 
-func (streamManifests) CheckSpec(spec json.RawMessage) error {
-	_, err := resource.DecodeSpec[streamSpec](spec)
-	return err
-}
-
 func (k streamManifests) Put(ctx context.Context, w *resource.SetWrite, m *meta.Manifest, live *resource.Declared) error {
-	spec, err := resource.DecodeSpec[streamSpec](m.Spec)
-	if err := cmp.Or(err, validateMetadata(m)); err != nil {
+	spec, err := k.decode(m)
+	if err != nil {
 		return err
 	}
 	for key := range m.Labels {

@@ -147,7 +147,7 @@ func (k *Info) merge(item *meta.ManifestItem, live *Declared, previous appliedKe
 // previous is that result for the previous manifest.
 func mergeSpec(rules *meta.ManifestRules, spec, current map[string]any, previous []string) (fields []string) {
 	for _, path := range slices.Sorted(maps.Keys(rules.Resets)) {
-		if fieldAt(spec, path) != nil {
+		if meta.FieldAt(spec, path) != nil {
 			fields = append(fields, path)
 		} else if slices.Contains(previous, path) {
 			setField(spec, path, rules.Resets[path])
@@ -155,7 +155,7 @@ func mergeSpec(rules *meta.ManifestRules, spec, current map[string]any, previous
 	}
 	keepIf := func(placeholder any, paths []string) {
 		for _, path := range paths {
-			if value := fieldAt(current, path); value != nil && fieldAt(spec, path) == placeholder {
+			if value := meta.FieldAt(current, path); value != nil && meta.FieldAt(spec, path) == placeholder {
 				setField(spec, path, value)
 			}
 		}
@@ -175,15 +175,6 @@ func parseSpec(spec json.RawMessage) map[string]any {
 		return nil
 	}
 	return fields
-}
-
-// fieldAt returns the value at a dotted path that passes through no list, or nil.
-func fieldAt(v any, path string) any {
-	for key := range strings.SplitSeq(path, ".") {
-		holder, _ := v.(map[string]any)
-		v = holder[key]
-	}
-	return v
 }
 
 // setField sets the value at a dotted path, unless the path passes through something other than an object.

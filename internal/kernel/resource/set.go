@@ -294,7 +294,7 @@ func (run *setRun) reasonToSkip(st *step) string {
 	k := st.kind.Describe()
 	needed := []meta.ObjectReference{k.parentOf(st.item.ObjectReference)}
 	for path, kind := range k.Manifests.References {
-		name, _ := fieldAt(parseSpec(st.item.Spec), path).(string)
+		name, _ := meta.FieldAt(parseSpec(st.item.Spec), path).(string)
 		needed = append(needed, meta.ObjectReference{Kind: kind, Name: name})
 	}
 	for _, other := range run.skipped {

@@ -44,9 +44,9 @@ func newState(source *Source, s *meta.Summary, value any) (*state, error) {
 	if err := kjson.UnmarshalCaseSensitivePreserveInts(encoded, &data); err != nil {
 		return nil, fmt.Errorf("decode %s %q: %w", s.Kind, s.Name, err)
 	}
-	out := &state{Summary: *s, declared: map[string]fieldValue{}, generation: valueOf(lookup(data, source.Generation))}
+	out := &state{Summary: *s, declared: map[string]fieldValue{}, generation: valueOf(meta.FieldAt(data, source.Generation))}
 	for _, path := range source.Declared {
-		out.declare(path, lookup(data, path))
+		out.declare(path, meta.FieldAt(data, path))
 	}
 	for name, label := range s.Labels {
 		out.declare("label "+name, label)
@@ -64,15 +64,6 @@ func (s *state) declare(path string, value any) {
 	default:
 		s.declared[path] = valueOf(value)
 	}
-}
-
-// lookup returns the value at a dotted path, or nil.
-func lookup(data any, path string) any {
-	for name := range strings.SplitSeq(path, ".") {
-		object, _ := data.(map[string]any)
-		data = object[name]
-	}
-	return data
 }
 
 func valueOf(value any) fieldValue {
