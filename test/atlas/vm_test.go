@@ -67,7 +67,8 @@ func TestVirtualMachines(t *testing.T) {
 		s.get("changing", "/hostname")
 
 		s.ip("address delete %s/32 dev fhdev%s", taken, s.id())
-		s.freehold("wait vm/changing --for=condition=Ready")
+		// "freehold wait" would fail while the VM is still stalled.
+		s.freehold(`wait vm/changing --for=jsonpath={.status.conditions[?(@.type=="Ready")].status}=True`)
 		if got := s.vm("changing").PublicIPv4.String(); got != taken {
 			s.Errorf("the VM has %s, want %s", got, taken)
 		}
