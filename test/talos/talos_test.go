@@ -44,7 +44,7 @@ func TestTenantLifecycle(t *testing.T) {
 		// Isolated ports reach the server, but not each other.
 		const isolate = "bridge link set dev worker isolated %[1]s && bridge link set dev control-plane isolated %[1]s"
 		l.run(isolate, "on")
-		l.until("freehold describe tenant lab | grep 'stopped updating its Node'")
+		l.until("freehold describe tenant lab | sed '/^Events/,$d' | grep 'stopped updating its Node'")
 		l.expect("NotReady", "kubectl get node worker")
 		l.run(isolate, "off")
 		l.untilReady()
@@ -79,7 +79,7 @@ func TestTenantLifecycle(t *testing.T) {
 		l.run("kubectl create configmap after")
 		controlPlane.powerOff()
 		l.bootBlank(controlPlane)
-		l.until("freehold describe tenant lab | grep 'freehold restore tenant'")
+		l.until("freehold describe tenant lab | sed '/^Events/,$d' | grep 'freehold restore tenant'")
 		l.run("freehold restore tenant lab --snapshot uploaded --wait --timeout %s", waitTimeout)
 		l.untilReady()
 		l.expect("^configmap/before$", "kubectl get configmap before after --ignore-not-found -o name")
@@ -99,7 +99,7 @@ func TestTenantLifecycle(t *testing.T) {
 		token = l.run("talosctl -n %s get machineconfig v1alpha1 -o jsonpath={.spec} | sed -n 's/^ *token: //p'", workerAddress)
 		l.run("kubectl create poddisruptionbudget web-budget --selector app=web --min-available 1")
 		l.run("freehold scale node-group lab-worker -t lab --count 0")
-		l.until("freehold describe tenant lab | grep web-budget")
+		l.until("freehold describe tenant lab | sed '/^Events/,$d' | grep web-budget")
 		l.expect("Ready,SchedulingDisabled", "kubectl get node worker")
 		l.expect("Running", "kubectl get pods")
 		l.run("kubectl delete poddisruptionbudget web-budget")
