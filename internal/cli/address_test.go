@@ -4,7 +4,10 @@ import (
 	"strings"
 	"testing"
 
+	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/atlas/atlastest"
+	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/server/servertest"
 )
 
 func TestAttachAndMoveAddress(t *testing.T) {
@@ -45,6 +48,13 @@ func TestAddressMoveIsAtomic(t *testing.T) {
 		s.ok("wait", "vm/web", "vm/next")
 		want(t, get("vm/next", ".status.publicIPv4"), address)
 		want(t, get("address-pool/lan", ".status.allocated"), "1")
+
+		// A tenant's machine neither gives its address away nor takes another.
+		s.ok("attach", "address", "web", "--wait")
+		s.putMachine(worker, cloudv1.MachineStatus{})
+		servertest.Put(t, s.server, cloud.Machines, worker, func(m *cloud.Machine) { m.Spec.ManagementAddress = address })
+		has(t, s.fails("attach", "address", "web", "--from", "next"), "is machine prod-worker-0")
+		has(t, s.fails("attach", "address", "next", "--from", "web"), "is machine prod-worker-0")
 	})
 }
 

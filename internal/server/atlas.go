@@ -126,7 +126,7 @@ func (s *Server) setMesh(ctx context.Context) (err error) {
 func (s *Server) serveAtlas(api *rest.API) {
 	hosts.Register(api, audited(s.Store), s.atlas.ca, s.atlas.mesh)
 	vms.Register(api, vms.Routes{Store: s.Store, Connect: s.atlas.connect, Signer: s.atlas.signer})
-	vms.RegisterAddressMove(api, audited(s.Store))
+	vms.RegisterAddressMove(api, audited(s.Store), checkMachineAddress)
 	s.atlas.usage.Register(api)
 	s.atlas.images.Register(api)
 	s.atlas.streamNodes.Register(api)

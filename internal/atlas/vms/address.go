@@ -59,8 +59,12 @@ func (r *run) advanceAddress(ctx context.Context, seen *metalv1.VM) (v verdict, 
 // probeFailed returns the verdict for a failed probe. Its message is the same for each repetition.
 func (r *run) probeFailed(err error) verdict {
 	cause := "failed to check that the new address is unused"
-	if rejection, ok := errors.AsType[*metal.Error](err); ok && rejection.Code == metalv1.CodeUnavailable {
+	rejection, rejected := errors.AsType[*metal.Error](err)
+	switch {
+	case rejected && rejection.Code == metalv1.CodeUnavailable:
 		cause = rejection.Message
+	case rejected:
+		cause += fmt.Sprintf(" (%s)", rejection.Code)
 	}
 	return waiting(paceFast, reasonHostError, "host %s: %s; the VM keeps %s", r.vm.Status.Host, cause, r.vm.Status.PublicIPv4)
 }

@@ -5,6 +5,8 @@ import (
 	"fmt"
 	"net/http"
 
+	"k8s.io/apimachinery/pkg/util/validation/field"
+
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/addresses"
@@ -20,8 +22,11 @@ type moveInput struct {
 
 type moveOutput struct{ Body atlasv1.AddressMoveResult }
 
+// ChangeValidator validates the change of a VM against objects that this package does not know.
+type ChangeValidator func(r store.Reader, old, vm *atlas.VM) (field.ErrorList, error)
+
 // RegisterAddressMove adds the route that moves a public address. s must audit its changes.
-func RegisterAddressMove(api *rest.API, s store.Store) {
+func RegisterAddressMove(api *rest.API, s store.Store, validate ChangeValidator) {
 	rest.Register(api, rest.Operation{
 		Method: http.MethodPost, Path: vmPath + "/move-address", ID: "move-address", Access: rest.Edit, Tags: []string{"Virtual machines"},
 		Summary:     "Give a virtual machine the public address of another",
@@ -29,7 +34,7 @@ func RegisterAddressMove(api *rest.API, s store.Store) {
 	}, func(ctx context.Context, in *moveInput) (*moveOutput, error) {
 		var out moveOutput
 		err := s.Update(ctx, func(tx store.Tx) (err error) {
-			out.Body, err = moveAddress(tx, in.Body.From, in.Name)
+			out.Body, err = moveAddress(tx, in.Body.From, in.Name, validate)
 			return err
 		})
 		return &out, err
@@ -37,7 +42,7 @@ func RegisterAddressMove(api *rest.API, s store.Store) {
 }
 
 // moveAddress makes target ask for the address of source, and source for none.
-func moveAddress(tx store.Tx, source, target string) (result atlasv1.AddressMoveResult, _ error) {
+func moveAddress(tx store.Tx, source, target string, validate ChangeValidator) (result atlasv1.AddressMoveResult, _ error) {
 	if source == "" || source == target {
 		return result, rest.Invalid(rest.Cause{Field: "from", Message: "must name another VM"})
 	}
@@ -60,16 +65,17 @@ func moveAddress(tx store.Tx, source, target string) (result atlasv1.AddressMove
 			return result, err
 		}
 	}
-	if err := requestAddress(tx, from, addresses.Source{}); err != nil {
+	if err := requestAddress(tx, from, addresses.Source{}, validate); err != nil {
 		return result, err
 	}
-	return result, requestAddress(tx, to, addresses.Source{Reserved: result.ReservedAddress})
+	return result, requestAddress(tx, to, addresses.Source{Reserved: result.ReservedAddress}, validate)
 }
 
 // checkMove returns a conflict unless from has an address to give, and to could use it at once.
 func checkMove(r store.Reader, from, to *atlas.VM) error {
 	settled, err := addresses.AsRequested(r, from)
-	switch state := to.Status.State; {
+	state := to.Status.State
+	switch {
 	case err != nil:
 		return err
 	case !from.Status.PublicIPv4.IsValid():
@@ -83,18 +89,22 @@ func checkMove(r store.Reader, from, to *atlas.VM) error {
 }
 
 // requestAddress stores a copy of old that asks for an address from source.
-func requestAddress(tx store.Tx, old *atlas.VM, source addresses.Source) error {
+func requestAddress(tx store.Tx, old *atlas.VM, source addresses.Source, validate ChangeValidator) error {
 	if old.Deleting() {
 		return rest.Conflict("VM %s is being deleted", old.Name)
 	}
-	if ready := atlas.ReadyCondition(old.Status.Readiness); ready.Reason == reasonDiffers {
+	ready := atlas.ReadyCondition(old.Status.Readiness)
+	if ready.Reason == reasonDiffers {
 		return rest.Conflict("VM %s: %s", old.Name, ready.Message)
 	}
 	vm := *old
 	source.Request(&vm.Spec.Network)
 	errs, err := addresses.AdmitChange(tx, old, &vm)
+	if err == nil && len(errs) == 0 {
+		errs, err = validate(tx, old, &vm)
+	}
 	if err != nil {
-		return err
+		return fmt.Errorf("validate VM %s: %w", vm.Name, err)
 	}
 	if len(errs) > 0 {
 		return rest.Conflict("VM %s: %s", vm.Name, errs.ToAggregate())
