@@ -156,10 +156,11 @@ func TestUnattendedPruneLosesNothing(t *testing.T) {
 		const prune = "--set site --prune"
 		s.populate()
 		s.ok(s.applying(prune, tenantA, groupA, "{kind: Secret, metadata: {name: db}, spec: {value: x}}",
+			"{kind: Rollout, metadata: {name: literal}, spec: {config: {command: /usr/bin/yes, args: [--token, x]}}}",
 			"{kind: VirtualMachine, metadata: {name: web}, spec: {image: debian}}")...)
 		s.okLine("annotate image/debian freehold.dev/set=site") // its deletion is deferred
 		scaledDown := strings.Replace(s.ok("export", "node-group/prod/prod-worker"), "count: 1", "count: 0", 1)
-		has(t, s.fails(s.applying(prune, scaledDown)...), "requires --yes",
+		has(t, s.fails(s.applying(prune, scaledDown)...), "requires --yes", "delete Rollout literal",
 			"delete Tenant a", "delete NodeGroup a/w", "delete Secret db", "delete Image debian", "wipe Machine prod/prod-worker-0")
 	})
 }

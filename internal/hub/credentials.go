@@ -10,7 +10,7 @@ import (
 
 // credentialName matches the end of the name of a field, header, variable or flag that holds a credential. It
 // covers the fields that Bento marks as secret, which do not include headers, URLs and data sources.
-const credentialName = `(password|passwd|passphrase|[_-]pass|[_-]pwd|secret|token|jwt|nkey(_seed)?|authorization|cookie|connection_string|` +
+const credentialName = `(password|passwd|passphrase|(\b|_)(pass|pwd|psk)|secret|token|jwt|nkey(_seed)?|authorization|cookie|connection_string|` +
 	`(private|secret|api|access|account|auth|license)[_-]?key)`
 
 var (
@@ -21,9 +21,12 @@ var (
 	noCredential       = regexp.MustCompile(`(?i)^\s*(bearer|basic|token|apikey|true|false|null|~)?\s*$`)
 	embeddedCredential = regexp.MustCompile(`(?i)` + strings.Join([]string{
 		`PRIVATE KEY-----`,
-		`://[^/@\s:]*:[^/@\s]+@`,     // a URL with a password
-		`(https?|nats)://[^/@\s:]+@`, // a URL with a token
-		`:[^\s:]+@(tcp|unix)\(`,      // a MySQL data source
+		`LS0tLS1CRUdJTiB(QUklW|SU0Eg|FQyB|FRDI1|PUEVO)`, // a private key in base64
+		`\bcurl\b.* (-u|--user)[ =,]*[^\s:]+:[^\s"'$\]]`,
+		`#[ -]*[\w.-]*` + credentialName + `: *["']?[^\s"']`,           // a field that is commented out
+		`://[^/@\s:]*:[^/@\s]+@`,                                       // a URL with a password
+		`(https?|nats)://[^/@\s:]+@`,                                   // a URL with a token
+		`:[^\s:]+@(tcp|unix)\(`,                                        // a MySQL data source
 		`(` + credentialName + `|[?&](sig|key)|signature)=[^\s&;"'$=]`, // a query, a data source or a flag
 		credentialName + `"?\s*=\s*["'][^\s"'$]+["']`,                  // an assignment in Bloblang or a script
 		credentialName + `": *"[^\s"$]+"`,                              // JSON

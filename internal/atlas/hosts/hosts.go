@@ -64,7 +64,7 @@ func Definition() resource.Kind {
 		BeforeDelete: beforeDelete,
 		Consequences: drainConsequences,
 		Export: func(_ store.Reader, h *atlas.Host, e *resource.Export) error {
-			if h.Spec.Unschedulable {
+			if h.Spec.Unschedulable && !h.Spec.Drain {
 				e.Spec["unschedulable"] = true // unlike a drain, a cordon may be meant to last
 			}
 			e.Incomplete = "on another server, the host must join first; see 'freehold create host-token', and then apply the manifest again"
@@ -113,6 +113,7 @@ func beforeDelete(_ context.Context, c *resource.Change[atlasv1.HostSpec, atlasv
 		}
 		users := atlas.Users("VirtualMachine", names...)
 		for _, vm := range c.Old.Status.UnknownVMs {
+			// The parent keeps it from being mistaken for a known VM of the same name.
 			users = append(users, meta.ObjectReference{Kind: "VirtualMachine", Parent: c.Name, Name: vm.ID})
 			names = append(names, vm.ID+" (unknown)")
 		}

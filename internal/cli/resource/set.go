@@ -160,20 +160,20 @@ func (a *applier) send(ctx context.Context, manifests []*manifest) ([]meta.Manif
 		}
 		return all, err
 	}
-	confirm := a.ConfirmDryRun
 	if set.Prune && a.CannotAsk() {
-		confirm = a.refuseLosses
-	}
-	if err := confirm(ctx, preview); err != nil {
+		if err := a.refuseLosses(ctx, c, set); err != nil {
+			return nil, err
+		}
+	} else if err := a.ConfirmDryRun(ctx, preview); err != nil {
 		return nil, err
 	}
 	return c.ApplyManifests(ctx, set, false)
 }
 
-// refuseLosses returns an error if the preview destroys something that its manifest cannot restore. A
+// refuseLosses returns an error if the set destroys something that its manifest cannot restore. A
 // missing file is too easy a mistake for that.
-func (a *applier) refuseLosses(ctx context.Context, preview func() (*meta.DryRun, error)) error {
-	effects, err := preview()
+func (a *applier) refuseLosses(ctx context.Context, c *client.Client, set meta.ManifestSet) error {
+	results, err := c.ApplyManifests(ctx, set, true)
 	if err != nil {
 		return err
 	}
@@ -186,9 +186,14 @@ func (a *applier) refuseLosses(ctx context.Context, preview func() (*meta.DryRun
 		reproducible[k.Kind] = k.Manifests.Reproducible
 	}
 	var losses []string
-	for _, c := range effects.Consequences {
-		if c.Effect.Destructive() && !reproducible[c.Kind] {
-			losses = append(losses, c.String())
+	for _, result := range results {
+		// The manifest in Git may have only the placeholder.
+		redacted := result.Before != nil && strings.Contains(string(result.Before.Spec), meta.Redacted)
+		for _, consequence := range cmp.Or(result.DryRun, &meta.DryRun{}).Consequences {
+			restorable := reproducible[consequence.Kind] && !redacted
+			if consequence.Effect.Destructive() && !restorable {
+				losses = append(losses, consequence.String())
+			}
 		}
 	}
 	if len(losses) == 0 {

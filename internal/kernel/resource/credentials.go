@@ -80,7 +80,8 @@ func (k *Info) redactUnsent(spec, sent map[string]any, path string) {
 	})
 	meta.VisitField(spec, path, func(holder map[string]any, key string) {
 		text, _ := holder[key].(string)
-		if !k.needsRedaction(key, text) {
+		// A false alarm costs less here than in an export, which could not be applied.
+		if !k.needsRedaction(key, text) && !SeemsSecret(text) {
 			return
 		}
 		lines := strings.Split(text, "\n")
