@@ -68,3 +68,30 @@ func TestAddressIsDetachedAfterAMigration(t *testing.T) {
 		}
 	})
 }
+
+func TestExchangeAfterTheBackupIsUndone(t *testing.T) {
+	inHistory(t, func(t *testing.T, h *history) {
+		var before []*atlas.VM
+		for _, name := range []string{"a", "b"} {
+			in := &atlasv1.ReservedAddress{Metadata: meta.Metadata{Name: name}}
+			_, err := addresses.Reserved().Create(t.Context(), h.Store, resource.Request{}, in)
+			h.must(err)
+			before = append(before, h.create(name, func(vm *atlasv1.VirtualMachine) {
+				vm.Spec.Network.ReservedAddress = name
+				vm.Spec.Placement.HostSelector = atlasv1.LabelHost + "=h1"
+			}))
+		}
+		backup := h.backUp()
+		h.change("a", from(addresses.Source{}))
+		h.change("b", from(addresses.Source{Reserved: "a"}))
+		h.change("a", from(addresses.Source{Reserved: "b"}))
+
+		h.restore(backup, h.markRestored)
+		h.undisturbed(2)
+		h.resolve(stored("a"), meta.ResolutionEnforce)
+		h.resolve(stored("b"), meta.ResolutionEnforce)
+		for _, vm := range before {
+			h.sameVM(h.ready(vm.Name), vm)
+		}
+	})
+}

@@ -136,8 +136,16 @@ func Hold(vm *atlas.VM, address netip.Addr) {
 // transaction, even after [ErrExhausted], [ErrAttached], [ErrOccupied] or a [*ProbeRequiredError].
 func Advance(tx store.Tx, vm *atlas.VM, host HostState) error {
 	s := &vm.Status
-	if err := releaseDropped(tx, vm, host.Dropped); err != nil || len(s.ReleasingIPv4) > 0 {
+	if err := releaseDropped(tx, vm, host.Dropped); err != nil {
 		return err
+	}
+	if len(s.ReleasingIPv4) > 0 {
+		if s.AddressUnused && host.Taken == s.PublicIPv4 {
+			// Another machine has taken the new address since the probe. Revert to the one that the host still has.
+			s.PublicIPv4, s.ReleasingIPv4[0] = s.ReleasingIPv4[0], s.PublicIPv4
+			s.AddressUnused = false
+		}
+		return nil
 	}
 	held, err := SourceOf(tx, vm, s.PublicIPv4)
 	if err != nil || held == Requested(vm.Spec.Network) {
@@ -168,6 +176,13 @@ func Advance(tx store.Tx, vm *atlas.VM, host HostState) error {
 	s.AddressUnused = s.PublicIPv4.IsValid()
 	Hold(vm, former)
 	return unavailable
+}
+
+// MustDropFirst reports whether the host of vm has to drop a former address before it can get the present one,
+// because something else has that. After a restore from a backup, two VMs may each have the other's.
+func MustDropFirst(r store.Reader, vm *atlas.VM, host HostState) (bool, error) {
+	holder, err := releasedBy(r, vm.Status.PublicIPv4)
+	return holder != "" || host.Taken == vm.Status.PublicIPv4, err
 }
 
 // isAwaited reports whether s is a reserved address that the spec of a VM names.

@@ -25,6 +25,8 @@ type HostState struct {
 	HasVM bool
 	// Dropped reports whether the host is known not to have an address for the VM.
 	Dropped func(netip.Addr) bool
+	// Taken is the address of the VM that the host has found another machine to have, if any.
+	Taken netip.Addr
 	// Probed is the address that the host has just probed for, if any. Conflict describes its other user.
 	Probed   netip.Addr
 	Conflict string

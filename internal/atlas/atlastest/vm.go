@@ -31,6 +31,8 @@ type machine struct {
 	lock                           *metalv1.VMMigration
 	// held is set while a migration keeps this copy from running.
 	held bool
+	// address is the public address that the host has configured.
+	address netip.Addr
 }
 
 func (m *machine) memoryMiB() int64 { return int64(max(m.spec.MemoryMiB, m.process.MemoryMiB)) }
@@ -56,8 +58,12 @@ func (h *Host) apply(m *machine) {
 		return
 	}
 	o.Error = m.fault
-	if m.fault == nil {
+	if m.fault == nil && (m.address == m.spec.Network.PublicIPv4 || h.probe(m) == nil) {
+		m.address = m.spec.Network.PublicIPv4
 		o.NetworkGeneration = m.generation
+	} else if m.fault == nil && m.process != (metalv1.Compute{}) {
+		o.Error = h.probe(m) // the guest runs on with its former address
+		return
 	}
 	if m.process == (metalv1.Compute{}) {
 		o.Error = cmp.Or(o.Error, h.probe(m), h.launchFault)

@@ -21,6 +21,18 @@ func networkApplied(seen *metalv1.VM) bool {
 	return max(seen.Observed.Generation, seen.Observed.NetworkGeneration) >= seen.Desired.Generation
 }
 
+// hostStateOf returns what seen says about public addresses. seen is nil if the host does not have the VM.
+func hostStateOf(seen *metalv1.VM) addresses.HostState {
+	dropped := func(a netip.Addr) bool {
+		return seen == nil || (networkApplied(seen) && seen.Desired.Network.PublicIPv4 != a)
+	}
+	host := addresses.HostState{HasVM: seen != nil, Dropped: dropped}
+	if seen != nil && addressTaken(&seen.Observed) {
+		host.Taken = seen.Observed.Error.Address
+	}
+	return host
+}
+
 // advanceAddress moves the VM toward the public address that its spec asks for. It returns a reason to
 // wait, or the zero verdict. seen is nil if the host does not have the VM. It must have been read with
 // this run's fence, so that no earlier request can bring an address back.
@@ -34,10 +46,7 @@ func (r *run) advanceAddress(ctx context.Context, seen *metalv1.VM) (v verdict, 
 	if err != nil || settled {
 		return v, err
 	}
-	dropped := func(a netip.Addr) bool {
-		return seen == nil || (networkApplied(seen) && seen.Desired.Network.PublicIPv4 != a)
-	}
-	host := addresses.HostState{HasVM: seen != nil, Dropped: dropped}
+	host := hostStateOf(seen)
 	for range maxProbes {
 		v, candidate, err := r.tryAdvance(ctx, host)
 		if err != nil || !candidate.IsValid() {
@@ -95,14 +104,21 @@ func (r *run) tryAdvance(ctx context.Context, host addresses.HostState) (v verdi
 	return v, candidate, err
 }
 
-// nextNetwork returns the network to send to a host that has d. The host drops former addresses before it
-// gets a new one, because two VMs that exchange theirs would otherwise wait for each other.
-func nextNetwork(vm *atlas.VM, d *metalv1.Desired, mesh netip.Prefix) metalv1.NetworkSpec {
-	network := addresses.NetworkSpec(vm, mesh)
-	if len(vm.Status.ReleasingIPv4) > 0 && network.PublicIPv4 != d.Network.PublicIPv4 {
-		network.PublicIPv4 = netip.Addr{}
+// nextNetwork returns the network to send to the host. Where possible, one request replaces the public address,
+// so that a failure of the server cannot leave the VM without one.
+func (r *run) nextNetwork(ctx context.Context, seen *metalv1.VM) (metalv1.NetworkSpec, error) {
+	network := addresses.NetworkSpec(r.vm, r.cfg.Mesh)
+	if len(r.vm.Status.ReleasingIPv4) == 0 {
+		return network, nil
 	}
-	return network
+	err := r.cfg.Store.View(ctx, func(view store.Reader) error {
+		dropFirst, err := addresses.MustDropFirst(view, r.vm, hostStateOf(seen))
+		if dropFirst {
+			network.PublicIPv4 = netip.Addr{}
+		}
+		return err
+	})
+	return network, err
 }
 
 // nameSource makes m, unless it names a reserved address, ask for its address by the name that the source

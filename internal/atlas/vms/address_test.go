@@ -1,6 +1,7 @@
 package vms
 
 import (
+	"net/http"
 	"strings"
 	"testing"
 
@@ -117,4 +118,57 @@ func TestVMsExchangeAddresses(t *testing.T) {
 		f.reason("a", reasonNoAddress, "no free address")
 		equal(t, "address while it waits", f.vm("a").Status.PublicIPv4.String(), "203.0.113.2")
 	})
+}
+
+// beforeNetworkChange calls do each time before h1 receives a VM's network.
+func (f *fixture) beforeNetworkChange(do func()) {
+	f.Host("h1").Intercept(func(req *http.Request) atlastest.Fault {
+		if strings.HasSuffix(req.URL.Path, "/network") {
+			do()
+		}
+		return atlastest.NoFault
+	})
+}
+
+// The server may fail after any request, so none may leave the VM without an address.
+func TestVMHasAnAddressThroughoutAChange(t *testing.T) {
+	for _, tc := range []struct {
+		name, pool, reserved string
+		// occupied is what other machines take after the probe.
+		occupied     []int
+		want, reason string
+	}{
+		{name: "to a pool", pool: "lan", want: "203.0.113.3"},
+		{name: "to a reserved address", reserved: "new", want: "203.0.113.2"},
+		{name: "the pool's address is taken late", pool: "lan", occupied: []int{3}, want: "203.0.113.4"},
+		{name: "the whole pool is taken late", pool: "lan", occupied: []int{3, 4}, want: "203.0.113.1", reason: reasonNoAddress},
+		{name: "the reserved address is taken late", reserved: "new", occupied: []int{2}, want: "203.0.113.1", reason: reasonNewAddressInUse},
+		{name: "both addresses are taken late", reserved: "new", occupied: []int{1, 2}, want: "203.0.113.1", reason: reasonNewAddressInUse},
+	} {
+		t.Run(tc.name, func(t *testing.T) {
+			inRegion(t, oneHost, func(t *testing.T, f *fixture) {
+				f.addPool("203.0.113.1-203.0.113.4")
+				f.must(f.reserve("old", "203.0.113.1"))
+				f.must(f.reserve("new", "203.0.113.2"))
+				f.create("web", address("", "old"))
+				id := f.ready("web").Status.ID
+				f.beforeNetworkChange(func() {
+					f.occupy(tc.occupied...)
+					if !f.Host("h1").Spec(id).Network.PublicIPv4.IsValid() {
+						t.Error("the host was left without an address for the VM")
+					}
+				})
+
+				f.update("web", address(tc.pool, tc.reserved))
+				if tc.reason == "" {
+					f.hasAddress("web", tc.want)
+					return
+				}
+				f.reason("web", tc.reason, "")
+				f.atRest()
+				equal(t, "address on the host", f.Host("h1").Spec(id).Network.PublicIPv4.String(), tc.want)
+				equal(t, "allocated", atlastest.Get(f.Region, atlas.AddressPools, "lan").Status.Allocated, 2)
+			})
+		})
+	}
 }

@@ -415,7 +415,10 @@ func (r *run) converge(ctx context.Context, seen *metalv1.VM) (v verdict, err er
 	if err != nil {
 		return v, err
 	}
-	network := nextNetwork(vm, &seen.Desired, r.cfg.Mesh)
+	network, err := r.nextNetwork(ctx, seen)
+	if err != nil {
+		return v, err
+	}
 	var (
 		sent    []action
 		blocked *verdict
