@@ -27,3 +27,44 @@ func TestAddressOfVMOnAnotherHostIsNotClaimed(t *testing.T) {
 	p.b.must(p.b.atlas().SetNetwork(t.Context(), "second", p.b.spec(public(2)).Network))
 	p.b.until("second", "runs", func(v *metalv1.VM) bool { return v.Observed.State == metalv1.StateRunning && v.Observed.Error == nil })
 }
+
+func TestRunningVMKeepsItsAddressUntilTheNewOneIsFree(t *testing.T) {
+	t.Parallel()
+	p := newPair(t)
+	r, old, free := p.b.region, public(2), public(3)
+	p.a.create("rival", p.a.spec(p.address))
+	p.b.create("web", p.b.spec(old))
+	p.a.waitConverged("rival")
+	boot := r.bootID(old)
+	setAddress := func(address string) {
+		p.b.must(p.b.atlas().SetNetwork(t.Context(), "web", p.b.spec(address).Network))
+	}
+	wantServing := func(address string) {
+		t.Helper()
+		if got := r.bootID(address); got != boot {
+			t.Fatalf("%s has the boot ID %s, want %s", address, got, boot)
+		}
+	}
+
+	setAddress(p.address)
+	v := p.b.waitError("web", metalv1.CodeConflict)
+	if v.Observed.Error.Address.String() != p.address || v.Observed.NetworkGeneration >= v.Desired.Generation {
+		t.Errorf("want a conflict and a network that is not applied: %s", toJSON(v))
+	}
+	wantServing(old)
+	p.b.kill()
+	p.b.start()
+	wantServing(old)
+
+	for _, address := range []string{old, free} {
+		setAddress(address)
+		p.b.until("web", "has "+address, func(v *metalv1.VM) bool {
+			return v.Observed.Error == nil && v.Observed.NetworkGeneration == v.Desired.Generation
+		})
+		wantServing(address)
+	}
+
+	// The host no longer answers for the old address.
+	p.a.must(p.a.atlas().SetNetwork(t.Context(), "rival", p.a.spec(old).Network))
+	p.a.waitConverged("rival")
+}

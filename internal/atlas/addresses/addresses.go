@@ -36,6 +36,11 @@ func userOf(r store.Reader, value fmt.Stringer) (string, error) {
 	if owner, err := r.Claimed(claimIndex, value.String()); !errors.Is(err, store.ErrNotFound) {
 		return owner, err
 	}
+	return unclaimedUserOf(r, value)
+}
+
+// unclaimedUserOf describes what may have value on a host, whoever has the claim. It returns "" if nothing does.
+func unclaimedUserOf(r store.Reader, value fmt.Stringer) (string, error) {
 	if name, err := releasedBy(r, value); name != "" || err != nil {
 		return fmt.Sprintf("virtual machine %q", name), err
 	}

@@ -132,8 +132,9 @@ func Hold(vm *atlas.VM, address netip.Addr) {
 
 // Advance takes the next step toward the public address that vm asks for. It frees former addresses once
 // the host has dropped them. The VM keeps its present address until the new one is available and the host has
-// found it unused, unless it waits for one VM while another waits for it. The caller must store vm in the same
-// transaction, even after [ErrExhausted], [ErrAttached], [ErrOccupied] or a [*ProbeRequiredError].
+// found it unused, unless it waits for one VM while another waits for it. It returns to the former
+// address if the host refuses the new one. The caller must store vm in the same transaction,
+// even after [ErrExhausted], [ErrAttached], [ErrOccupied] or a [*ProbeRequiredError].
 func Advance(tx store.Tx, vm *atlas.VM, host HostState) error {
 	s := &vm.Status
 	if err := releaseDropped(tx, vm, host.Dropped); err != nil {
@@ -181,8 +182,15 @@ func Advance(tx store.Tx, vm *atlas.VM, host HostState) error {
 // MustDropFirst reports whether the host of vm has to drop a former address before it can get the present one,
 // because something else has that. After a restore from a backup, two VMs may each have the other's.
 func MustDropFirst(r store.Reader, vm *atlas.VM, host HostState) (bool, error) {
-	holder, err := releasedBy(r, vm.Status.PublicIPv4)
-	return holder != "" || host.Taken == vm.Status.PublicIPv4, err
+	address := vm.Status.PublicIPv4
+	if !address.IsValid() || vm.Status.AddressUnused {
+		return false, nil // Advance reverts a change to an address that turns out to be taken
+	}
+	user, err := unclaimedUserOf(r, address)
+	if err != nil {
+		return false, fmt.Errorf("find the users of %s: %w", address, err)
+	}
+	return user != "" || host.Taken == address, nil
 }
 
 // isAwaited reports whether s is a reserved address that the spec of a VM names.

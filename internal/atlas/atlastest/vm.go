@@ -58,15 +58,18 @@ func (h *Host) apply(m *machine) {
 		return
 	}
 	o.Error = m.fault
-	if m.fault == nil && (m.address == m.spec.Network.PublicIPv4 || h.probe(m) == nil) {
+	conflict := h.probe(m)
+	switch {
+	case m.fault != nil:
+	case conflict == nil || m.address == m.spec.Network.PublicIPv4:
 		m.address = m.spec.Network.PublicIPv4
 		o.NetworkGeneration = m.generation
-	} else if m.fault == nil && m.process != (metalv1.Compute{}) {
-		o.Error = h.probe(m) // the guest runs on with its former address
+	case m.process != (metalv1.Compute{}):
+		o.Error = conflict // the guest keeps running with its former address
 		return
 	}
 	if m.process == (metalv1.Compute{}) {
-		o.Error = cmp.Or(o.Error, h.probe(m), h.launchFault)
+		o.Error = cmp.Or(o.Error, conflict, h.launchFault)
 	}
 	if o.Error == nil && !m.admitted {
 		o.Error = h.fits(m, m.memoryMiB(), m.spec.DiskMiB)
@@ -90,7 +93,7 @@ func (h *Host) apply(m *machine) {
 		}
 		o.State = metalv1.State(m.spec.Power)
 		o.RestartRequired = m.process != m.spec.Compute
-		o.Error = h.probe(m)
+		o.Error = conflict
 	}
 	o.Phase, o.SSHKeysPending = metalv1.PhaseReady, false
 	if !o.RestartRequired {

@@ -3,6 +3,7 @@ package migrations
 import (
 	"fmt"
 	"net/http"
+	"net/netip"
 	"strings"
 	"testing"
 	"time"
@@ -152,6 +153,16 @@ func TestDrainWaitsForAnAddressConflict(t *testing.T) {
 		f.awaitDrain("h1", "another machine has the VM's address")
 		f.wantSettled("web", "h1")
 		setReason("")
+		f.awaitDrain("h1", empty)
+	})
+}
+
+func TestDrainWaitsForAnAddressChange(t *testing.T) {
+	run(t, func(_ *testing.T, f *fixture) {
+		f.editVM("web", func(vm *atlas.VM) { vm.Status.ReleasingIPv4 = []netip.Addr{netip.MustParseAddr("203.0.113.9")} })
+		f.drain("h1", true)
+		f.awaitDrain("h1", "address is being changed")
+		f.editVM("web", func(vm *atlas.VM) { vm.Status.ReleasingIPv4 = nil })
 		f.awaitDrain("h1", empty)
 	})
 }

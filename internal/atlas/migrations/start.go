@@ -41,6 +41,9 @@ func (s *starter) start(m *atlas.Migration, vm *atlas.VM, source *atlas.Host) (w
 	case atlas.ReadyCondition(vm.Status.Readiness).Reason == atlasv1.ReasonAddressInUse:
 		// The destination would find the same conflict.
 		return fmt.Sprintf("another machine has the VM's address %s; free the address, or stop the VM", vm.Status.PublicIPv4), nil
+	case len(vm.Status.ReleasingIPv4) > 0 && vm.Status.State != atlasv1.StateStopped:
+		// A host does not probe for the address of a VM that is migrating.
+		return "the VM's address is being changed; wait for that, or stop the VM", nil
 	}
 	if m.Labels[atlasv1.LabelReason] == atlasv1.ReasonDrain {
 		waitFor, err = s.drainWait(source)
