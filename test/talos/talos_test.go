@@ -48,6 +48,8 @@ func TestTenantLifecycle(t *testing.T) {
 		l.expect("NotReady", "kubectl get node worker")
 		l.run(isolate, "off")
 		l.untilReady()
+		// The control plane proxies talosctl over a connection that the worker may have closed in the meantime.
+		l.until("talosctl -n %s read /proc/uptime", workerAddress)
 		l.untilPodRuns()
 	})
 	l.step("patch with reboot", func(t *testing.T) {
