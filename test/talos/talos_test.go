@@ -109,9 +109,9 @@ func TestTenantLifecycle(t *testing.T) {
 		l.until("freehold discover %s && freehold get machine %s -o jsonpath={.spec.managementAddress} | grep -F 10.77.0.12", network, worker.object())
 		l.untilReady()
 		l.expect("^node/control-plane$", "kubectl get nodes -o name")
-		// The control plane has taken over from the last worker.
-		l.expect("^$", "kubectl get nodes -l node.kubernetes.io/exclude-from-external-load-balancers -o name")
-		l.expect("^$", "kubectl get node control-plane -o jsonpath={.spec.taints}")
+		// The control plane takes over from the last worker. Talos updates the Node after it accepts the configuration.
+		l.until("kubectl get nodes -l '!node.kubernetes.io/exclude-from-external-load-balancers' | grep control-plane")
+		l.until(`taints=$(kubectl get node control-plane -o jsonpath={.spec.taints}) && test -z "$taints"`)
 	})
 	l.step("delete", func(*testing.T) {
 		const keySlots = `"keyslots":{"` // in the LUKS header, without which a volume is unreadable
