@@ -5,10 +5,15 @@
 package metal
 
 import (
+	"net/http"
+	"os/exec"
 	"strings"
+	"syscall"
 	"testing"
 
 	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/testkit/pathtest"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 func TestAddressOfVMOnAnotherHostIsNotClaimed(t *testing.T) {
@@ -55,6 +60,15 @@ func TestRunningVMKeepsItsAddressUntilTheNewOneIsFree(t *testing.T) {
 	p.b.kill()
 	p.b.start()
 	wantServing(old)
+	_, err := p.b.try(http.MethodPut, vmPath("web")+"/metadata", metalv1.Metadata{Metadata: map[string]string{"metald": "restarted"}})
+	pathtest.Must(t, err)
+	wait.Until(t, "the guest reaches the metadata service", func() (string, bool) {
+		page := r.page(old, "/metadata")
+		return page, strings.Contains(page, "restarted")
+	})
+
+	p.b.reboot()
+	boot = r.bootID(old)
 
 	for _, address := range []string{old, free} {
 		setAddress(address)
@@ -67,4 +81,19 @@ func TestRunningVMKeepsItsAddressUntilTheNewOneIsFree(t *testing.T) {
 	// The host no longer answers for the old address.
 	p.a.must(p.a.atlas().SetNetwork(t.Context(), "rival", p.a.spec(old).Network))
 	p.a.waitConverged("rival")
+}
+
+// reboot restarts a host with one VM, without the process, the namespace and the rules that it had.
+func (h *host) reboot() {
+	h.t.Helper()
+	process := h.onlyProcess()
+	h.kill()
+	pathtest.Must(h.t, syscall.Kill(process, syscall.SIGKILL))
+	wait.Until(h.t, "QEMU has exited", func() (map[string][]string, bool) {
+		left := h.processes()
+		return left, len(left) == 0
+	})
+	script := "ip netns delete $(basename /run/netns/fh-" + h.prefix + "*) && nft flush ruleset"
+	pathtest.Must(h.t, h.in(exec.Command("sh", "-c", script).Run))
+	h.start()
 }

@@ -22,6 +22,7 @@ type cache struct {
 	link                *network.Link
 	linkDigest          string
 	linkedAt            time.Time
+	addressFault        error
 	shutdownRequestedAt time.Time
 	seedDigest          string
 	served              guestVersion // the data that the metadata service has
@@ -90,7 +91,12 @@ func (c *Controller) observe(ctx context.Context, r *vm.Record, cached *cache) (
 	obs.SeedDigest = cached.seedDigest
 	if cached.link != nil && cached.linkDigest == r.Spec.NetworkDigest() {
 		obs.Link = cached.link
-		obs.LinkStale = now.Sub(cached.linkedAt) >= networkCheckInterval(r.Name)
+		obs.AddressFault = cached.addressFault
+		interval := networkCheckInterval(r.Name)
+		if obs.AddressFault != nil {
+			interval = vm.AddressRetryInterval
+		}
+		obs.LinkStale = now.Sub(cached.linkedAt) >= interval
 	}
 	if cached.keys.generation != r.Spec.SSHKeysGeneration {
 		cached.keys = keyAttempts{generation: r.Spec.SSHKeysGeneration}

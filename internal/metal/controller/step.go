@@ -121,11 +121,28 @@ func (c *Controller) fetch(ctx context.Context, r *vm.Record, cached *cache) err
 	return nil
 }
 
+// attach configures the VM's network. If the host cannot claim a new public address, the VM keeps the former
+// one, so that it still starts and has its network services after a restart of the host or the daemon.
 func (c *Controller) attach(ctx context.Context, r *vm.Record, cached *cache) error {
-	link, err := c.cfg.Network.Ensure(ctx, network.Attachment{
+	want := network.Attachment{
 		ID: r.Name, Slot: r.Spec.Slot, MAC: r.Spec.MAC, UID: r.Spec.UID(c.cfg.UIDBase), Spec: r.Spec.Network,
 		Standby: r.Spec.Hold().Standby(), Probe: vm.MustProbe(r),
-	})
+	}
+	link, err := c.cfg.Network.Ensure(ctx, want)
+	var addressFault error
+	if network.IsAddressUnavailable(err) && vm.AwaitsAddress(r) {
+		if cached.addressFault == nil {
+			c.cfg.Logger.WarnContext(ctx, "failed to claim the new public address", "vm", r.Name, "error", err)
+		}
+		addressFault = err
+		want.Spec.PublicIPv4 = r.Status.Checkpoint.PublicIPv4
+		want.Probe = r.Status.Checkpoint.Process == nil // a running guest keeps its address
+		link, err = c.cfg.Network.Ensure(ctx, want)
+		if network.IsAddressUnavailable(err) {
+			err = addressFault // the client can act only on the address in the spec
+		}
+	}
+	cached.addressFault = addressFault
 	if err != nil {
 		cached.link = nil // the old network may be partly replaced, so attach again even if the spec is reverted
 		return err

@@ -79,7 +79,7 @@ func explainBlocked(step vm.Step, cause error) vm.Status {
 	return s
 }
 
-// needsNoCheckpoint reports whether an action only restores what the stored record r already describes,
+// needsNoCheckpoint reports whether an action only applies what the stored record r already describes,
 // so that it is safe even if the new status cannot be stored. After a restart of the daemon, these
 // actions bring back the guest's network services and the repair of its network.
 func needsNoCheckpoint(a vm.Action, r *vm.Record) bool {

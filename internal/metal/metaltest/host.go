@@ -6,6 +6,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net/netip"
 	"sync"
 	"time"
 
@@ -38,6 +39,8 @@ type Host struct {
 	// fail.
 	MachineType   string
 	HardwareError error
+	// ProbeErrors has the public addresses for which a probe fails.
+	ProbeErrors map[netip.Addr]error
 	// Inject, if set, returns the fault for a call such as "Hypervisor.Launch". It must not be
 	// changed concurrently with calls.
 	Inject func(call string) Fault
@@ -105,6 +108,14 @@ func (h *Host) Restart() {
 	for _, f := range h.refs {
 		f.waiting = nil
 	}
+}
+
+// Reboot discards all processes and networks. Call [Host.Restart] afterward.
+func (h *Host) Reboot() {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	clear(h.processes)
+	clear(h.networks)
 }
 
 // Now returns the simulated time.

@@ -155,6 +155,10 @@ func (n networks) Ensure(_ context.Context, a network.Attachment) (network.Link,
 		if other, ok := n.host.networks[a.Slot]; ok && other.ID != a.ID {
 			n.host.violated("slot %d of %s was given to %s", a.Slot, other.ID, a.ID)
 		}
+		held := n.host.networks[a.Slot].Spec.PublicIPv4 == a.Spec.PublicIPv4
+		if err := n.host.ProbeErrors[a.Spec.PublicIPv4]; err != nil && a.Probe && !held {
+			return network.Link{}, err
+		}
 		n.host.networks[a.Slot] = a
 		guest := network.GuestConfig{MAC: a.MAC, MTU: 1400, Addresses: []netip.Prefix{netip.MustParsePrefix("192.168.0.2/24")}}
 		if m := a.Spec.MeshIPv4; m.IsValid() {

@@ -33,6 +33,12 @@ func (e *ConflictError) Fault() metalv1.Fault {
 	return metalv1.Fault{Code: metalv1.CodeConflict, Reason: metalv1.ReasonAddressInUse, Address: e.Address, Message: e.Error()}
 }
 
+// IsAddressUnavailable reports whether err means that the host cannot claim an address for now.
+func IsAddressUnavailable(err error) bool {
+	_, taken := errors.AsType[*ConflictError](err)
+	return taken || errors.Is(err, ErrAddressInUse) || errors.Is(err, ErrUplinkDown)
+}
+
 // Reserved ranges, which cannot be used for mesh or public addresses.
 var (
 	// PrivateIPv4 and PrivateIPv6 are identical in every VM. The gateway has the first host address

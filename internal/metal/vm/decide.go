@@ -81,6 +81,8 @@ const (
 	powerButtonInterval = 5 * time.Second
 	// diskPollInterval is how often the host's disk is checked while a guest waits for it.
 	diskPollInterval = 2 * time.Second
+	// AddressRetryInterval is how often the host probes for a new public address that it could not claim.
+	AddressRetryInterval = 10 * time.Second
 )
 
 // Observation is the state of a VM on the host. The fields after Disk come from the controller's
@@ -97,6 +99,8 @@ type Observation struct {
 	Link *network.Link
 	// LinkStale is set when the network is due for its periodic check.
 	LinkStale bool
+	// AddressFault is why Link still has the former public address, which may be none, instead of the desired one.
+	AddressFault error
 	// DiskFault is why the host's disk cannot take the writes of a Stuck guest, if that is known. Its text
 	// is safe to show to clients.
 	DiskFault error
@@ -229,15 +233,18 @@ func (d *decision) observe() {
 		cp.BootAddresses = cp.Network.Addresses
 	}
 	if d.obs.LastAction == DoDetach {
-		cp.Attached = false
-		cp.Network = nil
-		cp.NetworkDigest = ""
+		cp.forgetNetwork()
 	} else if d.obs.Link != nil {
 		guest := d.obs.Link.Guest
 		cp.Network = &guest
 		cp.NetworkDigest = d.spec.NetworkDigest()
 	}
-	if detached := instance.State == Absent && !cp.Attached; detached || d.obs.Link != nil {
+	applied := d.obs.Link != nil && d.obs.AddressFault == nil
+	if applied {
+		cp.PublicIPv4 = d.spec.Network.PublicIPv4
+	}
+	detached := instance.State == Absent && !cp.Attached
+	if applied || detached {
 		cp.NetworkGeneration = d.spec.Generation
 	}
 	d.status.Addresses = d.addresses()
@@ -298,7 +305,7 @@ func (d *decision) addresses() []string {
 			all = append(all, a.String())
 		}
 	}
-	add(d.spec.Network.PublicIPv4)
+	add(d.status.Checkpoint.PublicIPv4)
 	for _, p := range d.status.Checkpoint.Network.Addresses {
 		add(p.Addr())
 	}
@@ -445,6 +452,10 @@ func (d *decision) alive() Step {
 		return d.enter(metalv1.PhaseDisk, DoLimitDisk)
 	case frozen:
 		return d.do(DoThaw)
+	case d.obs.AddressFault != nil:
+		d.status.Phase = metalv1.PhaseNetwork
+		d.status.Error = new(faultOf(DoAttach, d.obs.AddressFault))
+		return d.wait(AddressRetryInterval)
 	// Grow the disk last: it may wait a long time for capacity and must not block other changes.
 	case d.diskTooSmall() && d.obs.Image == nil:
 		return d.enter(metalv1.PhaseImage, DoFetchImage)
@@ -527,9 +538,7 @@ func (d *decision) tearDown() Step {
 	case phase == metalv1.PhaseTeardownNetwork && d.obs.LastAction != DoRemoveNetwork:
 		return d.do(DoRemoveNetwork)
 	case phase == metalv1.PhaseTeardownNetwork:
-		cp.Attached = false
-		cp.Network = nil
-		cp.NetworkDigest = ""
+		cp.forgetNetwork()
 		d.status.Addresses = []string{}
 		return d.enter(metalv1.PhaseTeardownDisk, DoRemoveDisk)
 	case d.obs.LastAction != DoRemoveDisk:

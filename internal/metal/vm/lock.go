@@ -107,6 +107,9 @@ func LockSource(tx store.Tx, id, migration string) (*Record, error) {
 	if r.Status.Checkpoint.Frozen {
 		return nil, conflictf("the guest's file systems are frozen for a snapshot; try again when it has been taken")
 	}
+	if AwaitsAddress(r) { // a live migration would claim the address without a probe
+		return nil, conflictf("the host has not claimed the new public address %s; wait for that, or change the address back", r.Spec.Network.PublicIPv4)
+	}
 	r.Spec.Lock = &Lock{VMMigration: metalv1.VMMigration{ID: migration, Role: metalv1.RoleSource}}
 	return r, Records.Update(tx, r)
 }

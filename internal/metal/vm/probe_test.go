@@ -11,8 +11,7 @@ import (
 )
 
 func TestMustProbe(t *testing.T) {
-	current := vm.Desired{}.NetworkDigest()
-	standby := vm.Desired{Lock: &vm.Lock{Hold: vm.HoldIncoming}}.NetworkDigest()
+	current := netip.MustParseAddr("192.0.2.1")
 	process := &metalv1.Compute{}
 	for _, c := range []struct {
 		name       string
@@ -21,15 +20,15 @@ func TestMustProbe(t *testing.T) {
 		want       bool
 	}{
 		{"first start", nil, vm.Checkpoint{}, true},
-		{"start after a reboot of the host", nil, vm.Checkpoint{NetworkDigest: current}, true},
-		{"change of the network", nil, vm.Checkpoint{Process: process, NetworkDigest: "earlier"}, true},
-		{"repair", nil, vm.Checkpoint{Process: process, NetworkDigest: current}, false},
+		{"start after a reboot of the host", nil, vm.Checkpoint{PublicIPv4: current}, true},
+		{"change of the address", nil, vm.Checkpoint{Process: process, PublicIPv4: current.Next()}, true},
+		{"repair", nil, vm.Checkpoint{Process: process, PublicIPv4: current}, false},
 		{"migration", &vm.Lock{}, vm.Checkpoint{}, false},
 		{"arrival by a live migration", &vm.Lock{Hold: vm.HoldIncoming}, vm.Checkpoint{}, false},
 		{"arrival by a cold migration", &vm.Lock{Hold: vm.HoldPaused}, vm.Checkpoint{}, true},
-		{"unlocked while on standby", nil, vm.Checkpoint{Process: process, NetworkDigest: standby}, false},
 	} {
 		r := &vm.Record{Spec: vm.Desired{Lock: c.lock}, Status: vm.Status{Checkpoint: c.checkpoint}}
+		r.Spec.Network.PublicIPv4 = current
 		if got := vm.MustProbe(r); got != c.want {
 			t.Errorf("%s: got %t", c.name, got)
 		}

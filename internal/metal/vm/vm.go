@@ -106,6 +106,9 @@ type Checkpoint struct {
 	// that produced it.
 	Network       *network.GuestConfig `json:"network,omitempty"`
 	NetworkDigest string               `json:"network_digest,omitempty"`
+	// PublicIPv4 is the public address of that network, if any. It differs from the desired one until the host
+	// has claimed that.
+	PublicIPv4 netip.Addr `json:"public_ipv4,omitzero"`
 	// NetworkGeneration is the last generation at which the host had either the desired network or none.
 	NetworkGeneration int64 `json:"network_generation,omitempty"`
 	// SeedDigest is the digest of the guest data in the seed on disk.
@@ -116,6 +119,14 @@ type Checkpoint struct {
 	Frozen bool `json:"frozen,omitempty"`
 	// InstalledKeys is the latest SSHKeysGeneration that the guest has confirmed.
 	InstalledKeys int64 `json:"installed_keys,omitzero"`
+}
+
+// forgetNetwork records that the VM's network has been removed.
+func (cp *Checkpoint) forgetNetwork() {
+	cp.Attached = false
+	cp.Network = nil
+	cp.NetworkDigest = ""
+	cp.PublicIPv4 = netip.Addr{}
 }
 
 // PowerMark identifies the latest power and restart requests.
@@ -178,10 +189,16 @@ func MustProbe(r *Record) bool {
 	if r.Spec.Hold() == HoldPaused {
 		return cp.Process == nil
 	}
-	hasAddress := cp.NetworkDigest == standbyDigest || cp.NetworkDigest == r.Spec.NetworkDigest()
-	runsWithAddress := cp.Process != nil && hasAddress
+	runsWithAddress := cp.Process != nil && cp.PublicIPv4 == r.Spec.Network.PublicIPv4
 	reclaims := cp.ReclaimedAddress.IsValid() && cp.ReclaimedAddress == r.Spec.Network.PublicIPv4
 	return r.Spec.Lock == nil && !runsWithAddress && !reclaims
+}
+
+// AwaitsAddress reports whether the VM has a network, but the host has yet to claim its new public address.
+func AwaitsAddress(r *Record) bool {
+	cp := r.Status.Checkpoint
+	want := r.Spec.Network.PublicIPv4
+	return cp.Network != nil && want.IsValid() && want != cp.PublicIPv4
 }
 
 // UID returns the user that runs the VM's process and owns its disk.
