@@ -1,6 +1,8 @@
 package cli
 
 import (
+	"net/http"
+	"net/http/httptest"
 	"strings"
 	"testing"
 
@@ -61,6 +63,26 @@ func TestApply(t *testing.T) {
 	if got := s.ok("get", "ng", "workers", "-t", "prod", "-o", "jsonpath={.spec.count}"); got != "3\n" {
 		t.Fatal(got)
 	}
+}
+
+func TestApplyExplainsALostResponse(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T, s *shell) {
+		const route, note = "POST /api/v1/manifests", "either all of the manifests or none"
+		const pool = "kind: AddressPool\nmetadata: {name: lab}\nspec: {ranges: [192.0.2.0/28]}\n"
+		invalid := s.file("invalid.yaml", strings.Replace(pool, "/28", "/99", 1))
+		if out := s.fails("apply", "-f", invalid); strings.Contains(out, note) {
+			t.Errorf("a rejection leaves the outcome open: %s", out)
+		}
+
+		s.intercept(route, func(_ http.ResponseWriter, r *http.Request, next http.Handler) {
+			next.ServeHTTP(httptest.NewRecorder(), r)
+			panic(http.ErrAbortHandler)
+		})
+		path := s.file("pool.yaml", pool)
+		has(t, s.fails("apply", "-f", path), note)
+		s.intercept(route, nil)
+		s.ok("diff", "-f", path, "--exit-code")
+	})
 }
 
 func firstLine(s string) string { return s[:strings.IndexByte(s, '\n')] }

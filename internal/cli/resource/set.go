@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"net/http"
 	"regexp"
 	"slices"
 	"strconv"
@@ -167,7 +168,17 @@ func (a *applier) send(ctx context.Context, manifests []*manifest) ([]meta.Manif
 	} else if err := a.ConfirmDryRun(ctx, preview); err != nil {
 		return nil, err
 	}
-	return c.ApplyManifests(ctx, set, false)
+	results, err := c.ApplyManifests(ctx, set, false)
+	if err != nil && mayHaveSucceeded(err) {
+		a.Notef("The server has stored either all of the manifests or none. \"freehold diff\" shows which.\n")
+	}
+	return results, err
+}
+
+// mayHaveSucceeded reports whether a request that failed with err may still have had its effect.
+func mayHaveSucceeded(err error) bool {
+	response, answered := errors.AsType[*client.Error](err)
+	return !answered || response.Code >= http.StatusInternalServerError
 }
 
 // refuseLosses returns an error if the set destroys something that its manifest cannot restore. A
