@@ -116,11 +116,23 @@ func startJetStream(t testing.TB) *services.Server {
 	return server
 }
 
-// testConnectors runs all cases at once, whatever -parallel is, because they mostly wait.
+// testConnectors runs all cases at once, whatever -parallel is, because they mostly wait. No stream starts
+// until all brokers are set up, because that burst of processes starves the brokers that run in this one.
 func testConnectors(t *testing.T, connectors map[string]connector) {
-	var cases sync.WaitGroup
+	var cases, brokers sync.WaitGroup
+	brokers.Add(len(connectors))
 	for name, c := range connectors {
-		cases.Go(func() { t.Run(name, c.test) })
+		start, started := c.start, sync.OnceFunc(brokers.Done)
+		c.start = func(t testing.TB) *services.Server {
+			broker := start(t)
+			started()
+			brokers.Wait()
+			return broker
+		}
+		cases.Go(func() {
+			defer started() // the case may fail, or not match -run
+			t.Run(name, c.test)
+		})
 	}
 	cases.Wait()
 }
