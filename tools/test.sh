@@ -97,7 +97,7 @@ prepare() {
 		esac
 		case $part:$package in
 		brokers:*) need rabbitmq mariadb mongodb opensearch ;;
-		guests:./test/metal | migration-guests:* | region:*) need debian-guest ;;
+		guests:./test/metal | volumes:./test/metal | migration-guests:* | region:*) need debian-guest ;;
 		tenant-faults:*) need pinned-tofu && export FREEHOLD_TOFU="$FREEHOLD_PINNED_TOFU" ;; # the version that releases bundle
 		systemd-*) need debian-guest pinned-tofu ;;
 		packaging:./test/deploy) need_root && need kubernetes package-tools pinned-tofu postgres ;;

@@ -41,6 +41,7 @@ type TrustedKey struct {
 type HostReport struct {
 	Capacity        HostCapacity `json:"capacity" doc:"What the host can allocate to VMs."`
 	VirtualMachines []VMReport   `json:"virtual_machines" doc:"A summary of each VM on the host."`
+	Volumes         []Volume     `json:"volumes,omitempty" doc:"The volumes on the host, without their manifests."`
 	Host            HostInfo     `json:"host" doc:"The host's software versions and uptime."`
 	Faults          []Fault      `json:"faults,omitempty" doc:"What keeps the host from running VMs properly, such as a full disk or an uplink that is down. Absent if there is nothing."`
 	SilentPeers     []string     `json:"silent_peers,omitempty" doc:"The mesh peers that have sent nothing, or have had no session, for a minute. An idle link can be silent in one direction, so it is broken only if both hosts list each other."`

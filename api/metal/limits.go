@@ -12,6 +12,7 @@ const (
 	MaxDiskIOPS      = 100_000_000
 	MaxNetworkMbps   = 1_000_000
 	MaxSSHKeys       = 100
+	MaxVolumes       = 32
 	// MaxFirewallPrefixes applies to all rules combined.
 	MaxFirewallPrefixes = 50
 
@@ -26,3 +27,6 @@ const (
 
 // MaxMigrationMiBps is the highest configurable transfer rate of a migration.
 const MaxMigrationMiBps = 1_000_000
+
+// MaxVolumeManifest limits [VolumeSpec.Manifest], in bytes.
+const MaxVolumeManifest = 16 << 10

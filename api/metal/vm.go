@@ -19,6 +19,8 @@ type VMSpec struct {
 	Metadata       map[string]string `json:"metadata" required:"false" doc:"Key-value pairs exposed to the guest. At most 64 KiB in total."`
 	Network        NetworkSpec       `json:"network" required:"false" doc:"Addresses, rate limits and firewall. The default is uplink egress without a firewall."`
 	Power          PowerState        `json:"power,omitempty" required:"false" enum:"running,stopped,paused" default:"running" doc:"The initial power state."`
+
+	Volumes []VolumeAttachment `json:"volumes,omitzero" required:"false" doc:"Volumes of this host to attach from the first boot."`
 }
 
 // Compute is a VM's CPU and memory allocation.
@@ -104,6 +106,8 @@ type Desired struct {
 	Power             PowerState        `json:"power" enum:"running,stopped,paused" doc:"The desired power state."`
 	Generation        int64             `json:"generation" doc:"Incremented whenever the desired state changes."`
 	RestartGeneration int64             `json:"restart_generation" doc:"Incremented by every accepted restart."`
+
+	Volumes []VolumeAttachment `json:"volumes,omitempty" doc:"The volumes to attach, sorted by ID."`
 }
 
 // Observed is a VM's state as last observed by its host.

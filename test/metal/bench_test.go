@@ -93,7 +93,7 @@ func median(d []time.Duration) time.Duration {
 
 var (
 	socketFD = regexp.MustCompile(`,fd=\d+,`)
-	tapFD    = regexp.MustCompile(`tap,id=(\w+),fd=\d+(,vhost=\w+)?`)
+	tapFD    = regexp.MustCompile(`tap,id=(\w+),fds=.*`)
 )
 
 // startByHand times QEMU with a VM's arguments and disk, but with new sockets and user networking.

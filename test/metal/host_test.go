@@ -357,7 +357,7 @@ func (r *region) page(address, path string) (text string) {
 	return text
 }
 
-// cleanup deletes all VMs, stops metald and checks for leaks.
+// cleanup deletes all VMs and volumes, stops metald and checks for leaks.
 func (h *host) cleanup() {
 	if !h.running() {
 		h.start()
@@ -374,12 +374,24 @@ func (h *host) cleanup() {
 		}
 		return nil
 	})
+	h.deleteVolumes()
 	h.noLeaks()
 	h.stopMesh()
 	h.stop()
 	if left := findCgroups(func(path string) bool { return filepath.Base(path) == "freehold-"+h.prefix }); len(left) > 0 {
 		h.t.Errorf("leaked cgroups: %v", left)
 	}
+}
+
+func (h *host) deleteVolumes() {
+	h.t.Helper()
+	wait.NoError(h.t, "all volumes are gone", func() error {
+		volumes, err := h.atlas().ListVolumes(context.Background())
+		for _, v := range volumes {
+			err = errors.Join(err, fmt.Errorf("left: %s", toJSON(v)), h.atlas().DeleteVolume(context.Background(), v.ID, v.Move))
+		}
+		return err
+	})
 }
 
 // stopMesh removes all peers, which stops the WireGuard process that would outlive metald.

@@ -13,14 +13,16 @@ import (
 	"github.com/vishvananda/netlink"
 
 	"freehold.dev/freehold/internal/kernel/fspath"
+	"freehold.dev/freehold/internal/metal/storage"
 )
 
 // noLeaks checks that no VM resources remain on the host.
 func (h *host) noLeaks() {
 	h.t.Helper()
 	for what, in := range map[string]struct{ dir, pattern string }{
-		"namespaces": {"/run/netns", "fh-" + h.prefix + "*"}, "VM directories": {h.base, "vms/*"},
+		"namespaces": {"/run/netns", "fh-" + h.prefix + "*"}, "VM directories": {h.base, "vms/[^_]*"},
 		"socket directories": {h.base, "run/*"}, "snapshots": {h.base, "snapshots/*"}, "temporary files": {h.temp, "*"},
+		"volumes": {h.base, storage.VolumesDir + "/*"},
 	} {
 		found, err := fspath.Glob(in.dir, in.pattern)
 		if err != nil {
@@ -114,7 +116,9 @@ func (h *host) processes() map[string][]string {
 		fds, _ := os.ReadDir("/proc/" + pid + "/fd")
 		for _, fd := range fds {
 			target, err := os.Readlink("/proc/" + pid + "/fd/" + fd.Name())
-			if err != nil || !strings.HasPrefix(target, filepath.Join(h.base, "vms")+"/") || !strings.Contains(filepath.Base(target), "disk.") {
+			isBootDisk := strings.HasPrefix(target, filepath.Join(h.base, "vms")+"/") && strings.Contains(filepath.Base(target), "disk.")
+			isVolume := filepath.Dir(target) == filepath.Join(h.base, storage.VolumesDir)
+			if err != nil || (!isBootDisk && !isVolume) {
 				continue
 			}
 			if !slices.Contains(found[target], pid) {

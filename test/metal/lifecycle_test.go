@@ -10,6 +10,7 @@ import (
 	"strings"
 	"syscall"
 	"testing"
+	"time"
 
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/testkit/wait"
@@ -122,6 +123,11 @@ func TestLifecycle(t *testing.T) {
 		if got := r.bootID(address); got != boot {
 			t.Errorf("rebooted: %s, was %s", got, boot)
 		}
+		// The pause lasted until a connection attempt timed out, which takes ten seconds.
+		wait.Until(t, "the guest's clock catches up", func() (time.Duration, bool) {
+			date, _ := http.ParseTime(r.guestAPI(address).Do(http.MethodGet, "/boot-id", nil).Header.Get("Date"))
+			return time.Since(date), time.Since(date).Abs() < 3*time.Second
+		})
 	})
 	t.Run("disk grows online and memory at restart", func(t *testing.T) {
 		h.must(h.atlas().SetDisk(t.Context(), "web", 320))

@@ -70,9 +70,10 @@ func (c *chaos) mustFail(mode metalv1.MigrationMode, step string, inject func() 
 	return failure
 }
 
-func TestMigrationToFullDisk(t *testing.T) {
-	t.Parallel()
-	p := newPair(t, "--storage-reserve-mib=0")
+// newPairWithSmallDestination also returns a function that fills the second host's file system.
+func newPairWithSmallDestination(t *testing.T) (p *pair, fill func() (empty func())) {
+	t.Helper()
+	p = newPair(t, "--storage-reserve-mib=0")
 	p.b.stop()
 	if err := unix.Mount("tmpfs", p.b.base, "tmpfs", 0, "size=640m,mode=711"); err != nil {
 		t.Fatal(err)
@@ -82,17 +83,22 @@ func TestMigrationToFullDisk(t *testing.T) {
 		p.b.cleanup()
 	})
 	p.b.start()
-	p.boot(p.a.spec(p.address))
-	c := &chaos{pair: p, source: p.a, destination: p.b}
 	// Shrink the file system, because writing to it could keep a metald stopped past its heartbeat.
 	resize := func(size string) error { return unix.Mount("", p.b.base, "", unix.MS_REMOUNT, "size="+size) }
-	fill := func() (empty func()) {
-		wait.NoError(c.t, "the file system is full", func() error {
+	return p, func() (empty func()) {
+		wait.NoError(p.t, "the file system is full", func() error {
 			var fs unix.Statfs_t
 			return errors.Join(unix.Statfs(p.b.base, &fs), resize(fmt.Sprint(int64(fs.Blocks-fs.Bfree)*fs.Bsize)))
 		})
-		return func() { pathtest.Must(c.t, resize("640m")) }
+		return func() { pathtest.Must(p.t, resize("640m")) }
 	}
+}
+
+func TestMigrationToFullDisk(t *testing.T) {
+	t.Parallel()
+	p, fill := newPairWithSmallDestination(t)
+	p.boot(p.a.spec(p.address))
+	c := &chaos{pair: p, source: p.a, destination: p.b}
 	for _, name := range []string{"cold/copy", "cold/final-copy", "live/copy", "live/sending"} {
 		c.run(t, name, func() {
 			mode, step, _ := strings.Cut(name, "/")

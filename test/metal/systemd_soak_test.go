@@ -42,11 +42,13 @@ type systemdHost struct {
 	outer *host
 	key   ssh.Signer
 	ssh   *ssh.Client
+	// timeout limits each script.
+	timeout time.Duration
 }
 
 func newSystemdHost(t *testing.T, memoryMiB int, diskMiB int64) *systemdHost {
 	r := newRegion(t)
-	s := &systemdHost{t: t, outer: r.newHost()}
+	s := &systemdHost{t: t, outer: r.newHost(), timeout: nestedTimeout}
 	_, private, err := ed25519.GenerateKey(nil)
 	if err == nil {
 		s.key, err = ssh.NewSignerFromKey(private)
@@ -173,7 +175,7 @@ func (s *systemdHost) startMetald() {
 // try runs a script as root.
 func (s *systemdHost) try(script string) (string, error) {
 	client := s.ssh
-	defer time.AfterFunc(nestedTimeout, func() { client.Close() }).Stop()
+	defer time.AfterFunc(s.timeout, func() { client.Close() }).Stop()
 	session, err := client.NewSession()
 	if err != nil {
 		return "", err
@@ -273,7 +275,7 @@ func TestHostUnderSystemd(t *testing.T) {
 	limits := s.run(`cd /sys/fs/cgroup/freehold.slice/freehold-1-*.service
 		grep -qx "$(pgrep qemu-system)" cgroup.procs
 		cat cpu.max cpu.weight memory.max`)
-	memoryMiB := 128 + 256
+	memoryMiB := 128 + 640
 	if strings.Contains(s.run("pgrep -a qemu-system"), "-accel tcg") {
 		memoryMiB += 32
 	}

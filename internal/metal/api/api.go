@@ -44,6 +44,7 @@ func New(c Config, d Dependencies) *Server {
 		Title: "Freehold Metal", Description: "The API that Atlas, the regional controller, uses to manage a VM host.",
 	})
 	s.registerVMs()
+	s.registerVolumes()
 	s.registerConsole()
 	s.registerSnapshots()
 	s.registerMigrations()
@@ -58,6 +59,7 @@ func NewCoordination(c Config, d Dependencies) *Server {
 		Title: "Freehold Metal: coordination", Description: "The API that a migration's destination host calls on its source host.",
 	})
 	s.registerCoordination()
+	s.registerExports()
 	return s
 }
 

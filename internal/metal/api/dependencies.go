@@ -12,9 +12,10 @@ import (
 	"freehold.dev/freehold/internal/metal/vm"
 )
 
-// Dependencies are the services behind the handlers. The coordination API uses only Source.
+// Dependencies are the services behind the handlers. The coordination API uses only Source and Volumes.
 type Dependencies struct {
 	VMs        VMs
+	Volumes    Volumes
 	Snapshots  Snapshots
 	Host       Host
 	Consoles   Consoles
@@ -37,11 +38,25 @@ type VMs interface {
 	Restart(ctx context.Context, id string) (*vm.Record, error)
 	SetCompute(ctx context.Context, id string, compute metalv1.Compute) (*vm.Record, error)
 	SetDisk(ctx context.Context, id string, disk metalv1.Disk) (*vm.Record, error)
+	SetVolumes(ctx context.Context, id string, volumes []metalv1.VolumeAttachment) (*vm.Record, error)
 	SetNetwork(ctx context.Context, id string, spec metalv1.NetworkSpec) (*vm.Record, error)
 	SetSSHKeys(ctx context.Context, id string, keys []string) (r *vm.Record, applied bool, err error)
 	SetMetadata(ctx context.Context, id string, metadata map[string]string) (r *vm.Record, applied bool, err error)
 	SetManifest(ctx context.Context, id string, manifest metalv1.Manifest) (*vm.Record, error)
 	Delete(ctx context.Context, id string) error
+}
+
+// Volumes manages volumes. See volume.Manager for the contract.
+type Volumes interface {
+	Create(ctx context.Context, id string, spec metalv1.VolumeSpec) (*metalv1.Volume, error)
+	Get(ctx context.Context, id string) (*metalv1.Volume, error)
+	List(ctx context.Context) ([]metalv1.Volume, error)
+	Update(ctx context.Context, id string, change metalv1.VolumeUpdate) (*metalv1.Volume, error)
+	Delete(ctx context.Context, id, move string) error
+	Export(ctx context.Context, id string, export metalv1.VolumeExport) (*metalv1.Volume, error)
+	Activate(ctx context.Context, id, move string) (*metalv1.Volume, error)
+	DescribeExport(ctx context.Context, id string, export metalv1.VolumeExport) (*metalv1.SourceSnapshot, error)
+	StreamExport(ctx context.Context, id string, export metalv1.VolumeExport, req metalv1.StreamRequest) (*metalv1.Stream, error)
 }
 
 // Snapshots manages VM snapshots. See snapshot.Store for the contract.

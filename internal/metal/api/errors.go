@@ -76,6 +76,8 @@ var domainErrors = []struct {
 	message string
 }{
 	{vm.ErrNotFound, http.StatusNotFound, metalv1.CodeNotFound, "virtual machine not found"},
+	{vm.ErrVolumeNotFound, http.StatusNotFound, metalv1.CodeNotFound, "volume not found"},
+	{vm.ErrVolumeUnusable, http.StatusConflict, metalv1.CodeConflict, ""},
 	{snapshot.ErrNotFound, http.StatusNotFound, metalv1.CodeNotFound, "snapshot not found"},
 	{migration.ErrNotFound, http.StatusNotFound, metalv1.CodeNotFound, "migration not found on this host"},
 	{migration.ErrForbidden, http.StatusForbidden, metalv1.CodeForbidden, "the migration belongs to another destination host"},

@@ -13,6 +13,7 @@ import (
 	"net"
 	"net/http"
 	"net/netip"
+	"os"
 	"path/filepath"
 	"strings"
 	"sync"
@@ -27,8 +28,10 @@ import (
 	"freehold.dev/freehold/internal/metal/api"
 	"freehold.dev/freehold/internal/metal/migration"
 	"freehold.dev/freehold/internal/metal/network"
+	"freehold.dev/freehold/internal/metal/storage"
 	"freehold.dev/freehold/internal/metal/token"
 	"freehold.dev/freehold/internal/metal/vm"
+	"freehold.dev/freehold/internal/metal/volume"
 	"freehold.dev/freehold/internal/testkit"
 	"freehold.dev/freehold/internal/testkit/apitest"
 	"freehold.dev/freehold/internal/testkit/wait"
@@ -61,7 +64,7 @@ func newFixture(t *testing.T) *fixture {
 	r := &fixture{t: t, pki: filepath.Join(t.TempDir(), "pki"), logs: &testkit.Buffer{}, guest: &fakeGuest{}, clientsByName: map[string]*http.Client{}}
 	logger := slog.New(slog.NewJSONHandler(r.logs, &slog.HandlerOptions{Level: slog.LevelDebug}))
 	certificates(t, r.pki)
-	st := testkit.Store(t, vm.Records.Kind, migration.Records.Kind, migration.SourceRecords.Kind)
+	st := testkit.Store(t, vm.Records.Kind, vm.VolumeRecords.Kind, migration.Records.Kind, migration.SourceRecords.Kind)
 	r.store = st
 	tokens := &token.Store{Store: st}
 	r.host = &fakeHost{tokens: tokens, total: metalv1.Capacity{CPUMillicores: 4000, MemoryMiB: 4096, StorageMiB: 65536, VirtualMachineCount: 100}}
@@ -73,6 +76,7 @@ func newFixture(t *testing.T) *fixture {
 	dependencies := api.Dependencies{
 		VMs: r.vms, Snapshots: r.snapshots, Host: r.host, Consoles: r.consoles, Usage: &r.usage, Tokens: tokens,
 		Migrations: migration.NewDestination(migration.DestinationConfig{Store: st, Host: r.host}), Source: r.newSource(tokens),
+		Volumes: r.newVolumes(),
 		ProbeAddress: func(_ context.Context, a netip.Addr) error {
 			return &network.ConflictError{Address: a, Owner: "a gateway of the host"}
 		},
@@ -82,6 +86,15 @@ func newFixture(t *testing.T) *fixture {
 	r.coord = r.serve(api.NewCoordination(config, dependencies).Handler(), pki.AnyNode)
 	r.trust()
 	return r
+}
+
+// newVolumes returns a real volume manager without a controller.
+func (r *fixture) newVolumes() *volume.Manager {
+	files := storage.Volumes{BaseDir: r.t.TempDir(), Pool: storage.NewPool(r.host)}
+	if err := os.Mkdir(filepath.Join(files.BaseDir, "vms"), 0o700); err != nil {
+		r.t.Fatal(err)
+	}
+	return &volume.Manager{Config: volume.Config{Store: r.store, Files: files, Sender: fakeSender{}, Logger: discard()}}
 }
 
 // certificates creates the certificates of this region and of an untrusted one.

@@ -84,6 +84,10 @@ func TestGuideExamples(t *testing.T) {
 		case "port 9001":
 			client, base = "node", r.coord
 			r.createWithDisk("web-2")
+		case "port 9000":
+			client, base = "atlas", r.atlas
+		case "as host-1":
+			client, base = "node", r.coord
 		case "m-1 is ready":
 			r.createWithDisk("db-1")
 			r.setStep("m-1", migration.StepReady)
@@ -113,7 +117,7 @@ func TestGuideExamples(t *testing.T) {
 	}
 }
 
-var ids = regexp.MustCompile(`/(vms|snapshots|migrations)/[^/]+`)
+var ids = regexp.MustCompile(`/(vms|volumes|snapshots|migrations)/[^/]+`)
 
 // route returns a request's method and OpenAPI path template.
 func route(method, path string) string {

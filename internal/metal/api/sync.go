@@ -82,6 +82,7 @@ func reportOf(r host.SyncResponse) metalv1.HostReport {
 		Capacity:        metalv1.HostCapacity{Total: r.Total, Available: r.Available},
 		VirtualMachines: make([]metalv1.VMReport, len(r.VirtualMachines)),
 		Host:            metalv1.HostInfo{Versions: r.Versions, Uptime: r.Uptime.Truncate(time.Second).String()},
+		Volumes:         r.Volumes,
 		Faults:          r.Faults,
 		SilentPeers:     r.SilentPeers,
 	}

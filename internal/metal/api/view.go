@@ -18,7 +18,7 @@ func View(r *vm.Record) metalv1.VM {
 			Cmdline: s.Image.Cmdline, Firmware: s.Image.Firmware, CacheImage: s.Image.CacheImage,
 		},
 		Hostname: s.Hostname, SSHKeys: s.SSHKeys, Metadata: s.Metadata, Network: s.Network,
-		Power: s.Power, Generation: s.Generation, RestartGeneration: s.RestartGeneration,
+		Power: s.Power, Generation: s.Generation, RestartGeneration: s.RestartGeneration, Volumes: s.Volumes,
 	}}
 	v.Image.Ref = s.Image.Ref
 	v.Image.Digests = map[string]string{}

@@ -60,6 +60,9 @@ func (s *Server) registerVMs() {
 	rest.Register(s.api, accept(http.MethodPut, vmPath+"/network", "set-network", "Replace the network configuration and firewall",
 		"A running guest configures a changed mesh address at its next start; observed.restart_required is set until then."),
 		fencedChange(s.fences, s.setNetwork))
+	rest.Register(s.api, accept(http.MethodPut, vmPath+"/volumes", "set-volumes", "Replace the attached volumes",
+		"Returns 409 if a volume is missing, is not ready or is held by another VM. A volume stays attached while the guest agent reports it as mounted."),
+		fencedChange(s.fences, s.setVolumes))
 	const live = "Returns 200 if the running guest received the change, or 202 if it will be delivered later."
 	rest.Register(s.api, accept(http.MethodPut, vmPath+"/ssh-keys", "set-ssh-keys", "Replace the SSH keys", live), fencedChange(s.fences, s.setSSHKeys))
 	rest.Register(s.api, accept(http.MethodPut, vmPath+"/metadata", "set-metadata", "Replace the metadata", live), fencedChange(s.fences, s.setMetadata))
@@ -116,6 +119,10 @@ func (s *Server) setCompute(ctx context.Context, in *vmInput[metalv1.Compute]) (
 
 func (s *Server) setDisk(ctx context.Context, in *vmInput[metalv1.Disk]) (*vmOutput, error) {
 	return s.accepted(s.VMs.SetDisk(ctx, in.ID, in.Body))
+}
+
+func (s *Server) setVolumes(ctx context.Context, in *vmInput[metalv1.VolumeAttachments]) (*vmOutput, error) {
+	return s.accepted(s.VMs.SetVolumes(ctx, in.ID, in.Body.Volumes))
 }
 
 func (s *Server) setNetwork(ctx context.Context, in *vmInput[metalv1.NetworkReplacement]) (*vmOutput, error) {

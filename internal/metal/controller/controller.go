@@ -37,6 +37,7 @@ const (
 type Ports struct {
 	Hypervisor vm.Hypervisor
 	Storage    vm.Storage
+	Volumes    vm.Volumes
 	Images     vm.Images
 	Network    vm.Network
 	Guest      vm.Guest
@@ -51,6 +52,8 @@ type Config struct {
 	// Wake queues a VM for reconciliation.
 	Wake   func(id string)
 	Logger *slog.Logger
+	// CheckClock is called when a running guest may have been paused since the last call. It must not block.
+	CheckClock func(id string)
 	// UIDBase plus a VM's slot is the VM's UID.
 	UIDBase int
 	// DiskFault returns why guests cannot write to the host's disk, or nil. Its text must be safe to
@@ -74,6 +77,9 @@ func New(cfg Config) *Controller {
 	cfg.Logger = cmp.Or(cfg.Logger, slog.New(slog.DiscardHandler))
 	if cfg.Now == nil {
 		cfg.Now = time.Now
+	}
+	if cfg.CheckClock == nil {
+		cfg.CheckClock = func(string) {}
 	}
 	if cfg.DiskFault == nil {
 		cfg.DiskFault = func() error { return nil }

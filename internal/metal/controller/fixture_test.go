@@ -42,21 +42,22 @@ type fixture struct {
 	c   *controller.Controller
 	log testkit.Buffer
 
-	mu       sync.Mutex
-	woken    map[string]bool
-	timers   map[string]time.Time
-	failures map[string]int
-	resync   time.Time
-	revision int64
-	runs     int
-	crashes  int
+	mu          sync.Mutex
+	woken       map[string]bool
+	timers      map[string]time.Time
+	failures    map[string]int
+	resync      time.Time
+	revision    int64
+	runs        int
+	crashes     int
+	clockChecks int
 	// full makes the controller's store and the guests' disks refuse writes.
 	full bool
 }
 
 func openStore(t tb, dir string) store.Store {
 	t.Helper()
-	s, err := sqlite.Open(context.Background(), filepath.Join(dir, "db"), sqlite.Options{Kinds: []store.Kind{vm.Records.Kind}})
+	s, err := sqlite.Open(context.Background(), filepath.Join(dir, "db"), sqlite.Options{Kinds: []store.Kind{vm.Records.Kind, vm.VolumeRecords.Kind}})
 	if err != nil {
 		t.Fatalf("open a store: %v", err)
 	}
@@ -127,7 +128,8 @@ func (r *fixture) start() {
 	r.host.Restart()
 	r.c = controller.New(controller.Config{
 		Store: fillableStore{r.host.Store(r.store), r}, Ports: r.host.Ports(r.wake), Wake: r.wake, UIDBase: uidBase, Now: r.host.Now,
-		DiskFault: r.diskFault, Logger: slog.New(slog.NewTextHandler(&r.log, nil)),
+		CheckClock: func(string) { r.clockChecks++ },
+		DiskFault:  r.diskFault, Logger: slog.New(slog.NewTextHandler(&r.log, nil)),
 	})
 	r.mu.Lock()
 	r.woken, r.timers, r.failures = map[string]bool{}, map[string]time.Time{}, map[string]int{}

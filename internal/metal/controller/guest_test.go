@@ -118,3 +118,36 @@ func TestMigratingGuestIsNotFrozen(t *testing.T) {
 		t.Errorf("WhileFrozen = %v, %v; want a conflict", frozen, err)
 	}
 }
+
+func TestClockIsCheckedAfterEveryPause(t *testing.T) {
+	r := newFixture(t)
+	expect := func(after string, want int) {
+		t.Helper()
+		r.advance(2 * time.Minute)
+		if r.clockChecks != want {
+			t.Errorf("%d clock checks after %s, want %d", r.clockChecks, after, want)
+		}
+		r.clockChecks = 0
+	}
+	setLock := func(lock *vm.Lock) {
+		rec := r.get("a")
+		rec.Spec.Lock = lock
+		if err := r.store.Update(t.Context(), func(tx store.Tx) error { return vm.Records.Update(tx, rec) }); err != nil {
+			t.Fatal(err)
+		}
+	}
+	r.running("a")
+	expect("the boot", 0)
+	ok[*vm.Record](r)(r.SetPower(t.Context(), "a", metalv1.PowerPaused))
+	expect("pausing", 0)
+	ok[*vm.Record](r)(r.SetPower(t.Context(), "a", metalv1.PowerRunning))
+	expect("resuming", 1)
+	r.host.FailIO("a")
+	expect("a write error", 1)
+	r.start()
+	expect("a restart of the daemon", 1)
+	setLock(&vm.Lock{Hold: vm.HoldSending})
+	expect("the start of a migration", 0)
+	setLock(nil)
+	expect("the end of a migration", 1)
+}

@@ -27,6 +27,8 @@ type cache struct {
 	seedDigest          string
 	served              guestVersion // the data that the metadata service has
 	keys                keyAttempts
+	// clockChecked is set if the guest has not paused since it booted or its clock was checked.
+	clockChecked bool
 }
 
 // keyAttempts counts the attempts to install one generation of SSH keys in one process.
@@ -63,12 +65,18 @@ func (c *Controller) dropCache(id string) {
 // also connects it to the console broker and the metadata service.
 func (c *Controller) observe(ctx context.Context, r *vm.Record, cached *cache) (obs vm.Observation, err error) {
 	if r.Deleting() {
-		return c.observeDeleted(ctx, r), nil
+		obs = c.observeDeleted(ctx, r)
+		obs.ShutdownRequestedAt = cached.shutdownRequestedAt
+		return obs, nil
 	}
 	if r.Spec.Hold() == vm.HoldIdle {
 		return obs, nil // the disk is incomplete
 	}
-	if obs.Instance, err = c.cfg.Hypervisor.Probe(ctx, r.Name); err != nil {
+	obs.Instance, err = c.cfg.Hypervisor.Probe(ctx, r.Name)
+	if err == nil && obs.Instance.State != vm.Absent && len(r.Spec.Attachments) > 0 {
+		obs.Volumes, err = c.cfg.Hypervisor.PluggedVolumes(ctx, r.Name)
+	}
+	if err != nil {
 		if !stopRequested(r) {
 			return obs, fmt.Errorf("probe the process: %w", err)
 		}
@@ -106,7 +114,22 @@ func (c *Controller) observe(ctx context.Context, r *vm.Record, cached *cache) (
 	if obs.Instance.State != vm.Absent {
 		c.attachServices(r, cached)
 	}
+	c.watchClock(r, obs.Instance.State, cached)
 	return obs, nil
+}
+
+// watchClock has the guest's clock checked once it runs again after a pause. A migration counts as one
+// even if it fails, and so does a restart of the daemon, which may have died before the check.
+func (c *Controller) watchClock(r *vm.Record, state vm.InstanceState, cached *cache) {
+	switch {
+	case state == vm.Absent:
+		cached.clockChecked = true // a guest reads the time when it boots
+	case state != vm.Running || r.Spec.Hold() != vm.HoldNone:
+		cached.clockChecked = false
+	case !cached.clockChecked:
+		cached.clockChecked = true
+		c.cfg.CheckClock(r.Name)
+	}
 }
 
 // stopRequested reports whether a stop or restart is pending. The controller kills an unresponsive

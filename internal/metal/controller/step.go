@@ -42,6 +42,10 @@ func (c *Controller) perform(ctx context.Context, a vm.Action, r *vm.Record, obs
 		return c.cfg.Hypervisor.GrowDisk(ctx, id, bytes)
 	case vm.DoLimitDisk:
 		return c.cfg.Hypervisor.LimitDisk(ctx, id, r.Spec.DiskLimits)
+	case vm.DoAttachVolumes:
+		return c.attachVolumes(ctx, r)
+	case vm.DoDetachVolumes:
+		return c.detachVolumes(ctx, r, obs)
 	case vm.DoAttach:
 		return c.attach(ctx, r, cached)
 	case vm.DoDetach, vm.DoRemoveNetwork:
@@ -77,6 +81,9 @@ func (c *Controller) perform(ctx context.Context, a vm.Action, r *vm.Record, obs
 		return c.removeRuntime(ctx, id)
 	case vm.DoRemoveDisk:
 		*cached = cache{} // a new VM with this ID must not inherit cached state
+		if err := c.tearDownVolumes(r); err != nil {
+			return err
+		}
 		return c.removeDisk(ctx, id)
 	case vm.DoRemoveRecord:
 		return c.removeRecord(ctx, r)
@@ -159,6 +166,10 @@ func (c *Controller) launch(ctx context.Context, r *vm.Record, obs vm.Observatio
 	if err != nil {
 		return err
 	}
+	volumes, err := c.grantVolumes(r)
+	if err != nil {
+		return err
+	}
 	data := vm.GuestDataOf(r, c.cfg.UIDBase)
 	seed, err := c.cfg.Guest.Seed(ctx, data)
 	if err != nil {
@@ -174,7 +185,7 @@ func (c *Controller) launch(ctx context.Context, r *vm.Record, obs vm.Observatio
 		ID: r.Name, Slot: r.Spec.Slot, RestartGeneration: process.RestartGeneration, Compute: process.Compute,
 		Paused: r.Spec.Hold() != vm.HoldNone, Incoming: r.Spec.Hold() == vm.HoldIncoming,
 		Boot: r.Spec.Image.Boot, Kernel: obs.Image.Kernel, Initrd: obs.Image.Initrd, Cmdline: r.Spec.Image.Cmdline,
-		Disk: disk, DiskLimits: r.Spec.DiskLimits, Seed: seed, MAC: r.Spec.MAC, Link: *obs.Link,
+		Disk: disk, DiskLimits: r.Spec.DiskLimits, Volumes: volumes, Seed: seed, MAC: r.Spec.MAC, Link: *obs.Link,
 	}
 	hadRun := r.Status.Checkpoint.HasRun
 	m.Hardware, err = c.recordLaunch(ctx, r, m)

@@ -5,6 +5,7 @@ import (
 	"crypto/tls"
 	"fmt"
 	"os/exec"
+	"path/filepath"
 	"time"
 
 	"freehold.dev/freehold/internal/metal/hypervisor/qemu"
@@ -64,10 +65,20 @@ func checkQEMU(ctx context.Context, cfg Config) []preflight.Result {
 		}
 		all = append(all, cpu)
 	}
+	all = append(all,
+		checkDataPath("disk I/O", "direct, with native AIO", qemu.CheckDirectIO(filepath.Join(cfg.BaseDir, "vms"))),
+		checkDataPath("network I/O", "vhost-net", machine.CheckVhost()))
 	if uefi := machine.InstalledUEFI(); uefi != nil {
 		return append(all, result("UEFI", preflight.OK, uefi.Code))
 	}
 	return append(all, result("UEFI", preflight.Warn, "firmware not found (Debian package ovmf): VMs that need UEFI cannot start"))
+}
+
+func checkDataPath(name, fast string, err error) preflight.Result {
+	if err != nil {
+		return result(name, preflight.Warn, fmt.Sprintf("using a slower fallback: %v", err))
+	}
+	return result(name, preflight.OK, fast)
 }
 
 func checkTool(name, advice string) preflight.Result {

@@ -45,6 +45,7 @@ import (
 	"freehold.dev/freehold/internal/metal/storage"
 	"freehold.dev/freehold/internal/metal/token"
 	"freehold.dev/freehold/internal/metal/vm"
+	"freehold.dev/freehold/internal/metal/volume"
 )
 
 // Hidden subcommands that the binary must provide. The daemon runs them to start the processes that
@@ -56,7 +57,7 @@ const (
 )
 
 func kinds() []store.Kind {
-	return []store.Kind{vm.Records.Kind, snapshot.Records.Kind, migration.Records.Kind, migration.SourceRecords.Kind}
+	return []store.Kind{vm.Records.Kind, vm.VolumeRecords.Kind, snapshot.Records.Kind, migration.Records.Kind, migration.SourceRecords.Kind}
 }
 
 // daemon holds the components of metald.
@@ -73,6 +74,8 @@ type daemon struct {
 	mesh         *mesh.Mesh
 	images       *library.Library
 	disks        *storage.Disks
+	volumeFiles  storage.Volumes
+	volumes      *volume.Manager
 	snapshots    *snapshot.Store
 	guests       *guest.Guests
 	consoles     *console.Broker
@@ -181,7 +184,7 @@ func openStore(ctx context.Context, baseDir string, logger *slog.Logger) (store.
 	}
 	return sqlite.Open(ctx, databasePath(baseDir), sqlite.Options{
 		Kinds: kinds(), Logger: logger, Verify: true, MustExist: hasVMsOrSnapshots(baseDir),
-		Remedy: "restore the base directory from a backup; or, to give up its VMs, stop them and move the directory away",
+		Remedy: "restore the base directory from a backup; or, to give up its VMs and volumes, stop the VMs and move the directory away",
 	})
 }
 
@@ -213,6 +216,7 @@ func (d *daemon) build(ctx context.Context, stream net.Listener) error {
 	wake := func(id string) { d.controllers.Wake(controller.Name, id) }
 	meter := cfg.meter()
 	pool := storage.NewPool(meter)
+	d.volumeFiles = storage.Volumes{BaseDir: cfg.BaseDir, GID: cfg.VMUIDBase, Pool: pool}
 
 	machine, err := qemu.Detect(ctx, cfg.detectConfig())
 	if err != nil {
@@ -277,11 +281,16 @@ func (d *daemon) build(ctx context.Context, stream net.Listener) error {
 	})
 	d.controller = controller.New(controller.Config{
 		Store: d.store, Wake: wake, Logger: d.logger, UIDBase: cfg.VMUIDBase, DiskFault: d.guestDiskFault,
+		CheckClock: func(id string) { d.controllers.Wake(guest.ClockControllerName, id) },
 		Ports: controller.Ports{
-			Hypervisor: d.hypervisor, Storage: d.disks, Images: d.images, Network: d.network, Guest: d.guests, Console: d.consoles, Host: pool,
+			Hypervisor: d.hypervisor, Storage: d.disks, Volumes: d.volumeFiles, Images: d.images,
+			Network: d.network, Guest: d.guests, Console: d.consoles, Host: pool,
 		},
 	})
 	if err := d.controllers.Add(d.controller.Controller()); err != nil {
+		return err
+	}
+	if err := d.controllers.Add(d.guests.ClockController()); err != nil {
 		return err
 	}
 	d.vms = vm.NewManager(vm.ManagerConfig{
@@ -298,20 +307,27 @@ func (d *daemon) build(ctx context.Context, stream net.Listener) error {
 		return err
 	}
 	tokens := &token.Store{Store: d.store}
-	d.host = host.New(host.Config{
-		Store: d.store, Meter: meter, VMs: d.vms, Images: d.images, Mesh: d.mesh, Pool: pool, Faults: d.hostFaults,
-		Logger: d.logger, Versions: func() map[string]string { return versions(cfg.Version, d.hypervisor.CurrentHost()) },
-	})
 	migrations, source, err = d.buildMigrations(stream, pool, tokens)
 	if err != nil {
 		return err
 	}
+	d.volumes, err = volume.New(ctx, volume.Config{Store: d.store, Files: d.volumeFiles, Sender: d.transfers, Receiver: d.transferClient(), Logger: d.logger})
+	if err != nil {
+		return fmt.Errorf("open volumes: %w", err)
+	}
+	if err := d.controllers.Add(d.volumes.Controller()); err != nil {
+		return err
+	}
+	d.host = host.New(host.Config{
+		Store: d.store, Meter: meter, VMs: d.vms, Volumes: d.volumes.List, Images: d.images, Mesh: d.mesh, Pool: pool, Faults: d.hostFaults,
+		Logger: d.logger, Versions: func() map[string]string { return versions(cfg.Version, d.hypervisor.CurrentHost()) },
+	})
 	config := api.Config{Version: cfg.Version, AtlasName: cfg.AtlasName, Logger: d.logger, Metrics: metrics}
 	d.atlas = api.New(config, api.Dependencies{
 		VMs: d.vms, Snapshots: d.snapshots, Host: d.host, Consoles: d.consoles, Usage: d.hypervisor, Tokens: tokens, Wake: wake,
-		Migrations: migrations, Source: source, ProbeAddress: d.network.ProbeAddress,
+		Volumes: d.volumes, Migrations: migrations, Source: source, ProbeAddress: d.network.ProbeAddress,
 	})
-	d.coordination = api.NewCoordination(config, api.Dependencies{Source: source})
+	d.coordination = api.NewCoordination(config, api.Dependencies{Source: source, Volumes: d.volumes})
 	return nil
 }
 

@@ -15,6 +15,7 @@ import (
 	"freehold.dev/freehold/internal/metal/membership"
 	"freehold.dev/freehold/internal/metal/network/mesh"
 	"freehold.dev/freehold/internal/metal/outbound"
+	"freehold.dev/freehold/internal/metal/storage"
 )
 
 // JoinConfig configures [Join]. Each tag names a flag of "metald join".
@@ -71,6 +72,11 @@ func Join(ctx context.Context, cfg JoinConfig) (*membership.Membership, error) {
 		}
 		r.VMs = len(vms)
 	}
+	volumes, err := storage.Volumes{BaseDir: cfg.BaseDir}.IDs()
+	if err != nil {
+		return nil, err
+	}
+	r.Volumes = len(volumes)
 	return membership.In(cfg.BaseDir).Join(ctx, r)
 }
 

@@ -33,6 +33,9 @@ func (d *daemon) buildMigrations(l net.Listener, capacity vm.Host, tokens *token
 			})
 			return layers, others, err
 		},
+		ExportVolume: func(a vm.Attachment) (string, error) {
+			return d.volumeFiles.Path(a.ID), d.volumeFiles.Check(a.ID, a.SizeMiB)
+		},
 		CheckGrant: func(r store.Reader, text string, want token.MigrationGrant) error {
 			if !d.cfg.RequireMigrationGrant {
 				return nil
@@ -42,13 +45,16 @@ func (d *daemon) buildMigrations(l net.Listener, capacity vm.Host, tokens *token
 		Wait: 40 * time.Second, // below the destination's request timeout; it asks again if a guest needs longer
 		Now:  time.Now, Logger: d.logger,
 	})
-	client := &transfer.Client{TLS: d.peerTLS, Hypervisor: d.hypervisor, RestoreConnections: d.restoreConnections}
 	destination := migration.NewDestination(migration.DestinationConfig{
-		Store: d.store, Host: capacity, Disks: arrivingDisks{d}, Images: d.images, Peer: client.Peer, CheckHardware: d.hypervisor.CheckHardware,
+		Store: d.store, Host: capacity, Disks: arrivingDisks{d}, Images: d.images, Peer: d.transferClient().Peer, CheckHardware: d.hypervisor.CheckHardware,
 		CheckNetwork: d.network.PathFault, UIDBase: d.cfg.VMUIDBase, Headroom: filepath.Join(d.cfg.BaseDir, "migration.headroom"),
-		Wait: 10 * time.Second, Now: time.Now, Logger: d.logger,
+		HasVolume: d.volumeFiles.HasData, Wait: 10 * time.Second, Now: time.Now, Logger: d.logger,
 	})
 	return destination, source, errors.Join(d.controllers.Add(source.Controller()), d.controllers.Add(destination.Controller()))
+}
+
+func (d *daemon) transferClient() *transfer.Client {
+	return &transfer.Client{TLS: d.peerTLS, Hypervisor: d.hypervisor, RestoreConnections: d.restoreConnections}
 }
 
 // connections returns the tracked connections of a VM. Like restoreConnections, it logs a failure
@@ -84,11 +90,11 @@ func (d *daemon) peerTLS(serverName string) *tls.Config {
 // unlessMigrating runs f while holding the VM's lock. It returns vm.ErrConflict for a VM that is
 // being migrated, whose layers must stay as they are.
 func (d *daemon) unlessMigrating(ctx context.Context, id string, f func(context.Context) error) error {
-	return d.exclusiveIf(ctx, id, vm.CheckMutable, f)
+	return d.exclusiveIf(ctx, id, vm.CheckMutable, func(ctx context.Context, _ *vm.Record) error { return f(ctx) })
 }
 
 // exclusiveIf takes the VM's lock and runs f if the VM's record passes check.
-func (d *daemon) exclusiveIf(ctx context.Context, id string, check func(*vm.Record) error, f func(context.Context) error) error {
+func (d *daemon) exclusiveIf(ctx context.Context, id string, check func(*vm.Record) error, f func(context.Context, *vm.Record) error) error {
 	return d.controller.Exclusive(ctx, id, func(ctx context.Context) error {
 		r, err := vm.Load(ctx, d.store, id)
 		if err != nil {
@@ -97,7 +103,7 @@ func (d *daemon) exclusiveIf(ctx context.Context, id string, check func(*vm.Reco
 		if err := check(r); err != nil {
 			return err
 		}
-		return f(ctx)
+		return f(ctx, r)
 	})
 }
 
@@ -106,16 +112,31 @@ func (d *daemon) exclusiveIf(ctx context.Context, id string, check func(*vm.Reco
 type arrivingDisks struct{ *daemon }
 
 func (d arrivingDisks) Stage(ctx context.Context, id string, bytes int64) (dir string, err error) {
-	err = d.exclusiveIf(ctx, id, checkNotDeleting, func(ctx context.Context) error {
+	err = d.exclusiveIf(ctx, id, checkNotDeleting, func(ctx context.Context, r *vm.Record) error {
+		for _, a := range r.Spec.Attachments {
+			if err := d.volumeFiles.Reserve(ctx, a.ID, a.SizeMiB<<20); err != nil {
+				return err
+			}
+		}
 		dir, err = d.disks.Stage(ctx, id, bytes)
 		return err
 	})
 	return dir, err
 }
 
-func (d arrivingDisks) Install(ctx context.Context, id string, uid int, base image.Files, bytes int64, overlay bool) error {
-	return d.exclusiveIf(ctx, id, checkNotDeleting, func(ctx context.Context) error {
-		return d.disks.Install(ctx, id, uid, base, bytes, overlay)
+func (d arrivingDisks) Install(ctx context.Context, id string, uid int, base image.Files, bytes int64, live bool) error {
+	return d.exclusiveIf(ctx, id, checkNotDeleting, func(ctx context.Context, r *vm.Record) (err error) {
+		for _, a := range r.Spec.Attachments {
+			if live {
+				err = d.volumeFiles.Create(a.ID, a.SizeMiB) // the target of a mirror
+			} else {
+				err = d.volumeFiles.Install(id, a)
+			}
+			if err != nil {
+				return err
+			}
+		}
+		return d.disks.Install(ctx, id, uid, base, bytes, live)
 	})
 }
 

@@ -14,6 +14,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"time"
 
 	"github.com/google/go-cmp/cmp"
 
@@ -38,6 +39,7 @@ type fakeAgent struct {
 	results  []chan bool // of guest-exec, by PID
 	open     int
 	frozen   int
+	lag      time.Duration // of the clock
 }
 
 func startAgent(t *testing.T, base string) *fakeAgent {
@@ -97,10 +99,10 @@ func (a *fakeAgent) serve(conn net.Conn) {
 type agentRequest struct {
 	Execute   string
 	Arguments struct {
-		ID, PID int64
-		Keys    []string
-		Reset   bool
-		Input   []byte `json:"input-data"`
+		ID, PID, Time int64
+		Keys          []string
+		Reset         bool
+		Input         []byte `json:"input-data"`
 	}
 }
 
@@ -125,6 +127,10 @@ func (a *fakeAgent) handle(request agentRequest) object {
 			result = object{"exited": true, "exitcode": map[bool]int{false: 1}[ok]}
 		default:
 		}
+	case "guest-get-time":
+		result = time.Now().Add(-a.lag).UnixNano()
+	case "guest-set-time":
+		a.lag = time.Since(time.Unix(0, args.Time))
 	case "guest-fsfreeze-freeze":
 		result, a.frozen = 1, 1
 	case "guest-fsfreeze-thaw":

@@ -62,6 +62,8 @@ type machine struct {
 	keyRun *keyRun
 	// changed is closed when any of the above changes or the VM is removed.
 	changed chan struct{}
+	// clockFailures counts the failed attempts of the current clock check.
+	clockFailures int
 	// stopWatchdog is set from Freeze until Thaw.
 	stopWatchdog func()
 	// agentSem serializes access to the guest agent, which serves one client at a time.

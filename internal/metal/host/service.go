@@ -68,6 +68,8 @@ type Config struct {
 	Mesh   Mesh
 	Pool   Pool
 	Logger *slog.Logger
+	// Volumes returns the host's volumes.
+	Volumes func(context.Context) ([]metalv1.Volume, error)
 	// Versions returns the software versions to report, keyed by component.
 	Versions func() map[string]string
 	// Faults returns the host's faults to report.
@@ -283,6 +285,10 @@ func (s *Service) Report(ctx context.Context) (SyncResponse, error) {
 	if err != nil {
 		return SyncResponse{}, fmt.Errorf("list VMs: %w", err)
 	}
+	volumes, err := s.Volumes(ctx)
+	if err != nil {
+		return SyncResponse{}, fmt.Errorf("list volumes: %w", err)
+	}
 	reserved := vm.Reserved(records, "")
 	// Add the space that admitted VMs will reserve when their disks are created or grown.
 	storageBytes := s.Pool.Used()
@@ -304,6 +310,7 @@ func (s *Service) Report(ctx context.Context) (SyncResponse, error) {
 			VirtualMachineCount: max(total.VirtualMachineCount-reserved.VirtualMachineCount, 0),
 		},
 		VirtualMachines: records,
+		Volumes:         volumes,
 		Versions:        versions,
 		Uptime:          time.Since(s.started),
 		Faults:          s.Faults(),

@@ -81,6 +81,7 @@ func newService(t *testing.T, s store.Store, w *fakeHost, machines vms) *Service
 		Logger:   slog.New(slog.DiscardHandler),
 		Versions: func() map[string]string { return map[string]string{"metald": "test"} },
 		Faults:   func() []metalv1.Fault { return nil },
+		Volumes:  func(context.Context) ([]metalv1.Volume, error) { return nil, nil },
 	})
 }
 

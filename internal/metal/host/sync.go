@@ -20,6 +20,7 @@ type SyncRequest struct {
 type SyncResponse struct {
 	Total, Available metalv1.Capacity
 	VirtualMachines  []*vm.Record
+	Volumes          []metalv1.Volume
 	Versions         map[string]string
 	Uptime           time.Duration
 	Faults           []metalv1.Fault

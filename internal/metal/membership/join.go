@@ -26,10 +26,10 @@ type Request struct {
 	Registration atlasv1.Registration
 	// CAFile or Fingerprint verifies the server; see [metal.NewRegion].
 	CAFile, Fingerprint string
-	// VMs is the number of VMs on the host. If there are any, only Force lets the host join another
+	// VMs and Volumes count those on the host. If there are any, only Force lets the host join another
 	// region, or under another name.
-	VMs   int
-	Force bool
+	VMs, Volumes int
+	Force        bool
 }
 
 // Join registers the host with the server and stores its credentials. If it fails or is interrupted,
@@ -85,10 +85,14 @@ func (d Dir) Join(ctx context.Context, r Request) (*Membership, error) {
 }
 
 // refuse is called when joining would change the host's identity. It returns an error if the host has
-// VMs, unless Force is set. whose completes the sentence "this host has VMs that ...".
+// VMs or volumes, unless Force is set. whose completes the sentence "this host has VMs that ...".
 func (r Request) refuse(whose string) error {
-	if r.VMs == 0 || r.Force {
+	if r.VMs+r.Volumes == 0 || r.Force {
 		return nil
+	}
+	if r.VMs == 0 {
+		return fmt.Errorf("this host has %d volume(s) that %s; drain it first, or repeat the command with --force: "+
+			"they are kept, and a server that has no record of them can adopt them", r.Volumes, whose)
 	}
 	return fmt.Errorf(`this host has %d VM(s) that %s (see "metald vm list"); delete or migrate them first, or repeat the command `+
 		"with --force: they keep running, and a server that has no record of them can adopt them", r.VMs, whose)

@@ -41,6 +41,8 @@ type Host struct {
 	HardwareError error
 	// ProbeErrors has the public addresses for which a probe fails.
 	ProbeErrors map[netip.Addr]error
+	// Volumes has the files of volumes by ID.
+	Volumes map[string]*Volume
 	// Inject, if set, returns the fault for a call such as "Hypervisor.Launch". It must not be
 	// changed concurrently with calls.
 	Inject func(call string) Fault
@@ -75,6 +77,7 @@ type Host struct {
 // New returns an empty host with ample capacity.
 func New() *Host {
 	return &Host{
+		Volumes:   map[string]*Volume{},
 		now:       time.Date(2030, 1, 1, 0, 0, 0, 0, time.UTC),
 		total:     metalv1.Capacity{CPUMillicores: 1 << 20, MemoryMiB: 1 << 20, StorageMiB: 1 << 30, VirtualMachineCount: 1000},
 		processes: map[string]*process{}, late: map[string]vm.Machine{}, ignoreButton: map[string]bool{}, runtimeFiles: map[string]bool{},
@@ -92,7 +95,7 @@ func (h *Host) Ports(wake func(id string)) controller.Ports {
 	h.wake = wake
 	return controller.Ports{
 		Hypervisor: hypervisor{h}, Storage: storage{h}, Images: images{h}, Network: networks{h}, Guest: guest{h},
-		Console: console{h}, Host: capacity{h},
+		Console: console{h}, Host: capacity{h}, Volumes: volumes{h},
 	}
 }
 

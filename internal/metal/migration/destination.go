@@ -37,8 +37,10 @@ type Progress struct {
 	// Snapshot is the source's latest snapshot. ResumeToken marks how much of it this host has stored.
 	Snapshot    *metalv1.SourceSnapshot `json:"snapshot,omitempty"`
 	ResumeToken string                  `json:"resume_token,omitempty"`
-	// Bytes is the total size of the files in all disk snapshots so far.
+	// Bytes is the total size of the files in all disk snapshots so far, beyond the sizes of the volumes.
 	Bytes int64 `json:"bytes,omitempty"`
+	// Volumes are those of the VM. Each has its own reservation.
+	Volumes []vm.Attachment `json:"volumes,omitempty"`
 
 	// Imported is set once the source is locked and the VM has a record here.
 	Imported bool `json:"imported,omitempty"`
@@ -85,10 +87,10 @@ type Peer interface {
 	ReceiveLive(ctx context.Context, req metalv1.StreamRequest, progress func(sent, total int64)) (time.Duration, error)
 }
 
-// Disks stores arriving disks. See storage.Disks for the contract.
+// Disks stores arriving disks, along with the volumes of their VMs. See storage.Disks for the contract.
 type Disks interface {
 	Stage(ctx context.Context, id string, bytes int64) (dir string, err error)
-	Install(ctx context.Context, id string, uid int, base image.Files, bytes int64, overlay bool) error
+	Install(ctx context.Context, id string, uid int, base image.Files, bytes int64, live bool) error
 }
 
 // Images stores arriving images. See library.Library for the contract.
@@ -111,7 +113,9 @@ type DestinationConfig struct {
 	CheckHardware func(ctx context.Context, hw vm.Hardware, live bool) error
 	// CheckNetwork returns why this host cannot carry the traffic of the VM, or nil.
 	CheckNetwork func(metalv1.NetworkSpec) error
-	UIDBase      int
+	// HasVolume reports whether this host has data of a volume, even without a record.
+	HasVolume func(id string) bool
+	UIDBase   int
 	// Headroom is the path of a file that reserves space on the store's file system. If the file system
 	// fills up, the file is deleted so that a rollback can still be recorded. Headroom is empty for a
 	// store that is not on disk.
@@ -176,11 +180,17 @@ func canonical(spec metalv1.MigrationSpec) metalv1.MigrationSpec {
 	return spec
 }
 
+// ValidateSource validates the URL of another host's coordination API.
+func ValidateSource(source string, at *field.Path) field.ErrorList {
+	if u, err := url.Parse(source); err != nil || u.Hostname() == "" || u.Port() == "" || source != "https://"+u.Host {
+		return field.ErrorList{field.Invalid(at, field.OmitValueType{}, "must have the form https://HOST:PORT, where PORT is usually 9001")}
+	}
+	return nil
+}
+
 func validate(id string, spec metalv1.MigrationSpec) field.ErrorList {
 	errs := append(vm.ValidateID(id, field.NewPath("id")), vm.ValidateID(spec.VirtualMachineID, field.NewPath("virtual_machine_id"))...)
-	if u, err := url.Parse(spec.Source); err != nil || u.Hostname() == "" || u.Port() == "" || spec.Source != "https://"+u.Host {
-		errs = append(errs, field.Invalid(field.NewPath("source"), field.OmitValueType{}, "must have the form https://HOST:PORT, where PORT is usually 9001"))
-	}
+	errs = append(errs, ValidateSource(spec.Source, field.NewPath("source"))...)
 	modes := []metalv1.MigrationMode{metalv1.MigrationCold, metalv1.MigrationLive}
 	if !slices.Contains(modes, spec.Mode) {
 		errs = append(errs, field.NotSupported(field.NewPath("mode"), spec.Mode, modes))

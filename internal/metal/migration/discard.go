@@ -11,6 +11,7 @@ import (
 // Discard ends this host's side of the migration that has locked a VM. The local copy of the VM is
 // deleted without being started, even if it is the only copy. Discard needs no response from the other
 // host and does not wait for the teardown. It returns vm.ErrConflict if the VM is not locked.
+// The VM's volumes are kept if the guest may have run with them.
 func Discard(ctx context.Context, s *Source, d *Destination, id string) error {
 	r, err := vm.Load(ctx, s.Store, id)
 	switch {
@@ -39,6 +40,9 @@ func (s *Source) discard(ctx context.Context, id string) error {
 			return wrongState(st.State)
 		}
 		*st = SourceStatus{State: Destroyed}
+		if err := vm.KeepVolumes(tx, ref.VM); err != nil {
+			return err
+		}
 		return deleteVM(tx, ref.VM)
 	})
 	if err == nil {

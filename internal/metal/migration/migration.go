@@ -32,6 +32,9 @@ var (
 	ErrPending = errors.New("migration step is in progress")
 )
 
+// DefaultLiveTimeout limits the live transfer of a VM without volumes.
+const DefaultLiveTimeout = 15 * time.Minute
+
 const (
 	// lease is how long a source keeps a running VM locked without a request from the destination.
 	lease = 15 * time.Minute

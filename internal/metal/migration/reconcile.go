@@ -283,6 +283,12 @@ func ReasonOf(err error) metalv1.FaultReason {
 	return ""
 }
 
+// FaultOf describes the failure of a transfer in a way that is safe to show to clients.
+func FaultOf(err error) metalv1.Fault {
+	fault, _ := classify(err)
+	return fault
+}
+
 // classify returns a fault that is safe to show to clients, and reports whether a retry would fail
 // in the same way.
 func classify(err error) (fault metalv1.Fault, permanent bool) {
@@ -307,6 +313,7 @@ func classify(err error) (fault metalv1.Fault, permanent bool) {
 		{vm.ErrConflict, metalv1.CodeConflict, true},
 		{image.ErrConflict, metalv1.CodeImageContentConflict, true},
 		{image.ErrIntegrity, metalv1.CodeImageIntegrityFailed, true},
+		{vm.ErrVolumeUnusable, metalv1.CodeInternal, true},
 		{errLaunch, metalv1.CodeInternal, true},
 		{image.ErrFetching, metalv1.CodeUnavailable, false},
 		{image.ErrUnavailable, metalv1.CodeUnavailable, false},

@@ -105,6 +105,8 @@ type SourceConfig struct {
 	ExportDisk  func(ctx context.Context, id string, seal bool) (layers, others []string, err error)
 	ExportImage func(spec metalv1.ImageSpec) (paths []string)
 	CancelLive  func(ctx context.Context, id string) error
+	// ExportVolume returns the path of a volume's file, or vm.ErrVolumeUnusable.
+	ExportVolume func(a vm.Attachment) (path string, err error)
 	// CheckGrant returns an error unless text allows the migration.
 	CheckGrant func(r store.Reader, text string, want token.MigrationGrant) error
 	// Wait is how long a request waits for the VM controller before it returns ErrPending.
@@ -206,19 +208,23 @@ func (s *Source) Lock(ctx context.Context, ref Ref, lock metalv1.SourceLock) (ou
 	if errs := vm.ValidateID(ref.ID, field.NewPath("id")); len(errs) > 0 {
 		return nil, &vm.InvalidError{Errors: errs}
 	}
-	var machine *vm.Record
+	var export vm.Export
 	err = s.Store.Update(ctx, func(tx store.Tx) error {
-		machine, err = s.lock(tx, ref, lock.Grant)
-		return err
+		machine, err := s.lock(tx, ref, lock.Grant)
+		if err != nil {
+			return err
+		}
+		export = vm.ExportOf(machine)
+		return export.AddVolumeManifests(tx)
 	})
 	if err != nil {
 		return nil, err
 	}
 	out = &metalv1.SourceVM{}
-	if out.VM, err = json.Marshal(vm.ExportOf(machine)); err != nil {
+	if out.VM, err = json.Marshal(export); err != nil {
 		return nil, fmt.Errorf("encode VM %s: %w", ref.VM, err)
 	}
-	if out.Image, err = s.Sender.Describe(s.ExportImage(machine.Spec.Image)); err != nil {
+	if out.Image, err = s.Sender.Describe(s.ExportImage(export.Spec.Image)); err != nil {
 		return nil, fmt.Errorf("describe image files: %w", err)
 	}
 	return out, nil
@@ -313,6 +319,14 @@ func (s *Source) nextSnapshot(ctx context.Context, ref Ref, before SourceStatus,
 	if err != nil {
 		return nil, fmt.Errorf("export the disk: %w", err)
 	}
+	// Volumes are sent last, but a damaged one must fail the migration before the guest is stopped.
+	volumes, err := s.exportVolumes(ctx, ref.VM)
+	if err != nil {
+		return nil, err
+	}
+	if final {
+		others = append(others, volumes...)
+	}
 	next := before
 	if received == before.Snapshot.Sequence {
 		for _, f := range before.Snapshot.Files[:before.Layers] {
@@ -348,6 +362,22 @@ func (s *Source) nextSnapshot(ctx context.Context, ref Ref, before SourceStatus,
 	return &r.Status.Snapshot, nil
 }
 
+// exportVolumes returns the paths of a VM's volumes.
+func (s *Source) exportVolumes(ctx context.Context, id string) (paths []string, err error) {
+	machine, err := vm.Load(ctx, s.Store, id)
+	if err != nil {
+		return nil, err
+	}
+	for _, a := range machine.Spec.Attachments {
+		path, err := s.ExportVolume(a)
+		if err != nil {
+			return nil, err
+		}
+		paths = append(paths, path)
+	}
+	return paths, nil
+}
+
 // Stop stops the VM, removes its network and returns the final snapshot. After a live transfer, it
 // kills the paused process, and the snapshot has no files.
 func (s *Source) Stop(ctx context.Context, ref Ref, received int) (*metalv1.SourceSnapshot, error) {
@@ -379,14 +409,23 @@ func (s *Source) Stop(ctx context.Context, ref Ref, received int) (*metalv1.Sour
 
 var resumeToken = regexp.MustCompile(`^([0-9]{1,4}:[0-9]{1,18})?$`)
 
-// Stream offers the base image, the latest snapshot or the running guest on the stream port.
-func (s *Source) Stream(ctx context.Context, ref Ref, req metalv1.StreamRequest) (*metalv1.Stream, error) {
+// ValidateStream returns a *vm.InvalidError if req is malformed.
+func ValidateStream(req metalv1.StreamRequest) error {
 	errs := validateLimits(req.ThroughputMiBps, req.TimeoutSeconds)
+	errs = append(errs, vm.ValidateRange(field.NewPath("volumes"), int64(req.Volumes), 0, metalv1.MaxVolumes)...)
 	if !resumeToken.MatchString(req.ResumeToken) {
 		errs = append(errs, field.Invalid(field.NewPath("resume_token"), field.OmitValueType{}, "must have the form FILE:OFFSET"))
 	}
 	if len(errs) > 0 {
-		return nil, &vm.InvalidError{Errors: errs}
+		return &vm.InvalidError{Errors: errs}
+	}
+	return nil
+}
+
+// Stream offers the base image, the latest snapshot or the running guest on the stream port.
+func (s *Source) Stream(ctx context.Context, ref Ref, req metalv1.StreamRequest) (*metalv1.Stream, error) {
+	if err := ValidateStream(req); err != nil {
+		return nil, err
 	}
 	r, err := s.load(ctx, ref)
 	if err != nil {

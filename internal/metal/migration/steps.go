@@ -1,9 +1,11 @@
 package migration
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	metalv1 "freehold.dev/freehold/api/metal"
@@ -132,6 +134,11 @@ func (a *attempt) lock(ctx context.Context) error {
 	if err := a.Images.Check(export.Spec.Image); err != nil {
 		return err
 	}
+	for _, v := range export.Spec.Attachments {
+		if a.HasVolume(v.ID) {
+			return conflictf("this host already has a copy of volume %s", v.ID)
+		}
+	}
 	next := StepSnapshot
 	if len(a.Images.Export(export.Spec.Image)) == 0 {
 		next = StepImage
@@ -143,6 +150,7 @@ func (a *attempt) lock(ctx context.Context) error {
 	return a.advance(ctx, next, func(tx store.Tx, p *Progress) error {
 		p.Live = live
 		p.Imported = true
+		p.Volumes = export.Spec.Attachments
 		if next == StepImage {
 			source.Image.Sequence = 0
 			p.beginTransfer(&source.Image, a.Now())
@@ -177,12 +185,37 @@ func maxWriteBytes(files []metalv1.SourceFile) (sum int64) {
 	return sum
 }
 
+// beyondVolumes returns files, with the length of each volume reduced by the space that it has reserved.
+func (p Progress) beyondVolumes(files []metalv1.SourceFile) []metalv1.SourceFile {
+	files = slices.Clone(files)
+	for i, f := range files {
+		for _, v := range p.Volumes {
+			if f.Name == vm.VolumeFile(v.ID) {
+				files[i].LengthBytes -= v.SizeMiB << 20
+			}
+		}
+	}
+	return files
+}
+
+// liveTimeoutSeconds returns the limit of the live transfer. The default leaves time to copy the volumes,
+// which have no snapshots that could be sent ahead.
+func liveTimeoutSeconds(spec metalv1.MigrationSpec, volumes []vm.Attachment) int {
+	const slowLinkMiBps = 10
+	mibps := min(cmp.Or(spec.ThroughputMiBps, slowLinkMiBps), slowLinkMiBps)
+	seconds := int(DefaultLiveTimeout.Seconds())
+	for _, v := range volumes {
+		seconds += int(v.SizeMiB) / mibps
+	}
+	return cmp.Or(spec.TimeoutSeconds, min(seconds, maxTimeoutSeconds))
+}
+
 func (a *attempt) streamRequest() metalv1.StreamRequest {
 	spec := a.record.Spec
 	p := a.record.Status
 	return metalv1.StreamRequest{
 		Sequence: p.received(), ResumeToken: p.ResumeToken, ThroughputMiBps: spec.ThroughputMiBps,
-		Live: p.Step == StepLive, TimeoutSeconds: spec.TimeoutSeconds,
+		Live: p.Step == StepLive, TimeoutSeconds: liveTimeoutSeconds(spec.MigrationSpec, p.Volumes), Volumes: len(p.Volumes),
 	}
 }
 
@@ -279,7 +312,7 @@ func (a *attempt) snapshot(ctx context.Context, request func(context.Context, in
 	}
 	return a.advance(ctx, StepCopy, func(tx store.Tx, p *Progress) error {
 		p.beginTransfer(s, a.Now())
-		p.Bytes += maxWriteBytes(s.Files)
+		p.Bytes += maxWriteBytes(p.beyondVolumes(s.Files))
 		if s.PoweredOff {
 			return vm.SetPoweredOff(tx, a.vm)
 		}
@@ -419,6 +452,11 @@ func (a *attempt) restore(ctx context.Context) error {
 	return a.advance(ctx, StepRemove, func(tx store.Tx, p *Progress) error {
 		if !p.Committed {
 			return nil
+		}
+		if p.Force { // the source may not have the volumes anymore
+			if err := vm.KeepVolumes(tx, a.vm); err != nil {
+				return err
+			}
 		}
 		return deleteVM(tx, a.vm)
 	})

@@ -43,7 +43,7 @@ func (p *Pool) Reserve(ctx context.Context, key string, bytes int64) error {
 	return nil
 }
 
-// Total implements [vm.Host]. It excludes the storage reserved for images and snapshots.
+// Total implements [vm.Host]. It excludes the storage reserved for volumes, images and snapshots.
 func (p *Pool) Total(ctx context.Context) (metalv1.Capacity, error) {
 	total, err := p.host.Total(ctx)
 	if err != nil {

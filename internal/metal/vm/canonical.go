@@ -25,6 +25,7 @@ func Canonical(s metalv1.VMSpec, id string) metalv1.VMSpec {
 	if s.Metadata == nil {
 		s.Metadata = map[string]string{}
 	}
+	s.Volumes = canonicalVolumes(s.Volumes)
 	s.Network = canonicalNetwork(s.Network)
 	return s
 }

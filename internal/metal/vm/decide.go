@@ -24,6 +24,8 @@ const (
 	DoGrowDisk      Action = "grow-disk"
 	DoGrowLiveDisk  Action = "grow-live-disk"
 	DoLimitDisk     Action = "limit-disk"
+	DoAttachVolumes Action = "attach-volumes" // or grow them
+	DoDetachVolumes Action = "detach-volumes"
 	DoAttach        Action = "attach"
 	DoDetach        Action = "detach"
 	DoLaunch        Action = "launch"
@@ -48,6 +50,8 @@ var actionText = map[Action]string{
 	DoGrowDisk:      "grow the disk",
 	DoGrowLiveDisk:  "grow the disk of the running guest",
 	DoLimitDisk:     "set the disk limits",
+	DoAttachVolumes: "attach the volumes",
+	DoDetachVolumes: "detach the volumes",
 	DoAttach:        "set up the network",
 	DoDetach:        "detach the network",
 	DoLaunch:        "start the process",
@@ -81,6 +85,8 @@ const (
 	powerButtonInterval = 5 * time.Second
 	// diskPollInterval is how often the host's disk is checked while a guest waits for it.
 	diskPollInterval = 2 * time.Second
+	// unmountPollInterval is how often a guest is asked whether it has unmounted a volume.
+	unmountPollInterval = 5 * time.Second
 	// AddressRetryInterval is how often the host probes for a new public address that it could not claim.
 	AddressRetryInterval = 10 * time.Second
 )
@@ -89,6 +95,8 @@ const (
 // memory and are zero after the daemon restarts.
 type Observation struct {
 	Instance Instance
+	// Volumes has the volumes of the process by LUN. It is nil if they were not queried.
+	Volumes map[int]PluggedVolume
 	// Disk is nil if the VM has no disk.
 	Disk *Disk
 	// Image is nil until the image has been resolved.
@@ -153,6 +161,7 @@ func (d *decision) decide() Step {
 		return d.wait(0)
 	}
 	d.observe()
+	d.observeVolumes()
 	switch d.obs.Instance.State {
 	case Absent:
 		return d.absent()
@@ -227,6 +236,7 @@ func (d *decision) observe() {
 	if instance.State == Absent {
 		cp.BootAddresses = nil
 		cp.Frozen = false
+		cp.HadAgent = false
 	} else if d.spec.Hold() == HoldIncoming {
 		cp.BootAddresses = d.spec.Lock.Process.BootAddresses
 	} else if cp.BootAddresses == nil && cp.Network != nil {
@@ -315,6 +325,9 @@ func (d *decision) addresses() []string {
 // absent decides for a VM without a process.
 func (d *decision) absent() Step {
 	d.recordExit()
+	if len(d.spec.UnwantedVolumes()) > 0 {
+		return d.do(DoDetachVolumes)
+	}
 	if !d.status.Checkpoint.Admitted {
 		return d.do(DoAdmit)
 	}
@@ -426,6 +439,7 @@ func (d *decision) alive() Step {
 	if d.obs.Instance.State == Stuck && d.spec.Power == metalv1.PowerRunning {
 		return d.resumeAfterIOError()
 	}
+	volumeAction, volumeActionDue := d.volumeAction()
 	switch {
 	case cp.NetworkDigest == standbyDigest:
 		// A migrated guest must not send before its addresses are routed, or its connections break.
@@ -452,6 +466,8 @@ func (d *decision) alive() Step {
 		return d.enter(metalv1.PhaseDisk, DoLimitDisk)
 	case frozen:
 		return d.do(DoThaw)
+	case volumeActionDue:
+		return d.enter(metalv1.PhaseDisk, volumeAction)
 	case d.obs.AddressFault != nil:
 		d.status.Phase = metalv1.PhaseNetwork
 		d.status.Error = new(faultOf(DoAttach, d.obs.AddressFault))
@@ -461,6 +477,8 @@ func (d *decision) alive() Step {
 		return d.enter(metalv1.PhaseImage, DoFetchImage)
 	case d.diskTooSmall():
 		return d.enter(metalv1.PhaseDisk, DoGrowLiveDisk)
+	case volumeAction != DoNothing:
+		return d.enter(metalv1.PhaseDisk, volumeAction)
 	}
 	return d.settled()
 }
@@ -523,7 +541,13 @@ func (d *decision) tearDown() Step {
 		d.status.Error = nil
 	}
 	phase := d.status.Phase
+	hasGuest := d.obs.Instance.State != Absent && d.obs.Instance.State != Halted
 	switch {
+	case hasGuest && len(d.spec.Attachments) > 0 && d.spec.Lock == nil:
+		// The volumes outlive the VM, so the guest gets to flush them.
+		d.status.Phase = metalv1.PhaseTeardownRuntime
+		cp.StopDeadline = cmp.Or(cp.StopDeadline, new(d.now.Add(ShutdownGrace)))
+		return d.stop()
 	case !inTeardown || d.obs.Instance.State != Absent:
 		return d.enter(metalv1.PhaseTeardownRuntime, DoRemoveRuntime)
 	case phase == metalv1.PhaseTeardownRuntime && d.obs.LastAction != DoRemoveRuntime:

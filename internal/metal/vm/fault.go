@@ -30,6 +30,10 @@ func StatusAfterFailure(r *Record, obs Observation, action Action, err error, no
 	case metalv1.CodeImageContentConflict, metalv1.CodeImageIntegrityFailed, metalv1.CodeInvalidRequest:
 		delay = MaxRetryDelay // a retry will probably fail the same way
 	}
+	if errors.Is(err, ErrVolumeBusy) {
+		delay = unmountPollInterval
+		d.status.Checkpoint.HadAgent = true
+	}
 	if action == DoAdmit {
 		d.status.Error = &fault // admission is retried at a fixed interval
 		return d.status
@@ -87,6 +91,10 @@ func faultOf(action Action, err error) metalv1.Fault {
 		return metalv1.Fault{Code: metalv1.CodeInsufficientCapacity, Message: "failed to " + action.String() + ": insufficient host capacity"}
 	case errors.As(err, &rejected) && errors.Is(err, ErrUnsupportedHardware):
 		return metalv1.Fault{Code: metalv1.CodeUnavailable, Message: "cannot start the virtual machine: " + rejected.Message}
+	case errors.As(err, &rejected) && errors.Is(err, ErrVolumeBusy):
+		return metalv1.Fault{Code: metalv1.CodeConflict, Message: rejected.Message}
+	case errors.As(err, &rejected) && errors.Is(err, ErrVolumeUnusable):
+		return metalv1.Fault{Code: metalv1.CodeInternal, Message: rejected.Message}
 	case errors.As(err, &rejected) && action == DoLaunch:
 		return metalv1.Fault{Code: metalv1.CodeInternal, Message: "failed to " + action.String() + ": " + rejected.Message}
 	case errors.Is(err, image.ErrConflict):

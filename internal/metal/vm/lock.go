@@ -20,6 +20,8 @@ type Lock struct {
 	Hold Hold `json:"hold,omitempty"`
 	// Process holds the launch parameters for HoldIncoming, which must match the source's process.
 	Process *Process `json:"process,omitempty"`
+	// KeepVolumes is set if the VM is deleted although the other host may not have its latest data.
+	KeepVolumes bool `json:"keep_volumes,omitempty"`
 }
 
 // Process holds the launch parameters of a process that can differ from the desired state.
@@ -110,6 +112,10 @@ func LockSource(tx store.Tx, id, migration string) (*Record, error) {
 	if AwaitsAddress(r) { // a live migration would claim the address without a probe
 		return nil, conflictf("the host has not claimed the new public address %s; wait for that, or change the address back", r.Spec.Network.PublicIPv4)
 	}
+	changing := append(r.Spec.UnwantedVolumes(), r.Status.PendingVolumes(r.Spec)...)
+	if len(changing) > 0 {
+		return nil, conflictf("volume %s is being attached, grown or detached; try again when that is done", changing[0].Name)
+	}
 	r.Spec.Lock = &Lock{VMMigration: metalv1.VMMigration{ID: migration, Role: metalv1.RoleSource}}
 	return r, Records.Update(tx, r)
 }
@@ -175,6 +181,21 @@ type Export struct {
 	Hardware      *Hardware `json:"hardware,omitempty"`
 	// Process is nil if the VM has no process, or is about to lose it.
 	Process *Process `json:"process,omitempty"`
+	// VolumeManifests has the manifests of the VM's volumes by ID.
+	VolumeManifests map[string]string `json:"volume_manifests,omitempty"`
+}
+
+// AddVolumeManifests reads the manifests of the VM's volumes into e.
+func (e *Export) AddVolumeManifests(v store.Reader) error {
+	e.VolumeManifests = map[string]string{}
+	for _, a := range e.Spec.Attachments {
+		volume, err := GetVolume(v, a.ID)
+		if err != nil {
+			return fmt.Errorf("read volume %s: %w", a.ID, err)
+		}
+		e.VolumeManifests[a.ID] = volume.Spec.Manifest
+	}
+	return nil
 }
 
 // ExportOf returns the part of r that moves to another host.
@@ -249,7 +270,9 @@ func Import(tx store.Tx, total metalv1.Capacity, id string, e Export, resize met
 	if err := CheckAbsent(tx, id); err != nil {
 		return err
 	}
-	r, err := create(tx, id, e.UID, spec.VMSpec)
+	withoutVolumes := spec.VMSpec // they do not exist here yet
+	withoutVolumes.Volumes = nil
+	r, err := create(tx, id, e.UID, withoutVolumes)
 	if err != nil {
 		return err
 	}
@@ -257,6 +280,9 @@ func Import(tx store.Tx, total metalv1.Capacity, id string, e Export, resize met
 	spec.MAC = r.Spec.MAC
 	spec.Lock = &Lock{VMMigration: metalv1.VMMigration{ID: migration, Role: metalv1.RoleDestination}, Hold: HoldIdle, Process: e.Process}
 	r.Spec = spec
+	if err := importVolumes(tx, r, e.VolumeManifests); err != nil {
+		return err
+	}
 	if err := Admit(tx, total, r); err != nil {
 		return err
 	}

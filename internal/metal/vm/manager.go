@@ -119,6 +119,9 @@ func create(tx store.Tx, id, uid string, spec metalv1.VMSpec) (*Record, error) {
 		VMSpec: spec, Generation: 1, PowerGeneration: 1, Fingerprint: Fingerprint(spec), Slot: slot, MAC: MAC(id),
 	}
 	r.Status = Status{State: metalv1.StateCreated, Addresses: []string{}}
+	if err := holdVolumes(tx, r); err != nil {
+		return nil, err
+	}
 	return r, Records.Create(tx, r)
 }
 
@@ -188,6 +191,9 @@ func Finalize(tx store.Tx, r *Record) error {
 		return fmt.Errorf("release slot %d: %w", r.Spec.Slot, err)
 	}
 	if err := claimAddresses(tx, r.Name, r.Spec.Network, metalv1.NetworkSpec{}); err != nil {
+		return err
+	}
+	if err := finalizeVolumes(tx, r); err != nil {
 		return err
 	}
 	r.Status.State = metalv1.StateDestroyed
@@ -391,6 +397,19 @@ func (m *Manager) SetNetwork(ctx context.Context, id string, n metalv1.NetworkSp
 		}
 		r.Spec.Network = n
 		return nil
+	})
+}
+
+// SetVolumes replaces the volumes. It returns ErrConflict if one is missing, is not ready or is held by
+// another VM. The change does not require a restart.
+func (m *Manager) SetVolumes(ctx context.Context, id string, volumes []metalv1.VolumeAttachment) (*Record, error) {
+	if err := invalid(validateVolumes(volumes)); err != nil {
+		return nil, err
+	}
+	// Detaching is the first step of deleting a volume to free space.
+	return m.update(headroom.Allow(ctx), id, func(tx store.Tx, r *Record) error {
+		r.Spec.Volumes = canonicalVolumes(volumes)
+		return holdVolumes(tx, r)
 	})
 }
 

@@ -36,6 +36,15 @@ type Hypervisor interface {
 	GrowDisk(ctx context.Context, id string, bytes int64) error
 	// LimitDisk replaces the disk limits of a running VM.
 	LimitDisk(ctx context.Context, id string, limits metalv1.DiskLimits) error
+	// PluggedVolumes returns the volumes of a VM's process by LUN. The map is not nil.
+	PluggedVolumes(ctx context.Context, id string) (map[int]PluggedVolume, error)
+	// PlugVolume adds a volume to a process, grows it to its size and gives it the limits of the disk.
+	// It is idempotent.
+	PlugVolume(ctx context.Context, id string, v VolumeDevice) error
+	// UnplugVolume removes a volume from a process, and returns once its file is closed. It is idempotent.
+	UnplugVolume(ctx context.Context, id string, lun int) error
+	// AgentConnected reports whether a program in the guest has the guest agent's port open.
+	AgentConnected(ctx context.Context, id string) (bool, error)
 	// SwitchOverlay atomically redirects a running VM's writes to the overlay at path, which must
 	// be backed by the current one. It is idempotent.
 	SwitchOverlay(ctx context.Context, id, path string) error
@@ -89,6 +98,7 @@ type Machine struct {
 	Cmdline           string
 	Disk              Disk
 	DiskLimits        metalv1.DiskLimits
+	Volumes           []VolumeDevice
 	// Seed is the path of the guest's NoCloud seed.
 	Seed string
 	MAC  string
@@ -122,6 +132,29 @@ type Storage interface {
 	Remove(ctx context.Context, id string) error
 	// IDs returns the IDs of all VMs that have a disk, including those without a record.
 	IDs(ctx context.Context) ([]string, error)
+}
+
+// VolumeDevice is an attachment with the path of its qcow2 file, which may not have grown to its size yet.
+type VolumeDevice struct {
+	Attachment
+	Path string
+}
+
+// PluggedVolume is a volume as a process has it.
+type PluggedVolume struct {
+	Bytes  int64
+	Limits metalv1.DiskLimits
+}
+
+// Volumes controls access to the data of volumes. Its methods are idempotent.
+type Volumes interface {
+	// Grant lets only the user uid open a volume. It returns ErrVolumeUnusable if the data is missing or
+	// damaged.
+	Grant(a Attachment, uid int) (VolumeDevice, error)
+	// Revoke undoes Grant.
+	Revoke(id string) error
+	// Remove deletes a volume's data and releases its space.
+	Remove(id string) error
 }
 
 // Images downloads and caches images.
@@ -158,6 +191,9 @@ type Guest interface {
 	InstalledKeys(id string) int64
 	// HasAgent reports whether the guest agent responds before ctx is done.
 	HasAgent(ctx context.Context, d GuestData) bool
+	// MountPoint asks the guest agent for a mounted file system that is on the volume with the given LUN. It
+	// returns "" if there is none, or if the agent lacks the command.
+	MountPoint(ctx context.Context, d GuestData, lun int) (string, error)
 	// Freeze flushes the guest's file systems and blocks writes to them. Call Thaw even if it fails.
 	Freeze(ctx context.Context, d GuestData) error
 	// Thaw undoes Freeze and reports whether any file system was frozen. It is idempotent.

@@ -50,6 +50,10 @@ type Desired struct {
 	// the UID and internal addresses derive from it.
 	Slot int    `json:"slot"`
 	MAC  string `json:"mac"`
+	// Attachments has an entry for each volume in the spec, and for those that are still being detached.
+	Attachments []Attachment `json:"attachments,omitempty"`
+	// LastLUN is the LUN of the latest attachment.
+	LastLUN int `json:"last_lun,omitempty"`
 	// Lock is set while the VM is being migrated.
 	Lock *Lock `json:"lock,omitempty"`
 	// Manifest is not part of the spec, so a change to it does not start a new generation.
@@ -115,6 +119,12 @@ type Checkpoint struct {
 	SeedDigest string `json:"seed_digest,omitempty"`
 	// BootAddresses are the addresses in the seed that the current process started with.
 	BootAddresses []netip.Prefix `json:"boot_addresses,omitempty"`
+	// VolumeMiB has the sizes of the volumes that are fully attached, by ID. Decisions replace the map instead
+	// of modifying it.
+	VolumeMiB map[string]int64 `json:"volume_mib,omitempty"`
+	// HadAgent is set once the agent of the current process has held up a detach. Its absence is then no
+	// longer taken as consent, because it may only be restarting.
+	HadAgent bool `json:"had_agent,omitempty"`
 	// Frozen is set while the guest's file systems may be frozen.
 	Frozen bool `json:"frozen,omitempty"`
 	// InstalledKeys is the latest SSHKeysGeneration that the guest has confirmed.

@@ -143,3 +143,17 @@ func TestEarlierRecordsDoNotHideLosses(t *testing.T) {
 		}
 	})
 }
+
+func TestRecordMustBeOnAllDisks(t *testing.T) {
+	s, volume := &system{mux: http.NewServeMux()}, http.NewServeMux()
+	records.Register(s.mux, filepath.Join(t.TempDir(), "records"))
+	records.Register(volume, filepath.Join(t.TempDir(), "records"))
+	s.mux.Handle("/volumes/data/", http.StripPrefix("/volumes/data", volume))
+	all := workload.OnDisks(workload.HTTP{URL: "http://service", Client: &http.Client{Transport: s}}, "data")
+	if err := errors.Join(all[0].Write(t.Context(), 1), all.Write(t.Context(), 2), all[1].Write(t.Context(), 3)); err != nil {
+		t.Fatal(err)
+	}
+	if stored, err := all.Stored(t.Context()); err != nil || len(stored) != 1 || stored[0] != 2 {
+		t.Errorf("Stored = %v, %v; want only record 2", stored, err)
+	}
+}

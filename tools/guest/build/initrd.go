@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"io/fs"
 	"os"
@@ -16,6 +17,9 @@ var modules = []string{
 	"virtio_blk", "failover", "net_failover", "virtio_net", "virtio_console", "virtio-rng", "virtio_balloon",
 	"button", "evdev", "qemu_fw_cfg", "cdrom", "isofs",
 }
+
+// scsiModules are loaded only by tests of volumes.
+var scsiModules = []string{"scsi_common", "scsi_mod", "sd_mod", "virtio_scsi"}
 
 // writeInitrd builds an initramfs with init and the modules. It is uncompressed, because
 // decompression is slow under emulation.
@@ -36,17 +40,12 @@ func writeInitrd(ctx context.Context, to string, d debian, version string) error
 		return fmt.Errorf("list the kernel modules: %w", err)
 	}
 	var archive cpio
-	for _, subdir := range []string{"dev", "proc", "sys", "sysroot", "modules"} {
+	for _, subdir := range []string{"dev", "proc", "sys", "sysroot"} {
 		archive.add(subdir, 0o40755, nil)
 	}
 	archive.add("init", 0o100755, executable)
-	for i, name := range modules {
-		content, err := os.ReadFile(paths[name])
-		if err != nil {
-			return fmt.Errorf("kernel module %s: %w", name, err)
-		}
-		// The prefix preserves the load order.
-		archive.add(fmt.Sprintf("modules/%02d-%s", i, name), 0o100644, content)
+	if err := errors.Join(archive.addModules("modules", modules, paths), archive.addModules("scsi-modules", scsiModules, paths)); err != nil {
+		return err
 	}
 	archive.add("TRAILER!!!", 0, nil)
 	return os.WriteFile(to, archive.data, 0o644)
@@ -79,4 +78,17 @@ func (c *cpio) add(name string, mode int, content []byte) {
 		c.data = append(c.data, part...)
 		c.data = append(c.data, make([]byte, -len(part)&3)...) // Align to four bytes.
 	}
+}
+
+func (c *cpio) addModules(dir string, names []string, paths map[string]string) error {
+	c.add(dir, 0o40755, nil)
+	for i, name := range names {
+		content, err := os.ReadFile(paths[name])
+		if err != nil {
+			return fmt.Errorf("kernel module %s: %w", name, err)
+		}
+		// The prefix preserves the load order.
+		c.add(fmt.Sprintf("%s/%02d-%s", dir, i, name), 0o100644, content)
+	}
+	return nil
 }

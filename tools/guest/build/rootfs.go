@@ -64,6 +64,10 @@ func writeRootFS(ctx context.Context, to, dir string, d debian) error {
 			return err
 		}
 	}
+	// The guest formats a volume by copying and growing this image.
+	if err := run(ctx, "mke2fs", "-q", "-F", "-t", "ext4", "-j", "-b", "1024", "-N", "32", filepath.Join(dir, "usr/lib/empty.ext4"), "3M"); err != nil {
+		return err
+	}
 	return run(ctx, "mke2fs", "-q", "-F", "-t", "ext4", "-b", "4096", "-m", "0", "-L", rootLabel, "-E", "root_owner=0:0", "-d", dir, to, "64M")
 }
 

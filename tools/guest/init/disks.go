@@ -75,6 +75,8 @@ func deviceWith(what string, matches func(io.ReaderAt) bool) (string, error) {
 	return "", fmt.Errorf("no disk has %s", what)
 }
 
+var errNotExt = errors.New("no ext file system")
+
 // ext4Label reads the label of an ext file system.
 func ext4Label(r io.ReaderAt) (string, error) {
 	super := make([]byte, 136)
@@ -82,7 +84,7 @@ func ext4Label(r io.ReaderAt) (string, error) {
 		return "", fmt.Errorf("read the superblock: %w", err)
 	}
 	if binary.LittleEndian.Uint16(super[56:]) != 0xef53 {
-		return "", errors.New("no ext file system")
+		return "", errNotExt
 	}
 	return string(bytes.TrimRight(super[120:136], "\x00")), nil
 }

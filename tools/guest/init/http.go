@@ -99,6 +99,7 @@ func (g *guest) handler() http.Handler {
 	})
 	mux.HandleFunc("GET /log/lines", func(w http.ResponseWriter, r *http.Request) { http.ServeFile(w, r, journalPath()) })
 	records.Register(mux, filepath.Join(stateDir, "records"))
+	g.volumes.register(mux)
 	return mux
 }
 

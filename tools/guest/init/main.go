@@ -38,6 +38,7 @@ type guest struct {
 	processes processes
 	identity  identity
 	journal   journal
+	volumes   volumes
 }
 
 // logf prints a line on the console.
@@ -59,6 +60,9 @@ func (g *guest) boot(ctx context.Context) error {
 	}
 	if err := loadModules("/modules"); err != nil {
 		g.logf("%v", err)
+	}
+	if err := g.volumes.open(); err != nil {
+		return err
 	}
 	root, err := waitFor(ctx, 30*time.Second, rootDevice)
 	if err != nil {

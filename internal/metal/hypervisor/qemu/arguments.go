@@ -34,6 +34,8 @@ type vmFiles struct {
 	// code is the UEFI firmware and vars the VM's variable store. They are empty for BIOS.
 	code, vars string
 	serialLog  string
+	// vhost is set if the launcher opens the vhost-net device.
+	vhost bool
 }
 
 // cpus returns the number of vCPUs.
@@ -44,7 +46,7 @@ func codeBufferMiB(c metalv1.Compute) int { return min(max(c.MemoryMiB/8, 32), 2
 
 // memoryBytes returns the memory limit of the process: guest memory plus QEMU's overhead.
 func memoryBytes(m vm.Machine) int64 {
-	const overheadMiB = 256
+	const overheadMiB = 256 + metalv1.MaxVolumes*(volumeCacheMiB+volumeMirrorMiB)
 	n := int64(m.Compute.MemoryMiB) + overheadMiB
 	if m.Hardware.Accelerator == vm.TCG {
 		n += int64(codeBufferMiB(m.Compute))
@@ -98,23 +100,30 @@ func arguments(binary string, m vm.Machine, f vmFiles) []string {
 	)
 	if uefi {
 		args = append(args,
-			"-blockdev", blockdev(newRaw("code", f.code, true)),
-			"-blockdev", blockdev(newRaw("vars", f.vars, false)))
+			"-blockdev", jsonOption(newRaw("code", f.code, true)),
+			"-blockdev", jsonOption(newRaw("vars", f.vars, false)))
 	}
+	// The root disk stays in the main thread. virtio-blk leaves its I/O thread whenever the guest stops,
+	// and QEMU 7.2 then deadlocks if the disk has both a limit and a block job. SCSI disks do not move.
 	args = append(args,
-		"-blockdev", blockdev(newLayer(m.Disk.Format, m.Disk.Path)),
-		"-device", "virtio-blk-pci,id=disk,serial=disk,drive="+nodeName(m.Disk.Path)+",bootindex=1,werror=stop,rerror=report")
+		"-blockdev", jsonOption(newLayer(m.Disk.Format, m.Disk.Path)),
+		"-device", fmt.Sprintf("virtio-blk-pci,id=disk,serial=disk,drive=%s,num-queues=%d,bootindex=1,werror=stop,rerror=report",
+			nodeName(m.Disk.Path), queues(m.Compute)))
 	if m.Seed != "" {
 		args = append(args,
-			"-blockdev", blockdev(newRaw("seed", m.Seed, true)),
+			"-blockdev", jsonOption(newRaw("seed", m.Seed, true)),
 			"-device", "virtio-blk-pci,id=seed,serial=seed,drive=seed")
 	}
 	if m.Link.Tap != "" {
-		nic := fmt.Sprintf("netdev=net,id=nic,mac=%s", m.MAC)
-		if m.Link.MTU > 0 {
-			nic += fmt.Sprintf(",host_mtu=%d", m.Link.MTU)
-		}
-		args = append(args, "-netdev", fmt.Sprintf("tap,id=net,fd=%d", launcher.TapFD), "-device", "virtio-net-pci,"+nic+",romfile=")
+		args = append(args, nicArguments(m, f.vhost)...)
+	}
+	// Add new PCI devices last: QEMU assigns addresses in order, and guests name a NIC by its address.
+	args = append(args,
+		"-object", "iothread,id=io",
+		"-device", fmt.Sprintf("virtio-scsi-pci,id=scsi,iothread=io,num_queues=%d", queues(m.Compute)),
+		"-device", "virtio-balloon-pci,id=balloon,free-page-reporting=on")
+	for _, v := range m.Volumes {
+		args = append(args, "-blockdev", jsonOption(volumeNode(v)), "-device", jsonOption(volumeDevice(v)))
 	}
 	if m.Boot == metalv1.BootKernel {
 		cmdline := "console=ttyS0 root=/dev/vda rw panic=1"
@@ -129,6 +138,33 @@ func arguments(binary string, m vm.Machine, f vmFiles) []string {
 	return args
 }
 
+func nicArguments(m vm.Machine, vhost bool) []string {
+	n := queues(m.Compute)
+	netdev := "tap,id=net,fds=" + descriptors(launcher.TapFD, n)
+	if vhost {
+		netdev += ",vhost=on,vhostfds=" + descriptors(launcher.VhostFD, n)
+	}
+	// The vhost-net of older kernels cannot reset a queue. A guest that was offered the feature could
+	// not migrate to such a host.
+	nic := "virtio-net-pci,netdev=net,id=nic,mac=" + m.MAC + ",queue_reset=off"
+	if n > 1 {
+		nic += ",mq=on"
+	}
+	if m.Link.MTU > 0 {
+		nic += fmt.Sprintf(",host_mtu=%d", m.Link.MTU)
+	}
+	return []string{"-netdev", netdev, "-device", nic + ",romfile="}
+}
+
+// descriptors lists n consecutive file descriptors.
+func descriptors(first, n int) string {
+	var list []string
+	for i := range n {
+		list = append(list, strconv.Itoa(first+i))
+	}
+	return strings.Join(list, ":")
+}
+
 // blockNode holds the options of -blockdev and blockdev-add.
 type blockNode struct {
 	Driver   string     `json:"driver"`
@@ -137,6 +173,14 @@ type blockNode struct {
 	ReadOnly bool       `json:"read-only,omitempty"`
 	Discard  string     `json:"discard,omitempty"`
 	File     *blockNode `json:"file,omitempty"`
+
+	L2CacheBytes int64     `json:"l2-cache-size,omitempty"`
+	Cache        cacheMode `json:"cache,omitzero"`
+	AIO          string    `json:"aio,omitempty"`
+}
+
+type cacheMode struct {
+	Direct bool `json:"direct"`
 }
 
 func newRaw(node, path string, readOnly bool) blockNode {
@@ -144,9 +188,14 @@ func newRaw(node, path string, readOnly bool) blockNode {
 	return blockNode{Driver: "raw", Node: node, ReadOnly: readOnly, File: file}
 }
 
-// newLayer returns a writable image. QEMU opens the backing file named in its header.
+// newLayer returns a writable image, with direct I/O if the existing file at path supports it. QEMU
+// opens the backing file named in its header through the page cache, where VMs share it.
 func newLayer(format image.Format, path string) blockNode {
 	file := &blockNode{Driver: "file", Filename: path, Discard: "unmap"}
+	file.Cache.Direct = supportsDirectIO(path)
+	if file.Cache.Direct && supportsNativeAIO() {
+		file.AIO = "native"
+	}
 	return blockNode{Driver: string(format), Node: nodeName(path), Discard: "unmap", File: file}
 }
 
@@ -154,10 +203,10 @@ func newLayer(format image.Format, path string) blockNode {
 // length limit.
 func nodeName(path string) string { return filepath.Base(path) }
 
-func blockdev(v any) string {
+func jsonOption(v any) string {
 	data, err := json.Marshal(v)
 	if err != nil {
-		panic(err) // strings and booleans only
+		panic(err) // plain data, always encodable
 	}
 	return string(data)
 }

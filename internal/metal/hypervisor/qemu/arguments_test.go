@@ -43,7 +43,7 @@ func TestCommandLines(t *testing.T) {
 	vars := vmFiles{code: "/usr/share/OVMF/OVMF_CODE_4M.fd", vars: "/base/vms/web-1/vars.fd", serialLog: "/base/vms/web-1/serial.log"}
 	plain := vmFiles{serialLog: "/base/with,comma/serial.log"}
 	for name, args := range map[string][]string{
-		"kernel-kvm":    line(accelerated, kernel, plain),
+		"kernel-kvm":    line(accelerated, kernel, vmFiles{serialLog: plain.serialLog, vhost: true}),
 		"kernel-tcg":    line(emulated, kernel, plain),
 		"disk-uefi":     line(uefi, disk, vars),
 		"disk-bios-kvm": line(accelerated, disk, plain),

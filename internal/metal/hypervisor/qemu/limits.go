@@ -25,8 +25,14 @@ func (m *machine) limitDisk(ctx context.Context, limits metalv1.DiskLimits) erro
 	if err != nil || d.Limits == limits {
 		return err
 	}
-	return m.execute(ctx, "block_set_io_throttle", map[string]any{
-		"id": diskDevice, "bps": limits.ThroughputMiBps << 20, "iops": limits.IOPS,
+	return m.executeAll(ctx, throttle(diskDevice, "disk", limits))
+}
+
+// throttle returns the command that limits a device. The devices of a group share one budget. A group does
+// not span threads, so that volumes never wait for the main loop.
+func throttle(device, group string, limits metalv1.DiskLimits) command {
+	return command{"block_set_io_throttle", object{
+		"id": device, "group": group, "bps": limits.ThroughputMiBps << 20, "iops": limits.IOPS,
 		"bps_rd": 0, "bps_wr": 0, "iops_rd": 0, "iops_wr": 0,
-	}, nil)
+	}}
 }

@@ -38,7 +38,7 @@ type machine struct {
 	changed       func()
 	// ready is closed after the first successful QMP handshake.
 	ready chan struct{}
-	// advanced is signaled when a migration or block job changes state.
+	// advanced is signaled when a migration or block job changes state, or a device is deleted.
 	advanced chan struct{}
 	// stoppedAt is the time of the last STOP event.
 	stoppedAt atomic.Pointer[time.Time]
@@ -169,7 +169,7 @@ func (m *machine) event(name string) {
 		m.changed()
 	case "SHUTDOWN", "RESUME", "RESET", "BLOCK_IO_ERROR", "GUEST_PANICKED":
 		m.changed()
-	case "MIGRATION", "JOB_STATUS_CHANGE":
+	case "MIGRATION", "JOB_STATUS_CHANGE", "DEVICE_DELETED":
 		select {
 		case m.advanced <- struct{}{}:
 		default:
@@ -287,7 +287,20 @@ type imageInfo struct {
 	Backing     *imageInfo `json:"backing-image"`
 }
 
+// disk returns the boot disk.
 func (m *machine) disk(ctx context.Context) (disk, error) {
+	disks, err := m.queryDisks(ctx)
+	return disks[diskDevice], err
+}
+
+// isDataDisk reports whether a device is the boot disk or a volume.
+func isDataDisk(device string) bool {
+	_, isVolume := volumeLUN(device)
+	return isVolume || device == diskDevice
+}
+
+// queryDisks returns the boot disk and the volumes by device.
+func (m *machine) queryDisks(ctx context.Context) (map[string]disk, error) {
 	var blocks []struct {
 		Device   string `json:"qdev"`
 		Inserted struct {
@@ -299,19 +312,23 @@ func (m *machine) disk(ctx context.Context) (disk, error) {
 		} `json:"inserted"`
 	}
 	if err := m.execute(ctx, "query-block", nil, &blocks); err != nil {
-		return disk{}, err
+		return nil, err
 	}
+	disks := map[string]disk{}
 	for _, b := range blocks {
-		if b.Device == diskDevice {
+		if isDataDisk(b.Device) {
 			d := disk{Node: b.Inserted.Node, Path: filename(b.Inserted.File), Bytes: b.Inserted.Image.VirtualSize}
 			d.Limits = metalv1.DiskLimits{ThroughputMiBps: b.Inserted.BPS >> 20, IOPS: b.Inserted.IOPS}
 			for i := b.Inserted.Image.Backing; i != nil; i = i.Backing {
 				d.Backing = append(d.Backing, filename(i.Filename))
 			}
-			return d, nil
+			disks[b.Device] = d
 		}
 	}
-	return disk{}, errors.New("VM has no disk")
+	if _, ok := disks[diskDevice]; !ok {
+		return nil, errors.New("VM has no disk")
+	}
+	return disks, nil
 }
 
 // filename returns the path of a block node's file. QEMU reports a "json:" pseudo-filename when the
@@ -487,14 +504,21 @@ func (m *machine) cancelJob(ctx context.Context, id string) error {
 	}
 }
 
+type nodeInfo struct {
+	Name   string `json:"node-name"`
+	File   string `json:"file"`
+	Driver string `json:"drv"`
+}
+
+func (m *machine) queryNodes(ctx context.Context) (nodes []nodeInfo, err error) {
+	err = m.execute(ctx, "query-named-block-nodes", object{"flat": true}, &nodes)
+	return nodes, err
+}
+
 // node returns the name of the block node that has path open.
 func (m *machine) node(ctx context.Context, path string) (string, error) {
-	var nodes []struct {
-		Name   string `json:"node-name"`
-		File   string `json:"file"`
-		Driver string `json:"drv"`
-	}
-	if err := m.execute(ctx, "query-named-block-nodes", map[string]any{"flat": true}, &nodes); err != nil {
+	nodes, err := m.queryNodes(ctx)
+	if err != nil {
 		return "", err
 	}
 	for _, n := range nodes {

@@ -4,9 +4,11 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"net"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"syscall"
 	"time"
@@ -18,16 +20,16 @@ import (
 	"freehold.dev/freehold/internal/metal/vm"
 )
 
-// QEMU has no network access. It migrates over two Unix sockets that the caller relays to the other
-// host: one carries NBD for the disk's top layer, and the other carries memory and device state.
+// QEMU has no network access. It migrates over Unix sockets that the caller relays to the other host. They
+// carry NBD for the disk's top layer, then NBD for each volume, and last the memory and device state.
 
 const (
-	// mirrorJob names the block job, its target node and the NBD export.
-	mirrorJob    = "mirror"
 	mirrorSocket = "nbd.sock"
 	memoryFile   = "memory"
 	// maxPause is the time that QEMU may plan to spend copying memory while the guest is paused.
 	maxPause = 100 * time.Millisecond
+	// switchOverTimeout is how long the guest stays paused for mirrors that have fallen behind.
+	switchOverTimeout = time.Minute
 	// progressInterval is how often a migration is queried between events.
 	progressInterval = 250 * time.Millisecond
 )
@@ -60,24 +62,25 @@ func capabilities(names ...string) command {
 // ReceiveLive loads a live migration into a VM that was launched as incoming. It passes ownership of
 // QEMU's sockets to connect, and returns once the whole guest has been received. The guest is left
 // paused. If QEMU explains why it failed to load the guest, the error is a [*vm.RejectedError].
-func (h *Hypervisor) ReceiveLive(ctx context.Context, id string, connect func(disk, memory net.Conn)) error {
+func (h *Hypervisor) ReceiveLive(ctx context.Context, id string, connect func([]net.Conn)) error {
 	m, err := h.runningMachine(ctx, id)
 	if err != nil {
 		return err
 	}
-	disk, err := m.exportDisk(ctx)
+	conns, err := m.exportDisks(ctx)
 	if err != nil {
-		return fmt.Errorf("export the disk over NBD: %w", err)
+		return fmt.Errorf("export the disks over NBD: %w", err)
 	}
 	memory, err := m.socketPair(ctx, memoryFile)
 	if err != nil {
-		return errors.Join(err, disk.Close())
+		return errors.Join(err, closeAll(conns))
 	}
+	conns = append(conns, memory)
 	if err := m.executeAll(ctx, capabilities("events"), command{"migrate-incoming", object{"uri": "fd:" + memoryFile}}); err != nil {
-		return errors.Join(err, disk.Close(), memory.Close())
+		return errors.Join(err, closeAll(conns))
 	}
 	logged := h.logSize(id)
-	connect(disk, memory)
+	connect(conns)
 	err = m.await(ctx, func() (bool, error) {
 		info, err := m.migration(ctx)
 		return info.Status == "completed", err
@@ -85,12 +88,58 @@ func (h *Hypervisor) ReceiveLive(ctx context.Context, id string, connect func(di
 	if err != nil {
 		return h.withOutput(id, logged, err)
 	}
+	return m.stopExports(ctx)
+}
+
+// stopExports disconnects the source and stops the NBD server. QEMU 7.2 aborts if an I/O thread is the
+// first to see a connection end. Deleting the export ends it in the main thread.
+func (m *machine) stopExports(ctx context.Context) error {
+	mirrors, err := m.mirrors(ctx)
+	if err != nil {
+		return err
+	}
+	for _, d := range mirrors {
+		if err := m.execute(ctx, "block-export-del", object{"id": d.name, "mode": "hard"}, nil); err != nil {
+			return err
+		}
+	}
 	return m.execute(ctx, "nbd-server-stop", nil, nil)
 }
 
-// exportDisk starts an NBD server for the disk and returns its only connection.
-func (m *machine) exportDisk(ctx context.Context) (net.Conn, error) {
-	d, err := m.disk(ctx)
+func closeAll(conns []net.Conn) (err error) {
+	for _, c := range conns {
+		err = errors.Join(err, c.Close())
+	}
+	return err
+}
+
+// mirror is the copy of one disk to the destination.
+type mirror struct {
+	// name is that of the block job, its socket, its target node and the NBD export.
+	name string
+	// node is the disk's active layer.
+	node string
+	// bufferBytes limits the data in flight. Zero selects QEMU's default.
+	bufferBytes int64
+}
+
+// mirrors returns a mirror for each disk. The names and the order are the same on both hosts.
+func (m *machine) mirrors(ctx context.Context) ([]mirror, error) {
+	disks, err := m.queryDisks(ctx)
+	if err != nil {
+		return nil, err
+	}
+	mirrors := []mirror{{name: "mirror", node: disks[diskDevice].Node}}
+	delete(disks, diskDevice)
+	for _, device := range slices.Sorted(maps.Keys(disks)) {
+		mirrors = append(mirrors, mirror{name: "mirror-" + device, node: disks[device].Node, bufferBytes: volumeMirrorMiB << 20})
+	}
+	return mirrors, nil
+}
+
+// exportDisks starts an NBD server and returns its only connections, one for each disk.
+func (m *machine) exportDisks(ctx context.Context) ([]net.Conn, error) {
+	mirrors, err := m.mirrors(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -104,22 +153,31 @@ func (m *machine) exportDisk(ctx context.Context) (net.Conn, error) {
 	}
 	l.SetUnlinkOnClose(false) // the address may be an alias that is no longer valid
 	defer l.Close()
-	if err := m.passFile(ctx, mirrorJob, l); err != nil {
+	if err := m.passFile(ctx, mirrorSocket, l); err != nil {
 		return nil, err
 	}
-	err = m.executeAll(ctx,
-		command{"nbd-server-start", object{"addr": object{"type": "fd", "data": object{"str": mirrorJob}}}},
-		command{"block-export-add", object{"type": "nbd", "id": mirrorJob, "name": mirrorJob, "node-name": d.Node, "writable": true}})
-	if err != nil {
+	commands := []command{{"nbd-server-start", object{"addr": object{"type": "fd", "data": object{"str": mirrorSocket}}}}}
+	for _, d := range mirrors {
+		commands = append(commands, command{"block-export-add", object{"type": "nbd", "id": d.name, "name": d.name, "node-name": d.node, "writable": true}})
+	}
+	if err := m.executeAll(ctx, commands...); err != nil {
 		return nil, err
 	}
-	return fspath.Dial(ctx, path)
+	var conns []net.Conn
+	for range mirrors {
+		conn, err := fspath.Dial(ctx, path)
+		if err != nil {
+			return nil, errors.Join(err, closeAll(conns))
+		}
+		conns = append(conns, conn)
+	}
+	return conns, nil
 }
 
-// SendLive mirrors a VM's top layer and sends its memory. It passes ownership of QEMU's sockets to
-// connect. On success the guest is paused, and SendLive returns the time of the pause. After an
+// SendLive mirrors a VM's top layer and volumes, and sends its memory. It passes ownership of QEMU's
+// sockets to connect. On success the guest is paused, and SendLive returns the time of the pause. After an
 // error, close the sockets and call CancelLive.
-func (h *Hypervisor) SendLive(ctx context.Context, id string, o vm.SendOptions, connect func(disk, memory net.Conn)) (pausedAt time.Time, err error) {
+func (h *Hypervisor) SendLive(ctx context.Context, id string, o vm.SendOptions, connect func([]net.Conn)) (pausedAt time.Time, err error) {
 	m, err := h.runningMachine(ctx, id)
 	if err != nil {
 		return pausedAt, err
@@ -127,62 +185,80 @@ func (h *Hypervisor) SendLive(ctx context.Context, id string, o vm.SendOptions, 
 	if err := errors.Join(m.cancelLive(ctx), m.cancelJob(ctx, flattenJob)); err != nil {
 		return pausedAt, fmt.Errorf("cancel earlier jobs: %w", err)
 	}
-	disk, err := m.socketPair(ctx, mirrorJob)
+	mirrors, err := m.mirrors(ctx)
 	if err != nil {
 		return pausedAt, err
 	}
-	memory, err := m.socketPair(ctx, memoryFile)
-	if err != nil {
-		return pausedAt, errors.Join(err, disk.Close())
+	var conns []net.Conn
+	for _, name := range socketNames(mirrors) {
+		conn, err := m.socketPair(ctx, name)
+		if err != nil {
+			return pausedAt, errors.Join(err, closeAll(conns))
+		}
+		conns = append(conns, conn)
 	}
-	connect(disk, memory)
-	if err := m.mirrorDisk(ctx, o); err != nil {
+	connect(conns)
+	if err := m.mirrorDisks(ctx, mirrors, o); err != nil {
 		return pausedAt, err
 	}
 	start := time.Now()
-	if err := m.sendMemory(ctx, o); err != nil {
+	if err := m.sendMemory(ctx, mirrors, o); err != nil {
 		return pausedAt, err
 	}
 	pausedAt = time.Now()
 	if stopped := m.stoppedAt.Load(); stopped != nil && stopped.After(start) {
 		pausedAt = *stopped
 	}
-	return pausedAt, m.switchOver(ctx)
+	return pausedAt, m.switchOver(ctx, mirrors)
 }
 
-// mirrorDisk returns once the destination has the top layer. Further writes follow in the
+// socketNames returns the names under which QEMU gets the sockets of an outgoing migration.
+func socketNames(mirrors []mirror) (names []string) {
+	for _, d := range mirrors {
+		names = append(names, d.name)
+	}
+	return append(names, memoryFile)
+}
+
+// mirrorDisks returns once the destination has all disks. Further writes follow in the
 // background. Do not use the copy mode write-blocking: QEMU 7.2 corrupts its heap if such a mirror
 // fails during a write, which crashes the guest on the source.
-func (m *machine) mirrorDisk(ctx context.Context, o vm.SendOptions) error {
-	d, err := m.disk(ctx)
-	if err != nil {
-		return err
-	}
-	err = m.executeAll(ctx,
-		command{"blockdev-add", object{
-			"driver": "nbd", "node-name": mirrorJob, "export": mirrorJob, "discard": "unmap", "server": object{"type": "fd", "str": mirrorJob},
-		}},
-		// Without auto-dismiss, a failed job keeps its error until it is queried.
-		command{"blockdev-mirror", object{
-			"job-id": mirrorJob, "device": d.Node, "target": mirrorJob, "sync": "top",
-			"speed": o.BytesPerSecond, "auto-dismiss": false,
-		}})
-	if err != nil {
-		return err
-	}
-	return m.await(ctx, func() (bool, error) {
-		j, err := m.mirror(ctx)
-		if err != nil {
-			return false, err
+func (m *machine) mirrorDisks(ctx context.Context, mirrors []mirror, o vm.SendOptions) error {
+	// Connect all targets first, because the NBD server drops a connection that does not negotiate in time.
+	for _, d := range mirrors {
+		target := object{"driver": "nbd", "node-name": d.name, "export": d.name, "discard": "unmap", "server": object{"type": "fd", "str": d.name}}
+		if err := m.execute(ctx, "blockdev-add", target, nil); err != nil {
+			return err
 		}
-		o.Progress(j.Current, j.Total)
-		return j.Status == "ready", nil
-	})
+	}
+	// Copy one disk at a time, because the rate limit applies to each job.
+	for i, d := range mirrors {
+		// Without auto-dismiss, a failed job keeps its error until it is queried.
+		options := object{
+			"job-id": d.name, "device": d.node, "target": d.name, "sync": "top",
+			"speed": o.BytesPerSecond, "buf-size": d.bufferBytes, "auto-dismiss": false,
+		}
+		if err := m.execute(ctx, "blockdev-mirror", options, nil); err != nil {
+			return err
+		}
+		err := m.await(ctx, func() (bool, error) {
+			p, err := m.mirrorProgress(ctx, mirrors[:i+1])
+			if err != nil {
+				return false, err
+			}
+			o.Progress(p.sent, p.total)
+			return p.ready, nil
+		})
+		if err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // sendMemory copies memory until QEMU pauses the guest for the switchover. Auto-converge throttles
 // a guest that changes its memory faster than it can be sent.
-func (m *machine) sendMemory(ctx context.Context, o vm.SendOptions) error {
+func (m *machine) sendMemory(ctx context.Context, mirrors []mirror, o vm.SendOptions) error {
 	bandwidth := o.BytesPerSecond
 	if bandwidth == 0 {
 		bandwidth = 1 << 40 // QEMU's default is a limit of 128 MiB/s
@@ -197,37 +273,46 @@ func (m *machine) sendMemory(ctx context.Context, o vm.SendOptions) error {
 		return err
 	}
 	return m.await(ctx, func() (bool, error) {
-		j, err := m.mirror(ctx)
+		disks, err := m.mirrorProgress(ctx, mirrors)
 		if err != nil {
 			return false, err
 		}
 		info, err := m.migration(ctx)
 		if err == nil {
-			sent := j.Current + info.RAM.Transferred
+			sent := disks.sent + info.RAM.Transferred
 			o.Progress(sent, sent+info.RAM.Remaining)
 		}
 		return info.Status == "pre-switchover", err
 	})
 }
 
-// switchOver flushes the mirror and sends the rest of the paused guest.
-func (m *machine) switchOver(ctx context.Context) error {
-	// Canceling a mirror that is ready completes it without switching to the target.
-	if err := m.execute(ctx, "block-job-cancel", object{"device": mirrorJob}, nil); err != nil {
+// switchOver flushes the mirrors and sends the rest of the paused guest. It leaves the targets
+// connected; see stopExports.
+func (m *machine) switchOver(ctx context.Context, mirrors []mirror) error {
+	ctx, cancel := context.WithTimeout(ctx, switchOverTimeout)
+	defer cancel()
+	var complete, remove []command
+	for _, d := range mirrors {
+		// The rate limit must not prolong the pause.
+		complete = append(complete, command{"block-job-set-speed", object{"device": d.name, "speed": 0}})
+		// Canceling a mirror that is ready completes it without switching to the target.
+		complete = append(complete, command{"block-job-cancel", object{"device": d.name}})
+		remove = append(remove, command{"job-dismiss", object{"id": d.name}})
+	}
+	if err := m.executeAll(ctx, complete...); err != nil {
 		return err
 	}
 	err := m.await(ctx, func() (bool, error) {
-		j, err := m.mirror(ctx)
-		return j.Status == concluded, err
+		p, err := m.mirrorProgress(ctx, mirrors)
+		return p.concluded, err
 	})
 	if err != nil {
 		return err
 	}
-	err = m.executeAll(ctx,
-		command{"job-dismiss", object{"id": mirrorJob}},
-		command{"blockdev-del", object{"node-name": mirrorJob}},
-		command{"migrate-continue", object{"state": "pre-switchover"}})
-	if err != nil {
+	if err := m.executeAll(ctx, remove...); err != nil {
+		return err
+	}
+	if err := m.execute(ctx, "migrate-continue", object{"state": "pre-switchover"}, nil); err != nil {
 		return err
 	}
 	return m.await(ctx, func() (bool, error) {
@@ -236,20 +321,33 @@ func (m *machine) switchOver(ctx context.Context) error {
 	})
 }
 
-// mirror returns the mirror job, or its error if it has failed.
-func (m *machine) mirror(ctx context.Context) (job, error) {
-	j, err := m.findJob(ctx, mirrorJob)
-	switch {
-	case err != nil:
-		return job{}, err
-	case j == nil:
-		return job{}, errors.New("mirror the disk: the job no longer exists")
-	case strings.Contains(strings.ToLower(j.Error), syscall.ENOSPC.Error()):
-		return job{}, fmt.Errorf("mirror the disk: %w", syscall.ENOSPC)
-	case j.Error != "":
-		return job{}, fmt.Errorf("mirror the disk: %s", j.Error)
+// mirrorProgress sums up mirror jobs. A flag is set if all jobs are in that state.
+type mirrorProgress struct {
+	sent, total      int64
+	ready, concluded bool
+}
+
+// mirrorProgress returns the progress of the mirrors, or the error of one that has failed.
+func (m *machine) mirrorProgress(ctx context.Context, mirrors []mirror) (mirrorProgress, error) {
+	p := mirrorProgress{ready: true, concluded: true}
+	for _, d := range mirrors {
+		j, err := m.findJob(ctx, d.name)
+		switch {
+		case err != nil:
+			return mirrorProgress{}, err
+		case j == nil:
+			return mirrorProgress{}, fmt.Errorf("mirror %s: the job no longer exists", d.node)
+		case strings.Contains(strings.ToLower(j.Error), syscall.ENOSPC.Error()):
+			return mirrorProgress{}, fmt.Errorf("mirror %s: %w", d.node, syscall.ENOSPC)
+		case j.Error != "":
+			return mirrorProgress{}, fmt.Errorf("mirror %s: %s", d.node, j.Error)
+		}
+		p.sent += j.Current
+		p.total += j.Total
+		p.ready = p.ready && j.Status == "ready"
+		p.concluded = p.concluded && j.Status == concluded
 	}
-	return *j, nil
+	return p, nil
 }
 
 type migrationInfo struct {
@@ -299,12 +397,18 @@ func (m *machine) cancelLive(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	if err := m.cancelJob(ctx, mirrorJob); err != nil {
+	mirrors, err := m.mirrors(ctx)
+	if err != nil {
 		return err
 	}
-	for _, c := range []command{
-		{"blockdev-del", object{"node-name": mirrorJob}}, {"closefd", object{"fdname": mirrorJob}}, {"closefd", object{"fdname": memoryFile}},
-	} {
+	cleanup := []command{{"closefd", object{"fdname": memoryFile}}}
+	for _, d := range mirrors {
+		if err := m.cancelJob(ctx, d.name); err != nil {
+			return err
+		}
+		cleanup = append(cleanup, command{"blockdev-del", object{"node-name": d.name}}, command{"closefd", object{"fdname": d.name}})
+	}
+	for _, c := range cleanup {
 		var missing *qmp.Error
 		if err := m.executeAll(ctx, c); err != nil && !errors.As(err, &missing) {
 			return err

@@ -441,6 +441,11 @@ func (h *Hypervisor) Launch(caller context.Context, m vm.Machine) error {
 // later reported as paused.
 func (h *Hypervisor) startGuest(ctx context.Context, m vm.Machine, started *machine) error {
 	err := started.limitDisk(ctx, m.DiskLimits)
+	for _, v := range m.Volumes {
+		if err == nil {
+			err = started.plugVolume(ctx, v) // the guest must boot with the volume's new size
+		}
+	}
 	if err == nil {
 		_, err = started.probe(ctx) // query the disk before the guest competes for CPU
 	}
@@ -494,9 +499,10 @@ func (h *Hypervisor) prepare(m vm.Machine) (err error) {
 			return fmt.Errorf("create UEFI variable store: %w", err)
 		}
 	}
+	f.vhost = host.CheckVhost() == nil
 	p := launcher.Plan{
 		Argv: arguments(host.Binary, m, f), UID: uid, GID: h.UIDBase, Groups: host.KVMGroups,
-		Namespace: m.Link.Namespace, Tap: m.Link.Tap,
+		Namespace: m.Link.Namespace, Tap: m.Link.Tap, Queues: queues(m.Compute), Vhost: f.vhost,
 	}
 	for _, name := range sockets {
 		p.Sockets = append(p.Sockets, filepath.Join(h.socketDir(m.Slot), name))

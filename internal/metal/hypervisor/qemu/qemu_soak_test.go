@@ -153,3 +153,38 @@ func TestSwitchAndFlattenDuringWrites(t *testing.T) {
 	m.Disk.Path = top
 	check(r.Start(m))
 }
+
+// This deadlocks QEMU 7.2 if the root disk has an I/O thread.
+func TestPauseDuringBlockJob(t *testing.T) {
+	t.Parallel()
+	r := qemutest.New(t)
+	m := r.Machine("a", 1, diskBytes)
+	m.DiskLimits.IOPS = 500
+	g := r.Start(m)
+	must := func(err error) {
+		t.Helper()
+		if err != nil {
+			log, _ := os.ReadFile(filepath.Join(filepath.Dir(m.Disk.Path), "qemu.log"))
+			t.Fatalf("%v: %s", err, log)
+		}
+	}
+	ctx := t.Context()
+	must(r.SwitchOverlay(ctx, "a", overlay(r, m, 1)))
+	for n := 2; n < 30; n++ {
+		g.Send(fmt.Sprintf("write %d %d %d", n*mib/2, mib/2, n))
+		must(r.SwitchOverlay(ctx, "a", overlay(r, m, n)))
+		for done := false; !done; {
+			var err error
+			done, err = r.Flatten(ctx, "a", m.Disk.Path, "disk.0.qcow2")
+			must(err)
+			must(r.Pause(ctx, "a"))
+			must(r.Resume(ctx, "a"))
+		}
+		g.Receive()
+	}
+	for n := 2; n < 30; n++ {
+		if g.Run("sum %d %d", n*mib/2, mib/2) != qemutest.Sum(uint64(n), mib/2) {
+			t.Errorf("write %d is lost", n)
+		}
+	}
+}

@@ -70,13 +70,16 @@ func (m *machine) queryBlockStats(ctx context.Context) (*metalv1.DiskUsage, erro
 	if err := m.execute(ctx, "query-blockstats", nil, &devices); err != nil {
 		return nil, err
 	}
+	var sum metalv1.DiskUsage
 	for _, d := range devices {
-		if d.Device == diskDevice {
-			usage := metalv1.DiskUsage(d.Stats)
-			return &usage, nil
+		if isDataDisk(d.Device) {
+			sum.ReadBytes += d.Stats.ReadBytes
+			sum.WriteBytes += d.Stats.WriteBytes
+			sum.ReadOperations += d.Stats.ReadOperations
+			sum.WriteOperations += d.Stats.WriteOperations
 		}
 	}
-	return nil, errors.New("VM has no disk")
+	return &sum, nil
 }
 
 var tapName = regexp.MustCompile(`(?m)^iff:\s+(\S+)$`)

@@ -33,22 +33,40 @@ type Client struct {
 
 // Peer returns a client for the source host of migration id.
 func (c *Client) Peer(id string, req migration.Request) migration.Peer {
-	p := &peer{Client: c, vm: req.VirtualMachineID}
-	if u, err := url.Parse(req.Source); err == nil { // validated when the request was stored
-		p.host = u.Hostname()
-	}
-	// Disable keep-alives, because a network failure can break an idle connection without notice.
-	transport := &http.Transport{DialTLSContext: p.dial, DisableKeepAlives: true, ResponseHeaderTimeout: requestTimeout}
-	client := &http.Client{Transport: roundTripper{transport}, Timeout: 2 * requestTimeout}
-	p.Source = metalclient.NewSource(req.Source, client, id, req.VirtualMachineID, req.Attempt)
-	return p
+	host := c.remote(req.Source)
+	source := metalclient.NewSource(req.Source, host.httpClient(), id, req.VirtualMachineID, req.Attempt)
+	return &peer{remoteHost: host, Source: source, vm: req.VirtualMachineID}
 }
 
 type peer struct {
-	*Client
+	remoteHost
 	*metalclient.Source
-	host, vm string
+	vm string
 }
+
+// remoteHost connects to the source of a transfer.
+type remoteHost struct {
+	*Client
+	host string
+}
+
+// remote returns the host whose coordination API is at rawURL.
+func (c *Client) remote(rawURL string) remoteHost {
+	h := remoteHost{Client: c}
+	if u, err := url.Parse(rawURL); err == nil { // validated when the request was stored
+		h.host = u.Hostname()
+	}
+	return h
+}
+
+func (h remoteHost) httpClient() *http.Client {
+	// Disable keep-alives, because a network failure can break an idle connection without notice.
+	transport := &http.Transport{DialTLSContext: h.dial, DisableKeepAlives: true, ResponseHeaderTimeout: requestTimeout}
+	return &http.Client{Transport: roundTripper{transport}, Timeout: 2 * requestTimeout}
+}
+
+// requestStream asks the source for the ticket of a transfer.
+type requestStream func(context.Context, metalv1.StreamRequest) (*metalv1.Stream, error)
 
 // roundTripper marks network errors as migration.ErrTransfer.
 type roundTripper struct{ http.RoundTripper }
@@ -66,8 +84,8 @@ func failed(operation string, cause error) error {
 	return &vm.RejectedError{Err: migration.ErrTransfer, Message: fmt.Sprintf("%s: %v", operation, cause)}
 }
 
-func (p *peer) dial(ctx context.Context, network, address string) (net.Conn, error) {
-	d := tls.Dialer{NetDialer: &net.Dialer{Timeout: connectTimeout}, Config: p.TLS(p.host)}
+func (h remoteHost) dial(ctx context.Context, network, address string) (net.Conn, error) {
+	d := tls.Dialer{NetDialer: &net.Dialer{Timeout: connectTimeout}, Config: h.TLS(h.host)}
 	conn, err := d.DialContext(ctx, network, address)
 	if err != nil {
 		return nil, err
@@ -77,15 +95,15 @@ func (p *peer) dial(ctx context.Context, network, address string) (net.Conn, err
 
 // open requests a transfer and calls receive with its n connections, which are closed when ctx is
 // done or receive returns.
-func (p *peer) open(ctx context.Context, req metalv1.StreamRequest, n int, receive func([]net.Conn) error) error {
-	stream, err := p.Stream(ctx, req)
+func (h remoteHost) open(ctx context.Context, request requestStream, req metalv1.StreamRequest, n int, receive func([]net.Conn) error) error {
+	stream, err := request(ctx, req)
 	if err != nil {
 		return err
 	}
 	conns := make([]net.Conn, n)
 	defer closeAll(conns...)
 	for i := range conns {
-		conns[i], err = p.dial(ctx, "tcp", net.JoinHostPort(p.host, strconv.Itoa(stream.Port)))
+		conns[i], err = h.dial(ctx, "tcp", net.JoinHostPort(h.host, strconv.Itoa(stream.Port)))
 		if err == nil {
 			// Each connection starts with the ticket and a byte that holds its index.
 			_, err = conns[i].Write(append([]byte(stream.Ticket), byte(i)))

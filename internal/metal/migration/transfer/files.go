@@ -18,6 +18,7 @@ import (
 	"golang.org/x/time/rate"
 
 	metalv1 "freehold.dev/freehold/api/metal"
+	metalclient "freehold.dev/freehold/client/metal"
 	"freehold.dev/freehold/internal/metal/fsutil"
 	"freehold.dev/freehold/internal/metal/migration"
 	"freehold.dev/freehold/internal/metal/vm"
@@ -43,7 +44,7 @@ const (
 var (
 	castagnoli = crc32.MakeTable(crc32.Castagnoli)
 	zeros      = make([]byte, chunkBytes)
-	fileName   = regexp.MustCompile(`^[a-z0-9][a-z0-9.]{0,63}$`)
+	fileName   = regexp.MustCompile(`^[a-z0-9-][a-z0-9.-]{0,79}$`)
 )
 
 // position is a place in a list of files. Its text form is the resume token.
@@ -164,16 +165,38 @@ func sendFiles(ctx context.Context, conn net.Conn, paths []string, at position, 
 func (p *peer) ReceiveFiles(
 	ctx context.Context, req metalv1.StreamRequest, files []metalv1.SourceFile, dir string, stored func(token string, bytes int64) error,
 ) error {
-	r := &receiver{files: files, dir: dir, stored: stored, at: parsePosition(req.ResumeToken)}
+	return p.receiveFiles(ctx, p.Stream, req, &receiver{files: files, dir: dir, stored: stored})
+}
+
+// DescribeVolume returns the file of a volume that another host has exported.
+func (c *Client) DescribeVolume(ctx context.Context, id string, from metalv1.VolumeSource) (*metalv1.SourceSnapshot, error) {
+	return metalclient.New(from.URL, c.remote(from.URL).httpClient()).DescribeExport(ctx, id, from.Move)
+}
+
+// ReceiveVolume is like [migration.Peer.ReceiveFiles] for the file that DescribeVolume returns.
+func (c *Client) ReceiveVolume(
+	ctx context.Context, id string, from metalv1.VolumeSource, resumeToken string, file metalv1.SourceFile, dir string,
+	stored func(token string, bytes int64) error,
+) error {
+	source := c.remote(from.URL)
+	request := func(ctx context.Context, req metalv1.StreamRequest) (*metalv1.Stream, error) {
+		return metalclient.New(from.URL, source.httpClient()).StreamExport(ctx, id, from.Move, req)
+	}
+	r := &receiver{files: []metalv1.SourceFile{file}, dir: dir, stored: stored}
+	return source.receiveFiles(ctx, request, metalv1.StreamRequest{ResumeToken: resumeToken}, r)
+}
+
+func (h remoteHost) receiveFiles(ctx context.Context, request requestStream, req metalv1.StreamRequest, r *receiver) error {
+	r.at = parsePosition(req.ResumeToken)
 	if err := r.prepare(); err != nil {
 		return err
 	}
 	req.ResumeToken = r.at.String()
-	err := p.open(ctx, req, 1, func(conns []net.Conn) error { return r.receive(conns[0]) })
+	err := h.open(ctx, request, req, 1, func(conns []net.Conn) error { return r.receive(conns[0]) })
 	if fsutil.IsFull(err) {
 		// Make room to record the failure.
-		for _, f := range files {
-			_ = os.Remove(filepath.Join(dir, f.Name))
+		for _, f := range r.files {
+			_ = os.Remove(filepath.Join(r.dir, f.Name))
 		}
 	}
 	return err

@@ -21,19 +21,16 @@ import (
 	"freehold.dev/freehold/internal/metal/vm"
 )
 
-// The connections of a live transfer. The last two are relayed between the QEMU processes.
-const (
-	controlConn = iota
-	diskConn
-	memoryConn
-	liveConns
-)
+// controlConn is the first connection of a live transfer. The others are relayed between the QEMU processes.
+const controlConn = 0
+
+// liveConns returns the number of connections: one each for control, the disk, the memory and every volume.
+func liveConns(req metalv1.StreamRequest) int { return 3 + req.Volumes }
 
 const (
 	heartbeatInterval = 500 * time.Millisecond
 	// heartbeatTimeout is how long a dead destination can keep the guest paused.
-	heartbeatTimeout   = 10 * time.Second
-	defaultLiveTimeout = 15 * time.Minute
+	heartbeatTimeout = 10 * time.Second
 	// loadTimeout is how long the destination's QEMU may take to load what it has received.
 	loadTimeout = 30 * time.Second
 
@@ -100,22 +97,26 @@ func (l *link) heartbeat(next func() message) {
 }
 
 // relay connects QEMU's sockets to the other host until either side closes them, or the link fails.
-func (l *link) relay(disk, memory net.Conn) {
-	context.AfterFunc(l.ctx, func() { closeAll(disk, memory) })
-	for _, c := range [][2]net.Conn{
-		{disk, l.conns[diskConn]}, {l.conns[diskConn], disk}, {memory, l.conns[memoryConn]}, {l.conns[memoryConn], memory},
-	} {
-		l.running.Go(func() {
-			dst, src := c[0], c[1]
-			_, _ = io.Copy(dst, src) // QEMU itself reports a broken stream
-			closeAll(dst, src)
-		})
+func (l *link) relay(local []net.Conn) {
+	context.AfterFunc(l.ctx, func() { closeAll(local...) })
+	remote := l.conns[controlConn+1:]
+	if len(local) != len(remote) {
+		l.cancel(&vm.RejectedError{Err: vm.ErrConflict, Message: "the guest's volumes differ between the hosts"})
+		return
+	}
+	forward := func(dst, src net.Conn) {
+		_, _ = io.Copy(dst, src) // QEMU itself reports a broken stream
+		closeAll(dst, src)
+	}
+	for i := range local {
+		l.running.Go(func() { forward(local[i], remote[i]) })
+		l.running.Go(func() { forward(remote[i], local[i]) })
 	}
 }
 
 // OfferLive implements [migration.Sender].
 func (s *Server) OfferLive(ref migration.Ref, req metalv1.StreamRequest, begin, commit func(context.Context) error) metalv1.Stream {
-	return s.offer(ref, liveConns, func(ctx context.Context, conns []net.Conn) error {
+	return s.offer(ref, liveConns(req), func(ctx context.Context, conns []net.Conn) error {
 		l := newLink(ctx, conns)
 		defer l.close()
 		var sent, total atomic.Int64
@@ -165,7 +166,7 @@ func (s *Server) OfferLive(ref migration.Ref, req metalv1.StreamRequest, begin, 
 }
 
 func liveTimeout(req metalv1.StreamRequest) time.Duration {
-	return cmp.Or(time.Duration(req.TimeoutSeconds)*time.Second, defaultLiveTimeout)
+	return cmp.Or(time.Duration(req.TimeoutSeconds)*time.Second, migration.DefaultLiveTimeout)
 }
 
 // faultOf returns a fault that is safe to show to the destination.
@@ -194,18 +195,18 @@ func (p *peer) ReceiveLive(ctx context.Context, req metalv1.StreamRequest, progr
 	// The source enforces the timeout. This longer one only guards against a faulty source.
 	ctx, cancel := context.WithTimeout(ctx, liveTimeout(req)+2*loadTimeout)
 	defer cancel()
-	err = p.open(ctx, req, liveConns, func(conns []net.Conn) error {
+	err = p.open(ctx, p.Stream, req, liveConns(req), func(conns []net.Conn) error {
 		l := newLink(ctx, conns)
 		defer l.close()
 		loaded := make(chan error, 1)
 		l.running.Go(func() {
-			err := p.Hypervisor.ReceiveLive(l.ctx, p.vm, func(disk, memory net.Conn) {
-				l.relay(disk, memory)
+			err := p.Hypervisor.ReceiveLive(l.ctx, p.vm, func(local []net.Conn) {
+				l.relay(local)
 				l.heartbeat(func() message { return message{} })
 			})
 			loaded <- err
 			if err != nil {
-				closeAll(conns[diskConn], conns[memoryConn]) // the source fails and reports the cause
+				closeAll(conns[controlConn+1:]...) // the source fails and reports the cause
 			}
 		})
 		last, err := l.awaitSource(progress)

@@ -1,7 +1,7 @@
 // Package transfer moves the data of migrations between hosts, over mutual TLS.
 //
 // The destination requests a transfer through the coordination API and receives a ticket. It then
-// opens one connection to the stream port for a set of files, or three for a running guest. Each
+// opens one connection to the stream port for a set of files, or several for a running guest. Each
 // starts with the ticket and a byte that numbers the connection.
 package transfer
 
@@ -34,8 +34,8 @@ const (
 
 // Hypervisor moves running guests. See qemu.Hypervisor for the contract.
 type Hypervisor interface {
-	SendLive(ctx context.Context, id string, o vm.SendOptions, connect func(disk, memory net.Conn)) (pausedAt time.Time, err error)
-	ReceiveLive(ctx context.Context, id string, connect func(disk, memory net.Conn)) error
+	SendLive(ctx context.Context, id string, o vm.SendOptions, connect func([]net.Conn)) (pausedAt time.Time, err error)
+	ReceiveLive(ctx context.Context, id string, connect func([]net.Conn)) error
 }
 
 // Server is the source's side of transfers. It implements [migration.Sender]. All exported fields

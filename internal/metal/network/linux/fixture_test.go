@@ -192,7 +192,7 @@ func (m *testHost) guest(slot int, link network.Link) *guest {
 	m.t.Helper()
 	ns, _ := testNamespace(m.t, fmt.Sprintf("fht%sg%d", m.prefix, slot))
 	ns.run(m.t, fmt.Sprintf(`ip link set lo up
-		ip tuntap add eth0 mode tap
+		ip tuntap add eth0 mode tap multi_queue
 		sysctl -qw net.ipv6.conf.eth0.accept_dad=0 net.ipv6.conf.eth0.accept_ra=0
 		ip link set eth0 address %s mtu %d up`, link.Guest.MAC, link.MTU))
 	g := &guest{namespace: ns, t: m.t}
@@ -260,7 +260,7 @@ func attachTap(fd int, name string) error {
 	if err != nil {
 		return err
 	}
-	req.SetUint16(unix.IFF_TAP | unix.IFF_NO_PI)
+	req.SetUint16(unix.IFF_TAP | unix.IFF_NO_PI | unix.IFF_MULTI_QUEUE)
 	return unix.IoctlIfreq(fd, unix.TUNSETIFF, req)
 }
 

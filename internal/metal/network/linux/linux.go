@@ -396,11 +396,12 @@ func arePeers(a, b netlink.Link) bool {
 	return a.Attrs().ParentIndex == b.Attrs().Index && b.Attrs().ParentIndex == a.Attrs().Index
 }
 
-// ensureTap creates the tap device, owned by the VM's user.
+// ensureTap creates the tap device, owned by the VM's user. It is always a multiqueue device, so that
+// it suits any number of vCPUs. One with a single queue is replaced once no process uses it.
 func (n *Network) ensureTap(ns *namespace, v *view, want network.Attachment) error {
 	tap, ok := v.links[tapName].(*netlink.Tuntap)
 	isPersistentTap := ok && tap.Mode == netlink.TUNTAP_MODE_TAP && !tap.NonPersist
-	if isPersistentTap && int(tap.Owner) == want.UID {
+	if isPersistentTap && int(tap.Owner) == want.UID && (isMultiqueue(tap) || mayBeOpen(tap)) {
 		return nil
 	}
 	if err := v.deleteLink(tapName); err != nil {
@@ -411,6 +412,11 @@ func (n *Network) ensureTap(ns *namespace, v *view, want network.Attachment) err
 	}
 	return v.read()
 }
+
+func isMultiqueue(tap *netlink.Tuntap) bool { return tap.Flags&netlink.TUNTAP_MULTI_QUEUE != 0 }
+
+// mayBeOpen reports whether a process may be using tap. A link that is down does not show its carrier.
+func mayBeOpen(tap *netlink.Tuntap) bool { return hasCarrier(tap) || tap.RawFlags&unix.IFF_UP == 0 }
 
 // createTap creates a persistent tap device, owned by uid, in the current thread's namespace.
 func createTap(uid int) error {
@@ -423,7 +429,7 @@ func createTap(uid int) error {
 	if err != nil {
 		return fmt.Errorf("invalid device name: %w", err)
 	}
-	req.SetUint16(unix.IFF_TAP | unix.IFF_NO_PI | unix.IFF_VNET_HDR)
+	req.SetUint16(unix.IFF_TAP | unix.IFF_NO_PI | unix.IFF_VNET_HDR | unix.IFF_MULTI_QUEUE)
 	if err := unix.IoctlIfreq(fd, unix.TUNSETIFF, req); err != nil {
 		return fmt.Errorf("allocate tap device: %w", err)
 	}

@@ -366,7 +366,7 @@ func TestLimits(t *testing.T) {
 	}
 	spec.PrivateMbps = 0
 	m.ensure(1, spec)
-	if class := m.classes(1); class != "" {
+	if class := m.classes(1); strings.Contains(class, "htb") {
 		t.Errorf("classes remain after removing the limits:\n%s", class)
 	}
 }

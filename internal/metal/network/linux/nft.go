@@ -337,6 +337,18 @@ func portRefusals() [][]expr.Any {
 	}
 }
 
+// clampMSS lowers the maximum segment size in a TCP SYN to what the routes in both directions carry.
+func clampMSS() []expr.Any {
+	const tcpFlagsOffset, tcpSyn, optionMSS = 13, 0x02, 2
+	return append(l4(unix.IPPROTO_TCP),
+		&expr.Payload{DestRegister: 1, Base: expr.PayloadBaseTransportHeader, Offset: tcpFlagsOffset, Len: 1},
+		&expr.Bitwise{SourceRegister: 1, DestRegister: 1, Len: 1, Mask: []byte{tcpSyn}, Xor: []byte{0}},
+		compare(expr.CmpOpEq, tcpSyn),
+		&expr.Rt{Register: 1, Key: expr.RtTCPMSS},
+		&expr.Byteorder{SourceRegister: 1, DestRegister: 1, Op: expr.ByteorderHton, Len: 2, Size: 2},
+		&expr.Exthdr{SourceRegister: 1, Op: expr.ExthdrOpTcpopt, Type: optionMSS, Offset: 2, Len: 2})
+}
+
 func established() []expr.Any { return ctState(expr.CtStateBitESTABLISHED | expr.CtStateBitRELATED) }
 
 // invalid matches packets that conntrack rejects. They would otherwise bypass NAT.

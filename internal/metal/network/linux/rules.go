@@ -273,6 +273,8 @@ func (g guestRules) buildFirewall(r *ruleset) {
 	ingress, egress := r.chain("ingress"), r.chain("egress")
 	// Release the interlock, but only for packets that have passed the anti-spoofing chain.
 	r.rule(forward, meta(expr.MetaKeyMARK, native(0)...), setMark(names{g.Prefix}.checkedMark()))
+	// A container in the guest may assume a larger MTU, and its peer may never see our ICMP errors.
+	r.rule(forward, clampMSS())
 	r.rule(forward, established(), accept())
 	r.rule(forward, invalid(), drop())
 	r.rule(forward, iif(innerName), oif(tapName), jump(ingress))

@@ -201,6 +201,13 @@ func (h Header) Standalone(length int64) (reason string, ok bool) {
 	return "", true
 }
 
+// Empty reports whether a file with this header and length is as [Create] has left it.
+func (h Header) Empty(length int64) bool {
+	const cluster = 1 << overlayClusterBits
+	l1End := int64(h.l1Offset) + int64(h.l1Entries)*8
+	return h.ClusterBits == overlayClusterBits && h.l1Offset == 3*cluster && length-l1End < cluster
+}
+
 func inside(at uint64, n, length int64) bool {
 	return at > 0 && at <= uint64(length) && n <= length-int64(at)
 }

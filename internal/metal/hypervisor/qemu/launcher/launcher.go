@@ -21,11 +21,19 @@ import (
 
 // File descriptors inherited by QEMU. They are high enough not to collide with the Go runtime's.
 const (
-	LockFD = 100 + iota
-	TapFD
+	LockFD = 100
+	// TapFD and VhostFD belong to the NIC's first queue. Those of the other queues follow them.
+	TapFD   = LockFD + 1
+	VhostFD = TapFD + MaxQueues
 	// SocketFD is the first of the plan's sockets.
-	SocketFD
+	SocketFD = VhostFD + MaxQueues
 )
+
+// MaxQueues is the most queues that a device has. Each costs file descriptors and guest memory.
+const MaxQueues = 8
+
+// VhostDevice lets the kernel move packets between a guest and its tap device.
+const VhostDevice = "/dev/vhost-net"
 
 // Plan describes a launch. The launcher reads it after taking the VM lock, so a delayed launcher
 // runs the latest plan or, if that was revoked, nothing.
@@ -40,6 +48,9 @@ type Plan struct {
 	// optionally names a tap device in it.
 	Namespace string `json:"namespace"`
 	Tap       string `json:"tap"`
+	// Queues is the number of queues to open on Tap. With Vhost, each also gets a VhostDevice.
+	Queues int  `json:"queues"`
+	Vhost  bool `json:"vhost"`
 	// CgroupProcs are the cgroup.procs files of the cgroups to join.
 	CgroupProcs []string `json:"cgroup_procs"`
 	// Sockets are the paths of the Unix sockets to listen on.
@@ -154,7 +165,7 @@ func launch(dir string) error {
 		return fmt.Errorf("enter network namespace: %w", err)
 	}
 	if p.Tap != "" {
-		if err := openTap(p.Tap, TapFD); err != nil {
+		if err := openQueues(p); err != nil {
 			return fmt.Errorf("open tap device %s: %w", p.Tap, err)
 		}
 	}
@@ -202,6 +213,29 @@ func enterNamespace(path string) error {
 	return unix.Setns(fd, unix.CLONE_NEWNET)
 }
 
+func openQueues(p Plan) error {
+	for i := range max(p.Queues, 1) {
+		if err := openTap(p.Tap, TapFD+i); err != nil {
+			return err
+		}
+		if p.Vhost {
+			if err := openVhost(VhostFD + i); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+func openVhost(number int) error {
+	fd, err := unix.Open(VhostDevice, unix.O_RDWR|unix.O_CLOEXEC, 0)
+	if err != nil {
+		return fmt.Errorf("open %s: %w", VhostDevice, err)
+	}
+	defer unix.Close(fd)
+	return inheritAs(fd, number)
+}
+
 func openTap(name string, number int) error {
 	request, err := unix.NewIfreq(name)
 	if err != nil {
@@ -221,7 +255,7 @@ func openTap(name string, number int) error {
 		return fmt.Errorf("open /dev/net/tun: %w", err)
 	}
 	defer unix.Close(fd)
-	request.SetUint16(unix.IFF_TAP | unix.IFF_NO_PI | unix.IFF_VNET_HDR)
+	request.SetUint16(unix.IFF_TAP | unix.IFF_NO_PI | unix.IFF_VNET_HDR | unix.IFF_MULTI_QUEUE)
 	if err := unix.IoctlIfreq(fd, unix.TUNSETIFF, request); err != nil {
 		return fmt.Errorf("attach to device: %w", err)
 	}

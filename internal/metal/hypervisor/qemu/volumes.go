@@ -1,0 +1,155 @@
+package qemu
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+
+	"freehold.dev/freehold/internal/metal/hypervisor/qemu/qmp"
+	"freehold.dev/freehold/internal/metal/image"
+	"freehold.dev/freehold/internal/metal/vm"
+)
+
+// Volumes are SCSI disks. Unlike PCI devices, those need no spare slots and no help from the guest to be
+// added or removed.
+
+const (
+	volumePrefix = "volume-"
+	// maxSerial is the longest serial number that QEMU accepts for a SCSI disk.
+	maxSerial = 36
+	// volumeCacheMiB limits a volume's L2 table cache, which then covers 64 GiB of data, and volumeMirrorMiB the
+	// buffer of its mirror. With QEMU's defaults, a few volumes would exceed the memory limit of the process.
+	volumeCacheMiB  = 8
+	volumeMirrorMiB = 4
+)
+
+// volumeName returns the ID of a volume's device, which is also the name of its block node.
+func volumeName(lun int) string { return volumePrefix + strconv.Itoa(lun) }
+
+// volumeLUN is the inverse of volumeName.
+func volumeLUN(device string) (int, bool) {
+	number, isVolume := strings.CutPrefix(device, volumePrefix)
+	lun, err := strconv.Atoi(number)
+	return lun, isVolume && err == nil
+}
+
+func volumeNode(v vm.VolumeDevice) blockNode {
+	node := newLayer(image.QCOW2, v.Path)
+	node.Node = volumeName(v.LUN)
+	node.L2CacheBytes = volumeCacheMiB << 20
+	return node
+}
+
+// volumeDevice returns the options of -device and device_add.
+func volumeDevice(v vm.VolumeDevice) object {
+	return object{
+		"driver": "scsi-hd", "id": volumeName(v.LUN), "drive": volumeName(v.LUN), "bus": "scsi.0", "scsi-id": 0, "lun": v.LUN,
+		"device_id": v.Name, "serial": v.Name[:min(len(v.Name), maxSerial)], "werror": "stop", "rerror": "report",
+	}
+}
+
+// PluggedVolumes implements [vm.Hypervisor].
+func (h *Hypervisor) PluggedVolumes(ctx context.Context, id string) (map[int]vm.PluggedVolume, error) {
+	m, err := h.runningMachine(ctx, id)
+	if err != nil {
+		return nil, err
+	}
+	disks, err := m.queryDisks(ctx)
+	if err != nil {
+		return nil, err
+	}
+	volumes := map[int]vm.PluggedVolume{}
+	for device, d := range disks {
+		if lun, ok := volumeLUN(device); ok {
+			volumes[lun] = vm.PluggedVolume{Bytes: d.Bytes, Limits: d.Limits}
+		}
+	}
+	return volumes, nil
+}
+
+// PlugVolume implements [vm.Hypervisor].
+func (h *Hypervisor) PlugVolume(ctx context.Context, id string, v vm.VolumeDevice) error {
+	m, err := h.runningMachine(ctx, id)
+	if err != nil {
+		return err
+	}
+	err = m.plugVolume(ctx, v)
+	if refused, ok := errors.AsType[*qmp.Error](err); ok {
+		message := fmt.Sprintf("QEMU cannot attach volume %s: %s", v.Name, summarizeOutput(refused.Desc, h.BaseDir))
+		return &vm.RejectedError{Err: vm.ErrVolumeUnusable, Message: message}
+	}
+	return err
+}
+
+func (m *machine) plugVolume(ctx context.Context, v vm.VolumeDevice) error {
+	name := volumeName(v.LUN)
+	disks, err := m.queryDisks(ctx)
+	if err != nil {
+		return err
+	}
+	bytes := v.SizeMiB << 20
+	resize := command{"block_resize", object{"node-name": name, "size": bytes}}
+	var commands []command
+	current, plugged := disks[name]
+	switch {
+	case !plugged:
+		if err := m.deleteNode(ctx, name); err != nil { // left by an interrupted attempt
+			return err
+		}
+		commands = []command{{"blockdev-add", volumeNode(v)}, resize, {"device_add", volumeDevice(v)}}
+	case current.Bytes < bytes:
+		commands = []command{resize}
+	}
+	if current.Limits != disks[diskDevice].Limits {
+		commands = append(commands, throttle(name, "volumes", disks[diskDevice].Limits))
+	}
+	return m.executeAll(ctx, commands...)
+}
+
+// UnplugVolume implements [vm.Hypervisor].
+func (h *Hypervisor) UnplugVolume(ctx context.Context, id string, lun int) error {
+	m, err := h.runningMachine(ctx, id)
+	if err != nil {
+		return err
+	}
+	err = m.execute(ctx, "device_del", object{"id": volumeName(lun)}, nil)
+	refused, isRefusal := errors.AsType[*qmp.Error](err)
+	alreadyGone := isRefusal && refused.Class == "DeviceNotFound"
+	if err != nil && !alreadyGone {
+		return err
+	}
+	return m.deleteNode(ctx, volumeName(lun))
+}
+
+// deleteNode flushes and closes a block node, if it exists. A deleted device keeps using its node until
+// its last request has completed.
+func (m *machine) deleteNode(ctx context.Context, name string) error {
+	ctx, cancel := context.WithTimeout(ctx, m.timeout)
+	defer cancel()
+	return m.await(ctx, func() (bool, error) {
+		err := m.execute(ctx, "blockdev-del", object{"node-name": name}, nil)
+		if !errors.As(err, new(*qmp.Error)) {
+			return true, err
+		}
+		nodes, err := m.queryNodes(ctx)
+		return !slices.ContainsFunc(nodes, func(n nodeInfo) bool { return n.Name == name }), err
+	})
+}
+
+// AgentConnected implements [vm.Hypervisor].
+func (h *Hypervisor) AgentConnected(ctx context.Context, id string) (bool, error) {
+	m, err := h.runningMachine(ctx, id)
+	if err != nil {
+		return false, err
+	}
+	type chardev struct {
+		Label string `json:"label"`
+		Open  bool   `json:"frontend-open"`
+	}
+	var chardevs []chardev
+	err = m.execute(ctx, "query-chardev", nil, &chardevs)
+	return slices.Contains(chardevs, chardev{Label: "agent", Open: true}), err
+}

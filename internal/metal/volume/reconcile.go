@@ -1,0 +1,134 @@
+package volume
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"path/filepath"
+	"time"
+
+	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/kernel/reconcile"
+	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/metal/headroom"
+	"freehold.dev/freehold/internal/metal/migration"
+	"freehold.dev/freehold/internal/metal/vm"
+)
+
+// Receiver copies volumes that other hosts have exported.
+type Receiver interface {
+	DescribeVolume(ctx context.Context, id string, from metalv1.VolumeSource) (*metalv1.SourceSnapshot, error)
+	// ReceiveVolume is like [migration.Peer.ReceiveFiles].
+	ReceiveVolume(
+		ctx context.Context, id string, from metalv1.VolumeSource, resumeToken string, file metalv1.SourceFile, dir string,
+		stored func(token string, bytes int64) error,
+	) error
+}
+
+// retryInterval is the time between attempts to receive a volume.
+const retryInterval = 5 * time.Second
+
+// errCanceled means that a volume was deleted while it was being received.
+var errCanceled = errors.New("the move was canceled")
+
+// Controller returns the registration for the reconcile manager. Its keys are volume IDs.
+func (m *Manager) Controller() reconcile.Controller {
+	return reconcile.Controller{
+		Name: "volume", Sources: []reconcile.Source{{Query: store.Query{Kind: vm.VolumeRecords.Kind.Name}}},
+		Reconciler: m, Workers: 64, BackoffMax: time.Minute, // a transfer occupies a worker
+	}
+}
+
+// Reconcile receives or deletes a volume.
+func (m *Manager) Reconcile(ctx context.Context, id string) (reconcile.Result, error) {
+	r, err := m.load(ctx, id)
+	switch {
+	case errors.Is(err, vm.ErrVolumeNotFound):
+		return reconcile.Result{}, nil
+	case err != nil:
+		return reconcile.Result{}, fmt.Errorf("load volume: %w", err)
+	case r.Spec.State == metalv1.VolumeDeleting:
+		return reconcile.Result{}, m.remove(ctx, id)
+	case r.Spec.State != metalv1.VolumeReceiving:
+		return reconcile.Result{}, nil
+	}
+	// Recording a failure queues the volume again, which must not cut the delay short.
+	sinceUpdate := time.Since(r.UpdatedAt)
+	if r.Status.Error != nil && sinceUpdate >= 0 && sinceUpdate < retryInterval {
+		return reconcile.Result{After: retryInterval - sinceUpdate}, nil
+	}
+	cause := m.receive(ctx, r)
+	if cause == nil || errors.Is(cause, errCanceled) {
+		return reconcile.Result{}, nil
+	}
+	err = m.updateTransfer(ctx, id, func(r *vm.VolumeRecord) { r.Status.Error = new(migration.FaultOf(cause)) })
+	return reconcile.Result{}, reconcile.RetryAfter(retryInterval, errors.Join(fmt.Errorf("receive volume: %w", cause), err))
+}
+
+func (m *Manager) remove(ctx context.Context, id string) error {
+	m.Sender.Cancel(transferID(id))
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if err := m.Files.Remove(id); err != nil {
+		return err
+	}
+	return m.Store.Update(headroom.Allow(ctx), func(tx store.Tx) error {
+		_, err := tx.Delete(vm.VolumeRecords.Kind.Name, id, 0)
+		return err
+	})
+}
+
+// updateTransfer applies f to a volume that is being received, or returns errCanceled.
+func (m *Manager) updateTransfer(ctx context.Context, id string, f func(*vm.VolumeRecord)) error {
+	return m.update(ctx, id, func(_ store.Tx, r *vm.VolumeRecord) error {
+		if r.Spec.State != metalv1.VolumeReceiving {
+			return errCanceled
+		}
+		f(r)
+		return nil
+	})
+}
+
+// receive copies the rest of a volume from its source.
+func (m *Manager) receive(ctx context.Context, r *vm.VolumeRecord) error {
+	id := r.Name
+	from := metalv1.VolumeSource{Move: r.Spec.Move, URL: r.Spec.SourceURL}
+	export, err := m.Receiver.DescribeVolume(ctx, id, from)
+	if err != nil {
+		return err
+	}
+	if len(export.Files) != 1 || export.Files[0].Name != vm.VolumeFile(id) {
+		return conflictf("the source offered files that are not volume %s", id)
+	}
+	file := export.Files[0]
+	if err := m.Files.Reserve(ctx, id, max(r.Spec.SizeMiB<<20, file.LengthBytes)); err != nil {
+		return err
+	}
+	// Without this check, each attempt would fill the file system again, and pause its guests.
+	if err := m.Files.CheckSpace(id, export.SizeBytes); err != nil {
+		return err
+	}
+	stored := func(token string, bytes int64) error {
+		return m.updateTransfer(ctx, id, func(r *vm.VolumeRecord) {
+			progress := metalv1.VolumeProgress{Bytes: min(r.Status.Progress.Bytes+bytes, export.SizeBytes), TotalBytes: export.SizeBytes}
+			r.Status = vm.VolumeTransfer{Progress: progress, ResumeToken: token}
+		})
+	}
+	if err := m.Receiver.ReceiveVolume(ctx, id, from, r.Status.ResumeToken, file, filepath.Dir(m.Files.Path(id)), stored); err != nil {
+		return err
+	}
+	// The copy is consistent only if the source was still read-only at the end.
+	if _, err := m.Receiver.DescribeVolume(ctx, id, from); err != nil {
+		return err
+	}
+	if err := m.Files.Check(id, r.Spec.SizeMiB); err != nil {
+		return err
+	}
+	if err := m.matchRecord(ctx, id); err != nil {
+		return err
+	}
+	return m.updateTransfer(ctx, id, func(r *vm.VolumeRecord) {
+		r.Spec.State = metalv1.VolumeReceived
+		r.Status = vm.VolumeTransfer{}
+	})
+}
