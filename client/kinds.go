@@ -107,6 +107,16 @@ func VMSnapshots(c *Client) Collection[atlasv1.VMSnapshotSpec, atlasv1.VMSnapsho
 	return Collection[atlasv1.VMSnapshotSpec, atlasv1.VMSnapshotStatus]{c: c, path: api + "/vm-snapshots"}
 }
 
+// Volumes returns the collection of volumes.
+func Volumes(c *Client) Collection[atlasv1.VolumeSpec, atlasv1.VolumeStatus] {
+	return Collection[atlasv1.VolumeSpec, atlasv1.VolumeStatus]{c: c, path: api + "/volumes"}
+}
+
+// StoragePools returns the collection of storage pools.
+func StoragePools(c *Client) Collection[atlasv1.StoragePoolSpec, atlasv1.StoragePoolStatus] {
+	return Collection[atlasv1.StoragePoolSpec, atlasv1.StoragePoolStatus]{c: c, path: api + "/storage-pools"}
+}
+
 // AddressPools returns the collection of address pools.
 func AddressPools(c *Client) Collection[atlasv1.AddressPoolSpec, atlasv1.AddressPoolStatus] {
 	return Collection[atlasv1.AddressPoolSpec, atlasv1.AddressPoolStatus]{c: c, path: api + "/address-pools"}

@@ -13,7 +13,7 @@ type Host = meta.Resource[HostSpec, HostStatus]
 // HostSpec is the desired state of a host.
 type HostSpec struct {
 	Unschedulable bool `json:"unschedulable,omitempty" doc:"Place no further VMs on the host."`
-	Drain         bool `json:"drain,omitempty" doc:"Migrate all VMs to other hosts. Implies unschedulable."`
+	Drain         bool `json:"drain,omitempty" doc:"Move all VMs and volumes to other hosts. Implies unschedulable."`
 	AllowReboot   bool `json:"allowReboot,omitempty" doc:"Let the drain reboot VMs that cannot move live, except those of tenants. It is cleared unless drain is set."`
 }
 
@@ -26,11 +26,13 @@ type HostStatus struct {
 	Certificate  HostCertificate   `json:"certificate,omitzero" doc:"The host's current certificate."`
 	Versions     map[string]string `json:"versions,omitempty" doc:"Software versions, keyed by component."`
 	Capacity     Allocation        `json:"capacity,omitzero" doc:"What the host offers to VMs."`
-	Allocated    Allocation        `json:"allocated,omitzero" doc:"What is reserved for VMs, including incoming and unknown ones."`
+	Allocated    Allocation        `json:"allocated,omitzero" doc:"What is reserved for VMs and volumes, including incoming and unknown ones."`
 	UnknownVMs   []UnknownVM       `json:"unknownVMs,omitempty" doc:"VMs on the host that the server has no record of. Each has a difference, through which it can be adopted or deleted."`
+
+	UnknownVolumes []UnknownVolume `json:"unknownVolumes,omitempty" doc:"Volumes on the host that the server does not use. Each has a difference, through which it can be adopted or deleted."`
 }
 
-// ConditionDrained is present while spec.drain is set. It is True once the host has no VMs, and
+// ConditionDrained is present while spec.drain is set. It is True once the host has no VMs or volumes, and
 // otherwise reports what the drain is waiting for.
 const ConditionDrained = "Drained"
 

@@ -91,4 +91,5 @@ type VMSnapshotStatus struct {
 	Network           Network   `json:"network,omitzero" doc:"The VM's network settings, which are the default for a VM that restores the snapshot. They name no pool or reserved address."`
 	Content           Content   `json:"content,omitzero" doc:"The files that are stored."`
 	Progress          *Progress `json:"progress,omitempty" doc:"The upload in progress. The server accepts data from the host only while this is set."`
+	ExcludedVolumes   []string  `json:"excludedVolumes,omitempty" doc:"The VM's volumes. A snapshot has only the boot disk, and none of their data."`
 }

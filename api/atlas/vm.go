@@ -17,19 +17,20 @@ type VirtualMachineSpec struct {
 	Image    string `json:"image,omitempty" doc:"The image to boot from. If there is none of this name, it is created from the image catalog, which has names such as debian-13. Cannot be changed."`
 	Snapshot string `json:"snapshot,omitempty" doc:"The VM snapshot to restore, instead of an image. Cannot be changed."`
 	Resources
-	DiskLimits     DiskLimits        `json:"diskLimits,omitzero" doc:"Limits on disk reads and writes combined."`
-	Power          PowerState        `json:"power,omitempty" enum:"running,stopped,paused" doc:"The desired power state. The default is running."`
-	Restarts       int64             `json:"restarts,omitempty" doc:"Incrementing this restarts the VM, or starts a guest that powered itself off."`
-	Hostname       string            `json:"hostname,omitempty" doc:"The guest's hostname. The default is the VM's name. Cannot be changed."`
-	SSHKeys        []string          `json:"sshKeys,omitempty" doc:"Lines of an authorized_keys file. The default is the saved SSH keys of the user who creates the VM."`
-	NoSavedSSHKeys bool              `json:"noSavedSSHKeys,omitempty" doc:"Do not default to the user's saved SSH keys. Setting it later removes the keys that were added by default."`
-	UserData       string            `json:"userData,omitempty" doc:"NoCloud user data of at most 64 KiB. Redacted for the view role, and in a tenant's VMs for all roles. Cannot be changed."`
-	UserDataBase64 string            `json:"userDataBase64,omitempty" doc:"Binary user data in base64, instead of userData."`
-	Metadata       map[string]string `json:"metadata,omitempty" doc:"Key-value pairs that the guest can read."`
-	Network        Network           `json:"network,omitzero" doc:"Addresses, isolation and rate limits."`
-	Placement      Placement         `json:"placement,omitzero" doc:"Constraints on the VM's host. A change applies to the next migration."`
-	Snapshots      *SnapshotSchedule `json:"snapshots,omitempty" doc:"Take snapshots on a schedule."`
-	StreamNode     bool              `json:"streamNode,omitempty" doc:"Install the agent with cloud-init and enroll the VM as a Hub node with the VM's name and labels. Cannot be changed."`
+	DiskLimits     DiskLimits         `json:"diskLimits,omitzero" doc:"Limits on disk reads and writes combined."`
+	Volumes        []VolumeAttachment `json:"volumes,omitempty" doc:"Up to 32 volumes to attach, in addition to the boot disk. A change needs no restart. Deleting the VM keeps them."`
+	Power          PowerState         `json:"power,omitempty" enum:"running,stopped,paused" doc:"The desired power state. The default is running."`
+	Restarts       int64              `json:"restarts,omitempty" doc:"Incrementing this restarts the VM, or starts a guest that powered itself off."`
+	Hostname       string             `json:"hostname,omitempty" doc:"The guest's hostname. The default is the VM's name. Cannot be changed."`
+	SSHKeys        []string           `json:"sshKeys,omitempty" doc:"Lines of an authorized_keys file. The default is the saved SSH keys of the user who creates the VM."`
+	NoSavedSSHKeys bool               `json:"noSavedSSHKeys,omitempty" doc:"Do not default to the user's saved SSH keys. Setting it later removes the keys that were added by default."`
+	UserData       string             `json:"userData,omitempty" doc:"NoCloud user data of at most 64 KiB. Redacted for the view role, and in a tenant's VMs for all roles. Cannot be changed."`
+	UserDataBase64 string             `json:"userDataBase64,omitempty" doc:"Binary user data in base64, instead of userData."`
+	Metadata       map[string]string  `json:"metadata,omitempty" doc:"Key-value pairs that the guest can read."`
+	Network        Network            `json:"network,omitzero" doc:"Addresses, isolation and rate limits."`
+	Placement      Placement          `json:"placement,omitzero" doc:"Constraints on the VM's host. A change applies to the next migration."`
+	Snapshots      *SnapshotSchedule  `json:"snapshots,omitempty" doc:"Take snapshots on a schedule."`
+	StreamNode     bool               `json:"streamNode,omitempty" doc:"Install the agent with cloud-init and enroll the VM as a Hub node with the VM's name and labels. Cannot be changed."`
 }
 
 // ConditionEnrolled is present once a VM with spec.streamNode has a node. It is True when the guest's
@@ -120,6 +121,7 @@ type VirtualMachineStatus struct {
 	Migration       string        `json:"migration,omitempty" doc:"The migration that is moving the VM."`
 	LastMigrationID string        `json:"lastMigrationID,omitempty" doc:"The hosts' ID of the last migration that ended. A host that missed its end is updated when it returns."`
 	Reservations    []Reservation `json:"reservations,omitempty" doc:"The capacity that the VM holds: on its host and, while it migrates, on the destination."`
+	Volumes         []string      `json:"volumes,omitempty" doc:"The volumes for which the VM holds space on each of those hosts: those that its host has accepted, or that it was just placed with."`
 
 	Progress *Progress `json:"progress,omitempty" doc:"The download of the image that the VM is waiting for."`
 

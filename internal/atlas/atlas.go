@@ -50,11 +50,13 @@ const (
 	ByUID = "uid"
 	// ByReleasing indexes a VM under each address in status.releasingIPv4.
 	ByReleasing = "releasing"
+	// byVolume indexes a VM under each name in status.volumes.
+	byVolume = "volume"
 	// byID indexes a VM under its [atlasv1.AnnotationID].
 	byID = "id"
 )
 
-// ByVM indexes [Snapshots], [Migrations] and [ReservedAddresses] by the name of their VM.
+// ByVM indexes [Snapshots], [Migrations], [Volumes] and [ReservedAddresses] by the name of their VM.
 const ByVM = "vm"
 
 // ByAddress indexes [Hosts] by the addresses that must not be given to a VM: the host's own, its
@@ -80,7 +82,7 @@ const ByBlob = "blob"
 const Unplaced = "-"
 
 // Reference returns a value of [BySpec]. field is the JSON name of the spec's field: image, snapshot,
-// group, network, addressPool or reservedAddress.
+// group, network, addressPool, reservedAddress or volumes.
 func Reference(field, name string) string { return field + "/" + name }
 
 // The stored kinds.
@@ -99,7 +101,7 @@ var (
 	Migrations = store.Type[atlasv1.MigrationSpec, atlasv1.MigrationStatus]{Kind: store.Kind{Name: "migration", Indexes: indexes{ByVM: vmOf}}}
 	// VMs must be written with [SaveVM] if their reservations may have changed.
 	VMs = store.Type[atlasv1.VirtualMachineSpec, atlasv1.VirtualMachineStatus]{
-		Kind: store.Kind{Name: "virtualmachine", Indexes: indexes{ByHost: hostsOf, BySpec: referencesOf, ByUID: uidOf, byID: idOf, ByReleasing: releasingOf}},
+		Kind: store.Kind{Name: "virtualmachine", Indexes: indexes{ByHost: hostsOf, BySpec: referencesOf, ByUID: uidOf, byID: idOf, ByReleasing: releasingOf, byVolume: volumesOf}},
 	}
 )
 
@@ -187,6 +189,9 @@ func referencesOf(o *store.Object) (references []string) {
 		if name != "" {
 			references = append(references, Reference(field, name))
 		}
+	}
+	for _, v := range spec.Volumes {
+		references = append(references, Reference("volumes", v.Name))
 	}
 	slices.Sort(references)
 	return references

@@ -26,6 +26,7 @@ import (
 	"freehold.dev/freehold/internal/atlas/images"
 	"freehold.dev/freehold/internal/atlas/migrations"
 	"freehold.dev/freehold/internal/atlas/vms"
+	"freehold.dev/freehold/internal/atlas/volumes"
 	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/store"
@@ -131,11 +132,12 @@ func (c *chaos) start() {
 		},
 	})
 	mover := migrations.New(migrations.Config{Store: c.Store, Connect: c.connect, Signer: signer, Informed: func() bool { return true }, Hold: machines.Hold})
+	disks := volumes.New(volumes.Config{Store: c.Store, Connect: c.connect, Hold: machines.Hold})
 	syncer := hosts.NewSyncer(hosts.Config{
 		Store: c.Store, Connect: c.connect, Logger: slog.New(slog.DiscardHandler),
-		Mesh: addresses.DefaultMesh, TrustedKey: signer.TrustedKey(), Observe: machines.Observe,
+		Mesh: addresses.DefaultMesh, TrustedKey: signer.TrustedKey(), Observe: machines.Observe, ObserveVolumes: disks.Observe,
 	})
-	stopManager := c.Run(machines.Add, mover.Add, syncer.Add)
+	stopManager := c.Run(machines.Add, mover.Add, disks.Add, syncer.Add)
 	ctx, cancel := context.WithCancel(c.t.Context())
 	var done sync.WaitGroup
 	done.Go(func() {

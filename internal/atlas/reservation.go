@@ -42,8 +42,9 @@ func SaveVM(tx store.Tx, vm *VM) error {
 		return err
 	}
 	removed := vm.Deleting() && len(vm.Finalizers) == 0
+	sameVolumes := slices.Equal(old.Status.Volumes, vm.Status.Volumes)
 	for _, r := range slices.Concat(old.Status.Reservations, vm.Status.Reservations) {
-		if !removed && slices.Contains(old.Status.Reservations, r) && slices.Contains(vm.Status.Reservations, r) {
+		if !removed && sameVolumes && slices.Contains(old.Status.Reservations, r) && slices.Contains(vm.Status.Reservations, r) {
 			continue
 		}
 		if err := RefreshHost(tx, r.Host); err != nil {
@@ -62,20 +63,25 @@ func RefreshHost(tx store.Tx, name string) error {
 	return SaveHost(tx, host)
 }
 
-// SaveHost updates host, after recomputing its allocation from its reservations and unknown VMs. If
-// the host has VMs, it also removes a Drained condition that is True.
+// SaveHost updates host, after recomputing its allocation from its reservations, volumes and unknown VMs.
+// If the host has any, it also removes a Drained condition that is True.
 func SaveHost(tx store.Tx, host *Host) error {
 	vms, err := tx.List(store.Query{Kind: VMs.Kind.Name, Index: ByHost, Value: host.Name})
 	if err != nil {
 		return err
 	}
 	var sum atlasv1.Resources
+	var attached []string
 	for _, vm := range vms.Objects {
 		// Decoding whole VMs would be most of the cost of a placement.
-		var status struct{ Reservations []atlasv1.Reservation }
+		var status struct {
+			Reservations []atlasv1.Reservation
+			Volumes      []string
+		}
 		if err := json.Unmarshal(vm.Status, &status); err != nil {
 			return fmt.Errorf("decode the reservations of VM %s: %w", vm.Name, store.DecodeError(err))
 		}
+		attached = append(attached, status.Volumes...)
 		for _, r := range status.Reservations {
 			if r.Host == host.Name {
 				sum = sum.Add(r.Resources)
@@ -85,6 +91,11 @@ func SaveHost(tx store.Tx, host *Host) error {
 	for _, vm := range host.Status.UnknownVMs {
 		sum = sum.Add(vm.Resources)
 	}
+	volumesMiB, err := volumeSpace(tx, host, attached)
+	if err != nil {
+		return err
+	}
+	sum.DiskMiB += volumesMiB
 	count := int64(vms.Total + len(host.Status.UnknownVMs))
 	if count > host.Status.Allocated.VirtualMachines {
 		// The time must advance even if the clock has been set back.
@@ -92,7 +103,7 @@ func SaveHost(tx store.Tx, host *Host) error {
 		host.Status.LastPlacedAt = slices.MaxFunc(candidates, time.Time.Compare)
 	}
 	host.Status.Allocated = atlasv1.Allocation{Resources: sum, VirtualMachines: count}
-	if host.Status.Allocated.VirtualMachines > 0 && IsTrue(host.Status.Readiness, atlasv1.ConditionDrained) {
+	if (count > 0 || volumesMiB > 0) && IsTrue(host.Status.Readiness, atlasv1.ConditionDrained) {
 		RemoveCondition(&host.Status.Readiness, atlasv1.ConditionDrained) // so that no reader sees a stale True
 	}
 	return Hosts.Update(tx, host)

@@ -23,19 +23,34 @@ func codeBlocks(t *testing.T, page, language string) (blocks []string) {
 	return blocks
 }
 
-func TestRunVMsPageWorks(t *testing.T) {
+// runPage runs the sh blocks of a page, and returns their output.
+func (s *shell) runPage(page string) (out string) {
 	word := regexp.MustCompile(`'[^']*'|\S+`)
+	for line := range strings.Lines(strings.Join(codeBlocks(s.t, page, "sh"), "")) {
+		var args []string
+		for _, w := range word.FindAllString(line, -1)[1:] {
+			args = append(args, strings.Trim(w, "'"))
+		}
+		out += s.ok(args...)
+	}
+	return out
+}
+
+func TestRunVMsPageWorks(t *testing.T) {
 	withHosts(t, func(t *testing.T, s *shell, _ *atlastest.Region) {
 		s.ok("delete", "image/debian", "address-pool/lan")
 		s.ok("create", "image", "debian-13", "--file", "disk.raw") // takes precedence over the catalog
 		s.file("~/.ssh/id_ed25519.pub", publicKey)
-		for line := range strings.Lines(strings.Join(codeBlocks(t, "how-to/run-vms.md", "sh"), "")) {
-			var args []string
-			for _, w := range word.FindAllString(line, -1)[1:] {
-				args = append(args, strings.Trim(w, "'"))
-			}
-			s.ok(args...)
-		}
+		s.runPage("how-to/run-vms.md")
+	})
+}
+
+func TestUseVolumesPageWorks(t *testing.T) {
+	const page = "how-to/use-volumes.md"
+	withHosts(t, func(t *testing.T, s *shell, _ *atlastest.Region) {
+		s.ok("create", "image", "debian-13", "--file", "disk.raw")
+		s.file("user-data.yaml", codeBlocks(t, page, "yaml")[0])
+		has(t, s.runPage(page), codeBlocks(t, page, "text")...)
 	})
 }
 

@@ -84,13 +84,13 @@ func Attach(root *cobra.Command, o Options) {
 		withSubcommands(&cobra.Command{Use: "unset", Short: "Remove variables from a node"}, actions("unset")...))
 	group(groupTenants, "Tenants and machines:", tenantCommands...)
 	group(groupVMs, "VMs and hosts:", append(vmCommands,
-		verb("attach", "Give a VM a public address"),
+		verb("attach", "Give a VM a volume or a public address"),
 		verb("cordon", "Place no further VMs on a host, or replicas on a node"),
-		verb("detach", "Take a VM's public address away"),
+		verb("detach", "Take a volume or the public address away from a VM"),
 		verb("drain", "Move all VMs off a host, or all replicas off a node"),
 		verb("migrate", "Move a VM to another host"),
 		verb("pause", "Suspend a VM in memory"),
-		verb("resize", "Change the CPUs, memory or disk of a VM"),
+		verb("resize", "Change the CPUs, memory or disk of a VM, or grow a volume"),
 		verb("uncordon", "Let a host take VMs again, or a node replicas"))...)
 	group(groupAccess, "Access:", a.loginCommand(), a.logoutCommand(), a.whoamiCommand(), a.contextCommand(), a.auditCommand())
 	group(groupRecovery, "After a restore:", a.registerDifferences()...)

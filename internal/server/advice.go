@@ -60,6 +60,7 @@ var advice = map[string]map[string]string{
 	"VirtualMachine": {
 		"HostUnreachable": "Bring its host back. The VM is never started elsewhere automatically.",
 		"Unschedulable":   "Make it smaller, free capacity, or add a host.",
+		"VolumeNotReady":  "Fix the cause that the volume reports, or detach it.",
 		"NoAddress":       "Add addresses to the pool, or delete unused VMs.",
 		"RestartRequired": "Restart it to apply the new size.",
 		"PoweredOff":      "Restart it, or stop it to accept this state.",
@@ -67,6 +68,15 @@ var advice = map[string]map[string]string{
 		"Lost":            "Join its host again, or restore a snapshot as a new VM.",
 		"NewAddressInUse": "Remove the new address from the other machine, or attach another one. The VM still has its old address.",
 		"AddressInUse":    "Remove the address from the other machine, or attach another one.",
+	},
+	"Volume": {
+		"HostUnreachable": "Bring the host back.",
+		"Lost":            "Join its host again, or delete the volume.",
+		"Damaged":         "Repair its file on the host, or delete the volume.",
+		"Differs":         "Choose the copy to keep by resolving its difference.",
+		"ResizeBlocked":   "Free space on its host, or revert the size.",
+		"Unschedulable":   "Free space, or add a host to its storage pool.",
+		"MoveFailed":      "Check that the two hosts can reach each other. The move is retried automatically.",
 	},
 	"Difference": {
 		"*": "Accept what exists, or enforce the database.",

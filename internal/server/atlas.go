@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"net/netip"
 
-	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/client/metal"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/addresses"
@@ -16,6 +15,7 @@ import (
 	"freehold.dev/freehold/internal/atlas/streamnodes"
 	"freehold.dev/freehold/internal/atlas/usage"
 	"freehold.dev/freehold/internal/atlas/vms"
+	"freehold.dev/freehold/internal/atlas/volumes"
 	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/rest"
 )
@@ -42,6 +42,8 @@ func (s *Server) atlasResources() resource.Registry {
 		images.SnapshotDefinition(),
 		addresses.Pools(s.atlas.mesh),
 		ownedAddresses(addresses.Reserved()),
+		volumes.Pools(),
+		volumes.Definition(),
 		vms.SSHKeyDefinition(keyOwner),
 		admitStreamNodes(s, withSavedKeys(ownedVMs(vms.Definition(s.atlas.mesh)))),
 		migrations.Definition(),
@@ -67,7 +69,14 @@ func (s *Server) buildAtlas(ctx context.Context) error {
 	if err := machines.Add(s.controllers); err != nil {
 		return err
 	}
-	syncer := s.newSyncer(machines.Observe)
+	if err := volumes.EnsureDefaultPool(ctx, s.Store); err != nil { // the server must start even if its disk is full
+		s.Logger.WarnContext(ctx, "cannot store the built-in storage pool; it is usable, but not listed until the next start", "error", err)
+	}
+	disks := volumes.New(volumes.Config{Store: s.Store, Connect: s.atlas.connect, Hold: machines.Hold})
+	if err := disks.Add(s.controllers); err != nil {
+		return err
+	}
+	syncer := s.newSyncer(machines, disks)
 	s.atlas.usage = &usage.Service{Store: s.Store, Connect: s.atlas.connect, Logger: s.Logger}
 	s.workers = append(s.workers, syncer.Run, s.atlas.usage.Run)
 	guard := newMoveGuard(s.Store)
@@ -107,10 +116,10 @@ func (s *Server) storeImages() error {
 	return s.atlas.images.Add(s.controllers)
 }
 
-// newSyncer returns the syncer of hosts. See [hosts.Config] for observe.
-func (s *Server) newSyncer(observe func(host string, vms []metalv1.VMReport)) *hosts.Syncer {
+// newSyncer returns the syncer of hosts, which passes their reports to the controllers.
+func (s *Server) newSyncer(machines *vms.Controller, disks *volumes.Controller) *hosts.Syncer {
 	return hosts.NewSyncer(hosts.Config{
-		Store: s.Store, Connect: s.atlas.connect, Logger: s.Logger, Mesh: s.atlas.mesh, Observe: observe,
+		Store: s.Store, Connect: s.atlas.connect, Logger: s.Logger, Mesh: s.atlas.mesh, Observe: machines.Observe, ObserveVolumes: disks.Observe,
 		TrustedKey: s.atlas.signer.TrustedKey(), RosterKey: s.rootKey.Key("freehold atlas roster key"),
 	})
 }

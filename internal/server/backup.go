@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"freehold.dev/freehold/internal/atlas/vms"
+	"freehold.dev/freehold/internal/atlas/volumes"
 	"freehold.dev/freehold/internal/backup"
 	"freehold.dev/freehold/internal/cloud/apply"
 	"freehold.dev/freehold/internal/cloud/controller/snapshots"
@@ -265,7 +266,7 @@ func Restore(ctx context.Context, st Storage, file, passphrase string) (*backup.
 		return nil, fmt.Errorf("list restored files: %w", err)
 	}
 	markRestored := func(tx store.Tx) error {
-		return errors.Join(vms.MarkRestored(tx), snapshots.MarkRestored(tx), fleet.MarkRestored(tx))
+		return errors.Join(vms.MarkRestored(tx), volumes.MarkRestored(tx), snapshots.MarkRestored(tx), fleet.MarkRestored(tx))
 	}
 	if err := staged.Data.edit(ctx, markRestored, kinds()...); err != nil {
 		return nil, fmt.Errorf("restore %s: %w", file, err)

@@ -48,7 +48,13 @@ func vmOwnership(ctx context.Context, r store.Reader, vm *atlas.VM) (string, err
 // ownedVMs ties the VMs that a tenant has created to its machines.
 func ownedVMs(d *vmDefinition) *vmDefinition {
 	tenantVMs().extend(d)
-	validate, beforeDelete, cascade := d.Validate, d.BeforeDelete, d.Cascade
+	setDefaults, validate, beforeDelete, cascade := d.Default, d.Validate, d.BeforeDelete, d.Cascade
+	d.Default = func(ctx context.Context, c *resource.Change[atlasv1.VirtualMachineSpec, atlasv1.VirtualMachineStatus]) error {
+		if err := checkRunVolumes(ctx, c.Old, c.New); err != nil {
+			return err
+		}
+		return setDefaults(ctx, c)
+	}
 	d.Validate = func(c *resource.Change[atlasv1.VirtualMachineSpec, atlasv1.VirtualMachineStatus]) (field.ErrorList, error) {
 		if errs, err := validate(c); err != nil || len(errs) > 0 || c.Old == nil {
 			return errs, err
@@ -67,6 +73,20 @@ func ownedVMs(d *vmDefinition) *vmDefinition {
 		return append(list, machines...), errors.Join(errVMs, errMachines)
 	}
 	return d
+}
+
+// checkRunVolumes forbids a tenant's run to attach a volume. It must precede validation, which would reveal
+// whether the volume exists and which VM uses it. old is nil for a new VM.
+func checkRunVolumes(ctx context.Context, old, vm *atlas.VM) error {
+	if ctx.Value(runRequest{}) == nil {
+		return nil
+	}
+	for i, a := range vm.Spec.Volumes {
+		if old == nil || !slices.Contains(old.Spec.Volumes, a) {
+			return rest.Forbidden("spec.volumes[%d]: an apply cannot attach a volume", i)
+		}
+	}
+	return nil
 }
 
 // checkMachineAddress refuses to change the address of a VM that an operator has registered as a machine

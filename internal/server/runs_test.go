@@ -16,6 +16,7 @@ func TestRunsReachOnlyTheirOwnObjects(t *testing.T) {
 	s := servertest.New(t)
 	servertest.Put(t, s, atlas.AddressPools, "lan", func(p *atlas.AddressPool) { p.Spec.Ranges = []string{"192.0.2.0/28"} })
 	servertest.Put(t, s, atlas.VMs, "theirs", func(vm *atlas.VM) { vm.Labels = map[string]string{atlasv1.LabelOwner: "other"} })
+	servertest.Put(t, s, atlas.VMs, "mine", func(vm *atlas.VM) { vm.Labels = map[string]string{atlasv1.LabelOwner: "uid"} })
 	run := apitest.Client{T: t, Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		server.ServeRun(s.Server, w, r, "prod", "uid")
 	})}
@@ -34,6 +35,10 @@ func TestRunsReachOnlyTheirOwnObjects(t *testing.T) {
 		{"GET", "virtual-machines/events", "", 404},
 		{"DELETE", "virtual-machines/theirs", "", 404},
 		{"GET", "virtual-machines/theirs/usage", "", 403},
+		{"POST", "virtual-machines", strings.Replace(own, "{}", `{"volumes":[{"name":"data"}]}`, 1), 403},
+		{"PATCH", "virtual-machines/mine", `{"metadata":{"labels":null},"spec":{"volumes":[{"name":"data"}]}}`, 403},
+		{"POST", "volumes", own, 403},
+		{"GET", "volumes/data", "", 403},
 		{"GET", "tenants", "", 403},
 		{"DELETE", "address-pools/lan", "", 403},
 	} {

@@ -226,9 +226,9 @@ func (s sandbox) converged(names ...string) {
 				return err
 			}
 			var disks []string
-			entries, _ := os.ReadDir(filepath.Join(s.baseDir(name), "vms"))
-			for _, e := range entries {
-				disks = append(disks, e.Name())
+			dirs, _ := filepath.Glob(filepath.Join(s.baseDir(name), "vms/[^_]*"))
+			for _, dir := range dirs {
+				disks = append(disks, filepath.Base(dir))
 			}
 			slices.Sort(ids[name])
 			if !slices.Equal(disks, ids[name]) || host.Status.Allocated.VirtualMachines != int64(len(disks)) {

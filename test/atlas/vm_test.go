@@ -3,6 +3,7 @@
 package atlas
 
 import (
+	"net/http"
 	"net/url"
 	"os"
 	"path/filepath"
@@ -12,6 +13,7 @@ import (
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	"freehold.dev/freehold/client"
+	"freehold.dev/freehold/internal/testkit/wait"
 	"freehold.dev/freehold/internal/testkit/workload"
 )
 
@@ -85,7 +87,20 @@ func TestVirtualMachines(t *testing.T) {
 		s.freehold("wait host/h1 host/h2 vm/a vm/b --for=ready")
 	})
 
-	s.run("addresses follow a live migration", func(s sandbox) {
+	s.run("a volume is attached and grows", func(s sandbox) {
+		s.freehold("create volume data --size 16Mi --vm a --wait")
+		s.guestVolume(http.MethodPut, "a", "data")
+		w := s.startWorkload("a", "data")
+		s.freehold("resize volume data --size 32Mi --wait")
+		wait.Until(s, "the guest sees the new size", func() (string, bool) {
+			sizes := s.get("a", "/volumes")
+			return sizes, strings.Contains(sizes, `"data": 32`)
+		})
+		w.Finish(workload.Limits{})
+	})
+
+	s.run("addresses and volumes follow a live migration", func(s sandbox) {
+		w := s.startWorkload("a", "data")
 		boot := s.get("a", "/boot-id")
 		for range 2 {
 			before := s.vm("a")
@@ -97,7 +112,9 @@ func TestVirtualMachines(t *testing.T) {
 			if s.get("a", "/boot-id") != boot {
 				s.Error("the guest rebooted")
 			}
+			s.onlyVolumes("data")
 		}
+		w.Finish(workload.Limits{})
 	})
 
 	s.run("a resize takes effect at the next start", func(s sandbox) {
@@ -118,8 +135,15 @@ func TestVirtualMachines(t *testing.T) {
 
 	s.run("a restored server leaves guests running, and adopts them", func(s sandbox) {
 		s.restoreAndAdopt()
-		s.freehold("delete vm b")
-		s.converged("a")
+	})
+
+	s.run("a volume outlives its VM, and moves to a VM on the other host", func(s sandbox) {
+		records := s.records("a", "data")
+		s.freehold("delete vm a")
+		s.freehold("attach volume data --vm b --wait")
+		s.checkRecords("b", "data", records)
+		s.onlyVolumes("data")
+		s.converged("b")
 	})
 
 	s.run("bad input is rejected", func(s sandbox) {
@@ -139,13 +163,17 @@ func TestVirtualMachines(t *testing.T) {
 	})
 
 	s.run("VMs boot again when the sandbox restarts", func(s sandbox) {
-		boot := s.get("a", "/boot-id")
+		boot := s.get("b", "/boot-id")
+		records := s.records("b", "data")
 		s.must(s.server.Stop(syscall.SIGTERM))
 		s.start()
-		if s.get("a", "/boot-id") == boot {
+		if s.get("b", "/boot-id") == boot {
 			s.Error("the guest kept running")
 		}
-		s.freehold("delete vm a")
+		s.checkRecords("b", "data", records)
+		s.freehold("delete vm b")
+		s.freehold("delete volume data")
+		s.onlyVolumes()
 		s.converged()
 	})
 }

@@ -15,12 +15,14 @@ import (
 	"freehold.dev/freehold/internal/testkit/workload"
 )
 
-// startWorkload starts writing records to a VM's public address.
-func (s sandbox) startWorkload(name string) *workload.Client {
+// startWorkload starts writing records to a VM's public address. The guest keeps each one on its boot
+// disk and on the named volumes.
+func (s sandbox) startWorkload(name string, volumes ...string) *workload.Client {
 	s.Helper()
-	target := workload.HTTP{URL: "http://" + s.vm(name).PublicIPv4.String()}
+	target := workload.OnDisks(workload.HTTP{URL: "http://" + s.vm(name).PublicIPv4.String()}, volumes...)
+	vms := client.VirtualMachines(s.client) // a restart of the server replaces s.client
 	return workload.Start(s, target, func(ctx context.Context) (bool, error) {
-		vm, err := client.VirtualMachines(s.client).Get(ctx, name)
+		vm, err := vms.Get(ctx, name)
 		if err != nil {
 			return false, err
 		}

@@ -33,6 +33,7 @@ type Host struct {
 
 	capacity            atlasv1.Allocation
 	vms                 map[string]*machine
+	volumes             map[string]*volume
 	migrations, sources map[string]*migration // to and from this host
 	fences              map[string]fence      // by the path of the read that sets them
 	lastSync            []byte
@@ -66,6 +67,7 @@ func (h *Host) lock() (unlock func()) {
 	for _, m := range h.vms {
 		h.reconcile(m)
 	}
+	h.reconcileVolumes()
 	return h.region.mu.Unlock
 }
 
@@ -196,6 +198,9 @@ func (h *Host) checkFence(req *http.Request) bool {
 	if rest, ok := strings.CutPrefix(req.URL.Path, "/v1/vms/"); ok {
 		id, _, _ := strings.Cut(rest, "/")
 		subject = "/v1/vms/" + id
+	} else if rest, ok := strings.CutPrefix(req.URL.Path, "/v1/volumes/"); ok {
+		id, _, _ := strings.Cut(rest, "/")
+		subject = "/v1/volumes/" + id
 	} else if req.URL.Path != subject && req.URL.Path != "/v1/sync" {
 		return true
 	}
@@ -303,6 +308,7 @@ func (h *Host) route() {
 		return metalv1.Region{WireGuardPeers: last.WireGuardPeers, Record: last.Record}, nil
 	})
 	h.routeVMs()
+	h.routeVolumes()
 	h.routeMigrations()
 }
 
@@ -347,6 +353,7 @@ func (h *Host) report(w http.ResponseWriter, _ *http.Request) {
 		Capacity:        metalv1.HostCapacity{Total: h.total(), Available: h.available(nil)},
 		VirtualMachines: []metalv1.VMReport{},
 		Host:            metalv1.HostInfo{Versions: map[string]string{"metald": "test"}, Uptime: time.Since(h.startedAt).Truncate(time.Second).String()},
+		Volumes:         h.volumeViews(),
 		Faults:          h.faults,
 		SilentPeers:     h.silentPeers,
 	}
@@ -368,6 +375,9 @@ func (h *Host) total() metalv1.Capacity {
 // available returns the free capacity. What the VM except holds counts as free; except may be nil.
 func (h *Host) available(except *machine) metalv1.Capacity {
 	c := h.total()
+	for _, v := range h.volumes {
+		c.StorageMiB = max(0, c.StorageMiB-v.SizeMiB)
+	}
 	for _, m := range h.vms {
 		if m.admitted && m != except {
 			c.CPUMillicores = max(0, c.CPUMillicores-int64(m.spec.CPUMillicores))

@@ -90,7 +90,7 @@ func (m *migration) advance() (ended bool) {
 		m.rollBack(m.Error)
 	case m.Phase == metalv1.MigrationFinishing && (reachable || m.force):
 		if reachable && m.copyOn(m.source) != nil {
-			delete(m.source.vms, m.VirtualMachineID)
+			m.source.destroy(m.VirtualMachineID)
 		}
 		m.copyOn(m.destination).unlock()
 		m.enter(metalv1.MigrationCompleted, "")
@@ -98,8 +98,12 @@ func (m *migration) advance() (ended bool) {
 		if reachable {
 			m.copyOn(m.source).unlock()
 		}
-		if m.copyOn(m.destination) != nil {
+		switch {
+		case m.copyOn(m.destination) == nil:
+		case m.committed && m.force: // keep the volumes, which the source may no longer have
 			delete(m.destination.vms, m.VirtualMachineID)
+		default:
+			m.destination.destroy(m.VirtualMachineID)
 		}
 		m.enter(metalv1.MigrationFailed, "")
 		if m.aborted {
@@ -140,6 +144,9 @@ func (m *migration) prepare() *metalv1.Fault {
 	}
 	to.admitted = false
 	if fault := cmp.Or(m.destination.validate(to.id, to.spec), m.destination.fits(&to, to.memoryMiB(), to.spec.DiskMiB)); fault != nil {
+		return fault
+	}
+	if fault := m.reserveVolumes(&to); fault != nil {
 		return fault
 	}
 	to.admitted = true
@@ -202,6 +209,7 @@ func (m *migration) transfer() {
 	m.Transfers = []metalv1.Transfer{t}
 	m.DowntimeMS = new(int64(85))
 	m.committed = true
+	m.copyVolumes(from)
 	from.stop(metalv1.StateStopped)
 	from.held = true
 	to.held = false
@@ -217,7 +225,7 @@ func (m *migration) rollBack(failure *metalv1.Fault) {
 		to.stop(metalv1.StateStopped)
 		to.held = true
 	} else if to != nil {
-		delete(m.destination.vms, to.id)
+		m.destination.destroy(to.id)
 	}
 	m.failure = failure
 	m.enter(metalv1.MigrationRunning, metalv1.MigrationRollback)
@@ -246,15 +254,21 @@ func (h *Host) createMigration(req *http.Request, spec metalv1.MigrationSpec) (a
 		return nil, fault
 	}
 	m := &migration{Migration: metalv1.Migration{ID: id, VirtualMachineID: vm, Mode: spec.Mode, Transfers: []metalv1.Transfer{}}, spec: spec, destination: h}
-	for _, other := range h.region.hosts {
-		if spec.Source == fmt.Sprintf("https://%s:%d", other.Registration.Address, other.Registration.CoordinationPort) {
-			m.source = other
-		}
-	}
+	m.source = h.region.hostAt(spec.Source)
 	m.enter(metalv1.MigrationRunning, metalv1.MigrationPreparing)
 	h.migrations[id] = m
 	h.region.active = append(h.region.active, m)
 	return m.Migration, nil
+}
+
+// hostAt returns the host whose coordination API is at url, or nil.
+func (r *Region) hostAt(url string) *Host {
+	for _, h := range r.hosts {
+		if url == fmt.Sprintf("https://%s:%d", h.Registration.Address, h.Registration.CoordinationPort) {
+			return h
+		}
+	}
+	return nil
 }
 
 func (h *Host) endMigration(req *http.Request, finish bool) (any, *metalv1.Fault) {
@@ -303,7 +317,7 @@ func (m *migration) forceSource(finish bool) (any, *metalv1.Fault) {
 	switch {
 	case finish && destroyed:
 	case finish && from != nil && from.held:
-		delete(m.source.vms, from.id)
+		m.source.destroy(from.id)
 	case finish:
 		return nil, faultf(metalv1.CodeConflict, "the source has the only complete copy; abort the migration instead")
 	case destroyed && m.committed:

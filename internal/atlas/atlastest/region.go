@@ -35,7 +35,7 @@ import (
 type Region struct {
 	Store store.Store
 	// Delay is how long hosts take to apply a change to a VM. MigrationTime is how long a migration
-	// copies (default 3 s). Set them before hosts are called.
+	// or the move of a volume copies (default 3 s). Set them before hosts are called.
 	Delay, MigrationTime time.Duration
 	// RequireGrants makes the source of a migration verify its grant with the keys of the last sync.
 	RequireGrants bool
@@ -55,6 +55,7 @@ func Kinds() []store.Kind {
 	return []store.Kind{
 		atlas.Hosts.Kind, atlas.VMs.Kind, atlas.Images.Kind, atlas.Snapshots.Kind,
 		atlas.AddressPools.Kind, atlas.ReservedAddresses.Kind, atlas.Migrations.Kind, atlas.HostEvidence.Kind, differences.Type.Kind,
+		atlas.Volumes.Kind, atlas.StoragePools.Kind,
 	}
 }
 
@@ -87,6 +88,7 @@ func (r *Region) NewHost(name string, capacity atlasv1.Allocation) *Host {
 		},
 		region: r, capacity: capacity, startedAt: time.Now(), mux: http.NewServeMux(),
 		vms: map[string]*machine{}, migrations: map[string]*migration{}, sources: map[string]*migration{}, fences: map[string]fence{},
+		volumes: map[string]*volume{},
 	}
 	h.route()
 	r.hosts[name] = h

@@ -77,6 +77,7 @@ func (h *Host) apply(m *machine) {
 	}
 	if o.Error != nil {
 		m.stop(metalv1.StateFailed)
+		h.releaseVolumes(m)
 		return
 	}
 	if m.restarts != o.RestartGeneration {
@@ -96,6 +97,10 @@ func (h *Host) apply(m *machine) {
 		o.Error = conflict
 	}
 	o.Phase, o.SSHKeysPending = metalv1.PhaseReady, false
+	if fault := h.applyVolumes(m); fault != nil {
+		o.Error = fault
+		return
+	}
 	if !o.RestartRequired {
 		o.Generation = m.generation
 	}
@@ -118,7 +123,7 @@ func (m *machine) view() metalv1.VM {
 			CPUMillicores: s.CPUMillicores, MemoryMiB: s.MemoryMiB, DiskMiB: s.DiskMiB, DiskLimits: s.DiskLimits,
 			Image:    metalv1.Image{Ref: i.Ref, Architecture: i.Architecture, Boot: i.Boot, Cmdline: i.Cmdline, Firmware: i.Firmware, CacheImage: i.CacheImage},
 			Hostname: s.Hostname, SSHKeys: s.SSHKeys, Metadata: s.Metadata, Network: s.Network, Power: s.Power,
-			Generation: m.generation, RestartGeneration: m.restarts,
+			Generation: m.generation, RestartGeneration: m.restarts, Volumes: s.Volumes,
 		},
 		Image:   metalv1.ImageDigest{Ref: i.Ref, Digests: digests},
 		Network: metalv1.Interface{MAC: "52:54:00:00:00:01"},
@@ -167,7 +172,7 @@ func (h *Host) LockVM(id, migration string) {
 	h.vms[id].lock = &metalv1.VMMigration{ID: migration, Role: metalv1.RoleSource}
 }
 
-// Forget removes a VM at once, as if the host had lost its data.
+// Forget removes a VM at once, as if the host had lost its data. Like "metald vm delete --force", it keeps the VM's volumes.
 func (h *Host) Forget(id string) {
 	defer h.lock()()
 	delete(h.vms, id)
@@ -240,6 +245,7 @@ func canonical(id string, s metalv1.VMSpec) metalv1.VMSpec {
 	if s.Metadata == nil {
 		s.Metadata = map[string]string{}
 	}
+	s.Volumes = slices.SortedFunc(slices.Values(s.Volumes), func(a, b metalv1.VolumeAttachment) int { return cmp.Compare(a.ID, b.ID) })
 	n := &s.Network
 	n.Egress = cmp.Or(n.Egress, metalv1.EgressUplink)
 	n.Firewall.Ingress = append([]metalv1.FirewallRule{}, n.Firewall.Ingress...)
@@ -314,6 +320,9 @@ func (h *Host) createVM(req *http.Request, spec metalv1.VMSpec) (any, *metalv1.F
 	}
 	m := h.vms[id]
 	if m == nil {
+		if fault := h.claimVolumes(id, spec.Volumes); fault != nil {
+			return nil, fault
+		}
 		return h.add(id, spec).view(), nil
 	}
 	if fault := m.checkMutable(); fault != nil {

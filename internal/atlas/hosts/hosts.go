@@ -30,7 +30,7 @@ var hostInfo = &resource.Info{
 	WriteRole:     rest.Admin,
 	NoFinalizers:  true,
 	ManagedLabels: []string{atlasv1.LabelHost},
-	DeleteFlags:   map[string]string{resource.FlagForce: "Remove the host even if it has VMs. They become Lost, and are not stopped."},
+	DeleteFlags:   map[string]string{resource.FlagForce: "Remove the host even if it has VMs or volumes. They become Lost, and are not stopped."},
 	Conditions:    []string{atlasv1.ConditionDrained, atlasv1.ConditionMeshConnected},
 	Health: summary.Rules{
 		reasonUnreachable: meta.HealthFailing, reasonUntrusted: meta.HealthFailing,
@@ -121,6 +121,9 @@ func beforeDelete(_ context.Context, c *resource.Change[atlasv1.HostSpec, atlasv
 			return rest.InUse(users, "host %q has virtual machines: %s; drain it or delete them first, or use force if it is dead",
 				c.Name, atlas.Abbreviate(names, 10))
 		}
+		if err := checkNoVolumes(c.Tx, c.Old); err != nil {
+			return err
+		}
 		names, err = atlas.UnstoredSnapshots(c.Tx, store.Query{}, func(s *atlas.Snapshot) bool { return s.Status.Host == c.Name })
 		if err != nil {
 			return err
@@ -131,6 +134,26 @@ func beforeDelete(_ context.Context, c *resource.Change[atlasv1.HostSpec, atlasv
 		}
 	}
 	return deregister(c.Tx, c.Old)
+}
+
+func checkNoVolumes(r store.Reader, host *atlas.Host) error {
+	volumes, err := atlas.FindVolumes(r, atlas.ByHost, host.Name)
+	if err != nil {
+		return err
+	}
+	var names []string
+	for _, v := range volumes {
+		names = append(names, v.Name)
+	}
+	users := atlas.Users("Volume", names...)
+	for _, v := range host.Status.UnknownVolumes {
+		users = append(users, atlas.UnknownVolumeReference(host.Name, v.ID))
+		names = append(names, v.ID+" (unknown)")
+	}
+	if len(names) == 0 {
+		return nil
+	}
+	return rest.InUse(users, "host %q has volumes: %s; drain it or delete them first, or use force if it is dead", host.Name, atlas.Abbreviate(names, 10))
 }
 
 // deregister releases what a host has claimed, and records its removal.

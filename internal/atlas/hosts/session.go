@@ -126,6 +126,9 @@ func (x *session) exchange(ctx context.Context, send bool) time.Duration {
 		if !x.Informed() && x.table.heardFromAll() {
 			x.informed.Store(true)
 		}
+		if x.config.ObserveVolumes != nil {
+			x.config.ObserveVolumes(x.name, report.Volumes)
+		}
 		if x.config.Observe != nil {
 			x.config.Observe(x.name, report.VirtualMachines)
 		}

@@ -26,7 +26,7 @@ const (
 	stagger = 10 * time.Millisecond
 )
 
-// Config configures a [Syncer]. All fields but Observe are required.
+// Config configures a [Syncer]. All fields but Observe and ObserveVolumes are required.
 type Config struct {
 	Store   store.Store
 	Connect atlas.Connect
@@ -40,6 +40,8 @@ type Config struct {
 	// Observe receives the VMs of a host whenever it reports them, about every 5 seconds. It is
 	// called concurrently for different hosts, and must not block.
 	Observe func(host string, vms []metalv1.VMReport)
+	// ObserveVolumes is like Observe, for the host's volumes.
+	ObserveVolumes func(host string, volumes []metalv1.Volume)
 }
 
 // Syncer sends each host its mesh peers and the trusted key, and records its status.

@@ -232,7 +232,7 @@ func SnapshotDefinition() *resource.Definition[atlasv1.VMSnapshotSpec, atlasv1.V
 	return &resource.Definition[atlasv1.VMSnapshotSpec, atlasv1.VMSnapshotStatus]{
 		Info: &resource.Info{
 			Kind: "VMSnapshot", Singular: "vm-snapshot", Plural: "vm-snapshots", ShortNames: []string{"vmsnap"},
-			Description: "A VM snapshot is a copy of a VM's disk that can be restored on any host.",
+			Description: "A VM snapshot is a copy of a VM's boot disk, without its volumes, that can be restored on any host.",
 			Loss:        "no VM can be restored from it any more",
 			Storage:     atlas.Snapshots.Kind,
 			Manifests:   meta.ManifestRules{Reason: "they are data; applying one would take a new snapshot"},
@@ -259,6 +259,14 @@ func SnapshotDefinition() *resource.Definition[atlasv1.VMSnapshotSpec, atlasv1.V
 	}
 }
 
+// describeExcluded returns what a snapshot lacks, or "".
+func describeExcluded(volumes []string) string {
+	if len(volumes) == 0 {
+		return ""
+	}
+	return "the snapshot has only the boot disk, and not these volumes: " + atlas.Abbreviate(volumes, 10)
+}
+
 // admitSnapshot validates a snapshot, and binds a new one to its VM.
 func admitSnapshot(c *snapshotChange) (field.ErrorList, error) {
 	if c.Old != nil {
@@ -277,6 +285,10 @@ func admitSnapshot(c *snapshotChange) (field.ErrorList, error) {
 		return nil, rest.Conflict("virtual machine %q is being deleted", name)
 	default:
 		c.New.Status = newSnapshotStatus(vm)
+		excluded := c.New.Status.ExcludedVolumes
+		if len(excluded) > 0 {
+			c.Warnings = append(c.Warnings, describeExcluded(excluded))
+		}
 		return nil, nil
 	}
 }

@@ -159,7 +159,7 @@ func (s *Service) assemble(ctx context.Context, snapshot *atlas.Snapshot, disk m
 		setFile(&status.Content, atlasv1.FileRootFS, f)
 		status.Progress = nil
 		status.Resources.DiskMiB = max(status.Resources.DiskMiB, f.diskMiB)
-		setState(&status.Readiness, reasonStored, "")
+		setState(&status.Readiness, reasonStored, describeExcluded(status.ExcludedVolumes))
 		return atlas.Snapshots.Update(tx, latest)
 	})
 	if err != nil {

@@ -31,6 +31,7 @@ const (
 func newSnapshotStatus(vm *atlas.VM) (status atlasv1.VMSnapshotStatus) {
 	status.VirtualMachineUID, status.Network = vm.UID, vm.Spec.Network
 	status.Network.ReservedAddress = ""
+	status.ExcludedVolumes = atlas.VolumeNames(&vm.Spec)
 	if status.Network.AddressPool != atlasv1.NoAddressPool { // the pool may not outlive the snapshot
 		status.Network.AddressPool = ""
 	}
@@ -146,6 +147,7 @@ func (s *Service) take(ctx context.Context, snapshot *atlas.Snapshot) error {
 		status.ID = taken.ID
 		status.TakenAt = time.Now().UTC()
 		status.Frozen = taken.Frozen
+		status.ExcludedVolumes = atlas.Union(atlas.VolumeNames(&vm.Spec), vm.Status.Volumes)
 		held, _ := atlas.Reserved(vm, host.Name) // after a restore, a disk can be larger than its spec
 		status.Resources = vm.Spec.Resources
 		status.Resources.DiskMiB = max(status.Resources.DiskMiB, held.DiskMiB)
@@ -297,7 +299,7 @@ func (s *Service) checkStored(ctx context.Context, snapshot *atlas.Snapshot) (af
 	if err != nil {
 		return 0, err
 	}
-	reason, message := reasonStored, ""
+	reason, message := reasonStored, describeExcluded(snapshot.Status.ExcludedVolumes)
 	if len(lost) > 0 {
 		reason, after = reasonBlobMissing, recheckInterval
 		message = describeLost(snapshot.Status.Content, lost) + "; restore the blob store, or delete the snapshot"

@@ -8,6 +8,7 @@ import (
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/atlas/volumes"
 	"freehold.dev/freehold/internal/kernel/differences"
 	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/store"
@@ -50,34 +51,40 @@ func (c *Controller) drain(ctx context.Context, name string) (result reconcile.R
 		if err != nil {
 			return err
 		}
-		if report.remaining > 0 {
+		if !report.empty() {
 			result.After = waitPoll
 		}
 		reason, message := report.describe()
-		atlas.SetCondition(&host.Status.Readiness, atlasv1.ConditionDrained, report.remaining == 0, reason, message)
+		atlas.SetCondition(&host.Status.Readiness, atlasv1.ConditionDrained, report.empty(), reason, message)
 		// host is still current: the only host that starting a migration updates is the destination.
 		return atlas.SaveHost(tx, host)
 	})
 	return result, err
 }
 
-// drainReport describes the VMs that remain on a host.
+// drainReport describes the VMs and volumes that remain on a host.
 type drainReport struct {
-	remaining, moving int
-	details           []string
+	remaining, moving      int
+	volumes, movingVolumes int
+	details                []string
 }
 
 func (r *drainReport) add(vm, detail string) { r.details = append(r.details, vm+": "+detail) }
 
+func (r *drainReport) empty() bool { return r.remaining+r.volumes == 0 }
+
 func (r *drainReport) describe() (reason, message string) {
-	if r.remaining == 0 {
+	if r.empty() {
 		return "Empty", "the host has no VMs"
 	}
 	reason = "Migrating"
-	if r.moving == 0 {
+	if r.moving+r.movingVolumes == 0 {
 		reason = atlasv1.ReasonDrainWaiting
 	}
 	counts := fmt.Sprintf("VMs remaining: %d, moving: %d", r.remaining, r.moving)
+	if r.volumes > 0 {
+		counts += fmt.Sprintf(". Volumes remaining: %d", r.volumes)
+	}
 	shown := r.details[:min(len(r.details), maxDetails)]
 	parts := append([]string{counts}, shown...)
 	if more := len(r.details) - maxDetails; more > 0 {
@@ -144,5 +151,29 @@ func (s *starter) evacuate(host *atlas.Host) (*drainReport, error) {
 	for _, vm := range host.Status.UnknownVMs {
 		r.add(vm.ID, "the server does not know this VM and cannot move it; "+differences.Hint(atlas.UnknownReference(host.Name, vm.ID)))
 	}
-	return r, nil
+	return r, r.addVolumes(s.tx, host)
+}
+
+// addVolumes adds the volumes of host. Each leaves with its VM, or is moved by the volume controller.
+func (r *drainReport) addVolumes(view store.Reader, host *atlas.Host) error {
+	stored, err := atlas.FindVolumes(view, atlas.ByHost, host.Name)
+	if err != nil {
+		return err
+	}
+	r.volumes = len(stored) + len(host.Status.UnknownVolumes)
+	for _, v := range stored {
+		ready := atlas.ReadyCondition(v.Status.Readiness)
+		if ready.Message != "" {
+			r.add("volume "+v.Name, ready.Message)
+		}
+		// The volume controller may have yet to notice the drain, or that the VM has left.
+		aboutToMove := ready.Status == meta.ConditionTrue && r.remaining == 0
+		if aboutToMove || volumes.Moving(v) {
+			r.movingVolumes++
+		}
+	}
+	for _, v := range host.Status.UnknownVolumes {
+		r.add("volume "+v.ID, "the server does not use this volume and cannot move it; "+differences.Hint(atlas.UnknownVolumeReference(host.Name, v.ID)))
+	}
+	return nil
 }

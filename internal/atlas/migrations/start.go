@@ -13,6 +13,7 @@ import (
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/placement"
+	"freehold.dev/freehold/internal/atlas/volumes"
 	"freehold.dev/freehold/internal/kernel/differences"
 	"freehold.dev/freehold/internal/kernel/store"
 )
@@ -44,6 +45,20 @@ func (s *starter) start(m *atlas.Migration, vm *atlas.VM, source *atlas.Host) (w
 	case len(vm.Status.ReleasingIPv4) > 0 && vm.Status.State != atlasv1.StateStopped:
 		// A host does not probe for the address of a VM that is migrating.
 		return "the VM's address is being changed; wait for that, or stop the VM", nil
+	}
+	set, err := volumes.Of(s.tx, vm)
+	if err != nil {
+		return "", err
+	}
+	unsettled := set.Unsettled()
+	if unsettled != nil {
+		return unsettled.Message, nil
+	}
+	refusal := fallbackRefusal(m, vm)
+	if refusal != "" && !automatic(m) {
+		atlas.RemoveCondition(&m.Status.Readiness, atlasv1.ConditionLive)
+		fail(&m.Status, reasonFailed, refusal+"; the VM is still on host "+source.Name)
+		return "", nil
 	}
 	if m.Labels[atlasv1.LabelReason] == atlasv1.ReasonDrain {
 		waitFor, err = s.drainWait(source)
@@ -137,9 +152,23 @@ func (s *starter) automaticWait(m *atlas.Migration, vm *atlas.VM, source *atlas.
 	return cmp.Or(waitFor, approvalWait(m, vm, source)), err
 }
 
+// fallbackRefusal returns why vm must not move cold although m has fallen back to that, or "".
+func fallbackRefusal(m *atlas.Migration, vm *atlas.VM) string {
+	fallback := meta.FindCondition(m.Status.Conditions, atlasv1.ConditionLive)
+	if fallback == nil || vm.Status.State == atlasv1.StateStopped || len(vm.Status.Volumes) == 0 {
+		return ""
+	}
+	return fmt.Sprintf("%s; that must be requested explicitly, because the guest stays off while its volumes are copied, which can take hours; %s",
+		fallback.Message, rebootHint(m.Spec))
+}
+
 // approvalWait returns how to approve the reboot that an automatic migration has fallen back to, or ""
 // if it needs no approval.
 func approvalWait(m *atlas.Migration, vm *atlas.VM, source *atlas.Host) string {
+	refusal := fallbackRefusal(m, vm)
+	if refusal != "" {
+		return refusal
+	}
 	fallback := meta.FindCondition(m.Status.Conditions, atlasv1.ConditionLive)
 	if fallback == nil || vm.Status.State == atlasv1.StateStopped || source.Spec.AllowReboot {
 		return ""

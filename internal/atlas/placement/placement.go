@@ -40,6 +40,8 @@ type Request struct {
 	Group map[string]Members
 	// Exclusive forbids sharing a host with a member of the group.
 	Exclusive bool
+	// Volumes need space in addition to DiskMiB.
+	Volumes []Volume
 }
 
 // Avoid describes the hosts that have failed to take a VM.
@@ -64,8 +66,9 @@ type NoFitError struct{ message string }
 func (e *NoFitError) Error() string { return e.message }
 
 // Choose returns the best host for vm, or a [*NoFitError]. It prefers the fewest failures, then the
-// fewest members of the group, then the lowest share of CPU allocated once vm is added, then the most
-// free memory. The result does not depend on the order of hosts.
+// fewest members of the group, then the most of its volumes in place, then the lowest share of CPU
+// allocated once vm is added, then the most free memory.
+// The result does not depend on the order of hosts.
 func Choose(vm Request, hosts []Host) (string, error) {
 	var best *Host
 	for i := range hosts {
@@ -88,6 +91,8 @@ func (vm *Request) obstacle(h *Host) string {
 		return "has failed to take the VM"
 	case vm.Selector != nil && !vm.Selector.Matches(h.Labels):
 		return "does not match spec.placement.hostSelector"
+	case vm.poolWithout(h) != "":
+		return "not in storage pool " + vm.poolWithout(h)
 	case vm.Architecture != "" && vm.Architecture != h.Architecture:
 		return "not the image's architecture"
 	case h.Unavailable != "":
@@ -96,7 +101,7 @@ func (vm *Request) obstacle(h *Host) string {
 		return "has a VM of the same group, and anti-affinity is required"
 	case vm.MemoryMiB > h.freeMemoryMiB():
 		return "insufficient memory"
-	case vm.DiskMiB > h.Capacity.DiskMiB-h.Allocated.DiskMiB:
+	case vm.DiskMiB+vm.unreservedMiB(h) > h.freeDiskMiB():
 		return "insufficient disk space"
 	case h.Allocated.VirtualMachines >= h.Capacity.VirtualMachines:
 		return "VM limit reached"
@@ -106,11 +111,14 @@ func (vm *Request) obstacle(h *Host) string {
 
 func (h *Host) freeMemoryMiB() int64 { return h.Capacity.MemoryMiB - h.Allocated.MemoryMiB }
 
+func (h *Host) freeDiskMiB() int64 { return h.Capacity.DiskMiB - h.Allocated.DiskMiB }
+
 // prefers reports whether a ranks before b.
 func (vm *Request) prefers(a, b *Host) bool {
 	order := cmp.Or(
 		cmp.Compare(vm.Failures[a.Name], vm.Failures[b.Name]),
 		cmp.Compare(vm.Group[a.Name].Count, vm.Group[b.Name].Count),
+		cmp.Compare(vm.presentMiB(b), vm.presentMiB(a)),
 		cmp.Compare(vm.load(a), vm.load(b)),
 		cmp.Compare(b.freeMemoryMiB(), a.freeMemoryMiB()),
 	)
@@ -142,6 +150,10 @@ func (vm *Request) explain(hosts []Host) *NoFitError {
 		parts = append(parts, atlas.Abbreviate(names, maxNames)+": "+obstacle)
 	}
 	slices.Sort(parts)
+	diskMiB := vm.DiskMiB
+	for _, v := range vm.Volumes {
+		diskMiB += v.SizeMiB
+	}
 	return &NoFitError{fmt.Sprintf("no host can take a VM with %s of memory and %s of disk (%s)",
-		atlas.FormatMiB(vm.MemoryMiB), atlas.FormatMiB(vm.DiskMiB), strings.Join(parts, "; "))}
+		atlas.FormatMiB(vm.MemoryMiB), atlas.FormatMiB(diskMiB), strings.Join(parts, "; "))}
 }

@@ -86,6 +86,10 @@ func (r *Region) PlaceAvoiding(vm *atlas.VM, architecture, only string, avoid Av
 	if req.Group, err = r.group(p.Group); err != nil {
 		return "", err
 	}
+	volumeNames := atlas.Union(atlas.VolumeNames(&vm.Spec), vm.Status.Volumes)
+	if req.Volumes, err = describeVolumes(r.reader, volumeNames); err != nil {
+		return "", err
+	}
 	candidates := r.hosts
 	if only != "" {
 		i, found := r.find(only)
@@ -98,9 +102,11 @@ func (r *Region) PlaceAvoiding(vm *atlas.VM, architecture, only string, avoid Av
 		return "", err
 	}
 	atlas.Reserve(vm, host, req.Resources)
+	vm.Status.Volumes = volumeNames
 	i, _ := r.find(host)
 	allocated := &r.hosts[i].Allocated
 	allocated.Resources = allocated.Add(req.Resources)
+	allocated.DiskMiB += req.unreservedMiB(&r.hosts[i])
 	allocated.VirtualMachines++
 	if req.Group != nil {
 		addMember(req.Group, host, vm)

@@ -63,6 +63,9 @@ func planAdoption(r store.Reader, u *unknownVM, mesh netip.Prefix) (*adoption, e
 	if !equalNetworks(u.seen.Desired.Network, addresses.NetworkSpec(a.vm, mesh)) {
 		a.notes = append(a.notes, "its firewall is replaced with that of its spec, which isolates it from other networks")
 	}
+	if len(a.vm.Spec.Volumes) > 0 {
+		a.notes = append(a.notes, "it keeps its volumes, which are adopted separately")
+	}
 	if a.vm.Spec.StreamNode {
 		a.notes = append(a.notes, "its agent has to enroll again")
 	}
@@ -94,6 +97,9 @@ func derive(seen *metalv1.VM, mesh netip.Prefix) *atlas.VM {
 		Hostname: d.Hostname, SSHKeys: d.SSHKeys, Metadata: d.Metadata,
 		Network: atlasv1.Network{AddressPool: atlasv1.NoAddressPool, Egress: string(n.Egress), PrivateMbps: n.PrivateMbps, PublicMbps: n.PublicMbps},
 	}}
+	for _, name := range attachedNames(d) {
+		m.Spec.Volumes = append(m.Spec.Volumes, atlasv1.VolumeAttachment{Name: name})
+	}
 	vm := m.toVM()
 	if !n.Firewall.Enabled || equalNetworks(*n, addresses.NetworkSpec(vm, mesh)) {
 		return vm
@@ -159,7 +165,7 @@ func (a *adoption) outcome() meta.Outcome {
 	}
 	summary := fmt.Sprintf("adopt the VM as %s, without a restart", a.vm.Name)
 	return meta.Outcome{
-		Description:  strings.Join(append([]string{summary}, a.notes...), "; "),
+		Description:  strings.Join(append([]string{summary}, a.notes...), "; ") + describeDetached(&a.vm.Spec, &a.seen.Desired),
 		Consequences: interruptions(a.vm.Name, &a.vm.Spec, a.seen.Desired.Power, a.vm.Spec.Restarts),
 	}
 }

@@ -14,7 +14,13 @@ import (
 const kind = "VirtualMachine"
 
 // DeletionOf describes the deletion of vm.
-func DeletionOf(vm *atlas.VM) meta.Consequence { return deletionOf(vm.Name, vm.Spec.DiskMiB) }
+func DeletionOf(vm *atlas.VM) meta.Consequence {
+	c := deletionOf(vm.Name, vm.Spec.DiskMiB)
+	if len(vm.Spec.Volumes) > 0 {
+		c.Message += "; its volumes are kept: " + atlas.Abbreviate(atlas.VolumeNames(&vm.Spec), 5)
+	}
+	return c
+}
 
 func deletionOf(name string, diskMiB int64) meta.Consequence {
 	return meta.Consequence{

@@ -37,6 +37,7 @@ const (
 	schedulerName = "vm-scheduler"
 	vmName        = "virtual-machine"
 	reportsName   = "vm-reports"
+	volumesName   = "vm-volumes"
 	unknownName   = "vm-adoption"
 
 	// One host can occupy only workersPerHost of the workers, for at most hostTimeout each.
@@ -99,6 +100,9 @@ func (c *Controller) Add(m *reconcile.Manager) error {
 		m.Add(reconcile.Controller{
 			Name: unknownName, Sources: []reconcile.Source{{Query: store.Query{Kind: atlas.Hosts.Kind.Name}}, unknown},
 			Reconciler: reconcile.Func(c.reconcileUnknown), Workers: 4, Debounce: 100 * time.Millisecond, BackoffMax: unknownPoll,
+		}),
+		m.Add(reconcile.Controller{
+			Name: volumesName, Sources: []reconcile.Source{{Query: store.Query{Kind: atlas.Volumes.Kind.Name}}}, Reconciler: reconcile.Func(c.wakeUsers),
 		}),
 	)
 }

@@ -16,6 +16,7 @@ import (
 // Reasons of the Ready condition.
 const (
 	reasonImageNotReady   = atlasv1.ReasonImageNotReady
+	reasonVolumeNotReady  = "VolumeNotReady"
 	reasonUnschedulable   = "Unschedulable"
 	reasonNoAddress       = "NoAddress"
 	reasonAddressMoving   = "AddressMoving"
@@ -108,6 +109,7 @@ func needsResize(vm *atlas.VM, d *metalv1.Desired) bool {
 func observe(vm *atlas.VM, seen *metalv1.VM) {
 	s, d, o := &vm.Status, &seen.Desired, &seen.Observed
 	s.ID = seen.ID
+	s.Volumes = attachedNames(d)
 	s.State = stateOf(o)
 	s.RestartRequired = o.RestartRequired
 	s.SSHKeysPending = o.SSHKeysPending

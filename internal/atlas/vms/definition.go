@@ -86,6 +86,9 @@ func Definition(mesh netip.Prefix) *resource.Definition[atlasv1.VirtualMachineSp
 			return atlas.VMs.Update(c.Tx, &vm)
 		},
 		AfterWrite: func(_ context.Context, c *change) error {
+			if !c.IsDelete() && schedulesPartialSnapshots(c.New) && !schedulesPartialSnapshots(c.Old) {
+				c.Warnings = append(c.Warnings, "scheduled snapshots have only the boot disk, and none of the data of the VM's volumes")
+			}
 			if c.Old == nil && c.New.Spec.Image != "" {
 				return images.Ensure(c.Tx, c.New.Spec.Image)
 			}
@@ -110,6 +113,11 @@ func Definition(mesh netip.Prefix) *resource.Definition[atlasv1.VirtualMachineSp
 	}
 }
 
+// schedulesPartialSnapshots reports whether vm, which may be nil, has both volumes and a snapshot schedule.
+func schedulesPartialSnapshots(vm *atlas.VM) bool {
+	return vm != nil && vm.Spec.Snapshots != nil && len(vm.Spec.Volumes) > 0
+}
+
 // needsRestart reports whether spec changes the CPUs or memory of a guest that it neither stops nor restarts.
 func needsRestart(old *atlas.VM, spec *atlasv1.VirtualMachineSpec) bool {
 	booted := old.Status.State == atlasv1.StateRunning || old.Status.State == atlasv1.StatePaused
@@ -126,6 +134,7 @@ var manifestRules = meta.ManifestRules{
 	References:      map[string]string{"image": "Image"},
 	Resets: map[string]any{
 		"cpuMillicores": defaultCPUMillicores, "memoryMiB": defaultMemoryMiB, "power": atlasv1.PowerRunning, "network.egress": egressUplink,
+		"volumes": []any{},
 	},
 }
 

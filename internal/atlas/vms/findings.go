@@ -175,6 +175,7 @@ func changedFinding(vm *atlas.VM, m *manifest, seen *metalv1.VM) *meta.Finding {
 		f.Enforce.Refusal = fmt.Sprintf("the disk has grown and cannot shrink; first set spec.diskMiB to %d", d.DiskMiB)
 	default:
 		f.Enforce = meta.Outcome{Description: "apply the spec in the database to the VM", Consequences: interruptions(vm.Name, &vm.Spec, d.Power, restarts)}
+		f.Enforce.Description += describeDetached(&vm.Spec, d)
 		if computeOf(vm.Spec.Resources) != computeOf(atlas.SizeOf(d)) {
 			f.Enforce.Description += "; CPU and memory change at its next start"
 		}

@@ -17,6 +17,7 @@ import (
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/addresses"
 	"freehold.dev/freehold/internal/atlas/images"
+	"freehold.dev/freehold/internal/atlas/volumes"
 	"freehold.dev/freehold/internal/kernel/differences"
 	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/resource"
@@ -156,7 +157,8 @@ func (r *run) updateAndRequeue(ctx context.Context, f func(tx store.Tx, vm *atla
 func (r *run) failed(err error) verdict {
 	rejection, ok := errors.AsType[*metal.Error](err)
 	if !ok {
-		if v := r.lastVerdict(); v.ready && r.stored.ObservedGeneration == r.vm.Generation && !r.vm.Deleting() {
+		v := r.lastVerdict()
+		if v.ready && r.stored.ObservedGeneration == r.vm.Generation && !r.vm.Deleting() {
 			return v // the host's own readiness decides whether the VM becomes Unknown
 		}
 		return waiting(paceIdle, reasonHostUnreachable, "host %s did not respond; retrying", r.vm.Status.Host)
@@ -245,7 +247,8 @@ func (r *run) migrating(ctx context.Context) (verdict, error) {
 	if r.host != nil && !atlas.HostReady(r.host) {
 		return waiting(paceIdle, reasonHostError, "host %s: %s", s.Host, atlas.ReadyCondition(r.host.Status.Readiness).Message), nil
 	}
-	if v := r.lastVerdict(); v.ready && s.ObservedGeneration == r.vm.Generation && !r.vm.Deleting() {
+	v := r.lastVerdict()
+	if v.ready && s.ObservedGeneration == r.vm.Generation && !r.vm.Deleting() {
 		return v, nil
 	}
 	return awaitMigration(paceIdle, s.Migration), nil
@@ -369,13 +372,25 @@ func (r *run) create(ctx context.Context) (verdict, error) {
 	if v, err := r.advanceAddress(ctx, nil); err != nil || v.reason != "" {
 		return v, err
 	}
+	set, err := r.loadVolumes(ctx)
+	if err != nil {
+		return verdict{}, err
+	}
+	// Give up the space of volumes that were removed since placement.
+	vm.Status.Volumes = slices.DeleteFunc(slices.Clone(vm.Status.Volumes), func(name string) bool {
+		return !slices.Contains(vm.Spec.Volumes, atlasv1.VolumeAttachment{Name: name})
+	})
+	attachments, missing := set.Attachments(nil)
+	if missing != nil {
+		return r.awaitFirstVolume(ctx, missing) // cloud-init must find them at the first boot
+	}
 	// Use the reserved size. If the spec has changed since placement, converge resizes the VM.
 	size, _ := atlas.Reserved(vm, vm.Status.Host)
 	spec := metalv1.VMSpec{
 		Compute: computeOf(size), DiskMiB: size.DiskMiB, DiskLimits: metalv1.DiskLimits(vm.Spec.DiskLimits),
 		Image: r.cfg.ImageSpec(source.Content, r.host), Hostname: vm.Spec.Hostname, SSHKeys: vm.Spec.SSHKeys,
 		UserData: vm.Spec.UserData, UserDataBase64: vm.Spec.UserDataBase64, Metadata: vm.Spec.Metadata,
-		Network: addresses.NetworkSpec(vm, r.cfg.Mesh), Power: metalv1.PowerState(vm.Spec.Power),
+		Network: addresses.NetworkSpec(vm, r.cfg.Mesh), Power: metalv1.PowerState(vm.Spec.Power), Volumes: attachments,
 	}
 	if vm.Spec.StreamNode && r.cfg.UserData != nil {
 		data, err := r.cfg.UserData(ctx, vm, r.host)
@@ -395,7 +410,8 @@ func (r *run) create(ctx context.Context) (verdict, error) {
 	seen, err := fromHost(r.client.CreateVM(ctx, r.id, spec))
 	if err != nil {
 		r.creating = true
-		if v := r.failed(err); v.refused() {
+		v := r.failed(err)
+		if v.refused() {
 			return verdict{}, cmp.Or(r.relocate(ctx, v), err)
 		}
 		return verdict{}, err
@@ -419,19 +435,36 @@ func (r *run) converge(ctx context.Context, seen *metalv1.VM) (v verdict, err er
 	if err != nil {
 		return v, err
 	}
+	set, err := r.loadVolumes(ctx)
+	if err != nil {
+		return v, err
+	}
+	attachments, missing := set.Attachments(seen.Desired.Volumes)
+	volumesChanged := !slices.Equal(attachments, seen.Desired.Volumes)
 	var (
 		sent    []action
 		blocked *verdict
+		refused *volumes.Wait
+		// deferred is the volume that a start or restart waits for. The guest would otherwise write to its boot disk instead.
+		deferred *volumes.Wait
 	)
 	observe(vm, seen)
-	hostLacksSpec := decide(vm, &seen.Desired, network, false) != doNothing
+	hostLacksSpec := volumesChanged || decide(vm, &seen.Desired, network, false) != doNothing
 	if err := r.publish(ctx, seen, hostLacksSpec); err != nil {
 		return v, err
+	}
+	if volumesChanged {
+		if seen, refused, err = r.setVolumes(ctx, seen, attachments); err != nil {
+			return v, err
+		}
 	}
 	for {
 		observe(vm, seen)
 		next := decide(vm, &seen.Desired, network, blocked != nil)
-		if next == doNothing {
+		if boots(next, &seen.Desired) && lacksVolume(&vm.Spec, &seen.Desired) {
+			deferred = cmp.Or(refused, missing)
+		}
+		if next == doNothing || deferred != nil {
 			break
 		}
 		if slices.Contains(sent, next) {
@@ -460,11 +493,12 @@ func (r *run) converge(ctx context.Context, seen *metalv1.VM) (v verdict, err er
 			sent = append(sent, next)
 		}
 	}
-	vm.Status.Manifest.Pending = blocked != nil
+	vm.Status.Manifest.Pending = blocked != nil || refused != nil || deferred != nil
 	if err := r.confirmAddress(ctx, seen); err != nil {
 		return v, err
 	}
-	v = readinessOf(vm, seen)
+	v = readinessWithVolumes(vm, seen, deferred, cmp.Or(refused, set.Unattached(seen.Desired.Volumes)))
+	changed := len(sent) > 0 || (volumesChanged && refused == nil)
 	switch {
 	case addressWait.reason != "" && (seen.Observed.Error == nil || addressTaken(&seen.Observed)):
 		return addressWait, nil
@@ -475,7 +509,7 @@ func (r *run) converge(ctx context.Context, seen *metalv1.VM) (v verdict, err er
 			blocked.pace = paceFast
 		}
 		return *blocked, nil
-	case len(sent) > 0 && seen.Observed.Generation != seen.Desired.Generation:
+	case changed && seen.Observed.Generation != seen.Desired.Generation:
 		return inProgress(vm), nil // the response shows what the host observed before the request
 	case v.refused():
 		return v, r.relocate(ctx, v)

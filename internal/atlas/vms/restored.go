@@ -3,6 +3,7 @@ package vms
 import (
 	"fmt"
 	"net/netip"
+	"slices"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	metalv1 "freehold.dev/freehold/api/metal"
@@ -60,6 +61,9 @@ func (m *manifest) withoutUnapplied(vm *atlas.VM, seen *metalv1.VM, mesh netip.P
 	spec.DiskLimits = actual.DiskLimits
 	spec.SSHKeys = actual.SSHKeys
 	spec.Metadata = actual.Metadata
+	if !slices.Equal(atlas.VolumeNames(spec), atlas.VolumeNames(&actual)) {
+		spec.Volumes = actual.Volumes
+	}
 	spec.Network.PrivateMbps = actual.Network.PrivateMbps
 	spec.Network.PublicMbps = actual.Network.PublicMbps
 	// The host has these two in a normalized form. Keep the operator's if it is equivalent.

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"net/netip"
 	"slices"
+	"strings"
 	"time"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
@@ -13,6 +14,7 @@ import (
 	"freehold.dev/freehold/internal/atlas/addresses"
 	"freehold.dev/freehold/internal/atlas/images"
 	"freehold.dev/freehold/internal/atlas/placement"
+	"freehold.dev/freehold/internal/atlas/volumes"
 	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/store"
@@ -42,6 +44,7 @@ func schedulerSources() []reconcile.Source {
 	}
 	for _, kind := range []store.Kind{
 		atlas.Hosts.Kind, atlas.HostEvidence.Kind, atlas.Images.Kind, atlas.Snapshots.Kind, atlas.AddressPools.Kind, atlas.ReservedAddresses.Kind,
+		atlas.Volumes.Kind, atlas.StoragePools.Kind,
 	} {
 		sources = append(sources, reconcile.Source{Query: store.Query{Kind: kind.Name}, Keys: always})
 	}
@@ -119,6 +122,7 @@ type sizeRequest struct {
 	atlasv1.Resources
 	atlasv1.Placement
 	architecture string
+	volumes      string
 }
 
 type addressRequest struct{ network, pool, reserved string }
@@ -167,7 +171,16 @@ func (b *batch) place(vm *atlas.VM) (v verdict, err error) {
 	case s.DiskMiB < source.Content.DiskMiB:
 		return stalled(paceIdle, reasonUnschedulable, "spec.diskMiB must be at least %d, the size of %q", source.Content.DiskMiB, cmp.Or(s.Image, s.Snapshot)), nil
 	}
-	size := sizeRequest{s.Resources, s.Placement, source.Content.Architecture}
+	if len(s.Volumes) > 0 {
+		set, err := volumes.Of(b.tx, vm)
+		if err != nil {
+			return v, err
+		}
+		if w := set.Unplaceable(); w != nil {
+			return awaitVolume(w), nil
+		}
+	}
+	size := sizeRequest{s.Resources, s.Placement, source.Content.Architecture, strings.Join(atlas.VolumeNames(s), ",")}
 	address := addressRequest{s.Network.Name, s.Network.AddressPool, s.Network.ReservedAddress}
 	v = cmp.Or(b.failures[size], b.failures[address])
 	if v.reason != "" {

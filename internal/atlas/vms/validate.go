@@ -20,6 +20,7 @@ import (
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/addresses"
 	"freehold.dev/freehold/internal/atlas/images"
+	"freehold.dev/freehold/internal/atlas/volumes"
 	"freehold.dev/freehold/internal/kernel/differences"
 	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/rest"
@@ -46,7 +47,11 @@ func validate(c *change, mesh netip.Prefix) (field.ErrorList, error) {
 		return nil, nil
 	}
 	s := &c.New.Spec
-	errs := slices.Concat(validateSpec(s), addresses.ValidateFirewall(c.New, mesh))
+	volumeErrs, err := volumes.Admit(c.Tx, c.Old, c.New)
+	if err != nil {
+		return nil, err
+	}
+	errs := slices.Concat(validateSpec(s), volumeErrs, addresses.ValidateFirewall(c.New, mesh))
 	if c.Old != nil {
 		addressErrs, err := addresses.AdmitChange(c.Tx, c.Old, c.New)
 		return slices.Concat(errs, validateUpdate(s, c.Old), addressErrs), err
@@ -150,7 +155,7 @@ func validateSpec(s *atlasv1.VirtualMachineSpec) field.ErrorList {
 		oneOf(networkPath.Child("egress"), s.Network.Egress, egressUplink, "mesh", "none"),
 		invalid(networkPath.Child("name"), s.Network.Name, validation.IsDNS1123Label(s.Network.Name)),
 		validateHostname(s.Hostname), validateSSHKeys(s.SSHKeys, specPath.Child("sshKeys")), validateUserData(s), validateMetadata(s.Metadata),
-		validatePlacement(s.Placement), images.ValidateSchedule(s.Snapshots, specPath.Child("snapshots")),
+		validatePlacement(s.Placement), validateVolumes(s.Volumes), images.ValidateSchedule(s.Snapshots, specPath.Child("snapshots")),
 	)
 	if s.Restarts < 0 {
 		errs = append(errs, field.Invalid(specPath.Child("restarts"), s.Restarts, "must not be negative"))

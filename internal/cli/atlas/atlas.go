@@ -1,4 +1,4 @@
-// Package atlas implements the commands and hooks for hosts, images and virtual machines.
+// Package atlas implements the commands and hooks for hosts, images, volumes and virtual machines.
 package atlas
 
 import (
@@ -23,13 +23,15 @@ type app struct{ *resource.Registry }
 func Register(r *resource.Registry) (commands []*cobra.Command, actions map[string][]*cobra.Command) {
 	a := &app{r}
 	r.Extend("Host", resource.Hooks{
-		DeleteFlags: []string{"force"}, Describe: a.describeRelated("status.host", "VirtualMachine"),
+		DeleteFlags: []string{"force"}, Describe: a.describeRelated("status.host", "VirtualMachine", "Volume"),
 	})
 	r.Extend("Image", resource.Hooks{Wait: a.waitHook("Image")})
 	r.Extend("VirtualMachine", resource.Hooks{
 		HiddenFields: []string{"userData", "userDataBase64"}, DeleteFlags: []string{"force"}, Wait: a.waitHook("VirtualMachine"),
-		Describe: a.describeRelated("spec.virtualMachine", "VMSnapshot", "Migration"), Hint: restartHint,
+		Describe: a.describeVM, Hint: restartHint, DeleteNote: keptVolumes,
 	})
+	r.Extend("Volume", resource.Hooks{Wait: a.waitHook("Volume")})
+	r.Extend("StoragePool", resource.Hooks{Describe: a.describeRelated("spec.storagePool", "Volume")})
 	r.Extend("VMSnapshot", resource.Hooks{Wait: a.waitHook("VMSnapshot")})
 	r.Extend("Migration", resource.Hooks{Wait: a.waitHook("Migration")})
 
@@ -37,6 +39,7 @@ func Register(r *resource.Registry) (commands []*cobra.Command, actions map[stri
 		"create": {
 			a.createHostTokenCommand(), a.createPoolCommand(), a.createReservedAddressCommand(),
 			a.createImageCommand(), a.createVMCommand(), a.createSnapshotCommand(), a.createSSHKeyCommand(),
+			a.createVolumeCommand(), a.createStoragePoolCommand(),
 		},
 		"logs":     {a.logsCommand()},
 		"top":      {a.topVMsCommand(), a.topHostsCommand()},
@@ -45,10 +48,10 @@ func Register(r *resource.Registry) (commands []*cobra.Command, actions map[stri
 		"pause":    {a.powerCommand(atlasv1.PowerPaused, "pause", "Suspend a VM in memory until it is started")},
 		"restart":  {a.restartCommand()},
 		"retry":    {a.retryImageCommand()},
-		"resize":   {a.resizeCommand()},
+		"resize":   {a.resizeCommand(), a.resizeVolumeCommand()},
 		"migrate":  {a.migrateCommand()},
-		"attach":   {a.attachCommand()},
-		"detach":   {a.detachCommand()},
+		"attach":   {a.attachAddressCommand(), a.attachVolumeCommand()},
+		"detach":   {a.detachAddressCommand(), a.detachVolumeCommand()},
 		"cordon":   {a.cordonCommand()},
 		"uncordon": {a.uncordonCommand()},
 		"drain":    {a.drainCommand()},
@@ -68,6 +71,26 @@ func restartHint(vms []meta.Object) string {
 		return ""
 	}
 	return "A change, such as to CPU or MEMORY, takes effect only after:  freehold restart vm " + strings.Join(names, " ") + "\n"
+}
+
+// keptVolumes names the volumes that outlive a deleted VM.
+func keptVolumes(vm *meta.Object) string {
+	var spec atlasv1.VirtualMachineSpec
+	if err := json.Unmarshal(vm.Spec, &spec); err != nil || len(spec.Volumes) == 0 {
+		return ""
+	}
+	var names []string
+	for _, v := range spec.Volumes {
+		names = append(names, v.Name)
+	}
+	return "The volumes of VM " + vm.Metadata.Name + " are kept: " + strings.Join(names, ", ") + "\n"
+}
+
+func (a *app) describeVM(ctx context.Context, c *client.Client, d *ui.Description, vm *meta.Object) error {
+	if err := a.describeRelated("status.virtualMachine", "Volume")(ctx, c, d, vm); err != nil {
+		return err
+	}
+	return a.describeRelated("spec.virtualMachine", "VMSnapshot", "Migration")(ctx, c, d, vm)
 }
 
 // describeRelated returns a hook that lists the objects of the given kinds whose field at path

@@ -38,7 +38,7 @@ func (a *app) addressCommand(cmd *cobra.Command, verb string, change func(contex
 	return cmd
 }
 
-func (a *app) attachCommand() *cobra.Command {
+func (a *app) attachAddressCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Short: "Give a VM a public address, without a restart",
 		Long: `Give a VM a public address, without a restart. With a flag, it replaces the address that the VM has.
@@ -68,7 +68,7 @@ Without one, a VM that has none gets one from the default pool.`,
 	})
 }
 
-func (a *app) detachCommand() *cobra.Command {
+func (a *app) detachAddressCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Short: "Take a VM's public address away, without a restart",
 		Long: `Take a VM's public address away, which ends the connections that use it. Once the host has dropped it,

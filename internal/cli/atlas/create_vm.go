@@ -36,6 +36,8 @@ Firewalls, rate limits and other settings need a manifest; see 'freehold explain
 	a.nameFlag(cmd, &spec.Image, "image", "Image", "image to boot from: one of your own, or a name from 'freehold catalog', such as debian-13")
 	a.nameFlag(cmd, &spec.Snapshot, "snapshot", "VMSnapshot", "VM snapshot to restore")
 	resourceFlags(cmd, &spec.Resources)
+	volumes := f.StringSlice("volume", nil, "`name` of an existing volume to attach; may be repeated")
+	a.completeFlag(cmd, "volume", "Volume")
 	keyFiles := f.StringArray("ssh-key", nil, "`file` of public SSH keys; may be repeated; default: your saved keys")
 	f.BoolVar(&spec.NoSavedSSHKeys, "no-saved-ssh-keys", false, "do not default to your saved SSH keys")
 	userData := f.String("user-data", "", "`file` of cloud-init user data, or - for standard input")
@@ -65,6 +67,9 @@ Firewalls, rate limits and other settings need a manifest; see 'freehold explain
 		if err := a.readUserData(*userData, spec); err != nil {
 			return err
 		}
+		for _, name := range *volumes {
+			spec.Volumes = append(spec.Volumes, atlasv1.VolumeAttachment{Name: name})
+		}
 		in.Metadata.Name = t.Name
 		if creator.DryRun() {
 			return creator.Preview(ctx, t, &in)
@@ -75,7 +80,7 @@ Firewalls, rate limits and other settings need a manifest; see 'freehold explain
 		}
 		a.Printf("%s created\n", t)
 		a.noteNoAddress(&in, created)
-		return wait.forNewVM(ctx, t, spec.StreamNode)
+		return wait.forNewVM(ctx, t, spec)
 	})
 }
 

@@ -82,7 +82,7 @@ func (a *app) drainCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "host NAME",
 		Short: "Move all VMs off a host",
-		Long: "Move all VMs to other hosts, and place no further VMs on this one. A VM that cannot move live\n" +
+		Long: "Move all VMs and volumes to other hosts, and place no further VMs on this one. A VM that cannot move live\n" +
 			"waits for you to allow its reboot. The drain lasts until 'freehold uncordon host NAME'.",
 		Example: "  freehold drain host h2 --wait",
 	}

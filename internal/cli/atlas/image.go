@@ -214,8 +214,8 @@ func (r *countingReader) Read(p []byte) (int, error) {
 func (a *app) createSnapshotCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "vm-snapshot [NAME] --vm VM",
-		Short: "Take a snapshot of a VM's disk",
-		Long: "Take a snapshot of a VM's disk while it runs. The snapshot outlives the VM, and can be restored on\n" +
+		Short: "Take a snapshot of a VM's boot disk",
+		Long: "Take a snapshot of a VM's boot disk while it runs. The snapshot outlives the VM, and can be restored on\n" +
 			"any host with 'freehold create vm NAME --snapshot SNAPSHOT'.",
 		Example: "  freehold create vm-snapshot before-upgrade --vm web --wait",
 		Args:    cmdutil.MaxArgs(1),

@@ -42,10 +42,22 @@ func (w *waiter) forVM(ctx context.Context, t resource.Target) error {
 	return nil
 }
 
-// forNewVM is like forVM, but also waits until a stream node has enrolled.
-func (w *waiter) forNewVM(ctx context.Context, t resource.Target, streamNode bool) error {
-	if err := w.forVM(ctx, t); err != nil || !w.enabled || !streamNode {
+// forNewVM is like forVM, but also waits until the volumes are attached and a stream node has enrolled.
+func (w *waiter) forNewVM(ctx context.Context, t resource.Target, spec *atlasv1.VirtualMachineSpec) error {
+	if err := w.forVM(ctx, t); err != nil || !w.enabled {
 		return err
+	}
+	for _, v := range spec.Volumes {
+		volume, err := w.Resolve(ctx, "Volume", v.Name, nil)
+		if err != nil {
+			return err
+		}
+		if err := w.forAttachment(ctx, volume, t.Name); err != nil {
+			return err
+		}
+	}
+	if !spec.StreamNode {
+		return nil
 	}
 	if err := w.until(ctx, t, enrolled, nil); err != nil {
 		return err

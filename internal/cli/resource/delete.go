@@ -54,8 +54,8 @@ messages or dead letters. Those of a deleted stream stay on its node until they 
 With --force, a machine is forgotten without being contacted or reset, and a node is removed
 immediately; its agent stops the streams as soon as it can reach the server.
 
-Deleting a VM erases its disk, but keeps its snapshots. A host that has VMs must be drained first.
-With --force, a dead host is removed anyway, and its VMs become Lost.
+Deleting a VM erases its boot disk, but keeps its volumes and snapshots. A host that has VMs must be
+drained first. With --force, a dead host is removed anyway, and its VMs become Lost.
 
 With --keep-cluster, a tenant and its machines are forgotten, and its cluster keeps running. The
 server erases the cluster's secrets, so first run "freehold talosconfig NAME --ttl 8760h".`,
@@ -214,7 +214,19 @@ func (d *deleter) request(ctx context.Context, t *Target) (gone bool, err error)
 	if err := t.locate(ctx); err != nil {
 		return false, err
 	}
-	return t.collection().Delete(ctx, t.Name, d.options)
+	note := ""
+	if t.Kind.DeleteNote != nil {
+		o, err := t.Get(ctx)
+		if err != nil {
+			return false, err
+		}
+		note = t.Kind.DeleteNote(o)
+	}
+	gone, err = t.collection().Delete(ctx, t.Name, d.options)
+	if err == nil && note != "" {
+		d.Notef("%s", note)
+	}
+	return gone, err
 }
 
 func (d *deleter) preview(ctx context.Context, t Target) ([]meta.Consequence, error) {

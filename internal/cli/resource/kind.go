@@ -72,6 +72,8 @@ type Hooks struct {
 	Describe func(context.Context, *client.Client, *ui.Description, *meta.Object) error
 	// Hint returns advice to print after a non-empty table.
 	Hint func([]meta.Object) string
+	// DeleteNote returns what to print when the deletion of an object has been accepted.
+	DeleteNote func(*meta.Object) string
 	// Footnote is printed after the table, even an empty one, unless several kinds are listed.
 	Footnote string
 	// Wait replaces the generic wait loop in order to show progress.

@@ -11,6 +11,7 @@ metadata: {name: web, annotations: {freehold.dev/protected: "true"}}
 spec:
   image: debian
   restarts: 2
+  volumes: [{name: uploads}]
   userData: "#cloud-config\npackages: [nginx]\n"
   network: {reservedAddress: www, firewall: {}}
 ---
@@ -21,6 +22,14 @@ spec: {image: debian, userData: "#cloud-config\npassword: hunter2\n"}
 kind: VirtualMachine
 metadata: {name: from-catalog}
 spec: {image: ubuntu-24.04, sshKeys: []}
+---
+kind: Volume
+metadata: {name: uploads}
+spec: {sizeMiB: 64, storagePool: fast}
+---
+kind: StoragePool
+metadata: {name: fast}
+spec: {hostSelector: rack=a}
 ---
 kind: ReservedAddress
 metadata: {name: www}

@@ -151,6 +151,8 @@ func mergeSpec(rules *meta.ManifestRules, spec, current map[string]any, previous
 			fields = append(fields, path)
 		} else if slices.Contains(previous, path) {
 			setField(spec, path, rules.Resets[path])
+		} else if list, ok := meta.FieldAt(current, path).([]any); ok {
+			setField(spec, path, list) // the kind cannot keep it, because clients omit an empty list
 		}
 	}
 	keepIf := func(placeholder any, paths []string) {

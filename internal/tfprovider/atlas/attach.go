@@ -2,7 +2,10 @@ package atlas
 
 import (
 	"context"
+	"errors"
 	"fmt"
+	"slices"
+	"strings"
 	"time"
 
 	"github.com/hashicorp/terraform-plugin-framework/path"
@@ -36,37 +39,43 @@ func (r *vmResource) changeAddress(ctx context.Context, m, old *vmModel) error {
 		n.AddressPool = atlasv1.NoAddressPool
 	}
 	spec := map[string]any{"network": map[string]any{"addressPool": n.AddressPool, "reservedAddress": n.ReservedAddress}}
+	if err := r.claim(ctx, m.ref(), spec); err != nil {
+		return fmt.Errorf("change the public address: %w", err)
+	}
+	vm, err := vms(r.client).awaitReady(ctx, m.ref(), vmReadiness)
+	if err != nil {
+		return fmt.Errorf("wait for the public address: %w", err)
+	}
+	m.complete(vm)
+	return nil
+}
+
+// changeVolumes makes the volumes of m the only ones of the VM, and waits until its host has done so.
+func (r *vmResource) changeVolumes(ctx context.Context, m *vmModel) error {
+	if err := r.claim(ctx, m.ref(), map[string]any{"volumes": m.spec().Volumes}); err != nil {
+		return fmt.Errorf("change the volumes: %w", err)
+	}
+	if _, err := vms(r.client).awaitReady(ctx, m.ref(), vmReadiness); err != nil {
+		return fmt.Errorf("wait for the volumes: %w", err)
+	}
+	return nil
+}
+
+// claim patches a VM's spec to name an address or volumes. It briefly retries a refusal, because the
+// same apply may be about to detach them from another VM.
+func (r *vmResource) claim(ctx context.Context, vm ref, spec map[string]any) error {
 	started := time.Now()
-	err := poll(ctx, requestTimeout, func(ctx context.Context) error {
-		err := vms(r.client).patch(ctx, m.ref(), map[string]any{}, spec)
-		if client.IsConflict(err) && time.Since(started) < stallTimeout {
-			return pending("%s", err) // the same apply may be about to detach the address from another VM
+	return poll(ctx, requestTimeout, func(ctx context.Context) error {
+		err := vms(r.client).patch(ctx, vm, map[string]any{}, spec)
+		mayBeInUse := client.IsConflict(err) || rejectsVolume(err)
+		if mayBeInUse && time.Since(started) < stallTimeout {
+			return pendingError{err}
 		}
 		return err
 	})
-	if err != nil {
-		return fmt.Errorf("change the public address: %w", err)
-	}
-	return poll(ctx, createTimeout, func(ctx context.Context) error {
-		vm, err := vms(r.client).find(ctx, m.ref())
-		if err != nil {
-			return err
-		}
-		if vm == nil {
-			return fmt.Errorf("%s no longer exists", m.Name)
-		}
-		holds := func(conditionType string) bool {
-			c := meta.FindCondition(vm.Status.Conditions, conditionType)
-			return c != nil && c.Status == meta.ConditionTrue && vm.Status.ObservedGeneration >= vm.Metadata.Generation
-		}
-		notReady := fmt.Errorf("the address was requested, but the VM is not ready: %s", readyMessage(vm.Status.Readiness))
-		switch {
-		case holds(meta.ConditionReady):
-			m.complete(vm)
-			return nil
-		case holds(meta.ConditionStalled):
-			return notReady
-		}
-		return pendingError{notReady}
-	})
+}
+
+func rejectsVolume(err error) bool {
+	e, ok := errors.AsType[*client.Error](err)
+	return ok && slices.ContainsFunc(e.Causes, func(c meta.Cause) bool { return strings.HasPrefix(c.Field, "spec.volumes[") })
 }

@@ -137,6 +137,33 @@ func (o objects[S, T]) patch(ctx context.Context, r ref, labels, spec map[string
 	})
 }
 
+// awaitReady waits until an object is ready with its current spec, and fails if it stalls.
+func (o objects[S, T]) awaitReady(ctx context.Context, r ref, status func(T) meta.Readiness) (obj *meta.Resource[S, T], err error) {
+	err = poll(ctx, createTimeout, func(ctx context.Context) (err error) {
+		obj, err = o.find(ctx, r)
+		if err != nil {
+			return err
+		}
+		if obj == nil {
+			return fmt.Errorf("%s no longer exists", r.name)
+		}
+		s := status(obj.Status)
+		holds := func(conditionType string) bool {
+			c := meta.FindCondition(s.Conditions, conditionType)
+			return c != nil && c.Status == meta.ConditionTrue && s.ObservedGeneration >= obj.Metadata.Generation
+		}
+		notReady := fmt.Errorf("the change was requested, but %s is not ready: %s", r.name, readyMessage(s))
+		switch {
+		case holds(meta.ConditionReady):
+			return nil
+		case holds(meta.ConditionStalled):
+			return notReady
+		}
+		return pendingError{notReady}
+	})
+	return obj, err
+}
+
 // retryIfChanged turns a conflict or not-found error into a pendingError, which poll retries, if the
 // object has changed since it was read.
 func (o objects[S, T]) retryIfChanged(ctx context.Context, r ref, read *meta.Resource[S, T], err error) error {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"net/netip"
+	"slices"
 	"time"
 
 	"github.com/hashicorp/terraform-plugin-framework/resource"
@@ -32,6 +33,7 @@ type vmModel struct {
 	CPUMillicores   types.Int64  `tfsdk:"cpu_millicores"`
 	MemoryMiB       types.Int64  `tfsdk:"memory_mib"`
 	DiskMiB         types.Int64  `tfsdk:"disk_mib"`
+	Volumes         []string     `tfsdk:"volumes"` // nil if others manage them
 	UserData        types.String `tfsdk:"user_data"`
 	Network         types.String `tfsdk:"network"`
 	AddressPool     types.String `tfsdk:"address_pool"`
@@ -45,6 +47,8 @@ type vmModel struct {
 func vms(c *client.Client) objects[atlasv1.VirtualMachineSpec, atlasv1.VirtualMachineStatus] {
 	return objects[atlasv1.VirtualMachineSpec, atlasv1.VirtualMachineStatus]{client.VirtualMachines(c)}
 }
+
+func vmReadiness(s atlasv1.VirtualMachineStatus) meta.Readiness { return s.Readiness }
 
 func (r *vmResource) Metadata(_ context.Context, req resource.MetadataRequest, resp *resource.MetadataResponse) {
 	resp.TypeName = req.ProviderTypeName + "_virtual_machine"
@@ -75,13 +79,19 @@ func (r *vmResource) Schema(_ context.Context, _ resource.SchemaRequest, resp *r
 			"placement_group":  text("", "VMs of one group are spread over hosts where possible.", nil),
 			"public_ipv4":      schema.StringAttribute{Computed: true, PlanModifiers: keep, Description: "The address on the LAN, if any."},
 			"mesh_ipv4":        schema.StringAttribute{Computed: true, PlanModifiers: keep, Description: "The address on the mesh."},
+			"volumes": schema.SetAttribute{Optional: true, ElementType: types.StringType,
+				Description: "The names of all volumes to attach. If it is not set, the VM's volumes are left alone."},
 		}),
 	}
 }
 
 func (m *vmModel) spec() atlasv1.VirtualMachineSpec {
+	var attachments []atlasv1.VolumeAttachment
+	for _, name := range m.Volumes {
+		attachments = append(attachments, atlasv1.VolumeAttachment{Name: name})
+	}
 	return atlasv1.VirtualMachineSpec{
-		Image: m.Image.ValueString(), UserData: m.UserData.ValueString(),
+		Image: m.Image.ValueString(), UserData: m.UserData.ValueString(), Volumes: attachments,
 		Resources: atlasv1.Resources{CPUMillicores: m.CPUMillicores.ValueInt64(), MemoryMiB: m.MemoryMiB.ValueInt64(), DiskMiB: m.DiskMiB.ValueInt64()},
 		Network:   atlasv1.Network{Name: m.Network.ValueString(), AddressPool: m.AddressPool.ValueString(), ReservedAddress: m.ReservedAddress.ValueString()},
 		Placement: atlasv1.Placement{HostSelector: m.HostSelector.ValueString(), Group: m.PlacementGroup.ValueString()},
@@ -192,6 +202,12 @@ func (r *vmResource) Read(ctx context.Context, req resource.ReadRequest, resp *r
 	if !m.AddressPool.IsNull() {
 		m.AddressPool = types.StringValue(s.Network.AddressPool)
 	}
+	if m.Volumes != nil {
+		m.Volumes = []string{}
+		for _, v := range s.Volumes {
+			m.Volumes = append(m.Volumes, v.Name)
+		}
+	}
 	m.HostSelector = types.StringValue(s.Placement.HostSelector)
 	m.PlacementGroup = types.StringValue(s.Placement.Group)
 	// Keep the user data that the state has: it cannot change, and the server redacts it for some roles.
@@ -211,6 +227,10 @@ func (r *vmResource) Update(ctx context.Context, req resource.UpdateRequest, res
 		"cpuMillicores": s.CPUMillicores, "memoryMiB": s.MemoryMiB, "diskMiB": s.DiskMiB,
 		"placement": map[string]any{"hostSelector": s.Placement.HostSelector, "group": s.Placement.Group},
 	})
+	sameVolumes := old.Volumes != nil && slices.Equal(m.Volumes, old.Volumes)
+	if err == nil && m.Volumes != nil && !sameVolumes {
+		err = r.changeVolumes(ctx, &m)
+	}
 	if err == nil && m.PublicIPv4.IsUnknown() {
 		err = r.changeAddress(ctx, &m, &old)
 	}
@@ -224,6 +244,6 @@ func (r *vmResource) Delete(ctx context.Context, req resource.DeleteRequest, res
 	if failed(&resp.Diagnostics, req.State.Get(ctx, &m)) {
 		return
 	}
-	err := vms(r.client).remove(ctx, m.ref(), func(s atlasv1.VirtualMachineStatus) meta.Readiness { return s.Readiness })
+	err := vms(r.client).remove(ctx, m.ref(), vmReadiness)
 	report(&resp.Diagnostics, "Failed to delete VM "+m.Name, err)
 }

@@ -1,0 +1,101 @@
+package atlas
+
+import (
+	"time"
+
+	"freehold.dev/freehold/api/meta"
+)
+
+// Volume is a disk that exists before its VM and outlives it. One VM at a time attaches it, by naming
+// it in spec.volumes.
+type Volume = meta.Resource[VolumeSpec, VolumeStatus]
+
+// VolumeSpec is the desired state of a volume.
+type VolumeSpec struct {
+	SizeMiB     int64  `json:"sizeMiB" doc:"The size in MiB. It can grow while the volume is in use, but cannot shrink."`
+	StoragePool string `json:"storagePool,omitempty" doc:"The pool that stores the volume. The default is local. Cannot be changed."`
+}
+
+// VolumeStatus is the observed state of a volume.
+type VolumeStatus struct {
+	meta.Readiness
+	State          VolumeState `json:"state,omitempty" enum:"Unallocated,Detached,Attaching,Attached,Detaching,Moving,Unknown,Lost" doc:"The volume's state as last observed."`
+	Host           string      `json:"host,omitempty" doc:"The host that has the volume's data."`
+	ID             string      `json:"id,omitempty" doc:"The volume's ID on its host. Set once a host has created it."`
+	VirtualMachine string      `json:"virtualMachine,omitempty" doc:"The VM that holds the volume. It is cleared once the VM can no longer write to it."`
+	Device         string      `json:"device,omitempty" doc:"The volume's path in a Linux guest. It is the same in every VM."`
+	SizeMiB        int64       `json:"sizeMiB,omitempty" doc:"The size that the host has reserved."`
+	UsedMiB        int64       `json:"usedMiB,omitempty" doc:"Roughly the space that the data occupies on the host."`
+	Move           *VolumeMove `json:"move,omitempty" doc:"Set while the detached volume moves to another host."`
+	Progress       *Progress   `json:"progress,omitempty" doc:"The progress of the move."`
+
+	FailedMove  *FailedMove `json:"failedMove,omitempty" doc:"The last move, if the server gave it up."`
+	StrayCopies []string    `json:"strayCopies,omitempty" doc:"The hosts that have a copy which the server does not use. Each has a difference."`
+}
+
+// VolumeState is a volume's observed state.
+type VolumeState string
+
+// Volume states.
+const (
+	VolumeUnallocated VolumeState = "Unallocated" // empty, and on no host until a VM needs it
+	VolumeDetached    VolumeState = "Detached"
+	VolumeAttaching   VolumeState = "Attaching"
+	VolumeAttached    VolumeState = "Attached"
+	VolumeDetaching   VolumeState = "Detaching"
+	VolumeMoving      VolumeState = "Moving"
+	VolumeUnknown     VolumeState = "Unknown" // its host is unreachable
+	VolumeLost        VolumeState = "Lost"    // its host was removed, or no longer has it
+)
+
+// VolumeMove is the move of a detached volume to another host.
+type VolumeMove struct {
+	ID          string    `json:"id" doc:"Identifies the move on both hosts."`
+	Destination string    `json:"destination" doc:"The host that receives the volume."`
+	StartedAt   time.Time `json:"startedAt" doc:"When the move started."`
+	AdvancedAt  time.Time `json:"advancedAt,omitzero" doc:"When the copy last made progress."`
+	Committed   bool      `json:"committed,omitempty" doc:"Set once the destination has a complete copy. The move can then no longer be canceled."`
+}
+
+// FailedMove is a move that was canceled because it made no progress.
+type FailedMove struct {
+	Destination string    `json:"destination" doc:"The host that did not receive the volume."`
+	Message     string    `json:"message" doc:"What the move was waiting for."`
+	At          time.Time `json:"at" doc:"When the move was canceled."`
+}
+
+// UnknownVolume is a volume that the server has no record of, or a stray copy of one that it knows.
+type UnknownVolume struct {
+	ID      string `json:"id" doc:"The volume's ID on its host."`
+	SizeMiB int64  `json:"sizeMiB" doc:"The size that the host has reserved."`
+}
+
+// VolumeAttachment attaches a volume to a VM.
+type VolumeAttachment struct {
+	Name string `json:"name" doc:"The volume's name."`
+}
+
+// StoragePool is a place that stores volumes.
+type StoragePool = meta.Resource[StoragePoolSpec, StoragePoolStatus]
+
+// DefaultStoragePool is the name of the built-in pool, which uses the local disks of all hosts.
+const DefaultStoragePool = "local"
+
+// DriverLocal stores each volume as a qcow2 file on one host.
+const DriverLocal = "local"
+
+// StoragePoolSpec is the desired state of a storage pool.
+type StoragePoolSpec struct {
+	Driver       string `json:"driver,omitempty" enum:"local" doc:"How volumes are stored. local, the default, keeps each one on the disk of one host. Cannot be changed."`
+	HostSelector string `json:"hostSelector,omitempty" doc:"A label selector for the hosts that may store the pool's volumes, and so run their VMs. By default, all hosts."`
+}
+
+// StoragePoolStatus is the observed state of a storage pool.
+type StoragePoolStatus struct {
+	meta.Readiness
+	Shared       bool  `json:"shared" required:"false" doc:"Whether a volume can change hosts without being copied."`
+	Hosts        int64 `json:"hosts" required:"false" doc:"The number of hosts in the pool."`
+	Volumes      int64 `json:"volumes" required:"false" doc:"The number of volumes."`
+	AllocatedMiB int64 `json:"allocatedMiB" required:"false" doc:"The total size of the volumes."`
+	AvailableMiB int64 `json:"availableMiB" required:"false" doc:"The unreserved space of the pool's hosts, which boot disks and other local pools share."`
+}

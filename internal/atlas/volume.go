@@ -1,0 +1,216 @@
+package atlas
+
+import (
+	"cmp"
+	"encoding/json"
+	"fmt"
+	"slices"
+
+	"k8s.io/apimachinery/pkg/labels"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+type (
+	// Volume is a stored volume.
+	Volume = store.Resource[atlasv1.VolumeSpec, atlasv1.VolumeStatus]
+	// StoragePool is a stored storage pool.
+	StoragePool = store.Resource[atlasv1.StoragePoolSpec, atlasv1.StoragePoolStatus]
+)
+
+// ByPool indexes [Volumes] by their storage pool.
+const ByPool = "pool"
+
+var (
+	// Volumes must be written with [SaveVolume]. [ByHost] indexes a volume under its host and the
+	// destination of its move.
+	Volumes = store.Type[atlasv1.VolumeSpec, atlasv1.VolumeStatus]{
+		Kind: store.Kind{Name: "volume", Indexes: indexes{ByHost: volumeHostsOf, ByVM: holderOf, ByPool: poolOf, byID: volumeIDOf}},
+	}
+	// StoragePools is the stored kind of [StoragePool].
+	StoragePools = store.Type[atlasv1.StoragePoolSpec, atlasv1.StoragePoolStatus]{Kind: store.Kind{Name: "storagepool"}}
+)
+
+func volumesOf(o *store.Object) []string {
+	var status struct{ Volumes []string }
+	_ = json.Unmarshal(o.Status, &status) // a malformed object fails when it is read
+	return status.Volumes
+}
+
+func volumeHostsOf(o *store.Object) []string {
+	var status atlasv1.VolumeStatus
+	_ = json.Unmarshal(o.Status, &status)
+	return ownHosts(&status)
+}
+
+func ownHosts(s *atlasv1.VolumeStatus) (names []string) {
+	if s.Host != "" {
+		names = append(names, s.Host)
+	}
+	if s.Move != nil {
+		names = append(names, s.Move.Destination)
+	}
+	return names
+}
+
+func poolOf(o *store.Object) []string {
+	var spec atlasv1.VolumeSpec
+	_ = json.Unmarshal(o.Spec, &spec)
+	return []string{spec.StoragePool}
+}
+
+func volumeIDOf(o *store.Object) []string {
+	v := &Volume{Metadata: store.Metadata{Name: o.Name, UID: o.UID}}
+	_ = json.Unmarshal(o.Status, &v.Status)
+	return []string{VolumeID(v)}
+}
+
+// VolumeID returns the ID that v has or will have on hosts.
+func VolumeID(v *Volume) string {
+	return cmp.Or(v.Status.ID, MetalID(&store.Metadata{Name: v.Name, UID: v.UID}))
+}
+
+// DerivesFrom reports whether id is that of an object that was created under name.
+func DerivesFrom(id, name string) bool { return prefixOf(id) == idPrefix(name) }
+
+// VolumeMiB returns the space that v takes on a host. Growth counts once the host has accepted it.
+func VolumeMiB(v *Volume) int64 { return cmp.Or(v.Status.SizeMiB, v.Spec.SizeMiB) }
+
+// VolumeNames returns the sorted names of the volumes in a VM's spec.
+func VolumeNames(spec *atlasv1.VirtualMachineSpec) (names []string) {
+	for _, v := range spec.Volumes {
+		names = append(names, v.Name)
+	}
+	slices.Sort(names)
+	return names
+}
+
+// Union returns the distinct names in lists, sorted.
+func Union(lists ...[]string) []string {
+	names := slices.Concat(lists...)
+	slices.Sort(names)
+	return slices.Compact(names)
+}
+
+// FindVolumes returns the volumes that have value in index, sorted by name.
+func FindVolumes(r store.Reader, index, value string) ([]*Volume, error) {
+	found, _, err := Volumes.List(r, store.Query{Index: index, Value: value})
+	if err != nil {
+		return nil, fmt.Errorf("find the volumes with %s %s: %w", index, value, err)
+	}
+	return found, nil
+}
+
+// LookupVolumes returns those of the named volumes that exist, by name.
+func LookupVolumes(r store.Reader, names []string) (map[string]*Volume, error) {
+	found := map[string]*Volume{}
+	for _, name := range names {
+		v, err := Lookup(r, Volumes, name)
+		if err != nil {
+			return nil, fmt.Errorf("get volume %s: %w", name, err)
+		}
+		if v != nil {
+			found[name] = v
+		}
+	}
+	return found, nil
+}
+
+// LookupByVolumeID returns the volume with the given [VolumeID], or nil if there is none.
+func LookupByVolumeID(r store.Reader, id string) (*Volume, error) {
+	found, err := FindVolumes(r, byID, id)
+	if len(found) == 0 {
+		return nil, err
+	}
+	return found[0], nil
+}
+
+// VolumeUsers returns the VMs whose spec names a volume. Only the resolution of a difference can lead to
+// more than one.
+func VolumeUsers(r store.Reader, name string) ([]*VM, error) {
+	return FindVMs(r, BySpec, Reference("volumes", name))
+}
+
+// UnknownVolumeReference returns the reference by which the difference of an unknown volume is known.
+func UnknownVolumeReference(host, id string) meta.ObjectReference {
+	return meta.ObjectReference{Kind: "Volume", Parent: host, Name: id}
+}
+
+// PoolSelector returns the selector for the hosts of the named storage pool.
+func PoolSelector(r store.Reader, name string) (labels.Selector, error) {
+	if name == atlasv1.DefaultStoragePool {
+		return labels.Everything(), nil
+	}
+	pool, err := StoragePools.Get(r, name)
+	if err != nil {
+		return nil, fmt.Errorf("get storage pool %s: %w", name, err)
+	}
+	return labels.Parse(pool.Spec.HostSelector)
+}
+
+// VolumeHosts returns the hosts whose allocation includes v: its own, the destination of its move, and
+// those of a VM that holds space for it.
+func VolumeHosts(r store.Reader, v *Volume) ([]string, error) {
+	vms, err := FindVMs(r, byVolume, v.Name)
+	if err != nil {
+		return nil, fmt.Errorf("find the VM of volume %s: %w", v.Name, err)
+	}
+	names := ownHosts(&v.Status)
+	for _, vm := range vms {
+		for _, held := range vm.Status.Reservations {
+			names = append(names, held.Host)
+		}
+	}
+	return Union(names), nil
+}
+
+// SaveVolume updates v and the allocations of its former and current hosts.
+func SaveVolume(tx store.Tx, v *Volume) error {
+	old, err := Volumes.Get(tx, v.Name)
+	if err != nil {
+		return err
+	}
+	if err := Volumes.Update(tx, v); err != nil {
+		return err
+	}
+	return RefreshVolumeHosts(tx, v, ownHosts(&old.Status)...)
+}
+
+// RefreshVolumeHosts recomputes the allocations of the [VolumeHosts] of v, and of others.
+func RefreshVolumeHosts(tx store.Tx, v *Volume, others ...string) error {
+	names, err := VolumeHosts(tx, v)
+	if err != nil {
+		return err
+	}
+	for _, name := range Union(names, others) {
+		if err := RefreshHost(tx, name); err != nil {
+			return fmt.Errorf("update the allocation of host %s: %w", name, err)
+		}
+	}
+	return nil
+}
+
+// volumeSpace returns the MiB that volumes take on host. attached names those of its VMs, which may have
+// yet to arrive.
+func volumeSpace(r store.Reader, host *Host, attached []string) (mib int64, _ error) {
+	counted, err := LookupVolumes(r, attached)
+	if err != nil {
+		return 0, err
+	}
+	present, err := FindVolumes(r, ByHost, host.Name)
+	if err != nil {
+		return 0, err
+	}
+	for _, v := range present {
+		counted[v.Name] = v
+	}
+	for _, v := range counted {
+		mib += VolumeMiB(v)
+	}
+	for _, v := range host.Status.UnknownVolumes {
+		mib += v.SizeMiB
+	}
+	return mib, nil
+}

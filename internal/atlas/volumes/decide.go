@@ -1,0 +1,378 @@
+package volumes
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+	"time"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	"freehold.dev/freehold/api/meta"
+	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/atlas/placement"
+	"freehold.dev/freehold/internal/kernel/differences"
+)
+
+// facts is all that determines the next step of a volume.
+type facts struct {
+	volume *atlas.Volume
+	// copies has the response of each host that may have the volume, which is nil if it has no copy.
+	copies map[string]*metalv1.Volume
+	// failures has the error of each host on which reading the volume keeps failing.
+	failures map[string]error
+	// holders has the stored VM that holds each of the copies, if there is one.
+	holders map[string]*atlas.VM
+	// user is the VM that needs the volume on its host, or nil. hold is why its spec may be out of date.
+	user *atlas.VM
+	hold string
+
+	// hosts has at least those that the volume, its copies and its user are on, unless they were removed.
+	hosts map[string]*atlas.Host
+	// candidates and need are set only if the volume may need another host.
+	candidates []placement.Host
+	need       placement.Volume
+	// draining is set if the volume's host is certain to be drained. leaving counts the moves from it.
+	draining bool
+	leaving  int
+	// doubt is why the volume may be on a host that the server has not asked, or "". Like namesake, it is
+	// not set while the volume's host has a writable copy.
+	doubt string
+	// namesake is an unknown volume that was created under the same name, or zero.
+	namesake meta.ObjectReference
+
+	now time.Time
+	// moveID is an unused ID.
+	moveID string
+}
+
+// silent reports whether host exists, but has not said whether it has a copy.
+func (f *facts) silent(host string) bool {
+	_, responded := f.copies[host]
+	return !responded && f.hosts[host] != nil
+}
+
+// has reports whether host has a copy in one of the states.
+func (f *facts) has(host string, states ...metalv1.VolumeState) bool {
+	return f.copies[host] != nil && slices.Contains(states, f.copies[host].State)
+}
+
+// hostsWith returns the hosts that have a copy in one of the states, sorted.
+func (f *facts) hostsWith(states ...metalv1.VolumeState) []string {
+	return slices.DeleteFunc(slices.Sorted(maps.Keys(f.copies)), func(host string) bool { return !f.has(host, states...) })
+}
+
+// inUseOn reports whether a VM that is assigned to host holds the copy there.
+func (f *facts) inUseOn(host string) bool {
+	return f.holders[host] != nil && f.holders[host].Status.Host == host
+}
+
+// abandoned reports whether the copy on host is locked by a migration that the server is not running.
+func (f *facts) abandoned(host string) bool {
+	if !f.has(host, metalv1.VolumeMigrating) {
+		return false
+	}
+	holder := f.holders[host]
+	if holder == nil || holder.Status.Migration == "" {
+		return true
+	}
+	_, takesPart := atlas.Reserved(holder, host)
+	return !takesPart
+}
+
+// decision is the work in progress of decide.
+type decision struct {
+	*facts
+	status atlasv1.VolumeStatus
+}
+
+// decide returns the volume's new status, apart from its readiness, and the next step. A request is sent
+// before the status is stored, so a decision that must be durable first comes without one.
+func decide(f *facts) (atlasv1.VolumeStatus, step) {
+	d := &decision{facts: f, status: f.volume.Status}
+	next := d.next()
+	return d.status, next
+}
+
+func (d *decision) next() step {
+	s := &d.status
+	if s.Move != nil {
+		s.Move = new(*s.Move)
+		return d.advanceMove()
+	}
+	s.Host = d.locate()
+	switch {
+	case d.silent(s.Host) && atlas.HostResponds(d.hosts[s.Host]):
+		return d.awaitHost(s.Host)
+	case d.silent(s.Host):
+		s.State = atlasv1.VolumeUnknown
+		return unreachable(s.Host)
+	case !d.has(s.Host, metalv1.VolumeReady, metalv1.VolumeMigrating, metalv1.VolumeExported):
+		return d.missing()
+	}
+	own := d.copies[s.Host]
+	if own.State == metalv1.VolumeExported {
+		return d.reactivate(own)
+	}
+	d.observe(own)
+	next := d.converge(own)
+	busy := next.action != doNothing || s.Move != nil
+	intact := own.State == metalv1.VolumeReady && own.Error == nil
+	if busy || !intact {
+		return next
+	}
+	leftovers := d.leftovers()
+	if len(leftovers) > 0 {
+		return next.send(doDelete, leftovers[0])
+	}
+	if own.Manifest != encodeManifest(d.volume) {
+		return next.send(doPublish, s.Host)
+	}
+	return next
+}
+
+// reactivate makes the source of a canceled move writable. The state Moving records that this database has
+// canceled it. Any other move may have been committed after a backup.
+func (d *decision) reactivate(own *metalv1.Volume) step {
+	s := &d.status
+	if s.State != atlasv1.VolumeMoving && d.doubt != "" {
+		s.State = atlasv1.VolumeUnknown
+		return waiting(reasonHostUnreachable, "the volume may have moved from host %s, and %s", s.Host, d.doubt)
+	}
+	d.observe(own)
+	return waiting(reasonMoving, "canceling the move from host %s", s.Host).send(doActivate, s.Host)
+}
+
+func (d *decision) stray(host string) bool { return slices.Contains(d.status.StrayCopies, host) }
+
+// leftovers returns the destinations of canceled moves that still have their copy. It omits stray copies,
+// which may be newer than the one in use.
+func (d *decision) leftovers() []string {
+	return slices.DeleteFunc(d.hostsWith(metalv1.VolumeReceiving, metalv1.VolumeReceived), d.stray)
+}
+
+// locate returns the host whose copy is the volume. It differs from the stored one after the migration of a
+// VM, or if the database was restored.
+func (d *decision) locate() string {
+	s := &d.status
+	if d.inUseOn(s.Host) || d.volume.Deleting() {
+		return s.Host
+	}
+	for _, host := range d.hostsWith(metalv1.VolumeReady, metalv1.VolumeMigrating) {
+		if d.inUseOn(host) && !d.abandoned(host) {
+			return host
+		}
+	}
+	if d.silent(s.Host) || d.has(s.Host, metalv1.VolumeReady, metalv1.VolumeMigrating) || s.State == atlasv1.VolumeLost {
+		return s.Host
+	}
+	found := d.hostsWith(metalv1.VolumeReady)
+	if len(found) == 0 {
+		found = d.hostsWith(metalv1.VolumeExported)
+	}
+	// A stray copy may lack writes, so only the operator can choose it.
+	if len(found) == 1 && !d.stray(found[0]) {
+		return found[0]
+	}
+	return s.Host
+}
+
+// noteStrays records the copies on found as stray, along with the abandoned ones. A copy remains stray until
+// it is gone or has become the volume.
+func (d *decision) noteStrays(found []string) {
+	s := &d.status
+	abandoned := slices.DeleteFunc(d.hostsWith(metalv1.VolumeMigrating), func(host string) bool { return !d.abandoned(host) })
+	s.StrayCopies = slices.DeleteFunc(atlas.Union(s.StrayCopies, found, abandoned), func(host string) bool {
+		if d.has(host, metalv1.VolumeReady, metalv1.VolumeMigrating, metalv1.VolumeExported) {
+			return host == s.Host
+		}
+		return !d.silent(host) && !d.has(host, metalv1.VolumeReceived)
+	})
+}
+
+// contested reports whether there is a stray copy that the operator could choose instead.
+func (d *decision) contested() bool {
+	return slices.ContainsFunc(d.status.StrayCopies, func(host string) bool { return !d.has(host, metalv1.VolumeMigrating) })
+}
+
+func (d *decision) strayHint() string {
+	host := d.status.StrayCopies[0]
+	return fmt.Sprintf("host %s has another copy; %s", host, differences.Hint(atlas.UnknownVolumeReference(host, atlas.VolumeID(d.volume))))
+}
+
+// observe copies what the volume's host reports to the status.
+func (d *decision) observe(own *metalv1.Volume) {
+	s := &d.status
+	s.ID = own.ID
+	s.SizeMiB = own.SizeMiB
+	// Each change costs a write to the store, so ignore small ones.
+	change := own.UsedMiB - s.UsedMiB
+	if max(change, -change) > s.UsedMiB/20 {
+		s.UsedMiB = own.UsedMiB
+	}
+	d.noteStrays(d.hostsWith(metalv1.VolumeReady, metalv1.VolumeExported))
+	setUnverified(s, false)
+
+	holder := d.holders[s.Host]
+	s.VirtualMachine = own.VirtualMachineID
+	if holder != nil {
+		s.VirtualMachine = holder.Name
+	}
+	arriving := own.State == metalv1.VolumeMigrating // it was attached on the source
+	switch {
+	case own.State == metalv1.VolumeExported:
+		s.State = atlasv1.VolumeMoving
+	case own.VirtualMachineID == "":
+		s.State = atlasv1.VolumeDetached
+	case holder != nil && (holder.Deleting() || !slices.Contains(atlas.VolumeNames(&holder.Spec), d.volume.Name)):
+		s.State = atlasv1.VolumeDetaching
+	case own.AttachedMiB == 0 && !arriving:
+		s.State = atlasv1.VolumeAttaching
+	default:
+		s.State = atlasv1.VolumeAttached
+	}
+}
+
+// missing handles a volume of which its host, if it has one, has no usable copy.
+func (d *decision) missing() step {
+	s := &d.status
+	removed := s.Host != "" && d.hosts[s.Host] == nil
+	locked := d.hostsWith(metalv1.VolumeMigrating)
+	complete := d.hostsWith(metalv1.VolumeReady, metalv1.VolumeExported, metalv1.VolumeReceived)
+	mayHaveData := s.ID != "" || s.State == atlasv1.VolumeLost || removed || len(complete)+len(d.leftovers()) > 0
+	switch {
+	case d.volume.Deleting() && d.has(s.Host, metalv1.VolumeDeleting):
+		return d.deleting()
+	case d.volume.Deleting():
+		return waiting(reasonDeleting, "the volume is deleted; waiting for its other finalizers").send(doFinalize, "")
+	case s.State == atlasv1.VolumeLost:
+		// It stays Lost whatever other hosts have, so that only the operator can choose one of their copies.
+	case len(locked) > 0:
+		d.noteStrays(nil)
+		s.State = atlasv1.VolumeUnknown
+		return waiting(reasonHostError, "a migration has locked the only copy, on host %s; see the volume's VM", locked[0])
+	case !mayHaveData:
+		return d.allocate()
+	case d.doubt != "":
+		s.State = atlasv1.VolumeUnknown
+		return waiting(reasonHostUnreachable, "host %s does not have the volume, and %s", s.Host, d.doubt)
+	}
+	s.State = atlasv1.VolumeLost
+	s.VirtualMachine = ""
+	d.noteStrays(complete)
+	switch {
+	case len(s.StrayCopies) > 0:
+		return stalled(reasonLost, "the volume is not where the database has it, but %s", d.strayHint())
+	case removed:
+		return stalled(reasonLost, "host %s was removed; join it again to recover the volume, or delete the volume", s.Host)
+	}
+	return stalled(reasonLost, "no host has the volume any more; join the host that has it, or delete the volume")
+}
+
+func (d *decision) deleting() step {
+	return waiting(reasonDeleting, "waiting for host %s to delete the volume", d.status.Host)
+}
+
+// allocate creates a volume that has never existed, once a VM needs it.
+func (d *decision) allocate() step {
+	s := &d.status
+	chosen := s.Host
+	s.Host = ""
+	s.State = atlasv1.VolumeUnallocated
+	setUnverified(s, d.doubt != "")
+	if d.user == nil {
+		return step{ready: true}
+	}
+	if d.doubt != "" {
+		return waiting(reasonHostUnreachable, "if the database was restored, the volume may already have data: %s; a new volume does not wait for this", d.doubt)
+	}
+	if d.namesake.Name != "" {
+		return stalled(reasonDiffers, "host %s has an unknown volume of the same name, so no empty one is created; %s", d.namesake.Parent, differences.Hint(d.namesake))
+	}
+	blocked := d.checkUserHost()
+	if blocked.reason != "" {
+		return blocked
+	}
+	s.Host = d.user.Status.Host
+	next := waiting(reasonAttaching, "creating the volume on host %s", s.Host)
+	if s.Host != chosen {
+		return next
+	}
+	return next.send(doCreate, s.Host)
+}
+
+// checkUserHost returns why the volume cannot be brought to the host of its user, or the zero step.
+func (d *decision) checkUserHost() step {
+	host := d.user.Status.Host
+	i := slices.IndexFunc(d.candidates, func(h placement.Host) bool { return h.Name == host })
+	switch obstacle := d.need.Obstacle(&d.candidates[i]); {
+	case !atlas.HostResponds(d.hosts[host]):
+		return unreachable(host)
+	case d.user.Status.Migration != "":
+		return waiting(reasonAttaching, "waiting for migration %s to end", d.user.Status.Migration)
+	case d.hold != "":
+		return waiting(reasonAttaching, "VM %s: %s", d.user.Name, d.hold)
+	case obstacle != "":
+		return cannotStore(host, obstacle)
+	}
+	return step{}
+}
+
+// converge handles a volume that its host has.
+func (d *decision) converge(own *metalv1.Volume) step {
+	s := &d.status
+	detached := s.State == atlasv1.VolumeDetached
+	switch {
+	case detached && d.volume.Deleting():
+		hosts := append(d.leftovers(), s.Host)
+		return d.deleting().send(doDelete, hosts[0])
+	case own.Error != nil:
+		return stalled(reasonDamaged, "host %s: %s; repair it there, or detach and delete the volume", s.Host, own.Error.Message)
+	case s.State == atlasv1.VolumeDetaching || d.volume.Deleting():
+		return waiting(reasonDetaching, "waiting for VM %s to release the volume%s", s.VirtualMachine, troubleOf(d.holders[s.Host]))
+	case detached && d.contested():
+		return stalled(reasonDiffers, "the volume is not attached or moved, because %s", d.strayHint())
+	case detached && d.user != nil && d.user.Status.Host != s.Host:
+		return d.moveToUser()
+	case detached && d.user != nil:
+		s.State = atlasv1.VolumeAttaching
+	case detached && d.draining:
+		return d.evacuate()
+	}
+	switch {
+	case d.volume.Spec.SizeMiB > own.SizeMiB:
+		return d.grow(own)
+	case s.State == atlasv1.VolumeAttaching:
+		return waiting(reasonAttaching, "waiting for the VM on host %s to attach the volume", s.Host)
+	case !detached && own.State == metalv1.VolumeReady && own.AttachedMiB < own.SizeMiB:
+		return d.growing()
+	}
+	return step{ready: true}
+}
+
+// troubleOf returns the end of a message with what keeps vm, which may be nil, from applying its spec.
+func troubleOf(vm *atlas.VM) string {
+	if vm == nil {
+		return ""
+	}
+	ready := atlas.ReadyCondition(vm.Status.Readiness)
+	if ready.Reason != reasonHostError && ready.Reason != reasonDiffers {
+		return ""
+	}
+	return ": " + ready.Message
+}
+
+func (d *decision) growing() step {
+	return waiting(reasonGrowing, "waiting for host %s to apply the new size%s", d.status.Host, troubleOf(d.holders[d.status.Host]))
+}
+
+func (d *decision) grow(own *metalv1.Volume) step {
+	host := d.status.Host
+	switch holder := d.holders[host]; {
+	case own.State == metalv1.VolumeMigrating || (holder != nil && holder.Status.Migration != ""):
+		return waiting(reasonGrowing, "the volume grows once the migration of VM %s has ended", d.status.VirtualMachine)
+	case d.volume.Spec.SizeMiB-own.SizeMiB > freeMiB(d.hosts[host]):
+		return growthBlocked(host)
+	}
+	return d.growing().send(doGrow, host)
+}

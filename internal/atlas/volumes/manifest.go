@@ -1,0 +1,63 @@
+package volumes
+
+import (
+	"encoding/json"
+
+	"k8s.io/apimachinery/pkg/labels"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	"freehold.dev/freehold/api/meta"
+	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+// manifestVersion must be incremented with any change that another server could misread.
+const manifestVersion = 1
+
+// manifest is what the server keeps with a volume on its host, so that another server can adopt it.
+type manifest struct {
+	Version     int               `json:"version"`
+	Name        string            `json:"name"`
+	UID         string            `json:"uid"`
+	StoragePool string            `json:"storagePool"`
+	Protected   bool              `json:"protected,omitempty"`
+	Labels      map[string]string `json:"labels,omitempty"`
+	Annotations map[string]string `json:"annotations,omitempty"`
+}
+
+// encodeManifest returns the manifest of v. It omits the annotations, and then the labels, if they do not fit.
+func encodeManifest(v *atlas.Volume) string {
+	m := manifest{
+		Version: manifestVersion, Name: v.Name, UID: v.UID, StoragePool: v.Spec.StoragePool,
+		Protected: meta.Protected(v.Annotations), Labels: v.Labels, Annotations: v.Annotations,
+	}
+	data, _ := json.Marshal(m) // plain data, always encodable
+	for _, optional := range []*map[string]string{&m.Annotations, &m.Labels} {
+		if len(data) > metalv1.MaxVolumeManifest {
+			*optional = nil
+			data, _ = json.Marshal(m)
+		}
+	}
+	return string(data)
+}
+
+// recordOf returns the record of a volume that host has. Without a readable manifest, it is named after its ID.
+func recordOf(host string, seen *metalv1.Volume) *atlas.Volume {
+	var m manifest
+	if json.Unmarshal([]byte(seen.Manifest), &m) != nil || m.Version != manifestVersion {
+		m = manifest{Name: seen.ID, StoragePool: atlasv1.DefaultStoragePool}
+	}
+	v := &atlas.Volume{
+		Metadata: store.Metadata{Name: m.Name, UID: m.UID, Labels: m.Labels, Annotations: m.Annotations, Finalizers: []string{atlasv1.Finalizer}},
+		Spec:     atlasv1.VolumeSpec{SizeMiB: seen.SizeMiB, StoragePool: m.StoragePool},
+	}
+	if atlas.VolumeID(v) != seen.ID {
+		v.UID = ""
+	}
+	if m.Protected && !meta.Protected(v.Annotations) {
+		v.Annotations = labels.Merge(v.Annotations, labels.Set{meta.AnnotationProtected: "true"})
+	}
+	v.Status = atlasv1.VolumeStatus{State: atlasv1.VolumeUnknown, Host: host, ID: seen.ID, SizeMiB: seen.SizeMiB}
+	return v
+}

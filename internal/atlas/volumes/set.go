@@ -1,0 +1,166 @@
+package volumes
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"slices"
+
+	"k8s.io/apimachinery/pkg/util/validation/field"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	"freehold.dev/freehold/api/meta"
+	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/kernel/resource"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+// Admit checks the volumes that a change adds to the spec of vm. old is nil for a new VM.
+func Admit(r store.Reader, old, vm *atlas.VM) (errs field.ErrorList, _ error) {
+	for i, a := range vm.Spec.Volumes[:min(len(vm.Spec.Volumes), metalv1.MaxVolumes)] {
+		if a.Name == "" || (old != nil && slices.Contains(old.Spec.Volumes, a)) {
+			continue
+		}
+		path := specPath.Child("volumes").Index(i).Child("name")
+		v, lookupErr := atlas.Lookup(r, atlas.Volumes, a.Name)
+		users, usersErr := atlas.VolumeUsers(r, a.Name)
+		users = slices.DeleteFunc(users, func(other *atlas.VM) bool { return other.Name == vm.Name || other.Deleting() })
+		switch err := cmp.Or(lookupErr, usersErr); {
+		case err != nil:
+			return nil, fmt.Errorf("check volume %s: %w", a.Name, err)
+		case v == nil:
+			errs = append(errs, field.NotFound(path, resource.Truncate(a.Name)))
+		case v.Deleting():
+			errs = append(errs, field.Invalid(path, a.Name, "is being deleted"))
+		case len(users) > 0:
+			errs = append(errs, field.Invalid(path, a.Name, fmt.Sprintf("is in use by virtual machine %q; detach it first", users[0].Name)))
+		}
+	}
+	return errs, nil
+}
+
+// Set has the volumes that a VM names or still holds.
+type Set struct {
+	vm *atlas.VM
+	// names are those in the spec.
+	names   []string
+	volumes map[string]*atlas.Volume
+}
+
+// Of reads the volumes of vm.
+func Of(r store.Reader, vm *atlas.VM) (*Set, error) {
+	s := &Set{vm: vm, names: atlas.VolumeNames(&vm.Spec)}
+	held, err := atlas.FindVolumes(r, atlas.ByVM, vm.Name)
+	if err != nil {
+		return nil, err
+	}
+	if s.volumes, err = atlas.LookupVolumes(r, s.names); err != nil {
+		return nil, err
+	}
+	for _, v := range held {
+		s.volumes[v.Name] = v
+	}
+	return s, nil
+}
+
+// Wait explains why a VM has to wait for a volume.
+type Wait struct {
+	Message string
+	// Stalled is set if the wait does not end by itself.
+	Stalled bool
+	// Refused is set if the volume cannot be brought to the VM's host, but might be to another.
+	Refused  bool
+	Progress *atlasv1.Progress
+}
+
+func (s *Set) waitFor(name string) *Wait {
+	v := s.volumes[name]
+	if v == nil {
+		return &Wait{Stalled: true, Message: fmt.Sprintf(
+			`the database has no volume %s; adopt it if "freehold get differences" lists it, or else create it or remove it from spec.volumes`, name)}
+	}
+	w := &Wait{Message: "waiting for volume " + name, Progress: v.Status.Progress}
+	ready, holder := atlas.ReadyCondition(v.Status.Readiness), v.Status.VirtualMachine
+	switch {
+	case ready.Reason == reasonDetaching && holder == s.vm.Name:
+		w.Message += " to be detached" // the volume's own message quotes the VM's
+	case ready.Message != "" && ready.Reason != reasonResizeBlocked:
+		w.Message += ": " + ready.Message
+		w.Stalled = atlas.IsTrue(v.Status.Readiness, meta.ConditionStalled) && v.Status.ObservedGeneration == v.Generation
+		w.Refused = w.Stalled && (ready.Reason == reasonUnschedulable || ready.Reason == reasonMoveFailed)
+	case holder != "" && holder != s.vm.Name:
+		w.Message += ", which VM " + holder + " holds"
+	}
+	return w
+}
+
+// Unplaceable returns why it is too early to choose a host for the VM, or nil.
+func (s *Set) Unplaceable() *Wait {
+	for _, name := range s.names {
+		if v := s.volumes[name]; v == nil || v.Status.State == atlasv1.VolumeLost || v.Status.State == atlasv1.VolumeUnknown {
+			return s.waitFor(name)
+		}
+	}
+	return nil
+}
+
+// Attachments returns what the VM's host can attach now, sorted by ID, and what that leaves out, or nil. It
+// keeps each of current that the spec names, whatever the database says about the volume.
+func (s *Set) Attachments(current []metalv1.VolumeAttachment) (list []metalv1.VolumeAttachment, missing *Wait) {
+	for _, name := range s.names {
+		i := slices.IndexFunc(current, func(a metalv1.VolumeAttachment) bool { return a.Name == name })
+		switch v := s.volumes[name]; {
+		case i >= 0:
+			list = append(list, current[i])
+		case v != nil && s.attachable(v):
+			list = append(list, metalv1.VolumeAttachment{ID: v.Status.ID, Name: name})
+		case missing == nil || s.waitFor(name).Refused:
+			missing = s.waitFor(name)
+		}
+	}
+	slices.SortFunc(list, func(a, b metalv1.VolumeAttachment) int { return cmp.Compare(a.ID, b.ID) })
+	return list, missing
+}
+
+func (s *Set) attachable(v *atlas.Volume) bool {
+	offered := v.Status.State == atlasv1.VolumeAttaching && v.Status.VirtualMachine == ""
+	stillHeld := v.Status.VirtualMachine == s.vm.Name
+	return v.Status.Host == s.vm.Status.Host && !v.Deleting() && (offered || stillHeld)
+}
+
+// Unattached returns nil if the VM, whose host has accepted current, can use exactly the volumes in its spec.
+func (s *Set) Unattached(current []metalv1.VolumeAttachment) *Wait {
+	for _, name := range atlas.Union(s.names, slices.Collect(maps.Keys(s.volumes))) {
+		v := s.volumes[name]
+		if v == nil {
+			return s.waitFor(name)
+		}
+		accepted := slices.Contains(current, metalv1.VolumeAttachment{ID: v.Status.ID, Name: name})
+		attached := v.Status.State == atlasv1.VolumeAttached && v.Status.VirtualMachine == s.vm.Name
+		if !accepted || !attached || atlas.ReadyCondition(v.Status.Readiness).Reason == reasonDamaged {
+			return s.waitFor(name)
+		}
+	}
+	return nil
+}
+
+// Unsettled returns why the VM's host would refuse to migrate it now, or nil. A volume that has yet to
+// reach that host is no obstacle: it follows the VM.
+func (s *Set) Unsettled() *Wait {
+	for _, name := range atlas.Union(s.vm.Status.Volumes, slices.Collect(maps.Keys(s.volumes))) {
+		v := s.volumes[name]
+		if v == nil {
+			return &Wait{Message: fmt.Sprintf("waiting for volume %s to be adopted or detached", name)}
+		}
+		if !s.attachable(v) {
+			continue
+		}
+		reason := atlas.ReadyCondition(v.Status.Readiness).Reason
+		attached := v.Status.State == atlasv1.VolumeAttached && slices.Contains(s.names, name)
+		if !attached || v.Status.ObservedGeneration != v.Generation || reason == reasonGrowing || reason == reasonDamaged {
+			return s.waitFor(name)
+		}
+	}
+	return nil
+}

@@ -1,0 +1,112 @@
+//go:build integration
+
+package atlas_test
+
+import (
+	"encoding/json"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/hashicorp/go-plugin"
+	"github.com/hashicorp/terraform-plugin-framework/providerserver"
+	"github.com/hashicorp/terraform-plugin-go/tfprotov6/tf6server"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	"freehold.dev/freehold/client"
+	"freehold.dev/freehold/internal/cloud/tofu"
+	atlasprovider "freehold.dev/freehold/internal/tfprovider/atlas"
+)
+
+// workspace returns a function that runs tofu on a configuration, with the provider in this process.
+// The function fails the test unless the output contains want.
+func (c *cloud) workspace() func(command, config, want string) {
+	t := c.t
+	for _, name := range []string{"TF_LOG_SDK", "TF_LOG_SDK_PROTO", "TF_LOG_SDK_FRAMEWORK"} {
+		t.Setenv(name, "off")
+	}
+	attach, done := make(chan *plugin.ReattachConfig), make(chan struct{})
+	go tf6server.Serve(atlasprovider.Address, providerserver.NewProtocol6(atlasprovider.New("test")()),
+		tf6server.WithDebug(t.Context(), attach, done), tf6server.WithoutLogStderrOverride())
+	t.Cleanup(func() { <-done })
+	served := <-attach
+	providers := must(json.Marshal(map[string]any{atlasprovider.Address: map[string]any{
+		"Protocol": served.Protocol, "ProtocolVersion": served.ProtocolVersion, "Pid": served.Pid, "Test": true,
+		"Addr": map[string]string{"Network": served.Addr.Network(), "String": served.Addr.String()},
+	}}))
+	binary := must(tofu.Find(t.Context(), os.Getenv("FREEHOLD_TOFU")))
+	dir := t.TempDir()
+	header := fmt.Sprintf(`
+		terraform {
+			required_providers { atlas = { source = "freehold/atlas" } }
+		}
+		provider "atlas" {
+			server = %q
+			token  = %q
+		}`, c.URL, c.Token)
+	return func(command, config, want string) {
+		t.Helper()
+		if err := os.WriteFile(filepath.Join(dir, "main.tf"), []byte(header+config), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		cmd := exec.CommandContext(t.Context(), binary.Path, command, "-auto-approve", "-no-color")
+		cmd.Dir = dir
+		cmd.Env = []string{"HOME=" + dir, "TF_REATTACH_PROVIDERS=" + string(providers)}
+		if out, err := cmd.CombinedOutput(); !strings.Contains(string(out), want) {
+			t.Fatalf("tofu %s: %v; want %q in:\n%s", command, err, want, out)
+		}
+	}
+}
+
+func TestVolumes(t *testing.T) {
+	c := newCloud(t)
+	run := c.workspace()
+	config := func(volume, vmA, vmB string) string {
+		return fmt.Sprintf(`
+			resource "atlas_volume" "data" {
+				name  = "data"
+				owner = "shop"
+				%s
+			}
+			resource "atlas_virtual_machine" "a" {
+				name  = "a"
+				owner = "shop"
+				image = "talos"
+				%s
+			}
+			resource "atlas_virtual_machine" "b" {
+				name  = "b"
+				owner = "shop"
+				image = "talos"
+				%s
+			}
+			output "device" { value = atlas_volume.data.device }
+			`, volume, vmA, vmB)
+	}
+	expect := func(vm string, sizeMiB int64) {
+		t.Helper()
+		s := must(client.Volumes(c.Admin).Get(t.Context(), "data")).Status
+		if s.State != atlasv1.VolumeAttached || s.VirtualMachine != vm || s.SizeMiB != sizeMiB {
+			t.Fatalf("status = %+v, want %d MiB attached to %s", s, sizeMiB, vm)
+		}
+	}
+	const attached, none = "volumes = [atlas_volume.data.name]", "volumes = []"
+
+	run("apply", config("size_mib = 64", attached, ""), `HARDDISK_data"`)
+	run("apply", config("size_mib = 32", attached, ""), "size_mib must be at least 64")
+	run("apply", config("size_mib = 64\nstorage_pool = \"fast\"", attached, ""), `storage_pool must remain "local"`)
+	expect("a", 64)
+	run("apply", config("size_mib = 128", none, attached), "0 added, 3 changed, 0 destroyed")
+	expect("b", 128)
+
+	// Without the argument, the VM's volumes are neither changed nor drift.
+	run("apply", config("size_mib = 128", none, `labels = { tier = "db" }`), "0 added, 1 changed, 0 destroyed")
+	run("apply", config("size_mib = 128", none, `labels = { tier = "db" }`), "No changes")
+	expect("b", 128)
+
+	run("apply", config("size_mib = 128", none, attached+"\nnetwork = \"other\""), "1 added, 0 changed, 1 destroyed")
+	run("destroy", config("size_mib = 128", none, attached), "3 destroyed")
+}
