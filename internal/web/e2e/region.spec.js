@@ -137,6 +137,35 @@ test("the VM's address is detached and attached", async ({ ui, sandbox }) => {
   await expect(ui.card("Placement and network")).toContainText(address);
 });
 
+test("a volume is created, attached, grown, detached and deleted", async ({ page, ui }) => {
+  ui.expectedErrors.push(/status of 409.*\/(volumes|virtual-machines)\//);
+  await ui.logIn("/ui/new/storage-pools");
+  await ui.fill({ Name: "fast" });
+  await ui.click("Create storage pool");
+  await ui.main.getByRole("link", { name: "Create volume" }).click();
+  await ui.fill({ Name: "data", "Size (GiB)": "0.125" });
+  await ui.click("Create volume");
+  await expect(ui.card("Volume")).toContainText(/Unallocated.*fast/);
+
+  await page.goto("/ui/new/virtual-machines");
+  await page.getByRole("checkbox", { name: "data" }).check();
+  await expect(ui.main.locator(".equivalent")).toContainText("- name: data");
+  await ui.click("Discard changes");
+
+  await page.goto("/ui/virtual-machines/web");
+  await ui.act("Attach volume", { Volume: "data" });
+  await expect(ui.card("Volumes")).toContainText(/Attached.*HARDDISK_data/);
+  await ui.review("vm-volumes");
+  await ui.card("Volumes").getByRole("link", { name: "data" }).click();
+  await ui.act("Grow", { "Size (GiB)": "0.25" });
+  await expect(ui.card("Volume").getByText("256 MiB", { exact: true })).toBeVisible();
+  await ui.review("volume");
+  await ui.act("Detach");
+  await expect(ui.card("Volume")).toContainText("Detached");
+  await ui.act("Delete", { "Type data to confirm": "data" });
+  await expect(ui.main).toContainText("There are no volumes yet");
+});
+
 test("another origin can neither write nor open a terminal", async ({ page, ui, sandbox }) => {
   await ui.logIn();
   // Another port is the same site, so the browser sends the session cookie.

@@ -99,11 +99,13 @@ interface Collections {
   Rollout: "/rollouts";
   Secret: "/secrets";
   SSHKey: "/ssh-keys";
+  StoragePool: "/storage-pools";
   Stream: "/nodes/{node_id}/streams";
   Tenant: "/tenants";
   User: "/users";
   VirtualMachine: "/virtual-machines";
   VMSnapshot: "/vm-snapshots";
+  Volume: "/volumes";
 }
 
 export type Kind = keyof Collections;

@@ -77,6 +77,8 @@ const navigation = {
     ["server", "Host"],
     ["monitor", "VirtualMachine"],
     ["disc", "Image"],
+    ["hard-drive", "Volume"],
+    ["database", "StoragePool"],
     ["camera", "VMSnapshot"],
     ["arrow-right-left", "Migration"],
     ["network", "AddressPool"],

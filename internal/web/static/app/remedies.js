@@ -56,6 +56,7 @@ const remedies = {
   },
   Difference: { "*": ["Review the difference"] },
   Image: { "*": ["Open the image"] },
+  Volume: { "*": ["Open the volume"] },
   Migration: { "*": ["Open the migration"] },
   Node: { offline: ["Open the node"] },
   Stream: {

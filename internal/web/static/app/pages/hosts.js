@@ -185,9 +185,9 @@ export const hostViews = {
     tabs: () => ({ vms: ["Virtual machines", HostVMs] }),
     deletion: (target) => ({
       danger:
-        "The host loses its access, and must join again to be used. If you force the deletion, its VMs become lost and are not stopped.",
+        "The host loses its access, and must join again to be used. If you force the deletion, its VMs and volumes become lost, and the VMs are not stopped.",
       confirm: target.name,
-      fields: [{ name: "force", type: "checkbox", label: "Delete it even if it has VMs" }],
+      fields: [{ name: "force", type: "checkbox", label: "Delete it even if it has VMs or volumes" }],
     }),
   },
   HostToken: { listActions: () => [addHost] },

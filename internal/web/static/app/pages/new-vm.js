@@ -4,12 +4,13 @@ import { create, labelsField, metadataOf, nameField } from "../actions.js";
 import { api, listAll, withQuery } from "../api.js";
 import { useDraft } from "../drafts.js";
 import { initialValues, PageForm } from "../form.js";
-import { capitalize, toYAML } from "../format.js";
+import { capitalize, splitList, toYAML } from "../format.js";
 import { useLoader, useTask } from "../live.js";
 import { useParams } from "../router.js";
 import { sizeFields, sizeOf } from "../sizes.js";
 import { Loaded, Notice } from "../ui.js";
 import { keyLines, ownSSHKeys } from "./sshkeys.js";
+import { VolumePicker } from "./volumes.js";
 
 const noPool = "none";
 
@@ -22,6 +23,7 @@ export function manifest(values) {
   const spec = {
     ...sourceOf(values),
     ...sizeOf(values),
+    volumes: values.volumes ? splitList(values.volumes).map((name) => ({ name })) : undefined,
     placement: values.hostSelector ? { hostSelector: values.hostSelector } : undefined,
     network: values.pool ? { addressPool: values.pool } : undefined,
     sshKeys: keys.length ? keys : undefined,
@@ -157,6 +159,7 @@ function VMForm({ images, suggestedImage, pools, keys }) {
       help: "One key per line.",
       when: (values) => values.keySource === "entered",
     },
+    { name: "volumes", label: "Volumes", path: "spec.volumes", control: VolumePicker },
     { name: "userData", label: "User data", type: "textarea", path: "spec.userData", placeholder: "#cloud-config" },
     { name: "streamNode", label: "Enroll the VM as a stream node", type: "checkbox", path: "spec.streamNode" },
   ];

@@ -26,6 +26,7 @@ import { rolloutViews } from "./rollouts.js";
 import { streamViews } from "./streams.js";
 import { tenantViews } from "./tenants.js";
 import { vmViews } from "./vms.js";
+import { volumeViews } from "./volumes.js";
 
 // The pages below know an object's kind only at run time. They pass each view objects of its own kind.
 const views = /** @type {Record<string, UI.View | undefined>} */ ({
@@ -41,6 +42,7 @@ const views = /** @type {Record<string, UI.View | undefined>} */ ({
   ...streamViews,
   ...tenantViews,
   ...vmViews,
+  ...volumeViews,
 });
 
 /**

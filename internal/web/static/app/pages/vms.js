@@ -16,6 +16,7 @@ import { ActiveMigrations } from "./migrations.js";
 import { manifest, NewVM } from "./new-vm.js";
 import { VMSchedule } from "./schedules.js";
 import { addSSHKey } from "./sshkeys.js";
+import { VMVolumes } from "./volumes.js";
 
 /**
  * Says how to get a shell in a running VM.
@@ -67,6 +68,7 @@ function Overview({ target, object: { metadata, spec, status }, summary }) {
       <${Card} title="Virtual machine"><${Facts} of=${machine} /><//>
       <${Card} title="Placement and network"><${Facts} of=${location} /><//>
     </div>
+    <${VMVolumes} vm=${target.name} spec=${spec} />
     ${status.host && html`<${Usage} host=${status.host} vm=${target.name} />`}
   `;
 }
@@ -77,7 +79,7 @@ function Overview({ target, object: { metadata, spec, status }, summary }) {
  */
 const takeSnapshot = (vm) => ({
   label: "Take snapshot",
-  intro: "Copies the VM's disk to the server. The VM keeps running.",
+  intro: "Copies the VM's boot disk to the server, but not its volumes. The VM keeps running.",
   fields: [optionalName],
   submit: (values) => create("VMSnapshot", { metadata: metadataOf(values), spec: { virtualMachine: vm } }),
   equivalent: (values) => cli("create", "vm-snapshot", values.name || undefined, { vm }),
@@ -221,6 +223,7 @@ export const vmViews = {
     deletion: (target, { spec }) => ({
       danger: [
         `The VM will be powered off, and its ${mebibytes(spec.diskMiB)} disk will be lost. Its snapshots are kept.`,
+        spec.volumes?.length ? " Its volumes are detached and kept." : "",
         spec.network?.reservedAddress ? "" : " Its addresses are released.",
         spec.streamNode ? " Its node and streams are deleted without being drained." : "",
       ],
