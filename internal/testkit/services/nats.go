@@ -77,10 +77,12 @@ func NATS(t testing.TB) jetstream.JetStream {
 // JetStream connects to a [NATSServer] until the test ends.
 func JetStream(t testing.TB, s *Server) jetstream.JetStream {
 	t.Helper()
-	nc, err := nats.Connect(s.Address, nats.UserInfo(NATSUser, NATSPassword))
-	if err != nil {
-		t.Fatal(err)
-	}
+	// The server drops a client that has not authenticated within two seconds, and this process can stall for longer.
+	var nc *nats.Conn
+	wait.NoError(t, "NATS accepts a connection", func() (err error) {
+		nc, err = nats.Connect(s.Address, nats.UserInfo(NATSUser, NATSPassword))
+		return err
+	})
 	t.Cleanup(nc.Close)
 	js, err := jetstream.New(nc)
 	if err != nil {
