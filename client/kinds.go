@@ -107,6 +107,33 @@ func VMSnapshots(c *Client) Collection[atlasv1.VMSnapshotSpec, atlasv1.VMSnapsho
 	return Collection[atlasv1.VMSnapshotSpec, atlasv1.VMSnapshotStatus]{c: c, path: api + "/vm-snapshots"}
 }
 
+// VMBackups returns the collection of VM backups.
+func VMBackups(c *Client) Collection[atlasv1.VMBackupSpec, atlasv1.VMBackupStatus] {
+	return Collection[atlasv1.VMBackupSpec, atlasv1.VMBackupStatus]{c: c, path: api + "/vm-backups"}
+}
+
+// VMBackupPolicies returns the collection of VM backup policies.
+func VMBackupPolicies(c *Client) Collection[atlasv1.VMBackupPolicySpec, atlasv1.VMBackupPolicyStatus] {
+	return Collection[atlasv1.VMBackupPolicySpec, atlasv1.VMBackupPolicyStatus]{c: c, path: api + "/vm-backup-policies"}
+}
+
+// VMRestores returns the collection of VM restores.
+func VMRestores(c *Client) Collection[atlasv1.VMRestoreSpec, atlasv1.VMRestoreStatus] {
+	return Collection[atlasv1.VMRestoreSpec, atlasv1.VMRestoreStatus]{c: c, path: api + "/vm-restores"}
+}
+
+// VMBackupKeys returns the keys that decrypt VM backups. It requires the admin role.
+func (c *Client) VMBackupKeys(ctx context.Context) (keys atlasv1.VMBackupKeys, err error) {
+	err = c.do(ctx, request{Method: http.MethodGet, Path: api + "/vm-backup-keys"}, &keys)
+	return keys, err
+}
+
+// AddVMBackupKeys stores the keys of another server, whose backups this one then finds in its blob store. It
+// requires the admin role.
+func (c *Client) AddVMBackupKeys(ctx context.Context, keys atlasv1.VMBackupKeys) error {
+	return c.do(ctx, request{Method: http.MethodPost, Path: api + "/vm-backup-keys", Body: keys}, nil)
+}
+
 // Volumes returns the collection of volumes.
 func Volumes(c *Client) Collection[atlasv1.VolumeSpec, atlasv1.VolumeStatus] {
 	return Collection[atlasv1.VolumeSpec, atlasv1.VolumeStatus]{c: c, path: api + "/volumes"}

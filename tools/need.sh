@@ -345,6 +345,12 @@ openstack)
 	[ -e "$place/terraform-provider-openstack_v$version" ] || ln -f "$bin" "$place/terraform-provider-openstack_v$version"
 	echo "$mirror"
 	;;
+age)
+	for need in age zstd jq; do
+		command -v $need >/dev/null || install "age, zstd and jq" age zstd jq
+	done
+	command -v age
+	;;
 nginx)
 	export PATH="$PATH:/usr/sbin"
 	command -v nginx >/dev/null || install nginx nginx-light
@@ -379,7 +385,7 @@ taloslab)
 	taloslab
 	;;
 *)
-	echo "usage: tools/need.sh tofu|pinned-tofu|kubectl|helm|kubernetes|promtool|package-tools|talosctl|golangci-lint|actionlint|shellcheck|gotestsum|postgres|nginx|versitygw|mosquitto|redis|kfake|rabbitmq|mariadb|mongodb|opensearch|openstack|chromium|node-modules|qemu|guest|talosim-guest|debian-guest|taloslab" >&2
+	echo "usage: tools/need.sh tofu|pinned-tofu|kubectl|helm|kubernetes|promtool|package-tools|talosctl|golangci-lint|actionlint|shellcheck|gotestsum|postgres|age|nginx|versitygw|mosquitto|redis|kfake|rabbitmq|mariadb|mongodb|opensearch|openstack|chromium|node-modules|qemu|guest|talosim-guest|debian-guest|taloslab" >&2
 	exit 2
 	;;
 esac

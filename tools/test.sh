@@ -92,10 +92,12 @@ prepare() {
 		./internal/cloud/* | ./internal/tfprovider/*) need tofu ;;
 		./internal/kernel/store/postgres | ./internal/server) need postgres ;;
 		./internal/kernel/blob) need versitygw ;;
+		./internal/atlas/backups/repository) need versitygw age ;;
 		./internal/talosim) need kubectl talosctl ;;
 		./internal/agent/engine/bento) need postgres versitygw mosquitto redis kfake ;;
 		esac
 		case $part:$package in
+		backups:./test/atlas) need debian-guest versitygw ;;
 		brokers:*) need rabbitmq mariadb mongodb opensearch ;;
 		guests:./test/metal | volumes:./test/metal | migration-guests:* | region:*) need debian-guest ;;
 		tenant-faults:*) need pinned-tofu && export FREEHOLD_TOFU="$FREEHOLD_PINNED_TOFU" ;; # the version that releases bundle

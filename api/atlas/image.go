@@ -12,7 +12,7 @@ type Image = meta.Resource[ImageSpec, ImageStatus]
 
 // ImageSpec is the desired state of an image. It cannot be changed.
 type ImageSpec struct {
-	Snapshot string       `json:"snapshot,omitempty" doc:"The VM snapshot to copy. Excludes all other fields."`
+	Snapshot string       `json:"snapshot,omitempty" doc:"The VM snapshot whose boot disk to copy. Excludes all other fields."`
 	Catalog  string       `json:"catalog,omitempty" doc:"A name from the image catalog, such as debian-13. The server downloads the publisher's current build once. Excludes all other fields but architecture and firmware."`
 	RootFS   *ImageSource `json:"rootfs,omitempty" doc:"A raw or qcow2 disk, optionally compressed with zstd, gzip or xz."`
 	Kernel   *ImageSource `json:"kernel,omitempty" doc:"A kernel to boot directly, instead of the disk's boot loader."`
@@ -51,14 +51,14 @@ type ImageStatus struct {
 	Progress *Progress `json:"progress,omitempty" doc:"The download in progress."`
 }
 
-// The files of an image or snapshot.
+// The files of an image.
 const (
 	FileRootFS = "rootfs"
 	FileKernel = "kernel"
 	FileInitrd = "initrd"
 )
 
-// Content is what an image or snapshot has in the blob store.
+// Content is what an image has in the blob store.
 type Content struct {
 	Boot
 	Files   map[string]File `json:"files,omitempty" doc:"The files, keyed by rootfs, kernel and initrd."`
@@ -71,7 +71,8 @@ type File struct {
 	SizeBytes int64  `json:"sizeBytes" doc:"The stored size."`
 }
 
-// VMSnapshot is a copy of a VM's disk. It is Ready once it is in the blob store, and outlives its VM.
+// VMSnapshot is the content of all disks of a VM at one moment. It stays on the VM's host, migrates with
+// the VM and is deleted with it. It is Ready while the host has it.
 type VMSnapshot = meta.Resource[VMSnapshotSpec, VMSnapshotStatus]
 
 // VMSnapshotSpec is the desired state of a snapshot. It cannot be changed.
@@ -82,14 +83,12 @@ type VMSnapshotSpec struct {
 // VMSnapshotStatus is the observed state of a snapshot.
 type VMSnapshotStatus struct {
 	meta.Readiness
-	VirtualMachineUID string    `json:"virtualMachineUID,omitempty" doc:"The UID of the VM. Another VM with the same name is never copied."`
-	Host              string    `json:"host,omitempty" doc:"The host that took the snapshot."`
-	ID                string    `json:"id,omitempty" doc:"The ID of the host's copy, until that is deleted."`
-	TakenAt           time.Time `json:"takenAt,omitzero" doc:"The moment that the snapshot captures."`
-	Frozen            bool      `json:"frozen,omitempty" doc:"Whether the guest agent flushed and froze the file systems."`
-	Resources         Resources `json:"resources,omitzero" doc:"The VM's size, which is the default for a VM that restores the snapshot."`
-	Network           Network   `json:"network,omitzero" doc:"The VM's network settings, which are the default for a VM that restores the snapshot. They name no pool or reserved address."`
-	Content           Content   `json:"content,omitzero" doc:"The files that are stored."`
-	Progress          *Progress `json:"progress,omitempty" doc:"The upload in progress. The server accepts data from the host only while this is set."`
-	ExcludedVolumes   []string  `json:"excludedVolumes,omitempty" doc:"The VM's volumes. A snapshot has only the boot disk, and none of their data."`
+	VirtualMachineUID string         `json:"virtualMachineUID,omitempty" doc:"The UID of the VM. Another VM with the same name is never copied."`
+	Host              string         `json:"host,omitempty" doc:"The host that has the snapshot."`
+	ID                string         `json:"id,omitempty" doc:"The ID of the restore point on the host."`
+	TakenAt           time.Time      `json:"takenAt,omitzero" doc:"The moment that the snapshot captures."`
+	Frozen            bool           `json:"frozen,omitempty" doc:"Whether the guest agent flushed and froze the file systems."`
+	Resources         Resources      `json:"resources,omitzero" doc:"The VM's size, which is the default for a clone."`
+	Network           Network        `json:"network,omitzero" doc:"The VM's network settings, which are the default for a clone. They name no pool or reserved address."`
+	Volumes           []CopiedVolume `json:"volumes,omitempty" doc:"The volumes in the snapshot. They cannot be detached while it exists."`
 }

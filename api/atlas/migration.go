@@ -30,9 +30,8 @@ const LabelReason = "freehold.dev/reason"
 
 // Values of [LabelReason].
 const (
-	ReasonDrain    = "drain"
-	ReasonResize   = "resize"
-	ReasonSchedule = "schedule"
+	ReasonDrain  = "drain"
+	ReasonResize = "resize"
 )
 
 // MigrationStatus is the observed state of a migration.

@@ -15,7 +15,8 @@ type VirtualMachine = meta.Resource[VirtualMachineSpec, VirtualMachineStatus]
 // disk of 10 GiB, or its image's size if that is larger.
 type VirtualMachineSpec struct {
 	Image    string `json:"image,omitempty" doc:"The image to boot from. If there is none of this name, it is created from the image catalog, which has names such as debian-13. Cannot be changed."`
-	Snapshot string `json:"snapshot,omitempty" doc:"The VM snapshot to restore, instead of an image. Cannot be changed."`
+	Snapshot string `json:"snapshot,omitempty" doc:"The VM snapshot to clone, instead of an image. The clone gets a new identity, and a copy of each volume named VM-VOLUME. Cannot be changed."`
+	Backup   string `json:"backup,omitempty" doc:"The VM backup to clone, like snapshot. Cannot be changed."`
 	Resources
 	DiskLimits     DiskLimits         `json:"diskLimits,omitzero" doc:"Limits on disk reads and writes combined."`
 	Volumes        []VolumeAttachment `json:"volumes,omitempty" doc:"Up to 32 volumes to attach, in addition to the boot disk. A change needs no restart. Deleting the VM keeps them."`
@@ -29,7 +30,6 @@ type VirtualMachineSpec struct {
 	Metadata       map[string]string  `json:"metadata,omitempty" doc:"Key-value pairs that the guest can read."`
 	Network        Network            `json:"network,omitzero" doc:"Addresses, isolation and rate limits."`
 	Placement      Placement          `json:"placement,omitzero" doc:"Constraints on the VM's host. A change applies to the next migration."`
-	Snapshots      *SnapshotSchedule  `json:"snapshots,omitempty" doc:"Take snapshots on a schedule."`
 	StreamNode     bool               `json:"streamNode,omitempty" doc:"Install the agent with cloud-init and enroll the VM as a Hub node with the VM's name and labels. Cannot be changed."`
 }
 
@@ -99,12 +99,6 @@ const (
 	AntiAffinityRequired  = "required"
 )
 
-// SnapshotSchedule takes snapshots of a VM at an interval.
-type SnapshotSchedule struct {
-	Interval string `json:"interval" doc:"The time between snapshots, such as 24h."`
-	Keep     int    `json:"keep,omitempty" doc:"How many scheduled snapshots to keep. The default is 7."`
-}
-
 // VirtualMachineStatus is the observed state of a VM.
 type VirtualMachineStatus struct {
 	meta.Readiness
@@ -119,11 +113,15 @@ type VirtualMachineStatus struct {
 	RestartRequired bool          `json:"restartRequired,omitempty" doc:"Whether a change to CPU or memory is waiting for the next start."`
 	SSHKeysPending  bool          `json:"sshKeysPending,omitempty" doc:"Whether the guest has yet to confirm the last change to the SSH keys."`
 	Migration       string        `json:"migration,omitempty" doc:"The migration that is moving the VM."`
+	Restore         string        `json:"restore,omitempty" doc:"The restore that is writing the VM's disks."`
 	LastMigrationID string        `json:"lastMigrationID,omitempty" doc:"The hosts' ID of the last migration that ended. A host that missed its end is updated when it returns."`
+	LastRestoreID   string        `json:"lastRestoreID,omitempty" doc:"The hosts' ID of the last restore that ended."`
 	Reservations    []Reservation `json:"reservations,omitempty" doc:"The capacity that the VM holds: on its host and, while it migrates, on the destination."`
 	Volumes         []string      `json:"volumes,omitempty" doc:"The volumes for which the VM holds space on each of those hosts: those that its host has accepted, or that it was just placed with."`
 
-	Progress *Progress `json:"progress,omitempty" doc:"The download of the image that the VM is waiting for."`
+	Progress *Progress `json:"progress,omitempty" doc:"The download or restore that the VM is waiting for."`
+
+	InheritedNetwork Network `json:"inheritedNetwork,omitzero" doc:"The firewall and rate limits of a clone's source. They apply where the spec has none."`
 
 	ReleasingIPv4 []netip.Addr `json:"releasingIPv4,omitempty" doc:"Other public addresses that the host may still have for the VM. Nothing else gets them until it confirms that it has dropped them."`
 	AddressUnused bool         `json:"addressUnused,omitempty" doc:"Set until the guest has run with a newly attached address. Until then, a pool replaces one that another machine has."`
@@ -142,10 +140,10 @@ type ManifestStatus struct {
 	Restored bool   `json:"restored,omitempty" doc:"Set if the VM had a request pending in a backup that has been restored, until it is compared with its host."`
 }
 
-// AnnotationID holds the ID of an adopted VM on its host, if that does not derive from its name and UID.
+// AnnotationID holds the ID of an adopted or restored VM on its host, if that does not derive from its name and UID.
 const AnnotationID = "freehold.dev/vm-id"
 
-// ReasonImageNotReady is the reason of the Ready condition while a VM waits for its image or snapshot.
+// ReasonImageNotReady is the reason of the Ready condition while a VM waits for its image.
 const ReasonImageNotReady = "ImageNotReady"
 
 // ReasonAddressInUse is the reason of the Ready condition while another machine has a VM's public address.

@@ -23,7 +23,7 @@ type VolumeStatus struct {
 	Host           string      `json:"host,omitempty" doc:"The host that has the volume's data."`
 	ID             string      `json:"id,omitempty" doc:"The volume's ID on its host. Set once a host has created it."`
 	VirtualMachine string      `json:"virtualMachine,omitempty" doc:"The VM that holds the volume. It is cleared once the VM can no longer write to it."`
-	Device         string      `json:"device,omitempty" doc:"The volume's path in a Linux guest. It is the same in every VM."`
+	Device         string      `json:"device,omitempty" doc:"The volume's path in a Linux guest. It is the same in every VM that sets no deviceName."`
 	SizeMiB        int64       `json:"sizeMiB,omitempty" doc:"The size that the host has reserved."`
 	UsedMiB        int64       `json:"usedMiB,omitempty" doc:"Roughly the space that the data occupies on the host."`
 	Move           *VolumeMove `json:"move,omitempty" doc:"Set while the detached volume moves to another host."`
@@ -72,7 +72,8 @@ type UnknownVolume struct {
 
 // VolumeAttachment attaches a volume to a VM.
 type VolumeAttachment struct {
-	Name string `json:"name" doc:"The volume's name."`
+	Name       string `json:"name" doc:"The volume's name."`
+	DeviceName string `json:"deviceName,omitempty" doc:"The name that the guest sees. The default is the volume's name. A clone sees its copies under the original names. Cannot be changed while the volume is attached."`
 }
 
 // StoragePool is a place that stores volumes.

@@ -21,6 +21,8 @@ type VMSpec struct {
 	Power          PowerState        `json:"power,omitempty" required:"false" enum:"running,stopped,paused" default:"running" doc:"The initial power state."`
 
 	Volumes []VolumeAttachment `json:"volumes,omitzero" required:"false" doc:"Volumes of this host to attach from the first boot."`
+
+	Identity Identity `json:"identity,omitzero" required:"false" doc:"The identity of a VM that this one restores. The host chooses the parts that are omitted."`
 }
 
 // Compute is a VM's CPU and memory allocation.
@@ -85,6 +87,9 @@ type VM struct {
 	Migration *VMMigration `json:"migration,omitempty" doc:"Set while a migration has locked the VM."`
 
 	ManifestSequence int64 `json:"manifest_sequence,omitempty" doc:"The sequence number of the VM's manifest, if it has one."`
+
+	RestorePoints []RestorePoint `json:"restore_points,omitempty" doc:"The VM's restore points, oldest first."`
+	Restore       *Restore       `json:"restore,omitempty" doc:"The VM's latest restore."`
 }
 
 // VMList holds all VMs on a host, sorted by ID.

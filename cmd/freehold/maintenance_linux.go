@@ -22,10 +22,12 @@ FILE. The server may be running. Run this command on the server's machine, as th
 With PostgreSQL, it can run anywhere, given --database-url and the root key.
 
 A backup grants access to everything that the server manages. Store it securely, or encrypt it with
-a passphrase.`,
+a passphrase.
+
+It does not contain the disks of VMs. For those, use "freehold create vm-backup".`,
 		Example: `  freehold backup /backup/freehold.backup --data /var/lib/freehold
   freehold backup /backup/freehold.backup --passphrase-file /etc/freehold/backup.pass`,
-		Args: oneFile,
+		Args: backupArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			storage, passphrase, err := loadBackupFlags(cmd)
 			if err != nil {
@@ -51,7 +53,7 @@ a passphrase.`,
 func restoreCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "restore FILE",
-		Short: "Restore a server's data directory from a backup, or a tenant from an etcd snapshot",
+		Short: "Restore a server's data directory or a VM from a backup, or a tenant from an etcd snapshot",
 		Long: `Restore a backup into a new or empty data directory. A server started on it compares the backup with
 what is running. It leaves each object that differs alone, until you run "freehold accept" or
 "freehold enforce". The others resume by themselves.
@@ -134,6 +136,13 @@ If an administrator can still log in, use "freehold set password" instead.`,
 	settings.DataDirFlag(cmd.Flags(), "data", defaultDataDir, "the server's data directory")
 	addDatabaseFlags(cmd.Flags())
 	return cmd
+}
+
+func backupArgs(cmd *cobra.Command, args []string) error {
+	if len(args) > 1 && args[0] == "vm" {
+		return fmt.Errorf(`this command backs up the server; for a VM, run "freehold create vm-backup --vm %s"`, args[1])
+	}
+	return oneFile(cmd, args)
 }
 
 func oneFile(cmd *cobra.Command, args []string) error {

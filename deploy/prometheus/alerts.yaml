@@ -48,7 +48,7 @@ groups:
           description: Run "freehold describe rollout {{ $labels.name }}".
       # One fault can affect thousands of these, so there is one alert for each kind.
       - alert: FreeholdObjectsFailing
-        expr: max by (job, kind) (freehold_objects{kind=~"Machine|VirtualMachine|Image|Node|Stream", health="failing"}) > 0
+        expr: max by (job, kind) (freehold_objects{kind=~"Machine|VirtualMachine|VMBackup|VMBackupPolicy|Image|Node|Stream", health="failing"}) > 0
         for: 15m
         labels: {severity: warning}
         annotations:

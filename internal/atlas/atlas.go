@@ -74,14 +74,13 @@ func NetworkOf(address netip.Addr) netip.Prefix {
 	return netip.PrefixFrom(address, NetworkBits).Masked()
 }
 
-// ByBlob indexes [Images] and [Snapshots] by the digests of their files and, during a transfer, by
-// their own UID.
+// ByBlob indexes [Images] and unfinished [Restores] by the digests of their files.
 const ByBlob = "blob"
 
 // Unplaced is the value of [ByHost] for a VM without a reservation. No host can have this name.
 const Unplaced = "-"
 
-// Reference returns a value of [BySpec]. field is the JSON name of the spec's field: image, snapshot,
+// Reference returns a value of [BySpec]. field is the JSON name of the spec's field: image,
 // group, network, addressPool, reservedAddress or volumes.
 func Reference(field, name string) string { return field + "/" + name }
 
@@ -90,18 +89,21 @@ var (
 	Hosts = store.Type[atlasv1.HostSpec, atlasv1.HostStatus]{
 		Kind: store.Kind{Name: "host", Indexes: indexes{ByAddress: addressesOf, byUnknownName: unknownNamesOf}},
 	}
-	Images            = store.Type[atlasv1.ImageSpec, atlasv1.ImageStatus]{Kind: store.Kind{Name: "image", Indexes: indexes{ByBlob: blobsOf}}}
+	Images            = store.Type[atlasv1.ImageSpec, atlasv1.ImageStatus]{Kind: store.Kind{Name: "image", Indexes: indexes{ByBlob: BlobsOf}}}
 	AddressPools      = store.Type[atlasv1.AddressPoolSpec, atlasv1.AddressPoolStatus]{Kind: store.Kind{Name: "addresspool"}}
 	ReservedAddresses = store.Type[atlasv1.ReservedAddressSpec, atlasv1.ReservedAddressStatus]{
 		Kind: store.Kind{Name: "reservedaddress", Indexes: indexes{ByVM: holderOf}},
 	}
 	Snapshots = store.Type[atlasv1.VMSnapshotSpec, atlasv1.VMSnapshotStatus]{
-		Kind: store.Kind{Name: "vmsnapshot", Indexes: indexes{ByVM: vmOf, ByBlob: blobsOf}},
+		Kind: store.Kind{Name: "vmsnapshot", Version: 2, Upgrades: upgrades{1: refuseUploadedSnapshot}, Indexes: indexes{ByVM: vmOf}},
 	}
 	Migrations = store.Type[atlasv1.MigrationSpec, atlasv1.MigrationStatus]{Kind: store.Kind{Name: "migration", Indexes: indexes{ByVM: vmOf}}}
 	// VMs must be written with [SaveVM] if their reservations may have changed.
 	VMs = store.Type[atlasv1.VirtualMachineSpec, atlasv1.VirtualMachineStatus]{
-		Kind: store.Kind{Name: "virtualmachine", Indexes: indexes{ByHost: hostsOf, BySpec: referencesOf, ByUID: uidOf, byID: idOf, ByReleasing: releasingOf, byVolume: volumesOf}},
+		Kind: store.Kind{
+			Name: "virtualmachine", Version: 2, Upgrades: upgrades{1: refuseSnapshotSchedule},
+			Indexes: indexes{ByHost: hostsOf, BySpec: referencesOf, ByUID: uidOf, byID: idOf, ByReleasing: releasingOf, byVolume: volumesOf},
+		},
 	}
 )
 
@@ -145,20 +147,14 @@ func vmAddresses(vms []atlasv1.UnknownVM) (values []string) {
 	return values
 }
 
-func blobsOf(o *store.Object) (ids []string) {
-	var status struct {
-		Content  atlasv1.Content
-		Progress *atlasv1.Progress
-	}
+// BlobsOf returns the digests of the files of an image or restore.
+func BlobsOf(o *store.Object) (digests []string) {
+	var status struct{ Content atlasv1.Content }
 	_ = json.Unmarshal(o.Status, &status)
 	for _, f := range status.Content.Files {
-		ids = append(ids, f.SHA256)
+		digests = append(digests, f.SHA256)
 	}
-	if status.Progress != nil {
-		ids = append(ids, o.UID)
-	}
-	slices.Sort(ids)
-	return slices.Compact(ids)
+	return Union(digests)
 }
 
 func hostsOf(o *store.Object) (hosts []string) {
@@ -183,7 +179,7 @@ func referencesOf(o *store.Object) (references []string) {
 	var spec atlasv1.VirtualMachineSpec
 	_ = json.Unmarshal(o.Spec, &spec)
 	for field, name := range map[string]string{
-		"image": spec.Image, "snapshot": spec.Snapshot, "group": spec.Placement.Group, "network": spec.Network.Name,
+		"image": spec.Image, "group": spec.Placement.Group, "network": spec.Network.Name,
 		"addressPool": spec.Network.AddressPool, "reservedAddress": spec.Network.ReservedAddress,
 	} {
 		if name != "" {
@@ -293,9 +289,9 @@ func Users(kind string, names ...string) (refs []meta.ObjectReference) {
 	return refs
 }
 
-// DescribeUsers names the first few of the VMs, images and reserved addresses that use an object.
+// DescribeUsers names the first few of the VMs, images, restores and reserved addresses that use an object.
 func DescribeUsers(users []meta.ObjectReference) string {
-	nouns := map[string]string{"VirtualMachine": "virtual machine", "Image": "image", "ReservedAddress": "reserved address"}
+	nouns := map[string]string{"VirtualMachine": "virtual machine", "Image": "image", "VMRestore": "restore", "ReservedAddress": "reserved address"}
 	var names []string
 	for _, user := range users {
 		names = append(names, fmt.Sprintf("%s %q", nouns[user.Kind], user.Name))

@@ -27,6 +27,7 @@ import (
 	"freehold.dev/freehold/internal/atlas/migrations"
 	"freehold.dev/freehold/internal/atlas/vms"
 	"freehold.dev/freehold/internal/atlas/volumes"
+	"freehold.dev/freehold/internal/kernel/blob"
 	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/store"
@@ -82,6 +83,8 @@ type chaos struct {
 	rand *rand.Rand
 	// stop stops the controllers.
 	stop func()
+	// blobs is empty unless the test needs a blob store.
+	blobs blob.Dir
 }
 
 func pick[V any](c *chaos, values ...V) V { return values[c.rand.IntN(len(values))] }
@@ -137,7 +140,7 @@ func (c *chaos) start() {
 		Store: c.Store, Connect: c.connect, Logger: slog.New(slog.DiscardHandler),
 		Mesh: addresses.DefaultMesh, TrustedKey: signer.TrustedKey(), Observe: machines.Observe, ObserveVolumes: disks.Observe,
 	})
-	stopManager := c.Run(machines.Add, mover.Add, disks.Add, syncer.Add)
+	stopManager := c.Run(append(c.dataControllers(machines, syncer.Informed), machines.Add, mover.Add, disks.Add, syncer.Add)...)
 	ctx, cancel := context.WithCancel(c.t.Context())
 	var done sync.WaitGroup
 	done.Go(func() {

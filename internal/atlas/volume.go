@@ -10,6 +10,7 @@ import (
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	"freehold.dev/freehold/api/meta"
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
@@ -73,7 +74,7 @@ func VolumeID(v *Volume) string {
 }
 
 // DerivesFrom reports whether id is that of an object that was created under name.
-func DerivesFrom(id, name string) bool { return prefixOf(id) == idPrefix(name) }
+func DerivesFrom(id, name string) bool { return NameInID(id) == idPrefix(name) }
 
 // VolumeMiB returns the space that v takes on a host. Growth counts once the host has accepted it.
 func VolumeMiB(v *Volume) int64 { return cmp.Or(v.Status.SizeMiB, v.Spec.SizeMiB) }
@@ -85,6 +86,31 @@ func VolumeNames(spec *atlasv1.VirtualMachineSpec) (names []string) {
 	}
 	slices.Sort(names)
 	return names
+}
+
+// Attachment returns the entry of the named volume in spec, or nil.
+func Attachment(spec *atlasv1.VirtualMachineSpec, volume string) *atlasv1.VolumeAttachment {
+	i := slices.IndexFunc(spec.Volumes, func(a atlasv1.VolumeAttachment) bool { return a.Name == volume })
+	if i < 0 {
+		return nil
+	}
+	return &spec.Volumes[i]
+}
+
+// DeviceName returns the name under which a guest sees a volume.
+func DeviceName(a atlasv1.VolumeAttachment) string { return cmp.Or(a.DeviceName, a.Name) }
+
+// AttachmentOf returns the entry of a spec that corresponds to what a host has attached to the VM, even if
+// spec or the database lacks the volume. A host knows only the volume's ID and its device name.
+func AttachmentOf(spec *atlasv1.VirtualMachineSpec, has metalv1.VolumeAttachment) atlasv1.VolumeAttachment {
+	original := NameInID(has.ID)
+	for _, a := range append(slices.Clone(spec.Volumes), atlasv1.VolumeAttachment{Name: has.Name}) {
+		mayHaveID := original == "" || DerivesFrom(has.ID, a.Name) || slices.Contains(FallbackNames(has.ID), a.Name)
+		if mayHaveID && DeviceName(a) == has.Name {
+			return a
+		}
+	}
+	return atlasv1.VolumeAttachment{Name: original, DeviceName: has.Name}
 }
 
 // Union returns the distinct names in lists, sorted.

@@ -14,7 +14,6 @@ import (
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/atlastest"
-	"freehold.dev/freehold/internal/atlas/images"
 	"freehold.dev/freehold/internal/atlas/volumes"
 	"freehold.dev/freehold/internal/kernel/resource"
 )
@@ -169,13 +168,6 @@ func TestVolumePoolConstrainsPlacement(t *testing.T) {
 		h.says("db", "h1, h2: not in storage pool fast; h3: insufficient disk space")
 		h.must(h.resizeVolume(1024))
 		h.ready("db")
-
-		snapshot := &atlasv1.VMSnapshot{Spec: atlasv1.VMSnapshotSpec{VirtualMachine: "db"}}
-		taken, err := images.SnapshotDefinition().Create(t.Context(), h.Store, resource.Request{}, snapshot)
-		h.must(err)
-		if got := taken.Stored.Status.ExcludedVolumes; !slices.Equal(got, []string{"data"}) {
-			t.Errorf("the snapshot excludes %v", got)
-		}
 		h.edit("db", detachData)
 		h.drain("h3")
 		h.volumeIs("no available host of storage pool fast")

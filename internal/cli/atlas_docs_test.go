@@ -27,11 +27,19 @@ func codeBlocks(t *testing.T, page, language string) (blocks []string) {
 func (s *shell) runPage(page string) (out string) {
 	word := regexp.MustCompile(`'[^']*'|\S+`)
 	for line := range strings.Lines(strings.Join(codeBlocks(s.t, page, "sh"), "")) {
+		if command, private := strings.CutPrefix(line, "(umask 077; "); private {
+			line = strings.TrimSuffix(command, ")\n")
+		}
+		line, file, redirected := strings.Cut(line, " > ")
 		var args []string
 		for _, w := range word.FindAllString(line, -1)[1:] {
 			args = append(args, strings.Trim(w, "'"))
 		}
-		out += s.ok(args...)
+		if redirected {
+			s.file(strings.TrimSpace(file), s.ok(args...))
+		} else {
+			out += s.ok(args...)
+		}
 	}
 	return out
 }
@@ -54,6 +62,18 @@ func TestUseVolumesPageWorks(t *testing.T) {
 	})
 }
 
+func TestSnapshotAndBackupPagesWork(t *testing.T) {
+	for _, page := range []string{"how-to/snapshot-a-vm.md", "how-to/back-up-vms.md"} {
+		t.Run(filepath.Base(page), func(t *testing.T) {
+			withHosts(t, func(t *testing.T, s *shell, _ *atlastest.Region) {
+				s.okLine("create volume data --size 1GiB")
+				s.okLine("create vm db --image debian --volume data --wait")
+				has(t, s.runPage(page), codeBlocks(t, page, "text")...)
+			})
+		})
+	}
+}
+
 func TestAtlasReferenceManifestsWork(t *testing.T) {
 	withHosts(t, func(t *testing.T, s *shell, _ *atlastest.Region) {
 		for _, s.stdin = range codeBlocks(t, "reference/atlas-api.md", "yaml") {
@@ -62,7 +82,7 @@ func TestAtlasReferenceManifestsWork(t *testing.T) {
 				continue
 			}
 			s.ok("apply", "-f", "-")
-			if strings.HasPrefix(s.stdin, "kind: VirtualMachine") {
+			if strings.HasPrefix(s.stdin, "kind: VirtualMachine") || strings.HasPrefix(s.stdin, "kind: VMBackup\n") {
 				s.ok("wait", "-f", "-")
 			}
 			if out := s.ok("apply", "-f", "-"); strings.Count(out, " unchanged\n") != strings.Count(out, "\n") {

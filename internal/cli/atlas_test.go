@@ -38,6 +38,7 @@ func withHosts(t *testing.T, test func(*testing.T, *shell, *atlastest.Region)) {
 		transport := &http.Transport{DialContext: network.Dial, DisableKeepAlives: true}
 		s := newShellOn(t, servertest.NewInMemory(t, func(c *server.Config) {
 			offline(c)
+			c.AgentBinary = "/proc/self/exe" // only its architecture matters
 			c.Hooks.Connect = func(h *atlas.Host) *metal.Client {
 				if h.Labels["sockets"] == "" {
 					return region.Connect(h)
@@ -93,10 +94,9 @@ func TestCreateVM(t *testing.T) {
 		s.file("data.gz", "\x1f\x8b\x08\x00")
 		s.takeRequests()
 		for flags, message := range map[string]string{
-			"--image debian --ssh-key id":      "id is a private key",
-			"--image debian --memory 2048":     "with a unit",
-			"--image debian --snapshot-keep 3": "requires --snapshot-interval",
-			"--image debian --snapshot s":      "either --image or --snapshot",
+			"--image debian --ssh-key id":  "id is a private key",
+			"--image debian --memory 2048": "with a unit",
+			"--image debian --snapshot s":  "[image snapshot]",
 		} {
 			has(t, s.fails(strings.Fields("create vm web "+flags)...), message)
 		}
@@ -247,7 +247,7 @@ func TestCreateVMSnapshotFailsAtOnce(t *testing.T) {
 		snapshot := s.background("create", "vm-snapshot", "--vm", "web", "--wait")
 		has(t, snapshot.out.String(), "vm-snapshot/web-")
 		s.ok("delete", "vm", "web")
-		snapshot.exits(t, 1, "delete this snapshot")
+		snapshot.exits(t, 1, "not found")
 	})
 }
 

@@ -67,13 +67,13 @@ func Attach(root *cobra.Command, o Options) {
 		verb("configure", "Set a node's configuration"),
 		verb("enroll", "Issue an enrollment token for a node"),
 		withKindCommands(a.ExportCommand(), actions("export")),
-		verb("import", "Import a running Talos cluster as a tenant"),
+		verb("import", "Import a running Talos cluster as a tenant, or the keys of VM backups"),
 		verb("logs", "Print the logs of a machine, VM, stream or apply"),
 		verb("purge", "Delete a stream's dead letters or buffered messages"),
 		verb("replay", "Send a stream's dead letters through its pipeline again"),
 		verb("restart", "Restart machines, a stream or a VM"),
-		verb("restore", "Restore a tenant from an etcd snapshot"),
-		verb("rollback", "Roll back a stream, a node's configuration or a tenant's state"),
+		verb("restore", "Restore a VM from a backup, or a tenant from an etcd snapshot"),
+		verb("rollback", "Roll back a VM, a stream, a node's configuration or a tenant's state"),
 		withSubcommands(&cobra.Command{Use: "rollout", Short: "Roll out a stream to many nodes"}, hub.RolloutCommands(a.Registry)...),
 		verb("run", "Run a stream from a configuration file"),
 		verb("scale", "Set the size of a node group"),
@@ -91,7 +91,8 @@ func Attach(root *cobra.Command, o Options) {
 		verb("migrate", "Move a VM to another host"),
 		verb("pause", "Suspend a VM in memory"),
 		verb("resize", "Change the CPUs, memory or disk of a VM, or grow a volume"),
-		verb("uncordon", "Let a host take VMs again, or a node replicas"))...)
+		verb("uncordon", "Let a host take VMs again, or a node replicas"),
+		verb("verify", "Check the data of a VM backup"))...)
 	group(groupAccess, "Access:", a.loginCommand(), a.logoutCommand(), a.whoamiCommand(), a.contextCommand(), a.auditCommand())
 	group(groupRecovery, "After a restore:", a.registerDifferences()...)
 	group(GroupServer, "Server:", demo.Command(a.Env, Attach))

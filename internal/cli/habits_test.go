@@ -113,6 +113,7 @@ func TestCreateDryRunPrintsManifests(t *testing.T) {
 			"address-pool dmz --default --range 198.51.100.0/28", "reserved-address www", "image tiny --file disk.raw",
 			"vm web --image debian --user-data data --labels a=b", "vm-snapshot first --vm base", "host-token rack", "node-token site",
 			"node edge --labels a=b", "machine --address 10.0.0.9", "node-group gpu -t prod", "etcd-snapshot saved -t prod",
+			"vm-backup-policy databases -l tier=db --keep-last 3",
 		} {
 			s.takeRequests()
 			s.file("client.yaml", s.okLine("create "+line+" --dry-run=client -o yaml"))

@@ -65,11 +65,20 @@ var advice = map[string]map[string]string{
 		"RestartRequired": "Restart it to apply the new size.",
 		"PoweredOff":      "Restart it, or stop it to accept this state.",
 		"Differs":         "Accept the changes that its host has, or enforce the database.",
-		"Lost":            "Join its host again, or restore a snapshot as a new VM.",
+		"Lost":            "Join its host again, or delete it and restore a backup.",
+		"NotRestored":     "Restore it again, or delete it.",
 		"NewAddressInUse": "Remove the new address from the other machine, or attach another one. The VM still has its old address.",
 		"AddressInUse":    "Remove the address from the other machine, or attach another one.",
 	},
+	"VMSnapshot": {
+		"Failed":  "Delete it, and take another.",
+		"Missing": "Join its host again, or delete it.",
+	},
+	"VMRestore": {
+		"Failed": "Fix the cause, restore again, and delete this attempt.",
+	},
 	"Volume": {
+		"NotRestored":     "Wait for its restore. If that has failed, restore it again or delete it.",
 		"HostUnreachable": "Bring the host back.",
 		"Lost":            "Join its host again, or delete the volume.",
 		"Damaged":         "Repair its file on the host, or delete the volume.",
@@ -77,6 +86,15 @@ var advice = map[string]map[string]string{
 		"ResizeBlocked":   "Free space on its host, or revert the size.",
 		"Unschedulable":   "Free space, or add a host to its storage pool.",
 		"MoveFailed":      "Check that the two hosts can reach each other. The move is retried automatically.",
+	},
+	"VMBackup": {
+		"Failed":      "Fix the cause, and take another backup.",
+		"Damaged":     "Take another backup. If you can put the data back, verify this one again.",
+		"BlobMissing": "Check the server's blob store settings, or delete the backup.",
+		"*":           "Check the blob store and the VM's host. It is retried automatically.",
+	},
+	"VMBackupPolicy": {
+		"Unprotected": "Fix the cause that the VM's latest backup reports. Another is taken automatically.",
 	},
 	"Difference": {
 		"*": "Accept what exists, or enforce the database.",

@@ -9,13 +9,17 @@ import (
 	"freehold.dev/freehold/client/metal"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/addresses"
+	"freehold.dev/freehold/internal/atlas/backups"
 	"freehold.dev/freehold/internal/atlas/hosts"
 	"freehold.dev/freehold/internal/atlas/images"
 	"freehold.dev/freehold/internal/atlas/migrations"
+	"freehold.dev/freehold/internal/atlas/restores"
+	"freehold.dev/freehold/internal/atlas/snapshots"
 	"freehold.dev/freehold/internal/atlas/streamnodes"
 	"freehold.dev/freehold/internal/atlas/usage"
 	"freehold.dev/freehold/internal/atlas/vms"
 	"freehold.dev/freehold/internal/atlas/volumes"
+	identityapi "freehold.dev/freehold/internal/identity/api"
 	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/rest"
 )
@@ -29,6 +33,7 @@ type atlasPlane struct {
 	images  *images.Service
 	vms     *vms.Controller
 	usage   *usage.Service
+	backups *backups.Service
 
 	streamNodes *streamnodes.Service
 }
@@ -38,8 +43,8 @@ func (s *Server) atlasResources() resource.Registry {
 	return resource.Registry{
 		hosts.Definition(),
 		hosts.TokenDefinition(),
-		images.ImageDefinition(),
-		images.SnapshotDefinition(),
+		withoutMachineImages(images.ImageDefinition()),
+		snapshots.Definition(),
 		addresses.Pools(s.atlas.mesh),
 		ownedAddresses(addresses.Reserved()),
 		volumes.Pools(),
@@ -47,6 +52,9 @@ func (s *Server) atlasResources() resource.Registry {
 		vms.SSHKeyDefinition(keyOwner),
 		admitStreamNodes(s, withSavedKeys(ownedVMs(vms.Definition(s.atlas.mesh)))),
 		migrations.Definition(),
+		backups.Definition(s.config.blobWarning()),
+		backups.Policies(s.config.blobWarning()),
+		restores.Definition(checkNoMachine),
 	}
 }
 
@@ -56,6 +64,9 @@ func (s *Server) buildAtlas(ctx context.Context) error {
 	}
 	s.connectHosts(ctx)
 	if err := s.storeImages(); err != nil {
+		return err
+	}
+	if err := s.storeBackups(); err != nil {
 		return err
 	}
 	if err := s.buildStreamNodes(); err != nil {
@@ -79,6 +90,9 @@ func (s *Server) buildAtlas(ctx context.Context) error {
 	syncer := s.newSyncer(machines, disks)
 	s.atlas.usage = &usage.Service{Store: s.Store, Connect: s.atlas.connect, Logger: s.Logger}
 	s.workers = append(s.workers, syncer.Run, s.atlas.usage.Run)
+	if err := s.restoreVMs(syncer); err != nil {
+		return err
+	}
 	guard := newMoveGuard(s.Store)
 	mover := migrations.New(migrations.Config{
 		Store: s.Store, Connect: s.atlas.connect, Signer: s.atlas.signer, CanDisrupt: guard.canDisrupt, Started: guard.started,
@@ -102,7 +116,7 @@ func (s *Server) connectHosts(ctx context.Context) {
 	}
 }
 
-// storeImages adds the controllers of images and snapshots.
+// storeImages adds the controllers of images.
 func (s *Server) storeImages() error {
 	blobs, err := s.config.blobs()
 	if err != nil {
@@ -111,9 +125,17 @@ func (s *Server) storeImages() error {
 	s.atlas.images = images.New(images.Config{
 		Store: audited(s.Store), Blobs: imageBlobs{blobs, s.backupRoom}, Mirror: s.config.ImageMirror,
 		SigningKey: s.rootKey.Key("freehold atlas url signing key"), Connect: s.atlas.connect,
-		Hold: func(vm *atlas.VM) string { return s.atlas.vms.Hold(vm) }, // the VM controller is built later
 	})
 	return s.atlas.images.Add(s.controllers)
+}
+
+// restoreVMs adds the controllers of snapshots and restores.
+func (s *Server) restoreVMs(syncer *hosts.Syncer) error {
+	restorer := restores.New(restores.Config{
+		Store: s.Store, Connect: s.atlas.connect, Mesh: s.atlas.mesh, OpenBackup: s.atlas.backups.Open, StoreFile: s.atlas.images.StoreFile,
+		Informed: syncer.Informed, Hold: s.atlas.vms.Hold, Guard: checkNoMachine,
+	})
+	return errors.Join(restorer.Add(s.controllers), snapshots.New(s.Store, s.atlas.connect).Add(s.controllers))
 }
 
 // newSyncer returns the syncer of hosts, which passes their reports to the controllers.
@@ -138,5 +160,6 @@ func (s *Server) serveAtlas(api *rest.API) {
 	vms.RegisterAddressMove(api, audited(s.Store), checkMachineAddress)
 	s.atlas.usage.Register(api)
 	s.atlas.images.Register(api)
+	s.atlas.backups.Register(api, identityapi.Caller)
 	s.atlas.streamNodes.Register(api)
 }

@@ -21,6 +21,7 @@ func audited(s store.Store) store.Store {
 // auditedRequests records the requests that change no object, such as rejected ones.
 func auditedRequests(resources resource.Registry, record func(audit.Entry)) audit.Requests {
 	subjects := map[string]audit.Kind{"auth": {Name: identity.Users.Kind.Name}, "manifests": {Name: "manifests"}}
+	subjects["vm-backup-keys"] = audit.Kind{Name: atlas.Backups.Kind.Name}
 	for _, kind := range resources {
 		// Actions on a kind with custom routes, such as canceling an apply, are audited on its parent.
 		if k := kind.Describe(); k.Serves(meta.VerbGet) {

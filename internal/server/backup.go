@@ -11,6 +11,7 @@ import (
 	"strings"
 	"time"
 
+	"freehold.dev/freehold/internal/atlas/backups"
 	"freehold.dev/freehold/internal/atlas/vms"
 	"freehold.dev/freehold/internal/atlas/volumes"
 	"freehold.dev/freehold/internal/backup"
@@ -18,6 +19,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/controller/snapshots"
 	"freehold.dev/freehold/internal/cloud/tofu"
 	"freehold.dev/freehold/internal/hub/fleet"
+	"freehold.dev/freehold/internal/hub/ledger"
 	"freehold.dev/freehold/internal/kernel/atomicfile"
 	"freehold.dev/freehold/internal/kernel/fspath"
 	"freehold.dev/freehold/internal/kernel/lease"
@@ -266,7 +268,10 @@ func Restore(ctx context.Context, st Storage, file, passphrase string) (*backup.
 		return nil, fmt.Errorf("list restored files: %w", err)
 	}
 	markRestored := func(tx store.Tx) error {
-		return errors.Join(vms.MarkRestored(tx), volumes.MarkRestored(tx), snapshots.MarkRestored(tx), fleet.MarkRestored(tx))
+		return errors.Join(
+			vms.MarkRestored(tx), volumes.MarkRestored(tx), backups.MarkRestored(tx), snapshots.MarkRestored(tx),
+			fleet.MarkRestored(tx), ledger.MarkRestored(tx, time.Now()),
+		)
 	}
 	if err := staged.Data.edit(ctx, markRestored, kinds()...); err != nil {
 		return nil, fmt.Errorf("restore %s: %w", file, err)

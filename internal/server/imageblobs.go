@@ -1,6 +1,7 @@
 package server
 
 import (
+	"bytes"
 	"context"
 	"fmt"
 	"io"
@@ -25,13 +26,21 @@ func (b imageBlobs) Put(ctx context.Context, key string, r io.Reader) error {
 	if err != nil {
 		return err
 	}
-	return b.Store.Put(ctx, key, diskspace.Guard(r, func(size int64) error {
+	check := func(size int64) error {
 		err := b.CheckSpace(size + room)
 		if err != nil && b.CheckSpace(size) == nil {
 			return fmt.Errorf("the remaining space is needed for scheduled backups: %w", err)
 		}
 		return err
-	}))
+	}
+	data, inMemory := r.(*bytes.Reader)
+	if !inMemory {
+		return b.Store.Put(ctx, key, diskspace.Guard(r, check))
+	}
+	if err := check(int64(data.Len())); err != nil {
+		return err
+	}
+	return b.Store.Put(ctx, key, data)
 }
 
 // backupRoom returns the space that the next backup of the server and the next etcd snapshot of each

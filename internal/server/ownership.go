@@ -1,6 +1,7 @@
 package server
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -16,6 +17,7 @@ import (
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/addresses"
+	"freehold.dev/freehold/internal/atlas/restores"
 	"freehold.dev/freehold/internal/atlas/vms"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/kernel/resource"
@@ -53,6 +55,11 @@ func ownedVMs(d *vmDefinition) *vmDefinition {
 		if err := checkRunVolumes(ctx, c.Old, c.New); err != nil {
 			return err
 		}
+		if c.Old == nil {
+			if err := restores.Guard(checkNoMachine).CheckSource(c.Tx, c.New.Spec.Backup, c.New.Spec.Snapshot); err != nil {
+				return err
+			}
+		}
 		return setDefaults(ctx, c)
 	}
 	d.Validate = func(c *resource.Change[atlasv1.VirtualMachineSpec, atlasv1.VirtualMachineStatus]) (field.ErrorList, error) {
@@ -75,14 +82,17 @@ func ownedVMs(d *vmDefinition) *vmDefinition {
 	return d
 }
 
-// checkRunVolumes forbids a tenant's run to attach a volume. It must precede validation, which would reveal
+// checkRunVolumes forbids a tenant's run to attach or clone a disk. It must precede validation, which would reveal
 // whether the volume exists and which VM uses it. old is nil for a new VM.
 func checkRunVolumes(ctx context.Context, old, vm *atlas.VM) error {
 	if ctx.Value(runRequest{}) == nil {
 		return nil
 	}
+	if old == nil && (vm.Spec.Snapshot != "" || vm.Spec.Backup != "") {
+		return rest.Forbidden("spec: an apply cannot clone a snapshot or backup")
+	}
 	for i, a := range vm.Spec.Volumes {
-		if old == nil || !slices.Contains(old.Spec.Volumes, a) {
+		if old == nil || atlas.Attachment(&old.Spec, a.Name) == nil {
 			return rest.Forbidden("spec.volumes[%d]: an apply cannot attach a volume", i)
 		}
 	}
@@ -107,6 +117,34 @@ func checkMachineAddress(r store.Reader, old, vm *atlas.VM) (field.ErrorList, er
 		}
 	}
 	return nil, nil
+}
+
+// checkNoMachine is a [restores.Guard]. An earlier disk, or a second copy, would corrupt a member of etcd.
+func checkNoMachine(r store.Reader, vm *atlas.VM) error {
+	machines, err := machinesIn(r, []*atlas.VM{vm})
+	if err != nil {
+		return fmt.Errorf("find the machine in VM %s: %w", vm.Name, err)
+	}
+	tenant := vm.Labels[cloudv1.LabelTenant]
+	for _, m := range machines {
+		tenant = cmp.Or(tenant, m.Labels[cloudv1.LabelTenant])
+	}
+	if tenant == "" {
+		return nil
+	}
+	return rest.Conflict("virtual machine %q is a machine of tenant %q, and cannot be restored or copied; replace the machine, or restore an etcd snapshot", vm.Name, tenant)
+}
+
+// withoutMachineImages makes d refuse to copy the snapshot of a tenant's machine.
+func withoutMachineImages(d *resource.Definition[atlasv1.ImageSpec, atlasv1.ImageStatus]) resource.Kind {
+	validate := d.Validate
+	d.Validate = func(c *resource.Change[atlasv1.ImageSpec, atlasv1.ImageStatus]) (field.ErrorList, error) {
+		if errs, err := validate(c); err != nil || len(errs) > 0 || c.Old != nil {
+			return errs, err
+		}
+		return nil, restores.Guard(checkNoMachine).CheckSource(c.Tx, "", c.New.Spec.Snapshot)
+	}
+	return d
 }
 
 // ownedInstances returns the slots of a tenant's VMs by public address. It omits a VM whose reserved

@@ -6,7 +6,6 @@ import (
 	"testing"
 	"time"
 
-	atlasv1 "freehold.dev/freehold/api/atlas"
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/atlas"
@@ -16,15 +15,15 @@ import (
 	"freehold.dev/freehold/internal/server/servertest"
 )
 
-// withSnapshots gives s the tenant prod, and the VM web on the host h1. Both have the scheduled snapshots
-// old and new.
+// withSnapshots gives s the tenant prod with the scheduled snapshots old and new, and the VM web on the
+// host h1 with the snapshot before.
 func withSnapshots(t *testing.T, s *servertest.Server) *estate {
 	e := &estate{T: t, server: s}
 	var tenant, web meta.Object
 	e.decode(e.do(201, "POST", "tenants", `{"metadata":{"name":"prod"},"spec":{"kubernetesVersion":"1.35.0"}}`), &tenant)
 	servertest.Put(t, s, atlas.Images, "debian", func(*atlas.Image) {})
 	servertest.Put(t, s, atlas.Hosts, "h1", func(*atlas.Host) {})
-	e.decode(e.do(201, "POST", "virtual-machines", `{"metadata":{"name":"web"},"spec":{"image":"debian","snapshots":{"interval":"24h"}}}`), &web)
+	e.decode(e.do(201, "POST", "virtual-machines", `{"metadata":{"name":"web"},"spec":{"image":"debian"}}`), &web)
 	servertest.Put(t, s, atlas.VMs, "web", func(vm *atlas.VM) {
 		vm.Status.Host = "h1"
 		vm.Status.ID = "web"
@@ -36,13 +35,11 @@ func withSnapshots(t *testing.T, s *servertest.Server) *estate {
 			*s = *cloud.NewEtcdSnapshot(prod, name, cloudv1.TriggerScheduled, time.Date(2000, 1, 1, hour, 0, 0, 0, time.UTC))
 			s.Status.Phase = cloudv1.SnapshotReady
 		})
-		servertest.Put(t, s, atlas.Snapshots, name, func(s *atlas.Snapshot) {
-			s.Labels = map[string]string{atlasv1.LabelReason: atlasv1.ReasonSchedule}
-			s.Spec.VirtualMachine = "web"
-			s.Status.VirtualMachineUID = web.Metadata.UID
-			s.Status.Content.Files = map[string]atlasv1.File{atlasv1.FileRootFS: {}}
-		})
 	}
+	servertest.Put(t, s, atlas.Snapshots, "before", func(s *atlas.Snapshot) {
+		s.Spec.VirtualMachine = "web"
+		s.Status.VirtualMachineUID = web.Metadata.UID
+	})
 	return e
 }
 
@@ -65,8 +62,11 @@ func TestPreviewsNameRebootsAndPrunedSnapshots(t *testing.T) {
 	e := withSnapshots(t, servertest.New(t))
 	e.previews("virtual-machines/web", `{"restarts":1}`, "reboot VirtualMachine web")
 	e.previews("virtual-machines/web", `{"power":"stopped"}`, "stop VirtualMachine web")
-	e.previews("virtual-machines/web", `{"snapshots":{"keep":2}}`)
-	e.previews("virtual-machines/web", `{"snapshots":{"keep":1}}`, "delete VMSnapshot old")
+	var deletion meta.Object
+	e.decode(e.do(200, "DELETE", "virtual-machines/web?dryRun=true", ""), &deletion)
+	if lost := deletion.DryRun.Consequences; len(lost) != 2 || lost[1].Object() != "VMSnapshot before" {
+		t.Errorf("deleting the VM loses %v, want its snapshot too", lost)
+	}
 	e.previews("tenants/prod", `{"etcdSnapshots":{"retain":1}}`, "delete EtcdSnapshot prod/old")
 	e.previews("hosts/h1", `{"unschedulable":true}`)
 	e.previews("hosts/h1", `{"drain":true}`)
@@ -85,6 +85,14 @@ func TestRestoreExemptsSnapshotsFromRetention(t *testing.T) {
 		t.Fatal(err)
 	}
 	e := &estate{T: t, server: startOn(t, restored)}
-	e.previews("virtual-machines/web", `{"snapshots":{"keep":1}}`)
 	e.previews("tenants/prod", `{"etcdSnapshots":{"retain":1}}`)
+}
+
+func TestMachineOfTenantIsNotCopied(t *testing.T) {
+	t.Parallel()
+	e := withSnapshots(t, servertest.New(t))
+	servertest.Put(t, e.server, atlas.VMs, "web", func(vm *atlas.VM) { vm.Labels = map[string]string{cloudv1.LabelTenant: "prod"} })
+	for _, plural := range []string{"virtual-machines", "images"} {
+		e.do(409, "POST", plural, `{"metadata":{"name":"copy"},"spec":{"snapshot":"before"}}`)
+	}
 }

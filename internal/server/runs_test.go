@@ -29,6 +29,8 @@ func TestRunsReachOnlyTheirOwnObjects(t *testing.T) {
 		{"GET", "reserved-addresses/ours", "", 200},
 		{"GET", "reserved-addresses?labelSelector=freehold.dev/owner%3Duid", "", 200},
 		{"POST", "reserved-addresses", strings.Replace(own, "uid", "other", 1), 403},
+		{"POST", "vm-backups", own, 403},
+		{"GET", "vm-backup-keys", "", 403},
 		{"GET", "virtual-machines", "", 403},
 		{"GET", "virtual-machines?labelSelector=freehold.dev/owner%3Dother", "", 403},
 		{"GET", "virtual-machines/theirs", "", 404},

@@ -2,9 +2,10 @@
 import fs from "node:fs";
 
 const iconNames =
-  `activity arrow-right-left book-open boxes camera circle-exclamation-point circle-check circle-minus cpu database disc
-  ellipsis git-branch hard-drive key-round layout-dashboard list loader-circle log-out menu monitor network pencil
-  radio-tower scroll-text search server sun-moon triangle-exclamation-point users waypoints workflow x`.split(/\s+/);
+  `activity archive arrow-right-left book-open boxes calendar-clock camera circle-exclamation-point circle-check
+  circle-minus cpu database disc ellipsis git-branch hard-drive key-round layout-dashboard list loader-circle log-out
+  menu monitor network pencil radio-tower scroll-text search server sun-moon triangle-exclamation-point users
+  waypoints workflow x`.split(/\s+/);
 const iconNodes = JSON.parse(fs.readFileSync("node_modules/lucide-static/icon-nodes.json"));
 
 const unknown = iconNames.filter((name) => !iconNodes[name]);

@@ -50,27 +50,33 @@ args: [-c, 'echo uid=$(id -u) user=$(id -un) $(grep -E "^(CapBnd|NoNewPrivs):" /
 
 var unprivileged = regexp.MustCompile(`uid=[1-9]\d* user=freehold-agent CapBnd: 0+ NoNewPrivs: 1`)
 
+// file writes a file in the sandbox's directory, and returns its path.
+func (s sandbox) file(name, content string) string {
+	path := filepath.Join(s.dir, name)
+	s.must(os.WriteFile(path, []byte(content), 0o600))
+	return path
+}
+
+func (s sandbox) createDebianImage() {
+	s.freehold("create image debian --file %[1]s/rootfs.qcow2 --kernel %[1]s/vmlinuz --initrd %[1]s/initrd --wait", proctest.Tool(s, "debian-guest"))
+}
+
 // TestStreamNode follows a stock Debian guest from its creation to a running stream, through a
-// reboot and a restore.
+// reboot and a clone.
 func TestStreamNode(t *testing.T) {
 	s := startSandbox(t)
-	file := func(name, content string) string {
-		path := filepath.Join(s.dir, name)
-		s.must(os.WriteFile(path, []byte(content), 0o600))
-		return path
-	}
-	s.freehold("create image debian --file %[1]s/rootfs.qcow2 --kernel %[1]s/vmlinuz --initrd %[1]s/initrd --wait", proctest.Tool(s, "debian-guest"))
-	s.freehold("apply -f %s", file("rollout.yaml", greetingRollout))
+	s.createDebianImage()
+	s.freehold("apply -f %s", s.file("rollout.yaml", greetingRollout))
 	const node = "--stream-node --labels tier=edge --memory 768Mi --disk 2Gi"
 
 	var boot string
 	s.run("a rollout reaches a new VM", func(s sandbox) {
-		s.freehold("create vm edge --image debian %s --user-data %s", node, file("user-data", greetingUserData))
+		s.freehold("create vm edge --image debian %s --user-data %s", node, s.file("user-data", greetingUserData))
 		s.freehold("wait vm edge --for=condition=Enrolled --timeout %s", bootTimeout)
 		boot = s.awaitGreeting("edge", "")
 	})
 	s.run("streams do not run as root", func(s sandbox) {
-		s.freehold("run stream edge/identity -f %s", file("identity.yaml", identityStream))
+		s.freehold("run stream edge/identity -f %s", s.file("identity.yaml", identityStream))
 		log := wait.Within(s, bootTimeout, "the stream logs its user", func() (string, bool) {
 			out, _ := s.command("freehold", "logs", "stream", "edge/identity").CombinedOutput()
 			return string(out), strings.Contains(string(out), "uid=")
@@ -83,7 +89,7 @@ func TestStreamNode(t *testing.T) {
 		s.freehold("restart vm edge --wait")
 		boot = s.awaitGreeting("edge", boot)
 	})
-	s.run("a restored snapshot is another node", func(s sandbox) {
+	s.run("a clone is another node", func(s sandbox) {
 		s.freehold("create vm-snapshot first --vm edge --wait")
 		s.freehold("create vm copy --snapshot first %s", node)
 		s.awaitGreeting("copy", boot)

@@ -43,20 +43,16 @@ func TestVirtualMachines(t *testing.T) {
 		s.freehold("delete vm other")
 	})
 
-	s.run("a snapshot is restored on another host", func(s sandbox) {
+	s.run("a guest is reached through SSH and its console", func(s sandbox) {
 		ssh := s.command("freehold", "ssh", "a", "tee /marker && sync; echo noise >&2; exit 7")
 		ssh.Stdin = strings.NewReader("kept\n")
 		if out, err := ssh.Output(); string(out) != "kept\n" || ssh.ProcessState.ExitCode() != 7 {
 			s.Fatalf("ssh printed %q: %v", out, err)
 		}
-		s.freehold("create vm-snapshot first --vm a --wait")
-		s.freehold("create vm copy --snapshot first --host-selector %s=%s --wait", atlasv1.LabelHost, s.vm("b").Host)
-		s.shell("marker=kept", "echo marker=$(cat /marker)", "copy")
-		if log := s.freehold("logs vm copy"); !strings.Contains(log, "marker=kept") {
+		s.shell("marker=kept", "echo marker=$(cat /marker)", "a")
+		if log := s.freehold("logs vm a"); !strings.Contains(log, "marker=kept") {
 			s.Errorf("serial log: %s", log)
 		}
-		s.freehold("delete vm copy")
-		s.freehold("delete vm-snapshot first")
 	})
 
 	s.run("a VM keeps its address while another machine has the new one", func(s sandbox) {
@@ -99,8 +95,12 @@ func TestVirtualMachines(t *testing.T) {
 		w.Finish(workload.Limits{})
 	})
 
-	s.run("addresses and volumes follow a live migration", func(s sandbox) {
+	var snapshot diskState
+	s.run("addresses, volumes and snapshots follow a live migration", func(s sandbox) {
 		w := s.startWorkload("a", "data")
+		snapshot = s.scramble("a", 256)
+		s.freehold("create vm-snapshot first --vm a --wait")
+		s.scramble("a", 128)
 		boot := s.get("a", "/boot-id")
 		for range 2 {
 			before := s.vm("a")
@@ -116,6 +116,19 @@ func TestVirtualMachines(t *testing.T) {
 		}
 		w.Finish(workload.Limits{})
 	})
+
+	s.run("a snapshot is rolled back, and cloned on another host", func(s sandbox) {
+		s.freehold("rollback vm a --snapshot first --yes --wait")
+		s.freehold("create vm copy --snapshot first --host-selector %s=%s --wait", atlasv1.LabelHost, s.vm("b").Host)
+		s.checkDisks("a", snapshot)
+		s.checkDisks("copy", snapshot)
+		s.compareIdentities(s.identity("a"), s.identity("copy"), false)
+		s.freehold("delete vm copy")
+		s.freehold("delete volume copy-data")
+		s.freehold("delete vm-snapshot first")
+	})
+
+	s.run("a deleted VM is restored from an incremental backup", sandbox.backUpAndRestore)
 
 	s.run("a resize takes effect at the next start", func(s sandbox) {
 		boot := s.get("b", "/boot-id")
@@ -148,7 +161,6 @@ func TestVirtualMachines(t *testing.T) {
 
 	s.run("bad input is rejected", func(s sandbox) {
 		s.fails(s.command("freehold", "create", "vm", "x", "--image", "missing"), "spec.image")
-		s.fails(s.command("freehold", "delete", "image", "sandbox"), "use")
 		s.fails(s.command("freehold", "delete", "address-pool", "sandbox"), "use")
 		token, err := client.HostTokens(s.client).Create(s.Context(), &atlasv1.HostToken{})
 		s.must(err)
@@ -165,6 +177,7 @@ func TestVirtualMachines(t *testing.T) {
 	s.run("VMs boot again when the sandbox restarts", func(s sandbox) {
 		boot := s.get("b", "/boot-id")
 		records := s.records("b", "data")
+		s.freehold("delete image sandbox") // a VM does not pin its image
 		s.must(s.server.Stop(syscall.SIGTERM))
 		s.start()
 		if s.get("b", "/boot-id") == boot {

@@ -61,10 +61,11 @@ func (s sandbox) onlyVolumes(names ...string) {
 		for _, name := range names {
 			volume := s.volume(name)
 			prefix := filepath.Join(s.baseDir(volume.Host), storage.VolumesDir, volume.ID)
-			if !slices.Contains(files, prefix+".qcow2") {
+			isOwn := func(file string) bool { return strings.HasPrefix(file, prefix) }
+			if !slices.ContainsFunc(files, isOwn) {
 				return files, false
 			}
-			files = slices.DeleteFunc(files, func(file string) bool { return strings.HasPrefix(file, prefix) })
+			files = slices.DeleteFunc(files, isOwn)
 		}
 		return files, len(files) == 0
 	})

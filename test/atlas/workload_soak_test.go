@@ -46,14 +46,34 @@ func (s sandbox) waitHostNotReady(name, why string) {
 	})
 }
 
+// tmpfs is the mount point of a file system that a test can fill.
+type tmpfs string
+
+func mountTmpfs(t *testing.T, dir string) tmpfs {
+	if err := errors.Join(os.MkdirAll(dir, 0o700), unix.Mount("tmpfs", dir, "tmpfs", 0, "size=64g,mode=711")); err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = unix.Unmount(dir, unix.MNT_DETACH) })
+	return tmpfs(dir)
+}
+
+// shrink leaves only freeBytes of free space, until grow is called.
+func (d tmpfs) shrink(s sandbox, freeBytes uint64) (grow func()) {
+	resize := func(bytes uint64) error {
+		return unix.Mount("", string(d), "", unix.MS_REMOUNT, fmt.Sprint("size=", bytes))
+	}
+	wait.NoError(s, "the file system shrinks to its content", func() error {
+		var fs unix.Statfs_t
+		s.must(unix.Statfs(string(d), &fs))
+		return resize((fs.Blocks-fs.Bfree)*uint64(fs.Bsize) + freeBytes)
+	})
+	return func() { s.must(resize(64 << 30)) }
+}
+
 func TestWorkloadUnderHostFaults(t *testing.T) {
 	// The hosts share a file system of their own, apart from the server's.
 	dir := t.TempDir()
-	disk := filepath.Join(dir, "data/hosts")
-	if err := errors.Join(os.MkdirAll(disk, 0o700), unix.Mount("tmpfs", disk, "tmpfs", 0, "size=64g,mode=711")); err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() { _ = unix.Unmount(disk, unix.MNT_DETACH) })
+	disk := mountTmpfs(t, filepath.Join(dir, "data/hosts"))
 	s := startSandboxIn(t, dir)
 	s.freehold("wait host/h1 host/h2 --for=ready")
 	onH1 := fmt.Sprintf("%s --host-selector %s=h1", small, atlasv1.LabelHost)
@@ -179,19 +199,12 @@ func TestWorkloadUnderHostFaults(t *testing.T) {
 		// The records alone would take long to need more of the host's disk.
 		const grow = "for i in $(seq 30); do sleep 1; dd if=/dev/urandom of=/blob$i bs=256k count=1; sync; done"
 		s.shell("writing", "mkdir /once && "+grow+" & echo writ''ing", "a")
-		resize := func(bytes uint64) error {
-			return unix.Mount("", disk, "", unix.MS_REMOUNT, fmt.Sprint("size=", bytes))
-		}
-		wait.NoError(s, "the file system shrinks to its content", func() error {
-			var fs unix.Statfs_t
-			s.must(unix.Statfs(disk, &fs))
-			return resize((fs.Blocks - fs.Bfree) * uint64(fs.Bsize))
-		})
+		defer disk.shrink(s, 0)()
 		s.waitVMNotReady("a", "the host's disk is full")
 		s.waitHostNotReady("h1", "the host's disk is full")
 
 		s.freehold("create vm-snapshot full --vm a")
-		s.waitNotReady("the snapshot", "the host's disk is full", func() meta.Readiness {
+		s.waitNotReady("the snapshot", "0 MiB available", func() meta.Readiness {
 			snapshot, err := client.VMSnapshots(s.client).Get(s.Context(), "full")
 			s.must(err)
 			return snapshot.Status.Readiness
@@ -205,7 +218,6 @@ func TestWorkloadUnderHostFaults(t *testing.T) {
 		if s.get("a", "/boot-id") != boot {
 			s.Error("the guest rebooted")
 		}
-		s.must(resize(64 << 30))
 	})
 
 	s.run("the host is drained", func(s sandbox) {

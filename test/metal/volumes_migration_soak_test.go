@@ -65,7 +65,7 @@ func TestVolumesMigrate(t *testing.T) {
 	})
 }
 
-// The mirror of a volume runs in an I/O thread, where its failure could crash or deadlock the source's QEMU.
+// The failure of a volume's mirror must not crash or deadlock the source's QEMU.
 func TestBusyVolumesMigrate(t *testing.T) {
 	t.Parallel()
 	r := newVolumeRig(newPair(t))

@@ -2,6 +2,7 @@ package atlastest
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -19,10 +20,11 @@ import (
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/client/metal"
+	"freehold.dev/freehold/internal/kernel/extent"
 )
 
 // Host is a simulated metald. It is an [http.Handler] and, with fault injection, an
-// [http.RoundTripper]. It serves no snapshots and no console; see [Host.Handle].
+// [http.RoundTripper]. It serves no console; see [Host.Handle].
 type Host struct {
 	Name         string
 	Registration atlasv1.Registration
@@ -57,6 +59,8 @@ const (
 	LoseRequest        // the call fails and the host does not see it
 	LoseResponse       // the host handles the call, which then fails
 	Hang               // the call blocks until its context is done, and the host does not see it
+	CutStream          // the connection breaks in the first extent of an uploaded disk, or halfway through any other response
+	StallStream        // like CutStream, but the transfer blocks until its context is done
 )
 
 // lock locks the region and does the work that is due: it advances all migrations and reconciles this
@@ -66,6 +70,7 @@ func (h *Host) lock() (unlock func()) {
 	h.region.active = slices.DeleteFunc(h.region.active, (*migration).advance)
 	for _, m := range h.vms {
 		h.reconcile(m)
+		h.expireExports(m)
 	}
 	h.reconcileVolumes()
 	return h.region.mu.Unlock
@@ -96,7 +101,7 @@ func (h *Host) Intercept(f func(*http.Request) Fault) {
 	h.intercept = f
 }
 
-// Handle adds a route, such as "POST /v1/vms/{id}/snapshots". The handler may call the methods of h.
+// Handle adds a route, such as "GET /v1/vms/{id}/console". The handler may call the methods of h.
 func (h *Host) Handle(pattern string, handler http.HandlerFunc) { h.mux.Handle(pattern, handler) }
 
 // Mutations returns the requests that the host has received since the last call, other than reads
@@ -166,11 +171,38 @@ func (h *Host) RoundTrip(req *http.Request) (*http.Response, error) {
 	if served.Body == nil {
 		served.Body = http.NoBody
 	}
-	h.ServeHTTP(w, &served)
-	if fault == LoseResponse {
-		return nil, errors.New("connection reset by peer")
+	breaks := fault == CutStream || fault == StallStream
+	breaksUpload := breaks && req.Header.Get("Content-Type") == "application/octet-stream"
+	cut := func(r io.Reader, n int) io.ReadCloser {
+		return io.NopCloser(io.MultiReader(io.LimitReader(r, int64(n)), brokenStream{req, fault}))
 	}
-	return w.Result(), nil
+	if breaksUpload {
+		served.Body = cut(served.Body, extent.BlockSize)
+	}
+	h.ServeHTTP(w, &served)
+	if fault == LoseResponse || breaksUpload {
+		return nil, errReset
+	}
+	resp := w.Result()
+	if breaks {
+		resp.Body = cut(resp.Body, w.Body.Len()/2)
+	}
+	return resp, nil
+}
+
+var errReset = errors.New("connection reset by peer")
+
+// brokenStream is the part of a body that never arrives.
+type brokenStream struct {
+	req   *http.Request
+	fault Fault
+}
+
+func (b brokenStream) Read([]byte) (int, error) {
+	if b.fault == StallStream {
+		<-b.req.Context().Done()
+	}
+	return 0, cmp.Or(b.req.Context().Err(), errReset)
 }
 
 // ServeHTTP implements [http.Handler].
@@ -309,6 +341,8 @@ func (h *Host) route() {
 	})
 	h.routeVMs()
 	h.routeVolumes()
+	h.routeExports()
+	h.routeRestores()
 	h.routeMigrations()
 }
 

@@ -126,7 +126,13 @@ func (m *migration) prepare() *metalv1.Fault {
 		return faultf(fault.Code, "source: %s", fault.Message)
 	}
 	m.source.reconcile(from)
+	if fault := from.checkNotRestoring(); fault != nil {
+		fault.Reason = metalv1.ReasonSourceRefused
+		return fault
+	}
+	from.exports, from.tracked = nil, nil
 	to, resize := *from, m.spec.Resize
+	to.restorePoints = slices.Clone(from.restorePoints)
 	to.spec.CPUMillicores = cmp.Or(resize.CPUMillicores, to.spec.CPUMillicores)
 	to.spec.MemoryMiB = cmp.Or(resize.MemoryMiB, to.spec.MemoryMiB)
 	to.spec.DiskMiB = cmp.Or(resize.DiskMiB, to.spec.DiskMiB)
@@ -210,6 +216,7 @@ func (m *migration) transfer() {
 	m.DowntimeMS = new(int64(85))
 	m.committed = true
 	m.copyVolumes(from)
+	to.data, to.firmwareVars = from.data, from.firmwareVars
 	from.stop(metalv1.StateStopped)
 	from.held = true
 	to.held = false

@@ -55,7 +55,7 @@ func Kinds() []store.Kind {
 	return []store.Kind{
 		atlas.Hosts.Kind, atlas.VMs.Kind, atlas.Images.Kind, atlas.Snapshots.Kind,
 		atlas.AddressPools.Kind, atlas.ReservedAddresses.Kind, atlas.Migrations.Kind, atlas.HostEvidence.Kind, differences.Type.Kind,
-		atlas.Volumes.Kind, atlas.StoragePools.Kind,
+		atlas.Volumes.Kind, atlas.StoragePools.Kind, atlas.Backups.Kind, atlas.BackupPolicies.Kind, atlas.Restores.Kind,
 	}
 }
 

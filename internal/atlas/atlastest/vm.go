@@ -33,11 +33,23 @@ type machine struct {
 	held bool
 	// address is the public address that the host has configured.
 	address netip.Addr
+
+	data          content
+	firmwareVars  []byte
+	restorePoints []*restorePoint
+	restore       restore
+	exports       map[string]*export
+	// tracked has the exports that an increment can be based on.
+	tracked map[string]moment
 }
 
 func (m *machine) memoryMiB() int64 { return int64(max(m.spec.MemoryMiB, m.process.MemoryMiB)) }
 
 func (m *machine) stop(state metalv1.State) {
+	if m.observed.StartedAt != nil {
+		m.endExports("")
+		m.tracked = nil
+	}
 	m.process = metalv1.Compute{}
 	m.observed.State = state
 	m.observed.StartedAt = nil
@@ -56,6 +68,9 @@ func (h *Host) apply(m *machine) {
 	if m.deleting {
 		delete(h.vms, m.id)
 		return
+	}
+	if m.restore.state == metalv1.RestoreCommitted && m.fault == nil {
+		h.replaceDisks(m)
 	}
 	o.Error = m.fault
 	conflict := h.probe(m)
@@ -91,6 +106,7 @@ func (h *Host) apply(m *machine) {
 		if m.process == (metalv1.Compute{}) {
 			m.process, o.StartedAt = m.spec.Compute, new(time.Now().UTC())
 			o.HasRun = true
+			m.endExports("")
 		}
 		o.State = metalv1.State(m.spec.Power)
 		o.RestartRequired = m.process != m.spec.Compute
@@ -126,7 +142,9 @@ func (m *machine) view() metalv1.VM {
 			Generation: m.generation, RestartGeneration: m.restarts, Volumes: s.Volumes,
 		},
 		Image:   metalv1.ImageDigest{Ref: i.Ref, Digests: digests},
-		Network: metalv1.Interface{MAC: "52:54:00:00:00:01"},
+		Network: metalv1.Interface{MAC: m.identity().MAC},
+
+		RestorePoints: m.restorePointViews(), Restore: m.restore.view(),
 	}
 }
 

@@ -5,15 +5,18 @@ import (
 	"maps"
 	"net/http"
 	"slices"
+	"strings"
 	"time"
 
 	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/kernel/extent"
 )
 
 // volume is one host's copy of a volume. Its state is never migrating; see [Host.volumeView].
 type volume struct {
 	metalv1.Volume
-	data, mountPoint string
+	data       content
+	mountPoint string
 	// source is set on the destination of a move, and destination on its source.
 	source      *Host
 	destination string
@@ -29,13 +32,13 @@ func (h *Host) Volumes() []metalv1.Volume {
 // WriteVolume replaces the content of a volume, which must exist.
 func (h *Host) WriteVolume(id, data string) {
 	defer h.lock()()
-	h.volumes[id].data = data
+	h.volumes[id].data = content{}.write(0, []byte(data))
 }
 
-// ReadVolume returns the content of a volume, which must exist.
+// ReadVolume returns the text at the start of a volume, which must exist.
 func (h *Host) ReadVolume(id string) string {
 	defer h.lock()()
-	return h.volumes[id].data
+	return strings.TrimRight(string(h.volumes[id].data.read(0, extent.BlockSize)), "\x00")
 }
 
 // MountVolume makes the guest report a volume as mounted at path or, if that is empty, as unmounted.
@@ -292,6 +295,9 @@ func (h *Host) routeVolumes() {
 	volumeRoute(h, "POST /v1/volumes/{id}/export", (*volume).export)
 	volumeRoute(h, "POST /v1/volumes/{id}/activate", (*volume).activate)
 	subresource(h, http.MethodPut, "volumes", func(m *machine, spec *metalv1.VMSpec, in metalv1.VolumeAttachments) *metalv1.Fault {
+		if fault := m.checkDetach(in.Volumes); fault != nil {
+			return fault
+		}
 		spec.Volumes = in.Volumes
 		return h.claimVolumes(m.id, in.Volumes)
 	})

@@ -124,14 +124,6 @@ func beforeDelete(_ context.Context, c *resource.Change[atlasv1.HostSpec, atlasv
 		if err := checkNoVolumes(c.Tx, c.Old); err != nil {
 			return err
 		}
-		names, err = atlas.UnstoredSnapshots(c.Tx, store.Query{}, func(s *atlas.Snapshot) bool { return s.Status.Host == c.Name })
-		if err != nil {
-			return err
-		}
-		if len(names) > 0 {
-			return rest.InUse(atlas.Users("VMSnapshot", names...), "host %q has the only copy of snapshots: %s; wait until they are stored, or use force if it is dead",
-				c.Name, atlas.Abbreviate(names, 10))
-		}
 	}
 	return deregister(c.Tx, c.Old)
 }

@@ -317,13 +317,3 @@ func TestDeleteAndRejoin(t *testing.T) {
 		f.admit(machine{&atlastest.Host{Name: "renamed", Registration: m.Registration}, m.key})
 	})
 }
-
-func TestHostWithUnstoredSnapshotIsNotDeleted(t *testing.T) {
-	run(t, func(_ *testing.T, f *fixture) {
-		f.admit(f.machine("h1"))
-		snapshot := &atlas.Snapshot{Metadata: store.Metadata{Name: "last"}, Status: atlasv1.VMSnapshotStatus{Host: "h1"}}
-		f.Update(func(tx store.Tx) error { return atlas.Snapshots.Create(tx, snapshot) })
-		f.call("DELETE /api/v1/hosts/h1", nil, 409, "only copy of snapshots: last")
-		f.call("DELETE /api/v1/hosts/h1?force=true", nil, 200, "")
-	})
-}

@@ -121,9 +121,7 @@ func Ensure(tx store.Tx, name string) error {
 		return err
 	}
 	img.Status.Content.Boot = img.Spec.Boot
-	if err := describeImage(tx, img, nil); err != nil {
-		return err
-	}
+	describeImage(img, nil)
 	return atlas.Images.Create(tx, img)
 }
 
@@ -142,7 +140,7 @@ func regionArchitecture(r store.Reader) (string, error) {
 
 // retryDownload makes the controller try again if the download of img has failed.
 func retryDownload(tx store.Tx, img *atlas.Image) error {
-	if img.Spec.Snapshot != "" || atlas.ReadyCondition(img.Status.Readiness).Reason != reasonFailed {
+	if atlas.ReadyCondition(img.Status.Readiness).Reason != reasonFailed {
 		return nil
 	}
 	setState(&img.Status.Readiness, reasonPending, "waiting to download again")

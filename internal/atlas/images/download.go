@@ -14,6 +14,7 @@ import (
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/atlas/task"
 	"freehold.dev/freehold/internal/kernel/download"
 	"freehold.dev/freehold/internal/kernel/store"
 )
@@ -32,6 +33,8 @@ func newWebClient() *http.Client {
 // origin says how to download a file.
 type origin struct {
 	url string
+	// open, if set, replaces url.
+	open func(context.Context) (io.ReadCloser, error)
 	// headerTimeout, if set, replaces stallTimeout until the response starts.
 	headerTimeout time.Duration
 	// verify, if set, wraps the response's body in a reader that fails if the content is wrong.
@@ -65,27 +68,40 @@ func (s *Service) download(ctx context.Context, img *atlas.Image, file string, f
 		}
 	})
 
-	resp, err := s.get(ctx, from.url)
+	content, size, err := s.open(ctx, from)
 	if err != nil {
 		return err
 	}
-	defer resp.Body.Close()
-	if resp.ContentLength > maxBytes(file) {
+	defer content.Close()
+	if size > maxBytes(file) {
 		return errTooLarge(maxBytes(file))
 	}
-	if err := s.cfg.Blobs.CheckSpace(max(resp.ContentLength, 0)); err != nil {
+	if err := s.cfg.Blobs.CheckSpace(max(size, 0)); err != nil {
 		return err
 	}
-	body.source = resp.Body
+	body.source = content
 	if from.verify != nil {
-		body.source = from.verify(resp.Body)
+		body.source = from.verify(content)
 	}
-	body.total.Store(max(resp.ContentLength, 0))
+	body.total.Store(max(size, 0))
 	received := &failureReader{Reader: body}
 	if err := s.addFile(ctx, img, file, received); err != nil {
 		return cmp.Or(received.err, err) // the blob store would report a failed read as its own failure
 	}
 	return nil
+}
+
+// open returns the content of a file and its size, which is -1 if it is unknown.
+func (s *Service) open(ctx context.Context, from origin) (io.ReadCloser, int64, error) {
+	if from.open != nil {
+		content, err := from.open(ctx)
+		return content, -1, err
+	}
+	resp, err := s.get(ctx, from.url)
+	if err != nil {
+		return nil, 0, err
+	}
+	return resp.Body, resp.ContentLength, nil
 }
 
 // get returns a response with the status 200, or an error that does not contain address.
@@ -111,7 +127,7 @@ func (s *Service) get(ctx context.Context, address string) (*http.Response, erro
 
 func (s *Service) reportProgress(ctx context.Context, img *atlas.Image, file string, body *watchedBody) error {
 	return s.cfg.Store.Update(ctx, func(tx store.Tx) error {
-		latest, err := current(tx, atlas.Images, img)
+		latest, err := task.Current(tx, atlas.Images, img)
 		if err != nil {
 			return err
 		}

@@ -144,8 +144,6 @@ func await[S, T any](f *fixture, kind store.Type[S, T], name, reason, text strin
 		switch status := any(obj.Status).(type) {
 		case atlasv1.ImageStatus:
 			state = status.Readiness
-		case atlasv1.VMSnapshotStatus:
-			state = status.Readiness
 		}
 		c := meta.FindCondition(state.Conditions, meta.ConditionReady)
 		return obj, c != nil && c.Reason == reason && strings.Contains(c.Message, text)
@@ -186,8 +184,3 @@ func (f *fixture) host() *atlas.Host { return atlastest.Get(f.Region, atlas.Host
 
 // raw returns a client for signed URLs.
 func (f *fixture) raw() apitest.Client { return apitest.Client{T: f.t, HTTP: f.http} }
-
-// putPart uploads a part of a snapshot.
-func (f *fixture) putPart(url string, part any) (*apitest.Response, error) {
-	return f.raw().Try(http.MethodPut, url, part, "Content-Type", "application/octet-stream")
-}

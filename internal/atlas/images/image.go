@@ -11,13 +11,13 @@ import (
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/atlas/task"
 	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// maxBytes returns the size of the largest file that an image may upload or download. It does not
-// apply to snapshots.
+// maxBytes returns the size of the largest file that an image may have.
 func maxBytes(file string) int64 {
 	if file == atlasv1.FileRootFS {
 		return 64 << 30
@@ -33,6 +33,8 @@ func pendingFiles(img *atlas.Image, lost []string) (download string, uploads []s
 		_, stored := img.Status.Content.Files[name]
 		switch {
 		case stored && !slices.Contains(lost, name):
+		case img.Spec.Snapshot != "" && name == atlasv1.FileRootFS && !stored:
+			download = name
 		case img.Spec.Catalog != "" && name == atlasv1.FileRootFS:
 			download = name
 		case source == nil:
@@ -45,30 +47,15 @@ func pendingFiles(img *atlas.Image, lost []string) (download string, uploads []s
 	return download, uploads
 }
 
-// describeImage sets the conditions of img, but keeps those that a download has set. If img is made
-// from a snapshot that has been stored, it first copies the content of the snapshot to img.
-func describeImage(r store.Reader, img *atlas.Image, lost []string) error {
+// describeImage sets the conditions of img, but keeps those that a download has set.
+func describeImage(img *atlas.Image, lost []string) {
 	state := &img.Status.Readiness
-	if img.Spec.Snapshot != "" && len(img.Status.Content.Files) == 0 {
-		switch s, err := atlas.Lookup(r, atlas.Snapshots, img.Spec.Snapshot); {
-		case err != nil:
-			return err
-		case s == nil || (!isStored(s) && isStalled(s.Status.Readiness)):
-			setState(state, reasonFailed, fmt.Sprintf("snapshot %q has failed; delete the image", img.Spec.Snapshot))
-			return nil
-		case !isStored(s):
-			setState(state, reasonPending, fmt.Sprintf("waiting for snapshot %q", s.Name))
-			return nil
-		default:
-			img.Status.Content = s.Status.Content
-		}
-	}
 	download, uploads := pendingFiles(img, lost)
 	if download != "" {
 		if !slices.Contains([]string{reasonDownloading, reasonRetrying, reasonFailed}, atlas.ReadyCondition(*state).Reason) {
 			setState(state, reasonPending, "waiting to download "+download)
 		}
-		return nil
+		return
 	}
 	img.Status.Progress = nil
 	switch {
@@ -81,7 +68,6 @@ func describeImage(r store.Reader, img *atlas.Image, lost []string) error {
 	default:
 		setState(state, reasonStored, "")
 	}
-	return nil
 }
 
 func describeLost(c atlasv1.Content, lost []string) string {
@@ -99,15 +85,13 @@ func (s *Service) reconcileImage(ctx context.Context, img *atlas.Image) (time.Du
 	}
 	var described *atlas.Image
 	err = s.cfg.Store.Update(ctx, func(tx store.Tx) (err error) {
-		if described, err = current(tx, atlas.Images, img); err != nil {
+		if described, err = task.Current(tx, atlas.Images, img); err != nil {
 			return err
 		}
 		if described.Revision != img.Revision {
 			return store.ErrConflict // the list of lost files may be out of date
 		}
-		if err := describeImage(tx, described, lost); err != nil {
-			return err
-		}
+		describeImage(described, lost)
 		return atlas.Images.Update(tx, described)
 	})
 	if err != nil {
@@ -116,6 +100,8 @@ func (s *Service) reconcileImage(ctx context.Context, img *atlas.Image) (time.Du
 	switch file, _ := pendingFiles(described, lost); {
 	case file != "" && described.Spec.Catalog != "":
 		return s.reconcilePull(ctx, described)
+	case file != "" && described.Spec.Snapshot != "":
+		return s.reconcileCopy(ctx, described)
 	case file != "" && !isStalled(described.Status.Readiness):
 		failure := s.download(ctx, described, file, origin{url: sourceOf(&described.Spec, file).URL})
 		return 0, s.reportDownload(ctx, described, file, failure)
@@ -138,7 +124,7 @@ func (s *Service) reportDownload(ctx context.Context, img *atlas.Image, file str
 		reason = reasonFailed
 		remedy = "create the image again, or upload the file to " + uploadPath(img, file)
 	}
-	err := edit(ctx, s.cfg.Store, atlas.Images, img, func(latest *atlas.Image) {
+	err := task.Edit(ctx, s.cfg.Store, atlas.Images, img, func(latest *atlas.Image) {
 		if !fileArrived(img, latest) {
 			latest.Status.Progress = nil
 			setState(&latest.Status.Readiness, reason, failure.Error()+"; "+remedy)
@@ -162,7 +148,7 @@ func (s *Service) addFile(ctx context.Context, img *atlas.Image, file string, r 
 		want = cmp.Or(want, source.SHA256)
 	}
 	return s.blobs.add(ctx, r, want, maxBytes(file), func(tx store.Tx, f received) error {
-		img, err := current(tx, atlas.Images, img)
+		img, err := task.Current(tx, atlas.Images, img)
 		if err != nil {
 			return err
 		}
@@ -175,9 +161,7 @@ func (s *Service) addFile(ctx context.Context, img *atlas.Image, file string, r 
 			img.Status.Progress = nil
 			setState(&img.Status.Readiness, reasonPending, "") // discards the state of a download
 		}
-		if err := describeImage(tx, img, nil); err != nil {
-			return err
-		}
+		describeImage(img, nil)
 		return atlas.Images.Update(tx, img)
 	})
 }

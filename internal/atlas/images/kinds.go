@@ -2,12 +2,10 @@ package images
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"net/url"
 	"regexp"
 	"strings"
-	"time"
 	"unicode"
 
 	"k8s.io/apimachinery/pkg/util/validation"
@@ -17,6 +15,7 @@ import (
 	"freehold.dev/freehold/api/meta"
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/atlas/task"
 	"freehold.dev/freehold/internal/kernel/download"
 	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/rest"
@@ -24,10 +23,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/summary"
 )
 
-type (
-	imageChange    = resource.Change[atlasv1.ImageSpec, atlasv1.ImageStatus]
-	snapshotChange = resource.Change[atlasv1.VMSnapshotSpec, atlasv1.VMSnapshotStatus]
-)
+type imageChange = resource.Change[atlasv1.ImageSpec, atlasv1.ImageStatus]
 
 var (
 	verbs         = []meta.Verb{meta.VerbList, meta.VerbGet, meta.VerbWatch, meta.VerbCreate, meta.VerbUpdate, meta.VerbPatch, meta.VerbDelete}
@@ -64,15 +60,16 @@ func ImageDefinition() *resource.Definition[atlasv1.ImageSpec, atlasv1.ImageStat
 				return nil
 			}
 			c.New.Status.Content.Boot = spec.Boot
-			return describeImage(c.Tx, c.New, nil)
+			describeImage(c.New, nil)
+			return nil
 		},
 		Validate: func(c *imageChange) (field.ErrorList, error) {
 			if c.Old != nil {
-				return unchanged(c.Old.Spec, c.New.Spec), nil
+				return task.Unchanged(c.Old.Spec, c.New.Spec), nil
 			}
 			return validateImage(c.Tx, &c.New.Spec)
 		},
-		BeforeDelete: func(_ context.Context, c *imageChange) error { return checkUnused(c.Tx, "image", c.Name) },
+		BeforeDelete: func(_ context.Context, c *imageChange) error { return checkUnused(c.Tx, c.Name) },
 		Export:       exportImage,
 		Redact: func(spec *atlasv1.ImageSpec) {
 			mapSources(spec, func(s *atlasv1.ImageSource) { s.URL = redactURL(s.URL) })
@@ -149,13 +146,6 @@ func redactURL(raw string) string {
 	return u.String()
 }
 
-func unchanged[S any](before, after S) field.ErrorList {
-	if resource.EqualJSON(before, after) {
-		return nil
-	}
-	return field.ErrorList{field.Forbidden(field.NewPath("spec"), "cannot be changed")}
-}
-
 var digestPattern = regexp.MustCompile(`^[0-9a-f]{64}$`)
 
 func validateImage(r store.Reader, spec *atlasv1.ImageSpec) (errs field.ErrorList, err error) {
@@ -164,9 +154,9 @@ func validateImage(r store.Reader, spec *atlasv1.ImageSpec) (errs field.ErrorLis
 		if *spec != (atlasv1.ImageSpec{Snapshot: spec.Snapshot}) {
 			errs = append(errs, field.Forbidden(path.Child("snapshot"), "excludes all other fields"))
 		}
-		_, err := Resolve(r, &atlasv1.VirtualMachineSpec{Snapshot: spec.Snapshot})
-		if errors.Is(err, store.ErrNotFound) {
-			return append(errs, field.NotFound(path.Child("snapshot"), resource.Truncate(spec.Snapshot))), nil
+		snapshot, err := atlas.Lookup(r, atlas.Snapshots, spec.Snapshot)
+		if snapshot == nil || snapshot.Deleting() {
+			errs = append(errs, field.NotFound(path.Child("snapshot"), resource.Truncate(spec.Snapshot)))
 		}
 		return errs, err
 	}
@@ -227,114 +217,27 @@ func validateSource(s *atlasv1.ImageSource, path *field.Path) (errs field.ErrorL
 	return errs
 }
 
-// SnapshotDefinition defines the VMSnapshot kind.
-func SnapshotDefinition() *resource.Definition[atlasv1.VMSnapshotSpec, atlasv1.VMSnapshotStatus] {
-	return &resource.Definition[atlasv1.VMSnapshotSpec, atlasv1.VMSnapshotStatus]{
-		Info: &resource.Info{
-			Kind: "VMSnapshot", Singular: "vm-snapshot", Plural: "vm-snapshots", ShortNames: []string{"vmsnap"},
-			Description: "A VM snapshot is a copy of a VM's boot disk, without its volumes, that can be restored on any host.",
-			Loss:        "no VM can be restored from it any more",
-			Storage:     atlas.Snapshots.Kind,
-			Manifests:   meta.ManifestRules{Reason: "they are data; applying one would take a new snapshot"},
-			Verbs:       verbs, NewestFirst: true,
-			Finalizers: []string{atlasv1.Finalizer}, ManagedLabels: []string{atlasv1.LabelReason},
-			Health: summary.Rules{
-				reasonRetrying: meta.HealthWarning,
-			},
-			Columns: []meta.Column{
-				{Name: "VM", JSONPath: "{.spec.virtualMachine}"}, stateColumn,
-				{Name: "TAKEN", JSONPath: "{.status.takenAt}", Format: meta.FormatTime}, diskColumn, bytesColumn, messageColumn,
-			},
-		},
-		GenerateName: func(c *snapshotChange) (string, error) {
-			name := c.Input.Spec.VirtualMachine
-			if _, err := c.Tx.Get(atlas.VMs.Kind.Name, name); err != nil {
-				name = "snapshot" // Validate reports the problem
-			}
-			return snapshotName(c.Tx, name, time.Now())
-		},
-		Summarize:    func(v *atlasv1.VMSnapshot, s *meta.Summary) { atlas.SummarizeProgress(v.Status.Progress, s) },
-		Validate:     admitSnapshot,
-		BeforeDelete: func(_ context.Context, c *snapshotChange) error { return checkUnused(c.Tx, "snapshot", c.Name) },
-	}
-}
-
-// describeExcluded returns what a snapshot lacks, or "".
-func describeExcluded(volumes []string) string {
-	if len(volumes) == 0 {
-		return ""
-	}
-	return "the snapshot has only the boot disk, and not these volumes: " + atlas.Abbreviate(volumes, 10)
-}
-
-// admitSnapshot validates a snapshot, and binds a new one to its VM.
-func admitSnapshot(c *snapshotChange) (field.ErrorList, error) {
-	if c.Old != nil {
-		return unchanged(c.Old.Spec, c.New.Spec), nil
-	}
-	name := c.New.Spec.VirtualMachine
-	path := field.NewPath("spec", "virtualMachine")
-	switch vm, err := atlas.VMs.Get(c.Tx, name); {
-	case name == "":
-		return field.ErrorList{field.Required(path, "")}, nil
-	case errors.Is(err, store.ErrNotFound):
-		return field.ErrorList{field.NotFound(path, resource.Truncate(name))}, nil
-	case err != nil:
-		return nil, err
-	case vm.Deleting():
-		return nil, rest.Conflict("virtual machine %q is being deleted", name)
-	default:
-		c.New.Status = newSnapshotStatus(vm)
-		excluded := c.New.Status.ExcludedVolumes
-		if len(excluded) > 0 {
-			c.Warnings = append(c.Warnings, describeExcluded(excluded))
-		}
-		return nil, nil
-	}
-}
-
-// snapshotName returns an unused name for a snapshot of vm.
-func snapshotName(r store.Reader, vm string, now time.Time) (string, error) {
-	const maxPrefix = 40 // leaves room for the time and a counter in 63 characters
-	base := vm[:min(len(vm), maxPrefix)] + now.UTC().Format("-20060102-150405")
-	name := base
-	for n := 2; ; n++ {
-		_, err := r.Get(atlas.Snapshots.Kind.Name, name)
-		if errors.Is(err, store.ErrNotFound) {
-			return name, nil
-		}
-		if err != nil {
-			return "", err
-		}
-		name = fmt.Sprintf("%s-%d", base, n)
-	}
-}
-
-// usersOf returns the objects that need an image or snapshot. kind is "image" or "snapshot".
-func usersOf(r store.Reader, kind, name string) (users []meta.ObjectReference, err error) {
-	vms, err := r.List(store.Query{Kind: atlas.VMs.Kind.Name, Index: atlas.BySpec, Value: atlas.Reference(kind, name)})
+// checkUnused returns a conflict if a VM has yet to get its disk from the named image. From then on, its host
+// keeps what it needs, and passes that on in a migration.
+func checkUnused(r store.Reader, name string) error {
+	all, err := atlas.FindVMs(r, atlas.BySpec, atlas.Reference("image", name))
 	if err != nil {
-		return nil, err
+		return fmt.Errorf("find the VMs of image %s: %w", name, err)
 	}
-	for _, vm := range vms.Objects {
-		users = append(users, meta.ObjectReference{Kind: "VirtualMachine", Name: vm.Name})
-	}
-	if kind == "image" {
-		return users, nil
-	}
-	images, _, err := atlas.Images.List(r, store.Query{})
-	for _, img := range images {
-		if img.Spec.Snapshot == name && len(img.Status.Content.Files) == 0 {
-			users = append(users, meta.ObjectReference{Kind: "Image", Name: img.Name})
+	var users []meta.ObjectReference
+	for _, vm := range all {
+		if needsImage(vm) {
+			users = append(users, atlas.Users("VirtualMachine", vm.Name)...)
 		}
 	}
-	return users, err
+	if len(users) == 0 {
+		return nil
+	}
+	return rest.InUse(users, "image %q is used by %s, which must first get its disk or be deleted", name, atlas.DescribeUsers(users))
 }
 
-func checkUnused(r store.Reader, kind, name string) error {
-	users, err := usersOf(r, kind, name)
-	if err != nil || len(users) == 0 {
-		return err
-	}
-	return rest.InUse(users, "%s %q is used by %s, which must be deleted first", kind, name, atlas.DescribeUsers(users))
+func needsImage(vm *atlas.VM) bool {
+	s := &vm.Status
+	hasDisk := !s.StartedAt.IsZero() || atlas.IsTrue(s.Readiness, meta.ConditionReady)
+	return !hasDisk && !atlas.AwaitsRestore(&vm.Metadata)
 }

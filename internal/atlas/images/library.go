@@ -22,8 +22,8 @@ import (
 
 // library writes files to the blob store and deletes them once nothing refers to them.
 //
-// Each blob belongs to an ID: a file to its digest, a part of an upload to the snapshot's UID, and a
-// file whose digest is not known yet to a random ID. Images and snapshots refer to IDs through
+// Each blob belongs to an ID: a file to its digest, and a file whose digest is not known yet to a
+// random ID. Images and restores refer to IDs through
 // [atlas.ByBlob]. A writer holds the ID's lock until it has stored the reference.
 //
 // A key is entered in a ledger in the database before it is written, and only keys in the ledger are
@@ -144,16 +144,18 @@ func (l *library) missing(ctx context.Context, files map[string]atlasv1.File) (n
 	return names, nil
 }
 
-// referrers returns the images and snapshots that refer to id.
-func referrers(r store.Reader, id string, limit int) (found []*store.Object, err error) {
-	for _, kind := range []store.Kind{atlas.Images.Kind, atlas.Snapshots.Kind} {
-		list, err := r.List(store.Query{Kind: kind.Name, Index: atlas.ByBlob, Value: id, Limit: limit})
+// isReferenced reports whether an image or restore refers to id.
+func isReferenced(r store.Reader, id string) (bool, error) {
+	for _, kind := range []store.Kind{atlas.Images.Kind, atlas.Restores.Kind} {
+		list, err := r.List(store.Query{Kind: kind.Name, Index: atlas.ByBlob, Value: id, Limit: 1})
 		if err != nil {
-			return nil, err
+			return false, fmt.Errorf("find the users of blob %s: %w", id, err)
 		}
-		found = append(found, list.Objects...)
+		if len(list.Objects) > 0 {
+			return true, nil
+		}
 	}
-	return found, nil
+	return false, nil
 }
 
 // collect deletes the blobs of id if nothing refers to it.
@@ -169,10 +171,9 @@ func (l *library) collect(ctx context.Context, id string) (reconcile.Result, err
 	prefix := ledger + id + "/"
 	var garbage []store.BlobInfo
 	err := l.db.View(ctx, func(r store.Reader) error {
-		// The lock excludes writers. Any other new reference is a copy of an existing one, so an ID
-		// without references cannot gain one before its blobs are deleted.
-		found, err := referrers(r, id, 1)
-		if err == nil && len(found) == 0 {
+		// The lock excludes writers, so the ID cannot gain a reference before its blobs are deleted.
+		referenced, err := isReferenced(r, id)
+		if err == nil && !referenced {
 			garbage, err = r.Blobs(prefix)
 		}
 		return err

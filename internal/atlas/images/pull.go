@@ -14,6 +14,7 @@ import (
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/atlas/task"
 	"freehold.dev/freehold/internal/kernel/publishers"
 	"freehold.dev/freehold/internal/kernel/store"
 )
@@ -50,7 +51,7 @@ func (s *Service) reconcilePull(ctx context.Context, img *atlas.Image) (time.Dur
 		delay = faultDelay
 	}
 	s.nextPull.Store(img.Name, time.Now().Add(delay))
-	return delay, edit(ctx, s.cfg.Store, atlas.Images, img, func(latest *atlas.Image) {
+	return delay, task.Edit(ctx, s.cfg.Store, atlas.Images, img, func(latest *atlas.Image) {
 		latest.Status.Progress = nil
 		setState(&latest.Status.Readiness, reasonFailed, explainPull(img, s.cfg.Mirror, failure))
 	})

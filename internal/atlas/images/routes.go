@@ -23,7 +23,7 @@ import (
 // handler returns an error only if it has not started its response.
 type handler func(http.ResponseWriter, *http.Request) error
 
-// Register adds the routes for the catalog and for the files of images, and the signed routes of hosts.
+// Register adds the routes for the catalog and for the files of images, and the signed route of hosts.
 func (s *Service) Register(api *rest.API) {
 	handle := func(op rest.Operation, h handler) {
 		api.Handle(op, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -55,18 +55,9 @@ func (s *Service) Register(api *rest.API) {
 		Description: "Does nothing unless the download has failed.",
 	}, s.retry)
 
-	signed := func(method, path, id string, maxBody int64, h handler) {
-		op := rest.Operation{Method: method, Path: path, ID: id, Access: rest.Public, Hidden: true, Quiet: true, MaxBody: maxBody}
-		handle(op, func(w http.ResponseWriter, r *http.Request) error {
-			if err := s.authenticate(r); err != nil {
-				return err
-			}
-			return h(w, r)
-		})
-	}
-	signed(http.MethodGet, filesPath+"{digest}/{size}", "download-host-file", 0, s.serveFile)
-	signed(http.MethodPut, uploadsPath+"{uid}/{file}/{part}", "upload-snapshot-part", maxPartBytes, s.putPart)
-	signed(http.MethodPost, uploadsPath+"{uid}/{file}", "complete-snapshot-upload", 0, s.completeUpload)
+	handle(rest.Operation{
+		Method: http.MethodGet, Path: filesPath + "{digest}/{size}", ID: "download-host-file", Access: rest.Public, Hidden: true, Quiet: true,
+	}, s.serveFile)
 }
 
 type catalogOutput struct{ Body atlasv1.ImageCatalog }
@@ -104,11 +95,13 @@ func (s *Service) authenticate(r *http.Request) error {
 		return rest.Forbidden("the signature is invalid, or its host was removed")
 	}
 	rest.ChargeTo(ctx, "host:"+host.Name)
-	rest.MarkAudited(ctx) // the request that created the snapshot was audited
 	return nil
 }
 
 func (s *Service) serveFile(w http.ResponseWriter, r *http.Request) error {
+	if err := s.authenticate(r); err != nil {
+		return err
+	}
 	digest := r.PathValue("digest")
 	file, err := s.cfg.Blobs.Get(r.Context(), fileKey(digest))
 	if errors.Is(err, blob.ErrNotFound) {
@@ -135,13 +128,12 @@ func (s *Service) serveFile(w http.ResponseWriter, r *http.Request) error {
 	return nil
 }
 
-// recheck queues the images and snapshots that refer to digest, so that their blobs are checked.
+// recheck queues the images that refer to digest, so that their blobs are checked.
 func (s *Service) recheck(ctx context.Context, digest string) error {
-	controllers := map[string]string{atlas.Images.Kind.Name: imageController, atlas.Snapshots.Kind.Name: snapshotController}
 	return s.cfg.Store.View(ctx, func(r store.Reader) error {
-		found, err := referrers(r, digest, 0)
+		found, _, err := atlas.Images.List(r, store.Query{Index: atlas.ByBlob, Value: digest})
 		for _, obj := range found {
-			s.wake(controllers[obj.Kind], obj.Name)
+			s.wake(imageController, obj.Name)
 		}
 		return err
 	})

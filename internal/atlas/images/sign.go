@@ -14,11 +14,8 @@ import (
 	"freehold.dev/freehold/internal/atlas"
 )
 
-// Prefixes of the signed routes.
-const (
-	filesPath   = "/api/v1/host-files/"
-	uploadsPath = "/api/v1/host-uploads/"
-)
+// filesPath is the prefix of the signed route.
+const filesPath = "/api/v1/host-files/"
 
 const defaultArchitecture = "amd64"
 

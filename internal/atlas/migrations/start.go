@@ -37,6 +37,8 @@ func (s *starter) start(m *atlas.Migration, vm *atlas.VM, source *atlas.Host) (w
 		return unreachable(source.Name), nil
 	case vm.Status.ID == "" || vm.Status.State == atlasv1.StateCreating:
 		return "the VM is still being created", nil
+	case vm.Status.Restore != "":
+		return "waiting for restore " + vm.Status.Restore + " to end", nil
 	case s.Hold(vm) != "":
 		return s.Hold(vm), nil
 	case atlas.ReadyCondition(vm.Status.Readiness).Reason == atlasv1.ReasonAddressInUse:

@@ -89,7 +89,7 @@ func nameConflict(name string) string {
 }
 
 // UserData creates the VM's node if necessary, and returns the user data with which to create the VM
-// on host. The token is derived from the VM's UID, so a repeated call never revokes an earlier one.
+// on host. The token is derived from the VM's IDs, so a repeated call never revokes an earlier one.
 func (s *Service) UserData(ctx context.Context, vm *atlas.VM, host *atlas.Host) ([]byte, error) {
 	server, err := serverURL(host)
 	if err != nil {
@@ -99,9 +99,10 @@ func (s *Service) UserData(ctx context.Context, vm *atlas.VM, host *atlas.Host) 
 		return nil, atlas.SetupError{Err: err}
 	}
 	mac := hmac.New(sha256.New, s.Key)
-	mac.Write([]byte(vm.UID))
+	id := atlas.MetalID(&vm.Metadata)
+	mac.Write([]byte(vm.UID + id)) // a restored VM keeps its UID, and must not revive the token on its old disks
 	i := install{
-		ID: atlas.MetalID(&vm.Metadata), Node: vm.Name, Token: "fhe_" + base64.RawURLEncoding.EncodeToString(mac.Sum(nil)[:24]),
+		ID: id, Node: vm.Name, Token: "fhe_" + base64.RawURLEncoding.EncodeToString(mac.Sum(nil)[:24]),
 		Server: server.String(), Path: agentPath,
 	}
 	if server.Scheme == "https" {

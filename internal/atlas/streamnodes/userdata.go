@@ -33,7 +33,7 @@ var installTemplate = template.Must(template.New("install").Funcs(template.FuncM
 
 // install holds the parameters of the script that installs the agent.
 type install struct {
-	// ID is the VM's cloud-init instance ID.
+	// ID is the VM's ID on its host.
 	ID, Node, Token string
 	Server, Path    string
 	// Fingerprint, if set, pins the server's key.

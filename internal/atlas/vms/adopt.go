@@ -97,8 +97,8 @@ func derive(seen *metalv1.VM, mesh netip.Prefix) *atlas.VM {
 		Hostname: d.Hostname, SSHKeys: d.SSHKeys, Metadata: d.Metadata,
 		Network: atlasv1.Network{AddressPool: atlasv1.NoAddressPool, Egress: string(n.Egress), PrivateMbps: n.PrivateMbps, PublicMbps: n.PublicMbps},
 	}}
-	for _, name := range attachedNames(d) {
-		m.Spec.Volumes = append(m.Spec.Volumes, atlasv1.VolumeAttachment{Name: name})
+	for _, a := range d.Volumes {
+		m.Spec.Volumes = append(m.Spec.Volumes, atlas.AttachmentOf(&m.Spec, a))
 	}
 	vm := m.toVM()
 	if !n.Firewall.Enabled || equalNetworks(*n, addresses.NetworkSpec(vm, mesh)) {
@@ -125,7 +125,7 @@ func (a *adoption) checkUID(r store.Reader) error {
 		return fmt.Errorf("find the VM with the UID %s: %w", a.vm.UID, err)
 	}
 	if len(others) > 0 {
-		a.refusal = fmt.Sprintf("its manifest has the UID of VM %s, so one of the two is copied or forged; delete that one", others[0].Name)
+		a.refusal = fmt.Sprintf("its manifest has the UID of VM %s, so one of the two is restored, copied or forged; delete the one that you do not want", others[0].Name)
 	}
 	return nil
 }

@@ -1,13 +1,10 @@
 package vms
 
 import (
-	atlasv1 "freehold.dev/freehold/api/atlas"
 	"freehold.dev/freehold/api/meta"
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/atlas"
-	"freehold.dev/freehold/internal/atlas/images"
 	"freehold.dev/freehold/internal/kernel/resource"
-	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
@@ -35,29 +32,7 @@ func consequences(c *change) ([]meta.Consequence, error) {
 	case c.Old == nil || c.Old.Status.ID == "":
 		return nil, nil
 	}
-	list := interruptions(c.Name, &c.New.Spec, metalv1.PowerState(c.Old.Spec.Power), c.Old.Spec.Restarts)
-	if resource.EqualJSON(c.Old.Spec.Snapshots, c.New.Spec.Snapshots) {
-		return list, nil
-	}
-	pruned, err := images.Pruned(c.Tx, c.New)
-	return append(list, pruned...), err
-}
-
-// checkSnapshotsStored returns a conflict if deleting vm would also lose a snapshot that was requested
-// to preserve it.
-func checkSnapshotsStored(r store.Reader, vm *atlas.VM) error {
-	hasDisk := vm.Status.ID != "" && vm.Status.State != atlasv1.StateLost
-	if vm.Deleting() || !hasDisk {
-		return nil
-	}
-	names, err := atlas.UnstoredSnapshots(r, store.Query{Index: atlas.ByVM, Value: vm.Name}, func(s *atlas.Snapshot) bool {
-		return s.Status.VirtualMachineUID == vm.UID
-	})
-	if len(names) > 0 {
-		return rest.Conflict("virtual machine %q has snapshots that are not stored yet: %s; wait for them, or delete them first",
-			vm.Name, atlas.Abbreviate(names, 10))
-	}
-	return err
+	return interruptions(c.Name, &c.New.Spec, metalv1.PowerState(c.Old.Spec.Power), c.Old.Spec.Restarts), nil
 }
 
 // cascade lists the VMs on hosts that are removed by force.

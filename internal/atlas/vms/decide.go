@@ -33,6 +33,8 @@ const (
 	reasonRestartRequired = "RestartRequired"
 	reasonSSHKeysPending  = "SSHKeysPending"
 	reasonSetupRequired   = "SetupRequired"
+	reasonRestoring       = atlas.ReasonRestoring
+	reasonNotRestored     = "NotRestored"
 	reasonDeleting        = "Deleting"
 )
 
@@ -109,7 +111,7 @@ func needsResize(vm *atlas.VM, d *metalv1.Desired) bool {
 func observe(vm *atlas.VM, seen *metalv1.VM) {
 	s, d, o := &vm.Status, &seen.Desired, &seen.Observed
 	s.ID = seen.ID
-	s.Volumes = attachedNames(d)
+	s.Volumes = attachedNames(&vm.Spec, d)
 	s.State = stateOf(o)
 	s.RestartRequired = o.RestartRequired
 	s.SSHKeysPending = o.SSHKeysPending

@@ -5,7 +5,6 @@ package vms
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"net/netip"
 
@@ -17,6 +16,8 @@ import (
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/addresses"
 	"freehold.dev/freehold/internal/atlas/images"
+	"freehold.dev/freehold/internal/atlas/restores"
+	"freehold.dev/freehold/internal/atlas/snapshots"
 	"freehold.dev/freehold/internal/kernel/differences"
 	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/rest"
@@ -48,7 +49,7 @@ func Definition(mesh netip.Prefix) *resource.Definition[atlasv1.VirtualMachineSp
 			RevealRole:         rest.Edit,
 			Finalizers:         []string{atlasv1.Finalizer},
 			Conditions:         []string{atlasv1.ConditionEnrolled},
-			ManagedAnnotations: []string{atlasv1.AnnotationID, atlasv1.AnnotationSSHKeysFrom},
+			ManagedAnnotations: []string{atlasv1.AnnotationID, atlasv1.AnnotationSSHKeysFrom, atlasv1.AnnotationAwaitsRestore},
 			IgnoredAnnotations: []string{atlasv1.AnnotationSSHKeysFrom},
 			Health: summary.Rules{
 				reasonHostUnreachable: meta.HealthFailing, reasonHostError: meta.HealthFailing, reasonUnschedulable: meta.HealthFailing,
@@ -65,7 +66,7 @@ func Definition(mesh netip.Prefix) *resource.Definition[atlasv1.VirtualMachineSp
 				{Name: "MEMORY", JSONPath: "{.spec.memoryMiB}", Format: meta.FormatMebibytes},
 				{Name: "DISK", JSONPath: "{.spec.diskMiB}", Format: meta.FormatMebibytes},
 				{Name: "MIGRATION", JSONPath: "{.status.migration}", Wide: true},
-				{Name: "IMAGE", JSONPath: "{.spec.image}{.spec.snapshot}", Wide: true},
+				{Name: "IMAGE", JSONPath: "{.spec.image}{.spec.snapshot}{.spec.backup}", Wide: true},
 				{Name: "NETWORK", JSONPath: "{.spec.network.name}", Wide: true},
 				{Name: "MESH-ADDRESS", JSONPath: "{.status.meshIPv4}", Wide: true},
 				{Name: "MESSAGE", JSONPath: `{.status.conditions[?(@.type=="Ready")].message}`, Wide: true},
@@ -75,7 +76,7 @@ func Definition(mesh netip.Prefix) *resource.Definition[atlasv1.VirtualMachineSp
 		Default:   setDefaults,
 		Validate:  func(c *change) (field.ErrorList, error) { return validate(c, mesh) },
 		BeforeDelete: func(_ context.Context, c *change) error {
-			if err := checkSnapshotsStored(c.Tx, c.Old); err != nil {
+			if err := cmp.Or(snapshots.CheckNotCopied(c.Tx, c.Old), restores.CheckBackupsStored(c.Tx, c.Old)); err != nil {
 				return err
 			}
 			// Clear Stalled now. Deletion does not change the generation, so a client that waits for it
@@ -86,10 +87,10 @@ func Definition(mesh netip.Prefix) *resource.Definition[atlasv1.VirtualMachineSp
 			return atlas.VMs.Update(c.Tx, &vm)
 		},
 		AfterWrite: func(_ context.Context, c *change) error {
-			if !c.IsDelete() && schedulesPartialSnapshots(c.New) && !schedulesPartialSnapshots(c.Old) {
-				c.Warnings = append(c.Warnings, "scheduled snapshots have only the boot disk, and none of the data of the VM's volumes")
+			if c.Old == nil && isClone(&c.New.Spec) {
+				return restores.StartClone(c.Tx, c.New)
 			}
-			if c.Old == nil && c.New.Spec.Image != "" {
+			if c.Old == nil {
 				return images.Ensure(c.Tx, c.New.Spec.Image)
 			}
 			if c.Old != nil && !c.IsDelete() && needsRestart(c.Old, &c.New.Spec) {
@@ -102,6 +103,7 @@ func Definition(mesh netip.Prefix) *resource.Definition[atlasv1.VirtualMachineSp
 		},
 		Consequences: consequences,
 		Cascade:      cascade,
+		FromManifest: keepCopies,
 		Export:       export,
 		Redact:       redact,
 		Derive: func(vm *atlasv1.VirtualMachine) {
@@ -111,11 +113,6 @@ func Definition(mesh netip.Prefix) *resource.Definition[atlasv1.VirtualMachineSp
 			}
 		},
 	}
-}
-
-// schedulesPartialSnapshots reports whether vm, which may be nil, has both volumes and a snapshot schedule.
-func schedulesPartialSnapshots(vm *atlas.VM) bool {
-	return vm != nil && vm.Spec.Snapshots != nil && len(vm.Spec.Volumes) > 0
 }
 
 // needsRestart reports whether spec changes the CPUs or memory of a guest that it neither stops nor restarts.
@@ -142,6 +139,9 @@ func export(_ store.Reader, vm *atlas.VM, e *resource.Export) error {
 	if vm.Spec.Snapshot != "" {
 		e.Lacks("the snapshot in spec.snapshot")
 	}
+	if vm.Spec.Backup != "" {
+		e.Lacks("the backup in spec.backup")
+	}
 	if len(vm.Spec.SSHKeys) == 0 {
 		e.Spec["sshKeys"] = []string{} // otherwise, it would get the saved keys of whoever applies it
 	}
@@ -162,18 +162,12 @@ func redact(s *atlasv1.VirtualMachineSpec) {
 // applying the same manifest again changes nothing.
 func setDefaults(_ context.Context, c *change) error {
 	s := &c.New.Spec
-	var source images.Source
-	if (s.Image == "") != (s.Snapshot == "") { // exactly one is set
-		var err error
-		source, err = images.Resolve(c.Tx, s)
-		if err != nil && !errors.Is(err, store.ErrNotFound) {
-			return err
-		}
+	base, err := baseSpec(c)
+	if err != nil {
+		return err
 	}
-	base := atlasv1.VirtualMachineSpec{Resources: source.Resources, Network: source.Network}
-	base.DiskMiB = max(cmp.Or(base.DiskMiB, defaultDiskMiB), source.Content.DiskMiB)
 	if c.Old != nil {
-		base = c.Old.Spec
+		keepDeviceNames(s, &base)
 		if s.Network.AddressPool == "" && s.Network.ReservedAddress == "" && base.Network.ReservedAddress != "" {
 			s.Network.ReservedAddress = base.Network.ReservedAddress
 			c.Warnings = append(c.Warnings, "the VM keeps reserved address "+s.Network.ReservedAddress+"; to detach it, set spec.network.addressPool to none")
@@ -196,15 +190,29 @@ func setDefaults(_ context.Context, c *change) error {
 	s.Hostname = cmp.Or(s.Hostname, base.Hostname, c.New.Name)
 	s.Network.Name = cmp.Or(s.Network.Name, base.Network.Name, atlasv1.DefaultNetwork)
 	s.Network.Egress = cmp.Or(s.Network.Egress, base.Network.Egress, egressUplink)
-	// These fields do not keep their stored values when omitted. They are removed or, for a VM
-	// that was restored from a snapshot, reset to the snapshot's values.
-	s.Network.Firewall = cmp.Or(s.Network.Firewall, source.Network.Firewall)
-	s.Network.PrivateMbps = cmp.Or(s.Network.PrivateMbps, source.Network.PrivateMbps)
-	s.Network.PublicMbps = cmp.Or(s.Network.PublicMbps, source.Network.PublicMbps)
+	// These fields do not keep their stored values when omitted. They are removed or, for a clone,
+	// reset to the values of its source.
+	inherited := c.New.Status.InheritedNetwork
+	s.Network.Firewall = cmp.Or(s.Network.Firewall, inherited.Firewall)
+	s.Network.PrivateMbps = cmp.Or(s.Network.PrivateMbps, inherited.PrivateMbps)
+	s.Network.PublicMbps = cmp.Or(s.Network.PublicMbps, inherited.PublicMbps)
 
 	// Hosts trim keys, and the controller compares their lists with this one.
 	s.SSHKeys = trimKeys(s.SSHKeys)
 	return nil
+}
+
+// baseSpec returns the spec from which a change takes the values that it omits.
+func baseSpec(c *change) (base atlasv1.VirtualMachineSpec, _ error) {
+	switch s := &c.New.Spec; {
+	case c.Old != nil:
+		return c.Old.Spec, nil
+	case s.Image == "":
+		return inherit(c)
+	}
+	image, err := resolve(c.Tx, c.New.Spec.Image)
+	base.DiskMiB = max(defaultDiskMiB, image.Content.DiskMiB)
+	return base, err
 }
 
 // releaseRemoved frees what a VM still held when its finalizer was removed by force.
@@ -234,6 +242,9 @@ func summarize(vm *atlasv1.VirtualMachine, s *meta.Summary) {
 		if vm.Status.State != atlasv1.StateRunning {
 			s.Health = meta.HealthIdle
 		}
+	}
+	if vm.Status.Restore != "" {
+		summary.Raise(s, meta.HealthProgressing, meta.Condition{Reason: reasonRestoring, LastTransitionTime: s.UpdatedAt})
 	}
 	if vm.Status.Migration != "" {
 		summary.Raise(s, meta.HealthProgressing, meta.Condition{Reason: "Migrating", LastTransitionTime: s.UpdatedAt})

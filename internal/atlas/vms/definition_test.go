@@ -60,7 +60,8 @@ func TestCreateRejects(t *testing.T) {
 		}},
 		{"spec.placement.hostSelector", func(s *spec) { s.Placement.HostSelector = "a in" }},
 		{"spec.placement.group", func(s *spec) { s.Placement.AntiAffinity = atlasv1.AntiAffinityRequired }},
-		{"spec.snapshots.interval", func(s *spec) { s.Snapshots = &atlasv1.SnapshotSchedule{Interval: "daily"} }},
+		{"spec.backup", func(s *spec) { s.Backup = "both" }},
+		{"spec.backup", func(s *spec) { s.Image, s.Backup = "", "unknown" }},
 	} {
 		rejects(t, f.tryCreate("web", c.edit), c.path)
 	}
@@ -74,6 +75,7 @@ func TestDefaults(t *testing.T) {
 	f.addPool("192.0.2.10-192.0.2.19")
 	f.Update(func(tx store.Tx) error {
 		status := atlasv1.VMSnapshotStatus{Resources: size, Network: private}
+		atlas.SetCondition(&status.Readiness, meta.ConditionReady, true, "", "")
 		return atlas.Snapshots.Create(tx, &atlas.Snapshot{Metadata: store.Metadata{Name: "nightly"}, Status: status})
 	})
 	f.create("plain")
@@ -151,23 +153,5 @@ func TestForcedRemovalLeaksNothing(t *testing.T) {
 		f.AddHost("h2", atlastest.Capacity(4096))
 		f.create("next")
 		equal(t, "public address", f.ready("next").Status.PublicIPv4, old.Status.PublicIPv4)
-	})
-}
-
-func TestDeletionWaitsForRequestedSnapshot(t *testing.T) {
-	inRegion(t, oneHost, func(t *testing.T, f *fixture) {
-		f.create("web")
-		snapshot := &atlas.Snapshot{Metadata: store.Metadata{Name: "last"}, Spec: atlasv1.VMSnapshotSpec{VirtualMachine: "web"}}
-		snapshot.Status.VirtualMachineUID = f.ready("web").UID
-		f.Update(func(tx store.Tx) error { return atlas.Snapshots.Create(tx, snapshot) })
-		_, err := definition.Delete(t.Context(), f.Store, resource.Request{Ref: resource.Ref{Name: "web"}})
-		if err == nil || !strings.Contains(err.Error(), "not stored yet: last") {
-			t.Fatalf("got %v, want a refusal", err)
-		}
-		atlastest.Edit(f.Region, atlas.Snapshots, "last", func(s *atlas.Snapshot) {
-			s.Status.Content.Files = map[string]atlasv1.File{atlasv1.FileRootFS: {}}
-		})
-		f.delete("web")
-		f.gone("web")
 	})
 }

@@ -191,7 +191,7 @@ func missingFinding(vm *atlas.VM, owned string) meta.Finding {
 	f := meta.Finding{
 		Object: referenceTo(vm.Name), Type: meta.DifferenceMissing,
 		Message: fmt.Sprintf("host %s no longer has the VM, and no other host reports it", vm.Status.Host),
-		Enforce: meta.Outcome{Refusal: "its disk cannot be brought back; accept the loss, and create a new VM from a snapshot if there is one"},
+		Enforce: meta.Outcome{Refusal: "its disk cannot be brought back; accept the loss, and restore a backup if there is one"},
 	}
 	switch {
 	case owned != "":

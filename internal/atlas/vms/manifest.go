@@ -45,15 +45,18 @@ type manifest struct {
 	PublicIPv4  netip.Addr                 `json:"publicIPv4"`
 	// Generation makes a change leave a trace even if it is reverted before the host receives it.
 	Generation int64 `json:"generation,omitempty"`
-	// LastMigrationID makes each migration leave a trace, so that an older database does not repeat it.
+	// The IDs make each restore and migration leave a trace, so that an older database does not repeat it.
+	LastRestoreID         string            `json:"lastRestoreID,omitempty"`
 	LastMigrationID       string            `json:"lastMigrationID,omitempty"`
+	InheritedNetwork      atlasv1.Network   `json:"inheritedNetwork,omitzero"`
 	ReservedAddressLabels map[string]string `json:"reservedAddressLabels,omitempty"`
 }
 
 func manifestOf(vm *atlas.VM, mesh netip.Prefix) *manifest {
 	return &manifest{
 		Version: manifestVersion, Name: vm.Name, UID: vm.UID, Labels: vm.Labels, Annotations: vm.Annotations, Spec: vm.Spec,
-		Mesh: mesh, MeshIPv4: vm.Status.MeshIPv4, PublicIPv4: vm.Status.PublicIPv4, Generation: vm.Generation, LastMigrationID: vm.Status.LastMigrationID,
+		Mesh: mesh, MeshIPv4: vm.Status.MeshIPv4, PublicIPv4: vm.Status.PublicIPv4, Generation: vm.Generation,
+		LastRestoreID: vm.Status.LastRestoreID, LastMigrationID: vm.Status.LastMigrationID, InheritedNetwork: vm.Status.InheritedNetwork,
 	}
 }
 
@@ -147,11 +150,11 @@ func (m *manifest) keepIdentity(vm *atlas.VM) {
 	}
 }
 
-// toVM returns the VM that m describes, with nothing but its addresses in the status.
+// toVM returns the VM that m describes, with nothing but its network in the status.
 func (m *manifest) toVM() *atlas.VM {
 	return &atlas.VM{
 		Metadata: store.Metadata{Name: m.Name, UID: m.UID, Labels: m.Labels, Annotations: m.Annotations, Finalizers: []string{atlasv1.Finalizer}},
 		Spec:     m.Spec,
-		Status:   atlasv1.VirtualMachineStatus{MeshIPv4: m.MeshIPv4, PublicIPv4: m.PublicIPv4},
+		Status:   atlasv1.VirtualMachineStatus{MeshIPv4: m.MeshIPv4, PublicIPv4: m.PublicIPv4, InheritedNetwork: m.InheritedNetwork},
 	}
 }

@@ -16,7 +16,6 @@ import (
 	"freehold.dev/freehold/client/metal"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/addresses"
-	"freehold.dev/freehold/internal/atlas/images"
 	"freehold.dev/freehold/internal/atlas/volumes"
 	"freehold.dev/freehold/internal/kernel/differences"
 	"freehold.dev/freehold/internal/kernel/reconcile"
@@ -214,6 +213,9 @@ func (r *run) step(ctx context.Context) (verdict, error) {
 	case r.vm.Deleting() || r.relocating():
 		return r.delete(ctx, seen)
 	}
+	if err := r.discardAbandonedRestore(ctx, seen); err != nil {
+		return verdict{}, err
+	}
 	return r.converge(ctx, seen)
 }
 
@@ -357,17 +359,17 @@ func (r *run) follow(ctx context.Context, found copies) error {
 func (r *run) create(ctx context.Context) (verdict, error) {
 	vm := r.vm
 	vm.Status.State = atlasv1.StateCreating
-	var source images.Source
+	var source origin
 	err := r.cfg.Store.View(ctx, func(v store.Reader) (err error) {
 		// Another leader may have deleted the VM before this run set its fence. A later deletion replaces the fence.
 		if err := r.checkUnchanged(v); err != nil {
 			return err
 		}
-		source, err = resolve(v, &vm.Spec)
+		source, err = originOf(v, vm)
 		return err
 	})
-	if err != nil || !source.Ready {
-		return waiting(paceFast, reasonImageNotReady, "%s", source.Message), err
+	if err != nil || source.wait.reason != "" {
+		return source.wait, err
 	}
 	if v, err := r.advanceAddress(ctx, nil); err != nil || v.reason != "" {
 		return v, err
@@ -378,7 +380,7 @@ func (r *run) create(ctx context.Context) (verdict, error) {
 	}
 	// Give up the space of volumes that were removed since placement.
 	vm.Status.Volumes = slices.DeleteFunc(slices.Clone(vm.Status.Volumes), func(name string) bool {
-		return !slices.Contains(vm.Spec.Volumes, atlasv1.VolumeAttachment{Name: name})
+		return atlas.Attachment(&vm.Spec, name) == nil
 	})
 	attachments, missing := set.Attachments(nil)
 	if missing != nil {
@@ -388,9 +390,13 @@ func (r *run) create(ctx context.Context) (verdict, error) {
 	size, _ := atlas.Reserved(vm, vm.Status.Host)
 	spec := metalv1.VMSpec{
 		Compute: computeOf(size), DiskMiB: size.DiskMiB, DiskLimits: metalv1.DiskLimits(vm.Spec.DiskLimits),
-		Image: r.cfg.ImageSpec(source.Content, r.host), Hostname: vm.Spec.Hostname, SSHKeys: vm.Spec.SSHKeys,
+		Image: r.cfg.ImageSpec(source.content, r.host), Hostname: vm.Spec.Hostname, SSHKeys: vm.Spec.SSHKeys,
 		UserData: vm.Spec.UserData, UserDataBase64: vm.Spec.UserDataBase64, Metadata: vm.Spec.Metadata,
 		Network: addresses.NetworkSpec(vm, r.cfg.Mesh), Power: metalv1.PowerState(vm.Spec.Power), Volumes: attachments,
+		Identity: source.identity,
+	}
+	if atlas.AwaitsRestore(&vm.Metadata) {
+		spec.Power = metalv1.PowerStopped
 	}
 	if vm.Spec.StreamNode && r.cfg.UserData != nil {
 		data, err := r.cfg.UserData(ctx, vm, r.host)
@@ -439,6 +445,9 @@ func (r *run) converge(ctx context.Context, seen *metalv1.VM) (v verdict, err er
 	if err != nil {
 		return v, err
 	}
+	if err := r.confirmRestore(ctx, seen, set); err != nil {
+		return v, err
+	}
 	attachments, missing := set.Attachments(seen.Desired.Volumes)
 	volumesChanged := !slices.Equal(attachments, seen.Desired.Volumes)
 	var (
@@ -461,8 +470,13 @@ func (r *run) converge(ctx context.Context, seen *metalv1.VM) (v verdict, err er
 	for {
 		observe(vm, seen)
 		next := decide(vm, &seen.Desired, network, blocked != nil)
+		if boots(next, &seen.Desired) && atlas.AwaitsRestore(&vm.Metadata) {
+			break
+		}
 		if boots(next, &seen.Desired) && lacksVolume(&vm.Spec, &seen.Desired) {
 			deferred = cmp.Or(refused, missing)
+		} else if boots(next, &seen.Desired) {
+			deferred = set.Blank()
 		}
 		if next == doNothing || deferred != nil {
 			break
@@ -513,8 +527,10 @@ func (r *run) converge(ctx context.Context, seen *metalv1.VM) (v verdict, err er
 		return inProgress(vm), nil // the response shows what the host observed before the request
 	case v.refused():
 		return v, r.relocate(ctx, v)
+	case seen.Observed.Error != nil:
+		return v, nil
 	}
-	return v, nil
+	return r.readinessWithRestore(ctx, seen, v)
 }
 
 func (r *run) send(ctx context.Context, a action, d *metalv1.Desired, network metalv1.NetworkSpec) (seen *metalv1.VM, err error) {

@@ -9,16 +9,19 @@ import (
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/addresses"
-	"freehold.dev/freehold/internal/atlas/images"
 	"freehold.dev/freehold/internal/atlas/migrations"
+	"freehold.dev/freehold/internal/atlas/restores"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
 // MarkRestored marks the VMs of a restored database whose creation, change or migration had not reached
 // their host. Such a request may have been withdrawn or carried out since, without a trace on any host
-// that responds. It also exempts the scheduled snapshots of all VMs from retention.
+// that responds. It also keeps unfinished restores from being carried out.
 // Call it before a server uses the database. It skips VMs that cannot be decoded.
 func MarkRestored(tx store.Tx) error {
+	if err := restores.MarkRestored(tx); err != nil {
+		return err
+	}
 	mesh, err := addresses.StoredMesh(tx)
 	if err != nil {
 		return fmt.Errorf("read the mesh prefix: %w", err)
@@ -31,9 +34,6 @@ func MarkRestored(tx store.Tx) error {
 		vm, err := atlas.VMs.Decode(object)
 		if err != nil {
 			continue // the server cannot act on it either, and reports it
-		}
-		if err := images.KeepScheduled(tx, vm); err != nil {
-			return err
 		}
 		// A migration that cannot be read may be pending. The mark is harmless if it is not.
 		m, err := migrations.Unfinished(tx, vm)

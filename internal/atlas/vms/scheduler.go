@@ -12,7 +12,6 @@ import (
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/addresses"
-	"freehold.dev/freehold/internal/atlas/images"
 	"freehold.dev/freehold/internal/atlas/placement"
 	"freehold.dev/freehold/internal/atlas/volumes"
 	"freehold.dev/freehold/internal/kernel/reconcile"
@@ -43,7 +42,7 @@ func schedulerSources() []reconcile.Source {
 		}},
 	}
 	for _, kind := range []store.Kind{
-		atlas.Hosts.Kind, atlas.HostEvidence.Kind, atlas.Images.Kind, atlas.Snapshots.Kind, atlas.AddressPools.Kind, atlas.ReservedAddresses.Kind,
+		atlas.Hosts.Kind, atlas.HostEvidence.Kind, atlas.Images.Kind, atlas.Restores.Kind, atlas.AddressPools.Kind, atlas.ReservedAddresses.Kind,
 		atlas.Volumes.Kind, atlas.StoragePools.Kind,
 	} {
 		sources = append(sources, reconcile.Source{Query: store.Query{Kind: kind.Name}, Keys: always})
@@ -78,7 +77,7 @@ func (c *Controller) schedule(ctx context.Context, _ string) (reconcile.Result, 
 			defer func(start time.Time) { took = time.Since(start) }(time.Now())
 			b := &batch{
 				tx: tx, mesh: c.cfg.Mesh, early: early, exists: c.isReported,
-				sources: map[[2]string]images.Source{}, failures: map[any]verdict{},
+				sources: map[string]origin{}, failures: map[any]verdict{},
 			}
 			for _, name := range names {
 				if err := b.schedule(name); err != nil {
@@ -112,7 +111,7 @@ type batch struct {
 	exists func(*atlas.VM) bool
 	// region is loaded on first use.
 	region  *placement.Region
-	sources map[[2]string]images.Source
+	sources map[string]origin
 	// failures is keyed by sizeRequest and addressRequest. A batch frees nothing, so a request that has
 	// failed would fail again.
 	failures map[any]verdict
@@ -154,22 +153,15 @@ func (b *batch) place(vm *atlas.VM) (v verdict, err error) {
 		return b.early, nil
 	}
 	s := &vm.Spec
-	sourceKey := [2]string{s.Image, s.Snapshot}
-	source, ok := b.sources[sourceKey]
-	if !ok {
-		if source, err = resolve(b.tx, s); err != nil {
-			return v, err
-		}
-		b.sources[sourceKey] = source
+	source, err := b.originOf(vm)
+	if err != nil {
+		return v, err
 	}
 	switch {
-	case !source.Ready:
-		v = waiting(paceIdle, reasonImageNotReady, "%s", source.Message)
-		v.stalled = source.Stalled
-		v.progress = source.Progress
-		return v, nil
-	case s.DiskMiB < source.Content.DiskMiB:
-		return stalled(paceIdle, reasonUnschedulable, "spec.diskMiB must be at least %d, the size of %q", source.Content.DiskMiB, cmp.Or(s.Image, s.Snapshot)), nil
+	case source.wait.reason != "":
+		return source.wait, nil
+	case s.DiskMiB < source.content.DiskMiB:
+		return stalled(paceIdle, reasonUnschedulable, "spec.diskMiB must be at least %d, the size of %q", source.content.DiskMiB, cmp.Or(s.Image, s.Snapshot, s.Backup)), nil
 	}
 	if len(s.Volumes) > 0 {
 		set, err := volumes.Of(b.tx, vm)
@@ -180,7 +172,7 @@ func (b *batch) place(vm *atlas.VM) (v verdict, err error) {
 			return awaitVolume(w), nil
 		}
 	}
-	size := sizeRequest{s.Resources, s.Placement, source.Content.Architecture, strings.Join(atlas.VolumeNames(s), ",")}
+	size := sizeRequest{s.Resources, s.Placement, source.content.Architecture, strings.Join(atlas.VolumeNames(s), ",")}
 	address := addressRequest{s.Network.Name, s.Network.AddressPool, s.Network.ReservedAddress}
 	v = cmp.Or(b.failures[size], b.failures[address])
 	if v.reason != "" {
@@ -216,16 +208,20 @@ func (b *batch) place(vm *atlas.VM) (v verdict, err error) {
 	return inProgress(vm), err
 }
 
+// originOf reads each image only once.
+func (b *batch) originOf(vm *atlas.VM) (source origin, err error) {
+	if atlas.AwaitsRestore(&vm.Metadata) {
+		return originOf(b.tx, vm)
+	}
+	source, known := b.sources[vm.Spec.Image]
+	if !known {
+		source, err = originOf(b.tx, vm) // an error ends the batch
+		b.sources[vm.Spec.Image] = source
+	}
+	return source, err
+}
+
 func allHostsReady(r store.Reader) (bool, error) {
 	hosts, _, err := atlas.Hosts.List(r, store.Query{})
 	return !slices.ContainsFunc(hosts, func(h *atlas.Host) bool { return !atlas.HostReady(h) }), err
-}
-
-// resolve is like images.Resolve, but treats a source that is gone as not ready.
-func resolve(r store.Reader, s *atlasv1.VirtualMachineSpec) (images.Source, error) {
-	source, err := images.Resolve(r, s)
-	if errors.Is(err, store.ErrNotFound) {
-		return images.Source{Message: "image or snapshot " + cmp.Or(s.Image, s.Snapshot) + " no longer exists; create it again, or delete the VM"}, nil
-	}
-	return source, err
 }

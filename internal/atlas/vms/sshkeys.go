@@ -187,13 +187,17 @@ func ApplySavedKeys(c *resource.Change[atlasv1.VirtualMachineSpec, atlasv1.Virtu
 	if err != nil {
 		return err
 	}
+	var own []string
 	for _, key := range saved {
 		for _, line := range key.Spec.PublicKeys {
-			if key.Status.UserUID == caller.UID && !slices.Contains(s.SSHKeys, line) {
-				s.SSHKeys = append(s.SSHKeys, line)
-				c.New.Annotations[atlasv1.AnnotationSSHKeysFrom] = caller.Name
+			if key.Status.UserUID == caller.UID && !slices.Contains(own, line) {
+				own = append(own, line)
 			}
 		}
+	}
+	if len(own) > 0 { // they replace those of a clone's source
+		s.SSHKeys = own
+		c.New.Annotations[atlasv1.AnnotationSSHKeysFrom] = caller.Name
 	}
 	return nil
 }

@@ -1,6 +1,7 @@
 package vms
 
 import (
+	"cmp"
 	"encoding/base64"
 	"errors"
 	"fmt"
@@ -54,7 +55,8 @@ func validate(c *change, mesh netip.Prefix) (field.ErrorList, error) {
 	errs := slices.Concat(validateSpec(s), volumeErrs, addresses.ValidateFirewall(c.New, mesh))
 	if c.Old != nil {
 		addressErrs, err := addresses.AdmitChange(c.Tx, c.Old, c.New)
-		return slices.Concat(errs, validateUpdate(s, c.Old), addressErrs), err
+		attachedErrs, attachedErr := validateAttached(c.Tx, c.Old, s)
+		return slices.Concat(errs, validateUpdate(s, c.Old), addressErrs, attachedErrs), cmp.Or(err, attachedErr)
 	}
 	for _, check := range []func(store.Reader, *atlas.VM) (field.ErrorList, error){checkNotUnknown, validateSource, addresses.Admit} {
 		more, err := check(c.Tx, c.New)
@@ -76,41 +78,41 @@ func checkNotUnknown(r store.Reader, vm *atlas.VM) (field.ErrorList, error) {
 	return nil, rest.Conflict("host %s already has a VM named %q, which the database lacks; %s", host, vm.Name, differences.Hint(difference))
 }
 
-// validateSource checks the image or snapshot of a new VM.
+// validateSource checks the image, snapshot or backup of a new VM.
 func validateSource(r store.Reader, vm *atlas.VM) (field.ErrorList, error) {
 	s := &vm.Spec
-	kind := atlas.Images.Kind.Name
 	name := s.Image
 	path := specPath.Child("image")
 	switch {
-	case s.Image == "" && s.Snapshot == "":
-		return field.ErrorList{field.Required(path, "name an image, or set spec.snapshot")}, nil
-	case s.Image != "" && s.Snapshot != "":
-		return field.ErrorList{field.Forbidden(specPath.Child("snapshot"), "cannot be combined with spec.image")}, nil
+	case s.Image == "" && !isClone(s):
+		return field.ErrorList{field.Required(path, "name an image, or set spec.snapshot or spec.backup")}, nil
+	case s.Image == "":
+		return validateClone(r, s)
 	case s.Snapshot != "":
-		kind = atlas.Snapshots.Kind.Name
-		name = s.Snapshot
-		path = specPath.Child("snapshot")
+		return field.ErrorList{field.Forbidden(specPath.Child("snapshot"), "cannot be combined with spec.image")}, nil
+	case s.Backup != "":
+		return field.ErrorList{field.Forbidden(specPath.Child("backup"), "cannot be combined with spec.image")}, nil
 	}
-	switch obj, err := r.Get(kind, name); {
+	switch obj, err := r.Get(atlas.Images.Kind.Name, name); {
 	case errors.Is(err, store.ErrNotFound) && images.InCatalog(s.Image):
 		return nil, nil // the image is created together with the VM
-	case errors.Is(err, store.ErrNotFound) && s.Image != "":
+	case errors.Is(err, store.ErrNotFound):
 		choices, err := images.DescribeChoices(r)
 		return field.ErrorList{field.Invalid(path, resource.Truncate(name), "no such image; "+choices)}, err
-	case errors.Is(err, store.ErrNotFound):
-		return field.ErrorList{field.NotFound(path, resource.Truncate(name))}, nil
 	case err != nil:
 		return nil, err
 	case obj.Deleting():
 		return field.ErrorList{field.Invalid(path, name, "is being deleted")}, nil
 	}
-	source, err := images.Resolve(r, s)
-	if err != nil || s.DiskMiB >= source.Content.DiskMiB {
-		return nil, err
+	source, err := images.Resolve(r, name)
+	return validateDiskFits(s, source.Content.DiskMiB, name), err
+}
+
+func validateDiskFits(s *atlasv1.VirtualMachineSpec, needMiB int64, source string) field.ErrorList {
+	if s.DiskMiB >= needMiB {
+		return nil
 	}
-	return field.ErrorList{field.Invalid(specPath.Child("diskMiB"), s.DiskMiB,
-		fmt.Sprintf("must be at least %s, the size of %q", atlas.FormatMiB(source.Content.DiskMiB), name))}, nil
+	return field.ErrorList{field.Invalid(specPath.Child("diskMiB"), s.DiskMiB, fmt.Sprintf("must be at least %s, the size of %q", atlas.FormatMiB(needMiB), source))}
 }
 
 func validateUpdate(s *atlasv1.VirtualMachineSpec, vm *atlas.VM) (errs field.ErrorList) {
@@ -122,6 +124,7 @@ func validateUpdate(s *atlasv1.VirtualMachineSpec, vm *atlas.VM) (errs field.Err
 	}
 	immutable(specPath.Child("image"), s.Image == old.Image)
 	immutable(specPath.Child("snapshot"), s.Snapshot == old.Snapshot)
+	immutable(specPath.Child("backup"), s.Backup == old.Backup)
 	immutable(specPath.Child("hostname"), s.Hostname == old.Hostname)
 	immutable(specPath.Child("userData"), s.UserData == old.UserData)
 	immutable(specPath.Child("userDataBase64"), s.UserDataBase64 == old.UserDataBase64)
@@ -155,7 +158,7 @@ func validateSpec(s *atlasv1.VirtualMachineSpec) field.ErrorList {
 		oneOf(networkPath.Child("egress"), s.Network.Egress, egressUplink, "mesh", "none"),
 		invalid(networkPath.Child("name"), s.Network.Name, validation.IsDNS1123Label(s.Network.Name)),
 		validateHostname(s.Hostname), validateSSHKeys(s.SSHKeys, specPath.Child("sshKeys")), validateUserData(s), validateMetadata(s.Metadata),
-		validatePlacement(s.Placement), validateVolumes(s.Volumes), images.ValidateSchedule(s.Snapshots, specPath.Child("snapshots")),
+		validatePlacement(s.Placement), validateVolumes(s.Volumes),
 	)
 	if s.Restarts < 0 {
 		errs = append(errs, field.Invalid(specPath.Child("restarts"), s.Restarts, "must not be negative"))

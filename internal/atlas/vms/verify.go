@@ -12,8 +12,8 @@ import (
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/addresses"
-	"freehold.dev/freehold/internal/atlas/images"
 	"freehold.dev/freehold/internal/atlas/migrations"
+	"freehold.dev/freehold/internal/atlas/restores"
 	"freehold.dev/freehold/internal/kernel/differences"
 	"freehold.dev/freehold/internal/kernel/store"
 )
@@ -212,7 +212,13 @@ func (r *run) resume(tx store.Tx, vm *atlas.VM, m *manifest, seen *metalv1.VM) e
 		vm.Spec.Restarts = max(vm.Spec.Restarts, m.Spec.Restarts)
 		vm.Status.Restarts = m.Spec.Restarts
 	}
-	if err := images.KeepScheduled(tx, vm); err != nil {
+	if seen.Observed.HasRun || (m != nil && !atlas.AwaitsRestore(&m.toVM().Metadata)) {
+		atlas.ClearAwaitsRestore(&vm.Metadata) // the disks have data by now
+	}
+	if err := atlas.KeepBackups(tx, vm.UID); err != nil {
+		return err
+	}
+	if err := restores.MarkOutdated(tx, vm, r.started); err != nil {
 		return err
 	}
 	if err := migrations.CancelOutdated(tx, vm, r.started); err != nil {

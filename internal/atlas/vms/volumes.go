@@ -1,11 +1,14 @@
 package vms
 
 import (
+	"cmp"
 	"context"
+	"fmt"
 	"slices"
 	"strings"
 	"time"
 
+	"k8s.io/apimachinery/pkg/util/validation"
 	"k8s.io/apimachinery/pkg/util/validation/field"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
@@ -13,6 +16,7 @@ import (
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/client/metal"
 	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/atlas/snapshots"
 	"freehold.dev/freehold/internal/atlas/volumes"
 	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/resource"
@@ -28,11 +32,49 @@ func validateVolumes(list []atlasv1.VolumeAttachment) (errs field.ErrorList) {
 		switch {
 		case a.Name == "":
 			errs = append(errs, field.Required(path.Index(i).Child("name"), ""))
-		case slices.Contains(list[:i], a):
+		case slices.ContainsFunc(list[:i], func(b atlasv1.VolumeAttachment) bool { return b.Name == a.Name }):
 			errs = append(errs, field.Duplicate(path.Index(i).Child("name"), resource.Truncate(a.Name)))
+		case slices.ContainsFunc(list[:i], func(b atlasv1.VolumeAttachment) bool { return atlas.DeviceName(b) == atlas.DeviceName(a) }):
+			errs = append(errs, field.Duplicate(path.Index(i).Child("deviceName"), resource.Truncate(atlas.DeviceName(a))))
+		case a.DeviceName != "":
+			errs = append(errs, invalid(path.Index(i).Child("deviceName"), a.DeviceName, validation.IsDNS1123Label(a.DeviceName))...)
 		}
 	}
 	return errs
+}
+
+// keepDeviceNames fills in the device names that an update of old omits.
+func keepDeviceNames(s, old *atlasv1.VirtualMachineSpec) {
+	s.Volumes = slices.Clone(s.Volumes)
+	for i, a := range s.Volumes {
+		if before := atlas.Attachment(old, a.Name); before != nil {
+			s.Volumes[i].DeviceName = cmp.Or(a.DeviceName, before.DeviceName)
+		}
+	}
+}
+
+// validateAttached checks what a change does to the volumes that old has.
+func validateAttached(r store.Reader, old *atlas.VM, s *atlasv1.VirtualMachineSpec) (errs field.ErrorList, _ error) {
+	forbid := func(format string, args ...any) {
+		errs = append(errs, field.Forbidden(specPath.Child("volumes"), fmt.Sprintf(format, args...)))
+	}
+	for _, before := range old.Spec.Volumes {
+		if after := atlas.Attachment(s, before.Name); after != nil {
+			if atlas.DeviceName(*after) != atlas.DeviceName(before) {
+				forbid("the deviceName of volume %s cannot be changed; detach the volume first", before.Name)
+			}
+			continue
+		}
+		switch names, err := snapshots.Including(r, old, before.Name); {
+		case err != nil:
+			return nil, err
+		case old.Status.Restore != "":
+			forbid("volume %s cannot be detached during restore %s; wait for that, or delete it", before.Name, old.Status.Restore)
+		case len(names) > 0:
+			forbid(`volume %s cannot be detached while snapshots include it; first run "freehold delete vm-snapshot %s"`, before.Name, strings.Join(names, " "))
+		}
+	}
+	return errs, nil
 }
 
 func awaitVolume(w *volumes.Wait) verdict {
@@ -58,7 +100,7 @@ func boots(a action, d *metalv1.Desired) bool {
 }
 
 func lacksVolume(spec *atlasv1.VirtualMachineSpec, d *metalv1.Desired) bool {
-	attached := attachedNames(d)
+	attached := attachedNames(spec, d)
 	return slices.ContainsFunc(spec.Volumes, func(a atlasv1.VolumeAttachment) bool { return !slices.Contains(attached, a.Name) })
 }
 
@@ -95,9 +137,9 @@ func (r *run) setVolumes(ctx context.Context, seen *metalv1.VM, list []metalv1.V
 }
 
 // attachedNames returns the sorted names of the volumes that a host has accepted for a VM.
-func attachedNames(d *metalv1.Desired) (names []string) {
+func attachedNames(spec *atlasv1.VirtualMachineSpec, d *metalv1.Desired) (names []string) {
 	for _, a := range d.Volumes {
-		names = append(names, a.Name)
+		names = append(names, atlas.AttachmentOf(spec, a).Name)
 	}
 	return atlas.Union(names)
 }
@@ -105,7 +147,7 @@ func attachedNames(d *metalv1.Desired) (names []string) {
 // describeDetached returns the end of a description with the volumes that applying spec would detach, or "".
 func describeDetached(spec *atlasv1.VirtualMachineSpec, d *metalv1.Desired) string {
 	kept := atlas.VolumeNames(spec)
-	detached := slices.DeleteFunc(attachedNames(d), func(name string) bool { return slices.Contains(kept, name) })
+	detached := slices.DeleteFunc(attachedNames(spec, d), func(name string) bool { return slices.Contains(kept, name) })
 	if len(detached) == 0 {
 		return ""
 	}

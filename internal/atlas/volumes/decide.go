@@ -269,6 +269,14 @@ func (d *decision) missing() step {
 	return stalled(reasonLost, "no host has the volume any more; join the host that has it, or delete the volume")
 }
 
+// settled returns the step of a volume that needs nothing from its host.
+func (d *decision) settled() step {
+	if atlas.AwaitsRestore(&d.volume.Metadata) {
+		return notRestored(d.volume)
+	}
+	return step{ready: true}
+}
+
 func (d *decision) deleting() step {
 	return waiting(reasonDeleting, "waiting for host %s to delete the volume", d.status.Host)
 }
@@ -281,7 +289,7 @@ func (d *decision) allocate() step {
 	s.State = atlasv1.VolumeUnallocated
 	setUnverified(s, d.doubt != "")
 	if d.user == nil {
-		return step{ready: true}
+		return d.settled()
 	}
 	if d.doubt != "" {
 		return waiting(reasonHostUnreachable, "if the database was restored, the volume may already have data: %s; a new volume does not wait for this", d.doubt)
@@ -347,7 +355,7 @@ func (d *decision) converge(own *metalv1.Volume) step {
 	case !detached && own.State == metalv1.VolumeReady && own.AttachedMiB < own.SizeMiB:
 		return d.growing()
 	}
-	return step{ready: true}
+	return d.settled()
 }
 
 // troubleOf returns the end of a message with what keeps vm, which may be nil, from applying its spec.

@@ -38,8 +38,9 @@ func Definition() *resource.Definition[atlasv1.VolumeSpec, atlasv1.VolumeStatus]
 			Description: "A volume is a disk that exists before its VM and outlives it.",
 			Loss:        "its data is erased",
 			Storage:     atlas.Volumes.Kind, Verbs: verbs, Finalizers: []string{atlasv1.Finalizer},
-			Manifests: meta.ManifestRules{Exported: true, Order: -3, OwnerLabel: atlasv1.LabelOwner},
-			Health:    summary.Rules{reasonHostUnreachable: meta.HealthFailing, reasonHostError: meta.HealthFailing},
+			Manifests:          meta.ManifestRules{Exported: true, Order: -3, OwnerLabel: atlasv1.LabelOwner},
+			Health:             summary.Rules{reasonHostUnreachable: meta.HealthFailing, reasonHostError: meta.HealthFailing, reasonNotRestored: meta.HealthWarning},
+			ManagedAnnotations: []string{atlasv1.AnnotationAwaitsRestore, atlasv1.AnnotationOriginalUID, atlasv1.AnnotationCopyOf},
 			Columns: []meta.Column{
 				{Name: "STATE", JSONPath: "{.status.state}"},
 				{Name: "READY", JSONPath: `{.status.conditions[?(@.type=="Ready")].status}`},
@@ -59,11 +60,21 @@ func Definition() *resource.Definition[atlasv1.VolumeSpec, atlasv1.VolumeStatus]
 		Cascade:      cascade,
 		Summarize:    summarize,
 		Derive:       func(v *atlasv1.Volume) { v.Status.Device = metalv1.VolumeDevicePrefix + v.Metadata.Name },
+		Join:         joinDevice,
 		Export: func(_ store.Reader, _ *atlas.Volume, e *resource.Export) error {
 			e.Notes = append(e.Notes, "the data is left out; another server would create an empty volume")
 			return nil
 		},
 	}
+}
+
+// joinDevice shows the device name that the volume's VM has chosen.
+func joinDevice(r store.Reader, v *atlasv1.Volume) error {
+	users, err := atlas.VolumeUsers(r, v.Metadata.Name)
+	if len(users) > 0 {
+		v.Status.Device = metalv1.VolumeDevicePrefix + atlas.DeviceName(*atlas.Attachment(&users[0].Spec, v.Metadata.Name))
+	}
+	return err
 }
 
 func setDefaults(_ context.Context, c *change) error {

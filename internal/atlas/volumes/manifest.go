@@ -17,20 +17,22 @@ const manifestVersion = 1
 
 // manifest is what the server keeps with a volume on its host, so that another server can adopt it.
 type manifest struct {
-	Version     int               `json:"version"`
-	Name        string            `json:"name"`
-	UID         string            `json:"uid"`
-	StoragePool string            `json:"storagePool"`
-	Protected   bool              `json:"protected,omitempty"`
-	Labels      map[string]string `json:"labels,omitempty"`
-	Annotations map[string]string `json:"annotations,omitempty"`
+	Version       int               `json:"version"`
+	Name          string            `json:"name"`
+	UID           string            `json:"uid"`
+	StoragePool   string            `json:"storagePool"`
+	Protected     bool              `json:"protected,omitempty"`
+	AwaitsRestore string            `json:"awaitsRestore,omitempty"`
+	Labels        map[string]string `json:"labels,omitempty"`
+	Annotations   map[string]string `json:"annotations,omitempty"`
 }
 
 // encodeManifest returns the manifest of v. It omits the annotations, and then the labels, if they do not fit.
 func encodeManifest(v *atlas.Volume) string {
 	m := manifest{
 		Version: manifestVersion, Name: v.Name, UID: v.UID, StoragePool: v.Spec.StoragePool,
-		Protected: meta.Protected(v.Annotations), Labels: v.Labels, Annotations: v.Annotations,
+		Protected: meta.Protected(v.Annotations), AwaitsRestore: v.Annotations[atlasv1.AnnotationAwaitsRestore],
+		Labels: v.Labels, Annotations: v.Annotations,
 	}
 	data, _ := json.Marshal(m) // plain data, always encodable
 	for _, optional := range []*map[string]string{&m.Annotations, &m.Labels} {
@@ -57,6 +59,9 @@ func recordOf(host string, seen *metalv1.Volume) *atlas.Volume {
 	}
 	if m.Protected && !meta.Protected(v.Annotations) {
 		v.Annotations = labels.Merge(v.Annotations, labels.Set{meta.AnnotationProtected: "true"})
+	}
+	if m.AwaitsRestore != "" {
+		v.Annotations = labels.Merge(v.Annotations, labels.Set{atlasv1.AnnotationAwaitsRestore: m.AwaitsRestore})
 	}
 	v.Status = atlasv1.VolumeStatus{State: atlasv1.VolumeUnknown, Host: host, ID: seen.ID, SizeMiB: seen.SizeMiB}
 	return v

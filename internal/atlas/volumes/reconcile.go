@@ -128,6 +128,11 @@ func (r *run) readCopy(ctx context.Context, host *atlas.Host) error {
 
 // advance takes the next step, and stores the status.
 func (r *run) advance(ctx context.Context) (step, error) {
+	if r.restoredSince() {
+		v := *r.volume
+		atlas.ClearAwaitsRestore(&v.Metadata)
+		return step{}, r.cfg.Store.Update(ctx, func(tx store.Tx) error { return atlas.Volumes.Update(tx, new(v)) })
+	}
 	var f *facts
 	err := r.cfg.Store.View(ctx, func(view store.Reader) (err error) {
 		f, err = r.gather(view)

@@ -19,7 +19,7 @@ import (
 // Admit checks the volumes that a change adds to the spec of vm. old is nil for a new VM.
 func Admit(r store.Reader, old, vm *atlas.VM) (errs field.ErrorList, _ error) {
 	for i, a := range vm.Spec.Volumes[:min(len(vm.Spec.Volumes), metalv1.MaxVolumes)] {
-		if a.Name == "" || (old != nil && slices.Contains(old.Spec.Volumes, a)) {
+		if a.Name == "" || (old != nil && atlas.Attachment(&old.Spec, a.Name) != nil) {
 			continue
 		}
 		path := specPath.Child("volumes").Index(i).Child("name")
@@ -33,6 +33,8 @@ func Admit(r store.Reader, old, vm *atlas.VM) (errs field.ErrorList, _ error) {
 			errs = append(errs, field.NotFound(path, resource.Truncate(a.Name)))
 		case v.Deleting():
 			errs = append(errs, field.Invalid(path, a.Name, "is being deleted"))
+		case atlas.AwaitsRestore(&v.Metadata):
+			errs = append(errs, field.Invalid(path, a.Name, "is empty, because its restore has not completed; restore it again, or delete it"))
 		case len(users) > 0:
 			errs = append(errs, field.Invalid(path, a.Name, fmt.Sprintf("is in use by virtual machine %q; detach it first", users[0].Name)))
 		}
@@ -109,18 +111,27 @@ func (s *Set) Unplaceable() *Wait {
 // keeps each of current that the spec names, whatever the database says about the volume.
 func (s *Set) Attachments(current []metalv1.VolumeAttachment) (list []metalv1.VolumeAttachment, missing *Wait) {
 	for _, name := range s.names {
-		i := slices.IndexFunc(current, func(a metalv1.VolumeAttachment) bool { return a.Name == name })
+		i := slices.IndexFunc(current, func(a metalv1.VolumeAttachment) bool { return atlas.AttachmentOf(&s.vm.Spec, a).Name == name })
 		switch v := s.volumes[name]; {
+		case i >= 0 && current[i].Name != s.deviceName(name):
+			missing = cmp.Or(missing, s.waitFor(name)) // it is detached first
 		case i >= 0:
 			list = append(list, current[i])
 		case v != nil && s.attachable(v):
-			list = append(list, metalv1.VolumeAttachment{ID: v.Status.ID, Name: name})
+			list = append(list, metalv1.VolumeAttachment{ID: v.Status.ID, Name: s.deviceName(name)})
 		case missing == nil || s.waitFor(name).Refused:
 			missing = s.waitFor(name)
 		}
 	}
 	slices.SortFunc(list, func(a, b metalv1.VolumeAttachment) int { return cmp.Compare(a.ID, b.ID) })
 	return list, missing
+}
+
+func (s *Set) deviceName(volume string) string {
+	if a := atlas.Attachment(&s.vm.Spec, volume); a != nil {
+		return atlas.DeviceName(*a)
+	}
+	return volume
 }
 
 func (s *Set) attachable(v *atlas.Volume) bool {
@@ -136,9 +147,10 @@ func (s *Set) Unattached(current []metalv1.VolumeAttachment) *Wait {
 		if v == nil {
 			return s.waitFor(name)
 		}
-		accepted := slices.Contains(current, metalv1.VolumeAttachment{ID: v.Status.ID, Name: name})
+		accepted := slices.Contains(current, metalv1.VolumeAttachment{ID: v.Status.ID, Name: s.deviceName(name)})
 		attached := v.Status.State == atlasv1.VolumeAttached && v.Status.VirtualMachine == s.vm.Name
-		if !accepted || !attached || atlas.ReadyCondition(v.Status.Readiness).Reason == reasonDamaged {
+		lacksData := atlas.AwaitsRestore(&v.Metadata) || atlas.ReadyCondition(v.Status.Readiness).Reason == reasonDamaged
+		if !accepted || !attached || lacksData {
 			return s.waitFor(name)
 		}
 	}

@@ -26,6 +26,7 @@ const (
 	reasonHostError       = "HostError"
 	reasonDamaged         = "Damaged"
 	reasonDiffers         = "Differs"
+	reasonNotRestored     = "NotRestored"
 	reasonLost            = "Lost"
 )
 

@@ -218,7 +218,7 @@ func (u *unknownVolume) describeUnknown(r store.Reader, f *meta.Finding, v *atla
 		f.Accept.Refusal = fmt.Sprintf("storage pool %s does not exist; create it first", v.Spec.StoragePool)
 		return err
 	}
-	for _, name := range []string{v.Name, u.id, fmt.Sprintf("adopted-%x", u.id[max(0, len(u.id)-12):])} {
+	for _, name := range append([]string{v.Name}, atlas.FallbackNames(u.id)...) {
 		if len(new(resource.Info).CheckName(name)) > 0 {
 			continue
 		}

@@ -1,4 +1,4 @@
-// Package atlas implements the commands and hooks for hosts, images, volumes and virtual machines.
+// Package atlas implements the commands and hooks for hosts, images, volumes, virtual machines and their backups.
 package atlas
 
 import (
@@ -33,13 +33,16 @@ func Register(r *resource.Registry) (commands []*cobra.Command, actions map[stri
 	r.Extend("Volume", resource.Hooks{Wait: a.waitHook("Volume")})
 	r.Extend("StoragePool", resource.Hooks{Describe: a.describeRelated("spec.storagePool", "Volume")})
 	r.Extend("VMSnapshot", resource.Hooks{Wait: a.waitHook("VMSnapshot")})
+	r.Extend("VMBackup", resource.Hooks{Wait: a.waitHook("VMBackup")})
+	r.Extend("VMBackupPolicy", resource.Hooks{Wait: a.waitHook("VMBackupPolicy"), Describe: a.describeRelated("status.policy", "VMBackup")})
+	r.Extend("VMRestore", resource.Hooks{Wait: a.waitHook("VMRestore")})
 	r.Extend("Migration", resource.Hooks{Wait: a.waitHook("Migration")})
 
 	return []*cobra.Command{a.catalogCommand(), a.consoleCommand(), a.sshCommand()}, map[string][]*cobra.Command{
 		"create": {
 			a.createHostTokenCommand(), a.createPoolCommand(), a.createReservedAddressCommand(),
 			a.createImageCommand(), a.createVMCommand(), a.createSnapshotCommand(), a.createSSHKeyCommand(),
-			a.createVolumeCommand(), a.createStoragePoolCommand(),
+			a.createVolumeCommand(), a.createStoragePoolCommand(), a.createBackupCommand(), a.createBackupPolicyCommand(),
 		},
 		"logs":     {a.logsCommand()},
 		"top":      {a.topVMsCommand(), a.topHostsCommand()},
@@ -55,6 +58,11 @@ func Register(r *resource.Registry) (commands []*cobra.Command, actions map[stri
 		"cordon":   {a.cordonCommand()},
 		"uncordon": {a.uncordonCommand()},
 		"drain":    {a.drainCommand()},
+		"rollback": {a.rollbackCommand()},
+		"restore":  {a.restoreCommand()},
+		"verify":   {a.verifyBackupCommand()},
+		"export":   {a.exportBackupKeysCommand()},
+		"import":   {a.importBackupKeysCommand()},
 	}
 }
 
@@ -90,7 +98,10 @@ func (a *app) describeVM(ctx context.Context, c *client.Client, d *ui.Descriptio
 	if err := a.describeRelated("status.virtualMachine", "Volume")(ctx, c, d, vm); err != nil {
 		return err
 	}
-	return a.describeRelated("spec.virtualMachine", "VMSnapshot", "Migration")(ctx, c, d, vm)
+	if err := describeLastBackup(ctx, c, d, vm); err != nil {
+		return err
+	}
+	return a.describeRelated("spec.virtualMachine", "VMSnapshot", "VMBackup", "VMRestore", "Migration")(ctx, c, d, vm)
 }
 
 // describeRelated returns a hook that lists the objects of the given kinds whose field at path

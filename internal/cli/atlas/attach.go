@@ -123,7 +123,8 @@ func (a *app) moveAddress(ctx context.Context, c *client.Client, from, to string
 
 // noteNoAddress says how to give a new VM an address, if it lacks one because there is no pool.
 func (a *app) noteNoAddress(requested, created *atlasv1.VirtualMachine) {
-	if requested.Spec.Network.AddressPool != "" || requested.Spec.Snapshot != "" || wantsAddress(created) {
+	isClone := requested.Spec.Image == ""
+	if requested.Spec.Network.AddressPool != "" || isClone || wantsAddress(created) {
 		return
 	}
 	a.Notef("The VM has no address on the LAN, because there is no address pool. To give it one:\n  %s\n  freehold attach address %s\n",

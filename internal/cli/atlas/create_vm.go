@@ -13,7 +13,6 @@ import (
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/client"
-	"freehold.dev/freehold/internal/cli/cmdutil"
 	"freehold.dev/freehold/internal/cli/resource"
 )
 
@@ -21,20 +20,25 @@ const maxKeyFile = 1 << 20
 
 func (a *app) createVMCommand() *cobra.Command {
 	cmd := vmCommand("Create a virtual machine")
-	cmd.Use = "vm NAME --image IMAGE | --snapshot SNAPSHOT"
+	cmd.Use = "vm NAME --image IMAGE | --snapshot SNAPSHOT | --backup BACKUP"
 	cmd.Long = `Create a virtual machine. By default it has 1 CPU, 1 GiB of memory, a disk of 10 GiB or its image's
-size, and an address from the default pool. A snapshot brings the size and network of its VM.
+size, and an address from the default pool.
+
+A clone of a snapshot or backup has the size and network of the original, a copy of each volume, and
+a new identity. To get the original back, use 'freehold restore vm'.
 
 Firewalls, rate limits and other settings need a manifest; see 'freehold explain vm.spec'.`
 	cmd.Example = "  freehold create vm web --image debian-13 --ssh-key ~/.ssh/id_ed25519.pub --wait\n" +
-		"  freehold create vm db --image debian-13 --cpus 4 --memory 8Gi --disk 100Gi --snapshot-interval 24h\n" +
+		"  freehold create vm db --image debian-13 --cpus 4 --memory 8Gi --disk 100Gi\n" +
 		"  freehold create vm db-copy --snapshot before-upgrade"
 	var in atlasv1.VirtualMachine
-	var schedule atlasv1.SnapshotSchedule
 	spec := &in.Spec
 	f := cmd.Flags()
 	a.nameFlag(cmd, &spec.Image, "image", "Image", "image to boot from: one of your own, or a name from 'freehold catalog', such as debian-13")
-	a.nameFlag(cmd, &spec.Snapshot, "snapshot", "VMSnapshot", "VM snapshot to restore")
+	a.nameFlag(cmd, &spec.Snapshot, "snapshot", "VMSnapshot", "VM snapshot to clone")
+	a.nameFlag(cmd, &spec.Backup, "backup", "VMBackup", "VM backup to clone")
+	cmd.MarkFlagsOneRequired("image", "snapshot", "backup")
+	cmd.MarkFlagsMutuallyExclusive("image", "snapshot", "backup")
 	resourceFlags(cmd, &spec.Resources)
 	volumes := f.StringSlice("volume", nil, "`name` of an existing volume to attach; may be repeated")
 	a.completeFlag(cmd, "volume", "Volume")
@@ -47,20 +51,10 @@ Firewalls, rate limits and other settings need a manifest; see 'freehold explain
 	f.StringVar(&spec.Placement.HostSelector, "host-selector", "", "label selector that the host must match")
 	f.StringVar(&spec.Placement.Group, "group", "", "spread the VMs of this group over hosts")
 	f.BoolVar(&spec.StreamNode, "stream-node", false, "install the agent with cloud-init and enroll the VM as a node")
-	f.StringVar(&schedule.Interval, "snapshot-interval", "", "take a snapshot at this interval, such as 24h")
-	f.IntVar(&schedule.Keep, "snapshot-keep", 0, "number of scheduled snapshots to keep; default: 7")
 	labelsFlag(cmd, &in.Metadata.Labels)
 	wait := a.waitFlags(cmd, "wait until the VM runs, though the guest may still be booting, and a stream node has enrolled")
 	creator := a.CreatorFlags(cmd)
 	return creator.Action(cmd, "", func(ctx context.Context, c *client.Client, t resource.Target) (err error) {
-		switch {
-		case (spec.Image == "") == (spec.Snapshot == ""):
-			return cmdutil.Usagef("use either --image or --snapshot")
-		case schedule.Interval != "":
-			spec.Snapshots = &schedule
-		case schedule.Keep != 0:
-			return cmdutil.Usagef("--snapshot-keep requires --snapshot-interval")
-		}
 		if spec.SSHKeys, err = a.readSSHKeys("--ssh-key", *keyFiles); err != nil {
 			return err
 		}
@@ -95,18 +89,24 @@ func (a *app) readSSHKeys(flag string, files []string) (keys []string, err error
 		if bytes.Contains(data, []byte("PRIVATE KEY")) || bytes.HasPrefix(data, []byte("PuTTY-User-Key-File")) {
 			return nil, fmt.Errorf("%s: %s is a private key and was not sent; use the public key, whose name usually ends in .pub", flag, name)
 		}
-		before := len(keys)
-		for line := range strings.Lines(string(data)) {
-			line = strings.TrimSpace(line)
-			if line != "" && line[0] != '#' {
-				keys = append(keys, line)
-			}
-		}
-		if len(keys) == before {
+		found := keyLines(data)
+		if len(found) == 0 {
 			return nil, fmt.Errorf("%s: %s contains no keys", flag, name)
 		}
+		keys = append(keys, found...)
 	}
 	return keys, nil
+}
+
+// keyLines returns the lines of a key file that are neither blank nor comments.
+func keyLines(data []byte) (keys []string) {
+	for line := range strings.Lines(string(data)) {
+		line = strings.TrimSpace(line)
+		if line != "" && line[0] != '#' {
+			keys = append(keys, line)
+		}
+	}
+	return keys
 }
 
 // readUserData sets the user data from file, if one is named. Binary data, such as gzip, is encoded.

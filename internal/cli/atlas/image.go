@@ -211,39 +211,6 @@ func (r *countingReader) Read(p []byte) (int, error) {
 	return n, err
 }
 
-func (a *app) createSnapshotCommand() *cobra.Command {
-	cmd := &cobra.Command{
-		Use:   "vm-snapshot [NAME] --vm VM",
-		Short: "Take a snapshot of a VM's boot disk",
-		Long: "Take a snapshot of a VM's boot disk while it runs. The snapshot outlives the VM, and can be restored on\n" +
-			"any host with 'freehold create vm NAME --snapshot SNAPSHOT'.",
-		Example: "  freehold create vm-snapshot before-upgrade --vm web --wait",
-		Args:    cmdutil.MaxArgs(1),
-	}
-	var in atlasv1.VMSnapshot
-	a.nameFlag(cmd, &in.Spec.VirtualMachine, "vm", "VirtualMachine", "VM to copy")
-	_ = cmd.MarkFlagRequired("vm")
-	labelsFlag(cmd, &in.Metadata.Labels)
-	wait := a.waitFlags(cmd, "wait until the snapshot is stored")
-	creator := a.CreatorFlags(cmd)
-	return creator.Action(cmd, "", func(ctx context.Context, c *client.Client, t resource.Target) error {
-		in.Metadata.Name = t.Name
-		if creator.DryRun() {
-			return creator.Preview(ctx, t, &in)
-		}
-		created, err := client.VMSnapshots(c).Create(ctx, &in)
-		if err != nil {
-			return err
-		}
-		t.Name = created.Metadata.Name
-		creator.Created(t)
-		if !wait.enabled {
-			return nil
-		}
-		return wait.forReady(ctx, t)
-	})
-}
-
 func (w *waiter) forReady(ctx context.Context, t resource.Target) error {
 	err := w.until(ctx, t, resource.Ready, nil)
 	if err != nil {

@@ -41,7 +41,7 @@ func (a *app) createVolumeCommand() *cobra.Command {
 		Use:   "volume NAME --size SIZE",
 		Short: "Create a disk that outlives its VM",
 		Long: `Create an empty disk that outlives its VM. It takes space on a host once a VM attaches it.
-It is not replicated, and VM snapshots do not include it.`,
+It is not replicated. The snapshots and backups of its VM include it.`,
 		Example: "  freehold create volume data --size 20GiB --vm db --wait\n  freehold create volume index --size 100GiB --pool fast",
 	}
 	var in atlasv1.Volume
@@ -161,7 +161,7 @@ func userOf(ctx context.Context, c *client.Client, name string) (string, error) 
 }
 
 func listsVolume(vm *atlasv1.VirtualMachine, name string) bool {
-	return slices.Contains(vm.Spec.Volumes, atlasv1.VolumeAttachment{Name: name})
+	return slices.ContainsFunc(vm.Spec.Volumes, func(v atlasv1.VolumeAttachment) bool { return v.Name == name })
 }
 
 // setAttached adds a volume to a VM or removes it, and keeps the VM's other volumes.

@@ -72,12 +72,17 @@ const drained resource.Goal = "condition=" + atlasv1.ConditionDrained
 const enrolled resource.Goal = "condition=" + atlasv1.ConditionEnrolled
 
 // follow shows the progress of t on standard error until it reaches goal, and returns its last state.
-func (a *app) follow(ctx context.Context, t resource.Target, goal resource.Goal) (last *meta.Object, err error) {
+func (a *app) follow(ctx context.Context, t resource.Target, goal resource.Goal) (*meta.Object, error) {
+	return a.followWith(ctx, t, func(o *meta.Object) assessment { return assess(o, goal) })
+}
+
+// followWith is like follow, but waits until assess is done or fails.
+func (a *app) followWith(ctx context.Context, t resource.Target, assess func(*meta.Object) assessment) (last *meta.Object, err error) {
 	display := a.newDisplay()
 	defer display.clear()
 	err = a.WaitUntil(ctx, t, func(o *meta.Object) (bool, string, error) {
 		last = o
-		s := assess(o, goal)
+		s := assess(o)
 		if !s.done && s.err == nil {
 			display.show(s.message, s.progress)
 		}

@@ -54,8 +54,8 @@ messages or dead letters. Those of a deleted stream stay on its node until they 
 With --force, a machine is forgotten without being contacted or reset, and a node is removed
 immediately; its agent stops the streams as soon as it can reach the server.
 
-Deleting a VM erases its boot disk, but keeps its volumes and snapshots. A host that has VMs must be
-drained first. With --force, a dead host is removed anyway, and its VMs become Lost.
+Deleting a VM erases its boot disk and snapshots, but keeps its volumes and backups. A host that has VMs
+must be drained first. With --force, a dead host is removed anyway, and its VMs become Lost.
 
 With --keep-cluster, a tenant and its machines are forgotten, and its cluster keeps running. The
 server erases the cluster's secrets, so first run "freehold talosconfig NAME --ttl 8760h".`,

@@ -146,6 +146,9 @@ func (r *Registry) DescribeRelated(ctx context.Context, d *ui.Description, kind,
 		rows = append(rows, k.cells(columns, &items[i], d.Now))
 	}
 	title := strings.ToUpper(k.Plural[:1]) + strings.ReplaceAll(k.Plural[1:], "-", " ")
+	if strings.HasPrefix(k.Kind, "VM") {
+		title = "VM" + title[len("VM"):]
+	}
 	d.Table(title, headings(columns), rows)
 	return nil
 }

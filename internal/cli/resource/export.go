@@ -21,8 +21,8 @@ func (r *Registry) ExportCommand() *cobra.Command {
 		Long: `Print the declared state as manifests, in a stable order, for Git or for another server.
 
 The manifests have no status, passwords, values of secrets, counters or config versions. Snapshots,
-tokens, and objects that belong to another one are left out. Patches, stream configurations, user data
-and URLs are redacted if they seem to contain a credential. That is a guess, so review the output.
+backups, tokens, and objects that belong to another one are left out. Patches, stream configurations, user
+data and URLs are redacted if they seem to contain a credential. That is a guess, so review the output.
 Standard error lists what another server would need besides the manifests.
 
 The subcommands print raw content instead.`,

@@ -169,6 +169,15 @@ func (r *Registry) Lookup(ctx context.Context, word string) (*Kind, error) {
 	if isKubernetesKind(word) {
 		return nil, fmt.Errorf("unknown resource type %q; for what runs inside a cluster, use kubectl with 'freehold kubeconfig TENANT'", word)
 	}
+	var similar []string
+	for _, k := range kinds {
+		if strings.HasSuffix(k.Plural, "-"+word) || strings.HasSuffix(k.Singular, "-"+word) {
+			similar = append(similar, k.Plural)
+		}
+	}
+	if len(similar) > 0 {
+		return nil, fmt.Errorf("unknown resource type %q; did you mean %s?", word, strings.Join(similar, " or "))
+	}
 	return nil, fmt.Errorf("unknown resource type %q; run 'freehold api-resources' for a list", word)
 }
 

@@ -45,6 +45,10 @@ kind: VMSnapshot
 metadata: {name: old}
 spec: {virtualMachine: web}
 ---
+kind: VMBackupPolicy
+metadata: {name: databases}
+spec: {selector: tier=db, schedule: "@every 6h", retention: {daily: 14}}
+---
 kind: Machine
 spec: {managementAddress: 10.0.0.9, installDisk: /dev/sdb}
 ---

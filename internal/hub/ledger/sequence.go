@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"strconv"
 	"strings"
+	"time"
 
 	"freehold.dev/freehold/internal/kernel/store"
 )
@@ -31,11 +32,28 @@ func nextSequence(tx store.Tx, sequence string) (int64, error) {
 	return last, tx.PutBlob(sequence, strconv.AppendInt(nil, last, 10))
 }
 
+// MarkRestored advances the counters of a restored database beyond the config versions and intent IDs that
+// were issued after its backup. They continue from the time in milliseconds, because a fixed step would
+// repeat if the same backup were restored again.
+func MarkRestored(tx store.Tx, now time.Time) error {
+	const minStep = 1_000_000 // in case the clock is behind
+	for _, sequence := range []string{sequenceConfig, sequenceIntent} {
+		next, err := nextSequence(tx, sequence)
+		if err != nil {
+			return err
+		}
+		if err := tx.PutBlob(sequence, strconv.AppendInt(nil, max(next+minStep, now.UnixMilli()), 10)); err != nil {
+			return fmt.Errorf("advance sequence %s: %w", sequence, err)
+		}
+	}
+	return nil
+}
+
 func intentID(generation, sequence int64) string {
 	return "intent-" + strconv.FormatInt(generation, 10) + "-" + strconv.FormatInt(sequence, 10)
 }
 
-// attemptID ends in a random suffix, because a hub restored from a backup reuses intent IDs.
+// attemptID ends in a random suffix, because a database that is rolled back without [MarkRestored] reuses intent IDs.
 func attemptID(intent, random string) string {
 	return "attempt-" + strings.TrimPrefix(intent, "intent-") + "-" + random
 }

@@ -17,7 +17,7 @@ var ErrNotFound = errors.New("blob not found")
 // Calls may run concurrently, except that a Put or Move must not overlap another write of its keys.
 type Store interface {
 	// Put stores the contents of r, durably and atomically: if r returns an error or the process
-	// dies, the key keeps its previous blob, if any.
+	// dies, the key keeps its previous blob, if any. It is cheapest if r is a *bytes.Reader.
 	Put(ctx context.Context, key string, r io.Reader) error
 	// CheckSpace returns an error if a blob of size bytes is known not to fit. It reserves nothing, so
 	// Put may still run out of space.
@@ -32,7 +32,19 @@ type Store interface {
 	Delete(ctx context.Context, key string) error
 	// List returns the sorted keys that consist of dir, a slash and one more element.
 	List(ctx context.Context, dir string) ([]string, error)
+	// Scan calls visit for everything directly in dir, in no particular order and in constant memory.
+	Scan(ctx context.Context, dir string, visit func(name string, kind Kind)) error
 }
+
+// Kind says what [Store.Scan] has found. A name can be found more than once.
+type Kind int
+
+// Kinds of entries.
+const (
+	Complete  Kind = iota // a blob
+	Partial               // the data of a running or interrupted Put
+	Directory             // a directory, which may be empty
+)
 
 func checkKey(key string) error {
 	if !fs.ValidPath(key) || strings.Contains("/"+key, "/.") {

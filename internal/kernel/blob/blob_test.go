@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"errors"
 	"io"
+	"maps"
 	"os"
 	"path/filepath"
 	"slices"
@@ -11,6 +12,14 @@ import (
 	"testing"
 	"testing/iotest"
 )
+
+func expectScan(t *testing.T, s Store, dir string, want map[string]Kind) {
+	t.Helper()
+	got := map[string]Kind{}
+	if err := s.Scan(t.Context(), dir, func(name string, kind Kind) { got[name] = kind }); err != nil || !maps.Equal(got, want) {
+		t.Fatalf("Scan = %v, %v; want %v", got, err, want)
+	}
+}
 
 // testStore is the conformance suite. size is that of the largest blob.
 func testStore(t *testing.T, s Store, size int) {
@@ -40,6 +49,8 @@ func testStore(t *testing.T, s Store, size int) {
 		}
 		expect(key, data)
 	}
+	expectScan(t, s, "a", map[string]Kind{"large": Complete, "empty": Complete, "b": Directory})
+	expectScan(t, s, "missing", nil)
 	for _, failure := range []error{io.ErrUnexpectedEOF, io.ErrClosedPipe} {
 		for _, key := range []string{"a/large", "a/new"} {
 			if err := s.Put(ctx, key, io.MultiReader(strings.NewReader("partial"), iotest.ErrReader(failure))); err == nil {
@@ -78,11 +89,15 @@ func TestDir(t *testing.T) { testStore(t, Dir(filepath.Join(t.TempDir(), "blobs"
 
 func TestDirDeletesInterruptedPut(t *testing.T) {
 	d := Dir(t.TempDir())
-	_, partial, _ := d.paths("key")
-	if err := errors.Join(os.WriteFile(partial, nil, 0o600), d.Delete(t.Context(), "key")); err != nil {
+	_, partial, _ := d.paths("a/key")
+	if err := errors.Join(createDir(filepath.Dir(partial)), os.WriteFile(partial, nil, 0o600)); err != nil {
 		t.Fatal(err)
 	}
-	if entries, _ := os.ReadDir(string(d)); len(entries) > 0 {
+	expectScan(t, d, "a", map[string]Kind{"key": Partial})
+	if err := d.Delete(t.Context(), "a/key"); err != nil {
+		t.Fatal(err)
+	}
+	if entries, _ := os.ReadDir(filepath.Dir(partial)); len(entries) > 0 {
 		t.Errorf("%v remains", entries)
 	}
 }

@@ -18,11 +18,13 @@ import (
 // would leave less free space than [diskspace.Usage.Floor].
 type Dir string
 
+const partialSuffix = ".partial"
+
 // paths returns the file of a blob and the temporary file that Put writes first. The temporary name is
 // fixed, so that repeated crashes leave at most one such file for each key.
 func (d Dir) paths(key string) (file, partial string, err error) {
 	file = filepath.Join(string(d), filepath.FromSlash(key))
-	partial = filepath.Join(filepath.Dir(file), "."+filepath.Base(file)+".partial")
+	partial = filepath.Join(filepath.Dir(file), "."+filepath.Base(file)+partialSuffix)
 	return file, partial, checkKey(key)
 }
 
@@ -128,6 +130,40 @@ func (d Dir) List(_ context.Context, dir string) (keys []string, err error) {
 		}
 	}
 	return keys, ignoreMissing(err)
+}
+
+// Scan implements [Store].
+func (d Dir) Scan(ctx context.Context, dir string, visit func(string, Kind)) error {
+	path, _, err := d.paths(dir)
+	if err != nil {
+		return err
+	}
+	f, err := os.Open(path)
+	if err != nil {
+		return ignoreMissing(err)
+	}
+	defer f.Close()
+	for ctx.Err() == nil {
+		entries, err := f.ReadDir(1000)
+		if errors.Is(err, io.EOF) {
+			return nil
+		}
+		if err != nil {
+			return fmt.Errorf("list blobs in %s: %w", dir, err)
+		}
+		for _, e := range entries {
+			name, hidden := strings.CutPrefix(e.Name(), ".")
+			switch {
+			case !hidden && e.IsDir():
+				visit(name, Directory)
+			case !hidden:
+				visit(name, Complete)
+			case strings.HasSuffix(name, partialSuffix):
+				visit(strings.TrimSuffix(name, partialSuffix), Partial)
+			}
+		}
+	}
+	return ctx.Err()
 }
 
 func ignoreMissing(err error) error {

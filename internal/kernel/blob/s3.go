@@ -1,6 +1,7 @@
 package blob
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -61,6 +62,11 @@ func (s *S3) Put(ctx context.Context, key string, r io.Reader) error {
 	if err != nil {
 		return err
 	}
+	if data, ok := r.(*bytes.Reader); ok && data.Size() < partSize && data.Size() == int64(data.Len()) {
+		// This takes one request instead of four, and no buffer. The signature covers the MD5 sum.
+		_, err = s.client.PutObject(ctx, s.bucket, name, data, data.Size(), minio.PutObjectOptions{SendContentMd5: true, DisableContentSha256: true})
+		return s.wrap("upload", key, err)
+	}
 	if err := s.client.RemoveIncompleteUpload(ctx, s.bucket, name); err != nil {
 		return s.wrap("abort earlier uploads of", key, err)
 	}
@@ -107,11 +113,27 @@ func (s *S3) Move(ctx context.Context, from, to string) error {
 	if err := s.client.RemoveIncompleteUpload(ctx, s.bucket, target); err != nil {
 		return s.wrap("abort earlier uploads of", to, err)
 	}
-	_, err := s.client.ComposeObject(ctx, minio.CopyDestOptions{Bucket: s.bucket, Object: target}, minio.CopySrcOptions{Bucket: s.bucket, Object: source})
-	if err != nil {
+	if err := s.copy(ctx, source, target); err != nil {
 		return s.wrap("copy", from, err)
 	}
 	return s.Delete(ctx, from)
+}
+
+// copy copies a small object with one request, so that a process that was paused cannot complete the
+// copy long after the source was deleted.
+func (s *S3) copy(ctx context.Context, source, target string) error {
+	info, err := s.client.StatObject(ctx, s.bucket, source, minio.StatObjectOptions{})
+	if err != nil {
+		return err
+	}
+	from := minio.CopySrcOptions{Bucket: s.bucket, Object: source}
+	to := minio.CopyDestOptions{Bucket: s.bucket, Object: target}
+	if info.Size < partSize {
+		_, err = s.client.CopyObject(ctx, to, from)
+	} else {
+		_, err = s.client.ComposeObject(ctx, to, from)
+	}
+	return err
 }
 
 // Delete implements [Store].
@@ -142,6 +164,39 @@ func (s *S3) List(ctx context.Context, dir string) (keys []string, err error) {
 	}
 	slices.Sort(keys)
 	return keys, ctx.Err()
+}
+
+// Scan implements [Store].
+func (s *S3) Scan(ctx context.Context, dir string, visit func(string, Kind)) error {
+	name, err := s.object(dir)
+	if err != nil {
+		return err
+	}
+	prefix := name + "/"
+	found := func(key string, kind Kind) {
+		element, _, nested := strings.Cut(strings.TrimPrefix(key, prefix), "/")
+		if nested {
+			kind = Directory
+		}
+		if element != "" {
+			visit(element, kind)
+		}
+	}
+	for o := range s.client.ListObjectsIter(ctx, s.bucket, minio.ListObjectsOptions{Prefix: prefix}) {
+		if o.Err != nil {
+			return s.wrap("list", dir, o.Err)
+		}
+		found(o.Key, Complete)
+	}
+	// The channel must be drained, or its goroutine would leak.
+	for upload := range s.client.ListIncompleteUploads(ctx, s.bucket, prefix, true) {
+		if upload.Err != nil {
+			err = upload.Err
+			continue
+		}
+		found(upload.Key, Partial)
+	}
+	return errors.Join(s.wrap("list uploads in", dir, err), ctx.Err())
 }
 
 func (s *S3) wrap(op, key string, err error) error {

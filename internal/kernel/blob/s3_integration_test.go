@@ -17,11 +17,12 @@ func TestS3(t *testing.T) {
 	}
 	testStore(t, s, partSize+1<<20)
 
-	name, _ := s.object("interrupted")
+	name, _ := s.object("d/interrupted")
 	if _, err := (minio.Core{Client: s.client}).NewMultipartUpload(t.Context(), s.bucket, name, minio.PutObjectOptions{}); err != nil {
 		t.Fatal(err)
 	}
-	if err := s.Delete(t.Context(), "interrupted"); err != nil {
+	expectScan(t, s, "d", map[string]Kind{"interrupted": Partial})
+	if err := s.Delete(t.Context(), "d/interrupted"); err != nil {
 		t.Fatal(err)
 	}
 	for upload := range s.client.ListIncompleteUploads(t.Context(), s.bucket, "", true) {

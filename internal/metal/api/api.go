@@ -45,8 +45,10 @@ func New(c Config, d Dependencies) *Server {
 	})
 	s.registerVMs()
 	s.registerVolumes()
+	s.registerRestores()
 	s.registerConsole()
 	s.registerSnapshots()
+	s.registerVMExports()
 	s.registerMigrations()
 	s.registerSync()
 	s.registerPublic()
@@ -125,4 +127,11 @@ func route(tag, method, path, id string, status int, summary, description string
 		op.Access = rest.View
 	}
 	return op
+}
+
+// describePath documents the path parameters of an operation that has no input type, in order.
+func describePath(op *huma.Operation, descriptions ...string) {
+	for i, description := range descriptions {
+		op.Parameters[i].Description = description
+	}
 }

@@ -385,7 +385,11 @@ func TestDocumentHasEveryRoute(t *testing.T) {
 		DELETE/v1/vms/{id} GET/v1/vms/{id}/console POST/v1/vms/{id}/snapshots POST/v1/snapshots/{id}/upload GET/v1/snapshots/{id} DELETE/v1/snapshots/{id}
 		PUT/v1/migrations/{id} GET/v1/migrations/{id} POST/v1/migrations/{id}/abort POST/v1/migrations/{id}/finish GET/v1/host GET/v1/region
 		GET/v1/vms/{id}/manifest PUT/v1/vms/{id}/manifest GET/v1/vms/{id}/log GET/v1/address-probe PUT/v1/vms/{id}/volumes GET/v1/volumes
-		GET/v1/volumes/{id} PUT/v1/volumes/{id} PATCH/v1/volumes/{id} DELETE/v1/volumes/{id} POST/v1/volumes/{id}/export POST/v1/volumes/{id}/activate`)
+		GET/v1/volumes/{id} PUT/v1/volumes/{id} PATCH/v1/volumes/{id} DELETE/v1/volumes/{id} POST/v1/volumes/{id}/export POST/v1/volumes/{id}/activate
+		PUT/v1/vms/{id}/restore-points/{restore_point} DELETE/v1/vms/{id}/restore-points/{restore_point} PUT/v1/vms/{id}/restores/{restore}
+		PUT/v1/vms/{id}/restores/{restore}/disks/{disk} POST/v1/vms/{id}/restores/{restore}/commit DELETE/v1/vms/{id}/restores/{restore}
+		PUT/v1/vms/{id}/exports/{export} DELETE/v1/vms/{id}/exports/{export} GET/v1/vms/{id}/exports/{export}/disks/{disk}
+		GET/v1/vms/{id}/exports/{export}/files/{file}`)
 	n := 0
 	for _, methods := range doc.Paths {
 		n += len(methods)

@@ -16,7 +16,9 @@ import (
 type Dependencies struct {
 	VMs        VMs
 	Volumes    Volumes
+	Restores   Restores
 	Snapshots  Snapshots
+	Exports    Exports
 	Host       Host
 	Consoles   Consoles
 	Usage      Usage

@@ -11,8 +11,10 @@ import (
 	"k8s.io/apimachinery/pkg/util/validation/field"
 
 	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/kernel/extent"
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/metal/export"
 	"freehold.dev/freehold/internal/metal/image"
 	"freehold.dev/freehold/internal/metal/migration"
 	"freehold.dev/freehold/internal/metal/network"
@@ -79,6 +81,7 @@ var domainErrors = []struct {
 	{vm.ErrVolumeNotFound, http.StatusNotFound, metalv1.CodeNotFound, "volume not found"},
 	{vm.ErrVolumeUnusable, http.StatusConflict, metalv1.CodeConflict, ""},
 	{snapshot.ErrNotFound, http.StatusNotFound, metalv1.CodeNotFound, "snapshot not found"},
+	{export.ErrNotFound, http.StatusNotFound, metalv1.CodeNotFound, ""},
 	{migration.ErrNotFound, http.StatusNotFound, metalv1.CodeNotFound, "migration not found on this host"},
 	{migration.ErrForbidden, http.StatusForbidden, metalv1.CodeForbidden, "the migration belongs to another destination host"},
 	{migration.ErrPending, http.StatusServiceUnavailable, metalv1.CodeUnavailable, ""},
@@ -90,6 +93,7 @@ var domainErrors = []struct {
 	{image.ErrShuttingDown, http.StatusServiceUnavailable, metalv1.CodeUnavailable, "the host daemon is shutting down; try again"},
 	{network.ErrUplinkDown, http.StatusServiceUnavailable, metalv1.CodeUnavailable, network.ErrUplinkDown.Error()},
 	{network.ErrInvalidPeers, http.StatusBadRequest, metalv1.CodeInvalidRequest, ""},
+	{extent.ErrMalformed, http.StatusBadRequest, metalv1.CodeInvalidRequest, ""},
 	{snapshot.ErrInvalidUpload, http.StatusBadRequest, metalv1.CodeInvalidRequest, ""},
 	{snapshot.ErrNotImplemented, http.StatusNotImplemented, metalv1.CodeNotImplemented, "memory snapshots are not implemented; omit the memory field"},
 	{token.ErrUnauthorized, http.StatusUnauthorized, metalv1.CodeUnauthorized,

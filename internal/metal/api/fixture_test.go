@@ -73,10 +73,11 @@ func newFixture(t *testing.T) *fixture {
 	r.snapshots = &fakeSnapshots{vms: r.vms}
 	r.consoles = &fakeConsoles{}
 	config := api.Config{Version: "test", AtlasName: "atlas", Logger: logger}
+	volumes := r.newVolumes()
 	dependencies := api.Dependencies{
 		VMs: r.vms, Snapshots: r.snapshots, Host: r.host, Consoles: r.consoles, Usage: &r.usage, Tokens: tokens,
 		Migrations: migration.NewDestination(migration.DestinationConfig{Store: st, Host: r.host}), Source: r.newSource(tokens),
-		Volumes: r.newVolumes(),
+		Volumes: volumes, Restores: r.newRestores(volumes.Files), Exports: r.newExports(),
 		ProbeAddress: func(_ context.Context, a netip.Addr) error {
 			return &network.ConflictError{Address: a, Owner: "a gateway of the host"}
 		},

@@ -88,6 +88,8 @@ func TestGuideExamples(t *testing.T) {
 			client, base = "atlas", r.atlas
 		case "as host-1":
 			client, base = "node", r.coord
+		case "app-1 exists":
+			r.createWithDisk("app-1")
 		case "m-1 is ready":
 			r.createWithDisk("db-1")
 			r.setStep("m-1", migration.StepReady)
@@ -122,6 +124,9 @@ var ids = regexp.MustCompile(`/(vms|volumes|snapshots|migrations)/[^/]+`)
 // route returns a request's method and OpenAPI path template.
 func route(method, path string) string {
 	path, _, _ = strings.Cut(path, "?")
+	for collection, name := range map[string]string{"restore-points": "restore_point", "restores": "restore", "exports": "export", "disks": "disk", "files": "file"} {
+		path = regexp.MustCompile("/"+collection+"/[^/]+").ReplaceAllString(path, "/"+collection+"/{"+name+"}")
+	}
 	return method + " " + ids.ReplaceAllString(path, "/$1/{id}")
 }
 

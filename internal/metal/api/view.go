@@ -28,6 +28,12 @@ func View(r *vm.Record) metalv1.VM {
 	v.Network.MAC = s.MAC
 	v.ManifestSequence = s.Manifest.Sequence
 	v.Observed.SSHKeysPending = r.Status.KeysPending(s)
+	for _, p := range s.RestorePoints {
+		v.RestorePoints = append(v.RestorePoints, p.RestorePoint)
+	}
+	if s.Restore.ID != "" {
+		v.Restore = &s.Restore.Restore
+	}
 	if s.Lock != nil {
 		v.Migration = &s.Lock.VMMigration
 	}

@@ -54,6 +54,8 @@ type Config struct {
 	Logger *slog.Logger
 	// CheckClock is called when a running guest may have been paused since the last call. It must not block.
 	CheckClock func(id string)
+	// MakeWay is called before an action, to end any other use of the VM's disks that conflicts with it.
+	MakeWay func(ctx context.Context, id string, a vm.Action) error
 	// UIDBase plus a VM's slot is the VM's UID.
 	UIDBase int
 	// DiskFault returns why guests cannot write to the host's disk, or nil. Its text must be safe to
@@ -80,6 +82,9 @@ func New(cfg Config) *Controller {
 	}
 	if cfg.CheckClock == nil {
 		cfg.CheckClock = func(string) {}
+	}
+	if cfg.MakeWay == nil {
+		cfg.MakeWay = func(context.Context, string, vm.Action) error { return nil }
 	}
 	if cfg.DiskFault == nil {
 		cfg.DiskFault = func() error { return nil }

@@ -86,7 +86,7 @@ func (c *Controller) observe(ctx context.Context, r *vm.Record, cached *cache) (
 	switch disk, err := c.cfg.Storage.Lookup(ctx, r.Name); {
 	case err == nil:
 		obs.Disk = &disk
-	case !errors.Is(err, vm.ErrNotFound):
+	case !errors.Is(err, vm.ErrNotFound) && !r.Spec.Restoring(): // a restore replaces a damaged disk
 		return obs, fmt.Errorf("look up the disk: %w", err)
 	}
 	if obs.Instance.State == vm.Stuck {
@@ -111,7 +111,7 @@ func (c *Controller) observe(ctx context.Context, r *vm.Record, cached *cache) (
 	}
 	obs.InstalledKeys = c.cfg.Guest.InstalledKeys(r.Name)
 	obs.KeysRetryAt = cached.keys.retryAt
-	if obs.Instance.State != vm.Absent {
+	if obs.Instance.State != vm.Absent && !r.Spec.Restoring() { // the former guest must not confirm the keys of the next
 		c.attachServices(r, cached)
 	}
 	c.watchClock(r, obs.Instance.State, cached)
@@ -135,7 +135,7 @@ func (c *Controller) watchClock(r *vm.Record, state vm.InstanceState, cached *ca
 // stopRequested reports whether a stop or restart is pending. The controller kills an unresponsive
 // process only in that case.
 func stopRequested(r *vm.Record) bool {
-	return r.Spec.Power == metalv1.PowerStopped || r.Spec.Hold().Stops() || r.Spec.RestartGeneration > lastRestart(r)
+	return r.Spec.Power == metalv1.PowerStopped || r.Spec.Hold().Stops() || r.Spec.Restoring() || r.Spec.RestartGeneration > lastRestart(r)
 }
 
 // lastRestart returns the restart generation of the current process. It also consults the checkpoint,

@@ -17,6 +17,11 @@ import (
 func (c *Controller) perform(ctx context.Context, a vm.Action, r *vm.Record, obs vm.Observation, cached *cache) error {
 	id := r.Name
 	bytes := r.Spec.DiskMiB << 20
+	if a != vm.DoDetachVolumes { // which can wait for the guest to unmount them indefinitely
+		if err := c.cfg.MakeWay(ctx, id, a); err != nil {
+			return err
+		}
+	}
 	switch a {
 	case vm.DoAdmit:
 		return c.admit(ctx, r)
@@ -46,6 +51,8 @@ func (c *Controller) perform(ctx context.Context, a vm.Action, r *vm.Record, obs
 		return c.attachVolumes(ctx, r)
 	case vm.DoDetachVolumes:
 		return c.detachVolumes(ctx, r, obs)
+	case vm.DoRestore:
+		return c.restore(ctx, r)
 	case vm.DoAttach:
 		return c.attach(ctx, r, cached)
 	case vm.DoDetach, vm.DoRemoveNetwork:
@@ -97,6 +104,18 @@ func (c *Controller) logShutdownError(ctx context.Context, id string, a vm.Actio
 	if err != nil {
 		c.cfg.Logger.WarnContext(ctx, "failed to request guest shutdown", "vm", id, "action", a, "error", err)
 	}
+}
+
+// restore carries out a committed restore.
+func (c *Controller) restore(ctx context.Context, r *vm.Record) error {
+	// An interrupted launch must not start later with the former disks.
+	if err := c.cfg.Hypervisor.Kill(ctx, r.Name); err != nil {
+		return fmt.Errorf("cancel a pending launch: %w", err)
+	}
+	if err := c.cfg.Storage.Restore(ctx, r); err != nil {
+		return err
+	}
+	return c.cfg.Store.Update(headroom.Allow(ctx), func(tx store.Tx) error { return vm.CompleteRestore(tx, r.Name) })
 }
 
 // admit checks and reserves capacity in one transaction.
@@ -213,6 +232,7 @@ func (c *Controller) launch(ctx context.Context, r *vm.Record, obs vm.Observatio
 // in the VM's status, both in the store and in r.
 func (c *Controller) recordLaunch(ctx context.Context, r *vm.Record, m vm.Machine) (vm.Hardware, error) {
 	status := r.Status
+	m.Hardware.UUID = r.Spec.Identity.UUID
 	if pinned := status.Checkpoint.Hardware; pinned != nil {
 		m.Hardware = *pinned
 	}

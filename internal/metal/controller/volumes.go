@@ -61,11 +61,15 @@ func (c *Controller) detachVolume(ctx context.Context, r *vm.Record, obs vm.Obse
 			return err
 		}
 	}
+	if err := c.cfg.MakeWay(ctx, r.Name, vm.DoDetachVolumes); err != nil {
+		return err
+	}
 	if obs.Instance.State != vm.Absent {
 		if err := c.cfg.Hypervisor.UnplugVolume(ctx, r.Name, a.LUN); err != nil {
 			return fmt.Errorf("unplug volume %s: %w", a.ID, err)
 		}
 	}
+	c.cfg.Storage.Interrupt(r.Name)
 	if err := c.cfg.Volumes.Revoke(a.ID); err != nil {
 		return err
 	}
@@ -104,6 +108,7 @@ func busyf(format string, args ...any) error {
 
 // tearDownVolumes revokes or deletes the files of a deleted VM's volumes.
 func (c *Controller) tearDownVolumes(r *vm.Record) error {
+	c.cfg.Storage.Interrupt(r.Name)
 	tearDown := c.cfg.Volumes.Revoke
 	if r.Spec.DeletesVolumes() {
 		tearDown = c.cfg.Volumes.Remove

@@ -33,7 +33,7 @@ func runChecks(ctx context.Context, cfg Config) (all []preflight.Result) {
 		return []preflight.Result{result("root", preflight.Fail, err.Error())}
 	}
 	all = append(all, checkQEMU(ctx, cfg)...)
-	all = append(all, checkTool("qemu-img", "install qemu-utils"))
+	all = append(all, checkTool("qemu-img", "install qemu-utils"), checkTool("qemu-nbd", "install qemu-utils"))
 	all = append(all, checkCgroups(), checkSupervisor())
 	for _, f := range linux.Check(ctx, cfg.NamePrefix, cfg.Uplink) {
 		all = append(all, result(f.Name, preflight.Status(f.Verdict), f.Detail))

@@ -27,6 +27,7 @@ import (
 	"freehold.dev/freehold/internal/metal/api"
 	"freehold.dev/freehold/internal/metal/console"
 	"freehold.dev/freehold/internal/metal/controller"
+	"freehold.dev/freehold/internal/metal/export"
 	"freehold.dev/freehold/internal/metal/guest"
 	"freehold.dev/freehold/internal/metal/headroom"
 	"freehold.dev/freehold/internal/metal/host"
@@ -40,6 +41,7 @@ import (
 	"freehold.dev/freehold/internal/metal/network/linux"
 	"freehold.dev/freehold/internal/metal/network/mesh"
 	"freehold.dev/freehold/internal/metal/outbound"
+	"freehold.dev/freehold/internal/metal/restore"
 	"freehold.dev/freehold/internal/metal/snapshot"
 	"freehold.dev/freehold/internal/metal/snapshot/s3"
 	"freehold.dev/freehold/internal/metal/storage"
@@ -77,6 +79,7 @@ type daemon struct {
 	volumeFiles  storage.Volumes
 	volumes      *volume.Manager
 	snapshots    *snapshot.Store
+	exports      *export.Manager
 	guests       *guest.Guests
 	consoles     *console.Broker
 	vms          *vm.Manager
@@ -163,7 +166,7 @@ func Run(ctx context.Context, cfg Config, ready func(atlas, coordination net.Add
 		return rest.Serve(ctx, coordination, d.coordination.Handler(), rest.ServeOptions{Logger: d.logger, TLS: d.credentials.Server(pki.AnyNode)})
 	})
 	for _, run := range []func(context.Context) error{
-		d.controllers.Run, d.host.Run, d.images.Run, d.disks.Run, d.consoles.Run, d.network.Run, d.transfers.Run,
+		d.controllers.Run, d.host.Run, d.images.Run, d.disks.Run, d.consoles.Run, d.network.Run, d.transfers.Run, d.exports.Run,
 	} {
 		group.Go(func() error { return run(ctx) })
 	}
@@ -260,7 +263,8 @@ func (d *daemon) build(ctx context.Context, stream net.Listener) error {
 		return fmt.Errorf("open the image library: %w", err)
 	}
 	d.disks, err = storage.New(ctx, storage.Config{
-		BaseDir: cfg.BaseDir, GID: cfg.VMUIDBase, Pool: pool, Hypervisor: d.hypervisor, Exclusive: d.unlessMigrating, Logger: d.logger,
+		BaseDir: cfg.BaseDir, GID: cfg.VMUIDBase, Pool: pool, Hypervisor: d.hypervisor, Exclusive: d.lockForMerge, Logger: d.logger,
+		Load: func(ctx context.Context, id string) (*vm.Record, error) { return vm.Load(ctx, d.store, id) },
 	})
 	if err != nil {
 		return fmt.Errorf("open VM disks: %w", err)
@@ -282,11 +286,15 @@ func (d *daemon) build(ctx context.Context, stream net.Listener) error {
 	d.controller = controller.New(controller.Config{
 		Store: d.store, Wake: wake, Logger: d.logger, UIDBase: cfg.VMUIDBase, DiskFault: d.guestDiskFault,
 		CheckClock: func(id string) { d.controllers.Wake(guest.ClockControllerName, id) },
+		MakeWay:    func(ctx context.Context, id string, a vm.Action) error { return d.exports.MakeWay(ctx, id, a) },
 		Ports: controller.Ports{
 			Hypervisor: d.hypervisor, Storage: d.disks, Volumes: d.volumeFiles, Images: d.images,
 			Network: d.network, Guest: d.guests, Console: d.consoles, Host: pool,
 		},
 	})
+	if d.exports, err = d.newExports(ctx); err != nil {
+		return fmt.Errorf("prepare exports: %w", err)
+	}
 	if err := d.controllers.Add(d.controller.Controller()); err != nil {
 		return err
 	}
@@ -298,7 +306,7 @@ func (d *daemon) build(ctx context.Context, stream net.Listener) error {
 	})
 	d.snapshots, err = snapshot.New(ctx, snapshot.Config{
 		Store: d.store, Dir: filepath.Join(cfg.BaseDir, "snapshots"), GID: cfg.VMUIDBase, Disks: d.disks, Images: d.images, Pool: pool,
-		Exclusive: d.unlessMigrating, WhileFrozen: d.controller.WhileFrozen, Logger: d.logger, S3: s3.Client{Server: d.server},
+		Exclusive: d.lockForSnapshot, WhileFrozen: d.controller.WhileFrozen, Logger: d.logger, S3: s3.Client{Server: d.server},
 	})
 	if err != nil {
 		return fmt.Errorf("open the snapshot store: %w", err)
@@ -325,7 +333,10 @@ func (d *daemon) build(ctx context.Context, stream net.Listener) error {
 	config := api.Config{Version: cfg.Version, AtlasName: cfg.AtlasName, Logger: d.logger, Metrics: metrics}
 	d.atlas = api.New(config, api.Dependencies{
 		VMs: d.vms, Snapshots: d.snapshots, Host: d.host, Consoles: d.consoles, Usage: d.hypervisor, Tokens: tokens, Wake: wake,
-		Volumes: d.volumes, Migrations: migrations, Source: source, ProbeAddress: d.network.ProbeAddress,
+		Volumes: d.volumes, Migrations: migrations, Source: source, ProbeAddress: d.network.ProbeAddress, Exports: d.exports,
+		Restores: &restore.Manager{
+			Store: d.store, Disks: d.disks, Exclusive: d.exports.Exclusive, WhileFrozen: d.controller.WhileFrozen, Exporting: d.exports.ActivePresent,
+		},
 	})
 	d.coordination = api.NewCoordination(config, api.Dependencies{Source: source, Volumes: d.volumes})
 	return nil

@@ -28,13 +28,13 @@ func (d *daemon) buildMigrations(l net.Listener, capacity vm.Host, tokens *token
 		Store: d.store, Sender: d.transfers, ExportImage: d.images.Export, CancelLive: d.hypervisor.CancelLive,
 		ExportDisk: func(ctx context.Context, id string, seal bool) (layers, others []string, err error) {
 			err = d.controller.Exclusive(ctx, id, func(ctx context.Context) error {
+				if err := d.exports.EndPresent(ctx, id, "the virtual machine is migrating"); err != nil {
+					return err
+				}
 				layers, others, err = d.disks.Export(ctx, id, seal)
 				return err
 			})
 			return layers, others, err
-		},
-		ExportVolume: func(a vm.Attachment) (string, error) {
-			return d.volumeFiles.Path(a.ID), d.volumeFiles.Check(a.ID, a.SizeMiB)
 		},
 		CheckGrant: func(r store.Reader, text string, want token.MigrationGrant) error {
 			if !d.cfg.RequireMigrationGrant {
@@ -47,7 +47,7 @@ func (d *daemon) buildMigrations(l net.Listener, capacity vm.Host, tokens *token
 	})
 	destination := migration.NewDestination(migration.DestinationConfig{
 		Store: d.store, Host: capacity, Disks: arrivingDisks{d}, Images: d.images, Peer: d.transferClient().Peer, CheckHardware: d.hypervisor.CheckHardware,
-		CheckNetwork: d.network.PathFault, UIDBase: d.cfg.VMUIDBase, Headroom: filepath.Join(d.cfg.BaseDir, "migration.headroom"),
+		CheckNetwork: d.network.PathFault, Headroom: filepath.Join(d.cfg.BaseDir, "migration.headroom"),
 		HasVolume: d.volumeFiles.HasData, Wait: 10 * time.Second, Now: time.Now, Logger: d.logger,
 	})
 	return destination, source, errors.Join(d.controllers.Add(source.Controller()), d.controllers.Add(destination.Controller()))
@@ -124,19 +124,9 @@ func (d arrivingDisks) Stage(ctx context.Context, id string, bytes int64) (dir s
 	return dir, err
 }
 
-func (d arrivingDisks) Install(ctx context.Context, id string, uid int, base image.Files, bytes int64, live bool) error {
-	return d.exclusiveIf(ctx, id, checkNotDeleting, func(ctx context.Context, r *vm.Record) (err error) {
-		for _, a := range r.Spec.Attachments {
-			if live {
-				err = d.volumeFiles.Create(a.ID, a.SizeMiB) // the target of a mirror
-			} else {
-				err = d.volumeFiles.Install(id, a)
-			}
-			if err != nil {
-				return err
-			}
-		}
-		return d.disks.Install(ctx, id, uid, base, bytes, live)
+func (d arrivingDisks) Install(ctx context.Context, id string, base image.Files, live bool) error {
+	return d.exclusiveIf(ctx, id, checkNotDeleting, func(ctx context.Context, r *vm.Record) error {
+		return d.disks.Install(ctx, r, base, live)
 	})
 }
 

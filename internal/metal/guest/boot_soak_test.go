@@ -112,7 +112,7 @@ func TestRealGuest(t *testing.T) {
 	guests, base := newGuests(t, "web-1")
 	first, firstKey := newKey(t)
 	data := vm.GuestData{
-		ID: "web-1", UID: uidBase + 3, Version: 1, Hostname: "web", SSHKeys: []string{firstKey}, Metadata: map[string]string{"role": "one"},
+		ID: "web-1", InstanceID: "web-1", UID: uidBase + 3, Version: 1, Hostname: "web", SSHKeys: []string{firstKey}, Metadata: map[string]string{"role": "one"},
 		UserData: "#cloud-config\nwrite_files:\n  - path: /etc/motto\n    content: hold fast\nruncmd:\n  - cp /etc/motto /done\n",
 		Network: network.GuestConfig{
 			MAC: "52:54:00:12:34:56", MTU: 1400,

@@ -2,6 +2,7 @@ package guest
 
 import (
 	"context"
+	_ "embed"
 	"encoding/binary"
 	"errors"
 	"fmt"
@@ -58,7 +59,7 @@ func (g *Guests) writeSeed(path string, d vm.GuestData) error {
 
 // seedFiles returns the contents of the seed by file name.
 func seedFiles(d vm.GuestData) (map[string][]byte, error) {
-	m := metaData{InstanceID: quoted(d.ID), LocalHostname: quoted(d.Hostname), Hostname: quoted(d.Hostname), Metadata: map[quoted]quoted{}}
+	m := metaData{InstanceID: quoted(d.InstanceID), LocalHostname: quoted(d.Hostname), Hostname: quoted(d.Hostname), Metadata: map[quoted]quoted{}}
 	for _, key := range d.SSHKeys {
 		m.PublicKeys = append(m.PublicKeys, quoted(key))
 	}
@@ -83,14 +84,23 @@ func seedFiles(d vm.GuestData) (map[string][]byte, error) {
 }
 
 // vendorData makes cloud-init apply the SSH keys and the network configuration at every boot. By
-// default it applies them only at the first. It also prepares the SSH server for logins by the host.
+// default it applies them only at the first. It also prepares the SSH server for logins by the host,
+// and gives a clone its own machine ID.
 func vendorData(d vm.GuestData) ([]byte, error) {
 	parts, err := yaml.Marshal([]map[string]quoted{
 		{"type": "text/cloud-config", "content": "#cloud-config\nupdates: {network: {when: [boot-new-instance, boot]}}\n"},
+		{"type": "text/cloud-boothook", "filename": "freehold-machine-id", "content": quoted(machineIDHook(d))},
 		{"type": "text/cloud-boothook", "filename": "freehold-sshd", "content": quoted(sshdHook())},
 		{"type": "text/cloud-boothook", "filename": "freehold-ssh-keys", "content": quoted(keyScript(d, true))},
 	})
 	return append([]byte("#cloud-config-archive\n"), parts...), err
+}
+
+//go:embed machineid.sh
+var machineIDScript string
+
+func machineIDHook(d vm.GuestData) string {
+	return fmt.Sprintf("#!/bin/sh\ninstance=%s\n%s", d.InstanceID, machineIDScript)
 }
 
 // quoted is a string that is always written in double quotes. The encoder would leave some strings

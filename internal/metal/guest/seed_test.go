@@ -44,7 +44,7 @@ func newGuests(t *testing.T, ids ...string) (*guest.Guests, string) {
 
 func fullData() vm.GuestData {
 	return vm.GuestData{
-		ID: "web-1", UID: uidBase + 3, Version: 7, Hostname: "web",
+		ID: "web-1", InstanceID: "web-1", UID: uidBase + 3, Version: 7, Hostname: "web",
 		SSHKeys:  []string{"ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIJx0 ada@example", `ssh-rsa AAAAB3Nz "quoted": #not a comment`},
 		UserData: "#cloud-config\nruncmd:\n  - [touch, /done]\n",
 		Metadata: map[string]string{"role": "frontend", "on": "yes", "empty": ""},
@@ -124,7 +124,7 @@ func readSeed(t *testing.T, path string) map[string]string {
 
 // The golden files follow the NoCloud documentation of cloud-init and Talos.
 func TestSeedContents(t *testing.T) {
-	minimal := vm.GuestData{ID: "a", UID: uidBase + 1, Version: 1, Hostname: "a"}
+	minimal := vm.GuestData{ID: "a", InstanceID: "a", UID: uidBase + 1, Version: 1, Hostname: "a"}
 	for name, data := range map[string]vm.GuestData{"full": fullData(), "minimal": minimal} {
 		t.Run(name, func(t *testing.T) {
 			_, path := writeSeed(t, data)
@@ -214,7 +214,7 @@ var awkwardStrings = []string{
 // Only double quotes mean the same in every YAML version.
 func TestSeedQuotesStrings(t *testing.T) {
 	for _, s := range awkwardStrings {
-		_, path := writeSeed(t, vm.GuestData{ID: "0000-00-00", Hostname: s, SSHKeys: []string{s}, Metadata: map[string]string{s: s}})
+		_, path := writeSeed(t, vm.GuestData{ID: "a", InstanceID: "0000-00-00", Hostname: s, SSHKeys: []string{s}, Metadata: map[string]string{s: s}})
 		var meta map[string]yaml.Node
 		if err := yaml.Unmarshal([]byte(readSeed(t, path)["meta-data"]), &meta); err != nil {
 			t.Fatalf("%q: %v", s, err)

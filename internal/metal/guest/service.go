@@ -72,7 +72,7 @@ func (g *Guests) lookup(id string) (v view, m *machine, etag string, changed <-c
 	}
 	v = view{
 		Generation: d.Version, Hostname: d.Hostname, SSHKeys: m.keys(), SSHKeysGeneration: d.SSHKeysGeneration, Metadata: values,
-		id: d.ID, userData: d.UserData, mac: d.Network.MAC, addresses: d.Network.Addresses, offeredKeys: strings.Join(m.offeredKeys, "\n"),
+		id: d.InstanceID, userData: d.UserData, mac: d.Network.MAC, addresses: d.Network.Addresses, offeredKeys: strings.Join(m.offeredKeys, "\n"),
 	}
 	return v, m, m.etag, m.changed, true
 }

@@ -70,8 +70,8 @@ func (hv hypervisor) PinHardware(_ context.Context, m vm.Machine, firmware metal
 		}
 		delete(h.late, m.ID)
 		hw := m.Hardware
-		if hw == (vm.Hardware{}) {
-			hw.UUID = uuid.NewString()
+		if hw.Firmware == (vm.Firmware{}) {
+			hw.UUID = cmp.Or(hw.UUID, uuid.NewString())
 			hw.Firmware.Type = cmp.Or(firmware, metalv1.FirmwareBIOS)
 		}
 		hw.MachineType = h.MachineType
@@ -197,10 +197,6 @@ func (hv hypervisor) GrowDisk(_ context.Context, id string, bytes int64) error {
 
 func (hv hypervisor) LimitDisk(_ context.Context, id string, limits metalv1.DiskLimits) error {
 	return hv.command("LimitDisk", id, func(p *process) { p.machine.DiskLimits = limits })
-}
-
-func (hv hypervisor) SwitchOverlay(_ context.Context, id, path string) error {
-	return hv.command("SwitchOverlay", id, func(p *process) { p.machine.Disk.Path = path })
 }
 
 func (hv hypervisor) Remove(_ context.Context, id string) error {

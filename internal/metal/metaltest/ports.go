@@ -38,6 +38,18 @@ func (s storage) Lookup(_ context.Context, id string) (vm.Disk, error) {
 	})
 }
 
+func (storage) Interrupt(string) {}
+
+func (s storage) Restore(_ context.Context, r *vm.Record) error {
+	_, err := call(s.host, "Storage.Restore", func() (any, error) {
+		if s.host.processes[r.Name] != nil {
+			s.host.violated("the disks of %s were replaced while it had a process", r.Name)
+		}
+		return nil, nil
+	})
+	return err
+}
+
 func (s storage) Grow(_ context.Context, id string, bytes int64) (vm.Disk, error) {
 	return call(s.host, "Storage.Grow", func() (vm.Disk, error) {
 		if s.host.processes[id] != nil {

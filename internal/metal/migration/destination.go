@@ -90,7 +90,7 @@ type Peer interface {
 // Disks stores arriving disks, along with the volumes of their VMs. See storage.Disks for the contract.
 type Disks interface {
 	Stage(ctx context.Context, id string, bytes int64) (dir string, err error)
-	Install(ctx context.Context, id string, uid int, base image.Files, bytes int64, live bool) error
+	Install(ctx context.Context, id string, base image.Files, live bool) error
 }
 
 // Images stores arriving images. See library.Library for the contract.
@@ -115,7 +115,6 @@ type DestinationConfig struct {
 	CheckNetwork func(metalv1.NetworkSpec) error
 	// HasVolume reports whether this host has data of a volume, even without a record.
 	HasVolume func(id string) bool
-	UIDBase   int
 	// Headroom is the path of a file that reserves space on the store's file system. If the file system
 	// fills up, the file is deleted so that a rollback can still be recorded. Headroom is empty for a
 	// store that is not on disk.

@@ -518,7 +518,7 @@ func (s *simulator) Stage(context.Context, string, int64) (string, error) {
 	return "", nil
 }
 
-func (s *simulator) Install(context.Context, string, int, image.Files, int64, bool) error {
+func (s *simulator) Install(context.Context, string, image.Files, bool) error {
 	if s.in.fault == diskFull {
 		return syscall.ENOSPC
 	}

@@ -1,15 +1,12 @@
 package migration
 
 import (
-	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"log/slog"
-	"path/filepath"
 	"regexp"
-	"slices"
 	"sync"
 	"time"
 
@@ -105,8 +102,6 @@ type SourceConfig struct {
 	ExportDisk  func(ctx context.Context, id string, seal bool) (layers, others []string, err error)
 	ExportImage func(spec metalv1.ImageSpec) (paths []string)
 	CancelLive  func(ctx context.Context, id string) error
-	// ExportVolume returns the path of a volume's file, or vm.ErrVolumeUnusable.
-	ExportVolume func(a vm.Attachment) (path string, err error)
 	// CheckGrant returns an error unless text allows the migration.
 	CheckGrant func(r store.Reader, text string, want token.MigrationGrant) error
 	// Wait is how long a request waits for the VM controller before it returns ErrPending.
@@ -280,131 +275,6 @@ func release(tx store.Tx, r *SourceRecord) error {
 	}
 	r.Status = SourceStatus{State: Released}
 	return vm.Unlock(tx, r.Spec.VM)
-}
-
-// Snapshot returns the snapshot that follows the received one, while the guest keeps running.
-func (s *Source) Snapshot(ctx context.Context, ref Ref, received int) (*metalv1.SourceSnapshot, error) {
-	r, err := s.load(ctx, ref)
-	if err != nil {
-		return nil, err
-	}
-	if err := cmp.Or(r.Status.expect(Locked), r.Status.checkReceived(received)); err != nil {
-		return nil, err
-	}
-	if received < r.Status.Snapshot.Sequence {
-		return &r.Status.Snapshot, nil
-	}
-	return s.nextSnapshot(ctx, ref, r.Status, received, false)
-}
-
-func (st SourceStatus) expect(want SourceState) error {
-	if st.State != want {
-		return wrongState(st.State)
-	}
-	return nil
-}
-
-// checkReceived accepts the latest snapshot, or the one before it in a repeated request.
-func (st SourceStatus) checkReceived(received int) error {
-	if latest := st.Snapshot.Sequence; received != latest && received != latest-1 {
-		return conflictf("received_sequence is %d, but the latest snapshot is %d", received, latest)
-	}
-	return nil
-}
-
-// nextSnapshot stores a snapshot of the layers that the destination lacks, unless a concurrent
-// request has done so.
-func (s *Source) nextSnapshot(ctx context.Context, ref Ref, before SourceStatus, received int, final bool) (*metalv1.SourceSnapshot, error) {
-	layers, others, err := s.ExportDisk(ctx, ref.VM, !final)
-	if err != nil {
-		return nil, fmt.Errorf("export the disk: %w", err)
-	}
-	// Volumes are sent last, but a damaged one must fail the migration before the guest is stopped.
-	volumes, err := s.exportVolumes(ctx, ref.VM)
-	if err != nil {
-		return nil, err
-	}
-	if final {
-		others = append(others, volumes...)
-	}
-	next := before
-	if received == before.Snapshot.Sequence {
-		for _, f := range before.Snapshot.Files[:before.Layers] {
-			next.Received = append(next.Received, f.Name)
-		}
-	}
-	layers = slices.DeleteFunc(layers, func(path string) bool { return slices.Contains(next.Received, filepath.Base(path)) })
-	next.Paths = slices.Concat(layers, others)
-	next.Layers = len(layers)
-	next.Final = final
-	if next.Snapshot, err = s.Sender.Describe(next.Paths); err != nil {
-		return nil, fmt.Errorf("describe snapshot files: %w", err)
-	}
-	next.Snapshot.Sequence = before.Snapshot.Sequence + 1
-	r, err := s.update(ctx, ref, func(tx store.Tx, st *SourceStatus) error {
-		if err := st.expect(before.State); err != nil {
-			return err
-		}
-		if st.Snapshot.Sequence != before.Snapshot.Sequence {
-			return nil // a concurrent request has stored the snapshot
-		}
-		machine, err := vm.Get(tx, ref.VM)
-		if err != nil {
-			return err
-		}
-		*st = next
-		st.Snapshot.PoweredOff = final && vm.PowerState(machine) != metalv1.State(machine.Spec.Power)
-		return nil
-	})
-	if err != nil {
-		return nil, err
-	}
-	return &r.Status.Snapshot, nil
-}
-
-// exportVolumes returns the paths of a VM's volumes.
-func (s *Source) exportVolumes(ctx context.Context, id string) (paths []string, err error) {
-	machine, err := vm.Load(ctx, s.Store, id)
-	if err != nil {
-		return nil, err
-	}
-	for _, a := range machine.Spec.Attachments {
-		path, err := s.ExportVolume(a)
-		if err != nil {
-			return nil, err
-		}
-		paths = append(paths, path)
-	}
-	return paths, nil
-}
-
-// Stop stops the VM, removes its network and returns the final snapshot. After a live transfer, it
-// kills the paused process, and the snapshot has no files.
-func (s *Source) Stop(ctx context.Context, ref Ref, received int) (*metalv1.SourceSnapshot, error) {
-	r, err := s.update(ctx, ref, func(tx store.Tx, st *SourceStatus) error {
-		switch st.State {
-		case Locked:
-			st.State = Stopped
-			return cmp.Or(st.checkReceived(received), vm.SetHold(tx, ref.VM, vm.HoldStopped))
-		case Sent:
-			*st = SourceStatus{State: Stopped, Final: true, Snapshot: metalv1.SourceSnapshot{Sequence: st.Snapshot.Sequence + 1, Files: []metalv1.SourceFile{}}}
-			return vm.SetHold(tx, ref.VM, vm.HoldKilled)
-		}
-		return st.expect(Stopped)
-	})
-	if err != nil {
-		return nil, err
-	}
-	if _, err := awaitHold(ctx, s.Store, s.Wait, ref.VM, "shut down"); err != nil {
-		return nil, err
-	}
-	if r.Status.Final {
-		return &r.Status.Snapshot, nil
-	}
-	if err := r.Status.checkReceived(received); err != nil {
-		return nil, err
-	}
-	return s.nextSnapshot(ctx, ref, r.Status, received, true)
 }
 
 var resumeToken = regexp.MustCompile(`^([0-9]{1,4}:[0-9]{1,18})?$`)

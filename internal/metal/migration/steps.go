@@ -12,6 +12,7 @@ import (
 	metalclient "freehold.dev/freehold/client/metal"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/metal/image"
+	"freehold.dev/freehold/internal/metal/storage"
 	"freehold.dev/freehold/internal/metal/vm"
 )
 
@@ -168,15 +169,15 @@ func (a *attempt) stage(ctx context.Context) (dir string, r *vm.Record, err erro
 	bytes := r.Spec.DiskMiB<<20 + p.Bytes
 	if p.Step == StepImage {
 		// The image moves to the library before the disk arrives, so they never need this space at once.
-		bytes = max(bytes, maxWriteBytes(p.Snapshot.Files))
+		bytes = max(bytes, MaxWriteBytes(p.Snapshot.Files))
 	}
 	dir, err = a.Disks.Stage(ctx, a.vm, bytes)
 	return dir, r, err
 }
 
-// maxWriteBytes returns the most that receiving the files can write: the sum of their lengths. The
+// MaxWriteBytes returns the most that receiving the files can write: the sum of their lengths. The
 // snapshot's SizeBytes is not a reliable limit, because a file system can turn a hole into zeros.
-func maxWriteBytes(files []metalv1.SourceFile) (sum int64) {
+func MaxWriteBytes(files []metalv1.SourceFile) (sum int64) {
 	const tooLarge = 1 << 56 // more than any host has, but small enough that sums do not overflow
 	for _, f := range files {
 		length := min(max(f.LengthBytes, 0), tooLarge)
@@ -185,13 +186,18 @@ func maxWriteBytes(files []metalv1.SourceFile) (sum int64) {
 	return sum
 }
 
-// beyondVolumes returns files, with the length of each volume reduced by the space that it has reserved.
+// beyondVolumes returns files, with the length of each volume's top layer reduced by the space that the volume
+// has reserved. Those layers come last, once the guest has stopped.
 func (p Progress) beyondVolumes(files []metalv1.SourceFile) []metalv1.SourceFile {
+	if p.StoppedAt == nil {
+		return files
+	}
 	files = slices.Clone(files)
-	for i, f := range files {
-		for _, v := range p.Volumes {
-			if f.Name == vm.VolumeFile(v.ID) {
+	for _, v := range p.Volumes {
+		for i, f := range slices.Backward(files) {
+			if storage.IsVolumeFile(v.ID, f.Name) {
 				files[i].LengthBytes -= v.SizeMiB << 20
+				break
 			}
 		}
 	}
@@ -199,7 +205,7 @@ func (p Progress) beyondVolumes(files []metalv1.SourceFile) []metalv1.SourceFile
 }
 
 // liveTimeoutSeconds returns the limit of the live transfer. The default leaves time to copy the volumes,
-// which have no snapshots that could be sent ahead.
+// whose top layers are not sent ahead.
 func liveTimeoutSeconds(spec metalv1.MigrationSpec, volumes []vm.Attachment) int {
 	const slowLinkMiBps = 10
 	mibps := min(cmp.Or(spec.ThroughputMiBps, slowLinkMiBps), slowLinkMiBps)
@@ -312,7 +318,7 @@ func (a *attempt) snapshot(ctx context.Context, request func(context.Context, in
 	}
 	return a.advance(ctx, StepCopy, func(tx store.Tx, p *Progress) error {
 		p.beginTransfer(s, a.Now())
-		p.Bytes += maxWriteBytes(p.beyondVolumes(s.Files))
+		p.Bytes += MaxWriteBytes(p.beyondVolumes(s.Files))
 		if s.PoweredOff {
 			return vm.SetPoweredOff(tx, a.vm)
 		}
@@ -334,7 +340,7 @@ func (a *attempt) install(ctx context.Context) error {
 	if live {
 		hold = vm.HoldIncoming
 	}
-	if err := a.Disks.Install(ctx, a.vm, r.Spec.UID(a.UIDBase), base, r.Spec.DiskMiB<<20, live); err != nil {
+	if err := a.Disks.Install(ctx, a.vm, base, live); err != nil {
 		return err
 	}
 	return a.advance(ctx, StepLaunch, func(tx store.Tx, _ *Progress) error { return vm.SetHold(tx, a.vm, hold) })

@@ -17,7 +17,7 @@ func TestMaxWriteBytesOfHostileFiles(t *testing.T) {
 		for _, n := range lengths {
 			files = append(files, metalv1.SourceFile{LengthBytes: n})
 		}
-		if got := maxWriteBytes(files); got < disk || got+disk < 0 {
+		if got := MaxWriteBytes(files); got < disk || got+disk < 0 {
 			t.Errorf("length of %v = %d", lengths, got)
 		}
 	}

@@ -91,7 +91,10 @@ func (h *host) open(ctx context.Context, log *slog.Logger) (err error) {
 	}
 	h.mu.Unlock()
 	h.pool = storage.NewPool(h)
-	h.disks, err = storage.New(ctx, storage.Config{BaseDir: h.base, GID: gid, Pool: h.pool, Hypervisor: h, Exclusive: h.exclusive, Logger: log})
+	h.disks, err = storage.New(ctx, storage.Config{
+		BaseDir: h.base, GID: gid, Pool: h.pool, Hypervisor: h, Exclusive: h.exclusive, Logger: log,
+		Load: func(ctx context.Context, id string) (*vm.Record, error) { return vm.Load(ctx, h.db, id) },
+	})
 	if err != nil {
 		return err
 	}
@@ -128,11 +131,10 @@ func (h *host) Probe(context.Context, string) (vm.Instance, error) {
 	return vm.Instance{State: vm.Absent}, nil
 }
 
-func (h *host) SwitchOverlay(context.Context, string, string) error {
-	return errors.New("no VM is running")
-}
+func (h *host) SwitchOverlays(context.Context, string, map[int]string) error { return nil }
+func (h *host) EndFlatten(context.Context, string) error                     { return nil }
 
-func (h *host) Flatten(context.Context, string, string, string) (bool, error) {
+func (h *host) Flatten(context.Context, string, string, string, string) (bool, error) {
 	return false, errors.New("no VM is running")
 }
 

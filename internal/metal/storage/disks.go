@@ -12,6 +12,7 @@ import (
 	"strings"
 	"sync"
 
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/kernel/fspath"
 	"freehold.dev/freehold/internal/metal/fsutil"
 	"freehold.dev/freehold/internal/metal/image"
@@ -19,29 +20,30 @@ import (
 	"freehold.dev/freehold/internal/metal/vm"
 )
 
-// Hypervisor operates on the disks of running VMs.
+// Hypervisor operates on the disks of running VMs. See package qemu for the contract.
 type Hypervisor interface {
 	Probe(ctx context.Context, id string) (vm.Instance, error)
-	SwitchOverlay(ctx context.Context, id, path string) error
-	// Flatten starts merging the layers above base into the top overlay, and reports whether the
-	// merge is done. The overlay then records backing as its backing file. Flatten does not block.
-	Flatten(ctx context.Context, id, base, backing string) (done bool, err error)
+	SwitchOverlays(ctx context.Context, id string, paths map[int]string) error
+	Flatten(ctx context.Context, id, path, base, backing string) (done bool, err error)
+	EndFlatten(ctx context.Context, id string) error
 }
 
 // Config configures Disks. Fields without a default are required.
 type Config struct {
 	// BaseDir contains the vms and images directories.
 	BaseDir string
-	// GID is the group of all VM processes.
+	// GID is the group of all VM processes. A VM's UID is GID plus its slot.
 	GID        int
 	Pool       *Pool
 	Hypervisor Hypervisor
+	// Load returns a VM's record.
+	Load func(ctx context.Context, id string) (*vm.Record, error)
 	// Exclusive runs f while holding the VM's lock. It returns vm.ErrConflict if the VM's layers
 	// must not be merged.
 	Exclusive func(ctx context.Context, id string, f func(context.Context) error) error
 	Logger    *slog.Logger
 
-	// MaxDepth is the number of layers above which a chain is flattened (default 4).
+	// MaxDepth is the number of layers without a restore point above which a boot disk is flattened (default 4).
 	MaxDepth int
 }
 
@@ -51,9 +53,10 @@ type Disks struct {
 	Config
 
 	mu sync.Mutex
-	// offline holds the running flatten jobs of stopped VMs.
+	// offline holds the merges that qemu-img is running, by VM.
 	offline map[string]*offlineJob
 	running sync.WaitGroup
+	wake    chan struct{}
 }
 
 var idPattern = regexp.MustCompile(`^[a-z0-9-]{1,64}$`)
@@ -62,7 +65,7 @@ var idPattern = regexp.MustCompile(`^[a-z0-9-]{1,64}$`)
 // concurrently with other changes to the disks.
 func New(ctx context.Context, c Config) (*Disks, error) {
 	c.MaxDepth = cmp.Or(c.MaxDepth, 4)
-	d := &Disks{Config: c, offline: map[string]*offlineJob{}}
+	d := &Disks{Config: c, offline: map[string]*offlineJob{}, wake: make(chan struct{}, 1)}
 	if err := os.MkdirAll(filepath.Join(c.BaseDir, "vms"), 0o711); err != nil {
 		return nil, fmt.Errorf("create vms directory: %w", err)
 	}
@@ -79,16 +82,11 @@ func New(ctx context.Context, c Config) (*Disks, error) {
 }
 
 func (d *Disks) recover(id string) error {
-	temp, err := fspath.Glob(d.dir(id), "disk.*"+tempSuffix)
-	if err != nil {
-		return fmt.Errorf("list incomplete layers: %w", err)
+	if err := errors.Join(removeAll(d.dir(id), "disk.*"+tempSuffix), removeAll(d.restoreDir(id), "*"+tempSuffix)); err != nil {
+		return fmt.Errorf("discard incomplete layers: %w", err)
 	}
-	for _, path := range temp {
-		if err := os.Remove(path); err != nil {
-			return fmt.Errorf("discard incomplete layer: %w", err)
-		}
-	}
-	c, err := readChain(d.dir(id))
+	d.Pool.Set(uploadKey(id, ""), fsutil.Allocated(d.restoreDir(id)))
+	c, err := d.boot(id).read()
 	switch {
 	case errors.Is(err, vm.ErrNotFound):
 		return nil
@@ -97,8 +95,18 @@ func (d *Disks) recover(id string) error {
 		d.Logger.Error("failed to read disk", slog.String("vm", id), slog.Any("error", err))
 		return nil
 	}
-	d.Pool.Set(DiskKey(id), c.bytes()+c.sealedBytes())
-	return c.prune()
+	d.Pool.Set(DiskKey(id), c.bytes())
+	c.account(d.Pool)
+	return nil
+}
+
+// removeAll deletes the files in dir that match pattern.
+func removeAll(dir, pattern string) error {
+	paths, err := fspath.Glob(dir, pattern)
+	for _, path := range paths {
+		err = errors.Join(err, fsutil.Remove(path))
+	}
+	return err
 }
 
 // Ensure implements [vm.Storage]. Call it before each launch, and hold the VM's lock across both. It
@@ -107,18 +115,31 @@ func (d *Disks) Ensure(ctx context.Context, id string, uid int, base image.Files
 	if !idPattern.MatchString(id) {
 		return vm.Disk{}, fmt.Errorf("invalid VM ID %q", id)
 	}
-	d.interrupt(id)
-	c, err := readChain(d.dir(id))
+	c, err := d.readForWriting(ctx, id)
 	if errors.Is(err, vm.ErrNotFound) {
 		return d.create(ctx, id, uid, base, bytes)
 	}
 	if err != nil {
 		return vm.Disk{}, err
 	}
-	if err := d.Pool.Reserve(ctx, DiskKey(id), max(bytes, c.bytes())+c.sealedBytes()); err != nil {
+	if err := d.Pool.Reserve(ctx, DiskKey(id), max(bytes, c.bytes())); err != nil {
 		return vm.Disk{}, err
 	}
-	return c.disk(), d.repair(ctx, id, c)
+	return c.describe(), d.repair(ctx, id, c)
+}
+
+// readForWriting returns the boot disk of a VM whose top layers are about to be written to, or vm.ErrNotFound.
+func (d *Disks) readForWriting(ctx context.Context, id string) (chain, error) {
+	d.Interrupt(id)
+	c, err := d.boot(id).read()
+	if err != nil {
+		return chain{}, err
+	}
+	r, err := d.Load(ctx, id)
+	if err != nil {
+		return chain{}, fmt.Errorf("load the VM: %v", err) //nolint:errorlint // a missing record must not pass for a missing disk
+	}
+	return c, d.checkTops(r)
 }
 
 func (d *Disks) create(ctx context.Context, id string, uid int, base image.Files, bytes int64) (vm.Disk, error) {
@@ -135,61 +156,37 @@ func (d *Disks) create(ctx context.Context, id string, uid int, base image.Files
 	if err := fsutil.EnsureDir(d.dir(id), 0o710, d.GID); err != nil {
 		return vm.Disk{}, fmt.Errorf("create VM directory: %w", err)
 	}
-	if err := d.addLayer(id, 0, qcow2.User{UID: uid, GID: d.GID}, bytes, backing, base.Format); err != nil {
+	if err := createLayer(d.boot(id).path(0), qcow2.User{UID: uid, GID: d.GID}, bytes, backing, base.Format); err != nil {
 		return vm.Disk{}, err
 	}
 	return d.Lookup(ctx, id)
 }
 
-// addLayer atomically creates layer n.
-func (d *Disks) addLayer(id string, n int, owner qcow2.User, bytes int64, backing string, format image.Format) error {
-	path := filepath.Join(d.dir(id), layerName(n))
-	temp := path + tempSuffix
-	if err := fsutil.Remove(temp); err != nil {
-		return fmt.Errorf("remove incomplete disk layer %d: %w", n, err)
-	}
-	err := qcow2.Create(temp, bytes, backing, format, func(f *os.File) error { return fsutil.Chown(f, owner.UID, owner.GID) })
-	if err == nil {
-		err = os.Rename(temp, path)
-	}
-	if fsutil.IsFull(err) {
-		return fmt.Errorf("%w: host file system is full", vm.ErrInsufficientCapacity)
-	}
-	if err != nil {
-		return fmt.Errorf("create disk layer %d: %w", n, fsutil.StripPath(err))
-	}
-	if err := fsutil.Sync(d.dir(id)); err != nil {
-		return fmt.Errorf("sync VM directory: %w", err)
-	}
-	return nil
-}
-
 // Lookup implements [vm.Storage].
 func (d *Disks) Lookup(_ context.Context, id string) (vm.Disk, error) {
-	c, err := readChain(d.dir(id))
+	c, err := d.boot(id).read()
 	if err != nil {
 		return vm.Disk{}, err
 	}
-	return c.disk(), nil
+	return c.describe(), nil
 }
 
 // Grow implements [vm.Storage].
 func (d *Disks) Grow(ctx context.Context, id string, bytes int64) (vm.Disk, error) {
-	d.interrupt(id)
-	c, err := readChain(d.dir(id))
+	c, err := d.readForWriting(ctx, id)
 	if err != nil {
 		return vm.Disk{}, err
 	}
 	if bytes > c.bytes() {
-		if err := d.Pool.Reserve(ctx, DiskKey(id), bytes+c.sealedBytes()); err != nil {
+		if err := d.Pool.Reserve(ctx, DiskKey(id), bytes); err != nil {
 			return vm.Disk{}, err
 		}
-		if err := qcow2.Resize(ctx, c.top().owner, c.path(c.top().number), bytes); err != nil {
+		if err := qcow2.Resize(ctx, c.top().owner, c.topPath(), bytes); err != nil {
 			return vm.Disk{}, err
 		}
 		return d.Lookup(ctx, id)
 	}
-	return c.disk(), nil
+	return c.describe(), nil
 }
 
 // Remove implements [vm.Storage]. It deletes the VM's whole directory. Snapshots have their own
@@ -198,7 +195,7 @@ func (d *Disks) Remove(_ context.Context, id string) error {
 	if !idPattern.MatchString(id) {
 		return fmt.Errorf("invalid VM ID %q", id)
 	}
-	d.interrupt(id)
+	d.Interrupt(id)
 	if err := os.RemoveAll(d.dir(id)); err != nil {
 		return fmt.Errorf("remove VM directory: %w", fsutil.StripPath(err))
 	}
@@ -206,6 +203,8 @@ func (d *Disks) Remove(_ context.Context, id string) error {
 		return fmt.Errorf("sync vms directory: %w", err)
 	}
 	d.Pool.Release(DiskKey(id))
+	d.Pool.Release(d.boot(id).sealedKey)
+	d.Pool.ReleasePrefix(uploadKey(id, ""))
 	return nil
 }
 
@@ -226,7 +225,60 @@ func (d *Disks) IDs(context.Context) ([]string, error) {
 
 func (d *Disks) dir(id string) string { return filepath.Join(d.BaseDir, "vms", id) }
 
-// DiskKey returns the [Pool] key of a VM's disk.
+func (d *Disks) boot(id string) disk { return disk{dir: d.dir(id), sealedKey: "sealed/" + DiskKey(id)} }
+
+func (d *Disks) volumes() Volumes { return Volumes{BaseDir: d.BaseDir, GID: d.GID, Pool: d.Pool} }
+
+func (d *Disks) ownerOf(r *vm.Record) qcow2.User {
+	return qcow2.User{UID: r.Spec.UID(d.GID), GID: d.GID}
+}
+
+func (d *Disks) diskNamed(id, name string) disk {
+	if name == metalv1.BootDiskName {
+		return d.boot(id)
+	}
+	return d.volumes().disk(name)
+}
+
+// disksOf returns a VM's boot disk, followed by the volumes that it wants.
+func (d *Disks) disksOf(r *vm.Record) []disk {
+	disks := []disk{d.boot(r.Name)}
+	for _, a := range r.Spec.WantedVolumes() {
+		volume := d.volumes().disk(a.ID)
+		volume.lun = a.LUN
+		disks = append(disks, volume)
+	}
+	return disks
+}
+
+// chainsOf reads the disks of a VM. It returns vm.ErrVolumeUnusable if a volume is missing or damaged.
+func (d *Disks) chainsOf(r *vm.Record) (chains []chain, _ error) {
+	for _, a := range r.Spec.WantedVolumes() {
+		if err := d.volumes().Check(a.ID, a.SizeMiB); err != nil {
+			return nil, err
+		}
+	}
+	for _, disk := range d.disksOf(r) {
+		c, err := disk.read()
+		if err != nil {
+			return nil, err
+		}
+		chains = append(chains, c)
+	}
+	return chains, d.checkTops(r)
+}
+
+// grantVolumes lets the user of a VM open its volumes, even if it has not been launched with them.
+func (d *Disks) grantVolumes(r *vm.Record) error {
+	for _, a := range r.Spec.WantedVolumes() {
+		if _, err := d.volumes().Grant(a, d.ownerOf(r).UID); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// DiskKey returns the [Pool] key of the top layer of a VM's boot disk.
 func DiskKey(id string) string { return diskPrefix + id }
 
 const diskPrefix = "disk/"
@@ -234,11 +286,14 @@ const diskPrefix = "disk/"
 // imageName matches the path of a base image, relative to a VM's directory.
 var imageName = regexp.MustCompile(`^\.\./\.\./images/[0-9a-f]{64}/rootfs$`)
 
-// imagePath returns the absolute path and the backing file name of a chain's base image.
-func (d *Disks) imagePath(c chain) (path, name string, err error) {
-	name, _ = c.image()
-	if !imageName.MatchString(name) {
-		return "", "", errors.New("disk's backing file is not an image on this host")
+// imagePath returns the absolute path of a chain's base image, or "" if it has none.
+func (d *Disks) imagePath(c chain) (string, error) {
+	name, _ := c.image()
+	switch {
+	case name == "":
+		return "", nil
+	case !imageName.MatchString(name):
+		return "", errors.New("disk's backing file is not an image on this host")
 	}
-	return filepath.Join(d.BaseDir, strings.TrimPrefix(name, "../../")), name, nil
+	return filepath.Join(d.BaseDir, strings.TrimPrefix(name, "../../")), nil
 }

@@ -205,7 +205,8 @@ func TestFlattenOnline(t *testing.T) {
 	if d, err := fx.disks.Lookup(t.Context(), "a"); err != nil || d.Depth != 4 {
 		t.Fatalf("disk during the merge = %+v, %v", d, err)
 	}
-	fx.disks.Flatten(t.Context())
+	fx.disks.Flatten(t.Context()) // finishes the merge
+	fx.disks.Flatten(t.Context()) // deletes the merged layers
 	fx.expectFlat()
 }
 

@@ -40,7 +40,7 @@ type fixture struct {
 	mu            sync.Mutex
 	totalMiB      int64
 	activeOverlay map[string]string
-	// switchErr is returned by SwitchOverlay. flattens counts calls to Flatten.
+	// switchErr is returned by SwitchOverlays. flattens counts calls to Flatten.
 	switchErr error
 	flattens  int
 }
@@ -73,12 +73,19 @@ func (fx *fixture) open() {
 	fx.pool = storage.NewPool(fx)
 	disks, err := storage.New(fx.t.Context(), storage.Config{
 		BaseDir: fx.base, GID: gid, Pool: fx.pool, Hypervisor: fx, Exclusive: fx.exclusive,
-		Logger: slog.New(slog.DiscardHandler), MaxDepth: 2,
+		Logger: slog.New(slog.DiscardHandler), MaxDepth: 2, Load: plainVM,
 	})
 	if err != nil {
 		fx.t.Fatal(err)
 	}
 	fx.disks = disks
+}
+
+// plainVM returns the record of a VM without volumes or restore points.
+func plainVM(_ context.Context, id string) (*vm.Record, error) {
+	r := &vm.Record{Spec: vm.Desired{Slot: uid - gid}}
+	r.Name = id
+	return r, nil
 }
 
 func (fx *fixture) exclusive(ctx context.Context, _ string, f func(context.Context) error) error {
@@ -102,18 +109,22 @@ func (fx *fixture) Probe(_ context.Context, id string) (vm.Instance, error) {
 	return vm.Instance{State: vm.Absent}, nil
 }
 
-func (fx *fixture) SwitchOverlay(_ context.Context, id, path string) error {
+func (fx *fixture) SwitchOverlays(_ context.Context, id string, paths map[int]string) error {
 	fx.mu.Lock()
 	defer fx.mu.Unlock()
 	if fx.switchErr != nil {
 		return fx.switchErr
 	}
-	fx.activeOverlay[id] = path
+	if _, running := fx.activeOverlay[id]; running {
+		fx.activeOverlay[id] = paths[0]
+	}
 	return nil
 }
 
+func (*fixture) EndFlatten(context.Context, string) error { return nil }
+
 // Flatten finishes on the second call.
-func (fx *fixture) Flatten(ctx context.Context, id, base, backing string) (bool, error) {
+func (fx *fixture) Flatten(ctx context.Context, _, path, base, backing string) (bool, error) {
 	fx.mu.Lock()
 	defer fx.mu.Unlock()
 	if fx.flattens++; fx.flattens == 1 {
@@ -122,7 +133,7 @@ func (fx *fixture) Flatten(ctx context.Context, id, base, backing string) (bool,
 	if base != fx.image.RootFS {
 		return false, fmt.Errorf("flattened down to %s", base)
 	}
-	return true, exec.CommandContext(ctx, "qemu-img", "rebase", "-f", "qcow2", "-F", "raw", "-b", backing, fx.activeOverlay[id]).Run()
+	return true, exec.CommandContext(ctx, "qemu-img", "rebase", "-f", "qcow2", "-F", "raw", "-b", backing, path).Run()
 }
 
 func (fx *fixture) ensure(id string, bytes int64) vm.Disk {
@@ -200,7 +211,7 @@ func TestSealDepthLimit(t *testing.T) {
 func TestFailedSealRollsBack(t *testing.T) {
 	fx := newFixture(t)
 	d := fx.ensure("a", 4*mib)
-	fx.activeOverlay["a"], fx.switchErr = d.Path, errors.New("no")
+	fx.activeOverlay["a"], fx.switchErr = d.Path, vm.ErrNotSwitched
 	used := fx.pool.Used()
 	if _, err := fx.seal("a"); err == nil {
 		t.Fatal("sealed")

@@ -5,159 +5,223 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"path/filepath"
+	"slices"
 	"time"
 
 	"freehold.dev/freehold/internal/metal/storage/qcow2"
 	"freehold.dev/freehold/internal/metal/vm"
 )
 
-const flattenInterval = 30 * time.Second
+// The intervals between checks of all disks, without and with a merge in progress.
+const (
+	idleInterval  = 30 * time.Second
+	mergeInterval = 2 * time.Second
+)
 
-// offlineJob flattens the disk of a stopped VM. It is safe to cancel at any time.
+// offlineJob merges layers that no process has open. It is safe to cancel at any time.
 type offlineJob struct {
 	cancel context.CancelFunc
 	done   chan struct{}
 }
 
-// Run periodically flattens long chains until ctx is done.
+// Run calls Flatten periodically until ctx is done.
 func (d *Disks) Run(ctx context.Context) error {
 	defer d.running.Wait()
-	tick := time.NewTicker(flattenInterval)
-	defer tick.Stop()
 	for {
-		d.Flatten(ctx)
+		interval := idleInterval
+		if d.Flatten(ctx) {
+			interval = mergeInterval
+		}
 		select {
-		case <-tick.C:
+		case <-time.After(interval):
+		case <-d.wake:
 		case <-ctx.Done():
 			return nil
 		}
 	}
 }
 
-// Flatten starts flattening the chains that exceed MaxDepth and cleans up after finished merges.
-func (d *Disks) Flatten(ctx context.Context) {
+// Wake makes Run check the disks now.
+func (d *Disks) Wake() {
+	select {
+	case d.wake <- struct{}{}:
+	default:
+	}
+}
+
+// Flatten deletes the layers that nothing needs, and advances one merge for each VM. It reports whether a
+// running VM has a merge in progress.
+func (d *Disks) Flatten(ctx context.Context) (busy bool) {
 	ids, err := d.IDs(ctx)
 	if err != nil {
 		d.Logger.Error("failed to list disks", slog.Any("error", err))
-		return
+		return false
 	}
 	for _, id := range ids {
-		c, err := readChain(d.dir(id))
-		if err != nil {
+		if p, err := d.plan(ctx, id); err != nil || p.empty() {
 			continue
 		}
-		if len(c.layers) <= d.MaxDepth && len(c.unused) == 0 {
-			continue
-		}
-		err = d.Exclusive(ctx, id, func(inner context.Context) error {
-			idle, err := d.flatten(inner, id)
-			if idle != nil {
-				d.startOffline(ctx, id, *idle)
-			}
+		err = d.Exclusive(ctx, id, func(context.Context) error {
+			live, err := d.flatten(ctx, id) // an offline job outlives the lock
+			busy = busy || live
 			return err
 		})
 		if err != nil && ctx.Err() == nil && !errors.Is(err, vm.ErrConflict) {
 			d.Logger.Warn("failed to flatten disk", slog.String("vm", id), slog.Any("error", err))
 		}
 	}
+	return busy
 }
 
-// flatten advances the flattening of one disk. If the VM has no process, it returns the chain for
-// the caller to flatten offline.
-func (d *Disks) flatten(ctx context.Context, id string) (idle *chain, err error) {
+// plan is the work that the disks of a VM need.
+type plan struct {
+	record *vm.Record
+	// prunable has the disks with unused layers.
+	prunable []tree
+	merges   []merge
+}
+
+func (p plan) empty() bool { return len(p.prunable) == 0 && len(p.merges) == 0 }
+
+func (d *Disks) plan(ctx context.Context, id string) (plan, error) {
+	r, err := d.Load(ctx, id)
+	if err != nil {
+		return plan{}, err
+	}
+	p := plan{record: r}
+	if r.Spec.Restoring() {
+		return p, nil
+	}
+	for _, disk := range d.disksOf(r) {
+		if slices.ContainsFunc(r.Status.PendingVolumes(r.Spec), func(a vm.Attachment) bool { return a.ID == disk.volume }) {
+			continue // the process may not have it open
+		}
+		t, err := disk.readTree(r.Spec.RestorePoints)
+		if err != nil {
+			continue // a damaged disk is left as it is, and whatever uses it reports the error
+		}
+		if len(t.unused()) > 0 {
+			p.prunable = append(p.prunable, t)
+		}
+		for _, m := range t.merges() {
+			// A merge copies most of a disk. Every migration and upload adds a layer to the boot disk, so those
+			// accumulate first.
+			released := m.layers[len(m.layers)-1].number < r.Spec.ReleasedLayers
+			if m.volume != "" || released || len(m.layers) > d.MaxDepth {
+				p.merges = append(p.merges, m)
+			}
+		}
+	}
+	return p, nil
+}
+
+// flatten takes the next step for one VM, and reports whether its process is merging layers.
+func (d *Disks) flatten(ctx context.Context, id string) (live bool, _ error) {
 	if d.isOffline(id) {
-		return nil, nil // the chain may look flat before qemu-img has closed it
+		return false, nil // a merge may look complete before qemu-img has closed its layer
 	}
-	c, err := readChain(d.dir(id))
-	if errors.Is(err, vm.ErrNotFound) {
-		return nil, nil
-	}
+	p, err := d.plan(ctx, id)
 	if err != nil {
-		return nil, err
+		return false, err
 	}
-	if len(c.layers) <= d.MaxDepth {
-		return nil, d.releaseUnused(id, c)
-	}
-	base, backing, err := d.imagePath(c)
-	if err != nil {
-		return nil, err
+	if err := d.prune(ctx, p); err != nil || len(p.merges) == 0 {
+		return false, err
 	}
 	instance, err := d.Hypervisor.Probe(ctx, id)
 	if err != nil {
-		return nil, fmt.Errorf("probe the process: %w", err)
+		return false, fmt.Errorf("probe the process: %w", err)
 	}
-	if instance.State == vm.Absent {
-		return &c, nil
+	free, err := freeBytes(d.dir(id))
+	if err != nil {
+		return false, err
 	}
-	if err := d.repair(ctx, id, c); err != nil {
-		return nil, err
+	i := slices.IndexFunc(p.merges, func(m merge) bool { return m.neededBytes() <= free })
+	if i < 0 {
+		full := fmt.Errorf("%w: merging layers needs %d MiB of free space", vm.ErrInsufficientCapacity, mib(p.merges[0].neededBytes()))
+		return false, errors.Join(full, d.stopMerging(ctx, id))
 	}
-	done, err := d.Hypervisor.Flatten(ctx, id, base, backing)
-	if err != nil || !done {
-		return nil, err
+	m := p.merges[i]
+	if instance.State == vm.Absent || !m.present {
+		return false, d.startOffline(ctx, p.record, m)
 	}
-	if c, err = readChain(d.dir(id)); err != nil {
-		return nil, err
-	}
-	if len(c.layers) > 1 {
-		return nil, errors.New("hypervisor finished flattening, but the disk still has multiple layers")
-	}
-	return nil, d.releaseUnused(id, c)
+	err = d.mergeLive(ctx, id, m)
+	return err == nil, err
 }
 
-// releaseUnused deletes the chain's unused layers and shrinks its reservation.
-func (d *Disks) releaseUnused(id string, c chain) error {
-	if err := c.prune(); err != nil {
+func (d *Disks) prune(ctx context.Context, p plan) error {
+	if len(p.prunable) == 0 {
+		return nil
+	}
+	if err := d.stopMerging(ctx, p.record.Name); err != nil {
 		return err
 	}
-	if len(c.unused) > 0 {
-		d.Pool.Set(DiskKey(id), c.bytes()+c.sealedBytes())
+	for _, t := range p.prunable {
+		if err := t.prune(d.Pool); err != nil {
+			return err
+		}
 	}
-	return nil
+	return d.pruneVars(p.record)
 }
 
-// startOffline flattens the disk of a VM that has no process.
-func (d *Disks) startOffline(ctx context.Context, id string, c chain) {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	if d.offline[id] != nil {
-		return
+func (d *Disks) mergeLive(ctx context.Context, id string, m merge) error {
+	present, err := m.read()
+	if err != nil {
+		return err
+	}
+	if err := d.repair(ctx, id, present); err != nil {
+		return err
+	}
+	backing, _ := m.image()
+	base := ""
+	if backing != "" {
+		base = filepath.Join(m.dir, backing)
+	}
+	_, err = d.Hypervisor.Flatten(ctx, id, m.topPath(), base, backing)
+	return err
+}
+
+func (d *Disks) startOffline(ctx context.Context, r *vm.Record, m merge) error {
+	id := r.Name
+	// A merge in the process would keep qemu-img from reading its layers.
+	if err := d.Hypervisor.EndFlatten(ctx, id); err != nil {
+		return fmt.Errorf("end the previous merge: %w", err)
+	}
+	if err := d.grantVolumes(r); err != nil {
+		return err
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	job := &offlineJob{cancel: cancel, done: make(chan struct{})}
+	d.mu.Lock()
+	defer d.mu.Unlock()
 	d.offline[id] = job
 	d.running.Go(func() {
-		backing, format := c.image()
-		err := qcow2.Rebase(ctx, c.top().owner, c.path(c.top().number), backing, format)
+		defer cancel()
+		backing, format := m.image()
+		err := qcow2.Rebase(ctx, d.ownerOf(r), m.topPath(), backing, format)
 		d.mu.Lock()
 		delete(d.offline, id)
 		d.mu.Unlock()
 		close(job.done)
-		if err == nil {
-			err = d.Exclusive(ctx, id, func(context.Context) error {
-				c, err := readChain(d.dir(id))
-				if err != nil {
-					return err
-				}
-				return d.releaseUnused(id, c)
-			})
-		}
-		if err != nil && ctx.Err() == nil {
+		switch {
+		case err == nil:
+			d.Wake()
+		case ctx.Err() == nil:
 			d.Logger.Warn("failed to flatten disk", slog.String("vm", id), slog.Any("error", err))
 		}
-		cancel()
 	})
+	return nil
 }
 
-// isOffline reports whether an offline flatten job is running on the VM's disk.
+// isOffline reports whether an offline job is running on one of the VM's disks.
 func (d *Disks) isOffline(id string) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	return d.offline[id] != nil
 }
 
-// interrupt cancels a disk's offline job, if any, and waits for it to exit.
-func (d *Disks) interrupt(id string) {
+// Interrupt implements [vm.Storage].
+func (d *Disks) Interrupt(id string) {
 	d.mu.Lock()
 	job := d.offline[id]
 	d.mu.Unlock()
@@ -165,4 +229,13 @@ func (d *Disks) interrupt(id string) {
 		job.cancel()
 		<-job.done
 	}
+}
+
+// stopMerging returns once nothing writes to the VM's sealed layers, or has an unused one open.
+func (d *Disks) stopMerging(ctx context.Context, id string) error {
+	d.Interrupt(id)
+	if err := d.Hypervisor.EndFlatten(ctx, id); err != nil {
+		return fmt.Errorf("end the merge: %w", err)
+	}
+	return nil
 }

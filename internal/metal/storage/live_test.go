@@ -42,7 +42,7 @@ func TestSealAndFlattenDuringWrites(t *testing.T) {
 		t.Fatal(err)
 	}
 	disks, err := storage.New(t.Context(), storage.Config{
-		BaseDir: r.Config.BaseDir, GID: qemutest.UIDBase, Pool: storage.NewPool(largeHost{}), Hypervisor: r, MaxDepth: 2,
+		BaseDir: r.Config.BaseDir, GID: qemutest.UIDBase, Pool: storage.NewPool(largeHost{}), Hypervisor: r, MaxDepth: 2, Load: plainVM,
 		Exclusive: func(ctx context.Context, _ string, f func(context.Context) error) error { return f(ctx) },
 		Logger:    slog.New(slog.NewTextHandler(t.Output(), nil)),
 	})

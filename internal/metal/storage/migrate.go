@@ -14,38 +14,64 @@ import (
 	"freehold.dev/freehold/internal/metal/vm"
 )
 
-// A disk moves between hosts as the files of its chain. Their backing file names are relative and
+// A disk moves between hosts as the files of its layers. Their backing file names are relative and
 // the same on every host, so they need no conversion.
 
 // stagingDir, in the VM's directory, receives the files.
 const stagingDir = "incoming"
 
-// Export returns the paths of a disk's layers, bottom first, and of the VM's other files. With
-// seal, it first redirects writes to a new overlay, which it omits. The caller must hold the VM's
-// lock, and prevent flattening for as long as it uses the layers.
+// Export returns the paths of the files of a VM and its volumes. With seal, it first redirects writes to new
+// overlays, and omits all top layers. Without, the top of the boot disk is in layers, and those of the volumes
+// are in others. The caller must hold the VM's lock, and prevent flattening for as long as it uses the layers.
 func (d *Disks) Export(ctx context.Context, id string, seal bool) (layers, others []string, err error) {
-	var c chain
-	if seal {
-		c, err = d.seal(ctx, id)
-		if errors.Is(err, errTooDeep) {
-			c.layers = c.layers[1:] // the top layer stays in use, and is sent last
-			err = nil
-		}
-	} else {
-		d.interrupt(id)
-		c, err = readChain(d.dir(id))
-	}
+	r, err := d.Load(ctx, id)
 	if err != nil {
 		return nil, nil, err
 	}
-	for _, l := range slices.Backward(c.layers) {
-		layers = append(layers, c.path(l.number))
+	d.Interrupt(id)
+	if seal {
+		if err := d.sealForExport(ctx, r); err != nil {
+			return nil, nil, err
+		}
 	}
-	vars := filepath.Join(d.dir(id), vm.FirmwareVarsFile)
-	if _, err := os.Stat(vars); !errors.Is(err, os.ErrNotExist) {
-		return layers, []string{vars}, fsutil.StripPath(err)
+	chains, err := d.chainsOf(r)
+	if err != nil {
+		return nil, nil, err
 	}
-	return layers, nil, nil
+	for _, c := range chains {
+		layers = append(layers, c.paths()[:len(c.all)-1]...)
+		switch {
+		case seal:
+		case c.volume == "":
+			layers = append(layers, c.topPath())
+		default:
+			others = append(others, c.topPath())
+		}
+	}
+	for _, p := range r.Spec.RestorePoints {
+		if exists(d.savedVarsPath(id, p)) {
+			layers = append(layers, d.savedVarsPath(id, p))
+		}
+	}
+	if exists(d.varsPath(id)) {
+		others = append(others, d.varsPath(id))
+	}
+	return layers, others, nil
+}
+
+// sealForExport seals the boot disk, so that most of it can be sent ahead. It seals a volume only if it must,
+// because that takes space and a merge afterward: the destination of a live migration puts the top of a disk
+// on the highest layer that it has received, which after a restore is not the one below it.
+func (d *Disks) sealForExport(ctx context.Context, r *vm.Record) error {
+	chains, err := d.settle(ctx, r)
+	if err != nil {
+		return err
+	}
+	return d.extend(ctx, r.Name, slices.DeleteFunc(chains, func(c chain) bool {
+		branches := len(c.all) > 1 && !c.has(c.all[len(c.all)-2])
+		sendAhead := c.volume == "" && !d.tooDeep(r, c)
+		return !branches && !sendAhead
+	})...)
 }
 
 // Stage reserves bytes for an arriving disk, and returns the directory that receives its files.
@@ -64,56 +90,92 @@ func (d *Disks) Stage(ctx context.Context, id string, bytes int64) (dir string, 
 	return dir, fsutil.EnsureDir(dir, 0o700, d.GID)
 }
 
-// Install turns the staged files into the VM's disk. With overlay, it adds an empty top layer. It
-// can be repeated after an interruption. It returns image.ErrIntegrity if the layers do not form a
-// chain on base of at most the given size.
-func (d *Disks) Install(ctx context.Context, id string, uid int, base image.Files, bytes int64, overlay bool) error {
-	staging := filepath.Join(d.dir(id), stagingDir)
+// Install turns the staged files into the VM's boot disk and volumes. With overlay, it adds an empty top layer
+// to each. It can be repeated after an interruption. It returns image.ErrIntegrity or vm.ErrVolumeUnusable if
+// the layers are not those of the VM's disks.
+func (d *Disks) Install(ctx context.Context, r *vm.Record, base image.Files, overlay bool) error {
+	if err := d.installStaged(r); err != nil {
+		return err
+	}
+	// The staged layers were part of this reservation.
+	d.Pool.Set(DiskKey(r.Name), r.Spec.DiskMiB<<20)
+	for _, disk := range d.disksOf(r) {
+		disk.account(d.Pool)
+		if err := d.installDisk(ctx, r, disk, base, overlay); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (d *Disks) installDisk(ctx context.Context, r *vm.Record, disk disk, base image.Files, overlay bool) error {
+	sizeMiB := r.Spec.DiskSizeMiB(disk.name())
+	t, err := disk.readTree(r.Spec.RestorePoints)
+	if overlay && disk.volume != "" && errors.Is(err, vm.ErrNotFound) {
+		return d.volumes().Create(disk.volume, sizeMiB) // its only layer is mirrored
+	}
+	for _, c := range t {
+		if disk.volume == "" {
+			err = errors.Join(err, d.checkReceived(c, base, sizeMiB<<20))
+		} else {
+			err = errors.Join(err, checkVolume(c, sizeMiB))
+		}
+	}
+	switch {
+	case err != nil:
+		return fmt.Errorf("%w: the disk from the source is unusable: %w", image.ErrIntegrity, err)
+	case !overlay:
+		return nil
+	case disk.volume == "":
+		return d.addOverlay(ctx, t[0], t[0].bytes()) // it grows to a new size after the migration
+	}
+	return d.addOverlay(ctx, t[0], sizeMiB<<20)
+}
+
+// installStaged moves the staged files that belong to the VM into place, and deletes the others.
+func (d *Disks) installStaged(r *vm.Record) error {
+	staging := filepath.Join(d.dir(r.Name), stagingDir)
 	entries, err := os.ReadDir(staging)
 	if err != nil && !errors.Is(err, os.ErrNotExist) {
 		return fmt.Errorf("list received files: %w", fsutil.StripPath(err))
 	}
 	for _, e := range entries {
-		if _, isLayer := layerNumber(e.Name()); !isLayer && e.Name() != vm.FirmwareVarsFile {
-			continue
-		}
-		if err := d.installFile(id, e.Name(), uid); err != nil {
-			return fmt.Errorf("install received %s: %w", e.Name(), fsutil.StripPath(err))
+		if dir, ok := d.dirOfFile(r, e.Name()); ok {
+			if err := installFile(filepath.Join(staging, e.Name()), filepath.Join(dir, e.Name()), d.ownerOf(r)); err != nil {
+				return fmt.Errorf("install received %s: %w", e.Name(), err)
+			}
 		}
 	}
-	if err := errors.Join(fsutil.StripPath(os.RemoveAll(staging)), fsutil.Sync(d.dir(id))); err != nil {
+	if err := errors.Join(fsutil.StripPath(os.RemoveAll(staging)), fsutil.Sync(d.dir(r.Name))); err != nil {
 		return fmt.Errorf("remove staging directory: %w", err)
 	}
-	c, err := readChain(d.dir(id))
-	if err == nil {
-		err = d.checkReceived(c, base, bytes)
-	}
-	if err != nil {
-		return fmt.Errorf("%w: the disk from the source is unusable: %w", image.ErrIntegrity, err)
-	}
-	if err := d.Pool.Reserve(ctx, DiskKey(id), bytes+c.sealedBytes()); err != nil || !overlay {
-		return err
-	}
-	return d.extend(ctx, id, c)
+	return nil
 }
 
-func (d *Disks) installFile(id, name string, uid int) error {
-	f, err := os.Open(filepath.Join(d.dir(id), stagingDir, name))
-	if err != nil {
+func (d *Disks) dirOfFile(r *vm.Record, name string) (dir string, ok bool) {
+	for _, disk := range d.disksOf(r) {
+		if _, isLayer := disk.layerNumber(name); isLayer {
+			return disk.dir, true
+		}
+	}
+	isSavedVars, _ := filepath.Match(savedVarsPattern, name) // the pattern is valid
+	return d.dir(r.Name), isSavedVars || name == vm.FirmwareVarsFile
+}
+
+func installFile(from, to string, owner qcow2.User) error {
+	if err := setOwner(from, owner); err != nil {
 		return err
 	}
-	defer f.Close()
-	if err := fsutil.Chown(f, uid, d.GID); err != nil {
-		return err
-	}
-	return os.Rename(f.Name(), filepath.Join(d.dir(id), name))
+	return move(from, to)
 }
 
 // checkReceived rejects a chain that would make QEMU open any file but its own layers and image.
 // The headers are untrusted: they come from another host, where a guest may have compromised QEMU.
 func (d *Disks) checkReceived(c chain, base image.Files, bytes int64) error {
-	path, _, err := d.imagePath(c)
-	if _, format := c.image(); err != nil || path != base.RootFS || format != base.Format {
+	path, err := d.imagePath(c)
+	_, format := c.image()
+	otherImage := path != "" && (path != base.RootFS || format != base.Format)
+	if err != nil || otherImage {
 		return errors.New("it is not based on the virtual machine's image")
 	}
 	for i, l := range c.layers {

@@ -11,6 +11,7 @@ import (
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/metal/image"
 	"freehold.dev/freehold/internal/metal/storage/qcow2"
+	"freehold.dev/freehold/internal/metal/vm"
 )
 
 func TestInstallRejectsForeignFiles(t *testing.T) {
@@ -35,14 +36,17 @@ func TestInstallRejectsForeignFiles(t *testing.T) {
 			t.Fatal(err)
 		}
 		dir, err := d.Stage(t.Context(), "web", size)
-		err = errors.Join(err, qcow2.Create(filepath.Join(dir, layerName(0)), size, c.bottom, c.bottomFormat, nil),
-			qcow2.Create(filepath.Join(dir, layerName(1)), c.bytes, c.top, c.topFormat, nil))
+		err = errors.Join(err, qcow2.Create(filepath.Join(dir, disk{}.layerName(0)), size, c.bottom, c.bottomFormat, nil),
+			qcow2.Create(filepath.Join(dir, disk{}.layerName(1)), c.bytes, c.top, c.topFormat, nil))
 		if err != nil {
 			t.Fatal(err)
 		}
 		base := image.Files{RootFS: filepath.Join(d.dir("web"), own), Format: image.Raw}
+		r := &vm.Record{}
+		r.Name = "web"
+		r.Spec.DiskMiB = size >> 20
 		for range 2 { // a repetition has the same result
-			err := d.Install(t.Context(), "web", 1000, base, size, false)
+			err := d.Install(t.Context(), r, base, false)
 			if name == "valid" && err != nil || name != "valid" && !errors.Is(err, image.ErrIntegrity) {
 				t.Errorf("%s: %v", name, err)
 			}

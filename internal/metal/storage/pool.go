@@ -1,6 +1,6 @@
-// Package storage manages VM disks as qcow2 backing chains: a writable overlay, a sealed layer for
-// each snapshot, and the base image. It also accounts for the space used by disks, images and
-// snapshots.
+// Package storage manages boot disks and volumes as qcow2 backing chains: a writable overlay, a sealed layer
+// for each snapshot or restore point, and possibly a base image. It also accounts for the space used by disks,
+// images and snapshots.
 package storage
 
 import (
@@ -43,7 +43,7 @@ func (p *Pool) Reserve(ctx context.Context, key string, bytes int64) error {
 	return nil
 }
 
-// Total implements [vm.Host]. It excludes the storage reserved for volumes, images and snapshots.
+// Total implements [vm.Host]. It excludes the storage reserved for anything but the top layers of boot disks.
 func (p *Pool) Total(ctx context.Context) (metalv1.Capacity, error) {
 	total, err := p.host.Total(ctx)
 	if err != nil {
@@ -74,6 +74,18 @@ func (p *Pool) Release(key string) {
 	defer p.mu.Unlock()
 	p.sum -= p.reserved[key]
 	delete(p.reserved, key)
+}
+
+// ReleasePrefix removes the reservations whose keys start with prefix.
+func (p *Pool) ReleasePrefix(prefix string) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for key, bytes := range p.reserved {
+		if strings.HasPrefix(key, prefix) {
+			p.sum -= bytes
+			delete(p.reserved, key)
+		}
+	}
 }
 
 // Reserved returns the bytes reserved for key.

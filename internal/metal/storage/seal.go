@@ -21,7 +21,7 @@ type Sealed struct {
 	Owner qcow2.User
 }
 
-// hardDepthFactor times Config.MaxDepth is the hard limit on layers. Each one slows down reads.
+// hardDepthFactor times Config.MaxDepth is the hard limit on layers without a restore point. Each one slows down reads.
 const hardDepthFactor = 4
 
 var errTooDeep = &vm.RejectedError{Err: vm.ErrConflict, Message: "the disk has too many snapshot layers waiting to be merged; try again later"}
@@ -38,94 +38,112 @@ func (d *Disks) Seal(ctx context.Context, id, dir string) (Sealed, error) {
 		return Sealed{}, err
 	}
 	for _, l := range c.layers {
-		if err := os.Link(c.path(l.number), filepath.Join(dir, layerName(l.number))); err != nil {
+		if err := os.Link(c.path(l.number), filepath.Join(dir, c.layerName(l.number))); err != nil {
 			return Sealed{}, fmt.Errorf("link disk layer %d: %w", l.number, fsutil.StripPath(err))
 		}
 	}
 	if err := fsutil.Sync(dir); err != nil {
 		return Sealed{}, fmt.Errorf("sync snapshot directory: %w", err)
 	}
-	base, _, err := d.imagePath(c)
+	base, err := d.imagePath(c)
 	if err != nil {
 		return Sealed{}, err
 	}
-	if _, err := os.Stat(base); err != nil {
+	if _, err := os.Stat(base); base != "" && err != nil {
 		return Sealed{}, fmt.Errorf("stat base image: %w", fsutil.StripPath(err))
 	}
-	return Sealed{Path: filepath.Join(dir, layerName(c.top().number)), Owner: c.top().owner}, nil
+	return Sealed{Path: filepath.Join(dir, c.layerName(c.top().number)), Owner: c.top().owner}, nil
 }
 
-// seal redirects the VM's writes to a new overlay and returns the chain below it. If the chain is too
-// long, it returns the unchanged chain together with errTooDeep.
+// seal redirects the writes to the boot disk to a new overlay, and returns the chain below it.
 func (d *Disks) seal(ctx context.Context, id string) (chain, error) {
-	d.interrupt(id)
-	c, err := readChain(d.dir(id))
+	r, err := d.Load(ctx, id)
+	if err != nil {
+		return chain{}, err
+	}
+	if r.Spec.Restoring() {
+		return chain{}, r.Spec.CheckNoRestore()
+	}
+	c, err := d.readForWriting(ctx, id)
 	if err != nil {
 		return chain{}, err
 	}
 	if err := d.repair(ctx, id, c); err != nil {
 		return chain{}, err
 	}
-	if len(c.layers) >= hardDepthFactor*d.MaxDepth {
-		return c, errTooDeep
+	if d.tooDeep(r, c) {
+		return chain{}, errTooDeep
 	}
 	return c, d.extend(ctx, id, c)
 }
 
-// extend adds an overlay to the chain, then switches a running VM to it. If the daemon crashes in
-// between, the VM keeps writing below an empty overlay, which does not affect the disk's contents.
-func (d *Disks) extend(ctx context.Context, id string, c chain) error {
-	top := c.top()
-	before := c.bytes() + c.sealedBytes()
-	if err := d.Pool.Reserve(ctx, DiskKey(id), before+top.allocated); err != nil {
-		return err
-	}
-	next := top.number + 1
-	if err := d.addLayer(id, next, top.owner, c.bytes(), layerName(top.number), image.QCOW2); err != nil {
-		d.Pool.Set(DiskKey(id), before)
-		return err
-	}
-	return d.switchTo(ctx, id, c.path(next), func() error {
-		d.Pool.Set(DiskKey(id), before)
-		if err := os.Remove(c.path(next)); err != nil {
-			return fmt.Errorf("remove unused overlay: %w", fsutil.StripPath(err))
-		}
-		if err := fsutil.Sync(d.dir(id)); err != nil {
-			return fmt.Errorf("sync VM directory: %w", err)
-		}
-		return nil
-	})
+func (d *Disks) tooDeep(r *vm.Record, c chain) bool {
+	return len(c.layers) >= hardDepthFactor*d.MaxDepth+len(r.Spec.RestorePoints)
 }
 
-// switchTo redirects a running VM's writes to path. It calls undo only if the switch certainly
-// failed.
-func (d *Disks) switchTo(ctx context.Context, id, path string, undo func() error) error {
-	instance, err := d.Hypervisor.Probe(ctx, id)
-	if err != nil || instance.State == vm.Absent {
+// settle returns the chains of all disks of a VM, once nothing writes to any layer but their tops.
+func (d *Disks) settle(ctx context.Context, r *vm.Record) ([]chain, error) {
+	if err := d.stopMerging(ctx, r.Name); err != nil {
+		return nil, err
+	}
+	chains, err := d.chainsOf(r)
+	if err != nil {
+		return nil, err
+	}
+	return chains, d.repair(ctx, r.Name, chains...)
+}
+
+// extend adds an overlay to each chain, then switches a running VM to all of them at once. If the daemon crashes
+// in between, the VM keeps writing below empty overlays, which does not affect the contents of its disks.
+func (d *Disks) extend(ctx context.Context, id string, chains ...chain) error {
+	defer func() {
+		for _, c := range chains {
+			c.account(d.Pool)
+		}
+	}()
+	overlays := map[int]string{}
+	undo := func(cause error) error {
+		for _, path := range overlays {
+			cause = errors.Join(cause, fsutil.Remove(path), fsutil.Sync(filepath.Dir(path)))
+		}
+		return cause
+	}
+	for _, c := range chains {
+		overlays[c.lun] = c.path(c.top().number + 1)
+		if err := d.addOverlay(ctx, c, c.bytes()); err != nil {
+			return undo(err)
+		}
+	}
+	err := d.Hypervisor.SwitchOverlays(ctx, id, overlays)
+	if errors.Is(err, vm.ErrNotSwitched) {
+		return undo(err)
+	}
+	return err
+}
+
+// addOverlay creates the next layer of a chain. The guest can fill that too, so the data below needs its own space.
+func (d *Disks) addOverlay(ctx context.Context, c chain, bytes int64) error {
+	err := d.Pool.Reserve(ctx, c.sealedKey, c.allocated(c.all))
+	if errors.Is(err, vm.ErrInsufficientCapacity) {
+		return &vm.RejectedError{Err: vm.ErrInsufficientCapacity, Message: fmt.Sprintf("keep the present data of a disk on the host: %v; free space there", err)}
+	}
+	if err != nil {
 		return err
 	}
-	switchErr := d.Hypervisor.SwitchOverlay(ctx, id, path)
-	if switchErr == nil {
-		return nil
-	}
-	instance, err = d.Hypervisor.Probe(context.WithoutCancel(ctx), id)
-	switch {
-	case err != nil:
-		return errors.Join(switchErr, err)
-	case instance.State == vm.Absent || filepath.Base(instance.Disk) == filepath.Base(path):
-		return nil // the VM switched, or it exited and will start from the new overlay
-	}
-	return fmt.Errorf("switch overlay: %w", errors.Join(switchErr, undo()))
+	top := c.top()
+	return createLayer(c.path(top.number+1), top.owner, bytes, c.layerName(top.number), image.QCOW2)
 }
 
 // repair completes an overlay switch that a crash interrupted.
-func (d *Disks) repair(ctx context.Context, id string, c chain) error {
-	if len(c.layers) == 1 {
+func (d *Disks) repair(ctx context.Context, id string, chains ...chain) error {
+	tops := map[int]string{}
+	for _, c := range chains {
+		if len(c.layers) > 1 {
+			tops[c.lun] = c.topPath()
+		}
+	}
+	if len(tops) == 0 {
 		return nil
 	}
-	instance, err := d.Hypervisor.Probe(ctx, id)
-	if err != nil || instance.State == vm.Absent || filepath.Base(instance.Disk) == layerName(c.top().number) {
-		return err
-	}
-	return d.Hypervisor.SwitchOverlay(ctx, id, c.path(c.top().number))
+	return d.Hypervisor.SwitchOverlays(ctx, id, tops)
 }

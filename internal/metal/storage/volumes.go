@@ -7,10 +7,11 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
-	"syscall"
 
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/kernel/fspath"
 	"freehold.dev/freehold/internal/metal/fsutil"
+	"freehold.dev/freehold/internal/metal/image"
 	"freehold.dev/freehold/internal/metal/storage/qcow2"
 	"freehold.dev/freehold/internal/metal/vm"
 )
@@ -19,7 +20,7 @@ import (
 // because volumes share the capacity of that file system. No VM can have its name.
 const VolumesDir = "vms/_volumes"
 
-// Volumes stores each volume as one standalone qcow2 file. It implements [vm.Volumes]. Its callers must
+// Volumes stores each volume as qcow2 layers without a base image. It implements [vm.Volumes]. Its callers must
 // pass valid IDs, and serialize the changes to each volume.
 type Volumes struct {
 	BaseDir string
@@ -31,14 +32,40 @@ type Volumes struct {
 // VolumeKey returns the [Pool] key of a volume.
 func VolumeKey(id string) string { return "volume/" + id }
 
-func (v Volumes) dir() string { return filepath.Join(v.BaseDir, VolumesDir) }
+// Dir returns the directory of all volumes.
+func (v Volumes) Dir() string { return filepath.Join(v.BaseDir, VolumesDir) }
 
-// Path returns the path of a volume's file.
-func (v Volumes) Path(id string) string { return filepath.Join(v.dir(), vm.VolumeFile(id)) }
+func (v Volumes) disk(id string) disk {
+	return disk{dir: v.Dir(), volume: id, sealedKey: "sealed/" + VolumeKey(id)}
+}
+
+// IsVolumeFile reports whether name is that of a layer of a volume.
+func IsVolumeFile(id, name string) bool {
+	_, ok := disk{volume: id}.layerNumber(name)
+	return ok
+}
+
+// Paths returns the paths of a volume's layers, with the top last. Its errors are those of Check.
+func (v Volumes) Paths(id string, sizeMiB int64) ([]string, error) {
+	c, err := v.read(id, sizeMiB)
+	return c.paths(), err
+}
+
+// UsedBytes returns the disk usage of a volume, or 0 if that is unknown.
+func (v Volumes) UsedBytes(id string) int64 {
+	numbers, _ := v.disk(id).numbers()
+	return v.disk(id).allocated(numbers)
+}
+
+// Account is like Reserve without the capacity check, and also covers the volume's sealed layers.
+func (v Volumes) Account(id string, bytes int64) {
+	v.Pool.Set(VolumeKey(id), bytes)
+	v.disk(id).account(v.Pool)
+}
 
 // Reserve sets the space that a volume may use. It returns vm.ErrInsufficientCapacity if that does not fit.
 func (v Volumes) Reserve(ctx context.Context, id string, bytes int64) error {
-	if err := fsutil.EnsureDir(v.dir(), 0o710, v.GID); err != nil {
+	if err := fsutil.EnsureDir(v.Dir(), 0o710, v.GID); err != nil {
 		return fmt.Errorf("create the volumes directory: %w", err)
 	}
 	err := v.Pool.Reserve(ctx, VolumeKey(id), bytes)
@@ -51,90 +78,78 @@ func (v Volumes) Reserve(ctx context.Context, id string, bytes int64) error {
 // CheckSpace returns vm.ErrInsufficientCapacity if the file of a reserved volume cannot grow to bytes, because
 // something without a reservation has taken the space.
 func (v Volumes) CheckSpace(id string, bytes int64) error {
-	var fs syscall.Statfs_t
-	if err := syscall.Statfs(v.dir(), &fs); err != nil {
-		return fmt.Errorf("measure free space: %w", err)
+	free, err := freeBytes(v.Dir())
+	if err != nil {
+		return err
 	}
-	missing := bytes - fsutil.Allocated(v.Path(id)) - int64(fs.Bavail)*fs.Bsize
+	missing := bytes - v.UsedBytes(id) - free
 	if missing > 0 {
 		return fmt.Errorf("%w: the file system is too full for volume %s by %d MiB", vm.ErrInsufficientCapacity, id, mib(missing))
 	}
 	return nil
 }
 
-// Create atomically creates an empty file for a reserved volume, replacing any that it has.
+// Create atomically creates an empty file for a reserved volume without data.
 func (v Volumes) Create(id string, sizeMiB int64) error {
-	temp := v.Path(id) + tempSuffix
-	if err := fsutil.Remove(temp); err != nil {
-		return fmt.Errorf("remove incomplete volume %s: %w", id, err)
+	if err := createLayer(v.disk(id).path(0), qcow2.User{GID: v.GID}, sizeMiB<<20, "", ""); err != nil {
+		return fmt.Errorf("create volume %s: %w", id, err)
 	}
-	if err := qcow2.Create(temp, sizeMiB<<20, "", "", nil); err != nil {
-		return fmt.Errorf("create volume %s: %w", id, fsutil.StripPath(err))
-	}
-	return v.install(id, temp)
+	return nil
 }
 
-func (v Volumes) install(id, from string) error {
-	if err := os.Rename(from, v.Path(id)); err != nil {
-		return fmt.Errorf("install volume %s: %w", id, fsutil.StripPath(err))
-	}
-	return fsutil.Sync(v.dir())
-}
-
-// Install takes a volume from the files that a migration has staged for a VM. It can be repeated after an
-// interruption. It returns vm.ErrVolumeUnusable if the volume is missing or damaged.
-func (v Volumes) Install(vmID string, a vm.Attachment) error {
-	err := v.install(a.ID, filepath.Join(v.BaseDir, "vms", vmID, stagingDir, vm.VolumeFile(a.ID)))
-	if err != nil && !errors.Is(err, os.ErrNotExist) {
-		return err
-	}
-	return v.Check(a.ID, a.SizeMiB)
-}
-
-// Check returns vm.ErrVolumeUnusable unless the volume's file is standalone and has at most the given size.
-// Its header is untrusted, because an earlier guest may have compromised QEMU.
+// Check returns vm.ErrVolumeUnusable unless the volume refers to no files but its own, and has at most the given
+// size. Its headers are untrusted, because an earlier guest may have compromised QEMU.
 func (v Volumes) Check(id string, sizeMiB int64) error {
-	header, length, err := readHeader(v.Path(id))
-	var problem string
-	switch {
-	case errors.Is(err, os.ErrNotExist):
-		problem = "is missing on this host"
-	case err != nil:
-		problem = fmt.Sprintf("cannot be read: %v", fsutil.StripPath(err))
-	case header.Bytes > sizeMiB<<20:
-		problem = fmt.Sprintf("has %d MiB instead of %d", mib(header.Bytes), sizeMiB)
-	default:
-		problem, _ = header.Standalone(length)
-	}
-	if problem == "" {
-		return nil
-	}
-	return &vm.RejectedError{Err: vm.ErrVolumeUnusable, Message: fmt.Sprintf("the file of volume %s %s", id, problem)}
+	_, err := v.read(id, sizeMiB)
+	return err
 }
 
-func readHeader(path string) (header qcow2.Header, length int64, err error) {
-	if header, err = qcow2.Read(path); err != nil {
-		return header, 0, err
+func (v Volumes) read(id string, sizeMiB int64) (chain, error) {
+	c, err := v.disk(id).read()
+	if errors.Is(err, os.ErrNotExist) {
+		c, err = v.disk(id).read() // a merge or a restore may just have removed a layer
 	}
-	info, err := os.Stat(path) // after the header, because the file may be growing
-	if err != nil {
-		return header, 0, err
+	switch {
+	case errors.Is(err, vm.ErrNotFound):
+		return chain{}, unusable(id, "is missing on this host")
+	case err != nil:
+		return chain{}, unusable(id, "cannot be read: "+err.Error())
 	}
-	return header, info.Size(), nil
+	return c, checkVolume(c, sizeMiB)
+}
+
+func checkVolume(c chain, sizeMiB int64) error {
+	for i, l := range c.layers {
+		header := l.header
+		if header.Bytes > sizeMiB<<20 {
+			return unusable(c.volume, fmt.Sprintf("has %d MiB instead of %d", mib(header.Bytes), sizeMiB))
+		}
+		if i < len(c.layers)-1 && header.BackingFormat == string(image.QCOW2) {
+			header.Backing = "" // it is the next layer
+		}
+		if problem, ok := header.Standalone(l.length); !ok {
+			return unusable(c.volume, problem)
+		}
+	}
+	return nil
+}
+
+func unusable(id, problem string) error {
+	return &vm.RejectedError{Err: vm.ErrVolumeUnusable, Message: fmt.Sprintf("the file of volume %s %s", id, problem)}
 }
 
 // HasData reports whether the volume has a file that may ever have been written to.
 func (v Volumes) HasData(id string) bool {
-	header, length, err := readHeader(v.Path(id))
+	c, err := v.disk(id).read()
 	if err != nil {
-		return !errors.Is(err, os.ErrNotExist)
+		return !errors.Is(err, vm.ErrNotFound)
 	}
-	return !header.Empty(length)
+	return c.top().number > 0 || !c.top().header.Empty(c.top().length)
 }
 
 // IDs returns the IDs of the volumes that have a file, even an incomplete one.
 func (v Volumes) IDs() (ids []string, err error) {
-	paths, err := fspath.Glob(v.dir(), "*")
+	paths, err := fspath.Glob(v.Dir(), "*")
 	if err != nil {
 		return nil, fmt.Errorf("list volumes: %w", err)
 	}
@@ -149,28 +164,29 @@ func (v Volumes) IDs() (ids []string, err error) {
 
 // Grant implements [vm.Volumes].
 func (v Volumes) Grant(a vm.Attachment, uid int) (vm.VolumeDevice, error) {
-	if err := v.Check(a.ID, a.SizeMiB); err != nil {
+	c, err := v.read(a.ID, a.SizeMiB)
+	if err != nil {
 		return vm.VolumeDevice{}, err
 	}
-	return vm.VolumeDevice{Attachment: a, Path: v.Path(a.ID)}, v.setOwner(a.ID, uid)
+	return vm.VolumeDevice{Attachment: a, Path: c.topPath()}, v.setOwner(a.ID, uid)
 }
 
-// Revoke implements [vm.Volumes].
+// Revoke implements [vm.Volumes]. It also deletes the layers that only the VM's restore points had.
 func (v Volumes) Revoke(id string) error {
-	if err := v.setOwner(id, 0); !errors.Is(err, os.ErrNotExist) {
-		return err
+	if c, err := v.read(id, metalv1.MaxDiskMiB); err == nil {
+		if err := (tree{c}).prune(v.Pool); err != nil {
+			return fmt.Errorf("prune volume %s: %w", id, err)
+		}
 	}
-	return nil
+	return v.setOwner(id, 0)
 }
 
-// setOwner durably makes uid the only user that can open the volume. The former owner could change its mode.
 func (v Volumes) setOwner(id string, uid int) error {
-	f, err := os.Open(v.Path(id))
-	if err != nil {
-		return fmt.Errorf("open volume %s: %w", id, err)
+	numbers, err := v.disk(id).numbers()
+	for _, n := range numbers {
+		err = errors.Join(err, setOwner(v.disk(id).path(n), qcow2.User{UID: uid, GID: v.GID}))
 	}
-	defer f.Close()
-	if err := errors.Join(fsutil.Chown(f, uid, v.GID), f.Chmod(0o600), f.Sync()); err != nil {
+	if err != nil {
 		return fmt.Errorf("set the owner of volume %s: %w", id, err)
 	}
 	return nil
@@ -178,12 +194,13 @@ func (v Volumes) setOwner(id string, uid int) error {
 
 // Remove implements [vm.Volumes].
 func (v Volumes) Remove(id string) error {
-	if err := errors.Join(fsutil.Remove(v.Path(id)), fsutil.Remove(v.Path(id)+tempSuffix)); err != nil {
+	if err := removeAll(v.Dir(), id+".*"); err != nil {
 		return fmt.Errorf("remove volume %s: %w", id, err)
 	}
-	if err := fsutil.Sync(v.dir()); err != nil && !errors.Is(err, os.ErrNotExist) {
+	if err := fsutil.Sync(v.Dir()); err != nil && !errors.Is(err, os.ErrNotExist) {
 		return fmt.Errorf("sync the volumes directory: %w", err)
 	}
 	v.Pool.Release(VolumeKey(id))
+	v.Pool.Release(v.disk(id).sealedKey)
 	return nil
 }

@@ -26,6 +26,7 @@ const (
 	DoLimitDisk     Action = "limit-disk"
 	DoAttachVolumes Action = "attach-volumes" // or grow them
 	DoDetachVolumes Action = "detach-volumes"
+	DoRestore       Action = "restore"
 	DoAttach        Action = "attach"
 	DoDetach        Action = "detach"
 	DoLaunch        Action = "launch"
@@ -52,6 +53,7 @@ var actionText = map[Action]string{
 	DoLimitDisk:     "set the disk limits",
 	DoAttachVolumes: "attach the volumes",
 	DoDetachVolumes: "detach the volumes",
+	DoRestore:       "replace the disks",
 	DoAttach:        "set up the network",
 	DoDetach:        "detach the network",
 	DoLaunch:        "start the process",
@@ -325,6 +327,9 @@ func (d *decision) addresses() []string {
 // absent decides for a VM without a process.
 func (d *decision) absent() Step {
 	d.recordExit()
+	if d.spec.Restoring() {
+		return d.enter(metalv1.PhaseDisk, DoRestore)
+	}
 	if len(d.spec.UnwantedVolumes()) > 0 {
 		return d.do(DoDetachVolumes)
 	}
@@ -402,7 +407,7 @@ func (d *decision) ensureDisk() (step Step, ready bool) {
 // halted decides for a guest that has powered off, on request or on its own.
 func (d *decision) halted() Step {
 	cp := &d.status.Checkpoint
-	if cp.StopDeadline == nil && d.wantsProcess() && !d.restarting() {
+	if cp.StopDeadline == nil && d.wantsProcess() && !d.restarting() && !d.spec.Restoring() {
 		mark := d.spec.powerMark()
 		cp.PoweredOff = &mark
 	}

@@ -43,7 +43,7 @@ func TestBinaryUserData(t *testing.T) {
 	}
 }
 
-func TestFormerKeysLastUntilTheGuestConfirms(t *testing.T) {
+func TestFormerKeysAreKeptForARestore(t *testing.T) {
 	d := newFixture(t)
 	key := func(name string) []string { return []string{adaKey + name} }
 	spec := testSpec()
@@ -63,5 +63,20 @@ func TestFormerKeysLastUntilTheGuestConfirms(t *testing.T) {
 	replace("3", 3, key("1"), key("2"))
 	replace("3", 3, key("1"), key("2"))
 	d.observe(t, "a", func(s *vm.Status) { s.Checkpoint.InstalledKeys = 3 })
-	replace("4", 4, key("3"))
+	replace("4", 4, key("1"), key("2"), key("3"))
+}
+
+func TestIdentity(t *testing.T) {
+	d, spec := newFixture(t), testSpec()
+	for name, bad := range map[string]metalv1.Identity{"mac": {MAC: "01:00:5e:00:00:01"}, "uuid": {UUID: "a,b"}, "instance_id": {InstanceID: "$(id)"}} {
+		spec.Identity = bad
+		if _, err := d.Create(t.Context(), "a", spec); err == nil || !strings.Contains(err.Error(), "identity."+name) {
+			t.Errorf("%+v: %v", bad, err)
+		}
+	}
+	spec.Identity = metalv1.Identity{MAC: "52:54:00:12:34:ab", UUID: "8d7c2a52-6d0b-4a0e-9f3b-0c6f6a1e2b11", InstanceID: "original"}
+	r := must[*vm.Record](t)(d.Create(t.Context(), "a", spec))
+	if got := vm.IdentityOf(r); got != spec.Identity || vm.GuestDataOf(r, 0).InstanceID != "original" {
+		t.Errorf("the identity is %+v, and the guest gets %+v", got, vm.GuestDataOf(r, 0))
+	}
 }

@@ -112,9 +112,8 @@ func LockSource(tx store.Tx, id, migration string) (*Record, error) {
 	if AwaitsAddress(r) { // a live migration would claim the address without a probe
 		return nil, conflictf("the host has not claimed the new public address %s; wait for that, or change the address back", r.Spec.Network.PublicIPv4)
 	}
-	changing := append(r.Spec.UnwantedVolumes(), r.Status.PendingVolumes(r.Spec)...)
-	if len(changing) > 0 {
-		return nil, conflictf("volume %s is being attached, grown or detached; try again when that is done", changing[0].Name)
+	if err := CheckDisksSettled(r); err != nil {
+		return nil, err
 	}
 	r.Spec.Lock = &Lock{VMMigration: metalv1.VMMigration{ID: migration, Role: metalv1.RoleSource}}
 	return r, Records.Update(tx, r)
@@ -170,7 +169,7 @@ func SetPoweredOff(tx store.Tx, id string) error {
 
 // exportVersion is the version of [Export]. Increment it with any change that another version of
 // metald could misread.
-const exportVersion = 2
+const exportVersion = 3
 
 // Export is the part of a VM's record that moves to another host.
 type Export struct {
@@ -308,12 +307,12 @@ func (d *decision) held() Step {
 }
 
 // mustKill reports whether a process must be killed without resuming it, because the guest may be
-// running on another host or its memory will never arrive.
+// running on another host, its memory will never arrive, or its disks are being replaced.
 func (d *decision) mustKill() bool {
 	hold := d.spec.Hold()
 	appearedAfterStop := hold == HoldStopped && d.status.Checkpoint.HoldApplied
 	abandonedIncoming := d.obs.Instance.State == Incoming && hold != HoldIncoming
-	return hold == HoldKilled || appearedAfterStop || abandonedIncoming
+	return hold == HoldKilled || appearedAfterStop || abandonedIncoming || d.spec.Restoring()
 }
 
 // SendOptions configures the outgoing side of a live migration.

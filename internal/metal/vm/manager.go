@@ -116,7 +116,7 @@ func create(tx store.Tx, id, uid string, spec metalv1.VMSpec) (*Record, error) {
 	}
 	r := &Record{Metadata: store.Metadata{Name: id, UID: uid, Finalizers: []string{Finalizer}}}
 	r.Spec = Desired{
-		VMSpec: spec, Generation: 1, PowerGeneration: 1, Fingerprint: Fingerprint(spec), Slot: slot, MAC: MAC(id),
+		VMSpec: spec, Generation: 1, PowerGeneration: 1, Fingerprint: Fingerprint(spec), Slot: slot, MAC: cmp.Or(spec.Identity.MAC, MAC(id)),
 	}
 	r.Status = Status{State: metalv1.StateCreated, Addresses: []string{}}
 	if err := holdVolumes(tx, r); err != nil {
@@ -409,6 +409,9 @@ func (m *Manager) SetVolumes(ctx context.Context, id string, volumes []metalv1.V
 	// Detaching is the first step of deleting a volume to free space.
 	return m.update(headroom.Allow(ctx), id, func(tx store.Tx, r *Record) error {
 		r.Spec.Volumes = canonicalVolumes(volumes)
+		if err := r.Spec.CheckDetachable(); err != nil {
+			return err
+		}
 		return holdVolumes(tx, r)
 	})
 }
@@ -433,20 +436,18 @@ func (m *Manager) SetSSHKeys(ctx context.Context, id string, keys []string) (r *
 	return r, applied, err
 }
 
-// maxFormerKeyBytes limits FormerSSHKeys, which grows while a guest does not confirm its keys. At the
+// maxFormerKeyBytes limits FormerSSHKeys, which grows with each change to the keys. At the
 // limit, the oldest keys are kept, because the guest installed those at its first boot.
 const maxFormerKeyBytes = 256 << 10
 
 // replaceKeys sets the SSH keys of r, and records in FormerSSHKeys the keys that the guest may still
-// have, so that they can be revoked.
+// have, or get back with a restored disk, so that they can be revoked.
 func replaceKeys(r *Record, keys []string) {
 	s := &r.Spec
 	if slices.Equal(s.SSHKeys, keys) {
 		return
 	}
-	if !r.Status.KeysPending(*s) {
-		s.FormerSSHKeys = s.SSHKeys
-	} else if len(strings.Join(s.FormerSSHKeys, "")) < maxFormerKeyBytes {
+	if len(strings.Join(s.FormerSSHKeys, "")) < maxFormerKeyBytes {
 		former := slices.Concat(s.FormerSSHKeys, s.SSHKeys)
 		slices.Sort(former)
 		s.FormerSSHKeys = slices.Compact(former)

@@ -17,7 +17,7 @@ type Hypervisor interface {
 	// Probe returns the state of a VM's process, which is Absent if there is none.
 	Probe(ctx context.Context, id string) (Instance, error)
 	// PinHardware returns the hardware for the next launch of m. It keeps as much of m.Hardware as
-	// the host supports, and always its UUID and firmware. If m.Hardware is zero, it chooses new
+	// the host supports, and always its UUID and firmware. If that has no firmware, it chooses new
 	// hardware with the image's firmware, which it detects from the disk if firmware is empty. It
 	// returns ErrUnsupportedHardware if the host cannot run the VM. It cancels an interrupted
 	// launch, and returns ErrConflict if the VM has a process. If m.Incoming is set, it changes nothing
@@ -45,9 +45,6 @@ type Hypervisor interface {
 	UnplugVolume(ctx context.Context, id string, lun int) error
 	// AgentConnected reports whether a program in the guest has the guest agent's port open.
 	AgentConnected(ctx context.Context, id string) (bool, error)
-	// SwitchOverlay atomically redirects a running VM's writes to the overlay at path, which must
-	// be backed by the current one. It is idempotent.
-	SwitchOverlay(ctx context.Context, id, path string) error
 	// Remove deletes the socket directory and cgroup of a VM without a process.
 	Remove(ctx context.Context, id string) error
 	// OnChange registers a callback for when a process exits, halts, pauses or resumes on its own.
@@ -128,13 +125,17 @@ type Storage interface {
 	Lookup(ctx context.Context, id string) (Disk, error)
 	// Grow enlarges the disk of a VM without a process.
 	Grow(ctx context.Context, id string, bytes int64) (Disk, error)
+	// Restore moves the disks of a committed restore into place. The VM must have no process. It is idempotent.
+	Restore(ctx context.Context, r *Record) error
+	// Interrupt ends the background work that has the VM's disks open, other than in its process.
+	Interrupt(id string)
 	// Remove deletes the VM's disk. Snapshots are not affected.
 	Remove(ctx context.Context, id string) error
 	// IDs returns the IDs of all VMs that have a disk, including those without a record.
 	IDs(ctx context.Context) ([]string, error)
 }
 
-// VolumeDevice is an attachment with the path of its qcow2 file, which may not have grown to its size yet.
+// VolumeDevice is an attachment with the path of its top layer, which may not have grown to its size yet.
 type VolumeDevice struct {
 	Attachment
 	Path string
@@ -212,6 +213,8 @@ type GuestData struct {
 	UserData string
 	Metadata map[string]string
 	Network  network.GuestConfig
+	// InstanceID differs from ID in a VM that restores another.
+	InstanceID string
 	// RecordUID distinguishes the VM from a deleted one with the same ID, of which it may be a clone.
 	RecordUID         string
 	SSHKeysGeneration int64

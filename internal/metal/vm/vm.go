@@ -20,6 +20,8 @@ var (
 	ErrConflict = errors.New("conflict")
 	// ErrInsufficientCapacity means that the host cannot reserve the requested resources.
 	ErrInsufficientCapacity = errors.New("insufficient capacity")
+	// ErrNotSwitched means that a process has refused new overlays, and does not use them.
+	ErrNotSwitched = errors.New("the overlays were refused")
 )
 
 // RejectedError wraps a sentinel error with a message that is safe to show to clients.
@@ -40,9 +42,9 @@ type Desired struct {
 	// PowerGeneration counts power state changes, and requests to start a guest that powered itself
 	// off.
 	PowerGeneration int64 `json:"power_generation"`
-	// SSHKeysGeneration is the generation of the last change to the SSH keys, or zero.
+	// SSHKeysGeneration grows whenever the guest has to install the SSH keys again. It is at most Generation.
 	SSHKeysGeneration int64 `json:"ssh_keys_generation,omitzero"`
-	// FormerSSHKeys are earlier keys that the guest may have had at that change.
+	// FormerSSHKeys are earlier keys that the disk, or a restored one, may have.
 	FormerSSHKeys []string `json:"former_ssh_keys,omitempty"`
 	// Fingerprint identifies the request that created the VM.
 	Fingerprint string `json:"fingerprint"`
@@ -54,6 +56,12 @@ type Desired struct {
 	Attachments []Attachment `json:"attachments,omitempty"`
 	// LastLUN is the LUN of the latest attachment.
 	LastLUN int `json:"last_lun,omitempty"`
+	// RestorePoints has the oldest first.
+	RestorePoints []RestorePoint `json:"restore_points,omitempty"`
+	// ReleasedLayers is above the number of every layer of the boot disk that a deleted restore point had.
+	ReleasedLayers int `json:"released_layers,omitempty"`
+	// Restore is the latest restore, unless that was canceled.
+	Restore Restore `json:"restore,omitzero"`
 	// Lock is set while the VM is being migrated.
 	Lock *Lock `json:"lock,omitempty"`
 	// Manifest is not part of the spec, so a change to it does not start a new generation.
@@ -220,6 +228,7 @@ func GuestDataOf(r *Record, uidBase int) GuestData {
 		ID: r.Name, UID: r.Spec.UID(uidBase), Version: r.Spec.Generation, Hostname: r.Spec.Hostname,
 		SSHKeys: r.Spec.SSHKeys, UserData: r.Spec.UserData, Metadata: r.Spec.Metadata,
 		RecordUID: r.UID, SSHKeysGeneration: r.Spec.SSHKeysGeneration, FormerSSHKeys: r.Spec.FormerSSHKeys,
+		InstanceID: IdentityOf(r).InstanceID,
 	}
 	if decoded, _ := base64.StdEncoding.DecodeString(r.Spec.UserDataBase64); len(decoded) > 0 {
 		d.UserData = string(decoded)

@@ -49,9 +49,6 @@ type VolumeRecord = store.Resource[Volume, VolumeTransfer]
 // VolumeRecords is the store type of volumes. A record's name is the volume ID.
 var VolumeRecords = store.Type[Volume, VolumeTransfer]{Kind: store.Kind{Name: "volume", Version: 1}}
 
-// VolumeFile returns the name of a volume's file, which is the same on every host.
-func VolumeFile(id string) string { return id + ".qcow2" }
-
 // Attachment is a volume that a VM holds, from the request to attach it until QEMU has closed it.
 type Attachment struct {
 	metalv1.VolumeAttachment

@@ -81,37 +81,39 @@ func (m *Manager) Activate(ctx context.Context, id, move string) (*metalv1.Volum
 	return m.Get(ctx, id)
 }
 
-// checkExport returns an error unless the volume is intact and was exported with export.
-func (m *Manager) checkExport(ctx context.Context, id string, export metalv1.VolumeExport) error {
+// exportedPaths returns the files of a volume if it is intact and was exported with export.
+func (m *Manager) exportedPaths(ctx context.Context, id string, export metalv1.VolumeExport) ([]string, error) {
 	r, err := m.load(ctx, id)
 	if err != nil {
-		return err
+		return nil, err
 	}
 	if !isExported(r, export) {
 		message := fmt.Sprintf("volume %s is not exported to %s for move %s", id, export.Destination, export.Move)
-		return &vm.RejectedError{Err: migration.ErrForbidden, Message: message}
+		return nil, &vm.RejectedError{Err: migration.ErrForbidden, Message: message}
 	}
-	return m.Files.Check(id, r.Spec.SizeMiB)
+	return m.Files.Paths(id, r.Spec.SizeMiB)
 }
 
-// DescribeExport returns the file of an exported volume. It returns migration.ErrForbidden to any caller but
+// DescribeExport returns the files of an exported volume. It returns migration.ErrForbidden to any caller but
 // the destination of the move.
 func (m *Manager) DescribeExport(ctx context.Context, id string, export metalv1.VolumeExport) (*metalv1.SourceSnapshot, error) {
-	if err := m.checkExport(ctx, id, export); err != nil {
+	paths, err := m.exportedPaths(ctx, id, export)
+	if err != nil {
 		return nil, err
 	}
-	snapshot, err := m.Sender.Describe([]string{m.Files.Path(id)})
+	snapshot, err := m.Sender.Describe(paths)
 	return &snapshot, err
 }
 
-// StreamExport offers the file that DescribeExport returns on the stream port.
+// StreamExport offers the files that DescribeExport returns on the stream port.
 func (m *Manager) StreamExport(ctx context.Context, id string, export metalv1.VolumeExport, req metalv1.StreamRequest) (*metalv1.Stream, error) {
 	if err := migration.ValidateStream(req); err != nil {
 		return nil, err
 	}
-	if err := m.checkExport(ctx, id, export); err != nil {
+	paths, err := m.exportedPaths(ctx, id, export)
+	if err != nil {
 		return nil, err
 	}
 	ref := migration.Ref{ID: transferID(id), Destination: export.Destination}
-	return new(m.Sender.OfferFiles(ref, req, []string{m.Files.Path(id)})), nil
+	return new(m.Sender.OfferFiles(ref, req, paths)), nil
 }

@@ -4,7 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"path/filepath"
+	"slices"
 	"time"
 
 	metalv1 "freehold.dev/freehold/api/metal"
@@ -12,6 +12,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/metal/headroom"
 	"freehold.dev/freehold/internal/metal/migration"
+	"freehold.dev/freehold/internal/metal/storage"
 	"freehold.dev/freehold/internal/metal/vm"
 )
 
@@ -20,7 +21,7 @@ type Receiver interface {
 	DescribeVolume(ctx context.Context, id string, from metalv1.VolumeSource) (*metalv1.SourceSnapshot, error)
 	// ReceiveVolume is like [migration.Peer.ReceiveFiles].
 	ReceiveVolume(
-		ctx context.Context, id string, from metalv1.VolumeSource, resumeToken string, file metalv1.SourceFile, dir string,
+		ctx context.Context, id string, from metalv1.VolumeSource, resumeToken string, files []metalv1.SourceFile, dir string,
 		stored func(token string, bytes int64) error,
 	) error
 }
@@ -97,11 +98,12 @@ func (m *Manager) receive(ctx context.Context, r *vm.VolumeRecord) error {
 	if err != nil {
 		return err
 	}
-	if len(export.Files) != 1 || export.Files[0].Name != vm.VolumeFile(id) {
+	files := export.Files
+	if len(files) == 0 || slices.ContainsFunc(files, func(f metalv1.SourceFile) bool { return !storage.IsVolumeFile(id, f.Name) }) {
 		return conflictf("the source offered files that are not volume %s", id)
 	}
-	file := export.Files[0]
-	if err := m.Files.Reserve(ctx, id, max(r.Spec.SizeMiB<<20, file.LengthBytes)); err != nil {
+	sealedBytes := migration.MaxWriteBytes(files[:len(files)-1])
+	if err := m.Files.Reserve(ctx, id, max(r.Spec.SizeMiB<<20+sealedBytes, migration.MaxWriteBytes(files))); err != nil {
 		return err
 	}
 	// Without this check, each attempt would fill the file system again, and pause its guests.
@@ -114,7 +116,7 @@ func (m *Manager) receive(ctx context.Context, r *vm.VolumeRecord) error {
 			r.Status = vm.VolumeTransfer{Progress: progress, ResumeToken: token}
 		})
 	}
-	if err := m.Receiver.ReceiveVolume(ctx, id, from, r.Status.ResumeToken, file, filepath.Dir(m.Files.Path(id)), stored); err != nil {
+	if err := m.Receiver.ReceiveVolume(ctx, id, from, r.Status.ResumeToken, files, m.Files.Dir(), stored); err != nil {
 		return err
 	}
 	// The copy is consistent only if the source was still read-only at the end.

@@ -15,7 +15,6 @@ import (
 
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/kernel/store"
-	"freehold.dev/freehold/internal/metal/fsutil"
 	"freehold.dev/freehold/internal/metal/headroom"
 	"freehold.dev/freehold/internal/metal/migration"
 	"freehold.dev/freehold/internal/metal/storage"
@@ -68,12 +67,12 @@ func (m *Manager) matchRecord(ctx context.Context, id string) error {
 	r, err := m.load(context.WithoutCancel(ctx), id)
 	switch {
 	case err == nil:
-		m.Files.Pool.Set(storage.VolumeKey(id), r.Spec.SizeMiB<<20)
+		m.Files.Account(id, r.Spec.SizeMiB<<20)
 	case !errors.Is(err, vm.ErrVolumeNotFound):
 		return err
 	case m.Files.HasData(id):
 		m.Logger.WarnContext(ctx, "keeping a volume that has no record; create it again to use it", "volume", id)
-		m.Files.Pool.Set(storage.VolumeKey(id), fsutil.Allocated(m.Files.Path(id)))
+		m.Files.Pool.Set(storage.VolumeKey(id), m.Files.UsedBytes(id))
 	default:
 		return m.Files.Remove(id)
 	}
@@ -141,7 +140,7 @@ func (m *Manager) List(ctx context.Context) (volumes []metalv1.Volume, err error
 
 func (m *Manager) view(v store.Reader, r *vm.VolumeRecord) (metalv1.Volume, error) {
 	out := metalv1.Volume{
-		ID: r.Name, State: r.Spec.State, SizeMiB: r.Spec.SizeMiB, UsedMiB: fsutil.Allocated(m.Files.Path(r.Name)) >> 20,
+		ID: r.Name, State: r.Spec.State, SizeMiB: r.Spec.SizeMiB, UsedMiB: m.Files.UsedBytes(r.Name) >> 20,
 		VirtualMachineID: r.Spec.VM, Move: r.Spec.Move,
 	}
 	if r.Spec.VM != "" {

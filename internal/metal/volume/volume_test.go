@@ -73,14 +73,16 @@ func (h *host) DescribeVolume(ctx context.Context, id string, _ metalv1.VolumeSo
 	return h.source.DescribeExport(ctx, id, export)
 }
 
-func (h *host) ReceiveVolume(_ context.Context, id string, _ metalv1.VolumeSource, _ string, f metalv1.SourceFile, dir string, stored func(string, int64) error) error {
-	h.check(os.WriteFile(filepath.Join(dir, f.Name), h.source.read(id), 0o600))
+func (h *host) ReceiveVolume(_ context.Context, id string, _ metalv1.VolumeSource, _ string, f []metalv1.SourceFile, dir string, stored func(string, int64) error) error {
+	h.check(os.WriteFile(filepath.Join(dir, f[0].Name), h.source.read(id), 0o600))
 	h.duringCopy()
 	return stored("0:1", 1)
 }
 
+func (h *host) path(id string) string { return filepath.Join(h.Files.Dir(), id+".qcow2") }
+
 func (h *host) read(id string) []byte {
-	data, err := os.ReadFile(h.Files.Path(id))
+	data, err := os.ReadFile(h.path(id))
 	h.check(err)
 	return data
 }
@@ -89,7 +91,7 @@ func (h *host) read(id string) []byte {
 func (h *host) createWithData() []byte {
 	h.want(nil)(h.Create(h.t.Context(), "x", metalv1.VolumeSpec{SizeMiB: 600}))
 	data := append(h.read("x"), bytes.Repeat([]byte{1}, 64<<10)...)
-	h.check(os.WriteFile(h.Files.Path("x"), data, 0o600))
+	h.check(os.WriteFile(h.path("x"), data, 0o600))
 	return data
 }
 
@@ -125,7 +127,7 @@ func TestLostRecordKeepsTheData(t *testing.T) {
 	h.want(nil)(h.Create(t.Context(), "empty", metalv1.VolumeSpec{SizeMiB: 16}))
 	h.Store = testkit.Store(t, vm.VolumeRecords.Kind)
 	h.start(h.Config)
-	h.want(os.ErrNotExist)(os.Stat(h.Files.Path("empty")))
+	h.want(os.ErrNotExist)(os.Stat(h.path("empty")))
 	h.want(vm.ErrConflict)(h.Create(t.Context(), "x", metalv1.VolumeSpec{SizeMiB: 600, Source: &metalv1.VolumeSource{Move: "m1", URL: "https://a:9001"}}))
 	h.want(nil)(h.Create(t.Context(), "x", metalv1.VolumeSpec{SizeMiB: 600}))
 	if !bytes.Equal(h.read("x"), data) {
@@ -144,9 +146,9 @@ func TestUnusableFile(t *testing.T) {
 		}
 		h.want(vm.ErrVolumeUnusable)(h.Files.Grant(vm.Attachment{VolumeAttachment: metalv1.VolumeAttachment{ID: "x"}, SizeMiB: 600}, 1))
 	}
-	h.check(os.Remove(h.Files.Path("x")))
+	h.check(os.Remove(h.path("x")))
 	wantRefused("is missing")
-	h.check(qcow2.Create(h.Files.Path("x"), 600<<20, "/etc/passwd", image.Raw, nil))
+	h.check(qcow2.Create(h.path("x"), 600<<20, "/etc/passwd", image.Raw, nil))
 	wantRefused("has a backing file")
 }
 

@@ -46,8 +46,13 @@ type Server struct {
 // New runs the binary named by FREEHOLD_VERSITYGW until the test ends.
 func New(t testing.TB) *Server {
 	t.Helper()
+	return NewIn(t, t.TempDir())
+}
+
+// NewIn is like [New], but keeps its files in dir. Each object is a file under dir/data.
+func NewIn(t testing.TB, dir string) *Server {
+	t.Helper()
 	binary := proctest.Tool(t, "versitygw")
-	dir := t.TempDir()
 	data, meta := filepath.Join(dir, "data"), filepath.Join(dir, "meta")
 	for _, d := range []string{data, meta} {
 		if err := os.Mkdir(d, 0o700); err != nil {

@@ -62,7 +62,7 @@ func (r *addressResource) Read(ctx context.Context, req resource.ReadRequest, re
 	if failed(&resp.Diagnostics, req.State.Get(ctx, &m)) {
 		return
 	}
-	a, err := addresses(r.client).read(ctx, m.ref())
+	a, err := addresses(r.client).read(ctx, m.refByName())
 	if report(&resp.Diagnostics, "Failed to read reserved address "+m.Name, err) {
 		return
 	}

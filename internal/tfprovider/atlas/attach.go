@@ -50,9 +50,31 @@ func (r *vmResource) changeAddress(ctx context.Context, m, old *vmModel) error {
 	return nil
 }
 
-// changeVolumes makes the volumes of m the only ones of the VM, and waits until its host has done so.
-func (r *vmResource) changeVolumes(ctx context.Context, m *vmModel) error {
-	if err := r.claim(ctx, m.ref(), map[string]any{"volumes": m.spec().Volumes}); err != nil {
+// manages reports whether the volumes argument covers v. The copies that a clone was created with have
+// device names, and are covered only while the argument lists them.
+func (m *vmModel) manages(v atlasv1.VolumeAttachment) bool {
+	return v.DeviceName == "" || slices.Contains(m.Volumes, v.Name)
+}
+
+// changeVolumes attaches the volumes of m, detaches the others that old manages, and waits until the VM's
+// host has done so. Volumes that stay keep their device names.
+func (r *vmResource) changeVolumes(ctx context.Context, m, old *vmModel) error {
+	vm, err := vms(r.client).read(ctx, m.ref())
+	if err != nil {
+		return fmt.Errorf("read the volumes: %w", err)
+	}
+	if vm == nil {
+		return fmt.Errorf("%s no longer exists", m.Name)
+	}
+	attachments := slices.DeleteFunc(vm.Spec.Volumes, func(v atlasv1.VolumeAttachment) bool {
+		return old.manages(v) && !slices.Contains(m.Volumes, v.Name)
+	})
+	for _, name := range m.Volumes {
+		if !slices.ContainsFunc(attachments, func(v atlasv1.VolumeAttachment) bool { return v.Name == name }) {
+			attachments = append(attachments, atlasv1.VolumeAttachment{Name: name})
+		}
+	}
+	if err := r.claim(ctx, m.ref(), map[string]any{"volumes": attachments}); err != nil {
 		return fmt.Errorf("change the volumes: %w", err)
 	}
 	if _, err := vms(r.client).awaitReady(ctx, m.ref(), vmReadiness); err != nil {

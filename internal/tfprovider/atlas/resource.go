@@ -47,6 +47,10 @@ type baseModel struct {
 
 func (m *baseModel) ref() ref { return ref{m.Name, m.Owner, m.ID.ValueString()} }
 
+// refByName also matches an object that a restore has created again. Planning to adopt it instead would make
+// its attributes unknown, and so replace a VM whose user data has one of them.
+func (m *baseModel) refByName() ref { return ref{name: m.Name, owner: m.Owner} }
+
 func (m *baseModel) allLabels() map[string]string {
 	labels := map[string]string{}
 	maps.Copy(labels, m.Labels)

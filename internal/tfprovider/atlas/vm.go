@@ -7,6 +7,8 @@ import (
 	"slices"
 	"time"
 
+	"github.com/hashicorp/terraform-plugin-framework-validators/resourcevalidator"
+	"github.com/hashicorp/terraform-plugin-framework/path"
 	"github.com/hashicorp/terraform-plugin-framework/resource"
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema"
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema/int64planmodifier"
@@ -30,6 +32,8 @@ type vmResource struct{ baseResource }
 type vmModel struct {
 	baseModel
 	Image           types.String `tfsdk:"image"`
+	Snapshot        types.String `tfsdk:"snapshot"`
+	Backup          types.String `tfsdk:"backup"`
 	CPUMillicores   types.Int64  `tfsdk:"cpu_millicores"`
 	MemoryMiB       types.Int64  `tfsdk:"memory_mib"`
 	DiskMiB         types.Int64  `tfsdk:"disk_mib"`
@@ -62,12 +66,17 @@ func (r *vmResource) Schema(_ context.Context, _ resource.SchemaRequest, resp *r
 	text := func(value, description string, modifiers []planmodifier.String) schema.StringAttribute {
 		return schema.StringAttribute{Optional: true, Computed: true, Default: stringdefault.StaticString(value), PlanModifiers: modifiers, Description: description}
 	}
+	source := func(description string) schema.Attribute {
+		return schema.StringAttribute{Optional: true, PlanModifiers: replace, Validators: notEmpty, Description: description}
+	}
 	userData := text("", "NoCloud user data of at most 64 KiB.", replace)
 	userData.Sensitive = true
 	resp.Schema = schema.Schema{
 		Description: "A virtual machine. Creating it waits until it runs, and deleting it until it is gone.",
 		Attributes: withBase(map[string]schema.Attribute{
-			"image":            schema.StringAttribute{Required: true, PlanModifiers: replace, Description: "The image to boot from."},
+			"image":            source("The image to boot from."),
+			"snapshot":         source("The VM snapshot to clone, instead of an image."),
+			"backup":           source("The VM backup to clone, instead of an image."),
 			"cpu_millicores":   size("CPU in thousandths of a CPU."),
 			"memory_mib":       size("Memory in MiB."),
 			"disk_mib":         size("Disk size in MiB. It cannot shrink."),
@@ -80,9 +89,13 @@ func (r *vmResource) Schema(_ context.Context, _ resource.SchemaRequest, resp *r
 			"public_ipv4":      schema.StringAttribute{Computed: true, PlanModifiers: keep, Description: "The address on the LAN, if any."},
 			"mesh_ipv4":        schema.StringAttribute{Computed: true, PlanModifiers: keep, Description: "The address on the mesh."},
 			"volumes": schema.SetAttribute{Optional: true, ElementType: types.StringType,
-				Description: "The names of all volumes to attach. If it is not set, the VM's volumes are left alone."},
+				Description: "The names of all volumes to attach, besides a clone's copies. If it is not set, the VM's volumes are left alone."},
 		}),
 	}
+}
+
+func (r *vmResource) ConfigValidators(context.Context) []resource.ConfigValidator {
+	return []resource.ConfigValidator{resourcevalidator.ExactlyOneOf(path.MatchRoot("image"), path.MatchRoot("snapshot"), path.MatchRoot("backup"))}
 }
 
 func (m *vmModel) spec() atlasv1.VirtualMachineSpec {
@@ -91,7 +104,8 @@ func (m *vmModel) spec() atlasv1.VirtualMachineSpec {
 		attachments = append(attachments, atlasv1.VolumeAttachment{Name: name})
 	}
 	return atlasv1.VirtualMachineSpec{
-		Image: m.Image.ValueString(), UserData: m.UserData.ValueString(), Volumes: attachments,
+		Image: m.Image.ValueString(), Snapshot: m.Snapshot.ValueString(), Backup: m.Backup.ValueString(),
+		UserData: m.UserData.ValueString(), Volumes: attachments,
 		Resources: atlasv1.Resources{CPUMillicores: m.CPUMillicores.ValueInt64(), MemoryMiB: m.MemoryMiB.ValueInt64(), DiskMiB: m.DiskMiB.ValueInt64()},
 		Network:   atlasv1.Network{Name: m.Network.ValueString(), AddressPool: m.AddressPool.ValueString(), ReservedAddress: m.ReservedAddress.ValueString()},
 		Placement: atlasv1.Placement{HostSelector: m.HostSelector.ValueString(), Group: m.PlacementGroup.ValueString()},
@@ -123,16 +137,29 @@ func (r *vmResource) Create(ctx context.Context, req resource.CreateRequest, res
 		return
 	}
 	vm, err := createVM(ctx, r.client, m.ref(), m.allLabels(), m.spec())
-	if vm != nil {
-		// After an error, OpenTofu keeps the VM as tainted, and replaces it in the next apply.
+	// After an error, OpenTofu keeps the VM as tainted, and replaces it in the next apply. A VM that must not
+	// be replaced stays out of the state instead, so that the next apply adopts it.
+	if err == nil || (vm != nil && mayTaint(vm)) {
 		m.complete(vm)
 		resp.Diagnostics.Append(resp.State.Set(ctx, &m)...)
 	}
 	report(&resp.Diagnostics, "Failed to create VM "+m.Name, err)
 }
 
-// createVM creates or adopts a VM and waits until it runs. It returns the VM, if there is one, even
-// with an error.
+// mayTaint reports whether vm neither has nor awaits the data of a restore.
+func mayTaint(vm *atlasv1.VirtualMachine) bool {
+	_, recovered := vm.Metadata.Annotations[atlasv1.AnnotationID] // outlasts the loss of the database
+	return !recovered && vm.Status.LastRestoreID == "" && !awaitsData(vm)
+}
+
+// awaitsData reports whether a restore, which may be that of a clone, has yet to fill the disks of vm.
+func awaitsData(vm *atlasv1.VirtualMachine) bool {
+	_, blank := vm.Metadata.Annotations[atlasv1.AnnotationAwaitsRestore]
+	return blank || vm.Status.Restore != ""
+}
+
+// createVM creates or adopts a VM and waits until it runs, unless a user has stopped it. It returns the VM,
+// if there is one, even with an error.
 func createVM(ctx context.Context, c *client.Client, r ref, labels map[string]string, spec atlasv1.VirtualMachineSpec) (*atlasv1.VirtualMachine, error) {
 	if n := len(spec.UserData); n > metalv1.MaxUserData {
 		return nil, fmt.Errorf("the user data has %d bytes, but the limit is %d; "+
@@ -154,6 +181,9 @@ func createVM(ctx context.Context, c *client.Client, r ref, labels map[string]st
 			return fmt.Errorf("%s was deleted before it started", r.name)
 		}
 		vm = current
+		if vm.Spec.Power != atlasv1.PowerRunning && !awaitsData(vm) {
+			return nil
+		}
 		notRunning := fmt.Errorf("the VM is %s: %s", vm.Status.State, readyMessage(vm.Status.Readiness))
 		switch vm.Status.State {
 		case atlasv1.StateRunning:
@@ -167,6 +197,9 @@ func createVM(ctx context.Context, c *client.Client, r ref, labels map[string]st
 			if c := meta.FindCondition(vm.Status.Conditions, meta.ConditionReady); c != nil && c.Reason == atlasv1.ReasonImageNotReady && !stalled {
 				progressed = time.Now()
 			}
+		}
+		if awaitsData(vm) && meta.FindCondition(vm.Status.Conditions, meta.ConditionStalled) == nil {
+			progressed = time.Now()
 		}
 		if time.Since(progressed) > stallTimeout {
 			return notRunning
@@ -190,23 +223,26 @@ func (r *vmResource) Read(ctx context.Context, req resource.ReadRequest, resp *r
 		resp.State.RemoveResource(ctx)
 		return
 	}
+	m.refreshSource(vm.Spec)
 	m.refresh(vm.Metadata)
 	m.complete(vm)
 	s := vm.Spec
 	m.CPUMillicores = types.Int64Value(s.CPUMillicores)
 	m.MemoryMiB = types.Int64Value(s.MemoryMiB)
 	m.DiskMiB = types.Int64Value(s.DiskMiB)
-	m.Image = types.StringValue(s.Image)
 	m.Network = types.StringValue(s.Network.Name)
 	m.ReservedAddress = types.StringValue(s.Network.ReservedAddress)
 	if !m.AddressPool.IsNull() {
 		m.AddressPool = types.StringValue(s.Network.AddressPool)
 	}
 	if m.Volumes != nil {
-		m.Volumes = []string{}
+		names := []string{}
 		for _, v := range s.Volumes {
-			m.Volumes = append(m.Volumes, v.Name)
+			if m.manages(v) {
+				names = append(names, v.Name)
+			}
 		}
+		m.Volumes = names
 	}
 	m.HostSelector = types.StringValue(s.Placement.HostSelector)
 	m.PlacementGroup = types.StringValue(s.Placement.Group)
@@ -215,6 +251,21 @@ func (r *vmResource) Read(ctx context.Context, req resource.ReadRequest, resp *r
 		m.UserData = types.StringValue(s.UserData)
 	}
 	resp.Diagnostics.Append(resp.State.Set(ctx, &m)...)
+}
+
+// refreshSource updates what the VM was created from. Except in an import, it never switches to another
+// kind of source: a restored VM may no longer name its own, and a difference would replace it.
+func (m *vmModel) refreshSource(s atlasv1.VirtualMachineSpec) {
+	imported := m.ID.IsNull()
+	if s.Image != "" && (imported || !m.Image.IsNull()) {
+		m.Image = types.StringValue(s.Image)
+	}
+	if s.Snapshot != "" && imported {
+		m.Snapshot = types.StringValue(s.Snapshot)
+	}
+	if s.Backup != "" && imported {
+		m.Backup = types.StringValue(s.Backup)
+	}
 }
 
 func (r *vmResource) Update(ctx context.Context, req resource.UpdateRequest, resp *resource.UpdateResponse) {
@@ -229,7 +280,7 @@ func (r *vmResource) Update(ctx context.Context, req resource.UpdateRequest, res
 	})
 	sameVolumes := old.Volumes != nil && slices.Equal(m.Volumes, old.Volumes)
 	if err == nil && m.Volumes != nil && !sameVolumes {
-		err = r.changeVolumes(ctx, &m)
+		err = r.changeVolumes(ctx, &m, &old)
 	}
 	if err == nil && m.PublicIPv4.IsUnknown() {
 		err = r.changeAddress(ctx, &m, &old)

@@ -118,7 +118,7 @@ func (r *volumeResource) Read(ctx context.Context, req resource.ReadRequest, res
 	if failed(&resp.Diagnostics, req.State.Get(ctx, &m)) {
 		return
 	}
-	v, err := volumes(r.client).read(ctx, m.ref())
+	v, err := volumes(r.client).read(ctx, m.refByName())
 	if report(&resp.Diagnostics, "Failed to read volume "+m.Name, err) {
 		return
 	}

@@ -1,4 +1,5 @@
 // The first steps, the forms for VMs and tenants, and actions on several objects. No VM runs here.
+import fs from "node:fs";
 import { expect, test } from "./fixtures.js";
 
 test.use({ flags: "--machines 0 --image-mirror http://127.0.0.1:1" });
@@ -59,7 +60,7 @@ test("the first steps follow the state, and the VM form shows the server's defau
   await expect(ui.card("First steps")).toBeHidden();
 });
 
-test("the firewall and schedule forms keep other fields and concurrent rules", async ({ page, ui, sandbox }) => {
+test("the firewall form keeps other fields and concurrent rules", async ({ page, ui, sandbox }) => {
   ui.expectedErrors.push(/status of 400.*guarded/);
   await createVM(
     sandbox,
@@ -100,14 +101,33 @@ test("the firewall and schedule forms keep other fields and concurrent rules", a
   await ui.open("Edit firewall");
   await page.getByLabel("Enable the firewall").uncheck();
   await save(ui);
-
-  await ui.tab("Snapshots");
-  await ui.open("Edit schedule", { "Take a snapshot": "90m", "Snapshots to keep": "3" });
-  await ui.review("schedule");
-  await save(ui);
-  await expect(ui.card("Schedule")).toContainText(/Every 90m.*The newest 3/);
-  await ui.actInShell("Edit schedule", { "Take a snapshot": "never" });
   expect(await spec()).toEqual(before);
+});
+
+test("a backup policy is created, edited and paused, and the keys are saved", async ({ page, ui, sandbox }) => {
+  ui.expectedErrors.push(/status of 409.*\/vm-backup-policies\//);
+  await ui.logIn("/ui/new/vm-backup-policies");
+  await ui.fill({ Name: "nightly", "VM selector": "backup=nightly", Schedule: "" });
+  await page.getByLabel("Cron expression").pressSequentially("30 3 * * *");
+  await ui.review("backup-policy-form");
+  await ui.click("Create VM backup policy");
+  await ui.open("Edit policy", { "Keep latest backups": "3", "Keep monthly backups": "0" });
+  await save(ui);
+  await ui.act("Pause");
+  await expect(ui.card("Policy")).toContainText(/Paused.*3 latest, 7 daily, 4 weekly/);
+  expect((await get(sandbox, "vm-backup-policy nightly")).spec).toEqual({
+    selector: "backup=nightly",
+    schedule: "30 3 * * *",
+    retention: { last: 3, daily: 7, weekly: 4 },
+    paused: true,
+  });
+
+  await page.goto("/ui/vm-backups");
+  const [download] = await Promise.all([page.waitForEvent("download"), ui.act("Download keys")]);
+  const keys = fs.readFileSync(await download.path(), "utf8");
+  expect(keys.trim()).toBe(await sandbox.cli("export vm-backup-keys"));
+  await ui.act("Add keys", { Keys: `# saved\n${keys}` });
+  await expect(ui.dialog).toBeHidden();
 });
 
 test("a tenant's forms offer compatible versions, and keep its snapshot policy", async ({ page, ui, sandbox }) => {

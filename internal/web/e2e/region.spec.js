@@ -166,6 +166,49 @@ test("a volume is created, attached, grown, detached and deleted", async ({ page
   await expect(ui.main).toContainText("There are no volumes yet");
 });
 
+test("a VM is rolled back, backed up, and restored after its deletion", async ({ page, ui, sandbox }) => {
+  ui.expectedErrors.push(/status of 409.*\/vm-backups\//);
+  await sandbox.cli("create volume records --size 64Mi");
+  const spec = { image: "sandbox", memoryMiB: 128, diskMiB: 512, power: "stopped", volumes: [{ name: "records" }] };
+  await sandbox.cli("apply -f -", JSON.stringify({ kind: "VirtualMachine", metadata: { name: "db" }, spec }));
+  await sandbox.cli("wait vm/db");
+  await ui.logIn("/ui/virtual-machines/db");
+  await ui.act("Take snapshot", { Name: "first" });
+  await ui.expectStatus("Taken");
+  await page.goto("/ui/virtual-machines/db?tab=snapshots");
+  await ui.open("Roll back", { "Type db to confirm": "db" });
+  await expect(ui.dialog.getByRole("list", { name: "Consequences" })).toContainText("Wipes volume records");
+  await ui.click("Roll back");
+  await ui.expectStatus("Completed");
+
+  await page.goto("/ui/vm-backups");
+  await ui.act("Back up now", { "Virtual machine": "db", Name: "saved" });
+  await ui.expectStatus("Stored");
+  await page.goto("/ui/virtual-machines/db");
+  await expect(ui.card("Virtual machine")).toContainText(/Last good backup\s*saved/);
+  await ui.tab("Backups");
+  await ui.click("Verify");
+  await sandbox.cli("wait vm-backup/saved --for=jsonpath={.status.verifications}=1");
+  await ui.review("vm-backups");
+  await ui.main.getByRole("link", { name: "Clone" }).click();
+  await ui.fill({ Name: "copy" });
+  await expect(page.getByLabel("Memory (GiB)")).toHaveValue("0.125");
+  await expect(ui.main.locator(".equivalent")).toContainText("backup: saved");
+  await ui.click("Discard changes");
+
+  await page.goto("/ui/vm-backups");
+  await sandbox.cli("delete vm db");
+  await ui.main.getByRole("link", { name: "saved" }).click();
+  await ui.open("Restore", { "Type db to confirm": "db" });
+  await expect(ui.dialog.getByRole("list", { name: "Consequences" })).toContainText("Wipes volume records");
+  await ui.review("vm-restore");
+  await page.getByLabel("Leave the volume records as it is").check();
+  await ui.click("Restore");
+  await ui.expectStatus("Completed");
+  await expect(ui.card("Restore of db")).toContainText("records");
+  await sandbox.cli("delete vm/db volume/records");
+});
+
 test("another origin can neither write nor open a terminal", async ({ page, ui, sandbox }) => {
   await ui.logIn();
   // Another port is the same site, so the browser sends the session cookie.
@@ -187,14 +230,10 @@ test("another origin can neither write nor open a terminal", async ({ page, ui, 
   await expect(ui.main.locator("tbody tr")).toHaveCount(1);
 });
 
-test("the VM is resized, copied and moved @soak", async ({ page, ui, sandbox }) => {
+test("the VM is resized and moved @soak", async ({ page, ui, sandbox }) => {
   await ui.logIn("/ui/virtual-machines/web");
   await expect(ui.card("Memory").locator(".u-legend")).toContainText("MiB");
   await ui.review("vm");
-  await ui.act("Take snapshot", { Name: "first" });
-  await ui.expectStatus("Stored");
-  await ui.review("vm-snapshot");
-  await page.goto("/ui/virtual-machines/web");
   await ui.open("Migrate");
   await expect(page.getByLabel("Destination").getByRole("option")).toHaveCount(2);
   await ui.click("Migrate");

@@ -104,6 +104,9 @@ interface Collections {
   Tenant: "/tenants";
   User: "/users";
   VirtualMachine: "/virtual-machines";
+  VMBackup: "/vm-backups";
+  VMBackupPolicy: "/vm-backup-policies";
+  VMRestore: "/vm-restores";
   VMSnapshot: "/vm-snapshots";
   Volume: "/volumes";
 }

@@ -44,10 +44,19 @@ func cpus(c metalv1.Compute) int { return (c.CPUMillicores + 999) / 1000 }
 // codeBufferMiB returns the size of the TCG translation cache. QEMU's default is 1 GiB per VM.
 func codeBufferMiB(c metalv1.Compute) int { return min(max(c.MemoryMiB/8, 32), 256) }
 
+// restorePointCacheMiB returns the most that QEMU caches for the restore points of a disk. Each layer has 1 MiB of
+// L2 tables for 8 GiB of the disk, of which QEMU keeps up to 32 MiB.
+func restorePointCacheMiB(diskMiB int64) int64 {
+	return metalv1.MaxRestorePoints * min(diskMiB/(8<<10), 32)
+}
+
 // memoryBytes returns the memory limit of the process: guest memory plus QEMU's overhead.
 func memoryBytes(m vm.Machine) int64 {
 	const overheadMiB = 256 + metalv1.MaxVolumes*(volumeCacheMiB+volumeMirrorMiB)
-	n := int64(m.Compute.MemoryMiB) + overheadMiB
+	n := int64(m.Compute.MemoryMiB) + overheadMiB + restorePointCacheMiB(m.Disk.Bytes>>20)
+	for _, v := range m.Volumes {
+		n += restorePointCacheMiB(v.SizeMiB)
+	}
 	if m.Hardware.Accelerator == vm.TCG {
 		n += int64(codeBufferMiB(m.Compute))
 	}
@@ -103,8 +112,7 @@ func arguments(binary string, m vm.Machine, f vmFiles) []string {
 			"-blockdev", jsonOption(newRaw("code", f.code, true)),
 			"-blockdev", jsonOption(newRaw("vars", f.vars, false)))
 	}
-	// The root disk stays in the main thread. virtio-blk leaves its I/O thread whenever the guest stops,
-	// and QEMU 7.2 then deadlocks if the disk has both a limit and a block job. SCSI disks do not move.
+	// No disk has an I/O thread, with which QEMU can crash or hang; see "Data path" in docs/explanation/metal.md.
 	args = append(args,
 		"-blockdev", jsonOption(newLayer(m.Disk.Format, m.Disk.Path)),
 		"-device", fmt.Sprintf("virtio-blk-pci,id=disk,serial=disk,drive=%s,num-queues=%d,bootindex=1,werror=stop,rerror=report",
@@ -119,8 +127,7 @@ func arguments(binary string, m vm.Machine, f vmFiles) []string {
 	}
 	// Add new PCI devices last: QEMU assigns addresses in order, and guests name a NIC by its address.
 	args = append(args,
-		"-object", "iothread,id=io",
-		"-device", fmt.Sprintf("virtio-scsi-pci,id=scsi,iothread=io,num_queues=%d", queues(m.Compute)),
+		"-device", fmt.Sprintf("virtio-scsi-pci,id=scsi,num_queues=%d", queues(m.Compute)),
 		"-device", "virtio-balloon-pci,id=balloon,free-page-reporting=on")
 	for _, v := range m.Volumes {
 		args = append(args, "-blockdev", jsonOption(volumeNode(v)), "-device", jsonOption(volumeDevice(v)))
@@ -180,7 +187,8 @@ type blockNode struct {
 }
 
 type cacheMode struct {
-	Direct bool `json:"direct"`
+	Direct  bool `json:"direct"`
+	NoFlush bool `json:"no-flush,omitempty"`
 }
 
 func newRaw(node, path string, readOnly bool) blockNode {

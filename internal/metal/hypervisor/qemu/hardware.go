@@ -1,9 +1,11 @@
 package qemu
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 
@@ -34,8 +36,8 @@ func (h *Hypervisor) PinHardware(ctx context.Context, m vm.Machine, firmware met
 	if m.Incoming {
 		return hw, host.check(hw) // The guest is running, and would crash if its hardware changed.
 	}
-	if hw == (vm.Hardware{}) {
-		hw.UUID = uuid.NewString()
+	if hw.Firmware == (vm.Firmware{}) {
+		hw.UUID = cmp.Or(hw.UUID, uuid.NewString())
 		if hw.Firmware, err = h.firstFirmware(ctx, host, m, firmware); err != nil {
 			return vm.Hardware{}, err
 		}
@@ -46,9 +48,12 @@ func (h *Hypervisor) PinHardware(ctx context.Context, m vm.Machine, firmware met
 // firstFirmware chooses the firmware for a VM's first launch. If want is empty, it detects the
 // firmware from the disk.
 func (h *Hypervisor) firstFirmware(ctx context.Context, host Host, m vm.Machine, want metalv1.Firmware) (vm.Firmware, error) {
+	restoredVars := fileSize(filepath.Join(h.vmDir(m.ID), varsName))
 	switch {
 	case m.Boot != metalv1.BootDisk:
 		want = metalv1.FirmwareBIOS
+	case restoredVars > 0 && want != metalv1.FirmwareBIOS:
+		return host.uefiFor(restoredVars), nil
 	case want == "":
 		user := qcow2.User{UID: h.UIDBase + m.Slot, GID: h.UIDBase}
 		start, err := qcow2.ReadStart(ctx, user, m.Disk.Path, m.Disk.Format, image.BootProbeBytes)
@@ -151,6 +156,16 @@ func (h Host) uefiFiles(f vm.Firmware) *UEFIFiles {
 		}
 	}
 	return nil
+}
+
+// uefiFor returns the firmware for an existing variable store. If none is installed, [Host.check] rejects it.
+func (h Host) uefiFor(varsBytes int64) vm.Firmware {
+	for _, files := range h.UEFI {
+		if f := files.firmware(); f.CodeBytes > 0 && f.VarsBytes == varsBytes {
+			return f
+		}
+	}
+	return vm.Firmware{Type: metalv1.FirmwareUEFI, VarsBytes: varsBytes}
 }
 
 // InstalledUEFI returns the firmware that new UEFI VMs get, or nil if there is none.

@@ -177,3 +177,15 @@ func TestPinHardwareWhileLaunching(t *testing.T) {
 		}
 	})
 }
+
+func TestFirstLaunchOfARestoredVM(t *testing.T) {
+	h := fakeHost(t, func(*Host) {})
+	m := vm.Machine{ID: "a", Boot: metalv1.BootDisk, Hardware: vm.Hardware{UUID: "8d7c2a52-6d0b-4a0e-9f3b-0c6f6a1e2b11"}}
+	vars := writeZeros(t, filepath.Join(h.vmDir(m.ID), varsName), smallUEFI.VarsBytes)
+	if hw, err := h.PinHardware(t.Context(), m, ""); err != nil || hw.Firmware != smallUEFI || hw.UUID != m.Hardware.UUID {
+		t.Errorf("pinned %+v: %v", hw, err)
+	}
+	writeZeros(t, vars, 3<<10)
+	_, err := h.PinHardware(t.Context(), m, metalv1.FirmwareUEFI)
+	wantUnsupported(t, err, "3 KiB of flash")
+}

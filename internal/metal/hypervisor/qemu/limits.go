@@ -28,8 +28,7 @@ func (m *machine) limitDisk(ctx context.Context, limits metalv1.DiskLimits) erro
 	return m.executeAll(ctx, throttle(diskDevice, "disk", limits))
 }
 
-// throttle returns the command that limits a device. The devices of a group share one budget. A group does
-// not span threads, so that volumes never wait for the main loop.
+// throttle returns the command that limits a device. The devices of a group share one budget.
 func throttle(device, group string, limits metalv1.DiskLimits) command {
 	return command{"block_set_io_throttle", object{
 		"id": device, "group": group, "bps": limits.ThroughputMiBps << 20, "iops": limits.IOPS,

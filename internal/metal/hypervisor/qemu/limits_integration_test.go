@@ -49,7 +49,7 @@ func TestDiskLimits(t *testing.T) {
 	top := filepath.Join(filepath.Dir(m.Disk.Path), "disk.1.qcow2")
 	r.QEMUImg("create", "-q", "-f", "qcow2", "-u", "-b", "disk.0.qcow2", "-F", "qcow2", top, strconv.Itoa(diskBytes))
 	r.Own(top, m.Slot)
-	if err := r.SwitchOverlay(t.Context(), "a", top); err != nil {
+	if err := r.SwitchOverlays(t.Context(), "a", map[int]string{0: top}); err != nil {
 		t.Fatal(err)
 	}
 	r.Close()

@@ -38,7 +38,7 @@ type machine struct {
 	changed       func()
 	// ready is closed after the first successful QMP handshake.
 	ready chan struct{}
-	// advanced is signaled when a migration or block job changes state, or a device is deleted.
+	// advanced is signaled when a migration or block job changes state, or a device or export is deleted.
 	advanced chan struct{}
 	// stoppedAt is the time of the last STOP event.
 	stoppedAt atomic.Pointer[time.Time]
@@ -169,7 +169,7 @@ func (m *machine) event(name string) {
 		m.changed()
 	case "SHUTDOWN", "RESUME", "RESET", "BLOCK_IO_ERROR", "GUEST_PANICKED":
 		m.changed()
-	case "MIGRATION", "JOB_STATUS_CHANGE", "DEVICE_DELETED":
+	case "MIGRATION", "JOB_STATUS_CHANGE", "DEVICE_DELETED", "BLOCK_EXPORT_DELETED":
 		select {
 		case m.advanced <- struct{}{}:
 		default:
@@ -277,14 +277,10 @@ type disk struct {
 	Node, Path string
 	Bytes      int64
 	Limits     metalv1.DiskLimits
-	// Backing lists the backing files, nearest first.
-	Backing []string
 }
 
 type imageInfo struct {
-	Filename    string     `json:"filename"`
-	VirtualSize int64      `json:"virtual-size"`
-	Backing     *imageInfo `json:"backing-image"`
+	VirtualSize int64 `json:"virtual-size"`
 }
 
 // disk returns the boot disk.
@@ -319,9 +315,6 @@ func (m *machine) queryDisks(ctx context.Context) (map[string]disk, error) {
 		if isDataDisk(b.Device) {
 			d := disk{Node: b.Inserted.Node, Path: filename(b.Inserted.File), Bytes: b.Inserted.Image.VirtualSize}
 			d.Limits = metalv1.DiskLimits{ThroughputMiBps: b.Inserted.BPS >> 20, IOPS: b.Inserted.IOPS}
-			for i := b.Inserted.Image.Backing; i != nil; i = i.Backing {
-				d.Backing = append(d.Backing, filename(i.Filename))
-			}
 			disks[b.Device] = d
 		}
 	}
@@ -332,21 +325,24 @@ func (m *machine) queryDisks(ctx context.Context) (map[string]disk, error) {
 }
 
 // filename returns the path of a block node's file. QEMU reports a "json:" pseudo-filename when the
-// open backing chain differs from the image header.
+// open backing chain differs from the image header, and for a node on top of an image.
 func filename(name string) string {
 	description, ok := strings.CutPrefix(name, "json:")
 	if !ok {
 		return name
 	}
-	var node struct {
-		File struct {
-			Filename string `json:"filename"`
-		} `json:"file"`
+	type options struct {
+		Filename string   `json:"filename"`
+		File     *options `json:"file"`
 	}
-	if err := json.Unmarshal([]byte(description), &node); err != nil {
+	node := &options{}
+	if err := json.Unmarshal([]byte(description), node); err != nil {
 		return name
 	}
-	return node.File.Filename
+	for node.File != nil {
+		node = node.File
+	}
+	return node.Filename
 }
 
 func (m *machine) growDisk(ctx context.Context, bytes int64) error {
@@ -361,36 +357,6 @@ func (m *machine) growDisk(ctx context.Context, bytes int64) error {
 	}
 	return m.execute(ctx, "block_resize", map[string]any{"node-name": d.Node, "size": bytes}, nil)
 }
-
-func (m *machine) switchOverlay(ctx context.Context, path string) error {
-	m.disks.Lock()
-	defer m.disks.Unlock()
-	m.top = "" // make the next probe query the active overlay again
-	d, err := m.disk(ctx)
-	if err != nil || d.Path == path {
-		return err
-	}
-	if err := m.cancelJob(ctx, flattenJob); err != nil {
-		return err
-	}
-	node := nodeName(path)
-	// Delete any node left by a crash between blockdev-add and blockdev-snapshot.
-	var qmpErr *qmp.Error
-	if err := m.execute(ctx, "blockdev-del", map[string]any{"node-name": node}, nil); err != nil && !errors.As(err, &qmpErr) {
-		return err
-	}
-	// Open the overlay without its backing file, which is still locked as the active layer.
-	add := struct {
-		blockNode
-		Backing *string `json:"backing"`
-	}{blockNode: newLayer("qcow2", path)}
-	if err := m.execute(ctx, "blockdev-add", add, nil); err != nil {
-		return err
-	}
-	return m.execute(ctx, "blockdev-snapshot", map[string]any{"node": d.Node, "overlay": node}, nil)
-}
-
-const flattenJob = "flatten"
 
 type job struct {
 	ID     string `json:"id"`
@@ -421,63 +387,6 @@ const (
 	concluded = "concluded"
 )
 
-func (m *machine) flatten(ctx context.Context, base, backing string) (done bool, err error) {
-	m.disks.Lock()
-	defer m.disks.Unlock()
-	j, err := m.findJob(ctx, flattenJob)
-	switch {
-	case err != nil:
-		return false, err
-	case j != nil && j.Status == pending:
-		return false, m.finalizeFlatten(ctx)
-	case j != nil && j.Status != concluded:
-		return false, nil
-	case j != nil:
-		if err := m.execute(ctx, "job-dismiss", map[string]any{"id": flattenJob}, nil); err != nil {
-			return false, err
-		}
-		if j.Error != "" {
-			return false, fmt.Errorf("flatten: %s", j.Error)
-		}
-	}
-	d, err := m.disk(ctx)
-	if err != nil {
-		return false, err
-	}
-	if len(d.Backing) > 0 && sameFile(d.Backing[0], base) {
-		return true, nil
-	}
-	node, err := m.node(ctx, base)
-	if err != nil {
-		return false, err
-	}
-	// With auto-dismiss, a failure would be reported only by an event, which is lost if the daemon
-	// is down. See finalizeFlatten for auto-finalize.
-	return false, m.execute(ctx, "block-stream", map[string]any{
-		"job-id": flattenJob, "device": d.Node, "base-node": node, "backing-file": backing,
-		"auto-finalize": false, "auto-dismiss": false,
-	}, nil)
-}
-
-// finalizeFlatten flushes the copied data before the image header is rewritten. QEMU may cache it
-// until the guest flushes, and the caller is about to delete the source layers.
-func (m *machine) finalizeFlatten(ctx context.Context) error {
-	d, err := m.disk(ctx)
-	if err != nil {
-		return err
-	}
-	var output string
-	command := fmt.Sprintf(`qemu-io %s "flush"`, d.Node)
-	if err := m.execute(ctx, "human-monitor-command", map[string]any{"command-line": command}, &output); err != nil {
-		return err
-	}
-	output = strings.TrimSpace(output)
-	if output != "" {
-		return fmt.Errorf("flush disk: %s", output)
-	}
-	return m.execute(ctx, "job-finalize", map[string]any{"id": flattenJob}, nil)
-}
-
 // cancelJob cancels and dismisses a job, if it exists. Data already copied is kept.
 func (m *machine) cancelJob(ctx context.Context, id string) error {
 	ctx, cancel := context.WithTimeout(ctx, m.timeout)
@@ -505,28 +414,17 @@ func (m *machine) cancelJob(ctx context.Context, id string) error {
 }
 
 type nodeInfo struct {
-	Name   string `json:"node-name"`
-	File   string `json:"file"`
-	Driver string `json:"drv"`
+	Name     string `json:"node-name"`
+	File     string `json:"file"`
+	Driver   string `json:"drv"`
+	ReadOnly bool   `json:"ro"`
+	// Bitmaps are ordered from the newest to the oldest.
+	Bitmaps []bitmapInfo `json:"dirty-bitmaps"`
 }
 
 func (m *machine) queryNodes(ctx context.Context) (nodes []nodeInfo, err error) {
 	err = m.execute(ctx, "query-named-block-nodes", object{"flat": true}, &nodes)
 	return nodes, err
-}
-
-// node returns the name of the block node that has path open.
-func (m *machine) node(ctx context.Context, path string) (string, error) {
-	nodes, err := m.queryNodes(ctx)
-	if err != nil {
-		return "", err
-	}
-	for _, n := range nodes {
-		if n.Driver != "file" && sameFile(filename(n.File), path) {
-			return n.Name, nil
-		}
-	}
-	return "", errors.New("base image is not in the disk's backing chain")
 }
 
 func sameFile(a, b string) bool {

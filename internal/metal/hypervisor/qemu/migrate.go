@@ -24,8 +24,8 @@ import (
 // carry NBD for the disk's top layer, then NBD for each volume, and last the memory and device state.
 
 const (
-	mirrorSocket = "nbd.sock"
-	memoryFile   = "memory"
+	nbdSocket  = "nbd.sock"
+	memoryFile = "memory"
 	// maxPause is the time that QEMU may plan to spend copying memory while the guest is paused.
 	maxPause = 100 * time.Millisecond
 	// switchOverTimeout is how long the guest stays paused for mirrors that have fallen behind.
@@ -88,21 +88,6 @@ func (h *Hypervisor) ReceiveLive(ctx context.Context, id string, connect func([]
 	if err != nil {
 		return h.withOutput(id, logged, err)
 	}
-	return m.stopExports(ctx)
-}
-
-// stopExports disconnects the source and stops the NBD server. QEMU 7.2 aborts if an I/O thread is the
-// first to see a connection end. Deleting the export ends it in the main thread.
-func (m *machine) stopExports(ctx context.Context) error {
-	mirrors, err := m.mirrors(ctx)
-	if err != nil {
-		return err
-	}
-	for _, d := range mirrors {
-		if err := m.execute(ctx, "block-export-del", object{"id": d.name, "mode": "hard"}, nil); err != nil {
-			return err
-		}
-	}
 	return m.execute(ctx, "nbd-server-stop", nil, nil)
 }
 
@@ -137,26 +122,39 @@ func (m *machine) mirrors(ctx context.Context) ([]mirror, error) {
 	return mirrors, nil
 }
 
+// startNBD starts QEMU's NBD server. It returns the path of the socket, which the caller must remove even after
+// an error.
+func (m *machine) startNBD(ctx context.Context) (string, error) {
+	path := filepath.Join(filepath.Dir(m.socket), nbdSocket)
+	_ = os.Remove(path) // left by a crash
+	l, err := fspath.Socket(path, func(address string) (*net.UnixListener, error) {
+		return net.ListenUnix("unix", &net.UnixAddr{Name: address})
+	})
+	if err != nil {
+		return path, err
+	}
+	l.SetUnlinkOnClose(false) // the address may be an alias that is no longer valid
+	defer l.Close()
+	if err := m.passFile(ctx, nbdSocket, l); err != nil {
+		return path, err
+	}
+	const unlimited = 0
+	address := object{"type": "fd", "data": object{"str": nbdSocket}}
+	return path, m.execute(ctx, "nbd-server-start", object{"addr": address, "max-connections": unlimited}, nil)
+}
+
 // exportDisks starts an NBD server and returns its only connections, one for each disk.
 func (m *machine) exportDisks(ctx context.Context) ([]net.Conn, error) {
 	mirrors, err := m.mirrors(ctx)
 	if err != nil {
 		return nil, err
 	}
-	path := filepath.Join(filepath.Dir(m.socket), mirrorSocket)
+	path, err := m.startNBD(ctx)
 	defer os.Remove(path)
-	l, err := fspath.Socket(path, func(address string) (*net.UnixListener, error) {
-		return net.ListenUnix("unix", &net.UnixAddr{Name: address})
-	})
 	if err != nil {
 		return nil, err
 	}
-	l.SetUnlinkOnClose(false) // the address may be an alias that is no longer valid
-	defer l.Close()
-	if err := m.passFile(ctx, mirrorSocket, l); err != nil {
-		return nil, err
-	}
-	commands := []command{{"nbd-server-start", object{"addr": object{"type": "fd", "data": object{"str": mirrorSocket}}}}}
+	var commands []command
 	for _, d := range mirrors {
 		commands = append(commands, command{"block-export-add", object{"type": "nbd", "id": d.name, "name": d.name, "node-name": d.node, "writable": true}})
 	}
@@ -286,8 +284,7 @@ func (m *machine) sendMemory(ctx context.Context, mirrors []mirror, o vm.SendOpt
 	})
 }
 
-// switchOver flushes the mirrors and sends the rest of the paused guest. It leaves the targets
-// connected; see stopExports.
+// switchOver flushes the mirrors and sends the rest of the paused guest. The destination disconnects the targets.
 func (m *machine) switchOver(ctx context.Context, mirrors []mirror) error {
 	ctx, cancel := context.WithTimeout(ctx, switchOverTimeout)
 	defer cancel()
@@ -408,7 +405,12 @@ func (m *machine) cancelLive(ctx context.Context) error {
 		}
 		cleanup = append(cleanup, command{"blockdev-del", object{"node-name": d.name}}, command{"closefd", object{"fdname": d.name}})
 	}
-	for _, c := range cleanup {
+	return m.executeOptional(ctx, cleanup...)
+}
+
+// executeOptional runs commands that remove something, which QEMU refuses if it does not exist.
+func (m *machine) executeOptional(ctx context.Context, commands ...command) error {
+	for _, c := range commands {
 		var missing *qmp.Error
 		if err := m.executeAll(ctx, c); err != nil && !errors.As(err, &missing) {
 			return err

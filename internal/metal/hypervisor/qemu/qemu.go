@@ -250,25 +250,6 @@ func (h *Hypervisor) GrowDisk(ctx context.Context, id string, bytes int64) error
 	return m.growDisk(ctx, bytes)
 }
 
-// SwitchOverlay makes the overlay at path the active layer. It is idempotent.
-func (h *Hypervisor) SwitchOverlay(ctx context.Context, id, path string) error {
-	m, err := h.runningMachine(ctx, id)
-	if err != nil {
-		return err
-	}
-	return m.switchOverlay(ctx, path)
-}
-
-// Flatten merges all layers above base into the active layer and records backing as its backing
-// file. It does not block: call it repeatedly until it reports done.
-func (h *Hypervisor) Flatten(ctx context.Context, id, base, backing string) (done bool, err error) {
-	m, err := h.runningMachine(ctx, id)
-	if err != nil {
-		return false, err
-	}
-	return m.flatten(ctx, base, backing)
-}
-
 func (h *Hypervisor) runningMachine(ctx context.Context, id string) (*machine, error) {
 	m, err := h.machine(ctx, id)
 	if err == nil && m == nil {

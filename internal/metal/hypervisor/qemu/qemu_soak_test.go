@@ -86,7 +86,7 @@ func TestSwitchAndFlattenDuringWrites(t *testing.T) {
 	for n := 1; n <= layers; n++ {
 		top = overlay(r, m, n)
 		for range 2 {
-			if err := r.SwitchOverlay(t.Context(), "a", top); err != nil {
+			if err := r.SwitchOverlays(t.Context(), "a", map[int]string{0: top}); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -98,7 +98,7 @@ func TestSwitchAndFlattenDuringWrites(t *testing.T) {
 	if err := os.Remove(overlay(r, m, layers+1)); err != nil {
 		t.Fatal(err)
 	}
-	if err := r.SwitchOverlay(t.Context(), "a", filepath.Join(filepath.Dir(top), "disk.5.qcow2")); err == nil {
+	if err := r.SwitchOverlays(t.Context(), "a", map[int]string{0: filepath.Join(filepath.Dir(top), "disk.5.qcow2")}); err == nil {
 		t.Fatal("SwitchOverlay accepted a missing file")
 	}
 	if i := r.MustProbe("a"); i.Disk != top {
@@ -110,7 +110,7 @@ func TestSwitchAndFlattenDuringWrites(t *testing.T) {
 		t.Fatalf("active layer after restart = %s", i.Disk)
 	}
 	flattened := func(backing string) bool {
-		done, err := r.Flatten(t.Context(), "a", m.Disk.Path, backing)
+		done, err := r.Flatten(t.Context(), "a", top, m.Disk.Path, backing)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -121,7 +121,7 @@ func TestSwitchAndFlattenDuringWrites(t *testing.T) {
 	}
 	// A switch cancels the flatten job, which can then be restarted.
 	top = overlay(r, m, layers+1)
-	if err := r.SwitchOverlay(t.Context(), "a", top); err != nil {
+	if err := r.SwitchOverlays(t.Context(), "a", map[int]string{0: top}); err != nil {
 		t.Fatal(err)
 	}
 	wait.Until(t, "the chain is flat", func() (vm.Instance, bool) { return r.MustProbe("a"), flattened("disk.0.qcow2") })
@@ -169,13 +169,14 @@ func TestPauseDuringBlockJob(t *testing.T) {
 		}
 	}
 	ctx := t.Context()
-	must(r.SwitchOverlay(ctx, "a", overlay(r, m, 1)))
+	must(r.SwitchOverlays(ctx, "a", map[int]string{0: overlay(r, m, 1)}))
 	for n := 2; n < 30; n++ {
 		g.Send(fmt.Sprintf("write %d %d %d", n*mib/2, mib/2, n))
-		must(r.SwitchOverlay(ctx, "a", overlay(r, m, n)))
+		top := overlay(r, m, n)
+		must(r.SwitchOverlays(ctx, "a", map[int]string{0: top}))
 		for done := false; !done; {
 			var err error
-			done, err = r.Flatten(ctx, "a", m.Disk.Path, "disk.0.qcow2")
+			done, err = r.Flatten(ctx, "a", top, m.Disk.Path, "disk.0.qcow2")
 			must(err)
 			must(r.Pause(ctx, "a"))
 			must(r.Resume(ctx, "a"))

@@ -91,22 +91,38 @@ func (m *machine) plugVolume(ctx context.Context, v vm.VolumeDevice) error {
 		return err
 	}
 	bytes := v.SizeMiB << 20
-	resize := command{"block_resize", object{"node-name": name, "size": bytes}}
 	var commands []command
 	current, plugged := disks[name]
 	switch {
 	case !plugged:
-		if err := m.deleteNode(ctx, name); err != nil { // left by an interrupted attempt
+		if err := m.closeVolume(ctx, v.LUN); err != nil { // left by an interrupted attempt
 			return err
 		}
-		commands = []command{{"blockdev-add", volumeNode(v)}, resize, {"device_add", volumeDevice(v)}}
+		commands = []command{{"blockdev-add", volumeNode(v)}, {"block_resize", object{"node-name": name, "size": bytes}}, {"device_add", volumeDevice(v)}}
 	case current.Bytes < bytes:
-		commands = []command{resize}
+		if err := m.growVolume(ctx, v); err != nil {
+			return err
+		}
 	}
 	if current.Limits != disks[diskDevice].Limits {
 		commands = append(commands, throttle(name, "volumes", disks[diskDevice].Limits))
 	}
 	return m.executeAll(ctx, commands...)
+}
+
+func (m *machine) growVolume(ctx context.Context, v vm.VolumeDevice) error {
+	// After an interrupted switch, the smaller overlay would hide what the guest writes to the new space.
+	if err := m.switchOverlays(ctx, map[int]string{v.LUN: v.Path}); err != nil {
+		return err
+	}
+	if err := m.cancelJob(ctx, flattenJob); err != nil { // a block job prevents resizing
+		return err
+	}
+	node, err := m.node(ctx, v.Path)
+	if err != nil {
+		return err
+	}
+	return m.execute(ctx, "block_resize", object{"node-name": node, "size": v.SizeMiB << 20}, nil)
 }
 
 // UnplugVolume implements [vm.Hypervisor].
@@ -115,27 +131,32 @@ func (h *Hypervisor) UnplugVolume(ctx context.Context, id string, lun int) error
 	if err != nil {
 		return err
 	}
+	if err := m.cancelJob(ctx, flattenJob); err != nil { // QEMU crashes if the volume has a job
+		return err
+	}
 	err = m.execute(ctx, "device_del", object{"id": volumeName(lun)}, nil)
 	refused, isRefusal := errors.AsType[*qmp.Error](err)
 	alreadyGone := isRefusal && refused.Class == "DeviceNotFound"
 	if err != nil && !alreadyGone {
 		return err
 	}
-	return m.deleteNode(ctx, volumeName(lun))
+	return m.closeVolume(ctx, lun)
 }
 
-// deleteNode flushes and closes a block node, if it exists. A deleted device keeps using its node until
-// its last request has completed.
-func (m *machine) deleteNode(ctx context.Context, name string) error {
+// closeVolume flushes and closes the layers of a volume without a device. A deleted device keeps using them
+// until its last request has completed.
+func (m *machine) closeVolume(ctx context.Context, lun int) error {
 	ctx, cancel := context.WithTimeout(ctx, m.timeout)
 	defer cancel()
 	return m.await(ctx, func() (bool, error) {
-		err := m.execute(ctx, "blockdev-del", object{"node-name": name}, nil)
-		if !errors.As(err, new(*qmp.Error)) {
-			return true, err
+		if err := m.closeUnusedLayers(ctx); err != nil {
+			return false, err
 		}
 		nodes, err := m.queryNodes(ctx)
-		return !slices.ContainsFunc(nodes, func(n nodeInfo) bool { return n.Name == name }), err
+		return !slices.ContainsFunc(nodes, func(n nodeInfo) bool {
+			device, _, _ := strings.Cut(n.Name, ".")
+			return device == volumeName(lun)
+		}), err
 	})
 }
 

@@ -44,7 +44,7 @@ const (
 var (
 	castagnoli = crc32.MakeTable(crc32.Castagnoli)
 	zeros      = make([]byte, chunkBytes)
-	fileName   = regexp.MustCompile(`^[a-z0-9-][a-z0-9.-]{0,79}$`)
+	fileName   = regexp.MustCompile(`^[a-z0-9-][a-z0-9.-]{0,99}$`)
 )
 
 // position is a place in a list of files. Its text form is the resume token.
@@ -168,21 +168,21 @@ func (p *peer) ReceiveFiles(
 	return p.receiveFiles(ctx, p.Stream, req, &receiver{files: files, dir: dir, stored: stored})
 }
 
-// DescribeVolume returns the file of a volume that another host has exported.
+// DescribeVolume returns the files of a volume that another host has exported.
 func (c *Client) DescribeVolume(ctx context.Context, id string, from metalv1.VolumeSource) (*metalv1.SourceSnapshot, error) {
 	return metalclient.New(from.URL, c.remote(from.URL).httpClient()).DescribeExport(ctx, id, from.Move)
 }
 
-// ReceiveVolume is like [migration.Peer.ReceiveFiles] for the file that DescribeVolume returns.
+// ReceiveVolume is like [migration.Peer.ReceiveFiles] for the files that DescribeVolume returns.
 func (c *Client) ReceiveVolume(
-	ctx context.Context, id string, from metalv1.VolumeSource, resumeToken string, file metalv1.SourceFile, dir string,
+	ctx context.Context, id string, from metalv1.VolumeSource, resumeToken string, files []metalv1.SourceFile, dir string,
 	stored func(token string, bytes int64) error,
 ) error {
 	source := c.remote(from.URL)
 	request := func(ctx context.Context, req metalv1.StreamRequest) (*metalv1.Stream, error) {
 		return metalclient.New(from.URL, source.httpClient()).StreamExport(ctx, id, from.Move, req)
 	}
-	r := &receiver{files: []metalv1.SourceFile{file}, dir: dir, stored: stored}
+	r := &receiver{files: files, dir: dir, stored: stored}
 	return source.receiveFiles(ctx, request, metalv1.StreamRequest{ResumeToken: resumeToken}, r)
 }
 

@@ -1,4 +1,4 @@
-// Package qcow2 parses qcow2 headers, creates empty overlays, and runs qemu-img for other
+// Package qcow2 parses qcow2 headers, creates empty overlays, and runs qemu-img or qemu-nbd for other
 // operations.
 package qcow2
 

@@ -17,7 +17,7 @@ import (
 	"freehold.dev/freehold/internal/metal/image"
 )
 
-// Resource limits for qemu-img, which parses untrusted files.
+// Resource limits for qemu-img and qemu-nbd, which parse untrusted files.
 const (
 	toolMemory   = 4 << 30
 	toolFiles    = 256
@@ -25,7 +25,7 @@ const (
 	copyTimeout  = 12 * time.Hour
 )
 
-// User is the identity that qemu-img runs as. It should have access only to the files involved.
+// User is the identity that QEMU's tools run as. It should have access only to the files involved.
 type User struct{ UID, GID int }
 
 // Check returns ErrFormat if the file's metadata is inconsistent.
@@ -57,7 +57,11 @@ func Resize(ctx context.Context, user User, path string, bytes int64) error {
 // safe to interrupt and repeat, because data and metadata are written through before the header
 // changes.
 func Rebase(ctx context.Context, user User, path, backing string, format image.Format) error {
-	return run(ctx, user, copyTimeout, "rebase", "-q", "-t", "writethrough", "-f", string(image.QCOW2), "-F", string(format), "-b", backing, path)
+	args := []string{"rebase", "-q", "-t", "writethrough", "-f", string(image.QCOW2), "-b", backing}
+	if backing != "" {
+		args = append(args, "-F", string(format))
+	}
+	return run(ctx, user, copyTimeout, append(args, path)...)
 }
 
 // Flatten copies the contents of the chain at from into the existing empty disk at to.
@@ -82,8 +86,7 @@ func ReadStart(ctx context.Context, user User, path string, format image.Format,
 	return io.ReadAll(io.LimitReader(out, int64(n)))
 }
 
-// run executes qemu-img with resource limits and, if this process is root, as an unprivileged user
-// without network access. Its output is discarded because it contains host paths.
+// run executes qemu-img. Its output is discarded because it contains host paths.
 func run(ctx context.Context, user User, limit time.Duration, args ...string) error {
 	return runTo(ctx, user, limit, nil, args...)
 }
@@ -91,30 +94,46 @@ func run(ctx context.Context, user User, limit time.Duration, args ...string) er
 func runTo(ctx context.Context, user User, limit time.Duration, stdout io.Writer, args ...string) error {
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
+	cmd := confined(ctx, user, append([]string{"qemu-img"}, args...)...)
+	cmd.Stdout = stdout
+	return execute(ctx, "qemu-img "+args[0], cmd)
+}
+
+// confined returns a command that has resource limits and dies with this process. If this process is root, it
+// runs as user without network access.
+func confined(ctx context.Context, user User, args ...string) *exec.Cmd {
 	// The child sets its own limits: setting another user's requires CAP_SYS_RESOURCE, which root
 	// lacks in some containers.
 	cmd := exec.CommandContext(ctx, "prlimit", append([]string{
-		"--as=" + strconv.Itoa(toolMemory), "--nofile=" + strconv.Itoa(toolFiles), "--core=0", "--", "qemu-img",
+		"--as=" + strconv.Itoa(toolMemory), "--nofile=" + strconv.Itoa(toolFiles), "--core=0", "--",
 	}, args...)...)
 	cmd.Dir = "/"
-	cmd.Stdout = stdout
 	cmd.Env = []string{"PATH=" + os.Getenv("PATH"), "LC_ALL=C"}
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true, Pdeathsig: syscall.SIGKILL}
 	if os.Geteuid() == 0 {
 		cmd.SysProcAttr.Credential = &syscall.Credential{Uid: uint32(user.UID), Gid: uint32(user.GID)}
 		cmd.SysProcAttr.Cloneflags = syscall.CLONE_NEWNET | syscall.CLONE_NEWIPC
 	}
+	return cmd
+}
+
+// execute runs a confined command, which takes over its extra files.
+func execute(ctx context.Context, name string, cmd *exec.Cmd) error {
 	// Pdeathsig fires when the parent thread exits, so keep the thread alive.
 	runtime.LockOSThread()
 	defer runtime.UnlockOSThread()
-	if err := cmd.Start(); err != nil {
-		return fmt.Errorf("start qemu-img %s: %w", args[0], err)
+	err := cmd.Start()
+	for _, f := range cmd.ExtraFiles {
+		_ = f.Close()
+	}
+	if err != nil {
+		return fmt.Errorf("start %s: %w", name, err)
 	}
 	if err := cmd.Wait(); err != nil {
 		if ctx.Err() != nil {
 			err = errors.Join(context.Cause(ctx), err)
 		}
-		return fmt.Errorf("qemu-img %s: %w", args[0], err)
+		return fmt.Errorf("%s: %w", name, err)
 	}
 	return nil
 }

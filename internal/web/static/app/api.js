@@ -180,7 +180,15 @@ export const saveLink = (href, download) => Object.assign(document.createElement
  */
 export async function download(url, filename) {
   const response = await send("GET", url);
-  const href = URL.createObjectURL(await response.blob());
+  saveBlob(await response.blob(), filename);
+}
+
+/**
+ * @param {Blob} blob
+ * @param {string} filename
+ */
+export function saveBlob(blob, filename) {
+  const href = URL.createObjectURL(blob);
   saveLink(href, filename);
   URL.revokeObjectURL(href);
 }

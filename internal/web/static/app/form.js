@@ -35,13 +35,16 @@ function OpenSelect({ field: { options = {}, other, placeholder }, value, onChan
   const unlisted = value !== "" && !Object.hasOwn(options, value);
   // The text input must stay while its text passes through a listed value.
   const [typing, setTyping] = useState(false);
+  // The value is trimmed, but the input must keep a trailing space until the next word is typed.
+  const [draft, setDraft] = useState("");
   /**
    * @param {string} text
    * @param {boolean} typed
    */
   function change(text, typed) {
     setTyping(typed);
-    onChange(text);
+    setDraft(text);
+    onChange(text.trim());
   }
   /** @param {string} choice */
   const choose = (choice) => (choice === otherChoice ? setTyping(true) : change(choice, false));
@@ -52,7 +55,7 @@ function OpenSelect({ field: { options = {}, other, placeholder }, value, onChan
       ${Object.entries(options).map(([v, name]) => html`<option key=${v} value=${v}>${name}</option>`)}
       <option value=${otherChoice}>Other…</option>
     </select>
-    ${open && html`<input ...${props} id=${undefined} aria-label=${other} placeholder=${placeholder} autocomplete="off" value=${value} onInput=${(e) => change(e.currentTarget.value.trim(), true)} />`}
+    ${open && html`<input ...${props} id=${undefined} aria-label=${other} placeholder=${placeholder} autocomplete="off" value=${draft.trim() === value ? draft : value} onInput=${(e) => change(e.currentTarget.value, true)} />`}
   `;
 }
 

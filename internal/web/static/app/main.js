@@ -80,6 +80,8 @@ const navigation = {
     ["hard-drive", "Volume"],
     ["database", "StoragePool"],
     ["camera", "VMSnapshot"],
+    ["archive", "VMBackup"],
+    ["calendar-clock", "VMBackupPolicy"],
     ["arrow-right-left", "Migration"],
     ["network", "AddressPool"],
     ["key-round", "SSHKey"],

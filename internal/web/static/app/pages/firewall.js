@@ -161,7 +161,7 @@ const patch = ({ enabled, ingress, egress }) => ({
 });
 
 /**
- * The server answers the removal of a restored VM's firewall by returning to the snapshot's.
+ * The server answers the removal of a clone's firewall by returning to that of its source.
  * @param {UI.Ref<"VirtualMachine">} target
  */
 async function checkRemovable(target) {
@@ -170,7 +170,7 @@ async function checkRemovable(target) {
   if (spec.network?.firewall) {
     throw fieldError(
       "enabled",
-      "the VM inherits a firewall from its snapshot; allow any protocol in both directions instead",
+      "the VM inherits a firewall from its source; allow any protocol in both directions instead",
     );
   }
 }
@@ -184,7 +184,7 @@ export function Firewall({ target, object }) {
     label: "Edit firewall",
     submitLabel: "Save",
     async submit(values) {
-      if (!values.enabled && object.spec.snapshot) await checkRemovable(target);
+      if (!values.enabled && !object.spec.image) await checkRemovable(target);
       await form.submit(values);
     },
   };

@@ -14,8 +14,11 @@ import { VolumePicker } from "./volumes.js";
 
 const noPool = "none";
 
-/** @param {UI.Values} values */
-const sourceOf = ({ source, image, snapshot }) => (source === "image" ? { image } : { snapshot });
+/**
+ * @param {UI.Values} values
+ * @returns {Pick<API.VirtualMachineSpec, "image" | "snapshot" | "backup">}
+ */
+const sourceOf = (values) => ({ [values.source]: values[values.source] });
 
 /** @param {UI.Values} values */
 export function manifest(values) {
@@ -75,14 +78,14 @@ function useDefaults(source, pools) {
   const [state, setState] = useState({});
   useTask(
     async (signal) => {
-      if (!source.image && !source.snapshot) return setState({});
+      if (!source.image && !source.snapshot && !source.backup) return setState({});
       const result = await loadDefaults(source).then(
         (data) => ({ data }),
         (error) => ({ error }),
       );
       if (!signal.aborted) setState(result);
     },
-    [source.image, source.snapshot, pools.join()],
+    [source.image, source.snapshot, source.backup, pools.join()],
   );
   return state;
 }
@@ -106,14 +109,16 @@ const poolField = (pools, defaultPool) => ({
 
 /** @param {Awaited<ReturnType<typeof loadChoices>>} props */
 function VMForm({ images, suggestedImage, pools, keys }) {
-  const { image = suggestedImage, snapshot } = useParams();
+  const { image = suggestedImage, snapshot, backup } = useParams();
+  const cloneSource = backup ? "backup" : "snapshot";
+  const cloneHelp = "The clone gets a copy of each volume, and a new identity.";
   /** @type {UI.Field[]} */
   const sourceFields = [
     {
       name: "source",
       label: "Boot from",
-      options: { image: "An image", snapshot: "A snapshot" },
-      value: snapshot ? "snapshot" : "image",
+      options: { image: "An image", snapshot: "A snapshot", backup: "A backup" },
+      value: snapshot || backup ? cloneSource : "image",
     },
     {
       name: "image",
@@ -131,7 +136,18 @@ function VMForm({ images, suggestedImage, pools, keys }) {
       path: "spec.snapshot",
       value: snapshot,
       required: true,
+      help: cloneHelp,
       when: (values) => values.source === "snapshot",
+    },
+    {
+      name: "backup",
+      label: "Backup",
+      kind: "VMBackup",
+      path: "spec.backup",
+      value: backup,
+      required: true,
+      help: cloneHelp,
+      when: (values) => values.source === "backup",
     },
   ];
   const savedNames = keys.map((key) => key.metadata.name).join(", ");

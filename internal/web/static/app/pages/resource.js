@@ -15,6 +15,8 @@ import { route, useParams, withParams } from "../router.js";
 import { can } from "../store.js";
 import { Card, Code, Empty, Facts, link, Loaded, Notice, Page, Status, Table, tags, time } from "../ui.js";
 import { adminViews, AuditTable } from "./admin.js";
+import { backupPolicyViews } from "./backup-policies.js";
+import { backupViews } from "./backups.js";
 import { differenceViews } from "./differences.js";
 import { fleetViews } from "./fleet.js";
 import { hostViews } from "./hosts.js";
@@ -22,6 +24,7 @@ import { imageViews } from "./images.js";
 import { machineViews } from "./machines.js";
 import { migrationViews } from "./migrations.js";
 import { nodeViews } from "./nodes.js";
+import { restoreViews } from "./restores.js";
 import { rolloutViews } from "./rollouts.js";
 import { streamViews } from "./streams.js";
 import { tenantViews } from "./tenants.js";
@@ -31,6 +34,8 @@ import { volumeViews } from "./volumes.js";
 // The pages below know an object's kind only at run time. They pass each view objects of its own kind.
 const views = /** @type {Record<string, UI.View | undefined>} */ ({
   ...adminViews,
+  ...backupPolicyViews,
+  ...backupViews,
   ...differenceViews,
   ...migrationViews,
   ...hostViews,
@@ -38,6 +43,7 @@ const views = /** @type {Record<string, UI.View | undefined>} */ ({
   ...machineViews,
   ...nodeViews,
   ...fleetViews,
+  ...restoreViews,
   ...rolloutViews,
   ...streamViews,
   ...tenantViews,

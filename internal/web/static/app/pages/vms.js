@@ -1,20 +1,19 @@
 import { html } from "../../lib/core.js";
-import { create, metadataOf, optionalName, patchSpec } from "../actions.js";
-import { listAll } from "../api.js";
+import { create, patchSpec } from "../actions.js";
 import { ActionButton } from "../form.js";
-import { bytes, cli, cpus, mebibytes, sum } from "../format.js";
-import { conditionOf, createPage, labels, pageOf } from "../kinds.js";
-import { useLoader } from "../live.js";
+import { cli, cpus, mebibytes } from "../format.js";
+import { labels, pageOf } from "../kinds.js";
 import { sizeFields, sizeOf } from "../sizes.js";
 import { can } from "../store.js";
 import { Terminal } from "../terminal.js";
-import { Bar, Card, Code, Facts, link, Loaded, Table, time } from "../ui.js";
+import { Card, Code, Facts, link, time } from "../ui.js";
 import { Usage } from "../usage.js";
 import { addressActions } from "./addresses.js";
+import { backUp, LastGoodBackup, takeSnapshot, VMBackups, VMSnapshots } from "./backups.js";
 import { Firewall } from "./firewall.js";
 import { ActiveMigrations } from "./migrations.js";
 import { manifest, NewVM } from "./new-vm.js";
-import { VMSchedule } from "./schedules.js";
+import { ActiveRestore } from "./restores.js";
 import { addSSHKey } from "./sshkeys.js";
 import { VMVolumes } from "./volumes.js";
 
@@ -42,7 +41,8 @@ function Overview({ target, object: { metadata, spec, status }, summary }) {
       " · ",
     ),
     Image: link("Image", spec.image),
-    Snapshot: link("VMSnapshot", spec.snapshot),
+    "Cloned from": link("VMSnapshot", spec.snapshot) || link("VMBackup", spec.backup),
+    "Last good backup": html`<${LastGoodBackup} vm=${metadata} />`,
     Started: time(status.startedAt),
     Tenant: link("Tenant", metadata.labels?.[labels.tenant]),
     "Stream node": spec.streamNode && link("Node", target.name),
@@ -57,6 +57,7 @@ function Overview({ target, object: { metadata, spec, status }, summary }) {
     "Placement group": spec.placement?.group,
   };
   return html`
+    ${status.restore && html`<${ActiveRestore} name=${status.restore} />`}
     ${status.migration && html`<${ActiveMigrations} match=${(_, { virtualMachine }) => virtualMachine === target.name} />`}
     ${
       hasShell &&
@@ -70,63 +71,6 @@ function Overview({ target, object: { metadata, spec, status }, summary }) {
     </div>
     <${VMVolumes} vm=${target.name} spec=${spec} />
     ${status.host && html`<${Usage} host=${status.host} vm=${target.name} />`}
-  `;
-}
-
-/**
- * @param {string} vm
- * @returns {UI.DialogAction}
- */
-const takeSnapshot = (vm) => ({
-  label: "Take snapshot",
-  intro: "Copies the VM's boot disk to the server, but not its volumes. The VM keeps running.",
-  fields: [optionalName],
-  submit: (values) => create("VMSnapshot", { metadata: metadataOf(values), spec: { virtualMachine: vm } }),
-  equivalent: (values) => cli("create", "vm-snapshot", values.name || undefined, { vm }),
-});
-
-/** @param {string} snapshot */
-const restore = (snapshot) => ({ label: "Restore as a new VM", href: createPage("VirtualMachine", { snapshot }) });
-
-/** @param {UI.TabProps<"VirtualMachine">} props */
-function Snapshots({ target, object }) {
-  const query = useLoader("/vm-snapshots", listAll);
-  /** @type {UI.Columns<API.VMSnapshot>} */
-  const columns = [
-    ["Name", (s) => link("VMSnapshot", s.metadata.name)],
-    ["State", (s) => conditionOf(s, "Ready")?.reason],
-    ["Taken", (s) => time(s.status.takenAt)],
-    ["", (s) => html`<${ActionButton} small action=${restore(s.metadata.name)} />`],
-  ];
-  return html`
-    <${VMSchedule} target=${target} object=${object} />
-    <${Card} title="Snapshots" actions=${html`<${ActionButton} small action=${takeSnapshot(target.name)} />`}>
-      <${Loaded} query=${query}
-        >${(all) =>
-          html`<${Table}
-            columns=${columns}
-            rows=${all.filter((s) => s.spec.virtualMachine === target.name)}
-            empty="This VM has no snapshots."
-          />`}<//
-      >
-    <//>
-  `;
-}
-
-/** @param {UI.TabProps<"VMSnapshot">} props */
-function SnapshotOverview({ object: { spec, status } }) {
-  const { takenAt, frozen, content, progress } = status;
-  const facts = {
-    "Virtual machine": link("VirtualMachine", spec.virtualMachine),
-    Taken: time(takenAt),
-    "File systems": takenAt && (frozen ? "Flushed by the guest agent" : "As after a power loss"),
-    Size: content?.files && bytes(sum(Object.values(content.files), (file) => file.sizeBytes)),
-  };
-  return html`
-    <${Card} title="Snapshot">
-      <${Facts} of=${facts} />
-      ${progress && html`<div class="padded"><${Bar} name="Uploaded" value=${progress.bytes} max=${progress.totalBytes} format=${bytes} /></div>`}
-    <//>
   `;
 }
 
@@ -195,6 +139,7 @@ function actions(target, object) {
       equivalent: (values) => cli("migrate", "vm", vm, { to: values.host, mode: values.mode }),
     },
     takeSnapshot(vm),
+    backUp(vm),
     ...addressActions(target, object),
   ];
 }
@@ -218,11 +163,12 @@ export const vmViews = {
     tabs: () => ({
       ...(can("edit") && { terminal: ["Terminal", Console] }),
       firewall: ["Firewall", Firewall],
-      snapshots: ["Snapshots", Snapshots],
+      snapshots: ["Snapshots", VMSnapshots],
+      backups: ["Backups", VMBackups],
     }),
     deletion: (target, { spec }) => ({
       danger: [
-        `The VM will be powered off, and its ${mebibytes(spec.diskMiB)} disk will be lost. Its snapshots are kept.`,
+        `The VM will be powered off, and its ${mebibytes(spec.diskMiB)} disk will be lost with its snapshots. Its backups are kept.`,
         spec.volumes?.length ? " Its volumes are detached and kept." : "",
         spec.network?.reservedAddress ? "" : " Its addresses are released.",
         spec.streamNode ? " Its node and streams are deleted without being drained." : "",
@@ -239,9 +185,4 @@ export const vmViews = {
     }),
   },
   SSHKey: { listActions: () => [addSSHKey] },
-  VMSnapshot: {
-    Overview: SnapshotOverview,
-    actions: (target) => [restore(target.name)],
-    deletion: () => ({ danger: "The copy of the disk will be deleted. No VM can be restored from it afterward." }),
-  },
 };

@@ -281,7 +281,7 @@ export const volumeViews = {
     Overview: VolumeOverview,
     actions: volumeActions,
     deletion: (target) => ({
-      danger: "All data on the volume will be lost. VM snapshots do not include it.",
+      danger: "All data on the volume will be lost. The VM backups that include it are kept.",
       confirm: target.name,
     }),
   },

@@ -7,6 +7,12 @@
 //	disks                 print the disk serial numbers in device order
 //	write AT LENGTH SEED  synchronously fill a 4096-aligned range of the disk
 //	sum AT LENGTH         print the SHA-256 of a range
+//	volume                find the only volume; write, discard and sum then use it
+//	root                  use the boot disk again
+//	discard AT LENGTH     discard a range
+//	churn LENGTH          keep writing a counter to the boot disk and then to the volume, at 64 KiB
+//	                      times the counter, modulo LENGTH
+//	count                 print that counter
 //	poweroff, reboot      no reply
 //
 // The power button powers the guest off.
@@ -17,6 +23,7 @@ import (
 	"crypto/sha256"
 	"encoding/binary"
 	"encoding/hex"
+	"errors"
 	"fmt"
 	"io"
 	"os"
@@ -45,9 +52,10 @@ func main() {
 		_ = unix.Reboot(unix.LINUX_REBOOT_CMD_POWER_OFF)
 	}
 	fmt.Fprintf(port, "ready %s\n", boot())
+	s := &session{device: rootDevice}
 	lines := bufio.NewScanner(port)
 	for lines.Scan() {
-		reply, err := execute(strings.Fields(lines.Text()))
+		reply, err := s.execute(strings.Fields(lines.Text()))
 		if err != nil {
 			reply = "error: " + err.Error()
 		}
@@ -64,19 +72,8 @@ func setUp() (*os.File, error) {
 			return nil, fmt.Errorf("mount %s: %w", m.at, err)
 		}
 	}
-	modules, err := filepath.Glob("/modules/*")
-	if err != nil {
+	if err := loadModules("/modules"); err != nil {
 		return nil, err
-	}
-	slices.Sort(modules)
-	for _, path := range modules {
-		image, err := os.ReadFile(path)
-		if err != nil {
-			return nil, err
-		}
-		if err := unix.InitModule(image, ""); err != nil {
-			return nil, fmt.Errorf("%s: %w", path, err)
-		}
 	}
 	events, err := filepath.Glob("/dev/input/event*")
 	if err != nil {
@@ -97,6 +94,24 @@ func setUp() (*os.File, error) {
 	t.Iflag &^= unix.ICRNL | unix.IXON
 	t.Oflag &^= unix.OPOST
 	return port, unix.IoctlSetTermios(int(port.Fd()), unix.TCSETS, t)
+}
+
+func loadModules(dir string) error {
+	modules, err := filepath.Glob(dir + "/*")
+	if err != nil {
+		return err
+	}
+	slices.Sort(modules)
+	for _, path := range modules {
+		image, err := os.ReadFile(path)
+		if err != nil {
+			return err
+		}
+		if err := unix.InitModule(image, ""); err != nil && !errors.Is(err, unix.EEXIST) {
+			return fmt.Errorf("%s: %w", path, err)
+		}
+	}
+	return nil
 }
 
 func watchPowerButton(path string) {
@@ -124,7 +139,7 @@ func boot() string {
 	return strings.TrimSpace(string(id))
 }
 
-func execute(words []string) (string, error) {
+func (s *session) execute(words []string) (string, error) {
 	if len(words) == 0 {
 		return "", nil
 	}
@@ -147,9 +162,21 @@ func execute(words []string) (string, error) {
 	case words[0] == "disks":
 		return disks()
 	case words[0] == "write" && len(numbers) == 3:
-		return "written", write(numbers[0], numbers[1], uint64(numbers[2]))
+		return "written", write(s.device, numbers[0], numbers[1], uint64(numbers[2]))
 	case words[0] == "sum" && len(numbers) == 2:
-		return sum(numbers[0], numbers[1])
+		return sum(s.device, numbers[0], numbers[1])
+	case words[0] == "volume":
+		s.device = volumeDevice
+		return "selected", awaitVolume()
+	case words[0] == "root":
+		s.device = rootDevice
+		return "selected", nil
+	case words[0] == "discard" && len(numbers) == 2:
+		return "discarded", discard(s.device, numbers[0], numbers[1])
+	case words[0] == "churn" && len(numbers) == 1:
+		return "started", s.churn(numbers[0])
+	case words[0] == "count":
+		return strconv.FormatInt(s.count.Load(), 10), nil
 	case words[0] == "poweroff":
 		return "", unix.Reboot(unix.LINUX_REBOOT_CMD_POWER_OFF)
 	case words[0] == "reboot":
@@ -159,7 +186,7 @@ func execute(words []string) (string, error) {
 }
 
 func size() (string, error) {
-	f, err := os.Open("/dev/vda")
+	f, err := os.Open(rootDevice)
 	if err != nil {
 		return "", err
 	}
@@ -185,16 +212,20 @@ func disks() (string, error) {
 	return strings.Join(serials, " "), nil
 }
 
+func alignedBlock() []byte {
+	unaligned := make([]byte, 2*block)
+	skip := block - int(uintptr(unsafe.Pointer(&unaligned[0]))%block) //nolint:gosec // direct I/O wants aligned memory
+	return unaligned[skip : skip+block]
+}
+
 // write uses direct I/O so that the data has reached the host when it returns.
-func write(at, length int64, seed uint64) error {
-	f, err := os.OpenFile("/dev/vda", os.O_WRONLY|unix.O_DIRECT|unix.O_SYNC, 0)
+func write(device string, at, length int64, seed uint64) error {
+	f, err := os.OpenFile(device, os.O_WRONLY|unix.O_DIRECT|unix.O_SYNC, 0)
 	if err != nil {
 		return err
 	}
 	defer f.Close()
-	unaligned := make([]byte, 2*block)
-	skip := block - int(uintptr(unsafe.Pointer(&unaligned[0]))%block) //nolint:gosec // direct I/O wants aligned memory
-	buffer := unaligned[skip : skip+block]
+	buffer := alignedBlock()
 	bytes := content.Of(seed)
 	for end := at + length; at < end; at += block {
 		if _, err := bytes.Read(buffer); err != nil {
@@ -207,8 +238,8 @@ func write(at, length int64, seed uint64) error {
 	return nil
 }
 
-func sum(at, length int64) (string, error) {
-	f, err := os.Open("/dev/vda")
+func sum(device string, at, length int64) (string, error) {
+	f, err := os.Open(device)
 	if err != nil {
 		return "", err
 	}

@@ -1,0 +1,258 @@
+package backups
+
+import (
+	"context"
+	"errors"
+	"io"
+	"net/http"
+	"os"
+	"strings"
+	"sync/atomic"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/atlas/atlastest"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+func TestCopySurvivesShortOutage(t *testing.T) {
+	for name, part := range map[string]string{"data": "/data/", "manifest": ".manifest", "commit": "commit"} {
+		t.Run(name, func(t *testing.T) {
+			run(t, func(t *testing.T, f *fixture) {
+				began := time.Now()
+				f.blobs.fail(part, syscall.ECONNREFUSED)
+				f.backUp("one")
+				pass(time.Minute)
+				f.is("one", "warning Retrying", "connection refused")
+				f.blobs.hook.Store(nil)
+				pass(time.Minute)
+				f.matchesHost("one")
+				if !f.is("one").Status.TakenAt.Equal(began) {
+					t.Error("the copy started over")
+				}
+			})
+		})
+	}
+}
+
+func TestUnchangedDataCountsAsProgress(t *testing.T) {
+	run(t, func(_ *testing.T, f *fixture) {
+		for gib := range int64(6) {
+			f.write(gib<<30, "data")
+		}
+		f.backUp("one")
+		f.blobs.intercept("/data/", func(ctx context.Context) error {
+			select {
+			case <-ctx.Done():
+			case <-time.After(stallTimeout / 5):
+			}
+			return ctx.Err()
+		})
+		f.backUp("two")
+		pass(stallTimeout + 2*time.Minute)
+		f.is("two", "Stored")
+	})
+}
+
+func TestFailingIncrementFallsBackToReadingEverything(t *testing.T) {
+	run(t, func(t *testing.T, f *fixture) {
+		f.backUp("one")
+		var incremental atomic.Bool
+		f.host.Intercept(func(r *http.Request) atlastest.Fault {
+			if r.Method == http.MethodPut {
+				incremental.Store(r.ContentLength > int64(len(`{"since":""}`)))
+			}
+			if incremental.Load() && strings.HasSuffix(r.URL.Path, boot) {
+				return atlastest.CutStream
+			}
+			return atlastest.NoFault
+		})
+		f.backUp("two")
+		f.is("two", "Retrying")
+		pass(time.Minute)
+		f.matchesHost("two")
+		if added := f.is("two").Status.AddedBytes; added > 0 {
+			t.Errorf("%d bytes were stored again", added)
+		}
+	})
+}
+
+// Volumes can be adopted under any name after a database restore.
+func TestIncrementIsNotAppliedToAnotherVolume(t *testing.T) {
+	run(t, func(t *testing.T, f *fixture) {
+		adopt := func(name, id string) {
+			v := &atlas.Volume{Metadata: store.Metadata{Name: name}, Status: atlasv1.VolumeStatus{ID: id, State: atlasv1.VolumeAttached, VirtualMachine: "web"}}
+			f.Update(func(tx store.Tx) error { return atlas.Volumes.Create(tx, v) })
+		}
+		var attached []metalv1.VolumeAttachment
+		for _, id := range []string{"a", "b"} {
+			adopt(id, id)
+			attached = append(attached, metalv1.VolumeAttachment{ID: id, Name: id})
+			must(f.host.Client().CreateVolume(t.Context(), id, metalv1.VolumeSpec{SizeMiB: 64}))
+			must(f.host.Client().SetVolumes(t.Context(), f.vm.Status.ID, attached))
+			f.host.WriteDisk(f.vm.Status.ID, id, 0, id)
+		}
+		f.backUp("one")
+		f.is("one", "Stored")
+		f.delete(atlas.Volumes.Kind, "a")
+		f.delete(atlas.Volumes.Kind, "b")
+		adopt("a", "b")
+		adopt("b", "a")
+		f.backUp("two")
+		pass(time.Minute)
+		if got := must(f.read("two", "a")); got != "b" {
+			t.Errorf("the volume has %q", got)
+		}
+	})
+}
+
+func TestBackupFromTheFutureDisplacesNothing(t *testing.T) {
+	run(t, func(t *testing.T, f *fixture) {
+		f.addPolicy(1)
+		name := f.has("0:Stored")[0].Name
+		f.change(name, func(b *atlas.Backup) { b.Status.VerifiedAt = time.Now().AddDate(1, 0, 0) })
+		if f.is(name).Status.VerifiedAt.After(time.Now()) {
+			t.Error("periodic verification is suspended")
+		}
+		f.change(name, func(b *atlas.Backup) { b.Status.TakenAt = time.Now().AddDate(1, 0, 0) })
+		pass(time.Hour)
+		f.has("0:Stored 1:Stored")
+		f.blobs.fail(".lock", syscall.ENOSPC)
+		f.backUp("manual")
+		pass(10 * time.Minute)
+		f.is("manual", "failing Failed")
+	})
+}
+
+func TestAnotherServersBackupsProtectNothing(t *testing.T) {
+	run(t, func(t *testing.T, old *fixture) {
+		old.addPolicy(1)
+		f := newFixture(t, "b", old.blobs)
+		f.deleteVM()
+		f.AddVM("web", "h1", func(vm *atlas.VM) { vm.UID = old.vm.UID })
+		must(f.serveKeys(t.Context(), "admin", "add", []string{old.keys.ownKey}))
+		pass(discoveryInterval)
+		f.has("0:Stored")
+		f.addPolicy(1)
+		f.has("0:Stored 0:Stored")
+	})
+}
+
+func TestUnreadableDataIsNotBuiltOn(t *testing.T) {
+	run(t, func(t *testing.T, f *fixture) {
+		f.backUp("one")
+		_, pack, _ := strings.Cut(f.blobs.files()[0], "/data/")
+		f.blobs.fail(pack, syscall.EIO)
+		f.change("one", func(b *atlas.Backup) { b.Status.VerifiedAt = time.Now().Add(-verifyInterval) })
+		pass(stallTimeout + unreadableLimit)
+		f.is("one", "warning Unreadable")
+		f.backUp("two")
+		pass(stallTimeout)
+		f.matchesHost("two")
+		verifiedAt := f.is("two").Status.VerifiedAt
+		pass(stallTimeout + time.Minute)
+		if verifiedAt.IsZero() || !f.is("two").Status.VerifiedAt.Equal(verifiedAt) {
+			t.Error("the intact backup was not read exactly once")
+		}
+	})
+}
+
+func TestDamageThatBlocksCleanupNeedsAttention(t *testing.T) {
+	run(t, func(t *testing.T, f *fixture) {
+		f.backUp("one")
+		f.backUp("two")
+		f.blobs.Put(t.Context(), f.is("one").Status.Location, strings.NewReader("garbage"))
+		f.delete(atlas.Backups.Kind, "two")
+		f.is("one", "failing Damaged")
+		f.backUp("three")
+		f.is("one", "warning BlocksCleanup")
+		f.delete(atlas.Backups.Kind, "three")
+		f.delete(atlas.Backups.Kind, "one")
+		f.leaksNothing()
+	})
+}
+
+func TestRecoveredBackupsNeedAttentionOnceExpired(t *testing.T) {
+	run(t, func(t *testing.T, f *fixture) {
+		warns := func(want bool) {
+			t.Helper()
+			status := atlastest.Get(f.Region, atlas.BackupPolicies, "all").Status
+			if atlas.IsTrue(status.Readiness, conditionRetentionHeld) != want {
+				t.Fatalf("the conditions are %+v", status.Conditions)
+			}
+		}
+		f.addPolicy(1)
+		f.Update(MarkRestored)
+		pass(time.Minute)
+		warns(false)
+		pass(time.Hour)
+		warns(true)
+		f.change(f.has("0:Stored 1:Stored")[0].Name, func(b *atlas.Backup) { b.Annotations = nil })
+		pass(time.Minute)
+		f.has("1:Stored")
+		warns(false)
+	})
+}
+
+func TestKernelAndInitrd(t *testing.T) {
+	run(t, func(t *testing.T, f *fixture) {
+		files := map[string]string{"kernel": noise() + noise(), "initrd": "modules"}
+		f.host.Seed(f.vm.Status.ID, metalv1.VMSpec{Compute: metalv1.Compute{MemoryMiB: 64}, DiskMiB: 64, Image: metalv1.ImageSpec{
+			Cmdline: "quiet",
+			Kernel:  &metalv1.ImageSource{SHA256: files["kernel"]}, Initrd: &metalv1.ImageSource{SHA256: files["initrd"]},
+		}})
+		f.backUp("one")
+		f.backUp("two")
+		f.delete(atlas.Backups.Kind, "one")
+		r := must(f.Open(t.Context(), f.is("two", "Stored")))
+		if d := r.Description(); d.Boot.Cmdline != "quiet" || len(d.Files) != 2 || f.is("two").Status.AddedBytes != 0 {
+			t.Errorf("the backup has %+v and added %d bytes", d, f.is("two").Status.AddedBytes)
+		}
+		read := func(name string) ([]byte, error) {
+			file := must(r.File(t.Context(), name))
+			defer file.Close()
+			return io.ReadAll(file)
+		}
+		for name, want := range files {
+			if string(must(read(name))) != want {
+				t.Errorf("the %s has other content", name)
+			}
+		}
+		os.Remove(f.blobs.files()[0])
+		if _, err := read("kernel"); !errors.Is(err, atlas.ErrBackupDamaged) {
+			t.Errorf("reading a lost kernel: %v", err)
+		}
+		f.is("two", "Damaged", "kernel")
+	})
+}
+
+func TestMetricFollowsTheLastGoodBackup(t *testing.T) {
+	run(t, func(t *testing.T, f *fixture) {
+		registry := prometheus.NewPedanticRegistry()
+		registry.MustRegister(f.Service)
+		reports := func(want int64) {
+			t.Helper()
+			if got := must(registry.Gather())[0].GetMetric()[0]; got.GetGauge().GetValue() != float64(want) {
+				t.Errorf("got %v, want %d", got, want)
+			}
+		}
+		f.addPolicy(1)
+		b := f.has("0:Stored")[0]
+		reports(b.Status.TakenAt.Unix())
+		f.corrupt()
+		f.change(b.Name, func(b *atlas.Backup) { b.Spec.Verifications++ })
+		pass(time.Minute)
+		reports(0)
+		f.deleteVM()
+		pass(time.Minute)
+		if got := must(registry.Gather()); len(got) > 0 {
+			t.Errorf("a deleted VM has %v", got)
+		}
+	})
+}

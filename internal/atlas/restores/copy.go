@@ -1,0 +1,130 @@
+package restores
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/atlas/task"
+	"freehold.dev/freehold/internal/kernel/extent"
+	"freehold.dev/freehold/internal/kernel/rest"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+// progressInterval is the time between two updates of the progress. Each also notices a cancellation.
+const progressInterval = 2 * time.Second
+
+// copyDisks uploads the disks that the host lacks.
+func (r *run) copyDisks(ctx context.Context, disks []disk) error {
+	var spec metalv1.RestoreSpec
+	var total int64
+	for _, d := range disks {
+		spec.Disks = append(spec.Disks, d.DiskSize)
+		total += d.SizeMiB << 20
+	}
+	// position is the offset in the disks, laid end to end, that has been sent.
+	var position atomic.Int64
+	var watcher sync.WaitGroup
+	copying, cancel := context.WithCancelCause(ctx)
+	watcher.Go(func() { cancel(r.watch(copying, &position, total)) })
+	err := r.read(copying, func(reader atlas.BackupReader) error {
+		spec.FirmwareVars = reader.Description().FirmwareVars
+		staged, err := r.create(copying, spec)
+		if err != nil {
+			return err
+		}
+		for _, d := range disks {
+			end := position.Load() + d.SizeMiB<<20
+			if slices.Contains(staged.Missing, d.Name) {
+				if err := r.upload(copying, reader, d, &position); err != nil {
+					return err
+				}
+			}
+			position.Store(end)
+		}
+		return nil
+	})
+	err = cmp.Or(context.Cause(copying), err)
+	cancel(nil)
+	watcher.Wait()
+	if err != nil {
+		return err
+	}
+	return r.update(ctx, func(_ store.Tx, restore *atlas.Restore) error {
+		restore.Status.AdvancedAt = time.Now().UTC()
+		return nil
+	})
+}
+
+func (r *run) upload(ctx context.Context, reader atlas.BackupReader, d disk, position *atomic.Int64) error {
+	start := position.Load()
+	var readErr error
+	body := task.Pipe(ctx, func(ctx context.Context, w io.Writer) error {
+		return extent.Encode(w, func(yield func(extent.Extent, error) bool) {
+			for e, err := range reader.Disk(ctx, d.source) {
+				if ctx.Err() == nil { // otherwise the upload has failed first
+					readErr = err
+				}
+				if !yield(e, err) {
+					return
+				}
+				position.Store(start + e.End())
+			}
+		})
+	})
+	err := r.client.UploadDisk(ctx, r.seen.ID, metalID(r.restore), d.Name, body)
+	_ = body.Close() // closing a pipe cannot fail
+	if readErr != nil {
+		return fmt.Errorf("copy from %s: %w", r.source.metadata.Name, readErr)
+	}
+	return task.HostError(r.vm.Status.Host, err)
+}
+
+// watch records the progress of a copy until it has to end, and returns why.
+func (r *run) watch(ctx context.Context, position *atomic.Int64, total int64) error {
+	var last int64
+	movedAt := time.Now()
+	for tick := time.Tick(progressInterval); ; {
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-tick:
+		}
+		sent := position.Load()
+		if sent == last && time.Since(movedAt) >= idleTimeout {
+			return fmt.Errorf("no data has moved for %.0f minutes", idleTimeout.Minutes())
+		}
+		if sent != last {
+			last, movedAt = sent, time.Now()
+		}
+		err := r.update(ctx, func(tx store.Tx, restore *atlas.Restore) error {
+			r.advance(restore, sent, total)
+			_, err := check(tx, restore, r.cfg.Guard)
+			return err
+		})
+		// A copy can take hours, so it outlasts an outage of the database.
+		if errors.As(err, new(*rest.Problem)) || errors.Is(err, store.ErrNotFound) {
+			return err
+		}
+	}
+}
+
+// advance counts only what no earlier attempt has sent, so that a copy which keeps failing reaches its deadline.
+func (r *run) advance(restore *atlas.Restore, sent, total int64) {
+	s := &restore.Status
+	if sent <= cmp.Or(s.Progress, &atlasv1.Progress{}).Bytes {
+		return
+	}
+	s.Progress = &atlasv1.Progress{Bytes: sent, TotalBytes: total}
+	s.AdvancedAt = time.Now().UTC()
+	setState(restore, atlasv1.RestoreCopying, "copying the disks to host "+r.vm.Status.Host)
+}

@@ -1,0 +1,103 @@
+package snapshots
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"fmt"
+	"io"
+	"strings"
+	"time"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/client/metal"
+	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/atlas/task"
+	"freehold.dev/freehold/internal/kernel/extent"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+// closeTimeout is short, because a host ends an unused export by itself.
+const closeTimeout = 5 * time.Second
+
+// Reader is an [atlas.BackupReader] for a snapshot. Its description has only what a copy needs.
+type Reader struct {
+	client               *metal.Client
+	host, vmID, exportID string
+	description          atlas.BackupDescription
+	// disks is keyed like the argument of Disk.
+	disks map[string]metalv1.DiskSize
+}
+
+// Open exports a snapshot on its host. The caller must close the reader. Any error may be temporary.
+func Open(ctx context.Context, db store.Store, connect atlas.Connect, s *atlas.Snapshot) (*Reader, error) {
+	var vm *atlas.VM
+	var host *atlas.Host
+	err := db.View(ctx, func(view store.Reader) (err error) {
+		if vm, err = atlas.Lookup(view, atlas.VMs, s.Spec.VirtualMachine); vm != nil {
+			host, err = atlas.Lookup(view, atlas.Hosts, vm.Status.Host)
+		}
+		return cmp.Or(err, checkReachable(vm, host))
+	})
+	if err != nil {
+		return nil, fmt.Errorf("read VM %s: %w", s.Spec.VirtualMachine, err)
+	}
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+	defer cancel()
+	r := &Reader{client: connect(host), host: host.Name, vmID: vm.Status.ID, exportID: strings.ToLower(rand.Text()), disks: map[string]metalv1.DiskSize{}}
+	seen, err := r.client.GetVM(ctx, r.vmID)
+	if err != nil {
+		return nil, task.HostError(r.host, err)
+	}
+	export, err := r.client.CreateExport(ctx, r.vmID, r.exportID, metalv1.ExportSpec{RestorePoint: pointID(s)})
+	if err != nil {
+		r.Close(ctx) // only the response may have been lost
+		return nil, task.HostError(r.host, err)
+	}
+	for _, disk := range export.Disks {
+		r.disks[attachmentOf(vm, seen, disk.Name).Name] = disk.DiskSize
+	}
+	image := seen.Desired.Image
+	r.description = atlas.BackupDescription{
+		VM:           atlas.Described{Name: vm.Name, UID: vm.UID, Labels: vm.Labels},
+		Boot:         atlasv1.Boot{Architecture: image.Architecture, Cmdline: image.Cmdline, Firmware: string(cmp.Or(export.Firmware, image.Firmware))},
+		FirmwareVars: export.FirmwareVars, Files: export.Files,
+	}
+	r.description.Spec.DiskMiB = r.disks[metalv1.BootDiskName].SizeMiB
+	return r, nil
+}
+
+// Description implements [atlas.BackupReader].
+func (r *Reader) Description() *atlas.BackupDescription { return &r.description }
+
+// Disk implements [atlas.BackupReader].
+func (r *Reader) Disk(ctx context.Context, name string) extent.Seq {
+	return func(yield func(extent.Extent, error) bool) {
+		disk, found := r.disks[name]
+		if !found {
+			yield(extent.Extent{}, fmt.Errorf("the snapshot on host %s has no disk %s", r.host, name))
+			return
+		}
+		body, err := r.client.OpenExportedDisk(ctx, r.vmID, r.exportID, disk.Name)
+		if err != nil {
+			yield(extent.Extent{}, task.HostError(r.host, err))
+			return
+		}
+		defer body.Close()
+		extent.Decode(body, disk.SizeMiB<<20)(yield)
+	}
+}
+
+// File implements [atlas.BackupReader].
+func (r *Reader) File(ctx context.Context, name string) (io.ReadCloser, error) {
+	body, err := r.client.OpenExportedFile(ctx, r.vmID, r.exportID, name)
+	return body, task.HostError(r.host, err)
+}
+
+// Close ends the export, even if ctx is done.
+func (r *Reader) Close(ctx context.Context) {
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), closeTimeout)
+	defer cancel()
+	_ = r.client.DeleteExport(ctx, r.vmID, r.exportID) // otherwise it expires
+}
