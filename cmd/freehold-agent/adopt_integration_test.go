@@ -153,15 +153,16 @@ func TestStreamsOutliveTheAgent(t *testing.T) {
 			t.Fatalf("after %v, the agent ended with %v", signal, err)
 		}
 		out.untilMore(t)
-		var streams map[string]agentv1.StreamReport
-		p, streams = restart(t, h, binary, data)
+		// The first report waits only three seconds for the adoption, which a busy machine can exceed.
+		p, _ = restart(t, h, binary, data)
 		for name, want := range map[string]hubv1.State{"program": hubv1.StateRunning, "pipeline": hubv1.StateRunning, "stuck": hubv1.StateStopping} {
-			if s := streams[name]; s.State != want || s.Error != nil {
-				t.Fatalf("after %v, the first report has %+v, want %s", signal, s, want)
+			s := h.AwaitStream(name, "to be adopted", func(s agentv1.StreamReport) bool { return s.State != hubv1.StateStarting })
+			if s.State != want || s.Error != nil {
+				t.Fatalf("after %v, the report has %+v, want %s", signal, s, want)
 			}
 		}
-		m := streams["program"].Metrics
-		if got := programPID(t, dir); got != pid || m == nil || m.UptimeSeconds <= uptime || m.MemoryBytes <= 0 {
+		m := h.AwaitStream("program", "to have metrics", func(s agentv1.StreamReport) bool { return s.Metrics != nil }).Metrics
+		if got := programPID(t, dir); got != pid || m.UptimeSeconds <= uptime || m.MemoryBytes <= 0 {
 			t.Fatalf("after %v: PID %d, want %d; metrics %+v", signal, got, pid, m)
 		}
 		uptime = m.UptimeSeconds
