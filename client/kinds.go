@@ -144,6 +144,11 @@ func StoragePools(c *Client) Collection[atlasv1.StoragePoolSpec, atlasv1.Storage
 	return Collection[atlasv1.StoragePoolSpec, atlasv1.StoragePoolStatus]{c: c, path: api + "/storage-pools"}
 }
 
+// Networks returns the collection of bridged networks.
+func Networks(c *Client) Collection[atlasv1.NetworkSpec, atlasv1.NetworkStatus] {
+	return Collection[atlasv1.NetworkSpec, atlasv1.NetworkStatus]{c: c, path: api + "/networks"}
+}
+
 // AddressPools returns the collection of address pools.
 func AddressPools(c *Client) Collection[atlasv1.AddressPoolSpec, atlasv1.AddressPoolStatus] {
 	return Collection[atlasv1.AddressPoolSpec, atlasv1.AddressPoolStatus]{c: c, path: api + "/address-pools"}

@@ -80,7 +80,7 @@ func TestStreamNode(t *testing.T) {
 	p := startServer(t, t.TempDir())
 	host, cli, disk := joinSimulatedHost(t, p), edge{&node{t: t, data: t.TempDir()}, p}.cli, guestDisk(t.TempDir())
 	image := filepath.Join(t.TempDir(), "disk.raw")
-	if err := os.WriteFile(image, make([]byte, 1<<20), 0o600); err != nil {
+	if err := os.WriteFile(image, []byte{0: 0x90, 510: 0x55, 511: 0xaa}, 0o600); err != nil {
 		t.Fatal(err)
 	}
 	cli("", "create", "image", "debian", "--file", image)

@@ -1,8 +1,8 @@
 #!/bin/sh
 # Prints the path of a build or test tool, building or installing it if necessary.
 #   tools/need.sh TOOL
-# The tools are listed at the end of this file. Nine of them are directories: postgres and kubernetes
-# (the server binaries), package-tools, node-modules, guest, talosim-guest and debian-guest (VM images),
+# The tools are listed at the end of this file. Ten of them are directories: postgres and kubernetes
+# (the server binaries), package-tools, node-modules, guest, talosim-guest, signed-guest and debian-guest (VM images),
 # taloslab (Talos and its container images) and openstack (a mirror for --provider-mirror).
 # Tools are cached by version outside the tree, so they survive "git clean".
 set -eu
@@ -192,6 +192,18 @@ talosim_guest() {
 	echo "$dir"
 }
 
+# signed_guest prints the directory of the guest for Secure Boot, building it if necessary.
+signed_guest() {
+	base=$(guest)
+	dir=$cache/signed-guest-$(cat "$base/SHA256SUMS" "$root/tools/guest/signed.sh" | sha256sum | cut -c 1-16)
+	[ -d "$dir" ] || lock "$dir"
+	if [ ! -d "$dir" ]; then
+		command -v mcopy >/dev/null || install mtools mtools
+		"$root/tools/guest/signed.sh" "$base" "$dir" >&2
+	fi
+	echo "$dir"
+}
+
 # debian_guest prints the directory of the stock Debian guest, building it if necessary.
 debian_guest() {
 	dir=$cache/debian-guest-$(sha256sum <"$root/tools/guest/debian.sh" | cut -c 1-16)
@@ -202,6 +214,22 @@ debian_guest() {
 		PATH=$PATH:/usr/sbin:/sbin "$root/tools/guest/debian.sh" "$dir" >&2
 	fi
 	echo "$dir"
+}
+
+# installer prints the path of the installer ISO, building it if necessary. Its tests also need xorriso.
+installer() {
+	export PATH="$PATH:/usr/sbin:/sbin"
+	for need in xorriso mformat depmod grub-mkrescue /usr/lib/grub/i386-pc /usr/lib/grub/x86_64-efi; do
+		command -v $need >/dev/null || [ -e $need ] || install "xorriso, mtools, kmod, and GRUB's files for BIOS and UEFI" \
+			xorriso mtools kmod grub-common grub-pc-bin grub-efi-amd64-bin
+	done
+	iso=$cache/installer-$(cat "$root"/tools/guest/installer/* | sha256sum | cut -c 1-16).iso
+	[ -e "$iso" ] || lock "$iso"
+	if [ ! -e "$iso" ]; then
+		echo "==> Building the installer ISO (once; cached as $iso)" >&2
+		"$root/tools/guest/installer/build.sh" "$iso" >&2
+	fi
+	echo "$iso"
 }
 
 # taloslab prints the directory of the Talos lab's images, building them if necessary.
@@ -351,6 +379,15 @@ age)
 	done
 	command -v age
 	;;
+dnsmasq)
+	export PATH="$PATH:/usr/sbin"
+	command -v dnsmasq >/dev/null || install dnsmasq dnsmasq-base
+	command -v dnsmasq
+	;;
+ipxe-kernel)
+	[ -e /usr/lib/ipxe/ipxe.lkrn ] || install iPXE ipxe
+	echo /usr/lib/ipxe/ipxe.lkrn
+	;;
 nginx)
 	export PATH="$PATH:/usr/sbin"
 	command -v nginx >/dev/null || install nginx nginx-light
@@ -377,15 +414,26 @@ talosim-guest)
 	qemu >/dev/null
 	talosim_guest
 	;;
+signed-guest)
+	qemu >/dev/null
+	signed_guest
+	;;
+swtpm)
+	command -v swtpm >/dev/null || install swtpm swtpm
+	command -v swtpm
+	;;
 debian-guest)
 	qemu >/dev/null
 	debian_guest
+	;;
+installer)
+	installer
 	;;
 taloslab)
 	taloslab
 	;;
 *)
-	echo "usage: tools/need.sh tofu|pinned-tofu|kubectl|helm|kubernetes|promtool|package-tools|talosctl|golangci-lint|actionlint|shellcheck|gotestsum|postgres|age|nginx|versitygw|mosquitto|redis|kfake|rabbitmq|mariadb|mongodb|opensearch|openstack|chromium|node-modules|qemu|guest|talosim-guest|debian-guest|taloslab" >&2
+	echo "usage: tools/need.sh tofu|pinned-tofu|kubectl|helm|kubernetes|promtool|package-tools|talosctl|golangci-lint|actionlint|shellcheck|gotestsum|postgres|age|dnsmasq|ipxe-kernel|nginx|versitygw|mosquitto|redis|kfake|rabbitmq|mariadb|mongodb|opensearch|openstack|chromium|node-modules|qemu|guest|talosim-guest|signed-guest|swtpm|debian-guest|installer|taloslab" >&2
 	exit 2
 	;;
 esac

@@ -83,8 +83,8 @@ prepare() {
 		case $package in
 		./test/metal) need_root && need guest versitygw tofu ;;
 		./internal/metal/* | ./tools/guest/*) need_root && need guest versitygw ;;
-		./test/atlas) need_root && need guest talosim-guest tofu kubectl postgres nginx ;;
-		./test/console) need_root && need guest talosim-guest tofu kubectl chromium node-modules ;;
+		./test/atlas) need_root && need guest talosim-guest tofu kubectl postgres nginx dnsmasq ;;
+		./test/console) need_root && need guest talosim-guest tofu kubectl chromium node-modules installer ;;
 		./test/deploy) need tofu helm promtool ;;
 		./test/talos) need_root && need tofu kubectl talosctl taloslab guest talosim-guest ;;
 		./test) need mosquitto tofu kubectl postgres nginx openstack ;;
@@ -98,6 +98,8 @@ prepare() {
 		esac
 		case $part:$package in
 		backups:./test/atlas) need debian-guest versitygw ;;
+		hardware:./test/metal) need debian-guest signed-guest swtpm dnsmasq ipxe-kernel ;;
+		hardware:./test/atlas) need installer versitygw ;;
 		brokers:*) need rabbitmq mariadb mongodb opensearch ;;
 		guests:./test/metal | volumes:./test/metal | migration-guests:* | region:*) need debian-guest ;;
 		tenant-faults:*) need pinned-tofu && export FREEHOLD_TOFU="$FREEHOLD_PINNED_TOFU" ;; # the version that releases bundle

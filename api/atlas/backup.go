@@ -27,7 +27,7 @@ type VMBackupStatus struct {
 	TakenAt           time.Time      `json:"takenAt,omitzero" doc:"The moment that the backup captures."`
 	Frozen            bool           `json:"frozen,omitempty" doc:"Whether the guest agent flushed and froze the file systems."`
 	Resources         Resources      `json:"resources,omitzero" doc:"The VM's size, which is the default for a clone."`
-	Network           Network        `json:"network,omitzero" doc:"The VM's network settings, which are the default for a clone. They name no pool or reserved address."`
+	Network           RoutedNetwork  `json:"network,omitzero" doc:"The VM's network settings, which are the default for a clone. They name no pool or reserved address."`
 	SSHKeys           []string       `json:"sshKeys,omitempty" doc:"The VM's SSH keys, which a clone gets if it would otherwise have none."`
 	Volumes           []CopiedVolume `json:"volumes,omitempty" doc:"The volumes in the backup."`
 	DataBytes         int64          `json:"dataBytes,omitempty" doc:"The data on all disks, before compression."`
@@ -35,6 +35,9 @@ type VMBackupStatus struct {
 	VerifiedAt        time.Time      `json:"verifiedAt,omitzero" doc:"When all data was last read and checked."`
 	Verifications     int64          `json:"verifications,omitempty" doc:"The last value of spec.verifications that has been carried out."`
 	Progress          *Progress      `json:"progress,omitempty" doc:"The copy or verification in progress."`
+
+	Hardware Hardware    `json:"hardware,omitzero" doc:"The VM's hardware, which is the default for a clone."`
+	NICs     []CopiedNIC `json:"nics,omitempty" doc:"The VM's bridged interfaces, without MAC addresses, which are the default for a clone."`
 }
 
 // BackupState is the state of a backup.

@@ -30,6 +30,8 @@ type HostStatus struct {
 	UnknownVMs   []UnknownVM       `json:"unknownVMs,omitempty" doc:"VMs on the host that the server has no record of. Each has a difference, through which it can be adopted or deleted."`
 
 	UnknownVolumes []UnknownVolume `json:"unknownVolumes,omitempty" doc:"Volumes on the host that the server does not use. Each has a difference, through which it can be adopted or deleted."`
+
+	Features HostFeatures `json:"features,omitzero" doc:"The optional hardware that the host can give to VMs."`
 }
 
 // ConditionDrained is present while spec.drain is set. It is True once the host has no VMs or volumes, and
@@ -39,6 +41,10 @@ const ConditionDrained = "Drained"
 // ConditionMeshConnected is present, and False, while the mesh does not connect the host to a peer
 // although both respond to the server.
 const ConditionMeshConnected = "MeshConnected"
+
+// ConditionSpaceReclaimed is present, and False, while the host has no room to merge the disk layers of
+// deleted snapshots.
+const ConditionSpaceReclaimed = "SpaceReclaimed"
 
 // ReasonDrainWaiting is the reason of the Drained condition while VMs remain and none is moving.
 const ReasonDrainWaiting = "Waiting"

@@ -14,7 +14,7 @@ type Image = meta.Resource[ImageSpec, ImageStatus]
 type ImageSpec struct {
 	Snapshot string       `json:"snapshot,omitempty" doc:"The VM snapshot whose boot disk to copy. Excludes all other fields."`
 	Catalog  string       `json:"catalog,omitempty" doc:"A name from the image catalog, such as debian-13. The server downloads the publisher's current build once. Excludes all other fields but architecture and firmware."`
-	RootFS   *ImageSource `json:"rootfs,omitempty" doc:"A raw or qcow2 disk, optionally compressed with zstd, gzip or xz."`
+	RootFS   *ImageSource `json:"rootfs,omitempty" doc:"A raw, qcow2, VMDK or VHDX disk, an OVA with one disk, or an ISO, optionally compressed with zstd, gzip or xz."`
 	Kernel   *ImageSource `json:"kernel,omitempty" doc:"A kernel to boot directly, instead of the disk's boot loader."`
 	Initrd   *ImageSource `json:"initrd,omitempty" doc:"The kernel's initial RAM disk."`
 	Boot
@@ -58,11 +58,18 @@ const (
 	FileInitrd = "initrd"
 )
 
+// FormatISO is the [Content.Format] of a CD or DVD.
+const FormatISO = "iso"
+
 // Content is what an image has in the blob store.
 type Content struct {
 	Boot
 	Files   map[string]File `json:"files,omitempty" doc:"The files, keyed by rootfs, kernel and initrd."`
 	DiskMiB int64           `json:"diskMiB,omitempty" doc:"The smallest disk that a VM can have. Omitted if unknown."`
+
+	Format    string    `json:"format,omitempty" enum:"raw,qcow2,vmdk,vhdx,ova,iso" doc:"The format that rootfs was provided in. An ISO goes into a CD drive."`
+	Hardware  Hardware  `json:"hardware,omitzero" doc:"The default hardware of the image's VMs, such as an OVA describes."`
+	Resources Resources `json:"resources,omitzero" doc:"The CPU and memory that an OVA asks for."`
 }
 
 // File is a file in the blob store.
@@ -89,6 +96,9 @@ type VMSnapshotStatus struct {
 	TakenAt           time.Time      `json:"takenAt,omitzero" doc:"The moment that the snapshot captures."`
 	Frozen            bool           `json:"frozen,omitempty" doc:"Whether the guest agent flushed and froze the file systems."`
 	Resources         Resources      `json:"resources,omitzero" doc:"The VM's size, which is the default for a clone."`
-	Network           Network        `json:"network,omitzero" doc:"The VM's network settings, which are the default for a clone. They name no pool or reserved address."`
+	Network           RoutedNetwork  `json:"network,omitzero" doc:"The VM's network settings, which are the default for a clone. They name no pool or reserved address."`
 	Volumes           []CopiedVolume `json:"volumes,omitempty" doc:"The volumes in the snapshot. They cannot be detached while it exists."`
+
+	Hardware Hardware    `json:"hardware,omitzero" doc:"The VM's hardware, which is the default for a clone."`
+	NICs     []CopiedNIC `json:"nics,omitempty" doc:"The VM's bridged interfaces, without MAC addresses, which are the default for a clone."`
 }

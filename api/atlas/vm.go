@@ -28,9 +28,13 @@ type VirtualMachineSpec struct {
 	UserData       string             `json:"userData,omitempty" doc:"NoCloud user data of at most 64 KiB. Redacted for the view role, and in a tenant's VMs for all roles. Cannot be changed."`
 	UserDataBase64 string             `json:"userDataBase64,omitempty" doc:"Binary user data in base64, instead of userData."`
 	Metadata       map[string]string  `json:"metadata,omitempty" doc:"Key-value pairs that the guest can read."`
-	Network        Network            `json:"network,omitzero" doc:"Addresses, isolation and rate limits."`
+	Network        RoutedNetwork      `json:"network,omitzero" doc:"Addresses, isolation and rate limits."`
 	Placement      Placement          `json:"placement,omitzero" doc:"Constraints on the VM's host. A change applies to the next migration."`
 	StreamNode     bool               `json:"streamNode,omitempty" doc:"Install the agent with cloud-init and enroll the VM as a Hub node with the VM's name and labels. Cannot be changed."`
+
+	Hardware Hardware `json:"hardware,omitzero" doc:"Firmware, device models and boot order. A change takes effect at the next start."`
+	CDROMs   []CDROM  `json:"cdroms,omitempty" doc:"Up to two CD drives. A VM that is created with a disc and no image gets a blank disk. Changing a disc needs no restart; adding or removing a drive does."`
+	NICs     []NIC    `json:"nics,omitempty" doc:"Up to 8 interfaces on bridged networks. A change takes effect at the next start."`
 }
 
 // ConditionEnrolled is present once a VM with spec.streamNode has a node. It is True when the guest's
@@ -53,15 +57,16 @@ type DiskLimits struct {
 	IOPS            int64 `json:"iops,omitempty" doc:"Operations per second."`
 }
 
-// Special values in [Network].
+// Special values in [RoutedNetwork].
 const (
-	DefaultNetwork = "default"
-	NoAddressPool  = "none"
+	DefaultNetwork  = "default"
+	NoRoutedNetwork = "none"
+	NoAddressPool   = "none"
 )
 
-// Network is the network configuration of a VM.
-type Network struct {
-	Name            string    `json:"name,omitempty" doc:"VMs reach each other on the mesh only if they have the same network name. The default is default. Cannot be changed."`
+// RoutedNetwork is the configuration of a VM's routed interface.
+type RoutedNetwork struct {
+	Name            string    `json:"name,omitempty" doc:"VMs reach each other on the mesh only if they have the same network name. With none, the VM has no routed interface. The default is none if the VM is created with nics and no other setting here, and otherwise default. Cannot be changed."`
 	AddressPool     string    `json:"addressPool,omitempty" doc:"The pool of the VM's public address, or none. By default, a new VM uses the default pool if there is one. A change needs no restart."`
 	ReservedAddress string    `json:"reservedAddress,omitempty" doc:"The reserved address to use as the public address, instead of one from a pool. To detach it, remove this and set addressPool to none."`
 	Egress          string    `json:"egress,omitempty" enum:"uplink,mesh,none" doc:"What the VM can reach: the uplink and the mesh (the default), only the mesh, or nothing."`
@@ -110,7 +115,7 @@ type VirtualMachineStatus struct {
 	StartedAt       time.Time     `json:"startedAt,omitzero" doc:"When the guest last started."`
 	Restarts        int64         `json:"restarts,omitempty" doc:"The last value of spec.restarts that the host has accepted."`
 	HostRestarts    int64         `json:"hostRestarts,omitempty" doc:"The host's own count of restarts at that time. It shows whether an interrupted request was accepted."`
-	RestartRequired bool          `json:"restartRequired,omitempty" doc:"Whether a change to CPU or memory is waiting for the next start."`
+	RestartRequired bool          `json:"restartRequired,omitempty" doc:"Whether a change to CPU, memory or hardware is waiting for the next start."`
 	SSHKeysPending  bool          `json:"sshKeysPending,omitempty" doc:"Whether the guest has yet to confirm the last change to the SSH keys."`
 	Migration       string        `json:"migration,omitempty" doc:"The migration that is moving the VM."`
 	Restore         string        `json:"restore,omitempty" doc:"The restore that is writing the VM's disks."`
@@ -121,7 +126,7 @@ type VirtualMachineStatus struct {
 
 	Progress *Progress `json:"progress,omitempty" doc:"The download or restore that the VM is waiting for."`
 
-	InheritedNetwork Network `json:"inheritedNetwork,omitzero" doc:"The firewall and rate limits of a clone's source. They apply where the spec has none."`
+	InheritedNetwork RoutedNetwork `json:"inheritedNetwork,omitzero" doc:"The firewall and rate limits of a clone's source. They apply where the spec has none."`
 
 	ReleasingIPv4 []netip.Addr `json:"releasingIPv4,omitempty" doc:"Other public addresses that the host may still have for the VM. Nothing else gets them until it confirms that it has dropped them."`
 	AddressUnused bool         `json:"addressUnused,omitempty" doc:"Set until the guest has run with a newly attached address. Until then, a pool replaces one that another machine has."`
@@ -130,6 +135,9 @@ type VirtualMachineStatus struct {
 
 	Manifest  ManifestStatus `json:"manifest,omitzero" doc:"The copy of the VM that the server keeps on its host. A newer one there shows that the database is out of date."`
 	AdoptedAt time.Time      `json:"adoptedAt,omitzero" doc:"When the server adopted the VM, if it did not create it."`
+
+	Hardware Hardware    `json:"hardware,omitzero" doc:"spec.hardware with the defaults applied, including those of the image or of a clone's source."`
+	NICs     []NICStatus `json:"nics,omitempty" doc:"The bridged interfaces, in the order of spec.nics."`
 }
 
 // ManifestStatus identifies the last manifest that the server has begun to send to a VM's host.

@@ -13,12 +13,16 @@ type Sync struct {
 	Images         []ImageSpec  `json:"images" required:"true" doc:"Images to prefetch and keep, in addition to those that VMs use."`
 	TrustedKeys    []TrustedKey `json:"trusted_keys" required:"true" doc:"Public keys that verify console tokens and migration grants."`
 	Record         string       `json:"record,omitempty" required:"false" doc:"Text that the host stores for the caller without interpreting it."`
+
+	NameZones []NameZone `json:"name_zones,omitempty" required:"false" doc:"The names that the host's VMs can resolve."`
 }
 
 // Region is the part of the last [Sync] that a caller cannot know if its own records are out of date.
 type Region struct {
 	WireGuardPeers []Peer `json:"wireguard_peers" doc:"The other hosts in the mesh."`
 	Record         string `json:"record,omitempty" doc:"The record of the last sync."`
+
+	NameZones []NameZone `json:"name_zones,omitempty" doc:"The name zones of the last sync."`
 }
 
 // Peer is another host in the WireGuard mesh.
@@ -45,6 +49,10 @@ type HostReport struct {
 	Host            HostInfo     `json:"host" doc:"The host's software versions and uptime."`
 	Faults          []Fault      `json:"faults,omitempty" doc:"What keeps the host from running VMs properly, such as a full disk or an uplink that is down. Absent if there is nothing."`
 	SilentPeers     []string     `json:"silent_peers,omitempty" doc:"The mesh peers that have sent nothing, or have had no session, for a minute. An idle link can be silent in one direction, so it is broken only if both hosts list each other."`
+
+	BlockedMerges []string `json:"blocked_merges,omitempty" doc:"The IDs of the VMs whose unneeded disk layers the host has no room to merge."`
+
+	Features HostFeatures `json:"features,omitzero" required:"false" doc:"The optional hardware that the host can give to VMs."`
 }
 
 // HostCapacity is a host's allocatable capacity and the part of it that is not reserved.

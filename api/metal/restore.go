@@ -48,6 +48,8 @@ type Export struct {
 	Identity     Identity       `json:"identity" doc:"The VM's identity."`
 	Firmware     Firmware       `json:"firmware,omitempty" enum:"bios,uefi" doc:"The firmware of a VM that has booted from its disk."`
 	FirmwareVars []byte         `json:"firmware_vars,omitempty" doc:"The UEFI variable store."`
+
+	TPMState []byte `json:"tpm_state,omitempty" doc:"The permanent state of the TPM, in swtpm's format."`
 }
 
 // ExportedDisk is a disk of an [Export].
@@ -62,6 +64,8 @@ type RestoreSpec struct {
 	RestorePoint string     `json:"restore_point,omitempty" required:"false" doc:"Return to this restore point. Excludes the other fields."`
 	Disks        []DiskSize `json:"disks,omitempty" required:"false" doc:"The disks that the caller will upload. None may be larger than the VM's."`
 	FirmwareVars []byte     `json:"firmware_vars,omitempty" required:"false" doc:"Replaces the UEFI variable store."`
+
+	TPMState []byte `json:"tpm_state,omitempty" required:"false" doc:"Replaces the permanent state of the TPM."`
 }
 
 // Restore is the latest restore of a VM. It survives a restart of metald. Until it is completed or deleted,

@@ -23,6 +23,9 @@ type VMSpec struct {
 	Volumes []VolumeAttachment `json:"volumes,omitzero" required:"false" doc:"Volumes of this host to attach from the first boot."`
 
 	Identity Identity `json:"identity,omitzero" required:"false" doc:"The identity of a VM that this one restores. The host chooses the parts that are omitted."`
+
+	Devices Devices `json:"devices,omitzero" required:"false" doc:"Hardware other than the default."`
+	CDs     []CD    `json:"cds,omitzero" required:"false" doc:"The discs in the CD drives."`
 }
 
 // Compute is a VM's CPU and memory allocation.
@@ -113,6 +116,9 @@ type Desired struct {
 	RestartGeneration int64             `json:"restart_generation" doc:"Incremented by every accepted restart."`
 
 	Volumes []VolumeAttachment `json:"volumes,omitempty" doc:"The volumes to attach, sorted by ID."`
+
+	Devices Devices      `json:"devices,omitzero" required:"false" doc:"The hardware for the next start. Default values are omitted, and interfaces are sorted by index."`
+	CDs     []InsertedCD `json:"cds,omitempty" doc:"The discs, sorted by drive."`
 }
 
 // Observed is a VM's state as last observed by its host.
@@ -126,9 +132,11 @@ type Observed struct {
 	StartedAt         *time.Time `json:"started_at" doc:"When the VM's process started, or null if it has none."`
 	Addresses         []string   `json:"addresses" doc:"The VM's public address, if any, followed by the addresses assigned to the guest."`
 	DiskUsedMiB       int64      `json:"disk_used_mib" doc:"The space that the disk occupies on the host, in MiB."`
-	RestartRequired   bool       `json:"restart_required" doc:"Whether a change to CPU, memory or a mesh address is waiting for the next start."`
+	RestartRequired   bool       `json:"restart_required" doc:"Whether a change to CPU, memory, devices or a mesh address is waiting for the next start."`
 	HasRun            bool       `json:"has_run,omitempty" doc:"Whether the guest may ever have run on this host, so that its disk may have data. Absent if it has not."`
 	SSHKeysPending    bool       `json:"ssh_keys_pending" doc:"Whether the guest has yet to confirm the last change to the SSH keys. Until then, replaced keys may still log in."`
+
+	Interfaces []GuestInterface `json:"interfaces,omitempty" doc:"The addresses of the bridged interfaces, if the guest agent reports them."`
 }
 
 // State is a VM's observed lifecycle state.
@@ -169,10 +177,13 @@ const (
 	ConsoleTTY  ConsoleMode = "tty"  // the serial port
 	ConsoleSSH  ConsoleMode = "ssh"  // a new root shell
 	ConsoleExec ConsoleMode = "exec" // an SSH connection that is logged in as root
+	ConsoleVNC  ConsoleMode = "vnc"  // the display, as an RFB stream in binary messages
 )
 
 // Valid reports whether m is a known mode.
-func (m ConsoleMode) Valid() bool { return m == ConsoleTTY || m == ConsoleSSH || m == ConsoleExec }
+func (m ConsoleMode) Valid() bool {
+	return m == ConsoleTTY || m == ConsoleSSH || m == ConsoleExec || m == ConsoleVNC
+}
 
 // ConsoleTokenHeader carries the single-use token of a console request.
 const ConsoleTokenHeader = "X-Console-Token"

@@ -154,7 +154,7 @@ func (fx *fixture) createVM(i int) error {
 	_, err := client.VirtualMachines(fx.server.Admin).Create(fx.ctx, &atlasv1.VirtualMachine{
 		Metadata: meta.Metadata{Name: fmt.Sprintf("vm-%d", i)},
 		Spec: atlasv1.VirtualMachineSpec{
-			Image: "debian", Network: atlasv1.Network{Name: fmt.Sprintf("network-%d", group%*networks)},
+			Image: "debian", Network: atlasv1.RoutedNetwork{Name: fmt.Sprintf("network-%d", group%*networks)},
 			Placement: atlasv1.Placement{Group: fmt.Sprintf("group-%d", group)},
 		},
 	})

@@ -153,6 +153,7 @@ func commonFlags(f *pflag.FlagSet, listenHost string) {
 	f.Int64("storage-mib", 0, "storage limit for VMs and images, in MiB (default: everything but the reserve)")
 	f.Int64("max-vms", 500, "maximum number of VMs")
 	f.Int("vm-uid-base", 200000, "start of the UID range for VM processes")
+	f.Bool("allow-unsynced-tpm", false, "provide TPMs on file systems other than ext4 and XFS, where a power loss can undo their last writes")
 	f.String("cpu-model", "", "QEMU CPU model of VMs, as a baseline for live migration between different CPUs (default: all features of this host)")
 	f.String("log-level", "info", "log level: debug, info, warn or error")
 }

@@ -47,7 +47,7 @@ func TestNewServerAdoptsVMs(t *testing.T) {
 		h.must(err)
 		h.create("db", func(vm *atlasv1.VirtualMachine) {
 			vm.Metadata.Labels, vm.Spec.UserData = owner, "#cloud-config"
-			vm.Spec.Network = atlasv1.Network{Name: "back", ReservedAddress: "vip"}
+			vm.Spec.Network = atlasv1.RoutedNetwork{Name: "back", ReservedAddress: "vip"}
 		})
 		db := h.change("db", protect)
 		web, junk := h.create("web"), h.create("junk")

@@ -52,6 +52,8 @@ const (
 	ByReleasing = "releasing"
 	// byVolume indexes a VM under each name in status.volumes.
 	byVolume = "volume"
+	// byMAC indexes a VM under each MAC address in status.nics.
+	byMAC = "mac"
 	// byID indexes a VM under its [atlasv1.AnnotationID].
 	byID = "id"
 )
@@ -81,7 +83,7 @@ const ByBlob = "blob"
 const Unplaced = "-"
 
 // Reference returns a value of [BySpec]. field is the JSON name of the spec's field: image,
-// group, network, addressPool, reservedAddress or volumes.
+// group, network, addressPool, reservedAddress, volumes, cdroms or nics.
 func Reference(field, name string) string { return field + "/" + name }
 
 // The stored kinds.
@@ -102,7 +104,7 @@ var (
 	VMs = store.Type[atlasv1.VirtualMachineSpec, atlasv1.VirtualMachineStatus]{
 		Kind: store.Kind{
 			Name: "virtualmachine", Version: 2, Upgrades: upgrades{1: refuseSnapshotSchedule},
-			Indexes: indexes{ByHost: hostsOf, BySpec: referencesOf, ByUID: uidOf, byID: idOf, ByReleasing: releasingOf, byVolume: volumesOf},
+			Indexes: indexes{ByHost: hostsOf, BySpec: referencesOf, ByUID: uidOf, byID: idOf, ByReleasing: releasingOf, byVolume: volumesOf, byMAC: macsOf},
 		},
 	}
 )
@@ -189,8 +191,15 @@ func referencesOf(o *store.Object) (references []string) {
 	for _, v := range spec.Volumes {
 		references = append(references, Reference("volumes", v.Name))
 	}
-	slices.Sort(references)
-	return references
+	for _, drive := range spec.CDROMs {
+		if drive.Image != "" {
+			references = append(references, Reference("cdroms", drive.Image))
+		}
+	}
+	for _, nic := range spec.NICs {
+		references = append(references, Reference("nics", nic.Network))
+	}
+	return Union(references)
 }
 
 // Lookup returns the named object, or nil if it does not exist.
@@ -279,6 +288,24 @@ func Abbreviate(names []string, limit int) string {
 		return strings.Join(names, ", ")
 	}
 	return fmt.Sprintf("%s and %d more", strings.Join(names[:limit], ", "), len(names)-limit)
+}
+
+// DescribeObstacles names the first few of the hosts that have each obstacle, in a stable order.
+func DescribeObstacles(hostsByObstacle map[string][]string) string {
+	var parts []string
+	for obstacle, hosts := range hostsByObstacle {
+		parts = append(parts, Abbreviate(slices.Sorted(slices.Values(hosts)), 8)+": "+obstacle)
+	}
+	slices.Sort(parts)
+	return strings.Join(parts, "; ")
+}
+
+// VMUsers returns references to vms.
+func VMUsers(vms []*VM) (users []meta.ObjectReference) {
+	for _, vm := range vms {
+		users = append(users, Users("VirtualMachine", vm.Name)...)
+	}
+	return users
 }
 
 // Users returns references to the named objects of a kind, such as "VirtualMachine".

@@ -130,11 +130,16 @@ type BackupDescription struct {
 	// Boot has the firmware that the VM used, even if its image left that to be detected.
 	Boot         atlasv1.Boot `json:"boot"`
 	FirmwareVars []byte       `json:"firmwareVars,omitempty"`
+	TPMState     []byte       `json:"tpmState,omitempty"`
 	// Files lists the kernel and initrd, if the VM boots them directly.
 	Files   []string          `json:"files,omitempty"`
 	Volumes []DescribedVolume `json:"volumes,omitempty"`
 	// Policies are those that selected the VM.
 	Policies []DescribedPolicy `json:"policies,omitempty"`
+	// Hardware is that of Spec, with the defaults that the VM had.
+	Hardware atlasv1.Hardware `json:"hardware,omitzero"`
+	// NICs has the index and MAC address of each bridged interface of Spec.
+	NICs []atlasv1.NICStatus `json:"nics,omitempty"`
 }
 
 // Described is the metadata of an object in a [BackupDescription].

@@ -185,7 +185,7 @@ func (c *chaos) act() {
 	case n < 25:
 		vm := &atlasv1.VirtualMachine{Metadata: meta.Metadata{Name: name}, Spec: atlasv1.VirtualMachineSpec{
 			Image: "debian", Resources: atlasv1.Resources{MemoryMiB: pick[int64](c, 512, 1024, 2048)},
-			Network:   atlasv1.Network{Name: pick(c, "a", "b"), AddressPool: pick(c, "lan", "lan", "none")},
+			Network:   atlasv1.RoutedNetwork{Name: pick(c, "a", "b"), AddressPool: pick(c, "lan", "lan", "none")},
 			Placement: pick(c, atlasv1.Placement{}, atlasv1.Placement{}, atlasv1.Placement{Group: "g", AntiAffinity: atlasv1.AntiAffinityRequired}),
 		}}
 		_, err := vmKind.Create(ctx, c.Store, resource.Request{}, vm)

@@ -162,13 +162,14 @@ func unknownID(r store.Reader, vms []atlasv1.UnknownVM, name string) (string, er
 	return "", nil
 }
 
-// GenerateName returns an unused name, for an object of a VM, that fits into an ID.
-func GenerateName(r store.Reader, kind store.Kind, vm string) (string, error) {
+// GenerateName returns an unused name, for an object of a VM, that fits into an ID. It contains the time, so
+// that a restored database does not repeat it.
+func GenerateName(r store.Reader, kind store.Kind, vm string, at time.Time) (string, error) {
 	const maxPrefix = 31 // leaves room for the time and a counter
 	if len(validation.IsDNS1123Label(vm)) > 0 {
 		vm = "vm" // the validation of the spec reports it
 	}
-	base := vm[:min(len(vm), maxPrefix)] + time.Now().UTC().Format("-20060102-150405")
+	base := vm[:min(len(vm), maxPrefix)] + at.UTC().Format("-20060102-150405")
 	name := base
 	for n := 2; ; n++ {
 		_, err := r.Get(kind.Name, name)

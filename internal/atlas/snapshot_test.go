@@ -89,12 +89,13 @@ func (c *chaos) dataControllers(machines *vms.Controller, informed func() bool) 
 	return []func(*reconcile.Manager) error{library.Add, keeper.Add, restorer.Add, snapshots.New(c.Store, c.connect).Add}
 }
 
-// write puts text on all disks of a VM, and into its UEFI variables.
+// write puts text on all disks of a VM, and into its UEFI variables and TPM.
 func (h *history) write(name, text string) {
 	vm := h.vm(name)
 	host := h.Host(vm.Status.Host)
 	host.WriteDisk(vm.Status.ID, metalv1.BootDiskName, 1<<20, text)
 	host.SetFirmwareVars(vm.Status.ID, text)
+	host.SetTPMState(vm.Status.ID, text)
 	for _, a := range h.onHost(vm).Desired.Volumes {
 		host.WriteVolume(a.ID, text)
 	}
@@ -105,11 +106,11 @@ func (h *history) has(name, boot, data string) *atlas.VM {
 	h.t.Helper()
 	vm := h.ready(name)
 	host, seen := h.Host(vm.Status.Host), h.onHost(vm)
-	got := []string{string(seen.Observed.State), host.ReadDisk(seen.ID, metalv1.BootDiskName, 1<<20, len(boot)), host.FirmwareVars(seen.ID)}
+	got := []string{string(seen.Observed.State), host.ReadDisk(seen.ID, metalv1.BootDiskName, 1<<20, len(boot)), host.FirmwareVars(seen.ID), host.TPMState(seen.ID)}
 	for _, a := range seen.Desired.Volumes {
 		got = append(got, a.Name, host.ReadVolume(a.ID))
 	}
-	if want := []string{"running", boot, boot, "data", data}; !slices.Equal(got, want) {
+	if want := []string{"running", boot, boot, boot, "data", data}; !slices.Equal(got, want) {
 		h.t.Fatalf("%s has %q, want %q", name, got, want)
 	}
 	return vm

@@ -2,6 +2,7 @@ package atlas_test
 
 import (
 	"crypto/rand"
+	"fmt"
 	"io/fs"
 	"net/http"
 	"os"
@@ -295,6 +296,14 @@ func TestVMOfDeadHostIsRestored(t *testing.T) {
 		rejoin := h.loseHost("h1")
 		h.volumeIs("Lost")
 		h.deleteDatabase()
+		h.Update(func(tx store.Tx) error {
+			return tx.PutBlob(atlas.RemovalsBlob, []byte(`{"h9": "2001-01-01T00:00:00Z"}`))
+		})
+		preview, err := restoreKind.Create(t.Context(), h.Store, resource.Request{DryRun: true}, &atlasv1.VMRestore{Spec: fromBackup})
+		h.must(err)
+		if !strings.Contains(fmt.Sprint(preview.Warnings), "h9; if one still runs VM db") {
+			t.Errorf("the warnings are %q", preview.Warnings)
+		}
 		h.restoreVM("back", restoreSpec{Backup: "nightly"}, "True")
 		if got := h.has("db", "old", "old").Status.PublicIPv4; got != old.Status.PublicIPv4 {
 			t.Errorf("the address is %s, want %s", got, old.Status.PublicIPv4)
@@ -302,6 +311,9 @@ func TestVMOfDeadHostIsRestored(t *testing.T) {
 
 		rejoin()
 		h.finding(unknown(old), "has the UID of VM db")
+		if power := h.onHost(old).Desired.Power; power != metalv1.PowerStopped {
+			t.Errorf("the original is %s", power)
+		}
 		h.has("db", "old", "old")
 	})
 }
@@ -388,5 +400,20 @@ func TestDamagedBackupChangesNoDisk(t *testing.T) {
 		h.has("db", "new", "new")
 		h.refused(h.tryRestore("again", fromBackup), "is not ready")
 		h.until("db", "has no staged disks", func(vm *atlas.VM) bool { return h.onHost(vm).Restore == nil })
+	})
+}
+
+func TestStartWaitsForARestore(t *testing.T) {
+	withDatabase(t, func(_ *testing.T, h *history) {
+		h.backUpVM()
+		h.change("db", func(vm *atlas.VM) { vm.Spec.Power = atlasv1.PowerStopped })
+		h.is(atlas.VMs.Kind, "db", "True")
+		h.Host("h1").Intercept(onPath("/disks/", atlastest.CutStream))
+		h.restoreVM("slow", fromBackup, "Retrying")
+		h.edit("db", func(vm *atlas.VM) { vm.Spec.Power = atlasv1.PowerRunning })
+		h.is(atlas.VMs.Kind, "db", "Restoring")
+		h.Host("h1").Intercept(onPath("/disks/", atlastest.NoFault))
+		h.is(atlas.Restores.Kind, "slow", "True")
+		h.is(atlas.VMs.Kind, "db", "True")
 	})
 }

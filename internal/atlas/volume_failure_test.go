@@ -16,6 +16,7 @@ import (
 	"freehold.dev/freehold/internal/atlas/atlastest"
 	"freehold.dev/freehold/internal/atlas/volumes"
 	"freehold.dev/freehold/internal/kernel/resource"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 // detachedVolume leaves a volume with data on h1, and returns its ID.
@@ -171,5 +172,41 @@ func TestVolumePoolConstrainsPlacement(t *testing.T) {
 		h.edit("db", detachData)
 		h.drain("h3")
 		h.volumeIs("no available host of storage pool fast")
+	})
+}
+
+func TestVolumeKeepsItsMetadataAfterARollback(t *testing.T) {
+	inHistory(t, func(t *testing.T, h *history) {
+		h.addVolume()
+		h.fillVolume()
+		backup := h.backUp()
+		atlastest.Edit(h.Region, atlas.Volumes, "data", func(v *atlas.Volume) {
+			v.Labels = map[string]string{"tier": "db"}
+			v.Annotations = map[string]string{meta.AnnotationProtected: "true"}
+		})
+		<-time.After(time.Second)
+		h.restore(backup)
+		wait.Until(t, "the metadata is back", func() (*atlas.Volume, bool) {
+			v := h.volume()
+			return v, v.Labels["tier"] == "db" && meta.Protected(v.Annotations)
+		})
+	})
+}
+
+func TestVolumeIsNotReadyRightAfterAChange(t *testing.T) {
+	inHistory(t, func(_ *testing.T, h *history) {
+		h.addVolume()
+		h.stop()
+		h.must(h.tryCreate("db", withData))
+		h.volumeIs("False waiting for VM db")
+		h.start()
+		h.volumeIs("Attached h1 True")
+		h.stop()
+		h.must(h.resizeVolume(2048))
+		if atlas.IsTrue(h.volume().Status.Readiness, meta.ConditionReady) {
+			h.t.Error("the volume is ready before it has grown")
+		}
+		h.start()
+		h.volumeIs("Attached h1 True")
 	})
 }

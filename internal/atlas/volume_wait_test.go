@@ -65,7 +65,7 @@ func TestVolumeThatCannotArriveRelocatesANewVM(t *testing.T) {
 	})
 }
 
-func TestVolumeWaitsForADeadHostOnlyAfterARestore(t *testing.T) {
+func TestVolumeWaitsForADeadHostThatMayHaveIt(t *testing.T) {
 	inHistory(t, func(t *testing.T, h *history) {
 		h.addVolume()
 		h.Host("h3").SetDown(true)
@@ -73,12 +73,11 @@ func TestVolumeWaitsForADeadHostOnlyAfterARestore(t *testing.T) {
 			host := atlastest.Get(h.Region, atlas.Hosts, "h3")
 			return host, !atlas.HostResponds(host)
 		})
-		restored, restarted := h.backUp(), h.backUp()
-		h.restore(restored, func() { h.Update(volumes.MarkRestored) })
+		h.restore(h.backUp())
 		h.must(h.tryCreate("db", withData))
 		h.says("db", "may already have data")
-		h.restore(restarted)
-		h.create("db", withData)
+		h.loseHost("h3")
+		h.ready("db")
 	})
 }
 

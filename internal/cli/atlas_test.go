@@ -27,7 +27,7 @@ import (
 const publicKey = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIPzVfYtPs4QX3Vv0l3zSoVx0IcsNbGD9Sr1oHVLqXBPc ada"
 
 // disk is the smallest raw disk: a boot sector.
-var disk = strings.Repeat("\x00", 510) + "\x55\xaa"
+var disk = strings.Repeat("\x90", 510) + "\x55\xaa"
 
 // withHosts runs test in virtual time, with the hosts h1 and h2, the pool lan and the image debian.
 // If h1 has the label "sockets", the server reaches it through an in-memory network.
@@ -297,6 +297,7 @@ func TestConsoleWithPipedInput(t *testing.T) {
 		want(t, s.ok("console", "vm/web"), "tty got uptime")
 		s.stdin = "\x1d"
 		want(t, s.ok("console", "vm", "web"))
+		has(t, s.ok("console", "web", "--graphical"), "/ui/virtual-machines/web?tab=screen")
 		has(t, s.fails("console", "missing"), "not found")
 	})
 }

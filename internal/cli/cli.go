@@ -84,10 +84,12 @@ func Attach(root *cobra.Command, o Options) {
 		withSubcommands(&cobra.Command{Use: "unset", Short: "Remove variables from a node"}, actions("unset")...))
 	group(groupTenants, "Tenants and machines:", tenantCommands...)
 	group(groupVMs, "VMs and hosts:", append(vmCommands,
-		verb("attach", "Give a VM a volume or a public address"),
+		verb("attach", "Give a VM a volume, a public address or a bridged interface"),
 		verb("cordon", "Place no further VMs on a host, or replicas on a node"),
-		verb("detach", "Take a volume or the public address away from a VM"),
+		verb("detach", "Take a volume, the public address or a bridged interface away from a VM"),
 		verb("drain", "Move all VMs off a host, or all replicas off a node"),
+		verb("eject", "Take a disc out of a VM"),
+		verb("insert", "Put an ISO image into a VM"),
 		verb("migrate", "Move a VM to another host"),
 		verb("pause", "Suspend a VM in memory"),
 		verb("resize", "Change the CPUs, memory or disk of a VM, or grow a volume"),

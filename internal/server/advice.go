@@ -59,16 +59,20 @@ var advice = map[string]map[string]string{
 	},
 	"VirtualMachine": {
 		"HostUnreachable": "Bring its host back. The VM is never started elsewhere automatically.",
-		"Unschedulable":   "Make it smaller, free capacity, or add a host.",
+		"Unschedulable":   "Make it smaller, give a host what it lacks, or add a host.",
 		"VolumeNotReady":  "Fix the cause that the volume reports, or detach it.",
 		"NoAddress":       "Add addresses to the pool, or delete unused VMs.",
-		"RestartRequired": "Restart it to apply the new size.",
+		"RestartRequired": "Restart it to apply the change.",
+		"SSHKeysPending":  "Start the QEMU guest agent in the guest. If it cannot run one, check its keys yourself.",
 		"PoweredOff":      "Restart it, or stop it to accept this state.",
 		"Differs":         "Accept the changes that its host has, or enforce the database.",
 		"Lost":            "Join its host again, or delete it and restore a backup.",
 		"NotRestored":     "Restore it again, or delete it.",
 		"NewAddressInUse": "Remove the new address from the other machine, or attach another one. The VM still has its old address.",
 		"AddressInUse":    "Remove the address from the other machine, or attach another one.",
+	},
+	"Network": {
+		"NoHost": "Create its bridge on a host, or bring the bridge up.",
 	},
 	"VMSnapshot": {
 		"Failed":  "Delete it, and take another.",
@@ -89,6 +93,7 @@ var advice = map[string]map[string]string{
 	},
 	"VMBackup": {
 		"Failed":      "Fix the cause, and take another backup.",
+		"Suspect":     "Wait for its verification, or take another backup.",
 		"Damaged":     "Take another backup. If you can put the data back, verify this one again.",
 		"BlobMissing": "Check the server's blob store settings, or delete the backup.",
 		"*":           "Check the blob store and the VM's host. It is retried automatically.",

@@ -13,6 +13,7 @@ import (
 	"freehold.dev/freehold/internal/atlas/hosts"
 	"freehold.dev/freehold/internal/atlas/images"
 	"freehold.dev/freehold/internal/atlas/migrations"
+	"freehold.dev/freehold/internal/atlas/networks"
 	"freehold.dev/freehold/internal/atlas/restores"
 	"freehold.dev/freehold/internal/atlas/snapshots"
 	"freehold.dev/freehold/internal/atlas/streamnodes"
@@ -47,6 +48,7 @@ func (s *Server) atlasResources() resource.Registry {
 		snapshots.Definition(),
 		addresses.Pools(s.atlas.mesh),
 		ownedAddresses(addresses.Reserved()),
+		networks.Definition(),
 		volumes.Pools(),
 		volumes.Definition(),
 		vms.SSHKeyDefinition(keyOwner),
@@ -77,7 +79,7 @@ func (s *Server) buildAtlas(ctx context.Context) error {
 		Ownership: vmOwnership,
 	})
 	s.atlas.vms = machines
-	if err := machines.Add(s.controllers); err != nil {
+	if err := errors.Join(machines.Add(s.controllers), networks.Controller{Store: s.Store}.Add(s.controllers)); err != nil {
 		return err
 	}
 	if err := volumes.EnsureDefaultPool(ctx, s.Store); err != nil { // the server must start even if its disk is full

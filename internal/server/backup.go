@@ -13,7 +13,6 @@ import (
 
 	"freehold.dev/freehold/internal/atlas/backups"
 	"freehold.dev/freehold/internal/atlas/vms"
-	"freehold.dev/freehold/internal/atlas/volumes"
 	"freehold.dev/freehold/internal/backup"
 	"freehold.dev/freehold/internal/cloud/apply"
 	"freehold.dev/freehold/internal/cloud/controller/snapshots"
@@ -269,7 +268,7 @@ func Restore(ctx context.Context, st Storage, file, passphrase string) (*backup.
 	}
 	markRestored := func(tx store.Tx) error {
 		return errors.Join(
-			vms.MarkRestored(tx), volumes.MarkRestored(tx), backups.MarkRestored(tx), snapshots.MarkRestored(tx),
+			vms.MarkRestored(tx), backups.MarkRestored(tx), snapshots.MarkRestored(tx),
 			fleet.MarkRestored(tx), ledger.MarkRestored(tx, time.Now()),
 		)
 	}

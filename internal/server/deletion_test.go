@@ -263,6 +263,19 @@ func TestProtectedMachineKeepsItsVM(t *testing.T) {
 	e.do(409, "DELETE", "virtual-machines/w-0", "", "machine w-0, which is protected")
 	e.protect(cloud.Machines.Kind, "w-0", false)
 	e.do(200, "DELETE", "virtual-machines/w-0", "")
+
+	t.Log("a bridged VM is recognized by its MAC address")
+	servertest.Put(t, e.server, atlas.VMs, "bridged", func(vm *atlas.VM) {
+		vm.Spec.Network = atlasv1.RoutedNetwork{Name: atlasv1.NoRoutedNetwork}
+		vm.Spec.Hostname = "bridged"
+		vm.Spec.NICs = []atlasv1.NIC{{Network: "lan"}}
+		vm.Status.NICs = []atlasv1.NICStatus{{Network: "lan", MAC: "02:00:00:00:00:0a"}}
+	})
+	servertest.Put(t, e.server, cloud.Machines, "w-0", func(m *cloud.Machine) { m.Status.Hardware.MACAddresses = []string{"02:00:00:00:00:0A"} })
+	e.protect(cloud.Machines.Kind, "w-0", true)
+	e.do(409, "DELETE", "virtual-machines/bridged", "", "machine w-0, which is protected")
+	e.do(400, "PATCH", "virtual-machines/bridged", `{"spec":{"nics":null}}`, "remove the machine first")
+	e.do(200, "PATCH", "virtual-machines/bridged", `{"spec":{"nics":[{"network":"lan"},{"network":"lan"}]}}`)
 }
 
 func TestProtectedTenantKeepsItsControlPlane(t *testing.T) {

@@ -60,7 +60,10 @@ func TestSpaceIsReservedForTheDatabase(t *testing.T) {
 		if err := create(name); err != nil {
 			return err
 		}
-		return s.Admin.UploadImageFile(ctx, name, "rootfs", io.MultiReader(bytes.NewReader(make([]byte, size))), declared)
+		content := make([]byte, size)
+		copy(content, "boot code")
+		copy(content[510:], "\x55\xaa")
+		return s.Admin.UploadImageFile(ctx, name, "rootfs", io.MultiReader(bytes.NewReader(content)), declared)
 	}
 	wantRefused := func(what string, err error) {
 		if err == nil || !strings.Contains(err.Error(), "reserved for the database") {

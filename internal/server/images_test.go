@@ -45,10 +45,11 @@ func TestImageURLsAreRedactedAndUploadsAudited(t *testing.T) {
 		t.Errorf("the view role sees the token: %+v in %+v", got.Spec.RootFS, got)
 	}
 
-	if err := viewer.UploadImageFile(ctx, "a", "rootfs", strings.NewReader("disk"), 4); err == nil {
+	disk := strings.Repeat("\x90", 510) + "\x55\xaa"
+	if err := viewer.UploadImageFile(ctx, "a", "rootfs", strings.NewReader(disk), 512); err == nil {
 		t.Error("the view role uploaded a file")
 	}
-	if err := s.Admin.UploadImageFile(ctx, "a", "rootfs", strings.NewReader("disk"), 4); err != nil {
+	if err := s.Admin.UploadImageFile(ctx, "a", "rootfs", strings.NewReader(disk), 512); err != nil {
 		t.Fatal(err)
 	}
 	await(meta.ConditionReady)

@@ -52,7 +52,7 @@ func ownedVMs(d *vmDefinition) *vmDefinition {
 	tenantVMs().extend(d)
 	setDefaults, validate, beforeDelete, cascade := d.Default, d.Validate, d.BeforeDelete, d.Cascade
 	d.Default = func(ctx context.Context, c *resource.Change[atlasv1.VirtualMachineSpec, atlasv1.VirtualMachineStatus]) error {
-		if err := checkRunVolumes(ctx, c.Old, c.New); err != nil {
+		if err := cmp.Or(checkRunVolumes(ctx, c.Old, c.New), checkRunNICs(ctx, c.Old, c.New)); err != nil {
 			return err
 		}
 		if c.Old == nil {
@@ -99,11 +99,22 @@ func checkRunVolumes(ctx context.Context, old, vm *atlas.VM) error {
 	return nil
 }
 
-// checkMachineAddress refuses to change the address of a VM that an operator has registered as a machine
-// of a tenant.
+// checkRunNICs forbids a tenant's run to use a bridged network, which would bypass the tenant's isolation. It may
+// keep the interfaces that an operator has added. old is nil for a new VM.
+func checkRunNICs(ctx context.Context, old, vm *atlas.VM) error {
+	unchanged := old != nil && slices.Equal(old.Spec.NICs, vm.Spec.NICs)
+	if ctx.Value(runRequest{}) == nil || len(vm.Spec.NICs) == 0 || unchanged {
+		return nil
+	}
+	return rest.Forbidden("spec.nics: an apply cannot use a bridged network")
+}
+
+// checkMachineAddress refuses to take the address or the interface from a VM that an operator has registered
+// as a machine of a tenant.
 func checkMachineAddress(r store.Reader, old, vm *atlas.VM) (field.ErrorList, error) {
 	source := addresses.Requested(vm.Spec.Network)
-	if source == addresses.Requested(old.Spec.Network) {
+	readdressed := source != addresses.Requested(old.Spec.Network)
+	if !readdressed && slices.Equal(old.Spec.NICs, vm.Spec.NICs) {
 		return nil, nil
 	}
 	machines, err := machinesIn(r, []*atlas.VM{old})
@@ -111,9 +122,14 @@ func checkMachineAddress(r store.Reader, old, vm *atlas.VM) (field.ErrorList, er
 		return nil, fmt.Errorf("find the machine in VM %s: %w", old.Name, err)
 	}
 	for _, m := range machines {
-		if tenant := m.Labels[cloudv1.LabelTenant]; tenant != "" {
-			detail := fmt.Sprintf("cannot be changed while the VM is machine %s of tenant %q; remove the machine first", cloud.DisplayName(m), tenant)
+		tenant := m.Labels[cloudv1.LabelTenant]
+		detail := fmt.Sprintf("cannot be changed while the VM is machine %s of tenant %q; remove the machine first", cloud.DisplayName(m), tenant)
+		switch {
+		case tenant == "":
+		case readdressed && hasAddressOf(old, m):
 			return field.ErrorList{field.Forbidden(source.Path(), detail)}, nil
+		case !runsMachine(vm, m):
+			return field.ErrorList{field.Forbidden(field.NewPath("spec", "nics"), detail)}, nil
 		}
 	}
 	return nil, nil
@@ -208,18 +224,29 @@ func abandonedMachines(r store.Reader, lost resource.Losses) (list []meta.Conseq
 	return list, nil
 }
 
-// machinesIn returns the machines that run in the given VMs. It matches them by address, because
-// users can remove labels.
+// machinesIn returns the machines that run in the given VMs.
 func machinesIn(r store.Reader, guests []*atlas.VM) ([]*cloud.Machine, error) {
 	machines, _, err := cloud.Machines.List(r, store.Query{})
 	if err != nil {
 		return nil, fmt.Errorf("list machines: %w", err)
 	}
 	return slices.DeleteFunc(machines, func(m *cloud.Machine) bool {
-		address, _ := cloudv1.ParseMachineAddress(m.Spec.ManagementAddress)
-		ip, err := netip.ParseAddr(address.Host)
-		return err != nil || !slices.ContainsFunc(guests, func(vm *atlas.VM) bool { return vm.Status.PublicIPv4 == ip })
+		return !slices.ContainsFunc(guests, func(vm *atlas.VM) bool { return runsMachine(vm, m) })
 	}), nil
+}
+
+// runsMachine reports whether m has the public address of vm or the MAC address of a bridged interface. It ignores
+// labels, which users can remove, and the addresses that a guest reports, which need an agent and can be false.
+func runsMachine(vm *atlas.VM, m *cloud.Machine) bool {
+	return hasAddressOf(vm, m) || slices.ContainsFunc(vm.Status.NICs, func(nic atlasv1.NICStatus) bool {
+		return slices.Contains(m.Status.Hardware.Identity().MACs, nic.MAC)
+	})
+}
+
+func hasAddressOf(vm *atlas.VM, m *cloud.Machine) bool {
+	address, _ := cloudv1.ParseMachineAddress(m.Spec.ManagementAddress)
+	ip, err := netip.ParseAddr(address.Host)
+	return err == nil && ip == vm.Status.PublicIPv4
 }
 
 // ownedAddresses ties the addresses that a tenant has reserved to its machines.

@@ -2,7 +2,7 @@
 import fs from "node:fs";
 import path from "node:path";
 import esbuild from "esbuild";
-import { bundles } from "./libraries.js";
+import { bundles, notices } from "./libraries.js";
 
 const files = {};
 const packages = new Set(["node_modules/lucide-static"]);
@@ -27,7 +27,8 @@ files["LICENSES.txt"] = [...packages]
   .map((dir) => {
     const { name, version } = JSON.parse(fs.readFileSync(`${dir}/package.json`));
     const license = fs.readdirSync(dir).find((file) => /^license/i.test(file));
-    return `${name} ${version}\n\n${fs.readFileSync(`${dir}/${license}`, "utf8").replaceAll("\r", "").trim()}\n`;
+    const texts = [fs.readFileSync(`${dir}/${license}`, "utf8"), ...(notices[name] ?? [])];
+    return `${name} ${version}\n\n${texts.join("\n\n").replaceAll("\r", "").trim()}\n`;
   })
   .join("\n---\n\n");
 

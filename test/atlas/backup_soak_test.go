@@ -202,6 +202,7 @@ func TestBackupsUnderStorageFaults(t *testing.T) {
 	})
 	s.run("every other backup restores exactly", func(s sandbox) {
 		for name, want := range stored {
+			s.freehold("wait vm-backup/%s", name) // it is suspect until it has been read again
 			s.freehold("restore vm a --backup %s --yes --wait", name)
 			s.checkDisks("a", want)
 		}
@@ -246,6 +247,6 @@ func TestBackupsOutliveTheDatabase(t *testing.T) {
 		s.freehold("restore vm a --backup later --wait")
 		s.checkDisks("a", want)
 		s.compareIdentities(identity, s.identity("a"), true)
-		s.freehold("wait vm-backup-policy/nightly")
+		s.freehold("wait vm-backup/later vm-backup-policy/nightly")
 	})
 }

@@ -40,8 +40,17 @@ func TestVirtualMachines(t *testing.T) {
 				s.Errorf("%s reached %s over the mesh: %s", pair[0], pair[1], reply)
 			}
 		}
+		for _, name := range []string{"b", "b.vm.freehold.internal"} {
+			s.get("a", "/try?url=http://"+name+"/hostname")
+		}
+		if reply, _ := s.request("a", "/try?url=http://other.vm.freehold.internal./"); !strings.Contains(reply, "no such host") {
+			s.Errorf("a looked up a VM of another network: %s", reply)
+		}
 		s.freehold("delete vm other")
 	})
+
+	// Until it restarts, b lacks its mesh address, like a guest that uses only DHCP.
+	s.must(s.command("freehold", "ssh", "b", "busybox ip address del "+s.vm("b").MeshIPv4.String()+"/32 dev eth0").Run())
 
 	s.run("a guest is reached through SSH and its console", func(s sandbox) {
 		ssh := s.command("freehold", "ssh", "a", "tee /marker && sync; echo noise >&2; exit 7")
@@ -109,6 +118,7 @@ func TestVirtualMachines(t *testing.T) {
 				s.Errorf("before the migration: %+v\nafter it: %+v", before, after)
 			}
 			s.get("b", s.meshRequest("a"))
+			s.get("a", "/try?url=http://b.vm.freehold.internal/hostname")
 			if s.get("a", "/boot-id") != boot {
 				s.Error("the guest rebooted")
 			}

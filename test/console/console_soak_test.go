@@ -6,7 +6,7 @@ package console
 
 import "testing"
 
-// TestWholeConsole runs every browser test, including those that are tagged @soak.
+// TestWholeConsole runs the browser tests of the pages, including those that are tagged @soak.
 func TestWholeConsole(t *testing.T) {
 	t.Setenv("SOAK", "1")
 	for _, file := range []string{"general.spec.js", "editing.spec.js", "forms.spec.js", "sso.spec.js", "region.spec.js"} {

@@ -35,7 +35,7 @@ func (h *host) noLeaks() {
 	if pids := h.processes(); len(pids) > 0 {
 		h.t.Errorf("leaked processes: %v", pids)
 	}
-	for _, p := range h.strays() {
+	for _, p := range append(h.strays(), h.tpmProcesses()...) {
 		h.t.Errorf("leaked process: %s", p)
 	}
 	if left := findCgroups(func(path string) bool { return filepath.Base(filepath.Dir(path)) == "freehold-"+h.prefix }); len(left) > 0 {
@@ -127,4 +127,16 @@ func (h *host) processes() map[string][]string {
 		}
 	}
 	return found
+}
+
+// tpmProcesses returns the PIDs of the host's swtpm processes, which run in the directories of their VMs.
+func (h *host) tpmProcesses() (pids []string) {
+	links, _ := filepath.Glob("/proc/[0-9]*/cwd")
+	for _, link := range links {
+		dir, _ := os.Readlink(link)
+		if strings.HasPrefix(dir, filepath.Join(h.base, "vms")) && strings.Contains(filepath.Base(dir), "tpm") {
+			pids = append(pids, strings.Split(link, "/")[2])
+		}
+	}
+	return pids
 }

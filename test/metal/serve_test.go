@@ -71,7 +71,8 @@ func TestHostHowTo(t *testing.T) {
 		t.Errorf("metald check: %v\n%s", err, output)
 	}
 	for _, name := range []string{
-		"QEMU", "KVM", "disk I/O", "network I/O", "UEFI", "qemu-img", "qemu-nbd", "cgroups", "VM processes", "namespaces", "tap devices", "veth pairs", "nftables", "rate limits",
+		"QEMU", "KVM", "disk I/O", "network I/O", "UEFI", "Secure Boot", "TPM",
+		"qemu-img", "qemu-nbd", "cgroups", "VM processes", "namespaces", "tap devices", "veth pairs", "nftables", "rate limits",
 		"WireGuard", "uplink .*eth0", "IPv6", "forwarding", "memory", "disk", "CPUs", "base directory", "credentials +host-1, valid until ",
 	} {
 		if !regexp.MustCompile(`(?m)^(ok|warn) +` + name).MatchString(output) {

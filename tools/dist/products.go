@@ -74,8 +74,8 @@ func (r *release) products(system, arch string) ([]product, error) {
 			files:   []file{binary("bin", "metald"), binary("bin", "metald-launch")},
 			config:  []file{config("metald.yaml", 0o644)},
 			service: []file{unit("metald")},
-			deb:     []string{"ca-certificates", "nftables", "qemu-system-x86 (>= 1:7.2)", "qemu-utils"}, recommends: []string{"ovmf"},
-			rpm: []string{"ca-certificates", "nftables", "edk2-ovmf", "qemu-kvm-core", "qemu-img", "util-linux"},
+			deb:     []string{"ca-certificates", "nftables", "qemu-system-x86 (>= 1:7.2)", "qemu-utils"}, recommends: []string{"ovmf", "swtpm"},
+			rpm: []string{"ca-certificates", "nftables", "edk2-ovmf", "qemu-kvm-core", "qemu-img", "swtpm", "util-linux"},
 		})
 	}
 

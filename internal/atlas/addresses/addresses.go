@@ -120,6 +120,8 @@ func Admit(r store.Reader, vm *atlas.VM) (field.ErrorList, error) {
 	n, path := &vm.Spec.Network, field.NewPath("spec", "network")
 	uplink := n.Egress == "" || n.Egress == "uplink"
 	switch {
+	case !atlas.IsRouted(vm) && (n.ReservedAddress != "" || hasPool(vm)):
+		return field.ErrorList{field.Forbidden(Requested(*n).Path(), "needs a routed interface, but spec.network.name is none; bridged interfaces get addresses from their LAN")}, nil
 	case n.ReservedAddress != "" && hasPool(vm):
 		return field.ErrorList{field.Forbidden(path.Child("addressPool"), bothSources)}, nil
 	case !uplink && (n.ReservedAddress != "" || hasPool(vm)):
@@ -135,7 +137,7 @@ func Admit(r store.Reader, vm *atlas.VM) (field.ErrorList, error) {
 		return nil, err
 	case hasPool(vm):
 		return checkExists(r, atlas.AddressPools.Kind, n.AddressPool, path.Child("addressPool"))
-	case n.AddressPool == "" && uplink:
+	case n.AddressPool == "" && uplink && atlas.IsRouted(vm):
 		name, ambiguous, err := defaultPool(r)
 		if ambiguous {
 			return field.ErrorList{field.Required(path.Child("addressPool"),
@@ -169,7 +171,7 @@ func Assign(tx store.Tx, vm *atlas.VM, mesh netip.Prefix) error {
 	// Look up the mesh address now, but claim it only after the public address has been assigned.
 	// That way, nothing is written if either kind is exhausted.
 	var net *network
-	if !vm.Status.MeshIPv4.IsValid() {
+	if atlas.IsRouted(vm) && !vm.Status.MeshIPv4.IsValid() {
 		var err error
 		if net, err = nextInNetwork(tx, networkName(vm), mesh); err != nil {
 			return err

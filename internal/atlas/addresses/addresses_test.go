@@ -69,7 +69,7 @@ func (f *fixture) expect(err error, want string) {
 
 // create admits and stores a VM and assigns its addresses. Like the scheduler, it commits even if
 // Assign fails.
-func (f *fixture) create(name string, n atlasv1.Network) (result error) {
+func (f *fixture) create(name string, n atlasv1.RoutedNetwork) (result error) {
 	f.Update(func(tx store.Tx) error {
 		vm := &atlas.VM{Metadata: store.Metadata{Name: name}, Spec: atlasv1.VirtualMachineSpec{Network: n}}
 		errs, err := addresses.Admit(tx, vm)
@@ -90,7 +90,7 @@ func (f *fixture) delete(name string) {
 	})
 }
 
-func (f *fixture) gets(name string, n atlasv1.Network, want string) {
+func (f *fixture) gets(name string, n atlasv1.RoutedNetwork, want string) {
 	f.t.Helper()
 	f.expect(f.create(name, n), "")
 	s := atlastest.Get(f.Region, atlas.VMs, name).Status
@@ -124,23 +124,23 @@ func TestPoolValidation(t *testing.T) {
 
 func TestAdmit(t *testing.T) {
 	f := newFixture(t)
-	f.gets("no-pool", atlasv1.Network{}, "10.64.0.1")
+	f.gets("no-pool", atlasv1.RoutedNetwork{}, "10.64.0.1")
 	f.expect(f.pool("a", "192.0.2.0/28"), "")
-	f.gets("only-pool", atlasv1.Network{}, "10.64.0.2 192.0.2.1")
-	f.gets("none", atlasv1.Network{AddressPool: "none"}, "10.64.0.3")
-	f.gets("mesh-only", atlasv1.Network{Egress: "mesh"}, "10.64.0.4")
+	f.gets("only-pool", atlasv1.RoutedNetwork{}, "10.64.0.2 192.0.2.1")
+	f.gets("none", atlasv1.RoutedNetwork{AddressPool: "none"}, "10.64.0.3")
+	f.gets("mesh-only", atlasv1.RoutedNetwork{Egress: "mesh"}, "10.64.0.4")
 	f.expect(f.pool("b", "192.0.2.99"), "")
-	f.expect(f.create("no-default", atlasv1.Network{}), "spec.network.addressPool")
+	f.expect(f.create("no-default", atlasv1.RoutedNetwork{}), "spec.network.addressPool")
 	f.expect(put(f, pools, "b", atlasv1.AddressPoolSpec{Ranges: []string{"192.0.2.99"}, Default: true}), "")
-	f.gets("default", atlasv1.Network{}, "10.64.0.5 192.0.2.99")
-	f.expect(f.create("x", atlasv1.Network{AddressPool: "c"}), "spec.network.addressPool")
-	f.expect(f.create("x", atlasv1.Network{ReservedAddress: "c"}), "spec.network.reservedAddress")
-	f.expect(f.create("x", atlasv1.Network{AddressPool: "a", ReservedAddress: "c"}), "cannot be combined")
-	f.expect(f.create("x", atlasv1.Network{AddressPool: "a", Egress: "none"}), "spec.network.egress")
+	f.gets("default", atlasv1.RoutedNetwork{}, "10.64.0.5 192.0.2.99")
+	f.expect(f.create("x", atlasv1.RoutedNetwork{AddressPool: "c"}), "spec.network.addressPool")
+	f.expect(f.create("x", atlasv1.RoutedNetwork{ReservedAddress: "c"}), "spec.network.reservedAddress")
+	f.expect(f.create("x", atlasv1.RoutedNetwork{AddressPool: "a", ReservedAddress: "c"}), "cannot be combined")
+	f.expect(f.create("x", atlasv1.RoutedNetwork{AddressPool: "a", Egress: "none"}), "spec.network.egress")
 }
 
 func TestPoolRotatesAndProtectsItsUsers(t *testing.T) {
-	f, n := newFixture(t), atlasv1.Network{}
+	f, n := newFixture(t), atlasv1.RoutedNetwork{}
 	f.expect(f.pool("lan", "192.0.2.1-192.0.2.2", "192.0.2.9"), "")
 	f.gets("a", n, "10.64.0.1 192.0.2.1")
 	f.gets("b", n, "10.64.0.2 192.0.2.2")
@@ -150,10 +150,10 @@ func TestPoolRotatesAndProtectsItsUsers(t *testing.T) {
 	f.counts("lan", 3, 3)
 
 	// A failure claims neither a mesh address nor a network.
-	if err := f.create("e", atlasv1.Network{Name: "new"}); !errors.Is(err, addresses.ErrExhausted) {
+	if err := f.create("e", atlasv1.RoutedNetwork{Name: "new"}); !errors.Is(err, addresses.ErrExhausted) {
 		t.Errorf("Assign = %v, want ErrExhausted", err)
 	}
-	f.gets("f", atlasv1.Network{Name: "other", AddressPool: "none"}, "10.64.16.1")
+	f.gets("f", atlasv1.RoutedNetwork{Name: "other", AddressPool: "none"}, "10.64.16.1")
 
 	f.expect(f.pool("lan", "192.0.2.1-192.0.2.8"), `409 cannot remove addresses from address pool "lan": in use by virtual machine "c"`)
 	f.delete("c")
@@ -168,7 +168,7 @@ func TestPoolRotatesAndProtectsItsUsers(t *testing.T) {
 }
 
 func TestReservedAddress(t *testing.T) {
-	f, n := newFixture(t), atlasv1.Network{ReservedAddress: "www"}
+	f, n := newFixture(t), atlasv1.RoutedNetwork{ReservedAddress: "www"}
 	f.expect(f.reserve("www", ""), "no default address pool")
 	f.expect(f.pool("lan", "192.0.2.0/30"), "")
 	f.expect(f.reserve("mail", "192.0.2.3"), "spec.address")
@@ -205,22 +205,22 @@ func TestAddressesOfHostsAndUnknownVMsAreSkipped(t *testing.T) {
 			netip.MustParseAddr("10.64.0.7"), netip.MustParseAddr("192.0.2.2"), netip.MustParseAddr("192.0.2.4"),
 		}}}
 	})
-	f.gets("a", atlasv1.Network{}, "10.64.16.1 192.0.2.3")
-	f.expect(f.create("b", atlasv1.Network{}), "no free address")
-	f.expect(f.create("c", atlasv1.Network{ReservedAddress: "www"}), `in use by host "h1"`)
+	f.gets("a", atlasv1.RoutedNetwork{}, "10.64.16.1 192.0.2.3")
+	f.expect(f.create("b", atlasv1.RoutedNetwork{}), "no free address")
+	f.expect(f.create("c", atlasv1.RoutedNetwork{ReservedAddress: "www"}), `in use by host "h1"`)
 	f.expect(f.reserve("mail", "192.0.2.2"), `409 address 192.0.2.2 is in use by host "h1"`)
 }
 
 func TestNetworkIsReleasedWithItsLastVM(t *testing.T) {
 	f := newFixture(t)
 	f.mesh = netip.MustParsePrefix("10.8.0.0/19")
-	f.gets("a1", atlasv1.Network{Name: "a"}, "10.8.0.1")
-	f.gets("b1", atlasv1.Network{Name: "b"}, "10.8.16.1")
-	f.gets("b2", atlasv1.Network{Name: "b"}, "10.8.16.2")
+	f.gets("a1", atlasv1.RoutedNetwork{Name: "a"}, "10.8.0.1")
+	f.gets("b1", atlasv1.RoutedNetwork{Name: "b"}, "10.8.16.1")
+	f.gets("b2", atlasv1.RoutedNetwork{Name: "b"}, "10.8.16.2")
 	f.delete("b1")
-	f.expect(f.create("c1", atlasv1.Network{Name: "c"}), "room for 2 networks")
+	f.expect(f.create("c1", atlasv1.RoutedNetwork{Name: "c"}), "room for 2 networks")
 	f.delete("b2")
-	f.gets("c2", atlasv1.Network{Name: "c"}, "10.8.16.1")
+	f.gets("c2", atlasv1.RoutedNetwork{Name: "c"}, "10.8.16.1")
 }
 
 func TestMeshPrefix(t *testing.T) {

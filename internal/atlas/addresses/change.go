@@ -21,7 +21,7 @@ var ErrAttached = errors.New("the address is still attached")
 type Source struct{ Pool, Reserved string }
 
 // Requested returns the source that n asks for.
-func Requested(n atlasv1.Network) Source {
+func Requested(n atlasv1.RoutedNetwork) Source {
 	if n.ReservedAddress != "" || n.AddressPool == atlasv1.NoAddressPool {
 		return Source{Reserved: n.ReservedAddress}
 	}
@@ -29,7 +29,7 @@ func Requested(n atlasv1.Network) Source {
 }
 
 // Request makes n ask for an address from s.
-func (s Source) Request(n *atlasv1.Network) {
+func (s Source) Request(n *atlasv1.RoutedNetwork) {
 	if Requested(*n) == s {
 		return
 	}

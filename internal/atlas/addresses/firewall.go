@@ -35,6 +35,9 @@ func NetworkSpec(vm *atlas.VM, mesh netip.Prefix) metalv1.NetworkSpec {
 		PrivateMbps: n.PrivateMbps, PublicMbps: n.PublicMbps, ReachServer: vm.Spec.StreamNode,
 		Firewall: firewall(n.Firewall, mesh, atlas.NetworkOf(vm.Status.MeshIPv4)),
 	}
+	if !atlas.IsRouted(vm) {
+		spec.Egress = metalv1.EgressNone
+	}
 	if spec.Egress == metalv1.EgressUplink {
 		spec.PublicIPv4 = vm.Status.PublicIPv4
 	}

@@ -63,6 +63,7 @@ type moment struct {
 	sizes        []metalv1.DiskSize
 	data         map[string]content
 	firmwareVars []byte
+	tpmState     []byte
 }
 
 // sizeOf returns the size of a disk in MiB, or 0 if s does not have it.
@@ -78,7 +79,7 @@ func (s moment) sizeOf(disk string) int64 {
 func (h *Host) capture(m *machine) moment {
 	s := moment{
 		sizes: []metalv1.DiskSize{{Name: metalv1.BootDiskName, SizeMiB: m.spec.DiskMiB}},
-		data:  map[string]content{metalv1.BootDiskName: m.data}, firmwareVars: m.firmwareVars,
+		data:  map[string]content{metalv1.BootDiskName: m.data}, firmwareVars: m.firmwareVars, tpmState: m.tpmState,
 	}
 	for _, v := range h.heldBy(m) {
 		s.sizes = append(s.sizes, metalv1.DiskSize{Name: v.ID, SizeMiB: v.SizeMiB})
@@ -105,6 +106,18 @@ func (h *Host) WriteDisk(vm, disk string, offset int64, data string) {
 func (h *Host) ReadDisk(vm, disk string, offset int64, length int) string {
 	defer h.lock()()
 	return string(h.disk(vm, disk).read(offset, length))
+}
+
+// SetTPMState replaces the state of a VM's TPM. The VM must exist.
+func (h *Host) SetTPMState(vm, state string) {
+	defer h.lock()()
+	h.vms[vm].tpmState = []byte(state)
+}
+
+// TPMState returns the state of a VM's TPM. The VM must exist.
+func (h *Host) TPMState(vm string) string {
+	defer h.lock()()
+	return string(h.vms[vm].tpmState)
 }
 
 // SetFirmwareVars replaces the UEFI variables of a VM, which must exist.

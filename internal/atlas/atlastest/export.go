@@ -118,6 +118,7 @@ func (e *export) addBoot(image metalv1.ImageSpec) {
 	}
 	e.view.Files = slices.Sorted(maps.Keys(e.files))
 	e.view.FirmwareVars = e.firmwareVars
+	e.view.TPMState = e.tpmState
 	if image.Kernel == nil {
 		e.view.Firmware = cmp.Or(image.Firmware, metalv1.FirmwareBIOS)
 	}

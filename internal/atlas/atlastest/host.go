@@ -34,6 +34,7 @@ type Host struct {
 	startedAt time.Time
 
 	capacity            atlasv1.Allocation
+	features            atlasv1.HostFeatures
 	vms                 map[string]*machine
 	volumes             map[string]*volume
 	migrations, sources map[string]*migration // to and from this host
@@ -337,7 +338,7 @@ func (h *Host) route() {
 	h.Handle("GET /v1/host", h.report)
 	handle(h, "GET /v1/region", http.StatusOK, func(*http.Request, none) (any, *metalv1.Fault) {
 		last := h.synced()
-		return metalv1.Region{WireGuardPeers: last.WireGuardPeers, Record: last.Record}, nil
+		return metalv1.Region{WireGuardPeers: last.WireGuardPeers, Record: last.Record, NameZones: last.NameZones}, nil
 	})
 	h.routeVMs()
 	h.routeVolumes()
@@ -390,6 +391,7 @@ func (h *Host) report(w http.ResponseWriter, _ *http.Request) {
 		Volumes:         h.volumeViews(),
 		Faults:          h.faults,
 		SilentPeers:     h.silentPeers,
+		Features:        h.reportedFeatures(),
 	}
 	for _, id := range slices.Sorted(maps.Keys(h.vms)) {
 		m := h.vms[id]

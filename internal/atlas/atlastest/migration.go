@@ -217,6 +217,7 @@ func (m *migration) transfer() {
 	m.committed = true
 	m.copyVolumes(from)
 	to.data, to.firmwareVars = from.data, from.firmwareVars
+	to.tpmState = from.tpmState
 	from.stop(metalv1.StateStopped)
 	from.held = true
 	to.held = false

@@ -55,7 +55,7 @@ func Kinds() []store.Kind {
 	return []store.Kind{
 		atlas.Hosts.Kind, atlas.VMs.Kind, atlas.Images.Kind, atlas.Snapshots.Kind,
 		atlas.AddressPools.Kind, atlas.ReservedAddresses.Kind, atlas.Migrations.Kind, atlas.HostEvidence.Kind, differences.Type.Kind,
-		atlas.Volumes.Kind, atlas.StoragePools.Kind, atlas.Backups.Kind, atlas.BackupPolicies.Kind, atlas.Restores.Kind,
+		atlas.Volumes.Kind, atlas.StoragePools.Kind, atlas.Backups.Kind, atlas.BackupPolicies.Kind, atlas.Restores.Kind, atlas.Networks.Kind,
 	}
 }
 
@@ -88,7 +88,7 @@ func (r *Region) NewHost(name string, capacity atlasv1.Allocation) *Host {
 		},
 		region: r, capacity: capacity, startedAt: time.Now(), mux: http.NewServeMux(),
 		vms: map[string]*machine{}, migrations: map[string]*migration{}, sources: map[string]*migration{}, fences: map[string]fence{},
-		volumes: map[string]*volume{},
+		volumes: map[string]*volume{}, features: Features(),
 	}
 	h.route()
 	r.hosts[name] = h
@@ -100,7 +100,7 @@ func (r *Region) AddHost(name string, capacity atlasv1.Allocation, edits ...func
 	r.t.Helper()
 	h := r.NewHost(name, capacity)
 	host := &atlas.Host{Metadata: store.Metadata{Name: name, Labels: map[string]string{atlasv1.LabelHost: name}}}
-	host.Status = atlasv1.HostStatus{Readiness: ready(), Registration: h.Registration, Capacity: capacity}
+	host.Status = atlasv1.HostStatus{Readiness: ready(), Registration: h.Registration, Capacity: capacity, Features: Features()}
 	create(r, atlas.Hosts, host, edits)
 	return h
 }
@@ -159,7 +159,7 @@ func (r *Region) AddVM(name, host string, edits ...func(*atlas.VM)) *atlas.VM {
 	vm := &atlas.VM{Metadata: store.Metadata{Name: name, Finalizers: []string{atlasv1.Finalizer}}}
 	vm.Spec = atlasv1.VirtualMachineSpec{
 		Image: "debian", Resources: atlasv1.Resources{CPUMillicores: 1000, MemoryMiB: 1024, DiskMiB: 10240},
-		Power: atlasv1.PowerRunning, Hostname: name, Network: atlasv1.Network{Name: atlasv1.DefaultNetwork, Egress: "uplink"},
+		Power: atlasv1.PowerRunning, Hostname: name, Network: atlasv1.RoutedNetwork{Name: atlasv1.DefaultNetwork, Egress: "uplink"},
 	}
 	vm.Status.State = atlasv1.StatePending
 	create(r, atlas.VMs, vm, edits)

@@ -129,8 +129,8 @@ func (h *Host) createRestore(m *machine, id string, spec metalv1.RestoreSpec) (a
 	if fault := cmp.Or(m.checkDisks(), m.checkNotRestoring()); fault != nil {
 		return nil, fault
 	}
-	target := moment{sizes: spec.Disks, data: map[string]content{}, firmwareVars: spec.FirmwareVars}
-	uploads := len(spec.Disks) > 0 || len(spec.FirmwareVars) > 0
+	target := moment{sizes: spec.Disks, data: map[string]content{}, firmwareVars: spec.FirmwareVars, tpmState: spec.TPMState}
+	uploads := len(spec.Disks) > 0 || len(spec.FirmwareVars) > 0 || len(spec.TPMState) > 0
 	if uploads == (spec.RestorePoint != "") {
 		return nil, faultf(metalv1.CodeInvalidRequest, "invalid request: restore_point: set either this or disks")
 	}
@@ -223,6 +223,9 @@ func (h *Host) replaceDisks(m *machine) {
 	m.exports, m.tracked = nil, nil
 	for name, data := range m.restore.data {
 		*h.disk(m.id, name) = data
+	}
+	if m.restore.tpmState != nil {
+		m.tpmState = m.restore.tpmState
 	}
 	if m.restore.firmwareVars != nil {
 		m.firmwareVars = m.restore.firmwareVars

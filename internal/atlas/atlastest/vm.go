@@ -6,6 +6,7 @@ import (
 	"maps"
 	"net/http"
 	"net/netip"
+	"reflect"
 	"slices"
 	"strconv"
 	"strings"
@@ -29,12 +30,15 @@ type machine struct {
 	admitted, deleting, poweredOff bool
 	fault                          *metalv1.Fault
 	lock                           *metalv1.VMMigration
+	// devices are those that the guest was started with.
+	devices metalv1.Devices
 	// held is set while a migration keeps this copy from running.
 	held bool
 	// address is the public address that the host has configured.
 	address netip.Addr
 
 	data          content
+	tpmState      []byte
 	firmwareVars  []byte
 	restorePoints []*restorePoint
 	restore       restore
@@ -53,6 +57,7 @@ func (m *machine) stop(state metalv1.State) {
 	m.process = metalv1.Compute{}
 	m.observed.State = state
 	m.observed.StartedAt = nil
+	m.observed.Interfaces = nil
 	m.observed.RestartRequired = false
 }
 
@@ -105,11 +110,12 @@ func (h *Host) apply(m *machine) {
 	} else {
 		if m.process == (metalv1.Compute{}) {
 			m.process, o.StartedAt = m.spec.Compute, new(time.Now().UTC())
+			m.devices = m.spec.Devices
 			o.HasRun = true
 			m.endExports("")
 		}
 		o.State = metalv1.State(m.spec.Power)
-		o.RestartRequired = m.process != m.spec.Compute
+		o.RestartRequired = m.process != m.spec.Compute || !reflect.DeepEqual(m.devices, m.spec.Devices)
 		o.Error = conflict
 	}
 	o.Phase, o.SSHKeysPending = metalv1.PhaseReady, false
@@ -139,7 +145,7 @@ func (m *machine) view() metalv1.VM {
 			CPUMillicores: s.CPUMillicores, MemoryMiB: s.MemoryMiB, DiskMiB: s.DiskMiB, DiskLimits: s.DiskLimits,
 			Image:    metalv1.Image{Ref: i.Ref, Architecture: i.Architecture, Boot: i.Boot, Cmdline: i.Cmdline, Firmware: i.Firmware, CacheImage: i.CacheImage},
 			Hostname: s.Hostname, SSHKeys: s.SSHKeys, Metadata: s.Metadata, Network: s.Network, Power: s.Power,
-			Generation: m.generation, RestartGeneration: m.restarts, Volumes: s.Volumes,
+			Generation: m.generation, RestartGeneration: m.restarts, Volumes: s.Volumes, Devices: s.Devices, CDs: insertedCDs(s.CDs),
 		},
 		Image:   metalv1.ImageDigest{Ref: i.Ref, Digests: digests},
 		Network: metalv1.Interface{MAC: m.identity().MAC},
@@ -483,6 +489,7 @@ func (h *Host) routeVMs() {
 		spec.Network = in
 		return nil
 	})
+	subresource(h, http.MethodPut, "devices", setDevices)
 	subresource(h, http.MethodPut, "ssh-keys", func(_ *machine, spec *metalv1.VMSpec, in metalv1.SSHKeys) *metalv1.Fault {
 		spec.SSHKeys = in.SSHKeys
 		return nil

@@ -58,7 +58,7 @@ const (
 	discoveryController = "atlas-backup-discovery"
 )
 
-// everything is the only key of the policy and discovery controllers.
+// everything is the only key of the controllers that handle all backups together.
 const everything = "*"
 
 const (
@@ -104,8 +104,13 @@ func (s *Service) Add(m *reconcile.Manager) error {
 			Name: seriesController, Sources: []reconcile.Source{{Query: backups, Keys: seriesOf}},
 			Reconciler: reconcile.Func(s.reconcileSeries), Workers: 2 * maxChecks, Resync: time.Hour,
 		}),
-		m.Add(reconcile.Controller{Name: policyController, Sources: policySources(), Reconciler: reconcile.Func(s.reconcilePolicies), Debounce: time.Second}),
+		m.Add(reconcile.Controller{
+			Name: policyController, Sources: sourcesOf(atlas.BackupPolicies.Kind, atlas.VMs.Kind, atlas.Backups.Kind),
+			Reconciler: reconcile.Func(s.reconcilePolicies), Debounce: time.Second,
+		}),
 		m.Add(reconcile.Controller{Name: discoveryController, Reconciler: reconcile.Func(s.discover), Timeout: sweepTimeout}),
+		m.Add(s.probeController()),
+		m.Add(s.sequenceController()),
 	)
 	m.Wake(discoveryController, everything)
 	return err

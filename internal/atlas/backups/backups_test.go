@@ -15,6 +15,7 @@ import (
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/atlastest"
+	"freehold.dev/freehold/internal/atlas/task"
 	"freehold.dev/freehold/internal/kernel/extent"
 	"freehold.dev/freehold/internal/kernel/secrets"
 	"freehold.dev/freehold/internal/kernel/store"
@@ -118,12 +119,12 @@ func TestStalledCopiesQueueAndCancel(t *testing.T) {
 		f.is("mail", "other backups on host h1")
 		f.host.Intercept(nil)
 		f.delete(atlas.Backups.Kind, "one")
-		pass(progressInterval)
+		pass(task.ProgressInterval)
 		f.is("one", "gone")
 		f.matchesHost("two")
 		f.is("mail", "Stored")
-		pass(stallTimeout - progressInterval)
-		f.is("db", "no progress")
+		pass(stallTimeout - task.ProgressInterval)
+		f.is("db", "no data has moved")
 		pass(time.Minute)
 		f.is("db", "Stored")
 	})

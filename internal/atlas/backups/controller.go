@@ -6,12 +6,13 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"syscall"
 	"time"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
-	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/backups/repository"
+	"freehold.dev/freehold/internal/atlas/task"
 	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/retry"
 	"freehold.dev/freehold/internal/kernel/store"
@@ -19,6 +20,8 @@ import (
 
 const (
 	maxAttempts = 8
+	// maxInterruptions is how often a backup starts over for a snapshot. Further snapshots wait, and may fail.
+	maxInterruptions = 2
 	// waitDeadline is how long a backup waits for its VM to become available.
 	waitDeadline = time.Hour
 	// startDeadline is how long after the request a copy may still begin.
@@ -40,9 +43,10 @@ type attempts struct {
 	uid      string
 	deleting bool
 
-	failures     int
-	waitingSince time.Time
-	notBefore    time.Time
+	failures      int
+	interruptions int
+	waitingSince  time.Time
+	notBefore     time.Time
 	// full is set once an earlier backup has turned out to be unusable as a parent.
 	full bool
 }
@@ -63,14 +67,14 @@ func (a *attempts) record(failure error, now time.Time) (reason, message string)
 	if errors.Is(failure, errVMDeleted) {
 		return reasonFailed, failure.Error()
 	}
-	if _, waiting := errors.AsType[waitError](failure); waiting {
+	if wait, waiting := errors.AsType[waitError](failure); waiting {
 		a.waitingSince = cmp.Or(a.waitingSince, now)
 		waited := now.Sub(a.waitingSince)
 		a.notBefore = now.Add(min(time.Second+waited/4, recheckInterval))
 		if waited >= waitDeadline {
-			return reasonFailed, fmt.Sprintf("gave up after %s of %s", waitDeadline, failure)
+			return reasonFailed, fmt.Sprintf("gave up after %s of %s", waitDeadline, wait)
 		}
-		return reasonPending, failure.Error()
+		return reasonPending, wait.Error()
 	}
 	a.failures++
 	a.waitingSince = time.Time{}
@@ -126,6 +130,9 @@ func (s *Service) reportFailure(ctx context.Context, b *atlas.Backup, a *attempt
 		s.attempts.Delete(b.Name) // free its space at once
 	}
 	return s.edit(ctx, b, func(b *atlas.Backup) {
+		if errors.Is(failure, syscall.ENOSPC) && atlas.BackupUnfinished(b) {
+			atlas.SetCondition(&b.Status.Readiness, conditionStoreFull, true, conditionStoreFull, "the blob store has no room for the backup")
+		}
 		switch {
 		case b.Deleting() && waiting:
 			setState(b, b.Status.State, reasonDeleting, failure.Error())
@@ -151,6 +158,9 @@ func (s *Service) start(ctx context.Context, b *atlas.Backup, a *attempts) error
 	if err != nil {
 		return err
 	}
+	if err := s.yieldToSnapshot(ctx, b); err != nil {
+		return err
+	}
 	release, full := s.copies.acquire(b.Name,
 		limit{"of virtual machine " + from.vm.Name, 1}, limit{"on host " + from.host.Name, maxCopiesPerHost}, limit{"in the region", maxCopies})
 	if release != nil {
@@ -171,7 +181,7 @@ func (s *Service) settle(ctx context.Context, b *atlas.Backup) error {
 	switch r, err := s.open(ctx, b); {
 	case err == nil:
 		if from, err := view(ctx, s.cfg.Store, func(r store.Reader) (*origin, error) { return loadOrigin(r, b) }); err == nil {
-			s.endExport(ctx, from, r.description.ExportID)
+			task.Export{Client: s.cfg.Connect(from.host), VMID: from.vm.Status.ID, ID: r.description.ExportID}.Close(ctx)
 		}
 		return s.edit(ctx, b, func(b *atlas.Backup) { setStored(b, r) })
 	case errors.Is(err, repository.ErrDamaged):
@@ -179,7 +189,7 @@ func (s *Service) settle(ctx context.Context, b *atlas.Backup) error {
 	case !errors.Is(err, repository.ErrNotFound):
 		return err
 	}
-	if err := s.freeSpace(ctx, s.keys.own, b.Status.VirtualMachineUID); err != nil {
+	if err := s.freeSpace(ctx, s.keys.own, idOf(b), nil); err != nil {
 		return err
 	}
 	return s.edit(ctx, b, func(b *atlas.Backup) { b.Status.Location = "" })
@@ -199,16 +209,26 @@ func (s *Service) finalize(ctx context.Context, b *atlas.Backup) error {
 			return err
 		}
 	}
-	return s.edit(ctx, b, func(b *atlas.Backup) { atlas.RemoveFinalizer(&b.Metadata) })
+	return s.cfg.Store.Update(ctx, func(tx store.Tx) error {
+		if err := tx.DeleteBlob(releasedBlob(b)); err != nil {
+			return fmt.Errorf("delete the list of its data: %w", err)
+		}
+		return edit(tx, b, func(b *atlas.Backup) { atlas.RemoveFinalizer(&b.Metadata) })
+	})
 }
 
 func (s *Service) deleteData(ctx context.Context, b *atlas.Backup) error {
-	if atlas.IsTrue(b.Status.Readiness, meta.ConditionReady) {
+	reason := atlas.ReadyCondition(b.Status.Readiness).Reason
+	if isGood(b) && reason != reasonDeleting && reason != reasonUndeletable {
 		if err := s.edit(ctx, b, func(b *atlas.Backup) { setState(b, b.Status.State, reasonDeleting, "deleting the data") }); err != nil {
 			return err
 		}
 	}
 	repo, err := s.keys.repositoryOf(ctx, b)
+	if err != nil {
+		return err
+	}
+	released, err := s.release(ctx, repo, b)
 	if err != nil {
 		return err
 	}
@@ -220,7 +240,7 @@ func (s *Service) deleteData(ctx context.Context, b *atlas.Backup) error {
 	case err != nil:
 		return fmt.Errorf("delete from the blob store: %w", err)
 	}
-	return s.freeSpace(ctx, repo, b.Status.VirtualMachineUID)
+	return s.freeSpace(ctx, repo, idOf(b), released)
 }
 
 // restoresOf returns the names of the restores that need b, which include those of clones.
@@ -230,50 +250,4 @@ func restoresOf(r store.Reader, b *atlas.Backup) (names []string, _ error) {
 		names = append(names, restore.Name)
 	}
 	return names, err
-}
-
-// freeSpace deletes the data of a series that no backup uses. It does nothing if a manifest is damaged or has
-// recently vanished, since that may come back. A later deletion, such as of that backup, makes up for it.
-func (s *Service) freeSpace(ctx context.Context, repo *repository.Repository, uid string) error {
-	ctx, cancel := context.WithTimeout(ctx, sweepTimeout)
-	defer cancel()
-	all, err := s.loadSeries(ctx, uid)
-	if err != nil {
-		return err
-	}
-	ids, err := repo.List(ctx, uid)
-	if err != nil {
-		return fmt.Errorf("list the blob store: %w", err)
-	}
-	for _, b := range all.filter(wasStored) {
-		givenUp := isMissing(b) && time.Since(badSince(b)) >= repairPeriod
-		if isIn(repo, b) && !slices.Contains(ids, idOf(b)) && !givenUp {
-			return nil
-		}
-	}
-	err = repo.Collect(ctx, uid)
-	if blocked, ok := errors.AsType[*repository.BlockedError](err); ok && errors.Is(err, repository.ErrDamaged) {
-		return s.reportBlocker(ctx, all, blocked)
-	}
-	if err != nil {
-		return fmt.Errorf("delete unused data from the blob store: %w", err)
-	}
-	return nil
-}
-
-// reportBlocker marks the damaged backup that keeps the space of its series from being freed.
-func (s *Service) reportBlocker(ctx context.Context, all series, blocked *repository.BlockedError) error {
-	b := all.latest(func(b *atlas.Backup) bool { return wasStored(b) && idOf(b) == blocked.ID })
-	if b == nil { // it is being deleted, or has yet to be recorded
-		return nil
-	}
-	if isGood(b) {
-		if err := s.recordDamage(ctx, b, blocked.Cause); err != nil {
-			return err
-		}
-	}
-	const message = "the space of this VM's deleted backups is not freed until this damaged one is repaired or deleted"
-	return ignoreDeleted(s.edit(ctx, b, func(b *atlas.Backup) {
-		atlas.SetCondition(&b.Status.Readiness, conditionBlocksCleanup, true, conditionBlocksCleanup, message)
-	}))
 }

@@ -23,11 +23,13 @@ func (s *Service) describeBackup(r store.Reader, b *atlas.Backup, e *export) (*a
 	}
 	vm, image := from.vm, e.desired.Image
 	d := &atlas.BackupDescription{
-		Described: described(&b.Metadata), VirtualMachine: vm.Name, TakenAt: e.takenAt, Policy: b.Status.Policy, ExportID: e.id, Frozen: e.view.Frozen,
+		Described: described(&b.Metadata), VirtualMachine: vm.Name, TakenAt: e.takenAt, Policy: b.Status.Policy, ExportID: e.ID, Frozen: e.view.Frozen,
 		VM: described(&vm.Metadata), Spec: vm.Spec, Mesh: s.cfg.Mesh, MeshIPv4: vm.Status.MeshIPv4, PublicIPv4: vm.Status.PublicIPv4,
-		Identity: e.view.Identity, FirmwareVars: e.view.FirmwareVars, Files: e.view.Files,
+		Identity: e.view.Identity, FirmwareVars: e.view.FirmwareVars, TPMState: e.view.TPMState, Files: e.view.Files,
 		Boot: atlasv1.Boot{Architecture: image.Architecture, Cmdline: image.Cmdline, Firmware: string(cmp.Or(e.view.Firmware, image.Firmware))},
 	}
+	d.Hardware = atlas.HardwareOf(vm)
+	d.NICs = atlas.NICIdentities(vm)
 	d.Spec.DiskMiB = e.view.Disks[0].SizeMiB
 	if err := describeVolumes(r, d, e); err != nil {
 		return nil, err
@@ -68,7 +70,7 @@ func describeVolumes(r store.Reader, d *atlas.BackupDescription, e *export) erro
 	}
 	for _, a := range d.Spec.Volumes {
 		if !slices.ContainsFunc(d.Volumes, func(v atlas.DescribedVolume) bool { return v.Name == a.Name }) {
-			return fmt.Errorf("host %q did not export volume %q", e.host.Name, a.Name)
+			return fmt.Errorf("host %q did not export volume %q", e.Host, a.Name)
 		}
 	}
 	return nil

@@ -60,19 +60,25 @@ func (s *Service) discover(ctx context.Context, _ string) (reconcile.Result, err
 		if repo == s.keys.own && failure == nil && !s.scanned.Swap(true) {
 			s.wake(policyController, everything)
 		}
-		err = errors.Join(err, failure)
+		err = errors.Join(err, failure, s.expireStrays(ctx, repo))
 	}
 	if err == nil {
 		return reconcile.Result{After: discoveryInterval}, nil
 	}
 	// The server is unhealthy while backups that it lists, or that it was given a key for, are out of reach.
-	known, _ := view(ctx, s.cfg.Store, func(r store.Reader) (*store.List, error) {
-		return r.List(store.Query{Kind: atlas.Backups.Kind.Name, Limit: 1})
-	})
-	if known != nil && known.Total == 0 && len(repositories) == 1 {
+	known, listErr := view(ctx, s.cfg.Store, hasBackups)
+	if listErr == nil && !known && len(repositories) == 1 {
 		err = reconcile.Expected(err)
 	}
 	return reconcile.Result{}, fmt.Errorf("look for VM backups in the blob store: %w", err)
+}
+
+func listRecords(r store.Reader) ([]*atlas.Backup, error) {
+	records, _, err := atlas.Backups.List(r, store.Query{})
+	if err != nil {
+		return nil, fmt.Errorf("list backups: %w", err)
+	}
+	return records, nil
 }
 
 func listAll(ctx context.Context, repo *repository.Repository) (map[repository.ID]bool, error) {
@@ -100,12 +106,9 @@ func (s *Service) scan(ctx context.Context, repo *repository.Repository) error {
 	if err != nil {
 		return err
 	}
-	records, err := view(ctx, s.cfg.Store, func(r store.Reader) ([]*atlas.Backup, error) {
-		records, _, err := atlas.Backups.List(r, store.Query{})
-		return records, err
-	})
+	records, err := view(ctx, s.cfg.Store, listRecords)
 	if err != nil {
-		return fmt.Errorf("list backups: %w", err)
+		return err
 	}
 	unknown := maps.Clone(listed)
 	for _, b := range records {
@@ -194,10 +197,10 @@ func (s *Service) adopt(ctx context.Context, repo *repository.Repository, id rep
 // adoptedName returns the name that b had or, if another backup has that, one that derives from it.
 func adoptedName(r store.Reader, b *atlas.Backup) (string, error) {
 	if len(validation.IsDNS1123Label(b.Name)) > 0 {
-		return generateName(r, "unknown", time.Now())
+		return atlas.GenerateName(r, atlas.Backups.Kind, "unknown", time.Now())
 	}
 	if other, err := atlas.Lookup(r, atlas.Backups, b.Name); other == nil {
 		return b.Name, err
 	}
-	return generateName(r, b.Name, b.Status.TakenAt)
+	return atlas.GenerateName(r, atlas.Backups.Kind, b.Name, b.Status.TakenAt)
 }

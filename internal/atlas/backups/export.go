@@ -13,14 +13,14 @@ import (
 	"freehold.dev/freehold/client/metal"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/backups/repository"
-	"freehold.dev/freehold/internal/kernel/extent"
+	"freehold.dev/freehold/internal/atlas/task"
 )
 
 // export is a host's view of a VM for one attempt at a backup.
 type export struct {
-	*origin
-	client *metal.Client
-	id     string
+	task.Export
+	// yields is set if a snapshot may interrupt the copy.
+	yields bool
 	// parent is the backup to build on, or nil.
 	parent *reader
 	// since is the parent's export, or "" to read the whole disks.
@@ -36,20 +36,20 @@ type export struct {
 func (e *export) open(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
-	seen, err := e.client.GetVM(ctx, e.vm.Status.ID)
+	seen, err := e.Client.GetVM(ctx, e.VMID)
 	if err != nil {
-		return fmt.Errorf("read the VM on host %q: %w", e.host.Name, err)
+		return fmt.Errorf("read the VM on host %q: %w", e.Host, err)
 	}
 	e.desired = seen.Desired
 	e.takenAt = time.Now().UTC()
-	e.view, err = e.client.CreateExport(ctx, e.vm.Status.ID, e.id, metalv1.ExportSpec{Since: e.since})
+	e.view, err = e.Client.CreateExport(ctx, e.VMID, e.ID, metalv1.ExportSpec{Since: e.since})
 	switch {
 	case metal.ErrorCode(err) == metalv1.CodeConflict:
-		return waitFor("host %q: %s", e.host.Name, err)
+		return waitFor("host %q: %s", e.Host, err)
 	case err != nil:
-		return fmt.Errorf("export the VM on host %q: %w", e.host.Name, err)
+		return fmt.Errorf("export the VM on host %q: %w", e.Host, err)
 	case len(e.view.Disks) == 0 || e.view.Disks[0].Name != metalv1.BootDiskName:
-		return fmt.Errorf("host %q exported no boot disk", e.host.Name)
+		return fmt.Errorf("host %q exported no boot disk", e.Host)
 	}
 	return nil
 }
@@ -81,11 +81,11 @@ func (e *export) source(ctx context.Context, id repository.ID, d *atlas.BackupDe
 			}
 		}
 		size := disk.SizeMiB << 20
-		extents := e.extents(ctx, disk.Name, size)
+		extents := e.Extents(ctx, disk.DiskSize)
 		source.Disks = append(source.Disks, repository.DiskSource{Name: name, Size: size, Incremental: disk.Incremental, Extents: extents})
 	}
 	for _, name := range e.view.Files {
-		open := func() (io.ReadCloser, error) { return e.client.OpenExportedFile(ctx, e.vm.Status.ID, e.id, name) }
+		open := func() (io.ReadCloser, error) { return e.File(ctx, name) }
 		source.Files = append(source.Files, repository.FileSource{Name: name, Open: open})
 	}
 	return source, nil
@@ -95,25 +95,4 @@ func (e *export) source(ctx context.Context, id repository.ID, d *atlas.BackupDe
 func (e *export) parentHas(v atlas.DescribedVolume) bool {
 	isSame := func(old atlas.DescribedVolume) bool { return old.Name == v.Name && old.ID == v.ID }
 	return e.parent != nil && slices.ContainsFunc(e.parent.description.Volumes, isSame)
-}
-
-func (e *export) extents(ctx context.Context, disk string, size int64) extent.Seq {
-	return func(yield func(extent.Extent, error) bool) {
-		fail := func(err error) { yield(extent.Extent{}, fmt.Errorf("read from host %q: %w", e.host.Name, err)) }
-		body, err := e.client.OpenExportedDisk(ctx, e.vm.Status.ID, e.id, disk)
-		if err != nil {
-			fail(err)
-			return
-		}
-		defer body.Close()
-		for next, err := range extent.Decode(body, size) {
-			if err != nil {
-				fail(err)
-				return
-			}
-			if !yield(next, nil) {
-				return
-			}
-		}
-	}
 }

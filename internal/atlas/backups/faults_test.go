@@ -6,6 +6,7 @@ import (
 	"io"
 	"net/http"
 	"os"
+	"slices"
 	"strings"
 	"sync/atomic"
 	"syscall"
@@ -15,9 +16,12 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
+	"freehold.dev/freehold/api/meta"
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/atlastest"
+	"freehold.dev/freehold/internal/atlas/snapshots"
+	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
@@ -254,5 +258,98 @@ func TestMetricFollowsTheLastGoodBackup(t *testing.T) {
 		if got := must(registry.Gather()); len(got) > 0 {
 			t.Errorf("a deleted VM has %v", got)
 		}
+	})
+}
+
+func TestBackupsThatMayShareDamageAreNotReady(t *testing.T) {
+	run(t, func(_ *testing.T, f *fixture) {
+		f.backUp("one")
+		f.backUp("two")
+		release, _ := f.checks.acquire("other", slices.Repeat([]limit{{max: maxChecks}}, maxChecks)...)
+		f.blobs.fail("commit", syscall.ECONNREFUSED)
+		f.backUp("running")
+		f.corrupt()
+		f.read("one", boot)
+		f.blobs.hook.Store(nil)
+		pass(10 * time.Second)
+		f.is("two", "warning Suspect")
+		f.is("running", "warning Suspect")
+		release()
+		pass(time.Second)
+		f.is("running", "failing Damaged")
+	})
+}
+
+func TestBackupsAreNotReadyWithoutTheirStore(t *testing.T) {
+	run(t, func(t *testing.T, f *fixture) {
+		f.addPolicy(1)
+		name := f.has("0:Stored")[0].Name
+		f.blobs.fail("", syscall.ECONNREFUSED)
+		pass(time.Minute)
+		if atlas.IsTrue(f.is(name, "warning StoreUnreachable", "refused").Status.Readiness, meta.ConditionReady) {
+			t.Error("the backup is ready")
+		}
+		f.policyIs(reasonUnprotected, "unreachable")
+		f.stop()
+		f.blobs.hook.Store(nil)
+		f.startWith(f.cfg)
+		f.is(name, "healthy Stored")
+		os.RemoveAll(string(f.blobs.Dir))
+		pass(time.Minute)
+		f.is(name, "failing BlobMissing")
+	})
+}
+
+func TestRollbackThatLosesProtectionPrunesNothing(t *testing.T) {
+	run(t, func(t *testing.T, f *fixture) {
+		f.addPolicy(1)
+		name := f.has("0:Stored")[0].Name
+		earlier := must(view(t.Context(), f.Store, func(r store.Reader) ([]byte, error) { return r.Blob(sequenceBlob) }))
+		f.change(name, func(b *atlas.Backup) { b.Annotations = map[string]string{meta.AnnotationProtected: "true"} })
+		pass(time.Minute)
+		f.stop()
+		f.change(name, func(b *atlas.Backup) { b.Annotations = nil })
+		f.Update(func(tx store.Tx) error { return tx.PutBlob(sequenceBlob, earlier) })
+		f.startWith(f.cfg)
+		pass(time.Hour)
+		f.deleteVM()
+		for _, b := range f.has("0:Stored 1:Stored") {
+			f.delete(atlas.Backups.Kind, b.Name)
+		}
+		pass(time.Minute)
+		f.leaksNothing()
+	})
+}
+
+func TestFullStoreExpiresOnlyWhatTheNewBackupWould(t *testing.T) {
+	run(t, func(_ *testing.T, f *fixture) {
+		f.addPolicy(3)
+		pass(2 * time.Hour)
+		f.blobs.fail(".lock", syscall.ENOSPC)
+		pass(time.Hour + firstRetry)
+		f.has("1:Stored 2:Stored 3:Failed 3:Pending")
+		atlastest.Edit(f.Region, atlas.BackupPolicies, "all", func(p *atlas.BackupPolicy) { p.Spec.Retention.Last = 1 })
+		pass(10 * time.Second)
+		f.has("2:Stored 3:Failed 3:Pending")
+	})
+}
+
+func TestLongCopyYieldsToOnlySomeSnapshots(t *testing.T) {
+	run(t, func(t *testing.T, f *fixture) {
+		f.Run(snapshots.New(f.Store, f.Connect).Add)
+		f.breakStreams(atlastest.StallStream, boot)
+		f.backUp("one")
+		for i, name := range []string{"a", "b", "c"} {
+			in := &atlasv1.VMSnapshot{Metadata: meta.Metadata{Name: name}, Spec: atlasv1.VMSnapshotSpec{VirtualMachine: "web"}}
+			must(snapshots.Definition().Create(t.Context(), f.Store, resource.Request{}, in))
+			pass(time.Minute)
+			status := atlastest.Get(f.Region, atlas.Snapshots, name).Status
+			if status.TakenAt.IsZero() != (i == maxInterruptions) {
+				t.Errorf("snapshot %s is %+v", name, status)
+			}
+		}
+		f.host.Intercept(nil)
+		pass(stallTimeout)
+		f.matchesHost("one")
 	})
 }

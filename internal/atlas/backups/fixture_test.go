@@ -83,6 +83,13 @@ func (b *faultyBlobs) Move(ctx context.Context, from, to string) error {
 	return b.Dir.Move(ctx, from, to)
 }
 
+func (b *faultyBlobs) Scan(ctx context.Context, dir string, visit func(string, blob.Kind)) error {
+	if err := b.before(ctx, dir); err != nil {
+		return err
+	}
+	return b.Dir.Scan(ctx, dir, visit)
+}
+
 func (b *faultyBlobs) Put(ctx context.Context, key string, r io.Reader) error {
 	if err := b.before(ctx, key); err != nil {
 		return err

@@ -8,7 +8,6 @@ import (
 	"time"
 
 	"k8s.io/apimachinery/pkg/labels"
-	"k8s.io/apimachinery/pkg/util/validation"
 	"k8s.io/apimachinery/pkg/util/validation/field"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
@@ -41,8 +40,11 @@ func Definition(warning string) *resource.Definition[atlasv1.VMBackupSpec, atlas
 			Loss:        "no VM can be restored from it any more",
 			Storage:     atlas.Backups.Kind, Verbs: verbs, NewestFirst: true, Finalizers: []string{atlasv1.Finalizer},
 			Manifests:  meta.ManifestRules{Reason: "they are data; a server that has their key finds them in the blob store"},
-			Conditions: []string{conditionVerified, conditionUnreadable, conditionSuperseded, conditionBlocksCleanup},
-			Health:     summary.Rules{reasonRetrying: meta.HealthWarning, reasonUndeletable: meta.HealthWarning, conditionUnreadable: meta.HealthWarning},
+			Conditions: []string{conditionVerified, conditionUnreadable, conditionStoreUnreachable, conditionStoreFull, conditionSuperseded, conditionBlocksCleanup},
+			Health: summary.Rules{
+				reasonRetrying: meta.HealthWarning, reasonUndeletable: meta.HealthWarning, reasonSuspect: meta.HealthWarning,
+				conditionUnreadable: meta.HealthWarning, conditionStoreUnreachable: meta.HealthWarning,
+			},
 			Columns: []meta.Column{
 				{Name: "VM", JSONPath: "{.spec.virtualMachine}"}, stateColumn,
 				{Name: "TAKEN", JSONPath: "{.status.takenAt}", Format: meta.FormatTime},
@@ -54,11 +56,7 @@ func Definition(warning string) *resource.Definition[atlasv1.VMBackupSpec, atlas
 			},
 		},
 		GenerateName: func(c *backupChange) (string, error) {
-			name := c.Input.Spec.VirtualMachine
-			if len(validation.IsDNS1123Label(name)) > 0 {
-				name = "backup" // Validate reports the problem
-			}
-			return generateName(c.Tx, name, time.Now())
+			return atlas.GenerateName(c.Tx, atlas.Backups.Kind, c.Input.Spec.VirtualMachine, time.Now())
 		},
 		Validate: func(c *backupChange) (field.ErrorList, error) {
 			if c.Old != nil {
@@ -119,19 +117,6 @@ func validateUpdate(old, b *atlas.Backup) (errs field.ErrorList) {
 		errs = append(errs, field.Forbidden(path, "a failed backup has no data to verify"))
 	}
 	return errs
-}
-
-// generateName returns an unused name. It contains the time, so that a restored database does not repeat it.
-func generateName(r store.Reader, prefix string, at time.Time) (string, error) {
-	const maxPrefix = 40 // leaves room for the time and a counter in 63 characters
-	base := prefix[:min(len(prefix), maxPrefix)] + at.UTC().Format("-20060102-150405")
-	name := base
-	for n := 2; ; n++ {
-		if other, err := atlas.Lookup(r, atlas.Backups, name); other == nil {
-			return name, err
-		}
-		name = fmt.Sprintf("%s-%d", base, n)
-	}
 }
 
 // Policies defines the VMBackupPolicy kind. Whoever creates a policy gets warning, unless that is empty.
@@ -226,7 +211,10 @@ func prunedBy(c *policyChange) (list []meta.Consequence, _ error) {
 		return nil, err
 	}
 	err = eachSeries(c.Tx, func(_ *atlas.VM, all series) {
-		for _, e := range p.expired(all.filter(isGood), time.Now()) {
+		for _, e := range p.expired(all, time.Now()) {
+			if !isGood(e.backup) {
+				continue
+			}
 			list = append(list, meta.Consequence{Effect: meta.EffectDelete, Kind: "VMBackup", Name: e.backup.Name, Message: "spec.retention does not keep it"})
 		}
 	})

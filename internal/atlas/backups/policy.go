@@ -75,14 +75,14 @@ func (p *policy) selects(vm *atlas.VM) bool {
 	return p.selector.Matches(labels.Set(vm.Labels))
 }
 
-func policySources() (sources []reconcile.Source) {
+func sourcesOf(kinds ...store.Kind) (sources []reconcile.Source) {
 	keys := func(e store.Event) []string {
 		if e.Type == store.Modified && bytes.Contains(e.Object.Status, []byte(`"progress":`)) { // frequent, and irrelevant
 			return nil
 		}
 		return []string{everything}
 	}
-	for _, kind := range []store.Kind{atlas.BackupPolicies.Kind, atlas.VMs.Kind, atlas.Backups.Kind} {
+	for _, kind := range kinds {
 		sources = append(sources, reconcile.Source{Query: store.Query{Kind: kind.Name}, Keys: keys})
 	}
 	return sources
@@ -231,7 +231,7 @@ func (s *Service) carryOut(ctx context.Context, p *plan) error {
 			b := &atlas.Backup{Metadata: store.Metadata{Finalizers: []string{atlasv1.Finalizer}}}
 			b.Status.Policy = p.Name
 			bind(b, vm)
-			if b.Name, err = generateName(tx, vm.Name, time.Now()); err != nil {
+			if b.Name, err = atlas.GenerateName(tx, atlas.Backups.Kind, vm.Name, time.Now()); err != nil {
 				return err
 			}
 			if err := atlas.Backups.Create(tx, b); err != nil {

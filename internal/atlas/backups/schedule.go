@@ -115,6 +115,8 @@ func (p *policy) cover(all series, now time.Time) coverage {
 		c.problem = "backup " + last.Name + " has failed"
 	case last != nil && last.Status.State == atlasv1.BackupDamaged:
 		c.problem = "backup " + last.Name + " is damaged"
+	case last != nil && isUnreachable(last):
+		c.problem = "the blob store is unreachable"
 	case !c.overdueAt.IsZero() && !now.Before(c.overdueAt):
 		c.problem = "its backup is overdue"
 	}

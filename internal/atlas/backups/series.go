@@ -130,6 +130,11 @@ func (s *Service) prune(ctx context.Context, e expiry) error {
 			return err
 		}
 	}
+	if wasStored(e.backup) {
+		if _, err := s.compareSequences(ctx); err != nil {
+			return reconcile.Expected(err)
+		}
+	}
 	return s.cfg.Store.Update(ctx, func(tx store.Tx) error {
 		u, err := s.loadUpkeep(tx, e.backup.Status.VirtualMachineUID)
 		if err != nil || !slices.ContainsFunc(u.expired, e.equal) {

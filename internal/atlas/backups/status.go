@@ -21,6 +21,10 @@ const (
 	conditionVerified = "Verified"
 	// conditionUnreadable is present while a check fails for a reason that says nothing about the data.
 	conditionUnreadable = "Unreadable"
+	// conditionStoreUnreachable is present on a stored backup while the blob store does not respond.
+	conditionStoreUnreachable = "StoreUnreachable"
+	// conditionStoreFull is present if an attempt has run out of space, until the backup is stored.
+	conditionStoreFull = "StoreFull"
 	// conditionSuperseded is present if a failed or damaged backup no longer needs attention.
 	conditionSuperseded = "Superseded"
 	// conditionBlocksCleanup is present if damage hides which data a backup needs, so that none can be deleted.
@@ -48,6 +52,9 @@ func setState(b *atlas.Backup, state atlasv1.BackupState, reason, message string
 	b.Status.Progress = nil
 	b.Status.ObservedGeneration = max(b.Generation, 1)
 	r := &b.Status.Readiness
+	if reason == reasonStored {
+		reason, message = storedReason(b)
+	}
 	atlas.SetCondition(r, meta.ConditionReady, reason == reasonStored, reason, message)
 	if isBad(b) && !b.Deleting() {
 		atlas.SetCondition(r, meta.ConditionStalled, true, reason, message)
@@ -56,6 +63,30 @@ func setState(b *atlas.Backup, state atlasv1.BackupState, reason, message string
 	atlas.RemoveCondition(r, meta.ConditionStalled)
 	atlas.RemoveCondition(r, conditionSuperseded)
 	atlas.RemoveCondition(r, conditionBlocksCleanup)
+}
+
+// storedReason returns why a backup without known damage cannot be relied on, or else reasonStored.
+func storedReason(b *atlas.Backup) (reason, message string) {
+	for _, doubt := range []string{conditionStoreUnreachable, conditionUnreadable} {
+		if c := meta.FindCondition(b.Status.Conditions, doubt); c != nil {
+			return doubt, c.Message
+		}
+	}
+	if isSuspect(b) {
+		return reasonSuspect, "verifying the backup, because " + meta.FindCondition(b.Status.Conditions, conditionVerified).Message
+	}
+	if b.Status.Discovered && meta.FindCondition(b.Status.Conditions, conditionVerified) == nil {
+		return reasonSuspect, "verifying the backup, because it was found in the blob store and may be incomplete"
+	}
+	return reasonStored, ""
+}
+
+// updateReady must follow a change to a condition that [storedReason] reads.
+func updateReady(b *atlas.Backup) {
+	if isGood(b) && !b.Deleting() {
+		reason, message := storedReason(b)
+		atlas.SetCondition(&b.Status.Readiness, meta.ConditionReady, reason == reasonStored, reason, message)
+	}
 }
 
 // setStored makes b the record of the backup that r has opened.
@@ -70,6 +101,8 @@ func setStored(b *atlas.Backup, r *reader) {
 	status.AddedBytes = r.manifest.AddedBytes
 	status.Resources = d.Spec.Resources
 	status.SSHKeys = d.Spec.SSHKeys
+	status.Hardware = d.Hardware
+	status.NICs = atlas.CopiedNICs(d.Spec.NICs, d.NICs)
 	status.Network = d.Spec.Network
 	status.Network.ReservedAddress = ""
 	if status.Network.AddressPool != atlasv1.NoAddressPool { // the pool may not outlive the backup
@@ -82,6 +115,7 @@ func setStored(b *atlas.Backup, r *reader) {
 			OriginalUID: cmp.Or(v.Annotations[atlasv1.AnnotationOriginalUID], v.UID),
 		})
 	}
+	atlas.RemoveCondition(&status.Readiness, conditionStoreFull)
 	setState(b, atlasv1.BackupStored, reasonStored, "")
 }
 
@@ -97,14 +131,18 @@ func setDamaged(b *atlas.Backup, damage error) {
 		reason = reasonBlobMissing
 		message = fmt.Sprintf("the blob store does not have %s; check its configuration, or delete the backup", b.Status.Location)
 	}
+	if atlas.ReadyCondition(b.Status.Readiness).Reason != reason {
+		atlas.RemoveCondition(&b.Status.Readiness, meta.ConditionReady) // restarts badSince
+	}
 	setState(b, atlasv1.BackupDamaged, reason, message)
 	atlas.SetCondition(&b.Status.Readiness, conditionVerified, false, reason, "")
 	atlas.RemoveCondition(&b.Status.Readiness, conditionUnreadable)
 }
 
-// setSuspect has all data of b checked. Until then, no new backup builds on it.
+// setSuspect has all data of b checked. Until then, it is not ready, and no new backup builds on it.
 func setSuspect(b *atlas.Backup, why string) {
 	atlas.SetCondition(&b.Status.Readiness, conditionVerified, false, reasonSuspect, why)
+	updateReady(b)
 }
 
 func isSuspect(b *atlas.Backup) bool {

@@ -2,16 +2,15 @@ package backups
 
 import (
 	"context"
-	"crypto/rand"
 	"errors"
 	"fmt"
-	"strings"
 	"sync/atomic"
 	"time"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/backups/repository"
+	"freehold.dev/freehold/internal/atlas/task"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
@@ -76,24 +75,49 @@ func (s *Service) take(ctx context.Context, b *atlas.Backup, from *origin, a *at
 			return err
 		}
 	}
-	e := &export{origin: from, client: s.cfg.Connect(from.host), id: "backup-" + strings.ToLower(rand.Text()), parent: parent}
+	e := &export{Export: task.NewExport(s.cfg.Connect, from.host, from.vm), parent: parent, yields: a.interruptions < maxInterruptions}
 	// The last attempts read the whole disks. Passing a long unchanged range can take a slow blob store so long
 	// that the host ends the export as idle.
 	if parent != nil && a.failures < maxAttempts/2 {
 		e.since = parent.description.ExportID
 	}
 	stored, err := s.copyExport(ctx, b, e)
+	if errors.As(err, new(waitError)) && stored != nil {
+		a.waitingSince = time.Time{} // the copy had begun, so this is a new wait
+		a.interruptions++
+	}
 	switch {
 	case errors.Is(err, repository.ErrExists):
 		return s.settle(ctx, b)
 	case errors.Is(err, repository.ErrBadParent) && parent != nil:
 		a.full = true
+		if errors.Is(err, repository.ErrDamaged) {
+			return errors.Join(err, s.recordDamage(ctx, parent.backup, err))
+		}
 		suspect := func(parent *atlas.Backup) { setSuspect(parent, "backup "+b.Name+" could not build on it") }
 		return errors.Join(err, ignoreDeleted(s.edit(ctx, parent.backup, suspect)))
 	case err != nil:
 		return err
 	}
-	return s.edit(ctx, b, func(b *atlas.Backup) { setStored(b, stored) })
+	return s.cfg.Store.Update(ctx, func(tx store.Tx) error { return recordStored(tx, stored, parent) })
+}
+
+// recordStored records a new backup. It is suspect if its parent, which may be nil, came into doubt during the copy.
+func recordStored(tx store.Tx, stored, parent *reader) error {
+	suspect := false
+	if parent != nil {
+		latest, err := atlas.Lookup(tx, atlas.Backups, parent.backup.Name)
+		if err != nil {
+			return fmt.Errorf("get backup %s: %w", parent.backup.Name, err)
+		}
+		suspect = latest == nil || !isGood(latest) || isSuspect(latest)
+	}
+	return edit(tx, stored.backup, func(b *atlas.Backup) {
+		if suspect {
+			setSuspect(b, "it shares data with backup "+parent.backup.Name+", which may be damaged")
+		}
+		setStored(b, stored)
+	})
 }
 
 // openParent opens the VM's latest backup. It returns nil if there is none, or if its data is in doubt.
@@ -115,7 +139,7 @@ func (s *Service) openParent(ctx context.Context, b *atlas.Backup) (*reader, err
 
 // copyExport opens e, writes it to the repository as b, and ends it.
 func (s *Service) copyExport(ctx context.Context, b *atlas.Backup, e *export) (*reader, error) {
-	defer s.endExport(ctx, e.origin, e.id) // also if the response is lost
+	defer e.Close(ctx) // also if the response is lost
 	if err := e.open(ctx); err != nil {
 		return nil, err
 	}
@@ -135,18 +159,11 @@ func (s *Service) copyExport(ctx context.Context, b *atlas.Backup, e *export) (*
 	if err != nil {
 		return nil, err
 	}
-	return stored, s.transfer(ctx, b, e.size(), func(ctx context.Context, done *atomic.Int64) error {
+	return stored, s.transfer(ctx, b, e.size(), e.yields, func(ctx context.Context, done *atomic.Int64) error {
 		source, err := e.source(ctx, idOf(b), &stored.description, done)
 		if err == nil {
 			stored.manifest, err = stored.repo.Write(ctx, source)
 		}
 		return err
 	})
-}
-
-// endExport tries to end an export. If that fails, the host expires it.
-func (s *Service) endExport(ctx context.Context, from *origin, id string) {
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 5*time.Second)
-	defer cancel()
-	_ = s.cfg.Connect(from.host).DeleteExport(ctx, from.vm.Status.ID, id)
 }

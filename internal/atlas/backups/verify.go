@@ -92,7 +92,7 @@ func (c *checker) read(ctx context.Context, b *atlas.Backup) (*reader, error) {
 	if err != nil {
 		return nil, err
 	}
-	return r, c.transfer(ctx, b, r.manifest.DataBytes, func(ctx context.Context, done *atomic.Int64) error {
+	return r, c.transfer(ctx, b, r.manifest.DataBytes, false, func(ctx context.Context, done *atomic.Int64) error {
 		return c.verifier(ctx, r.repo).Verify(ctx, idOf(b), done.Store)
 	})
 }
@@ -122,17 +122,18 @@ func (c *checker) record(tx store.Tx, planned *atlas.Backup, r *reader, outcome 
 			b.Status.Verifications = planned.Spec.Verifications
 		case outcome != nil:
 			atlas.SetCondition(&b.Status.Readiness, conditionUnreadable, true, reasonRetrying, "cannot verify the backup: "+outcome.Error())
+			updateReady(b)
 		case !outdated:
-			setStored(b, r)
 			atlas.SetCondition(&b.Status.Readiness, conditionVerified, true, reasonIntact, "")
 			atlas.RemoveCondition(&b.Status.Readiness, conditionUnreadable)
+			setStored(b, r)
 			b.Status.Verifications = planned.Spec.Verifications
 			if c.since.After(b.Status.VerifiedAt) || isFuture(b.Status.VerifiedAt, time.Now()) {
 				b.Status.VerifiedAt = c.since
 			}
 		}
 	})
-	newDamage := errors.Is(outcome, repository.ErrDamaged) && isGood(planned)
+	newDamage := errors.Is(outcome, repository.ErrDamaged) && (isGood(planned) || isMissing(planned))
 	if err != nil || !newDamage {
 		return err
 	}

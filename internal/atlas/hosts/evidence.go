@@ -168,6 +168,7 @@ type testimony struct {
 	host   string
 	roster *roster
 	peers  []metalv1.Peer
+	zones  []metalv1.NameZone
 }
 
 // foreignPeers returns the peers that the roster does not explain, by name. Together with those that

@@ -31,7 +31,7 @@ var hostInfo = &resource.Info{
 	NoFinalizers:  true,
 	ManagedLabels: []string{atlasv1.LabelHost},
 	DeleteFlags:   map[string]string{resource.FlagForce: "Remove the host even if it has VMs or volumes. They become Lost, and are not stopped."},
-	Conditions:    []string{atlasv1.ConditionDrained, atlasv1.ConditionMeshConnected},
+	Conditions:    []string{atlasv1.ConditionDrained, atlasv1.ConditionMeshConnected, atlasv1.ConditionSpaceReclaimed},
 	Health: summary.Rules{
 		reasonUnreachable: meta.HealthFailing, reasonUntrusted: meta.HealthFailing,
 		reasonSyncFailed: meta.HealthFailing, reasonMeshKeyChanged: meta.HealthFailing,
@@ -160,6 +160,9 @@ func summarize(h *atlasv1.Host, s *meta.Summary) {
 	s.Address = h.Status.Registration.Address.String()
 	if mesh := meta.FindCondition(h.Status.Conditions, atlasv1.ConditionMeshConnected); mesh != nil {
 		summary.Raise(s, meta.HealthWarning, *mesh)
+	}
+	if space := meta.FindCondition(h.Status.Conditions, atlasv1.ConditionSpaceReclaimed); space != nil {
+		summary.Raise(s, meta.HealthWarning, *space)
 	}
 	if n := len(h.Status.UnknownVMs); n > 0 {
 		message := fmt.Sprintf("the server has no record of %d of the host's VMs", n)

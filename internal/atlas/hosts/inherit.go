@@ -18,6 +18,7 @@ type inheritance struct {
 	peers map[string]inheritedPeer // by name
 	// routes has the name of the peer for each address.
 	routes map[netip.Addr]string
+	names  []inheritedName
 }
 
 type inheritedPeer struct {
@@ -45,6 +46,7 @@ func (t *table) inherit(from *testimony, hasUnknownVMs bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if m := t.members[from.host]; m != nil {
+		in.names = t.unknownNames(from.zones)
 		m.inherited = in
 		m.needsAll = hasUnknownVMs
 	}
@@ -64,7 +66,7 @@ func (t *table) observe(name string, vms []metalv1.VMReport) {
 	}
 	m.running = running
 	for _, other := range t.members {
-		if len(other.inherited.routes) > 0 {
+		if len(other.inherited.routes) > 0 || len(other.inherited.names) > 0 {
 			other.mark(outdated)
 		}
 	}

@@ -5,7 +5,6 @@ import (
 	"crypto/sha256"
 	"encoding/hex"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"maps"
 	"slices"
@@ -69,22 +68,7 @@ func sameMachine(a, b *atlas.HostEntry) bool { return a.API == b.API && a.Finger
 // because the removed machine still has a valid certificate.
 type removals map[string]time.Time
 
-const removalsBlob = "atlas/removed-hosts"
-
-func loadRemovals(r store.Reader) (removals, error) {
-	removed := removals{}
-	data, err := r.Blob(removalsBlob)
-	if errors.Is(err, store.ErrNotFound) {
-		return removed, nil
-	}
-	if err != nil {
-		return nil, fmt.Errorf("read the removed hosts: %w", err)
-	}
-	if err := json.Unmarshal(data, &removed); err != nil {
-		return nil, fmt.Errorf("decode the removed hosts: %w", store.DecodeError(err))
-	}
-	return removed, nil
-}
+func loadRemovals(r store.Reader) (removals, error) { return atlas.RemovedHosts(r) }
 
 // recordRemoval records that every join under name until the given time is void.
 func recordRemoval(tx store.Tx, name string, at time.Time) error {
@@ -97,7 +81,7 @@ func recordRemoval(tx store.Tx, name string, at time.Time) error {
 	if err != nil {
 		return fmt.Errorf("encode the removed hosts: %w", err)
 	}
-	return tx.PutBlob(removalsBlob, data)
+	return tx.PutBlob(atlas.RemovalsBlob, data)
 }
 
 // covers reports whether a join under name at the given time is void.

@@ -190,7 +190,7 @@ func (s *Syncer) hear(ctx context.Context, name string, client *metal.Client) (*
 	}
 	// No server has configured a peer whose name is not valid for a host.
 	peers := slices.DeleteFunc(region.WireGuardPeers, func(p metalv1.Peer) bool { return len(hostInfo.CheckName(p.Node)) > 0 })
-	return &testimony{host: name, roster: decodeRoster(s.config.RosterKey, region.Record), peers: peers}, nil
+	return &testimony{host: name, roster: decodeRoster(s.config.RosterKey, region.Record), peers: peers, zones: region.NameZones}, nil
 }
 
 // learn preserves the parts of the host's configuration that the database lacks.
@@ -222,11 +222,15 @@ func (x *session) send(ctx context.Context, client *metal.Client) (*metalv1.Host
 	x.removed = h.wasRemoved(x.name)
 	if !x.removed {
 		sync.TrustedKeys = []metalv1.TrustedKey{x.config.TrustedKey}
+		sync.NameZones = x.table.zones(x.name)
 	}
 	x.cost = 0
 	x.resendAt = time.Now().Add(resendInterval + rand.N(resendInterval))
 	for _, p := range sync.WireGuardPeers {
 		x.cost += peerCost + len(p.AllowedPrefixes)
+	}
+	for _, zone := range sync.NameZones {
+		x.cost += len(zone.Names)
 	}
 	report, err := client.Sync(ctx, sync)
 	if metal.ErrorCode(err) == metalv1.CodeUnavailable {

@@ -30,6 +30,9 @@ const (
 	reasonMeshKeyChanged = "MeshKeyChanged"
 )
 
+// reasonNoRoomToMerge is the reason of the SpaceReclaimed condition.
+const reasonNoRoomToMerge = "NoRoomToMerge"
+
 // meshKeyVersion is the entry of a host's versions that holds its mesh key.
 const meshKeyVersion = "mesh_public_key"
 
@@ -48,8 +51,10 @@ func reported(report *metalv1.HostReport, mesh *meta.Condition) func(*atlasv1.Ho
 		s.Capacity.MemoryMiB = total.MemoryMiB
 		s.Capacity.VirtualMachines = total.VirtualMachineCount
 		s.Capacity.DiskMiB = steadyDisk(s.Capacity.DiskMiB, total.StorageMiB)
+		s.Features = featuresOf(report.Features)
 		s.Versions = maps.Clone(report.Host.Versions)
 		delete(s.Versions, meshKeyVersion)
+		recordBlockedMerges(s, report.BlockedMerges)
 		if mesh == nil {
 			atlas.RemoveCondition(&s.Readiness, atlasv1.ConditionMeshConnected)
 		} else {
@@ -74,6 +79,24 @@ func reported(report *metalv1.HostReport, mesh *meta.Condition) func(*atlasv1.Ho
 		}
 		atlas.SetCondition(&s.Readiness, meta.ConditionReady, true, "", "")
 	}
+}
+
+func featuresOf(reported metalv1.HostFeatures) atlasv1.HostFeatures {
+	features := atlasv1.HostFeatures{UEFI: reported.UEFI, SecureBoot: reported.SecureBoot, TPM: reported.TPM}
+	for _, bridge := range reported.Bridges {
+		features.Bridges = append(features.Bridges, atlasv1.Bridge(bridge))
+	}
+	return features
+}
+
+func recordBlockedMerges(s *atlasv1.HostStatus, ids []string) {
+	if len(ids) == 0 {
+		atlas.RemoveCondition(&s.Readiness, atlasv1.ConditionSpaceReclaimed)
+		return
+	}
+	message := fmt.Sprintf("the host has no room to merge the unneeded disk layers of %.500s; "+
+		"free space on it, or delete the remaining snapshots of those VMs", atlas.Abbreviate(ids, 5))
+	atlas.SetCondition(&s.Readiness, atlasv1.ConditionSpaceReclaimed, false, reasonNoRoomToMerge, message)
 }
 
 // steadyDisk returns the disk capacity to record. It ignores small changes where it can, because a

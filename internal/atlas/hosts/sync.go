@@ -19,7 +19,7 @@ import (
 )
 
 const (
-	// syncRate limits the routes per second in syncs that are not urgent. A peer counts as peerCost
+	// syncRate limits the routes and names per second in syncs that are not urgent. A peer counts as peerCost
 	// routes. Without it, a burst of new VMs would cost time in proportion to hosts × VMs².
 	syncRate, peerCost = 150_000, 5
 	// stagger separates the first syncs of the hosts that exist when the server starts.
@@ -44,7 +44,7 @@ type Config struct {
 	ObserveVolumes func(host string, volumes []metalv1.Volume)
 }
 
-// Syncer sends each host its mesh peers and the trusted key, and records its status.
+// Syncer sends each host its mesh peers, the names of VMs and the trusted key, and records its status.
 //
 // Each host has a goroutine instead of a key in a work queue, so that no number of unresponsive hosts
 // can delay the others.

@@ -39,6 +39,7 @@ type handle = unique.Handle[string]
 // endpoint is the part of a VM that the mesh depends on.
 type endpoint struct {
 	route
+	name    string
 	network handle
 	// reserved lists the hosts on which the VM has a reservation.
 	reserved []string
@@ -51,7 +52,7 @@ type route struct {
 }
 
 func endpointOf(vm *atlas.VM, mesh netip.Prefix) *endpoint {
-	e := &endpoint{network: unique.Make(vm.Spec.Network.Name)}
+	e := &endpoint{name: vm.Name, network: unique.Make(vm.Spec.Network.Name)}
 	for _, r := range vm.Status.Reservations {
 		e.reserved = append(e.reserved, r.Host)
 	}
@@ -126,7 +127,13 @@ func (t *table) setVM(id string, e *endpoint) {
 		t.add(id, e)
 	}
 	for _, name := range slices.Concat(old.reserved, e.reserved) {
-		if m := t.members[name]; m != nil {
+		m := t.members[name]
+		isDestination := old.address.IsValid() && !slices.Contains(old.reserved, name)
+		switch {
+		case m == nil:
+		case isDestination && !m.networks[e.network]:
+			m.mark(urgent) // it needs the network's routes and names before the VM arrives
+		default:
 			m.mark(outdated)
 		}
 	}

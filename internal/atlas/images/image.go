@@ -147,16 +147,31 @@ func (s *Service) addFile(ctx context.Context, img *atlas.Image, file string, r 
 	if source := sourceOf(&img.Spec, file); source != nil {
 		want = cmp.Or(want, source.SHA256)
 	}
-	return s.blobs.add(ctx, r, want, maxBytes(file), func(tx store.Tx, f received) error {
+	var disk *probe
+	var check func() error
+	_, known := img.Status.Content.Files[file]
+	if file == atlasv1.FileRootFS && !known && img.Spec.Snapshot == "" {
+		disk = newProbe(ctx, r)
+		defer disk.finish()
+		r = disk
+		check = func() error { return disk.check(&img.Spec) }
+	}
+	return s.blobs.add(ctx, r, want, maxBytes(file), check, func(tx store.Tx, f atlasv1.File) error {
 		img, err := task.Current(tx, atlas.Images, img)
 		if err != nil {
 			return err
 		}
 		content := &img.Status.Content
-		if old, ok := content.Files[file]; ok && old != f.File {
+		if old, ok := content.Files[file]; ok && old != f {
 			return store.ErrConflict
 		}
-		setFile(content, file, f)
+		if content.Files == nil {
+			content.Files = map[string]atlasv1.File{}
+		}
+		content.Files[file] = f
+		if disk != nil {
+			describeDisk(content, &img.Spec, disk.info)
+		}
 		if atlas.ReadyCondition(img.Status.Readiness).Reason != reasonStored {
 			img.Status.Progress = nil
 			setState(&img.Status.Readiness, reasonPending, "") // discards the state of a download
@@ -164,14 +179,4 @@ func (s *Service) addFile(ctx context.Context, img *atlas.Image, file string, r 
 		describeImage(img, nil)
 		return atlas.Images.Update(tx, img)
 	})
-}
-
-func setFile(c *atlasv1.Content, name string, f received) {
-	if c.Files == nil {
-		c.Files = map[string]atlasv1.File{}
-	}
-	c.Files[name] = f.File
-	if name == atlasv1.FileRootFS {
-		c.DiskMiB = f.diskMiB
-	}
 }

@@ -2,7 +2,6 @@ package images
 
 import (
 	"bytes"
-	"compress/gzip"
 	"encoding/binary"
 	"errors"
 	"io"
@@ -13,9 +12,6 @@ import (
 	"testing/iotest"
 	"time"
 
-	"github.com/klauspost/compress/zstd"
-	"github.com/ulikunitz/xz"
-
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/atlastest"
@@ -23,10 +19,24 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-var disk, kernel = qcow2(20 << 30), []byte("a kernel")
+// kernel starts with a boot sector, so that it can also serve as a second disk.
+var disk, kernel = qcow2(20 << 30), []byte(bootSector + "a kernel")
 
+var bootSector = strings.Repeat("\x90", 510) + "\x55\xaa"
+
+// qcow2 returns a disk that has only a boot sector. Its clusters are the header, the L1 table, an L2 table and the data.
 func qcow2(size uint64) []byte {
-	return append(binary.BigEndian.AppendUint64(append([]byte("QFI\xfb"), make([]byte, 20)...), size), make([]byte, 2000)...)
+	const clusterBits, l1Entries = 16, 64
+	b := make([]byte, 3<<clusterBits)
+	copy(b, "QFI\xfb\x00\x00\x00\x02")
+	binary.BigEndian.PutUint32(b[20:], clusterBits)
+	binary.BigEndian.PutUint64(b[24:], size)
+	binary.BigEndian.PutUint32(b[36:], l1Entries)
+	binary.BigEndian.PutUint64(b[40:], 1<<clusterBits)
+	binary.BigEndian.PutUint64(b[48:], 1<<clusterBits)
+	binary.BigEndian.PutUint64(b[1<<clusterBits:], 2<<clusterBits)
+	binary.BigEndian.PutUint64(b[2<<clusterBits:], 3<<clusterBits)
+	return append(b, bootSector...)
 }
 
 func fromURL(url, sha256 string) atlasv1.ImageSpec {
@@ -146,7 +156,7 @@ func (r *slowReader) Read(p []byte) (int, error) {
 func TestUploadOutlastsTheLimitsOfOtherRequests(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, f *fixture) {
 		f.ok(f.createImage("a", atlasv1.ImageSpec{RootFS: &atlasv1.ImageSource{}}))
-		f.ok(f.api.UploadImageFile(t.Context(), "a", "rootfs", &slowReader{n: 16}, -1))
+		f.ok(f.api.UploadImageFile(t.Context(), "a", "rootfs", io.MultiReader(strings.NewReader(bootSector), &slowReader{n: 15}), -1))
 		if got := await(f, atlas.Images, "a", reasonStored, "").Status.Content.DiskMiB; got != 16 {
 			t.Errorf("diskMiB = %d", got)
 		}
@@ -228,7 +238,11 @@ func TestSignedURLs(t *testing.T) {
 			t.Helper()
 			f.raw().Do(http.MethodGet, url, nil).Want(want)
 		}
-		partial := f.raw().Do(http.MethodGet, url, nil, "Range", "bytes=2-").Want(http.StatusPartialContent)
+		blank := f.ImageSpec(Blank(atlasv1.Boot{}), f.host()).RootFS
+		if got := digest(f.raw().Do(http.MethodGet, blank.URL, nil).Want(http.StatusOK).Body); got != blank.SHA256 {
+			t.Errorf("the blank disk has the digest %s, want %s", got, blank.SHA256)
+		}
+		partial := f.raw().Do(http.MethodGet, url, nil, "Range", "bytes=514-").Want(http.StatusPartialContent)
 		if string(partial.Body) != "kernel" {
 			t.Errorf("the range is %q", partial.Body)
 		}
@@ -277,48 +291,4 @@ func TestImageValidation(t *testing.T) {
 		_, err := ImageDefinition().Update(t.Context(), f.Store, resource.Request{Ref: resource.Ref{Name: "a"}}, &img)
 		f.fails(err, "cannot be changed")
 	})
-}
-
-func compress(data []byte, open func(io.Writer) io.WriteCloser) []byte {
-	var out bytes.Buffer
-	w := open(&out)
-	must(w.Write(data))
-	err := w.Close()
-	return must(out.Bytes(), err)
-}
-
-func zstdOf(data []byte) []byte {
-	return compress(data, func(w io.Writer) io.WriteCloser {
-		return must(zstd.NewWriter(w, zstd.WithEncoderConcurrency(1), zstd.WithEncoderLevel(zstd.SpeedFastest), zstd.WithWindowSize(1<<17)))
-	})
-}
-
-func TestDiskSize(t *testing.T) {
-	gzipOf := func(data []byte) []byte {
-		return compress(data, func(w io.Writer) io.WriteCloser { return gzip.NewWriter(w) })
-	}
-	xzOf := func(data []byte) []byte {
-		return compress(data, func(w io.Writer) io.WriteCloser { return must(xz.NewWriter(w)) })
-	}
-	gpt := make([]byte, 4096)
-	copy(gpt[512:], "EFI PART")
-	binary.LittleEndian.PutUint64(gpt[544:], 3<<21-1)
-	for name, c := range map[string]struct {
-		file []byte
-		want int64
-	}{
-		"raw":           {make([]byte, 1<<20+1), 2},
-		"qcow2":         {disk, 20 << 10},
-		"qcow2 in zstd": {zstdOf(disk), 20 << 10},
-		"qcow2 in gzip": {gzipOf(disk), 20 << 10},
-		"qcow2 in xz":   {xzOf(disk), 20 << 10},
-		"GPT in xz":     {xzOf(gpt), 3 << 10},
-		"raw in gzip":   {gzipOf(make([]byte, 4096)), 0},
-		"absurd":        {qcow2(1 << 63), 0},
-		"truncated xz":  {xzOf(disk)[:14], 0},
-	} {
-		if got := diskMiB(c.file[:min(len(c.file), headBytes)], int64(len(c.file))); got != c.want {
-			t.Errorf("%s: got %d MiB, want %d", name, got, c.want)
-		}
-	}
 }

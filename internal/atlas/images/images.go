@@ -131,5 +131,5 @@ func Resolve(r store.Reader, name string) (Source, error) {
 // StoreFile makes r available to hosts as the named file of an image. refer must store a reference to it;
 // see [atlas.ByBlob].
 func (s *Service) StoreFile(ctx context.Context, file string, r io.Reader, refer func(store.Tx, atlasv1.File) error) error {
-	return s.blobs.add(ctx, r, "", maxBytes(file), func(tx store.Tx, f received) error { return refer(tx, f.File) })
+	return s.blobs.add(ctx, r, "", maxBytes(file), nil, refer)
 }

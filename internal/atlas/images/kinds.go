@@ -30,6 +30,7 @@ var (
 	stateColumn   = meta.Column{Name: "STATE", JSONPath: `{.status.conditions[?(@.type=="Ready")].reason}`}
 	messageColumn = meta.Column{Name: "MESSAGE", JSONPath: `{.status.conditions[?(@.type=="Ready")].message}`}
 	bytesColumn   = meta.Column{Name: "SIZE", JSONPath: "{.status.content.files.*.sizeBytes}", Format: meta.FormatBytes}
+	formatColumn  = meta.Column{Name: "FORMAT", JSONPath: "{.status.content.format}"}
 	diskColumn    = meta.Column{Name: "DISK", JSONPath: "{.status.content.diskMiB}", Format: meta.FormatMebibytes}
 )
 
@@ -47,7 +48,7 @@ func ImageDefinition() *resource.Definition[atlasv1.ImageSpec, atlasv1.ImageStat
 			Health: summary.Rules{
 				reasonRetrying: meta.HealthWarning,
 			},
-			Columns: []meta.Column{stateColumn, {Name: "ARCH", JSONPath: "{.status.content.architecture}"}, diskColumn, bytesColumn, messageColumn},
+			Columns: []meta.Column{stateColumn, formatColumn, {Name: "ARCH", JSONPath: "{.status.content.architecture}"}, diskColumn, bytesColumn, messageColumn},
 		},
 		Summarize: func(i *atlasv1.Image, s *meta.Summary) { atlas.SummarizeProgress(i.Status.Progress, s) },
 		Default: func(_ context.Context, c *imageChange) error {
@@ -218,7 +219,7 @@ func validateSource(s *atlasv1.ImageSource, path *field.Path) (errs field.ErrorL
 }
 
 // checkUnused returns a conflict if a VM has yet to get its disk from the named image. From then on, its host
-// keeps what it needs, and passes that on in a migration.
+// keeps what it needs, and passes that on in a migration. An ISO is used until it is ejected.
 func checkUnused(r store.Reader, name string) error {
 	all, err := atlas.FindVMs(r, atlas.BySpec, atlas.Reference("image", name))
 	if err != nil {
@@ -231,7 +232,7 @@ func checkUnused(r store.Reader, name string) error {
 		}
 	}
 	if len(users) == 0 {
-		return nil
+		return checkEjected(r, name)
 	}
 	return rest.InUse(users, "image %q is used by %s, which must first get its disk or be deleted", name, atlas.DescribeUsers(users))
 }

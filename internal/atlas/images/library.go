@@ -87,26 +87,19 @@ func (l *library) write(ctx context.Context, id, key string, f func() error) err
 	return f()
 }
 
-// received describes a file that has been read completely.
-type received struct {
-	atlasv1.File
-	// diskMiB is the size of the disk in the file, or 0 if that is unknown.
-	diskMiB int64
-}
-
 // add stores r under its digest and calls refer, which must store a reference to it. It returns a
 // [permanentError] if the file is empty, is longer than limit or does not have the digest want, which
-// may be empty.
-func (l *library) add(ctx context.Context, r io.Reader, want string, limit int64, refer func(store.Tx, received) error) error {
+// may be empty. check, unless it is nil, can also reject the file once it has been read.
+func (l *library) add(ctx context.Context, r io.Reader, want string, limit int64, check func() error, refer func(store.Tx, atlasv1.File) error) error {
 	id := rand.Text()
 	return l.write(ctx, id, incomingKey(id), func() error {
-		sum, head := sha256.New(), &headWriter{}
-		limited := io.LimitReader(r, limit+1) // the extra byte reveals a file that is too large
-		body := io.TeeReader(limited, io.MultiWriter(sum, head))
+		sum := sha256.New()
+		limited := &io.LimitedReader{R: r, N: limit + 1} // the extra byte reveals a file that is too large
+		body := io.TeeReader(limited, sum)
 		if err := l.blobs.Put(ctx, incomingKey(id), body); err != nil {
 			return err
 		}
-		f := received{File: atlasv1.File{SHA256: hex.EncodeToString(sum.Sum(nil)), SizeBytes: head.total}}
+		f := atlasv1.File{SHA256: hex.EncodeToString(sum.Sum(nil)), SizeBytes: limit + 1 - limited.N}
 		switch {
 		case f.SizeBytes == 0:
 			return permanentf("the file is empty")
@@ -114,8 +107,11 @@ func (l *library) add(ctx context.Context, r io.Reader, want string, limit int64
 			return errTooLarge(limit)
 		case want != "" && f.SHA256 != want:
 			return permanentf("the file's SHA-256 is %s, but must be %s", f.SHA256, want)
+		case check != nil:
+			if err := check(); err != nil {
+				return err
+			}
 		}
-		f.diskMiB = diskMiB(head.data, f.SizeBytes)
 		// An existing blob is replaced with the same bytes, which repairs it if it was damaged.
 		return l.write(ctx, f.SHA256, fileKey(f.SHA256), func() error {
 			if err := l.blobs.Move(ctx, incomingKey(id), fileKey(f.SHA256)); err != nil {

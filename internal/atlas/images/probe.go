@@ -1,95 +1,84 @@
 package images
 
 import (
-	"bytes"
-	"compress/gzip"
-	"encoding/binary"
+	"cmp"
+	"context"
 	"io"
 
-	"github.com/klauspost/compress/zstd"
-	"github.com/ulikunitz/xz/lzma"
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/kernel/diskimage"
+	"freehold.dev/freehold/internal/kernel/panics"
 )
 
-const (
-	// headBytes covers the first block of every supported compression format.
-	headBytes = 256 << 10
-	// diskHeaderBytes covers a qcow2 header, or the first two sectors of a raw disk.
-	diskHeaderBytes = 1024
-	// maxWindow bounds a decoder's memory. Hosts have the same limit.
-	maxWindow = 128 << 20
-	// maxDiskBytes is the largest plausible size in a disk header.
-	maxDiskBytes = 1 << 50
-)
-
-// headWriter keeps the first headBytes of its input, and counts all of it.
-type headWriter struct {
-	data  []byte
-	total int64
+// probe inspects a disk while it is being read. It reads even an invalid disk to the end, so that a wrong
+// digest can be reported first, and because a client that is still sending would miss the response.
+type probe struct {
+	io.Reader
+	pipe *io.PipeWriter
+	done chan struct{}
+	info diskimage.Info
+	err  error
 }
 
-func (h *headWriter) Write(p []byte) (int, error) {
-	h.data = append(h.data, p[:min(len(p), headBytes-len(h.data))]...)
-	h.total += int64(len(p))
-	return len(p), nil
+// newProbe returns a reader of r. The caller must call finish.
+func newProbe(ctx context.Context, r io.Reader) *probe {
+	copied, pipe := io.Pipe()
+	p := &probe{Reader: io.TeeReader(r, pipe), pipe: pipe, done: make(chan struct{})}
+	go func() {
+		defer close(p.done)
+		p.err = panics.Catch(func() (err error) {
+			p.info, err = diskimage.Inspect(ctx, copied)
+			return err
+		})
+		_, _ = io.Copy(io.Discard, copied)
+	}()
+	return p
 }
 
-// diskMiB returns the size of the disk in a file that starts with head, or 0 if it is unknown. The
-// result for a compressed raw disk is a lower bound.
-func diskMiB(head []byte, fileSize int64) int64 {
-	header, size := decompressHead(head, uint64(fileSize))
+// finish waits for the inspection of what has been read. It can be repeated.
+func (p *probe) finish() {
+	_ = p.pipe.Close()
+	<-p.done
+}
+
+// check returns a [permanentError] unless what has been read can be the disk of spec.
+func (p *probe) check(spec *atlasv1.ImageSpec) error {
+	p.finish()
+	panics.Resume(p.err)
 	switch {
-	case len(header) >= 32 && string(header[:4]) == "QFI\xfb":
-		size = binary.BigEndian.Uint64(header[24:]) // the virtual size in a qcow2 header
-	case size == 0 && len(header) >= 552 && string(header[512:520]) == "EFI PART":
-		// The GPT header in the second sector points to its backup, which is in the last sector.
-		const sectorSize = 512
-		lastSector := binary.LittleEndian.Uint64(header[544:])
-		size = (lastSector + 1) * sectorSize
+	case diskimage.IsInvalid(p.err):
+		return permanentError{p.err}
+	case p.info.Unbootable && spec.Kernel == nil && spec.Firmware == "":
+		return permanentf("the disk has neither BIOS boot code nor an EFI system partition; " +
+			"use the whole boot disk, create the image with a kernel, or create it with spec.firmware if the disk does boot")
 	}
-	if size > maxDiskBytes {
-		return 0
-	}
-	return int64((size + 1<<20 - 1) >> 20)
+	return p.err
 }
 
-// decompressHead returns the start of a file's decompressed data, and the size of all that data, or 0
-// if the size is unknown.
-func decompressHead(head []byte, fileSize uint64) (header []byte, size uint64) {
-	var (
-		r     io.Reader
-		err   error
-		frame zstd.Header
-	)
-	switch {
-	case bytes.HasPrefix(head, []byte{0x1f, 0x8b}):
-		r, err = gzip.NewReader(bytes.NewReader(head))
-	case bytes.HasPrefix(head, []byte("\xfd7zXZ\x00")):
-		// The xz reader would allocate any dictionary that the file declares, up to 4 GiB. Skip the
-		// stream header and the block header instead, and decode with a small dictionary.
-		const streamHeader = 12
-		if len(head) <= streamHeader {
-			return nil, 0
+// describeDisk records what the disk of spec has turned out to be.
+func describeDisk(c *atlasv1.Content, spec *atlasv1.ImageSpec, info diskimage.Info) {
+	c.Format = string(info.Format)
+	c.DiskMiB = (info.VirtualBytes + 1<<20 - 1) >> 20
+	c.Resources = atlasv1.Resources{CPUMillicores: 1000 * info.Appliance.CPUs, MemoryMiB: info.Appliance.MemoryMiB}
+	if spec.Kernel != nil {
+		if info.Format == diskimage.ISO {
+			c.Format = string(diskimage.Raw) // it is the kernel's root file system
 		}
-		blockHeader := 4 * (int(head[streamHeader]) + 1) // its first byte encodes its length
-		start := min(len(head), streamHeader+blockHeader)
-		r, err = lzma.Reader2Config{DictCap: 4 << 20}.NewReader2(bytes.NewReader(head[start:]))
-	case frame.Decode(head) == nil:
-		z, err := newZstdReader(bytes.NewReader(head))
-		if err != nil {
-			return nil, 0
+		return
+	}
+	if spec.Architecture != defaultArchitecture {
+		return // only a PC has a choice of firmware and device models
+	}
+	c.Firmware = cmp.Or(spec.Firmware, info.Firmware)
+	if info.Format == diskimage.ISO && !info.EitherFirmware {
+		c.Hardware.Firmware = c.Firmware
+	}
+	if info.Format.Foreign() {
+		// A guest from another hypervisor may lack the drivers for virtio.
+		c.Hardware.DiskBus = string(metalv1.DiskSATA)
+		if !info.Appliance.VirtioNIC {
+			c.Hardware.NICModel = string(metalv1.NICE1000)
 		}
-		defer z.Close()
-		r, size = z, frame.FrameContentSize
-	default:
-		return head, fileSize
 	}
-	if err != nil {
-		return nil, 0
-	}
-	header, _ = io.ReadAll(io.LimitReader(r, diskHeaderBytes)) // a host reports a corrupt file
-	return header, size
-}
-
-func newZstdReader(r io.Reader) (*zstd.Decoder, error) {
-	return zstd.NewReader(r, zstd.WithDecoderConcurrency(1), zstd.WithDecoderLowmem(true), zstd.WithDecoderMaxWindow(maxWindow))
 }

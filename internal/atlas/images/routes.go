@@ -1,6 +1,7 @@
 package images
 
 import (
+	"bytes"
 	"context"
 	"crypto/hmac"
 	"errors"
@@ -103,6 +104,10 @@ func (s *Service) serveFile(w http.ResponseWriter, r *http.Request) error {
 		return err
 	}
 	digest := r.PathValue("digest")
+	if digest == blankFile().SHA256 {
+		http.ServeContent(w, r, "", time.Time{}, bytes.NewReader(atlas.BlankDisk()))
+		return nil
+	}
 	file, err := s.cfg.Blobs.Get(r.Context(), fileKey(digest))
 	if errors.Is(err, blob.ErrNotFound) {
 		if err := s.recheck(r.Context(), digest); err != nil {

@@ -16,6 +16,7 @@ import (
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/snapshots"
 	"freehold.dev/freehold/internal/atlas/task"
+	"freehold.dev/freehold/internal/kernel/diskimage"
 	"freehold.dev/freehold/internal/kernel/extent"
 	"freehold.dev/freehold/internal/kernel/reconcile"
 )
@@ -59,7 +60,15 @@ func (s *Service) copyNextFile(ctx context.Context, img *atlas.Image, snapshot *
 	}
 	defer reader.Close(ctx)
 	d := reader.Description()
-	if err := task.Edit(ctx, s.cfg.Store, atlas.Images, img, func(latest *atlas.Image) { latest.Status.Content.Boot = d.Boot }); err != nil {
+	err = task.Edit(ctx, s.cfg.Store, atlas.Images, img, func(latest *atlas.Image) {
+		content := &latest.Status.Content
+		content.Boot = d.Boot
+		content.Format = string(diskimage.Raw)
+		content.DiskMiB = d.Spec.DiskMiB
+		content.Hardware = snapshot.Status.Hardware
+		content.Hardware.BootOrder = nil // the image has no CD drives
+	})
+	if err != nil {
 		return err
 	}
 	for _, file := range []string{atlasv1.FileKernel, atlasv1.FileInitrd} {

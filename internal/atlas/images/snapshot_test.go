@@ -5,6 +5,7 @@ import (
 	"io"
 	"testing"
 
+	"freehold.dev/freehold/internal/kernel/diskimage"
 	"freehold.dev/freehold/internal/kernel/extent"
 )
 
@@ -19,7 +20,7 @@ func TestCompressDiskFillsGaps(t *testing.T) {
 	if err := compressDisk(&compressed, extents, size); err != nil {
 		t.Fatal(err)
 	}
-	z := must(newZstdReader(&compressed))
+	z := must(diskimage.Decompress(t.Context(), &compressed))
 	defer z.Close()
 	if !bytes.Equal(must(io.ReadAll(z)), want) {
 		t.Error("the disk differs")

@@ -9,7 +9,6 @@ import (
 	"cmp"
 	"fmt"
 	"slices"
-	"strings"
 
 	"k8s.io/apimachinery/pkg/labels"
 
@@ -22,6 +21,7 @@ type Host struct {
 	Name         string
 	Labels       labels.Set
 	Architecture string
+	Features     atlasv1.HostFeatures
 	// Unavailable, if set, is why the host accepts no VMs, such as "cordoned".
 	Unavailable         string
 	Capacity, Allocated atlasv1.Allocation
@@ -42,6 +42,7 @@ type Request struct {
 	Exclusive bool
 	// Volumes need space in addition to DiskMiB.
 	Volumes []Volume
+	Needs   Needs
 }
 
 // Avoid describes the hosts that have failed to take a VM.
@@ -97,6 +98,8 @@ func (vm *Request) obstacle(h *Host) string {
 		return "not the image's architecture"
 	case h.Unavailable != "":
 		return h.Unavailable
+	case vm.Needs.Unmet(h.Features) != "":
+		return vm.Needs.Unmet(h.Features)
 	case members.Count > 0 && (vm.Exclusive || members.Exclusive):
 		return "has a VM of the same group, and anti-affinity is required"
 	case vm.MemoryMiB > h.freeMemoryMiB():
@@ -132,9 +135,6 @@ func (vm *Request) load(h *Host) float64 {
 	return float64(h.Allocated.CPUMillicores+vm.CPUMillicores) / float64(max(h.Capacity.CPUMillicores, 1))
 }
 
-// maxNames limits how many hosts an explanation names for each obstacle.
-const maxNames = 8
-
 func (vm *Request) explain(hosts []Host) *NoFitError {
 	if len(hosts) == 0 {
 		return &NoFitError{"the region has no hosts; add one with metald join"}
@@ -144,16 +144,10 @@ func (vm *Request) explain(hosts []Host) *NoFitError {
 		obstacle := vm.obstacle(&hosts[i])
 		byObstacle[obstacle] = append(byObstacle[obstacle], hosts[i].Name)
 	}
-	var parts []string
-	for obstacle, names := range byObstacle {
-		slices.Sort(names)
-		parts = append(parts, atlas.Abbreviate(names, maxNames)+": "+obstacle)
-	}
-	slices.Sort(parts)
 	diskMiB := vm.DiskMiB
 	for _, v := range vm.Volumes {
 		diskMiB += v.SizeMiB
 	}
 	return &NoFitError{fmt.Sprintf("no host can take a VM with %s of memory and %s of disk (%s)",
-		atlas.FormatMiB(vm.MemoryMiB), atlas.FormatMiB(diskMiB), strings.Join(parts, "; "))}
+		atlas.FormatMiB(vm.MemoryMiB), atlas.FormatMiB(diskMiB), atlas.DescribeObstacles(byObstacle))}
 }

@@ -30,7 +30,7 @@ func Load(r store.Reader) (*Region, error) {
 	for i, h := range stored {
 		region.hosts[i] = Host{
 			Name: h.Name, Labels: h.Labels, Architecture: h.Status.Registration.Architecture, Unavailable: unavailable(h),
-			Capacity: h.Status.Capacity, Allocated: h.Status.Allocated,
+			Capacity: h.Status.Capacity, Allocated: h.Status.Allocated, Features: h.Status.Features,
 		}
 	}
 	evidence, _, err := atlas.HostEvidence.List(r, store.Query{})
@@ -84,6 +84,9 @@ func (r *Region) PlaceAvoiding(vm *atlas.VM, architecture, only string, avoid Av
 		}
 	}
 	if req.Group, err = r.group(p.Group); err != nil {
+		return "", err
+	}
+	if req.Needs, err = needsOf(r.reader, vm); err != nil {
 		return "", err
 	}
 	volumeNames := atlas.Union(atlas.VolumeNames(&vm.Spec), vm.Status.Volumes)

@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"io"
 	"slices"
-	"sync"
 	"sync/atomic"
 	"time"
 
@@ -20,42 +19,16 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// progressInterval is the time between two updates of the progress. Each also notices a cancellation.
-const progressInterval = 2 * time.Second
-
 // copyDisks uploads the disks that the host lacks.
 func (r *run) copyDisks(ctx context.Context, disks []disk) error {
-	var spec metalv1.RestoreSpec
 	var total int64
 	for _, d := range disks {
-		spec.Disks = append(spec.Disks, d.DiskSize)
 		total += d.SizeMiB << 20
 	}
-	// position is the offset in the disks, laid end to end, that has been sent.
-	var position atomic.Int64
-	var watcher sync.WaitGroup
-	copying, cancel := context.WithCancelCause(ctx)
-	watcher.Go(func() { cancel(r.watch(copying, &position, total)) })
-	err := r.read(copying, func(reader atlas.BackupReader) error {
-		spec.FirmwareVars = reader.Description().FirmwareVars
-		staged, err := r.create(copying, spec)
-		if err != nil {
-			return err
-		}
-		for _, d := range disks {
-			end := position.Load() + d.SizeMiB<<20
-			if slices.Contains(staged.Missing, d.Name) {
-				if err := r.upload(copying, reader, d, &position); err != nil {
-					return err
-				}
-			}
-			position.Store(end)
-		}
-		return nil
+	report := func(ctx context.Context, sent int64) error { return r.recordProgress(ctx, sent, total) }
+	err := task.Transfer(ctx, idleTimeout, report, func(ctx context.Context, position *atomic.Int64) error {
+		return r.read(ctx, func(reader atlas.BackupReader) error { return r.stage(ctx, reader, disks, position) })
 	})
-	err = cmp.Or(context.Cause(copying), err)
-	cancel(nil)
-	watcher.Wait()
 	if err != nil {
 		return err
 	}
@@ -63,6 +36,29 @@ func (r *run) copyDisks(ctx context.Context, disks []disk) error {
 		restore.Status.AdvancedAt = time.Now().UTC()
 		return nil
 	})
+}
+
+// stage creates the restore on the host, and fills it. position is the offset in the disks, laid end to end,
+// that has been sent.
+func (r *run) stage(ctx context.Context, reader atlas.BackupReader, disks []disk, position *atomic.Int64) error {
+	spec := metalv1.RestoreSpec{FirmwareVars: reader.Description().FirmwareVars, TPMState: reader.Description().TPMState}
+	for _, d := range disks {
+		spec.Disks = append(spec.Disks, d.DiskSize)
+	}
+	staged, err := r.create(ctx, spec)
+	if err != nil {
+		return err
+	}
+	for _, d := range disks {
+		end := position.Load() + d.SizeMiB<<20
+		if slices.Contains(staged.Missing, d.Name) {
+			if err := r.upload(ctx, reader, d, position); err != nil {
+				return err
+			}
+		}
+		position.Store(end)
+	}
+	return nil
 }
 
 func (r *run) upload(ctx context.Context, reader atlas.BackupReader, d disk, position *atomic.Int64) error {
@@ -89,33 +85,18 @@ func (r *run) upload(ctx context.Context, reader atlas.BackupReader, d disk, pos
 	return task.HostError(r.vm.Status.Host, err)
 }
 
-// watch records the progress of a copy until it has to end, and returns why.
-func (r *run) watch(ctx context.Context, position *atomic.Int64, total int64) error {
-	var last int64
-	movedAt := time.Now()
-	for tick := time.Tick(progressInterval); ; {
-		select {
-		case <-ctx.Done():
-			return nil
-		case <-tick:
-		}
-		sent := position.Load()
-		if sent == last && time.Since(movedAt) >= idleTimeout {
-			return fmt.Errorf("no data has moved for %.0f minutes", idleTimeout.Minutes())
-		}
-		if sent != last {
-			last, movedAt = sent, time.Now()
-		}
-		err := r.update(ctx, func(tx store.Tx, restore *atlas.Restore) error {
-			r.advance(restore, sent, total)
-			_, err := check(tx, restore, r.cfg.Guard)
-			return err
-		})
-		// A copy can take hours, so it outlasts an outage of the database.
-		if errors.As(err, new(*rest.Problem)) || errors.Is(err, store.ErrNotFound) {
-			return err
-		}
+// recordProgress returns an error if the copy has to end.
+func (r *run) recordProgress(ctx context.Context, sent, total int64) error {
+	err := r.update(ctx, func(tx store.Tx, restore *atlas.Restore) error {
+		r.advance(restore, sent, total)
+		_, err := check(tx, restore, r.cfg.Guard)
+		return err
+	})
+	// A copy can take hours, so it outlasts an outage of the database.
+	if errors.As(err, new(*rest.Problem)) || errors.Is(err, store.ErrNotFound) {
+		return err
 	}
+	return nil
 }
 
 // advance counts only what no earlier attempt has sent, so that a copy which keeps failing reaches its deadline.

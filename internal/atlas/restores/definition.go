@@ -11,6 +11,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"maps"
 	"slices"
 	"time"
 
@@ -64,7 +65,7 @@ func Definition(guard Guard) *resource.Definition[atlasv1.VMRestoreSpec, atlasv1
 			if err != nil {
 				return "", err
 			}
-			return atlas.GenerateName(c.Tx, atlas.Restores.Kind, vm)
+			return atlas.GenerateName(c.Tx, atlas.Restores.Kind, vm, time.Now())
 		},
 		Default: func(_ context.Context, c *change) (err error) {
 			c.New.Finalizers = []string{atlasv1.Finalizer} // no update could remove another
@@ -141,6 +142,9 @@ func admit(c *change, guard Guard) (field.ErrorList, error) {
 	if _, err := check(c.Tx, c.New, guard); err != nil {
 		return nil, err
 	}
+	if err := cmp.Or(warnOfOriginal(c, source), warnOfHardware(c, source)); err != nil {
+		return nil, err
+	}
 	lost, err := losses(c.Tx, c.New)
 	if len(lost) == 0 || spec.Overwrite || c.DryRun {
 		return nil, err
@@ -150,6 +154,24 @@ func admit(c *change, guard Guard) (field.ErrorList, error) {
 		names = append(names, loss.DisplayObject())
 	}
 	return field.ErrorList{field.Required(specPath.Child("overwrite"), "set it to confirm that the present data is lost: "+atlas.Abbreviate(names, 10))}, nil
+}
+
+// warnOfOriginal warns if a VM that is to be recreated may still run on a host that the server cannot ask.
+func warnOfOriginal(c *change, source *Source) error {
+	if !c.New.Status.Recreating {
+		return nil
+	}
+	removed, err := atlas.RemovedHosts(c.Tx)
+	if err != nil {
+		return err
+	}
+	maps.DeleteFunc(removed, func(_ string, at time.Time) bool { return at.Before(source.backup.Status.TakenAt) })
+	if len(removed) > 0 {
+		c.Warnings = append(c.Warnings, fmt.Sprintf(
+			"hosts were removed after the backup: %s; if one still runs VM %s, power it off, or two guests will have the same identity and addresses",
+			atlas.Abbreviate(slices.Sorted(maps.Keys(removed)), 5), source.VM))
+	}
+	return nil
 }
 
 func validateKept(r store.Reader, spec *atlasv1.VMRestoreSpec, source *Source) (errs field.ErrorList, _ error) {
@@ -273,7 +295,7 @@ func StartClone(tx store.Tx, vm *atlas.VM) error {
 	}
 	restore := &atlas.Restore{Spec: atlasv1.VMRestoreSpec{Backup: vm.Spec.Backup, Snapshot: vm.Spec.Snapshot, VirtualMachine: vm.Name}}
 	restore.Finalizers = []string{atlasv1.Finalizer}
-	if restore.Name, err = atlas.GenerateName(tx, atlas.Restores.Kind, vm.Name); err != nil {
+	if restore.Name, err = atlas.GenerateName(tx, atlas.Restores.Kind, vm.Name, time.Now()); err != nil {
 		return err
 	}
 	markBlank(vm, restore)

@@ -22,15 +22,6 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// blankDisk returns the image from which a host creates a blank VM. It has an empty partition table, because
-// hosts reject a file that they do not recognize as a disk.
-func blankDisk() []byte {
-	const signatureOffset = 510
-	disk := make([]byte, 1<<20)
-	copy(disk[signatureOffset:], []byte{0x55, 0xaa})
-	return disk
-}
-
 // prepare stores all that the controllers of VMs and volumes need to provide the disks.
 func (r *run) prepare(ctx context.Context) error {
 	if isRollback(r.restore) {
@@ -77,7 +68,7 @@ func (r *run) storeContent(ctx context.Context, reader atlas.BackupReader) error
 			return err
 		}
 	}
-	return r.storeFile(ctx, d, atlasv1.FileRootFS, bytes.NewReader(blankDisk()))
+	return r.storeFile(ctx, d, atlasv1.FileRootFS, bytes.NewReader(atlas.BlankDisk()))
 }
 
 func (r *run) storeFile(ctx context.Context, d *atlas.BackupDescription, name string, content io.Reader) error {
@@ -143,6 +134,9 @@ func (r *run) recreate(tx store.Tx, restore *atlas.Restore, d *atlas.BackupDescr
 		if user == "" { // one of spec.keepVolumes stays with its new VM
 			vm.Spec.Volumes = append(vm.Spec.Volumes, a)
 		}
+	}
+	if err := reclaimDevices(tx, vm, d, restore.Spec.NewAddresses); err != nil {
+		return err
 	}
 	err := addresses.Reclaim(tx, vm, r.cfg.Mesh, d.ReservedAddressLabels, restore.Spec.NewAddresses)
 	if errors.As(err, new(*addresses.UnavailableError)) {

@@ -17,8 +17,10 @@ type Source struct {
 	// VM is the name that its VM had.
 	VM        string
 	Resources atlasv1.Resources
-	Network   atlasv1.Network
+	Network   atlasv1.RoutedNetwork
 	SSHKeys   []string
+	Hardware  atlasv1.Hardware
+	NICs      []atlasv1.CopiedNIC
 
 	metadata  store.Metadata
 	readiness meta.Readiness
@@ -50,6 +52,8 @@ func FindSource(r store.Reader, backup, snapshot string) (*Source, field.ErrorLi
 		problem.Detail = otherKindHint(r, backup, snapshot)
 	case s.metadata.Deleting():
 		problem = field.Invalid(path, name, "is being deleted")
+	case s.backup != nil && s.backup.Status.State == atlasv1.BackupStored:
+		return s, nil, nil // a restore checks all that it reads, so it need not wait for a verification
 	case !atlas.IsTrue(s.readiness, meta.ConditionReady):
 		problem = field.Invalid(path, name, "is not ready: "+atlas.ReadyCondition(s.readiness).Message)
 	default:
@@ -78,6 +82,7 @@ func lookupSource(r store.Reader, backup, snapshot string) (*Source, error) {
 		}
 		return &Source{
 			VM: b.Spec.VirtualMachine, Resources: b.Status.Resources, Network: b.Status.Network, SSHKeys: b.Status.SSHKeys,
+			Hardware: b.Status.Hardware, NICs: b.Status.NICs,
 			metadata: b.Metadata, readiness: b.Status.Readiness, vmUID: b.Status.VirtualMachineUID, volumes: b.Status.Volumes, backup: b,
 		}, nil
 	}
@@ -86,7 +91,7 @@ func lookupSource(r store.Reader, backup, snapshot string) (*Source, error) {
 		return nil, err
 	}
 	source := &Source{
-		VM: s.Spec.VirtualMachine, Resources: s.Status.Resources, Network: s.Status.Network,
+		VM: s.Spec.VirtualMachine, Resources: s.Status.Resources, Network: s.Status.Network, Hardware: s.Status.Hardware, NICs: s.Status.NICs,
 		metadata: s.Metadata, readiness: s.Status.Readiness, vmUID: s.Status.VirtualMachineUID, volumes: s.Status.Volumes, snapshot: s,
 	}
 	vm, err := vmWithUID(r, source.vmUID)
@@ -107,8 +112,8 @@ func vmWithUID(r store.Reader, uid string) (*atlas.VM, error) {
 }
 
 // Inherited returns the settings of n that a clone keeps even if an update omits them.
-func Inherited(n atlasv1.Network) atlasv1.Network {
-	return atlasv1.Network{Firewall: n.Firewall, PrivateMbps: n.PrivateMbps, PublicMbps: n.PublicMbps}
+func Inherited(n atlasv1.RoutedNetwork) atlasv1.RoutedNetwork {
+	return atlasv1.RoutedNetwork{Firewall: n.Firewall, PrivateMbps: n.PrivateMbps, PublicMbps: n.PublicMbps}
 }
 
 // CheckSource applies g to the VM of a backup or snapshot, if they exist. Either name may be empty.

@@ -240,6 +240,9 @@ func (r *run) observe(view store.Reader, s *atlas.Snapshot) error {
 	status.ID = point.ID
 	status.TakenAt = point.TakenAt.UTC()
 	status.Frozen = point.Frozen
+	if status.Hardware.DiskBus == "" { // it was requested before the VM had its defaults
+		status.Hardware = atlas.HardwareOf(r.vm)
+	}
 	status.Volumes = nil
 	for _, disk := range point.Disks {
 		if disk.Name == metalv1.BootDiskName {

@@ -6,6 +6,7 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"time"
 
 	"k8s.io/apimachinery/pkg/util/validation/field"
 
@@ -56,7 +57,7 @@ func Definition() *resource.Definition[atlasv1.VMSnapshotSpec, atlasv1.VMSnapsho
 			},
 		},
 		GenerateName: func(c *change) (string, error) {
-			return atlas.GenerateName(c.Tx, atlas.Snapshots.Kind, c.Input.Spec.VirtualMachine)
+			return atlas.GenerateName(c.Tx, atlas.Snapshots.Kind, c.Input.Spec.VirtualMachine, time.Now())
 		},
 		Validate:     admit,
 		BeforeDelete: beforeDelete,
@@ -75,6 +76,11 @@ func isStalled(s *atlas.Snapshot) bool {
 // IsPending reports whether s may still be taken.
 func IsPending(s *atlas.Snapshot) bool {
 	return s.Status.TakenAt.IsZero() && !isStalled(s) && !s.Deleting()
+}
+
+// IsUrgent reports whether s has waited for so long that a backup of its VM must give way.
+func IsUrgent(s *atlas.Snapshot) bool {
+	return IsPending(s) && time.Since(s.CreatedAt) >= takeDeadline/2
 }
 
 // pointID returns the ID that the restore point of s has or will have. It contains the snapshot's name.
@@ -144,6 +150,8 @@ func admit(c *change) (field.ErrorList, error) {
 func bind(s *atlas.Snapshot, vm *atlas.VM) {
 	s.Spec.VirtualMachine = vm.Name
 	s.Status = atlasv1.VMSnapshotStatus{VirtualMachineUID: vm.UID, Resources: vm.Spec.Resources, Network: vm.Spec.Network}
+	s.Status.Hardware = atlas.HardwareOf(vm)
+	s.Status.NICs = atlas.CopiedNICs(vm.Spec.NICs, vm.Status.NICs)
 	n := &s.Status.Network
 	n.ReservedAddress = ""
 	if n.AddressPool != atlasv1.NoAddressPool { // the pool may not outlive the snapshot

@@ -3,29 +3,20 @@ package snapshots
 import (
 	"cmp"
 	"context"
-	"crypto/rand"
 	"fmt"
-	"io"
-	"strings"
-	"time"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	metalv1 "freehold.dev/freehold/api/metal"
-	"freehold.dev/freehold/client/metal"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/task"
 	"freehold.dev/freehold/internal/kernel/extent"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// closeTimeout is short, because a host ends an unused export by itself.
-const closeTimeout = 5 * time.Second
-
 // Reader is an [atlas.BackupReader] for a snapshot. Its description has only what a copy needs.
 type Reader struct {
-	client               *metal.Client
-	host, vmID, exportID string
-	description          atlas.BackupDescription
+	task.Export
+	description atlas.BackupDescription
 	// disks is keyed like the argument of Disk.
 	disks map[string]metalv1.DiskSize
 }
@@ -45,15 +36,15 @@ func Open(ctx context.Context, db store.Store, connect atlas.Connect, s *atlas.S
 	}
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
-	r := &Reader{client: connect(host), host: host.Name, vmID: vm.Status.ID, exportID: strings.ToLower(rand.Text()), disks: map[string]metalv1.DiskSize{}}
-	seen, err := r.client.GetVM(ctx, r.vmID)
+	r := &Reader{Export: task.NewExport(connect, host, vm), disks: map[string]metalv1.DiskSize{}}
+	seen, err := r.Client.GetVM(ctx, r.VMID)
 	if err != nil {
-		return nil, task.HostError(r.host, err)
+		return nil, task.HostError(r.Host, err)
 	}
-	export, err := r.client.CreateExport(ctx, r.vmID, r.exportID, metalv1.ExportSpec{RestorePoint: pointID(s)})
+	export, err := r.Client.CreateExport(ctx, r.VMID, r.ID, metalv1.ExportSpec{RestorePoint: pointID(s)})
 	if err != nil {
 		r.Close(ctx) // only the response may have been lost
-		return nil, task.HostError(r.host, err)
+		return nil, task.HostError(r.Host, err)
 	}
 	for _, disk := range export.Disks {
 		r.disks[attachmentOf(vm, seen, disk.Name).Name] = disk.DiskSize
@@ -62,7 +53,7 @@ func Open(ctx context.Context, db store.Store, connect atlas.Connect, s *atlas.S
 	r.description = atlas.BackupDescription{
 		VM:           atlas.Described{Name: vm.Name, UID: vm.UID, Labels: vm.Labels},
 		Boot:         atlasv1.Boot{Architecture: image.Architecture, Cmdline: image.Cmdline, Firmware: string(cmp.Or(export.Firmware, image.Firmware))},
-		FirmwareVars: export.FirmwareVars, Files: export.Files,
+		FirmwareVars: export.FirmwareVars, TPMState: export.TPMState, Files: export.Files,
 	}
 	r.description.Spec.DiskMiB = r.disks[metalv1.BootDiskName].SizeMiB
 	return r, nil
@@ -76,28 +67,9 @@ func (r *Reader) Disk(ctx context.Context, name string) extent.Seq {
 	return func(yield func(extent.Extent, error) bool) {
 		disk, found := r.disks[name]
 		if !found {
-			yield(extent.Extent{}, fmt.Errorf("the snapshot on host %s has no disk %s", r.host, name))
+			yield(extent.Extent{}, fmt.Errorf("the snapshot on host %s has no disk %s", r.Host, name))
 			return
 		}
-		body, err := r.client.OpenExportedDisk(ctx, r.vmID, r.exportID, disk.Name)
-		if err != nil {
-			yield(extent.Extent{}, task.HostError(r.host, err))
-			return
-		}
-		defer body.Close()
-		extent.Decode(body, disk.SizeMiB<<20)(yield)
+		r.Extents(ctx, disk)(yield)
 	}
-}
-
-// File implements [atlas.BackupReader].
-func (r *Reader) File(ctx context.Context, name string) (io.ReadCloser, error) {
-	body, err := r.client.OpenExportedFile(ctx, r.vmID, r.exportID, name)
-	return body, task.HostError(r.host, err)
-}
-
-// Close ends the export, even if ctx is done.
-func (r *Reader) Close(ctx context.Context) {
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), closeTimeout)
-	defer cancel()
-	_ = r.client.DeleteExport(ctx, r.vmID, r.exportID) // otherwise it expires
 }

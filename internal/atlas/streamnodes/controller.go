@@ -70,7 +70,7 @@ func (s *Service) plan(r store.Reader, name string) (writes []func(store.Tx) err
 	switch {
 	case node == nil || node.Annotations[annotationOwner] == "":
 		node = nil
-	case vm == nil || vm.UID != node.Annotations[annotationOwner]:
+	case vm == nil || ownerOf(vm) != node.Annotations[annotationOwner]:
 		node = nil
 		writes = append(writes, func(tx store.Tx) error { return s.Nodes.Delete(tx, name) })
 	default:
@@ -103,7 +103,7 @@ func nodeMetadata(vm *atlas.VM, node *Node) (labels, annotations map[string]stri
 	}
 	maps.Copy(labels, vm.Labels)
 	maps.Copy(annotations, node.Annotations)
-	annotations[annotationOwner] = vm.UID
+	annotations[annotationOwner] = ownerOf(vm)
 	annotations[annotationLabels] = strings.Join(slices.Sorted(maps.Keys(vm.Labels)), ",")
 	return labels, annotations
 }

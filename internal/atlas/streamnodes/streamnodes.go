@@ -19,6 +19,7 @@ import (
 
 	"k8s.io/apimachinery/pkg/util/validation/field"
 
+	atlasv1 "freehold.dev/freehold/api/atlas"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/kernel/store"
 )
@@ -57,11 +58,19 @@ type Service struct {
 
 // Annotations of a node that belongs to a VM.
 const (
-	// annotationOwner is the VM's UID.
+	// annotationOwner is the result of [ownerOf].
 	annotationOwner = "freehold.dev/vm-uid"
 	// annotationLabels lists the keys of the labels that were copied from the VM.
 	annotationLabels = "freehold.dev/vm-labels"
 )
+
+// ownerOf identifies vm to its node. A VM that was deleted and restored has its old UID, but needs a new node.
+func ownerOf(vm *atlas.VM) string {
+	if id := vm.Annotations[atlasv1.AnnotationID]; id != "" {
+		return vm.UID + "/" + id
+	}
+	return vm.UID
+}
 
 // Admit validates a new VM.
 func (s *Service) Admit(r store.Reader, vm *atlas.VM) (errs field.ErrorList, _ error) {
@@ -73,6 +82,12 @@ func (s *Service) Admit(r store.Reader, vm *atlas.VM) (errs field.ErrorList, _ e
 	}
 	if egress := vm.Spec.Network.Egress; egress == "mesh" || egress == "none" {
 		reject(`requires spec.network.egress "uplink", so that the agent can reach the server`)
+	}
+	if !atlas.IsRouted(vm) {
+		reject("requires a routed interface, so that the agent can reach the server; remove spec.network.name")
+	}
+	if vm.Spec.Image == "" && vm.Spec.Snapshot == "" && vm.Spec.Backup == "" {
+		reject("requires a spec.image with cloud-init, which installs the agent")
 	}
 	if _, err := userData(&vm.Spec, install{}); err != nil {
 		reject(err.Error())
@@ -139,7 +154,7 @@ func (s *Service) ensureNode(tx store.Tx, seen *atlas.VM, token string) error {
 	if err != nil {
 		return err
 	}
-	if vm == nil || vm.UID != seen.UID {
+	if vm == nil || ownerOf(vm) != ownerOf(seen) {
 		return errors.New("the VM has been deleted")
 	}
 	node, err := s.Nodes.Get(tx, vm.Name)
@@ -148,7 +163,7 @@ func (s *Service) ensureNode(tx store.Tx, seen *atlas.VM, token string) error {
 	}
 	if node != nil {
 		switch node.Annotations[annotationOwner] {
-		case vm.UID:
+		case ownerOf(vm):
 			return nil
 		case "":
 			return atlas.SetupError{Err: errors.New(nameConflict(vm.Name))}
@@ -181,7 +196,7 @@ func (s *Service) OwningVM(r store.Reader, name string) (*atlas.VM, error) {
 		return nil, err
 	}
 	node, err := s.Nodes.Get(r, name)
-	if node == nil || node.Annotations[annotationOwner] != vm.UID {
+	if node == nil || node.Annotations[annotationOwner] != ownerOf(vm) {
 		return nil, err
 	}
 	return vm, nil

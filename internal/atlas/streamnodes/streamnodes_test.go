@@ -177,6 +177,18 @@ func TestVMOfTheSameNameGetsANewNode(t *testing.T) {
 	})
 }
 
+func TestRestoredVMGetsANewNode(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		f := newFixture(t)
+		f.userData(f.addVM())
+		atlastest.Edit(f.Region, atlas.VMs, "web", func(vm *atlas.VM) { vm.Annotations = map[string]string{atlasv1.AnnotationID: "restored"} })
+		data := f.userData(atlastest.Get(f.Region, atlas.VMs, "web"))
+		if !strings.Contains(data, f.node().Spec.Token) {
+			t.Error("the node does not accept the guest's token")
+		}
+	})
+}
+
 func TestForeignNodeIsLeftAlone(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		f := newFixture(t)

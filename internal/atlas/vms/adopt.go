@@ -39,6 +39,7 @@ func planAdoption(r store.Reader, u *unknownVM, mesh netip.Prefix) (*adoption, e
 		a.vm = u.manifest.toVM()
 	} else {
 		a.vm = derive(u.seen, mesh)
+		deriveDevices(a.vm, &u.seen.Desired)
 		a.notes = append(a.notes, "its spec is derived from its settings on the host, without an image or user data")
 	}
 	a.refusal = a.obstacle(mesh)
@@ -49,6 +50,9 @@ func planAdoption(r store.Reader, u *unknownVM, mesh netip.Prefix) (*adoption, e
 		return a, err
 	}
 	if err := a.chooseName(r); err != nil || a.refusal != "" {
+		return a, err
+	}
+	if err := a.fitNICs(r); err != nil || a.refusal != "" {
 		return a, err
 	}
 	notes, err := addresses.Fit(r, a.vm, mesh)
@@ -95,7 +99,7 @@ func derive(seen *metalv1.VM, mesh netip.Prefix) *atlas.VM {
 	m := &manifest{Name: seen.ID, MeshIPv4: n.MeshIPv4, PublicIPv4: n.PublicIPv4, Spec: atlasv1.VirtualMachineSpec{
 		Resources: atlas.SizeOf(d), DiskLimits: atlasv1.DiskLimits(d.DiskLimits), Power: atlasv1.PowerState(d.Power),
 		Hostname: d.Hostname, SSHKeys: d.SSHKeys, Metadata: d.Metadata,
-		Network: atlasv1.Network{AddressPool: atlasv1.NoAddressPool, Egress: string(n.Egress), PrivateMbps: n.PrivateMbps, PublicMbps: n.PublicMbps},
+		Network: atlasv1.RoutedNetwork{AddressPool: atlasv1.NoAddressPool, Egress: string(n.Egress), PrivateMbps: n.PrivateMbps, PublicMbps: n.PublicMbps},
 	}}
 	for _, a := range d.Volumes {
 		m.Spec.Volumes = append(m.Spec.Volumes, atlas.AttachmentOf(&m.Spec, a))

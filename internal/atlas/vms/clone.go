@@ -23,6 +23,10 @@ func inherit(c *change) (base atlasv1.VirtualMachineSpec, _ error) {
 		return base, err // validation says why
 	}
 	c.New.Status.InheritedNetwork = restores.Inherited(source.Network)
+	c.New.Status.Hardware = source.Hardware
+	if s.NICs == nil {
+		s.NICs = withNICsOf(source).Spec.NICs
+	}
 	if s.SSHKeys == nil && !s.NoSavedSSHKeys && len(source.SSHKeys) > 0 {
 		s.SSHKeys = source.SSHKeys
 		c.New.Annotations[atlasv1.AnnotationSSHKeysFrom] = "vm/" + source.VM
@@ -30,12 +34,36 @@ func inherit(c *change) (base atlasv1.VirtualMachineSpec, _ error) {
 	return atlasv1.VirtualMachineSpec{Resources: source.Resources, Network: source.Network}, nil
 }
 
+// withNICsOf returns a VM that has only the bridged interfaces of source, without MAC addresses.
+func withNICsOf(source *restores.Source) *atlas.VM {
+	vm := &atlas.VM{}
+	for _, nic := range source.NICs {
+		vm.Spec.NICs = append(vm.Spec.NICs, atlasv1.NIC{Network: nic.Network, Model: nic.Model})
+		vm.Status.NICs = append(vm.Status.NICs, atlasv1.NICStatus{Network: nic.Network, Index: nic.Index})
+	}
+	return vm
+}
+
+// knownToGuest returns the VM for whose interfaces the guest of vm is configured: the source of a new clone, or
+// else old, which is zero for a new VM.
+func knownToGuest(r store.Reader, old, vm *atlas.VM) (*atlas.VM, error) {
+	if old.Name != "" || !isClone(&vm.Spec) {
+		return old, nil
+	}
+	source, _, err := restores.FindSource(r, vm.Spec.Backup, vm.Spec.Snapshot)
+	if source == nil {
+		return old, err // validateClone says why
+	}
+	return withNICsOf(source), nil
+}
+
 func validateClone(r store.Reader, s *atlasv1.VirtualMachineSpec) (field.ErrorList, error) {
 	source, errs, err := restores.FindSource(r, s.Backup, s.Snapshot)
 	if source == nil {
 		return errs, err
 	}
-	return validateDiskFits(s, source.Resources.DiskMiB, cmp.Or(s.Backup, s.Snapshot)), nil
+	errs = validateFirmware(s.Hardware, source.Hardware, "a clone has the firmware of its source; omit this")
+	return append(errs, validateDiskFits(s, source.Resources.DiskMiB, cmp.Or(s.Backup, s.Snapshot))...), nil
 }
 
 // keepCopies keeps the manifest of a clone from detaching the copies of its source's volumes, which the

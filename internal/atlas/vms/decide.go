@@ -16,6 +16,8 @@ import (
 // Reasons of the Ready condition.
 const (
 	reasonImageNotReady   = atlasv1.ReasonImageNotReady
+	reasonImageUnsuitable = "ImageUnsuitable"
+	reasonNetworkMissing  = "NetworkMissing"
 	reasonVolumeNotReady  = "VolumeNotReady"
 	reasonUnschedulable   = "Unschedulable"
 	reasonNoAddress       = "NoAddress"
@@ -112,6 +114,7 @@ func observe(vm *atlas.VM, seen *metalv1.VM) {
 	s, d, o := &vm.Status, &seen.Desired, &seen.Observed
 	s.ID = seen.ID
 	s.Volumes = attachedNames(&vm.Spec, d)
+	observeDevices(vm, seen)
 	s.State = stateOf(o)
 	s.RestartRequired = o.RestartRequired
 	s.SSHKeysPending = o.SSHKeysPending
@@ -150,13 +153,14 @@ const (
 	doSSHKeys
 	doMetadata
 	doDiskLimits
+	doDevices
 	doResize
 	doRestart
 )
 
 // decide returns the next request that brings the host's desired state closer to the spec. Starting
 // and restarting come last, so that the guest boots with the other changes.
-func decide(vm *atlas.VM, d *metalv1.Desired, network metalv1.NetworkSpec, resizeBlocked bool) action {
+func decide(vm *atlas.VM, d *metalv1.Desired, network metalv1.NetworkSpec, devices *devicePlan, resizeBlocked bool) action {
 	s := &vm.Spec
 	power := metalv1.PowerState(s.Power)
 	switch {
@@ -170,6 +174,8 @@ func decide(vm *atlas.VM, d *metalv1.Desired, network metalv1.NetworkSpec, resiz
 		return doMetadata
 	case d.DiskLimits != metalv1.DiskLimits(s.DiskLimits):
 		return doDiskLimits
+	case !devices.acceptedIn(d):
+		return doDevices
 	case needsResize(vm, d) && !resizeBlocked:
 		return doResize
 	case d.Power != power:
@@ -255,6 +261,8 @@ func readinessOf(vm *atlas.VM, seen *metalv1.VM) verdict {
 			v.stalled, v.pace = true, paceIdle
 		}
 		return v
+	case o.State == metalv1.StateRunning && o.RestartGeneration < d.RestartGeneration:
+		return waiting(paceFast, meta.ReasonReconciling, "waiting for host %s to restart the VM; a guest that does not shut down is powered off after 90 seconds", host)
 	case !finished || string(o.State) != string(d.Power):
 		// The message omits the host's phase, because each new message costs a write to the store.
 		return inProgress(vm)
@@ -268,6 +276,9 @@ func readinessOf(vm *atlas.VM, seen *metalv1.VM) verdict {
 	if o.RestartRequired {
 		v.reason = reasonRestartRequired
 		notes = append(notes, fmt.Sprintf(`a change takes effect at the next start; run "freehold restart vm %s"`, vm.Name))
+	}
+	if bypass := describeBypass(&vm.Spec); bypass != "" {
+		notes = append(notes, bypass)
 	}
 	v.message = strings.Join(notes, "; ")
 	return v
@@ -283,5 +294,6 @@ func differs(vm *atlas.VM, o *metalv1.Observed) bool {
 	pendingChanged := s.RestartRequired != o.RestartRequired || s.SSHKeysPending != o.SSHKeysPending
 	restarted := o.StartedAt != nil && !o.StartedAt.Equal(s.StartedAt)
 	newError := o.Error != nil && atlas.IsTrue(s.Readiness, meta.ConditionReady)
-	return s.State != stateOf(o) || pendingChanged || restarted || newError
+	readdressed := slices.ContainsFunc(s.NICs, func(nic atlasv1.NICStatus) bool { return !slices.Equal(nic.Addresses, guestAddresses(o, nic.MAC)) })
+	return s.State != stateOf(o) || readdressed || pendingChanged || restarted || newError
 }

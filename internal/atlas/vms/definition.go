@@ -18,6 +18,7 @@ import (
 	"freehold.dev/freehold/internal/atlas/images"
 	"freehold.dev/freehold/internal/atlas/restores"
 	"freehold.dev/freehold/internal/atlas/snapshots"
+	"freehold.dev/freehold/internal/atlas/volumes"
 	"freehold.dev/freehold/internal/kernel/differences"
 	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/rest"
@@ -61,7 +62,7 @@ func Definition(mesh netip.Prefix) *resource.Definition[atlasv1.VirtualMachineSp
 				{Name: "STATE", JSONPath: "{.status.state}", Default: string(atlasv1.StatePending)},
 				{Name: "READY", JSONPath: `{.status.conditions[?(@.type=="Ready")].status}`, Default: "False"},
 				{Name: "HOST", JSONPath: "{.status.host}"},
-				{Name: "ADDRESS", JSONPath: "{.status.publicIPv4}"},
+				{Name: "ADDRESS", JSONPath: "{.status.publicIPv4} {.status.nics[*].addresses[0]}"},
 				{Name: "CPU", JSONPath: "{.spec.cpuMillicores}", Format: meta.FormatMillicores},
 				{Name: "MEMORY", JSONPath: "{.spec.memoryMiB}", Format: meta.FormatMebibytes},
 				{Name: "DISK", JSONPath: "{.spec.diskMiB}", Format: meta.FormatMebibytes},
@@ -87,14 +88,17 @@ func Definition(mesh netip.Prefix) *resource.Definition[atlasv1.VirtualMachineSp
 			return atlas.VMs.Update(c.Tx, &vm)
 		},
 		AfterWrite: func(_ context.Context, c *change) error {
+			if err := volumes.MarkChanged(c.Tx, c.Old, c.New); err != nil {
+				return err
+			}
 			if c.Old == nil && isClone(&c.New.Spec) {
 				return restores.StartClone(c.Tx, c.New)
 			}
 			if c.Old == nil {
 				return images.Ensure(c.Tx, c.New.Spec.Image)
 			}
-			if c.Old != nil && !c.IsDelete() && needsRestart(c.Old, &c.New.Spec) {
-				c.Warnings = append(c.Warnings, "the guest keeps its CPUs and memory until it restarts: freehold restart vm "+c.New.Name)
+			if kept := keptUntilRestart(c.Old, c.New); kept != "" {
+				c.Warnings = append(c.Warnings, fmt.Sprintf("the guest keeps its %s until it restarts: freehold restart vm %s", kept, c.New.Name))
 			}
 			if !c.Removed {
 				return nil
@@ -115,12 +119,21 @@ func Definition(mesh netip.Prefix) *resource.Definition[atlasv1.VirtualMachineSp
 	}
 }
 
-// needsRestart reports whether spec changes the CPUs or memory of a guest that it neither stops nor restarts.
-func needsRestart(old *atlas.VM, spec *atlasv1.VirtualMachineSpec) bool {
+// keptUntilRestart names what an update cannot change in a guest that it neither stops nor restarts, or returns "".
+func keptUntilRestart(old, vm *atlas.VM) string {
+	spec := &vm.Spec
 	booted := old.Status.State == atlasv1.StateRunning || old.Status.State == atlasv1.StatePaused
 	staysUp := spec.Power != atlasv1.PowerStopped && spec.Restarts == old.Spec.Restarts
 	resized := spec.CPUMillicores != old.Spec.CPUMillicores || spec.MemoryMiB != old.Spec.MemoryMiB
-	return booted && staysUp && resized
+	switch {
+	case !booted || !staysUp:
+		return ""
+	case changesDevices(old, vm):
+		return "hardware"
+	case resized:
+		return "CPUs and memory"
+	}
+	return ""
 }
 
 var manifestRules = meta.ManifestRules{
@@ -128,10 +141,10 @@ var manifestRules = meta.ManifestRules{
 	LocalFields:     []string{"restarts"},
 	SensitiveFields: []string{"userData", "userDataBase64"},
 	FileFields:      []string{"userData"},
-	References:      map[string]string{"image": "Image"},
+	References:      map[string]string{"image": "Image", "cdroms.image": "Image"},
 	Resets: map[string]any{
 		"cpuMillicores": defaultCPUMillicores, "memoryMiB": defaultMemoryMiB, "power": atlasv1.PowerRunning, "network.egress": egressUplink,
-		"volumes": []any{},
+		"volumes": []any{}, "cdroms": []any{}, "nics": []any{},
 	},
 }
 
@@ -141,6 +154,9 @@ func export(_ store.Reader, vm *atlas.VM, e *resource.Export) error {
 	}
 	if vm.Spec.Backup != "" {
 		e.Lacks("the backup in spec.backup")
+	}
+	if vm.Spec.Image == "" && !isClone(&vm.Spec) && firstDisc(&vm.Spec) == "" {
+		e.Lacks("the image or installer that it was created from")
 	}
 	if len(vm.Spec.SSHKeys) == 0 {
 		e.Spec["sshKeys"] = []string{} // otherwise, it would get the saved keys of whoever applies it
@@ -188,7 +204,7 @@ func setDefaults(_ context.Context, c *change) error {
 	s.Power = cmp.Or(s.Power, base.Power, atlasv1.PowerRunning)
 	s.Restarts = cmp.Or(s.Restarts, base.Restarts)
 	s.Hostname = cmp.Or(s.Hostname, base.Hostname, c.New.Name)
-	s.Network.Name = cmp.Or(s.Network.Name, base.Network.Name, atlasv1.DefaultNetwork)
+	s.Network.Name = cmp.Or(s.Network.Name, base.Network.Name, defaultNetworkName(s))
 	s.Network.Egress = cmp.Or(s.Network.Egress, base.Network.Egress, egressUplink)
 	// These fields do not keep their stored values when omitted. They are removed or, for a clone,
 	// reset to the values of its source.
@@ -199,6 +215,7 @@ func setDefaults(_ context.Context, c *change) error {
 
 	// Hosts trim keys, and the controller compares their lists with this one.
 	s.SSHKeys = trimKeys(s.SSHKeys)
+	updateHardware(c)
 	return nil
 }
 
@@ -211,6 +228,7 @@ func baseSpec(c *change) (base atlasv1.VirtualMachineSpec, _ error) {
 		return inherit(c)
 	}
 	image, err := resolve(c.Tx, c.New.Spec.Image)
+	base.Resources = image.Content.Resources
 	base.DiskMiB = max(defaultDiskMiB, image.Content.DiskMiB)
 	return base, err
 }
@@ -236,6 +254,11 @@ func summarize(vm *atlasv1.VirtualMachine, s *meta.Summary) {
 	}
 	if vm.Status.PublicIPv4.IsValid() {
 		s.Address = vm.Status.PublicIPv4.String()
+	}
+	for _, nic := range vm.Status.NICs {
+		if s.Address == "" && len(nic.Addresses) > 0 {
+			s.Address = nic.Addresses[0].String()
+		}
 	}
 	if s.Health == meta.HealthHealthy {
 		s.Reason = string(vm.Status.State)

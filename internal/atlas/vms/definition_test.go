@@ -71,7 +71,7 @@ func TestDefaults(t *testing.T) {
 	f := newFixture(t)
 	f.AddImage("large", func(i *atlas.Image) { i.Status.Content.DiskMiB = 20000 })
 	size := atlasv1.Resources{CPUMillicores: 500, MemoryMiB: 256, DiskMiB: 512}
-	private := atlasv1.Network{Name: "backend", AddressPool: atlasv1.NoAddressPool, Egress: egressUplink, PublicMbps: 5, Firewall: &atlasv1.Firewall{}}
+	private := atlasv1.RoutedNetwork{Name: "backend", AddressPool: atlasv1.NoAddressPool, Egress: egressUplink, PublicMbps: 5, Firewall: &atlasv1.Firewall{}}
 	f.addPool("192.0.2.10-192.0.2.19")
 	f.Update(func(tx store.Tx) error {
 		status := atlasv1.VMSnapshotStatus{Resources: size, Network: private}

@@ -49,7 +49,7 @@ func compare(vm *atlas.VM, m *manifest) (fields []meta.FieldDifference) {
 	if omitted := len(annotations) - maxAnnotations; omitted > 0 {
 		annotations = append(annotations[:maxAnnotations], meta.FieldDifference{Field: annotationsPath, Observed: fmt.Sprintf("%d more differ", omitted)})
 	}
-	return slices.Concat(fields, compareAddresses(vm, m), annotations)
+	return slices.Concat(fields, compareAddresses(vm, m), compareDevices(vm, m), annotations)
 }
 
 // compareAddresses lists the addresses in which vm differs from m. Those of a VM that is being deleted
@@ -178,6 +178,9 @@ func changedFinding(vm *atlas.VM, m *manifest, seen *metalv1.VM) *meta.Finding {
 		f.Enforce.Description += describeDetached(&vm.Spec, d)
 		if computeOf(vm.Spec.Resources) != computeOf(atlas.SizeOf(d)) {
 			f.Enforce.Description += "; CPU and memory change at its next start"
+		}
+		if m != nil && len(compareDevices(vm, m)) > 0 {
+			f.Enforce.Description += "; devices change at its next start"
 		}
 	}
 	if vm.Deleting() && m != nil {

@@ -12,6 +12,7 @@ import (
 	"fmt"
 	"io"
 	"net/netip"
+	"slices"
 	"strings"
 	"time"
 
@@ -46,10 +47,13 @@ type manifest struct {
 	// Generation makes a change leave a trace even if it is reverted before the host receives it.
 	Generation int64 `json:"generation,omitempty"`
 	// The IDs make each restore and migration leave a trace, so that an older database does not repeat it.
-	LastRestoreID         string            `json:"lastRestoreID,omitempty"`
-	LastMigrationID       string            `json:"lastMigrationID,omitempty"`
-	InheritedNetwork      atlasv1.Network   `json:"inheritedNetwork,omitzero"`
-	ReservedAddressLabels map[string]string `json:"reservedAddressLabels,omitempty"`
+	LastRestoreID         string                `json:"lastRestoreID,omitempty"`
+	LastMigrationID       string                `json:"lastMigrationID,omitempty"`
+	InheritedNetwork      atlasv1.RoutedNetwork `json:"inheritedNetwork,omitzero"`
+	ReservedAddressLabels map[string]string     `json:"reservedAddressLabels,omitempty"`
+	// These hold what the server has chosen for the spec's devices.
+	Hardware atlasv1.Hardware    `json:"hardware,omitzero"`
+	NICs     []atlasv1.NICStatus `json:"nics,omitempty"`
 }
 
 func manifestOf(vm *atlas.VM, mesh netip.Prefix) *manifest {
@@ -57,6 +61,7 @@ func manifestOf(vm *atlas.VM, mesh netip.Prefix) *manifest {
 		Version: manifestVersion, Name: vm.Name, UID: vm.UID, Labels: vm.Labels, Annotations: vm.Annotations, Spec: vm.Spec,
 		Mesh: mesh, MeshIPv4: vm.Status.MeshIPv4, PublicIPv4: vm.Status.PublicIPv4, Generation: vm.Generation,
 		LastRestoreID: vm.Status.LastRestoreID, LastMigrationID: vm.Status.LastMigrationID, InheritedNetwork: vm.Status.InheritedNetwork,
+		Hardware: vm.Status.Hardware, NICs: atlas.NICIdentities(vm),
 	}
 }
 
@@ -88,7 +93,7 @@ func decodeManifest(data string) *manifest {
 	}
 	var m manifest
 	err = json.NewDecoder(io.LimitReader(r, maxManifestJSON)).Decode(&m)
-	if err != nil || m.Version != manifestVersion || len(validateSpec(&m.Spec)) > 0 {
+	if err != nil || m.Version != manifestVersion || len(validateSpec(&m.Spec)) > 0 || !m.hasValidDevices() {
 		return nil
 	}
 	return &m
@@ -150,11 +155,13 @@ func (m *manifest) keepIdentity(vm *atlas.VM) {
 	}
 }
 
-// toVM returns the VM that m describes, with nothing but its network in the status.
+// toVM returns the VM that m describes, with nothing but its network and devices in the status.
 func (m *manifest) toVM() *atlas.VM {
 	return &atlas.VM{
 		Metadata: store.Metadata{Name: m.Name, UID: m.UID, Labels: m.Labels, Annotations: m.Annotations, Finalizers: []string{atlasv1.Finalizer}},
 		Spec:     m.Spec,
-		Status:   atlasv1.VirtualMachineStatus{MeshIPv4: m.MeshIPv4, PublicIPv4: m.PublicIPv4, InheritedNetwork: m.InheritedNetwork},
+		Status: atlasv1.VirtualMachineStatus{
+			MeshIPv4: m.MeshIPv4, PublicIPv4: m.PublicIPv4, InheritedNetwork: m.InheritedNetwork, Hardware: m.Hardware, NICs: slices.Clone(m.NICs),
+		},
 	}
 }

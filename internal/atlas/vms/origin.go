@@ -14,7 +14,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// origin is what a host creates a VM from: its image, or the blank disk that a restore then fills.
+// origin is what a host creates a VM from: its image, or the blank disk that an installer or a restore then fills.
 type origin struct {
 	content  atlasv1.Content
 	identity metalv1.Identity
@@ -24,11 +24,14 @@ type origin struct {
 
 func originOf(r store.Reader, vm *atlas.VM) (origin, error) {
 	if !atlas.AwaitsRestore(&vm.Metadata) {
+		if startsBlank(vm) {
+			return blankOrigin(r, vm)
+		}
 		image, err := resolve(r, vm.Spec.Image)
 		if err != nil || image.Ready {
 			return origin{content: image.Content}, err
 		}
-		return origin{wait: verdict{reason: reasonImageNotReady, message: image.Message, stalled: image.Stalled, progress: image.Progress, pace: paceFast}}, nil
+		return origin{wait: awaitImage(image)}, nil
 	}
 	restore, err := latestRestore(r, vm)
 	if err != nil {
@@ -38,6 +41,10 @@ func originOf(r store.Reader, vm *atlas.VM) (origin, error) {
 		return origin{wait: awaitRestore(restore)}, nil
 	}
 	return origin{content: restore.Status.Content, identity: metalv1.Identity(restore.Status.Identity)}, nil
+}
+
+func awaitImage(image images.Source) verdict {
+	return verdict{reason: reasonImageNotReady, message: image.Message, stalled: image.Stalled, progress: image.Progress, pace: paceFast}
 }
 
 // resolve is like images.Resolve, but treats an image that is gone as not ready.

@@ -102,6 +102,7 @@ func cloneStatus(s atlasv1.VirtualMachineStatus) atlasv1.VirtualMachineStatus {
 	s.Conditions = slices.Clone(s.Conditions)
 	s.Reservations = slices.Clone(s.Reservations)
 	s.FailedAttempts = slices.Clone(s.FailedAttempts)
+	s.NICs = slices.Clone(s.NICs)
 	s.ReleasingIPv4 = slices.Clone(s.ReleasingIPv4)
 	return s
 }
@@ -371,6 +372,15 @@ func (r *run) create(ctx context.Context) (verdict, error) {
 	if err != nil || source.wait.reason != "" {
 		return source.wait, err
 	}
+	source.content.Firmware = cmp.Or(vm.Status.Hardware.Firmware, source.content.Firmware)
+	source.content.Architecture = cmp.Or(source.content.Architecture, r.host.Status.Registration.Architecture)
+	devices, err := r.loadDevices(ctx, &metalv1.Desired{})
+	if err != nil {
+		return verdict{}, err
+	}
+	if devices.wait.reason != "" {
+		return devices.wait, nil
+	}
 	if v, err := r.advanceAddress(ctx, nil); err != nil || v.reason != "" {
 		return v, err
 	}
@@ -393,7 +403,7 @@ func (r *run) create(ctx context.Context) (verdict, error) {
 		Image: r.cfg.ImageSpec(source.content, r.host), Hostname: vm.Spec.Hostname, SSHKeys: vm.Spec.SSHKeys,
 		UserData: vm.Spec.UserData, UserDataBase64: vm.Spec.UserDataBase64, Metadata: vm.Spec.Metadata,
 		Network: addresses.NetworkSpec(vm, r.cfg.Mesh), Power: metalv1.PowerState(vm.Spec.Power), Volumes: attachments,
-		Identity: source.identity,
+		Identity: source.identity, Devices: devices.devices, CDs: r.signedDiscs(devices),
 	}
 	if atlas.AwaitsRestore(&vm.Metadata) {
 		spec.Power = metalv1.PowerStopped
@@ -458,7 +468,12 @@ func (r *run) converge(ctx context.Context, seen *metalv1.VM) (v verdict, err er
 		deferred *volumes.Wait
 	)
 	observe(vm, seen)
-	hostLacksSpec := volumesChanged || decide(vm, &seen.Desired, network, false) != doNothing
+	devices, err := r.loadDevices(ctx, &seen.Desired)
+	if err != nil {
+		return v, err
+	}
+	lacksDevice := devices.wait.reason != ""
+	hostLacksSpec := lacksDevice || volumesChanged || decide(vm, &seen.Desired, network, devices, false) != doNothing
 	if err := r.publish(ctx, seen, hostLacksSpec); err != nil {
 		return v, err
 	}
@@ -469,8 +484,13 @@ func (r *run) converge(ctx context.Context, seen *metalv1.VM) (v verdict, err er
 	}
 	for {
 		observe(vm, seen)
-		next := decide(vm, &seen.Desired, network, blocked != nil)
-		if boots(next, &seen.Desired) && atlas.AwaitsRestore(&vm.Metadata) {
+		next := decide(vm, &seen.Desired, network, devices, blocked != nil)
+		if boots(next, &seen.Desired) && (lacksDevice || atlas.AwaitsRestore(&vm.Metadata)) {
+			break
+		}
+		preparing := seen.Restore != nil && seen.Restore.State == metalv1.RestorePreparing
+		if preparing && next == doPower && boots(next, &seen.Desired) {
+			blocked = new(waiting(paceFast, reasonRestoring, "the VM starts when its restore has completed or is canceled"))
 			break
 		}
 		if boots(next, &seen.Desired) && lacksVolume(&vm.Spec, &seen.Desired) {
@@ -493,7 +513,7 @@ func (r *run) converge(ctx context.Context, seen *metalv1.VM) (v verdict, err er
 		if next == doResize {
 			seen, blocked, err = r.resize(ctx, seen)
 		} else {
-			seen, err = fromHost(r.send(ctx, next, &seen.Desired, network))
+			seen, err = fromHost(r.send(ctx, next, &seen.Desired, network, devices))
 		}
 		switch {
 		case err != nil:
@@ -507,7 +527,10 @@ func (r *run) converge(ctx context.Context, seen *metalv1.VM) (v verdict, err er
 			sent = append(sent, next)
 		}
 	}
-	vm.Status.Manifest.Pending = blocked != nil || refused != nil || deferred != nil
+	vm.Status.Manifest.Pending = blocked != nil || refused != nil || deferred != nil || lacksDevice
+	if err := r.refreshDiscs(ctx, seen, devices); err != nil {
+		return v, err
+	}
 	if err := r.confirmAddress(ctx, seen); err != nil {
 		return v, err
 	}
@@ -523,6 +546,8 @@ func (r *run) converge(ctx context.Context, seen *metalv1.VM) (v verdict, err er
 			blocked.pace = paceFast
 		}
 		return *blocked, nil
+	case lacksDevice && seen.Observed.Error == nil:
+		return devices.wait, nil
 	case changed && seen.Observed.Generation != seen.Desired.Generation:
 		return inProgress(vm), nil // the response shows what the host observed before the request
 	case v.refused():
@@ -533,7 +558,7 @@ func (r *run) converge(ctx context.Context, seen *metalv1.VM) (v verdict, err er
 	return r.readinessWithRestore(ctx, seen, v)
 }
 
-func (r *run) send(ctx context.Context, a action, d *metalv1.Desired, network metalv1.NetworkSpec) (seen *metalv1.VM, err error) {
+func (r *run) send(ctx context.Context, a action, d *metalv1.Desired, network metalv1.NetworkSpec, devices *devicePlan) (seen *metalv1.VM, err error) {
 	s := &r.vm.Spec
 	switch a {
 	case doPower:
@@ -546,6 +571,8 @@ func (r *run) send(ctx context.Context, a action, d *metalv1.Desired, network me
 		seen, _, err = r.client.SetMetadata(ctx, r.id, s.Metadata)
 	case doDiskLimits:
 		seen, err = r.client.SetDiskWithLimits(ctx, r.id, d.DiskMiB, metalv1.DiskLimits(s.DiskLimits))
+	case doDevices:
+		seen, err = r.client.SetDevices(ctx, r.id, devices.devices, r.signedDiscs(devices))
 	case doRestart:
 		seen, err = r.client.RestartVM(ctx, r.id)
 	default:

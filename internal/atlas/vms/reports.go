@@ -3,6 +3,7 @@ package vms
 import (
 	"context"
 	"maps"
+	"slices"
 	"time"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
@@ -87,7 +88,10 @@ func equalReports(a, b metalv1.VMReport) bool {
 	sameState := x.State == y.State && x.Phase == y.Phase && (x.Error == nil) == (y.Error == nil)
 	samePending := x.RestartRequired == y.RestartRequired && x.SSHKeysPending == y.SSHKeysPending
 	sameManifest := a.ManifestSequence == b.ManifestSequence
-	return sameGenerations && sameState && samePending && sameManifest && equalTimes(x.StartedAt, y.StartedAt)
+	sameAddresses := slices.EqualFunc(x.Interfaces, y.Interfaces, func(a, b metalv1.GuestInterface) bool {
+		return a.MAC == b.MAC && slices.Equal(a.Addresses, b.Addresses)
+	})
+	return sameGenerations && sameState && sameAddresses && samePending && sameManifest && equalTimes(x.StartedAt, y.StartedAt)
 }
 
 func equalTimes(a, b *time.Time) bool {

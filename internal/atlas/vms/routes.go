@@ -64,8 +64,8 @@ func Register(api *rest.API, cfg Routes) {
 	doc := api.OpenAPI().Paths[vmPath+"/console"].Get
 	doc.Parameters[0].Description = "The name of the virtual machine."
 	doc.Parameters = append(doc.Parameters, &huma.Param{
-		Name: "mode", In: "query", Description: "tty attaches to the serial console. ssh opens a new root shell. exec carries an SSH connection that is logged in as root.",
-		Schema: &huma.Schema{Type: "string", Enum: []any{metalv1.ConsoleTTY, metalv1.ConsoleSSH, metalv1.ConsoleExec}, Default: metalv1.ConsoleTTY},
+		Name: "mode", In: "query", Description: "tty attaches to the serial console. ssh opens a new root shell. exec carries an SSH connection that is logged in as root. vnc carries the display as RFB.",
+		Schema: &huma.Schema{Type: "string", Enum: []any{metalv1.ConsoleTTY, metalv1.ConsoleSSH, metalv1.ConsoleExec, metalv1.ConsoleVNC}, Default: metalv1.ConsoleTTY},
 	})
 	doc.Responses["101"] = &huma.Response{Description: "The connection was upgraded to a WebSocket."}
 }
@@ -164,7 +164,7 @@ func (s *routes) console(w http.ResponseWriter, r *http.Request) {
 func (s *routes) openConsole(r *http.Request) (*websocket.Conn, error) {
 	mode := cmp.Or(metalv1.ConsoleMode(r.URL.Query().Get("mode")), metalv1.ConsoleTTY)
 	if !mode.Valid() {
-		return nil, rest.Invalid(rest.Cause{Field: "mode", Message: "must be exec, tty or ssh"})
+		return nil, rest.Invalid(rest.Cause{Field: "mode", Message: "must be exec, vnc, tty or ssh"})
 	}
 	if r.ProtoMajor != 1 || !httpguts.HeaderValuesContainsToken(r.Header["Upgrade"], "websocket") {
 		return nil, rest.BadRequest("the console requires a WebSocket upgrade over HTTP/1.1; a proxy must pass on the Upgrade and Connection headers")

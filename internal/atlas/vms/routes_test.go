@@ -140,7 +140,7 @@ func TestRouteErrors(t *testing.T) {
 		equal(t, "memory", usage.MemoryBytes, 1<<30)
 		fails(http.StatusConflict, "not running")(front.VMUsage(ctx, "off"))
 		fails(http.StatusNotFound, `"nope" not found`)(front.OpenConsole(ctx, "nope", ""))
-		fails(http.StatusBadRequest, "tty or ssh")(front.OpenConsole(ctx, "web", "vnc"))
+		fails(http.StatusBadRequest, "tty or ssh")(front.OpenConsole(ctx, "web", "rdp"))
 		fails(http.StatusConflict, "not on a host")(front.OpenConsole(ctx, "huge", ""))
 		fails(http.StatusConflict, "no SSH server")(front.OpenConsole(ctx, "web", metalv1.ConsoleSSH))
 		f.setReady("h1", false)

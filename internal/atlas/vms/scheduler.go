@@ -4,12 +4,14 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"net/netip"
 	"slices"
 	"strings"
 	"time"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/addresses"
 	"freehold.dev/freehold/internal/atlas/placement"
@@ -43,7 +45,7 @@ func schedulerSources() []reconcile.Source {
 	}
 	for _, kind := range []store.Kind{
 		atlas.Hosts.Kind, atlas.HostEvidence.Kind, atlas.Images.Kind, atlas.Restores.Kind, atlas.AddressPools.Kind, atlas.ReservedAddresses.Kind,
-		atlas.Volumes.Kind, atlas.StoragePools.Kind,
+		atlas.Volumes.Kind, atlas.StoragePools.Kind, atlas.Networks.Kind,
 	} {
 		sources = append(sources, reconcile.Source{Query: store.Query{Kind: kind.Name}, Keys: always})
 	}
@@ -122,6 +124,7 @@ type sizeRequest struct {
 	atlasv1.Placement
 	architecture string
 	volumes      string
+	devices      string
 }
 
 type addressRequest struct{ network, pool, reserved string }
@@ -163,6 +166,17 @@ func (b *batch) place(vm *atlas.VM) (v verdict, err error) {
 	case s.DiskMiB < source.content.DiskMiB:
 		return stalled(paceIdle, reasonUnschedulable, "spec.diskMiB must be at least %d, the size of %q", source.content.DiskMiB, cmp.Or(s.Image, s.Snapshot, s.Backup)), nil
 	}
+	if errs := validateBoot(s, source.content); len(errs) > 0 { // the image was not ready at admission
+		return stalled(paceIdle, reasonImageUnsuitable, "%s", errs.ToAggregate()), nil
+	}
+	vm.Status.Hardware = completeHardware(vm, source.content)
+	plan, err := planDevices(b.tx, vm, &metalv1.Desired{})
+	if err != nil {
+		return v, err
+	}
+	if plan.wait.reason != "" {
+		return plan.wait, nil
+	}
 	if len(s.Volumes) > 0 {
 		set, err := volumes.Of(b.tx, vm)
 		if err != nil {
@@ -172,7 +186,7 @@ func (b *batch) place(vm *atlas.VM) (v verdict, err error) {
 			return awaitVolume(w), nil
 		}
 	}
-	size := sizeRequest{s.Resources, s.Placement, source.content.Architecture, strings.Join(atlas.VolumeNames(s), ",")}
+	size := sizeRequest{s.Resources, s.Placement, source.content.Architecture, strings.Join(atlas.VolumeNames(s), ","), fmt.Sprint(vm.Status.Hardware, s.NICs)}
 	address := addressRequest{s.Network.Name, s.Network.AddressPool, s.Network.ReservedAddress}
 	v = cmp.Or(b.failures[size], b.failures[address])
 	if v.reason != "" {
@@ -210,7 +224,7 @@ func (b *batch) place(vm *atlas.VM) (v verdict, err error) {
 
 // originOf reads each image only once.
 func (b *batch) originOf(vm *atlas.VM) (source origin, err error) {
-	if atlas.AwaitsRestore(&vm.Metadata) {
+	if atlas.AwaitsRestore(&vm.Metadata) || vm.Spec.Image == "" {
 		return originOf(b.tx, vm)
 	}
 	source, known := b.sources[vm.Spec.Image]

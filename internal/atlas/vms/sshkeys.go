@@ -180,7 +180,7 @@ func ApplySavedKeys(c *resource.Change[atlasv1.VirtualMachineSpec, atlasv1.Virtu
 		delete(c.New.Annotations, atlasv1.AnnotationSSHKeysFrom)
 		return nil
 	}
-	if !omitted || s.NoSavedSSHKeys {
+	if !omitted || s.NoSavedSSHKeys || startsBlank(c.New) { // an installer would ignore them
 		return nil
 	}
 	saved, err := keysOf(c.Tx, caller.Name)

@@ -95,8 +95,64 @@ func (c *Controller) reconcileUnknownVM(ctx context.Context, host *atlas.Host, i
 	case tearingDown(&u.seen.Observed):
 		return nil
 	}
+	return errors.Join(c.stopIfReplaced(call, host, u), c.resolveUnknown(ctx, host, u))
+}
+
+// stopIfReplaced stops u if it was restored elsewhere before its host joined, and that VM is running. Both guests
+// would otherwise use one identity. The disks of u are kept, because they may have later writes.
+func (c *Controller) stopIfReplaced(ctx context.Context, host *atlas.Host, u *unknownVM) error {
+	if u.manifest == nil || u.manifest.UID == "" || u.seen.Desired.Power == metalv1.PowerStopped {
+		return nil
+	}
+	replaced, err := c.isReplaced(ctx, host, u)
+	if !replaced {
+		return err
+	}
+	// With the fence, a later adoption invalidates a late request.
+	client := c.cfg.Connect(host).WithFence(metal.NewFence())
+	if _, err = client.GetVM(ctx, u.seen.ID); err == nil {
+		_, err = client.SetPower(ctx, u.seen.ID, metalv1.PowerStopped)
+	}
+	if err != nil {
+		return reconcile.Expected(fmt.Errorf("stop the replaced VM %s on host %s: %w", u.seen.ID, host.Name, err))
+	}
+	return nil
+}
+
+func (c *Controller) isReplaced(ctx context.Context, host *atlas.Host, u *unknownVM) (bool, error) {
+	var twins []*atlas.VM
+	err := c.cfg.Store.View(ctx, func(r store.Reader) (err error) {
+		twins, err = atlas.FindVMs(r, atlas.ByUID, u.manifest.UID)
+		return err
+	})
+	if err != nil || len(twins) == 0 {
+		return false, err
+	}
+	vm := twins[0]
+	id := vm.Annotations[atlasv1.AnnotationID]
+	recreated := id != "" && id != u.seen.ID
+	if !recreated || !vm.CreatedAt.Before(host.CreatedAt) || vm.Status.State != atlasv1.StateRunning {
+		return false, nil
+	}
+	// The status may come from an outdated database, and u may be the only guest that is left.
+	current, err := atlas.Load(ctx, c.cfg.Store, atlas.Hosts, vm.Status.Host)
+	if current == nil || !atlas.HostResponds(current) {
+		return false, err
+	}
+	seen, err := c.cfg.Connect(current).GetVM(ctx, id)
+	if err != nil {
+		return false, reconcile.Expected(fmt.Errorf("read VM %s on host %s: %w", vm.Name, current.Name, err))
+	}
+	return seen.Observed.State == metalv1.StateRunning, nil
+}
+
+// resolveUnknown records the difference of u, and carries out its resolution.
+func (c *Controller) resolveUnknown(ctx context.Context, host *atlas.Host, u *unknownVM) error {
+	call, cancel := context.WithTimeout(ctx, hostTimeout)
+	defer cancel()
+	id := u.seen.ID
 	var due bool
-	err = c.cfg.Store.View(ctx, func(r store.Reader) (err error) {
+	err := c.cfg.Store.View(ctx, func(r store.Reader) (err error) {
 		due, err = c.needsRecord(ctx, r, u)
 		return err
 	})

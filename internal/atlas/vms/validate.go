@@ -33,6 +33,8 @@ const maxSSHKeyTotal = 128 << 10
 
 const egressUplink = "uplink"
 
+const cannotChange = "cannot be changed; create a new VM instead"
+
 var (
 	specPath    = field.NewPath("spec")
 	networkPath = specPath.Child("network")
@@ -52,11 +54,21 @@ func validate(c *change, mesh netip.Prefix) (field.ErrorList, error) {
 	if err != nil {
 		return nil, err
 	}
-	errs := slices.Concat(validateSpec(s), volumeErrs, addresses.ValidateFirewall(c.New, mesh))
+	deviceErrs, err := admitDevices(c)
+	if err != nil {
+		return nil, err
+	}
+	if warning := describeBypass(s); warning != "" {
+		c.Warnings = append(c.Warnings, warning)
+	}
+	errs := slices.Concat(validateSpec(s), volumeErrs, deviceErrs, addresses.ValidateFirewall(c.New, mesh))
 	if c.Old != nil {
 		addressErrs, err := addresses.AdmitChange(c.Tx, c.Old, c.New)
 		attachedErrs, attachedErr := validateAttached(c.Tx, c.Old, s)
 		return slices.Concat(errs, validateUpdate(s, c.Old), addressErrs, attachedErrs), cmp.Or(err, attachedErr)
+	}
+	if err := warnOfBridgedName(c); err != nil {
+		return nil, err
 	}
 	for _, check := range []func(store.Reader, *atlas.VM) (field.ErrorList, error){checkNotUnknown, validateSource, addresses.Admit} {
 		more, err := check(c.Tx, c.New)
@@ -84,8 +96,10 @@ func validateSource(r store.Reader, vm *atlas.VM) (field.ErrorList, error) {
 	name := s.Image
 	path := specPath.Child("image")
 	switch {
-	case s.Image == "" && !isClone(s):
-		return field.ErrorList{field.Required(path, "name an image, or set spec.snapshot or spec.backup")}, nil
+	case startsBlank(vm) && firstDisc(s) != "":
+		return nil, nil
+	case startsBlank(vm):
+		return field.ErrorList{field.Required(path, "name an image, or set spec.snapshot or spec.backup, or put an installer into spec.cdroms")}, nil
 	case s.Image == "":
 		return validateClone(r, s)
 	case s.Snapshot != "":
@@ -105,7 +119,7 @@ func validateSource(r store.Reader, vm *atlas.VM) (field.ErrorList, error) {
 		return field.ErrorList{field.Invalid(path, name, "is being deleted")}, nil
 	}
 	source, err := images.Resolve(r, name)
-	return validateDiskFits(s, source.Content.DiskMiB, name), err
+	return append(validateBoot(s, source.Content), validateDiskFits(s, source.Content.DiskMiB, name)...), err
 }
 
 func validateDiskFits(s *atlasv1.VirtualMachineSpec, needMiB int64, source string) field.ErrorList {
@@ -119,7 +133,7 @@ func validateUpdate(s *atlasv1.VirtualMachineSpec, vm *atlas.VM) (errs field.Err
 	old := &vm.Spec
 	immutable := func(path *field.Path, same bool) {
 		if !same {
-			errs = append(errs, field.Forbidden(path, "cannot be changed; create a new VM instead"))
+			errs = append(errs, field.Forbidden(path, cannotChange))
 		}
 	}
 	immutable(specPath.Child("image"), s.Image == old.Image)
@@ -158,7 +172,7 @@ func validateSpec(s *atlasv1.VirtualMachineSpec) field.ErrorList {
 		oneOf(networkPath.Child("egress"), s.Network.Egress, egressUplink, "mesh", "none"),
 		invalid(networkPath.Child("name"), s.Network.Name, validation.IsDNS1123Label(s.Network.Name)),
 		validateHostname(s.Hostname), validateSSHKeys(s.SSHKeys, specPath.Child("sshKeys")), validateUserData(s), validateMetadata(s.Metadata),
-		validatePlacement(s.Placement), validateVolumes(s.Volumes),
+		validatePlacement(s.Placement), validateVolumes(s.Volumes), validateHardware(s.Hardware, len(s.CDROMs)), validateNICs(s.NICs),
 	)
 	if s.Restarts < 0 {
 		errs = append(errs, field.Invalid(specPath.Child("restarts"), s.Restarts, "must not be negative"))

@@ -82,6 +82,9 @@ func (r *run) catchUp(ctx context.Context, seen *metalv1.VM) (held *verdict, _ e
 		r.vm.Status.Restarts = min(m.Spec.Restarts, r.vm.Spec.Restarts)
 		r.vm.Status.HostRestarts = seen.Desired.RestartGeneration
 	}
+	if m != nil && !isComplete(r.vm.Status.Hardware) && isComplete(m.Hardware) {
+		r.vm.Status.Hardware = atlas.WithDefaults(r.vm.Spec.Hardware, m.Hardware)
+	}
 	meshIPv4, publicIPv4 := r.vm.Status.MeshIPv4, r.vm.Status.PublicIPv4
 	// Once the database has seen the VM on a host, other addresses are a difference like any other.
 	if m != nil && r.vm.Status.Manifest.Sequence == 0 {
@@ -200,6 +203,8 @@ func (r *run) takeOver(tx store.Tx, vm *atlas.VM, m *manifest) error {
 	vm.Labels = m.Labels
 	vm.Annotations = m.Annotations
 	vm.Spec = m.Spec
+	vm.Status.Hardware = m.Hardware
+	vm.Status.NICs = m.NICs
 	return differences.Clear(tx, referenceTo(vm.Name))
 }
 

@@ -41,7 +41,8 @@ type facts struct {
 	// namesake is an unknown volume that was created under the same name, or zero.
 	namesake meta.ObjectReference
 
-	now time.Time
+	// started is when the server started. Anything earlier may come from an outdated database.
+	now, started time.Time
 	// moveID is an unused ID.
 	moveID string
 }
@@ -125,22 +126,29 @@ func (d *decision) next() step {
 	if len(leftovers) > 0 {
 		return next.send(doDelete, leftovers[0])
 	}
-	if own.Manifest != encodeManifest(d.volume) {
+	// If the volume has only just been found here, its manifest may be newer than the database.
+	compared := s.Host == d.volume.Status.Host
+	if compared && own.Manifest != encodeManifest(d.volume, manifestOf(own).Sequence) {
 		return next.send(doPublish, s.Host)
 	}
 	return next
 }
 
-// reactivate makes the source of a canceled move writable. The state Moving records that this database has
+// reactivate makes the source of a canceled move writable. The state Moving records that this server has
 // canceled it. Any other move may have been committed after a backup.
 func (d *decision) reactivate(own *metalv1.Volume) step {
 	s := &d.status
-	if s.State != atlasv1.VolumeMoving && d.doubt != "" {
+	canceled := s.State == atlasv1.VolumeMoving && !d.volume.UpdatedAt.Before(d.started)
+	if !canceled && d.doubt != "" {
 		s.State = atlasv1.VolumeUnknown
-		return waiting(reasonHostUnreachable, "the volume may have moved from host %s, and %s", s.Host, d.doubt)
+		return d.mayHaveMoved()
 	}
 	d.observe(own)
 	return waiting(reasonMoving, "canceling the move from host %s", s.Host).send(doActivate, s.Host)
+}
+
+func (d *decision) mayHaveMoved() step {
+	return waiting(reasonHostUnreachable, "the volume may have moved from host %s, and %s", d.status.Host, d.doubt)
 }
 
 func (d *decision) stray(host string) bool { return slices.Contains(d.status.StrayCopies, host) }
@@ -211,7 +219,6 @@ func (d *decision) observe(own *metalv1.Volume) {
 		s.UsedMiB = own.UsedMiB
 	}
 	d.noteStrays(d.hostsWith(metalv1.VolumeReady, metalv1.VolumeExported))
-	setUnverified(s, false)
 
 	holder := d.holders[s.Host]
 	s.VirtualMachine = own.VirtualMachineID
@@ -287,7 +294,6 @@ func (d *decision) allocate() step {
 	chosen := s.Host
 	s.Host = ""
 	s.State = atlasv1.VolumeUnallocated
-	setUnverified(s, d.doubt != "")
 	if d.user == nil {
 		return d.settled()
 	}
@@ -331,6 +337,9 @@ func (d *decision) converge(own *metalv1.Volume) step {
 	s := &d.status
 	detached := s.State == atlasv1.VolumeDetached
 	switch {
+	case d.volume.Deleting() && meta.Protected(d.volume.Annotations): // the database had lost the protection
+		return stalled(reasonDeleting, "the volume has turned out to be protected; to erase it, remove its annotation %s; "+
+			"to keep it, remove its finalizer by force and adopt it again", meta.AnnotationProtected)
 	case detached && d.volume.Deleting():
 		hosts := append(d.leftovers(), s.Host)
 		return d.deleting().send(doDelete, hosts[0])

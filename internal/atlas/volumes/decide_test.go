@@ -36,7 +36,7 @@ func factsWith(a, b metalv1.VolumeState) *facts {
 		case "":
 			f.copies[name] = nil
 		default:
-			f.copies[name] = &metalv1.Volume{ID: "id", State: state, SizeMiB: 64, Move: "m", Manifest: encodeManifest(f.volume)}
+			f.copies[name] = &metalv1.Volume{ID: "id", State: state, SizeMiB: 64, Move: "m", Manifest: encodeManifest(f.volume, 0)}
 		}
 	}
 	if b != "removed" {
@@ -64,7 +64,12 @@ func TestDecide(t *testing.T) {
 		"stalled":   func(f *facts) { f.now = f.now.Add(stallTimeout) },
 		"failed":    func(f *facts) { f.volume.Status.FailedMove = &atlasv1.FailedMove{Destination: "b", At: f.now} },
 		"canceled":  func(f *facts) { f.volume.Status.State = atlasv1.VolumeMoving },
-		"draining":  func(f *facts) { f.draining = true },
+		"restarted": func(f *facts) { f.started = f.now },
+		"protected": func(f *facts) {
+			f.volume.Annotations = map[string]string{meta.AnnotationProtected: "true"}
+			f.copies["a"].Manifest = encodeManifest(f.volume, 0)
+		},
+		"draining": func(f *facts) { f.draining = true },
 		"roomy": func(f *facts) {
 			i := slices.IndexFunc(f.candidates, func(h placement.Host) bool { return h.Name == "b" })
 			f.candidates[i].Capacity.DiskMiB = 1024
@@ -106,6 +111,9 @@ func TestDecide(t *testing.T) {
 		{"stray deleted", "ready", "received", "a", reasonDeleting, doDelete, "a"},
 		{"doubt", "exported", "down", "a", reasonHostUnreachable, doNothing, ""},
 		{"doubt canceled", "exported", "down", "a", reasonMoving, doActivate, "a"},
+		{"doubt canceled restarted", "exported", "down", "a", reasonHostUnreachable, doNothing, ""},
+		{"doubt moving restarted", "exported", "", "a>", reasonHostUnreachable, doNothing, ""},
+		{"deleted protected", "ready", "", "a", reasonDeleting, doNothing, ""},
 		{"vm-on-b", "removed", "migrating", "a", reasonHostError, doNothing, ""},
 		{"", "ready", "migrating", "a", reasonUnschedulable, doNothing, ""},
 		{"unused draining roomy", "ready", "", "a>", reasonMoving, doNothing, ""},
@@ -169,5 +177,18 @@ func TestSettledVolumeReadsNoOtherHosts(t *testing.T) {
 	_, err := r.isInformed(unusable)
 	if err := errors.Join(err, gatherHosts(unusable, f), r.gatherDoubt(unusable, f), gatherRoom(unusable, f)); err != nil {
 		t.Fatal(err)
+	}
+}
+
+func TestMoveFromAnEarlierDatabaseDoesNotReactivateItsSource(t *testing.T) {
+	f := factsWith("exported", "down")
+	f.doubt = "b is down"
+	f.started = f.now
+	f.volume.UpdatedAt = f.now
+	f.volume.Status.State = atlasv1.VolumeMoving
+	f.volume.Status.Move = &atlasv1.VolumeMove{ID: "m", Destination: "b"}
+	f.volume.Status, _ = decide(f)
+	if status, next := decide(f); status.Move != nil || next.action != doNothing {
+		t.Errorf("got %+v and %+v", status, next)
 	}
 }

@@ -81,6 +81,9 @@ func setDefaults(_ context.Context, c *change) error {
 	spec := &c.New.Spec
 	if c.Old != nil {
 		spec.StoragePool = cmp.Or(spec.StoragePool, c.Old.Spec.StoragePool)
+		if spec.SizeMiB > c.Old.Spec.SizeMiB && c.Old.Status.ID != "" {
+			clearReady(c.New, reasonGrowing, "waiting to apply the new size")
+		}
 		return nil
 	}
 	spec.StoragePool = cmp.Or(spec.StoragePool, atlasv1.DefaultStoragePool)
@@ -158,6 +161,7 @@ func beforeDelete(_ context.Context, c *change) error {
 	v := *c.Old
 	v.Status.Conditions = slices.Clone(v.Status.Conditions)
 	atlas.RemoveCondition(&v.Status.Readiness, meta.ConditionStalled)
+	clearReady(&v, reasonDeleting, "waiting to delete the volume")
 	return atlas.Volumes.Update(c.Tx, &v)
 }
 

@@ -25,31 +25,42 @@ type manifest struct {
 	AwaitsRestore string            `json:"awaitsRestore,omitempty"`
 	Labels        map[string]string `json:"labels,omitempty"`
 	Annotations   map[string]string `json:"annotations,omitempty"`
+	// Partial is set if labels or annotations were omitted.
+	Partial bool `json:"partial,omitempty"`
+	// Sequence counts the changes; see [sequenceBlob].
+	Sequence int64 `json:"sequence,omitempty"`
 }
 
 // encodeManifest returns the manifest of v. It omits the annotations, and then the labels, if they do not fit.
-func encodeManifest(v *atlas.Volume) string {
+func encodeManifest(v *atlas.Volume, sequence int64) string {
 	m := manifest{
 		Version: manifestVersion, Name: v.Name, UID: v.UID, StoragePool: v.Spec.StoragePool,
 		Protected: meta.Protected(v.Annotations), AwaitsRestore: v.Annotations[atlasv1.AnnotationAwaitsRestore],
-		Labels: v.Labels, Annotations: v.Annotations,
+		Labels: v.Labels, Annotations: v.Annotations, Sequence: sequence,
 	}
 	data, _ := json.Marshal(m) // plain data, always encodable
 	for _, optional := range []*map[string]string{&m.Annotations, &m.Labels} {
 		if len(data) > metalv1.MaxVolumeManifest {
 			*optional = nil
+			m.Partial = true
 			data, _ = json.Marshal(m)
 		}
 	}
 	return string(data)
 }
 
-// recordOf returns the record of a volume that host has. Without a readable manifest, it is named after its ID.
-func recordOf(host string, seen *metalv1.Volume) *atlas.Volume {
+// manifestOf returns the manifest of a copy. If that is unreadable, the volume is named after its ID.
+func manifestOf(seen *metalv1.Volume) manifest {
 	var m manifest
 	if json.Unmarshal([]byte(seen.Manifest), &m) != nil || m.Version != manifestVersion {
 		m = manifest{Name: seen.ID, StoragePool: atlasv1.DefaultStoragePool}
 	}
+	return m
+}
+
+// recordOf returns the record of a volume that host has.
+func recordOf(host string, seen *metalv1.Volume) *atlas.Volume {
+	m := manifestOf(seen)
 	v := &atlas.Volume{
 		Metadata: store.Metadata{Name: m.Name, UID: m.UID, Labels: m.Labels, Annotations: m.Annotations, Finalizers: []string{atlasv1.Finalizer}},
 		Spec:     atlasv1.VolumeSpec{SizeMiB: seen.SizeMiB, StoragePool: m.StoragePool},

@@ -87,8 +87,17 @@ func (d *decision) endMove() step {
 	if d.has(d.status.Host, metalv1.VolumeExported) && !d.inMove(d.status.Host, metalv1.VolumeExported) {
 		d.status.State = atlasv1.VolumeUnknown // the export is for a move that this database has not canceled
 	}
+	if d.mayHaveFinished() && (d.silent(d.status.Host) || d.has(d.status.Host, metalv1.VolumeExported)) {
+		d.status.State = atlasv1.VolumeUnknown
+	}
 	d.status.Move, d.status.Progress = nil, nil
 	return next
+}
+
+// mayHaveFinished reports whether the database may have lost the end of the move. The source then still has its
+// copy if it was removed by force, but a host that cannot be asked has a newer one.
+func (d *decision) mayHaveFinished() bool {
+	return d.doubt != "" && d.status.Move.StartedAt.Before(d.started)
 }
 
 // inMove reports whether host has a copy that belongs to the move, in one of the states.
@@ -129,6 +138,8 @@ func (d *decision) advanceMove() step {
 		return d.awaitHost(s.Host)
 	case d.silent(move.Destination):
 		return d.awaitHost(move.Destination)
+	case to == nil && exported && d.mayHaveFinished():
+		return d.mayHaveMoved()
 	case to == nil && exported:
 		return d.moving().send(doReceive, move.Destination)
 	case to == nil && d.has(s.Host, metalv1.VolumeReady) && from.VirtualMachineID == "":

@@ -133,6 +133,9 @@ func (r *run) advance(ctx context.Context) (step, error) {
 		atlas.ClearAwaitsRestore(&v.Metadata)
 		return step{}, r.cfg.Store.Update(ctx, func(tx store.Tx) error { return atlas.Volumes.Update(tx, new(v)) })
 	}
+	if recovered, err := r.recoverMetadata(ctx); err != nil || recovered {
+		return step{}, err
+	}
 	var f *facts
 	err := r.cfg.Store.View(ctx, func(view store.Reader) (err error) {
 		f, err = r.gather(view)
@@ -173,6 +176,9 @@ func (r *run) save(ctx context.Context, status atlasv1.VolumeStatus, next step) 
 		if next.action == doFinalize {
 			v.Status = atlasv1.VolumeStatus{Readiness: v.Status.Readiness, State: atlasv1.VolumeUnallocated}
 			atlas.RemoveFinalizer(&v.Metadata)
+			if err := tx.DeleteBlob(sequenceBlob(&v)); err != nil {
+				return fmt.Errorf("delete the sequence number: %w", err)
+			}
 		}
 		return atlas.SaveVolume(tx, &v)
 	})
@@ -190,7 +196,7 @@ func (r *run) gather(view store.Reader) (*facts, error) {
 	}
 	f := &facts{
 		volume: v, copies: maps.Clone(r.copies), holders: map[string]*atlas.VM{}, hosts: map[string]*atlas.Host{},
-		failures: r.failures, now: time.Now().UTC(), moveID: strings.ToLower(rand.Text()),
+		failures: r.failures, now: time.Now().UTC(), started: r.started, moveID: strings.ToLower(rand.Text()),
 	}
 	for _, add := range []func(store.Reader, *facts) error{gatherHosts, r.gatherDoubt, r.gatherVMs, gatherDrain, gatherRoom} {
 		if err := add(view, f); err != nil {
@@ -278,17 +284,18 @@ func (r *run) send(ctx context.Context, f *facts, next step) (err error) {
 	v, client := r.volume, r.clients[next.host]
 	switch move := v.Status.Move; next.action {
 	case doCreate:
-		_, err = client.CreateVolume(ctx, r.id, metalv1.VolumeSpec{SizeMiB: v.Spec.SizeMiB, Manifest: encodeManifest(v)})
+		_, err = client.CreateVolume(ctx, r.id, metalv1.VolumeSpec{SizeMiB: v.Spec.SizeMiB, Manifest: encodeManifest(v, 0)})
 	case doGrow:
 		_, err = client.UpdateVolume(ctx, r.id, metalv1.VolumeUpdate{SizeMiB: v.Spec.SizeMiB})
 	case doPublish:
-		_, err = client.UpdateVolume(ctx, r.id, metalv1.VolumeUpdate{Manifest: encodeManifest(v)})
+		err = r.publish(ctx, client)
 	case doExport:
 		_, err = client.ExportVolume(ctx, r.id, metalv1.VolumeExport{Move: move.ID, Destination: move.Destination})
 	case doReceive:
 		from := f.hosts[v.Status.Host].Status.Registration
 		source := &metalv1.VolumeSource{Move: move.ID, URL: "https://" + netip.AddrPortFrom(from.Address, uint16(from.CoordinationPort)).String()}
-		_, err = client.CreateVolume(ctx, r.id, metalv1.VolumeSpec{SizeMiB: r.copies[v.Status.Host].SizeMiB, Manifest: encodeManifest(v), Source: source})
+		own := r.copies[v.Status.Host]
+		_, err = client.CreateVolume(ctx, r.id, metalv1.VolumeSpec{SizeMiB: own.SizeMiB, Manifest: own.Manifest, Source: source})
 	case doActivate:
 		_, err = client.ActivateVolume(ctx, r.id, r.copies[next.host].Move)
 	case doDelete:

@@ -42,6 +42,35 @@ func Admit(r store.Reader, old, vm *atlas.VM) (errs field.ErrorList, _ error) {
 	return errs, nil
 }
 
+// MarkChanged clears the readiness of the volumes that a change of a VM attaches or detaches. old is nil for a new VM.
+func MarkChanged(tx store.Tx, old, vm *atlas.VM) error {
+	wanted := func(vm *atlas.VM) []string {
+		if vm == nil || vm.Deleting() {
+			return nil
+		}
+		return atlas.VolumeNames(&vm.Spec)
+	}
+	before, after := wanted(old), wanted(vm)
+	found, err := atlas.LookupVolumes(tx, atlas.Union(before, after))
+	if err != nil {
+		return err
+	}
+	for name, v := range found {
+		switch {
+		case !slices.Contains(before, name):
+			clearReady(v, reasonAttaching, "waiting for VM "+vm.Name+" to attach the volume")
+		case !slices.Contains(after, name):
+			clearReady(v, reasonDetaching, "waiting for VM "+vm.Name+" to release the volume")
+		default:
+			continue
+		}
+		if err := atlas.Volumes.Update(tx, v); err != nil {
+			return fmt.Errorf("update volume %s: %w", name, err)
+		}
+	}
+	return nil
+}
+
 // Set has the volumes that a VM names or still holds.
 type Set struct {
 	vm *atlas.VM

@@ -127,3 +127,10 @@ func (s step) report(status *atlasv1.VolumeStatus, generation int64) {
 		atlas.RemoveCondition(r, meta.ConditionStalled)
 	}
 }
+
+// clearReady keeps v from appearing ready between a change and the controller's next step.
+func clearReady(v *atlas.Volume, reason, message string) {
+	if atlas.IsTrue(v.Status.Readiness, meta.ConditionReady) {
+		step{reason: reason, message: message}.report(&v.Status, v.Status.ObservedGeneration)
+	}
+}

@@ -129,6 +129,9 @@ func (u *unknownVolume) record(tx store.Tx) (meta.Resolution, error) {
 		return resolution, u.list(tx, atlasv1.UnknownVolume{ID: u.id, SizeMiB: u.seen.SizeMiB})
 	case known == nil:
 		err = atlas.Volumes.Create(tx, adopted)
+		if err == nil {
+			err = saveSequence(tx, adopted, manifestOf(u.seen).Sequence)
+		}
 	default:
 		others := slices.DeleteFunc(append(known.Status.StrayCopies, known.Status.Host), func(host string) bool { return host == u.host })
 		known.Status = adopted.Status

@@ -30,6 +30,7 @@ func Register(r *resource.Registry) (commands []*cobra.Command, actions map[stri
 		HiddenFields: []string{"userData", "userDataBase64"}, DeleteFlags: []string{"force"}, Wait: a.waitHook("VirtualMachine"),
 		Describe: a.describeVM, Hint: restartHint, DeleteNote: keptVolumes,
 	})
+	r.Extend("Network", resource.Hooks{Wait: a.waitHook("Network"), Describe: describeNetwork})
 	r.Extend("Volume", resource.Hooks{Wait: a.waitHook("Volume")})
 	r.Extend("StoragePool", resource.Hooks{Describe: a.describeRelated("spec.storagePool", "Volume")})
 	r.Extend("VMSnapshot", resource.Hooks{Wait: a.waitHook("VMSnapshot")})
@@ -40,7 +41,7 @@ func Register(r *resource.Registry) (commands []*cobra.Command, actions map[stri
 
 	return []*cobra.Command{a.catalogCommand(), a.consoleCommand(), a.sshCommand()}, map[string][]*cobra.Command{
 		"create": {
-			a.createHostTokenCommand(), a.createPoolCommand(), a.createReservedAddressCommand(),
+			a.createHostTokenCommand(), a.createPoolCommand(), a.createReservedAddressCommand(), a.createNetworkCommand(),
 			a.createImageCommand(), a.createVMCommand(), a.createSnapshotCommand(), a.createSSHKeyCommand(),
 			a.createVolumeCommand(), a.createStoragePoolCommand(), a.createBackupCommand(), a.createBackupPolicyCommand(),
 		},
@@ -53,8 +54,11 @@ func Register(r *resource.Registry) (commands []*cobra.Command, actions map[stri
 		"retry":    {a.retryImageCommand()},
 		"resize":   {a.resizeCommand(), a.resizeVolumeCommand()},
 		"migrate":  {a.migrateCommand()},
-		"attach":   {a.attachAddressCommand(), a.attachVolumeCommand()},
-		"detach":   {a.detachAddressCommand(), a.detachVolumeCommand()},
+		"attach":   {a.attachAddressCommand(), a.attachVolumeCommand(), a.attachNICCommand()},
+		"detach":   {a.detachAddressCommand(), a.detachVolumeCommand(), a.detachNICCommand()},
+		"insert":   {a.insertCommand()},
+		"eject":    {a.ejectCommand()},
+		"set":      {a.setHardwareCommand()},
 		"cordon":   {a.cordonCommand()},
 		"uncordon": {a.uncordonCommand()},
 		"drain":    {a.drainCommand()},
@@ -95,6 +99,9 @@ func keptVolumes(vm *meta.Object) string {
 }
 
 func (a *app) describeVM(ctx context.Context, c *client.Client, d *ui.Description, vm *meta.Object) error {
+	if err := describeNICs(d, vm); err != nil {
+		return err
+	}
 	if err := a.describeRelated("status.virtualMachine", "Volume")(ctx, c, d, vm); err != nil {
 		return err
 	}

@@ -14,9 +14,8 @@ import (
 
 const createPoolHint = "freehold create address-pool lan --range FIRST-LAST"
 
-// addressCommand sets up the "address" subcommand of a verb, whose argument is a VM.
-func (a *app) addressCommand(cmd *cobra.Command, verb string, change func(context.Context, *client.Client, *atlasv1.VirtualMachine) error) *cobra.Command {
-	cmd.Use = "address VM"
+// partCommand sets up a subcommand that changes a part of a VM, such as its address. Its argument is the VM.
+func (a *app) partCommand(cmd *cobra.Command, request string, change func(context.Context, *client.Client, *atlasv1.VirtualMachine) error) *cobra.Command {
 	cmd.Args = cmdutil.ExactArgs("VM")
 	cmd.ValidArgsFunction = a.CompleteNames("vm", nil)
 	wait := a.waitFlags(cmd, "wait until the host has applied the change")
@@ -32,7 +31,7 @@ func (a *app) addressCommand(cmd *cobra.Command, verb string, change func(contex
 		if err := change(ctx, c, vm); err != nil {
 			return err
 		}
-		a.Printf("%s address %s requested\n", t, verb)
+		a.Printf("%s %s requested\n", t, request)
 		return wait.forVM(ctx, t)
 	})
 	return cmd
@@ -40,6 +39,7 @@ func (a *app) addressCommand(cmd *cobra.Command, verb string, change func(contex
 
 func (a *app) attachAddressCommand() *cobra.Command {
 	cmd := &cobra.Command{
+		Use:   "address VM",
 		Short: "Give a VM a public address, without a restart",
 		Long: `Give a VM a public address, without a restart. With a flag, it replaces the address that the VM has.
 Without one, a VM that has none gets one from the default pool.`,
@@ -50,7 +50,7 @@ Without one, a VM that has none gets one from the default pool.`,
 	a.nameFlag(cmd, &reserved, "reserved-address", "ReservedAddress", "reserved address to attach")
 	a.nameFlag(cmd, &from, "from", "VirtualMachine", "VM whose address to move; an address from a pool becomes a reserved one")
 	cmd.MarkFlagsMutuallyExclusive("address-pool", "reserved-address", "from")
-	return a.addressCommand(cmd, "attachment", func(ctx context.Context, c *client.Client, vm *atlasv1.VirtualMachine) (err error) {
+	return a.partCommand(cmd, "address attachment", func(ctx context.Context, c *client.Client, vm *atlasv1.VirtualMachine) (err error) {
 		switch {
 		case from != "":
 			return a.moveAddress(ctx, c, from, vm.Metadata.Name)
@@ -70,12 +70,13 @@ Without one, a VM that has none gets one from the default pool.`,
 
 func (a *app) detachAddressCommand() *cobra.Command {
 	cmd := &cobra.Command{
+		Use:   "address VM",
 		Short: "Take a VM's public address away, without a restart",
 		Long: `Take a VM's public address away, which ends the connections that use it. Once the host has dropped it,
 an address from a pool returns to the pool. A reserved address stays reserved.`,
 		Example: "  freehold detach address web --wait",
 	}
-	return a.addressCommand(cmd, "detachment", func(ctx context.Context, c *client.Client, vm *atlasv1.VirtualMachine) error {
+	return a.partCommand(cmd, "address detachment", func(ctx context.Context, c *client.Client, vm *atlasv1.VirtualMachine) error {
 		return setAddress(ctx, c, vm.Metadata.Name, atlasv1.NoAddressPool, "")
 	})
 }
@@ -123,8 +124,9 @@ func (a *app) moveAddress(ctx context.Context, c *client.Client, from, to string
 
 // noteNoAddress says how to give a new VM an address, if it lacks one because there is no pool.
 func (a *app) noteNoAddress(requested, created *atlasv1.VirtualMachine) {
-	isClone := requested.Spec.Image == ""
-	if requested.Spec.Network.AddressPool != "" || isClone || wantsAddress(created) {
+	isClone := requested.Spec.Snapshot != "" || requested.Spec.Backup != ""
+	needsNone := len(created.Spec.NICs) > 0 || created.Spec.Network.Name == atlasv1.NoRoutedNetwork
+	if requested.Spec.Network.AddressPool != "" || isClone || needsNone || wantsAddress(created) {
 		return
 	}
 	a.Notef("The VM has no address on the LAN, because there is no address pool. To give it one:\n  %s\n  freehold attach address %s\n",

@@ -13,6 +13,7 @@ import (
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/client"
+	"freehold.dev/freehold/internal/cli/cmdutil"
 	"freehold.dev/freehold/internal/cli/resource"
 )
 
@@ -20,9 +21,12 @@ const maxKeyFile = 1 << 20
 
 func (a *app) createVMCommand() *cobra.Command {
 	cmd := vmCommand("Create a virtual machine")
-	cmd.Use = "vm NAME --image IMAGE | --snapshot SNAPSHOT | --backup BACKUP"
+	cmd.Use = "vm NAME --image IMAGE | --cdrom IMAGE | --snapshot SNAPSHOT | --backup BACKUP"
 	cmd.Long = `Create a virtual machine. By default it has 1 CPU, 1 GiB of memory, a disk of 10 GiB or its image's
 size, and an address from the default pool.
+
+With --cdrom and no --image, the VM gets a blank disk and boots the installer. With --nic, it is only on
+bridged networks, unless you also give --network or an address.
 
 A clone of a snapshot or backup has the size and network of the original, a copy of each volume, and
 a new identity. To get the original back, use 'freehold restore vm'.
@@ -30,6 +34,7 @@ a new identity. To get the original back, use 'freehold restore vm'.
 Firewalls, rate limits and other settings need a manifest; see 'freehold explain vm.spec'.`
 	cmd.Example = "  freehold create vm web --image debian-13 --ssh-key ~/.ssh/id_ed25519.pub --wait\n" +
 		"  freehold create vm db --image debian-13 --cpus 4 --memory 8Gi --disk 100Gi\n" +
+		"  freehold create vm nas --cdrom installer --disk 32Gi --nic lan\n" +
 		"  freehold create vm db-copy --snapshot before-upgrade"
 	var in atlasv1.VirtualMachine
 	spec := &in.Spec
@@ -37,7 +42,8 @@ Firewalls, rate limits and other settings need a manifest; see 'freehold explain
 	a.nameFlag(cmd, &spec.Image, "image", "Image", "image to boot from: one of your own, or a name from 'freehold catalog', such as debian-13")
 	a.nameFlag(cmd, &spec.Snapshot, "snapshot", "VMSnapshot", "VM snapshot to clone")
 	a.nameFlag(cmd, &spec.Backup, "backup", "VMBackup", "VM backup to clone")
-	cmd.MarkFlagsOneRequired("image", "snapshot", "backup")
+	a.deviceFlags(cmd, spec)
+	cmd.MarkFlagsOneRequired("image", "cdrom", "snapshot", "backup")
 	cmd.MarkFlagsMutuallyExclusive("image", "snapshot", "backup")
 	resourceFlags(cmd, &spec.Resources)
 	volumes := f.StringSlice("volume", nil, "`name` of an existing volume to attach; may be repeated")
@@ -45,7 +51,7 @@ Firewalls, rate limits and other settings need a manifest; see 'freehold explain
 	keyFiles := f.StringArray("ssh-key", nil, "`file` of public SSH keys; may be repeated; default: your saved keys")
 	f.BoolVar(&spec.NoSavedSSHKeys, "no-saved-ssh-keys", false, "do not default to your saved SSH keys")
 	userData := f.String("user-data", "", "`file` of cloud-init user data, or - for standard input")
-	f.StringVar(&spec.Network.Name, "network", "", "VMs reach each other on the mesh only within a network; default: default")
+	f.StringVar(&spec.Network.Name, "network", "", "routed network, within which VMs reach each other on the mesh, or none; default: default")
 	a.nameFlag(cmd, &spec.Network.AddressPool, "address-pool", "AddressPool", "pool of the public address, or none; default: the default pool")
 	a.nameFlag(cmd, &spec.Network.ReservedAddress, "reserved-address", "ReservedAddress", "reserved address to use as the public address")
 	f.StringVar(&spec.Placement.HostSelector, "host-selector", "", "label selector that the host must match")
@@ -74,8 +80,29 @@ Firewalls, rate limits and other settings need a manifest; see 'freehold explain
 		}
 		a.Printf("%s created\n", t)
 		a.noteNoAddress(&in, created)
+		a.noteInstaller(created)
 		return wait.forNewVM(ctx, t, spec)
 	})
+}
+
+// deviceFlags defines the flags for the CD drives, bridged interfaces and hardware of a new VM.
+func (a *app) deviceFlags(cmd *cobra.Command, spec *atlasv1.VirtualMachineSpec) {
+	f := cmd.Flags()
+	f.Func("cdrom", "ISO `image` to put into a CD drive; may be given twice", func(image string) error {
+		spec.CDROMs = append(spec.CDROMs, atlasv1.CDROM{Image: image})
+		return nil
+	})
+	f.Func("nic", "interface on a bridged `network`, as NETWORK[,model=MODEL][,mac=MAC]; may be repeated", func(text string) error {
+		nic, err := parseNIC(text)
+		spec.NICs = append(spec.NICs, nic)
+		return err
+	})
+	f.StringVar(&spec.Hardware.Firmware, "firmware", "", "bios or uefi; default: what the image needs")
+	f.BoolVar(&spec.Hardware.SecureBoot, "secure-boot", false, "enforce UEFI Secure Boot with Microsoft's keys")
+	hardwareFlags(cmd, &spec.Hardware)
+	a.completeFlag(cmd, "cdrom", "Image")
+	a.completeFlag(cmd, "nic", "Network")
+	cmdutil.CompleteFlag(cmd, "firmware", "bios", "uefi")
 }
 
 // readSSHKeys returns the keys in files of the authorized_keys format. It refuses a private key,

@@ -29,9 +29,9 @@ func (a *app) createImageCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "image NAME --catalog NAME | --url URL | --file FILE | --snapshot SNAPSHOT",
 		Short: "Create an image that VMs boot from",
-		Long: `Create an image from a raw or qcow2 disk, optionally compressed with zstd, gzip or xz, or from a VM
-snapshot. The server downloads a URL; a file is uploaded. If an upload is interrupted, repeat the
-command: it sends the files that the server lacks.
+		Long: `Create an image from a VM snapshot or a file: a raw, qcow2, VMDK or VHDX disk, an OVA with one disk, or
+an ISO, optionally compressed with zstd, gzip or xz. The server downloads a URL; a file is uploaded.
+If an upload is interrupted, repeat the command: it sends the files that the server lacks.
 
 The images in 'freehold catalog' need not be created. Use --catalog to download one in advance, or to get
 its current build under another name.`,
@@ -44,8 +44,8 @@ its current build under another name.`,
 	var sources imageFlags
 	f := cmd.Flags()
 	f.StringVar(&in.Spec.Catalog, "catalog", "", "name of the image in the catalog, such as debian-13")
-	f.StringVar(&sources.url, "url", "", "HTTP or HTTPS URL of the disk")
-	f.StringVar(&sources.file, "file", "", "disk to upload")
+	f.StringVar(&sources.url, "url", "", "HTTP or HTTPS URL of the disk, OVA or ISO")
+	f.StringVar(&sources.file, "file", "", "disk, OVA or ISO to upload")
 	a.nameFlag(cmd, &in.Spec.Snapshot, "snapshot", "VMSnapshot", "VM snapshot to copy")
 	f.StringVar(&sources.sha256, "sha256", "", "expected digest of the disk, as it is served or uploaded")
 	f.StringVar(&sources.kernel, "kernel", "", "file or URL of a kernel to boot instead of the disk's boot loader")
@@ -149,6 +149,9 @@ func (a *app) createImage(ctx context.Context, c *client.Client, t resource.Targ
 		if err != nil {
 			if ctx.Err() != nil || client.IsTransient(err) {
 				a.Notef("%s is incomplete. To upload it, repeat the command.\n", t)
+			}
+			if client.IsInvalid(err) { // the spec has the digest of the rejected file
+				a.Notef("Before you try another file, run 'freehold delete image %s'.\n", t.Name)
 			}
 			return fmt.Errorf("upload %s: %w", u.path, err)
 		}

@@ -79,7 +79,11 @@ func tenantsByVM(ctx context.Context, c *client.Client) (map[string]string, erro
 	}
 	tenants := map[string]string{}
 	for _, vm := range vms.Items {
-		tenants[vm.Metadata.Name] = cmp.Or(vm.Metadata.Labels[cloudv1.LabelTenant], byAddress[vm.Status.PublicIPv4.String()])
+		tenant := vm.Metadata.Labels[cloudv1.LabelTenant]
+		for _, address := range append(bridgedAddresses(&vm.Status), vm.Status.PublicIPv4) {
+			tenant = cmp.Or(tenant, byAddress[address.String()])
+		}
+		tenants[vm.Metadata.Name] = tenant
 	}
 	return tenants, nil
 }

@@ -191,6 +191,8 @@ func checkLogin(vm *atlasv1.VirtualMachine) error {
 	switch stalled := meta.FindCondition(s.Conditions, meta.ConditionStalled); {
 	case vm.Metadata.Labels[cloudv1.LabelTenant] != "" && vm.Metadata.Labels[atlasv1.LabelOwner] != "":
 		return fmt.Errorf("VM %s runs Talos, which has no SSH server; use talosctl, or 'freehold logs vm %[1]s'", name)
+	case vm.Spec.Network.Name == atlasv1.NoRoutedNetwork:
+		return fmt.Errorf("VM %s has no routed interface; use your own SSH client with its address on the LAN, or 'freehold console %[1]s'", name)
 	case vm.Spec.Power == atlasv1.PowerPaused:
 		return fmt.Errorf("VM %s is paused; run 'freehold start vm %[1]s'", name)
 	case vm.Spec.Power == atlasv1.PowerStopped || poweredItselfOff(vm):

@@ -33,9 +33,13 @@ func (w *waiter) forVM(ctx context.Context, t resource.Target) error {
 		return err
 	}
 	address := ""
-	if s.PublicIPv4.IsValid() {
+	bridged := bridgedAddresses(&s)
+	switch {
+	case s.PublicIPv4.IsValid():
 		address = " at " + s.PublicIPv4.String()
-	} else if s.MeshIPv4.IsValid() {
+	case len(bridged) > 0:
+		address = ", and its guest reports the address " + bridged[0].String()
+	case s.MeshIPv4.IsValid():
 		address = " at mesh address " + s.MeshIPv4.String()
 	}
 	w.Printf("%s is %s on host %s%s\n", t, strings.ToLower(string(s.State)), s.Host, address)
@@ -205,13 +209,15 @@ func (w *waiter) forMigration(ctx context.Context, t, vm resource.Target) error 
 }
 
 func (a *app) consoleCommand() *cobra.Command {
+	var graphical bool
 	cmd := &cobra.Command{
 		Use:   "console VM",
 		Short: "Attach to the serial console of a VM",
 		Long: `Attach to the serial console of a VM and show its recent output. Press Ctrl-] to detach.
 
-The end of piped input does not detach. For a shell, or to run a command, use 'freehold ssh'.`,
-		Example:           "  freehold console web",
+The end of piped input does not detach. For a shell, or to run a command, use 'freehold ssh'.
+The VM's screen is in the web console; --graphical prints its URL.`,
+		Example:           "  freehold console web\n  freehold console web --graphical",
 		ValidArgsFunction: a.CompleteNames("VirtualMachine", nil),
 	}
 	cmd.RunE = a.WithClient(func(ctx context.Context, c *client.Client, args []string) error {
@@ -219,6 +225,9 @@ The end of piped input does not detach. For a shell, or to run a command, use 'f
 		args = cmdutil.TrimKind("virtual-machine", args, 1)
 		if err := cmdutil.ExactArgs("VM")(cmd, args); err != nil {
 			return err
+		}
+		if graphical {
+			return a.printScreenURL(ctx, c, args[0])
 		}
 		conn, err := c.OpenConsole(ctx, args[0], metalv1.ConsoleTTY)
 		if err != nil {
@@ -233,5 +242,18 @@ The end of piped input does not detach. For a shell, or to run a command, use 'f
 		}
 		return ctx.Err()
 	})
+	cmd.Flags().BoolVar(&graphical, "graphical", false, "print the URL of the VM's screen instead")
 	return cmd
+}
+
+func (a *app) printScreenURL(ctx context.Context, c *client.Client, name string) error {
+	vm, err := client.VirtualMachines(c).Get(ctx, name)
+	if err != nil {
+		return err
+	}
+	if vm.Status.Hardware.Display == atlasv1.DisplayNone {
+		return fmt.Errorf("VM %s has no display; set spec.hardware.display to vga and restart it", name)
+	}
+	_, err = fmt.Fprintf(a.Out, "%s/ui/virtual-machines/%s?tab=screen\n", c.Server(), name)
+	return err
 }

@@ -124,7 +124,11 @@ func prune(v any) any {
 	case []any:
 		var out []any
 		for _, value := range v {
-			out = append(out, prune(value))
+			pruned := prune(value)
+			if _, isObject := value.(map[string]any); isObject && pruned == nil {
+				pruned = map[string]any{} // such as an empty CD drive
+			}
+			out = append(out, pruned)
 		}
 		if len(out) > 0 {
 			return out

@@ -175,6 +175,9 @@ func inLargerUnit(number, small string, factor int64, large string) string {
 }
 
 func formatCell(c meta.Column, text string, now time.Time) string {
+	if c.Format == "" {
+		text = strings.Trim(text, " ") // a template may join fields that are missing
+	}
 	if text == "" && c.Format != meta.FormatBool {
 		return c.Default
 	}

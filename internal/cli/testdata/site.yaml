@@ -23,6 +23,18 @@ kind: VirtualMachine
 metadata: {name: from-catalog}
 spec: {image: ubuntu-24.04, sshKeys: []}
 ---
+kind: VirtualMachine
+metadata: {name: appliance}
+spec:
+  image: debian
+  hardware: {tpm: true, diskBus: sata, bootOrder: [cdrom0, disk]}
+  cdroms: [{}]
+  nics: [{network: iot, mac: "02:00:00:00:00:10"}]
+---
+kind: Network
+metadata: {name: iot}
+spec: {bridge: br0, vlan: 30}
+---
 kind: Volume
 metadata: {name: uploads}
 spec: {sizeMiB: 64, storagePool: fast}

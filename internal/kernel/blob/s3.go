@@ -6,10 +6,12 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"net/http"
 	"net/url"
 	"path"
 	"slices"
 	"strings"
+	"syscall"
 
 	"github.com/minio/minio-go/v7"
 	"github.com/minio/minio-go/v7/pkg/credentials"
@@ -202,6 +204,10 @@ func (s *S3) Scan(ctx context.Context, dir string, visit func(string, Kind)) err
 func (s *S3) wrap(op, key string, err error) error {
 	if err == nil {
 		return nil
+	}
+	response := minio.ToErrorResponse(err)
+	if response.StatusCode == http.StatusInsufficientStorage || strings.HasSuffix(response.Code, "QuotaExceeded") {
+		err = fmt.Errorf("%w: %w", syscall.ENOSPC, err)
 	}
 	return fmt.Errorf("S3 bucket %s: %s %s: %w", s.bucket, op, key, err)
 }

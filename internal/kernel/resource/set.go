@@ -294,8 +294,10 @@ func (run *setRun) reasonToSkip(st *step) string {
 	k := st.kind.Describe()
 	needed := []meta.ObjectReference{k.parentOf(st.item.ObjectReference)}
 	for path, kind := range k.Manifests.References {
-		name, _ := meta.FieldAt(parseSpec(st.item.Spec), path).(string)
-		needed = append(needed, meta.ObjectReference{Kind: kind, Name: name})
+		meta.VisitField(parseSpec(st.item.Spec), path, func(holder map[string]any, key string) {
+			name, _ := holder[key].(string)
+			needed = append(needed, meta.ObjectReference{Kind: kind, Name: name})
+		})
 	}
 	for _, other := range run.skipped {
 		ref := other.item.ObjectReference

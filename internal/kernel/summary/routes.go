@@ -240,7 +240,7 @@ func cells(value any, columns []meta.Column) ([]string, error) {
 		if path.Parse(c.JSONPath) != nil || path.Execute(&text, data) != nil || text.String() == "null" {
 			continue
 		}
-		row[i] = text.String()
+		row[i] = strings.TrimSpace(text.String())
 		if c.Format == meta.FormatLength && row[i] != meta.Redacted {
 			row[i] = fmt.Sprint(text.Len())
 		}

@@ -23,8 +23,8 @@ func (s *Server) registerConsole() {
 	doc.Parameters = append(doc.Parameters,
 		&huma.Param{
 			Name: "mode", In: "query",
-			Description: "tty attaches to the serial console, replays its scrollback and stays open across VM restarts. ssh opens a new root shell. exec carries an SSH connection that is logged in as root.",
-			Schema:      &huma.Schema{Type: "string", Enum: []any{metalv1.ConsoleTTY, metalv1.ConsoleSSH, metalv1.ConsoleExec}, Default: metalv1.ConsoleTTY},
+			Description: "tty attaches to the serial console, replays its scrollback and stays open across VM restarts. ssh opens a new root shell. exec carries an SSH connection that is logged in as root. vnc carries the display as RFB.",
+			Schema:      &huma.Schema{Type: "string", Enum: []any{metalv1.ConsoleTTY, metalv1.ConsoleSSH, metalv1.ConsoleExec, metalv1.ConsoleVNC}, Default: metalv1.ConsoleTTY},
 		},
 		&huma.Param{
 			Name: metalv1.ConsoleTokenHeader, In: "header", Required: true,
@@ -71,7 +71,7 @@ func consoleMode(r *http.Request) (metalv1.ConsoleMode, error) {
 	if mode := metalv1.ConsoleMode(query.Get("mode")); mode.Valid() {
 		return mode, nil
 	}
-	return "", rest.Invalid(rest.Cause{Field: "mode", Message: "must be exec, tty or ssh"})
+	return "", rest.Invalid(rest.Cause{Field: "mode", Message: "must be exec, vnc, tty or ssh"})
 }
 
 type logInput struct {

@@ -277,7 +277,7 @@ func TestConsoleRequiresToken(t *testing.T) {
 	}
 	r.get(path, metalv1.ConsoleTokenHeader, r.consoleToken("web-2", metalv1.ConsoleTTY)).WantMetalError(403, "forbidden", false)
 	r.get(path, metalv1.ConsoleTokenHeader, r.consoleToken("web-1", metalv1.ConsoleSSH)).WantMetalError(403, "forbidden", false)
-	r.get(path+"?mode=vnc", metalv1.ConsoleTokenHeader, r.consoleToken("web-1", metalv1.ConsoleTTY)).WantMetalError(400, "invalid_request", false, "mode")
+	r.get(path+"?mode=rdp", metalv1.ConsoleTokenHeader, r.consoleToken("web-1", metalv1.ConsoleTTY)).WantMetalError(400, "invalid_request", false, "mode")
 	r.get(path, metalv1.ConsoleTokenHeader, r.consoleToken("web-1", metalv1.ConsoleTTY)).WantMetalError(400, "invalid_request", false, "WebSocket")
 	if _, a := r.dial("/v1/vms/none/console", r.consoleToken("none", metalv1.ConsoleTTY)); a != nil {
 		a.WantMetalError(404, "not_found", false)
@@ -384,7 +384,7 @@ func TestDocumentHasEveryRoute(t *testing.T) {
 		POST/v1/vms/{id}/restart PUT/v1/vms/{id}/compute PUT/v1/vms/{id}/disk PUT/v1/vms/{id}/network PUT/v1/vms/{id}/ssh-keys PUT/v1/vms/{id}/metadata
 		DELETE/v1/vms/{id} GET/v1/vms/{id}/console POST/v1/vms/{id}/snapshots POST/v1/snapshots/{id}/upload GET/v1/snapshots/{id} DELETE/v1/snapshots/{id}
 		PUT/v1/migrations/{id} GET/v1/migrations/{id} POST/v1/migrations/{id}/abort POST/v1/migrations/{id}/finish GET/v1/host GET/v1/region
-		GET/v1/vms/{id}/manifest PUT/v1/vms/{id}/manifest GET/v1/vms/{id}/log GET/v1/address-probe PUT/v1/vms/{id}/volumes GET/v1/volumes
+		GET/v1/vms/{id}/manifest PUT/v1/vms/{id}/manifest GET/v1/vms/{id}/log GET/v1/address-probe PUT/v1/vms/{id}/volumes PUT/v1/vms/{id}/devices GET/v1/volumes
 		GET/v1/volumes/{id} PUT/v1/volumes/{id} PATCH/v1/volumes/{id} DELETE/v1/volumes/{id} POST/v1/volumes/{id}/export POST/v1/volumes/{id}/activate
 		PUT/v1/vms/{id}/restore-points/{restore_point} DELETE/v1/vms/{id}/restore-points/{restore_point} PUT/v1/vms/{id}/restores/{restore}
 		PUT/v1/vms/{id}/restores/{restore}/disks/{disk} POST/v1/vms/{id}/restores/{restore}/commit DELETE/v1/vms/{id}/restores/{restore}

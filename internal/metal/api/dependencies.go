@@ -41,6 +41,7 @@ type VMs interface {
 	SetCompute(ctx context.Context, id string, compute metalv1.Compute) (*vm.Record, error)
 	SetDisk(ctx context.Context, id string, disk metalv1.Disk) (*vm.Record, error)
 	SetVolumes(ctx context.Context, id string, volumes []metalv1.VolumeAttachment) (*vm.Record, error)
+	SetDevices(ctx context.Context, id string, update metalv1.DeviceUpdate) (*vm.Record, error)
 	SetNetwork(ctx context.Context, id string, spec metalv1.NetworkSpec) (*vm.Record, error)
 	SetSSHKeys(ctx context.Context, id string, keys []string) (r *vm.Record, applied bool, err error)
 	SetMetadata(ctx context.Context, id string, metadata map[string]string) (r *vm.Record, applied bool, err error)

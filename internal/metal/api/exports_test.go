@@ -32,6 +32,7 @@ func (r *fixture) newExports() *export.Manager {
 		Image: func(context.Context, metalv1.ImageSpec, string) (image.Files, error) {
 			return image.Files{Kernel: guidePath}, nil
 		},
+		DeviceState: func(*vm.Record, string) (storage.DeviceState, error) { return storage.DeviceState{}, nil },
 		Files: func(r *vm.Record, _ string) (storage.Files, error) {
 			return storage.Files{Disks: []storage.DiskFile{{Name: metalv1.BootDiskName, Path: r.Name}}}, nil
 		},

@@ -20,7 +20,7 @@ const (
 
 	// uploadStallTimeout is how long an upload may go without data.
 	uploadStallTimeout = 5 * time.Minute
-	// maxRestoreBytes leaves room for UEFI variables in base64.
+	// maxRestoreBytes leaves room for UEFI variables and the state of a TPM in base64.
 	maxRestoreBytes = 4 << 20
 )
 

@@ -12,6 +12,9 @@ import (
 	"freehold.dev/freehold/internal/metal/token"
 )
 
+// maxSyncBytes has room for the routes and names of 100,000 VMs.
+const maxSyncBytes = 16 << 20
+
 type (
 	syncInput struct {
 		FenceParam
@@ -22,8 +25,10 @@ type (
 )
 
 func (s *Server) registerSync() {
-	rest.Register(s.api, route("Host", http.MethodPost, "/v1/sync", "sync", 0, "Replace the regional configuration and get the host status",
-		"Each list replaces the previous one. An empty list removes all entries."), fencedChange(s.fences, s.sync))
+	sync := route("Host", http.MethodPost, "/v1/sync", "sync", 0, "Replace the regional configuration and get the host status",
+		"Each list replaces the previous one. An empty list removes all entries.")
+	sync.MaxBody = maxSyncBytes
+	rest.Register(s.api, sync, fencedChange(s.fences, s.sync))
 	rest.Register(s.api, route("Host", http.MethodGet, "/v1/host", "get-host", 0, "Get the host status",
 		"The response is that of a sync, but the configuration is left unchanged."), fencedRead(s.fences, s.report))
 	rest.Register(s.api, route("Host", http.MethodGet, "/v1/region", "get-region", 0, "Get the mesh peers and the record of the last sync",
@@ -53,6 +58,7 @@ func (s *Server) sync(ctx context.Context, in *syncInput) (*syncOutput, error) {
 		WireGuardPeers: in.Body.WireGuardPeers,
 		Images:         in.Body.Images,
 		Record:         in.Body.Record,
+		NameZones:      in.Body.NameZones,
 		TrustedKeys:    make([]token.Key, len(in.Body.TrustedKeys)),
 	}
 	for i, k := range in.Body.TrustedKeys {
@@ -83,7 +89,9 @@ func reportOf(r host.SyncResponse) metalv1.HostReport {
 		VirtualMachines: make([]metalv1.VMReport, len(r.VirtualMachines)),
 		Host:            metalv1.HostInfo{Versions: r.Versions, Uptime: r.Uptime.Truncate(time.Second).String()},
 		Volumes:         r.Volumes,
+		BlockedMerges:   r.BlockedMerges,
 		Faults:          r.Faults,
+		Features:        r.Features,
 		SilentPeers:     r.SilentPeers,
 	}
 	for i, rec := range r.VirtualMachines {

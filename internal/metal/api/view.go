@@ -19,6 +19,7 @@ func View(r *vm.Record) metalv1.VM {
 		},
 		Hostname: s.Hostname, SSHKeys: s.SSHKeys, Metadata: s.Metadata, Network: s.Network,
 		Power: s.Power, Generation: s.Generation, RestartGeneration: s.RestartGeneration, Volumes: s.Volumes,
+		Devices: s.Devices, CDs: s.InsertedCDs(),
 	}}
 	v.Image.Ref = s.Image.Ref
 	v.Image.Digests = map[string]string{}
@@ -45,6 +46,6 @@ func observedOf(s vm.Status) metalv1.Observed {
 		State: cmp.Or(s.State, metalv1.StateUnknown), Phase: s.Phase, Error: s.Error,
 		Generation: s.Generation, RestartGeneration: s.RestartGeneration, StartedAt: s.StartedAt,
 		Addresses: append([]string{}, s.Addresses...), DiskUsedMiB: s.DiskUsedMiB, RestartRequired: s.RestartRequired,
-		HasRun: s.Checkpoint.HasRun, NetworkGeneration: s.Checkpoint.NetworkGeneration,
+		HasRun: s.Checkpoint.HasRun, NetworkGeneration: s.Checkpoint.NetworkGeneration, Interfaces: s.Interfaces,
 	}
 }

@@ -63,6 +63,9 @@ func (s *Server) registerVMs() {
 	rest.Register(s.api, accept(http.MethodPut, vmPath+"/volumes", "set-volumes", "Replace the attached volumes",
 		"Returns 409 if a volume is missing, is not ready or is held by another VM. A volume stays attached while the guest agent reports it as mounted."),
 		fencedChange(s.fences, s.setVolumes))
+	rest.Register(s.api, accept(http.MethodPut, vmPath+"/devices", "set-devices", "Replace the devices and discs",
+		"Devices change at the next start, and discs at once. Repeating the request refreshes signed URLs."),
+		fencedChange(s.fences, s.setDevices))
 	const live = "Returns 200 if the running guest received the change, or 202 if it will be delivered later."
 	rest.Register(s.api, accept(http.MethodPut, vmPath+"/ssh-keys", "set-ssh-keys", "Replace the SSH keys", live), fencedChange(s.fences, s.setSSHKeys))
 	rest.Register(s.api, accept(http.MethodPut, vmPath+"/metadata", "set-metadata", "Replace the metadata", live), fencedChange(s.fences, s.setMetadata))
@@ -123,6 +126,10 @@ func (s *Server) setDisk(ctx context.Context, in *vmInput[metalv1.Disk]) (*vmOut
 
 func (s *Server) setVolumes(ctx context.Context, in *vmInput[metalv1.VolumeAttachments]) (*vmOutput, error) {
 	return s.accepted(s.VMs.SetVolumes(ctx, in.ID, in.Body.Volumes))
+}
+
+func (s *Server) setDevices(ctx context.Context, in *vmInput[metalv1.DeviceUpdate]) (*vmOutput, error) {
+	return s.accepted(s.VMs.SetDevices(ctx, in.ID, in.Body))
 }
 
 func (s *Server) setNetwork(ctx context.Context, in *vmInput[metalv1.NetworkReplacement]) (*vmOutput, error) {

@@ -1,11 +1,12 @@
-// Package console serves the serial consoles and SSH shells of VMs over WebSockets.
+// Package console serves the serial consoles, displays and SSH shells of VMs over WebSockets.
 //
 // A guest blocks if its serial output is not read, so the broker is each port's only client and
 // always reads. It keeps a scrollback in memory and trims the log that QEMU writes. Viewers receive
 // the scrollback followed by live output, share the port's input, and stay connected across VM
 // restarts. A slow viewer is disconnected, so it cannot block the guest or other viewers.
 //
-// In the ssh and exec modes, each viewer gets its own login, authenticated with a one-time key.
+// In the ssh and exec modes, each viewer gets its own login, authenticated with a one-time key. In the
+// vnc mode, each gets its own connection to QEMU, which skips frames for a slow one.
 package console
 
 import (
@@ -53,12 +54,14 @@ type Config struct {
 	// Dial connects to a port of the guest in a slot.
 	Dial func(ctx context.Context, slot, port int) (net.Conn, error)
 	Keys SessionKeys
+	// OpenDisplay connects to the VNC server of a VM.
+	OpenDisplay func(ctx context.Context, id string) (net.Conn, error)
 	// DeleteVM deletes a VM on a request to the local socket. force overrides a migration's lock.
 	DeleteVM func(ctx context.Context, id string, force bool) error
 	// Logger and Registry are optional.
 	Logger   *slog.Logger
 	Registry prometheus.Registerer
-	// LoginTimeout limits the time to open an SSH session (default 15 s).
+	// LoginTimeout limits the time to open an SSH session or a display (default 15 s).
 	LoginTimeout time.Duration
 	// WriteTimeout limits each write to a viewer (default 10 s).
 	WriteTimeout time.Duration
@@ -78,7 +81,8 @@ type Broker struct {
 	closed bool
 	ports  map[string]*port
 
-	sessions keyTracker
+	sessions       keyTracker
+	displayViewers viewerCounts
 }
 
 var _ vm.Console = (*Broker)(nil)
@@ -92,6 +96,7 @@ func New(cfg Config) *Broker {
 	b := &Broker{cfg: cfg, metrics: newMetrics(cfg.Registry), ports: map[string]*port{}}
 	b.ctx, b.stop = context.WithCancel(context.Background())
 	b.sessions = keyTracker{store: cfg.Store, guests: cfg.Keys, open: map[string]*guestKeys{}}
+	b.displayViewers.byVM = map[string]int{}
 	return b
 }
 
@@ -157,7 +162,8 @@ func (b *Broker) port(id string) *port {
 
 // Open returns a handler that upgrades one request to a WebSocket and serves the console, or
 // [vm.ErrNotFound]. For a login it returns [vm.ErrConflict] if the VM is not running, and a 503
-// problem if the login fails.
+// problem if the login fails. For a display it returns [vm.ErrConflict] if the VM is not running, has
+// none or has too many viewers.
 func (b *Broker) Open(ctx context.Context, g token.Grant) (http.Handler, error) {
 	r, err := vm.Load(ctx, b.cfg.Store, g.VM)
 	if err != nil {
@@ -165,6 +171,9 @@ func (b *Broker) Open(ctx context.Context, g token.Grant) (http.Handler, error) 
 	}
 	if g.Mode == metalv1.ConsoleSSH || g.Mode == metalv1.ConsoleExec {
 		return b.openShell(ctx, r, g)
+	}
+	if g.Mode == metalv1.ConsoleVNC {
+		return b.openDisplay(ctx, r, g)
 	}
 	p := b.port(g.VM)
 	if p == nil {

@@ -25,7 +25,7 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 		output:   prometheus.NewCounter(count("freehold_console_output_bytes_total", "Total bytes read from serial ports.")),
 		input:    prometheus.NewCounter(count("freehold_console_input_bytes_total", "Total bytes written to serial ports.")),
 	}
-	for _, mode := range []metalv1.ConsoleMode{metalv1.ConsoleTTY, metalv1.ConsoleSSH, metalv1.ConsoleExec} {
+	for _, mode := range []metalv1.ConsoleMode{metalv1.ConsoleTTY, metalv1.ConsoleSSH, metalv1.ConsoleExec, metalv1.ConsoleVNC} {
 		m.viewers.WithLabelValues(string(mode))
 		m.sessions.WithLabelValues(string(mode))
 	}

@@ -46,6 +46,10 @@ func (b *Broker) openShell(ctx context.Context, r *vm.Record, g token.Grant) (ht
 	if r.Status.State != metalv1.StateRunning {
 		return nil, &vm.RejectedError{Err: vm.ErrConflict, Message: "cannot open a shell: the virtual machine is not running"}
 	}
+	if vm.DevicesOf(r).RoutedNIC == metalv1.NICNone {
+		const message = "cannot open a shell: the virtual machine has no routed interface; use ssh with its address on the LAN, or its serial or graphical console"
+		return nil, &vm.RejectedError{Err: vm.ErrConflict, Message: message}
+	}
 	loginCtx, cancel := context.WithTimeout(ctx, b.cfg.LoginTimeout)
 	defer cancel()
 	client, err := b.login(loginCtx, r)

@@ -181,7 +181,7 @@ func (s *socket) keepAlive(ctx context.Context, interval time.Duration, onTimeou
 	}
 }
 
-// session is the guest's side of a console: a serial port or a shell.
+// session is the guest's side of a console: a serial port, a shell or a display.
 type session struct {
 	// output streams to the viewer until the session ends or ctx is done.
 	output func(ctx context.Context, s *socket) error
@@ -210,7 +210,7 @@ func (b *Broker) handler(g token.Grant, sess session) http.Handler {
 		log.Info("console opened")
 		b.metrics.opened(g.Mode)
 		s := &socket{conn, b.cfg.WriteTimeout}
-		if g.Mode == metalv1.ConsoleExec { // bulk output can fill a slow link for some time
+		if g.Mode == metalv1.ConsoleExec || g.Mode == metalv1.ConsoleVNC { // bulk output can fill a slow link for some time
 			s.writeTimeout = 2 * b.cfg.PingInterval
 		}
 		err = b.serve(r.Context(), s, sess)

@@ -56,6 +56,8 @@ type Config struct {
 	CheckClock func(id string)
 	// MakeWay is called before an action, to end any other use of the VM's disks that conflicts with it.
 	MakeWay func(ctx context.Context, id string, a vm.Action) error
+	// Exporting reports whether an export depends on the VM's top layers.
+	Exporting func(id string) bool
 	// UIDBase plus a VM's slot is the VM's UID.
 	UIDBase int
 	// DiskFault returns why guests cannot write to the host's disk, or nil. Its text must be safe to
@@ -85,6 +87,9 @@ func New(cfg Config) *Controller {
 	}
 	if cfg.MakeWay == nil {
 		cfg.MakeWay = func(context.Context, string, vm.Action) error { return nil }
+	}
+	if cfg.Exporting == nil {
+		cfg.Exporting = func(string) bool { return false }
 	}
 	if cfg.DiskFault == nil {
 		cfg.DiskFault = func() error { return nil }

@@ -39,6 +39,9 @@ type fixture struct {
 	host  *metaltest.Host
 	store store.Store // without faults
 	*vm.Manager
+	// exporting is set while a backup reads the disks.
+	exporting bool
+
 	c   *controller.Controller
 	log testkit.Buffer
 
@@ -129,6 +132,7 @@ func (r *fixture) start() {
 	r.c = controller.New(controller.Config{
 		Store: fillableStore{r.host.Store(r.store), r}, Ports: r.host.Ports(r.wake), Wake: r.wake, UIDBase: uidBase, Now: r.host.Now,
 		CheckClock: func(string) { r.clockChecks++ },
+		Exporting:  func(string) bool { return r.exporting },
 		DiskFault:  r.diskFault, Logger: slog.New(slog.NewTextHandler(&r.log, nil)),
 	})
 	r.mu.Lock()

@@ -1,6 +1,7 @@
 package controller_test
 
 import (
+	"reflect"
 	"strings"
 	"testing"
 	"time"
@@ -14,7 +15,7 @@ func TestHardwareIsStoredBeforeLaunch(t *testing.T) {
 	r := newFixture(t)
 	var launched []vm.Hardware
 	r.host.OnLaunch = func(id string, m vm.Machine) {
-		if stored := r.get(id).Status.Checkpoint.Hardware; stored == nil || *stored != m.Hardware {
+		if stored := r.get(id).Status.Checkpoint.Hardware; stored == nil || !reflect.DeepEqual(*stored, m.Hardware) {
 			t.Errorf("launched with %+v, but stored %+v", m.Hardware, stored)
 		}
 		launched = append(launched, m.Hardware)
@@ -24,7 +25,7 @@ func TestHardwareIsStoredBeforeLaunch(t *testing.T) {
 	r.host.MachineType = "new"
 	r.start()
 	r.settle()
-	if hw := r.get("a").Status.Checkpoint.Hardware; *hw != launched[0] {
+	if hw := r.get("a").Status.Checkpoint.Hardware; !reflect.DeepEqual(*hw, launched[0]) {
 		t.Fatalf("the hardware of a running VM changed to %+v", hw)
 	}
 	ok[*vm.Record](r)(r.Restart(t.Context(), "a"))

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"hash/fnv"
+	"slices"
 	"time"
 
 	metalv1 "freehold.dev/freehold/api/metal"
@@ -18,6 +19,8 @@ import (
 type cache struct {
 	image       *image.Files
 	imagePinned bool
+	pinnedCDs   []metalv1.InsertedCD
+	cds         loadedCDs
 	// link was configured at linkedAt from the network spec with linkDigest.
 	link                *network.Link
 	linkDigest          string
@@ -94,10 +97,11 @@ func (c *Controller) observe(ctx context.Context, r *vm.Record, cached *cache) (
 	}
 	now := c.cfg.Now()
 	obs.Image = cached.image
-	obs.ImagePinned = cached.imagePinned
+	obs.ImagePinned = cached.imagePinned && slices.Equal(cached.pinnedCDs, r.Spec.InsertedCDs())
+	obs.CDsLoaded = cached.cds == wantedCDs(r, obs.Instance)
 	obs.ShutdownRequestedAt = cached.shutdownRequestedAt
 	obs.SeedDigest = cached.seedDigest
-	if cached.link != nil && cached.linkDigest == r.Spec.NetworkDigest() {
+	if cached.link != nil && cached.linkDigest == vm.NetworkDigest(r) {
 		obs.Link = cached.link
 		obs.AddressFault = cached.addressFault
 		interval := networkCheckInterval(r.Name)

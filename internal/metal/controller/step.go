@@ -17,6 +17,10 @@ import (
 func (c *Controller) perform(ctx context.Context, a vm.Action, r *vm.Record, obs vm.Observation, cached *cache) error {
 	id := r.Name
 	bytes := r.Spec.DiskMiB << 20
+	if vm.RetriesDiskChange(r, a) && c.cfg.Exporting(id) {
+		// A change that keeps failing would otherwise end every backup.
+		return busyf("failed to %s; the next attempt waits for the backup in progress", a)
+	}
 	if a != vm.DoDetachVolumes { // which can wait for the guest to unmount them indefinitely
 		if err := c.cfg.MakeWay(ctx, id, a); err != nil {
 			return err
@@ -29,7 +33,7 @@ func (c *Controller) perform(ctx context.Context, a vm.Action, r *vm.Record, obs
 		return c.fetch(ctx, r, cached)
 	case vm.DoPinImage:
 		cached.imagePinned = true
-		if err := c.fetch(ctx, r, cached); err != nil {
+		if err := errors.Join(c.fetch(ctx, r, cached), c.pinCDs(ctx, r, cached)); err != nil {
 			c.cfg.Logger.WarnContext(ctx, "failed to pin VM image", "vm", id, "error", err)
 		}
 		return nil
@@ -51,6 +55,8 @@ func (c *Controller) perform(ctx context.Context, a vm.Action, r *vm.Record, obs
 		return c.attachVolumes(ctx, r)
 	case vm.DoDetachVolumes:
 		return c.detachVolumes(ctx, r, obs)
+	case vm.DoLoadCDs:
+		return c.loadCDs(ctx, r, obs.Instance, cached)
 	case vm.DoRestore:
 		return c.restore(ctx, r)
 	case vm.DoAttach:
@@ -152,7 +158,7 @@ func (c *Controller) fetch(ctx context.Context, r *vm.Record, cached *cache) err
 func (c *Controller) attach(ctx context.Context, r *vm.Record, cached *cache) error {
 	want := network.Attachment{
 		ID: r.Name, Slot: r.Spec.Slot, MAC: r.Spec.MAC, UID: r.Spec.UID(c.cfg.UIDBase), Spec: r.Spec.Network,
-		Standby: r.Spec.Hold().Standby(), Probe: vm.MustProbe(r),
+		Standby: r.Spec.Hold().Standby(), Probe: vm.MustProbe(r), Bridged: vm.DevicesOf(r).BridgedNICs,
 	}
 	link, err := c.cfg.Network.Ensure(ctx, want)
 	var addressFault error
@@ -174,7 +180,7 @@ func (c *Controller) attach(ctx context.Context, r *vm.Record, cached *cache) er
 		return err
 	}
 	cached.link = &link
-	cached.linkDigest = r.Spec.NetworkDigest()
+	cached.linkDigest = vm.NetworkDigest(r)
 	cached.linkedAt = c.cfg.Now()
 	return nil
 }
@@ -186,6 +192,10 @@ func (c *Controller) launch(ctx context.Context, r *vm.Record, obs vm.Observatio
 		return err
 	}
 	volumes, err := c.grantVolumes(r)
+	if err != nil {
+		return err
+	}
+	cds, err := c.fetchCDs(ctx, r)
 	if err != nil {
 		return err
 	}
@@ -204,7 +214,7 @@ func (c *Controller) launch(ctx context.Context, r *vm.Record, obs vm.Observatio
 		ID: r.Name, Slot: r.Spec.Slot, RestartGeneration: process.RestartGeneration, Compute: process.Compute,
 		Paused: r.Spec.Hold() != vm.HoldNone, Incoming: r.Spec.Hold() == vm.HoldIncoming,
 		Boot: r.Spec.Image.Boot, Kernel: obs.Image.Kernel, Initrd: obs.Image.Initrd, Cmdline: r.Spec.Image.Cmdline,
-		Disk: disk, DiskLimits: r.Spec.DiskLimits, Volumes: volumes, Seed: seed, MAC: r.Spec.MAC, Link: *obs.Link,
+		Disk: disk, DiskLimits: r.Spec.DiskLimits, Volumes: volumes, CDs: cds, Seed: seed, MAC: r.Spec.MAC, Link: *obs.Link,
 	}
 	hadRun := r.Status.Checkpoint.HasRun
 	m.Hardware, err = c.recordLaunch(ctx, r, m)
@@ -236,6 +246,7 @@ func (c *Controller) recordLaunch(ctx context.Context, r *vm.Record, m vm.Machin
 	if pinned := status.Checkpoint.Hardware; pinned != nil {
 		m.Hardware = *pinned
 	}
+	m.Hardware.Devices = vm.DevicesOf(r)
 	hw, err := c.cfg.Hypervisor.PinHardware(ctx, m, r.Spec.Image.Firmware)
 	if err != nil {
 		return hw, err

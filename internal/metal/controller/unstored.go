@@ -84,6 +84,6 @@ func explainBlocked(step vm.Step, cause error) vm.Status {
 // actions bring back the guest's network services and the repair of its network.
 func needsNoCheckpoint(a vm.Action, r *vm.Record) bool {
 	cp := &r.Status.Checkpoint
-	networkUnchanged := cp.Attached && cp.NetworkDigest == r.Spec.NetworkDigest()
+	networkUnchanged := cp.Attached && cp.NetworkDigest == vm.NetworkDigest(r)
 	return a == vm.DoPinImage || (a == vm.DoAttach && networkUnchanged)
 }

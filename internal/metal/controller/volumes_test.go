@@ -64,7 +64,7 @@ func (r *fixture) wantPlugged(id string, want ...string) {
 	r.checkInvariants()
 }
 
-func (r *fixture) wantVolumeFault(id string, state metalv1.State, text string) {
+func (r *fixture) wantStoredFault(id string, state metalv1.State, text string) {
 	r.t.Helper()
 	s := r.get(id).Status
 	if s.State != state || s.Error == nil || !strings.Contains(s.Error.Message, text) {
@@ -135,7 +135,7 @@ func TestMountedVolumeStaysAttached(t *testing.T) {
 			r.setVolumes("a", "y")
 			r.advance(10 * time.Second)
 			r.wantPlugged("a", "x:100", "y:100")
-			r.wantVolumeFault("a", metalv1.StateRunning, `volume x is mounted at "/data"`)
+			r.wantStoredFault("a", metalv1.StateRunning, `volume x is mounted at "/data"`)
 			if _, err := r.SetVolumes(t.Context(), "b", attachments("x")); !errors.Is(err, vm.ErrConflict) {
 				t.Fatalf("attach the volume to a second VM: %v", err)
 			}
@@ -161,14 +161,14 @@ func TestDetachWaitsForAnAgentThatRestarts(t *testing.T) {
 	r.start()
 	r.advance(10 * time.Second)
 	r.wantPlugged("a", "x:100")
-	r.wantVolumeFault("a", metalv1.StateRunning, "does not respond")
+	r.wantStoredFault("a", metalv1.StateRunning, "does not respond")
 }
 
 func TestPausedGuestKeepsItsVolume(t *testing.T) {
 	r := withVolumes(t)
 	ok[*vm.Record](r)(r.SetPower(t.Context(), "a", metalv1.PowerPaused))
 	r.setVolumes("a")
-	r.wantVolumeFault("a", metalv1.StatePaused, "resume or stop")
+	r.wantStoredFault("a", metalv1.StatePaused, "resume or stop")
 	r.setVolumes("a", "x")
 	r.want(r.get("a"), metalv1.StatePaused)
 }
@@ -188,7 +188,7 @@ func TestVMDoesNotBootWithoutItsVolume(t *testing.T) {
 	delete(r.host.Volumes, "x")
 	r.reboot()
 	r.advance(5 * time.Second)
-	r.wantVolumeFault("a", metalv1.StateFailed, "volume x is missing")
+	r.wantStoredFault("a", metalv1.StateFailed, "volume x is missing")
 	r.setVolumes("a")
 	r.want(r.get("a"), metalv1.StateRunning)
 }
@@ -229,4 +229,24 @@ func TestVolumeSwapSurvivesACrashAtEachCall(t *testing.T) {
 			return
 		}
 	}
+}
+
+func TestRetryOfADiskChangeWaitsForAnExport(t *testing.T) {
+	r := withVolumes(t)
+	delete(r.host.Volumes, "y")
+	r.setVolumes("a", "x", "y")
+	r.host.Volumes["y"] = &metaltest.Volume{}
+	r.exporting = true
+	r.host.Advance(vm.MaxRetryDelay)
+	r.wake("a")
+	r.settle()
+	r.wantStoredFault("a", metalv1.StateRunning, "waits for the backup")
+	r.exporting = false
+	r.host.Advance(vm.MaxRetryDelay)
+	r.wake("a")
+	r.settle()
+	r.wantPlugged("a", "x:100", "y:100")
+	r.host.IgnoreUpdates("a", true) // the guest has no agent to wait for
+	r.setVolumes("a", "x")
+	r.wantPlugged("a", "x:100")
 }

@@ -68,10 +68,10 @@ func checkQEMU(ctx context.Context, cfg Config) []preflight.Result {
 	all = append(all,
 		checkDataPath("disk I/O", "direct, with native AIO", qemu.CheckDirectIO(filepath.Join(cfg.BaseDir, "vms"))),
 		checkDataPath("network I/O", "vhost-net", machine.CheckVhost()))
-	if uefi := machine.InstalledUEFI(); uefi != nil {
-		return append(all, result("UEFI", preflight.OK, uefi.Code))
-	}
-	return append(all, result("UEFI", preflight.Warn, "firmware not found (Debian package ovmf): VMs that need UEFI cannot start"))
+	return append(all,
+		checkFirmware("UEFI", machine.InstalledUEFI(false)),
+		checkFirmware("Secure Boot", machine.InstalledUEFI(true)),
+		checkTPM(machine, cfg.BaseDir))
 }
 
 func checkDataPath(name, fast string, err error) preflight.Result {

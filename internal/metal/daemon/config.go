@@ -33,6 +33,7 @@ type Config struct {
 	MaxVMs             int64  `koanf:"max-vms"`
 	VMUIDBase          int    `koanf:"vm-uid-base"`
 	AllowEmulation     bool   `koanf:"allow-emulation"`
+	AllowUnsyncedTPM   bool   `koanf:"allow-unsynced-tpm"`
 	CPUModel           string `koanf:"cpu-model"`
 	NamePrefix         string `koanf:"name-prefix"`
 	LogLevel           string `koanf:"log-level"`
@@ -124,7 +125,10 @@ func (cfg *Config) ensureBaseDir() error {
 func databasePath(baseDir string) string { return filepath.Join(baseDir, "metald.db") }
 
 func (cfg *Config) detectConfig() qemu.DetectConfig {
-	return qemu.DetectConfig{UID: cfg.VMUIDBase + 1, GID: cfg.VMUIDBase, AllowEmulation: cfg.AllowEmulation, CPUModel: cfg.CPUModel}
+	return qemu.DetectConfig{
+		UID: cfg.VMUIDBase + 1, GID: cfg.VMUIDBase, AllowEmulation: cfg.AllowEmulation, CPUModel: cfg.CPUModel,
+		UnsafeTPMStorage: !cfg.AllowUnsyncedTPM && !syncsTPM(filepath.Join(cfg.BaseDir, "vms")),
+	}
 }
 
 func (cfg *Config) meter() *host.Meter {

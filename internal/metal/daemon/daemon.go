@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"log/slog"
 	"net"
+	"net/netip"
 	"os"
 	"path/filepath"
 	"runtime"
@@ -18,6 +19,7 @@ import (
 	"golang.org/x/sync/errgroup"
 	"golang.org/x/sys/unix"
 
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/kernel/cgroup"
 	"freehold.dev/freehold/internal/kernel/pki"
 	"freehold.dev/freehold/internal/kernel/reconcile"
@@ -38,6 +40,7 @@ import (
 	"freehold.dev/freehold/internal/metal/membership"
 	"freehold.dev/freehold/internal/metal/migration"
 	"freehold.dev/freehold/internal/metal/migration/transfer"
+	"freehold.dev/freehold/internal/metal/network"
 	"freehold.dev/freehold/internal/metal/network/linux"
 	"freehold.dev/freehold/internal/metal/network/mesh"
 	"freehold.dev/freehold/internal/metal/outbound"
@@ -81,6 +84,7 @@ type daemon struct {
 	snapshots    *snapshot.Store
 	exports      *export.Manager
 	guests       *guest.Guests
+	interfaces   *guest.InterfaceObserver
 	consoles     *console.Broker
 	vms          *vm.Manager
 	controller   *controller.Controller
@@ -239,6 +243,7 @@ func (d *daemon) build(ctx context.Context, stream net.Listener) error {
 	d.network, err = linux.New(linux.Config{
 		Prefix: cfg.NamePrefix, Uplink: cfg.Uplink, BaseDir: cfg.BaseDir, Metadata: d.guests, Log: d.logger,
 		Server: d.server.URL, ManagementPorts: d.managementPorts,
+		ZoneOf: func(address netip.Addr) network.Zone { return d.host.ZoneOf(address) },
 	})
 	if err != nil {
 		return fmt.Errorf("open the host network: %w", err)
@@ -275,6 +280,7 @@ func (d *daemon) build(ctx context.Context, stream net.Listener) error {
 	)
 	d.consoles = console.New(console.Config{
 		Store: d.store, BaseDir: cfg.BaseDir, Dial: d.network.Dial, Keys: d.guests, Logger: d.logger, Registry: registry,
+		OpenDisplay: d.hypervisor.OpenDisplay,
 		DeleteVM: func(ctx context.Context, id string, force bool) error {
 			err := d.vms.Delete(ctx, id)
 			if force && errors.Is(err, vm.ErrConflict) {
@@ -287,6 +293,7 @@ func (d *daemon) build(ctx context.Context, stream net.Listener) error {
 		Store: d.store, Wake: wake, Logger: d.logger, UIDBase: cfg.VMUIDBase, DiskFault: d.guestDiskFault,
 		CheckClock: func(id string) { d.controllers.Wake(guest.ClockControllerName, id) },
 		MakeWay:    func(ctx context.Context, id string, a vm.Action) error { return d.exports.MakeWay(ctx, id, a) },
+		Exporting:  func(id string) bool { return d.exports.ActivePresent(id) },
 		Ports: controller.Ports{
 			Hypervisor: d.hypervisor, Storage: d.disks, Volumes: d.volumeFiles, Images: d.images,
 			Network: d.network, Guest: d.guests, Console: d.consoles, Host: pool,
@@ -299,6 +306,13 @@ func (d *daemon) build(ctx context.Context, stream net.Listener) error {
 		return err
 	}
 	if err := d.controllers.Add(d.guests.ClockController()); err != nil {
+		return err
+	}
+	d.interfaces = &guest.InterfaceObserver{
+		Guests: d.guests, AgentConnected: d.hypervisor.AgentConnected,
+		Load: func(ctx context.Context, id string) (*vm.Record, error) { return vm.Load(ctx, d.store, id) },
+	}
+	if err := d.controllers.Add(d.interfaces.Controller()); err != nil {
 		return err
 	}
 	d.vms = vm.NewManager(vm.ManagerConfig{
@@ -327,9 +341,18 @@ func (d *daemon) build(ctx context.Context, stream net.Listener) error {
 		return err
 	}
 	d.host = host.New(host.Config{
-		Store: d.store, Meter: meter, VMs: d.vms, Volumes: d.volumes.List, Images: d.images, Mesh: d.mesh, Pool: pool, Faults: d.hostFaults,
+		BlockedMerges: d.disks.BlockedMerges,
+		Store:         d.store, Meter: meter, VMs: d.vms, Volumes: d.volumes.List, Images: d.images, Mesh: d.mesh, Pool: pool, Faults: d.hostFaults,
 		Logger: d.logger, Versions: func() map[string]string { return versions(cfg.Version, d.hypervisor.CurrentHost()) },
+		Features: func() metalv1.HostFeatures {
+			features := d.hypervisor.CurrentHost().Features()
+			features.Bridges = d.network.Bridges()
+			return features
+		},
 	})
+	if err := d.host.LoadNames(ctx); err != nil {
+		return err
+	}
 	config := api.Config{Version: cfg.Version, AtlasName: cfg.AtlasName, Logger: d.logger, Metrics: metrics}
 	d.atlas = api.New(config, api.Dependencies{
 		VMs: d.vms, Snapshots: d.snapshots, Host: d.host, Consoles: d.consoles, Usage: d.hypervisor, Tokens: tokens, Wake: wake,

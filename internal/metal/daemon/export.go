@@ -14,7 +14,7 @@ import (
 
 func (d *daemon) newExports(ctx context.Context) (*export.Manager, error) {
 	return export.New(ctx, export.Config{
-		Hypervisor: d.hypervisor, Load: d.disks.Load, Files: d.disks.Files, ReadFile: qcow2.Extents, Image: d.images.Ensure,
+		Hypervisor: d.hypervisor, Load: d.disks.Load, Files: d.disks.Files, DeviceState: d.disks.DeviceState, ReadFile: qcow2.Extents, Image: d.images.Ensure,
 		Exclusive: d.controller.Exclusive, WhileFrozen: d.controller.WhileFrozen, FreeBytes: d.freeBytes, Logger: d.logger,
 	})
 }

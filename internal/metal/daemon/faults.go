@@ -37,16 +37,17 @@ func (d *daemon) guestDiskFault() error {
 	return err
 }
 
-// overlay adds to a stored VM the faults that its status lacks.
+// overlay adds to a stored VM the faults and guest addresses that its status lacks.
 func (d *daemon) overlay(r *vm.Record) {
 	d.controller.Overlay(r)
+	r.Status.Interfaces = d.interfaces.Interfaces(r)
 	if r.Deleting() || r.Status.Error != nil {
 		return
 	}
 	var err error
 	switch r.Status.State {
 	case metalv1.StateRunning:
-		err = d.networkFault(r)
+		err = cmp.Or(d.networkFault(r), d.tpmFault(r))
 	case metalv1.StatePaused: // The host still answers for its address.
 		err = d.network.AddressFault(r.Spec.Network.PublicIPv4)
 	}
@@ -55,8 +56,18 @@ func (d *daemon) overlay(r *vm.Record) {
 	}
 }
 
+func (d *daemon) tpmFault(r *vm.Record) error {
+	if vm.DevicesOf(r).TPM && d.hypervisor.TPMFailed(r.Name) {
+		return errors.New("the TPM has failed; make sure that the host's disk has room, and restart the virtual machine")
+	}
+	return nil
+}
+
 // networkFault returns why the running VM r lacks a part of its network, or nil.
 func (d *daemon) networkFault(r *vm.Record) error {
+	if vm.DevicesOf(r).RoutedNIC == metalv1.NICNone {
+		return d.network.Fault(r.Spec.Slot)
+	}
 	spec := &r.Spec.Network
 	usesMesh := spec.MeshIPv4.IsValid() || spec.MeshIPv6.IsValid()
 	if err := d.network.PathFault(*spec); err != nil {

@@ -4,8 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
-	"os"
 	"time"
 
 	"k8s.io/apimachinery/pkg/util/validation/field"
@@ -126,7 +124,7 @@ func (m *Manager) describeBoot(ctx context.Context, e *export, r *vm.Record) err
 	return nil
 }
 
-// capture sets the moment, the disks and the UEFI variables of an export.
+// capture sets the moment, the disks and the device state of an export.
 func (m *Manager) capture(ctx context.Context, e *export, r *vm.Record) error {
 	if err := m.cfg.Hypervisor.EndFlatten(ctx, r.Name); err != nil {
 		return fmt.Errorf("end the merge of layers: %w", err)
@@ -134,9 +132,6 @@ func (m *Manager) capture(ctx context.Context, e *export, r *vm.Record) error {
 	files, err := m.cfg.Files(r, e.spec.RestorePoint)
 	if err != nil {
 		return fmt.Errorf("locate the disks: %w", err)
-	}
-	if e.FirmwareVars, err = readVars(files.FirmwareVars); err != nil {
-		return fmt.Errorf("read the UEFI variables: %w", err)
 	}
 	point, _ := r.Spec.RestorePoint(e.spec.RestorePoint)
 	for _, f := range files.Disks {
@@ -149,7 +144,7 @@ func (m *Manager) capture(ctx context.Context, e *export, r *vm.Record) error {
 	if !e.isPresent() {
 		e.TakenAt = point.TakenAt
 		e.Frozen = point.Frozen
-		return nil
+		return m.readDeviceState(e, r)
 	}
 	if err := m.EndPresent(ctx, r.Name, "a newer one replaced it"); err != nil {
 		return err
@@ -160,9 +155,9 @@ func (m *Manager) capture(ctx context.Context, e *export, r *vm.Record) error {
 	}
 	if instance.State == vm.Absent {
 		e.TakenAt = time.Now().UTC()
-		return nil
+		return m.readDeviceState(e, r)
 	}
-	return m.openView(ctx, e, files)
+	return m.openView(ctx, e, r, files)
 }
 
 // diskSize returns the size of a disk at a restore point, or its present size if point is zero.
@@ -175,16 +170,11 @@ func diskSize(r *vm.Record, point vm.RestorePoint, name string) metalv1.DiskSize
 	return metalv1.DiskSize{Name: name, SizeMiB: r.Spec.DiskSizeMiB(name)}
 }
 
-func readVars(path string) ([]byte, error) {
-	if path == "" {
-		return nil, nil
-	}
-	f, err := os.Open(path)
-	if err != nil {
-		return nil, err
-	}
-	defer f.Close()
-	return io.ReadAll(io.LimitReader(f, storage.MaxVarsBytes))
+func (m *Manager) readDeviceState(e *export, r *vm.Record) error {
+	state, err := m.cfg.DeviceState(r, e.spec.RestorePoint)
+	e.FirmwareVars = state.FirmwareVars
+	e.TPMState = state.TPM
+	return err
 }
 
 // allotScratch records that a VM has a view, and returns the space that it may take: half of the free space that
@@ -200,7 +190,7 @@ func (m *Manager) allotScratch(vmID string, free int64) int64 {
 }
 
 // openView replaces the disks that the VM's process has open.
-func (m *Manager) openView(ctx context.Context, e *export, files storage.Files) error {
+func (m *Manager) openView(ctx context.Context, e *export, r *vm.Record, files storage.Files) error {
 	free, err := m.cfg.FreeBytes()
 	if err != nil {
 		return fmt.Errorf("measure the free space: %w", err)
@@ -217,6 +207,9 @@ func (m *Manager) openView(ctx context.Context, e *export, files storage.Files) 
 		Quiesce: func(capture func() error) (err error) {
 			e.Frozen, err = m.cfg.WhileFrozen(ctx, e.vmID, func() error {
 				e.TakenAt = time.Now().UTC()
+				if err := m.readDeviceState(e, r); err != nil {
+					return err
+				}
 				return capture()
 			})
 			return err

@@ -37,10 +37,11 @@ type Hypervisor interface {
 type Config struct {
 	Hypervisor Hypervisor
 	Load       func(ctx context.Context, id string) (*vm.Record, error)
-	// Files is [storage.Disks.Files], ReadFile is [qcow2.Extents], and Image is [vm.Images.Ensure].
-	Files    func(r *vm.Record, restorePoint string) (storage.Files, error)
-	ReadFile func(ctx context.Context, user qcow2.User, path string, size int64) extent.Seq
-	Image    func(ctx context.Context, spec metalv1.ImageSpec, user string) (image.Files, error)
+	// Files and DeviceState are the methods of [storage.Disks], ReadFile is [qcow2.Extents], and Image is [vm.Images.Ensure].
+	Files       func(r *vm.Record, restorePoint string) (storage.Files, error)
+	DeviceState func(r *vm.Record, restorePoint string) (storage.DeviceState, error)
+	ReadFile    func(ctx context.Context, user qcow2.User, path string, size int64) extent.Seq
+	Image       func(ctx context.Context, spec metalv1.ImageSpec, user string) (image.Files, error)
 	// Exclusive and WhileFrozen are the methods of the VM controller.
 	Exclusive   func(ctx context.Context, id string, f func(context.Context) error) error
 	WhileFrozen func(ctx context.Context, id string, f func() error) (frozen bool, err error)

@@ -76,6 +76,7 @@ func newHost(t *testing.T, state vm.InstanceState) *host {
 		ReadFile:    func(context.Context, qcow2.User, string, int64) extent.Seq { return h.extents },
 		FreeBytes:   func() (int64, error) { return h.free.Load(), nil },
 		WhileFrozen: func(_ context.Context, _ string, f func() error) (bool, error) { return true, f() },
+		DeviceState: func(*vm.Record, string) (storage.DeviceState, error) { return storage.DeviceState{}, nil },
 		Files: func(*vm.Record, string) (storage.Files, error) {
 			return storage.Files{Disks: []storage.DiskFile{{Name: metalv1.BootDiskName}}}, nil
 		},

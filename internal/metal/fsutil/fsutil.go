@@ -8,6 +8,7 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+	"slices"
 	"syscall"
 )
 
@@ -73,19 +74,23 @@ func EnsureDir(path string, perm os.FileMode, gid int) error {
 }
 
 // DiskUsage returns the bytes allocated to the given files, and to all files under the given directories. It counts
-// hard links once and ignores files that do not exist.
+// hard links once and ignores files that do not exist. It skips the subdirectories of other users, where a
+// compromised QEMU could make it slow or make it fail.
 func DiskUsage(ctx context.Context, roots ...string) (sum int64, err error) {
 	type fileID struct{ device, inode uint64 }
 	seen := map[fileID]bool{}
 	visit := func(path string, d fs.DirEntry, err error) error {
-		if err != nil || !d.Type().IsRegular() {
+		if err != nil {
 			return ignoreNotExist(err)
 		}
 		var stat syscall.Stat_t
 		if err := syscall.Lstat(path, &stat); err != nil {
 			return ignoreNotExist(err)
 		}
-		if id := (fileID{stat.Dev, stat.Ino}); !seen[id] {
+		if d.IsDir() && int(stat.Uid) != os.Geteuid() && !slices.Contains(roots, path) {
+			return fs.SkipDir
+		}
+		if id := (fileID{stat.Dev, stat.Ino}); d.Type().IsRegular() && !seen[id] {
 			seen[id] = true
 			sum += stat.Blocks * 512 // stat counts 512-byte blocks on every file system
 		}

@@ -36,8 +36,8 @@ func keyScript(d vm.GuestData, booting bool) string {
 	encode := func(keys []string) string {
 		return base64.StdEncoding.EncodeToString([]byte(strings.Join(keys, "\n") + "\n"))
 	}
-	return fmt.Sprintf("#!/bin/sh\nvm=%s.%s generation=%d booting=%t\nkeys=%s\nformer=%s\n%s",
-		d.ID, d.RecordUID, d.SSHKeysGeneration, booting, encode(d.SSHKeys), encode(d.FormerSSHKeys), keysScript)
+	return fmt.Sprintf("#!/bin/sh\nvm=%s.%s generation=%d booting=%t routed=%t\nkeys=%s\nformer=%s\n%s",
+		d.ID, d.RecordUID, d.SSHKeysGeneration, booting, !d.NoRoutedNIC, encode(d.SSHKeys), encode(d.FormerSSHKeys), keysScript)
 }
 
 // keyRun is a run of the key script that is not known to have exited. It is kept across calls to
@@ -155,9 +155,9 @@ func (g *Guests) finishKeyScript(ctx context.Context, m *machine, a *agent) erro
 }
 
 // sshdHook returns the shell script that makes the guest accept offered session keys. See sshd.sh.
-func sshdHook() string {
+func sshdHook(d vm.GuestData) string {
 	gateway := network.PrivateIPv4.Addr().Next()
-	return fmt.Sprintf("#!/bin/sh\nhost=%s url=http://%s%s\n%s", gateway, network.MetadataIPv4, sessionKeysPath, sshdScript)
+	return fmt.Sprintf("#!/bin/sh\nrouted=%t host=%s url=http://%s%s\n%s", !d.NoRoutedNIC, gateway, network.MetadataIPv4, sessionKeysPath, sshdScript)
 }
 
 // OfferSessionKey serves a key for root to the guest's SSH server until withdraw is called. It does not

@@ -6,6 +6,7 @@
 #   keys        the authorized_keys lines, in base64
 #   former      earlier keys, in base64, for a guest in which this script has never run
 #   booting     true when cloud-init runs the script
+#   routed      true if the guest can reach the metadata service
 #
 # Keys that the VM no longer has are removed from all accounts. Current keys are added to the
 # accounts that cloud-init provisions, or to root without cloud-init. No other line changes.
@@ -214,7 +215,7 @@ main() {
 	exec 9>"$state/lock"
 	if command -v flock >/dev/null; then flock 9; fi
 	install_keys || return
-	if $booting && [ "$generation" != 0 ]; then
+	if $booting && $routed && [ "$generation" != 0 ]; then
 		(exec >/dev/null 2>&1 9>&- && python -c "$confirm" "$generation") &
 	fi
 }

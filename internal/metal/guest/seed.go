@@ -76,7 +76,7 @@ func seedFiles(d vm.GuestData) (map[string][]byte, error) {
 	}
 	documents := map[string][]byte{"meta-data": meta, "user-data": []byte(d.UserData), "vendor-data": vendor}
 	if d.Network.MAC != "" {
-		if documents["network-config"], err = yaml.Marshal(networkConfigOf(d.Network)); err != nil {
+		if documents["network-config"], err = yaml.Marshal(networkConfigOf(d)); err != nil {
 			return nil, fmt.Errorf("encode network-config: %w", err)
 		}
 	}
@@ -90,7 +90,7 @@ func vendorData(d vm.GuestData) ([]byte, error) {
 	parts, err := yaml.Marshal([]map[string]quoted{
 		{"type": "text/cloud-config", "content": "#cloud-config\nupdates: {network: {when: [boot-new-instance, boot]}}\n"},
 		{"type": "text/cloud-boothook", "filename": "freehold-machine-id", "content": quoted(machineIDHook(d))},
-		{"type": "text/cloud-boothook", "filename": "freehold-sshd", "content": quoted(sshdHook())},
+		{"type": "text/cloud-boothook", "filename": "freehold-sshd", "content": quoted(sshdHook(d))},
 		{"type": "text/cloud-boothook", "filename": "freehold-ssh-keys", "content": quoted(keyScript(d, true))},
 	})
 	return append([]byte("#cloud-config-archive\n"), parts...), err
@@ -141,23 +141,54 @@ type ethernet struct {
 	Routes      []route        `yaml:"routes,omitempty"`
 	Nameservers struct {
 		Addresses []netip.Addr `yaml:"addresses"`
+		Search    []string     `yaml:"search,omitempty"`
 	} `yaml:"nameservers,omitempty"`
+	DHCPIdentifier string `yaml:"dhcp-identifier,omitempty"`
+	DHCP4Overrides struct {
+		RouteMetric int `yaml:"route-metric"`
+	} `yaml:"dhcp4-overrides,omitempty"`
+	// Optional keeps the boot from waiting for the interface.
+	Optional bool `yaml:"optional,omitempty"`
 }
 
 type route struct {
-	To   string `yaml:"to"`
-	Via  string `yaml:"via"`
-	From string `yaml:"from,omitempty"`
+	To     string `yaml:"to"`
+	Via    string `yaml:"via"`
+	From   string `yaml:"from,omitempty"`
+	Metric int    `yaml:"metric,omitempty"`
 }
 
 const linkName = "eth0"
 
-func networkConfigOf(g network.GuestConfig) networkConfig {
+// The routed interface has the preferred default routes, because mesh and public traffic depend on them.
+const routedMetric, firstBridgedMetric = 50, 100
+
+func networkConfigOf(d vm.GuestData) networkConfig {
+	ethernets := map[string]ethernet{}
+	if !d.NoRoutedNIC {
+		metric := 0
+		if len(d.BridgedNICs) > 0 {
+			metric = routedMetric
+		}
+		ethernets[linkName] = routedEthernet(d.Network, metric)
+	}
+	for _, nic := range d.BridgedNICs {
+		// The kernel may have given ethN to another interface.
+		e := ethernet{SetName: fmt.Sprintf("lan%d", nic.Index), DHCP4: true, AcceptRA: true, DHCPIdentifier: "mac", Optional: len(ethernets) > 0}
+		e.Match.MAC = quoted(nic.MAC)
+		e.DHCP4Overrides.RouteMetric = firstBridgedMetric + nic.Index
+		ethernets[e.SetName] = e
+	}
+	return networkConfig{Version: 2, Ethernets: ethernets}
+}
+
+func routedEthernet(g network.GuestConfig, metric int) ethernet {
 	e := ethernet{SetName: linkName, MTU: g.MTU, Addresses: g.Addresses}
 	e.Match.MAC = quoted(g.MAC)
 	e.Nameservers.Addresses = g.DNS
+	e.Nameservers.Search = g.Search
 	for _, gateway := range g.Gateways {
-		e.Routes = append(e.Routes, route{To: netip.PrefixFrom(gateway, 0).Masked().String(), Via: gateway.String()})
+		e.Routes = append(e.Routes, route{To: netip.PrefixFrom(gateway, 0).Masked().String(), Via: gateway.String(), Metric: metric})
 	}
 	for _, r := range g.Routes {
 		entry := route{To: r.To.String(), Via: r.Via.String()}
@@ -166,7 +197,7 @@ func networkConfigOf(g network.GuestConfig) networkConfig {
 		}
 		e.Routes = append(e.Routes, entry)
 	}
-	return networkConfig{Version: 2, Ethernets: map[string]ethernet{linkName: e}}
+	return e
 }
 
 const (

@@ -16,12 +16,18 @@ func TestOfferedSessionKeys(t *testing.T) {
 	if err := os.WriteFile(filepath.Join(root, "curl"), nil, 0o700); err != nil {
 		t.Fatal(err)
 	}
-	hook := exec.Command("sh", "-c", sshdHook())
+	hook := exec.Command("sh", "-c", sshdHook(vm.GuestData{}))
 	hook.Env = []string{"FREEHOLD_TEST_ROOT=" + root, "PATH=" + root + ":" + os.Getenv("PATH")}
 	out, err := hook.CombinedOutput()
 	config, _ := os.ReadFile(filepath.Join(root, "etc/ssh/sshd_config.d/40-freehold.conf"))
 	if err != nil || !strings.Contains(string(config), " http://169.254.169.254/v1/session_keys\n") {
 		t.Errorf("%v: %s\n%s", err, out, config)
+	}
+	unrouted := exec.Command("sh", "-c", sshdHook(vm.GuestData{NoRoutedNIC: true}))
+	unrouted.Env = hook.Env
+	out, err = unrouted.CombinedOutput()
+	if left, _ := os.ReadDir(filepath.Join(root, "etc/ssh/sshd_config.d")); err != nil || len(left) > 0 {
+		t.Errorf("a guest without a routed interface keeps %v: %v: %s", left, err, out)
 	}
 
 	g := New(Config{})

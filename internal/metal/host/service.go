@@ -70,10 +70,14 @@ type Config struct {
 	Logger *slog.Logger
 	// Volumes returns the host's volumes.
 	Volumes func(context.Context) ([]metalv1.Volume, error)
+	// BlockedMerges is [storage.Disks.BlockedMerges].
+	BlockedMerges func() []string
 	// Versions returns the software versions to report, keyed by component.
 	Versions func() map[string]string
 	// Faults returns the host's faults to report.
 	Faults func() []metalv1.Fault
+	// Features returns the optional hardware that VMs can have.
+	Features func() metalv1.HostFeatures
 }
 
 // Service handles sync requests from Atlas, the regional controller.
@@ -86,6 +90,9 @@ type Service struct {
 	meshFault atomic.Pointer[error]
 	// reportedAt is when the status was last requested, or nil.
 	reportedAt atomic.Pointer[time.Time]
+	names      atomic.Pointer[names]
+	// syncing keeps the store and the memory at the same sync.
+	syncing sync.Mutex
 }
 
 // region is the content of regionBlob.
@@ -97,18 +104,23 @@ type region struct {
 
 // New returns a Service. Peers and images are applied only while Run is running.
 func New(c Config) *Service {
-	return &Service{Config: c, started: time.Now(), peersChanged: make(chan struct{}, 1), imagesChanged: make(chan struct{}, 1)}
+	s := &Service{Config: c, started: time.Now(), peersChanged: make(chan struct{}, 1), imagesChanged: make(chan struct{}, 1)}
+	s.setNames(nil)
+	return s
 }
 
-// Sync atomically stores the peers, images and keys in r, and returns the host's status. It rejects
+// Sync atomically stores the peers, images, names and keys in r, and returns the host's status. It rejects
 // a request with [network.ErrInvalidPeers], [token.ErrInvalidKeys], [token.ErrKeyConflict],
-// [image.ErrConflict] or, for an invalid image, a *[vm.InvalidError]. If it returns [store.ErrFull], the
-// peers and images apply until the daemon restarts, so that running VMs keep their mesh.
+// [image.ErrConflict] or, for an invalid image or name, a *[vm.InvalidError]. If it returns [store.ErrFull], the
+// peers, images and names apply until the daemon restarts, so that running VMs keep their mesh.
 func (s *Service) Sync(ctx context.Context, r SyncRequest) (SyncResponse, error) {
 	if err := network.ValidatePeers(r.WireGuardPeers, field.NewPath("wireguard_peers")); err != nil {
 		return SyncResponse{}, err
 	}
 	if errs := validateImages(r.Images); len(errs) > 0 {
+		return SyncResponse{}, &vm.InvalidError{Errors: errs}
+	}
+	if errs := network.ValidateZones(r.NameZones, field.NewPath("name_zones")); len(errs) > 0 {
 		return SyncResponse{}, &vm.InvalidError{Errors: errs}
 	}
 	for _, spec := range r.Images {
@@ -117,15 +129,16 @@ func (s *Service) Sync(ctx context.Context, r SyncRequest) (SyncResponse, error)
 		}
 	}
 	wanted := region{Peers: r.WireGuardPeers, Images: r.Images, Record: r.Record}
-	data, err := json.Marshal(wanted)
-	if err != nil {
-		return SyncResponse{}, fmt.Errorf("encode regional configuration: %w", err)
-	}
-	err = s.Store.Update(ctx, func(tx store.Tx) error {
+	s.syncing.Lock()
+	defer s.syncing.Unlock()
+	err := s.Store.Update(ctx, func(tx store.Tx) error {
 		if err := token.Replace(tx, r.TrustedKeys); err != nil {
 			return err
 		}
-		return putIfChanged(tx, data)
+		if err := putIfChanged(tx, namesBlob, r.NameZones); err != nil {
+			return err
+		}
+		return putIfChanged(tx, regionBlob, wanted)
 	})
 	switch {
 	case err == nil:
@@ -135,6 +148,7 @@ func (s *Service) Sync(ctx context.Context, r SyncRequest) (SyncResponse, error)
 	default:
 		return SyncResponse{}, err
 	}
+	s.setNames(r.NameZones)
 	for _, changed := range []chan struct{}{s.peersChanged, s.imagesChanged} {
 		select {
 		case changed <- struct{}{}:
@@ -148,15 +162,19 @@ func (s *Service) Sync(ctx context.Context, r SyncRequest) (SyncResponse, error)
 }
 
 // putIfChanged skips redundant writes: syncs arrive every few seconds and rarely change anything.
-func putIfChanged(tx store.Tx, data []byte) error {
-	old, err := tx.Blob(regionBlob)
+func putIfChanged(tx store.Tx, blob string, value any) error {
+	data, err := json.Marshal(value)
+	if err != nil {
+		return fmt.Errorf("encode regional configuration: %w", err)
+	}
+	old, err := tx.Blob(blob)
 	if err == nil && string(old) == string(data) {
 		return nil
 	}
 	if err != nil && !errors.Is(err, store.ErrNotFound) {
 		return fmt.Errorf("load regional configuration: %w", err)
 	}
-	return tx.PutBlob(regionBlob, data)
+	return tx.PutBlob(blob, data)
 }
 
 func validateImages(images []metalv1.ImageSpec) (errs field.ErrorList) {
@@ -247,26 +265,30 @@ func (s *Service) load(ctx context.Context) (region, error) {
 		return *unstored, nil
 	}
 	var wanted region
-	err := s.Store.View(ctx, func(r store.Reader) error {
-		data, err := r.Blob(regionBlob)
+	if err := s.decodeBlob(ctx, regionBlob, &wanted); err != nil {
+		return region{}, fmt.Errorf("load regional configuration: %w", err)
+	}
+	return wanted, nil
+}
+
+// decodeBlob leaves value unchanged if the blob does not exist.
+func (s *Service) decodeBlob(ctx context.Context, blob string, value any) error {
+	return s.Store.View(ctx, func(r store.Reader) error {
+		data, err := r.Blob(blob)
 		if errors.Is(err, store.ErrNotFound) {
 			return nil
 		}
 		if err != nil {
 			return err
 		}
-		return json.Unmarshal(data, &wanted)
+		return json.Unmarshal(data, value)
 	})
-	if err != nil {
-		return region{}, fmt.Errorf("load regional configuration: %w", err)
-	}
-	return wanted, nil
 }
 
-// Region returns the peers and the record of the last sync.
+// Region returns the peers, the names and the record of the last sync.
 func (s *Service) Region(ctx context.Context) (metalv1.Region, error) {
 	last, err := s.load(ctx)
-	return metalv1.Region{WireGuardPeers: append([]metalv1.Peer{}, last.Peers...), Record: last.Record}, err
+	return metalv1.Region{WireGuardPeers: append([]metalv1.Peer{}, last.Peers...), Record: last.Record, NameZones: s.names.Load().zones}, err
 }
 
 // Unattended returns how long ago the host's status was last requested, or the daemon was started.
@@ -313,7 +335,9 @@ func (s *Service) Report(ctx context.Context) (SyncResponse, error) {
 		Volumes:         volumes,
 		Versions:        versions,
 		Uptime:          time.Since(s.started),
+		BlockedMerges:   s.BlockedMerges(),
 		Faults:          s.Faults(),
+		Features:        s.Features(),
 		SilentPeers:     s.Mesh.SilentPeers(),
 	}, nil
 }

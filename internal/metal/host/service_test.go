@@ -77,10 +77,11 @@ func (v vms) List(context.Context) ([]*vm.Record, error) { return v, nil }
 func newService(t *testing.T, s store.Store, w *fakeHost, machines vms) *Service {
 	t.Helper()
 	return New(Config{
-		Store: s, Meter: w, VMs: machines, Images: w, Mesh: w, Pool: w,
+		Store: s, Meter: w, VMs: machines, Images: w, Mesh: w, Pool: w, BlockedMerges: func() []string { return nil },
 		Logger:   slog.New(slog.DiscardHandler),
 		Versions: func() map[string]string { return map[string]string{"metald": "test"} },
 		Faults:   func() []metalv1.Fault { return nil },
+		Features: func() metalv1.HostFeatures { return metalv1.HostFeatures{} },
 		Volumes:  func(context.Context) ([]metalv1.Volume, error) { return nil, nil },
 	})
 }

@@ -14,6 +14,7 @@ type SyncRequest struct {
 	Images         []metalv1.ImageSpec
 	TrustedKeys    []token.Key
 	Record         string
+	NameZones      []metalv1.NameZone
 }
 
 // SyncResponse is the status of the host.
@@ -24,5 +25,7 @@ type SyncResponse struct {
 	Versions         map[string]string
 	Uptime           time.Duration
 	Faults           []metalv1.Fault
+	BlockedMerges    []string
 	SilentPeers      []string
+	Features         metalv1.HostFeatures
 }

@@ -35,9 +35,9 @@ func Validate(s metalv1.ImageSpec, at *field.Path) field.ErrorList {
 	}
 	return slices.Concat(errs,
 		validateBoot(s, at),
-		validateSource(s.RootFS, at.Child("rootfs")),
-		validateSource(s.Kernel, at.Child("kernel")),
-		validateSource(s.Initrd, at.Child("initrd")))
+		ValidateSource(s.RootFS, at.Child("rootfs")),
+		ValidateSource(s.Kernel, at.Child("kernel")),
+		ValidateSource(s.Initrd, at.Child("initrd")))
 }
 
 func validateBoot(s metalv1.ImageSpec, at *field.Path) field.ErrorList {
@@ -86,7 +86,8 @@ func Sources(s metalv1.ImageSpec) map[string]metalv1.ImageSource {
 	return sources
 }
 
-func validateSource(s *metalv1.ImageSource, at *field.Path) field.ErrorList {
+// ValidateSource validates the location of a file, which may be nil.
+func ValidateSource(s *metalv1.ImageSource, at *field.Path) field.ErrorList {
 	if s == nil {
 		return nil
 	}

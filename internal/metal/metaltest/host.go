@@ -61,7 +61,7 @@ type Host struct {
 	disks         map[string]*vm.Disk
 	refs          map[string]*fetch
 	imageErrors   map[string]error
-	pinned        map[string]string
+	pinned        map[string][]string
 	networks      map[int]network.Attachment
 	seeds         map[string]vm.GuestData
 	served        map[string]vm.GuestData
@@ -81,7 +81,7 @@ func New() *Host {
 		now:       time.Date(2030, 1, 1, 0, 0, 0, 0, time.UTC),
 		total:     metalv1.Capacity{CPUMillicores: 1 << 20, MemoryMiB: 1 << 20, StorageMiB: 1 << 30, VirtualMachineCount: 1000},
 		processes: map[string]*process{}, late: map[string]vm.Machine{}, ignoreButton: map[string]bool{}, runtimeFiles: map[string]bool{},
-		disks: map[string]*vm.Disk{}, refs: map[string]*fetch{}, imageErrors: map[string]error{}, pinned: map[string]string{},
+		disks: map[string]*vm.Disk{}, refs: map[string]*fetch{}, imageErrors: map[string]error{}, pinned: map[string][]string{},
 		networks: map[int]network.Attachment{}, seeds: map[string]vm.GuestData{}, served: map[string]vm.GuestData{},
 		ignoreUpdates: map[string]bool{}, received: map[string]vm.GuestData{}, consoles: map[string]bool{},
 		changed: func(string) {}, wake: func(string) {},
@@ -103,7 +103,7 @@ func (h *Host) Ports(wake func(id string)) controller.Ports {
 func (h *Host) Restart() {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	h.pinned = map[string]string{}
+	h.pinned = map[string][]string{}
 	h.served = map[string]vm.GuestData{}
 	h.consoles = map[string]bool{}
 	h.changed = func(string) {}
@@ -168,7 +168,7 @@ func (h *Host) Resources(id string, slot int) (kinds []string) {
 	_, attached := h.networks[slot]
 	_, seed := h.seeds[id]
 	_, served := h.served[id]
-	_, pinned := h.pinned[id]
+	pinned := len(h.pinned[id]) > 0
 	for name, exists := range map[string]bool{
 		"process": h.processes[id] != nil, "runtime": h.runtimeFiles[id], "disk": disk, "network": attached, "seed": seed,
 		"metadata": served, "image": pinned, "console": h.consoles[id],

@@ -11,6 +11,7 @@ import (
 	"github.com/google/uuid"
 
 	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/metal/image"
 	"freehold.dev/freehold/internal/metal/network"
 	"freehold.dev/freehold/internal/metal/vm"
 )
@@ -97,7 +98,9 @@ func (hv hypervisor) Launch(_ context.Context, m vm.Machine) error {
 			h.violated("%s was launched with disk %v, want %v", m.ID, m.Disk, disk)
 		case !attached || a.ID != m.ID:
 			h.violated("%s was launched without its network", m.ID)
-		case h.pinned[m.ID] == "":
+		case !slices.Equal(a.Bridged, m.Hardware.Devices.BridgedNICs):
+			h.violated("%s was launched with the interfaces %v on the taps of %v", m.ID, m.Hardware.Devices.BridgedNICs, a.Bridged)
+		case len(h.pinned[m.ID]) == 0:
 			h.violated("%s was launched without a pinned image", m.ID)
 		case h.seeds[m.ID].ID != m.ID:
 			h.violated("%s was launched without a seed", m.ID)
@@ -270,4 +273,15 @@ func (h *Host) AddOrphan(id string, slot int) {
 	h.runtimeFiles[id] = true
 	h.disks[id] = &vm.Disk{Path: id}
 	h.networks[slot] = network.Attachment{ID: id, Slot: slot}
+}
+
+func (hv hypervisor) ChangeCDs(_ context.Context, id string, cds map[int]image.Files) error {
+	return hv.command("ChangeCDs", id, func(p *process) { p.machine.CDs = cds })
+}
+
+// Machine returns the present parameters of a VM's process, which must exist.
+func (h *Host) Machine(id string) vm.Machine {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return h.processes[id].machine
 }

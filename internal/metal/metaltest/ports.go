@@ -118,16 +118,25 @@ func (i images) Ensure(_ context.Context, spec metalv1.ImageSpec, user string) (
 			f.waiting = append(f.waiting, user)
 			return image.Files{}, image.ErrFetching
 		}
-		i.host.pinned[user] = spec.Ref
+		if !slices.Contains(i.host.pinned[user], spec.Ref) {
+			i.host.pinned[user] = append(i.host.pinned[user], spec.Ref)
+		}
 		return image.Files{RootFS: spec.Ref, Format: image.QCOW2, VirtualBytes: 1 << 20, Kernel: "kernel of " + spec.Ref}, nil
 	})
 }
 
-func (i images) Release(_ context.Context, user string) error {
+func (i images) Release(_ context.Context, user string, except ...string) error {
 	return run(i.host, "Images.Release", func() error {
-		delete(i.host.pinned, user)
+		i.host.pinned[user] = slices.DeleteFunc(i.host.pinned[user], func(ref string) bool { return !slices.Contains(except, ref) })
 		return nil
 	})
+}
+
+// Pinned returns the refs of the images that a VM has pinned.
+func (h *Host) Pinned(id string) []string {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return slices.Clone(h.pinned[id])
 }
 
 // AddImage adds an image that needs no download.

@@ -97,7 +97,7 @@ type Disks interface {
 type Images interface {
 	Check(spec metalv1.ImageSpec) error
 	Export(spec metalv1.ImageSpec) (paths []string)
-	Import(spec metalv1.ImageSpec, dir string) error
+	Import(spec metalv1.ImageSpec, dir, prefix string) error
 	Ensure(ctx context.Context, spec metalv1.ImageSpec, user string) (image.Files, error)
 }
 
@@ -113,6 +113,10 @@ type DestinationConfig struct {
 	CheckHardware func(ctx context.Context, hw vm.Hardware, live bool) error
 	// CheckNetwork returns why this host cannot carry the traffic of the VM, or nil.
 	CheckNetwork func(metalv1.NetworkSpec) error
+	// CheckBridges does the same for its bridged interfaces.
+	CheckBridges func([]metalv1.BridgedNIC) error
+	// CheckForwarding returns an error until the bridges forward the frames of the process in a slot.
+	CheckForwarding func(slot int, nics []metalv1.BridgedNIC) error
 	// HasVolume reports whether this host has data of a volume, even without a record.
 	HasVolume func(id string) bool
 	// Headroom is the path of a file that reserves space on the store's file system. If the file system

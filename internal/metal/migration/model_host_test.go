@@ -160,9 +160,11 @@ func newSimulator(t *testing.T) *simulator {
 	})
 	s.destination = NewDestination(DestinationConfig{
 		Store: s.store, Host: s, Disks: s, Images: s, Now: now, Logger: logger,
-		Peer:          func(_ string, r Request) Peer { return modelPeer{s, r.Attempt} },
-		CheckHardware: func(context.Context, vm.Hardware, bool) error { return nil },
-		CheckNetwork:  func(metalv1.NetworkSpec) error { return nil },
+		Peer:            func(_ string, r Request) Peer { return modelPeer{s, r.Attempt} },
+		CheckHardware:   func(context.Context, vm.Hardware, bool) error { return nil },
+		CheckForwarding: func(int, []metalv1.BridgedNIC) error { return nil },
+		CheckBridges:    func([]metalv1.BridgedNIC) error { return nil },
+		CheckNetwork:    func(metalv1.NetworkSpec) error { return nil },
 	})
 	return s
 }
@@ -252,7 +254,7 @@ func (s *simulator) control(h *host, f fault) *host {
 		if h.disk {
 			obs.Disk = &vm.Disk{Bytes: r.Spec.DiskMiB << 20}
 		}
-		if h.linkDigest == r.Spec.NetworkDigest() {
+		if h.linkDigest == vm.NetworkDigest(&r) {
 			obs.Link = &network.Link{}
 		}
 		step := vm.Decide(&r, obs, modelNow)
@@ -285,7 +287,7 @@ func (s *simulator) perform(a vm.Action, r *vm.Record) {
 	case vm.DoCreateDisk:
 		h.disk = true
 	case vm.DoAttach:
-		h.attached, h.routes, h.linkDigest = true, !r.Spec.Hold().Standby(), r.Spec.NetworkDigest()
+		h.attached, h.routes, h.linkDigest = true, !r.Spec.Hold().Standby(), vm.NetworkDigest(r)
 	case vm.DoDetach, vm.DoRemoveNetwork:
 		h.attached, h.routes, h.linkDigest, h.lastAction = false, false, "", a
 	case vm.DoLaunch:
@@ -535,7 +537,7 @@ func (s *simulator) Export(metalv1.ImageSpec) []string {
 	return []string{"image"}
 }
 
-func (s *simulator) Import(metalv1.ImageSpec, string) error {
+func (s *simulator) Import(metalv1.ImageSpec, string, string) error {
 	s.h.image = true
 	return nil
 }

@@ -219,7 +219,7 @@ func (s *Source) Lock(ctx context.Context, ref Ref, lock metalv1.SourceLock) (ou
 	if out.VM, err = json.Marshal(export); err != nil {
 		return nil, fmt.Errorf("encode VM %s: %w", ref.VM, err)
 	}
-	if out.Image, err = s.Sender.Describe(s.ExportImage(export.Spec.Image)); err != nil {
+	if out.Image, err = s.describeImages(export.Spec); err != nil {
 		return nil, fmt.Errorf("describe image files: %w", err)
 	}
 	return out, nil
@@ -317,7 +317,7 @@ func (s *Source) Stream(ctx context.Context, ref Ref, req metalv1.StreamRequest)
 		if err != nil {
 			return nil, err
 		}
-		st.Paths = s.ExportImage(machine.Spec.Image)
+		st.Paths, _ = s.imageFiles(machine.Spec)
 	case req.Live || req.Sequence != latest:
 		return nil, conflictf("sequence is %d, but the latest snapshot is %d", req.Sequence, latest)
 	}

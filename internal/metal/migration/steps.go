@@ -125,12 +125,19 @@ func (a *attempt) lock(ctx context.Context) error {
 		export.Process = nil
 	}
 	if export.Hardware != nil {
+		if !live {
+			export.Hardware.Devices = export.Spec.Devices
+		}
 		if err := a.CheckHardware(ctx, *export.Hardware, live); err != nil {
 			return err
 		}
 	}
-	if err := a.CheckNetwork(export.Spec.Network); err != nil {
-		return conflictf("the virtual machine would be cut off on this host: %v", err)
+	nics := export.Spec.Devices.BridgedNICs
+	if live {
+		nics = slices.Concat(nics, export.Hardware.Devices.BridgedNICs)
+	}
+	if err := cutOff(cmp.Or(a.CheckNetwork(export.Spec.Network), a.CheckBridges(nics))); err != nil {
+		return err
 	}
 	if err := a.Images.Check(export.Spec.Image); err != nil {
 		return err
@@ -141,7 +148,8 @@ func (a *attempt) lock(ctx context.Context) error {
 		}
 	}
 	next := StepSnapshot
-	if len(a.Images.Export(export.Spec.Image)) == 0 {
+	missing := func(spec metalv1.ImageSpec) bool { return len(a.Images.Export(spec)) == 0 }
+	if slices.ContainsFunc(export.Spec.Images(), missing) {
 		next = StepImage
 	}
 	total, err := a.Host.Total(ctx)
@@ -158,6 +166,14 @@ func (a *attempt) lock(ctx context.Context) error {
 		}
 		return vm.Import(tx, total, a.vm, export, *a.record.Spec.Resize, a.record.Name)
 	})
+}
+
+// cutOff converts a fault of this host's network, if any, into a refusal of the migration.
+func cutOff(fault error) error {
+	if fault == nil {
+		return nil
+	}
+	return conflictf("the virtual machine would be cut off on this host: %v", fault)
 }
 
 // stage reserves space for the disk and everything that is being copied.
@@ -274,12 +290,16 @@ func (a *attempt) importImage(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	// If the image is already being downloaded, wait for that download.
-	err = a.Images.Import(r.Spec.Image, dir)
-	imported := err == nil
-	if imported || errors.Is(err, image.ErrFetching) {
-		_, err = a.awaitImage(ctx, r)
+	imported := true
+	for i, spec := range r.Spec.Images() {
+		switch err := a.Images.Import(spec, dir, imagePrefix(i)); {
+		case errors.Is(err, image.ErrFetching):
+			imported = false // wait for that download
+		case err != nil:
+			return err
+		}
 	}
+	_, err = a.awaitImages(ctx, r)
 	if errors.Is(err, ErrPending) {
 		a.try(ctx, func(ctx context.Context) error { // renews the source's lease
 			_, err := a.source.Lock(ctx, metalv1.SourceLock{})
@@ -295,9 +315,14 @@ func (a *attempt) importImage(ctx context.Context) error {
 	return a.advance(ctx, StepSnapshot, nil)
 }
 
-func (a *attempt) awaitImage(ctx context.Context, r *vm.Record) (files image.Files, err error) {
+// awaitImages waits for the VM's image and discs, and returns the files of the image.
+func (a *attempt) awaitImages(ctx context.Context, r *vm.Record) (files image.Files, err error) {
 	err = poll(ctx, a.Wait, func() error {
 		files, err = a.Images.Ensure(ctx, r.Spec.Image, a.vm)
+		for _, cd := range r.Spec.CDs {
+			_, cdErr := a.Images.Ensure(ctx, vm.CDImage(cd), a.vm)
+			err = cmp.Or(err, cdErr)
+		}
 		if errors.Is(err, image.ErrFetching) {
 			return rejectf(ErrPending, "waiting for the image to be installed")
 		}
@@ -331,7 +356,7 @@ func (a *attempt) install(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	base, err := a.awaitImage(ctx, r)
+	base, err := a.awaitImages(ctx, r)
 	if err != nil {
 		return err
 	}
@@ -351,8 +376,10 @@ func (a *attempt) launch(ctx context.Context) error {
 	err := poll(ctx, a.Wait, func() error {
 		r, err := vm.Load(ctx, a.Store, a.vm)
 		switch {
-		case err != nil || r.Status.Checkpoint.HoldApplied:
+		case err != nil:
 			return err
+		case r.Status.Checkpoint.HoldApplied:
+			return a.checkPorts(r)
 		case r.Status.State == metalv1.StateFailed && r.Status.Error != nil:
 			return fmt.Errorf("%w on the destination: %s", errLaunch, r.Status.Error.Message)
 		}
@@ -365,6 +392,18 @@ func (a *attempt) launch(ctx context.Context) error {
 		return a.advance(ctx, StepStart, a.commit)
 	}
 	return a.advance(ctx, StepLive, nil)
+}
+
+// checkPorts checks the bridges again, because the copy may have taken hours. It returns ErrPending to keep a
+// running guest on the source until they forward its frames.
+func (a *attempt) checkPorts(r *vm.Record) error {
+	nics := vm.DevicesOf(r).BridgedNICs
+	if a.record.Status.Live {
+		if err := a.CheckForwarding(r.Spec.Slot, nics); err != nil {
+			return rejectf(ErrPending, "%v", err)
+		}
+	}
+	return cutOff(a.CheckBridges(nics))
 }
 
 // commit lets the guest run on this host.

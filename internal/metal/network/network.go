@@ -67,6 +67,9 @@ type Attachment struct {
 	// Probe makes the host check that nothing else on the LAN has the public address, unless the slot
 	// has it already. If something does, the error is a [*ConflictError] and nothing is changed.
 	Probe bool
+
+	// Bridged are the interfaces on bridges of the host.
+	Bridged []metalv1.BridgedNIC
 }
 
 // MaxConnections limits how many tracked connections a live migration transfers, because the guest
@@ -85,13 +88,18 @@ type Connection struct {
 	TimeoutSeconds uint32 `json:"timeout_seconds"`
 }
 
-// Link is the tap device to which QEMU attaches.
+// Link has the tap devices to which QEMU attaches.
 type Link struct {
 	// Namespace is the path of the network namespace.
 	Namespace string
 	Tap       string
 	MTU       int
 	Guest     GuestConfig
+
+	// BridgedTaps has the tap devices of the bridged interfaces by index. They are in HostNamespace,
+	// a path that is valid while this process runs.
+	BridgedTaps   [metalv1.MaxBridgedNICs]string
+	HostNamespace string
 }
 
 // GuestConfig is the configuration of the guest's interface. It is stored in the VM's record.
@@ -104,6 +112,8 @@ type GuestConfig struct {
 	// Routes excludes the default routes.
 	Routes []Route      `json:"routes"`
 	DNS    []netip.Addr `json:"dns"`
+	// Search has the domains in which the guest looks for short names.
+	Search []string `json:"search,omitempty"`
 }
 
 // Route is a static route in the guest.

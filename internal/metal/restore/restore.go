@@ -91,6 +91,10 @@ func (m *Manager) Create(ctx context.Context, vmID, id string, spec metalv1.Rest
 		if restore, err = newRestore(r, id, spec); err != nil {
 			return err
 		}
+		if r.Spec.Devices.SecureBoot && !vm.EnforcesSecureBoot(spec.FirmwareVars) {
+			// The VM could not start with them, and a refusal would put the disks out of reach.
+			spec.FirmwareVars = nil
+		}
 		if err := m.Disks.PrepareRestore(ctx, r, spec); err != nil {
 			return errors.Join(err, m.Disks.DiscardRestore(vmID))
 		}
@@ -104,10 +108,12 @@ func validate(id string, spec metalv1.RestoreSpec) field.ErrorList {
 	switch {
 	case spec.RestorePoint == "" && len(spec.Disks) == 0:
 		errs = append(errs, field.Required(field.NewPath("disks"), "unless restore_point is set"))
-	case spec.RestorePoint != "" && (len(spec.Disks) > 0 || len(spec.FirmwareVars) > 0):
+	case spec.RestorePoint != "" && (len(spec.Disks) > 0 || len(spec.FirmwareVars) > 0 || len(spec.TPMState) > 0):
 		errs = append(errs, field.Forbidden(field.NewPath("restore_point"), "excludes the other fields"))
-	case len(spec.FirmwareVars) > storage.MaxVarsBytes:
-		errs = append(errs, field.TooLong(field.NewPath("firmware_vars"), "", storage.MaxVarsBytes))
+	case len(spec.FirmwareVars) > vm.MaxFirmwareVarsBytes:
+		errs = append(errs, field.TooLong(field.NewPath("firmware_vars"), "", vm.MaxFirmwareVarsBytes))
+	case len(spec.TPMState) > vm.MaxTPMStateBytes:
+		errs = append(errs, field.TooLong(field.NewPath("tpm_state"), "", vm.MaxTPMStateBytes))
 	}
 	seen := map[string]bool{}
 	for i, disk := range spec.Disks {
@@ -127,6 +133,9 @@ func newRestore(r *vm.Record, id string, spec metalv1.RestoreSpec) (vm.Restore, 
 	if err := checkHasDisk(r); err != nil {
 		return restore, err
 	}
+	if err := checkFirmwareVars(r, spec.FirmwareVars); err != nil {
+		return restore, err
+	}
 	if point, ok := r.Spec.RestorePoint(spec.RestorePoint); ok {
 		restore.Disks = point.Disks
 	}
@@ -141,6 +150,16 @@ func newRestore(r *vm.Record, id string, spec metalv1.RestoreSpec) (vm.Restore, 
 		restore.Missing = append(restore.Missing, disk.Name)
 	}
 	return restore, r.Spec.CheckNoRestore()
+}
+
+// checkFirmwareVars returns vm.ErrConflict if the VM could not start with the variables.
+func checkFirmwareVars(r *vm.Record, vars []byte) error {
+	hw := r.Status.Checkpoint.Hardware
+	if len(vars) > 0 && hw != nil && hw.Firmware.VarsBytes != int64(len(vars)) {
+		return conflictf("firmware_vars has %d bytes, but the virtual machine's firmware takes %d; restore to a new virtual machine",
+			len(vars), hw.Firmware.VarsBytes)
+	}
+	return nil
 }
 
 func checkPreparing(r *vm.Record, id string) error {

@@ -134,8 +134,8 @@ func (h *host) Probe(context.Context, string) (vm.Instance, error) {
 func (h *host) SwitchOverlays(context.Context, string, map[int]string) error { return nil }
 func (h *host) EndFlatten(context.Context, string) error                     { return nil }
 
-func (h *host) Flatten(context.Context, string, string, string, string) (bool, error) {
-	return false, errors.New("no VM is running")
+func (h *host) Flatten(context.Context, string, string, string, string) error {
+	return errors.New("no VM is running")
 }
 
 func (h *host) image() image.Files {
@@ -154,7 +154,7 @@ func (h *host) Ensure(_ context.Context, _ metalv1.ImageSpec, user string) (imag
 	return h.image(), nil
 }
 
-func (h *host) Release(_ context.Context, user string) error {
+func (h *host) Release(_ context.Context, user string, _ ...string) error {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	delete(h.pins, user)

@@ -24,7 +24,7 @@ import (
 type Hypervisor interface {
 	Probe(ctx context.Context, id string) (vm.Instance, error)
 	SwitchOverlays(ctx context.Context, id string, paths map[int]string) error
-	Flatten(ctx context.Context, id, path, base, backing string) (done bool, err error)
+	Flatten(ctx context.Context, id, path, base, backing string) error
 	EndFlatten(ctx context.Context, id string) error
 }
 
@@ -55,6 +55,8 @@ type Disks struct {
 	mu sync.Mutex
 	// offline holds the merges that qemu-img is running, by VM.
 	offline map[string]*offlineJob
+	// merging changes only under the lock of the VM that is its key.
+	merging map[string]mergeState
 	running sync.WaitGroup
 	wake    chan struct{}
 }
@@ -65,7 +67,7 @@ var idPattern = regexp.MustCompile(`^[a-z0-9-]{1,64}$`)
 // concurrently with other changes to the disks.
 func New(ctx context.Context, c Config) (*Disks, error) {
 	c.MaxDepth = cmp.Or(c.MaxDepth, 4)
-	d := &Disks{Config: c, offline: map[string]*offlineJob{}, wake: make(chan struct{}, 1)}
+	d := &Disks{Config: c, offline: map[string]*offlineJob{}, merging: map[string]mergeState{}, wake: make(chan struct{}, 1)}
 	if err := os.MkdirAll(filepath.Join(c.BaseDir, "vms"), 0o711); err != nil {
 		return nil, fmt.Errorf("create vms directory: %w", err)
 	}
@@ -202,6 +204,7 @@ func (d *Disks) Remove(_ context.Context, id string) error {
 	if err := fsutil.Sync(filepath.Dir(d.dir(id))); err != nil {
 		return fmt.Errorf("sync vms directory: %w", err)
 	}
+	d.releaseMerge(id)
 	d.Pool.Release(DiskKey(id))
 	d.Pool.Release(d.boot(id).sealedKey)
 	d.Pool.ReleasePrefix(uploadKey(id, ""))

@@ -124,16 +124,16 @@ func (fx *fixture) SwitchOverlays(_ context.Context, id string, paths map[int]st
 func (*fixture) EndFlatten(context.Context, string) error { return nil }
 
 // Flatten finishes on the second call.
-func (fx *fixture) Flatten(ctx context.Context, _, path, base, backing string) (bool, error) {
+func (fx *fixture) Flatten(ctx context.Context, _, path, base, backing string) error {
 	fx.mu.Lock()
 	defer fx.mu.Unlock()
 	if fx.flattens++; fx.flattens == 1 {
-		return false, nil
+		return nil
 	}
 	if base != fx.image.RootFS {
-		return false, fmt.Errorf("flattened down to %s", base)
+		return fmt.Errorf("flattened down to %s", base)
 	}
-	return true, exec.CommandContext(ctx, "qemu-img", "rebase", "-f", "qcow2", "-F", "raw", "-b", backing, path).Run()
+	return exec.CommandContext(ctx, "qemu-img", "rebase", "-f", "qcow2", "-F", "raw", "-b", backing, path).Run()
 }
 
 func (fx *fixture) ensure(id string, bytes int64) vm.Disk {

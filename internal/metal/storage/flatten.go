@@ -59,7 +59,8 @@ func (d *Disks) Flatten(ctx context.Context) (busy bool) {
 		return false
 	}
 	for _, id := range ids {
-		if p, err := d.plan(ctx, id); err != nil || p.empty() {
+		_, merging := d.mergeStateOf(id)
+		if p, err := d.plan(ctx, id); err != nil || (p.empty() && !merging) {
 			continue
 		}
 		err = d.Exclusive(ctx, id, func(context.Context) error {
@@ -125,23 +126,20 @@ func (d *Disks) flatten(ctx context.Context, id string) (live bool, _ error) {
 	if err != nil {
 		return false, err
 	}
-	if err := d.prune(ctx, p); err != nil || len(p.merges) == 0 {
+	if err := d.prune(ctx, p); err != nil {
 		return false, err
+	}
+	if len(p.merges) == 0 {
+		return false, d.endMerge(ctx, id)
 	}
 	instance, err := d.Hypervisor.Probe(ctx, id)
 	if err != nil {
 		return false, fmt.Errorf("probe the process: %w", err)
 	}
-	free, err := freeBytes(d.dir(id))
+	m, err := d.admitMerge(ctx, id, p.merges)
 	if err != nil {
 		return false, err
 	}
-	i := slices.IndexFunc(p.merges, func(m merge) bool { return m.neededBytes() <= free })
-	if i < 0 {
-		full := fmt.Errorf("%w: merging layers needs %d MiB of free space", vm.ErrInsufficientCapacity, mib(p.merges[0].neededBytes()))
-		return false, errors.Join(full, d.stopMerging(ctx, id))
-	}
-	m := p.merges[i]
 	if instance.State == vm.Absent || !m.present {
 		return false, d.startOffline(ctx, p.record, m)
 	}
@@ -161,7 +159,7 @@ func (d *Disks) prune(ctx context.Context, p plan) error {
 			return err
 		}
 	}
-	return d.pruneVars(p.record)
+	return d.pruneState(p.record)
 }
 
 func (d *Disks) mergeLive(ctx context.Context, id string, m merge) error {
@@ -177,8 +175,7 @@ func (d *Disks) mergeLive(ctx context.Context, id string, m merge) error {
 	if backing != "" {
 		base = filepath.Join(m.dir, backing)
 	}
-	_, err = d.Hypervisor.Flatten(ctx, id, m.topPath(), base, backing)
-	return err
+	return d.Hypervisor.Flatten(ctx, id, m.topPath(), base, backing)
 }
 
 func (d *Disks) startOffline(ctx context.Context, r *vm.Record, m merge) error {

@@ -49,14 +49,10 @@ func (d *Disks) Export(ctx context.Context, id string, seal bool) (layers, other
 		}
 	}
 	for _, p := range r.Spec.RestorePoints {
-		if exists(d.savedVarsPath(id, p)) {
-			layers = append(layers, d.savedVarsPath(id, p))
-		}
+		layers = append(layers, d.stateCopies(id, labelOf(p))...)
 	}
-	if exists(d.varsPath(id)) {
-		others = append(others, d.varsPath(id))
-	}
-	return layers, others, nil
+	statePaths, err := d.exportState(id)
+	return layers, append(others, statePaths...), err
 }
 
 // sealForExport seals the boot disk, so that most of it can be sent ahead. It seals a volume only if it must,
@@ -135,6 +131,9 @@ func (d *Disks) installDisk(ctx context.Context, r *vm.Record, disk disk, base i
 // installStaged moves the staged files that belong to the VM into place, and deletes the others.
 func (d *Disks) installStaged(r *vm.Record) error {
 	staging := filepath.Join(d.dir(r.Name), stagingDir)
+	if err := d.installState(r, staging); err != nil {
+		return err
+	}
 	entries, err := os.ReadDir(staging)
 	if err != nil && !errors.Is(err, os.ErrNotExist) {
 		return fmt.Errorf("list received files: %w", fsutil.StripPath(err))
@@ -158,8 +157,7 @@ func (d *Disks) dirOfFile(r *vm.Record, name string) (dir string, ok bool) {
 			return disk.dir, true
 		}
 	}
-	isSavedVars, _ := filepath.Match(savedVarsPattern, name) // the pattern is valid
-	return d.dir(r.Name), isSavedVars || name == vm.FirmwareVarsFile
+	return d.dir(r.Name), isStateCopy(name)
 }
 
 func installFile(from, to string, owner qcow2.User) error {

@@ -237,3 +237,21 @@ func TestGuestNeverWritesToARestorePoint(t *testing.T) {
 	m.restore("p", 0)
 	m.ensure("a", modelMiB*mib)
 }
+
+func TestMergeNeedsAReservation(t *testing.T) {
+	m := newModel(newFixture(t))
+	m.write(m.ensure("a", modelMiB*mib).Path, 0, 1)
+	m.capture("old")
+	m.capture("new")
+	m.release(0)
+	m.totalMiB = m.pool.Used() / mib
+	m.disks.Flatten(t.Context())
+	if got := m.disks.BlockedMerges(); !slices.Equal(got, []string{"a"}) {
+		t.Errorf("blocked merges on a full host = %v", got)
+	}
+	m.release(0) // the active layers have room for all data
+	m.merge(1)
+	if got := m.disks.BlockedMerges(); len(got) > 0 || m.pool.Used() != 2*modelMiB*mib {
+		t.Errorf("blocked merges = %v, with %d bytes reserved", got, m.pool.Used())
+	}
+}

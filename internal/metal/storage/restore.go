@@ -10,7 +10,6 @@ import (
 	"slices"
 
 	metalv1 "freehold.dev/freehold/api/metal"
-	"freehold.dev/freehold/internal/kernel/atomicfile"
 	"freehold.dev/freehold/internal/kernel/extent"
 	"freehold.dev/freehold/internal/metal/fsutil"
 	"freehold.dev/freehold/internal/metal/image"
@@ -27,7 +26,7 @@ const uploadStep = 16 << 20
 
 func (d *Disks) restoreDir(id string) string { return filepath.Join(d.dir(id), "restore") }
 
-// preparedPath returns the path of a prepared disk, or of the UEFI variables, whose name no disk can have.
+// preparedPath returns the path of a prepared disk.
 func (d *Disks) preparedPath(id, name string) string { return filepath.Join(d.restoreDir(id), name) }
 
 // uploadKey returns the [Pool] key of an uploaded disk.
@@ -46,17 +45,14 @@ func (d *Disks) PrepareRestore(ctx context.Context, r *vm.Record, spec metalv1.R
 	if err := errors.Join(fsutil.EnsureDir(d.dir(id), 0o710, d.GID), fsutil.EnsureDir(d.restoreDir(id), 0o710, d.GID)); err != nil {
 		return fmt.Errorf("create the directory of the restore: %w", err)
 	}
-	switch {
-	case spec.RestorePoint != "":
+	if spec.RestorePoint != "" {
 		return d.prepareRollback(r, spec.RestorePoint)
-	case len(spec.FirmwareVars) > 0:
-		return atomicfile.Write(d.preparedPath(id, vm.FirmwareVarsFile), spec.FirmwareVars, 0o600)
 	}
-	return nil
+	return DeviceState{FirmwareVars: spec.FirmwareVars, TPM: spec.TPMState}.save(d.restoreDir(id), nextLabel)
 }
 
 func (d *Disks) prepareRollback(r *vm.Record, restorePoint string) error {
-	chains, vars, err := d.chainsAt(r, restorePoint)
+	chains, err := d.chainsAt(r, restorePoint)
 	if err != nil {
 		return err
 	}
@@ -66,7 +62,11 @@ func (d *Disks) prepareRollback(r *vm.Record, restorePoint string) error {
 			return err
 		}
 	}
-	return copyVars(vars, d.preparedPath(r.Name, vm.FirmwareVarsFile))
+	state, err := d.DeviceState(r, restorePoint)
+	if err != nil {
+		return err
+	}
+	return state.save(d.restoreDir(r.Name), nextLabel)
 }
 
 // Upload writes one disk of a prepared restore without the VM's lock. It then calls finish, which must take the
@@ -150,7 +150,10 @@ func (d *Disks) CheckPrepared(r *vm.Record) error {
 func (d *Disks) Restore(_ context.Context, r *vm.Record) error {
 	id := r.Name
 	d.Interrupt(id)
-	targets := map[string]string{vm.FirmwareVarsFile: d.varsPath(id)}
+	if err := d.installState(r, d.restoreDir(id)); err != nil {
+		return err
+	}
+	targets := map[string]string{}
 	for _, restored := range r.Spec.Restore.Disks {
 		disk := d.diskNamed(id, restored.Name)
 		numbers, err := disk.numbers()

@@ -52,6 +52,8 @@ type merge struct {
 	chain
 	// present is set if the layers are in the guest's chain.
 	present bool
+	// active is set if the guest writes to the top.
+	active bool
 }
 
 // merges returns the possible merges. One that several chains share is repeated.
@@ -67,6 +69,7 @@ func (t tree) merges() (merges []merge) {
 				merges = append(merges, merge{
 					chain:   chain{disk: c.disk, layers: rest[:length]},
 					present: t[0].has(top.number),
+					active:  t[0].top().number == top.number,
 				})
 			}
 			rest = rest[length:]
@@ -78,12 +81,28 @@ func (t tree) merges() (merges []merge) {
 // mergeMargin is the free space that a large merge leaves to guests.
 const mergeMargin = 1 << 30
 
-// neededBytes estimates the free space that the rest of the merge needs. It has no reservation, because it ends
-// with less data than before, and must be able to free a pool that is fully reserved.
+// neededBytes estimates the free space that the rest of the merge needs.
 func (m merge) neededBytes() int64 {
-	var below int64
-	for _, l := range m.layers[1:] {
-		below += l.allocated
-	}
+	below := m.bytesBelow()
 	return max(min(below, m.bytes())-m.top().allocated, min(below, mergeMargin))
+}
+
+// unreservedBytes returns how far the merge can grow its top beyond that layer's reservation.
+func (m merge) unreservedBytes() int64 {
+	if m.active {
+		return 0 // it has the disk's full size
+	}
+	return max(min(m.bytesBelow(), m.bytes()-m.top().allocated), 0)
+}
+
+func (m merge) bytesBelow() (sum int64) {
+	for _, l := range m.layers[1:] {
+		sum += l.allocated
+	}
+	return sum
+}
+
+func (m merge) equal(other merge) bool {
+	sameLayers := slices.EqualFunc(m.layers, other.layers, func(a, b layer) bool { return a.number == b.number })
+	return sameLayers && m.disk == other.disk && m.active == other.active
 }

@@ -6,6 +6,7 @@ import (
 	"encoding/hex"
 	"encoding/json"
 	"fmt"
+	"slices"
 	"strings"
 
 	metalv1 "freehold.dev/freehold/api/metal"
@@ -26,6 +27,8 @@ func Canonical(s metalv1.VMSpec, id string) metalv1.VMSpec {
 		s.Metadata = map[string]string{}
 	}
 	s.Volumes = canonicalVolumes(s.Volumes)
+	s.Devices = canonicalDevices(s.Devices)
+	s.CDs = canonicalCDs(s.CDs)
 	s.Network = canonicalNetwork(s.Network)
 	return s
 }
@@ -57,6 +60,10 @@ func cloneNonNil[E any](list []E) []E { return append(make([]E, 0, len(list)), l
 // which change when a signed URL is renewed.
 func Fingerprint(s metalv1.VMSpec) string {
 	s.Image = image.WithoutQueries(s.Image)
+	s.CDs = slices.Clone(s.CDs)
+	for i, cd := range s.CDs {
+		s.CDs[i].Source = *image.WithoutQueries(CDImage(cd)).RootFS
+	}
 	return digest(s)
 }
 

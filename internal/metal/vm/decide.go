@@ -26,6 +26,7 @@ const (
 	DoLimitDisk     Action = "limit-disk"
 	DoAttachVolumes Action = "attach-volumes" // or grow them
 	DoDetachVolumes Action = "detach-volumes"
+	DoLoadCDs       Action = "load-cds" // fetch the discs, and insert or eject them
 	DoRestore       Action = "restore"
 	DoAttach        Action = "attach"
 	DoDetach        Action = "detach"
@@ -53,6 +54,7 @@ var actionText = map[Action]string{
 	DoLimitDisk:     "set the disk limits",
 	DoAttachVolumes: "attach the volumes",
 	DoDetachVolumes: "detach the volumes",
+	DoLoadCDs:       "load the CDs",
 	DoRestore:       "replace the disks",
 	DoAttach:        "set up the network",
 	DoDetach:        "detach the network",
@@ -105,6 +107,8 @@ type Observation struct {
 	Image *image.Files
 	// ImagePinned is set once the controller has tried to pin the image, even if that failed.
 	ImagePinned bool
+	// CDsLoaded is set once the host has the desired discs, and so does the process if there is one.
+	CDsLoaded bool
 	// Link is nil until the desired network has been configured.
 	Link *network.Link
 	// LinkStale is set when the network is due for its periodic check.
@@ -162,6 +166,7 @@ func (d *decision) decide() Step {
 	if d.spec.Hold() == HoldIdle {
 		return d.wait(0)
 	}
+	d.observeDevices()
 	d.observe()
 	d.observeVolumes()
 	switch d.obs.Instance.State {
@@ -249,7 +254,7 @@ func (d *decision) observe() {
 	} else if d.obs.Link != nil {
 		guest := d.obs.Link.Guest
 		cp.Network = &guest
-		cp.NetworkDigest = d.spec.NetworkDigest()
+		cp.NetworkDigest = d.networkDigest()
 	}
 	applied := d.obs.Link != nil && d.obs.AddressFault == nil
 	if applied {
@@ -275,7 +280,7 @@ func (d *decision) observe() {
 	cp.HasRun = true
 	d.status.RestartGeneration = instance.RestartGeneration
 	addressesChanged := cp.Network != nil && !slices.Equal(cp.Network.Addresses, cp.BootAddresses)
-	d.status.RestartRequired = instance.Compute != d.spec.Compute || addressesChanged
+	d.status.RestartRequired = d.hardwarePending() || addressesChanged
 	started := instance.StartedAt.UTC().Truncate(time.Second)
 	if d.status.StartedAt == nil || started.Sub(*d.status.StartedAt).Abs() > 2*time.Second {
 		d.status.StartedAt = &started
@@ -306,10 +311,10 @@ func dampen(old, measured int64) int64 {
 	return measured
 }
 
-// addresses returns the VM's addresses, or an empty list if its network is not configured.
+// addresses returns the VM's addresses, or an empty list if it has no routed network.
 func (d *decision) addresses() []string {
 	all := []string{}
-	if d.status.Checkpoint.Network == nil {
+	if d.status.Checkpoint.Network == nil || d.devices().RoutedNIC == metalv1.NICNone {
 		return all
 	}
 	add := func(a netip.Addr) {
@@ -352,6 +357,9 @@ func (d *decision) absent() Step {
 	}
 	if d.obs.Image == nil {
 		return d.enter(metalv1.PhaseImage, DoFetchImage)
+	}
+	if d.needsCDs() {
+		return d.enter(metalv1.PhaseImage, DoLoadCDs)
 	}
 	if d.obs.Link == nil || d.obs.LinkStale {
 		d.status.Checkpoint.Attached = true
@@ -445,6 +453,7 @@ func (d *decision) alive() Step {
 		return d.resumeAfterIOError()
 	}
 	volumeAction, volumeActionDue := d.volumeAction()
+	_, cdsFailed := d.backoff(DoLoadCDs)
 	switch {
 	case cp.NetworkDigest == standbyDigest:
 		// A migrated guest must not send before its addresses are routed, or its connections break.
@@ -456,7 +465,7 @@ func (d *decision) alive() Step {
 			return d.do(DoLimitDisk) // an interrupted launch must not run without its limits
 		}
 		return d.do(DoResume)
-	case cp.NetworkDigest != d.spec.NetworkDigest():
+	case cp.NetworkDigest != d.networkDigest():
 		cp.Attached = true
 		return d.enter(metalv1.PhaseNetwork, DoAttach)
 	case d.obs.Link == nil || d.obs.LinkStale:
@@ -473,6 +482,8 @@ func (d *decision) alive() Step {
 		return d.do(DoThaw)
 	case volumeActionDue:
 		return d.enter(metalv1.PhaseDisk, volumeAction)
+	case d.needsCDs() && !cdsFailed:
+		return d.enter(metalv1.PhaseImage, DoLoadCDs)
 	case d.obs.AddressFault != nil:
 		d.status.Phase = metalv1.PhaseNetwork
 		d.status.Error = new(faultOf(DoAttach, d.obs.AddressFault))
@@ -484,6 +495,8 @@ func (d *decision) alive() Step {
 		return d.enter(metalv1.PhaseDisk, DoGrowLiveDisk)
 	case volumeAction != DoNothing:
 		return d.enter(metalv1.PhaseDisk, volumeAction)
+	case d.needsCDs():
+		return d.enter(metalv1.PhaseImage, DoLoadCDs)
 	}
 	return d.settled()
 }
@@ -517,7 +530,7 @@ func (d *decision) resumeAfterIOError() Step {
 }
 
 // settled marks the VM ready. Two things keep the observed generation from advancing: a change of
-// CPU or memory that awaits a restart, and SSH keys that the guest has not confirmed. The keys do not
+// hardware that awaits a restart, and SSH keys that the guest has not confirmed. The keys do not
 // count if the VM is stopped and is meant to stay stopped.
 func (d *decision) settled() Step {
 	d.status.Phase = metalv1.PhaseReady
@@ -525,10 +538,9 @@ func (d *decision) settled() Step {
 	d.status.Checkpoint.HoldApplied = d.spec.Lock != nil
 	d.status.Checkpoint.ReclaimedAddress = netip.Addr{}
 	instance := d.obs.Instance
-	computeApplied := instance.State == Absent || instance.Compute == d.spec.Compute
 	staysStopped := instance.State == Absent && d.spec.Power == metalv1.PowerStopped
 	keysApplied := !d.status.KeysPending(d.spec) || staysStopped
-	if computeApplied && keysApplied {
+	if !d.hardwarePending() && keysApplied {
 		d.status.Generation = d.spec.Generation
 	}
 	if d.awaitsKeys() {

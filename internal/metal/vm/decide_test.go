@@ -306,10 +306,10 @@ func TestDecide(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			s := c.scenario
 			c.given(s)
-			before := vm.GuestDataOf(s.r, 0).Digest() + s.r.Spec.NetworkDigest()
+			before := vm.GuestDataOf(s.r, 0).Digest() + vm.NetworkDigest(s.r)
 			step, again := s.decide(), s.decide()
 			if !step.Status.Equal(again.Status) || step.Action != again.Action || step.After != again.After ||
-				before != vm.GuestDataOf(s.r, 0).Digest()+s.r.Spec.NetworkDigest() {
+				before != vm.GuestDataOf(s.r, 0).Digest()+vm.NetworkDigest(s.r) {
 				t.Fatalf("Decide is not deterministic: %+v, then %+v", step, again)
 			}
 			got, obs := step.Status, c.want

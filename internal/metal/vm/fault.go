@@ -32,7 +32,9 @@ func StatusAfterFailure(r *Record, obs Observation, action Action, err error, no
 	}
 	if errors.Is(err, ErrVolumeBusy) {
 		delay = unmountPollInterval
-		d.status.Checkpoint.HadAgent = true
+		if action == DoDetachVolumes { // other actions wait for an export, not for the agent
+			d.status.Checkpoint.HadAgent = true
+		}
 	}
 	if action == DoAdmit {
 		d.status.Error = &fault // admission is retried at a fixed interval
@@ -76,6 +78,13 @@ func (d *decision) fail(a Action, fault metalv1.Fault, delay time.Duration) {
 	}
 	recent[a] = Failure{Count: count, RetryAt: d.now.Add(delay), Generation: generation}
 	d.status.Checkpoint.Failures = recent
+}
+
+// RetriesDiskChange reports whether the action a grows or attaches a disk, and has failed since the spec last changed.
+func RetriesDiskChange(r *Record, a Action) bool {
+	changesDisk := a == DoGrowDisk || a == DoGrowLiveDisk || a == DoAttachVolumes
+	f, failed := r.Status.Checkpoint.Failures[a]
+	return changesDisk && failed && f.Generation == r.Metadata.Generation
 }
 
 // faultOf converts err to a fault that is safe to show to clients.

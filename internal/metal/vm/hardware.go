@@ -9,6 +9,10 @@ import (
 // ErrUnsupportedHardware means that the host cannot provide a VM's hardware. It wraps ErrConflict.
 var ErrUnsupportedHardware = fmt.Errorf("%w: unsupported virtual hardware", ErrConflict)
 
+// ErrTPMStateLost means that the state of a VM's TPM is missing. It wraps ErrUnsupportedHardware.
+var ErrTPMStateLost error = &RejectedError{Err: ErrUnsupportedHardware, Message: "the state of the TPM is lost; " +
+	"roll back or restore the virtual machine, or start it once without a TPM to give up its keys"}
+
 // Hardware is a VM's pinned virtual hardware. Two processes with equal Hardware, compute and
 // devices look the same to the guest on any host, which live migration requires.
 type Hardware struct {
@@ -25,6 +29,12 @@ type Hardware struct {
 	CPU         CPU         `json:"cpu"`
 	// Layout is the version of the set, order and options of the VM's devices.
 	Layout int `json:"layout"`
+
+	// HasTPMState is set if the VM had the state of a TPM at the launch, so that a lost one is never replaced by
+	// an empty one.
+	HasTPMState bool `json:"has_tpm_state,omitempty"`
+	// Devices are those that the spec had at the launch.
+	Devices metalv1.Devices `json:"devices,omitzero"`
 }
 
 // Firmware identifies a VM's firmware.
@@ -34,11 +44,23 @@ type Firmware struct {
 	// with code of the same flash layout.
 	CodeBytes int64 `json:"code_bytes,omitempty"`
 	VarsBytes int64 `json:"vars_bytes,omitempty"`
+	// SecureBoot selects the build that enforces Secure Boot, whose sizes are those of the ordinary one.
+	SecureBoot bool `json:"secure_boot,omitempty"`
 }
 
-// FirmwareVarsFile is the name of the UEFI variable store in the VM's directory. It migrates with
-// the disk.
-const FirmwareVarsFile = "vars.fd"
+// Paths in the VM's directory of the state that accompanies its disks.
+const (
+	FirmwareVarsFile = "vars.fd"
+	// TPMDir belongs to the VM's user, because swtpm replaces its state by renaming a file.
+	TPMDir       = "tpm"
+	TPMStateFile = TPMDir + "/tpm2-00.permall"
+)
+
+// Limits on the size of that state, well above what OVMF and swtpm write.
+const (
+	MaxFirmwareVarsBytes = 2 << 20
+	MaxTPMStateBytes     = 512 << 10
+)
 
 // Accelerator is the mechanism that runs a guest's instructions.
 type Accelerator string

@@ -30,11 +30,17 @@ func (d *Desired) ResendKeys() {
 
 var unicastMACPattern = regexp.MustCompile(`^[0-9a-f][02468ace](:[0-9a-f]{2}){5}$`)
 
+func validateMAC(at *field.Path, mac string) field.ErrorList {
+	if unicastMACPattern.MatchString(mac) && mac != "00:00:00:00:00:00" {
+		return nil
+	}
+	return field.ErrorList{field.Invalid(at, mac, "must be a unicast address in lowercase, such as 52:54:00:12:34:ab")}
+}
+
 func validateIdentity(id metalv1.Identity) (errs field.ErrorList) {
 	at := field.NewPath("identity")
-	usableMAC := unicastMACPattern.MatchString(id.MAC) && id.MAC != "00:00:00:00:00:00"
-	if id.MAC != "" && !usableMAC {
-		errs = append(errs, field.Invalid(at.Child("mac"), id.MAC, "must be a unicast address in lowercase, such as 52:54:00:12:34:ab"))
+	if id.MAC != "" {
+		errs = validateMAC(at.Child("mac"), id.MAC)
 	}
 	if parsed, err := uuid.Parse(id.UUID); id.UUID != "" && (err != nil || parsed.String() != id.UUID) {
 		errs = append(errs, field.Invalid(at.Child("uuid"), id.UUID, "must be a UUID in lowercase, with hyphens"))

@@ -112,6 +112,9 @@ func LockSource(tx store.Tx, id, migration string) (*Record, error) {
 	if AwaitsAddress(r) { // a live migration would claim the address without a probe
 		return nil, conflictf("the host has not claimed the new public address %s; wait for that, or change the address back", r.Spec.Network.PublicIPv4)
 	}
+	if awaitsCDs(r) { // the guest would find other discs on the destination, without a media change
+		return nil, conflictf("a CD is being changed; wait for that, or eject it")
+	}
 	if err := CheckDisksSettled(r); err != nil {
 		return nil, err
 	}
@@ -259,6 +262,9 @@ func Import(tx store.Tx, total metalv1.Capacity, id string, e Export, resize met
 	if spec.DiskMiB < e.Spec.DiskMiB {
 		detail := fmt.Sprintf("must be at least the current size of %d MiB", e.Spec.DiskMiB)
 		errs = append(errs, field.Invalid(field.NewPath("resize", "disk_mib"), spec.DiskMiB, detail))
+	}
+	if e.Hardware != nil {
+		errs = append(errs, validateDevices(e.Hardware.Devices, spec.Image)...)
 	}
 	if e.Process != nil {
 		errs = append(errs, validateCompute(e.Process.Compute)...)

@@ -136,6 +136,7 @@ func repeatCreate(tx store.Tx, r *Record, spec metalv1.VMSpec) error {
 		return conflictf("a virtual machine with this ID already exists with a different spec; update it through its subresources or delete it first")
 	}
 	r.Spec.Image = spec.Image
+	r.Spec.CDs = refreshCDs(r.Spec.CDs, spec.CDs)
 	return Records.Update(tx, r)
 }
 
@@ -251,7 +252,7 @@ func (m *Manager) List(ctx context.Context) ([]*Record, error) {
 func (m *Manager) ImagesInUse(ctx context.Context) (refs []string, err error) {
 	records, err := LoadAll(ctx, m.cfg.Store)
 	for _, r := range records {
-		refs = append(refs, r.Spec.Image.Ref)
+		refs = append(refs, r.Spec.ImageRefs()...)
 	}
 	slices.Sort(refs)
 	return slices.Compact(refs), err
@@ -299,7 +300,7 @@ func (m *Manager) update(ctx context.Context, id string, f func(tx store.Tx, r *
 		if equalJSON(before.Spec, r.Spec) {
 			return nil
 		}
-		if !equalJSON(before.Spec.VMSpec, r.Spec.VMSpec) || before.Spec.PowerGeneration != r.Spec.PowerGeneration {
+		if Fingerprint(before.Spec.VMSpec) != Fingerprint(r.Spec.VMSpec) || before.Spec.PowerGeneration != r.Spec.PowerGeneration {
 			r.Spec.Generation++
 		}
 		return Records.Update(tx, r)
@@ -320,6 +321,10 @@ func (m *Manager) SetPower(ctx context.Context, id string, p metalv1.PowerState)
 		needsStart := p != metalv1.PowerStopped && r.Status.poweredOff(r.Spec)
 		if p == r.Spec.Power && !needsStart {
 			return nil
+		}
+		// The uploads of a stopped VM take the space that is reserved for the guest's writes.
+		if r.Spec.Power == metalv1.PowerStopped && r.Spec.Restore.State == metalv1.RestorePreparing {
+			return r.Spec.CheckNoRestore()
 		}
 		r.Spec.Power = p
 		r.Spec.PowerGeneration++

@@ -21,7 +21,7 @@ type Hypervisor interface {
 	// hardware with the image's firmware, which it detects from the disk if firmware is empty. It
 	// returns ErrUnsupportedHardware if the host cannot run the VM. It cancels an interrupted
 	// launch, and returns ErrConflict if the VM has a process. If m.Incoming is set, it changes nothing
-	// in m.Hardware.
+	// in m.Hardware. Otherwise it also creates the state of a new TPM.
 	PinHardware(ctx context.Context, m Machine, firmware metalv1.Firmware) (Hardware, error)
 	// Launch starts the process and returns once its monitor responds. It cleans up after an
 	// interrupted launch. It returns ErrConflict if the VM already has a process.
@@ -43,6 +43,8 @@ type Hypervisor interface {
 	PlugVolume(ctx context.Context, id string, v VolumeDevice) error
 	// UnplugVolume removes a volume from a process, and returns once its file is closed. It is idempotent.
 	UnplugVolume(ctx context.Context, id string, lun int) error
+	// ChangeCDs puts the discs into the drives that a process has, by number, and empties the others. It is idempotent.
+	ChangeCDs(ctx context.Context, id string, cds map[int]image.Files) error
 	// AgentConnected reports whether a program in the guest has the guest agent's port open.
 	AgentConnected(ctx context.Context, id string) (bool, error)
 	// Remove deletes the socket directory and cgroup of a VM without a process.
@@ -96,6 +98,8 @@ type Machine struct {
 	Disk              Disk
 	DiskLimits        metalv1.DiskLimits
 	Volumes           []VolumeDevice
+	// CDs has the discs by drive.
+	CDs map[int]image.Files
 	// Seed is the path of the guest's NoCloud seed.
 	Seed string
 	MAC  string
@@ -164,7 +168,8 @@ type Images interface {
 	// returns image.ErrFetching, and user is woken when the download ends. image.ErrIntegrity and
 	// image.ErrConflict are permanent failures.
 	Ensure(ctx context.Context, spec metalv1.ImageSpec, user string) (image.Files, error)
-	Release(ctx context.Context, user string) error
+	// Release unpins the images of user, except for those with the given refs.
+	Release(ctx context.Context, user string, except ...string) error
 }
 
 // Network configures VM networks. It stores no state: Ensure inspects the host and repairs drift.
@@ -219,6 +224,9 @@ type GuestData struct {
 	RecordUID         string
 	SSHKeysGeneration int64
 	FormerSSHKeys     []string
+	BridgedNICs       []metalv1.BridgedNIC
+	// NoRoutedNIC is set if the guest has neither Network nor the metadata service.
+	NoRoutedNIC bool
 }
 
 // Console keeps the serial ports drained.

@@ -12,6 +12,8 @@ type RestorePoint struct {
 	metalv1.RestorePoint
 	// Layers has the number of the sealed layer of each disk, by the disk's name.
 	Layers map[string]int `json:"layers"`
+	// HasTPMState is set if the state of a TPM was saved.
+	HasTPMState bool `json:"has_tpm_state,omitempty"`
 }
 
 // Restore is a stored restore.

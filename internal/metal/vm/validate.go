@@ -46,6 +46,8 @@ func validateSpec(s metalv1.VMSpec) field.ErrorList {
 	errs = append(errs, validateDisk(s.DiskMiB, &s.DiskLimits)...)
 	errs = append(errs, image.Validate(s.Image, field.NewPath("image"))...)
 	errs = append(errs, validateVolumes(s.Volumes)...)
+	errs = append(errs, validateDevices(s.Devices, s.Image)...)
+	errs = append(errs, validateCDs(s.CDs, s.Devices.CDDrives)...)
 	errs = append(errs, validateIdentity(s.Identity)...)
 	errs = append(errs, validateHostname(s.Hostname)...)
 	errs = append(errs, validateSSHKeys(s.SSHKeys)...)

@@ -81,6 +81,9 @@ type Status struct {
 	DiskUsedMiB       int64          `json:"disk_used_mib"`
 	RestartRequired   bool           `json:"restart_required"`
 
+	// Interfaces is not stored; see [ManagerConfig.Overlay].
+	Interfaces []metalv1.GuestInterface `json:"-"`
+
 	Checkpoint Checkpoint `json:"checkpoint"`
 }
 
@@ -130,6 +133,8 @@ type Checkpoint struct {
 	// VolumeMiB has the sizes of the volumes that are fully attached, by ID. Decisions replace the map instead
 	// of modifying it.
 	VolumeMiB map[string]int64 `json:"volume_mib,omitempty"`
+	// CDDigest identifies the discs of the process. It is empty while they are being changed.
+	CDDigest string `json:"cd_digest,omitempty"`
 	// HadAgent is set once the agent of the current process has held up a detach. Its absence is then no
 	// longer taken as consent, because it may only be restarting.
 	HadAgent bool `json:"had_agent,omitempty"`
@@ -185,12 +190,14 @@ func (d Desired) powerMark() PowerMark {
 // Equal reports whether s and other have the same stored form.
 func (s Status) Equal(other Status) bool { return equalJSON(s, other) }
 
-// NetworkDigest returns the digest of the desired network.
-func (d Desired) NetworkDigest() string {
+// NetworkDigest returns the digest of the network that the VM should have.
+func NetworkDigest(r *Record) string { return networkDigest(r.Spec, DevicesOf(r)) }
+
+func networkDigest(d Desired, devices metalv1.Devices) string {
 	if d.Hold().Standby() {
 		return standbyDigest
 	}
-	return digest(d.Network)
+	return digest([]any{d.Network, devices.RoutedNIC, devices.BridgedNICs})
 }
 
 // standbyDigest is the network digest of a VM on standby. A constant is enough, because the network
@@ -224,11 +231,12 @@ func (d Desired) UID(base int) int { return base + d.Slot }
 
 // GuestDataOf returns the guest data for r, with the network as last configured.
 func GuestDataOf(r *Record, uidBase int) GuestData {
+	devices := DevicesOf(r)
 	d := GuestData{
 		ID: r.Name, UID: r.Spec.UID(uidBase), Version: r.Spec.Generation, Hostname: r.Spec.Hostname,
 		SSHKeys: r.Spec.SSHKeys, UserData: r.Spec.UserData, Metadata: r.Spec.Metadata,
 		RecordUID: r.UID, SSHKeysGeneration: r.Spec.SSHKeysGeneration, FormerSSHKeys: r.Spec.FormerSSHKeys,
-		InstanceID: IdentityOf(r).InstanceID,
+		InstanceID: IdentityOf(r).InstanceID, BridgedNICs: devices.BridgedNICs, NoRoutedNIC: devices.RoutedNIC == metalv1.NICNone,
 	}
 	if decoded, _ := base64.StdEncoding.DecodeString(r.Spec.UserDataBase64); len(decoded) > 0 {
 		d.UserData = string(decoded)

@@ -141,7 +141,7 @@ func (r *region) command(ctx context.Context, host int, args ...string) *exec.Cm
 	uidBase := 200000 + 1000*host // The hosts share one machine, so each needs its own range of UIDs.
 	cmd.Args = append(cmd.Args, args...)
 	cmd.Args = append(cmd.Args, "--base-dir", filepath.Join(r.mountPoint(), hostName(host)),
-		"--name-prefix", r.prefix(host), "--vm-uid-base", fmt.Sprint(uidBase), "--allow-emulation")
+		"--name-prefix", r.prefix(host), "--vm-uid-base", fmt.Sprint(uidBase), "--allow-emulation", "--allow-unsynced-tpm")
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGTERM}
 	cmd.Cancel = func() error { return cmd.Process.Signal(syscall.SIGTERM) }
 	cmd.WaitDelay = 5 * time.Second

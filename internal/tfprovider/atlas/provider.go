@@ -1,4 +1,4 @@
-// Package atlas is an OpenTofu provider for the virtual machines, volumes, backup policies and reserved
+// Package atlas is an OpenTofu provider for the virtual machines, volumes, networks, backup policies and reserved
 // addresses of a Freehold server.
 //
 // Every object carries its owner in a label. The provider adopts an existing object of the same name
@@ -44,7 +44,7 @@ func (p *atlasProvider) Metadata(_ context.Context, _ provider.MetadataRequest, 
 
 func (p *atlasProvider) Schema(_ context.Context, _ provider.SchemaRequest, resp *provider.SchemaResponse) {
 	resp.Schema = schema.Schema{
-		Description: "Manages the virtual machines, volumes, backup policies and reserved addresses of a Freehold server.",
+		Description: "Manages the virtual machines, volumes, networks, backup policies and reserved addresses of a Freehold server.",
 		Attributes: map[string]schema.Attribute{
 			"server":      schema.StringAttribute{Optional: true, Description: "The server's URL. Defaults to FREEHOLD_SERVER."},
 			"token":       schema.StringAttribute{Optional: true, Sensitive: true, Description: "An API token with the edit role. Defaults to FREEHOLD_TOKEN."},
@@ -87,6 +87,7 @@ func (p *atlasProvider) Configure(ctx context.Context, req provider.ConfigureReq
 func (p *atlasProvider) Resources(context.Context) []func() resource.Resource {
 	return []func() resource.Resource{
 		func() resource.Resource { return &addressResource{} },
+		func() resource.Resource { return &networkResource{} },
 		func() resource.Resource { return &policyResource{} },
 		func() resource.Resource { return &vmResource{} },
 		func() resource.Resource { return &volumeResource{} },

@@ -75,7 +75,7 @@ func newCloud(t *testing.T) *cloud {
 	c.region.AddHost("h2", atlastest.Capacity(4096))
 	image := &atlasv1.Image{Metadata: meta.Metadata{Name: "talos"}, Spec: atlasv1.ImageSpec{RootFS: &atlasv1.ImageSource{}}}
 	must(client.Images(c.Admin).Create(t.Context(), image))
-	if err := c.Admin.UploadImageFile(t.Context(), "talos", atlasv1.FileRootFS, strings.NewReader(strings.Repeat("\x00", 1<<20)), 1<<20); err != nil {
+	if err := c.Admin.UploadImageFile(t.Context(), "talos", atlasv1.FileRootFS, strings.NewReader(strings.Repeat("\x90", 510)+"\x55\xaa"), 512); err != nil {
 		t.Fatal(err)
 	}
 	// The API rejects loopback addresses.

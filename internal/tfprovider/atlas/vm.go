@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"net/netip"
+	"reflect"
 	"slices"
 	"time"
 
@@ -17,6 +18,7 @@ import (
 	"github.com/hashicorp/terraform-plugin-framework/types"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
+	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/api/meta"
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/client"
@@ -31,6 +33,7 @@ type vmResource struct{ baseResource }
 
 type vmModel struct {
 	baseModel
+	hardwareModel
 	Image           types.String `tfsdk:"image"`
 	Snapshot        types.String `tfsdk:"snapshot"`
 	Backup          types.String `tfsdk:"backup"`
@@ -73,7 +76,7 @@ func (r *vmResource) Schema(_ context.Context, _ resource.SchemaRequest, resp *r
 	userData.Sensitive = true
 	resp.Schema = schema.Schema{
 		Description: "A virtual machine. Creating it waits until it runs, and deleting it until it is gone.",
-		Attributes: withBase(map[string]schema.Attribute{
+		Attributes: withBase(withHardware(map[string]schema.Attribute{
 			"image":            source("The image to boot from."),
 			"snapshot":         source("The VM snapshot to clone, instead of an image."),
 			"backup":           source("The VM backup to clone, instead of an image."),
@@ -81,7 +84,7 @@ func (r *vmResource) Schema(_ context.Context, _ resource.SchemaRequest, resp *r
 			"memory_mib":       size("Memory in MiB."),
 			"disk_mib":         size("Disk size in MiB. It cannot shrink."),
 			"user_data":        userData,
-			"network":          text(atlasv1.DefaultNetwork, "VMs reach each other on the mesh only within a network.", replace),
+			"network":          text(atlasv1.DefaultNetwork, "VMs reach each other on the mesh only within a network. With none, the VM has only its nics.", replace),
 			"reserved_address": text("", "The name of the reserved address to use as the public address.", nil),
 			"address_pool":     schema.StringAttribute{Optional: true, Description: "The pool of the public address, or none. By default, a new VM uses the default pool."},
 			"host_selector":    text("", "A label selector that the host must match.", nil),
@@ -90,12 +93,16 @@ func (r *vmResource) Schema(_ context.Context, _ resource.SchemaRequest, resp *r
 			"mesh_ipv4":        schema.StringAttribute{Computed: true, PlanModifiers: keep, Description: "The address on the mesh."},
 			"volumes": schema.SetAttribute{Optional: true, ElementType: types.StringType,
 				Description: "The names of all volumes to attach, besides a clone's copies. If it is not set, the VM's volumes are left alone."},
-		}),
+		})),
 	}
 }
 
 func (r *vmResource) ConfigValidators(context.Context) []resource.ConfigValidator {
-	return []resource.ConfigValidator{resourcevalidator.ExactlyOneOf(path.MatchRoot("image"), path.MatchRoot("snapshot"), path.MatchRoot("backup"))}
+	image, snapshot, backup := path.MatchRoot("image"), path.MatchRoot("snapshot"), path.MatchRoot("backup")
+	return []resource.ConfigValidator{
+		resourcevalidator.Conflicting(image, snapshot, backup),
+		resourcevalidator.AtLeastOneOf(image, snapshot, backup, path.MatchRoot("cdroms")),
+	}
 }
 
 func (m *vmModel) spec() atlasv1.VirtualMachineSpec {
@@ -105,9 +112,9 @@ func (m *vmModel) spec() atlasv1.VirtualMachineSpec {
 	}
 	return atlasv1.VirtualMachineSpec{
 		Image: m.Image.ValueString(), Snapshot: m.Snapshot.ValueString(), Backup: m.Backup.ValueString(),
-		UserData: m.UserData.ValueString(), Volumes: attachments,
+		UserData: m.UserData.ValueString(), Volumes: attachments, Hardware: m.hardware(), CDROMs: m.cdroms(), NICs: m.nics(),
 		Resources: atlasv1.Resources{CPUMillicores: m.CPUMillicores.ValueInt64(), MemoryMiB: m.MemoryMiB.ValueInt64(), DiskMiB: m.DiskMiB.ValueInt64()},
-		Network:   atlasv1.Network{Name: m.Network.ValueString(), AddressPool: m.AddressPool.ValueString(), ReservedAddress: m.ReservedAddress.ValueString()},
+		Network:   atlasv1.RoutedNetwork{Name: m.Network.ValueString(), AddressPool: m.AddressPool.ValueString(), ReservedAddress: m.ReservedAddress.ValueString()},
 		Placement: atlasv1.Placement{HostSelector: m.HostSelector.ValueString(), Group: m.PlacementGroup.ValueString()},
 	}
 }
@@ -136,7 +143,15 @@ func (r *vmResource) Create(ctx context.Context, req resource.CreateRequest, res
 	if failed(&resp.Diagnostics, req.Plan.Get(ctx, &m)) {
 		return
 	}
+	existing, err := vms(r.client).read(ctx, m.ref())
+	if report(&resp.Diagnostics, "Failed to create VM "+m.Name, err) {
+		return
+	}
 	vm, err := createVM(ctx, r.client, m.ref(), m.allLabels(), m.spec())
+	if err != nil && hasDiskToKeep(existing) {
+		report(&resp.Diagnostics, "Failed to adopt VM "+m.Name, fmt.Errorf("%w; its disk is kept, so repair or delete the VM, and apply again", err))
+		return
+	}
 	// After an error, OpenTofu keeps the VM as tainted, and replaces it in the next apply. A VM that must not
 	// be replaced stays out of the state instead, so that the next apply adopts it.
 	if err == nil || (vm != nil && mayTaint(vm)) {
@@ -144,6 +159,15 @@ func (r *vmResource) Create(ctx context.Context, req resource.CreateRequest, res
 		resp.Diagnostics.Append(resp.State.Set(ctx, &m)...)
 	}
 	report(&resp.Diagnostics, "Failed to create VM "+m.Name, err)
+}
+
+// hasDiskToKeep reports whether vm, which is nil or predates this run, may hold a user's data. The server
+// itself decides whether to replace a machine of a tenant.
+func hasDiskToKeep(vm *atlasv1.VirtualMachine) bool {
+	if vm == nil || vm.Metadata.DeletionTimestamp != nil || vm.Metadata.Labels[cloudv1.LabelTenant] != "" {
+		return false
+	}
+	return vm.Status.Host != "" || vm.Status.State == atlasv1.StateLost
 }
 
 // mayTaint reports whether vm neither has nor awaits the data of a restore.
@@ -226,6 +250,7 @@ func (r *vmResource) Read(ctx context.Context, req resource.ReadRequest, resp *r
 	m.refreshSource(vm.Spec)
 	m.refresh(vm.Metadata)
 	m.complete(vm)
+	m.hardwareModel = m.observe(vm)
 	s := vm.Spec
 	m.CPUMillicores = types.Int64Value(s.CPUMillicores)
 	m.MemoryMiB = types.Int64Value(s.MemoryMiB)
@@ -278,6 +303,9 @@ func (r *vmResource) Update(ctx context.Context, req resource.UpdateRequest, res
 		"cpuMillicores": s.CPUMillicores, "memoryMiB": s.MemoryMiB, "diskMiB": s.DiskMiB,
 		"placement": map[string]any{"hostSelector": s.Placement.HostSelector, "group": s.Placement.Group},
 	})
+	if err == nil && !reflect.DeepEqual(m.hardwareModel, old.hardwareModel) {
+		err = r.changeHardware(ctx, &m)
+	}
 	sameVolumes := old.Volumes != nil && slices.Equal(m.Volumes, old.Volumes)
 	if err == nil && m.Volumes != nil && !sameVolumes {
 		err = r.changeVolumes(ctx, &m, &old)

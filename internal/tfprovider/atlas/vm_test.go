@@ -4,6 +4,7 @@ import (
 	"testing"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
+	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/api/meta"
 )
 
@@ -20,5 +21,23 @@ func TestRestoredVMIsNeverTainted(t *testing.T) {
 	}
 	if !mayTaint(&atlasv1.VirtualMachine{}) {
 		t.Error("a new VM may not be tainted")
+	}
+}
+
+func TestAdoptedVMKeepsItsDisk(t *testing.T) {
+	failed := atlasv1.VirtualMachineStatus{State: atlasv1.StateFailed, Host: "h1"}
+	for name, c := range map[string]struct {
+		vm   *atlasv1.VirtualMachine
+		want bool
+	}{
+		"absent":   {nil, false},
+		"unplaced": {&atlasv1.VirtualMachine{Status: atlasv1.VirtualMachineStatus{State: atlasv1.StatePending}}, false},
+		"tenant's": {&atlasv1.VirtualMachine{Metadata: meta.Metadata{Labels: map[string]string{cloudv1.LabelTenant: "prod"}}, Status: failed}, false},
+		"failed":   {&atlasv1.VirtualMachine{Status: failed}, true},
+		"lost":     {&atlasv1.VirtualMachine{Status: atlasv1.VirtualMachineStatus{State: atlasv1.StateLost}}, true},
+	} {
+		if got := hasDiskToKeep(c.vm); got != c.want {
+			t.Errorf("hasDiskToKeep(%s VM) = %t", name, got)
+		}
 	}
 }

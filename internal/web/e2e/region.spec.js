@@ -166,6 +166,53 @@ test("a volume is created, attached, grown, detached and deleted", async ({ page
   await expect(ui.main).toContainText("There are no volumes yet");
 });
 
+test("a VM is created from an ISO, and its hardware is changed @soak", async ({ page, ui, sandbox }) => {
+  ui.expectedErrors.push(/status of 409.*\/virtual-machines\//);
+  await ui.logIn("/ui/new/networks");
+  await ui.fill({ Name: "iot", Bridge: "absent", VLAN: "30" });
+  await ui.click("Create network");
+  await expect(ui.card("Network")).toContainText("absent");
+
+  await page.goto("/ui/new/images");
+  await ui.fill({ Name: "setup", Source: "file" });
+  await page.getByLabel("File").setInputFiles("../kernel/diskimage/testdata/hybrid.iso.gz");
+  await ui.click("Create image");
+  await ui.expectStatus("Stored");
+  await ui.main.getByRole("link", { name: "Create virtual machine" }).click();
+  await expect(page.getByLabel("Installer")).toHaveValue("setup");
+  await ui.fill({ Name: "nas", "Memory (GiB)": "0.125", "Disk (GiB)": "0.5", "Disk bus": "sata" });
+  await page.getByRole("checkbox", { name: "iot" }).check();
+  await ui.review("vm-form-iso");
+  await ui.click("Create virtual machine");
+
+  await ui.tab("Hardware");
+  await ui.act("Add interface", { Network: "iot", "MAC address": "02:00:00:00:00:10" });
+  const interfaces = ui.card("Bridged interfaces").locator("tbody tr");
+  await expect(interfaces).toHaveCount(2);
+  await ui.review("vm-hardware");
+  await ui.act("Remove");
+  await expect(interfaces).toHaveText([/02:00:00:00:00:10/]);
+  await interfaces.getByRole("link").click();
+  await expect(ui.card("Interfaces")).toContainText("nas");
+  await ui.review("network");
+  await page.goBack();
+
+  // No host has the bridge, so the VM runs only without its interfaces.
+  await ui.act("Remove");
+  await ui.expectStatus("Running");
+  await ui.act("Eject");
+  await ui.act("Insert", { "ISO image": "setup" });
+  await expect(ui.card("CD drives")).toContainText("setup");
+  await ui.act("Change hardware", { "Boot order": "cdrom0,disk" });
+  await ui.expectStatus("Restart required");
+  await expect(ui.card("Hardware from the next start")).toContainText(/CD drive 0, then Disk.*SATA/);
+  await ui.tab("Overview");
+  await expect(ui.card("Connect")).toContainText("Open the screen");
+  await ui.review("vm-installer");
+  await page.goto("/");
+  await sandbox.cli("delete vm/nas network/iot image/setup");
+});
+
 test("a VM is rolled back, backed up, and restored after its deletion", async ({ page, ui, sandbox }) => {
   ui.expectedErrors.push(/status of 409.*\/vm-backups\//);
   await sandbox.cli("create volume records --size 64Mi");
@@ -262,7 +309,7 @@ test("the VM is resized and moved @soak", async ({ page, ui, sandbox }) => {
 
   await page.goto("/ui/new/images");
   await ui.fill({ Name: "uploaded", Source: "file" });
-  await page.getByLabel("File").setInputFiles(`${process.env.FREEHOLD_GUEST}/rootfs.qcow2`);
+  await page.getByLabel("File").setInputFiles(`${process.env.FREEHOLD_GUEST}/disk.qcow2`);
   await ui.click("Create image");
   await ui.expectStatus("Stored");
   await ui.review("image");

@@ -93,6 +93,7 @@ interface Collections {
   Image: "/images";
   Machine: "/machines";
   Migration: "/migrations";
+  Network: "/networks";
   Node: "/nodes";
   NodeGroup: "/tenants/{name}/node-groups";
   NodeToken: "/node-tokens";

@@ -101,6 +101,7 @@ export type FieldPath =
   | `spec.${SpecField<HTTP.ObjectOf<HTTP.Kind>>}`
   | `spec.${keyof API.AddressPoolSpec}`
   | `spec.rootfs.${keyof API.ImageSource}`
+  | `spec.hardware.${keyof API.AtlasHardware}`
   | `spec.retention.${keyof API.Retention}`
   | `spec.etcdSnapshots.${keyof API.EtcdSnapshotPolicy}`
   | `spec.network.firewall.${keyof API.Firewall}`

@@ -40,16 +40,44 @@ func (r *Repository) Delete(ctx context.Context, id ID) error {
 	return r.remove(ctx, r.Location(id))
 }
 
-// Collect removes the data of a series that no backup in the store needs, including what failed writes left
-// behind. It returns a [*BlockedError] if it cannot read a manifest or an index, and needs no free space.
+// Objects returns the objects that a backup needs.
+func (r *Repository) Objects(ctx context.Context, id ID) (ObjectSet, error) {
+	used := ObjectSet{}
+	if err := r.addObjects(ctx, id, used); err != nil {
+		return nil, err
+	}
+	return used, nil
+}
+
+// Collect removes the released objects and all that were written for id, whose name may be empty, unless a
+// backup in the store needs them. It keeps the other objects of the series that none needs, and returns them.
+//
+// It returns a [*BlockedError] if it cannot read a manifest or an index, and needs no free space.
 // It can run at any time, but aborts the writes of other processes in the series.
-func (r *Repository) Collect(ctx context.Context, series string) error {
+func (r *Repository) Collect(ctx context.Context, id ID, released ObjectSet) (ObjectSet, error) {
+	strays := ObjectSet{}
+	prefix := attemptPrefix(id)
+	err := r.collect(ctx, id.Series, func(name objectName) bool {
+		removable := released.has(name) || name.attempt&^randomBits == prefix
+		if !removable {
+			strays.add(name)
+		}
+		return removable
+	})
+	if err != nil {
+		return nil, err
+	}
+	return strays, nil
+}
+
+// collect removes each object that no backup needs if mayRemove agrees.
+func (r *Repository) collect(ctx context.Context, series string, mayRemove func(objectName) bool) error {
 	if err := checkNames(series); err != nil {
 		return err
 	}
 	// The order matters. The author of each candidate is then still running here, has committed a manifest
 	// that findNeeded sees, or can no longer commit.
-	candidates := objectSet{}
+	candidates := ObjectSet{}
 	err := r.scan(ctx, r.key(series, dataDir), func(name string, kind blob.Kind) {
 		if n, ok := parseObjectName(name); ok && kind != blob.Directory {
 			candidates.add(n)
@@ -69,7 +97,7 @@ func (r *Repository) Collect(ctx context.Context, series string) error {
 		if groupCtx.Err() != nil {
 			break
 		}
-		if _, writing := running[name.attempt]; !writing && !needed.has(name) {
+		if _, writing := running[name.attempt]; !writing && !needed.has(name) && mayRemove(name) {
 			group.Go(panics.Guard(func() error { return r.remove(groupCtx, r.objectKey(series, name)) }))
 		}
 	}
@@ -78,8 +106,8 @@ func (r *Repository) Collect(ctx context.Context, series string) error {
 
 // findNeeded returns the objects of all backups. It lists them at least twice, and until there is no new one,
 // because a backup can pass its data on to a new one and be deleted in the meantime.
-func (r *Repository) findNeeded(ctx context.Context, series string) (objectSet, error) {
-	needed := objectSet{}
+func (r *Repository) findNeeded(ctx context.Context, series string) (ObjectSet, error) {
+	needed := ObjectSet{}
 	seen := map[ID]bool{}
 	for pass := 0; ; pass++ {
 		if err := r.abortOthers(ctx, series); err != nil {
@@ -110,7 +138,7 @@ func (r *Repository) findNeeded(ctx context.Context, series string) (objectSet, 
 }
 
 // addObjects adds the objects of a backup to set.
-func (r *Repository) addObjects(ctx context.Context, id ID, set objectSet) error {
+func (r *Repository) addObjects(ctx context.Context, id ID, set ObjectSet) error {
 	m, err := r.Manifest(ctx, id)
 	if err != nil {
 		return err

@@ -51,7 +51,7 @@ func TestOperationsOverlapAtEveryStep(t *testing.T) {
 	t.Parallel()
 	operations := map[string]func(*world, *Repository) error{
 		"write":   func(w *world, r *Repository) error { return w.write(r, "new", "old", true) },
-		"collect": func(_ *world, r *Repository) error { return r.Collect(t.Context(), series) },
+		"collect": func(_ *world, r *Repository) error { return r.collect(t.Context(), series, anyObject) },
 		"prune":   func(w *world, r *Repository) error { return w.prune(r, "old") },
 		"restore": func(w *world, _ *Repository) error { return w.restore("old") },
 		"rotate": func(w *world, r *Repository) error {
@@ -113,7 +113,7 @@ func TestDamageToAnyObjectIsReported(t *testing.T) {
 			w.blobs[key] = variant
 			expectError(t, w.restore("old"), ErrDamaged)
 			expectError(t, r.NewVerifier().Verify(t.Context(), id, nil), ErrDamaged)
-			_ = r.Collect(t.Context(), series)
+			_ = r.collect(t.Context(), series, anyObject)
 			if len(w.blobs) != len(start.blobs) {
 				t.Fatalf("data was collected after damage to %s", key)
 			}
@@ -151,7 +151,7 @@ func TestUnreadableManifestStopsCollection(t *testing.T) {
 	} {
 		w.blobs[r.Location(id)] = data
 		before := maps.Clone(w.blobs)
-		err := r.Collect(t.Context(), series)
+		err := r.collect(t.Context(), series, anyObject)
 		if err == nil || errors.Is(err, ErrDamaged) == (name == "newer") || len(w.blobs) != len(before) {
 			t.Errorf("with a %s manifest, Collect left %d of %d blobs: %v", name, len(w.blobs), len(before), err)
 		}

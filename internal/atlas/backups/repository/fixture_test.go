@@ -248,9 +248,9 @@ func (w *world) check() {
 	w.t.Helper()
 	r := w.process()
 	w.full = true
-	expectError(w.t, r.Collect(w.t.Context(), series), nil)
+	expectError(w.t, r.collect(w.t.Context(), series, anyObject), nil)
 	w.full = false
-	needed := objectSet{}
+	needed := ObjectSet{}
 	for _, name := range w.list() {
 		expectError(w.t, w.restore(name), nil)
 		expectError(w.t, r.addObjects(w.t.Context(), ID{series, name}, needed), nil)
@@ -264,7 +264,7 @@ func (w *world) prune(r *Repository, name string) error {
 	if err := r.Delete(w.t.Context(), ID{series, name}); err != nil {
 		return err
 	}
-	return r.Collect(w.t.Context(), series)
+	return r.collect(w.t.Context(), series, anyObject)
 }
 
 // withHistory has the backup "old", and garbage. Writing "new" over it shares one pack and retires another.
@@ -275,3 +275,5 @@ func withHistory(t tester) *world {
 	expectError(t, errors.Join(w.write(r, "first", "", false), w.write(r, "old", "first", true), r.Delete(t.Context(), ID{series, "first"})), nil)
 	return w
 }
+
+func anyObject(objectName) bool { return true }

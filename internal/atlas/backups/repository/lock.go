@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"maps"
-	"math/rand/v2"
 	"strings"
 
 	"freehold.dev/freehold/internal/kernel/blob"
@@ -36,7 +35,7 @@ func (r *Repository) register(source Source) (attempt, error) {
 			return 0, ErrBusy
 		}
 	}
-	a := attempt(rand.Uint64())
+	a := newAttempt(source.ID)
 	r.running[a] = source
 	return a, nil
 }

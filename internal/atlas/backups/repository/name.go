@@ -1,13 +1,26 @@
 package repository
 
 import (
+	"crypto/sha256"
+	"encoding/binary"
 	"fmt"
+	"math/rand/v2"
 	"strconv"
 	"strings"
 )
 
-// attempt is a random number that identifies one call of Write.
+// attempt identifies one call of Write. Its low bits are random. The others derive from the backup's name, so
+// that what a crash has left behind can be attributed to that backup.
 type attempt uint64
+
+const randomBits attempt = 1<<44 - 1
+
+func attemptPrefix(id ID) attempt {
+	sum := sha256.Sum256([]byte(id.Name))
+	return attempt(binary.BigEndian.Uint64(sum[:])) &^ randomBits
+}
+
+func newAttempt(id ID) attempt { return attemptPrefix(id) | rand.N(randomBits) }
 
 func (a attempt) String() string { return fmt.Sprintf("%016x", uint64(a)) }
 
@@ -44,24 +57,35 @@ func (n *objectName) UnmarshalText(text []byte) error {
 	return nil
 }
 
-// objectSet has a bit for each object, so that the objects of a TiB take about 200 KiB.
-type objectSet map[objectName]uint64
+// ObjectSet has a bit for each object, so that the objects of a TiB take about 200 KiB.
+type ObjectSet map[objectName]uint64
 
 func (n objectName) bit() (word objectName, mask uint64) {
 	return objectName{n.attempt, n.serial &^ 63}, 1 << (n.serial & 63)
 }
 
-func (s objectSet) add(n objectName) {
+func (s ObjectSet) add(n objectName) {
 	word, mask := n.bit()
 	s[word] |= mask
 }
 
-func (s objectSet) has(n objectName) bool {
+func (s ObjectSet) has(n objectName) bool {
 	word, mask := n.bit()
 	return s[word]&mask != 0
 }
 
-func (s objectSet) all(yield func(objectName) bool) {
+// Intersect returns the objects that are in both sets.
+func (s ObjectSet) Intersect(other ObjectSet) ObjectSet {
+	both := ObjectSet{}
+	for name := range s.all {
+		if other.has(name) {
+			both.add(name)
+		}
+	}
+	return both
+}
+
+func (s ObjectSet) all(yield func(objectName) bool) {
 	for word, bits := range s {
 		for i := range uint64(64) {
 			if bits&(1<<i) != 0 && !yield(objectName{word.attempt, word.serial + i}) {

@@ -95,7 +95,7 @@ func (r *Repository) readObject(ctx context.Context, owner ID, o Object) ([]byte
 	return r.decode(key, data)
 }
 
-// explainMissing tells a damaged backup from one that has just been deleted.
+// explainMissing distinguishes a damaged backup from one that has just been deleted.
 func (r *Repository) explainMissing(ctx context.Context, owner ID, key string) error {
 	exists, err := r.exists(ctx, r.Location(owner))
 	switch {
@@ -112,8 +112,9 @@ func (r *Repository) objectKey(series string, name objectName) string {
 	return r.key(series, dataDir, name.String())
 }
 
-func (r *Repository) presentObjects(ctx context.Context, series string) (objectSet, error) {
-	present := objectSet{}
+// PresentObjects returns the complete objects of a series.
+func (r *Repository) PresentObjects(ctx context.Context, series string) (ObjectSet, error) {
+	present := ObjectSet{}
 	err := r.scan(ctx, r.key(series, dataDir), func(name string, kind blob.Kind) {
 		if n, ok := parseObjectName(name); ok && kind == blob.Complete {
 			present.add(n)

@@ -122,6 +122,9 @@ func Open(store blob.Store, identity string) (*Repository, error) {
 	}, nil
 }
 
+// Prefix returns the directory of the repository in the store.
+func (r *Repository) Prefix() string { return r.prefix }
+
 // Location returns the key of a backup's manifest in the store.
 func (r *Repository) Location(id ID) string { return r.key(id.Series, manifestDir, id.Name) }
 

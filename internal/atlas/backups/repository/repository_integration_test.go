@@ -39,7 +39,7 @@ func TestRecoveryGuide(t *testing.T) {
 			clear(disk[e.Offset:e.End()])
 			copy(disk[e.Offset:], e.Data)
 		}
-		description := atlas.BackupDescription{VirtualMachine: "web"}
+		description := atlas.BackupDescription{VirtualMachine: "web", FirmwareVars: []byte("vars"), TPMState: []byte("tpm")}
 		description.Name = name
 		return must(r.Write(t.Context(), Source{
 			ID: ID{series, name}, Parent: parent, Description: must(json.Marshal(description)), Files: fileSource(kernel),
@@ -64,7 +64,7 @@ func TestRecoveryGuide(t *testing.T) {
 	if err != nil || !strings.Contains(output, "web web-tuesday _boot,data,kernel "+r.Location(m.ID)) {
 		t.Fatalf("%v:\n%s", err, output)
 	}
-	for name, want := range map[string][]byte{"web.raw": disk, "vmlinuz": kernel} {
+	for name, want := range map[string][]byte{"web.raw": disk, "vmlinuz": kernel, "vars.fd": []byte("vars"), "tpm2-00.permall": []byte("tpm")} {
 		if !bytes.Equal(must(os.ReadFile(filepath.Join(dir, name))), want) {
 			t.Errorf("%s has the wrong content", name)
 		}

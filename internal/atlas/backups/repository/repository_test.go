@@ -64,7 +64,7 @@ func testLifecycle(t *testing.T, store blob.Store) {
 			t.Fatalf("wrong data before %s is deleted: %v", name, err)
 		}
 		expectError(t, r.Delete(ctx, ID{series, name}), nil)
-		expectError(t, r.Collect(ctx, series), nil)
+		expectError(t, r.collect(ctx, series, anyObject), nil)
 	}
 	for _, dir := range []string{manifestDir, dataDir, lockDir} {
 		expectError(t, store.Scan(ctx, r.key(series, dir), func(name string, _ blob.Kind) { t.Errorf("%s/%s remains", dir, name) }), nil)

@@ -23,7 +23,7 @@ func WithRetries(ctx context.Context, period time.Duration, report func(error)) 
 	return context.WithValue(ctx, retriesKey{}, retries{period: period, report: report})
 }
 
-// callWithRetries is like call, but follows [WithRetries]. It does not wait for space on a file system,
+// callWithRetries is like call, but follows [WithRetries]. It does not wait for space,
 // because the data of the unfinished backup would keep it full.
 func callWithRetries(ctx context.Context, operation, key string, f func(context.Context) error) error {
 	allowed, _ := ctx.Value(retriesKey{}).(retries)

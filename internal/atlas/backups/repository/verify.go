@@ -13,20 +13,20 @@ import (
 // occurs during its lifetime. It is not safe for concurrent use.
 type Verifier struct {
 	repo *Repository
-	good objectSet
+	good ObjectSet
 }
 
 // NewVerifier returns a Verifier that has read nothing yet.
-func (r *Repository) NewVerifier() *Verifier { return &Verifier{repo: r, good: objectSet{}} }
+func (r *Repository) NewVerifier() *Verifier { return &Verifier{repo: r, good: ObjectSet{}} }
 
 // Assume treats the data of a backup as checked if it exists, without reading it. Verify then reads only what
 // is not shared with that backup. After an error, nothing has been assumed.
 func (v *Verifier) Assume(ctx context.Context, id ID) error {
-	used := objectSet{}
-	if err := v.repo.addObjects(ctx, id, used); err != nil {
+	used, err := v.repo.Objects(ctx, id)
+	if err != nil {
 		return err
 	}
-	present, err := v.repo.presentObjects(ctx, id.Series)
+	present, err := v.repo.PresentObjects(ctx, id.Series)
 	if err != nil {
 		return err
 	}

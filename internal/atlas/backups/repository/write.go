@@ -88,7 +88,7 @@ type writer struct {
 	// parent is empty if there is none.
 	parent *Manifest
 	// present has the objects that were in the store at the start.
-	present objectSet
+	present ObjectSet
 	next    objectName
 	uploads errgroup.Group
 	fail    context.CancelCauseFunc
@@ -164,7 +164,7 @@ func (w *writer) loadParent(ctx context.Context) (err error) {
 	if err != nil {
 		return blameParent(err)
 	}
-	w.present, err = w.repo.presentObjects(ctx, w.source.Series)
+	w.present, err = w.repo.PresentObjects(ctx, w.source.Series)
 	return err
 }
 
@@ -207,7 +207,7 @@ func (w *writer) writeFile(ctx context.Context, source FileSource) (File, error)
 	old, _ := w.parent.File(source.Name)
 	file := File{Name: source.Name}
 	for i := 0; ; i++ {
-		// Unlike io.ReadFull, this tells a short last part from a truncated download.
+		// Unlike io.ReadFull, this distinguishes a short last part from a truncated download.
 		data := bytes.NewBuffer(w.repo.buffer())
 		n, err := data.ReadFrom(io.LimitReader(content, int64(w.repo.packSize())))
 		if err != nil {

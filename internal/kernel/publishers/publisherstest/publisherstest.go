@@ -37,7 +37,7 @@ func Mirror(t testing.TB) publishers.Mirror {
 		if _, ok := registered.Load(r.PathValue("schematic")); !ok {
 			w.WriteHeader(http.StatusNotFound)
 		}
-		fmt.Fprint(w, r.URL.Path)
+		fmt.Fprintf(w, "%-510s\x55\xaa", r.URL.Path) // a boot sector
 	})
 	server := httptest.NewServer(mux)
 	t.Cleanup(server.Close)

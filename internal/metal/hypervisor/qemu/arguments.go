@@ -53,18 +53,19 @@ func restorePointCacheMiB(diskMiB int64) int64 {
 // memoryBytes returns the memory limit of the process: guest memory plus QEMU's overhead.
 func memoryBytes(m vm.Machine) int64 {
 	const overheadMiB = 256 + metalv1.MaxVolumes*(volumeCacheMiB+volumeMirrorMiB)
-	n := int64(m.Compute.MemoryMiB) + overheadMiB + restorePointCacheMiB(m.Disk.Bytes>>20)
-	for _, v := range m.Volumes {
-		n += restorePointCacheMiB(v.SizeMiB)
-	}
+	n := int64(m.Compute.MemoryMiB) + overheadMiB + layerCachesMiB(m)
 	if m.Hardware.Accelerator == vm.TCG {
 		n += int64(codeBufferMiB(m.Compute))
+	}
+	if m.Hardware.Devices.Display {
+		n += displayMiB
 	}
 	return n << 20
 }
 
 // arguments returns the QEMU command line for m. What the guest sees depends only on m; a change
-// that the guest can observe requires incrementing the [layout] constant.
+// that the guest can observe requires incrementing the [layout] constant. Each PCI device has a fixed
+// address, because guests name devices by it.
 func arguments(binary string, m vm.Machine, f vmFiles) []string {
 	hw := m.Hardware
 	machine := hw.MachineType
@@ -75,6 +76,9 @@ func arguments(binary string, m vm.Machine, f vmFiles) []string {
 	uefi := hw.Firmware.Type == metalv1.FirmwareUEFI
 	if uefi {
 		machine += ",pflash0=code,pflash1=vars"
+	}
+	if hw.Firmware.SecureBoot {
+		machine += ",smm=on"
 	}
 	args := []string{
 		binary,
@@ -90,6 +94,13 @@ func arguments(binary string, m vm.Machine, f vmFiles) []string {
 		"-fw_cfg", fmt.Sprintf("name=%s,string=%d", restartItem, m.RestartGeneration),
 		"-fw_cfg", fmt.Sprintf("name=%s,string=%d", cpuItem, m.Compute.CPUMillicores),
 	}
+	if hw.Firmware.SecureBoot {
+		// Only the firmware, in System Management Mode, may write the variables.
+		args = append(args, "-global", "driver=cfi.pflash01,property=secure,value=on")
+	}
+	if hw.Devices.TPM {
+		args = append(args, tpmArguments()...)
+	}
 	if m.Incoming {
 		args = append(args, "-incoming", "defer")
 	}
@@ -103,9 +114,9 @@ func arguments(binary string, m vm.Machine, f vmFiles) []string {
 	args = append(args,
 		"-mon", "chardev=monitor,mode=control",
 		"-serial", "chardev:serial",
-		"-device", "virtio-serial-pci,id=ports",
+		"-device", "virtio-serial-pci,id=ports,addr=0x1",
 		"-device", "virtserialport,bus=ports.0,chardev=agent,name=org.qemu.guest_agent.0",
-		"-object", "rng-builtin,id=rng", "-device", "virtio-rng-pci,rng=rng",
+		"-object", "rng-builtin,id=rng", "-device", "virtio-rng-pci,rng=rng,addr=0x2",
 	)
 	if uefi {
 		args = append(args,
@@ -113,25 +124,21 @@ func arguments(binary string, m vm.Machine, f vmFiles) []string {
 			"-blockdev", jsonOption(newRaw("vars", f.vars, false)))
 	}
 	// No disk has an I/O thread, with which QEMU can crash or hang; see "Data path" in docs/explanation/metal.md.
-	args = append(args,
-		"-blockdev", jsonOption(newLayer(m.Disk.Format, m.Disk.Path)),
-		"-device", fmt.Sprintf("virtio-blk-pci,id=disk,serial=disk,drive=%s,num-queues=%d,bootindex=1,werror=stop,rerror=report",
-			nodeName(m.Disk.Path), queues(m.Compute)))
+	args = append(args, "-blockdev", jsonOption(newLayer(m.Disk.Format, m.Disk.Path)), "-device", bootDiskDevice(m))
 	if m.Seed != "" {
 		args = append(args,
 			"-blockdev", jsonOption(newRaw("seed", m.Seed, true)),
-			"-device", "virtio-blk-pci,id=seed,serial=seed,drive=seed")
+			"-device", "virtio-blk-pci,id=seed,serial=seed,drive=seed,addr=0x4")
 	}
-	if m.Link.Tap != "" {
-		args = append(args, nicArguments(m, f.vhost)...)
-	}
-	// Add new PCI devices last: QEMU assigns addresses in order, and guests name a NIC by its address.
+	args = append(args, nicArguments(m, f.vhost)...)
 	args = append(args,
-		"-device", fmt.Sprintf("virtio-scsi-pci,id=scsi,num_queues=%d", queues(m.Compute)),
-		"-device", "virtio-balloon-pci,id=balloon,free-page-reporting=on")
+		"-device", fmt.Sprintf("virtio-scsi-pci,id=scsi,addr=0x6,num_queues=%d", queues(m.Compute)),
+		"-device", "virtio-balloon-pci,id=balloon,addr=0x7,free-page-reporting=on")
 	for _, v := range m.Volumes {
 		args = append(args, "-blockdev", jsonOption(volumeNode(v)), "-device", jsonOption(volumeDevice(v)))
 	}
+	args = append(args, cdArguments(m)...)
+	args = append(args, displayArguments(hw.Devices)...)
 	if m.Boot == metalv1.BootKernel {
 		cmdline := "console=ttyS0 root=/dev/vda rw panic=1"
 		if m.Cmdline != "" {
@@ -143,33 +150,6 @@ func arguments(binary string, m vm.Machine, f vmFiles) []string {
 		}
 	}
 	return args
-}
-
-func nicArguments(m vm.Machine, vhost bool) []string {
-	n := queues(m.Compute)
-	netdev := "tap,id=net,fds=" + descriptors(launcher.TapFD, n)
-	if vhost {
-		netdev += ",vhost=on,vhostfds=" + descriptors(launcher.VhostFD, n)
-	}
-	// The vhost-net of older kernels cannot reset a queue. A guest that was offered the feature could
-	// not migrate to such a host.
-	nic := "virtio-net-pci,netdev=net,id=nic,mac=" + m.MAC + ",queue_reset=off"
-	if n > 1 {
-		nic += ",mq=on"
-	}
-	if m.Link.MTU > 0 {
-		nic += fmt.Sprintf(",host_mtu=%d", m.Link.MTU)
-	}
-	return []string{"-netdev", netdev, "-device", nic + ",romfile="}
-}
-
-// descriptors lists n consecutive file descriptors.
-func descriptors(first, n int) string {
-	var list []string
-	for i := range n {
-		list = append(list, strconv.Itoa(first+i))
-	}
-	return strings.Join(list, ":")
 }
 
 // blockNode holds the options of -blockdev and blockdev-add.

@@ -12,6 +12,8 @@ import (
 	"github.com/google/uuid"
 
 	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/kernel/diskimage"
+	"freehold.dev/freehold/internal/metal/fsutil"
 	"freehold.dev/freehold/internal/metal/image"
 	"freehold.dev/freehold/internal/metal/storage/qcow2"
 	"freehold.dev/freehold/internal/metal/vm"
@@ -42,32 +44,41 @@ func (h *Hypervisor) PinHardware(ctx context.Context, m vm.Machine, firmware met
 			return vm.Hardware{}, err
 		}
 	}
-	return host.repin(hw)
+	if hw, err = host.repin(hw); err != nil {
+		return vm.Hardware{}, err
+	}
+	hw.HasTPMState, err = h.ensureTPMState(ctx, host, m)
+	return hw, err
 }
 
 // firstFirmware chooses the firmware for a VM's first launch. If want is empty, it detects the
 // firmware from the disk.
 func (h *Hypervisor) firstFirmware(ctx context.Context, host Host, m vm.Machine, want metalv1.Firmware) (vm.Firmware, error) {
 	restoredVars := fileSize(filepath.Join(h.vmDir(m.ID), varsName))
+	secureBoot := m.Hardware.Devices.SecureBoot
+	if secureBoot {
+		want = metalv1.FirmwareUEFI
+	}
 	switch {
 	case m.Boot != metalv1.BootDisk:
 		want = metalv1.FirmwareBIOS
 	case restoredVars > 0 && want != metalv1.FirmwareBIOS:
-		return host.uefiFor(restoredVars), nil
+		return host.uefiFor(restoredVars, secureBoot), nil
 	case want == "":
 		user := qcow2.User{UID: h.UIDBase + m.Slot, GID: h.UIDBase}
-		start, err := qcow2.ReadStart(ctx, user, m.Disk.Path, m.Disk.Format, image.BootProbeBytes)
+		start, err := qcow2.ReadStart(ctx, user, m.Disk.Path, m.Disk.Format, diskimage.BootProbeBytes)
 		if err != nil {
 			return vm.Firmware{}, fmt.Errorf("detect firmware: %w", err)
 		}
-		if want, err = image.DetectFirmware(start); err != nil {
-			return vm.Firmware{}, err
+		want = metalv1.Firmware(diskimage.DetectFirmware(start))
+		if want == "" {
+			return vm.Firmware{}, image.ErrNotBootable
 		}
 	}
-	if installed := host.InstalledUEFI(); installed != nil && want == metalv1.FirmwareUEFI {
+	if installed := host.InstalledUEFI(secureBoot); installed != nil && want == metalv1.FirmwareUEFI {
 		return installed.firmware(), nil
 	}
-	return vm.Firmware{Type: want}, nil // BIOS, or UEFI that is not installed
+	return vm.Firmware{Type: want, SecureBoot: secureBoot}, nil // BIOS, or UEFI that is not installed
 }
 
 // CheckHardware returns a *vm.RejectedError that wraps vm.ErrUnsupportedHardware if this host
@@ -118,21 +129,54 @@ func (h Host) check(hw vm.Hardware) error {
 	if hw.Layout != layout {
 		lacks = append(lacks, fmt.Sprintf("device layout %d (it has %d)", hw.Layout, layout))
 	}
+	if lack := h.lacksForTPM(); hw.Devices.TPM && lack != "" {
+		lacks = append(lacks, lack)
+	}
+	uefi := "UEFI"
+	if hw.Firmware.SecureBoot {
+		uefi = "Secure Boot"
+	}
 	switch f := hw.Firmware; {
+	case f.SecureBoot != hw.Devices.SecureBoot:
+		return unsupported("Secure Boot cannot be changed after the first start")
 	case f == vm.Firmware{Type: metalv1.FirmwareBIOS} || h.uefiFiles(f) != nil:
 		// The firmware is available.
 	case f.Type != metalv1.FirmwareUEFI:
 		lacks = append(lacks, fmt.Sprintf("firmware %q", f.Type))
 	case f.VarsBytes == 0:
-		lacks = append(lacks, "UEFI firmware (install OVMF)")
+		lacks = append(lacks, uefi+" firmware (install OVMF)")
 	default:
-		lacks = append(lacks, fmt.Sprintf("UEFI firmware with %d KiB of flash for variables (install that build of OVMF)", f.VarsBytes>>10))
+		lacks = append(lacks, fmt.Sprintf("%s firmware with %d KiB of flash for variables (install that build of OVMF)", uefi, f.VarsBytes>>10))
 	}
 	if len(lacks) > 0 {
-		return &vm.RejectedError{Err: vm.ErrUnsupportedHardware, Message: "this host lacks " + strings.Join(lacks, "; ")}
+		return unsupported("this host lacks " + strings.Join(lacks, "; "))
 	}
 	if id, err := uuid.Parse(hw.UUID); err != nil || id.String() != hw.UUID {
-		return &vm.RejectedError{Err: vm.ErrUnsupportedHardware, Message: fmt.Sprintf("hardware UUID %q is invalid", hw.UUID)}
+		return unsupported(fmt.Sprintf("hardware UUID %q is invalid", hw.UUID))
+	}
+	return nil
+}
+
+func unsupported(message string) error {
+	return &vm.RejectedError{Err: vm.ErrUnsupportedHardware, Message: message}
+}
+
+// Features returns the optional hardware whose software is installed.
+func (h Host) Features() metalv1.HostFeatures {
+	return metalv1.HostFeatures{UEFI: h.InstalledUEFI(false) != nil, SecureBoot: h.InstalledUEFI(true) != nil, TPM: h.lacksForTPM() == ""}
+}
+
+// checkSecureBoot rejects a variable store with which m would boot without the Secure Boot that it asks for.
+func checkSecureBoot(m vm.Machine, path string) error {
+	if !m.Hardware.Firmware.SecureBoot || m.Incoming {
+		return nil
+	}
+	vars, err := fsutil.ReadUntrusted(path, vm.MaxFirmwareVarsBytes)
+	if err != nil {
+		return fmt.Errorf("read the UEFI variables: %w", err)
+	}
+	if !vm.EnforcesSecureBoot(vars) {
+		return unsupported("its UEFI variables turn Secure Boot off; roll back or restore it, or delete its " + varsName + " on the host to reset them")
 	}
 	return nil
 }
@@ -159,19 +203,19 @@ func (h Host) uefiFiles(f vm.Firmware) *UEFIFiles {
 }
 
 // uefiFor returns the firmware for an existing variable store. If none is installed, [Host.check] rejects it.
-func (h Host) uefiFor(varsBytes int64) vm.Firmware {
+func (h Host) uefiFor(varsBytes int64, secureBoot bool) vm.Firmware {
 	for _, files := range h.UEFI {
-		if f := files.firmware(); f.CodeBytes > 0 && f.VarsBytes == varsBytes {
+		if f := files.firmware(); f.CodeBytes > 0 && f.VarsBytes == varsBytes && f.SecureBoot == secureBoot {
 			return f
 		}
 	}
-	return vm.Firmware{Type: metalv1.FirmwareUEFI, VarsBytes: varsBytes}
+	return vm.Firmware{Type: metalv1.FirmwareUEFI, VarsBytes: varsBytes, SecureBoot: secureBoot}
 }
 
 // InstalledUEFI returns the firmware that new UEFI VMs get, or nil if there is none.
-func (h Host) InstalledUEFI() *UEFIFiles {
+func (h Host) InstalledUEFI(secureBoot bool) *UEFIFiles {
 	for _, files := range h.UEFI {
-		if found := h.uefiFiles(files.firmware()); found != nil {
+		if found := h.uefiFiles(files.firmware()); found != nil && found.SecureBoot == secureBoot {
 			return found
 		}
 	}
@@ -179,7 +223,7 @@ func (h Host) InstalledUEFI() *UEFIFiles {
 }
 
 func (f UEFIFiles) firmware() vm.Firmware {
-	return vm.Firmware{Type: metalv1.FirmwareUEFI, CodeBytes: fileSize(f.Code), VarsBytes: fileSize(f.Vars)}
+	return vm.Firmware{Type: metalv1.FirmwareUEFI, CodeBytes: fileSize(f.Code), VarsBytes: fileSize(f.Vars), SecureBoot: f.SecureBoot}
 }
 
 // fileSize returns 0 if the file is missing.

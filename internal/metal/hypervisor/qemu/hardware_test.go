@@ -4,6 +4,7 @@ import (
 	"errors"
 	"os"
 	"path/filepath"
+	"reflect"
 	"strings"
 	"testing"
 	"time"
@@ -36,11 +37,11 @@ func fakeHost(t *testing.T, adjust func(*Host)) *Hypervisor {
 	cpu := vm.CPU{Vendor: "GenuineIntel", Features: "aes avx lm"}
 	host := Host{
 		Machine: "pc-q35-8.0", Machines: []string{"pc-q35-8.0", "pc-q35-7.2"}, Accelerator: vm.KVM, CPU: cpu, MaxCPU: cpu,
-		UEFI: []UEFIFiles{{"/nowhere/code", "/nowhere/vars"}},
+		UEFI: []UEFIFiles{{Code: "/nowhere/code", Vars: "/nowhere/vars"}},
 	}
 	for _, f := range []vm.Firmware{largeUEFI, smallUEFI} {
 		dir := t.TempDir()
-		host.UEFI = append(host.UEFI, UEFIFiles{writeZeros(t, dir+"/code", f.CodeBytes), writeZeros(t, dir+"/vars", f.VarsBytes)})
+		host.UEFI = append(host.UEFI, UEFIFiles{Code: writeZeros(t, dir+"/code", f.CodeBytes), Vars: writeZeros(t, dir+"/vars", f.VarsBytes)})
 	}
 	adjust(&host)
 	h, err := New(Config{BaseDir: t.TempDir(), UIDBase: 1000, Host: host})
@@ -94,7 +95,7 @@ func TestPinnedHardwareOnAnotherHost(t *testing.T) {
 			wantUnsupported(t, h.CheckHardware(t.Context(), pinned, false), c.cold)
 			incoming, err := h.PinHardware(t.Context(), vm.Machine{ID: "a", Hardware: pinned, Incoming: true}, "")
 			wantUnsupported(t, err, c.live)
-			if err == nil && incoming != pinned {
+			if err == nil && !reflect.DeepEqual(incoming, pinned) {
 				t.Errorf("a running guest gets %+v, want %+v", incoming, pinned)
 			}
 			got, err := h.PinHardware(t.Context(), vm.Machine{ID: "a", Boot: metalv1.BootDisk, Hardware: pinned}, metalv1.FirmwareBIOS)
@@ -103,7 +104,7 @@ func TestPinnedHardwareOnAnotherHost(t *testing.T) {
 			if c.repin != nil {
 				c.repin(&want, h.Host)
 			}
-			if err == nil && got != want {
+			if err == nil && !reflect.DeepEqual(got, want) {
 				t.Errorf("pinned %+v, want %+v", got, want)
 			}
 		})
@@ -188,4 +189,20 @@ func TestFirstLaunchOfARestoredVM(t *testing.T) {
 	writeZeros(t, vars, 3<<10)
 	_, err := h.PinHardware(t.Context(), m, metalv1.FirmwareUEFI)
 	wantUnsupported(t, err, "3 KiB of flash")
+}
+
+func TestHostWithoutSecureBootOrTPM(t *testing.T) {
+	h := fakeHost(t, func(*Host) {})
+	m := vm.Machine{ID: "a", Boot: metalv1.BootDisk}
+	hw, err := h.PinHardware(t.Context(), m, metalv1.FirmwareUEFI)
+	wantUnsupported(t, err, "")
+	hw.Devices = metalv1.Devices{SecureBoot: true, TPM: true}
+	wantUnsupported(t, h.CheckHardware(t.Context(), hw, false), "cannot be changed")
+	hw.Firmware.SecureBoot = true
+	wantUnsupported(t, h.CheckHardware(t.Context(), hw, true), "(install swtpm); Secure Boot firmware")
+
+	m.Hardware.Devices.SecureBoot = true
+	writeZeros(t, filepath.Join(h.vmDir(m.ID), varsName), largeUEFI.VarsBytes)
+	_, err = h.PinHardware(t.Context(), m, metalv1.FirmwareBIOS)
+	wantUnsupported(t, err, "Secure Boot firmware")
 }

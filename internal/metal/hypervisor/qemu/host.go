@@ -45,11 +45,15 @@ type Host struct {
 	CPU, MaxCPU vm.CPU
 	// UEFI lists the possible locations of UEFI firmware, in order of preference.
 	UEFI []UEFIFiles
+	// TPM is the name or path of swtpm, which need not be installed.
+	TPM string
 }
 
 // UEFIFiles holds the paths of the shared UEFI code and of the variable store template.
 type UEFIFiles struct {
 	Code, Vars string
+	// SecureBoot is set if the code enforces Secure Boot and the template has Microsoft's keys.
+	SecureBoot bool
 }
 
 // DetectConfig configures Detect.
@@ -60,6 +64,8 @@ type DetectConfig struct {
 	UID, GID int
 	// AllowEmulation lets VMs start while KVM is unavailable.
 	AllowEmulation bool
+	// UnsafeTPMStorage withholds TPMs, because a power loss could undo their writes.
+	UnsafeTPMStorage bool
 	// CPUModel is the QEMU CPU model of new VMs. If empty, they get all of the host's features.
 	CPUModel string
 }
@@ -70,11 +76,16 @@ var ErrNoQEMU = errors.New("no usable QEMU for x86-64: install qemu-system-x86 o
 var (
 	binaries  = []string{"qemu-system-x86_64", "/usr/libexec/qemu-kvm"}
 	firmwares = []UEFIFiles{
-		{"/usr/share/OVMF/OVMF_CODE_4M.fd", "/usr/share/OVMF/OVMF_VARS_4M.fd"},
-		{"/usr/share/edk2/ovmf/OVMF_CODE.fd", "/usr/share/edk2/ovmf/OVMF_VARS.fd"},
-		{"/usr/share/edk2/x64/OVMF_CODE.4m.fd", "/usr/share/edk2/x64/OVMF_VARS.4m.fd"},
-		{"/usr/share/OVMF/OVMF_CODE.fd", "/usr/share/OVMF/OVMF_VARS.fd"},
-		{"/usr/share/qemu/ovmf-x86_64-code.bin", "/usr/share/qemu/ovmf-x86_64-vars.bin"},
+		{Code: "/usr/share/OVMF/OVMF_CODE_4M.fd", Vars: "/usr/share/OVMF/OVMF_VARS_4M.fd"},
+		{Code: "/usr/share/edk2/ovmf/OVMF_CODE.fd", Vars: "/usr/share/edk2/ovmf/OVMF_VARS.fd"},
+		{Code: "/usr/share/edk2/x64/OVMF_CODE.4m.fd", Vars: "/usr/share/edk2/x64/OVMF_VARS.4m.fd"},
+		{Code: "/usr/share/OVMF/OVMF_CODE.fd", Vars: "/usr/share/OVMF/OVMF_VARS.fd"},
+		{Code: "/usr/share/qemu/ovmf-x86_64-code.bin", Vars: "/usr/share/qemu/ovmf-x86_64-vars.bin"},
+
+		{Code: "/usr/share/OVMF/OVMF_CODE_4M.ms.fd", Vars: "/usr/share/OVMF/OVMF_VARS_4M.ms.fd", SecureBoot: true},
+		{Code: "/usr/share/edk2/ovmf/OVMF_CODE.secboot.fd", Vars: "/usr/share/edk2/ovmf/OVMF_VARS.secboot.fd", SecureBoot: true},
+		{Code: "/usr/share/OVMF/OVMF_CODE.ms.fd", Vars: "/usr/share/OVMF/OVMF_VARS.ms.fd", SecureBoot: true},
+		{Code: "/usr/share/qemu/ovmf-x86_64-smm-ms-code.bin", Vars: "/usr/share/qemu/ovmf-x86_64-smm-ms-vars.bin", SecureBoot: true},
 	}
 	q35Alias   = regexp.MustCompile(`(?m)^q35\s.*\(alias of (pc-q35-[0-9a-z.-]+)\)`)
 	q35Type    = regexp.MustCompile(`(?m)^pc-q35-[0-9a-z.-]+`)
@@ -88,7 +99,7 @@ func Detect(ctx context.Context, c DetectConfig) (Host, error) {
 	if c.Binary != "" {
 		names = []string{c.Binary}
 	}
-	h := Host{Config: c, UEFI: firmwares}
+	h := Host{Config: c, UEFI: firmwares, TPM: "swtpm"}
 	for _, name := range names {
 		if path, err := exec.LookPath(name); err == nil {
 			if h.Binary, err = fspath.Abs(path); err != nil {

@@ -50,6 +50,9 @@ func (h *Hypervisor) SwitchOverlays(ctx context.Context, id string, paths map[in
 		// An interrupted launch must not start later with the former layers.
 		return h.retryClaim(ctx, func() error { return h.revokeLaunch(id) })
 	}
+	if err := h.fitMemoryLimit(ctx, m); err != nil {
+		return errors.Join(vm.ErrNotSwitched, err)
+	}
 	return m.switchOverlays(ctx, paths)
 }
 
@@ -91,28 +94,29 @@ func (m *machine) switchOverlays(ctx context.Context, paths map[int]string) erro
 
 // Flatten copies the data of the layers between base and the layer at path into the latter, which then records
 // backing as its backing file. If base and backing are empty, it copies all layers below. It does not block:
-// call it repeatedly until it reports done. A process does one merge at a time, and first finishes an earlier one.
-func (h *Hypervisor) Flatten(ctx context.Context, id, path, base, backing string) (done bool, err error) {
+// call it repeatedly until the header has changed, and then call EndFlatten.
+// A process does one merge at a time, and first finishes an earlier one.
+func (h *Hypervisor) Flatten(ctx context.Context, id, path, base, backing string) error {
 	m, err := h.runningMachine(ctx, id)
 	if err != nil {
-		return false, err
+		return err
 	}
 	m.disks.Lock()
 	defer m.disks.Unlock()
 	j, err := m.findJob(ctx, flattenJob)
 	switch {
 	case err != nil:
-		return false, err
+		return err
 	case j == nil:
-		return false, m.startFlatten(ctx, path, base, backing)
+		return m.startFlatten(ctx, path, base, backing)
 	case j.Status == pending && j.Error == "":
-		return false, m.finalizeFlatten(ctx)
+		return m.finalizeFlatten(ctx)
 	case j.Error != "":
-		return false, errors.Join(fmt.Errorf("flatten: %s", j.Error), m.endFlatten(ctx))
+		return errors.Join(fmt.Errorf("flatten: %s", j.Error), m.endFlatten(ctx))
 	case j.Status == concluded:
-		return true, m.endFlatten(ctx)
+		return m.endFlatten(ctx)
 	}
-	return false, nil
+	return nil
 }
 
 func (m *machine) startFlatten(ctx context.Context, path, base, backing string) (err error) {

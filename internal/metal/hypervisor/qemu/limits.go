@@ -25,7 +25,7 @@ func (m *machine) limitDisk(ctx context.Context, limits metalv1.DiskLimits) erro
 	if err != nil || d.Limits == limits {
 		return err
 	}
-	return m.executeAll(ctx, throttle(diskDevice, "disk", limits))
+	return m.executeAll(ctx, throttle(d.Device, "disk", limits))
 }
 
 // throttle returns the command that limits a device. The devices of a group share one budget.

@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"maps"
 	"os"
 	"strconv"
 	"strings"
@@ -33,6 +34,7 @@ const (
 // machine is a running QEMU process and its QMP connection.
 type machine struct {
 	vmDir, socket string
+	slot          int
 	process       *process
 	timeout       time.Duration
 	changed       func()
@@ -42,6 +44,8 @@ type machine struct {
 	advanced chan struct{}
 	// stoppedAt is the time of the last STOP event.
 	stoppedAt atomic.Pointer[time.Time]
+	// cachesMiB is the part of the memory limit that is known to be for the caches of sealed layers.
+	cachesMiB atomic.Int64
 
 	mu sync.Mutex
 	// While disconnected, client is nil and the connected channel is open.
@@ -269,11 +273,17 @@ func stateOf(status string) (vm.InstanceState, error) {
 	}
 }
 
-// diskDevice is the QOM path of the device that the disk is attached to.
-const diskDevice = "/machine/peripheral/disk/virtio-backend"
+const (
+	// diskDevice is the ID of the boot disk's device.
+	diskDevice = "disk"
+	// virtioDiskDevice is the QOM path by which QMP refers to it if it is a virtio device.
+	virtioDiskDevice = "/machine/peripheral/disk/virtio-backend"
+)
 
 // disk is the active layer of a backing chain.
 type disk struct {
+	// Device is the name of the device in QMP commands.
+	Device     string
 	Node, Path string
 	Bytes      int64
 	Limits     metalv1.DiskLimits
@@ -292,11 +302,23 @@ func (m *machine) disk(ctx context.Context) (disk, error) {
 // isDataDisk reports whether a device is the boot disk or a volume.
 func isDataDisk(device string) bool {
 	_, isVolume := volumeLUN(device)
-	return isVolume || device == diskDevice
+	return isVolume || device == diskDevice || device == virtioDiskDevice
 }
 
 // queryDisks returns the boot disk and the volumes by device.
 func (m *machine) queryDisks(ctx context.Context) (map[string]disk, error) {
+	disks, err := m.queryBlockDevices(ctx)
+	if err != nil {
+		return nil, err
+	}
+	maps.DeleteFunc(disks, func(device string, _ disk) bool { return !isDataDisk(device) })
+	if _, ok := disks[diskDevice]; !ok {
+		return nil, errors.New("VM has no disk")
+	}
+	return disks, nil
+}
+
+func (m *machine) queryBlockDevices(ctx context.Context) (map[string]disk, error) {
 	var blocks []struct {
 		Device   string `json:"qdev"`
 		Inserted struct {
@@ -312,14 +334,14 @@ func (m *machine) queryDisks(ctx context.Context) (map[string]disk, error) {
 	}
 	disks := map[string]disk{}
 	for _, b := range blocks {
-		if isDataDisk(b.Device) {
-			d := disk{Node: b.Inserted.Node, Path: filename(b.Inserted.File), Bytes: b.Inserted.Image.VirtualSize}
-			d.Limits = metalv1.DiskLimits{ThroughputMiBps: b.Inserted.BPS >> 20, IOPS: b.Inserted.IOPS}
-			disks[b.Device] = d
+		id := b.Device
+		if id == virtioDiskDevice {
+			id = diskDevice
 		}
-	}
-	if _, ok := disks[diskDevice]; !ok {
-		return nil, errors.New("VM has no disk")
+		disks[id] = disk{
+			Device: b.Device, Node: b.Inserted.Node, Path: filename(b.Inserted.File), Bytes: b.Inserted.Image.VirtualSize,
+			Limits: metalv1.DiskLimits{ThroughputMiBps: b.Inserted.BPS >> 20, IOPS: b.Inserted.IOPS},
+		}
 	}
 	return disks, nil
 }

@@ -180,6 +180,9 @@ func (h *Hypervisor) SendLive(ctx context.Context, id string, o vm.SendOptions, 
 	if err != nil {
 		return pausedAt, err
 	}
+	if h.TPMFailed(id) { // the destination would not know
+		return pausedAt, unsupported("the TPM has failed; restart the virtual machine, or migrate it cold")
+	}
 	if err := errors.Join(m.cancelLive(ctx), m.cancelJob(ctx, flattenJob)); err != nil {
 		return pausedAt, fmt.Errorf("cancel earlier jobs: %w", err)
 	}

@@ -35,6 +35,8 @@ var ErrLaunch = errors.New("failed to start the virtual machine process")
 // Supervisor starts processes that outlive the daemon. The process exists when Start returns.
 type Supervisor interface {
 	Start(ctx context.Context, s supervisor.Service) (pid int, err error)
+	// LimitMemory replaces the memory limit of a process that Start has returned.
+	LimitMemory(ctx context.Context, pid int, bytes int64) error
 }
 
 // Config configures a Hypervisor.
@@ -181,6 +183,7 @@ func (h *Hypervisor) track(id string, slot int, p *process) (*machine, error) {
 		return nil, err
 	}
 	m := newMachine(h.vmDir(id), filepath.Join(h.socketDir(slot), monitorSocket), p, h.CommandTimeout, func() { h.changed(id) })
+	m.slot = slot
 	h.machines[id] = m
 	h.wg.Go(p.watch)
 	h.wg.Go(func() {
@@ -231,7 +234,17 @@ func (h *Hypervisor) PowerButton(ctx context.Context, id string) error {
 func (h *Hypervisor) Pause(ctx context.Context, id string) error { return h.execute(ctx, id, "stop") }
 
 // Resume restarts the vCPUs and retries writes that failed for lack of disk space.
-func (h *Hypervisor) Resume(ctx context.Context, id string) error { return h.execute(ctx, id, "cont") }
+func (h *Hypervisor) Resume(ctx context.Context, id string) error {
+	m, err := h.runningMachine(ctx, id)
+	if err != nil {
+		return err
+	}
+	// The guest may have been on another host. Announce first, because nothing repeats this call once it runs.
+	if err := m.announce(ctx); err != nil {
+		return err
+	}
+	return m.execute(ctx, "cont", nil, nil)
+}
 
 func (h *Hypervisor) execute(ctx context.Context, id, command string) error {
 	m, err := h.runningMachine(ctx, id)
@@ -400,6 +413,7 @@ func (h *Hypervisor) Launch(caller context.Context, m vm.Machine) error {
 	if err != nil {
 		return err
 	}
+	started.cachesMiB.Store(layerCachesMiB(m))
 	select {
 	case <-started.ready:
 		return h.startGuest(ctx, m, started)
@@ -479,14 +493,24 @@ func (h *Hypervisor) prepare(m vm.Machine) (err error) {
 		if err := ensureCopy(f.vars, uefi.Vars, uid, h.UIDBase); err != nil {
 			return fmt.Errorf("create UEFI variable store: %w", err)
 		}
+		if err := checkSecureBoot(m, f.vars); err != nil {
+			return err
+		}
 	}
 	f.vhost = host.CheckVhost() == nil
 	p := launcher.Plan{
 		Argv: arguments(host.Binary, m, f), UID: uid, GID: h.UIDBase, Groups: host.KVMGroups,
-		Namespace: m.Link.Namespace, Tap: m.Link.Tap, Queues: queues(m.Compute), Vhost: f.vhost,
+		Namespace: m.Link.Namespace, Taps: tapsOf(m, f.vhost),
 	}
 	for _, name := range sockets {
 		p.Sockets = append(p.Sockets, filepath.Join(h.socketDir(m.Slot), name))
+	}
+	if m.Hardware.Devices.TPM {
+		h.reserveLog(m.ID)
+		p.TPM = new(h.tpmOf(host, m.ID))
+		if err := h.ensureTPMDir(p.TPM.Dir, uid); err != nil {
+			return fmt.Errorf("create the TPM's directory: %w", err)
+		}
 	}
 	if h.Cgroups != nil {
 		group := h.Cgroups.Group(strconv.Itoa(m.Slot))

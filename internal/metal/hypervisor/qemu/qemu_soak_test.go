@@ -6,6 +6,7 @@ package qemu_test
 
 import (
 	"bytes"
+	"context"
 	"errors"
 	"fmt"
 	"os"
@@ -15,6 +16,7 @@ import (
 
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/metal/hypervisor/qemu/qemutest"
+	"freehold.dev/freehold/internal/metal/storage/qcow2"
 	"freehold.dev/freehold/internal/metal/vm"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
@@ -25,7 +27,7 @@ func TestDiskBoot(t *testing.T) {
 		t.Run(fmt.Sprintf("uefi=%v", uefi), func(t *testing.T) {
 			t.Parallel()
 			r := qemutest.New(t)
-			installed := r.Config.Host.InstalledUEFI()
+			installed := r.Config.Host.InstalledUEFI(false)
 			if installed == nil {
 				t.Fatal("UEFI firmware not found: install ovmf")
 			}
@@ -109,22 +111,22 @@ func TestSwitchAndFlattenDuringWrites(t *testing.T) {
 	if i := r.MustProbe("a"); i.Disk != top {
 		t.Fatalf("active layer after restart = %s", i.Disk)
 	}
-	flattened := func(backing string) bool {
-		done, err := r.Flatten(t.Context(), "a", top, m.Disk.Path, backing)
+	flattened := func() bool {
+		done, err := advanceMerge(t.Context(), r, m, top)
 		if err != nil {
 			t.Fatal(err)
 		}
 		return done
 	}
-	if flattened("disk.0.qcow2") {
-		t.Fatal("Flatten reported done with four layers")
+	if flattened() {
+		t.Fatal("the merge was finalized by the call that started it")
 	}
 	// A switch cancels the flatten job, which can then be restarted.
 	top = overlay(r, m, layers+1)
 	if err := r.SwitchOverlays(t.Context(), "a", map[int]string{0: top}); err != nil {
 		t.Fatal(err)
 	}
-	wait.Until(t, "the chain is flat", func() (vm.Instance, bool) { return r.MustProbe("a"), flattened("disk.0.qcow2") })
+	wait.Until(t, "the chain is flat", func() (vm.Instance, bool) { return r.MustProbe("a"), flattened() })
 	if g.Receive() != "written" {
 		t.Fatal("the guest could not write")
 	}
@@ -176,7 +178,7 @@ func TestPauseDuringBlockJob(t *testing.T) {
 		must(r.SwitchOverlays(ctx, "a", map[int]string{0: top}))
 		for done := false; !done; {
 			var err error
-			done, err = r.Flatten(ctx, "a", top, m.Disk.Path, "disk.0.qcow2")
+			done, err = advanceMerge(ctx, r, m, top)
 			must(err)
 			must(r.Pause(ctx, "a"))
 			must(r.Resume(ctx, "a"))
@@ -188,4 +190,13 @@ func TestPauseDuringBlockJob(t *testing.T) {
 			t.Errorf("write %d is lost", n)
 		}
 	}
+}
+
+// advanceMerge takes one step of merging all layers but the first into top.
+func advanceMerge(ctx context.Context, r *qemutest.Rig, m vm.Machine, top string) (done bool, _ error) {
+	base := filepath.Base(m.Disk.Path)
+	if header, err := qcow2.Read(top); err == nil && header.Backing == base {
+		return true, r.EndFlatten(ctx, m.ID)
+	}
+	return false, r.Flatten(ctx, m.ID, top, m.Disk.Path, base)
 }

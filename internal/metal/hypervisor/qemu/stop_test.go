@@ -18,7 +18,10 @@ import (
 )
 
 // recordingSupervisor remembers the last service.
-type recordingSupervisor struct{ last supervisor.Service }
+type recordingSupervisor struct {
+	supervisor.Detached
+	last supervisor.Service
+}
 
 func (r *recordingSupervisor) Start(ctx context.Context, s supervisor.Service) (int, error) {
 	r.last = s

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"os"
 	"regexp"
+	"sync"
 	"syscall"
 	"time"
 
@@ -84,18 +85,40 @@ func (m *machine) queryBlockStats(ctx context.Context) (*metalv1.DiskUsage, erro
 
 var tapName = regexp.MustCompile(`(?m)^iff:\s+(\S+)$`)
 
-// networkUsage reads the counters of the tap device that proc has open, or returns nil.
+// networkUsage adds up the counters of the tap devices that proc has open, or returns nil.
 func networkUsage(proc procfs.Proc) *metalv1.NetworkUsage {
-	info, _ := os.ReadFile(fmt.Sprintf("/proc/%d/fdinfo/%d", proc.PID, launcher.TapFD))
-	name := tapName.FindSubmatch(info)
-	if name == nil {
-		return nil
-	}
 	devices, _ := proc.NetDev()
-	tap, ok := devices[string(name[1])]
+	routed, ok := devices[tapAt(proc, launcher.TapFD)]
 	if !ok {
 		return nil
 	}
-	// The guest receives what the tap device transmits.
-	return &metalv1.NetworkUsage{ReceivedBytes: tap.TxBytes, SentBytes: tap.RxBytes, ReceivedPackets: tap.TxPackets, SentPackets: tap.RxPackets}
+	taps := procfs.NetDev{routed.Name: routed}
+	hostDevices := sync.OnceValue(ownDevices)
+	for index := range metalv1.MaxBridgedNICs {
+		if name := tapAt(proc, launcher.BridgedTapFD(index)); name != "" {
+			taps[name] = hostDevices()[name]
+		}
+	}
+	// The guest receives what a tap device transmits.
+	sum := taps.Total()
+	return &metalv1.NetworkUsage{ReceivedBytes: sum.TxBytes, SentBytes: sum.RxBytes, ReceivedPackets: sum.TxPackets, SentPackets: sum.RxPackets}
+}
+
+// tapAt returns the name of the tap device that proc has open as fd, or "".
+func tapAt(proc procfs.Proc, fd int) string {
+	info, _ := os.ReadFile(fmt.Sprintf("/proc/%d/fdinfo/%d", proc.PID, fd))
+	if name := tapName.FindSubmatch(info); name != nil {
+		return string(name[1])
+	}
+	return ""
+}
+
+// ownDevices returns the counters in this process's network namespace, or nil.
+func ownDevices() procfs.NetDev {
+	thread, err := procfs.NewFS("/proc/thread-self") // the main thread may be visiting a VM's namespace
+	if err != nil {
+		return nil
+	}
+	devices, _ := thread.NetDev()
+	return devices
 }

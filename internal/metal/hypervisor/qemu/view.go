@@ -53,8 +53,7 @@ const (
 // viewedDisk is a disk of a view that is being opened.
 type viewedDisk struct {
 	disk
-	device string
-	lun    int
+	lun int
 	// since is the bitmap of the earlier view, or empty.
 	since string
 }
@@ -128,7 +127,7 @@ func (m *machine) trackDisks(ctx context.Context, o vm.ViewOptions) ([]viewedDis
 	for device, d := range devices {
 		lun, _ := volumeLUN(device) // 0 for the boot disk
 		if o.Bytes[lun] > 0 {
-			byNode[d.Node] = viewedDisk{disk: d, device: device, lun: lun}
+			byNode[d.Node] = viewedDisk{disk: d, lun: lun}
 		}
 	}
 	nodes, err := m.queryNodes(ctx)
@@ -153,8 +152,9 @@ func (m *machine) trackDisks(ctx context.Context, o vm.ViewOptions) ([]viewedDis
 	return disks, m.executeAll(ctx, commands...)
 }
 
+// tapNode ignores discards. The filter would copy all that they cover, so one fstrim could fill the scratch file.
 func tapNode(layer, child string) object {
-	return object{"driver": "raw", "node-name": tapPrefix + layer, "file": child, "discard": "unmap"}
+	return object{"driver": "raw", "node-name": tapPrefix + layer, "file": child, "discard": "ignore"}
 }
 
 func reopen(nodes ...object) command { return command{"blockdev-reopen", object{"options": nodes}} }
@@ -162,7 +162,7 @@ func reopen(nodes ...object) command { return command{"blockdev-reopen", object{
 func deleteNode(name string) command { return command{"blockdev-del", object{"node-name": name}} }
 
 func setDrive(device, node string) command {
-	if device != diskDevice {
+	if device != virtioDiskDevice {
 		device = "/machine/peripheral/" + device
 	}
 	return command{"qom-set", object{"path": device, "property": "drive", "value": node}}
@@ -184,13 +184,13 @@ func (m *machine) addFilter(ctx context.Context, d viewedDisk, owner qcow2.User,
 	file.Cache.NoFlush = true
 	return m.executeAll(ctx,
 		command{"blockdev-add", tapNode(d.Node, d.Node)},
-		setDrive(d.device, tapPrefix+d.Node),
+		setDrive(d.Device, tapPrefix+d.Node),
 		command{"blockdev-add", object{
 			"driver": "qcow2", "node-name": scratchPrefix + d.Node, "l2-cache-size": scratchCacheBytes,
 			"file": object{"driver": "raw", "size": limit, "file": file},
 		}},
 		command{"blockdev-add", object{
-			"driver": "copy-before-write", "node-name": filterPrefix + d.Node, "discard": "unmap",
+			"driver": "copy-before-write", "node-name": filterPrefix + d.Node,
 			"file": d.Node, "target": scratchPrefix + d.Node, "on-cbw-error": "break-snapshot",
 		}})
 }
@@ -336,9 +336,9 @@ func (m *machine) removeFilter(ctx context.Context, layer string) error {
 		return err
 	}
 	commands := []command{reopen(tapNode(layer, layer))}
-	for device, d := range disks {
+	for _, d := range disks {
 		if d.Node == tapPrefix+layer {
-			commands = append(commands, setDrive(device, layer))
+			commands = append(commands, setDrive(d.Device, layer))
 		}
 	}
 	if err := m.executeAll(ctx, commands...); err != nil {

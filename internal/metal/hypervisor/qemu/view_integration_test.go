@@ -134,12 +134,12 @@ func TestViews(t *testing.T) {
 	want := bytes.Clone(disk)
 	views := r.open("full", "unknown")
 	write(0, 2)
-	r.onBothDisks("discard %d %d", block, block)
-	clear(disk[block : 2*block])
 	for range views[1].Extents {
 		break
 	}
 	check(views, want, false, 6)
+	r.onBothDisks("discard %d %d", block, block)
+	clear(disk[block : 2*block])
 
 	// The daemon dies with replies unread. The guest can still be paused, and no change is lost.
 	for range r.open("failed", "")[1].Extents {
@@ -158,11 +158,13 @@ func TestViews(t *testing.T) {
 	write(101, 4)
 	check(views, want, true, 3)
 
-	// A full scratch file breaks the view, even if no data is left to read.
+	// Discards take no scratch space, but writes that find none break the view.
 	r.scratch = 2 * 5 * block
-	views = r.open("broken", "")
+	views = r.open("trimmed", "")
 	r.onBothDisks("discard 0 %d", viewBytes)
-	clear(disk)
+	check(views, disk, false, 7)
+	views = r.open("broken", "")
+	write(2, 5)
 	for lun, view := range views {
 		if _, err := r.backUp(lun, view); err == nil {
 			t.Errorf("the broken view of disk %d was read completely", lun)
@@ -170,7 +172,7 @@ func TestViews(t *testing.T) {
 	}
 	write(7, 5)
 	r.close()
-	check(r.open("last", ""), disk, false, 1)
+	check(r.open("last", ""), disk, false, 8)
 	r.must(r.GrowDisk(t.Context(), "a", 2*viewBytes))
 	r.must(r.UnplugVolume(t.Context(), "a", 1))
 }

@@ -81,7 +81,10 @@ func (h *Hypervisor) PlugVolume(ctx context.Context, id string, v vm.VolumeDevic
 		message := fmt.Sprintf("QEMU cannot attach volume %s: %s", v.Name, summarizeOutput(refused.Desc, h.BaseDir))
 		return &vm.RejectedError{Err: vm.ErrVolumeUnusable, Message: message}
 	}
-	return err
+	if err != nil {
+		return err
+	}
+	return h.fitMemoryLimit(ctx, m) // a volume may bring layers with it
 }
 
 func (m *machine) plugVolume(ctx context.Context, v vm.VolumeDevice) error {

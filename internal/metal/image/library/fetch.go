@@ -14,6 +14,7 @@ import (
 	"strings"
 
 	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/kernel/diskimage"
 	"freehold.dev/freehold/internal/kernel/retry"
 	"freehold.dev/freehold/internal/metal/fsutil"
 	"freehold.dev/freehold/internal/metal/image"
@@ -129,6 +130,9 @@ func (f *fetch) fetch(ctx context.Context) (*record, error) {
 			continue
 		}
 		stored, err := f.ensureArtifact(ctx, dir, name)
+		if err == nil && name == rootfs {
+			stored, err = f.ensureNative(ctx, dir, stored)
+		}
 		if err != nil {
 			return nil, fmt.Errorf("%s: %w", name, err)
 		}
@@ -237,13 +241,16 @@ func (f *fetch) verify(ctx context.Context, name, path, part, served, want strin
 	}
 	// Kernels accept a compressed initrd, so keep it as is if its digest matches.
 	keepCompressed := name == initrd && served == want
-	if !compressed(prefix) || keepCompressed {
+	if !diskimage.Compressed(prefix) || keepCompressed {
 		if served != want {
 			return fileRecord{}, mismatch(served, want)
 		}
 		return f.storeAsIs(path, part, served)
 	}
-	size, plain, err := f.decompress(ctx, name, file, path)
+	if err := checkDeclaredSize(prefix, f.limit(name)); err != nil {
+		return fileRecord{}, err
+	}
+	size, plain, err := f.decompress(ctx, name, file, path, fsutil.Allocated(part))
 	if err != nil {
 		return fileRecord{}, err
 	}
@@ -307,17 +314,18 @@ func (l *Library) probe(ctx context.Context, path string) (image.Format, int64, 
 	if err != nil {
 		return "", 0, fmt.Errorf("stat disk image: %w", fsutil.StripPath(err))
 	}
-	prefix, err := readPrefix(file, probeBytes)
+	prefix, err := readPrefix(file, diskimage.DetectBytes)
 	if err != nil {
 		return "", 0, fmt.Errorf("read file header: %w", err)
 	}
-	if !qcow2.IsQCOW2(prefix) {
-		if err := checkRaw(prefix); err != nil {
-			return "", 0, err
-		}
+	format, err := diskimage.Detect(prefix)
+	if err != nil {
+		return "", 0, contentError(err)
+	}
+	if format == diskimage.Raw || format == diskimage.ISO {
 		return image.Raw, (info.Size() + 511) &^ 511, nil // round up to whole 512-byte sectors
 	}
-	h, err := qcow2.Parse(prefix)
+	h, err := diskimage.ParseQCOW2(prefix)
 	if err != nil {
 		return "", 0, fmt.Errorf("%w: %w", image.ErrIntegrity, err)
 	}

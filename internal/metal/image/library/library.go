@@ -17,6 +17,7 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
 	"time"
@@ -217,11 +218,11 @@ func (l *Library) Ensure(_ context.Context, spec metalv1.ImageSpec, user string)
 }
 
 // Release implements vm.Images.
-func (l *Library) Release(_ context.Context, user string) error {
+func (l *Library) Release(_ context.Context, user string, except ...string) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	for ref, e := range l.entries {
-		if !e.users[user] {
+		if !e.users[user] || slices.Contains(except, ref) {
 			continue
 		}
 		delete(e.users, user)

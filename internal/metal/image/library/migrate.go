@@ -38,10 +38,10 @@ func (l *Library) Export(spec metalv1.ImageSpec) (paths []string) {
 
 // Import takes the files that another host exported to dir as complete downloads. They are not
 // trusted: Ensure verifies them, and uses the URL of any that is missing or wrong. The caller must
-// not write to them afterward.
+// not write to them afterward. Their names start with prefix.
 //
 // Import returns image.ErrConflict, or image.ErrFetching during a download.
-func (l *Library) Import(spec metalv1.ImageSpec, dir string) error {
+func (l *Library) Import(spec metalv1.ImageSpec, dir, prefix string) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	e, err := l.upsert(spec)
@@ -59,7 +59,7 @@ func (l *Library) Import(spec metalv1.ImageSpec, dir string) error {
 		return fmt.Errorf("create download directory: %w", err)
 	}
 	for name, source := range image.Sources(e.spec) {
-		for _, from := range []string{filepath.Join(dir, name), filepath.Join(dir, name+originalSuffix)} {
+		for _, from := range []string{filepath.Join(dir, prefix+name), filepath.Join(dir, prefix+name+originalSuffix)} {
 			info, err := os.Stat(from)
 			if errors.Is(err, os.ErrNotExist) {
 				continue

@@ -21,7 +21,7 @@ func (fx *fixture) importFrom(source *fixture, spec metalv1.ImageSpec, tamper fu
 		}
 	}
 	for range 2 {
-		if err := fx.lib.Import(spec, dir); err != nil {
+		if err := fx.lib.Import(spec, dir, ""); err != nil {
 			fx.t.Fatal(err)
 		}
 		fx.open()
@@ -98,7 +98,7 @@ func TestKernelCannotBeForged(t *testing.T) {
 	fail(fx.source("/k", packed), image.ErrUnavailable)
 	dir := t.TempDir()
 	spec.Kernel = fx.source("/missing", disk)
-	if err := errors.Join(os.WriteFile(filepath.Join(dir, "kernel"), gzipped(t, make([]byte, len(kernel))), 0o600), fx.lib.Import(spec, dir)); err != nil {
+	if err := errors.Join(os.WriteFile(filepath.Join(dir, "kernel"), gzipped(t, make([]byte, len(kernel))), 0o600), fx.lib.Import(spec, dir, "")); err != nil {
 		t.Fatal(err)
 	}
 	fail(spec.Kernel, image.ErrUnavailable)

@@ -25,9 +25,8 @@ const (
 
 	// partSuffix marks a download that has not been verified.
 	partSuffix = ".part"
-	// originalSuffix marks a compressed download that is kept next to its decompressed file. It is kept
-	// when the spec has the digest of the compressed file, because another host could not verify the
-	// decompressed one.
+	// originalSuffix marks a download that is kept next to the file that was decompressed or converted from
+	// it. It is kept when the spec has its digest, because another host could not verify the other file.
 	originalSuffix = ".original"
 )
 
@@ -45,7 +44,8 @@ type fileRecord struct {
 	Bytes int64 `json:"bytes"`
 	// DownloadSHA256 is the digest of the file as it was served.
 	DownloadSHA256 string `json:"download_sha256"`
-	// ContentSHA256 is the digest of the stored file, which differs if it was decompressed.
+	// ContentSHA256 is the digest of the stored file, which differs if it was decompressed. It is empty
+	// for a converted disk, whose bytes can vary between hosts.
 	ContentSHA256 string `json:"content_sha256"`
 }
 

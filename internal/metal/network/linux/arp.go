@@ -13,29 +13,29 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// arpSocket sends and receives ARP packets on an uplink.
+// arpSocket sends and receives ARP packets on a link.
 type arpSocket struct {
 	link      probeLink
-	fd        int
 	file      *os.File
 	broadcast *unix.SockaddrLinklayer
 }
 
 // openARP returns a socket, which the caller must close.
-func (n *Network) openARP(link probeLink) (*arpSocket, error) {
+func (n *namespace) openARP(link probeLink) (*arpSocket, error) {
 	s := &arpSocket{link: link}
-	err := n.host.do(func() (err error) {
-		s.fd, err = unix.Socket(unix.AF_PACKET, unix.SOCK_DGRAM|unix.SOCK_CLOEXEC|unix.SOCK_NONBLOCK, 0)
+	var fd int
+	err := n.do(func() (err error) {
+		fd, err = unix.Socket(unix.AF_PACKET, unix.SOCK_DGRAM|unix.SOCK_CLOEXEC|unix.SOCK_NONBLOCK, 0)
 		return err
 	})
 	if err != nil {
 		return nil, fmt.Errorf("open a packet socket: %w", err)
 	}
-	s.file = os.NewFile(uintptr(s.fd), "arp")
+	s.file = os.NewFile(uintptr(fd), "arp")
 	s.broadcast = &unix.SockaddrLinklayer{
 		Protocol: bigEndian(unix.ETH_P_ARP), Ifindex: link.Attrs().Index, Halen: 6, Addr: [8]byte{0xff, 0xff, 0xff, 0xff, 0xff, 0xff},
 	}
-	if err := unix.Bind(s.fd, s.broadcast); err != nil {
+	if err := unix.Bind(fd, s.broadcast); err != nil {
 		s.close()
 		return nil, fmt.Errorf("bind the packet socket: %w", err)
 	}
@@ -53,9 +53,24 @@ func (s *arpSocket) ask(a netip.Addr) error {
 		senders = append(senders, s.link.addresses[i].Addr())
 	}
 	for _, sender := range senders {
-		if err := unix.Sendto(s.fd, arpRequest(s.link.Attrs().HardwareAddr, sender, a), 0, s.broadcast); err != nil {
-			return fmt.Errorf("send an ARP request: %w", err)
+		if err := s.send(sender, a); err != nil {
+			return err
 		}
+	}
+	return nil
+}
+
+// send broadcasts one request. The socket may be closed concurrently.
+func (s *arpSocket) send(sender, target netip.Addr) error {
+	raw, err := s.file.SyscallConn()
+	if err != nil {
+		return fmt.Errorf("access the packet socket: %w", err)
+	}
+	closed := raw.Control(func(fd uintptr) {
+		err = unix.Sendto(int(fd), arpRequest(s.link.Attrs().HardwareAddr, sender, target), 0, s.broadcast)
+	})
+	if err := errors.Join(closed, err); err != nil {
+		return fmt.Errorf("send an ARP request: %w", err)
 	}
 	return nil
 }

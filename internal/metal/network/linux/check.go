@@ -61,7 +61,7 @@ func Check(ctx context.Context, prefix, uplink string) []Finding {
 }
 
 func checkTap(ns *namespace) Finding {
-	return finding("tap devices", "create and open", ns.do(func() error { return createTap(0) }))
+	return finding("tap devices", "create and open", ns.do(func() error { return createTap(tapName, 0) }))
 }
 
 func checkVeth(ns *namespace) Finding {

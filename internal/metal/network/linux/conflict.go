@@ -146,7 +146,7 @@ func (s *shared) announceAgain(a netip.Addr) error {
 
 // findRivals probes on link, and describes the other machines that use any held address in this round.
 func (n *Network) findRivals(ctx context.Context, link probeLink, plan *roundPlan) (map[netip.Addr]string, error) {
-	socket, err := n.openARP(link)
+	socket, err := n.host.openARP(link)
 	if err != nil {
 		return nil, err
 	}

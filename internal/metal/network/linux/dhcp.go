@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/insomniacslk/dhcp/dhcpv4"
+	"github.com/insomniacslk/dhcp/rfc1035label"
 
 	"freehold.dev/freehold/internal/metal/network"
 )
@@ -78,6 +79,10 @@ func (c *serviceConfig) dhcpReply(req *dhcpv4.DHCPv4) (*dhcpv4.DHCPv4, error) {
 		if a.Is4() {
 			options = append(options, dhcpv4.OptDNS(a.AsSlice()))
 		}
+	}
+	if search := c.guest.Search; len(search) > 0 {
+		// Some clients know only the first of these options.
+		options = append(options, dhcpv4.OptDomainName(search[0]), dhcpv4.OptDomainSearch(&rfc1035label.Labels{Labels: search}))
 	}
 	reply, err := dhcpv4.NewReplyFromRequest(req, dhcpv4.WithMessageType(kind))
 	if err != nil {

@@ -9,6 +9,8 @@ import (
 	"time"
 
 	"github.com/miekg/dns"
+
+	metalv1 "freehold.dev/freehold/api/metal"
 )
 
 const (
@@ -21,7 +23,7 @@ const (
 	maxDatagram = 1232
 )
 
-// resolver forwards one guest's DNS queries to the host's name servers.
+// resolver answers one guest's queries for the names of VMs, and forwards the others to the host's name servers.
 type resolver struct {
 	services *services
 	network  *Network
@@ -85,7 +87,14 @@ func (r *resolver) ServeDNS(w dns.ResponseWriter, req *dns.Msg) {
 
 func (r *resolver) resolve(req *dns.Msg, datagram bool) *dns.Msg {
 	failure := new(dns.Msg)
-	if len(req.Question) != 1 || req.Opcode != dns.OpcodeQuery || len(r.services.current.Load().guest.DNS) == 0 {
+	spec := r.services.current.Load().spec
+	if len(req.Question) != 1 || req.Opcode != dns.OpcodeQuery || !hasNameServer(spec) {
+		return failure.SetRcode(req, dns.RcodeRefused)
+	}
+	if reply := answerFromZone(req, r.network.zoneFor(spec)); reply != nil {
+		return reply
+	}
+	if spec.Egress != metalv1.EgressUplink { // DNS can be used as a tunnel
 		return failure.SetRcode(req, dns.RcodeRefused)
 	}
 	config, err := dns.ClientConfigFromFile(r.network.Resolvers)

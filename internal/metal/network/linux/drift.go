@@ -173,7 +173,8 @@ func (n *Network) repairVM(a *attachment, unserved map[netip.Addr]bool) {
 	want := *a.want
 	changed := a.changed.Swap(false)
 	servicesStopped := a.services == nil || a.services.stopped.Load()
-	suspect := changed || servicesStopped || a.health.failing() || unserved[want.Spec.PublicIPv4]
+	failing := a.health.failing() || a.portStatus().fault != nil
+	suspect := changed || servicesStopped || failing || unserved[want.Spec.PublicIPv4]
 	if !suspect && a.ns.isMountedAt(n.path(want.Slot)) {
 		return
 	}
@@ -182,7 +183,7 @@ func (n *Network) repairVM(a *attachment, unserved map[netip.Addr]bool) {
 	if newFault {
 		n.Log.Error("failed to repair a VM's network; retrying", "vm", want.ID, "error", err)
 	}
-	if !n.isUnplugged(want.Slot) {
+	if !n.isUnplugged(want.Slot, want.Bridged) {
 		a.unpluggedAt.Store(nil)
 		return
 	}
@@ -191,18 +192,25 @@ func (n *Network) repairVM(a *attachment, unserved map[netip.Addr]bool) {
 
 // isUnplugged reports whether the slot has a tap device that no process has open. That is the case
 // after the device was deleted and created again, because QEMU cannot connect to the new one.
-func (n *Network) isUnplugged(slot int) bool {
+func (n *Network) isUnplugged(slot int, nics []metalv1.BridgedNIC) bool {
 	ns, err := openNamespace(n.path(slot))
 	if err != nil {
 		return false
 	}
 	defer ns.close()
-	handle, err := netlink.NewHandleAt(netns.NsHandle(ns.fd), unix.NETLINK_ROUTE)
+	return ns.lacksCarrier(tapName) || slices.ContainsFunc(nics, func(nic metalv1.BridgedNIC) bool {
+		return n.host.lacksCarrier(n.port(slot, nic.Index))
+	})
+}
+
+// lacksCarrier reports whether the named link exists and has no carrier.
+func (n *namespace) lacksCarrier(name string) bool {
+	handle, err := netlink.NewHandleAt(netns.NsHandle(n.fd), unix.NETLINK_ROUTE)
 	if err != nil {
 		return false
 	}
 	defer handle.Close()
-	tap, err := handle.LinkByName(tapName)
+	tap, err := handle.LinkByName(name)
 	return err == nil && !hasCarrier(tap)
 }
 
@@ -215,14 +223,26 @@ func (n *Network) Fault(slot int) error {
 	if err := a.health.fault(); err != nil {
 		return fmt.Errorf("cannot repair the virtual machine's network: %w", err)
 	}
+	ports := a.portStatus()
+	if ports.fault != nil {
+		return ports.fault
+	}
+	for _, nic := range ports.nics {
+		if err := n.firewall.bridgeFault(nic.Bridge); err != nil {
+			return err
+		}
+	}
 	// Look again, because the process may have just started.
-	if at := a.unpluggedAt.Load(); at != nil && time.Since(*at) >= unplugGrace && n.isUnplugged(slot) {
+	if at := a.unpluggedAt.Load(); at != nil && time.Since(*at) >= unplugGrace && n.isUnplugged(slot, ports.nics) {
 		return ErrUnplugged
 	}
 	if slices.Contains(n.quota.limitedSlots(), slot) {
 		return errOverQuota
 	}
-	return nil
+	if len(ports.nics) > 0 && slices.Contains(n.quota.limitedSlots(), bridgedSlot) {
+		return errBridgesOverQuota
+	}
+	return n.CheckForwarding(slot, ports.nics)
 }
 
 // HostFault returns why the host is unfit for a typical VM, or nil.
@@ -359,6 +379,7 @@ func (a *attachment) keepWanted(want network.Attachment, err error) {
 // forgetWanted ends the repairs of a.
 func (a *attachment) forgetWanted() {
 	a.want = nil
+	a.ports.Store(nil)
 	a.health.record(nil)
 	a.unpluggedAt.Store(nil)
 }

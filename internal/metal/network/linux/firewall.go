@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"github.com/google/nftables"
@@ -62,6 +63,8 @@ func forwardRemedy(c baseChain) string {
 // firewallHealth tracks whether the host's firewall is readable, and which paths of VMs it blocks.
 type firewallHealth struct {
 	read, egress, public, mesh4, mesh6 health
+	// bridges is the result of blockedBridges.
+	bridges atomic.Pointer[map[string]error]
 }
 
 // watchFirewall calls inspectFirewall until ctx is done. It polls, because iptables-legacy sends no events.
@@ -92,6 +95,7 @@ func (n *Network) inspectFirewall(ctx context.Context) {
 	record(&n.firewall.public, "connections to public addresses", f.pathBlocker(v4, uplinks, vms))
 	record(&n.firewall.mesh4, "mesh traffic", cmp.Or(f.pathBlocker(v4, vms, mesh), f.pathBlocker(v4, mesh, vms)))
 	record(&n.firewall.mesh6, "IPv6 mesh traffic", cmp.Or(f.pathBlocker(v6, vms, mesh), f.pathBlocker(v6, mesh, vms)))
+	n.firewall.bridges.Store(new(n.blockedBridges(f)))
 	if n.firewall.read.record(f.err) {
 		n.Log.WarnContext(ctx, "failed to check whether the host's firewall blocks VMs", "error", f.err)
 	}

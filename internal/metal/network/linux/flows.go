@@ -19,6 +19,7 @@ type flow struct {
 	// source and destination are those of the first packet, before NAT.
 	source, destination netip.Addr
 	timeoutSeconds      uint32
+	mark                uint32
 	// message is the kernel's description of the entry, which also serves to delete it.
 	message []byte
 }
@@ -38,6 +39,7 @@ func (n *namespace) eachAssuredFlow(visit func(flow)) error {
 				source:         addrOf(findAttribute(ips, nl.CTA_IP_V4_SRC, nl.CTA_IP_V6_SRC)),
 				destination:    addrOf(findAttribute(ips, nl.CTA_IP_V4_DST, nl.CTA_IP_V6_DST)),
 				timeoutSeconds: uint32Attribute(attributes, nl.CTA_TIMEOUT),
+				mark:           uint32Attribute(attributes, nl.CTA_MARK),
 				message:        message,
 			})
 			return true

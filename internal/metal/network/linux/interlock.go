@@ -28,6 +28,7 @@ func (n names) checkedMark() uint32   { return n.uncheckedMark() + 1 }
 // Offsets in struct __sk_buff.
 const (
 	skbMark           = 8
+	skbVLANPresent    = 20
 	skbIngressIfindex = 36
 )
 
@@ -35,13 +36,12 @@ const (
 // running VMs are replaced.
 const filterName = "freehold-1"
 
-// interlock holds the programs of the tc filters, by tc parent.
-type interlock map[uint32]*ebpf.Program
+// tcFilters holds the programs of tc filters, by tc parent.
+type tcFilters map[uint32]*ebpf.Program
 
-func loadInterlock(n names) (interlock, error) {
+func loadInterlock(n names) (tcFilters, error) {
 	pass := asm.Mov.Imm(asm.R0, int32(netlink.TC_ACT_UNSPEC))
-	i := interlock{}
-	for parent, code := range map[uint32]asm.Instructions{
+	return loadFilters(map[uint32]asm.Instructions{
 		netlink.HANDLE_MIN_INGRESS: {
 			asm.Mov.Imm(asm.R2, int32(n.uncheckedMark())),
 			asm.StoreMem(asm.R1, skbMark, asm.R2, asm.Word),
@@ -57,29 +57,34 @@ func loadInterlock(n names) (interlock, error) {
 			asm.Mov.Imm(asm.R0, int32(netlink.TC_ACT_SHOT)),
 			asm.Return().WithSymbol("exit"),
 		},
-	} {
+	})
+}
+
+func loadFilters(programs map[uint32]asm.Instructions) (tcFilters, error) {
+	t := tcFilters{}
+	for parent, code := range programs {
 		p, err := ebpf.NewProgram(&ebpf.ProgramSpec{Type: ebpf.SchedCLS, Instructions: code})
 		if err != nil {
-			i.close()
+			t.close()
 			return nil, fmt.Errorf("load BPF program: %w", err)
 		}
-		i[parent] = p
+		t[parent] = p
 	}
-	return i, nil
+	return t, nil
 }
 
 // close releases the programs. Installed filters keep working.
-func (i interlock) close() {
-	for _, p := range i {
+func (t tcFilters) close() {
+	for _, p := range t {
 		_ = p.Close()
 	}
 }
 
 // ensureFilters installs the tc filters on a link.
-func (i interlock) ensureFilters(v *view, link netlink.Link) error {
+func (t tcFilters) ensureFilters(v *view, link netlink.Link) error {
 	index := link.Attrs().Index
 	name := link.Attrs().Name
-	for parent, program := range i {
+	for parent, program := range t {
 		filters, err := v.FilterList(link, parent)
 		if err != nil {
 			return fmt.Errorf("list tc filters of %s: %w", name, err)

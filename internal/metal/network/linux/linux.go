@@ -42,6 +42,8 @@ type Config struct {
 	BaseDir string
 	// Resolvers is the path of resolv.conf. It defaults to /etc/resolv.conf.
 	Resolvers string
+	// ZoneOf, if set, returns the names that the VM with a mesh address can resolve.
+	ZoneOf func(netip.Addr) network.Zone
 	// Server is the URL of the server that the host has joined, or nil.
 	Server *url.URL
 	// ManagementPorts are the TCP and UDP ports of the host that no firewall rule opens to a VM.
@@ -96,8 +98,9 @@ type attachment struct {
 	// The remaining fields are not guarded by mu. changed is set if the VM may have drifted.
 	changed atomic.Bool
 	health  health
-	// unpluggedAt is when the tap device was first seen without a process, or nil.
+	// unpluggedAt is when a tap device was first seen without a process, or nil.
 	unpluggedAt atomic.Pointer[time.Time]
+	ports       atomic.Pointer[portStatus]
 }
 
 // New returns a Network, which the caller must close.
@@ -119,6 +122,11 @@ func New(c Config) (*Network, error) {
 	n.shared.uplink.Store(&uplinkState{})
 	n.shared.loadDefaultRoute()
 	n.loadConflicts()
+	// The first report to the server may precede Run.
+	if v, err := host.view(); err == nil {
+		n.shared.bridges.Store(new(v.bridges()))
+		v.Close()
+	}
 	return n, nil
 }
 
@@ -134,6 +142,7 @@ func (n *Network) Close() error {
 	}
 	clear(n.attachments)
 	n.shared.interlock.close()
+	n.shared.portFilters.close()
 	n.host.close()
 	return nil
 }
@@ -205,6 +214,11 @@ func (n *Network) ensure(a *attachment, want network.Attachment) (network.Link, 
 	if err != nil {
 		return network.Link{}, err
 	}
+	ports, err := n.shared.ensurePorts(want)
+	if err != nil {
+		return network.Link{}, err
+	}
+	a.ports.Store(ports)
 	inside, err := a.ns.view()
 	if err != nil {
 		return network.Link{}, err
@@ -237,6 +251,10 @@ func (n *Network) ensure(a *attachment, want network.Attachment) (network.Link, 
 		return network.Link{}, err
 	}
 	link := network.Link{Namespace: n.path(want.Slot), Tap: tapName, MTU: mtu, Guest: guestConfig(want, mtu)}
+	for _, nic := range want.Bridged {
+		link.BridgedTaps[nic.Index] = n.port(want.Slot, nic.Index)
+		link.HostNamespace = n.host.procPath()
+	}
 	return link, n.ensureServices(a, inside.index(tapName), want, link.Guest, host.ipv6)
 }
 
@@ -300,7 +318,7 @@ func (n *Network) ensureInside(ns *namespace, v *view, want network.Attachment, 
 	if err := n.ensureVeth(ns, v, want, upMTU); err != nil {
 		return err
 	}
-	if err := n.ensureTap(ns, v, want); err != nil {
+	if err := v.ensureTap(tapName, want.UID); err != nil {
 		return err
 	}
 	if err := ensureGatewayMAC(ns, v); err != nil {
@@ -396,19 +414,19 @@ func arePeers(a, b netlink.Link) bool {
 	return a.Attrs().ParentIndex == b.Attrs().Index && b.Attrs().ParentIndex == a.Attrs().Index
 }
 
-// ensureTap creates the tap device, owned by the VM's user. It is always a multiqueue device, so that
+// ensureTap creates a tap device, owned by the VM's user. It is always a multiqueue device, so that
 // it suits any number of vCPUs. One with a single queue is replaced once no process uses it.
-func (n *Network) ensureTap(ns *namespace, v *view, want network.Attachment) error {
-	tap, ok := v.links[tapName].(*netlink.Tuntap)
+func (v *view) ensureTap(name string, uid int) error {
+	tap, ok := v.links[name].(*netlink.Tuntap)
 	isPersistentTap := ok && tap.Mode == netlink.TUNTAP_MODE_TAP && !tap.NonPersist
-	if isPersistentTap && int(tap.Owner) == want.UID && (isMultiqueue(tap) || mayBeOpen(tap)) {
+	if isPersistentTap && int(tap.Owner) == uid && (isMultiqueue(tap) || mayBeOpen(tap)) {
 		return nil
 	}
-	if err := v.deleteLink(tapName); err != nil {
+	if err := v.deleteLink(name); err != nil {
 		return err
 	}
-	if err := ns.do(func() error { return createTap(want.UID) }); err != nil {
-		return fmt.Errorf("create %s: %w", tapName, err)
+	if err := v.ns.do(func() error { return createTap(name, uid) }); err != nil {
+		return fmt.Errorf("create %s: %w", name, err)
 	}
 	return v.read()
 }
@@ -419,13 +437,13 @@ func isMultiqueue(tap *netlink.Tuntap) bool { return tap.Flags&netlink.TUNTAP_MU
 func mayBeOpen(tap *netlink.Tuntap) bool { return hasCarrier(tap) || tap.RawFlags&unix.IFF_UP == 0 }
 
 // createTap creates a persistent tap device, owned by uid, in the current thread's namespace.
-func createTap(uid int) error {
+func createTap(name string, uid int) error {
 	fd, err := unix.Open("/dev/net/tun", unix.O_RDWR|unix.O_CLOEXEC, 0)
 	if err != nil {
 		return &os.PathError{Op: "open", Path: "/dev/net/tun", Err: err}
 	}
 	defer func() { _ = unix.Close(fd) }()
-	req, err := unix.NewIfreq(tapName)
+	req, err := unix.NewIfreq(name)
 	if err != nil {
 		return fmt.Errorf("invalid device name: %w", err)
 	}
@@ -473,7 +491,10 @@ func guestConfig(want network.Attachment, mtu int) network.GuestConfig {
 			g.Addresses = append(g.Addresses, single(a))
 		}
 	}
-	if want.Spec.Egress == metalv1.EgressUplink {
+	if resolvesVMs(want.Spec) {
+		g.Search = []string{network.Domain}
+	}
+	if hasNameServer(want.Spec) {
 		g.DNS = []netip.Addr{gateway4, gateway6}
 	}
 	return g

@@ -48,6 +48,16 @@ func (n names) table() string {
 	return "freehold_" + n.prefix
 }
 
+// port returns the name of a bridged NIC's tap device: that of the veth and a letter.
+func (n names) port(slot, index int) string { return fmt.Sprintf("%s%c", n.veth(slot), 'a'+index) }
+
+// portSlot is the inverse of port.
+func (n names) portSlot(name string) (int, bool) {
+	last := len(name) - 1
+	slot, ok := n.vethSlot(name[:last])
+	return slot, ok && name[last] >= 'a' && name[last] < 'a'+metalv1.MaxBridgedNICs
+}
+
 // vethSlot is the inverse of veth.
 func (n names) vethSlot(name string) (int, bool) { return slotOf(name, "fh"+n.prefix) }
 

@@ -47,6 +47,9 @@ func (n *namespace) close() {
 	n.fd = -1
 }
 
+// procPath returns a path with which other processes can enter the namespace until it is closed.
+func (n *namespace) procPath() string { return fmt.Sprintf("/proc/%d/fd/%d", os.Getpid(), n.fd) }
+
 func (n *namespace) isMountedAt(path string) bool {
 	var st unix.Stat_t
 	return unix.Stat(path, &st) == nil && st.Ino == n.inode

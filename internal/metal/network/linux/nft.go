@@ -391,3 +391,11 @@ func translate(t expr.NATType, a netip.Addr) []expr.Any {
 
 func snat(a netip.Addr) []expr.Any { return translate(expr.NATTypeSourceNAT, a) }
 func dnat(a netip.Addr) []expr.Any { return translate(expr.NATTypeDestNAT, a) }
+
+func ctMark(mark uint32) []expr.Any {
+	return []expr.Any{&expr.Ct{Key: expr.CtKeyMARK, Register: 1}, compare(expr.CmpOpEq, native(mark)...)}
+}
+
+func setCTMark(mark uint32) []expr.Any {
+	return []expr.Any{&expr.Immediate{Register: 1, Data: native(mark)}, &expr.Ct{Key: expr.CtKeyMARK, Register: 1, SourceRegister: true}}
+}

@@ -129,7 +129,7 @@ func (s *shared) inspectLAN() lan {
 
 // probe describes another machine on link that uses a or is probing for it. It returns "" if there is none.
 func (n *Network) probe(ctx context.Context, link probeLink, a netip.Addr, ownMACs map[string]bool) (owner string, err error) {
-	socket, err := n.openARP(link)
+	socket, err := n.host.openARP(link)
 	if err != nil {
 		return "", err
 	}

@@ -53,6 +53,8 @@ type hostRules struct {
 	Public map[string]netip.Addr
 	// Limited lists the slots that have used up their share of the conntrack table.
 	Limited []int
+	// Bridges are those whose connections count for bridgedSlot.
+	Bridges []string
 	// Access has the connections that each slot may open to the host, except to ManagementPorts.
 	Access          map[int][]metalv1.FirewallRule
 	ManagementPorts []uint16
@@ -131,11 +133,7 @@ func (h hostRules) build(r *ruleset) {
 	for _, suffix := range []string{"", "_backup"} {
 		fromVM, toVM := r.chain("from_vm"+suffix), r.chain("to_vm"+suffix)
 		forward := r.hook("forward"+suffix, nftables.ChainTypeFilter, nftables.ChainHookForward, nftables.ChainPriorityFilter, nftables.ChainPolicyAccept)
-		// The kernel discards the entry of a connection whose first packet is dropped.
-		for _, slot := range h.Limited {
-			r.rule(forward, ctState(expr.CtStateBitNEW), iif(n.veth(slot)), drop())
-			r.rule(forward, ctState(expr.CtStateBitNEW), oif(n.veth(slot)), drop())
-		}
+		h.buildQuota(r, forward)
 		r.rule(forward, vms(false), setMark(n.checkedMark()))
 		r.rule(forward, oif(n.mesh()), setMark(n.checkedMark()))
 		r.rule(forward, vms(true), jump(fromVM))
@@ -188,6 +186,24 @@ func (h hostRules) build(r *ruleset) {
 	r.rule(local, vms(true), asPublic)
 }
 
+// buildQuota drops the new connections of limited slots. The kernel discards the entry of a connection whose
+// first packet is dropped.
+func (h hostRules) buildQuota(r *ruleset, forward *nftables.Chain) {
+	n := names{h.Prefix}
+	isNew := ctState(expr.CtStateBitNEW)
+	for _, bridge := range h.Bridges {
+		r.rule(forward, isNew, iif(bridge), oif(bridge), ctMark(0), setCTMark(bridgedMark))
+	}
+	for _, slot := range h.Limited {
+		if slot == bridgedSlot {
+			r.rule(forward, isNew, ctMark(bridgedMark), drop())
+			continue
+		}
+		r.rule(forward, isNew, iif(n.veth(slot)), drop())
+		r.rule(forward, isNew, oif(n.veth(slot)), drop())
+	}
+}
+
 // guestRules holds the inputs of the table in a VM's namespace.
 type guestRules struct {
 	Prefix       string
@@ -196,6 +212,8 @@ type guestRules struct {
 	Spec         metalv1.NetworkSpec
 	// Mesh lists the mesh prefixes. It is set only for VMs with rate limits.
 	Mesh []netip.Prefix
+	// MeshNAT is set if the guest has not configured Spec.MeshIPv4.
+	MeshNAT bool
 }
 
 func hasRateLimit(s metalv1.NetworkSpec) bool { return s.PrivateMbps > 0 || s.PublicMbps > 0 }
@@ -248,7 +266,7 @@ func (g guestRules) buildServices(r *ruleset) {
 	r.rule(in, guest, established(), accept())
 	r.rule(in, guest, l4(unix.IPPROTO_UDP), ports(67, 67), overRate(50, 100), drop())
 	r.rule(in, guest, l4(unix.IPPROTO_UDP), ports(67, 67), accept())
-	if g.Spec.Egress == metalv1.EgressUplink {
+	if hasNameServer(g.Spec) {
 		r.rule(in, guest, l4(unix.IPPROTO_UDP), ports(53, 53), overRate(2000, 4000), drop())
 		r.rule(in, guest, l4(unix.IPPROTO_UDP), ports(53, 53), accept())
 		r.rule(in, guest, l4(unix.IPPROTO_TCP), ports(53, 53), accept())
@@ -279,6 +297,9 @@ func (g guestRules) buildFirewall(r *ruleset) {
 	r.rule(forward, invalid(), drop())
 	r.rule(forward, iif(innerName), oif(tapName), jump(ingress))
 	r.rule(forward, iif(tapName), oif(innerName), jump(egress))
+	if g.MeshNAT {
+		r.rule(forward, iif(tapName), toHost(guest4), accept())
+	}
 	for _, p := range cloudMetadataPrefixes {
 		r.rule(egress, to(p), reject())
 	}
@@ -343,6 +364,9 @@ func (g guestRules) buildNAT(r *ruleset) {
 	}
 	r.rule(post, oif(innerName), fromHost(guest4), snat(as4))
 	r.rule(post, oif(innerName), from(network.PrivateIPv6), snat(as6))
+	if g.MeshNAT {
+		g.buildMeshNAT(r, post)
+	}
 	if a := g.Spec.PublicIPv4; a.IsValid() {
 		pre := r.hook("public", nftables.ChainTypeNAT, nftables.ChainHookPrerouting, nftables.ChainPriorityNATDest, nftables.ChainPolicyAccept)
 		r.rule(pre, iif(innerName), toHost(a), dnat(guest4))

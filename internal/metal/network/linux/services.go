@@ -12,6 +12,7 @@ import (
 	"sync/atomic"
 	"syscall"
 
+	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
 	metalv1 "freehold.dev/freehold/api/metal"
@@ -40,6 +41,7 @@ type services struct {
 // serviceConfig is the configuration advertised to the guest.
 type serviceConfig struct {
 	guest network.GuestConfig
+	spec  metalv1.NetworkSpec
 	// routes6 reports whether to advertise an IPv6 default route.
 	routes6 bool
 }
@@ -47,7 +49,7 @@ type serviceConfig struct {
 // ensureServices starts the guest's services or updates their configuration.
 func (n *Network) ensureServices(a *attachment, tap int, want network.Attachment, g network.GuestConfig, uplink6 bool) error {
 	usesUplink6 := uplink6 && want.Spec.Egress == metalv1.EgressUplink
-	config := &serviceConfig{guest: g, routes6: usesUplink6 || want.Spec.MeshIPv6.IsValid()}
+	config := &serviceConfig{guest: g, spec: want.Spec, routes6: usesUplink6 || want.Spec.MeshIPv6.IsValid()}
 	if s := a.services; s != nil {
 		if s.id == want.ID && s.mac == want.MAC && s.tap == tap && !s.stopped.Load() {
 			prev := s.current.Swap(config)
@@ -62,7 +64,7 @@ func (n *Network) ensureServices(a *attachment, tap int, want network.Attachment
 	s := &services{id: want.ID, mac: want.MAC, tap: tap}
 	s.ctx, s.cancel = context.WithCancel(context.Background())
 	s.current.Store(config)
-	if err := n.openServices(a.ns, s); err != nil {
+	if err := n.openServices(a.ns, a.table, s); err != nil {
 		s.close()
 		return err
 	}
@@ -70,13 +72,19 @@ func (n *Network) ensureServices(a *attachment, tap int, want network.Attachment
 	return nil
 }
 
-func (n *Network) openServices(ns *namespace, s *services) error {
+func (n *Network) openServices(ns *namespace, table *guestTable, s *services) error {
 	type running struct {
 		name string
 		run  func() error
 	}
-	var all []running
-	err := ns.do(func() error {
+	tap := &netlink.GenericLink{LinkAttrs: netlink.LinkAttrs{Index: s.tap, HardwareAddr: gatewayMAC}}
+	arp, err := ns.openARP(probeLink{Link: tap})
+	if err != nil {
+		return fmt.Errorf("start guest services: %w", err)
+	}
+	s.closers = append(s.closers, arp.file)
+	all := []running{{"ARP", func() error { return s.followMeshAddress(arp, table, n.Log) }}}
+	err = ns.do(func() error {
 		lc := net.ListenConfig{Control: bindToTap}
 		ctx := s.ctx
 		leases, err := lc.ListenPacket(ctx, "udp4", ":67")

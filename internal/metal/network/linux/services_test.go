@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"net"
 	"net/http"
+	"net/netip"
 	"os"
 	"path/filepath"
 	"slices"
@@ -144,7 +145,7 @@ func TestGuestAutoconfiguration(t *testing.T) {
 	m.net.Close()
 	m.start()
 	link = m.ensure(1, meshed(metalv1.EgressMesh, 1))
-	if _, a := g.lease(link); len(a.DNS()) > 0 || binary.BigEndian.Uint16(a.Options.Get(dhcpv4.OptionInterfaceMTU)) != 1420 {
+	if _, a := g.lease(link); len(a.DNS()) != 1 || a.DomainName() != network.Domain || binary.BigEndian.Uint16(a.Options.Get(dhcpv4.OptionInterfaceMTU)) != 1420 {
 		t.Errorf("lease: %s", a.Summary())
 	}
 	wait.NoError(t, "the default route is advertised", func() error {
@@ -259,6 +260,46 @@ func TestDNSForwarding(t *testing.T) {
 	}
 	if a, err := g.queryDNS("udp", server, "freehold.example.", dns.TypeA, dropTimeout); err == nil {
 		t.Errorf("mesh-only VM got a DNS reply: %v", a)
+	}
+}
+
+func TestGlibcResolvesVMNames(t *testing.T) {
+	m := newTestHost(t)
+	nameServer(t, m.outside, outside4+":53") // it would answer any name that is forwarded
+	dir := t.TempDir()
+	zones := network.IndexZones([]metalv1.NameZone{
+		{Names: []metalv1.VMName{{Name: "web", Address: addr("10.77.0.1")}, {Name: "db", Address: addr("10.77.0.2")}, {Name: "six", Address: addr("fd77::4")}}},
+		{Names: []metalv1.VMName{{Name: "other", Address: addr("10.77.0.3")}}},
+	})
+	m.net.Resolvers = filepath.Join(dir, "host")
+	m.net.ZoneOf = func(a netip.Addr) network.Zone { return zones[a] }
+	link := m.ensure(1, meshed(metalv1.EgressMesh, 1))
+	g := m.guest(1, link).static(link.Guest)
+	_, lease := g.lease(link)
+	err := errors.Join(
+		os.WriteFile(m.net.Resolvers, []byte("nameserver "+outside4+"\n"), 0o600),
+		os.WriteFile(filepath.Join(dir, "guest"), fmt.Appendf(nil, "nameserver %s\nsearch %s\noptions edns0\n", lease.DNS()[0], lease.DomainSearch().Labels[0]), 0o600))
+	if err != nil {
+		t.Fatal(err)
+	}
+	for egress, forwarded := range map[metalv1.Egress]string{metalv1.EgressMesh: "", metalv1.EgressUplink: "203.0.113.5 db.internal"} {
+		m.ensure(1, meshed(egress, 1))
+		for query, want := range map[string]string{
+			"ahosts db":                        "10.77.0.2 db.vm.freehold.internal",
+			"hosts db.":                        "10.77.0.2 db",
+			"hosts DB.vm.Freehold.internal":    "10.77.0.2 DB.vm.Freehold.internal",
+			"hosts 10.77.0.2":                  "10.77.0.2 db.vm.freehold.internal",
+			"hosts six":                        "fd77::4 six.vm.freehold.internal",
+			"hosts fd77::4":                    "fd77::4 six.vm.freehold.internal",
+			"hosts other.vm.freehold.internal": "",
+			"hosts 10.77.0.3":                  "",
+			"ahostsv4 db.internal":             forwarded,
+		} {
+			out := g.run(t, fmt.Sprintf(`unshare --mount sh -ec 'mount --bind %s/guest /etc/resolv.conf; getent -s dns %s | head -1'`, dir, query))
+			if got := strings.Join(strings.Fields(strings.ReplaceAll(out, "STREAM", "")), " "); got != want {
+				t.Errorf("with egress %s, getent %s = %q, want %q", egress, query, got, want)
+			}
+		}
 	}
 }
 

@@ -38,8 +38,8 @@ type shared struct {
 	table    *appliedTable
 	// inUse reports whether the table should exist.
 	inUse bool
-	// interlock is loaded by the first repair.
-	interlock interlock
+	// interlock is loaded by the first repair, and portFilters for the first bridged NIC.
+	interlock, portFilters tcFilters
 	// public maps veth names to public addresses. It is loaded from nftables on first use.
 	public map[string]netip.Addr
 	// access has the result of hostAccess for each slot that has any. After a restart, a VM opens no new
@@ -56,6 +56,8 @@ type shared struct {
 
 	// uplink is never nil. It is not guarded by mu.
 	uplink atomic.Pointer[uplinkState]
+	// bridges is what the last refresh found. It is not guarded by mu.
+	bridges atomic.Pointer[[]metalv1.Bridge]
 }
 
 // hostInfo holds the host properties that affect a VM's network.
@@ -182,7 +184,7 @@ func (s *shared) ensureTable() error {
 	n := s.network
 	rules := hostRules{
 		Prefix: n.Prefix, Uplinks: s.info.uplinks, Public: s.public, Limited: n.quota.limitedSlots(),
-		Access: s.access, ManagementPorts: n.ManagementPorts,
+		Access: s.access, ManagementPorts: n.ManagementPorts, Bridges: s.bridgesInUse(),
 	}
 	sum := digest(rules)
 	table, err := n.host.ensureTable(n.table(), s.table, sum, func(r *ruleset) {
@@ -218,9 +220,10 @@ func (s *shared) refresh() error {
 	// Note a lost carrier now, because it may return before the VMs are repaired.
 	maps.DeleteFunc(s.announced, func(e entry, _ string) bool {
 		link, ok := s.view.links[s.view.name(e.link)]
-		return !ok || !hasCarrier(link)
+		return !ok || !s.view.isConnected(link)
 	})
 	s.uplink.Store(s.inspectUplinks())
+	s.bridges.Store(new(s.view.bridges()))
 	s.refreshedAt = time.Now()
 	s.repaired = false
 	return nil
@@ -228,7 +231,7 @@ func (s *shared) refresh() error {
 
 func (s *shared) findDownUplink() *string {
 	for _, name := range s.info.uplinks {
-		if link, ok := s.view.links[name]; !ok || !hasCarrier(link) {
+		if link, ok := s.view.links[name]; !ok || !s.view.isConnected(link) {
 			return &name
 		}
 	}
@@ -391,7 +394,7 @@ func (s *shared) ensureProxyARP(a netip.Addr) error {
 		}
 		e := entry{kind: proxied, link: link.Attrs().Index, addr: a}
 		// A link can have a carrier a moment before it is running, and drops packets until then.
-		running := link.Attrs().RawFlags&unix.IFF_RUNNING != 0 && hasCarrier(link)
+		running := link.Attrs().RawFlags&unix.IFF_RUNNING != 0 && s.view.isConnected(link)
 		if !running || !s.view.state[e] {
 			delete(s.announced, e)
 		}
@@ -403,7 +406,7 @@ func (s *shared) ensureProxyARP(a netip.Addr) error {
 			if err := s.view.ensure([]entry{e}, func(entry) bool { return false }); err != nil {
 				return err
 			}
-			if s.announced[e] == mac || !hasCarrier(link) || inConflict {
+			if s.announced[e] == mac || !s.view.isConnected(link) || inConflict {
 				return nil
 			}
 			return announce(link, a)
@@ -436,6 +439,9 @@ func (s *shared) detach(slot int) error {
 	if err := s.view.deleteLink(s.network.veth(slot)); err != nil {
 		return err
 	}
+	if err := s.deletePorts(slot, nil); err != nil {
+		return err
+	}
 	return s.deleteTableIfUnused()
 }
 
@@ -461,7 +467,7 @@ func (s *shared) deleteTableIfUnused() error {
 	return s.view.deleteBlackhole(s.network.uncheckedMark())
 }
 
-// slots returns the slots that have a veth or a public address.
+// slots returns the slots that have a veth, a port or a public address.
 func (s *shared) slots() ([]int, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -472,6 +478,9 @@ func (s *shared) slots() ([]int, error) {
 	var slots []int
 	for name := range s.view.links {
 		if slot, ok := s.network.vethSlot(name); ok {
+			slots = append(slots, slot)
+		}
+		if slot, ok := s.network.portSlot(name); ok {
 			slots = append(slots, slot)
 		}
 	}

@@ -10,6 +10,7 @@ import (
 	"slices"
 
 	"github.com/vishvananda/netlink"
+	"github.com/vishvananda/netlink/nl"
 	"github.com/vishvananda/netns"
 	"golang.org/x/sys/unix"
 )
@@ -22,6 +23,8 @@ type view struct {
 	state map[entry]bool
 	// default4 and default6 are the interface indexes of the preferred default routes.
 	default4, default6 int
+	// vlans is nil until vlansOf reads it.
+	vlans map[int32][]*nl.BridgeVlanInfo
 }
 
 // entry is an address (addr/bits), a route (to addr/bits, with an optional gateway via), a neighbor
@@ -59,25 +62,30 @@ func (n *namespace) view() (*view, error) {
 	return v, nil
 }
 
-// read refreshes the snapshot, retrying dumps that a concurrent change interrupted.
+// read refreshes the snapshot.
 func (v *view) read() error {
-	var err error
+	if err := retryDump(v.readOnce); err != nil {
+		return fmt.Errorf("read network state: %w", err)
+	}
+	return nil
+}
+
+// retryDump repeats a dump that a concurrent change interrupted.
+func retryDump(dump func() error) (err error) {
 	for range 10 {
-		err = v.readOnce()
+		err = dump()
 		if !errors.Is(err, netlink.ErrDumpInterrupted) {
 			break
 		}
 	}
-	if err != nil {
-		return fmt.Errorf("read network state: %w", err)
-	}
-	return nil
+	return err
 }
 
 func (v *view) readOnce() error {
 	v.links = map[string]netlink.Link{}
 	v.state = map[entry]bool{}
 	v.default4, v.default6 = 0, 0
+	v.vlans = nil
 	links, err := v.LinkList()
 	if err != nil {
 		return fmt.Errorf("list links: %w", err)

@@ -8,6 +8,7 @@ import (
 	"math/rand/v2"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	nl "github.com/mdlayher/netlink"
@@ -100,11 +101,15 @@ func (s *shared) restoreTable() error {
 	return s.ensureTable()
 }
 
+const guestTableName = "freehold"
+
 // guestTable maintains the table in a VM's namespace.
 type guestTable struct {
 	ns *namespace
 	// close stops watching the table.
 	close func()
+	// meshNAT is set while the guest lacks its mesh address.
+	meshNAT atomic.Bool
 
 	mu      sync.Mutex
 	rules   *guestRules
@@ -118,6 +123,7 @@ func watchGuestTable(ns *namespace, log *slog.Logger, failed func()) *guestTable
 		cancel()
 		watcher.Wait()
 	}}
+	t.meshNAT.Store(ns.hasMeshNAT())
 	watcher.Go(func() {
 		if err := ns.watchTables(ctx, log, func() error { return t.ensure(nil) }, failed); err != nil {
 			log.Error("failed to watch a VM's nftables table; only the periodic check will restore it", "error", err)
@@ -134,7 +140,8 @@ func (t *guestTable) ensure(rules *guestRules) (err error) {
 		t.rules = rules
 	}
 	if t.rules != nil {
-		t.applied, err = t.ns.ensureTable("freehold", t.applied, digest(t.rules), t.rules.build)
+		t.rules.MeshNAT = t.meshNAT.Load() && t.rules.Spec.MeshIPv4.IsValid()
+		t.applied, err = t.ns.ensureTable(guestTableName, t.applied, digest(t.rules), t.rules.build)
 	}
 	return err
 }

@@ -7,6 +7,7 @@ import (
 	"path/filepath"
 	"testing"
 
+	"freehold.dev/freehold/internal/kernel/diskimage"
 	"freehold.dev/freehold/internal/metal/image"
 	"freehold.dev/freehold/internal/metal/storage/qcow2"
 )
@@ -27,7 +28,7 @@ func FuzzParse(f *testing.F) {
 		f.Add(b[:512], int64(512))
 	}
 	f.Fuzz(func(t *testing.T, b []byte, length int64) {
-		h, err := qcow2.Parse(b)
+		h, err := diskimage.ParseQCOW2(b)
 		if err != nil {
 			if !errors.Is(err, qcow2.ErrFormat) {
 				t.Errorf("%v", err)

@@ -8,6 +8,7 @@ import (
 	"os"
 	"os/exec"
 	"runtime"
+	"slices"
 	"strconv"
 	"syscall"
 	"time"
@@ -42,7 +43,7 @@ func Check(ctx context.Context, user User, path string) error {
 			if err := run(ctx, user, checkTimeout, "info", "-f", string(image.Raw), path); err != nil {
 				return fmt.Errorf("cannot read the file as UID %d; check the permissions of the base directory: %w", user.UID, err)
 			}
-			return malformed("metadata is corrupt")
+			return fmt.Errorf("%w: metadata is corrupt", ErrFormat)
 		}
 	}
 	return err
@@ -104,9 +105,17 @@ func runTo(ctx context.Context, user User, limit time.Duration, stdout io.Writer
 func confined(ctx context.Context, user User, args ...string) *exec.Cmd {
 	// The child sets its own limits: setting another user's requires CAP_SYS_RESOURCE, which root
 	// lacks in some containers.
-	cmd := exec.CommandContext(ctx, "prlimit", append([]string{
-		"--as=" + strconv.Itoa(toolMemory), "--nofile=" + strconv.Itoa(toolFiles), "--core=0", "--",
-	}, args...)...)
+	return unprivileged(ctx, user, slices.Concat([]string{"prlimit"}, limitFlags(), args))
+}
+
+// limitFlags returns the arguments of prlimit that precede the program.
+func limitFlags(extra ...string) []string {
+	return append(extra, "--as="+strconv.Itoa(toolMemory), "--nofile="+strconv.Itoa(toolFiles), "--core=0", "--")
+}
+
+// unprivileged is [confined] without the resource limits.
+func unprivileged(ctx context.Context, user User, args []string) *exec.Cmd {
+	cmd := exec.CommandContext(ctx, args[0], args[1:]...)
 	cmd.Dir = "/"
 	cmd.Env = []string{"PATH=" + os.Getenv("PATH"), "LC_ALL=C"}
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true, Pdeathsig: syscall.SIGKILL}

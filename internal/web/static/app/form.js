@@ -3,7 +3,7 @@ import { html, useEffect, useId, useLayoutEffect, useMemo, useRef, useState } fr
 import { fieldError, listAll } from "./api.js";
 import { Preview } from "./consequences.js";
 import { creationURLs, discardDrafts, useDraft } from "./drafts.js";
-import { capitalize, same, words } from "./format.js";
+import { capitalize, same, splitList, words } from "./format.js";
 import { refresh, useLoader } from "./live.js";
 import { route } from "./router.js";
 import { can, createStore, toast } from "./store.js";
@@ -23,6 +23,26 @@ function ObjectSelect({ field: { kind, except, placeholder }, ...props }) {
       ${[...names].map(([name, title]) => html`<option key=${name} value=${name}>${title}</option>`)}
     </select>
   `;
+}
+
+/**
+ * A checkbox for each name. The value is a comma-separated list of those that are checked.
+ * @param {{ names: string[], empty: string, value: UI.FieldValue, onChange(value: string): void }} props
+ */
+export function NamePicker({ names, empty, value, onChange }) {
+  const picked = splitList(String(value));
+  /** @param {string} name */
+  function checkbox(name) {
+    const checked = picked.includes(name);
+    const toggled = checked ? picked.filter((other) => other !== name) : [...picked, name];
+    return html`<label key=${name}
+      ><input type="checkbox" checked=${checked} onChange=${() => onChange(toggled.join())} />${name}</label
+    >`;
+  }
+  // A picked name stays listed after it has become unavailable, so that the user can clear it.
+  const listed = [...new Set([...names, ...picked])];
+  if (listed.length === 0) return html`<div class="muted">${empty}</div>`;
+  return html`<div class="row">${listed.map(checkbox)}</div>`;
 }
 
 const otherChoice = "(other)";

@@ -83,6 +83,7 @@ const navigation = {
     ["archive", "VMBackup"],
     ["calendar-clock", "VMBackupPolicy"],
     ["arrow-right-left", "Migration"],
+    ["cable", "Network"],
     ["network", "AddressPool"],
     ["key-round", "SSHKey"],
   ],

@@ -34,6 +34,15 @@ function setAttribute(name, value) {
 
 const modes = { name: "mode", label: "Connection", options: { tty: "Serial console", ssh: "Root shell (SSH)" } };
 
+/**
+ * @param {string} vm
+ * @param {HTTP.Params<"/virtual-machines/{name}/console">["mode"]} mode
+ */
+export function openConsole(vm, mode) {
+  const url = withQuery(path("/virtual-machines/{name}/console", vm), { mode });
+  return new WebSocket(`${location.origin.replace("http", "ws")}/api/v1${url}`);
+}
+
 /** @param {CloseEvent} event */
 function closeReason({ reason, wasClean }) {
   if (reason) return reason;
@@ -73,8 +82,7 @@ export function Terminal({ vm }) {
         return !leave;
       });
 
-      const url = withQuery(path("/virtual-machines/{name}/console", vm), { mode });
-      const socket = new WebSocket(`${location.origin.replace("http", "ws")}/api/v1${url}`);
+      const socket = openConsole(vm, mode);
       socket.binaryType = "arraybuffer";
       /** @param {string | Uint8Array} data */
       const write = (data) => {

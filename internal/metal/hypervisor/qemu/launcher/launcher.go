@@ -22,12 +22,14 @@ import (
 // File descriptors inherited by QEMU. They are high enough not to collide with the Go runtime's.
 const (
 	LockFD = 100
-	// TapFD and VhostFD belong to the NIC's first queue. Those of the other queues follow them.
-	TapFD   = LockFD + 1
-	VhostFD = TapFD + MaxQueues
+	// TapFD is the [Tap.FD] of the routed NIC.
+	TapFD = LockFD + 1
 	// SocketFD is the first of the plan's sockets.
-	SocketFD = VhostFD + MaxQueues
+	SocketFD = TapFD + 2*MaxQueues
 )
+
+// BridgedTapFD returns the [Tap.FD] of the bridged NIC with the given index.
+func BridgedTapFD(index int) int { return 200 + index*2*MaxQueues }
 
 // MaxQueues is the most queues that a device has. Each costs file descriptors and guest memory.
 const MaxQueues = 8
@@ -44,18 +46,31 @@ type Plan struct {
 	GID  int      `json:"gid"`
 	// Groups are supplementary group IDs.
 	Groups []int `json:"groups"`
-	// Namespace is the path of the network namespace; if empty, a new one is created. Tap
-	// optionally names a tap device in it.
+	// Namespace is the path of the network namespace; if empty, a new one is created.
 	Namespace string `json:"namespace"`
-	Tap       string `json:"tap"`
-	// Queues is the number of queues to open on Tap. With Vhost, each also gets a VhostDevice.
-	Queues int  `json:"queues"`
-	Vhost  bool `json:"vhost"`
+	Taps      []Tap  `json:"taps"`
 	// CgroupProcs are the cgroup.procs files of the cgroups to join.
 	CgroupProcs []string `json:"cgroup_procs"`
 	// Sockets are the paths of the Unix sockets to listen on.
 	Sockets []string `json:"sockets"`
+	// TPM is set if the VM has one.
+	TPM *TPM `json:"tpm,omitempty"`
 }
+
+// Tap is a tap device to open for QEMU.
+type Tap struct {
+	// Namespace is the path of the network namespace that has the device.
+	Namespace string `json:"namespace"`
+	Name      string `json:"name"`
+	// FD is the descriptor of the first queue. Those of the other queues follow it.
+	FD     int `json:"fd"`
+	Queues int `json:"queues"`
+	// Vhost gives each queue a VhostDevice.
+	Vhost bool `json:"vhost"`
+}
+
+// VhostFD is like FD, for the VhostDevice.
+func (t Tap) VhostFD() int { return t.FD + MaxQueues }
 
 const planName = "launch.json"
 
@@ -161,13 +176,21 @@ func launch(dir string) error {
 			return fmt.Errorf("join cgroup: %w", err)
 		}
 	}
+	if err := restrict(); err != nil {
+		return err
+	}
+	if p.TPM != nil {
+		if err := startTPM(p, claim); err != nil {
+			return fmt.Errorf("start swtpm: %w", err)
+		}
+	}
+	for _, tap := range p.Taps {
+		if err := openQueues(tap); err != nil {
+			return fmt.Errorf("open tap device %s: %w", tap.Name, err)
+		}
+	}
 	if err := enterNamespace(p.Namespace); err != nil {
 		return fmt.Errorf("enter network namespace: %w", err)
-	}
-	if p.Tap != "" {
-		if err := openQueues(p); err != nil {
-			return fmt.Errorf("open tap device %s: %w", p.Tap, err)
-		}
 	}
 	for i, path := range p.Sockets {
 		if err := listen(path, SocketFD+i); err != nil {
@@ -213,13 +236,16 @@ func enterNamespace(path string) error {
 	return unix.Setns(fd, unix.CLONE_NEWNET)
 }
 
-func openQueues(p Plan) error {
-	for i := range max(p.Queues, 1) {
-		if err := openTap(p.Tap, TapFD+i); err != nil {
+func openQueues(t Tap) error {
+	if err := enterNamespace(t.Namespace); err != nil {
+		return fmt.Errorf("enter network namespace: %w", err)
+	}
+	for i := range t.Queues {
+		if err := openTap(t.Name, t.FD+i); err != nil {
 			return err
 		}
-		if p.Vhost {
-			if err := openVhost(VhostFD + i); err != nil {
+		if t.Vhost {
+			if err := openVhost(t.VhostFD() + i); err != nil {
 				return err
 			}
 		}
@@ -284,7 +310,8 @@ func listen(path string, number int) error {
 	return inheritAs(fd, number)
 }
 
-func dropPrivileges(p Plan) error {
+// restrict applies the limits that QEMU and swtpm inherit.
+func restrict() error {
 	unix.Umask(0o077)
 	// A core dump would expose guest memory.
 	if err := unix.Setrlimit(unix.RLIMIT_CORE, &unix.Rlimit{}); err != nil {
@@ -296,6 +323,10 @@ func dropPrivileges(p Plan) error {
 	if err := unix.Prctl(unix.PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0); err != nil {
 		return fmt.Errorf("set no_new_privs: %w", err)
 	}
+	return nil
+}
+
+func dropPrivileges(p Plan) error {
 	if err := unix.Setgroups(p.Groups); err != nil {
 		return fmt.Errorf("set supplementary groups: %w", err)
 	}

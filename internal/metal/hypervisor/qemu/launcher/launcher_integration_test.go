@@ -29,7 +29,7 @@ func TestLaunchErrors(t *testing.T) {
 		{func(p *Plan) { p.Argv = []string{"/nowhere/qemu"} }, "run /nowhere/qemu: no such file"},
 		{func(p *Plan) { p.Namespace = "/nowhere" }, "enter network namespace: open /nowhere: no such file"},
 		{func(p *Plan) { p.Namespace = "/etc/passwd" }, "enter network namespace: invalid argument"},
-		{func(p *Plan) { p.Tap = "tap0" }, "open tap device tap0: look up device: no such device"},
+		{func(p *Plan) { p.Taps = []Tap{{Name: "tap0", FD: TapFD, Queues: 1}} }, "open tap device tap0: look up device: no such device"},
 		{func(p *Plan) { p.CgroupProcs = []string{"/nowhere/cgroup.procs"} }, "join cgroup"},
 		{func(p *Plan) { p.Sockets = []string{"/nowhere/qmp.sock"} }, "listen on /nowhere/qmp.sock"},
 	} {
@@ -112,4 +112,22 @@ func TestLockHeldUntilExit(t *testing.T) {
 		t.Fatalf("%+v %v", c, err)
 	}
 	c.Release()
+}
+
+func TestTPMEndsWithAFailedLaunch(t *testing.T) {
+	p := plan("/nowhere/qemu")
+	// The shell takes swtpm's first argument for the name of a script.
+	p.TPM = &TPM{Binary: "/bin/sh", Dir: t.TempDir()}
+	script := filepath.Join(p.TPM.Dir, "socket")
+	err := errors.Join(os.WriteFile(script, []byte("sleep 30; echo survived >&2"), 0o644), os.Chmod(filepath.Dir(p.TPM.Dir), 0o755))
+	if err != nil {
+		t.Fatal(err)
+	}
+	dir := newVMDir(t, p)
+	if out, _ := run(t, dir); strings.TrimSpace(out) != "launch: run /nowhere/qemu: no such file or directory" {
+		t.Errorf("output = %q", out)
+	}
+	if h, err := FindHolder(t.Context(), dir); err != nil || h != nil {
+		t.Errorf("lock still held: %+v %v", h, err)
+	}
 }

@@ -43,6 +43,9 @@ type Holder struct {
 	Start     uint64    `json:"start,omitempty"`
 	StartedAt time.Time `json:"started_at,omitzero"`
 	BootID    string    `json:"boot_id,omitempty"`
+	// TPMPID and TPMStart identify swtpm, which shares the lock.
+	TPMPID   int    `json:"tpm_pid,omitempty"`
+	TPMStart uint64 `json:"tpm_start,omitempty"`
 	// Stopping is set once systemd has begun to stop the process.
 	Stopping bool `json:"stopping,omitempty"`
 }
@@ -152,7 +155,7 @@ func (c *Claim) inherit() (*os.File, error) {
 }
 
 // FindHolder returns the process that holds the VM lock, or nil if it is free. It waits for a new
-// launcher to record its PID.
+// launcher to record its PID, and kills a swtpm that has outlived its QEMU.
 func FindHolder(ctx context.Context, dir string) (*Holder, error) {
 	f, err := os.OpenFile(filepath.Join(dir, lockName), os.O_RDWR, 0)
 	if errors.Is(err, os.ErrNotExist) {
@@ -171,6 +174,7 @@ func FindHolder(ctx context.Context, dir string) (*Holder, error) {
 			if start, err := StartTime(h.PID); err == nil && start == h.Start {
 				return &h, nil
 			}
+			h.killOrphanedTPM(f)
 		}
 		select {
 		case <-ctx.Done():

@@ -60,6 +60,9 @@ func (Detached) Start(_ context.Context, s Service) (int, error) {
 	return pid, p.Release()
 }
 
+// LimitMemory does nothing, because Detached enforces no limits.
+func (Detached) LimitMemory(context.Context, int, int64) error { return nil }
+
 // HasSystemd reports whether the host was booted with systemd.
 func HasSystemd() bool {
 	_, err := os.Stat("/run/systemd/system")

@@ -134,7 +134,7 @@ func (s *systemd) handle(conn net.Conn, call *godbus.Message, serial uint32) err
 	}}
 	job := godbus.ObjectPath("/org/freedesktop/systemd1/job/7")
 	switch member {
-	case "AddMatch":
+	case "AddMatch", "SetUnitProperties":
 	case "StartTransientUnit":
 		reply.Body = []any{job}
 		if s.startError != "" {
@@ -270,5 +270,16 @@ func TestDetachedStart(t *testing.T) {
 	}
 	if _, err := (Detached{}).Start(t.Context(), Service{Command: []string{"/nowhere/program"}, Log: log}); err == nil {
 		t.Error("Start succeeded with a missing binary")
+	}
+}
+
+func TestSystemdChangesTheMemoryLimit(t *testing.T) {
+	s := newSystemd(t)
+	err := Systemd{Connect: s.connect}.LimitMemory(t.Context(), 4711, 1024)
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	calls := strings.Join(s.calls, "\n")
+	if err != nil || !strings.Contains(calls, "GetUnitByPID [4711]") || !strings.HasSuffix(calls, ".service true [[MemoryMax @t 1024]]]") {
+		t.Errorf("error %v after the calls:\n%s", err, calls)
 	}
 }

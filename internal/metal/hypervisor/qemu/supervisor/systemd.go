@@ -24,13 +24,16 @@ const Slice = "freehold.slice"
 
 var errStart = errors.New("systemd did not start the unit")
 
+func (s Systemd) connect(ctx context.Context) (*dbus.Conn, error) {
+	if s.Connect == nil {
+		return dbus.NewWithContext(ctx)
+	}
+	return s.Connect(ctx)
+}
+
 // Start starts the service and returns its PID.
 func (s Systemd) Start(ctx context.Context, service Service) (int, error) {
-	connect := s.Connect
-	if connect == nil {
-		connect = dbus.NewWithContext
-	}
-	conn, err := connect(ctx)
+	conn, err := s.connect(ctx)
 	if err != nil {
 		return 0, fmt.Errorf("connect to systemd: %w", err)
 	}
@@ -61,6 +64,25 @@ func (s Systemd) Start(ctx context.Context, service Service) (int, error) {
 		return 0, fmt.Errorf("%w: %s: process exited immediately", errStart, unit)
 	}
 	return int(pid), nil
+}
+
+// LimitMemory replaces the memory limit of the service whose process is pid.
+func (s Systemd) LimitMemory(ctx context.Context, pid int, bytes int64) error {
+	conn, err := s.connect(ctx)
+	if err != nil {
+		return fmt.Errorf("connect to systemd: %w", err)
+	}
+	defer conn.Close()
+	unit, err := conn.GetUnitNameByPID(ctx, uint32(pid))
+	if err != nil {
+		return fmt.Errorf("find the unit of process %d: %w", pid, err)
+	}
+	const untilReboot = true
+	limit := dbus.Property{Name: "MemoryMax", Value: godbus.MakeVariant(uint64(bytes))}
+	if err := conn.SetUnitPropertiesContext(ctx, unit, untilReboot, limit); err != nil {
+		return fmt.Errorf("change unit %s: %w", unit, err)
+	}
+	return nil
 }
 
 func execProperty(name string, command []string) dbus.Property {

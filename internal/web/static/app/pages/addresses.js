@@ -39,7 +39,7 @@ const sourceOf = (values) => ({
  * @returns {UI.Actions}
  */
 export function addressActions(target, vm) {
-  if (vm.metadata.labels?.[labels.tenant]) return [];
+  if (vm.metadata.labels?.[labels.tenant] || vm.spec.network?.name === "none") return [];
   const { addressPool, reservedAddress } = vm.spec.network ?? {};
   const attached = Boolean(reservedAddress) || addressPool !== "none";
   const fate = reservedAddress ? "stays reserved" : "returns to its pool";

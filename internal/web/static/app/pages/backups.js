@@ -94,7 +94,9 @@ const snapshotActions = (snapshot) =>
 function backupActions(backup) {
   const { name } = backup.metadata;
   const verification = verify({ kind: "VMBackup", name });
-  if (isUsable(backup)) return [restore(backup), clone({ backup: name }), verification];
+  // A restore checks all that it reads, so it need not wait for a verification.
+  const canRestore = backup.status.state === "Stored" && !backup.metadata.deletionTimestamp;
+  if (canRestore) return [restore(backup), clone({ backup: name }), verification];
   return backup.status.state === "Damaged" ? [verification] : [];
 }
 

@@ -5,7 +5,7 @@ import { api, fieldError, withQuery } from "../api.js";
 import { ActionButton } from "../form.js";
 import { splitList } from "../format.js";
 import { objectPath } from "../kinds.js";
-import { Card, Empty, Icon, Table, useElement } from "../ui.js";
+import { Card, Empty, Icon, Notice, Table, useElement } from "../ui.js";
 
 /**
  * The input for one direction. Each key is a stored rule as JSON, or the ID of a new one. Each value is a
@@ -184,7 +184,8 @@ export function Firewall({ target, object }) {
     label: "Edit firewall",
     submitLabel: "Save",
     async submit(values) {
-      if (!values.enabled && !object.spec.image) await checkRemovable(target);
+      const isClone = object.spec.snapshot || object.spec.backup;
+      if (!values.enabled && isClone) await checkRemovable(target);
       await form.submit(values);
     },
   };
@@ -207,6 +208,7 @@ export function Firewall({ target, object }) {
   }
   const state = firewall ? "Only replies and the connections below pass." : "This VM has no firewall.";
   return html`
+    ${object.status.nics && html`<${Notice} health="warning">A firewall does not apply to this VM's bridged interfaces.<//>`}
     <${Card} title="Firewall" actions=${html`<${ActionButton} small action=${edit} />`}><${Empty}>${state}<//><//>
     ${firewall && html`<div class="grid">${table("Incoming", "From", firewall.ingress)}${table("Outgoing", "To", firewall.egress)}</div>`}
   `;

@@ -100,13 +100,22 @@ function Cards({ names }) {
   `;
 }
 
+/** @param {API.Bridge} bridge */
+function describeBridge({ name, up, vlanFiltering }) {
+  if (!up) return `${name} (down)`;
+  return vlanFiltering ? `${name} (filters VLANs)` : name;
+}
+
 /** @param {UI.TabProps<"Host">} props */
 function Overview({ target, object: host }) {
-  const { registration, versions = {}, certificate, unknownVMs } = host.status;
+  const { registration, versions = {}, certificate, unknownVMs, features = {} } = host.status;
+  const offered = [features.uefi && "UEFI", features.secureBoot && "Secure Boot", features.tpm && "TPM"];
   const facts = {
     Address: registration?.address,
     Architecture: registration?.architecture,
     Scheduling: scheduling(host),
+    "Optional VM hardware": offered.filter(Boolean).join(", ") || "None",
+    Bridges: features.bridges?.map(describeBridge).join(", "),
     ...Object.fromEntries(Object.entries(versions).map(([name, version]) => [label(name), version])),
     "Certificate expires": time(certificate?.expiresAt),
     "Unknown VMs": unknownVMs?.map((vm) => vm.id).join(", "),

@@ -2,7 +2,7 @@ import { html } from "../../lib/core.js";
 import { create, nameField } from "../actions.js";
 import { api, path, upload } from "../api.js";
 import { PageForm } from "../form.js";
-import { bytes, cli, mebibytes } from "../format.js";
+import { bytes, cli, cpus, mebibytes } from "../format.js";
 import { createPage, pageOf } from "../kinds.js";
 import { useQuery } from "../live.js";
 import { navigate } from "../router.js";
@@ -11,6 +11,7 @@ import { Bar, Card, Facts, link, Loaded, Table } from "../ui.js";
 
 /** @typedef {UI.Values<{ file: File }>} ImageValues */
 
+const formats = "An ISO, an OVA with one disk, or a raw, qcow2, VMDK or VHDX disk, optionally compressed.";
 const fileNames = /** @type {const} */ (["rootfs", "kernel", "initrd"]);
 
 /**
@@ -70,7 +71,7 @@ const imageForm = {
       type: "url",
       path: "spec.rootfs.url",
       required: true,
-      help: "A raw or qcow2 disk, optionally compressed.",
+      help: formats,
       when: from("url"),
     },
     {
@@ -78,7 +79,7 @@ const imageForm = {
       label: "File",
       type: "file",
       required: true,
-      help: "A raw or qcow2 disk, optionally compressed.",
+      help: formats,
       when: from("file"),
     },
     {
@@ -127,8 +128,11 @@ function Overview({ object: { spec, status } }) {
     Source: spec.catalog
       ? `${spec.catalog} in the catalog`
       : (spec.rootfs?.url ?? (link("VMSnapshot", spec.snapshot) || "Upload")),
+    Format: content.format,
     Architecture: content.architecture ?? spec.architecture,
     Firmware: content.firmware,
+    "Suggested CPUs": content.resources?.cpuMillicores && cpus(content.resources.cpuMillicores),
+    "Suggested memory": content.resources?.memoryMiB && mebibytes(content.resources.memoryMiB),
     "Minimum disk size": content.diskMiB && mebibytes(content.diskMiB),
   };
   /** @type {UI.Columns<[string, API.File]>} */

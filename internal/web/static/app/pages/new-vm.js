@@ -5,10 +5,13 @@ import { api, listAll, withQuery } from "../api.js";
 import { useDraft } from "../drafts.js";
 import { initialValues, PageForm } from "../form.js";
 import { capitalize, splitList, toYAML } from "../format.js";
+import { conditionOf } from "../kinds.js";
 import { useLoader, useTask } from "../live.js";
 import { useParams } from "../router.js";
 import { sizeFields, sizeOf } from "../sizes.js";
 import { Loaded, Notice } from "../ui.js";
+import { deviceFields, discOptions, firmwares, isISO } from "./hardware.js";
+import { NetworkPicker } from "./networks.js";
 import { keyLines, ownSSHKeys } from "./sshkeys.js";
 import { VolumePicker } from "./volumes.js";
 
@@ -16,21 +19,61 @@ const noPool = "none";
 
 /**
  * @param {UI.Values} values
- * @returns {Pick<API.VirtualMachineSpec, "image" | "snapshot" | "backup">}
+ * @returns {Pick<API.VirtualMachineSpec, "image" | "snapshot" | "backup" | "cdroms">}
  */
-const sourceOf = (values) => ({ [values.source]: values[values.source] });
+function sourceOf(values) {
+  if (values.source !== "iso") return { [values.source]: values[values.source] };
+  return { cdroms: [values.iso, values.secondISO].filter(Boolean).map((image) => ({ image })) };
+}
+
+/** @param {UI.Values} values */
+const entersKeys = (values) => values.keySource === "entered" && values.source !== "iso";
+
+/** @param {UI.Values} values */
+const isRouted = (values) => !values.nics || Boolean(values.routed);
+
+/** @param {UI.Values} values */
+function networkOf(values) {
+  if (!isRouted(values)) return { name: "none" };
+  if (values.nics) return { name: "default", addressPool: values.pool || undefined };
+  return values.pool ? { addressPool: values.pool } : undefined;
+}
+
+/** @param {UI.Values} values */
+function hardwareOf({ firmware, diskBus, nicModel, display, tpm }) {
+  const chosen = { ...(firmware === "secure" ? { secureBoot: true } : { firmware }), diskBus, nicModel, display, tpm };
+  return /** @type {API.AtlasHardware} */ (Object.fromEntries(Object.entries(chosen).filter(([, value]) => value)));
+}
+
+/** @type {UI.Field[]} */
+const hardwareFields = [
+  {
+    name: "firmware",
+    label: "Firmware",
+    path: ["spec.hardware.firmware", "spec.hardware.secureBoot"],
+    options: firmwares,
+    help: "Cannot be changed later.",
+  },
+  ...deviceFields(),
+];
+
+/** @param {UI.Values} values */
+const choosesHardware = (values) => values.source === "iso" || Boolean(values.customHardware);
 
 /** @param {UI.Values} values */
 export function manifest(values) {
-  const keys = values.keySource === "entered" ? keyLines(values.sshKeys) : [];
+  const keys = entersKeys(values) ? keyLines(values.sshKeys) : [];
+  const hardware = choosesHardware(values) ? hardwareOf(values) : {};
   const spec = {
     ...sourceOf(values),
     ...sizeOf(values),
     volumes: values.volumes ? splitList(values.volumes).map((name) => ({ name })) : undefined,
     placement: values.hostSelector ? { hostSelector: values.hostSelector } : undefined,
-    network: values.pool ? { addressPool: values.pool } : undefined,
+    network: networkOf(values),
+    nics: values.nics ? splitList(values.nics).map((network) => ({ network })) : undefined,
+    hardware: Object.keys(hardware).length > 0 ? hardware : undefined,
     sshKeys: keys.length ? keys : undefined,
-    noSavedSSHKeys: values.keySource === "entered" || undefined,
+    noSavedSSHKeys: entersKeys(values) || undefined,
     userData: values.userData || undefined,
     streamNode: values.streamNode ? true : undefined,
   };
@@ -40,16 +83,25 @@ export function manifest(values) {
 async function loadChoices() {
   const [catalog, stored, pools, keys] = await Promise.all([
     api.get("/image-catalog"),
-    listAll("/summaries", { kind: "Image" }),
+    listAll("/images"),
     listAll("/summaries", { kind: "AddressPool" }),
     ownSSHKeys(),
   ]);
+  const disks = stored.filter((image) => !isISO(image));
   // A stored image takes precedence over the catalog's of the same name.
-  const images = Object.fromEntries(stored.map(({ name }) => [name, name]));
+  const images = Object.fromEntries(disks.map(({ metadata: { name } }) => [name, name]));
   for (const { name, description } of catalog.items) images[name] ??= `${description}, from the catalog`;
   // Talos has no shell, so it makes a poor first VM.
-  const ready = stored.filter(({ health, name }) => health === "healthy" && !name.includes("talos"));
-  return { images, suggestedImage: (ready[0] ?? catalog.items[0])?.name, pools: pools.map(({ name }) => name), keys };
+  const ready = disks.find(
+    (disk) => conditionOf(disk, "Ready")?.status === "True" && !disk.metadata.name.includes("talos"),
+  );
+  return {
+    stored,
+    images,
+    suggestedImage: (ready?.metadata ?? catalog.items[0])?.name,
+    pools: pools.map(({ name }) => name),
+    keys,
+  };
 }
 
 /**
@@ -76,16 +128,17 @@ async function loadDefaults(source) {
  */
 function useDefaults(source, pools) {
   const [state, setState] = useState({});
+  const disc = source.cdroms?.[0]?.image;
   useTask(
     async (signal) => {
-      if (!source.image && !source.snapshot && !source.backup) return setState({});
+      if (!source.image && !source.snapshot && !source.backup && !disc) return setState({});
       const result = await loadDefaults(source).then(
         (data) => ({ data }),
         (error) => ({ error }),
       );
       if (!signal.aborted) setState(result);
     },
-    [source.image, source.snapshot, source.backup, pools.join()],
+    [source.image, source.snapshot, source.backup, disc, pools.join()],
   );
   return state;
 }
@@ -99,6 +152,7 @@ const poolField = (pools, defaultPool) => ({
   name: "pool",
   label: "Address pool",
   path: "spec.network",
+  when: isRouted,
   fallback: () => defaultPool ?? "",
   options: {
     ...(!defaultPool && { "": "Choose…" }),
@@ -108,8 +162,11 @@ const poolField = (pools, defaultPool) => ({
 });
 
 /** @param {Awaited<ReturnType<typeof loadChoices>>} props */
-function VMForm({ images, suggestedImage, pools, keys }) {
-  const { image = suggestedImage, snapshot, backup } = useParams();
+function VMForm({ stored, images, suggestedImage, pools, keys }) {
+  const { image: linked, snapshot, backup, nics } = useParams();
+  const iso = stored.filter(isISO).find(({ metadata }) => metadata.name === linked)?.metadata.name;
+  const image = linked && !iso ? linked : suggestedImage;
+  const imageSource = iso ? "iso" : "image";
   const cloneSource = backup ? "backup" : "snapshot";
   const cloneHelp = "The clone gets a copy of each volume, and a new identity.";
   /** @type {UI.Field[]} */
@@ -117,8 +174,13 @@ function VMForm({ images, suggestedImage, pools, keys }) {
     {
       name: "source",
       label: "Boot from",
-      options: { image: "An image", snapshot: "A snapshot", backup: "A backup" },
-      value: snapshot || backup ? cloneSource : "image",
+      options: {
+        image: "An image",
+        iso: "An ISO, to install on a blank disk",
+        snapshot: "A snapshot",
+        backup: "A backup",
+      },
+      value: snapshot || backup ? cloneSource : imageSource,
     },
     {
       name: "image",
@@ -128,6 +190,16 @@ function VMForm({ images, suggestedImage, pools, keys }) {
       value: image,
       required: true,
       when: (values) => values.source === "image",
+    },
+    {
+      name: "iso",
+      label: "Installer",
+      options: discOptions(stored, "Choose…"),
+      path: "spec.cdroms",
+      value: iso,
+      required: true,
+      help: "Add ISO files under Images.",
+      when: (values) => values.source === "iso",
     },
     {
       name: "snapshot",
@@ -165,6 +237,7 @@ function VMForm({ images, suggestedImage, pools, keys }) {
       name: "keySource",
       label: "SSH keys",
       options: { saved: `My saved keys (${savedNames || "none yet"})`, entered: "Other keys, or none" },
+      when: (values) => values.source !== "iso",
       help: "For your own SSH client. The shell in the browser needs none.",
     },
     {
@@ -173,9 +246,25 @@ function VMForm({ images, suggestedImage, pools, keys }) {
       type: "textarea",
       path: "spec.sshKeys",
       help: "One key per line.",
-      when: (values) => values.keySource === "entered",
+      when: entersKeys,
     },
     { name: "volumes", label: "Volumes", path: "spec.volumes", control: VolumePicker },
+    { name: "nics", label: "Bridged networks", path: "spec.nics", control: NetworkPicker, value: nics },
+    { name: "routed", label: "Also join the routed network", type: "checkbox", when: (values) => Boolean(values.nics) },
+    {
+      name: "customHardware",
+      label: "Choose the hardware",
+      type: "checkbox",
+      when: (values) => values.source !== "iso",
+    },
+    {
+      name: "secondISO",
+      label: "Second CD",
+      options: discOptions(stored, "None"),
+      help: "For drivers that the installer needs.",
+      when: (values) => values.source === "iso",
+    },
+    ...hardwareFields.map((field) => ({ ...field, when: choosesHardware })),
     { name: "userData", label: "User data", type: "textarea", path: "spec.userData", placeholder: "#cloud-config" },
     { name: "streamNode", label: "Enroll the VM as a stream node", type: "checkbox", path: "spec.streamNode" },
   ];

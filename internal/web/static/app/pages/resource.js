@@ -23,6 +23,7 @@ import { hostViews } from "./hosts.js";
 import { imageViews } from "./images.js";
 import { machineViews } from "./machines.js";
 import { migrationViews } from "./migrations.js";
+import { networkViews } from "./networks.js";
 import { nodeViews } from "./nodes.js";
 import { restoreViews } from "./restores.js";
 import { rolloutViews } from "./rollouts.js";
@@ -41,6 +42,7 @@ const views = /** @type {Record<string, UI.View | undefined>} */ ({
   ...hostViews,
   ...imageViews,
   ...machineViews,
+  ...networkViews,
   ...nodeViews,
   ...fleetViews,
   ...restoreViews,

@@ -3,6 +3,7 @@ import { create, patchSpec } from "../actions.js";
 import { ActionButton } from "../form.js";
 import { cli, cpus, mebibytes } from "../format.js";
 import { labels, pageOf } from "../kinds.js";
+import { Screen } from "../screen.js";
 import { sizeFields, sizeOf } from "../sizes.js";
 import { can } from "../store.js";
 import { Terminal } from "../terminal.js";
@@ -11,6 +12,7 @@ import { Usage } from "../usage.js";
 import { addressActions } from "./addresses.js";
 import { backUp, LastGoodBackup, takeSnapshot, VMBackups, VMSnapshots } from "./backups.js";
 import { Firewall } from "./firewall.js";
+import { VMHardware } from "./hardware.js";
 import { ActiveMigrations } from "./migrations.js";
 import { manifest, NewVM } from "./new-vm.js";
 import { ActiveRestore } from "./restores.js";
@@ -32,9 +34,24 @@ export function Connect({ vm }) {
   </div>`;
 }
 
+/**
+ * Says how to use a VM that may not offer a shell.
+ * @param {{ vm: API.Summary }} props
+ */
+function ConnectByScreen({ vm }) {
+  const screen = { label: "Open the screen", href: pageOf(vm, "screen"), primary: true };
+  return html`<div class="connect">
+    <p class="muted">Use the VM's screen to install its system or to log in. Its discs are on the Hardware tab.</p>
+    <div class="row"><${ActionButton} action=${screen} /></div>
+  </div>`;
+}
+
 /** @param {UI.TabProps<"VirtualMachine">} props */
 function Overview({ target, object: { metadata, spec, status }, summary }) {
-  const hasShell = status.state === "Running" && !metadata.labels?.[labels.tenant] && can("edit");
+  const canConnect = status.state === "Running" && !metadata.labels?.[labels.tenant] && can("edit");
+  const startedBlank = !spec.image && !spec.snapshot && !spec.backup;
+  const mayLackShell = startedBlank || spec.network?.name === "none";
+  const Instructions = mayLackShell && status.hardware?.display === "vga" ? ConnectByScreen : Connect;
   const machine = {
     State: `${status.state ?? "Pending"} (desired: ${spec.power ?? "running"})`,
     Size: [cpus(spec.cpuMillicores), `${mebibytes(spec.memoryMiB)} memory`, `${mebibytes(spec.diskMiB)} disk`].join(
@@ -53,16 +70,18 @@ function Overview({ target, object: { metadata, spec, status }, summary }) {
     "Reserved address": link("ReservedAddress", spec.network?.reservedAddress),
     "Being released": status.releasingIPv4?.join(", "),
     "Mesh address": status.meshIPv4,
-    Network: spec.network?.name,
+    "Routed network": spec.network?.name,
+    "Bridged networks": spec.nics?.map((nic) => nic.network).join(", "),
+    "Reported by the guest": status.nics?.flatMap((nic) => nic.addresses ?? []).join(", "),
     "Placement group": spec.placement?.group,
   };
   return html`
     ${status.restore && html`<${ActiveRestore} name=${status.restore} />`}
     ${status.migration && html`<${ActiveMigrations} match=${(_, { virtualMachine }) => virtualMachine === target.name} />`}
     ${
-      hasShell &&
+      canConnect &&
       html`<${Card} title="Connect"
-        ><div class="padded"><${Connect} vm=${summary} /></div
+        ><div class="padded"><${Instructions} vm=${summary} /></div
       ><//>`
     }
     <div class="grid">
@@ -161,8 +180,9 @@ export const vmViews = {
       return tenant && interrupts && `it is a machine of the tenant ${tenant}, whose cluster could lose its quorum`;
     },
     tabs: () => ({
-      ...(can("edit") && { terminal: ["Terminal", Console] }),
+      ...(can("edit") && { terminal: ["Terminal", Console], screen: ["Screen", Screen] }),
       firewall: ["Firewall", Firewall],
+      hardware: ["Hardware", VMHardware],
       snapshots: ["Snapshots", VMSnapshots],
       backups: ["Backups", VMBackups],
     }),

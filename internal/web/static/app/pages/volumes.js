@@ -3,8 +3,8 @@ import { html } from "../../lib/core.js";
 import { create, labelsField, metadataOf, nameField, patchSpec } from "../actions.js";
 import { api, listAll } from "../api.js";
 import { withLatest } from "../conflicts.js";
-import { ActionButton, PageForm } from "../form.js";
-import { bytes, cli, mebibytes, splitList, toYAML } from "../format.js";
+import { ActionButton, NamePicker, PageForm } from "../form.js";
+import { bytes, cli, mebibytes, toYAML } from "../format.js";
 import { createPage, objectPath } from "../kinds.js";
 import { useLoader } from "../live.js";
 import { useParams } from "../router.js";
@@ -130,21 +130,11 @@ export function VMVolumes({ vm, spec }) {
  */
 export function VolumePicker({ value, onChange }) {
   const query = useVolumes();
-  const picked = splitList(String(value));
-  /** @param {string} name */
-  function checkbox(name) {
-    const checked = picked.includes(name);
-    const toggled = checked ? picked.filter((other) => other !== name) : [...picked, name];
-    return html`<label key=${name}
-      ><input type="checkbox" checked=${checked} onChange=${() => onChange(toggled.join())} />${name}</label
-    >`;
-  }
+  const empty = "None is available. You can attach volumes later.";
   /** @param {API.Volume[]} all */
   function choices(all) {
-    // A picked volume stays listed after another VM has taken it, so that the user can clear it.
-    const names = [...new Set([...all.filter(isFree).map((v) => v.metadata.name), ...picked])];
-    if (names.length === 0) return html`<div class="muted">None is available. You can attach volumes later.</div>`;
-    return html`<div class="row">${names.map(checkbox)}</div>`;
+    const names = all.filter(isFree).map((v) => v.metadata.name);
+    return html`<${NamePicker} names=${names} empty=${empty} value=${value} onChange=${onChange} />`;
   }
   return html`<${Loaded} query=${query}>${choices}<//>`;
 }

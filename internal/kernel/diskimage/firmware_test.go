@@ -1,4 +1,4 @@
-package image_test
+package diskimage
 
 import (
 	"errors"
@@ -10,9 +10,6 @@ import (
 	"github.com/diskfs/go-diskfs/partition"
 	"github.com/diskfs/go-diskfs/partition/gpt"
 	"github.com/diskfs/go-diskfs/partition/mbr"
-
-	metalv1 "freehold.dev/freehold/api/metal"
-	"freehold.dev/freehold/internal/metal/image"
 )
 
 func TestDetectFirmware(t *testing.T) {
@@ -22,16 +19,20 @@ func TestDetectFirmware(t *testing.T) {
 	withMBR := func(kind mbr.Type) partition.Table {
 		return &mbr.Table{Partitions: []*mbr.Partition{{Index: 1, Type: kind, Start: 64, Size: 64}}}
 	}
+	windows := &gpt.Table{ProtectiveMBR: true, Partitions: []*gpt.Partition{
+		{Index: 1, Type: gpt.EFISystemPartition, Start: 64, End: 127}, {Index: 2, Type: gpt.MicrosoftReserved, Start: 128, End: 191},
+	}}
 	for name, c := range map[string]struct {
 		table partition.Table
 		code  string
-		want  metalv1.Firmware
+		want  string
 	}{
-		"MBR with boot code":     {withMBR(mbr.Linux), "\xeb\x63", metalv1.FirmwareBIOS},
-		"GPT with boot code":     {withGPT(gpt.BIOSBoot), "\xeb\x63", metalv1.FirmwareBIOS},
-		"both":                   {withGPT(gpt.EFISystemPartition), "\xeb\x63", metalv1.FirmwareBIOS},
-		"GPT with EFI partition": {withGPT(gpt.EFISystemPartition), "", metalv1.FirmwareUEFI},
-		"MBR with EFI partition": {withMBR(mbr.EFISystem), "", metalv1.FirmwareUEFI},
+		"MBR with boot code":     {withMBR(mbr.Linux), "\xeb\x63", BIOS},
+		"GPT with boot code":     {withGPT(gpt.BIOSBoot), "\xeb\x63", BIOS},
+		"Windows":                {windows, "\x33\xc0", UEFI},
+		"both":                   {withGPT(gpt.EFISystemPartition), "\xeb\x63", BIOS},
+		"GPT with EFI partition": {withGPT(gpt.EFISystemPartition), "", UEFI},
+		"MBR with EFI partition": {withMBR(mbr.EFISystem), "", UEFI},
 		"GPT with data":          {withGPT(gpt.LinuxFilesystem), "", ""},
 		"MBR with data":          {withMBR(mbr.Linux), "", ""},
 		"no partition table":     {nil, "XFSB", ""},
@@ -50,13 +51,13 @@ func TestDetectFirmware(t *testing.T) {
 				t.Fatal(err)
 			}
 			copy(data, c.code)
-			got, err := image.DetectFirmware(data[:image.BootProbeBytes])
-			if got != c.want || errors.Is(err, image.ErrNotBootable) != (c.want == "") {
-				t.Errorf("DetectFirmware = %q, %v, want %q", got, err, c.want)
+			got := DetectFirmware(data[:BootProbeBytes])
+			if got != c.want {
+				t.Errorf("DetectFirmware = %q, want %q", got, c.want)
 			}
 		})
 	}
-	if _, err := image.DetectFirmware(nil); !errors.Is(err, image.ErrNotBootable) {
-		t.Errorf("DetectFirmware(nil) = %v", err)
+	if got := DetectFirmware(nil); got != "" {
+		t.Errorf("DetectFirmware(nil) = %q", got)
 	}
 }

@@ -1,0 +1,189 @@
+package linux
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"net"
+	"slices"
+	"strings"
+
+	"github.com/google/nftables"
+	"github.com/vishvananda/netlink"
+	"github.com/vishvananda/netlink/nl"
+
+	metalv1 "freehold.dev/freehold/api/metal"
+)
+
+// This file inspects the operator's bridges. metald never changes them or their other ports.
+
+// Bridges returns the host's bridges, sorted by name.
+func (n *Network) Bridges() []metalv1.Bridge {
+	if bridges := n.shared.bridges.Load(); bridges != nil {
+		return *bridges
+	}
+	return nil
+}
+
+func (v *view) bridges() (all []metalv1.Bridge) {
+	for name, link := range v.links {
+		if bridge, ok := link.(*netlink.Bridge); ok {
+			all = append(all, metalv1.Bridge{Name: name, Up: isUp(bridge) && !v.isCutOff(bridge), VLANFiltering: filtersVLANs(bridge)})
+		}
+	}
+	slices.SortFunc(all, func(a, b metalv1.Bridge) int { return cmp.Compare(a.Name, b.Name) })
+	return all
+}
+
+// CheckBridges returns why the host cannot connect one of nics to its LAN, or nil.
+func (n *Network) CheckBridges(nics []metalv1.BridgedNIC) error {
+	if len(nics) == 0 {
+		return nil
+	}
+	s := &n.shared
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.invalidate()
+	if err := s.refresh(); err != nil {
+		return err
+	}
+	for _, nic := range nics {
+		segment, err := s.view.segmentOf(nic)
+		if err != nil {
+			return err
+		}
+		if err := cmp.Or(s.view.checkSegment(segment), n.firewall.bridgeFault(nic.Bridge)); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// segment is the part of a bridge to which a NIC belongs.
+type segment struct {
+	bridge *netlink.Bridge
+	// vlan is 0 if the bridge does not filter VLANs.
+	vlan uint16
+}
+
+// segmentOf returns an error if nic must not join its bridge.
+func (v *view) segmentOf(nic metalv1.BridgedNIC) (segment, error) {
+	bridge, ok := v.links[nic.Bridge].(*netlink.Bridge)
+	switch {
+	case !ok:
+		return segment{}, fmt.Errorf("the host has no bridge %s; create it", nic.Bridge)
+	case !filtersVLANs(bridge) && nic.VLAN != 0:
+		return segment{}, fmt.Errorf("bridge %s cannot provide VLAN %d; turn on its VLAN filtering", nic.Bridge, nic.VLAN)
+	case !filtersVLANs(bridge) || nic.VLAN != 0:
+		return segment{bridge, uint16(nic.VLAN)}, nil
+	case bridge.VlanDefaultPVID == nil || *bridge.VlanDefaultPVID == 0:
+		return segment{}, fmt.Errorf("bridge %s has no default VLAN; set its vlan_default_pvid, or give the interface a VLAN", nic.Bridge)
+	}
+	return segment{bridge, *bridge.VlanDefaultPVID}, nil
+}
+
+// checkSegment returns why frames cannot leave s, or nil.
+func (v *view) checkSegment(s segment) error {
+	name := s.bridge.Name
+	if !isUp(s.bridge) {
+		return fmt.Errorf("bridge %s is down; bring it up", name)
+	}
+	if v.isCutOff(s.bridge) {
+		return fmt.Errorf("bridge %s has no link to the LAN; check its ports and their cables", name)
+	}
+	ports := v.lanPorts(s.bridge)
+	if s.vlan == 0 || len(ports) == 0 {
+		return nil
+	}
+	for _, link := range append(ports, s.bridge) { // the host itself may be the VLAN's router
+		vlans, err := v.vlansOf(link)
+		if err != nil {
+			return err
+		}
+		if slices.ContainsFunc(vlans, func(i *nl.BridgeVlanInfo) bool { return i.Vid == s.vlan }) {
+			return nil
+		}
+	}
+	return fmt.Errorf("no port of bridge %[1]s carries VLAN %[2]d; run `bridge vlan add dev %[3]s vid %[2]d` now and at boot", name, s.vlan, ports[0].Attrs().Name)
+}
+
+// vlansOf returns the VLANs of a bridge or one of its ports.
+func (v *view) vlansOf(link netlink.Link) ([]*nl.BridgeVlanInfo, error) {
+	if v.vlans == nil {
+		err := retryDump(func() error {
+			vlans, err := v.BridgeVlanList()
+			if err == nil {
+				v.vlans = vlans
+			}
+			return err
+		})
+		if err != nil {
+			return nil, fmt.Errorf("list VLANs: %w", err)
+		}
+	}
+	return v.vlans[int32(link.Attrs().Index)], nil
+}
+
+// lanPorts returns the ports of a bridge that are not those of any daemon's VMs, oldest first.
+func (v *view) lanPorts(bridge *netlink.Bridge) (ports []netlink.Link) {
+	for name, link := range v.links {
+		_, isTap := link.(*netlink.Tuntap)
+		isVM := isTap && strings.HasPrefix(name, "fh")
+		if link.Attrs().MasterIndex == bridge.Index && !isVM {
+			ports = append(ports, link)
+		}
+	}
+	slices.SortFunc(ports, func(a, b netlink.Link) int { return cmp.Compare(a.Attrs().Index, b.Attrs().Index) })
+	return ports
+}
+
+// isCutOff reports whether a bridge leads to the LAN, but none of its ports to there has a carrier.
+// One with neither such ports nor a default route is private to the host.
+func (v *view) isCutOff(bridge *netlink.Bridge) bool {
+	ports := v.lanPorts(bridge)
+	leadsToLAN := len(ports) > 0 || bridge.Index == v.default4
+	return leadsToLAN && !slices.ContainsFunc(ports, hasCarrier)
+}
+
+// isConnected is like hasCarrier, but ignores the carrier that a bridge gets from VMs.
+func (v *view) isConnected(link netlink.Link) bool {
+	if bridge, ok := link.(*netlink.Bridge); ok && !slices.ContainsFunc(v.lanPorts(bridge), hasCarrier) {
+		return false
+	}
+	return hasCarrier(link)
+}
+
+func isUp(link netlink.Link) bool { return link.Attrs().Flags&net.FlagUp != 0 }
+
+func filtersVLANs(b *netlink.Bridge) bool { return b.VlanFiltering != nil && *b.VlanFiltering }
+
+// blockedBridges returns, by name, why f drops all IPv4 connections across a bridge. It sees them only
+// if the module br_netfilter is loaded, as Docker may do.
+func (n *Network) blockedBridges(f *firewall) map[string]error {
+	var filtered int
+	err := n.host.do(func() (err error) {
+		filtered, err = readIntSysctl("bridge/bridge-nf-call-iptables")
+		return err
+	})
+	if err != nil && !isNotExist(err) {
+		f.err = errors.Join(f.err, err)
+	}
+	if filtered == 0 {
+		return nil
+	}
+	blocked := map[string]error{}
+	for _, bridge := range n.Bridges() {
+		link := [][]byte{ifname(bridge.Name)}
+		if chain := f.pathBlocker(nftables.TableFamilyIPv4, link, link); chain != nil {
+			blocked[bridge.Name] = fmt.Errorf("chain %[1]s in the host's firewall drops bridged traffic; accept packets from %[2]s to %[2]s there", chain, bridge.Name)
+		}
+	}
+	return blocked
+}
+
+func (h *firewallHealth) bridgeFault(name string) error {
+	if blocked := h.bridges.Load(); blocked != nil {
+		return (*blocked)[name]
+	}
+	return nil
+}

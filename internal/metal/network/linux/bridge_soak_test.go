@@ -1,0 +1,130 @@
+//go:build integration && soak
+
+//soak:part hardware
+
+package linux
+
+import (
+	"strings"
+	"testing"
+
+	"freehold.dev/freehold/internal/testkit/wait"
+)
+
+func TestBridgeDrift(t *testing.T) {
+	m := newTestHost(t)
+	m.host.run(t, bridgeUplink)
+	m.bridgedGuest(1, 0)
+	defer m.run()()
+	fault := func() error { return m.net.Fault(1) }
+	port := m.net.port(1, 2)
+	type drift struct{ damage, fault, remedy string }
+	drifts := []drift{
+		{damage: "ip link set " + port + " nomaster"},
+		{damage: "ip link set " + port + " down"},
+		{damage: "ip link add br1 type bridge; ip link set " + port + " master br1"},
+		{"ip link del br0", "no bridge br0", bridgeUplink},
+		{"ip link set eth0 nomaster", "no link to the LAN", "ip link set eth0 master br0"},
+		{"ip link set br0 down", "br0 is down", "ip link set br0 up"},
+	}
+	if _, err := m.host.try("sysctl -w net.bridge.bridge-nf-call-iptables=1"); err == nil {
+		drifts = append(drifts, drift{
+			"nft 'table ip t { chain c { type filter hook forward priority 0; policy drop; }; }'", "drops bridged traffic",
+			"nft add rule t c iifname br0 oifname br0 accept",
+		})
+	}
+	for _, d := range drifts {
+		t.Log(d.damage)
+		m.host.run(t, d.damage)
+		waitFault(t, fault, d.fault)
+		m.host.run(t, d.remedy)
+		waitFault(t, fault, "")
+		wait.NoError(t, "the guest answers", func() error { return m.outside.ping("192.0.2.201", dropTimeout) })
+	}
+
+	m.host.run(t, "ip link set eth0 mtu 9000")
+	wait.Until(t, "the bridge follows its uplink's MTU", func() (string, bool) {
+		link := m.host.run(t, "ip link show br0")
+		return link, strings.Contains(link, "mtu 9000")
+	})
+	m.outside.run(t, "ip link set eth0 down")
+	waitFault(t, fault, "no link to the LAN")
+	waitFault(t, m.net.HostFault, "uplink br0 is down")
+	if bridge := m.net.Bridges()[0]; bridge.Up {
+		t.Errorf("without a carrier: %+v", bridge)
+	}
+	m.outside.run(t, "ip link set eth0 up")
+	m.host.run(t, "ip link del "+port)
+	waitFault(t, fault, ErrUnplugged.Error())
+}
+
+func TestSpanningTreeIsAwaited(t *testing.T) {
+	m := newTestHost(t)
+	m.host.run(t, bridgeUplink+"; ip link set br0 type bridge forward_delay 400 stp_state 1")
+	m.bridgedGuest(1, 0)
+	fault := func() error { return m.net.Fault(1) }
+	waitFault(t, fault, "spanning tree on bridge br0")
+	waitFault(t, fault, "")
+	if port := m.host.run(t, "bridge link show dev "+m.net.port(1, 2)); !strings.Contains(port, "state forwarding") {
+		t.Errorf("no fault is reported for %s", port)
+	}
+}
+
+func TestBridgedGuestsShareAQuota(t *testing.T) {
+	m := newTestHost(t)
+	if _, err := m.host.try("sysctl -w net.bridge.bridge-nf-call-iptables=1"); err != nil {
+		t.Skipf("br_netfilter is not loaded: %v", err)
+	}
+	m.host.run(t, bridgeUplink)
+	m.net.quota.tableSize = testTableSize
+	m.outside.serve(t, 80)
+	busy := m.bridgedGuest(1, 0)
+	link := m.ensure(2, publicSpec(2))
+	routed := m.guest(2, link).static(link.Guest)
+	conns := append(busy.hold(t, outside4, 30), m.outside.hold(t, "192.0.2.201", 30)...)
+	m.enforceQuota()
+
+	busy.mustNotReach(t, outside4, 80)
+	mustEcho(t, conns)
+	routed.hold(t, outside4, 1)
+	m.host.hold(t, outside4, 1)
+	waitFault(t, func() error { return m.net.Fault(1) }, "bridged interfaces have used up")
+	waitFault(t, func() error { return m.net.Fault(2) }, "")
+
+	m.net.quota.tableSize *= 2
+	m.enforceQuota()
+	busy.hold(t, outside4, 1)
+}
+
+// TestVLANs is also run in a guest by TestBridgedDebian in test/metal.
+func TestVLANs(t *testing.T) {
+	m := newTestHost(t)
+	m.host.run(t, bridgeUplink)
+	if _, err := m.host.try("ip link set br0 type bridge vlan_filtering 1"); err != nil {
+		t.Skipf("the kernel cannot filter VLANs: %v", err)
+	}
+	ten, native := m.bridgedGuest(1, 10), m.bridgedGuest(2, 0)
+	defer m.run()()
+	fault := func() error { return m.net.Fault(1) }
+	waitFault(t, fault, "bridge vlan add dev eth0 vid 10")
+	m.host.run(t, "bridge vlan add dev eth0 vid 2-4094")
+	waitFault(t, fault, "")
+	m.outside.run(t, "ip link add link eth0 name ten up type vlan id 10; ip route add 192.0.2.201 dev ten src "+outside4)
+	m.outside.mustReach(t, "192.0.2.201", 80, outside4)
+	m.outside.mustReach(t, "192.0.2.202", 80, outside4)
+	checkFrames(t, m.outside, ten.namespace, "vlan10")
+	checkFrames(t, m.outside, native.namespace, "broadcast", "multicast")
+	checkFrames(t, ten.namespace, m.outside, "broadcast", "multicast")
+	checkFrames(t, ten.namespace, native.namespace)
+	checkFrames(t, native.namespace, ten.namespace)
+
+	port := m.net.port(1, 2)
+	m.host.run(t, "bridge vlan add vid 20 pvid untagged dev "+port)
+	wait.Until(t, "the port has only its VLAN", func() (string, bool) {
+		vlans := m.host.run(t, "bridge -j vlan show dev "+port)
+		return vlans, strings.Contains(vlans, `[{"vlan":10,"flags":["PVID","Egress Untagged"]}]`)
+	})
+	m.host.run(t, "ip link set br0 type bridge vlan_filtering 0")
+	waitFault(t, fault, "turn on its VLAN filtering")
+	checkFrames(t, ten.namespace, native.namespace)
+}
