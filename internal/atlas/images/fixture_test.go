@@ -49,7 +49,9 @@ type fixture struct {
 func inVirtualTime(t *testing.T, test func(*testing.T, *fixture)) {
 	bubble.Test(t, func(t *testing.T) {
 		network := &memnet.Network{}
-		test(t, newFixture(t, network.Listen, "127.0.0.1:80", &http.Transport{DialContext: network.Dial, DisableKeepAlives: true}))
+		// As with the real transport, a rejected upload sends no body, whose write error could hide the response.
+		transport := &http.Transport{DialContext: network.Dial, DisableKeepAlives: true, ExpectContinueTimeout: time.Second}
+		test(t, newFixture(t, network.Listen, "127.0.0.1:80", transport))
 	})
 }
 
