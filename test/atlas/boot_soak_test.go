@@ -6,6 +6,8 @@ package atlas
 
 import (
 	"fmt"
+	"os/exec"
+	"path/filepath"
 	"strings"
 	"testing"
 	"time"
@@ -15,32 +17,65 @@ import (
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
+func (s sandbox) awaitPrinted(command, text string, count int) {
+	s.Helper()
+	wait.Within(s, 3*time.Minute, fmt.Sprintf("%q prints %q %d times", command, text, count), func() (string, bool) {
+		output := s.freehold("%s", command)
+		return proctest.Tail(output, 4000), strings.Count(output, text) >= count
+	})
+}
+
+func (s sandbox) awaitReady(vm string) {
+	s.Helper()
+	wait.Until(s, vm+" is Ready", func() (*meta.Condition, bool) {
+		ready := meta.FindCondition(s.vm(vm).Conditions, meta.ConditionReady)
+		return ready, ready.Status == meta.ConditionTrue
+	})
+}
+
 func TestVMWithNothingToBootIsNotReady(t *testing.T) {
 	s := startSandbox(t)
 	s.freehold("create image installer --file %s --wait", proctest.Tool(s, "installer"))
-	await := func(command, text string, count int) {
-		t.Helper()
-		wait.Within(t, 3*time.Minute, fmt.Sprintf("%q prints %q %d times", command, text, count), func() (string, bool) {
-			output := s.freehold("%s", command)
-			return proctest.Tail(output, 4000), strings.Count(output, text) >= count
-		})
-	}
 	for _, firmware := range []string{"bios", "uefi"} {
 		s.freehold("create vm a --cdrom installer --firmware %s --memory 512Mi --disk 1Gi --wait", firmware)
-		await("logs vm a", "booted from CD", 1)
+		s.awaitPrinted("logs vm a", "booted from CD", 1)
 		s.freehold("eject cdrom a --wait")
 		s.typeOnce("a", "reboot -f")
-		await("get vm a -o json", "nothing to boot", 1)
+		s.awaitPrinted("get vm a -o json", "nothing to boot", 1)
 
 		s.freehold("insert cdrom a --image installer")
 		if firmware == "uefi" { // BIOS tries again by itself
 			s.freehold("restart vm a --wait")
 		}
-		await("logs vm a", "booted from CD", 2)
-		wait.Until(t, "the VM is Ready again", func() (*meta.Condition, bool) {
-			ready := meta.FindCondition(s.vm("a").Conditions, meta.ConditionReady)
-			return ready, ready.Status == meta.ConditionTrue
-		})
+		s.awaitPrinted("logs vm a", "booted from CD", 2)
+		s.awaitReady("a")
+		s.freehold("delete vm a --yes --wait")
+	}
+}
+
+func TestStuckGuestIsNotReady(t *testing.T) {
+	s := startSandbox(t)
+	bareGRUB := filepath.Join(t.TempDir(), "grub.iso")
+	proctest.Run(t, exec.Command("grub-mkrescue", "--fonts=", "--locales=", "--themes=", "-o", bareGRUB))
+	s.freehold("create image grub --file %s --wait", bareGRUB)
+	s.freehold("create image installer --file %s --wait", proctest.Tool(s, "installer"))
+	for _, firmware := range []string{"bios", "uefi"} {
+		s.freehold("create vm a --cdrom grub --firmware %s --memory 512Mi --disk 1Gi", firmware)
+		s.awaitPrinted("get vm a -o json", "stuck at GRUB's prompt", 1)
+		before := s.vm("a").Host
+		s.freehold("migrate vm a --mode live --wait")
+		after := s.vm("a").Host
+		if after == before {
+			t.Fatalf("the VM is still on %s", before)
+		}
+		s.awaitPrinted("get vm a -o json", "host "+after+": the guest is stuck at GRUB's prompt", 1)
+
+		s.freehold("insert cdrom a --image installer")
+		s.freehold("restart vm a --wait")
+		s.awaitPrinted("logs vm a", "booted from CD", 1)
+		s.awaitReady("a")
+		s.typeOnce("a", "echo c >/proc/sysrq-trigger")
+		s.awaitPrinted("get vm a -o json", "kernel has panicked", 1)
 		s.freehold("delete vm a --yes --wait")
 	}
 }

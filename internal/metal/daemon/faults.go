@@ -47,7 +47,7 @@ func (d *daemon) overlay(r *vm.Record) {
 	var err error
 	switch r.Status.State {
 	case metalv1.StateRunning:
-		err = cmp.Or(d.networkFault(r), d.deviceFault(r))
+		err = cmp.Or(d.networkFault(r), d.deviceFault(r), d.hypervisor.BootFault(r.Name))
 	case metalv1.StatePaused: // The host still answers for its address.
 		err = d.network.AddressFault(r.Spec.Network.PublicIPv4)
 	}
@@ -56,7 +56,7 @@ func (d *daemon) overlay(r *vm.Record) {
 	}
 }
 
-// deviceFault returns why the running VM r lacks its TPM, Secure Boot or a boot device, or nil.
+// deviceFault returns why the running VM r lacks its TPM or Secure Boot, or nil.
 func (d *daemon) deviceFault(r *vm.Record) error {
 	switch devices := vm.DevicesOf(r); {
 	case devices.TPM && d.hypervisor.TPMFailed(r.Name):
@@ -66,8 +66,6 @@ func (d *daemon) deviceFault(r *vm.Record) error {
 	case devices.SecureBoot && d.hypervisor.SecureBootOff(r.Name):
 		return errors.New("the guest's firmware has Secure Boot turned off; the next start turns it on again, " +
 			"so make sure that the boot loader and kernel are signed, and restart the virtual machine")
-	case d.hypervisor.BootFailed(r.Name):
-		return errors.New("the firmware found nothing to boot; check the disk, the discs and the boot order, and restart the virtual machine")
 	}
 	return nil
 }

@@ -3,17 +3,23 @@ package qemu
 import (
 	"bytes"
 	"context"
+	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
+	"regexp"
+	"strconv"
+	"strings"
 	"time"
 
 	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/metal/hypervisor/qemu/qmp"
 	"freehold.dev/freehold/internal/metal/vm"
 )
 
-// This file recognizes firmware that has found nothing to boot. OVMF says so on the serial port, and waits.
-// SeaBIOS says so only on its debug port. It then resets the machine, which causes a probe.
+// This file recognizes a failed boot by the guest's last output. OVMF copies its screen to the serial port.
+// SeaBIOS does not, so its text screen is read at each probe. If it finds nothing to boot, it says so on its
+// debug port and resets the machine, which causes a probe.
 
 const (
 	biosLog      = "bios"
@@ -25,9 +31,44 @@ const (
 	// biosFailureLifetime leaves time for the next attempt on a busy host.
 	biosFailureLifetime = 20 * time.Second
 
-	uefiMenuPrompt  = "BdsDxe: Press any key to enter the Boot Manager Menu.\r\n"
-	uefiShellPrompt = "\x1b[33m\x1b[40mShell> \x1b[0m\x1b[37m\x1b[40m"
+	serialTailBytes = 4 << 10
+	// dumpTextScreen prints the 80 by 25 cells of the VGA text screen. They read as 0xffff in a graphics mode.
+	dumpTextScreen = "xp /2000xh 0xb8000"
 )
+
+var (
+	errNothingToBoot = errors.New("the firmware found nothing to boot; check the disk, the discs and the boot order, and restart the virtual machine")
+	errBootLoader    = errors.New("the guest is stuck at GRUB's prompt; open its console to see why")
+	errInitramfs     = errors.New("the guest is stuck in the shell of its initramfs; open its console to see why")
+	errKernelPanic   = errors.New("the guest's kernel has panicked; open its console to see why, and restart the virtual machine")
+)
+
+// deadEnds match the end of the output of a guest that will not continue by itself.
+var deadEnds = []struct {
+	pattern *regexp.Regexp
+	fault   error
+}{
+	{endsWith(`BdsDxe: Press any key to enter the Boot Manager Menu\.`), errNothingToBoot},
+	{endsWith(`\x1b\[33m\x1b\[40mShell>`), errNothingToBoot},
+	{endsWith(`grub( rescue)?>`), errBootLoader},
+	{endsWith(`\(initramfs\) (\x1b\[6n)?(\[ *[1-9]\d*\.\d+\] .*\n)*`), errInitramfs}, // the kernel keeps logging
+	{endsWith(`---\[ end Kernel panic .*\s*\]---`), errKernelPanic},
+}
+
+// endsWith matches text that only spaces and terminal control sequences follow.
+func endsWith(text string) *regexp.Regexp {
+	return regexp.MustCompile(text + `(\s|\x1b\[[0-9;?]*[A-Za-z])*$`)
+}
+
+// faultIn returns why a guest with this output is stuck, or nil.
+func faultIn(output []byte) error {
+	for _, end := range deadEnds {
+		if end.pattern.Match(output) {
+			return end.fault
+		}
+	}
+	return nil
+}
 
 func bootArguments(m vm.Machine) []string {
 	if m.Boot != metalv1.BootDisk || m.Hardware.Firmware.Type != metalv1.FirmwareBIOS {
@@ -39,21 +80,52 @@ func bootArguments(m vm.Machine) []string {
 	}
 }
 
-// BootFailed reports whether the firmware of a running VM has tried all boot devices without success.
-func (h *Hypervisor) BootFailed(id string) bool {
+// BootFault returns why a running VM has failed to boot, or nil if it shows no sign of that.
+func (h *Hypervisor) BootFault(id string) error {
+	m := h.connectedMachine(id)
+	if m == nil {
+		return nil
+	}
+	if failedAt := m.biosFailedAt.Load(); failedAt != nil && time.Since(*failedAt) < biosFailureLifetime {
+		return errNothingToBoot
+	}
+	if m.showsGRUBPrompt.Load() {
+		return errBootLoader
+	}
+	return faultIn(m.serialTail())
+}
+
+// FailedBootLog returns the end of a VM's serial log if that shows a failed boot, and otherwise nil.
+// The guest will not repeat it after a live migration, so pass it to AppendSerialLog on the destination.
+func (h *Hypervisor) FailedBootLog(id string) []byte {
+	m := h.connectedMachine(id)
+	if m == nil {
+		return nil
+	}
+	if tail := m.serialTail(); faultIn(tail) != nil {
+		return tail
+	}
+	return nil
+}
+
+// AppendSerialLog adds output to the serial log of a VM that has been launched.
+func (h *Hypervisor) AppendSerialLog(id string, output []byte) error {
+	log, err := os.OpenFile(filepath.Join(h.vmDir(id), serialName), os.O_WRONLY|os.O_APPEND, 0)
+	if err != nil {
+		return fmt.Errorf("open the serial log: %w", err)
+	}
+	_, err = log.Write(output)
+	return errors.Join(err, log.Close())
+}
+
+// connectedMachine returns nil unless the launch parameters of the VM's process are known.
+func (h *Hypervisor) connectedMachine(id string) *machine {
 	h.mu.Lock()
-	m := h.machines[id]
-	h.mu.Unlock()
-	if m == nil || !m.everConnected() {
-		return false
+	defer h.mu.Unlock()
+	if m := h.machines[id]; m != nil && m.everConnected() {
+		return m
 	}
-	if failedAt := m.biosFailedAt.Load(); failedAt != nil {
-		return time.Since(*failedAt) < biosFailureLifetime
-	}
-	m.mu.Lock()
-	startedAt := m.started.StartedAt
-	m.mu.Unlock()
-	return endsAtUEFIPrompt(filepath.Join(m.vmDir, serialName), startedAt)
+	return nil
 }
 
 // readBIOSLog consumes the new output of SeaBIOS, and records a failure to boot.
@@ -71,20 +143,51 @@ func (m *machine) readBIOSLog(ctx context.Context) error {
 	return nil
 }
 
-// endsAtUEFIPrompt reports whether a serial log ends with a prompt that OVMF wrote after startedAt.
-func endsAtUEFIPrompt(path string, startedAt time.Time) bool {
-	log, err := os.Open(path)
+// readTextScreen updates showsGRUBPrompt. It ignores the other dead ends, because Linux scrolls the screen
+// by moving it in memory.
+func (m *machine) readTextScreen(ctx context.Context) error {
+	if !m.hasBIOSLog.Load() || !m.hasDisplay.Load() {
+		return nil
+	}
+	var dump string
+	err := m.execute(ctx, "human-monitor-command", object{"command-line": dumpTextScreen}, &dump)
+	if err != nil && !errors.As(err, new(*qmp.Error)) { // QEMU does not promise to keep this command
+		return fmt.Errorf("read the text screen: %w", err)
+	}
+	m.showsGRUBPrompt.Store(errors.Is(faultIn(screenText(dump)), errBootLoader))
+	return nil
+}
+
+// screenText returns the characters in the output of dumpTextScreen.
+func screenText(dump string) (text []byte) {
+	for field := range strings.FieldsSeq(dump) {
+		if cell, err := strconv.ParseUint(field, 0, 16); err == nil { // otherwise it is an address
+			text = append(text, byte(cell)) // the high byte is the color
+		}
+	}
+	return text
+}
+
+// serialTail returns the end of the serial log, or nil if the guest has been silent since it was started or reset.
+func (m *machine) serialTail() []byte {
+	m.mu.Lock()
+	bootedAt := m.started.StartedAt
+	m.mu.Unlock()
+	if resetAt := m.resetAt.Load(); resetAt != nil {
+		bootedAt = *resetAt
+	}
+	log, err := os.Open(filepath.Join(m.vmDir, serialName))
 	if err != nil {
-		return false
+		return nil
 	}
 	defer log.Close()
 	info, err := log.Stat()
-	if err != nil || !info.ModTime().After(startedAt) {
-		return false
+	if err != nil || !info.ModTime().After(bootedAt) {
+		return nil
 	}
-	tail := make([]byte, max(len(uefiMenuPrompt), len(uefiShellPrompt)))
+	tail := make([]byte, min(serialTailBytes, info.Size()))
 	if _, err := log.ReadAt(tail, info.Size()-int64(len(tail))); err != nil {
-		return false
+		return nil
 	}
-	return bytes.HasSuffix(tail, []byte(uefiMenuPrompt)) || bytes.HasSuffix(tail, []byte(uefiShellPrompt))
+	return tail
 }

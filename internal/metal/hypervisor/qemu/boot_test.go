@@ -1,6 +1,7 @@
 package qemu
 
 import (
+	"errors"
 	"os"
 	"path/filepath"
 	"testing"
@@ -9,25 +10,54 @@ import (
 	"freehold.dev/freehold/internal/testkit/pathtest"
 )
 
-func TestEndsAtUEFIPrompt(t *testing.T) {
-	path := filepath.Join(t.TempDir(), serialName)
-	writtenAt := time.Unix(1e9, 0)
-	for name, c := range map[string]struct {
-		log       string
-		startedAt time.Time
-		want      bool
+func TestFaultIn(t *testing.T) {
+	const (
+		menu      = "BdsDxe: Press any key to enter the Boot Manager Menu.\r\n"
+		initramfs = "\r\n(initramfs) \x1b[6n"
+		panicked  = "[    1.52] ---[ end Kernel panic - not syncing: VFS: Unable to mount root fs ]---\r\n"
+		newBoot   = "[    0.000000] Linux version 6.1\r\n"
+	)
+	for _, c := range []struct {
+		output string
+		want   error
 	}{
-		"empty":           {},
-		"menu":            {log: uefiMenuPrompt, want: true},
-		"shell":           {log: uefiMenuPrompt + uefiShellPrompt, want: true},
-		"booted since":    {log: uefiMenuPrompt + "login: "},
-		"guest's prompt":  {log: uefiMenuPrompt + "Shell> "},
-		"earlier process": {log: uefiMenuPrompt, startedAt: writtenAt.Add(time.Second)},
+		{"", nil},
+		{menu, errNothingToBoot},
+		{menu + "\x1b[33m\x1b[40mShell> \x1b[0m\x1b[37m\x1b[40m", errNothingToBoot},
+		{menu + "login: ", nil},
+		{"Shell> ", nil},
+		{"\n\rgrub> ", errBootLoader},
+		{"\n\rgrub rescue> \x1b[?25h", errBootLoader},
+		{"\n\rgrub> boot\n\r", nil},
+		{initramfs, errInitramfs},
+		{initramfs + "[   95.1] random: crng init done\r\n", errInitramfs},
+		{initramfs + "exit\r\n", nil},
+		{initramfs + newBoot, nil},
+		{panicked, errKernelPanic},
+		{panicked + newBoot, nil},
 	} {
-		pathtest.Must(t, os.WriteFile(path, []byte(c.log), 0o600))
-		pathtest.Must(t, os.Chtimes(path, writtenAt, writtenAt))
-		if got := endsAtUEFIPrompt(path, c.startedAt); got != c.want {
-			t.Errorf("%s: got %t, want %t", name, got, c.want)
+		if got := faultIn([]byte(c.output)); !errors.Is(got, c.want) {
+			t.Errorf("%q: got %v, want %v", c.output, got, c.want)
 		}
 	}
+}
+
+func TestSerialTailOmitsEarlierBoots(t *testing.T) {
+	m := newMachine(t.TempDir(), "", nil, 0, func() {})
+	path := filepath.Join(m.vmDir, serialName)
+	writtenAt := time.Unix(1e9, 0)
+	pathtest.Must(t, os.WriteFile(path, []byte("grub> "), 0o600))
+	pathtest.Must(t, os.Chtimes(path, writtenAt, writtenAt))
+	check := func(when, want string) {
+		t.Helper()
+		if got := m.serialTail(); string(got) != want {
+			t.Errorf("%s: got %q, want %q", when, got, want)
+		}
+	}
+	m.started.StartedAt = writtenAt.Add(time.Second)
+	check("in a later process", "")
+	m.started.StartedAt = writtenAt.Add(-time.Second)
+	check("in the same process", "grub> ")
+	m.event("RESET")
+	check("after a reset", "")
 }

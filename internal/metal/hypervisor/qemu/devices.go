@@ -33,13 +33,15 @@ func bootDiskDevice(m vm.Machine) string {
 		model, nodeName(m.Disk.Path), bootIndex(devices, metalv1.BootFromDisk))
 }
 
+const displayDevice = "VGA,id=display,addr=0x10"
+
 // displayArguments adds a screen and a tablet. The VNC server does not listen: it is handed its clients.
 func displayArguments(devices metalv1.Devices) []string {
 	if !devices.Display {
 		return nil
 	}
 	return []string{
-		"-device", "VGA,id=display,addr=0x10", "-vnc", "none,share=ignore,power-control=off,display=display",
+		"-device", displayDevice, "-vnc", "none,share=ignore,power-control=off,display=display",
 		"-device", "qemu-xhci,id=usb,addr=0x11", "-device", "usb-tablet,bus=usb.0",
 	}
 }

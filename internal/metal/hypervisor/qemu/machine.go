@@ -45,6 +45,8 @@ type machine struct {
 	advanced chan struct{}
 	// stoppedAt is the time of the last STOP event.
 	stoppedAt atomic.Pointer[time.Time]
+	// resetAt is the time of the last RESET event.
+	resetAt atomic.Pointer[time.Time]
 	// cachesMiB is the part of the memory limit that is known to be for the caches of sealed layers.
 	cachesMiB atomic.Int64
 	// tpm is nil if the VM has no TPM.
@@ -52,6 +54,8 @@ type machine struct {
 	// hasBIOSLog is set if the process has biosDevice. biosFailedAt is when that last had biosFailure.
 	hasBIOSLog   atomic.Bool
 	biosFailedAt atomic.Pointer[time.Time]
+	// hasDisplay is set if the process has displayDevice. showsGRUBPrompt describes it as of the last probe.
+	hasDisplay, showsGRUBPrompt atomic.Bool
 
 	mu sync.Mutex
 	// While disconnected, client is nil and the connected channel is open.
@@ -145,6 +149,7 @@ func (m *machine) readLaunchInfo(ctx context.Context) (vm.Instance, error) {
 	}
 	argv := strings.Split(string(line), "\x00")
 	m.hasBIOSLog.Store(slices.Contains(argv, biosDevice))
+	m.hasDisplay.Store(slices.Contains(argv, displayDevice))
 	var i vm.Instance
 	if i.RestartGeneration, i.Compute, err = parseArguments(argv); err != nil {
 		return vm.Instance{}, err
@@ -182,7 +187,10 @@ func (m *machine) event(name string) {
 	case "STOP":
 		m.stoppedAt.Store(new(time.Now()))
 		m.changed()
-	case "SHUTDOWN", "RESUME", "RESET", "BLOCK_IO_ERROR", "GUEST_PANICKED":
+	case "RESET":
+		m.resetAt.Store(new(time.Now()))
+		m.changed()
+	case "SHUTDOWN", "RESUME", "BLOCK_IO_ERROR", "GUEST_PANICKED":
 		m.changed()
 	case "MIGRATION", "JOB_STATUS_CHANGE", "DEVICE_DELETED", "BLOCK_EXPORT_DELETED":
 		select {
@@ -249,6 +257,11 @@ func (m *machine) probe(ctx context.Context) (vm.Instance, error) {
 	}
 	if err := m.readBIOSLog(ctx); err != nil {
 		return vm.Instance{}, err
+	}
+	if state == vm.Running {
+		if err := m.readTextScreen(ctx); err != nil {
+			return vm.Instance{}, err
+		}
 	}
 	m.mu.Lock()
 	i := m.started

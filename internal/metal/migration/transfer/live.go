@@ -43,10 +43,11 @@ type message struct {
 	Sent  int64 `json:"sent,omitempty"`
 	Total int64 `json:"total,omitempty"`
 	// Done means that the source has recorded the handover. Paused is then how long ago the guest stopped.
-	Done        bool                 `json:"done,omitempty"`
-	Paused      time.Duration        `json:"paused_ns,omitempty"`
-	Connections []network.Connection `json:"connections,omitempty"`
-	Error       *metalv1.Fault       `json:"error,omitempty"`
+	Done          bool                 `json:"done,omitempty"`
+	Paused        time.Duration        `json:"paused_ns,omitempty"`
+	Connections   []network.Connection `json:"connections,omitempty"`
+	FailedBootLog []byte               `json:"failed_boot_log,omitempty"`
+	Error         *metalv1.Fault       `json:"error,omitempty"`
 }
 
 // link is one end of a live transfer.
@@ -156,6 +157,7 @@ func (s *Server) OfferLive(ref migration.Ref, req metalv1.StreamRequest, begin, 
 			return errors.Join(err, l.send(message{Error: faultOf(err)}))
 		}
 		done := message{Done: true, Sent: sent.Load(), Total: total.Load(), Connections: s.Connections(ctx, ref.VM)}
+		done.FailedBootLog = s.Hypervisor.FailedBootLog(ref.VM)
 		done.Paused = time.Since(pausedAt)
 		if err := l.send(done); err != nil {
 			return fmt.Errorf("confirm the handover: %w", err)
@@ -231,6 +233,11 @@ func (p *peer) ReceiveLive(ctx context.Context, req metalv1.StreamRequest, progr
 		}
 		if err != nil {
 			return loadFailed(err)
+		}
+		if len(last.FailedBootLog) > 0 {
+			if err := p.Hypervisor.AppendSerialLog(p.vm, last.FailedBootLog); err != nil {
+				return failed("copy the serial log", err)
+			}
 		}
 		paused = last.Paused + time.Since(doneAt)
 		return nil
