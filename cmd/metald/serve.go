@@ -148,6 +148,7 @@ func commonFlags(f *pflag.FlagSet, listenHost string) {
 	f.Bool("require-migration-grant", false, "require a grant signed by a trusted key to migrate a VM from this host (always on after metald join)")
 	f.Int("mesh-port", 51820, "UDP port of the WireGuard mesh")
 	f.String("uplink", "", "external network interface (default: the interface of the default route)")
+	f.StringSlice("bridge-uplinks", nil, "BRIDGE=PORT for each port that leads to a LAN, or BRIDGE=none for a private bridge (default: detected)")
 	f.Int64("memory-reserve-mib", 1024, "memory reserved for the host, in MiB")
 	f.Int64("storage-reserve-mib", 2048, "storage reserved for the host, in MiB")
 	f.Int64("storage-mib", 0, "storage limit for VMs and images, in MiB (default: everything but the reserve)")

@@ -8,6 +8,7 @@ import (
 	"os"
 	"path/filepath"
 	"regexp"
+	"strings"
 
 	"freehold.dev/freehold/internal/kernel/pki"
 	"freehold.dev/freehold/internal/kernel/settings"
@@ -40,13 +41,17 @@ type Config struct {
 	Data               string `koanf:"data"`
 	PKI                string `koanf:"pki"`
 
-	RequireMigrationGrant bool `koanf:"require-migration-grant"`
+	BridgeUplinks         []string `koanf:"bridge-uplinks"`
+	RequireMigrationGrant bool     `koanf:"require-migration-grant"`
 
 	// Version is the version of the binary.
 	Version string `koanf:"-"`
 }
 
-var namePrefix = regexp.MustCompile(`^([a-z0-9]{0,7}[a-z])?$`)
+var (
+	namePrefix   = regexp.MustCompile(`^([a-z0-9]{0,7}[a-z])?$`)
+	bridgeUplink = regexp.MustCompile(`^[^\s=,]{1,15}=[^\s=,]{1,15}$`)
+)
 
 func (cfg *Config) validate() error {
 	for name, address := range map[string]string{
@@ -54,6 +59,11 @@ func (cfg *Config) validate() error {
 	} {
 		if _, _, err := net.SplitHostPort(address); err != nil {
 			return fmt.Errorf("--%s: %q is not a host:port address", name, address)
+		}
+	}
+	for _, pair := range cfg.BridgeUplinks {
+		if !bridgeUplink.MatchString(pair) {
+			return fmt.Errorf("--bridge-uplinks: %q is not BRIDGE=PORT or BRIDGE=none", pair)
 		}
 	}
 	const (
@@ -74,6 +84,15 @@ func (cfg *Config) validate() error {
 	}
 	_, err := cfg.logger()
 	return err
+}
+
+func (cfg *Config) uplinksByBridge() map[string][]string {
+	uplinks := map[string][]string{}
+	for _, pair := range cfg.BridgeUplinks {
+		bridge, port, _ := strings.Cut(pair, "=")
+		uplinks[bridge] = append(uplinks[bridge], port)
+	}
+	return uplinks
 }
 
 func (cfg *Config) logger() (*slog.Logger, error) {

@@ -242,7 +242,8 @@ func (d *daemon) build(ctx context.Context, stream net.Listener) error {
 		BaseDir: cfg.BaseDir, UIDBase: cfg.VMUIDBase, Logger: d.logger, Wake: wake, ThawCommand: []string{"/proc/self/exe", GuestThawCommand},
 	})
 	d.network, err = linux.New(linux.Config{
-		Prefix: cfg.NamePrefix, Uplink: cfg.Uplink, BaseDir: cfg.BaseDir, Metadata: d.guests, Log: d.logger,
+		Prefix: cfg.NamePrefix, Uplink: cfg.Uplink, BridgeUplinks: cfg.uplinksByBridge(),
+		BaseDir: cfg.BaseDir, Metadata: d.guests, Log: d.logger,
 		Server: d.server.URL, ManagementPorts: d.managementPorts,
 		ZoneOf: func(address netip.Addr) network.Zone { return d.host.ZoneOf(address) },
 	})

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+	"maps"
 	"net"
 	"slices"
 	"strings"
@@ -18,9 +19,32 @@ import (
 
 // This file inspects the operator's bridges. metald never changes them or their other ports.
 
-// bridgesFile holds view.lanBridges, in Config.BaseDir. The kernel cannot tell a bridge that has lost its port
+// bridgesFile holds view.bestPorts, in Config.BaseDir. The kernel cannot tell a bridge that has lost its port
 // to the LAN from a private one.
 const bridgesFile = "bridges.json"
+
+// NoUplink in Config.BridgeUplinks marks a bridge as private to the host.
+const NoUplink = "none"
+
+// portRank orders the ports of a bridge by how likely they are to lead to a LAN. The values are stored.
+type portRank int
+
+const (
+	dummyPort portRank = iota
+	// virtualPort may belong to a VPN, a container or another hypervisor's guest.
+	virtualPort
+	externalPort
+)
+
+func rankOf(port netlink.Link) portRank {
+	switch name := port.Attrs().Name; {
+	case port.Type() == "dummy":
+		return dummyPort
+	case port.Type() == "tuntap" || strings.HasPrefix(name, "veth") || strings.HasPrefix(name, "vb-"):
+		return virtualPort
+	}
+	return externalPort
+}
 
 // Bridges returns the host's bridges, sorted by name.
 func (n *Network) Bridges() []metalv1.Bridge {
@@ -94,10 +118,10 @@ func (v *view) checkSegment(s segment) error {
 		return fmt.Errorf("bridge %s is down; bring it up", name)
 	}
 	if v.isCutOff(s.bridge) {
-		return fmt.Errorf("bridge %s has no link to the LAN; check its ports and their cables or, to make it private, "+
-			"remove those ports, delete %s in metald's base directory and restart metald", name, bridgesFile)
+		return fmt.Errorf("bridge %[1]s has no link to the LAN; check its ports and their cables, "+
+			"or set metald's bridge-uplinks to %[1]s=PORT or, if it is private, to %[1]s=%[2]s", name, NoUplink)
 	}
-	ports := v.lanPorts(s.bridge)
+	ports := v.uplinksOf(s.bridge)
 	if s.vlan == 0 || len(ports) == 0 {
 		return nil
 	}
@@ -143,45 +167,59 @@ func (v *view) lanPorts(bridge *netlink.Bridge) (ports []netlink.Link) {
 	return ports
 }
 
-// externalPorts returns the lanPorts that lead out of the host. It omits those of containers and of other
-// hypervisors' guests, which come and go on a private bridge too.
-func (v *view) externalPorts(bridge *netlink.Bridge) []netlink.Link {
+// uplinksOf returns the lanPorts that the operator has named or else, so that a container does not hide the
+// loss of an adapter, those of the best rank that the bridge has ever had.
+func (v *view) uplinksOf(bridge *netlink.Bridge) []netlink.Link {
 	return slices.DeleteFunc(v.lanPorts(bridge), func(port netlink.Link) bool {
-		name := port.Attrs().Name
-		isContainer := strings.HasPrefix(name, "veth") || strings.HasPrefix(name, "vb-")
-		return isContainer || port.Type() == "tuntap" || port.Type() == "dummy"
+		if named, ok := v.bridgeUplinks[bridge.Name]; ok {
+			return !slices.Contains(named, port.Attrs().Name)
+		}
+		return rankOf(port) < v.bestPorts[bridge.Name]
 	})
 }
 
-// rememberLANBridges updates and stores lanBridges. It handles a failure as rememberDefaultRoute does.
-func (s *shared) rememberLANBridges() {
+// rememberBestPorts updates and stores bestPorts. It handles a failure as rememberDefaultRoute does.
+func (s *shared) rememberBestPorts() {
 	v := s.view
-	known := len(v.lanBridges)
+	changed := false
 	for name, link := range v.links {
 		bridge, ok := link.(*netlink.Bridge)
-		if ok && !slices.Contains(v.lanBridges, name) && len(v.externalPorts(bridge)) > 0 {
-			v.lanBridges = append(v.lanBridges, name)
+		if !ok {
+			continue
+		}
+		for _, port := range v.lanPorts(bridge) {
+			if rank := rankOf(port); rank > v.bestPorts[name] {
+				v.bestPorts[name] = rank
+				changed = true
+			}
 		}
 	}
-	if slices.Equal(v.lanBridges, s.storedLANBridges) {
+	if maps.Equal(v.bestPorts, s.storedBestPorts) {
 		return
 	}
-	if err := s.network.storeState(bridgesFile, v.lanBridges); err == nil {
-		s.storedLANBridges = slices.Clone(v.lanBridges)
-	} else if len(v.lanBridges) > known {
+	if err := s.network.storeState(bridgesFile, v.bestPorts); err == nil {
+		s.storedBestPorts = maps.Clone(v.bestPorts)
+	} else if changed {
 		s.network.Log.Warn("failed to store the bridges that lead to a LAN", "error", err)
 	}
 }
 
-// isCutOff reports whether a bridge leads to the LAN, but none of its ports to there has a carrier.
-// One that never had such ports and has no default route is private to the host.
+// describeBridges adds to a new view what the kernel does not know about bridges.
+func (s *shared) describeBridges(v *view) {
+	v.bridgeUplinks = s.network.BridgeUplinks
+	v.bestPorts = map[string]portRank{}
+	maps.Copy(v.bestPorts, s.storedBestPorts)
+}
+
+// isCutOff reports whether a bridge leads to the LAN, but none of its uplinks has a carrier. Unless the operator
+// says otherwise, one that never had an uplink and has no default route is private to the host.
 func (v *view) isCutOff(bridge *netlink.Bridge) bool {
-	if slices.Contains(v.lanBridges, bridge.Name) {
-		return !slices.ContainsFunc(v.externalPorts(bridge), hasCarrier)
+	uplinks := v.uplinksOf(bridge)
+	leadsToLAN := len(uplinks) > 0 || v.bestPorts[bridge.Name] > dummyPort || bridge.Index == v.default4
+	if named, ok := v.bridgeUplinks[bridge.Name]; ok {
+		leadsToLAN = !slices.Contains(named, NoUplink)
 	}
-	ports := v.lanPorts(bridge)
-	leadsToLAN := len(ports) > 0 || bridge.Index == v.default4
-	return leadsToLAN && !slices.ContainsFunc(ports, hasCarrier)
+	return leadsToLAN && !slices.ContainsFunc(uplinks, hasCarrier)
 }
 
 // isConnected is like hasCarrier, but ignores the carrier that a bridge gets from VMs.

@@ -5,8 +5,6 @@
 package linux
 
 import (
-	"os"
-	"path/filepath"
 	"strings"
 	"testing"
 
@@ -80,8 +78,10 @@ func TestBridgeThatLostItsPortIsNotPrivate(t *testing.T) {
 	const cutOff = "no link to the LAN"
 	for _, step := range []struct{ command, fault string }{
 		{"ip link add br0 up type bridge", ""},
+		{"ip tuntap add tap0 mode tap; ip link set tap0 up master br0", cutOff},
+		{"ip link del tap0", cutOff},
 		{add("veth1"), ""},
-		{"ip link del veth1", ""},
+		{"ip link del veth1", cutOff},
 		{add("usb0"), ""},
 		{"ip link del usb0", cutOff},
 		{add("veth1"), cutOff},
@@ -98,9 +98,18 @@ func TestBridgeThatLostItsPortIsNotPrivate(t *testing.T) {
 		t.Error("the bridge is up after a restart")
 	}
 	waitFault(t, check, cutOff)
-	pathtest.Must(t, os.Remove(filepath.Join(m.baseDir, bridgesFile)))
-	m.start()
-	waitFault(t, check, "")
+	for _, step := range []struct{ uplink, command, fault string }{
+		{NoUplink, "true", ""},
+		{"veth2", add("usb2"), cutOff},
+		{"veth2", add("veth2") + "; ip link del usb2", ""},
+		{"veth2", add("veth3") + "; ip link del veth2", cutOff},
+	} {
+		t.Log(step.uplink, step.command)
+		m.start()
+		m.net.BridgeUplinks = map[string][]string{"br0": {step.uplink}}
+		m.host.run(t, step.command)
+		waitFault(t, check, step.fault)
+	}
 }
 
 func TestSpanningTreeIsAwaited(t *testing.T) {

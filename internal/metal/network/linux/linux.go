@@ -37,6 +37,8 @@ type Config struct {
 	Host string
 	// Uplink is the external interface. It defaults to the interface of the default route.
 	Uplink string
+	// BridgeUplinks names, by bridge, the ports that lead to the LAN, or [NoUplink]. For other bridges they are detected.
+	BridgeUplinks map[string][]string
 	// BaseDir, if set, is where the interface of the default route, the bridges to a LAN and the address
 	// conflicts are remembered across restarts.
 	BaseDir string
@@ -122,11 +124,11 @@ func New(c Config) (*Network, error) {
 	n.shared.uplink.Store(&uplinkState{})
 	n.loadState(uplinkFile, &n.shared.storedRoute)
 	n.shared.lastRoute = n.shared.storedRoute
-	n.loadState(bridgesFile, &n.shared.storedLANBridges)
+	n.loadState(bridgesFile, &n.shared.storedBestPorts)
 	n.loadConflicts()
 	// The first report to the server may precede Run.
 	if v, err := host.view(); err == nil {
-		v.lanBridges = n.shared.storedLANBridges
+		n.shared.describeBridges(v)
 		n.shared.bridges.Store(new(v.bridges()))
 		v.Close()
 	}

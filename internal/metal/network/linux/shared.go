@@ -53,8 +53,8 @@ type shared struct {
 	announced map[entry]string
 	// lastRoute differs from storedRoute only if it could not be stored.
 	lastRoute, storedRoute defaultRoute
-	// storedLANBridges is the content of bridgesFile.
-	storedLANBridges []string
+	// storedBestPorts is the content of bridgesFile.
+	storedBestPorts map[string]portRank
 
 	// uplink is never nil. It is not guarded by mu.
 	uplink atomic.Pointer[uplinkState]
@@ -215,12 +215,12 @@ func (s *shared) refresh() error {
 			return err
 		}
 		s.public = public
-		s.view.lanBridges = slices.Clone(s.storedLANBridges)
+		s.describeBridges(s.view)
 	} else if err := s.view.read(); err != nil {
 		return err
 	}
 	s.rememberDefaultRoute()
-	s.rememberLANBridges()
+	s.rememberBestPorts()
 	s.info = s.inspect()
 	// Note a lost carrier now, because it may return before the VMs are repaired.
 	maps.DeleteFunc(s.announced, func(e entry, _ string) bool {

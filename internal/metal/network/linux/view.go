@@ -25,8 +25,10 @@ type view struct {
 	default4, default6 int
 	// vlans is nil until vlansOf reads it.
 	vlans map[int32][]*nl.BridgeVlanInfo
-	// lanBridges names the bridges that have ever had an external port. It is kept when the snapshot is refreshed.
-	lanBridges []string
+	// bestPorts has the highest rank of a port that each bridge has ever had, and bridgeUplinks is from [Config].
+	// Both are kept when the snapshot is refreshed.
+	bestPorts     map[string]portRank
+	bridgeUplinks map[string][]string
 }
 
 // entry is an address (addr/bits), a route (to addr/bits, with an optional gateway via), a neighbor
