@@ -215,6 +215,18 @@ func TestSnapshotMayHaveKeysThatWereRemovedLater(t *testing.T) {
 		if !hasOtherKeys() {
 			t.Error("a clone would not have to confirm that it has revoked the removed key")
 		}
+
+		h.must(h.deleteSnapshot("before"))
+		h.is(atlas.Snapshots.Kind, "before", "gone")
+		h.Host("h1").Intercept(onPath("/restore-points/", atlastest.LoseRequest))
+		h.must(h.trySnapshot("before"))
+		setKeys(sshKey)
+		h.deliverRequests()
+		h.is(atlas.Snapshots.Kind, "before", "True")
+		setKeys()
+		if !hasOtherKeys() {
+			t.Error("a key that was added while the snapshot was pending is overlooked")
+		}
 	})
 }
 

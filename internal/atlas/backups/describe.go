@@ -30,7 +30,7 @@ func (s *Service) describeBackup(r store.Reader, b *atlas.Backup, e *export) (*a
 	}
 	d.Hardware = atlas.HardwareOf(vm)
 	d.NICs = atlas.NICIdentities(vm)
-	d.SSHKeysPending = vm.Status.SSHKeysPending || !slices.Equal(vm.Spec.SSHKeys, e.desired.SSHKeys)
+	d.SSHKeysPending = e.keysPending || !slices.Equal(vm.Spec.SSHKeys, e.desired.SSHKeys)
 	d.Spec.DiskMiB = e.view.Disks[0].SizeMiB
 	if err := describeVolumes(r, d, e); err != nil {
 		return nil, err

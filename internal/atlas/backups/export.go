@@ -29,6 +29,8 @@ type export struct {
 	// open sets the remaining fields.
 	view    *metalv1.Export
 	desired metalv1.Desired
+	// keysPending is set if the guest had yet to confirm the SSH keys in desired.
+	keysPending bool
 	// takenAt is by the server's clock, so that a host cannot upset the order of backups.
 	takenAt time.Time
 }
@@ -41,6 +43,7 @@ func (e *export) open(ctx context.Context) error {
 		return fmt.Errorf("read the VM on host %q: %w", e.Host, err)
 	}
 	e.desired = seen.Desired
+	e.keysPending = seen.Observed.SSHKeysPending
 	e.takenAt = time.Now().UTC()
 	e.view, err = e.Client.CreateExport(ctx, e.VMID, e.ID, metalv1.ExportSpec{Since: e.since})
 	switch {

@@ -67,6 +67,8 @@ type run struct {
 	obstacle error
 	// failures has the failed requests, by the name of their snapshot.
 	failures map[string]error
+	// taken names the snapshots that this run has taken.
+	taken []string
 }
 
 func (c *Controller) reconcile(ctx context.Context, name string) (reconcile.Result, error) {
@@ -179,6 +181,7 @@ func (r *run) take(ctx context.Context, client *metal.Client, s *atlas.Snapshot)
 		return task.HostError(r.host.Name, err)
 	}
 	r.seen.RestorePoints = append(r.seen.RestorePoints, *point)
+	r.taken = append(r.taken, s.Name)
 	return nil
 }
 
@@ -261,6 +264,9 @@ func (r *run) observe(view store.Reader, s *atlas.Snapshot) error {
 		status.Volumes = append(status.Volumes, copied)
 	}
 	setState(s, reasonTaken, "")
+	if slices.Contains(r.taken, s.Name) {
+		return recordKeys(view, s, r.vm, r.seen)
+	}
 	return nil
 }
 

@@ -3,21 +3,32 @@ package snapshots
 import (
 	"crypto/sha256"
 	"encoding/hex"
+	"fmt"
+	"slices"
 	"strings"
 
 	"k8s.io/apimachinery/pkg/labels"
 
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/kernel/store"
 )
 
 // annotationSSHKeys identifies the SSH keys on the disk of a snapshot. It is absent if they are unknown.
 const annotationSSHKeys = "freehold.dev/ssh-keys-digest"
 
-// recordKeys notes in the new snapshot s which SSH keys vm has, unless they may be changing.
-func recordKeys(s *atlas.Snapshot, vm *atlas.VM) {
-	if vm.Status.ObservedGeneration == vm.Generation && !vm.Status.SSHKeysPending {
-		s.Annotations = labels.Merge(s.Annotations, labels.Set{annotationSSHKeys: keysDigest(vm.Spec.SSHKeys)})
+// recordKeys notes which SSH keys the snapshot s has, unless they may have been changing while it was taken.
+// before and seen are its VM until then, in the database and on the host.
+func recordKeys(r store.Reader, s *atlas.Snapshot, before *atlas.VM, seen *metalv1.VM) error {
+	after, err := atlas.Lookup(r, atlas.VMs, before.Name)
+	if err != nil {
+		return fmt.Errorf("get VM %s: %w", before.Name, err)
 	}
+	wasSettled := slices.Equal(seen.Desired.SSHKeys, before.Spec.SSHKeys) && !seen.Observed.SSHKeysPending
+	if wasSettled && after != nil && after.Generation == before.Generation {
+		s.Annotations = labels.Merge(s.Annotations, labels.Set{annotationSSHKeys: keysDigest(before.Spec.SSHKeys)})
+	}
+	return nil
 }
 
 // hasKeys reports whether the disk of s is known to have been given exactly these SSH keys.
