@@ -44,6 +44,8 @@ type Service struct {
 	attempts sync.Map
 	// nextCheck maps a series that could not be read to the time at which to try again.
 	nextCheck sync.Map
+	// inventories maps a series to its *inventory.
+	inventories sync.Map
 	// scanned is set once the records have been compared with the blob store.
 	scanned atomic.Bool
 	// lastSuccess combines that field of the latest plans.
@@ -109,6 +111,10 @@ func (s *Service) Add(m *reconcile.Manager) error {
 			Reconciler: reconcile.Func(s.reconcilePolicies), Debounce: time.Second,
 		}),
 		m.Add(reconcile.Controller{Name: discoveryController, Reconciler: reconcile.Func(s.discover), Timeout: sweepTimeout}),
+		m.Add(reconcile.Controller{
+			Name: "atlas-backup-inventory", Sources: []reconcile.Source{{Query: backups, Keys: seriesOf}},
+			Reconciler: reconcile.Func(s.reconcileInventory), Workers: maxChecks, Timeout: sweepTimeout,
+		}),
 		m.Add(s.probeController()),
 		m.Add(s.sequenceController()),
 	)

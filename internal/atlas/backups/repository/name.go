@@ -85,6 +85,16 @@ func (s ObjectSet) Intersect(other ObjectSet) ObjectSet {
 	return both
 }
 
+func (s ObjectSet) without(other ObjectSet) ObjectSet {
+	rest := ObjectSet{}
+	for word, bits := range s {
+		if left := bits &^ other[word]; left != 0 {
+			rest[word] = left
+		}
+	}
+	return rest
+}
+
 func (s ObjectSet) all(yield func(objectName) bool) {
 	for word, bits := range s {
 		for i := range uint64(64) {
