@@ -20,7 +20,7 @@ import (
 // part of a login is tested in internal/web/e2e.
 func ssoShell(t *testing.T, origin string) *shell {
 	s := newShellOn(t, servertest.NewInMemory(t, func(c *server.Config) {
-		c.OIDC = oidc.Config{Issuer: "https://id.invalid", ClientID: "id", RedirectURL: origin + oidc.CallbackPath, Roles: oidc.List{"dev=edit"}}
+		c.OIDC = oidc.Config{Issuer: "https://id.invalid", ClientID: "id", RedirectURL: origin + oidc.CallbackPath, Roles: []string{"dev=edit"}}
 	}))
 	s.httpClient, s.env["BROWSER"] = s.server.HTTPClient, "none"
 	delete(s.env, "FREEHOLD_TOKEN")

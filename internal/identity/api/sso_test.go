@@ -106,7 +106,7 @@ func newSSOFixture(t *testing.T) *ssoFixture {
 	f.config = oidc.Config{
 		Issuer: provider.Issuer(), ClientID: provider.ClientID, ClientSecret: provider.ClientSecret,
 		RedirectURL: "https://example.com" + oidc.CallbackPath, CA: filepath.Join(t.TempDir(), "ca.pem"),
-		Roles: oidc.List{"staff=view", "ops=admin", "cn=dev,ou=groups=edit", "ops=view", "ada@example.com=edit"},
+		Roles: []string{"staff=view", "ops=admin", "cn=dev,ou=groups=edit", "ops=view", "ada@example.com=edit"},
 	}
 	check(t, os.WriteFile(f.config.CA, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: secure.Certificate().Raw}), 0o600))
 	f.switchReplica()
@@ -240,7 +240,7 @@ func TestSSOLogin(t *testing.T) {
 
 func TestSSORequestsScopesAndPKCE(t *testing.T) {
 	f := newSSOFixture(t)
-	for want, scopes := range map[string]oidc.List{"openid profile email groups": nil, "openid roles email": {"roles openid", "email"}} {
+	for want, scopes := range map[string][]string{"openid profile email groups": nil, "openid roles email": {"roles openid", "email"}} {
 		f.config.Scopes = scopes
 		f.switchReplica()
 		u, err := url.Parse(f.want(200, post("start", identityv1.SSOStart{}, ""))["url"].(string))

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"crypto/tls"
 	"crypto/x509"
-	"encoding/csv"
 	"errors"
 	"fmt"
 	"net/http"
@@ -15,6 +14,7 @@ import (
 	"time"
 
 	"freehold.dev/freehold/internal/identity"
+	"freehold.dev/freehold/internal/kernel/settings"
 )
 
 // Pages of the console that start a login and receive the provider's response.
@@ -30,27 +30,14 @@ type Config struct {
 	Issuer   string `koanf:"oidc-issuer"`
 	ClientID string `koanf:"oidc-client-id"`
 	// ClientSecret has no flag, because other users can read a process's arguments.
-	ClientSecret     string `koanf:"oidc-client-secret"`
-	ClientSecretFile string `koanf:"oidc-client-secret-file"`
-	RedirectURL      string `koanf:"oidc-redirect-url"`
-	Roles            List   `koanf:"oidc-roles"`
-	GroupsClaim      string `koanf:"oidc-groups-claim"`
-	UsernameClaim    string `koanf:"oidc-username-claim"`
-	Scopes           List   `koanf:"oidc-scopes"`
-	CA               string `koanf:"oidc-ca"`
-}
-
-// List is a setting with several values.
-type List []string
-
-// UnmarshalText parses an environment variable like a flag: as comma-separated values, with double
-// quotes around those that contain a comma.
-func (l *List) UnmarshalText(text []byte) (err error) {
-	*l = nil
-	if len(text) > 0 {
-		*l, err = csv.NewReader(strings.NewReader(string(text))).Read()
-	}
-	return err
+	ClientSecret     string        `koanf:"oidc-client-secret"`
+	ClientSecretFile string        `koanf:"oidc-client-secret-file"`
+	RedirectURL      string        `koanf:"oidc-redirect-url"`
+	Roles            settings.List `koanf:"oidc-roles"`
+	GroupsClaim      string        `koanf:"oidc-groups-claim"`
+	UsernameClaim    string        `koanf:"oidc-username-claim"`
+	Scopes           settings.List `koanf:"oidc-scopes"`
+	CA               string        `koanf:"oidc-ca"`
 }
 
 // enabled reports whether the settings ask for single sign-on, even if they are incomplete.

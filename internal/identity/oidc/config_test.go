@@ -25,16 +25,16 @@ func TestInvalidSettingsNameTheFlag(t *testing.T) {
 		`--oidc-issuer: "id.example" is not of the form`:    func(c *Config) { c.Issuer = "id.example" },
 		`--oidc-issuer: "http://id.example" must use https`: func(c *Config) { c.Issuer = "http://id.example" },
 		"as in https://cloud.example/ui/sso/callback":       func(c *Config) { c.RedirectURL = "https://cloud.example/callback" },
-		`--oidc-roles: "ops" is not`:                        func(c *Config) { c.Roles = List{"ops"} },
-		`--oidc-roles: "admin" is not`:                      func(c *Config) { c.Roles = List{"admin"} },
-		`--oidc-roles: "=admin" is not`:                     func(c *Config) { c.Roles = List{"=admin"} },
-		`--oidc-roles: "ops=root" is not`:                   func(c *Config) { c.Roles = List{"ops=root"} },
+		`--oidc-roles: "ops" is not`:                        func(c *Config) { c.Roles = settings.List{"ops"} },
+		`--oidc-roles: "admin" is not`:                      func(c *Config) { c.Roles = settings.List{"admin"} },
+		`--oidc-roles: "=admin" is not`:                     func(c *Config) { c.Roles = settings.List{"=admin"} },
+		`--oidc-roles: "ops=root" is not`:                   func(c *Config) { c.Roles = settings.List{"ops=root"} },
 		"omit the flag for a public client":                 func(c *Config) { c.ClientSecretFile = empty },
 		"--oidc-client-secret-file: open":                   func(c *Config) { c.ClientSecretFile = empty + "x" },
 		"combined with FREEHOLD_OIDC_CLIENT_SECRET":         func(c *Config) { c.ClientSecretFile, c.ClientSecret = empty, "x" },
 		"contains no PEM certificate":                       func(c *Config) { c.CA = empty },
 	} {
-		c := Config{Issuer: "https://id.example", ClientID: "id", RedirectURL: "http://[::1]:8080" + CallbackPath, Roles: List{"ops=admin"}}
+		c := Config{Issuer: "https://id.example", ClientID: "id", RedirectURL: "http://[::1]:8080" + CallbackPath, Roles: settings.List{"ops=admin"}}
 		edit(&c)
 		if _, err := New(c, nil, slog.New(slog.DiscardHandler), time.Now); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("got %v, want %q", err, want)
@@ -48,7 +48,7 @@ func TestSettingsFromEnvironment(t *testing.T) {
 	t.Setenv("TEST_OIDC_CLIENT_SECRET", "secret")
 	var c Config
 	err := settings.Load(&cobra.Command{}, "TEST_", &c)
-	if err != nil || !slices.Equal(c.Roles, List{"ops=admin", "cn=dev,ou=groups=edit"}) || len(c.Scopes) > 0 || c.ClientSecret != "secret" {
+	if err != nil || !slices.Equal(c.Roles, settings.List{"ops=admin", "cn=dev,ou=groups=edit"}) || len(c.Scopes) > 0 || c.ClientSecret != "secret" {
 		t.Errorf("got %+v, %v", c, err)
 	}
 }

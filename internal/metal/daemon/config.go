@@ -8,12 +8,14 @@ import (
 	"os"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 
 	"freehold.dev/freehold/internal/kernel/pki"
 	"freehold.dev/freehold/internal/kernel/settings"
 	"freehold.dev/freehold/internal/metal/host"
 	"freehold.dev/freehold/internal/metal/hypervisor/qemu"
+	"freehold.dev/freehold/internal/metal/network/linux"
 )
 
 // Config configures the daemon. Each tag names the metald flag that sets and documents the field.
@@ -41,8 +43,8 @@ type Config struct {
 	Data               string `koanf:"data"`
 	PKI                string `koanf:"pki"`
 
-	BridgeUplinks         []string `koanf:"bridge-uplinks"`
-	RequireMigrationGrant bool     `koanf:"require-migration-grant"`
+	BridgeUplinks         settings.List `koanf:"bridge-uplinks"`
+	RequireMigrationGrant bool          `koanf:"require-migration-grant"`
 
 	// Version is the version of the binary.
 	Version string `koanf:"-"`
@@ -64,6 +66,11 @@ func (cfg *Config) validate() error {
 	for _, pair := range cfg.BridgeUplinks {
 		if !bridgeUplink.MatchString(pair) {
 			return fmt.Errorf("--bridge-uplinks: %q is not BRIDGE=PORT or BRIDGE=none", pair)
+		}
+	}
+	for bridge, ports := range cfg.uplinksByBridge() {
+		if len(ports) > 1 && slices.Contains(ports, linux.NoUplink) {
+			return fmt.Errorf("--bridge-uplinks: bridge %s cannot have both a port and %s", bridge, linux.NoUplink)
 		}
 	}
 	const (

@@ -125,7 +125,7 @@ func (v *view) checkSegment(s segment) error {
 	if s.vlan == 0 || len(ports) == 0 {
 		return nil
 	}
-	for _, link := range append(ports, s.bridge) { // the host itself may be the VLAN's router
+	for _, link := range append(v.lanPorts(s.bridge), s.bridge) { // the host itself or a container may be the VLAN's router
 		vlans, err := v.vlansOf(link)
 		if err != nil {
 			return err
@@ -204,8 +204,8 @@ func (s *shared) rememberBestPorts() {
 	}
 }
 
-// describeBridges adds to a new view what the kernel does not know about bridges.
-func (s *shared) describeBridges(v *view) {
+// initBridgeState adds to a new view what the kernel does not know about bridges.
+func (s *shared) initBridgeState(v *view) {
 	v.bridgeUplinks = s.network.BridgeUplinks
 	v.bestPorts = map[string]portRank{}
 	maps.Copy(v.bestPorts, s.storedBestPorts)

@@ -128,7 +128,7 @@ func New(c Config) (*Network, error) {
 	n.loadConflicts()
 	// The first report to the server may precede Run.
 	if v, err := host.view(); err == nil {
-		n.shared.describeBridges(v)
+		n.shared.initBridgeState(v)
 		n.shared.bridges.Store(new(v.bridges()))
 		v.Close()
 	}

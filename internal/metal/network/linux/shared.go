@@ -215,7 +215,7 @@ func (s *shared) refresh() error {
 			return err
 		}
 		s.public = public
-		s.describeBridges(s.view)
+		s.initBridgeState(s.view)
 	} else if err := s.view.read(); err != nil {
 		return err
 	}
