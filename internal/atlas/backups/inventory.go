@@ -18,8 +18,9 @@ const inventoryInterval = time.Hour
 
 // inventory is what the server remembers between the listings of one series.
 type inventory struct {
-	checkedAt    time.Time
-	byRepository map[*repository.Repository]*repository.Inventory
+	// checkedAt is zero until the first listing.
+	createdAt, checkedAt time.Time
+	byRepository         map[*repository.Repository]*repository.Inventory
 }
 
 // dueAt returns the time of the next listing. If a backup was copied into the store, another server may be in
@@ -28,7 +29,10 @@ func (inv *inventory) dueAt(verified series) time.Time {
 	isNewArrival := func(b *atlas.Backup) bool {
 		return b.Status.Discovered && inv.checkedAt.Sub(b.CreatedAt) < sweepTimeout
 	}
-	if slices.ContainsFunc(verified, isNewArrival) {
+	switch {
+	case inv.checkedAt.IsZero():
+		return inv.createdAt.Add(recheckInterval)
+	case slices.ContainsFunc(verified, isNewArrival):
 		return inv.checkedAt.Add(recheckInterval)
 	}
 	return inv.checkedAt.Add(inventoryInterval)
@@ -46,7 +50,7 @@ func (s *Service) reconcileInventory(ctx context.Context, uid string) (reconcile
 		s.inventories.Delete(uid)
 		return reconcile.Result{}, nil
 	}
-	value, _ := s.inventories.LoadOrStore(uid, &inventory{time.Now(), map[*repository.Repository]*repository.Inventory{}})
+	value, _ := s.inventories.LoadOrStore(uid, &inventory{createdAt: time.Now(), byRepository: map[*repository.Repository]*repository.Inventory{}})
 	inv, _ := value.(*inventory)
 	if wait := time.Until(inv.dueAt(verified)); wait > 0 {
 		return reconcile.Result{After: wait}, nil

@@ -144,7 +144,6 @@ func admit(c *change) (field.ErrorList, error) {
 		return nil, rest.Conflict("virtual machine %q has %d snapshots, which is the limit; delete one, or take a backup instead", name, len(others))
 	}
 	bind(c.New, vm)
-	delete(c.New.Annotations, annotationSSHKeys)
 	return nil, err
 }
 

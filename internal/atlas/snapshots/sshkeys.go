@@ -18,7 +18,7 @@ import (
 const annotationSSHKeys = "freehold.dev/ssh-keys-digest"
 
 // recordKeys notes which SSH keys the snapshot s has, unless they may have been changing while it was taken.
-// before and seen are its VM until then, in the database and on the host.
+// before is the stored VM and seen is the host's, both as they were read before s was taken.
 func recordKeys(r store.Reader, s *atlas.Snapshot, before *atlas.VM, seen *metalv1.VM) error {
 	after, err := atlas.Lookup(r, atlas.VMs, before.Name)
 	if err != nil {
