@@ -156,6 +156,9 @@ const AnnotationID = "freehold.dev/vm-id"
 // ReasonImageNotReady is the reason of the Ready condition while a VM waits for its image.
 const ReasonImageNotReady = "ImageNotReady"
 
+// ReasonBootFailed is the reason of the Ready condition if the host has applied the spec, but the guest has failed to boot.
+const ReasonBootFailed = "BootFailed"
+
 // ReasonAddressInUse is the reason of the Ready condition while another machine has a VM's public address.
 const ReasonAddressInUse = "AddressInUse"
 

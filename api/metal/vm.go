@@ -136,7 +136,8 @@ type Observed struct {
 	HasRun            bool       `json:"has_run,omitempty" doc:"Whether the guest may ever have run on this host, so that its disk may have data. Absent if it has not."`
 	SSHKeysPending    bool       `json:"ssh_keys_pending" doc:"Whether the guest has yet to confirm the last change to the SSH keys. Until then, replaced keys may still log in."`
 
-	Interfaces []GuestInterface `json:"interfaces,omitempty" doc:"The addresses of the bridged interfaces, if the guest agent reports them."`
+	BootFailure string           `json:"boot_failure,omitempty" doc:"Why the running guest has failed to boot, if its output shows that."`
+	Interfaces  []GuestInterface `json:"interfaces,omitempty" doc:"The addresses of the bridged interfaces, if the guest agent reports them."`
 }
 
 // State is a VM's observed lifecycle state.

@@ -169,6 +169,20 @@ func TestVMPowerAndSize(t *testing.T) {
 	})
 }
 
+func TestGuestThatFailedToBootCanBeRepaired(t *testing.T) {
+	withHosts(t, func(t *testing.T, s *shell, r *atlastest.Region) {
+		s.ok("create", "vm", "web", "--image", "debian", "--wait")
+		id := strings.TrimSpace(s.ok("get", "vm/web", "-o", "jsonpath={.status.id}"))
+		r.Host("h1").SetBootFailure(id, "stuck in GRUB")
+		s.ok("wait", "vm/web", "--for=condition=Stalled")
+		has(t, s.fails("wait", "vm/web"), "stuck in GRUB")
+		if got := s.run("resize", "vm", "web", "--memory", "2Gi", "--wait"); got.code != 0 || !strings.Contains(got.err, "stuck in GRUB") {
+			t.Errorf("resize = %+v, want success with a warning", got)
+		}
+		has(t, s.ok("restart", "vm", "web", "--wait"), "is running")
+	})
+}
+
 func TestMigrateAndDrain(t *testing.T) {
 	withHosts(t, func(t *testing.T, s *shell, r *atlastest.Region) {
 		s.ok("create", "vm", "web", "--image", "debian", "--wait")

@@ -64,6 +64,7 @@ var advice = map[string]map[string]string{
 		"NoAddress":       "Add addresses to the pool, or delete unused VMs.",
 		"RestartRequired": "Restart it to apply the change.",
 		"SSHKeysPending":  "Start the QEMU guest agent in the guest. If it cannot run one, check its keys yourself.",
+		"BootFailed":      "Open its console to see why. Boot it from a rescue disc, or restore a snapshot or backup.",
 		"PoweredOff":      "Restart it, or stop it to accept this state.",
 		"Differs":         "Accept the changes that its host has, or enforce the database.",
 		"Lost":            "Join its host again, or delete it and restore a backup.",

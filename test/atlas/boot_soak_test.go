@@ -43,7 +43,7 @@ func TestVMWithNothingToBootIsNotReady(t *testing.T) {
 		s.typeOnce("a", "reboot -f")
 		s.awaitPrinted("get vm a -o json", "nothing to boot", 1)
 
-		s.freehold("insert cdrom a --image installer")
+		s.freehold("insert cdrom a --image installer --wait")
 		if firmware == "uefi" { // BIOS tries again by itself
 			s.freehold("restart vm a --wait")
 		}
@@ -70,7 +70,7 @@ func TestStuckGuestIsNotReady(t *testing.T) {
 		}
 		s.awaitPrinted("get vm a -o json", "host "+after+": the guest is stuck at GRUB's prompt", 1)
 
-		s.freehold("insert cdrom a --image installer")
+		s.freehold("insert cdrom a --image installer --wait")
 		s.freehold("restart vm a --wait")
 		s.awaitPrinted("logs vm a", "booted from CD", 1)
 		s.awaitReady("a")
@@ -78,4 +78,12 @@ func TestStuckGuestIsNotReady(t *testing.T) {
 		s.awaitPrinted("get vm a -o json", "kernel has panicked", 1)
 		s.freehold("delete vm a --yes --wait")
 	}
+}
+
+func TestGuestThatKeepsPanickingIsNotReady(t *testing.T) {
+	s := startSandbox(t)
+	guest := proctest.Tool(s, "guest")
+	s.freehold("create image rootless --file %[1]s/rootfs.qcow2 --kernel %[1]s/vmlinuz --cmdline root=/dev/absent --wait", guest)
+	s.freehold("create vm a --image rootless --memory 256Mi --disk 1Gi")
+	s.awaitPrinted("get vm a -o json", "panics at every boot", 1)
 }

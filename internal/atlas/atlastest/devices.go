@@ -45,6 +45,12 @@ func (h *Host) SetGuestAddresses(id, mac string, addresses ...netip.Addr) {
 	o.Interfaces = append(o.Interfaces, metalv1.GuestInterface{MAC: mac, Addresses: addresses})
 }
 
+// SetBootFailure sets why a guest has failed to boot, until it stops. The VM must exist.
+func (h *Host) SetBootFailure(id, failure string) {
+	defer h.lock()()
+	h.vms[id].observed.BootFailure = failure
+}
+
 // FailDownload is like [Host.FailVM] for a VM whose image or disc cannot be downloaded.
 func (h *Host) FailDownload(id string) {
 	defer h.lock()()

@@ -58,6 +58,7 @@ func (m *machine) stop(state metalv1.State) {
 	m.observed.State = state
 	m.observed.StartedAt = nil
 	m.observed.Interfaces = nil
+	m.observed.BootFailure = ""
 	m.observed.RestartRequired = false
 }
 

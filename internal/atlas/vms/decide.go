@@ -31,6 +31,7 @@ const (
 	reasonDiffers         = "Differs"
 	reasonMigrating       = "Migrating"
 	reasonResizeBlocked   = "ResizeBlocked"
+	reasonBootFailed      = atlasv1.ReasonBootFailed
 	reasonPoweredOff      = "PoweredOff"
 	reasonRestartRequired = "RestartRequired"
 	reasonSSHKeysPending  = "SSHKeysPending"
@@ -266,6 +267,8 @@ func readinessOf(vm *atlas.VM, seen *metalv1.VM) verdict {
 	case !finished || string(o.State) != string(d.Power):
 		// The message omits the host's phase, because each new message costs a write to the store.
 		return inProgress(vm)
+	case o.BootFailure != "":
+		return verdict{stalled: true, reason: reasonBootFailed, message: fmt.Sprintf("host %s: %s", host, o.BootFailure), pace: paceSlow}
 	}
 	v := verdict{ready: true}
 	var notes []string
@@ -294,6 +297,7 @@ func differs(vm *atlas.VM, o *metalv1.Observed) bool {
 	pendingChanged := s.RestartRequired != o.RestartRequired || s.SSHKeysPending != o.SSHKeysPending
 	restarted := o.StartedAt != nil && !o.StartedAt.Equal(s.StartedAt)
 	newError := o.Error != nil && atlas.IsTrue(s.Readiness, meta.ConditionReady)
+	bootChanged := (o.BootFailure != "") != (atlas.ReadyCondition(s.Readiness).Reason == reasonBootFailed)
 	readdressed := slices.ContainsFunc(s.NICs, func(nic atlasv1.NICStatus) bool { return !slices.Equal(nic.Addresses, guestAddresses(o, nic.MAC)) })
-	return s.State != stateOf(o) || readdressed || pendingChanged || restarted || newError
+	return s.State != stateOf(o) || readdressed || pendingChanged || restarted || newError || bootChanged
 }

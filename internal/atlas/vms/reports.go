@@ -85,7 +85,7 @@ func (r *hostReport) due() bool {
 func equalReports(a, b metalv1.VMReport) bool {
 	x, y := &a.Observed, &b.Observed
 	sameGenerations := a.Generation == b.Generation && x.Generation == y.Generation && x.RestartGeneration == y.RestartGeneration
-	sameState := x.State == y.State && x.Phase == y.Phase && (x.Error == nil) == (y.Error == nil)
+	sameState := x.State == y.State && x.Phase == y.Phase && (x.Error == nil) == (y.Error == nil) && x.BootFailure == y.BootFailure
 	samePending := x.RestartRequired == y.RestartRequired && x.SSHKeysPending == y.SSHKeysPending
 	sameManifest := a.ManifestSequence == b.ManifestSequence
 	sameAddresses := slices.EqualFunc(x.Interfaces, y.Interfaces, func(a, b metalv1.GuestInterface) bool {

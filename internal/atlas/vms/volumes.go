@@ -111,7 +111,7 @@ func readinessWithVolumes(vm *atlas.VM, seen *metalv1.VM, toBoot, toBeReady *vol
 	case toBoot != nil && seen.Observed.Error == nil:
 		v = awaitVolume(toBoot)
 		v.message = "the guest boots once it has all of spec.volumes; " + v.message
-	case toBeReady != nil && v.ready:
+	case toBeReady != nil && (v.ready || v.reason == reasonBootFailed):
 		v = awaitVolume(toBeReady)
 	}
 	return v

@@ -32,7 +32,7 @@ func (a *app) partCommand(cmd *cobra.Command, request string, change func(contex
 			return err
 		}
 		a.Printf("%s %s requested\n", t, request)
-		return wait.forVM(ctx, t)
+		return wait.forChange(ctx, t)
 	})
 	return cmd
 }

@@ -2,6 +2,7 @@ package atlas
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"strings"
 
@@ -44,6 +45,16 @@ func (w *waiter) forVM(ctx context.Context, t resource.Target) error {
 	}
 	w.Printf("%s is %s on host %s%s\n", t, strings.ToLower(string(s.State)), s.Host, address)
 	return nil
+}
+
+// forChange is like forVM, but accepts a guest that has failed to boot, because the change may be part of its repair.
+func (w *waiter) forChange(ctx context.Context, t resource.Target) error {
+	err := w.forVM(ctx, t)
+	if stall, ok := errors.AsType[stallError](err); ok && stall.Reason == atlasv1.ReasonBootFailed {
+		w.Notef("Warning: %s has been changed, but is not ready: %s\n", t, stall)
+		return nil
+	}
+	return err
 }
 
 // forNewVM is like forVM, but also waits until the volumes are attached and a stream node has enrolled.
@@ -157,7 +168,7 @@ func (a *app) resizeCommand() *cobra.Command {
 		} else {
 			a.Printf("%s resize requested\n", t)
 		}
-		return func() error { return wait.forVM(ctx, t) }, nil
+		return func() error { return wait.forChange(ctx, t) }, nil
 	}
 	return a.BatchAction(cmd, batch)
 }

@@ -100,6 +100,11 @@ type assessment struct {
 	err      error // the goal cannot be reached
 }
 
+// stallError is the Stalled condition that has ended a wait.
+type stallError meta.Condition
+
+func (e stallError) Error() string { return cmp.Or(e.Message, e.Reason) }
+
 // assess compares o with goal. It ignores a status that predates the spec.
 func assess(o *meta.Object, goal resource.Goal) (s assessment) {
 	var status struct {
@@ -132,7 +137,7 @@ func assess(o *meta.Object, goal resource.Goal) (s assessment) {
 	// An object that stalled earlier, such as a failed migration, can still be deleted.
 	stallIsFatal := goal == resource.Ready || goal == drained || goal == enrolled
 	if c := meta.FindCondition(status.Conditions, meta.ConditionStalled); c != nil && c.Status == meta.ConditionTrue && stallIsFatal {
-		s.err = errors.New(cmp.Or(c.Message, c.Reason))
+		s.err = stallError(*c)
 	}
 	return s
 }

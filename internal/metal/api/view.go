@@ -46,6 +46,6 @@ func observedOf(s vm.Status) metalv1.Observed {
 		State: cmp.Or(s.State, metalv1.StateUnknown), Phase: s.Phase, Error: s.Error,
 		Generation: s.Generation, RestartGeneration: s.RestartGeneration, StartedAt: s.StartedAt,
 		Addresses: append([]string{}, s.Addresses...), DiskUsedMiB: s.DiskUsedMiB, RestartRequired: s.RestartRequired,
-		HasRun: s.Checkpoint.HasRun, NetworkGeneration: s.Checkpoint.NetworkGeneration, Interfaces: s.Interfaces,
+		HasRun: s.Checkpoint.HasRun, NetworkGeneration: s.Checkpoint.NetworkGeneration, Interfaces: s.Interfaces, BootFailure: s.BootFailure,
 	}
 }

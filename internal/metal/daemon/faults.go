@@ -47,7 +47,10 @@ func (d *daemon) overlay(r *vm.Record) {
 	var err error
 	switch r.Status.State {
 	case metalv1.StateRunning:
-		err = cmp.Or(d.networkFault(r), d.deviceFault(r), d.hypervisor.BootFault(r.Name))
+		err = cmp.Or(d.networkFault(r), d.deviceFault(r))
+		if failure := d.hypervisor.BootFault(r.Name); failure != nil {
+			r.Status.BootFailure = failure.Error()
+		}
 	case metalv1.StatePaused: // The host still answers for its address.
 		err = d.network.AddressFault(r.Spec.Network.PublicIPv4)
 	}

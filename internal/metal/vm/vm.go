@@ -84,8 +84,9 @@ type Status struct {
 	DiskUsedMiB       int64          `json:"disk_used_mib"`
 	RestartRequired   bool           `json:"restart_required"`
 
-	// Interfaces is not stored; see [ManagerConfig.Overlay].
-	Interfaces []metalv1.GuestInterface `json:"-"`
+	// BootFailure and Interfaces are not stored; see [ManagerConfig.Overlay].
+	BootFailure string                   `json:"-"`
+	Interfaces  []metalv1.GuestInterface `json:"-"`
 
 	Checkpoint Checkpoint `json:"checkpoint"`
 }

@@ -157,6 +157,9 @@ func (o objects[S, T]) awaitReady(ctx context.Context, r ref, status func(T) met
 		case holds(meta.ConditionReady):
 			return nil
 		case holds(meta.ConditionStalled):
+			if meta.FindCondition(s.Conditions, meta.ConditionStalled).Reason == atlasv1.ReasonBootFailed {
+				return nil // the host has applied the change
+			}
 			return notReady
 		}
 		return pendingError{notReady}

@@ -28,8 +28,10 @@ const (
 	biosFailure  = "No bootable device."
 	// biosRetryDelay is how long SeaBIOS waits before the reset.
 	biosRetryDelay = 3 * time.Second
-	// biosFailureLifetime leaves time for the next attempt on a busy host.
-	biosFailureLifetime = 20 * time.Second
+	// retryMargin leaves a guest in a boot loop time for its next attempt on a busy host.
+	retryMargin = 20 * time.Second
+	// maxPanicInterval is the longest time between two panics that counts as a boot loop.
+	maxPanicInterval = 5 * time.Minute
 
 	serialTailBytes = 4 << 10
 	// dumpTextScreen prints the 80 by 25 cells of the VGA text screen. They read as 0xffff in a graphics mode.
@@ -41,7 +43,20 @@ var (
 	errBootLoader    = errors.New("the guest is stuck at GRUB's prompt; open its console to see why")
 	errInitramfs     = errors.New("the guest is stuck in the shell of its initramfs; open its console to see why")
 	errKernelPanic   = errors.New("the guest's kernel has panicked; open its console to see why, and restart the virtual machine")
+	errPanicLoop     = errors.New("the guest's kernel panics at every boot; open its console to see why")
 )
+
+// bootLoop is the failure of a guest that keeps trying. It expires unless the next attempt fails too.
+type bootLoop struct {
+	fault     error
+	expiresAt time.Time
+}
+
+// kernelMessages matches what Linux may still log in a dead end, but not the start of another boot.
+const kernelMessages = `(\s*\[ *[1-9]\d*\.\d+\] .*\n)*`
+
+// panicReboot matches the last output of a kernel that has panicked and is set to reboot then.
+var panicReboot = regexp.MustCompile(`\] Kernel Offset: .*\n(.*\n){0,8}.*$`)
 
 // deadEnds match the end of the output of a guest that will not continue by itself.
 var deadEnds = []struct {
@@ -51,8 +66,8 @@ var deadEnds = []struct {
 	{endsWith(`BdsDxe: Press any key to enter the Boot Manager Menu\.`), errNothingToBoot},
 	{endsWith(`\x1b\[33m\x1b\[40mShell>`), errNothingToBoot},
 	{endsWith(`grub( rescue)?>`), errBootLoader},
-	{endsWith(`\(initramfs\) (\x1b\[6n)?(\[ *[1-9]\d*\.\d+\] .*\n)*`), errInitramfs}, // the kernel keeps logging
-	{endsWith(`---\[ end Kernel panic .*\s*\]---`), errKernelPanic},
+	{endsWith(`\(initramfs\) (\x1b\[6n)?` + kernelMessages), errInitramfs},
+	{endsWith(`---\[ end Kernel panic .*\s*\]---` + kernelMessages), errKernelPanic},
 }
 
 // endsWith matches text that only spaces and terminal control sequences follow.
@@ -86,8 +101,8 @@ func (h *Hypervisor) BootFault(id string) error {
 	if m == nil {
 		return nil
 	}
-	if failedAt := m.biosFailedAt.Load(); failedAt != nil && time.Since(*failedAt) < biosFailureLifetime {
-		return errNothingToBoot
+	if loop := m.bootLoop.Load(); loop != nil && time.Now().Before(loop.expiresAt) {
+		return loop.fault
 	}
 	if m.showsGRUBPrompt.Load() {
 		return errBootLoader
@@ -96,7 +111,7 @@ func (h *Hypervisor) BootFault(id string) error {
 }
 
 // FailedBootLog returns the end of a VM's serial log if that shows a failed boot, and otherwise nil.
-// The guest will not repeat it after a live migration, so pass it to AppendSerialLog on the destination.
+// The guest will not repeat it after a live migration, so pass it to RestoreBootLog on the destination.
 func (h *Hypervisor) FailedBootLog(id string) []byte {
 	m := h.connectedMachine(id)
 	if m == nil {
@@ -108,14 +123,20 @@ func (h *Hypervisor) FailedBootLog(id string) []byte {
 	return nil
 }
 
-// AppendSerialLog adds output to the serial log of a VM that has been launched.
-func (h *Hypervisor) AppendSerialLog(id string, output []byte) error {
-	log, err := os.OpenFile(filepath.Join(h.vmDir(id), serialName), os.O_WRONLY|os.O_APPEND, 0)
-	if err != nil {
-		return fmt.Errorf("open the serial log: %w", err)
+// RestoreBootLog appends a result of FailedBootLog to the serial log of a VM that has arrived. It only logs
+// a failure, which is no reason to abort the migration.
+func (h *Hypervisor) RestoreBootLog(id string, output []byte) {
+	if len(output) == 0 || len(output) > serialTailBytes {
+		return
 	}
-	_, err = log.Write(output)
-	return errors.Join(err, log.Close())
+	log, err := os.OpenFile(filepath.Join(h.vmDir(id), serialName), os.O_WRONLY|os.O_APPEND, 0)
+	if err == nil {
+		_, err = log.Write(output)
+		err = errors.Join(err, log.Close())
+	}
+	if err != nil {
+		h.Logger.Warn("failed to copy the serial log", "vm", id, "error", err)
+	}
 }
 
 // connectedMachine returns nil unless the launch parameters of the VM's process are known.
@@ -128,6 +149,22 @@ func (h *Hypervisor) connectedMachine(id string) *machine {
 	return nil
 }
 
+// recordReset notes that the guest has begun another boot, and whether repeated panics are the cause.
+func (m *machine) recordReset(now time.Time) {
+	panicked := panicReboot.Match(m.serialTail())
+	m.resetAt.Store(&now)
+	if !panicked {
+		return
+	}
+	previous := m.panickedAt.Swap(&now)
+	if previous == nil {
+		return
+	}
+	if interval := now.Sub(*previous); interval < maxPanicInterval {
+		m.bootLoop.Store(&bootLoop{fault: errPanicLoop, expiresAt: now.Add(2*interval + retryMargin)})
+	}
+}
+
 // readBIOSLog consumes the new output of SeaBIOS, and records a failure to boot.
 func (m *machine) readBIOSLog(ctx context.Context) error {
 	if !m.hasBIOSLog.Load() {
@@ -138,7 +175,7 @@ func (m *machine) readBIOSLog(ctx context.Context) error {
 		return fmt.Errorf("read the firmware's log: %w", err)
 	}
 	if bytes.Contains(output, []byte(biosFailure)) {
-		m.biosFailedAt.Store(new(time.Now()))
+		m.bootLoop.Store(&bootLoop{fault: errNothingToBoot, expiresAt: time.Now().Add(retryMargin)})
 	}
 	return nil
 }

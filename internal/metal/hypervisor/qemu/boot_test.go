@@ -34,6 +34,7 @@ func TestFaultIn(t *testing.T) {
 		{initramfs + "exit\r\n", nil},
 		{initramfs + newBoot, nil},
 		{panicked, errKernelPanic},
+		{panicked + "[    2.1] clocksource: Switched to tsc\r\n", errKernelPanic},
 		{panicked + newBoot, nil},
 	} {
 		if got := faultIn([]byte(c.output)); !errors.Is(got, c.want) {
@@ -60,4 +61,30 @@ func TestSerialTailOmitsEarlierBoots(t *testing.T) {
 	check("in the same process", "grub> ")
 	m.event("RESET")
 	check("after a reset", "")
+}
+
+func TestOnlyRepeatedPanicsAreABootLoop(t *testing.T) {
+	const panicked = "[    1.5] Kernel Offset: disabled\r\n[    1.5] Rebooting in 1 seconds..\r\n"
+	m := newMachine(t.TempDir(), "", nil, 0, func() {})
+	path := filepath.Join(m.vmDir, serialName)
+	now := time.Unix(1e9, 0)
+	for i, boot := range []struct {
+		output string
+		lasts  time.Duration
+		loops  bool
+	}{
+		{panicked, time.Second, false},
+		{"[    9.0] reboot: machine restart\r\n", time.Second, false},
+		{panicked, time.Hour, false},
+		{panicked, time.Second, true},
+	} {
+		now = now.Add(boot.lasts)
+		pathtest.Must(t, os.WriteFile(path, []byte(boot.output), 0o600))
+		pathtest.Must(t, os.Chtimes(path, now, now))
+		m.recordReset(now)
+		m.recordReset(now) // SeaBIOS resets the machine once more
+		if got := m.bootLoop.Load() != nil; got != boot.loops {
+			t.Errorf("boot %d: loop is %t, want %t", i, got, boot.loops)
+		}
+	}
 }

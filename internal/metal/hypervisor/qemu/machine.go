@@ -45,15 +45,15 @@ type machine struct {
 	advanced chan struct{}
 	// stoppedAt is the time of the last STOP event.
 	stoppedAt atomic.Pointer[time.Time]
-	// resetAt is the time of the last RESET event.
-	resetAt atomic.Pointer[time.Time]
+	// resetAt is the time of the last RESET event, and panickedAt that of the last one after a kernel panic.
+	resetAt, panickedAt atomic.Pointer[time.Time]
+	bootLoop            atomic.Pointer[bootLoop]
 	// cachesMiB is the part of the memory limit that is known to be for the caches of sealed layers.
 	cachesMiB atomic.Int64
 	// tpm is nil if the VM has no TPM.
 	tpm atomic.Pointer[tpmProcess]
-	// hasBIOSLog is set if the process has biosDevice. biosFailedAt is when that last had biosFailure.
-	hasBIOSLog   atomic.Bool
-	biosFailedAt atomic.Pointer[time.Time]
+	// hasBIOSLog is set if the process has biosDevice.
+	hasBIOSLog atomic.Bool
 	// hasDisplay is set if the process has displayDevice. showsGRUBPrompt describes it as of the last probe.
 	hasDisplay, showsGRUBPrompt atomic.Bool
 
@@ -188,7 +188,7 @@ func (m *machine) event(name string) {
 		m.stoppedAt.Store(new(time.Now()))
 		m.changed()
 	case "RESET":
-		m.resetAt.Store(new(time.Now()))
+		m.recordReset(time.Now())
 		m.changed()
 	case "SHUTDOWN", "RESUME", "BLOCK_IO_ERROR", "GUEST_PANICKED":
 		m.changed()

@@ -234,11 +234,7 @@ func (p *peer) ReceiveLive(ctx context.Context, req metalv1.StreamRequest, progr
 		if err != nil {
 			return loadFailed(err)
 		}
-		if len(last.FailedBootLog) > 0 {
-			if err := p.Hypervisor.AppendSerialLog(p.vm, last.FailedBootLog); err != nil {
-				return failed("copy the serial log", err)
-			}
-		}
+		p.Hypervisor.RestoreBootLog(p.vm, last.FailedBootLog)
 		paused = last.Paused + time.Since(doneAt)
 		return nil
 	})

@@ -37,7 +37,7 @@ type Hypervisor interface {
 	SendLive(ctx context.Context, id string, o vm.SendOptions, connect func([]net.Conn)) (pausedAt time.Time, err error)
 	ReceiveLive(ctx context.Context, id string, connect func([]net.Conn)) error
 	FailedBootLog(id string) []byte
-	AppendSerialLog(id string, output []byte) error
+	RestoreBootLog(id string, output []byte)
 }
 
 // Server is the source's side of transfers. It implements [migration.Sender]. All exported fields
