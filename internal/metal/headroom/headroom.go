@@ -30,6 +30,8 @@ const (
 	// spareInodes is enough for the files that the daemon removes when it stops and creates when it
 	// starts, such as the store's log.
 	spareInodes = 8
+	// migrationInodes is enough for the overlays and device state of the first VMs that leave, which then free their own.
+	migrationInodes = 16
 )
 
 // File holds the space. It must be on the store's file system.
@@ -64,11 +66,11 @@ func (f *File) refill() error {
 	if err := unix.Statfs(filepath.Dir(f.path), &fs); err != nil {
 		return fmt.Errorf("measure free space: %w", err)
 	}
-	fewInodes := fs.Files > 0 && fs.Ffree < 4*spareInodes
+	fewInodes := fs.Files > 0 && fs.Ffree < 2*(spareInodes+migrationInodes)
 	if fewInodes || fs.Bavail*uint64(fs.Bsize) < refillAbove {
 		return nil
 	}
-	if err := f.refillInodes(); err != nil {
+	if err := errors.Join(holdInodes(f.inodesDir(), spareInodes), holdInodes(f.migrationInodesDir(), migrationInodes)); err != nil {
 		return err
 	}
 	missing := size - f.size()
@@ -86,9 +88,11 @@ func (f *File) refill() error {
 
 func (f *File) inodesDir() string { return f.path + ".inodes" }
 
-func (f *File) refillInodes() error {
-	for i := range spareInodes {
-		if err := os.MkdirAll(filepath.Join(f.inodesDir(), strconv.Itoa(i)), 0o700); err != nil {
+func (f *File) migrationInodesDir() string { return f.path + ".migration-inodes" }
+
+func holdInodes(dir string, count int) error {
+	for i := range count {
+		if err := os.MkdirAll(filepath.Join(dir, strconv.Itoa(i)), 0o700); err != nil {
 			return err
 		}
 	}
@@ -103,9 +107,27 @@ func (f *File) size() int64 {
 	return info.Size()
 }
 
-// ReleaseForFiles frees one portion for the files that a migration writes, and reports whether there was one.
+// ReleaseForFiles frees one inode or portion for the files that a migration writes, and reports whether there was one.
 // It keeps half of the space for the store.
-func (f *File) ReleaseForFiles() bool { return f.release(size / 2) }
+func (f *File) ReleaseForFiles() bool { return f.releaseMigrationInode() || f.release(size/2) }
+
+// releaseMigrationInode frees one inode if the file system is short of them, and reports whether it did.
+func (f *File) releaseMigrationInode() bool {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	var fs unix.Statfs_t
+	err := unix.Statfs(filepath.Dir(f.path), &fs)
+	// A few can be free again, because a failed export removes its overlays.
+	if err != nil || fs.Files == 0 || fs.Ffree >= migrationInodes {
+		return false
+	}
+	for i := range migrationInodes {
+		if os.Remove(filepath.Join(f.migrationInodesDir(), strconv.Itoa(i))) == nil {
+			return true
+		}
+	}
+	return false
+}
 
 // release frees one portion if the file has more than keep bytes, and reports whether it did.
 func (f *File) release(keep int64) bool {

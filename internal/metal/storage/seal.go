@@ -25,7 +25,7 @@ type Sealed struct {
 const hardDepthFactor = 4
 
 // ErrFull means that the file system has no room for a new file. It wraps vm.ErrInsufficientCapacity.
-var ErrFull = fmt.Errorf("%w: host file system is full", vm.ErrInsufficientCapacity)
+var ErrFull error = &vm.RejectedError{Err: vm.ErrInsufficientCapacity, Message: "the host file system is full; free space or inodes on the host"}
 
 var errTooDeep = &vm.RejectedError{Err: vm.ErrConflict, Message: "the disk has too many snapshot layers waiting to be merged; try again later"}
 
