@@ -242,8 +242,11 @@ func (c *Controller) updateStatus(ctx context.Context, r *vm.Record, s vm.Status
 		return nil
 	}
 	leaving := r.Spec.Lock != nil && r.Spec.Lock.Role == metalv1.RoleSource
+	stopping := r.Spec.Power == metalv1.PowerStopped && r.Status.Generation < r.Spec.Generation
 	if r.Deleting() || leaving {
 		ctx = headroom.Allow(ctx)
+	} else if stopping {
+		ctx = headroom.AllowPart(ctx)
 	}
 	oldState := r.Status.State
 	changed := *r

@@ -144,10 +144,17 @@ func (f *File) ReleaseInodes() error {
 	return os.RemoveAll(f.inodesDir())
 }
 
+// allowedKey is the context key for the number of bytes that an update must leave in the file.
 type allowedKey struct{}
 
 // Allow returns a context whose store updates may use the space. It is for the steps of a deletion.
-func Allow(ctx context.Context) context.Context { return context.WithValue(ctx, allowedKey{}, true) }
+func Allow(ctx context.Context) context.Context { return context.WithValue(ctx, allowedKey{}, 0) }
+
+// AllowPart is like [Allow], but leaves a quarter of the space for deletions. It is for the steps of
+// stopping a VM, which frees nothing, but may have to precede a migration.
+func AllowPart(ctx context.Context) context.Context {
+	return context.WithValue(ctx, allowedKey{}, size/4)
+}
 
 // Wrap returns a store that releases space and tries again if an update that [Allow] has marked finds
 // the disk full.
@@ -159,13 +166,13 @@ type wrapped struct {
 }
 
 func (s wrapped) Update(ctx context.Context, change func(store.Tx) error) error {
-	allowed := ctx.Value(allowedKey{}) != nil
+	keep, allowed := ctx.Value(allowedKey{}).(int)
 	for {
 		err := s.Store.Update(ctx, change)
 		if !allowed || !errors.Is(err, store.ErrFull) {
 			return err
 		}
-		released := s.file.release(0)
+		released := s.file.release(int64(keep))
 		if !released {
 			return err
 		}

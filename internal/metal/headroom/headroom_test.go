@@ -22,7 +22,7 @@ func (s fullStore) Update(context.Context, func(store.Tx) error) error {
 	return nil
 }
 
-func TestOnlyDeletionsUseTheSpace(t *testing.T) {
+func TestOnlyAllowedUpdatesUseTheSpace(t *testing.T) {
 	file := In(t.TempDir())
 	for name, c := range map[string]struct {
 		ctx        context.Context
@@ -32,6 +32,7 @@ func TestOnlyDeletionsUseTheSpace(t *testing.T) {
 		"another update":       {t.Context(), 1, size, store.ErrFull},
 		"a deletion":           {Allow(t.Context()), portion + 1, size - 2*portion, nil},
 		"the disk is not full": {Allow(t.Context()), 0, size, nil},
+		"a stop":               {AllowPart(t.Context()), size, size / 4, store.ErrFull},
 		"too little space":     {Allow(t.Context()), size + 1, 0, store.ErrFull},
 	} {
 		if err := file.refill(); err != nil {

@@ -317,6 +317,9 @@ func (m *Manager) SetPower(ctx context.Context, id string, p metalv1.PowerState)
 	if err := invalid(validatePower(p, field.NewPath("state"))); err != nil {
 		return nil, err
 	}
+	if p == metalv1.PowerStopped {
+		ctx = headroom.AllowPart(ctx)
+	}
 	return m.update(ctx, id, func(_ store.Tx, r *Record) error {
 		needsStart := p != metalv1.PowerStopped && r.Status.poweredOff(r.Spec)
 		if p == r.Spec.Power && !needsStart {
@@ -480,7 +483,8 @@ func (m *Manager) SetManifest(ctx context.Context, id string, manifest metalv1.M
 	if err := invalid(validateManifest(manifest)); err != nil {
 		return nil, err
 	}
-	return m.update(ctx, id, func(_ store.Tx, r *Record) error {
+	// The server replaces the manifest before it stops a VM.
+	return m.update(headroom.AllowPart(ctx), id, func(_ store.Tx, r *Record) error {
 		if stored := r.Spec.Manifest.Sequence; manifest.Sequence < stored {
 			return conflictf("the virtual machine has a newer manifest, with sequence number %d", stored)
 		}
