@@ -26,7 +26,7 @@ func (d *daemon) buildMigrations(l net.Listener, capacity vm.Host, tokens *token
 		Ended: func(id string) { d.controllers.Wake(migration.SourceController, id) },
 	}
 	source := migration.NewSource(migration.SourceConfig{
-		Store: d.store, Sender: d.transfers, ExportImage: d.images.Export, CancelLive: d.hypervisor.CancelLive,
+		Store: d.store, Sender: d.transfers, ExportImage: d.images.Export, CancelLive: d.hypervisor.CancelLive, DiskFault: d.guestDiskFault,
 		ExportDisk: func(ctx context.Context, id string, seal bool) (layers, others []string, err error) {
 			err = d.controller.Exclusive(ctx, id, func(ctx context.Context) error {
 				if err := d.exports.EndPresent(ctx, id, "the virtual machine is migrating"); err != nil {

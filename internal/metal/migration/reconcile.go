@@ -275,6 +275,8 @@ var ErrLiveTimeout = fmt.Errorf("%w: live transfer timed out", vm.ErrConflict)
 // ReasonOf returns the reason to report with a fault that err caused, or "" if there is none.
 func ReasonOf(err error) metalv1.FaultReason {
 	switch {
+	case errors.Is(err, errCannotShutDown):
+		return metalv1.ReasonSourceRefused
 	case errors.Is(err, ErrLiveTimeout):
 		return metalv1.ReasonLiveTimeout
 	case errors.Is(err, vm.ErrUnsupportedHardware):

@@ -103,6 +103,8 @@ type SourceConfig struct {
 	ExportDisk  func(ctx context.Context, id string, seal bool) (layers, others []string, err error)
 	ExportImage func(spec metalv1.ImageSpec) (paths []string)
 	CancelLive  func(ctx context.Context, id string) error
+	// DiskFault returns why guests cannot write to the host's disk, or nil. Its text must be safe to show to clients.
+	DiskFault func() error
 	// CheckGrant returns an error unless text allows the migration.
 	CheckGrant func(r store.Reader, text string, want token.MigrationGrant) error
 	// Wait is how long a request waits for the VM controller before it returns ErrPending.
@@ -204,6 +206,7 @@ func (s *Source) Lock(ctx context.Context, ref Ref, lock metalv1.SourceLock) (ou
 	if errs := vm.ValidateID(ref.ID, field.NewPath("id")); len(errs) > 0 {
 		return nil, &vm.InvalidError{Errors: errs}
 	}
+	diskFault := s.DiskFault()
 	var export vm.Export
 	err = s.Store.Update(headroom.Allow(ctx), func(tx store.Tx) error {
 		machine, err := s.lock(tx, ref, lock.Grant)
@@ -211,6 +214,10 @@ func (s *Source) Lock(ctx context.Context, ref Ref, lock metalv1.SourceLock) (ou
 			return err
 		}
 		export = vm.ExportOf(machine)
+		hasGuest := machine.Status.Checkpoint.Process != nil && vm.PowerState(machine) != metalv1.StateStopped
+		if hasGuest && diskFault != nil {
+			export.ShutdownFault = diskFault.Error()
+		}
 		return export.AddVolumeManifests(tx)
 	})
 	if err != nil {

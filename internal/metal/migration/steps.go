@@ -26,6 +26,8 @@ const (
 
 var errLaunch = errors.New("failed to launch the virtual machine")
 
+var errCannotShutDown = fmt.Errorf("%w: the guest cannot shut down cleanly", vm.ErrConflict)
+
 // step takes the recorded step. Every step but StepLive can be repeated after an interruption.
 func (a *attempt) step(ctx context.Context) error {
 	switch p := a.record.Status; p.Step {
@@ -121,6 +123,9 @@ func (a *attempt) lock(ctx context.Context) error {
 	if live && export.Hardware == nil {
 		return conflictf("the source described a running virtual machine without its hardware")
 	}
+	if !live && export.ShutdownFault != "" {
+		return refuseShutdown(export)
+	}
 	if !live {
 		export.Process = nil
 	}
@@ -166,6 +171,15 @@ func (a *attempt) lock(ctx context.Context) error {
 		}
 		return vm.Import(tx, total, a.vm, export, *a.record.Spec.Resize, a.record.Name)
 	})
+}
+
+// refuseShutdown explains why the exported VM must not move cold.
+func refuseShutdown(export vm.Export) error {
+	remedy := "stop the virtual machine first, which loses the data that it has not written"
+	if export.Process != nil {
+		remedy = "migrate it live, or " + remedy
+	}
+	return rejectf(errCannotShutDown, "source: the guest cannot shut down cleanly: %s; otherwise %s", export.ShutdownFault, remedy)
 }
 
 // cutOff converts a fault of this host's network, if any, into a refusal of the migration.

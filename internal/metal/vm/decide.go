@@ -387,6 +387,7 @@ func (d *decision) recordExit() {
 		d.status.State = metalv1.StateCreated
 	}
 	cp.StopDeadline = nil
+	cp.StopSuspended = false
 	cp.Process = nil
 }
 
@@ -447,7 +448,7 @@ func (d *decision) alive() Step {
 		cp.StopDeadline = &deadline
 	}
 	if cp.StopDeadline != nil {
-		return d.stop()
+		return d.stopOrAwaitDisk()
 	}
 	if d.obs.Instance.State == Stuck && d.spec.Power == metalv1.PowerRunning {
 		return d.resumeAfterIOError()
@@ -509,6 +510,24 @@ func (d *decision) growAction() (metalv1.Phase, Action) {
 		return metalv1.PhaseImage, DoFetchImage
 	}
 	return metalv1.PhaseDisk, DoGrowLiveDisk
+}
+
+// stopOrAwaitDisk is like stop, but a migration must not cost a guest the writes that the host's disk
+// refuses. Such a guest gets a new grace period once it can write, or once the user stops or restarts it.
+func (d *decision) stopOrAwaitDisk() Step {
+	cp := &d.status.Checkpoint
+	forMigration := d.spec.Hold() == HoldStopped || cp.StopSuspended
+	requested := d.spec.Power == metalv1.PowerStopped || d.restarting()
+	if d.obs.DiskFault != nil && forMigration && !requested {
+		cp.StopSuspended = true
+		return d.resumeAfterIOError()
+	}
+	if cp.StopSuspended {
+		cp.StopSuspended = false
+		cp.StopDeadline = new(d.now.Add(ShutdownGrace))
+		d.status.Error = nil
+	}
+	return d.stop()
 }
 
 // stop shuts the guest down gracefully, and kills it at the deadline.

@@ -185,6 +185,8 @@ type Export struct {
 	Process *Process `json:"process,omitempty"`
 	// VolumeManifests has the manifests of the VM's volumes by ID.
 	VolumeManifests map[string]string `json:"volume_manifests,omitempty"`
+	// ShutdownFault, if set, is why the guest could not save its data if the migration shut it down.
+	ShutdownFault string `json:"shutdown_fault,omitempty"`
 }
 
 // AddVolumeManifests reads the manifests of the VM's volumes into e.

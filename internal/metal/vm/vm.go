@@ -111,6 +111,9 @@ type Checkpoint struct {
 	LaunchedRestart int64 `json:"launched_restart,omitempty"`
 	// StopDeadline is set during a graceful shutdown. The process is killed when it passes.
 	StopDeadline *time.Time `json:"stop_deadline,omitempty"`
+	// StopSuspended is set while a shutdown that a migration began waits for the host's disk. StopDeadline
+	// does not apply meanwhile.
+	StopSuspended bool `json:"stop_suspended,omitempty"`
 	// PoweredOff is set when the guest powers itself off. The guest stays off until there is a newer
 	// power or restart request than the ones recorded here.
 	PoweredOff *PowerMark `json:"powered_off,omitempty"`
