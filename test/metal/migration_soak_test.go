@@ -8,6 +8,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"path/filepath"
 	"strconv"
 	"strings"
 	"syscall"
@@ -111,9 +112,10 @@ func TestMigrationToFullDisk(t *testing.T) {
 	c.checkDisk()
 }
 
-func TestMigrationFromFullDisk(t *testing.T) {
-	t.Parallel()
-	p, fill := newPairWithSmallDestination(t)
+// newPairWithSmallSource boots a UEFI guest on the first host, and returns a function that fills its file system.
+func newPairWithSmallSource(t *testing.T) (p *pair, fill func() (empty func())) {
+	t.Helper()
+	p, fill = newPairWithSmallDestination(t)
 	p.a, p.b = p.b, p.a
 	spec := p.a.spec(p.address)
 	spec.MemoryMiB = 512
@@ -122,24 +124,117 @@ func TestMigrationFromFullDisk(t *testing.T) {
 	}
 	spec.UserData = "#!/bin/sh\nfor i in $(seq 12); do sleep 1; head -c 200000 /dev/urandom >>/blob; sync; done &\n"
 	p.boot(spec)
+	return p, fill
+}
+
+// evacuate moves the VM to the second host.
+func (p *pair) evacuate(mode metalv1.MigrationMode) {
+	p.t.Helper()
+	id := string(mode)
+	p.t.Log(toJSON(p.b.migrate(id, from(p.a, mode), metalv1.MigrationReady)))
+	p.b.finish(id)
+	p.checkOwner(p.b)
+}
+
+// checkRefused requires the first host to refuse a migration with the remedy, and to keep the guest's process.
+func (p *pair) checkRefused(mode metalv1.MigrationMode, remedy string) {
+	p.t.Helper()
+	unlocked := func(v *metalv1.VM) bool { return v.Migration == nil }
+	before := p.a.until(migratingVM, "unlocked", unlocked).Observed
+	m := p.b.migrate("refused-"+string(mode), from(p.a, mode), metalv1.MigrationFailed)
+	p.t.Log(m.Error.Message)
+	if m.GuestShutDown || m.Error.Reason != metalv1.ReasonSourceRefused || !strings.Contains(m.Error.Message, remedy) {
+		p.t.Errorf("want a refusal by the source that says %q: %s", remedy, toJSON(m))
+	}
+	after := p.a.until(migratingVM, "unlocked", unlocked).Observed
+	if toJSON(after.StartedAt) != toJSON(before.StartedAt) {
+		p.t.Errorf("the guest was stopped: %s", toJSON(after))
+	}
+}
+
+// evacuateStopped stops the VM as the server does, moves it to the second host and starts it there.
+func (p *pair) evacuateStopped() {
+	p.t.Helper()
+	p.a.must(p.a.atlas().SetManifest(p.t.Context(), migratingVM, metalv1.Manifest{Sequence: 1, Data: "{}"}))
+	p.a.setPower(migratingVM, metalv1.PowerStopped)
+	wait.Within(p.t, migrationTimeout, "the guest stops", func() (string, bool) {
+		v := p.a.must(p.a.atlas().GetVM(p.t.Context(), migratingVM))
+		return toJSON(v.Observed), v.Observed.State == metalv1.StateStopped
+	})
+	p.evacuate(cold)
+	p.b.setPower(migratingVM, metalv1.PowerRunning)
+}
+
+func TestMigrationFromFullDisk(t *testing.T) {
+	t.Parallel()
+	p, fill := newPairWithSmallSource(t)
+	journal := p.journalAfter(0)
+	empty := fill()
+	p.a.until(migratingVM, "is paused by the full disk", func(v *metalv1.VM) bool { return v.Observed.State == metalv1.StateFailed })
+	p.checkRefused(cold, "migrate it live")
+	p.evacuate(live)
+	empty()
+	p.checkJournal(journal)
+
+	p.a.migrate("back", from(p.b, live), metalv1.MigrationReady)
+	p.a.finish("back")
+	journal = p.journalAfter(0)
+	fill()
+	p.a.waitFault("full")
+	p.evacuateStopped()
+	p.checkJournal(journal)
+}
+
+func TestMigrationWithoutInodes(t *testing.T) {
+	t.Parallel()
+	p, _ := newPairWithSmallSource(t)
+	limit := func(inodes uint64) error {
+		return unix.Mount("", p.a.base, "", unix.MS_REMOUNT, fmt.Sprint("nr_inodes=", inodes))
+	}
 	for _, mode := range []metalv1.MigrationMode{live, cold} {
 		journal := p.journalAfter(0)
-		empty := fill()
-		p.a.waitFault("full")
-		if mode == live {
-			p.a.until(migratingVM, "is paused by the full disk", func(v *metalv1.VM) bool { return v.Observed.State == metalv1.StateFailed })
-		}
-		id := string(mode)
-		t.Log(toJSON(p.b.migrate(id, from(p.a, mode), metalv1.MigrationReady)))
-		p.b.finish(id)
-		p.checkOwner(p.b)
-		empty()
+		wait.NoError(t, "no inode is free", func() error {
+			var fs unix.Statfs_t
+			return errors.Join(unix.Statfs(p.a.base, &fs), limit(fs.Files-fs.Ffree))
+		})
+		p.a.waitFault("no free inodes")
+		p.evacuate(mode)
+		pathtest.Must(t, limit(1000))
 		p.checkJournal(journal)
 		if mode == live {
 			p.a.migrate("back", from(p.b, live), metalv1.MigrationReady)
 			p.a.finish("back")
 		}
 	}
+}
+
+func TestMigrationWithoutSpareCapacity(t *testing.T) {
+	t.Parallel()
+	p, _ := newPairWithSmallDestination(t)
+	p.a, p.b = p.b, p.a
+	spec := p.a.spec(p.address)
+	spec.UserData = "#!/bin/sh\nhead -c 16000000 /dev/urandom >/blob; sync\n"
+	p.boot(spec)
+	wait.NoError(t, "the guest has written its data", func() error {
+		var layer unix.Stat_t
+		err := unix.Stat(filepath.Join(p.a.base, "vms", migratingVM, "disk.0.qcow2"), &layer)
+		if err == nil && layer.Size < 16_000_000 {
+			return fmt.Errorf("the disk has %d bytes", layer.Size)
+		}
+		return err
+	})
+	journal := p.journalAfter(0)
+	// Restart metald, which caches the disk usage for a minute.
+	p.a.stop()
+	p.a.start()
+	const spareMiB = 8
+	sizeMiB := 640 - p.a.sync(metalv1.Sync{}).Capacity.Available.StorageMiB + spareMiB
+	pathtest.Must(t, unix.Mount("", p.a.base, "", unix.MS_REMOUNT, fmt.Sprintf("size=%dm", sizeMiB)))
+	p.checkRefused(live, "stop the virtual machine")
+	p.checkRefused(cold, "stop the virtual machine")
+	journal = p.checkJournal(journal)
+	p.evacuateStopped()
+	p.checkJournal(journal)
 }
 
 func TestMigrationOverCorruptingLink(t *testing.T) {
