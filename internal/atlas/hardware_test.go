@@ -152,12 +152,14 @@ func TestCopiesKeepTheDiscThatTheyBoot(t *testing.T) {
 				h.addPool("lan")
 				h.is(atlas.Backups.Kind, "nightly", "True")
 				h.must(h.tryRestore("back", fromBackup))
-				if tt.discs > 0 {
+				restoredDiscs := 0
+				if tt.sector != bootSector {
+					restoredDiscs = 1
 					h.is(atlas.Restores.Kind, "back", `image "live" does not exist`)
 					addISO()
 				}
 				h.is(atlas.Restores.Kind, "back", "True")
-				h.hasDevices("db", want, tt.discs)
+				h.hasDevices("db", want, restoredDiscs)
 			})
 		})
 	}

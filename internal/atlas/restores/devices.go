@@ -79,11 +79,11 @@ func prefersDisc(spec *atlasv1.VirtualMachineSpec) bool {
 	return false
 }
 
-// provideDiscs gives spec the discs from which the guest of source boots. The VM then waits for any that is
-// missing. It returns a conflict if the VM would start with nothing to boot.
+// provideDiscs gives spec the discs from which the guest of source boots. A deleted VM waits for a missing one
+// only if its disk cannot boot. It returns a conflict if the VM would start with nothing to boot.
 func provideDiscs(r store.Reader, s *atlasv1.VMRestoreStatus, spec, source *atlasv1.VirtualMachineSpec, noBootLoader bool) error {
 	bootsDisc := prefersDisc(source) || (noBootLoader && hasDisc(source))
-	if s.Recreating && !bootsDisc {
+	if s.Recreating && !noBootLoader {
 		return ejectUnavailable(r, spec)
 	}
 	inherits := s.Clone && len(spec.CDROMs) == 0 && len(spec.Hardware.BootOrder) == 0
