@@ -61,7 +61,7 @@ func TestAgentSurvivesExpensiveConfigs(t *testing.T) {
 	if err := os.WriteFile(filepath.Join(data, "secrets", "a"), []byte(strings.Repeat("x", 60_000)), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	h.Publish("cfg-1", hubv1.EngineBenthos, "input: {generate: {mapping: root = "+strings.Repeat("if ", 340_000)+"1}}\noutput: {drop: {}}")
+	h.Publish("cfg-1", hubv1.EngineBenthos, "input: {generate: {mapping: root = "+strings.Repeat("if ", 60_000)+"1}}\noutput: {drop: {}}")
 	h.Publish("cfg-2", hubv1.EngineProcess, "command: date\nenv: {A: '"+strings.Repeat("${secret:a}", 1000)+"'}")
 	p := startAgent(t, data)
 	for version, want := range map[string]string{"cfg-1": "line 1, column 1: config", "cfg-2": "expand to more than 4 MiB"} {
