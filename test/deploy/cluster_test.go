@@ -17,9 +17,8 @@ import (
 	coreclient "k8s.io/client-go/kubernetes/typed/core/v1"
 	networkingclient "k8s.io/client-go/kubernetes/typed/networking/v1"
 	policyclient "k8s.io/client-go/kubernetes/typed/policy/v1"
-	"k8s.io/client-go/tools/clientcmd"
 
-	"freehold.dev/freehold/internal/testkit/services"
+	"freehold.dev/freehold/internal/testkit/kubetest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -32,19 +31,13 @@ type cluster struct {
 }
 
 func newCluster(t *testing.T) *cluster {
-	plane := services.Kubernetes(t, t.TempDir())
-	config, err := clientcmd.BuildConfigFromFlags("", plane.Kubeconfig)
-	check(t, err)
-	config.QPS, config.Timeout = -1, wait.Timeout
-	c := &cluster{
-		core:       coreclient.NewForConfigOrDie(config),
-		networking: networkingclient.NewForConfigOrDie(config),
-		policy:     policyclient.NewForConfigOrDie(config),
+	plane := kubetest.Start(t, "deployment", "replicaset", "statefulset", "serviceaccount", "garbagecollector")
+	return &cluster{
+		core:       coreclient.NewForConfigOrDie(plane.Config),
+		networking: networkingclient.NewForConfigOrDie(plane.Config),
+		policy:     policyclient.NewForConfigOrDie(plane.Config),
 		kubeconfig: plane.Kubeconfig,
 	}
-	plane.Start("kube-controller-manager", "--kubeconfig="+c.kubeconfig, "--secure-port=0", "--leader-elect=false",
-		"--controllers=deployment,replicaset,statefulset,serviceaccount,garbagecollector")
-	return c
 }
 
 // release is a Helm release in its own namespace, which enforces the restricted Pod Security Standard.

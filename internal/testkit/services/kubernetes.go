@@ -27,8 +27,8 @@ type ControlPlane struct {
 	dir string
 }
 
-// Kubernetes runs a control plane with its data in dir until the test ends.
-func Kubernetes(t testing.TB, dir string) *ControlPlane {
+// Kubernetes runs a control plane with its data in dir until the test ends. The flags are for kube-apiserver.
+func Kubernetes(t testing.TB, dir string, flags ...string) *ControlPlane {
 	t.Helper()
 	etcd := "http://127.0.0.1:" + Port(t)
 	port := Port(t)
@@ -41,9 +41,10 @@ contexts: [{name: test, context: {cluster: test, user: test}}]`, c.URL, Kubernet
 	key := exec.CommandContext(t.Context(), "openssl", "ecparam", "-genkey", "-name", "prime256v1", "-noout", "-out", filepath.Join(dir, "key"))
 	proctest.Run(t, key)
 	c.Start("etcd", "--listen-client-urls="+etcd, "--advertise-client-urls="+etcd, "--listen-peer-urls=http://127.0.0.1:0")
-	c.Start("kube-apiserver", "--etcd-servers="+etcd, "--bind-address=127.0.0.1", "--secure-port="+port, "--cert-dir=certs",
+	flags = append(flags, "--etcd-servers="+etcd, "--bind-address=127.0.0.1", "--secure-port="+port, "--cert-dir=certs",
 		"--advertise-address=192.0.2.1", "--endpoint-reconciler-type=none", "--service-cluster-ip-range=10.0.0.0/24", "--token-auth-file=tokens",
 		"--service-account-issuer=test", "--service-account-key-file=key", "--service-account-signing-key-file=key")
+	c.Start("kube-apiserver", flags...)
 	transport := &http.Transport{TLSClientConfig: &tls.Config{InsecureSkipVerify: true}, DisableKeepAlives: true}
 	api := apitest.Client{T: t, URL: c.URL, Token: KubernetesToken, HTTP: &http.Client{Transport: transport}}
 	wait.NoError(t, "kube-apiserver is ready", func() error {
