@@ -63,6 +63,7 @@ func (c NodeGroupChange) Validate(rules Rules) field.ErrorList {
 	errs = append(errs, c.validateTalosVersion(rules, at.Child("talosVersion"))...)
 	errs = append(errs, validateSchematic(s.Schematic, at.Child("schematic"))...)
 	errs = append(errs, c.validateEntries(rules, at.Child("machines"))...)
+	errs = append(errs, validateRepair(s, at.Child("repair"))...)
 	errs = append(errs, validateMaxUnavailable(c.New, at.Child("maxUnavailable"))...)
 	errs = append(errs, validatePatches(s.ConfigPatches, rules, at.Child("configPatches"))...)
 	if len(errs) == 0 {

@@ -148,7 +148,7 @@ func (s *Server) buildCloud(context.Context) error {
 	}
 	c.controllers, err = controller.New(manager, controller.Config{
 		Store: s.Store, Applier: s.applies, Modules: s.providers, Dialer: machineapi.TCP(), Archive: c.snapshots, Logger: s.Logger,
-		CheckProtection: s.resources().CheckProtection, Instances: ownedInstances, Rules: s.cloudRules(),
+		CheckProtection: s.resources().CheckProtection, Instances: ownedInstances, Region: tenantRegion{}, Rules: s.cloudRules(),
 		Timing: cluster.Timing{
 			Debounce: s.config.ApplyDebounce, UnreachableAfter: s.config.UnreachableAfter, MachineTimeout: s.config.MachineTimeout,
 			Settle: s.config.ChangeSettle, SettleControlPlane: s.config.ChangeSettle, SettleKubelet: s.config.ChangeSettle,

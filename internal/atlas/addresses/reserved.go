@@ -153,6 +153,24 @@ func ReserveHeld(tx store.Tx, vm *atlas.VM) (string, error) {
 	return name, nil
 }
 
+// Unreserve deletes a reserved address that is attached to vm. The VM keeps the address as one from its pool,
+// so it is released with the VM. The caller must store vm in the same transaction.
+func Unreserve(tx store.Tx, a *atlas.ReservedAddress, vm *atlas.VM) error {
+	if _, err := tx.Delete(atlas.ReservedAddresses.Kind.Name, a.Name, 0); err != nil {
+		return fmt.Errorf("delete %s: %w", reservedOwner(a.Name), err)
+	}
+	if err := free(tx, a.Spec.AddressPool, a.Spec.Address, reservedOwner(a.Name)); err != nil {
+		return fmt.Errorf("release %s: %w", a.Spec.Address, err)
+	}
+	pool, err := claimInPool(tx, a.Spec.Address, ownerOf(vm))
+	if err != nil {
+		return fmt.Errorf("claim %s: %w", a.Spec.Address, err)
+	}
+	vm.Spec.Network.ReservedAddress = ""
+	vm.Spec.Network.AddressPool = pool
+	return nil
+}
+
 // attachable returns a reserved address if nothing but vm uses it.
 func attachable(r store.Reader, name, vm string) (*atlas.ReservedAddress, error) {
 	a, err := atlas.ReservedAddresses.Get(r, name)

@@ -22,12 +22,14 @@ type groupFlags struct {
 	selector  string
 	image     string
 	addresses []string
+	repair    cloudv1.RepairPolicy
 }
 
 func (f *groupFlags) add(cmd *cobra.Command) {
 	cmd.Flags().StringVar(&f.provider, "provider", "metal", "provider of the machines, such as metal, vm (an alias of atlas) or openstack")
 	cmd.Flags().StringVar(&f.selector, "selector", "", "for the metal provider, a label selector for unassigned machines")
 	cmd.Flags().StringSliceVar(&f.addresses, "address", nil, "for the metal provider, the addresses of the machines, as HOST[:PORT]")
+	cmd.Flags().BoolVar(&f.repair.Enabled, "auto-repair", false, "for the atlas provider, replace machines that stay dead for ten minutes")
 	cmd.Flags().StringVar(&f.image, "image", "", "for the atlas provider, the Talos image of the VMs; default: the one with the tenant's version and extensions")
 }
 
@@ -135,7 +137,7 @@ func (f *groupFlags) nodeGroup(name string, role cloudv1.Role, n int, addresses 
 	cfg, err := f.config(addresses)
 	return &cloudv1.NodeGroup{
 		Metadata: meta.Metadata{Name: name, Labels: map[string]string{cloudv1.LabelRole: string(role)}},
-		Spec:     cloudv1.NodeGroupSpec{Count: n, ProviderClass: cloudv1.CanonicalProviderClass(f.provider), ProviderConfig: cfg},
+		Spec:     cloudv1.NodeGroupSpec{Count: n, ProviderClass: cloudv1.CanonicalProviderClass(f.provider), ProviderConfig: cfg, Repair: f.repair},
 	}, err
 }
 

@@ -56,6 +56,7 @@ func NodeGroups(rules cloud.Rules, planner Planner) resource.Kind {
 		KeepStatus: func(s *cloudv1.NodeGroupStatus, old cloudv1.NodeGroupStatus) {
 			s.ConfigContract = old.ConfigContract
 			s.Leaving = old.Leaving
+			s.Repairs = old.Repairs
 		},
 		Derive: func(g *cloudv1.NodeGroup) {
 			if g.Metadata.DeletionTimestamp != nil {

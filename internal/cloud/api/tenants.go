@@ -45,7 +45,8 @@ var TenantInfo = &resource.Info{
 		cloudv1.ConditionAPINotReady, cloudv1.ConditionApplied, cloudv1.ConditionBlocked, cloudv1.ConditionCAExpiring,
 		cloudv1.ConditionCNIMissing, cloudv1.ConditionDrifted, cloudv1.ConditionEndpointNotRedundant, cloudv1.ConditionEtcdUnhealthy,
 		cloudv1.ConditionHalted, cloudv1.ConditionJoining, cloudv1.ConditionMachinesMissing, cloudv1.ConditionMachinesUnreachable,
-		cloudv1.ConditionPaused, cloudv1.ConditionSnapshotsFailing, cloudv1.ConditionTalosVersionAhead, cloudv1.ConditionUpdating,
+		cloudv1.ConditionPaused, cloudv1.ConditionQuorumAtRisk, cloudv1.ConditionRepairing,
+		cloudv1.ConditionSnapshotsFailing, cloudv1.ConditionTalosVersionAhead, cloudv1.ConditionUpdating,
 	},
 	Health: summary.Rules{
 		cloudv1.ConditionBlocked:             meta.HealthFailing,
@@ -58,6 +59,7 @@ var TenantInfo = &resource.Info{
 		cloudv1.ConditionDrifted:             meta.HealthWarning,
 		cloudv1.ConditionMachinesMissing:     meta.HealthWarning,
 		cloudv1.ConditionPaused:              meta.HealthWarning,
+		cloudv1.ConditionQuorumAtRisk:        meta.HealthWarning,
 		cloudv1.ConditionSnapshotsFailing:    meta.HealthWarning,
 		"NoControlPlane":                     meta.HealthWarning,
 

@@ -13,11 +13,12 @@
 //
 // The tenant controller owns a tenant's controlPlaneEndpoint and observedInputs, and the Applied,
 // Blocked, Drifted, EndpointNotRedundant, Joining, MachinesMissing, Paused and Updating conditions.
-// It also owns the tenant's difference. Seven more controllers run independently:
+// It also owns the tenant's difference. Eight more controllers run independently:
 //
 //	probe      observes machines
 //	status     derives phases, counts and the Ready conditions
 //	restart    reboots machines on request
+//	repair     replaces dead machines on VMs
 //	drain      evicts pods before a reboot or removal, and uncordons the Node afterward
 //	snapshots  takes, schedules and prunes etcd snapshots
 //	restore    replaces etcd's data with a snapshot on request
@@ -32,6 +33,7 @@ import (
 	"context"
 	"log/slog"
 	"net"
+	"slices"
 	"time"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
@@ -47,6 +49,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/controller/probe"
 	"freehold.dev/freehold/internal/cloud/controller/provision"
 	"freehold.dev/freehold/internal/cloud/controller/removal"
+	"freehold.dev/freehold/internal/cloud/controller/repair"
 	"freehold.dev/freehold/internal/cloud/controller/restart"
 	"freehold.dev/freehold/internal/cloud/controller/restore"
 	"freehold.dev/freehold/internal/cloud/controller/rollback"
@@ -90,6 +93,8 @@ type Config struct {
 	// Instances returns, by IP address, the slots of a tenant's instances that an apply would take over
 	// instead of creating them.
 	Instances func(store.Reader, *cloud.Tenant) (map[string]string, error)
+	// Region is needed for node groups on VMs, and requires CheckProtection.
+	Region cluster.Region
 	// Resolver looks up endpoints. The default is the system's resolver.
 	Resolver cluster.Resolver
 }
@@ -136,6 +141,7 @@ func build(manager *reconcile.Manager, cfg Config) (*Controllers, []reconcile.Co
 		provisioner: provision.Provisioner{Applier: cfg.Applier, Modules: cfg.Modules, Timing: cfg.Timing},
 	}
 	tenant.remover.CheckProtection = cfg.CheckProtection
+	tenant.remover.Region = cfg.Region
 	prober := &probe.Prober{
 		Store: cfg.Store, Access: clients, Logger: cfg.Logger, Timing: cfg.Timing,
 		Wake: func(machine string) { manager.Wake(proberName, machine) },
@@ -148,8 +154,12 @@ func build(manager *reconcile.Manager, cfg Config) (*Controllers, []reconcile.Co
 	}
 	tenantDifferences := differences.Source("Tenant", func(t meta.ObjectReference) string { return t.Name })
 	machines := store.Query{Kind: cloud.Machines.Kind.Name}
-	return &Controllers{Access: clients, tenant: tenant, prober: prober}, []reconcile.Controller{{
-		Name: TenantName, Sources: append(cluster.Sources(), tenantDifferences), Workers: 16, BackoffMax: time.Minute,
+	sources := cluster.Sources()
+	if cfg.Region != nil {
+		sources = append(sources, cfg.Region.Sources()...)
+	}
+	list := []reconcile.Controller{{
+		Name: TenantName, Sources: append(slices.Clip(sources), tenantDifferences), Workers: 16, BackoffMax: time.Minute,
 		Debounce: cfg.Timing.Debounce, MaxDebounce: max(10*time.Second, cfg.Timing.Debounce),
 		Reconciler: tenant,
 	}, {
@@ -187,6 +197,16 @@ func build(manager *reconcile.Manager, cfg Config) (*Controllers, []reconcile.Co
 		Reconciler: tenant.unlessRolledBack(tenant.disruptedTenant,
 			&restart.Reconciler{Store: cfg.Store, Access: clients, Logger: cfg.Logger, Timing: cfg.Timing}),
 	}}
+	if cfg.Region != nil {
+		list = append(list, reconcile.Controller{
+			Name: "repair", Sources: sources, Workers: 4, BackoffMax: 30 * time.Second, Debounce: cfg.Timing.Debounce,
+			Reconciler: &repair.Reconciler{
+				Store: cfg.Store, Region: cfg.Region, Access: clients, Logger: cfg.Logger, Timing: cfg.Timing,
+				CheckProtection: cfg.CheckProtection, DatabaseIsCurrent: tenant.databaseIsCurrent,
+			},
+		})
+	}
+	return &Controllers{Access: clients, tenant: tenant, prober: prober}, list
 }
 
 // poolKey maps every event that may make a machine or its address available to a single key.

@@ -38,6 +38,7 @@ func (r *tenantReconciler) converge(ctx context.Context, s *cluster.Snapshot) (c
 		r.allocateMachines,
 		r.deleteStaleNodes,
 		r.prepareRemovals,
+		r.abandonVMs,
 		r.baselineManifests,
 		r.updateMachines,
 		r.syncManifests,
@@ -130,6 +131,14 @@ func (r *tenantReconciler) prepareRemovals(ctx context.Context, p *pass) (cluste
 		return cluster.Result{After: removalPollInterval}, nil
 	}
 	return cluster.Result{}, nil
+}
+
+func (r *tenantReconciler) abandonVMs(ctx context.Context, p *pass) (cluster.Result, error) {
+	changed, err := r.remover.AbandonVMs(ctx, p.snapshot)
+	if err == nil && changed {
+		err = errStartOver
+	}
+	return cluster.Result{}, err
 }
 
 func (r *tenantReconciler) baselineManifests(ctx context.Context, p *pass) (cluster.Result, error) {

@@ -98,6 +98,10 @@ func (r *tenantReconciler) join(ctx context.Context, s *cluster.Snapshot) (*clus
 func (r *tenantReconciler) advance(ctx context.Context, s *cluster.Snapshot) (cluster.Result, error) {
 	switch {
 	case s.Apply.Run != nil:
+		// The run may be waiting to delete a VM whose host has only now been found to be unreachable.
+		if _, err := r.remover.AbandonVMs(ctx, s); err != nil {
+			return cluster.Result{}, err
+		}
 		return r.provisioner.Monitor(ctx, s)
 	case s.Tenant.Deleting():
 		return r.tearDown(ctx, s)

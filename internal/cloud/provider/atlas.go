@@ -153,7 +153,9 @@ func (a Atlas) Render(g Group) (Fragment, error) {
 		"lifecycle": map[string]any{"ignore_changes": []string{"user_data", "image", "cpu_millicores", "memory_mib", "disk_mib", "labels"}},
 	}
 	if g.Role == cloudv1.RoleControlPlane {
-		vm["placement_group"] = network
+		vm["placement_group"] = network // etcd spans all control-plane groups
+	} else {
+		vm["placement_group"] = network + "-" + fingerprint(g.Name)[:8]
 	}
 	config := ConfigurationData(g.Inputs)
 	config["for_each"] = fmt.Sprintf("${%s.%s}", atlasAddress, id)

@@ -80,7 +80,7 @@ func newCloud(t *testing.T) *cloud {
 	}
 	// The API rejects loopback addresses.
 	servertest.Put(t, c.Server, atlas.AddressPools, "lan", func(pool *atlas.AddressPool) {
-		for _, a := range must(talosim.FreeAddresses(5)) {
+		for _, a := range must(talosim.FreeAddresses(9)) {
 			pool.Spec.Ranges = append(pool.Spec.Ranges, a.String())
 		}
 	})
@@ -116,12 +116,16 @@ func (c *cloud) runGuests() {
 	}
 }
 
-func (c *cloud) createTenant() {
+func (c *cloud) createTenant() { c.createTenantOf(cloudv1.NodeGroupSpec{Count: 1}) }
+
+// createTenantOf creates a tenant whose control plane and workers have the given spec.
+func (c *cloud) createTenantOf(spec cloudv1.NodeGroupSpec) {
+	spec.ProviderClass, spec.ProviderConfig = "atlas", json.RawMessage(`{"memoryMiB":512}`)
 	must(client.Tenants(c.Admin).Create(c.t.Context(), &cloudv1.Tenant{Metadata: meta.Metadata{Name: "prod"}, Spec: cloudv1.TenantSpec{KubernetesVersion: "1.35.0"}}))
 	for name, role := range map[string]cloudv1.Role{"prod-cp": cloudv1.RoleControlPlane, "prod-w": cloudv1.RoleWorker} {
 		g := &cloudv1.NodeGroup{
 			Metadata: meta.Metadata{Name: name, Labels: map[string]string{cloudv1.LabelRole: string(role)}},
-			Spec:     cloudv1.NodeGroupSpec{ProviderClass: "atlas", Count: 1, ProviderConfig: json.RawMessage(`{"memoryMiB":512}`)},
+			Spec:     spec,
 		}
 		must(client.NodeGroups(c.Admin, "prod").Create(c.t.Context(), g))
 	}

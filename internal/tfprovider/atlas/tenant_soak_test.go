@@ -23,7 +23,7 @@ func TestTenantOnVMs(t *testing.T) {
 	if l := cp.Labels; l[cloudv1.LabelTenant] != "prod" || l[cloudv1.LabelNodeGroup] != "prod-cp" || l[cloudv1.LabelRole] != "controlplane" {
 		t.Errorf("labels: %v", l)
 	}
-	if cp.Spec.Network.Name != worker.Spec.Network.Name || cp.Spec.Placement.Group == "" || worker.Spec.Placement.Group != "" {
+	if cp.Spec.Network.Name != worker.Spec.Network.Name || cp.Spec.Placement.Group == "" || worker.Spec.Placement.Group == cp.Spec.Placement.Group {
 		t.Errorf("control plane: %+v %+v, worker: %+v %+v", cp.Spec.Network, cp.Spec.Placement, worker.Spec.Network, worker.Spec.Placement)
 	}
 	for _, vm := range []*atlas.VM{cp, worker} {

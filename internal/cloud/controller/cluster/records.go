@@ -81,6 +81,16 @@ type Removals struct {
 	Entries []Removal `json:"entries,omitempty"`
 	// StaleNodes lists the Kubernetes Nodes of removed machines that remain to be deleted.
 	StaleNodes []string `json:"staleNodes,omitempty"`
+	// Abandoned lists the VMs of removed machines that their hosts have yet to delete.
+	Abandoned []AbandonedVM `json:"abandoned,omitempty"`
+}
+
+// AbandonedVM is a VM that was passed to [Region.Abandon]. Its slot stays empty for as long as it exists,
+// because a new VM there would have the same name.
+type AbandonedVM struct {
+	Slot string `json:"slot"`
+	VM   string `json:"vm"`
+	Node string `json:"node,omitempty"`
 }
 
 // Of returns the slot's removal, or nil.

@@ -120,19 +120,21 @@ func Update(ctx context.Context, db store.Store, t *cloud.Tenant, f func(store.T
 // Sources returns the sources that wake a controller, keyed by tenant name, when an object in that
 // tenant's snapshot changes. Changes to records produce no events.
 func Sources() []reconcile.Source {
-	owner := func(e store.Event) []string {
-		if tenant := e.Object.Labels[cloudv1.LabelTenant]; tenant != "" {
-			return []string{tenant}
-		}
-		return nil
-	}
 	return []reconcile.Source{
 		{Query: store.Query{Kind: cloud.Tenants.Kind.Name}},
 		{Query: store.Query{Kind: cloud.NodeGroups.Kind.Name}, Keys: ParentKey},
 		{Query: store.Query{Kind: cloud.ConfigPatches.Kind.Name}, Keys: ParentKey},
 		{Query: store.Query{Kind: cloud.EtcdRestores.Kind.Name}, Keys: ParentKey},
-		{Query: store.Query{Kind: cloud.Machines.Kind.Name}, Keys: owner},
+		{Query: store.Query{Kind: cloud.Machines.Kind.Name}, Keys: TenantKey},
 	}
+}
+
+// TenantKey maps an event to the tenant in its object's label, if there is one.
+func TenantKey(e store.Event) []string {
+	if tenant := e.Object.Labels[cloudv1.LabelTenant]; tenant != "" {
+		return []string{tenant}
+	}
+	return nil
 }
 
 // ParentKey maps an event of an object named "<tenant>/<name>" to its tenant.
@@ -240,6 +242,9 @@ func (s *Snapshot) FreeSlots(g *cloud.NodeGroup) (free []string) {
 		return nil
 	}
 	used := map[string]bool{}
+	for _, vm := range s.Removals.Abandoned {
+		used[vm.Slot] = true
+	}
 	missing := g.Spec.Count
 	for _, m := range s.Members(GroupName(g)) {
 		used[Slot(m)] = true

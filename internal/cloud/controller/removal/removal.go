@@ -4,7 +4,7 @@
 // Inputs: a snapshot with its removal list, and the tenant's etcd membership.
 //
 // Outputs: etcd members removed and machines reset through the Talos API; deleted Kubernetes Nodes;
-// the removals record; released machines; cleared finalizers. What a
+// the removals record; released machines; abandoned VMs; cleared finalizers. What a
 // removal is waiting for is returned to the caller.
 package removal
 
@@ -30,13 +30,14 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// Remover removes machines from tenants. All fields except CheckProtection are required.
+// Remover removes machines from tenants. All fields except Region and CheckProtection are required.
 type Remover struct {
 	Store   store.Store
 	Access  *access.Cache
 	Modules *provider.Registry
 	Logger  *slog.Logger
 	Timing  cluster.Timing
+	Region  cluster.Region
 	// CheckProtection returns an error if a consequence would destroy a protected object.
 	CheckProtection func(store.Reader, meta.Consequence) error
 }

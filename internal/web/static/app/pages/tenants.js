@@ -60,6 +60,15 @@ const imageField = {
   when: onVMs,
 };
 /** @type {UI.Field} */
+const repairField = {
+  name: "repair",
+  label: "Repair automatically",
+  type: "checkbox",
+  path: "spec.repair",
+  help: "Replaces a VM that stays dead for ten minutes. Its boot disk is deleted, and its volumes are kept.",
+  when: onVMs,
+};
+/** @type {UI.Field} */
 const pickerField = {
   name: "machines",
   label: "Machines",
@@ -83,6 +92,7 @@ function nodeGroup(name, role, values, size, addresses = picked(values.machines,
         count: Number(size),
         providerClass: "atlas",
         providerConfig: values.image ? { image: values.image } : undefined,
+        repair: values.repair ? { enabled: true } : undefined,
       }
     : { count: addresses.length, providerClass: "metal", providerConfig: { addresses } };
   return { kind: "NodeGroup", metadata: { name, labels: { [labels.role]: role } }, spec };
@@ -177,6 +187,7 @@ const tenantForm = (versions) => ({
     },
     { ...countField, name: "controlPlanes", label: "Control planes", value: "3", path: "spec.count", when: onVMs },
     { ...countField, name: "workers", label: "Workers", value: "2", when: onVMs },
+    repairField,
     {
       ...pickerField,
       help: "Talos is installed on the chosen machines, which erases their install disks. Three control planes survive the loss of one.",
@@ -213,6 +224,7 @@ function addNodeGroup(tenant) {
       providerField,
       imageField,
       { ...countField, name: "count", label: "Machines", value: "1", path: "spec.count", when: onVMs },
+      repairField,
       { ...pickerField, control: machinePicker({ member: "Add" }) },
     ],
     /** @param {GroupValues} values */
@@ -356,6 +368,7 @@ function Overview({ target: { name }, object: { spec, status } }) {
     ["Name", (group) => link("NodeGroup", group.metadata.name, name)],
     ["Role", roleOf],
     ["Provider", (group) => group.spec.providerClass],
+    ["Repair", (group) => (group.spec.repair?.enabled ? "Automatic" : "Manual")],
     ["Healthy", (group) => `${group.status.machines?.healthy ?? 0} of ${group.spec.count}`],
     ["", (group) => html`<${ActionButton} small action=${scale(target(group), group)} />`],
   ];

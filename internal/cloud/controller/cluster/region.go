@@ -1,0 +1,40 @@
+package cluster
+
+import (
+	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/kernel/reconcile"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+// Region gives the controllers access to the server's own VMs, which another plane manages.
+type Region interface {
+	// VMs returns the VMs that the tenant's applies have created, including abandoned ones.
+	VMs(r store.Reader, t *cloud.Tenant) (VMs, error)
+	// Abandon deletes a VM and hides it from the tenant's applies, which would wait for its host. The VM
+	// keeps its name, addresses and volumes until that host has stopped it or is removed.
+	Abandon(tx store.Tx, t *cloud.Tenant, vm string) error
+	// Sources returns the sources that wake a controller, keyed by tenant name, when the tenant's
+	// objects in the region change.
+	Sources() []reconcile.Source
+}
+
+// VM is a virtual machine of a tenant.
+type VM struct {
+	Name, Host string
+	// Address is the management address of its machine.
+	Address string
+	// Unobserved is true while its host cannot say whether it runs.
+	Unobserved bool
+	// Abandoned is true after [Region.Abandon].
+	Abandoned bool
+	// Excuse, if set, is why its machine may be down without having failed, such as "its VM is stopped".
+	Excuse string
+}
+
+// VMs lists the virtual machines of a tenant.
+type VMs []*VM
+
+// Of returns the VM that was created for m, or nil.
+func (list VMs) Of(m *cloud.Machine) *VM {
+	return Find(list, func(vm *VM) bool { return Provisioned(m) && vm.Address == cloud.HostOf(m) })
+}

@@ -1,0 +1,102 @@
+package server
+
+import (
+	"fmt"
+
+	"k8s.io/apimachinery/pkg/labels"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/atlas/addresses"
+	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/kernel/differences"
+	"freehold.dev/freehold/internal/kernel/reconcile"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+// tenantRegion implements [cluster.Region] with Atlas.
+type tenantRegion struct{}
+
+// abandonedBy returns the [atlasv1.LabelOwner] of the VMs that t has abandoned.
+func abandonedBy(t *cloud.Tenant) string { return "abandoned-" + t.UID }
+
+func (tenantRegion) Sources() []reconcile.Source {
+	return []reconcile.Source{{Query: store.Query{Kind: atlas.VMs.Kind.Name}, Keys: cluster.TenantKey}}
+}
+
+func (tenantRegion) VMs(r store.Reader, t *cloud.Tenant) (cluster.VMs, error) {
+	selector, err := labels.Parse(fmt.Sprintf("%s in (%s, %s)", atlasv1.LabelOwner, t.UID, abandonedBy(t)))
+	if err != nil {
+		return nil, fmt.Errorf("select the VMs of tenant %s: %w", t.Name, err)
+	}
+	stored, _, err := atlas.VMs.List(r, store.Query{Selector: selector})
+	if err != nil {
+		return nil, fmt.Errorf("list the VMs of tenant %s: %w", t.Name, err)
+	}
+	var list cluster.VMs
+	for _, vm := range stored {
+		host, err := atlas.Lookup(r, atlas.Hosts, vm.Status.Host)
+		if err != nil {
+			return nil, fmt.Errorf("read the host of VM %s: %w", vm.Name, err)
+		}
+		difference, err := differences.Lookup(r, meta.ObjectReference{Kind: "VirtualMachine", Name: vm.Name})
+		if err != nil {
+			return nil, fmt.Errorf("read the difference of VM %s: %w", vm.Name, err)
+		}
+		changed := difference != nil && difference.Status.Type == meta.DifferenceChanged
+		list = append(list, &cluster.VM{
+			Name: vm.Name, Host: vm.Status.Host, Address: vm.Status.PublicIPv4.String(),
+			Unobserved: vm.Status.State == atlasv1.StateUnknown,
+			Abandoned:  vm.Labels[atlasv1.LabelOwner] != t.UID,
+			Excuse:     downtimeExcuse(vm, host, changed),
+		})
+	}
+	return list, nil
+}
+
+// downtimeExcuse returns [cluster.VM.Excuse]. host is nil if it was removed. changed is true if the host has
+// a newer spec than the database.
+func downtimeExcuse(vm *atlas.VM, host *atlas.Host, changed bool) string {
+	cordoned := host != nil && (host.Spec.Unschedulable || host.Spec.Drain)
+	switch {
+	case vm.Spec.Power == atlasv1.PowerStopped || vm.Status.State == atlasv1.StateStopped:
+		return fmt.Sprintf(`its VM is stopped; start it with "freehold start vm %s"`, vm.Name)
+	case vm.Spec.Power == atlasv1.PowerPaused || vm.Status.State == atlasv1.StatePaused:
+		return "its VM is paused"
+	case vm.Status.Migration != "":
+		return "its VM is being moved by migration " + vm.Status.Migration
+	case changed:
+		return "its VM is newer than the server's database"
+	case cordoned && !atlas.HostResponds(host):
+		return fmt.Sprintf("its host %s is cordoned, and may be down for maintenance", host.Name)
+	}
+	return ""
+}
+
+func (tenantRegion) Abandon(tx store.Tx, t *cloud.Tenant, name string) error {
+	vm, err := atlas.VMs.Get(tx, name)
+	if err != nil {
+		return fmt.Errorf("read the VM: %w", err)
+	}
+	reserved, err := atlas.Lookup(tx, atlas.ReservedAddresses, vm.Spec.Network.ReservedAddress)
+	if err != nil {
+		return fmt.Errorf("read its address: %w", err)
+	}
+	if reserved != nil && reserved.Labels[atlasv1.LabelOwner] == t.UID && reserved.Spec.Address == vm.Status.PublicIPv4 {
+		if err := addresses.Unreserve(tx, reserved, vm); err != nil {
+			return err
+		}
+	}
+	// The tenant's label stays, because it keeps the user data redacted. With a role, a stuck migration
+	// of the VM would hold up the control plane.
+	vm.Labels[atlasv1.LabelOwner] = abandonedBy(t)
+	delete(vm.Labels, cloudv1.LabelRole)
+	if err := atlas.VMs.Update(tx, vm); err != nil {
+		return fmt.Errorf("change its owner: %w", err)
+	}
+	_, err = tx.Delete(atlas.VMs.Kind.Name, name, 0)
+	return err
+}

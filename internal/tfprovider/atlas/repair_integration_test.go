@@ -1,0 +1,65 @@
+//go:build integration
+
+package atlas_test
+
+import (
+	"slices"
+	"testing"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/client"
+	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/atlas/atlastest"
+)
+
+func TestMachinesOnDeadHostAreReplaced(t *testing.T) {
+	c := newCloud(t)
+	c.region.AddHost("h3", atlastest.Capacity(4096))
+	c.createTenantOf(cloudv1.NodeGroupSpec{Count: 3, Repair: cloudv1.RepairPolicy{Enabled: true, AfterSeconds: 1}})
+	c.awaitCondition(meta.ConditionReady, meta.ConditionTrue, "")
+	host := c.vm("prod-cp-1").Status.Host
+	dead := slices.DeleteFunc(atlastest.List(c.region, atlas.VMs), func(vm *atlas.VM) bool { return vm.Status.Host != host })
+	if len(dead) != 2 || dead[1].Labels[cloudv1.LabelNodeGroup] != "prod-w" {
+		t.Fatalf("host %s has %d VMs, want one of each role", host, len(dead))
+	}
+	must(client.Volumes(c.Admin).Create(t.Context(), &atlasv1.Volume{Metadata: meta.Metadata{Name: "data"}, Spec: atlasv1.VolumeSpec{SizeMiB: 64}}))
+	must(client.VirtualMachines(c.Admin).Patch(t.Context(), dead[1].Name, []byte(`{"spec":{"volumes":[{"name":"data"}]}}`)))
+	awaitVolume := func(state atlasv1.VolumeState) {
+		c.until("the volume to be "+string(state), func() (any, bool) {
+			s := atlastest.Get(c.region, atlas.Volumes, "data").Status
+			return s, s.State == state && s.Host == host
+		})
+	}
+	awaitVolume(atlasv1.VolumeAttached)
+	allocated := func() int { return int(atlastest.Get(c.region, atlas.AddressPools, "lan").Status.Allocated) }
+	before := allocated()
+
+	t.Log("the host dies")
+	c.region.Host(host).SetDown(true)
+	for _, vm := range dead {
+		c.sim.Machine(vm.Status.PublicIPv4).PowerOff()
+	}
+	for _, vm := range dead {
+		c.until(vm.Name+" to be deleted", func() (any, bool) {
+			return must(client.Tenants(c.Admin).Get(t.Context(), "prod")).Status.Conditions, c.vm(vm.Name).Deleting()
+		})
+	}
+	if replacement := must(client.TenantMachines(c.Admin, "prod").Get(t.Context(), c.vm("prod-cp-3").UID)); !replacement.Status.Ready {
+		t.Error("the second repair did not wait for the first")
+	}
+	c.awaitCondition(meta.ConditionReady, meta.ConditionTrue, "")
+	c.awaitCondition(cloudv1.ConditionQuorumAtRisk, meta.ConditionTrue, "2 of the 3")
+	if got := allocated(); got != before+len(dead) {
+		t.Errorf("%d addresses are allocated, want %d: the dead VMs must keep theirs", got, before+len(dead))
+	}
+
+	t.Log("the host returns")
+	c.region.Host(host).SetDown(false)
+	c.until("the dead VMs and their addresses to be released", func() (any, bool) {
+		left := c.region.Host(host).VMs()
+		return left, len(left) == 0 && allocated() == before
+	})
+	awaitVolume(atlasv1.VolumeDetached)
+}
