@@ -10,6 +10,14 @@ import (
 // it in spec.volumes.
 type Volume = meta.Resource[VolumeSpec, VolumeStatus]
 
+// Annotations of the volumes that tenants provision.
+const (
+	// AnnotationClaim is the NAMESPACE/NAME of the PersistentVolumeClaim that last used the volume.
+	AnnotationClaim = "freehold.dev/claim"
+	// AnnotationUnclaimed says why no claim uses the volume any more. It is kept until an operator deletes it.
+	AnnotationUnclaimed = "freehold.dev/unclaimed"
+)
+
 // VolumeSpec is the desired state of a volume.
 type VolumeSpec struct {
 	SizeMiB     int64  `json:"sizeMiB" doc:"The size in MiB. It can grow while the volume is in use, but cannot shrink."`

@@ -25,6 +25,7 @@ type TenantSpec struct {
 	ConfigPatches        []InlinePatch      `json:"configPatches,omitempty" doc:"Talos config patches for all machines, applied in order before ConfigPatch objects."`
 	Drain                DrainPolicy        `json:"drain,omitzero" doc:"How machines are drained before a reboot or removal."`
 	HealthChecks         []HealthCheck      `json:"healthChecks,omitempty" doc:"Requirements on Kubernetes objects that must hold before each healthy machine is updated, restarted or removed. A missing object or an error fails a check."`
+	Limits               Limits             `json:"limits,omitzero" doc:"What a tenant on VMs can request through Kubernetes. Lowering a limit takes nothing away."`
 	Paused               bool               `json:"paused,omitempty" doc:"If true, no apply, update, removal or restart starts. Machines are still observed. Deleting the tenant overrides it."`
 	EtcdSnapshots        EtcdSnapshotPolicy `json:"etcdSnapshots,omitzero" doc:"Automatic etcd snapshots. By default, one is taken every 6 hours and before each upgrade."`
 }

@@ -75,6 +75,7 @@ func (c TenantChange) Validate(rules Rules) (errs field.ErrorList) {
 		errs = append(errs, field.Invalid(at.Child("drain", "timeoutSeconds"), n, fmt.Sprintf("must be between 1 and %d", cloudv1.MaxDrainTimeoutSeconds)))
 	}
 	errs = append(errs, validateHealthChecks(s.HealthChecks, at.Child("healthChecks"))...)
+	errs = append(errs, validateLimits(s.Limits, at.Child("limits"))...)
 	errs = append(errs, validateSchematic(s.Schematic, at.Child("schematic"))...)
 	errs = append(errs, validateCustomization(c.New, at)...)
 	errs = append(errs, validateDiskEncryption(s.DiskEncryption, at.Child("diskEncryption"))...)

@@ -145,7 +145,7 @@ func (s *Server) buildPlanes(ctx context.Context) error {
 	s.onClose(s.controllers.Close)
 	s.addHealthCheck("controllers", s.controllers.Health)
 	s.workers = append(s.workers, s.controllers.Run)
-	return buildAll(ctx, s.buildCloud, s.buildHub, s.buildAtlas, s.buildEvents, s.buildBackups, s.buildAPI)
+	return buildAll(ctx, s.buildCloud, s.buildHub, s.buildAtlas, s.buildCloudProvider, s.buildEvents, s.buildBackups, s.buildAPI)
 }
 
 func (s *Server) listen(address string) (net.Listener, error) {

@@ -47,6 +47,7 @@ var TenantInfo = &resource.Info{
 		cloudv1.ConditionHalted, cloudv1.ConditionJoining, cloudv1.ConditionMachinesMissing, cloudv1.ConditionMachinesUnreachable,
 		cloudv1.ConditionPaused, cloudv1.ConditionQuorumAtRisk, cloudv1.ConditionRepairing,
 		cloudv1.ConditionSnapshotsFailing, cloudv1.ConditionTalosVersionAhead, cloudv1.ConditionUpdating,
+		cloudv1.ConditionLoadBalancersDegraded, cloudv1.ConditionTopologyDegraded, cloudv1.ConditionVolumesDegraded,
 	},
 	Health: summary.Rules{
 		cloudv1.ConditionBlocked:             meta.HealthFailing,
@@ -62,6 +63,13 @@ var TenantInfo = &resource.Info{
 		cloudv1.ConditionQuorumAtRisk:        meta.HealthWarning,
 		cloudv1.ConditionSnapshotsFailing:    meta.HealthWarning,
 		"NoControlPlane":                     meta.HealthWarning,
+
+		cloudv1.ConditionLoadBalancersDegraded: meta.HealthWarning,
+		cloudv1.ConditionTopologyDegraded:      meta.HealthWarning,
+		cloudv1.ConditionVolumesDegraded:       meta.HealthWarning,
+
+		cloudv1.ConditionLoadBalancersDegraded + "/" + cloudv1.ReasonFailing: meta.HealthFailing,
+		cloudv1.ConditionVolumesDegraded + "/" + cloudv1.ReasonFailing:       meta.HealthFailing,
 
 		cloudv1.ConditionUpdating + "/" + cloudv1.ReasonStopped: meta.HealthFailing,
 		applied + cloudv1.ReasonApplyFailed:                     meta.HealthFailing,

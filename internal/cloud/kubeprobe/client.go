@@ -1,7 +1,6 @@
 package kubeprobe
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"encoding/json"
@@ -63,33 +62,14 @@ func (c *Client) get(ctx context.Context, path string, out any) error {
 
 // do sends in as JSON and decodes the response into out. Either may be nil.
 func (c *Client) do(ctx context.Context, method, path, contentType string, in, out any) (err error) {
-	var body []byte
-	if in != nil {
-		if body, err = json.Marshal(in); err != nil {
-			return fmt.Errorf("encode request for %s: %w", path, err)
-		}
-	}
-	req, err := http.NewRequestWithContext(ctx, method, c.endpoint+path, bytes.NewReader(body))
+	response, err := c.Open(ctx, method, path, contentType, in)
 	if err != nil {
-		return fmt.Errorf("build request for %s: %w", path, err)
+		return err
 	}
-	req.Header.Set("Accept", "application/json")
-	if in != nil {
-		req.Header.Set("Content-Type", contentType)
-	}
-	resp, err := c.http.Do(req)
+	defer func() { _ = response.Close() }()
+	body, err := io.ReadAll(io.LimitReader(response, maxResponse))
 	if err != nil {
-		return fmt.Errorf("cannot reach %s: %s", c.endpoint, explain(err))
-	}
-	defer func() { _ = resp.Body.Close() }()
-	if body, err = io.ReadAll(io.LimitReader(resp.Body, maxResponse)); err != nil {
 		return fmt.Errorf("read response from %s: %w", path, err)
-	}
-	if resp.StatusCode/100 != 2 {
-		refused := new(StatusError)
-		_ = json.Unmarshal(body, &refused.Status) // A proxy may respond with anything.
-		refused.Code = int32(resp.StatusCode)
-		return refused
 	}
 	if out == nil {
 		return nil

@@ -78,6 +78,8 @@ var resources = []*Resource{
 	{Group: "rbac.authorization.k8s.io", Version: "v1", Plural: "roles", Kind: "Role", Namespaced: true, Type: rbacv1.Role{}},
 	{Group: "rbac.authorization.k8s.io", Version: "v1", Plural: "rolebindings", Kind: "RoleBinding", Namespaced: true, Type: rbacv1.RoleBinding{}},
 	{Group: "storage.k8s.io", Version: "v1", Plural: "storageclasses", Kind: "StorageClass", Short: []string{"sc"}, Type: storagev1.StorageClass{}},
+	{Group: "storage.k8s.io", Version: "v1", Plural: "csidrivers", Kind: "CSIDriver", Type: storagev1.CSIDriver{}},
+	{Group: "storage.k8s.io", Version: "v1", Plural: "volumeattachments", Kind: "VolumeAttachment", Type: storagev1.VolumeAttachment{}},
 }
 
 func findResource(group, version, plural string) *Resource {

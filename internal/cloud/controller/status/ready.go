@@ -163,6 +163,12 @@ func (v *view) patchReadiness(p *cloud.ConfigPatch) readiness {
 	return r
 }
 
+// notFailing requires that the tenant's condition of the given type is at most a warning.
+func (v *view) notFailing(kind string) readiness {
+	c := v.tenantCondition(kind)
+	return notReadyIf(c.Reason == cloudv1.ReasonFailing, c.Type, c.Message)
+}
+
 func (v *view) restoreReadiness() readiness {
 	if v.Restore == nil {
 		return readiness{}
@@ -189,5 +195,7 @@ func (v *view) tenantReadiness(s cloudv1.TenantStatus) readiness {
 		notReadyIf(s.Phase != cloudv1.PhaseActive, "Scaling", "tenant is "+string(s.Phase)),
 		notReadyIf(!s.ControlPlaneReady, cloudv1.ConditionEtcdUnhealthy, cmp.Or(etcd.Message, "etcd has no quorum")),
 		notReadyIf(!s.Ready, cloudv1.ConditionAPINotReady, cmp.Or(v.probe.api.Message, "the Kubernetes API is not ready")),
+		v.notFailing(cloudv1.ConditionVolumesDegraded),
+		v.notFailing(cloudv1.ConditionLoadBalancersDegraded),
 	)
 }

@@ -1,0 +1,28 @@
+package server
+
+import (
+	"context"
+
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/kubeprobe"
+	"freehold.dev/freehold/internal/cloudprovider"
+)
+
+// buildCloudProvider connects the Kubernetes APIs of tenants to Atlas.
+func (s *Server) buildCloudProvider(context.Context) error {
+	if s.config.Hooks.NoCloudControllers {
+		return nil
+	}
+	timeout := cluster.Timing{}.WithDefaults().APIProbeTimeout
+	runner := &cloudprovider.Runner{
+		Store: s.Store, Logger: s.Logger,
+		Connect: func(ctx context.Context, tenant *cluster.Snapshot) (*kubeprobe.Client, error) {
+			return s.cloud.controllers.Access.Kubernetes(ctx, tenant, timeout)
+		},
+		Controllers: []cloudprovider.Controller{
+			cloudprovider.Topology(),
+		},
+	}
+	s.workers = append(s.workers, runner.Run)
+	return runner.Add(s.controllers)
+}
