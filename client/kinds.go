@@ -149,6 +149,11 @@ func Networks(c *Client) Collection[atlasv1.NetworkSpec, atlasv1.NetworkStatus] 
 	return Collection[atlasv1.NetworkSpec, atlasv1.NetworkStatus]{c: c, path: api + "/networks"}
 }
 
+// LoadBalancers returns the collection of load balancers.
+func LoadBalancers(c *Client) Collection[atlasv1.LoadBalancerSpec, atlasv1.LoadBalancerStatus] {
+	return Collection[atlasv1.LoadBalancerSpec, atlasv1.LoadBalancerStatus]{c: c, path: api + "/load-balancers"}
+}
+
 // AddressPools returns the collection of address pools.
 func AddressPools(c *Client) Collection[atlasv1.AddressPoolSpec, atlasv1.AddressPoolStatus] {
 	return Collection[atlasv1.AddressPoolSpec, atlasv1.AddressPoolStatus]{c: c, path: api + "/address-pools"}

@@ -15,6 +15,8 @@ type Sync struct {
 	Record         string       `json:"record,omitempty" required:"false" doc:"Text that the host stores for the caller without interpreting it."`
 
 	NameZones []NameZone `json:"name_zones,omitempty" required:"false" doc:"The names that the host's VMs can resolve."`
+
+	LoadBalancers []LoadBalancer `json:"load_balancers,omitempty" required:"false" doc:"The load balancers that the host runs."`
 }
 
 // Region is the part of the last [Sync] that a caller cannot know if its own records are out of date.
@@ -23,6 +25,8 @@ type Region struct {
 	Record         string `json:"record,omitempty" doc:"The record of the last sync."`
 
 	NameZones []NameZone `json:"name_zones,omitempty" doc:"The name zones of the last sync."`
+
+	LoadBalancers []LoadBalancer `json:"load_balancers,omitempty" doc:"The load balancers of the last sync."`
 }
 
 // Peer is another host in the WireGuard mesh.
@@ -53,6 +57,8 @@ type HostReport struct {
 	BlockedMerges []string `json:"blocked_merges,omitempty" doc:"The IDs of the VMs whose unneeded disk layers the host has no room to merge."`
 
 	Features HostFeatures `json:"features,omitzero" required:"false" doc:"The optional hardware that the host can give to VMs."`
+
+	LoadBalancers []LoadBalancerReport `json:"load_balancers,omitempty" doc:"The state of each load balancer on the host."`
 }
 
 // HostCapacity is a host's allocatable capacity and the part of it that is not reserved.

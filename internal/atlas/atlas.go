@@ -324,9 +324,11 @@ func Users(kind string, names ...string) (refs []meta.ObjectReference) {
 	return refs
 }
 
-// DescribeUsers names the first few of the VMs, images, restores and reserved addresses that use an object.
+// DescribeUsers names the first few of the objects that use another.
 func DescribeUsers(users []meta.ObjectReference) string {
-	nouns := map[string]string{"VirtualMachine": "virtual machine", "Image": "image", "VMRestore": "restore", "ReservedAddress": "reserved address"}
+	nouns := map[string]string{
+		"VirtualMachine": "virtual machine", "Image": "image", "VMRestore": "restore", "ReservedAddress": "reserved address", "LoadBalancer": "load balancer",
+	}
 	var names []string
 	for _, user := range users {
 		names = append(names, fmt.Sprintf("%s %q", nouns[user.Kind], user.Name))

@@ -77,6 +77,7 @@ func TestHardwarePagesWork(t *testing.T) {
 		"install-from-an-iso.md": {"installer.iso": sample("hybrid.iso.gz"), "windows-11.iso": sample("uefi.iso.gz"), "virtio-win.iso": sample("data.iso.gz")},
 		"import-a-vm.md":         {"wiki.ova": ova.Bytes(), "files.vhdx": sample("dynamic.vhdx.gz")},
 		"put-vms-on-the-lan.md":  nil,
+		"use-a-load-balancer.md": nil,
 	} {
 		t.Run(page, func(t *testing.T) {
 			withHosts(t, func(t *testing.T, s *shell, r *atlastest.Region) {

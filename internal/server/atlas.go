@@ -12,6 +12,7 @@ import (
 	"freehold.dev/freehold/internal/atlas/backups"
 	"freehold.dev/freehold/internal/atlas/hosts"
 	"freehold.dev/freehold/internal/atlas/images"
+	"freehold.dev/freehold/internal/atlas/loadbalancers"
 	"freehold.dev/freehold/internal/atlas/migrations"
 	"freehold.dev/freehold/internal/atlas/networks"
 	"freehold.dev/freehold/internal/atlas/restores"
@@ -49,6 +50,7 @@ func (s *Server) atlasResources() resource.Registry {
 		addresses.Pools(s.atlas.mesh),
 		ownedAddresses(addresses.Reserved()),
 		networks.Definition(),
+		loadbalancers.Definition(),
 		volumes.Pools(),
 		volumes.Definition(),
 		vms.SSHKeyDefinition(keyOwner),
@@ -89,7 +91,11 @@ func (s *Server) buildAtlas(ctx context.Context) error {
 	if err := disks.Add(s.controllers); err != nil {
 		return err
 	}
-	syncer := s.newSyncer(machines, disks)
+	balancers := &loadbalancers.Controller{Store: s.Store, Logger: s.Logger, Mesh: s.atlas.mesh, RecordKey: s.rootKey.Key("freehold atlas load balancer key")}
+	if err := balancers.Add(s.controllers); err != nil {
+		return err
+	}
+	syncer := s.newSyncer(machines, disks, balancers)
 	s.atlas.usage = &usage.Service{Store: s.Store, Connect: s.atlas.connect, Logger: s.Logger}
 	s.workers = append(s.workers, syncer.Run, s.atlas.usage.Run)
 	if err := s.restoreVMs(syncer); err != nil {
@@ -141,10 +147,10 @@ func (s *Server) restoreVMs(syncer *hosts.Syncer) error {
 }
 
 // newSyncer returns the syncer of hosts, which passes their reports to the controllers.
-func (s *Server) newSyncer(machines *vms.Controller, disks *volumes.Controller) *hosts.Syncer {
+func (s *Server) newSyncer(machines *vms.Controller, disks *volumes.Controller, balancers hosts.Balancers) *hosts.Syncer {
 	return hosts.NewSyncer(hosts.Config{
 		Store: s.Store, Connect: s.atlas.connect, Logger: s.Logger, Mesh: s.atlas.mesh, Observe: machines.Observe, ObserveVolumes: disks.Observe,
-		TrustedKey: s.atlas.signer.TrustedKey(), RosterKey: s.rootKey.Key("freehold atlas roster key"),
+		TrustedKey: s.atlas.signer.TrustedKey(), RosterKey: s.rootKey.Key("freehold atlas roster key"), Balancers: balancers,
 	})
 }
 

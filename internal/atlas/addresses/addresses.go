@@ -44,6 +44,13 @@ func unclaimedUserOf(r store.Reader, value fmt.Stringer) (string, error) {
 	if name, err := releasedBy(r, value); name != "" || err != nil {
 		return fmt.Sprintf("virtual machine %q", name), err
 	}
+	balancers, err := atlas.FindLoadBalancers(r, atlas.ByAddress, value.String())
+	if err != nil {
+		return "", err
+	}
+	if len(balancers) > 0 {
+		return balancerOwner(balancers[0]), nil
+	}
 	return hostUsing(r, value)
 }
 

@@ -119,7 +119,7 @@ func networkWith(r store.Reader, prefix netip.Prefix) (string, error) {
 			return networkName(vm), nil
 		}
 	}
-	return "", unavailable("its prefix %s belongs to a network that has no VMs", prefix)
+	return "", unavailable("its prefix %s belongs to a network that has only load balancers; delete those first", prefix)
 }
 
 // checkInUse returns an error if a network is kept only by VMs that are gone. Their removal frees its
@@ -138,6 +138,9 @@ func checkInUse(r store.Reader, name string) error {
 		default:
 			return nil
 		}
+	}
+	if len(gone) == 0 {
+		return unavailable("its mesh address conflicts with network %q, which has only load balancers; delete those first", name)
 	}
 	return unavailable("its mesh address conflicts with network %q, whose VMs are gone; first accept that they are missing: %s", name, atlas.Abbreviate(gone, 5))
 }
@@ -207,13 +210,7 @@ func fitReserved(r store.Reader, vm *atlas.VM) (note string, _ error) {
 // transaction. If Claim has to create the VM's reserved address, it gives it the given labels.
 func Claim(tx store.Tx, vm *atlas.VM, reservedLabels map[string]string) error {
 	if address := vm.Status.MeshIPv4; address.IsValid() {
-		n, err := load[network](tx, networkBlobs+networkName(vm))
-		if err != nil {
-			return err
-		}
-		n.Prefix = atlas.NetworkOf(address)
-		n.Last = address
-		if err := n.claim(tx, networkName(vm), ownerOf(vm)); err != nil {
+		if err := claimInNetwork(tx, networkName(vm), address, ownerOf(vm)); err != nil {
 			return fmt.Errorf("claim %s: %w", address, err)
 		}
 	}
@@ -226,6 +223,17 @@ func Claim(tx store.Tx, vm *atlas.VM, reservedLabels map[string]string) error {
 		_, err := claimInPool(tx, address, ownerOf(vm))
 		return err
 	}
+}
+
+// claimInNetwork gives a mesh address to owner, and its prefix to the named network.
+func claimInNetwork(tx store.Tx, name string, address netip.Addr, owner string) error {
+	n, err := load[network](tx, networkBlobs+name)
+	if err != nil {
+		return err
+	}
+	n.Prefix = atlas.NetworkOf(address)
+	n.Last = address
+	return n.claim(tx, name, owner)
 }
 
 // claimInPool gives address to owner, and returns the name of its pool.

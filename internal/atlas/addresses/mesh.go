@@ -71,8 +71,12 @@ func SetMesh(ctx context.Context, s store.Store, mesh netip.Prefix) error {
 		if err != nil {
 			return err
 		}
-		if vms.Total > 0 {
-			return fmt.Errorf("cannot be changed while virtual machines exist; start the server with %s and delete them first", old)
+		balancers, err := tx.List(store.Query{Kind: atlas.LoadBalancers.Kind.Name, Limit: 1})
+		if err != nil {
+			return err
+		}
+		if vms.Total+balancers.Total > 0 {
+			return fmt.Errorf("cannot be changed while load balancers or virtual machines exist; start the server with %s and delete them first", old)
 		}
 		pools, _, err := atlas.AddressPools.List(tx, store.Query{})
 		if err != nil {

@@ -171,7 +171,7 @@ func validateRange(s string, mesh netip.Prefix, others map[*atlas.AddressPool]*n
 	return nil
 }
 
-// checkUnused returns a 409 if affected is true for the address of any VM or reserved address in the
+// checkUnused returns a 409 if affected is true for the address of any VM, load balancer or reserved address in the
 // pool. For a VM that is still waiting for an address, affected is called with the zero address.
 func checkUnused(r store.Reader, pool *atlas.AddressPool, action string, affected func(netip.Addr) bool) error {
 	vms, _, err := atlas.VMs.List(r, store.Query{}) // a VM may have an address that its spec no longer asks for
@@ -179,6 +179,10 @@ func checkUnused(r store.Reader, pool *atlas.AddressPool, action string, affecte
 		return err
 	}
 	reserved, _, err := atlas.ReservedAddresses.List(r, store.Query{})
+	if err != nil {
+		return err
+	}
+	balancers, _, err := atlas.LoadBalancers.List(r, store.Query{})
 	if err != nil {
 		return err
 	}
@@ -194,6 +198,11 @@ func checkUnused(r store.Reader, pool *atlas.AddressPool, action string, affecte
 	for _, a := range reserved {
 		if a.Spec.AddressPool == pool.Name && affected(a.Spec.Address) {
 			users = append(users, meta.ObjectReference{Kind: "ReservedAddress", Name: a.Name})
+		}
+	}
+	for _, lb := range balancers {
+		if lost(lb.Spec.Address) {
+			users = append(users, meta.ObjectReference{Kind: "LoadBalancer", Name: lb.Name})
 		}
 	}
 	if len(users) == 0 {

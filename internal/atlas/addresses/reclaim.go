@@ -1,7 +1,6 @@
 package addresses
 
 import (
-	"errors"
 	"fmt"
 	"net/netip"
 
@@ -14,7 +13,7 @@ import (
 // available, it returns an [*UnavailableError] or, with orOthers, clears it so that [Assign] chooses another.
 // Unlike an adoption, it never moves the VM to another network or changes a reserved address.
 func Reclaim(tx store.Tx, vm *atlas.VM, mesh netip.Prefix, reservedLabels map[string]string, orOthers bool) error {
-	replaceable := func(err error) bool { return orOthers && errors.As(err, new(*UnavailableError)) }
+	replaceable := func(err error) bool { return orOthers && isUnavailable(err) }
 	if err := checkFormerMesh(tx, vm, mesh); replaceable(err) {
 		vm.Status.MeshIPv4 = netip.Addr{}
 	} else if err != nil {
@@ -87,7 +86,7 @@ func requestAnother(r store.Reader, vm *atlas.VM) error {
 	n.ReservedAddress, n.AddressPool = "", ""
 	if pool, err := poolContaining(r, vm.Status.PublicIPv4); err == nil {
 		n.AddressPool = pool.Name
-	} else if !errors.As(err, new(*UnavailableError)) {
+	} else if !isUnavailable(err) {
 		return err
 	}
 	vm.Status.PublicIPv4 = netip.Addr{}

@@ -104,16 +104,25 @@ func choosePool(r store.Reader, spec *atlasv1.ReservedAddressSpec) (_ field.Erro
 
 // reserve claims the address of a reserved address that has just been created.
 func reserve(tx store.Tx, a *atlas.ReservedAddress) (err error) {
-	spec := &a.Spec
-	if !spec.Address.IsValid() {
-		spec.Address, err = allocate(tx, spec.AddressPool, reservedOwner(a.Name))
-		if errors.Is(err, ErrExhausted) {
-			return rest.Conflict("%s", err)
-		} else if err != nil {
-			return err
-		}
-		return atlas.ReservedAddresses.Update(tx, a)
+	if a.Spec.Address, err = claimRequested(tx, a.Spec, reservedOwner(a.Name)); err != nil {
+		return err
 	}
+	return atlas.ReservedAddresses.Update(tx, a)
+}
+
+// claimRequested gives owner the address in spec or, if there is none, a free one of its pool. It returns a 409 if it cannot.
+func claimRequested(tx store.Tx, spec atlasv1.ReservedAddressSpec, owner string) (netip.Addr, error) {
+	if spec.Address.IsValid() {
+		return spec.Address, claimExact(tx, spec, owner)
+	}
+	address, err := allocate(tx, spec.AddressPool, owner)
+	if errors.Is(err, ErrExhausted) {
+		return address, rest.Conflict("%s", err)
+	}
+	return address, err
+}
+
+func claimExact(tx store.Tx, spec atlasv1.ReservedAddressSpec, owner string) error {
 	user, err := userOf(tx, spec.Address)
 	if err != nil {
 		return err
@@ -128,7 +137,7 @@ func reserve(tx store.Tx, a *atlas.ReservedAddress) (err error) {
 	if c := conflictOf(pool, spec.Address); c != nil {
 		return rest.Conflict("host %s found that %s; such addresses are skipped: %s", c.Host, c.Message, recheckHint(pool))
 	}
-	return claim(tx, pool, spec.Address, reservedOwner(a.Name))
+	return claim(tx, pool, spec.Address, owner)
 }
 
 // ReserveHeld turns the address that vm has from its pool into a reserved address that is attached to vm,

@@ -48,6 +48,8 @@ type Host struct {
 	migrationFault      *metalv1.Fault
 	faults              []metalv1.Fault
 	silentPeers         []string
+	balancers           []metalv1.LoadBalancer
+	unhealthy           []netip.Addr
 	launchFault         *metalv1.Fault
 }
 
@@ -338,7 +340,7 @@ func (h *Host) route() {
 	h.Handle("GET /v1/host", h.report)
 	handle(h, "GET /v1/region", http.StatusOK, func(*http.Request, none) (any, *metalv1.Fault) {
 		last := h.synced()
-		return metalv1.Region{WireGuardPeers: last.WireGuardPeers, Record: last.Record, NameZones: last.NameZones}, nil
+		return metalv1.Region{WireGuardPeers: last.WireGuardPeers, Record: last.Record, NameZones: last.NameZones, LoadBalancers: last.LoadBalancers}, nil
 	})
 	h.routeVMs()
 	h.routeVolumes()
@@ -362,6 +364,7 @@ func (h *Host) sync(w http.ResponseWriter, req *http.Request) {
 	if !h.region.DiscardSyncs {
 		unlock := h.lock()
 		h.lastSync = body.Bytes()
+		h.syncBalancers()
 		unlock()
 	}
 	h.report(w, req)
@@ -392,6 +395,7 @@ func (h *Host) report(w http.ResponseWriter, _ *http.Request) {
 		Faults:          h.faults,
 		SilentPeers:     h.silentPeers,
 		Features:        h.reportedFeatures(),
+		LoadBalancers:   h.balancerReports(),
 	}
 	for _, id := range slices.Sorted(maps.Keys(h.vms)) {
 		m := h.vms[id]

@@ -48,6 +48,8 @@ type Region struct {
 	mu     sync.Mutex // guards the following, and the state of all hosts
 	hosts  map[string]*Host
 	active []*migration
+	// elected is keyed by the ID of a load balancer.
+	elected map[string]activeInstance
 }
 
 // Kinds returns the stored kinds that the controllers of a region share.
@@ -56,6 +58,7 @@ func Kinds() []store.Kind {
 		atlas.Hosts.Kind, atlas.VMs.Kind, atlas.Images.Kind, atlas.Snapshots.Kind,
 		atlas.AddressPools.Kind, atlas.ReservedAddresses.Kind, atlas.Migrations.Kind, atlas.HostEvidence.Kind, differences.Type.Kind,
 		atlas.Volumes.Kind, atlas.StoragePools.Kind, atlas.Backups.Kind, atlas.BackupPolicies.Kind, atlas.Restores.Kind, atlas.Networks.Kind,
+		atlas.LoadBalancers.Kind,
 	}
 }
 
@@ -67,7 +70,7 @@ func NewRegion(t testing.TB, extra ...store.Kind) *Region {
 
 // NewRegionIn is like [NewRegion], but uses an existing store, such as a server's.
 func NewRegionIn(t testing.TB, s store.Store) *Region {
-	return &Region{Store: s, MigrationTime: 3 * time.Second, t: t, hosts: map[string]*Host{}}
+	return &Region{Store: s, MigrationTime: 3 * time.Second, t: t, hosts: map[string]*Host{}, elected: map[string]activeInstance{}}
 }
 
 // Capacity returns the capacity of a host with 8 CPUs, 1 TiB of disk and room for 100 VMs.

@@ -165,10 +165,11 @@ func removalIsLatest(e *atlas.EvidenceStatus) bool {
 
 // testimony is the configuration that a host has.
 type testimony struct {
-	host   string
-	roster *roster
-	peers  []metalv1.Peer
-	zones  []metalv1.NameZone
+	host      string
+	roster    *roster
+	peers     []metalv1.Peer
+	zones     []metalv1.NameZone
+	balancers []metalv1.LoadBalancer
 }
 
 // foreignPeers returns the peers that the roster does not explain, by name. Together with those that

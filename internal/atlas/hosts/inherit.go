@@ -142,6 +142,9 @@ func (t *table) pruneRoutes(in *inheritance, h *history) {
 			continue
 		}
 		owner := t.members[e.host.Value()]
+		if e.isBalancer() && t.active(e.host.Value(), h) == nil {
+			continue // it was recovered, but its host has yet to be
+		}
 		if via == e.host.Value() || (owner != nil && owner.running[id]) {
 			delete(in.routes, e.address)
 		}

@@ -26,7 +26,7 @@ func (t *table) zones(name string) (zones []metalv1.NameZone) {
 	for _, host := range slices.Sorted(maps.Keys(t.byHost)) {
 		owner := unique.Make(host)
 		for _, e := range t.byHost[host] {
-			if e.host == owner && (m.global || m.networks[e.network]) {
+			if e.host == owner && !e.isBalancer() && (m.global || m.networks[e.network]) {
 				byNetwork[e.network] = append(byNetwork[e.network], e.vmName())
 			}
 		}

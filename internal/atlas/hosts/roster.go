@@ -1,14 +1,10 @@
 package hosts
 
 import (
-	"crypto/hmac"
-	"crypto/sha256"
-	"encoding/hex"
 	"encoding/json"
 	"fmt"
 	"maps"
 	"slices"
-	"strings"
 	"time"
 
 	"freehold.dev/freehold/internal/atlas"
@@ -26,27 +22,13 @@ type roster struct {
 // maxRosterRemovals is how many of the latest removals a roster lists.
 const maxRosterRemovals = 256
 
-func sign(key []byte, text string) string {
-	mac := hmac.New(sha256.New, key)
-	mac.Write([]byte(text))
-	return hex.EncodeToString(mac.Sum(nil))
-}
-
 // encode returns the roster with its signature.
-func (r *roster) encode(key []byte) (string, error) {
-	data, err := json.Marshal(r)
-	if err != nil {
-		return "", fmt.Errorf("encode the roster: %w", err)
-	}
-	text := string(data)
-	return sign(key, text) + " " + text, nil
-}
+func (r *roster) encode(key []byte) (string, error) { return atlas.EncodeSigned(key, r) }
 
 // decodeRoster returns the roster in record. It is empty unless it was signed with key.
 func decodeRoster(key []byte, record string) *roster {
-	signature, text, _ := strings.Cut(record, " ")
 	r := &roster{}
-	if !hmac.Equal([]byte(signature), []byte(sign(key, text))) || json.Unmarshal([]byte(text), r) != nil {
+	if !atlas.DecodeSigned(key, record, r) {
 		return &roster{}
 	}
 	return r

@@ -126,6 +126,9 @@ func (x *session) exchange(ctx context.Context, send bool) time.Duration {
 		if !x.Informed() && x.table.heardFromAll() {
 			x.informed.Store(true)
 		}
+		if x.config.Balancers != nil {
+			x.config.Balancers.Observe(x.name, report.LoadBalancers)
+		}
 		if x.config.ObserveVolumes != nil {
 			x.config.ObserveVolumes(x.name, report.Volumes)
 		}
@@ -190,7 +193,9 @@ func (s *Syncer) hear(ctx context.Context, name string, client *metal.Client) (*
 	}
 	// No server has configured a peer whose name is not valid for a host.
 	peers := slices.DeleteFunc(region.WireGuardPeers, func(p metalv1.Peer) bool { return len(hostInfo.CheckName(p.Node)) > 0 })
-	return &testimony{host: name, roster: decodeRoster(s.config.RosterKey, region.Record), peers: peers, zones: region.NameZones}, nil
+	return &testimony{
+		host: name, roster: decodeRoster(s.config.RosterKey, region.Record), peers: peers, zones: region.NameZones, balancers: region.LoadBalancers,
+	}, nil
 }
 
 // learn preserves the parts of the host's configuration that the database lacks.
@@ -201,6 +206,11 @@ func (x *session) learn(ctx context.Context, client *metal.Client, report *metal
 	}
 	if err := t.note(ctx, x.config.Store); err != nil {
 		return fmt.Errorf("record the host's peers in the server's database: %w", err)
+	}
+	if x.config.Balancers != nil {
+		if err := x.config.Balancers.Recover(ctx, t.balancers); err != nil {
+			return err
+		}
 	}
 	x.table.inherit(t, len(x.table.unreserved(x.name, report.VirtualMachines)) > 0)
 	x.heard = true
@@ -223,6 +233,11 @@ func (x *session) send(ctx context.Context, client *metal.Client) (*metalv1.Host
 	if !x.removed {
 		sync.TrustedKeys = []metalv1.TrustedKey{x.config.TrustedKey}
 		sync.NameZones = x.table.zones(x.name)
+	}
+	if !x.removed && x.config.Balancers != nil {
+		if sync.LoadBalancers, err = x.config.Balancers.ForHost(ctx, x.name); err != nil {
+			return nil, err
+		}
 	}
 	x.cost = 0
 	x.resendAt = time.Now().Add(resendInterval + rand.N(resendInterval))

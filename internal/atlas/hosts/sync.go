@@ -26,7 +26,7 @@ const (
 	stagger = 10 * time.Millisecond
 )
 
-// Config configures a [Syncer]. All fields but Observe and ObserveVolumes are required.
+// Config configures a [Syncer]. All fields but Observe, ObserveVolumes and Balancers are required.
 type Config struct {
 	Store   store.Store
 	Connect atlas.Connect
@@ -42,6 +42,7 @@ type Config struct {
 	Observe func(host string, vms []metalv1.VMReport)
 	// ObserveVolumes is like Observe, for the host's volumes.
 	ObserveVolumes func(host string, volumes []metalv1.Volume)
+	Balancers      Balancers
 }
 
 // Syncer sends each host its mesh peers, the names of VMs and the trusted key, and records its status.
@@ -76,7 +77,7 @@ func (s *Syncer) Run(ctx context.Context) error {
 	follow := func(kind store.Kind, handle func(store.Batch)) error {
 		return reconcile.Follow(ctx, s.config.Store, store.Query{Kind: kind.Name}, s.config.Logger, handle)
 	}
-	// No host is synced before both kinds are loaded, because a partial list would remove routes.
+	// No host is synced before all three kinds are loaded, because a partial list would remove routes.
 	followHosts := sync.OnceFunc(func() {
 		start(func() error {
 			return follow(atlas.Hosts.Kind, func(b store.Batch) {
@@ -90,10 +91,18 @@ func (s *Syncer) Run(ctx context.Context) error {
 			})
 		})
 	})
+	followBalancers := sync.OnceFunc(func() {
+		start(func() error {
+			return follow(atlas.LoadBalancers.Kind, func(b store.Batch) {
+				s.applyBalancers(b)
+				followHosts()
+			})
+		})
+	})
 	start(func() error {
 		return follow(atlas.VMs.Kind, func(b store.Batch) {
 			s.applyVMs(b)
-			followHosts()
+			followBalancers()
 		})
 	})
 	start(func() error {
@@ -143,7 +152,10 @@ func (s *Syncer) applyVMs(b store.Batch) {
 		deleteMissing(changed, s.table.vms)
 	}
 	for id, e := range changed {
-		s.table.setVM(id, e)
+		old := s.table.vms[id]
+		if old == nil || !old.isBalancer() {
+			s.table.setVM(id, e)
+		}
 	}
 }
 

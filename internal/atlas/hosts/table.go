@@ -22,6 +22,8 @@ type table struct {
 	mu      sync.Mutex
 	vms     map[string]*endpoint // by atlas.MetalID
 	members map[string]*member   // by name
+	// balancers is keyed by UID. Their instances are in vms.
+	balancers map[string]*atlas.LoadBalancer
 	// byHost has the VMs with a reservation on each host, sorted by address.
 	byHost map[string][]*endpoint
 	// routed counts the VMs that have a route for each address.
@@ -29,7 +31,10 @@ type table struct {
 }
 
 func newTable() *table {
-	return &table{vms: map[string]*endpoint{}, members: map[string]*member{}, byHost: map[string][]*endpoint{}, routed: map[netip.Addr]int{}}
+	return &table{
+		vms: map[string]*endpoint{}, members: map[string]*member{}, byHost: map[string][]*endpoint{}, routed: map[netip.Addr]int{},
+		balancers: map[string]*atlas.LoadBalancer{},
+	}
 }
 
 // A handle is an interned name that is cheap to compare. Each sync compares names for every VM of the

@@ -62,16 +62,17 @@ func (c *Controller) drain(ctx context.Context, name string) (result reconcile.R
 	return result, err
 }
 
-// drainReport describes the VMs and volumes that remain on a host.
+// drainReport describes the VMs, volumes and load balancers that remain on a host.
 type drainReport struct {
 	remaining, moving      int
 	volumes, movingVolumes int
+	balancers              int
 	details                []string
 }
 
 func (r *drainReport) add(vm, detail string) { r.details = append(r.details, vm+": "+detail) }
 
-func (r *drainReport) empty() bool { return r.remaining+r.volumes == 0 }
+func (r *drainReport) empty() bool { return r.remaining+r.volumes+r.balancers == 0 }
 
 func (r *drainReport) describe() (reason, message string) {
 	if r.empty() {
@@ -150,6 +151,14 @@ func (s *starter) evacuate(host *atlas.Host) (*drainReport, error) {
 	}
 	for _, vm := range host.Status.UnknownVMs {
 		r.add(vm.ID, "the server does not know this VM and cannot move it; "+differences.Hint(atlas.UnknownReference(host.Name, vm.ID)))
+	}
+	balancers, err := atlas.FindLoadBalancers(s.tx, atlas.ByHost, host.Name)
+	if err != nil {
+		return nil, err
+	}
+	r.balancers = len(balancers)
+	for _, lb := range balancers {
+		r.add("load balancer "+lb.Name, "waiting until another host can serve it")
 	}
 	return r, r.addVolumes(s.tx, host)
 }

@@ -31,6 +31,7 @@ func Register(r *resource.Registry) (commands []*cobra.Command, actions map[stri
 		Describe: a.describeVM, Hint: restartHint, DeleteNote: keptVolumes,
 	})
 	r.Extend("Network", resource.Hooks{Wait: a.waitHook("Network"), Describe: describeNetwork})
+	r.Extend("LoadBalancer", resource.Hooks{Wait: a.waitHook("LoadBalancer"), Describe: describeLoadBalancer})
 	r.Extend("Volume", resource.Hooks{Wait: a.waitHook("Volume")})
 	r.Extend("StoragePool", resource.Hooks{Describe: a.describeRelated("spec.storagePool", "Volume")})
 	r.Extend("VMSnapshot", resource.Hooks{Wait: a.waitHook("VMSnapshot")})
@@ -41,7 +42,7 @@ func Register(r *resource.Registry) (commands []*cobra.Command, actions map[stri
 
 	return []*cobra.Command{a.catalogCommand(), a.consoleCommand(), a.sshCommand()}, map[string][]*cobra.Command{
 		"create": {
-			a.createHostTokenCommand(), a.createPoolCommand(), a.createReservedAddressCommand(), a.createNetworkCommand(),
+			a.createHostTokenCommand(), a.createPoolCommand(), a.createReservedAddressCommand(), a.createNetworkCommand(), a.createLoadBalancerCommand(),
 			a.createImageCommand(), a.createVMCommand(), a.createSnapshotCommand(), a.createSSHKeyCommand(),
 			a.createVolumeCommand(), a.createStoragePoolCommand(), a.createBackupCommand(), a.createBackupPolicyCommand(),
 		},

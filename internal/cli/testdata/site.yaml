@@ -35,6 +35,10 @@ kind: Network
 metadata: {name: iot}
 spec: {bridge: br0, vlan: 30}
 ---
+kind: LoadBalancer
+metadata: {name: front}
+spec: {selector: app=web, ports: [{port: 80, healthCheck: {path: /up}}]}
+---
 kind: Volume
 metadata: {name: uploads}
 spec: {sizeMiB: 64, storagePool: fast}

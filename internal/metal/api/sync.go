@@ -59,6 +59,7 @@ func (s *Server) sync(ctx context.Context, in *syncInput) (*syncOutput, error) {
 		Images:         in.Body.Images,
 		Record:         in.Body.Record,
 		NameZones:      in.Body.NameZones,
+		LoadBalancers:  in.Body.LoadBalancers,
 		TrustedKeys:    make([]token.Key, len(in.Body.TrustedKeys)),
 	}
 	for i, k := range in.Body.TrustedKeys {
@@ -93,6 +94,7 @@ func reportOf(r host.SyncResponse) metalv1.HostReport {
 		Faults:          r.Faults,
 		Features:        r.Features,
 		SilentPeers:     r.SilentPeers,
+		LoadBalancers:   r.LoadBalancers,
 	}
 	for i, rec := range r.VirtualMachines {
 		out.VirtualMachines[i] = metalv1.VMReport{

@@ -27,6 +27,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/kernel/store/sqlite"
 	"freehold.dev/freehold/internal/metal/api"
+	"freehold.dev/freehold/internal/metal/balancer"
 	"freehold.dev/freehold/internal/metal/console"
 	"freehold.dev/freehold/internal/metal/controller"
 	"freehold.dev/freehold/internal/metal/export"
@@ -78,6 +79,7 @@ type daemon struct {
 	cgroups      *cgroup.Root // nil under systemd, or if cgroups are unavailable
 	network      *linux.Network
 	mesh         *mesh.Mesh
+	balancers    *balancer.Manager
 	images       *library.Library
 	disks        *storage.Disks
 	volumeFiles  storage.Volumes
@@ -171,7 +173,7 @@ func Run(ctx context.Context, cfg Config, ready func(atlas, coordination net.Add
 		return rest.Serve(ctx, coordination, d.coordination.Handler(), rest.ServeOptions{Logger: d.logger, TLS: d.credentials.Server(pki.AnyNode)})
 	})
 	for _, run := range []func(context.Context) error{
-		d.controllers.Run, d.host.Run, d.images.Run, d.disks.Run, d.consoles.Run, d.network.Run, d.transfers.Run, d.exports.Run,
+		d.controllers.Run, d.host.Run, d.images.Run, d.disks.Run, d.consoles.Run, d.network.Run, d.transfers.Run, d.exports.Run, d.balancers.Run,
 	} {
 		group.Go(func() error { return run(ctx) })
 	}
@@ -342,9 +344,10 @@ func (d *daemon) build(ctx context.Context, stream net.Listener) error {
 	if err := d.controllers.Add(d.volumes.Controller()); err != nil {
 		return err
 	}
+	d.balancers = balancer.New(d.network, d.logger)
 	d.host = host.New(host.Config{
-		BlockedMerges: d.disks.BlockedMerges,
-		Store:         d.store, Meter: meter, VMs: d.vms, Volumes: d.volumes.List, Images: d.images, Mesh: d.mesh, Pool: pool, Faults: d.hostFaults,
+		BlockedMerges: d.disks.BlockedMerges, Balancers: d.balancers,
+		Store: d.store, Meter: meter, VMs: d.vms, Volumes: d.volumes.List, Images: d.images, Mesh: d.mesh, Pool: pool, Faults: d.hostFaults,
 		Logger: d.logger, Versions: func() map[string]string { return versions(cfg.Version, d.hypervisor.CurrentHost()) },
 		Features: func() metalv1.HostFeatures {
 			features := d.hypervisor.CurrentHost().Features()
@@ -352,7 +355,7 @@ func (d *daemon) build(ctx context.Context, stream net.Listener) error {
 			return features
 		},
 	})
-	if err := d.host.LoadNames(ctx); err != nil {
+	if err := errors.Join(d.host.LoadNames(ctx), d.host.ResumeBalancers(ctx)); err != nil {
 		return err
 	}
 	config := api.Config{Version: cfg.Version, AtlasName: cfg.AtlasName, Logger: d.logger, Metrics: metrics}

@@ -68,6 +68,8 @@ type Config struct {
 	Mesh   Mesh
 	Pool   Pool
 	Logger *slog.Logger
+	// Balancers runs the load balancers of the last sync.
+	Balancers Balancers
 	// Volumes returns the host's volumes.
 	Volumes func(context.Context) ([]metalv1.Volume, error)
 	// BlockedMerges is [storage.Disks.BlockedMerges].
@@ -109,10 +111,10 @@ func New(c Config) *Service {
 	return s
 }
 
-// Sync atomically stores the peers, images, names and keys in r, and returns the host's status. It rejects
+// Sync atomically stores the peers, images, names, load balancers and keys in r, and returns the host's status. It rejects
 // a request with [network.ErrInvalidPeers], [token.ErrInvalidKeys], [token.ErrKeyConflict],
-// [image.ErrConflict] or, for an invalid image or name, a *[vm.InvalidError]. If it returns [store.ErrFull], the
-// peers, images and names apply until the daemon restarts, so that running VMs keep their mesh.
+// [image.ErrConflict] or, for an invalid image, name or load balancer, a *[vm.InvalidError]. If it returns [store.ErrFull], all
+// but the keys apply until the daemon restarts, so that running VMs keep their mesh.
 func (s *Service) Sync(ctx context.Context, r SyncRequest) (SyncResponse, error) {
 	if err := network.ValidatePeers(r.WireGuardPeers, field.NewPath("wireguard_peers")); err != nil {
 		return SyncResponse{}, err
@@ -121,6 +123,9 @@ func (s *Service) Sync(ctx context.Context, r SyncRequest) (SyncResponse, error)
 		return SyncResponse{}, &vm.InvalidError{Errors: errs}
 	}
 	if errs := network.ValidateZones(r.NameZones, field.NewPath("name_zones")); len(errs) > 0 {
+		return SyncResponse{}, &vm.InvalidError{Errors: errs}
+	}
+	if errs := network.ValidateLoadBalancers(r.LoadBalancers, field.NewPath("load_balancers")); len(errs) > 0 {
 		return SyncResponse{}, &vm.InvalidError{Errors: errs}
 	}
 	for _, spec := range r.Images {
@@ -138,6 +143,9 @@ func (s *Service) Sync(ctx context.Context, r SyncRequest) (SyncResponse, error)
 		if err := putIfChanged(tx, namesBlob, r.NameZones); err != nil {
 			return err
 		}
+		if err := putIfChanged(tx, balancersBlob, r.LoadBalancers); err != nil {
+			return err
+		}
 		return putIfChanged(tx, regionBlob, wanted)
 	})
 	switch {
@@ -149,6 +157,7 @@ func (s *Service) Sync(ctx context.Context, r SyncRequest) (SyncResponse, error)
 		return SyncResponse{}, err
 	}
 	s.setNames(r.NameZones)
+	s.Balancers.Set(r.LoadBalancers)
 	for _, changed := range []chan struct{}{s.peersChanged, s.imagesChanged} {
 		select {
 		case changed <- struct{}{}:
@@ -285,10 +294,12 @@ func (s *Service) decodeBlob(ctx context.Context, blob string, value any) error 
 	})
 }
 
-// Region returns the peers, the names and the record of the last sync.
+// Region returns the peers, the names, the load balancers and the record of the last sync.
 func (s *Service) Region(ctx context.Context) (metalv1.Region, error) {
 	last, err := s.load(ctx)
-	return metalv1.Region{WireGuardPeers: append([]metalv1.Peer{}, last.Peers...), Record: last.Record, NameZones: s.names.Load().zones}, err
+	return metalv1.Region{
+		WireGuardPeers: append([]metalv1.Peer{}, last.Peers...), Record: last.Record, NameZones: s.names.Load().zones, LoadBalancers: s.Balancers.Wanted(),
+	}, err
 }
 
 // Unattended returns how long ago the host's status was last requested, or the daemon was started.
@@ -339,5 +350,6 @@ func (s *Service) Report(ctx context.Context) (SyncResponse, error) {
 		Faults:          s.Faults(),
 		Features:        s.Features(),
 		SilentPeers:     s.Mesh.SilentPeers(),
+		LoadBalancers:   s.Balancers.Reports(),
 	}, nil
 }

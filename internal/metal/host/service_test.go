@@ -12,6 +12,7 @@ import (
 
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/metal/balancer"
 	"freehold.dev/freehold/internal/metal/network"
 	"freehold.dev/freehold/internal/metal/token"
 	"freehold.dev/freehold/internal/metal/vm"
@@ -77,7 +78,8 @@ func (v vms) List(context.Context) ([]*vm.Record, error) { return v, nil }
 func newService(t *testing.T, s store.Store, w *fakeHost, machines vms) *Service {
 	t.Helper()
 	return New(Config{
-		Store: s, Meter: w, VMs: machines, Images: w, Mesh: w, Pool: w, BlockedMerges: func() []string { return nil },
+		Balancers: balancer.New(nil, nil),
+		Store:     s, Meter: w, VMs: machines, Images: w, Mesh: w, Pool: w, BlockedMerges: func() []string { return nil },
 		Logger:   slog.New(slog.DiscardHandler),
 		Versions: func() map[string]string { return map[string]string{"metald": "test"} },
 		Faults:   func() []metalv1.Fault { return nil },

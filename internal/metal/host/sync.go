@@ -15,6 +15,7 @@ type SyncRequest struct {
 	TrustedKeys    []token.Key
 	Record         string
 	NameZones      []metalv1.NameZone
+	LoadBalancers  []metalv1.LoadBalancer
 }
 
 // SyncResponse is the status of the host.
@@ -28,4 +29,5 @@ type SyncResponse struct {
 	BlockedMerges    []string
 	SilentPeers      []string
 	Features         metalv1.HostFeatures
+	LoadBalancers    []metalv1.LoadBalancerReport
 }

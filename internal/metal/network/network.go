@@ -70,6 +70,9 @@ type Attachment struct {
 
 	// Bridged are the interfaces on bridges of the host.
 	Bridged []metalv1.BridgedNIC
+
+	// Forwarding, if set, makes the attachment a load balancer, which has no guest, MAC or UID.
+	Forwarding *Forwarding
 }
 
 // MaxConnections limits how many tracked connections a live migration transfers, because the guest

@@ -27,9 +27,6 @@ const (
 	ClaimAddress = "vm-address"
 )
 
-// maxSlot keeps UIDs and device names, which derive from the slot, within their limits.
-const maxSlot = 65_000
-
 // ApplyTimeout is how long to wait for a running guest to acknowledge new keys or metadata.
 const ApplyTimeout = 2 * time.Second
 
@@ -146,7 +143,7 @@ func conflictf(format string, args ...any) error {
 
 // freeSlot claims the lowest free slot for the VM and returns it.
 func freeSlot(tx store.Tx, id string) (int, error) {
-	for slot := 1; slot <= maxSlot; slot++ {
+	for slot := 1; slot <= network.MaxVMSlot; slot++ {
 		switch err := tx.Claim(ClaimSlot, strconv.Itoa(slot), id); {
 		case err == nil:
 			return slot, nil
@@ -154,7 +151,7 @@ func freeSlot(tx store.Tx, id string) (int, error) {
 			return 0, err
 		}
 	}
-	return 0, &RejectedError{ErrInsufficientCapacity, fmt.Sprintf("this host has reached its limit of %d virtual machines", maxSlot)}
+	return 0, &RejectedError{ErrInsufficientCapacity, fmt.Sprintf("this host has reached its limit of %d virtual machines", network.MaxVMSlot)}
 }
 
 // claimAddresses releases the addresses in from and claims those in to.

@@ -137,6 +137,16 @@ test("the VM's address is detached and attached", async ({ ui, sandbox }) => {
   await expect(ui.card("Placement and network")).toContainText(address);
 });
 
+test("a load balancer is created, shows its VMs and is deleted", async ({ ui }) => {
+  await ui.logIn("/ui/new/load-balancers");
+  await ui.fill({ Name: "front", "VM selector": "!absent", Port: "80" });
+  await ui.click("Create load balancer");
+  await expect(ui.card("Virtual machines")).toContainText(/web.*Healthy/);
+  await ui.review("load-balancer");
+  await ui.act("Delete", { "Type front to confirm": "front" });
+  await expect(ui.main).toContainText("There are no load balancers yet");
+});
+
 test("a volume is created, attached, grown, detached and deleted", async ({ page, ui }) => {
   ui.expectedErrors.push(/status of 409.*\/(volumes|virtual-machines)\//);
   await ui.logIn("/ui/new/storage-pools");

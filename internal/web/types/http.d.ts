@@ -91,6 +91,7 @@ interface Collections {
   Host: "/hosts";
   HostToken: "/host-tokens";
   Image: "/images";
+  LoadBalancer: "/load-balancers";
   Machine: "/machines";
   Migration: "/migrations";
   Network: "/networks";

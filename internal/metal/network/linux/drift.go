@@ -172,7 +172,7 @@ func (n *Network) repairVM(a *attachment, unserved map[netip.Addr]bool) {
 	}
 	want := *a.want
 	changed := a.changed.Swap(false)
-	servicesStopped := a.services == nil || a.services.stopped.Load()
+	servicesStopped := want.Forwarding == nil && (a.services == nil || a.services.stopped.Load())
 	failing := a.health.failing() || a.portStatus().fault != nil
 	suspect := changed || servicesStopped || failing || unserved[want.Spec.PublicIPv4]
 	if !suspect && a.ns.isMountedAt(n.path(want.Slot)) {

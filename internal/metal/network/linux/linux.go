@@ -183,11 +183,13 @@ func (n *Network) Ensure(ctx context.Context, want network.Attachment) (network.
 	if want.Slot < 1 || want.Slot > maxSlot {
 		return network.Link{}, fmt.Errorf("slot %d is out of range 1-%d", want.Slot, maxSlot)
 	}
-	mac, err := net.ParseMAC(want.MAC)
-	if err != nil || len(mac) != 6 {
-		return network.Link{}, fmt.Errorf("invalid MAC address %q", want.MAC)
+	if want.Forwarding == nil {
+		mac, err := net.ParseMAC(want.MAC)
+		if err != nil || len(mac) != 6 {
+			return network.Link{}, fmt.Errorf("invalid MAC address %q", want.MAC)
+		}
+		want.MAC = mac.String()
 	}
-	want.MAC = mac.String()
 	a := n.attachment(want.Slot)
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -218,6 +220,9 @@ func (n *Network) ensure(a *attachment, want network.Attachment) (network.Link, 
 	host, err := n.shared.ensure(want.Slot, routed.Spec)
 	if err != nil {
 		return network.Link{}, err
+	}
+	if want.Forwarding != nil {
+		return network.Link{}, n.ensureBalancer(a, want, host.mtu)
 	}
 	ports, err := n.shared.ensurePorts(want)
 	if err != nil {
@@ -545,8 +550,13 @@ func (n *Network) deleteLinks(ns *namespace) error {
 	return errors.Join(v.deleteLink(innerName), v.deleteLink(tapName))
 }
 
-// Slots returns, in ascending order, the slots that have any network resources.
+// Slots returns, in ascending order, the slots of VMs that have any network resources.
 func (n *Network) Slots(context.Context) ([]int, error) {
+	slots, err := n.allSlots()
+	return slices.DeleteFunc(slots, isBalancerSlot), err
+}
+
+func (n *Network) allSlots() ([]int, error) {
 	slots, err := n.namespaceSlots()
 	if err != nil {
 		return nil, fmt.Errorf("list network namespaces: %w", err)

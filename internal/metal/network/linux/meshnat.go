@@ -8,8 +8,10 @@ import (
 	"time"
 
 	"github.com/google/nftables"
+	"github.com/google/nftables/expr"
 	"github.com/vishvananda/netlink"
 	"github.com/vishvananda/netlink/nl"
+	"golang.org/x/sys/unix"
 )
 
 // DHCP can assign only one address, so a guest that ignores the seed lacks its mesh address. The namespace
@@ -36,6 +38,36 @@ func (g guestRules) buildMeshNAT(r *ruleset, postrouting *nftables.Chain) {
 	c := r.hook(meshNATChain, nftables.ChainTypeNAT, nftables.ChainHookPrerouting, nftables.ChainPriorityNATDest, nftables.ChainPolicyAccept)
 	r.rule(c, toHost(g.Spec.MeshIPv4), dnat(guest4))
 	r.rule(postrouting, oif(tapName), fromHost(guest4), snat(g.Spec.MeshIPv4))
+}
+
+// The most UDP flows whose replies buildUDPReplies corrects, and for how long after the last request.
+const maxUDPFlows, udpFlowTTL = 16384, 2 * time.Minute
+
+// buildUDPReplies makes the replies to datagrams for the mesh address come from that address. A server that
+// listens on all addresses replies from the private one, which NAT would take for a new flow and give another port.
+func (g guestRules) buildUDPReplies(r *ruleset) {
+	const sourcePort, destinationPort, ipChecksum, ipSource = 0, 2, 10, 12 // offsets in the headers
+	flows := r.set(&nftables.Set{
+		Name: "mesh_udp", KeyType: nftables.MustConcatSetType(nftables.TypeIPAddr, nftables.TypeInetService, nftables.TypeInetService),
+		Dynamic: true, HasTimeout: true, Timeout: udpFlowTTL, Size: maxUDPFlows,
+	}, nil)
+	loadKey := func(fromPeer bool, peerPort, guestPort uint32) []expr.Any {
+		return append(l4(unix.IPPROTO_UDP), loadAddress(true, fromPeer),
+			&expr.Payload{DestRegister: unix.NFT_REG32_01, Base: expr.PayloadBaseTransportHeader, Offset: peerPort, Len: 2},
+			&expr.Payload{DestRegister: unix.NFT_REG32_02, Base: expr.PayloadBaseTransportHeader, Offset: guestPort, Len: 2})
+	}
+	requests := r.hook("udp_requests", nftables.ChainTypeFilter, nftables.ChainHookPostrouting, nftables.ChainPriorityFilter, nftables.ChainPolicyAccept)
+	r.rule(requests, oif(tapName), toHost(g.Spec.MeshIPv4), loadKey(true, sourcePort, destinationPort),
+		[]expr.Any{&expr.Dynset{SrcRegKey: 1, SetName: flows.Name, SetID: flows.ID, Operation: unix.NFT_DYNSET_OP_UPDATE}})
+	replies := r.hook("udp_replies", nftables.ChainTypeFilter, nftables.ChainHookPrerouting, nftables.ChainPriorityRaw, nftables.ChainPolicyAccept)
+	r.rule(replies, iif(tapName), fromHost(guest4), loadKey(false, destinationPort, sourcePort), []expr.Any{
+		&expr.Lookup{SourceRegister: 1, SetName: flows.Name, SetID: flows.ID},
+		&expr.Immediate{Register: 1, Data: g.Spec.MeshIPv4.AsSlice()},
+		&expr.Payload{
+			OperationType: expr.PayloadWrite, SourceRegister: 1, Base: expr.PayloadBaseNetworkHeader, Offset: ipSource, Len: 4,
+			CsumType: expr.CsumTypeInet, CsumOffset: ipChecksum, CsumFlags: unix.NFT_PAYLOAD_L4CSUM_PSEUDOHDR,
+		},
+	})
 }
 
 // hasMeshNAT reports whether the table in a VM's namespace is known to translate the mesh address.

@@ -364,11 +364,14 @@ func ctState(states uint32) []expr.Any {
 }
 
 // unassured matches the packets of tracked connections up to at least the first reply.
-func unassured() []expr.Any {
+func unassured() []expr.Any { return ctStatus(ipsAssured, 0) }
+
+// ctStatus matches the connections whose status has exactly the bits want within mask.
+func ctStatus(mask, want uint32) []expr.Any {
 	return []expr.Any{
 		&expr.Ct{Register: 1, Key: expr.CtKeySTATUS},
-		&expr.Bitwise{SourceRegister: 1, DestRegister: 1, Len: 4, Mask: native(ipsAssured), Xor: native(0)},
-		compare(expr.CmpOpEq, native(0)...),
+		&expr.Bitwise{SourceRegister: 1, DestRegister: 1, Len: 4, Mask: native(mask), Xor: native(0)},
+		compare(expr.CmpOpEq, native(want)...),
 	}
 }
 

@@ -232,11 +232,17 @@ type guestRules struct {
 	Mesh []netip.Prefix
 	// MeshNAT is set if the guest has not configured Spec.MeshIPv4.
 	MeshNAT bool
+	// Forwarding is set if the namespace is that of a load balancer.
+	Forwarding *network.Forwarding
 }
 
 func hasRateLimit(s metalv1.NetworkSpec) bool { return s.PrivateMbps > 0 || s.PublicMbps > 0 }
 
 func (g guestRules) build(r *ruleset) {
+	if g.Forwarding != nil {
+		g.buildForwarding(r)
+		return
+	}
 	g.buildAntiSpoofing(r)
 	g.buildServices(r)
 	g.buildFirewall(r)
@@ -384,6 +390,8 @@ func (g guestRules) buildNAT(r *ruleset) {
 	r.rule(post, oif(innerName), from(network.PrivateIPv6), snat(as6))
 	if g.MeshNAT {
 		g.buildMeshNAT(r, post)
+	} else if g.Spec.MeshIPv4.IsValid() {
+		g.buildUDPReplies(r)
 	}
 	if a := g.Spec.PublicIPv4; a.IsValid() {
 		pre := r.hook("public", nftables.ChainTypeNAT, nftables.ChainHookPrerouting, nftables.ChainPriorityNATDest, nftables.ChainPolicyAccept)

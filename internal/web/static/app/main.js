@@ -84,6 +84,7 @@ const navigation = {
     ["calendar-clock", "VMBackupPolicy"],
     ["arrow-right-left", "Migration"],
     ["cable", "Network"],
+    ["waypoints", "LoadBalancer"],
     ["network", "AddressPool"],
     ["key-round", "SSHKey"],
   ],

@@ -21,6 +21,7 @@ import { differenceViews } from "./differences.js";
 import { fleetViews } from "./fleet.js";
 import { hostViews } from "./hosts.js";
 import { imageViews } from "./images.js";
+import { loadBalancerViews } from "./load-balancers.js";
 import { machineViews } from "./machines.js";
 import { migrationViews } from "./migrations.js";
 import { networkViews } from "./networks.js";
@@ -41,6 +42,7 @@ const views = /** @type {Record<string, UI.View | undefined>} */ ({
   ...migrationViews,
   ...hostViews,
   ...imageViews,
+  ...loadBalancerViews,
   ...machineViews,
   ...networkViews,
   ...nodeViews,

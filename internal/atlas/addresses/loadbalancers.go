@@ -1,0 +1,117 @@
+package addresses
+
+import (
+	"errors"
+	"fmt"
+	"net/netip"
+
+	"k8s.io/apimachinery/pkg/util/validation/field"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+func balancerOwner(lb *atlas.LoadBalancer) string { return fmt.Sprintf("load balancer %q", lb.Name) }
+
+// AssignBalancer claims the address that a new load balancer asks for or else a free one, and completes its
+// spec. It returns a 409 if there is none. The caller must create lb in the same transaction.
+func AssignBalancer(tx store.Tx, lb *atlas.LoadBalancer) (field.ErrorList, error) {
+	request := atlasv1.ReservedAddressSpec{AddressPool: lb.Spec.AddressPool, Address: lb.Spec.Address}
+	errs, err := choosePool(tx, &request)
+	if errs != nil || err != nil {
+		return errs, err
+	}
+	lb.Spec.AddressPool = request.AddressPool
+	lb.Spec.Address, err = claimRequested(tx, request, balancerOwner(lb))
+	return nil, err
+}
+
+// AssignInstance claims a mesh address for a new instance of lb, or returns [ErrExhausted].
+func AssignInstance(tx store.Tx, lb *atlas.LoadBalancer, mesh netip.Prefix) (netip.Addr, error) {
+	n, err := nextInNetwork(tx, lb.Spec.Network, mesh)
+	if err != nil {
+		return netip.Addr{}, err
+	}
+	return n.Last, n.claim(tx, lb.Spec.Network, balancerOwner(lb))
+}
+
+// DescribeExhaustion returns why [AssignInstance] would find no address in the named network, or "".
+func DescribeExhaustion(r store.Reader, network string, mesh netip.Prefix) (string, error) {
+	_, err := nextInNetwork(r, network, mesh)
+	if errors.Is(err, ErrExhausted) {
+		return err.Error(), nil
+	}
+	return "", err
+}
+
+// ReleaseInstance frees the mesh address of an instance of lb.
+func ReleaseInstance(tx store.Tx, lb *atlas.LoadBalancer, address netip.Addr) error {
+	if freed, err := release(tx, address, balancerOwner(lb)); !freed {
+		return err
+	}
+	return leaveNetwork(tx, lb.Spec.Network)
+}
+
+// ReleaseBalancer frees all addresses of lb.
+func ReleaseBalancer(tx store.Tx, lb *atlas.LoadBalancer) error {
+	for _, instance := range lb.Status.Instances {
+		if err := ReleaseInstance(tx, lb, instance.MeshIPv4); err != nil {
+			return fmt.Errorf("release %s: %w", instance.MeshIPv4, err)
+		}
+	}
+	return free(tx, lb.Spec.AddressPool, lb.Spec.Address, balancerOwner(lb))
+}
+
+// ReclaimBalancer claims the addresses that lb already has on its hosts. It drops the instances whose mesh
+// addresses are not available. The public address stays even if it cannot be claimed, because clients depend
+// on it; see unclaimedUserOf.
+func ReclaimBalancer(tx store.Tx, lb *atlas.LoadBalancer) error {
+	var kept []atlasv1.LoadBalancerInstance
+	for _, instance := range lb.Status.Instances {
+		err := reclaimInstance(tx, lb, instance.MeshIPv4)
+		if err == nil {
+			kept = append(kept, instance)
+		} else if !isUnavailable(err) {
+			return fmt.Errorf("claim %s: %w", instance.MeshIPv4, err)
+		}
+	}
+	lb.Status.Instances = kept
+	if owner, err := claimant(tx, lb.Spec.Address); owner != "" || err != nil {
+		return err
+	}
+	pool, err := claimInPool(tx, lb.Spec.Address, balancerOwner(lb))
+	if isUnavailable(err) {
+		return nil
+	}
+	lb.Spec.AddressPool = pool
+	return err
+}
+
+func reclaimInstance(tx store.Tx, lb *atlas.LoadBalancer, address netip.Addr) error {
+	if err := checkUnclaimed(tx, address); err != nil {
+		return err
+	}
+	name, err := networkFor(tx, lb.Spec.Network, atlas.NetworkOf(address))
+	if err != nil {
+		return err
+	}
+	if name != lb.Spec.Network {
+		return unavailable("its mesh address %s does not fit network %q", address, lb.Spec.Network)
+	}
+	return claimInNetwork(tx, name, address, balancerOwner(lb))
+}
+
+func isUnavailable(err error) bool { return errors.As(err, new(*UnavailableError)) }
+
+// MayBelongToUnknownVM reports whether a VM that the database lacks has, or could have, a mesh address.
+func MayBelongToUnknownVM(r store.Reader, address netip.Addr) (bool, error) {
+	if owner, err := claimant(r, address); owner != "" || err != nil {
+		return false, err
+	}
+	if user, err := hostUsing(r, address); user != "" || err != nil {
+		return true, err
+	}
+	unaccounted, err := atlas.Unaccounted(r, "")
+	return unaccounted != "", err
+}

@@ -1,0 +1,177 @@
+package loadbalancers
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/atlas/addresses"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+const (
+	// tombstoneBlobs has a blob for the UID of each deleted load balancer, so that no host can bring it back.
+	tombstoneBlobs = "atlas/deleted-load-balancers/"
+	// maxRecordedAnnotation keeps long annotations, such as a copy of the manifest, out of a record.
+	maxRecordedAnnotation = 512
+)
+
+// record is the copy of a load balancer that its hosts keep for [Controller.Recover].
+type record struct {
+	Name        string                         `json:"name"`
+	UID         string                         `json:"uid"`
+	Labels      map[string]string              `json:"labels,omitempty"`
+	Annotations map[string]string              `json:"annotations,omitempty"`
+	Spec        atlasv1.LoadBalancerSpec       `json:"spec"`
+	Revision    int64                          `json:"revision"`
+	Instances   []atlasv1.LoadBalancerInstance `json:"instances"`
+	Backends    []atlasv1.LoadBalancerBackend  `json:"backends"`
+}
+
+// hostPort returns a port with its defaults.
+func hostPort(port atlasv1.LoadBalancerPort) metalv1.LoadBalancerPort {
+	p := metalv1.LoadBalancerPort{
+		Protocol: cmp.Or(port.Protocol, "tcp"), Port: uint16(port.Port), TargetPort: uint16(cmp.Or(port.TargetPort, port.Port)),
+		CheckPort: uint16(port.HealthCheck.Port), CheckPath: port.HealthCheck.Path,
+	}
+	if p.Protocol == "tcp" {
+		p.CheckPort = cmp.Or(p.CheckPort, p.TargetPort)
+	}
+	return p
+}
+
+// ForHost returns the instances that a host should run.
+func (c *Controller) ForHost(ctx context.Context, host string) (configs []metalv1.LoadBalancer, _ error) {
+	var all []*atlas.LoadBalancer
+	err := c.Store.View(ctx, func(r store.Reader) (err error) {
+		all, err = atlas.FindLoadBalancers(r, atlas.ByHost, host)
+		return err
+	})
+	if err != nil {
+		return nil, err
+	}
+	for _, lb := range all {
+		if lb.Deleting() {
+			continue
+		}
+		config := hostConfig(lb, host)
+		if config.Record, err = atlas.EncodeSigned(c.RecordKey, recordOf(lb)); err != nil {
+			return nil, err
+		}
+		configs = append(configs, config)
+	}
+	return configs, nil
+}
+
+func hostConfig(lb *atlas.LoadBalancer, host string) metalv1.LoadBalancer {
+	config := metalv1.LoadBalancer{ID: lb.UID, Revision: lb.Status.Revision, Address: lb.Spec.Address, AllowedSources: lb.Spec.AllowedSources}
+	for _, port := range lb.Spec.Ports {
+		config.Ports = append(config.Ports, hostPort(port))
+	}
+	for _, backend := range lb.Status.Backends {
+		config.Backends = append(config.Backends, backend.MeshIPv4)
+	}
+	for _, instance := range lb.Status.Instances {
+		config.Instances = append(config.Instances, instance.MeshIPv4)
+		if instance.Host == host {
+			config.MeshIPv4 = instance.MeshIPv4
+		}
+	}
+	return config
+}
+
+func recordOf(lb *atlas.LoadBalancer) record {
+	annotations := maps.Clone(lb.Annotations)
+	maps.DeleteFunc(annotations, func(_, value string) bool { return len(value) > maxRecordedAnnotation })
+	return record{
+		Name: lb.Name, UID: lb.UID, Labels: lb.Labels, Annotations: annotations, Spec: lb.Spec,
+		Revision: lb.Status.Revision, Instances: lb.Status.Instances, Backends: withoutHealth(lb.Status.Backends),
+	}
+}
+
+// Recover stores those of a host's load balancers that are newer than the database, as they are after a restore
+// from a backup. The next sync would otherwise revert or remove them. It ignores those of other installations.
+func (c *Controller) Recover(ctx context.Context, found []metalv1.LoadBalancer) error {
+	for _, config := range found {
+		var rec record
+		if !atlas.DecodeSigned(c.RecordKey, config.Record, &rec) {
+			continue
+		}
+		// Look first, so that a server with a full disk can still sync its hosts.
+		var newer bool
+		err := c.Store.View(ctx, func(r store.Reader) (err error) {
+			_, newer, err = rec.compare(r)
+			return err
+		})
+		if newer {
+			c.Logger.WarnContext(ctx, "recovering a load balancer that is newer than the database", "name", rec.Name)
+			err = c.Store.Update(ctx, rec.restore)
+		}
+		if err != nil {
+			return fmt.Errorf("recover load balancer %s: %w", rec.Name, err)
+		}
+	}
+	return nil
+}
+
+// compare returns the stored load balancer of the record's name, if any, and whether the record replaces it.
+func (rec record) compare(r store.Reader) (stored *atlas.LoadBalancer, newer bool, err error) {
+	if _, err := r.Blob(tombstoneBlobs + rec.UID); !errors.Is(err, store.ErrNotFound) {
+		return nil, false, err
+	}
+	stored, err = atlas.Lookup(r, atlas.LoadBalancers, rec.Name)
+	if err != nil {
+		return nil, false, err
+	}
+	return stored, stored == nil || rec.Revision > stored.Status.Revision, nil
+}
+
+func (rec record) restore(tx store.Tx) error {
+	stored, newer, err := rec.compare(tx)
+	if !newer {
+		return err
+	}
+	lb := &atlas.LoadBalancer{
+		Metadata: store.Metadata{Name: rec.Name, UID: rec.UID, Labels: rec.Labels, Annotations: rec.Annotations, Finalizers: []string{atlasv1.Finalizer}},
+		Spec:     rec.Spec,
+		Status:   atlasv1.LoadBalancerStatus{Revision: rec.Revision, Instances: rec.Instances, Backends: rec.Backends},
+	}
+	save := atlas.LoadBalancers.Create
+	switch {
+	case stored == nil:
+	case stored.UID == rec.UID:
+		lb.Metadata = stored.Metadata
+		save = atlas.LoadBalancers.Update
+		err = addresses.ReleaseBalancer(tx, stored)
+	default:
+		err = remove(tx, stored)
+	}
+	if err != nil {
+		return fmt.Errorf("replace the stored version: %w", err)
+	}
+	if err := addresses.ReclaimBalancer(tx, lb); err != nil {
+		return err
+	}
+	return save(tx, lb)
+}
+
+// remove frees the addresses of lb and removes it from the store.
+func remove(tx store.Tx, lb *atlas.LoadBalancer) error {
+	if err := addresses.ReleaseBalancer(tx, lb); err != nil {
+		return fmt.Errorf("release addresses: %w", err)
+	}
+	if err := tx.PutBlob(tombstoneBlobs+lb.UID, []byte(lb.Name)); err != nil {
+		return fmt.Errorf("record the deletion: %w", err)
+	}
+	lb.Status.Instances = nil
+	atlas.RemoveFinalizer(&lb.Metadata)
+	if err := atlas.LoadBalancers.Update(tx, lb); err != nil {
+		return fmt.Errorf("remove the finalizer: %w", err)
+	}
+	return Delete(tx, lb.Name)
+}
