@@ -12,16 +12,12 @@ import (
 
 	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/agent/engine/bento"
+	"freehold.dev/freehold/internal/kernel/confine"
 	"freehold.dev/freehold/internal/kernel/ratelimit"
 )
 
 // Limits bound the cost of linting one config.
-type Limits struct {
-	// MemoryMiB is in addition to what the process uses when it starts. It includes the stack.
-	MemoryMiB, StackMiB int
-	// CPU is rounded down to whole seconds. Time is the elapsed time.
-	CPU, Time time.Duration
-}
+type Limits = confine.Limits
 
 // Config configures a Linter.
 type Config struct {

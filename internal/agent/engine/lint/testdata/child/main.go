@@ -13,6 +13,7 @@ import (
 
 	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/agent/engine/lint"
+	"freehold.dev/freehold/internal/kernel/confine"
 )
 
 var kept [][]byte
@@ -23,7 +24,7 @@ func main() {
 		os.Exit(lint.Main(os.Args[2:]))
 	}
 	var job struct{ Limits lint.Limits }
-	if json.Unmarshal([]byte(os.Args[2]), &job) != nil || lint.Confine(job.Limits) != nil {
+	if json.Unmarshal([]byte(os.Args[2]), &job) != nil || confine.Self(job.Limits) != nil {
 		os.Exit(1)
 	}
 	content, _ := io.ReadAll(os.Stdin)
