@@ -70,7 +70,7 @@ soak-parts:
 	@tools/test.sh --parts
 
 test-talos: bin/freehold bin/metald bin/metald-launch
-	@tools/test.sh talos-machines talos-vms
+	@tools/test.sh talos-local-volumes talos-machines talos-vms
 
 # The linter includes gofmt and go vet, and reads the tests of all tiers.
 lint:

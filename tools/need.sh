@@ -1,7 +1,7 @@
 #!/bin/sh
 # Prints the path of a build or test tool, building or installing it if necessary.
 #   tools/need.sh TOOL
-# The tools are listed at the end of this file. Ten of them are directories: postgres and kubernetes
+# The tools are listed at the end of this file. Some are directories: the charts, postgres and kubernetes
 # (the server binaries), package-tools, node-modules, guest, talosim-guest, signed-guest and debian-guest (VM images),
 # taloslab (Talos and its container images) and openstack (a mirror for --provider-mirror).
 # Tools are cached by version outside the tree, so they survive "git clean".
@@ -45,6 +45,9 @@ build() {
 	fi
 	echo "$bin"
 }
+
+# module_dir MODULE@VERSION prints the directory of a Go module's source, downloading it if necessary.
+module_dir() { go -C / mod download "$1" && echo "$(go env GOMODCACHE)/$1"; }
 
 conda_prefix() { echo "$cache/$(echo "$*" | tr ' =' _-)"; }
 
@@ -318,6 +321,17 @@ package-tools)
 	done
 	dirname "$(command -v skopeo)"
 	;;
+cilium-chart)
+	dir=$(module_dir github.com/cilium/cilium@v1.20.6)
+	echo "$dir/install/kubernetes/cilium"
+	;;
+metallb-chart)
+	dir=$(module_dir go.universe.tf/metallb@v0.15.2)
+	echo "$dir/charts/metallb"
+	;;
+local-path-provisioner)
+	build "$1" "$(pinned "$1" "github.com/rancher/$1")" "github.com/rancher/$1" ""
+	;;
 gotestsum)
 	build gotestsum "$(pinned gotestsum gotest.tools/gotestsum)" gotest.tools/gotestsum ""
 	;;
@@ -433,7 +447,7 @@ taloslab)
 	taloslab
 	;;
 *)
-	echo "usage: tools/need.sh tofu|pinned-tofu|kubectl|helm|kubernetes|promtool|package-tools|talosctl|golangci-lint|actionlint|shellcheck|gotestsum|postgres|age|dnsmasq|ipxe-kernel|nginx|versitygw|mosquitto|redis|kfake|rabbitmq|mariadb|mongodb|opensearch|openstack|chromium|node-modules|qemu|guest|talosim-guest|signed-guest|swtpm|debian-guest|installer|taloslab" >&2
+	echo "usage: tools/need.sh tofu|pinned-tofu|kubectl|helm|kubernetes|cilium-chart|metallb-chart|local-path-provisioner|promtool|package-tools|talosctl|golangci-lint|actionlint|shellcheck|gotestsum|postgres|age|dnsmasq|ipxe-kernel|nginx|versitygw|mosquitto|redis|kfake|rabbitmq|mariadb|mongodb|opensearch|openstack|chromium|node-modules|qemu|guest|talosim-guest|signed-guest|swtpm|debian-guest|installer|taloslab" >&2
 	exit 2
 	;;
 esac

@@ -88,6 +88,7 @@ prepare() {
 		./test/deploy) need tofu helm promtool ;;
 		./test/talos) need_root && need tofu kubectl talosctl taloslab guest talosim-guest ;;
 		./test) need mosquitto tofu kubectl postgres nginx openstack ;;
+		./internal/cloud/controller/addons) need kubernetes ;;
 		./internal/cloud/provider) need tofu openstack ;;
 		./internal/cloud/* | ./internal/tfprovider/*) need tofu ;;
 		./internal/kernel/store/postgres | ./internal/server) need postgres ;;
@@ -100,6 +101,8 @@ prepare() {
 		backups:./test/atlas) need debian-guest versitygw ;;
 		hardware:./test/metal) need debian-guest signed-guest swtpm dnsmasq ipxe-kernel ;;
 		hardware:./test/atlas) need installer versitygw ;;
+		addons:*) need cilium-chart metallb-chart local-path-provisioner ;;
+		talos-local-volumes:*) need local-path-provisioner ;;
 		brokers:*) need rabbitmq mariadb mongodb opensearch ;;
 		guests:./test/metal | volumes:./test/metal | migration-guests:* | region:*) need debian-guest ;;
 		tenant-faults:*) need pinned-tofu && export FREEHOLD_TOFU="$FREEHOLD_PINNED_TOFU" ;; # the version that releases bundle

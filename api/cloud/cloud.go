@@ -127,8 +127,8 @@ const (
 	ConditionDrifted = "Drifted"
 )
 
-// Redacted replaces config patches and Helm values for users with the view role. Sending it back in
-// an update keeps the stored value.
+// Redacted replaces config patches, manifests and Helm values for users with the view role. Sending it
+// back in an update keeps the stored value.
 const Redacted = meta.Redacted
 
 // InlinePatch is a Talos config patch embedded in a tenant or node group.

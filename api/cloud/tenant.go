@@ -20,6 +20,7 @@ type TenantSpec struct {
 	PodNetwork           []string           `json:"podNetwork,omitempty" doc:"Pod CIDRs, at most one per IP family. Defaults to 10.244.0.0/16. Immutable once the tenant has machines."`
 	ServiceNetwork       []string           `json:"serviceNetwork,omitempty" doc:"Service CIDRs, at most one per IP family. Defaults to 10.96.0.0/12. Immutable once the tenant has machines."`
 	Plugins              Plugins            `json:"plugins,omitzero" doc:"The network and storage plugins."`
+	Addons               []Addon            `json:"addons,omitempty" doc:"Helm charts and manifests to keep installed. The tenant is Ready only while they are healthy. Removing one keeps its data."`
 	ClusterDiscovery     ClusterDiscovery   `json:"clusterDiscovery,omitzero" doc:"How machines discover each other. By default they contact the public service at discovery.talos.dev."`
 	DiskEncryption       string             `json:"diskEncryption,omitempty" enum:"luks2,none" doc:"Whether machines that join from now on encrypt their system volumes, so that a reset makes them unreadable. Defaults to luks2 on creation; preserved if omitted from an update."`
 	ConfigPatches        []InlinePatch      `json:"configPatches,omitempty" doc:"Talos config patches for all machines, applied in order before ConfigPatch objects."`
@@ -50,15 +51,20 @@ type Plugins struct {
 
 // CNI selects the pod network: flannel (default), cilium or none.
 type CNI struct {
-	Type    string `json:"type,omitempty" enum:"flannel,cilium,none" doc:"The plugin to install. Defaults to flannel. Once the tenant has machines, only none can be changed."`
-	Version string `json:"version,omitempty" doc:"The Cilium version. Only for type cilium."`
-	Values  string `json:"values,omitempty" doc:"Helm values as YAML. Only for type cilium. Redacted for the view role."`
+	Type       string `json:"type,omitempty" enum:"flannel,cilium,none" doc:"The plugin to install. Defaults to flannel. Once the tenant has machines, only none can be changed."`
+	Version    string `json:"version,omitempty" doc:"The Cilium version. The default follows kubernetesVersion. Only for type cilium."`
+	Repository string `json:"repository,omitempty" doc:"A mirror of Cilium's Helm repository. Only for type cilium."`
+	Values     string `json:"values,omitempty" doc:"Helm values as YAML. Only for type cilium. Redacted for the view role."`
 }
 
 // CSI selects the storage plugin: none (default) or local-path.
 type CSI struct {
-	Type string `json:"type,omitempty" enum:"none,local-path" doc:"The plugin to install. Defaults to none."`
+	Type         string `json:"type,omitempty" enum:"none,local-path" doc:"The plugin to install. Defaults to none."`
+	DiskSelector string `json:"diskSelector,omitempty" doc:"A Talos disk selector for local volumes, such as !system_disk. By default they get what the system disk has beyond 40 GiB. Only for type local-path."`
 }
+
+// LocalVolume is the name of the Talos user volume that holds the volumes of the local-path plugin.
+const LocalVolume = "freehold-local"
 
 // Scheduling names the machines of a tenant that run ordinary pods by default.
 type Scheduling string
@@ -73,7 +79,7 @@ const (
 type TenantStatus struct {
 	Phase                Phase            `json:"phase,omitempty" doc:"One of forming, active, shrinking or removing."`
 	Available            bool             `json:"available" doc:"Whether the Kubernetes API is reachable at the endpoint."`
-	Ready                bool             `json:"ready" doc:"Whether the API and control plane are ready and all expected machines are healthy."`
+	Ready                bool             `json:"ready" doc:"Whether the API and control plane are ready and all expected machines and add-ons are healthy."`
 	APIReady             bool             `json:"apiReady" doc:"Whether the Kubernetes API's /readyz check passes."`
 	ControlPlaneReady    bool             `json:"controlPlaneReady" doc:"Whether all control-plane machines are ready, apart from their API servers, and etcd has quorum."`
 	Machines             MachineCounts    `json:"machines" doc:"Machine counts."`
@@ -83,7 +89,8 @@ type TenantStatus struct {
 	ServiceAccountIssuer string           `json:"serviceAccountIssuer,omitempty" doc:"The cluster's first endpoint, which remains the issuer and audience of service account tokens. Unset until the endpoint changes. Read-only."`
 	ConfigContract       string           `json:"configContract,omitempty" doc:"The minor Talos version whose defaults machine configurations keep after upgrades. If unset, it is that of spec.talosVersion. Read-only."`
 	Customized           bool             `json:"customized,omitempty" doc:"Whether spec.extensions and spec.kernelArgs determine the schematic. It stays true when they are removed, so that the machines lose them too. Read-only."`
-	CNIRevision          int              `json:"cniRevision,omitempty" doc:"The number of times that spec.plugins.cni has changed. Read-only."`
+	Addons               []AddonStatus    `json:"addons,omitempty" doc:"The health of the plugins and add-ons. Read-only."`
+	ObservedAddons       string           `json:"observedAddons,omitempty" doc:"An opaque digest of the add-ons that the AddonsNotReady condition refers to. Read-only."`
 	Scheduling           Scheduling       `json:"scheduling,omitempty" doc:"Where pods run unless a patch sets cluster.allowSchedulingOnControlPlanes: workers, or all once the cluster has run without workers. Read-only."`
 	Halts                []Halt           `json:"halts,omitempty" doc:"The updates, restarts and removals that have stopped to protect workloads."`
 	Conditions           []meta.Condition `json:"conditions,omitempty" doc:"Observations of the tenant's state, including Ready."`

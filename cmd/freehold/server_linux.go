@@ -11,6 +11,8 @@ import (
 	"freehold.dev/freehold/internal/agent/engine/bento"
 	"freehold.dev/freehold/internal/agent/engine/lint"
 	"freehold.dev/freehold/internal/agent/engine/supervise"
+	"freehold.dev/freehold/internal/cloud/addon/render"
+	"freehold.dev/freehold/internal/cloud/addon/source"
 	"freehold.dev/freehold/internal/cloud/tofu"
 	"freehold.dev/freehold/internal/identity/oidc"
 	"freehold.dev/freehold/internal/kernel/settings"
@@ -33,6 +35,7 @@ func serverCommands() []*cobra.Command {
 			return tofu.RunMain(ctx, args, tofu.Providers{talos.Address: talos.NewEmbedded(version), atlas.Address: atlas.New(version)})
 		}),
 		subprocess("supervise", func(context.Context, []string) int { return supervise.Main() }),
+		subprocess(source.Subcommand, func(context.Context, []string) int { return render.Main() }),
 		subprocess("stream-host", func(context.Context, []string) int { return bento.Host() }),
 		subprocess(lint.Subcommand, func(_ context.Context, args []string) int { return lint.Main(args) }),
 	}

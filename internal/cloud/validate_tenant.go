@@ -66,6 +66,7 @@ func (c TenantChange) Validate(rules Rules) (errs field.ErrorList) {
 		errs = append(errs, pluginErrs...)
 	} else {
 		errs = append(errs, c.validateCNIChange(at.Child("plugins", "cni", "type"))...)
+		errs = append(errs, c.validateLocalVolume(at.Child("plugins", "csi"))...)
 	}
 	errs = append(errs, validateDiscovery(s.ClusterDiscovery, at.Child("clusterDiscovery", "endpoint"))...)
 	errs = append(errs, validatePatches(s.ConfigPatches, rules, at.Child("configPatches"))...)
@@ -187,7 +188,13 @@ func validatePlugins(p cloudv1.Plugins, at *field.Path) field.ErrorList {
 		if p.CNI.Values != "" {
 			errs = append(errs, field.Forbidden(cni.Child("values"), only))
 		}
+		if p.CNI.Repository != "" {
+			errs = append(errs, field.Forbidden(cni.Child("repository"), only))
+		}
 	case CNICilium:
+		if p.CNI.Repository != "" {
+			errs = append(errs, validateRepository(p.CNI.Repository, cni.Child("repository"))...)
+		}
 		if p.CNI.Version != "" {
 			errs = append(errs, validateVersion(p.CNI.Version, cni.Child("version"))...)
 		}

@@ -3,6 +3,7 @@ package talosim
 import (
 	"context"
 	"errors"
+	"strings"
 
 	machineapi "github.com/siderolabs/talos/pkg/machinery/api/machine"
 	"github.com/siderolabs/talos/pkg/machinery/constants"
@@ -42,7 +43,11 @@ func (*machineService) Reset(ctx context.Context, in *machineapi.ResetRequest) (
 			cmd.wipeEphemeral = true
 		case constants.MetaPartitionLabel:
 		default:
-			return nil, status.Errorf(codes.InvalidArgument, "reset failed: partition with label %q wasn't found", p.GetLabel())
+			name, isUserVolume := strings.CutPrefix(p.GetLabel(), constants.UserVolumePrefix)
+			if !isUserVolume {
+				return nil, status.Errorf(codes.InvalidArgument, "reset failed: partition with label %q wasn't found", p.GetLabel())
+			}
+			cmd.wipeMounts = append(cmd.wipeMounts, constants.UserVolumeMountPoint+"/"+name)
 		}
 	}
 	if len(in.GetSystemPartitionsToWipe()) == 0 && in.Mode != machineapi.ResetRequest_USER_DISKS {

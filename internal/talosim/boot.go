@@ -190,12 +190,13 @@ func (s *session) reset(cmd command) {
 func (s *session) wipe(cmd command) {
 	s.etcdMu.Lock()
 	defer s.etcdMu.Unlock()
-	mounts := s.userMounts()
+	mounts := slices.DeleteFunc(s.userMounts(), func(mount string) bool { return slices.Contains(cmd.wipeMounts, mount) })
 	s.m.update(func(rec *record) {
 		rec.Resets++
 		switch {
 		case rec.Disk == nil:
 		case cmd.wipeState && cmd.wipeEphemeral:
+			rec.Leftovers = slices.DeleteFunc(slices.Clone(rec.Disk.Volumes), func(dir string) bool { return outside(mounts, dir) })
 			rec.Disk = nil
 		case cmd.wipeState:
 			rec.Disk.Config = nil

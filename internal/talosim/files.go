@@ -67,7 +67,7 @@ func (m *Machine) Volumes() []string {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.rec.Disk == nil {
-		return nil
+		return slices.Clone(m.rec.Leftovers)
 	}
 	return slices.Clone(m.rec.Disk.Volumes)
 }
@@ -84,6 +84,16 @@ func (s *session) userMounts() (mounts []string) {
 		}
 	}
 	return mounts
+}
+
+// putUserVolumes publishes the status of the volumes in [session.userMounts].
+func (s *session) putUserVolumes() {
+	for _, mount := range s.userMounts() {
+		v := block.NewVolumeStatus(block.NamespaceName, constants.UserVolumePrefix+path.Base(mount))
+		v.TypedSpec().Phase = block.VolumePhaseReady
+		v.TypedSpec().Location = "/dev/disk/by-partlabel/" + v.Metadata().ID()
+		s.put(v)
+	}
 }
 
 // outside reports whether dir is neither one of the mount points nor below one.

@@ -218,6 +218,7 @@ type command struct {
 	device string // empty if the install disk does not exist
 	// reset
 	graceful, reboot, wipeState, wipeEphemeral bool
+	wipeMounts                                 []string // of user volumes
 	// install and upgrade
 	version, schematic string
 	staged             bool

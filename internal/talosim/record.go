@@ -57,6 +57,8 @@ type record struct {
 	Boots   int  `json:"boots"`
 	Applies int  `json:"applies"`
 	Resets  int  `json:"resets"`
+	// Leftovers are the directories on user volumes that have outlived their installation.
+	Leftovers []string `json:"leftovers,omitempty"`
 	// QuorumLosses is described at [State.QuorumLosses].
 	QuorumLosses int `json:"quorumLosses,omitempty"`
 }

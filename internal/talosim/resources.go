@@ -171,6 +171,7 @@ func (s *session) putConfig() {
 	s.put(configres.NewMachineConfigWithID(cfg, configres.ActiveID))
 	s.put(configres.NewMachineConfigWithID(s.persistentConfig(cfg), configres.PersistentID))
 	s.putManifests(cfg)
+	s.putUserVolumes()
 	mt := configres.NewMachineType()
 	mt.SetMachineType(cfg.Machine().Type())
 	s.put(mt)

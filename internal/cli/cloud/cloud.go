@@ -24,7 +24,7 @@ type app struct{ *resource.Registry }
 // subcommands of each shared verb.
 func Register(r *resource.Registry) (commands []*cobra.Command, actions map[string][]*cobra.Command) {
 	a := &app{r}
-	mayHoldSecrets := []string{"patch", "values"}
+	mayHoldSecrets := []string{"patch", "values", "manifest"}
 	r.Extend("Tenant", resource.Hooks{HiddenFields: mayHoldSecrets, DeleteFlags: []string{"keep-cluster"}, Normalize: normalizeTenant, Wait: a.followTenant})
 	r.Extend("ConfigPatch", resource.Hooks{HiddenFields: mayHoldSecrets})
 	r.Extend("NodeGroup", resource.Hooks{HiddenFields: mayHoldSecrets, Normalize: normalizeNodeGroup, Describe: a.describeNodeGroup})

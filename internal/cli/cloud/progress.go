@@ -129,6 +129,8 @@ func problems(conditions []meta.Condition, all bool) []string {
 			pending := c.Reason == cloudv1.ReasonWaiting || c.Reason == cloudv1.ReasonQueued
 			routine := inProgress || (pending && !all)
 			bad = c.Status == meta.ConditionFalse && c.Message != "" && !routine
+		case cloudv1.ConditionAddonsNotReady:
+			bad = c.Status == meta.ConditionTrue && (all || c.Reason != cloudv1.ReasonAddonProgressing)
 		case cloudv1.ConditionUpdating:
 			bad = c.Reason == cloudv1.ReasonStopped
 		case cloudv1.ConditionSnapshotsFailing, cloudv1.ConditionMachinesMissing, cloudv1.ConditionMachinesUnreachable,

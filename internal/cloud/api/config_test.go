@@ -137,27 +137,6 @@ func TestClusterDiscovery(t *testing.T) {
 	}
 }
 
-func TestRevertedCiliumValuesRunAgain(t *testing.T) {
-	p := newTenantFixture(t)
-	set := func(values string) {
-		p.patch(prod, specPatch("plugins", object{"cni": object{"type": "cilium", "values": values}})).Want(200)
-	}
-	set("a: 1")
-	p.post(prod+"/node-groups", groupBody("controlplane", 1)).Want(201)
-	id := p.machine("10.0.0.9")
-	p.bind(id, "prod", "prod-control-plane", "controlplane")
-	p.secrets.apply(t, "prod")
-	jobs := map[string]bool{}
-	for _, values := range []string{"a: 1", "a: 2", "a: 2", "a: 1"} {
-		set(values)
-		config := p.As("edit").Do("GET", "/api/v1/machines/"+id+"/config", nil).Want(200).Body
-		jobs[string(regexp.MustCompile(`cilium-install-[-0-9a-f]+`).Find(config))] = true
-	}
-	if len(jobs) != 3 {
-		t.Errorf("jobs = %v, want one for each of three revisions", jobs)
-	}
-}
-
 func TestAddCNI(t *testing.T) {
 	for cni, other := range map[string]string{"flannel": "cilium", "cilium": "flannel"} {
 		p := newTenantFixture(t)

@@ -26,7 +26,7 @@ func patchManifests() meta.ManifestRules {
 
 // tenantManifests keeps a pause that no manifest asked for, such as that of an import that would reboot machines.
 func tenantManifests() meta.ManifestRules {
-	rules := withPatches(0, "configPatches.patch", "plugins.cni.values")
+	rules := withPatches(0, "configPatches.patch", "plugins.cni.values", "addons.values", "addons.manifest")
 	rules.LocalFields = []string{"paused"}
 	rules.Resets = map[string]any{"paused": false}
 	return rules

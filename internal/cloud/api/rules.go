@@ -46,6 +46,7 @@ func configKey(check cloud.ConfigCheck) string {
 	short := check
 	short.Patches = nil
 	short.Spec.ConfigPatches = nil
+	short.Spec.Addons = nil
 	short.Spec.Plugins.CNI.Values = ""
 	key, _ := json.Marshal(short) // Cannot fail: it holds only plain values.
 	for _, text := range append([]string{check.Spec.Plugins.CNI.Values}, check.Patches...) {

@@ -42,7 +42,7 @@ var TenantInfo = &resource.Info{
 	},
 	AdminDeleteFlags: []string{flagKeepCluster},
 	Conditions: []string{
-		cloudv1.ConditionAPINotReady, cloudv1.ConditionApplied, cloudv1.ConditionBlocked, cloudv1.ConditionCAExpiring,
+		cloudv1.ConditionAddonsNotReady, cloudv1.ConditionAPINotReady, cloudv1.ConditionApplied, cloudv1.ConditionBlocked, cloudv1.ConditionCAExpiring,
 		cloudv1.ConditionCNIMissing, cloudv1.ConditionDrifted, cloudv1.ConditionEndpointNotRedundant, cloudv1.ConditionEtcdUnhealthy,
 		cloudv1.ConditionHalted, cloudv1.ConditionJoining, cloudv1.ConditionMachinesMissing, cloudv1.ConditionMachinesUnreachable,
 		cloudv1.ConditionPaused, cloudv1.ConditionQuorumAtRisk, cloudv1.ConditionRepairing,
@@ -84,6 +84,9 @@ var TenantInfo = &resource.Info{
 		applied + cloudv1.ReasonUnverified:                      meta.HealthWarning,
 		applied + cloudv1.ReasonRolloutError:                    meta.HealthWarning,
 		applied + cloudv1.ReasonResultNotRecorded:               meta.HealthWarning,
+
+		cloudv1.ConditionAddonsNotReady + "/" + cloudv1.ReasonAddonFailed:   meta.HealthFailing,
+		cloudv1.ConditionAddonsNotReady + "/" + cloudv1.ReasonAddonDegraded: meta.HealthWarning,
 	},
 	Columns: []meta.Column{
 		{Name: "PHASE", JSONPath: "{.status.phase}"},
@@ -114,7 +117,8 @@ func Tenants(rules cloud.Rules, planner Planner) resource.Kind {
 			s.ConfigContract = old.ConfigContract
 			s.Customized = old.Customized
 			s.Scheduling = old.Scheduling
-			s.CNIRevision = old.CNIRevision
+			s.Addons = old.Addons
+			s.ObservedAddons = old.ObservedAddons
 			s.ServiceAccountIssuer = old.ServiceAccountIssuer
 		},
 		BeforeDelete: beforeTenantDelete,
@@ -128,6 +132,7 @@ func Tenants(rules cloud.Rules, planner Planner) resource.Kind {
 
 func redactTenant(s *cloudv1.TenantSpec) {
 	s.ConfigPatches = redactPatches(s.ConfigPatches)
+	s.Addons = redactAddons(s.Addons)
 	if s.Plugins.CNI.Values != "" {
 		s.Plugins.CNI.Values = cloudv1.Redacted
 	}
@@ -143,6 +148,7 @@ func defaultTenant(_ context.Context, c *tenantChange) error {
 		// Reapplying a manifest must not upgrade the cluster just because the default changed.
 		version = c.Old.Spec.TalosVersion
 		c.New.Spec.ConfigPatches = restorePatches(c.New.Spec.ConfigPatches, c.Old.Spec.ConfigPatches)
+		c.New.Spec.Addons = restoreAddons(c.New.Spec.Addons, c.Old.Spec.Addons)
 		if values := &c.New.Spec.Plugins.CNI.Values; *values == cloudv1.Redacted {
 			*values = cmp.Or(c.Old.Spec.Plugins.CNI.Values, *values)
 		}
@@ -151,9 +157,6 @@ func defaultTenant(_ context.Context, c *tenantChange) error {
 	c.New.Status.Customized = cloud.Customized(c.New)
 	if c.Old != nil {
 		cloud.KeepTenantContract(c.New, c.Old)
-		if c.New.Spec.Plugins.CNI != c.Old.Spec.Plugins.CNI {
-			c.New.Status.CNIRevision++
-		}
 	}
 	return nil
 }
@@ -199,7 +202,7 @@ func (v validator) tenant(c *tenantChange) (field.ErrorList, error) {
 			return nil, err
 		}
 	}
-	if errs := change.Validate(v.rulesIn(c.Tx)); len(errs) > 0 {
+	if errs := append(change.Validate(v.rulesIn(c.Tx)), validateAddons(c)...); len(errs) > 0 {
 		return errs, nil
 	}
 	before := tenantSnapshot{tenant: c.Old, groups: change.Groups, patches: change.Patches, machines: change.Machines}

@@ -13,10 +13,11 @@
 //
 // The tenant controller owns a tenant's controlPlaneEndpoint and observedInputs, and the Applied,
 // Blocked, Drifted, EndpointNotRedundant, Joining, MachinesMissing, Paused and Updating conditions.
-// It also owns the tenant's difference. Eight more controllers run independently:
+// It also owns the tenant's difference. More controllers run independently:
 //
 //	probe      observes machines
 //	status     derives phases, counts and the Ready conditions
+//	addons     installs and observes plugins, Helm charts and manifests
 //	restart    reboots machines on request
 //	repair     replaces dead machines on VMs
 //	drain      evicts pods before a reboot or removal, and uncordons the Node afterward
@@ -39,8 +40,10 @@ import (
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/addon/source"
 	"freehold.dev/freehold/internal/cloud/apply"
 	"freehold.dev/freehold/internal/cloud/controller/access"
+	"freehold.dev/freehold/internal/cloud/controller/addons"
 	"freehold.dev/freehold/internal/cloud/controller/allocate"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/controller/drain"
@@ -97,6 +100,8 @@ type Config struct {
 	Region cluster.Region
 	// Resolver looks up endpoints. The default is the system's resolver.
 	Resolver cluster.Resolver
+	// BuiltinAddons returns the add-ons that the server adds to those of a tenant.
+	BuiltinAddons addons.Builtin
 }
 
 // Controllers is a handle to the registered controllers.
@@ -106,6 +111,7 @@ type Controllers struct {
 
 	tenant *tenantReconciler
 	prober *probe.Prober
+	addons *addons.Reconciler
 }
 
 // New adds the controllers to manager. Call Close after the manager has stopped. If manager is
@@ -146,6 +152,11 @@ func build(manager *reconcile.Manager, cfg Config) (*Controllers, []reconcile.Co
 		Store: cfg.Store, Access: clients, Logger: cfg.Logger, Timing: cfg.Timing,
 		Wake: func(machine string) { manager.Wake(proberName, machine) },
 	}
+	installer := &addons.Reconciler{
+		Store: cfg.Store, Loader: source.NewLoader("/proc/self/exe"), Builtin: cfg.BuiltinAddons, Logger: cfg.Logger, Timing: cfg.Timing,
+		Connect: clients.Kubernetes, DatabaseIsCurrent: tenant.databaseIsCurrent,
+		Wake: func(tenant string) { manager.Wake(addons.Name, tenant) },
+	}
 	wakeStarved := func(context.Context, string) (reconcile.Result, error) {
 		for name := range tenant.starved.Range {
 			manager.Wake(TenantName, name.(string))
@@ -171,8 +182,14 @@ func build(manager *reconcile.Manager, cfg Config) (*Controllers, []reconcile.Co
 		Reconciler: prober,
 	}, {
 		Name: "status", Sources: cluster.Sources(), Workers: 16, BackoffMax: 30 * time.Second,
-		Debounce:   20 * time.Millisecond, // A tenant's machines tend to change together.
-		Reconciler: &status.Reconciler{Store: cfg.Store, Access: clients, Modules: cfg.Modules, Logger: cfg.Logger, Timing: cfg.Timing},
+		Debounce: 20 * time.Millisecond, // A tenant's machines tend to change together.
+		Reconciler: &status.Reconciler{
+			Store: cfg.Store, Access: clients, Modules: cfg.Modules, Logger: cfg.Logger, Timing: cfg.Timing, BuiltinAddons: cfg.BuiltinAddons,
+		},
+	}, {
+		Name: addons.Name, Sources: cluster.Sources(), Workers: 16, BackoffMax: 30 * time.Second,
+		Debounce:   cfg.Timing.FastProbeInterval / 4, // Its own status updates wake it.
+		Reconciler: installer,
 	}, {
 		Name: "drain", Sources: []reconcile.Source{{Query: machines}}, Workers: 16, BackoffMax: 30 * time.Second,
 		Reconciler: tenant.unlessRolledBack(tenant.disruptedTenant,
@@ -206,7 +223,7 @@ func build(manager *reconcile.Manager, cfg Config) (*Controllers, []reconcile.Co
 			},
 		})
 	}
-	return &Controllers{Access: clients, tenant: tenant, prober: prober}, list
+	return &Controllers{Access: clients, tenant: tenant, prober: prober, addons: installer}, list
 }
 
 // poolKey maps every event that may make a machine or its address available to a single key.
@@ -221,6 +238,7 @@ func poolKey(e store.Event) []string {
 func (c *Controllers) Close() {
 	c.tenant.updater.Close()
 	c.prober.Close()
+	c.addons.Close()
 	c.Access.Close()
 }
 

@@ -8,13 +8,12 @@ import (
 )
 
 // BasePatches returns the patches derived from a tenant's spec, which are applied before all
-// others. The result is deterministic, and empty if the spec matches the Talos defaults. Only
-// control plane machines get plugin manifests.
+// others. The result is deterministic, and empty if the spec matches the Talos defaults.
 func BasePatches(spec cloudv1.TenantSpec, role cloudv1.Role) []string {
-	return basePatches(spec, role, 0)
+	return append(clusterPatches(spec, role), localVolumePatches(spec.Plugins.CSI)...)
 }
 
-func basePatches(spec cloudv1.TenantSpec, role cloudv1.Role, cniRevision int) []string {
+func clusterPatches(spec cloudv1.TenantSpec, role cloudv1.Role) []string {
 	type name struct {
 		Name string `json:"name"`
 	}
@@ -29,7 +28,6 @@ func basePatches(spec cloudv1.TenantSpec, role cloudv1.Role, cniRevision int) []
 	var cluster struct {
 		Network   *network       `json:"network,omitempty"`
 		Proxy     *disabled      `json:"proxy,omitempty"`
-		Manifests []manifest     `json:"inlineManifests,omitempty"`
 		Discovery map[string]any `json:"discovery,omitempty"`
 	}
 	if d := spec.ClusterDiscovery; d.Disabled {
@@ -45,13 +43,10 @@ func basePatches(spec cloudv1.TenantSpec, role cloudv1.Role, cniRevision int) []
 	if n.CNI != nil || len(n.PodSubnets) > 0 || len(n.ServiceSubnets) > 0 {
 		cluster.Network = &n
 	}
-	if role == cloudv1.RoleControlPlane {
-		if cni.Type == cloud.CNICilium && replacesKubeProxy(cni.Values) {
-			cluster.Proxy = &disabled{true}
-		}
-		cluster.Manifests = pluginManifests(spec.Plugins, cniRevision)
+	if role == cloudv1.RoleControlPlane && cni.Type == cloud.CNICilium && replacesKubeProxy(cni.Values) {
+		cluster.Proxy = &disabled{true}
 	}
-	if cluster.Network == nil && cluster.Proxy == nil && cluster.Manifests == nil && cluster.Discovery == nil {
+	if cluster.Network == nil && cluster.Proxy == nil && cluster.Discovery == nil {
 		return nil
 	}
 	text, err := json.Marshal(map[string]any{"cluster": cluster})

@@ -29,13 +29,15 @@ func encryptionPatches(skip []string) []string {
 	volumes := object{}
 	for _, name := range systemVolumes {
 		if !slices.Contains(skip, name) {
-			volumes[strings.ToLower(name)] = object{
-				"provider": "luks2", "keys": []object{{"slot": 0, "static": object{"passphrase": volumePassphrase}}},
-			}
+			volumes[strings.ToLower(name)] = luks2()
 		}
 	}
 	if len(volumes) == 0 {
 		return nil
 	}
 	return []string{patchOf(object{"machine": object{"systemDiskEncryption": volumes}})}
+}
+
+func luks2() object {
+	return object{"provider": "luks2", "keys": []object{{"slot": 0, "static": object{"passphrase": volumePassphrase}}}}
 }

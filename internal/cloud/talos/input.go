@@ -25,7 +25,7 @@ func InputOf(t *cloud.Tenant, objects []*cloud.ConfigPatch, g *cloud.NodeGroup) 
 		version = g.Spec.TalosVersion
 	}
 	layers := cloud.Layers(&t.Spec, objects, cloud.GroupRole(g), g.Spec.ConfigPatches)
-	patches := basePatches(t.Spec, cloud.GroupRole(g), t.Status.CNIRevision)
+	patches := BasePatches(t.Spec, cloud.GroupRole(g))
 	if g.Spec.ProviderClass == cloud.ClassAtlas {
 		patches = append(patches, atlasPatch(cloud.GroupRole(g)))
 	}

@@ -39,6 +39,8 @@ type InstallPolicy struct {
 	// PatchEncrypts lists the system volumes whose encryption is left to a patch.
 	PatchEncrypts []string
 
+	localVolumeEncryption []string // patches
+
 	network    networkPolicy
 	media      mediaPolicy
 	kernelArgs []string // those of Schematic, if they are known
@@ -79,6 +81,9 @@ func PatchedInstall(in ConfigInput) (InstallPolicy, error) {
 		return p, err
 	}
 	p.PatchEncrypts = encryptedVolumes(cfg)
+	if p.localVolumeEncryption, err = localVolumeEncryption(cfg); err != nil {
+		return p, err
+	}
 	p.network = networkPolicyOf(cfg, contract)
 	if raw := cfg.RawV1Alpha1(); raw != nil && raw.MachineConfig != nil && raw.MachineConfig.MachineInstall != nil {
 		install := raw.MachineConfig.MachineInstall
@@ -193,6 +198,7 @@ func (p InstallPolicy) Patches(m *cloud.Machine) (patches []string) {
 	}
 	if choice.Encrypted {
 		patches = append(patches, encryptionPatches(p.PatchEncrypts)...)
+		patches = append(patches, p.localVolumeEncryption...)
 	}
 	return append(patches, p.network.patches(m.Status.Settings)...)
 }

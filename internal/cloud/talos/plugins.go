@@ -2,68 +2,69 @@ package talos
 
 import (
 	"cmp"
-	"crypto/sha256"
-	_ "embed" // the manifests
-	"encoding/hex"
-	"encoding/json"
+	_ "embed" // the manifest
 	"fmt"
-	"strings"
 
+	"k8s.io/apimachinery/pkg/util/version"
 	"sigs.k8s.io/yaml"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
 )
 
-// DefaultCiliumVersion is used when the spec has no version.
-const DefaultCiliumVersion = "1.17.0"
+const ciliumRepository = "https://helm.cilium.io"
 
-var (
-	//go:embed plugins/cilium.yaml
-	ciliumManifest string
-	//go:embed plugins/local-path.yaml
-	localPathManifest string
-)
+//go:embed plugins/local-path.yaml
+var localPathManifest string
 
-// manifest is a Talos inline manifest.
-type manifest struct {
-	Name     string `json:"name"`
-	Contents string `json:"contents"`
+// PluginAddons returns the add-ons that implement the plugins of a tenant with the given number of machines.
+func PluginAddons(spec cloudv1.TenantSpec, machines int) (addons []cloudv1.Addon) {
+	if cni := spec.Plugins.CNI; cni.Type == cloud.CNICilium {
+		values, _ := yaml.Marshal(ciliumValues(cni.Values, machines)) // They were decoded from YAML.
+		addons = append(addons, cloudv1.Addon{
+			Name: cloud.CNICilium, Namespace: "kube-system", Values: string(values),
+			Chart: cloudv1.AddonChart{
+				Repository: cmp.Or(cni.Repository, ciliumRepository),
+				Name:       "cilium",
+				Version:    cmp.Or(cni.Version, defaultCiliumVersion(spec.KubernetesVersion)),
+			},
+		})
+	}
+	if spec.Plugins.CSI.Type == cloud.CSILocalPath {
+		addons = append(addons, cloudv1.Addon{Name: cloud.CSILocalPath, Namespace: "local-path-storage", Privileged: true, Manifest: localPathManifest})
+	}
+	return addons
 }
 
-// pluginManifests returns the manifests that install a tenant's plugins.
-func pluginManifests(p cloudv1.Plugins, cniRevision int) []manifest {
-	var out []manifest
-	if p.CNI.Type == cloud.CNICilium {
-		out = append(out, manifest{"cilium", cilium(p.CNI, cniRevision)})
-	}
-	if p.CSI.Type == cloud.CSILocalPath {
-		out = append(out, manifest{"local-path", localPathManifest})
-	}
-	return out
+// ciliumReleases lists the minor versions of Kubernetes that each release of Cilium is tested with.
+var ciliumReleases = []struct {
+	version        string
+	oldest, newest uint
+}{
+	{"1.20.6", 33, 36},
+	{"1.19.12", 31, 34},
+	{"1.18.17", 30, 33},
+	{"1.17.18", 29, 32},
+	{"1.16.6", 27, 30},
+	{"1.15.19", 26, 29},
+	{"1.14.19", 19, 27},
 }
 
-// cilium returns the manifest of the installer Job. Talos never updates existing objects, so the
-// Job's name includes a hash of the version and values. It also includes the revision, so that the Job
-// runs again when the spec returns to earlier values.
-func cilium(cni cloudv1.CNI, revision int) string {
-	version := cmp.Or(cni.Version, DefaultCiliumVersion)
-	values, err := yaml.Marshal(ciliumValues(cni.Values))
-	if err != nil {
-		return "" // Unreachable: the values were decoded from YAML.
+// defaultCiliumVersion returns the newest release that also supports the previous minor version of
+// Kubernetes, because an upgrade of the tenant changes Cilium first.
+func defaultCiliumVersion(kubernetes string) string {
+	v, err := version.ParseSemantic(kubernetes)
+	for _, release := range ciliumReleases {
+		if err == nil && release.oldest < v.Minor() && v.Minor() <= release.newest {
+			return release.version
+		}
 	}
-	quoted, _ := json.Marshal(string(values)) // a string always marshals
-	sum := sha256.Sum256([]byte(version + "\n" + string(values)))
-	name := "cilium-install-" + hex.EncodeToString(sum[:5])
-	if revision > 0 {
-		name += fmt.Sprint("-", revision)
-	}
-	return strings.NewReplacer("INSTALL", name, "VALUES", string(quoted), "VERSION", version).Replace(ciliumManifest)
+	return ""
 }
 
 // ciliumValues merges the user's Helm values over those that Talos requires: its existing cgroup
 // mount, Kubernetes IPAM and no SYS_MODULE capability.
-func ciliumValues(overrides string) map[string]any {
+func ciliumValues(overrides string, machines int) map[string]any {
 	values := map[string]any{
 		"ipam":   map[string]any{"mode": "kubernetes"},
 		"cgroup": map[string]any{"autoMount": map[string]any{"enabled": false}, "hostRoot": "/sys/fs/cgroup"},
@@ -73,6 +74,9 @@ func ciliumValues(overrides string) map[string]any {
 			},
 			"cleanCiliumState": []any{"NET_ADMIN", "SYS_ADMIN", "SYS_RESOURCE"},
 		}},
+	}
+	if machines < 2 {
+		values["operator"] = map[string]any{"replicas": 1} // Its pods cannot share a Node.
 	}
 	if replacesKubeProxy(overrides) {
 		// Without kube-proxy, Cilium reaches the API server through KubePrism, Talos's local proxy.

@@ -4,18 +4,25 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/siderolabs/talos/pkg/machinery/config"
 	"github.com/siderolabs/talos/pkg/machinery/config/configloader"
-	"go.yaml.in/yaml/v4"
+	"k8s.io/apimachinery/pkg/util/version"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/talos"
 )
 
-// installs returns a machine's inline manifests and whether kube-proxy is enabled.
-func installs(t *testing.T, p cloudv1.Plugins, role cloudv1.Role) (manifests map[string]string, proxy bool) {
+// configWith returns the configuration of an encrypted control-plane machine.
+func configWith(t *testing.T, p cloudv1.Plugins) config.Provider {
 	t.Helper()
-	in := input(role)
-	in.Patches = talos.BasePatches(cloudv1.TenantSpec{Plugins: p}, role)
+	in := input(cloudv1.RoleControlPlane)
+	in.Patches = talos.BasePatches(cloudv1.TenantSpec{Plugins: p}, in.Role)
+	policy, err := talos.PatchedInstall(in)
+	if err != nil {
+		t.Fatal(err)
+	}
+	in.Patches = append(in.Patches, policy.Patches(&cloud.Machine{Status: cloudv1.MachineStatus{Install: &cloudv1.Install{Encrypted: true}}})...)
 	text, err := talos.Generate(in, newSecrets(t))
 	if err != nil {
 		t.Fatal(err)
@@ -24,75 +31,51 @@ func installs(t *testing.T, p cloudv1.Plugins, role cloudv1.Role) (manifests map
 	if err != nil {
 		t.Fatal(err)
 	}
-	manifests = map[string]string{}
-	for _, m := range cfg.Cluster().InlineManifests() {
-		manifests[m.Name()] = m.Contents()
-	}
-	return manifests, cfg.Cluster().Proxy().Enabled()
+	return cfg
 }
 
-// objectsOf returns a manifest's objects by kind.
-func objectsOf(t *testing.T, text string) map[string]map[string]any {
-	t.Helper()
-	out := map[string]map[string]any{}
-	d := yaml.NewDecoder(strings.NewReader(text))
-	for {
-		var o map[string]any
-		if err := d.Decode(&o); err != nil {
-			if len(out) == 0 {
-				t.Fatalf("%v in\n%s", err, text)
-			}
-			return out
+func TestCiliumValues(t *testing.T) {
+	cni := cloudv1.CNI{Type: "cilium", Values: "hubble: {enabled: true}\ncgroup: {hostRoot: /elsewhere}\n"}
+	values := talos.PluginAddons(cloudv1.TenantSpec{Plugins: cloudv1.Plugins{CNI: cni}}, 1)[0].Values
+	for _, want := range []string{"hubble:", "hostRoot: /elsewhere", "autoMount:", "SYS_RESOURCE", "replicas: 1"} {
+		if !strings.Contains(values, want) {
+			t.Errorf("%q is not in the values\n%s", want, values)
 		}
-		out[o["kind"].(string)] = o
 	}
 }
 
-func TestCiliumInstallJob(t *testing.T) {
-	cni := cloudv1.CNI{Type: "cilium", Version: "1.18.1", Values: "hubble: {enabled: true}\ncgroup: {hostRoot: /elsewhere}\n"}
-	name := func(cni cloudv1.CNI) string {
-		manifests, _ := installs(t, cloudv1.Plugins{CNI: cni}, cloudv1.RoleControlPlane)
-		objects := objectsOf(t, manifests["cilium"])
-		values := objects["ConfigMap"]["data"].(map[string]any)["values.yaml"].(string)
-		for _, want := range []string{"hubble:", "hostRoot: /elsewhere", "autoMount:", "SYS_RESOURCE"} {
-			if !strings.Contains(values, want) {
-				t.Errorf("%q is not in the values\n%s", want, values)
-			}
+// Cilium must not skip a minor version when Kubernetes is upgraded.
+func TestEveryKubernetesHasADefaultCilium(t *testing.T) {
+	var previous uint
+	for _, kubernetes := range talos.KubernetesReleases()[20:] {
+		spec := cloudv1.TenantSpec{KubernetesVersion: kubernetes, Plugins: cloudv1.Plugins{CNI: cloudv1.CNI{Type: "cilium"}}}
+		v, err := version.ParseSemantic(talos.PluginAddons(spec, 3)[0].Chart.Version)
+		if err != nil || (previous != 0 && v.Minor()-previous > 1) {
+			t.Fatalf("Kubernetes %s gets Cilium %s after 1.%d: %v", kubernetes, v, previous, err)
 		}
-		if !strings.Contains(manifests["cilium"], "--version="+cni.Version) {
-			t.Errorf("the wrong version is installed")
-		}
-		return objects["Job"]["metadata"].(map[string]any)["name"].(string)
-	}
-	first := name(cni)
-	if name(cni) != first {
-		t.Error("the job name is not deterministic")
-	}
-	cni.Values += "debug: {enabled: true}\n"
-	second := name(cni)
-	cni.Version = "1.18.2"
-	if third := name(cni); first == second || second == third {
-		t.Errorf("jobs %s, %s, %s", first, second, third)
-	}
-	if manifests, _ := installs(t, cloudv1.Plugins{CNI: cni}, cloudv1.RoleWorker); len(manifests) > 0 {
-		t.Error("a worker has inline manifests")
+		previous = v.Minor()
 	}
 }
 
 func TestKubeProxyReplacement(t *testing.T) {
 	for values, proxy := range map[string]bool{"": true, "kubeProxyReplacement: false": true, "kubeProxyReplacement: true": false, "kubeProxyReplacement: \"true\"": false} {
-		if _, got := installs(t, cloudv1.Plugins{CNI: cloudv1.CNI{Type: "cilium", Values: values}}, cloudv1.RoleControlPlane); got != proxy {
+		if got := configWith(t, cloudv1.Plugins{CNI: cloudv1.CNI{Type: "cilium", Values: values}}).Cluster().Proxy().Enabled(); got != proxy {
 			t.Errorf("%q: kube-proxy %t", values, got)
 		}
 	}
 }
 
-func TestLocalPathManifest(t *testing.T) {
-	manifests, _ := installs(t, cloudv1.Plugins{CSI: cloudv1.CSI{Type: "local-path"}}, cloudv1.RoleControlPlane)
-	if objects := objectsOf(t, manifests["local-path"]); objects["StorageClass"]["provisioner"] != "rancher.io/local-path" || len(objects) != 7 {
-		t.Errorf("got %d kinds of objects", len(objects))
-	}
-	if manifests, _ := installs(t, cloudv1.Plugins{CSI: cloudv1.CSI{Type: "none"}}, cloudv1.RoleControlPlane); len(manifests) > 0 {
-		t.Errorf("unexpected manifests: %v", manifests)
+func TestLocalVolume(t *testing.T) {
+	for selector, want := range map[string]string{"": "system_disk", "!system_disk": "!system_disk"} {
+		cfg := configWith(t, cloudv1.Plugins{CSI: cloudv1.CSI{Type: "local-path", DiskSelector: selector}})
+		volume := cfg.UserVolumeConfigs()[0]
+		provisioning := volume.Provisioning()
+		if provisioning.DiskSelector().ValueOrZero().String() != want || provisioning.MinSize().ValueOrZero() != 1<<30 || volume.Encryption() == nil {
+			t.Errorf("selector %q: the user volume is %+v", selector, volume)
+		}
+		ephemeral, _ := cfg.Volumes().ByName("EPHEMERAL")
+		if limited := ephemeral.Provisioning().MaxSize().IsPresent(); limited != (selector == "") {
+			t.Errorf("selector %q: EPHEMERAL is limited: %t", selector, limited)
+		}
 	}
 }

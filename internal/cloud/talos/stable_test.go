@@ -71,9 +71,9 @@ func TestGeneratedConfigIsStable(t *testing.T) {
 		`[{op: add, path: /machine/network/interfaces, value: [{interface: eth0, addresses: [10.0.0.9/24], routes: [{gateway: 10.0.0.254}]}]}]`,
 	}
 	for version, want := range map[string]string{
-		"1.9.0":  "b4e824201f9de85a",
-		"1.11.5": "276ca0b8215181df",
-		"1.12.6": "a4657a15f770fe52",
+		"1.9.0":  "0e06496d22c0c4bb",
+		"1.11.5": "1de7c5f5d49f3446",
+		"1.12.6": "3bf91929019dfc78",
 	} {
 		sum := sha256.New()
 		for _, role := range []cloudv1.Role{cloudv1.RoleControlPlane, cloudv1.RoleWorker} {

@@ -43,6 +43,14 @@ var (
 		Group: "apps", Version: "v1", Plural: "daemonsets", Kind: "DaemonSet", Namespaced: true,
 		Short: []string{"ds"}, Type: appsv1.DaemonSet{},
 	}
+	Deployments = &Resource{
+		Group: "apps", Version: "v1", Plural: "deployments", Kind: "Deployment", Namespaced: true,
+		Short: []string{"deploy"}, Type: appsv1.Deployment{},
+	}
+	StatefulSets = &Resource{
+		Group: "apps", Version: "v1", Plural: "statefulsets", Kind: "StatefulSet", Namespaced: true,
+		Short: []string{"sts"}, Type: appsv1.StatefulSet{},
+	}
 )
 
 // PodDisruptionBudgets limit evictions.
@@ -66,9 +74,9 @@ var resources = []*Resource{
 		Version: "v1", Plural: "persistentvolumeclaims", Kind: "PersistentVolumeClaim", Namespaced: true,
 		Short: []string{"pvc"}, Type: corev1.PersistentVolumeClaim{},
 	},
-	{Group: "apps", Version: "v1", Plural: "deployments", Kind: "Deployment", Namespaced: true, Short: []string{"deploy"}, Type: appsv1.Deployment{}},
+	Deployments,
 	DaemonSets,
-	{Group: "apps", Version: "v1", Plural: "statefulsets", Kind: "StatefulSet", Namespaced: true, Short: []string{"sts"}, Type: appsv1.StatefulSet{}},
+	StatefulSets,
 	{Group: "apps", Version: "v1", Plural: "replicasets", Kind: "ReplicaSet", Namespaced: true, Short: []string{"rs"}, Type: appsv1.ReplicaSet{}},
 	{Group: "batch", Version: "v1", Plural: "jobs", Kind: "Job", Namespaced: true, Type: batchv1.Job{}},
 	{Group: "batch", Version: "v1", Plural: "cronjobs", Kind: "CronJob", Namespaced: true, Short: []string{"cj"}, Type: batchv1.CronJob{}},

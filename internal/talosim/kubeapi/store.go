@@ -204,6 +204,17 @@ func (s *Store) Put(r *Resource, o Object) {
 	s.changed()
 }
 
+// SetStatus replaces the status of the stored object that has the name of o, if there is one.
+func (s *Store) SetStatus(r *Resource, o Object, status map[string]any) {
+	_, _ = s.update(r, o.GetNamespace(), o.GetName(), func(stored Object) (Object, error) {
+		if stored == nil {
+			return nil, notFound(target{resource: r, name: o.GetName()})
+		}
+		stored.Object["status"] = status
+		return stored, nil
+	})
+}
+
 // CreateIfMissing stores o unless it exists, or its kind is not served.
 func (s *Store) CreateIfMissing(o Object) {
 	for _, r := range resources {

@@ -9,6 +9,7 @@ import (
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/access"
+	"freehold.dev/freehold/internal/cloud/controller/addons"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/provider"
 	"freehold.dev/freehold/internal/cloud/talos"
@@ -20,6 +21,7 @@ type view struct {
 	settings map[string]cloud.Resolution // by machine name; computed on first use
 	*cluster.Snapshot
 	modules          *provider.Registry
+	builtinAddons    addons.Builtin
 	probe            probeResult
 	desired          map[string]access.Desired // by node group; nil if unavailable
 	now              time.Time
@@ -143,13 +145,18 @@ func (v *view) tenantStatus() cloudv1.TenantStatus {
 		s.Conditions = cluster.WithConditions(s.Conditions, v.now, v.versionCondition())
 	}
 	s.ControlPlaneReady = v.controlPlaneReady()
-	serving := s.Available && s.APIReady && s.ControlPlaneReady
-	groupsHealthy := v.wantsMachines() && !slices.ContainsFunc(v.Groups, v.degraded)
-	s.Ready = !v.Tenant.Deleting() && serving && groupsHealthy
+	s.Ready = v.clusterHealthy(s) && v.addonReadiness().reason == ""
 	s.TalosVersion = v.lowestVersion(func(m *cloud.Machine) string { return m.Status.TalosVersion })
 	s.KubernetesVersion = v.lowestVersion(func(m *cloud.Machine) string { return m.Status.KubernetesVersion })
 	s.Conditions = cluster.WithConditions(s.Conditions, v.now, v.unreachableCondition(v.Machines), v.tenantReadiness(s).condition())
 	return s
+}
+
+// clusterHealthy reports whether the API and the machines of a tenant with status s are healthy.
+func (v *view) clusterHealthy(s cloudv1.TenantStatus) bool {
+	serving := s.Available && s.APIReady && s.ControlPlaneReady
+	groupsHealthy := v.wantsMachines() && !slices.ContainsFunc(v.Groups, v.degraded)
+	return !v.Tenant.Deleting() && serving && groupsHealthy
 }
 
 func (v *view) wantsMachines() bool {

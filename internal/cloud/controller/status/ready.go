@@ -11,6 +11,7 @@ import (
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/access"
+	"freehold.dev/freehold/internal/cloud/controller/addons"
 	"freehold.dev/freehold/internal/cloud/controller/allocate"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 )
@@ -169,6 +170,11 @@ func (v *view) notFailing(kind string) readiness {
 	return notReadyIf(c.Reason == cloudv1.ReasonFailing, c.Type, c.Message)
 }
 
+func (v *view) addonReadiness() readiness {
+	reason, message := addons.Problem(v.Snapshot, v.builtinAddons)
+	return readiness{reason, message}
+}
+
 func (v *view) restoreReadiness() readiness {
 	if v.Restore == nil {
 		return readiness{}
@@ -186,6 +192,10 @@ func (v *view) tenantReadiness(s cloudv1.TenantStatus) readiness {
 	if work.reason != "" && cluster.Condition(s.Conditions, cloudv1.ConditionHalted).Status == meta.ConditionTrue {
 		work.reason = cloudv1.ConditionHalted
 	}
+	addon := v.addonReadiness()
+	if addon.reason == cloudv1.ReasonAddonFailed && work.reason == "MachinesNotReady" {
+		work = addon // Without its CNI, no machine becomes ready.
+	}
 	return cmp.Or(
 		notReadyIf(v.Tenant.Deleting(), "Removing", "tenant is being deleted"),
 		v.restoreReadiness(),
@@ -194,8 +204,9 @@ func (v *view) tenantReadiness(s cloudv1.TenantStatus) readiness {
 		work,
 		notReadyIf(s.Phase != cloudv1.PhaseActive, "Scaling", "tenant is "+string(s.Phase)),
 		notReadyIf(!s.ControlPlaneReady, cloudv1.ConditionEtcdUnhealthy, cmp.Or(etcd.Message, "etcd has no quorum")),
-		notReadyIf(!s.Ready, cloudv1.ConditionAPINotReady, cmp.Or(v.probe.api.Message, "the Kubernetes API is not ready")),
+		notReadyIf(!v.clusterHealthy(s), cloudv1.ConditionAPINotReady, cmp.Or(v.probe.api.Message, "the Kubernetes API is not ready")),
 		v.notFailing(cloudv1.ConditionVolumesDegraded),
 		v.notFailing(cloudv1.ConditionLoadBalancersDegraded),
+		addon,
 	)
 }

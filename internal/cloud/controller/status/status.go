@@ -23,6 +23,7 @@ import (
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/access"
+	"freehold.dev/freehold/internal/cloud/controller/addons"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/controller/disruption"
 	"freehold.dev/freehold/internal/cloud/kubeprobe"
@@ -40,6 +41,8 @@ type Reconciler struct {
 	Modules *provider.Registry
 	Logger  *slog.Logger
 	Timing  cluster.Timing
+	// BuiltinAddons may be nil.
+	BuiltinAddons addons.Builtin
 
 	probes sync.Map // tenant name to cachedProbe
 }
@@ -108,7 +111,7 @@ func (c *Reconciler) reportPanic(ctx context.Context, s *cluster.Snapshot) error
 
 func (c *Reconciler) derive(ctx context.Context, s *cluster.Snapshot) (_ reconcile.Result, err error) {
 	tenant := s.Tenant.Name
-	v := view{Snapshot: s, modules: c.Modules, now: time.Now(), unreachableAfter: c.Timing.UnreachableAfter}
+	v := view{Snapshot: s, modules: c.Modules, builtinAddons: c.BuiltinAddons, now: time.Now(), unreachableAfter: c.Timing.UnreachableAfter}
 	var after time.Duration
 	v.probe, after = c.probe(ctx, v)
 	if slices.ContainsFunc(s.Machines, func(m *cloud.Machine) bool { return m.Status.ConfigDigest != "" }) {
@@ -205,7 +208,7 @@ func (c *Reconciler) probe(ctx context.Context, v view) (probeResult, time.Durat
 		v.probe = cached.result
 	}
 	v.probe = c.query(ctx, v)
-	after := c.Timing.NextProbe(v.probe.unknown || !v.tenantStatus().Ready, time.Since(v.now))
+	after := c.Timing.NextProbe(v.probe.unknown || !v.clusterHealthy(v.tenantStatus()), time.Since(v.now))
 	c.probes.Store(v.Tenant.Name, cachedProbe{key, v.probe, time.Now().Add(after)})
 	return v.probe, after
 }

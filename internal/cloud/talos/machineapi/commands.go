@@ -92,12 +92,17 @@ type ResetOptions struct {
 func (c *Client) Reset(ctx context.Context, o ResetOptions) error {
 	ctx, cancel := context.WithTimeout(ctx, CommandTimeout)
 	defer cancel()
-	_, err := client.FilterMessages(c.machine.Reset(ctx, &machinepb.ResetRequest{
+	partitions, err := c.localVolumePartitions(ctx)
+	if err != nil {
+		return c.classify(ctx, "reset", err)
+	}
+	// STATE is last, so that an interrupted reset cannot look like a finished one.
+	for _, label := range []string{constants.EphemeralPartitionLabel, constants.StatePartitionLabel} {
+		partitions = append(partitions, &machinepb.ResetPartitionSpec{Label: label, Wipe: true})
+	}
+	_, err = client.FilterMessages(c.machine.Reset(ctx, &machinepb.ResetRequest{
 		Graceful: o.Graceful, Reboot: o.Reboot, Mode: machinepb.ResetRequest_SYSTEM_DISK,
-		SystemPartitionsToWipe: []*machinepb.ResetPartitionSpec{
-			// STATE is last, so that an interrupted reset cannot look like a finished one.
-			{Label: constants.EphemeralPartitionLabel, Wipe: true}, {Label: constants.StatePartitionLabel, Wipe: true},
-		},
+		SystemPartitionsToWipe: partitions,
 	}))
 	return c.classify(ctx, "reset", err)
 }

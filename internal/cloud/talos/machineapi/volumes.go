@@ -8,10 +8,17 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/cosi-project/runtime/pkg/safe"
+	"github.com/cosi-project/runtime/pkg/state"
 	machinepb "github.com/siderolabs/talos/pkg/machinery/api/machine"
 	"github.com/siderolabs/talos/pkg/machinery/client"
 	"github.com/siderolabs/talos/pkg/machinery/constants"
+	"github.com/siderolabs/talos/pkg/machinery/resources/block"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/emptypb"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
 )
 
 const kubeletDir = "/var/lib/kubelet"
@@ -134,4 +141,19 @@ func (s *volumeSearch) visitWorkload(dir string) error {
 		s.found = append(s.found, entry.GetName())
 	}
 	return nil
+}
+
+// localVolumePartitions returns the partition of the local-path plugin, if the machine has one. A reset
+// must wipe it; otherwise the machine's next tenant would find the data.
+func (c *Client) localVolumePartitions(ctx context.Context) ([]*machinepb.ResetPartitionSpec, error) {
+	const id = constants.UserVolumePrefix + cloudv1.LocalVolume
+	volume, err := safe.StateGetByID[*block.VolumeStatus](ctx, c.cosi, id)
+	// Talos denies access to the resource types that it does not know. This one was added in 1.8.
+	if state.IsNotFoundError(err) || status.Code(err) == codes.PermissionDenied {
+		return nil, nil
+	}
+	if err != nil || volume.TypedSpec().Location == "" {
+		return nil, err
+	}
+	return []*machinepb.ResetPartitionSpec{{Label: id, Wipe: true}}, nil
 }

@@ -1,11 +1,4 @@
 apiVersion: v1
-kind: Namespace
-metadata:
-  name: local-path-storage
-  labels:
-    pod-security.kubernetes.io/enforce: privileged
----
-apiVersion: v1
 kind: ServiceAccount
 metadata:
   name: local-path-provisioner
@@ -48,9 +41,10 @@ metadata:
   name: local-path-config
   namespace: local-path-storage
 data:
-  # Talos keeps /var over reboots and upgrades.
+  # The path is below the mount point. Without the user volume the kubelet cannot create it, because it
+  # sees /var/mnt read-only, so no data can end up on EPHEMERAL.
   config.json: |
-    {"nodePathMap": [{"node": "DEFAULT_PATH_FOR_NON_LISTED_NODES", "paths": ["/var/local-path-provisioner"]}]}
+    {"nodePathMap": [{"node": "DEFAULT_PATH_FOR_NON_LISTED_NODES", "paths": ["/var/mnt/freehold-local/volumes"]}]}
   setup: |
     #!/bin/sh
     set -eu
@@ -88,8 +82,11 @@ spec:
       serviceAccountName: local-path-provisioner
       containers:
         - name: local-path-provisioner
-          image: docker.io/rancher/local-path-provisioner:v0.0.32
-          command: [local-path-provisioner, start, --config, /etc/config/config.json]
+          image: docker.io/rancher/local-path-provisioner:v0.0.37
+          command: [local-path-provisioner, start, --config, /etc/config/config.json, --service-account-name, local-path-provisioner]
+          readinessProbe:
+            httpGet: {path: /ready, port: 8080}
+            timeoutSeconds: 10
           env:
             - name: POD_NAMESPACE
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
@@ -99,12 +96,37 @@ spec:
         - name: config
           configMap: {name: local-path-config}
 ---
+# These pods start only where the user volume is mounted, which makes that part of the add-on's health.
+apiVersion: apps/v1
+kind: DaemonSet
+metadata:
+  name: user-volume-check
+  namespace: local-path-storage
+spec:
+  selector:
+    matchLabels: {app: user-volume-check}
+  template:
+    metadata:
+      labels: {app: user-volume-check}
+    spec:
+      automountServiceAccountToken: false
+      containers:
+        - name: pause
+          image: registry.k8s.io/pause:3.10
+          volumeMounts:
+            - {name: user-volume, mountPath: /volumes, readOnly: true}
+      volumes:
+        - name: user-volume
+          hostPath: {path: /var/mnt/freehold-local/volumes, type: DirectoryOrCreate}
+---
 apiVersion: storage.k8s.io/v1
 kind: StorageClass
 metadata:
   name: local-path
   annotations:
     storageclass.kubernetes.io/is-default-class: "true"
+    # Unlike a hostPath volume, a local one honors fsGroup, and is not created empty if its data is missing.
+    defaultVolumeType: local
 provisioner: rancher.io/local-path
 volumeBindingMode: WaitForFirstConsumer
 reclaimPolicy: Delete

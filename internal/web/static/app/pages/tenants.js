@@ -22,6 +22,7 @@ import { navigate } from "../router.js";
 import { can, toast } from "../store.js";
 import { Badge, Bar, Card, Facts, link, Loaded, ObjectLink, Steps, Table, time } from "../ui.js";
 import { versionFields } from "../versions.js";
+import { Addons } from "./addons.js";
 import { Applies, applyView } from "./applies.js";
 import { BootMedia, extensionFields, extensionsOf } from "./boot-media.js";
 import { Halts } from "./halts.js";
@@ -405,6 +406,7 @@ function Overview({ target: { name }, object: { spec, status } }) {
           />`}<//
       >
     <//>
+    <${Addons} addons=${status.addons ?? []} />
     <${Machines} query=${machines} />
   `;
 }

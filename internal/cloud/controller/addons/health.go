@@ -1,0 +1,153 @@
+package addons
+
+import (
+	"cmp"
+	"fmt"
+	"strings"
+
+	"freehold.dev/freehold/internal/cloud/addon"
+)
+
+// Annotations of the applied objects.
+const (
+	// annotationDigest is the [addon.Entry] Digest that was last applied.
+	annotationDigest = "freehold.dev/addon-digest"
+	// annotationAdopted marks an object that existed before its add-on.
+	annotationAdopted = "freehold.dev/addon-adopted"
+)
+
+type condition struct{ Type, Status, Reason, Message string }
+
+func (c condition) cause() string { return cmp.Or(c.Message, c.Reason, "no reason is given") }
+
+// liveObject has the fields of any kind that decide about its health and its deletion.
+type liveObject struct {
+	Metadata struct {
+		Namespace, Name, UID, ResourceVersion, DeletionTimestamp string
+
+		Generation  int64
+		Finalizers  [1]string
+		Annotations struct {
+			Digest  string `json:"freehold.dev/addon-digest"`
+			Adopted string `json:"freehold.dev/addon-adopted"`
+			Policy  string `json:"helm.sh/resource-policy"`
+		}
+	}
+	Spec struct {
+		Type           string
+		Replicas       *int
+		UpdateStrategy struct {
+			Type          string
+			RollingUpdate struct{ Partition int }
+		}
+	}
+	Status struct {
+		ObservedGeneration int64
+		Phase              string
+		Conditions         [16]condition
+		LoadBalancer       struct{ Ingress [1]*struct{} }
+
+		Replicas, UpdatedReplicas, AvailableReplicas                    int
+		DesiredNumberScheduled, UpdatedNumberScheduled, NumberAvailable int
+	}
+}
+
+func (o *liveObject) condition(kind string) condition {
+	for _, c := range o.Status.Conditions {
+		if c.Type == kind {
+			return c
+		}
+	}
+	return condition{}
+}
+
+// observed is what the cache retains of a [liveObject].
+type observed struct {
+	uid, version, digest string
+	// problem is empty if the object is healthy. If failed is true, waiting does not help.
+	problem string
+	failed  bool
+
+	succeeded, scaledToZero, deleting, adopted, protected, hasFinalizers bool
+}
+
+func observe(ref addon.Ref, o *liveObject) *observed {
+	m := &o.Metadata
+	problem, failed := assess(ref, o)
+	return &observed{
+		uid: clip(m.UID), version: clip(m.ResourceVersion), digest: clip(m.Annotations.Digest),
+		problem: shorten(problem), failed: failed,
+		succeeded:     o.Status.Phase == "Succeeded" || o.condition("Complete").Status == "True",
+		scaledToZero:  ref.Is(addon.KindDeployment, addon.KindStatefulSet) && o.Spec.Replicas != nil && *o.Spec.Replicas == 0,
+		deleting:      m.DeletionTimestamp != "",
+		adopted:       m.Annotations.Adopted != "",
+		protected:     strings.EqualFold(strings.TrimSpace(m.Annotations.Policy), "keep"),
+		hasFinalizers: m.Finalizers[0] != "",
+	}
+}
+
+const unobservedUpdate = "its controller has not seen the update yet"
+
+// assess returns why o is not healthy, or "", and whether that is final.
+func assess(ref addon.Ref, o *liveObject) (problem string, failed bool) {
+	require := func(kind string) string {
+		switch c := o.condition(kind); c.Status {
+		case "True":
+			return ""
+		case "":
+			return "it is not " + strings.ToLower(kind) + " yet"
+		default:
+			return "it is not " + strings.ToLower(kind) + ": " + c.cause()
+		}
+	}
+	switch s := &o.Status; {
+	case o.Metadata.DeletionTimestamp != "":
+		return "it is being deleted", false
+	case ref.Is(addon.KindDeployment, addon.KindStatefulSet, addon.KindDaemonSet):
+		return assessWorkload(ref, o), false
+	case ref.Is(addon.KindJob) && o.condition("Failed").Status == "True":
+		return "it has failed (" + o.condition("Failed").cause() + "); delete it to run it again", true
+	case ref.Is(addon.KindJob):
+		return require("Complete"), false
+	case ref.Is(addon.KindPod) && s.Phase == "Failed":
+		return "it has failed; delete it to run it again", true
+	case ref.Is(addon.KindPod) && s.Phase != "Succeeded":
+		return require("Ready"), false
+	case ref.Is(addon.KindCRD):
+		return require("Established"), false
+	case ref.Is("APIService.apiregistration.k8s.io"):
+		return require("Available"), false
+	case ref.Is(addon.KindClaim) && s.Phase == "Lost":
+		return "its volume is lost", true
+	case ref.Is("Service") && o.Spec.Type == "LoadBalancer" && s.LoadBalancer.Ingress[0] == nil:
+		return "it has no load balancer address", false
+	case ref.IsCustom() && s.ObservedGeneration != 0 && s.ObservedGeneration < o.Metadata.Generation:
+		return unobservedUpdate, false
+	case ref.IsCustom() && o.condition("Ready").Status != "":
+		return require("Ready"), false
+	}
+	return "", false
+}
+
+func assessWorkload(ref addon.Ref, o *liveObject) string {
+	s := &o.Status
+	wanted := *cmp.Or(o.Spec.Replicas, new(1))
+	available := s.AvailableReplicas
+	outdated := s.Replicas - s.UpdatedReplicas - o.Spec.UpdateStrategy.RollingUpdate.Partition
+	if ref.Is(addon.KindDaemonSet) {
+		wanted = s.DesiredNumberScheduled
+		available = s.NumberAvailable
+		outdated = wanted - s.UpdatedNumberScheduled
+	}
+	switch refused := o.condition("ReplicaFailure"); {
+	case s.ObservedGeneration < o.Metadata.Generation:
+		return unobservedUpdate
+	case refused.Status == "True":
+		return refused.cause()
+	case available < wanted:
+		return fmt.Sprintf("%d of %d pods are available", available, wanted)
+	case outdated > 0 && o.Spec.UpdateStrategy.Type != "OnDelete":
+		return fmt.Sprintf("%d of its pods are outdated", outdated)
+	}
+	return ""
+}

@@ -1,0 +1,3 @@
+image: web
+hookImage: migrate
+legacy: false
