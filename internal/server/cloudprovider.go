@@ -6,6 +6,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/kubeprobe"
 	"freehold.dev/freehold/internal/cloudprovider"
+	"freehold.dev/freehold/internal/cloudprovider/services"
 )
 
 // buildCloudProvider connects the Kubernetes APIs of tenants to Atlas.
@@ -20,6 +21,7 @@ func (s *Server) buildCloudProvider(context.Context) error {
 			return s.cloud.controllers.Access.Kubernetes(ctx, tenant, timeout)
 		},
 		Controllers: []cloudprovider.Controller{
+			services.Controller(),
 			cloudprovider.Topology(),
 		},
 	}

@@ -78,7 +78,7 @@ func TestLoadBalancerUnderFaults(t *testing.T) {
 	s := startSandbox(t)
 	s.freehold("wait host/h1 host/h2 --for=ready")
 	for _, name := range []string{"a", "b"} {
-		s.freehold("create vm %s %s --label app=web --label name=%[1]s --wait", name, small)
+		s.freehold("create vm %s %s --labels app=web,name=%[1]s --wait", name, small)
 	}
 	vmOn := map[string]string{s.vm("a").Host: "a", s.vm("b").Host: "b"}
 	other := map[string]string{"h1": "h2", "h2": "h1"}

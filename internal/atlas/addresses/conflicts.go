@@ -28,8 +28,8 @@ func recheckHint(pool *atlas.AddressPool) string {
 	return fmt.Sprintf("once they are free, set spec.rechecks of address pool %q to %d", pool.Name, pool.Spec.Rechecks+1)
 }
 
-// poolOf returns the pool that the public address of vm is from.
-func poolOf(r store.Reader, vm *atlas.VM) (*atlas.AddressPool, error) {
+// PoolOf returns the pool that the public address of vm is from.
+func PoolOf(r store.Reader, vm *atlas.VM) (*atlas.AddressPool, error) {
 	name := vm.Spec.Network.AddressPool
 	if reserved := vm.Spec.Network.ReservedAddress; reserved != "" {
 		a, err := atlas.ReservedAddresses.Get(r, reserved)
@@ -63,7 +63,7 @@ func recordConflict(tx store.Tx, pool *atlas.AddressPool, address netip.Addr, ho
 // describes, and gives vm another one. If vm has to keep its address, Replace returns the reason and
 // the remedy. The caller must store vm in the same transaction.
 func Replace(tx store.Tx, vm *atlas.VM, message string) (whyNot string, err error) {
-	pool, err := poolOf(tx, vm)
+	pool, err := PoolOf(tx, vm)
 	if errors.Is(err, store.ErrNotFound) {
 		return "it is not from an address pool, so the VM gets no other; free the address", nil
 	}
@@ -94,7 +94,7 @@ func Replace(tx store.Tx, vm *atlas.VM, message string) (whyNot string, err erro
 
 // Confirm removes any conflict of the public address of vm, which its host has claimed after all.
 func Confirm(tx store.Tx, vm *atlas.VM) error {
-	pool, err := poolOf(tx, vm)
+	pool, err := PoolOf(tx, vm)
 	if errors.Is(err, store.ErrNotFound) {
 		return nil
 	}

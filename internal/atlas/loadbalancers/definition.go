@@ -67,7 +67,7 @@ func setDefaults(lb, old *atlas.LoadBalancer) {
 
 // admit validates lb and, if old is nil, assigns its address.
 func admit(tx store.Tx, lb, old *atlas.LoadBalancer) (field.ErrorList, error) {
-	errs := validate(lb.Spec)
+	errs := Validate(lb.Spec)
 	if old != nil {
 		return append(errs, validateChange(lb.Spec, old.Spec)...), nil
 	}
@@ -80,30 +80,16 @@ func admit(tx store.Tx, lb, old *atlas.LoadBalancer) (field.ErrorList, error) {
 // Create stores a new load balancer on behalf of another controller, and sets its address. It returns a
 // [*rest.Problem] if lb is invalid or gets no address. After any error, the caller must discard the transaction.
 func Create(tx store.Tx, lb *atlas.LoadBalancer) error {
-	if err := prepare(tx, lb, nil); err != nil {
+	setDefaults(lb, nil)
+	errs, err := admit(tx, lb, nil)
+	if err != nil {
 		return err
+	}
+	if len(errs) > 0 {
+		return rest.Conflict("%s", errs.ToAggregate())
 	}
 	lb.Finalizers = []string{atlasv1.Finalizer}
 	return atlas.LoadBalancers.Create(tx, lb)
-}
-
-// Update is like [Create], but replaces the spec of lb.
-func Update(tx store.Tx, lb *atlas.LoadBalancer, spec atlasv1.LoadBalancerSpec) error {
-	old := *lb
-	lb.Spec = spec
-	if err := prepare(tx, lb, &old); err != nil {
-		return err
-	}
-	return atlas.LoadBalancers.Update(tx, lb)
-}
-
-func prepare(tx store.Tx, lb, old *atlas.LoadBalancer) error {
-	setDefaults(lb, old)
-	errs, err := admit(tx, lb, old)
-	if err == nil && len(errs) > 0 {
-		return rest.Conflict("%s", errs.ToAggregate())
-	}
-	return err
 }
 
 // Delete begins to delete the named load balancer, if it exists. It remains until its hosts have dropped it.

@@ -19,8 +19,9 @@ const maxPathBytes, maxSelectorBytes = 128, 1024
 
 var specPath = field.NewPath("spec")
 
-// validate must be at least as strict as metald, which refuses a whole sync for one invalid load balancer.
-func validate(spec atlasv1.LoadBalancerSpec) (errs field.ErrorList) {
+// Validate checks all of spec but its address. It is at least as strict as metald, which
+// refuses a whole sync for one invalid load balancer.
+func Validate(spec atlasv1.LoadBalancerSpec) (errs field.ErrorList) {
 	if spec.Network == atlasv1.NoRoutedNetwork || len(validation.IsDNS1123Label(spec.Network)) > 0 {
 		errs = append(errs, field.Invalid(specPath.Child("network"), resource.Truncate(spec.Network), "must be the name of a routed network, such as default"))
 	}

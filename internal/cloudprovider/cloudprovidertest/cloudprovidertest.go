@@ -19,6 +19,7 @@ import (
 	"freehold.dev/freehold/internal/atlas/atlastest"
 	"freehold.dev/freehold/internal/atlas/hosts"
 	"freehold.dev/freehold/internal/atlas/images"
+	"freehold.dev/freehold/internal/atlas/loadbalancers"
 	"freehold.dev/freehold/internal/atlas/migrations"
 	"freehold.dev/freehold/internal/atlas/vms"
 	"freehold.dev/freehold/internal/atlas/volumes"
@@ -54,12 +55,13 @@ func New(t testing.TB) *Env {
 	signer := metal.Signer{KeyID: "test", Key: ed25519.NewKeyFromSeed(make([]byte, ed25519.SeedSize))}
 	machines := vms.New(vms.Config{Store: e.Store, Connect: e.Connect, Mesh: addresses.DefaultMesh, ImageSpec: images.New(images.Config{}).ImageSpec})
 	disks := volumes.New(volumes.Config{Store: e.Store, Connect: e.Connect, Hold: machines.Hold})
+	balancers := &loadbalancers.Controller{Store: e.Store, Logger: slog.New(slog.DiscardHandler), Mesh: addresses.DefaultMesh}
 	syncer := hosts.NewSyncer(hosts.Config{
 		Store: e.Store, Connect: e.Connect, Logger: slog.New(slog.DiscardHandler), Mesh: addresses.DefaultMesh,
-		TrustedKey: signer.TrustedKey(), Observe: machines.Observe, ObserveVolumes: disks.Observe,
+		TrustedKey: signer.TrustedKey(), Observe: machines.Observe, ObserveVolumes: disks.Observe, Balancers: balancers,
 	})
 	mover := migrations.New(migrations.Config{Store: e.Store, Connect: e.Connect, Signer: signer, Informed: syncer.Informed, Hold: machines.Hold})
-	e.Run(machines.Add, disks.Add, mover.Add, syncer.Add)
+	e.Run(machines.Add, disks.Add, mover.Add, syncer.Add, balancers.Add)
 	testkit.Run(t, syncer.Run)
 	return e
 }
