@@ -31,7 +31,7 @@ type LoadBalancerPort struct {
 
 // HealthCheck tests a VM by opening a TCP connection.
 type HealthCheck struct {
-	Port int    `json:"port,omitempty" doc:"The TCP port to connect to. For tcp, the default is the target port. For udp, the default is no check."`
+	Port int    `json:"port,omitempty" doc:"The TCP port to connect to. The default is the target port, where for udp the VM may also refuse the connection."`
 	Path string `json:"path,omitempty" doc:"If set, an HTTP GET of this path must return a status from 200 to 399."`
 }
 
@@ -42,6 +42,8 @@ type LoadBalancerStatus struct {
 	Instances []LoadBalancerInstance `json:"instances,omitempty" doc:"The hosts that can answer for the address, in order of preference. They choose one among themselves."`
 	Backends  []LoadBalancerBackend  `json:"backends,omitempty" doc:"The selected VMs that may be running."`
 	Revision  int64                  `json:"revision,omitempty" doc:"A number that increases whenever the hosts need a new configuration."`
+
+	SpecRevision int64 `json:"specRevision,omitempty" doc:"The revision in which the spec last changed."`
 }
 
 // LoadBalancerInstance is the part of a load balancer that runs on one host.

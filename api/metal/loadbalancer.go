@@ -26,7 +26,7 @@ type LoadBalancerPort struct {
 	Protocol   string `json:"protocol" required:"true" enum:"tcp,udp" doc:"The protocol."`
 	Port       uint16 `json:"port" required:"true" doc:"The port that clients connect to."`
 	TargetPort uint16 `json:"target_port" required:"true" doc:"The port of the backends."`
-	CheckPort  uint16 `json:"check_port,omitempty" required:"false" doc:"The TCP port on which a healthy backend accepts connections. 0 means no check."`
+	CheckPort  uint16 `json:"check_port,omitempty" required:"false" doc:"The TCP port on which a healthy backend accepts connections. With 0, it need only accept or refuse TCP connections on target_port."`
 	CheckPath  string `json:"check_path,omitempty" required:"false" doc:"If set, an HTTP GET of this path on check_port must return a status from 200 to 399."`
 }
 

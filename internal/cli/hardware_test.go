@@ -77,7 +77,6 @@ func TestHardwarePagesWork(t *testing.T) {
 		"install-from-an-iso.md": {"installer.iso": sample("hybrid.iso.gz"), "windows-11.iso": sample("uefi.iso.gz"), "virtio-win.iso": sample("data.iso.gz")},
 		"import-a-vm.md":         {"wiki.ova": ova.Bytes(), "files.vhdx": sample("dynamic.vhdx.gz")},
 		"put-vms-on-the-lan.md":  nil,
-		"use-a-load-balancer.md": nil,
 	} {
 		t.Run(page, func(t *testing.T) {
 			withHosts(t, func(t *testing.T, s *shell, r *atlastest.Region) {
@@ -90,4 +89,13 @@ func TestHardwarePagesWork(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestLoadBalancerPageWorks(t *testing.T) {
+	withHosts(t, func(t *testing.T, s *shell, _ *atlastest.Region) {
+		s.ok("create", "image", "debian-13", "--file", "disk.raw")
+		s.ok("create", "vm", "web-1", "--image", "debian-13", "--wait")
+		s.ok("create", "vm", "web-2", "--image", "debian-13", "--wait")
+		has(t, s.runPage("how-to/use-a-load-balancer.md"), "2 of 2 VMs are healthy")
+	})
 }

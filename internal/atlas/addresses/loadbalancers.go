@@ -27,6 +27,17 @@ func AssignBalancer(tx store.Tx, lb *atlas.LoadBalancer) (field.ErrorList, error
 	return nil, err
 }
 
+// SkipBalancerAddress records on the pool of lb that another machine has its address, as message describes. It
+// reports false if the pool has too many conflicts.
+func SkipBalancerAddress(tx store.Tx, lb *atlas.LoadBalancer, host, message string) (bool, error) {
+	pool, err := poolContaining(tx, lb.Spec.Address)
+	if err != nil {
+		return false, err
+	}
+	whyNot, err := recordConflict(tx, pool, lb.Spec.Address, host, message)
+	return whyNot == "", err
+}
+
 // AssignInstance claims a mesh address for a new instance of lb, or returns [ErrExhausted].
 func AssignInstance(tx store.Tx, lb *atlas.LoadBalancer, mesh netip.Prefix) (netip.Addr, error) {
 	n, err := nextInNetwork(tx, lb.Spec.Network, mesh)

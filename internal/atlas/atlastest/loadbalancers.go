@@ -38,9 +38,13 @@ func (h *Host) balancerReports() (reports []metalv1.LoadBalancerReport) {
 			h.region.elected[lb.ID] = active
 		}
 		report := metalv1.LoadBalancerReport{ID: lb.ID, Revision: lb.Revision, Active: active.host == h, Term: active.term}
+		if slices.Contains(h.occupied, lb.Address) {
+			report.Active = false
+			report.Error = &metalv1.Fault{Code: metalv1.CodeConflict, Reason: metalv1.ReasonAddressInUse, Message: "the address is in use"}
+		}
 		for _, port := range lb.Ports {
 			for _, backend := range lb.Backends {
-				if port.CheckPort != 0 && slices.Contains(h.unhealthy, backend) {
+				if slices.Contains(h.unhealthy, backend) {
 					report.FailedChecks = append(report.FailedChecks, metalv1.FailedCheck{Protocol: port.Protocol, Port: port.Port, Backend: backend, Message: "no response"})
 				}
 			}

@@ -23,14 +23,15 @@ const (
 
 // record is the copy of a load balancer that its hosts keep for [Controller.Recover].
 type record struct {
-	Name        string                         `json:"name"`
-	UID         string                         `json:"uid"`
-	Labels      map[string]string              `json:"labels,omitempty"`
-	Annotations map[string]string              `json:"annotations,omitempty"`
-	Spec        atlasv1.LoadBalancerSpec       `json:"spec"`
-	Revision    int64                          `json:"revision"`
-	Instances   []atlasv1.LoadBalancerInstance `json:"instances"`
-	Backends    []atlasv1.LoadBalancerBackend  `json:"backends"`
+	Name         string                         `json:"name"`
+	UID          string                         `json:"uid"`
+	Labels       map[string]string              `json:"labels,omitempty"`
+	Annotations  map[string]string              `json:"annotations,omitempty"`
+	Spec         atlasv1.LoadBalancerSpec       `json:"spec"`
+	Revision     int64                          `json:"revision"`
+	SpecRevision int64                          `json:"specRevision"`
+	Instances    []atlasv1.LoadBalancerInstance `json:"instances"`
+	Backends     []atlasv1.LoadBalancerBackend  `json:"backends"`
 }
 
 // hostPort returns a port with its defaults.
@@ -90,7 +91,7 @@ func recordOf(lb *atlas.LoadBalancer) record {
 	maps.DeleteFunc(annotations, func(_, value string) bool { return len(value) > maxRecordedAnnotation })
 	return record{
 		Name: lb.Name, UID: lb.UID, Labels: lb.Labels, Annotations: annotations, Spec: lb.Spec,
-		Revision: lb.Status.Revision, Instances: lb.Status.Instances, Backends: withoutHealth(lb.Status.Backends),
+		Revision: lb.Status.Revision, SpecRevision: lb.Status.SpecRevision, Instances: lb.Status.Instances, Backends: withoutHealth(lb.Status.Backends),
 	}
 }
 
@@ -128,7 +129,23 @@ func (rec record) compare(r store.Reader) (stored *atlas.LoadBalancer, newer boo
 	if err != nil {
 		return nil, false, err
 	}
-	return stored, stored == nil || rec.Revision > stored.Status.Revision, nil
+	return stored, stored == nil || rec.supersedes(stored), nil
+}
+
+// supersedes compares edits first, because the server may have moved an outdated spec to other hosts since.
+func (rec record) supersedes(stored *atlas.LoadBalancer) bool {
+	return cmp.Or(cmp.Compare(rec.SpecRevision, stored.Status.SpecRevision), cmp.Compare(rec.Revision, stored.Status.Revision)) > 0
+}
+
+// removePredecessors removes the load balancers that must have been deleted before the record got their address.
+func (rec record) removePredecessors(tx store.Tx) error {
+	others, err := atlas.FindLoadBalancers(tx, atlas.ByAddress, rec.Spec.Address.String())
+	for _, other := range others {
+		if other.Name != rec.Name && rec.supersedes(other) {
+			err = errors.Join(err, remove(tx, other))
+		}
+	}
+	return err
 }
 
 func (rec record) restore(tx store.Tx) error {
@@ -139,7 +156,7 @@ func (rec record) restore(tx store.Tx) error {
 	lb := &atlas.LoadBalancer{
 		Metadata: store.Metadata{Name: rec.Name, UID: rec.UID, Labels: rec.Labels, Annotations: rec.Annotations, Finalizers: []string{atlasv1.Finalizer}},
 		Spec:     rec.Spec,
-		Status:   atlasv1.LoadBalancerStatus{Revision: rec.Revision, Instances: rec.Instances, Backends: rec.Backends},
+		Status:   atlasv1.LoadBalancerStatus{Revision: rec.Revision, SpecRevision: rec.SpecRevision, Instances: rec.Instances, Backends: rec.Backends},
 	}
 	save := atlas.LoadBalancers.Create
 	switch {
@@ -153,6 +170,9 @@ func (rec record) restore(tx store.Tx) error {
 	}
 	if err != nil {
 		return fmt.Errorf("replace the stored version: %w", err)
+	}
+	if err := rec.removePredecessors(tx); err != nil {
+		return fmt.Errorf("free %s: %w", rec.Spec.Address, err)
 	}
 	if err := addresses.ReclaimBalancer(tx, lb); err != nil {
 		return err

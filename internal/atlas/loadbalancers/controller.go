@@ -104,7 +104,7 @@ type plan struct {
 
 func (c *Controller) planAll(r store.Reader) (plans []plan, _ error) {
 	all, _, err := atlas.LoadBalancers.List(r, store.Query{})
-	if len(all) == 0 {
+	if err != nil || len(all) == 0 {
 		return nil, err
 	}
 	region, err := c.loadRegion(r, all)
@@ -122,12 +122,12 @@ func (c *Controller) planAll(r store.Reader) (plans []plan, _ error) {
 				return nil, fmt.Errorf("find a free address in network %s: %w", network, err)
 			}
 		}
-		selected, unverified := selectBackends(lb, byNetwork[network])
+		selected := selectBackends(lb, byNetwork[network])
 		backends, err := withUnknownVMs(r, selected, lb.Status.Backends)
 		if err != nil {
 			return nil, err
 		}
-		plans = append(plans, region.plan(lb, backends, unverified, time.Now()))
+		plans = append(plans, region.plan(lb, backends, time.Now()))
 	}
 	return plans, nil
 }
@@ -178,8 +178,8 @@ func withUnknownVMs(r store.Reader, selected, former []atlasv1.LoadBalancerBacke
 	return selected, nil
 }
 
-// plan decides the next state of lb, and counts its instances. See selectBackends for unverified.
-func (r *region) plan(lb *atlas.LoadBalancer, backends []atlasv1.LoadBalancerBackend, unverified bool, now time.Time) plan {
+// plan decides the next state of lb, and counts its instances.
+func (r *region) plan(lb *atlas.LoadBalancer, backends []atlasv1.LoadBalancerBackend, now time.Time) plan {
 	next := *lb
 	s, old := &next.Status, lb.Status
 	s.Conditions = slices.Clone(old.Conditions)
@@ -198,10 +198,10 @@ func (r *region) plan(lb *atlas.LoadBalancer, backends []atlasv1.LoadBalancerBac
 		// The time orders the revisions of a restored database after those that it has lost.
 		s.Revision = max(old.Revision+1, now.UnixMilli())
 	}
-	reason, message := r.observe(&next)
-	if reason == "" && unverified {
-		reason, message = atlasv1.ReasonNoHealthyBackend, "no selected VM is known to be running, and a UDP port has no health check"
+	if edited {
+		s.SpecRevision = s.Revision
 	}
+	reason, message := r.observe(&next)
 	// The previous configuration serves meanwhile, so a new VM or a restart of metald is no outage.
 	stillServing := reason == reasonConfiguring && !edited && s.Host != "" && atlas.IsTrue(old.Readiness, meta.ConditionReady)
 	if stillServing {

@@ -152,16 +152,6 @@ func TestBackendsFollowTheVMs(t *testing.T) {
 	})
 }
 
-func TestUncheckedPortUsesOnlyRunningVMs(t *testing.T) {
-	run(t, func(_ *testing.T, f *fixture) {
-		atlastest.Edit(f.Region, atlas.LoadBalancers, "web", func(lb *atlas.LoadBalancer) { lb.Spec.Ports[0].Protocol = "udp" })
-		atlastest.Edit(f.Region, atlas.VMs, "a", func(vm *atlas.VM) { vm.Status.State = atlasv1.StateUnknown })
-		f.want("1 of 1 VMs are in use", "h1", "h2", "h3")
-		atlastest.Edit(f.Region, atlas.VMs, "b", func(vm *atlas.VM) { vm.Status.State = atlasv1.StateUnknown })
-		f.want("no selected VM is known to be running", "h1", "h2", "h3")
-	})
-}
-
 func TestUnreachableHostKeepsItsRoutesAndGetsASubstitute(t *testing.T) {
 	run(t, func(t *testing.T, f *fixture) {
 		before := f.web().Status
@@ -220,8 +210,15 @@ func TestRestoredDatabaseRecoversFromTheHosts(t *testing.T) {
 		"changed later": func(f *fixture) {
 			atlastest.Edit(f.Region, atlas.LoadBalancers, "web", func(lb *atlas.LoadBalancer) {
 				lb.Spec.Ports[0].Port = 81
-				lb.Status.Revision--
+				lb.Status.SpecRevision--
+				lb.Status.Revision++ // as after a change of its VMs
 			})
+		},
+		"given a deleted one's address": func(f *fixture) {
+			lose(f)
+			if err := f.create("old", `{"address":"192.0.2.100"}`); err != nil {
+				f.t.Fatal(err)
+			}
 		},
 		"replaced later": func(f *fixture) {
 			lose(f)
@@ -240,7 +237,7 @@ func TestRestoredDatabaseRecoversFromTheHosts(t *testing.T) {
 				describe := func(lb *atlas.LoadBalancer) string {
 					return fmt.Sprint(lb.UID, lb.Spec, lb.Status.Instances, lb.Status.Host)
 				}
-				if describe(f.web()) != describe(before) || f.allocated() != 1 {
+				if describe(f.web()) != describe(before) || len(atlastest.List(f.Region, atlas.LoadBalancers)) != 1 || f.allocated() != 1 {
 					t.Errorf("got %s with %d addresses, want %s", describe(f.web()), f.allocated(), describe(before))
 				}
 			})

@@ -92,6 +92,23 @@ func Create(tx store.Tx, lb *atlas.LoadBalancer) error {
 	return atlas.LoadBalancers.Create(tx, lb)
 }
 
+// IsOccupied reports whether no host can take the address of lb, because another machine has it.
+func IsOccupied(lb *atlas.LoadBalancer) bool {
+	return lb.Status.Host == "" && len(lb.Status.Instances) > 0 && atlas.ReadyCondition(lb.Status.Readiness).Reason == atlasv1.ReasonAddressInUse
+}
+
+// DeleteOccupied deletes a load balancer for which [IsOccupied] holds, provided that its pool can skip the address from now on.
+func DeleteOccupied(tx store.Tx, lb *atlas.LoadBalancer) error {
+	skipped, err := addresses.SkipBalancerAddress(tx, lb, lb.Status.Instances[0].Host, fmt.Sprintf("another machine has %s", lb.Spec.Address))
+	if err != nil {
+		return fmt.Errorf("record the conflict of %s: %w", lb.Spec.Address, err)
+	}
+	if !skipped {
+		return nil
+	}
+	return Delete(tx, lb.Name)
+}
+
 // Delete begins to delete the named load balancer, if it exists. It remains until its hosts have dropped it.
 func Delete(tx store.Tx, name string) error {
 	if _, err := tx.Delete(atlas.LoadBalancers.Kind.Name, name, 0); err != nil && !errors.Is(err, store.ErrNotFound) {

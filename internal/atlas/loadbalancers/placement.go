@@ -158,36 +158,19 @@ func (r *region) hasSuccessor(lb *atlas.LoadBalancer, leaving *metalv1.LoadBalan
 	})
 }
 
-// selectBackends returns those of a network's VMs that lb should forward to. unverified is set if neither
-// the server nor health checks can tell that any of them runs.
-func selectBackends(lb *atlas.LoadBalancer, vms []*atlas.VM) (_ []atlasv1.LoadBalancerBackend, unverified bool) {
+// selectBackends returns those of a network's VMs that lb should check. It includes VMs that seem to be down,
+// because the server may be cut off from them, or be down itself when they return.
+func selectBackends(lb *atlas.LoadBalancer, vms []*atlas.VM) (backends []atlasv1.LoadBalancerBackend) {
 	selector, err := labels.Parse(lb.Spec.Selector)
 	if err != nil {
-		return nil, false
+		return nil
 	}
-	var running, all []atlasv1.LoadBalancerBackend
 	for _, vm := range vms {
 		wanted := !vm.Deleting() && cmp.Or(vm.Spec.Power, atlasv1.PowerRunning) == atlasv1.PowerRunning
 		exists := vm.Status.MeshIPv4.IsValid() && vm.Status.State != atlasv1.StateLost
-		if !wanted || !exists || !selector.Matches(labels.Set(vm.Labels)) {
-			continue
-		}
-		backend := atlasv1.LoadBalancerBackend{VirtualMachine: vm.Name, MeshIPv4: vm.Status.MeshIPv4}
-		all = append(all, backend)
-		if vm.Status.State == atlasv1.StateRunning {
-			running = append(running, backend)
+		if wanted && exists && selector.Matches(labels.Set(vm.Labels)) {
+			backends = append(backends, atlasv1.LoadBalancerBackend{VirtualMachine: vm.Name, MeshIPv4: vm.Status.MeshIPv4})
 		}
 	}
-	// Health checks know better than the server, which may be down or cut off when a VM returns.
-	if !hasUncheckedPort(lb) {
-		return all, false
-	}
-	if len(running) > 0 {
-		return running, false
-	}
-	return all, len(all) > 0
-}
-
-func hasUncheckedPort(lb *atlas.LoadBalancer) bool {
-	return slices.ContainsFunc(lb.Spec.Ports, func(port atlasv1.LoadBalancerPort) bool { return hostPort(port).CheckPort == 0 })
+	return backends
 }

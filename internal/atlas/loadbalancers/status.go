@@ -49,8 +49,8 @@ func (r *region) observe(lb *atlas.LoadBalancer) (reason, message string) {
 	if len(unserved) > 0 {
 		return atlasv1.ReasonNoHealthyBackend, "no VM passes the health check of port " + atlas.Abbreviate(unserved, maxNames)
 	}
-	if hasUncheckedPort(lb) {
-		return "", fmt.Sprintf("%d of %d VMs are in use; a UDP port has no health check", healthy, len(s.Backends))
+	if slices.ContainsFunc(lb.Spec.Ports, func(port atlasv1.LoadBalancerPort) bool { return hostPort(port).CheckPort == 0 }) {
+		return "", fmt.Sprintf("%d of %d VMs respond; set a health check to test the UDP service too", healthy, len(s.Backends))
 	}
 	return "", fmt.Sprintf("%d of %d VMs are healthy", healthy, len(s.Backends))
 }

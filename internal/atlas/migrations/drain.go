@@ -110,8 +110,12 @@ func (s *starter) evacuate(host *atlas.Host) (*drainReport, error) {
 	if err != nil {
 		return nil, err
 	}
-	r := &drainReport{remaining: len(vms) + len(host.Status.UnknownVMs)}
-	if r.remaining > 0 && !atlas.HostResponds(host) {
+	balancers, err := atlas.FindLoadBalancers(s.tx, atlas.ByHost, host.Name)
+	if err != nil {
+		return nil, err
+	}
+	r := &drainReport{remaining: len(vms) + len(host.Status.UnknownVMs), balancers: len(balancers)}
+	if !r.empty() && !atlas.HostResponds(host) {
 		r.details = append(r.details, unreachable(host.Name))
 	}
 	free := drainConcurrency - countMoving(vms)
@@ -152,11 +156,6 @@ func (s *starter) evacuate(host *atlas.Host) (*drainReport, error) {
 	for _, vm := range host.Status.UnknownVMs {
 		r.add(vm.ID, "the server does not know this VM and cannot move it; "+differences.Hint(atlas.UnknownReference(host.Name, vm.ID)))
 	}
-	balancers, err := atlas.FindLoadBalancers(s.tx, atlas.ByHost, host.Name)
-	if err != nil {
-		return nil, err
-	}
-	r.balancers = len(balancers)
 	for _, lb := range balancers {
 		r.add("load balancer "+lb.Name, "waiting until another host can serve it")
 	}

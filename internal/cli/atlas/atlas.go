@@ -31,7 +31,7 @@ func Register(r *resource.Registry) (commands []*cobra.Command, actions map[stri
 		Describe: a.describeVM, Hint: restartHint, DeleteNote: keptVolumes,
 	})
 	r.Extend("Network", resource.Hooks{Wait: a.waitHook("Network"), Describe: describeNetwork})
-	r.Extend("LoadBalancer", resource.Hooks{Wait: a.waitHook("LoadBalancer"), Describe: describeLoadBalancer})
+	r.Extend("LoadBalancer", resource.Hooks{Wait: a.waitHook("LoadBalancer")})
 	r.Extend("Volume", resource.Hooks{Wait: a.waitHook("Volume")})
 	r.Extend("StoragePool", resource.Hooks{Describe: a.describeRelated("spec.storagePool", "Volume")})
 	r.Extend("VMSnapshot", resource.Hooks{Wait: a.waitHook("VMSnapshot")})

@@ -1,11 +1,7 @@
 package atlas
 
 import (
-	"cmp"
-	"context"
-	"encoding/json"
 	"errors"
-	"fmt"
 	"net/netip"
 	"regexp"
 	"strconv"
@@ -13,9 +9,7 @@ import (
 	"github.com/spf13/cobra"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
-	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/client"
-	"freehold.dev/freehold/internal/cli/ui"
 )
 
 func (a *app) createLoadBalancerCommand() *cobra.Command {
@@ -26,7 +20,7 @@ func (a *app) createLoadBalancerCommand() *cobra.Command {
 
 A port has the form PORT[:TARGET][/udp][,check=[PORT][/PATH]]. A VM is healthy if it accepts TCP connections
 on the check's port and, if there is a path, answers an HTTP GET of it. By default, a TCP port checks its
-target, and a UDP port has no check.`,
+target, and a UDP port only whether the VM responds.`,
 		Example: "  freehold create load-balancer web --selector app=web --port 80:8080,check=/healthz --port 443 --wait\n" +
 			"  freehold create load-balancer dns --selector app=dns --port 53 --port 53/udp,check=53",
 	}
@@ -67,21 +61,4 @@ func parsePort(text string) (atlasv1.LoadBalancerPort, error) {
 		Port: number(match[1]), TargetPort: number(match[2]), Protocol: match[3],
 		HealthCheck: atlasv1.HealthCheck{Port: number(match[4]), Path: match[5]},
 	}, nil
-}
-
-func describeLoadBalancer(_ context.Context, _ *client.Client, d *ui.Description, lb *meta.Object) error {
-	var status atlasv1.LoadBalancerStatus
-	if err := json.Unmarshal(lb.Status, &status); err != nil {
-		return fmt.Errorf("decode the status: %w", err)
-	}
-	var rows [][]string
-	for _, backend := range status.Backends {
-		health := "healthy"
-		if !backend.Healthy {
-			health = cmp.Or(backend.Message, "unknown")
-		}
-		rows = append(rows, []string{backend.VirtualMachine, backend.MeshIPv4.String(), health})
-	}
-	d.Table("Virtual machines", []string{"VM", "MESH ADDRESS", "HEALTH"}, rows)
-	return nil
 }

@@ -24,6 +24,8 @@ import (
 const (
 	// addressRetry is how often a Service that gets no address tries again.
 	addressRetry = 30 * time.Second
+	// conflictDelay is how long another machine must have a new address before the Service gets another.
+	conflictDelay = 15 * time.Second
 	// maxRefusedAddresses limits the transactions that a tenant can cause in one pass without getting an address.
 	maxRefusedAddresses = 16
 )
@@ -39,6 +41,9 @@ func (p *pass) ensure(ctx context.Context, service *corev1.Service) error {
 	if err != nil {
 		return &refusalError{public: err.Error()}
 	}
+	if len(p.VMs) == 0 {
+		return &refusalError{public: "the tenant has no VMs"}
+	}
 	spec.Network = p.VMs[0].Spec.Network.Name
 	spec.Selector = p.Owned().Selector.String()
 	if errs := loadbalancers.Validate(spec); len(errs) > 0 {
@@ -50,6 +55,10 @@ func (p *pass) ensure(ctx context.Context, service *corev1.Service) error {
 	}
 	if spec.Address.IsValid() && spec.Address != lb.Spec.Address {
 		return &refusalError{public: fmt.Sprintf("spec.loadBalancerIP cannot be changed from %s; delete the Service, and apply it again after two minutes", lb.Spec.Address)}
+	}
+	replaceable := !spec.Address.IsValid() && !hasAddress(service, lb)
+	if replaceable && loadbalancers.IsOccupied(lb) && p.Persists("occupied/"+lb.UID, conflictDelay) {
+		return p.Store.Update(ctx, func(tx store.Tx) error { return loadbalancers.DeleteOccupied(tx, lb) })
 	}
 	updated := *lb
 	updated.Spec.Ports = spec.Ports
@@ -63,7 +72,11 @@ func (p *pass) ensure(ctx context.Context, service *corev1.Service) error {
 func (p *pass) create(ctx context.Context, service *corev1.Service, spec atlasv1.LoadBalancerSpec) error {
 	limit := p.Tenant.Spec.Limits.MaxLoadBalancers()
 	if int64(len(p.balancers)) >= limit {
-		return &refusalError{public: fmt.Sprintf("the tenant has reached its limit of %d load balancers; its operator can raise spec.limits.loadBalancers", limit)}
+		remedy := "its operator can raise spec.limits.loadBalancers"
+		if slices.ContainsFunc(p.balancers, func(lb *atlas.LoadBalancer) bool { return lb.Deleting() }) {
+			remedy = "deleted ones count until their hosts have dropped them"
+		}
+		return &refusalError{public: fmt.Sprintf("the tenant has reached its limit of %d load balancers; %s", limit, remedy)}
 	}
 	if p.refusedAddresses >= maxRefusedAddresses {
 		return &refusalError{public: "too many older Services are waiting for an address"}
@@ -84,9 +97,9 @@ func (p *pass) create(ctx context.Context, service *corev1.Service, spec atlasv1
 		p.refusedAddresses++
 		p.After(addressRetry)
 		if spec.Address.IsValid() {
-			return &refusalError{"the address in spec.loadBalancerIP is not available", problem.Error()}
+			return &refusalError{public: "the address in spec.loadBalancerIP is not available", private: problem.Error()}
 		}
-		return &refusalError{"no address is available; the operator can extend the address pool", problem.Error()}
+		return &refusalError{public: "no address is available; the operator can extend the address pool", private: problem.Error()}
 	}
 	if err == nil {
 		p.balancers = append(p.balancers, lb)

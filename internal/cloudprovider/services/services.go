@@ -86,9 +86,12 @@ func (p *pass) load(ctx context.Context) ([]*corev1.Service, error) {
 	}
 	p.balancers = slices.DeleteFunc(p.balancers, func(lb *atlas.LoadBalancer) bool { return lb.Annotations[annotationService] == "" })
 	wanted, err := services.List(ctx, p.Pass)
+	if err != nil {
+		return nil, err
+	}
 	wanted = slices.DeleteFunc(wanted, func(service *corev1.Service) bool { return !p.handles(service) })
 	if len(wanted) == 0 {
-		return nil, err
+		return nil, nil
 	}
 	slices.SortStableFunc(wanted, func(a, b *corev1.Service) int { return a.CreationTimestamp.Compare(b.CreationTimestamp.Time) })
 	all, err := daemonSets.List(ctx, p.Pass)
@@ -103,7 +106,7 @@ func keyOf(o metav1.Object) string {
 
 // handles reports false for a Service that names another implementation, or that one has given an address.
 func (p *pass) handles(service *corev1.Service) bool {
-	if service.Spec.Type != corev1.ServiceTypeLoadBalancer || service.Spec.LoadBalancerClass != nil || len(p.VMs) == 0 {
+	if service.Spec.Type != corev1.ServiceTypeLoadBalancer || service.Spec.LoadBalancerClass != nil {
 		return false
 	}
 	ingress := service.Status.LoadBalancer.Ingress

@@ -2,6 +2,7 @@ package services
 
 import (
 	"fmt"
+	"net/netip"
 	"strings"
 	"testing"
 	"time"
@@ -88,6 +89,20 @@ func TestTenantCannotTakeAnothersAddress(t *testing.T) {
 	})
 }
 
+func TestOccupiedAddressIsSkipped(t *testing.T) {
+	run(t, func(t *testing.T, env *cloudprovidertest.Env, api *cloudprovidertest.API, address string) {
+		printer := netip.MustParseAddr(address).Next()
+		for _, h := range env.Hosts() {
+			h.SetOccupied(printer)
+		}
+		createService(api, "second", "")
+		time.Sleep(conflictDelay)
+		if got := awaitAddress(api, "second"); got != printer.Next().String() {
+			t.Errorf("got %s, want the address after %s", got, printer)
+		}
+	})
+}
+
 func TestOtherImplementationsAreLeftAlone(t *testing.T) {
 	run(t, func(t *testing.T, env *cloudprovidertest.Env, api *cloudprovidertest.API, _ string) {
 		createService(api, "classed", "loadBalancerClass: example.com/lb")
@@ -102,7 +117,7 @@ func TestOtherImplementationsAreLeftAlone(t *testing.T) {
 func TestOnlyFaultsOfTheInfrastructureFailTheTenant(t *testing.T) {
 	run(t, func(t *testing.T, env *cloudprovidertest.Env, api *cloudprovidertest.API, _ string) {
 		await := func(reason, text string) {
-			wait.Until(t, reason, func() (meta.Condition, bool) {
+			wait.Within(t, 2*reportDelay, reason, func() (meta.Condition, bool) {
 				c := env.Condition("prod", cloudv1.ConditionLoadBalancersDegraded)
 				return c, c.Reason == reason && strings.Contains(c.Message, text)
 			})
@@ -120,7 +135,7 @@ func TestOnlyFaultsOfTheInfrastructureFailTheTenant(t *testing.T) {
 
 func TestRequest(t *testing.T) {
 	for text, want := range map[string]string{
-		`spec: {ports: [{protocol: UDP, port: 53, nodePort: 30053}]}`: "{udp 53 30053 {10250 }}",
+		`spec: {ports: [{protocol: UDP, port: 53, nodePort: 30053}]}`: "{udp 53 30053 {0 }}",
 		`spec: {ports: [{port: 80}]}`:                                 "nodePort is required",
 		`spec: {ipFamilies: [IPv6]}`:                                  "must include IPv4",
 		`spec: {loadBalancerIP: web}`:                                 "loadBalancerIP must",

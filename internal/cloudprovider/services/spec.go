@@ -12,11 +12,7 @@ import (
 	atlasv1 "freehold.dev/freehold/api/atlas"
 )
 
-// The health checks of a node, with and without kube-proxy.
-var (
-	kubeProxyCheck = atlasv1.HealthCheck{Port: 10256, Path: "/healthz"}
-	kubeletCheck   = atlasv1.HealthCheck{Port: 10250}
-)
+var kubeProxyCheck = atlasv1.HealthCheck{Port: 10256, Path: "/healthz"}
 
 // requestOf returns the part of a load balancer's spec that a Service may choose. Its errors are for the tenant.
 func requestOf(service *corev1.Service, hasKubeProxy bool) (spec atlasv1.LoadBalancerSpec, err error) {
@@ -33,7 +29,7 @@ func requestOf(service *corev1.Service, hasKubeProxy bool) (spec atlasv1.LoadBal
 		}
 		spec.Ports = append(spec.Ports, atlasv1.LoadBalancerPort{
 			Protocol: strings.ToLower(string(port.Protocol)), Port: int(port.Port), TargetPort: int(port.NodePort),
-			HealthCheck: checkOf(service, port, hasKubeProxy),
+			HealthCheck: checkOf(service, hasKubeProxy),
 		})
 	}
 	spec.AllowedSources, err = sourcesOf(service)
@@ -42,14 +38,12 @@ func requestOf(service *corev1.Service, hasKubeProxy bool) (spec atlasv1.LoadBal
 
 // checkOf avoids checking the node port itself: that reaches the pods, and some databases ban a client
 // that keeps connecting without logging in.
-func checkOf(service *corev1.Service, port corev1.ServicePort, hasKubeProxy bool) atlasv1.HealthCheck {
+func checkOf(service *corev1.Service, hasKubeProxy bool) atlasv1.HealthCheck {
 	switch {
 	case service.Spec.HealthCheckNodePort != 0:
 		return atlasv1.HealthCheck{Port: int(service.Spec.HealthCheckNodePort), Path: "/healthz"}
 	case hasKubeProxy:
 		return kubeProxyCheck
-	case port.Protocol == corev1.ProtocolUDP:
-		return kubeletCheck
 	}
 	return atlasv1.HealthCheck{}
 }

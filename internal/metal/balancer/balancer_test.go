@@ -121,6 +121,19 @@ func TestBackendOutages(t *testing.T) {
 	})
 }
 
+func TestPortWithoutACheckSkipsDeadBackends(t *testing.T) {
+	run(t, func(t *testing.T, l *lan) {
+		h, lb := l.hosts[0], l.hosts[0].config()
+		lb.Ports = []metalv1.LoadBalancerPort{{Protocol: "udp", Port: 53, TargetPort: 53}}
+		h.manager.Set([]metalv1.LoadBalancer{lb})
+		l.locked(func() { l.dead = []netip.Addr{backendA} })
+		l.want(0)
+		if p := h.port(); p.Port != 53 || !slices.Equal(p.Backends, []netip.Addr{backendB}) {
+			t.Errorf("got %+v", p)
+		}
+	})
+}
+
 func TestHTTPCheck(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		for response, want := range map[string]string{
@@ -137,8 +150,8 @@ func TestHTTPCheck(t *testing.T) {
 					_, _ = io.WriteString(server, response)
 				}
 			}()
-			c := check{netip.AddrPortFrom(backendA, 80), "/up?a=b"}
-			if err := c.run(t.Context(), func(context.Context, netip.AddrPort) (net.Conn, error) { return client, nil }); fmt.Sprint(err) != want {
+			c := check{target: netip.AddrPortFrom(backendA, 80), path: "/up?a=b"}
+			if err := c.run(t.Context(), func(context.Context, netip.AddrPort) (io.ReadWriteCloser, error) { return client, nil }); fmt.Sprint(err) != want {
 				t.Errorf("%.30q: got %v, want %s", response, err, want)
 			}
 		}

@@ -3,11 +3,13 @@ package balancer
 import (
 	"context"
 	"errors"
+	"io"
 	"log/slog"
 	"net"
 	"net/netip"
 	"slices"
 	"sync"
+	"syscall"
 	"testing"
 	"time"
 
@@ -160,12 +162,15 @@ func (h *host) Announce(netip.Addr) error {
 	return nil
 }
 
-func (h *host) DialFrom(ctx context.Context, _ int, _ netip.Addr, target netip.AddrPort) (net.Conn, error) {
+func (h *host) DialFrom(ctx context.Context, _ int, _ netip.Addr, target netip.AddrPort) (io.ReadWriteCloser, error) {
 	var lost bool
 	h.locked(func() { lost = h.noBackends || slices.Contains(h.dead, target.Addr()) })
 	if lost {
 		<-ctx.Done()
 		return nil, ctx.Err()
+	}
+	if target.Port() != 80 {
+		return nil, syscall.ECONNREFUSED
 	}
 	conn, _ := net.Pipe()
 	return conn, nil
@@ -177,8 +182,9 @@ func (h *host) ListenUDP(int, netip.AddrPort) (net.PacketConn, error) {
 	return s, nil
 }
 
-func (*host) Fault(int) error               { return nil }
-func (*host) AddressFault(netip.Addr) error { return nil }
+func (*host) CheckConnected(int, []metalv1.BridgedNIC) error { return nil }
+func (*host) Fault(int) error                                { return nil }
+func (*host) AddressFault(netip.Addr) error                  { return nil }
 
 func (h *host) PathFault(metalv1.NetworkSpec) (err error) {
 	h.locked(func() { err = h.pathFault })

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"net"
 	"net/http"
 	"net/netip"
 	"os"
@@ -24,8 +23,8 @@ const (
 	checkTimeout                        = 2 * time.Second
 	// maxFailures is how many checks in a row must fail before a healthy backend gets no new connections.
 	maxFailures = 3
-	// maxConcurrentChecks limits the threads of one instance: a pending connection occupies one.
-	maxConcurrentChecks = 16
+	// maxConcurrentChecks limits the sockets of one instance.
+	maxConcurrentChecks = 256
 	maxResponseBytes    = 16 << 10
 )
 
@@ -41,20 +40,26 @@ var (
 type check struct {
 	target netip.AddrPort
 	path   string
+	// mayRefuse makes the check pass if the guest responds at all.
+	mayRefuse bool
 }
 
 func checkOf(port metalv1.LoadBalancerPort, backend netip.Addr) check {
-	return check{netip.AddrPortFrom(backend, port.CheckPort), port.CheckPath}
+	if port.CheckPort == 0 {
+		return check{target: netip.AddrPortFrom(backend, port.TargetPort), mayRefuse: true}
+	}
+	return check{target: netip.AddrPortFrom(backend, port.CheckPort), path: port.CheckPath}
 }
 
-type dialFunc func(context.Context, netip.AddrPort) (net.Conn, error)
+type dialFunc func(context.Context, netip.AddrPort) (io.ReadWriteCloser, error)
 
 func (c check) run(ctx context.Context, dial dialFunc) error {
-	deadline := time.Now().Add(checkTimeout)
-	ctx, cancel := context.WithDeadline(ctx, deadline)
+	ctx, cancel := context.WithTimeout(ctx, checkTimeout)
 	defer cancel()
 	conn, err := dial(ctx, c.target)
 	switch {
+	case errors.Is(err, syscall.ECONNREFUSED) && c.mayRefuse:
+		return nil
 	case errors.Is(err, syscall.ECONNREFUSED):
 		return errRefused
 	case errors.Is(err, os.ErrNotExist):
@@ -62,7 +67,7 @@ func (c check) run(ctx context.Context, dial dialFunc) error {
 	case err != nil:
 		return errUnreachable
 	}
-	defer func() { _ = conn.Close() }()
+	context.AfterFunc(ctx, func() { _ = conn.Close() })
 	if c.path == "" {
 		return nil
 	}
@@ -71,7 +76,7 @@ func (c check) run(ctx context.Context, dial dialFunc) error {
 		return fmt.Errorf("invalid path: %w", err)
 	}
 	request.Close = true
-	if conn.SetDeadline(deadline) != nil || request.Write(conn) != nil {
+	if request.Write(conn) != nil {
 		return errNotHTTP
 	}
 	response, err := http.ReadResponse(bufio.NewReader(io.LimitReader(conn, maxResponseBytes)), request)
@@ -109,7 +114,7 @@ type health map[check]verdict
 
 func (h health) of(c check) verdict {
 	v, ok := h[c]
-	if !ok && c.target.Port() != 0 {
+	if !ok {
 		v.err = errUnchecked
 	}
 	return v
@@ -140,7 +145,7 @@ func checksOf(lb *metalv1.LoadBalancer) (checks []check) {
 	for _, port := range lb.Ports {
 		for _, backend := range lb.Backends {
 			c := checkOf(port, backend)
-			if port.CheckPort != 0 && !seen[c] {
+			if !seen[c] {
 				seen[c] = true
 				checks = append(checks, c)
 			}

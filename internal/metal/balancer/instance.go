@@ -5,9 +5,9 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"log/slog"
 	"math/rand/v2"
-	"net"
 	"net/netip"
 	"reflect"
 	"slices"
@@ -37,8 +37,6 @@ type instance struct {
 	wake, recheck chan struct{}
 	cancel        context.CancelFunc
 	workers       sync.WaitGroup
-	// stopped belongs to the manager's goroutine.
-	stopped bool
 
 	// The remaining fields belong to run. peers is nil until the namespace exists.
 	peers   *peers
@@ -64,7 +62,7 @@ type checkedConfig struct {
 
 func startInstance(ctx context.Context, n Network, logger *slog.Logger, slot int, lb metalv1.LoadBalancer, active bool) *instance {
 	in := &instance{
-		network: n, logger: logger, slot: slot, own: heartbeat{Active: active, Eligible: true},
+		network: n, logger: logger, slot: slot, own: heartbeat{Active: active, Eligible: active},
 		wake: make(chan struct{}, 1), recheck: make(chan struct{}, 1),
 	}
 	in.wanted.Store(&lb)
@@ -76,7 +74,6 @@ func startInstance(ctx context.Context, n Network, logger *slog.Logger, slot int
 
 // stop leaves the kernel's state as it is.
 func (in *instance) stop() {
-	in.stopped = true
 	in.cancel()
 	in.workers.Wait()
 }
@@ -84,7 +81,7 @@ func (in *instance) stop() {
 // canRun reports whether lb can be passed to update.
 func (in *instance) canRun(lb metalv1.LoadBalancer) bool {
 	old := in.wanted.Load()
-	return !in.stopped && lb.ID == old.ID && lb.Address == old.Address && lb.MeshIPv4 == old.MeshIPv4
+	return lb.ID == old.ID && lb.Address == old.Address && lb.MeshIPv4 == old.MeshIPv4
 }
 
 func (in *instance) update(lb metalv1.LoadBalancer) {
@@ -104,7 +101,9 @@ func (in *instance) run(ctx context.Context) {
 			in.logger.InfoContext(ctx, "the role of a load balancer has changed", "active", in.own.Active, "term", in.own.Term)
 			signal(in.recheck)
 		}
-		if in.peers != nil && (ticked || in.own != before) {
+		// A standby cannot tell whether it is eligible before its first checks.
+		known := in.own.Active || in.checked.Load() != nil
+		if in.peers != nil && known && (ticked || in.own != before) {
 			in.peers.send(in.own)
 		}
 		if ticked && in.announcementsLeft > 0 {
@@ -179,6 +178,12 @@ func (in *instance) open(ctx context.Context, lb *metalv1.LoadBalancer) error {
 func (in *instance) obstacle(lb *metalv1.LoadBalancer, config *checkedConfig, e election) error {
 	if err := in.network.PathFault(networkSpec(lb, true)); err != nil {
 		return err
+	}
+	// Only a fault that a repair has failed to clear counts. A connection limit would follow the address.
+	if in.network.Fault(in.slot) != nil {
+		if err := in.network.CheckConnected(in.slot, nil); err != nil {
+			return err
+		}
 	}
 	hasBackend := slices.ContainsFunc(config.forwarding.Ports, func(p network.ForwardedPort) bool { return len(p.Backends) > 0 })
 	if e.isolated() && !hasBackend {
@@ -256,17 +261,21 @@ func networkSpec(lb *metalv1.LoadBalancer, active bool) metalv1.NetworkSpec {
 }
 
 func (in *instance) runChecks(ctx context.Context) {
-	dial := func(ctx context.Context, target netip.AddrPort) (net.Conn, error) {
+	dial := func(ctx context.Context, target netip.AddrPort) (io.ReadWriteCloser, error) {
 		return in.network.DialFrom(ctx, in.slot, in.wanted.Load().MeshIPv4, target)
 	}
 	var state health
-	for {
+	resumed := in.report.Load().Active
+	for round := 1; ; round++ {
 		lb, start := in.wanted.Load(), time.Now()
 		state = state.next(ctx, lb, dial)
 		if ctx.Err() != nil {
 			return // the results of interrupted checks must not be applied
 		}
 		forwarding, failed := state.forwarding(lb)
+		if resumed && len(failed) > 0 && round < maxFailures {
+			continue // the backend may have been healthy before the restart
+		}
 		in.checked.Store(&checkedConfig{lb.Revision, forwarding, failed})
 		signal(in.wake)
 		interval := standbyCheckInterval

@@ -8,7 +8,9 @@ package balancer
 
 import (
 	"context"
+	"errors"
 	"fmt"
+	"io"
 	"log/slog"
 	"maps"
 	"net"
@@ -22,7 +24,7 @@ import (
 	"freehold.dev/freehold/internal/metal/network"
 )
 
-// retryInterval is the least time before a failed change of the network or a claim is repeated.
+// retryInterval is roughly how soon a failed removal or claim is repeated.
 const retryInterval = 2 * time.Second
 
 // Network is the host's network. Package linux implements and documents it.
@@ -33,10 +35,11 @@ type Network interface {
 
 	ProbeAddress(context.Context, netip.Addr) error
 	Announce(netip.Addr) error
-	DialFrom(ctx context.Context, slot int, source netip.Addr, target netip.AddrPort) (net.Conn, error)
+	DialFrom(ctx context.Context, slot int, source netip.Addr, target netip.AddrPort) (io.ReadWriteCloser, error)
 	ListenUDP(slot int, local netip.AddrPort) (net.PacketConn, error)
 
 	Fault(slot int) error
+	CheckConnected(slot int, nics []metalv1.BridgedNIC) error
 	PathFault(metalv1.NetworkSpec) error
 	AddressFault(netip.Addr) error
 }
@@ -47,8 +50,8 @@ type Manager struct {
 	logger  *slog.Logger
 	wanted  atomic.Pointer[[]metalv1.LoadBalancer]
 	changed chan struct{}
-	// adopted is set once adopt has succeeded.
-	adopted bool
+	// leftovers has the slots to remove. It belongs to Run, and is nil until adopt has succeeded.
+	leftovers map[int]bool
 
 	// Only Run changes instances, which is keyed by slot.
 	mu        sync.Mutex
@@ -102,60 +105,64 @@ func (m *Manager) Run(ctx context.Context) error {
 }
 
 func (m *Manager) reconcile(ctx context.Context) error {
-	missing := slices.Clone(m.Wanted())
+	wanted := m.Wanted()
+	if m.leftovers == nil {
+		if err := m.adopt(ctx, wanted); err != nil {
+			return err
+		}
+	}
+	missing := slices.Clone(wanted)
 	for slot, in := range m.instances {
 		i := slices.IndexFunc(missing, in.canRun)
-		if i >= 0 {
+		if i >= 0 && !m.leftovers[slot] {
 			in.update(missing[i])
 			missing = slices.Delete(missing, i, i+1)
 			continue
 		}
 		in.stop()
-		if err := m.network.Remove(ctx, slot); err != nil {
-			return err
-		}
-		m.mu.Lock()
-		delete(m.instances, slot)
-		m.mu.Unlock()
+		m.leftovers[slot] = true
 	}
-	missing, err := m.adopt(ctx, missing)
-	if err != nil {
-		return err
-	}
+	err := m.removeLeftovers(ctx)
 	slot := network.MaxVMSlot + 1
 	for _, lb := range missing {
-		for m.instances[slot] != nil {
+		for m.instances[slot] != nil || m.leftovers[slot] {
 			slot++
 		}
 		m.start(ctx, slot, lb, false)
 	}
+	return err
+}
+
+// adopt resumes those of wanted that an earlier process has left in the kernel, and marks the rest as leftovers.
+func (m *Manager) adopt(ctx context.Context, wanted []metalv1.LoadBalancer) error {
+	slots, err := m.network.BalancerSlots()
+	if err != nil {
+		return fmt.Errorf("find existing load balancers: %w", err)
+	}
+	m.leftovers = map[int]bool{}
+	for slot, routed := range slots {
+		i := slices.IndexFunc(wanted, func(lb metalv1.LoadBalancer) bool { return slices.Contains(routed, lb.MeshIPv4) })
+		if i < 0 {
+			m.leftovers[slot] = true
+			continue
+		}
+		m.start(ctx, slot, wanted[i], slices.Contains(routed, wanted[i].Address))
+	}
 	return nil
 }
 
-// adopt resumes those of missing that an earlier process has left in the kernel, and removes its other
-// leftovers. It returns the rest of missing.
-func (m *Manager) adopt(ctx context.Context, missing []metalv1.LoadBalancer) ([]metalv1.LoadBalancer, error) {
-	if m.adopted {
-		return missing, nil
-	}
-	slots, err := m.network.BalancerSlots()
-	if err != nil {
-		return nil, fmt.Errorf("find existing load balancers: %w", err)
-	}
-	for slot, routed := range slots {
-		if m.instances[slot] != nil {
+func (m *Manager) removeLeftovers(ctx context.Context) (errs error) {
+	for slot := range m.leftovers {
+		if err := m.network.Remove(ctx, slot); err != nil {
+			errs = errors.Join(errs, err)
 			continue
 		}
-		i := slices.IndexFunc(missing, func(lb metalv1.LoadBalancer) bool { return slices.Contains(routed, lb.MeshIPv4) })
-		if i >= 0 {
-			m.start(ctx, slot, missing[i], slices.Contains(routed, missing[i].Address))
-			missing = slices.Delete(missing, i, i+1)
-		} else if err := m.network.Remove(ctx, slot); err != nil {
-			return nil, err
-		}
+		delete(m.leftovers, slot)
+		m.mu.Lock()
+		delete(m.instances, slot)
+		m.mu.Unlock()
 	}
-	m.adopted = true
-	return missing, nil
+	return errs
 }
 
 func (m *Manager) start(ctx context.Context, slot int, lb metalv1.LoadBalancer, active bool) {

@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"log/slog"
 	"net"
+	"net/http"
 	"net/netip"
 	"os"
 	"os/signal"
@@ -50,7 +51,16 @@ func run() error {
 	} else if _, err := sim.Add(spec); err != nil {
 		return fmt.Errorf("add machine %s: %w", spec.Address, err)
 	}
-	<-ctx.Done()
+	return serveProxyHealth(ctx)
+}
+
+// serveProxyHealth answers the health checks that load balancers send to kube-proxy, until ctx is done.
+func serveProxyHealth(ctx context.Context) error {
+	server := &http.Server{Addr: ":10256", Handler: http.HandlerFunc(func(http.ResponseWriter, *http.Request) {})}
+	context.AfterFunc(ctx, func() { _ = server.Close() })
+	if err := server.ListenAndServe(); !errors.Is(err, http.ErrServerClosed) {
+		return fmt.Errorf("serve the health of kube-proxy: %w", err)
+	}
 	return nil
 }
 

@@ -5,12 +5,14 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"io"
 	"net"
 	"net/netip"
 	"slices"
 
 	"github.com/google/nftables"
 	"github.com/google/nftables/expr"
+	"github.com/mdlayher/socket"
 	"github.com/vishvananda/netlink"
 	"github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
@@ -187,16 +189,29 @@ func (n *Network) Announce(a netip.Addr) error { return n.shared.announceAgain(a
 
 // DialFrom opens a TCP connection from an address in the namespace of slot. Closing it sends a reset, so that
 // frequent connections do not fill conntrack tables.
-func (n *Network) DialFrom(ctx context.Context, slot int, source netip.Addr, target netip.AddrPort) (net.Conn, error) {
-	var conn *net.TCPConn
-	err := n.inSlot(slot, func() (err error) {
-		conn, err = (&net.Dialer{}).DialTCP(ctx, "tcp4", netip.AddrPortFrom(source, 0), target)
+// Unlike Dial, it occupies no thread while it waits.
+func (n *Network) DialFrom(ctx context.Context, slot int, source netip.Addr, target netip.AddrPort) (io.ReadWriteCloser, error) {
+	var conn *socket.Conn
+	err := n.inSlot(slot, func() error {
+		fd, err := unix.Socket(unix.AF_INET, unix.SOCK_STREAM|unix.SOCK_CLOEXEC, 0)
+		if err != nil {
+			return err
+		}
+		_ = unix.SetsockoptLinger(fd, unix.SOL_SOCKET, unix.SO_LINGER, &unix.Linger{Onoff: 1}) // an orderly close works too
+		conn, err = socket.New(fd, "tcp")
 		return err
 	})
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("open a socket: %w", err)
 	}
-	_ = conn.SetLinger(0) // an orderly close works too
+	err = conn.Bind(&unix.SockaddrInet4{Addr: source.As4()})
+	if err == nil {
+		_, err = conn.Connect(ctx, &unix.SockaddrInet4{Addr: target.Addr().As4(), Port: int(target.Port())})
+	}
+	if err != nil {
+		_ = conn.Close()
+		return nil, fmt.Errorf("connect to %s: %w", target, err)
+	}
 	return conn, nil
 }
 

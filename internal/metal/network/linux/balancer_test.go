@@ -86,6 +86,14 @@ func TestLoadBalancerForwards(t *testing.T) {
 
 	forward(both, nil)
 	m.outside.mustNotReach(t, public, 80)
+	for port, want := range map[uint16]error{8080: nil, 8081: syscall.ECONNREFUSED} {
+		check, err := m.net.DialFrom(t.Context(), slot, addr(source), netip.AddrPortFrom(both[0], port))
+		if !errors.Is(err, want) {
+			t.Errorf("health check of port %d: got %v, want %v", port, err, want)
+		} else if err == nil {
+			check.Close()
+		}
+	}
 	spec.PublicIPv4 = addr(public)
 	forward(both, nil)
 	m.outside.run(t, "ip neighbor flush all")

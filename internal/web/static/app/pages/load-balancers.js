@@ -6,7 +6,7 @@ import { Card, Facts, link, Table } from "../ui.js";
 
 /** @param {API.LoadBalancerPort} port */
 function describeCheck({ protocol, port, targetPort, healthCheck }) {
-  if (protocol === "udp" && !healthCheck?.port) return "None";
+  if (protocol === "udp" && !healthCheck?.port) return "Only that the VM responds";
   const checked = healthCheck?.port ?? targetPort ?? port;
   return healthCheck?.path ? `GET ${healthCheck.path} on port ${checked}` : `Connect to port ${checked}`;
 }
@@ -85,7 +85,7 @@ const form = {
       name: "checkPort",
       label: "Health check port",
       path: "spec.ports[0].healthCheck.port",
-      help: "A TCP port. By default, TCP checks the target port, and UDP has no check.",
+      help: "A TCP port. By default, TCP checks the target port, and UDP only that the VM responds.",
       ...portInput,
     },
     {
