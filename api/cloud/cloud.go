@@ -72,6 +72,7 @@ const (
 	ReasonApplyFailed       = "Failed"            // the last apply failed and will be retried
 	ReasonApplyCanceled     = "Canceled"          // a user canceled the apply
 	ReasonRenderFailed      = "RenderFailed"      // the OpenTofu configuration cannot be generated
+	ReasonNoEndpoint        = "NoEndpoint"        // the load balancer of the Kubernetes API cannot be created
 	ReasonStartFailed       = "StartFailed"       // OpenTofu could not be started
 	ReasonResultNotRecorded = "ResultNotRecorded" // a run has exited, but storing its result failed
 	ReasonRolloutError      = "RolloutError"      // the next rolling change could not be determined or stored

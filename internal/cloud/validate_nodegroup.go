@@ -134,7 +134,8 @@ func (c NodeGroupChange) Warnings(rules Rules) []string {
 	if total%2 == 0 {
 		out = append(out, fmt.Sprintf("%d control-plane machines tolerate no more failures than %d: use an odd number", total, total-1))
 	}
-	if warning := EndpointWarning(c.Tenant, total); warning != "" {
+	balanced := ControlPlaneOnVMs(append(slices.Clone(c.Others), c.New))
+	if warning := EndpointWarning(c.Tenant, total); warning != "" && !balanced {
 		out = append(out, warning)
 	}
 	if total > maxControlPlanes {

@@ -50,7 +50,7 @@ func (s *Server) atlasResources() resource.Registry {
 		addresses.Pools(s.atlas.mesh),
 		ownedAddresses(addresses.Reserved()),
 		networks.Definition(),
-		loadbalancers.Definition(),
+		ownedBalancers(loadbalancers.Definition()),
 		volumes.Pools(),
 		volumes.Definition(),
 		vms.SSHKeyDefinition(keyOwner),

@@ -297,15 +297,10 @@ func (o owned[S, T]) checkOwner(ctx context.Context, r store.Reader, kind string
 	if owner == "" || owner == run.uid || obj.Deleting() {
 		return nil
 	}
-	tenants, _, err := cloud.Tenants.List(r, store.Query{})
-	if err != nil {
-		return fmt.Errorf("list tenants: %w", err)
+	tenant, err := owningTenant(r, owner)
+	if tenant == nil {
+		return err
 	}
-	i := slices.IndexFunc(tenants, func(t *cloud.Tenant) bool { return t.UID == owner && !cloud.KeepsCluster(t) })
-	if i < 0 {
-		return nil
-	}
-	tenant := tenants[i]
 	machines, err := o.machines(r, tenant.Name)
 	if err != nil {
 		return err
@@ -315,6 +310,22 @@ func (o owned[S, T]) checkOwner(ctx context.Context, r store.Reader, kind string
 		remedy = fmt.Sprintf(`delete its machine instead, with "freehold delete machine %s"`, machine)
 	}
 	return rest.Conflict("%s %s belongs to tenant %q; %s", kind, obj.Name, tenant.Name, remedy)
+}
+
+// owningTenant returns the tenant that a value of [atlasv1.LabelOwner] refers to, or nil.
+func owningTenant(r store.Reader, owner string) (*cloud.Tenant, error) {
+	if owner == "" {
+		return nil, nil
+	}
+	tenants, _, err := cloud.Tenants.List(r, store.Query{})
+	if err != nil {
+		return nil, fmt.Errorf("list tenants: %w", err)
+	}
+	i := slices.IndexFunc(tenants, func(t *cloud.Tenant) bool { return t.UID == owner && !cloud.KeepsCluster(t) })
+	if i < 0 {
+		return nil, nil
+	}
+	return tenants[i], nil
 }
 
 // machines maps the addresses of a tenant's machines to their names.

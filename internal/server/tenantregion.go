@@ -24,7 +24,10 @@ type tenantRegion struct{}
 func abandonedBy(t *cloud.Tenant) string { return "abandoned-" + t.UID }
 
 func (tenantRegion) Sources() []reconcile.Source {
-	return []reconcile.Source{{Query: store.Query{Kind: atlas.VMs.Kind.Name}, Keys: cluster.TenantKey}}
+	return []reconcile.Source{
+		{Query: store.Query{Kind: atlas.VMs.Kind.Name}, Keys: cluster.TenantKey},
+		{Query: store.Query{Kind: atlas.LoadBalancers.Kind.Name}, Keys: cluster.TenantKey},
+	}
 }
 
 func (tenantRegion) VMs(r store.Reader, t *cloud.Tenant) (cluster.VMs, error) {

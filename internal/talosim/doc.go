@@ -34,8 +34,8 @@
 //
 // # Networked machines
 //
-// With [Options.Networked], each machine has its own process, as in a VM. A machine learns its own
-// address from the host of the cluster endpoint, and then exchanges state with each etcd member.
+// With [Options.Networked], each machine has its own process, as in a VM. A machine finds a peer
+// through the API server at the cluster endpoint, and then exchanges state with each etcd member.
 // Every machine stores a copy of the members and the Kubernetes objects. This is not consensus:
 //
 //   - The copy of the objects with the most changes wins, so one of two writes through different API

@@ -34,7 +34,10 @@ func (s *session) kubeServer(ctx context.Context, image string) *http.Server {
 		Done: ctx.Done(),
 	})
 	return &http.Server{
-		Handler:     handler,
+		Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			w.Header().Set(addressHeader, s.m.Address().String())
+			handler.ServeHTTP(w, r)
+		}),
 		ReadTimeout: 30 * time.Second,
 		IdleTimeout: 2 * time.Minute,
 		ErrorLog:    slog.NewLogLogger(slog.DiscardHandler, slog.LevelDebug),

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"crypto/subtle"
+	"crypto/tls"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -61,15 +62,36 @@ func (s *session) exchangeState() {
 		if c.hasQuorum(c.views()) {
 			continue
 		}
-		// The endpoint may be behind NAT, so first ask the machine there for its real address.
-		cfg, _ := s.config()
 		start("endpoint", func() {
-			var addr netip.Addr
-			if s.callPeer(client, http.MethodGet, cfg.Cluster().Endpoint().Hostname(), nil, &addr) == nil {
+			if addr, err := s.machineAtEndpoint(); err == nil {
 				s.exchangeWith(client, addr)
 			}
 		})
 	}
+}
+
+// addressHeader holds the address of the machine whose API server has responded. It stands in for the
+// endpoints of the Service "kubernetes", from which Talos learns the control plane's addresses.
+const addressHeader = "Talosim-Address"
+
+// machineAtEndpoint returns the address of a machine that serves the cluster's endpoint, which may be a load balancer.
+func (s *session) machineAtEndpoint() (netip.Addr, error) {
+	cfg, _ := s.config()
+	req, err := http.NewRequestWithContext(s.ctx, http.MethodGet, cfg.Cluster().Endpoint().String(), nil)
+	if err != nil {
+		return netip.Addr{}, fmt.Errorf("build request for the endpoint: %w", err)
+	}
+	client := &http.Client{Timeout: peerTimeout, Transport: &http.Transport{
+		DisableKeepAlives: true,
+		DialContext:       (&net.Dialer{Timeout: 2 * time.Second}).DialContext,
+		TLSClientConfig:   &tls.Config{RootCAs: certPool(cfg.Cluster().IssuingCA(), cfg.Cluster().AcceptedCAs())},
+	}}
+	resp, err := client.Do(req)
+	if err != nil {
+		return netip.Addr{}, err
+	}
+	defer resp.Body.Close()
+	return netip.ParseAddr(resp.Header.Get(addressHeader))
 }
 
 func (s *session) exchangeWith(client *http.Client, addr netip.Addr) {
@@ -79,7 +101,7 @@ func (s *session) exchangeWith(client *http.Client, addr netip.Addr) {
 	var in message
 	out, err := s.messageFor(addr)
 	if err == nil {
-		err = s.callPeer(client, http.MethodPost, addr.String(), out, &in)
+		err = s.callPeer(client, addr.String(), out, &in)
 	}
 	if err == nil {
 		err = s.cluster.receive(in)
@@ -92,19 +114,17 @@ func (s *session) exchangeWith(client *http.Client, addr netip.Addr) {
 	}
 }
 
-func (s *session) callPeer(client *http.Client, method, host string, out, in any) error {
+func (s *session) callPeer(client *http.Client, host string, out, in any) error {
 	body, err := json.Marshal(out)
 	if err != nil {
 		return fmt.Errorf("encode message for %s: %w", host, err)
 	}
-	req, err := http.NewRequestWithContext(s.ctx, method, "http://"+net.JoinHostPort(host, peerPort), bytes.NewReader(body))
+	req, err := http.NewRequestWithContext(s.ctx, http.MethodPost, "http://"+net.JoinHostPort(host, peerPort), bytes.NewReader(body))
 	if err != nil {
 		return fmt.Errorf("build request for %s: %w", host, err)
 	}
-	if method == http.MethodPost {
-		cfg, _ := s.config()
-		req.Header.Set("Authorization", cfg.Machine().Security().Token())
-	}
+	cfg, _ := s.config()
+	req.Header.Set("Authorization", cfg.Machine().Security().Token())
 	resp, err := client.Do(req)
 	if err != nil {
 		return err
@@ -116,13 +136,8 @@ func (s *session) callPeer(client *http.Client, method, host string, out, in any
 	return json.NewDecoder(resp.Body).Decode(in)
 }
 
-// servePeer returns the machine's address for a GET, and otherwise exchanges messages with a machine
-// that has the cluster's token.
+// servePeer exchanges messages with a machine that has the cluster's token.
 func (s *session) servePeer(w http.ResponseWriter, r *http.Request) {
-	if r.Method == http.MethodGet {
-		_ = json.NewEncoder(w).Encode(s.m.Address())
-		return
-	}
 	cfg, _ := s.config()
 	if subtle.ConstantTimeCompare([]byte(r.Header.Get("Authorization")), []byte(cfg.Machine().Security().Token())) != 1 {
 		http.Error(w, "wrong machine token", http.StatusForbidden)

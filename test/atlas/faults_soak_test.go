@@ -51,8 +51,15 @@ func TestVirtualMachinesSurviveKills(t *testing.T) {
 	}
 }
 
-// The other control planes find etcd through the endpoint, which the first VM hosts.
-func TestTenantFormsWhenEndpointAppearsLast(t *testing.T) {
+func TestTenantSurvivesLossOfEachHost(t *testing.T) {
+	s := startTenant(t, 0)
+	s.endpointHost(3)
+	for _, host := range []string{"h1", "h2", "h3"} {
+		s.surviveLossOf(host)
+	}
+}
+
+func TestTenantFormsWhenFirstVMAppearsLast(t *testing.T) {
 	s := startSandbox(t)
 	s.freehold("wait host/h1 host/h2 --for=ready")
 	s.freehold("create tenant prod --provider atlas --control-planes 3 --workers 0")

@@ -81,7 +81,7 @@ func newSandbox(t *testing.T, dir string) sandbox {
 			}
 		}
 		if t.Failed() {
-			for _, name := range []string{"data/hosts/h1.log", "data/hosts/h2.log"} {
+			for _, name := range []string{"data/hosts/h1.log", "data/hosts/h2.log", "data/hosts/h3.log"} {
 				log, _ := os.ReadFile(filepath.Join(s.dir, name))
 				t.Logf("%s:\n%s", name, proctest.Tail(string(log), 6000))
 			}
@@ -201,7 +201,7 @@ func (s sandbox) shell(want, command string, args ...string) {
 }
 
 // converged waits until exactly the named VMs exist, each on one host with one reservation and one
-// address, and no migration is in progress.
+// address, no migration is in progress, and only load balancers have other addresses.
 func (s sandbox) converged(names ...string) {
 	s.Helper()
 	wait.NoError(s, fmt.Sprintf("only the VMs %v exist", names), func() error {
@@ -220,11 +220,12 @@ func (s sandbox) converged(names ...string) {
 		if !slices.Equal(found, names) {
 			return fmt.Errorf("the server has %v", found)
 		}
-		for _, name := range hosts {
-			host, err := client.Hosts(s.client).Get(s.Context(), name)
-			if err != nil {
-				return err
-			}
+		joined, err := client.Hosts(s.client).List(s.Context(), client.ListOptions{})
+		if err != nil {
+			return err
+		}
+		for _, host := range joined.Items {
+			name := host.Metadata.Name
 			var disks []string
 			dirs, _ := filepath.Glob(filepath.Join(s.baseDir(name), "vms/[^_]*"))
 			for _, dir := range dirs {
@@ -235,8 +236,12 @@ func (s sandbox) converged(names ...string) {
 				return fmt.Errorf("host %s has the disks %v and the allocation %+v, want %v", name, disks, host.Status.Allocated, ids[name])
 			}
 		}
+		balancers, err := client.LoadBalancers(s.client).List(s.Context(), client.ListOptions{})
+		if err != nil {
+			return err
+		}
 		pool, err := client.AddressPools(s.client).Get(s.Context(), "sandbox")
-		if err == nil && pool.Status.Allocated != int64(len(names)) {
+		if err == nil && pool.Status.Allocated != int64(len(names)+len(balancers.Items)) {
 			return fmt.Errorf("%d addresses are allocated", pool.Status.Allocated)
 		}
 		return err

@@ -3,43 +3,35 @@
 package atlas
 
 import (
-	"os/exec"
-	"path/filepath"
 	"strings"
 	"testing"
+	"time"
 
 	"freehold.dev/freehold/client"
 	"freehold.dev/freehold/internal/testkit/proctest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-func TestTenantSurvivesDrain(t *testing.T) {
-	s := startSandbox(t)
-	s.freehold("wait host/h1 host/h2 --for=ready")
-	s.Log(s.freehold("create tenant prod --provider atlas --control-planes 3 --workers 1 --wait --timeout 10m"))
-	kubeconfig := filepath.Join(s.dir, "kubeconfig")
-	s.freehold("kubeconfig prod --file %s", kubeconfig)
+func TestTenantSurvivesLossAndDrainOfHost(t *testing.T) {
+	s := startTenant(t, 1)
 	nodes := func() (string, bool) {
-		out, err := exec.Command(proctest.Tool(t, "kubectl"), "--kubeconfig", kubeconfig, "--cache-dir", filepath.Join(s.dir, "kubectl"),
-			"--request-timeout", "30s", "get", "nodes").CombinedOutput()
-		return string(out), err == nil && strings.Count(string(out), " Ready ") == 4
+		out, ok := s.getNodes(30 * time.Second)
+		return out, ok && strings.Count(out, " Ready ") == 4
 	}
+	wait.Until(t, "all nodes are ready", nodes)
+	s.surviveLossOf(s.endpointHost(3))
 	wait.Until(t, "all nodes are ready", nodes)
 
 	vms, err := client.VirtualMachines(s.client).List(t.Context(), client.ListOptions{})
 	s.must(err)
 	var names []string
-	boots, used := map[string]string{}, map[string]bool{}
+	boots := map[string]string{}
 	for _, vm := range vms.Items {
 		name := vm.Metadata.Name
-		names, boots[name], used[vm.Status.Host] = append(names, name), s.get(name, "/boot-id"), true
-	}
-	if len(used) != len(hosts) {
-		t.Fatalf("the tenant uses only the hosts %v", used)
+		names, boots[name] = append(names, name), s.get(name, "/boot-id")
 	}
 
-	// The first control plane serves the Kubernetes endpoint.
-	host := s.vm(names[0]).Host
+	host := s.endpointHost(3)
 	drain := proctest.Start(t, s.command("freehold", "drain", "host", host, "--wait", "--timeout", "10m"))
 	requests := 0
 	for ; drain.Running(); requests++ {
@@ -60,4 +52,8 @@ func TestTenantSurvivesDrain(t *testing.T) {
 
 	s.freehold("delete tenant prod --timeout 10m")
 	s.converged()
+	wait.Until(t, "the endpoint is deleted", func() (string, bool) {
+		left := s.freehold("get load-balancers -o name")
+		return left, !strings.Contains(left, "prod-api")
+	})
 }

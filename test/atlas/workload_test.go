@@ -44,7 +44,7 @@ func (s sandbox) ip(format string, args ...any) string {
 
 // prefix returns the prefix of the names of a host's devices and namespaces.
 func (s sandbox) prefix(host string) string {
-	return s.id() + map[string]string{"h1": "a", "h2": "b"}[host]
+	return s.id() + map[string]string{"h1": "a", "h2": "b", "h3": "c"}[host]
 }
 
 func (s sandbox) namespace(host string) string { return "fh-" + s.prefix(host) + "host" }

@@ -46,6 +46,8 @@ func TestTenantOnVMs(t *testing.T) {
 		l.untilReady()
 		l.run("freehold kubeconfig lab --file kubeconfig && freehold talosconfig lab --file talosconfig")
 		l.run("kubectl wait node/%s --for=condition=Ready --timeout %s", controlPlane, waitTimeout)
+		endpoint := l.run("freehold get load-balancer lab-api -o jsonpath={.spec.address}")
+		l.expect("server: https://"+regexp.QuoteMeta(endpoint)+":6443", "kubectl config view")
 		expectMeshAddress(controlPlane)
 		// Without workers, the control plane runs pods and serves load balancers.
 		l.expect("^$", "kubectl get nodes -l node.kubernetes.io/exclude-from-external-load-balancers -o name")
@@ -81,6 +83,7 @@ func TestTenantOnVMs(t *testing.T) {
 	l.step("delete", func(*testing.T) {
 		l.run("freehold delete tenant lab --timeout %s", waitTimeout)
 		l.expect("^$", "freehold get vms -o name; freehold get reserved-addresses -o name")
+		l.until(`left=$(freehold get load-balancers -o name) && test -z "$left"`)
 	})
 }
 

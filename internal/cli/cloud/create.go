@@ -85,7 +85,7 @@ func (a *app) createTenantCommand() *cobra.Command {
 	fl.StringVar(&f.spec.TalosVersion, "talos-version", cloudv1.DefaultTalosVersion, "Talos version")
 	fl.StringSliceVar(&f.spec.Extensions, "extension", nil, "`name` of a Talos system extension, such as iscsi-tools; may be repeated")
 	fl.StringArrayVar(&f.spec.KernelArgs, "kernel-arg", nil, "additional kernel `argument`; may be repeated")
-	fl.StringVar(&f.spec.ControlPlaneEndpoint, "endpoint", "", "URL of the Kubernetes API; default: the first control-plane machine")
+	fl.StringVar(&f.spec.ControlPlaneEndpoint, "endpoint", "", "URL of the Kubernetes API; default: a load balancer for VMs, or else the first control-plane machine")
 	fl.StringSliceVar(&f.spec.PodNetwork, "pod-network", nil, "pod CIDRs")
 	fl.StringSliceVar(&f.spec.ServiceNetwork, "service-network", nil, "service CIDRs")
 	fl.StringVar(&f.spec.Plugins.CNI.Type, "cni", "", "CNI plugin: flannel (default), cilium or none")

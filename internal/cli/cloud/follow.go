@@ -1,6 +1,7 @@
 package cloud
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -40,9 +41,9 @@ func (p *progress) Done() (bool, error) {
 	if p.gone && p.goal != resource.Deleted {
 		return true, fmt.Errorf("tenant %s was deleted", p.name)
 	}
-	if p.creating && !p.met && p.vmsFailed() {
+	if cause := cmp.Or(p.endpointFailure(), p.vmFailure()); p.creating && !p.met && cause != "" {
 		return true, fmt.Errorf("cannot create the VMs of tenant %s: %s\n"+
-			"The server keeps trying. Fix the cause, and then run 'freehold wait tenant/%[1]s'", p.name, p.apply.Error)
+			"The server keeps trying. Fix the cause, and then run 'freehold wait tenant/%[1]s'", p.name, cause)
 	}
 	return p.gone || p.met, nil
 }

@@ -1,6 +1,7 @@
 package cloud
 
 import (
+	"cmp"
 	"context"
 	"maps"
 	"slices"
@@ -49,13 +50,26 @@ func (p *progress) imageLines(frame string) (lines []string) {
 	return lines
 }
 
-// vmsFailed reports whether the last apply could not create a VM or its address. That takes a missing
+// vmFailure returns why the last apply could not create a VM or its address, or "". That takes a missing
 // image, pool or host, which retries rarely cure.
-func (p *progress) vmsFailed() bool {
-	if p.apply == nil || p.apply.Result != "failed" {
-		return false
-	}
-	return slices.ContainsFunc(p.apply.Resources, func(r cloudv1.ApplyResource) bool {
+func (p *progress) vmFailure() string {
+	failed := func(r cloudv1.ApplyResource) bool {
 		return r.State == "failed" && strings.HasPrefix(r.Address, "atlas_")
-	})
+	}
+	if p.apply == nil || p.apply.Result != "failed" || !slices.ContainsFunc(p.apply.Resources, failed) {
+		return ""
+	}
+	return cmp.Or(p.apply.Error, "the apply failed")
+}
+
+// endpointFailure returns why the load balancer that the VMs need has no address, or "".
+func (p *progress) endpointFailure() string {
+	if p.tenant == nil {
+		return ""
+	}
+	applied := meta.FindCondition(p.tenant.Status.Conditions, cloudv1.ConditionApplied)
+	if applied == nil || applied.Reason != cloudv1.ReasonNoEndpoint {
+		return ""
+	}
+	return applied.Message
 }

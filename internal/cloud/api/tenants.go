@@ -75,6 +75,7 @@ var TenantInfo = &resource.Info{
 		applied + cloudv1.ReasonApplyFailed:                     meta.HealthFailing,
 		applied + cloudv1.ReasonInternalError:                   meta.HealthFailing,
 		applied + cloudv1.ReasonManifestsFailed:                 meta.HealthFailing,
+		applied + cloudv1.ReasonNoEndpoint:                      meta.HealthFailing,
 		applied + cloudv1.ReasonRenderFailed:                    meta.HealthFailing,
 		applied + cloudv1.ReasonStartFailed:                     meta.HealthFailing,
 		applied + cloudv1.ReasonTeardownFailed:                  meta.HealthFailing,

@@ -6,10 +6,12 @@ import (
 	"time"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/allocate"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/controller/provision"
 	"freehold.dev/freehold/internal/cloud/controller/removal"
+	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
@@ -34,6 +36,7 @@ type step func(context.Context, *pass) (cluster.Result, error)
 func (r *tenantReconciler) converge(ctx context.Context, s *cluster.Snapshot) (cluster.Result, error) {
 	steps := []step{
 		r.releaseMachines,
+		r.ensureBalancer,
 		r.resolveEndpoint,
 		r.allocateMachines,
 		r.deleteStaleNodes,
@@ -62,6 +65,18 @@ func (r *tenantReconciler) converge(ctx context.Context, s *cluster.Snapshot) (c
 func (r *tenantReconciler) releaseMachines(ctx context.Context, p *pass) (cluster.Result, error) {
 	var err error
 	p.snapshot, err = r.remover.Release(ctx, p.snapshot)
+	return cluster.Result{}, err
+}
+
+func (r *tenantReconciler) ensureBalancer(ctx context.Context, p *pass) (cluster.Result, error) {
+	if r.Region == nil {
+		return cluster.Result{}, nil
+	}
+	var err error
+	p.snapshot, err = allocate.EnsureBalancer(ctx, r.Store, r.Region, r.Modules, p.snapshot)
+	if errors.Is(err, cloud.ErrRefused) {
+		return cluster.NotApplied(cloudv1.ReasonNoEndpoint, err.Error(), 0), reconcile.Expected(err)
+	}
 	return cluster.Result{}, err
 }
 

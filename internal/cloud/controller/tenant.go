@@ -139,7 +139,10 @@ func pausedCondition(s *cluster.Snapshot) meta.Condition {
 }
 
 func endpointCondition(s *cluster.Snapshot) meta.Condition {
-	warning := cloud.EndpointWarning(s.Tenant, s.Desired(cloudv1.RoleControlPlane))
+	var warning string
+	if !s.Balanced() && !cloud.ControlPlaneOnVMs(s.Groups) {
+		warning = cloud.EndpointWarning(s.Tenant, s.Desired(cloudv1.RoleControlPlane))
+	}
 	return cluster.Abnormal(cloudv1.ConditionEndpointNotRedundant, "DerivedEndpoint", warning, "AsExpected")
 }
 

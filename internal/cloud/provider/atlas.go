@@ -76,12 +76,19 @@ func (a Atlas) Claim(config json.RawMessage) (Claim, error) {
 }
 
 // VMImage returns the image that a providerConfig of the class atlas names, itself or through the defaults.
-func (r *Registry) VMImage(config json.RawMessage) string {
-	var c atlasConfig
+func (r *Registry) VMImage(config json.RawMessage) string { return r.atlasConfig(config).Image }
+
+// VMLocation is like [Registry.VMImage], but returns the address pool and the host selector.
+func (r *Registry) VMLocation(config json.RawMessage) (addressPool, hostSelector string) {
+	c := r.atlasConfig(config)
+	return c.AddressPool, c.HostSelector
+}
+
+func (r *Registry) atlasConfig(config json.RawMessage) (c atlasConfig) {
 	if a, ok := r.modules[cloud.ClassAtlas].(Atlas); ok {
 		_ = a.decode(config, &c) // Validate reports an invalid one.
 	}
-	return c.Image
+	return c
 }
 
 // Experimental implements Provisioner.
@@ -92,10 +99,8 @@ func (Atlas) Requires() map[string]RequiredProvider {
 	return map[string]RequiredProvider{"atlas": {Source: atlasSource}}
 }
 
-// Address implements Provisioner.
-func (Atlas) Address(group, slot string) string {
-	return fmt.Sprintf("%s.%s[%q].address", atlasAddress, identifier(group), slot)
-}
+// Address implements Provisioner. No VM supplies the endpoint, because a load balancer does.
+func (Atlas) Address(_, _ string) string { return "" }
 
 // Machine implements Provisioner.
 func (Atlas) Machine(_ string, attributes json.RawMessage) (Machine, error) {
@@ -134,7 +139,7 @@ func (a Atlas) Render(g Group) (Fragment, error) {
 	}
 	id := identifier(g.Name)
 	name := "${" + atlasName(g, "each.key") + "}"
-	network := "tenant-" + g.UID
+	network := cloud.VMNetwork(g.UID)
 	tags := labels.Set{cloudv1.LabelTenant: g.Tenant, cloudv1.LabelNodeGroup: g.Name, cloudv1.LabelRole: string(g.Role)}
 	address := map[string]any{
 		"name": name, "owner": g.UID, "labels": tags,

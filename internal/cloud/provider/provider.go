@@ -193,10 +193,11 @@ func (r *Registry) Machine(tfType string, attributes json.RawMessage) (found Mac
 }
 
 // NeedsEndpoint reports whether a control plane of the class requires an explicit endpoint. That is
-// the case if machine addresses are unknown when their user data is generated.
+// the case if machine addresses are unknown when their user data is generated, and there is no load balancer.
 func (r *Registry) NeedsEndpoint(class string) bool {
 	m, ok := r.Provisioner(class)
-	return ok && m.Address("group", "group-0") == "" // any group and slot give the same answer
+	_, balanced := m.(Atlas)
+	return ok && !balanced && m.Address("group", "group-0") == "" // any group and slot give the same answer
 }
 
 // Warnings returns warnings for a node group of the class. changed indicates that the providerConfig

@@ -19,7 +19,7 @@ func TestMachinesOnDeadHostAreReplaced(t *testing.T) {
 	c.region.AddHost("h3", atlastest.Capacity(4096))
 	c.createTenantOf(cloudv1.NodeGroupSpec{Count: 3, Repair: cloudv1.RepairPolicy{Enabled: true, AfterSeconds: 1}})
 	c.awaitCondition(meta.ConditionReady, meta.ConditionTrue, "")
-	host := c.vm("prod-cp-1").Status.Host
+	host := c.vm("prod-cp-0").Status.Host
 	dead := slices.DeleteFunc(atlastest.List(c.region, atlas.VMs), func(vm *atlas.VM) bool { return vm.Status.Host != host })
 	if len(dead) != 2 || dead[1].Labels[cloudv1.LabelNodeGroup] != "prod-w" {
 		t.Fatalf("host %s has %d VMs, want one of each role", host, len(dead))
@@ -35,6 +35,7 @@ func TestMachinesOnDeadHostAreReplaced(t *testing.T) {
 	awaitVolume(atlasv1.VolumeAttached)
 	allocated := func() int { return int(atlastest.Get(c.region, atlas.AddressPools, "lan").Status.Allocated) }
 	before := allocated()
+	endpoint := "https://" + apiAddress(atlastest.Get(c.region, atlas.LoadBalancers, "prod-api").Spec.Address)
 
 	t.Log("the host dies")
 	c.region.Host(host).SetDown(true)
@@ -51,6 +52,9 @@ func TestMachinesOnDeadHostAreReplaced(t *testing.T) {
 	}
 	c.awaitCondition(meta.ConditionReady, meta.ConditionTrue, "")
 	c.awaitCondition(cloudv1.ConditionQuorumAtRisk, meta.ConditionTrue, "2 of the 3")
+	if got := must(client.Tenants(c.Admin).Get(t.Context(), "prod")).Status.ControlPlaneEndpoint; got != endpoint {
+		t.Errorf("the endpoint is %s, want %s", got, endpoint)
+	}
 	if got := allocated(); got != before+len(dead) {
 		t.Errorf("%d addresses are allocated, want %d: the dead VMs must keep theirs", got, before+len(dead))
 	}

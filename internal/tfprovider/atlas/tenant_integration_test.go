@@ -86,6 +86,7 @@ func newCloud(t *testing.T) *cloud {
 	})
 	var wg sync.WaitGroup
 	wg.Go(c.runGuests)
+	wg.Go(c.runBalancers)
 	t.Cleanup(wg.Wait)
 	return c
 }
@@ -179,7 +180,8 @@ func (c *cloud) awaitDeletion() {
 	c.t.Helper()
 	c.until("the tenant to be deleted", func() (any, bool) {
 		tenant, err := client.Tenants(c.Admin).Get(c.t.Context(), "prod")
-		return tenant, client.IsNotFound(err)
+		balancers := atlastest.List(c.region, atlas.LoadBalancers)
+		return []any{tenant, balancers}, client.IsNotFound(err) && len(balancers) == 0
 	})
 }
 

@@ -13,6 +13,9 @@ import (
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/client"
 	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/atlas/atlastest"
+	"freehold.dev/freehold/internal/atlas/loadbalancers"
+	"freehold.dev/freehold/internal/kernel/store"
 )
 
 func TestTenantOnVMs(t *testing.T) {
@@ -69,6 +72,32 @@ func TestTenantOnVMs(t *testing.T) {
 	c.deleteTenant()
 	c.awaitDeletion()
 	c.awaitObjects()
+}
+
+func TestTenantDependsOnItsLoadBalancer(t *testing.T) {
+	c := newCloud(t)
+	c.createTenant()
+	c.awaitReady("prod-cp-0", "prod-w-0")
+	lb := atlastest.Get(c.region, atlas.LoadBalancers, "prod-api")
+
+	t.Log("the tenant is not ready while its endpoint does not serve")
+	atlastest.Edit(c.region, atlas.LoadBalancers, lb.Name, func(lb *atlas.LoadBalancer) { lb.Spec.Selector = "nothing" })
+	c.awaitCondition(cloudv1.ConditionAPINotReady, meta.ConditionTrue, "describe load-balancer prod-api")
+	c.awaitCondition(meta.ConditionReady, meta.ConditionFalse, "")
+
+	t.Log("a lost load balancer returns at the same address")
+	c.region.Update(func(tx store.Tx) error { return loadbalancers.Delete(tx, lb.Name) })
+	c.awaitCondition(meta.ConditionReady, meta.ConditionTrue, "")
+	if now := atlastest.Get(c.region, atlas.LoadBalancers, lb.Name); now.Spec.Address != lb.Spec.Address {
+		t.Errorf("the address changed from %s to %s", lb.Spec.Address, now.Spec.Address)
+	}
+
+	t.Log("a missing pool is reported")
+	c.deleteTenant()
+	c.awaitDeletion()
+	must(client.AddressPools(c.Admin).Delete(t.Context(), "lan", client.DeleteOptions{}))
+	c.createTenant()
+	c.awaitCondition(cloudv1.ConditionApplied, meta.ConditionFalse, "no default address pool")
 }
 
 func TestDefaultImageFollowsTenantWithoutReplacingVMs(t *testing.T) {

@@ -64,7 +64,7 @@ func bootstrapCandidate(s *cluster.Snapshot) *cloud.Machine {
 	switch hosts := cluster.Filter(candidates, s.AtEndpoint); {
 	case len(hosts) > 0:
 		candidates = hosts
-	case endpointMayBeUnseen(s, candidates):
+	case s.Balanced() || endpointMayBeUnseen(s, candidates):
 		return nil
 	case s.EndpointHost() == "" && s.Endpoint.Slot != "":
 		candidates = cluster.Filter(candidates, func(m *cloud.Machine) bool { return cluster.Slot(m) == s.Endpoint.Slot })
@@ -103,7 +103,7 @@ func endpointAt(m *cloud.Machine) string {
 // from the spec. After bootstrap, only a machine that has joined the cluster qualifies. Before that,
 // the machine that will bootstrap is preferred.
 func endpointSuccessor(s *cluster.Snapshot) (best *cloud.Machine) {
-	if cloud.SpecifiedEndpoint(s.Tenant) != "" {
+	if cloud.SpecifiedEndpoint(s.Tenant) != "" || s.Balanced() {
 		return nil
 	}
 	bootstrapChosen := s.Bootstrap.Slot != "" || s.Bootstrap.Done

@@ -20,6 +20,11 @@ func (s *Snapshot) EndpointHost() string {
 	return u.Hostname()
 }
 
+// Balanced reports whether the endpoint is the load balancer that the server has created for the tenant.
+func (s *Snapshot) Balanced() bool {
+	return s.Endpoint.LoadBalancer != "" && cloud.SpecifiedEndpoint(s.Tenant) == ""
+}
+
 // EndpointAddresses returns the IP addresses of the endpoint, as far as they are known. It returns
 // none for the VIP, which belongs to whichever machine has joined etcd.
 func (s *Snapshot) EndpointAddresses() []string {
@@ -54,9 +59,12 @@ func (s *Snapshot) LookupEndpoint(ctx context.Context, resolver Resolver) ([]str
 	return slices.Sorted(slices.Values(addresses)), err
 }
 
-// AtEndpoint reports whether the endpoint leads directly to m once m is configured. Machines find
+// AtEndpoint reports whether the endpoint is known to lead to m once m is configured. Machines find
 // etcd through the endpoint, so a new etcd cluster must start on such a machine if there is one.
 func (s *Snapshot) AtEndpoint(m *cloud.Machine) bool {
+	if s.Balanced() {
+		return IsControlPlane(m) && OnVM(m)
+	}
 	own := []string{cloud.ConfiguredHost(m)}
 	if cloud.SettingsOf(m).Entry.Address == "" && own[0] == cloud.HostOf(m) {
 		own = append(own, m.Status.Network.Addresses...)
@@ -69,6 +77,9 @@ func (s *Snapshot) AtEndpoint(m *cloud.Machine) bool {
 
 // DescribeEndpointWait explains why no machine has been chosen to bootstrap etcd yet.
 func (s *Snapshot) DescribeEndpointWait() string {
+	if s.Balanced() {
+		return "waiting for a control-plane VM on which to bootstrap etcd"
+	}
 	message := "waiting to bootstrap etcd on the machine at the endpoint " + s.EndpointHost()
 	if m := Find(s.ControlPlane(), s.AtEndpoint); m != nil {
 		return message + ", which is " + Describe(m) + "; recover that machine, or change the endpoint"

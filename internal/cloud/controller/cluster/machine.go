@@ -44,6 +44,9 @@ func AwaitsCNI(ctx context.Context, db store.Store, m *cloud.Machine) (missing b
 // user data at every boot, so it is destroyed rather than reset.
 func Provisioned(m *cloud.Machine) bool { return m.Annotations[AnnotationOrigin] == OriginProvider }
 
+// OnVM reports whether m is bound to a node group of the server's own VMs.
+func OnVM(m *cloud.Machine) bool { return m.Labels[cloudv1.LabelProvider] == cloud.ClassAtlas }
+
 // Forced reports whether m was deleted with force, and so must be removed without contacting it.
 func Forced(m *cloud.Machine) bool {
 	return m.Deleting() && m.Annotations[cloudv1.AnnotationForceDelete] == "true"

@@ -42,8 +42,10 @@ type Sequence struct {
 // Endpoint is what the controller has determined about a tenant's control-plane endpoint. URL and Slot
 // apply if the spec has no endpoint.
 type Endpoint struct {
-	// URL is the Kubernetes API URL of one control-plane machine. It is empty until one is chosen.
+	// URL is the Kubernetes API URL of LoadBalancer, or else of one control-plane machine. It is empty until one is chosen.
 	URL string `json:"url,omitempty"`
+	// LoadBalancer is the name of the [Balancer] at URL, if there is one.
+	LoadBalancer string `json:"loadBalancer,omitempty"`
 	// Slot is the slot that will supply URL once a provider has created its machine.
 	Slot string `json:"slot,omitempty"`
 	// Resolved is the last successful lookup of an endpoint that is a DNS name.

@@ -6,17 +6,30 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// Region gives the controllers access to the server's own VMs, which another plane manages.
+// Region gives the controllers access to the server's own VMs and load balancers, which another plane manages.
 type Region interface {
 	// VMs returns the VMs that the tenant's applies have created, including abandoned ones.
 	VMs(r store.Reader, t *cloud.Tenant) (VMs, error)
 	// Abandon deletes a VM and hides it from the tenant's applies, which would wait for its host. The VM
 	// keeps its name, addresses and volumes until that host has stopped it or is removed.
 	Abandon(tx store.Tx, t *cloud.Tenant, vm string) error
+	// Balancer returns the load balancer of the tenant's Kubernetes API, or the zero value.
+	Balancer(r store.Reader, t *cloud.Tenant) (Balancer, error)
+	// CreateBalancer creates that load balancer, or returns [cloud.ErrRefused] if it gets no address.
+	// After an error, the caller must discard the transaction.
+	CreateBalancer(tx store.Tx, t *cloud.Tenant, request BalancerRequest) (Balancer, error)
+	// DeleteBalancers deletes all of the tenant's load balancers, including those of its Services.
+	DeleteBalancers(tx store.Tx, t *cloud.Tenant) error
 	// Sources returns the sources that wake a controller, keyed by tenant name, when the tenant's
 	// objects in the region change.
 	Sources() []reconcile.Source
 }
+
+// Balancer is a load balancer that forwards the Kubernetes API to a tenant's control-plane VMs.
+type Balancer struct{ Name, Address string }
+
+// BalancerRequest says where to create a [Balancer]. All fields are optional.
+type BalancerRequest struct{ AddressPool, Address, HostSelector string }
 
 // VM is a virtual machine of a tenant.
 type VM struct {

@@ -59,7 +59,7 @@ func (r *Remover) Release(ctx context.Context, s *cluster.Snapshot) (*cluster.Sn
 func releaseSlot(tx store.Tx, s *cluster.Snapshot, entry cluster.Removal) error {
 	var isAtlasVM bool
 	if m := s.Machine(entry.Machine); m != nil && cluster.Slot(m) == entry.Slot {
-		isAtlasVM = m.Labels[cloudv1.LabelProvider] == cloud.ClassAtlas
+		isAtlasVM = cluster.OnVM(m)
 		if err := unbind(tx, m); err != nil {
 			return err
 		}
@@ -227,6 +227,7 @@ func without(list []string, item string) []string {
 
 // ReleaseAll unbinds the machines of a tenant whose cluster is destroyed or kept, deletes its node
 // groups and config patches, and removes its machines finalizer, all in one transaction.
+// Unless the cluster is kept, it also deletes its load balancers.
 func (r *Remover) ReleaseAll(ctx context.Context, t *cloud.Tenant) error {
 	return cluster.Update(ctx, r.Store, t, func(tx store.Tx, current *cluster.Snapshot) error {
 		for _, m := range current.Machines {
@@ -250,6 +251,11 @@ func (r *Remover) ReleaseAll(ctx context.Context, t *cloud.Tenant) error {
 		}
 		for _, p := range current.Patches {
 			if _, err := tx.Delete(cloud.ConfigPatches.Kind.Name, p.Name, 0); err != nil {
+				return err
+			}
+		}
+		if r.Region != nil && !cloud.KeepsCluster(current.Tenant) {
+			if err := r.Region.DeleteBalancers(tx, t); err != nil {
 				return err
 			}
 		}

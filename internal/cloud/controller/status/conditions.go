@@ -21,7 +21,7 @@ const caWarningPeriod = 180 * 24 * time.Hour
 func (v *view) unreachableCondition(machines []*cloud.Machine) meta.Condition {
 	var items []string
 	for _, m := range machines {
-		if v.unreachable(m) && active(m) && !v.rebooting(m) {
+		if v.unreachable(m) && active(m) && !v.rebooting(m) && !v.awaitsEndpoint(m) {
 			items = append(items, fmt.Sprintf("%s (%s): %s", cloud.DisplayName(m), m.Spec.ManagementAddress, cmp.Or(m.Status.LastError, "unreachable")))
 		}
 	}
@@ -30,6 +30,13 @@ func (v *view) unreachableCondition(machines []*cloud.Machine) meta.Condition {
 		message += `; if a machine has moved, edit its spec.managementAddress; if it is permanently lost, run "freehold delete machine ID --force"`
 	}
 	return cluster.Abnormal(cloudv1.ConditionMachinesUnreachable, "Unreachable", message, "AllReachable")
+}
+
+// awaitsEndpoint reports whether m is a new worker that cannot start its Talos API yet. It needs a certificate
+// from the control plane, which it can find behind a load balancer only through the Kubernetes API.
+func (v *view) awaitsEndpoint(m *cloud.Machine) bool {
+	neverSeen := cluster.Provisioned(m) && m.Status.TalosVersion == ""
+	return neverSeen && !cluster.IsControlPlane(m) && v.Balanced() && !v.Tenant.Status.APIReady
 }
 
 // haltedCondition reports the halts that have not been overridden.
@@ -66,6 +73,9 @@ func (v *view) apiCondition() meta.Condition {
 	}
 	if message != "" && !v.probe.api.Available && v.Tenant.Spec.ControlPlaneEndpoint != "" {
 		message += "; check that spec.controlPlaneEndpoint points to a control-plane machine"
+	}
+	if message != "" && !v.probe.api.Available && v.Balanced() {
+		message += fmt.Sprintf(`; see "freehold describe load-balancer %s"`, v.Endpoint.LoadBalancer)
 	}
 	return cluster.Abnormal(cloudv1.ConditionAPINotReady, "NotReady", message, "Ready")
 }

@@ -36,7 +36,7 @@ func (c *Reconciler) observeKubernetes(ctx context.Context, target kubeprobe.Tar
 func (v *view) otherAPIServer() *cloud.Machine {
 	return cluster.Find(v.ControlPlane(), func(m *cloud.Machine) bool {
 		running := m.Status.Connected && (m.Status.Ready || m.Status.NodeUnreachable)
-		return running && m.Status.APIServerError == "" && !v.AtEndpoint(m)
+		return running && m.Status.APIServerError == "" && (v.Balanced() || !v.AtEndpoint(m))
 	})
 }
 
