@@ -16,7 +16,7 @@
 SHELL      := /bin/sh
 VERSION    ?= $(shell git describe --tags --always --dirty 2>/dev/null || echo unknown)
 GO_LDFLAGS := -s -w -X main.version=$(VERSION)
-BINARIES   := $(addprefix bin/,freehold freehold-agent metald metald-launch talosim terraform-provider-atlas terraform-provider-talos)
+BINARIES   := $(addprefix bin/,freehold freehold-agent freehold-csi metald metald-launch talosim terraform-provider-atlas terraform-provider-talos)
 TOOLS      := tofu kubectl talosctl postgres versitygw mosquitto redis kfake openstack
 PART       ?= $(shell tools/test.sh --parts)
 PLATFORMS  ?= linux/amd64 linux/arm64 darwin/amd64 darwin/arm64 windows/amd64
@@ -69,7 +69,7 @@ test-soak: build
 soak-parts:
 	@tools/test.sh --parts
 
-test-talos: bin/freehold bin/metald bin/metald-launch
+test-talos: bin/freehold bin/freehold-csi bin/metald bin/metald-launch
 	@tools/test.sh talos-local-volumes talos-machines talos-vms
 
 # The linter includes gofmt and go vet, and reads the tests of all tiers.

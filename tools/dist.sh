@@ -26,7 +26,7 @@ for platform; do
 	dir=$stage/$system-$arch
 	mkdir -p "$dir"
 	case $platform in
-	linux/amd64) commands="freehold freehold-agent metald metald-launch" ;;
+	linux/amd64) commands="freehold freehold-agent freehold-csi metald metald-launch" ;;
 	linux/*) commands="freehold freehold-agent" ;;
 	*) commands=freehold ;;
 	esac

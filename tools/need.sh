@@ -398,6 +398,13 @@ dnsmasq)
 	command -v dnsmasq >/dev/null || install dnsmasq dnsmasq-base
 	command -v dnsmasq
 	;;
+mkfs)
+	export PATH="$PATH:/usr/sbin"
+	for need in losetup mkfs.ext4 mkfs.xfs; do
+		command -v $need >/dev/null || install "losetup, e2fsprogs and xfsprogs" mount e2fsprogs xfsprogs
+	done
+	command -v mkfs.xfs
+	;;
 ipxe-kernel)
 	[ -e /usr/lib/ipxe/ipxe.lkrn ] || install iPXE ipxe
 	echo /usr/lib/ipxe/ipxe.lkrn

@@ -89,6 +89,8 @@ prepare() {
 		./test/talos) need_root && need tofu kubectl talosctl taloslab guest talosim-guest ;;
 		./test) need mosquitto tofu kubectl postgres nginx openstack ;;
 		./internal/cloud/controller/addons) need kubernetes ;;
+		./internal/cloudprovider/storage | ./internal/csinode) need_root && need kubernetes mkfs ;;
+		./internal/cloudprovider/*) need kubernetes ;;
 		./internal/cloud/provider) need tofu openstack ;;
 		./internal/cloud/* | ./internal/tfprovider/*) need tofu ;;
 		./internal/kernel/store/postgres | ./internal/server) need postgres ;;

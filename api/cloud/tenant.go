@@ -57,9 +57,9 @@ type CNI struct {
 	Values     string `json:"values,omitempty" doc:"Helm values as YAML. Only for type cilium. Redacted for the view role."`
 }
 
-// CSI selects the storage plugin: none (default) or local-path.
+// CSI selects the storage plugin.
 type CSI struct {
-	Type         string `json:"type,omitempty" enum:"none,local-path" doc:"The plugin to install. Defaults to none."`
+	Type         string `json:"type,omitempty" enum:"none,local-path" doc:"The plugin to install. By default, a tenant on VMs gets the driver for the server's volumes, and any other gets none."`
 	DiskSelector string `json:"diskSelector,omitempty" doc:"A Talos disk selector for local volumes, such as !system_disk. By default they get what the system disk has beyond 40 GiB. Only for type local-path."`
 }
 

@@ -21,7 +21,7 @@ const (
 	CNIFlannel   = "flannel" // the default
 	CNICilium    = "cilium"
 	CNINone      = "none"
-	CSINone      = "none" // the default
+	CSINone      = "none" // the default, except on VMs
 	CSILocalPath = "local-path"
 )
 

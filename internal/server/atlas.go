@@ -21,6 +21,7 @@ import (
 	"freehold.dev/freehold/internal/atlas/usage"
 	"freehold.dev/freehold/internal/atlas/vms"
 	"freehold.dev/freehold/internal/atlas/volumes"
+	csistorage "freehold.dev/freehold/internal/cloudprovider/storage"
 	identityapi "freehold.dev/freehold/internal/identity/api"
 	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/rest"
@@ -52,7 +53,7 @@ func (s *Server) atlasResources() resource.Registry {
 		networks.Definition(),
 		ownedBalancers(loadbalancers.Definition()),
 		volumes.Pools(),
-		volumes.Definition(),
+		csistorage.Guard(volumes.Definition()),
 		vms.SSHKeyDefinition(keyOwner),
 		admitStreamNodes(s, withSavedKeys(ownedVMs(vms.Definition(s.atlas.mesh)))),
 		migrations.Definition(),

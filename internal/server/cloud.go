@@ -18,6 +18,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/etcdarchive"
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 	"freehold.dev/freehold/internal/cloud/tofu"
+	csistorage "freehold.dev/freehold/internal/cloudprovider/storage"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
@@ -149,6 +150,7 @@ func (s *Server) buildCloud(context.Context) error {
 	c.controllers, err = controller.New(manager, controller.Config{
 		Store: s.Store, Applier: s.applies, Modules: s.providers, Dialer: machineapi.TCP(), Archive: c.snapshots, Logger: s.Logger,
 		CheckProtection: s.resources().CheckProtection, Instances: ownedInstances, Region: tenantRegion{}, Rules: s.cloudRules(),
+		BuiltinAddons: csistorage.Addons(s.config.Version),
 		Timing: cluster.Timing{
 			Debounce: s.config.ApplyDebounce, UnreachableAfter: s.config.UnreachableAfter, MachineTimeout: s.config.MachineTimeout,
 			Settle: s.config.ChangeSettle, SettleControlPlane: s.config.ChangeSettle, SettleKubelet: s.config.ChangeSettle,

@@ -3,10 +3,13 @@ package server
 import (
 	"context"
 
+	"freehold.dev/freehold/internal/atlas/vms"
+	"freehold.dev/freehold/internal/atlas/volumes"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/kubeprobe"
 	"freehold.dev/freehold/internal/cloudprovider"
 	"freehold.dev/freehold/internal/cloudprovider/services"
+	csistorage "freehold.dev/freehold/internal/cloudprovider/storage"
 )
 
 // buildCloudProvider connects the Kubernetes APIs of tenants to Atlas.
@@ -23,6 +26,7 @@ func (s *Server) buildCloudProvider(context.Context) error {
 		Controllers: []cloudprovider.Controller{
 			services.Controller(),
 			cloudprovider.Topology(),
+			csistorage.New(csistorage.Config{Store: s.Store, Volumes: volumes.Definition(), VMs: vms.Definition(s.atlas.mesh)}),
 		},
 	}
 	s.workers = append(s.workers, runner.Run)

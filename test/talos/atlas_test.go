@@ -14,10 +14,11 @@ import (
 )
 
 // TestTenantOnVMs runs a tenant of the class atlas on two real hosts: first one node, then a second
-// one on the other host, which is finally drained.
+// one on the other host, which is later drained. A StatefulSet must lose no record meanwhile.
 func TestTenantOnVMs(t *testing.T) {
 	l := startLab(t)
 	pathtest.Must(t, os.CopyFS(l.dir, os.DirFS("testdata")))
+	l.publishRecordsImage()
 	// The hosts get a copy of the lab's QEMU that VM users can read.
 	qemu := l.run("mktemp -d")
 	t.Cleanup(func() { _ = os.RemoveAll(qemu) })
@@ -71,6 +72,22 @@ func TestTenantOnVMs(t *testing.T) {
 		l.run("kubectl label namespace default pod-security.kubernetes.io/enforce=privileged && kubectl apply -f nodeport.yaml")
 		serves()
 	})
+	var app *statefulSet
+	l.step("run a StatefulSet", func(*testing.T) {
+		app = l.startStatefulSet(controlPlane)
+		app.expectHost("h1")
+	})
+	l.step("move its pod", func(*testing.T) {
+		app.runOn(worker, "kubectl delete pod records-0")
+		app.untilWritten()
+		app.expectHost("h2")
+	})
+	l.step("expand its volume", func(*testing.T) {
+		l.run(`kubectl patch pvc data-records-0 -p '{"spec":{"resources":{"requests":{"storage":"512Mi"}}}}'`)
+		l.until("kubectl get pvc data-records-0 -o jsonpath={.status.capacity.storage} | grep -x 512Mi")
+		l.expect(`/dev/sd\w+ +0\.[45]\d .*globalmount`, "talosctl -n %s mounts", status(worker, "publicIPv4"))
+		app.untilWritten()
+	})
 	l.step("drain a host", func(t *testing.T) {
 		address := status(worker, "publicIPv4")
 		bootID := l.bootID(address)
@@ -79,11 +96,29 @@ func TestTenantOnVMs(t *testing.T) {
 			t.Errorf("the worker is on %s, and did not move live", host)
 		}
 		serves()
+		app.untilWritten()
+		app.expectHost("h1")
+	})
+	l.step("upgrade Kubernetes", func(*testing.T) {
+		l.run("freehold patch tenant lab -p 'spec: {kubernetesVersion: 1.34.3}'")
+		l.untilReady()
+		l.expect("Server Version: v1.34.3", "kubectl version")
+		app.untilWritten()
+	})
+	l.step("restore a snapshot", func(*testing.T) {
+		l.run("freehold create etcd-snapshot manual -t lab --wait")
+		app.runOn(controlPlane, "kubectl delete pod records-0") // The snapshot's attachment is now out of date.
+		app.untilWritten()
+		l.run("freehold restore tenant lab --snapshot manual --wait --timeout %s", waitTimeout)
+		l.untilReady()
+		app.finish()
 	})
 	l.step("delete", func(*testing.T) {
 		l.run("freehold delete tenant lab --timeout %s", waitTimeout)
 		l.expect("^$", "freehold get vms -o name; freehold get reserved-addresses -o name")
 		l.until(`left=$(freehold get load-balancers -o name) && test -z "$left"`)
+		l.expect("tenant lab was deleted", "freehold get volume %s -o yaml", app.volume)
+		l.run("freehold delete volume %s", app.volume)
 	})
 }
 
@@ -94,6 +129,7 @@ func (l *lab) writeTenantOnVMs(name string) {
 		"  count: 1\n  providerClass: metal\n  machines:", "  count: 0\n  providerClass: atlas\n  providerConfig: {image: talos, cpuMillicores: 1000, memoryMiB: 2048, diskMiB: 8192}\n#",
 		"{addresses: [10.77.0.11]}", "{image: talos, cpuMillicores: 2000, memoryMiB: 3072, diskMiB: 8192}",
 		"  machines:", "#", "  controlPlaneVIP:", "#", "  plugins:", "#",
+		",-statefulset,-attachdetach", "",
 	).Replace(l.run("cat tenant.yaml"))
 	pathtest.Must(l.t, os.WriteFile(l.path(name), []byte(text), 0o600))
 }

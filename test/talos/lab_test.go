@@ -43,6 +43,8 @@ type lab struct {
 	images string     // the output of tools/taloslab/build.sh
 	dir    string     // logs, disks and the server's data
 	env    []string
+
+	registry *registry
 }
 
 func startLab(t *testing.T) *lab {
@@ -65,7 +67,7 @@ func startLab(t *testing.T) *lab {
 			_ = exec.Command("ip", "link", "delete", link.Name).Run()
 		}
 	})
-	serveRegistry(t, net.JoinHostPort(hostAddress, registryPort), filepath.Join(l.images, "images"))
+	l.registry = serveRegistry(t, net.JoinHostPort(hostAddress, registryPort), filepath.Join(l.images, "images"))
 	l.start("dnsmasq", "dnsmasq --keep-in-foreground --conf-file=/dev/null --pid-file= --log-facility=- --user=root --interface=br0"+
 		" --no-resolv --no-hosts --address=/#/ --log-queries --leasefile-ro --no-ping --dhcp-range=10.77.0.0,static,12h"+
 		" --dhcp-host=52:54:00:77:00:11,10.77.0.11 --dhcp-host=52:54:00:77:00:12,10.77.0.12")

@@ -31,7 +31,7 @@ type registry struct {
 }
 
 // serveRegistry serves each file NAME/TAG.tar in dir as an image with one layer.
-func serveRegistry(t *testing.T, address, dir string) {
+func serveRegistry(t *testing.T, address, dir string) *registry {
 	t.Helper()
 	r := &registry{map[string]string{}, map[string]string{}, map[string]string{}}
 	names, err := fs.Glob(os.DirFS(dir), "*/*.tar")
@@ -44,6 +44,7 @@ func serveRegistry(t *testing.T, address, dir string) {
 	server := &http.Server{Handler: r}
 	go server.Serve(listener)
 	t.Cleanup(func() { server.Close() })
+	return r
 }
 
 func (r *registry) add(tag, file string) error {

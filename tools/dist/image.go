@@ -24,21 +24,50 @@ import (
 // imageUser is the UID and GID of the server. The Helm chart uses the same.
 const imageUser = 65532
 
-// writeImage writes an OCI archive with one multi-platform image. byArch maps each architecture to
-// the files to install in /usr.
-func (r *release) writeImage(byArch map[string][]file) error {
+// nodePlugin is the binary of the CSI node plugin.
+const nodePlugin = "freehold-csi"
+
+// writeServerImage writes the server's image. byArch maps each architecture to the files to install in /usr.
+func (r *release) writeServerImage(byArch map[string][]file) error {
+	base, err := baseFiles(r.stage)
+	if err != nil {
+		return err
+	}
+	layers := map[string][]file{}
+	for arch, files := range byArch {
+		layers[arch] = slices.Concat(base, under("usr", files))
+	}
+	return r.writeImage("freehold", layers, v1.Config{
+		Entrypoint: []string{"/usr/bin/freehold"}, Cmd: []string{"server"}, User: fmt.Sprintf("%d:%[1]d", imageUser),
+		Env: []string{"PATH=/usr/bin", "HOME=/tmp"}, WorkingDir: "/tmp",
+		ExposedPorts: map[string]struct{}{"8080/tcp": {}}, Volumes: map[string]struct{}{"/var/lib/freehold": {}},
+		Labels: map[string]string{"org.opencontainers.image.title": "Freehold", "org.opencontainers.image.version": r.version},
+	})
+}
+
+// writeNodePluginImage writes an image like the one that metald serves, if p has the node plugin.
+func (r *release) writeNodePluginImage(p product, arch string) error {
+	i := slices.IndexFunc(p.files, func(f file) bool { return path.Base(f.path) == nodePlugin })
+	if i < 0 {
+		return nil
+	}
+	files := slices.DeleteFunc(slices.Clone(p.files), func(f file) bool { return !strings.HasPrefix(f.path, "share/licenses/") })
+	files = append(files, file{path: nodePlugin, source: p.files[i].source, mode: 0o755})
+	return r.writeImage(nodePlugin, map[string][]file{arch: files}, v1.Config{
+		Entrypoint: []string{"/" + nodePlugin}, Env: []string{"PATH=/usr/bin:/usr/sbin"},
+	})
+}
+
+// writeImage writes an OCI archive with one multi-platform image. byArch has the files of each architecture.
+func (r *release) writeImage(name string, byArch map[string][]file, config v1.Config) error {
 	dir, err := os.MkdirTemp(r.stage, "image-")
 	if err != nil {
 		return fmt.Errorf("create the image directory: %w", err)
 	}
 	defer os.RemoveAll(dir)
-	base, err := baseFiles(dir)
-	if err != nil {
-		return err
-	}
 	var index v1.ImageIndex = empty.Index
 	for _, arch := range slices.Sorted(maps.Keys(byArch)) {
-		image, err := r.image(filepath.Join(dir, arch+".tar.gz"), arch, slices.Concat(base, under("usr", byArch[arch])))
+		image, err := r.image(filepath.Join(dir, arch+".tar.gz"), arch, byArch[arch], config)
 		if err != nil {
 			return fmt.Errorf("build the %s image: %w", arch, err)
 		}
@@ -63,11 +92,11 @@ func (r *release) writeImage(byArch map[string][]file) error {
 	if err != nil {
 		return fmt.Errorf("list the OCI layout: %w", err)
 	}
-	return r.create("freehold_"+r.version+"_oci.tar", func(w io.Writer) error { return r.writeTar(w, withParents(files)) })
+	return r.create(name+"_"+r.version+"_oci.tar", func(w io.Writer) error { return r.writeTar(w, withParents(files)) })
 }
 
 // image returns an image with one layer, which it stores in the file layerPath.
-func (r *release) image(layerPath, arch string, files []file) (v1.Image, error) {
+func (r *release) image(layerPath, arch string, files []file, config v1.Config) (v1.Image, error) {
 	if err := writeFile(layerPath, func(w io.Writer) error { return r.writeTarGzip(w, withParents(files)) }); err != nil {
 		return nil, err
 	}
@@ -78,12 +107,7 @@ func (r *release) image(layerPath, arch string, files []file) (v1.Image, error) 
 	image := mutate.ConfigMediaType(mutate.MediaType(empty.Image, types.OCIManifestSchema1), types.OCIConfigJSON)
 	image, err = mutate.ConfigFile(image, &v1.ConfigFile{
 		OS: "linux", Architecture: arch, Created: v1.Time{Time: r.date}, RootFS: v1.RootFS{Type: "layers"},
-		Config: v1.Config{
-			Entrypoint: []string{"/usr/bin/freehold"}, Cmd: []string{"server"}, User: fmt.Sprintf("%d:%[1]d", imageUser),
-			Env: []string{"PATH=/usr/bin", "HOME=/tmp"}, WorkingDir: "/tmp",
-			ExposedPorts: map[string]struct{}{"8080/tcp": {}}, Volumes: map[string]struct{}{"/var/lib/freehold": {}},
-			Labels: map[string]string{"org.opencontainers.image.title": "Freehold", "org.opencontainers.image.version": r.version},
-		},
+		Config: config,
 	})
 	if err != nil {
 		return nil, fmt.Errorf("set the configuration: %w", err)

@@ -65,13 +65,16 @@ func (r *release) write(platforms []string) error {
 			if err := r.writePackages(p, arch); err != nil {
 				return err
 			}
+			if err := r.writeNodePluginImage(p, arch); err != nil {
+				return err
+			}
 			if p.inImage {
 				images[arch] = append(images[arch], p.files...)
 			}
 		}
 	}
 	if len(images) > 0 {
-		if err := r.writeImage(images); err != nil {
+		if err := r.writeServerImage(images); err != nil {
 			return err
 		}
 	}

@@ -71,7 +71,7 @@ func (r *release) products(system, arch string) ([]product, error) {
 	case arch == "amd64":
 		products = append(products, product{
 			name: "metald", description: "Daemon that runs Freehold virtual machines on a host",
-			files:   []file{binary("bin", "metald"), binary("bin", "metald-launch")},
+			files:   []file{binary("bin", "metald"), binary("bin", "metald-launch"), binary("bin", nodePlugin)},
 			config:  []file{config("metald.yaml", 0o644)},
 			service: []file{unit("metald")},
 			deb:     []string{"ca-certificates", "nftables", "qemu-system-x86 (>= 1:7.2)", "qemu-utils"}, recommends: []string{"ovmf", "swtpm"},

@@ -48,6 +48,7 @@ func Definition() *resource.Definition[atlasv1.VolumeSpec, atlasv1.VolumeStatus]
 				{Name: "VM", JSONPath: "{.status.virtualMachine}"},
 				{Name: "HOST", JSONPath: "{.status.host}"},
 				{Name: "POOL", JSONPath: "{.spec.storagePool}"},
+				{Name: "CLAIM", JSONPath: `{.metadata.annotations.freehold\.dev/claim}`, Wide: true},
 				{Name: "USED", JSONPath: "{.status.usedMiB}", Format: meta.FormatMebibytes, Wide: true},
 				{Name: "DEVICE", JSONPath: "{.status.device}", Wide: true},
 				{Name: "MESSAGE", JSONPath: `{.status.conditions[?(@.type=="Ready")].message}`, Wide: true},
@@ -211,5 +212,9 @@ func summarize(v *atlasv1.Volume, s *meta.Summary) {
 		if v.Status.State != atlasv1.VolumeAttached {
 			s.Health = meta.HealthIdle
 		}
+	}
+	if cause := v.Metadata.Annotations[atlasv1.AnnotationUnclaimed]; cause != "" && v.Status.VirtualMachine == "" {
+		message := cause + "; delete the volume if its data is no longer needed"
+		summary.Raise(s, meta.HealthWarning, meta.Condition{Reason: "Unclaimed", Message: message, LastTransitionTime: s.UpdatedAt})
 	}
 }

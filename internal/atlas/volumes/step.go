@@ -35,6 +35,11 @@ func Moving(v *atlas.Volume) bool {
 	return atlas.ReadyCondition(v.Status.Readiness).Reason == reasonMoving
 }
 
+// Damaged reports whether the host of v has found a fault in it.
+func Damaged(v *atlas.Volume) bool {
+	return atlas.ReadyCondition(v.Status.Readiness).Reason == reasonDamaged
+}
+
 // action is a request to a host, except for doFinalize.
 type action int
 

@@ -89,7 +89,7 @@ func (a *app) createTenantCommand() *cobra.Command {
 	fl.StringSliceVar(&f.spec.PodNetwork, "pod-network", nil, "pod CIDRs")
 	fl.StringSliceVar(&f.spec.ServiceNetwork, "service-network", nil, "service CIDRs")
 	fl.StringVar(&f.spec.Plugins.CNI.Type, "cni", "", "CNI plugin: flannel (default), cilium or none")
-	fl.StringVar(&f.spec.Plugins.CSI.Type, "csi", "", "storage plugin: local-path or none")
+	fl.StringVar(&f.spec.Plugins.CSI.Type, "csi", "", "storage plugin: local-path or none; by default, VMs use the volumes of their hosts")
 	fl.IntVar(&f.controlPlanes, "control-planes", 0, "number of control-plane machines")
 	fl.IntVar(&f.workers, "workers", 0, "number of worker machines")
 	fl.StringToStringVar(&f.labels, "labels", nil, "labels, as KEY=VALUE")

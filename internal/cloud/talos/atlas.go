@@ -12,12 +12,16 @@ import (
 // all guests share. Naming the mesh prefix instead would depend on the server's settings.
 var meshSubnets = []string{"0.0.0.0/0", "!198.18.0.0/30"}
 
+// metadataService is where the host of a VM serves the image of the CSI node plugin.
+const metadataService = "http://169.254.169.254"
+
 // atlasPatch makes the cluster's components on a VM reach each other over the mesh. The API server
 // needs no setting, because it advertises the kubelet's address.
 func atlasPatch(role cloudv1.Role) string {
 	patch := object{"machine": object{
-		"install": object{"disk": "/dev/vda"},
-		"kubelet": object{"nodeIP": object{"validSubnets": meshSubnets}},
+		"install":    object{"disk": "/dev/vda"},
+		"kubelet":    object{"nodeIP": object{"validSubnets": meshSubnets}},
+		"registries": object{"mirrors": object{cloudv1.HostRegistry: object{"endpoints": []string{metadataService}}}},
 	}}
 	if role != cloudv1.RoleControlPlane {
 		return patchOf(patch)

@@ -19,6 +19,7 @@ import (
 	"golang.org/x/sync/errgroup"
 	"golang.org/x/sys/unix"
 
+	cloudv1 "freehold.dev/freehold/api/cloud"
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/kernel/cgroup"
 	"freehold.dev/freehold/internal/kernel/pki"
@@ -45,6 +46,7 @@ import (
 	"freehold.dev/freehold/internal/metal/network/linux"
 	"freehold.dev/freehold/internal/metal/network/mesh"
 	"freehold.dev/freehold/internal/metal/outbound"
+	imageregistry "freehold.dev/freehold/internal/metal/registry"
 	"freehold.dev/freehold/internal/metal/restore"
 	"freehold.dev/freehold/internal/metal/snapshot"
 	"freehold.dev/freehold/internal/metal/snapshot/s3"
@@ -240,8 +242,13 @@ func (d *daemon) build(ctx context.Context, stream net.Listener) error {
 	if d.hypervisor, err = d.newHypervisor(ctx, machine); err != nil {
 		return err
 	}
+	self, err := os.Executable()
+	if err != nil {
+		return fmt.Errorf("locate the metald binary: %w", err)
+	}
 	d.guests = guest.New(guest.Config{
 		BaseDir: cfg.BaseDir, UIDBase: cfg.VMUIDBase, Logger: d.logger, Wake: wake, ThawCommand: []string{"/proc/self/exe", GuestThawCommand},
+		Registry: &imageregistry.Registry{Binary: filepath.Join(filepath.Dir(self), cloudv1.CSINodePlugin)},
 	})
 	d.network, err = linux.New(linux.Config{
 		Prefix: cfg.NamePrefix, Uplink: cfg.Uplink, BridgeUplinks: cfg.uplinksByBridge(),
@@ -251,10 +258,6 @@ func (d *daemon) build(ctx context.Context, stream net.Listener) error {
 	})
 	if err != nil {
 		return fmt.Errorf("open the host network: %w", err)
-	}
-	self, err := os.Executable()
-	if err != nil {
-		return fmt.Errorf("locate the metald binary: %w", err)
 	}
 	d.mesh, err = mesh.New(mesh.Config{
 		BaseDir: cfg.BaseDir, Device: linux.MeshLink(cfg.NamePrefix), Port: cfg.MeshPort, Command: []string{self, MeshRunCommand},

@@ -11,6 +11,7 @@ import (
 	"fmt"
 	"io/fs"
 	"log/slog"
+	"net/http"
 	"os"
 	"path/filepath"
 	"strconv"
@@ -31,6 +32,8 @@ type Config struct {
 	ThawCommand []string
 	// Wake, if set, is called when a guest reports that it installed new SSH keys.
 	Wake func(id string)
+	// Registry, if set, serves container images under /v2/ of the metadata service.
+	Registry http.Handler
 }
 
 // Guests implements vm.Guest. Its state is in memory, so Update must be called again after a

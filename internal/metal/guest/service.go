@@ -107,6 +107,9 @@ func (g *Guests) handler(id string) http.Handler {
 		}
 		writeJSON(w, value)
 	})
+	if g.cfg.Registry != nil {
+		mux.Handle("GET /v2/", g.cfg.Registry)
+	}
 	get("/{$}", func(w http.ResponseWriter, _ *http.Request, _ view) { writeText(w, ec2Version+"\nlatest") })
 	get("/{tree}/{path...}", func(w http.ResponseWriter, r *http.Request, v view) {
 		text, ok := v.ec2(r.PathValue("path"))

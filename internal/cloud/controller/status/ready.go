@@ -208,5 +208,6 @@ func (v *view) tenantReadiness(s cloudv1.TenantStatus) readiness {
 		v.notFailing(cloudv1.ConditionVolumesDegraded),
 		v.notFailing(cloudv1.ConditionLoadBalancersDegraded),
 		addon,
+		v.notFailing(cloudv1.ConditionTopologyDegraded),
 	)
 }

@@ -149,6 +149,8 @@ function VolumeOverview({ object }) {
     Size: mebibytes(sizeMiB) + growth,
     "Used on the host": status.usedMiB && mebibytes(status.usedMiB),
     "Virtual machine": link("VirtualMachine", status.virtualMachine),
+    Tenant: link("Tenant", object.metadata.labels?.["rezuscloud.io/tenant"]),
+    Claim: object.metadata.annotations?.["freehold.dev/claim"],
     "Device in the guest": device(object),
     "Storage pool": link("StoragePool", spec.storagePool),
     Host: link("Host", status.host) || (status.state === "Unallocated" && "None until a VM attaches the volume"),
