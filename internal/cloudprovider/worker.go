@@ -44,7 +44,7 @@ type worker struct {
 	client       *kubeprobe.Client
 	connectedAt  time.Time
 	failingSince time.Time
-	// observed and recorded are those of the last complete pass; see [Pass].
+	// observed and recorded are those of the last pass; see [Pass].
 	observed map[string]time.Time
 	recorded map[event]time.Time
 }
@@ -100,6 +100,9 @@ func (w *worker) sync(ctx context.Context, p *Pass) error {
 	}
 	p.client = w.client
 	err := w.controller.Sync(ctx, p)
+	if err != nil && len(p.observed) < len(w.observed) {
+		p.observed = w.observed // The pass may have ended before it could see that they persist.
+	}
 	w.observed = p.observed
 	w.recorded = p.recordEvents(ctx, w.recorded)
 	return err

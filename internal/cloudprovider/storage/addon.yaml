@@ -48,6 +48,7 @@ spec:
       priorityClassName: system-node-critical
       hostNetwork: true # It uses no network, and so need not wait for the CNI.
       automountServiceAccountToken: false
+      terminationGracePeriodSeconds: 600 # The plugin exits as soon as no mkfs or resize is running.
       containers:
         - name: plugin
           image: host.freehold.internal/freehold-csi:latest

@@ -1,9 +1,9 @@
 package storage
 
 import (
-	"cmp"
 	"context"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/container-storage-interface/spec/lib/go/csi"
@@ -51,9 +51,11 @@ func (r *run) publish(ctx context.Context, a *storagev1.VolumeAttachment, pv *co
 	}
 	v, vm := r.owned[idOf(pv)], r.pass.VMOf(a.Spec.NodeName)
 	known := v != nil && vm != nil
-	blocked := known && outcome != nil && status.Code(outcome) != codes.InvalidArgument
-	if (blocked || (known && volumes.Damaged(v))) && r.pass.Persists("unusable "+a.Name, patience) {
-		r.pass.Fail("node %s cannot use volume %s", a.Spec.NodeName, v.Name)
+	blocked := outcome != nil && status.Code(outcome) != codes.InvalidArgument
+	damaged := known && volumes.Damaged(v)
+	unusable := vm != nil && (blocked || damaged)
+	if unusable && r.pass.Persists("unusable "+a.Name, patience) {
+		r.pass.Fail("node %s cannot use volume %s", a.Spec.NodeName, idOf(pv))
 	}
 	// A host that stops responding has not detached anything.
 	stillHeld := a.Status.Attached && known && v.Status.VirtualMachine == vm.Name
@@ -69,11 +71,25 @@ func (r *run) publish(ctx context.Context, a *storagev1.VolumeAttachment, pv *co
 	return attachments.PatchStatus(ctx, r.pass, a, fields{"attached": attached, "attachError": refusal})
 }
 
-func messageOf(e *storagev1.VolumeError) string { return cmp.Or(e, &storagev1.VolumeError{}).Message }
+func messageOf(e *storagev1.VolumeError) string {
+	if e == nil {
+		return ""
+	}
+	return e.Message
+}
 
-// unpublish leaves the volume to detachStrays if pv is nil, or the Node has no VM any more.
+// unpublish leaves a volume that may still be mounted to detachStrays. Waiting here would deadlock with a pod
+// that returns to the node: its kubelet reports the volume in use, while Kubernetes waits for a to go.
 func (r *run) unpublish(ctx context.Context, a *storagev1.VolumeAttachment, pv *corev1.PersistentVolume) error {
-	if pv != nil && !r.wanted(idOf(pv), r.pass.VMOf(a.Spec.NodeName)) {
+	vm := r.pass.VMOf(a.Spec.NodeName)
+	if pv == nil || vm == nil || r.justRestored || r.wanted.mayHave(idOf(pv), vm) {
+		return removeFinalizer(ctx, r.pass, attachments, a)
+	}
+	if err := r.listMounts(ctx); err != nil {
+		return err
+	}
+	// A Node that is not ready cannot confirm an unmount. Kubernetes has then decided to detach by force.
+	if !r.mountedOnReady.mayHave(idOf(pv), vm) {
 		_, err := r.ControllerUnpublishVolume(ctx, &csi.ControllerUnpublishVolumeRequest{VolumeId: idOf(pv), NodeId: a.Spec.NodeName})
 		if err != nil {
 			return r.reportFor(pv, "FailedDetachVolume", err)
@@ -90,15 +106,40 @@ func (r *run) reportFor(pv *corev1.PersistentVolume, reason string, err error) e
 	return report(r.pass, pvs, pv, reason, err)
 }
 
-// mayBe reports whether the named Node is vm, or could be.
-func (r *run) mayBe(node string, vm *atlas.VM) bool { return cmp.Or(r.pass.VMOf(node), vm) == vm }
+// use pairs a volume with a VM, which is nil for a Node whose VM is not known.
+type use struct {
+	volume string
+	vm     *atlas.VM
+}
 
-// wanted reports whether a VolumeAttachment may ask for the volume in vm.
-func (r *run) wanted(id string, vm *atlas.VM) bool {
-	return slices.ContainsFunc(r.attachments, func(a *storagev1.VolumeAttachment) bool {
-		pv := r.pvOf(a)
-		return a.DeletionTimestamp == nil && pv != nil && idOf(pv) == id && r.mayBe(a.Spec.NodeName, vm)
-	})
+type uses map[use]bool
+
+func (u uses) mayHave(volume string, vm *atlas.VM) bool {
+	return u[use{volume, vm}] || u[use{volume, nil}]
+}
+
+// listMounts reads the volumes that kubelets use, once in a pass.
+func (r *run) listMounts(ctx context.Context) error {
+	if r.mounted != nil {
+		return r.mountsErr
+	}
+	r.mounted, r.mountedOnReady = uses{}, uses{}
+	var nodes []*corev1.Node
+	nodes, r.mountsErr = cloudprovider.Nodes.List(ctx, r.pass)
+	for _, node := range nodes {
+		vm := r.pass.VMOf(node.Name)
+		ready := slices.ContainsFunc(node.Status.Conditions, func(c corev1.NodeCondition) bool {
+			return c.Type == corev1.NodeReady && c.Status == corev1.ConditionTrue
+		})
+		for _, name := range node.Status.VolumesInUse {
+			id := strings.TrimPrefix(string(name), "kubernetes.io/csi/"+cloudv1.CSIDriver+"^")
+			r.mounted[use{id, vm}] = true
+			if ready {
+				r.mountedOnReady[use{id, vm}] = true
+			}
+		}
+	}
+	return r.mountsErr
 }
 
 // detachStrays detaches the tenant's volumes that have no VolumeAttachment, once they are unmounted.
@@ -106,7 +147,7 @@ func (r *run) detachStrays(ctx context.Context) error {
 	strays := map[*atlas.Volume]*atlas.VM{}
 	for _, vm := range r.pass.VMs {
 		for _, id := range atlas.VolumeNames(&vm.Spec) {
-			stray := r.owned[id] != nil && !vm.Deleting() && !r.wanted(id, vm)
+			stray := r.owned[id] != nil && !vm.Deleting() && !r.wanted.mayHave(id, vm)
 			if stray && r.pass.Persists("stray "+id+" "+vm.UID, strayGrace) {
 				strays[r.owned[id]] = vm
 			}
@@ -115,14 +156,11 @@ func (r *run) detachStrays(ctx context.Context) error {
 	if len(strays) == 0 {
 		return nil
 	}
-	nodes, err := cloudprovider.Nodes.List(ctx, r.pass)
-	if err != nil {
+	if err := r.listMounts(ctx); err != nil {
 		return err
 	}
 	for v, vm := range strays {
-		name := corev1.UniqueVolumeName("kubernetes.io/csi/" + cloudv1.CSIDriver + "^" + v.Name)
-		mounted := slices.ContainsFunc(nodes, func(n *corev1.Node) bool { return slices.Contains(n.Status.VolumesInUse, name) && r.mayBe(n.Name, vm) })
-		if mounted {
+		if r.mounted.mayHave(v.Name, vm) {
 			r.pass.Warn("volume %s has no VolumeAttachment, but VM %s still uses it; stop its pod, or restart the machine", v.Name, vm.Name)
 		} else if err := r.detach(ctx, v, vm); err != nil && status.Code(err) != codes.Unavailable {
 			r.pass.Warn("%s", status.Convert(err).Message())

@@ -41,17 +41,20 @@ type driver struct {
 	pass *cloudprovider.Pass
 	// owned has the tenant's volumes by name, which is their CSI ID.
 	owned map[string]*atlas.Volume
+	// refused has the failed attachments, so that repeating one costs nothing.
+	refused map[use]error
 }
 
 func (c Config) newDriver(ctx context.Context, p *cloudprovider.Pass) (*driver, error) {
-	d := &driver{Config: c, pass: p, owned: map[string]*atlas.Volume{}}
-	return d, p.Store.View(ctx, func(r store.Reader) error {
+	d := &driver{Config: c, pass: p, owned: map[string]*atlas.Volume{}, refused: map[use]error{}}
+	err := p.Store.View(ctx, func(r store.Reader) error {
 		list, _, err := atlas.Volumes.List(r, store.Query{Selector: labels.SelectorFromSet(p.Labels())})
 		for _, v := range list {
 			d.owned[v.Name] = v
 		}
 		return err
 	})
+	return d, err
 }
 
 // volumeID returns the ID of the volume that is created under name. A tenant cannot choose it.

@@ -6,8 +6,11 @@ import (
 	"testing"
 
 	corev1 "k8s.io/api/core/v1"
+	storagev1 "k8s.io/api/storage/v1"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/atlas/atlastest"
 	"freehold.dev/freehold/internal/cloudprovider"
 	providertest "freehold.dev/freehold/internal/cloudprovider/cloudprovidertest"
 	"freehold.dev/freehold/internal/testkit/kubetest"
@@ -62,6 +65,17 @@ func TestStatefulSet(t *testing.T) {
 	if size, capacity := f.Host("h2").Volumes()[0].AttachedMiB, f.provisioned(claim).Spec.Capacity.Storage(); size != 2048 || capacity.String() != "2Gi" {
 		t.Errorf("the VM sees %d MiB, and Kubernetes %s", size, capacity)
 	}
+
+	t.Log("Deleting its VolumeAttachment does not unplug it while it is mounted.")
+	f.api.Patch(nodes+"prod-2/status", `{status: {conditions: [{type: Ready, status: "True"}], volumesInUse: [kubernetes.io/csi/csi.freehold.dev^%s]}}`, idOf(pv))
+	generation := atlastest.Get(f.Region, atlas.VMs, "prod-2").Generation
+	deleted := providertest.Get[storagev1.VolumeAttachmentList](f.api, attachmentPath).Items[0]
+	f.api.Delete(attachmentPath + deleted.Name)
+	providertest.Await(f.api, attachmentPath+deleted.Name, func(a *storagev1.VolumeAttachment) bool { return a.UID != deleted.UID && a.Status.Attached })
+	if atlastest.Get(f.Region, atlas.VMs, "prod-2").Generation != generation {
+		t.Error("the volume was detached")
+	}
+	f.api.Patch(nodes+"prod-2/status", "{status: {volumesInUse: null}}")
 
 	t.Log("The reclaim policy holds, even if the PersistentVolume is deleted first.")
 	for class, kept := range map[string]bool{"freehold": false, "freehold-retain": true} {

@@ -33,7 +33,7 @@ func Guard(d *resource.Definition[atlasv1.VolumeSpec, atlasv1.VolumeStatus]) res
 			kept, listErr := provisionedFor(r, tenant.Name)
 			err = cmp.Or(err, listErr)
 			for _, v := range kept {
-				message := fmt.Sprintf("it keeps the data of claim %s, and %s of space, until you delete it",
+				message := fmt.Sprintf("Kubernetes can no longer attach it; it keeps the data of claim %s, and %s of space, until you delete it",
 					v.Annotations[atlasv1.AnnotationClaim], atlas.FormatMiB(v.Spec.SizeMiB))
 				list = append(list, meta.Consequence{Effect: meta.EffectStop, Kind: d.Kind, Name: v.Name, Message: message})
 			}
@@ -53,7 +53,7 @@ func checkUnclaimed(r store.Reader, v *atlas.Volume) error {
 	if !owns(tenant, v) {
 		return err
 	}
-	return rest.Conflict("volume %s belongs to claim %s of tenant %q; delete the claim or, if the cluster is down, first remove the volume's label %s",
+	return rest.Conflict("volume %s belongs to claim %s of tenant %q; delete the claim or, if the cluster is down, first detach the volume and remove its label %s",
 		v.Name, claim, tenant.Name, atlasv1.LabelOwner)
 }
 
@@ -84,7 +84,7 @@ func (c Config) release(ctx context.Context, name string, current *cloud.Tenant)
 	})
 	for _, v := range list {
 		if !owns(current, v) {
-			err = cmp.Or(err, annotate(ctx, c.Store, v, map[string]string{atlasv1.AnnotationUnclaimed: "tenant " + name + " was deleted"}))
+			err = cmp.Or(err, annotate(ctx, c.Store, v, map[string]string{atlasv1.AnnotationUnclaimed: "tenant " + name + " was deleted (a cluster that was kept may still need the volume)"}))
 		}
 	}
 	return err

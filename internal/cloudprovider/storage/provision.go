@@ -80,8 +80,8 @@ func checkClaim(claim *corev1.PersistentVolumeClaim, class *storagev1.StorageCla
 	return nil
 }
 
-// newPV returns the PersistentVolume for claim, without its ID and capacity. It has no node affinity,
-// because a volume follows its pod.
+// newPV returns the PersistentVolume for claim, without its ID and capacity. Its node affinity admits
+// the VMs of all hosts, because a volume follows its pod, and excludes only other machines.
 func newPV(name string, claim *corev1.PersistentVolumeClaim, class *storagev1.StorageClass) *corev1.PersistentVolume {
 	pv := &corev1.PersistentVolume{
 		TypeMeta: metav1.TypeMeta{APIVersion: pvs.APIVersion, Kind: pvs.Kind},
@@ -96,6 +96,8 @@ func newPV(name string, claim *corev1.PersistentVolumeClaim, class *storagev1.St
 			},
 		},
 	}
+	onVM := corev1.NodeSelectorTerm{MatchExpressions: []corev1.NodeSelectorRequirement{{Key: cloudv1.NodeLabelHost, Operator: corev1.NodeSelectorOpExists}}}
+	pv.Spec.NodeAffinity = &corev1.VolumeNodeAffinity{Required: &corev1.NodeSelector{NodeSelectorTerms: []corev1.NodeSelectorTerm{onVM}}}
 	pv.Spec.CSI = &corev1.CSIPersistentVolumeSource{Driver: cloudv1.CSIDriver}
 	if !isBlock(pv) {
 		pv.Spec.CSI.FSType = cmp.Or(class.Parameters[parameterFSType], capability.Ext4)

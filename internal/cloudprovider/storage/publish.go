@@ -30,8 +30,19 @@ func (d *driver) ControllerPublishVolume(ctx context.Context, req *csi.Controlle
 	if vm == nil {
 		return nil, status.Errorf(codes.NotFound, "node %.64q is not one of the tenant's VMs", req.NodeId)
 	}
+	// A VM does not boot without all of its volumes, so it must not wait for one that cannot arrive.
+	if unreachable(v) && v.Status.VirtualMachine != vm.Name {
+		if err := d.detach(ctx, v, vm); err != nil {
+			return nil, err
+		}
+		return nil, pending(v)
+	}
 	if atlas.Attachment(&vm.Spec, v.Name) == nil {
-		return nil, cmp.Or(d.attach(ctx, v, vm), status.Errorf(codes.Unavailable, "attaching volume %s", v.Name))
+		key := use{v.Name, vm}
+		if d.refused[key] == nil {
+			d.refused[key] = d.attach(ctx, v, vm)
+		}
+		return nil, cmp.Or(d.refused[key], status.Errorf(codes.Unavailable, "attaching volume %s", v.Name))
 	}
 	if v.Status.State != atlasv1.VolumeAttached || v.Status.VirtualMachine != vm.Name {
 		return nil, pending(v)
@@ -40,10 +51,6 @@ func (d *driver) ControllerPublishVolume(ctx context.Context, req *csi.Controlle
 }
 
 func (d *driver) attach(ctx context.Context, v *atlas.Volume, vm *atlas.VM) error {
-	// A VM does not boot without all of its volumes, so give it none that is known not to arrive.
-	if unreachable(v) {
-		return pending(v)
-	}
 	if err := d.pass.Store.View(ctx, func(r store.Reader) error { return checkAttachable(r, v, vm.Status.Host) }); err != nil {
 		return err
 	}

@@ -8,8 +8,8 @@
 package storage
 
 import (
-	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"time"
@@ -69,6 +69,12 @@ type run struct {
 	claimByUID map[types.UID]*corev1.PersistentVolumeClaim
 	pvByName   map[string]*corev1.PersistentVolume
 	pvsByID    map[string][]*corev1.PersistentVolume
+
+	// justRestored is set while the objects may still be those of an etcd snapshot.
+	justRestored bool
+	// wanted has what VolumeAttachments ask for. The others are set by listMounts.
+	wanted, mounted, mountedOnReady uses
+	mountsErr                       error
 }
 
 func (c Config) sync(ctx context.Context, p *cloudprovider.Pass) error {
@@ -77,21 +83,23 @@ func (c Config) sync(ctx context.Context, p *cloudprovider.Pass) error {
 		return fmt.Errorf("list volumes: %w", err)
 	}
 	r := &run{driver: d}
+	r.justRestored = p.Bootstrap.RestoreUID != "" && !p.Persists("restore "+p.Bootstrap.RestoreUID, strayGrace)
 	if err := r.list(ctx); err != nil {
 		return err
 	}
 	// A failure with one object does not hold up the others.
-	err = r.recordClaims(ctx)
+	errs := []error{r.recordClaims(ctx)}
 	for _, a := range r.attachments {
-		err = cmp.Or(err, r.syncAttachment(ctx, a))
+		errs = append(errs, r.syncAttachment(ctx, a))
 	}
 	for _, pv := range r.pvs {
-		err = cmp.Or(err, r.reclaim(ctx, pv), r.expand(ctx, pv))
+		errs = append(errs, r.reclaim(ctx, pv), r.expand(ctx, pv))
 	}
 	for _, claim := range r.claims {
-		err = cmp.Or(err, r.provision(ctx, claim))
+		errs = append(errs, r.provision(ctx, claim))
 	}
-	return cmp.Or(err, r.detachStrays(ctx))
+	errs = append(errs, r.detachStrays(ctx))
+	return errors.Join(errs...)
 }
 
 func (r *run) list(ctx context.Context) (err error) {
@@ -122,6 +130,12 @@ func (r *run) list(ctx context.Context) (err error) {
 	for _, pv := range r.pvs {
 		r.pvByName[pv.Name] = pv
 		r.pvsByID[idOf(pv)] = append(r.pvsByID[idOf(pv)], pv)
+	}
+	r.wanted = uses{}
+	for _, a := range r.attachments {
+		if pv := r.pvOf(a); pv != nil && a.DeletionTimestamp == nil {
+			r.wanted[use{idOf(pv), r.pass.VMOf(a.Spec.NodeName)}] = true
+		}
 	}
 	return nil
 }

@@ -148,6 +148,8 @@ func TestRestoreErasesNoVolume(t *testing.T) {
 		s.awaitVolume(erased, "is not replaced by an empty one", isGone)
 		s.release(ordinary)
 		s.awaitVolume(ordinary, "is erased", isGone)
+		s.attach(erased, "prod-1")
+		s.awaitCondition(cloudv1.ReasonFailing, "cannot use volume "+idOf(erased))
 	})
 }
 
@@ -210,6 +212,24 @@ func TestVolumeThatDoesNotFitLeavesTheVMAlone(t *testing.T) {
 		if list := atlastest.Get(s.Region, atlas.VMs, "prod-1").Spec.Volumes; len(list) > 0 {
 			t.Errorf("the VM cannot boot without %v", list)
 		}
+	})
+}
+
+func TestVMDoesNotWaitForVolumeOnDeadHost(t *testing.T) {
+	simulate(t, func(t *testing.T, s *simulation) {
+		pv := s.bound("data")
+		s.attach(pv, "prod-1")
+		s.awaitAttached("prod-1", true)
+		s.api.Delete(attachmentPath + "prod-1")
+		settle()
+		s.Host("h1").SetDown(true)
+		s.attach(pv, "prod-2")
+		settle()
+		if list := atlastest.Get(s.Region, atlas.VMs, "prod-2").Spec.Volumes; len(list) > 0 {
+			t.Errorf("the VM cannot boot without %v", list)
+		}
+		s.Host("h1").SetDown(false)
+		s.awaitAttached("prod-2", true)
 	})
 }
 

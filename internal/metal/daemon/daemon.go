@@ -248,7 +248,7 @@ func (d *daemon) build(ctx context.Context, stream net.Listener) error {
 	}
 	d.guests = guest.New(guest.Config{
 		BaseDir: cfg.BaseDir, UIDBase: cfg.VMUIDBase, Logger: d.logger, Wake: wake, ThawCommand: []string{"/proc/self/exe", GuestThawCommand},
-		Registry: &imageregistry.Registry{Binary: filepath.Join(filepath.Dir(self), cloudv1.CSINodePlugin)},
+		Registry: &imageregistry.Registry{Logger: d.logger, Binary: filepath.Join(filepath.Dir(self), cloudv1.CSINodePlugin)},
 	})
 	d.network, err = linux.New(linux.Config{
 		Prefix: cfg.NamePrefix, Uplink: cfg.Uplink, BridgeUplinks: cfg.uplinksByBridge(),

@@ -9,6 +9,7 @@ import (
 	"bytes"
 	"crypto/sha256"
 	"fmt"
+	"log/slog"
 	"net/http"
 	"os"
 	"path/filepath"
@@ -24,9 +25,11 @@ const manifestType = "application/vnd.oci.image.manifest.v1+json"
 type Registry struct {
 	// Binary is the path of a static executable. It is read at the first request, and then kept in memory.
 	Binary string
+	Logger *slog.Logger
 
-	mu    sync.Mutex
-	image *image
+	logOnce sync.Once // A guest must not be able to flood the log.
+	mu      sync.Mutex
+	image   *image
 }
 
 type image struct {
@@ -47,6 +50,9 @@ func (r *Registry) ServeHTTP(w http.ResponseWriter, req *http.Request) {
 	}
 	img, err := r.load()
 	if err != nil {
+		r.logOnce.Do(func() {
+			r.Logger.ErrorContext(req.Context(), "cannot serve the image of the CSI node plugin", "error", err)
+		})
 		http.Error(w, name+" is not installed next to metald on this VM's host", http.StatusServiceUnavailable)
 		return
 	}

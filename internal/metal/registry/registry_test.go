@@ -6,6 +6,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"io"
+	"log/slog"
 	"net/http"
 	"net/http/httptest"
 	"os"
@@ -16,7 +17,7 @@ import (
 )
 
 func TestPull(t *testing.T) {
-	r := &Registry{Binary: filepath.Join(t.TempDir(), "plugin")}
+	r := &Registry{Logger: slog.New(slog.DiscardHandler), Binary: filepath.Join(t.TempDir(), "plugin")}
 	get := func(path string, want int) io.Reader {
 		t.Helper()
 		w := httptest.NewRecorder()

@@ -29,7 +29,7 @@ func Start(t testing.TB, controllers ...string) *Cluster {
 	dir := t.TempDir()
 	plane := services.Kubernetes(t, dir, "--allow-privileged", "--authorization-mode=RBAC")
 	plane.Start("kube-controller-manager", "--kubeconfig="+plane.Kubeconfig, "--secure-port=0", "--leader-elect=false",
-		"--controllers="+strings.Join(controllers, ","))
+		"--controllers="+strings.Join(controllers, ","), "--attach-detach-reconcile-sync-period=1s")
 	ca, err := os.ReadFile(filepath.Join(dir, "certs", "apiserver.crt"))
 	if err != nil {
 		t.Fatal(err)
