@@ -77,6 +77,38 @@ func TestHostThatCannotServeGivesWay(t *testing.T) {
 	})
 }
 
+// cutOffFirst leaves the first host with one of three backends, and without its peers.
+func (l *lan) cutOffFirst() {
+	h, backendC := l.hosts[0], backendB.Next()
+	lb := h.config()
+	lb.Backends = append(lb.Backends, backendC)
+	h.manager.Set([]metalv1.LoadBalancer{lb})
+	l.want(0)
+	l.locked(func() { h.noMesh, l.dead = true, []netip.Addr{backendB, backendC} })
+}
+
+func TestMinorityYieldsToMajority(t *testing.T) {
+	run(t, func(_ *testing.T, l *lan) {
+		l.cutOffFirst()
+		l.want(1)
+		l.want(1)
+		l.locked(func() { l.hosts[0].noMesh, l.dead = false, nil })
+		l.want(1)
+	})
+}
+
+func TestLastSurvivorYieldsOnlyOnce(t *testing.T) {
+	run(t, func(t *testing.T, l *lan) {
+		l.cutOffFirst()
+		l.locked(func() { l.hosts[1].unplugged, l.hosts[2].unplugged = true, true })
+		time.Sleep(time.Minute)
+		l.want(0)
+		if r := l.hosts[0].manager.Reports()[0]; r.Term != 2 || r.Error != nil {
+			t.Errorf("got %+v", r)
+		}
+	})
+}
+
 func TestOneFailedChangeDoesNotMoveTheAddress(t *testing.T) {
 	run(t, func(t *testing.T, l *lan) {
 		h := l.hosts[0]

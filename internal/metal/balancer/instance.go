@@ -22,7 +22,13 @@ import (
 // announcements is how many heartbeats repeat the announcement of the address, in case one is lost.
 const announcements = 3
 
-var errIsolated = errors.New("the host reaches neither a healthy backend nor another instance through the mesh")
+// yieldTime is long enough for a standby that keeps probing to find the address free and take it.
+const yieldTime = 3 * retryInterval
+
+var (
+	errIsolated = errors.New("the host reaches neither a healthy backend nor another instance through the mesh")
+	errCutOff   = errors.New("the host reaches neither most backends nor most instances through the mesh")
+)
 
 // instance is one load balancer on this host.
 type instance struct {
@@ -139,6 +145,12 @@ func (in *instance) step(ctx context.Context, lb *metalv1.LoadBalancer) {
 		in.err = nil
 	}
 	e := in.peers.election()
+	// The others may be dead instead. This instance then takes the address again, provisionally, and so yields only once.
+	if in.own.Active && !in.own.Provisional && cutOff(e, config.forwarding) {
+		in.own.Active = false
+		in.err = errCutOff
+		in.retryAt = time.Now().Add(yieldTime)
+	}
 	obstacle := in.obstacle(lb, config, e)
 	in.own.Eligible = obstacle == nil
 	in.follow(e)
@@ -198,6 +210,13 @@ func (in *instance) obstacle(lb *metalv1.LoadBalancer, config *checkedConfig, e 
 		return nil
 	}
 	return in.err
+}
+
+// cutOff reports whether most instances and most backends are silent. The remaining backends may pass their
+// checks although they have lost their quorum. Silent instances alone may only be restarting.
+func cutOff(e election, f *network.Forwarding) bool {
+	mostlySilent := func(p network.ForwardedPort) bool { return len(p.Unreachable) > len(p.Backends) }
+	return e.listened && e.inMinority() && slices.ContainsFunc(f.Ports, mostlySilent)
 }
 
 // follow learns from the peers' heartbeats.
