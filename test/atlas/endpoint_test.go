@@ -17,6 +17,13 @@ import (
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
+// The host with the endpoint's address is the worst to lose, because a control plane dies with it.
+func TestTenantSurvivesLossOfHost(t *testing.T) {
+	s := startTenant(t, 0)
+	revive := s.surviveLossOf(s.endpointHost(3))
+	revive()
+}
+
 // startTenant starts a sandbox with three hosts, and the tenant prod with a control plane on each.
 func startTenant(t *testing.T, workers int) sandbox {
 	s := newSandbox(t, t.TempDir())
@@ -77,11 +84,11 @@ func (s sandbox) killHost(host string) (revive func()) {
 	return revive
 }
 
-// surviveLossOf kills a host, waits until kubectl works without it, and then until the tenant has recovered with it.
-func (s sandbox) surviveLossOf(host string) {
+// surviveLossOf kills a host, and waits until kubectl works without it.
+func (s sandbox) surviveLossOf(host string) (revive func()) {
 	s.Helper()
 	killed := time.Now()
-	revive := s.killHost(host)
+	revive = s.killHost(host)
 	// One success proves little while the dead VM still gets its share of connections.
 	const needed = 10
 	recovered := wait.Until(s, "kubectl works without host "+host, func() (any, bool) {
@@ -97,8 +104,5 @@ func (s sandbox) surviveLossOf(host string) {
 		return first.Round(100 * time.Millisecond), true
 	})
 	s.Logf("kubectl worked again %v after host %s died; the target is 15s", recovered, host)
-	s.endpointHost(2)
-	revive()
-	s.endpointHost(3)
-	s.freehold("wait host/%s tenant/prod --for=ready --timeout 5m", host)
+	return revive
 }

@@ -55,7 +55,11 @@ func TestTenantSurvivesLossOfEachHost(t *testing.T) {
 	s := startTenant(t, 0)
 	s.endpointHost(3)
 	for _, host := range []string{"h1", "h2", "h3"} {
-		s.surviveLossOf(host)
+		revive := s.surviveLossOf(host)
+		s.endpointHost(2)
+		revive()
+		s.endpointHost(3)
+		s.freehold("wait host/%s tenant/prod --for=ready --timeout 5m", host)
 	}
 }
 

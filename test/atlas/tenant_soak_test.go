@@ -1,4 +1,6 @@
-//go:build integration
+//go:build integration && soak
+
+//soak:part region
 
 package atlas
 
@@ -12,14 +14,12 @@ import (
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-func TestTenantSurvivesLossAndDrainOfHost(t *testing.T) {
+func TestTenantSurvivesDrain(t *testing.T) {
 	s := startTenant(t, 1)
 	nodes := func() (string, bool) {
 		out, ok := s.getNodes(30 * time.Second)
 		return out, ok && strings.Count(out, " Ready ") == 4
 	}
-	wait.Until(t, "all nodes are ready", nodes)
-	s.surviveLossOf(s.endpointHost(3))
 	wait.Until(t, "all nodes are ready", nodes)
 
 	vms, err := client.VirtualMachines(s.client).List(t.Context(), client.ListOptions{})
