@@ -72,7 +72,7 @@ const (
 	ReasonApplyFailed       = "Failed"            // the last apply failed and will be retried
 	ReasonApplyCanceled     = "Canceled"          // a user canceled the apply
 	ReasonRenderFailed      = "RenderFailed"      // the OpenTofu configuration cannot be generated
-	ReasonNoEndpoint        = "NoEndpoint"        // the load balancer of the Kubernetes API cannot be created
+	ReasonNoEndpoint        = "NoEndpoint"        // the load balancer of the Kubernetes API gets no address or host
 	ReasonStartFailed       = "StartFailed"       // OpenTofu could not be started
 	ReasonResultNotRecorded = "ResultNotRecorded" // a run has exited, but storing its result failed
 	ReasonRolloutError      = "RolloutError"      // the next rolling change could not be determined or stored
@@ -112,7 +112,7 @@ const (
 	// ConditionCNIMissing is True if the tenant has no managed CNI and its Nodes are waiting for one.
 	ConditionCNIMissing = "CNIMissing"
 	// ConditionEndpointNotRedundant is True if several control-plane machines share an endpoint that
-	// is the address of one of them.
+	// depends on one machine or host, or if the load balancer of a running tenant cannot take over yet.
 	ConditionEndpointNotRedundant = "EndpointNotRedundant"
 	// ConditionCAExpiring is True if one of the tenant's CAs expires soon.
 	ConditionCAExpiring = "CAExpiring"

@@ -86,6 +86,7 @@ type TenantStatus struct {
 	KubernetesVersion    string           `json:"kubernetesVersion,omitempty" doc:"The running Kubernetes version."`
 	TalosVersion         string           `json:"talosVersion,omitempty" doc:"The running Talos version."`
 	ControlPlaneEndpoint string           `json:"controlPlaneEndpoint,omitempty" doc:"The effective endpoint: the one in the spec, or the derived one."`
+	LoadBalancerAddress  string           `json:"loadBalancerAddress,omitempty" doc:"The address of the load balancer of a control plane on VMs. The certificates are valid for it even if it is not the endpoint. Read-only."`
 	ServiceAccountIssuer string           `json:"serviceAccountIssuer,omitempty" doc:"The cluster's first endpoint, which remains the issuer and audience of service account tokens. Unset until the endpoint changes. Read-only."`
 	ConfigContract       string           `json:"configContract,omitempty" doc:"The minor Talos version whose defaults machine configurations keep after upgrades. If unset, it is that of spec.talosVersion. Read-only."`
 	Customized           bool             `json:"customized,omitempty" doc:"Whether spec.extensions and spec.kernelArgs determine the schematic. It stays true when they are removed, so that the machines lose them too. Read-only."`

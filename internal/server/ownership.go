@@ -298,7 +298,7 @@ func (o owned[S, T]) checkOwner(ctx context.Context, r store.Reader, kind string
 		return nil
 	}
 	tenant, err := owningTenant(r, owner)
-	if tenant == nil {
+	if err != nil || tenant == nil {
 		return err
 	}
 	machines, err := o.machines(r, tenant.Name)

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"net/netip"
-	"slices"
 
 	"k8s.io/apimachinery/pkg/labels"
 	"k8s.io/apimachinery/pkg/util/validation/field"
@@ -27,35 +26,41 @@ type (
 	balancerChange     = resource.Change[atlasv1.LoadBalancerSpec, atlasv1.LoadBalancerStatus]
 )
 
-const kubernetesPort = 6443
+const kubernetesPort, talosPort, trustdPort = 6443, 50000, 50001
 
 // controlPlaneLabels returns the labels that a tenant's control-plane VMs share with the load balancer of its API.
 func controlPlaneLabels(t *cloud.Tenant) labels.Set {
 	return labels.Set{atlasv1.LabelOwner: t.UID, cloudv1.LabelRole: string(cloudv1.RoleControlPlane)}
 }
 
-// balancersWith returns the load balancers that have the given labels and are not being deleted.
+// balancersWith returns the load balancers that have the given labels.
 func balancersWith(r store.Reader, set labels.Set) ([]*atlas.LoadBalancer, error) {
 	list, _, err := atlas.LoadBalancers.List(r, store.Query{Selector: set.AsSelector()})
 	if err != nil {
 		return nil, fmt.Errorf("list load balancers: %w", err)
 	}
-	return slices.DeleteFunc(list, (*atlas.LoadBalancer).Deleting), nil
+	return list, nil
 }
 
 func (tenantRegion) Balancer(r store.Reader, t *cloud.Tenant) (cluster.Balancer, error) {
 	list, err := balancersWith(r, controlPlaneLabels(t))
-	if len(list) == 0 {
+	if err != nil || len(list) == 0 {
 		return cluster.Balancer{}, err
 	}
-	return cluster.Balancer{Name: list[0].Name, Address: list[0].Spec.Address.String()}, nil
+	lb := list[0]
+	ready := atlas.ReadyCondition(lb.Status.Readiness)
+	return cluster.Balancer{
+		Name: lb.Name, Address: lb.Spec.Address.String(), Created: lb.CreatedAt, Deleting: lb.Deleting(),
+		Hosts: len(lb.Status.Instances), Claimed: lb.Status.Host != "", Occupied: loadbalancers.IsOccupied(lb),
+		Ready: ready.Status == meta.ConditionTrue, Message: ready.Message,
+	}, nil
 }
 
-func (tenantRegion) CreateBalancer(tx store.Tx, t *cloud.Tenant, request cluster.BalancerRequest) (cluster.Balancer, error) {
+func (tenantRegion) CreateBalancer(tx store.Tx, t *cloud.Tenant, request cluster.BalancerRequest) error {
 	name := fmt.Sprintf("%.50s-api", t.Name)
 	namesake, err := atlas.Lookup(tx, atlas.LoadBalancers, name)
 	if err != nil {
-		return cluster.Balancer{}, fmt.Errorf("read load balancer %s: %w", name, err)
+		return fmt.Errorf("read load balancer %s: %w", name, err)
 	}
 	if namesake != nil {
 		name += "-" + t.UID[len(t.UID)-8:]
@@ -64,16 +69,31 @@ func (tenantRegion) CreateBalancer(tx store.Tx, t *cloud.Tenant, request cluster
 	lb := &atlas.LoadBalancer{
 		Metadata: store.Metadata{Name: name, Labels: labels.Merge(controlPlaneLabels(t), labels.Set{cloudv1.LabelTenant: t.Name})},
 		Spec: atlasv1.LoadBalancerSpec{
-			AddressPool: request.AddressPool, Address: address, HostSelector: request.HostSelector,
+			AddressPool: request.AddressPool, Address: address,
 			Network: cloud.VMNetwork(t.UID), Selector: controlPlaneLabels(t).String(),
-			Ports: []atlasv1.LoadBalancerPort{{Port: kubernetesPort}},
+			Ports: []atlasv1.LoadBalancerPort{
+				{Port: kubernetesPort},
+				// A booting worker needs a certificate from trustd, and while Kubernetes is down knows only the endpoint.
+				{Port: trustdPort, HealthCheck: atlasv1.HealthCheck{Port: talosPort}},
+			},
 		},
 	}
 	err = loadbalancers.Create(tx, lb)
 	if problem, ok := errors.AsType[*rest.Problem](err); ok {
-		err = cloud.Refusedf("%s", problem.Message)
+		return cloud.Refusedf("%s", problem.Message)
 	}
-	return cluster.Balancer{Name: name, Address: lb.Spec.Address.String()}, err
+	return err
+}
+
+func (tenantRegion) DiscardBalancer(tx store.Tx, name string) error {
+	lb, err := atlas.LoadBalancers.Get(tx, name)
+	if err != nil {
+		return fmt.Errorf("read load balancer %s: %w", name, err)
+	}
+	if !loadbalancers.IsOccupied(lb) {
+		return nil
+	}
+	return loadbalancers.DeleteOccupied(tx, lb)
 }
 
 func (tenantRegion) DeleteBalancers(tx store.Tx, t *cloud.Tenant) error {
@@ -94,17 +114,27 @@ func (tenantRegion) DeleteBalancers(tx store.Tx, t *cloud.Tenant) error {
 func ownedBalancers(d *balancerDefinition) *balancerDefinition {
 	validate := d.Validate
 	d.Validate = func(c *balancerChange) (field.ErrorList, error) {
-		if errs, err := checkBalancerWrite(c.Tx, c.Old, c.New); err != nil || len(errs) > 0 {
+		if errs, err := checkBalancerOwner(c.Tx, c.Old, c.New); err != nil || len(errs) > 0 {
 			return errs, err
+		}
+		if c.Old != nil {
+			if err := checkBalancerChange(c.Tx, c.Old, c.New); err != nil {
+				return nil, err
+			}
 		}
 		return validate(c)
 	}
-	d.BeforeDelete = func(_ context.Context, c *balancerChange) error {
-		tenant, err := owningTenant(c.Tx, c.Old.Labels[atlasv1.LabelOwner])
-		if tenant == nil || c.Old.Deleting() {
-			return err
+	beforeDelete := d.BeforeDelete
+	d.BeforeDelete = func(ctx context.Context, c *balancerChange) error {
+		if !c.Old.Deleting() {
+			if err := checkBalancerChange(c.Tx, c.Old, nil); err != nil {
+				return err
+			}
 		}
-		return balancerConflict(tenant, c.Old)
+		if beforeDelete == nil {
+			return nil
+		}
+		return beforeDelete(ctx, c)
 	}
 	d.Cascade = owned[atlasv1.LoadBalancerSpec, atlasv1.LoadBalancerStatus]{
 		kind:    atlas.LoadBalancers,
@@ -116,45 +146,48 @@ func ownedBalancers(d *balancerDefinition) *balancerDefinition {
 	return d
 }
 
-// checkBalancerWrite lets a user change only the annotations and the host selector of a tenant's load balancer,
-// or take one from the tenant that is not its endpoint. old is nil for a new load balancer.
-func checkBalancerWrite(r store.Reader, old, lb *atlas.LoadBalancer) (field.ErrorList, error) {
+// checkBalancerOwner keeps users from giving a load balancer to a tenant; otherwise a copy of the endpoint's
+// manifest could take its place. old is nil for a new load balancer.
+func checkBalancerOwner(r store.Reader, old, lb *atlas.LoadBalancer) (field.ErrorList, error) {
 	owner := lb.Labels[atlasv1.LabelOwner]
-	if old == nil || old.Labels[atlasv1.LabelOwner] != owner {
-		// Otherwise a copy of the endpoint's manifest could take its place.
-		tenant, err := owningTenant(r, owner)
-		if tenant != nil {
-			path := field.NewPath("metadata", "labels").Key(atlasv1.LabelOwner)
-			return field.ErrorList{field.Forbidden(path, fmt.Sprintf("only the server creates load balancers for tenant %q", tenant.Name))}, nil
-		}
-		if err != nil || old == nil {
-			return nil, err
-		}
-	}
-	tenant, err := owningTenant(r, old.Labels[atlasv1.LabelOwner])
-	if tenant == nil {
-		return nil, err
-	}
-	spec := lb.Spec
-	spec.HostSelector = old.Spec.HostSelector
-	released := owner == "" && !isEndpointOf(tenant, old)
-	if resource.EqualJSON(spec, old.Spec) && (released || labels.Equals(old.Labels, lb.Labels)) {
+	if old != nil && old.Labels[atlasv1.LabelOwner] == owner {
 		return nil, nil
 	}
-	return nil, balancerConflict(tenant, old)
+	tenant, err := owningTenant(r, owner)
+	if err != nil || tenant == nil {
+		return nil, err
+	}
+	path := field.NewPath("metadata", "labels").Key(atlasv1.LabelOwner)
+	return field.ErrorList{field.Forbidden(path, fmt.Sprintf("only the server creates load balancers for tenant %q", tenant.Name))}, nil
 }
 
-func isEndpointOf(t *cloud.Tenant, lb *atlas.LoadBalancer) bool {
-	return cloud.EndpointOf(t) == cloud.EndpointAt(lb.Spec.Address.String())
-}
-
-func balancerConflict(t *cloud.Tenant, lb *atlas.LoadBalancer) error {
+// checkBalancerChange lets a user change only the annotations and the host selector of a tenant's load balancer,
+// or take one from the tenant that is not its endpoint. lb is nil for a deletion.
+func checkBalancerChange(r store.Reader, old, lb *atlas.LoadBalancer) error {
+	tenant, err := owningTenant(r, old.Labels[atlasv1.LabelOwner])
+	if err != nil || tenant == nil {
+		return err
+	}
+	s, err := cluster.Read(r, tenant.Name)
+	if err != nil {
+		return fmt.Errorf("read tenant %s: %w", tenant.Name, err)
+	}
+	servesAPI := old.Labels[cloudv1.LabelRole] == string(cloudv1.RoleControlPlane)
+	isEndpoint := servesAPI && s.EndpointMayBe(old.Spec.Address.String())
+	if lb != nil {
+		spec := lb.Spec
+		spec.HostSelector = old.Spec.HostSelector
+		released := lb.Labels[atlasv1.LabelOwner] == "" && !isEndpoint
+		if resource.EqualJSON(spec, old.Spec) && (released || labels.Equals(old.Labels, lb.Labels)) {
+			return nil
+		}
+	}
 	remedy := "change or delete its Service instead"
 	switch {
-	case isEndpointOf(t, lb):
-		remedy = "it is the endpoint of the Kubernetes API, and is deleted with the tenant"
-	case lb.Labels[cloudv1.LabelRole] == string(cloudv1.RoleControlPlane):
-		remedy = "if the tenant's endpoint no longer leads to it, first remove its label " + atlasv1.LabelOwner
+	case isEndpoint:
+		remedy = "it is deleted with the tenant, unless the endpoint of the Kubernetes API resolves to another address"
+	case servesAPI:
+		remedy = "if no client uses it, first remove its label " + atlasv1.LabelOwner
 	}
-	return rest.Conflict("LoadBalancer %s belongs to tenant %q; %s", lb.Name, t.Name, remedy)
+	return rest.Conflict("LoadBalancer %s belongs to tenant %q; %s", old.Name, tenant.Name, remedy)
 }

@@ -22,7 +22,7 @@ func TestTenantOwnsItsLoadBalancer(t *testing.T) {
 		}
 	})
 	setEndpoint := func(host string) {
-		servertest.Put(t, e.server, cloud.Tenants, "prod", func(t *cloud.Tenant) { t.Status.ControlPlaneEndpoint = cloud.EndpointAt(host) })
+		servertest.Put(t, e.server, cloud.Tenants, "prod", func(t *cloud.Tenant) { t.Spec.ControlPlaneEndpoint = cloud.EndpointAt(host) })
 	}
 	const path, release = "load-balancers/prod-api", `{"metadata":{"labels":{"freehold.dev/owner":null}}}`
 
@@ -40,6 +40,9 @@ func TestTenantOwnsItsLoadBalancer(t *testing.T) {
 	}
 
 	setEndpoint("example.com")
+	e.do(409, "PATCH", path, release)
+
+	setEndpoint("192.0.2.10")
 	e.do(409, "DELETE", path, "", "remove its label")
 	e.do(200, "PATCH", path, release)
 	e.do(200, "DELETE", path+"?dryRun=true", "")

@@ -24,9 +24,10 @@ type tenantRegion struct{}
 func abandonedBy(t *cloud.Tenant) string { return "abandoned-" + t.UID }
 
 func (tenantRegion) Sources() []reconcile.Source {
+	endpoints := labels.Set{cloudv1.LabelRole: string(cloudv1.RoleControlPlane)}.AsSelector()
 	return []reconcile.Source{
 		{Query: store.Query{Kind: atlas.VMs.Kind.Name}, Keys: cluster.TenantKey},
-		{Query: store.Query{Kind: atlas.LoadBalancers.Kind.Name}, Keys: cluster.TenantKey},
+		{Query: store.Query{Kind: atlas.LoadBalancers.Kind.Name, Selector: endpoints}, Keys: cluster.TenantKey},
 	}
 }
 

@@ -124,6 +124,29 @@ func (f *fixture) wantRoute(host string, to netip.Addr) {
 	}
 }
 
+func TestOwnedLoadBalancerTriesItsAddressBeforeItHasVMs(t *testing.T) {
+	run(t, func(t *testing.T, f *fixture) {
+		lb := &atlas.LoadBalancer{
+			Metadata: store.Metadata{Name: "api", Labels: map[string]string{atlasv1.LabelOwner: "tenant"}},
+			Spec:     atlasv1.LoadBalancerSpec{Network: "new", Selector: "a=b", Ports: []atlasv1.LoadBalancerPort{{Port: 80}}},
+		}
+		f.Update(func(tx store.Tx) error { return Create(tx, lb) })
+		occupy := func(taken ...netip.Addr) *atlas.LoadBalancer {
+			for _, h := range f.Hosts() {
+				h.SetOccupied(taken...)
+			}
+			settle()
+			return atlastest.Get(f.Region, atlas.LoadBalancers, lb.Name)
+		}
+		if got := occupy(lb.Spec.Address); !IsOccupied(got) {
+			t.Errorf("the conflict is not reported: %+v", got.Status)
+		}
+		if got := occupy(); got.Status.Host == "" {
+			t.Errorf("no host has the address: %+v", got.Status)
+		}
+	})
+}
+
 func TestBackendsFollowTheVMs(t *testing.T) {
 	run(t, func(t *testing.T, f *fixture) {
 		f.wantRoute("h2", f.address("b"))

@@ -95,6 +95,10 @@ func (r *region) obstacle(lb *atlas.LoadBalancer, host *atlas.Host) string {
 	return r.exhausted[lb.Spec.Network]
 }
 
+// precedesVMs reports whether lb takes its address before it selects a VM. Its owner can then find out
+// whether the address is free before it configures VMs with it.
+func precedesVMs(lb *atlas.LoadBalancer) bool { return lb.Labels[atlasv1.LabelOwner] != "" }
+
 // place returns the instances that lb should have. New ones have no address yet.
 func (r *region) place(lb *atlas.LoadBalancer) []atlasv1.LoadBalancerInstance {
 	var instances []atlasv1.LoadBalancerInstance
@@ -108,7 +112,7 @@ func (r *region) place(lb *atlas.LoadBalancer) []atlasv1.LoadBalancerInstance {
 		}
 	}
 	// An instance would fix the prefix of a network before its VMs, which may be about to be restored, do.
-	if len(lb.Status.Instances)+len(lb.Status.Backends) == 0 {
+	if len(lb.Status.Instances)+len(lb.Status.Backends) == 0 && !precedesVMs(lb) {
 		return nil
 	}
 	candidates := slices.DeleteFunc(slices.Collect(maps.Keys(r.hosts)), func(name string) bool {

@@ -34,8 +34,9 @@ func (r *region) observe(lb *atlas.LoadBalancer) (reason, message string) {
 			s.Host, active = instance.Host, report
 		}
 	}
+	awaitsAddress := active == nil && precedesVMs(lb)
 	switch {
-	case len(s.Backends) == 0:
+	case len(s.Backends) == 0 && !awaitsAddress:
 		return atlasv1.ReasonNoHealthyBackend, fmt.Sprintf("no running VM in network %q matches %s", lb.Spec.Network, lb.Spec.Selector)
 	case active == nil:
 		return r.explainInactive(lb)

@@ -41,7 +41,8 @@ func (p *progress) Done() (bool, error) {
 	if p.gone && p.goal != resource.Deleted {
 		return true, fmt.Errorf("tenant %s was deleted", p.name)
 	}
-	if cause := cmp.Or(p.endpointFailure(), p.vmFailure()); p.creating && !p.met && cause != "" {
+	cause := cmp.Or(p.endpointFailure(), p.vmFailure())
+	if p.creating && !p.met && cause != "" {
 		return true, fmt.Errorf("cannot create the VMs of tenant %s: %s\n"+
 			"The server keeps trying. Fix the cause, and then run 'freehold wait tenant/%[1]s'", p.name, cause)
 	}

@@ -120,6 +120,7 @@ func Tenants(rules cloud.Rules, planner Planner) resource.Kind {
 			s.Scheduling = old.Scheduling
 			s.Addons = old.Addons
 			s.ObservedAddons = old.ObservedAddons
+			s.LoadBalancerAddress = old.LoadBalancerAddress
 			s.ServiceAccountIssuer = old.ServiceAccountIssuer
 		},
 		BeforeDelete: beforeTenantDelete,

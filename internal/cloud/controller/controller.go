@@ -11,7 +11,7 @@
 //	manifest   updates kube-proxy and the other bootstrap manifests
 //	provision  renders the OpenTofu configuration and applies it
 //
-// The tenant controller owns a tenant's controlPlaneEndpoint and observedInputs, and the Applied,
+// The tenant controller owns a tenant's controlPlaneEndpoint, loadBalancerAddress and observedInputs, and the Applied,
 // Blocked, Drifted, EndpointNotRedundant, Joining, MachinesMissing, Paused and Updating conditions.
 // It also owns the tenant's difference. More controllers run independently:
 //

@@ -6,12 +6,10 @@ import (
 	"time"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
-	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/allocate"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/controller/provision"
 	"freehold.dev/freehold/internal/cloud/controller/removal"
-	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
@@ -20,6 +18,9 @@ const removalPollInterval = 5 * time.Second
 
 // errStartOver ends a pass whose earlier steps worked on a snapshot that is no longer valid.
 var errStartOver = errors.New("the tenant changed during the reconcile")
+
+// errWaiting ends a pass whose later steps cannot run yet. The step's result says why.
+var errWaiting = errors.New("the tenant is waiting")
 
 // pass holds what the steps of one converge hand on to later steps.
 type pass struct {
@@ -55,6 +56,9 @@ func (r *tenantReconciler) converge(ctx context.Context, s *cluster.Snapshot) (c
 			return cluster.Result{After: cluster.Immediately}, nil
 		}
 		merged = merged.Merge(result)
+		if errors.Is(err, errWaiting) {
+			break
+		}
 		if err != nil {
 			return merged, err
 		}
@@ -69,15 +73,28 @@ func (r *tenantReconciler) releaseMachines(ctx context.Context, p *pass) (cluste
 }
 
 func (r *tenantReconciler) ensureBalancer(ctx context.Context, p *pass) (cluster.Result, error) {
-	if r.Region == nil {
-		return cluster.Result{}, nil
+	var state allocate.BalancerState
+	if r.Region != nil {
+		var err error
+		balancing := allocate.Balancing{Store: r.Store, Region: r.Region, Modules: r.Modules, Dialer: r.Dialer}
+		p.snapshot, state, err = balancing.Step(ctx, p.snapshot)
+		if err != nil {
+			return cluster.Result{}, err
+		}
 	}
-	var err error
-	p.snapshot, err = allocate.EnsureBalancer(ctx, r.Store, r.Region, r.Modules, p.snapshot)
-	if errors.Is(err, cloud.ErrRefused) {
-		return cluster.NotApplied(cloudv1.ReasonNoEndpoint, err.Error(), 0), reconcile.Expected(err)
+	var result cluster.Result
+	result.Conditions = append(result.Conditions, allocate.EndpointCondition(p.snapshot, state))
+	if state.Pending != "" {
+		result.After = r.Timing.ProbeInterval // Neither a freed address nor a deadline causes an event.
 	}
-	return cluster.Result{}, err
+	if !state.Blocks(p.snapshot) {
+		return result, nil
+	}
+	reason := cloudv1.ReasonWaiting
+	if state.Stuck {
+		reason = cloudv1.ReasonNoEndpoint
+	}
+	return result.Merge(cluster.NotApplied(reason, state.Pending, 0)), errWaiting
 }
 
 func (r *tenantReconciler) resolveEndpoint(ctx context.Context, p *pass) (cluster.Result, error) {

@@ -80,7 +80,7 @@ func (r *tenantReconciler) Reconcile(ctx context.Context, name string) (reconcil
 		advanced = cluster.NotApplied(cloudv1.ReasonInternalError, cluster.PanicMessage, 0)
 	}
 	result := advanced.Merge(joined)
-	result.Conditions = append(result.Conditions, pausedCondition(s), endpointCondition(s))
+	result.Conditions = append(result.Conditions, pausedCondition(s))
 	after := reconcile.Sooner(result.After, r.resyncDelay(s))
 	return reconcile.Result{After: after}, errors.Join(err, r.report(ctx, s, result.Conditions))
 }
@@ -136,14 +136,6 @@ func pausedCondition(s *cluster.Snapshot) meta.Condition {
 		message = cluster.ErrPaused.Error()
 	}
 	return cluster.Abnormal(cloudv1.ConditionPaused, cloudv1.ReasonPaused, message, "Resumed")
-}
-
-func endpointCondition(s *cluster.Snapshot) meta.Condition {
-	var warning string
-	if !s.Balanced() && !cloud.ControlPlaneOnVMs(s.Groups) {
-		warning = cloud.EndpointWarning(s.Tenant, s.Desired(cloudv1.RoleControlPlane))
-	}
-	return cluster.Abnormal(cloudv1.ConditionEndpointNotRedundant, "DerivedEndpoint", warning, "AsExpected")
 }
 
 // report stores conditions together with the digest of the inputs that they describe. It stores

@@ -78,10 +78,9 @@ func (a Atlas) Claim(config json.RawMessage) (Claim, error) {
 // VMImage returns the image that a providerConfig of the class atlas names, itself or through the defaults.
 func (r *Registry) VMImage(config json.RawMessage) string { return r.atlasConfig(config).Image }
 
-// VMLocation is like [Registry.VMImage], but returns the address pool and the host selector.
-func (r *Registry) VMLocation(config json.RawMessage) (addressPool, hostSelector string) {
-	c := r.atlasConfig(config)
-	return c.AddressPool, c.HostSelector
+// VMAddressPool is like [Registry.VMImage], but returns the address pool.
+func (r *Registry) VMAddressPool(config json.RawMessage) string {
+	return r.atlasConfig(config).AddressPool
 }
 
 func (r *Registry) atlasConfig(config json.RawMessage) (c atlasConfig) {

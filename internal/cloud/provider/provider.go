@@ -196,7 +196,7 @@ func (r *Registry) Machine(tfType string, attributes json.RawMessage) (found Mac
 // the case if machine addresses are unknown when their user data is generated, and there is no load balancer.
 func (r *Registry) NeedsEndpoint(class string) bool {
 	m, ok := r.Provisioner(class)
-	_, balanced := m.(Atlas)
+	balanced := class == cloud.ClassAtlas
 	return ok && !balanced && m.Address("group", "group-0") == "" // any group and slot give the same answer
 }
 

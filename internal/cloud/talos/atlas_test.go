@@ -41,3 +41,21 @@ func TestVMsUseTheMesh(t *testing.T) {
 		}
 	}
 }
+
+func TestCertificatesCoverLoadBalancerBehindName(t *testing.T) {
+	const address = "192.0.2.9"
+	tenant := &cloud.Tenant{Spec: cloudv1.TenantSpec{TalosVersion: cloudv1.DefaultTalosVersion, ControlPlaneEndpoint: "https://example.com:6443"}}
+	tenant.Name = "prod"
+	tenant.Status.LoadBalancerAddress = address
+	g := &cloud.NodeGroup{Spec: cloudv1.NodeGroupSpec{ProviderClass: cloud.ClassAtlas}}
+	g.Labels = map[string]string{cloudv1.LabelRole: string(cloudv1.RoleControlPlane)}
+	in := InputOf(tenant, nil, g)
+	in.Patches = append(in.Patches, cloud.CertificatePatch(in.Role, "192.0.2.7"))
+	cfg, err := preview(in, nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if !slices.Contains(cfg.Cluster().CertSANs(), address) || !slices.Contains(cfg.Machine().Security().CertSANs(), address) {
+		t.Errorf("a certificate lacks %s: %s", address, in.Patches)
+	}
+}

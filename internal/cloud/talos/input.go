@@ -44,6 +44,9 @@ func InputOf(t *cloud.Tenant, objects []*cloud.ConfigPatch, g *cloud.NodeGroup) 
 	if g.Spec.ProviderClass == cloud.ClassAtlas {
 		in.Patches = append(in.Patches, flannelPatches(t.Spec, in, layers)...)
 	}
+	if t.Status.LoadBalancerAddress != "" {
+		in.Patches = append(in.Patches, cloud.CertificatePatch(in.Role, t.Status.LoadBalancerAddress))
+	}
 	in.Patches = append(in.Patches, endpointPatches(t, in, layers)...)
 	in.Patches = append(in.Patches, schedulingPatches(in, t.Status.Scheduling)...)
 	return in

@@ -5,7 +5,7 @@
 // Outputs, all written in the caller's transaction: machines bound to slots, with their settings,
 // install disk and image; each node group's status.leaving; the endpoint record; status.scheduling; and the
 // MachinesMissing condition. It passes the surplus machines to [removal.Schedule], and the bootstrap
-// machine to [join.SetBootstrapSlot]. [Run] does no network I/O. [EnsureBalancer] creates the endpoint of VMs.
+// machine to [join.SetBootstrapSlot]. [Run] does no network I/O. [Balancing] creates the endpoint of VMs.
 package allocate
 
 import (

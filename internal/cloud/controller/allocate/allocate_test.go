@@ -287,7 +287,7 @@ func TestBalancerNeedsNoOtherControlPlane(t *testing.T) {
 	if !accepts(t.Context(), listening, "https://10.0.9.9:6443") || accepts(t.Context(), listening, "https://10.0.9.9") {
 		t.Error("want only the port that listens to accept")
 	}
-	s.Endpoint.Balancer = s.Tenant.Spec.ControlPlaneEndpoint
+	s.Endpoint.Listening = s.Tenant.Spec.ControlPlaneEndpoint
 	if AwaitsEndpoint(s.Snapshot) || bootstrapCandidate(s.Snapshot) != s.At("cp-1") {
 		t.Error("the bootstrap waits although the endpoint is a load balancer")
 	}

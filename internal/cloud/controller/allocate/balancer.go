@@ -2,81 +2,94 @@ package allocate
 
 import (
 	"context"
+	"errors"
 	"fmt"
-	"slices"
+	"time"
 
-	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/provider"
+	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// EnsureBalancer makes a load balancer the endpoint of a control plane on VMs, and returns the resulting
-// snapshot. One that is no longer the endpoint remains, because a DNS name or a kubeconfig may lead to it.
-func EnsureBalancer(ctx context.Context, db store.Store, region cluster.Region, modules *provider.Registry, s *cluster.Snapshot) (*cluster.Snapshot, error) {
-	g := balancedGroup(s)
-	if g == nil && !s.Balanced() {
-		return s, nil
+// Balancing makes a load balancer the endpoint of a control plane on VMs. One that is no longer the
+// endpoint remains, because a DNS name or a kubeconfig may lead to it. All fields are required.
+type Balancing struct {
+	Store   store.Store
+	Region  cluster.Region
+	Modules *provider.Registry
+	Dialer  machineapi.Dialer
+}
+
+// BalancerState is the state of a tenant's load balancer. The zero value is that of a tenant without one.
+type BalancerState struct {
+	// Pending says why the load balancer is not the endpoint although it should be.
+	Pending string
+	// Stuck is true if that is unlikely to change without the operator.
+	Stuck bool
+	// Hosts is the number of hosts that can answer for its address.
+	Hosts int
+}
+
+// Step takes the next step toward that endpoint, and returns the resulting snapshot.
+func (b Balancing) Step(ctx context.Context, s *cluster.Snapshot) (*cluster.Snapshot, BalancerState, error) {
+	if balancedGroup(s) == nil && s.Endpoint.LoadBalancer == "" && s.Tenant.Status.LoadBalancerAddress == "" {
+		return s, BalancerState{}, nil
 	}
-	var found cluster.Balancer
-	err := db.View(ctx, func(r store.Reader) (err error) {
-		found, err = region.Balancer(r, s.Tenant)
+	var lb cluster.Balancer
+	err := b.Store.View(ctx, func(r store.Reader) (err error) {
+		lb, err = b.Region.Balancer(r, s.Tenant)
 		return err
 	})
-	upToDate := g != nil && s.Balanced() && found == cluster.Balancer{Name: s.Endpoint.LoadBalancer, Address: s.EndpointHost()}
-	if err != nil || upToDate {
-		return s, err
+	if err != nil {
+		return s, BalancerState{}, err
 	}
-	result := s
-	err = cluster.Update(ctx, db, s.Tenant, func(tx store.Tx, current *cluster.Snapshot) error {
+	action, state := planBalancer(s, lb, time.Now())
+	state.Hosts = lb.Hosts
+	if action == useBalancer && clusterStarted(s) && !accepts(ctx, b.Dialer, cloud.EndpointAt(lb.Address)) {
+		return s, BalancerState{Pending: fmt.Sprintf("the server cannot connect to load balancer %s at %s", lb.Name, lb.Address)}, nil
+	}
+	if action == leaveBalancer {
+		return s, state, nil
+	}
+	var result *cluster.Snapshot
+	err = cluster.Update(ctx, b.Store, s.Tenant, func(tx store.Tx, current *cluster.Snapshot) error {
 		if current.Inputs() != s.Inputs() || current.Tenant.Deleting() {
 			return store.ErrConflict
 		}
 		result = current
-		if g == nil {
-			current.Endpoint.LoadBalancer = "" // Run moves the endpoint to a machine.
-		} else if err := useBalancer(tx, region, modules, current, g); err != nil {
-			return err
-		}
-		return cluster.EndpointRecord.Write(tx, s.Tenant.UID, current.Endpoint)
+		return b.perform(tx, current, action, lb, balancedGroup(s))
 	})
-	return result, err
+	switch {
+	case errors.Is(err, cloud.ErrRefused):
+		return s, BalancerState{Pending: "cannot create the load balancer of the Kubernetes API: " + err.Error(), Stuck: true}, nil
+	case err != nil:
+		return s, state, fmt.Errorf("update the load balancer of the Kubernetes API: %w", err)
+	}
+	return result, state, nil
 }
 
-// useBalancer points the endpoint in s to the tenant's load balancer, which it creates next to g if necessary.
-func useBalancer(tx store.Tx, region cluster.Region, modules *provider.Registry, s *cluster.Snapshot, g *cloud.NodeGroup) error {
-	b, err := region.Balancer(tx, s.Tenant)
-	if err != nil {
-		return err
-	}
-	if b.Name == "" {
-		var request cluster.BalancerRequest
-		request.AddressPool, request.HostSelector = modules.VMLocation(g.Spec.ProviderConfig)
-		if s.Balanced() && s.Tenant.Status.ControlPlaneEndpoint == s.Endpoint.URL {
-			request.AddressPool, request.Address = "", s.EndpointHost() // Machines and kubeconfigs have it.
+// perform carries out action, and keeps s in step with its writes. A new load balancer uses the address pool of g.
+func (b Balancing) perform(tx store.Tx, s *cluster.Snapshot, action balancerAction, lb cluster.Balancer, g *cloud.NodeGroup) error {
+	switch action {
+	case createBalancer:
+		request := cluster.BalancerRequest{AddressPool: b.Modules.VMAddressPool(g.Spec.ProviderConfig)}
+		if s.Balanced() {
+			request = cluster.BalancerRequest{Address: s.EndpointHost()} // Machines and kubeconfigs have it.
 		}
-		if b, err = region.CreateBalancer(tx, s.Tenant, request); err != nil {
-			return fmt.Errorf("create the load balancer of the Kubernetes API: %w", err)
-		}
+		return b.Region.CreateBalancer(tx, s.Tenant, request)
+	case discardBalancer:
+		return b.Region.DiscardBalancer(tx, lb.Name)
+	case useBalancer:
+		s.Endpoint.LoadBalancer = lb.Name
+		s.Endpoint.URL = cloud.EndpointAt(lb.Address)
+	default:
+		s.Endpoint.LoadBalancer = "" // Run moves a derived endpoint to a machine.
 	}
-	s.Endpoint.LoadBalancer = b.Name
-	s.Endpoint.URL = cloud.EndpointAt(b.Address)
-	return nil
-}
-
-// balancedGroup returns a control-plane group of VMs if a load balancer should be the endpoint, or else nil.
-// It becomes the endpoint once all groups are on VMs, and stays it for as long as any is.
-func balancedGroup(s *cluster.Snapshot) *cloud.NodeGroup {
-	machines := s.ControlPlane()
-	vms := cluster.Filter(machines, cluster.OnVM)
-	// New VMs find etcd through the endpoint, so it must not leave the other machines before one has joined.
-	canServe := len(vms) == len(machines) || slices.ContainsFunc(vms, func(m *cloud.Machine) bool { return m.Status.Ready })
-	takesOver := cloud.SpecifiedEndpoint(s.Tenant) == "" && cloud.ControlPlaneOnVMs(s.Groups) && canServe
-	if !takesOver && !s.Balanced() {
-		return nil
+	if err := cluster.EndpointRecord.Write(tx, s.Tenant.UID, s.Endpoint); err != nil {
+		return fmt.Errorf("record the endpoint: %w", err)
 	}
-	return cluster.Find(s.Groups, func(g *cloud.NodeGroup) bool {
-		return cloud.GroupRole(g) == cloudv1.RoleControlPlane && !g.Deleting() && g.Spec.ProviderClass == cloud.ClassAtlas
-	})
+	s.Tenant.Status.LoadBalancerAddress = lb.Address
+	return cloud.Tenants.Update(tx, s.Tenant)
 }

@@ -77,7 +77,7 @@ func bootstrapCandidate(s *cluster.Snapshot) *cloud.Machine {
 // of the machines is a load balancer.
 func endpointMayBeUnseen(s *cluster.Snapshot, machines []*cloud.Machine) bool {
 	endpoint := cloud.SpecifiedEndpoint(s.Tenant)
-	if endpoint == "" || endpoint == s.Endpoint.Balancer || len(s.EndpointAddresses()) == 0 {
+	if endpoint == "" || endpoint == s.Endpoint.Listening || len(s.EndpointAddresses()) == 0 {
 		return false
 	}
 	unseen := func(m *cloud.Machine) bool { return m.Status.TalosVersion == "" || cloud.SettingsOf(m).Error != "" }

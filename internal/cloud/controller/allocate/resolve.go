@@ -55,11 +55,11 @@ func DetectBalancer(ctx context.Context, db store.Store, dial machineapi.Dialer,
 		return s, nil
 	}
 	err := cluster.Update(ctx, db, s.Tenant, func(tx store.Tx, current *cluster.Snapshot) error {
-		current.Endpoint.Balancer = endpoint
+		current.Endpoint.Listening = endpoint
 		return cluster.EndpointRecord.Write(tx, s.Tenant.UID, current.Endpoint)
 	})
 	detected := *s
-	detected.Endpoint.Balancer = endpoint
+	detected.Endpoint.Listening = endpoint
 	return &detected, err
 }
 
@@ -78,11 +78,12 @@ func accepts(ctx context.Context, dial machineapi.Dialer, endpoint string) bool 
 	return true
 }
 
-// needsEndpointAddresses reports whether a machine must be chosen to start etcd, or to leave it.
+// needsEndpointAddresses reports whether a machine must be chosen to start etcd, or to leave it, or the
+// tenant has a load balancer, which must not be deleted while the endpoint leads to it.
 func needsEndpointAddresses(s *cluster.Snapshot) bool {
 	machines := s.ControlPlane()
 	desired := s.Desired(cloudv1.RoleControlPlane)
 	starting := (s.Bootstrap.Slot == "" && !s.Bootstrap.Done) || s.Restore != nil
 	shrinking := len(machines) > desired || slices.ContainsFunc(machines, func(m *cloud.Machine) bool { return !s.Retained(m) })
-	return desired > 0 && (starting || shrinking)
+	return desired > 0 && (starting || shrinking || s.Tenant.Status.LoadBalancerAddress != "")
 }

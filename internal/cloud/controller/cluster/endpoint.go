@@ -41,6 +41,13 @@ func (s *Snapshot) EndpointAddresses() []string {
 	return nil
 }
 
+// EndpointMayBe reports whether the endpoint is the given IP address, or a DNS name that is not known to lead elsewhere.
+func (s *Snapshot) EndpointMayBe(address string) bool {
+	known := s.EndpointAddresses()
+	unresolved := len(known) == 0 && s.EndpointHost() != s.Tenant.Spec.ControlPlaneVIP
+	return unresolved || slices.Contains(known, address)
+}
+
 const lookupTimeout = 3 * time.Second
 
 // Resolver looks up host names. It is implemented by [net.Resolver].

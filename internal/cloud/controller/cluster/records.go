@@ -50,8 +50,8 @@ type Endpoint struct {
 	Slot string `json:"slot,omitempty"`
 	// Resolved is the last successful lookup of an endpoint that is a DNS name.
 	Resolved ResolvedName `json:"resolved,omitzero"`
-	// Balancer is the endpoint in the spec if it accepted a connection before etcd was bootstrapped.
-	Balancer string `json:"balancer,omitempty"`
+	// Listening is the endpoint in the spec if it accepted a connection before etcd was bootstrapped.
+	Listening string `json:"listening,omitempty"`
 }
 
 // ResolvedName is a DNS name and its IP addresses.

@@ -1,6 +1,8 @@
 package cluster
 
 import (
+	"time"
+
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/store"
@@ -17,7 +19,9 @@ type Region interface {
 	Balancer(r store.Reader, t *cloud.Tenant) (Balancer, error)
 	// CreateBalancer creates that load balancer, or returns [cloud.ErrRefused] if it gets no address.
 	// After an error, the caller must discard the transaction.
-	CreateBalancer(tx store.Tx, t *cloud.Tenant, request BalancerRequest) (Balancer, error)
+	CreateBalancer(tx store.Tx, t *cloud.Tenant, request BalancerRequest) error
+	// DiscardBalancer deletes a load balancer if it is [Balancer.Occupied] and its pool can skip the address from now on.
+	DiscardBalancer(tx store.Tx, name string) error
 	// DeleteBalancers deletes all of the tenant's load balancers, including those of its Services.
 	DeleteBalancers(tx store.Tx, t *cloud.Tenant) error
 	// Sources returns the sources that wake a controller, keyed by tenant name, when the tenant's
@@ -26,10 +30,21 @@ type Region interface {
 }
 
 // Balancer is a load balancer that forwards the Kubernetes API to a tenant's control-plane VMs.
-type Balancer struct{ Name, Address string }
+type Balancer struct {
+	Name, Address string
+	Created       time.Time
+	Deleting      bool
+	// Hosts is the number of hosts that can answer for Address.
+	Hosts int
+	// Claimed is true if one of them does. Occupied is true if none can, because another machine has it.
+	Claimed, Occupied bool
+	// Ready is true if it forwards to a healthy VM. Otherwise Message says why not.
+	Ready   bool
+	Message string
+}
 
 // BalancerRequest says where to create a [Balancer]. All fields are optional.
-type BalancerRequest struct{ AddressPool, Address, HostSelector string }
+type BalancerRequest struct{ AddressPool, Address string }
 
 // VM is a virtual machine of a tenant.
 type VM struct {

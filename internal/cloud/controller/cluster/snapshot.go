@@ -143,10 +143,11 @@ func ParentKey(e store.Event) []string {
 	return []string{tenant}
 }
 
-// Inputs returns a digest that changes when the tenant's spec, node groups or config patches do,
+// Inputs returns a digest that changes when the tenant's spec, node groups, config patches or load balancer address do,
 // and when a restore begins, replaces etcd's data or ends.
 func (s *Snapshot) Inputs() string {
 	text := fmt.Appendln(nil, s.Tenant.UID, s.Tenant.Generation, s.Bootstrap.RestoreUID)
+	text = append(text, s.Tenant.Status.LoadBalancerAddress...)
 	for _, g := range s.Groups {
 		text = fmt.Appendln(text, g.UID, g.Generation, g.Deleting(), g.Annotations[cloudv1.AnnotationReplaceMachines])
 	}

@@ -32,8 +32,8 @@ func (v *view) unreachableCondition(machines []*cloud.Machine) meta.Condition {
 	return cluster.Abnormal(cloudv1.ConditionMachinesUnreachable, "Unreachable", message, "AllReachable")
 }
 
-// awaitsEndpoint reports whether m is a new worker that cannot start its Talos API yet. It needs a certificate
-// from the control plane, which it can find behind a load balancer only through the Kubernetes API.
+// awaitsEndpoint reports whether m is a new worker that may be unable to start its Talos API yet. It needs a certificate
+// from the control plane, which is still starting behind the load balancer.
 func (v *view) awaitsEndpoint(m *cloud.Machine) bool {
 	neverSeen := cluster.Provisioned(m) && m.Status.TalosVersion == ""
 	return neverSeen && !cluster.IsControlPlane(m) && v.Balanced() && !v.Tenant.Status.APIReady
