@@ -6,14 +6,19 @@ import (
 	cloudv1 "freehold.dev/freehold/api/cloud"
 )
 
-const maxRepairAfterSeconds = 30 * 24 * 60 * 60
+const (
+	// minRepairAfterSeconds keeps even a quick reboot of a host from erasing its machines.
+	minRepairAfterSeconds = 120
+	maxRepairAfterSeconds = 30 * 24 * 60 * 60
+)
 
 func validateRepair(s *cloudv1.NodeGroupSpec, at *field.Path) (errs field.ErrorList) {
 	if s.Repair.Enabled && s.ProviderClass != ClassAtlas {
 		errs = append(errs, field.Forbidden(at.Child("enabled"), "only machines of the provider atlas (vm) can be repaired automatically"))
 	}
-	if s.Repair.AfterSeconds < 0 || s.Repair.AfterSeconds > maxRepairAfterSeconds {
-		errs = append(errs, field.Invalid(at.Child("afterSeconds"), s.Repair.AfterSeconds, "must be between 0 and 2592000 (30 days)"))
+	after := s.Repair.AfterSeconds
+	if after != 0 && (after < minRepairAfterSeconds || after > maxRepairAfterSeconds) {
+		errs = append(errs, field.Invalid(at.Child("afterSeconds"), after, "must be between 120 and 2592000 (30 days), or 0 for the default"))
 	}
 	return errs
 }

@@ -10,6 +10,7 @@ import (
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/addresses"
+	"freehold.dev/freehold/internal/atlas/placement"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/kernel/differences"
@@ -53,18 +54,19 @@ func (tenantRegion) VMs(r store.Reader, t *cloud.Tenant) (cluster.VMs, error) {
 		changed := difference != nil && difference.Status.Type == meta.DifferenceChanged
 		list = append(list, &cluster.VM{
 			Name: vm.Name, Host: vm.Status.Host, Address: vm.Status.PublicIPv4.String(),
-			Unobserved: vm.Status.State == atlasv1.StateUnknown,
-			Abandoned:  vm.Labels[atlasv1.LabelOwner] != t.UID,
-			Excuse:     downtimeExcuse(vm, host, changed),
+			Unobserved:  vm.Status.State == atlasv1.StateUnknown,
+			Abandoned:   vm.Labels[atlasv1.LabelOwner] != t.UID,
+			HostDown:    host == nil || !atlas.HostResponds(host),
+			Restarts:    vm.Spec.Restarts,
+			Maintenance: maintenanceOf(vm, host, changed),
 		})
 	}
 	return list, nil
 }
 
-// downtimeExcuse returns [cluster.VM.Excuse]. host is nil if it was removed. changed is true if the host has
+// maintenanceOf returns [cluster.VM.Maintenance]. host is nil if it was removed. changed is true if the host has
 // a newer spec than the database.
-func downtimeExcuse(vm *atlas.VM, host *atlas.Host, changed bool) string {
-	cordoned := host != nil && (host.Spec.Unschedulable || host.Spec.Drain)
+func maintenanceOf(vm *atlas.VM, host *atlas.Host, changed bool) string {
 	switch {
 	case vm.Spec.Power == atlasv1.PowerStopped || vm.Status.State == atlasv1.StateStopped:
 		return fmt.Sprintf(`its VM is stopped; start it with "freehold start vm %s"`, vm.Name)
@@ -74,10 +76,49 @@ func downtimeExcuse(vm *atlas.VM, host *atlas.Host, changed bool) string {
 		return "its VM is being moved by migration " + vm.Status.Migration
 	case changed:
 		return "its VM is newer than the server's database"
-	case cordoned && !atlas.HostResponds(host):
+	case host != nil && hostIsCordoned(host) && !atlas.HostResponds(host):
 		return fmt.Sprintf("its host %s is cordoned, and may be down for maintenance", host.Name)
 	}
 	return ""
+}
+
+func hostIsCordoned(host *atlas.Host) bool { return host.Spec.Unschedulable || host.Spec.Drain }
+
+func (tenantRegion) CountHosts(r store.Reader) (cluster.HostCount, error) {
+	var count cluster.HostCount
+	list, _, err := atlas.Hosts.List(r, store.Query{})
+	if err != nil {
+		return count, fmt.Errorf("list the hosts: %w", err)
+	}
+	for _, host := range list {
+		if hostIsCordoned(host) {
+			continue
+		}
+		count.Total++
+		if !atlas.HostResponds(host) {
+			count.Down++
+		}
+	}
+	return count, nil
+}
+
+func (tenantRegion) CheckRoom(r store.Reader, replacement cluster.Replacement) error {
+	old, err := atlas.VMs.Get(r, replacement.OldVM)
+	if err != nil {
+		return fmt.Errorf("read VM %s: %w", replacement.OldVM, err)
+	}
+	selector, err := labels.Parse(replacement.HostSelector)
+	if err != nil {
+		return fmt.Errorf("parse the host selector: %w", err)
+	}
+	region, err := placement.Load(r)
+	if err != nil {
+		return fmt.Errorf("read the hosts: %w", err)
+	}
+	if err := region.CheckReplacement(old, placement.Request{Resources: replacement.Resources, Selector: selector}); err != nil {
+		return fmt.Errorf("place the replacement: %w", err)
+	}
+	return addresses.CheckReplacement(r, old, replacement.AddressPool)
 }
 
 func (tenantRegion) Abandon(tx store.Tx, t *cloud.Tenant, name string) error {
@@ -91,7 +132,7 @@ func (tenantRegion) Abandon(tx store.Tx, t *cloud.Tenant, name string) error {
 	}
 	if reserved != nil && reserved.Labels[atlasv1.LabelOwner] == t.UID && reserved.Spec.Address == vm.Status.PublicIPv4 {
 		if err := addresses.Unreserve(tx, reserved, vm); err != nil {
-			return err
+			return fmt.Errorf("end the reservation of its address: %w", err)
 		}
 	}
 	// The tenant's label stays, because it keeps the user data redacted. With a role, a stuck migration
@@ -101,6 +142,8 @@ func (tenantRegion) Abandon(tx store.Tx, t *cloud.Tenant, name string) error {
 	if err := atlas.VMs.Update(tx, vm); err != nil {
 		return fmt.Errorf("change its owner: %w", err)
 	}
-	_, err = tx.Delete(atlas.VMs.Kind.Name, name, 0)
-	return err
+	if _, err := tx.Delete(atlas.VMs.Kind.Name, name, 0); err != nil {
+		return fmt.Errorf("delete the VM: %w", err)
+	}
+	return nil
 }

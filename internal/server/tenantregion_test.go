@@ -1,14 +1,18 @@
 package server
 
 import (
+	"net/netip"
 	"strings"
 	"testing"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/atlas/atlastest"
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/kernel/store"
 )
 
-func TestDowntimeExcuse(t *testing.T) {
+func TestMaintenanceOf(t *testing.T) {
 	for _, tc := range []struct {
 		power    atlasv1.PowerState
 		state    atlasv1.State
@@ -24,9 +28,47 @@ func TestDowntimeExcuse(t *testing.T) {
 		{atlasv1.PowerPaused, atlasv1.StateUnknown, false, "paused"},
 	} {
 		vm := &atlas.VM{Spec: atlasv1.VirtualMachineSpec{Power: tc.power}, Status: atlasv1.VirtualMachineStatus{State: tc.state}}
-		got := downtimeExcuse(vm, &atlas.Host{Spec: atlasv1.HostSpec{Unschedulable: tc.cordoned}}, false)
+		got := maintenanceOf(vm, &atlas.Host{Spec: atlasv1.HostSpec{Unschedulable: tc.cordoned}}, false)
 		if (got == "") != (tc.want == "") || !strings.Contains(got, tc.want) {
 			t.Errorf("%+v: got %q", tc, got)
 		}
 	}
+}
+
+func TestRoomForReplacement(t *testing.T) {
+	r := atlastest.NewRegion(t)
+	r.AddHost("h1", atlastest.Capacity(4096))
+	old := r.AddVM("old", "h1", func(vm *atlas.VM) { vm.Status.PublicIPv4 = netip.MustParseAddr("192.0.2.1") })
+	r.Update(func(tx store.Tx) error {
+		pool := &atlas.AddressPool{Metadata: store.Metadata{Name: "lan"}}
+		pool.Spec.Ranges = []string{"192.0.2.1"}
+		pool.Status.Allocated = 1
+		return atlas.AddressPools.Create(tx, pool)
+	})
+	expect := func(refusal string, hosts cluster.HostCount) {
+		t.Helper()
+		r.View(func(reader store.Reader) error {
+			err := tenantRegion{}.CheckRoom(reader, cluster.Replacement{OldVM: old.Name, Resources: atlasv1.Resources{MemoryMiB: 4096}})
+			if (err == nil) != (refusal == "") || (err != nil && !strings.Contains(err.Error(), refusal)) {
+				t.Errorf("got %v, want %q", err, refusal)
+			}
+			count, err := tenantRegion{}.CountHosts(reader)
+			if count != hosts {
+				t.Errorf("got %+v, want %+v", count, hosts)
+			}
+			return err
+		})
+	}
+	expect("", cluster.HostCount{Total: 1}) // The old VM frees its memory and address.
+
+	atlastest.Edit(r, atlas.Hosts, "h1", func(h *atlas.Host) { h.Status.Conditions = nil })
+	atlastest.Edit(r, atlas.VMs, old.Name, func(vm *atlas.VM) { vm.Status.State = atlasv1.StateUnknown })
+	expect("no host can take", cluster.HostCount{Total: 1, Down: 1})
+
+	r.AddHost("h2", atlastest.Capacity(4096))
+	expect("add a range", cluster.HostCount{Total: 2, Down: 1})
+
+	atlastest.Edit(r, atlas.AddressPools, "lan", func(p *atlas.AddressPool) { p.Spec.Ranges = append(p.Spec.Ranges, "192.0.2.2") })
+	atlastest.Edit(r, atlas.Hosts, "h1", func(h *atlas.Host) { h.Spec.Unschedulable = true })
+	expect("", cluster.HostCount{Total: 1})
 }

@@ -86,6 +86,10 @@ func TestTenantFormsWhenFirstVMAppearsLast(t *testing.T) {
 	unblock()
 
 	s.freehold("wait tenant/prod --timeout 10m")
+	wait.Until(s, "three control planes on two hosts raise the warning that the README describes", func() (string, bool) {
+		reasons := s.freehold("get tenant prod -o jsonpath={.status.conditions[*].reason}")
+		return reasons, strings.Contains(reasons, "SharedHost")
+	})
 }
 
 func (s sandbox) killServer() {

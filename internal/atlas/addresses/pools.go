@@ -223,6 +223,30 @@ func defaultPool(r store.Reader) (name string, ambiguous bool, err error) {
 	return "", len(pools) > 0, err
 }
 
+// CheckReplacement returns [ErrExhausted] if a pool would have no address for a VM that replaces old.
+// An empty name means the default pool.
+func CheckReplacement(r store.Reader, old *atlas.VM, name string) (err error) {
+	if name == "" {
+		name, _, err = defaultPool(r)
+		if err != nil {
+			return fmt.Errorf("find the default address pool: %w", err)
+		}
+		if name == "" {
+			return errors.New("the region has no default address pool")
+		}
+	}
+	pool, err := atlas.AddressPools.Get(r, name)
+	if err != nil {
+		return fmt.Errorf("get address pool %q: %w", name, err)
+	}
+	keepsAddress := old.Status.State == atlasv1.StateUnknown // until its host confirms the deletion
+	if !keepsAddress && addressesOf(pool).Contains(old.Status.PublicIPv4) {
+		return nil
+	}
+	_, err = nextInPool(r, pool)
+	return err
+}
+
 // allocate gives a free address of a pool to owner.
 func allocate(tx store.Tx, name, owner string) (address netip.Addr, _ error) {
 	pool, err := atlas.AddressPools.Get(tx, name)

@@ -117,6 +117,22 @@ func (r *Region) PlaceAvoiding(vm *atlas.VM, architecture, only string, avoid Av
 	return host, nil
 }
 
+// CheckReplacement returns a [*NoFitError] if no host could take req even after the deletion of old.
+// The host must have the same architecture as that of old.
+func (r *Region) CheckReplacement(old *atlas.VM, req Request) error {
+	hosts := slices.Clone(r.hosts)
+	for _, held := range old.Status.Reservations {
+		if i, found := r.find(held.Host); found {
+			req.Architecture = hosts[i].Architecture
+			hosts[i].Allocated.MemoryMiB -= held.MemoryMiB
+			hosts[i].Allocated.DiskMiB -= held.DiskMiB
+			hosts[i].Allocated.VirtualMachines--
+		}
+	}
+	_, err := Choose(req, hosts)
+	return err
+}
+
 func (r *Region) find(name string) (int, bool) {
 	return slices.BinarySearchFunc(r.hosts, name, func(h Host, name string) int { return strings.Compare(h.Name, name) })
 }

@@ -71,6 +71,10 @@ var TenantInfo = &resource.Info{
 		cloudv1.ConditionLoadBalancersDegraded + "/" + cloudv1.ReasonFailing: meta.HealthFailing,
 		cloudv1.ConditionVolumesDegraded + "/" + cloudv1.ReasonFailing:       meta.HealthFailing,
 
+		cloudv1.ConditionRepairing + "/" + cloudv1.ReasonRepairBlocked:     meta.HealthWarning,
+		cloudv1.ConditionRepairing + "/" + cloudv1.ReasonReplacementFailed: meta.HealthWarning,
+		cloudv1.ConditionRepairing + "/" + cloudv1.ReasonTooManyFailures:   meta.HealthWarning,
+
 		cloudv1.ConditionUpdating + "/" + cloudv1.ReasonStopped: meta.HealthFailing,
 		applied + cloudv1.ReasonApplyFailed:                     meta.HealthFailing,
 		applied + cloudv1.ReasonInternalError:                   meta.HealthFailing,

@@ -218,7 +218,7 @@ func build(manager *reconcile.Manager, cfg Config) (*Controllers, []reconcile.Co
 		list = append(list, reconcile.Controller{
 			Name: "repair", Sources: sources, Workers: 4, BackoffMax: 30 * time.Second, Debounce: cfg.Timing.Debounce,
 			Reconciler: &repair.Reconciler{
-				Store: cfg.Store, Region: cfg.Region, Access: clients, Logger: cfg.Logger, Timing: cfg.Timing,
+				Store: cfg.Store, Region: cfg.Region, Modules: cfg.Modules, Access: clients, Logger: cfg.Logger, Timing: cfg.Timing,
 				CheckProtection: cfg.CheckProtection, DatabaseIsCurrent: tenant.databaseIsCurrent,
 			},
 		})

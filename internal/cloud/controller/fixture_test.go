@@ -56,6 +56,7 @@ type fixture struct {
 	dialer  machineapi.Dialer
 	secrets *fakeSecrets
 	archive *etcdarchive.Archive
+	region  cluster.Region // optional
 }
 
 // fakeSecrets serves the secrets that a test publishes.
@@ -138,6 +139,7 @@ func (r *fixture) config(applier Applier) Config {
 	return Config{
 		Store: r.store, Applier: applier, Modules: provider.Default(), Dialer: r.dialer, Archive: r.archive, Logger: slog.New(slog.DiscardHandler),
 		CheckProtection: resource.Registry{cloudapi.Machines(cloud.Rules{}, nil)}.CheckProtection,
+		Region:          r.region,
 		Resolver:        testResolver{},
 		Rules:           cloud.Rules{Talos: cloudapi.TalosRules{}, Providers: provider.Default()},
 		// Virtual time is free, but the polling in it is not.

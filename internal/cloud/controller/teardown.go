@@ -58,5 +58,8 @@ func (r *tenantReconciler) destroyCluster(ctx context.Context, t *cloud.Tenant) 
 	if err != nil {
 		return cluster.Result{}, err
 	}
+	if _, err := r.remover.AbandonVMs(ctx, s); err != nil {
+		return cluster.Result{}, err
+	}
 	return r.provisioner.Destroy(ctx, s, blockers)
 }

@@ -83,6 +83,17 @@ func (r *Registry) VMAddressPool(config json.RawMessage) string {
 	return r.atlasConfig(config).AddressPool
 }
 
+// VMHostSelector is like [Registry.VMImage], but returns the host selector.
+func (r *Registry) VMHostSelector(config json.RawMessage) string {
+	return r.atlasConfig(config).HostSelector
+}
+
+// VMResources is like [Registry.VMImage], but returns the size of a VM.
+func (r *Registry) VMResources(config json.RawMessage) atlasv1.Resources {
+	c := r.atlasConfig(config)
+	return atlasv1.Resources{CPUMillicores: c.CPUMillicores, MemoryMiB: c.MemoryMiB, DiskMiB: c.DiskMiB}
+}
+
 func (r *Registry) atlasConfig(config json.RawMessage) (c atlasConfig) {
 	if a, ok := r.modules[cloud.ClassAtlas].(Atlas); ok {
 		_ = a.decode(config, &c) // Validate reports an invalid one.

@@ -3,6 +3,7 @@ package cluster
 import (
 	"time"
 
+	atlasv1 "freehold.dev/freehold/api/atlas"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/store"
@@ -12,6 +13,10 @@ import (
 type Region interface {
 	// VMs returns the VMs that the tenant's applies have created, including abandoned ones.
 	VMs(r store.Reader, t *cloud.Tenant) (VMs, error)
+	// CountHosts counts the hosts that are not cordoned.
+	CountHosts(r store.Reader) (HostCount, error)
+	// CheckRoom returns an error unless there would be a host and an address for the replacement.
+	CheckRoom(r store.Reader, replacement Replacement) error
 	// Abandon deletes a VM and hides it from the tenant's applies, which would wait for its host. The VM
 	// keeps its name, addresses and volumes until that host has stopped it or is removed.
 	Abandon(tx store.Tx, t *cloud.Tenant, vm string) error
@@ -55,8 +60,23 @@ type VM struct {
 	Unobserved bool
 	// Abandoned is true after [Region.Abandon].
 	Abandoned bool
-	// Excuse, if set, is why its machine may be down without having failed, such as "its VM is stopped".
-	Excuse string
+	// HostDown is true if its host is unreachable or has been removed.
+	HostDown bool
+	// Restarts counts the requests to restart it.
+	Restarts int64
+	// Maintenance, if set, is why its machine may be down without having failed, such as "its VM is stopped".
+	Maintenance string
+}
+
+// HostCount is a number of hosts, and how many of them are unreachable.
+type HostCount struct{ Total, Down int }
+
+// Replacement describes a VM to create after another has been deleted.
+type Replacement struct {
+	OldVM     string
+	Resources atlasv1.Resources
+	// AddressPool and HostSelector are optional.
+	AddressPool, HostSelector string
 }
 
 // VMs lists the virtual machines of a tenant.

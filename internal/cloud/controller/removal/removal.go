@@ -31,6 +31,7 @@ import (
 )
 
 // Remover removes machines from tenants. All fields except Region and CheckProtection are required.
+// Region requires CheckProtection.
 type Remover struct {
 	Store   store.Store
 	Access  *access.Cache

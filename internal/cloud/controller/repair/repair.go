@@ -7,6 +7,7 @@
 package repair
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -22,6 +23,8 @@ import (
 	"freehold.dev/freehold/internal/cloud/controller/access"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/controller/disruption"
+	"freehold.dev/freehold/internal/cloud/kubeprobe"
+	"freehold.dev/freehold/internal/cloud/provider"
 	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/store"
 )
@@ -31,11 +34,12 @@ const historyPeriod = 30 * 24 * time.Hour
 
 // Reconciler is keyed by tenant name. All exported fields are required.
 type Reconciler struct {
-	Store  store.Store
-	Region cluster.Region
-	Access *access.Cache
-	Logger *slog.Logger
-	Timing cluster.Timing
+	Store   store.Store
+	Region  cluster.Region
+	Modules *provider.Registry
+	Access  *access.Cache
+	Logger  *slog.Logger
+	Timing  cluster.Timing
 	// CheckProtection returns an error if a consequence would destroy a protected object.
 	CheckProtection func(store.Reader, meta.Consequence) error
 	// DatabaseIsCurrent reports whether the tenant's machines have confirmed the stored state.
@@ -48,7 +52,7 @@ type Reconciler struct {
 
 // Reconcile replaces at most one machine. It requeues only while the Repairing condition is True.
 func (r *Reconciler) Reconcile(ctx context.Context, tenant string) (reconcile.Result, error) {
-	stored, _ := r.timers.LoadAndDelete(tenant)
+	stored, _ := r.timers.Load(tenant)
 	previous, _ := stored.(timers)
 	var v view
 	err := r.Store.View(ctx, func(reader store.Reader) error {
@@ -59,21 +63,28 @@ func (r *Reconciler) Reconcile(ctx context.Context, tenant string) (reconcile.Re
 		return err
 	})
 	if errors.Is(err, store.ErrNotFound) {
+		r.timers.Delete(tenant)
 		return reconcile.Result{}, nil
 	}
 	if err != nil {
 		return reconcile.Result{}, fmt.Errorf("read tenant %s: %w", tenant, err)
 	}
 	d := v.decide(previous)
-	if len(d.timers) > 0 {
-		r.timers.Store(tenant, d.timers)
-	}
+	r.timers.Store(tenant, d.timers)
 	for _, m := range d.due {
-		obstacle := r.confirm(ctx, v.Snapshot, m)
-		if obstacle == nil {
-			return reconcile.Result{}, r.replace(ctx, v, m, d.timers) // The write queues the next reconcile.
+		if err := r.confirm(ctx, v, m); err != nil {
+			d.block(m, blocked(err.Error()))
+			continue
 		}
-		d.block(m, obstacle.Error())
+		switch err := r.replace(ctx, v, m, d.timers); {
+		case errors.Is(err, cloud.ErrRefused):
+			d.block(m, blocked(err.Error()))
+		case err != nil:
+			return reconcile.Result{}, fmt.Errorf("replace %s: %w", cluster.Describe(m), err)
+		default:
+			r.Logger.WarnContext(ctx, "replacing a dead machine", "tenant", tenant, "machine", m.Name, "vm", v.vms.Of(m).Name)
+			return reconcile.Result{}, nil // The write queues the next reconcile.
+		}
 	}
 	var result reconcile.Result
 	if len(d.notes) > 0 {
@@ -83,19 +94,20 @@ func (r *Reconciler) Reconcile(ctx context.Context, tenant string) (reconcile.Re
 }
 
 func (r *Reconciler) viewOf(reader store.Reader, s *cluster.Snapshot) (v view, err error) {
-	v = view{Snapshot: s, now: time.Now()}
+	v = view{Snapshot: s, apiGrace: r.Timing.UnreachableAfter, now: time.Now()}
 	if slices.ContainsFunc(s.Machines, cluster.Provisioned) {
 		v.vms, err = r.Region.VMs(reader, s.Tenant)
+	}
+	if err == nil && slices.ContainsFunc(v.vms, func(vm *cluster.VM) bool { return vm.HostDown }) {
+		v.hosts, err = r.Region.CountHosts(reader)
 	}
 	return v, err
 }
 
 // confirm asks the cluster itself whether m is dead and can be spared, because statuses may be stale and a
 // deletion cannot be withdrawn.
-func (r *Reconciler) confirm(ctx context.Context, s *cluster.Snapshot, m *cloud.Machine) error {
-	if err := r.Store.View(ctx, func(reader store.Reader) error { return r.checkDeletion(reader, s, m) }); err != nil {
-		return err
-	}
+func (r *Reconciler) confirm(ctx context.Context, v view, m *cloud.Machine) error {
+	s := v.Snapshot
 	if !r.DatabaseIsCurrent(ctx, s.Tenant.Name) {
 		return errors.New("no machine has confirmed that the server's database is current")
 	}
@@ -116,44 +128,55 @@ func (r *Reconciler) confirm(ctx context.Context, s *cluster.Snapshot, m *cloud.
 	if err != nil {
 		return fmt.Errorf("read its Node: %w", err)
 	}
-	if node != nil && !node.Unreachable() {
+	return checkNode(node, v.vms.Of(m))
+}
+
+// checkNode returns an error unless node confirms that the machine on vm is dead. If node is nil, as after
+// an etcd restore, only the loss of the host confirms it.
+func checkNode(node *kubeprobe.Node, vm *cluster.VM) error {
+	switch {
+	case node == nil && !vm.HostDown:
+		return errors.New("it has no Node, so Kubernetes cannot confirm that it is dead")
+	case node != nil && !node.Unreachable():
 		return errors.New(nodeMayLive)
 	}
 	return nil
 }
 
-// checkDeletion applies the rules for a user's deletion of m.
-func (r *Reconciler) checkDeletion(reader store.Reader, s *cluster.Snapshot, m *cloud.Machine) error {
-	if err := cloud.CheckMachineDeletion(m, s.Tenant, s.Machines); err != nil {
-		return err
+// checkReplaceable returns an error unless a user could delete m, and its replacement would fit.
+func (r *Reconciler) checkReplaceable(reader store.Reader, v view, m *cloud.Machine) error {
+	config := v.Group(cluster.GroupOf(m)).Spec.ProviderConfig
+	replacement := cluster.Replacement{
+		OldVM: v.vms.Of(m).Name, Resources: r.Modules.VMResources(config),
+		AddressPool: r.Modules.VMAddressPool(config), HostSelector: r.Modules.VMHostSelector(config),
 	}
-	return r.CheckProtection(reader, cluster.Consequence(m, meta.EffectWipe, "is replaced"))
+	return cmp.Or(
+		cloud.CheckMachineDeletion(m, v.Tenant, v.Machines),
+		r.CheckProtection(reader, cluster.Consequence(m, meta.EffectWipe, "is replaced")),
+		r.Region.CheckRoom(reader, replacement),
+	)
 }
 
-// replace deletes dead with force. It returns store.ErrConflict if that is no longer due.
-func (r *Reconciler) replace(ctx context.Context, seen view, dead *cloud.Machine, running timers) error {
-	err := cluster.Update(ctx, r.Store, seen.Tenant, func(tx store.Tx, current *cluster.Snapshot) error {
+// replace deletes target with force. It returns store.ErrConflict if that is no longer due, and
+// cloud.ErrRefused if checkReplaceable fails.
+func (r *Reconciler) replace(ctx context.Context, seen view, target *cloud.Machine, running timers) error {
+	return cluster.Update(ctx, r.Store, seen.Tenant, func(tx store.Tx, current *cluster.Snapshot) error {
 		v, err := r.viewOf(tx, current)
 		if err != nil {
 			return err
 		}
-		m := v.Machine(dead.Name)
+		m := v.Machine(target.Name)
 		if !slices.Contains(v.decide(running).due, m) {
 			return store.ErrConflict
 		}
-		if err := r.checkDeletion(tx, current, m); err != nil {
-			return err
+		if err := r.checkReplaceable(tx, v, m); err != nil {
+			return cloud.Refusedf("%w", err)
 		}
 		if err := record(tx, v, m); err != nil {
 			return fmt.Errorf("record the repair: %w", err)
 		}
 		return forceDelete(tx, m)
 	})
-	if err != nil {
-		return fmt.Errorf("replace %s: %w", cluster.Describe(dead), err)
-	}
-	r.Logger.WarnContext(ctx, "replacing a dead machine", "tenant", seen.Tenant.Name, "machine", dead.Name, "vm", seen.vms.Of(dead).Name)
-	return nil
 }
 
 func record(tx store.Tx, v view, m *cloud.Machine) error {

@@ -66,7 +66,7 @@ const repairField = {
   label: "Repair automatically",
   type: "checkbox",
   path: "spec.repair",
-  help: "Replaces a VM that stays dead for ten minutes. Its boot disk is deleted, and its volumes are kept.",
+  help: "Replaces a VM that stays dead for ten minutes. Its boot disk is deleted, with any hostPath or Longhorn data. Freehold volumes are kept.",
   when: onVMs,
 };
 /** @type {UI.Field} */

@@ -1,4 +1,6 @@
-//go:build integration
+//go:build integration && soak
+
+//soak:part tenant-scenarios
 
 package atlas_test
 
@@ -17,7 +19,7 @@ import (
 func TestMachinesOnDeadHostAreReplaced(t *testing.T) {
 	c := newCloud(t)
 	c.region.AddHost("h3", atlastest.Capacity(4096))
-	c.createTenantOf(cloudv1.NodeGroupSpec{Count: 3, Repair: cloudv1.RepairPolicy{Enabled: true, AfterSeconds: 1}})
+	c.createTenantOf(cloudv1.NodeGroupSpec{Count: 3, Repair: cloudv1.RepairPolicy{Enabled: true, AfterSeconds: 120}})
 	c.awaitCondition(meta.ConditionReady, meta.ConditionTrue, "")
 	host := c.vm("prod-cp-0").Status.Host
 	dead := slices.DeleteFunc(atlastest.List(c.region, atlas.VMs), func(vm *atlas.VM) bool { return vm.Status.Host != host })
@@ -42,6 +44,7 @@ func TestMachinesOnDeadHostAreReplaced(t *testing.T) {
 	for _, vm := range dead {
 		c.sim.Machine(vm.Status.PublicIPv4).PowerOff()
 	}
+	c.awaitUnknown(dead[0].Name)
 	for _, vm := range dead {
 		c.until(vm.Name+" to be deleted", func() (any, bool) {
 			return must(client.Tenants(c.Admin).Get(t.Context(), "prod")).Status.Conditions, c.vm(vm.Name).Deleting()
@@ -66,4 +69,28 @@ func TestMachinesOnDeadHostAreReplaced(t *testing.T) {
 		return left, len(left) == 0 && allocated() == before
 	})
 	awaitVolume(atlasv1.VolumeDetached)
+}
+
+func (c *cloud) awaitUnknown(vm string) {
+	c.t.Helper()
+	c.until("the host of "+vm+" to be unreachable", func() (any, bool) {
+		s := c.vm(vm).Status
+		return s, s.State == atlasv1.StateUnknown
+	})
+}
+
+func TestTenantIsDeletedWithoutItsDeadHost(t *testing.T) {
+	c := newCloud(t)
+	c.createTenant()
+	c.awaitReady("prod-cp-0", "prod-w-0")
+	host := c.vm("prod-w-0").Status.Host
+	c.region.Host(host).SetDown(true)
+	c.awaitUnknown("prod-w-0")
+	c.deleteTenant()
+	c.until("the tenant to be deleted", func() (any, bool) {
+		tenant, err := client.Tenants(c.Admin).Get(t.Context(), "prod")
+		return tenant, client.IsNotFound(err)
+	})
+	c.createTenant()
+	c.awaitCondition(cloudv1.ConditionApplied, meta.ConditionFalse, "delete host "+host+" --force")
 }
