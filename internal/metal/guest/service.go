@@ -9,6 +9,7 @@ import (
 	"net"
 	"net/http"
 	"net/netip"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -238,6 +239,10 @@ func (v view) ec2(path string) (string, bool) {
 	return strings.Join(slices.Compact(names), "\n"), len(names) > 0
 }
 
+// talosConfig matches a top-level key of a Talos machine configuration. Such user data is never served: it has
+// the cluster's keys, every pod can reach this service, and Talos itself reads it from the seed.
+var talosConfig = regexp.MustCompile(`(?m)^(machine:|(version|apiVersion): +["']?v1alpha1)`)
+
 func (v view) ec2Files() map[string]string {
 	files := map[string]string{
 		"meta-data/instance-id":    v.id,
@@ -245,7 +250,7 @@ func (v view) ec2Files() map[string]string {
 		"meta-data/local-hostname": v.Hostname,
 		"meta-data/mac":            v.mac,
 	}
-	if v.userData != "" {
+	if v.userData != "" && !talosConfig.MatchString(v.userData) {
 		files["user-data"] = v.userData
 	}
 	for _, address := range v.addresses {

@@ -214,3 +214,23 @@ func TestLongPoll(t *testing.T) {
 		t.Errorf("long poll = %+v", got)
 	}
 }
+
+func TestTalosConfigIsNotServed(t *testing.T) {
+	guests, _ := newGuests(t)
+	data := fullData()
+	s := serve(t, guests, data.ID)
+	for text, want := range map[string]int{
+		"version: v1alpha1\ndebug: false\nmachine:\n    token: secret\n":     http.StatusNotFound,
+		"cluster:\n  token: secret\nmachine:\n  type: worker\n":              http.StatusNotFound,
+		"# A comment\n---\napiVersion: v1alpha1\nkind: SideroLinkConfig\n":   http.StatusNotFound,
+		"#cloud-config\nwrite_files:\n- content: |\n    version: v1alpha1\n": http.StatusOK,
+	} {
+		data.UserData = text
+		guests.Update(data)
+		for _, path := range []string{"/latest/user-data", "/2009-04-04/user-data/"} {
+			if status, _ := s.get(path); status != want {
+				t.Errorf("%s with %q: status %d, want %d", path, text, status, want)
+			}
+		}
+	}
+}

@@ -105,17 +105,19 @@ func (i *image) add(blob []byte) (digest string) {
 func packLayer(binary string) ([]byte, error) {
 	content, err := os.ReadFile(binary)
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("read the binary: %w", err)
 	}
 	const overhead = 2048 // of the header, the padding and the trailer
 	layer := bytes.NewBuffer(make([]byte, 0, len(content)+overhead))
 	archive := tar.NewWriter(layer)
 	if err := archive.WriteHeader(&tar.Header{Name: filepath.Base(binary), Mode: 0o755, Size: int64(len(content))}); err != nil {
-		return nil, err
+		return nil, fmt.Errorf("write the layer's header: %w", err)
 	}
 	if _, err := archive.Write(content); err != nil {
-		return nil, err
+		return nil, fmt.Errorf("write the layer: %w", err)
 	}
-	err = archive.Close()
-	return layer.Bytes(), err
+	if err := archive.Close(); err != nil {
+		return nil, fmt.Errorf("finish the layer: %w", err)
+	}
+	return layer.Bytes(), nil
 }
