@@ -1,7 +1,7 @@
 // Package csinode is the node plugin of the CSI driver. It formats, mounts and grows the volumes that the
 // server has attached to its VM, and talks only to the kubelet.
 //
-// It runs mkfs and the resize tools from its PATH, where its pod has those of Talos. Talos has neither
+// It runs mkfs, e2fsck and the resize tools from its PATH, where its pod has those of Talos. Talos has neither
 // mount nor blkid, so the plugin does their work itself.
 package csinode
 

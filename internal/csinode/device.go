@@ -74,7 +74,7 @@ func firstDesignator(page []byte) string {
 func (d device) size() (int64, error) {
 	file, err := os.Open(string(d))
 	if err != nil {
-		return 0, err
+		return 0, fmt.Errorf("open the disk: %w", err)
 	}
 	defer func() { _ = file.Close() }()
 	return file.Seek(0, io.SeekEnd)

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"os"
@@ -32,7 +33,7 @@ func (d device) content() (string, error) {
 	)
 	file, err := os.Open(string(d))
 	if err != nil {
-		return "", err
+		return "", fmt.Errorf("open the disk: %w", err)
 	}
 	defer func() { _ = file.Close() }()
 	start := make([]byte, probeSize)
@@ -53,6 +54,7 @@ func (d device) content() (string, error) {
 // one whose superblock is damaged. An empty fsType accepts either type.
 func (d device) ensureFileSystem(ctx context.Context, fsType string) (string, error) {
 	found, err := d.content()
+	wrongType := fsType != "" && found != fsType
 	switch {
 	case err != nil:
 		return "", err
@@ -61,11 +63,29 @@ func (d device) ensureFileSystem(ctx context.Context, fsType string) (string, er
 	case found == blank:
 		// Without these options, a small volume would keep 1 KiB blocks however much it grows.
 		return capability.Ext4, runTool(ctx, "mkfs.ext4", "-q", "-m0", "-b4096", "-i16384", string(d))
-	case found == unknownData || found != cmp.Or(fsType, found):
+	case found == unknownData || wrongType:
 		return "", status.Errorf(codes.FailedPrecondition, "the volume holds %s instead of %s, and is not formatted again; "+
 			"correct fsType, repair the volume or, if it was never used, delete its claim", found, cmp.Or(fsType, capability.Ext4))
 	}
 	return found, nil
+}
+
+// checkExt4 makes the repairs that are safe without an operator. Like the mounter of Kubernetes, it returns an
+// error only if damage remains, and not if the check cannot run, as when another namespace has d mounted.
+func (p *Plugin) checkExt4(ctx context.Context, d device) error {
+	const corrected, uncorrected = 1, 4 // exit codes of e2fsck
+	output, err := exec.CommandContext(context.WithoutCancel(ctx), "e2fsck", "-p", string(d)).CombinedOutput()
+	exit, exited := errors.AsType[*exec.ExitError](err)
+	switch {
+	case exited && exit.ExitCode() == uncorrected:
+		return status.Errorf(codes.FailedPrecondition, "the file system is damaged; stop the pod, attach the volume to another VM, and run e2fsck there: %.1000s",
+			bytes.TrimSpace(output))
+	case exited && exit.ExitCode() == corrected:
+		p.cfg.Logger.InfoContext(ctx, "repaired the file system", "device", d, "output", string(output))
+	case err != nil:
+		p.cfg.Logger.WarnContext(ctx, "cannot check the file system", "device", d, "error", err, "output", string(output))
+	}
+	return nil
 }
 
 // growFileSystem grows the file system that is mounted at path to the size of d.

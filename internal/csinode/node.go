@@ -3,8 +3,10 @@ package csinode
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"os"
+	"slices"
 
 	"github.com/container-storage-interface/spec/lib/go/csi"
 	"golang.org/x/sys/unix"
@@ -42,6 +44,12 @@ func (p *Plugin) NodeStageVolume(ctx context.Context, req *csi.NodeStageVolumeRe
 	}
 	if err := p.prepare(path, false); err != nil {
 		return nil, err
+	}
+	// XFS has no such check; mounting it replays its log.
+	if fsType == capability.Ext4 && !slices.Contains(options.MountFlags, "ro") {
+		if err := p.checkExt4(ctx, disk); err != nil {
+			return nil, err
+		}
 	}
 	return &csi.NodeStageVolumeResponse{}, p.mounter.Mount(string(disk), path, fsType, options.MountFlags)
 }
@@ -105,7 +113,7 @@ func (p *Plugin) NodeUnstageVolume(ctx context.Context, req *csi.NodeUnstageVolu
 		return nil, err
 	}
 	if dir, err := os.Open(path); err == nil {
-		if err := cmp.Or(unix.Syncfs(int(dir.Fd())), dir.Close()); err != nil {
+		if err := errors.Join(unix.Syncfs(int(dir.Fd())), dir.Close()); err != nil {
 			p.cfg.Logger.WarnContext(ctx, "cannot sync the file system", "volume", req.VolumeId, "error", err)
 		}
 	}

@@ -5,6 +5,7 @@ package csinode_test
 import (
 	"errors"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"testing"
 
@@ -94,4 +95,27 @@ func TestData(t *testing.T) {
 	use.AccessType = &csi.VolumeCapability_Block{Block: &csi.VolumeCapability_BlockVolume{}}
 	pathtest.Must(t, unmount(), publish(false), publish(false), os.WriteFile(target, make([]byte, 4096), 0), unmount())
 	expect(codes.FailedPrecondition, stage("xfs"))
+
+	// Damage an ext4 file system, and flag it as the kernel would.
+	damage := func(request string) {
+		t.Helper()
+		use.AccessType = &csi.VolumeCapability_Block{Block: &csi.VolumeCapability_BlockVolume{}}
+		pathtest.Must(t, unmount(), publish(false))
+		for _, request := range []string{request, "set_super_value state 2"} {
+			pathtest.Must(t, exec.Command("debugfs", "-w", "-R", request, target).Run())
+		}
+		pathtest.Must(t, unmount())
+	}
+	node.Plug(id, 0) // This erases it.
+	node.Unplug(id)
+	node.Plug(id, 16)
+	pathtest.Must(t, stage("ext4"), publish(false), os.WriteFile(file, []byte("1"), 0o600))
+	damage("set_inode_field records links_count 5")
+	var repaired unix.Stat_t
+	pathtest.Must(t, stage("ext4"), publish(false), unix.Stat(file, &repaired))
+	if repaired.Nlink != 1 {
+		t.Errorf("the file still has %d links", repaired.Nlink)
+	}
+	damage("unlink records")
+	expect(codes.FailedPrecondition, stage("ext4"))
 }
