@@ -6,6 +6,7 @@ import (
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/cli/cmdutil"
 	"freehold.dev/freehold/internal/cli/resource"
 	"freehold.dev/freehold/internal/cli/ui"
 )
@@ -18,8 +19,8 @@ func TestParseQuantities(t *testing.T) {
 			}
 		}
 	}
-	check(parseCPUs, map[string]int64{"2": 2000, "1.5": 1500, ".1": 100, "1.001": 1001, "250m": 250, "0": 0, "-1": 0, "0.0001": 0, "2Gi": 0, "NaN": 0, "": 0})
-	check(parseSize, map[string]int64{
+	check(cmdutil.ParseCPUs, map[string]int64{"2": 2000, "1.5": 1500, ".1": 100, "1.001": 1001, "250m": 250, "0": 0, "-1": 0, "0.0001": 0, "2Gi": 0, "NaN": 0, "": 0})
+	check(cmdutil.ParseSize, map[string]int64{
 		"512Mi": 512, "2Gi": 2048, "1.5GiB": 1536, "2g": 2048, "20GB": 20480, "1Ti": 1 << 20,
 		"2048": 0, "0Gi": 0, "0.3Gi": 0, "1Ki": 0, "Gi": 0, "99999999999999999999Ti": 0,
 	})

@@ -9,6 +9,7 @@ import (
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	"freehold.dev/freehold/client"
+	"freehold.dev/freehold/internal/cli/cmdutil"
 	"freehold.dev/freehold/internal/cli/resource"
 )
 
@@ -77,7 +78,7 @@ It is not replicated. The snapshots and backups of its VM include it.`,
 }
 
 func volumeSizeFlag(cmd *cobra.Command, sizeMiB *int64) {
-	quantityFlag(cmd, "size", "`size` of the volume, such as 20GiB", sizeMiB, parseSize)
+	quantityFlag(cmd, "size", "`size` of the volume, such as 20GiB", sizeMiB, cmdutil.ParseSize)
 	_ = cmd.MarkFlagRequired("size")
 }
 

@@ -93,6 +93,7 @@ func (a *app) createTenantCommand() *cobra.Command {
 	fl.IntVar(&f.controlPlanes, "control-planes", 0, "number of control-plane machines")
 	fl.IntVar(&f.workers, "workers", 0, "number of worker machines")
 	fl.StringToStringVar(&f.labels, "labels", nil, "labels, as KEY=VALUE")
+	limitFlags(cmd, &f.spec.Limits)
 	f.groups.add(cmd)
 	f.creator = a.CreatorFlags(cmd)
 	cmdutil.WaitFlags(cmd, &f.wait, &f.timeout, false, "wait until the tenant is ready")

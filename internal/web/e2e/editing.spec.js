@@ -44,6 +44,10 @@ test("a dialog keeps a concurrent change, and shows one that conflicts", async (
   await expect(ui.main.getByLabel("More actions")).toBeFocused();
   await ui.actInShell("Pause");
   expect(await spec("paused")).toBe("true");
+
+  await ui.act("Set limits", { "Storage limit (GiB)": "1.5", "Volume limit": "0" });
+  await expect.poll(() => spec("limits.storageMiB")).toBe("1536");
+  expect(await spec("limits.volumes")).toBe("0");
 });
 
 test("a form's input survives navigation, and carries over to YAML @soak", async ({ page, ui }) => {

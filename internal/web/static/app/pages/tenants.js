@@ -26,6 +26,7 @@ import { Addons } from "./addons.js";
 import { Applies, applyView } from "./applies.js";
 import { BootMedia, extensionFields, extensionsOf } from "./boot-media.js";
 import { Halts } from "./halts.js";
+import { limitFields, limitsOf, setLimits } from "./limits.js";
 import { MachineLink, machinePicker, machineTitle, picked, Stage } from "./machines.js";
 import { EtcdSchedule } from "./schedules.js";
 
@@ -112,6 +113,7 @@ function tenantManifests(values) {
     kubernetesVersion: values.kubernetesVersion,
     talosVersion: values.talosVersion || undefined,
     controlPlaneVIP: values.vip || undefined,
+    limits: onVMs(values) ? limitsOf(values, undefined) : undefined,
     ...extensionsOf(values),
   };
   const groups = [
@@ -189,6 +191,7 @@ const tenantForm = (versions) => ({
     { ...countField, name: "controlPlanes", label: "Control planes", value: "3", path: "spec.count", when: onVMs },
     { ...countField, name: "workers", label: "Workers", value: "2", when: onVMs },
     repairField,
+    ...limitFields({}).map((field) => ({ ...field, when: onVMs })),
     {
       ...pickerField,
       help: "Talos is installed on the chosen machines, which erases their install disks. Three control planes survive the loss of one.",
@@ -619,6 +622,7 @@ export const tenantViews = {
       { ...credential(target.name, "kubeconfig"), primary: true },
       { label: "Upgrade", visible: true, run: () => openUpgrade(target) },
       credential(target.name, "talosconfig"),
+      setLimits(target, tenant),
       {
         label: tenant.spec.paused ? "Resume" : "Pause",
         intro: tenant.spec.paused
