@@ -83,12 +83,11 @@ func (r *Runner) reconcile(ctx context.Context, name string) (reconcile.Result, 
 			return err
 		}
 		groups, _, err := cloud.NodeGroups.List(view, store.Query{Prefix: cloud.SubName(name, "")})
-		onVMs := slices.ContainsFunc(groups, func(g *cloud.NodeGroup) bool { return g.Spec.ProviderClass == cloud.ClassAtlas })
 		// A tenant that has lost its last VMs is served until its conditions have cleared.
 		degraded := slices.ContainsFunc(r.Controllers, func(c Controller) bool {
 			return cluster.Condition(tenant.Status.Conditions, c.Condition).Message != ""
 		})
-		if onVMs || degraded {
+		if HasVMs(groups) || degraded {
 			next.uid = tenant.UID
 		}
 		return err
@@ -107,6 +106,11 @@ func (r *Runner) reconcile(ctx context.Context, name string) (reconcile.Result, 
 		}
 	}
 	return reconcile.Result{}, err
+}
+
+// HasVMs reports whether any of a tenant's node groups runs on VMs.
+func HasVMs(groups []*cloud.NodeGroup) bool {
+	return slices.ContainsFunc(groups, func(g *cloud.NodeGroup) bool { return g.Spec.ProviderClass == cloud.ClassAtlas })
 }
 
 // crew is the workers of one tenant.

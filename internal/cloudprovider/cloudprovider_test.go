@@ -2,7 +2,9 @@ package cloudprovider_test
 
 import (
 	"context"
+	"fmt"
 	"net/http"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -95,4 +97,39 @@ func TestPassIsConfinedToItsTenant(t *testing.T) {
 			t.Error("a pass that began before a restore can write after it")
 		}
 	})
+}
+
+func TestLargeListsAreReadLessOften(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		var lists atomic.Int64
+		e := providertest.New(t)
+		e.AddTenant("prod", providertest.Serve(t, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			fmt.Fprint(w, `{"metadata":{"resourceVersion":"1"}}`) // This also ends each watch.
+			if r.Method == http.MethodGet && !r.URL.Query().Has("watch") {
+				lists.Add(1)
+				fmt.Fprint(w, strings.Repeat(" ", 3<<20))
+			}
+		})))
+		e.Start(cloudprovider.Topology())
+		<-time.After(9 * time.Second)
+		if n := lists.Load(); n != 5 {
+			t.Errorf("read %d lists, want 5", n)
+		}
+	})
+}
+
+func TestForEach(t *testing.T) {
+	ctx, cancel := context.WithCancel(t.Context())
+	defer cancel()
+	var last int
+	err := cloudprovider.ForEach(ctx, []int{1, 2, 3}, func(_ context.Context, n int) error {
+		last = n
+		if n == 2 {
+			cancel()
+		}
+		return fmt.Errorf("item %d", n)
+	})
+	if last != 2 || fmt.Sprint(err) != "item 1" {
+		t.Errorf("stopped after item %d with %v", last, err)
+	}
 }

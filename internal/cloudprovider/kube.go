@@ -55,7 +55,12 @@ func (r Resource[T]) List(ctx context.Context, p *Pass) ([]*T, error) {
 		return nil, fmt.Errorf("list %s: %w", r.Plural, err)
 	}
 	defer func() { _ = body.Close() }()
-	items, version, err := decodeList[T](body)
+	data, err := io.ReadAll(io.LimitReader(body, maxListBytes+1))
+	p.listedBytes += len(data)
+	if err != nil {
+		return nil, fmt.Errorf("read the list of %s: %w", r.Plural, err)
+	}
+	items, version, err := decodeList[T](data)
 	if err != nil {
 		return nil, fmt.Errorf("list %s: %w", r.Plural, err)
 	}
@@ -65,11 +70,7 @@ func (r Resource[T]) List(ctx context.Context, p *Pass) ([]*T, error) {
 
 var errTooLarge = fmt.Errorf("the server reads at most %d objects, %d values or %d MiB", maxListItems, maxListValues, maxListBytes>>20)
 
-func decodeList[T any](body io.Reader) (items []*T, version string, _ error) {
-	data, err := io.ReadAll(io.LimitReader(body, maxListBytes+1))
-	if err != nil {
-		return nil, "", err
-	}
+func decodeList[T any](data []byte) (items []*T, version string, _ error) {
 	if len(data) > maxListBytes || bytes.Count(data, []byte(",")) > maxListValues {
 		return nil, "", errTooLarge
 	}

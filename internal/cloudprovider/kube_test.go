@@ -16,11 +16,11 @@ func TestDecodeHostileList(t *testing.T) {
 		"many values": list(`{"status":{"conditions":[` + strings.Repeat("{},", maxListValues) + "{}]}}"),
 		"many bytes":  list(strings.Repeat(" ", maxListBytes)),
 	} {
-		if _, _, err := decodeList[corev1.Node](strings.NewReader(text)); err == nil {
+		if _, _, err := decodeList[corev1.Node]([]byte(text)); err == nil {
 			t.Errorf("%s: accepted", name)
 		}
 	}
-	nodes, _, err := decodeList[corev1.Node](strings.NewReader(list(`null,{"status":{"capacity":{"cpu":"1e-999999999","memory":"1Ki"}}}`)))
+	nodes, _, err := decodeList[corev1.Node]([]byte(list(`null,{"status":{"capacity":{"cpu":"1e-999999999","memory":"1Ki"}}}`)))
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -34,6 +34,8 @@ type Pass struct {
 	client  *kubeprobe.Client
 	watches []string
 	after   time.Duration
+	// listedBytes is the size of the lists that the pass has read.
+	listedBytes int
 
 	events             []event
 	failures, warnings []string
@@ -75,6 +77,20 @@ func (p *Pass) VMOf(node string) *atlas.VM {
 	}
 	address := cloud.HostOf(machines[0])
 	return cluster.Find(p.VMs, func(vm *atlas.VM) bool { return !vm.Deleting() && vm.Status.PublicIPv4.String() == address })
+}
+
+// ForEach calls f for each item until ctx is done, so that a failure with one does not hold up the others.
+// It returns only the first error, because a tenant controls their number and size.
+func ForEach[T any](ctx context.Context, items []T, f func(context.Context, T) error) (first error) {
+	for _, item := range items {
+		if ctx.Err() != nil {
+			return cmp.Or(first, ctx.Err())
+		}
+		if err := f(ctx, item); first == nil {
+			first = err
+		}
+	}
+	return first
 }
 
 // After requests another pass within d.

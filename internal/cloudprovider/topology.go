@@ -2,7 +2,6 @@ package cloudprovider
 
 import (
 	"context"
-	"errors"
 
 	corev1 "k8s.io/api/core/v1"
 
@@ -19,12 +18,15 @@ func Topology() Controller {
 
 func labelNodes(ctx context.Context, p *Pass) error {
 	nodes, err := Nodes.List(ctx, p)
-	for _, node := range nodes {
-		vm := p.VMOf(node.Name)
-		if vm != nil && vm.Status.Host != node.Labels[cloudv1.NodeLabelHost] {
-			labels := Fields{cloudv1.NodeLabelHost: vm.Status.Host}
-			err = errors.Join(err, Nodes.Patch(ctx, p, node, Fields{"metadata": Fields{"labels": labels}}))
-		}
+	if err != nil {
+		return err
 	}
-	return err
+	return ForEach(ctx, nodes, func(ctx context.Context, node *corev1.Node) error {
+		vm := p.VMOf(node.Name)
+		if vm == nil || vm.Status.Host == node.Labels[cloudv1.NodeLabelHost] {
+			return nil
+		}
+		labels := Fields{cloudv1.NodeLabelHost: vm.Status.Host}
+		return Nodes.Patch(ctx, p, node, Fields{"metadata": Fields{"labels": labels}})
+	})
 }

@@ -24,6 +24,8 @@ const (
 	// passInterval and passBurst limit the work that a tenant can cause.
 	passInterval = time.Second
 	passBurst    = 10
+	// bytesPerPass is the size of lists that counts as one more pass.
+	bytesPerPass = 1 << 20
 	passTimeout  = time.Minute
 	// resync is the longest time between passes, and maxRetry the longest after an error.
 	resync   = 10 * time.Minute
@@ -68,6 +70,9 @@ func (w *worker) run(ctx context.Context) {
 		if err := w.report(ctx, p, err); err != nil {
 			w.runner.Logger.DebugContext(ctx, "cannot update the tenant's condition", "tenant", w.tenant, "error", err)
 			p.After(maxRetry)
+		}
+		for range p.listedBytes / bytesPerPass {
+			limiter.Reserve()
 		}
 		w.await(ctx, p)
 	}

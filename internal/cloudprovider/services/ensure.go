@@ -35,7 +35,8 @@ type refusalError struct{ public, private string }
 
 func (e *refusalError) Error() string { return cmp.Or(e.private, e.public) }
 
-// ensure creates or updates the load balancer of service. After a [*refusalError], an existing one is unchanged.
+// ensure creates or updates the load balancer of service. Its ports and sources follow the Service even if
+// a change of address is refused, because the old node ports may now belong to another Service.
 func (p *pass) ensure(ctx context.Context, service *corev1.Service) error {
 	spec, err := requestOf(service, p.hasKubeProxy)
 	if err != nil {
@@ -53,13 +54,20 @@ func (p *pass) ensure(ctx context.Context, service *corev1.Service) error {
 	if lb == nil {
 		return p.create(ctx, service, spec)
 	}
-	if spec.Address.IsValid() && spec.Address != lb.Spec.Address {
-		return &refusalError{public: fmt.Sprintf("spec.loadBalancerIP cannot be changed from %s; delete the Service, and apply it again after two minutes", lb.Spec.Address)}
-	}
 	replaceable := !spec.Address.IsValid() && !hasAddress(service, lb)
 	if replaceable && loadbalancers.IsOccupied(lb) && p.Persists("occupied/"+lb.UID, conflictDelay) {
 		return p.Store.Update(ctx, func(tx store.Tx) error { return loadbalancers.DeleteOccupied(tx, lb) })
 	}
+	if err := p.update(ctx, lb, spec); err != nil {
+		return err
+	}
+	if spec.Address.IsValid() && spec.Address != lb.Spec.Address {
+		return &refusalError{public: fmt.Sprintf("spec.loadBalancerIP cannot be changed from %s; delete the Service, and apply it again after two minutes", lb.Spec.Address)}
+	}
+	return nil
+}
+
+func (p *pass) update(ctx context.Context, lb *atlas.LoadBalancer, spec atlasv1.LoadBalancerSpec) error {
 	updated := *lb
 	updated.Spec.Ports = spec.Ports
 	updated.Spec.AllowedSources = spec.AllowedSources

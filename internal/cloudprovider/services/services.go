@@ -60,12 +60,14 @@ func syncAll(ctx context.Context, tenant *cloudprovider.Pass) error {
 		return err
 	}
 	inUse := map[string]bool{}
+	var distinct []*corev1.Service // A forged list can repeat a name.
 	for _, service := range wanted {
-		if !inUse[keyOf(service)] { // a forged list can repeat a name
+		if !inUse[keyOf(service)] {
 			inUse[keyOf(service)] = true
-			err = errors.Join(err, p.sync(ctx, service))
+			distinct = append(distinct, service)
 		}
 	}
+	err = cloudprovider.ForEach(ctx, distinct, p.sync)
 	for _, lb := range p.balancers {
 		kept := lb.Deleting() || inUse[lb.Annotations[annotationService]] || meta.Protected(lb.Annotations)
 		if !kept && p.Persists("unused/"+lb.UID, releaseDelay) {
@@ -134,7 +136,8 @@ func hasAddress(service *corev1.Service, lb *atlas.LoadBalancer) bool {
 
 func (p *pass) sync(ctx context.Context, service *corev1.Service) error {
 	err := p.ensure(ctx, service)
-	if refused, ok := errors.AsType[*refusalError](err); ok {
+	refused, isRefused := errors.AsType[*refusalError](err)
+	if isRefused {
 		services.Event(p.Pass, service, corev1.EventTypeWarning, "SyncLoadBalancerFailed", refused.public)
 		p.Warn("Service %s: %s", keyOf(service), refused)
 	} else if err != nil {
@@ -144,6 +147,9 @@ func (p *pass) sync(ctx context.Context, service *corev1.Service) error {
 		services.Event(p.Pass, service, corev1.EventTypeWarning, "UnsupportedSessionAffinity", "spec.sessionAffinity does not apply to the load balancer's address")
 	}
 	lb := p.balancerOf(service)
+	if isRefused && !hasAddress(service, lb) {
+		lb = nil // It was made for an earlier Service of this name.
+	}
 	if lb != nil {
 		p.report(service, lb)
 	}

@@ -89,6 +89,20 @@ func TestTenantCannotTakeAnothersAddress(t *testing.T) {
 	})
 }
 
+func TestRefusedAddressLeavesNoStaleRules(t *testing.T) {
+	run(t, func(t *testing.T, env *cloudprovidertest.Env, api *cloudprovidertest.API, _ string) {
+		api.Delete(collection + "/web")
+		createService(api, "web", "loadBalancerIP: 192.0.2.40, loadBalancerSourceRanges: [10.0.0.0/8]")
+		api.AwaitEvent("web", "cannot be changed")
+		if spec := atlastest.List(env.Region, atlas.LoadBalancers)[0].Spec; len(spec.AllowedSources) != 1 {
+			t.Errorf("the load balancer admits everyone: %+v", spec)
+		}
+		if ingress := cloudprovidertest.Get[corev1.Service](api, collection+"/web").Status.LoadBalancer.Ingress; len(ingress) > 0 {
+			t.Errorf("the Service got the address of its predecessor: %v", ingress)
+		}
+	})
+}
+
 func TestOccupiedAddressIsSkipped(t *testing.T) {
 	run(t, func(t *testing.T, env *cloudprovidertest.Env, api *cloudprovidertest.API, address string) {
 		printer := netip.MustParseAddr(address).Next()

@@ -2,14 +2,13 @@ package storage
 
 import (
 	_ "embed"
-	"slices"
 	"strconv"
 	"strings"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
-	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/talos"
+	"freehold.dev/freehold/internal/cloudprovider"
 )
 
 //go:embed addon.yaml
@@ -22,8 +21,7 @@ const minTalosVersion = "1.10.0"
 func Addons(serverVersion string) func(*cluster.Snapshot) []cloudv1.Addon {
 	driver := cloudv1.Addon{Name: cloudv1.CSINodePlugin, Namespace: "kube-system", Manifest: manifest(serverVersion)}
 	return func(s *cluster.Snapshot) []cloudv1.Addon {
-		onVMs := slices.ContainsFunc(s.Groups, func(g *cloud.NodeGroup) bool { return g.Spec.ProviderClass == cloud.ClassAtlas })
-		if !onVMs || s.Tenant.Spec.Plugins.CSI.Type != "" || talos.Older(s.Tenant.Spec.TalosVersion, minTalosVersion) {
+		if !cloudprovider.HasVMs(s.Groups) || s.Tenant.Spec.Plugins.CSI.Type != "" || talos.Older(s.Tenant.Spec.TalosVersion, minTalosVersion) {
 			return nil
 		}
 		return []cloudv1.Addon{driver}

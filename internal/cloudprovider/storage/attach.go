@@ -14,6 +14,7 @@ import (
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/utils/ptr"
 
+	atlasv1 "freehold.dev/freehold/api/atlas"
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/volumes"
@@ -92,6 +93,10 @@ func (r *run) unpublish(ctx context.Context, a *storagev1.VolumeAttachment, pv *
 	if !r.mountedOnReady.mayHave(idOf(pv), vm) {
 		_, err := r.ControllerUnpublishVolume(ctx, &csi.ControllerUnpublishVolumeRequest{VolumeId: idOf(pv), NodeId: a.Spec.NodeName})
 		if err != nil {
+			// Kubernetes requests no other attachment meanwhile, so nothing else shows that a pod waits.
+			if r.pass.Persists("held "+a.Name, patience) {
+				r.pass.Fail("node %s cannot release volume %s", a.Spec.NodeName, idOf(pv))
+			}
 			return r.reportFor(pv, "FailedDetachVolume", err)
 		}
 	}
@@ -124,6 +129,7 @@ func (r *run) listMounts(ctx context.Context) error {
 		return r.mountsErr
 	}
 	r.mounted, r.mountedOnReady = uses{}, uses{}
+	r.hasReadyNode = map[*atlas.VM]bool{}
 	var nodes []*corev1.Node
 	nodes, r.mountsErr = cloudprovider.Nodes.List(ctx, r.pass)
 	for _, node := range nodes {
@@ -131,6 +137,9 @@ func (r *run) listMounts(ctx context.Context) error {
 		ready := slices.ContainsFunc(node.Status.Conditions, func(c corev1.NodeCondition) bool {
 			return c.Type == corev1.NodeReady && c.Status == corev1.ConditionTrue
 		})
+		if ready {
+			r.hasReadyNode[vm] = true
+		}
 		for _, name := range node.Status.VolumesInUse {
 			id := strings.TrimPrefix(string(name), "kubernetes.io/csi/"+cloudv1.CSIDriver+"^")
 			r.mounted[use{id, vm}] = true
@@ -160,12 +169,23 @@ func (r *run) detachStrays(ctx context.Context) error {
 		return err
 	}
 	for v, vm := range strays {
-		if r.mounted.mayHave(v.Name, vm) {
-			r.pass.Warn("volume %s has no VolumeAttachment, but VM %s still uses it; stop its pod, or restart the machine", v.Name, vm.Name)
-		} else if err := r.detach(ctx, v, vm); err != nil && status.Code(err) != codes.Unavailable {
-			r.pass.Warn("%s", status.Convert(err).Message())
+		r.detachStray(ctx, v, vm)
+	}
+	return nil
+}
+
+// detachStray requires evidence that v is not mounted. After an etcd restore, a Node can be missing or out of date.
+func (r *run) detachStray(ctx context.Context, v *atlas.Volume, vm *atlas.VM) {
+	mayBeMounted := v.Status.VirtualMachine == vm.Name && vm.Status.State != atlasv1.StateStopped
+	switch {
+	case mayBeMounted && r.mounted.mayHave(v.Name, vm):
+		r.pass.Warn("volume %s has no VolumeAttachment, but VM %s still uses it; stop its pod, or restart the machine", v.Name, vm.Name)
+	case mayBeMounted && !r.hasReadyNode[vm]:
+		r.pass.Warn("volume %s has no VolumeAttachment, but VM %s has no ready Node to confirm that it is unmounted; restart or delete the machine", v.Name, vm.Name)
+	default:
+		if err := r.detach(ctx, v, vm); err != nil && status.Code(err) != codes.Unavailable {
+			r.pass.Warn("%s", forOperator(err))
 			r.pass.After(patience)
 		}
 	}
-	return nil
 }

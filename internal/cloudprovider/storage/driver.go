@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"crypto/sha256"
-	"errors"
 	"fmt"
 
 	"github.com/container-storage-interface/spec/lib/go/csi"
@@ -19,7 +18,6 @@ import (
 	"freehold.dev/freehold/internal/cloudprovider"
 	"freehold.dev/freehold/internal/csinode/capability"
 	"freehold.dev/freehold/internal/kernel/resource"
-	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
@@ -41,12 +39,12 @@ type driver struct {
 	pass *cloudprovider.Pass
 	// owned has the tenant's volumes by name, which is their CSI ID.
 	owned map[string]*atlas.Volume
-	// refused has the failed attachments, so that repeating one costs nothing.
-	refused map[use]error
+	// published has the outcome of each attachment, so that repeating one costs nothing.
+	published map[use]error
 }
 
 func (c Config) newDriver(ctx context.Context, p *cloudprovider.Pass) (*driver, error) {
-	d := &driver{Config: c, pass: p, owned: map[string]*atlas.Volume{}, refused: map[use]error{}}
+	d := &driver{Config: c, pass: p, owned: map[string]*atlas.Volume{}, published: map[use]error{}}
 	err := p.Store.View(ctx, func(r store.Reader) error {
 		list, _, err := atlas.Volumes.List(r, store.Query{Selector: labels.SelectorFromSet(p.Labels())})
 		for _, v := range list {
@@ -193,6 +191,8 @@ func (d *driver) DeleteVolume(ctx context.Context, req *csi.DeleteVolumeRequest)
 		return nil, errNoVolumeID
 	case v == nil || v.Deleting():
 		return &csi.DeleteVolumeResponse{}, nil
+	case meta.Protected(v.Annotations):
+		return nil, status.Errorf(codes.FailedPrecondition, "volume %s is protected; an operator can remove its annotation %s", v.Name, meta.AnnotationProtected)
 	case v.Status.VirtualMachine != "":
 		return nil, status.Errorf(codes.Unavailable, "waiting for volume %s to be detached", v.Name)
 	}
@@ -240,24 +240,4 @@ func update[S, T any](ctx context.Context, db store.Store, kind *resource.Defini
 		*obj = *updated.Stored
 	}
 	return err
-}
-
-// pending returns the error that says what v waits for.
-func pending(v *atlas.Volume) error {
-	code := codes.Unavailable
-	if atlas.IsTrue(v.Status.Readiness, meta.ConditionStalled) {
-		code = codes.FailedPrecondition
-	}
-	return status.Errorf(code, "volume %s: %s", v.Name, cmp.Or(atlas.ReadyCondition(v.Status.Readiness).Message, "waiting for its host"))
-}
-
-// writeError converts a refused write to a status. Other errors have no code, and are not shown to the tenant.
-func writeError(operation string, err error) error {
-	if errors.Is(err, store.ErrConflict) {
-		return status.Errorf(codes.Unavailable, "%s: waiting for another change", operation)
-	}
-	if _, refused := errors.AsType[*rest.Problem](err); refused {
-		return status.Errorf(codes.FailedPrecondition, "%s: %v", operation, err)
-	}
-	return fmt.Errorf("%s: %w", operation, err)
 }

@@ -5,8 +5,12 @@ import (
 	"slices"
 
 	"github.com/container-storage-interface/spec/lib/go/csi"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 	corev1 "k8s.io/api/core/v1"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
+
+	"freehold.dev/freehold/internal/atlas"
 )
 
 // expand takes the next step of growing the claim of pv: it marks the claim, grows the volume and the
@@ -26,7 +30,12 @@ func (r *run) expand(ctx context.Context, pv *corev1.PersistentVolume) error {
 	tooSmall := requested.Cmp(*pv.Spec.Capacity.Storage()) > 0
 	// The kubelet clears the stage when it completes an earlier expansion, even if the next has begun.
 	overlooked := !withKubelet && requested.Cmp(*claim.Status.Capacity.Storage()) > 0
+	// Two claims could otherwise undo each other's requests in every pass.
+	shared := len(r.pvsByID[idOf(pv)]) > 1
 	switch {
+	case tooSmall && shared:
+		err := status.Errorf(codes.FailedPrecondition, "volume %s cannot grow while another PersistentVolume refers to it", idOf(pv))
+		return report(r.pass, claims, claim, "VolumeResizeFailed", err)
 	case tooSmall && !started:
 		return r.setStage(ctx, claim, corev1.PersistentVolumeClaimControllerResizeInProgress, corev1.PersistentVolumeClaimResizing)
 	case tooSmall:
@@ -37,6 +46,20 @@ func (r *run) expand(ctx context.Context, pv *corev1.PersistentVolume) error {
 		return pvs.Patch(ctx, r.pass, pv, fields{"spec": fields{"capacity": storageOf(grown.CapacityBytes)}})
 	case started || overlooked:
 		return r.setStage(ctx, claim, corev1.PersistentVolumeClaimNodeResizePending, corev1.PersistentVolumeClaimFileSystemResizePending)
+	}
+	return report(r.pass, claims, claim, "VolumeResizeFailed", r.withdrawGrowth(ctx, idOf(pv)))
+}
+
+// withdrawGrowth cancels blocked growth that no claim requests, as after an etcd restore. It would keep using the tenant's limit.
+func (r *run) withdrawGrowth(ctx context.Context, id string) error {
+	v := r.owned[id]
+	if v == nil || !isStalled(v) || v.Spec.SizeMiB <= atlas.VolumeMiB(v) {
+		return nil
+	}
+	spec := v.Spec
+	spec.SizeMiB = atlas.VolumeMiB(v)
+	if err := update(ctx, r.pass.Store, r.Volumes, v, spec); err != nil {
+		return writeError("cancel the growth of volume "+id, err)
 	}
 	return nil
 }

@@ -1,7 +1,6 @@
 package storage
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 
@@ -12,6 +11,7 @@ import (
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloudprovider"
 	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/store"
@@ -29,16 +29,21 @@ func Guard(d *resource.Definition[atlasv1.VolumeSpec, atlasv1.VolumeStatus]) res
 	}
 	d.Cascade = func(r store.Reader, lost resource.Losses) ([]meta.Consequence, error) {
 		list, err := cascade(r, lost)
+		if err != nil {
+			return nil, err
+		}
 		for _, tenant := range lost.Of("Tenant") {
-			kept, listErr := provisionedFor(r, tenant.Name)
-			err = cmp.Or(err, listErr)
+			kept, err := provisionedFor(r, tenant.Name)
+			if err != nil {
+				return nil, err
+			}
 			for _, v := range kept {
 				message := fmt.Sprintf("Kubernetes can no longer attach it; it keeps the data of claim %s, and %s of space, until you delete it",
 					v.Annotations[atlasv1.AnnotationClaim], atlas.FormatMiB(v.Spec.SizeMiB))
 				list = append(list, meta.Consequence{Effect: meta.EffectStop, Kind: d.Kind, Name: v.Name, Message: message})
 			}
 		}
-		return list, err
+		return list, nil
 	}
 	return d
 }
@@ -82,10 +87,14 @@ func (c Config) release(ctx context.Context, name string, current *cloud.Tenant)
 		list, err = provisionedFor(r, name)
 		return err
 	})
-	for _, v := range list {
-		if !owns(current, v) {
-			err = cmp.Or(err, annotate(ctx, c.Store, v, map[string]string{atlasv1.AnnotationUnclaimed: "tenant " + name + " was deleted (a cluster that was kept may still need the volume)"}))
-		}
+	if err != nil {
+		return err
 	}
-	return err
+	cause := "tenant " + name + " was deleted (a cluster that was kept may still need the volume)"
+	return cloudprovider.ForEach(ctx, list, func(ctx context.Context, v *atlas.Volume) error {
+		if owns(current, v) {
+			return nil
+		}
+		return annotate(ctx, c.Store, v, map[string]string{atlasv1.AnnotationUnclaimed: cause})
+	})
 }

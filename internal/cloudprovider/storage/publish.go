@@ -30,48 +30,61 @@ func (d *driver) ControllerPublishVolume(ctx context.Context, req *csi.Controlle
 	if vm == nil {
 		return nil, status.Errorf(codes.NotFound, "node %.64q is not one of the tenant's VMs", req.NodeId)
 	}
-	// A VM does not boot without all of its volumes, so it must not wait for one that cannot arrive.
-	if unreachable(v) && v.Status.VirtualMachine != vm.Name {
-		if err := d.detach(ctx, v, vm); err != nil {
-			return nil, err
-		}
-		return nil, pending(v)
+	key := use{v.Name, vm}
+	if d.published[key] == nil {
+		d.published[key] = d.ensureAttached(ctx, v, vm)
 	}
-	if atlas.Attachment(&vm.Spec, v.Name) == nil {
-		key := use{v.Name, vm}
-		if d.refused[key] == nil {
-			d.refused[key] = d.attach(ctx, v, vm)
-		}
-		return nil, cmp.Or(d.refused[key], status.Errorf(codes.Unavailable, "attaching volume %s", v.Name))
-	}
-	if v.Status.State != atlasv1.VolumeAttached || v.Status.VirtualMachine != vm.Name {
-		return nil, pending(v)
+	if err := d.published[key]; err != nil {
+		return nil, err
 	}
 	return &csi.ControllerPublishVolumeResponse{}, nil
 }
 
-func (d *driver) attach(ctx context.Context, v *atlas.Volume, vm *atlas.VM) error {
-	if err := d.pass.Store.View(ctx, func(r store.Reader) error { return checkAttachable(r, v, vm.Status.Host) }); err != nil {
-		return err
+// ensureAttached returns nil once vm has v.
+func (d *driver) ensureAttached(ctx context.Context, v *atlas.Volume, vm *atlas.VM) error {
+	requested := atlas.Attachment(&vm.Spec, v.Name) != nil
+	held := v.Status.VirtualMachine == vm.Name
+	if requested && held && v.Status.State == atlasv1.VolumeAttached {
+		return nil
+	}
+	blocked := !held && (unreachable(v) || isStalled(v))
+	if requested && !blocked {
+		return pending(v)
+	}
+	obstacle := d.pass.Store.View(ctx, func(r store.Reader) error { return checkAttachable(r, v, vm) })
+	switch {
+	case obstacle != nil && requested:
+		// A VM does not boot without all of its volumes, so it must not wait for one that cannot arrive.
+		if err := d.detach(ctx, v, vm); err != nil {
+			return err
+		}
+		return obstacle
+	case obstacle != nil:
+		return obstacle
+	case requested:
+		return pending(v)
 	}
 	spec := vm.Spec
 	spec.Volumes = append(slices.Clone(spec.Volumes), atlasv1.VolumeAttachment{Name: v.Name})
 	if err := update(ctx, d.pass.Store, d.VMs, vm, spec); err != nil {
 		return writeError("attach volume "+v.Name, err)
 	}
-	return nil
+	return status.Errorf(codes.Unavailable, "attaching volume %s", v.Name)
 }
 
 func unreachable(v *atlas.Volume) bool {
 	return v.Status.State == atlasv1.VolumeLost || v.Status.State == atlasv1.VolumeUnknown
 }
 
-func checkAttachable(r store.Reader, v *atlas.Volume, host string) error {
+func checkAttachable(r store.Reader, v *atlas.Volume, vm *atlas.VM) error {
+	if unreachable(v) && v.Status.VirtualMachine != vm.Name {
+		return pending(v)
+	}
 	users, err := atlas.VolumeUsers(r, v.Name)
 	if err != nil {
 		return fmt.Errorf("find the VM of volume %s: %w", v.Name, err)
 	}
-	if len(users) > 0 {
+	if len(users) > 0 && users[0].Name != vm.Name {
 		return status.Errorf(codes.FailedPrecondition, "volume %s is still attached to another VM", v.Name)
 	}
 	region, regionErr := placement.Load(r)
@@ -79,6 +92,7 @@ func checkAttachable(r store.Reader, v *atlas.Volume, host string) error {
 	if err := cmp.Or(regionErr, needErr); err != nil {
 		return fmt.Errorf("check the space for volume %s: %w", v.Name, err)
 	}
+	host := vm.Status.Host
 	for _, h := range region.Hosts() {
 		obstacle := need.Obstacle(&h)
 		if h.Name == host && host != v.Status.Host && obstacle != "" {

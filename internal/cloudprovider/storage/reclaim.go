@@ -29,7 +29,9 @@ func (r *run) reclaim(ctx context.Context, pv *corev1.PersistentVolume) error {
 		return nil
 	}
 	dynamic := pv.Annotations[annotationProvisionedBy] == cloudv1.CSIDriver
-	erase := dynamic && pv.Status.Phase == corev1.VolumeReleased && pv.Spec.PersistentVolumeReclaimPolicy == corev1.PersistentVolumeReclaimDelete
+	// The phase lags when a user clears the claim's UID in order to bind the volume again.
+	released := pv.Status.Phase == corev1.VolumeReleased && pv.Spec.ClaimRef != nil && pv.Spec.ClaimRef.UID != ""
+	erase := dynamic && released && pv.Spec.PersistentVolumeReclaimPolicy == corev1.PersistentVolumeReclaimDelete
 	if erase {
 		if err := r.erase(ctx, idOf(pv)); err != nil {
 			return report(r.pass, pvs, pv, "VolumeFailedDelete", err)
@@ -39,6 +41,10 @@ func (r *run) reclaim(ctx context.Context, pv *corev1.PersistentVolume) error {
 	case pv.DeletionTimestamp != nil:
 		return removeFinalizer(ctx, r.pass, pvs, pv)
 	case erase:
+		if r.owned[idOf(pv)] == nil {
+			message := fmt.Sprintf("nothing was erased, because the tenant has no volume %.64q; if the server was restored, a host may still have its data", idOf(pv))
+			pvs.Event(r.pass, pv, corev1.EventTypeWarning, "VolumeMissing", message)
+		}
 		return pvs.Delete(ctx, r.pass, pv)
 	}
 	return nil
@@ -59,7 +65,8 @@ func (r *run) erase(ctx context.Context, id string) error {
 }
 
 // recordClaims annotates each volume with its claim, and reports what only one side has.
-func (r *run) recordClaims(ctx context.Context) (err error) {
+func (r *run) recordClaims(ctx context.Context) error {
+	var errs []error
 	claimed := map[string]*corev1.PersistentVolumeClaim{}
 	for _, pv := range r.pvs {
 		claim := r.claimOf(pv)
@@ -68,7 +75,7 @@ func (r *run) recordClaims(ctx context.Context) (err error) {
 		}
 		claimed[idOf(pv)] = cmp.Or(claimed[idOf(pv)], claim)
 		_, missing := r.find(idOf(pv))
-		err = cmp.Or(err, report(r.pass, claims, claim, "VolumeMissing", missing))
+		errs = append(errs, report(r.pass, claims, claim, "VolumeMissing", missing))
 	}
 	for id, v := range r.owned {
 		var values map[string]string
@@ -81,9 +88,9 @@ func (r *run) recordClaims(ctx context.Context) (err error) {
 			values = map[string]string{atlasv1.AnnotationUnclaimed: "no claim of tenant " + r.pass.Tenant.Name + " uses it"}
 			r.pass.Warn(`no claim uses volume %s; bind it again, or run "freehold delete volume %[1]s"`, id)
 		}
-		err = cmp.Or(err, annotate(ctx, r.pass.Store, v, values))
+		errs = append(errs, annotate(ctx, r.pass.Store, v, values))
 	}
-	return err
+	return errors.Join(errs...)
 }
 
 // claimedBy returns the annotations of a volume that has a claim.

@@ -74,6 +74,7 @@ type run struct {
 	justRestored bool
 	// wanted has what VolumeAttachments ask for. The others are set by listMounts.
 	wanted, mounted, mountedOnReady uses
+	hasReadyNode                    map[*atlas.VM]bool
 	mountsErr                       error
 }
 
@@ -83,23 +84,19 @@ func (c Config) sync(ctx context.Context, p *cloudprovider.Pass) error {
 		return fmt.Errorf("list volumes: %w", err)
 	}
 	r := &run{driver: d}
-	r.justRestored = p.Bootstrap.RestoreUID != "" && !p.Persists("restore "+p.Bootstrap.RestoreUID, strayGrace)
 	if err := r.list(ctx); err != nil {
 		return err
 	}
-	// A failure with one object does not hold up the others.
-	errs := []error{r.recordClaims(ctx)}
-	for _, a := range r.attachments {
-		errs = append(errs, r.syncAttachment(ctx, a))
-	}
-	for _, pv := range r.pvs {
-		errs = append(errs, r.reclaim(ctx, pv), r.expand(ctx, pv))
-	}
-	for _, claim := range r.claims {
-		errs = append(errs, r.provision(ctx, claim))
-	}
-	errs = append(errs, r.detachStrays(ctx))
-	return errors.Join(errs...)
+	// The time starts only now, because kubelets cannot correct anything until the API serves.
+	r.justRestored = p.Bootstrap.RestoreUID != "" && !p.Persists("restore "+p.Bootstrap.RestoreUID, strayGrace)
+	return errors.Join(
+		r.recordClaims(ctx),
+		cloudprovider.ForEach(ctx, r.attachments, r.syncAttachment),
+		cloudprovider.ForEach(ctx, r.pvs, r.reclaim),
+		cloudprovider.ForEach(ctx, r.pvs, r.expand),
+		cloudprovider.ForEach(ctx, r.claims, r.provision),
+		r.detachStrays(ctx),
+	)
 }
 
 func (r *run) list(ctx context.Context) (err error) {
@@ -171,7 +168,7 @@ func report[T any](p *cloudprovider.Pass, kind cloudprovider.Resource[T], o meta
 		reason = "WaitingForVolume"
 	}
 	kind.Event(p, o, corev1.EventTypeWarning, reason, s.Message())
-	p.Warn("%s %s: %s", kind.Kind, nameOf(o), s.Message())
+	p.Warn("%s %s: %s", kind.Kind, nameOf(o), forOperator(err))
 	p.After(patience) // Some causes, such as a host's free space, are not watched.
 	return nil
 }

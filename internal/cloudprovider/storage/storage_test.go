@@ -35,6 +35,7 @@ func simulate(t *testing.T, test func(*testing.T, *simulation)) {
 	bubble.Test(t, func(t *testing.T) {
 		kubernetes := providertest.Simulated()
 		s := &simulation{fixture: newFixture(t, kubernetes), etcd: kubernetes.Store}
+		s.api.Patch("/api/v1/nodes/prod-1/status", `{status: {conditions: [{type: Ready, status: "True"}]}}`)
 		s.stop = s.Start(New(s.config))
 		test(t, s)
 	})
@@ -150,6 +151,8 @@ func TestRestoreErasesNoVolume(t *testing.T) {
 		s.awaitVolume(ordinary, "is erased", isGone)
 		s.attach(erased, "prod-1")
 		s.awaitCondition(cloudv1.ReasonFailing, "cannot use volume "+idOf(erased))
+		s.release(erased)
+		s.api.AwaitEvent(erased.Name, "nothing was erased")
 	})
 }
 
@@ -173,6 +176,8 @@ func TestRestoreDetachesNoMountedVolume(t *testing.T) {
 			t.Errorf("the mounted volume went to %q", holder)
 		}
 		s.api.Patch("/api/v1/nodes/prod-2/status", "{status: {volumesInUse: null}}")
+		s.awaitCondition(cloudv1.ReasonFailing, "VM prod-2 has no ready Node")
+		s.api.Patch("/api/v1/nodes/prod-2/status", `{status: {conditions: [{type: Ready, status: "True"}]}}`)
 		s.awaitAttached("prod-1", true)
 		s.awaitCondition("AsExpected", "")
 	})
@@ -230,6 +235,76 @@ func TestVMDoesNotWaitForVolumeOnDeadHost(t *testing.T) {
 		}
 		s.Host("h1").SetDown(false)
 		s.awaitAttached("prod-2", true)
+	})
+}
+
+func TestVolumesThatFitOnlyAloneLeaveTheVMBootable(t *testing.T) {
+	simulate(t, func(t *testing.T, s *simulation) {
+		s.request("first", "512Gi", "")
+		s.request("second", "512Gi", "")
+		nodes := map[string]*corev1.PersistentVolume{"prod-1": s.provisioned("first"), "prod-1.lan": s.provisioned("second")}
+		s.stop()
+		// Both have passed the check for space before either has reserved any.
+		for node, pv := range nodes {
+			s.attach(pv, node)
+			atlastest.Edit(s.Region, atlas.VMs, "prod-1", func(vm *atlas.VM) {
+				vm.Spec.Volumes = append(vm.Spec.Volumes, atlasv1.VolumeAttachment{Name: idOf(pv)})
+			})
+		}
+		s.Start(New(s.config))
+		settle()
+		s.awaitCondition(cloudv1.ReasonFailing, "insufficient disk space")
+		if list := atlastest.Get(s.Region, atlas.VMs, "prod-1").Spec.Volumes; len(list) != 1 {
+			t.Errorf("the VM needs %v", list)
+		}
+	})
+}
+
+func TestStuckDetachFailsTheTenant(t *testing.T) {
+	simulate(t, func(t *testing.T, s *simulation) {
+		s.attach(s.bound("data"), "prod-1")
+		s.awaitAttached("prod-1", true)
+		s.Host("h1").SetDown(true)
+		// The simulated API ignores finalizers.
+		s.api.Patch(attachmentPath+"prod-1", `{metadata: {deletionTimestamp: "2000-01-01T00:00:00Z"}}`)
+		settle()
+		s.awaitCondition(cloudv1.ReasonFailing, "cannot release")
+	})
+}
+
+func TestRestoreWithdrawsBlockedGrowth(t *testing.T) {
+	simulate(t, func(t *testing.T, s *simulation) {
+		pv := s.bound("data")
+		s.attach(pv, "prod-1")
+		s.awaitAttached("prod-1", true)
+		snapshot := s.etcd.Snapshot()
+		s.api.Patch(claimPath+"data", "{spec: {resources: {requests: {storage: 1Ti}}}}")
+		s.api.AwaitEvent("data", "ResizeBlocked")
+		s.awaitCondition(cloudv1.ReasonNeedsAttention, "host h1")
+		if events := providertest.Get[corev1.EventList](s.api, "/api/v1/events").String(); strings.Contains(events, "host h1") {
+			t.Errorf("an event has the message for the operator: %s", events)
+		}
+		s.restore(snapshot)
+		s.awaitVolume(pv, "has its old size", func(v *atlas.Volume) bool { return v.Spec.SizeMiB == 1024 })
+	})
+}
+
+func TestSharedVolumeDoesNotGrow(t *testing.T) {
+	simulate(t, func(_ *testing.T, s *simulation) {
+		s.api.Patch(pvPath+s.bound("alias").Name, "{spec: {csi: {volumeHandle: %s}}}", idOf(s.bound("data")))
+		s.api.Patch(claimPath+"alias", "{spec: {resources: {requests: {storage: 2Gi}}}}")
+		s.api.AwaitEvent("alias", "cannot grow while")
+	})
+}
+
+func TestVolumeThatIsBoundAgainIsKept(t *testing.T) {
+	simulate(t, func(_ *testing.T, s *simulation) {
+		pv := s.bound("data")
+		s.api.Patch(pvPath+pv.Name, "{spec: {persistentVolumeReclaimPolicy: Retain}}")
+		s.release(pv)
+		s.api.Patch(pvPath+pv.Name, "{spec: {persistentVolumeReclaimPolicy: Delete, claimRef: {uid: null}}}")
+		settle()
+		s.awaitVolume(pv, "is kept", isUnclaimed)
 	})
 }
 
