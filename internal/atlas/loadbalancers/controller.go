@@ -191,6 +191,10 @@ func (r *region) plan(lb *atlas.LoadBalancer, backends []atlasv1.LoadBalancerBac
 	}
 	s.Backends = backends
 	s.Instances = r.place(&next)
+	reassigned := r.describeReassignment(lb)
+	if reassigned != "" {
+		s.Instances = nil
+	}
 	r.count(lb, -1)
 	r.count(&next, 1)
 	edited := old.ObservedGeneration != lb.Generation
@@ -202,6 +206,9 @@ func (r *region) plan(lb *atlas.LoadBalancer, backends []atlasv1.LoadBalancerBac
 		s.SpecRevision = s.Revision
 	}
 	reason, message := r.observe(&next)
+	if reassigned != "" {
+		reason, message = atlasv1.ReasonAddressInUse, reassigned
+	}
 	// The previous configuration serves meanwhile, so a new VM or a restart of metald is no outage.
 	stillServing := reason == reasonConfiguring && !edited && s.Host != "" && atlas.IsTrue(old.Readiness, meta.ConditionReady)
 	if stillServing {

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/addresses"
 	"freehold.dev/freehold/internal/atlas/atlastest"
@@ -266,6 +267,17 @@ func TestRestoredDatabaseRecoversFromTheHosts(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestRestoredLoadBalancerLeavesItsAddressToALaterVM(t *testing.T) {
+	run(t, func(_ *testing.T, f *fixture) {
+		f.Host("h4").Seed("later", metalv1.VMSpec{Network: metalv1.NetworkSpec{PublicIPv4: f.web().Spec.Address}})
+		f.want("2 of 2", "h1", "h2", "h3") // One that is serving was not deleted.
+		f.stop()
+		atlastest.Edit(f.Region, atlas.LoadBalancers, "web", func(lb *atlas.LoadBalancer) { lb.Status.Instances = nil })
+		f.start()
+		f.want("unknown VM later on host h4")
+	})
 }
 
 func TestHostCannotForgeALoadBalancer(t *testing.T) {

@@ -2,6 +2,7 @@ package loadbalancers
 
 import (
 	"fmt"
+	"maps"
 	"slices"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
@@ -141,4 +142,22 @@ func (r *region) awaitedRemovals(lb *atlas.LoadBalancer) string {
 		}
 	}
 	return ""
+}
+
+// describeReassignment returns a message if no host serves lb and an unknown VM has its address, and otherwise "".
+// An instance would take that address as soon as the VM restarts.
+func (r *region) describeReassignment(lb *atlas.LoadBalancer) (message string) {
+	for _, name := range slices.Sorted(maps.Keys(r.hosts)) {
+		report := r.report(lb, name)
+		if report != nil && report.Active {
+			return ""
+		}
+		for _, vm := range r.hosts[name].Status.UnknownVMs {
+			if slices.Contains(vm.Addresses, lb.Spec.Address) {
+				message = fmt.Sprintf("unknown VM %s on host %s has %s; if the load balancer was deleted after the database was backed up, delete it again",
+					vm.ID, name, lb.Spec.Address)
+			}
+		}
+	}
+	return message
 }

@@ -125,6 +125,18 @@ func TestDrainSaysWhatItWaitsFor(t *testing.T) {
 	})
 }
 
+func TestDrainWaitsForLoadBalancers(t *testing.T) {
+	run(t, func(_ *testing.T, f *fixture) {
+		lb := &atlas.LoadBalancer{Metadata: store.Metadata{Name: "front"}}
+		lb.Status.Instances = []atlasv1.LoadBalancerInstance{{Host: "h2"}}
+		f.Update(func(tx store.Tx) error { return atlas.LoadBalancers.Create(tx, lb) })
+		f.drain("h2", true)
+		f.awaitDrain("h2", "load balancer front: waiting")
+		atlastest.Edit(f.Region, atlas.LoadBalancers, "front", func(lb *atlas.LoadBalancer) { lb.Status.Instances = nil })
+		f.awaitDrain("h2", empty)
+	})
+}
+
 func TestDrainBacksOff(t *testing.T) {
 	run(t, func(t *testing.T, f *fixture) {
 		f.h2.FailMigrations(&metalv1.Fault{Code: metalv1.CodeInternal, Message: "disk error"})

@@ -102,6 +102,7 @@ export type FieldPath =
   | `spec.${keyof API.AddressPoolSpec}`
   | `spec.rootfs.${keyof API.ImageSource}`
   | `spec.hardware.${keyof API.AtlasHardware}`
+  | `spec.ports[0].${keyof API.LoadBalancerPort | `healthCheck.${"port" | "path"}`}`
   | `spec.retention.${keyof API.Retention}`
   | `spec.etcdSnapshots.${keyof API.EtcdSnapshotPolicy}`
   | `spec.network.firewall.${keyof API.Firewall}`
