@@ -109,7 +109,7 @@ func TestTenantOnVMs(t *testing.T) {
 		l.run("freehold create etcd-snapshot manual -t lab --wait")
 		app.runOn(controlPlane, "kubectl delete pod records-0") // The snapshot's attachment is now out of date.
 		app.untilWritten()
-		l.run("freehold restore tenant lab --snapshot manual --wait --timeout %s", waitTimeout)
+		l.run("freehold restore tenant lab --snapshot manual --force --wait --timeout %s", waitTimeout)
 		l.untilReady()
 		app.finish()
 	})

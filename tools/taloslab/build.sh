@@ -87,7 +87,7 @@ rootfs() {
 	machinery=$(go -C "$here/../talosctl" list -m -f '{{.Dir}}' github.com/siderolabs/talos/pkg/machinery)
 	skeleton rootfs
 	add usr/bin "$debian"/usr/bin/{busybox,containerd,containerd-shim-runc-v2,kmod,udevadm} \
-		"$debian"/usr/sbin/{lvm,resize2fs,runc,xfs_growfs,xfs_repair} "$here/cryptsetup"
+		"$debian"/usr/sbin/{e2fsck,lvm,resize2fs,runc,xfs_growfs,xfs_repair} "$here/cryptsetup"
 	add usr/libexec "$debian/usr/sbin/cryptsetup"
 	add $lib "$debian/$lib"/{libkmod.so.2,libgcc_s.so.1} # They are loaded with dlopen.
 	add opt/cni/bin "$debian"/usr/lib/cni/{bridge,host-local,loopback}
