@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"net/netip"
+	"slices"
 
 	"k8s.io/apimachinery/pkg/util/validation/field"
 
@@ -125,4 +126,9 @@ func MayBelongToUnknownVM(r store.Reader, address netip.Addr) (bool, error) {
 	}
 	unaccounted, err := atlas.Unaccounted(r, "")
 	return unaccounted != "", err
+}
+
+// InPools reports whether one of pools contains address.
+func InPools(pools []*atlas.AddressPool, address netip.Addr) bool {
+	return slices.ContainsFunc(pools, func(pool *atlas.AddressPool) bool { return addressesOf(pool).Contains(address) })
 }

@@ -9,6 +9,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net/netip"
 	"slices"
 	"time"
 
@@ -19,6 +20,7 @@ import (
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/atlas/addresses"
 	"freehold.dev/freehold/internal/atlas/loadbalancers"
 	"freehold.dev/freehold/internal/cloudprovider"
 	"freehold.dev/freehold/internal/kernel/store"
@@ -48,6 +50,7 @@ type pass struct {
 	*cloudprovider.Pass
 	// balancers are those of the tenant's Services, including the ones that are being deleted.
 	balancers    []*atlas.LoadBalancer
+	pools        []*atlas.AddressPool
 	hasKubeProxy bool
 	// refusedAddresses counts the Services that were within the limit, but got no address.
 	refusedAddresses int
@@ -80,11 +83,14 @@ func syncAll(ctx context.Context, tenant *cloudprovider.Pass) error {
 // load completes p, and returns the Services that need a load balancer, oldest first.
 func (p *pass) load(ctx context.Context) ([]*corev1.Service, error) {
 	err := p.Store.View(ctx, func(r store.Reader) (err error) {
+		if p.pools, _, err = atlas.AddressPools.List(r, store.Query{}); err != nil {
+			return err
+		}
 		p.balancers, _, err = atlas.LoadBalancers.List(r, p.Owned())
 		return err
 	})
 	if err != nil {
-		return nil, fmt.Errorf("list load balancers: %w", err)
+		return nil, fmt.Errorf("list address pools and load balancers: %w", err)
 	}
 	p.balancers = slices.DeleteFunc(p.balancers, func(lb *atlas.LoadBalancer) bool { return lb.Annotations[annotationService] == "" })
 	wanted, err := services.List(ctx, p.Pass)
@@ -115,7 +121,11 @@ func (p *pass) handles(service *corev1.Service) bool {
 	if len(ingress) == 0 || hasAddress(service, p.balancerOf(service)) {
 		return true
 	}
-	return ingress[0].IPMode != nil && *ingress[0].IPMode == corev1.LoadBalancerIPModeProxy
+	if ingress[0].IPMode == nil { // Kubernetes drops it before 1.30.
+		address, err := netip.ParseAddr(ingress[0].IP)
+		return err == nil && addresses.InPools(p.pools, address)
+	}
+	return *ingress[0].IPMode == corev1.LoadBalancerIPModeProxy
 }
 
 // balancerOf returns the load balancer of service, or nil.

@@ -77,8 +77,10 @@ func TestTenantCannotTakeAnothersAddress(t *testing.T) {
 		createService(thief, "web", "loadBalancerIP: "+address)
 		thief.AwaitEvent("web", "is not available")
 		// A restore of etcd can also bring back such a status.
-		thief.Patch(collection+"/web/status", `{status: {loadBalancer: {ingress: [{ip: %s, ipMode: Proxy}]}}}`, address)
-		cloudprovidertest.Await(thief, collection+"/web", func(s *corev1.Service) bool { return len(s.Status.LoadBalancer.Ingress) == 0 })
+		for _, mode := range []string{"Proxy", "null"} {
+			thief.Patch(collection+"/web/status", `{status: {loadBalancer: {ingress: [{ip: %s, ipMode: %s}]}}}`, address, mode)
+			cloudprovidertest.Await(thief, collection+"/web", func(s *corev1.Service) bool { return len(s.Status.LoadBalancer.Ingress) == 0 })
+		}
 		if events := cloudprovidertest.Get[corev1.EventList](thief, "/api/v1/events").String(); strings.Contains(events, "prod") {
 			t.Errorf("an event names the other tenant: %s", events)
 		}

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"time"
 
 	"github.com/container-storage-interface/spec/lib/go/csi"
 	"google.golang.org/grpc/codes"
@@ -22,6 +23,10 @@ import (
 
 // annotationRestore identifies the tenant's latest etcd restore when the volume last had a claim.
 const annotationRestore = "freehold.dev/claimed-after-restore"
+
+// restoreGrace is how long a claim must outlast a restore before its deletion erases its volume. The snapshot
+// may have been taken while the claim's namespace or owner was being deleted.
+const restoreGrace = 10 * time.Minute
 
 // reclaim carries out the reclaim policy of a PersistentVolume whose claim is gone.
 func (r *run) reclaim(ctx context.Context, pv *corev1.PersistentVolume) error {
@@ -84,6 +89,10 @@ func (r *run) recordClaims(ctx context.Context) error {
 		case claim != nil && claim.DeletionTimestamp != nil: // It may be a restored request.
 		case claim != nil:
 			values = r.claimedBy(nameOf(claim))
+			restored := v.Annotations[annotationRestore] != values[annotationRestore]
+			if restored && !r.pass.Persists("restored "+id, restoreGrace) {
+				delete(values, annotationRestore)
+			}
 		case v.Annotations[atlasv1.AnnotationUnclaimed] != "" || r.pass.Persists("unclaimed "+id, patience):
 			values = map[string]string{atlasv1.AnnotationUnclaimed: "no claim of tenant " + r.pass.Tenant.Name + " uses it"}
 			r.pass.Warn(`no claim uses volume %s; bind it again, or run "freehold delete volume %[1]s"`, id)

@@ -130,6 +130,7 @@ func TestTenantsAreIsolated(t *testing.T) {
 func TestRestoreErasesNoVolume(t *testing.T) {
 	simulate(t, func(t *testing.T, s *simulation) {
 		rescued, erased, ordinary := s.bound("rescued"), s.bound("erased"), s.bound("ordinary")
+		cascaded := s.bound("cascaded")
 		s.stop()
 		s.release(rescued)
 		snapshot := s.etcd.Snapshot()
@@ -147,6 +148,9 @@ func TestRestoreErasesNoVolume(t *testing.T) {
 		s.awaitCondition(cloudv1.ReasonNeedsAttention, idOf(later))
 		s.api.AwaitEvent("erased", "the tenant has no volume")
 		s.awaitVolume(erased, "is not replaced by an empty one", isGone)
+		s.release(cascaded)
+		<-time.After(restoreGrace)
+		s.awaitVolume(cascaded, "is kept", isUnclaimed)
 		s.release(ordinary)
 		s.awaitVolume(ordinary, "is erased", isGone)
 		s.attach(erased, "prod-1")
