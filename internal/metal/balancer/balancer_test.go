@@ -77,6 +77,26 @@ func TestHostThatCannotServeGivesWay(t *testing.T) {
 	})
 }
 
+func TestAddressIsTakenWithoutBackends(t *testing.T) {
+	for _, tc := range []struct{ instances, running int }{{1, 1}, {2, 2}, {3, 3}, {2, 1}, {3, 1}} {
+		t.Run(fmt.Sprintf("%d of %d hosts", tc.running, tc.instances), func(t *testing.T) {
+			run(t, func(_ *testing.T, l *lan) {
+				for _, h := range l.hosts {
+					h.manager.Set(nil)
+				}
+				l.want()
+				for _, h := range l.hosts[:tc.running] {
+					lb := h.config()
+					lb.Backends = nil
+					lb.Instances = lb.Instances[:tc.instances]
+					h.manager.Set([]metalv1.LoadBalancer{lb})
+				}
+				l.want(0)
+			})
+		})
+	}
+}
+
 // cutOffFirst leaves the first host with one of three backends, and without its peers.
 func (l *lan) cutOffFirst() {
 	h, backendC := l.hosts[0], backendB.Next()

@@ -198,7 +198,8 @@ func (in *instance) obstacle(lb *metalv1.LoadBalancer, config *checkedConfig, e 
 		}
 	}
 	hasBackend := slices.ContainsFunc(config.forwarding.Ports, func(p network.ForwardedPort) bool { return len(p.Backends) > 0 })
-	if e.isolated() && !hasBackend {
+	// Without backends, no peer could do better, and the owner may be waiting for the address before it creates any.
+	if e.isolated() && !hasBackend && len(lb.Backends) > 0 {
 		return errIsolated
 	}
 	// The peers would find the same conflict, and disturb each other's probes.
