@@ -52,7 +52,7 @@ func (tenantRegion) Balancer(r store.Reader, t *cloud.Tenant) (cluster.Balancer,
 	return cluster.Balancer{
 		Name: lb.Name, Address: lb.Spec.Address.String(), Created: lb.CreatedAt, Deleting: lb.Deleting(),
 		Hosts: len(lb.Status.Instances), Claimed: lb.Status.Host != "", Occupied: loadbalancers.IsOccupied(lb),
-		Ready: ready.Status == meta.ConditionTrue, Message: ready.Message,
+		Ready: ready.Status == meta.ConditionTrue, Message: ready.Message, Excluded: loadbalancers.ExcludedBy(lb.Spec.Selector),
 	}, nil
 }
 
@@ -83,6 +83,16 @@ func (tenantRegion) CreateBalancer(tx store.Tx, t *cloud.Tenant, request cluster
 		return cloud.Refusedf("%s", problem.Message)
 	}
 	return err
+}
+
+func (tenantRegion) ExcludeFromBalancer(tx store.Tx, t *cloud.Tenant, vms []string) error {
+	list, err := balancersWith(tx, controlPlaneLabels(t))
+	if err != nil || len(list) == 0 {
+		return err
+	}
+	lb := list[0]
+	lb.Spec.Selector = loadbalancers.SelectorExcluding(controlPlaneLabels(t), vms)
+	return atlas.LoadBalancers.Update(tx, lb)
 }
 
 func (tenantRegion) DiscardBalancer(tx store.Tx, name string) error {

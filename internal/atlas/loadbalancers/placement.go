@@ -172,7 +172,7 @@ func selectBackends(lb *atlas.LoadBalancer, vms []*atlas.VM) (backends []atlasv1
 	for _, vm := range vms {
 		wanted := !vm.Deleting() && cmp.Or(vm.Spec.Power, atlasv1.PowerRunning) == atlasv1.PowerRunning
 		exists := vm.Status.MeshIPv4.IsValid() && vm.Status.State != atlasv1.StateLost
-		if wanted && exists && selector.Matches(labels.Set(vm.Labels)) {
+		if wanted && exists && selector.Matches(labels.Merge(vm.Labels, labels.Set{labelVM: vm.Name})) {
 			backends = append(backends, atlasv1.LoadBalancerBackend{VirtualMachine: vm.Name, MeshIPv4: vm.Status.MeshIPv4})
 		}
 	}

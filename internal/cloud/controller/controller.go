@@ -20,6 +20,7 @@
 //	addons     installs and observes plugins, Helm charts and manifests
 //	restart    reboots machines on request
 //	repair     replaces dead machines on VMs
+//	backends   takes failing API servers out of the load balancer
 //	drain      evicts pods before a reboot or removal, and uncordons the Node afterward
 //	snapshots  takes, schedules and prunes etcd snapshots
 //	restore    replaces etcd's data with a snapshot on request
@@ -45,6 +46,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/controller/access"
 	"freehold.dev/freehold/internal/cloud/controller/addons"
 	"freehold.dev/freehold/internal/cloud/controller/allocate"
+	"freehold.dev/freehold/internal/cloud/controller/backends"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/controller/drain"
 	"freehold.dev/freehold/internal/cloud/controller/join"
@@ -216,6 +218,10 @@ func build(manager *reconcile.Manager, cfg Config) (*Controllers, []reconcile.Co
 	}}
 	if cfg.Region != nil {
 		list = append(list, reconcile.Controller{
+			Name: "backends", Sources: sources, Workers: 4, BackoffMax: 5 * time.Second,
+			Debounce: cfg.Timing.FastProbeInterval / 4, MaxDebounce: cfg.Timing.FastProbeInterval,
+			Reconciler: &backends.Reconciler{Store: cfg.Store, Region: cfg.Region, Logger: cfg.Logger},
+		}, reconcile.Controller{
 			Name: "repair", Sources: sources, Workers: 4, BackoffMax: 30 * time.Second, Debounce: cfg.Timing.Debounce,
 			Reconciler: &repair.Reconciler{
 				Store: cfg.Store, Region: cfg.Region, Modules: cfg.Modules, Access: clients, Logger: cfg.Logger, Timing: cfg.Timing,

@@ -25,6 +25,8 @@ type Region interface {
 	// CreateBalancer creates that load balancer, or returns [cloud.ErrRefused] if it gets no address.
 	// After an error, the caller must discard the transaction.
 	CreateBalancer(tx store.Tx, t *cloud.Tenant, request BalancerRequest) error
+	// ExcludeFromBalancer makes that load balancer forward to all control-plane VMs but the named ones.
+	ExcludeFromBalancer(tx store.Tx, t *cloud.Tenant, vms []string) error
 	// DiscardBalancer deletes a load balancer if it is [Balancer.Occupied] and its pool can skip the address from now on.
 	DiscardBalancer(tx store.Tx, name string) error
 	// DeleteBalancers deletes all of the tenant's load balancers, including those of its Services.
@@ -46,6 +48,8 @@ type Balancer struct {
 	// Ready is true if it forwards to a healthy VM. Otherwise Message says why not.
 	Ready   bool
 	Message string
+	// Excluded has the sorted names from the last [Region.ExcludeFromBalancer].
+	Excluded []string
 }
 
 // BalancerRequest says where to create a [Balancer]. All fields are optional.
