@@ -58,6 +58,17 @@ type AddonStatus struct {
 	Name    string     `json:"name" doc:"The add-on's name."`
 	State   AddonState `json:"state" doc:"One of progressing, healthy, degraded, failed or removed."`
 	Version string     `json:"version,omitempty" doc:"The version of the chart that was last sent to the cluster."`
-	Message string     `json:"message,omitempty" doc:"What the add-on is waiting for, or why it is not healthy."`
+	Message string     `json:"message,omitempty" doc:"What the add-on is waiting for, why it is not healthy, or a warning."`
+	Unused  bool       `json:"unused,omitempty" doc:"Whether the local-path plugin is unhealthy and has no volumes, so that it can be turned off."`
 	Kept    []string   `json:"kept,omitempty" doc:"Up to 20 objects that the add-on no longer has, but that were not deleted because data may depend on them."`
+}
+
+// Addon returns the status of the named add-on, or the zero value.
+func (s *TenantStatus) Addon(name string) AddonStatus {
+	for _, a := range s.Addons {
+		if a.Name == name {
+			return a
+		}
+	}
+	return AddonStatus{}
 }

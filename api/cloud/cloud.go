@@ -109,7 +109,7 @@ const (
 	// ConditionAPINotReady becomes True if a control-plane machine is ready but the Kubernetes API
 	// is not, and stays True until the API is ready.
 	ConditionAPINotReady = "APINotReady"
-	// ConditionCNIMissing is True if the tenant has no managed CNI and its Nodes are waiting for one.
+	// ConditionCNIMissing is True if the tenant's Nodes are waiting for a CNI that the server does not or cannot install.
 	ConditionCNIMissing = "CNIMissing"
 	// ConditionEndpointNotRedundant is True if several control-plane machines share an endpoint that
 	// depends on one machine or host, or if the load balancer of a running tenant cannot take over yet.

@@ -79,7 +79,7 @@ const (
 type TenantStatus struct {
 	Phase                Phase            `json:"phase,omitempty" doc:"One of forming, active, shrinking or removing."`
 	Available            bool             `json:"available" doc:"Whether the Kubernetes API is reachable at the endpoint."`
-	Ready                bool             `json:"ready" doc:"Whether the API and control plane are ready and all expected machines and add-ons are healthy."`
+	Ready                bool             `json:"ready" doc:"Whether the API and control plane are ready and all expected machines are healthy. The Ready condition also covers add-ons."`
 	APIReady             bool             `json:"apiReady" doc:"Whether the Kubernetes API's /readyz check passes."`
 	ControlPlaneReady    bool             `json:"controlPlaneReady" doc:"Whether all control-plane machines are ready, apart from their API servers, and etcd has quorum."`
 	Machines             MachineCounts    `json:"machines" doc:"Machine counts."`

@@ -41,6 +41,8 @@ type ConfigSettings struct {
 	Addresses map[netip.Addr]string
 	// KubernetesTags holds the image tags of the Kubernetes components in use, by field and without "v".
 	KubernetesTags map[string]string
+	// MinSystemDiskBytes is the size of a system disk that has room for local volumes, or zero if it needs none.
+	MinSystemDiskBytes uint64
 	// These are empty unless a patch sets them.
 	Hostname          string
 	Nameservers, VIPs []netip.Addr
@@ -66,6 +68,8 @@ type ProviderRules interface {
 	// CheckConfig validates a providerConfig, which is a JSON object or empty. class is one of
 	// Classes.
 	CheckConfig(class string, config json.RawMessage, count int, at *field.Path) field.ErrorList
+	// VMDiskMiB returns the disk size that a valid providerConfig of the class atlas results in.
+	VMDiskMiB(config json.RawMessage) int64
 	// NeedsEndpoint reports whether control planes of the class require spec.controlPlaneEndpoint.
 	NeedsEndpoint(class string) bool
 	// Warnings returns warnings for a new node group or, if changed is set, for a change to the

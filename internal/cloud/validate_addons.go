@@ -49,7 +49,8 @@ func ValidateAddons(addons []cloudv1.Addon, plugins cloudv1.Plugins) (errs field
 		if size > maxInlineAddonBytes {
 			return append(errs, field.Forbidden(at, fmt.Sprintf("manifests and values exceed %d KiB in total; use url for a large manifest", maxInlineAddonBytes>>10)))
 		}
-		switch name := at.Child("name"); {
+		name := at.Child("name")
+		switch {
 		case len(a.Name) > maxAddonName || len(validation.IsDNS1123Label(a.Name)) > 0:
 			errs = append(errs, field.Invalid(name, resource.Truncate(a.Name), fmt.Sprintf("must be a DNS label of at most %d characters", maxAddonName)))
 		case strings.HasPrefix(a.Name, cloudv1.BuiltinAddonPrefix):

@@ -2,6 +2,7 @@ package cloud
 
 import (
 	"cmp"
+	"fmt"
 
 	"github.com/siderolabs/talos/pkg/machinery/cel"
 	"github.com/siderolabs/talos/pkg/machinery/cel/celenv"
@@ -21,8 +22,9 @@ func (c TenantChange) validateLocalVolume(at *field.Path) field.ErrorList {
 	wasEnabled := installed && c.Old.Spec.Plugins.CSI.Type == CSILocalPath
 	selector := at.Child("diskSelector")
 	switch {
-	case wasEnabled && !enabled:
-		return field.ErrorList{field.Forbidden(at.Child("type"), "cannot be changed from local-path while the tenant has machines, which would unmount its volumes")}
+	case wasEnabled && !enabled && !c.Old.Status.Addon(CSILocalPath).Unused:
+		return field.ErrorList{field.Forbidden(at.Child("type"),
+			"cannot be changed from local-path, which would unmount its volumes, unless the tenant has no machines, or the plugin is unhealthy and has no volumes")}
 	case !enabled && csi.DiskSelector != "":
 		return field.ErrorList{field.Forbidden(selector, "is only allowed with type local-path")}
 	case !enabled:
@@ -45,4 +47,21 @@ func (c TenantChange) validateLocalVolume(at *field.Path) field.ErrorList {
 		}
 	}
 	return nil
+}
+
+// validateDiskSize refuses new VMs whose disks have no room for the user volume of the local-path plugin.
+func (c NodeGroupChange) validateDiskSize(rules Rules, at *field.Path) field.ErrorList {
+	s := &c.New.Spec
+	unchanged := c.Old != nil && resource.EqualJSON(s.ProviderConfig, c.Old.Spec.ProviderConfig)
+	if unchanged || s.ProviderClass != ClassAtlas || c.Tenant.Spec.Plugins.CSI.Type != CSILocalPath {
+		return nil
+	}
+	sources := configSources{tenant: c.Tenant, patches: c.Patches}
+	neededMiB := int64(rules.Talos.Settings(sources.check(c.New)).MinSystemDiskBytes >> 20)
+	sizeMiB := rules.Providers.VMDiskMiB(s.ProviderConfig)
+	if sizeMiB >= neededMiB {
+		return nil
+	}
+	return field.ErrorList{field.Invalid(at, sizeMiB,
+		fmt.Sprintf("must be at least %d for the local-path plugin; without spec.plugins.csi.type, VMs use the volumes of their hosts", neededMiB))}
 }

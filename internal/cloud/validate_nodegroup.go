@@ -71,6 +71,9 @@ func (c NodeGroupChange) Validate(rules Rules) field.ErrorList {
 		check.Patches = Layers(&c.Tenant.Spec, c.Patches, check.Role, nil)
 		errs = append(errs, validateConfig(rules, check, s.ConfigPatches, at.Child("configPatches"))...)
 	}
+	if len(errs) == 0 {
+		errs = c.validateDiskSize(rules, at.Child("providerConfig", "diskMiB"))
+	}
 	version := func(g *NodeGroup) string { return cmp.Or(g.Spec.TalosVersion, c.Tenant.Spec.TalosVersion) }
 	if len(errs) == 0 && c.Old != nil && len(c.Machines) > 0 && version(c.New) != version(c.Old) {
 		errs = validateInstaller(rules, c.Tenant, c.Patches, c.New)

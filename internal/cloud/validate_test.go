@@ -447,3 +447,5 @@ func TestCheckMachineDeletion(t *testing.T) {
 		t.Errorf("a worker: %v", err)
 	}
 }
+
+func (fakeProviders) VMDiskMiB(json.RawMessage) int64 { return 0 }

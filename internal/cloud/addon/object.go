@@ -45,15 +45,16 @@ func (r Ref) String() string {
 
 // Kinds with special treatment, for [Ref.Is].
 const (
-	KindClaim       = "PersistentVolumeClaim"
-	KindCRD         = "CustomResourceDefinition.apiextensions.k8s.io"
-	KindDaemonSet   = "DaemonSet.apps"
-	KindDeployment  = "Deployment.apps"
-	KindJob         = "Job.batch"
-	KindNamespace   = "Namespace"
-	KindPod         = "Pod"
-	KindSecret      = "Secret"
-	KindStatefulSet = "StatefulSet.apps"
+	KindClaim        = "PersistentVolumeClaim"
+	KindCRD          = "CustomResourceDefinition.apiextensions.k8s.io"
+	KindDaemonSet    = "DaemonSet.apps"
+	KindDeployment   = "Deployment.apps"
+	KindJob          = "Job.batch"
+	KindNamespace    = "Namespace"
+	KindPod          = "Pod"
+	KindSecret       = "Secret"
+	KindStatefulSet  = "StatefulSet.apps"
+	KindStorageClass = "StorageClass.storage.k8s.io"
 )
 
 // Entry describes an object without its content.
@@ -65,8 +66,8 @@ type Entry struct {
 	Hook bool `json:"hook,omitempty"`
 	// CreateOnly marks an object that is left alone if it exists.
 	CreateOnly bool `json:"createOnly,omitempty"`
-	// Idle marks a workload whose manifest asks for no replicas.
-	Idle bool `json:"idle,omitempty"`
+	// Done marks an object that runs once, and has succeeded.
+	Done bool `json:"done,omitempty"`
 }
 
 // RunsOnce reports whether the object is replaced instead of updated, and is not needed once it has succeeded.
@@ -87,12 +88,21 @@ func Digest(values ...any) string {
 
 // IsCustom reports whether the kind of r is in none of the API groups that Kubernetes itself serves.
 func (r Ref) IsCustom() bool {
-	group := r.GroupVersionKind().Group
-	name, official := strings.CutSuffix(group, ".k8s.io")
-	if official {
-		return strings.Contains(name, ".") && name != "rbac.authorization" && name != "flowcontrol.apiserver"
+	switch r.GroupVersionKind().Group {
+	case "", "apps", "autoscaling", "batch", "extensions", "policy",
+		"admissionregistration.k8s.io", "apiextensions.k8s.io", "apiregistration.k8s.io", "authentication.k8s.io",
+		"authorization.k8s.io", "certificates.k8s.io", "coordination.k8s.io", "discovery.k8s.io", "events.k8s.io",
+		"flowcontrol.apiserver.k8s.io", "internal.apiserver.k8s.io", "networking.k8s.io", "node.k8s.io",
+		"rbac.authorization.k8s.io", "resource.k8s.io", "scheduling.k8s.io", "storage.k8s.io", "storagemigration.k8s.io":
+		return false
 	}
-	return strings.Contains(group, ".")
+	return true
+}
+
+// IsWebhook reports whether r makes the API server call another server, so that requests fail while that is down.
+func (r Ref) IsWebhook() bool {
+	return r.Is("APIService.apiregistration.k8s.io",
+		"MutatingWebhookConfiguration.admissionregistration.k8s.io", "ValidatingWebhookConfiguration.admissionregistration.k8s.io")
 }
 
 // Sort puts objects after those that they may depend on, and otherwise keeps their order.
@@ -116,7 +126,7 @@ func rank(r Ref) int {
 		return workloads
 	case r.IsCustom():
 		return customResources
-	case r.Kind == "APIService", strings.HasSuffix(r.Kind, "WebhookConfiguration"):
+	case r.IsWebhook():
 		return webhooks
 	}
 	return configuration

@@ -77,8 +77,7 @@ func appendObjects(objects []Object, fields map[string]any, namespace string) (_
 	if err != nil {
 		return nil, fmt.Errorf("encode %s: %w", ref, err)
 	}
-	replicas, specified, _ := unstructured.NestedInt64(fields, "spec", "replicas")
-	entry := Entry{Ref: ref, Digest: Digest(body), Idle: specified && replicas == 0}
+	entry := Entry{Ref: ref, Digest: Digest(body)}
 	return append(objects, Object{Entry: entry, Body: body}), nil
 }
 

@@ -5,6 +5,8 @@ import (
 	"testing"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/kernel/store"
 )
 
 const secretManifest = "{apiVersion: v1, kind: Secret, metadata: {name: a}, stringData: {a: hunter2}}"
@@ -58,4 +60,24 @@ func TestLocalPathOnInstalledMachines(t *testing.T) {
 	p.patch(prod, csi("local-path", "sdb")).WantFailure(400, "BadRequest", "spec.plugins.csi.diskSelector")
 	p.patch(prod, csi("local-path", "!system_disk")).Want(200)
 	p.patch(prod, csi("none", "")).WantFailure(400, "BadRequest", "spec.plugins.csi.type")
+	err := p.store.Update(t.Context(), func(tx store.Tx) error {
+		tenant, err := cloud.Tenants.Get(tx, "prod")
+		if err != nil {
+			return err
+		}
+		tenant.Status.Addons = []cloudv1.AddonStatus{{Name: "local-path", Unused: true}}
+		return cloud.Tenants.Update(tx, tenant)
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	p.patch(prod, csi("none", "")).Want(200)
+}
+
+func TestLocalPathOnSmallVMs(t *testing.T) {
+	p := newTenantFixture(t)
+	p.patch(prod, specPatch("plugins", object{"csi": object{"type": "local-path"}})).Want(200)
+	group := with(groupBody("controlplane", 1), "spec/providerClass", "atlas")
+	p.post(prod+"/node-groups", group).WantFailure(400, "BadRequest", "spec.providerConfig.diskMiB")
+	p.post(prod+"/node-groups", with(group, "spec/providerConfig", object{"diskMiB": 45056})).Want(201)
 }

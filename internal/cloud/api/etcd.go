@@ -131,11 +131,19 @@ func restoreConsequences(c *restoreChange) (list []meta.Consequence, _ error) {
 	if err != nil {
 		return nil, fmt.Errorf("list the machines of tenant %q: %w", c.Parent, err)
 	}
+	tenant, err := cloud.Tenants.Get(c.Tx, c.Parent)
+	if err != nil {
+		return nil, fmt.Errorf("read tenant %q: %w", c.Parent, err)
+	}
 	for _, m := range machines {
 		if cloudv1.Role(m.Labels[cloudv1.LabelRole]) != cloudv1.RoleControlPlane {
 			continue
 		}
 		message := "it " + cloud.RestoreLoss(c.New, m)
+		if len(list) == 0 && len(tenant.Spec.Addons) > 0 {
+			message += "; add-ons that are newer than the snapshot are installed again, with new passwords and empty volumes, " +
+				"and those upgraded since then start their old version and repeat the upgrade"
+		}
 		list = append(list, meta.Consequence{Effect: meta.EffectWipe, Kind: "Machine", Parent: c.Parent, Name: m.Name, DisplayName: cloud.DisplayName(m), Message: message})
 	}
 	return list, nil

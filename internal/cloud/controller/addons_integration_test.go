@@ -58,3 +58,48 @@ func TestAddonsAndLocalVolumesSurviveARestore(t *testing.T) {
 		}
 	}, addons.Name)
 }
+
+func TestRestoredDatabaseKeepsNewerAddons(t *testing.T) {
+	for resolution, want := range map[meta.Resolution]int{meta.ResolutionAccept: http.StatusOK, meta.ResolutionEnforce: http.StatusNotFound} {
+		inVirtualTime(t, 0, func(r *env) {
+			r.startProd(1, 0, 0)
+			restore := r.backUpProd()
+			r.updateSpec("prod", func(s *cloudv1.TenantSpec) {
+				s.Addons = []cloudv1.Addon{{Name: "new", Manifest: "{apiVersion: v1, kind: ConfigMap, metadata: {name: new}}"}}
+			})
+			r.until("the add-on is healthy", func() bool { return r.snapshot("prod").Tenant.Status.Addon("new").State == cloudv1.AddonHealthy })
+			restore()
+			r.untilFinding(prodReference, meta.DifferenceChanged, "add-on new")
+			r.expectUnchanged(func() { r.decide(prodReference, resolution) })
+			r.kubeAPI().Do(http.MethodGet, "/api/v1/namespaces/default/configmaps/new", nil).Want(want)
+		}, addons.Name)
+	}
+}
+
+func TestMachinesDoNotDependOnCiliumsRepository(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		untilActive := func(machines int, talosVersion, kubernetesVersion string) {
+			r.Helper()
+			r.until("only the add-on is not ready", func() bool {
+				s := r.snapshot("prod").Tenant.Status
+				active := s.Phase == cloudv1.PhaseActive && s.Ready && s.Machines.Healthy == machines
+				upgraded := s.TalosVersion == talosVersion && s.KubernetesVersion == kubernetesVersion
+				return active && upgraded && cluster.Condition(s.Conditions, meta.ConditionReady).Reason == cloudv1.ReasonAddonFailed
+			})
+		}
+		r.register(3)
+		r.createTenant("prod", 1, 1)
+		r.updateSpec("prod", func(s *cloudv1.TenantSpec) {
+			// The scheme makes the download fail without any traffic.
+			s.Plugins.CNI = cloudv1.CNI{Type: cloud.CNICilium, Version: "1.17.0", Values: "...", Repository: "offline://charts.test"}
+		})
+		untilActive(2, "1.12.6", "1.35.0")
+		r.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.TalosVersion, s.KubernetesVersion = "1.12.7", "1.35.1" })
+		r.scale("prod", "w", 2)
+		untilActive(3, "1.12.7", "1.35.1")
+		r.scale("prod", "w", 1)
+		untilActive(2, "1.12.7", "1.35.1")
+		r.delete(cloud.Tenants.Kind.Name, "prod")
+		r.until("the tenant is gone", func() bool { return r.snapshot("prod") == nil && r.idle() })
+	}, addons.Name)
+}

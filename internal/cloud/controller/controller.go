@@ -159,6 +159,7 @@ func build(manager *reconcile.Manager, cfg Config) (*Controllers, []reconcile.Co
 		Connect: clients.Kubernetes, DatabaseIsCurrent: tenant.databaseIsCurrent,
 		Wake: func(tenant string) { manager.Wake(addons.Name, tenant) },
 	}
+	tenant.addons = installer
 	wakeStarved := func(context.Context, string) (reconcile.Result, error) {
 		for name := range tenant.starved.Range {
 			manager.Wake(TenantName, name.(string))

@@ -12,6 +12,7 @@ import (
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/controller/addons"
 	"freehold.dev/freehold/internal/cloud/controller/allocate"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/controller/provision"
@@ -122,6 +123,10 @@ func (r *tenantReconciler) resolveRollback(ctx context.Context, s *cluster.Snaps
 	}
 	observed := observer.Observe(ctx)
 	finding := meta.Finding{Object: tenantReference(s.Tenant.Name), Type: meta.DifferenceChanged, Message: rolledBackMessage, Fields: observed.Differences()}
+	installed := r.addons.Observe(ctx, s)
+	addonFields := installed.Differences(s)
+	finding.Fields = append(finding.Fields, addonFields...)
+	accept := func() (*importer.Revision, error) { return acceptCluster(observed, installed) }
 	if ctx.Err() != nil {
 		return waiting, ctx.Err()
 	}
@@ -132,29 +137,54 @@ func (r *tenantReconciler) resolveRollback(ctx context.Context, s *cluster.Snaps
 		Description:  "resume the tenant, and change its cluster to match the database; unsafe changes, such as a Kubernetes downgrade, stay refused",
 		Consequences: append(r.consequencesOfResuming(ctx, observed.Snapshot()), observed.Abandoned()...),
 	}
+	if len(addonFields) > 0 {
+		finding.Enforce.Description += "; add-ons that differ are installed, downgraded or removed"
+	}
 	if err := observed.CheckEnforce(); err != nil {
 		finding.Enforce = meta.Outcome{Refusal: err.Error()}
 	}
-	if finding.Accept, err = r.previewRevision(ctx, observed.Accept); err != nil {
+	if finding.Accept, err = r.previewRevision(ctx, accept); err != nil {
 		return waiting, err
 	}
 	resolution, err := r.resolve(ctx, s, finding, func(tx store.Tx, _ *cluster.Snapshot, resolution meta.Resolution) error {
-		if resolution == meta.ResolutionEnforce {
-			return rollback.Resolve(tx, s.Tenant.Name, false)
+		keepPaused := false
+		if resolution == meta.ResolutionAccept {
+			revision, err := accept()
+			if err != nil {
+				return err
+			}
+			if err := revision.Store(tx); err != nil {
+				return err
+			}
+			keepPaused = len(revision.PauseReasons) > 0
 		}
-		revision, err := observed.Accept()
-		if err != nil {
-			return err
+		if len(addonFields) > 0 {
+			if err := addons.Manage(tx, s.Tenant.Name); err != nil {
+				return err
+			}
 		}
-		if err := revision.Store(tx); err != nil {
-			return err
-		}
-		return rollback.Resolve(tx, s.Tenant.Name, len(revision.PauseReasons) > 0)
+		return rollback.Resolve(tx, s.Tenant.Name, keepPaused)
 	})
 	if resolution != "" {
 		return cluster.Result{After: cluster.Immediately}, nil
 	}
 	return waiting, err
+}
+
+// acceptCluster returns the revision that describes a cluster. The spec of an add-on cannot be derived
+// from its objects, so one that differs keeps the tenant paused.
+func acceptCluster(observed *importer.Cluster, installed addons.Installed) (*importer.Revision, error) {
+	revision, err := observed.Accept()
+	if err != nil {
+		return nil, err
+	}
+	revised := *observed.Stored
+	revised.Tenant = revision.Tenant
+	revised.Groups = revision.Groups
+	for _, d := range installed.Differences(&revised) {
+		revision.PauseReasons = append(revision.PauseReasons, d.Field+" could be reverted (update spec.addons and spec.plugins before you resume)")
+	}
+	return revision, nil
 }
 
 // resumeUnchanged resumes a tenant whose lost changes made no difference to its cluster.

@@ -12,6 +12,7 @@ import (
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/apply"
+	"freehold.dev/freehold/internal/cloud/controller/addons"
 	"freehold.dev/freehold/internal/cloud/controller/allocate"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/controller/join"
@@ -36,6 +37,7 @@ type tenantReconciler struct {
 	updater     rollout.Updater
 	manifests   manifest.Syncer
 	provisioner provision.Provisioner
+	addons      *addons.Reconciler
 
 	// starved is the set of names of the tenants to wake when a machine becomes available.
 	starved sync.Map

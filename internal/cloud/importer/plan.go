@@ -140,6 +140,7 @@ func tenantOf(name string, nodes []*node) (*cloud.Tenant, error) {
 	if c.Network().CNI().Name() != cloud.CNIFlannel {
 		spec.Plugins.CNI.Type = cloud.CNINone // The manifests of a custom CNI stay in a patch.
 	}
+	spec.Plugins.CSI = talos.LocalPathOf(nodes[0].config)
 	spec.ClusterDiscovery.Disabled = !c.Discovery().Enabled()
 	return t, nil
 }

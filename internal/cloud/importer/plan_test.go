@@ -217,3 +217,17 @@ func TestReadTalosconfig(t *testing.T) {
 		}
 	}
 }
+
+func TestPlanImportsLocalPath(t *testing.T) {
+	for _, selector := range []string{"", "!system_disk"} {
+		csi := cloudv1.CSI{Type: "local-path", DiskSelector: selector}
+		patches := talos.BasePatches(cloudv1.TenantSpec{Plugins: cloudv1.Plugins{CSI: csi}}, cloudv1.RoleWorker)
+		for i, patch := range patches {
+			patches[i] = `{"encryption": {"provider": "luks2", "keys": [{"slot": 0, "nodeID": {}}]}, ` + patch[1:]
+		}
+		p := must(newPlan("prod", running(t, "1.12", patches, nil)))
+		if p.Tenant.Spec.Plugins.CSI != csi || p.Tenant.Spec.Paused {
+			t.Errorf("got %+v and the pause reasons %q, want %+v\n%s", p.Tenant.Spec.Plugins.CSI, p.PauseReasons, csi, p.Machines[0].Diff)
+		}
+	}
+}

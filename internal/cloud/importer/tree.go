@@ -113,6 +113,10 @@ func edits(from, to tree) (remove, set tree) {
 	}
 	for _, doc := range to {
 		removed, changed := editFields(from.find(doc), doc)
+		if len(changed) > 0 && doc["provisioning"] != nil {
+			// Merging clears the selector and the sizes of a volume if the patch omits them.
+			changed["provisioning"] = doc["provisioning"]
+		}
 		add(&remove, doc, removed)
 		add(&set, doc, changed)
 	}

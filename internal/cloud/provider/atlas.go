@@ -78,6 +78,9 @@ func (a Atlas) Claim(config json.RawMessage) (Claim, error) {
 // VMImage returns the image that a providerConfig of the class atlas names, itself or through the defaults.
 func (r *Registry) VMImage(config json.RawMessage) string { return r.atlasConfig(config).Image }
 
+// VMDiskMiB implements [cloud.ProviderRules].
+func (r *Registry) VMDiskMiB(config json.RawMessage) int64 { return r.atlasConfig(config).DiskMiB }
+
 // VMAddressPool is like [Registry.VMImage], but returns the address pool.
 func (r *Registry) VMAddressPool(config json.RawMessage) string {
 	return r.atlasConfig(config).AddressPool

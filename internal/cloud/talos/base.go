@@ -5,6 +5,7 @@ import (
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/addon/plugin"
 )
 
 // BasePatches returns the patches derived from a tenant's spec, which are applied before all
@@ -43,7 +44,7 @@ func clusterPatches(spec cloudv1.TenantSpec, role cloudv1.Role) []string {
 	if n.CNI != nil || len(n.PodSubnets) > 0 || len(n.ServiceSubnets) > 0 {
 		cluster.Network = &n
 	}
-	if role == cloudv1.RoleControlPlane && cni.Type == cloud.CNICilium && replacesKubeProxy(cni.Values) {
+	if role == cloudv1.RoleControlPlane && cni.Type == cloud.CNICilium && plugin.ReplacesKubeProxy(cni.Values) {
 		cluster.Proxy = &disabled{true}
 	}
 	if cluster.Network == nil && cluster.Proxy == nil && cluster.Discovery == nil {

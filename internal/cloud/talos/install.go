@@ -40,6 +40,7 @@ type InstallPolicy struct {
 	PatchEncrypts []string
 
 	localVolumeEncryption []string // patches
+	minSystemDisk         uint64   // in bytes
 
 	network    networkPolicy
 	media      mediaPolicy
@@ -80,6 +81,7 @@ func PatchedInstall(in ConfigInput) (InstallPolicy, error) {
 	if err != nil {
 		return p, err
 	}
+	p.minSystemDisk = minSystemDisk(cfg)
 	p.PatchEncrypts = encryptedVolumes(cfg)
 	if p.localVolumeEncryption, err = localVolumeEncryption(cfg); err != nil {
 		return p, err
@@ -115,6 +117,9 @@ func (p InstallPolicy) Choose(m *cloud.Machine) cloudv1.Install {
 		source = "its installDisk in the node group's spec.machines"
 	}
 	disk, problem := p.chooseDisk(override, source, disks)
+	if problem == "" && m.Status.ConfigDigest == "" {
+		problem = p.localVolumeProblem(disk, disks)
+	}
 	if m.Status.HadDataDisks && !isInstalled(m) && m.Spec.InstallDisk == "" {
 		// With the system disk gone, a data disk may be the only candidate, or may have taken its name.
 		problem = "the system disk is lost and other disks may hold data, so set the machine's spec.installDisk"

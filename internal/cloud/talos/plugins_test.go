@@ -6,7 +6,6 @@ import (
 
 	"github.com/siderolabs/talos/pkg/machinery/config"
 	"github.com/siderolabs/talos/pkg/machinery/config/configloader"
-	"k8s.io/apimachinery/pkg/util/version"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
@@ -34,29 +33,6 @@ func configWith(t *testing.T, p cloudv1.Plugins) config.Provider {
 	return cfg
 }
 
-func TestCiliumValues(t *testing.T) {
-	cni := cloudv1.CNI{Type: "cilium", Values: "hubble: {enabled: true}\ncgroup: {hostRoot: /elsewhere}\n"}
-	values := talos.PluginAddons(cloudv1.TenantSpec{Plugins: cloudv1.Plugins{CNI: cni}}, 1)[0].Values
-	for _, want := range []string{"hubble:", "hostRoot: /elsewhere", "autoMount:", "SYS_RESOURCE", "replicas: 1"} {
-		if !strings.Contains(values, want) {
-			t.Errorf("%q is not in the values\n%s", want, values)
-		}
-	}
-}
-
-// Cilium must not skip a minor version when Kubernetes is upgraded.
-func TestEveryKubernetesHasADefaultCilium(t *testing.T) {
-	var previous uint
-	for _, kubernetes := range talos.KubernetesReleases()[20:] {
-		spec := cloudv1.TenantSpec{KubernetesVersion: kubernetes, Plugins: cloudv1.Plugins{CNI: cloudv1.CNI{Type: "cilium"}}}
-		v, err := version.ParseSemantic(talos.PluginAddons(spec, 3)[0].Chart.Version)
-		if err != nil || (previous != 0 && v.Minor()-previous > 1) {
-			t.Fatalf("Kubernetes %s gets Cilium %s after 1.%d: %v", kubernetes, v, previous, err)
-		}
-		previous = v.Minor()
-	}
-}
-
 func TestKubeProxyReplacement(t *testing.T) {
 	for values, proxy := range map[string]bool{"": true, "kubeProxyReplacement: false": true, "kubeProxyReplacement: true": false, "kubeProxyReplacement: \"true\"": false} {
 		if got := configWith(t, cloudv1.Plugins{CNI: cloudv1.CNI{Type: "cilium", Values: values}}).Cluster().Proxy().Enabled(); got != proxy {
@@ -76,6 +52,27 @@ func TestLocalVolume(t *testing.T) {
 		ephemeral, _ := cfg.Volumes().ByName("EPHEMERAL")
 		if limited := ephemeral.Provisioning().MaxSize().IsPresent(); limited != (selector == "") {
 			t.Errorf("selector %q: EPHEMERAL is limited: %t", selector, limited)
+		}
+	}
+}
+
+func TestLocalVolumeNeedsRoom(t *testing.T) {
+	const smaller = "{apiVersion: v1alpha1, kind: VolumeConfig, name: EPHEMERAL, provisioning: {maxSize: 4GiB}}"
+	for _, c := range []struct {
+		gib      int64
+		selector string
+		patches  []string
+		refused  bool
+	}{{gib: 32, refused: true}, {gib: 44}, {gib: 32, selector: "!system_disk"}, {gib: 8, patches: []string{smaller}}} {
+		in := input(cloudv1.RoleWorker)
+		spec := cloudv1.TenantSpec{Plugins: cloudv1.Plugins{CSI: cloudv1.CSI{Type: "local-path", DiskSelector: c.selector}}}
+		in.Patches = append(talos.BasePatches(spec, in.Role), c.patches...)
+		policy, err := talos.PatchedInstall(in)
+		m := new(cloud.Machine)
+		m.Status.Hardware.BlockDevices = []cloudv1.BlockDevice{{Name: "/dev/sda", Size: c.gib << 30}}
+		problem := policy.Choose(m).Error
+		if err != nil || strings.Contains(problem, "local-path") != c.refused {
+			t.Errorf("%+v: got %q, %v", c, problem, err)
 		}
 	}
 }

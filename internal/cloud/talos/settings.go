@@ -23,6 +23,7 @@ func SettingsOf(in ConfigInput) (_ cloud.ConfigSettings, err error) {
 		return cloud.ConfigSettings{}, err
 	}
 	s := cloud.ConfigSettings{Fixed: fixedSettings(cfg), Addresses: staticAddresses(cfg), VIPs: VirtualIPs(cfg), KubernetesTags: kubernetesTags(cfg)}
+	s.MinSystemDiskBytes = minSystemDisk(cfg)
 	if h := cfg.NetworkHostnameConfig(); h != nil {
 		s.Hostname = h.Hostname()
 	}

@@ -25,7 +25,8 @@ func renderChart(job source.Job, cluster engine.ClientProvider) ([]addon.Object,
 	if err != nil {
 		return nil, fmt.Errorf("open the archive: %w", err)
 	}
-	if supported := c.Metadata.KubeVersion; supported != "" && !chartutil.IsCompatibleRange(supported, job.Target.KubernetesVersion) {
+	supported := c.Metadata.KubeVersion
+	if supported != "" && !chartutil.IsCompatibleRange(supported, job.Target.KubernetesVersion) {
 		return nil, fmt.Errorf("it requires Kubernetes %s, but the cluster runs %s", supported, job.Target.KubernetesVersion)
 	}
 	for _, wanted := range c.Metadata.Dependencies {

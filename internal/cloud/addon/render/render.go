@@ -35,7 +35,8 @@ func serve() error {
 	}
 	result, err := run(job)
 	if err != nil {
-		result = source.Result{Missing: result.Missing, Error: redact(err.Error(), job)}
+		values, _ := readValues(job) // The API has validated them.
+		result = source.Result{Missing: result.Missing, Error: addon.Redact(err.Error(), values)}
 	}
 	return json.NewEncoder(os.Stdout).Encode(result)
 }
@@ -79,29 +80,4 @@ func findChart(job source.Job) (source.Result, error) {
 		}
 	}
 	return source.Result{}, fmt.Errorf("there is no such version; the latest is %s", entries[0].Version)
-}
-
-// redact removes the strings of the add-on's values from message, which users with the view role see.
-func redact(message string, job source.Job) string {
-	const minSecretLength = 6
-	var visit func(any)
-	visit = func(value any) {
-		switch value := value.(type) {
-		case map[string]any:
-			for _, item := range value {
-				visit(item)
-			}
-		case []any:
-			for _, item := range value {
-				visit(item)
-			}
-		case string:
-			if len(value) >= minSecretLength {
-				message = strings.ReplaceAll(message, value, "…")
-			}
-		}
-	}
-	values, _ := readValues(job) // The API has validated them.
-	visit(values)
-	return fmt.Sprintf("%.1000s", message)
 }

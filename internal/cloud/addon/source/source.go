@@ -85,8 +85,15 @@ func (l *Loader) render(ctx context.Context, job Job, cluster Cluster) (_ []addo
 		return nil, fmt.Errorf("discover the cluster's APIs: %w", err)
 	}
 	size := 0
+	readSecret := false
+	publicError := "" // that of the last round that had read no Secret
 	for range maxRounds {
 		result, err := l.run(ctx, job)
+		if !readSecret {
+			publicError = result.Error
+		} else if result.Error != "" && result.Error != publicError {
+			err = errors.New(`it failed after it had read a Secret, so its message is withheld; "helm template --dry-run=server" shows it`)
+		}
 		if len(result.Missing) == 0 {
 			return result.Objects, err
 		}
@@ -97,6 +104,7 @@ func (l *Loader) render(ctx context.Context, job Job, cluster Cluster) (_ []addo
 			}
 			job.Lookups = append(job.Lookups, Lookup{Ref: ref, Found: found})
 			size += len(found)
+			readSecret = readSecret || (ref.Is(addon.KindSecret) && len(found) > 0)
 			if len(job.Lookups) > maxLookups || size > addon.MaxBytes {
 				return nil, fmt.Errorf("it looks up more than %d objects or %d MiB", maxLookups, addon.MaxBytes>>20)
 			}

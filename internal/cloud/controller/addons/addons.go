@@ -48,6 +48,8 @@ type Reconciler struct {
 	Wake func(tenant string)
 
 	sessions sync.Map // of *session, by tenant name
+	// failures outlive sessions, so that an unreliable API server cannot cause a download at each retry.
+	failures sync.Map // of loadFailures, by tenant name
 }
 
 // session is what is cached about one tenant between reconciles.
@@ -55,14 +57,13 @@ type session struct {
 	*cache
 	// key changes when the connection or the cached objects may have become invalid.
 	key string
-	// failures holds the last failed attempt to load each add-on, by name.
-	failures map[string]loadFailure
 }
 
 // Reconcile advances the add-ons of one tenant. Once they are healthy, only watches wake it.
 func (r *Reconciler) Reconcile(ctx context.Context, tenant string) (reconcile.Result, error) {
 	s, err := cluster.Load(ctx, r.Store, tenant)
 	if errors.Is(err, store.ErrNotFound) {
+		r.failures.Delete(tenant)
 		r.disconnect(tenant)
 		return reconcile.Result{}, nil
 	}
@@ -102,10 +103,13 @@ func (r *Reconciler) sync(ctx context.Context, s *cluster.Snapshot, desired []cl
 	if err != nil {
 		return nil, fmt.Errorf("waiting for the Kubernetes API: %w", err)
 	}
+	failures, _ := r.failures.LoadOrStore(s.Tenant.Name, loadFailures{})
 	p := &pass{
 		session: connection, loader: r.Loader, timing: r.Timing, logger: r.Logger.With("tenant", s.Tenant.Name), tenantUID: s.Tenant.UID,
 		checkWritable: func() error { return r.checkWritable(ctx, s) },
 		owners:        map[objectKey]owner{},
+		unserved:      map[objectKey]bool{},
+		failures:      failures.(loadFailures),
 	}
 	statuses, err := p.run(ctx, desired)
 	if err != nil || connection.broken {
@@ -145,7 +149,7 @@ func (r *Reconciler) connect(ctx context.Context, s *cluster.Snapshot) (*session
 		return nil, err
 	}
 	defer client.Close()
-	created := &session{cache: newCache(client.Multiplexed(), r.Timing, func() { r.Wake(tenant) }), key: key, failures: map[string]loadFailure{}}
+	created := &session{cache: newCache(client.Multiplexed(), r.Timing, func() { r.Wake(tenant) }), key: key}
 	r.sessions.Store(tenant, created)
 	return created, nil
 }
@@ -167,7 +171,9 @@ func (r *Reconciler) Close() {
 func (r *Reconciler) report(ctx context.Context, s *cluster.Snapshot, desired []cloudv1.Addon, statuses []cloudv1.AddonStatus, unobserved error) error {
 	if unobserved != nil {
 		for _, a := range desired {
-			statuses = append(statuses, cloudv1.AddonStatus{Name: a.Name, State: cloudv1.AddonProgressing, Message: shorten(unobserved.Error())})
+			statuses = append(statuses, cloudv1.AddonStatus{
+				Name: a.Name, State: cloudv1.AddonProgressing, Version: s.Tenant.Status.Addon(a.Name).Version, Message: shorten(unobserved.Error()),
+			})
 		}
 	}
 	reason, message := summarize(statuses, unobserved)

@@ -13,12 +13,15 @@ import (
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/testkit/pathtest"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 func TestAddonsOnKubernetes(t *testing.T) {
 	f := newFixture(t)
 	f.testChart()
 	f.testManifests()
+	f.testBrokenAddons()
+	f.testPlugins()
 }
 
 func (f *fixture) testChart() {
@@ -48,17 +51,26 @@ func (f *fixture) testChart() {
 	f.checkExist(true, web, core+"configmaps/legacy", orders+"sample")
 	secrets := f.read(core+"secrets/password") + f.read(core+"secrets/salt")
 
-	f.Log("An unknown version changes nothing.")
+	f.Log("While a version is unknown, the installed one is still repaired.")
 	unknown := shop
 	unknown.Chart.Version = "9.9.9"
 	f.set(unknown)
 	f.until("AddonFailed: .*shop 9.9.9.*no such version")
-	f.checkExist(true, web)
+	f.remove(web)
+	f.untilContains(web, `"availableReplicas":1`)
 
 	f.Log("An upgrade is not healthy while only the old pods run.")
 	shop.Values = "image: missing"
 	f.set(shop)
 	f.until("AddonProgressing: .*shop/web: 1 of its pods are outdated.*ImagePullBackOff")
+	f.checkExist(true, core+"configmaps/legacy")
+
+	f.Log("A finished hook does not run again.")
+	const hook = "/apis/batch/v1/namespaces/shop/jobs/migrate"
+	f.remove(hook + "?propagationPolicy=Background")
+	f.remove(web)
+	f.until("shop/web: 0 of 1")
+	f.checkExist(false, hook)
 	shop.Values = "image: web2"
 	f.set(shop)
 	f.until(ready)
@@ -68,8 +80,8 @@ func (f *fixture) testChart() {
 	}
 
 	f.Log("Watches notice damage, and repairs need no repository.")
-	pathtest.Must(f.T, os.Remove(filepath.Join(f.dir, "index.yaml")), f.patch(web, "spec: {replicas: 0}"))
-	f.until("AddonDegraded: .*scaled to zero")
+	pathtest.Must(f.T, os.Remove(filepath.Join(f.dir, "index.yaml")), f.patch(web, "spec: {template: {spec: {containers: [{name: web, image: missing}]}}}"))
+	f.until("AddonDegraded: .*outdated")
 	pathtest.Must(f.T, f.api.do(f.Context(), http.MethodDelete, web, nil, nil))
 	f.until(ready)
 	f.untilContains(web, "web2")
@@ -81,9 +93,15 @@ func (f *fixture) testChart() {
 	f.until("paused")
 	f.checkExist(true, web)
 
+	f.Log("An operator stays while its resources need it.")
+	pathtest.Must(f.T, f.patch(orders+"mine", "metadata: {finalizers: [shop.test/refund]}"))
+	f.update(func(s *cloudv1.TenantSpec) { s.Paused = false })
+	f.until("AddonFailed: .*Order shop/mine has a finalizer")
+	f.checkExist(true, web)
+
 	f.Log("The removal keeps data, and survives a crash after every write.")
 	f.crashing.Store(true)
-	f.update(func(s *cloudv1.TenantSpec) { s.Paused = false })
+	pathtest.Must(f.T, f.patch(orders+"mine", "metadata: {finalizers: null}"))
 	status := f.until(ready)[0]
 	f.crashing.Store(false)
 	f.checkExist(false, web, orders+"sample", "/apis/batch/v1/namespaces/shop/jobs/migrate")
@@ -142,4 +160,77 @@ func (f *fixture) testManifests() {
 	f.until(ready)
 	f.checkExist(false, driver, configMaps+"large-4", secretsPath+"/"+releasePrefix+"large")
 	f.checkExist(true, configMaps+"existing")
+}
+
+func (f *fixture) remove(path string) {
+	f.Helper()
+	pathtest.Must(f.T, f.api.do(f.Context(), http.MethodDelete, path, nil, nil))
+}
+
+// idleDaemonSet returns a DaemonSet in kube-system that matches no Node.
+func idleDaemonSet(name, image string) string {
+	return fmt.Sprintf(`{apiVersion: apps/v1, kind: DaemonSet, metadata: {name: %[1]s, namespace: kube-system}, spec: {selector: {matchLabels: {a: %[1]s}},
+  template: {metadata: {labels: {a: %[1]s}}, spec: {nodeSelector: {a: b}, containers: [{name: a, image: %[2]q}]}}}}`, name, image)
+}
+
+func (f *fixture) testBrokenAddons() {
+	const (
+		webhookPath = "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations/guard"
+		webhook     = `
+---
+{apiVersion: admissionregistration.k8s.io/v1, kind: ValidatingWebhookConfiguration, metadata: {name: guard},
+  webhooks: [{name: a.guard.test, sideEffects: None, admissionReviewVersions: [v1], clientConfig: {service: {namespace: a, name: a}},
+    rules: [{operations: ["*"], apiGroups: [""], apiVersions: [v1], resources: [secrets]}]}]}`
+		invalid = "\n---\n{apiVersion: v1, kind: ConfigMap, metadata: {name: bad, labels: {a: '!'}}}"
+	)
+	guard := func(more string) cloudv1.Addon {
+		return cloudv1.Addon{Name: "guard", Manifest: idleDaemonSet("guard", "a") + more}
+	}
+	breakSecrets := func() {
+		f.set(guard(webhook))
+		wait.Until(f, "the webhook refuses Secrets", func() (string, bool) {
+			problem := errorText(f.patch(secretsPath+"/"+releasePrefix+"guard?dryRun=All", "{}"))
+			return problem, strings.Contains(problem, "failed calling webhook")
+		})
+	}
+	f.Log("A refused object holds back only new webhooks.")
+	f.set(guard(invalid + webhook))
+	f.until("AddonFailed: .*default/bad")
+	f.checkExist(true, "/apis/apps/v1/namespaces/kube-system/daemonsets/guard")
+	f.checkExist(false, webhookPath)
+
+	f.Log("A broken webhook blocks neither an upgrade that drops it, nor its removal.")
+	breakSecrets()
+	f.set(guard(""))
+	if status := f.until(ready)[0]; !strings.Contains(status.Message, "matches no Node") {
+		f.Errorf("status = %+v, want a warning about the DaemonSet", status)
+	}
+	breakSecrets()
+	f.set(cloudv1.Addon{Name: "typo", URL: f.repository + "/typo.yaml"})
+	f.until("AddonFailed: .*typo")
+	f.checkExist(false, webhookPath)
+	f.set()
+	f.until(ready)
+}
+
+func (f *fixture) testPlugins() {
+	f.Log("A provisioner stays while it has volumes.")
+	f.update(func(s *cloudv1.TenantSpec) { s.Plugins.CSI.Type = "local-path" })
+	f.until(ready)
+	const provisioner = "/apis/apps/v1/namespaces/local-path-storage/deployments/local-path-provisioner"
+	pathtest.Must(f.T, f.patch(provisioner, "spec: {template: {spec: {containers: [{name: a, image: missing}]}}}"))
+	if !f.until("AddonDegraded")[0].Unused {
+		f.Error("a broken plugin without volumes cannot be turned off")
+	}
+	f.create(`{apiVersion: v1, kind: PersistentVolume, metadata: {name: local, annotations: {pv.kubernetes.io/provisioned-by: rancher.io/local-path}},
+  spec: {accessModes: [ReadWriteOnce], capacity: {storage: 1Gi}, hostPath: {path: /a}}}`)
+	wait.Until(f, "the plugin is in use", func() (string, bool) { return "it is unused", !f.until("AddonDegraded")[0].Unused })
+	f.update(func(s *cloudv1.TenantSpec) { s.Plugins.CSI.Type = "none" })
+	f.until("AddonFailed: .*PersistentVolume local uses it")
+	f.checkExist(true, provisioner)
+
+	f.Log("A Cilium that is already running keeps its version.")
+	f.create(idleDaemonSet("cilium", "mirror.test:5000/cilium:v1.17.0@sha256:0"))
+	f.update(func(s *cloudv1.TenantSpec) { s.Plugins.CNI = cloudv1.CNI{Type: "cilium", Repository: f.repository} })
+	f.until("AddonFailed: .*cni.version.* to 1.17.0")
 }

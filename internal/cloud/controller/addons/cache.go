@@ -30,6 +30,8 @@ type cache struct {
 	watchers sync.WaitGroup
 
 	kinds map[schema.GroupVersionKind]*listing
+	// builtin holds the discovered resources that are not custom, and so keep their names and scopes.
+	builtin map[addon.Ref]*resource
 	// releases is valid if releaseWatch is not nil.
 	releases     map[string]*release
 	releaseWatch *watch
@@ -69,7 +71,10 @@ type watch struct {
 }
 
 func newCache(client *kubeprobe.Client, timing cluster.Timing, wake func()) *cache {
-	return &cache{kube: &kube{client: client}, timing: timing, wake: wake, kinds: map[schema.GroupVersionKind]*listing{}}
+	return &cache{
+		kube: &kube{client: client}, timing: timing, wake: wake,
+		kinds: map[schema.GroupVersionKind]*listing{}, builtin: map[addon.Ref]*resource{},
+	}
 }
 
 // expire forgets the lists that are stale, or all of them.
@@ -123,13 +128,14 @@ func (c *cache) list(ctx context.Context, ref addon.Ref) (*listing, error) {
 	if len(c.kinds) >= maxKinds || total > maxItems {
 		return nil, fmt.Errorf("the add-ons have more than %d kinds or %d objects", maxKinds, maxItems)
 	}
-	r, err := c.resolve(ctx, ref)
+	r, err := c.discover(ctx, ref)
 	if r == nil {
 		return &listing{}, err
 	}
 	path := r.path(ref) + "?labelSelector=" + url.QueryEscape(cloudv1.LabelAddon)
 	var found list[liveObject]
 	if err := c.get(ctx, path, &found); err != nil {
+		delete(c.builtin, ref) // An upgrade of Kubernetes may have removed it.
 		return nil, err
 	}
 	l := &listing{resource: r, watch: c.watch(path, found.Metadata.ResourceVersion), objects: map[objectKey]*observed{}}
@@ -139,6 +145,18 @@ func (c *cache) list(ctx context.Context, ref addon.Ref) (*listing, error) {
 		l.objects[keyOf(ref)] = observe(ref, &o)
 	}
 	return l, nil
+}
+
+// discover is like resolve, but remembers the built-in kinds.
+func (c *cache) discover(ctx context.Context, kind addon.Ref) (*resource, error) {
+	if known, ok := c.builtin[kind]; ok {
+		return known, nil
+	}
+	r, err := c.resolve(ctx, kind)
+	if r != nil && !kind.IsCustom() && len(c.builtin) < maxKinds {
+		c.builtin[kind] = r
+	}
+	return r, err
 }
 
 // watch wakes the controller once the list at path may have changed since it had the given version.

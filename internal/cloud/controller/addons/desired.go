@@ -9,8 +9,8 @@ import (
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/cloud/addon"
+	"freehold.dev/freehold/internal/cloud/addon/plugin"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
-	"freehold.dev/freehold/internal/cloud/talos"
 )
 
 // Builtin returns the add-ons that the server adds to a tenant. It must be a pure function, and their
@@ -19,7 +19,7 @@ type Builtin func(*cluster.Snapshot) []cloudv1.Addon
 
 // desired returns all add-ons of a tenant, with their defaults.
 func (b Builtin) desired(s *cluster.Snapshot) []cloudv1.Addon {
-	list := talos.PluginAddons(s.Tenant.Spec, s.Desired(cloudv1.RoleControlPlane)+s.Desired(cloudv1.RoleWorker))
+	list := plugin.Addons(s.Tenant.Spec, s.Desired(cloudv1.RoleControlPlane)+s.Desired(cloudv1.RoleWorker))
 	if b != nil {
 		list = append(list, b(s)...)
 	}

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"strings"
 
+	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/addon"
 )
 
@@ -68,7 +69,7 @@ type observed struct {
 	problem string
 	failed  bool
 
-	succeeded, scaledToZero, deleting, adopted, protected, hasFinalizers bool
+	succeeded, matchesNoNode, deleting, adopted, protected, hasFinalizers bool
 }
 
 func observe(ref addon.Ref, o *liveObject) *observed {
@@ -78,7 +79,7 @@ func observe(ref addon.Ref, o *liveObject) *observed {
 		uid: clip(m.UID), version: clip(m.ResourceVersion), digest: clip(m.Annotations.Digest),
 		problem: shorten(problem), failed: failed,
 		succeeded:     o.Status.Phase == "Succeeded" || o.condition("Complete").Status == "True",
-		scaledToZero:  ref.Is(addon.KindDeployment, addon.KindStatefulSet) && o.Spec.Replicas != nil && *o.Spec.Replicas == 0,
+		matchesNoNode: ref.Is(addon.KindDaemonSet) && o.Status.DesiredNumberScheduled == 0,
 		deleting:      m.DeletionTimestamp != "",
 		adopted:       m.Annotations.Adopted != "",
 		protected:     strings.EqualFold(strings.TrimSpace(m.Annotations.Policy), "keep"),
@@ -91,7 +92,8 @@ const unobservedUpdate = "its controller has not seen the update yet"
 // assess returns why o is not healthy, or "", and whether that is final.
 func assess(ref addon.Ref, o *liveObject) (problem string, failed bool) {
 	require := func(kind string) string {
-		switch c := o.condition(kind); c.Status {
+		c := o.condition(kind)
+		switch c.Status {
 		case "True":
 			return ""
 		case "":
@@ -100,7 +102,8 @@ func assess(ref addon.Ref, o *liveObject) (problem string, failed bool) {
 			return "it is not " + strings.ToLower(kind) + ": " + c.cause()
 		}
 	}
-	switch s := &o.Status; {
+	s := &o.Status
+	switch {
 	case o.Metadata.DeletionTimestamp != "":
 		return "it is being deleted", false
 	case ref.Is(addon.KindDeployment, addon.KindStatefulSet, addon.KindDaemonSet):
@@ -139,11 +142,14 @@ func assessWorkload(ref addon.Ref, o *liveObject) string {
 		available = s.NumberAvailable
 		outdated = wanted - s.UpdatedNumberScheduled
 	}
-	switch refused := o.condition("ReplicaFailure"); {
+	refused := o.condition("ReplicaFailure")
+	switch {
 	case s.ObservedGeneration < o.Metadata.Generation:
 		return unobservedUpdate
 	case refused.Status == "True":
 		return refused.cause()
+	case wanted == 0 && ref.Is(addon.KindDaemonSet) && ref.Name == cloud.CNICilium:
+		return "it matches no Node" // Other DaemonSets may be meant for Nodes that do not exist yet.
 	case available < wanted:
 		return fmt.Sprintf("%d of %d pods are available", available, wanted)
 	case outdated > 0 && o.Spec.UpdateStrategy.Type != "OnDelete":

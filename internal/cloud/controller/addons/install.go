@@ -6,15 +6,13 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"net/http"
-	"regexp"
 	"sync"
+	"time"
 
 	jsonpatch "github.com/evanphx/json-patch/v5"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud/addon"
-	"freehold.dev/freehold/internal/cloud/kubeprobe"
 )
 
 const (
@@ -30,28 +28,81 @@ type member struct {
 	index int
 }
 
-// install applies the objects of a that are missing or outdated, or else checks their health.
+// current reports whether m exists, and need not be applied again.
+func (m member) current() bool {
+	return m.live != nil && (m.entry.CreateOnly || m.live.digest == m.entry.Digest)
+}
+
+// install brings a to its current release. While that cannot be loaded, it maintains the stored one.
 func (p *pass) install(ctx context.Context, a cloudv1.Addon) progress {
 	r, err := p.currentRelease(ctx, a)
-	var members []member
 	if err == nil {
-		members, err = p.claim(ctx, r)
+		result := p.maintain(ctx, r)
+		result.err = redactValues(result.err, a)
+		return result
 	}
+	p.unknown = a.Name
+	result := progress{name: a.Name, err: err}
+	stored := p.releases[a.Name]
+	switch {
+	case stored == nil:
+	case stored.Applied && isFinal(err):
+		old := p.maintain(ctx, stored)
+		result.warning = prefixed("the installed version is not healthy: ", cmp.Or(errorText(redactValues(old.err, a)), old.waiting))
+	default:
+		_, err := p.claim(ctx, stored)
+		result.warning = errorText(err)
+	}
+	return result
+}
+
+// maintain applies the objects of r that are missing or outdated, or else checks their health.
+func (p *pass) maintain(ctx context.Context, r *release) progress {
+	result := progress{name: r.name, release: r}
+	members, err := p.claim(ctx, r)
 	if err != nil {
-		p.unknown = a.Name
-		return progress{name: a.Name, release: r, err: err}
+		p.unknown = r.name
+		return progress{name: r.name, err: err}
 	}
-	if err := p.applyAll(ctx, a, r, members); err != nil {
-		return progress{name: a.Name, release: r, err: err}
+	if result.err = p.recordFinished(ctx, r, members); result.err != nil {
+		return result
 	}
-	err = p.checkHealth(ctx, members...)
-	becameHealthy := err == nil && !r.WasHealthy
-	if becameHealthy || !r.Installed || r.TenantUID != p.tenantUID {
+	result.waiting, result.err = p.applyAll(ctx, r, members)
+	if result.err != nil || result.waiting != "" {
+		return result
+	}
+	result.err = p.checkHealth(ctx, members...)
+	for _, m := range members {
+		if m.live.matchesNoNode && result.err == nil {
+			result.warning = m.String() + " matches no Node, so it runs no pods"
+		}
+	}
+	becameHealthy := result.err == nil && !r.WasHealthy
+	if becameHealthy {
+		r.WasHealthy = true
+		r.HealthyVersion = r.Version
+	}
+	if becameHealthy || !r.Applied || r.TenantUID != p.tenantUID {
+		r.Applied = true
 		r.Installed = true
-		r.WasHealthy = r.WasHealthy || becameHealthy
-		err = cmp.Or(err, p.save(ctx, r))
+		result.err = cmp.Or(result.err, p.save(ctx, r))
 	}
-	return progress{name: a.Name, release: r, applied: true, err: err}
+	return result
+}
+
+// recordFinished stores which Jobs and hooks have succeeded, so that they do not run again if they are deleted.
+func (p *pass) recordFinished(ctx context.Context, r *release, members []member) error {
+	changed := false
+	for _, m := range members {
+		if m.entry.RunsOnce() && m.current() && m.live.succeeded {
+			r.Entries[m.index].Done = true
+			changed = true
+		}
+	}
+	if !changed {
+		return nil
+	}
+	return p.save(ctx, r)
 }
 
 // claim adds the objects of r to p.owners, and returns those that r has to maintain.
@@ -62,7 +113,7 @@ func (p *pass) claim(ctx context.Context, r *release) (members []member, _ error
 			return nil, err
 		}
 		if o.path == "" {
-			p.unknown = r.name // An object has no reliable key until its scope is known.
+			p.unserved[objectKey{kind: keyOf(o.Ref).kind, name: o.Name}] = true
 		}
 		if other, taken := p.owners[keyOf(o.Ref)]; taken {
 			if other.digest != entry.Digest && !o.Is(addon.KindNamespace) {
@@ -71,60 +122,69 @@ func (p *pass) claim(ctx context.Context, r *release) (members []member, _ error
 			continue
 		}
 		p.owners[keyOf(o.Ref)] = owner{r.name, entry.Digest}
-		if finished := entry.RunsOnce() && r.WasHealthy; !finished {
+		if !entry.Done {
 			members = append(members, member{o, entry, i})
 		}
 	}
 	return members, nil
 }
 
-// applyAll applies members in order, up to the first unfinished hook. It returns nil only if all of them
-// were up to date already, because the cache does not show its changes until the next pass.
-func (p *pass) applyAll(ctx context.Context, a cloudv1.Addon, r *release, members []member) (pending error) {
+// applyAll applies members in order, up to the first unfinished hook, and returns the first problem.
+// Both results are zero only if all members were up to date already, because the cache does not show
+// changes until the next pass.
+func (p *pass) applyAll(ctx context.Context, r *release, members []member) (waiting string, problem error) {
 	prepare := sync.OnceValues(func() ([]json.RawMessage, error) {
-		if err := p.prepareNamespace(ctx, a); err != nil {
+		if err := p.prepareNamespace(ctx, r); err != nil {
 			return nil, err
 		}
 		return r.decodeBodies()
 	})
+	started := time.Now()
 	for _, m := range members {
-		current := m.live != nil && (m.entry.CreateOnly || m.live.digest == m.entry.Digest)
+		// A new webhook would reject requests if the object that was refused is its server.
+		needsPredecessors := m.entry.Hook || (m.IsWebhook() && m.live == nil)
+		// Refusals can be timeouts, which must not use up the time of the other add-ons.
+		slow := time.Since(started) > requestTimeout
 		switch {
+		case problem != nil && (needsPredecessors || slow):
+			return waiting, problem
 		case m.path == "":
-			return cmp.Or(pending, fmt.Errorf("the cluster does not serve kind %s of %s", m.Kind, m.APIVersion))
-		case current && m.entry.Hook && !m.live.succeeded:
-			return cmp.Or(p.checkHealth(ctx, m), fmt.Errorf("waiting for %s to finish", m.Ref))
-		case current:
+			problem = cmp.Or(problem, fmt.Errorf("the cluster does not serve kind %s of %s", m.Kind, m.APIVersion))
+			continue
+		case m.current() && m.entry.Hook && !m.live.succeeded:
+			return "waiting for " + m.String() + " to finish", p.checkHealth(ctx, m)
+		case m.current():
 			continue
 		}
 		bodies, err := prepare()
 		if err != nil {
-			return err
+			return "", err
 		}
-		if err := p.applyMember(ctx, a.Name, m, bodies[m.index]); err != nil {
-			return fmt.Errorf("apply %s: %w", m.Ref, explainRefusal(m.Ref, err))
+		if err := p.applyMember(ctx, r.name, m, bodies[m.index]); err == nil {
+			waiting = "applying " + m.String()
+		} else if problem == nil {
+			problem = fmt.Errorf("apply %s: %w", m.Ref, explainRefusal(m.Ref, bodies[m.index], err))
 		}
-		pending = fmt.Errorf("applying %s", m.Ref)
 		if m.entry.Hook {
 			break
 		}
 	}
-	return pending
+	return waiting, problem
 }
 
-// prepareNamespace creates the namespace of a, if the cluster may be changed. Each add-on is a separate
+// prepareNamespace creates the namespace of r, if the cluster may be changed. Each add-on is a separate
 // field manager, so a shared namespace is privileged as long as one of them asks for that.
-func (p *pass) prepareNamespace(ctx context.Context, a cloudv1.Addon) error {
+func (p *pass) prepareNamespace(ctx context.Context, r *release) error {
 	if err := p.checkWritable(); err != nil {
 		return err
 	}
-	metadata := fields{"name": a.Namespace}
-	if a.Privileged {
+	metadata := fields{"name": r.Namespace}
+	if r.Privileged {
 		metadata["labels"] = fields{"pod-security.kubernetes.io/enforce": "privileged"}
 	}
 	namespace := fields{"apiVersion": "v1", "kind": "Namespace", "metadata": metadata}
-	if err := p.apply(ctx, "/api/v1/namespaces/"+a.Namespace, fieldManager+"-"+a.Name, namespace); err != nil {
-		return fmt.Errorf("create namespace %s: %w", a.Namespace, err)
+	if err := p.apply(ctx, "/api/v1/namespaces/"+r.Namespace, fieldManager+"-"+r.name, namespace); err != nil {
+		return fmt.Errorf("create namespace %s: %w", r.Namespace, err)
 	}
 	return nil
 }
@@ -163,27 +223,6 @@ func (p *pass) applyMember(ctx context.Context, name string, m member, body json
 	return p.apply(ctx, m.path, fieldManager, body)
 }
 
-// quotedValue matches the part of a type error that shows the value.
-var quotedValue = regexp.MustCompile(`(?s), got .*`)
-
-// explainRefusal rewrites an error of the API server without the object's values, which may be secret.
-func explainRefusal(ref addon.Ref, err error) error {
-	refused, ok := errors.AsType[*kubeprobe.StatusError](err)
-	switch {
-	case !ok:
-		return err
-	case refused.Code == http.StatusUnprocessableEntity:
-		field := "a field"
-		if refused.Details != nil && len(refused.Details.Causes) > 0 {
-			field = cmp.Or(refused.Details.Causes[0].Field, field)
-		}
-		return finalError{fmt.Errorf("%s is invalid; correct it or, to change an immutable field, delete the object", field)}
-	case ref.Is(addon.KindSecret):
-		return fmt.Errorf("status %d %s", refused.Code, http.StatusText(int(refused.Code)))
-	}
-	return errors.New(quotedValue.ReplaceAllString(refused.Error(), ""))
-}
-
 // checkHealth returns the first problem among members, all of which must exist.
 func (p *pass) checkHealth(ctx context.Context, members ...member) error {
 	for _, m := range members {
@@ -192,8 +231,6 @@ func (p *pass) checkHealth(ctx context.Context, members ...member) error {
 			return finalError{fmt.Errorf("%s: %s", m.Ref, m.live.problem)}
 		case m.live.problem != "":
 			return fmt.Errorf("%s: %s%s", m.Ref, m.live.problem, prefixed("; ", p.diagnose(ctx, m.located)))
-		case m.live.scaledToZero && !m.entry.Idle:
-			return fmt.Errorf("%s has been scaled to zero", m.Ref)
 		}
 	}
 	return nil

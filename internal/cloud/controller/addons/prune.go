@@ -2,7 +2,6 @@ package addons
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"slices"
 	"time"
@@ -10,89 +9,126 @@ import (
 	"freehold.dev/freehold/internal/cloud/addon"
 )
 
-var errDeleting = errors.New("deleting")
+// deletions divides the obsolete objects of a release that still exist, and belong to no other add-on.
+type deletions struct {
+	// webhooks wait for nothing, because a broken one can block every other change.
+	webhooks []located
+	others   []located
+	kept     []addon.Ref
+}
+
+// pruning is how far the deletion of obsolete objects got in a pass.
+type pruning struct {
+	kept []string
+	// waiting says what remains to be deleted, if anything.
+	waiting string
+	err     error
+}
 
 // beginRemoval replaces r with a revision that has no objects.
 func (p *pass) beginRemoval(ctx context.Context, r *release) progress {
-	if r.Spec == "" {
-		return progress{name: r.name, release: r, applied: true}
+	if r.removing() {
+		return progress{name: r.name, release: r}
 	}
 	next := r.next("", nil, time.Now())
-	next.KeepSecrets = slices.ContainsFunc(next.Obsolete, func(ref addon.Ref) bool {
-		return ref.Is(addon.KindClaim, addon.KindStatefulSet) || ref.IsCustom()
-	})
 	// An add-on that returns to its data must not initialize that again.
 	next.Installed = r.Installed && next.KeepSecrets
-	// A removal that cannot proceed leaves the release as it is, so that undoing it changes nothing.
-	_, _, err := p.planDeletions(ctx, next)
-	if err == nil {
-		err = p.save(ctx, next)
-	}
+	// A removal that cannot proceed leaves the release as it is, so that undoing it renders nothing again.
+	plan, err := p.planDeletions(ctx, next)
 	if err != nil {
 		return progress{name: r.name, err: err}
 	}
-	return progress{name: r.name, release: next, applied: true}
+	if err := p.deleteAll(ctx, r.name, plan.webhooks); err != nil {
+		return progress{name: r.name, err: err}
+	}
+	if reason := p.reasonToWait(next, plan); reason != "" {
+		return progress{name: r.name, waiting: reason}
+	}
+	if err := p.save(ctx, next); err != nil {
+		return progress{name: r.name, err: err}
+	}
+	return progress{name: r.name, release: next}
 }
 
-// prune deletes the obsolete objects of r, and returns those that it keeps. It returns an error until
-// the others are gone. It deletes a release that has no objects left.
-func (p *pass) prune(ctx context.Context, r *release) (names []string, _ error) {
-	doomed, kept, err := p.planDeletions(ctx, r)
+// prune deletes the obsolete objects of r, and then r itself if it has no objects left.
+func (p *pass) prune(ctx context.Context, r *release) pruning {
+	plan, err := p.planDeletions(ctx, r)
 	if err != nil {
-		return nil, err
+		return pruning{err: err}
 	}
-	for _, ref := range kept {
-		names = append(names, clip(shorten(ref.String())))
+	result := pruning{waiting: p.reasonToWait(r, plan)}
+	for _, ref := range plan.kept {
+		result.kept = append(result.kept, shorten(ref.String()))
 	}
 	switch {
-	case len(doomed) > 0:
-		return names, p.deleteAll(ctx, r.name, doomed)
-	case len(kept) == 0 && r.Spec == "":
-		if err := p.checkWritable(); err != nil {
-			return nil, err
-		}
-		p.releaseWatch.stale.Store(true)
-		return nil, p.delete(ctx, r.path(), r.secretVersion)
-	case len(kept) < len(r.Obsolete):
-		r.Obsolete = kept
-		return names, p.save(ctx, r)
+	case len(plan.webhooks) > 0:
+		result.waiting = "deleting " + plan.webhooks[0].String()
+		result.err = p.deleteAll(ctx, r.name, plan.webhooks)
+	case result.waiting != "":
+	case len(plan.others) > 0:
+		result.waiting = "deleting " + plan.others[0].String()
+		result.err = p.deleteAll(ctx, r.name, plan.others)
+	case len(plan.kept) == 0 && r.removing():
+		result.err = p.deleteRelease(ctx, r)
+	case len(plan.kept) < len(r.Obsolete) && (r.Applied || r.removing()):
+		r.Obsolete = plan.kept
+		result.err = p.save(ctx, r)
 	}
-	return names, nil
+	return result
 }
 
-// planDeletions divides the obsolete objects of r that still exist, and belong to no other add-on.
-func (p *pass) planDeletions(ctx context.Context, r *release) (doomed []located, kept []addon.Ref, _ error) {
+// reasonToWait returns why plan.others must not be deleted yet, or "".
+func (p *pass) reasonToWait(r *release, plan deletions) string {
+	switch {
+	case len(plan.others) == 0:
+		return ""
+	case !r.removing() && !r.WasHealthy:
+		return fmt.Sprintf("not deleting %s until the new version is healthy", plan.others[len(plan.others)-1].Ref)
+	case p.unknown != "":
+		return fmt.Sprintf("not deleting %s until it is known whether add-on %s needs it", plan.others[0].Ref, p.unknown)
+	}
+	return ""
+}
+
+// planDeletions decides about the obsolete objects of r. It returns a [finalError] if the cluster still depends on them.
+func (p *pass) planDeletions(ctx context.Context, r *release) (plan deletions, _ error) {
+	var obsolete []located
 	var data *dataOwners
 	for _, ref := range r.Obsolete {
 		o, err := p.locate(ctx, ref)
 		if err != nil {
-			return nil, nil, err
+			return deletions{}, err
 		}
-		if _, wanted := p.owners[keyOf(o.Ref)]; wanted || o.live == nil {
+		_, owned := p.owners[keyOf(o.Ref)]
+		if owned || p.unserved[keyOf(o.Ref)] || o.live == nil {
 			continue
 		}
+		obsolete = append(obsolete, o)
 		if alwaysKept(o, r.KeepSecrets) {
-			kept = append(kept, o.Ref)
+			plan.kept = append(plan.kept, o.Ref)
 			continue
 		}
 		if data == nil {
 			if data, err = p.findDataOwners(ctx); err != nil {
-				return nil, nil, err
+				return deletions{}, err
 			}
 		}
-		switch volume := data.drivers[o.Name]; {
-		case volume != "" && o.Is("CSIDriver.storage.k8s.io"):
-			return nil, nil, finalError{fmt.Errorf("cannot remove %s while PersistentVolume %s uses it; delete its volumes, or undo the change", o.Ref, volume)}
+		switch {
+		case o.Is("CSIDriver.storage.k8s.io") && data.drivers[o.Name] != "":
+			return deletions{}, volumeInUse(o.Ref, data.drivers[o.Name])
 		case data.uids[o.live.uid]:
-			kept = append(kept, o.Ref)
+			plan.kept = append(plan.kept, o.Ref)
+		case o.IsWebhook():
+			plan.webhooks = append(plan.webhooks, o)
 		default:
-			doomed = append(doomed, o)
+			plan.others = append(plan.others, o)
 		}
 	}
-	if len(doomed) > 0 && p.unknown != "" {
-		return nil, nil, fmt.Errorf("not deleting %s until it is known whether add-on %s needs it", doomed[0].Ref, p.unknown)
+	mayBeOperator := func(o located) bool { return o.Is(addon.KindDaemonSet, addon.KindDeployment, addon.KindStatefulSet) }
+	if slices.ContainsFunc(plan.others, mayBeOperator) {
+		return plan, p.checkNoDependents(ctx, obsolete, data)
 	}
-	return doomed, kept, nil
+	return plan, nil
 }
 
 // alwaysKept reports whether deleting o could destroy data, or something that the add-on did not create.
@@ -104,39 +140,18 @@ func alwaysKept(o located, keepSecrets bool) bool {
 	return holdsData || triggersCleanup || unlocksData || o.live.protected || o.live.adopted
 }
 
-// dataOwners lists the objects on which volumes depend.
-type dataOwners struct {
-	// uids are the objects whose deletion the garbage collector could extend to a volume.
-	uids map[string]bool
-	// drivers maps each CSI driver that is in use to one of its volumes.
-	drivers map[string]string
-}
-
-func (k *kube) findDataOwners(ctx context.Context) (*dataOwners, error) {
-	owners := &dataOwners{uids: map[string]bool{}, drivers: map[string]string{}}
-	for _, path := range []string{"/api/v1/persistentvolumeclaims", "/api/v1/persistentvolumes", "/api/v1/namespaces", "/apis/apps/v1/statefulsets"} {
-		var dependents list[struct {
-			Metadata struct {
-				Name            string
-				OwnerReferences [8]struct{ UID string }
-			}
-			Spec struct{ CSI struct{ Driver string } }
-		}]
-		if err := k.get(ctx, path, &dependents); err != nil {
-			return nil, fmt.Errorf("check which objects own volumes: %w", err)
-		}
-		for _, o := range dependents.Items {
-			owners.drivers[o.Spec.CSI.Driver] = o.Metadata.Name
-			for _, owner := range o.Metadata.OwnerReferences {
-				owners.uids[owner.UID] = true
-			}
-		}
+func (p *pass) deleteRelease(ctx context.Context, r *release) error {
+	if err := p.checkWritable(); err != nil {
+		return err
 	}
-	return owners, nil
+	p.releaseWatch.stale.Store(true)
+	if err := p.delete(ctx, r.path(), r.secretVersion); err != nil {
+		return fmt.Errorf("delete the release: %w", err)
+	}
+	return nil
 }
 
-// deleteAll deletes objects in reverse order. It always returns an error, because only the next pass
-// can tell that they are gone.
+// deleteAll deletes objects in reverse order. Only the next pass can tell that they are gone.
 func (p *pass) deleteAll(ctx context.Context, name string, objects []located) error {
 	if err := p.checkWritable(); err != nil {
 		return err
@@ -147,9 +162,9 @@ func (p *pass) deleteAll(ctx context.Context, name string, objects []located) er
 		}
 		o.watch.stale.Store(true)
 		if err := p.delete(ctx, o.path, o.live.version); err != nil {
-			return fmt.Errorf("%w %s: %w", errDeleting, o.Ref, err)
+			return fmt.Errorf("delete %s: %w", o.Ref, err)
 		}
 		p.logger.InfoContext(ctx, "deleted object of add-on", "addon", name, "object", shorten(o.String()))
 	}
-	return fmt.Errorf("%w %s", errDeleting, objects[0].Ref)
+	return nil
 }

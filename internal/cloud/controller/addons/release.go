@@ -22,6 +22,7 @@ const (
 	secretsPath   = "/api/v1/namespaces/kube-system/secrets"
 	releasePrefix = "freehold.addon."
 	labelRelease  = "freehold.dev/addon-release"
+	releasesPath  = secretsPath + "?labelSelector=" + labelRelease
 	// maxSecretBytes leaves room below the limit of Kubernetes for later changes to the index.
 	maxSecretBytes = 1000 << 10
 	maxIndexBytes  = 1 << 20
@@ -39,11 +40,18 @@ type release struct {
 	Revision  int       `json:"revision"`
 	Version   string    `json:"version,omitempty"`
 	StartedAt time.Time `json:"startedAt"`
+	// HealthyVersion is the Version of the last revision that was healthy.
+	HealthyVersion string `json:"healthyVersion,omitempty"`
+	// Namespace and Privileged are those of the add-on's spec.
+	Namespace  string `json:"namespace,omitempty"`
+	Privileged bool   `json:"privileged,omitempty"`
+	// Applied is true once this revision has been applied completely.
+	Applied bool `json:"applied,omitempty"`
 	// Installed is true once this revision or an earlier one has been applied completely.
 	Installed bool `json:"installed,omitempty"`
 	// WasHealthy is true once this revision has been healthy.
 	WasHealthy bool `json:"wasHealthy,omitempty"`
-	// KeepSecrets is true if a removed add-on may have left data that is useless without its passwords.
+	// KeepSecrets is true if an earlier revision may have left data that is useless without its passwords.
 	KeepSecrets bool                 `json:"keepSecrets,omitempty"`
 	Entries     bounded[addon.Entry] `json:"entries"`
 	// Obsolete lists the objects of earlier revisions that may still exist.
@@ -59,11 +67,12 @@ type release struct {
 func (r *release) next(spec string, objects []addon.Object, now time.Time) *release {
 	next := &release{
 		TenantUID: r.TenantUID, Spec: spec, Revision: r.Revision + 1, StartedAt: now, Installed: r.Installed,
-		name: r.name, secretVersion: r.secretVersion,
+		HealthyVersion: r.HealthyVersion, name: r.name, secretVersion: r.secretVersion,
 	}
 	var bodies []json.RawMessage
 	current := map[addon.Ref]bool{}
 	for _, o := range objects {
+		o.Done = slices.ContainsFunc(r.Entries, func(e addon.Entry) bool { return e.Done && e.Ref == o.Ref && e.Digest == o.Digest })
 		next.Entries = append(next.Entries, o.Entry)
 		bodies = append(bodies, o.Body)
 		current[o.Ref] = true
@@ -74,8 +83,14 @@ func (r *release) next(spec string, objects []addon.Object, now time.Time) *rele
 		next.Obsolete = append(next.Obsolete, e.Ref)
 	}
 	next.Obsolete = slices.DeleteFunc(next.Obsolete, func(ref addon.Ref) bool { return current[ref] })
+	next.KeepSecrets = r.KeepSecrets || slices.ContainsFunc(next.Obsolete, func(ref addon.Ref) bool {
+		return ref.Is(addon.KindClaim, addon.KindStatefulSet) || ref.IsCustom()
+	})
 	return next
 }
+
+// removing reports whether the removal of the add-on has begun.
+func (r *release) removing() bool { return r.Spec == "" }
 
 func (r *release) path() string { return secretsPath + "/" + url.PathEscape(releasePrefix+r.name) }
 
@@ -119,12 +134,22 @@ func (c *cache) loadReleases(ctx context.Context) error {
 	if c.releaseWatch != nil {
 		return nil
 	}
-	path := secretsPath + "?labelSelector=" + url.QueryEscape(labelRelease)
-	var secrets list[releaseSecret]
-	if err := c.get(ctx, path, &secrets); err != nil {
-		return fmt.Errorf("list the installed add-ons: %w", err)
+	releases, version, err := c.listReleases(ctx)
+	if err != nil {
+		return err
 	}
-	c.releases = map[string]*release{}
+	c.releases = releases
+	c.releaseWatch = c.watch(releasesPath, version)
+	return nil
+}
+
+// listReleases returns the releases by name, and the resource version of their list.
+func (k *kube) listReleases(ctx context.Context) (releases map[string]*release, version string, _ error) {
+	var secrets list[releaseSecret]
+	if err := k.get(ctx, releasesPath, &secrets); err != nil {
+		return nil, "", fmt.Errorf("list the installed add-ons: %w", err)
+	}
+	releases = map[string]*release{}
 	objects := 0
 	for _, secret := range secrets.Items {
 		name, ok := strings.CutPrefix(shorten(secret.Metadata.Name), releasePrefix)
@@ -133,16 +158,15 @@ func (c *cache) loadReleases(ctx context.Context) error {
 		}
 		r := &release{name: name, secretVersion: secret.Metadata.ResourceVersion, bodies: secret.Data.Objects}
 		if err := decompress(secret.Data.Index, maxIndexBytes, r); err != nil {
-			return r.corrupt(err)
+			return nil, "", r.corrupt(err)
 		}
-		c.releases[name] = r
+		releases[name] = r
 		objects += len(r.Entries) + len(r.Obsolete)
-		if len(c.releases) > maxReleases || objects > cloud.MaxAddons*addon.MaxObjects {
-			return fmt.Errorf("kube-system has too many Secrets with the label %s; delete those of removed add-ons", labelRelease)
+		if len(releases) > maxReleases || objects > cloud.MaxAddons*addon.MaxObjects {
+			return nil, "", fmt.Errorf("kube-system has too many Secrets with the label %s; delete those of removed add-ons", labelRelease)
 		}
 	}
-	c.releaseWatch = c.watch(path, secrets.Metadata.ResourceVersion)
-	return nil
+	return releases, secrets.Metadata.ResourceVersion, nil
 }
 
 // checkSize returns an error if r could not be stored, or not be read again.

@@ -25,13 +25,18 @@ import (
 	"freehold.dev/freehold/internal/testkit/proctest"
 )
 
-type emptyCluster struct{}
+type clusterWithToken struct{}
 
-func (emptyCluster) Capabilities(context.Context) (string, []string, error) {
+func (clusterWithToken) Capabilities(context.Context) (string, []string, error) {
 	return "v1.34.3", nil, nil
 }
 
-func (emptyCluster) Lookup(context.Context, addon.Ref) (json.RawMessage, error) { return nil, nil }
+func (clusterWithToken) Lookup(_ context.Context, ref addon.Ref) (json.RawMessage, error) {
+	if ref.Name != "token" {
+		return nil, nil
+	}
+	return []byte(`{"apiVersion": "v1", "kind": "Secret", "data": {"a": "b"}}`), nil
+}
 
 // TestHostileCharts pulls each chart from an OCI registry.
 func TestHostileCharts(t *testing.T) {
@@ -40,14 +45,16 @@ func TestHostileCharts(t *testing.T) {
 	program, err := proctest.BinaryOrSelf("freehold")
 	pathtest.Must(t, err, os.WriteFile(file, []byte("{}"), 0o600))
 	for name, c := range map[string]struct{ template, schema, kubernetes, want string }{
-		"harmless":     {template: valid, want: "<nil>"},
-		"memory":       {template: `{{ repeat 4000000000 "a" }}`, want: "memory limit"},
-		"file":         {template: valid, schema: `{"$ref": "file://` + file + `"}`, want: "too many open files"},
-		"network":      {template: valid, schema: `{"$ref": "http://127.0.0.1:1/"}`, want: "too many open files"},
-		"lookups":      {template: `{{ lookup "v1" "Secret" "a" (randAlpha 20) }}`, want: "after 5 rounds"},
-		"quoted value": {template: `{{ fail (print "bad " .Values.password) }}`, want: "bad …"},
-		"empty":        {want: "not 0"},
-		"unsupported":  {template: valid, kubernetes: ">=1.35.0", want: "the cluster runs v1.34.3"},
+		"harmless":      {template: valid, want: "<nil>"},
+		"memory":        {template: `{{ repeat 4000000000 "a" }}`, want: "memory limit"},
+		"file":          {template: valid, schema: `{"$ref": "file://` + file + `"}`, want: "too many open files"},
+		"network":       {template: valid, schema: `{"$ref": "http://127.0.0.1:1/"}`, want: "too many open files"},
+		"lookups":       {template: `{{ lookup "v1" "Secret" "a" (randAlpha 20) }}`, want: "after 5 rounds"},
+		"quoted value":  {template: `{{ fail (print "bad " .Values.password) }}`, want: "bad …"},
+		"quoted Secret": {template: `{{ fail (toJson (lookup "v1" "Secret" "a" "token")) }}`, want: "withheld"},
+		"unused Secret": {template: `{{ lookup "v1" "Secret" "a" "token" }}{{ fail "no replicas" }}`, want: "no replicas"},
+		"empty":         {want: "not 0"},
+		"unsupported":   {template: valid, kubernetes: ">=1.35.0", want: "the cluster runs v1.34.3"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			path, err := chartutil.Save(&chart.Chart{
@@ -70,7 +77,7 @@ func TestHostileCharts(t *testing.T) {
 			_, err = loader.Load(t.Context(), cloudv1.Addon{
 				Name: "a", Namespace: "a", Values: "password: hunter2",
 				Chart: cloudv1.AddonChart{Repository: "oci://" + registry.Listener.Addr().String() + "/charts", Name: "a", Version: "1.0.0+b"},
-			}, source.Target{}, emptyCluster{})
+			}, source.Target{}, clusterWithToken{})
 			if !strings.Contains(fmt.Sprint(err), c.want) {
 				t.Errorf("got %v, want %s", err, c.want)
 			}

@@ -145,7 +145,7 @@ func (v *view) tenantStatus() cloudv1.TenantStatus {
 		s.Conditions = cluster.WithConditions(s.Conditions, v.now, v.versionCondition())
 	}
 	s.ControlPlaneReady = v.controlPlaneReady()
-	s.Ready = v.clusterHealthy(s) && v.addonReadiness().reason == ""
+	s.Ready = v.clusterHealthy(s)
 	s.TalosVersion = v.lowestVersion(func(m *cloud.Machine) string { return m.Status.TalosVersion })
 	s.KubernetesVersion = v.lowestVersion(func(m *cloud.Machine) string { return m.Status.KubernetesVersion })
 	s.Conditions = cluster.WithConditions(s.Conditions, v.now, v.unreachableCondition(v.Machines), v.tenantReadiness(s).condition())

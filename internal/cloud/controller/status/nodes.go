@@ -66,7 +66,7 @@ func (c *Reconciler) lacksCNI(ctx context.Context, v view, nodes []kubeprobe.Nod
 	g := v.Group(cluster.GroupOf(v.activeControlPlane()[0]))
 	unready := slices.ContainsFunc(v.Machines, func(m *cloud.Machine) bool { return m.Status.Connected && !m.Status.Ready })
 	suspected := missing || unready
-	if g == nil || !suspected || v.Tenant.Spec.Plugins.CNI.Type == cloud.CNICilium {
+	if g == nil || !suspected || expectsCilium(v.Tenant) {
 		return false
 	}
 	desired, err := c.Access.Desired(ctx, v.Tenant, v.Patches, g)
@@ -82,10 +82,22 @@ func (c *Reconciler) lacksCNI(ctx context.Context, v view, nodes []kubeprobe.Nod
 	return kubeprobe.LacksCNI(nodes)
 }
 
+// expectsCilium reports whether Cilium has been sent to the cluster of t, or is about to be. A Node
+// without a network is then a fault.
+func expectsCilium(t *cloud.Tenant) bool {
+	cilium := t.Status.Addon(cloud.CNICilium)
+	// The add-on is reported as progressing while the API server restarts.
+	failed := cilium.State == cloudv1.AddonFailed || cluster.CNIMissing(t)
+	return t.Spec.Plugins.CNI.Type == cloud.CNICilium && (cilium.Version != "" || !failed)
+}
+
 func (v *view) cniCondition() meta.Condition {
 	var message string
 	if v.probe.lacksCNI {
 		message = "Nodes are NotReady because no CNI is installed; install one, or set spec.plugins.cni.type to flannel or cilium"
+		if v.Tenant.Spec.Plugins.CNI.Type == cloud.CNICilium {
+			message = "Nodes are NotReady because Cilium is not installed; the condition AddonsNotReady gives the cause"
+		}
 	}
 	return cluster.Abnormal(cloudv1.ConditionCNIMissing, "NotInstalled", message, "AsExpected")
 }

@@ -192,10 +192,6 @@ func (v *view) tenantReadiness(s cloudv1.TenantStatus) readiness {
 	if work.reason != "" && cluster.Condition(s.Conditions, cloudv1.ConditionHalted).Status == meta.ConditionTrue {
 		work.reason = cloudv1.ConditionHalted
 	}
-	addon := v.addonReadiness()
-	if addon.reason == cloudv1.ReasonAddonFailed && work.reason == "MachinesNotReady" {
-		work = addon // Without its CNI, no machine becomes ready.
-	}
 	return cmp.Or(
 		notReadyIf(v.Tenant.Deleting(), "Removing", "tenant is being deleted"),
 		v.restoreReadiness(),
@@ -204,10 +200,10 @@ func (v *view) tenantReadiness(s cloudv1.TenantStatus) readiness {
 		work,
 		notReadyIf(s.Phase != cloudv1.PhaseActive, "Scaling", "tenant is "+string(s.Phase)),
 		notReadyIf(!s.ControlPlaneReady, cloudv1.ConditionEtcdUnhealthy, cmp.Or(etcd.Message, "etcd has no quorum")),
-		notReadyIf(!v.clusterHealthy(s), cloudv1.ConditionAPINotReady, cmp.Or(v.probe.api.Message, "the Kubernetes API is not ready")),
+		notReadyIf(!s.Ready, cloudv1.ConditionAPINotReady, cmp.Or(v.probe.api.Message, "the Kubernetes API is not ready")),
 		v.notFailing(cloudv1.ConditionVolumesDegraded),
 		v.notFailing(cloudv1.ConditionLoadBalancersDegraded),
-		addon,
+		v.addonReadiness(),
 		v.notFailing(cloudv1.ConditionTopologyDegraded),
 	)
 }

@@ -208,7 +208,7 @@ func (c *Reconciler) probe(ctx context.Context, v view) (probeResult, time.Durat
 		v.probe = cached.result
 	}
 	v.probe = c.query(ctx, v)
-	after := c.Timing.NextProbe(v.probe.unknown || !v.clusterHealthy(v.tenantStatus()), time.Since(v.now))
+	after := c.Timing.NextProbe(v.probe.unknown || !v.tenantStatus().Ready, time.Since(v.now))
 	c.probes.Store(v.Tenant.Name, cachedProbe{key, v.probe, time.Now().Add(after)})
 	return v.probe, after
 }

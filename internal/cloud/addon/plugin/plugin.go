@@ -1,4 +1,5 @@
-package talos
+// Package plugin defines the add-ons that implement a tenant's spec.plugins.
+package plugin
 
 import (
 	"cmp"
@@ -14,11 +15,11 @@ import (
 
 const ciliumRepository = "https://helm.cilium.io"
 
-//go:embed plugins/local-path.yaml
+//go:embed local-path.yaml
 var localPathManifest string
 
-// PluginAddons returns the add-ons that implement the plugins of a tenant with the given number of machines.
-func PluginAddons(spec cloudv1.TenantSpec, machines int) (addons []cloudv1.Addon) {
+// Addons returns the add-ons that implement the plugins of a tenant with the given number of machines.
+func Addons(spec cloudv1.TenantSpec, machines int) (addons []cloudv1.Addon) {
 	if cni := spec.Plugins.CNI; cni.Type == cloud.CNICilium {
 		values, _ := yaml.Marshal(ciliumValues(cni.Values, machines)) // They were decoded from YAML.
 		addons = append(addons, cloudv1.Addon{
@@ -78,7 +79,7 @@ func ciliumValues(overrides string, machines int) map[string]any {
 	if machines < 2 {
 		values["operator"] = map[string]any{"replicas": 1} // Its pods cannot share a Node.
 	}
-	if replacesKubeProxy(overrides) {
+	if ReplacesKubeProxy(overrides) {
 		// Without kube-proxy, Cilium reaches the API server through KubePrism, Talos's local proxy.
 		values["k8sServiceHost"] = "localhost"
 		values["k8sServicePort"] = 7445
@@ -94,8 +95,8 @@ func parseValues(text string) map[string]any {
 	return values
 }
 
-// replacesKubeProxy reports whether kubeProxyReplacement is enabled. Older charts use "strict".
-func replacesKubeProxy(values string) bool {
+// ReplacesKubeProxy reports whether kubeProxyReplacement is enabled. Older charts use "strict".
+func ReplacesKubeProxy(values string) bool {
 	switch fmt.Sprint(parseValues(values)["kubeProxyReplacement"]) {
 	case "true", "strict":
 		return true
