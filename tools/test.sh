@@ -88,7 +88,7 @@ prepare() {
 		./test/deploy) need tofu helm promtool ;;
 		./test/talos) need_root && need tofu kubectl talosctl taloslab guest talosim-guest ;;
 		./test) need mosquitto tofu kubectl postgres nginx openstack ;;
-		./internal/cloud/controller/addons) need kubernetes ;;
+		./internal/cloud/controller/addons | ./internal/cloud/etcdarchive) need kubernetes ;;
 		./internal/cloudprovider/storage | ./internal/csinode) need_root && need kubernetes mkfs ;;
 		./internal/cloudprovider/*) need kubernetes ;;
 		./internal/cloud/provider) need tofu openstack ;;

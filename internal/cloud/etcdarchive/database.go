@@ -18,12 +18,14 @@ const (
 	maxPageSize = 64 << 10
 
 	// Offsets within a meta page.
-	magicOffset     = 16
-	versionOffset   = 20
-	pageSizeOffset  = 24
-	pageCountOffset = 56
-	checksumOffset  = 72
-	metaSize        = 80
+	magicOffset       = 16
+	versionOffset     = 20
+	pageSizeOffset    = 24
+	rootOffset        = 32
+	pageCountOffset   = 56
+	transactionOffset = 64
+	checksumOffset    = 72
+	metaSize          = 80
 )
 
 // sectorSize divides the size of every database. etcd uses that to tell whether a file ends with a
@@ -50,8 +52,12 @@ type database struct {
 
 func (d *database) Read(p []byte) (int, error) {
 	if d.minSize == 0 {
-		if err := d.readMeta(); err != nil {
+		pages, err := peekMetaPages(d.file)
+		if err != nil {
 			return 0, err
+		}
+		for _, page := range pages {
+			d.minSize = max(d.minSize, declaredSize(page))
 		}
 	}
 	if d.ended {
@@ -78,22 +84,23 @@ func (d *database) Read(p []byte) (int, error) {
 	return n, nil
 }
 
-// readMeta sets minSize. Like bbolt, it tolerates one damaged meta page, which a power loss can leave.
-func (d *database) readMeta() error {
-	head, err := d.file.Peek(maxPageSize + metaSize)
+// peekMetaPages returns the valid meta pages, which last until the next read. Like bbolt, it tolerates
+// one damaged meta page, which a power loss can leave.
+func peekMetaPages(file *bufio.Reader) (pages [][]byte, _ error) {
+	head, err := file.Peek(maxPageSize + metaSize)
 	if err != nil && !errors.Is(err, io.EOF) {
-		return fmt.Errorf("read the database: %w", err)
+		return nil, fmt.Errorf("read the database: %w", err)
 	}
 	// The second page starts at the page size, which depends on the machine.
 	for _, offset := range []int{0, 4 << 10, 8 << 10, 16 << 10, 32 << 10, maxPageSize} {
-		if offset+metaSize <= len(head) {
-			d.minSize = max(d.minSize, declaredSize(head[offset:]))
+		if offset+metaSize <= len(head) && declaredSize(head[offset:]) > 0 {
+			pages = append(pages, head[offset:])
 		}
 	}
-	if d.minSize == 0 {
-		return fmt.Errorf("%w: it is not an etcd database", ErrCorrupt)
+	if len(pages) == 0 {
+		return nil, fmt.Errorf("%w: it is not an etcd database", ErrCorrupt)
 	}
-	return nil
+	return pages, nil
 }
 
 // declaredSize returns the size of the database that a meta page describes, or zero if it is invalid.

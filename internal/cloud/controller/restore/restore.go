@@ -282,7 +282,15 @@ func (r *Reconciler) recover(ctx context.Context, s *cluster.Snapshot, m *member
 	}
 	name := cluster.Describe(m.machine)
 	return r.Access.Call(ctx, m.machine, func(c *machineapi.Client) error {
-		upload := func(ctx context.Context, _ *cloud.EtcdSnapshot, data io.Reader) error { return c.EtcdUpload(ctx, data) }
+		upload := func(ctx context.Context, _ *cloud.EtcdSnapshot, data io.Reader) error {
+			advanced, err := etcdarchive.AdvanceRevision(data, time.Now(), func(cause error) {
+				r.Logger.WarnContext(ctx, "cannot advance etcd's revision; restart the workers after the restore", "tenant", s.Tenant.Name, "error", cause)
+			})
+			if err != nil {
+				return fmt.Errorf("advance the revision: %w", err)
+			}
+			return c.EtcdUpload(ctx, advanced)
+		}
 		if err := r.read(ctx, s, "uploaded", upload); err != nil {
 			return err
 		}
@@ -300,8 +308,8 @@ func (r *Reconciler) recover(ctx context.Context, s *cluster.Snapshot, m *member
 	})
 }
 
-// finish restarts the workers' kubelets and marks the restore as done. The kubelets' caches are newer
-// than the restored data, and a kubelet whose Node is not in the snapshot registers it only at startup.
+// finish restarts the workers' kubelets and marks the restore as done. A kubelet whose Node is not
+// in the snapshot registers it only at startup.
 func (r *Reconciler) finish(ctx context.Context, s *cluster.Snapshot) error {
 	workers := cluster.Filter(s.Machines, func(m *cloud.Machine) bool {
 		return m.Status.Role == cloudv1.RoleWorker && m.Status.Connected && s.Retained(m)
