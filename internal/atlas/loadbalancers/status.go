@@ -59,6 +59,9 @@ func (r *region) observe(lb *atlas.LoadBalancer) (reason, message string) {
 
 // explainInactive returns why no host is known to answer for lb.
 func (r *region) explainInactive(lb *atlas.LoadBalancer) (reason, message string) {
+	if len(r.hosts) == 0 {
+		return reasonNoHost, "the region has no hosts; add one"
+	}
 	if len(lb.Status.Instances) == 0 {
 		byObstacle := map[string][]string{}
 		for name, host := range r.hosts {
