@@ -26,7 +26,11 @@ type (
 	balancerChange     = resource.Change[atlasv1.LoadBalancerSpec, atlasv1.LoadBalancerStatus]
 )
 
-const kubernetesPort, talosPort, trustdPort = 6443, 50000, 50001
+const (
+	kubernetesPort = 6443
+	talosPort      = 50000
+	trustdPort     = 50001
+)
 
 // controlPlaneLabels returns the labels that a tenant's control-plane VMs share with the load balancer of its API.
 func controlPlaneLabels(t *cloud.Tenant) labels.Set {

@@ -39,7 +39,7 @@ type driver struct {
 	pass *cloudprovider.Pass
 	// owned has the tenant's volumes by name, which is their CSI ID.
 	owned map[string]*atlas.Volume
-	// published has the outcome of each attachment, so that repeating one costs nothing.
+	// published has the error of each unfinished attachment, so that repeating one costs nothing.
 	published map[use]error
 }
 

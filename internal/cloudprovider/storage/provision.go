@@ -67,7 +67,7 @@ func checkClaim(claim *corev1.PersistentVolumeClaim, class *storagev1.StorageCla
 		return unsupported("spec.selector")
 	case ptr.Deref(claim.Spec.VolumeAttributesClassName, "") != "":
 		return unsupported("spec.volumeAttributesClassName")
-	case len(class.Parameters) > 1:
+	case len(class.Parameters) > 1: // The loop below would name a different one in each pass.
 		return unsupported("a parameter of the StorageClass other than " + parameterFSType)
 	case len(class.AllowedTopologies) > 0:
 		return unsupported("the StorageClass's allowedTopologies")

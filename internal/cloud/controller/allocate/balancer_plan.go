@@ -123,7 +123,7 @@ func EndpointCondition(s *cluster.Snapshot, b BalancerState) meta.Condition {
 	case !s.Balanced():
 		reason = "DerivedEndpoint"
 		warning = cloud.EndpointWarning(s.Tenant, controlPlanes)
-	case controlPlanes < 2:
+	case controlPlanes < 2: // A single machine is not expected to be redundant.
 	case vms < 2:
 		warning = "the load balancer forwards only to VMs, and the control plane has fewer than two: add a VM, or set spec.controlPlaneEndpoint"
 	case b.Hosts < 2:
