@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"strings"
 
 	"k8s.io/apimachinery/pkg/labels"
 	"k8s.io/apimachinery/pkg/util/validation/field"
@@ -95,7 +96,7 @@ var TenantInfo = &resource.Info{
 	},
 	Columns: []meta.Column{
 		{Name: "PHASE", JSONPath: "{.status.phase}"},
-		{Name: "READY", JSONPath: "{.status.ready}", Format: meta.FormatBool},
+		{Name: "READY", JSONPath: tenantReadyTemplate(), Format: meta.FormatBool},
 		{Name: "REASON", JSONPath: `{.status.conditions[?(@.type=="Ready")].reason}`},
 		{Name: "MACHINES", JSONPath: "{.status.machines.healthy}/{.status.machines.total}"},
 		{Name: "KUBERNETES", JSONPath: "{.spec.kubernetesVersion}"},
@@ -105,6 +106,19 @@ var TenantInfo = &resource.Info{
 		{Name: "CONTROL-PLANE", JSONPath: "{.status.controlPlaneReady}", Format: meta.FormatBool, Wide: true},
 		{Name: "ENDPOINT", JSONPath: "{.status.controlPlaneEndpoint}", Wide: true},
 	},
+}
+
+// tenantReadyTemplate returns a template that yields "true" only if both the cluster and what the server runs
+// in it are healthy. Unlike the Ready condition, it disregards pending changes to machines.
+func tenantReadyTemplate() string {
+	parts := []string{"{.status.ready}"}
+	for _, reason := range []string{
+		cloudv1.ReasonAddonFailed, cloudv1.ReasonAddonDegraded, cloudv1.ReasonAddonProgressing,
+		cloudv1.ConditionVolumesDegraded, cloudv1.ConditionLoadBalancersDegraded, cloudv1.ConditionTopologyDegraded,
+	} {
+		parts = append(parts, `{.status.conditions[?(@.reason=="`+reason+`")].reason}`)
+	}
+	return strings.Join(parts, "")
 }
 
 // Tenants defines the Tenant kind.
