@@ -154,18 +154,16 @@ func (v view) unfinishedWork(next *cloud.Machine) string {
 			return "the replacement " + cluster.Describe(m) + " is not ready"
 		}
 	}
-	applyFailed := v.Apply.Failures > 0
 	for _, g := range v.Groups {
 		switch {
 		case len(v.FreeSlots(g)) == 0:
 		case cluster.IsControlPlane(next) && cloud.GroupRole(g) == cloudv1.RoleWorker:
-			applyFailed = false // Every apply fails for as long as this worker cannot be created.
 		case g.Spec.Repair.Enabled:
 			return fmt.Sprintf("node group %q is waiting for a new machine", cluster.GroupName(g))
 		}
 	}
-	if applyFailed {
-		return "the last apply has failed, so a replacement may be impossible to create"
+	if v.Apply.Failures > 0 {
+		return "the last apply has failed, so a replacement may be impossible to create; fix its cause, or undo the change that needs it"
 	}
 	return ""
 }

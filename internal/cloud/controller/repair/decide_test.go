@@ -90,6 +90,10 @@ func TestDecide(t *testing.T) {
 			v.replacedAt("w-1", v.now)
 			v.At("w-1").Status.Ready = false
 			v.Group("w").Spec.Count++
+		}},
+		"failing apply with a missing worker": {message: "apply has failed", edit: func(v view) {
+			v.kill("cp-0")
+			v.Group("w").Spec.Count++
 			v.Apply.Failures = 1
 		}},
 		"another is stopped": {due: "w-0", message: "stopped", edit: func(v view) {
