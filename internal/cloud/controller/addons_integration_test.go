@@ -13,6 +13,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/controller/addons"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/talosim"
 )
 
 func TestAddonsAndLocalVolumesSurviveARestore(t *testing.T) {
@@ -74,6 +75,38 @@ func TestRestoredDatabaseKeepsNewerAddons(t *testing.T) {
 			r.kubeAPI().Do(http.MethodGet, "/api/v1/namespaces/default/configmaps/new", nil).Want(want)
 		}, addons.Name)
 	}
+}
+
+func TestRestoredDatabaseKeepsUnreadableAddons(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		install := func(name string) {
+			r.updateSpec("prod", func(s *cloudv1.TenantSpec) {
+				s.Addons = []cloudv1.Addon{{Name: name, Manifest: "{apiVersion: v1, kind: ConfigMap, metadata: {name: " + name + "}}"}}
+			})
+			r.until("only that add-on is managed", func() bool {
+				s := r.snapshot("prod").Tenant.Status
+				return len(s.Addons) == 1 && s.Addon(name).State == cloudv1.AddonHealthy
+			})
+		}
+		r.startProd(1, 0, 0)
+		restore := r.backUpProd()
+		install("lost")
+		m := r.snapshot("prod").Machines[0]
+		r.simulated(m).Inject(talosim.Fault{Kind: talosim.HangAPIServer})
+		r.simulated(m).PowerCycle()
+		restore()
+		r.until("the rollback is found", func() bool {
+			return r.snapshot("prod").Sequence.AddonEpoch > 0 || r.findingOf(prodReference).Type == meta.DifferenceChanged
+		})
+		if r.snapshot("prod").Paused() {
+			r.decide(prodReference, meta.ResolutionEnforce)
+		}
+		r.clear(m)
+		install("first")
+		install("second")
+		r.kubeAPI().Do(http.MethodGet, "/api/v1/namespaces/default/configmaps/lost", nil).Want(http.StatusOK)
+		r.kubeAPI().Do(http.MethodGet, "/api/v1/namespaces/default/configmaps/first", nil).Want(http.StatusNotFound)
+	}, addons.Name)
 }
 
 func TestMachinesDoNotDependOnCiliumsRepository(t *testing.T) {

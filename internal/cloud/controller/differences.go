@@ -131,14 +131,14 @@ func (r *tenantReconciler) resolveRollback(ctx context.Context, s *cluster.Snaps
 		return waiting, ctx.Err()
 	}
 	if len(finding.Fields) == 0 {
-		return cluster.Result{After: cluster.Immediately}, r.resumeUnchanged(ctx, s)
+		return cluster.Result{After: cluster.Immediately}, r.resumeUnchanged(ctx, s, installed)
 	}
 	finding.Enforce = meta.Outcome{
 		Description:  "resume the tenant, and change its cluster to match the database; unsafe changes, such as a Kubernetes downgrade, stay refused",
 		Consequences: append(r.consequencesOfResuming(ctx, observed.Snapshot()), observed.Abandoned()...),
 	}
 	if len(addonFields) > 0 {
-		finding.Enforce.Description += "; add-ons that differ are installed, downgraded or removed"
+		finding.Enforce.Description += "; the add-ons in the spec are installed or downgraded, and any others that are listed here are removed"
 	}
 	if err := observed.CheckEnforce(); err != nil {
 		finding.Enforce = meta.Outcome{Refusal: err.Error()}
@@ -163,7 +163,7 @@ func (r *tenantReconciler) resolveRollback(ctx context.Context, s *cluster.Snaps
 				return err
 			}
 		}
-		return rollback.Resolve(tx, s.Tenant.Name, keepPaused)
+		return rollback.Resolve(tx, s.Tenant.Name, keepPaused, installed.Readable())
 	})
 	if resolution != "" {
 		return cluster.Result{After: cluster.Immediately}, nil
@@ -188,12 +188,12 @@ func acceptCluster(observed *importer.Cluster, installed addons.Installed) (*imp
 }
 
 // resumeUnchanged resumes a tenant whose lost changes made no difference to its cluster.
-func (r *tenantReconciler) resumeUnchanged(ctx context.Context, s *cluster.Snapshot) error {
+func (r *tenantReconciler) resumeUnchanged(ctx context.Context, s *cluster.Snapshot, installed addons.Installed) error {
 	return cluster.Update(ctx, r.Store, s.Tenant, func(tx store.Tx, current *cluster.Snapshot) error {
 		if !rollback.SameState(s, current) {
 			return nil // The change has queued another reconcile.
 		}
-		if err := rollback.Resolve(tx, s.Tenant.Name, false); err != nil {
+		if err := rollback.Resolve(tx, s.Tenant.Name, false, installed.Readable()); err != nil {
 			return err
 		}
 		return differences.Clear(tx, tenantReference(s.Tenant.Name))

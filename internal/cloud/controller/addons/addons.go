@@ -105,7 +105,7 @@ func (r *Reconciler) sync(ctx context.Context, s *cluster.Snapshot, desired []cl
 	}
 	failures, _ := r.failures.LoadOrStore(s.Tenant.Name, loadFailures{})
 	p := &pass{
-		session: connection, loader: r.Loader, timing: r.Timing, logger: r.Logger.With("tenant", s.Tenant.Name), tenantUID: s.Tenant.UID,
+		session: connection, loader: r.Loader, timing: r.Timing, logger: r.Logger.With("tenant", s.Tenant.Name), manager: managerOf(s),
 		checkWritable: func() error { return r.checkWritable(ctx, s) },
 		owners:        map[objectKey]owner{},
 		unserved:      map[objectKey]bool{},

@@ -152,6 +152,7 @@ func (f *fixture) testManifests() {
 	f.Log("A driver stays while it has volumes.")
 	f.create(`{apiVersion: v1, kind: PersistentVolume, metadata: {name: v},
   spec: {accessModes: [ReadWriteOnce], capacity: {storage: 1Gi}, csi: {driver: disk.test, volumeHandle: v}}}`)
+	f.testSeparateOperator(large)
 	f.set()
 	f.until("AddonFailed: .*PersistentVolume v uses it")
 	f.checkExist(true, configMaps+"large-4")
@@ -160,6 +161,22 @@ func (f *fixture) testManifests() {
 	f.until(ready)
 	f.checkExist(false, driver, configMaps+"large-4", secretsPath+"/"+releasePrefix+"large")
 	f.checkExist(true, configMaps+"existing")
+}
+
+func (f *fixture) testSeparateOperator(driver cloudv1.Addon) {
+	f.Log("An operator stays even if its driver belongs to another add-on.")
+	const daemonSets = "/apis/apps/v1/namespaces/kube-system/daemonsets/"
+	f.create(`{apiVersion: rbac.authorization.k8s.io/v1, kind: ClusterRoleBinding, metadata: {name: operator},
+  roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: "system:persistent-volume-provisioner"},
+  subjects: [{kind: ServiceAccount, namespace: kube-system, name: operator}]}`)
+	operator := strings.Replace(idleDaemonSet("operator", "a"), "nodeSelector", "serviceAccountName: operator, nodeSelector", 1)
+	f.set(driver, cloudv1.Addon{Name: "operator", Manifest: operator}, cloudv1.Addon{Name: "plain", Manifest: idleDaemonSet("plain", "a")})
+	f.until(ready)
+	f.set(driver)
+	f.until("AddonFailed: .*operator.* may serve PersistentVolume v")
+	f.remove(daemonSets + "operator")
+	f.until(ready)
+	f.checkExist(false, daemonSets+"plain")
 }
 
 func (f *fixture) remove(path string) {

@@ -1,9 +1,14 @@
 package addons
 
 import (
+	"cmp"
 	"context"
 	"fmt"
+	"maps"
+	"net/http"
+	"slices"
 
+	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud/addon"
 )
 
@@ -72,6 +77,58 @@ func (k *kube) checkProvisionerUnused(ctx context.Context, o located, data *data
 		return volumeInUse(o.Ref, volume)
 	}
 	return nil
+}
+
+// thirdPartyVolume returns a volume whose driver or provisioner is not built in, or "".
+func (d *dataOwners) thirdPartyVolume() string {
+	const localPathProvisioner = "rancher.io/local-path"
+	for _, driver := range slices.Sorted(maps.Keys(d.drivers)) {
+		if driver != "" && driver != cloudv1.CSIDriver && driver != localPathProvisioner {
+			return d.drivers[driver]
+		}
+	}
+	return ""
+}
+
+// checkNoProvisioner returns an error if one of workloads may serve an existing volume. Only its permissions
+// identify a storage operator whose classes and definitions were installed separately.
+func (k *kube) checkNoProvisioner(ctx context.Context, workloads []located, data *dataOwners) error {
+	volume := data.thirdPartyVolume()
+	if volume == "" {
+		return nil
+	}
+	for _, o := range workloads {
+		allowed, err := k.mayCreateVolumes(ctx, o)
+		if err != nil {
+			return fmt.Errorf("check the permissions of %s: %w", o.Ref, err)
+		}
+		if allowed {
+			return finalError{fmt.Errorf("cannot remove %s, which can create volumes and may serve PersistentVolume %s; "+
+				"undo the change or, if no volume needs that workload, delete it with kubectl", o.Ref, volume)}
+		}
+	}
+	return nil
+}
+
+func (k *kube) mayCreateVolumes(ctx context.Context, o located) (bool, error) {
+	var workload struct {
+		Spec struct {
+			Template struct {
+				Spec struct{ ServiceAccountName string }
+			}
+		}
+	}
+	if err := k.get(ctx, o.path, &workload); err != nil {
+		return false, err
+	}
+	account := cmp.Or(workload.Spec.Template.Spec.ServiceAccountName, "default")
+	request := fields{"spec": fields{
+		"user":               "system:serviceaccount:" + o.Namespace + ":" + account,
+		"resourceAttributes": fields{"verb": "create", "resource": "persistentvolumes"},
+	}}
+	var review struct{ Status struct{ Allowed bool } }
+	err := k.do(ctx, http.MethodPost, "/apis/authorization.k8s.io/v1/subjectaccessreviews", request, &review)
+	return review.Status.Allowed, err
 }
 
 // checkNoFinalizers returns an error if a resource of a definition could not be deleted without its operator.

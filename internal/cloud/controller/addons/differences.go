@@ -36,10 +36,13 @@ func (r *Reconciler) Observe(ctx context.Context, s *cluster.Snapshot) Installed
 	return installed
 }
 
+// Readable reports whether the cluster could be read.
+func (in Installed) Readable() bool { return in.releases != nil }
+
 // Differences lists the add-ons for which reconciling s could undo a change that a user has made.
 func (in Installed) Differences(s *cluster.Snapshot) (found []meta.FieldDifference) {
 	desired := in.builtin.desired(s)
-	if in.releases == nil && inputs(s, desired) != "" {
+	if !in.Readable() && inputs(s, desired) != "" {
 		return []meta.FieldDifference{{Field: "add-ons", Stored: "managed", Observed: "unreadable"}}
 	}
 	describe := func(version, spec string) string { return shorten(fmt.Sprintf("%s spec %.8s", version, spec)) }
@@ -63,7 +66,7 @@ func (in Installed) Differences(s *cluster.Snapshot) (found []meta.FieldDifferen
 	}
 	for _, name := range slices.Sorted(maps.Keys(others)) {
 		r := others[name]
-		if r.TenantUID == s.Tenant.UID {
+		if r.Manager == managerOf(s) {
 			add(name, "", describe(r.Version, r.Spec))
 		}
 	}

@@ -82,7 +82,7 @@ func (p *pass) maintain(ctx context.Context, r *release) progress {
 		r.WasHealthy = true
 		r.HealthyVersion = r.Version
 	}
-	if becameHealthy || !r.Applied || r.TenantUID != p.tenantUID {
+	if becameHealthy || !r.Applied || r.Manager != p.manager {
 		r.Applied = true
 		r.Installed = true
 		result.err = cmp.Or(result.err, p.save(ctx, r))

@@ -29,7 +29,7 @@ type pass struct {
 	loader        *source.Loader
 	timing        cluster.Timing
 	logger        *slog.Logger
-	tenantUID     string
+	manager       string
 	checkWritable func() error
 	failures      loadFailures
 
@@ -73,7 +73,7 @@ func (p *pass) run(ctx context.Context, desired []cloudv1.Addon) (statuses []clo
 	}
 	for _, name := range slices.Sorted(maps.Keys(p.releases)) {
 		r := p.releases[name]
-		if unwanted(name) && r.TenantUID == p.tenantUID {
+		if unwanted(name) && r.Manager == p.manager {
 			all = append(all, p.beginRemoval(ctx, r))
 		}
 	}

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"freehold.dev/freehold/internal/cloud/addon"
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
 )
 
 // deletions divides the obsolete objects of a release that still exist, and belong to no other add-on.
@@ -125,10 +126,14 @@ func (p *pass) planDeletions(ctx context.Context, r *release) (plan deletions, _
 		}
 	}
 	mayBeOperator := func(o located) bool { return o.Is(addon.KindDaemonSet, addon.KindDeployment, addon.KindStatefulSet) }
-	if slices.ContainsFunc(plan.others, mayBeOperator) {
-		return plan, p.checkNoDependents(ctx, obsolete, data)
+	workloads := cluster.Filter(plan.others, mayBeOperator)
+	if len(workloads) == 0 {
+		return plan, nil
 	}
-	return plan, nil
+	if err := p.checkNoDependents(ctx, obsolete, data); err != nil {
+		return deletions{}, err
+	}
+	return plan, p.checkNoProvisioner(ctx, workloads, data)
 }
 
 // alwaysKept reports whether deleting o could destroy data, or something that the add-on did not create.

@@ -16,6 +16,7 @@ import (
 
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/addon"
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
 )
 
 const (
@@ -33,8 +34,8 @@ const (
 // release is the index of one revision of an add-on. It is stored in a Secret, together with the
 // bodies of its objects.
 type release struct {
-	// TenantUID keeps a server that has imported the cluster from removing add-ons that it never had.
-	TenantUID string `json:"tenantUID"`
+	// Manager keeps a server from removing add-ons that it never had, after an import or a restore of its database.
+	Manager string `json:"manager"`
 	// Spec is the digest of the add-on's spec. It is empty once the removal has begun.
 	Spec      string    `json:"spec"`
 	Revision  int       `json:"revision"`
@@ -63,10 +64,15 @@ type release struct {
 	bodies []byte
 }
 
+// managerOf returns the Manager of the releases that the controller stores for s.
+func managerOf(s *cluster.Snapshot) string {
+	return fmt.Sprintf("%s/%d", s.Tenant.UID, s.Sequence.AddonEpoch)
+}
+
 // next returns the revision that replaces the objects of r with the given ones.
 func (r *release) next(spec string, objects []addon.Object, now time.Time) *release {
 	next := &release{
-		TenantUID: r.TenantUID, Spec: spec, Revision: r.Revision + 1, StartedAt: now, Installed: r.Installed,
+		Manager: r.Manager, Spec: spec, Revision: r.Revision + 1, StartedAt: now, Installed: r.Installed,
 		HealthyVersion: r.HealthyVersion, name: r.name, secretVersion: r.secretVersion,
 	}
 	var bodies []json.RawMessage
@@ -187,7 +193,7 @@ func (p *pass) save(ctx context.Context, r *release) error {
 	if err := p.checkWritable(); err != nil {
 		return err
 	}
-	r.TenantUID = p.tenantUID
+	r.Manager = p.manager
 	secret := fields{
 		"apiVersion": "v1", "kind": "Secret",
 		"metadata": fields{"name": releasePrefix + r.name, "resourceVersion": r.secretVersion, "labels": fields{labelRelease: r.name}},

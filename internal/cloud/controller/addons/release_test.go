@@ -50,8 +50,8 @@ func TestCiliumSteps(t *testing.T) {
 
 func TestDifferences(t *testing.T) {
 	a := cloudv1.Addon{Name: "a", Namespace: "a"}
-	same := &release{Spec: addon.Digest(a)}
 	s := &cluster.Snapshot{Tenant: &cloud.Tenant{Spec: cloudv1.TenantSpec{Addons: []cloudv1.Addon{a}}}}
+	same := &release{Spec: addon.Digest(a), Manager: managerOf(s)}
 	for name, c := range map[string]struct {
 		releases map[string]*release
 		want     int
@@ -60,7 +60,7 @@ func TestDifferences(t *testing.T) {
 		"upgraded":   {map[string]*release{"a": {Spec: "newer"}}, 1},
 		"removed":    {map[string]*release{"a": {}}, 1},
 		"added":      {map[string]*release{"a": same, "b": same}, 1},
-		"unchanged":  {map[string]*release{"a": same, "removed": {}, "imported": {Spec: "c", TenantUID: "other"}}, 0},
+		"unchanged":  {map[string]*release{"a": same, "removed": {}, "imported": {Spec: "c", Manager: "other"}}, 0},
 	} {
 		if got := (Installed{releases: c.releases}).Differences(s); len(got) != c.want {
 			t.Errorf("%s: got %v", name, got)

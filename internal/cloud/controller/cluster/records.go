@@ -37,6 +37,9 @@ type Sequence struct {
 	RolledBack bool `json:"rolledBack,omitempty"`
 	// PausedTenant is true if the server set spec.paused because of the rollback.
 	PausedTenant bool `json:"pausedTenant,omitempty"`
+	// AddonEpoch changes when a rollback is resolved while the cluster's add-ons cannot be read. Those from
+	// another epoch are never removed, because they may be newer than the database.
+	AddonEpoch int64 `json:"addonEpoch,omitempty"`
 }
 
 // Endpoint is what the controller has determined about a tenant's control-plane endpoint. URL and Slot

@@ -104,13 +104,13 @@ func nextSequence(s *cluster.Snapshot, markers map[string]marker) cluster.Sequen
 	switch {
 	case latest.Number > stored.Number:
 		// The lost changes do not matter if they led back to the same state.
-		return cluster.Sequence{Number: latest.Number, Digest: latest.Digest, RolledBack: latest.Digest != digest}
+		return cluster.Sequence{Number: latest.Number, Digest: latest.Digest, RolledBack: latest.Digest != digest, AddonEpoch: stored.AddonEpoch}
 	case stored.RolledBack:
 		return stored // Only Resolve ends a rollback.
 	case reused:
-		return cluster.Sequence{Number: stored.Number, Digest: stored.Digest, RolledBack: true}
+		return cluster.Sequence{Number: stored.Number, Digest: stored.Digest, RolledBack: true, AddonEpoch: stored.AddonEpoch}
 	case stored.Digest != digest:
-		return cluster.Sequence{Number: stored.Number + 1, Digest: digest}
+		return cluster.Sequence{Number: stored.Number + 1, Digest: digest, AddonEpoch: stored.AddonEpoch}
 	}
 	return stored
 }

@@ -179,8 +179,8 @@ func keepTalosUpgrades(tx store.Tx, s *cluster.Snapshot) error {
 }
 
 // Resolve makes the stored state of a tenant that was rolled back its latest one. It resumes the
-// tenant, unless keepPaused is set or a user had paused it.
-func Resolve(tx store.Tx, tenant string, keepPaused bool) error {
+// tenant, unless keepPaused is set or a user had paused it. Unless sawAddons is set, it starts a new add-on epoch.
+func Resolve(tx store.Tx, tenant string, keepPaused, sawAddons bool) error {
 	s, err := cluster.Read(tx, tenant)
 	if err != nil {
 		return fmt.Errorf("read tenant %s: %w", tenant, err)
@@ -188,7 +188,11 @@ func Resolve(tx store.Tx, tenant string, keepPaused bool) error {
 	if err := setPaused(tx, s.Tenant, keepPaused || !s.Sequence.PausedTenant); err != nil {
 		return err
 	}
-	return cluster.SequenceRecord.Write(tx, s.Tenant.UID, cluster.Sequence{Number: s.Sequence.Number + 1, Digest: desiredDigest(s)})
+	next := cluster.Sequence{Number: s.Sequence.Number + 1, Digest: desiredDigest(s), AddonEpoch: s.Sequence.AddonEpoch}
+	if !sawAddons {
+		next.AddonEpoch = next.Number
+	}
+	return cluster.SequenceRecord.Write(tx, s.Tenant.UID, next)
 }
 
 func setPaused(tx store.Tx, t *cloud.Tenant, paused bool) error {
