@@ -73,11 +73,11 @@ func (d device) ensureFileSystem(ctx context.Context, fsType string) (string, er
 // checkExt4 makes the repairs that are safe without an operator. Like the mounter of Kubernetes, it returns an
 // error only if damage remains, and not if the check cannot run, as when another namespace has d mounted.
 func (p *Plugin) checkExt4(ctx context.Context, d device) error {
-	const corrected, uncorrected = 1, 4 // exit codes of e2fsck
+	const corrected, uncorrected = 1, 4 // bits of e2fsck's exit code
 	output, err := exec.CommandContext(context.WithoutCancel(ctx), "e2fsck", "-p", string(d)).CombinedOutput()
 	exit, exited := errors.AsType[*exec.ExitError](err)
 	switch {
-	case exited && exit.ExitCode() == uncorrected:
+	case exited && exit.ExitCode()&uncorrected != 0:
 		return status.Errorf(codes.FailedPrecondition, "the file system is damaged; stop the pod, attach the volume to another VM, and run e2fsck there: %.1000s",
 			bytes.TrimSpace(output))
 	case exited && exit.ExitCode() == corrected:

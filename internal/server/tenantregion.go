@@ -107,6 +107,9 @@ func (tenantRegion) CheckRoom(r store.Reader, replacement cluster.Replacement) e
 	if err != nil {
 		return fmt.Errorf("read VM %s: %w", replacement.OldVM, err)
 	}
+	if err := checkImageReady(r, replacement.Image); err != nil {
+		return err
+	}
 	selector, err := labels.Parse(replacement.HostSelector)
 	if err != nil {
 		return fmt.Errorf("parse the host selector: %w", err)
@@ -119,6 +122,21 @@ func (tenantRegion) CheckRoom(r store.Reader, replacement cluster.Replacement) e
 		return fmt.Errorf("place the replacement: %w", err)
 	}
 	return addresses.CheckReplacement(r, old, replacement.AddressPool)
+}
+
+// checkImageReady accepts an empty name, because the catalog's image is imported on demand.
+func checkImageReady(r store.Reader, name string) error {
+	if name == "" {
+		return nil
+	}
+	image, err := atlas.Lookup(r, atlas.Images, name)
+	if err != nil {
+		return fmt.Errorf("read image %s: %w", name, err)
+	}
+	if image == nil || image.Deleting() || !atlas.IsTrue(image.Status.Readiness, meta.ConditionReady) {
+		return fmt.Errorf("image %q is missing or not ready", name)
+	}
+	return nil
 }
 
 func (tenantRegion) Abandon(tx store.Tx, t *cloud.Tenant, name string) error {

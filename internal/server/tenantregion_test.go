@@ -48,7 +48,7 @@ func TestRoomForReplacement(t *testing.T) {
 	expect := func(refusal string, hosts cluster.HostCount) {
 		t.Helper()
 		r.View(func(reader store.Reader) error {
-			err := tenantRegion{}.CheckRoom(reader, cluster.Replacement{OldVM: old.Name, Resources: atlasv1.Resources{MemoryMiB: 4096}})
+			err := tenantRegion{}.CheckRoom(reader, cluster.Replacement{OldVM: old.Name, Image: "talos", Resources: atlasv1.Resources{MemoryMiB: 4096}})
 			if (err == nil) != (refusal == "") || (err != nil && !strings.Contains(err.Error(), refusal)) {
 				t.Errorf("got %v, want %q", err, refusal)
 			}
@@ -59,6 +59,8 @@ func TestRoomForReplacement(t *testing.T) {
 			return err
 		})
 	}
+	expect("is missing", cluster.HostCount{Total: 1})
+	r.AddImage("talos")
 	expect("", cluster.HostCount{Total: 1}) // The old VM frees its memory and address.
 
 	atlastest.Edit(r, atlas.Hosts, "h1", func(h *atlas.Host) { h.Status.Conditions = nil })

@@ -84,7 +84,7 @@ func choosePool(r store.Reader, spec *atlasv1.ReservedAddressSpec) (_ field.Erro
 	if !spec.Address.IsValid() {
 		spec.AddressPool, _, err = defaultPool(r)
 		if spec.AddressPool == "" {
-			return field.ErrorList{field.Required(path, "the region has no default address pool")}, err
+			return field.ErrorList{field.Required(path, `the region has no default address pool; see "freehold create address-pool --help"`)}, err
 		}
 		return nil, nil
 	}

@@ -28,8 +28,9 @@ func (r *Registry) applyCommand() *cobra.Command {
 
 Each document has kind, metadata and spec. A resource with a parent names it in a top-level field,
 such as "tenant: prod" or "node: local". The order does not matter: the server validates all manifests
-together, and stores all of them or none. The fields patchFile, configFile, userDataFile, valuesFile and
-valueFile name a file, relative to the manifest, with the content of the field without that suffix.
+together, and stores all of them or none. The fields patchFile, configFile, userDataFile, valuesFile,
+valueFile and manifestFile name a file, relative to the manifest, with the content of the field without
+that suffix.
 
 The manifest replaces the whole spec. Labels and annotations are merged; one is removed if it is null, or
 if the object's previous manifest had it. Status and server-owned metadata are ignored. Nothing is

@@ -103,6 +103,7 @@ export type FieldPath =
   | `spec.rootfs.${keyof API.ImageSource}`
   | `spec.hardware.${keyof API.AtlasHardware}`
   | `spec.ports[0].${keyof API.LoadBalancerPort | `healthCheck.${"port" | "path"}`}`
+  | `spec.limits.${keyof API.Limits}`
   | `spec.retention.${keyof API.Retention}`
   | `spec.etcdSnapshots.${keyof API.EtcdSnapshotPolicy}`
   | `spec.network.firewall.${keyof API.Firewall}`

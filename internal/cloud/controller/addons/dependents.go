@@ -7,6 +7,7 @@ import (
 	"maps"
 	"net/http"
 	"slices"
+	"strings"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud/addon"
@@ -91,35 +92,44 @@ func (d *dataOwners) thirdPartyVolume() string {
 }
 
 // checkNoProvisioner returns an error if one of workloads may serve an existing volume. Only its permissions
-// identify a storage operator whose classes and definitions were installed separately.
+// and mounts identify a storage operator whose classes and definitions were installed separately.
 func (k *kube) checkNoProvisioner(ctx context.Context, workloads []located, data *dataOwners) error {
 	volume := data.thirdPartyVolume()
 	if volume == "" {
 		return nil
 	}
 	for _, o := range workloads {
-		allowed, err := k.mayCreateVolumes(ctx, o)
+		allowed, err := k.mayServeVolumes(ctx, o)
 		if err != nil {
 			return fmt.Errorf("check the permissions of %s: %w", o.Ref, err)
 		}
 		if allowed {
-			return finalError{fmt.Errorf("cannot remove %s, which can create volumes and may serve PersistentVolume %s; "+
+			return finalError{fmt.Errorf("cannot remove %s, which can create or mount volumes and may serve PersistentVolume %s; "+
 				"undo the change or, if no volume needs that workload, delete it with kubectl", o.Ref, volume)}
 		}
 	}
 	return nil
 }
 
-func (k *kube) mayCreateVolumes(ctx context.Context, o located) (bool, error) {
+func (k *kube) mayServeVolumes(ctx context.Context, o located) (bool, error) {
 	var workload struct {
 		Spec struct {
 			Template struct {
-				Spec struct{ ServiceAccountName string }
+				Spec struct {
+					ServiceAccountName string
+					Volumes            [32]struct{ HostPath struct{ Path string } }
+				}
 			}
 		}
 	}
 	if err := k.get(ctx, o.path, &workload); err != nil {
 		return false, err
+	}
+	for _, volume := range workload.Spec.Template.Spec.Volumes {
+		registersWithKubelet := strings.Contains(volume.HostPath.Path, "/plugins_registry")
+		if registersWithKubelet {
+			return true, nil
+		}
 	}
 	account := cmp.Or(workload.Spec.Template.Spec.ServiceAccountName, "default")
 	request := fields{"spec": fields{

@@ -15,7 +15,7 @@ type Region interface {
 	VMs(r store.Reader, t *cloud.Tenant) (VMs, error)
 	// CountHosts counts the hosts that are not cordoned.
 	CountHosts(r store.Reader) (HostCount, error)
-	// CheckRoom returns an error unless there would be a host and an address for the replacement.
+	// CheckRoom returns an error unless there would be an image, a host and an address for the replacement.
 	CheckRoom(r store.Reader, replacement Replacement) error
 	// Abandon deletes a VM and hides it from the tenant's applies, which would wait for its host. The VM
 	// keeps its name, addresses and volumes until that host has stopped it or is removed.
@@ -79,8 +79,8 @@ type HostCount struct{ Total, Down int }
 type Replacement struct {
 	OldVM     string
 	Resources atlasv1.Resources
-	// AddressPool and HostSelector are optional.
-	AddressPool, HostSelector string
+	// Image, AddressPool and HostSelector are optional.
+	Image, AddressPool, HostSelector string
 }
 
 // VMs lists the virtual machines of a tenant.

@@ -13,6 +13,9 @@ import (
 	"freehold.dev/freehold/internal/cloud/controller/disruption"
 )
 
+// maxWait is how long a repair that is due may wait for other work before that raises a warning.
+const maxWait = 30 * time.Minute
+
 // outage identifies one disconnection of one machine, during which nothing happened that makes its VM boot.
 type outage struct {
 	machine        string
@@ -106,6 +109,8 @@ func (v view) decideMachine(d *decision, m *cloud.Machine, previous timers) {
 		d.note(cloudv1.ReasonWaiting, "%s is replaced unless it returns by %s", cluster.Describe(m), deadline.UTC().Format(time.RFC3339))
 	case !v.Tenant.Status.APIReady:
 		d.note(cloudv1.ReasonWaiting, "waiting to replace %s: %s", cluster.Describe(m), apiNotReady)
+	case wait != "" && v.now.After(deadline.Add(maxWait)):
+		d.block(m, &blocker{reason: cloudv1.ReasonRepairBlocked, message: wait})
 	case wait != "":
 		d.note(cloudv1.ReasonWaiting, "waiting to replace %s: %s", cluster.Describe(m), wait)
 	default:

@@ -147,7 +147,7 @@ func checkNode(node *kubeprobe.Node, vm *cluster.VM) error {
 func (r *Reconciler) checkReplaceable(reader store.Reader, v view, m *cloud.Machine) error {
 	config := v.Group(cluster.GroupOf(m)).Spec.ProviderConfig
 	replacement := cluster.Replacement{
-		OldVM: v.vms.Of(m).Name, Resources: r.Modules.VMResources(config),
+		OldVM: v.vms.Of(m).Name, Image: r.Modules.VMImage(config), Resources: r.Modules.VMResources(config),
 		AddressPool: r.Modules.VMAddressPool(config), HostSelector: r.Modules.VMHostSelector(config),
 	}
 	return cmp.Or(

@@ -9,6 +9,7 @@ export function limitFields({ limits = {} }) {
   /**
    * @param {keyof API.Limits} key
    * @param {number} unit
+   * @returns {Partial<UI.Field>}
    */
   const field = (key, unit = 1) => ({
     type: "number",

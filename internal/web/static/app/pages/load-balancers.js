@@ -48,7 +48,7 @@ function Overview({ object: { spec, status } }) {
 
 /** @param {UI.Values} values */
 const portOf = (values) => ({
-  protocol: values.protocol,
+  protocol: /** @type {API.LoadBalancerPort["protocol"]} */ (values.protocol),
   port: Number(values.port),
   targetPort: Number(values.targetPort) || undefined,
   healthCheck: { port: Number(values.checkPort) || undefined, path: values.checkPath || undefined },
