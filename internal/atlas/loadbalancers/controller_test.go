@@ -96,7 +96,7 @@ func (f *fixture) allocated() int64 {
 }
 
 // settle outlasts the grace period of a host and two further reports.
-func settle() { time.Sleep(40 * time.Second) }
+func settle() { <-time.After(40 * time.Second) }
 
 // want checks the message of the Ready condition, and which hosts have been given web.
 func (f *fixture) want(message string, instances ...string) {
@@ -180,7 +180,7 @@ func TestUnreachableHostKeepsItsRoutesAndGetsASubstitute(t *testing.T) {
 	run(t, func(t *testing.T, f *fixture) {
 		before := f.web().Status
 		f.Host(before.Host).SetDown(true)
-		time.Sleep(7 * time.Second) // the host still counts as Ready
+		<-time.After(7 * time.Second) // the host still counts as Ready
 		if f.web().Status.Host == before.Host {
 			t.Error("the last report of the dead host hides its successor")
 		}

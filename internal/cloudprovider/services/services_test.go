@@ -49,21 +49,21 @@ func run(t *testing.T, test func(t *testing.T, env *cloudprovidertest.Env, api *
 func TestAddressOutlivesItsServiceBriefly(t *testing.T) {
 	run(t, func(t *testing.T, env *cloudprovidertest.Env, api *cloudprovidertest.API, address string) {
 		api.Delete(collection + "/web")
-		time.Sleep(releaseDelay / 2)
+		<-time.After(releaseDelay / 2)
 		createService(api, "web", "")
 		if got := awaitAddress(api, "web"); got != address {
 			t.Errorf("the address changed from %s to %s", address, got)
 		}
 		env.Host("h2").SetDown(true)
 		api.Delete(collection + "/web")
-		time.Sleep(2 * releaseDelay)
+		<-time.After(2 * releaseDelay)
 		createService(api, "web", "")
 		if awaitAddress(api, "web") == address {
 			t.Error("the address was reused while a host may have it")
 		}
 		env.Host("h2").SetDown(false)
 		api.Patch(collection+"/web", `{spec: {type: ClusterIP}}`)
-		time.Sleep(2 * releaseDelay)
+		<-time.After(2 * releaseDelay)
 		if left := atlastest.List(env.Region, atlas.LoadBalancers); len(left) > 0 {
 			t.Errorf("%s remains", left[0].Name)
 		}
@@ -112,7 +112,7 @@ func TestOccupiedAddressIsSkipped(t *testing.T) {
 			h.SetOccupied(printer)
 		}
 		createService(api, "second", "")
-		time.Sleep(conflictDelay)
+		<-time.After(conflictDelay)
 		if got := awaitAddress(api, "second"); got != printer.Next().String() {
 			t.Errorf("got %s, want the address after %s", got, printer)
 		}
@@ -123,7 +123,7 @@ func TestOtherImplementationsAreLeftAlone(t *testing.T) {
 	run(t, func(t *testing.T, env *cloudprovidertest.Env, api *cloudprovidertest.API, _ string) {
 		createService(api, "classed", "loadBalancerClass: example.com/lb")
 		api.Patch(collection+"/web/status", `{status: {loadBalancer: {ingress: [{ip: 198.51.100.1, ipMode: VIP}]}}}`)
-		time.Sleep(2 * releaseDelay)
+		<-time.After(2 * releaseDelay)
 		if got, left := awaitAddress(api, "web"), atlastest.List(env.Region, atlas.LoadBalancers); got != "198.51.100.1" || len(left) > 0 {
 			t.Errorf("got %s and %d load balancers", got, len(left))
 		}

@@ -121,7 +121,7 @@ func TestLastSurvivorYieldsOnlyOnce(t *testing.T) {
 	run(t, func(t *testing.T, l *lan) {
 		l.cutOffFirst()
 		l.locked(func() { l.hosts[1].unplugged, l.hosts[2].unplugged = true, true })
-		time.Sleep(time.Minute)
+		<-time.After(time.Minute)
 		l.want(0)
 		if r := l.hosts[0].manager.Reports()[0]; r.Term != 2 || r.Error != nil {
 			t.Errorf("got %+v", r)
@@ -157,7 +157,7 @@ func TestBackendOutages(t *testing.T) {
 	run(t, func(t *testing.T, l *lan) {
 		h := l.hosts[0]
 		l.locked(func() { l.dead = []netip.Addr{backendA, backendB} })
-		time.Sleep(2 * checkInterval)
+		<-time.After(2 * checkInterval)
 		if len(h.port().Backends) != 2 {
 			t.Error("a pause removed the backends")
 		}

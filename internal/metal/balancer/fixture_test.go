@@ -97,7 +97,7 @@ func (l *lan) locked(f func()) {
 // want checks which hosts answer for the address after the 15 seconds that a failover may take.
 func (l *lan) want(owners ...int) {
 	l.t.Helper()
-	time.Sleep(15 * time.Second)
+	<-time.After(15 * time.Second)
 	var got []int
 	l.locked(func() { got = l.owners() })
 	if !slices.Equal(got, owners) {
@@ -147,7 +147,7 @@ func (h *host) BalancerSlots() (map[int][]netip.Addr, error) {
 }
 
 func (h *host) ProbeAddress(_ context.Context, a netip.Addr) error {
-	time.Sleep(300 * time.Millisecond)
+	<-time.After(300 * time.Millisecond)
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	taken := h.occupied || slices.ContainsFunc(h.owners(), func(i int) bool { return h.hosts[i] != h })
