@@ -19,4 +19,4 @@ spec:
             - name: CONFIG
               value: >
                 {"cniVersion": "0.4.0", "name": "lab", "plugins": [{"type": "bridge", "bridge": "cni0",
-                "isGateway": true, "ipam": {"type": "host-local", "subnet": "10.244.0.0/24"}}]}
+                "isDefaultGateway": true, "ipam": {"type": "host-local", "subnet": "10.244.0.0/24"}}]}
