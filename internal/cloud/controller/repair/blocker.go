@@ -15,7 +15,7 @@ import (
 const minLifetime = 24 * time.Hour
 
 const (
-	nodeMayLive = "Kubernetes has not reported its Node as unreachable"
+	nodeMayLive = "the cluster has not reported its Node as unreachable"
 	apiNotReady = "the Kubernetes API is not ready, so it cannot confirm that a machine is dead"
 )
 
