@@ -51,12 +51,20 @@ func unreachableNodes(machines []*cloud.Machine, nodes []kubeprobe.Node) map[boo
 	unreachable := map[boot]bool{}
 	for _, m := range machines {
 		if node := kubeprobe.FindNode(nodes, cluster.NodeName(m)); node != nil {
-			unreachable[bootOf(m)] = node.Unreachable()
+			unreachable[bootOf(m)] = node.Unreachable() || predatesBoot(node, m)
 		} else if m.Status.NodeRegistered {
 			unreachable[bootOf(m)] = true
 		}
 	}
 	return unreachable
+}
+
+// predatesBoot reports whether the Node of a control-plane machine still describes another boot. After a restore
+// or a power failure it is Ready, as are its pods, because no controller was running to notice the outage.
+func predatesBoot(node *kubeprobe.Node, m *cloud.Machine) bool {
+	reported := node.Status.NodeInfo.BootID
+	known := reported != "" && m.Status.BootID != ""
+	return runsControlPlane(m) && known && reported != m.Status.BootID
 }
 
 // lacksCNI reports whether the cluster is waiting for its user to install a CNI. Talos does not say
