@@ -125,14 +125,6 @@ linters:
             - freehold.dev/freehold/internal/testkit
             - freehold.dev/freehold/client/agent
             - freehold.dev/freehold/internal/agent
-        csinode:
-          files: ["**/internal/csinode/**", "!$test"]
-          list-mode: lax
-          deny: *module
-          allow:
-            - freehold.dev/freehold/api
-            - freehold.dev/freehold/internal/kernel
-            - freehold.dev/freehold/internal/csinode
         domain-logic:
           files: ["**/internal/hub/*.go", "**/internal/metal/vm/*.go", "**/internal/metal/image/*.go", "**/internal/metal/network/*.go", "!$test"]
           deny:
