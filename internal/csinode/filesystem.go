@@ -77,7 +77,7 @@ func (p *Plugin) checkExt4(ctx context.Context, d device) error {
 	output, err := exec.CommandContext(context.WithoutCancel(ctx), "e2fsck", "-p", string(d)).CombinedOutput()
 	exit, exited := errors.AsType[*exec.ExitError](err)
 	switch {
-	case exited && exit.ExitCode()&uncorrected != 0:
+	case exited && exit.Exited() && exit.ExitCode()&uncorrected != 0:
 		return status.Errorf(codes.FailedPrecondition, "the file system is damaged; stop the pod, attach the volume to another VM, and run e2fsck there: %.1000s",
 			bytes.TrimSpace(output))
 	case exited && exit.ExitCode() == corrected:

@@ -99,11 +99,11 @@ func (k *kube) checkNoProvisioner(ctx context.Context, workloads []located, data
 		return nil
 	}
 	for _, o := range workloads {
-		allowed, err := k.mayServeVolumes(ctx, o)
+		serves, err := k.mayServeVolumes(ctx, o)
 		if err != nil {
-			return fmt.Errorf("check the permissions of %s: %w", o.Ref, err)
+			return fmt.Errorf("inspect %s: %w", o.Ref, err)
 		}
-		if allowed {
+		if serves {
 			return finalError{fmt.Errorf("cannot remove %s, which can create or mount volumes and may serve PersistentVolume %s; "+
 				"undo the change or, if no volume needs that workload, delete it with kubectl", o.Ref, volume)}
 		}
@@ -117,7 +117,7 @@ func (k *kube) mayServeVolumes(ctx context.Context, o located) (bool, error) {
 			Template struct {
 				Spec struct {
 					ServiceAccountName string
-					Volumes            [32]struct{ HostPath struct{ Path string } }
+					Volumes            [256]struct{ HostPath struct{ Path string } } // A slice would let a tenant exhaust memory.
 				}
 			}
 		}

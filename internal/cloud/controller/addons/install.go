@@ -64,7 +64,8 @@ func (p *pass) maintain(ctx context.Context, r *release) progress {
 		p.unknown = r.name
 		return progress{name: r.name, err: err}
 	}
-	if result.err = p.recordFinished(ctx, r, members); result.err != nil {
+	result.err = p.recordFinished(ctx, r, members)
+	if result.err != nil {
 		return result
 	}
 	result.waiting, result.err = p.applyAll(ctx, r, members)
