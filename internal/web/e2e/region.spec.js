@@ -143,7 +143,7 @@ test("a load balancer is created, shows its VMs and is deleted", async ({ ui }) 
   await ui.click("Create load balancer");
   await expect(ui.card("Virtual machines")).toContainText(/web.*Healthy/);
   await ui.review("load-balancer");
-  await ui.act("Delete", { "Type front to confirm": "front" });
+  await ui.act("Delete");
   await expect(ui.main).toContainText("There are no load balancers yet");
 });
 
