@@ -14,6 +14,7 @@ import (
 	"freehold.dev/freehold/client"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/atlastest"
+	"freehold.dev/freehold/internal/talosim"
 )
 
 func TestMachinesOnDeadHostAreReplaced(t *testing.T) {
@@ -93,4 +94,29 @@ func TestTenantIsDeletedWithoutItsDeadHost(t *testing.T) {
 	})
 	c.createTenant()
 	c.awaitCondition(cloudv1.ConditionApplied, meta.ConditionFalse, "delete host "+host+" --force")
+}
+
+func TestEndpointAvoidsAHungAPIServer(t *testing.T) {
+	c := newCloud(t)
+	c.region.AddHost("h3", atlastest.Capacity(4096))
+	c.createTenantOf(cloudv1.NodeGroupSpec{Count: 3})
+	c.awaitCondition(meta.ConditionReady, meta.ConditionTrue, "")
+	awaitBackends := func(want ...string) {
+		c.until("the endpoint's VMs to change", func() (any, bool) {
+			var got []string
+			for _, backend := range atlastest.Get(c.region, atlas.LoadBalancers, "prod-api").Status.Backends {
+				got = append(got, backend.VirtualMachine)
+			}
+			return got, slices.Equal(got, want)
+		})
+	}
+	machine := c.sim.Machine(c.vm("prod-cp-0").Status.PublicIPv4)
+	if err := machine.Inject(talosim.Fault{Kind: talosim.HangAPIServer}); err != nil {
+		t.Fatal(err)
+	}
+	awaitBackends("prod-cp-1", "prod-cp-2")
+	if err := machine.Clear(talosim.HangAPIServer); err != nil {
+		t.Fatal(err)
+	}
+	awaitBackends("prod-cp-0", "prod-cp-1", "prod-cp-2")
 }
