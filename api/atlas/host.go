@@ -31,6 +31,8 @@ type HostStatus struct {
 
 	UnknownVolumes []UnknownVolume `json:"unknownVolumes,omitempty" doc:"Volumes on the host that the server does not use. Each has a difference, through which it can be adopted or deleted."`
 
+	UnknownLoadBalancers []UnknownLoadBalancer `json:"unknownLoadBalancers,omitempty" doc:"Load balancers on the host that another server has configured. Each has a difference, through which it can be adopted or deleted."`
+
 	Features HostFeatures `json:"features,omitzero" doc:"The optional hardware that the host can give to VMs."`
 }
 
@@ -77,6 +79,13 @@ type UnknownVM struct {
 	ID string `json:"id" doc:"The VM's ID on its host."`
 	Resources
 	Addresses []netip.Addr `json:"addresses,omitempty" doc:"Its mesh and public addresses, which no other VM is given."`
+}
+
+// UnknownLoadBalancer is an instance of a load balancer that a host had before it joined this server.
+type UnknownLoadBalancer struct {
+	ID        string       `json:"id" doc:"The load balancer's ID on its hosts."`
+	Addresses []netip.Addr `json:"addresses" doc:"Its mesh and public addresses, which nothing else is given."`
+	Deleting  bool         `json:"deleting,omitempty" doc:"Whether it was deleted, and the host has yet to drop it."`
 }
 
 // HostToken lets one host join.

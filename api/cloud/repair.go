@@ -7,8 +7,10 @@ const DefaultRepairAfterSeconds = 600
 
 // RepairPolicy configures the automatic replacement of a node group's dead machines.
 type RepairPolicy struct {
-	Enabled      bool `json:"enabled,omitempty" doc:"Replace a machine that neither the server nor Kubernetes hears from. Its boot disk is deleted, including hostPath and Longhorn data; its Freehold volumes are kept. Only for the atlas provider. Nothing is replaced in a tenant with the local-path plugin."`
+	Enabled      bool `json:"enabled,omitempty" doc:"Replace a machine that neither the server nor Kubernetes hears from. Its boot disk is deleted; its Freehold volumes are kept. Only for the atlas provider. Nothing is replaced in a tenant with the local-path plugin."`
 	AfterSeconds int  `json:"afterSeconds,omitempty" minimum:"0" doc:"How long a machine must stay dead. It should exceed the time that a host takes to reboot. From 120 seconds to 30 days; 0 means the default of 600."`
+
+	IgnoreOtherVolumes bool `json:"ignoreOtherVolumes,omitempty" doc:"Replace a machine even if it may store or use a PersistentVolume that is not a Freehold volume. Set it only if that storage keeps its data elsewhere and fences lost nodes."`
 }
 
 // Repair records the automatic replacement of a machine.

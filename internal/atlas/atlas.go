@@ -129,13 +129,17 @@ func holderOf(o *store.Object) []string {
 
 func addressesOf(o *store.Object) []string {
 	var status struct {
-		Registration struct{ Address, ServerURL string }
-		UnknownVMs   []atlasv1.UnknownVM
+		Registration         struct{ Address, ServerURL string }
+		UnknownVMs           []atlasv1.UnknownVM
+		UnknownLoadBalancers []atlasv1.UnknownLoadBalancer
 	}
 	_ = json.Unmarshal(o.Status, &status)
 	values := []string{status.Registration.Address}
 	if server, err := url.Parse(status.Registration.ServerURL); err == nil && server.Hostname() != "" {
 		values = append(values, server.Hostname())
+	}
+	for _, lb := range status.UnknownLoadBalancers {
+		values = append(values, withNetworks(lb.Addresses)...)
 	}
 	return append(values, vmAddresses(status.UnknownVMs)...)
 }
@@ -143,9 +147,14 @@ func addressesOf(o *store.Object) []string {
 // vmAddresses returns the addresses of vms, and the prefixes of their networks.
 func vmAddresses(vms []atlasv1.UnknownVM) (values []string) {
 	for _, vm := range vms {
-		for _, a := range vm.Addresses {
-			values = append(values, a.String(), NetworkOf(a).String())
-		}
+		values = append(values, withNetworks(vm.Addresses)...)
+	}
+	return values
+}
+
+func withNetworks(addresses []netip.Addr) (values []string) {
+	for _, a := range addresses {
+		values = append(values, a.String(), NetworkOf(a).String())
 	}
 	return values
 }

@@ -5,8 +5,13 @@ import (
 	"fmt"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/kernel/differences"
 	"freehold.dev/freehold/internal/kernel/store"
 )
+
+// LoadBalancerKind is the kind of a load balancer in the API.
+const LoadBalancerKind = "LoadBalancer"
 
 // LoadBalancer is a stored load balancer.
 type LoadBalancer = store.Resource[atlasv1.LoadBalancerSpec, atlasv1.LoadBalancerStatus]
@@ -38,4 +43,17 @@ func FindLoadBalancers(r store.Reader, index, value string) ([]*LoadBalancer, er
 		return nil, fmt.Errorf("find load balancers by %s: %w", index, err)
 	}
 	return found, nil
+}
+
+// UnknownBalancerReference returns the object of the difference of an unknown load balancer.
+func UnknownBalancerReference(id string) meta.ObjectReference {
+	return meta.ObjectReference{Kind: LoadBalancerKind, Name: id}
+}
+
+// DescribeUnknownBalancer says what must happen for a host to be rid of lb.
+func DescribeUnknownBalancer(lb atlasv1.UnknownLoadBalancer) string {
+	if lb.Deleting {
+		return "waiting for the host to drop it"
+	}
+	return "the server does not know it; " + differences.Hint(UnknownBalancerReference(lb.ID))
 }

@@ -26,6 +26,12 @@ func DecodeSigned(key []byte, record string, value any) bool {
 	return hmac.Equal([]byte(signature), []byte(sign(key, text))) && json.Unmarshal([]byte(text), value) == nil
 }
 
+// DecodeUnverified is like [DecodeSigned], but accepts any signature. The result is untrusted input.
+func DecodeUnverified(record string, value any) bool {
+	_, text, _ := strings.Cut(record, " ")
+	return json.Unmarshal([]byte(text), value) == nil
+}
+
 func sign(key []byte, text string) string {
 	mac := hmac.New(sha256.New, key)
 	mac.Write([]byte(text))

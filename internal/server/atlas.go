@@ -92,7 +92,9 @@ func (s *Server) buildAtlas(ctx context.Context) error {
 	if err := disks.Add(s.controllers); err != nil {
 		return err
 	}
-	balancers := &loadbalancers.Controller{Store: s.Store, Logger: s.Logger, Mesh: s.atlas.mesh, RecordKey: s.rootKey.Key("freehold atlas load balancer key")}
+	balancers := &loadbalancers.Controller{
+		Store: s.Store, Logger: s.Logger, Mesh: s.atlas.mesh, RecordKey: s.rootKey.Key("freehold atlas load balancer key"), OwnerExists: isTenantUID,
+	}
 	if err := balancers.Add(s.controllers); err != nil {
 		return err
 	}

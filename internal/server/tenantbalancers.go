@@ -160,6 +160,11 @@ func ownedBalancers(d *balancerDefinition) *balancerDefinition {
 	return d
 }
 
+func isTenantUID(r store.Reader, uid string) (bool, error) {
+	tenant, err := owningTenant(r, uid)
+	return tenant != nil, err
+}
+
 // checkBalancerOwner keeps users from giving a load balancer to a tenant; otherwise a copy of the endpoint's
 // manifest could take its place. old is nil for a new load balancer.
 func checkBalancerOwner(r store.Reader, old, lb *atlas.LoadBalancer) (field.ErrorList, error) {

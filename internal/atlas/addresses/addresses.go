@@ -61,7 +61,7 @@ func hostUsing(r store.Reader, value fmt.Stringer) (string, error) {
 			return "", err
 		}
 		if len(hosts.Objects) > 0 {
-			return fmt.Sprintf("host %q, its server or an unknown VM on it", hosts.Objects[0].Name), nil
+			return fmt.Sprintf("host %q, its server, or an unknown VM or load balancer on it", hosts.Objects[0].Name), nil
 		}
 	}
 	return "", nil

@@ -101,17 +101,43 @@ func ReclaimBalancer(tx store.Tx, lb *atlas.LoadBalancer) error {
 }
 
 func reclaimInstance(tx store.Tx, lb *atlas.LoadBalancer, address netip.Addr) error {
-	if err := checkUnclaimed(tx, address); err != nil {
+	if err := fitInstance(tx, lb, address); err != nil {
 		return err
 	}
-	name, err := networkFor(tx, lb.Spec.Network, atlas.NetworkOf(address))
+	return claimInNetwork(tx, lb.Spec.Network, address, balancerOwner(lb))
+}
+
+// FitBalancer returns an [*UnavailableError] unless [ReclaimBalancer] could claim all addresses of lb.
+func FitBalancer(r store.Reader, lb *atlas.LoadBalancer, mesh netip.Prefix) error {
+	if _, err := poolContaining(r, lb.Spec.Address); err != nil {
+		return err
+	}
+	if err := checkUnclaimed(r, lb.Spec.Address); err != nil {
+		return err
+	}
+	for _, instance := range lb.Status.Instances {
+		if !mesh.Contains(instance.MeshIPv4) {
+			return unavailable("its mesh address %s is outside the mesh %s; see the server's --mesh-prefix", instance.MeshIPv4, mesh)
+		}
+		if err := fitInstance(r, lb, instance.MeshIPv4); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func fitInstance(r store.Reader, lb *atlas.LoadBalancer, address netip.Addr) error {
+	if err := checkUnclaimed(r, address); err != nil {
+		return err
+	}
+	name, err := networkFor(r, lb.Spec.Network, atlas.NetworkOf(address))
 	if err != nil {
 		return err
 	}
 	if name != lb.Spec.Network {
 		return unavailable("its mesh address %s does not fit network %q", address, lb.Spec.Network)
 	}
-	return claimInNetwork(tx, name, address, balancerOwner(lb))
+	return nil
 }
 
 func isUnavailable(err error) bool { return errors.As(err, new(*UnavailableError)) }

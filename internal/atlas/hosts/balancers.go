@@ -11,8 +11,8 @@ import (
 
 // Balancers manages the load balancers in the hosts' configurations.
 type Balancers interface {
-	// Recover stores what a host's present configuration has and the database lacks.
-	Recover(ctx context.Context, found []metalv1.LoadBalancer) error
+	// Recover preserves what a host's present configuration has and the database lacks.
+	Recover(ctx context.Context, host string, found []metalv1.LoadBalancer) error
 	// ForHost returns the instances that a host should run.
 	ForHost(ctx context.Context, host string) ([]metalv1.LoadBalancer, error)
 	// Observe receives each report of a host. It must not block.

@@ -121,6 +121,10 @@ func beforeDelete(_ context.Context, c *resource.Change[atlasv1.HostSpec, atlasv
 			return rest.InUse(users, "host %q has virtual machines: %s; drain it or delete them first, or use force if it is dead",
 				c.Name, atlas.Abbreviate(names, 10))
 		}
+		if len(c.Old.Status.UnknownLoadBalancers) > 0 {
+			lb := c.Old.Status.UnknownLoadBalancers[0]
+			return rest.Conflict("host %q has the load balancer %s: %s; use force if the host is dead", c.Name, lb.ID, atlas.DescribeUnknownBalancer(lb))
+		}
 		if err := checkNoVolumes(c.Tx, c.Old); err != nil {
 			return err
 		}

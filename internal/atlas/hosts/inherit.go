@@ -27,8 +27,8 @@ type inheritedPeer struct {
 	registeredAt time.Time
 }
 
-// inherit records the configuration that a member has. hasUnknownVMs gives it every route in its next
-// sync, before its status shows that it needs them.
+// inherit records the configuration that a member has. Unknown VMs or load balancers give it every route in its
+// next sync, before its status shows that it needs them.
 func (t *table) inherit(from *testimony, hasUnknownVMs bool) {
 	in := inheritance{peers: map[string]inheritedPeer{}, routes: map[netip.Addr]string{}}
 	for _, p := range from.peers {
@@ -48,7 +48,8 @@ func (t *table) inherit(from *testimony, hasUnknownVMs bool) {
 	if m := t.members[from.host]; m != nil {
 		in.names = t.unknownNames(from.zones)
 		m.inherited = in
-		m.needsAll = hasUnknownVMs
+		unknown := func(lb metalv1.LoadBalancer) bool { return t.balancers[lb.ID] == nil }
+		m.needsAll = hasUnknownVMs || slices.ContainsFunc(from.balancers, unknown)
 	}
 }
 

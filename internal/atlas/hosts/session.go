@@ -208,7 +208,7 @@ func (x *session) learn(ctx context.Context, client *metal.Client, report *metal
 		return fmt.Errorf("record the host's peers in the server's database: %w", err)
 	}
 	if x.config.Balancers != nil {
-		if err := x.config.Balancers.Recover(ctx, t.balancers); err != nil {
+		if err := x.config.Balancers.Recover(ctx, x.name, t.balancers); err != nil {
 			return err
 		}
 	}

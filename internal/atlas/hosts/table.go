@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"maps"
 	"net/netip"
+	"reflect"
 	"slices"
 	"sync"
 	"unique"
@@ -198,6 +199,7 @@ func (t *table) setHost(name string, host *atlas.Host) (added bool) {
 	case entryOf(old).Compare(entryOf(host)) != 0:
 		m.mark(urgent) // the roster has changed
 	case !slices.EqualFunc(old.Status.UnknownVMs, host.Status.UnknownVMs, sameAddresses):
+	case !reflect.DeepEqual(old.Status.UnknownLoadBalancers, host.Status.UnknownLoadBalancers):
 	case firstPlacement(old, host):
 	case !maps.Equal(old.Labels, host.Labels):
 		m.mark(outdated)
@@ -225,6 +227,17 @@ func firstPlacement(old, host *atlas.Host) bool {
 }
 
 func sameAddresses(a, b atlasv1.UnknownVM) bool { return slices.Equal(a.Addresses, b.Addresses) }
+
+// unknownAddresses returns the addresses of the unknown VMs and load balancers on host.
+func unknownAddresses(host *atlas.Host) (addresses []netip.Addr) {
+	for _, vm := range host.Status.UnknownVMs {
+		addresses = append(addresses, vm.Addresses...)
+	}
+	for _, lb := range host.Status.UnknownLoadBalancers {
+		addresses = append(addresses, lb.Addresses...)
+	}
+	return addresses
+}
 
 // peek returns a member's host and urgency, after raising the latter to at least u.
 func (t *table) peek(name string, u urgency) (*atlas.Host, urgency) {
@@ -276,7 +289,7 @@ func (t *table) peers(name string, mesh netip.Prefix, h *history) []metalv1.Peer
 	m := t.members[name]
 	m.networks, m.global = map[handle]bool{}, false
 	if m.host != nil {
-		m.global = m.needsAll || len(m.host.Status.UnknownVMs) > 0
+		m.global = m.needsAll || len(m.host.Status.UnknownVMs) > 0 || len(m.host.Status.UnknownLoadBalancers) > 0
 	}
 	m.needsAll = false
 	if h.wasRemoved(name) {
@@ -311,7 +324,7 @@ func (t *table) peers(name string, mesh netip.Prefix, h *history) []metalv1.Peer
 }
 
 // routesTo returns the routes that m needs to the VMs of host, other than those in taken. It adds the
-// addresses of unknown VMs to taken; those of known VMs are unique, and take precedence.
+// unknown addresses to taken; those of known VMs are unique, and take precedence.
 func (t *table) routesTo(host *atlas.Host, m *member, mesh netip.Prefix, taken map[netip.Addr]bool) []netip.Prefix {
 	prefixes := make([]netip.Prefix, 0, len(t.byHost[host.Name]))
 	owner := unique.Make(host.Name)
@@ -320,12 +333,10 @@ func (t *table) routesTo(host *atlas.Host, m *member, mesh netip.Prefix, taken m
 			prefixes = append(prefixes, netip.PrefixFrom(e.address, 32))
 		}
 	}
-	for _, vm := range host.Status.UnknownVMs {
-		for _, a := range vm.Addresses {
-			if mesh.Contains(a) && t.routed[a] == 0 && !taken[a] {
-				taken[a] = true
-				prefixes = append(prefixes, netip.PrefixFrom(a, 32))
-			}
+	for _, a := range unknownAddresses(host) {
+		if mesh.Contains(a) && t.routed[a] == 0 && !taken[a] {
+			taken[a] = true
+			prefixes = append(prefixes, netip.PrefixFrom(a, 32))
 		}
 	}
 	return prefixes

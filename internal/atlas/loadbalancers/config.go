@@ -6,6 +6,9 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"slices"
+
+	"k8s.io/apimachinery/pkg/util/validation"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	metalv1 "freehold.dev/freehold/api/metal"
@@ -49,7 +52,11 @@ func hostPort(port atlasv1.LoadBalancerPort) metalv1.LoadBalancerPort {
 // ForHost returns the instances that a host should run.
 func (c *Controller) ForHost(ctx context.Context, host string) (configs []metalv1.LoadBalancer, _ error) {
 	var all []*atlas.LoadBalancer
+	var unknown []metalv1.LoadBalancer
 	err := c.Store.View(ctx, func(r store.Reader) (err error) {
+		if unknown, _, err = c.unknownOn(r, host); err != nil {
+			return err
+		}
 		all, err = atlas.FindLoadBalancers(r, atlas.ByHost, host)
 		return err
 	})
@@ -65,6 +72,14 @@ func (c *Controller) ForHost(ctx context.Context, host string) (configs []metalv
 			return nil, err
 		}
 		configs = append(configs, config)
+	}
+	for _, config := range unknown {
+		conflicts := func(other metalv1.LoadBalancer) bool {
+			return other.MeshIPv4 == config.MeshIPv4 || other.Address == config.Address
+		}
+		if len(configs) < metalv1.MaxLoadBalancers && !slices.ContainsFunc(configs, conflicts) {
+			configs = append(configs, config)
+		}
 	}
 	return configs, nil
 }
@@ -95,12 +110,26 @@ func recordOf(lb *atlas.LoadBalancer) record {
 	}
 }
 
+func (rec record) loadBalancer() *atlas.LoadBalancer {
+	return &atlas.LoadBalancer{
+		Metadata: store.Metadata{Name: rec.Name, UID: rec.UID, Labels: rec.Labels, Annotations: rec.Annotations, Finalizers: []string{atlasv1.Finalizer}},
+		Spec:     rec.Spec,
+		Status:   atlasv1.LoadBalancerStatus{Revision: rec.Revision, SpecRevision: rec.SpecRevision, Instances: rec.Instances, Backends: rec.Backends},
+	}
+}
+
 // Recover stores those of a host's load balancers that are newer than the database, as they are after a restore
-// from a backup. The next sync would otherwise revert or remove them. It ignores those of other installations.
-func (c *Controller) Recover(ctx context.Context, found []metalv1.LoadBalancer) error {
-	for _, config := range found {
+// from a backup. The next sync would otherwise revert or remove them. Those of another server keep serving,
+// and become differences.
+func (c *Controller) Recover(ctx context.Context, host string, found []metalv1.LoadBalancer) error {
+	var foreign []metalv1.LoadBalancer
+	for _, config := range found[:min(len(found), metalv1.MaxLoadBalancers)] {
 		var rec record
 		if !atlas.DecodeSigned(c.RecordKey, config.Record, &rec) {
+			wellFormed := len(validation.IsDNS1123Label(config.ID)) == 0 && config.Address.Is4() && config.MeshIPv4.Is4()
+			if wellFormed {
+				foreign = append(foreign, config)
+			}
 			continue
 		}
 		// Look first, so that a server with a full disk can still sync its hosts.
@@ -117,12 +146,29 @@ func (c *Controller) Recover(ctx context.Context, found []metalv1.LoadBalancer) 
 			return fmt.Errorf("recover load balancer %s: %w", rec.Name, err)
 		}
 	}
+	c.mu.Lock()
+	c.foreign[host] = foreign
+	c.mu.Unlock()
+	if err := c.recordUnknown(ctx, host); err != nil {
+		return fmt.Errorf("record the host's unknown load balancers: %w", err)
+	}
+	if len(foreign) > 0 {
+		c.wake(unknownControllerName)
+	}
 	return nil
+}
+
+func wasDeleted(r store.Reader, uid string) (bool, error) {
+	_, err := r.Blob(tombstoneBlobs + uid)
+	if err != nil && !errors.Is(err, store.ErrNotFound) {
+		return false, fmt.Errorf("check whether load balancer %s was deleted: %w", uid, err)
+	}
+	return err == nil, nil
 }
 
 // compare returns the stored load balancer of the record's name, if any, and whether the record replaces it.
 func (rec record) compare(r store.Reader) (stored *atlas.LoadBalancer, newer bool, err error) {
-	if _, err := r.Blob(tombstoneBlobs + rec.UID); !errors.Is(err, store.ErrNotFound) {
+	if deleted, err := wasDeleted(r, rec.UID); deleted || err != nil {
 		return nil, false, err
 	}
 	stored, err = atlas.Lookup(r, atlas.LoadBalancers, rec.Name)
@@ -153,11 +199,7 @@ func (rec record) restore(tx store.Tx) error {
 	if !newer {
 		return err
 	}
-	lb := &atlas.LoadBalancer{
-		Metadata: store.Metadata{Name: rec.Name, UID: rec.UID, Labels: rec.Labels, Annotations: rec.Annotations, Finalizers: []string{atlasv1.Finalizer}},
-		Spec:     rec.Spec,
-		Status:   atlasv1.LoadBalancerStatus{Revision: rec.Revision, SpecRevision: rec.SpecRevision, Instances: rec.Instances, Backends: rec.Backends},
-	}
+	lb := rec.loadBalancer()
 	save := atlas.LoadBalancers.Create
 	switch {
 	case stored == nil:

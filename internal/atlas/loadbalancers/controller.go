@@ -18,13 +18,21 @@ import (
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/addresses"
+	"freehold.dev/freehold/internal/kernel/differences"
 	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// All load balancers share one key, because they are spread over the same hosts.
-const controllerName, regionKey = "load-balancer", "region"
+const (
+	controllerName        = "load-balancer"
+	unknownControllerName = "unknown-load-balancer"
+	// All load balancers share one key, because they are spread over the same hosts.
+	regionKey = "region"
+)
+
+// unknownPoll is how often unknown load balancers are examined again. Many kinds of objects can prevent an adoption.
+const unknownPoll = 5 * time.Second
 
 // applyTimeout is how long a load balancer stays Ready while its host has yet to apply a change of its VMs or hosts.
 const applyTimeout = 30 * time.Second
@@ -38,19 +46,31 @@ type Controller struct {
 	Mesh netip.Prefix
 	// RecordKey signs the copies that hosts keep. It must be the same after a restore.
 	RecordKey []byte
+	// OwnerExists reports whether the value of an owner label is the UID of a stored object.
+	OwnerExists func(r store.Reader, uid string) (bool, error)
 
-	wake    func()
+	wake    func(controller string)
 	mu      sync.Mutex
 	reports map[string][]metalv1.LoadBalancerReport
+	// foreign has, by host, the instances that this server has not signed, as they were last read.
+	foreign map[string][]metalv1.LoadBalancer
 }
 
-// Add registers the controller with m. Call it before Observe.
+// Add registers the controller with m. Call it before Observe and Recover.
 func (c *Controller) Add(m *reconcile.Manager) error {
-	c.wake = func() { m.Wake(controllerName, regionKey) }
+	c.wake = func(controller string) { m.Wake(controller, regionKey) }
 	c.reports = map[string][]metalv1.LoadBalancerReport{}
+	c.foreign = map[string][]metalv1.LoadBalancer{}
+	err := m.Add(reconcile.Controller{
+		Name: unknownControllerName, Reconciler: reconcile.Func(c.reconcileUnknown), BackoffMax: 10 * time.Second,
+		Sources: []reconcile.Source{differences.Source(kind, func(meta.ObjectReference) string { return regionKey })},
+	})
+	if err != nil {
+		return err
+	}
 	var sources []reconcile.Source
-	for _, kind := range []store.Kind{atlas.LoadBalancers.Kind, atlas.VMs.Kind, atlas.Hosts.Kind, atlas.HostEvidence.Kind} {
-		sources = append(sources, reconcile.Source{Query: store.Query{Kind: kind.Name}, Keys: func(store.Event) []string { return []string{regionKey} }})
+	for _, watched := range []store.Kind{atlas.LoadBalancers.Kind, atlas.VMs.Kind, atlas.Hosts.Kind, atlas.HostEvidence.Kind} {
+		sources = append(sources, reconcile.Source{Query: store.Query{Kind: watched.Name}, Keys: func(store.Event) []string { return []string{regionKey} }})
 	}
 	return m.Add(reconcile.Controller{
 		Name: controllerName, Reconciler: reconcile.Func(c.reconcile), Sources: sources,
@@ -64,7 +84,7 @@ func (c *Controller) Observe(host string, reports []metalv1.LoadBalancerReport) 
 	defer c.mu.Unlock()
 	if last, known := c.reports[host]; !known || !reflect.DeepEqual(last, reports) {
 		c.reports[host] = reports
-		c.wake()
+		c.wake(controllerName)
 	}
 }
 

@@ -27,12 +27,13 @@ type fixture struct {
 	*atlastest.Region
 	t          *testing.T
 	controller *Controller
+	key        string
 	stop       func()
 }
 
 func run(t *testing.T, test func(*testing.T, *fixture)) {
 	bubble.Test(t, func(t *testing.T) {
-		f := &fixture{Region: atlastest.NewRegion(t), t: t}
+		f := &fixture{Region: atlastest.NewRegion(t), t: t, key: "key"}
 		for i := range 4 {
 			f.AddHost(fmt.Sprint("h", i+1), atlastest.Capacity(8192))
 		}
@@ -52,7 +53,8 @@ func run(t *testing.T, test func(*testing.T, *fixture)) {
 
 func (f *fixture) start() {
 	logger := slog.New(slog.DiscardHandler)
-	f.controller = &Controller{Store: f.Store, Logger: logger, Mesh: addresses.DefaultMesh, RecordKey: []byte("key")}
+	f.controller = &Controller{Store: f.Store, Logger: logger, Mesh: addresses.DefaultMesh, RecordKey: []byte(f.key)}
+	f.controller.OwnerExists = func(_ store.Reader, uid string) (bool, error) { return uid == "tenant", nil }
 	stopController := f.Run(f.controller.Add)
 	syncer := hosts.NewSyncer(hosts.Config{Store: f.Store, Connect: f.Connect, Logger: logger, Mesh: addresses.DefaultMesh, Balancers: f.controller})
 	stopSyncer := testkit.Run(f.t, syncer.Run)
@@ -217,18 +219,24 @@ func TestAddressIsFreedOnlyOnceNoHostCanHaveIt(t *testing.T) {
 		}
 		f.Host("h2").SetDown(false)
 		settle()
-		if err := f.controller.Recover(t.Context(), stale); err != nil || f.web() != nil || f.allocated() != 0 {
+		if err := f.controller.Recover(t.Context(), "h2", stale); err != nil || f.web() != nil || f.allocated() != 0 {
 			t.Errorf("got %+v with %d addresses: %v", f.web(), f.allocated(), err)
 		}
 	})
 }
 
+// lose removes every trace of web from the database.
+func lose(f *fixture) {
+	lb := f.web()
+	f.Update(func(tx store.Tx) error { return remove(tx, lb) })
+	f.Update(func(tx store.Tx) error { return tx.DeleteBlob(tombstoneBlobs + lb.UID) })
+}
+
+func identify(lb *atlas.LoadBalancer) string {
+	return fmt.Sprint(lb.UID, lb.Spec, lb.Status.Instances, lb.Status.Host)
+}
+
 func TestRestoredDatabaseRecoversFromTheHosts(t *testing.T) {
-	lose := func(f *fixture) {
-		lb := f.web()
-		f.Update(func(tx store.Tx) error { return remove(tx, lb) })
-		f.Update(func(tx store.Tx) error { return tx.DeleteBlob(tombstoneBlobs + lb.UID) })
-	}
 	for name, rewind := range map[string]func(*fixture){
 		"created later": lose,
 		"changed later": func(f *fixture) {
@@ -258,11 +266,8 @@ func TestRestoredDatabaseRecoversFromTheHosts(t *testing.T) {
 				rewind(f)
 				f.start()
 				f.want("2 of 2", "h1", "h2", "h3")
-				describe := func(lb *atlas.LoadBalancer) string {
-					return fmt.Sprint(lb.UID, lb.Spec, lb.Status.Instances, lb.Status.Host)
-				}
-				if describe(f.web()) != describe(before) || len(atlastest.List(f.Region, atlas.LoadBalancers)) != 1 || f.allocated() != 1 {
-					t.Errorf("got %s with %d addresses, want %s", describe(f.web()), f.allocated(), describe(before))
+				if identify(f.web()) != identify(before) || len(atlastest.List(f.Region, atlas.LoadBalancers)) != 1 || f.allocated() != 1 {
+					t.Errorf("got %s with %d addresses, want %s", identify(f.web()), f.allocated(), identify(before))
 				}
 			})
 		})
@@ -284,7 +289,7 @@ func TestHostCannotForgeALoadBalancer(t *testing.T) {
 	run(t, func(t *testing.T, f *fixture) {
 		forged := f.Host("h1").LastSync().LoadBalancers
 		forged[0].Record = strings.Replace(forged[0].Record, `"web"`, `"evil"`, 1)
-		err := f.controller.Recover(t.Context(), forged)
+		err := f.controller.Recover(t.Context(), "h1", forged)
 		if all := atlastest.List(f.Region, atlas.LoadBalancers); err != nil || len(all) != 1 {
 			t.Errorf("got %d load balancers: %v", len(all), err)
 		}

@@ -20,13 +20,15 @@ import (
 	"freehold.dev/freehold/internal/kernel/summary"
 )
 
+const kind = atlas.LoadBalancerKind
+
 type change = resource.Change[atlasv1.LoadBalancerSpec, atlasv1.LoadBalancerStatus]
 
 // Definition defines the LoadBalancer kind.
 func Definition() *resource.Definition[atlasv1.LoadBalancerSpec, atlasv1.LoadBalancerStatus] {
 	return &resource.Definition[atlasv1.LoadBalancerSpec, atlasv1.LoadBalancerStatus]{
 		Info: &resource.Info{
-			Kind: "LoadBalancer", Singular: "load-balancer", Plural: "load-balancers", ShortNames: []string{"lb"},
+			Kind: kind, Singular: "load-balancer", Plural: "load-balancers", ShortNames: []string{"lb"},
 			Description: "A load balancer is an address on the LAN that forwards connections to healthy VMs.",
 			Loss:        "its address stops serving and returns to the pool",
 			Storage:     atlas.LoadBalancers.Kind, Finalizers: []string{atlasv1.Finalizer},

@@ -114,7 +114,7 @@ func (s *starter) evacuate(host *atlas.Host) (*drainReport, error) {
 	if err != nil {
 		return nil, err
 	}
-	r := &drainReport{remaining: len(vms) + len(host.Status.UnknownVMs), balancers: len(balancers)}
+	r := &drainReport{remaining: len(vms) + len(host.Status.UnknownVMs), balancers: len(balancers) + len(host.Status.UnknownLoadBalancers)}
 	if !r.empty() && !atlas.HostResponds(host) {
 		r.details = append(r.details, unreachable(host.Name))
 	}
@@ -158,6 +158,9 @@ func (s *starter) evacuate(host *atlas.Host) (*drainReport, error) {
 	}
 	for _, lb := range balancers {
 		r.add("load balancer "+lb.Name, "waiting until another host can serve it")
+	}
+	for _, lb := range host.Status.UnknownLoadBalancers {
+		r.add("load balancer "+lb.ID, atlas.DescribeUnknownBalancer(lb))
 	}
 	return r, r.addVolumes(s.tx, host)
 }

@@ -1,13 +1,16 @@
 package controller
 
 import (
+	"encoding/json"
 	"errors"
 	"fmt"
+	"net/http"
 	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
@@ -92,6 +95,20 @@ func startRepairedTenant(t *testing.T, region cluster.Region) *env {
 	return r
 }
 
+func (r *env) addHostPathVolume(name string) {
+	client, err := r.access.Kubernetes(r.Context(), r.snapshot("prod"), time.Minute)
+	if err != nil {
+		r.Fatal(err)
+	}
+	defer client.Close()
+	volume := fmt.Sprintf(`{"apiVersion":"v1","kind":"PersistentVolume","metadata":{"name":%q},"spec":{"hostPath":{"path":"/var/data"}}}`, name)
+	response, err := client.Open(r.Context(), http.MethodPost, "/api/v1/persistentvolumes", "application/json", json.RawMessage(volume))
+	if err != nil {
+		r.Fatal(err)
+	}
+	_ = response.Close()
+}
+
 func TestRepairAfterLossOfHost(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		region := new(fakeRegion)
@@ -100,13 +117,28 @@ func TestRepairAfterLossOfHost(t *testing.T) {
 			region.onDeadHost.Store(slot, nil)
 			r.simulated(r.snapshot("prod").At(slot)).PowerOff()
 		}
+		r.addHostPathVolume("data")
 		region.full.Store(true)
 		kill("vmcp-0")
 		kill("vmw-0")
-		r.until("both repairs wait for room", func() bool {
-			c := cluster.Condition(r.snapshot("prod").Tenant.Status.Conditions, cloudv1.ConditionRepairing)
-			return c.Reason == cloudv1.ReasonRepairBlocked && strings.Count(c.Message, "no room") == 2
-		})
+		awaitBlocked := func(cause string) {
+			r.until("both repairs are blocked by "+cause, func() bool {
+				c := cluster.Condition(r.snapshot("prod").Tenant.Status.Conditions, cloudv1.ConditionRepairing)
+				return c.Reason == cloudv1.ReasonRepairBlocked && strings.Count(c.Message, cause) == 2
+			})
+		}
+		awaitBlocked("PersistentVolume data")
+		for _, name := range []string{"vmcp", "vmw"} {
+			r.update(func(tx store.Tx) error {
+				g, err := cloud.NodeGroups.Get(tx, cloud.SubName("prod", name))
+				if err != nil {
+					return err
+				}
+				g.Spec.Repair.IgnoreOtherVolumes = true
+				return cloud.NodeGroups.Update(tx, g)
+			})
+		}
+		awaitBlocked("no room")
 
 		region.full.Store(false)
 		r.until("the worker's repair begins", func() bool { return len(r.snapshot("prod").Group("vmw").Status.Repairs) == 1 })

@@ -1,6 +1,6 @@
 // Package repair replaces dead machines on VMs, and warns of a control plane that depends on one host.
 //
-// Inputs: a snapshot, the tenant's VMs, its Nodes and its etcd membership.
+// Inputs: a snapshot, the tenant's VMs, its Nodes, its PersistentVolumes and its etcd membership.
 //
 // Outputs: machines deleted with force, which the tenant controller then removes and replaces; each node
 // group's status.repairs; and the Repairing and QuorumAtRisk conditions.
@@ -128,7 +128,28 @@ func (r *Reconciler) confirm(ctx context.Context, v view, m *cloud.Machine) erro
 	if err != nil {
 		return fmt.Errorf("read its Node: %w", err)
 	}
-	return checkNode(node, v.vms.Of(m))
+	if err := checkNode(node, v.vms.Of(m)); err != nil {
+		return err
+	}
+	if v.policy(m).IgnoreOtherVolumes {
+		return nil
+	}
+	volumes, err := client.PersistentVolumes(ctx)
+	if err != nil {
+		return fmt.Errorf("list PersistentVolumes: %w", err)
+	}
+	return checkVolumes(volumes, node)
+}
+
+// checkVolumes returns an error if replacing node, which may be nil, could destroy a volume or give it a second writer.
+func checkVolumes(volumes []kubeprobe.PersistentVolume, node *kubeprobe.Node) error {
+	for _, v := range volumes {
+		if v.Spec.CSI.Driver != cloudv1.CSIDriver && v.MayBeOn(node) {
+			return fmt.Errorf("it may have the data of PersistentVolume %.253s; if such volumes survive the loss of a machine, "+
+				"set the node group's spec.repair.ignoreOtherVolumes", v.Metadata.Name)
+		}
+	}
+	return nil
 }
 
 // checkNode returns an error unless node confirms that the machine on vm is dead. If node is nil, as after

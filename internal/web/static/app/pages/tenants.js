@@ -67,7 +67,7 @@ const repairField = {
   label: "Repair automatically",
   type: "checkbox",
   path: "spec.repair",
-  help: "Replaces a VM that stays dead for ten minutes. Its boot disk is deleted, with any hostPath or Longhorn data. Freehold volumes are kept.",
+  help: "Replaces a VM that stays dead for ten minutes. Its boot disk is deleted and Freehold volumes are kept. A VM that may store other persistent volumes is not replaced.",
   when: onVMs,
 };
 /** @type {UI.Field} */
