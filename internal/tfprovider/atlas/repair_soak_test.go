@@ -6,6 +6,7 @@ package atlas_test
 
 import (
 	"slices"
+	"strings"
 	"testing"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
@@ -93,7 +94,10 @@ func TestTenantIsDeletedWithoutItsDeadHost(t *testing.T) {
 		return tenant, client.IsNotFound(err)
 	})
 	c.createTenant()
-	c.awaitCondition(cloudv1.ConditionApplied, meta.ConditionFalse, "delete host "+host+" --force")
+	c.awaitCondition(cloudv1.ConditionApplied, meta.ConditionFalse, "freehold describe vm prod-")
+	if ready := atlas.ReadyCondition(c.vm("prod-w-0").Status.Readiness); !strings.Contains(ready.Message, "delete host "+host+" --force") {
+		t.Errorf("the VM does not name the remedy: %+v", ready)
+	}
 }
 
 func TestEndpointAvoidsAHungAPIServer(t *testing.T) {

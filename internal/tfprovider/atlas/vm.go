@@ -180,16 +180,6 @@ func awaitsData(vm *atlasv1.VirtualMachine) bool {
 	return blank || vm.Status.Restore != ""
 }
 
-// explainNameConflict adds the remedy to conflict if the name belongs to a deleted VM that waits for its host.
-func explainNameConflict(ctx context.Context, c *client.Client, name string, conflict error) error {
-	other, err := vms(c).Get(ctx, name)
-	if err == nil && other.Metadata.DeletionTimestamp != nil && other.Status.State == atlasv1.StateUnknown {
-		return fmt.Errorf(`%w; its deletion waits for host %s; if that is permanently lost, power it off and run "freehold delete host %s --force"`,
-			conflict, other.Status.Host, other.Status.Host)
-	}
-	return conflict
-}
-
 // createVM creates or adopts a VM and waits until it runs, unless a user has stopped it. It returns the VM,
 // if there is one, even with an error.
 func createVM(ctx context.Context, c *client.Client, r ref, labels map[string]string, spec atlasv1.VirtualMachineSpec) (*atlasv1.VirtualMachine, error) {
@@ -199,7 +189,8 @@ func createVM(ctx context.Context, c *client.Client, r ref, labels map[string]st
 	}
 	vm, err := vms(c).ensure(ctx, r, labels, spec)
 	if client.IsConflict(err) {
-		return nil, explainNameConflict(ctx, c, r.name, err)
+		// A tenant's run cannot read the VMs of other owners, such as a deleted one that waits for its host.
+		return nil, fmt.Errorf(`%w; if an earlier VM still has the name, see "freehold describe vm %s"`, err, r.name)
 	}
 	if err != nil {
 		return nil, err
