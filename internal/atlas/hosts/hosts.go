@@ -30,7 +30,7 @@ var hostInfo = &resource.Info{
 	WriteRole:     rest.Admin,
 	NoFinalizers:  true,
 	ManagedLabels: []string{atlasv1.LabelHost},
-	DeleteFlags:   map[string]string{resource.FlagForce: "Remove the host even if it has VMs or volumes. They become Lost, and are not stopped."},
+	DeleteFlags:   map[string]string{resource.FlagForce: "Remove the host even if it has VMs, volumes or load balancers. The VMs and volumes become Lost, and nothing is stopped."},
 	Conditions:    []string{atlasv1.ConditionDrained, atlasv1.ConditionMeshConnected, atlasv1.ConditionSpaceReclaimed},
 	Health: summary.Rules{
 		reasonUnreachable: meta.HealthFailing, reasonUntrusted: meta.HealthFailing,
@@ -121,13 +121,12 @@ func beforeDelete(_ context.Context, c *resource.Change[atlasv1.HostSpec, atlasv
 			return rest.InUse(users, "host %q has virtual machines: %s; drain it or delete them first, or use force if it is dead",
 				c.Name, atlas.Abbreviate(names, 10))
 		}
-		if len(c.Old.Status.UnknownLoadBalancers) > 0 {
-			lb := c.Old.Status.UnknownLoadBalancers[0]
-			return rest.Conflict("host %q has the load balancer %s: %s; use force if the host is dead", c.Name, lb.ID, atlas.DescribeUnknownBalancer(lb))
-		}
 		if err := checkNoVolumes(c.Tx, c.Old); err != nil {
 			return err
 		}
+	}
+	if err := checkBalancers(c); err != nil {
+		return err
 	}
 	hasVMs := c.Old.Status.Allocated.VirtualMachines > 0 || len(c.Old.Status.UnknownVMs) > 0
 	if c.Flags[resource.FlagForce] && hasVMs {
@@ -135,6 +134,33 @@ func beforeDelete(_ context.Context, c *resource.Change[atlasv1.HostSpec, atlasv
 			"the VMs of host %s are not stopped; power it off before you delete or restore them, or two guests can have the same addresses", c.Name))
 	}
 	return deregister(c.Tx, c.Old)
+}
+
+// checkBalancers refuses the deletion of a host with load balancers, or warns if it is forced. Such a host may
+// keep answering for their addresses after it has left the mesh, so that no other host can take them.
+func checkBalancers(c *resource.Change[atlasv1.HostSpec, atlasv1.HostStatus]) error {
+	balancers, err := atlas.FindLoadBalancers(c.Tx, atlas.ByHost, c.Name)
+	if err != nil {
+		return err
+	}
+	unknown := c.Old.Status.UnknownLoadBalancers
+	switch {
+	case len(balancers)+len(unknown) == 0:
+		return nil
+	case c.Flags[resource.FlagForce]:
+		c.Warnings = append(c.Warnings, fmt.Sprintf(
+			"host %s has load balancers; power it off, or it may keep other hosts from taking their addresses", c.Name))
+		return nil
+	case len(unknown) > 0:
+		return rest.Conflict("host %q has the load balancer %s: %s; use force if the host is dead",
+			c.Name, unknown[0].ID, atlas.DescribeUnknownBalancer(unknown[0]))
+	}
+	var names []string
+	for _, lb := range balancers {
+		names = append(names, lb.Name)
+	}
+	return rest.InUse(atlas.Users(atlas.LoadBalancerKind, names...),
+		"host %q has load balancers: %s; drain it first, or power it off and use force", c.Name, atlas.Abbreviate(names, 10))
 }
 
 func checkNoVolumes(r store.Reader, host *atlas.Host) error {

@@ -300,6 +300,23 @@ func TestRenew(t *testing.T) {
 	})
 }
 
+func TestDeleteHostOfLoadBalancer(t *testing.T) {
+	run(t, func(t *testing.T, f *fixture) {
+		f.admit(f.machine("h1"))
+		lb := &atlas.LoadBalancer{Metadata: store.Metadata{Name: "web"}}
+		lb.Status.Instances = []atlasv1.LoadBalancerInstance{{Host: "h1"}}
+		f.Update(func(tx store.Tx) error { return atlas.LoadBalancers.Create(tx, lb) })
+		f.call("DELETE /api/v1/hosts/h1", nil, 409, "has load balancers: web")
+
+		kind := Definition().(*resource.Definition[atlasv1.HostSpec, atlasv1.HostStatus])
+		req := resource.Request{Flags: map[string]bool{resource.FlagForce: true}}
+		req.Name = "h1"
+		if result, err := kind.Delete(t.Context(), f.Store, req); err != nil || len(result.Warnings) != 1 {
+			t.Errorf("forced removal = %+v, %v, want a warning", result, err)
+		}
+	})
+}
+
 func TestDeleteAndRejoin(t *testing.T) {
 	run(t, func(t *testing.T, f *fixture) {
 		m := f.machine("h1")

@@ -196,7 +196,7 @@ export const hostViews = {
       danger:
         "The host loses its access, and must join again to be used. If you force the deletion, its VMs and volumes become lost, and the VMs are not stopped, so power the host off first.",
       confirm: target.name,
-      fields: [{ name: "force", type: "checkbox", label: "Delete it even if it has VMs or volumes" }],
+      fields: [{ name: "force", type: "checkbox", label: "Delete it even if it has VMs, volumes or load balancers" }],
     }),
   },
   HostToken: { listActions: () => [addHost] },
