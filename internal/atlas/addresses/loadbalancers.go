@@ -107,12 +107,16 @@ func reclaimInstance(tx store.Tx, lb *atlas.LoadBalancer, address netip.Addr) er
 	return claimInNetwork(tx, lb.Spec.Network, address, balancerOwner(lb))
 }
 
-// FitBalancer returns an [*UnavailableError] unless [ReclaimBalancer] could claim all addresses of lb.
+// FitBalancer returns an [*UnavailableError] unless [ReclaimBalancer] could claim all addresses of lb. If the
+// VMs of its network were adopted into one of another name, it first sets that name in the spec of lb.
 func FitBalancer(r store.Reader, lb *atlas.LoadBalancer, mesh netip.Prefix) error {
 	if _, err := poolContaining(r, lb.Spec.Address); err != nil {
 		return err
 	}
 	if err := checkUnclaimed(r, lb.Spec.Address); err != nil {
+		return err
+	}
+	if err := followNetwork(r, lb); err != nil {
 		return err
 	}
 	for _, instance := range lb.Status.Instances {
@@ -126,6 +130,23 @@ func FitBalancer(r store.Reader, lb *atlas.LoadBalancer, mesh netip.Prefix) erro
 	return nil
 }
 
+// followNetwork gives lb the network that has the prefix of its instances, if there is one.
+func followNetwork(r store.Reader, lb *atlas.LoadBalancer) error {
+	if len(lb.Status.Instances) == 0 {
+		return nil
+	}
+	prefix := atlas.NetworkOf(lb.Status.Instances[0].MeshIPv4)
+	if owner, err := claimant(r, prefix); owner == "" || err != nil {
+		return err
+	}
+	name, err := networkFor(r, lb.Spec.Network, prefix)
+	if err != nil {
+		return err
+	}
+	lb.Spec.Network = name
+	return nil
+}
+
 func fitInstance(r store.Reader, lb *atlas.LoadBalancer, address netip.Addr) error {
 	if err := checkUnclaimed(r, address); err != nil {
 		return err
@@ -135,7 +156,7 @@ func fitInstance(r store.Reader, lb *atlas.LoadBalancer, address netip.Addr) err
 		return err
 	}
 	if name != lb.Spec.Network {
-		return unavailable("its mesh address %s does not fit network %q", address, lb.Spec.Network)
+		return unavailable("its mesh address %s does not fit network %q; adopt its VMs first", address, lb.Spec.Network)
 	}
 	return nil
 }

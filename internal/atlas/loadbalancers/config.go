@@ -49,7 +49,7 @@ func hostPort(port atlasv1.LoadBalancerPort) metalv1.LoadBalancerPort {
 	return p
 }
 
-// ForHost returns the instances that a host should run.
+// ForHost returns the instances that a host should run. It forgets the unknown ones that those displace.
 func (c *Controller) ForHost(ctx context.Context, host string) (configs []metalv1.LoadBalancer, _ error) {
 	var all []*atlas.LoadBalancer
 	var unknown []metalv1.LoadBalancer
@@ -79,9 +79,20 @@ func (c *Controller) ForHost(ctx context.Context, host string) (configs []metalv
 		}
 		if len(configs) < metalv1.MaxLoadBalancers && !slices.ContainsFunc(configs, conflicts) {
 			configs = append(configs, config)
+		} else {
+			c.forget(host, config.ID)
 		}
 	}
 	return configs, nil
+}
+
+// forget drops a foreign instance that the next sync removes from its host. If that sync fails, the host's
+// configuration is read again.
+func (c *Controller) forget(host, id string) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	// Readers use the slice without the mutex.
+	c.foreign[host] = slices.DeleteFunc(slices.Clone(c.foreign[host]), func(lb metalv1.LoadBalancer) bool { return lb.ID == id })
 }
 
 func hostConfig(lb *atlas.LoadBalancer, host string) metalv1.LoadBalancer {

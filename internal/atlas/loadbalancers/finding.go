@@ -87,13 +87,17 @@ func (c *Controller) finding(r store.Reader, u unknownBalancer) (meta.Finding, e
 		}
 	}
 	f.Fields = rec.fields()
-	refusal, err := c.adoptionRefusal(r, rec)
+	network := rec.Spec.Network
+	refusal, err := c.fit(r, rec)
 	if err != nil {
 		return meta.Finding{}, fmt.Errorf("check whether it can be adopted: %w", err)
 	}
 	f.Accept.Refusal = refusal
 	if refusal == "" {
 		f.Accept.Description = "adopt it as load balancer " + rec.Name
+		if rec.Spec.Network != network {
+			f.Accept.Description += fmt.Sprintf(" in network %q, which has the prefix of its mesh addresses", rec.Spec.Network)
+		}
 	}
 	return f, nil
 }
@@ -126,8 +130,9 @@ func (rec record) fields() []meta.FieldDifference {
 	}
 }
 
-// adoptionRefusal returns why rec cannot be stored without changing it or displacing something else, or "".
-func (c *Controller) adoptionRefusal(r store.Reader, rec *record) (string, error) {
+// fit prepares rec for its adoption, which may change its network. It returns why rec cannot be stored without
+// losing an address or displacing something else, or "".
+func (c *Controller) fit(r store.Reader, rec *record) (refusal string, _ error) {
 	namesake, err := atlas.Lookup(r, atlas.LoadBalancers, rec.Name)
 	if err != nil {
 		return "", fmt.Errorf("read load balancer %s: %w", rec.Name, err)
@@ -142,7 +147,9 @@ func (c *Controller) adoptionRefusal(r store.Reader, rec *record) (string, error
 	if owned {
 		return "it claims to belong to a tenant of this server, which did not create it", nil
 	}
-	err = addresses.FitBalancer(r, rec.loadBalancer(), c.Mesh)
+	lb := rec.loadBalancer()
+	err = addresses.FitBalancer(r, lb, c.Mesh)
+	rec.Spec.Network = lb.Spec.Network
 	if unavailable, ok := errors.AsType[*addresses.UnavailableError](err); ok {
 		return unavailable.Error(), nil
 	}

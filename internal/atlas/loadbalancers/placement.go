@@ -111,7 +111,8 @@ func (r *region) place(lb *atlas.LoadBalancer) []atlasv1.LoadBalancerInstance {
 			}
 		}
 	}
-	// An instance would fix the prefix of a network before its VMs, which may be about to be restored, do.
+	// Wait for the first VM. An instance would assign the network a prefix, which could conflict with VMs that
+	// are about to be restored.
 	if len(lb.Status.Instances)+len(lb.Status.Backends) == 0 && !precedesVMs(lb) {
 		return nil
 	}
@@ -134,7 +135,8 @@ func (r *region) place(lb *atlas.LoadBalancer) []atlasv1.LoadBalancerInstance {
 // keeps reports whether the instance of lb on a host stays. surplus is set if enough others precede it.
 func (r *region) keeps(lb *atlas.LoadBalancer, host string, surplus bool) bool {
 	if !r.responds(host) || r.undecided[host] {
-		// Only the server may be cut off from it. Without its routes, it would hold the address and serve nothing.
+		// The host may be unreachable only from the server. Removing its instance would withdraw its routes,
+		// so it would hold the address and serve nothing.
 		return r.exists(host)
 	}
 	report := r.report(lb, host)

@@ -101,6 +101,45 @@ func TestUnknownLoadBalancerIsDeletedOnRequest(t *testing.T) {
 	})
 }
 
+func TestDisplacedLoadBalancerLeavesNoDifference(t *testing.T) {
+	run(t, func(t *testing.T, f *fixture) {
+		f.stop()
+		before := f.web()
+		lose(f)
+		if err := f.create("web", fmt.Sprintf(`{"address":%q}`, before.Spec.Address)); err != nil {
+			t.Fatal(err)
+		}
+		f.key = "other"
+		f.start()
+		f.want("2 of 2", "h1", "h2", "h3")
+		f.wantNothingUnknown()
+	})
+}
+
+func TestAdoptedLoadBalancerFollowsItsVMsToAnotherNetwork(t *testing.T) {
+	run(t, func(t *testing.T, f *fixture) {
+		f.stop()
+		before := f.web()
+		lose(f)
+		former := *before
+		former.Spec.Network = "former"
+		config := hostConfig(&former, "h1")
+		var err error
+		if config.Record, err = atlas.EncodeSigned([]byte("other"), recordOf(&former)); err != nil {
+			t.Fatal(err)
+		}
+		resolve := func(tx store.Tx) error {
+			return f.controller.resolve(tx, unknownBalancer{{host: "h1", config: config, record: untrustedRecord(config)}})
+		}
+		f.Update(resolve)
+		f.choose(meta.ResolutionAccept)
+		f.Update(resolve)
+		if got := f.web(); got == nil || got.Spec.Network != "default" || len(got.Status.Instances) != len(before.Status.Instances) {
+			t.Errorf("got %+v, want all instances in the network default", got)
+		}
+	})
+}
+
 func TestUnknownLoadBalancerDisplacesNothing(t *testing.T) {
 	run(t, func(t *testing.T, f *fixture) {
 		for want, edit := range map[string]func(*record){
