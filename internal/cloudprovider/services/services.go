@@ -52,27 +52,28 @@ type pass struct {
 	balancers    []*atlas.LoadBalancer
 	pools        []*atlas.AddressPool
 	hasKubeProxy bool
+	// inUse has the keys of the Services whose load balancers are kept.
+	inUse map[string]bool
 	// refusedAddresses counts the Services that were within the limit, but got no address.
 	refusedAddresses int
 }
 
 func syncAll(ctx context.Context, tenant *cloudprovider.Pass) error {
-	p := &pass{Pass: tenant}
+	p := &pass{Pass: tenant, inUse: map[string]bool{}}
 	wanted, err := p.load(ctx)
 	if err != nil {
 		return err
 	}
-	inUse := map[string]bool{}
 	var distinct []*corev1.Service // A forged list can repeat a name.
 	for _, service := range wanted {
-		if !inUse[keyOf(service)] {
-			inUse[keyOf(service)] = true
+		if !p.inUse[keyOf(service)] {
+			p.inUse[keyOf(service)] = true
 			distinct = append(distinct, service)
 		}
 	}
 	err = cloudprovider.ForEach(ctx, distinct, p.sync)
 	for _, lb := range p.balancers {
-		kept := lb.Deleting() || inUse[lb.Annotations[annotationService]] || meta.Protected(lb.Annotations)
+		kept := lb.Deleting() || p.inUse[lb.Annotations[annotationService]] || meta.Protected(lb.Annotations)
 		if !kept && p.Persists("unused/"+lb.UID, releaseDelay) {
 			err = errors.Join(err, p.Store.Update(ctx, func(tx store.Tx) error { return loadbalancers.Delete(tx, lb.Name) }))
 		}
@@ -112,7 +113,8 @@ func keyOf(o metav1.Object) string {
 	return cloudprovider.Sanitize(fmt.Sprintf("%.*s/%.*s", maxLength, o.GetNamespace(), maxLength, o.GetName()))
 }
 
-// handles reports false for a Service that names another implementation, or that one has given an address.
+// handles reports whether service needs one of our load balancers. It does not if it names another
+// implementation, or has an address from one.
 func (p *pass) handles(service *corev1.Service) bool {
 	if service.Spec.Type != corev1.ServiceTypeLoadBalancer || service.Spec.LoadBalancerClass != nil {
 		return false
@@ -158,7 +160,9 @@ func (p *pass) sync(ctx context.Context, service *corev1.Service) error {
 	}
 	lb := p.balancerOf(service)
 	if isRefused && !hasAddress(service, lb) {
-		lb = nil // It was made for an earlier Service of this name.
+		// It was made for an earlier Service of this name, whose node ports may go to another Service.
+		lb = nil
+		delete(p.inUse, keyOf(service))
 	}
 	if lb != nil {
 		p.report(service, lb)

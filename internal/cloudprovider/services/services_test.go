@@ -105,6 +105,18 @@ func TestRefusedAddressLeavesNoStaleRules(t *testing.T) {
 	})
 }
 
+func TestRefusedServiceReleasesTheAddressOfItsPredecessor(t *testing.T) {
+	run(t, func(t *testing.T, env *cloudprovidertest.Env, api *cloudprovidertest.API, _ string) {
+		api.Delete(collection + "/web")
+		createService(api, "web", "ipFamilies: [IPv6]")
+		api.AwaitEvent("web", "must include IPv4")
+		<-time.After(2 * releaseDelay)
+		if left := atlastest.List(env.Region, atlas.LoadBalancers); len(left) > 0 {
+			t.Errorf("%s still forwards to the former node ports", left[0].Name)
+		}
+	})
+}
+
 func TestOccupiedAddressIsSkipped(t *testing.T) {
 	run(t, func(t *testing.T, env *cloudprovidertest.Env, api *cloudprovidertest.API, address string) {
 		printer := netip.MustParseAddr(address).Next()

@@ -3,7 +3,9 @@ package storage
 import (
 	"cmp"
 	"context"
+	"maps"
 	"math"
+	"slices"
 
 	"github.com/container-storage-interface/spec/lib/go/csi"
 	"google.golang.org/grpc/codes"
@@ -67,12 +69,10 @@ func checkClaim(claim *corev1.PersistentVolumeClaim, class *storagev1.StorageCla
 		return unsupported("spec.selector")
 	case ptr.Deref(claim.Spec.VolumeAttributesClassName, "") != "":
 		return unsupported("spec.volumeAttributesClassName")
-	case len(class.Parameters) > 1: // The loop below would name a different one in each pass.
-		return unsupported("a parameter of the StorageClass other than " + parameterFSType)
 	case len(class.AllowedTopologies) > 0:
 		return unsupported("the StorageClass's allowedTopologies")
 	}
-	for key := range class.Parameters {
+	for _, key := range slices.Sorted(maps.Keys(class.Parameters)) {
 		if key != parameterFSType {
 			return unsupported("the StorageClass's parameter " + key)
 		}

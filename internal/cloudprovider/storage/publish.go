@@ -84,7 +84,8 @@ func checkAttachable(r store.Reader, v *atlas.Volume, vm *atlas.VM) error {
 	if err != nil {
 		return fmt.Errorf("find the VM of volume %s: %w", v.Name, err)
 	}
-	if len(users) > 0 && users[0].Name != vm.Name {
+	// A deleted VM remains until its host returns. If it holds the volume, Atlas waits for its release.
+	if slices.ContainsFunc(users, func(user *atlas.VM) bool { return user.Name != vm.Name && !user.Deleting() }) {
 		return status.Errorf(codes.FailedPrecondition, "volume %s is still attached to another VM", v.Name)
 	}
 	region, regionErr := placement.Load(r)

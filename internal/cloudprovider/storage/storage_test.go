@@ -242,6 +242,31 @@ func TestVMDoesNotWaitForVolumeOnDeadHost(t *testing.T) {
 	})
 }
 
+func TestVolumeDoesNotWaitForAbandonedVM(t *testing.T) {
+	simulate(t, func(t *testing.T, s *simulation) {
+		pv := s.bound("data")
+		s.attach(pv, "prod-1")
+		s.awaitAttached("prod-1", true)
+		s.api.Delete(attachmentPath + "prod-1")
+		settle()
+		s.Host("h2").SetDown(true)
+		s.attach(pv, "prod-2")
+		settle()
+		if list := atlastest.Get(s.Region, atlas.VMs, "prod-2").Spec.Volumes; len(list) != 1 {
+			t.Fatalf("the VM on the dead host asks for %v", list)
+		}
+
+		// The forced removal of its machine leaves the VM until its host returns.
+		atlastest.Edit(s.Region, atlas.VMs, "prod-2", func(vm *atlas.VM) { vm.Labels[atlasv1.LabelOwner] = "abandoned" })
+		_, err := s.config.VMs.Delete(t.Context(), s.Store, resource.Request{Ref: resource.Ref{Name: "prod-2"}})
+		pathtest.Must(t, err)
+		s.api.Delete(attachmentPath + "prod-2")
+		s.attach(pv, "prod-1")
+		settle()
+		s.awaitAttached("prod-1", true)
+	})
+}
+
 func TestVolumesThatFitOnlyAloneLeaveTheVMBootable(t *testing.T) {
 	simulate(t, func(t *testing.T, s *simulation) {
 		s.request("first", "512Gi", "")
