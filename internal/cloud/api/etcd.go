@@ -140,13 +140,25 @@ func restoreConsequences(c *restoreChange) (list []meta.Consequence, _ error) {
 			continue
 		}
 		message := "it " + cloud.RestoreLoss(c.New, m)
-		if len(list) == 0 && len(tenant.Spec.Addons) > 0 {
-			message += "; add-ons that are newer than the snapshot are installed again, with new passwords and empty volumes, " +
-				"and those upgraded since then start their old version and repeat the upgrade"
+		if len(list) == 0 {
+			message += restoreSideEffects(tenant)
 		}
 		list = append(list, meta.Consequence{Effect: meta.EffectWipe, Kind: "Machine", Parent: c.Parent, Name: m.Name, DisplayName: cloud.DisplayName(m), Message: message})
 	}
 	return list, nil
+}
+
+// restoreSideEffects describes what a restore does to a tenant's add-ons and local volumes, as clauses to append.
+func restoreSideEffects(tenant *cloud.Tenant) (clauses string) {
+	if len(tenant.Spec.Addons) > 0 {
+		clauses += "; add-ons that are newer than the snapshot are installed again, with new passwords and empty volumes, " +
+			"and those upgraded since then start their old version and repeat the upgrade"
+	}
+	if tenant.Spec.Plugins.CSI.Type == cloud.CSILocalPath {
+		clauses += "; local volumes that are newer than the snapshot lose their claims, and their data stays in /var/mnt/" +
+			cloudv1.LocalVolume + " until you delete it"
+	}
+	return clauses
 }
 
 // checkRestoreLosses refuses a restore that would destroy data whose loss its spec does not accept.

@@ -80,6 +80,22 @@ func TestRestoreNeedsConsentToEraseVolumes(t *testing.T) {
 	setPaused("?dryRun=true", false).WantBody("is erased, including /var/data/db")
 }
 
+func TestRestoreMentionsLocalVolumesThatLoseTheirClaims(t *testing.T) {
+	p, _ := newEtcdFixture(t, nil)
+	p.putReadySnapshot("good", cloudv1.TriggerManual, 0)
+	p.bind(p.machine("10.0.0.9"), "prod", "prod-control-plane", "controlplane")
+	p.update(func(tx store.Tx) error {
+		tenant, err := cloud.Tenants.Get(tx, "prod")
+		if err != nil {
+			return err
+		}
+		tenant.Spec.Plugins.CSI.Type = cloud.CSILocalPath
+		return cloud.Tenants.Update(tx, tenant)
+	})
+	p.As("admin").Do(http.MethodPost, "/api/v1/tenants/prod/etcd-restores?dryRun=true", object{"metadata": object{}, "spec": object{}}).
+		WantBody("their data stays in /var/mnt/freehold-local")
+}
+
 func TestRestoreDoesNotWipeAProtectedMachine(t *testing.T) {
 	p, _ := newEtcdFixture(t, nil)
 	p.putReadySnapshot("good", cloudv1.TriggerManual, 0)
