@@ -118,6 +118,7 @@ func TestEndpointAvoidsAHungAPIServer(t *testing.T) {
 	if err := machine.Inject(talosim.Fault{Kind: talosim.HangAPIServer}); err != nil {
 		t.Fatal(err)
 	}
+	machine.PowerCycle() // The fault affects only an API server that starts.
 	awaitBackends("prod-cp-1", "prod-cp-2")
 	if err := machine.Clear(talosim.HangAPIServer); err != nil {
 		t.Fatal(err)
