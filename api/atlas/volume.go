@@ -14,7 +14,8 @@ type Volume = meta.Resource[VolumeSpec, VolumeStatus]
 const (
 	// AnnotationClaim is the NAMESPACE/NAME of the PersistentVolumeClaim that last used the volume.
 	AnnotationClaim = "freehold.dev/claim"
-	// AnnotationUnclaimed says why no claim uses the volume any more. It is kept until an operator deletes it.
+	// AnnotationUnclaimed says why no claim uses the volume. Such a volume is kept until it is claimed again or
+	// an operator deletes it.
 	AnnotationUnclaimed = "freehold.dev/unclaimed"
 )
 

@@ -14,7 +14,6 @@ import (
 	"slices"
 	"sync"
 
-	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
@@ -33,8 +32,9 @@ type Controller struct {
 	// it has listed changes, or the tenant, its machines, its VMs or its objects of Kinds do. An error is
 	// retried, and reported if it persists. Sync does not run while the tenant is restored or deleted.
 	Sync func(context.Context, *Pass) error
-	// Release, if set, is called for a tenant's name on the same changes in the store, also after the tenant is
-	// gone. It handles the objects whose owner is being deleted or is not current, which may be nil.
+	// Release, if set, runs on the same changes in the store as Sync, even after the tenant is gone. It handles
+	// objects that are labeled with name, but whose tenant has been or is being deleted. current is nil if no
+	// tenant has that name.
 	Release func(ctx context.Context, name string, current *cloud.Tenant) error
 }
 
@@ -62,16 +62,9 @@ func (r *Runner) Add(m *reconcile.Manager) error {
 		kinds = append(kinds, c.Kinds...)
 	}
 	for _, kind := range kinds {
-		sources = append(sources, reconcile.Source{Query: store.Query{Kind: kind.Name}, Keys: tenantKey})
+		sources = append(sources, reconcile.Source{Query: store.Query{Kind: kind.Name}, Keys: cluster.TenantKey})
 	}
 	return m.Add(reconcile.Controller{Name: "cloud-provider", Sources: sources, Reconciler: reconcile.Func(r.reconcile)})
-}
-
-func tenantKey(e store.Event) []string {
-	if tenant := e.Object.Labels[cloudv1.LabelTenant]; tenant != "" {
-		return []string{tenant}
-	}
-	return nil
 }
 
 func (r *Runner) reconcile(ctx context.Context, name string) (reconcile.Result, error) {

@@ -153,14 +153,3 @@ func (p *Pass) send(ctx context.Context, method, path, contentType string, in an
 	}
 	return body.Close()
 }
-
-// awaitChange returns once the watch at path has an event.
-func (p *Pass) awaitChange(ctx context.Context, path string) error {
-	body, err := p.client.Open(ctx, http.MethodGet, path, "", nil)
-	if err != nil {
-		return err
-	}
-	defer func() { _ = body.Close() }()
-	_, err = io.ReadFull(body, make([]byte, 1))
-	return err
-}

@@ -174,7 +174,7 @@ func (w *worker) await(ctx context.Context, p *Pass) {
 		for _, path := range p.watches {
 			watching.Go(func() {
 				defer cancel()
-				if p.awaitChange(ctx, path) != nil && ctx.Err() == nil {
+				if p.client.AwaitEvent(ctx, path) != nil && ctx.Err() == nil {
 					broken.Store(true)
 				}
 			})

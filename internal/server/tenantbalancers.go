@@ -138,17 +138,11 @@ func ownedBalancers(d *balancerDefinition) *balancerDefinition {
 		}
 		return validate(c)
 	}
-	beforeDelete := d.BeforeDelete
-	d.BeforeDelete = func(ctx context.Context, c *balancerChange) error {
-		if !c.Old.Deleting() {
-			if err := checkBalancerChange(c.Tx, c.Old, nil); err != nil {
-				return err
-			}
-		}
-		if beforeDelete == nil {
+	d.BeforeDelete = func(_ context.Context, c *balancerChange) error {
+		if c.Old.Deleting() {
 			return nil
 		}
-		return beforeDelete(ctx, c)
+		return checkBalancerChange(c.Tx, c.Old, nil)
 	}
 	d.Cascade = owned[atlasv1.LoadBalancerSpec, atlasv1.LoadBalancerStatus]{
 		kind:    atlas.LoadBalancers,

@@ -49,3 +49,16 @@ func (c *Client) Open(ctx context.Context, method, path, contentType string, in 
 	refused.Code = int32(resp.StatusCode)
 	return nil, refused
 }
+
+// AwaitEvent opens the watch at path, and returns nil once it has an event. It does not decode the event.
+func (c *Client) AwaitEvent(ctx context.Context, path string) error {
+	body, err := c.Open(ctx, http.MethodGet, path, "", nil)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = body.Close() }()
+	if _, err := io.ReadFull(body, make([]byte, 1)); err != nil {
+		return fmt.Errorf("watch %s: %w", path, err)
+	}
+	return nil
+}

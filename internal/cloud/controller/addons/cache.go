@@ -3,8 +3,6 @@ package addons
 import (
 	"context"
 	"fmt"
-	"io"
-	"net/http"
 	"net/url"
 	"sync"
 	"sync/atomic"
@@ -185,11 +183,5 @@ func (c *cache) watch(path, version string) *watch {
 func (c *cache) awaitEvent(ctx context.Context, path string) error {
 	ctx, cancel := context.WithTimeout(ctx, c.timing.Resync)
 	defer cancel()
-	body, err := c.client.Open(ctx, http.MethodGet, path, "", nil)
-	if err != nil {
-		return err
-	}
-	defer body.Close()
-	_, err = io.ReadFull(body, make([]byte, 1))
-	return err
+	return c.client.AwaitEvent(ctx, path)
 }

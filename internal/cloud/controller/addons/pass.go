@@ -35,7 +35,8 @@ type pass struct {
 
 	// owners holds the objects of the desired add-ons.
 	owners map[objectKey]owner
-	// unserved holds those of unserved kinds again without their namespaces, because their scope is unknown.
+	// unserved holds the desired objects whose kinds the cluster does not serve. Its keys omit the namespace,
+	// because the scope of those kinds is unknown.
 	unserved map[objectKey]bool
 	// unknown names an add-on whose objects may be missing from owners, or is empty.
 	unknown string

@@ -23,7 +23,7 @@ type outage struct {
 	vm             cluster.VM
 }
 
-// timers holds since when each outage has been, without a break, one that calls for a repair.
+// timers holds the time since which each outage has continuously qualified for a repair.
 type timers map[outage]time.Time
 
 // view holds what a decision is made from. Its methods are pure.
