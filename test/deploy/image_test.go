@@ -124,3 +124,18 @@ func TestImage(t *testing.T) {
 	_, err = output(c.command(t))
 	check(t, err)
 }
+
+func TestNodePluginImage(t *testing.T) {
+	dir := t.TempDir()
+	layout, bundle := filepath.Join(dir, "layout:image"), filepath.Join(dir, "bundle")
+	run(t, "skopeo", "--insecure-policy", "copy", "--quiet", "oci-archive:"+artifact(t, "freehold-csi_*_oci.tar"), "oci:"+layout)
+	run(t, "umoci", "unpack", "--image", layout, bundle)
+	var c container
+	check(t, json.Unmarshal([]byte(readFile(t, bundle, "config.json")), &struct{ Process *container }{&c}))
+
+	// The pod's startup probe runs without any other file, and fails until a kubelet registers the plugin.
+	probe := exec.Command(c.Args[0], "-check")
+	probe.SysProcAttr = &syscall.SysProcAttr{Chroot: filepath.Join(bundle, "rootfs")}
+	_, err := output(probe)
+	contains(t, fmt.Sprint(err), "the kubelet has not registered the plugin")
+}
