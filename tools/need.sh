@@ -22,8 +22,8 @@ lock() {
 	flock -w 3600 9 || { echo "tools/need.sh: $1.lock is still locked" >&2; exit 1; }
 }
 
-# build NAME VERSION PACKAGE LDFLAGS [TAGS] prints the cached binary's path. It builds under a
-# temporary name, so an interrupted build leaves no partial binary.
+# build NAME VERSION PACKAGE LDFLAGS [TAGS [MODULE]] prints the cached binary's path. MODULE is a directory in tools,
+# and defaults to NAME. It builds under a temporary name, so an interrupted build leaves no partial binary.
 build() {
 	bin=$cache/$1-$2/$1
 	[ -x "$bin" ] || lock "$bin"
@@ -34,7 +34,7 @@ build() {
 		gcflags='-gcflags=github.com/...=-dwarf=false -l'
 		[ "$1" != tofu ] || gcflags=''
 		for try in 1 2 3; do
-			if (cd "$root/tools/$1" && CGO_ENABLED=0 ../build.sh "$1 $2 (once; cached in $cache)" "$3" \
+			if (cd "$root/tools/${6:-$1}" && CGO_ENABLED=0 ../build.sh "$1 $2 (once; cached in $cache)" "$3" \
 				${gcflags:+"$gcflags"} -buildvcs=false -tags "${5:-}" -ldflags "-s -w $4" -o "$bin.partial"); then
 				mv "$bin.partial" "$bin"
 				break
@@ -326,8 +326,11 @@ cilium-chart)
 	echo "$dir/install/kubernetes/cilium"
 	;;
 metallb-chart)
-	dir=$(module_dir go.universe.tf/metallb@v0.15.2)
+	dir=$(module_dir "go.universe.tf/metallb@v$(pinned metallb go.universe.tf/metallb)")
 	echo "$dir/charts/metallb"
+	;;
+metallb-controller | metallb-speaker)
+	build "$1" "$(pinned metallb go.universe.tf/metallb)" "go.universe.tf/metallb/${1#metallb-}" "" "" metallb
 	;;
 local-path-provisioner)
 	build "$1" "$(pinned "$1" "github.com/rancher/$1")" "github.com/rancher/$1" ""
@@ -454,7 +457,7 @@ taloslab)
 	taloslab
 	;;
 *)
-	echo "usage: tools/need.sh tofu|pinned-tofu|kubectl|helm|kubernetes|cilium-chart|metallb-chart|local-path-provisioner|promtool|package-tools|talosctl|golangci-lint|actionlint|shellcheck|gotestsum|postgres|age|dnsmasq|ipxe-kernel|nginx|versitygw|mosquitto|redis|kfake|rabbitmq|mariadb|mongodb|opensearch|openstack|chromium|node-modules|qemu|guest|talosim-guest|signed-guest|swtpm|debian-guest|installer|taloslab" >&2
+	echo "usage: tools/need.sh tofu|pinned-tofu|kubectl|helm|kubernetes|cilium-chart|metallb-chart|metallb-controller|metallb-speaker|local-path-provisioner|promtool|package-tools|talosctl|golangci-lint|actionlint|shellcheck|gotestsum|postgres|age|dnsmasq|ipxe-kernel|nginx|versitygw|mosquitto|redis|kfake|rabbitmq|mariadb|mongodb|opensearch|openstack|chromium|node-modules|qemu|guest|talosim-guest|signed-guest|swtpm|debian-guest|installer|taloslab" >&2
 	exit 2
 	;;
 esac

@@ -104,7 +104,7 @@ prepare() {
 		hardware:./test/metal) need debian-guest signed-guest swtpm dnsmasq ipxe-kernel ;;
 		hardware:./test/atlas) need installer versitygw ;;
 		addons:*) need cilium-chart metallb-chart local-path-provisioner ;;
-		talos-local-volumes:*) need local-path-provisioner ;;
+		talos-local-volumes:*) need helm local-path-provisioner metallb-chart metallb-controller metallb-speaker ;;
 		brokers:*) need rabbitmq mariadb mongodb opensearch ;;
 		guests:./test/metal | volumes:./test/metal | migration-guests:* | region:*) need debian-guest ;;
 		tenant-faults:*) need pinned-tofu && export FREEHOLD_TOFU="$FREEHOLD_PINNED_TOFU" ;; # the version that releases bundle

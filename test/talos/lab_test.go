@@ -81,6 +81,19 @@ func (l *lab) startServer() {
 		freehold login https://127.0.0.1:8080 --username admin --password-stdin --certificate-authority data/tls.crt`)
 }
 
+// publishImage adds an image with a shell and the given executables to the registry. Call it before any machine boots.
+func (l *lab) publishImage(name string, executables ...string) {
+	l.t.Helper()
+	root := l.path("images/" + name)
+	l.run("umask 022 && mkdir -p %[1]q && tar -C %[1]q -xf %[2]q/images/pause/any.tar", root, l.images)
+	l.run("for name in sh mkdir rm; do ln -s busybox %q/usr/bin/$name; done", root)
+	for _, executable := range executables {
+		l.run("install -m 755 %q %q/usr/bin", executable, root)
+	}
+	l.run("tar -C %[1]q -cf %[1]q.tar .", root)
+	pathtest.Must(l.t, l.registry.add(name+"/any", root+".tar"))
+}
+
 func (l *lab) path(name string) string { return filepath.Join(l.dir, name) }
 
 // step runs part of a scenario as a subtest, and ends the test if it fails.

@@ -5,8 +5,11 @@
 package talos
 
 import (
-	"net"
+	"net/http"
+	"net/http/httptest"
 	"os"
+	"regexp"
+	"strings"
 	"testing"
 
 	"freehold.dev/freehold/internal/testkit/pathtest"
@@ -14,19 +17,17 @@ import (
 )
 
 // TestLocalVolumes keeps a volume on the only control plane, whose EPHEMERAL partition a restore wipes.
+// It then serves a StatefulSet at a LAN address, as the homelab guide does.
 func TestLocalVolumes(t *testing.T) {
 	const address = "10.77.0.11"
 	l := startLab(t)
 	l.startServer()
 	pathtest.Must(t, os.CopyFS(l.dir, os.DirFS("testdata")))
-	// A second registry has the plugin's images, which extend the lab's pause image.
-	l.run(`mkdir -p layer images/{busybox,local-path-provisioner,pause}
-		tar -C layer -xf %q/images/pause/any.tar
-		for name in sh mkdir rm; do ln -sf busybox layer/usr/bin/$name; done
-		for name in busybox pause; do tar -C layer -cf images/$name/any.tar .; done
-		install -m 755 %q layer/usr/bin
-		tar -C layer -cf images/local-path-provisioner/any.tar .`, l.images, proctest.Tool(t, "local-path-provisioner"))
-	serveRegistry(t, net.JoinHostPort(hostAddress, "5001"), l.path("images"))
+	l.publishImage("busybox")
+	l.publishImage("local-path-provisioner", proctest.Tool(t, "local-path-provisioner"))
+	l.publishImage("controller", proctest.Tool(t, "metallb-controller"))
+	l.publishImage("speaker", proctest.Tool(t, "metallb-speaker"))
+	l.publishRecordsImage()
 	m := l.addMachine("control-plane", 11, 2, "scsi-hd")
 
 	// The pod appends the boot ID to a file, and prints that file.
@@ -43,7 +44,7 @@ func TestLocalVolumes(t *testing.T) {
 		// This takes the tenant and its control plane from tenant.yaml.
 		l.run(`awk '/^---/ && ++n == 2 {exit} 1' tenant.yaml |
 			sed 's|^  plugins: .*|  plugins: {cni: {type: none}, csi: {type: local-path}}\n  addons: [{name: cni, manifestFile: cni.yaml}]|' |
-			cat - local-volume-patch.yaml >local.yaml`)
+			sed s/,-statefulset// | cat - local-volume-patch.yaml >local.yaml`)
 		l.run("freehold apply -f local.yaml")
 		l.untilReady()
 		l.run("freehold kubeconfig lab --file kubeconfig && freehold talosconfig lab --file talosconfig")
@@ -63,10 +64,48 @@ func TestLocalVolumes(t *testing.T) {
 		l.untilReady()
 		checkJournal()
 	})
+	l.step("install MetalLB", func(*testing.T) {
+		const cni = "{name: cni, manifestFile: cni.yaml}"
+		tenant := strings.Replace(l.run("cat local.yaml"), "  addons: ["+cni+"]", l.homelabAddons()+"    - "+cni, 1)
+		pathtest.Must(l.t, os.WriteFile(l.path("local.yaml"), []byte(tenant), 0o600))
+		l.run("freehold apply -f local.yaml")
+		l.untilReady()
+		l.expect("10.77.0.5-10.77.0.9", "kubectl get ipaddresspool lan -n metallb-system")
+	})
+	l.step("serve at a LAN address", func(*testing.T) {
+		l.run("grep -v hostNetwork statefulset.yaml | kubectl apply -f -")
+		app := &statefulSet{lab: l}
+		app.startClient()
+		app.untilWritten()
+		l.expect("lladdr 52:54:00:77:00:11", "ip neighbor show 10.77.0.5")
+		l.run("kubectl delete pod records-0")
+		app.untilWritten()
+		app.finish()
+	})
 	l.step("delete", func(*testing.T) {
 		l.run("freehold delete tenant lab --timeout %s", waitTimeout)
 		l.run("freehold wait machine %s --for=maintenance --timeout 2m", m.object())
 		m.powerOff()
 		l.expect("^0$", `tr -d "\0" <%s.raw | grep -acF '"keyslots":{"' || true`, m.name) // No LUKS header is left.
 	})
+}
+
+// homelabAddons returns the add-ons of the homelab guide, adapted to the lab, and serves MetalLB's chart.
+func (l *lab) homelabAddons() string {
+	l.run("%[1]q package %[2]q --destination charts && %[1]q repo index charts", proctest.Tool(l.t, "helm"), proctest.Tool(l.t, "metallb-chart"))
+	repository := httptest.NewServer(http.FileServer(http.Dir(l.path("charts"))))
+	l.root.Cleanup(repository.Close)
+	guide, err := os.ReadFile("../../docs/how-to/build-a-homelab.md")
+	pathtest.Must(l.t, err)
+	block := regexp.MustCompile("(?s)```yaml\n(  addons:.*?)```").FindSubmatch(guide)
+	if block == nil {
+		l.t.Fatal("the homelab guide has no add-ons")
+	}
+	// The lab's images have no entry point, and an emulated pod starts too slowly for a liveness probe.
+	return strings.NewReplacer(
+		"https://metallb.github.io/metallb", repository.URL,
+		"192.168.1.20-192.168.1.29", "10.77.0.5-10.77.0.9",
+		"speaker: {", `controller: {command: metallb-controller, livenessProbe: {enabled: false}}
+        speaker: {command: metallb-speaker, livenessProbe: {enabled: false}, `,
+	).Replace(string(block[1]))
 }

@@ -16,9 +16,8 @@ import (
 func (l *lab) publishRecordsImage() {
 	source, err := os.Getwd()
 	pathtest.Must(l.t, err)
-	l.run("CGO_ENABLED=0 go -C %q build -ldflags=-s -o %q/usr/bin/ ../../internal/testkit/workload/recordsd", source, l.path("records"))
-	l.run("tar -C records -cf records.tar .")
-	pathtest.Must(l.t, l.registry.add("records/any", l.path("records.tar")))
+	l.run("CGO_ENABLED=0 go -C %q build -ldflags=-s -o %q ../../internal/testkit/workload/recordsd", source, l.path("recordsd"))
+	l.publishImage("records", l.path("recordsd"))
 }
 
 // statefulSet is the workload of testdata/statefulset.yaml, and its client.
@@ -32,14 +31,19 @@ type statefulSet struct {
 func (l *lab) startStatefulSet(node string) *statefulSet {
 	s := &statefulSet{lab: l}
 	s.runOn(node, "kubectl apply -f statefulset.yaml")
-	const address = "kubectl get service records -o 'jsonpath={.status.loadBalancer.ingress[0].ip}' | grep ."
-	l.until(address)
-	s.url = "http://" + l.run(address)
 	s.volume = l.run("kubectl get pv -o 'jsonpath={.items[0].spec.csi.volumeHandle}'")
+	s.startClient()
+	return s
+}
+
+// startClient waits until the Service answers at its address, and then writes to it until finish is called.
+func (s *statefulSet) startClient() {
+	const address = "kubectl get service records -o 'jsonpath={.status.loadBalancer.ingress[0].ip}' | grep ."
+	s.until(address)
+	s.url = "http://" + s.run(address)
 	s.untilServing()
 	target := workload.HTTP{URL: s.url, Client: &http.Client{Transport: &http.Transport{}, Timeout: 20 * time.Second}}
-	s.client = workload.Start(stepReporter{l}, gentleTarget{target}, s.ready)
-	return s
+	s.client = workload.Start(stepReporter{s.lab}, gentleTarget{target}, s.ready)
 }
 
 // runOn runs a command that leads to a new pod, while only the given node accepts it.
