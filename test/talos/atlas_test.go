@@ -112,7 +112,7 @@ func TestTenantOnVMs(t *testing.T) {
 		app.runOn(controlPlane, "kubectl delete pod records-0") // The snapshot's attachment is now out of date.
 		app.untilWritten()
 		l.run("freehold restore tenant lab --snapshot manual --force --wait --timeout %s", waitTimeout)
-		l.untilReady()
+		l.expectRunning(status(controlPlane, "publicIPv4"), "freehold-csi")
 		app.finish()
 	})
 	l.step("delete", func(*testing.T) {

@@ -212,6 +212,10 @@ func (m *machine) object() string { return fmt.Sprint("00000000-0000-4000-8000-0
 // bootBlank gives a machine that is off a blank disk, and boots it.
 func (l *lab) bootBlank(m *machine) {
 	l.run("rm -f %s.raw && truncate -s 8G %[1]s.raw", m.name)
+	l.powerOn(m)
+}
+
+func (l *lab) powerOn(m *machine) {
 	m.powerOff = l.start(m.name, fmt.Sprintf(`%[4]q/qemu -machine q35 -accel tcg -cpu Westmere,+rdrand -smp %[6]d -m 3072 \
 		-nodefaults -display none -serial stdio -uuid %[5]s \
 		-kernel %[4]q/vmlinuz -initrd %[4]q/initrd -append "$(cat %[4]q/cmdline)" \

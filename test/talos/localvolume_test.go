@@ -59,9 +59,18 @@ func TestLocalVolumes(t *testing.T) {
 		l.untilReady()
 		checkJournal()
 	})
+	l.step("lose power", func(*testing.T) {
+		bootID := l.bootID(address)
+		m.powerOff()
+		l.powerOn(m)
+		l.until("freehold get machine %s -o jsonpath={.status.bootId} | grep -v %s", m.object(), bootID)
+		l.untilReady()
+		l.expectRunning(address, "local-path-provisioner", "cni")
+		checkJournal()
+	})
 	l.step("restore a snapshot", func(*testing.T) {
 		l.run("freehold restore tenant lab --snapshot manual --force --wait --timeout %s", waitTimeout)
-		l.untilReady()
+		l.expectRunning(address, "local-path-provisioner", "cni")
 		checkJournal()
 	})
 	l.step("install MetalLB", func(*testing.T) {
@@ -101,7 +110,7 @@ func (l *lab) homelabAddons() string {
 	if block == nil {
 		l.t.Fatal("the homelab guide has no add-ons")
 	}
-	// The lab's images have no entry point, and an emulated pod starts too slowly for a liveness probe.
+	// The lab's images have no entry point, and a liveness probe could kill a pod that emulation slows down.
 	return strings.NewReplacer(
 		"https://metallb.github.io/metallb", repository.URL,
 		"192.168.1.20-192.168.1.29", "10.77.0.5-10.77.0.9",

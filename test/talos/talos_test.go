@@ -135,6 +135,14 @@ func (l *lab) untilReady() {
 	l.run("freehold wait tenant/lab --timeout %s", waitTimeout)
 }
 
+// expectRunning asks Talos, and not Kubernetes, whether a machine runs a pod with each of the name prefixes.
+func (l *lab) expectRunning(address string, prefixes ...string) {
+	l.t.Helper()
+	for _, prefix := range prefixes {
+		l.expect("/"+prefix+".*CONTAINER_RUNNING", "talosctl -n %s containers --kubernetes", address)
+	}
+}
+
 func (l *lab) untilPodRuns() {
 	l.t.Helper()
 	l.until("kubectl logs deployment/web | grep started")

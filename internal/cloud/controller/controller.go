@@ -156,7 +156,7 @@ func build(manager *reconcile.Manager, cfg Config) (*Controllers, []reconcile.Co
 	}
 	installer := &addons.Reconciler{
 		Store: cfg.Store, Loader: source.NewLoader("/proc/self/exe"), Builtin: cfg.BuiltinAddons, Logger: cfg.Logger, Timing: cfg.Timing,
-		Connect: clients.Kubernetes, DatabaseIsCurrent: tenant.databaseIsCurrent,
+		Connect: clients.Kubernetes, RunningContainers: clients.RunningContainers, DatabaseIsCurrent: tenant.databaseIsCurrent,
 		Wake: func(tenant string) { manager.Wake(addons.Name, tenant) },
 	}
 	tenant.addons = installer

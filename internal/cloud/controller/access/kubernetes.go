@@ -11,6 +11,7 @@ import (
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/kubeprobe"
+	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 )
 
 // ErrNoCredentials means that the Kubernetes API was not contacted, so its health is unknown.
@@ -79,4 +80,13 @@ func (c Credentials) APIServerOn(m *cloud.Machine) kubeprobe.Target {
 	target.Endpoint = cloud.EndpointAt(cloud.HostOf(m))
 	target.ServerName = "kubernetes.default.svc"
 	return target
+}
+
+// RunningContainers calls [machineapi.Client.RunningContainers] on m.
+func (c *Cache) RunningContainers(ctx context.Context, m *cloud.Machine) (ids []string, err error) {
+	err = c.Call(ctx, m, func(client *machineapi.Client) (err error) {
+		ids, err = client.RunningContainers(ctx)
+		return err
+	})
+	return ids, err
 }

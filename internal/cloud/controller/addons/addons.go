@@ -1,6 +1,6 @@
 // Package addons installs, upgrades, removes and observes the add-ons of tenants.
 //
-// Inputs: a snapshot, the add-ons' sources, and the tenant's Kubernetes API, which is untrusted.
+// Inputs: a snapshot, the add-ons' sources, and the tenant's Kubernetes API and machines, which are untrusted.
 //
 // Outputs: objects in the tenant's cluster; the tenant's status.addons and status.observedAddons, and
 // its AddonsNotReady condition.
@@ -15,7 +15,9 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"maps"
 	"reflect"
+	"slices"
 	"sync"
 	"time"
 
@@ -42,6 +44,8 @@ type Reconciler struct {
 	Timing  cluster.Timing
 	// Connect returns a client for a ready API server of the tenant.
 	Connect func(context.Context, *cluster.Snapshot, time.Duration) (*kubeprobe.Client, error)
+	// RunningContainers returns the IDs of a machine's containers, or an error that wraps [errors.ErrUnsupported].
+	RunningContainers func(context.Context, *cloud.Machine) ([]string, error)
 	// DatabaseIsCurrent reports whether the tenant's spec is known not to come from an outdated backup.
 	DatabaseIsCurrent func(ctx context.Context, tenant string) bool
 	// Wake requests a reconcile.
@@ -55,6 +59,8 @@ type Reconciler struct {
 // session is what is cached about one tenant between reconciles.
 type session struct {
 	*cache
+	// containers holds the IDs of the containers that were seen running, by the boot ID of their machine.
+	containers map[string][]string
 	// key changes when the connection or the cached objects may have become invalid.
 	key string
 }
@@ -103,13 +109,19 @@ func (r *Reconciler) sync(ctx context.Context, s *cluster.Snapshot, desired []cl
 	if err != nil {
 		return nil, fmt.Errorf("waiting for the Kubernetes API: %w", err)
 	}
+	boots := bootIDs(s)
+	maps.DeleteFunc(connection.containers, func(id string, _ []string) bool { return !slices.Contains(boots, id) })
 	failures, _ := r.failures.LoadOrStore(s.Tenant.Name, loadFailures{})
 	p := &pass{
 		session: connection, loader: r.Loader, timing: r.Timing, logger: r.Logger.With("tenant", s.Tenant.Name), manager: managerOf(s),
-		checkWritable: func() error { return r.checkWritable(ctx, s) },
-		owners:        map[objectKey]owner{},
-		unserved:      map[objectKey]bool{},
-		failures:      failures.(loadFailures),
+		checkWritable:     func() error { return r.checkWritable(ctx, s) },
+		owners:            map[objectKey]owner{},
+		unserved:          map[objectKey]bool{},
+		failures:          failures.(loadFailures),
+		machines:          s.Machines,
+		runningContainers: r.RunningContainers,
+		confirmed:         confirmedAddons(s, desired),
+		machineErrors:     map[string]error{},
 	}
 	statuses, err := p.run(ctx, desired)
 	if err != nil || connection.broken {
@@ -149,7 +161,11 @@ func (r *Reconciler) connect(ctx context.Context, s *cluster.Snapshot) (*session
 		return nil, err
 	}
 	defer client.Close()
-	created := &session{cache: newCache(client.Multiplexed(), r.Timing, func() { r.Wake(tenant) }), key: key}
+	created := &session{
+		cache:      newCache(client.Multiplexed(), r.Timing, func() { r.Wake(tenant) }),
+		containers: map[string][]string{},
+		key:        key,
+	}
 	r.sessions.Store(tenant, created)
 	return created, nil
 }

@@ -12,6 +12,8 @@ import (
 	"testing"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/testkit/pathtest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
@@ -21,6 +23,7 @@ func TestAddonsOnKubernetes(t *testing.T) {
 	f.testChart()
 	f.testManifests()
 	f.testBrokenAddons()
+	f.testReboot()
 	f.testPlugins()
 }
 
@@ -227,6 +230,40 @@ func (f *fixture) testBrokenAddons() {
 	f.until("AddonFailed: .*typo")
 	f.checkExist(false, webhookPath)
 	f.set()
+	f.until(ready)
+}
+
+func (f *fixture) testReboot() {
+	const pod = "/api/v1/namespaces/default/pods/db-0"
+	boot := func(id string) {
+		f.container.Store(&id)
+		pathtest.Must(f.T, f.store.Update(f.Context(), func(tx store.Tx) error {
+			m, err := cloud.Machines.Get(tx, "ash")
+			if err != nil {
+				return err
+			}
+			m.Status.Connected = true
+			m.Status.Network.Hostname = "ash"
+			m.Status.BootID = id
+			return cloud.Machines.Update(tx, m)
+		}))
+	}
+	report := func(id string) {
+		pathtest.Must(f.T, f.patch(pod+"/status", "status: {containerStatuses: [{name: db, containerID: 'containerd://"+id+"'}]}"))
+	}
+	boot("first")
+	f.set(cloudv1.Addon{Name: "db", Manifest: `{apiVersion: apps/v1, kind: StatefulSet, metadata: {name: db}, spec: {selector: {matchLabels: {app: db}},
+  template: {metadata: {labels: {app: db}}, spec: {nodeName: ash, terminationGracePeriodSeconds: 0, containers: [{name: db, image: db}]}}}}`})
+	f.until(ready)
+	report("first")
+
+	f.Log("After a reboot, an add-on is not healthy until its pods run again, whatever Kubernetes shows.")
+	boot("second")
+	if reason, _ := Problem(f.snapshot(), nil); reason == "" {
+		f.Error("the add-ons are ready on the basis of the previous boot")
+	}
+	f.until("AddonDegraded: .*pod db-0: it is shown as ready, but is not running")
+	report("second")
 	f.until(ready)
 }
 

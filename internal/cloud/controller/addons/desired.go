@@ -36,7 +36,7 @@ func inputs(s *cluster.Snapshot, desired []cloudv1.Addon) string {
 	if len(desired) == 0 && s.Tenant.Status.ObservedAddons == "" {
 		return ""
 	}
-	return addon.Digest(desired, s.Bootstrap.RestoreUID)
+	return addon.Digest(desired, s.Bootstrap.RestoreUID, bootIDs(s))
 }
 
 // Problem returns why the current add-ons of a tenant are not ready, or empty strings.

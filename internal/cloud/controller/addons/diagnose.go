@@ -4,24 +4,67 @@ import (
 	"cmp"
 	"context"
 	"encoding/json"
+	"fmt"
 	"net/url"
 	"slices"
 
+	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/labels"
 
 	"freehold.dev/freehold/internal/cloud/addon"
 )
 
-const maxSelectorBytes = 4 << 10
+const (
+	maxSelectorBytes = 4 << 10
+	maxDiagnosedPods = 100
+)
 
 type podSummary struct {
-	Metadata struct{ Name, UID string }
+	Metadata struct{ Name, UID, DeletionTimestamp string }
+	Spec     struct{ NodeName string }
 	Status   struct {
 		Conditions                               [8]condition
 		InitContainerStatuses, ContainerStatuses [8]struct {
-			State struct{ Waiting struct{ Reason string } }
+			ContainerID string
+			State       struct{ Waiting struct{ Reason string } }
 		}
 	}
+}
+
+func namespacePath(o located) string { return "/api/v1/namespaces/" + url.PathEscape(o.Namespace) }
+
+// pods returns up to limit pods of a workload, or o itself if it is a Pod.
+func (k *kube) pods(ctx context.Context, o located, limit int) ([]podSummary, error) {
+	query := "fieldSelector=" + url.QueryEscape("metadata.name="+o.Name)
+	if !o.Is(addon.KindPod) {
+		selector, err := k.selector(ctx, o)
+		if err != nil {
+			return nil, fmt.Errorf("read its selector: %w", err)
+		}
+		query = "labelSelector=" + url.QueryEscape(selector.String())
+	}
+	var pods list[podSummary]
+	if err := k.get(ctx, fmt.Sprintf("%s/pods?limit=%d&%s", namespacePath(o), limit, query), &pods); err != nil {
+		return nil, fmt.Errorf("list its pods: %w", err)
+	}
+	return pods.Items, nil
+}
+
+func (k *kube) selector(ctx context.Context, o located) (labels.Selector, error) {
+	var workload struct {
+		Spec struct{ Selector json.RawMessage }
+	}
+	if err := k.get(ctx, o.path, &workload); err != nil {
+		return nil, err
+	}
+	if len(workload.Spec.Selector) > maxSelectorBytes {
+		return nil, fmt.Errorf("it exceeds %d bytes", maxSelectorBytes)
+	}
+	var selector metav1.LabelSelector
+	if err := json.Unmarshal(workload.Spec.Selector, &selector); err != nil {
+		return nil, err
+	}
+	return metav1.LabelSelectorAsSelector(&selector)
 }
 
 // diagnose returns why the pods of an unhealthy workload do not run, or "" if it cannot tell.
@@ -29,29 +72,21 @@ func (k *kube) diagnose(ctx context.Context, o located) string {
 	if !o.Is(addon.KindDaemonSet, addon.KindDeployment, addon.KindStatefulSet, addon.KindJob) {
 		return ""
 	}
-	var workload struct {
-		Spec struct {
-			Selector struct{ MatchLabels json.RawMessage }
-		}
-	}
-	if k.get(ctx, o.path, &workload) != nil {
+	pods, err := k.pods(ctx, o, maxDiagnosedPods)
+	if err != nil {
 		return ""
 	}
-	var selector labels.Set
-	if raw := workload.Spec.Selector.MatchLabels; len(raw) > maxSelectorBytes || json.Unmarshal(raw, &selector) != nil {
-		return ""
-	}
-	namespace := "/api/v1/namespaces/" + url.PathEscape(o.Namespace)
-	var pods list[podSummary]
-	if k.get(ctx, namespace+"/pods?limit=100&labelSelector="+url.QueryEscape(selector.String()), &pods) != nil {
-		return ""
-	}
-	for _, pod := range pods.Items {
+	for _, pod := range pods {
 		if cause := pod.obstacle(); cause != "" {
-			return "pod " + pod.Metadata.Name + ": " + cause + prefixed(": ", k.lastWarning(ctx, namespace, pod.Metadata.UID))
+			return "pod " + pod.Metadata.Name + ": " + cause + prefixed(": ", k.lastWarning(ctx, o, pod.Metadata.UID))
 		}
 	}
-	return k.lastWarning(ctx, namespace, o.live.uid)
+	return k.lastWarning(ctx, o, o.live.uid)
+}
+
+func (p *podSummary) ready() bool {
+	isReady := func(c condition) bool { return c.Type == "Ready" && c.Status == "True" }
+	return p.Metadata.DeletionTimestamp == "" && slices.ContainsFunc(p.Status.Conditions[:], isReady)
 }
 
 func (p *podSummary) obstacle() (cause string) {
@@ -66,9 +101,9 @@ func (p *podSummary) obstacle() (cause string) {
 	return cause
 }
 
-func (k *kube) lastWarning(ctx context.Context, namespacePath, uid string) string {
+func (k *kube) lastWarning(ctx context.Context, o located, uid string) string {
 	var events list[struct{ Message string }]
-	err := k.get(ctx, namespacePath+"/events?fieldSelector="+url.QueryEscape("type=Warning,involvedObject.uid="+clip(uid)), &events)
+	err := k.get(ctx, namespacePath(o)+"/events?fieldSelector="+url.QueryEscape("type=Warning,involvedObject.uid="+clip(uid)), &events)
 	if err != nil || len(events.Items) == 0 {
 		return ""
 	}

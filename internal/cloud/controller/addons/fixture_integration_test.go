@@ -4,9 +4,7 @@ package addons
 
 import (
 	"context"
-	"crypto/x509"
 	"encoding/json"
-	"encoding/pem"
 	"fmt"
 	"log/slog"
 	"net/http"
@@ -60,6 +58,8 @@ type fixture struct {
 	repository, dir string
 	// While crashing is set, the controller loses the response to each write, and with it all that it has cached.
 	crashing atomic.Bool
+	// container is the ID of the only container that runs on the machine.
+	container atomic.Pointer[string]
 }
 
 func newFixture(t *testing.T, controllers ...string) *fixture {
@@ -91,6 +91,7 @@ func newFixture(t *testing.T, controllers ...string) *fixture {
 		Connect: func(context.Context, *cluster.Snapshot, time.Duration) (*kubeprobe.Client, error) {
 			return kubeprobe.NewClient(target)
 		},
+		RunningContainers: func(context.Context, *cloud.Machine) ([]string, error) { return []string{*f.container.Load()}, nil },
 		DatabaseIsCurrent: func(context.Context, string) bool { return true },
 		Wake:              func(tenant string) { manager.Wake(Name, tenant) },
 	}
@@ -117,13 +118,7 @@ func (f *fixture) proxy(crashing *atomic.Bool) kubeprobe.Target {
 			return nil
 		},
 	})
-	server.EnableHTTP2 = true
-	server.StartTLS()
-	f.Cleanup(server.Close)
-	key, err := x509.MarshalPKCS8PrivateKey(server.TLS.Certificates[0].PrivateKey)
-	pathtest.Must(f.T, err)
-	certificate := pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: server.Certificate().Raw})
-	return kubeprobe.Target{Endpoint: server.URL, CA: certificate, Certificate: certificate, Key: pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: key})}
+	return startTarget(f.T, server)
 }
 
 // publish makes the chart in dir the only one in the repository.
@@ -156,13 +151,18 @@ func (f *fixture) set(addons ...cloudv1.Addon) {
 	f.update(func(s *cloudv1.TenantSpec) { s.Addons = addons })
 }
 
+func (f *fixture) snapshot() *cluster.Snapshot {
+	s, err := cluster.Load(f.Context(), f.store, "prod")
+	pathtest.Must(f.T, err)
+	return s
+}
+
 // until waits for a problem whose "reason: message" matches pattern, and returns the statuses.
 func (f *fixture) until(pattern string) (statuses []cloudv1.AddonStatus) {
 	f.Helper()
 	wait.Until(f, "the problem matches "+pattern, func() (string, bool) {
 		f.runPods()
-		s, err := cluster.Load(f.Context(), f.store, "prod")
-		pathtest.Must(f.T, err)
+		s := f.snapshot()
 		statuses = s.Tenant.Status.Addons
 		reason, message := Problem(s, nil)
 		return fmt.Sprint(reason, message, statuses), regexp.MustCompile(pattern).MatchString(reason + ": " + message)

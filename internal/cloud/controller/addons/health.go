@@ -68,6 +68,8 @@ type observed struct {
 	// problem is empty if the object is healthy. If failed is true, waiting does not help.
 	problem string
 	failed  bool
+	// wantedPods is how many ready pods the object needs.
+	wantedPods int
 
 	succeeded, matchesNoNode, deleting, adopted, protected, hasFinalizers bool
 }
@@ -77,7 +79,7 @@ func observe(ref addon.Ref, o *liveObject) *observed {
 	problem, failed := assess(ref, o)
 	return &observed{
 		uid: clip(m.UID), version: clip(m.ResourceVersion), digest: clip(m.Annotations.Digest),
-		problem: shorten(problem), failed: failed,
+		problem: shorten(problem), failed: failed, wantedPods: wantedPods(ref, o),
 		succeeded:     o.Status.Phase == "Succeeded" || o.condition("Complete").Status == "True",
 		matchesNoNode: ref.Is(addon.KindDaemonSet) && o.Status.DesiredNumberScheduled == 0,
 		deleting:      m.DeletionTimestamp != "",
@@ -132,13 +134,24 @@ func assess(ref addon.Ref, o *liveObject) (problem string, failed bool) {
 	return "", false
 }
 
+func wantedPods(ref addon.Ref, o *liveObject) int {
+	switch {
+	case ref.Is(addon.KindDaemonSet):
+		return o.Status.DesiredNumberScheduled
+	case ref.Is(addon.KindDeployment, addon.KindStatefulSet):
+		return *cmp.Or(o.Spec.Replicas, new(1))
+	case ref.Is(addon.KindPod) && o.Status.Phase != "Succeeded":
+		return 1
+	}
+	return 0
+}
+
 func assessWorkload(ref addon.Ref, o *liveObject) string {
 	s := &o.Status
-	wanted := *cmp.Or(o.Spec.Replicas, new(1))
+	wanted := wantedPods(ref, o)
 	available := s.AvailableReplicas
 	outdated := s.Replicas - s.UpdatedReplicas - o.Spec.UpdateStrategy.RollingUpdate.Partition
 	if ref.Is(addon.KindDaemonSet) {
-		wanted = s.DesiredNumberScheduled
 		available = s.NumberAvailable
 		outdated = wanted - s.UpdatedNumberScheduled
 	}

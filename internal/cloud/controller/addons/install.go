@@ -73,6 +73,9 @@ func (p *pass) maintain(ctx context.Context, r *release) progress {
 		return result
 	}
 	result.err = p.checkHealth(ctx, members...)
+	if result.err == nil && !p.confirmed[r.name] {
+		result.err = p.confirm(ctx, members)
+	}
 	for _, m := range members {
 		if m.live.matchesNoNode && result.err == nil {
 			result.warning = m.String() + " matches no Node, so it runs no pods"

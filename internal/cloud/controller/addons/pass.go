@@ -33,6 +33,13 @@ type pass struct {
 	checkWritable func() error
 	failures      loadFailures
 
+	machines          []*cloud.Machine
+	runningContainers func(context.Context, *cloud.Machine) ([]string, error)
+	// confirmed holds the add-ons for which the status of a workload can be trusted without a look at its pods.
+	confirmed map[string]bool
+	// machineErrors holds the result of runningContainers, by machine name.
+	machineErrors map[string]error
+
 	// owners holds the objects of the desired add-ons.
 	owners map[objectKey]owner
 	// unserved holds the desired objects whose kinds the cluster does not serve. Its keys omit the namespace,

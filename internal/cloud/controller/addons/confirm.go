@@ -1,0 +1,160 @@
+package addons
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net/url"
+	"slices"
+	"strings"
+	"time"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
+)
+
+// leaseGrace exceeds the time after which Kubernetes considers a silent Node unreachable.
+const leaseGrace = time.Minute
+
+// bootIDs returns the known boot IDs of the machines of s.
+func bootIDs(s *cluster.Snapshot) (ids []string) {
+	for _, m := range s.Machines {
+		if m.Status.BootID != "" {
+			ids = append(ids, m.Status.BootID)
+		}
+	}
+	return ids
+}
+
+// confirmedAddons returns the names of the add-ons that have been reported healthy since the last restore,
+// reboot or change of the spec, and still are.
+func confirmedAddons(s *cluster.Snapshot, desired []cloudv1.Addon) map[string]bool {
+	confirmed := map[string]bool{}
+	if s.Tenant.Status.ObservedAddons == inputs(s, desired) {
+		for _, a := range s.Tenant.Status.Addons {
+			confirmed[a.Name] = a.State == cloudv1.AddonHealthy
+		}
+	}
+	return confirmed
+}
+
+// confirm returns an error if the pods of one of members contradict its healthy status. After an etcd
+// restore or a reboot, Kubernetes shows pods as they were until their kubelets have reported again, and
+// workloads until its controllers have started.
+func (p *pass) confirm(ctx context.Context, members []member) error {
+	for _, m := range members {
+		if m.live.wantedPods == 0 {
+			continue
+		}
+		if err := p.confirmWorkload(ctx, m.located); err != nil {
+			return fmt.Errorf("%s: %w", m.Ref, err)
+		}
+	}
+	return nil
+}
+
+func (p *pass) confirmWorkload(ctx context.Context, o located) error {
+	pods, err := p.pods(ctx, o, maxItems)
+	if err != nil {
+		return err
+	}
+	p.askMachines(ctx, pods)
+	var problem error
+	running := 0
+	for _, pod := range pods {
+		if err := p.confirmPod(ctx, &pod); err != nil {
+			problem = cmp.Or(problem, fmt.Errorf("pod %s: %w", pod.Metadata.Name, err))
+			continue
+		}
+		running++
+	}
+	if running >= o.live.wantedPods {
+		return nil
+	}
+	return problem
+}
+
+// askMachines updates p.containers for the machines of the pods that have not been seen running. It asks
+// each machine at most once in a pass.
+func (p *pass) askMachines(ctx context.Context, pods []podSummary) {
+	var machines []*cloud.Machine
+	for _, pod := range pods {
+		m := p.machineOf(&pod)
+		if m == nil || !pod.ready() || !m.Status.Connected || p.seenRunning(&pod, m) {
+			continue
+		}
+		if _, asked := p.machineErrors[m.Name]; !asked {
+			p.machineErrors[m.Name] = nil
+			machines = append(machines, m)
+		}
+	}
+	ids := make([][]string, len(machines))
+	errs := make([]error, len(machines))
+	cluster.ForEach(machines, func(i int, m *cloud.Machine) { ids[i], errs[i] = p.runningContainers(ctx, m) })
+	for i, m := range machines {
+		p.machineErrors[m.Name] = errs[i]
+		if errs[i] == nil {
+			p.containers[m.Status.BootID] = ids[i]
+		}
+	}
+}
+
+// machineOf returns the machine of the pod's Node, or nil unless exactly one has that name.
+func (p *pass) machineOf(pod *podSummary) *cloud.Machine {
+	node := pod.Spec.NodeName
+	candidates := cluster.Filter(p.machines, func(m *cloud.Machine) bool {
+		host := cluster.NodeName(m)
+		return host != "" && (node == host || strings.HasPrefix(node, host+"."))
+	})
+	if len(candidates) != 1 {
+		return nil
+	}
+	return candidates[0]
+}
+
+// seenRunning reports whether the pod's containers have been seen running in the current boot of m.
+func (p *pass) seenRunning(pod *podSummary, m *cloud.Machine) bool {
+	for _, c := range pod.Status.ContainerStatuses {
+		_, id, found := strings.Cut(c.ContainerID, "://")
+		if found && !slices.Contains(p.containers[m.Status.BootID], id) {
+			return false
+		}
+	}
+	return true
+}
+
+func (p *pass) confirmPod(ctx context.Context, pod *podSummary) error {
+	if !pod.ready() {
+		return errors.New(cmp.Or(pod.obstacle(), "it is not ready"))
+	}
+	m := p.machineOf(pod)
+	if m == nil {
+		return p.checkLease(ctx, pod.Spec.NodeName)
+	}
+	switch err := p.machineErrors[m.Name]; {
+	case p.seenRunning(pod, m) || errors.Is(err, errors.ErrUnsupported):
+		return nil
+	case !m.Status.Connected:
+		return fmt.Errorf("machine %s is disconnected", cluster.Describe(m))
+	case err != nil:
+		return fmt.Errorf("ask machine %s: %w", cluster.Describe(m), err)
+	}
+	return fmt.Errorf("it is shown as ready, but is not running on machine %s", cluster.Describe(m))
+}
+
+// checkLease returns an error if a Node has stopped reporting. A restore brings back the Nodes of removed
+// machines, together with their pods.
+func (k *kube) checkLease(ctx context.Context, node string) error {
+	var lease struct{ Spec struct{ RenewTime time.Time } }
+	err := k.get(ctx, "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases/"+url.PathEscape(clip(node)), &lease)
+	if ignoreNotFound(err) != nil {
+		return fmt.Errorf("read the lease of Node %s: %w", node, err)
+	}
+	renewed := lease.Spec.RenewTime
+	if !renewed.IsZero() && time.Since(renewed) > leaseGrace {
+		return fmt.Errorf("its Node %s has stopped renewing its lease, or has a slow clock", node)
+	}
+	return nil
+}
