@@ -32,8 +32,9 @@ func Run(ctx context.Context, command []string, limits Limits, input io.Reader, 
 	cmd.Stdin = input
 	cmd.Stdout = stdout
 	cmd.Stderr = stderr
-	// In its own process group, the child does not receive a terminal's interrupt.
-	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL, Setpgid: true}
+	// In its own session, the child does not receive a terminal's interrupt. Where the kernel divides
+	// the CPUs among sessions, it also keeps its share when the parent's session is busy.
+	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL, Setsid: true}
 	// The kernel sends Pdeathsig when the starting thread exits, so keep that thread.
 	runtime.LockOSThread()
 	err := cmd.Run()
