@@ -46,8 +46,8 @@
 // # Limitations
 //
 //   - No workloads run. There is no kubelet or scheduler, and the only controller maintains Nodes
-//     and system pods. Nodes become Ready once the config installs a CNI, or a DaemonSet is named
-//     after one.
+//     and the pods of Talos and of add-ons. Nodes become Ready once the config installs a CNI, or a
+//     DaemonSet is named after one.
 //   - Kubernetes objects are stored without defaulting, validation, admission or RBAC. The
 //     system:masters group has full access; other users can read health, version and discovery.
 //   - etcd is a member list and one shared store, with no log, elections or client port. A second

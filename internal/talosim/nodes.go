@@ -104,7 +104,7 @@ func (c *cluster) reconcileNodes(now time.Time) time.Time {
 	}
 	c.reconcilePods(views, alive, now)
 	c.reconcileVolumes(views, alive)
-	c.reconcileAddons()
+	c.reconcileAddons(now)
 	maps.DeleteFunc(c.pending, func(key string, _ time.Time) bool { return !used[key] })
 	return next
 }

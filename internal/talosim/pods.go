@@ -1,6 +1,7 @@
 package talosim
 
 import (
+	"cmp"
 	"fmt"
 	"time"
 
@@ -11,10 +12,13 @@ import (
 	"freehold.dev/freehold/internal/talosim/kubeapi"
 )
 
-// pod is a system pod that Talos deploys.
+// pod is a system pod that Talos deploys, or a pod of an add-on.
 type pod struct {
-	name, node, image, ip string
-	labels                map[string]string
+	// namespace defaults to kube-system.
+	namespace, name, node, image, ip string
+	labels                           map[string]string
+	// workload is the owner of an add-on's pod.
+	workload kubeapi.Object
 }
 
 // staticPodImages maps the control plane's static pods to their images.
@@ -90,7 +94,7 @@ func (c *cluster) reconcilePods(views []view, alive map[string]bool, now time.Ti
 }
 
 func (c *cluster) putPod(p pod, now time.Time) {
-	const ns = "kube-system"
+	ns := cmp.Or(p.namespace, "kube-system")
 	if old, ok := c.kube.Get(kubeapi.Pods, ns, p.name); ok {
 		containers, _ := old.Object["spec"].(map[string]any)["containers"].([]any)
 		if len(containers) == 1 && containers[0].(map[string]any)["image"] == p.image {
@@ -100,10 +104,14 @@ func (c *cluster) putPod(p pod, now time.Time) {
 	o := kubeapi.NewObject(kubeapi.Pods, ns, p.name)
 	o.SetLabels(p.labels)
 	name := p.labels["k8s-app"]
-	switch p.labels["tier"] {
-	case "control-plane":
+	switch tier := p.labels["tier"]; {
+	case p.workload != nil:
+		name = p.workload.GetName()
+		o.SetAnnotations(map[string]string{annotationAddonPod: "true"})
+		o.SetOwnerReferences([]metav1.OwnerReference{{APIVersion: "apps/v1", Kind: p.workload.GetKind(), Name: name, Controller: new(true)}})
+	case tier == "control-plane":
 		o.SetAnnotations(map[string]string{"kubernetes.io/config.mirror": p.name})
-	case "node":
+	case tier == "node":
 		o.SetOwnerReferences([]metav1.OwnerReference{{APIVersion: "apps/v1", Kind: "DaemonSet", Name: name, Controller: new(true)}})
 	}
 	at := now.UTC().Format(time.RFC3339)
