@@ -69,7 +69,7 @@ func FindNode(nodes []Node, hostname string) *Node {
 		switch name := nodes[i].Metadata.Name; {
 		case name == hostname:
 			return &nodes[i]
-		case strings.HasPrefix(name, hostname+"."):
+		case AddsDomain(name, hostname):
 			qualified = append(qualified, &nodes[i])
 		}
 	}
@@ -78,6 +78,9 @@ func FindNode(nodes []Node, hostname string) *Node {
 	}
 	return qualified[0]
 }
+
+// AddsDomain reports whether the name of a Node is hostname followed by a domain.
+func AddsDomain(node, hostname string) bool { return strings.HasPrefix(node, hostname+".") }
 
 // Node reads the Node that [FindNode] would return.
 func (c *Client) Node(ctx context.Context, hostname string) (*Node, error) {

@@ -83,10 +83,10 @@ func (c Credentials) APIServerOn(m *cloud.Machine) kubeprobe.Target {
 }
 
 // RunningContainers calls [machineapi.Client.RunningContainers] on m.
-func (c *Cache) RunningContainers(ctx context.Context, m *cloud.Machine) (ids []string, err error) {
+func (c *Cache) RunningContainers(ctx context.Context, m *cloud.Machine) (running machineapi.Containers, err error) {
 	err = c.Call(ctx, m, func(client *machineapi.Client) (err error) {
-		ids, err = client.RunningContainers(ctx)
+		running, err = client.RunningContainers(ctx)
 		return err
 	})
-	return ids, err
+	return running, err
 }

@@ -26,6 +26,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/addon/source"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/kubeprobe"
+	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/store"
 )
@@ -44,8 +45,8 @@ type Reconciler struct {
 	Timing  cluster.Timing
 	// Connect returns a client for a ready API server of the tenant.
 	Connect func(context.Context, *cluster.Snapshot, time.Duration) (*kubeprobe.Client, error)
-	// RunningContainers returns the IDs of a machine's containers, or an error that wraps [errors.ErrUnsupported].
-	RunningContainers func(context.Context, *cloud.Machine) ([]string, error)
+	// RunningContainers asks a machine which Kubernetes containers it runs.
+	RunningContainers func(context.Context, *cloud.Machine) (machineapi.Containers, error)
 	// DatabaseIsCurrent reports whether the tenant's spec is known not to come from an outdated backup.
 	DatabaseIsCurrent func(ctx context.Context, tenant string) bool
 	// Wake requests a reconcile.
@@ -59,8 +60,8 @@ type Reconciler struct {
 // session is what is cached about one tenant between reconciles.
 type session struct {
 	*cache
-	// containers holds the IDs of the containers that were seen running, by the boot ID of their machine.
-	containers map[string][]string
+	// containers holds the containers that were seen running, by the boot ID of their machine.
+	containers map[string]machineapi.Containers
 	// key changes when the connection or the cached objects may have become invalid.
 	key string
 }
@@ -110,7 +111,7 @@ func (r *Reconciler) sync(ctx context.Context, s *cluster.Snapshot, desired []cl
 		return nil, fmt.Errorf("waiting for the Kubernetes API: %w", err)
 	}
 	boots := bootIDs(s)
-	maps.DeleteFunc(connection.containers, func(id string, _ []string) bool { return !slices.Contains(boots, id) })
+	maps.DeleteFunc(connection.containers, func(id string, _ machineapi.Containers) bool { return !slices.Contains(boots, id) })
 	failures, _ := r.failures.LoadOrStore(s.Tenant.Name, loadFailures{})
 	p := &pass{
 		session: connection, loader: r.Loader, timing: r.Timing, logger: r.Logger.With("tenant", s.Tenant.Name), manager: managerOf(s),
@@ -163,7 +164,7 @@ func (r *Reconciler) connect(ctx context.Context, s *cluster.Snapshot) (*session
 	defer client.Close()
 	created := &session{
 		cache:      newCache(client.Multiplexed(), r.Timing, func() { r.Wake(tenant) }),
-		containers: map[string][]string{},
+		containers: map[string]machineapi.Containers{},
 		key:        key,
 	}
 	r.sessions.Store(tenant, created)

@@ -6,13 +6,14 @@ import (
 	"errors"
 	"fmt"
 	"net/url"
-	"slices"
 	"strings"
 	"time"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/kubeprobe"
+	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 )
 
 // leaseGrace exceeds the time after which Kubernetes considers a silent Node unreachable.
@@ -73,7 +74,7 @@ func (p *pass) confirmWorkload(ctx context.Context, o located) error {
 	if running >= o.live.wantedPods {
 		return nil
 	}
-	return problem
+	return cmp.Or(problem, fmt.Errorf("%d of its %d pods exist", len(pods), o.live.wantedPods))
 }
 
 // askMachines updates p.containers for the machines of the pods that have not been seen running. It asks
@@ -90,25 +91,25 @@ func (p *pass) askMachines(ctx context.Context, pods []podSummary) {
 			machines = append(machines, m)
 		}
 	}
-	ids := make([][]string, len(machines))
+	running := make([]machineapi.Containers, len(machines))
 	errs := make([]error, len(machines))
-	cluster.ForEach(machines, func(i int, m *cloud.Machine) { ids[i], errs[i] = p.runningContainers(ctx, m) })
+	cluster.ForEach(machines, func(i int, m *cloud.Machine) { running[i], errs[i] = p.runningContainers(ctx, m) })
 	for i, m := range machines {
 		p.machineErrors[m.Name] = errs[i]
 		if errs[i] == nil {
-			p.containers[m.Status.BootID] = ids[i]
+			p.containers[m.Status.BootID] = running[i]
 		}
 	}
 }
 
-// machineOf returns the machine of the pod's Node, or nil unless exactly one has that name.
+// machineOf returns the machine of the pod's Node, or nil unless exactly one matches it best.
 func (p *pass) machineOf(pod *podSummary) *cloud.Machine {
 	node := pod.Spec.NodeName
-	candidates := cluster.Filter(p.machines, func(m *cloud.Machine) bool {
-		host := cluster.NodeName(m)
-		return host != "" && (node == host || strings.HasPrefix(node, host+"."))
-	})
-	if len(candidates) != 1 {
+	candidates := cluster.Filter(p.machines, func(m *cloud.Machine) bool { return node == cluster.NodeName(m) })
+	if len(candidates) == 0 {
+		candidates = cluster.Filter(p.machines, func(m *cloud.Machine) bool { return kubeprobe.AddsDomain(node, cluster.NodeName(m)) })
+	}
+	if node == "" || len(candidates) != 1 {
 		return nil
 	}
 	return candidates[0]
@@ -118,7 +119,7 @@ func (p *pass) machineOf(pod *podSummary) *cloud.Machine {
 func (p *pass) seenRunning(pod *podSummary, m *cloud.Machine) bool {
 	for _, c := range pod.Status.ContainerStatuses {
 		_, id, found := strings.Cut(c.ContainerID, "://")
-		if found && !slices.Contains(p.containers[m.Status.BootID], id) {
+		if found && !p.containers[m.Status.BootID].Has(pod.Metadata.Namespace, pod.Metadata.Name, c.Name, id) {
 			return false
 		}
 	}
@@ -134,7 +135,7 @@ func (p *pass) confirmPod(ctx context.Context, pod *podSummary) error {
 		return p.checkLease(ctx, pod.Spec.NodeName)
 	}
 	switch err := p.machineErrors[m.Name]; {
-	case p.seenRunning(pod, m) || errors.Is(err, errors.ErrUnsupported):
+	case p.seenRunning(pod, m):
 		return nil
 	case !m.Status.Connected:
 		return fmt.Errorf("machine %s is disconnected", cluster.Describe(m))
@@ -154,7 +155,7 @@ func (k *kube) checkLease(ctx context.Context, node string) error {
 	}
 	renewed := lease.Spec.RenewTime
 	if !renewed.IsZero() && time.Since(renewed) > leaseGrace {
-		return fmt.Errorf("its Node %s has stopped renewing its lease, or has a slow clock", node)
+		return fmt.Errorf("its Node has stopped renewing its lease, or has a slow clock; if the machine is gone, run: kubectl delete node %s", node)
 	}
 	return nil
 }

@@ -1,6 +1,7 @@
 package addons
 
 import (
+	"cmp"
 	"context"
 	"crypto/x509"
 	"encoding/pem"
@@ -17,18 +18,21 @@ import (
 	"freehold.dev/freehold/internal/cloud/addon"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/kubeprobe"
+	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 	"freehold.dev/freehold/internal/testkit/pathtest"
 )
 
 func TestConfirm(t *testing.T) {
 	pod := func(node, container, ready string) string {
-		return fmt.Sprintf(`{"metadata": {"name": "p"}, "spec": {"nodeName": %q}, "status": {
-			"containerStatuses": [{"containerID": "containerd://%s"}], "conditions": [{"type": "Ready", "status": %q}]}}`, node, container, ready)
+		return fmt.Sprintf(`{"metadata": {"namespace": "a", "name": "p"}, "spec": {"nodeName": %q}, "status": {
+			"containerStatuses": [{"name": "c", "containerID": "containerd://%s-0123456789abcdef"}],
+			"conditions": [{"type": "Ready", "status": %q}]}}`, node, container, ready)
 	}
 	running := pod("ash", "new", "True")
 	stale := pod("ash", "old", "True")
 	for name, c := range map[string]struct {
 		pods, want   string
+		container    string
 		disconnected bool
 		machineError error
 	}{
@@ -39,7 +43,10 @@ func TestConfirm(t *testing.T) {
 		"ahead of its workload":     {pods: pod("ash", "new", "False"), want: "it is not ready"},
 		"on a disconnected machine": {pods: running, disconnected: true, want: "is disconnected"},
 		"on a failing machine":      {pods: stale, machineError: errors.New("timeout"), want: "timeout"},
-		"on an old Talos":           {pods: stale, machineError: errors.ErrUnsupported},
+		"running on an old Talos":   {pods: running, container: "a/p:c"},
+		"stale on an old Talos":     {pods: stale, container: "a/other:c", want: "is not running"},
+		"missing":                   {want: "0 of its 1 pods exist"},
+		"on the longer hostname":    {pods: pod("ash.other", "new", "True"), want: "is disconnected"},
 		"on a foreign Node":         {pods: pod("foreign", "old", "True")},
 		"on a removed machine":      {pods: pod("removed", "old", "True"), want: "stopped renewing"},
 	} {
@@ -47,14 +54,16 @@ func TestConfirm(t *testing.T) {
 			m := &cloud.Machine{}
 			m.Status.Network.Hostname = "ash"
 			m.Status.Connected = !c.disconnected
+			other := &cloud.Machine{}
+			other.Status.Network.Hostname = "ash.other"
 			asked := 0
 			p := &pass{
-				session:       &session{cache: &cache{kube: servePods(t, c.pods)}, containers: map[string][]string{}},
-				machines:      []*cloud.Machine{m},
+				session:       &session{cache: &cache{kube: servePods(t, c.pods)}, containers: map[string]machineapi.Containers{}},
+				machines:      []*cloud.Machine{m, other},
 				machineErrors: map[string]error{},
-				runningContainers: func(context.Context, *cloud.Machine) ([]string, error) {
+				runningContainers: func(context.Context, *cloud.Machine) (machineapi.Containers, error) {
 					asked++
-					return []string{"new"}, c.machineError
+					return machineapi.Containers{cmp.Or(c.container, "a/p:c:new-01234567"): true}, c.machineError
 				},
 			}
 			web := located{Ref: addon.Ref{APIVersion: "apps/v1", Kind: "Deployment", Namespace: "a"}, path: "/web", live: &observed{wantedPods: 1}}

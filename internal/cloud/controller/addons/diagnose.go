@@ -20,13 +20,13 @@ const (
 )
 
 type podSummary struct {
-	Metadata struct{ Name, UID, DeletionTimestamp string }
+	Metadata struct{ Namespace, Name, UID, DeletionTimestamp string }
 	Spec     struct{ NodeName string }
 	Status   struct {
 		Conditions                               [8]condition
 		InitContainerStatuses, ContainerStatuses [8]struct {
-			ContainerID string
-			State       struct{ Waiting struct{ Reason string } }
+			Name, ContainerID string
+			State             struct{ Waiting struct{ Reason string } }
 		}
 	}
 }

@@ -32,6 +32,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/addon/source"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/kubeprobe"
+	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/testkit"
@@ -91,7 +92,9 @@ func newFixture(t *testing.T, controllers ...string) *fixture {
 		Connect: func(context.Context, *cluster.Snapshot, time.Duration) (*kubeprobe.Client, error) {
 			return kubeprobe.NewClient(target)
 		},
-		RunningContainers: func(context.Context, *cloud.Machine) ([]string, error) { return []string{*f.container.Load()}, nil },
+		RunningContainers: func(context.Context, *cloud.Machine) (machineapi.Containers, error) {
+			return machineapi.Containers{"default/db-0:db:" + *f.container.Load(): true}, nil
+		},
 		DatabaseIsCurrent: func(context.Context, string) bool { return true },
 		Wake:              func(tenant string) { manager.Wake(Name, tenant) },
 	}

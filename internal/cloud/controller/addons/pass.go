@@ -13,6 +13,7 @@ import (
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/addon/source"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 )
 
 // progressDeadline is how long a change may take before it counts as failed.
@@ -34,7 +35,7 @@ type pass struct {
 	failures      loadFailures
 
 	machines          []*cloud.Machine
-	runningContainers func(context.Context, *cloud.Machine) ([]string, error)
+	runningContainers func(context.Context, *cloud.Machine) (machineapi.Containers, error)
 	// confirmed holds the add-ons for which the status of a workload can be trusted without a look at its pods.
 	confirmed map[string]bool
 	// machineErrors holds the result of runningContainers, by machine name.

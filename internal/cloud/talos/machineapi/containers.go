@@ -2,7 +2,6 @@ package machineapi
 
 import (
 	"context"
-	"errors"
 	"fmt"
 
 	"github.com/siderolabs/talos/pkg/machinery/api/common"
@@ -13,13 +12,22 @@ import (
 
 // These bound what a compromised machine can make the server retain.
 const (
-	maxContainers        = 10_000
-	maxContainerIDLength = 64
+	maxContainers          = 4000
+	maxContainerNameLength = 400
 )
 
-// RunningContainers returns the container runtime's IDs of the Kubernetes containers that are running.
-// The error wraps [errors.ErrUnsupported] if the machine's Talos is too old to report those IDs.
-func (c *Client) RunningContainers(ctx context.Context) ([]string, error) {
+// Containers is a set of Kubernetes containers, named as Talos shows them: "namespace/pod:container:id",
+// where id is the first 12 characters of the container runtime's ID. Old versions of Talos omit ":id".
+type Containers map[string]bool
+
+// Has reports whether c holds a container of a pod. id is the container runtime's ID, without a scheme.
+func (c Containers) Has(namespace, pod, container, id string) bool {
+	name := namespace + "/" + pod + ":" + container
+	return c[fmt.Sprintf("%s:%.12s", name, id)] || c[name]
+}
+
+// RunningContainers returns the Kubernetes containers that are running.
+func (c *Client) RunningContainers(ctx context.Context) (Containers, error) {
 	ctx, cancel := context.WithTimeout(ctx, QueryTimeout)
 	defer cancel()
 	request := &machinepb.ContainersRequest{Namespace: constants.K8sContainerdNamespace, Driver: common.ContainerDriver_CRI}
@@ -27,20 +35,17 @@ func (c *Client) RunningContainers(ctx context.Context) ([]string, error) {
 	if err != nil {
 		return nil, c.classify(ctx, "list containers", err)
 	}
-	var ids []string
+	running := Containers{}
 	for _, m := range resp.GetMessages() {
 		for _, container := range m.GetContainers() {
-			if container.GetStatus() != "CONTAINER_RUNNING" {
+			if container.GetStatus() != "CONTAINER_RUNNING" || len(container.GetId()) > maxContainerNameLength {
 				continue
 			}
-			if container.GetInternalId() == "" {
-				return nil, fmt.Errorf("list the IDs of containers: %w", errors.ErrUnsupported)
-			}
-			if len(ids) == maxContainers {
+			if len(running) == maxContainers {
 				return nil, fmt.Errorf("the machine reports more than %d running containers", maxContainers)
 			}
-			ids = append(ids, fmt.Sprintf("%.*s", maxContainerIDLength, container.GetInternalId()))
+			running[container.GetId()] = true
 		}
 	}
-	return ids, nil
+	return running, nil
 }
