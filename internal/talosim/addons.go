@@ -5,6 +5,7 @@ import (
 	"reflect"
 	"time"
 
+	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/apis/meta/v1/unstructured"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
@@ -18,8 +19,8 @@ const (
 	maxReplicas = 110
 )
 
-// reconcileAddons gives the workloads of add-ons ready pods and a status, although nothing runs. A pod
-// leaves a lost or cordoned Node at once. Other workloads get neither, so that they do not seem to run.
+// reconcileAddons gives the workloads of add-ons ready pods and a status, although nothing runs. Other
+// workloads get neither, so that they do not seem to run. A pod leaves a lost or cordoned Node at once.
 func (c *cluster) reconcileAddons(now time.Time) {
 	var ready, schedulable []string
 	for _, node := range c.kube.List(kubeapi.Nodes, "") {
@@ -37,9 +38,12 @@ func (c *cluster) reconcileAddons(now time.Time) {
 			if o.GetLabels()[cloudv1.LabelAddon] == "" {
 				continue
 			}
-			pods, status := placeReplicas(o, schedulable)
+			var pods []pod
+			var status map[string]any
 			if r == kubeapi.DaemonSets {
 				pods, status = placeDaemons(o, ready)
+			} else {
+				pods, status = placeReplicas(o, schedulable)
 			}
 			for _, p := range pods {
 				wanted[[2]string{p.namespace, p.name}] = true
@@ -84,4 +88,14 @@ func placeReplicas(workload kubeapi.Object, nodes []string) (pods []pod, status 
 func addonPod(workload kubeapi.Object, suffix, node string) pod {
 	labels, _, _ := unstructured.NestedStringMap(workload.Object, "spec", "template", "metadata", "labels")
 	return pod{namespace: workload.GetNamespace(), name: workload.GetName() + "-" + suffix, node: node, labels: labels, workload: workload}
+}
+
+// podOwner returns the owner of a workload's pods. The ReplicaSet of a Deployment is not stored.
+func podOwner(workload kubeapi.Object) metav1.OwnerReference {
+	owner := metav1.OwnerReference{APIVersion: "apps/v1", Kind: workload.GetKind(), Name: workload.GetName(), Controller: new(true)}
+	if owner.Kind == "Deployment" {
+		owner.Kind = "ReplicaSet"
+		owner.Name += "-7bb49dc74c"
+	}
+	return owner
 }

@@ -47,7 +47,7 @@
 //
 //   - No workloads run. There is no kubelet or scheduler, and the only controller maintains Nodes
 //     and the pods of Talos and of add-ons. Nodes become Ready once the config installs a CNI, or a
-//     DaemonSet is named after one.
+//     DaemonSet is named after one. A Deployment or StatefulSet gets at most 110 pods.
 //   - Kubernetes objects are stored without defaulting, validation, admission or RBAC. The
 //     system:masters group has full access; other users can read health, version and discovery.
 //   - etcd is a member list and one shared store, with no log, elections or client port. A second

@@ -104,11 +104,12 @@ func (c *cluster) putPod(p pod, now time.Time) {
 	o := kubeapi.NewObject(kubeapi.Pods, ns, p.name)
 	o.SetLabels(p.labels)
 	name := p.labels["k8s-app"]
-	switch tier := p.labels["tier"]; {
+	tier := p.labels["tier"]
+	switch {
 	case p.workload != nil:
 		name = p.workload.GetName()
 		o.SetAnnotations(map[string]string{annotationAddonPod: "true"})
-		o.SetOwnerReferences([]metav1.OwnerReference{{APIVersion: "apps/v1", Kind: p.workload.GetKind(), Name: name, Controller: new(true)}})
+		o.SetOwnerReferences([]metav1.OwnerReference{podOwner(p.workload)})
 	case tier == "control-plane":
 		o.SetAnnotations(map[string]string{"kubernetes.io/config.mirror": p.name})
 	case tier == "node":
