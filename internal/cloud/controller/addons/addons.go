@@ -62,6 +62,8 @@ type session struct {
 	*cache
 	// containers holds the containers that were seen running, by the boot ID of their machine.
 	containers map[string]machineapi.Containers
+	// firstRenewal is the first renewal time that was read from the controller manager's lease.
+	firstRenewal time.Time
 	// key changes when the connection or the cached objects may have become invalid.
 	key string
 }
@@ -122,6 +124,7 @@ func (r *Reconciler) sync(ctx context.Context, s *cluster.Snapshot, desired []cl
 		machines:          s.Machines,
 		runningContainers: r.RunningContainers,
 		confirmed:         confirmedAddons(s, desired),
+		restored:          s.Bootstrap.RestoreUID != "",
 		machineErrors:     map[string]error{},
 	}
 	statuses, err := p.run(ctx, desired)

@@ -6,11 +6,13 @@ import (
 	"errors"
 	"fmt"
 	"net/url"
+	"slices"
 	"strings"
 	"time"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/addon"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/kubeprobe"
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
@@ -42,10 +44,16 @@ func confirmedAddons(s *cluster.Snapshot, desired []cloudv1.Addon) map[string]bo
 }
 
 // confirm returns an error if the pods of one of members contradict its healthy status. After an etcd
-// restore or a reboot, Kubernetes shows pods as they were until their kubelets have reported again, and
-// workloads until its controllers have started.
+// restore or a reboot, Kubernetes shows pods as they were until their kubelets have reported again.
+// The statuses of workloads are outdated until the controller manager has started.
 func (p *pass) confirm(ctx context.Context, members []member) error {
 	for _, m := range members {
+		// After a restore, a DaemonSet's status does not count the Nodes that are newer than the snapshot.
+		if p.restored && m.Is(addon.KindDaemonSet) {
+			if err := p.checkControllerManager(ctx); err != nil {
+				return fmt.Errorf("%s: %w", m.Ref, err)
+			}
+		}
 		if m.live.wantedPods == 0 {
 			continue
 		}
@@ -61,6 +69,7 @@ func (p *pass) confirmWorkload(ctx context.Context, o located) error {
 	if err != nil {
 		return err
 	}
+	pods = slices.DeleteFunc(pods, func(pod podSummary) bool { return pod.finished() || !pod.belongsTo(o.Ref) })
 	p.askMachines(ctx, pods)
 	var problem error
 	running := 0
@@ -83,7 +92,8 @@ func (p *pass) askMachines(ctx context.Context, pods []podSummary) {
 	var machines []*cloud.Machine
 	for _, pod := range pods {
 		m := p.machineOf(&pod)
-		if m == nil || !pod.ready() || !m.Status.Connected || p.seenRunning(&pod, m) {
+		reachable := m != nil && m.Status.Connected
+		if !reachable || !pod.ready() || p.seenRunning(&pod, m) {
 			continue
 		}
 		if _, asked := p.machineErrors[m.Name]; !asked {
@@ -148,14 +158,38 @@ func (p *pass) confirmPod(ctx context.Context, pod *podSummary) error {
 // checkLease returns an error if a Node has stopped reporting. A restore brings back the Nodes of removed
 // machines, together with their pods.
 func (k *kube) checkLease(ctx context.Context, node string) error {
-	var lease struct{ Spec struct{ RenewTime time.Time } }
-	err := k.get(ctx, "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases/"+url.PathEscape(clip(node)), &lease)
-	if ignoreNotFound(err) != nil {
-		return fmt.Errorf("read the lease of Node %s: %w", node, err)
+	renewed, err := k.renewTime(ctx, "kube-node-lease", node)
+	if err != nil {
+		return err
 	}
-	renewed := lease.Spec.RenewTime
 	if !renewed.IsZero() && time.Since(renewed) > leaseGrace {
 		return fmt.Errorf("its Node has stopped renewing its lease, or has a slow clock; if the machine is gone, run: kubectl delete node %s", node)
 	}
 	return nil
+}
+
+// checkControllerManager returns an error until the controller manager has renewed its lease during s.
+// Without leader election there is no lease to wait for.
+func (s *session) checkControllerManager(ctx context.Context) error {
+	renewed, err := s.renewTime(ctx, "kube-system", "kube-controller-manager")
+	if err != nil || renewed.IsZero() {
+		return err
+	}
+	if s.firstRenewal.IsZero() {
+		s.firstRenewal = renewed
+	}
+	if renewed.Equal(s.firstRenewal) {
+		return errors.New("waiting for kube-controller-manager to renew its lease")
+	}
+	return nil
+}
+
+// renewTime returns when a lease was last renewed, or the zero time if it does not exist.
+func (k *kube) renewTime(ctx context.Context, namespace, name string) (time.Time, error) {
+	var lease struct{ Spec struct{ RenewTime time.Time } }
+	err := k.get(ctx, "/apis/coordination.k8s.io/v1/namespaces/"+namespace+"/leases/"+url.PathEscape(clip(name)), &lease)
+	if ignoreNotFound(err) != nil {
+		return time.Time{}, fmt.Errorf("read lease %s/%s: %w", namespace, name, err)
+	}
+	return lease.Spec.RenewTime, nil
 }

@@ -24,7 +24,8 @@ import (
 
 func TestConfirm(t *testing.T) {
 	pod := func(node, container, ready string) string {
-		return fmt.Sprintf(`{"metadata": {"namespace": "a", "name": "p"}, "spec": {"nodeName": %q}, "status": {
+		return fmt.Sprintf(`{"metadata": {"namespace": "a", "name": "p", "ownerReferences": [{"kind": "ReplicaSet", "name": "web-5d8"}]},
+			"spec": {"nodeName": %q}, "status": {
 			"containerStatuses": [{"name": "c", "containerID": "containerd://%s-0123456789abcdef"}],
 			"conditions": [{"type": "Ready", "status": %q}]}}`, node, container, ready)
 	}
@@ -45,6 +46,8 @@ func TestConfirm(t *testing.T) {
 		"on a failing machine":      {pods: stale, machineError: errors.New("timeout"), want: "timeout"},
 		"running on an old Talos":   {pods: running, container: "a/p:c"},
 		"stale on an old Talos":     {pods: stale, container: "a/other:c", want: "is not running"},
+		"of another workload":       {pods: strings.Replace(running, "web-", "web-cache-", 1) + "," + stale, want: "is not running"},
+		"finished":                  {pods: strings.Replace(stale, `"status": {`, `"status": {"phase": "Failed",`, 1), want: "0 of its 1 pods"},
 		"missing":                   {want: "0 of its 1 pods exist"},
 		"on the longer hostname":    {pods: pod("ash.other", "new", "True"), want: "is disconnected"},
 		"on a foreign Node":         {pods: pod("foreign", "old", "True")},
@@ -66,7 +69,7 @@ func TestConfirm(t *testing.T) {
 					return machineapi.Containers{cmp.Or(c.container, "a/p:c:new-01234567"): true}, c.machineError
 				},
 			}
-			web := located{Ref: addon.Ref{APIVersion: "apps/v1", Kind: "Deployment", Namespace: "a"}, path: "/web", live: &observed{wantedPods: 1}}
+			web := located{Ref: addon.Ref{APIVersion: "apps/v1", Kind: "Deployment", Namespace: "a", Name: "web"}, path: "/web", live: &observed{wantedPods: 1}}
 			got := errorText(p.confirm(t.Context(), []member{{located: web}}))
 			if !strings.Contains(got, c.want) || (got == "") != (c.want == "") {
 				t.Errorf("got %q, want %q", got, c.want)
@@ -75,6 +78,26 @@ func TestConfirm(t *testing.T) {
 				t.Errorf("the machine was asked %d times", asked)
 			}
 		})
+	}
+}
+
+func TestRestoredDaemonSetWaitsForTheControllerManager(t *testing.T) {
+	p := &pass{session: &session{}, restored: true}
+	agent := located{Ref: addon.Ref{APIVersion: "apps/v1", Kind: "DaemonSet"}, live: &observed{}}
+	for i, step := range []struct {
+		renewed   string
+		confirmed bool
+	}{
+		{"2020-01-01T00:00:00Z", false},
+		{"2020-01-01T00:00:00Z", false},
+		{"2020-01-01T00:00:02Z", true},
+	} {
+		p.cache = &cache{kube: serveObjects(t, map[string]string{
+			"/apis/coordination.k8s.io/v1/namespaces/kube-system/leases/kube-controller-manager": `{"spec": {"renewTime": "` + step.renewed + `"}}`,
+		})}
+		if err := p.confirm(t.Context(), []member{{located: agent}}); (err == nil) != step.confirmed {
+			t.Errorf("step %d: got %v, want confirmed = %t", i, err, step.confirmed)
+		}
 	}
 }
 
@@ -106,12 +129,16 @@ func servePods(t *testing.T, pods string) *kube {
 	lease := func(offset time.Duration) string {
 		return fmt.Sprintf(`{"spec": {"renewTime": %q}}`, time.Now().Add(offset).Format(time.RFC3339Nano))
 	}
-	responses := map[string]string{
+	return serveObjects(t, map[string]string{
 		"/web": `{"spec": {"selector": {"matchExpressions": [{"key": "app", "operator": "Exists"}]}}}`,
 		"/api/v1/namespaces/a/pods?limit=10000&labelSelector=app": `{"items": [` + pods + `]}`,
 		leases + "foreign": lease(time.Hour),
 		leases + "removed": lease(-time.Hour),
-	}
+	})
+}
+
+// serveObjects serves responses by their request URI.
+func serveObjects(t *testing.T, responses map[string]string) *kube {
 	server := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		fmt.Fprint(w, responses[r.URL.RequestURI()])
 	}))

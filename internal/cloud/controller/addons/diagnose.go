@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"net/url"
 	"slices"
+	"strings"
 
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/labels"
@@ -20,9 +21,13 @@ const (
 )
 
 type podSummary struct {
-	Metadata struct{ Namespace, Name, UID, DeletionTimestamp string }
-	Spec     struct{ NodeName string }
-	Status   struct {
+	Metadata struct {
+		Namespace, Name, UID, DeletionTimestamp string
+		OwnerReferences                         [4]struct{ Kind, Name string }
+	}
+	Spec   struct{ NodeName string }
+	Status struct {
+		Phase                                    string
 		Conditions                               [8]condition
 		InitContainerStatuses, ContainerStatuses [8]struct {
 			Name, ContainerID string
@@ -87,6 +92,25 @@ func (k *kube) diagnose(ctx context.Context, o located) string {
 func (p *podSummary) ready() bool {
 	isReady := func(c condition) bool { return c.Type == "Ready" && c.Status == "True" }
 	return p.Metadata.DeletionTimestamp == "" && slices.ContainsFunc(p.Status.Conditions[:], isReady)
+}
+
+// belongsTo reports whether p is the workload or one of its pods. The selectors of workloads can overlap.
+func (p *podSummary) belongsTo(workload addon.Ref) bool {
+	for _, owner := range p.Metadata.OwnerReferences {
+		// A ReplicaSet has the name of its Deployment, followed by a hash.
+		if end := strings.LastIndex(owner.Name, "-"); owner.Kind == "ReplicaSet" && end > 0 {
+			owner.Kind = "Deployment"
+			owner.Name = owner.Name[:end]
+		}
+		if owner.Kind == workload.Kind && owner.Name == workload.Name {
+			return true
+		}
+	}
+	return workload.Is(addon.KindPod)
+}
+
+func (p *podSummary) finished() bool {
+	return p.Status.Phase == "Succeeded" || p.Status.Phase == "Failed"
 }
 
 func (p *podSummary) obstacle() (cause string) {

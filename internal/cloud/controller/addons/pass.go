@@ -38,7 +38,9 @@ type pass struct {
 	runningContainers func(context.Context, *cloud.Machine) (machineapi.Containers, error)
 	// confirmed holds the add-ons for which the status of a workload can be trusted without a look at its pods.
 	confirmed map[string]bool
-	// machineErrors holds the result of runningContainers, by machine name.
+	// restored is true if the tenant's etcd has ever been restored from a snapshot.
+	restored bool
+	// machineErrors holds the result of runningContainers for each machine that has been asked, by name.
 	machineErrors map[string]error
 
 	// owners holds the objects of the desired add-ons.
