@@ -64,11 +64,16 @@ type session struct {
 	containers map[string]machineapi.Containers
 	// firstRenewal is the first renewal time that was read from the controller manager's lease.
 	firstRenewal time.Time
+	// healthySince holds the time from which all objects of an add-on have been healthy, by its name.
+	healthySince map[string]time.Time
+	// nextScan is when the operands of all add-ons are checked again.
+	nextScan time.Time
 	// key changes when the connection or the cached objects may have become invalid.
 	key string
 }
 
-// Reconcile advances the add-ons of one tenant. Once they are healthy, only watches wake it.
+// Reconcile advances the add-ons of one tenant. Once they are healthy, only watches wake it, unless
+// they have custom resources.
 func (r *Reconciler) Reconcile(ctx context.Context, tenant string) (reconcile.Result, error) {
 	s, err := cluster.Load(ctx, r.Store, tenant)
 	if errors.Is(err, store.ErrNotFound) {
@@ -91,8 +96,7 @@ func (r *Reconciler) Reconcile(ctx context.Context, tenant string) (reconcile.Re
 		r.disconnect(tenant)
 		return reconcile.Result{}, r.report(ctx, s, desired, nil, errors.New("waiting for the control plane"))
 	}
-	statuses, err := r.sync(ctx, s, desired)
-	var result reconcile.Result
+	statuses, result, err := r.sync(ctx, s, desired)
 	if reason, _ := summarize(statuses, err); reason != "" {
 		result.After = r.retryDelay(s)
 	}
@@ -105,12 +109,13 @@ func (r *Reconciler) retryDelay(s *cluster.Snapshot) time.Duration {
 	return min(max(time.Since(since)/10, r.Timing.FastProbeInterval), r.Timing.ProbeInterval)
 }
 
-func (r *Reconciler) sync(ctx context.Context, s *cluster.Snapshot, desired []cloudv1.Addon) ([]cloudv1.AddonStatus, error) {
+func (r *Reconciler) sync(ctx context.Context, s *cluster.Snapshot, desired []cloudv1.Addon) ([]cloudv1.AddonStatus, reconcile.Result, error) {
+	var result reconcile.Result
 	ctx, cancel := context.WithTimeout(ctx, passTimeout)
 	defer cancel()
 	connection, err := r.connect(ctx, s)
 	if err != nil {
-		return nil, fmt.Errorf("waiting for the Kubernetes API: %w", err)
+		return nil, result, fmt.Errorf("waiting for the Kubernetes API: %w", err)
 	}
 	boots := bootIDs(s)
 	maps.DeleteFunc(connection.containers, func(id string, _ machineapi.Containers) bool { return !slices.Contains(boots, id) })
@@ -131,7 +136,10 @@ func (r *Reconciler) sync(ctx context.Context, s *cluster.Snapshot, desired []cl
 	if err != nil || connection.broken {
 		r.disconnect(s.Tenant.Name)
 	}
-	return statuses, err
+	if p.polls {
+		result.After = r.Timing.ProbeInterval
+	}
+	return statuses, result, err
 }
 
 // checkWritable returns an error unless the cluster may be changed now on the basis of s.
@@ -166,9 +174,10 @@ func (r *Reconciler) connect(ctx context.Context, s *cluster.Snapshot) (*session
 	}
 	defer client.Close()
 	created := &session{
-		cache:      newCache(client.Multiplexed(), r.Timing, func() { r.Wake(tenant) }),
-		containers: map[string]machineapi.Containers{},
-		key:        key,
+		cache:        newCache(client.Multiplexed(), r.Timing, func() { r.Wake(tenant) }),
+		containers:   map[string]machineapi.Containers{},
+		healthySince: map[string]time.Time{},
+		key:          key,
 	}
 	r.sessions.Store(tenant, created)
 	return created, nil

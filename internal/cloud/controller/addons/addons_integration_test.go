@@ -24,6 +24,7 @@ func TestAddonsOnKubernetes(t *testing.T) {
 	f.testManifests()
 	f.testBrokenAddons()
 	f.testReboot()
+	f.testOperands()
 	f.testPlugins()
 }
 
@@ -233,37 +234,96 @@ func (f *fixture) testBrokenAddons() {
 	f.until(ready)
 }
 
+const databasePod = "/api/v1/namespaces/default/pods/db-0"
+
+// boot restarts the machine. id is both its boot ID and the ID of the container of databasePod.
+func (f *fixture) boot(id string) {
+	f.container.Store(&id)
+	pathtest.Must(f.T, f.store.Update(f.Context(), func(tx store.Tx) error {
+		m, err := cloud.Machines.Get(tx, "ash")
+		if err != nil {
+			return err
+		}
+		m.Status.Connected = true
+		m.Status.Network.Hostname = "ash"
+		m.Status.BootID = id
+		return cloud.Machines.Update(tx, m)
+	}))
+}
+
+// report stores the ID of the container of databasePod, as its kubelet would.
+func (f *fixture) report(id string) {
+	pathtest.Must(f.T, f.patch(databasePod+"/status", "status: {containerStatuses: [{name: db, containerID: 'containerd://"+id+"'}]}"))
+}
+
 func (f *fixture) testReboot() {
-	const pod = "/api/v1/namespaces/default/pods/db-0"
-	boot := func(id string) {
-		f.container.Store(&id)
-		pathtest.Must(f.T, f.store.Update(f.Context(), func(tx store.Tx) error {
-			m, err := cloud.Machines.Get(tx, "ash")
-			if err != nil {
-				return err
-			}
-			m.Status.Connected = true
-			m.Status.Network.Hostname = "ash"
-			m.Status.BootID = id
-			return cloud.Machines.Update(tx, m)
-		}))
-	}
-	report := func(id string) {
-		pathtest.Must(f.T, f.patch(pod+"/status", "status: {containerStatuses: [{name: db, containerID: 'containerd://"+id+"'}]}"))
-	}
-	boot("first")
+	f.boot("first")
 	f.set(cloudv1.Addon{Name: "db", Manifest: `{apiVersion: apps/v1, kind: StatefulSet, metadata: {name: db}, spec: {selector: {matchLabels: {app: db}},
   template: {metadata: {labels: {app: db}}, spec: {nodeName: ash, terminationGracePeriodSeconds: 0, containers: [{name: db, image: db}]}}}}`})
 	f.until(ready)
-	report("first")
+	f.report("first")
 
 	f.Log("After a reboot, an add-on is not healthy until its pods run again, whatever Kubernetes shows.")
-	boot("second")
+	f.boot("second")
 	if reason, _ := Problem(f.snapshot(), nil); reason == "" {
 		f.Error("the add-ons are ready on the basis of the previous boot")
 	}
 	f.until("AddonDegraded: .*pod db-0: it is shown as ready, but is not running")
-	report("second")
+	f.report("second")
+	f.until(ready)
+}
+
+// testOperands plays an operator that always calls its custom resources ready.
+func (f *fixture) testOperands() {
+	const (
+		statefulSet = "/apis/apps/v1/namespaces/default/statefulsets/db"
+		definition  = `{apiVersion: apiextensions.k8s.io/v1, kind: CustomResourceDefinition, metadata: {name: fleets.shop.test},
+  spec: {group: shop.test, scope: Cluster, names: {kind: Fleet, plural: fleets},
+    versions: [{name: v1, served: true, storage: true, schema: {openAPIV3Schema: {type: object, x-kubernetes-preserve-unknown-fields: true}}}]}}`
+		fleet = `{apiVersion: shop.test/v1, kind: Fleet, metadata: {name: all}, status: {conditions: [{type: Ready, status: "True"}]}}`
+	)
+	ownedBy := func(kind, path string) string {
+		var o liveObject
+		pathtest.Must(f.T, f.api.get(f.Context(), path, &o))
+		return fmt.Sprintf("ownerReferences: [{apiVersion: shop.test/v1, kind: %s, name: %s, uid: %q}]", kind, o.Metadata.Name, o.Metadata.UID)
+	}
+	createPod := func(name, owner, image, restartPolicy string) {
+		f.create(fmt.Sprintf(`{apiVersion: v1, kind: Pod, metadata: {name: %s, %s},
+  spec: {nodeName: ash, terminationGracePeriodSeconds: 0, restartPolicy: %s, containers: [{name: db, image: %s}]}}`, name, owner, restartPolicy, image))
+	}
+	f.set(cloudv1.Addon{Name: "fleet", Manifest: definition + "\n---\n" + fleet})
+	f.until(ready)
+	wait.Until(f, "the previous pod is gone", func() (string, bool) { return "it exists", f.read(databasePod) == "" })
+	f.create("{apiVersion: shop.test/v1, kind: Order, metadata: {name: part, " + ownedBy("Fleet", "/apis/shop.test/v1/fleets/all") + "}}")
+	owner := ownedBy("Order", "/apis/shop.test/v1/namespaces/default/orders/part")
+
+	f.Log("An add-on is degraded by the pods that its custom resources own, but not by tasks or other pods.")
+	createPod("a-task", owner, "missing", "Never")
+	createPod("a-stranger", "", "missing", "Always")
+	createPod("broken", owner, "missing", "Always")
+	f.until("AddonDegraded: .*Pod default/broken: it is not ready")
+	f.remove("/api/v1/namespaces/default/pods/broken")
+	f.until(ready)
+
+	f.Log("It is degraded by a workload that cannot create its pods.")
+	f.create(`{apiVersion: apps/v1, kind: StatefulSet, metadata: {name: db, ` + owner + `}, spec: {selector: {matchLabels: {app: db}},
+  template: {metadata: {labels: {app: db}}, spec: {serviceAccountName: db, nodeName: ash, terminationGracePeriodSeconds: 0, containers: [{name: db, image: db}]}}}}`)
+	f.until("AddonDegraded: .*StatefulSet default/db: 0 of 1 pods.*serviceaccount")
+	f.create("{apiVersion: v1, kind: ServiceAccount, metadata: {name: db}}")
+	f.until(ready)
+	f.report("second")
+
+	f.Log("After a reboot, it waits for the pods of that workload.")
+	f.boot("third")
+	f.until("AddonDegraded: .*StatefulSet default/db: pod db-0: it is shown as ready, but is not running")
+	f.report("third")
+	f.until(ready)
+
+	f.Log("It also waits for pods that the operator does not own.")
+	pathtest.Must(f.T, f.patch(statefulSet, "metadata: {ownerReferences: null}"))
+	f.boot("fourth")
+	f.until("AddonDegraded: .*may rely on pod default/db-0: it is shown as ready")
+	f.report("fourth")
 	f.until(ready)
 }
 

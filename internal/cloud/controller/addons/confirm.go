@@ -86,6 +86,26 @@ func (p *pass) confirmWorkload(ctx context.Context, o located) error {
 	return cmp.Or(problem, fmt.Errorf("%d of its %d pods exist", len(pods), o.live.wantedPods))
 }
 
+// confirmNamespace returns an error if a pod in a namespace, or in any if it is empty, is wrongly shown as ready.
+// An operator may rely on that pod without owning it.
+func (p *pass) confirmNamespace(ctx context.Context, namespace string) error {
+	collection := resource{Name: "pods", Namespaced: true}
+	return listPages(ctx, p.kube, collection.path(addon.Ref{APIVersion: "v1", Namespace: namespace}), longRunning, func(pods []podSummary) error {
+		pods = slices.DeleteFunc(pods, func(pod podSummary) bool {
+			m := p.machineOf(&pod)
+			static := pod.Metadata.OwnerReferences[0].Kind == "Node"
+			return static || !pod.ready() || m == nil || !m.Status.Connected
+		})
+		p.askMachines(ctx, pods)
+		for _, pod := range pods {
+			if err := p.confirmPod(ctx, &pod); err != nil {
+				return fmt.Errorf("its custom resources may rely on pod %s/%s: %w", pod.Metadata.Namespace, pod.Metadata.Name, err)
+			}
+		}
+		return nil
+	})
+}
+
 // askMachines updates p.containers for the machines of the pods that have not been seen running. It asks
 // each machine at most once in a pass.
 func (p *pass) askMachines(ctx context.Context, pods []podSummary) {

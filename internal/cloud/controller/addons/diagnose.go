@@ -23,7 +23,7 @@ const (
 type podSummary struct {
 	Metadata struct {
 		Namespace, Name, UID, DeletionTimestamp string
-		OwnerReferences                         [4]struct{ Kind, Name string }
+		OwnerReferences                         [4]ownerReference
 	}
 	Spec   struct{ NodeName string }
 	Status struct {

@@ -17,7 +17,10 @@ const (
 	annotationAdopted = "freehold.dev/addon-adopted"
 )
 
-type condition struct{ Type, Status, Reason, Message string }
+type condition struct {
+	Type, Status, Reason, Message string
+	ObservedGeneration            int64
+}
 
 func (c condition) cause() string { return cmp.Or(c.Message, c.Reason, "no reason is given") }
 
@@ -26,9 +29,10 @@ type liveObject struct {
 	Metadata struct {
 		Namespace, Name, UID, ResourceVersion, DeletionTimestamp string
 
-		Generation  int64
-		Finalizers  [1]string
-		Annotations struct {
+		Generation      int64
+		Finalizers      [1]string
+		OwnerReferences [4]ownerReference
+		Annotations     struct {
 			Digest  string `json:"freehold.dev/addon-digest"`
 			Adopted string `json:"freehold.dev/addon-adopted"`
 			Policy  string `json:"helm.sh/resource-policy"`
@@ -36,6 +40,7 @@ type liveObject struct {
 	}
 	Spec struct {
 		Type           string
+		RestartPolicy  string
 		Replicas       *int
 		UpdateStrategy struct {
 			Type          string
@@ -60,6 +65,16 @@ func (o *liveObject) condition(kind string) condition {
 		}
 	}
 	return condition{}
+}
+
+// readiness returns the condition by which a custom resource reports its health, or the zero value.
+func (o *liveObject) readiness() condition {
+	return cmp.Or(o.condition("Ready"), o.condition("Available"), o.condition("Programmed"))
+}
+
+// outdates reports whether o has changed since a controller observed the given generation, which is 0 if unknown.
+func (o *liveObject) outdates(observed int64) bool {
+	return observed != 0 && observed < o.Metadata.Generation
 }
 
 // observed is what the cache retains of a [liveObject].
@@ -116,6 +131,8 @@ func assess(ref addon.Ref, o *liveObject) (problem string, failed bool) {
 		return require("Complete"), false
 	case ref.Is(addon.KindPod) && s.Phase == "Failed":
 		return "it has failed; delete it to run it again", true
+	case ref.Is(addon.KindPod) && s.Phase == "Succeeded" && o.Spec.RestartPolicy == "Always":
+		return "it was stopped, as by a shutdown; delete it to run it again", true
 	case ref.Is(addon.KindPod) && s.Phase != "Succeeded":
 		return require("Ready"), false
 	case ref.Is(addon.KindCRD):
@@ -126,10 +143,10 @@ func assess(ref addon.Ref, o *liveObject) (problem string, failed bool) {
 		return "its volume is lost", true
 	case ref.Is("Service") && o.Spec.Type == "LoadBalancer" && s.LoadBalancer.Ingress[0] == nil:
 		return "it has no load balancer address", false
-	case ref.IsCustom() && s.ObservedGeneration != 0 && s.ObservedGeneration < o.Metadata.Generation:
+	case ref.IsCustom() && (o.outdates(s.ObservedGeneration) || o.outdates(o.readiness().ObservedGeneration)):
 		return unobservedUpdate, false
-	case ref.IsCustom() && o.condition("Ready").Status != "":
-		return require("Ready"), false
+	case ref.IsCustom() && o.readiness().Status != "":
+		return require(o.readiness().Type), false
 	}
 	return "", false
 }

@@ -25,6 +25,12 @@ func TestAssess(t *testing.T) {
 		{"v1", "Service", `spec: {type: LoadBalancer}`, "no load balancer"},
 		{"v1", "Service", `{spec: {type: LoadBalancer}, status: {loadBalancer: {ingress: [{ip: 10.0.0.1}]}}}`, ""},
 		{"a.test/v1", "Issuer", `status: {conditions: [{type: Ready, status: "False", message: no key}]}`, "no key"},
+		{"a.test/v1", "Issuer", `{metadata: {generation: 2}, status: {conditions: [{type: Ready, status: "True", observedGeneration: 1}]}}`, "not seen"},
+		{"a.test/v1", "Issuer", `{metadata: {generation: 2}, status: {conditions: [{type: Available, status: "False"}, {type: Ready, status: "True"}]}}`, ""},
+		{"a.test/v1", "Prometheus", `status: {conditions: [{type: Available, status: Degraded}]}`, "not available"},
+		{"a.test/v1", "Gateway", `status: {conditions: [{type: Programmed, status: Unknown, message: no controller}]}`, "no controller"},
+		{"v1", "Pod", `{spec: {restartPolicy: Always}, status: {phase: Succeeded}}`, "was stopped"},
+		{"v1", "Pod", `{spec: {restartPolicy: Never}, status: {phase: Succeeded}}`, ""},
 		{"a.test/v1", "Deployment", `{}`, ""},
 	} {
 		var o liveObject

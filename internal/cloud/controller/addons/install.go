@@ -59,6 +59,8 @@ func (p *pass) install(ctx context.Context, a cloudv1.Addon) progress {
 // maintain applies the objects of r that are missing or outdated, or else checks their health.
 func (p *pass) maintain(ctx context.Context, r *release) progress {
 	result := progress{name: r.name, release: r}
+	healthySince := cmp.Or(p.healthySince[r.name], time.Now())
+	delete(p.healthySince, r.name)
 	members, err := p.claim(ctx, r)
 	if err != nil {
 		p.unknown = r.name
@@ -75,6 +77,13 @@ func (p *pass) maintain(ctx context.Context, r *release) progress {
 	result.err = p.checkHealth(ctx, members...)
 	if result.err == nil && !p.confirmed[r.name] {
 		result.err = p.confirm(ctx, members)
+	}
+	if result.err == nil {
+		p.healthySince[r.name] = healthySince
+		result.err = p.checkOperands(ctx, r.name, members)
+	}
+	if result.err == nil && !p.confirmed[r.name] {
+		result.err = p.awaitOperators(members, healthySince)
 	}
 	for _, m := range members {
 		if m.live.matchesNoNode && result.err == nil {

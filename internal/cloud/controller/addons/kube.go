@@ -9,6 +9,7 @@ import (
 	"io"
 	"net/http"
 	"net/url"
+	"strconv"
 	"strings"
 	"time"
 
@@ -22,6 +23,8 @@ const (
 	maxResponseBytes = 48 << 20
 	maxItems         = 10_000
 	maxAPIVersions   = 500
+	pageSize         = 500
+	maxPages         = 400
 )
 
 // kube sends requests to a tenant's Kubernetes API, and bounds what the responses can cost.
@@ -116,8 +119,24 @@ func (b *bounded[T]) UnmarshalJSON(data []byte) error {
 }
 
 type list[T any] struct {
-	Metadata struct{ ResourceVersion string }
+	Metadata struct{ ResourceVersion, Continue string }
 	Items    bounded[T]
+}
+
+// listPages calls visit for each page of the collection at path. fieldSelector may be empty.
+func listPages[T any](ctx context.Context, k *kube, path, fieldSelector string, visit func([]T) error) error {
+	query := url.Values{"limit": {strconv.Itoa(pageSize)}, "fieldSelector": {fieldSelector}}
+	for range maxPages {
+		var page list[T]
+		if err := k.get(ctx, path+"?"+query.Encode(), &page); err != nil {
+			return err
+		}
+		if err := visit(page.Items); err != nil || page.Metadata.Continue == "" {
+			return err
+		}
+		query.Set("continue", page.Metadata.Continue)
+	}
+	return fmt.Errorf("the list has more than %d pages", maxPages)
 }
 
 // resource is a kind that the cluster serves.

@@ -42,6 +42,10 @@ type pass struct {
 	restored bool
 	// machineErrors holds the result of runningContainers for each machine that has been asked, by name.
 	machineErrors map[string]error
+	// scanDue is true if the operands of confirmed add-ons have to be checked too.
+	scanDue bool
+	// polls is true if an add-on may have operands, which no watch observes.
+	polls bool
 
 	// owners holds the objects of the desired add-ons.
 	owners map[objectKey]owner
@@ -71,6 +75,10 @@ type progress struct {
 // of one add-on does not keep the others from being applied.
 func (p *pass) run(ctx context.Context, desired []cloudv1.Addon) (statuses []cloudv1.AddonStatus, _ error) {
 	p.expire(false)
+	p.scanDue = !time.Now().Before(p.nextScan)
+	if p.scanDue {
+		p.nextScan = time.Now().Add(p.timing.ProbeInterval)
+	}
 	if err := p.loadReleases(ctx); err != nil {
 		return nil, err
 	}
@@ -78,6 +86,7 @@ func (p *pass) run(ctx context.Context, desired []cloudv1.Addon) (statuses []clo
 		return !slices.ContainsFunc(desired, func(a cloudv1.Addon) bool { return a.Name == name })
 	}
 	maps.DeleteFunc(p.failures, func(name string, _ loadFailure) bool { return unwanted(name) })
+	maps.DeleteFunc(p.healthySince, func(name string, _ time.Time) bool { return unwanted(name) })
 	var all []progress
 	for _, a := range desired {
 		all = append(all, p.install(ctx, a))
