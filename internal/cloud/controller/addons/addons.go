@@ -15,9 +15,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"maps"
 	"reflect"
-	"slices"
 	"sync"
 	"time"
 
@@ -60,11 +58,15 @@ type Reconciler struct {
 // session is what is cached about one tenant between reconciles.
 type session struct {
 	*cache
+	// boots holds the boot IDs of the machines in the last pass.
+	boots []string
+	// confirmedNamespaces holds those in which no pod has an outdated status. The empty one stands for all.
+	confirmedNamespaces map[string]bool
 	// containers holds the containers that were seen running, by the boot ID of their machine.
 	containers map[string]machineapi.Containers
 	// firstRenewal is the first renewal time that was read from the controller manager's lease.
 	firstRenewal time.Time
-	// healthySince holds the time from which all objects of an add-on have been healthy, by its name.
+	// healthySince holds the time from which an add-on has passed all checks, by its name.
 	healthySince map[string]time.Time
 	// nextScan is when the operands of all add-ons are checked again.
 	nextScan time.Time
@@ -96,7 +98,8 @@ func (r *Reconciler) Reconcile(ctx context.Context, tenant string) (reconcile.Re
 		r.disconnect(tenant)
 		return reconcile.Result{}, r.report(ctx, s, desired, nil, errors.New("waiting for the control plane"))
 	}
-	statuses, result, err := r.sync(ctx, s, desired)
+	statuses, untilScan, err := r.sync(ctx, s, desired)
+	result := reconcile.Result{After: untilScan}
 	if reason, _ := summarize(statuses, err); reason != "" {
 		result.After = r.retryDelay(s)
 	}
@@ -109,16 +112,15 @@ func (r *Reconciler) retryDelay(s *cluster.Snapshot) time.Duration {
 	return min(max(time.Since(since)/10, r.Timing.FastProbeInterval), r.Timing.ProbeInterval)
 }
 
-func (r *Reconciler) sync(ctx context.Context, s *cluster.Snapshot, desired []cloudv1.Addon) ([]cloudv1.AddonStatus, reconcile.Result, error) {
-	var result reconcile.Result
+// sync runs a pass. untilScan is the time until operands have to be checked again, or 0 if there can be none.
+func (r *Reconciler) sync(ctx context.Context, s *cluster.Snapshot, desired []cloudv1.Addon) (_ []cloudv1.AddonStatus, untilScan time.Duration, _ error) {
 	ctx, cancel := context.WithTimeout(ctx, passTimeout)
 	defer cancel()
 	connection, err := r.connect(ctx, s)
 	if err != nil {
-		return nil, result, fmt.Errorf("waiting for the Kubernetes API: %w", err)
+		return nil, 0, fmt.Errorf("waiting for the Kubernetes API: %w", err)
 	}
-	boots := bootIDs(s)
-	maps.DeleteFunc(connection.containers, func(id string, _ machineapi.Containers) bool { return !slices.Contains(boots, id) })
+	connection.forgetPastBoots(bootIDs(s))
 	failures, _ := r.failures.LoadOrStore(s.Tenant.Name, loadFailures{})
 	p := &pass{
 		session: connection, loader: r.Loader, timing: r.Timing, logger: r.Logger.With("tenant", s.Tenant.Name), manager: managerOf(s),
@@ -136,10 +138,10 @@ func (r *Reconciler) sync(ctx context.Context, s *cluster.Snapshot, desired []cl
 	if err != nil || connection.broken {
 		r.disconnect(s.Tenant.Name)
 	}
-	if p.polls {
-		result.After = r.Timing.ProbeInterval
+	if p.hasCustomResources {
+		untilScan = max(time.Until(p.nextScan), r.Timing.FastProbeInterval)
 	}
-	return statuses, result, err
+	return statuses, untilScan, err
 }
 
 // checkWritable returns an error unless the cluster may be changed now on the basis of s.
@@ -174,10 +176,11 @@ func (r *Reconciler) connect(ctx context.Context, s *cluster.Snapshot) (*session
 	}
 	defer client.Close()
 	created := &session{
-		cache:        newCache(client.Multiplexed(), r.Timing, func() { r.Wake(tenant) }),
-		containers:   map[string]machineapi.Containers{},
-		healthySince: map[string]time.Time{},
-		key:          key,
+		cache:               newCache(client.Multiplexed(), r.Timing, func() { r.Wake(tenant) }),
+		containers:          map[string]machineapi.Containers{},
+		confirmedNamespaces: map[string]bool{},
+		healthySince:        map[string]time.Time{},
+		key:                 key,
 	}
 	r.sessions.Store(tenant, created)
 	return created, nil

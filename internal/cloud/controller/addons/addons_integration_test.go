@@ -299,7 +299,7 @@ func (f *fixture) testOperands() {
 
 	f.Log("An add-on is degraded by the pods that its custom resources own, but not by tasks or other pods.")
 	createPod("a-task", owner, "missing", "Never")
-	createPod("a-stranger", "", "missing", "Always")
+	createPod("a-stranger", `ownerReferences: [{apiVersion: shop.test/v1, kind: Order, name: "a%b", uid: a}]`, "missing", "Always")
 	createPod("broken", owner, "missing", "Always")
 	f.until("AddonDegraded: .*Pod default/broken: it is not ready")
 	f.remove("/api/v1/namespaces/default/pods/broken")
@@ -322,7 +322,7 @@ func (f *fixture) testOperands() {
 	f.Log("It also waits for pods that the operator does not own.")
 	pathtest.Must(f.T, f.patch(statefulSet, "metadata: {ownerReferences: null}"))
 	f.boot("fourth")
-	f.until("AddonDegraded: .*may rely on pod default/db-0: it is shown as ready")
+	f.until("AddonDegraded: .*may rely on: pod default/db-0: it is shown as ready")
 	f.report("fourth")
 	f.until(ready)
 }

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"net/url"
 	"slices"
 	"strings"
@@ -29,6 +30,17 @@ func bootIDs(s *cluster.Snapshot) (ids []string) {
 		}
 	}
 	return ids
+}
+
+// forgetPastBoots drops what s knows about boots other than the given ones.
+func (s *session) forgetPastBoots(boots []string) {
+	if slices.Equal(s.boots, boots) {
+		return
+	}
+	s.boots = boots
+	maps.DeleteFunc(s.containers, func(id string, _ machineapi.Containers) bool { return !slices.Contains(boots, id) })
+	clear(s.confirmedNamespaces)
+	clear(s.healthySince)
 }
 
 // confirmedAddons returns the names of the add-ons that have been reported healthy since the last restore,
@@ -86,24 +98,30 @@ func (p *pass) confirmWorkload(ctx context.Context, o located) error {
 	return cmp.Or(problem, fmt.Errorf("%d of its %d pods exist", len(pods), o.live.wantedPods))
 }
 
-// confirmNamespace returns an error if a pod in a namespace, or in any if it is empty, is wrongly shown as ready.
-// An operator may rely on that pod without owning it.
+// confirmNamespace returns an error if a pod in a namespace, or in any if that is empty, is wrongly shown as ready.
+// An operator may rely on that pod without owning it. One success lasts until a machine boots.
 func (p *pass) confirmNamespace(ctx context.Context, namespace string) error {
-	collection := resource{Name: "pods", Namespaced: true}
-	return listPages(ctx, p.kube, collection.path(addon.Ref{APIVersion: "v1", Namespace: namespace}), longRunning, func(pods []podSummary) error {
+	if p.confirmedNamespaces[namespace] {
+		return nil
+	}
+	err := listPages(ctx, p.kube, longRunningPods, namespace, func(pods []podSummary) error {
+		// No operator runs static pods. Kubernetes itself notices when a machine stays unreachable.
 		pods = slices.DeleteFunc(pods, func(pod podSummary) bool {
-			m := p.machineOf(&pod)
 			static := pod.Metadata.OwnerReferences[0].Kind == "Node"
-			return static || !pod.ready() || m == nil || !m.Status.Connected
+			m := p.machineOf(&pod)
+			reachable := m != nil && m.Status.Connected
+			return static || !reachable || !pod.ready()
 		})
 		p.askMachines(ctx, pods)
 		for _, pod := range pods {
 			if err := p.confirmPod(ctx, &pod); err != nil {
-				return fmt.Errorf("its custom resources may rely on pod %s/%s: %w", pod.Metadata.Namespace, pod.Metadata.Name, err)
+				return fmt.Errorf("pod %s/%s: %w", pod.Metadata.Namespace, pod.Metadata.Name, err)
 			}
 		}
 		return nil
 	})
+	p.confirmedNamespaces[namespace] = err == nil
+	return err
 }
 
 // askMachines updates p.containers for the machines of the pods that have not been seen running. It asks

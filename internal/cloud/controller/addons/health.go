@@ -72,9 +72,9 @@ func (o *liveObject) readiness() condition {
 	return cmp.Or(o.condition("Ready"), o.condition("Available"), o.condition("Programmed"))
 }
 
-// outdates reports whether o has changed since a controller observed the given generation, which is 0 if unknown.
-func (o *liveObject) outdates(observed int64) bool {
-	return observed != 0 && observed < o.Metadata.Generation
+// changedSince reports whether o is newer than generation, which is 0 if it is unknown.
+func (o *liveObject) changedSince(generation int64) bool {
+	return generation != 0 && generation < o.Metadata.Generation
 }
 
 // observed is what the cache retains of a [liveObject].
@@ -132,7 +132,7 @@ func assess(ref addon.Ref, o *liveObject) (problem string, failed bool) {
 	case ref.Is(addon.KindPod) && s.Phase == "Failed":
 		return "it has failed; delete it to run it again", true
 	case ref.Is(addon.KindPod) && s.Phase == "Succeeded" && o.Spec.RestartPolicy == "Always":
-		return "it was stopped, as by a shutdown; delete it to run it again", true
+		return "it has stopped, for example because its machine shut down; delete it to run it again", true
 	case ref.Is(addon.KindPod) && s.Phase != "Succeeded":
 		return require("Ready"), false
 	case ref.Is(addon.KindCRD):
@@ -143,7 +143,7 @@ func assess(ref addon.Ref, o *liveObject) (problem string, failed bool) {
 		return "its volume is lost", true
 	case ref.Is("Service") && o.Spec.Type == "LoadBalancer" && s.LoadBalancer.Ingress[0] == nil:
 		return "it has no load balancer address", false
-	case ref.IsCustom() && (o.outdates(s.ObservedGeneration) || o.outdates(o.readiness().ObservedGeneration)):
+	case ref.IsCustom() && (o.changedSince(s.ObservedGeneration) || o.changedSince(o.readiness().ObservedGeneration)):
 		return unobservedUpdate, false
 	case ref.IsCustom() && o.readiness().Status != "":
 		return require(o.readiness().Type), false

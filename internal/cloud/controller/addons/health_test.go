@@ -29,7 +29,7 @@ func TestAssess(t *testing.T) {
 		{"a.test/v1", "Issuer", `{metadata: {generation: 2}, status: {conditions: [{type: Available, status: "False"}, {type: Ready, status: "True"}]}}`, ""},
 		{"a.test/v1", "Prometheus", `status: {conditions: [{type: Available, status: Degraded}]}`, "not available"},
 		{"a.test/v1", "Gateway", `status: {conditions: [{type: Programmed, status: Unknown, message: no controller}]}`, "no controller"},
-		{"v1", "Pod", `{spec: {restartPolicy: Always}, status: {phase: Succeeded}}`, "was stopped"},
+		{"v1", "Pod", `{spec: {restartPolicy: Always}, status: {phase: Succeeded}}`, "has stopped"},
 		{"v1", "Pod", `{spec: {restartPolicy: Never}, status: {phase: Succeeded}}`, ""},
 		{"a.test/v1", "Deployment", `{}`, ""},
 	} {

@@ -59,7 +59,7 @@ func (p *pass) install(ctx context.Context, a cloudv1.Addon) progress {
 // maintain applies the objects of r that are missing or outdated, or else checks their health.
 func (p *pass) maintain(ctx context.Context, r *release) progress {
 	result := progress{name: r.name, release: r}
-	healthySince := cmp.Or(p.healthySince[r.name], time.Now())
+	healthySince := p.healthySince[r.name]
 	delete(p.healthySince, r.name)
 	members, err := p.claim(ctx, r)
 	if err != nil {
@@ -74,17 +74,7 @@ func (p *pass) maintain(ctx context.Context, r *release) progress {
 	if result.err != nil || result.waiting != "" {
 		return result
 	}
-	result.err = p.checkHealth(ctx, members...)
-	if result.err == nil && !p.confirmed[r.name] {
-		result.err = p.confirm(ctx, members)
-	}
-	if result.err == nil {
-		p.healthySince[r.name] = healthySince
-		result.err = p.checkOperands(ctx, r.name, members)
-	}
-	if result.err == nil && !p.confirmed[r.name] {
-		result.err = p.awaitOperators(members, healthySince)
-	}
+	result.err = p.checkAddon(ctx, r, members, healthySince)
 	for _, m := range members {
 		if m.live.matchesNoNode && result.err == nil {
 			result.warning = m.String() + " matches no Node, so it runs no pods"
@@ -234,6 +224,33 @@ func (p *pass) applyMember(ctx context.Context, name string, m member, body json
 		return finalError{errors.New("its metadata is malformed")}
 	}
 	return p.apply(ctx, m.path, fieldManager, body)
+}
+
+// checkAddon returns why an add-on whose members are up to date is not healthy. healthySince is the time
+// from which it has passed all checks, or zero.
+func (p *pass) checkAddon(ctx context.Context, r *release, members []member, healthySince time.Time) error {
+	started := time.Now()
+	confirmed := p.confirmed[r.name]
+	if err := p.checkHealth(ctx, members...); err != nil {
+		return err
+	}
+	if !confirmed {
+		if err := p.confirm(ctx, members); err != nil {
+			return err
+		}
+	}
+	if err := p.checkOperands(ctx, members, confirmed); err != nil {
+		return err
+	}
+	p.healthySince[r.name] = cmp.Or(healthySince, time.Now())
+	if confirmed || !p.hasCustomResources {
+		return nil
+	}
+	err := p.checkSettled(r, started)
+	if err != nil {
+		p.nextScan = time.Time{} // The next pass has to find what operators have created for any add-on.
+	}
+	return err
 }
 
 // checkHealth returns the first problem among members, all of which must exist.

@@ -4,44 +4,47 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
+	"net/http"
 	"slices"
 	"time"
 
 	"freehold.dev/freehold/internal/cloud/addon"
+	"freehold.dev/freehold/internal/cloud/kubeprobe"
 )
 
-const (
-	// maxOwnerDepth is how many owner references may lie between a workload and a custom resource.
-	maxOwnerDepth = 5
-	// scanCostFactor is the ratio between the pause after a periodic scan and its duration.
-	scanCostFactor = 20
-	// longRunning selects the pods that are not tasks.
-	longRunning = "spec.restartPolicy=Always"
-)
+// scanCostFactor is the ratio between the pause that a periodic scan adds and its duration.
+const scanCostFactor = 20
 
-// operandKinds are the kinds in which operators run their pods.
-var operandKinds = []struct {
-	apiVersion    string
-	resource      resource
-	fieldSelector string
-}{
-	{"apps/v1", resource{Name: "deployments", Kind: "Deployment", Namespaced: true}, ""},
-	{"apps/v1", resource{Name: "statefulsets", Kind: "StatefulSet", Namespaced: true}, ""},
-	{"apps/v1", resource{Name: "daemonsets", Kind: "DaemonSet", Namespaced: true}, ""},
-	{"v1", resource{Name: "pods", Kind: "Pod", Namespaced: true}, longRunning},
+// errSettling is the only problem of an add-on that has passed all checks, but too recently.
+var errSettling = errors.New("waiting for operators to act on the add-ons' custom resources")
+
+// collection is a built-in namespaced kind, or those of its objects that match a field selector.
+type collection struct{ apiVersion, kind, plural, fieldSelector string }
+
+// path returns the path of an object, or of all objects if name is empty. The empty namespace stands for all.
+func (c collection) path(namespace, name string) string {
+	r := resource{Name: c.plural, Namespaced: true}
+	return r.path(addon.Ref{APIVersion: c.apiVersion, Namespace: namespace, Name: name})
+}
+
+// longRunningPods are the pods that are not tasks.
+var longRunningPods = collection{"v1", "Pod", "pods", "spec.restartPolicy=Always"}
+
+var operandCollections = []collection{
+	{"apps/v1", "Deployment", "deployments", ""},
+	{"apps/v1", "StatefulSet", "statefulsets", ""},
+	{"apps/v1", "DaemonSet", "daemonsets", ""},
+	longRunningPods,
 }
 
 type ownerReference struct{ APIVersion, Kind, Name, UID string }
 
 // checkOperands returns an error unless the operands of an add-on are healthy. Those are the workloads and pods
 // that its custom resources own. Many custom resources report no health, and the others report it late.
-// Operands have no label by which they could be watched, so they are scanned periodically.
-func (p *pass) checkOperands(ctx context.Context, name string, members []member) error {
-	if len(operandNamespaces(members)) == 0 {
-		return nil
-	}
-	p.polls = true
-	if p.confirmed[name] && !p.scanDue {
+// Operands have no label by which they could be watched, so those of a confirmed add-on are scanned periodically.
+func (p *pass) checkOperands(ctx context.Context, members []member, confirmed bool) error {
+	if confirmed && !p.scanDue {
 		return nil
 	}
 	started := time.Now()
@@ -50,35 +53,51 @@ func (p *pass) checkOperands(ctx context.Context, name string, members []member)
 		return fmt.Errorf("find the workloads of its custom resources: %w", err)
 	}
 	if p.scanDue {
-		p.nextScan = p.nextScan.Add(min(scanCostFactor*time.Since(started), p.timing.Resync))
+		pause := min(scanCostFactor*time.Since(started), p.timing.Resync-max(time.Until(p.nextScan), 0))
+		p.nextScan = p.nextScan.Add(pause)
 	}
-	if err := p.checkHealth(ctx, operands...); err != nil || p.confirmed[name] {
+	if err := p.checkHealth(ctx, operands...); err != nil {
 		return err
+	}
+	if confirmed {
+		return nil
 	}
 	if err := p.confirm(ctx, operands); err != nil {
 		return err
 	}
 	for _, namespace := range operandNamespaces(members) {
 		if err := p.confirmNamespace(ctx, namespace); err != nil {
-			return err
+			return fmt.Errorf("check the pods that its custom resources may rely on: %w", err)
 		}
 	}
 	return nil
 }
 
-// awaitOperators returns an error while operators may not have reacted to an add-on that brings custom
-// resources or their definitions. since is the time from which all of its objects have been healthy.
-func (p *pass) awaitOperators(members []member, since time.Time) error {
-	involvesOperator := slices.ContainsFunc(members, func(m member) bool { return m.IsCustom() || m.Is(addon.KindCRD) })
-	if !involvesOperator || time.Since(since) >= p.timing.ProbeInterval {
+// checkSettled returns errSettling while an operator may not have reacted to r by now. Any add-on may be
+// the operator of another, so new custom resources also wait for the add-ons that are being installed.
+func (p *pass) checkSettled(r *release, now time.Time) error {
+	settled := func(name string) bool {
+		since, healthy := p.healthySince[name]
+		return healthy && now.Sub(since) >= p.timing.ProbeInterval
+	}
+	if !settled(r.name) {
+		return errSettling
+	}
+	if r.WasHealthy || !r.hasCustomResources() {
 		return nil
 	}
-	p.nextScan = time.Time{} // The operator may be creating the operands of another add-on.
-	return errors.New("waiting for operators to act on custom resources")
+	for _, name := range slices.Sorted(maps.Keys(p.releases)) {
+		other := p.releases[name]
+		installing := !other.WasHealthy && !other.removing() && now.Sub(other.StartedAt) < progressDeadline
+		if installing && !settled(name) {
+			return fmt.Errorf("%w; add-on %s may be one", errSettling, name)
+		}
+	}
+	return nil
 }
 
 // operandNamespaces returns where the custom resources among members can own objects. The empty
-// namespace stands for all of them.
+// namespace stands for all.
 func operandNamespaces(members []member) (namespaces []string) {
 	for _, m := range members {
 		if m.IsCustom() && !slices.Contains(namespaces, m.Namespace) {
@@ -92,77 +111,83 @@ func operandNamespaces(members []member) (namespaces []string) {
 }
 
 // findOperands returns the operands of the custom resources among members.
-func (k *kube) findOperands(ctx context.Context, members []member) (operands []member, _ error) {
-	graph := &ownerGraph{kube: k, owned: map[string]bool{}}
+func (k *kube) findOperands(ctx context.Context, members []member) ([]member, error) {
+	search := &operandSearch{kube: k, owned: map[string]bool{}}
 	for _, m := range members {
 		if m.IsCustom() {
-			graph.owned[m.live.uid] = true
+			search.owned[m.live.uid] = true
 		}
 	}
 	for _, namespace := range operandNamespaces(members) {
-		for _, kind := range operandKinds {
-			path := kind.resource.path(addon.Ref{APIVersion: kind.apiVersion, Namespace: namespace})
-			err := listPages(ctx, k, path, kind.fieldSelector, func(page []liveObject) error {
-				for _, o := range page {
-					ref := addon.Ref{APIVersion: kind.apiVersion, Kind: kind.resource.Kind, Namespace: clip(o.Metadata.Namespace), Name: clip(o.Metadata.Name)}
-					owned, err := graph.isOwned(ctx, ref.Namespace, &o, maxOwnerDepth)
-					if err != nil {
-						return fmt.Errorf("%s: %w", ref, err)
-					}
-					if owned {
-						operands = append(operands, member{located: located{Ref: ref, path: kind.resource.path(ref), live: observe(ref, &o)}})
-					}
-				}
-				if len(operands) > maxItems {
-					return fmt.Errorf("there are more than %d", maxItems)
-				}
-				return nil
-			})
+		for _, c := range operandCollections {
+			err := listPages(ctx, k, c, namespace, func(page []liveObject) error { return search.collect(ctx, c, page) })
 			if err != nil {
-				return nil, fmt.Errorf("list %s: %w", kind.resource.Name, err)
+				return nil, err
 			}
 		}
 	}
-	return operands, nil
+	return search.found, nil
 }
 
-// ownerGraph follows owner references through custom resources.
-type ownerGraph struct {
+// operandSearch follows owner references through custom resources.
+type operandSearch struct {
 	*kube
 	// owned says for each known custom resource, by UID, whether it belongs to the add-on.
 	owned map[string]bool
+	found []member
 }
 
-// isOwned reports whether at most depth references lead from o to a custom resource of the add-on.
-func (g *ownerGraph) isOwned(ctx context.Context, namespace string, o *liveObject, depth int) (bool, error) {
+// collect adds the operands among objects to s.found.
+func (s *operandSearch) collect(ctx context.Context, c collection, objects []liveObject) error {
+	for _, o := range objects {
+		ref := addon.Ref{APIVersion: c.apiVersion, Kind: c.kind, Namespace: clip(o.Metadata.Namespace), Name: clip(o.Metadata.Name)}
+		owned, err := s.isOwned(ctx, ref.Namespace, &o)
+		if err != nil {
+			return fmt.Errorf("%s: %w", ref, err)
+		}
+		if !owned {
+			continue
+		}
+		if len(s.found) == maxItems {
+			return fmt.Errorf("they own more than %d", maxItems)
+		}
+		live := observe(ref, &o)
+		live.failed = false // Its operator can replace it.
+		s.found = append(s.found, member{located: located{Ref: ref, path: c.path(ref.Namespace, ref.Name), live: live}})
+	}
+	return nil
+}
+
+// isOwned reports whether owner references lead from o to a custom resource of the add-on.
+func (s *operandSearch) isOwned(ctx context.Context, namespace string, o *liveObject) (bool, error) {
 	for _, owner := range o.Metadata.OwnerReferences {
 		ref := addon.Ref{APIVersion: clip(owner.APIVersion), Kind: clip(owner.Kind), Namespace: namespace, Name: clip(owner.Name)}
 		uid := clip(owner.UID)
-		if _, known := g.owned[uid]; !known && ref.IsCustom() && depth > 1 {
-			if len(g.owned) > maxItems {
-				return false, fmt.Errorf("there are more than %d owners", maxItems)
-			}
-			object, err := g.read(ctx, ref)
-			if err != nil {
-				return false, fmt.Errorf("read its owner %s: %w", ref, err)
-			}
-			if g.owned[uid], err = g.isOwned(ctx, namespace, object, depth-1); err != nil {
-				return false, err
-			}
+		if s.owned[uid] {
+			return true, nil
 		}
-		if g.owned[uid] {
+		_, visited := s.owned[uid]
+		if visited || !ref.IsCustom() {
+			continue
+		}
+		if len(s.owned) > maxItems {
+			return false, fmt.Errorf("the cluster's workloads have more than %d owners", maxItems)
+		}
+		s.owned[uid] = false // References can form a cycle.
+		var object liveObject
+		err := s.lookup(ctx, ref, &object)
+		malformed := kubeprobe.Code(err) == http.StatusBadRequest
+		if err != nil && !malformed {
+			return false, fmt.Errorf("read its owner %s: %w", ref, err)
+		}
+		owned, err := s.isOwned(ctx, namespace, &object)
+		if err != nil {
+			return false, err
+		}
+		s.owned[uid] = owned
+		if owned {
 			return true, nil
 		}
 	}
 	return false, nil
-}
-
-// read returns an object, which is empty if it does not exist.
-func (k *kube) read(ctx context.Context, ref addon.Ref) (*liveObject, error) {
-	o := new(liveObject)
-	r, err := k.resolve(ctx, ref)
-	if r == nil {
-		return o, err
-	}
-	return o, ignoreNotFound(k.get(ctx, r.path(ref), o))
 }

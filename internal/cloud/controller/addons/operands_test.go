@@ -4,11 +4,12 @@ import (
 	"fmt"
 	"slices"
 	"testing"
-	"testing/synctest"
 	"time"
 
+	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud/addon"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/testkit/bubble"
 	"freehold.dev/freehold/internal/testkit/pathtest"
 )
 
@@ -48,20 +49,43 @@ func TestFindOperands(t *testing.T) {
 }
 
 func TestOperatorsGetTimeToAct(t *testing.T) {
-	for ref, waits := range map[addon.Ref]bool{
-		{APIVersion: "a.test/v1", Kind: "Part"}:                                   true,
-		{APIVersion: "apiextensions.k8s.io/v1", Kind: "CustomResourceDefinition"}: true,
-		{APIVersion: "apps/v1", Kind: "Deployment"}:                               false,
-	} {
-		synctest.Test(t, func(t *testing.T) {
-			since := time.Now()
-			p := &pass{session: &session{nextScan: since.Add(time.Hour)}, timing: cluster.Timing{ProbeInterval: time.Second}}
-			members := []member{{located: located{Ref: ref}}}
-			if err := p.awaitOperators(members, since); (err != nil) != waits || p.nextScan.IsZero() != waits {
-				t.Errorf("%s: got %v and the next scan at %s, want a wait = %t", ref, err, p.nextScan, waits)
+	bubble.Test(t, func(t *testing.T) {
+		database := &release{name: "database", Spec: "a", Entries: []addon.Entry{{Ref: addon.Ref{APIVersion: "a.test/v1", Kind: "Database"}}}}
+		operator := &release{name: "operator", Spec: "b", StartedAt: time.Now()}
+		p := &pass{
+			session: &session{cache: &cache{releases: map[string]*release{}}, healthySince: map[string]time.Time{}},
+			timing:  cluster.Timing{ProbeInterval: 10 * time.Second},
+		}
+		for _, step := range []struct {
+			name    string
+			change  func()
+			healthy bool
+		}{
+			{"without custom resources", func() {}, true},
+			{"with them", func() { p.hasCustomResources = true }, false},
+			{"almost settled", func() { <-time.After(9 * time.Second) }, false},
+			{"settled", func() { <-time.After(time.Second) }, true},
+			{"while another add-on is installed", func() { p.releases[operator.name] = operator }, false},
+			{"once that is healthy", func() { p.healthySince[operator.name] = time.Now() }, false},
+			{"once that has settled", func() { <-time.After(10 * time.Second) }, true},
+			{"once that is unhealthy again", func() { delete(p.healthySince, operator.name) }, false},
+			{"once that has failed", func() { <-time.After(progressDeadline) }, true},
+			{"after a boot", func() { p.forgetPastBoots([]string{"new"}) }, false},
+			{"confirmed before the server restarted", func() { p.confirmed = map[string]bool{database.name: true} }, true},
+		} {
+			step.change()
+			p.nextScan = time.Now().Add(time.Hour)
+			err := p.checkAddon(t.Context(), database, nil, p.healthySince[database.name])
+			want := cloudv1.AddonProgressing
+			if step.healthy {
+				want = cloudv1.AddonHealthy
 			}
-			time.Sleep(time.Second)
-			pathtest.Must(t, p.awaitOperators(members, since))
-		})
-	}
+			if got := (progress{release: database, err: redactValues(err, cloudv1.Addon{})}).status(time.Now()); got.State != want {
+				t.Errorf("%s: got %+v, want %s", step.name, got, want)
+			}
+			if !step.healthy && !p.nextScan.IsZero() {
+				t.Errorf("%s: the next pass would not look for operands", step.name)
+			}
+		}
+	})
 }

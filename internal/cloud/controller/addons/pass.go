@@ -44,8 +44,8 @@ type pass struct {
 	machineErrors map[string]error
 	// scanDue is true if the operands of confirmed add-ons have to be checked too.
 	scanDue bool
-	// polls is true if an add-on may have operands, which no watch observes.
-	polls bool
+	// hasCustomResources is true if any add-on has one.
+	hasCustomResources bool
 
 	// owners holds the objects of the desired add-ons.
 	owners map[objectKey]owner
@@ -81,6 +81,11 @@ func (p *pass) run(ctx context.Context, desired []cloudv1.Addon) (statuses []clo
 	}
 	if err := p.loadReleases(ctx); err != nil {
 		return nil, err
+	}
+	for _, r := range p.releases {
+		if r.hasCustomResources() {
+			p.hasCustomResources = true
+		}
 	}
 	unwanted := func(name string) bool {
 		return !slices.ContainsFunc(desired, func(a cloudv1.Addon) bool { return a.Name == name })
@@ -125,7 +130,7 @@ func (a progress) status(now time.Time) cloudv1.AddonStatus {
 	switch {
 	case isFinal(a.err) || isFinal(a.pruned.err):
 		s.State = cloudv1.AddonFailed
-	case a.release == nil:
+	case a.release == nil || errors.Is(a.err, errSettling):
 	case done && a.release.removing():
 		s.State = cloudv1.AddonRemoved
 	case done:

@@ -46,8 +46,8 @@ func explainRefusal(ref addon.Ref, body json.RawMessage, err error) error {
 
 // redactValues removes the Helm values of a from err, which users with the view role see.
 func redactValues(err error, a cloudv1.Addon) error {
-	if err == nil {
-		return nil
+	if err == nil || errors.Is(err, errSettling) {
+		return err
 	}
 	var values fields
 	_ = yaml.Unmarshal([]byte(cloud.TrimHelmValues(a.Values)), &values) // The API has validated them.

@@ -98,6 +98,10 @@ func (r *release) next(spec string, objects []addon.Object, now time.Time) *rele
 // removing reports whether the removal of the add-on has begun.
 func (r *release) removing() bool { return r.Spec == "" }
 
+func (r *release) hasCustomResources() bool {
+	return slices.ContainsFunc(r.Entries, addon.Entry.IsCustom)
+}
+
 func (r *release) path() string { return secretsPath + "/" + url.PathEscape(releasePrefix+r.name) }
 
 func (r *release) corrupt(err error) error {
