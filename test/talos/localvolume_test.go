@@ -19,7 +19,11 @@ import (
 // TestLocalVolumes keeps a volume on the only control plane, whose EPHEMERAL partition a restore wipes.
 // It then serves a StatefulSet at a LAN address, as the homelab guide does.
 func TestLocalVolumes(t *testing.T) {
-	const address = "10.77.0.11"
+	const (
+		address = "10.77.0.11"
+		cni     = "{name: cni, manifestFile: cni.yaml}"
+		diary   = "{name: diary, manifestFile: diary.yaml}"
+	)
 	l := startLab(t)
 	l.startServer()
 	pathtest.Must(t, os.CopyFS(l.dir, os.DirFS("testdata")))
@@ -43,13 +47,15 @@ func TestLocalVolumes(t *testing.T) {
 		l.until("freehold discover %s && test $(freehold get machines -o name | wc -l) = 1", network)
 		// This takes the tenant and its control plane from tenant.yaml.
 		l.run(`awk '/^---/ && ++n == 2 {exit} 1' tenant.yaml |
-			sed 's|^  plugins: .*|  plugins: {cni: {type: none}, csi: {type: local-path}}\n  addons: [{name: cni, manifestFile: cni.yaml}]|' |
-			sed s/,-statefulset// | cat - local-volume-patch.yaml >local.yaml`)
+			sed 's|^  plugins: .*|  plugins: {cni: {type: none}, csi: {type: local-path}}\n  addons: [%s, %s]|' |
+			sed s/,-statefulset// | cat - local-volume-patch.yaml >local.yaml`, cni, diary)
 		l.run("freehold apply -f local.yaml")
 		l.untilReady()
 		l.run("freehold kubeconfig lab --file kubeconfig && freehold talosconfig lab --file talosconfig")
 		l.expect("encryptionProvider: luks2", "talosctl -n %s get volumestatus u-freehold-local -o yaml", address)
 		l.run("kubectl apply -f journal.yaml")
+		l.run(`kubectl patch deployment journal --patch "metadata: {ownerReferences: [{apiVersion: lab.test/v1, kind: Diary, name: boots, uid: '%s'}]}"`,
+			l.run("kubectl get diary boots -o jsonpath={.metadata.uid}"))
 		checkJournal()
 		l.expect("data/boots", "talosctl -n %s list -r /var/mnt/freehold-local", address)
 		l.run("freehold create etcd-snapshot manual -t lab --wait")
@@ -65,17 +71,16 @@ func TestLocalVolumes(t *testing.T) {
 		l.powerOn(m)
 		l.until("freehold get machine %s -o jsonpath={.status.bootId} | grep -v %s", m.object(), bootID)
 		l.untilReady()
-		l.expectRunning(address, "local-path-provisioner", "cni")
+		l.expectRunning(address, "local-path-provisioner", "cni", "journal")
 		checkJournal()
 	})
 	l.step("restore a snapshot", func(*testing.T) {
 		l.run("freehold restore tenant lab --snapshot manual --force --wait --timeout %s", waitTimeout)
-		l.expectRunning(address, "local-path-provisioner", "cni")
+		l.expectRunning(address, "local-path-provisioner", "cni", "journal")
 		checkJournal()
 	})
 	l.step("install MetalLB", func(*testing.T) {
-		const cni = "{name: cni, manifestFile: cni.yaml}"
-		tenant := strings.Replace(l.run("cat local.yaml"), "  addons: ["+cni+"]", l.homelabAddons()+"    - "+cni, 1)
+		tenant := strings.Replace(l.run("cat local.yaml"), "  addons: ["+cni+", "+diary+"]", l.homelabAddons()+"    - "+cni+"\n    - "+diary, 1)
 		pathtest.Must(l.t, os.WriteFile(l.path("local.yaml"), []byte(tenant), 0o600))
 		l.run("freehold apply -f local.yaml")
 		l.untilReady()
