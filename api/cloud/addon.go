@@ -41,7 +41,8 @@ type AddonState string
 
 // Values of AddonStatus.State.
 const (
-	// AddonProgressing means that the add-on is being installed, upgraded or removed.
+	// AddonProgressing means that the add-on is being installed, upgraded or removed, or that operators
+	// may not have acted on it yet.
 	AddonProgressing AddonState = "progressing"
 	// AddonHealthy means that all objects exist and all pods are up to date and available.
 	AddonHealthy AddonState = "healthy"

@@ -52,6 +52,7 @@ const (
 	KindJob          = "Job.batch"
 	KindNamespace    = "Namespace"
 	KindPod          = "Pod"
+	KindReplicaSet   = "ReplicaSet.apps"
 	KindSecret       = "Secret"
 	KindStatefulSet  = "StatefulSet.apps"
 	KindStorageClass = "StorageClass.storage.k8s.io"
@@ -122,7 +123,7 @@ func rank(r Ref) int {
 	switch {
 	case r.Is(KindNamespace, KindCRD):
 		return definitions
-	case r.Is(KindDaemonSet, KindDeployment, KindStatefulSet, KindJob, KindPod):
+	case r.Is(KindDaemonSet, KindDeployment, KindReplicaSet, KindStatefulSet, KindJob, KindPod):
 		return workloads
 	case r.IsCustom():
 		return customResources

@@ -276,6 +276,7 @@ func (f *fixture) testReboot() {
 // testOperands plays an operator that always calls its custom resources ready.
 func (f *fixture) testOperands() {
 	const (
+		replicaSet  = "/apis/apps/v1/namespaces/default/replicasets/canary-1"
 		statefulSet = "/apis/apps/v1/namespaces/default/statefulsets/db"
 		definition  = `{apiVersion: apiextensions.k8s.io/v1, kind: CustomResourceDefinition, metadata: {name: fleets.shop.test},
   spec: {group: shop.test, scope: Cluster, names: {kind: Fleet, plural: fleets},
@@ -303,6 +304,14 @@ func (f *fixture) testOperands() {
 	createPod("broken", owner, "missing", "Always")
 	f.until("AddonDegraded: .*Pod default/broken: it is not ready")
 	f.remove("/api/v1/namespaces/default/pods/broken")
+	f.until(ready)
+
+	f.create(`{apiVersion: apps/v1, kind: ReplicaSet, metadata: {name: canary-1, ` + owner + `}, spec: {selector: {matchLabels: {app: canary}},
+  template: {metadata: {labels: {app: canary}}, spec: {containers: [{name: canary, image: missing}]}}}}`)
+	f.until("AddonDegraded: .*ReplicaSet default/canary-1: 0 of 1 pods.*ImagePullBackOff")
+	pathtest.Must(f.T, f.patch(replicaSet, "spec: {template: {spec: {containers: [{name: canary, image: canary}]}}}"))
+	f.untilContains(replicaSet, `"observedGeneration":2`)
+	f.remove("/api/v1/namespaces/default/pods?labelSelector=app%3Dcanary")
 	f.until(ready)
 
 	f.Log("It is degraded by a workload that cannot create its pods.")

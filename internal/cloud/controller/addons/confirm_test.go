@@ -137,10 +137,14 @@ func servePods(t *testing.T, pods string) *kube {
 	})
 }
 
-// serveObjects serves responses by their request URI.
+// serveObjects serves responses by their request URI. All other URIs are unavailable.
 func serveObjects(t *testing.T, responses map[string]string) *kube {
 	server := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		fmt.Fprint(w, responses[r.URL.RequestURI()])
+		response, found := responses[r.URL.RequestURI()]
+		if !found {
+			w.WriteHeader(http.StatusServiceUnavailable)
+		}
+		fmt.Fprint(w, response)
 	}))
 	client, err := kubeprobe.NewClient(startTarget(t, server))
 	pathtest.Must(t, err)

@@ -74,7 +74,7 @@ func (k *kube) selector(ctx context.Context, o located) (labels.Selector, error)
 
 // diagnose returns why the pods of an unhealthy workload do not run, or "" if it cannot tell.
 func (k *kube) diagnose(ctx context.Context, o located) string {
-	if !o.Is(addon.KindDaemonSet, addon.KindDeployment, addon.KindStatefulSet, addon.KindJob) {
+	if !o.Is(addon.KindDaemonSet, addon.KindDeployment, addon.KindReplicaSet, addon.KindStatefulSet, addon.KindJob) {
 		return ""
 	}
 	pods, err := k.pods(ctx, o, maxDiagnosedPods)
@@ -98,7 +98,8 @@ func (p *podSummary) ready() bool {
 func (p *podSummary) belongsTo(workload addon.Ref) bool {
 	for _, owner := range p.Metadata.OwnerReferences {
 		// A ReplicaSet has the name of its Deployment, followed by a hash.
-		if end := strings.LastIndex(owner.Name, "-"); owner.Kind == "ReplicaSet" && end > 0 {
+		end := strings.LastIndex(owner.Name, "-")
+		if workload.Is(addon.KindDeployment) && owner.Kind == "ReplicaSet" && end > 0 {
 			owner.Kind = "Deployment"
 			owner.Name = owner.Name[:end]
 		}

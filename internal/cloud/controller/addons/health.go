@@ -120,19 +120,20 @@ func assess(ref addon.Ref, o *liveObject) (problem string, failed bool) {
 		}
 	}
 	s := &o.Status
+	unowned := o.Metadata.OwnerReferences[0].UID == "" // An owner can replace a pod that has ended.
 	switch {
 	case o.Metadata.DeletionTimestamp != "":
 		return "it is being deleted", false
-	case ref.Is(addon.KindDeployment, addon.KindStatefulSet, addon.KindDaemonSet):
+	case ref.Is(addon.KindDeployment, addon.KindReplicaSet, addon.KindStatefulSet, addon.KindDaemonSet):
 		return assessWorkload(ref, o), false
 	case ref.Is(addon.KindJob) && o.condition("Failed").Status == "True":
 		return "it has failed (" + o.condition("Failed").cause() + "); delete it to run it again", true
 	case ref.Is(addon.KindJob):
 		return require("Complete"), false
 	case ref.Is(addon.KindPod) && s.Phase == "Failed":
-		return "it has failed; delete it to run it again", true
+		return "it has failed; delete it to run it again", unowned
 	case ref.Is(addon.KindPod) && s.Phase == "Succeeded" && o.Spec.RestartPolicy == "Always":
-		return "it has stopped, for example because its machine shut down; delete it to run it again", true
+		return "it has stopped, for example because its machine shut down; delete it to run it again", unowned
 	case ref.Is(addon.KindPod) && s.Phase != "Succeeded":
 		return require("Ready"), false
 	case ref.Is(addon.KindCRD):
@@ -155,7 +156,7 @@ func wantedPods(ref addon.Ref, o *liveObject) int {
 	switch {
 	case ref.Is(addon.KindDaemonSet):
 		return o.Status.DesiredNumberScheduled
-	case ref.Is(addon.KindDeployment, addon.KindStatefulSet):
+	case ref.Is(addon.KindDeployment, addon.KindReplicaSet, addon.KindStatefulSet):
 		return *cmp.Or(o.Spec.Replicas, new(1))
 	case ref.Is(addon.KindPod) && o.Status.Phase != "Succeeded":
 		return 1
@@ -171,6 +172,9 @@ func assessWorkload(ref addon.Ref, o *liveObject) string {
 	if ref.Is(addon.KindDaemonSet) {
 		available = s.NumberAvailable
 		outdated = wanted - s.UpdatedNumberScheduled
+	}
+	if ref.Is(addon.KindReplicaSet) {
+		outdated = 0 // It does not update its pods.
 	}
 	refused := o.condition("ReplicaFailure")
 	switch {

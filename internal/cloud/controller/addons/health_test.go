@@ -21,6 +21,8 @@ func TestAssess(t *testing.T) {
 		{"apps/v1", "DaemonSet", `status: {desiredNumberScheduled: 3, numberAvailable: 3, updatedNumberScheduled: 1}`, "2 of its pods"},
 		{"apps/v1", "DaemonSet", `{spec: {updateStrategy: {type: OnDelete}}, status: {desiredNumberScheduled: 1, numberAvailable: 1}}`, ""},
 		{"apps/v1", "StatefulSet", `{spec: {updateStrategy: {rollingUpdate: {partition: 1}}}, status: {replicas: 1, availableReplicas: 1}}`, ""},
+		{"apps/v1", "ReplicaSet", `{spec: {replicas: 2}, status: {replicas: 2, availableReplicas: 1}}`, "1 of 2"},
+		{"apps/v1", "ReplicaSet", `status: {replicas: 1, availableReplicas: 1}`, ""},
 		{"batch/v1", "Job", `status: {conditions: [{type: Failed, status: "True", reason: DeadlineExceeded}]}`, "DeadlineExceeded"},
 		{"v1", "Service", `spec: {type: LoadBalancer}`, "no load balancer"},
 		{"v1", "Service", `{spec: {type: LoadBalancer}, status: {loadBalancer: {ingress: [{ip: 10.0.0.1}]}}}`, ""},

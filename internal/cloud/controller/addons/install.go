@@ -247,9 +247,7 @@ func (p *pass) checkAddon(ctx context.Context, r *release, members []member, hea
 		return nil
 	}
 	err := p.checkSettled(r, started)
-	if err != nil {
-		p.nextScan = time.Time{} // The next pass has to find what operators have created for any add-on.
-	}
+	p.settling = p.settling || err != nil
 	return err
 }
 

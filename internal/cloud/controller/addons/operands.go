@@ -13,8 +13,8 @@ import (
 	"freehold.dev/freehold/internal/cloud/kubeprobe"
 )
 
-// scanCostFactor is the ratio between the pause that a periodic scan adds and its duration.
-const scanCostFactor = 20
+// objectsPerInterval is how many listed objects lengthen the pause between scans by one probe interval.
+const objectsPerInterval = 1000
 
 // errSettling is the only problem of an add-on that has passed all checks, but too recently.
 var errSettling = errors.New("waiting for operators to act on the add-ons' custom resources")
@@ -33,6 +33,7 @@ var longRunningPods = collection{"v1", "Pod", "pods", "spec.restartPolicy=Always
 
 var operandCollections = []collection{
 	{"apps/v1", "Deployment", "deployments", ""},
+	{"apps/v1", "ReplicaSet", "replicasets", ""},
 	{"apps/v1", "StatefulSet", "statefulsets", ""},
 	{"apps/v1", "DaemonSet", "daemonsets", ""},
 	longRunningPods,
@@ -47,14 +48,9 @@ func (p *pass) checkOperands(ctx context.Context, members []member, confirmed bo
 	if confirmed && !p.scanDue {
 		return nil
 	}
-	started := time.Now()
 	operands, err := p.findOperands(ctx, members)
 	if err != nil {
 		return fmt.Errorf("find the workloads of its custom resources: %w", err)
-	}
-	if p.scanDue {
-		pause := min(scanCostFactor*time.Since(started), p.timing.Resync-max(time.Until(p.nextScan), 0))
-		p.nextScan = p.nextScan.Add(pause)
 	}
 	if err := p.checkHealth(ctx, operands...); err != nil {
 		return err
@@ -71,6 +67,17 @@ func (p *pass) checkOperands(ctx context.Context, members []member, confirmed bo
 		}
 	}
 	return nil
+}
+
+// scheduleScan sets when the operands of confirmed add-ons are checked again. Call it at the end of p.
+func (p *pass) scheduleScan() {
+	switch {
+	case p.settling:
+		p.nextScan = time.Time{} // Operators may be creating the operands of any add-on.
+	case p.scanDue:
+		extra := p.timing.ProbeInterval * time.Duration(p.listed) / objectsPerInterval
+		p.nextScan = time.Now().Add(p.timing.ProbeInterval + extra)
+	}
 }
 
 // checkSettled returns errSettling while an operator may not have reacted to r by now. Any add-on may be
@@ -111,16 +118,20 @@ func operandNamespaces(members []member) (namespaces []string) {
 }
 
 // findOperands returns the operands of the custom resources among members.
-func (k *kube) findOperands(ctx context.Context, members []member) ([]member, error) {
-	search := &operandSearch{kube: k, owned: map[string]bool{}}
+func (p *pass) findOperands(ctx context.Context, members []member) ([]member, error) {
+	search := &operandSearch{kube: p.kube, owned: map[string]bool{}, groups: map[string]bool{}}
 	for _, m := range members {
 		if m.IsCustom() {
 			search.owned[m.live.uid] = true
+			search.groups[m.GroupVersionKind().Group] = true
 		}
 	}
 	for _, namespace := range operandNamespaces(members) {
 		for _, c := range operandCollections {
-			err := listPages(ctx, k, c, namespace, func(page []liveObject) error { return search.collect(ctx, c, page) })
+			err := listPages(ctx, p.kube, c, namespace, func(page []liveObject) error {
+				p.listed += len(page)
+				return search.collect(ctx, c, page)
+			})
 			if err != nil {
 				return nil, err
 			}
@@ -134,7 +145,9 @@ type operandSearch struct {
 	*kube
 	// owned says for each known custom resource, by UID, whether it belongs to the add-on.
 	owned map[string]bool
-	found []member
+	// groups holds the API groups of the add-on's custom resources.
+	groups map[string]bool
+	found  []member
 }
 
 // collect adds the operands among objects to s.found.
@@ -149,11 +162,9 @@ func (s *operandSearch) collect(ctx context.Context, c collection, objects []liv
 			continue
 		}
 		if len(s.found) == maxItems {
-			return fmt.Errorf("they own more than %d", maxItems)
+			return fmt.Errorf("they own more than %d workloads and pods", maxItems)
 		}
-		live := observe(ref, &o)
-		live.failed = false // Its operator can replace it.
-		s.found = append(s.found, member{located: located{Ref: ref, path: c.path(ref.Namespace, ref.Name), live: live}})
+		s.found = append(s.found, member{located: located{Ref: ref, path: c.path(ref.Namespace, ref.Name), live: observe(ref, &o)}})
 	}
 	return nil
 }
@@ -176,8 +187,10 @@ func (s *operandSearch) isOwned(ctx context.Context, namespace string, o *liveOb
 		s.owned[uid] = false // References can form a cycle.
 		var object liveObject
 		err := s.lookup(ctx, ref, &object)
+		// Neither a malformed reference nor the broken API of an unrelated operator says anything about the add-on.
 		malformed := kubeprobe.Code(err) == http.StatusBadRequest
-		if err != nil && !malformed {
+		unrelated := kubeprobe.Code(err) >= http.StatusInternalServerError && !s.groups[ref.GroupVersionKind().Group]
+		if err != nil && !malformed && !unrelated {
 			return false, fmt.Errorf("read its owner %s: %w", ref, err)
 		}
 		owned, err := s.isOwned(ctx, namespace, &object)

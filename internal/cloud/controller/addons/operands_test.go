@@ -2,6 +2,7 @@ package addons
 
 import (
 	"fmt"
+	"maps"
 	"slices"
 	"testing"
 	"time"
@@ -25,19 +26,24 @@ func TestFindOperands(t *testing.T) {
 		all   = "fieldSelector=&limit=500"
 		query = "fieldSelector=spec.restartPolicy%3DAlways&limit=500"
 	)
-	k := serveObjects(t, map[string]string{
+	responses := map[string]string{
 		"/apis/a.test/v1":            `{"resources": [{"name": "parts", "kind": "Part", "namespaced": true}]}`,
 		"/apis/gone.test/v1":         `{}`,
 		parts + "child":              object("child", "a.test/v1", "root"),
 		parts + "cycle":              object("cycle", "a.test/v1", "cycle"),
 		apps + "deployments?" + all:  `{"items": [` + object("direct", "a.test/v1", "root") + `]}`,
+		apps + "replicasets?" + all:  `{"items": [` + object("unrelated", "unavailable.test/v1", "other") + `]}`,
 		apps + "statefulsets?" + all: `{"items": [` + object("in-a-cycle", "a.test/v1", "cycle") + `]}`,
 		apps + "daemonsets?" + all:   `{"items": [` + object("orphan", "gone.test/v1", "gone") + `]}`,
 		pods + query:                 `{"metadata": {"continue": "2"}, "items": [` + object("replica", "apps/v1", "direct") + `]}`,
 		pods + "continue=2&" + query: `{"items": [` + object("indirect", "a.test/v1", "child") + `]}`,
-	})
-	root := located{Ref: addon.Ref{APIVersion: "a.test/v1", Kind: "Part", Namespace: "a", Name: "root"}, live: &observed{uid: "root"}}
-	operands, err := k.findOperands(t.Context(), []member{{located: root}})
+	}
+	find := func() ([]member, error) {
+		root := located{Ref: addon.Ref{APIVersion: "a.test/v1", Kind: "Part", Namespace: "a", Name: "root"}, live: &observed{uid: "root"}}
+		p := &pass{session: &session{cache: &cache{kube: serveObjects(t, maps.Clone(responses))}}}
+		return p.findOperands(t.Context(), []member{{located: root}})
+	}
+	operands, err := find()
 	pathtest.Must(t, err)
 	var got []string
 	for _, o := range operands {
@@ -45,6 +51,11 @@ func TestFindOperands(t *testing.T) {
 	}
 	if want := []string{"Deployment a/direct", "Pod a/indirect"}; !slices.Equal(got, want) {
 		t.Errorf("got %q, want %q", got, want)
+	}
+
+	delete(responses, parts+"child")
+	if _, err := find(); err == nil {
+		t.Error("an unreadable owner in the add-on's own API group was ignored")
 	}
 }
 
@@ -74,8 +85,10 @@ func TestOperatorsGetTimeToAct(t *testing.T) {
 			{"confirmed before the server restarted", func() { p.confirmed = map[string]bool{database.name: true} }, true},
 		} {
 			step.change()
+			p.settling = false
 			p.nextScan = time.Now().Add(time.Hour)
 			err := p.checkAddon(t.Context(), database, nil, p.healthySince[database.name])
+			p.scheduleScan()
 			want := cloudv1.AddonProgressing
 			if step.healthy {
 				want = cloudv1.AddonHealthy

@@ -44,6 +44,10 @@ type pass struct {
 	machineErrors map[string]error
 	// scanDue is true if the operands of confirmed add-ons have to be checked too.
 	scanDue bool
+	// listed counts the objects that were listed in search of operands.
+	listed int
+	// settling is true if an add-on waits only for operators.
+	settling bool
 	// hasCustomResources is true if any add-on has one.
 	hasCustomResources bool
 
@@ -76,9 +80,6 @@ type progress struct {
 func (p *pass) run(ctx context.Context, desired []cloudv1.Addon) (statuses []cloudv1.AddonStatus, _ error) {
 	p.expire(false)
 	p.scanDue = !time.Now().Before(p.nextScan)
-	if p.scanDue {
-		p.nextScan = time.Now().Add(p.timing.ProbeInterval)
-	}
 	if err := p.loadReleases(ctx); err != nil {
 		return nil, err
 	}
@@ -96,6 +97,7 @@ func (p *pass) run(ctx context.Context, desired []cloudv1.Addon) (statuses []clo
 	for _, a := range desired {
 		all = append(all, p.install(ctx, a))
 	}
+	p.scheduleScan()
 	for _, name := range slices.Sorted(maps.Keys(p.releases)) {
 		r := p.releases[name]
 		if unwanted(name) && r.Manager == p.manager {
