@@ -81,6 +81,19 @@ func TestConfirm(t *testing.T) {
 	}
 }
 
+func TestDiagnosisSkipsLeftoverPods(t *testing.T) {
+	k := serveObjects(t, map[string]string{
+		"/web": `{"spec": {"selector": {"matchLabels": {"app": "web"}}}}`,
+		"/api/v1/namespaces/a/pods?limit=100&labelSelector=app%3Dweb": `{"items": [
+			{"metadata": {"name": "old"}, "status": {"phase": "Succeeded", "conditions": [{"status": "False", "reason": "PodCompleted"}]}},
+			{"metadata": {"name": "new"}, "status": {"phase": "Pending", "conditions": [{"status": "False", "reason": "Unschedulable"}]}}]}`,
+	})
+	web := located{Ref: addon.Ref{APIVersion: "apps/v1", Kind: "Deployment", Namespace: "a", Name: "web"}, path: "/web"}
+	if got, want := k.diagnose(t.Context(), web), "pod new: Unschedulable"; got != want {
+		t.Errorf("got %q, want %q", got, want)
+	}
+}
+
 func TestRestoredDaemonSetWaitsForTheControllerManager(t *testing.T) {
 	p := &pass{session: &session{}, restored: true}
 	agent := located{Ref: addon.Ref{APIVersion: "apps/v1", Kind: "DaemonSet"}, live: &observed{}}

@@ -82,6 +82,9 @@ func (k *kube) diagnose(ctx context.Context, o located) string {
 		return ""
 	}
 	for _, pod := range pods {
+		if pod.finished() && !o.Is(addon.KindJob) {
+			continue // It is left over from a shutdown or an eviction.
+		}
 		if cause := pod.obstacle(); cause != "" {
 			return "pod " + pod.Metadata.Name + ": " + cause + prefixed(": ", k.lastWarning(ctx, o, pod.Metadata.UID))
 		}
