@@ -60,22 +60,19 @@ type session struct {
 	*cache
 	// boots holds the boot IDs of the machines in the last pass.
 	boots []string
-	// confirmedNamespaces holds those in which no pod has an outdated status. The empty one stands for all.
-	confirmedNamespaces map[string]bool
+	// allPodsConfirmed is true once no pod has a status from before those boots.
+	allPodsConfirmed bool
 	// containers holds the containers that were seen running, by the boot ID of their machine.
 	containers map[string]machineapi.Containers
 	// firstRenewal is the first renewal time that was read from the controller manager's lease.
 	firstRenewal time.Time
 	// healthySince holds the time from which an add-on has passed all checks, by its name.
 	healthySince map[string]time.Time
-	// nextScan is when the operands of all add-ons are checked again.
-	nextScan time.Time
 	// key changes when the connection or the cached objects may have become invalid.
 	key string
 }
 
-// Reconcile advances the add-ons of one tenant. Once they are healthy, only watches wake it, unless
-// they have custom resources.
+// Reconcile advances the add-ons of one tenant. Once they are healthy, only watches wake it.
 func (r *Reconciler) Reconcile(ctx context.Context, tenant string) (reconcile.Result, error) {
 	s, err := cluster.Load(ctx, r.Store, tenant)
 	if errors.Is(err, store.ErrNotFound) {
@@ -98,8 +95,8 @@ func (r *Reconciler) Reconcile(ctx context.Context, tenant string) (reconcile.Re
 		r.disconnect(tenant)
 		return reconcile.Result{}, r.report(ctx, s, desired, nil, errors.New("waiting for the control plane"))
 	}
-	statuses, untilScan, err := r.sync(ctx, s, desired)
-	result := reconcile.Result{After: untilScan}
+	statuses, untilRescan, err := r.sync(ctx, s, desired)
+	result := reconcile.Result{After: untilRescan}
 	if reason, _ := summarize(statuses, err); reason != "" {
 		result.After = r.retryDelay(s)
 	}
@@ -112,8 +109,8 @@ func (r *Reconciler) retryDelay(s *cluster.Snapshot) time.Duration {
 	return min(max(time.Since(since)/10, r.Timing.FastProbeInterval), r.Timing.ProbeInterval)
 }
 
-// sync runs a pass. untilScan is the time until operands have to be checked again, or 0 if there can be none.
-func (r *Reconciler) sync(ctx context.Context, s *cluster.Snapshot, desired []cloudv1.Addon) (_ []cloudv1.AddonStatus, untilScan time.Duration, _ error) {
+// sync runs a pass. untilRescan is the time until a change to workloads can be examined, or 0 if there is none.
+func (r *Reconciler) sync(ctx context.Context, s *cluster.Snapshot, desired []cloudv1.Addon) (_ []cloudv1.AddonStatus, untilRescan time.Duration, _ error) {
 	ctx, cancel := context.WithTimeout(ctx, passTimeout)
 	defer cancel()
 	connection, err := r.connect(ctx, s)
@@ -131,6 +128,7 @@ func (r *Reconciler) sync(ctx context.Context, s *cluster.Snapshot, desired []cl
 		machines:          s.Machines,
 		runningContainers: r.RunningContainers,
 		confirmed:         confirmedAddons(s, desired),
+		builtinAddons:     builtinAddons(s, desired),
 		restored:          s.Bootstrap.RestoreUID != "",
 		machineErrors:     map[string]error{},
 	}
@@ -138,10 +136,7 @@ func (r *Reconciler) sync(ctx context.Context, s *cluster.Snapshot, desired []cl
 	if err != nil || connection.broken {
 		r.disconnect(s.Tenant.Name)
 	}
-	if p.hasCustomResources {
-		untilScan = max(time.Until(p.nextScan), r.Timing.FastProbeInterval)
-	}
-	return statuses, untilScan, err
+	return statuses, p.untilRescan(), err
 }
 
 // checkWritable returns an error unless the cluster may be changed now on the basis of s.
@@ -176,11 +171,10 @@ func (r *Reconciler) connect(ctx context.Context, s *cluster.Snapshot) (*session
 	}
 	defer client.Close()
 	created := &session{
-		cache:               newCache(client.Multiplexed(), r.Timing, func() { r.Wake(tenant) }),
-		containers:          map[string]machineapi.Containers{},
-		confirmedNamespaces: map[string]bool{},
-		healthySince:        map[string]time.Time{},
-		key:                 key,
+		cache:        newCache(client.Multiplexed(), r.Timing, func() { r.Wake(tenant) }),
+		containers:   map[string]machineapi.Containers{},
+		healthySince: map[string]time.Time{},
+		key:          key,
 	}
 	r.sessions.Store(tenant, created)
 	return created, nil

@@ -25,6 +25,7 @@ func TestAddonsOnKubernetes(t *testing.T) {
 	f.testBrokenAddons()
 	f.testReboot()
 	f.testOperands()
+	f.testOperandsOfBuiltinKinds()
 	f.testPlugins()
 }
 
@@ -181,6 +182,16 @@ func (f *fixture) testSeparateOperator(driver cloudv1.Addon) {
 	f.remove(daemonSets + "operator")
 	f.until(ready)
 	f.checkExist(false, daemonSets+"plain")
+
+	f.Log("So does one that is a single pod.")
+	f.create("{apiVersion: v1, kind: ServiceAccount, metadata: {name: operator, namespace: kube-system}}")
+	f.set(driver, cloudv1.Addon{Name: "operator", Manifest: `{apiVersion: v1, kind: Pod, metadata: {name: operator, namespace: kube-system},
+  spec: {serviceAccountName: operator, containers: [{name: a, image: a}]}}`})
+	f.until(ready)
+	f.set(driver)
+	f.until("AddonFailed: .*Pod kube-system/operator.* may serve PersistentVolume v")
+	f.remove("/api/v1/namespaces/kube-system/pods/operator")
+	f.until(ready)
 }
 
 func (f *fixture) remove(path string) {
@@ -283,11 +294,6 @@ func (f *fixture) testOperands() {
     versions: [{name: v1, served: true, storage: true, schema: {openAPIV3Schema: {type: object, x-kubernetes-preserve-unknown-fields: true}}}]}}`
 		fleet = `{apiVersion: shop.test/v1, kind: Fleet, metadata: {name: all}, status: {conditions: [{type: Ready, status: "True"}]}}`
 	)
-	ownedBy := func(kind, path string) string {
-		var o liveObject
-		pathtest.Must(f.T, f.api.get(f.Context(), path, &o))
-		return fmt.Sprintf("ownerReferences: [{apiVersion: shop.test/v1, kind: %s, name: %s, uid: %q}]", kind, o.Metadata.Name, o.Metadata.UID)
-	}
 	createPod := func(name, owner, image, restartPolicy string) {
 		f.create(fmt.Sprintf(`{apiVersion: v1, kind: Pod, metadata: {name: %s, %s},
   spec: {nodeName: ash, terminationGracePeriodSeconds: 0, restartPolicy: %s, containers: [{name: db, image: %s}]}}`, name, owner, restartPolicy, image))
@@ -295,8 +301,8 @@ func (f *fixture) testOperands() {
 	f.set(cloudv1.Addon{Name: "fleet", Manifest: definition + "\n---\n" + fleet})
 	f.until(ready)
 	wait.Until(f, "the previous pod is gone", func() (string, bool) { return "it exists", f.read(databasePod) == "" })
-	f.create("{apiVersion: shop.test/v1, kind: Order, metadata: {name: part, " + ownedBy("Fleet", "/apis/shop.test/v1/fleets/all") + "}}")
-	owner := ownedBy("Order", "/apis/shop.test/v1/namespaces/default/orders/part")
+	f.create("{apiVersion: shop.test/v1, kind: Order, metadata: {name: part, " + f.ownedBy("shop.test/v1", "Fleet", "/apis/shop.test/v1/fleets/all") + "}}")
+	owner := f.ownedBy("shop.test/v1", "Order", "/apis/shop.test/v1/namespaces/default/orders/part")
 
 	f.Log("An add-on is degraded by the pods that its custom resources own, but not by tasks or other pods.")
 	createPod("a-task", owner, "missing", "Never")
@@ -334,6 +340,40 @@ func (f *fixture) testOperands() {
 	f.until("AddonDegraded: .*may rely on: pod default/db-0: it is shown as ready")
 	f.report("fourth")
 	f.until(ready)
+}
+
+// testOperandsOfBuiltinKinds plays an operator that has no custom resources.
+func (f *fixture) testOperandsOfBuiltinKinds() {
+	const (
+		deployments = "/apis/apps/v1/namespaces/default/deployments/"
+		daemonSets  = "/apis/apps/v1/namespaces/default/daemonsets/"
+	)
+	workload := func(kind, name, metadata, image string) string {
+		return fmt.Sprintf(`{apiVersion: apps/v1, kind: %s, metadata: {name: %s, %s}, spec: {selector: {matchLabels: {app: %[2]s}},
+  template: {metadata: {labels: {app: %[2]s}}, spec: {containers: [{name: a, image: %[4]s}]}}}}`, kind, name, metadata, image)
+	}
+	f.set(cloudv1.Addon{Name: "storage", Manifest: workload("Deployment", "operator", "", "operator")})
+	f.until(ready)
+
+	f.Log("An add-on is degraded by a workload that its Deployment owns, but not by one without an owner.")
+	f.create(workload("Deployment", "attacher", "", "missing"))
+	f.create(workload("DaemonSet", "plugin", f.ownedBy("apps/v1", "Deployment", deployments+"operator"), "missing"))
+	f.until("AddonDegraded: .*DaemonSet default/plugin: 0 of 1 pods.*ImagePullBackOff")
+	f.remove(daemonSets + "plugin")
+	f.until(ready)
+
+	f.Log("A label makes that one count.")
+	pathtest.Must(f.T, f.patch(deployments+"attacher", "metadata: {labels: {freehold.dev/required-by: storage}}"))
+	f.until("AddonDegraded: .*Deployment default/attacher: 0 of 1 pods")
+	f.remove(deployments + "attacher")
+	f.until(ready)
+}
+
+// ownedBy returns the metadata that makes the object at path the controller of another.
+func (f *fixture) ownedBy(apiVersion, kind, path string) string {
+	var o liveObject
+	pathtest.Must(f.T, f.api.get(f.Context(), path, &o))
+	return fmt.Sprintf("ownerReferences: [{apiVersion: %s, kind: %s, name: %s, uid: %q, controller: true}]", apiVersion, kind, o.Metadata.Name, o.Metadata.UID)
 }
 
 func (f *fixture) testPlugins() {

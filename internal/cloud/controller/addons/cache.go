@@ -30,6 +30,8 @@ type cache struct {
 	kinds map[schema.GroupVersionKind]*listing
 	// builtin holds the discovered resources that are not custom, and so keep their names and scopes.
 	builtin map[addon.Ref]*resource
+	// scans outlast a change until their keepUntil.
+	scans map[collection]*scan
 	// releases is valid if releaseWatch is not nil.
 	releases     map[string]*release
 	releaseWatch *watch
@@ -71,7 +73,7 @@ type watch struct {
 func newCache(client *kubeprobe.Client, timing cluster.Timing, wake func()) *cache {
 	return &cache{
 		kube: &kube{client: client}, timing: timing, wake: wake,
-		kinds: map[schema.GroupVersionKind]*listing{}, builtin: map[addon.Ref]*resource{},
+		kinds: map[schema.GroupVersionKind]*listing{}, builtin: map[addon.Ref]*resource{}, scans: map[collection]*scan{},
 	}
 }
 
@@ -87,6 +89,12 @@ func (c *cache) expire(all bool) {
 	for kind, l := range c.kinds {
 		if expired(l.watch) {
 			delete(c.kinds, kind)
+		}
+	}
+	for of, s := range c.scans {
+		mayRepeat := all || !time.Now().Before(s.keepUntil)
+		if mayRepeat && expired(s.watch) {
+			delete(c.scans, of)
 		}
 	}
 	if expired(c.releaseWatch) {

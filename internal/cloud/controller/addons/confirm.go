@@ -39,7 +39,7 @@ func (s *session) forgetPastBoots(boots []string) {
 	}
 	s.boots = boots
 	maps.DeleteFunc(s.containers, func(id string, _ machineapi.Containers) bool { return !slices.Contains(boots, id) })
-	clear(s.confirmedNamespaces)
+	s.allPodsConfirmed = false
 	clear(s.healthySince)
 }
 
@@ -98,13 +98,13 @@ func (p *pass) confirmWorkload(ctx context.Context, o located) error {
 	return cmp.Or(problem, fmt.Errorf("%d of its %d pods exist", len(pods), o.live.wantedPods))
 }
 
-// confirmNamespace returns an error if a pod in a namespace, or in any if that is empty, is wrongly shown as ready.
-// An operator may rely on that pod without owning it. One success lasts until a machine boots.
-func (p *pass) confirmNamespace(ctx context.Context, namespace string) error {
-	if p.confirmedNamespaces[namespace] {
+// confirmAllPods returns an error if any pod is wrongly shown as ready. An operator may rely on that pod
+// without owning it. One success lasts until a machine boots.
+func (p *pass) confirmAllPods(ctx context.Context) error {
+	if p.allPodsConfirmed {
 		return nil
 	}
-	err := listPages(ctx, p.kube, longRunningPods, namespace, func(pods []podSummary) error {
+	_, err := listPages(ctx, p.kube, longRunningPods, func(pods []podSummary) error {
 		// No operator runs static pods. Kubernetes itself notices when a machine stays unreachable.
 		pods = slices.DeleteFunc(pods, func(pod podSummary) bool {
 			static := pod.Metadata.OwnerReferences[0].Kind == "Node"
@@ -120,7 +120,7 @@ func (p *pass) confirmNamespace(ctx context.Context, namespace string) error {
 		}
 		return nil
 	})
-	p.confirmedNamespaces[namespace] = err == nil
+	p.allPodsConfirmed = err == nil
 	return err
 }
 

@@ -112,26 +112,30 @@ func (k *kube) checkNoProvisioner(ctx context.Context, workloads []located, data
 }
 
 func (k *kube) mayServeVolumes(ctx context.Context, o located) (bool, error) {
+	type podSpec struct {
+		ServiceAccountName string
+		Volumes            [256]struct{ HostPath struct{ Path string } } // A slice would let a tenant exhaust memory.
+	}
 	var workload struct {
 		Spec struct {
-			Template struct {
-				Spec struct {
-					ServiceAccountName string
-					Volumes            [256]struct{ HostPath struct{ Path string } } // A slice would let a tenant exhaust memory.
-				}
-			}
+			podSpec
+			Template struct{ Spec podSpec }
 		}
 	}
 	if err := k.get(ctx, o.path, &workload); err != nil {
 		return false, err
 	}
-	for _, volume := range workload.Spec.Template.Spec.Volumes {
+	pod := workload.Spec.Template.Spec
+	if o.Is(addon.KindPod) {
+		pod = workload.Spec.podSpec
+	}
+	for _, volume := range pod.Volumes {
 		registersWithKubelet := strings.Contains(volume.HostPath.Path, "/plugins_registry")
 		if registersWithKubelet {
 			return true, nil
 		}
 	}
-	account := cmp.Or(workload.Spec.Template.Spec.ServiceAccountName, "default")
+	account := cmp.Or(pod.ServiceAccountName, "default")
 	request := fields{"spec": fields{
 		"user":               "system:serviceaccount:" + o.Namespace + ":" + account,
 		"resourceAttributes": fields{"verb": "create", "resource": "persistentvolumes"},

@@ -32,7 +32,10 @@ type liveObject struct {
 		Generation      int64
 		Finalizers      [1]string
 		OwnerReferences [4]ownerReference
-		Annotations     struct {
+		Labels          struct {
+			RequiredBy string `json:"freehold.dev/required-by"`
+		}
+		Annotations struct {
 			Digest  string `json:"freehold.dev/addon-digest"`
 			Adopted string `json:"freehold.dev/addon-adopted"`
 			Policy  string `json:"helm.sh/resource-policy"`
@@ -65,6 +68,16 @@ func (o *liveObject) condition(kind string) condition {
 		}
 	}
 	return condition{}
+}
+
+// owners returns the direct owners of o, in its own namespace.
+func (o *liveObject) owners() (owners []addon.Ref) {
+	for _, owner := range o.Metadata.OwnerReferences {
+		if owner.Name != "" {
+			owners = append(owners, owner.ref(o.Metadata.Namespace))
+		}
+	}
+	return owners
 }
 
 // readiness returns the condition by which a custom resource reports its health, or the zero value.

@@ -239,16 +239,14 @@ func (p *pass) checkAddon(ctx context.Context, r *release, members []member, hea
 			return err
 		}
 	}
-	if err := p.checkOperands(ctx, members, confirmed); err != nil {
+	if err := p.checkOperands(ctx, r); err != nil {
 		return err
 	}
 	p.healthySince[r.name] = cmp.Or(healthySince, time.Now())
-	if confirmed || !p.hasCustomResources {
+	if confirmed || !p.hasOperators {
 		return nil
 	}
-	err := p.checkSettled(r, started)
-	p.settling = p.settling || err != nil
-	return err
+	return p.checkSettled(r, p.scannedAt(started))
 }
 
 // checkHealth returns the first problem among members, all of which must exist.

@@ -123,23 +123,23 @@ type list[T any] struct {
 	Items    bounded[T]
 }
 
-// listPages calls visit for each page of c in a namespace, or in all if that is empty.
-func listPages[T any](ctx context.Context, k *kube, c collection, namespace string, visit func([]T) error) error {
+// listPages calls visit for each page of c in all namespaces, and returns the resource version of the list.
+func listPages[T any](ctx context.Context, k *kube, c collection, visit func([]T) error) (version string, _ error) {
 	query := url.Values{"limit": {strconv.Itoa(pageSize)}, "fieldSelector": {c.fieldSelector}}
 	for range maxPages {
 		var page list[T]
-		if err := k.get(ctx, c.path(namespace, "")+"?"+query.Encode(), &page); err != nil {
-			return fmt.Errorf("list %s: %w", c.plural, err)
+		if err := k.get(ctx, c.path("", "")+"?"+query.Encode(), &page); err != nil {
+			return "", fmt.Errorf("list %s: %w", c.plural, err)
 		}
 		if err := visit(page.Items); err != nil {
-			return err
+			return "", err
 		}
 		if page.Metadata.Continue == "" {
-			return nil
+			return page.Metadata.ResourceVersion, nil
 		}
 		query.Set("continue", page.Metadata.Continue)
 	}
-	return fmt.Errorf("list %s: there are more than %d pages", c.plural, maxPages)
+	return "", fmt.Errorf("list %s: there are more than %d pages", c.plural, maxPages)
 }
 
 // resource is a kind that the cluster serves.
@@ -229,15 +229,10 @@ func (k *kube) Capabilities(ctx context.Context) (kubernetesVersion string, apiV
 
 // Lookup implements source.Cluster.
 func (k *kube) Lookup(ctx context.Context, ref addon.Ref) (found json.RawMessage, err error) {
-	err = k.lookup(ctx, ref, &found)
-	return found, err
-}
-
-// lookup reads an object of any kind into out, which it leaves alone if the object does not exist.
-func (k *kube) lookup(ctx context.Context, ref addon.Ref, out any) error {
 	r, err := k.resolve(ctx, ref)
 	if r == nil {
-		return err
+		return nil, err
 	}
-	return ignoreNotFound(k.get(ctx, r.path(ref), out))
+	err = k.get(ctx, r.path(ref), &found)
+	return found, ignoreNotFound(err)
 }

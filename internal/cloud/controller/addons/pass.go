@@ -42,14 +42,10 @@ type pass struct {
 	restored bool
 	// machineErrors holds the result of runningContainers for each machine that has been asked, by name.
 	machineErrors map[string]error
-	// scanDue is true if the operands of confirmed add-ons have to be checked too.
-	scanDue bool
-	// listed counts the objects that were listed in search of operands.
-	listed int
-	// settling is true if an add-on waits only for operators.
-	settling bool
-	// hasCustomResources is true if any add-on has one.
-	hasCustomResources bool
+	// builtinAddons holds the names of the plugins and of the add-ons that the server adds.
+	builtinAddons map[string]bool
+	// hasOperators is true if any add-on involves an operator.
+	hasOperators bool
 
 	// owners holds the objects of the desired add-ons.
 	owners map[objectKey]owner
@@ -79,15 +75,10 @@ type progress struct {
 // of one add-on does not keep the others from being applied.
 func (p *pass) run(ctx context.Context, desired []cloudv1.Addon) (statuses []cloudv1.AddonStatus, _ error) {
 	p.expire(false)
-	p.scanDue = !time.Now().Before(p.nextScan)
 	if err := p.loadReleases(ctx); err != nil {
 		return nil, err
 	}
-	for _, r := range p.releases {
-		if r.hasCustomResources() {
-			p.hasCustomResources = true
-		}
-	}
+	p.hasOperators = slices.ContainsFunc(slices.Collect(maps.Values(p.releases)), p.involvesOperator)
 	unwanted := func(name string) bool {
 		return !slices.ContainsFunc(desired, func(a cloudv1.Addon) bool { return a.Name == name })
 	}
@@ -97,7 +88,6 @@ func (p *pass) run(ctx context.Context, desired []cloudv1.Addon) (statuses []clo
 	for _, a := range desired {
 		all = append(all, p.install(ctx, a))
 	}
-	p.scheduleScan()
 	for _, name := range slices.Sorted(maps.Keys(p.releases)) {
 		r := p.releases[name]
 		if unwanted(name) && r.Manager == p.manager {

@@ -125,7 +125,10 @@ func (p *pass) planDeletions(ctx context.Context, r *release) (plan deletions, _
 			plan.others = append(plan.others, o)
 		}
 	}
-	mayBeOperator := func(o located) bool { return o.Is(addon.KindDaemonSet, addon.KindDeployment, addon.KindStatefulSet) }
+	mayBeOperator := func(o located) bool {
+		runningPod := o.Is(addon.KindPod) && !o.live.succeeded && !o.live.failed
+		return runningPod || o.Is(addon.KindDaemonSet, addon.KindDeployment, addon.KindReplicaSet, addon.KindStatefulSet)
+	}
 	workloads := cluster.Filter(plan.others, mayBeOperator)
 	if len(workloads) == 0 {
 		return plan, nil
