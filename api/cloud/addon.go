@@ -13,6 +13,13 @@ const (
 // LabelAddon marks the Kubernetes objects of add-ons. Its value is the add-on that last applied the object.
 const LabelAddon = "freehold.dev/addon"
 
+// LabelRequiredBy makes a Kubernetes workload count toward the health of the add-on that its value names.
+// Users set it on the workload, on its pod template or on one of its owners.
+const LabelRequiredBy = "freehold.dev/required-by"
+
+// RequiredByNone is the value of [LabelRequiredBy] that exempts a workload which no add-on has installed itself.
+const RequiredByNone = "none"
+
 // BuiltinAddonPrefix starts the names that are reserved for Freehold's own add-ons.
 const BuiltinAddonPrefix = "freehold-"
 

@@ -95,8 +95,8 @@ func (r *Reconciler) Reconcile(ctx context.Context, tenant string) (reconcile.Re
 		r.disconnect(tenant)
 		return reconcile.Result{}, r.report(ctx, s, desired, nil, errors.New("waiting for the control plane"))
 	}
-	statuses, untilRescan, err := r.sync(ctx, s, desired)
-	result := reconcile.Result{After: untilRescan}
+	statuses, untilNext, err := r.sync(ctx, s, desired)
+	result := reconcile.Result{After: untilNext}
 	if reason, _ := summarize(statuses, err); reason != "" {
 		result.After = r.retryDelay(s)
 	}
@@ -109,8 +109,8 @@ func (r *Reconciler) retryDelay(s *cluster.Snapshot) time.Duration {
 	return min(max(time.Since(since)/10, r.Timing.FastProbeInterval), r.Timing.ProbeInterval)
 }
 
-// sync runs a pass. untilRescan is the time until a change to workloads can be examined, or 0 if there is none.
-func (r *Reconciler) sync(ctx context.Context, s *cluster.Snapshot, desired []cloudv1.Addon) (_ []cloudv1.AddonStatus, untilRescan time.Duration, _ error) {
+// sync runs a pass. untilNext is the time until another is needed, or 0 if watches will tell.
+func (r *Reconciler) sync(ctx context.Context, s *cluster.Snapshot, desired []cloudv1.Addon) (_ []cloudv1.AddonStatus, untilNext time.Duration, _ error) {
 	ctx, cancel := context.WithTimeout(ctx, passTimeout)
 	defer cancel()
 	connection, err := r.connect(ctx, s)
@@ -128,13 +128,17 @@ func (r *Reconciler) sync(ctx context.Context, s *cluster.Snapshot, desired []cl
 		machines:          s.Machines,
 		runningContainers: r.RunningContainers,
 		confirmed:         confirmedAddons(s, desired),
-		builtinAddons:     builtinAddons(s, desired),
+		inSpec:            map[string]bool{},
 		restored:          s.Bootstrap.RestoreUID != "",
 		machineErrors:     map[string]error{},
+	}
+	for _, a := range s.Tenant.Spec.Addons {
+		p.inSpec[a.Name] = true
 	}
 	statuses, err := p.run(ctx, desired)
 	if err != nil || connection.broken {
 		r.disconnect(s.Tenant.Name)
+		return statuses, r.Timing.ProbeInterval, err // No watch is left.
 	}
 	return statuses, p.untilRescan(), err
 }

@@ -284,21 +284,22 @@ func (f *fixture) testReboot() {
 	f.until(ready)
 }
 
+const fleetDefinition = `{apiVersion: apiextensions.k8s.io/v1, kind: CustomResourceDefinition, metadata: {name: fleets.shop.test},
+  spec: {group: shop.test, scope: Cluster, names: {kind: Fleet, plural: fleets},
+    versions: [{name: v1, served: true, storage: true, schema: {openAPIV3Schema: {type: object, x-kubernetes-preserve-unknown-fields: true}}}]}}`
+
 // testOperands plays an operator that always calls its custom resources ready.
 func (f *fixture) testOperands() {
 	const (
 		replicaSet  = "/apis/apps/v1/namespaces/default/replicasets/canary-1"
 		statefulSet = "/apis/apps/v1/namespaces/default/statefulsets/db"
-		definition  = `{apiVersion: apiextensions.k8s.io/v1, kind: CustomResourceDefinition, metadata: {name: fleets.shop.test},
-  spec: {group: shop.test, scope: Cluster, names: {kind: Fleet, plural: fleets},
-    versions: [{name: v1, served: true, storage: true, schema: {openAPIV3Schema: {type: object, x-kubernetes-preserve-unknown-fields: true}}}]}}`
-		fleet = `{apiVersion: shop.test/v1, kind: Fleet, metadata: {name: all}, status: {conditions: [{type: Ready, status: "True"}]}}`
+		fleet       = `{apiVersion: shop.test/v1, kind: Fleet, metadata: {name: all}, status: {conditions: [{type: Ready, status: "True"}]}}`
 	)
 	createPod := func(name, owner, image, restartPolicy string) {
 		f.create(fmt.Sprintf(`{apiVersion: v1, kind: Pod, metadata: {name: %s, %s},
   spec: {nodeName: ash, terminationGracePeriodSeconds: 0, restartPolicy: %s, containers: [{name: db, image: %s}]}}`, name, owner, restartPolicy, image))
 	}
-	f.set(cloudv1.Addon{Name: "fleet", Manifest: definition + "\n---\n" + fleet})
+	f.set(cloudv1.Addon{Name: "fleet", Manifest: fleetDefinition + "\n---\n" + fleet})
 	f.until(ready)
 	wait.Until(f, "the previous pod is gone", func() (string, bool) { return "it exists", f.read(databasePod) == "" })
 	f.create("{apiVersion: shop.test/v1, kind: Order, metadata: {name: part, " + f.ownedBy("shop.test/v1", "Fleet", "/apis/shop.test/v1/fleets/all") + "}}")
@@ -342,12 +343,9 @@ func (f *fixture) testOperands() {
 	f.until(ready)
 }
 
-// testOperandsOfBuiltinKinds plays an operator that has no custom resources.
+// testOperandsOfBuiltinKinds plays an operator whose workloads no custom resource owns.
 func (f *fixture) testOperandsOfBuiltinKinds() {
-	const (
-		deployments = "/apis/apps/v1/namespaces/default/deployments/"
-		daemonSets  = "/apis/apps/v1/namespaces/default/daemonsets/"
-	)
+	const deployments = "/apis/apps/v1/namespaces/default/deployments/"
 	workload := func(kind, name, metadata, image string) string {
 		return fmt.Sprintf(`{apiVersion: apps/v1, kind: %s, metadata: {name: %s, %s}, spec: {selector: {matchLabels: {app: %[2]s}},
   template: {metadata: {labels: {app: %[2]s}}, spec: {containers: [{name: a, image: %[4]s}]}}}}`, kind, name, metadata, image)
@@ -358,14 +356,28 @@ func (f *fixture) testOperandsOfBuiltinKinds() {
 	f.Log("An add-on is degraded by a workload that its Deployment owns, but not by one without an owner.")
 	f.create(workload("Deployment", "attacher", "", "missing"))
 	f.create(workload("DaemonSet", "plugin", f.ownedBy("apps/v1", "Deployment", deployments+"operator"), "missing"))
-	f.until("AddonDegraded: .*DaemonSet default/plugin: 0 of 1 pods.*ImagePullBackOff")
-	f.remove(daemonSets + "plugin")
+	f.until("AddonDegraded: .*DaemonSet default/plugin: 0 of 1 pods.*ImagePullBackOff.*because Deployment operator owns it")
+
+	f.Log("A label on the owner exempts it.")
+	pathtest.Must(f.T, f.patch(deployments+"operator", "metadata: {labels: {freehold.dev/required-by: none}}"))
 	f.until(ready)
 
-	f.Log("A label makes that one count.")
+	f.Log("A label makes the one without an owner count.")
 	pathtest.Must(f.T, f.patch(deployments+"attacher", "metadata: {labels: {freehold.dev/required-by: storage}}"))
 	f.until("AddonDegraded: .*Deployment default/attacher: 0 of 1 pods")
 	f.remove(deployments + "attacher")
+	f.until(ready)
+
+	f.Log("All workloads in the namespace of an operator count.")
+	f.set(cloudv1.Addon{Name: "storage", Namespace: "storage", Manifest: workload("Deployment", "operator", "", "operator") + `
+---
+{apiVersion: rbac.authorization.k8s.io/v1, kind: RoleBinding, metadata: {name: operator}, roleRef: {kind: ClusterRole, name: edit}}
+---
+` + fleetDefinition})
+	f.until(ready)
+	f.create(workload("Deployment", "attacher", "namespace: storage", "missing"))
+	f.until("AddonDegraded: .*Deployment storage/attacher: 0 of 1 pods.*the operator's namespace")
+	f.remove("/apis/apps/v1/namespaces/storage/deployments/attacher")
 	f.until(ready)
 }
 

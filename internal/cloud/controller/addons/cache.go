@@ -30,7 +30,7 @@ type cache struct {
 	kinds map[schema.GroupVersionKind]*listing
 	// builtin holds the discovered resources that are not custom, and so keep their names and scopes.
 	builtin map[addon.Ref]*resource
-	// scans outlast a change until their keepUntil.
+	// scans holds the latest scan of each collection. An outdated one is reused until its keepUntil.
 	scans map[collection]*scan
 	// releases is valid if releaseWatch is not nil.
 	releases     map[string]*release

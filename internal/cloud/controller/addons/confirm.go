@@ -101,10 +101,10 @@ func (p *pass) confirmWorkload(ctx context.Context, o located) error {
 // confirmAllPods returns an error if any pod is wrongly shown as ready. An operator may rely on that pod
 // without owning it. One success lasts until a machine boots.
 func (p *pass) confirmAllPods(ctx context.Context) error {
-	if p.allPodsConfirmed {
-		return nil
+	if p.allPodsConfirmed || p.allPodsError != nil {
+		return p.allPodsError
 	}
-	_, err := listPages(ctx, p.kube, longRunningPods, func(pods []podSummary) error {
+	_, p.allPodsError = listPages(ctx, p.kube, longRunningPods, func(pods []podSummary) error {
 		// No operator runs static pods. Kubernetes itself notices when a machine stays unreachable.
 		pods = slices.DeleteFunc(pods, func(pod podSummary) bool {
 			static := pod.Metadata.OwnerReferences[0].Kind == "Node"
@@ -120,8 +120,8 @@ func (p *pass) confirmAllPods(ctx context.Context) error {
 		}
 		return nil
 	})
-	p.allPodsConfirmed = err == nil
-	return err
+	p.allPodsConfirmed = p.allPodsError == nil
+	return p.allPodsError
 }
 
 // askMachines updates p.containers for the machines of the pods that have not been seen running. It asks

@@ -30,18 +30,6 @@ func (b Builtin) desired(s *cluster.Snapshot) []cloudv1.Addon {
 	return list
 }
 
-// builtinAddons returns the names of the desired add-ons that are not in spec.addons.
-func builtinAddons(s *cluster.Snapshot, desired []cloudv1.Addon) map[string]bool {
-	names := map[string]bool{}
-	for _, a := range desired {
-		names[a.Name] = true
-	}
-	for _, a := range s.Tenant.Spec.Addons {
-		delete(names, a.Name)
-	}
-	return names
-}
-
 // inputs returns the value of status.observedAddons for s. It is empty only for a tenant that has never
 // had an add-on, because a restore can bring back one that was removed.
 func inputs(s *cluster.Snapshot, desired []cloudv1.Addon) string {

@@ -24,6 +24,12 @@ type condition struct {
 
 func (c condition) cause() string { return cmp.Or(c.Message, c.Reason, "no reason is given") }
 
+// addonLabels holds the values of the API's LabelAddon and LabelRequiredBy.
+type addonLabels struct {
+	Addon      string `json:"freehold.dev/addon"`
+	RequiredBy string `json:"freehold.dev/required-by"`
+}
+
 // liveObject has the fields of any kind that decide about its health and its deletion.
 type liveObject struct {
 	Metadata struct {
@@ -32,10 +38,8 @@ type liveObject struct {
 		Generation      int64
 		Finalizers      [1]string
 		OwnerReferences [4]ownerReference
-		Labels          struct {
-			RequiredBy string `json:"freehold.dev/required-by"`
-		}
-		Annotations struct {
+		Labels          addonLabels
+		Annotations     struct {
 			Digest  string `json:"freehold.dev/addon-digest"`
 			Adopted string `json:"freehold.dev/addon-adopted"`
 			Policy  string `json:"helm.sh/resource-policy"`
@@ -45,6 +49,7 @@ type liveObject struct {
 		Type           string
 		RestartPolicy  string
 		Replicas       *int
+		Template       struct{ Metadata struct{ Labels addonLabels } }
 		UpdateStrategy struct {
 			Type          string
 			RollingUpdate struct{ Partition int }
@@ -70,19 +75,23 @@ func (o *liveObject) condition(kind string) condition {
 	return condition{}
 }
 
-// owners returns the direct owners of o, in its own namespace.
-func (o *liveObject) owners() (owners []addon.Ref) {
-	for _, owner := range o.Metadata.OwnerReferences {
-		if owner.Name != "" {
-			owners = append(owners, owner.ref(o.Metadata.Namespace))
-		}
-	}
-	return owners
-}
-
 // readiness returns the condition by which a custom resource reports its health, or the zero value.
 func (o *liveObject) readiness() condition {
 	return cmp.Or(o.condition("Ready"), o.condition("Available"), o.condition("Programmed"))
+}
+
+// reportedProblem returns what is wrong according to a custom resource that has no readiness condition, or "".
+func (o *liveObject) reportedProblem() string {
+	for _, kind := range []string{"NotReady", "Failed", "Stalled", "Degraded", "Reconciling", "Progressing"} {
+		if c := o.condition(kind); c.Status == "True" {
+			return "its condition " + kind + " is true: " + c.cause()
+		}
+	}
+	switch strings.ToLower(o.Status.Phase) {
+	case "pending", "progressing", "degraded", "failed", "failure", "error":
+		return "its phase is " + o.Status.Phase
+	}
+	return ""
 }
 
 // changedSince reports whether o is newer than generation, which is 0 if it is unknown.
@@ -99,7 +108,7 @@ type observed struct {
 	// wantedPods is how many ready pods the object needs.
 	wantedPods int
 
-	succeeded, matchesNoNode, deleting, adopted, protected, hasFinalizers bool
+	succeeded, ended, matchesNoNode, deleting, adopted, protected, hasFinalizers bool
 }
 
 func observe(ref addon.Ref, o *liveObject) *observed {
@@ -109,6 +118,7 @@ func observe(ref addon.Ref, o *liveObject) *observed {
 		uid: clip(m.UID), version: clip(m.ResourceVersion), digest: clip(m.Annotations.Digest),
 		problem: shorten(problem), failed: failed, wantedPods: wantedPods(ref, o),
 		succeeded:     o.Status.Phase == "Succeeded" || o.condition("Complete").Status == "True",
+		ended:         o.Status.Phase == "Succeeded" || o.Status.Phase == "Failed",
 		matchesNoNode: ref.Is(addon.KindDaemonSet) && o.Status.DesiredNumberScheduled == 0,
 		deleting:      m.DeletionTimestamp != "",
 		adopted:       m.Annotations.Adopted != "",
@@ -161,6 +171,8 @@ func assess(ref addon.Ref, o *liveObject) (problem string, failed bool) {
 		return unobservedUpdate, false
 	case ref.IsCustom() && o.readiness().Status != "":
 		return require(o.readiness().Type), false
+	case ref.IsCustom():
+		return o.reportedProblem(), false
 	}
 	return "", false
 }

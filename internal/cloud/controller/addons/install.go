@@ -59,8 +59,7 @@ func (p *pass) install(ctx context.Context, a cloudv1.Addon) progress {
 // maintain applies the objects of r that are missing or outdated, or else checks their health.
 func (p *pass) maintain(ctx context.Context, r *release) progress {
 	result := progress{name: r.name, release: r}
-	healthySince := p.healthySince[r.name]
-	delete(p.healthySince, r.name)
+	healthySince := p.interruptSettling(r)
 	members, err := p.claim(ctx, r)
 	if err != nil {
 		p.unknown = r.name
@@ -72,6 +71,7 @@ func (p *pass) maintain(ctx context.Context, r *release) progress {
 	}
 	result.waiting, result.err = p.applyAll(ctx, r, members)
 	if result.err != nil || result.waiting != "" {
+		delete(p.healthySince, r.name) // Operators may have to act on a repaired object.
 		return result
 	}
 	result.err = p.checkAddon(ctx, r, members, healthySince)
@@ -246,7 +246,7 @@ func (p *pass) checkAddon(ctx context.Context, r *release, members []member, hea
 	if confirmed || !p.hasOperators {
 		return nil
 	}
-	return p.checkSettled(r, p.scannedAt(started))
+	return p.checkSettled(r, p.accurateUntil(started))
 }
 
 // checkHealth returns the first problem among members, all of which must exist.

@@ -8,39 +8,59 @@ import (
 	"slices"
 	"time"
 
+	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud/addon"
 )
 
 // errSettling is the only problem of an add-on that has passed all checks, but too recently.
 var errSettling = errors.New("waiting in case an operator creates more workloads")
 
+var roleBindings = []string{"RoleBinding.rbac.authorization.k8s.io", "ClusterRoleBinding.rbac.authorization.k8s.io"}
+
 // involvesOperator reports whether r may be an operator, or be served by one. An operator needs a role
 // in order to create workloads. The built-in add-ons have roles for other purposes.
 func (p *pass) involvesOperator(r *release) bool {
-	bindsRole := slices.ContainsFunc(r.Entries, func(e addon.Entry) bool {
-		return e.Is("RoleBinding.rbac.authorization.k8s.io", "ClusterRoleBinding.rbac.authorization.k8s.io")
-	})
-	return r.hasCustomResources() || (bindsRole && !p.builtinAddons[r.name])
+	return r.hasCustomResources() || (p.inSpec[r.name] && r.has(roleBindings...))
+}
+
+// operatorNamespaces returns the namespaces in which r runs an operator, unless all clusters have them.
+// Operators such as Longhorn create workloads there that no owner reference ties to them.
+func operatorNamespaces(r *release) map[string]bool {
+	if !r.has(addon.KindCRD) || !r.has(roleBindings...) {
+		return nil
+	}
+	namespaces := map[string]bool{}
+	for _, e := range r.Entries {
+		shared := e.Namespace == "default" || e.Namespace == "kube-system"
+		if !shared && e.Is(addon.KindDeployment, addon.KindStatefulSet, addon.KindDaemonSet) {
+			namespaces[e.Namespace] = true
+		}
+	}
+	return namespaces
 }
 
 // checkOperands returns an error unless the operands of r are healthy. Those are the workloads and pods that
-// its objects own, and those that a user has labeled as required by it. The health of an operator says nothing
-// about them, and a custom resource reports on them late, if at all.
+// an operator has created for it. The health of an operator says nothing about them, and a custom resource
+// reports on them late, if at all.
 func (p *pass) checkOperands(ctx context.Context, r *release) error {
-	if p.builtinAddons[r.name] {
-		return nil // They have no operands, so most tenants need no scans.
+	if !p.inSpec[r.name] && !p.involvesOperator(r) {
+		return nil // The built-in add-ons have no operands, so most tenants need no scans.
 	}
-	operands, err := p.findOperands(ctx, r.name)
+	operands, err := p.findOperands(ctx, r)
 	if err != nil {
 		return err
 	}
-	if err := p.checkHealth(ctx, operands...); err != nil {
-		return err
+	var members []member
+	for _, o := range operands {
+		if err := p.checkHealth(ctx, o.member); err != nil {
+			return fmt.Errorf("%w; it counts because %s", err, o.reason)
+		}
+		members = append(members, o.member)
 	}
 	if p.confirmed[r.name] {
 		return nil
 	}
-	if err := p.confirm(ctx, operands); err != nil {
+	if err := p.confirm(ctx, members); err != nil {
 		return err
 	}
 	if !p.involvesOperator(r) {
@@ -52,27 +72,61 @@ func (p *pass) checkOperands(ctx context.Context, r *release) error {
 	return nil
 }
 
-// findOperands returns the operands of an add-on that has claimed its objects.
-func (p *pass) findOperands(ctx context.Context, name string) (operands []member, _ error) {
-	isMember := func(ref addon.Ref) bool {
-		clusterScoped := objectKey{kind: keyOf(ref).kind, name: ref.Name}
-		return p.owners[keyOf(ref)].addon == name || p.owners[clusterScoped].addon == name
-	}
+// operand is a workload or pod that counts toward the health of an add-on which has not applied it.
+type operand struct {
+	member
+	// reason says why it counts.
+	reason string
+}
+
+// findOperands returns the operands of r, which must have claimed its objects.
+func (p *pass) findOperands(ctx context.Context, r *release) (operands []operand, _ error) {
+	namespaces := operatorNamespaces(r)
 	for _, of := range operandCollections {
 		s := p.scan(ctx, of)
 		if s.err != nil {
-			return nil, fmt.Errorf("find the workloads that it owns: %w", s.err)
+			return nil, fmt.Errorf("find its workloads: %w", s.err)
 		}
 		for _, c := range s.candidates {
-			switch {
-			case c.requiredBy == name || slices.ContainsFunc(c.ancestors, isMember):
-				operands = append(operands, member{located: c.located})
-			case c.unresolved != nil:
-				return nil, fmt.Errorf("cannot tell whether it owns %s, which is not healthy: %w", c.Ref, c.unresolved)
+			if reason := p.reasonToCount(c, r.name, namespaces); reason != "" {
+				operands = append(operands, operand{member{located: c.located}, reason})
 			}
 		}
 	}
 	return operands, nil
+}
+
+// reasonToCount returns why c is an operand of the add-on with the given name and operatorNamespaces, or "".
+func (p *pass) reasonToCount(c candidate, name string, namespaces map[string]bool) string {
+	owner := slices.IndexFunc(c.ancestors, func(ref addon.Ref) bool {
+		key := keyOf(ref)
+		clusterScoped := objectKey{kind: key.kind, name: key.name}
+		return p.owners[key].addon == name || p.owners[clusterScoped].addon == name
+	})
+	switch {
+	case c.requiredBy == cloudv1.RequiredByNone:
+		return ""
+	case c.requiredBy == name:
+		return "of the label " + cloudv1.LabelRequiredBy
+	case owner >= 0:
+		return c.ancestors[owner].Kind + " " + c.ancestors[owner].Name + " owns it"
+	case namespaces[c.Namespace] && !c.applied:
+		return "it is in the operator's namespace"
+	case c.unresolved != nil:
+		return "the add-on may own it: " + c.unresolved.Error()
+	}
+	return ""
+}
+
+// interruptSettling forgets since when r has passed all checks, and returns that time. Once operators have had
+// their time for a revision, it is kept, so that the recovery from a later problem is reported without delay.
+func (p *pass) interruptSettling(r *release) time.Time {
+	since := p.healthySince[r.name]
+	hasSettled := r.WasHealthy && time.Since(since) >= p.timing.ProbeInterval
+	if !hasSettled {
+		delete(p.healthySince, r.name)
+	}
+	return since
 }
 
 // checkSettled returns errSettling if an operator may not have reacted to r by the time observedAt. Any add-on

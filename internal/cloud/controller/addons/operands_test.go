@@ -2,6 +2,7 @@ package addons
 
 import (
 	"fmt"
+	"maps"
 	"net/url"
 	"slices"
 	"strings"
@@ -36,6 +37,22 @@ func scanningPass(t *testing.T, lists map[string][]string, responses map[string]
 	return &pass{session: &session{cache: c}, owners: map[objectKey]owner{}}
 }
 
+// operandsOf returns the reason for each operand of the add-on "mine", which has the given objects.
+func operandsOf(t *testing.T, p *pass, objects ...addon.Ref) map[string]string {
+	r := &release{name: "mine"}
+	for _, ref := range objects {
+		r.Entries = append(r.Entries, addon.Entry{Ref: ref})
+		p.owners[keyOf(ref)] = owner{addon: r.name}
+	}
+	operands, err := p.findOperands(t.Context(), r)
+	pathtest.Must(t, err)
+	reasons := map[string]string{}
+	for _, o := range operands {
+		reasons[o.Name] = o.reason
+	}
+	return reasons
+}
+
 func TestFindOperands(t *testing.T) {
 	const (
 		parts = "/apis/a.test/v1/namespaces/a/parts/"
@@ -46,91 +63,129 @@ func TestFindOperands(t *testing.T) {
 			object("of-a-resource", "a.test/v1 Part root"),
 			object("of-a-cluster-role", "rbac.authorization.k8s.io/v1 ClusterRole operator"),
 			object("of-another-add-on", "a.test/v1 Part foreign"),
-			`{"metadata": {"namespace": "b", "name": "labeled", "labels": {"freehold.dev/required-by": "mine"}}}`,
-			`{"metadata": {"namespace": "a", "name": "unowned"}}`,
+			object("of-a-labeled-owner", "a.test/v1 Part labeled"),
+			object("of-an-exempt-owner", "a.test/v1 Part exempt"),
+			object("of-an-old-version", "a.test/v0 Part child"),
+			object("of-a-subresource", "a.test/v1 Part child/proxy"),
+			`{"metadata": {"name": "labeled", "labels": {"freehold.dev/required-by": "mine"}}}`,
+			`{"metadata": {"name": "with-labeled-pods"}, "spec": {"template": {"metadata": {"labels": {"freehold.dev/required-by": "mine"}}}}}`,
+			`{"metadata": {"namespace": "a", "name": "beside-a-plain-workload"}}`,
 		},
 		"replicasets":  {object("operator-1", "apps/v1 Deployment operator")},
 		"statefulsets": {object("in-a-cycle", "a.test/v1 Part cycle"), object("of-a-replica", "apps/v1 ReplicaSet operator-1")},
 		"daemonsets":   {object("orphan", "gone.test/v1 Part gone"), object("of-the-operator", "apps/v1 Deployment operator")},
 	}, map[string]string{
+		"/apis/a.test":                       `{"preferredVersion": {"groupVersion": "a.test/v1"}}`,
+		"/apis/a.test/v0":                    `{}`,
 		"/apis/a.test/v1":                    `{"resources": [{"name": "parts", "kind": "Part", "namespaced": true}]}`,
 		"/apis/apps/v1":                      `{"resources": [{"name": "replicasets", "kind": "ReplicaSet", "namespaced": true}]}`,
+		"/apis/gone.test":                    `{"preferredVersion": {"groupVersion": "gone.test/v1"}}`,
 		"/apis/gone.test/v1":                 `{}`,
 		"/apis/rbac.authorization.k8s.io/v1": `{}`,
 		parts + "root":                       `{}`,
 		parts + "foreign":                    `{}`,
+		parts + "labeled":                    `{"metadata": {"labels": {"freehold.dev/required-by": "mine"}}}`,
+		parts + "exempt":                     `{"metadata": {"labels": {"freehold.dev/required-by": "none"}}}`,
 		parts + "child":                      object("child", "a.test/v1 Part root"),
 		parts + "cycle":                      object("cycle", "a.test/v1 Part cycle"),
 
 		"/apis/apps/v1/namespaces/a/replicasets/operator-1": object("operator-1", "apps/v1 Deployment operator"),
 
 		"/api/v1/pods?" + query:            `{"metadata": {"continue": "2"}, "items": [` + object("replica", "apps/v1 ReplicaSet operator-1") + `]}`,
-		"/api/v1/pods?continue=2&" + query: `{"items": [` + object("indirect", "a.test/v1 Part child") + `]}`,
+		"/api/v1/pods?continue=2&" + query: `{"items": [` + object("static", "v1 Node ash") + "," + object("indirect", "a.test/v1 Part child") + `]}`,
 	})
-	for ref, name := range map[addon.Ref]string{
-		{APIVersion: "a.test/v2", Kind: "Part", Namespace: "a", Name: "root"}:               "mine",
-		{APIVersion: "apps/v1", Kind: "Deployment", Namespace: "a", Name: "operator"}:       "mine",
-		{APIVersion: "rbac.authorization.k8s.io/v1", Kind: "ClusterRole", Name: "operator"}: "mine",
-		{APIVersion: "a.test/v1", Kind: "Part", Namespace: "b", Name: "foreign"}:            "mine",
-		{APIVersion: "a.test/v1", Kind: "Part", Namespace: "a", Name: "foreign"}:            "other",
-	} {
-		p.owners[keyOf(ref)] = owner{addon: name}
+	p.owners[keyOf(addon.Ref{APIVersion: "a.test/v1", Kind: "Part", Namespace: "a", Name: "foreign"})] = owner{addon: "other"}
+	got := operandsOf(t, p,
+		addon.Ref{APIVersion: "a.test/v2", Kind: "Part", Namespace: "a", Name: "root"},
+		addon.Ref{APIVersion: "a.test/v1", Kind: "Part", Namespace: "a", Name: "exempt"},
+		addon.Ref{APIVersion: "a.test/v1", Kind: "Part", Namespace: "b", Name: "foreign"},
+		addon.Ref{APIVersion: "apps/v1", Kind: "Deployment", Namespace: "a", Name: "operator"},
+		addon.Ref{APIVersion: "rbac.authorization.k8s.io/v1", Kind: "ClusterRole", Name: "operator"},
+	)
+	want := map[string]string{
+		"of-a-resource":      "Part root owns it",
+		"of-an-old-version":  "Part root owns it",
+		"indirect":           "Part root owns it",
+		"of-a-cluster-role":  "ClusterRole operator owns it",
+		"of-a-replica":       "Deployment operator owns it",
+		"of-the-operator":    "Deployment operator owns it",
+		"labeled":            "of the label " + cloudv1.LabelRequiredBy,
+		"with-labeled-pods":  "of the label " + cloudv1.LabelRequiredBy,
+		"of-a-labeled-owner": "of the label " + cloudv1.LabelRequiredBy,
 	}
-	operands, err := p.findOperands(t.Context(), "mine")
-	pathtest.Must(t, err)
-	var got []string
-	for _, o := range operands {
-		got = append(got, o.String())
-	}
-	want := []string{
-		"Deployment a/of-a-resource", "Deployment a/of-a-cluster-role", "Deployment b/labeled",
-		"StatefulSet a/of-a-replica", "DaemonSet a/of-the-operator", "Pod a/indirect",
-	}
-	if !slices.Equal(got, want) {
+	if !maps.Equal(got, want) {
 		t.Errorf("got %q, want %q", got, want)
 	}
 }
 
-func TestUnreadableOwnerMattersOnlyForAnUnhealthyWorkload(t *testing.T) {
-	unhealthy := object("web", "unavailable.test/v1 Part x")
-	healthy := strings.Replace(unhealthy, "{", `{"spec": {"replicas": 0},`, 1)
-
-	p := scanningPass(t, map[string][]string{"deployments": {healthy}}, map[string]string{})
-	_, err := p.findOperands(t.Context(), "mine")
-	pathtest.Must(t, err)
-
-	p = scanningPass(t, map[string][]string{"deployments": {unhealthy}}, map[string]string{})
-	_, err = p.findOperands(t.Context(), "mine")
-	if !strings.Contains(errorText(err), "cannot tell whether it owns Deployment a/web") {
-		t.Errorf("got %v, want an error about the Deployment", err)
-	}
-	if p.scans[operandCollections[0]].watch != nil {
-		t.Error("the owner is not read again until the Deployment changes")
+func TestOperatorHasItsNamespace(t *testing.T) {
+	p := scanningPass(t, map[string][]string{"daemonsets": {
+		`{"metadata": {"namespace": "storage", "name": "plugin"}}`,
+		`{"metadata": {"namespace": "storage", "name": "obsolete", "labels": {"freehold.dev/addon": "mine"}}}`,
+		`{"metadata": {"namespace": "storage", "name": "exempt", "labels": {"freehold.dev/required-by": "none"}}}`,
+		`{"metadata": {"namespace": "kube-system", "name": "kube-proxy"}}`,
+		`{"metadata": {"namespace": "shop", "name": "web"}}`,
+	}}, map[string]string{})
+	got := operandsOf(t, p,
+		addon.Ref{APIVersion: "apiextensions.k8s.io/v1", Kind: "CustomResourceDefinition"},
+		addon.Ref{APIVersion: "rbac.authorization.k8s.io/v1", Kind: "RoleBinding", Namespace: "shop"},
+		addon.Ref{APIVersion: "apps/v1", Kind: "Deployment", Namespace: "storage"},
+		addon.Ref{APIVersion: "apps/v1", Kind: "Deployment", Namespace: "kube-system"},
+	)
+	if len(got) != 1 || got["plugin"] == "" {
+		t.Errorf("got %q, want only the plugin", got)
 	}
 }
 
-func TestLargeScansAreRepeatedLessOften(t *testing.T) {
+func TestWorkloadWithUnknownOwnersCounts(t *testing.T) {
+	responses := map[string]string{"/apis/a.test/v1": `{"resources": [{"name": "parts", "kind": "Part"}]}`}
+	for i := range maxAncestors {
+		responses[fmt.Sprint("/apis/a.test/v1/parts/", i)] = object("", fmt.Sprint("a.test/v1 Part ", i+1))
+	}
+	p := scanningPass(t, map[string][]string{"deployments": {object("unreadable", "unavailable.test/v1 Part x"), object("deep", "a.test/v1 Part 0")}}, responses)
+	got := operandsOf(t, p)
+	if !strings.Contains(got["unreadable"], "read owners of kind Part") || !strings.Contains(got["deep"], "more than 8") {
+		t.Errorf("got %q, want both Deployments", got)
+	}
+	if p.scans[operandCollections[0]].watch != nil {
+		t.Error("the scan has a watch, so the owners would not be read again")
+	}
+}
+
+func TestScanIsRepeatedAfterAChangeAndAPause(t *testing.T) {
 	p := scanningPass(t, map[string][]string{"pods": slices.Repeat([]string{"{}"}, 2*objectsPerInterval)}, map[string]string{})
 	s := p.scan(t.Context(), longRunningPods)
 	pathtest.Must(t, s.err)
-	s.watch.stale.Store(true)
-	if got := p.untilRescan().Round(time.Hour); got != 3*time.Hour {
-		t.Errorf("the scan is repeated in %v, want three probe intervals", got)
+	repeated := func() bool {
+		p.expire(false)
+		return p.scan(t.Context(), longRunningPods) != s
 	}
-	p.expire(false)
-	if p.scan(t.Context(), longRunningPods) != s {
-		t.Error("the scan was repeated during its pause")
+	s.watch = &watch{stop: s.watch.stop} // The test's server ends all watches.
+	s.watch.stale.Store(true)
+	if delay := p.untilRescan().Round(time.Hour); delay != 3*time.Hour || repeated() {
+		t.Errorf("the scan is repeated at once or in %v, want three probe intervals", delay)
 	}
 	s.keepUntil = s.startedAt
-	p.expire(false)
-	if p.scan(t.Context(), longRunningPods) == s {
-		t.Error("the scan was not repeated after its pause")
+	s.watch.stale.Store(false)
+	if p.untilRescan() != 0 || repeated() {
+		t.Error("the scan is repeated without a change")
+	}
+	s.watch.stale.Store(true)
+	if !repeated() {
+		t.Error("the scan was not repeated after a change and a pause")
+	}
+}
+
+func TestScansAreBounded(t *testing.T) {
+	p := scanningPass(t, map[string][]string{"deployments": slices.Repeat([]string{"{}"}, maxItems), "pods": {"{}"}}, map[string]string{})
+	if _, err := p.findOperands(t.Context(), &release{name: "mine"}); !strings.Contains(errorText(err), "more than 10000 workloads") {
+		t.Errorf("got %v, want an error about the limit", err)
 	}
 }
 
 func TestInvolvesOperator(t *testing.T) {
 	binding := addon.Ref{APIVersion: "rbac.authorization.k8s.io/v1", Kind: "RoleBinding"}
-	p := &pass{builtinAddons: map[string]bool{"cilium": true}}
+	p := &pass{inSpec: map[string]bool{"web": true, "rook": true}}
 	for _, c := range []struct {
 		name   string
 		object addon.Ref
@@ -157,6 +212,7 @@ func TestOperatorsGetTimeToAct(t *testing.T) {
 		}
 		p := &pass{
 			session: &session{cache: &cache{releases: map[string]*release{}, scans: scans}, healthySince: map[string]time.Time{}},
+			inSpec:  map[string]bool{database.name: true},
 			timing:  cluster.Timing{ProbeInterval: 10 * time.Second},
 		}
 		for _, step := range []struct {
@@ -175,7 +231,15 @@ func TestOperatorsGetTimeToAct(t *testing.T) {
 			{"once that has settled", func() { <-time.After(10 * time.Second) }, true},
 			{"once that is unhealthy again", func() { delete(p.healthySince, operator.name) }, false},
 			{"once that has failed", func() { <-time.After(progressDeadline) }, true},
+			{"after a later problem", func() {
+				database.WasHealthy = true
+				p.interruptSettling(database)
+			}, true},
 			{"after a boot", func() { p.forgetPastBoots([]string{"new"}) }, false},
+			{"after a problem while settling", func() {
+				p.interruptSettling(database)
+				<-time.After(10 * time.Second)
+			}, false},
 			{"confirmed before the server restarted", func() { p.confirmed = map[string]bool{database.name: true} }, true},
 		} {
 			step.change()

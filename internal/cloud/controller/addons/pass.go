@@ -42,8 +42,10 @@ type pass struct {
 	restored bool
 	// machineErrors holds the result of runningContainers for each machine that has been asked, by name.
 	machineErrors map[string]error
-	// builtinAddons holds the names of the plugins and of the add-ons that the server adds.
-	builtinAddons map[string]bool
+	// allPodsError is the result of confirmAllPods, which lists the pods at most once in a pass.
+	allPodsError error
+	// inSpec holds the names in spec.addons. The plugins and the server's own add-ons are not among them.
+	inSpec map[string]bool
 	// hasOperators is true if any add-on involves an operator.
 	hasOperators bool
 

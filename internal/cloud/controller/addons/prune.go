@@ -126,7 +126,7 @@ func (p *pass) planDeletions(ctx context.Context, r *release) (plan deletions, _
 		}
 	}
 	mayBeOperator := func(o located) bool {
-		runningPod := o.Is(addon.KindPod) && !o.live.succeeded && !o.live.failed
+		runningPod := o.Is(addon.KindPod) && !o.live.ended
 		return runningPod || o.Is(addon.KindDaemonSet, addon.KindDeployment, addon.KindReplicaSet, addon.KindStatefulSet)
 	}
 	workloads := cluster.Filter(plan.others, mayBeOperator)

@@ -98,6 +98,11 @@ func (r *release) next(spec string, objects []addon.Object, now time.Time) *rele
 // removing reports whether the removal of the add-on has begun.
 func (r *release) removing() bool { return r.Spec == "" }
 
+// has reports whether r has an object of one of the given kinds.
+func (r *release) has(kinds ...string) bool {
+	return slices.ContainsFunc(r.Entries, func(e addon.Entry) bool { return e.Is(kinds...) })
+}
+
 func (r *release) hasCustomResources() bool {
 	return slices.ContainsFunc(r.Entries, addon.Entry.IsCustom)
 }

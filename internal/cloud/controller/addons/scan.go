@@ -2,23 +2,16 @@ package addons
 
 import (
 	"context"
-	"errors"
 	"fmt"
-	"net/http"
 	"net/url"
 	"slices"
 	"time"
 
 	"freehold.dev/freehold/internal/cloud/addon"
-	"freehold.dev/freehold/internal/cloud/kubeprobe"
 )
 
-const (
-	// objectsPerInterval is how many objects lengthen the pause after a scan by one probe interval.
-	objectsPerInterval = 1000
-	// maxAncestors limits the direct and indirect owners of one workload.
-	maxAncestors = 16
-)
+// objectsPerInterval is how many objects lengthen the pause after a scan by one probe interval.
+const objectsPerInterval = 1000
 
 // collection is a built-in namespaced kind, or those of its objects that match a field selector.
 type collection struct{ apiVersion, kind, plural, fieldSelector string }
@@ -53,13 +46,14 @@ type scan struct {
 
 func (s *scan) outdated() bool { return s.watch == nil || s.watch.stale.Load() }
 
-// candidate is a workload or pod that has an owner, or the label freehold.dev/required-by.
+// candidate is a workload, or a pod that no workload covers. Whether or not it belongs to an add-on, it has
+// live and no watch.
 type candidate struct {
 	located
-	requiredBy string
-	// ancestors are its direct and indirect owners. A cluster-scoped one can have the namespace of its dependent.
-	ancestors []addon.Ref
-	// unresolved is why ancestors may be incomplete. It is only set if the candidate is not healthy.
+	lineage
+	// applied is true if it has the label of the objects that the server applies.
+	applied bool
+	// unresolved is why its lineage may be incomplete.
 	unresolved error
 }
 
@@ -69,39 +63,49 @@ func (c *cache) scan(ctx context.Context, of collection) *scan {
 		return cached
 	}
 	s := &scan{startedAt: time.Now()}
-	owners := newOwnerReader(c.kube)
+	room := maxItems
+	for _, other := range c.scans {
+		room -= len(other.candidates)
+	}
+	var candidates []candidate
 	listed := 0
 	version, err := listPages(ctx, c.kube, of, func(page []liveObject) error {
 		listed += len(page)
 		for _, o := range page {
-			if max(len(s.candidates), owners.reads) > maxItems {
-				return fmt.Errorf("the cluster's %s have more than %d owner references", of.plural, maxItems)
+			if !isCovered(of, &o) {
+				candidates = append(candidates, newCandidate(of, &o))
 			}
-			if mayBeOperand(of, &o) {
-				s.candidates = append(s.candidates, newCandidate(ctx, owners, of, &o))
-			}
+		}
+		if len(candidates) > room {
+			return fmt.Errorf("the cluster has more than %d workloads", maxItems)
 		}
 		return nil
 	})
 	s.err = err
-	extra := c.timing.ProbeInterval * time.Duration(listed+owners.reads) / objectsPerInterval
+	if err == nil {
+		listed += resolveLineages(ctx, c.client, candidates)
+		s.candidates = candidates
+	}
+	extra := c.timing.ProbeInterval * time.Duration(listed) / objectsPerInterval
 	s.keepUntil = time.Now().Add(c.timing.ProbeInterval + extra)
-	unresolved := slices.ContainsFunc(s.candidates, func(o candidate) bool { return o.unresolved != nil })
-	if err == nil && !unresolved {
+	// The owners of an unhealthy workload decide which add-on it affects, and they are not watched.
+	dependsOnOwners := slices.ContainsFunc(s.candidates, func(o candidate) bool { return o.live.problem != "" && len(o.ancestors) > 0 })
+	if err == nil && !dependsOnOwners {
 		s.watch = c.watch(of.path("", "")+"?fieldSelector="+url.QueryEscape(of.fieldSelector), version)
 	}
 	c.scans[of] = s
 	return s
 }
 
-// scannedAt returns the latest time, up to now, for which all scans are known to be accurate.
-func (c *cache) scannedAt(now time.Time) time.Time {
+// accurateUntil returns the latest time, up to now, for which all scans are known to be accurate.
+func (c *cache) accurateUntil(now time.Time) time.Time {
+	earliest := now
 	for _, s := range c.scans {
-		if s.outdated() && s.startedAt.Before(now) {
-			now = s.startedAt
+		if s.outdated() && s.startedAt.Before(earliest) {
+			earliest = s.startedAt
 		}
 	}
-	return now
+	return earliest
 }
 
 // untilRescan returns the time until the first outdated scan may be repeated, or 0 if none is outdated.
@@ -118,114 +122,25 @@ func (c *cache) untilRescan() time.Duration {
 	return slices.Min(delays)
 }
 
-type ownerReference struct {
-	APIVersion, Kind, Name, UID string
-	Controller                  bool
-}
-
-func (r ownerReference) ref(namespace string) addon.Ref {
-	return addon.Ref{APIVersion: clip(r.APIVersion), Kind: clip(r.Kind), Namespace: clip(namespace), Name: clip(r.Name)}
-}
-
-// mayBeOperand is false for static pods, and for the pods and ReplicaSets that the status of a workload covers.
-func mayBeOperand(of collection, o *liveObject) bool {
-	var coveredBy []string
+// isCovered is true for static pods, and for the pods and ReplicaSets that the status of a workload covers.
+func isCovered(of collection, o *liveObject) bool {
+	var controllers []string
 	switch of.kind {
 	case "Pod":
-		coveredBy = []string{addon.KindReplicaSet, addon.KindStatefulSet, addon.KindDaemonSet, "Node"}
+		controllers = []string{addon.KindReplicaSet, addon.KindStatefulSet, addon.KindDaemonSet, "Node"}
 	case "ReplicaSet":
-		coveredBy = []string{addon.KindDeployment}
+		controllers = []string{addon.KindDeployment}
 	}
-	for _, owner := range o.Metadata.OwnerReferences {
-		if owner.Controller && owner.ref("").Is(coveredBy...) {
-			return false
-		}
-	}
-	return len(o.owners()) > 0 || o.Metadata.Labels.RequiredBy != ""
+	return slices.ContainsFunc(o.Metadata.OwnerReferences[:], func(owner ownerReference) bool {
+		return owner.Controller && addon.Ref{APIVersion: owner.APIVersion, Kind: owner.Kind}.Is(controllers...)
+	})
 }
 
-func newCandidate(ctx context.Context, owners *ownerReader, of collection, o *liveObject) candidate {
+func newCandidate(of collection, o *liveObject) candidate {
 	ref := addon.Ref{APIVersion: of.apiVersion, Kind: of.kind, Namespace: clip(o.Metadata.Namespace), Name: clip(o.Metadata.Name)}
-	ancestors, err := owners.ancestors(ctx, o)
-	c := candidate{
-		located:    located{Ref: ref, path: of.path(ref.Namespace, ref.Name), live: observe(ref, o)},
-		requiredBy: clip(o.Metadata.Labels.RequiredBy),
-		ancestors:  ancestors,
+	return candidate{
+		located: located{Ref: ref, path: of.path(ref.Namespace, ref.Name), live: observe(ref, o)},
+		lineage: lineageOf(o),
+		applied: o.Metadata.Labels.Addon != "",
 	}
-	if c.live.problem != "" {
-		c.unresolved = err
-	}
-	return c
-}
-
-// ownerReader follows owner references during one scan.
-type ownerReader struct {
-	*kube
-	// owners holds the direct owners of each object that has been read.
-	owners map[addon.Ref][]addon.Ref
-	// kinds holds the discovered resources. A kind that is not served has nil.
-	kinds map[addon.Ref]*resource
-	// failures holds the first error for each kind. A broken conversion webhook would delay every further request.
-	failures map[addon.Ref]error
-	reads    int
-}
-
-func newOwnerReader(k *kube) *ownerReader {
-	return &ownerReader{kube: k, owners: map[addon.Ref][]addon.Ref{}, kinds: map[addon.Ref]*resource{}, failures: map[addon.Ref]error{}}
-}
-
-// ancestors returns the direct and indirect owners of o. After an error, it returns those that it has found.
-func (r *ownerReader) ancestors(ctx context.Context, o *liveObject) (found []addon.Ref, problem error) {
-	found = o.owners()
-	for i := 0; i < len(found); i++ {
-		owners, err := r.ownersOf(ctx, found[i])
-		if err != nil {
-			problem = err
-		}
-		for _, owner := range owners {
-			if slices.Contains(found, owner) {
-				continue // References can form a cycle.
-			}
-			if len(found) == maxAncestors {
-				return found, fmt.Errorf("it has more than %d direct and indirect owners", maxAncestors)
-			}
-			found = append(found, owner)
-		}
-	}
-	return found, problem
-}
-
-func (r *ownerReader) ownersOf(ctx context.Context, ref addon.Ref) ([]addon.Ref, error) {
-	if owners, known := r.owners[ref]; known {
-		return owners, nil
-	}
-	kind := addon.Ref{APIVersion: ref.APIVersion, Kind: ref.Kind}
-	if err := r.failures[kind]; err != nil {
-		return nil, err
-	}
-	r.reads++
-	var object liveObject
-	err := r.read(ctx, kind, ref, &object)
-	malformed := kubeprobe.Code(err) == http.StatusBadRequest // Such a reference leads nowhere.
-	if err != nil && !malformed {
-		r.failures[kind] = errors.New(shorten(fmt.Sprintf("read owners of kind %s: %v", ref.Kind, err)))
-		return nil, r.failures[kind]
-	}
-	r.owners[ref] = object.owners()
-	return r.owners[ref], nil
-}
-
-// read leaves out alone if the object does not exist.
-func (r *ownerReader) read(ctx context.Context, kind, ref addon.Ref, out *liveObject) error {
-	if _, known := r.kinds[kind]; !known {
-		served, err := r.resolve(ctx, kind)
-		if err != nil {
-			return err
-		}
-		r.kinds[kind] = served
-	}
-	if r.kinds[kind] == nil {
-		return nil
-	}
-	return ignoreNotFound(r.get(ctx, r.kinds[kind].path(ref), out))
 }
