@@ -26,6 +26,11 @@ func TestKubectl(t *testing.T) {
 	if err := os.WriteFile(path, data, 0o600); err != nil {
 		t.Fatal(err)
 	}
+	manifest := filepath.Join(t.TempDir(), "web.yaml")
+	const deployment = "apiVersion: apps/v1\nkind: Deployment\nmetadata: {name: web}\n"
+	if err := os.WriteFile(manifest, []byte(deployment), 0o600); err != nil {
+		t.Fatal(err)
+	}
 	cp, worker := machines[0].State(), machines[1].State()
 	for _, step := range []struct {
 		args string
@@ -47,6 +52,7 @@ func TestKubectl(t *testing.T) {
 		{"create namespace web", []string{"namespace/web created"}},
 		{"create configmap a -n web --from-literal=k=v", []string{"configmap/a created"}},
 		{"get cm -n web", []string{"a "}},
+		{"apply -n web -f " + manifest, []string{"deployment.apps/web created"}},
 		{"delete namespace web", []string{"deleted"}},
 		{"api-resources", []string{"nodes", "deployments"}},
 		{"auth can-i delete nodes", []string{"yes"}},

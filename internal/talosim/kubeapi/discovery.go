@@ -76,7 +76,12 @@ func (s *Server) resourceList(w http.ResponseWriter, req *http.Request) {
 	writeJSON(w, http.StatusOK, list)
 }
 
-func (s *Server) openAPI2(w http.ResponseWriter, _ *http.Request) {
+// openAPI2 serves a document without schemas. kubectl asks for it as a protocol buffer, which is then empty.
+func (s *Server) openAPI2(w http.ResponseWriter, r *http.Request) {
+	if strings.Contains(r.Header.Get("Accept"), "+protobuf") {
+		w.Header().Set("Content-Type", "application/octet-stream")
+		return
+	}
 	writeJSON(w, http.StatusOK, map[string]any{
 		"swagger": "2.0", "info": map[string]any{"title": "Kubernetes", "version": s.Version}, "paths": map[string]any{}, "definitions": map[string]any{},
 	})
