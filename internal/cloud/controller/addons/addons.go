@@ -68,6 +68,9 @@ type session struct {
 	firstRenewal time.Time
 	// healthySince holds the time from which an add-on has passed all checks, by its name.
 	healthySince map[string]time.Time
+	// settled holds the add-ons that have been healthy since the last boot, and since their objects were applied.
+	// They recover from a later problem without waiting for operators.
+	settled map[string]bool
 	// key changes when the connection or the cached objects may have become invalid.
 	key string
 }
@@ -178,6 +181,7 @@ func (r *Reconciler) connect(ctx context.Context, s *cluster.Snapshot) (*session
 		cache:        newCache(client.Multiplexed(), r.Timing, func() { r.Wake(tenant) }),
 		containers:   map[string]machineapi.Containers{},
 		healthySince: map[string]time.Time{},
+		settled:      map[string]bool{},
 		key:          key,
 	}
 	r.sessions.Store(tenant, created)

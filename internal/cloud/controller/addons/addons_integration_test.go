@@ -369,16 +369,25 @@ func (f *fixture) testOperandsOfBuiltinKinds() {
 	f.until(ready)
 
 	f.Log("All workloads in the namespace of an operator count.")
-	f.set(cloudv1.Addon{Name: "storage", Namespace: "storage", Manifest: workload("Deployment", "operator", "", "operator") + `
+	storage := cloudv1.Addon{Name: "storage", Namespace: "storage", Manifest: workload("Deployment", "operator", "", "operator") + `
 ---
 {apiVersion: rbac.authorization.k8s.io/v1, kind: RoleBinding, metadata: {name: operator}, roleRef: {kind: ClusterRole, name: edit}}
 ---
-` + fleetDefinition})
+` + fleetDefinition}
+	withFleet := storage
+	withFleet.Manifest += "\n---\n{apiVersion: shop.test/v1, kind: Fleet, metadata: {name: extra}}"
+	f.set(withFleet)
 	f.until(ready)
 	f.create(workload("Deployment", "attacher", "namespace: storage", "missing"))
 	f.until("AddonDegraded: .*Deployment storage/attacher: 0 of 1 pods.*the operator's namespace")
-	f.remove("/apis/apps/v1/namespaces/storage/deployments/attacher")
+
+	f.Log("An upgrade can drop the owner of a broken one.")
+	const fleet = "/apis/shop.test/v1/fleets/extra"
+	pathtest.Must(f.T, f.patch("/apis/apps/v1/namespaces/storage/deployments/attacher", "metadata: {"+f.ownedBy("shop.test/v1", "Fleet", fleet)+"}"))
+	f.until("AddonDegraded: .*because Fleet extra owns it")
+	f.set(storage)
 	f.until(ready)
+	f.checkExist(false, fleet)
 }
 
 // ownedBy returns the metadata that makes the object at path the controller of another.

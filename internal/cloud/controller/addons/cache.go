@@ -56,13 +56,19 @@ type located struct {
 	addon.Ref
 	// path is empty if the kind is not served.
 	path string
-	// live is nil unless the object exists and belongs to an add-on.
+	// live is nil unless the object exists, and belongs to an add-on or was found by a scan.
 	live  *observed
 	watch *watch
 }
 
 func keyOf(ref addon.Ref) objectKey {
 	return objectKey{ref.GroupVersionKind().GroupKind(), ref.Namespace, ref.Name}
+}
+
+// clusterScopedKey returns the key that ref has if its kind is cluster-scoped.
+func clusterScopedKey(ref addon.Ref) objectKey {
+	ref.Namespace = ""
+	return keyOf(ref)
 }
 
 type watch struct {

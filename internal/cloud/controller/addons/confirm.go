@@ -41,6 +41,7 @@ func (s *session) forgetPastBoots(boots []string) {
 	maps.DeleteFunc(s.containers, func(id string, _ machineapi.Containers) bool { return !slices.Contains(boots, id) })
 	s.allPodsConfirmed = false
 	clear(s.healthySince)
+	clear(s.settled)
 }
 
 // confirmedAddons returns the names of the add-ons that have been reported healthy since the last restore,

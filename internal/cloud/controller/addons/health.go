@@ -82,8 +82,9 @@ func (o *liveObject) readiness() condition {
 
 // reportedProblem returns what is wrong according to a custom resource that has no readiness condition, or "".
 func (o *liveObject) reportedProblem() string {
-	for _, kind := range []string{"NotReady", "Failed", "Stalled", "Degraded", "Reconciling", "Progressing"} {
-		if c := o.condition(kind); c.Status == "True" {
+	for _, kind := range []string{"NotReady", "Failed", "Stalled", "Degraded", "Reconciling"} {
+		c := o.condition(kind)
+		if c.Status == "True" {
 			return "its condition " + kind + " is true: " + c.cause()
 		}
 	}

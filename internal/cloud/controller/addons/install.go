@@ -59,7 +59,8 @@ func (p *pass) install(ctx context.Context, a cloudv1.Addon) progress {
 // maintain applies the objects of r that are missing or outdated, or else checks their health.
 func (p *pass) maintain(ctx context.Context, r *release) progress {
 	result := progress{name: r.name, release: r}
-	healthySince := p.interruptSettling(r)
+	healthySince := p.healthySince[r.name]
+	delete(p.healthySince, r.name)
 	members, err := p.claim(ctx, r)
 	if err != nil {
 		p.unknown = r.name
@@ -71,7 +72,7 @@ func (p *pass) maintain(ctx context.Context, r *release) progress {
 	}
 	result.waiting, result.err = p.applyAll(ctx, r, members)
 	if result.err != nil || result.waiting != "" {
-		delete(p.healthySince, r.name) // Operators may have to act on a repaired object.
+		delete(p.settled, r.name) // Operators may have to act on the objects that are applied.
 		return result
 	}
 	result.err = p.checkAddon(ctx, r, members, healthySince)
@@ -116,7 +117,7 @@ func (p *pass) claim(ctx context.Context, r *release) (members []member, _ error
 			return nil, err
 		}
 		if o.path == "" {
-			p.unserved[objectKey{kind: keyOf(o.Ref).kind, name: o.Name}] = true
+			p.unserved[clusterScopedKey(o.Ref)] = true
 		}
 		if other, taken := p.owners[keyOf(o.Ref)]; taken {
 			if other.digest != entry.Digest && !o.Is(addon.KindNamespace) {
@@ -243,10 +244,13 @@ func (p *pass) checkAddon(ctx context.Context, r *release, members []member, hea
 		return err
 	}
 	p.healthySince[r.name] = cmp.Or(healthySince, time.Now())
-	if confirmed || !p.hasOperators {
-		return nil
+	if p.hasOperators && !confirmed && !p.settled[r.name] {
+		if err := p.checkSettled(r, p.accurateUntil(started)); err != nil {
+			return err
+		}
 	}
-	return p.checkSettled(r, p.accurateUntil(started))
+	p.settled[r.name] = true
+	return nil
 }
 
 // checkHealth returns the first problem among members, all of which must exist.

@@ -68,13 +68,17 @@ func resolveLineages(ctx context.Context, client *kubeprobe.Client, candidates [
 	ctx, cancel := context.WithTimeout(ctx, ownersTimeout)
 	defer cancel()
 	reader := &ownerReader{client: client, known: map[addon.Ref]lineage{}, kinds: map[addon.Ref]*ownerKind{}}
-	// The unhealthy ones come first, because the time may not suffice for all.
-	for _, healthy := range []bool{false, true} {
-		for i, c := range candidates {
-			if (c.live.problem == "") == healthy {
-				candidates[i].lineage, candidates[i].unresolved = reader.extend(ctx, c.lineage)
-			}
+	var unhealthy, healthy []*candidate
+	for i, c := range candidates {
+		if c.live.problem != "" {
+			unhealthy = append(unhealthy, &candidates[i])
+		} else {
+			healthy = append(healthy, &candidates[i])
 		}
+	}
+	// The time may not suffice for all of them.
+	for _, c := range slices.Concat(unhealthy, healthy) {
+		c.lineage, c.unresolved = reader.extend(ctx, c.lineage)
 	}
 	return len(reader.known)
 }
@@ -149,7 +153,7 @@ func (r *ownerReader) read(ctx context.Context, ref addon.Ref) (lineage, error) 
 func (k *kube) discoverOwnerKind(ctx context.Context, kind addon.Ref) *ownerKind {
 	served, err := k.resolve(ctx, kind)
 	if served != nil || err != nil || !kind.IsCustom() {
-		return &ownerKind{kind.APIVersion, served, err}
+		return &ownerKind{apiVersion: kind.APIVersion, resource: served, err: err}
 	}
 	var group struct{ PreferredVersion struct{ GroupVersion string } }
 	err = k.get(ctx, "/apis/"+url.PathEscape(kind.GroupVersionKind().Group), &group)
@@ -158,5 +162,5 @@ func (k *kube) discoverOwnerKind(ctx context.Context, kind addon.Ref) *ownerKind
 	}
 	kind.APIVersion = clip(group.PreferredVersion.GroupVersion)
 	served, err = k.resolve(ctx, kind)
-	return &ownerKind{kind.APIVersion, served, err}
+	return &ownerKind{apiVersion: kind.APIVersion, resource: served, err: err}
 }

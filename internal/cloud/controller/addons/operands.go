@@ -44,7 +44,7 @@ func operatorNamespaces(r *release) map[string]bool {
 // reports on them late, if at all.
 func (p *pass) checkOperands(ctx context.Context, r *release) error {
 	if !p.inSpec[r.name] && !p.involvesOperator(r) {
-		return nil // The built-in add-ons have no operands, so most tenants need no scans.
+		return nil // Most tenants have only such built-in add-ons, and need no scans.
 	}
 	operands, err := p.findOperands(ctx, r)
 	if err != nil {
@@ -81,36 +81,58 @@ type operand struct {
 
 // findOperands returns the operands of r, which must have claimed its objects.
 func (p *pass) findOperands(ctx context.Context, r *release) (operands []operand, _ error) {
-	namespaces := operatorNamespaces(r)
+	scope := operandScope{addon: r.name, owners: p.owners, obsolete: map[objectKey]bool{}, namespaces: operatorNamespaces(r)}
+	for _, ref := range r.Obsolete {
+		o, err := p.locate(ctx, ref)
+		if err != nil {
+			return nil, err
+		}
+		scope.obsolete[keyOf(o.Ref)] = true
+	}
 	for _, of := range operandCollections {
 		s := p.scan(ctx, of)
 		if s.err != nil {
 			return nil, fmt.Errorf("find its workloads: %w", s.err)
 		}
 		for _, c := range s.candidates {
-			if reason := p.reasonToCount(c, r.name, namespaces); reason != "" {
-				operands = append(operands, operand{member{located: c.located}, reason})
+			reason := scope.reasonToCount(c)
+			if reason != "" {
+				operands = append(operands, operand{member: member{located: c.located}, reason: reason})
 			}
 		}
 	}
 	return operands, nil
 }
 
-// reasonToCount returns why c is an operand of the add-on with the given name and operatorNamespaces, or "".
-func (p *pass) reasonToCount(c candidate, name string, namespaces map[string]bool) string {
+// operandScope decides which workloads are operands of an add-on.
+type operandScope struct {
+	addon string
+	// owners holds the desired objects of all add-ons, and obsolete those that this add-on has dropped.
+	owners   map[objectKey]owner
+	obsolete map[objectKey]bool
+	// namespaces is the result of operatorNamespaces.
+	namespaces map[string]bool
+}
+
+// reasonToCount returns why c is an operand, or "".
+func (s operandScope) reasonToCount(c candidate) string {
 	owner := slices.IndexFunc(c.ancestors, func(ref addon.Ref) bool {
-		key := keyOf(ref)
-		clusterScoped := objectKey{kind: key.kind, name: key.name}
-		return p.owners[key].addon == name || p.owners[clusterScoped].addon == name
+		return s.owners[keyOf(ref)].addon == s.addon || s.owners[clusterScopedKey(ref)].addon == s.addon
 	})
+	ownerIsObsolete := slices.ContainsFunc(c.ancestors, func(ref addon.Ref) bool {
+		return s.obsolete[keyOf(ref)] || s.obsolete[clusterScopedKey(ref)]
+	})
+	abandonedPod := c.live.ended && len(c.ancestors) == 0
 	switch {
 	case c.requiredBy == cloudv1.RequiredByNone:
 		return ""
-	case c.requiredBy == name:
-		return "of the label " + cloudv1.LabelRequiredBy
 	case owner >= 0:
 		return c.ancestors[owner].Kind + " " + c.ancestors[owner].Name + " owns it"
-	case namespaces[c.Namespace] && !c.applied:
+	case ownerIsObsolete:
+		return "" // That owner is only deleted once the add-on is healthy.
+	case c.requiredBy == s.addon:
+		return "it or an owner has the label " + cloudv1.LabelRequiredBy
+	case s.namespaces[c.Namespace] && !c.applied && !abandonedPod:
 		return "it is in the operator's namespace"
 	case c.unresolved != nil:
 		return "the add-on may own it: " + c.unresolved.Error()
@@ -118,25 +140,14 @@ func (p *pass) reasonToCount(c candidate, name string, namespaces map[string]boo
 	return ""
 }
 
-// interruptSettling forgets since when r has passed all checks, and returns that time. Once operators have had
-// their time for a revision, it is kept, so that the recovery from a later problem is reported without delay.
-func (p *pass) interruptSettling(r *release) time.Time {
-	since := p.healthySince[r.name]
-	hasSettled := r.WasHealthy && time.Since(since) >= p.timing.ProbeInterval
-	if !hasSettled {
-		delete(p.healthySince, r.name)
-	}
-	return since
-}
-
 // checkSettled returns errSettling if an operator may not have reacted to r by the time observedAt. Any add-on
 // may be the operator of another, so new custom resources also wait for the add-ons that are being installed.
 func (p *pass) checkSettled(r *release, observedAt time.Time) error {
-	settled := func(name string) bool {
+	steady := func(name string) bool {
 		since, healthy := p.healthySince[name]
 		return healthy && observedAt.Sub(since) >= p.timing.ProbeInterval
 	}
-	if !settled(r.name) {
+	if !steady(r.name) {
 		return errSettling
 	}
 	if r.WasHealthy || !r.hasCustomResources() {
@@ -145,7 +156,7 @@ func (p *pass) checkSettled(r *release, observedAt time.Time) error {
 	for _, name := range slices.Sorted(maps.Keys(p.releases)) {
 		other := p.releases[name]
 		installing := !other.WasHealthy && !other.removing() && observedAt.Sub(other.StartedAt) < progressDeadline
-		if installing && !settled(name) {
+		if installing && !steady(name) {
 			return fmt.Errorf("%w; add-on %s may be one", errSettling, name)
 		}
 	}

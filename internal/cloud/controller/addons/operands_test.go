@@ -109,9 +109,9 @@ func TestFindOperands(t *testing.T) {
 		"of-a-cluster-role":  "ClusterRole operator owns it",
 		"of-a-replica":       "Deployment operator owns it",
 		"of-the-operator":    "Deployment operator owns it",
-		"labeled":            "of the label " + cloudv1.LabelRequiredBy,
-		"with-labeled-pods":  "of the label " + cloudv1.LabelRequiredBy,
-		"of-a-labeled-owner": "of the label " + cloudv1.LabelRequiredBy,
+		"labeled":            "it or an owner has the label " + cloudv1.LabelRequiredBy,
+		"with-labeled-pods":  "it or an owner has the label " + cloudv1.LabelRequiredBy,
+		"of-a-labeled-owner": "it or an owner has the label " + cloudv1.LabelRequiredBy,
 	}
 	if !maps.Equal(got, want) {
 		t.Errorf("got %q, want %q", got, want)
@@ -125,7 +125,7 @@ func TestOperatorHasItsNamespace(t *testing.T) {
 		`{"metadata": {"namespace": "storage", "name": "exempt", "labels": {"freehold.dev/required-by": "none"}}}`,
 		`{"metadata": {"namespace": "kube-system", "name": "kube-proxy"}}`,
 		`{"metadata": {"namespace": "shop", "name": "web"}}`,
-	}}, map[string]string{})
+	}, "pods": {`{"metadata": {"namespace": "storage", "name": "debug"}, "status": {"phase": "Failed"}}`}}, map[string]string{})
 	got := operandsOf(t, p,
 		addon.Ref{APIVersion: "apiextensions.k8s.io/v1", Kind: "CustomResourceDefinition"},
 		addon.Ref{APIVersion: "rbac.authorization.k8s.io/v1", Kind: "RoleBinding", Namespace: "shop"},
@@ -211,7 +211,7 @@ func TestOperatorsGetTimeToAct(t *testing.T) {
 			scans[c] = &scan{startedAt: time.Now(), watch: &watch{}}
 		}
 		p := &pass{
-			session: &session{cache: &cache{releases: map[string]*release{}, scans: scans}, healthySince: map[string]time.Time{}},
+			session: &session{cache: &cache{releases: map[string]*release{}, scans: scans}, healthySince: map[string]time.Time{}, settled: map[string]bool{}},
 			inSpec:  map[string]bool{database.name: true},
 			timing:  cluster.Timing{ProbeInterval: 10 * time.Second},
 		}
@@ -221,26 +221,32 @@ func TestOperatorsGetTimeToAct(t *testing.T) {
 			healthy bool
 		}{
 			{"without operators", func() {}, true},
-			{"with them", func() { p.hasOperators = true }, false},
+			{"with them", func() {
+				p.hasOperators = true
+				clear(p.settled)
+			}, false},
 			{"almost settled", func() { <-time.After(9 * time.Second) }, false},
-			{"settled", func() { <-time.After(time.Second) }, true},
-			{"while a change has not been scanned", func() { scans[longRunningPods].watch.stale.Store(true) }, false},
-			{"once it has", func() { scans[longRunningPods].watch.stale.Store(false) }, true},
-			{"while another add-on is installed", func() { p.releases[operator.name] = operator }, false},
+			{"while a change has not been scanned", func() {
+				scans[longRunningPods].watch.stale.Store(true)
+				<-time.After(time.Second)
+			}, false},
+			{"after a problem in that scan", func() {
+				scans[longRunningPods].watch.stale.Store(false)
+				delete(p.healthySince, database.name)
+			}, false},
+			{"while another add-on is installed", func() {
+				<-time.After(10 * time.Second)
+				p.releases[operator.name] = operator
+			}, false},
 			{"once that is healthy", func() { p.healthySince[operator.name] = time.Now() }, false},
 			{"once that has settled", func() { <-time.After(10 * time.Second) }, true},
-			{"once that is unhealthy again", func() { delete(p.healthySince, operator.name) }, false},
-			{"once that has failed", func() { <-time.After(progressDeadline) }, true},
-			{"after a later problem", func() {
-				database.WasHealthy = true
-				p.interruptSettling(database)
-			}, true},
+			{"after a later problem", func() { clear(p.healthySince) }, true},
 			{"after a boot", func() { p.forgetPastBoots([]string{"new"}) }, false},
-			{"after a problem while settling", func() {
-				p.interruptSettling(database)
-				<-time.After(10 * time.Second)
-			}, false},
-			{"confirmed before the server restarted", func() { p.confirmed = map[string]bool{database.name: true} }, true},
+			{"once the other add-on has failed", func() { <-time.After(progressDeadline) }, true},
+			{"confirmed before the server restarted", func() {
+				p.forgetPastBoots(nil)
+				p.confirmed = map[string]bool{database.name: true}
+			}, true},
 		} {
 			step.change()
 			p.allPodsConfirmed = true

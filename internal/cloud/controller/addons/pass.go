@@ -86,6 +86,7 @@ func (p *pass) run(ctx context.Context, desired []cloudv1.Addon) (statuses []clo
 	}
 	maps.DeleteFunc(p.failures, func(name string, _ loadFailure) bool { return unwanted(name) })
 	maps.DeleteFunc(p.healthySince, func(name string, _ time.Time) bool { return unwanted(name) })
+	maps.DeleteFunc(p.settled, func(name string, _ bool) bool { return unwanted(name) })
 	var all []progress
 	for _, a := range desired {
 		all = append(all, p.install(ctx, a))

@@ -23,13 +23,13 @@ func (c collection) path(namespace, name string) string {
 }
 
 // longRunningPods are the pods that are not tasks.
-var longRunningPods = collection{"v1", "Pod", "pods", "spec.restartPolicy=Always"}
+var longRunningPods = collection{apiVersion: "v1", kind: "Pod", plural: "pods", fieldSelector: "spec.restartPolicy=Always"}
 
 var operandCollections = []collection{
-	{"apps/v1", "Deployment", "deployments", ""},
-	{"apps/v1", "ReplicaSet", "replicasets", ""},
-	{"apps/v1", "StatefulSet", "statefulsets", ""},
-	{"apps/v1", "DaemonSet", "daemonsets", ""},
+	{apiVersion: "apps/v1", kind: "Deployment", plural: "deployments"},
+	{apiVersion: "apps/v1", kind: "ReplicaSet", plural: "replicasets"},
+	{apiVersion: "apps/v1", kind: "StatefulSet", plural: "statefulsets"},
+	{apiVersion: "apps/v1", kind: "DaemonSet", plural: "daemonsets"},
 	longRunningPods,
 }
 
@@ -46,8 +46,7 @@ type scan struct {
 
 func (s *scan) outdated() bool { return s.watch == nil || s.watch.stale.Load() }
 
-// candidate is a workload, or a pod that no workload covers. Whether or not it belongs to an add-on, it has
-// live and no watch.
+// candidate is a workload, or a pod that no workload covers.
 type candidate struct {
 	located
 	lineage
