@@ -106,6 +106,8 @@ type observed struct {
 	// problem is empty if the object is healthy. If failed is true, waiting does not help.
 	problem string
 	failed  bool
+	// onlyUnobserved is true if it has a healthy status, but for an earlier spec.
+	onlyUnobserved bool
 	// wantedPods is how many ready pods the object needs.
 	wantedPods int
 
@@ -118,13 +120,14 @@ func observe(ref addon.Ref, o *liveObject) *observed {
 	return &observed{
 		uid: clip(m.UID), version: clip(m.ResourceVersion), digest: clip(m.Annotations.Digest),
 		problem: shorten(problem), failed: failed, wantedPods: wantedPods(ref, o),
-		succeeded:     o.Status.Phase == "Succeeded" || o.condition("Complete").Status == "True",
-		ended:         o.Status.Phase == "Succeeded" || o.Status.Phase == "Failed",
-		matchesNoNode: ref.Is(addon.KindDaemonSet) && o.Status.DesiredNumberScheduled == 0,
-		deleting:      m.DeletionTimestamp != "",
-		adopted:       m.Annotations.Adopted != "",
-		protected:     strings.EqualFold(strings.TrimSpace(m.Annotations.Policy), "keep"),
-		hasFinalizers: m.Finalizers[0] != "",
+		onlyUnobserved: problem == unobservedUpdate && o.Status.ObservedGeneration > 0,
+		succeeded:      o.Status.Phase == "Succeeded" || o.condition("Complete").Status == "True",
+		ended:          o.Status.Phase == "Succeeded" || o.Status.Phase == "Failed",
+		matchesNoNode:  ref.Is(addon.KindDaemonSet) && o.Status.DesiredNumberScheduled == 0,
+		deleting:       m.DeletionTimestamp != "",
+		adopted:        m.Annotations.Adopted != "",
+		protected:      strings.EqualFold(strings.TrimSpace(m.Annotations.Policy), "keep"),
+		hasFinalizers:  m.Finalizers[0] != "",
 	}
 }
 
@@ -204,16 +207,16 @@ func assessWorkload(ref addon.Ref, o *liveObject) string {
 	}
 	refused := o.condition("ReplicaFailure")
 	switch {
-	case s.ObservedGeneration < o.Metadata.Generation:
-		return unobservedUpdate
 	case refused.Status == "True":
 		return refused.cause()
-	case wanted == 0 && ref.Is(addon.KindDaemonSet) && ref.Name == cloud.CNICilium:
-		return "it matches no Node" // Other DaemonSets may be meant for Nodes that do not exist yet.
 	case available < wanted:
 		return fmt.Sprintf("%d of %d pods are available", available, wanted)
 	case outdated > 0 && o.Spec.UpdateStrategy.Type != "OnDelete":
 		return fmt.Sprintf("%d of its pods are outdated", outdated)
+	case s.ObservedGeneration < o.Metadata.Generation:
+		return unobservedUpdate
+	case wanted == 0 && ref.Is(addon.KindDaemonSet) && ref.Name == cloud.CNICilium:
+		return "it matches no Node" // Other DaemonSets may be meant for Nodes that do not exist yet.
 	}
 	return ""
 }

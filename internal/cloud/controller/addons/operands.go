@@ -52,6 +52,10 @@ func (p *pass) checkOperands(ctx context.Context, r *release) error {
 	}
 	var members []member
 	for _, o := range operands {
+		// Some operators rewrite their workloads at each reconcile. The scan that this causes can precede the new status.
+		if p.confirmed[r.name] && o.live.onlyUnobserved {
+			continue
+		}
 		if err := p.checkHealth(ctx, o.member); err != nil {
 			return fmt.Errorf("%w; it counts because %s", err, o.reason)
 		}

@@ -137,6 +137,28 @@ func TestOperatorHasItsNamespace(t *testing.T) {
 	}
 }
 
+func TestRewrittenOperandDoesNotDegradeAnAddon(t *testing.T) {
+	for _, c := range []struct {
+		available int
+		confirmed bool
+		want      string
+	}{
+		{available: 1, confirmed: true},
+		{available: 1, want: unobservedUpdate},
+		{available: 0, confirmed: true, want: "0 of 1 pods"},
+	} {
+		deployment := fmt.Sprintf(`{"metadata": {"generation": 2, "labels": {"freehold.dev/required-by": "mine"}},
+			"status": {"observedGeneration": 1, "availableReplicas": %d}}`, c.available)
+		p := scanningPass(t, map[string][]string{"deployments": {deployment}}, map[string]string{})
+		p.inSpec = map[string]bool{"mine": true}
+		p.confirmed = map[string]bool{"mine": c.confirmed}
+		got := errorText(p.checkOperands(t.Context(), &release{name: "mine"}))
+		if !strings.Contains(got, c.want) || (got == "") != (c.want == "") {
+			t.Errorf("%+v: got %q", c, got)
+		}
+	}
+}
+
 func TestWorkloadWithUnknownOwnersCounts(t *testing.T) {
 	responses := map[string]string{"/apis/a.test/v1": `{"resources": [{"name": "parts", "kind": "Part"}]}`}
 	for i := range maxAncestors {
