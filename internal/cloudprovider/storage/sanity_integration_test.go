@@ -11,8 +11,11 @@ import (
 
 	"github.com/container-storage-interface/spec/lib/go/csi"
 	"github.com/kubernetes-csi/csi-test/v5/pkg/sanity"
+	"github.com/onsi/ginkgo/v2"
+	"github.com/onsi/gomega"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/status"
 
 	"freehold.dev/freehold/internal/atlas"
@@ -70,12 +73,20 @@ func TestSanity(t *testing.T) {
 	t.Cleanup(server.Stop)
 
 	config := sanity.NewTestConfig()
-	config.Address = "unix://" + node.Socket
-	config.ControllerAddress = listener.Addr().String()
 	config.TargetPath = filepath.Join(t.TempDir(), "target")
 	config.StagingPath = filepath.Join(t.TempDir(), "staging")
 	config.TestVolumeSize = 32 * mib
 	config.TestVolumeExpandSize = 64 * mib
 	config.IdempotentCount = 2
-	sanity.Test(t, config)
+
+	// Without addresses, the suite uses these connections. Its own dialer misses a connection that becomes ready at once.
+	suite := sanity.GinkgoTest(&config)
+	defer suite.Finalize()
+	plaintext := grpc.WithTransportCredentials(insecure.NewCredentials())
+	suite.Conn, err = grpc.NewClient("unix://"+node.Socket, plaintext)
+	pathtest.Must(t, err)
+	suite.ControllerConn, err = grpc.NewClient(listener.Addr().String(), plaintext)
+	pathtest.Must(t, err)
+	gomega.RegisterFailHandler(ginkgo.Fail)
+	ginkgo.RunSpecs(t, "csi-sanity")
 }
