@@ -6,6 +6,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"net/http"
+	"regexp"
 	"strings"
 	"testing"
 )
@@ -18,8 +19,10 @@ func TestServerLintsInChildProcess(t *testing.T) {
 		return string(body)
 	}
 	hostile := request("root = " + strings.Repeat("if ", 340_000) + "1")
+	// The garbage collector's timing decides which limit the recursion reaches first.
+	refusal := regexp.MustCompile("exceeds the (stack|memory) limit")
 	for path, status := range map[string]int{"/validate": http.StatusOK, "": http.StatusUnprocessableEntity} {
-		if got := p.want(status, "POST", "/api/v1/config-versions"+path, hostile).json(); !strings.Contains(got, "exceeds the stack limit") {
+		if got := p.want(status, "POST", "/api/v1/config-versions"+path, hostile).json(); !refusal.MatchString(got) {
 			t.Errorf("POST %s: %s", path, got)
 		}
 	}

@@ -1,6 +1,7 @@
 package lint
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -91,8 +92,10 @@ func TestExceededLimitIsALintError(t *testing.T) {
 	for _, tt := range []struct {
 		mode, content, want string
 		cpu                 time.Duration
+		memoryMiB           int
 	}{
-		{mode: "lint", content: pipeline("root = " + strings.Repeat("if ", 340_000) + "1"), want: "stack limit of 8 MiB"},
+		// With little memory, the garbage collector's timing would decide which limit is reached first.
+		{mode: "lint", content: pipeline("root = " + strings.Repeat("if ", 340_000) + "1"), memoryMiB: 512, want: "stack limit of 8 MiB"},
 		{mode: "grow", want: "memory limit"},
 		{mode: "allocate", want: "memory limit"},
 		{mode: "spin", cpu: time.Second, want: "CPU time limit of 1s"},
@@ -102,9 +105,8 @@ func TestExceededLimitIsALintError(t *testing.T) {
 		t.Run(tt.want, func(t *testing.T) {
 			t.Parallel()
 			c := config(tt.mode)
-			if tt.cpu > 0 {
-				c.Limits.CPU = tt.cpu
-			}
+			c.Limits.CPU = cmp.Or(tt.cpu, c.Limits.CPU)
+			c.Limits.MemoryMiB = cmp.Or(tt.memoryMiB, c.Limits.MemoryMiB)
 			l := New(c)
 			lints, err := l.Lint(t.Context(), "ann", hubv1.EngineBenthos, tt.content)
 			if err != nil || len(lints) != 1 || !strings.Contains(lints[0].Message, tt.want) {
