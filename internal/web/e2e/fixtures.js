@@ -73,7 +73,7 @@ class Sandbox {
 
 /** Helpers for the page of a test. */
 class Console {
-  /** Matches the browser errors that a test provokes. Any other one fails it, except for a refused dry run. */
+  /** Matches the browser errors that a test provokes. Any other one fails it, except for a refused dry run or stale write. */
   expectedErrors = [/status of 40[049].*dryRun=true/];
 
   constructor(page, sandbox) {
@@ -206,6 +206,12 @@ class Console {
   }
 }
 
+/** Reports whether a request is a write that the server refuses if the object has changed since it was read. */
+function isConditionalWrite(request) {
+  if (!["PUT", "PATCH"].includes(request.method())) return false;
+  return "if-match" in request.headers() || Boolean(request.postData()?.includes('"resourceVersion"'));
+}
+
 export const test = base.extend({
   flags: ["", { option: true, scope: "worker" }],
   sandbox: [
@@ -222,12 +228,16 @@ export const test = base.extend({
   ui: async ({ page, sandbox }, use) => {
     const ui = new Console(page, sandbox);
     const errors = [];
+    // A controller can update any object just before the console does, which then repeats its request.
+    const conditionalWrites = new Set();
+    const isStaleWrite = (error) => conditionalWrites.has(error.match(/status of (?:409|412) .* (\S+)$/)?.[1]);
     page.on("console", (message) => {
       if (message.type() === "error") errors.push(`${message.text()} ${message.location().url}`);
     });
     page.on("pageerror", (error) => errors.push(error.stack));
     page.on("request", (request) => {
       const url = request.url();
+      if (isConditionalWrite(request)) conditionalWrites.add(url);
       if (!url.includes(sandbox.url) && !url.startsWith("data:")) errors.push(`requested ${url}`);
     });
     page.on("dialog", (dialog) => {
@@ -235,6 +245,7 @@ export const test = base.extend({
       return dialog.accept();
     });
     await use(ui);
-    expect(errors.filter((error) => !ui.expectedErrors.some((pattern) => pattern.test(error)))).toEqual([]);
+    const isExpected = (error) => isStaleWrite(error) || ui.expectedErrors.some((pattern) => pattern.test(error));
+    expect(errors.filter((error) => !isExpected(error))).toEqual([]);
   },
 });
