@@ -128,20 +128,41 @@ install_postgres() {
 	install "a PostgreSQL server (initdb and postgres); no cluster has to run" postgresql
 }
 
-# broker BINARY PACKAGE prints the binary's path, installing it if necessary. Debian would start the
-# package's service now and at every boot; a temporary mask prevents both.
+# without_services UNIT... keeps Debian from starting these units when it installs their packages, and at every boot.
+without_services() {
+	if [ "$(id -u)" = 0 ] && [ -d /run/systemd/system ]; then
+		units=$*
+		systemctl -q mask --runtime "$@"
+		trap 'systemctl -q unmask --runtime $units; echo $units | xargs -n 1 systemctl -q disable 2>/dev/null || true' EXIT
+	fi
+}
+
+# broker BINARY PACKAGE [UNITS] prints the binary's path, installing it if necessary.
 broker() {
 	export PATH="/usr/lib/rabbitmq/bin:$PATH:/usr/sbin"
 	if ! command -v "$1" >/dev/null; then
-		if [ "$(id -u)" = 0 ] && [ -d /run/systemd/system ]; then
-			units="$2.service ${3:-}"
-			# shellcheck disable=SC2086 # This is a list.
-			systemctl -q mask --runtime $units
-			trap 'systemctl -q unmask --runtime $units; systemctl -q disable $units 2>/dev/null || true' EXIT
-		fi
+		# shellcheck disable=SC2086 # This is a list.
+		without_services "$2.service" ${3:-}
 		install "$1; its service does not have to run" "$2"
 	fi
 	command -v "$1"
+}
+
+# ceph_path prints the path of the ceph command. It also installs Ceph's daemons and QEMU's driver.
+ceph_path() {
+	packages='' units=''
+	command -v rbd >/dev/null || packages=ceph-common units="ceph.target rbdmap.service"
+	command -v ceph-crash >/dev/null || units="$units ceph-crash.service"
+	for daemon in ceph-mon ceph-mgr ceph-osd; do
+		command -v $daemon >/dev/null || packages="$packages $daemon" units="$units $daemon.target $daemon.service"
+	done
+	qemu-img --help 2>/dev/null | grep -qw rbd || packages="$packages qemu-utils qemu-block-extra"
+	# shellcheck disable=SC2086 # These are lists.
+	if [ -n "$packages" ]; then
+		[ -z "$units" ] || without_services $units
+		install "Ceph's commands and daemons, and QEMU's RBD driver; no service has to run" $packages
+	fi
+	command -v ceph
 }
 
 # qemu prints QEMU's path. It also installs the other prerequisites of a VM host.
@@ -442,6 +463,9 @@ signed-guest)
 	qemu >/dev/null
 	signed_guest
 	;;
+ceph)
+	ceph_path
+	;;
 swtpm)
 	command -v swtpm >/dev/null || install swtpm swtpm
 	command -v swtpm
@@ -457,7 +481,7 @@ taloslab)
 	taloslab
 	;;
 *)
-	echo "usage: tools/need.sh tofu|pinned-tofu|kubectl|helm|kubernetes|cilium-chart|metallb-chart|metallb-controller|metallb-speaker|local-path-provisioner|promtool|package-tools|talosctl|golangci-lint|actionlint|shellcheck|gotestsum|postgres|age|dnsmasq|ipxe-kernel|nginx|versitygw|mosquitto|redis|kfake|rabbitmq|mariadb|mongodb|opensearch|openstack|chromium|node-modules|qemu|guest|talosim-guest|signed-guest|swtpm|debian-guest|installer|taloslab" >&2
+	echo "usage: tools/need.sh tofu|pinned-tofu|kubectl|helm|kubernetes|cilium-chart|metallb-chart|metallb-controller|metallb-speaker|local-path-provisioner|promtool|package-tools|talosctl|golangci-lint|actionlint|shellcheck|gotestsum|postgres|age|dnsmasq|ipxe-kernel|nginx|versitygw|mosquitto|redis|kfake|rabbitmq|mariadb|mongodb|opensearch|openstack|chromium|node-modules|qemu|guest|talosim-guest|signed-guest|ceph|swtpm|debian-guest|installer|taloslab" >&2
 	exit 2
 	;;
 esac

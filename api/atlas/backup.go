@@ -30,6 +30,7 @@ type VMBackupStatus struct {
 	TakenAt           time.Time      `json:"takenAt,omitzero" doc:"The moment that the backup captures."`
 	Frozen            bool           `json:"frozen,omitempty" doc:"Whether the guest agent flushed and froze the file systems."`
 	Resources         Resources      `json:"resources,omitzero" doc:"The VM's size, which is the default for a clone."`
+	StoragePool       string         `json:"storagePool,omitempty" doc:"The VM's spec.storagePool, which is the default for a clone."`
 	Network           RoutedNetwork  `json:"network,omitzero" doc:"The VM's network settings, which are the default for a clone. They name no pool or reserved address."`
 	SSHKeys           []string       `json:"sshKeys,omitempty" doc:"The VM's SSH keys, which a clone gets if it would otherwise have none."`
 	Volumes           []CopiedVolume `json:"volumes,omitempty" doc:"The volumes in the backup."`

@@ -78,7 +78,8 @@ type Allocation struct {
 type UnknownVM struct {
 	ID string `json:"id" doc:"The VM's ID on its host."`
 	Resources
-	Addresses []netip.Addr `json:"addresses,omitempty" doc:"Its mesh and public addresses, which no other VM is given."`
+	Addresses   []netip.Addr `json:"addresses,omitempty" doc:"Its mesh and public addresses, which no other VM is given."`
+	StoragePool string       `json:"storagePool,omitempty" doc:"The shared storage pool of its boot disk. Absent if the disk is on the host."`
 }
 
 // UnknownLoadBalancer is an instance of a load balancer that a host had before it joined this server.

@@ -18,6 +18,7 @@ type VirtualMachineSpec struct {
 	Snapshot string `json:"snapshot,omitempty" doc:"The VM snapshot to clone, instead of an image. The clone gets a new identity, and a copy of each volume named VM-VOLUME. Cannot be changed."`
 	Backup   string `json:"backup,omitempty" doc:"The VM backup to clone, like snapshot. Cannot be changed."`
 	Resources
+	StoragePool    string             `json:"storagePool,omitempty" doc:"The pool that stores the boot disk. The default is local. Changing it from a local to a shared pool copies the disk, and requires the VM to be stopped and to have no snapshots. A disk cannot leave a shared pool."`
 	DiskLimits     DiskLimits         `json:"diskLimits,omitzero" doc:"Limits on disk reads and writes combined."`
 	Volumes        []VolumeAttachment `json:"volumes,omitempty" doc:"Up to 32 volumes to attach, in addition to the boot disk. A change needs no restart. Deleting the VM keeps them."`
 	Power          PowerState         `json:"power,omitempty" enum:"running,stopped,paused" doc:"The desired power state. The default is running."`
@@ -121,10 +122,14 @@ type VirtualMachineStatus struct {
 	Restore         string        `json:"restore,omitempty" doc:"The restore that is writing the VM's disks."`
 	LastMigrationID string        `json:"lastMigrationID,omitempty" doc:"The hosts' ID of the last migration that ended. A host that missed its end is updated when it returns."`
 	LastRestoreID   string        `json:"lastRestoreID,omitempty" doc:"The hosts' ID of the last restore that ended."`
+	SharedDisk      bool          `json:"sharedDisk,omitempty" doc:"Whether the boot disk is in a shared storage pool, and so takes no space on hosts. Set once the VM is placed."`
 	Reservations    []Reservation `json:"reservations,omitempty" doc:"The capacity that the VM holds: on its host and, while it migrates, on the destination."`
 	Volumes         []string      `json:"volumes,omitempty" doc:"The volumes for which the VM holds space on each of those hosts: those that its host has accepted, or that it was just placed with."`
 
-	Progress *Progress `json:"progress,omitempty" doc:"The download or restore that the VM is waiting for."`
+	TargetStoragePool string `json:"targetStoragePool,omitempty" doc:"The shared pool that the boot disk is moving to. The disk is on its host meanwhile."`
+	FormerStoragePool string `json:"formerStoragePool,omitempty" doc:"The target of a canceled move, until the copy there is erased."`
+
+	Progress *Progress `json:"progress,omitempty" doc:"The download, restore or move of the boot disk that the VM is waiting for."`
 
 	InheritedNetwork RoutedNetwork `json:"inheritedNetwork,omitzero" doc:"The firewall and rate limits of a clone's source. They apply where the spec has none."`
 

@@ -134,7 +134,8 @@ type StreamRequest struct {
 	ThroughputMiBps int    `json:"throughput_mibps,omitempty" required:"false" minimum:"0" maximum:"1000000" doc:"Limit on the transfer rate in MiB/s. The default is no limit."`
 	Live            bool   `json:"live,omitempty" required:"false" doc:"Send the running guest instead of a snapshot. The sequence must follow that of the last snapshot."`
 	TimeoutSeconds  int    `json:"timeout_seconds,omitempty" required:"false" minimum:"0" maximum:"86400" doc:"How long a live transfer may take. The default is 900."`
-	Volumes         int    `json:"volumes,omitempty" required:"false" minimum:"0" maximum:"32" doc:"The number of the VM's volumes. A live transfer has a connection for each."`
+	Volumes         int    `json:"volumes,omitempty" required:"false" minimum:"0" maximum:"32" doc:"The number of the VM's volumes that are not shared. A live transfer has a connection for each."`
+	SharedBootDisk  bool   `json:"shared_boot_disk,omitempty" required:"false" doc:"Set if a live transfer has no connection for the boot disk."`
 }
 
 // Stream holds the port and ticket with which the destination fetches a transfer.

@@ -20,7 +20,8 @@ type VMSpec struct {
 	Network        NetworkSpec       `json:"network" required:"false" doc:"Addresses, rate limits and firewall. The default is uplink egress without a firewall."`
 	Power          PowerState        `json:"power,omitempty" required:"false" enum:"running,stopped,paused" default:"running" doc:"The initial power state."`
 
-	Volumes []VolumeAttachment `json:"volumes,omitzero" required:"false" doc:"Volumes of this host to attach from the first boot."`
+	StoragePool string             `json:"storage_pool,omitzero" required:"false" doc:"The shared storage pool of the boot disk. By default, the disk is on this host."`
+	Volumes     []VolumeAttachment `json:"volumes,omitzero" required:"false" doc:"Volumes of this host to attach from the first boot."`
 
 	Identity Identity `json:"identity,omitzero" required:"false" doc:"The identity of a VM that this one restores. The host chooses the parts that are omitted."`
 
@@ -93,6 +94,7 @@ type VM struct {
 
 	RestorePoints []RestorePoint `json:"restore_points,omitempty" doc:"The VM's restore points, oldest first."`
 	Restore       *Restore       `json:"restore,omitempty" doc:"The VM's latest restore."`
+	DiskMove      *DiskMove      `json:"disk_move,omitempty" doc:"Set while the boot disk moves to another storage pool."`
 }
 
 // VMList holds all VMs on a host, sorted by ID.
@@ -115,7 +117,8 @@ type Desired struct {
 	Generation        int64             `json:"generation" doc:"Incremented whenever the desired state changes."`
 	RestartGeneration int64             `json:"restart_generation" doc:"Incremented by every accepted restart."`
 
-	Volumes []VolumeAttachment `json:"volumes,omitempty" doc:"The volumes to attach, sorted by ID."`
+	StoragePool string             `json:"storage_pool,omitempty" doc:"The shared storage pool of the boot disk. Absent if the disk is on this host."`
+	Volumes     []VolumeAttachment `json:"volumes,omitempty" doc:"The volumes to attach, sorted by ID."`
 
 	Devices Devices      `json:"devices,omitzero" required:"false" doc:"The hardware for the next start. Default values are omitted, and interfaces are sorted by index."`
 	CDs     []InsertedCD `json:"cds,omitempty" doc:"The discs, sorted by drive."`

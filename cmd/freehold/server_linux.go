@@ -108,10 +108,15 @@ each request and apply.
 
 As root, --hosts adds real VM hosts, each in a network namespace, with an address pool and the images
 "sandbox" and "sandbox-talos". This machine can reach their VMs, but the VMs cannot reach the internet.
-Stopping the sandbox powers them off, and they boot again at its next start.`,
+Stopping the sandbox powers them off, and they boot again at its next start.
+
+--ceph adds a small Ceph cluster and the storage pool "ceph". It requires the packages ceph-common,
+ceph-mon, ceph-mgr, ceph-osd and qemu-block-extra. The cluster persists in "ceph" in the data directory,
+with a .pid and a .log file for each daemon. To administer it, run "ceph --conf DATA/ceph/ceph.conf".`,
 		Example: `  freehold dev
   freehold dev --data /tmp/sandbox --listen 127.0.0.1:9090 --machines 12
-  freehold dev --hosts 2`,
+  freehold dev --hosts 2
+  freehold dev --hosts 3 --ceph`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			config := sandbox.Config{Server: server.Config{Version: version}}
@@ -129,6 +134,7 @@ Stopping the sandbox powers them off, and they boot again at its next start.`,
 	f.String("machine-timing", "demo", "speed of the simulated machines: demo or fast")
 	f.String("machine-talos", "", "Talos version of the media that new simulated machines boot from (default: that of a new tenant)")
 	f.Int("hosts", 0, "number of VM hosts; requires root")
+	f.Bool("ceph", false, `run a Ceph cluster for the hosts, as the storage pool "ceph"`)
 	settings.PathFlag(f, "guest", `directory of the image "sandbox" (default: the one that "make guest" built)`)
 	settings.PathFlag(f, "talosim-guest", `directory of the image "sandbox-talos" (default: the one that "make guest" built)`)
 	return cmd

@@ -44,7 +44,8 @@ type (
 const (
 	// ByHost indexes a VM under each host on which it holds a reservation, or under [Unplaced].
 	ByHost = "host"
-	// BySpec indexes a VM under the [Reference] of each object that its spec names.
+	// BySpec indexes a VM under the [Reference] of each object that its spec names, and of a storage pool that
+	// has a copy of its boot disk.
 	BySpec = "spec"
 	// ByUID indexes a VM under its UID.
 	ByUID = "uid"
@@ -84,7 +85,7 @@ const ByBlob = "blob"
 const Unplaced = "-"
 
 // Reference returns a value of [BySpec]. field is the JSON name of the spec's field: image,
-// group, network, addressPool, reservedAddress, volumes, cdroms or nics.
+// group, network, addressPool, reservedAddress, storagePool, volumes, cdroms or nics.
 func Reference(field, name string) string { return field + "/" + name }
 
 // The stored kinds.
@@ -199,11 +200,16 @@ func referencesOf(o *store.Object) (references []string) {
 	_ = json.Unmarshal(o.Spec, &spec)
 	for field, name := range map[string]string{
 		"image": spec.Image, "group": spec.Placement.Group, "network": spec.Network.Name,
-		"addressPool": spec.Network.AddressPool, "reservedAddress": spec.Network.ReservedAddress,
+		"addressPool": spec.Network.AddressPool, "reservedAddress": spec.Network.ReservedAddress, "storagePool": spec.StoragePool,
 	} {
 		if name != "" {
 			references = append(references, Reference(field, name))
 		}
+	}
+	var status struct{ TargetStoragePool, FormerStoragePool string }
+	_ = json.Unmarshal(o.Status, &status)
+	if pool := cmp.Or(status.TargetStoragePool, status.FormerStoragePool); pool != "" {
+		references = append(references, Reference("storagePool", pool))
 	}
 	for _, v := range spec.Volumes {
 		references = append(references, Reference("volumes", v.Name))

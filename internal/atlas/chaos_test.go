@@ -85,6 +85,8 @@ type chaos struct {
 	stop func()
 	// blobs is empty unless the test needs a blob store.
 	blobs blob.Dir
+	// installation, if set, replaces the ID with which the server names its Ceph users.
+	installation string
 }
 
 func pick[V any](c *chaos, values ...V) V { return values[c.rand.IntN(len(values))] }
@@ -128,19 +130,20 @@ func (c *chaos) connect(h *atlas.Host) *metal.Client {
 
 func (c *chaos) start() {
 	signer := metal.Signer{KeyID: "test", Key: ed25519.NewKeyFromSeed(make([]byte, ed25519.SeedSize))}
+	storage := c.poolController()
 	machines := vms.New(vms.Config{
-		Store: c.Store, Connect: c.connect, Mesh: addresses.DefaultMesh, ImageSpec: images.New(images.Config{}).ImageSpec,
+		Store: c.Store, Connect: c.connect, Mesh: addresses.DefaultMesh, ImageSpec: images.New(images.Config{}).ImageSpec, Erase: storage.Erase,
 		Ownership: func(_ context.Context, _ store.Reader, vm *atlas.VM) (string, error) {
 			return vm.Annotations[ownedBy], nil
 		},
 	})
 	mover := migrations.New(migrations.Config{Store: c.Store, Connect: c.connect, Signer: signer, Informed: func() bool { return true }, Hold: machines.Hold})
-	disks := volumes.New(volumes.Config{Store: c.Store, Connect: c.connect, Hold: machines.Hold})
+	disks := volumes.New(volumes.Config{Store: c.Store, Connect: c.connect, Hold: machines.Hold, Erase: storage.Erase})
 	syncer := hosts.NewSyncer(hosts.Config{
 		Store: c.Store, Connect: c.connect, Logger: slog.New(slog.DiscardHandler),
 		Mesh: addresses.DefaultMesh, TrustedKey: signer.TrustedKey(), Observe: machines.Observe, ObserveVolumes: disks.Observe,
 	})
-	stopManager := c.Run(append(c.dataControllers(machines, syncer.Informed), machines.Add, mover.Add, disks.Add, syncer.Add)...)
+	stopManager := c.Run(append(c.dataControllers(machines, syncer.Informed), machines.Add, mover.Add, disks.Add, storage.Add, syncer.Add)...)
 	ctx, cancel := context.WithCancel(c.t.Context())
 	var done sync.WaitGroup
 	done.Go(func() {

@@ -20,6 +20,19 @@ func Reserved(vm *VM, host string) (atlasv1.Resources, bool) {
 	return atlasv1.Resources{}, false
 }
 
+// OnHost returns the part of a VM's size that counts against the capacity of its host.
+func OnHost(size atlasv1.Resources, sharedDisk bool) atlasv1.Resources {
+	if sharedDisk {
+		size.DiskMiB = 0
+	}
+	return size
+}
+
+// FreeDiskMiB returns the unreserved space of h.
+func FreeDiskMiB(h *Host) int64 {
+	return max(0, h.Status.Capacity.DiskMiB-h.Status.Allocated.DiskMiB)
+}
+
 // Reserve sets what vm holds on host. It does not check that the host has room.
 func Reserve(vm *VM, host string, size atlasv1.Resources) {
 	Release(vm, host)
@@ -42,9 +55,9 @@ func SaveVM(tx store.Tx, vm *VM) error {
 		return err
 	}
 	removed := vm.Deleting() && len(vm.Finalizers) == 0
-	sameVolumes := slices.Equal(old.Status.Volumes, vm.Status.Volumes)
+	sameDisks := slices.Equal(old.Status.Volumes, vm.Status.Volumes) && old.Status.SharedDisk == vm.Status.SharedDisk
 	for _, r := range slices.Concat(old.Status.Reservations, vm.Status.Reservations) {
-		if !removed && sameVolumes && slices.Contains(old.Status.Reservations, r) && slices.Contains(vm.Status.Reservations, r) {
+		if !removed && sameDisks && slices.Contains(old.Status.Reservations, r) && slices.Contains(vm.Status.Reservations, r) {
 			continue
 		}
 		if err := RefreshHost(tx, r.Host); err != nil {
@@ -77,6 +90,7 @@ func SaveHost(tx store.Tx, host *Host) error {
 		var status struct {
 			Reservations []atlasv1.Reservation
 			Volumes      []string
+			SharedDisk   bool
 		}
 		if err := json.Unmarshal(vm.Status, &status); err != nil {
 			return fmt.Errorf("decode the reservations of VM %s: %w", vm.Name, store.DecodeError(err))
@@ -84,14 +98,14 @@ func SaveHost(tx store.Tx, host *Host) error {
 		attached = append(attached, status.Volumes...)
 		for _, r := range status.Reservations {
 			if r.Host == host.Name {
-				sum = sum.Add(r.Resources)
+				sum = sum.Add(OnHost(r.Resources, status.SharedDisk))
 			}
 		}
 	}
 	for _, vm := range host.Status.UnknownVMs {
-		sum = sum.Add(vm.Resources)
+		sum = sum.Add(OnHost(vm.Resources, vm.StoragePool != ""))
 	}
-	volumesMiB, err := volumeSpace(tx, host, attached)
+	volumesMiB, hasVolumes, err := volumeSpace(tx, host, attached)
 	if err != nil {
 		return err
 	}
@@ -103,7 +117,7 @@ func SaveHost(tx store.Tx, host *Host) error {
 		host.Status.LastPlacedAt = slices.MaxFunc(candidates, time.Time.Compare)
 	}
 	host.Status.Allocated = atlasv1.Allocation{Resources: sum, VirtualMachines: count}
-	if (count > 0 || volumesMiB > 0) && IsTrue(host.Status.Readiness, atlasv1.ConditionDrained) {
+	if (count > 0 || hasVolumes) && IsTrue(host.Status.Readiness, atlasv1.ConditionDrained) {
 		RemoveCondition(&host.Status.Readiness, atlasv1.ConditionDrained) // so that no reader sees a stale True
 	}
 	return Hosts.Update(tx, host)

@@ -6,8 +6,6 @@ import (
 	"fmt"
 	"slices"
 
-	"k8s.io/apimachinery/pkg/labels"
-
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	"freehold.dev/freehold/api/meta"
 	metalv1 "freehold.dev/freehold/api/metal"
@@ -21,7 +19,7 @@ type (
 	StoragePool = store.Resource[atlasv1.StoragePoolSpec, atlasv1.StoragePoolStatus]
 )
 
-// ByPool indexes [Volumes] by their storage pool.
+// ByPool indexes [Volumes] by their [VolumePools].
 const ByPool = "pool"
 
 var (
@@ -57,9 +55,10 @@ func ownHosts(s *atlasv1.VolumeStatus) (names []string) {
 }
 
 func poolOf(o *store.Object) []string {
-	var spec atlasv1.VolumeSpec
-	_ = json.Unmarshal(o.Spec, &spec)
-	return []string{spec.StoragePool}
+	var v Volume
+	_ = json.Unmarshal(o.Spec, &v.Spec)
+	_ = json.Unmarshal(o.Status, &v.Status)
+	return VolumePools(&v)
 }
 
 func volumeIDOf(o *store.Object) []string {
@@ -76,7 +75,7 @@ func VolumeID(v *Volume) string {
 // DerivesFrom reports whether id is that of an object that was created under name.
 func DerivesFrom(id, name string) bool { return NameInID(id) == idPrefix(name) }
 
-// VolumeMiB returns the space that v takes on a host. Growth counts once the host has accepted it.
+// VolumeMiB returns the space that v takes in its pool. Growth counts once the host has accepted it.
 func VolumeMiB(v *Volume) int64 { return cmp.Or(v.Status.SizeMiB, v.Spec.SizeMiB) }
 
 // VolumeNames returns the sorted names of the volumes in a VM's spec.
@@ -159,21 +158,14 @@ func VolumeUsers(r store.Reader, name string) ([]*VM, error) {
 	return FindVMs(r, BySpec, Reference("volumes", name))
 }
 
+// MayHold reports whether the database gives v to vm, regardless of what the host of vm reports.
+func MayHold(vm *VM, v *Volume) bool {
+	return Attachment(&vm.Spec, v.Name) != nil || v.Status.VirtualMachine == vm.Name
+}
+
 // UnknownVolumeReference returns the reference by which the difference of an unknown volume is known.
 func UnknownVolumeReference(host, id string) meta.ObjectReference {
 	return meta.ObjectReference{Kind: "Volume", Parent: host, Name: id}
-}
-
-// PoolSelector returns the selector for the hosts of the named storage pool.
-func PoolSelector(r store.Reader, name string) (labels.Selector, error) {
-	if name == atlasv1.DefaultStoragePool {
-		return labels.Everything(), nil
-	}
-	pool, err := StoragePools.Get(r, name)
-	if err != nil {
-		return nil, fmt.Errorf("get storage pool %s: %w", name, err)
-	}
-	return labels.Parse(pool.Spec.HostSelector)
 }
 
 // VolumeHosts returns the hosts whose allocation includes v: its own, the destination of its move, and
@@ -218,25 +210,64 @@ func RefreshVolumeHosts(tx store.Tx, v *Volume, others ...string) error {
 	return nil
 }
 
-// volumeSpace returns the MiB that volumes take on host. attached names those of its VMs, which may have
+// VolumesOn returns the volumes whose [VolumeHosts] include host. attached names those of its VMs, which may have
 // yet to arrive.
-func volumeSpace(r store.Reader, host *Host, attached []string) (mib int64, _ error) {
-	counted, err := LookupVolumes(r, attached)
+func VolumesOn(r store.Reader, host string, attached []string) (map[string]*Volume, error) {
+	found, err := LookupVolumes(r, attached)
 	if err != nil {
-		return 0, err
+		return nil, err
 	}
-	present, err := FindVolumes(r, ByHost, host.Name)
-	if err != nil {
-		return 0, err
-	}
+	present, err := FindVolumes(r, ByHost, host)
 	for _, v := range present {
-		counted[v.Name] = v
+		found[v.Name] = v
+	}
+	return found, err
+}
+
+// volumeSpace returns the MiB that the volumes of [VolumesOn] and the unknown ones take on host, and whether there are any.
+func volumeSpace(r store.Reader, host *Host, attached []string) (mib int64, exist bool, _ error) {
+	counted, err := VolumesOn(r, host.Name, attached)
+	if err != nil {
+		return 0, false, err
 	}
 	for _, v := range counted {
-		mib += VolumeMiB(v)
+		onHost, err := TakesHostSpace(r, v)
+		if err != nil {
+			return 0, false, err
+		}
+		if onHost {
+			mib += VolumeMiB(v)
+		}
 	}
 	for _, v := range host.Status.UnknownVolumes {
-		mib += v.SizeMiB
+		if v.StoragePool == "" {
+			mib += v.SizeMiB
+		}
 	}
-	return mib, nil
+	return mib, len(counted)+len(host.Status.UnknownVolumes) > 0, nil
+}
+
+// TakesHostSpace reports whether the data of v is in a pool that is not shared, or is being copied to one.
+func TakesHostSpace(r store.Reader, v *Volume) (bool, error) {
+	for _, name := range Union([]string{DataPool(v), cmp.Or(v.Status.TargetStoragePool, DataPool(v))}) {
+		if pool, err := LookupPool(r, name); err != nil || !pool.Shared {
+			return true, err
+		}
+	}
+	return false, nil
+}
+
+// DataPool returns the storage pool that has the data of v, or in which it will be created.
+func DataPool(v *Volume) string {
+	if v.Status.ID == "" {
+		return v.Spec.StoragePool
+	}
+	return cmp.Or(v.Status.StoragePool, v.Spec.StoragePool)
+}
+
+// VolumePools returns the storage pools that v has or may have data in, and the one in its spec.
+func VolumePools(v *Volume) []string {
+	s := &v.Status
+	names := Union([]string{v.Spec.StoragePool, s.StoragePool, s.TargetStoragePool, s.FormerStoragePool})
+	return slices.DeleteFunc(names, func(name string) bool { return name == "" })
 }

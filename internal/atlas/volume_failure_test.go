@@ -14,7 +14,7 @@ import (
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/atlastest"
-	"freehold.dev/freehold/internal/atlas/volumes"
+	"freehold.dev/freehold/internal/atlas/pools"
 	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
@@ -160,10 +160,10 @@ func TestVolumePoolConstrainsPlacement(t *testing.T) {
 		spec := atlasv1.VolumeSpec{SizeMiB: 1 << 20, StoragePool: "fast"}
 		h.refused(h.tryAddVolume("data", spec), "spec.storagePool")
 		pool := &atlasv1.StoragePool{Metadata: meta.Metadata{Name: "fast"}, Spec: atlasv1.StoragePoolSpec{HostSelector: atlasv1.LabelHost + "=h3"}}
-		_, err := volumes.Pools().Create(t.Context(), h.Store, resource.Request{}, pool)
+		_, err := pools.Definition(nil).Create(t.Context(), h.Store, resource.Request{}, pool)
 		h.must(err)
 		h.must(h.tryAddVolume("data", spec))
-		_, err = volumes.Pools().Delete(t.Context(), h.Store, named("fast"))
+		_, err = pools.Definition(nil).Delete(t.Context(), h.Store, named("fast"))
 		h.refused(err, "has the volumes data")
 		h.must(h.tryCreate("db", withData))
 		h.says("db", "h1, h2: not in storage pool fast; h3: insufficient disk space")

@@ -11,7 +11,7 @@ import (
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/atlastest"
-	"freehold.dev/freehold/internal/atlas/volumes"
+	"freehold.dev/freehold/internal/atlas/pools"
 	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
@@ -51,7 +51,7 @@ func TestVolumeThatCannotArriveRelocatesANewVM(t *testing.T) {
 	inHistory(t, func(t *testing.T, h *history) {
 		pool := &atlasv1.StoragePool{}
 		pool.Metadata.Name = "fast"
-		_, err := volumes.Pools().Create(t.Context(), h.Store, resource.Request{}, pool)
+		_, err := pools.Definition(nil).Create(t.Context(), h.Store, resource.Request{}, pool)
 		h.must(err)
 		h.must(h.tryAddVolume("data", atlasv1.VolumeSpec{SizeMiB: 1024, StoragePool: "fast"}))
 		h.loseRequests(func(r *http.Request) bool { return isVolumeRequest(r) && r.Method == http.MethodPut })

@@ -90,7 +90,7 @@ func Attach(root *cobra.Command, o Options) {
 		verb("drain", "Move all VMs off a host, or all replicas off a node"),
 		verb("eject", "Take a disc out of a VM"),
 		verb("insert", "Put an ISO image into a VM"),
-		verb("migrate", "Move a VM to another host"),
+		verb("migrate", "Move a VM to another host, or a volume to another storage pool"),
 		verb("pause", "Suspend a VM in memory"),
 		verb("resize", "Change the CPUs, memory or disk of a VM, or grow a volume"),
 		verb("uncordon", "Let a host take VMs again, or a node replicas"),

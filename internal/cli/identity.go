@@ -176,7 +176,7 @@ This ends the user's other sessions. API tokens remain valid.`,
 		return err
 	}
 
-	return withSubcommands(&cobra.Command{Use: "set", Short: "Set variables and secrets, a VM's hardware, or a user's role or password"}, role, password)
+	return withSubcommands(&cobra.Command{Use: "set", Short: "Set variables and secrets, a VM's hardware, a Ceph key, or a user's role or password"}, role, password)
 }
 
 // changePassword changes the current user's password.

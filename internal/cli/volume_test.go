@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"strings"
 	"testing"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
@@ -51,11 +52,37 @@ func TestVolumeCommands(t *testing.T) {
 		s.ok("detach", "volume", "data", "--wait")
 		expect(atlasv1.VolumeDetached, "h2", 2048)
 
+		s.okLine("create storage-pool fast --wait")
+		has(t, s.okLine("migrate volume data --pool fast --wait"), "volume/data is in storage pool fast")
+		has(t, s.fails("migrate", "volume", "logs", "--pool", "fast"), "detach")
+		has(t, s.okLine("migrate vm db --storage-pool fast --wait"), "virtual-machine/db has its boot disk in storage pool fast")
+		has(t, s.fails("migrate", "vm", "db", "--storage-pool", "none"), "none")
+		has(t, s.fails("migrate", "vm", "db", "--storage-pool", "local", "--to", "h1"), "cannot be combined")
+
 		// Detaching also withdraws an attachment that cannot succeed.
 		has(t, s.fails("create", "volume", "huge", "--size", "15TiB", "--vm", "db", "--wait"), "cannot take the volume")
 		s.ok("detach", "volume", "huge", "--wait")
 		has(t, s.transcript("delete vm db"), "The volumes of VM db are kept: logs\n")
 		s.ok("delete", "volume", "logs", "huge")
+	})
+}
+
+func TestCephKeyIsReadFromAFile(t *testing.T) {
+	withHosts(t, func(t *testing.T, s *shell, _ *atlastest.Region) {
+		key := strings.Repeat("A", 38) + "=="
+		keyring := "[client.freehold]\n\tkey = " + key + "\n\tcaps mon = \"allow r\"\n"
+		const create = "create storage-pool ceph --ceph-monitors 192.0.2.1,192.0.2.2 --ceph-pool vms --ceph-user client.freehold"
+		for _, content := range []string{key, key + "\n", keyring} {
+			s.file("key", content)
+			has(t, s.okLine(create+" --ceph-key-file key --dry-run=client -o yaml"), "driver: ceph", "- 192.0.2.2", "key: "+key, "user: freehold")
+		}
+		s.file("empty", "")
+		s.file("several", keyring+keyring)
+		s.refuses(map[string]string{
+			create:                              "ceph-key-file",
+			create + " --ceph-key-file empty":   "exactly one key",
+			create + " --ceph-key-file several": "exactly one key",
+		})
 	})
 }
 

@@ -15,6 +15,7 @@ import (
 	"freehold.dev/freehold/internal/atlas/loadbalancers"
 	"freehold.dev/freehold/internal/atlas/migrations"
 	"freehold.dev/freehold/internal/atlas/networks"
+	"freehold.dev/freehold/internal/atlas/pools"
 	"freehold.dev/freehold/internal/atlas/restores"
 	"freehold.dev/freehold/internal/atlas/snapshots"
 	"freehold.dev/freehold/internal/atlas/streamnodes"
@@ -25,6 +26,8 @@ import (
 	identityapi "freehold.dev/freehold/internal/identity/api"
 	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/rest"
+	"freehold.dev/freehold/internal/kernel/secrets"
+	"freehold.dev/freehold/internal/kernel/store"
 )
 
 // atlasPlane holds the components that manage VMs.
@@ -52,7 +55,7 @@ func (s *Server) atlasResources() resource.Registry {
 		ownedAddresses(addresses.Reserved()),
 		networks.Definition(),
 		ownedBalancers(loadbalancers.Definition()),
-		volumes.Pools(),
+		pools.Definition(s.rootKey),
 		csistorage.Guard(volumes.Definition()),
 		vms.SSHKeyDefinition(keyOwner),
 		admitStreamNodes(s, withSavedKeys(ownedVMs(vms.Definition(s.atlas.mesh)))),
@@ -77,18 +80,19 @@ func (s *Server) buildAtlas(ctx context.Context) error {
 	if err := s.buildStreamNodes(); err != nil {
 		return err
 	}
+	erase, err := s.managePools(ctx)
+	if err != nil {
+		return err
+	}
 	machines := vms.New(vms.Config{
 		Store: s.Store, Connect: s.atlas.connect, Mesh: s.atlas.mesh, ImageSpec: s.atlas.images.ImageSpec, UserData: s.atlas.streamNodes.UserData,
-		Ownership: vmOwnership,
+		Ownership: vmOwnership, Erase: erase,
 	})
 	s.atlas.vms = machines
 	if err := errors.Join(machines.Add(s.controllers), networks.Controller{Store: s.Store}.Add(s.controllers)); err != nil {
 		return err
 	}
-	if err := volumes.EnsureDefaultPool(ctx, s.Store); err != nil { // the server must start even if its disk is full
-		s.Logger.WarnContext(ctx, "cannot store the built-in storage pool; it is usable, but not listed until the next start", "error", err)
-	}
-	disks := volumes.New(volumes.Config{Store: s.Store, Connect: s.atlas.connect, Hold: machines.Hold})
+	disks := volumes.New(volumes.Config{Store: s.Store, Connect: s.atlas.connect, Hold: machines.Hold, Erase: erase})
 	if err := disks.Add(s.controllers); err != nil {
 		return err
 	}
@@ -125,6 +129,23 @@ func (s *Server) connectHosts(ctx context.Context) {
 		s.atlas.connect = connector.Connect
 		s.onClose(connector.Close)
 	}
+}
+
+// managePools adds the controllers of storage pools.
+func (s *Server) managePools(ctx context.Context) (atlas.Erase, error) {
+	if err := pools.EnsureDefault(ctx, s.Store); err != nil { // the server must start even if its disk is full
+		s.Logger.WarnContext(ctx, "cannot store the built-in storage pool; it is usable, but not listed until the next start", "error", err)
+	}
+	cfg := pools.Config{Store: s.Store, Connect: s.atlas.connect, Sealer: s.rootKey, RootFS: vms.RootFS}
+	err := s.Store.View(ctx, func(r store.Reader) (err error) {
+		cfg.Installation, err = secrets.InstallationID(r)
+		return err
+	})
+	if err != nil {
+		return nil, fmt.Errorf("read installation ID: %w", err)
+	}
+	controller := pools.New(cfg)
+	return controller.Erase, controller.Add(s.controllers)
 }
 
 // storeImages adds the controllers of images.

@@ -118,7 +118,11 @@ func (tenantRegion) CheckRoom(r store.Reader, replacement cluster.Replacement) e
 	if err != nil {
 		return fmt.Errorf("read the hosts: %w", err)
 	}
-	if err := region.CheckReplacement(old, placement.Request{Resources: replacement.Resources, Selector: selector}); err != nil {
+	pool, err := atlas.LookupPool(r, replacement.StoragePool)
+	if err != nil {
+		return err
+	}
+	if err := region.CheckReplacement(old, placement.Request{Resources: replacement.Resources, Selector: selector, Pool: pool}); err != nil {
 		return fmt.Errorf("place the replacement: %w", err)
 	}
 	return addresses.CheckReplacement(r, old, replacement.AddressPool)

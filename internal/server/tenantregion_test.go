@@ -1,11 +1,13 @@
 package server
 
 import (
+	"errors"
 	"net/netip"
 	"strings"
 	"testing"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
+	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/atlastest"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
@@ -73,4 +75,27 @@ func TestRoomForReplacement(t *testing.T) {
 	atlastest.Edit(r, atlas.AddressPools, "lan", func(p *atlas.AddressPool) { p.Spec.Ranges = append(p.Spec.Ranges, "192.0.2.2") })
 	atlastest.Edit(r, atlas.Hosts, "h1", func(h *atlas.Host) { h.Spec.Unschedulable = true })
 	expect("", cluster.HostCount{Total: 1})
+}
+
+func TestRoomInAStoragePool(t *testing.T) {
+	r := atlastest.NewRegion(t)
+	r.AddHost("h1", atlastest.Capacity(4096))
+	old := r.AddVM("old", "h1")
+	r.Update(func(tx store.Tx) error {
+		lan := &atlas.AddressPool{Metadata: store.Metadata{Name: "lan"}}
+		lan.Spec.Ranges = []string{"192.0.2.1"}
+		ceph := &atlas.StoragePool{Metadata: store.Metadata{Name: "ceph"}, Spec: atlasv1.StoragePoolSpec{Driver: atlasv1.DriverCeph}}
+		atlas.SetCondition(&ceph.Status.Readiness, meta.ConditionReady, true, "", "")
+		return errors.Join(atlas.AddressPools.Create(tx, lan), atlas.StoragePools.Create(tx, ceph))
+	})
+	huge := atlasv1.Resources{MemoryMiB: 1024, DiskMiB: 1 << 30}
+	r.View(func(reader store.Reader) error {
+		for pool, refusal := range map[string]string{"": "insufficient disk space", "ceph": "", "none": "does not exist"} {
+			err := tenantRegion{}.CheckRoom(reader, cluster.Replacement{OldVM: old.Name, Resources: huge, StoragePool: pool})
+			if (err == nil) != (refusal == "") || (err != nil && !strings.Contains(err.Error(), refusal)) {
+				t.Errorf("pool %q: got %v, want %q", pool, err, refusal)
+			}
+		}
+		return nil
+	})
 }

@@ -32,8 +32,8 @@ func (s sandbox) replaceServer(dir, vm string) *workload.Client {
 	old, err := os.ReadDir(data)
 	s.must(err)
 	for _, e := range old {
-		// The hosts are other machines, and a restored server gets its blob store back separately.
-		keep := e.Name() == "hosts" || (e.Name() == "blobs" && dir != "")
+		// The hosts and Ceph are other machines, and a restored server gets its blob store back separately.
+		keep := e.Name() == "hosts" || e.Name() == "ceph" || (e.Name() == "blobs" && dir != "")
 		if !keep {
 			s.must(os.RemoveAll(filepath.Join(data, e.Name())))
 		}

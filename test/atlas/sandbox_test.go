@@ -53,6 +53,8 @@ type shared struct {
 	owner  *proctest.Owner
 	server *proctest.Process
 	client *client.Client
+	// flags are added to those of "freehold dev".
+	flags []string
 }
 
 // startSandbox starts a sandbox. When the test ends, it stops it and checks that nothing remains.
@@ -123,6 +125,7 @@ func (s sandbox) start() {
 func (s sandbox) startHosts(n int) {
 	s.Helper()
 	cmd := s.command("freehold", "dev", "--data", filepath.Join(s.dir, "data"), "--machines", "0", "--hosts", fmt.Sprint(n))
+	cmd.Args = append(cmd.Args, s.flags...)
 	s.server = s.owner.Start(s, cmd)
 	s.server.ReadyLine()
 	path, err := config.Path(s.getenv)

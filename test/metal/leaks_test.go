@@ -22,7 +22,7 @@ func (h *host) noLeaks() {
 	for what, in := range map[string]struct{ dir, pattern string }{
 		"namespaces": {"/run/netns", "fh-" + h.prefix + "*"}, "VM directories": {h.base, "vms/[^_]*"},
 		"socket directories": {h.base, "run/*"}, "snapshots": {h.base, "snapshots/*"}, "temporary files": {h.temp, "*"},
-		"volumes": {h.base, storage.VolumesDir + "/*"},
+		"volumes": {h.base, storage.VolumesDir + "/*"}, "shared disks": {h.base, "shared/*"},
 	} {
 		found, err := fspath.Glob(in.dir, in.pattern)
 		if err != nil {

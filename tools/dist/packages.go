@@ -28,14 +28,14 @@ func (r *release) writePackages(p product, arch string) error {
 	}
 	for _, format := range []struct {
 		nfpm.Packager
-		depends, recommends []string
-	}{{deb.Default, p.deb, p.recommends}, {rpm.DefaultRPM, p.rpm, nil}} {
+		depends, recommends, suggests []string
+	}{{deb.Default, p.deb, p.recommends, p.debSuggests}, {rpm.DefaultRPM, p.rpm, nil, p.rpmSuggests}} {
 		info := nfpm.WithDefaults(&nfpm.Info{
 			Name: p.name, Description: p.description, Arch: arch, Version: r.packageVersion(), VersionSchema: "none",
 			Maintainer: "The Freehold Authors", License: "Apache-2.0", Section: "admin", Priority: "optional",
 			MTime: r.date, DisableGlobbing: true,
 			Overridables: nfpm.Overridables{
-				Depends: append([]string{"systemd"}, format.depends...), Recommends: format.recommends,
+				Depends: append([]string{"systemd"}, format.depends...), Recommends: format.recommends, Suggests: format.suggests,
 				Contents: slices.Concat(
 					contents("/usr", p.files, files.TypeFile),
 					contents("/usr", p.service, files.TypeFile),

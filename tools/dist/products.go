@@ -24,7 +24,9 @@ type product struct {
 	deb, rpm []string
 	// recommends is for deb only.
 	recommends []string
-	inImage    bool
+	// debSuggests and rpmSuggests are not installed by default.
+	debSuggests, rpmSuggests []string
+	inImage                  bool
 }
 
 // file is a file to install. Without a source, it is a directory.
@@ -56,6 +58,7 @@ func (r *release) products(system, arch string) ([]product, error) {
 		config:  []file{config("server.yaml", 0o644), config("server.env", 0o600)},
 		service: []file{unit("freehold"), user("freehold")},
 		deb:     []string{"ca-certificates"}, rpm: []string{"ca-certificates"}, inImage: true,
+		debSuggests: []string{"ceph-common"}, rpmSuggests: []string{"ceph-common"},
 	}, {
 		name: "freehold-agent", description: "Agent that runs Freehold streams on a node",
 		files:   []file{binary("bin", "freehold-agent")},
@@ -75,7 +78,8 @@ func (r *release) products(system, arch string) ([]product, error) {
 			config:  []file{config("metald.yaml", 0o644)},
 			service: []file{unit("metald")},
 			deb:     []string{"ca-certificates", "nftables", "qemu-system-x86 (>= 1:7.2)", "qemu-utils"}, recommends: []string{"ovmf", "swtpm"},
-			rpm: []string{"ca-certificates", "nftables", "edk2-ovmf", "qemu-kvm-core", "qemu-img", "swtpm", "util-linux"},
+			rpm:         []string{"ca-certificates", "nftables", "edk2-ovmf", "qemu-kvm-core", "qemu-img", "swtpm", "util-linux"},
+			debSuggests: []string{"ceph-common", "qemu-block-extra"}, rpmSuggests: []string{"ceph-common", "qemu-kvm-block-rbd"},
 		})
 	}
 

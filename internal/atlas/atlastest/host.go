@@ -51,6 +51,9 @@ type Host struct {
 	balancers           []metalv1.LoadBalancer
 	unhealthy           []netip.Addr
 	launchFault         *metalv1.Fault
+	keys                map[keyID]metalv1.StorageKeySpec
+	storageAddress      netip.Addr
+	storageFault        string
 }
 
 // Fault is what happens to a request.
@@ -72,6 +75,7 @@ func (h *Host) lock() (unlock func()) {
 	h.region.mu.Lock()
 	h.region.active = slices.DeleteFunc(h.region.active, (*migration).advance)
 	for _, m := range h.vms {
+		h.moveDisk(m)
 		h.reconcile(m)
 		h.expireExports(m)
 	}
@@ -236,6 +240,9 @@ func (h *Host) checkFence(req *http.Request) bool {
 	} else if rest, ok := strings.CutPrefix(req.URL.Path, "/v1/volumes/"); ok {
 		id, _, _ := strings.Cut(rest, "/")
 		subject = "/v1/volumes/" + id
+	} else if rest, ok := strings.CutPrefix(req.URL.Path, "/v1/storage-pools/"); ok {
+		pool, _, _ := strings.Cut(rest, "/")
+		subject = "/v1/storage-pools/" + pool + "/keys"
 	} else if req.URL.Path != subject && req.URL.Path != "/v1/sync" {
 		return true
 	}
@@ -344,6 +351,7 @@ func (h *Host) route() {
 	})
 	h.routeVMs()
 	h.routeVolumes()
+	h.routeStorageKeys()
 	h.routeExports()
 	h.routeRestores()
 	h.routeMigrations()
@@ -416,17 +424,25 @@ func (h *Host) total() metalv1.Capacity {
 func (h *Host) available(except *machine) metalv1.Capacity {
 	c := h.total()
 	for _, v := range h.volumes {
-		c.StorageMiB = max(0, c.StorageMiB-v.SizeMiB)
+		c.StorageMiB = max(0, c.StorageMiB-v.hostMiB())
 	}
 	for _, m := range h.vms {
 		if m.admitted && m != except {
 			c.CPUMillicores = max(0, c.CPUMillicores-int64(m.spec.CPUMillicores))
 			c.MemoryMiB = max(0, c.MemoryMiB-m.memoryMiB())
-			c.StorageMiB = max(0, c.StorageMiB-m.spec.DiskMiB)
+			c.StorageMiB = max(0, c.StorageMiB-m.hostMiB(m.spec.DiskMiB))
 			c.VirtualMachineCount = max(0, c.VirtualMachineCount-1)
 		}
 	}
 	return c
+}
+
+// hostMiB returns the space that a boot disk of the given size would take on the host of m.
+func (m *machine) hostMiB(diskMiB int64) int64 {
+	if m.spec.StoragePool != "" {
+		return 0
+	}
+	return diskMiB
 }
 
 // fits checks that m can have the given amounts.

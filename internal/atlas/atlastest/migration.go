@@ -126,7 +126,7 @@ func (m *migration) prepare() *metalv1.Fault {
 		return faultf(fault.Code, "source: %s", fault.Message)
 	}
 	m.source.reconcile(from)
-	if fault := from.checkNotRestoring(); fault != nil {
+	if fault := cmp.Or(from.checkNotRestoring(), from.checkNoDiskMove()); fault != nil {
 		fault.Reason = metalv1.ReasonSourceRefused
 		return fault
 	}
@@ -149,7 +149,7 @@ func (m *migration) prepare() *metalv1.Fault {
 		to.stop(metalv1.StateCreated)
 	}
 	to.admitted = false
-	if fault := cmp.Or(m.destination.validate(to.id, to.spec), m.destination.fits(&to, to.memoryMiB(), to.spec.DiskMiB)); fault != nil {
+	if fault := cmp.Or(m.destination.validate(to.id, to.spec), m.destination.fits(&to, to.memoryMiB(), to.hostMiB(to.spec.DiskMiB))); fault != nil {
 		return fault
 	}
 	if fault := m.reserveVolumes(&to); fault != nil {
@@ -198,6 +198,9 @@ func (m *migration) transfer() {
 	if from == nil || to == nil {
 		m.rollBack(faultf(metalv1.CodeConflict, "source: the migration has ended"))
 		return
+	}
+	if !m.destination.openDisks(to) {
+		return // it waits for a key
 	}
 	t := metalv1.Transfer{Sequence: 1, StartedAt: m.since.UTC(), TotalMiB: from.spec.DiskMiB}
 	if elapsed, total := time.Since(m.since), m.source.region.MigrationTime; elapsed < total {

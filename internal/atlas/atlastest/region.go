@@ -22,6 +22,7 @@ import (
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	"freehold.dev/freehold/api/meta"
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/client/metal"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/kernel/differences"
@@ -48,6 +49,7 @@ type Region struct {
 	mu     sync.Mutex // guards the following, and the state of all hosts
 	hosts  map[string]*Host
 	active []*migration
+	ceph   cephCluster
 	// elected is keyed by the ID of a load balancer.
 	elected map[string]activeInstance
 }
@@ -70,7 +72,10 @@ func NewRegion(t testing.TB, extra ...store.Kind) *Region {
 
 // NewRegionIn is like [NewRegion], but uses an existing store, such as a server's.
 func NewRegionIn(t testing.TB, s store.Store) *Region {
-	return &Region{Store: s, MigrationTime: 3 * time.Second, t: t, hosts: map[string]*Host{}, elected: map[string]activeInstance{}}
+	return &Region{
+		Store: s, MigrationTime: 3 * time.Second, t: t, hosts: map[string]*Host{}, elected: map[string]activeInstance{},
+		ceph: cephCluster{namespaces: map[string]string{}, users: map[string]cephUser{}},
+	}
 }
 
 // Capacity returns the capacity of a host with 8 CPUs, 1 TiB of disk and room for 100 VMs.
@@ -91,8 +96,9 @@ func (r *Region) NewHost(name string, capacity atlasv1.Allocation) *Host {
 		},
 		region: r, capacity: capacity, startedAt: time.Now(), mux: http.NewServeMux(),
 		vms: map[string]*machine{}, migrations: map[string]*migration{}, sources: map[string]*migration{}, fences: map[string]fence{},
-		volumes: map[string]*volume{}, features: Features(),
+		volumes: map[string]*volume{}, features: Features(), keys: map[keyID]metalv1.StorageKeySpec{},
 	}
+	h.storageAddress = h.Registration.Address
 	h.route()
 	r.hosts[name] = h
 	return h

@@ -68,7 +68,7 @@ func (m *machine) checkDisks() *metalv1.Fault {
 	if m.restore.state == metalv1.RestoreCommitted {
 		return m.checkNotRestoring()
 	}
-	return m.checkMutable()
+	return cmp.Or(m.checkMutable(), m.checkNoDiskMove())
 }
 
 // checkDetach checks that m may lose the volumes that are not in kept.

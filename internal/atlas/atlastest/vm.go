@@ -36,6 +36,9 @@ type machine struct {
 	held bool
 	// address is the public address that the host has configured.
 	address netip.Addr
+	// move is zero unless the boot disk is moving.
+	move      metalv1.DiskMove
+	moveBegan time.Time
 
 	data          content
 	tpmState      []byte
@@ -93,13 +96,16 @@ func (h *Host) apply(m *machine) {
 		o.Error = cmp.Or(o.Error, conflict, h.launchFault)
 	}
 	if o.Error == nil && !m.admitted {
-		o.Error = h.fits(m, m.memoryMiB(), m.spec.DiskMiB)
+		o.Error = h.fits(m, m.memoryMiB(), m.hostMiB(m.spec.DiskMiB))
 		m.admitted = o.Error == nil
 	}
 	if o.Error != nil {
 		m.stop(metalv1.StateFailed)
 		h.releaseVolumes(m)
 		return
+	}
+	if m.process == (metalv1.Compute{}) && !h.openDisks(m) {
+		return // it waits for a key
 	}
 	if m.restarts != o.RestartGeneration {
 		m.stop(metalv1.StateStopped)
@@ -147,11 +153,12 @@ func (m *machine) view() metalv1.VM {
 			Image:    metalv1.Image{Ref: i.Ref, Architecture: i.Architecture, Boot: i.Boot, Cmdline: i.Cmdline, Firmware: i.Firmware, CacheImage: i.CacheImage},
 			Hostname: s.Hostname, SSHKeys: s.SSHKeys, Metadata: s.Metadata, Network: s.Network, Power: s.Power,
 			Generation: m.generation, RestartGeneration: m.restarts, Volumes: s.Volumes, Devices: s.Devices, CDs: insertedCDs(s.CDs),
+			StoragePool: s.StoragePool,
 		},
 		Image:   metalv1.ImageDigest{Ref: i.Ref, Digests: digests},
 		Network: metalv1.Interface{MAC: m.identity().MAC},
 
-		RestorePoints: m.restorePointViews(), Restore: m.restore.view(),
+		RestorePoints: m.restorePointViews(), Restore: m.restore.view(), DiskMove: m.moveView(),
 	}
 }
 
@@ -453,6 +460,9 @@ func (h *Host) routeVMs() {
 	})
 	handle(h, "PUT /v1/vms/{id}/manifest", http.StatusOK, h.setManifest)
 	subresource(h, http.MethodPut, "power", func(m *machine, spec *metalv1.VMSpec, in metalv1.Power) *metalv1.Fault {
+		if fault := m.checkNoDiskMove(); fault != nil && in.State != metalv1.PowerStopped {
+			return fault
+		}
 		if m.poweredOff && in.State == spec.Power {
 			m.generation++
 			m.changedAt = time.Now()
@@ -482,7 +492,7 @@ func (h *Host) routeVMs() {
 		spec.DiskMiB = in.DiskMiB
 		spec.DiskLimits = *cmp.Or(in.Limits, &spec.DiskLimits)
 		if in.DiskMiB > m.spec.DiskMiB {
-			return h.fits(m, 0, in.DiskMiB)
+			return h.fits(m, 0, m.hostMiB(in.DiskMiB))
 		}
 		return nil
 	})
@@ -490,6 +500,7 @@ func (h *Host) routeVMs() {
 		spec.Network = in
 		return nil
 	})
+	subresource(h, http.MethodPut, "storage-pool", setStoragePool)
 	subresource(h, http.MethodPut, "devices", setDevices)
 	subresource(h, http.MethodPut, "ssh-keys", func(_ *machine, spec *metalv1.VMSpec, in metalv1.SSHKeys) *metalv1.Fault {
 		spec.SSHKeys = in.SSHKeys

@@ -83,6 +83,8 @@ func (h *Host) reconcileVolumes() {
 			delete(h.volumes, id)
 		case v.State == metalv1.VolumeReceiving:
 			h.receive(v)
+		case v.State == metalv1.VolumeCopying:
+			h.copyToPool(v)
 		case h.vms[v.VirtualMachineID] == nil:
 			v.release()
 		}
@@ -178,7 +180,7 @@ func (m *migration) copyVolumes(from *machine) {
 
 // reserveVolumes gives the destination an empty copy of each volume of the VM that is about to become to.
 func (m *migration) reserveVolumes(to *machine) *metalv1.Fault {
-	held, diskMiB := m.source.heldBy(to), to.spec.DiskMiB
+	held, diskMiB := m.source.heldBy(to), to.hostMiB(to.spec.DiskMiB)
 	for _, v := range held {
 		if !to.wants(v) || v.AttachedMiB != v.SizeMiB {
 			fault := faultf(metalv1.CodeConflict, "source: a change to volume %s is not applied yet", v.ID)
@@ -188,7 +190,7 @@ func (m *migration) reserveVolumes(to *machine) *metalv1.Fault {
 		if m.destination.volumes[v.ID] != nil {
 			return faultf(metalv1.CodeConflict, "volume %s already exists on this host", v.ID)
 		}
-		diskMiB += v.SizeMiB
+		diskMiB += v.hostMiB()
 	}
 	if fault := m.destination.fits(to, 0, diskMiB); fault != nil {
 		return fault
@@ -207,7 +209,7 @@ func (v *volume) conflict() *metalv1.Fault {
 
 func (h *Host) createVolume(req *http.Request, spec metalv1.VolumeSpec) (any, *metalv1.Fault) {
 	v := &volume{changedAt: time.Now()}
-	v.Volume = metalv1.Volume{ID: req.PathValue("id"), State: metalv1.VolumeReady, SizeMiB: spec.SizeMiB, Manifest: spec.Manifest}
+	v.Volume = metalv1.Volume{ID: req.PathValue("id"), State: metalv1.VolumeReady, SizeMiB: spec.SizeMiB, StoragePool: spec.StoragePool, Manifest: spec.Manifest}
 	if spec.Source != nil {
 		v.State = metalv1.VolumeReceiving
 		v.Move = spec.Source.Move
@@ -219,7 +221,10 @@ func (h *Host) createVolume(req *http.Request, spec metalv1.VolumeSpec) (any, *m
 		}
 		return h.volumeView(old), nil
 	}
-	if fault := h.fitsVolume(v.SizeMiB); fault != nil {
+	if fault := h.lacksVolumeKey(v.StoragePool, v.ID); fault != nil && spec.Source == nil {
+		return nil, fault
+	}
+	if fault := h.fitsVolume(v.hostMiB()); fault != nil {
 		return nil, fault
 	}
 	h.volumes[v.ID] = v
@@ -227,13 +232,16 @@ func (h *Host) createVolume(req *http.Request, spec metalv1.VolumeSpec) (any, *m
 }
 
 func (h *Host) updateVolume(v *volume, _ string, in metalv1.VolumeUpdate) *metalv1.Fault {
+	if in.StoragePool != nil {
+		return h.changePool(v, *in.StoragePool)
+	}
 	growth := cmp.Or(in.SizeMiB, v.SizeMiB) - v.SizeMiB
 	switch fault := h.fitsVolume(growth); {
 	case h.volumeView(v).State != metalv1.VolumeReady:
 		return v.conflict()
 	case growth < 0:
 		return faultf(metalv1.CodeInvalidRequest, "invalid request: size_mib: must be at least the current size")
-	case fault != nil:
+	case fault != nil && v.StoragePool == "":
 		return fault
 	}
 	v.SizeMiB += growth

@@ -101,6 +101,7 @@ func setStored(b *atlas.Backup, r *reader) {
 	status.DataBytes = r.manifest.DataBytes
 	status.AddedBytes = r.manifest.AddedBytes
 	status.Resources = d.Spec.Resources
+	status.StoragePool = d.Spec.StoragePool
 	status.SSHKeys = d.Spec.SSHKeys
 	status.Hardware = d.Hardware
 	status.NICs = atlas.CopiedNICs(d.Spec.NICs, d.NICs)

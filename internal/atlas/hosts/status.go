@@ -153,7 +153,7 @@ func describe(vms []metalv1.VM, ids []string) (unknown []atlasv1.UnknownVM) {
 			continue
 		}
 		d := &vm.Desired
-		u := atlasv1.UnknownVM{ID: vm.ID, Resources: atlas.SizeOf(d)}
+		u := atlasv1.UnknownVM{ID: vm.ID, Resources: atlas.SizeOf(d), StoragePool: d.StoragePool}
 		for _, a := range []netip.Addr{d.Network.MeshIPv4, d.Network.PublicIPv4} {
 			if a.IsValid() {
 				u.Addresses = append(u.Addresses, a)

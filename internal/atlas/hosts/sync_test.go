@@ -377,7 +377,7 @@ func TestUnknownVMs(t *testing.T) {
 		f.removeVM("a2")
 		f.start()
 		status := f.host("h2").Status
-		if got, want := fmt.Sprint(status.UnknownVMs), "[{"+id+" {1000 1024 10240} [10.64.0.3 192.0.2.7]}]"; got != want || status.Allocated.MemoryMiB != 1024 {
+		if got, want := fmt.Sprint(status.UnknownVMs), "[{"+id+" {1000 1024 10240} [10.64.0.3 192.0.2.7] }]"; got != want || status.Allocated.MemoryMiB != 1024 {
 			t.Errorf("unknown VMs = %s, want %s; allocated %+v", got, want, status.Allocated)
 		}
 		f.wantPeers("h1", "h2[10.64.0.3] h3[]")

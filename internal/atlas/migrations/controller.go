@@ -122,8 +122,8 @@ func (c *Controller) reconcile(ctx context.Context, name string) (reconcile.Resu
 		if !automatic(m) || !rebootAhead || s.source == nil {
 			return nil
 		}
-		s.rebootBlocker = approvalWait(m, s.vm, s.source)
-		if s.rebootBlocker == "" && s.vm.Status.State == atlasv1.StateRunning {
+		s.rebootBlocker, err = approvalWait(r, m, s.vm, s.source)
+		if err == nil && s.rebootBlocker == "" && s.vm.Status.State == atlasv1.StateRunning {
 			s.rebootBlocker, err = c.disruptionWait(r, s.vm, rebootAhead)
 		}
 		return err
@@ -265,6 +265,10 @@ func (s state) resize() *metalv1.Resize {
 	from, _ := atlas.Reserved(s.vm, s.migration.Status.Source)
 	to, _ := atlas.Reserved(s.vm, s.migration.Status.Destination)
 	to.MemoryMiB = min(to.MemoryMiB, s.vm.Spec.MemoryMiB)
+	if s.vm.Status.SharedDisk {
+		// The destination would count the size against its own space. The VM controller grows the disk afterward.
+		from.DiskMiB, to.DiskMiB = 0, 0
+	}
 	if to == from {
 		return nil
 	}

@@ -189,7 +189,7 @@ func (p *plan) reclaimed(s state, err error) {
 		fail(status, reasonHostLost, fmt.Sprintf("%s after host %s had deleted its copy; the VM is lost", lost, status.Source))
 	case err == nil || code == metalv1.CodeNotFound:
 		p.host = status.Source
-		fail(status, reasonHostLost, fmt.Sprintf("%s; the VM is on host %s, without anything that it wrote on host %s", lost, status.Source, status.Destination))
+		fail(status, reasonHostLost, fmt.Sprintf("%s; the VM is on host %s, without anything that it wrote to local disks on host %s", lost, status.Source, status.Destination))
 	default:
 		report(status, atlasv1.MigrationRollingBack, hostError(s.source, err))
 	}

@@ -101,3 +101,14 @@ func TestGroupWait(t *testing.T) {
 		}
 	}
 }
+
+func TestResizeOmitsASharedDisk(t *testing.T) {
+	s := state{migration: &atlas.Migration{Status: atlasv1.MigrationStatus{Source: "h1", Destination: "h2"}}, vm: &atlas.VM{}}
+	s.vm.Spec.MemoryMiB = 2048
+	s.vm.Status.SharedDisk = true
+	atlas.Reserve(s.vm, "h1", atlasv1.Resources{MemoryMiB: 1024, DiskMiB: 1024})
+	atlas.Reserve(s.vm, "h2", atlasv1.Resources{MemoryMiB: 2048, DiskMiB: 4096})
+	if got, want := *s.resize(), (metalv1.Resize{MemoryMiB: 2048}); got != want {
+		t.Errorf("got %+v, want %+v", got, want)
+	}
+}

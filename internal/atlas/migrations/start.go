@@ -56,7 +56,14 @@ func (s *starter) start(m *atlas.Migration, vm *atlas.VM, source *atlas.Host) (w
 	if unsettled != nil {
 		return unsettled.Message, nil
 	}
-	refusal := fallbackRefusal(m, vm)
+	waitFor, err = storageWait(s.tx, vm, set.Pools())
+	if waitFor != "" || err != nil {
+		return waitFor, err
+	}
+	refusal, err := fallbackRefusal(s.tx, m, vm)
+	if err != nil {
+		return "", err
+	}
 	if refusal != "" && !automatic(m) {
 		atlas.RemoveCondition(&m.Status.Readiness, atlasv1.ConditionLive)
 		fail(&m.Status, reasonFailed, refusal+"; the VM is still on host "+source.Name)
@@ -97,6 +104,28 @@ func (s *starter) start(m *atlas.Migration, vm *atlas.VM, source *atlas.Host) (w
 	status.ID = attemptID(m.Name, status.StartedAt, vm.Revision)
 	report(status, atlasv1.MigrationCopying, "copying the VM to host "+destination)
 	return "", s.saveStarted(s.tx, vm)
+}
+
+// storageWait returns why the pool of the boot disk of vm, or one of volumePools, keeps it on its host, or "".
+func storageWait(r store.Reader, vm *atlas.VM, volumePools []string) (string, error) {
+	boot, err := atlas.LookupPool(r, vm.Spec.StoragePool)
+	if err != nil {
+		return "", err
+	}
+	misplaced := !boot.Missing && boot.Shared != vm.Status.SharedDisk
+	if target := vm.Status.TargetStoragePool; target != "" || misplaced {
+		return "waiting for the boot disk to move to storage pool " + cmp.Or(target, boot.Name), nil
+	}
+	for _, name := range append([]string{boot.Name}, volumePools...) {
+		pool, err := atlas.LookupPool(r, name)
+		if err != nil {
+			return "", err
+		}
+		if pool.Full {
+			return fmt.Sprintf("storage pool %s is full, so another host might be unable to open the VM's disks; add or free space", name), nil
+		}
+	}
+	return "", nil
 }
 
 // place reserves the next destination of m. If there is none, it returns the reason instead.
@@ -151,32 +180,52 @@ func (s *starter) automaticWait(m *atlas.Migration, vm *atlas.VM, source *atlas.
 		return waitFor, nil
 	}
 	waitFor, err := s.disruptionWait(s.tx, vm, requestedMode(m) == metalv1.MigrationCold)
-	return cmp.Or(waitFor, approvalWait(m, vm, source)), err
+	if waitFor != "" || err != nil {
+		return waitFor, err
+	}
+	return approvalWait(s.tx, m, vm, source)
 }
 
 // fallbackRefusal returns why vm must not move cold although m has fallen back to that, or "".
-func fallbackRefusal(m *atlas.Migration, vm *atlas.VM) string {
+func fallbackRefusal(r store.Reader, m *atlas.Migration, vm *atlas.VM) (string, error) {
 	fallback := meta.FindCondition(m.Status.Conditions, atlasv1.ConditionLive)
-	if fallback == nil || vm.Status.State == atlasv1.StateStopped || len(vm.Status.Volumes) == 0 {
-		return ""
+	if fallback == nil || vm.Status.State == atlasv1.StateStopped {
+		return "", nil
+	}
+	if copies, err := copiesVolumes(r, vm); err != nil || !copies {
+		return "", err
 	}
 	return fmt.Sprintf("%s; that must be requested explicitly, because the guest stays off while its volumes are copied, which can take hours; %s",
-		fallback.Message, rebootHint(m.Spec))
+		fallback.Message, rebootHint(m.Spec)), nil
+}
+
+// copiesVolumes reports whether vm has a volume that is not known to be in a shared pool.
+func copiesVolumes(r store.Reader, vm *atlas.VM) (bool, error) {
+	found, err := atlas.LookupVolumes(r, vm.Status.Volumes)
+	if err != nil {
+		return false, err
+	}
+	for _, v := range found {
+		if onHost, err := atlas.TakesHostSpace(r, v); err != nil || onHost {
+			return onHost, err
+		}
+	}
+	return len(found) < len(vm.Status.Volumes), nil
 }
 
 // approvalWait returns how to approve the reboot that an automatic migration has fallen back to, or ""
 // if it needs no approval.
-func approvalWait(m *atlas.Migration, vm *atlas.VM, source *atlas.Host) string {
-	refusal := fallbackRefusal(m, vm)
-	if refusal != "" {
-		return refusal
+func approvalWait(r store.Reader, m *atlas.Migration, vm *atlas.VM, source *atlas.Host) (string, error) {
+	refusal, err := fallbackRefusal(r, m, vm)
+	if refusal != "" || err != nil {
+		return refusal, err
 	}
 	fallback := meta.FindCondition(m.Status.Conditions, atlasv1.ConditionLive)
 	if fallback == nil || vm.Status.State == atlasv1.StateStopped || source.Spec.AllowReboot {
-		return ""
+		return "", nil
 	}
 	return fmt.Sprintf(`%s; to try live again, run "freehold migrate vm %s"; %s, or "freehold drain host %s --allow-reboot" for all such VMs`,
-		fallback.Message, vm.Name, rebootHint(m.Spec), source.Name)
+		fallback.Message, vm.Name, rebootHint(m.Spec), source.Name), nil
 }
 
 // backoff returns a description of the latest failed automatic migration if it is too soon to retry,

@@ -2,7 +2,7 @@
 //
 // It counts capacity as metald does: a VM holds its memory, its disk's full size and one slot
 // whether or not it runs, and CPU is oversubscribed. metald subtracts its own reserves from the
-// capacity that it reports.
+// capacity that it reports. A disk in a shared storage pool takes no space on a host.
 package placement
 
 import (
@@ -40,6 +40,8 @@ type Request struct {
 	Group map[string]Members
 	// Exclusive forbids sharing a host with a member of the group.
 	Exclusive bool
+	// Pool is that of the boot disk. The zero value is a local pool of all hosts.
+	Pool atlas.Pool
 	// Volumes need space in addition to DiskMiB.
 	Volumes []Volume
 	Needs   Needs
@@ -71,6 +73,11 @@ func (e *NoFitError) Error() string { return e.message }
 // allocated once vm is added, then the most free memory.
 // The result does not depend on the order of hosts.
 func Choose(vm Request, hosts []Host) (string, error) {
+	for _, pool := range vm.pools() {
+		if unusable := pool.Unusable(); unusable != "" {
+			return "", &NoFitError{unusable}
+		}
+	}
 	var best *Host
 	for i := range hosts {
 		if h := &hosts[i]; vm.obstacle(h) == "" && (best == nil || vm.prefers(h, best)) {
@@ -85,6 +92,7 @@ func Choose(vm Request, hosts []Host) (string, error) {
 
 // obstacle returns why h cannot take the VM, or "". Reasons that rarely change come first.
 func (vm *Request) obstacle(h *Host) string {
+	outsidePool := poolObstacle(vm.pools(), h)
 	switch members := vm.Group[h.Name]; {
 	case slices.Contains(vm.Exclude, h.Name):
 		return "already has the VM"
@@ -92,8 +100,8 @@ func (vm *Request) obstacle(h *Host) string {
 		return "has failed to take the VM"
 	case vm.Selector != nil && !vm.Selector.Matches(h.Labels):
 		return "does not match spec.placement.hostSelector"
-	case vm.poolWithout(h) != "":
-		return "not in storage pool " + vm.poolWithout(h)
+	case outsidePool != "":
+		return outsidePool
 	case vm.Architecture != "" && vm.Architecture != h.Architecture:
 		return "not the image's architecture"
 	case h.Unavailable != "":
@@ -104,7 +112,7 @@ func (vm *Request) obstacle(h *Host) string {
 		return "has a VM of the same group, and anti-affinity is required"
 	case vm.MemoryMiB > h.freeMemoryMiB():
 		return "insufficient memory"
-	case vm.DiskMiB+vm.unreservedMiB(h) > h.freeDiskMiB():
+	case !h.hasDisk(vm.bootDiskMiB() + vm.unreservedMiB(h)):
 		return "insufficient disk space"
 	case h.Allocated.VirtualMachines >= h.Capacity.VirtualMachines:
 		return "VM limit reached"
@@ -115,6 +123,8 @@ func (vm *Request) obstacle(h *Host) string {
 func (h *Host) freeMemoryMiB() int64 { return h.Capacity.MemoryMiB - h.Allocated.MemoryMiB }
 
 func (h *Host) freeDiskMiB() int64 { return h.Capacity.DiskMiB - h.Allocated.DiskMiB }
+
+func (h *Host) hasDisk(mib int64) bool { return mib <= max(0, h.freeDiskMiB()) }
 
 // prefers reports whether a ranks before b.
 func (vm *Request) prefers(a, b *Host) bool {
@@ -144,10 +154,13 @@ func (vm *Request) explain(hosts []Host) *NoFitError {
 		obstacle := vm.obstacle(&hosts[i])
 		byObstacle[obstacle] = append(byObstacle[obstacle], hosts[i].Name)
 	}
-	diskMiB := vm.DiskMiB
+	diskMiB := vm.bootDiskMiB()
 	for _, v := range vm.Volumes {
 		diskMiB += v.SizeMiB
 	}
-	return &NoFitError{fmt.Sprintf("no host can take a VM with %s of memory and %s of disk (%s)",
-		atlas.FormatMiB(vm.MemoryMiB), atlas.FormatMiB(diskMiB), atlas.DescribeObstacles(byObstacle))}
+	size := atlas.FormatMiB(vm.MemoryMiB) + " of memory"
+	if diskMiB > 0 {
+		size += " and " + atlas.FormatMiB(diskMiB) + " of disk"
+	}
+	return &NoFitError{fmt.Sprintf("no host can take a VM with %s (%s)", size, atlas.DescribeObstacles(byObstacle))}
 }

@@ -89,6 +89,9 @@ func (r *Region) PlaceAvoiding(vm *atlas.VM, architecture, only string, avoid Av
 	if req.Needs, err = needsOf(r.reader, vm); err != nil {
 		return "", err
 	}
+	if req.Pool, err = atlas.LookupPool(r.reader, vm.Spec.StoragePool); err != nil {
+		return "", err
+	}
 	volumeNames := atlas.Union(atlas.VolumeNames(&vm.Spec), vm.Status.Volumes)
 	if req.Volumes, err = describeVolumes(r.reader, volumeNames); err != nil {
 		return "", err
@@ -106,9 +109,10 @@ func (r *Region) PlaceAvoiding(vm *atlas.VM, architecture, only string, avoid Av
 	}
 	atlas.Reserve(vm, host, req.Resources)
 	vm.Status.Volumes = volumeNames
+	vm.Status.SharedDisk = req.Pool.Shared
 	i, _ := r.find(host)
 	allocated := &r.hosts[i].Allocated
-	allocated.Resources = allocated.Add(req.Resources)
+	allocated.Resources = allocated.Add(atlas.OnHost(req.Resources, req.Pool.Shared))
 	allocated.DiskMiB += req.unreservedMiB(&r.hosts[i])
 	allocated.VirtualMachines++
 	if req.Group != nil {
@@ -125,7 +129,7 @@ func (r *Region) CheckReplacement(old *atlas.VM, req Request) error {
 		if i, found := r.find(held.Host); found {
 			req.Architecture = hosts[i].Architecture
 			hosts[i].Allocated.MemoryMiB -= held.MemoryMiB
-			hosts[i].Allocated.DiskMiB -= held.DiskMiB
+			hosts[i].Allocated.DiskMiB -= atlas.OnHost(held.Resources, old.Status.SharedDisk).DiskMiB
 			hosts[i].Allocated.VirtualMachines--
 		}
 	}
@@ -180,8 +184,8 @@ func Grow(r store.Reader, vm *atlas.VM) (fits bool, err error) {
 	}
 	capacity, allocated := host.Status.Capacity, host.Status.Allocated
 	freeMemoryMiB := max(0, capacity.MemoryMiB-allocated.MemoryMiB)
-	freeDiskMiB := max(0, capacity.DiskMiB-allocated.DiskMiB)
-	if want.MemoryMiB-held.MemoryMiB > freeMemoryMiB || want.DiskMiB-held.DiskMiB > freeDiskMiB {
+	diskFits := vm.Status.SharedDisk || want.DiskMiB-held.DiskMiB <= atlas.FreeDiskMiB(host)
+	if want.MemoryMiB-held.MemoryMiB > freeMemoryMiB || !diskFits {
 		return false, nil
 	}
 	atlas.Reserve(vm, host.Name, want)

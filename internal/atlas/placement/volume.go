@@ -1,35 +1,43 @@
 package placement
 
 import (
+	"cmp"
 	"maps"
 	"slices"
-
-	"k8s.io/apimachinery/pkg/labels"
 
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// Volume describes a volume that needs space on a host.
+// Volume describes a volume that needs a host.
 type Volume struct {
+	// SizeMiB is the space that it needs there, which is 0 in a shared pool.
 	SizeMiB int64
 	// Host has the data, if there is any.
 	Host string
 	// Reserved lists the hosts whose allocation already includes the volume.
 	Reserved []string
-	// Selector matches the hosts of Pool.
-	Pool     string
-	Selector labels.Selector
+	// Pools has those that the host must be able to use: the pool in the spec, and a shared one that still has the data.
+	Pools []atlas.Pool
 }
 
 // DescribeVolume returns what placement needs to know about v.
-func DescribeVolume(r store.Reader, v *atlas.Volume) (d Volume, err error) {
-	d = Volume{SizeMiB: atlas.VolumeMiB(v), Host: v.Status.Host, Pool: v.Spec.StoragePool}
-	if d.Reserved, err = atlas.VolumeHosts(r, v); err != nil {
-		return d, err
+func DescribeVolume(r store.Reader, v *atlas.Volume) (d Volume, _ error) {
+	wanted, wantedErr := atlas.LookupPool(r, v.Spec.StoragePool)
+	present, presentErr := atlas.LookupPool(r, atlas.DataPool(v))
+	counted, countedErr := atlas.TakesHostSpace(r, v)
+	hosts, hostsErr := atlas.VolumeHosts(r, v)
+	d = Volume{Host: v.Status.Host, Pools: []atlas.Pool{wanted}}
+	if present.Shared && present.Name != wanted.Name {
+		d.Pools = append(d.Pools, present)
 	}
-	d.Selector, err = atlas.PoolSelector(r, d.Pool)
-	return d, err
+	if counted || !wanted.Shared {
+		d.SizeMiB = atlas.VolumeMiB(v)
+	}
+	if counted {
+		d.Reserved = hosts
+	}
+	return d, cmp.Or(wantedErr, presentErr, countedErr, hostsErr)
 }
 
 func describeVolumes(r store.Reader, names []string) (list []Volume, _ error) {
@@ -56,13 +64,11 @@ func (v *Volume) unreservedMiB(h *Host) int64 {
 
 // Obstacle returns why h cannot store the volume, or "". A cordoned host still takes the volumes of its VMs.
 func (v *Volume) Obstacle(h *Host) string {
-	switch {
-	case !v.Selector.Matches(h.Labels):
-		return "not in storage pool " + v.Pool
-	case v.unreservedMiB(h) > h.freeDiskMiB():
+	obstacle := poolObstacle(v.Pools, h)
+	if obstacle == "" && !h.hasDisk(v.unreservedMiB(h)) {
 		return "insufficient disk space"
 	}
-	return ""
+	return obstacle
 }
 
 // Choose returns the available host with the most free space that can store the volume, other than
@@ -72,7 +78,7 @@ func (v *Volume) Choose(hosts []Host, avoid []string) string {
 	for i := range hosts {
 		h := &hosts[i]
 		suitable := !slices.Contains(avoid, h.Name) && h.Unavailable == "" && v.Obstacle(h) == ""
-		if suitable && h.freeDiskMiB() > best.freeDiskMiB() {
+		if suitable && (best.Name == "" || h.freeDiskMiB() > best.freeDiskMiB()) {
 			best = h
 		}
 	}
@@ -82,15 +88,26 @@ func (v *Volume) Choose(hosts []Host, avoid []string) string {
 // Hosts returns the region's hosts, sorted by name. The caller must not modify them.
 func (r *Region) Hosts() []Host { return r.hosts }
 
-// poolWithout returns a pool of the VM's volumes that does not include h, or "".
-func (vm *Request) poolWithout(h *Host) string {
-	for _, v := range vm.Volumes {
-		if !v.Selector.Matches(h.Labels) {
-			return v.Pool
+func poolObstacle(pools []atlas.Pool, h *Host) string {
+	for _, pool := range pools {
+		if obstacle := pool.Obstacle(h.Name, h.Labels); obstacle != "" {
+			return obstacle
 		}
 	}
 	return ""
 }
+
+// pools returns those of the VM's boot disk and volumes.
+func (vm *Request) pools() []atlas.Pool {
+	pools := []atlas.Pool{vm.Pool}
+	for _, v := range vm.Volumes {
+		pools = append(pools, v.Pools...)
+	}
+	return pools
+}
+
+// bootDiskMiB returns the space that the boot disk takes on a host.
+func (vm *Request) bootDiskMiB() int64 { return atlas.OnHost(vm.Resources, vm.Pool.Shared).DiskMiB }
 
 // unreservedMiB returns the space that the VM's volumes would add to the allocation of h.
 func (vm *Request) unreservedMiB(h *Host) (mib int64) {

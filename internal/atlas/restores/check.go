@@ -63,6 +63,8 @@ func loadTarget(r store.Reader, restore *atlas.Restore) (*target, error) {
 		return nil, rest.Conflict("virtual machine %q is being deleted; restore a backup once it is gone", name)
 	case vm.Status.State == atlasv1.StateLost:
 		return nil, rest.Conflict(`virtual machine %q is lost; make sure that its host stays off, run "freehold delete vm %[1]s", and then restore a backup`, name)
+	case vm.Status.TargetStoragePool != "":
+		return nil, rest.Conflict("the boot disk of virtual machine %q is moving to storage pool %s; wait for that, or cancel it", name, vm.Status.TargetStoragePool)
 	case isProtected(&vm.Metadata):
 		return nil, resource.ProtectedError("VirtualMachine " + name)
 	}
@@ -126,6 +128,12 @@ func checkGone(r store.Reader, restore *atlas.Restore, source *Source) error {
 		return fmt.Errorf("find the VM of backup %s: %w", restore.Spec.Backup, err)
 	case twin != nil:
 		return rest.Conflict("spec.virtualMachine: the VM still exists as %q; restore that, or create a clone with spec.backup", twin.Name)
+	}
+	switch pool, err := atlas.LookupPool(r, source.StoragePool); {
+	case err != nil:
+		return err
+	case pool.Missing:
+		return rest.Conflict("the VM needs the storage pool %q; create that first, or create a clone with spec.backup in another pool", pool.Name)
 	}
 	renamed, err := atlas.FindUnknownTwin(r, source.vmUID)
 	if err != nil {

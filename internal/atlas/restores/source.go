@@ -15,12 +15,13 @@ import (
 // Source is what the database knows about a backup or snapshot.
 type Source struct {
 	// VM is the name that its VM had.
-	VM        string
-	Resources atlasv1.Resources
-	Network   atlasv1.RoutedNetwork
-	SSHKeys   []string
-	Hardware  atlasv1.Hardware
-	NICs      []atlasv1.CopiedNIC
+	VM          string
+	Resources   atlasv1.Resources
+	StoragePool string
+	Network     atlasv1.RoutedNetwork
+	SSHKeys     []string
+	Hardware    atlasv1.Hardware
+	NICs        []atlasv1.CopiedNIC
 
 	metadata  store.Metadata
 	readiness meta.Readiness
@@ -82,7 +83,7 @@ func lookupSource(r store.Reader, backup, snapshot string) (*Source, error) {
 		}
 		return &Source{
 			VM: b.Spec.VirtualMachine, Resources: b.Status.Resources, Network: b.Status.Network, SSHKeys: b.Status.SSHKeys,
-			Hardware: b.Status.Hardware, NICs: b.Status.NICs,
+			Hardware: b.Status.Hardware, NICs: b.Status.NICs, StoragePool: b.Status.StoragePool,
 			metadata: b.Metadata, readiness: b.Status.Readiness, vmUID: b.Status.VirtualMachineUID, volumes: b.Status.Volumes, backup: b,
 		}, nil
 	}
@@ -91,7 +92,8 @@ func lookupSource(r store.Reader, backup, snapshot string) (*Source, error) {
 		return nil, err
 	}
 	source := &Source{
-		VM: s.Spec.VirtualMachine, Resources: s.Status.Resources, Network: s.Status.Network, Hardware: s.Status.Hardware, NICs: s.Status.NICs,
+		VM: s.Spec.VirtualMachine, Resources: s.Status.Resources, Network: s.Status.Network,
+		Hardware: s.Status.Hardware, NICs: s.Status.NICs, StoragePool: s.Status.StoragePool,
 		metadata: s.Metadata, readiness: s.Status.Readiness, vmUID: s.Status.VirtualMachineUID, volumes: s.Status.Volumes, snapshot: s,
 	}
 	vm, err := vmWithUID(r, source.vmUID)

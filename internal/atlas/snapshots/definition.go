@@ -138,6 +138,8 @@ func admit(c *change) (field.ErrorList, error) {
 		return nil, rest.Conflict("virtual machine %q is being deleted", name)
 	case vm.Status.Restore != "" || atlas.AwaitsRestore(&vm.Metadata):
 		return nil, rest.Conflict("the restore of virtual machine %q has not completed; take the snapshot afterward", name)
+	case vm.Status.TargetStoragePool != "":
+		return nil, rest.Conflict("the boot disk of virtual machine %q is moving to storage pool %s; take the snapshot afterward", name, vm.Status.TargetStoragePool)
 	}
 	others, err := Of(c.Tx, vm)
 	if len(others) >= metalv1.MaxRestorePoints {
@@ -150,7 +152,7 @@ func admit(c *change) (field.ErrorList, error) {
 // bind makes s a snapshot of vm that is yet to be taken.
 func bind(s *atlas.Snapshot, vm *atlas.VM) {
 	s.Spec.VirtualMachine = vm.Name
-	s.Status = atlasv1.VMSnapshotStatus{VirtualMachineUID: vm.UID, Resources: vm.Spec.Resources, Network: vm.Spec.Network}
+	s.Status = atlasv1.VMSnapshotStatus{VirtualMachineUID: vm.UID, Resources: vm.Spec.Resources, StoragePool: vm.Spec.StoragePool, Network: vm.Spec.Network}
 	s.Status.Hardware = atlas.HardwareOf(vm)
 	s.Status.NICs = atlas.CopiedNICs(vm.Spec.NICs, vm.Status.NICs)
 	n := &s.Status.Network

@@ -49,6 +49,9 @@ func planAdoption(r store.Reader, u *unknownVM, mesh netip.Prefix) (*adoption, e
 	if err := a.checkUID(r); err != nil || a.refusal != "" {
 		return a, err
 	}
+	if err := a.checkPool(r); err != nil || a.refusal != "" {
+		return a, err
+	}
 	if err := a.chooseName(r); err != nil || a.refusal != "" {
 		return a, err
 	}
@@ -98,7 +101,7 @@ func derive(seen *metalv1.VM, mesh netip.Prefix) *atlas.VM {
 	d, n := &seen.Desired, &seen.Desired.Network
 	m := &manifest{Name: seen.ID, MeshIPv4: n.MeshIPv4, PublicIPv4: n.PublicIPv4, Spec: atlasv1.VirtualMachineSpec{
 		Resources: atlas.SizeOf(d), DiskLimits: atlasv1.DiskLimits(d.DiskLimits), Power: atlasv1.PowerState(d.Power),
-		Hostname: d.Hostname, SSHKeys: d.SSHKeys, Metadata: d.Metadata,
+		Hostname: d.Hostname, SSHKeys: d.SSHKeys, Metadata: d.Metadata, StoragePool: d.StoragePool,
 		Network: atlasv1.RoutedNetwork{AddressPool: atlasv1.NoAddressPool, Egress: string(n.Egress), PrivateMbps: n.PrivateMbps, PublicMbps: n.PublicMbps},
 	}}
 	for _, a := range d.Volumes {
@@ -130,6 +133,25 @@ func (a *adoption) checkUID(r store.Reader) error {
 	}
 	if len(others) > 0 {
 		a.refusal = fmt.Sprintf("its manifest has the UID of VM %s, so one of the two is restored, copied or forged; delete the one that you do not want", others[0].Name)
+	}
+	return nil
+}
+
+// checkPool gives the VM the storage pool that has its disk or is getting it, and refuses if the database lacks that.
+// The manifest may name another, because it precedes a move and its cancellation.
+func (a *adoption) checkPool(r store.Reader) error {
+	shared := cmp.Or(copyTarget(a.seen), a.seen.Desired.StoragePool)
+	a.vm.Spec.StoragePool = cmp.Or(shared, a.vm.Spec.StoragePool)
+	switch pool, err := atlas.LookupPool(r, a.vm.Spec.StoragePool); {
+	case err != nil:
+		return err
+	case pool.Missing:
+		a.refusal = fmt.Sprintf("storage pool %s does not exist; create it first", pool.Name)
+	case pool.Shared && shared == "":
+		a.vm.Spec.StoragePool = ""
+		a.notes = append(a.notes, "its boot disk stays on its host, and does not move to storage pool "+pool.Name)
+	case pool.OnHosts() != shared:
+		a.refusal = fmt.Sprintf("its disk is not in storage pool %s; create that pool again with its original driver", pool.Name)
 	}
 	return nil
 }
@@ -184,6 +206,7 @@ func (a *adoption) carryOut(tx store.Tx, host *atlas.Host) error {
 	vm.Status.Host = host.Name
 	vm.Status.AdoptedAt = time.Now().UTC()
 	vm.Status.Restarts = vm.Spec.Restarts
+	vm.Status.TargetStoragePool = copyTarget(a.seen)
 	vm.Status.Manifest.Sequence = a.seen.ManifestSequence
 	observe(vm, a.seen)
 	inProgress(vm).apply(vm)

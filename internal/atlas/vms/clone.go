@@ -35,7 +35,7 @@ func inherit(c *change) (base atlasv1.VirtualMachineSpec, _ error) {
 		s.SSHKeys = source.SSHKeys
 		c.New.Annotations[atlasv1.AnnotationSSHKeysFrom] = "vm/" + source.VM
 	}
-	return atlasv1.VirtualMachineSpec{Resources: source.Resources, Network: source.Network}, nil
+	return atlasv1.VirtualMachineSpec{Resources: source.Resources, StoragePool: source.StoragePool, Network: source.Network}, nil
 }
 
 // withNICsOf returns a VM that has only the bridged interfaces of source, without MAC addresses.

@@ -28,6 +28,8 @@ type Config struct {
 	// UserData returns the complete user data of a VM that has spec.streamNode. It is called before
 	// each attempt to create the VM on its host.
 	UserData func(ctx context.Context, vm *atlas.VM, host *atlas.Host) ([]byte, error)
+	// Erase erases the disk of a deleted VM in a shared storage pool.
+	Erase atlas.Erase
 	// Ownership, if set, returns why only the object that a VM belongs to may delete it, or "". It is
 	// called inside transactions, also for VMs that are not stored.
 	Ownership func(ctx context.Context, r store.Reader, vm *atlas.VM) (string, error)

@@ -11,8 +11,8 @@ import (
 	"freehold.dev/freehold/internal/atlas/volumes"
 )
 
-// converge sends the host each part of the spec that it lacks.
-func (r *run) converge(ctx context.Context, seen *metalv1.VM) (v verdict, err error) {
+// converge sends the host each part of the spec that it lacks. pool is the storage pool in the spec.
+func (r *run) converge(ctx context.Context, seen *metalv1.VM, pool atlas.Pool) (v verdict, err error) {
 	vm := r.vm
 	addressWait, err := r.advanceAddress(ctx, seen)
 	if err != nil {
@@ -45,8 +45,12 @@ func (r *run) converge(ctx context.Context, seen *metalv1.VM) (v verdict, err er
 	}
 	releaseNICs(vm, seen, devices)
 	lacksDevice := devices.wait.reason != ""
-	hostLacksSpec := lacksDevice || volumesChanged || decide(vm, &seen.Desired, network, devices, false) != doNothing
+	hostLacksSpec := lacksDevice || vm.Status.TargetStoragePool != "" || volumesChanged || decide(vm, &seen.Desired, network, devices, false) != doNothing
 	if err := r.publish(ctx, seen, hostLacksSpec); err != nil {
+		return v, err
+	}
+	moving, err := r.moveDisk(ctx, seen, pool)
+	if err != nil {
 		return v, err
 	}
 	if volumesChanged {
@@ -56,8 +60,8 @@ func (r *run) converge(ctx context.Context, seen *metalv1.VM) (v verdict, err er
 	}
 	for {
 		observe(vm, seen)
-		next := decide(vm, &seen.Desired, network, devices, blocked != nil)
-		if boots(next, &seen.Desired) && (lacksDevice || atlas.AwaitsRestore(&vm.Metadata)) {
+		next := decide(vm, &seen.Desired, network, devices, blocked != nil || moving != nil)
+		if boots(next, &seen.Desired) && (lacksDevice || moving != nil || atlas.AwaitsRestore(&vm.Metadata)) {
 			break
 		}
 		preparing := seen.Restore != nil && seen.Restore.State == metalv1.RestorePreparing
@@ -99,7 +103,7 @@ func (r *run) converge(ctx context.Context, seen *metalv1.VM) (v verdict, err er
 			sent = append(sent, next)
 		}
 	}
-	vm.Status.Manifest.Pending = blocked != nil || refused != nil || deferred != nil || lacksDevice
+	vm.Status.Manifest.Pending = blocked != nil || refused != nil || deferred != nil || lacksDevice || moving != nil
 	if err := r.refreshDiscs(ctx, seen, devices); err != nil {
 		return v, err
 	}
@@ -109,6 +113,8 @@ func (r *run) converge(ctx context.Context, seen *metalv1.VM) (v verdict, err er
 	v = readinessWithVolumes(vm, seen, deferred, cmp.Or(refused, set.Unattached(seen.Desired.Volumes)))
 	changed := len(sent) > 0 || (volumesChanged && refused == nil)
 	switch {
+	case moving != nil:
+		return *moving, nil
 	case addressWait.reason != "" && (seen.Observed.Error == nil || addressTaken(&seen.Observed)):
 		return addressWait, nil
 	case addressTaken(&seen.Observed):

@@ -20,16 +20,20 @@ func (r *run) create(ctx context.Context) (verdict, error) {
 	vm := r.vm
 	vm.Status.State = atlasv1.StateCreating
 	var source origin
+	var pool atlas.Pool
 	err := r.cfg.Store.View(ctx, func(v store.Reader) (err error) {
 		// Another leader may have deleted the VM before this run set its fence. A later deletion replaces the fence.
 		if err := r.checkUnchanged(v); err != nil {
 			return err
 		}
+		if pool, err = atlas.LookupPool(v, vm.Spec.StoragePool); err != nil {
+			return err
+		}
 		source, err = originOf(v, vm)
 		return err
 	})
-	if err != nil || source.wait.reason != "" {
-		return source.wait, err
+	if wait := cmp.Or(source.wait, awaitPool(pool)); err != nil || wait.reason != "" {
+		return wait, err
 	}
 	source.content.Firmware = cmp.Or(vm.Status.Hardware.Firmware, source.content.Firmware)
 	source.content.Architecture = cmp.Or(source.content.Architecture, r.host.Status.Registration.Architecture)
@@ -62,7 +66,7 @@ func (r *run) create(ctx context.Context) (verdict, error) {
 		Image: r.cfg.ImageSpec(source.content, r.host), Hostname: vm.Spec.Hostname, SSHKeys: vm.Spec.SSHKeys,
 		UserData: vm.Spec.UserData, UserDataBase64: vm.Spec.UserDataBase64, Metadata: vm.Spec.Metadata,
 		Network: addresses.NetworkSpec(vm, r.cfg.Mesh), Power: metalv1.PowerState(vm.Spec.Power), Volumes: attachments,
-		Identity: source.identity, Devices: devices.devices, CDs: r.signedDiscs(devices),
+		Identity: source.identity, Devices: devices.devices, CDs: r.signedDiscs(devices), StoragePool: pool.OnHosts(),
 	}
 	if atlas.AwaitsRestore(&vm.Metadata) {
 		spec.Power = metalv1.PowerStopped
@@ -92,7 +96,7 @@ func (r *run) create(ctx context.Context) (verdict, error) {
 		return verdict{}, err
 	}
 	vm.Status.Restarts = vm.Spec.Restarts
-	return r.converge(ctx, seen)
+	return r.converge(ctx, seen, pool)
 }
 
 func computeOf(size atlasv1.Resources) metalv1.Compute {

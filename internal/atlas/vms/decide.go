@@ -30,6 +30,7 @@ const (
 	reasonLost            = "Lost"
 	reasonDiffers         = "Differs"
 	reasonMigrating       = "Migrating"
+	reasonMovingDisk      = "MovingDisk"
 	reasonResizeBlocked   = "ResizeBlocked"
 	reasonBootFailed      = atlasv1.ReasonBootFailed
 	reasonPoweredOff      = "PoweredOff"
@@ -61,7 +62,7 @@ type verdict struct {
 	pace            pace
 	// createFailed is set if the VM has never run, and another host might succeed in creating it.
 	createFailed bool
-	// progress is that of the download that the VM waits for, or nil.
+	// progress is that of the transfer that the VM waits for, or nil.
 	progress *atlasv1.Progress
 }
 
@@ -114,6 +115,7 @@ func needsResize(vm *atlas.VM, d *metalv1.Desired) bool {
 func observe(vm *atlas.VM, seen *metalv1.VM) {
 	s, d, o := &vm.Status, &seen.Desired, &seen.Observed
 	s.ID = seen.ID
+	s.SharedDisk = d.StoragePool != ""
 	s.Volumes = attachedNames(&vm.Spec, d)
 	observeDevices(vm, seen)
 	s.State = stateOf(o)

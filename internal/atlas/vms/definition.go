@@ -54,7 +54,7 @@ func Definition(mesh netip.Prefix) *resource.Definition[atlasv1.VirtualMachineSp
 			IgnoredAnnotations: []string{atlasv1.AnnotationSSHKeysFrom},
 			Health: summary.Rules{
 				reasonHostUnreachable: meta.HealthFailing, reasonHostError: meta.HealthFailing, reasonUnschedulable: meta.HealthFailing,
-				reasonAddressInUse:    meta.HealthFailing,
+				reasonAddressInUse: meta.HealthFailing, reasonPoolNotReady: meta.HealthFailing,
 				reasonRestartRequired: meta.HealthWarning,
 				reasonSSHKeysPending:  meta.HealthWarning,
 			},
@@ -66,6 +66,7 @@ func Definition(mesh netip.Prefix) *resource.Definition[atlasv1.VirtualMachineSp
 				{Name: "CPU", JSONPath: "{.spec.cpuMillicores}", Format: meta.FormatMillicores},
 				{Name: "MEMORY", JSONPath: "{.spec.memoryMiB}", Format: meta.FormatMebibytes},
 				{Name: "DISK", JSONPath: "{.spec.diskMiB}", Format: meta.FormatMebibytes},
+				{Name: "POOL", JSONPath: "{.spec.storagePool}", Default: atlasv1.DefaultStoragePool, Wide: true},
 				{Name: "MIGRATION", JSONPath: "{.status.migration}", Wide: true},
 				{Name: "IMAGE", JSONPath: "{.spec.image}{.spec.snapshot}{.spec.backup}", Wide: true},
 				{Name: "NETWORK", JSONPath: "{.spec.network.name}", Wide: true},
@@ -201,6 +202,7 @@ func setDefaults(_ context.Context, c *change) error {
 	s.CPUMillicores = cmp.Or(s.CPUMillicores, base.CPUMillicores, defaultCPUMillicores)
 	s.MemoryMiB = cmp.Or(s.MemoryMiB, base.MemoryMiB, defaultMemoryMiB)
 	s.DiskMiB = cmp.Or(s.DiskMiB, base.DiskMiB, defaultDiskMiB)
+	s.StoragePool = cmp.Or(s.StoragePool, base.StoragePool)
 	s.Power = cmp.Or(s.Power, base.Power, atlasv1.PowerRunning)
 	s.Restarts = cmp.Or(s.Restarts, base.Restarts)
 	s.Hostname = cmp.Or(s.Hostname, base.Hostname, c.New.Name)

@@ -176,6 +176,9 @@ func changedFinding(vm *atlas.VM, m *manifest, seen *metalv1.VM) *meta.Finding {
 	default:
 		f.Enforce = meta.Outcome{Description: "apply the spec in the database to the VM", Consequences: interruptions(vm.Name, &vm.Spec, d.Power, restarts)}
 		f.Enforce.Description += describeDetached(&vm.Spec, d)
+		if d.StoragePool != "" && d.StoragePool != vm.Spec.StoragePool {
+			f.Enforce.Description += "; its boot disk stays in storage pool " + d.StoragePool
+		}
 		if computeOf(vm.Spec.Resources) != computeOf(atlas.SizeOf(d)) {
 			f.Enforce.Description += "; CPU and memory change at its next start"
 		}
@@ -205,6 +208,11 @@ func missingFinding(vm *atlas.VM, owned string) meta.Finding {
 		f.Accept = meta.Outcome{
 			Description:  "delete the VM from the database",
 			Consequences: []meta.Consequence{{Effect: meta.EffectDelete, Kind: kind, Name: vm.Name, Message: "its name and addresses become free"}},
+		}
+		copied := cmp.Or(vm.Status.TargetStoragePool, vm.Status.FormerStoragePool)
+		if vm.Status.SharedDisk || copied != "" {
+			kept := atlas.KeptInCeph(cmp.Or(copied, vm.Spec.StoragePool), metalv1.VMNamespace(vm.Status.ID))
+			f.Accept.Description += "; " + kept + ", unless you delete the VM instead"
 		}
 	}
 	return f

@@ -148,12 +148,15 @@ func (r *run) publish(ctx context.Context, seen *metalv1.VM, hostLacksSpec bool)
 	return err
 }
 
-// keepIdentity overwrites the user data of m, and the parts that tie vm to its host and its network.
+// keepIdentity overwrites the user data of m, and the parts that tie vm to its host and network.
 // They cannot change, but another server may have chosen others when it adopted the VM.
 func (m *manifest) keepIdentity(vm *atlas.VM) {
 	m.Spec.UserData = vm.Spec.UserData
 	m.Spec.UserDataBase64 = vm.Spec.UserDataBase64
 	m.Spec.Network.Name = vm.Spec.Network.Name
+	if atlas.PoolName(m.Spec.StoragePool) == atlas.PoolName(vm.Spec.StoragePool) {
+		m.Spec.StoragePool = vm.Spec.StoragePool // the default has two spellings
+	}
 	delete(m.Annotations, atlasv1.AnnotationID)
 	if id := vm.Annotations[atlasv1.AnnotationID]; id != "" {
 		m.Annotations = labels.Merge(m.Annotations, labels.Set{atlasv1.AnnotationID: id})

@@ -15,7 +15,7 @@ func (r *run) missing(ctx context.Context) (verdict, error) {
 	s := &r.vm.Status
 	wasOnHost := r.isVerified(r.vm) || r.lastVerdict().reason == reasonDeleting
 	if r.vm.Deleting() && wasOnHost {
-		return verdict{}, r.updateAndRequeue(ctx, finalize)
+		return r.finishDeletion(ctx)
 	}
 	r.setVerified(r.vm.Name, "")
 	reportsWait, err := r.awaitReports(ctx) // before findCopies, which reads the reports
@@ -43,12 +43,16 @@ func (r *run) missing(ctx context.Context) (verdict, error) {
 	}
 	switch {
 	case r.vm.Deleting():
-		return verdict{}, r.updateAndRequeue(ctx, finalize)
+		return r.finishDeletion(ctx)
 	case s.Host == "":
 		return waiting(paceIdle, meta.ReasonReconciling, "waiting to be placed"), nil // the report of it was out of date
 	case r.host == nil:
 		s.State = atlasv1.StateLost
-		return stalled(paceIdle, reasonLost, "host %s was removed; join it again to recover the VM, or delete the VM", s.Host), r.clearDifference(ctx)
+		v := stalled(paceIdle, reasonLost, "host %s was removed; join it again to recover the VM, or delete the VM", s.Host)
+		if s.SharedDisk {
+			v.message += "; until then, its disk is intact in storage pool " + r.vm.Spec.StoragePool
+		}
+		return v, r.clearDifference(ctx)
 	case r.relocating():
 		return verdict{}, r.updateAndRequeue(ctx, finishRelocation)
 	case s.ID != "":
@@ -100,6 +104,7 @@ func (r *run) follow(ctx context.Context, found copies) error {
 		vm.Status.Host = name
 		vm.Status.ID = r.id
 		vm.Status.Reservations = nil
+		vm.Status.SharedDisk = seen.Desired.StoragePool != ""
 		vm.Status.LastMigrationID = "" // if that migration still locks this copy, it is stale and must stay locked
 		atlas.Reserve(vm, name, atlas.SizeOf(&seen.Desired))
 		return atlas.SaveHost(tx, host)

@@ -214,7 +214,19 @@ func (r *run) step(ctx context.Context) (verdict, error) {
 	if err := r.discardAbandonedRestore(ctx, seen); err != nil {
 		return verdict{}, err
 	}
-	return r.converge(ctx, seen)
+	pool, err := r.recordMove(ctx, seen)
+	if err != nil {
+		return verdict{}, err
+	}
+	erasing, err := r.eraseAbandoned(ctx)
+	if err != nil {
+		return verdict{}, err
+	}
+	v, err := r.converge(ctx, seen, pool)
+	if erasing {
+		v.pace = paceFast
+	}
+	return v, err
 }
 
 // unlock ends a migration on a host that was force-removed during it and has rejoined. The migration

@@ -1,6 +1,7 @@
 package vms
 
 import (
+	"cmp"
 	"fmt"
 	"net/netip"
 	"slices"
@@ -61,6 +62,9 @@ func (m *manifest) withoutUnapplied(vm *atlas.VM, seen *metalv1.VM, mesh netip.P
 	spec.DiskLimits = actual.DiskLimits
 	spec.SSHKeys = actual.SSHKeys
 	spec.Metadata = actual.Metadata
+	if target := vm.Status.TargetStoragePool; target != "" && target == spec.StoragePool {
+		spec.StoragePool = cmp.Or(copyTarget(seen), actual.StoragePool)
+	}
 	if !slices.Equal(atlas.VolumeNames(spec), atlas.VolumeNames(&actual)) {
 		spec.Volumes = actual.Volumes
 	}

@@ -123,6 +123,7 @@ type sizeRequest struct {
 	atlasv1.Resources
 	atlasv1.Placement
 	architecture string
+	pool         string
 	volumes      string
 	devices      string
 }
@@ -177,16 +178,12 @@ func (b *batch) place(vm *atlas.VM) (v verdict, err error) {
 	if plan.wait.reason != "" {
 		return plan.wait, nil
 	}
-	if len(s.Volumes) > 0 {
-		set, err := volumes.Of(b.tx, vm)
-		if err != nil {
-			return v, err
-		}
-		if w := set.Unplaceable(); w != nil {
-			return awaitVolume(w), nil
-		}
+	if v, err = b.awaitDisks(vm); err != nil || v.reason != "" {
+		return v, err
 	}
-	size := sizeRequest{s.Resources, s.Placement, source.content.Architecture, strings.Join(atlas.VolumeNames(s), ","), fmt.Sprint(vm.Status.Hardware, s.NICs)}
+	size := sizeRequest{
+		s.Resources, s.Placement, source.content.Architecture, s.StoragePool, strings.Join(atlas.VolumeNames(s), ","), fmt.Sprint(vm.Status.Hardware, s.NICs),
+	}
 	address := addressRequest{s.Network.Name, s.Network.AddressPool, s.Network.ReservedAddress}
 	v = cmp.Or(b.failures[size], b.failures[address])
 	if v.reason != "" {
@@ -220,6 +217,27 @@ func (b *batch) place(vm *atlas.VM) (v verdict, err error) {
 	vm.Status.State = atlasv1.StateCreating
 	vm.Status.Restarts = s.Restarts
 	return inProgress(vm), err
+}
+
+// awaitDisks returns why the storage of vm makes it too early to choose a host, or the zero verdict.
+func (b *batch) awaitDisks(vm *atlas.VM) (verdict, error) {
+	pool, err := atlas.LookupPool(b.tx, vm.Spec.StoragePool)
+	if err != nil || pool.Unready != "" || len(vm.Spec.Volumes) == 0 {
+		return awaitPool(pool), err
+	}
+	set, err := volumes.Of(b.tx, vm)
+	if err != nil {
+		return verdict{}, err
+	}
+	if w := set.Unplaceable(); w != nil {
+		return awaitVolume(w), nil
+	}
+	for _, name := range set.Pools() {
+		if pool, err := atlas.LookupPool(b.tx, name); err != nil || pool.Unusable() != "" {
+			return awaitPool(pool), err
+		}
+	}
+	return verdict{}, nil
 }
 
 // originOf reads each image only once.

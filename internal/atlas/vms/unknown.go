@@ -185,6 +185,9 @@ func (c *Controller) examine(ctx context.Context, host *atlas.Host, id string) (
 	if u.seen, err = client.GetVM(ctx, id); err != nil {
 		return nil, err
 	}
+	if u.seen.ID != id { // it would be adopted with the ID, and so the shared disk, of another VM
+		return nil, errors.New("the host has responded with another VM")
+	}
 	if u.seen.ManifestSequence > 0 {
 		stored, err := client.GetManifest(ctx, id)
 		if err != nil {
@@ -283,6 +286,13 @@ func (u *unknownVM) deletion(owned string) meta.Outcome {
 		return meta.Outcome{Refusal: "the VM is protected; adopt it, remove its annotation " + meta.AnnotationProtected + " and delete it"}
 	case owned != "":
 		return meta.Outcome{Refusal: "adopt the VM first: " + owned}
+	case u.seen.Desired.StoragePool != "":
+		// Only the host says that the disk is this VM's, and another installation may be using it.
+		kept := atlas.KeptInCeph(u.seen.Desired.StoragePool, metalv1.VMNamespace(u.seen.ID))
+		return meta.Outcome{
+			Description:  fmt.Sprintf("delete the VM from host %s; to erase its disk too, adopt and delete it instead", u.host),
+			Consequences: []meta.Consequence{{Effect: meta.EffectDelete, Kind: kind, Name: u.seen.ID, Message: kept}},
+		}
 	}
 	return meta.Outcome{
 		Description:  "delete the VM from host " + u.host,

@@ -65,12 +65,13 @@ func validate(c *change, mesh netip.Prefix) (field.ErrorList, error) {
 	if c.Old != nil {
 		addressErrs, err := addresses.AdmitChange(c.Tx, c.Old, c.New)
 		attachedErrs, attachedErr := validateAttached(c.Tx, c.Old, s)
-		return slices.Concat(errs, validateUpdate(s, c.Old), addressErrs, attachedErrs), cmp.Or(err, attachedErr)
+		poolErrs, poolErr := admitPoolChange(c)
+		return slices.Concat(errs, validateUpdate(s, c.Old), addressErrs, attachedErrs, poolErrs), cmp.Or(err, attachedErr, poolErr)
 	}
 	if err := warnOfBridgedName(c); err != nil {
 		return nil, err
 	}
-	for _, check := range []func(store.Reader, *atlas.VM) (field.ErrorList, error){checkNotUnknown, validateSource, addresses.Admit} {
+	for _, check := range []func(store.Reader, *atlas.VM) (field.ErrorList, error){checkNotUnknown, validateSource, validatePool, addresses.Admit} {
 		more, err := check(c.Tx, c.New)
 		if err != nil {
 			return nil, err

@@ -146,6 +146,7 @@ func (r *run) readManifest(ctx context.Context, seen *metalv1.VM) (*manifest, er
 	m := decodeManifest(stored.Data)
 	if m != nil {
 		m.keepIdentity(r.vm)
+		m.Spec.StoragePool = cmp.Or(seen.Desired.StoragePool, m.Spec.StoragePool) // a cancellation may have come too late
 	}
 	return m, nil
 }
@@ -212,7 +213,8 @@ func (r *run) takeOver(tx store.Tx, vm *atlas.VM, m *manifest) error {
 // resume makes the database the authority on a VM again. m is nil if the manifest cannot be read.
 func (r *run) resume(tx store.Tx, vm *atlas.VM, m *manifest, seen *metalv1.VM) error {
 	vm.Status.Manifest = atlasv1.ManifestStatus{Sequence: seen.ManifestSequence}
-	vm.Status.AddressUnused = false // the guest may have run with it since the backup
+	vm.Spec.StoragePool = cmp.Or(seen.Desired.StoragePool, vm.Spec.StoragePool) // a disk cannot leave a shared pool
+	vm.Status.AddressUnused = false                                             // the guest may have run with it since the backup
 	vm.Status.Restarts = vm.Spec.Restarts
 	if m != nil {
 		vm.Spec.Restarts = max(vm.Spec.Restarts, m.Spec.Restarts)

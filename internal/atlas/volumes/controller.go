@@ -26,6 +26,8 @@ type Config struct {
 	Connect atlas.Connect
 	// Hold returns why the stored spec of a VM may be out of date, or "". No volume is brought to such a VM.
 	Hold func(*atlas.VM) string
+	// Erase erases the data that a volume leaves in a shared storage pool.
+	Erase atlas.Erase
 }
 
 const (
@@ -83,10 +85,27 @@ func (c *Controller) Add(m *reconcile.Manager) error {
 			},
 		}),
 		m.Add(reconcile.Controller{
+			Name: "volume-pools", Reconciler: reconcile.Func(c.wakePool), Sources: []reconcile.Source{{Query: store.Query{Kind: atlas.StoragePools.Kind.Name}}},
+		}),
+		m.Add(reconcile.Controller{
 			Name: hostController, Reconciler: reconcile.Func(c.reconcileHost), Workers: 8, Debounce: minPoll, Resync: time.Minute, BackoffMax: maxPoll,
 			Sources: []reconcile.Source{{Query: store.Query{Kind: atlas.Hosts.Kind.Name}}, unknown},
 		}),
 	)
+}
+
+// wakePool queues the volumes of a pool that has an outage. They then poll until it has ended.
+func (c *Controller) wakePool(ctx context.Context, name string) (reconcile.Result, error) {
+	return reconcile.Result{}, c.cfg.Store.View(ctx, func(r store.Reader) error {
+		if pool, err := atlas.LookupPool(r, name); err != nil || !pool.Outage {
+			return err
+		}
+		found, err := atlas.FindVolumes(r, atlas.ByPool, name)
+		for _, v := range found {
+			c.wake(volumeController, v.Name)
+		}
+		return err
+	})
 }
 
 func volumesOfVM(e store.Event) []string {
@@ -114,7 +133,8 @@ func (c *Controller) Observe(host string, list []metalv1.Volume) {
 
 func equalReports(a, b metalv1.Volume) bool {
 	sameSize := a.SizeMiB == b.SizeMiB && a.AttachedMiB == b.AttachedMiB
-	return sameSize && a.State == b.State && a.VirtualMachineID == b.VirtualMachineID && (a.Error == nil) == (b.Error == nil)
+	samePool := a.StoragePool == b.StoragePool
+	return sameSize && samePool && a.State == b.State && a.VirtualMachineID == b.VirtualMachineID && (a.Error == nil) == (b.Error == nil)
 }
 
 // reported returns the state of the volume with the given ID on each host that reports it.

@@ -29,6 +29,8 @@ type facts struct {
 
 	// hosts has at least those that the volume, its copies and its user are on, unless they were removed.
 	hosts map[string]*atlas.Host
+	// pools has the storage pools that the volume names, and the default one.
+	pools map[string]atlas.Pool
 	// candidates and need are set only if the volume may need another host.
 	candidates []placement.Host
 	need       placement.Volume
@@ -53,9 +55,13 @@ func (f *facts) silent(host string) bool {
 	return !responded && f.hosts[host] != nil
 }
 
-// has reports whether host has a copy in one of the states.
+// has reports whether host has a copy in one of the states. One that is changing its pool counts as ready.
 func (f *facts) has(host string, states ...metalv1.VolumeState) bool {
-	return f.copies[host] != nil && slices.Contains(states, f.copies[host].State)
+	seen := f.copies[host]
+	if seen != nil && seen.State == metalv1.VolumeCopying {
+		return slices.Contains(states, metalv1.VolumeReady)
+	}
+	return seen != nil && slices.Contains(states, seen.State)
 }
 
 // hostsWith returns the hosts that have a copy in one of the states, sorted.
@@ -107,7 +113,7 @@ func (d *decision) next() step {
 		return d.awaitHost(s.Host)
 	case d.silent(s.Host):
 		s.State = atlasv1.VolumeUnknown
-		return unreachable(s.Host)
+		return d.reassure(unreachable(s.Host))
 	case !d.has(s.Host, metalv1.VolumeReady, metalv1.VolumeMigrating, metalv1.VolumeExported):
 		return d.missing()
 	}
@@ -130,6 +136,14 @@ func (d *decision) next() step {
 	compared := s.Host == d.volume.Status.Host
 	if compared && own.Manifest != encodeManifest(d.volume, manifestOf(own).Sequence) {
 		return next.send(doPublish, s.Host)
+	}
+	return next
+}
+
+// reassure adds to the message of next that the data of a shared volume does not depend on its host.
+func (d *decision) reassure(next step) step {
+	if pool := d.status.StoragePool; d.pools[pool].Shared && d.status.ID != "" {
+		next.message += "; the data is intact in storage pool " + pool
 	}
 	return next
 }
@@ -166,8 +180,10 @@ func (d *decision) locate() string {
 	if d.inUseOn(s.Host) || d.volume.Deleting() {
 		return s.Host
 	}
+	// The volume's host gets the key of a shared volume, so a host must not become that by its own word.
+	shared := d.pools[s.StoragePool].Shared
 	for _, host := range d.hostsWith(metalv1.VolumeReady, metalv1.VolumeMigrating) {
-		if d.inUseOn(host) && !d.abandoned(host) {
+		if d.inUseOn(host) && !d.abandoned(host) && (!shared || atlas.MayHold(d.holders[host], d.volume)) {
 			return host
 		}
 	}
@@ -213,6 +229,7 @@ func (d *decision) observe(own *metalv1.Volume) {
 	s := &d.status
 	s.ID = own.ID
 	s.SizeMiB = own.SizeMiB
+	d.observePool(own)
 	// Each change costs a write to the store, so ignore small ones.
 	change := own.UsedMiB - s.UsedMiB
 	if max(change, -change) > s.UsedMiB/20 {
@@ -227,7 +244,7 @@ func (d *decision) observe(own *metalv1.Volume) {
 	}
 	arriving := own.State == metalv1.VolumeMigrating // it was attached on the source
 	switch {
-	case own.State == metalv1.VolumeExported:
+	case own.State == metalv1.VolumeExported || own.State == metalv1.VolumeCopying:
 		s.State = atlasv1.VolumeMoving
 	case own.VirtualMachineID == "":
 		s.State = atlasv1.VolumeDetached
@@ -271,15 +288,22 @@ func (d *decision) missing() step {
 	case len(s.StrayCopies) > 0:
 		return stalled(reasonLost, "the volume is not where the database has it, but %s", d.strayHint())
 	case removed:
-		return stalled(reasonLost, "host %s was removed; join it again to recover the volume, or delete the volume", s.Host)
+		return d.reassure(stalled(reasonLost, "host %s was removed; join it again to recover the volume, or delete the volume", s.Host))
 	}
-	return stalled(reasonLost, "no host has the volume any more; join the host that has it, or delete the volume")
+	next := stalled(reasonLost, "no host has the volume any more; join the host that has it, or delete the volume")
+	if d.pools[s.StoragePool].Shared {
+		next.message += ", which erases any data that is still in storage pool " + s.StoragePool
+	}
+	return next
 }
 
 // settled returns the step of a volume that needs nothing from its host.
 func (d *decision) settled() step {
 	if atlas.AwaitsRestore(&d.volume.Metadata) {
 		return notRestored(d.volume)
+	}
+	if pool := d.pools[d.status.StoragePool]; pool.Outage || pool.Missing {
+		return waiting(reasonPoolNotReady, "%s", pool.Unready)
 	}
 	return step{ready: true}
 }
@@ -294,6 +318,13 @@ func (d *decision) allocate() step {
 	chosen := s.Host
 	s.Host = ""
 	s.State = atlasv1.VolumeUnallocated
+	if s.StoragePool != d.volume.Spec.StoragePool && s.FormerStoragePool == "" {
+		d.leave(s.StoragePool) // an earlier attempt may have left a namespace
+		s.StoragePool = ""
+	}
+	if s.FormerStoragePool != "" && d.doubt == "" {
+		return d.awaitErasure()
+	}
 	if d.user == nil {
 		return d.settled()
 	}
@@ -307,25 +338,37 @@ func (d *decision) allocate() step {
 	if blocked.reason != "" {
 		return blocked
 	}
+	pool := d.wantedPool()
+	if pool.Unready != "" {
+		return waiting(reasonPoolNotReady, "%s", pool.Unready)
+	}
 	s.Host = d.user.Status.Host
+	s.StoragePool = d.volume.Spec.StoragePool
 	next := waiting(reasonAttaching, "creating the volume on host %s", s.Host)
 	if s.Host != chosen {
 		return next
 	}
+	next.pool = pool.OnHosts()
 	return next.send(doCreate, s.Host)
+}
+
+// candidate returns the entry of a host that exists.
+func (f *facts) candidate(host string) *placement.Host {
+	return &f.candidates[slices.IndexFunc(f.candidates, func(h placement.Host) bool { return h.Name == host })]
 }
 
 // checkUserHost returns why the volume cannot be brought to the host of its user, or the zero step.
 func (d *decision) checkUserHost() step {
 	host := d.user.Status.Host
-	i := slices.IndexFunc(d.candidates, func(h placement.Host) bool { return h.Name == host })
-	switch obstacle := d.need.Obstacle(&d.candidates[i]); {
+	switch obstacle := d.need.Obstacle(d.candidate(host)); {
 	case !atlas.HostResponds(d.hosts[host]):
 		return unreachable(host)
 	case d.user.Status.Migration != "":
 		return waiting(reasonAttaching, "waiting for migration %s to end", d.user.Status.Migration)
 	case d.hold != "":
 		return waiting(reasonAttaching, "VM %s: %s", d.user.Name, d.hold)
+	case d.wantedPool().Unusable() != "":
+		return waiting(reasonPoolNotReady, "%s", d.wantedPool().Unusable())
 	case obstacle != "":
 		return cannotStore(host, obstacle)
 	}
@@ -337,9 +380,10 @@ func (d *decision) converge(own *metalv1.Volume) step {
 	s := &d.status
 	detached := s.State == atlasv1.VolumeDetached
 	switch {
-	case d.volume.Deleting() && meta.Protected(d.volume.Annotations): // the database had lost the protection
-		return stalled(reasonDeleting, "the volume has turned out to be protected; to erase it, remove its annotation %s; "+
-			"to keep it, remove its finalizer by force and adopt it again", meta.AnnotationProtected)
+	case d.volume.Deleting() && isProtected(d.volume): // the database had lost the protection
+		return protectedDeletion()
+	case own.State == metalv1.VolumeCopying:
+		return d.followCopy(own)
 	case detached && d.volume.Deleting():
 		hosts := append(d.leftovers(), s.Host)
 		return d.deleting().send(doDelete, hosts[0])
@@ -349,6 +393,8 @@ func (d *decision) converge(own *metalv1.Volume) step {
 		return waiting(reasonDetaching, "waiting for VM %s to release the volume%s", s.VirtualMachine, troubleOf(d.holders[s.Host]))
 	case detached && d.contested():
 		return stalled(reasonDiffers, "the volume is not attached or moved, because %s", d.strayHint())
+	case detached && changesPool(&atlas.Volume{Spec: d.volume.Spec, Status: *s}):
+		return d.changePool(own)
 	case detached && d.user != nil && d.user.Status.Host != s.Host:
 		return d.moveToUser()
 	case detached && d.user != nil:
@@ -363,6 +409,8 @@ func (d *decision) converge(own *metalv1.Volume) step {
 		return waiting(reasonAttaching, "waiting for the VM on host %s to attach the volume", s.Host)
 	case !detached && own.State == metalv1.VolumeReady && own.AttachedMiB < own.SizeMiB:
 		return d.growing()
+	case detached && s.FormerStoragePool != "":
+		return d.awaitErasure()
 	}
 	return d.settled()
 }
@@ -388,7 +436,7 @@ func (d *decision) grow(own *metalv1.Volume) step {
 	switch holder := d.holders[host]; {
 	case own.State == metalv1.VolumeMigrating || (holder != nil && holder.Status.Migration != ""):
 		return waiting(reasonGrowing, "the volume grows once the migration of VM %s has ended", d.status.VirtualMachine)
-	case d.volume.Spec.SizeMiB-own.SizeMiB > freeMiB(d.hosts[host]):
+	case own.StoragePool == "" && d.volume.Spec.SizeMiB-own.SizeMiB > atlas.FreeDiskMiB(d.hosts[host]):
 		return growthBlocked(host)
 	}
 	return d.growing().send(doGrow, host)

@@ -7,8 +7,6 @@ import (
 	"testing"
 	"time"
 
-	"k8s.io/apimachinery/pkg/labels"
-
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	"freehold.dev/freehold/api/meta"
 	metalv1 "freehold.dev/freehold/api/metal"
@@ -21,8 +19,8 @@ import (
 // that host's copy, "" for none, "down" or "removed".
 func factsWith(a, b metalv1.VolumeState) *facts {
 	f := &facts{
-		volume: &atlas.Volume{Spec: atlasv1.VolumeSpec{SizeMiB: 64}, Status: atlasv1.VolumeStatus{Host: "a", ID: "id"}},
-		copies: map[string]*metalv1.Volume{}, hosts: map[string]*atlas.Host{}, need: placement.Volume{Selector: labels.Everything()}, now: time.Now(),
+		volume: &atlas.Volume{Spec: atlasv1.VolumeSpec{SizeMiB: 64, StoragePool: "local"}, Status: atlasv1.VolumeStatus{Host: "a", ID: "id"}},
+		copies: map[string]*metalv1.Volume{}, hosts: map[string]*atlas.Host{}, now: time.Now(),
 	}
 	for name, state := range map[string]metalv1.VolumeState{"a": a, "b": b} {
 		if state == "removed" {

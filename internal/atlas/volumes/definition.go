@@ -1,4 +1,4 @@
-// Package volumes defines the Volume and StoragePool kinds. Its controller creates, grows, moves and
+// Package volumes defines the Volume kind. Its controller creates, grows, moves and
 // deletes volumes on hosts. Package vms attaches them; see [Set].
 package volumes
 
@@ -38,8 +38,11 @@ func Definition() *resource.Definition[atlasv1.VolumeSpec, atlasv1.VolumeStatus]
 			Description: "A volume is a disk that exists before its VM and outlives it.",
 			Loss:        "its data is erased",
 			Storage:     atlas.Volumes.Kind, Verbs: verbs, Finalizers: []string{atlasv1.Finalizer},
-			Manifests:          meta.ManifestRules{Exported: true, Order: -3, OwnerLabel: atlasv1.LabelOwner},
-			Health:             summary.Rules{reasonHostUnreachable: meta.HealthFailing, reasonHostError: meta.HealthFailing, reasonNotRestored: meta.HealthWarning},
+			Manifests: meta.ManifestRules{Exported: true, Order: -3, OwnerLabel: atlasv1.LabelOwner},
+			Health: summary.Rules{
+				reasonHostUnreachable: meta.HealthFailing, reasonHostError: meta.HealthFailing, reasonNotRestored: meta.HealthWarning,
+				reasonPoolNotReady: meta.HealthFailing,
+			},
 			ManagedAnnotations: []string{atlasv1.AnnotationAwaitsRestore, atlasv1.AnnotationOriginalUID, atlasv1.AnnotationCopyOf},
 			Columns: []meta.Column{
 				{Name: "STATE", JSONPath: "{.status.state}"},
@@ -85,6 +88,10 @@ func setDefaults(_ context.Context, c *change) error {
 		if spec.SizeMiB > c.Old.Spec.SizeMiB && c.Old.Status.ID != "" {
 			clearReady(c.New, reasonGrowing, "waiting to apply the new size")
 		}
+		if spec.StoragePool != c.Old.Spec.StoragePool && c.Old.Status.ID != "" {
+			c.New.Status.StoragePool = atlas.DataPool(c.Old)
+			clearReady(c.New, reasonMoving, "waiting to move the volume to another storage pool")
+		}
 		return nil
 	}
 	spec.StoragePool = cmp.Or(spec.StoragePool, atlasv1.DefaultStoragePool)
@@ -100,15 +107,20 @@ func validate(c *change) (errs field.ErrorList, _ error) {
 		detail := fmt.Sprintf("must be between %s and %s", atlas.FormatMiB(metalv1.MinDiskMiB), atlas.FormatMiB(metalv1.MaxDiskMiB))
 		errs = append(errs, field.Invalid(sizePath, spec.SizeMiB, detail))
 	}
-	if c.Old == nil {
+	if c.Old == nil || spec.StoragePool != c.Old.Spec.StoragePool {
 		exists, err := poolExists(c.Tx, spec.StoragePool)
 		if !exists {
 			return append(errs, field.NotFound(poolPath, resource.Truncate(spec.StoragePool))), err
 		}
+	}
+	if c.Old == nil {
 		return errs, checkNotUnknown(c.Tx, c.New.Name)
 	}
-	if spec.StoragePool != c.Old.Spec.StoragePool {
-		errs = append(errs, field.Forbidden(poolPath, "cannot be changed; create a new volume instead"))
+	switch refusal, err := refusePoolChange(c); {
+	case err != nil:
+		return nil, err
+	case refusal != "":
+		errs = append(errs, field.Forbidden(poolPath, refusal))
 	}
 	// Growth that no host has accepted can still be taken back.
 	floor := c.Old.Status.SizeMiB
@@ -116,6 +128,34 @@ func validate(c *change) (errs field.ErrorList, _ error) {
 		errs = append(errs, field.Invalid(sizePath, spec.SizeMiB, fmt.Sprintf("must be at least %s: a volume cannot shrink", atlas.FormatMiB(floor))))
 	}
 	return errs, nil
+}
+
+func poolExists(r store.Reader, name string) (bool, error) {
+	pool, err := atlas.LookupPool(r, name)
+	return err == nil && !pool.Missing, err
+}
+
+// refusePoolChange returns why an update must not change the volume's pool, or "". A change can always be reverted.
+func refusePoolChange(c *change) (string, error) {
+	pool := c.New.Spec.StoragePool
+	if pool == c.Old.Spec.StoragePool || pool == atlas.DataPool(c.Old) {
+		return "", nil
+	}
+	users, err := atlas.VolumeUsers(c.Tx, c.Name)
+	if err != nil {
+		return "", fmt.Errorf("find the VM of volume %s: %w", c.Name, err)
+	}
+	holder := c.Old.Status.VirtualMachine
+	if len(users) > 0 {
+		holder = users[0].Name
+	}
+	switch {
+	case holder != "":
+		return fmt.Sprintf("cannot be changed while virtual machine %q has the volume; detach it first", holder), nil
+	case c.Old.Status.State == atlasv1.VolumeLost:
+		return "cannot be changed while the volume is Lost", nil
+	}
+	return "", nil
 }
 
 // checkNotUnknown returns a conflict if a host has an unknown volume with the name of a new one. Applying
@@ -194,11 +234,18 @@ func cascade(r store.Reader, lost resource.Losses) (list []meta.Consequence, _ e
 			if move := v.Status.Move; move != nil && move.Committed {
 				keeper = move.Destination
 			}
-			if keeper == host.Name {
-				list = append(list, meta.Consequence{
-					Effect: meta.EffectAbandon, Kind: kind, Name: v.Name, Message: "it becomes Lost, with its data, unless the host joins again or another host has it",
-				})
+			if keeper != host.Name {
+				continue
 			}
+			pool, err := atlas.LookupPool(r, atlas.DataPool(v))
+			if err != nil {
+				return nil, err
+			}
+			message := "it becomes Lost, with its data, unless the host joins again or another host has it"
+			if pool.Shared {
+				message = "it becomes Lost until the host joins again; its data stays in storage pool " + pool.Name
+			}
+			list = append(list, meta.Consequence{Effect: meta.EffectAbandon, Kind: kind, Name: v.Name, Message: message})
 		}
 	}
 	return list, nil

@@ -53,7 +53,7 @@ func encodeManifest(v *atlas.Volume, sequence int64) string {
 func manifestOf(seen *metalv1.Volume) manifest {
 	var m manifest
 	if json.Unmarshal([]byte(seen.Manifest), &m) != nil || m.Version != manifestVersion {
-		m = manifest{Name: seen.ID, StoragePool: atlasv1.DefaultStoragePool}
+		m = manifest{Name: seen.ID, StoragePool: atlas.PoolName(seen.StoragePool)}
 	}
 	return m
 }
@@ -74,6 +74,6 @@ func recordOf(host string, seen *metalv1.Volume) *atlas.Volume {
 	if m.AwaitsRestore != "" {
 		v.Annotations = labels.Merge(v.Annotations, labels.Set{atlasv1.AnnotationAwaitsRestore: m.AwaitsRestore})
 	}
-	v.Status = atlasv1.VolumeStatus{State: atlasv1.VolumeUnknown, Host: host, ID: seen.ID, SizeMiB: seen.SizeMiB}
+	v.Status = atlasv1.VolumeStatus{State: atlasv1.VolumeUnknown, Host: host, ID: seen.ID, SizeMiB: seen.SizeMiB, StoragePool: seen.StoragePool}
 	return v
 }

@@ -50,7 +50,7 @@ func (r *run) nextManifest(ctx context.Context) (string, error) {
 	return encodeManifest(r.volume, last+1), nil
 }
 
-// recoverMetadata stores the labels and annotations of a manifest that is newer than the database, and
+// recoverMetadata stores the labels, annotations and pool of a manifest that is newer than the database, and
 // reports whether there is one.
 func (r *run) recoverMetadata(ctx context.Context) (bool, error) {
 	seen := r.copies[r.volume.Status.Host]
@@ -69,7 +69,11 @@ func (r *run) recoverMetadata(ctx context.Context) (bool, error) {
 	return true, r.cfg.Store.Update(ctx, func(tx store.Tx) error {
 		v := *r.volume
 		m.applyTo(&v.Metadata)
-		if err := atlas.Volumes.Update(tx, &v); err != nil {
+		if m.StoragePool != v.Spec.StoragePool && len(new(resource.Info).CheckName(m.StoragePool)) == 0 {
+			v.Status.StoragePool = atlas.DataPool(&v)
+			v.Spec.StoragePool = m.StoragePool
+		}
+		if err := atlas.SaveVolume(tx, &v); err != nil {
 			return err
 		}
 		return saveSequence(tx, &v, m.Sequence)

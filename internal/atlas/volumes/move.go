@@ -52,14 +52,19 @@ func (d *decision) moveToUser() step {
 
 func (d *decision) evacuate() step {
 	locked := d.hostsWith(metalv1.VolumeMigrating)
-	switch destination := d.need.Choose(d.candidates, append(locked, d.avoided())); {
+	switch destination := d.need.Choose(d.candidates, append(locked, d.avoided(), d.status.Host)); {
+	case d.wantedPool().Unusable() != "":
+		return waiting(reasonPoolNotReady, "%s", d.wantedPool().Unusable())
 	case destination == "" && d.avoided() != "":
 		return d.moveFailed()
 	case destination == "" && len(locked) > 0:
 		return stalled(reasonUnschedulable, "host %s is draining, and no host can take the volume; host %s: %s", d.status.Host, locked[0], lockedCopy)
+	case destination == "" && d.wantedPool().Shared:
+		return stalled(reasonUnschedulable, "host %s is draining, and no other available host can use storage pool %s; add one, or stop the drain",
+			d.status.Host, d.volume.Spec.StoragePool)
 	case destination == "":
 		return stalled(reasonUnschedulable, "host %s is draining, and no available host of storage pool %s has %s free; make room, or stop the drain",
-			d.status.Host, d.need.Pool, atlas.FormatMiB(d.need.SizeMiB))
+			d.status.Host, d.volume.Spec.StoragePool, atlas.FormatMiB(d.need.SizeMiB))
 	case d.leaving >= drainConcurrency:
 		return waiting(reasonMoving, "waiting for other volumes to leave host %s", d.status.Host)
 	default:
@@ -110,6 +115,8 @@ func (d *decision) moveNeeded() bool {
 	switch {
 	case source == nil || destination == nil || d.volume.Deleting():
 		return false
+	case changesPool(d.volume):
+		return !destination.Spec.Drain
 	case d.user != nil:
 		return d.user.Status.Host == destination.Name
 	}

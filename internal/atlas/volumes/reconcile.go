@@ -22,6 +22,9 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
+// errWrongID keeps a host from choosing a volume's ID, which names the namespace that it gets a key for.
+var errWrongID = errors.New("the host has responded with another volume")
+
 // run is one reconcile of one volume.
 type run struct {
 	*Controller
@@ -55,11 +58,15 @@ func (c *Controller) reconcile(ctx context.Context, name string) (reconcile.Resu
 		return reconcile.Result{}, nil
 	case next.action != doNothing:
 		return reconcile.Result{After: minPoll}, nil
-	case next.ready:
+	case next.ready && v.Status.FormerStoragePool == "":
 		return reconcile.Result{}, nil
 	}
-	// Poll less often the longer the volume has gone without a change.
-	return reconcile.Result{After: min(max(time.Since(v.UpdatedAt)/4, minPoll), maxPoll)}, nil
+	return reconcile.Result{After: pollDelay(v)}, nil
+}
+
+// pollDelay grows with the time that v has gone without a change.
+func pollDelay(v *atlas.Volume) time.Duration {
+	return min(max(time.Since(v.UpdatedAt)/4, minPoll), maxPoll)
 }
 
 // readCopies reads the volume from each host that may have it, unless the server has just started.
@@ -115,6 +122,8 @@ func (r *run) readCopy(ctx context.Context, host *atlas.Host) error {
 	defer cancel()
 	client := r.cfg.Connect(host).WithFence(metal.NewFence())
 	switch seen, err := client.GetVolume(ctx, r.id); {
+	case err == nil && seen.ID != r.id:
+		return errWrongID
 	case err == nil:
 		r.copies[host.Name] = seen
 	case metal.ErrorCode(err) == metalv1.CodeNotFound:
@@ -148,8 +157,12 @@ func (r *run) advance(ctx context.Context) (step, error) {
 	var failure error
 	if err := r.send(ctx, f, next); err != nil {
 		failure = reconcile.Expected(fmt.Errorf("host %s: %w", next.host, err))
+		if next.lacksKey(err) {
+			failure = reconcile.RetryAfter(pollDelay(r.volume), failure)
+		}
 		next = next.failed(err)
 	}
+	next = r.erase(f, &status, next)
 	next.report(&status, r.volume.Generation)
 	if next.action != doFinalize && resource.EqualJSON(status, r.volume.Status) {
 		return next, failure
@@ -160,11 +173,12 @@ func (r *run) advance(ctx context.Context) (step, error) {
 func (r *run) save(ctx context.Context, status atlasv1.VolumeStatus, next step) error {
 	old := &r.volume.Status
 	startsMove := old.Move == nil && status.Move != nil
+	startsCopy := old.TargetStoragePool == "" && status.TargetStoragePool != ""
 	allocates := status.ID == "" && status.Host != old.Host
 	err := r.cfg.Store.Update(ctx, func(tx store.Tx) error {
 		v := *r.volume
 		v.Status = status
-		if startsMove || allocates {
+		if startsMove || startsCopy || allocates {
 			// Decide again in the transaction, so that nothing else is given the same space.
 			f, err := r.gather(tx)
 			if err != nil {
@@ -198,7 +212,7 @@ func (r *run) gather(view store.Reader) (*facts, error) {
 		volume: v, copies: maps.Clone(r.copies), holders: map[string]*atlas.VM{}, hosts: map[string]*atlas.Host{},
 		failures: r.failures, now: time.Now().UTC(), started: r.started, moveID: strings.ToLower(rand.Text()),
 	}
-	for _, add := range []func(store.Reader, *facts) error{gatherHosts, r.gatherDoubt, r.gatherVMs, gatherDrain, gatherRoom} {
+	for _, add := range []func(store.Reader, *facts) error{gatherHosts, gatherPools, r.gatherDoubt, r.gatherVMs, gatherDrain, gatherRoom} {
 		if err := add(view, f); err != nil {
 			return nil, fmt.Errorf("read what volume %s depends on: %w", v.Name, err)
 		}
@@ -265,7 +279,8 @@ func gatherDrain(view store.Reader, f *facts) error {
 func gatherRoom(view store.Reader, f *facts) error {
 	host := f.volume.Status.Host
 	withUser := f.user != nil && f.user.Status.Host == host && f.inUseOn(host) && f.has(host, metalv1.VolumeReady)
-	if withUser || (f.user == nil && !f.draining) {
+	atRest := f.user == nil && !f.draining
+	if !changesPool(f.volume) && (withUser || atRest) {
 		return nil
 	}
 	region, err := placement.Load(view)
@@ -290,18 +305,20 @@ func (r *run) send(ctx context.Context, f *facts, next step) (err error) {
 	}
 	switch move := v.Status.Move; next.action {
 	case doCreate:
-		_, err = client.CreateVolume(ctx, r.id, metalv1.VolumeSpec{SizeMiB: v.Spec.SizeMiB, Manifest: encoded})
+		_, err = client.CreateVolume(ctx, r.id, metalv1.VolumeSpec{SizeMiB: v.Spec.SizeMiB, StoragePool: next.pool, Manifest: encoded})
 	case doGrow:
 		_, err = client.UpdateVolume(ctx, r.id, metalv1.VolumeUpdate{SizeMiB: v.Spec.SizeMiB})
 	case doPublish:
 		_, err = client.UpdateVolume(ctx, r.id, metalv1.VolumeUpdate{Manifest: encoded})
+	case doCopy:
+		_, err = client.UpdateVolume(ctx, r.id, metalv1.VolumeUpdate{StoragePool: &next.pool})
 	case doExport:
 		_, err = client.ExportVolume(ctx, r.id, metalv1.VolumeExport{Move: move.ID, Destination: move.Destination})
 	case doReceive:
 		from := f.hosts[v.Status.Host].Status.Registration
 		source := &metalv1.VolumeSource{Move: move.ID, URL: "https://" + netip.AddrPortFrom(from.Address, uint16(from.CoordinationPort)).String()}
 		own := r.copies[v.Status.Host]
-		_, err = client.CreateVolume(ctx, r.id, metalv1.VolumeSpec{SizeMiB: own.SizeMiB, Manifest: own.Manifest, Source: source})
+		_, err = client.CreateVolume(ctx, r.id, metalv1.VolumeSpec{SizeMiB: own.SizeMiB, StoragePool: own.StoragePool, Manifest: own.Manifest, Source: source})
 	case doActivate:
 		_, err = client.ActivateVolume(ctx, r.id, r.copies[next.host].Move)
 	case doDelete:

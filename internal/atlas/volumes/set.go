@@ -129,11 +129,19 @@ func (s *Set) waitFor(name string) *Wait {
 // Unplaceable returns why it is too early to choose a host for the VM, or nil.
 func (s *Set) Unplaceable() *Wait {
 	for _, name := range s.names {
-		if v := s.volumes[name]; v == nil || v.Status.State == atlasv1.VolumeLost || v.Status.State == atlasv1.VolumeUnknown {
+		if v := s.volumes[name]; v == nil || v.Status.State == atlasv1.VolumeLost || v.Status.State == atlasv1.VolumeUnknown || changesPool(v) {
 			return s.waitFor(name)
 		}
 	}
 	return nil
+}
+
+// Pools returns the sorted names of the volumes' storage pools.
+func (s *Set) Pools() (names []string) {
+	for _, v := range s.volumes {
+		names = append(names, v.Spec.StoragePool)
+	}
+	return atlas.Union(names)
 }
 
 // Attachments returns what the VM's host can attach now, sorted by ID, and what that leaves out, or nil. It

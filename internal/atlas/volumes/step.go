@@ -27,6 +27,7 @@ const (
 	reasonDamaged         = "Damaged"
 	reasonDiffers         = "Differs"
 	reasonNotRestored     = "NotRestored"
+	reasonPoolNotReady    = "StoragePoolNotReady"
 	reasonLost            = "Lost"
 )
 
@@ -48,6 +49,7 @@ const (
 	doCreate
 	doGrow
 	doPublish // replace the manifest
+	doCopy    // to another storage pool, or cancel that
 	doExport
 	doReceive
 	doActivate
@@ -62,6 +64,10 @@ type step struct {
 	reason, message string
 	action          action
 	host            string
+	// pool is the target of doCreate or doCopy, as the host names it.
+	pool string
+	// awaitsErasure is set if the message should say what the erasure in the former pool waits for.
+	awaitsErasure bool
 }
 
 func waiting(reason, format string, args ...any) step {
@@ -83,12 +89,25 @@ func (s step) send(a action, host string) step {
 	return s
 }
 
+func (s step) copyTo(pool, host string) step {
+	s.pool = pool
+	return s.send(doCopy, host)
+}
+
+// lacksKey reports whether err may only mean that the host has yet to get the key of a shared pool.
+func (s step) lacksKey(err error) bool {
+	needsKey := s.action == doCreate || s.action == doCopy
+	return needsKey && s.pool != "" && metal.ErrorCode(err) == metalv1.CodeUnavailable
+}
+
 // failed returns the step that reports the failure of the request of s. Its message is the same for each repetition.
 func (s step) failed(err error) step {
 	rejection, rejected := errors.AsType[*metal.Error](err)
 	switch {
 	case s.ready || !rejected || rejection.Code == metalv1.CodeStaleFence:
 		return s
+	case s.lacksKey(err):
+		return waiting(s.reason, "%s: %s", s.message, rejection.Message)
 	case rejection.Code == metalv1.CodeInsufficientCapacity && s.action == doGrow:
 		return growthBlocked(s.host)
 	case rejection.Code == metalv1.CodeInsufficientCapacity:
@@ -107,6 +126,13 @@ func hostError(host string, err error) step {
 	}
 	return waiting(reasonHostError, "host %s: %s", host, rejection.Message)
 }
+
+func protectedDeletion() step {
+	return stalled(reasonDeleting, "the volume has turned out to be protected; to erase it, remove its annotation %s; "+
+		"to keep it, remove its finalizer by force and adopt it again", meta.AnnotationProtected)
+}
+
+func isProtected(v *atlas.Volume) bool { return meta.Protected(v.Annotations) }
 
 func growthBlocked(host string) step {
 	return stalled(reasonResizeBlocked, "the new size does not fit on host %s; free space there, migrate the volume's VM, or revert spec.sizeMiB", host)

@@ -76,6 +76,9 @@ func (u *unknownVolume) resolve(ctx context.Context, host *atlas.Host) error {
 		if err != nil && metal.ErrorCode(err) != metalv1.CodeNotFound {
 			return err
 		}
+		if err == nil && seen.ID != u.id {
+			return errWrongID
+		}
 		if err == nil && seen.State != metalv1.VolumeDeleting {
 			u.seen = seen
 		}
@@ -126,7 +129,7 @@ func (u *unknownVolume) record(tx store.Tx) (meta.Resolution, error) {
 	case err != nil:
 		return "", err
 	case resolution != meta.ResolutionAccept || u.seen.State == metalv1.VolumeReceived:
-		return resolution, u.list(tx, atlasv1.UnknownVolume{ID: u.id, SizeMiB: u.seen.SizeMiB})
+		return resolution, u.list(tx, atlasv1.UnknownVolume{ID: u.id, SizeMiB: u.seen.SizeMiB, StoragePool: u.seen.StoragePool})
 	case known == nil:
 		err = atlas.Volumes.Create(tx, adopted)
 		if err == nil {
@@ -134,6 +137,9 @@ func (u *unknownVolume) record(tx store.Tx) (meta.Resolution, error) {
 		}
 	default:
 		others := slices.DeleteFunc(append(known.Status.StrayCopies, known.Status.Host), func(host string) bool { return host == u.host })
+		if adopted.Status.StoragePool != known.Status.StoragePool {
+			known.Spec.StoragePool = adopted.Spec.StoragePool // otherwise this copy would be moved over the other
+		}
 		known.Status = adopted.Status
 		known.Status.StrayCopies = others
 		err = atlas.SaveVolume(tx, known)
@@ -195,7 +201,10 @@ func (u *unknownVolume) describeStray(f *meta.Finding, v *atlas.Volume) {
 	case s.VirtualMachine != "" || s.Move != nil:
 		f.Accept = meta.Outcome{Refusal: "the other copy is in use; first detach volume " + v.Name}
 	}
-	if s.State == atlasv1.VolumeLost || s.State == atlasv1.VolumeUnknown || atlas.ReadyCondition(s.Readiness).Reason == reasonDamaged {
+	inDoubt := s.State == atlasv1.VolumeLost || s.State == atlasv1.VolumeUnknown || Damaged(v)
+	// The erasure of a shared volume waits for every host that has a record of it.
+	holdsUpDeletion := v.Deleting() && u.seen.StoragePool != ""
+	if inDoubt && !holdsUpDeletion {
 		f.Enforce = meta.Outcome{Refusal: "this may be the only good copy; to erase it, first repair or delete volume " + v.Name}
 	}
 	if v.Deleting() {
@@ -243,6 +252,13 @@ func (u *unknownVolume) describeUnknown(r store.Reader, f *meta.Finding, v *atla
 func (u *unknownVolume) deletion() meta.Outcome {
 	if vm := u.seen.VirtualMachineID; vm != "" {
 		return meta.Outcome{Refusal: fmt.Sprintf("VM %s holds the volume; first detach it, or delete that VM", vm)}
+	}
+	if pool := u.seen.StoragePool; pool != "" {
+		kept := atlas.KeptInCeph(pool, metalv1.VolumeNamespace(u.id))
+		return meta.Outcome{
+			Description:  fmt.Sprintf("make host %s forget the volume, without erasing it", u.host),
+			Consequences: []meta.Consequence{{Effect: meta.EffectDelete, Kind: kind, Parent: u.host, Name: u.id, Message: kept}},
+		}
 	}
 	return meta.Outcome{
 		Description:  "delete the volume from host " + u.host,

@@ -33,7 +33,7 @@ func Register(r *resource.Registry) (commands []*cobra.Command, actions map[stri
 	r.Extend("Network", resource.Hooks{Wait: a.waitHook("Network"), Describe: describeNetwork})
 	r.Extend("LoadBalancer", resource.Hooks{Wait: a.waitHook("LoadBalancer")})
 	r.Extend("Volume", resource.Hooks{Wait: a.waitHook("Volume")})
-	r.Extend("StoragePool", resource.Hooks{Describe: a.describeRelated("spec.storagePool", "Volume")})
+	r.Extend("StoragePool", resource.Hooks{Wait: a.waitHook("StoragePool"), Describe: a.describeStoragePool})
 	r.Extend("VMSnapshot", resource.Hooks{Wait: a.waitHook("VMSnapshot")})
 	r.Extend("VMBackup", resource.Hooks{Wait: a.waitHook("VMBackup")})
 	r.Extend("VMBackupPolicy", resource.Hooks{Wait: a.waitHook("VMBackupPolicy"), Describe: a.describeRelated("status.policy", "VMBackup")})
@@ -54,12 +54,12 @@ func Register(r *resource.Registry) (commands []*cobra.Command, actions map[stri
 		"restart":  {a.restartCommand()},
 		"retry":    {a.retryImageCommand()},
 		"resize":   {a.resizeCommand(), a.resizeVolumeCommand()},
-		"migrate":  {a.migrateCommand()},
+		"migrate":  {a.migrateCommand(), a.migrateVolumeCommand()},
 		"attach":   {a.attachAddressCommand(), a.attachVolumeCommand(), a.attachNICCommand()},
 		"detach":   {a.detachAddressCommand(), a.detachVolumeCommand(), a.detachNICCommand()},
 		"insert":   {a.insertCommand()},
 		"eject":    {a.ejectCommand()},
-		"set":      {a.setHardwareCommand()},
+		"set":      {a.setHardwareCommand(), a.setCephKeyCommand()},
 		"cordon":   {a.cordonCommand()},
 		"uncordon": {a.uncordonCommand()},
 		"drain":    {a.drainCommand()},

@@ -1,6 +1,7 @@
 package atlas
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -174,16 +175,36 @@ func (a *app) resizeCommand() *cobra.Command {
 }
 
 func (a *app) migrateCommand() *cobra.Command {
-	cmd := vmCommand("Move a VM to another host")
-	cmd.Long = "Move a VM to another host. It keeps its addresses. To cancel, delete the migration."
-	cmd.Example = "  freehold migrate vm web --wait\n  freehold migrate vm web --to h2 --mode cold"
+	cmd := vmCommand("Move a VM to another host, or its boot disk to a shared storage pool")
+	cmd.Long = "Move a VM to another host. It keeps its addresses. To cancel, delete the migration.\n\n" +
+		"With --storage-pool, move its local boot disk to a shared pool instead. The VM must be stopped and have\n" +
+		"no snapshots. The disk cannot move back; to cancel the copy, name the previous pool."
+	cmd.Example = "  freehold migrate vm web --wait\n  freehold migrate vm web --to h2 --mode cold\n  freehold migrate vm web --storage-pool ceph --wait"
 	var in atlasv1.Migration
 	a.nameFlag(cmd, &in.Spec.Host, "to", "Host", "destination; default: the best host that the VM fits on")
 	cmd.Flags().StringVar(&in.Spec.Mode, "mode", "", "live keeps the guest running, cold reboots it, and auto reboots it only if it cannot move live; default: live")
 	cmdutil.CompleteFlag(cmd, "mode", atlasv1.MigrationAuto, atlasv1.MigrationLive, atlasv1.MigrationCold)
+	var pool string
+	a.nameFlag(cmd, &pool, "storage-pool", "StoragePool", "storage pool to move the boot disk to; the VM stays on its host")
+	cmd.PreRunE = func(*cobra.Command, []string) error {
+		switch {
+		case cmd.Flags().Changed("storage-pool") && pool == "":
+			return cmdutil.Usagef("--storage-pool must not be empty")
+		case pool != "" && (in.Spec.Host != "" || in.Spec.Mode != ""):
+			return cmdutil.Usagef("--storage-pool cannot be combined with --to or --mode")
+		}
+		return nil
+	}
 	wait := a.waitFlags(cmd, "show progress until the migration ends")
 	batch := a.disruptiveBatch(cmd)
 	batch.Request = func(ctx context.Context, c *client.Client, vm resource.Target) (resource.Await, error) {
+		if pool != "" {
+			if _, err := patchSpec(ctx, client.VirtualMachines(c), vm.Name, atlasv1.VirtualMachineSpec{StoragePool: pool}); err != nil {
+				return nil, err
+			}
+			a.Printf("%s move requested\n", vm)
+			return func() error { return wait.forDiskMove(ctx, c, vm, pool) }, nil
+		}
 		in.Spec.VirtualMachine = vm.Name
 		created, err := client.Migrations(c).Create(ctx, &in)
 		if err != nil {
@@ -200,6 +221,25 @@ func (a *app) migrateCommand() *cobra.Command {
 		return func() error { return wait.forMigration(ctx, t, vm) }, nil
 	}
 	return a.BatchAction(cmd, batch)
+}
+
+// forDiskMove waits until the boot disk of the VM t is in pool. It does nothing without --wait.
+func (w *waiter) forDiskMove(ctx context.Context, c *client.Client, t resource.Target, pool string) error {
+	if !w.enabled {
+		return nil
+	}
+	if err := w.until(ctx, t, resource.Ready, nil); err != nil {
+		return err
+	}
+	vm, err := client.VirtualMachines(c).Get(ctx, t.Name)
+	if err != nil {
+		return err
+	}
+	if actual := cmp.Or(vm.Spec.StoragePool, atlasv1.DefaultStoragePool); actual != pool {
+		return fmt.Errorf("the boot disk of %s has ended up in storage pool %s instead", t, actual)
+	}
+	w.Printf("%s has its boot disk in storage pool %s\n", t, pool)
+	return nil
 }
 
 // forMigration waits until the migration t of vm ends, and prints its result.

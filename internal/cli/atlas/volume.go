@@ -13,36 +13,12 @@ import (
 	"freehold.dev/freehold/internal/cli/resource"
 )
 
-func (a *app) createStoragePoolCommand() *cobra.Command {
-	cmd := &cobra.Command{
-		Use:     "storage-pool NAME",
-		Short:   "Create a pool of hosts that store volumes",
-		Long:    "Create a pool that stores volumes on the disks of certain hosts. The built-in pool local has all hosts.",
-		Example: "  freehold create storage-pool fast --host-selector disk=nvme",
-	}
-	var in atlasv1.StoragePool
-	cmd.Flags().StringVar(&in.Spec.HostSelector, "host-selector", "", "label selector for the hosts that store the volumes and run their VMs; default: all hosts")
-	labelsFlag(cmd, &in.Metadata.Labels)
-	creator := a.CreatorFlags(cmd)
-	return creator.Action(cmd, "", func(ctx context.Context, c *client.Client, t resource.Target) error {
-		in.Metadata.Name = t.Name
-		if creator.DryRun() {
-			return creator.Preview(ctx, t, &in)
-		}
-		if _, err := client.StoragePools(c).Create(ctx, &in); err != nil {
-			return err
-		}
-		creator.Created(t)
-		return nil
-	})
-}
-
 func (a *app) createVolumeCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "volume NAME --size SIZE",
 		Short: "Create a disk that outlives its VM",
-		Long: `Create an empty disk that outlives its VM. It takes space on a host once a VM attaches it.
-It is not replicated. The snapshots and backups of its VM include it.`,
+		Long: `Create an empty disk that outlives its VM. It takes space once a VM attaches it. In a local pool,
+it is not replicated. The snapshots and backups of its VM include it.`,
 		Example: "  freehold create volume data --size 20GiB --vm db --wait\n  freehold create volume index --size 100GiB --pool fast",
 	}
 	var in atlasv1.Volume
@@ -86,7 +62,7 @@ func (a *app) attachVolumeCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "volume NAME --vm VM",
 		Short:   "Attach a volume to a VM, without a restart",
-		Long:    "Attach a volume to a VM, without a restart. A volume that is on another host is first moved to the VM's.",
+		Long:    "Attach a volume to a VM, without a restart. A local volume on another host is first moved to the VM's.",
 		Example: "  freehold attach volume data --vm db --wait",
 	}
 	var vm string
@@ -194,5 +170,28 @@ func (a *app) resizeVolumeCommand() *cobra.Command {
 		}
 		a.Printf("%s resize requested\n", t)
 		return wait.forSize(ctx, t, spec.SizeMiB)
+	})
+}
+
+func (a *app) migrateVolumeCommand() *cobra.Command {
+	cmd := &cobra.Command{
+		Use:     "volume NAME --pool POOL",
+		Short:   "Move a detached volume to another storage pool",
+		Long:    "Move a detached volume to another storage pool. To cancel the copy, move the volume back to its previous pool.",
+		Example: "  freehold migrate volume data --pool ceph --wait",
+	}
+	var pool string
+	a.nameFlag(cmd, &pool, "pool", "StoragePool", "storage pool to move the volume to")
+	_ = cmd.MarkFlagRequired("pool")
+	wait := a.waitFlags(cmd, "show progress until the volume is in the pool")
+	return a.Action(cmd, "", func(ctx context.Context, c *client.Client, t resource.Target) error {
+		if pool == "" {
+			return cmdutil.Usagef("--pool must not be empty")
+		}
+		if _, err := patchSpec(ctx, client.Volumes(c), t.Name, map[string]string{"storagePool": pool}); err != nil {
+			return err
+		}
+		a.Printf("%s move requested\n", t)
+		return wait.forMove(ctx, t, pool)
 	})
 }

@@ -34,6 +34,23 @@ func (w *waiter) forSize(ctx context.Context, t resource.Target, sizeMiB int64) 
 	return nil
 }
 
+// forMove waits until the volume t is in pool. It does nothing without --wait.
+func (w *waiter) forMove(ctx context.Context, t resource.Target, pool string) error {
+	if !w.enabled {
+		return nil
+	}
+	var s atlasv1.VolumeStatus
+	if err := w.until(ctx, t, resource.Ready, &s); err != nil {
+		return err
+	}
+	// A volume that no host has created yet has no pool in its status.
+	if s.StoragePool != "" && s.StoragePool != pool {
+		return fmt.Errorf("the move was canceled, and %s is in storage pool %s", t, s.StoragePool)
+	}
+	w.Printf("%s is in storage pool %s\n", t, pool)
+	return nil
+}
+
 // forAttachment waits until vm has the volume t, and prints its path. It does nothing without --wait.
 func (w *waiter) forAttachment(ctx context.Context, t resource.Target, vm string) error {
 	if !w.enabled {

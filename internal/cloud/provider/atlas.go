@@ -36,6 +36,7 @@ type atlasConfig struct {
 	CPUMillicores int64  `json:"cpuMillicores,omitempty" minimum:"1" default:"2000" doc:"CPU in thousandths of a CPU"`
 	MemoryMiB     int64  `json:"memoryMiB,omitempty" minimum:"1" default:"4096" doc:"Memory in MiB"`
 	DiskMiB       int64  `json:"diskMiB,omitempty" minimum:"1" default:"20480" doc:"Disk size in MiB"`
+	StoragePool   string `json:"storagePool,omitempty" doc:"Storage pool of the boot disks; by default, local"`
 	AddressPool   string `json:"addressPool,omitempty" doc:"Pool of the machines' addresses, which must be reachable from the Freehold server; by default, the default pool"`
 	HostSelector  string `json:"hostSelector,omitempty" doc:"Label selector for the hosts; a change applies to new machines and to migrations"`
 }
@@ -84,6 +85,11 @@ func (r *Registry) VMDiskMiB(config json.RawMessage) int64 { return r.atlasConfi
 // VMAddressPool is like [Registry.VMImage], but returns the address pool.
 func (r *Registry) VMAddressPool(config json.RawMessage) string {
 	return r.atlasConfig(config).AddressPool
+}
+
+// VMStoragePool is like [Registry.VMImage], but returns the storage pool of the boot disk.
+func (r *Registry) VMStoragePool(config json.RawMessage) string {
+	return r.atlasConfig(config).StoragePool
 }
 
 // VMHostSelector is like [Registry.VMImage], but returns the host selector.
@@ -167,9 +173,14 @@ func (a Atlas) Render(g Group) (Fragment, error) {
 		"network": network, "reserved_address": fmt.Sprintf("${%s.%s[each.key].name}", atlasAddress, id),
 		"host_selector": Literal(c.HostSelector),
 		"user_data":     fmt.Sprintf("${data.talos_machine_configuration.atlas_%s[each.key].machine_configuration}", id),
-		// These affect only new VMs. Running ones receive configuration changes through the Talos API.
-		"lifecycle": map[string]any{"ignore_changes": []string{"user_data", "image", "cpu_millicores", "memory_mib", "disk_mib", "labels"}},
 	}
+	// These affect only new VMs. Running ones receive configuration changes through the Talos API.
+	ignored := []string{"user_data", "image", "cpu_millicores", "memory_mib", "disk_mib", "labels"}
+	if c.StoragePool != "" {
+		vm["storage_pool"] = Literal(c.StoragePool)
+		ignored = append(ignored, "storage_pool")
+	}
+	vm["lifecycle"] = map[string]any{"ignore_changes": ignored}
 	if g.Role == cloudv1.RoleControlPlane {
 		vm["placement_group"] = network // etcd spans all control-plane groups
 	} else {

@@ -2,6 +2,7 @@ package provider
 
 import (
 	"encoding/json"
+	"slices"
 	"strings"
 	"testing"
 
@@ -54,5 +55,19 @@ func TestAtlasUserDataHasTheAddress(t *testing.T) {
 	}
 	if vm := f.Resources[atlasVM]["w"].(map[string]any); vm["memory_mib"] != int64(4096) || len(f.Imports) > 0 {
 		t.Errorf("VM: %v, imports: %v", vm, f.Imports)
+	}
+}
+
+func TestAtlasStoragePoolAffectsOnlyNewVMs(t *testing.T) {
+	for config, want := range map[string]any{`{}`: nil, `{"storagePool":"ceph"}`: "ceph"} {
+		f, err := newAtlas().Render(Group{Name: "w", Config: json.RawMessage(config), Slots: []Slot{{Key: "w-0"}}, Inputs: "in"})
+		if err != nil {
+			t.Fatal(err)
+		}
+		vm := f.Resources[atlasVM]["w"].(map[string]any)
+		ignored := vm["lifecycle"].(map[string]any)["ignore_changes"].([]string)
+		if vm["storage_pool"] != want || slices.Contains(ignored, "storage_pool") != (want != nil) {
+			t.Errorf("%s: got the pool %v, and changes to %v are ignored", config, vm["storage_pool"], ignored)
+		}
 	}
 }

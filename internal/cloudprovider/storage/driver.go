@@ -27,6 +27,8 @@ const (
 	minXFSMiB      = 300
 	// parameterClaim is the parameter of CreateVolume with the value of [atlasv1.AnnotationClaim].
 	parameterClaim = "claim"
+	// parameterPool is the parameter of CreateVolume and of a StorageClass that names a storage pool.
+	parameterPool = "storagePool"
 )
 
 var errNoVolumeID = status.Error(codes.InvalidArgument, "a volume ID is required")
@@ -115,7 +117,7 @@ func (d *driver) CreateVolume(ctx context.Context, req *csi.CreateVolumeRequest)
 	}
 	id := d.volumeID(req.Name)
 	if d.owned[id] == nil {
-		if err := d.create(ctx, id, size, req.Parameters[parameterClaim]); err != nil {
+		if err := d.create(ctx, id, atlasv1.VolumeSpec{SizeMiB: size, StoragePool: req.Parameters[parameterPool]}, req.Parameters[parameterClaim]); err != nil {
 			return nil, err
 		}
 	}
@@ -129,16 +131,16 @@ func (d *driver) CreateVolume(ctx context.Context, req *csi.CreateVolumeRequest)
 	return &csi.CreateVolumeResponse{Volume: &csi.Volume{VolumeId: id, CapacityBytes: v.Spec.SizeMiB * mib}}, nil
 }
 
-func (d *driver) create(ctx context.Context, id string, size int64, claim string) error {
+func (d *driver) create(ctx context.Context, id string, spec atlasv1.VolumeSpec, claim string) error {
 	if limit := d.pass.Tenant.Spec.Limits.MaxVolumes(); int64(len(d.owned)) >= limit {
 		return status.Errorf(codes.ResourceExhausted, "the tenant has reached its limit of %d volumes; an operator can raise its spec.limits.volumes", limit)
 	}
-	if err := d.checkStorageLimit(size); err != nil {
+	if err := d.checkStorageLimit(spec.SizeMiB); err != nil {
 		return err
 	}
 	created, err := d.Volumes.Create(ctx, d.pass.Store, resource.Request{}, &atlasv1.Volume{
 		Metadata: meta.Metadata{Name: id, Labels: d.pass.Labels(), Annotations: withValues(nil, d.claimedBy(claim))},
-		Spec:     atlasv1.VolumeSpec{SizeMiB: size},
+		Spec:     spec,
 	})
 	if err != nil {
 		return writeError("create volume "+id, err)

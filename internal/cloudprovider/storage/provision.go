@@ -43,7 +43,7 @@ func (r *run) provision(ctx context.Context, claim *corev1.PersistentVolumeClaim
 	pv := newPV(name, claim, class)
 	created, err := r.CreateVolume(ctx, &csi.CreateVolumeRequest{
 		Name: name, CapacityRange: requestOf(claim), VolumeCapabilities: []*csi.VolumeCapability{capabilityOf(pv)},
-		Parameters: map[string]string{parameterClaim: nameOf(claim)},
+		Parameters: map[string]string{parameterClaim: nameOf(claim), parameterPool: class.Parameters[parameterPool]},
 	})
 	if err != nil {
 		return report(r.pass, claims, claim, "ProvisioningFailed", err)
@@ -73,7 +73,7 @@ func checkClaim(claim *corev1.PersistentVolumeClaim, class *storagev1.StorageCla
 		return unsupported("the StorageClass's allowedTopologies")
 	}
 	for _, key := range slices.Sorted(maps.Keys(class.Parameters)) {
-		if key != parameterFSType {
+		if key != parameterFSType && key != parameterPool {
 			return unsupported("the StorageClass's parameter " + key)
 		}
 	}

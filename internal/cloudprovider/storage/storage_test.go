@@ -104,6 +104,21 @@ func TestRefusedClaims(t *testing.T) {
 	})
 }
 
+func TestStorageClassSelectsPool(t *testing.T) {
+	simulate(t, func(t *testing.T, s *simulation) {
+		s.api.Patch(classPath+"freehold", "{parameters: {storagePool: ceph}}")
+		s.request("data", "1Gi", "")
+		s.api.AwaitEvent("data", "refused")
+		s.awaitCondition(cloudv1.ReasonNeedsAttention, "spec.storagePool")
+		s.Update(func(tx store.Tx) error {
+			return atlas.StoragePools.Create(tx, &atlas.StoragePool{Metadata: store.Metadata{Name: "ceph"}, Spec: atlasv1.StoragePoolSpec{Driver: atlasv1.DriverCeph}})
+		})
+		if pool := s.volume(s.provisioned("data")).Spec.StoragePool; pool != "ceph" {
+			t.Errorf("the volume is in the pool %q", pool)
+		}
+	})
+}
+
 func TestTenantsAreIsolated(t *testing.T) {
 	simulate(t, func(t *testing.T, s *simulation) {
 		victim := s.bound("data")

@@ -12,6 +12,7 @@ import (
 	"fmt"
 	"io"
 	"iter"
+	"time"
 )
 
 const (
@@ -150,4 +151,21 @@ func (d *decoder) read(n int64) ([]byte, error) {
 		return nil, fmt.Errorf("receive disk data: %w", err)
 	}
 	return d.buffer[:n], nil
+}
+
+// Observe yields extents unchanged, and calls f with the current offset: for the first extent, and then at most once
+// per interval. If f returns an error, the sequence ends with it.
+func Observe(extents Seq, interval time.Duration, f func(offset int64) error) Seq {
+	return func(yield func(Extent, error) bool) {
+		var calledAt time.Time
+		for e, err := range extents {
+			if err == nil && time.Since(calledAt) >= interval {
+				calledAt = time.Now()
+				err = f(e.Offset)
+			}
+			if !yield(e, err) || err != nil {
+				return
+			}
+		}
+	}
 }

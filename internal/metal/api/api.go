@@ -45,6 +45,7 @@ func New(c Config, d Dependencies) *Server {
 	})
 	s.registerVMs()
 	s.registerVolumes()
+	s.registerStorageKeys()
 	s.registerRestores()
 	s.registerConsole()
 	s.registerSnapshots()

@@ -14,17 +14,18 @@ import (
 
 // Dependencies are the services behind the handlers. The coordination API uses only Source and Volumes.
 type Dependencies struct {
-	VMs        VMs
-	Volumes    Volumes
-	Restores   Restores
-	Snapshots  Snapshots
-	Exports    Exports
-	Host       Host
-	Consoles   Consoles
-	Usage      Usage
-	Tokens     Tokens
-	Migrations Migrations
-	Source     Source
+	VMs         VMs
+	Volumes     Volumes
+	StorageKeys StorageKeys
+	Restores    Restores
+	Snapshots   Snapshots
+	Exports     Exports
+	Host        Host
+	Consoles    Consoles
+	Usage       Usage
+	Tokens      Tokens
+	Migrations  Migrations
+	Source      Source
 	// Wake queues a VM for reconciliation.
 	Wake func(id string)
 	// ProbeAddress returns a *network.ConflictError if something else on the LAN has an IPv4 address.
@@ -40,6 +41,7 @@ type VMs interface {
 	Restart(ctx context.Context, id string) (*vm.Record, error)
 	SetCompute(ctx context.Context, id string, compute metalv1.Compute) (*vm.Record, error)
 	SetDisk(ctx context.Context, id string, disk metalv1.Disk) (*vm.Record, error)
+	SetStoragePool(ctx context.Context, id, pool string) (*vm.Record, error)
 	SetVolumes(ctx context.Context, id string, volumes []metalv1.VolumeAttachment) (*vm.Record, error)
 	SetDevices(ctx context.Context, id string, update metalv1.DeviceUpdate) (*vm.Record, error)
 	SetNetwork(ctx context.Context, id string, spec metalv1.NetworkSpec) (*vm.Record, error)

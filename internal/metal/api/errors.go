@@ -91,6 +91,7 @@ var domainErrors = []struct {
 	{snapshot.ErrInUse, http.StatusConflict, metalv1.CodeConflict, "the snapshot is in use; wait for its upload to finish"},
 	{image.ErrIntegrity, http.StatusUnprocessableEntity, metalv1.CodeImageIntegrityFailed, "the image failed its integrity check"},
 	{image.ErrShuttingDown, http.StatusServiceUnavailable, metalv1.CodeUnavailable, "the host daemon is shutting down; try again"},
+	{vm.ErrStorageUnavailable, http.StatusServiceUnavailable, metalv1.CodeUnavailable, ""},
 	{network.ErrUplinkDown, http.StatusServiceUnavailable, metalv1.CodeUnavailable, network.ErrUplinkDown.Error()},
 	{network.ErrInvalidPeers, http.StatusBadRequest, metalv1.CodeInvalidRequest, ""},
 	{extent.ErrMalformed, http.StatusBadRequest, metalv1.CodeInvalidRequest, ""},

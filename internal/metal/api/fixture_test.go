@@ -29,6 +29,7 @@ import (
 	"freehold.dev/freehold/internal/metal/migration"
 	"freehold.dev/freehold/internal/metal/network"
 	"freehold.dev/freehold/internal/metal/storage"
+	"freehold.dev/freehold/internal/metal/storage/shared"
 	"freehold.dev/freehold/internal/metal/token"
 	"freehold.dev/freehold/internal/metal/vm"
 	"freehold.dev/freehold/internal/metal/volume"
@@ -64,7 +65,7 @@ func newFixture(t *testing.T) *fixture {
 	r := &fixture{t: t, pki: filepath.Join(t.TempDir(), "pki"), logs: &testkit.Buffer{}, guest: &fakeGuest{}, clientsByName: map[string]*http.Client{}}
 	logger := slog.New(slog.NewJSONHandler(r.logs, &slog.HandlerOptions{Level: slog.LevelDebug}))
 	certificates(t, r.pki)
-	st := testkit.Store(t, vm.Records.Kind, vm.VolumeRecords.Kind, migration.Records.Kind, migration.SourceRecords.Kind)
+	st := testkit.Store(t, vm.Records.Kind, vm.VolumeRecords.Kind, shared.KeyRecords.Kind, migration.Records.Kind, migration.SourceRecords.Kind)
 	r.store = st
 	tokens := &token.Store{Store: st}
 	r.host = &fakeHost{tokens: tokens, total: metalv1.Capacity{CPUMillicores: 4000, MemoryMiB: 4096, StorageMiB: 65536, VirtualMachineCount: 100}}
@@ -77,7 +78,7 @@ func newFixture(t *testing.T) *fixture {
 	dependencies := api.Dependencies{
 		VMs: r.vms, Snapshots: r.snapshots, Host: r.host, Consoles: r.consoles, Usage: &r.usage, Tokens: tokens,
 		Migrations: migration.NewDestination(migration.DestinationConfig{Store: st, Host: r.host}), Source: r.newSource(tokens),
-		Volumes: volumes, Restores: r.newRestores(volumes.Files), Exports: r.newExports(),
+		Volumes: volumes, Restores: r.newRestores(volumes.Files), Exports: r.newExports(), StorageKeys: shared.New(shared.Config{Store: st}),
 		ProbeAddress: func(_ context.Context, a netip.Addr) error {
 			return &network.ConflictError{Address: a, Owner: "a gateway of the host"}
 		},

@@ -90,6 +90,9 @@ func TestGuideExamples(t *testing.T) {
 			client, base = "node", r.coord
 		case "app-1 exists":
 			r.createWithDisk("app-1")
+		case "app-2 is stopped":
+			r.createWithDisk("app-2")
+			r.observe("app-2", func(rec *vm.Record) { rec.Spec.Power = metalv1.PowerStopped })
 		case "m-1 is ready":
 			r.createWithDisk("db-1")
 			r.setStep("m-1", migration.StepReady)
@@ -124,7 +127,10 @@ var ids = regexp.MustCompile(`/(vms|volumes|snapshots|migrations)/[^/]+`)
 // route returns a request's method and OpenAPI path template.
 func route(method, path string) string {
 	path, _, _ = strings.Cut(path, "?")
-	for collection, name := range map[string]string{"restore-points": "restore_point", "restores": "restore", "exports": "export", "disks": "disk", "files": "file"} {
+	for collection, name := range map[string]string{
+		"restore-points": "restore_point", "restores": "restore", "exports": "export", "disks": "disk", "files": "file",
+		"storage-pools": "pool", "keys": "namespace",
+	} {
 		path = regexp.MustCompile("/"+collection+"/[^/]+").ReplaceAllString(path, "/"+collection+"/{"+name+"}")
 	}
 	return method + " " + ids.ReplaceAllString(path, "/$1/{id}")

@@ -19,7 +19,7 @@ func View(r *vm.Record) metalv1.VM {
 		},
 		Hostname: s.Hostname, SSHKeys: s.SSHKeys, Metadata: s.Metadata, Network: s.Network,
 		Power: s.Power, Generation: s.Generation, RestartGeneration: s.RestartGeneration, Volumes: s.Volumes,
-		Devices: s.Devices, CDs: s.InsertedCDs(),
+		StoragePool: s.StoragePool, Devices: s.Devices, CDs: s.InsertedCDs(),
 	}}
 	v.Image.Ref = s.Image.Ref
 	v.Image.Digests = map[string]string{}
@@ -34,6 +34,10 @@ func View(r *vm.Record) metalv1.VM {
 	}
 	if s.Restore.ID != "" {
 		v.Restore = &s.Restore.Restore
+	}
+	if s.DiskMove.UID != "" {
+		v.DiskMove = new(r.Status.DiskMove)
+		v.DiskMove.StoragePool = s.DiskMove.StoragePool
 	}
 	if s.Lock != nil {
 		v.Migration = &s.Lock.VMMigration

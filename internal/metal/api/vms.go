@@ -63,6 +63,9 @@ func (s *Server) registerVMs() {
 	rest.Register(s.api, accept(http.MethodPut, vmPath+"/volumes", "set-volumes", "Replace the attached volumes",
 		"Returns 409 if a volume is missing, is not ready or is held by another VM. A volume stays attached while the guest agent reports it as mounted."),
 		fencedChange(s.fences, s.setVolumes))
+	rest.Register(s.api, accept(http.MethodPut, vmPath+"/storage-pool", "set-storage-pool", "Move the boot disk to a shared storage pool",
+		"Returns 409 unless the desired power state is stopped, or if the VM has a restore point, a restore or another move."),
+		fencedChange(s.fences, s.setStoragePool))
 	rest.Register(s.api, accept(http.MethodPut, vmPath+"/devices", "set-devices", "Replace the devices and discs",
 		"Devices change at the next start, and discs at once. Repeating the request refreshes signed URLs."),
 		fencedChange(s.fences, s.setDevices))
@@ -122,6 +125,10 @@ func (s *Server) setCompute(ctx context.Context, in *vmInput[metalv1.Compute]) (
 
 func (s *Server) setDisk(ctx context.Context, in *vmInput[metalv1.Disk]) (*vmOutput, error) {
 	return s.accepted(s.VMs.SetDisk(ctx, in.ID, in.Body))
+}
+
+func (s *Server) setStoragePool(ctx context.Context, in *vmInput[metalv1.StoragePoolUpdate]) (*vmOutput, error) {
+	return s.accepted(s.VMs.SetStoragePool(ctx, in.ID, in.Body.StoragePool))
 }
 
 func (s *Server) setVolumes(ctx context.Context, in *vmInput[metalv1.VolumeAttachments]) (*vmOutput, error) {

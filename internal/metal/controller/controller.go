@@ -38,6 +38,7 @@ type Ports struct {
 	Hypervisor vm.Hypervisor
 	Storage    vm.Storage
 	Volumes    vm.Volumes
+	Shared     vm.SharedStorage
 	Images     vm.Images
 	Network    vm.Network
 	Guest      vm.Guest
@@ -202,7 +203,7 @@ func (c *Controller) handleFailure(ctx context.Context, r *vm.Record, obs vm.Obs
 	if err := c.recordFailure(ctx, r, next); err != nil {
 		return reconcile.Result{}, reconcile.RetryAfter(max(after, storeRetryInterval), errors.Join(err, cause))
 	}
-	if !errors.Is(cause, image.ErrFetching) {
+	if !errors.Is(cause, image.ErrFetching) && !errors.Is(cause, vm.ErrStoragePending) {
 		c.cfg.Logger.WarnContext(ctx, "VM reconciliation step failed", "vm", r.Name, "step", action.String(), "error", cause, "retry_in", after)
 	}
 	return reconcile.Result{}, reconcile.RetryAfter(after, fmt.Errorf("%s: %w", action, cause))

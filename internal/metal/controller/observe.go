@@ -19,8 +19,10 @@ import (
 type cache struct {
 	image       *image.Files
 	imagePinned bool
-	pinnedCDs   []metalv1.InsertedCD
-	cds         loadedCDs
+	// sharedDiskCreated stands in for Checkpoint.HasDisk until the checkpoint has been stored.
+	sharedDiskCreated bool
+	pinnedCDs         []metalv1.InsertedCD
+	cds               loadedCDs
 	// link was configured at linkedAt from the network spec with linkDigest.
 	link                *network.Link
 	linkDigest          string
@@ -86,7 +88,12 @@ func (c *Controller) observe(ctx context.Context, r *vm.Record, cached *cache) (
 		c.cfg.Logger.WarnContext(ctx, "stopping VM is unresponsive", "vm", r.Name, "error", err)
 		obs.Instance = lastKnownInstance(r)
 	}
-	switch disk, err := c.cfg.Storage.Lookup(ctx, r.Name); {
+	opened, err := c.cfg.Shared.Opened(r.Spec.Slot)
+	if err != nil {
+		return obs, err
+	}
+	obs.SharedDisksOpen = len(opened) > 0
+	switch disk, err := c.lookupDisk(ctx, r, obs.Instance, cached); {
 	case err == nil:
 		obs.Disk = &disk
 	case !errors.Is(err, vm.ErrNotFound) && !r.Spec.Restoring(): // a restore replaces a damaged disk

@@ -21,6 +21,9 @@ func (c *Controller) perform(ctx context.Context, a vm.Action, r *vm.Record, obs
 		// A change that keeps failing would otherwise end every backup.
 		return busyf("failed to %s; the next attempt waits for the backup in progress", a)
 	}
+	if fault := c.cfg.Shared.Fault(id); fault != nil && drainsDisks(a) && obs.Instance.State != vm.Absent {
+		return fault
+	}
 	if a != vm.DoDetachVolumes { // which can wait for the guest to unmount them indefinitely
 		if err := c.cfg.MakeWay(ctx, id, a); err != nil {
 			return err
@@ -38,14 +41,13 @@ func (c *Controller) perform(ctx context.Context, a vm.Action, r *vm.Record, obs
 		}
 		return nil
 	case vm.DoCreateDisk:
-		_, err := c.cfg.Storage.Ensure(ctx, id, r.Spec.UID(c.cfg.UIDBase), *obs.Image, bytes)
-		return err
+		return c.createDisk(ctx, r, *obs.Image, cached)
 	case vm.DoGrowDisk:
 		_, err := c.cfg.Storage.Grow(ctx, id, bytes)
 		return err
 	case vm.DoGrowLiveDisk:
-		// Ensure reserves the additional space.
-		if _, err := c.cfg.Storage.Ensure(ctx, id, r.Spec.UID(c.cfg.UIDBase), *obs.Image, bytes); err != nil {
+		// This reserves the additional space.
+		if _, err := c.ensureDisk(ctx, r, *obs.Image, bytes); err != nil {
 			return err
 		}
 		return c.cfg.Hypervisor.GrowDisk(ctx, id, bytes)
@@ -55,6 +57,8 @@ func (c *Controller) perform(ctx context.Context, a vm.Action, r *vm.Record, obs
 		return c.attachVolumes(ctx, r)
 	case vm.DoDetachVolumes:
 		return c.detachVolumes(ctx, r, obs)
+	case vm.DoCloseDisks:
+		return c.closeSharedDisks(ctx, r)
 	case vm.DoLoadCDs:
 		return c.loadCDs(ctx, r, obs.Instance, cached)
 	case vm.DoRestore:
@@ -83,7 +87,7 @@ func (c *Controller) perform(ctx context.Context, a vm.Action, r *vm.Record, obs
 	case vm.DoPause:
 		return c.cfg.Hypervisor.Pause(ctx, id)
 	case vm.DoResume:
-		err := c.cfg.Hypervisor.Resume(ctx, id)
+		err := c.resume(ctx, r, obs)
 		if r.Status.Checkpoint.StopDeadline != nil && err != nil {
 			cached.shutdownRequestedAt = c.cfg.Now()
 			c.logShutdownError(ctx, id, a, err)
@@ -93,6 +97,9 @@ func (c *Controller) perform(ctx context.Context, a vm.Action, r *vm.Record, obs
 	case vm.DoRemoveRuntime:
 		return c.removeRuntime(ctx, id)
 	case vm.DoRemoveDisk:
+		if err := c.tearDownSharedDisks(ctx, r); err != nil {
+			return err
+		}
 		*cached = cache{} // a new VM with this ID must not inherit cached state
 		if err := c.tearDownVolumes(r); err != nil {
 			return err
@@ -144,9 +151,12 @@ func (c *Controller) admit(ctx context.Context, r *vm.Record) error {
 }
 
 func (c *Controller) fetch(ctx context.Context, r *vm.Record, cached *cache) error {
-	files, err := c.cfg.Images.Ensure(ctx, r.Spec.Image, r.Name)
-	if err != nil {
-		return err
+	var files image.Files
+	if r.Spec.NeedsImage() || !r.Status.Checkpoint.HasDisk {
+		var err error
+		if files, err = c.cfg.Images.Ensure(ctx, r.Spec.Image, r.Name); err != nil {
+			return err
+		}
 	}
 	cached.image = &files
 	cached.imagePinned = true
@@ -186,12 +196,12 @@ func (c *Controller) attach(ctx context.Context, r *vm.Record, cached *cache) er
 }
 
 func (c *Controller) launch(ctx context.Context, r *vm.Record, obs vm.Observation, cached *cache) error {
-	// Ensure also interrupts background flattening, which locks the disk.
-	disk, err := c.cfg.Storage.Ensure(ctx, r.Name, r.Spec.UID(c.cfg.UIDBase), *obs.Image, obs.Disk.Bytes)
+	// This also interrupts background flattening, which locks the disks.
+	disk, err := c.ensureDisk(ctx, r, *obs.Image, obs.Disk.Bytes)
 	if err != nil {
 		return err
 	}
-	volumes, err := c.grantVolumes(r)
+	volumes, err := c.grantVolumes(ctx, r)
 	if err != nil {
 		return err
 	}

@@ -15,10 +15,10 @@ import (
 const mountsTimeout = 5 * time.Second
 
 // grantVolumes lets the VM's process open the volumes that it is launched with.
-func (c *Controller) grantVolumes(r *vm.Record) ([]vm.VolumeDevice, error) {
+func (c *Controller) grantVolumes(ctx context.Context, r *vm.Record) ([]vm.VolumeDevice, error) {
 	var devices []vm.VolumeDevice
 	for _, a := range r.Spec.WantedVolumes() {
-		device, err := c.cfg.Volumes.Grant(a, r.Spec.UID(c.cfg.UIDBase))
+		device, err := c.grantVolume(ctx, r, a)
 		if err != nil {
 			return nil, err
 		}
@@ -27,11 +27,27 @@ func (c *Controller) grantVolumes(r *vm.Record) ([]vm.VolumeDevice, error) {
 	return devices, nil
 }
 
+func (c *Controller) grantVolume(ctx context.Context, r *vm.Record, a vm.Attachment) (vm.VolumeDevice, error) {
+	disk, shared := a.SharedDisk()
+	if !shared {
+		return c.cfg.Volumes.Grant(a, r.Spec.UID(c.cfg.UIDBase))
+	}
+	socket, err := c.cfg.Shared.Open(ctx, r, disk)
+	return vm.VolumeDevice{Attachment: a, Path: socket}, err
+}
+
+func (c *Controller) revokeVolume(ctx context.Context, r *vm.Record, a vm.Attachment) error {
+	if a.StoragePool != "" {
+		return c.cfg.Shared.Close(ctx, r.Spec.Slot, a.LUN)
+	}
+	return c.cfg.Volumes.Revoke(a.ID)
+}
+
 // attachVolumes plugs in and grows the volumes of a process, continuing past individual failures.
 func (c *Controller) attachVolumes(ctx context.Context, r *vm.Record) error {
 	var errs []error
 	for _, a := range r.Status.PendingVolumes(r.Spec) {
-		device, err := c.cfg.Volumes.Grant(a, r.Spec.UID(c.cfg.UIDBase))
+		device, err := c.grantVolume(ctx, r, a)
 		if err == nil {
 			err = c.cfg.Hypervisor.PlugVolume(ctx, r.Name, device)
 		}
@@ -70,7 +86,7 @@ func (c *Controller) detachVolume(ctx context.Context, r *vm.Record, obs vm.Obse
 		}
 	}
 	c.cfg.Storage.Interrupt(r.Name)
-	if err := c.cfg.Volumes.Revoke(a.ID); err != nil {
+	if err := c.revokeVolume(ctx, r, a); err != nil {
 		return err
 	}
 	// Detaching is the first step of deleting a volume to free space.
@@ -114,6 +130,9 @@ func (c *Controller) tearDownVolumes(r *vm.Record) error {
 		tearDown = c.cfg.Volumes.Remove
 	}
 	for _, a := range r.Spec.Attachments {
+		if a.StoragePool != "" {
+			continue
+		}
 		if err := tearDown(a.ID); err != nil {
 			return err
 		}

@@ -13,6 +13,7 @@ import (
 	"freehold.dev/freehold/internal/metal/membership"
 	"freehold.dev/freehold/internal/metal/network/linux"
 	"freehold.dev/freehold/internal/metal/preflight"
+	"freehold.dev/freehold/internal/metal/storage/shared"
 	"freehold.dev/freehold/internal/metal/vm"
 )
 
@@ -71,7 +72,15 @@ func checkQEMU(ctx context.Context, cfg Config) []preflight.Result {
 	return append(all,
 		checkFirmware("UEFI", machine.InstalledUEFI(false)),
 		checkFirmware("Secure Boot", machine.InstalledUEFI(true)),
-		checkTPM(machine, cfg.BaseDir))
+		checkTPM(machine, cfg.BaseDir),
+		checkCeph(ctx, cfg.BaseDir))
+}
+
+func checkCeph(ctx context.Context, baseDir string) preflight.Result {
+	if err := shared.CheckHost(ctx, baseDir); err != nil {
+		return result("Ceph", preflight.Warn, fmt.Sprintf("the host cannot use Ceph pools: %v", err))
+	}
+	return result("Ceph", preflight.OK, "rbd and QEMU's RBD driver")
 }
 
 func checkDataPath(name, fast string, err error) preflight.Result {

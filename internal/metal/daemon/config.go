@@ -16,6 +16,7 @@ import (
 	"freehold.dev/freehold/internal/metal/host"
 	"freehold.dev/freehold/internal/metal/hypervisor/qemu"
 	"freehold.dev/freehold/internal/metal/network/linux"
+	"freehold.dev/freehold/internal/metal/storage/shared"
 )
 
 // Config configures the daemon. Each tag names the metald flag that sets and documents the field.
@@ -84,8 +85,8 @@ func (cfg *Config) validate() error {
 		return errors.New("--memory-reserve-mib, --storage-reserve-mib and --storage-mib cannot be negative")
 	case cfg.MaxVMs < 1 || cfg.MaxVMs > maxVMs:
 		return errors.New("--max-vms must be between 1 and 10000")
-	case cfg.VMUIDBase < 1000 || cfg.VMUIDBase >= maxUID-maxVMs:
-		return errors.New("--vm-uid-base must be at least 1000 and leave 10000 valid UIDs above it")
+	case cfg.VMUIDBase < 1000 || cfg.VMUIDBase >= maxUID-2*shared.UIDOffset:
+		return errors.New("--vm-uid-base must be at least 1000 and leave 130000 valid UIDs above it")
 	case !namePrefix.MatchString(cfg.NamePrefix):
 		return errors.New("--name-prefix must be at most 8 characters of a-z and 0-9 and end with a letter")
 	}

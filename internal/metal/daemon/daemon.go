@@ -31,6 +31,7 @@ import (
 	"freehold.dev/freehold/internal/metal/balancer"
 	"freehold.dev/freehold/internal/metal/console"
 	"freehold.dev/freehold/internal/metal/controller"
+	"freehold.dev/freehold/internal/metal/diskmove"
 	"freehold.dev/freehold/internal/metal/export"
 	"freehold.dev/freehold/internal/metal/guest"
 	"freehold.dev/freehold/internal/metal/headroom"
@@ -51,6 +52,7 @@ import (
 	"freehold.dev/freehold/internal/metal/snapshot"
 	"freehold.dev/freehold/internal/metal/snapshot/s3"
 	"freehold.dev/freehold/internal/metal/storage"
+	"freehold.dev/freehold/internal/metal/storage/shared"
 	"freehold.dev/freehold/internal/metal/token"
 	"freehold.dev/freehold/internal/metal/vm"
 	"freehold.dev/freehold/internal/metal/volume"
@@ -65,7 +67,9 @@ const (
 )
 
 func kinds() []store.Kind {
-	return []store.Kind{vm.Records.Kind, vm.VolumeRecords.Kind, snapshot.Records.Kind, migration.Records.Kind, migration.SourceRecords.Kind}
+	return []store.Kind{
+		vm.Records.Kind, vm.VolumeRecords.Kind, shared.KeyRecords.Kind, snapshot.Records.Kind, migration.Records.Kind, migration.SourceRecords.Kind,
+	}
 }
 
 // daemon holds the components of metald.
@@ -84,6 +88,8 @@ type daemon struct {
 	balancers    *balancer.Manager
 	images       *library.Library
 	disks        *storage.Disks
+	shared       *shared.Disks
+	diskMoves    *diskmove.Mover
 	volumeFiles  storage.Volumes
 	volumes      *volume.Manager
 	snapshots    *snapshot.Store
@@ -175,7 +181,8 @@ func Run(ctx context.Context, cfg Config, ready func(atlas, coordination net.Add
 		return rest.Serve(ctx, coordination, d.coordination.Handler(), rest.ServeOptions{Logger: d.logger, TLS: d.credentials.Server(pki.AnyNode)})
 	})
 	for _, run := range []func(context.Context) error{
-		d.controllers.Run, d.host.Run, d.images.Run, d.disks.Run, d.consoles.Run, d.network.Run, d.transfers.Run, d.exports.Run, d.balancers.Run,
+		d.controllers.Run, d.host.Run, d.images.Run, d.disks.Run, d.shared.Run,
+		d.consoles.Run, d.network.Run, d.transfers.Run, d.exports.Run, d.balancers.Run,
 	} {
 		group.Go(func() error { return run(ctx) })
 	}
@@ -274,8 +281,14 @@ func (d *daemon) build(ctx context.Context, stream net.Listener) error {
 	if err != nil {
 		return fmt.Errorf("open the image library: %w", err)
 	}
+	d.shared = shared.New(shared.Config{
+		Store: d.store, BaseDir: cfg.BaseDir, UIDBase: cfg.VMUIDBase, Daemons: d.hypervisor, Exclusive: d.lockForMerge, Logger: d.logger,
+	})
+	if err := errors.Join(d.controllers.Add(d.shared.Monitor()), d.controllers.Add(d.shared.Cleaner())); err != nil {
+		return err
+	}
 	d.disks, err = storage.New(ctx, storage.Config{
-		BaseDir: cfg.BaseDir, GID: cfg.VMUIDBase, Pool: pool, Hypervisor: d.hypervisor, Exclusive: d.lockForMerge, Logger: d.logger,
+		BaseDir: cfg.BaseDir, GID: cfg.VMUIDBase, Pool: pool, Hypervisor: d.hypervisor, Shared: d.shared, Exclusive: d.lockForMerge, Logger: d.logger,
 		Load: func(ctx context.Context, id string) (*vm.Record, error) { return vm.Load(ctx, d.store, id) },
 	})
 	if err != nil {
@@ -302,7 +315,7 @@ func (d *daemon) build(ctx context.Context, stream net.Listener) error {
 		MakeWay:    func(ctx context.Context, id string, a vm.Action) error { return d.exports.MakeWay(ctx, id, a) },
 		Exporting:  func(id string) bool { return d.exports.ActivePresent(id) },
 		Ports: controller.Ports{
-			Hypervisor: d.hypervisor, Storage: d.disks, Volumes: d.volumeFiles, Images: d.images,
+			Hypervisor: d.hypervisor, Storage: d.disks, Volumes: d.volumeFiles, Shared: d.shared, Images: d.images,
 			Network: d.network, Guest: d.guests, Console: d.consoles, Host: pool,
 		},
 	})
@@ -313,6 +326,12 @@ func (d *daemon) build(ctx context.Context, stream net.Listener) error {
 		return err
 	}
 	if err := d.controllers.Add(d.guests.ClockController()); err != nil {
+		return err
+	}
+	d.diskMoves = &diskmove.Mover{
+		Store: d.store, Disks: d.disks, Shared: d.shared, Exclusive: d.controller.Exclusive, EndExports: d.exports.EndPresent, Kill: d.hypervisor.Kill,
+	}
+	if err := d.controllers.Add(d.diskMoves.Controller()); err != nil {
 		return err
 	}
 	d.interfaces = &guest.InterfaceObserver{
@@ -340,7 +359,9 @@ func (d *daemon) build(ctx context.Context, stream net.Listener) error {
 	if err != nil {
 		return err
 	}
-	d.volumes, err = volume.New(ctx, volume.Config{Store: d.store, Files: d.volumeFiles, Sender: d.transfers, Receiver: d.transferClient(), Logger: d.logger})
+	d.volumes, err = volume.New(ctx, volume.Config{
+		Store: d.store, Files: d.volumeFiles, Shared: d.shared, Sender: d.transfers, Receiver: d.transferClient(), Logger: d.logger,
+	})
 	if err != nil {
 		return fmt.Errorf("open volumes: %w", err)
 	}
@@ -364,7 +385,7 @@ func (d *daemon) build(ctx context.Context, stream net.Listener) error {
 	config := api.Config{Version: cfg.Version, AtlasName: cfg.AtlasName, Logger: d.logger, Metrics: metrics}
 	d.atlas = api.New(config, api.Dependencies{
 		VMs: d.vms, Snapshots: d.snapshots, Host: d.host, Consoles: d.consoles, Usage: d.hypervisor, Tokens: tokens, Wake: wake,
-		Volumes: d.volumes, Migrations: migrations, Source: source, ProbeAddress: d.network.ProbeAddress, Exports: d.exports,
+		Volumes: d.volumes, StorageKeys: d.shared, Migrations: migrations, Source: source, ProbeAddress: d.network.ProbeAddress, Exports: d.exports,
 		Restores: &restore.Manager{
 			Store: d.store, Disks: d.disks, Exclusive: d.exports.Exclusive, WhileFrozen: d.controller.WhileFrozen, Exporting: d.exports.ActivePresent,
 		},

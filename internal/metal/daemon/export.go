@@ -8,15 +8,45 @@ import (
 	"golang.org/x/sys/unix"
 
 	"freehold.dev/freehold/internal/metal/export"
+	"freehold.dev/freehold/internal/metal/hypervisor/qemu"
 	"freehold.dev/freehold/internal/metal/storage/qcow2"
 	"freehold.dev/freehold/internal/metal/vm"
 )
 
 func (d *daemon) newExports(ctx context.Context) (*export.Manager, error) {
 	return export.New(ctx, export.Config{
-		Hypervisor: d.hypervisor, Load: d.disks.Load, Files: d.disks.Files, DeviceState: d.disks.DeviceState, ReadFile: qcow2.Extents, Image: d.images.Ensure,
+		Hypervisor: views{d.hypervisor, d}, Load: d.disks.Load, Files: d.disks.Files, DeviceState: d.disks.DeviceState, ReadFile: qcow2.Extents, Image: d.images.Ensure,
 		Exclusive: d.controller.Exclusive, WhileFrozen: d.controller.WhileFrozen, FreeBytes: d.freeBytes, Logger: d.logger,
 	})
+}
+
+// views implements export.Hypervisor. It refuses to change a process whose shared disks do not respond, because QEMU
+// would stop serving the guest until they do.
+type views struct {
+	*qemu.Hypervisor
+	daemon *daemon
+}
+
+func (v views) OpenView(ctx, lifetime context.Context, id string, o vm.ViewOptions) (map[int]vm.DiskView, error) {
+	r, err := vm.Load(ctx, v.daemon.store, id)
+	if err != nil {
+		return nil, err
+	}
+	if err := v.daemon.shared.Fault(id); err != nil {
+		return nil, err
+	}
+	// An outage becomes a fault only after a request has waited for some time.
+	if err := v.daemon.shared.Check(ctx, vm.SharedDisks(r)); err != nil {
+		return nil, err
+	}
+	return v.Hypervisor.OpenView(ctx, lifetime, id, o)
+}
+
+func (v views) CloseView(ctx context.Context, id string) error {
+	if err := v.daemon.shared.Fault(id); err != nil {
+		return err
+	}
+	return v.Hypervisor.CloseView(ctx, id)
 }
 
 // freeBytes returns how much guests can still write.

@@ -40,7 +40,12 @@ func (d *daemon) guestDiskFault() error {
 // overlay adds to a stored VM the faults and guest addresses that its status lacks.
 func (d *daemon) overlay(r *vm.Record) {
 	d.controller.Overlay(r)
+	d.diskMoves.Overlay(r)
 	r.Status.Interfaces = d.interfaces.Interfaces(r)
+	// The fault of a shared disk takes precedence, because it also explains why a guest is stuck or QEMU does not respond.
+	if err := d.shared.Fault(r.Name); err != nil && r.Status.Checkpoint.Process != nil {
+		r.Status.Error = new(d.faultOf(err))
+	}
 	if r.Deleting() || r.Status.Error != nil {
 		return
 	}

@@ -29,6 +29,10 @@ func (d *daemon) buildMigrations(l net.Listener, capacity vm.Host, tokens *token
 		Store: d.store, Sender: d.transfers, ExportImage: d.images.Export, CancelLive: d.hypervisor.CancelLive, DiskFault: d.guestDiskFault,
 		ExportDisk: func(ctx context.Context, id string, seal bool) (layers, others []string, err error) {
 			err = d.controller.Exclusive(ctx, id, func(ctx context.Context) error {
+				// QEMU would pause the guest until its pending requests have completed.
+				if err := d.shared.Fault(id); err != nil {
+					return &vm.RejectedError{Err: vm.ErrConflict, Message: err.Error()}
+				}
 				if err := d.exports.EndPresent(ctx, id, "the virtual machine is migrating"); err != nil {
 					return err
 				}
@@ -53,7 +57,7 @@ func (d *daemon) buildMigrations(l net.Listener, capacity vm.Host, tokens *token
 	destination := migration.NewDestination(migration.DestinationConfig{
 		Store: d.store, Host: capacity, Disks: arrivingDisks{d}, Images: d.images, Peer: d.transferClient().Peer, CheckHardware: d.hypervisor.CheckHardware,
 		CheckNetwork: d.network.CheckPath, CheckBridges: d.network.CheckBridges, CheckConnected: d.network.CheckConnected,
-		Headroom:  filepath.Join(d.cfg.BaseDir, "migration.headroom"),
+		CheckSharedDisks: d.shared.Check, Headroom: filepath.Join(d.cfg.BaseDir, "migration.headroom"),
 		HasVolume: d.volumeFiles.HasData, Wait: 10 * time.Second, Now: time.Now, Logger: d.logger,
 	})
 	return destination, source, errors.Join(d.controllers.Add(source.Controller()), d.controllers.Add(destination.Controller()))
@@ -119,7 +123,7 @@ type arrivingDisks struct{ *daemon }
 
 func (d arrivingDisks) Stage(ctx context.Context, id string, bytes int64) (dir string, err error) {
 	err = d.exclusiveIf(ctx, id, checkNotDeleting, func(ctx context.Context, r *vm.Record) error {
-		for _, a := range r.Spec.Attachments {
+		for _, a := range r.Spec.LocalVolumes() {
 			if err := d.volumeFiles.Reserve(ctx, a.ID, a.SizeMiB<<20); err != nil {
 				return err
 			}

@@ -138,6 +138,9 @@ func (m *Manager) capture(ctx context.Context, e *export, r *vm.Record) error {
 		size := diskSize(r, point, f.Name)
 		e.Disks = append(e.Disks, metalv1.ExportedDisk{DiskSize: size})
 		e.disks[f.Name] = newDisk(func(ctx context.Context) extent.Seq {
+			if f.ReadShared != nil {
+				return f.ReadShared(ctx)
+			}
 			return m.cfg.ReadFile(ctx, files.Owner, f.Path, size.SizeMiB<<20)
 		})
 	}

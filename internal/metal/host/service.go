@@ -327,7 +327,7 @@ func (s *Service) Report(ctx context.Context) (SyncResponse, error) {
 	storageBytes := s.Pool.Used()
 	for _, r := range records {
 		if r.Status.Checkpoint.Admitted {
-			diskBytes := r.Spec.DiskMiB << 20
+			diskBytes := r.Spec.LocalDiskMiB() << 20
 			alreadyReserved := s.Pool.Reserved(storage.DiskKey(r.Name))
 			storageBytes += max(diskBytes-alreadyReserved, 0)
 		}

@@ -43,6 +43,8 @@ type Host struct {
 	ProbeErrors map[netip.Addr]error
 	// Volumes has the files of volumes by ID.
 	Volumes map[string]*Volume
+	// PoolDown makes the calls that need a shared storage pool fail.
+	PoolDown bool
 	// Inject, if set, returns the fault for a call such as "Hypervisor.Launch". It must not be
 	// changed concurrently with calls.
 	Inject func(call string) Fault
@@ -59,6 +61,7 @@ type Host struct {
 	ignoreButton  map[string]bool
 	runtimeFiles  map[string]bool
 	disks         map[string]*vm.Disk
+	openDisks     map[place]string
 	refs          map[string]*fetch
 	imageErrors   map[string]error
 	pinned        map[string][]string
@@ -84,7 +87,7 @@ func New() *Host {
 		disks: map[string]*vm.Disk{}, refs: map[string]*fetch{}, imageErrors: map[string]error{}, pinned: map[string][]string{},
 		networks: map[int]network.Attachment{}, seeds: map[string]vm.GuestData{}, served: map[string]vm.GuestData{},
 		ignoreUpdates: map[string]bool{}, received: map[string]vm.GuestData{}, consoles: map[string]bool{},
-		changed: func(string) {}, wake: func(string) {},
+		openDisks: map[place]string{}, changed: func(string) {}, wake: func(string) {},
 	}
 }
 
@@ -95,7 +98,7 @@ func (h *Host) Ports(wake func(id string)) controller.Ports {
 	h.wake = wake
 	return controller.Ports{
 		Hypervisor: hypervisor{h}, Storage: storage{h}, Images: images{h}, Network: networks{h}, Guest: guest{h},
-		Console: console{h}, Host: capacity{h}, Volumes: volumes{h},
+		Console: console{h}, Host: capacity{h}, Volumes: volumes{h}, Shared: sharedStorage{h},
 	}
 }
 

@@ -94,13 +94,13 @@ func (hv hypervisor) Launch(_ context.Context, m vm.Machine) error {
 		}
 		a, attached := h.networks[m.Slot]
 		switch disk := h.disks[m.ID]; {
-		case disk == nil || disk.Path != m.Disk.Path || disk.Bytes != m.Disk.Bytes:
+		case !m.Disk.Shared && (disk == nil || disk.Path != m.Disk.Path || disk.Bytes != m.Disk.Bytes):
 			h.violated("%s was launched with disk %v, want %v", m.ID, m.Disk, disk)
 		case !attached || a.ID != m.ID:
 			h.violated("%s was launched without its network", m.ID)
 		case !slices.Equal(a.Bridged, m.Hardware.Devices.BridgedNICs):
 			h.violated("%s was launched with the interfaces %v on the taps of %v", m.ID, m.Hardware.Devices.BridgedNICs, a.Bridged)
-		case len(h.pinned[m.ID]) == 0:
+		case len(h.pinned[m.ID]) == 0 && (!m.Disk.Shared || m.Boot == metalv1.BootKernel):
 			h.violated("%s was launched without a pinned image", m.ID)
 		case h.seeds[m.ID].ID != m.ID:
 			h.violated("%s was launched without a seed", m.ID)

@@ -29,6 +29,10 @@ func (s storage) Ensure(_ context.Context, id string, _ int, base image.Files, b
 	})
 }
 
+func (s storage) Prepare(*vm.Record) error {
+	return run(s.host, "Storage.Prepare", func() error { return nil })
+}
+
 func (s storage) Lookup(_ context.Context, id string) (vm.Disk, error) {
 	return call(s.host, "Storage.Lookup", func() (vm.Disk, error) {
 		if d := s.host.disks[id]; d != nil {

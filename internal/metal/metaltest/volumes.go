@@ -49,13 +49,18 @@ func (v volumes) Remove(id string) error {
 	})
 }
 
-// checkClosed records a violation if a process has the volume open, or a pending launch would open it.
-func (h *Host) checkClosed(id string) {
+// machines returns the parameters of all processes and pending launches.
+func (h *Host) machines() map[string]vm.Machine {
 	machines := maps.Clone(h.late)
 	for name, p := range h.processes {
 		machines[name] = p.machine
 	}
-	for _, m := range machines {
+	return machines
+}
+
+// checkClosed records a violation if a process has the volume open, or a pending launch would open it.
+func (h *Host) checkClosed(id string) {
+	for _, m := range h.machines() {
 		for _, v := range m.Volumes {
 			if v.ID == id {
 				h.violated("volume %s was taken from %s, which can still write to it", id, m.ID)

@@ -39,8 +39,10 @@ type Progress struct {
 	ResumeToken string                  `json:"resume_token,omitempty"`
 	// Bytes is the total size of the files in all disk snapshots so far, beyond the sizes of the volumes.
 	Bytes int64 `json:"bytes,omitempty"`
-	// Volumes are those of the VM. Each has its own reservation.
+	// Volumes are those of the VM that are not shared. Each has its own reservation.
 	Volumes []vm.Attachment `json:"volumes,omitempty"`
+	// SharedBootDisk is set if the boot disk is not copied.
+	SharedBootDisk bool `json:"shared_boot_disk,omitempty"`
 
 	// Imported is set once the source is locked and the VM has a record here.
 	Imported bool `json:"imported,omitempty"`
@@ -117,6 +119,9 @@ type DestinationConfig struct {
 	CheckBridges func([]metalv1.BridgedNIC) error
 	// CheckConnected returns an error unless the host forwards the frames of the process in a slot.
 	CheckConnected func(slot int, nics []metalv1.BridgedNIC) error
+	// CheckSharedDisks returns vm.ErrStorageUnavailable or vm.ErrVolumeUnusable unless this host can open the disks.
+	// It is called only if there are any.
+	CheckSharedDisks func(ctx context.Context, disks []vm.SharedDisk) error
 	// HasVolume reports whether this host has data of a volume, even without a record.
 	HasVolume func(id string) bool
 	// Headroom is the path of a file that reserves space on the store's file system. If the file system

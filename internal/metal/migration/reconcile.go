@@ -319,6 +319,7 @@ func classify(err error) (fault metalv1.Fault, permanent bool) {
 		{errLaunch, metalv1.CodeInternal, true},
 		{image.ErrFetching, metalv1.CodeUnavailable, false},
 		{image.ErrUnavailable, metalv1.CodeUnavailable, false},
+		{vm.ErrStorageUnavailable, metalv1.CodeUnavailable, false},
 		{ErrPending, metalv1.CodeUnavailable, false},
 		{ErrTransfer, metalv1.CodeUnavailable, false},
 	} {

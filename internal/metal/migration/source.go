@@ -348,8 +348,12 @@ func (s *Source) beginLive(ctx context.Context, ref Ref, st SourceStatus) error 
 		return conflictf("the virtual machine stopped or restarted during the migration")
 	}
 	layers, _, err := s.ExportDisk(ctx, ref.VM, false)
-	// Expect the acknowledged layers, the layers of the latest snapshot, and the top layer.
-	if err == nil && len(layers) != len(st.Received)+st.Layers+1 {
+	// Expect the acknowledged layers, the layers of the latest snapshot, and the top layer of a local boot disk.
+	expected := len(st.Received) + st.Layers
+	if machine.Spec.StoragePool == "" {
+		expected++
+	}
+	if err == nil && len(layers) != expected {
 		err = conflictf("the disk has layers that are in no snapshot")
 	}
 	return err
@@ -445,10 +449,27 @@ func (s *Source) Force(ctx context.Context, id string, finish bool) (*metalv1.Mi
 		return out, s.Destroy(ctx, ref)
 	}
 	out.Status = metalv1.MigrationAborted
+	if err := s.discardStaleGuest(ctx, ref, r.Status.State); err != nil {
+		return nil, err
+	}
 	if err := s.Start(ctx, ref); err != nil {
 		return nil, err
 	}
 	return out, s.Unlock(ctx, ref)
+}
+
+// discardStaleGuest kills a guest that was handed over live and has a shared disk. The destination may have changed
+// that disk, so the guest must boot again.
+func (s *Source) discardStaleGuest(ctx context.Context, ref Ref, state SourceState) error {
+	if !state.handedOver() {
+		return nil
+	}
+	machine, err := vm.Load(ctx, s.Store, ref.VM)
+	if err != nil || len(vm.SharedDisks(machine)) == 0 || machine.Spec.Hold() == vm.HoldStopped {
+		return err
+	}
+	_, err = s.Stop(ctx, ref, 0)
+	return err
 }
 
 // Withdraw ends a migration without its destination if that is safe even while the destination runs.

@@ -152,6 +152,9 @@ func (a *attempt) lock(ctx context.Context) error {
 			return conflictf("this host already has a copy of volume %s", v.ID)
 		}
 	}
+	if err := a.checkSharedDisks(ctx, export.Spec); err != nil {
+		return err
+	}
 	next := StepSnapshot
 	missing := func(spec metalv1.ImageSpec) bool { return len(a.Images.Export(spec)) == 0 }
 	if slices.ContainsFunc(export.Spec.Images(), missing) {
@@ -164,13 +167,24 @@ func (a *attempt) lock(ctx context.Context) error {
 	return a.advance(ctx, next, func(tx store.Tx, p *Progress) error {
 		p.Live = live
 		p.Imported = true
-		p.Volumes = export.Spec.Attachments
+		p.Volumes = export.Spec.LocalVolumes()
+		p.SharedBootDisk = export.Spec.StoragePool != ""
 		if next == StepImage {
 			source.Image.Sequence = 0
 			p.beginTransfer(&source.Image, a.Now())
 		}
 		return vm.Import(tx, total, a.vm, export, *a.record.Spec.Resize, a.record.Name)
 	})
+}
+
+// checkSharedDisks returns an error unless this host can open the VM's shared disks. It is called while the guest
+// still runs on the source.
+func (a *attempt) checkSharedDisks(ctx context.Context, spec vm.Desired) error {
+	disks := vm.SharedDisks(&vm.Record{Metadata: store.Metadata{Name: a.vm}, Spec: spec})
+	if len(disks) == 0 {
+		return nil
+	}
+	return a.CheckSharedDisks(ctx, disks)
 }
 
 // refuseShutdown explains why the exported VM must not move cold.
@@ -196,7 +210,7 @@ func (a *attempt) stage(ctx context.Context) (dir string, r *vm.Record, err erro
 		return "", nil, err
 	}
 	p := a.record.Status
-	bytes := r.Spec.DiskMiB<<20 + p.Bytes
+	bytes := r.Spec.LocalDiskMiB()<<20 + p.Bytes
 	if p.Step == StepImage {
 		// The image moves to the library before the disk arrives, so they never need this space at once.
 		bytes = max(bytes, MaxWriteBytes(p.Snapshot.Files))
@@ -251,7 +265,8 @@ func (a *attempt) streamRequest() metalv1.StreamRequest {
 	p := a.record.Status
 	return metalv1.StreamRequest{
 		Sequence: p.received(), ResumeToken: p.ResumeToken, ThroughputMiBps: spec.ThroughputMiBps,
-		Live: p.Step == StepLive, TimeoutSeconds: liveTimeoutSeconds(spec.MigrationSpec, p.Volumes), Volumes: len(p.Volumes),
+		Live: p.Step == StepLive, TimeoutSeconds: liveTimeoutSeconds(spec.MigrationSpec, p.Volumes),
+		Volumes: len(p.Volumes), SharedBootDisk: p.SharedBootDisk,
 	}
 }
 
@@ -276,7 +291,7 @@ func (a *attempt) copy(ctx context.Context) error {
 	}
 	next := p.afterCopy()
 	if next == StepStop {
-		if err := a.recheckNetwork(r); err != nil {
+		if err := cmp.Or(a.recheckNetwork(r), a.checkSharedDisks(ctx, r.Spec)); err != nil {
 			return err
 		}
 	}
@@ -337,7 +352,10 @@ func (a *attempt) importImage(ctx context.Context) error {
 // awaitImages waits for the VM's image and discs, and returns the files of the image.
 func (a *attempt) awaitImages(ctx context.Context, r *vm.Record) (files image.Files, err error) {
 	err = poll(ctx, a.Wait, func() error {
-		files, err = a.Images.Ensure(ctx, r.Spec.Image, a.vm)
+		err = nil
+		if r.Spec.NeedsImage() {
+			files, err = a.Images.Ensure(ctx, r.Spec.Image, a.vm)
+		}
 		for _, cd := range r.Spec.CDs {
 			_, cdErr := a.Images.Ensure(ctx, vm.CDImage(cd), a.vm)
 			err = cmp.Or(err, cdErr)
@@ -523,7 +541,7 @@ func (a *attempt) destroy(ctx context.Context) error {
 }
 
 func (a *attempt) restore(ctx context.Context) error {
-	if err := a.undo(ctx, a.source.Start, a.record.Status.StoppedAt != nil); err != nil {
+	if err := a.undo(ctx, a.startSource, a.record.Status.StoppedAt != nil); err != nil {
 		return err
 	}
 	return a.advance(ctx, StepRemove, func(tx store.Tx, p *Progress) error {
@@ -537,6 +555,26 @@ func (a *attempt) restore(ctx context.Context) error {
 		}
 		return deleteVM(tx, a.vm)
 	})
+}
+
+// startSource has the source run the guest again. If the guest may have changed a shared disk here, the source must
+// boot it: the memory of its paused process no longer matches that disk.
+func (a *attempt) startSource(ctx context.Context) error {
+	p := a.record.Status
+	if !p.Live || !p.Committed {
+		return a.source.Start(ctx)
+	}
+	r, err := vm.Load(ctx, a.Store, a.vm)
+	if err != nil {
+		return err
+	}
+	if len(vm.SharedDisks(r)) > 0 {
+		// A conflict means that the source has already taken the guest back.
+		if _, err := a.source.Stop(ctx, p.received()); err != nil && metalclient.ErrorCode(err) != metalv1.CodeConflict {
+			return err
+		}
+	}
+	return a.source.Start(ctx)
 }
 
 // undo sends a rollback request to the source, and returns an error if it must be repeated.

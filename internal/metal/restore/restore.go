@@ -7,7 +7,9 @@
 package restore
 
 import (
+	"cmp"
 	"context"
+	"crypto/rand"
 	"errors"
 	"fmt"
 	"io"
@@ -47,14 +49,14 @@ func (m *Manager) locked(ctx context.Context, vmID string, f func(context.Contex
 }
 
 // update changes the VM's record. It checks for the changes that do not take the VM's lock: a migration, a
-// deletion and a detach.
+// deletion, a detach and a move of the boot disk.
 func (m *Manager) update(ctx context.Context, vmID string, change func(*vm.Desired)) error {
 	return m.Store.Update(ctx, func(tx store.Tx) error {
 		r, err := vm.Get(tx, vmID)
 		if err != nil {
 			return err
 		}
-		if err := vm.CheckMutable(r); err != nil {
+		if err := cmp.Or(vm.CheckMutable(r), r.Spec.CheckNoDiskMove()); err != nil {
 			return err
 		}
 		change(&r.Spec)
@@ -91,6 +93,7 @@ func (m *Manager) Create(ctx context.Context, vmID, id string, spec metalv1.Rest
 		if restore, err = newRestore(r, id, spec); err != nil {
 			return err
 		}
+		r.Spec.Restore = restore
 		if err := m.Disks.PrepareRestore(ctx, r, spec); err != nil {
 			return errors.Join(err, m.Disks.DiscardRestore(vmID))
 		}
@@ -127,6 +130,7 @@ func validate(id string, spec metalv1.RestoreSpec) field.ErrorList {
 func newRestore(r *vm.Record, id string, spec metalv1.RestoreSpec) (vm.Restore, error) {
 	restore := vm.Restore{Restore: metalv1.Restore{ID: id, State: metalv1.RestorePreparing}, RestorePoint: spec.RestorePoint, Disks: spec.Disks}
 	restore.NoStaleSSHKeys = spec.NoStaleSSHKeys
+	restore.UID = rand.Text()
 	if err := checkHasDisk(r); err != nil {
 		return restore, err
 	}
@@ -224,7 +228,7 @@ func (m *Manager) Commit(ctx context.Context, vmID, id string) (*metalv1.Restore
 		if err := checkPreparing(r, id); err != nil {
 			return err
 		}
-		if err := m.Disks.CheckPrepared(r); err != nil {
+		if err := m.Disks.CheckPrepared(ctx, r); err != nil {
 			return err
 		}
 		return m.update(ctx, vmID, func(d *vm.Desired) {

@@ -62,6 +62,9 @@ func TestMain(m *testing.M) {
 
 // host is the part of the daemon that snapshots depend on. It has one image and no running VMs.
 type host struct {
+	// Only shared disks need the methods that the host lacks.
+	storage.Hypervisor
+
 	base string
 
 	db        store.Store

@@ -164,6 +164,10 @@ func (s *Store) Create(ctx context.Context, vmID string, memory bool) (metalv1.S
 		if err := vm.CheckMutable(source); err != nil {
 			return err
 		}
+		if source.Spec.StoragePool != "" {
+			const message = "the boot disk is in a shared storage pool; clone the virtual machine into a local pool first"
+			return &vm.RejectedError{Err: vm.ErrConflict, Message: message}
+		}
 		r.Spec = Source{VM: vmID, Image: source.Spec.Image}
 		r.Status = State{Phase: Sealing, Status: metalv1.SnapshotStaged, UsedAt: s.Now().UTC()}
 		fresh := *r

@@ -23,6 +23,8 @@ import (
 // Hypervisor operates on the disks of running VMs. See package qemu for the contract.
 type Hypervisor interface {
 	Probe(ctx context.Context, id string) (vm.Instance, error)
+	Pause(ctx context.Context, id string) error
+	Resume(ctx context.Context, id string) error
 	SwitchOverlays(ctx context.Context, id string, paths map[int]string) error
 	Flatten(ctx context.Context, id, path, base, backing string) error
 	EndFlatten(ctx context.Context, id string) error
@@ -36,6 +38,8 @@ type Config struct {
 	GID        int
 	Pool       *Pool
 	Hypervisor Hypervisor
+	// Shared is needed only for VMs that have a shared disk.
+	Shared Shared
 	// Load returns a VM's record.
 	Load func(ctx context.Context, id string) (*vm.Record, error)
 	// Exclusive runs f while holding the VM's lock. It returns vm.ErrConflict if the VM's layers
@@ -128,6 +132,15 @@ func (d *Disks) Ensure(ctx context.Context, id string, uid int, base image.Files
 		return vm.Disk{}, err
 	}
 	return c.describe(), d.repair(ctx, id, c)
+}
+
+// Prepare implements [vm.Storage].
+func (d *Disks) Prepare(r *vm.Record) error {
+	d.Interrupt(r.Name)
+	if err := fsutil.EnsureDir(d.dir(r.Name), 0o710, d.GID); err != nil {
+		return fmt.Errorf("create VM directory: %w", err)
+	}
+	return d.checkTops(r)
 }
 
 // readForWriting returns the boot disk of a VM whose top layers are about to be written to, or vm.ErrNotFound.
@@ -243,10 +256,12 @@ func (d *Disks) diskNamed(id, name string) disk {
 	return d.volumes().disk(name)
 }
 
-// disksOf returns a VM's boot disk, followed by the volumes that it wants.
-func (d *Disks) disksOf(r *vm.Record) []disk {
-	disks := []disk{d.boot(r.Name)}
-	for _, a := range r.Spec.WantedVolumes() {
+// disksOf returns a VM's boot disk, followed by the volumes that it wants. It omits the shared ones.
+func (d *Disks) disksOf(r *vm.Record) (disks []disk) {
+	if r.Spec.StoragePool == "" {
+		disks = append(disks, d.boot(r.Name))
+	}
+	for _, a := range r.Spec.LocalVolumes() {
 		volume := d.volumes().disk(a.ID)
 		volume.lun = a.LUN
 		disks = append(disks, volume)
@@ -256,7 +271,7 @@ func (d *Disks) disksOf(r *vm.Record) []disk {
 
 // chainsOf reads the disks of a VM. It returns vm.ErrVolumeUnusable if a volume is missing or damaged.
 func (d *Disks) chainsOf(r *vm.Record) (chains []chain, _ error) {
-	for _, a := range r.Spec.WantedVolumes() {
+	for _, a := range r.Spec.LocalVolumes() {
 		if err := d.volumes().Check(a.ID, a.SizeMiB); err != nil {
 			return nil, err
 		}
@@ -273,7 +288,7 @@ func (d *Disks) chainsOf(r *vm.Record) (chains []chain, _ error) {
 
 // grantVolumes lets the user of a VM open its volumes, even if it has not been launched with them.
 func (d *Disks) grantVolumes(r *vm.Record) error {
-	for _, a := range r.Spec.WantedVolumes() {
+	for _, a := range r.Spec.LocalVolumes() {
 		if _, err := d.volumes().Grant(a, d.ownerOf(r).UID); err != nil {
 			return err
 		}

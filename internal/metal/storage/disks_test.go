@@ -30,6 +30,9 @@ const (
 
 // fixture is a host with one image and a fake hypervisor.
 type fixture struct {
+	// Only shared disks need the methods that the fixture lacks.
+	storage.Hypervisor
+
 	t     testing.TB
 	base  string
 	image image.Files

@@ -91,8 +91,8 @@ func (d *Disks) plan(ctx context.Context, id string) (plan, error) {
 		return plan{}, err
 	}
 	p := plan{record: r}
-	if r.Spec.Restoring() {
-		return p, nil
+	if r.Spec.Restoring() || r.Spec.CheckNoDiskMove() != nil {
+		return p, nil //nolint:nilerr // there is nothing to do until the record changes
 	}
 	for _, disk := range d.disksOf(r) {
 		if slices.ContainsFunc(r.Status.PendingVolumes(r.Spec), func(a vm.Attachment) bool { return a.ID == disk.volume }) {

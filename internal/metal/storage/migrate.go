@@ -113,7 +113,7 @@ func (d *Disks) Install(ctx context.Context, r *vm.Record, base image.Files, ove
 		return err
 	}
 	// The staged layers were part of this reservation.
-	d.Pool.Set(DiskKey(r.Name), r.Spec.DiskMiB<<20)
+	d.Pool.Set(DiskKey(r.Name), r.Spec.LocalDiskMiB()<<20)
 	for _, disk := range d.disksOf(r) {
 		disk.account(d.Pool)
 		if err := d.installDisk(ctx, r, disk, base, overlay); err != nil {

@@ -32,26 +32,26 @@ func (d *Disks) preparedPath(id, name string) string { return filepath.Join(d.re
 // uploadKey returns the [Pool] key of an uploaded disk.
 func uploadKey(id, disk string) string { return "upload/" + id + "/" + disk }
 
-// PrepareRestore discards any earlier restore and prepares all of spec but the uploads. The caller must hold
-// the VM's lock.
+// PrepareRestore discards any earlier restore and prepares all of spec but the uploads. r must have the new
+// restore. The caller must hold the VM's lock.
 func (d *Disks) PrepareRestore(ctx context.Context, r *vm.Record, spec metalv1.RestoreSpec) error {
 	id := r.Name
 	if err := d.DiscardRestore(id); err != nil {
 		return err
 	}
-	if err := d.Pool.Reserve(ctx, DiskKey(id), r.Spec.DiskMiB<<20); err != nil {
+	if err := d.Pool.Reserve(ctx, DiskKey(id), r.Spec.LocalDiskMiB()<<20); err != nil {
 		return err
 	}
 	if err := errors.Join(fsutil.EnsureDir(d.dir(id), 0o710, d.GID), fsutil.EnsureDir(d.restoreDir(id), 0o710, d.GID)); err != nil {
 		return fmt.Errorf("create the directory of the restore: %w", err)
 	}
 	if spec.RestorePoint != "" {
-		return d.prepareRollback(r, spec.RestorePoint)
+		return d.prepareRollback(ctx, r, spec.RestorePoint)
 	}
 	return DeviceState{FirmwareVars: spec.FirmwareVars, TPM: spec.TPMState}.save(d.restoreDir(id), nextLabel)
 }
 
-func (d *Disks) prepareRollback(r *vm.Record, restorePoint string) error {
+func (d *Disks) prepareRollback(ctx context.Context, r *vm.Record, restorePoint string) error {
 	chains, err := d.chainsAt(r, restorePoint)
 	if err != nil {
 		return err
@@ -59,6 +59,12 @@ func (d *Disks) prepareRollback(r *vm.Record, restorePoint string) error {
 	for _, c := range chains {
 		bytes := r.Spec.DiskSizeMiB(c.name()) << 20
 		if err := createLayer(d.preparedPath(r.Name, c.name()), d.ownerOf(r), bytes, c.layerName(c.top().number), image.QCOW2); err != nil {
+			return err
+		}
+	}
+	point, _ := r.Spec.RestorePoint(restorePoint)
+	for _, disk := range restoredSharedDisks(r) {
+		if err := d.Shared.PrepareRollback(ctx, disk, point.Layers[disk.Name], r.Spec.Restore.UID); err != nil {
 			return err
 		}
 	}
@@ -73,6 +79,12 @@ func (d *Disks) prepareRollback(r *vm.Record, restorePoint string) error {
 // lock, check that the restore is still being prepared, and call keep. It returns vm.ErrInsufficientCapacity if
 // the data does not fit beside the present disk.
 func (d *Disks) Upload(ctx context.Context, r *vm.Record, name string, extents extent.Seq, finish func(keep func() error) error) error {
+	if disk, shared := sharedDiskNamed(r, name); shared {
+		if err := d.Shared.PrepareUpload(ctx, disk, extents, r.Spec.Restore.UID); err != nil {
+			return err
+		}
+		return finish(func() error { return nil })
+	}
 	path := d.preparedPath(r.Name, name)
 	temp := path + "." + rand.Text() + tempSuffix // an abandoned upload may not have ended yet
 	if err := createLayer(temp, d.ownerOf(r), r.Spec.DiskSizeMiB(name)<<20, "", ""); err != nil {
@@ -137,8 +149,16 @@ func (d *Disks) reserveUpload(ctx context.Context, key, path string, bytes int64
 }
 
 // CheckPrepared returns vm.ErrConflict unless all disks of the VM's restore are prepared.
-func (d *Disks) CheckPrepared(r *vm.Record) error {
+func (d *Disks) CheckPrepared(ctx context.Context, r *vm.Record) error {
+	for _, disk := range restoredSharedDisks(r) {
+		if err := d.Shared.CheckPrepared(ctx, disk, r.Spec.Restore.UID); err != nil {
+			return err
+		}
+	}
 	for _, disk := range r.Spec.Restore.Disks {
+		if _, shared := sharedDiskNamed(r, disk.Name); shared {
+			continue
+		}
 		if _, err := qcow2.Read(d.preparedPath(r.Name, disk.Name)); err != nil {
 			return conflictf("disk %s of the restore is missing", disk.Name)
 		}
@@ -147,9 +167,14 @@ func (d *Disks) CheckPrepared(r *vm.Record) error {
 }
 
 // Restore implements [vm.Storage].
-func (d *Disks) Restore(_ context.Context, r *vm.Record) error {
+func (d *Disks) Restore(ctx context.Context, r *vm.Record) error {
 	id := r.Name
 	d.Interrupt(id)
+	for _, disk := range restoredSharedDisks(r) {
+		if err := d.Shared.Restore(ctx, disk, r.Spec.Restore.UID); err != nil {
+			return err
+		}
+	}
 	if err := d.installState(r, d.restoreDir(id)); err != nil {
 		return err
 	}

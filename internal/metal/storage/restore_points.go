@@ -8,6 +8,7 @@ import (
 	"slices"
 
 	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/kernel/extent"
 	"freehold.dev/freehold/internal/metal/storage/qcow2"
 	"freehold.dev/freehold/internal/metal/vm"
 )
@@ -28,6 +29,14 @@ func (d *Disks) Capture(ctx context.Context, r *vm.Record, quiesce func(seal fun
 		p.Layers[c.name()] = c.top().number
 		p.Disks = append(p.Disks, metalv1.DiskSize{Name: c.name(), SizeMiB: r.Spec.DiskSizeMiB(c.name())})
 	}
+	shared := vm.SharedDisks(r)
+	for _, disk := range shared {
+		if p.Layers[disk.Name], err = d.Shared.NextSnapshot(ctx, disk); err != nil {
+			return vm.RestorePoint{}, err
+		}
+		p.Disks = append(p.Disks, metalv1.DiskSize{Name: disk.Name, SizeMiB: disk.Bytes >> 20})
+	}
+	slices.SortStableFunc(p.Disks, func(a, b metalv1.DiskSize) int { return bootDiskFirst(a.Name, b.Name) })
 	err = quiesce(func() error {
 		state, err := d.DeviceState(r, "")
 		if err != nil {
@@ -36,6 +45,9 @@ func (d *Disks) Capture(ctx context.Context, r *vm.Record, quiesce func(seal fun
 		p.HasTPMState = len(state.TPM) > 0
 		if err := state.save(d.dir(r.Name), labelOf(p)); err != nil {
 			return err
+		}
+		if len(shared) > 0 {
+			return d.captureShared(ctx, r, p, chains)
 		}
 		return d.extend(ctx, r.Name, chains...)
 	})
@@ -69,13 +81,15 @@ type Files struct {
 	Owner qcow2.User
 }
 
-// DiskFile is the top layer of a chain.
+// DiskFile is the top layer of a chain, or a shared disk.
 type DiskFile struct {
 	Name, Path string
 	// Bytes is the virtual size of the file. It is less than the disk's size if that has yet to grow.
 	Bytes int64
 	// LUN is 0 for the boot disk.
 	LUN int
+	// ReadShared replaces Path for a shared disk.
+	ReadShared func(context.Context) extent.Seq
 }
 
 // Files returns the files of a restore point, or those of the present if restorePoint is empty. It returns
@@ -94,6 +108,8 @@ func (d *Disks) Files(r *vm.Record, restorePoint string) (Files, error) {
 	for _, c := range chains {
 		files.Disks = append(files.Disks, DiskFile{Name: c.name(), Path: c.topPath(), Bytes: c.bytes(), LUN: c.lun})
 	}
+	files.Disks = append(files.Disks, d.sharedFiles(r, restorePoint)...)
+	slices.SortStableFunc(files.Disks, func(a, b DiskFile) int { return bootDiskFirst(a.Name, b.Name) })
 	return files, nil
 }
 

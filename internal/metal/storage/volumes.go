@@ -9,6 +9,7 @@ import (
 	"strings"
 
 	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/kernel/extent"
 	"freehold.dev/freehold/internal/kernel/fspath"
 	"freehold.dev/freehold/internal/metal/fsutil"
 	"freehold.dev/freehold/internal/metal/image"
@@ -95,6 +96,43 @@ func (v Volumes) Create(id string, sizeMiB int64) error {
 		return fmt.Errorf("create volume %s: %w", id, err)
 	}
 	return nil
+}
+
+// toolUser reads and writes detached volumes. No VM has slot 0.
+func (v Volumes) toolUser() qcow2.User { return qcow2.User{UID: v.GID, GID: v.GID} }
+
+// Extents yields the content of a detached volume without its holes. Its errors include those of Check.
+func (v Volumes) Extents(ctx context.Context, id string, sizeMiB int64) extent.Seq {
+	return func(yield func(extent.Extent, error) bool) {
+		c, err := v.read(id, sizeMiB)
+		if err == nil {
+			err = v.setOwner(id, v.toolUser().UID)
+		}
+		if err != nil {
+			yield(extent.Extent{}, err)
+			return
+		}
+		qcow2.Extents(ctx, v.toolUser(), c.topPath(), sizeMiB<<20)(yield)
+	}
+}
+
+// Replace durably makes extents the content of a reserved volume. An interruption leaves it incomplete.
+func (v Volumes) Replace(ctx context.Context, id string, sizeMiB int64, extents extent.Seq) error {
+	if err := removeAll(v.Dir(), id+".*"); err != nil {
+		return fmt.Errorf("remove an incomplete copy of volume %s: %w", id, err)
+	}
+	// Something without a reservation may have taken the space, and a full file system would pause guests.
+	if err := v.CheckSpace(id, sizeMiB<<20); err != nil {
+		return err
+	}
+	path := v.disk(id).path(0)
+	if err := createLayer(path, v.toolUser(), sizeMiB<<20, "", ""); err != nil {
+		return fmt.Errorf("create volume %s: %w", id, err)
+	}
+	if err := qcow2.Write(ctx, v.toolUser(), path, extents); err != nil {
+		return fmt.Errorf("write volume %s: %w", id, err)
+	}
+	return v.setOwner(id, 0)
 }
 
 // Check returns vm.ErrVolumeUnusable unless the volume refers to no files but its own, and has at most the given

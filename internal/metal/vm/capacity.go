@@ -18,7 +18,7 @@ func reservation(r *Record) metalv1.Capacity {
 		memory = max(memory, l.Process.MemoryMiB)
 	}
 	return metalv1.Capacity{
-		CPUMillicores: int64(r.Spec.CPUMillicores), MemoryMiB: int64(memory), StorageMiB: r.Spec.DiskMiB, VirtualMachineCount: 1,
+		CPUMillicores: int64(r.Spec.CPUMillicores), MemoryMiB: int64(memory), StorageMiB: r.Spec.LocalDiskMiB(), VirtualMachineCount: 1,
 	}
 }
 
@@ -77,7 +77,7 @@ func checkResize(tx store.Reader, total metalv1.Capacity, before, after *Record)
 }
 
 func fits(what string, want, free int64) error {
-	if want <= free {
+	if want <= max(free, 0) {
 		return nil
 	}
 	return insufficient(what, want, free, " MiB")

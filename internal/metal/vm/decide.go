@@ -26,7 +26,8 @@ const (
 	DoLimitDisk     Action = "limit-disk"
 	DoAttachVolumes Action = "attach-volumes" // or grow them
 	DoDetachVolumes Action = "detach-volumes"
-	DoLoadCDs       Action = "load-cds" // fetch the discs, and insert or eject them
+	DoCloseDisks    Action = "close-disks" // the shared disks of a process that has exited
+	DoLoadCDs       Action = "load-cds"    // fetch the discs, and insert or eject them
 	DoRestore       Action = "restore"
 	DoAttach        Action = "attach"
 	DoDetach        Action = "detach"
@@ -54,6 +55,7 @@ var actionText = map[Action]string{
 	DoLimitDisk:     "set the disk limits",
 	DoAttachVolumes: "attach the volumes",
 	DoDetachVolumes: "detach the volumes",
+	DoCloseDisks:    "close the shared disks",
 	DoLoadCDs:       "load the CDs",
 	DoRestore:       "replace the disks",
 	DoAttach:        "set up the network",
@@ -89,6 +91,8 @@ const (
 	powerButtonInterval = 5 * time.Second
 	// diskPollInterval is how often the host's disk is checked while a guest waits for it.
 	diskPollInterval = 2 * time.Second
+	// storageRetryInterval is how often an action is repeated while a shared storage pool is unavailable.
+	storageRetryInterval = 5 * time.Second
 	// unmountPollInterval is how often a guest is asked whether it has unmounted a volume.
 	unmountPollInterval = 5 * time.Second
 	// AddressRetryInterval is how often the host probes for a new public address that it could not claim.
@@ -101,6 +105,8 @@ type Observation struct {
 	Instance Instance
 	// Volumes has the volumes of the process by LUN. It is nil if they were not queried.
 	Volumes map[int]PluggedVolume
+	// SharedDisksOpen is set if this host may still write to one of the VM's shared disks.
+	SharedDisksOpen bool
 	// Disk is nil if the VM has no disk.
 	Disk *Disk
 	// Image is nil until the image has been resolved.
@@ -332,6 +338,9 @@ func (d *decision) addresses() []string {
 // absent decides for a VM without a process.
 func (d *decision) absent() Step {
 	d.recordExit()
+	if d.obs.SharedDisksOpen {
+		return d.do(DoCloseDisks)
+	}
 	if d.spec.Restoring() {
 		return d.enter(metalv1.PhaseDisk, DoRestore)
 	}

@@ -66,9 +66,11 @@ func CDImage(cd metalv1.CD) metalv1.ImageSpec {
 	return metalv1.ImageSpec{Ref: "cd:" + cd.Source.SHA256, Boot: metalv1.BootDisk, RootFS: &cd.Source}
 }
 
-// Images returns the VM's base image, followed by those of its discs.
-func (d Desired) Images() []metalv1.ImageSpec {
-	images := []metalv1.ImageSpec{d.Image}
+// Images returns the VM's base image if it [Desired.NeedsImage], followed by those of its discs.
+func (d Desired) Images() (images []metalv1.ImageSpec) {
+	if d.NeedsImage() {
+		images = append(images, d.Image)
+	}
 	for _, cd := range d.CDs {
 		images = append(images, CDImage(cd))
 	}

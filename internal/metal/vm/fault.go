@@ -30,6 +30,9 @@ func StatusAfterFailure(r *Record, obs Observation, action Action, err error, no
 	case metalv1.CodeImageContentConflict, metalv1.CodeImageIntegrityFailed, metalv1.CodeInvalidRequest:
 		delay = MaxRetryDelay // a retry will probably fail the same way
 	}
+	if errors.Is(err, ErrStorageUnavailable) {
+		delay = storageRetryInterval
+	}
 	if errors.Is(err, ErrVolumeBusy) {
 		delay = unmountPollInterval
 		if action == DoDetachVolumes { // other actions wait for an export, not for the agent
@@ -57,7 +60,8 @@ func isTransient(action Action, stopping bool, err error) bool {
 			return true // the process already exists
 		}
 	}
-	return errors.Is(err, image.ErrFetching) || errors.Is(err, image.ErrShuttingDown) || errors.Is(err, context.Canceled)
+	pending := errors.Is(err, image.ErrFetching) || errors.Is(err, ErrStoragePending)
+	return pending || errors.Is(err, image.ErrShuttingDown) || errors.Is(err, context.Canceled)
 }
 
 // fail records a failed action and schedules its retry after delay, or with exponential backoff if
@@ -100,6 +104,8 @@ func faultOf(action Action, err error) metalv1.Fault {
 		return metalv1.Fault{Code: metalv1.CodeInsufficientCapacity, Message: "failed to " + action.String() + ": insufficient host capacity"}
 	case errors.As(err, &rejected) && errors.Is(err, ErrUnsupportedHardware):
 		return metalv1.Fault{Code: metalv1.CodeUnavailable, Message: "cannot start the virtual machine: " + rejected.Message}
+	case errors.As(err, &rejected) && errors.Is(err, ErrStorageUnavailable):
+		return metalv1.Fault{Code: metalv1.CodeUnavailable, Message: "cannot " + action.String() + ": " + rejected.Message}
 	case errors.As(err, &rejected) && errors.Is(err, ErrVolumeBusy):
 		return metalv1.Fault{Code: metalv1.CodeConflict, Message: rejected.Message}
 	case errors.As(err, &rejected) && errors.Is(err, ErrVolumeUnusable):

@@ -326,6 +326,9 @@ func (m *Manager) SetPower(ctx context.Context, id string, p metalv1.PowerState)
 		if r.Spec.Power == metalv1.PowerStopped && r.Spec.Restore.State == metalv1.RestorePreparing {
 			return r.Spec.CheckNoRestore()
 		}
+		if err := r.Spec.CheckNoDiskMove(); err != nil {
+			return err
+		}
 		r.Spec.Power = p
 		r.Spec.PowerGeneration++
 		return nil

@@ -77,8 +77,9 @@ type Instance struct {
 	RestartGeneration int64
 	Compute           metalv1.Compute
 	StartedAt         time.Time
-	// Disk is the path of the active overlay.
-	Disk string
+	// Disk is the path of the active overlay, and DiskBytes the size that the guest sees.
+	Disk      string
+	DiskBytes int64
 	// DiskLimits are the limits in effect.
 	DiskLimits metalv1.DiskLimits
 	// StoppedByHost is set if an Absent process ended because the host shut down or lost power.
@@ -109,8 +110,10 @@ type Machine struct {
 	Paused, Incoming bool
 }
 
-// Disk is the top layer of a VM's backing chain.
+// Disk is the top layer of a VM's backing chain, or a shared disk.
 type Disk struct {
+	// Shared is set if Path is a socket from [SharedStorage.Open].
+	Shared bool
 	Path   string
 	Format image.Format
 	// Bytes is the virtual size. UsedBytes is the host space that the layers use, without the
@@ -125,6 +128,8 @@ type Storage interface {
 	// Ensure reserves bytes and returns the VM's disk, creating it on top of base if needed. It
 	// does not grow an existing disk. It returns ErrInsufficientCapacity if bytes does not fit.
 	Ensure(ctx context.Context, id string, uid int, base image.Files, bytes int64) (Disk, error)
+	// Prepare is called instead of Ensure for a VM with a shared boot disk. It creates the VM's directory, and checks its volumes.
+	Prepare(r *Record) error
 	// Lookup returns the VM's disk, or ErrNotFound.
 	Lookup(ctx context.Context, id string) (Disk, error)
 	// Grow enlarges the disk of a VM without a process.
@@ -140,6 +145,7 @@ type Storage interface {
 }
 
 // VolumeDevice is an attachment with the path of its top layer, which may not have grown to its size yet.
+// For a shared volume, the path is a socket from [SharedStorage.Open].
 type VolumeDevice struct {
 	Attachment
 	Path string

@@ -1,6 +1,7 @@
 package vm
 
 import (
+	"cmp"
 	"slices"
 
 	metalv1 "freehold.dev/freehold/api/metal"
@@ -10,7 +11,7 @@ import (
 // RestorePoint is a stored restore point.
 type RestorePoint struct {
 	metalv1.RestorePoint
-	// Layers has the number of the sealed layer of each disk, by the disk's name.
+	// Layers has the number of the sealed layer of each disk, or of its snapshot if it is shared, by the disk's name.
 	Layers map[string]int `json:"layers"`
 	// HasTPMState is set if the state of a TPM was saved.
 	HasTPMState bool `json:"has_tpm_state,omitempty"`
@@ -23,6 +24,8 @@ type Restore struct {
 	RestorePoint   string             `json:"restore_point,omitempty"`
 	Disks          []metalv1.DiskSize `json:"disks"`
 	NoStaleSSHKeys bool               `json:"no_stale_ssh_keys,omitempty"`
+	// UID differs between restores that have the same ID.
+	UID string `json:"uid,omitempty"`
 }
 
 // RestorePoint returns the restore point with the given ID.
@@ -75,14 +78,14 @@ func (d Desired) CheckDetachable() error {
 	return nil
 }
 
-// CheckDisksSettled returns ErrConflict if a volume is being attached, grown or detached, or a restore is in
-// progress.
+// CheckDisksSettled returns ErrConflict if a volume is being attached, grown or detached, or a restore or a
+// move of the boot disk is in progress.
 func CheckDisksSettled(r *Record) error {
 	changing := append(r.Spec.UnwantedVolumes(), r.Status.PendingVolumes(r.Spec)...)
 	if len(changing) > 0 {
 		return conflictf("volume %s is being attached, grown or detached; try again when that is done", changing[0].Name)
 	}
-	return r.Spec.CheckNoRestore()
+	return cmp.Or(r.Spec.CheckNoRestore(), r.Spec.CheckNoDiskMove())
 }
 
 // CompleteRestore records that the disks of a committed restore are in place.

@@ -45,6 +45,7 @@ func validateSpec(s metalv1.VMSpec) field.ErrorList {
 	errs := validateCompute(s.Compute)
 	errs = append(errs, validateDisk(s.DiskMiB, &s.DiskLimits)...)
 	errs = append(errs, image.Validate(s.Image, field.NewPath("image"))...)
+	errs = append(errs, ValidateStoragePool(s.StoragePool, field.NewPath("storage_pool"))...)
 	errs = append(errs, validateVolumes(s.Volumes)...)
 	errs = append(errs, validateDevices(s.Devices, s.Image)...)
 	errs = append(errs, validateCDs(s.CDs, s.Devices.CDDrives)...)

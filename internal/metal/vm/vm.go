@@ -65,6 +65,9 @@ type Desired struct {
 	ReleasedLayers int `json:"released_layers,omitempty"`
 	// Restore is the latest restore, unless that was canceled.
 	Restore Restore `json:"restore,omitzero"`
+	// DiskMove is set while the boot disk moves. DiskMoved is set from the end of the move until its former files are gone.
+	DiskMove  DiskMove `json:"disk_move,omitzero"`
+	DiskMoved bool     `json:"disk_moved,omitempty"`
 	// Lock is set while the VM is being migrated.
 	Lock *Lock `json:"lock,omitempty"`
 	// Manifest is not part of the spec, so a change to it does not start a new generation.
@@ -84,9 +87,10 @@ type Status struct {
 	DiskUsedMiB       int64          `json:"disk_used_mib"`
 	RestartRequired   bool           `json:"restart_required"`
 
-	// BootFailure and Interfaces are not stored; see [ManagerConfig.Overlay].
+	// BootFailure, Interfaces and DiskMove are not stored; see [ManagerConfig.Overlay].
 	BootFailure string                   `json:"-"`
 	Interfaces  []metalv1.GuestInterface `json:"-"`
+	DiskMove    metalv1.DiskMove         `json:"-"`
 
 	Checkpoint Checkpoint `json:"checkpoint"`
 }

@@ -27,6 +27,10 @@ type Volume struct {
 	State    metalv1.VolumeState `json:"state"`
 	SizeMiB  int64               `json:"size_mib"`
 	Manifest string              `json:"manifest,omitempty"`
+	// StoragePool is the shared pool that has the data, or empty if this host has it. In the state
+	// [metalv1.VolumeCopying], TargetStoragePool is where the data goes; it equals StoragePool once the copy is canceled.
+	StoragePool       string `json:"storage_pool,omitempty"`
+	TargetStoragePool string `json:"target_storage_pool,omitempty"`
 	// VM is the only VM that may open the volume. It has a matching [Attachment].
 	VM string `json:"vm,omitempty"`
 	// Move identifies the move that this copy is part of. Its source has the name of the Destination, and
@@ -36,7 +40,7 @@ type Volume struct {
 	SourceURL   string `json:"source_url,omitempty"`
 }
 
-// VolumeTransfer is the stored progress of a volume that is being received.
+// VolumeTransfer is the stored progress of a volume that is being copied or received.
 type VolumeTransfer struct {
 	Progress    metalv1.VolumeProgress `json:"progress,omitzero"`
 	ResumeToken string                 `json:"resume_token,omitempty"`
@@ -55,6 +59,8 @@ type Attachment struct {
 	// LUN is the volume's address on the VM's SCSI controller.
 	LUN     int   `json:"lun"`
 	SizeMiB int64 `json:"size_mib"`
+	// StoragePool is that of the volume.
+	StoragePool string `json:"storage_pool,omitempty"`
 }
 
 // maxLUN is the highest LUN that all guests can address.
@@ -162,7 +168,8 @@ func holdVolume(tx store.Tx, r *Record, want metalv1.VolumeAttachment) error {
 	if err != nil {
 		return err
 	}
-	r.Spec.Attachments = append(r.Spec.Attachments, Attachment{VolumeAttachment: want, LUN: lun, SizeMiB: volume.Spec.SizeMiB})
+	attachment := Attachment{VolumeAttachment: want, LUN: lun, SizeMiB: volume.Spec.SizeMiB, StoragePool: volume.Spec.StoragePool}
+	r.Spec.Attachments = append(r.Spec.Attachments, attachment)
 	volume.Spec.VM = r.Name
 	return VolumeRecords.Update(tx, volume)
 }
@@ -253,11 +260,12 @@ func importVolumes(tx store.Tx, r *Record, manifests map[string]string) error {
 	for _, a := range r.Spec.Attachments {
 		validLUN := a.LUN >= 1 && a.LUN <= maxLUN
 		validSize := a.SizeMiB >= metalv1.MinDiskMiB && a.SizeMiB <= metalv1.MaxDiskMiB
-		if !r.Spec.wants(a) || !validLUN || !validSize {
+		validPool := len(ValidateStoragePool(a.StoragePool, nil)) == 0
+		if !r.Spec.wants(a) || !validLUN || !validSize || !validPool {
 			return conflictf("the source described an invalid volume %q", a.ID)
 		}
 		volume := &VolumeRecord{Metadata: store.Metadata{Name: a.ID}}
-		volume.Spec = Volume{State: metalv1.VolumeReady, SizeMiB: a.SizeMiB, Manifest: manifests[a.ID], VM: r.Name}
+		volume.Spec = Volume{State: metalv1.VolumeReady, SizeMiB: a.SizeMiB, StoragePool: a.StoragePool, Manifest: manifests[a.ID], VM: r.Name}
 		err := VolumeRecords.Create(tx, volume)
 		if errors.Is(err, store.ErrExists) {
 			return conflictf("this host already has a copy of volume %s", a.ID)

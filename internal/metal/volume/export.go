@@ -65,13 +65,13 @@ func (m *Manager) Activate(ctx context.Context, id, move string) (*metalv1.Volum
 		switch r.Spec.State {
 		case metalv1.VolumeReady:
 			return nil
-		case metalv1.VolumeReceiving, metalv1.VolumeDeleting:
+		case metalv1.VolumeReceiving, metalv1.VolumeCopying, metalv1.VolumeDeleting:
 			return conflictf("cannot activate volume %s while it is %s", id, r.Spec.State)
 		}
 		if err := checkMove(r, move); err != nil {
 			return err
 		}
-		r.Spec = vm.Volume{State: metalv1.VolumeReady, SizeMiB: r.Spec.SizeMiB, Manifest: r.Spec.Manifest}
+		r.Spec = vm.Volume{State: metalv1.VolumeReady, SizeMiB: r.Spec.SizeMiB, Manifest: r.Spec.Manifest, StoragePool: r.Spec.StoragePool}
 		return nil
 	})
 	if err != nil {
@@ -81,7 +81,7 @@ func (m *Manager) Activate(ctx context.Context, id, move string) (*metalv1.Volum
 	return m.Get(ctx, id)
 }
 
-// exportedPaths returns the files of a volume if it is intact and was exported with export.
+// exportedPaths returns the files of a volume if it is intact and was exported with export. A shared one has none.
 func (m *Manager) exportedPaths(ctx context.Context, id string, export metalv1.VolumeExport) ([]string, error) {
 	r, err := m.load(ctx, id)
 	if err != nil {
@@ -90,6 +90,9 @@ func (m *Manager) exportedPaths(ctx context.Context, id string, export metalv1.V
 	if !isExported(r, export) {
 		message := fmt.Sprintf("volume %s is not exported to %s for move %s", id, export.Destination, export.Move)
 		return nil, &vm.RejectedError{Err: migration.ErrForbidden, Message: message}
+	}
+	if r.Spec.StoragePool != "" {
+		return nil, nil
 	}
 	return m.Files.Paths(id, r.Spec.SizeMiB)
 }

@@ -29,8 +29,11 @@ type Receiver interface {
 // retryInterval is the time between attempts to receive a volume.
 const retryInterval = 5 * time.Second
 
-// errCanceled means that a volume was deleted while it was being received.
-var errCanceled = errors.New("the move was canceled")
+// A detached shared volume is checked at checkInterval, or at recheckInterval after a failure.
+const checkInterval, recheckInterval = 10 * time.Minute, 20 * time.Second
+
+// errCanceled means that a volume was deleted, or its copy was canceled, during a transfer.
+var errCanceled = errors.New("the transfer was canceled")
 
 // Controller returns the registration for the reconcile manager. Its keys are volume IDs.
 func (m *Manager) Controller() reconcile.Controller {
@@ -40,7 +43,7 @@ func (m *Manager) Controller() reconcile.Controller {
 	}
 }
 
-// Reconcile receives or deletes a volume.
+// Reconcile receives, copies or deletes a volume.
 func (m *Manager) Reconcile(ctx context.Context, id string) (reconcile.Result, error) {
 	r, err := m.load(ctx, id)
 	switch {
@@ -49,25 +52,53 @@ func (m *Manager) Reconcile(ctx context.Context, id string) (reconcile.Result, e
 	case err != nil:
 		return reconcile.Result{}, fmt.Errorf("load volume: %w", err)
 	case r.Spec.State == metalv1.VolumeDeleting:
-		return reconcile.Result{}, m.remove(ctx, id)
-	case r.Spec.State != metalv1.VolumeReceiving:
-		return reconcile.Result{}, nil
+		return reconcile.Result{}, m.remove(ctx, r)
+	case r.Spec.State != metalv1.VolumeReceiving && r.Spec.State != metalv1.VolumeCopying:
+		return m.checkShared(ctx, r), nil
 	}
 	// Recording a failure queues the volume again, which must not cut the delay short.
 	sinceUpdate := time.Since(r.UpdatedAt)
 	if r.Status.Error != nil && sinceUpdate >= 0 && sinceUpdate < retryInterval {
 		return reconcile.Result{After: retryInterval - sinceUpdate}, nil
 	}
-	cause := m.receive(ctx, r)
+	transfer := m.receive
+	if r.Spec.State == metalv1.VolumeCopying {
+		transfer = m.copyToPool
+	}
+	cause := transfer(ctx, r)
 	if cause == nil || errors.Is(cause, errCanceled) {
 		return reconcile.Result{}, nil
 	}
-	err = m.updateTransfer(ctx, id, func(r *vm.VolumeRecord) { r.Status.Error = new(migration.FaultOf(cause)) })
-	return reconcile.Result{}, reconcile.RetryAfter(retryInterval, errors.Join(fmt.Errorf("receive volume: %w", cause), err))
+	err = m.updateTransfer(ctx, r, func(r *vm.VolumeRecord) { r.Status.Error = new(migration.FaultOf(cause)) })
+	return reconcile.Result{}, reconcile.RetryAfter(retryInterval, errors.Join(fmt.Errorf("transfer volume: %w", cause), err))
 }
 
-func (m *Manager) remove(ctx context.Context, id string) error {
+// checkShared records whether the pool of a detached shared volume has lost it. A VM reports that for its own volumes.
+func (m *Manager) checkShared(ctx context.Context, r *vm.VolumeRecord) reconcile.Result {
+	if r.Spec.StoragePool == "" || r.Spec.VM != "" {
+		m.damage.Delete(r.Name)
+		return reconcile.Result{}
+	}
+	switch err := m.Shared.Check(ctx, []vm.SharedDisk{sharedDisk(r, r.Spec.StoragePool)}); {
+	case err == nil:
+		m.damage.Delete(r.Name)
+		return reconcile.Result{After: checkInterval}
+	case errors.Is(err, vm.ErrVolumeUnusable):
+		m.damage.Store(r.Name, new(migration.FaultOf(err)))
+	}
+	return reconcile.Result{After: recheckInterval}
+}
+
+func (m *Manager) remove(ctx context.Context, r *vm.VolumeRecord) error {
+	id := r.Name
 	m.Sender.Cancel(transferID(id))
+	m.damage.Delete(id)
+	hasMoved := r.Spec.Destination != ""
+	if hasMoved && r.Spec.StoragePool != "" {
+		if err := m.Shared.Release(ctx, sharedDisk(r, r.Spec.StoragePool)); err != nil {
+			return err
+		}
+	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if err := m.Files.Remove(id); err != nil {
@@ -79,10 +110,10 @@ func (m *Manager) remove(ctx context.Context, id string) error {
 	})
 }
 
-// updateTransfer applies f to a volume that is being received, or returns errCanceled.
-func (m *Manager) updateTransfer(ctx context.Context, id string, f func(*vm.VolumeRecord)) error {
-	return m.update(ctx, id, func(_ store.Tx, r *vm.VolumeRecord) error {
-		if r.Spec.State != metalv1.VolumeReceiving {
+// updateTransfer applies f to a volume, or returns errCanceled if its transfer is no longer the one in began.
+func (m *Manager) updateTransfer(ctx context.Context, began *vm.VolumeRecord, f func(*vm.VolumeRecord)) error {
+	return m.update(ctx, began.Name, func(_ store.Tx, r *vm.VolumeRecord) error {
+		if r.Spec.State != began.Spec.State || r.Spec.TargetStoragePool != began.Spec.TargetStoragePool {
 			return errCanceled
 		}
 		f(r)
@@ -98,6 +129,9 @@ func (m *Manager) receive(ctx context.Context, r *vm.VolumeRecord) error {
 	if err != nil {
 		return err
 	}
+	if r.Spec.StoragePool != "" {
+		return m.receiveShared(ctx, r, export.Files)
+	}
 	files := export.Files
 	if len(files) == 0 || slices.ContainsFunc(files, func(f metalv1.SourceFile) bool { return !storage.IsVolumeFile(id, f.Name) }) {
 		return conflictf("the source offered files that are not volume %s", id)
@@ -111,7 +145,7 @@ func (m *Manager) receive(ctx context.Context, r *vm.VolumeRecord) error {
 		return err
 	}
 	stored := func(token string, bytes int64) error {
-		return m.updateTransfer(ctx, id, func(r *vm.VolumeRecord) {
+		return m.updateTransfer(ctx, r, func(r *vm.VolumeRecord) {
 			progress := metalv1.VolumeProgress{Bytes: min(r.Status.Progress.Bytes+bytes, export.SizeBytes), TotalBytes: export.SizeBytes}
 			r.Status = vm.VolumeTransfer{Progress: progress, ResumeToken: token}
 		})
@@ -129,8 +163,21 @@ func (m *Manager) receive(ctx context.Context, r *vm.VolumeRecord) error {
 	if err := m.matchRecord(ctx, id); err != nil {
 		return err
 	}
-	return m.updateTransfer(ctx, id, func(r *vm.VolumeRecord) {
-		r.Spec.State = metalv1.VolumeReceived
-		r.Status = vm.VolumeTransfer{}
-	})
+	return m.updateTransfer(ctx, r, markReceived)
+}
+
+// receiveShared checks that the volume's data is in its pool rather than in the source's files.
+func (m *Manager) receiveShared(ctx context.Context, r *vm.VolumeRecord, files []metalv1.SourceFile) error {
+	if len(files) > 0 {
+		return conflictf("the source does not have volume %s in a shared storage pool", r.Name)
+	}
+	if err := m.Shared.Check(ctx, []vm.SharedDisk{sharedDisk(r, r.Spec.StoragePool)}); err != nil {
+		return err
+	}
+	return m.updateTransfer(ctx, r, markReceived)
+}
+
+func markReceived(r *vm.VolumeRecord) {
+	r.Spec.State = metalv1.VolumeReceived
+	r.Status = vm.VolumeTransfer{}
 }

@@ -1,4 +1,4 @@
-// Package volume creates, grows and deletes the volumes of a host, and moves detached ones between hosts.
+// Package volume creates, grows and deletes the volumes of a host, and moves detached ones between hosts and pools.
 // Package vm attaches them, and package migration moves those that are attached.
 package volume
 
@@ -14,6 +14,7 @@ import (
 	"k8s.io/apimachinery/pkg/util/validation/field"
 
 	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/kernel/extent"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/metal/headroom"
 	"freehold.dev/freehold/internal/metal/migration"
@@ -21,21 +22,34 @@ import (
 	"freehold.dev/freehold/internal/metal/vm"
 )
 
+// Shared stores volumes in shared pools. See shared.Disks for the contract.
+type Shared interface {
+	Create(ctx context.Context, disk vm.SharedDisk) error
+	Check(ctx context.Context, disks []vm.SharedDisk) error
+	Release(ctx context.Context, disk vm.SharedDisk) error
+	Extents(ctx context.Context, disk vm.SharedDisk, snapshot int) extent.Seq
+	Replace(ctx context.Context, disk vm.SharedDisk, extents extent.Seq) error
+}
+
 // Config configures a Manager. All fields are required.
 type Config struct {
 	Store    store.Store
 	Files    storage.Volumes
+	Shared   Shared
 	Sender   Sender
 	Receiver Receiver
 	Logger   *slog.Logger
 }
 
 // Manager manages the volumes of a host. Its methods return once a change is durable. They return
-// vm.ErrVolumeNotFound, *vm.InvalidError, vm.ErrConflict, vm.ErrInsufficientCapacity or a store error.
+// vm.ErrVolumeNotFound, *vm.InvalidError, vm.ErrConflict, vm.ErrInsufficientCapacity, vm.ErrStorageUnavailable or a
+// store error.
 type Manager struct {
 	Config
 	// mu serializes the changes that involve both a record and a reservation.
 	mu sync.Mutex
+	// damage maps the IDs of the detached shared volumes that their pools lack to a *metalv1.Fault.
+	damage sync.Map
 }
 
 // New reserves space for the existing volumes, and removes what interrupted requests have left.
@@ -66,6 +80,8 @@ func New(ctx context.Context, c Config) (*Manager, error) {
 func (m *Manager) matchRecord(ctx context.Context, id string) error {
 	r, err := m.load(context.WithoutCancel(ctx), id)
 	switch {
+	case err == nil && !takesSpace(r.Spec):
+		return m.Files.Remove(id) // left by a copy between pools
 	case err == nil:
 		m.Files.Account(id, r.Spec.SizeMiB<<20)
 	case !errors.Is(err, vm.ErrVolumeNotFound):
@@ -141,7 +157,7 @@ func (m *Manager) List(ctx context.Context) (volumes []metalv1.Volume, err error
 func (m *Manager) view(v store.Reader, r *vm.VolumeRecord) (metalv1.Volume, error) {
 	out := metalv1.Volume{
 		ID: r.Name, State: r.Spec.State, SizeMiB: r.Spec.SizeMiB, UsedMiB: m.Files.UsedBytes(r.Name) >> 20,
-		VirtualMachineID: r.Spec.VM, Move: r.Spec.Move,
+		VirtualMachineID: r.Spec.VM, Move: r.Spec.Move, StoragePool: r.Spec.StoragePool, TargetStoragePool: r.Spec.TargetStoragePool,
 	}
 	if r.Spec.VM != "" {
 		holder, err := vm.Get(v, r.Spec.VM)
@@ -154,10 +170,15 @@ func (m *Manager) view(v store.Reader, r *vm.VolumeRecord) (metalv1.Volume, erro
 		}
 	}
 	switch out.State {
-	case metalv1.VolumeReceiving:
+	case metalv1.VolumeReceiving, metalv1.VolumeCopying:
 		out.Progress = &r.Status.Progress
 		out.Error = r.Status.Error
 	case metalv1.VolumeReady, metalv1.VolumeExported, metalv1.VolumeReceived:
+		if r.Spec.StoragePool != "" {
+			fault, _ := m.damage.Load(r.Name)
+			out.Error, _ = fault.(*metalv1.Fault)
+			break
+		}
 		// The size is not compared, because the volume may have grown since r was read.
 		if err := m.Files.Check(r.Name, metalv1.MaxDiskMiB); err != nil {
 			out.Error = &metalv1.Fault{Code: metalv1.CodeInternal, Message: err.Error()}
@@ -177,8 +198,9 @@ func validate(sizeMiB, minMiB int64, manifest string) field.ErrorList {
 // Create creates an empty volume, or starts to receive one. It returns an existing volume with the same
 // size and move.
 func (m *Manager) Create(ctx context.Context, id string, spec metalv1.VolumeSpec) (*metalv1.Volume, error) {
-	want := vm.Volume{State: metalv1.VolumeReady, SizeMiB: spec.SizeMiB, Manifest: spec.Manifest}
+	want := vm.Volume{State: metalv1.VolumeReady, SizeMiB: spec.SizeMiB, Manifest: spec.Manifest, StoragePool: spec.StoragePool}
 	errs := append(vm.ValidateID(id, field.NewPath("id")), validate(spec.SizeMiB, metalv1.MinDiskMiB, spec.Manifest)...)
+	errs = append(errs, vm.ValidateStoragePool(spec.StoragePool, field.NewPath("storage_pool"))...)
 	if spec.Source != nil {
 		errs = append(errs, vm.ValidateID(spec.Source.Move, field.NewPath("source", "move"))...)
 		errs = append(errs, migration.ValidateSource(spec.Source.URL, field.NewPath("source", "url"))...)
@@ -188,6 +210,9 @@ func (m *Manager) Create(ctx context.Context, id string, spec metalv1.VolumeSpec
 	}
 	if len(errs) > 0 {
 		return nil, &vm.InvalidError{Errors: errs}
+	}
+	if err := m.createShared(ctx, id, want); err != nil {
+		return nil, err
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -200,22 +225,37 @@ func (m *Manager) Create(ctx context.Context, id string, spec metalv1.VolumeSpec
 		return nil, err
 	case r.Spec.State == metalv1.VolumeDeleting:
 		return nil, conflictf("volume %s is being deleted; create it again after the deletion finishes", id)
-	case r.Spec.SizeMiB != want.SizeMiB || r.Spec.Move != want.Move:
-		return nil, conflictf("volume %s already exists with a different size or move", id)
+	case r.Spec.SizeMiB != want.SizeMiB || r.Spec.Move != want.Move || r.Spec.StoragePool != want.StoragePool:
+		return nil, conflictf("volume %s already exists with a different size, move or storage pool", id)
 	}
 	return m.Get(ctx, id)
+}
+
+// createShared creates the data of a new volume in a shared pool. It needs no lock, so a pool that is down does not
+// hold up other volumes.
+func (m *Manager) createShared(ctx context.Context, id string, want vm.Volume) error {
+	if want.StoragePool == "" || want.State != metalv1.VolumeReady {
+		return nil
+	}
+	if _, err := m.load(ctx, id); !errors.Is(err, vm.ErrVolumeNotFound) {
+		return err
+	}
+	return m.Shared.Create(ctx, vm.SharedVolume(id, want.StoragePool, want.SizeMiB))
 }
 
 // create stores the record last, so that a volume that is ready never needs an empty file.
 func (m *Manager) create(ctx context.Context, id string, want vm.Volume) error {
 	hasData := m.Files.HasData(id)
-	if hasData && want.State == metalv1.VolumeReceiving {
+	isLocal := want.StoragePool == ""
+	if hasData && (want.State == metalv1.VolumeReceiving || !isLocal) {
 		return conflictf("this host has a file of volume %s without a record; create the volume here to use or delete that copy", id)
 	}
-	if err := m.Files.Reserve(ctx, id, want.SizeMiB<<20); err != nil {
-		return err
+	if isLocal {
+		if err := m.Files.Reserve(ctx, id, want.SizeMiB<<20); err != nil {
+			return err
+		}
 	}
-	if want.State == metalv1.VolumeReady && !hasData {
+	if isLocal && want.State == metalv1.VolumeReady && !hasData {
 		if err := m.Files.Create(id, want.SizeMiB); err != nil {
 			return err
 		}
@@ -225,11 +265,17 @@ func (m *Manager) create(ctx context.Context, id string, want vm.Volume) error {
 	})
 }
 
-// Update grows a volume or replaces its manifest. It only reserves the space: QEMU resizes the file while
-// it has it open.
+// Update grows a volume, replaces its manifest or starts to copy it to another pool. For growth, it only reserves
+// the space: the volume is resized while a VM has it open.
 func (m *Manager) Update(ctx context.Context, id string, change metalv1.VolumeUpdate) (*metalv1.Volume, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+	if change.StoragePool != nil {
+		if err := m.startCopy(ctx, id, change); err != nil {
+			return nil, err
+		}
+		return m.Get(ctx, id)
+	}
 	before, err := m.Get(ctx, id)
 	if err != nil {
 		return nil, err
@@ -241,8 +287,10 @@ func (m *Manager) Update(ctx context.Context, id string, change metalv1.VolumeUp
 	if before.State == metalv1.VolumeMigrating { // its reservation may be about to be released
 		return nil, conflictf("volume %s is being migrated with its virtual machine", id)
 	}
-	if err := m.Files.Reserve(ctx, id, sizeMiB<<20); err != nil {
-		return nil, err
+	if before.StoragePool == "" {
+		if err := m.Files.Reserve(ctx, id, sizeMiB<<20); err != nil {
+			return nil, err
+		}
 	}
 	err = m.update(ctx, id, func(tx store.Tx, r *vm.VolumeRecord) error {
 		if r.Spec.State != metalv1.VolumeReady {

@@ -21,6 +21,7 @@ import (
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/client"
+	"freehold.dev/freehold/internal/kernel/ceph/cluster"
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/server"
 )
@@ -42,6 +43,8 @@ type region struct {
 	metald string
 	// images maps the name of each image to the directory of its files.
 	images map[string]string
+	// cephDir is the directory of the Ceph cluster, or empty if there is none.
+	cephDir string
 }
 
 // newRegion checks the prerequisites of c.Hosts. Unless c.Server.ProviderDefaults is set, it writes
@@ -70,6 +73,12 @@ func newRegion(c *Config) (*region, error) {
 		}
 		r.images[guest.image] = guest.dir
 	}
+	if c.Ceph {
+		if err := cluster.CheckInstalled(); err != nil {
+			return nil, fmt.Errorf("--ceph: %w, and qemu-block-extra for the hosts", err)
+		}
+		r.cephDir = c.Server.Data.Join(cephPoolName)
+	}
 	if r.lan, err = openLAN(c.Server.Data.Join("hosts")); err != nil {
 		return nil, err
 	}
@@ -91,15 +100,28 @@ func RunHosts(ctx context.Context, c Config, api *client.Client, handler http.Ha
 }
 
 // run runs the hosts until ctx is canceled, and then powers off their VMs. It calls ready once the
-// hosts serve requests, and the pool and the images exist.
+// hosts serve requests, and the pools and the images exist.
 func (r *region) run(ctx context.Context, s *sandbox, ready func(context.Context) error) (err error) {
+	var storage *cluster.Cluster
 	defer func() {
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 20*time.Second)
 		defer cancel()
 		err = errors.Join(err, r.down(ctx))
+		// Ceph stops last, so that the VMs can flush their disks.
+		if storage != nil {
+			storage.Stop()
+		}
 	}()
 	if err := r.up(ctx, r.hosts); err != nil {
 		return err
+	}
+	if r.cephDir != "" {
+		if storage, err = r.startCeph(ctx); err != nil {
+			return err
+		}
+		if err := createCephPool(ctx, s.client, storage.Client()); err != nil {
+			return err
+		}
 	}
 	address := netip.AddrPortFrom(r.address(gatewayAddress), lanPort).String()
 	listener, err := new(net.ListenConfig).Listen(ctx, "tcp", address)

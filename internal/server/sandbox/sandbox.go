@@ -1,5 +1,5 @@
 // Package sandbox runs a server together with simulated machines, a local stream node and,
-// optionally, VM hosts.
+// optionally, VM hosts and a Ceph cluster.
 package sandbox
 
 import (
@@ -41,6 +41,7 @@ type Config struct {
 	MachineTiming string        `koanf:"machine-timing"`
 	MachineTalos  string        `koanf:"machine-talos"`
 	Hosts         int           `koanf:"hosts"`
+	Ceph          bool          `koanf:"ceph"`
 	Guest         string        `koanf:"guest"`
 	TalosimGuest  string        `koanf:"talosim-guest"`
 }
@@ -59,6 +60,9 @@ func Run(ctx context.Context, c Config, out io.Writer) error {
 	}
 	if c.Hosts < 0 || c.Hosts > maxHosts {
 		return fmt.Errorf("--hosts must be between 0 and %d", maxHosts)
+	}
+	if c.Ceph && c.Hosts == 0 {
+		return errors.New("--ceph requires VM hosts; add --hosts 3")
 	}
 	// "freehold dev" has no flags for these settings. Ignore values from the environment, which may
 	// belong to a production installation.

@@ -1,6 +1,7 @@
 package atlas
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"net/netip"
@@ -40,6 +41,7 @@ type vmModel struct {
 	CPUMillicores   types.Int64  `tfsdk:"cpu_millicores"`
 	MemoryMiB       types.Int64  `tfsdk:"memory_mib"`
 	DiskMiB         types.Int64  `tfsdk:"disk_mib"`
+	StoragePool     types.String `tfsdk:"storage_pool"`
 	Volumes         []string     `tfsdk:"volumes"` // nil if others manage them
 	UserData        types.String `tfsdk:"user_data"`
 	Network         types.String `tfsdk:"network"`
@@ -91,6 +93,8 @@ func (r *vmResource) Schema(_ context.Context, _ resource.SchemaRequest, resp *r
 			"placement_group":  text("", "VMs of one group are spread over hosts where possible.", nil),
 			"public_ipv4":      schema.StringAttribute{Computed: true, PlanModifiers: keep, Description: "The address on the LAN, if any."},
 			"mesh_ipv4":        schema.StringAttribute{Computed: true, PlanModifiers: keep, Description: "The address on the mesh."},
+			"storage_pool": schema.StringAttribute{Optional: true, Computed: true, PlanModifiers: keep, Validators: notEmpty,
+				Description: "The pool that stores the boot disk. By default, local, or that of the original of a clone. A stopped VM's disk can move to a shared pool, but cannot leave one."},
 			"volumes": schema.SetAttribute{Optional: true, ElementType: types.StringType,
 				Description: "The names of all volumes to attach, besides a clone's copies. If it is not set, the VM's volumes are left alone."},
 		})),
@@ -111,7 +115,7 @@ func (m *vmModel) spec() atlasv1.VirtualMachineSpec {
 		attachments = append(attachments, atlasv1.VolumeAttachment{Name: name})
 	}
 	return atlasv1.VirtualMachineSpec{
-		Image: m.Image.ValueString(), Snapshot: m.Snapshot.ValueString(), Backup: m.Backup.ValueString(),
+		Image: m.Image.ValueString(), Snapshot: m.Snapshot.ValueString(), Backup: m.Backup.ValueString(), StoragePool: m.StoragePool.ValueString(),
 		UserData: m.UserData.ValueString(), Volumes: attachments, Hardware: m.hardware(), CDROMs: m.cdroms(), NICs: m.nics(),
 		Resources: atlasv1.Resources{CPUMillicores: m.CPUMillicores.ValueInt64(), MemoryMiB: m.MemoryMiB.ValueInt64(), DiskMiB: m.DiskMiB.ValueInt64()},
 		Network:   atlasv1.RoutedNetwork{Name: m.Network.ValueString(), AddressPool: m.AddressPool.ValueString(), ReservedAddress: m.ReservedAddress.ValueString()},
@@ -136,6 +140,13 @@ func (m *vmModel) complete(vm *atlasv1.VirtualMachine) {
 	setIfUnknown(&m.CPUMillicores, vm.Spec.CPUMillicores)
 	setIfUnknown(&m.MemoryMiB, vm.Spec.MemoryMiB)
 	setIfUnknown(&m.DiskMiB, vm.Spec.DiskMiB)
+	if m.StoragePool.IsUnknown() {
+		m.StoragePool = bootPool(vm)
+	}
+}
+
+func bootPool(vm *atlasv1.VirtualMachine) types.String {
+	return types.StringValue(cmp.Or(vm.Spec.StoragePool, atlasv1.DefaultStoragePool))
 }
 
 func (r *vmResource) Create(ctx context.Context, req resource.CreateRequest, resp *resource.CreateResponse) {
@@ -257,6 +268,7 @@ func (r *vmResource) Read(ctx context.Context, req resource.ReadRequest, resp *r
 	m.CPUMillicores = types.Int64Value(s.CPUMillicores)
 	m.MemoryMiB = types.Int64Value(s.MemoryMiB)
 	m.DiskMiB = types.Int64Value(s.DiskMiB)
+	m.StoragePool = bootPool(vm)
 	m.Network = types.StringValue(s.Network.Name)
 	m.ReservedAddress = types.StringValue(s.Network.ReservedAddress)
 	if !m.AddressPool.IsNull() {
@@ -300,6 +312,11 @@ func (r *vmResource) Update(ctx context.Context, req resource.UpdateRequest, res
 	if failed(&resp.Diagnostics, req.Plan.Get(ctx, &m)) || failed(&resp.Diagnostics, req.State.Get(ctx, &old)) {
 		return
 	}
+	if !old.StoragePool.IsNull() && !m.StoragePool.Equal(old.StoragePool) {
+		if report(&resp.Diagnostics, "Failed to move the boot disk of VM "+m.Name, r.moveDisk(ctx, &m)) {
+			return
+		}
+	}
 	s := m.spec()
 	err := vms(r.client).patch(ctx, m.ref(), m.labelPatch(old.baseModel), map[string]any{
 		"cpuMillicores": s.CPUMillicores, "memoryMiB": s.MemoryMiB, "diskMiB": s.DiskMiB,
@@ -318,6 +335,18 @@ func (r *vmResource) Update(ctx context.Context, req resource.UpdateRequest, res
 	if !report(&resp.Diagnostics, "Failed to update VM "+m.Name, err) {
 		resp.Diagnostics.Append(resp.State.Set(ctx, &m)...)
 	}
+}
+
+// moveDisk requests the pool of m, and waits until the boot disk is there. After an error, the copy may continue.
+func (r *vmResource) moveDisk(ctx context.Context, m *vmModel) error {
+	if err := vms(r.client).patch(ctx, m.ref(), m.labelPatch(m.baseModel), map[string]any{"storagePool": m.StoragePool.ValueString()}); err != nil {
+		return err
+	}
+	vm, err := vms(r.client).awaitReady(ctx, m.ref(), vmReadiness)
+	if err == nil && !bootPool(vm).Equal(m.StoragePool) {
+		return fmt.Errorf("the disk has ended up in storage pool %s instead", bootPool(vm))
+	}
+	return err
 }
 
 func (r *vmResource) Delete(ctx context.Context, req resource.DeleteRequest, resp *resource.DeleteResponse) {

@@ -40,7 +40,7 @@ func (r *volumeResource) Schema(_ context.Context, _ resource.SchemaRequest, res
 		Attributes: withBase(map[string]schema.Attribute{
 			"size_mib": schema.Int64Attribute{Required: true, Description: "The size in MiB. It can grow, but cannot shrink."},
 			"storage_pool": schema.StringAttribute{Optional: true, Computed: true, PlanModifiers: keep, Validators: notEmpty,
-				Description: "The pool that stores the volume. By default, local."},
+				Description: "The pool that stores the volume. By default, local. A change copies the data, and requires the volume to be detached."},
 			"device": schema.StringAttribute{Computed: true, PlanModifiers: keep, Description: "The volume's path in a Linux guest."},
 		}),
 	}
@@ -51,7 +51,7 @@ func (r *volumeResource) ModifyPlan(ctx context.Context, req resource.ModifyPlan
 	if req.State.Raw.IsNull() || req.Plan.Raw.IsNull() {
 		return
 	}
-	for _, name := range []string{"name", "owner", "storage_pool"} {
+	for _, name := range []string{"name", "owner"} {
 		var planned, stored types.String
 		resp.Diagnostics.Append(req.Plan.GetAttribute(ctx, path.Root(name), &planned)...)
 		resp.Diagnostics.Append(req.State.GetAttribute(ctx, path.Root(name), &stored)...)
@@ -111,6 +111,15 @@ func (r *volumeResource) awaitSize(ctx context.Context, m *volumeModel) error {
 	return nil
 }
 
+// move requests the pool of m, and waits until the volume is there. After an error, the copy may continue.
+func (r *volumeResource) move(ctx context.Context, m *volumeModel) error {
+	if err := volumes(r.client).patch(ctx, m.ref(), m.labelPatch(m.baseModel), map[string]any{"storagePool": m.Pool.ValueString()}); err != nil {
+		return err
+	}
+	_, err := volumes(r.client).awaitReady(ctx, m.ref(), volumeReadiness)
+	return err
+}
+
 func volumeReadiness(s atlasv1.VolumeStatus) meta.Readiness { return s.Readiness }
 
 func (r *volumeResource) Read(ctx context.Context, req resource.ReadRequest, resp *resource.ReadResponse) {
@@ -138,6 +147,12 @@ func (r *volumeResource) Update(ctx context.Context, req resource.UpdateRequest,
 	var m, old volumeModel
 	if failed(&resp.Diagnostics, req.Plan.Get(ctx, &m)) || failed(&resp.Diagnostics, req.State.Get(ctx, &old)) {
 		return
+	}
+	if !m.Pool.Equal(old.Pool) {
+		if report(&resp.Diagnostics, "Failed to move volume "+m.Name, r.move(ctx, &m)) {
+			return
+		}
+		old.Pool = m.Pool // Withdrawing an increase must not move the volume back.
 	}
 	err := r.patch(ctx, &m, old.baseModel)
 	if err == nil && !m.SizeMiB.Equal(old.SizeMiB) {

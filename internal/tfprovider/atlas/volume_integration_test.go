@@ -16,6 +16,7 @@ import (
 	"github.com/hashicorp/terraform-plugin-go/tfprotov6/tf6server"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
+	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/client"
 	"freehold.dev/freehold/internal/cloud/tofu"
 	atlasprovider "freehold.dev/freehold/internal/tfprovider/atlas"
@@ -97,7 +98,12 @@ func TestVolumes(t *testing.T) {
 
 	run("apply", config("size_mib = 64", attached, ""), `HARDDISK_data"`)
 	run("apply", config("size_mib = 32", attached, ""), "size_mib must be at least 64")
-	run("apply", config("size_mib = 64\nstorage_pool = \"fast\"", attached, ""), `storage_pool must remain "local"`)
+	must(client.StoragePools(c.Admin).Create(t.Context(), &atlasv1.StoragePool{Metadata: meta.Metadata{Name: "fast"}}))
+	const fast = "\nstorage_pool = \"fast\""
+	run("apply", config("size_mib = 64"+fast, attached, ""), "Failed to move volume data")
+	run("apply", config("size_mib = 64", attached, `storage_pool = "none"`), "Failed to move the boot disk of VM b")
+	run("apply", config("size_mib = 64", attached, fast), "0 added, 1 changed, 0 destroyed")
+	run("apply", config("size_mib = 64", attached, `storage_pool = "local"`), "0 added, 1 changed, 0 destroyed")
 	expect("a", 64)
 	run("apply", config("size_mib = 128", none, attached), "0 added, 3 changed, 0 destroyed")
 	expect("b", 128)
@@ -106,6 +112,12 @@ func TestVolumes(t *testing.T) {
 	run("apply", config("size_mib = 128", none, `labels = { tier = "db" }`), "0 added, 1 changed, 0 destroyed")
 	run("apply", config("size_mib = 128", none, `labels = { tier = "db" }`), "No changes")
 	expect("b", 128)
+
+	run("apply", config("size_mib = 128", none, none), "0 added, 1 changed, 0 destroyed")
+	run("apply", config("size_mib = 128"+fast, none, none), "0 added, 1 changed, 0 destroyed")
+	if s := must(client.Volumes(c.Admin).Get(t.Context(), "data")).Status; s.StoragePool != "fast" {
+		t.Fatalf("status = %+v, want the pool fast", s)
+	}
 
 	run("apply", config("size_mib = 128", none, attached+"\nnetwork = \"other\""), "1 added, 0 changed, 1 destroyed")
 	run("destroy", config("size_mib = 128", none, attached), "3 destroyed")

@@ -11,11 +11,6 @@ const apply = (sandbox, kind, metadata, spec) => sandbox.cli("apply -f -", JSON.
 const createVM = (sandbox, metadata, spec) =>
   apply(sandbox, "VirtualMachine", metadata, { image: "debian-13", network: { addressPool: "none" }, ...spec });
 
-// A controller can update an object just before a form does. The console then repeats its request.
-test.beforeEach(({ ui }) => {
-  ui.expectedErrors.push(/status of 409.*\/(tenants|virtual-machines)\//);
-});
-
 async function save(ui) {
   await ui.click("Save");
   await expect(ui.dialog).toBeHidden();
@@ -105,7 +100,6 @@ test("the firewall form keeps other fields and concurrent rules", async ({ page,
 });
 
 test("a backup policy is created, edited and paused, and the keys are saved", async ({ page, ui, sandbox }) => {
-  ui.expectedErrors.push(/status of 409.*\/vm-backup-policies\//);
   await ui.logIn("/ui/new/vm-backup-policies");
   await ui.fill({ Name: "nightly", "VM selector": "backup=nightly", Schedule: "" });
   await page.getByLabel("Cron expression").pressSequentially("30 3 * * *");
@@ -207,4 +201,41 @@ test("the lists of nodes, streams and users have their own actions", async ({ pa
   await page.getByLabel("Select admin").check();
   await ui.open("Delete");
   await expect(ui.dialog).toContainText(/Nothing to delete.*logged in as this user/s);
+});
+
+test("a Ceph pool is created and edited without showing its key", async ({ page, ui, sandbox }) => {
+  const key = `${"A".repeat(38)}==`;
+  await ui.logIn("/ui/new/storage-pools");
+  await ui.fill({
+    Name: "rbd",
+    Driver: "ceph",
+    "RADOS pool": "vms",
+    Monitors: "127.0.0.1:1",
+    "Ceph user": "fh",
+    Key: key,
+  });
+  await expect(ui.main.locator(".equivalent")).toContainText("key: KEY");
+  await ui.review("new-ceph-pool");
+  await ui.click("Create storage pool");
+  await expect(ui.card("Storage pool")).toContainText(/ceph.*127.0.0.1:1.*vms.*fh/);
+
+  await ui.act("Edit connection", { Monitors: "127.0.0.1:1, 127.0.0.1:2" });
+  await expect(ui.card("Storage pool")).toContainText("127.0.0.1:2");
+  const { metadata } = await get(sandbox, "storage-pool rbd");
+  await ui.open("Edit connection", { Key: key.replace("AA==", "BA==") });
+  expect((await ui.equivalents()).join()).not.toContain("AAAA");
+  await ui.review("ceph-connection");
+  await ui.click("Edit connection");
+  await expect(ui.dialog).toBeHidden();
+  const edited = await get(sandbox, "storage-pool rbd");
+  expect(edited.metadata.generation).toBeGreaterThan(metadata.generation);
+  expect(edited.spec.ceph).toEqual({ monitors: ["127.0.0.1:1", "127.0.0.1:2"], pool: "vms", user: "fh" });
+  await ui.review("ceph-pool");
+
+  await page.goto("/ui/new/virtual-machines");
+  await ui.fill({ "Storage pool": "rbd" });
+  await expect(ui.main.locator(".equivalent")).toContainText("storagePool: rbd");
+  await ui.review("new-vm-in-pool");
+  await ui.click("Discard changes");
+  await sandbox.cli("delete storage-pool rbd --wait=false");
 });

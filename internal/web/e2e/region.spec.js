@@ -148,7 +148,6 @@ test("a load balancer is created, shows its VMs and is deleted", async ({ ui }) 
 });
 
 test("a volume is created, attached, grown, detached and deleted", async ({ page, ui }) => {
-  ui.expectedErrors.push(/status of 409.*\/(volumes|virtual-machines)\//);
   await ui.logIn("/ui/new/storage-pools");
   await ui.fill({ Name: "fast" });
   await ui.click("Create storage pool");
@@ -172,12 +171,13 @@ test("a volume is created, attached, grown, detached and deleted", async ({ page
   await ui.review("volume");
   await ui.act("Detach");
   await expect(ui.card("Volume")).toContainText("Detached");
+  await ui.act("Move", { "Storage pool": "local" });
+  await expect(ui.card("Volume")).toContainText(/Detached.*Storage pool\s*local/);
   await ui.act("Delete", { "Type data to confirm": "data" });
   await expect(ui.main).toContainText("There are no volumes yet");
 });
 
 test("a VM is created from an ISO, and its hardware is changed @soak", async ({ page, ui, sandbox }) => {
-  ui.expectedErrors.push(/status of 409.*\/virtual-machines\//);
   await ui.logIn("/ui/new/networks");
   await ui.fill({ Name: "iot", Bridge: "absent", VLAN: "30" });
   await ui.click("Create network");
@@ -224,7 +224,6 @@ test("a VM is created from an ISO, and its hardware is changed @soak", async ({ 
 });
 
 test("a VM is rolled back, backed up, and restored after its deletion", async ({ page, ui, sandbox }) => {
-  ui.expectedErrors.push(/status of 409.*\/vm-backups\//);
   await sandbox.cli("create volume records --size 64Mi");
   const spec = { image: "sandbox", memoryMiB: 128, diskMiB: 512, power: "stopped", volumes: [{ name: "records" }] };
   await sandbox.cli("apply -f -", JSON.stringify({ kind: "VirtualMachine", metadata: { name: "db" }, spec }));

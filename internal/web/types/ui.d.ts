@@ -101,6 +101,7 @@ export type FieldPath =
   | `spec.${SpecField<HTTP.ObjectOf<HTTP.Kind>>}`
   | `spec.${keyof API.AddressPoolSpec}`
   | `spec.rootfs.${keyof API.ImageSource}`
+  | `spec.ceph.${keyof API.CephPool}`
   | `spec.hardware.${keyof API.AtlasHardware}`
   | `spec.ports[0].${keyof API.LoadBalancerPort | `healthCheck.${"port" | "path"}`}`
   | `spec.limits.${keyof API.Limits}`

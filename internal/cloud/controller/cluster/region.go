@@ -79,8 +79,8 @@ type HostCount struct{ Total, Down int }
 type Replacement struct {
 	OldVM     string
 	Resources atlasv1.Resources
-	// Image, AddressPool and HostSelector are optional.
-	Image, AddressPool, HostSelector string
+	// Image, AddressPool, StoragePool and HostSelector are optional.
+	Image, AddressPool, StoragePool, HostSelector string
 }
 
 // VMs lists the virtual machines of a tenant.

@@ -170,6 +170,7 @@ func (r *Reconciler) checkReplaceable(reader store.Reader, v view, m *cloud.Mach
 	replacement := cluster.Replacement{
 		OldVM: v.vms.Of(m).Name, Image: r.Modules.VMImage(config), Resources: r.Modules.VMResources(config),
 		AddressPool: r.Modules.VMAddressPool(config), HostSelector: r.Modules.VMHostSelector(config),
+		StoragePool: r.Modules.VMStoragePool(config),
 	}
 	return cmp.Or(
 		cloud.CheckMachineDeletion(m, v.Tenant, v.Machines),

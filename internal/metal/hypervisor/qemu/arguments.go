@@ -125,7 +125,7 @@ func arguments(binary string, m vm.Machine, f vmFiles) []string {
 			"-blockdev", jsonOption(newRaw("vars", f.vars, false)))
 	}
 	// No disk has an I/O thread, with which QEMU can crash or hang; see "Data path" in docs/explanation/metal.md.
-	args = append(args, "-blockdev", jsonOption(newLayer(m.Disk.Format, m.Disk.Path)), "-device", bootDiskDevice(m))
+	args = append(args, "-blockdev", jsonOption(bootDiskNode(m.Disk)), "-device", bootDiskDevice(m))
 	if m.Seed != "" {
 		args = append(args,
 			"-blockdev", jsonOption(newRaw("seed", m.Seed, true)),
@@ -165,6 +165,9 @@ type blockNode struct {
 	L2CacheBytes int64     `json:"l2-cache-size,omitempty"`
 	Cache        cacheMode `json:"cache,omitzero"`
 	AIO          string    `json:"aio,omitempty"`
+
+	Server                *socketAddress `json:"server,omitempty"`
+	ReconnectDelaySeconds int            `json:"reconnect-delay,omitempty"`
 }
 
 type cacheMode struct {
@@ -186,6 +189,13 @@ func newLayer(format image.Format, path string) blockNode {
 		file.AIO = "native"
 	}
 	return blockNode{Driver: string(format), Node: nodeName(path), Discard: "unmap", File: file}
+}
+
+func bootDiskNode(d vm.Disk) blockNode {
+	if d.Shared {
+		return newShared(sharedBootNode, d.Path)
+	}
+	return newLayer(d.Format, d.Path)
 }
 
 // nodeName returns the block node name of a layer. The file name is unique per VM and fits QEMU's

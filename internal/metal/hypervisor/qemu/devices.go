@@ -29,8 +29,8 @@ func bootDiskDevice(m vm.Machine) string {
 		// The disk offers no TRIM, because QEMU can deadlock if a snapshot or backup starts during one.
 		model = "ide-hd,bus=ide.0,discard_granularity=0"
 	}
-	return fmt.Sprintf("%s,id=disk,serial=disk,drive=%s,%s,werror=stop,rerror=report",
-		model, nodeName(m.Disk.Path), bootIndex(devices, metalv1.BootFromDisk))
+	return fmt.Sprintf("%s,id=disk,serial=disk,drive=%s,%s,werror=stop,rerror=%s",
+		model, bootDiskNode(m.Disk).Node, bootIndex(devices, metalv1.BootFromDisk), onReadError(m.Disk.Shared))
 }
 
 const displayDevice = "VGA,id=display,addr=0x10"

@@ -30,7 +30,7 @@ func (h *Hypervisor) PinHardware(ctx context.Context, m vm.Machine, firmware met
 	}
 	defer h.lockVM(m.ID)()
 	// An interrupted launch must not start later with the previous hardware.
-	if err := h.retryClaim(ctx, func() error { return h.revokeLaunch(m.ID) }); err != nil {
+	if err := h.retryClaim(ctx, func() error { return revokeLaunch(h.vmDir(m.ID)) }); err != nil {
 		return vm.Hardware{}, err
 	}
 	hw := m.Hardware
@@ -65,7 +65,11 @@ func (h *Hypervisor) firstFirmware(ctx context.Context, host Host, m vm.Machine,
 		return host.uefiFor(restoredVars, secureBoot), nil
 	case want == "":
 		user := qcow2.User{UID: h.UIDBase + m.Slot, GID: h.UIDBase}
-		start, err := qcow2.ReadStart(ctx, user, m.Disk.Path, m.Disk.Format, diskimage.BootProbeBytes)
+		path := m.Disk.Path
+		if m.Disk.Shared {
+			path = "json:" + jsonOption(object{"file": newConnection("", path)})
+		}
+		start, err := qcow2.ReadStart(ctx, user, path, m.Disk.Format, diskimage.BootProbeBytes)
 		if err != nil {
 			return vm.Firmware{}, fmt.Errorf("detect firmware: %w", err)
 		}

@@ -15,8 +15,9 @@ import (
 
 const flattenJob = "flatten"
 
-// layerNode matches the names of the block nodes that this package opens for layers.
-var layerNode = regexp.MustCompile(`^(disk\.\d+\.qcow2|volume-\d+(\.\d+)?)$`)
+// layerNode matches the names of the block nodes that this package opens for layers, and for the
+// connections of shared disks.
+var layerNode = regexp.MustCompile(`^(disk\.\d+\.qcow2|shared\.\d+|volume-\d+(\.\d+)?)$`)
 
 // deviceAt returns the device of the volume with a LUN, or of the boot disk for LUN 0.
 func deviceAt(lun int) string {
@@ -48,7 +49,7 @@ func (h *Hypervisor) SwitchOverlays(ctx context.Context, id string, paths map[in
 	if m == nil {
 		defer h.lockVM(id)()
 		// An interrupted launch must not start later with the former layers.
-		return h.retryClaim(ctx, func() error { return h.revokeLaunch(id) })
+		return h.retryClaim(ctx, func() error { return revokeLaunch(h.vmDir(id)) })
 	}
 	if err := h.fitMemoryLimit(ctx, m); err != nil {
 		return errors.Join(vm.ErrNotSwitched, err)

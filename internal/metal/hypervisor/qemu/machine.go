@@ -68,11 +68,12 @@ type machine struct {
 	// queries merges concurrent queries for usage counters.
 	queries singleflight.Group
 
-	// disks serializes access to the backing chain and guards top and limits.
+	// disks serializes access to the backing chain and guards top, bytes and limits.
 	disks sync.Mutex
 	// top is the path of the active overlay, or empty if unknown.
 	top string
-	// limits are valid if top is set.
+	// bytes and limits are valid if top is set.
+	bytes  int64
 	limits metalv1.DiskLimits
 }
 
@@ -275,9 +276,11 @@ func (m *machine) probe(ctx context.Context) (vm.Instance, error) {
 			return vm.Instance{}, err
 		}
 		m.top = disk.Path
+		m.bytes = disk.Bytes
 		m.limits = disk.Limits
 	}
 	i.Disk = m.top
+	i.DiskBytes = m.bytes
 	i.DiskLimits = m.limits
 	return i, nil
 }
@@ -397,9 +400,13 @@ func filename(name string) string {
 func (m *machine) growDisk(ctx context.Context, bytes int64) error {
 	m.disks.Lock()
 	defer m.disks.Unlock()
+	m.top = "" // make the next probe query the size again
 	d, err := m.disk(ctx)
 	if err != nil || d.Bytes >= bytes {
 		return err
+	}
+	if socket, shared := d.socket(); shared {
+		return m.growShared(ctx, d.Node, socket, bytes)
 	}
 	if err := m.cancelJob(ctx, flattenJob); err != nil { // a block job prevents resizing
 		return err

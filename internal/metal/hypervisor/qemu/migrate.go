@@ -108,13 +108,20 @@ type mirror struct {
 	bufferBytes int64
 }
 
-// mirrors returns a mirror for each disk. The names and the order are the same on both hosts.
+// mirrors returns a mirror for each disk that is not shared. The names and the order are the same on both hosts.
 func (m *machine) mirrors(ctx context.Context) ([]mirror, error) {
 	disks, err := m.queryDisks(ctx)
 	if err != nil {
 		return nil, err
 	}
-	mirrors := []mirror{{name: "mirror", node: disks[diskDevice].Node}}
+	maps.DeleteFunc(disks, func(_ string, d disk) bool {
+		_, shared := d.socket()
+		return shared
+	})
+	var mirrors []mirror
+	if boot, ok := disks[diskDevice]; ok {
+		mirrors = append(mirrors, mirror{name: "mirror", node: boot.Node})
+	}
 	delete(disks, diskDevice)
 	for _, device := range slices.Sorted(maps.Keys(disks)) {
 		mirrors = append(mirrors, mirror{name: "mirror-" + device, node: disks[device].Node, bufferBytes: volumeMirrorMiB << 20})

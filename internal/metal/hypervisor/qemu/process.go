@@ -70,13 +70,16 @@ func (p *process) watch() {
 func (p *process) release() { _ = p.file.Close() }
 
 // kill sends SIGKILL and waits for the process to exit.
-func (p *process) kill(ctx context.Context) error {
+func (p *process) kill(ctx context.Context) error { return p.end(ctx, unix.SIGKILL) }
+
+// end sends a signal and waits for the process to exit.
+func (p *process) end(ctx context.Context, signal unix.Signal) error {
 	raw, err := p.file.SyscallConn()
 	if err != nil {
 		return fmt.Errorf("access pidfd of process %d: %w", p.pid, err)
 	}
 	var signalErr error
-	if err := raw.Control(func(fd uintptr) { signalErr = unix.PidfdSendSignal(int(fd), unix.SIGKILL, nil, 0) }); err != nil {
+	if err := raw.Control(func(fd uintptr) { signalErr = unix.PidfdSendSignal(int(fd), signal, nil, 0) }); err != nil {
 		select {
 		case <-p.exited: // already exited and released
 			return nil

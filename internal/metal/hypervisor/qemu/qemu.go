@@ -284,7 +284,7 @@ func (h *Hypervisor) Kill(ctx context.Context, id string) error {
 				return err
 			}
 		}
-		if err := h.revokeLaunch(id); !errors.Is(err, launcher.ErrHeld) {
+		if err := revokeLaunch(h.vmDir(id)); !errors.Is(err, launcher.ErrHeld) {
 			return err
 		}
 		// A launcher has just taken the lock, or the kernel has not released it yet.
@@ -296,9 +296,9 @@ func (h *Hypervisor) Kill(ctx context.Context, id string) error {
 	}
 }
 
-// revokeLaunch cancels any pending launch. It returns launcher.ErrHeld if the VM has a process.
-func (h *Hypervisor) revokeLaunch(id string) error {
-	claim, err := launcher.OpenClaim(h.vmDir(id))
+// revokeLaunch cancels any pending launch in dir. It returns launcher.ErrHeld if there is a process.
+func revokeLaunch(dir string) error {
+	claim, err := launcher.OpenClaim(dir)
 	if errors.Is(err, os.ErrNotExist) || errors.Is(err, launcher.ErrRevoked) {
 		return nil
 	}
@@ -387,10 +387,8 @@ func (h *Hypervisor) Launch(caller context.Context, m vm.Machine) error {
 	if err := h.retryClaim(ctx, func() error { return h.prepare(m) }); err != nil {
 		return err
 	}
-	suffix := make([]byte, 4) // random, because a service name must never be reused
-	_, _ = rand.Read(suffix)
 	pid, err := h.Supervisor.Start(ctx, supervisor.Service{
-		Name:        fmt.Sprintf("freehold-%s%d-%s", h.NamePrefix, m.Slot, hex.EncodeToString(suffix)),
+		Name:        h.serviceName(m.Slot),
 		Description: "Freehold virtual machine " + m.ID,
 		Command:     append(append([]string{}, h.LaunchCommand...), h.vmDir(m.ID)),
 		Stop:        append(append([]string{}, h.LaunchCommand...), launcher.StopFlag, h.vmDir(m.ID), filepath.Join(h.socketDir(m.Slot), monitorSocket)),
@@ -430,6 +428,13 @@ func (h *Hypervisor) Launch(caller context.Context, m vm.Machine) error {
 	killCtx, cancel := context.WithTimeout(caller, h.CommandTimeout)
 	defer cancel()
 	return h.launchFailed(m.ID, errors.Join(fmt.Errorf("connect to QMP: %w", started.connectError()), p.kill(killCtx)))
+}
+
+// serviceName returns a new name for a process that belongs to a slot.
+func (h *Hypervisor) serviceName(slot int) string {
+	suffix := make([]byte, 4) // random, because a service name must never be reused
+	_, _ = rand.Read(suffix)
+	return fmt.Sprintf("freehold-%s%d-%s", h.NamePrefix, slot, hex.EncodeToString(suffix))
 }
 
 // startGuest sets the disk limits of a new VM and unpauses it. If the daemon dies first, the VM is

@@ -37,6 +37,9 @@ func volumeLUN(device string) (int, bool) {
 }
 
 func volumeNode(v vm.VolumeDevice) blockNode {
+	if v.StoragePool != "" {
+		return newShared(volumeName(v.LUN), v.Path)
+	}
 	node := newLayer(image.QCOW2, v.Path)
 	node.Node = volumeName(v.LUN)
 	node.L2CacheBytes = volumeCacheMiB << 20
@@ -47,7 +50,7 @@ func volumeNode(v vm.VolumeDevice) blockNode {
 func volumeDevice(v vm.VolumeDevice) object {
 	return object{
 		"driver": "scsi-hd", "id": volumeName(v.LUN), "drive": volumeName(v.LUN), "bus": "scsi.0", "scsi-id": 0, "lun": v.LUN,
-		"device_id": v.Name, "serial": v.Name[:min(len(v.Name), maxSerial)], "werror": "stop", "rerror": "report",
+		"device_id": v.Name, "serial": v.Name[:min(len(v.Name), maxSerial)], "werror": "stop", "rerror": onReadError(v.StoragePool != ""),
 	}
 }
 
@@ -114,6 +117,9 @@ func (m *machine) plugVolume(ctx context.Context, v vm.VolumeDevice) error {
 }
 
 func (m *machine) growVolume(ctx context.Context, v vm.VolumeDevice) error {
+	if v.StoragePool != "" {
+		return m.growShared(ctx, volumeName(v.LUN), v.Path, v.SizeMiB<<20)
+	}
 	// After an interrupted switch, the smaller overlay would hide what the guest writes to the new space.
 	if err := m.switchOverlays(ctx, map[int]string{v.LUN: v.Path}); err != nil {
 		return err

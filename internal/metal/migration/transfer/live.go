@@ -24,8 +24,13 @@ import (
 // controlConn is the first connection of a live transfer. The others are relayed between the QEMU processes.
 const controlConn = 0
 
-// liveConns returns the number of connections: one each for control, the disk, the memory and every volume.
-func liveConns(req metalv1.StreamRequest) int { return 3 + req.Volumes }
+// liveConns returns the number of connections: one each for control, the memory and every disk that is not shared.
+func liveConns(req metalv1.StreamRequest) int {
+	if req.SharedBootDisk {
+		return 2 + req.Volumes
+	}
+	return 3 + req.Volumes
+}
 
 const (
 	heartbeatInterval = 500 * time.Millisecond

@@ -5,11 +5,13 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"os/exec"
 	"time"
 
 	"golang.org/x/sys/unix"
 
 	"freehold.dev/freehold/internal/kernel/extent"
+	"freehold.dev/freehold/internal/metal/image"
 	"freehold.dev/freehold/internal/metal/storage/nbd"
 )
 
@@ -19,14 +21,36 @@ const exitTimeout = time.Minute
 // Write durably fills the existing disk at path, which must be empty and have no backing file. Zeros take no
 // space. The file is closed when Write returns. If the file system is full, the error wraps [syscall.ENOSPC].
 func Write(ctx context.Context, user User, path string, extents extent.Seq) error {
-	return serve(ctx, user, func(c *nbd.Client) error { return c.Fill(extents) }, "--cache=writeback", path)
+	return Disk{User: user, Path: path, Format: image.QCOW2}.Write(ctx, extents)
+}
+
+// Disk is a disk that qemu-nbd can open.
+type Disk struct {
+	User   User
+	Path   string
+	Format image.Format
+	// Config is set for a disk on the network. qemu-nbd can then use the network, and read Config at [ConfigPath].
+	Config []byte
+}
+
+// ConfigPath is where qemu-nbd finds [Disk.Config].
+const ConfigPath = "/proc/self/fd/4"
+
+// Write is like the function [Write], for a disk of any format.
+func (d Disk) Write(ctx context.Context, extents extent.Seq) error {
+	return d.serve(ctx, func(c *nbd.Client) error { return c.Fill(extents) }, "--cache=writeback")
 }
 
 // Extents yields the content of the chain at path without its holes. The disk must not exceed size bytes.
 func Extents(ctx context.Context, user User, path string, size int64) extent.Seq {
+	return Disk{User: user, Path: path, Format: image.QCOW2}.Extents(ctx, size)
+}
+
+// Extents is like the function [Extents], for a disk of any format.
+func (d Disk) Extents(ctx context.Context, size int64) extent.Seq {
 	return func(yield func(extent.Extent, error) bool) {
 		stopped := errors.New("the consumer stopped")
-		err := serve(ctx, user, func(c *nbd.Client) error {
+		err := d.serve(ctx, func(c *nbd.Client) error {
 			disk := nbd.Disk{Data: c, Maps: []*nbd.Client{c}}
 			for e, err := range disk.Extents(size) {
 				if err != nil {
@@ -37,7 +61,7 @@ func Extents(ctx context.Context, user User, path string, size int64) extent.Seq
 				}
 			}
 			return nil
-		}, "--read-only", path)
+		}, "--read-only")
 		if err != nil && !errors.Is(err, stopped) {
 			yield(extent.Extent{}, err)
 		}
@@ -45,7 +69,12 @@ func Extents(ctx context.Context, user User, path string, size int64) extent.Seq
 }
 
 // serve calls use with a client of a new qemu-nbd, and waits for that process to exit.
-func serve(ctx context.Context, user User, use func(*nbd.Client) error, args ...string) (err error) {
+func (d Disk) serve(ctx context.Context, use func(*nbd.Client) error, mode string) (err error) {
+	config, err := newMemoryFile(d.Config)
+	if err != nil {
+		return err
+	}
+	defer config.Close()
 	listener, conn, err := connectedListener()
 	if err != nil {
 		return fmt.Errorf("create a socket for qemu-nbd: %w", err)
@@ -53,9 +82,9 @@ func serve(ctx context.Context, user User, use func(*nbd.Client) error, args ...
 	running, kill := context.WithCancel(ctx)
 	defer kill()
 	// Socket activation requires the ID of the process in its own environment.
-	const script = `LISTEN_PID=$$ LISTEN_FDS=1 exec qemu-nbd --format=qcow2 "$@"`
-	cmd := confined(running, user, append([]string{"sh", "-c", script, "sh"}, args...)...)
-	cmd.ExtraFiles = []*os.File{listener}
+	const script = `LISTEN_PID=$$ LISTEN_FDS=1 exec qemu-nbd "$@"`
+	cmd := d.command(running, "sh", "-c", script, "sh", "--format="+string(d.Format), mode, d.Path)
+	cmd.ExtraFiles = []*os.File{listener, config}
 	exited := make(chan error, 1)
 	go func() { exited <- execute(running, "qemu-nbd", cmd) }()
 	defer func() {
@@ -69,6 +98,18 @@ func serve(ctx context.Context, user User, use func(*nbd.Client) error, args ...
 		return fmt.Errorf("open the disk: %w", err)
 	}
 	return use(client)
+}
+
+// command is like [confined], but lets a network client connect to any number of servers.
+func (d Disk) command(ctx context.Context, args ...string) *exec.Cmd {
+	if d.Config == nil {
+		return confined(ctx, d.User, args...)
+	}
+	var files unix.Rlimit
+	_ = unix.Getrlimit(unix.RLIMIT_NOFILE, &files) // it fails only for an unknown resource
+	cmd := unprivileged(ctx, d.User, append([]string{"prlimit", fmt.Sprint("--nofile=", files.Max), "--core=0", "--"}, args...))
+	cmd.SysProcAttr.Cloneflags &^= unix.CLONE_NEWNET
+	return cmd
 }
 
 // connectedListener returns a listening socket whose only connection, ever, is conn.

@@ -73,11 +73,10 @@ func Flatten(ctx context.Context, user User, from string, format image.Format, t
 // ReadStart returns the first n bytes of the disk at path, or fewer if the disk is smaller.
 func ReadStart(ctx context.Context, user User, path string, format image.Format, n int) ([]byte, error) {
 	// qemu-img needs a file that it can open and seek in.
-	fd, err := unix.MemfdCreate("disk", unix.MFD_CLOEXEC)
+	out, err := newMemoryFile(nil)
 	if err != nil {
-		return nil, fmt.Errorf("create memory file for qemu-img: %w", err)
+		return nil, err
 	}
-	out := os.NewFile(uintptr(fd), "disk")
 	defer out.Close()
 	err = runTo(ctx, user, checkTimeout, out,
 		"dd", "-f", string(format), "-O", string(image.Raw), "bs="+strconv.Itoa(n), "count=1", "if="+path, "of=/proc/self/fd/1")
@@ -85,6 +84,19 @@ func ReadStart(ctx context.Context, user User, path string, format image.Format,
 		return nil, err
 	}
 	return io.ReadAll(io.LimitReader(out, int64(n)))
+}
+
+// newMemoryFile returns a file without a name, which a child of any user can open through its descriptor.
+func newMemoryFile(content []byte) (*os.File, error) {
+	fd, err := unix.MemfdCreate("file", unix.MFD_CLOEXEC)
+	if err != nil {
+		return nil, fmt.Errorf("create a memory file: %w", err)
+	}
+	f := os.NewFile(uintptr(fd), "file")
+	if _, err := f.Write(content); err != nil {
+		return nil, errors.Join(fmt.Errorf("write a memory file: %w", err), f.Close())
+	}
+	return f, nil
 }
 
 // run executes qemu-img. Its output is discarded because it contains host paths.

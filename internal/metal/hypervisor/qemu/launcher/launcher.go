@@ -53,6 +53,10 @@ type Plan struct {
 	CgroupProcs []string `json:"cgroup_procs"`
 	// Sockets are the paths of the Unix sockets to listen on.
 	Sockets []string `json:"sockets"`
+	// SocketOwner is the only user that can connect to them.
+	SocketOwner int `json:"socket_owner,omitempty"`
+	// ManyFiles raises the limit of open files to its maximum.
+	ManyFiles bool `json:"many_files,omitempty"`
 	// TPM is set if the VM has one.
 	TPM *TPM `json:"tpm,omitempty"`
 }
@@ -117,13 +121,17 @@ func Command(name string) ([]string, error) {
 
 // Main runs the launcher. Its only argument is the VM directory. It returns an exit code on failure
 // and does not return on success. With StopFlag, the VM directory and the QMP socket, it shuts the
-// guest down instead.
+// guest down instead. With AwaitFlag and the VM directory, it waits for QEMU to exit.
 func Main(arguments []string, stderr io.Writer) int {
 	if len(arguments) == 3 && arguments[0] == StopFlag {
 		if err := stop(arguments[1], arguments[2]); err != nil {
 			fmt.Fprintln(stderr, "stop:", err)
 			return 1
 		}
+		return 0
+	}
+	if len(arguments) == 2 && arguments[0] == AwaitFlag {
+		await(arguments[1])
 		return 0
 	}
 	if len(arguments) != 1 {
@@ -179,6 +187,11 @@ func launch(dir string) error {
 	if err := restrict(); err != nil {
 		return err
 	}
+	if p.ManyFiles {
+		if err := raiseFileLimit(); err != nil {
+			return fmt.Errorf("raise the limit of open files: %w", err)
+		}
+	}
 	if p.TPM != nil {
 		if err := startTPM(p, claim); err != nil {
 			return fmt.Errorf("start swtpm: %w", err)
@@ -193,7 +206,7 @@ func launch(dir string) error {
 		return fmt.Errorf("enter network namespace: %w", err)
 	}
 	for i, path := range p.Sockets {
-		if err := listen(path, SocketFD+i); err != nil {
+		if err := listen(path, p.SocketOwner, SocketFD+i); err != nil {
 			return fmt.Errorf("listen on %s: %w", path, err)
 		}
 	}
@@ -288,7 +301,7 @@ func openTap(name string, number int) error {
 	return inheritAs(fd, number)
 }
 
-func listen(path string, number int) error {
+func listen(path string, owner, number int) error {
 	if err := unix.Unlink(path); err != nil && !errors.Is(err, unix.ENOENT) {
 		return fmt.Errorf("remove stale socket: %w", err)
 	}
@@ -301,7 +314,7 @@ func listen(path string, number int) error {
 	if _, err := fspath.Socket(path, bind); err != nil {
 		return fmt.Errorf("bind socket: %w", err)
 	}
-	if err := unix.Chmod(path, 0o600); err != nil {
+	if err := errors.Join(unix.Chmod(path, 0o600), unix.Chown(path, owner, -1)); err != nil {
 		return fmt.Errorf("restrict access: %w", err)
 	}
 	if err := unix.Listen(fd, 16); err != nil {
@@ -324,6 +337,15 @@ func restrict() error {
 		return fmt.Errorf("set no_new_privs: %w", err)
 	}
 	return nil
+}
+
+func raiseFileLimit() error {
+	var files unix.Rlimit
+	if err := unix.Getrlimit(unix.RLIMIT_NOFILE, &files); err != nil {
+		return err
+	}
+	files.Cur = files.Max
+	return unix.Setrlimit(unix.RLIMIT_NOFILE, &files)
 }
 
 func dropPrivileges(p Plan) error {

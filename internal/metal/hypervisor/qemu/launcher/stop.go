@@ -16,6 +16,8 @@ import (
 const (
 	// StopFlag makes Main shut the guest down.
 	StopFlag = "--stop"
+	// AwaitFlag makes Main wait for the process of a VM.
+	AwaitFlag = "--await"
 	// StopGrace is how long a guest has to shut down when its host does. It is generous, because
 	// all guests shut down at once. It repeats vm.ShutdownGrace to keep that package out of the
 	// launcher, which must start quickly.
@@ -41,6 +43,20 @@ func stop(dir, socket string) error {
 	holder.Stopping = true
 	// Shut the guest down even if the lock file cannot be updated.
 	return errors.Join(writeHolder(dir, *holder), shutDown(ctx, socket, pid))
+}
+
+// await waits until the process of the VM in dir has exited. It is the stop command of a storage daemon, which systemd
+// would otherwise terminate while the guest is still shutting down. systemd limits the wait.
+func await(dir string) {
+	const pollInterval = 100 * time.Millisecond
+	if os.Getenv("MAINPID") == "" { // the storage daemon has exited
+		return
+	}
+	for range time.Tick(pollInterval) {
+		if holder, err := FindHolder(context.Background(), dir); err != nil || holder == nil {
+			return
+		}
+	}
 }
 
 func writeHolder(dir string, h Holder) error {

@@ -67,6 +67,7 @@ export function manifest(values) {
   const spec = {
     ...sourceOf(values),
     ...sizeOf(values),
+    storagePool: values.storagePool || undefined,
     volumes: values.volumes ? splitList(values.volumes).map((name) => ({ name })) : undefined,
     placement: values.hostSelector ? { hostSelector: values.hostSelector } : undefined,
     network: networkOf(values),
@@ -231,6 +232,14 @@ function VMForm({ stored, images, suggestedImage, pools, keys }) {
     labelsField,
     ...sourceFields,
     ...sizeFields(defaults),
+    {
+      name: "storagePool",
+      label: "Storage pool",
+      kind: "StoragePool",
+      path: "spec.storagePool",
+      fallback: () => defaults?.storagePool ?? "local",
+      help: "Stores the boot disk. Cannot be changed later.",
+    },
     poolField(pools, defaults?.network?.addressPool),
     { name: "hostSelector", label: "Host selector", path: "spec.placement", placeholder: "key=value" },
     {

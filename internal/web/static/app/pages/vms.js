@@ -17,7 +17,7 @@ import { ActiveMigrations } from "./migrations.js";
 import { manifest, NewVM } from "./new-vm.js";
 import { ActiveRestore } from "./restores.js";
 import { addSSHKey } from "./sshkeys.js";
-import { VMVolumes } from "./volumes.js";
+import { poolField, poolOf, VMVolumes } from "./volumes.js";
 
 /**
  * Says how to get a shell in a running VM.
@@ -57,6 +57,8 @@ function Overview({ target, object: { metadata, spec, status }, summary }) {
     Size: [cpus(spec.cpuMillicores), `${mebibytes(spec.memoryMiB)} memory`, `${mebibytes(spec.diskMiB)} disk`].join(
       " · ",
     ),
+    "Storage pool": !status.targetStoragePool && link("StoragePool", spec.storagePool ?? "local"),
+    "Moving to storage pool": link("StoragePool", status.targetStoragePool),
     Image: link("Image", spec.image),
     "Cloned from": link("VMSnapshot", spec.snapshot) || link("VMBackup", spec.backup),
     "Last good backup": html`<${LastGoodBackup} vm=${metadata} />`,
@@ -156,6 +158,14 @@ function actions(target, object) {
           spec: { virtualMachine: vm, host: values.host || undefined, mode: values.mode },
         }),
       equivalent: (values) => cli("migrate", "vm", vm, { to: values.host, mode: values.mode }),
+    },
+    !status.sharedDisk && {
+      ...patchSpec(target, object, poolOf, (spec) => [{ ...poolField(spec.storagePool ?? "local"), required: true }]),
+      label: "Move disk",
+      title: `Move the boot disk of ${vm} to a shared storage pool`,
+      intro:
+        "The VM must be stopped and have no snapshots. The disk cannot move back. To cancel the copy, choose the previous pool again.",
+      equivalent: (values) => cli("migrate", "vm", vm, { "storage-pool": values.pool }),
     },
     takeSnapshot(vm),
     backUp(vm),

@@ -4,7 +4,7 @@ import { create, labelsField, metadataOf, nameField, patchSpec } from "../action
 import { api, listAll } from "../api.js";
 import { withLatest } from "../conflicts.js";
 import { ActionButton, NamePicker, PageForm } from "../form.js";
-import { bytes, cli, mebibytes, toYAML } from "../format.js";
+import { bytes, cli, mebibytes, splitList, toYAML } from "../format.js";
 import { createPage, objectPath } from "../kinds.js";
 import { useLoader } from "../live.js";
 import { useParams } from "../router.js";
@@ -18,6 +18,9 @@ const isFree = ({ metadata, status }) =>
 
 /** @param {UI.Values} values */
 const sizeOf = ({ size }) => ({ sizeMiB: Math.round(Number(size) * 1024) });
+
+/** @param {UI.Values} values */
+export const poolOf = ({ pool }) => ({ storagePool: pool || undefined });
 
 /**
  * @param {number} [sizeMiB]
@@ -57,7 +60,7 @@ function setAttached(vm, volume, attached) {
 const attach = ({ vm, volume }, field) => ({
   label: "Attach volume",
   visible: true,
-  intro: "The VM does not restart. A volume that is on another host is first moved to the VM's.",
+  intro: "The VM does not restart. A local volume on another host is first moved to the VM's.",
   fields: [{ ...field, path: "spec.volumes", required: true }],
   submit: (values) => setAttached(vm ?? values.vm, volume ?? values.volume, true),
   equivalent: (values) => cli("attach", "volume", volume ?? values.volume, { vm: vm ?? values.vm }),
@@ -152,7 +155,8 @@ function VolumeOverview({ object }) {
     Tenant: link("Tenant", object.metadata.labels?.["rezuscloud.io/tenant"]),
     Claim: object.metadata.annotations?.["freehold.dev/claim"],
     "Device in the guest": device(object),
-    "Storage pool": link("StoragePool", spec.storagePool),
+    "Storage pool": link("StoragePool", status.storagePool ?? spec.storagePool),
+    "Moving to the pool": link("StoragePool", status.targetStoragePool),
     Host: link("Host", status.host) || (status.state === "Unallocated" && "None until a VM attaches the volume"),
     "Moving to": link("Host", status.move?.destination),
   };
@@ -168,16 +172,26 @@ function VolumeOverview({ object }) {
 const volumeManifest = (values) => ({
   kind: "Volume",
   metadata: metadataOf(values),
-  spec: { ...sizeOf(values), storagePool: values.pool || undefined },
+  spec: { ...sizeOf(values), ...poolOf(values) },
+});
+
+/**
+ * @param {string} [value]
+ * @returns {UI.Field}
+ */
+export const poolField = (value) => ({
+  name: "pool",
+  label: "Storage pool",
+  kind: "StoragePool",
+  path: "spec.storagePool",
+  value,
 });
 
 function NewVolume() {
   const { pool = "local" } = useParams();
-  /** @type {UI.Field} */
-  const poolField = { name: "pool", label: "Storage pool", kind: "StoragePool", path: "spec.storagePool", value: pool };
   return html`<${PageForm}
-    intro="A volume takes space on a host once a VM attaches it. It can grow, but cannot shrink."
-    fields=${[nameField, labelsField, sizeField(), poolField]}
+    intro="A volume takes space once a VM attaches it. It can grow, but cannot shrink."
+    fields=${[nameField, labelsField, sizeField(), poolField(pool)]}
     submit=${(values) => create("Volume", volumeManifest(values))}
     submitLabel="Create volume"
     equivalent=${(values) => toYAML(volumeManifest(values))}
@@ -205,19 +219,32 @@ function volumeActions(target, object) {
       intro: "The volume grows while its VM runs, and cannot shrink. Afterward, grow the file system in the guest.",
       equivalent: (values) => cli("resize", "volume", volume, { size: `${sizeOf(values).sizeMiB}Mi` }),
     },
+    isFree(object) && {
+      ...patchSpec(target, object, poolOf, (spec) => [{ ...poolField(spec.storagePool), required: true }]),
+      label: "Move",
+      title: `Move ${volume} to another storage pool`,
+      intro: "No VM can use the volume while its data is copied. To cancel the copy, choose the previous pool again.",
+      equivalent: (values) => cli("migrate", "volume", volume, { pool: values.pool }),
+    },
   ];
 }
 
 /** @param {UI.TabProps<"StoragePool">} props */
 function PoolOverview({ target, object: { spec, status } }) {
   const query = useVolumes();
+  const vms = useLoader("/virtual-machines", listAll);
   const facts = {
     Driver: spec.driver,
-    Storage: status.shared ? "Shared by the hosts" : "Each volume is on one host, without a replica",
+    Storage: status.shared ? "Shared by the hosts" : "Each disk is on one host, without a replica",
+    Monitors: spec.ceph?.monitors?.join(", "),
+    "RADOS pool": spec.ceph?.pool,
+    "Ceph user": spec.ceph?.user,
+    "Cluster ID": status.clusterID,
     Hosts: String(status.hosts ?? 0),
     "Host selector": spec.hostSelector,
-    "Size of the volumes": mebibytes(status.allocatedMiB),
-    "Available on the hosts": mebibytes(status.availableMiB),
+    [status.shared ? "Size of the disks" : "Size of the volumes"]: mebibytes(status.allocatedMiB),
+    "Stored data": status.usedMiB && mebibytes(status.usedMiB),
+    [spec.ceph ? "Available in Ceph" : "Available on the hosts"]: mebibytes(status.availableMiB),
   };
   /** @type {UI.Columns<API.Volume>} */
   const columns = [
@@ -225,8 +252,20 @@ function PoolOverview({ target, object: { spec, status } }) {
     ["Virtual machine", (v) => link("VirtualMachine", v.status.virtualMachine)],
     ["Host", (v) => link("Host", v.status.host)],
   ];
+  /** @type {UI.Columns<API.VirtualMachine>} */
+  const bootDiskColumns = [
+    ["Virtual machine", (vm) => link("VirtualMachine", vm.metadata.name)],
+    ["Size", (vm) => mebibytes(vm.spec.diskMiB)],
+    ["Host", (vm) => link("Host", vm.status.host)],
+  ];
+  /** @type {UI.Columns<API.HostFault>} */
+  const faultColumns = [
+    ["Host", (fault) => link("Host", fault.host)],
+    ["Problem", (fault) => fault.message],
+  ];
   return html`
     <${Card} title="Storage pool"><${Facts} of=${facts} /><//>
+    ${status.hostFaults && html`<${Card} title="Hosts that cannot use the pool"><${Table} columns=${faultColumns} rows=${status.hostFaults} /><//>`}
     <${Card} title="Volumes">
       <${Loaded} query=${query}
         >${(all) =>
@@ -237,14 +276,71 @@ function PoolOverview({ target, object: { spec, status } }) {
           />`}<//
       >
     <//>
+    <${Card} title="Boot disks">
+      <${Loaded} query=${vms}
+        >${(all) =>
+          html`<${Table}
+            columns=${bootDiskColumns}
+            rows=${all.filter((vm) => (vm.spec.storagePool ?? "local") === target.name)}
+            empty="This pool has no boot disks."
+          />`}<//
+      >
+    <//>
   `;
 }
+
+/** @param {UI.Values} values */
+const isCeph = (values) => values.driver === "ceph";
+
+/** @param {UI.Values} values */
+const cephAccessOf = ({ monitors = "", user, key }) => ({
+  monitors: splitList(monitors),
+  user,
+  key: key?.trim() || undefined,
+});
+
+/**
+ * Returns the fields with which the server logs in to Ceph.
+ * @param {API.StoragePoolSpec["ceph"]} [stored]
+ * @returns {UI.Field[]}
+ */
+const cephAccessFields = (stored) => [
+  {
+    name: "monitors",
+    label: "Monitors",
+    path: "spec.ceph.monitors",
+    value: stored?.monitors?.join(", "),
+    required: true,
+    help: "IP addresses, separated by commas. The default port is 3300.",
+  },
+  {
+    name: "user",
+    label: "Ceph user",
+    path: "spec.ceph.user",
+    value: stored?.user,
+    required: true,
+    help: 'Without the prefix "client.".',
+  },
+  {
+    name: "key",
+    label: "Key",
+    type: "password",
+    path: "spec.ceph.key",
+    required: !stored,
+    attributes: { autocomplete: "new-password" }, // keeps the browser from filling in the console's password
+    help: stored ? "Leave it empty to keep the stored key." : "It is stored encrypted, and is never shown again.",
+  },
+];
 
 /** @param {UI.Values} values */
 const poolManifest = (values) => ({
   kind: "StoragePool",
   metadata: metadataOf(values),
-  spec: { hostSelector: values.hostSelector || undefined },
+  spec: {
+    driver: /** @type {API.StoragePoolSpec["driver"]} */ (values.driver),
+    hostSelector: values.hostSelector || undefined,
+    ceph: isCeph(values) ? { pool: values.radosPool, ...cephAccessOf(values) } : undefined,
+  },
 });
 
 /** @type {UI.Form} */
@@ -253,17 +349,46 @@ const poolForm = {
     nameField,
     labelsField,
     {
+      name: "driver",
+      label: "Driver",
+      path: "spec.driver",
+      options: { local: "Local: the disks of the hosts", ceph: "Ceph: an existing cluster" },
+    },
+    {
       name: "hostSelector",
       label: "Host selector",
       path: "spec.hostSelector",
       placeholder: "key=value",
-      help: "Only these hosts store the pool's volumes and run their VMs. By default, all hosts.",
+      help: "Only these hosts run the VMs that have disks in the pool. By default, all hosts.",
     },
+    { name: "radosPool", label: "RADOS pool", path: "spec.ceph.pool", required: true, when: isCeph },
+    ...cephAccessFields().map((field) => ({ ...field, when: isCeph })),
   ],
   submit: (values) => create("StoragePool", poolManifest(values)),
   submitLabel: "Create storage pool",
-  equivalent: (values) => toYAML(poolManifest(values)),
+  equivalent: (values) => toYAML(poolManifest({ ...values, key: "KEY" })),
 };
+
+/**
+ * @param {UI.Ref<"StoragePool">} target
+ * @param {API.StoragePool} object
+ * @returns {UI.DialogAction}
+ */
+function editConnection(target, object) {
+  /** @param {UI.Values} values */
+  const change = (values) => ({ ceph: cephAccessOf(values) });
+  const patch = patchSpec(target, object, change, (spec) => cephAccessFields(spec.ceph));
+  return {
+    ...patch,
+    label: "Edit connection",
+    visible: true,
+    dryRun: undefined, // would send a key that is still being typed
+    equivalent(values) {
+      const setKey = values.key && cli("set", "storage-pool", target.name, { "ceph-key-file": "FILE" });
+      return [patch.equivalent({ ...values, key: "" }), setKey].filter(Boolean).join("\n");
+    },
+  };
+}
 
 /** @type {UI.Views} */
 export const volumeViews = {
@@ -281,6 +406,9 @@ export const volumeViews = {
     New: () => html`<${PageForm} ...${poolForm} />`,
     manifest: poolManifest,
     Overview: PoolOverview,
-    actions: (target) => [{ label: "Create volume", href: createPage("Volume", { pool: target.name }) }],
+    actions: (target, object) => [
+      { label: "Create volume", href: createPage("Volume", { pool: target.name }), visible: true },
+      object.spec.ceph && editConnection(target, object),
+    ],
   },
 };
