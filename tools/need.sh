@@ -463,7 +463,7 @@ signed-guest)
 	qemu >/dev/null
 	signed_guest
 	;;
-ceph)
+ceph-tools)
 	ceph_path
 	;;
 swtpm)
@@ -481,7 +481,7 @@ taloslab)
 	taloslab
 	;;
 *)
-	echo "usage: tools/need.sh tofu|pinned-tofu|kubectl|helm|kubernetes|cilium-chart|metallb-chart|metallb-controller|metallb-speaker|local-path-provisioner|promtool|package-tools|talosctl|golangci-lint|actionlint|shellcheck|gotestsum|postgres|age|dnsmasq|ipxe-kernel|nginx|versitygw|mosquitto|redis|kfake|rabbitmq|mariadb|mongodb|opensearch|openstack|chromium|node-modules|qemu|guest|talosim-guest|signed-guest|ceph|swtpm|debian-guest|installer|taloslab" >&2
+	echo "usage: tools/need.sh tofu|pinned-tofu|kubectl|helm|kubernetes|cilium-chart|metallb-chart|metallb-controller|metallb-speaker|local-path-provisioner|promtool|package-tools|talosctl|golangci-lint|actionlint|shellcheck|gotestsum|postgres|age|dnsmasq|ipxe-kernel|nginx|versitygw|mosquitto|redis|kfake|rabbitmq|mariadb|mongodb|opensearch|openstack|chromium|node-modules|qemu|guest|talosim-guest|signed-guest|ceph-tools|swtpm|debian-guest|installer|taloslab" >&2
 	exit 2
 	;;
 esac

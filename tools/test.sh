@@ -81,9 +81,9 @@ need_root() {
 prepare() {
 	for package in $packages; do
 		case $package in
-		./test/metal) need_root && need guest versitygw tofu ceph ;;
+		./test/metal) need_root && need guest versitygw tofu ceph-tools ;;
 		./internal/metal/* | ./tools/guest/*) need_root && need guest versitygw ;;
-		./test/atlas) need_root && need guest talosim-guest tofu kubectl postgres nginx dnsmasq ceph ;;
+		./test/atlas) need_root && need guest talosim-guest tofu kubectl postgres nginx dnsmasq ceph-tools ;;
 		./test/console) need_root && need guest talosim-guest tofu kubectl chromium node-modules installer ;;
 		./test/deploy) need tofu helm promtool ;;
 		./test/talos) need_root && need tofu kubectl talosctl taloslab guest talosim-guest ;;
@@ -94,7 +94,7 @@ prepare() {
 		./internal/cloud/provider) need tofu openstack ;;
 		./internal/cloud/* | ./internal/tfprovider/*) need tofu ;;
 		./internal/kernel/store/postgres | ./internal/server) need postgres ;;
-		./internal/kernel/ceph | ./internal/kernel/ceph/*) need ceph ;;
+		./internal/kernel/ceph | ./internal/kernel/ceph/*) need ceph-tools ;;
 		./internal/kernel/blob) need versitygw ;;
 		./internal/atlas/backups/repository) need versitygw age ;;
 		./internal/talosim) need kubectl talosctl ;;
