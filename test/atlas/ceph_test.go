@@ -32,17 +32,38 @@ func startCephSandbox(t *testing.T) sandbox {
 	return s
 }
 
-// ceph runs the program ceph or rbd as the cluster's administrator.
+// cephCommand returns a command that runs the program ceph or rbd as the cluster's administrator.
+func (s sandbox) cephCommand(program, format string, args ...any) *exec.Cmd {
+	conf := filepath.Join(s.dir, "data/ceph", cluster.ConfigFile)
+	return exec.Command(program, append(strings.Fields(fmt.Sprintf(format, args...)), "--conf", conf)...)
+}
+
+// ceph runs a cephCommand and returns its output, including any warnings.
 func (s sandbox) ceph(program, format string, args ...any) string {
 	s.Helper()
-	conf := filepath.Join(s.dir, "data/ceph", cluster.ConfigFile)
-	return proctest.Run(s, exec.Command(program, append(strings.Fields(fmt.Sprintf(format, args...)), "--conf", conf)...))
+	return proctest.Run(s, s.cephCommand(program, format, args...))
+}
+
+// cephJSON waits until a cephCommand succeeds, and decodes its standard output into result.
+// A listing fails, or logs a warning, if an image is removed while it runs.
+func (s sandbox) cephJSON(result any, program, format string, args ...any) {
+	s.Helper()
+	var output []byte
+	wait.Until(s, program+" succeeds", func() (string, bool) {
+		var stderr strings.Builder
+		cmd := s.cephCommand(program, format+" --format json", args...)
+		cmd.Stderr = &stderr
+		var err error
+		output, err = cmd.Output()
+		return stderr.String(), err == nil
+	})
+	s.must(json.Unmarshal(output, result))
 }
 
 // rbdImages returns the images and snapshots of a namespace.
 func (s sandbox) rbdImages(namespace string) (images []ceph.Image) {
 	s.Helper()
-	s.must(json.Unmarshal([]byte(s.ceph("rbd", "ls --long --format json %s/%s", cluster.Pool, namespace)), &images))
+	s.cephJSON(&images, "rbd", "ls --long %s/%s", cluster.Pool, namespace)
 	return images
 }
 
@@ -56,8 +77,7 @@ func (s sandbox) onlyKeysFor(host string, namespaces ...string) {
 				Caps struct{ OSD string } `json:"caps"`
 			} `json:"auth_dump"`
 		}
-		output := s.ceph("ceph", "auth ls --format json")
-		s.must(json.NewDecoder(strings.NewReader(output[strings.Index(output, "{"):])).Decode(&users))
+		s.cephJSON(&users, "ceph", "auth ls")
 		for _, user := range users.Dump {
 			if strings.Contains(user.Caps.OSD, "namespace=") {
 				grants = append(grants, user.Caps.OSD)
